@@ -31,10 +31,22 @@ var classes = [classCount]struct {
 	name   string
 	limits limits
 }{
-	ClassDefault: {"requests", limits{running: 256, runningPerCaller: 64, waiting: 2048, waitingPerCaller: 512, timeout: 2 * time.Second}},
-	ClassAdmin:   {"operators", limits{running: 128, runningPerCaller: 8, waiting: 64, waitingPerCaller: 16, timeout: 2 * time.Second}},
-	ClassWatch:   {"watches", limits{running: 1024, runningPerCaller: 256}},
-	ClassStream:  {"streams", limits{running: 64, runningPerCaller: 16}},
+	ClassDefault: {"requests", limits{
+		running:          256,
+		runningPerCaller: 64,
+		waiting:          2048,
+		waitingPerCaller: 512,
+		timeout:          2 * time.Second,
+	}},
+	ClassAdmin: {"operators", limits{
+		running:          128,
+		runningPerCaller: 8,
+		waiting:          64,
+		waitingPerCaller: 16,
+		timeout:          2 * time.Second,
+	}},
+	ClassWatch:  {"watches", limits{running: 1024, runningPerCaller: 256}},
+	ClassStream: {"streams", limits{running: 64, runningPerCaller: 16}},
 }
 
 // admit waits for a slot for x.

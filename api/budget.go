@@ -185,7 +185,11 @@ func (b *memoryBudget) readAll(r *reservation, body io.Reader, declared, limit i
 const DefaultBodyLimit = 1<<20 + 64<<10
 
 var (
-	errBodyTooLarge   = &secret.Error{Code: secret.CodeTooLarge, Subject: "request body", Message: "exceeds the size limit of this route"}
+	errBodyTooLarge = &secret.Error{
+		Code:    secret.CodeTooLarge,
+		Subject: "request body",
+		Message: "exceeds the size limit of this route",
+	}
 	errBodyIncomplete = secret.Invalid("request body", "could not be read to its end")
 )
 

@@ -49,14 +49,16 @@ func TestWatchesAreBounded(t *testing.T) {
 	refused := func(config *tls.Config) {
 		t.Helper()
 		r, body := ask(config, http.MethodPost, types.RouteSecretWatch)
-		if r.StatusCode != http.StatusTooManyRequests || r.Header.Get("Retry-After") != "1" || !strings.Contains(body, `"overloaded"`) {
+		if r.StatusCode != http.StatusTooManyRequests || r.Header.Get("Retry-After") != "1" ||
+			!strings.Contains(body, `"overloaded"`) {
 			t.Errorf("%s %s", r.Status, body)
 		}
 	}
 	first := hold(greedy, 1)
 	hold(greedy, 2)
 	refused(greedy)
-	if r, body := ask(modest, http.MethodPost, types.RouteSecretWatch); r.StatusCode != http.StatusServiceUnavailable || !strings.Contains(body, `"sealed"`) {
+	if r, body := ask(modest, http.MethodPost, types.RouteSecretWatch); r.StatusCode != http.StatusServiceUnavailable ||
+		!strings.Contains(body, `"sealed"`) {
 		t.Errorf("another identity: %s %s", r.Status, body)
 	}
 	hold(modest, 3)
@@ -66,7 +68,8 @@ func TestWatchesAreBounded(t *testing.T) {
 	}
 	first()
 	nodetest.Eventually(t, "a slot is free", func() error {
-		if r, body := ask(greedy, http.MethodPost, types.RouteSecretWatch); r.StatusCode != http.StatusServiceUnavailable {
+		if r, body := ask(greedy, http.MethodPost,
+			types.RouteSecretWatch); r.StatusCode != http.StatusServiceUnavailable {
 			return errors.New(body)
 		}
 		return nil

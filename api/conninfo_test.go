@@ -45,7 +45,9 @@ func TestRequestsFromBeforeAPauseAreRejected(t *testing.T) {
 		t.Cleanup(func() { conn.Close() })
 		return conn
 	}
-	for _, path := range []string{types.RouteSecretPurge, types.SpikeRouteSecrets + "?action=delete", types.RouteSecretWatch} {
+	for _, path := range []string{
+		types.RouteSecretPurge, types.SpikeRouteSecrets + "?action=delete", types.RouteSecretWatch,
+	} {
 		old := dial()
 		if reason, closes := ask(old, path); reason == "stood_still" || closes {
 			t.Fatalf("%s: before anything happened: %q, connection closed %t", path, reason, closes)

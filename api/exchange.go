@@ -95,7 +95,8 @@ func (x *Exchange) WriteHeader(status int) {
 	x.w.WriteHeader(status)
 }
 
-// Write implements http.ResponseWriter. The request keeps its slot, so use WriteJSON or WriteBytes for a whole response.
+// Write implements http.ResponseWriter. The request keeps its slot, so use WriteJSON or WriteBytes for a whole
+// response.
 func (x *Exchange) Write(p []byte) (int, error) {
 	x.WriteHeader(http.StatusOK)
 	return x.w.Write(p)

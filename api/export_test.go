@@ -74,7 +74,10 @@ func (s *Server) SetWatchLimits(all, each int) {
 // other requests. It affects the servers made until undo is called.
 func SetStreamDefaults(all, each int, timeout, others time.Duration) (undo func()) {
 	l, p, r, w := classes[ClassStream].limits, streamTimeout, readTimeout, writeTimeout
-	classes[ClassStream].limits, streamTimeout, readTimeout, writeTimeout = limits{running: all, runningPerCaller: each}, timeout, others, others
+	classes[ClassStream].limits, streamTimeout, readTimeout, writeTimeout = limits{
+		running:          all,
+		runningPerCaller: each,
+	}, timeout, others, others
 	return func() { classes[ClassStream].limits, streamTimeout, readTimeout, writeTimeout = l, p, r, w }
 }
 

@@ -39,7 +39,8 @@ func parseConsistency(h http.Header) (store.Consistency, string, error) {
 		return store.Linearizable, "", nil
 	case types.ConsistencyIndex:
 		if token == "" {
-			return 0, "", secret.Invalid(types.HeaderIndexToken, "is required for reads of level index; use the token of an earlier response")
+			return 0, "", secret.Invalid(types.HeaderIndexToken,
+				"is required for reads of level index; use the token of an earlier response")
 		}
 		return store.AtIndex, token, nil
 	}
@@ -54,7 +55,8 @@ func writeIDFromHeaders(h http.Header) (store.WriteID, error) {
 	case len(keys) == 0:
 		return parseWriteID(own)
 	case own != "":
-		return store.WriteID{}, secret.Invalid(types.HeaderIdempotencyKey, "must not be sent together with "+types.HeaderWriteID)
+		return store.WriteID{}, secret.Invalid(types.HeaderIdempotencyKey,
+			"must not be sent together with "+types.HeaderWriteID)
 	}
 	return parseIdempotencyKey(keys[0], h.Values(types.HeaderIndex))
 }
@@ -62,8 +64,10 @@ func writeIDFromHeaders(h http.Header) (store.WriteID, error) {
 const maxIdempotencyKeyBytes = 128
 
 func parseIdempotencyKey(key string, index []string) (store.WriteID, error) {
-	if key == "" || len(key) > maxIdempotencyKeyBytes || strings.ContainsFunc(key, func(r rune) bool { return r < ' ' || r > '~' }) {
-		return store.WriteID{}, secret.Invalid(types.HeaderIdempotencyKey, "must be 1 to 128 printable ASCII characters")
+	if key == "" || len(key) > maxIdempotencyKeyBytes ||
+		strings.ContainsFunc(key, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return store.WriteID{}, secret.Invalid(types.HeaderIdempotencyKey,
+			"must be 1 to 128 printable ASCII characters")
 	}
 	sum := sha256.Sum256([]byte("spike idempotency key\x00" + key)) // the store binds it to the caller
 	w := store.WriteID{ID: [16]byte(sum[:16]), IsIdempotencyKey: true}
@@ -93,7 +97,8 @@ func parseWriteID(header string) (store.WriteID, error) {
 	}
 	// This peer's own index would admit a retry whose result is already forgotten.
 	if w.IsRetry && w.Index == 0 {
-		return store.WriteID{}, secret.Invalid(types.HeaderWriteID, "a retry needs an index from a response before the first attempt")
+		return store.WriteID{}, secret.Invalid(types.HeaderWriteID,
+			"a retry needs an index from a response before the first attempt")
 	}
 	return w, nil
 }

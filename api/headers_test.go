@@ -12,7 +12,11 @@ import (
 )
 
 func FuzzParseWriteID(f *testing.F) {
-	for _, s := range []string{"", "0123456789abcdef0123456789abcdef.7", "0123456789abcdef0123456789abcdef.7.retry", "0123456789abcdef0123456789abcdef.0.retry", "0123.7", ".", "00000000000000000000000000000000.1", "0123456789abcdef0123456789abcdef.", "é"} {
+	for _, s := range []string{
+		"", "0123456789abcdef0123456789abcdef.7", "0123456789abcdef0123456789abcdef.7.retry",
+		"0123456789abcdef0123456789abcdef.0.retry", "0123.7", ".", "00000000000000000000000000000000.1",
+		"0123456789abcdef0123456789abcdef.", "é",
+	} {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, s string) {
@@ -31,7 +35,9 @@ func FuzzParseWriteID(f *testing.F) {
 		}
 		id, index, _ := strings.Cut(s, ".")
 		index, retry := strings.CutSuffix(index, types.WriteIDRetry)
-		if w.ID == ([16]byte{}) || w.IsRetry != retry || retry && w.Index == 0 || fmt.Sprintf("%x", w.ID) != strings.ToLower(id) || fmt.Sprint(w.Index) != strings.TrimLeft(index[:len(index)-1], "0")+index[len(index)-1:] {
+		if w.ID == ([16]byte{}) || w.IsRetry != retry || retry && w.Index == 0 ||
+			fmt.Sprintf("%x", w.ID) != strings.ToLower(id) ||
+			fmt.Sprint(w.Index) != strings.TrimLeft(index[:len(index)-1], "0")+index[len(index)-1:] {
 			t.Fatalf("%q was read as %+v", s, w)
 		}
 	})

@@ -21,7 +21,11 @@ func TestListsAreSentInParts(t *testing.T) {
 		for n := range 50 {
 			path := fmt.Sprintf(`long/%02d/%02d"`, folder, n)
 			want = append(want, path)
-			puts = append(puts, types.Operation{Op: "put", Path: path, Values: secret.Texts(map[string]string{"v": "x"})})
+			puts = append(puts, types.Operation{
+				Op:     "put",
+				Path:   path,
+				Values: secret.Texts(map[string]string{"v": "x"}),
+			})
 		}
 		if _, err := cl.Transact(ctx, puts...); err != nil {
 			t.Fatal(err)
@@ -30,15 +34,20 @@ func TestListsAreSentInParts(t *testing.T) {
 	var policies []string
 	for n := range 101 {
 		policies = append(policies, fmt.Sprintf("p%03d", n))
-		if _, err := cl.PutPolicy(ctx, types.Policy{Name: policies[n], SPIFFEID: secret.Pattern{Kind: secret.Glob, Text: "spiffe://*/none"},
-			Path: secret.Pattern{Kind: secret.Prefix, Text: "none"}, Permissions: []string{"read"}}); err != nil {
+		if _, err := cl.PutPolicy(ctx, types.Policy{
+			Name:        policies[n],
+			SPIFFEID:    secret.Pattern{Kind: secret.Glob, Text: "spiffe://*/none"},
+			Path:        secret.Pattern{Kind: secret.Prefix, Text: "none"},
+			Permissions: []string{"read"},
+		}); err != nil {
 			t.Fatal(err)
 		}
 		if n != 0 && n != 100 { // one part, or two
 			continue
 		}
 		list, err := cl.ListPolicies(ctx)
-		if same := slices.EqualFunc(list, policies, func(p types.Policy, name string) bool { return p.Name == name }); err != nil || !same {
+		if same := slices.EqualFunc(list, policies,
+			func(p types.Policy, name string) bool { return p.Name == name }); err != nil || !same {
 			t.Errorf("%d policies, not %d: %v", len(list), len(policies), err)
 		}
 	}
@@ -47,7 +56,8 @@ func TestListsAreSentInParts(t *testing.T) {
 		t.Errorf("one page: %d names, more: %v, index %d, %v", len(page.Keys), page.More, page.Index, err)
 	}
 	var spike types.ListResponse
-	if err := cl.CallSpike(ctx, types.SpikeRouteSecrets, "list", struct{}{}, &spike); err != nil || !slices.Equal(spike.Keys, want) {
+	if err := cl.CallSpike(ctx, types.SpikeRouteSecrets, "list", struct{}{}, &spike); err != nil ||
+		!slices.Equal(spike.Keys, want) {
 		t.Errorf("SPIKE's list: %d names, %v", len(spike.Keys), err)
 	}
 	var names []string
@@ -60,7 +70,8 @@ func TestListsAreSentInParts(t *testing.T) {
 	if !slices.Equal(names, want) {
 		t.Errorf("page by page: %d names", len(names))
 	}
-	if page, err = cl.List(ctx, types.ListRequest{Prefix: "long/", Folders: true}); err != nil || len(page.Keys) != 50 || page.Keys[49] != "long/49/" {
+	if page, err = cl.List(ctx, types.ListRequest{Prefix: "long/", Folders: true}); err != nil ||
+		len(page.Keys) != 50 || page.Keys[49] != "long/49/" {
 		t.Errorf("folders: %q, %v", page.Keys, err)
 	}
 }

@@ -14,7 +14,9 @@ import (
 // status of a health check. So do requests without a whole response.
 var statusLabels = func() map[int]string {
 	labels := map[int]string{}
-	for _, status := range []int{200, 400, 401, 403, 404, 405, 409, 410, 412, 413, 428, 429, 473, 474, 500, 501, 503, 504, 507, 530} {
+	for _, status := range []int{
+		200, 400, 401, 403, 404, 405, 409, 410, 412, 413, 428, 429, 473, 474, 500, 501, 503, 504, 507, 530,
+	} {
 		labels[status] = strconv.Itoa(status)
 	}
 	return labels
@@ -56,14 +58,19 @@ func (m *requestMetrics) observe(route string, status int, duration time.Duratio
 func (s *Server) Collect(sink metrics.Sink) {
 	s.metrics.requests.Collect(sink)
 	s.metrics.durations.Collect(sink)
-	sink.Gauge("spike_api_waiting_bytes", "Memory of API requests that wait for their client, and of request bodies.", float64(s.budget.load()))
-	sink.Counter("spike_api_too_slow_total", "API requests of slow clients that were canceled to free memory for others.", s.budget.evictions.Load())
+	sink.Gauge("spike_api_waiting_bytes", "Memory of API requests that wait for their client, and of request bodies.",
+		float64(s.budget.load()))
+	sink.Counter("spike_api_too_slow_total",
+		"API requests of slow clients that were canceled to free memory for others.", s.budget.evictions.Load())
 	for class, a := range s.admissions {
 		running, waiting := a.load()
 		name := classes[class].name
-		sink.Gauge("spike_api_requests_running", "API requests in flight, by admission class.", float64(running), "lane", name)
-		sink.Gauge("spike_api_requests_waiting", "API requests that wait for a slot, by admission class.", float64(waiting), "lane", name)
-		sink.Counter("spike_api_requests_refused_total", "API requests that were rejected for lack of a slot.", a.rejected.Load(), "lane", name)
+		sink.Gauge("spike_api_requests_running", "API requests in flight, by admission class.",
+			float64(running), "lane", name)
+		sink.Gauge("spike_api_requests_waiting", "API requests that wait for a slot, by admission class.",
+			float64(waiting), "lane", name)
+		sink.Counter("spike_api_requests_refused_total", "API requests that were rejected for lack of a slot.",
+			a.rejected.Load(), "lane", name)
 	}
 	var connections connlimit.Stats
 	if listener := s.listener.Load(); listener != nil {

@@ -24,7 +24,8 @@ var (
 		Reason:  types.ReasonDraining,
 		Message: "this peer is draining; use another peer",
 	}
-	errOverloaded = secret.Errorf(secret.CodeOverloaded, "too many requests are in flight; retry later or use another peer")
+	errOverloaded = secret.Errorf(secret.CodeOverloaded,
+		"too many requests are in flight; retry later or use another peer")
 )
 
 // ServeHTTP runs the pipeline for one request.

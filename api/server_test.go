@@ -103,7 +103,11 @@ func newAuthority(t *testing.T, domain string) *devca.Authority {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	a, err := devca.Serve(context.Background(), devca.Options{Dir: filepath.Join(dir, "id"), TrustDomain: domain, Logger: slog.New(slog.DiscardHandler)})
+	a, err := devca.Serve(context.Background(), devca.Options{
+		Dir:         filepath.Join(dir, "id"),
+		TrustDomain: domain,
+		Logger:      slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -136,12 +140,30 @@ func newTestServerWithPauses(t *testing.T, pauses *freeze.Detector, prepare func
 	authority := newAuthority(t, nodetest.TrustDomain)
 	domain := []string{nodetest.TrustDomain}
 	records := &blockingAuditLog{held: make(chan struct{})}
-	st := store.New(store.Config{Machine: fsm.New(fsm.Options{}), Keys: sealedKeys{}, AuditLog: records, Logger: slog.New(slog.DiscardHandler)})
-	operators := admin.New(admin.Config{Store: st, KeyManager: struct{ admin.KeyManager }{}, Backup: struct{ admin.Backup }{}, Members: struct{ admin.Members }{}, AuditSearcher: struct{ admin.AuditSearcher }{}})
+	st := store.New(store.Config{
+		Machine:  fsm.New(fsm.Options{}),
+		Keys:     sealedKeys{},
+		AuditLog: records,
+		Logger:   slog.New(slog.DiscardHandler),
+	})
+	operators := admin.New(admin.Config{
+		Store:         st,
+		KeyManager:    struct{ admin.KeyManager }{},
+		Backup:        struct{ admin.Backup }{},
+		Members:       struct{ admin.Members }{},
+		AuditSearcher: struct{ admin.AuditSearcher }{},
+	})
 	domains := secret.TrustDomains{Nexus: domain, Pilot: domain}
 	server := api.New(api.Config{Store: st, Domains: domains, Logger: slog.New(slog.DiscardHandler), Pauses: pauses})
 	health := func() types.Health {
-		return types.Health{Peer: "alone", Formed: true, Synced: true, Initialized: true, Leader: true, LeaderKnown: true}
+		return types.Health{
+			Peer:        "alone",
+			Formed:      true,
+			Synced:      true,
+			Initialized: true,
+			Leader:      true,
+			LeaderKnown: true,
+		}
 	}
 	server.Mount(native.New(native.Config{Store: st, Admin: operators, Domains: domains, Health: health}))
 	server.Mount(spike.New(spike.Config{Store: st, Admin: operators, Domains: domains}))
@@ -248,7 +270,8 @@ func TestUntrustedClientsGetNoResponse(t *testing.T) {
 	}
 	defer plain.Close()
 	fmt.Fprintf(plain, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", types.RouteHealth)
-	if response, err := http.ReadResponse(bufio.NewReader(plain), nil); err == nil && response.StatusCode != http.StatusBadRequest {
+	if response, err := http.ReadResponse(bufio.NewReader(plain), nil); err == nil &&
+		response.StatusCode != http.StatusBadRequest {
 		t.Errorf("plain HTTP: answered with %s", response.Status)
 	}
 }
@@ -263,14 +286,17 @@ func TestConnectionEndsWithItsSVID(t *testing.T) {
 			a := newTestServer(t, nil)
 			config, svid := issueSVID(t, a.authority, "/workload/web", 4*time.Second)
 			var dials int
-			transport := &http.Transport{ForceAttemptHTTP2: http2, DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
-				dials++
-				config := config.Clone()
-				if http2 {
-					config.NextProtos = []string{"h2"}
-				}
-				return (&tls.Dialer{Config: config}).DialContext(ctx, network, address)
-			}}
+			transport := &http.Transport{
+				ForceAttemptHTTP2: http2,
+				DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+					dials++
+					config := config.Clone()
+					if http2 {
+						config.NextProtos = []string{"h2"}
+					}
+					return (&tls.Dialer{Config: config}).DialContext(ctx, network, address)
+				},
+			}
 			defer transport.CloseIdleConnections()
 			get := func() (*http.Response, error) {
 				response, err := (&http.Client{Transport: transport}).Get("https://" + a.address + types.RouteHealth)
@@ -317,8 +343,11 @@ func TestClientOutlivesItsSVID(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	ctx := t.Context()
 	calls := map[string]func(*client.Client) error{
-		"read":   func(c *client.Client) error { _, err := c.List(ctx, types.ListRequest{}); return err },
-		"change": func(c *client.Client) error { _, err := c.Put(ctx, "a", map[string]string{"k": "v"}, nil); return err },
+		"read": func(c *client.Client) error { _, err := c.List(ctx, types.ListRequest{}); return err },
+		"change": func(c *client.Client) error {
+			_, err := c.Put(ctx, "a", map[string]string{"k": "v"}, nil)
+			return err
+		},
 		"health": func(c *client.Client) error { _, err := c.Health(ctx, 0); return err },
 		"status": func(c *client.Client) error { _, err := c.StatusOf(ctx, 0); return err },
 		"watch":  func(c *client.Client) error { _, err := c.Watch(ctx, client.WatchOptions{Path: "a"}); return err },
@@ -330,11 +359,14 @@ func TestClientOutlivesItsSVID(t *testing.T) {
 	var wait sync.WaitGroup
 	for name, call := range calls {
 		var end atomic.Pointer[time.Time]
-		config := &tls.Config{InsecureSkipVerify: true, GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-			fresh, svid := issueSVID(t, c.Authority, nodetest.RolePath("superuser"), 4*time.Second)
-			end.Store(&svid.Certificates[0].NotAfter)
-			return &fresh.Certificates[0], nil
-		}}
+		config := &tls.Config{
+			InsecureSkipVerify: true,
+			GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+				fresh, svid := issueSVID(t, c.Authority, nodetest.RolePath("superuser"), 4*time.Second)
+				end.Store(&svid.Certificates[0].NotAfter)
+				return &fresh.Certificates[0], nil
+			},
+		}
 		app, err := client.New(client.Config{Addresses: c.Addresses(), TLS: config, Timeout: nodetest.Timeout})
 		if err != nil {
 			t.Fatal(err)
@@ -550,32 +582,38 @@ func TestRequestLimits(t *testing.T) {
 		}
 		return response, string(body)
 	}
-	if r, _ := ask("GET / HTTP/1.1\r\nHost: x\r\nX: "+strings.Repeat("x", 32<<10)+"\r\n\r\n", nil); r.StatusCode != http.StatusRequestHeaderFieldsTooLarge {
+	if r, _ := ask("GET / HTTP/1.1\r\nHost: x\r\nX: "+strings.Repeat("x", 32<<10)+"\r\n\r\n",
+		nil); r.StatusCode != http.StatusRequestHeaderFieldsTooLarge {
 		t.Errorf("a header of 32 KiB: %s", r.Status)
 	}
 	if r, _ := ask("GET /\x00 HTTP/1.1\r\nHost: x\r\n\r\n", nil); r.StatusCode != http.StatusBadRequest {
 		t.Errorf("NUL in the target: %s", r.Status)
 	}
 	// A Content-Length above the limit is refused before the body arrives.
-	r, body := ask(fmt.Sprintf("POST %s HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n", types.RouteSecretPut, api.DefaultBodyLimit+1), nil)
+	r, body := ask(fmt.Sprintf("POST %s HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n",
+		types.RouteSecretPut, api.DefaultBodyLimit+1), nil)
 	if r.StatusCode != http.StatusRequestEntityTooLarge || !strings.Contains(body, `"too_large"`) {
 		t.Errorf("a body that is too long: %s %s", r.Status, body)
 	}
 	// Without a Content-Length, the body is read only up to the limit, even if it never ends.
-	r, body = ask(fmt.Sprintf("POST %s HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", types.RouteSecretPut), endlessChunks{})
+	r, body = ask(fmt.Sprintf("POST %s HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n",
+		types.RouteSecretPut), endlessChunks{})
 	if r.StatusCode != http.StatusRequestEntityTooLarge || !r.Close {
 		t.Errorf("a body without end: %s %s", r.Status, body)
 	}
 	// This package answers "OPTIONS *", not net/http.
-	if r, body = ask("OPTIONS * HTTP/1.1\r\nHost: x\r\n\r\n", nil); r.StatusCode != http.StatusServiceUnavailable || body != `{"err":"state_not_ready"}` {
+	if r, body = ask("OPTIONS * HTTP/1.1\r\nHost: x\r\n\r\n", nil); r.StatusCode != http.StatusServiceUnavailable ||
+		body != `{"err":"state_not_ready"}` {
 		t.Errorf("OPTIONS *: %s %s", r.Status, body)
 	}
 	// A URL in absolute form selects the same route. A request with two lengths, as used for
 	// smuggling, is refused.
-	if r, _ = ask("GET https://x"+types.RouteHealth+" HTTP/1.1\r\nHost: y\r\n\r\n", nil); r.StatusCode != http.StatusOK {
+	if r, _ = ask("GET https://x"+types.RouteHealth+" HTTP/1.1\r\nHost: y\r\n\r\n",
+		nil); r.StatusCode != http.StatusOK {
 		t.Errorf("absolute form: %s", r.Status)
 	}
-	if r, _ = ask("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nx", nil); r.StatusCode != http.StatusBadRequest {
+	if r, _ = ask("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nx",
+		nil); r.StatusCode != http.StatusBadRequest {
 		t.Errorf("two lengths: %s", r.Status)
 	}
 }
@@ -613,11 +651,16 @@ func TestSealedPeerRejectsNativeRoutes(t *testing.T) {
 	c := &http.Client{Transport: &http.Transport{TLSClientConfig: config}}
 	defer c.CloseIdleConnections()
 	for route, body := range map[string]string{
-		types.RouteSecretPut: `{"path":"a","values":{}}`, types.RouteSecretGet: `{"path":"a"}`, types.RouteSecretList: `{}`,
-		types.RouteSecretDelete: `{"path":"a"}`, types.RouteSecretUndelete: `{"path":"a"}`, types.RouteSecretDestroy: `{"path":"a"}`,
-		types.RouteSecretPurge: `{"path":"a"}`, types.RouteSecretMetadata: `{"path":"a"}`, types.RoutePolicyPut: `{"name":"a"}`,
-		types.RoutePolicyGet: `{"name":"a"}`, types.RoutePolicyDelete: `{"name":"a"}`, types.RoutePolicyList: `{}`, types.RoutePolicyCheck: `{"path":"a"}`,
-		types.RouteQuotaPut: `{"path":"a","maxSecrets":1}`, types.RouteQuotaDelete: `{"path":"a"}`, types.RouteQuotaList: `{}`,
+		types.RouteSecretPut: `{"path":"a","values":{}}`, types.RouteSecretGet: `{"path":"a"}`,
+		types.RouteSecretList:   `{}`,
+		types.RouteSecretDelete: `{"path":"a"}`, types.RouteSecretUndelete: `{"path":"a"}`,
+		types.RouteSecretDestroy: `{"path":"a"}`,
+		types.RouteSecretPurge:   `{"path":"a"}`, types.RouteSecretMetadata: `{"path":"a"}`,
+		types.RoutePolicyPut: `{"name":"a"}`,
+		types.RoutePolicyGet: `{"name":"a"}`, types.RoutePolicyDelete: `{"name":"a"}`, types.RoutePolicyList: `{}`,
+		types.RoutePolicyCheck: `{"path":"a"}`,
+		types.RouteQuotaPut:    `{"path":"a","maxSecrets":1}`, types.RouteQuotaDelete: `{"path":"a"}`,
+		types.RouteQuotaList: `{}`,
 	} {
 		response, err := c.Post("https://"+a.address+route, "application/json", strings.NewReader(body))
 		if err != nil {
@@ -627,13 +670,20 @@ func TestSealedPeerRejectsNativeRoutes(t *testing.T) {
 		err = json.NewDecoder(response.Body).Decode(&failure)
 		response.Body.Close()
 		if err != nil || response.StatusCode != http.StatusServiceUnavailable || failure.Code != secret.CodeSealed ||
-			response.Header.Get("Retry-After") != "1" || failure.RequestID != response.Header.Get(types.HeaderRequestID) {
+			response.Header.Get("Retry-After") != "1" ||
+			failure.RequestID != response.Header.Get(types.HeaderRequestID) {
 			t.Errorf("%s: %s %+v %v", route, response.Status, failure, err)
 		}
 	}
-	for given, want := range map[string]int{"1": http.StatusServiceUnavailable, "0": http.StatusBadRequest, "-1": http.StatusBadRequest,
-		"1s": http.StatusBadRequest, "99999999999": http.StatusBadRequest} {
-		r, err := http.NewRequest(http.MethodPost, "https://"+a.address+types.RouteSecretGet, strings.NewReader(`{"path":"a"}`))
+	for given, want := range map[string]int{
+		"1":           http.StatusServiceUnavailable,
+		"0":           http.StatusBadRequest,
+		"-1":          http.StatusBadRequest,
+		"1s":          http.StatusBadRequest,
+		"99999999999": http.StatusBadRequest,
+	} {
+		r, err := http.NewRequest(http.MethodPost, "https://"+a.address+types.RouteSecretGet,
+			strings.NewReader(`{"path":"a"}`))
 		if err != nil {
 			t.Fatal(err)
 		}

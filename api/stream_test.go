@@ -78,20 +78,32 @@ func TestStreamsRoundTrip(t *testing.T) {
 		return b
 	}
 	// These errors are found with the first chunk.
-	for about, body := range map[string][]byte{"nothing": nil, "text": []byte("not a stream at all"), "damaged": altered(streamHead + 100), "a header": sealed[:streamHead]} {
-		if _, err := readAndClose(one.DecryptStream(ctx, bytes.NewReader(body))); secret.CodeOf(err) != secret.CodeDecryptFailed {
+	for about, body := range map[string][]byte{
+		"nothing":  nil,
+		"text":     []byte("not a stream at all"),
+		"damaged":  altered(streamHead + 100),
+		"a header": sealed[:streamHead],
+	} {
+		if _, err := readAndClose(one.DecryptStream(ctx,
+			bytes.NewReader(body))); secret.CodeOf(err) != secret.CodeDecryptFailed {
 			t.Errorf("%s: %v", about, err)
 		}
 	}
 	// These errors are found later. The data received so far is only the first part, and the client
 	// knows that.
-	for about, body := range map[string][]byte{"damaged": altered(len(sealed) - 1), "cut": sealed[:len(sealed)-1], "cut between chunks": sealed[:streamHead+30*(streamChunk+16)], "more": append(bytes.Clone(sealed), 0)} {
+	for about, body := range map[string][]byte{
+		"damaged":            altered(len(sealed) - 1),
+		"cut":                sealed[:len(sealed)-1],
+		"cut between chunks": sealed[:streamHead+30*(streamChunk+16)],
+		"more":               append(bytes.Clone(sealed), 0),
+	} {
 		got, err := readAndClose(one.DecryptStream(ctx, bytes.NewReader(body)))
 		if secret.CodeOf(err) != secret.CodeUnavailable || !bytes.HasPrefix(plain, got) || len(got) == len(plain) {
 			t.Errorf("%s: %d bytes, %v", about, len(got), err)
 		}
 		for _, http2 := range []bool{false, true} {
-			response, err := transcript.HTTPClient(t, c, transcript.Callers["lite"], http2).Post(c.Address(0)+types.RouteCipherDecrypt, octets, bytes.NewReader(body))
+			response, err := transcript.HTTPClient(t, c, transcript.Callers["lite"], http2).Post(c.Address(0)+
+				types.RouteCipherDecrypt, octets, bytes.NewReader(body))
 			if err != nil {
 				continue // aborted before the client read the headers
 			}
@@ -150,7 +162,8 @@ func TestStreamsRoundTrip(t *testing.T) {
 			t.Errorf("%s: %s", about, response.Status)
 		}
 	}
-	if answer := http10(t, c.Address(0), c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID)); !strings.Contains(answer, " 400 ") {
+	if answer := http10(t, c.Address(0),
+		c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID)); !strings.Contains(answer, " 400 ") {
 		t.Errorf("HTTP/1.0: %s", answer)
 	}
 	// Each stream is recorded once, before its answer. Refusals are recorded too.
@@ -166,7 +179,8 @@ func http10(t *testing.T, address string, config *tls.Config) string {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	fmt.Fprintf(conn, "POST %s HTTP/1.0\r\nContent-Type: %s\r\nContent-Length: 1\r\n\r\nx", types.RouteCipherEncrypt, octets)
+	fmt.Fprintf(conn, "POST %s HTTP/1.0\r\nContent-Type: %s\r\nContent-Length: 1\r\n\r\nx",
+		types.RouteCipherEncrypt, octets)
 	answer, _ := io.ReadAll(conn)
 	return string(answer)
 }
@@ -251,8 +265,12 @@ func TestStreamsEndWithTheirRight(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	ctx := context.Background()
 	su := c.Client(nodetest.RolePath("superuser"))
-	if _, err := su.PutPolicy(ctx, types.Policy{Name: "cipher", SPIFFEID: exactly("spiffe://" + nodetest.TrustDomain + transcript.Callers["web"]),
-		Path: exactly(string(secret.SystemCipher)), Permissions: []string{"execute"}}); err != nil {
+	if _, err := su.PutPolicy(ctx, types.Policy{
+		Name:        "cipher",
+		SPIFFEID:    exactly("spiffe://" + nodetest.TrustDomain + transcript.Callers["web"]),
+		Path:        exactly(string(secret.SystemCipher)),
+		Permissions: []string{"execute"},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	var streams []*openStream
@@ -285,7 +303,11 @@ func TestSlowStreamsAreBounded(t *testing.T) {
 	t.Cleanup(api.SetStreamDefaults(3, 2, timeout, others)) // not parallel: it changes shared defaults
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	quick := func(caller string) *client.Client {
-		cl, err := client.New(client.Config{Addresses: []string{c.Address(0)}, TLS: c.IdentitySource(transcript.Callers[caller]).Client(nodetest.AllowAnyID), Timeout: time.Second})
+		cl, err := client.New(client.Config{
+			Addresses: []string{c.Address(0)},
+			TLS:       c.IdentitySource(transcript.Callers[caller]).Client(nodetest.AllowAnyID),
+			Timeout:   time.Second,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -319,7 +341,8 @@ func TestSlowStreamsAreBounded(t *testing.T) {
 	answer.Close()
 
 	first, second := begin(t, lite), begin(t, lite)
-	if _, err := readAndClose(lite.EncryptStream(context.Background(), strings.NewReader("x"))); secret.CodeOf(err) != secret.CodeOverloaded {
+	if _, err := readAndClose(lite.EncryptStream(context.Background(),
+		strings.NewReader("x"))); secret.CodeOf(err) != secret.CodeOverloaded {
 		// The running streams may already have been ended for inactivity.
 		select {
 		case <-first.done:
@@ -362,7 +385,8 @@ func TestStreamsGoToAnotherPeer(t *testing.T) {
 		t.Errorf("%d bytes, %v", len(got), err)
 	}
 	lost := errors.New("the disk is gone")
-	if _, err := readAndClose(cl.EncryptStream(context.Background(), io.MultiReader(bytes.NewReader(plain), iotest.ErrReader(lost)))); err == nil {
+	if _, err := readAndClose(cl.EncryptStream(context.Background(),
+		io.MultiReader(bytes.NewReader(plain), iotest.ErrReader(lost)))); err == nil {
 		t.Error("an input that failed gave a whole stream")
 	}
 }
@@ -375,7 +399,11 @@ func TestSlowStreamsOutlastDraining(t *testing.T) {
 	drained := (c.WaitLeader() + 1) % 3
 	s := begin(t, c.Client(transcript.Callers["lite"], drained))
 	c.Node(drained).SetDraining(true)
-	impatient, err := client.New(client.Config{Addresses: []string{c.Address(drained)}, TLS: c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID), Timeout: time.Second})
+	impatient, err := client.New(client.Config{
+		Addresses: []string{c.Address(drained)},
+		TLS:       c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID),
+		Timeout:   time.Second,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -401,7 +429,8 @@ func TestSlowStreamsOutlastDraining(t *testing.T) {
 func TestStreamsLeaveAPeerThatHangs(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
-	l := tls.NewListener(nodetest.Listen(t, "127.0.0.1:0"), c.IdentitySource("/spike/nexus/nexus-9").Server(nodetest.AllowAnyID, "http/1.1"))
+	l := tls.NewListener(nodetest.Listen(t, "127.0.0.1:0"),
+		c.IdentitySource("/spike/nexus/nexus-9").Server(nodetest.AllowAnyID, "http/1.1"))
 	got := make(chan string, 1)
 	go func() {
 		conn, err := l.Accept()
@@ -413,8 +442,12 @@ func TestStreamsLeaveAPeerThatHangs(t *testing.T) {
 		got <- string(all)
 	}()
 	t.Cleanup(func() { l.Close() })
-	cl, err := client.New(client.Config{Addresses: []string{"https://" + l.Addr().String(), c.Address(0)}, TLS: c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID),
-		AttemptTimeout: 3 * time.Second, Timeout: nodetest.Timeout})
+	cl, err := client.New(client.Config{
+		Addresses:      []string{"https://" + l.Addr().String(), c.Address(0)},
+		TLS:            c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID),
+		AttemptTimeout: 3 * time.Second,
+		Timeout:        nodetest.Timeout,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

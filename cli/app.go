@@ -159,8 +159,15 @@ func withRoleHint(err error, role string) error {
 		return err
 	}
 	one, _, _ := strings.Cut(role, ",")
-	return hintedError{&secret.Error{Code: secret.CodeDenied, Message: "this operation requires the role " + role + ", which no policy can grant", Cause: err},
-		"use an identity with that role (SPIFFE_ENDPOINT_SOCKET); for a cluster started by 'spikectl dev up': eval \"$(spikectl dev env --role " + one + ")\""}
+	return hintedError{
+		&secret.Error{
+			Code:    secret.CodeDenied,
+			Message: "this operation requires the role " + role + ", which no policy can grant",
+			Cause:   err,
+		},
+		"use an identity with that role (SPIFFE_ENDPOINT_SOCKET); for a cluster started by 'spikectl dev up': " +
+			"eval \"$(spikectl dev env --role " + one + ")\"",
+	}
 }
 
 func hintFor(err error) string {
@@ -170,21 +177,27 @@ func hintFor(err error) string {
 	}
 	switch secret.CodeOf(err) {
 	case secret.CodeSealed:
-		return "see 'spikectl status'; a sealed peer unseals automatically from the Keepers, with 'spikectl operator restore FILE --identity KEY', or, if an operator sealed it, after 'spikectl operator unseal'"
+		return "see 'spikectl status'; a sealed peer unseals automatically from the Keepers, with " +
+			"'spikectl operator restore FILE --identity KEY', or, if an operator sealed it, after " +
+			"'spikectl operator unseal'"
 	case secret.CodeUnavailable:
 		switch remote := (*secret.Error)(nil); {
 		case errors.As(err, &remote) && remote.Reason == client.ReasonNoSuchHost:
 			return "check --address and SPIKE_NEXUS_API_URLS: this name does not resolve here"
 		case errors.As(err, &remote) && remote.Reason == types.ReasonDraining:
-			return "list more peers (--address, SPIKE_NEXUS_API_URLS), or undo the drain: 'spikectl cluster drain ID --undo'"
+			return "list more peers (--address, SPIKE_NEXUS_API_URLS), or undo the drain: " +
+				"'spikectl cluster drain ID --undo'"
 		case errors.Is(err, http.ErrSchemeMismatch) || errors.As(err, new(tls.RecordHeaderError)):
 			return "the server at that address does not speak TLS: check that --address is the API address of a peer"
 		case isUntrustedPeerError(err):
-			return "the server belongs to another cluster or trust domain: check --address, --trust-root and which identity you use (SPIFFE_ENDPOINT_SOCKET)"
+			return "the server belongs to another cluster or trust domain: " +
+				"check --address, --trust-root and which identity you use (SPIFFE_ENDPOINT_SOCKET)"
 		}
-		return "see 'spikectl status', which works without a leader; to elect a leader, a majority of the peers must be up"
+		return "see 'spikectl status', which works without a leader; to elect a leader, a majority of the peers " +
+			"must be up"
 	case secret.CodeCompacted:
-		return "start over: list or read what you need with --format json, then watch --after the \"index\" of that response"
+		return "start over: list or read what you need with --format json, then watch --after the \"index\" of that " +
+			"response"
 	case secret.CodeDenied:
 		return "check which identity you use (SPIFFE_ENDPOINT_SOCKET) and the policies ('spikectl policy list')"
 	}
@@ -211,17 +224,50 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 		HideVersion:          true,
 		EnableBashCompletion: true,
 		ExitErrHandler:       func(*cli.Context, error) {},
-		OnUsageError:         func(_ *cli.Context, err error, _ bool) error { return usageErrorf("%w; see spikectl --help", err) },
+		OnUsageError: func(_ *cli.Context, err error, _ bool) error {
+			return usageErrorf("%w; see spikectl --help", err)
+		},
 		Flags: []cli.Flag{
-			&cli.StringSliceFlag{Name: "address", Aliases: []string{"a"}, EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"}, Usage: "API `ADDRESS` of a peer, https://host:port; several are tried in order"},
-			&cli.StringFlag{Name: "socket", EnvVars: []string{identity.SocketEnv}, Usage: "SPIFFE Workload API `ADDRESS`, which provides your identity"},
-			&cli.StringFlag{Name: "spiffe-id", EnvVars: []string{"SPIKE_SPIFFE_ID"}, Usage: "SPIFFE `ID` to use if the SPIFFE agent provides several"},
-			&cli.StringFlag{Name: "trust-root", EnvVars: []string{"SPIKE_TRUST_ROOT_NEXUS", "SPIKE_TRUST_ROOT"}, Value: "spike.ist", Usage: "trust `DOMAINS` of Nexus peers and gateways"},
-			&cli.StringFlag{Name: "format", Aliases: []string{"f"}, EnvVars: []string{"SPIKE_FORMAT"}, Value: "table", Usage: "output `FORMAT`: table, json or yaml"},
-			&cli.DurationFlag{Name: "timeout", Value: 30 * time.Second, Usage: "timeout for the command, as a `DURATION`"},
+			&cli.StringSliceFlag{
+				Name:    "address",
+				Aliases: []string{"a"},
+				EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"},
+				Usage:   "API `ADDRESS` of a peer, https://host:port; several are tried in order",
+			},
+			&cli.StringFlag{
+				Name:    "socket",
+				EnvVars: []string{identity.SocketEnv},
+				Usage:   "SPIFFE Workload API `ADDRESS`, which provides your identity",
+			},
+			&cli.StringFlag{
+				Name:    "spiffe-id",
+				EnvVars: []string{"SPIKE_SPIFFE_ID"},
+				Usage:   "SPIFFE `ID` to use if the SPIFFE agent provides several",
+			},
+			&cli.StringFlag{
+				Name:    "trust-root",
+				EnvVars: []string{"SPIKE_TRUST_ROOT_NEXUS", "SPIKE_TRUST_ROOT"},
+				Value:   "spike.ist",
+				Usage:   "trust `DOMAINS` of Nexus peers and gateways",
+			},
+			&cli.StringFlag{
+				Name:    "format",
+				Aliases: []string{"f"},
+				EnvVars: []string{"SPIKE_FORMAT"},
+				Value:   "table",
+				Usage:   "output `FORMAT`: table, json or yaml",
+			},
+			&cli.DurationFlag{
+				Name:  "timeout",
+				Value: 30 * time.Second,
+				Usage: "timeout for the command, as a `DURATION`",
+			},
 		},
 		Commands: []*cli.Command{
-			secretCommand(), policyCommand(), quotaCommand(), whoamiCommand(), canICommand(), runCommand(), cipherCommand(), objectCommand(), statusCommand(), doctorCommand(), clusterCommand(), bootstrapCommand(), keyCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(), devCommand(), completionCommand(), versionCommand(),
+			secretCommand(), policyCommand(), quotaCommand(), whoamiCommand(), canICommand(), runCommand(),
+			cipherCommand(), objectCommand(), statusCommand(), doctorCommand(), clusterCommand(), bootstrapCommand(),
+			keyCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(),
+			devCommand(), completionCommand(), versionCommand(),
 		},
 		Action: func(c *cli.Context) error {
 			if c.NArg() > 0 {
@@ -333,7 +379,8 @@ func connectWithoutTimeout(c *cli.Context) (cl *client.Client, ctx context.Conte
 		addresses = splitCommaList([]string{os.Getenv("SPIKE_NEXUS_API_URL")})
 	}
 	if len(addresses) == 0 {
-		return nil, nil, nil, usageErrorf("no peer address is configured: set SPIKE_NEXUS_API_URLS or --address; for a cluster started by 'spikectl dev up': eval \"$(spikectl dev env)\"")
+		return nil, nil, nil, usageErrorf("no peer address is configured: set SPIKE_NEXUS_API_URLS or --address; " +
+			"for a cluster started by 'spikectl dev up': eval \"$(spikectl dev env)\"")
 	}
 	source, err := openIdentity(c)
 	if err != nil {
@@ -366,17 +413,24 @@ func openIdentity(c *cli.Context) (*identity.Source, error) {
 		return nil, err
 	}
 	own := func(id spiffeid.ID) bool { return c.String("spiffe-id") == "" || c.String("spiffe-id") == id.String() }
-	return identity.Open(c.Context, identity.Options{Socket: c.String("socket"), Timeout: min(10*time.Second, c.Duration("timeout")), IsOwnID: own, FailFast: true})
+	return identity.Open(c.Context, identity.Options{
+		Socket:   c.String("socket"),
+		Timeout:  min(10*time.Second, c.Duration("timeout")),
+		IsOwnID:  own,
+		FailFast: true,
+	})
 }
 
 // isUntrustedPeerError reports whether this side and the peer do not trust each other's certificates.
 func isUntrustedPeerError(err error) bool {
 	var alert tls.AlertError
 	var remote *net.OpError
-	if e := (*secret.Error)(nil); errors.As(err, &e) && e.Cause != nil && strings.Contains(e.Cause.Error(), "x509svid: ") { // go-spiffe has no type for this error
+	if e := (*secret.Error)(nil); errors.As(err, &e) && e.Cause != nil &&
+		strings.Contains(e.Cause.Error(), "x509svid: ") { // go-spiffe has no type for this error
 		return true
 	}
-	return errors.Is(err, identity.ErrNotNexus) || errors.As(err, &alert) || errors.As(err, &remote) && remote.Op == "remote error" ||
+	return errors.Is(err, identity.ErrNotNexus) || errors.As(err, &alert) ||
+		errors.As(err, &remote) && remote.Op == "remote error" ||
 		errors.As(err, new(x509.UnknownAuthorityError))
 }
 
@@ -406,7 +460,8 @@ func checkSocket(address string) error {
 	}
 	conn, err := net.DialTimeout("unix", path, time.Second)
 	if err != nil {
-		return fmt.Errorf("%w: no SPIFFE agent is listening on the socket %s; set SPIFFE_ENDPOINT_SOCKET or --socket", identity.ErrUnavailable, path)
+		return fmt.Errorf("%w: no SPIFFE agent is listening on the socket %s; set SPIFFE_ENDPOINT_SOCKET or --socket",
+			identity.ErrUnavailable, path)
 	}
 	return conn.Close()
 }
@@ -422,7 +477,9 @@ type dialer func() (*client.Client, context.Context, error)
 // with the command's first argument.
 func withClient(do clientAction) cli.ActionFunc { return withConnection(connect, do) }
 
-func withConnection(connect func(*cli.Context) (*client.Client, context.Context, func(), error), do clientAction) cli.ActionFunc {
+func withConnection(
+	connect func(*cli.Context) (*client.Client, context.Context, func(), error), do clientAction,
+) cli.ActionFunc {
 	return func(c *cli.Context) (err error) {
 		if err := checkFormat(c); err != nil {
 			return err
@@ -466,7 +523,9 @@ func versionCommand() *cli.Command {
 		if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
 			return err
 		}
-		return printResult(c, map[string]string{"version": version.Release}, func(w io.Writer) { fmt.Fprintln(w, version.Release) })
+		return printResult(c, map[string]string{"version": version.Release}, func(w io.Writer) {
+			fmt.Fprintln(w, version.Release)
+		})
 	}}
 }
 

@@ -15,28 +15,47 @@ import (
 
 func auditCommand() *cli.Command {
 	return &cli.Command{Name: "audit", Usage: "work with audit logs", Subcommands: []*cli.Command{
-		{Name: "verify", Usage: "verify the hash chain of a peer's audit log, in its directory, in an archive, or both", ArgsUsage: "[DIRECTORY]",
-			Description: "Exit status 2 means that verification failed. Records that were written after\nthe anchored point (the last second, or 1,024 records) could be rewritten without detection.\n" +
-				"--archive verifies the archived logs of all peers. With DIRECTORY, it also checks that the local log matches and continues the archived one.",
+		{
+			Name:      "verify",
+			Usage:     "verify the hash chain of a peer's audit log, in its directory, in an archive, or both",
+			ArgsUsage: "[DIRECTORY]",
+			Description: "Exit status 2 means that verification failed. Records that were written after\n" +
+				"the anchored point (the last second, or 1,024 records) could be rewritten without detection.\n" +
+				"--archive verifies the archived logs of all peers. With DIRECTORY, it also checks that the local " +
+				"log matches and continues the archived one.",
 			Flags: append([]cli.Flag{
 				&cli.StringFlag{Name: "peer", Usage: "`NAME` of the peer that the audit log must belong to"},
-				&cli.StringFlag{Name: "anchor", Usage: "`COUNT:HEAD` that the log must contain, from 'spikectl status --format json'"},
-				&cli.BoolFlag{Name: "cluster", Usage: "fetch the audit anchor (the expected end of the log) from the cluster"},
+				&cli.StringFlag{
+					Name:  "anchor",
+					Usage: "`COUNT:HEAD` that the log must contain, from 'spikectl status --format json'",
+				},
+				&cli.BoolFlag{
+					Name:  "cluster",
+					Usage: "fetch the audit anchor (the expected end of the log) from the cluster",
+				},
 				&cli.StringFlag{Name: "archive", Usage: "`URL` of an archive, as for the snapshot commands"},
 				&cli.StringFlag{Name: "cluster-id", Usage: "`ID` of the cluster, when the archive holds several"},
 			}, shareFlags()...),
-			Action: verifyAudit},
-		{Name: "search", Usage: "search the audit logs of all peers by secret path or caller identity (role auditor or superuser)",
-			Description: "Records that the peers no longer have are read from the archive. Superusers see the names of secrets, and so do\n" +
+			Action: verifyAudit,
+		},
+		{
+			Name:  "search",
+			Usage: "search the audit logs of all peers by secret path or caller identity (role auditor or superuser)",
+			Description: "Records that the peers no longer have are read from the archive. " +
+				"Superusers see the names of secrets, and so do\n" +
 				"auditors with the right list on spike/system/secret. With --format json each record is one line.\n" +
 				"Exit status 2 means that a part of the period could not be searched.",
 			Flags: []cli.Flag{
 				&cli.StringFlag{Name: "path", Usage: "`PATH` of a secret, or of a folder above secrets"},
 				&cli.StringFlag{Name: "identity", Usage: "`SPIFFE-ID` of the caller"},
-				&cli.StringFlag{Name: "since", Usage: "start `TIME`, such as 2006-01-02T15:04:05Z, or an age, such as 24h or 7d"},
+				&cli.StringFlag{
+					Name:  "since",
+					Usage: "start `TIME`, such as 2006-01-02T15:04:05Z, or an age, such as 24h or 7d",
+				},
 				&cli.StringFlag{Name: "until", Usage: "end `TIME`, in the same format as --since (default: now)"},
 			},
-			Action: withConnection(connectWithoutTimeout, searchAudit)},
+			Action: withConnection(connectWithoutTimeout, searchAudit),
+		},
 	}}
 }
 
@@ -47,12 +66,15 @@ func verifyAudit(c *cli.Context) error {
 	if err := errors.Join(checkFormat(c), checkArgCount(c, 1, 1)); err != nil {
 		return err
 	}
-	report, anchor, err := verifyAuditLog(c, func(anchor *audit.Anchor) (audit.Report, error) { return audit.Verify(c.Args().First(), anchor) })
+	report, anchor, err := verifyAuditLog(c, func(anchor *audit.Anchor) (audit.Report, error) {
+		return audit.Verify(c.Args().First(), anchor)
+	})
 	if err != nil {
 		return err
 	}
 	err = printResult(c, report, func(w io.Writer) {
-		fmt.Fprintf(w, "peer %s: %d records in %s, %s to %s\n", report.Peer, report.Records, pluralize(report.Files, "file"), formatTime(report.From), formatTime(report.To))
+		fmt.Fprintf(w, "peer %s: %d records in %s, %s to %s\n", report.Peer, report.Records,
+			pluralize(report.Files, "file"), formatTime(report.From), formatTime(report.To))
 		printDenialCounts(w, report)
 		printFindings(w, report.Findings)
 		printChainVerdict(w, report, anchor)
@@ -61,7 +83,9 @@ func verifyAudit(c *cli.Context) error {
 }
 
 // verifyAuditLog verifies a log in a directory, against the anchor that the flags select.
-func verifyAuditLog(c *cli.Context, verify func(*audit.Anchor) (audit.Report, error)) (report audit.Report, anchor *audit.Anchor, err error) {
+func verifyAuditLog(
+	c *cli.Context, verify func(*audit.Anchor) (audit.Report, error),
+) (report audit.Report, anchor *audit.Anchor, err error) {
 	if report, err = verify(nil); err != nil {
 		return report, nil, err
 	}
@@ -76,7 +100,10 @@ func verifyAuditLog(c *cli.Context, verify func(*audit.Anchor) (audit.Report, er
 		}
 	}
 	if want := c.String("peer"); want != "" && want != report.Peer {
-		report.Findings = append(report.Findings, audit.Finding{Kind: audit.FindingForeign, Detail: fmt.Sprintf("the audit log belongs to peer %q, not to %q", report.Peer, want)})
+		report.Findings = append(report.Findings, audit.Finding{
+			Kind:   audit.FindingForeign,
+			Detail: fmt.Sprintf("the audit log belongs to peer %q, not to %q", report.Peer, want),
+		})
 	}
 	report.Findings = append([]audit.Finding{}, report.Findings...) // a list in JSON, even if it is empty
 	return report, anchor, nil
@@ -107,10 +134,12 @@ func printFindings(w io.Writer, list []audit.Finding) {
 // printDenialCounts prints what a report says about refusals that have no record each.
 func printDenialCounts(w io.Writer, report audit.Report) {
 	if report.SeriesDenials > 0 {
-		fmt.Fprintf(w, "%d repeated denials were counted instead of being recorded individually\n", report.SeriesDenials)
+		fmt.Fprintf(w, "%d repeated denials were counted instead of being recorded individually\n",
+			report.SeriesDenials)
 	}
 	if report.OpenSeries > 0 {
-		fmt.Fprintf(w, "%s of repeated denials without a final count: still open, or the peer crashed\n", pluralizeAs(report.OpenSeries, "series", "series"))
+		fmt.Fprintf(w, "%s of repeated denials without a final count: still open, or the peer crashed\n",
+			pluralizeAs(report.OpenSeries, "series", "series"))
 	}
 }
 
@@ -188,7 +217,10 @@ func verifyAuditArchive(c *cli.Context) error {
 		if peer != "" {
 			what = fmt.Sprintf("no audit log of the peer %q", peer)
 		}
-		return markRemote(hintedError{fmt.Errorf("the archive holds %s", what), "an unsealed peer archives its audit files within a minute (audit-archive-every); see 'spikectl status'"})
+		return markRemote(hintedError{
+			fmt.Errorf("the archive holds %s", what),
+			"an unsealed peer archives its audit files within a minute (audit-archive-every); see 'spikectl status'",
+		})
 	}
 	if dir != "" {
 		row := &document.Peers[0]
@@ -227,7 +259,9 @@ func (d auditArchiveReport) print(w io.Writer) {
 		if r := p.Archived; r == nil {
 			fmt.Fprintf(w, "peer %s: no audit records in the archive\n", p.Peer)
 		} else {
-			fmt.Fprintf(w, "peer %s: %d records to number %d in %s of incarnation %s, %s to %s\n", p.Peer, r.Records, r.Count, pluralize(r.Files, "object"), joinNumbers(p.Incarnations), formatTime(r.From), formatTime(r.To))
+			fmt.Fprintf(w, "peer %s: %d records to number %d in %s of incarnation %s, %s to %s\n", p.Peer, r.Records,
+				r.Count, pluralize(r.Files, "object"), joinNumbers(p.Incarnations), formatTime(r.From),
+				formatTime(r.To))
 			printDenialCounts(w, *r)
 			printFindings(w, r.Findings)
 			seen, _, _ := strings.Cut(p.Anchor, ":")
@@ -236,13 +270,16 @@ func (d auditArchiveReport) print(w io.Writer) {
 			case r.Anchored:
 				fmt.Fprintf(w, "  the archived hash chain is intact and contains the anchored point, record %s\n", seen)
 			case seen != "":
-				fmt.Fprintf(w, "  the archived hash chain is intact, but ends before the anchored point, record %s; the newest records are in the peer's local log\n", seen)
+				fmt.Fprintf(w, "  the archived hash chain is intact, but ends before the anchored point, record %s; "+
+					"the newest records are in the peer's local log\n", seen)
 			default:
-				fmt.Fprintln(w, "  the archived hash chain is intact; missing newest objects cannot be detected without an anchor")
+				fmt.Fprintln(w,
+					"  the archived hash chain is intact; missing newest objects cannot be detected without an anchor")
 			}
 		}
 		if r := p.Local; r != nil {
-			fmt.Fprintf(w, "  local log: %d records to number %d in %s, %s to %s\n", r.Records, r.Count, pluralize(r.Files, "file"), formatTime(r.From), formatTime(r.To))
+			fmt.Fprintf(w, "  local log: %d records to number %d in %s, %s to %s\n",
+				r.Records, r.Count, pluralize(r.Files, "file"), formatTime(r.From), formatTime(r.To))
 			printDenialCounts(w, *r)
 			printFindings(w, r.Findings)
 			fmt.Fprint(w, "  ")
@@ -283,7 +320,9 @@ func anchorFromFlags(c *cli.Context, peer string) (*audit.Anchor, error) {
 			return nil, usageErrorf("the cluster has no audit anchor for the peer %q", peer)
 		}
 		if status.Stale {
-			fmt.Fprintf(c.App.ErrWriter, "the audit anchor may be stale: %s cannot reach a majority of the peers; retry later, or pass the newest known anchor with --anchor\n", status.RespondingPeer)
+			fmt.Fprintf(c.App.ErrWriter,
+				"the audit anchor may be stale: %s cannot reach a majority of the peers; "+
+					"retry later, or pass the newest known anchor with --anchor\n", status.RespondingPeer)
 		}
 	}
 	if text == "" {

@@ -53,11 +53,13 @@ func TestAuditVerifyFindsForgeries(t *testing.T) {
 			return append(append(bytes.Join(lines[:5], nil), 0, 0, '\n'), lines[len(lines)-1]...)
 		},
 		"cut, with the real end behind a line that is too long": func(lines [][]byte) []byte {
-			return append(append(bytes.Join(lines[:5], nil), strings.Repeat("\x00", 80<<10)+"\n"...), lines[len(lines)-1]...)
+			return append(append(bytes.Join(lines[:5], nil), strings.Repeat("\x00", 80<<10)+"\n"...),
+				lines[len(lines)-1]...)
 		},
 		"spliced": func(lines [][]byte) []byte { return bytes.Join(append(lines[:4:4], lines[6:]...), nil) },
 		"spliced and chained again, with the real end behind a hole": func(lines [][]byte) []byte {
-			return append(append(recomputeHashChain(t, append(lines[:4:4], lines[6:]...)), 0, '\n'), lines[len(lines)-1]...)
+			return append(append(recomputeHashChain(t, append(lines[:4:4], lines[6:]...)), 0, '\n'),
+				lines[len(lines)-1]...)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -68,7 +70,11 @@ func TestAuditVerifyFindsForgeries(t *testing.T) {
 				t.Fatal(err)
 			}
 			for i := range 12 {
-				if err := log.Append(audit.Record{Op: "secret.get", Caller: fmt.Sprintf("spiffe://example.org/app/%d", i), Decision: audit.DecisionAllow}, false); err != nil {
+				if err := log.Append(audit.Record{
+					Op:       "secret.get",
+					Caller:   fmt.Sprintf("spiffe://example.org/app/%d", i),
+					Decision: audit.DecisionAllow,
+				}, false); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -80,7 +86,8 @@ func TestAuditVerifyFindsForgeries(t *testing.T) {
 			verify := func(want int) string {
 				t.Helper()
 				var out, errs bytes.Buffer
-				if got := cli.Main(t.Context(), []string{"audit", "verify", "--anchor", anchor.String(), dir}, strings.NewReader(""), &out, &errs); got != want {
+				if got := cli.Main(t.Context(), []string{"audit", "verify", "--anchor", anchor.String(), dir},
+					strings.NewReader(""), &out, &errs); got != want {
 					t.Fatalf("status %d, want %d: %s%s", got, want, &out, &errs)
 				}
 				return out.String()

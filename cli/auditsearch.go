@@ -27,7 +27,8 @@ func searchAudit(c *cli.Context, dial dialer) error {
 	case q.Path == "" && q.Identity == "":
 		return usageErrorf("specify --path, --identity, or both")
 	case strings.HasSuffix(q.Path, "*"):
-		return usageErrorf("--path does not accept patterns: specify a folder, such as tenants/acme/, to find all secrets below it")
+		return usageErrorf(
+			"--path does not accept patterns: specify a folder, such as tenants/acme/, to find all secrets below it")
 	case c.String("since") == "":
 		return usageErrorf("--since is required, because searching entire audit logs can be slow")
 	}
@@ -84,7 +85,8 @@ func parseTimeOrAge(flag, text string, now time.Time) (time.Time, error) {
 	}
 	at, err := time.Parse(time.RFC3339, text)
 	if err != nil {
-		return at, usageErrorf("--%s %q is neither a time such as 2006-01-02T15:04:05Z nor a duration such as 24h or 7d",
+		return at, usageErrorf(
+			"--%s %q is neither a time such as 2006-01-02T15:04:05Z nor a duration such as 24h or 7d",
 			flag, text)
 	}
 	return at, nil
@@ -139,13 +141,15 @@ func quoteIfUnprintable(text string) string {
 var auditGapMessages = map[string]string{
 	types.GapUnreachable: "the peer is not responding; search again when it is back",
 	types.GapRemoved:     "the peer is no longer a member, and these records exist only in its data directory",
-	types.GapMoved:       "the audit files are in neither the peer's directory nor the archive; put them back and search again",
-	types.GapLost:        "the peer's audit log was truncated or lost, and its last records are not in the archive",
-	types.GapDamaged:     "the audit log is damaged; 'spikectl audit verify DIRECTORY' shows where",
-	types.GapArchive:     "failed to read the archive; search again on an unsealed peer",
-	types.GapUnconfirmed: "the peer has not yet checked its audit log against the cluster's anchor; search again when it is ready",
-	types.GapRestored:    "the cluster was restored, so only the archived files of earlier audit logs were searched",
-	types.GapName:        "the name in this record could not be decrypted; search again",
+	types.GapMoved: "the audit files are in neither the peer's directory nor the archive; " +
+		"put them back and search again",
+	types.GapLost:    "the peer's audit log was truncated or lost, and its last records are not in the archive",
+	types.GapDamaged: "the audit log is damaged; 'spikectl audit verify DIRECTORY' shows where",
+	types.GapArchive: "failed to read the archive; search again on an unsealed peer",
+	types.GapUnconfirmed: "the peer has not yet checked its audit log against the cluster's anchor; " +
+		"search again when it is ready",
+	types.GapRestored: "the cluster was restored, so only the archived files of earlier audit logs were searched",
+	types.GapName:     "the name in this record could not be decrypted; search again",
 }
 
 func formatAuditGap(g types.AuditGap) string {

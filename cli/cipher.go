@@ -24,12 +24,30 @@ const (
 
 func cipherCommand() *cli.Command {
 	file := &cli.StringFlag{Name: "file", Usage: "read `FILE` instead of standard input"}
-	out := &cli.StringFlag{Name: "out", Aliases: []string{"o"}, Usage: "write `FILE` (mode 0600) instead of standard output"}
+	out := &cli.StringFlag{
+		Name:    "out",
+		Aliases: []string{"o"},
+		Usage:   "write `FILE` (mode 0600) instead of standard output",
+	}
 	stream := &cli.BoolFlag{Name: "stream", Usage: "process input of any length as a stream of raw bytes"}
-	return &cli.Command{Name: "cipher", Usage: "encrypt and decrypt data without storing it", Subcommands: []*cli.Command{
-		{Name: "encrypt", Usage: "encrypt under the cluster's cipher key: up to 64 KiB, or any length with --stream", Flags: []cli.Flag{file, out, stream}, Action: bufferedOrStreamAction(encrypt, (*client.Client).EncryptStream)},
-		{Name: "decrypt", Usage: "decrypt the output of 'cipher encrypt'", Flags: []cli.Flag{file, out, stream}, Action: bufferedOrStreamAction(decrypt, (*client.Client).DecryptStream)},
-	}}
+	return &cli.Command{
+		Name:  "cipher",
+		Usage: "encrypt and decrypt data without storing it",
+		Subcommands: []*cli.Command{
+			{
+				Name:   "encrypt",
+				Usage:  "encrypt under the cluster's cipher key: up to 64 KiB, or any length with --stream",
+				Flags:  []cli.Flag{file, out, stream},
+				Action: bufferedOrStreamAction(encrypt, (*client.Client).EncryptStream),
+			},
+			{
+				Name:   "decrypt",
+				Usage:  "decrypt the output of 'cipher encrypt'",
+				Flags:  []cli.Flag{file, out, stream},
+				Action: bufferedOrStreamAction(decrypt, (*client.Client).DecryptStream),
+			},
+		},
+	}
 }
 
 func encrypt(c *cli.Context, dial dialer) error {
@@ -45,12 +63,17 @@ func encrypt(c *cli.Context, dial dialer) error {
 		Nonce      []byte `json:"nonce"`
 		Ciphertext []byte `json:"ciphertext"`
 	}
-	if err := cl.CallSpike(ctx, types.SpikeRouteEncrypt, "", map[string][]byte{"plaintext": plain}, &response); err != nil {
+	if err := cl.CallSpike(ctx, types.SpikeRouteEncrypt, "", map[string][]byte{"plaintext": plain},
+		&response); err != nil {
 		return err
 	}
 	framed := append(append([]byte{cipherVersion}, response.Nonce...), response.Ciphertext...)
 	if c.String("format") != "table" {
-		return printResult(c, map[string]any{"version": cipherVersion, "nonce": response.Nonce, "ciphertext": response.Ciphertext}, nil)
+		return printResult(c, map[string]any{
+			"version":    cipherVersion,
+			"nonce":      response.Nonce,
+			"ciphertext": response.Ciphertext,
+		}, nil)
 	}
 	if c.IsSet("out") {
 		return writeCipherOutput(c, framed)
@@ -81,7 +104,11 @@ func decrypt(c *cli.Context, dial dialer) error {
 	var response struct {
 		Plaintext []byte `json:"plaintext"`
 	}
-	if err := cl.CallSpike(ctx, types.SpikeRouteDecrypt, "", map[string]any{"version": cipherVersion, "nonce": framed[1 : 1+cipherNonceSize], "ciphertext": framed[1+cipherNonceSize:]}, &response); err != nil {
+	if err := cl.CallSpike(ctx, types.SpikeRouteDecrypt, "", map[string]any{
+		"version":    cipherVersion,
+		"nonce":      framed[1 : 1+cipherNonceSize],
+		"ciphertext": framed[1+cipherNonceSize:],
+	}, &response); err != nil {
 		return err
 	}
 	if c.String("format") != "table" {

@@ -26,7 +26,9 @@ func bufferedOrStreamAction(piece clientAction, stream cipherStreamFunc) cli.Act
 		if !c.Bool("stream") {
 			return withClient(piece)(c)
 		}
-		return withConnection(connectWithoutTimeout, func(c *cli.Context, dial dialer) error { return runCipherStream(c, dial, stream) })(c)
+		return withConnection(connectWithoutTimeout, func(c *cli.Context, dial dialer) error {
+			return runCipherStream(c, dial, stream)
+		})(c)
 	}
 }
 
@@ -176,5 +178,6 @@ func formatProgressBar(done, total int64, took time.Duration) string {
 	}
 	filled := int(part * width)
 	mib := float64(done) / (1 << 20)
-	return fmt.Sprintf("[%s%s] %3.0f %%  %.1f MiB, %.0f MiB/s ", strings.Repeat("#", filled), strings.Repeat(".", width-filled), 100*part, mib, mib/max(took.Seconds(), 0.001))
+	return fmt.Sprintf("[%s%s] %3.0f %%  %.1f MiB, %.0f MiB/s ",
+		strings.Repeat("#", filled), strings.Repeat(".", width-filled), 100*part, mib, mib/max(took.Seconds(), 0.001))
 }

@@ -30,9 +30,13 @@ import (
 var programs string
 
 func TestMain(m *testing.M) {
-	testscript.Main(suite{m}, map[string]func(){"spike-gateway": runFakeGateway, "versitygw": runFakeBackend, "spikectl": func() {
-		os.Exit(cli.Main(context.Background(), os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
-	}})
+	testscript.Main(suite{m}, map[string]func(){
+		"spike-gateway": runFakeGateway,
+		"versitygw":     runFakeBackend,
+		"spikectl": func() {
+			os.Exit(cli.Main(context.Background(), os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
+		},
+	})
 }
 
 type suite struct{ m *testing.M }
@@ -162,7 +166,11 @@ func TestCluster(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	// other issues the same role in the same domain, but the cluster does not trust it.
-	other, err := devca.Serve(t.Context(), devca.Options{Dir: filepath.Join(c.Dir, "elsewhere"), TrustDomain: nodetest.TrustDomain, Logger: slog.New(slog.DiscardHandler)})
+	other, err := devca.Serve(t.Context(), devca.Options{
+		Dir:         filepath.Join(c.Dir, "elsewhere"),
+		TrustDomain: nodetest.TrustDomain,
+		Logger:      slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -171,46 +179,65 @@ func TestCluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	testscript.Run(t, testscript.Params{Dir: "testdata/cluster", Cmds: commands, RequireUniqueNames: true,
+	testscript.Run(t, testscript.Params{
+		Dir:                "testdata/cluster",
+		Cmds:               commands,
+		RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
 			setClusterEnv(env, c)
 			env.Setenv("elsewhere", elsewhere)
 			return nil
-		}})
+		},
+	})
 }
 
 // TestSlowNewCluster runs scripts that each need their own cluster, without a root key.
 func TestSlowNewCluster(t *testing.T) {
 	t.Parallel()
-	testscript.Run(t, testscript.Params{Dir: "testdata/new", Cmds: commands, RequireUniqueNames: true,
+	testscript.Run(t, testscript.Params{
+		Dir:                "testdata/new",
+		Cmds:               commands,
+		RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
 			setClusterEnv(env, nodetest.New(env.T().(testing.TB), nodetest.Options{Peers: 1}))
 			return nil
-		}})
+		},
+	})
 }
 
 // TestSlowArchive runs scripts against a cluster with small audit files and an archive. The archive
 // is in the directory archive of each script.
 func TestSlowArchive(t *testing.T) {
 	t.Parallel()
-	testscript.Run(t, testscript.Params{Dir: "testdata/archive", Cmds: commands, RequireUniqueNames: true,
+	testscript.Run(t, testscript.Params{
+		Dir:                "testdata/archive",
+		Cmds:               commands,
+		RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
 			address := "file://" + filepath.Join(env.WorkDir, "archive")
-			c := nodetest.NewBootstrapped(env.T().(testing.TB), nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL, cfg.Audit.FileBytes = address, 2<<10 }})
+			c := nodetest.NewBootstrapped(env.T().(testing.TB), nodetest.Options{
+				Peers:     1,
+				Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL, cfg.Audit.FileBytes = address, 2<<10 },
+			})
 			setClusterEnv(env, c)
 			env.Setenv("ARCHIVE", address)
 			return nil
-		}})
+		},
+	})
 }
 
 // TestLocal runs scripts that need no cluster.
 func TestLocal(t *testing.T) {
 	t.Parallel()
-	testscript.Run(t, testscript.Params{Dir: "testdata/local", Cmds: commands, RequireUniqueNames: true,
+	testscript.Run(t, testscript.Params{
+		Dir:                "testdata/local",
+		Cmds:               commands,
+		RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
 			shortenRaceExitDelay(env)
 			return nil
-		}})
+		},
+	})
 }
 
 // TestSlowDev runs scripts with the real programs, found through PATH.
@@ -226,15 +253,21 @@ func TestLongHintsOfPrograms(t *testing.T) {
 }
 
 func runProcessScripts(t *testing.T, scripts string) {
-	testscript.Run(t, testscript.Params{Dir: scripts, Cmds: commands, RequireUniqueNames: true, RequireExplicitExec: true,
+	testscript.Run(t, testscript.Params{
+		Dir:                 scripts,
+		Cmds:                commands,
+		RequireUniqueNames:  true,
+		RequireExplicitExec: true,
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("PATH", programs+string(filepath.ListSeparator)+env.Getenv("PATH"))
 			env.Defer(func() { // stop clusters that a failed script left running
 				for _, dir := range []string{"one", "two", ".spike-dev"} {
-					down := exec.Command(filepath.Join(programs, "spikectl"), "dev", "down", "--dir", filepath.Join(env.WorkDir, dir))
+					down := exec.Command(filepath.Join(programs, "spikectl"),
+						"dev", "down", "--dir", filepath.Join(env.WorkDir, dir))
 					down.Run()
 				}
 			})
 			return nil
-		}})
+		},
+	})
 }

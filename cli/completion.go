@@ -37,7 +37,10 @@ func Completion(shell string) (string, error) {
 func Manual() (string, error) { return newApp(nil, io.Discard, io.Discard).ToManWithSection(1) }
 
 func completionCommand() *cli.Command {
-	return &cli.Command{Name: "completion", Usage: "print a shell completion script: source <(spikectl completion bash)", ArgsUsage: "bash|zsh",
+	return &cli.Command{
+		Name:      "completion",
+		Usage:     "print a shell completion script: source <(spikectl completion bash)",
+		ArgsUsage: "bash|zsh",
 		Action: func(c *cli.Context) error {
 			if err := checkArgCount(c, 1, 1); err != nil {
 				return err
@@ -47,7 +50,8 @@ func completionCommand() *cli.Command {
 				_, err = io.WriteString(c.App.Writer, script)
 			}
 			return err
-		}}
+		},
+	}
 }
 
 // completionWordEnv has the word that a shell wants completed.
@@ -56,7 +60,13 @@ const completionWordEnv = "SPIKE_COMPLETE"
 // addNameCompletion makes a command complete the names that it takes as its argument: paths of secrets or
 // ids of peers. Without a cluster it completes nothing.
 func addNameCompletion(cmd *cli.Command) {
-	names := map[string]func(context.Context, *client.Client) []string{"PATH": completeSecretPaths, "[PATH": completeSecretPaths, "[PREFIX]": completeSecretPaths, "ID": completePeerIDs, "[ID]": completePeerIDs}
+	names := map[string]func(context.Context, *client.Client) []string{
+		"PATH":     completeSecretPaths,
+		"[PATH":    completeSecretPaths,
+		"[PREFIX]": completeSecretPaths,
+		"ID":       completePeerIDs,
+		"[ID]":     completePeerIDs,
+	}
 	kind, _, _ := strings.Cut(strings.ReplaceAll(cmd.ArgsUsage, "|", " "), " ")
 	find, ok := names[kind]
 	if !ok || cmd.BashComplete != nil {
@@ -84,7 +94,11 @@ func addNameCompletion(cmd *cli.Command) {
 // completeSecretPaths returns the names one level below the folder that the word names.
 func completeSecretPaths(ctx context.Context, cl *client.Client) []string {
 	word := os.Getenv(completionWordEnv)
-	response, err := cl.List(ctx, types.ListRequest{Prefix: word[:strings.LastIndexByte(word, '/')+1], Folders: true, Limit: 1000})
+	response, err := cl.List(ctx, types.ListRequest{
+		Prefix:  word[:strings.LastIndexByte(word, '/')+1],
+		Folders: true,
+		Limit:   1000,
+	})
 	if err != nil {
 		return nil
 	}

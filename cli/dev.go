@@ -22,27 +22,77 @@ import (
 )
 
 func devCommand() *cli.Command {
-	dir := &cli.StringFlag{Name: "dir", Aliases: []string{"d"}, Value: devcluster.DefaultDir, Usage: "`DIRECTORY` of the cluster"}
-	process := func(op, usage string) *cli.Command {
-		return &cli.Command{Name: op, Usage: usage, ArgsUsage: "NAME...|all", Flags: []cli.Flag{dir}, Action: devProcessAction(op)}
+	dir := &cli.StringFlag{
+		Name:    "dir",
+		Aliases: []string{"d"},
+		Value:   devcluster.DefaultDir,
+		Usage:   "`DIRECTORY` of the cluster",
 	}
-	return &cli.Command{Name: "dev", Usage: "run a whole cluster on this machine, for development", Subcommands: []*cli.Command{
-		{Name: "up", Usage: "start a new development cluster, or restart a stopped one", Flags: append([]cli.Flag{dir}, devUpFlags()...), Action: devUp},
-		{Name: "down", Usage: "stop the development cluster and keep its data", Flags: []cli.Flag{dir}, Action: devDown},
-		{Name: "status", Usage: "show the processes and the cluster", Flags: []cli.Flag{dir}, Action: devStatus},
-		{Name: "env", Usage: "print the environment variables for using the cluster: eval \"$(spikectl dev env)\"",
-			Flags:  []cli.Flag{dir, &cli.StringFlag{Name: "role", Value: "superuser", Usage: "`ROLE` to act as: " + strings.Join(devRoles, ", ")}},
-			Action: devEnv},
-		{Name: "identity", Usage: "manage the SPIFFE identities of test applications", Subcommands: []*cli.Command{
-			{Name: "add", Usage: "give an application an identity and print its SPIFFE_ENDPOINT_SOCKET", ArgsUsage: "workload/NAME|ROLE", Action: devAddIdentity,
-				Flags: []cli.Flag{dir, &cli.StringFlag{Name: "write", Usage: "write its certificate, key and trust bundle as PEM files into `DIRECTORY`; they expire within an hour"}}},
-		}},
-		{Name: "start", Usage: "start stopped processes, and wait until the peers are ready", ArgsUsage: "NAME...|all", Action: devProcessAction("start"),
-			Flags: []cli.Flag{dir, &cli.DurationFlag{Name: "wait", Value: 30 * time.Second, Usage: "maximum `DURATION` to wait; 0 does not wait"}}},
-		process("stop", "stop processes gracefully"),
-		process("kill", "kill processes at once (SIGKILL)"),
-		{Name: "supervise", Hidden: true, Flags: append([]cli.Flag{dir}, devUpFlags()...), Action: devSupervise},
-	}}
+	process := func(op, usage string) *cli.Command {
+		return &cli.Command{
+			Name:      op,
+			Usage:     usage,
+			ArgsUsage: "NAME...|all",
+			Flags:     []cli.Flag{dir},
+			Action:    devProcessAction(op),
+		}
+	}
+	return &cli.Command{
+		Name:  "dev",
+		Usage: "run a whole cluster on this machine, for development",
+		Subcommands: []*cli.Command{
+			{
+				Name:   "up",
+				Usage:  "start a new development cluster, or restart a stopped one",
+				Flags:  append([]cli.Flag{dir}, devUpFlags()...),
+				Action: devUp,
+			},
+			{
+				Name:   "down",
+				Usage:  "stop the development cluster and keep its data",
+				Flags:  []cli.Flag{dir},
+				Action: devDown,
+			},
+			{Name: "status", Usage: "show the processes and the cluster", Flags: []cli.Flag{dir}, Action: devStatus},
+			{
+				Name:  "env",
+				Usage: "print the environment variables for using the cluster: eval \"$(spikectl dev env)\"",
+				Flags: []cli.Flag{dir, &cli.StringFlag{
+					Name:  "role",
+					Value: "superuser",
+					Usage: "`ROLE` to act as: " + strings.Join(devRoles, ", "),
+				}},
+				Action: devEnv,
+			},
+			{Name: "identity", Usage: "manage the SPIFFE identities of test applications", Subcommands: []*cli.Command{
+				{
+					Name:      "add",
+					Usage:     "give an application an identity and print its SPIFFE_ENDPOINT_SOCKET",
+					ArgsUsage: "workload/NAME|ROLE",
+					Action:    devAddIdentity,
+					Flags: []cli.Flag{dir, &cli.StringFlag{
+						Name: "write",
+						Usage: "write its certificate, key and trust bundle as PEM files into `DIRECTORY`; " +
+							"they expire within an hour",
+					}},
+				},
+			}},
+			{
+				Name:      "start",
+				Usage:     "start stopped processes, and wait until the peers are ready",
+				ArgsUsage: "NAME...|all",
+				Action:    devProcessAction("start"),
+				Flags: []cli.Flag{dir, &cli.DurationFlag{
+					Name:  "wait",
+					Value: 30 * time.Second,
+					Usage: "maximum `DURATION` to wait; 0 does not wait",
+				}},
+			},
+			process("stop", "stop processes gracefully"),
+			process("kill", "kill processes at once (SIGKILL)"),
+			{Name: "supervise", Hidden: true, Flags: append([]cli.Flag{dir}, devUpFlags()...), Action: devSupervise},
+		},
+	}
 }
 
 // devRoles are the roles for 'dev env'. Each has a SPIFFE path.
@@ -140,7 +190,9 @@ func formatProcessExit(how string) string {
 func devEnv(c *cli.Context) error {
 	path, ok := rolePath(c.String("role"))
 	if !ok {
-		return usageErrorf("unknown role %q: choose one of %s; 'spikectl dev identity add' creates identities for applications", c.String("role"), strings.Join(devRoles, ", "))
+		return usageErrorf(
+			"unknown role %q: choose one of %s; 'spikectl dev identity add' creates identities for applications",
+			c.String("role"), strings.Join(devRoles, ", "))
 	}
 	remote, err := devDial(c, 0, 0)
 	if err != nil {
@@ -230,7 +282,9 @@ func writeIdentity(c *cli.Context, socket, dir string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	names := []string{filepath.Join(dir, "svid.pem"), filepath.Join(dir, "svid_key.pem"), filepath.Join(dir, "svid_bundle.pem")}
+	names := []string{
+		filepath.Join(dir, "svid.pem"), filepath.Join(dir, "svid_key.pem"), filepath.Join(dir, "svid_bundle.pem"),
+	}
 	for i, content := range [][]byte{certificate, key, roots} {
 		if err := os.WriteFile(names[i], content, 0o600); err != nil {
 			return err
@@ -252,7 +306,8 @@ func identityPath(s string) (string, error) {
 	path, whole := strings.CutPrefix(s, "spiffe://"+localcluster.TrustDomain)
 	path = "/" + strings.TrimPrefix(path, "/")
 	if strings.Contains(path, "//") || !whole && strings.Count(path, "/") < 2 {
-		return "", usageErrorf("the identity must be workload/NAME or one of these roles: %s", strings.Join(devRoles, ", "))
+		return "", usageErrorf("the identity must be workload/NAME or one of these roles: %s",
+			strings.Join(devRoles, ", "))
 	}
 	return path, nil
 }

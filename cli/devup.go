@@ -27,11 +27,23 @@ func devUpFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.IntFlag{Name: "peers", Value: 3, Usage: "`NUMBER` of Nexus peers"},
 		&cli.IntFlag{Name: "keepers", Value: 3, Usage: "`NUMBER` of Keepers"},
-		&cli.IntFlag{Name: "base-port", Value: devcluster.DefaultBasePort, Usage: "first `PORT`; nexus-I serves its API at PORT + 10·(I-1), followed by the ports of keeper-I, Raft and metrics; 0 picks free ports"},
+		&cli.IntFlag{
+			Name:  "base-port",
+			Value: devcluster.DefaultBasePort,
+			Usage: "first `PORT`; nexus-I serves its API at PORT + 10·(I-1), followed by the ports of keeper-I, Raft " +
+				"and metrics; 0 picks free ports",
+		},
 		&cli.BoolFlag{Name: "objects", Usage: "also start the S3 gateway and five small stores"},
-		&cli.BoolFlag{Name: "detach", Usage: "return when the cluster is ready, and leave it running in the background"},
+		&cli.BoolFlag{
+			Name:  "detach",
+			Usage: "return when the cluster is ready, and leave it running in the background",
+		},
 		&cli.BoolFlag{Name: "demo", Usage: "a guided tour: kill the leader, kill every peer, and see it all come back"},
-		&cli.DurationFlag{Name: "wait", Value: 90 * time.Second, Usage: "maximum `DURATION` to wait until the cluster is ready"},
+		&cli.DurationFlag{
+			Name:  "wait",
+			Value: 90 * time.Second,
+			Usage: "maximum `DURATION` to wait until the cluster is ready",
+		},
 	}
 }
 
@@ -44,7 +56,13 @@ func devOptions(c *cli.Context, say func(string, ...any)) (o devcluster.Options,
 	if err != nil {
 		return o, err
 	}
-	o = devcluster.Options{Dir: c.String("dir"), BasePort: devcluster.KeepPorts, BinDir: filepath.Dir(self), WithGateway: c.Bool("objects"), Logf: say}
+	o = devcluster.Options{
+		Dir:         c.String("dir"),
+		BasePort:    devcluster.KeepPorts,
+		BinDir:      filepath.Dir(self),
+		WithGateway: c.Bool("objects"),
+		Logf:        say,
+	}
 	for _, n := range []struct {
 		flag string
 		to   *int
@@ -95,7 +113,10 @@ func devUp(c *cli.Context) error {
 		return errors.Join(err, s.Close(nil))
 	}
 	if err == nil {
-		err = printResult(c, status, func(w io.Writer) { printWelcome(c, w, status); fmt.Fprintln(w, "\nCtrl-C stops it.") })
+		err = printResult(c, status, func(w io.Writer) {
+			printWelcome(c, w, status)
+			fmt.Fprintln(w, "\nCtrl-C stops it.")
+		})
 		select {
 		case <-c.Context.Done():
 		case <-s.StopRequested():
@@ -201,7 +222,8 @@ func relaySupervisorOutput(words io.Reader, say func(string, ...any), started fu
 		first()
 		say("%s", strings.TrimPrefix(line, supervisorProgressPrefix))
 	}
-	return errors.New("the supervisor exited before the cluster was ready; see logs/supervisor.log in the cluster directory")
+	return errors.New(
+		"the supervisor exited before the cluster was ready; see logs/supervisor.log in the cluster directory")
 }
 
 // devSupervise is the supervisor of "dev up --detach". It writes its log into the directory.

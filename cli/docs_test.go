@@ -89,7 +89,8 @@ func runTranscripts(t *testing.T, pages ...string) {
 	script := "set +e\n"
 	for i, command := range commands {
 		// A process that was just started or unsealed needs a moment before the status shows it.
-		if _, state, ok := strings.Cut(wanted[i], "incarnation 1: "); ok && strings.Contains(command, "spikectl status") {
+		if _, state, ok := strings.Cut(wanted[i], "incarnation 1: "); ok &&
+			strings.Contains(command, "spikectl status") {
 			state, _, _ = strings.Cut(state, "\n")
 			script += "until bin/spikectl status 2>/dev/null | grep -q 'incarnation 1: " + state + "$'; do :; done\n"
 		}
@@ -191,7 +192,9 @@ func TestDocumentsNameWhatExists(t *testing.T) {
 // markdownFiles are the pages for users and contributors.
 func markdownFiles(t *testing.T) []string {
 	var all []string
-	for _, pattern := range []string{"../*.md", "../docs/*.md", "../*/README.md", "../*/*/README.md", "../*/*/*/README.md"} {
+	for _, pattern := range []string{
+		"../*.md", "../docs/*.md", "../*/README.md", "../*/*/README.md", "../*/*/*/README.md",
+	} {
 		files, err := filepath.Glob(pattern)
 		if err != nil {
 			t.Fatal(err)
@@ -272,7 +275,9 @@ func TestInteropOperatorsPages(t *testing.T) {
 	script = regexp.MustCompile(`\b94([4-8]\d?)\b`).ReplaceAllString(script, freePortRange(t)+"$1")
 	ctx, cancel := context.WithTimeout(t.Context(), 6*time.Minute) // some commands are repeated until they succeed
 	defer cancel()
-	shell := exec.CommandContext(ctx, "bash", "-c", "trap 'kill -9 $(cat *.pid); spikectl dev down --dir authority' EXIT\ntrap 'exit 1' TERM\n"+script)
+	shell := exec.CommandContext(ctx,
+		"bash", "-c", "trap 'kill -9 $(cat *.pid); spikectl dev down --dir authority' EXIT\ntrap 'exit 1' TERM\n"+
+			script)
 	shell.Cancel = func() error { return shell.Process.Signal(syscall.SIGTERM) }
 	shell.WaitDelay = 30 * time.Second
 	shell.Dir, shell.Env = here, append(os.Environ(), "PATH="+programs+":"+os.Getenv("PATH"))

@@ -12,11 +12,17 @@ import (
 )
 
 func doctorCommand() *cli.Command {
-	return &cli.Command{Name: "doctor", Usage: "check whether this machine and its configuration are suitable for running a peer", ArgsUsage: "[-- SETTINGS OF nexus…]",
-		Description: "Run it where the peer runs or will run, as the same user, with the same environment and the arguments of\n" +
-			"nexus after --. It checks the clock, the disk, memory, the identity, ports, other peers, Keepers and the\n" +
+	return &cli.Command{
+		Name:      "doctor",
+		Usage:     "check whether this machine and its configuration are suitable for running a peer",
+		ArgsUsage: "[-- SETTINGS OF nexus…]",
+		Description: "Run it where the peer runs or will run, as the same user, with the same environment and the " +
+			"arguments of\n" +
+			"nexus after --. It checks the clock, the disk, memory, the identity, ports, other peers, Keepers " +
+			"and the\n" +
 			"archive, and says what to do. Exit status 2: the peer would not run, or not safely.",
-		Action: runDoctor}
+		Action: runDoctor,
+	}
 }
 
 func runDoctor(c *cli.Context) error {

@@ -17,8 +17,10 @@ import (
 
 // superuserFlags returns the flags with which the superuser reaches the first peer.
 func superuserFlags(c *nodetest.Cluster) []string {
-	return []string{"--socket", c.WorkloadSocket(nodetest.RolePath("superuser")), "--address", c.Address(0),
-		"--trust-root", nodetest.TrustDomain, "--timeout", nodetest.Timeout.String()}
+	return []string{
+		"--socket", c.WorkloadSocket(nodetest.RolePath("superuser")), "--address", c.Address(0),
+		"--trust-root", nodetest.TrustDomain, "--timeout", nodetest.Timeout.String(),
+	}
 }
 
 // argsFromHint returns the arguments of the first command that text advises.

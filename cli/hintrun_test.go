@@ -100,7 +100,9 @@ func TestHintsAreCommands(t *testing.T) {
 			return
 		}
 		var out bytes.Buffer
-		args := append([]string{"--socket", "unix:/nowhere", "--address", "https://127.0.0.1:1"}, fillPlaceholders(t.TempDir(), hint)...)
+		args := append([]string{
+			"--socket", "unix:/nowhere", "--address", "https://127.0.0.1:1",
+		}, fillPlaceholders(t.TempDir(), hint)...)
 		cli.Main(t.Context(), args, strings.NewReader(""), &out, &out)
 		for _, w := range append(wrong, always...) {
 			if strings.Contains(out.String(), w) {
@@ -109,7 +111,8 @@ func TestHintsAreCommands(t *testing.T) {
 		}
 	}
 	for hint, places := range collectHints(t) {
-		check(hint, places[0], "too few arguments", "too many arguments", "flag needs an argument", "choose how to encrypt", "NAME:")
+		check(hint, places[0], "too few arguments", "too many arguments", "flag needs an argument",
+			"choose how to encrypt", "NAME:")
 	}
 	for _, name := range markdownFiles(t) {
 		text, err := os.ReadFile(name)
@@ -237,9 +240,14 @@ func TestLongRareStates(t *testing.T) {
 }
 
 func runStateScripts(t *testing.T, dir string) {
-	testscript.Run(t, testscript.Params{Dir: dir, Cmds: commands, RequireUniqueNames: true,
+	testscript.Run(t, testscript.Params{
+		Dir:                dir,
+		Cmds:               commands,
+		RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
-			c := nodetest.New(env.T().(testing.TB), nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.API.DrainGrace = 0 }})
+			c := nodetest.New(env.T().(testing.TB), nodetest.Options{Configure: func(_ int, cfg *node.Config) {
+				cfg.API.DrainGrace = 0
+			}})
 			setClusterEnv(env, c)
 			env.Values["cluster"] = c
 			for i := range 3 {
@@ -250,7 +258,8 @@ func runStateScripts(t *testing.T, dir string) {
 				env.Setenv("NEXUS"+n, c.WorkloadSocket("/spike/nexus/nexus-"+n))
 			}
 			return nil
-		}})
+		},
+	})
 }
 
 // followedBy names the tests that follow a hint without the command "follow".
@@ -279,7 +288,8 @@ func TestEveryHintIsFollowed(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, m := range regexp.MustCompile(`(?m)^(?:! )?follow (?:'([^']+)'|(\w+))`).FindAllStringSubmatch(string(text), -1) {
+		for _, m := range regexp.MustCompile(`(?m)^(?:! )?follow (?:'([^']+)'|(\w+))`).
+			FindAllStringSubmatch(string(text), -1) {
 			command, _, _ := strings.Cut(m[1]+m[2], " -")
 			followed[command] = true
 		}
@@ -323,7 +333,8 @@ func TestConcurrentCommandLinesParseSafely(t *testing.T) {
 	for range 8 {
 		runs.Go(func() {
 			var out bytes.Buffer
-			status := cli.Main(t.Context(), []string{"doctor", "--", "--no-such-flag"}, strings.NewReader(""), &out, &out)
+			status := cli.Main(t.Context(), []string{"doctor", "--", "--no-such-flag"}, strings.NewReader(""), &out,
+				&out)
 			if status != cli.ExitLocal || !strings.Contains(out.String(), "invalid nexus settings") {
 				t.Errorf("status %d: %s", status, &out)
 			}

@@ -18,12 +18,21 @@ func TestHints(t *testing.T) {
 		err  error
 		want string
 	}{
-		{&secret.Error{Code: secret.CodeUnavailable, Reason: types.ReasonDraining}, "'spikectl cluster drain ID --undo'"},
-		{&secret.Error{Code: secret.CodeUnavailable, Cause: fmt.Errorf("get: %w", http.ErrSchemeMismatch)}, "does not speak TLS"},
+		{
+			&secret.Error{Code: secret.CodeUnavailable, Reason: types.ReasonDraining},
+			"'spikectl cluster drain ID --undo'",
+		},
+		{&secret.Error{
+			Code:  secret.CodeUnavailable,
+			Cause: fmt.Errorf("get: %w", http.ErrSchemeMismatch),
+		}, "does not speak TLS"},
 		{fmt.Errorf("data: %w", cluster.ErrDirInUse), "stop the peer first"},
 		{&secret.Error{Code: secret.CodeUnavailable}, "a majority of the peers must be up"},
 		{&secret.Error{Code: secret.CodeSealed}, "'spikectl operator unseal'"},
-		{withRoleHint(&secret.Error{Code: secret.CodeDenied}, "superuser, admin or operator"), `eval "$(spikectl dev env --role superuser)"`},
+		{
+			withRoleHint(&secret.Error{Code: secret.CodeDenied}, "superuser, admin or operator"),
+			`eval "$(spikectl dev env --role superuser)"`,
+		},
 	} {
 		if got := hintFor(x.err); !strings.Contains(got, x.want) {
 			t.Errorf("%v: %q", x.err, got)
@@ -56,7 +65,13 @@ func TestFormatKeeperMargin(t *testing.T) {
 // Only where shares are collected does the message say that earlier ones still count.
 func TestRefusedShares(t *testing.T) {
 	t.Parallel()
-	for reason, counts := range map[string]bool{"share_wrong": true, "share_given_already": true, "": true, "not_sealed": false, "operator_sealed": false} {
+	for reason, counts := range map[string]bool{
+		"share_wrong":         true,
+		"share_given_already": true,
+		"":                    true,
+		"not_sealed":          false,
+		"operator_sealed":     false,
+	} {
 		got := explainShareRejection(&secret.Error{Code: secret.CodeInvalid, Reason: reason, Message: "no"}).Error()
 		if strings.Contains(got, "still count") != counts {
 			t.Errorf("%s: %s", reason, got)

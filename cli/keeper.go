@@ -13,15 +13,29 @@ import (
 )
 
 func keeperCommand() *cli.Command {
-	return &cli.Command{Name: "keeper", Usage: "inspect the Keepers and verify their key shares", Subcommands: []*cli.Command{
-		{Name: "list", Usage: "list the Keepers with their share, health, start time and recent callers",
-			Description: "Roles superuser, admin and operator. No share is moved: unsealed peers have the Keepers prove that\nthey hold theirs, sealed ones can only repeat what they say (held).",
-			Action:      withClient(listKeepers)},
-		{Name: "verify", Usage: "verify now that every Keeper holds a valid share",
-			Description: "Exit status 0: all are good. 2: some are not; their problems are printed to standard error.\nBetween two restarts of a rolling upgrade of Keepers: spikectl keeper verify --wait 60s",
-			Flags:       []cli.Flag{waitFlag("all Keepers are healthy")},
-			Action:      withConnection(connectForWaitFlag, verifyKeepers)},
-	}}
+	return &cli.Command{
+		Name:  "keeper",
+		Usage: "inspect the Keepers and verify their key shares",
+		Subcommands: []*cli.Command{
+			{
+				Name:  "list",
+				Usage: "list the Keepers with their share, health, start time and recent callers",
+				Description: "Roles superuser, admin and operator. No share is moved: " +
+					"unsealed peers have the Keepers prove that\n" +
+					"they hold theirs, sealed ones can only repeat what they say (held).",
+				Action: withClient(listKeepers),
+			},
+			{
+				Name:  "verify",
+				Usage: "verify now that every Keeper holds a valid share",
+				Description: "Exit status 0: all are good. 2: some are not; " +
+					"their problems are printed to standard error.\n" +
+					"Between two restarts of a rolling upgrade of Keepers: spikectl keeper verify --wait 60s",
+				Flags:  []cli.Flag{waitFlag("all Keepers are healthy")},
+				Action: withConnection(connectForWaitFlag, verifyKeepers),
+			},
+		},
+	}
 }
 
 func listKeepers(c *cli.Context, dial dialer) error {
@@ -40,7 +54,8 @@ func listKeepers(c *cli.Context, dial dialer) error {
 }
 
 func printKeepers(w io.Writer, a types.KeepersResponse) {
-	fmt.Fprintf(w, "Share set %s: %d of %d shares unseal the cluster; %s\n", shortID(a.ShareSet), a.Threshold, a.Shares, formatKeeperMargin(a))
+	fmt.Fprintf(w, "Share set %s: %d of %d shares unseal the cluster; %s\n",
+		shortID(a.ShareSet), a.Threshold, a.Shares, formatKeeperMargin(a))
 	if a.PendingSet != "" {
 		fmt.Fprintf(w, "Pending   %s: rekey started, not committed\n", shortID(a.PendingSet))
 	}
@@ -67,7 +82,10 @@ func printKeepers(w io.Writer, a types.KeepersResponse) {
 	rows = [][]string{{"KEEPER", "ASKED BY", "FOR", "TIMES", "REFUSED", "LAST"}}
 	for _, k := range a.Keepers {
 		for _, q := range k.Callers {
-			rows = append(rows, []string{k.Name, strings.TrimPrefix(q.Peer, "spiffe://"), q.Op, strconv.FormatUint(q.Count, 10), strconv.FormatUint(q.Refused, 10), formatTime(q.Last)})
+			rows = append(rows, []string{
+				k.Name, strings.TrimPrefix(q.Peer, "spiffe://"), q.Op, strconv.FormatUint(q.Count, 10),
+				strconv.FormatUint(q.Refused, 10), formatTime(q.Last),
+			})
 		}
 	}
 	if len(rows) > 1 {
@@ -107,7 +125,8 @@ func verifyKeepers(c *cli.Context, dial dialer) error {
 			fmt.Fprintf(w, "all %d Keepers are good: %s\n", response.Verified, formatKeeperMargin(response))
 			return
 		}
-		fmt.Fprintf(w, "%d of %d Keepers are good: %s\n", response.Verified, response.Shares, formatKeeperMargin(response))
+		fmt.Fprintf(w, "%d of %d Keepers are good: %s\n",
+			response.Verified, response.Shares, formatKeeperMargin(response))
 	})
 	if err != nil {
 		return err

@@ -11,18 +11,37 @@ import (
 
 func keyCommand() *cli.Command {
 	return &cli.Command{Name: "key", Usage: "manage the encryption keys", Subcommands: []*cli.Command{
-		{Name: "status", Usage: "list the encryption keys, their record counts, and the progress of re-encryption",
+		{
+			Name:        "status",
+			Usage:       "list the encryption keys, their record counts, and the progress of re-encryption",
 			Description: "Only the IDs of keys are shown. A retired data key is archived once no record uses it.",
-			Action:      withClient(keyStatus)},
-		{Name: "rotate", Usage: "rotate the encryption keys, and re-encrypt records in the background (role superuser)",
-			Description: "All peers use the new keys at once. What was encrypted before stays readable; records are\nre-encrypted by the leader, and 'spikectl key status' shows how many are left.",
-			Flags:       []cli.Flag{&cli.StringSliceFlag{Name: "purpose", DefaultText: "all of these", Usage: "`PURPOSE` to rotate: archive, audit-path, cipher or data; may be repeated"}},
-			Action:      withClient(rotateKeys)},
+			Action:      withClient(keyStatus),
+		},
+		{
+			Name:  "rotate",
+			Usage: "rotate the encryption keys, and re-encrypt records in the background (role superuser)",
+			Description: "All peers use the new keys at once. What was encrypted before stays readable; records are\n" +
+				"re-encrypted by the leader, and 'spikectl key status' shows how many are left.",
+			Flags: []cli.Flag{&cli.StringSliceFlag{
+				Name:        "purpose",
+				DefaultText: "all of these",
+				Usage:       "`PURPOSE` to rotate: archive, audit-path, cipher or data; may be repeated",
+			}},
+			Action: withClient(rotateKeys),
+		},
 		rekeyCommand(),
-		{Name: "prune", Usage: "delete retired keys that no backup needs anymore (role superuser)",
-			Description: "Archives, backups and disks from before that time can no longer be decrypted. Prune only when you keep none of them.",
-			Flags:       []cli.Flag{&cli.StringFlag{Name: "archives-before", Required: true, Usage: "`TIME` before which no archive is kept, as 2026-01-31T15:04:05Z"}, yesFlag()},
-			Action:      withClient(pruneKeys)},
+		{
+			Name:  "prune",
+			Usage: "delete retired keys that no backup needs anymore (role superuser)",
+			Description: "Archives, backups and disks from before that time can no longer be decrypted. " +
+				"Prune only when you keep none of them.",
+			Flags: []cli.Flag{&cli.StringFlag{
+				Name:     "archives-before",
+				Required: true,
+				Usage:    "`TIME` before which no archive is kept, as 2026-01-31T15:04:05Z",
+			}, yesFlag()},
+			Action: withClient(pruneKeys),
+		},
 	}}
 }
 
@@ -38,7 +57,8 @@ func rotateKeys(c *cli.Context, dial dialer) error {
 		return withRoleHint(err, "superuser")
 	}
 	return printResult(c, map[string]bool{"rotated": true}, func(io.Writer) {
-		fmt.Fprintln(c.App.ErrWriter, "new keys are in use; records are re-encrypted in the background: 'spikectl key status'")
+		fmt.Fprintln(c.App.ErrWriter,
+			"new keys are in use; records are re-encrypted in the background: 'spikectl key status'")
 	})
 }
 
@@ -50,7 +70,9 @@ func pruneKeys(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return usageErrorf("--archives-before: %q is not a time like 2026-01-31T15:04:05Z", c.String("archives-before"))
 	}
-	if err := confirmIrreversible(c, fmt.Sprintf("Delete the keys that are needed to read archives from before %s?", before.UTC().Format(time.RFC3339))); err != nil {
+	if err := confirmIrreversible(c,
+		fmt.Sprintf("Delete the keys that are needed to read archives from before %s?",
+			before.UTC().Format(time.RFC3339))); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -85,17 +107,22 @@ func keyStatus(c *cli.Context, dial dialer) error {
 			if e.Records != nil {
 				records = strconv.Itoa(*e.Records)
 			}
-			rows = append(rows, []string{e.Purpose, e.ID[:min(8, len(e.ID))], e.Status, e.Created.UTC().Format(time.DateTime), records})
+			rows = append(rows, []string{
+				e.Purpose, e.ID[:min(8, len(e.ID))], e.Status, e.Created.UTC().Format(time.DateTime), records,
+			})
 		}
 		printTable(w, rows...)
 		if keys.ShareSet != nil {
 			fmt.Fprintf(w, "\nshare set: %s\n", describeShareSet(keys.ShareSet))
 		}
 		if keys.Inherited {
-			fmt.Fprintln(w, "after the rekey: keys made under the previous root key are rotated once every peer uses the new one")
+			fmt.Fprintln(w,
+				"after the rekey: keys made under the previous root key are rotated once every peer uses the new one")
 		}
 		if keys.Pending != nil {
-			fmt.Fprintf(w, "pending: %s\n  a rekey is in progress or was interrupted; no keys are rotated until it is run again or canceled: 'spikectl key rekey --cancel'\n", describeShareSet(keys.Pending))
+			fmt.Fprintf(w, "pending: %s\n  a rekey is in progress or was interrupted; "+
+				"no keys are rotated until it is run again or canceled: 'spikectl key rekey --cancel'\n",
+				describeShareSet(keys.Pending))
 		}
 		if keys.Stale > 0 {
 			fmt.Fprintf(w, "\nre-encrypting: %d of %s left\n", keys.Stale, pluralize(keys.Records, "record"))

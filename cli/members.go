@@ -16,35 +16,76 @@ import (
 func memberCommands() []*cli.Command {
 	return []*cli.Command{
 		{Name: "members", Usage: "list the members", Action: withClient(listMembers)},
-		{Name: "join", Usage: "add a peer to the cluster as a learner (non-voter)", ArgsUsage: "ID ADDRESS",
-			Description: "ADDRESS is the host:port of its peer link. Start the peer with --join and some of the present\npeers, before this or after; it comes up by itself. Then 'spikectl cluster promote ID' gives it a vote.\nA voter that lost its data must be removed first.",
-			Action: memberAction(2, 2, "joins as a learner once it runs with --join; then 'spikectl cluster promote ID' makes it a voter", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
-				return cl.AddMember(ctx, c.Args().Get(0), c.Args().Get(1))
-			}, "", func(c *cli.Context) error { return checkPeerAddress(c.Args().Get(1)) })},
-		{Name: "promote", Usage: "promote a learner that has caught up to a voter", ArgsUsage: "ID",
-			Action: memberAction(1, 1, "is now a voter", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
-				return cl.PromoteMember(ctx, c.Args().First())
-			}, ""), Flags: []cli.Flag{waitFlag("the learner has caught up")}},
-		{Name: "demote", Usage: "demote a voter to a learner", ArgsUsage: "ID", Flags: []cli.Flag{yesFlag()},
-			Action: memberAction(1, 1, "is now a learner", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
-				return cl.DemoteMember(ctx, c.Args().First())
-			}, "Demote %s to a learner? 'spikectl cluster promote ID' reverses this")},
-		{Name: "remove", Usage: "remove a member from the cluster", ArgsUsage: "ID", Flags: []cli.Flag{forceFlag(), yesFlag()},
-			Action: memberAction(1, 1, "is no longer a member; stop it. To add it again, first move raft/ out of its data directory, and leave audit/ there", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
-				if c.Bool("force") {
-					return cl.ForceRemoveMember(ctx, c.Args().First())
-				}
-				return cl.RemoveMember(ctx, c.Args().First())
-			}, "Remove %s from the cluster? This cannot be undone")},
+		{
+			Name:      "join",
+			Usage:     "add a peer to the cluster as a learner (non-voter)",
+			ArgsUsage: "ID ADDRESS",
+			Description: "ADDRESS is the host:port of its peer link. Start the peer with --join and some of the " +
+				"present\npeers, before this or after; it comes up by itself. " +
+				"Then 'spikectl cluster promote ID' gives it a vote.\n" +
+				"A voter that lost its data must be removed first.",
+			Action: memberAction(2, 2,
+				"joins as a learner once it runs with --join; then 'spikectl cluster promote ID' makes it a voter",
+				func(ctx context.Context, cl *client.Client, c *cli.Context) error {
+					return cl.AddMember(ctx, c.Args().Get(0), c.Args().Get(1))
+				}, "", func(c *cli.Context) error { return checkPeerAddress(c.Args().Get(1)) }),
+		},
+		{
+			Name:      "promote",
+			Usage:     "promote a learner that has caught up to a voter",
+			ArgsUsage: "ID",
+			Action: memberAction(1, 1,
+				"is now a voter", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
+					return cl.PromoteMember(ctx, c.Args().First())
+				}, ""),
+			Flags: []cli.Flag{waitFlag("the learner has caught up")},
+		},
+		{
+			Name:      "demote",
+			Usage:     "demote a voter to a learner",
+			ArgsUsage: "ID",
+			Flags:     []cli.Flag{yesFlag()},
+			Action: memberAction(1, 1,
+				"is now a learner", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
+					return cl.DemoteMember(ctx, c.Args().First())
+				}, "Demote %s to a learner? 'spikectl cluster promote ID' reverses this"),
+		},
+		{
+			Name:      "remove",
+			Usage:     "remove a member from the cluster",
+			ArgsUsage: "ID",
+			Flags:     []cli.Flag{forceFlag(), yesFlag()},
+			Action: memberAction(1, 1,
+				"is no longer a member; stop it. To add it again, first move raft/ out of its data directory, and "+
+					"leave audit/ there", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
+					if c.Bool("force") {
+						return cl.ForceRemoveMember(ctx, c.Args().First())
+					}
+					return cl.RemoveMember(ctx, c.Args().First())
+				}, "Remove %s from the cluster? This cannot be undone"),
+		},
 		replaceCommand(),
-		{Name: "drain", Usage: "prepare a peer for maintenance by moving its clients and leadership to other peers", ArgsUsage: "ID",
-			Description: "The peer keeps replicating and voting. Its readiness fails at once, and after its --drain-grace it refuses work\nwith 503, so that balancers and clients go elsewhere. --undo ends it, and so does a restart of the peer.",
-			Flags:       []cli.Flag{&cli.BoolFlag{Name: "undo", Usage: "let the peer serve requests and become leader again"}},
-			Action:      drainMember},
-		{Name: "transfer", Usage: "transfer leadership to the given voter, or to any other voter", ArgsUsage: "[ID]",
+		{
+			Name:      "drain",
+			Usage:     "prepare a peer for maintenance by moving its clients and leadership to other peers",
+			ArgsUsage: "ID",
+			Description: "The peer keeps replicating and voting. Its readiness fails at once, and after its " +
+				"--drain-grace it refuses work\nwith 503, so that balancers and clients go elsewhere. " +
+				"--undo ends it, and so does a restart of the peer.",
+			Flags: []cli.Flag{&cli.BoolFlag{
+				Name:  "undo",
+				Usage: "let the peer serve requests and become leader again",
+			}},
+			Action: drainMember,
+		},
+		{
+			Name:      "transfer",
+			Usage:     "transfer leadership to the given voter, or to any other voter",
+			ArgsUsage: "[ID]",
 			Action: memberAction(0, 1, "leads", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 				return cl.TransferLeadership(ctx, c.Args().First())
-			}, "")},
+			}, ""),
+		},
 	}
 }
 
@@ -73,7 +114,13 @@ func checkPeerAddress(address string) error {
 
 // memberAction returns the action of a command that changes the members. It first runs the
 // checks, and then asks the question, if there is one.
-func memberAction(least, most int, done string, change func(context.Context, *client.Client, *cli.Context) error, question string, checks ...func(*cli.Context) error) cli.ActionFunc {
+func memberAction(
+	least, most int,
+	done string,
+	change func(context.Context, *client.Client, *cli.Context) error,
+	question string,
+	checks ...func(*cli.Context) error,
+) cli.ActionFunc {
 	return withConnection(connectForWaitFlag, func(c *cli.Context, dial dialer) error {
 		if err := checkArgCount(c, least, most); err != nil {
 			return err
@@ -139,12 +186,17 @@ func listMembers(c *cli.Context, dial dialer) error {
 	}
 	members := make([]member, len(status.Peers))
 	for i, p := range status.Peers {
-		members[i] = member{p.ID, p.Address, p.Voter, p.ID == status.Leader, p.State, p.AppliedIndex, p.Reason, p.Draining}
+		members[i] = member{
+			p.ID, p.Address, p.Voter, p.ID == status.Leader, p.State, p.AppliedIndex, p.Reason, p.Draining,
+		}
 	}
 	return printResult(c, members, func(w io.Writer) {
 		rows := [][]string{{"PEER", "VOTE", "STATE", "APPLIED", "ADDRESS"}}
 		for _, m := range members {
-			rows = append(rows, []string{m.ID, formatYesNo(m.Voter), formatPeerState(m.State, m.Draining), strconv.FormatUint(m.Applied, 10), m.Address})
+			rows = append(rows, []string{
+				m.ID, formatYesNo(m.Voter), formatPeerState(m.State, m.Draining), strconv.FormatUint(m.Applied, 10),
+				m.Address,
+			})
 		}
 		printTable(w, rows...)
 	})

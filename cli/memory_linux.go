@@ -18,5 +18,6 @@ func makeTmpfsDir() (string, error) {
 			return made, nil
 		}
 	}
-	return "", errors.New("no writable in-memory file system was found (XDG_RUNTIME_DIR, /dev/shm): omit --files, or mount one")
+	return "", errors.New(
+		"no writable in-memory file system was found (XDG_RUNTIME_DIR, /dev/shm): omit --files, or mount one")
 }

@@ -14,16 +14,23 @@ import (
 
 func objectCommand() *cli.Command {
 	return &cli.Command{Name: "object", Usage: "use and manage the S3 gateway", Subcommands: []*cli.Command{
-		{Name: "credentials", Usage: "print temporary S3 credentials for your identity, for AWS's credential_process",
-			Flags: []cli.Flag{gatewayFlag()}, Action: printObjectCredentials},
+		{
+			Name:   "credentials",
+			Usage:  "print temporary S3 credentials for your identity, for AWS's credential_process",
+			Flags:  []cli.Flag{gatewayFlag()},
+			Action: printObjectCredentials,
+		},
 		objectStoreCommand(),
 		objectPolicyCommand(),
 	}}
 }
 
 func gatewayFlag() cli.Flag {
-	return &cli.StringSliceFlag{Name: "gateway", EnvVars: []string{"SPIKE_GATEWAY_URLS"},
-		Usage: "`ADDRESS` of a gateway's control port, https://host:port; several are tried in order"}
+	return &cli.StringSliceFlag{
+		Name:    "gateway",
+		EnvVars: []string{"SPIKE_GATEWAY_URLS"},
+		Usage:   "`ADDRESS` of a gateway's control port, https://host:port; several are tried in order",
+	}
 }
 
 func printObjectCredentials(c *cli.Context) error {

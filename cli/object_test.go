@@ -56,8 +56,15 @@ func runFakeGateway() {
 			fields["bucket"] = time.Now().Format(time.RFC3339Nano)
 			orExit(nexus.Put(ctx, "objects/stores/"+name, fields, nil))
 		}
-		control.stores = append(control.stores, objects.Backend{Name: name, State: "probing", Health: "good",
-			Provider: fields["provider"], Region: fields["region"], Country: fields["country"], Blobs: 2})
+		control.stores = append(control.stores, objects.Backend{
+			Name:     name,
+			State:    "probing",
+			Health:   "good",
+			Provider: fields["provider"],
+			Region:   fields["region"],
+			Country:  fields["country"],
+			Blobs:    2,
+		})
 	}
 	go http.ListenAndServeTLS(flagValue("listen"), flagValue("tls-cert"), flagValue("tls-key"), nil)
 	source := orExit(identity.Open(ctx, identity.Options{Socket: flagValue("endpoint-socket")}))
@@ -78,8 +85,13 @@ func (f *fakeAdminAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	log.Println(r.URL.Path, body)
 	switch {
 	case r.URL.Path == objects.RouteCredentials:
-		out.Encode(objects.Credentials{Version: 1, AccessKeyID: "ASIA1", SecretAccessKey: "s",
-			SessionToken: orExit(identity.PeerID(*r.TLS)).String(), Expiration: time.Now().Add(time.Hour)})
+		out.Encode(objects.Credentials{
+			Version:         1,
+			AccessKeyID:     "ASIA1",
+			SecretAccessKey: "s",
+			SessionToken:    orExit(identity.PeerID(*r.TLS)).String(),
+			Expiration:      time.Now().Add(time.Hour),
+		})
 		return
 	case r.URL.Path == objects.RouteRemove && !strings.Contains(body, "force"):
 		w.WriteHeader(http.StatusConflict)

@@ -20,20 +20,42 @@ func objectPolicyCommand() *cli.Command {
 	const forms = `an access key id, spiffe://DOMAIN/PATH, arn:aws:iam::TENANT:root or "*"`
 	bucket := &cli.StringFlag{Name: "bucket", Usage: "`BUCKET` that the policy is for"}
 	return &cli.Command{Name: "policy", Usage: "write and test bucket policies, offline", Subcommands: []*cli.Command{
-		{Name: "make", Usage: "print a policy for a common case", ArgsUsage: "read-only|upload-only|share", Action: makeObjectPolicy,
+		{
+			Name:        "make",
+			Usage:       "print a policy for a common case",
+			ArgsUsage:   "read-only|upload-only|share",
+			Action:      makeObjectPolicy,
 			Description: "read-only reads and lists. upload-only writes. share reads, lists, writes and deletes.",
-			Flags: []cli.Flag{bucket,
+			Flags: []cli.Flag{
+				bucket,
 				&cli.StringSliceFlag{Name: "to", Usage: "`PRINCIPAL` that gets the rights: " + forms},
-				&cli.StringFlag{Name: "prefix", Usage: "only keys that begin with `PREFIX`, such as reports/"}}},
-		{Name: "explain", Usage: "show which policy statement allows or denies a request", ArgsUsage: "FILE", Action: explainObjectPolicy,
+				&cli.StringFlag{Name: "prefix", Usage: "only keys that begin with `PREFIX`, such as reports/"},
+			},
+		},
+		{
+			Name:      "explain",
+			Usage:     "show which policy statement allows or denies a request",
+			ArgsUsage: "FILE",
+			Action:    explainObjectPolicy,
 			Flags: []cli.Flag{
 				&cli.StringFlag{Name: "as", Usage: "`PRINCIPAL` that makes the request: " + forms},
 				&cli.StringFlag{Name: "tenant", Usage: "`TENANT` of that access key or SPIFFE id"},
 				&cli.StringFlag{Name: "action", Usage: "`ACTION`, such as s3:GetObject"},
 				&cli.StringFlag{Name: "resource", Usage: "`BUCKET/KEY`, or a bucket"},
-				&cli.GenericFlag{Name: "value", Value: conditionValues{}, Usage: "`KEY=VALUE` for conditions; may be repeated"}}},
-		{Name: "check", Usage: "check whether a policy is valid, and show which parts other S3 services do not support",
-			ArgsUsage: "FILE", Flags: []cli.Flag{bucket}, Action: checkObjectPolicy},
+				&cli.GenericFlag{
+					Name:  "value",
+					Value: conditionValues{},
+					Usage: "`KEY=VALUE` for conditions; may be repeated",
+				},
+			},
+		},
+		{
+			Name:      "check",
+			Usage:     "check whether a policy is valid, and show which parts other S3 services do not support",
+			ArgsUsage: "FILE",
+			Flags:     []cli.Flag{bucket},
+			Action:    checkObjectPolicy,
+		},
 	}}
 }
 

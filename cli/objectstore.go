@@ -17,29 +17,67 @@ import (
 )
 
 func objectStoreCommand() *cli.Command {
-	return &cli.Command{Name: "store", Usage: "manage the S3 backends (stores) that hold the copies of objects", Subcommands: []*cli.Command{
-		{Name: "add", Usage: "probe a store and use it, or replace its credentials", ArgsUsage: "NAME", Action: addBackend,
-			Flags: []cli.Flag{gatewayFlag(),
-				&cli.StringFlag{Name: "endpoint", Usage: "`URL` of the store, https://host[:port]"},
-				&cli.StringFlag{Name: "bucket", Usage: "existing `BUCKET`; without it, the gateway creates one"},
-				&cli.StringFlag{Name: "access", Usage: "access key `ID` at the store"},
-				&cli.StringFlag{Name: "secret-file", Usage: "`FILE` with the secret key; - is standard input"},
-				&cli.StringFlag{Name: "authorities", Usage: "PEM `FILE` with the store's CA certificates (default: the system's)"},
-				&cli.StringFlag{Name: "signing-region", Usage: "`REGION` in signatures, if not us-east-1"},
-				&cli.StringFlag{Name: "provider", Usage: "`NAME` of the company that runs the store"},
-				&cli.StringFlag{Name: "region", Usage: "`NAME` of the store's region"},
-				&cli.StringFlag{Name: "country", Usage: "`CODE` of the store's country, such as DE"}}},
-		{Name: "drain", Usage: "move all copies away from a store", ArgsUsage: "NAME", Action: drainBackend,
-			Flags: []cli.Flag{gatewayFlag(),
-				&cli.BoolFlag{Name: "cancel", Usage: "cancel the drain, so that the store accepts new copies again"},
-				&cli.BoolFlag{Name: "wait", Usage: "show the progress until the store is drained"}}},
-		{Name: "remove", Usage: "remove a drained store", ArgsUsage: "NAME", Action: removeBackend,
-			Flags: []cli.Flag{gatewayFlag(),
-				&cli.BoolFlag{Name: "force", Usage: "remove the store even if it still holds copies, which are abandoned"},
-				&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "skip the confirmation prompt"}}},
-		{Name: "status", Usage: "show the stores, the repairs and the alarms", Action: showBackendStatus,
-			Flags: []cli.Flag{gatewayFlag()}},
-	}}
+	return &cli.Command{
+		Name:  "store",
+		Usage: "manage the S3 backends (stores) that hold the copies of objects",
+		Subcommands: []*cli.Command{
+			{
+				Name:      "add",
+				Usage:     "probe a store and use it, or replace its credentials",
+				ArgsUsage: "NAME",
+				Action:    addBackend,
+				Flags: []cli.Flag{
+					gatewayFlag(),
+					&cli.StringFlag{Name: "endpoint", Usage: "`URL` of the store, https://host[:port]"},
+					&cli.StringFlag{Name: "bucket", Usage: "existing `BUCKET`; without it, the gateway creates one"},
+					&cli.StringFlag{Name: "access", Usage: "access key `ID` at the store"},
+					&cli.StringFlag{Name: "secret-file", Usage: "`FILE` with the secret key; - is standard input"},
+					&cli.StringFlag{
+						Name:  "authorities",
+						Usage: "PEM `FILE` with the store's CA certificates (default: the system's)",
+					},
+					&cli.StringFlag{Name: "signing-region", Usage: "`REGION` in signatures, if not us-east-1"},
+					&cli.StringFlag{Name: "provider", Usage: "`NAME` of the company that runs the store"},
+					&cli.StringFlag{Name: "region", Usage: "`NAME` of the store's region"},
+					&cli.StringFlag{Name: "country", Usage: "`CODE` of the store's country, such as DE"},
+				},
+			},
+			{
+				Name:      "drain",
+				Usage:     "move all copies away from a store",
+				ArgsUsage: "NAME",
+				Action:    drainBackend,
+				Flags: []cli.Flag{
+					gatewayFlag(),
+					&cli.BoolFlag{
+						Name:  "cancel",
+						Usage: "cancel the drain, so that the store accepts new copies again",
+					},
+					&cli.BoolFlag{Name: "wait", Usage: "show the progress until the store is drained"},
+				},
+			},
+			{
+				Name:      "remove",
+				Usage:     "remove a drained store",
+				ArgsUsage: "NAME",
+				Action:    removeBackend,
+				Flags: []cli.Flag{
+					gatewayFlag(),
+					&cli.BoolFlag{
+						Name:  "force",
+						Usage: "remove the store even if it still holds copies, which are abandoned",
+					},
+					&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "skip the confirmation prompt"},
+				},
+			},
+			{
+				Name:   "status",
+				Usage:  "show the stores, the repairs and the alarms",
+				Action: showBackendStatus,
+				Flags:  []cli.Flag{gatewayFlag()},
+			},
+		},
+	}
 }
 
 func showBackendStatus(c *cli.Context) error {
@@ -60,9 +98,17 @@ func addBackend(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	r := objects.AddRequest{Name: c.Args().First(), Endpoint: c.String("endpoint"), Bucket: c.String("bucket"),
-		AccessKey: c.String("access"), SecretKey: strings.TrimSpace(string(key)), SigningRegion: c.String("signing-region"),
-		Provider: c.String("provider"), Region: c.String("region"), Country: c.String("country")}
+	r := objects.AddRequest{
+		Name:          c.Args().First(),
+		Endpoint:      c.String("endpoint"),
+		Bucket:        c.String("bucket"),
+		AccessKey:     c.String("access"),
+		SecretKey:     strings.TrimSpace(string(key)),
+		SigningRegion: c.String("signing-region"),
+		Provider:      c.String("provider"),
+		Region:        c.String("region"),
+		Country:       c.String("country"),
+	}
 	if r.SecretKey == "" || !secret.IsPrintable(r.SecretKey) {
 		return usageErrorf("--secret-file must hold the secret key, on one line")
 	}
@@ -168,8 +214,10 @@ func showBackends(c *cli.Context, call func(context.Context, *objects.Client) (o
 func printBackends(w io.Writer, status objects.Status) {
 	rows := [][]string{{"STORE", "STATE", "HEALTH", "PROVIDER", "REGION", "COUNTRY", "COPIES", "SIZE"}}
 	for _, s := range status.Backends {
-		rows = append(rows, []string{s.Name, s.State, s.Health, s.Provider, s.Region, s.Country,
-			fmt.Sprint(s.Blobs), formatBytes(uint64(s.Bytes))})
+		rows = append(rows, []string{
+			s.Name, s.State, s.Health, s.Provider, s.Region, s.Country,
+			fmt.Sprint(s.Blobs), formatBytes(uint64(s.Bytes)),
+		})
 	}
 	printTable(w, rows...)
 	fmt.Fprintln(w, "\nProviders, regions and countries are as declared; the gateway cannot verify them.")

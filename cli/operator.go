@@ -28,39 +28,93 @@ import (
 )
 
 func operatorCommand() *cli.Command {
-	return &cli.Command{Name: "operator", Usage: "seal or unseal the cluster, and perform break-glass recovery", Subcommands: []*cli.Command{
-		sealCommand(), unsealCommand(),
-		{Name: "keygen", Usage: "generate a key pair for encrypting recovery shares",
-			Description: "The private key goes into FILE, mode 0600; the public key, the recipient, is printed. Both have the form of age\n(https://age-encryption.org), whose tools read them. Keep FILE and a copy of it away from the cluster.",
-			Flags: []cli.Flag{
-				&cli.StringFlag{Name: "out", Aliases: []string{"o"}, Required: true, Usage: "`FILE` for the private key; it must not exist"},
-				&cli.BoolFlag{Name: "x25519", Usage: "generate a plain X25519 key, for tools that do not support the post-quantum hybrid"},
+	return &cli.Command{
+		Name:  "operator",
+		Usage: "seal or unseal the cluster, and perform break-glass recovery",
+		Subcommands: []*cli.Command{
+			sealCommand(), unsealCommand(),
+			{
+				Name:  "keygen",
+				Usage: "generate a key pair for encrypting recovery shares",
+				Description: "The private key goes into FILE, mode 0600; the public key, the recipient, is printed. " +
+					"Both have the form of age\n(https://age-encryption.org), whose tools read them. " +
+					"Keep FILE and a copy of it away from the cluster.",
+				Flags: []cli.Flag{
+					&cli.StringFlag{
+						Name:     "out",
+						Aliases:  []string{"o"},
+						Required: true,
+						Usage:    "`FILE` for the private key; it must not exist",
+					},
+					&cli.BoolFlag{
+						Name:  "x25519",
+						Usage: "generate a plain X25519 key, for tools that do not support the post-quantum hybrid",
+					},
+				},
+				Action: generateRecoveryKey,
 			},
-			Action: generateRecoveryKey},
-		operatorRecoverCommand(),
-		{Name: "restore", Usage: "submit one recovery share (role restore); repeat with other shares until the cluster is restored", ArgsUsage: "[FILE]",
-			Description: "FILE is a recovery file, or holds a share in SPIKE's format; the default is standard input. The share\nis decrypted locally, verified individually by the cluster, and collected in memory by the leader.",
-			Flags: []cli.Flag{
-				&cli.StringSliceFlag{Name: "identity", Aliases: []string{"i"}, Usage: "`FILE` of the private key that the share is encrypted to; may be repeated"},
-				passphraseFileFlag("for a share that is encrypted with a passphrase"),
+			operatorRecoverCommand(),
+			{
+				Name: "restore",
+				Usage: "submit one recovery share (role restore); repeat with other shares until the cluster is " +
+					"restored",
+				ArgsUsage: "[FILE]",
+				Description: "FILE is a recovery file, or holds a share in SPIKE's format; " +
+					"the default is standard input. The share\n" +
+					"is decrypted locally, verified individually by the cluster, and collected in memory by the " +
+					"leader.",
+				Flags: []cli.Flag{
+					&cli.StringSliceFlag{
+						Name:    "identity",
+						Aliases: []string{"i"},
+						Usage:   "`FILE` of the private key that the share is encrypted to; may be repeated",
+					},
+					passphraseFileFlag("for a share that is encrypted with a passphrase"),
+				},
+				Action: withClient(restoreShare),
 			},
-			Action: withClient(restoreShare)},
-	}}
+		},
+	}
 }
 
 func operatorRecoverCommand() *cli.Command {
-	return &cli.Command{Name: "recover", Usage: "export recovery shares as files, each encrypted to one recipient (role recover)",
-		Description: "With fewer recipients than shares, shares are assigned round-robin. Each file names its cluster and share set\nin plain text. After a rekey the files no longer unseal the cluster, so export new ones.",
+	return &cli.Command{
+		Name:  "recover",
+		Usage: "export recovery shares as files, each encrypted to one recipient (role recover)",
+		Description: "With fewer recipients than shares, shares are assigned round-robin. " +
+			"Each file names its cluster and share set\nin plain text. " +
+			"After a rekey the files no longer unseal the cluster, so export new ones.",
 		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "out", Aliases: []string{"o"}, EnvVars: []string{"SPIKE_PILOT_RECOVERY_DIR"}, Usage: "`DIRECTORY` for the files (default: ~/.spike/recover)"},
-			&cli.StringSliceFlag{Name: "recipient", Aliases: []string{"r"}, Usage: "public `KEY` of an operator, age1…; may be repeated"},
+			&cli.StringFlag{
+				Name:    "out",
+				Aliases: []string{"o"},
+				EnvVars: []string{"SPIKE_PILOT_RECOVERY_DIR"},
+				Usage:   "`DIRECTORY` for the files (default: ~/.spike/recover)",
+			},
+			&cli.StringSliceFlag{
+				Name:    "recipient",
+				Aliases: []string{"r"},
+				Usage:   "public `KEY` of an operator, age1…; may be repeated",
+			},
 			&cli.StringFlag{Name: "recipients-file", Usage: "`FILE` of public keys, one per line"},
-			&cli.BoolFlag{Name: "one-holder", Usage: "allow one recipient or passphrase to hold enough shares to rebuild the root key"},
-			&cli.BoolFlag{Name: "passphrase", Usage: "encrypt each share with its own passphrase instead of a key; prompted for, or read from --passphrase-file"},
+			&cli.BoolFlag{
+				Name:  "one-holder",
+				Usage: "allow one recipient or passphrase to hold enough shares to rebuild the root key",
+			},
+			&cli.BoolFlag{
+				Name: "passphrase",
+				Usage: "encrypt each share with its own passphrase instead of a key; " +
+					"prompted for, or read from --passphrase-file",
+			},
 			passphraseFileFlag("one line for each share"),
-			&cli.BoolFlag{Name: "plaintext", Usage: "write unencrypted shares in SPIKE's format, spike:NUMBER:HEX; requires the setting 'wire_recovery'"},
+			&cli.BoolFlag{
+				Name: "plaintext",
+				Usage: "write unencrypted shares in SPIKE's format, spike:NUMBER:HEX; " +
+					"requires the setting 'wire_recovery'",
+			},
 		},
-		Action: withClient(exportRecoveryShares)}
+		Action: withClient(exportRecoveryShares),
+	}
 }
 
 func generateRecoveryKey(c *cli.Context) error {
@@ -81,11 +135,14 @@ func generateRecoveryKey(c *cli.Context) error {
 		}
 		identity, recipient = key.String(), key.Recipient().String()
 	}
-	text := fmt.Sprintf("# created: %s\n# public key: %s\n%s\n", time.Now().UTC().Format(time.RFC3339), recipient, identity)
+	text := fmt.Sprintf("# created: %s\n# public key: %s\n%s\n",
+		time.Now().UTC().Format(time.RFC3339), recipient, identity)
 	if err := durable.Create(c.String("out"), []byte(text)); err != nil {
 		return err
 	}
-	return printResult(c, map[string]string{"recipient": recipient, "file": c.String("out")}, func(w io.Writer) { fmt.Fprintln(w, recipient) })
+	return printResult(c, map[string]string{"recipient": recipient, "file": c.String("out")}, func(w io.Writer) {
+		fmt.Fprintln(w, recipient)
+	})
 }
 
 func exportRecoveryShares(c *cli.Context, dial dialer) error {
@@ -103,7 +160,9 @@ func exportRecoveryShares(c *cli.Context, dial dialer) error {
 		}
 	}
 	if ways != 1 {
-		return usageErrorf("choose how to encrypt the shares: --recipient (see 'spikectl operator keygen --out FILE') for each of several people, else --passphrase, or --plaintext for shares that every reader of the files can use")
+		return usageErrorf("choose how to encrypt the shares: --recipient (see " +
+			"'spikectl operator keygen --out FILE') for each of several people, else --passphrase, or --plaintext " +
+			"for shares that every reader of the files can use")
 	}
 	dir, err := recoveryDir(c)
 	if err != nil {
@@ -133,17 +192,25 @@ func exportRecoveryShares(c *cli.Context, dial dialer) error {
 			fmt.Fprintln(w, name)
 		}
 		if c.Bool("plaintext") {
-			fmt.Fprintln(c.App.ErrWriter, "WARNING: these files can unseal the cluster and are not encrypted. Give each to a different person on a separate medium, then delete them here.")
+			fmt.Fprintln(c.App.ErrWriter,
+				"WARNING: these files can unseal the cluster and are not encrypted. "+
+					"Give each to a different person on a separate medium, then delete them here.")
 			return
 		}
-		fmt.Fprintln(c.App.ErrWriter, "give each file to its recipient and store the files separately: no single person may hold enough to unseal. See docs/keys.md for how to test them")
+		fmt.Fprintln(c.App.ErrWriter,
+			"give each file to its recipient and store the files separately: "+
+				"no single person may hold enough to unseal. See docs/keys.md for how to test them")
 	})
 	if err != nil || set == "" {
 		return err
 	}
 	// Only now is each file complete and on disk, and can be opened by its person.
 	if err := cl.RecoveryWritten(ctx, set); err != nil {
-		return hintedError{fmt.Errorf("the recovery files were written, but the cluster failed to record the export: %w", err), "keep the files; the alarm 'recovery-missing' stays active until 'spikectl operator recover --recipients-file FILE' succeeds with another directory (--out)"}
+		return hintedError{
+			fmt.Errorf("the recovery files were written, but the cluster failed to record the export: %w", err),
+			"keep the files; the alarm 'recovery-missing' stays active until " +
+				"'spikectl operator recover --recipients-file FILE' succeeds with another directory (--out)",
+		}
 	}
 	return nil
 }
@@ -208,7 +275,9 @@ func exportPlaintextShares(ctx context.Context, cl *client.Client, dir string) (
 // exportEncryptedShares makes the cluster encrypt the shares, so that none travels in plaintext. For
 // passphrases, the cluster encrypts them to a temporary key, and this process encrypts them
 // again.
-func exportEncryptedShares(ctx context.Context, c *cli.Context, cl *client.Client, dir string, recipients []string) (names []string, set string, err error) {
+func exportEncryptedShares(
+	ctx context.Context, c *cli.Context, cl *client.Client, dir string, recipients []string,
+) (names []string, set string, err error) {
 	request := types.RecoverRequest{Recipients: recipients, OneHolder: c.Bool("one-holder")}
 	again := func(f *recoveryfile.File, content []byte) ([]byte, error) { return content, nil }
 	if c.Bool("passphrase") {
@@ -229,7 +298,8 @@ func exportEncryptedShares(ctx context.Context, c *cli.Context, cl *client.Clien
 				return nil, usageErrorf("share %d: %v", f.Index, err)
 			}
 			if shares[passphrase]++; shares[passphrase] >= f.Threshold && !c.Bool("one-holder") {
-				return nil, usageErrorf("share %d: one passphrase would open %d of %d shares, and %d are enough for the root key; give each share its own, or allow one holder (--one-holder)",
+				return nil, usageErrorf("share %d: one passphrase would open %d of %d shares, and %d are enough for "+
+					"the root key; give each share its own, or allow one holder (--one-holder)",
 					f.Index, shares[passphrase], f.Shares, f.Threshold)
 			}
 			secret, err := f.Open(key)
@@ -296,7 +366,8 @@ func restoreShare(c *cli.Context, dial dialer) error {
 				}
 			}
 		})
-		fmt.Fprintf(c.App.ErrWriter, "%s collected (%s), %d more needed\n", pluralize(response.Collected, "share"), strings.Join(given, ", "), response.Remaining)
+		fmt.Fprintf(c.App.ErrWriter, "%s collected (%s), %d more needed\n",
+			pluralize(response.Collected, "share"), strings.Join(given, ", "), response.Remaining)
 	})
 }
 
@@ -351,7 +422,8 @@ func readShare(c *cli.Context, name string) (r types.SubmitShareRequest, err err
 
 func ageIdentitiesFor(c *cli.Context, file *recoveryfile.File) (list []age.Identity, err error) {
 	if file.IsPassphraseProtected() {
-		passphrase, err := newPassphraseReader(c).next(fmt.Sprintf("Passphrase of share %d of %d", file.Index, file.Shares), false)
+		passphrase, err := newPassphraseReader(c).next(fmt.Sprintf("Passphrase of share %d of %d",
+			file.Index, file.Shares), false)
 		if err != nil {
 			return nil, err
 		}
@@ -382,7 +454,8 @@ func ageIdentitiesFor(c *cli.Context, file *recoveryfile.File) (list []age.Ident
 
 // shareRejectionMessages maps the reasons for a refused share to messages.
 var shareRejectionMessages = map[string]string{
-	"share_wrong":         "the recovery share is not valid for its number: it was mistyped, or belongs to another root key",
+	"share_wrong": "the recovery share is not valid for its number: " +
+		"it was mistyped, or belongs to another root key",
 	"share_given_already": "this recovery share was already submitted; submit a different one",
 	"share_index_unknown": "the cluster has no recovery share with that number",
 	"not_sealed":          "the cluster is not sealed; there is nothing to restore",

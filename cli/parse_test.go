@@ -70,7 +70,10 @@ func TestRepeatedFlags(t *testing.T) {
 // For all arguments, no word is lost and none is added, except one "--".
 func TestReorderFlagsKeepsEveryArgument(t *testing.T) {
 	t.Parallel()
-	words := rapid.SampledFrom([]string{"secret", "get", "put", "status", "dev", "up", "-f", "json", "--version", "1", "--yes", "a/b", "-", "--x=y", "-q"})
+	words := rapid.SampledFrom([]string{
+		"secret", "get", "put", "status", "dev", "up", "-f", "json", "--version", "1", "--yes", "a/b", "-", "--x=y",
+		"-q",
+	})
 	rapid.Check(t, func(t *rapid.T) {
 		given := rapid.SliceOfN(words, 0, 8).Draw(t, "args")
 		got, err := reorderFlags(newApp(nil, io.Discard, io.Discard), given)
@@ -145,7 +148,9 @@ func TestReadValues(t *testing.T) {
 	if err := os.WriteFile(binary, []byte("\xff\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	got, err := readValues([]string{"a=1", "b=x=y", "c=", "d=@" + file, "e=-", "f=@" + binary, "g:=[1.0]", "h:i=1"}, strings.NewReader("from stdin\n"))
+	got, err := readValues([]string{
+		"a=1", "b=x=y", "c=", "d=@" + file, "e=-", "f=@" + binary, "g:=[1.0]", "h:i=1",
+	}, strings.NewReader("from stdin\n"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -153,15 +158,33 @@ func TestReadValues(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for key, want := range map[string]secret.Value{"a": secret.Text("1"), "b": secret.Text("x=y"), "c": secret.Text(""), "d": secret.Text("from file\n"),
-		"e": secret.Text("from stdin"), "f": secret.Bytes([]byte("\xff\n")), "g": list, "h:i": secret.Text("1")} {
+	for key, want := range map[string]secret.Value{
+		"a":   secret.Text("1"),
+		"b":   secret.Text("x=y"),
+		"c":   secret.Text(""),
+		"d":   secret.Text("from file\n"),
+		"e":   secret.Text("from stdin"),
+		"f":   secret.Bytes([]byte("\xff\n")),
+		"g":   list,
+		"h:i": secret.Text("1"),
+	} {
 		if got[key] != want {
 			t.Errorf("%s is %q, want %q", key, got[key].Text(), want.Text())
 		}
 	}
 	large := strings.NewReader(strings.Repeat("x", maxValueFileSize+1))
-	for _, bad := range [][]string{{"hunter2"}, {"=hunter2"}, {"a=hunter2", "a=hunter2"}, {"a=-", "b=-"}, {"a=@/nowhere/x"}, {"a=@" + t.TempDir()}, {"a:=hunter2"}, {"a=1", "a:=1"}} {
-		if _, err := readValues(bad, strings.NewReader("hunter2")); err == nil || strings.Contains(err.Error(), "hunter2") {
+	for _, bad := range [][]string{
+		{"hunter2"},
+		{"=hunter2"},
+		{"a=hunter2", "a=hunter2"},
+		{"a=-", "b=-"},
+		{"a=@/nowhere/x"},
+		{"a=@" + t.TempDir()},
+		{"a:=hunter2"},
+		{"a=1", "a:=1"},
+	} {
+		if _, err := readValues(bad, strings.NewReader("hunter2")); err == nil ||
+			strings.Contains(err.Error(), "hunter2") {
 			t.Errorf("%q: %v", bad, err)
 		}
 	}
@@ -198,7 +221,13 @@ func TestShellWords(t *testing.T) {
 	if got := shellQuote(`it's`); got != `'it'\''s'` {
 		t.Error(got)
 	}
-	for given, want := range map[string]string{"bin/spikectl": "bin/spikectl", "": "''", "a b": "'a b'", "$x": "'$x'", "~/x": "'~/x'"} {
+	for given, want := range map[string]string{
+		"bin/spikectl": "bin/spikectl",
+		"":             "''",
+		"a b":          "'a b'",
+		"$x":           "'$x'",
+		"~/x":          "'~/x'",
+	} {
 		if got := shellQuoteIfNeeded(given); got != want {
 			t.Errorf("%q became %s, want %s", given, got, want)
 		}
@@ -211,7 +240,8 @@ func TestStepsAreAligned(t *testing.T) {
 	printTourStep(&b, "✓", tourStep{Description: "short", took: 12 * time.Millisecond})
 	printTourStep(&b, "✓", tourStep{Description: "longer — with a dash", took: 2345 * time.Millisecond})
 	lines := strings.Split(strings.TrimSpace(b.String()), "\n")
-	if len([]rune(lines[0])) != len([]rune(lines[1])) || !strings.HasSuffix(lines[0], " 12ms") || !strings.HasSuffix(lines[1], " 2.3s") {
+	if len([]rune(lines[0])) != len([]rune(lines[1])) || !strings.HasSuffix(lines[0], " 12ms") ||
+		!strings.HasSuffix(lines[1], " 2.3s") {
 		t.Errorf("%q", lines)
 	}
 }

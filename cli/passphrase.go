@@ -12,7 +12,10 @@ import (
 )
 
 func passphraseFileFlag(what string) cli.Flag {
-	return &cli.StringFlag{Name: "passphrase-file", Usage: "`FILE` with the passphrase, \"-\" for standard input: " + what}
+	return &cli.StringFlag{
+		Name:  "passphrase-file",
+		Usage: "`FILE` with the passphrase, \"-\" for standard input: " + what,
+	}
 }
 
 // maxPassphraseBytes is the longest line with a passphrase, in bytes.

@@ -18,9 +18,18 @@ import (
 func policyFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.StringFlag{Name: "name", Usage: "`NAME` of the policy"},
-		&cli.StringFlag{Name: "path-pattern", Usage: "`PATTERN` of paths: exact:TEXT, prefix:TEXT, glob:TEXT or regexp:TEXT"},
-		&cli.StringFlag{Name: "spiffeid-pattern", Usage: "`PATTERN` of SPIFFE IDs, in the same format as --path-pattern"},
-		&cli.StringFlag{Name: "permissions", Usage: "comma-separated `LIST` of permissions: read, write, list, execute, super"},
+		&cli.StringFlag{
+			Name:  "path-pattern",
+			Usage: "`PATTERN` of paths: exact:TEXT, prefix:TEXT, glob:TEXT or regexp:TEXT",
+		},
+		&cli.StringFlag{
+			Name:  "spiffeid-pattern",
+			Usage: "`PATTERN` of SPIFFE IDs, in the same format as --path-pattern",
+		},
+		&cli.StringFlag{
+			Name:  "permissions",
+			Usage: "comma-separated `LIST` of permissions: read, write, list, execute, super",
+		},
 	}
 }
 
@@ -34,15 +43,39 @@ Only a pattern that begins with spike/system grants rights on those reserved pat
 
 func policyCommand() *cli.Command {
 	return &cli.Command{Name: "policy", Usage: "manage access policies", Subcommands: []*cli.Command{
-		{Name: "create", Usage: "create a policy; it must not exist", Description: patternHelp, Flags: policyFlags(), Action: withClient(createPolicy)},
-		{Name: "apply", Usage: "create or replace a policy", Description: patternHelp + "\n\nA file has name, spiffeidPattern, pathPattern and permissions, or is what 'policy get --format yaml' prints." +
-			"\nWith --name, it may be a policy in S3's format whose resources are paths of secrets.",
-			Flags:  append([]cli.Flag{&cli.StringFlag{Name: "file", Usage: "YAML or JSON `FILE` with the policy; - is standard input"}}, policyFlags()...),
-			Action: withClient(applyPolicy)},
+		{
+			Name:        "create",
+			Usage:       "create a policy; it must not exist",
+			Description: patternHelp,
+			Flags:       policyFlags(),
+			Action:      withClient(createPolicy),
+		},
+		{
+			Name:  "apply",
+			Usage: "create or replace a policy",
+			Description: patternHelp +
+				"\n\nA file has name, spiffeidPattern, pathPattern and permissions, or is what " +
+				"'policy get --format yaml' prints." +
+				"\nWith --name, it may be a policy in S3's format whose resources are paths of secrets.",
+			Flags: append([]cli.Flag{&cli.StringFlag{
+				Name:  "file",
+				Usage: "YAML or JSON `FILE` with the policy; - is standard input",
+			}}, policyFlags()...),
+			Action: withClient(applyPolicy),
+		},
 		{Name: "get", Usage: "show a policy", ArgsUsage: "NAME", Action: withClient(getPolicy)},
 		{Name: "list", Usage: "list all policies", Action: withClient(listPolicies)},
-		{Name: "delete", Usage: "delete a policy, which revokes the access that it granted", ArgsUsage: "NAME",
-			Flags: []cli.Flag{&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "skip the confirmation prompt"}}, Action: withClient(deletePolicy)},
+		{
+			Name:      "delete",
+			Usage:     "delete a policy, which revokes the access that it granted",
+			ArgsUsage: "NAME",
+			Flags: []cli.Flag{&cli.BoolFlag{
+				Name:    "yes",
+				Aliases: []string{"y"},
+				Usage:   "skip the confirmation prompt",
+			}},
+			Action: withClient(deletePolicy),
+		},
 	}}
 }
 
@@ -58,7 +91,8 @@ func parsePattern(flag, s string) (secret.Pattern, error) {
 	case strings.HasPrefix(s, "^") && strings.HasSuffix(s, "$"):
 		return secret.Pattern{Kind: secret.Regexp, Text: s}, nil
 	}
-	return secret.Pattern{}, usageErrorf("--%s must be exact:TEXT, prefix:TEXT, glob:TEXT, regexp:TEXT or ^EXPRESSION$", flag)
+	return secret.Pattern{}, usageErrorf("--%s must be exact:TEXT, prefix:TEXT, glob:TEXT, regexp:TEXT or ^EXPRESSION$",
+		flag)
 }
 
 func policyFromFlags(c *cli.Context) (types.Policy, error) {
@@ -76,7 +110,12 @@ func policyFromFlags(c *cli.Context) (types.Policy, error) {
 	if c.String("permissions") == "" {
 		return types.Policy{}, usageErrorf("--permissions is missing")
 	}
-	return types.Policy{Name: c.String("name"), SPIFFEID: id, Path: path, Permissions: splitCommaList([]string{c.String("permissions")})}, nil
+	return types.Policy{
+		Name:        c.String("name"),
+		SPIFFEID:    id,
+		Path:        path,
+		Permissions: splitCommaList([]string{c.String("permissions")}),
+	}, nil
 }
 
 func createPolicy(c *cli.Context, dial dialer) error {
@@ -90,7 +129,10 @@ func createPolicy(c *cli.Context, dial dialer) error {
 	}
 	switch _, err := cl.GetPolicy(ctx, p.Name); {
 	case err == nil:
-		return &secret.Error{Code: secret.CodeConflict, Message: fmt.Sprintf("the policy %q exists; 'spikectl policy apply' replaces it", p.Name)}
+		return &secret.Error{
+			Code:    secret.CodeConflict,
+			Message: fmt.Sprintf("the policy %q exists; 'spikectl policy apply' replaces it", p.Name),
+		}
 	case secret.CodeOf(err) != secret.CodeNotFound:
 		return err
 	}
@@ -187,8 +229,10 @@ func getPolicy(c *cli.Context, dial dialer) error {
 		return err
 	}
 	return printResult(c, p, func(w io.Writer) {
-		printTable(w, []string{"name:", p.Name}, []string{"SPIFFE ids:", formatPattern(p.SPIFFEID)}, []string{"paths:", formatPattern(p.Path)},
-			[]string{"permissions:", strings.Join(p.Permissions, ",")}, []string{"created:", formatTime(*p.Created)}, []string{"updated:", formatTime(*p.Updated)})
+		printTable(w, []string{"name:", p.Name}, []string{"SPIFFE ids:", formatPattern(p.SPIFFEID)},
+			[]string{"paths:", formatPattern(p.Path)},
+			[]string{"permissions:", strings.Join(p.Permissions, ",")}, []string{"created:", formatTime(*p.Created)},
+			[]string{"updated:", formatTime(*p.Updated)})
 	})
 }
 
@@ -210,7 +254,9 @@ func listPolicies(c *cli.Context, dial dialer) error {
 func printPolicies(w io.Writer, list []types.Policy) {
 	rows := [][]string{{"NAME", "SPIFFE IDS", "PATHS", "PERMISSIONS"}}
 	for _, p := range list {
-		rows = append(rows, []string{p.Name, formatPattern(p.SPIFFEID), formatPattern(p.Path), strings.Join(p.Permissions, ",")})
+		rows = append(rows, []string{
+			p.Name, formatPattern(p.SPIFFEID), formatPattern(p.Path), strings.Join(p.Permissions, ","),
+		})
 	}
 	printTable(w, rows...)
 }
@@ -235,7 +281,9 @@ func deletePolicy(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return printResult(c, response, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "policy %s is deleted\n", c.Args().First()) })
+	return printResult(c, response, func(io.Writer) {
+		fmt.Fprintf(c.App.ErrWriter, "policy %s is deleted\n", c.Args().First())
+	})
 }
 
 func formatPattern(p secret.Pattern) string { return string(p.Kind) + ":" + p.Text }

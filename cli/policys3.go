@@ -49,8 +49,12 @@ func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 	}
 	response := s3PolicyApplyResult{Policies: []types.Policy{}, Deleted: previous, Notes: t.Notes}
 	for _, part := range t.Policies {
-		p := types.Policy{Name: part.Name, SPIFFEID: part.SPIFFEID, Path: part.Path,
-			Permissions: part.Permissions.Names()}
+		p := types.Policy{
+			Name:        part.Name,
+			SPIFFEID:    part.SPIFFEID,
+			Path:        part.Path,
+			Permissions: part.Permissions.Names(),
+		}
 		if _, err := cl.PutPolicy(ctx, p); err != nil {
 			return incomplete(err)
 		}

@@ -12,17 +12,32 @@ import (
 )
 
 func quotaCommand() *cli.Command {
-	return &cli.Command{Name: "quota", Usage: "limit the size and number of secrets below a path (requires permission to manage policies)", Subcommands: []*cli.Command{
-		{Name: "set", Usage: "limit the secrets at PATH and below it, or change the limits", ArgsUsage: "PATH",
-			Description: "Writes that would exceed a limit are refused; nothing is deleted. Quotas do not overlap.\nAll versions of a secret count, with about as much memory as they take on each peer.",
-			Flags: []cli.Flag{
-				&cli.StringFlag{Name: "size", Usage: "`BYTES` that the secrets may take, such as 10MiB"},
-				&cli.Uint64Flag{Name: "secrets", DefaultText: "no limit", Usage: "`NUMBER` of secrets"},
+	return &cli.Command{
+		Name:  "quota",
+		Usage: "limit the size and number of secrets below a path (requires permission to manage policies)",
+		Subcommands: []*cli.Command{
+			{
+				Name:      "set",
+				Usage:     "limit the secrets at PATH and below it, or change the limits",
+				ArgsUsage: "PATH",
+				Description: "Writes that would exceed a limit are refused; nothing is deleted. " +
+					"Quotas do not overlap.\n" +
+					"All versions of a secret count, with about as much memory as they take on each peer.",
+				Flags: []cli.Flag{
+					&cli.StringFlag{Name: "size", Usage: "`BYTES` that the secrets may take, such as 10MiB"},
+					&cli.Uint64Flag{Name: "secrets", DefaultText: "no limit", Usage: "`NUMBER` of secrets"},
+				},
+				Action: withClient(setQuota),
 			},
-			Action: withClient(setQuota)},
-		{Name: "list", Usage: "list all quotas with their usage", Action: withClient(listQuotas)},
-		{Name: "delete", Usage: "remove the quota of PATH, and keep its secrets", ArgsUsage: "PATH", Action: withClient(deleteQuota)},
-	}}
+			{Name: "list", Usage: "list all quotas with their usage", Action: withClient(listQuotas)},
+			{
+				Name:      "delete",
+				Usage:     "remove the quota of PATH, and keep its secrets",
+				ArgsUsage: "PATH",
+				Action:    withClient(deleteQuota),
+			},
+		},
+	}
 }
 
 // parseSize reads a number of bytes, with KiB, MiB or GiB behind it or nothing.
@@ -62,7 +77,9 @@ func setQuota(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return printResult(c, response, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s is limited to %s\n", q.Path, formatQuotaLimits(q)) })
+	return printResult(c, response, func(io.Writer) {
+		fmt.Fprintf(c.App.ErrWriter, "%s is limited to %s\n", q.Path, formatQuotaLimits(q))
+	})
 }
 
 func formatQuotaLimits(q types.Quota) string {
@@ -98,7 +115,9 @@ func listQuotas(c *cli.Context, dial dialer) error {
 			if q.MaxSecrets > 0 {
 				secrets = strconv.FormatUint(q.MaxSecrets, 10)
 			}
-			rows = append(rows, []string{q.Path, formatBytes(q.Bytes), size, strconv.FormatUint(q.Secrets, 10), secrets})
+			rows = append(rows, []string{
+				q.Path, formatBytes(q.Bytes), size, strconv.FormatUint(q.Secrets, 10), secrets,
+			})
 		}
 		printTable(w, rows...)
 	})
@@ -117,5 +136,7 @@ func deleteQuota(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return printResult(c, response, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s no longer has a quota\n", path) })
+	return printResult(c, response, func(io.Writer) {
+		fmt.Fprintf(c.App.ErrWriter, "%s no longer has a quota\n", path)
+	})
 }

@@ -23,24 +23,58 @@ import (
 // offlineCommands returns the commands of 'spikectl cluster' for the data directory of a
 // stopped peer.
 func offlineCommands() []*cli.Command {
-	dir := &cli.StringFlag{Name: "data-dir", EnvVars: []string{"SPIKE_DATA_DIR", "SPIKE_NEXUS_DATA_DIR"}, Usage: "data `DIRECTORY` of the stopped peer"}
-	auditDir := &cli.StringFlag{Name: "audit-dir", EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"}, Usage: "the peer's audit `DIRECTORY` (default: audit in the data directory)"}
+	dir := &cli.StringFlag{
+		Name:    "data-dir",
+		EnvVars: []string{"SPIKE_DATA_DIR", "SPIKE_NEXUS_DATA_DIR"},
+		Usage:   "data `DIRECTORY` of the stopped peer",
+	}
+	auditDir := &cli.StringFlag{
+		Name:    "audit-dir",
+		EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"},
+		Usage:   "the peer's audit `DIRECTORY` (default: audit in the data directory)",
+	}
 	return []*cli.Command{
-		{Name: "inspect", Usage: "show what a stopped peer's data directory holds", Flags: []cli.Flag{dir}, Action: inspectDataDir},
-		{Name: "recover", Usage: "rebuild the cluster from one stopped peer, after a majority lost its disks", Flags: []cli.Flag{dir, auditDir,
-			&cli.StringFlag{Name: "peers", Usage: "all surviving peers, including this one: `ID=HOST:PORT,…`"},
-			&cli.StringSliceFlag{Name: "report", Usage: "`FILE` with the output of 'spikectl cluster inspect --format json' for another stopped survivor"},
-			&cli.BoolFlag{Name: "dry-run", Usage: "show what would be done, without changing anything"},
-			&cli.BoolFlag{Name: "mistaken-recovery", Usage: "recover even if another recovered peer has superseded this one; writes acknowledged by that peer since then are lost"},
-			&cli.BoolFlag{Name: "force", Usage: "recover even if another survivor has newer data or is unreachable; its newer data is lost"},
-			yesFlag()},
-			Description: "The peer becomes the only voter of the cluster, under a new incarnation, with everything that is in its\n" +
-				"log; later writes that the lost peers acknowledged are gone. Choose the most up-to-date survivor. The state of each\n" +
+		{
+			Name:   "inspect",
+			Usage:  "show what a stopped peer's data directory holds",
+			Flags:  []cli.Flag{dir},
+			Action: inspectDataDir,
+		},
+		{
+			Name:  "recover",
+			Usage: "rebuild the cluster from one stopped peer, after a majority lost its disks",
+			Flags: []cli.Flag{
+				dir, auditDir,
+				&cli.StringFlag{Name: "peers", Usage: "all surviving peers, including this one: `ID=HOST:PORT,…`"},
+				&cli.StringSliceFlag{
+					Name: "report",
+					Usage: "`FILE` with the output of 'spikectl cluster inspect --format json' for another stopped " +
+						"survivor",
+				},
+				&cli.BoolFlag{Name: "dry-run", Usage: "show what would be done, without changing anything"},
+				&cli.BoolFlag{
+					Name: "mistaken-recovery",
+					Usage: "recover even if another recovered peer has superseded this one; " +
+						"writes acknowledged by that peer since then are lost",
+				},
+				&cli.BoolFlag{
+					Name:  "force",
+					Usage: "recover even if another survivor has newer data or is unreachable; its newer data is lost",
+				},
+				yesFlag(),
+			},
+			Description: "The peer becomes the only voter of the cluster, under a new incarnation, with everything " +
+				"that is in its\n" +
+				"log; later writes that the lost peers acknowledged are gone. Choose the most up-to-date survivor. " +
+				"The state of each\n" +
 				"other peer in --peers must be known, from --report or from its API (--address), and none\n" +
-				"may have newer data. Afterwards start this peer and add the others again: move raft/ out of each data\n" +
-				"directory and leave audit/ there, then 'spikectl cluster join ID HOST:PORT' and promote. A peer that restarts with its old data exits.\n" +
+				"may have newer data. Afterwards start this peer and add the others again: " +
+				"move raft/ out of each data\n" +
+				"directory and leave audit/ there, then 'spikectl cluster join ID HOST:PORT' and promote. " +
+				"A peer that restarts with its old data exits.\n" +
 				"If the command is interrupted, run it again with the same arguments.",
-			Action: recoverFromDataDir},
+			Action: recoverFromDataDir,
+		},
 	}
 }
 
@@ -64,7 +98,11 @@ type reportMember struct {
 }
 
 func newDataDirReport(r cluster.DataDirReport) dataDirReport {
-	d := dataDirReport{r.ID, hex.EncodeToString(r.ClusterID[:]), r.Incarnation, r.LastTerm, r.LastIndex, []reportMember{}, r.Recovering, r.SupersededBy}
+	d := dataDirReport{
+		r.ID, hex.EncodeToString(r.ClusterID[:]), r.Incarnation, r.LastTerm, r.LastIndex,
+		[]reportMember{},
+		r.Recovering, r.SupersededBy,
+	}
 	for _, m := range r.Members {
 		d.Members = append(d.Members, reportMember(m))
 	}
@@ -76,7 +114,13 @@ func (d dataDirReport) toClusterReport() (r cluster.DataDirReport, err error) {
 	if err != nil || len(id) != 16 || d.ID == "" || d.Incarnation == 0 {
 		return r, errors.New("the file is not the output of 'spikectl cluster inspect --format json'")
 	}
-	return cluster.DataDirReport{ID: d.ID, ClusterID: [16]byte(id), Incarnation: d.Incarnation, LastTerm: d.LastTerm, LastIndex: d.LastIndex}, nil
+	return cluster.DataDirReport{
+		ID:          d.ID,
+		ClusterID:   [16]byte(id),
+		Incarnation: d.Incarnation,
+		LastTerm:    d.LastTerm,
+		LastIndex:   d.LastIndex,
+	}, nil
 }
 
 func dataDirFromFlags(c *cli.Context) (string, error) {
@@ -103,12 +147,14 @@ func inspectDataDir(c *cli.Context) error {
 }
 
 func printDataDirReport(w io.Writer, d dataDirReport) {
-	fmt.Fprintf(w, "Peer      %s, of cluster %s, incarnation %d\nLog       ends at entry %d of term %d\n", d.ID, d.ClusterID, d.Incarnation, d.LastIndex, d.LastTerm)
+	fmt.Fprintf(w, "Peer      %s, of cluster %s, incarnation %d\nLog       ends at entry %d of term %d\n",
+		d.ID, d.ClusterID, d.Incarnation, d.LastIndex, d.LastTerm)
 	if d.Recovering {
 		fmt.Fprintln(w, "Recovery  was interrupted: run 'spikectl cluster recover' again")
 	}
 	if d.SupersededBy > 0 {
-		fmt.Fprintf(w, "Recovery  of another peer has stopped this one (incarnation %d). If that was a mistake: 'spikectl cluster recover --mistaken-recovery'\n", d.SupersededBy)
+		fmt.Fprintf(w, "Recovery  of another peer has stopped this one (incarnation %d). If that was a mistake: "+
+			"'spikectl cluster recover --mistaken-recovery'\n", d.SupersededBy)
 	}
 	rows := [][]string{{"MEMBER", "VOTE", "ADDRESS"}}
 	for _, m := range d.Members {
@@ -126,8 +172,15 @@ func recoverFromDataDir(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	r := node.RecoverOptions{DataDir: dir, AuditDir: c.String("audit-dir"), Force: c.Bool("force"), Mistaken: c.Bool("mistaken-recovery"), DryRun: c.Bool("dry-run"), Operator: localUserName(),
-		Logger: slog.New(slog.DiscardHandler)}
+	r := node.RecoverOptions{
+		DataDir:  dir,
+		AuditDir: c.String("audit-dir"),
+		Force:    c.Bool("force"),
+		Mistaken: c.Bool("mistaken-recovery"),
+		DryRun:   c.Bool("dry-run"),
+		Operator: localUserName(),
+		Logger:   slog.New(slog.DiscardHandler),
+	}
 	var ids []string
 	for _, item := range splitCommaList([]string{c.String("peers")}) {
 		id, address, ok := strings.Cut(item, "=")
@@ -145,7 +198,14 @@ func recoverFromDataDir(c *cli.Context) error {
 	if r.OtherReports, err = collectSurvivorReports(c, here, ids); err != nil {
 		return err
 	}
-	before, incarnation, err := node.Recover(c.Context, node.RecoverOptions{DataDir: r.DataDir, Address: r.Address, OtherReports: r.OtherReports, Force: r.Force, Mistaken: r.Mistaken, DryRun: true})
+	before, incarnation, err := node.Recover(c.Context, node.RecoverOptions{
+		DataDir:      r.DataDir,
+		Address:      r.Address,
+		OtherReports: r.OtherReports,
+		Force:        r.Force,
+		Mistaken:     r.Mistaken,
+		DryRun:       true,
+	})
 	if err != nil {
 		return markLocal(err)
 	}
@@ -171,7 +231,9 @@ func recoverFromDataDir(c *cli.Context) error {
 	}
 	return printResult(c, response, func(io.Writer) {
 		if !r.DryRun {
-			fmt.Fprintf(w, "Recovered: incarnation %d. Start %s; then join the others, each with raft/ moved out of its data directory and audit/ left there: 'spikectl cluster join ID HOST:PORT'\n", incarnation, here.ID)
+			fmt.Fprintf(w, "Recovered: incarnation %d. Start %s; then join the others, each with raft/ moved out of "+
+				"its data directory and audit/ left there: 'spikectl cluster join ID HOST:PORT'\n", incarnation,
+				here.ID)
 		}
 	})
 }
@@ -185,9 +247,12 @@ func printRecoveryPlan(w io.Writer, r node.RecoverOptions, before cluster.DataDi
 			lost = append(lost, m.ID)
 		}
 	}
-	fmt.Fprintf(w, "%s, which ends at entry %d of term %d, becomes the only voter of cluster %s.\n", before.ID, before.LastIndex, before.LastTerm, hex.EncodeToString(before.ClusterID[:]))
+	fmt.Fprintf(w, "%s, which ends at entry %d of term %d, becomes the only voter of cluster %s.\n",
+		before.ID, before.LastIndex, before.LastTerm, hex.EncodeToString(before.ClusterID[:]))
 	if len(lost) > 0 {
-		fmt.Fprintf(w, "Not listed, so permanently lost: %s. Writes that those peers acknowledged after that entry are gone.\n", strings.Join(lost, ", "))
+		fmt.Fprintf(w,
+			"Not listed, so permanently lost: %s. Writes that those peers acknowledged after that entry are gone.\n",
+			strings.Join(lost, ", "))
 	}
 	if r.Force {
 		for _, line := range describeForcedLosses(before, r.OtherReports, ids) {
@@ -231,8 +296,11 @@ func collectSurvivorReports(c *cli.Context, here cluster.DataDirReport, ids []st
 		}
 	}
 	if left := missing(); len(left) > 0 && !c.Bool("force") {
-		return nil, hintedError{fmt.Errorf("cannot determine which data %s has: %w", strings.Join(left, ", "), why),
-			"pass the peer's API address (--address), or stop it and pass --report FILE from 'spikectl cluster inspect --format json'; do not list lost peers in --peers"}
+		return nil, hintedError{
+			fmt.Errorf("cannot determine which data %s has: %w", strings.Join(left, ", "), why),
+			"pass the peer's API address (--address), or stop it and pass --report FILE from " +
+				"'spikectl cluster inspect --format json'; do not list lost peers in --peers",
+		}
 	}
 	var list []cluster.DataDirReport
 	for id, r := range known {
@@ -255,9 +323,11 @@ func describeForcedLosses(here cluster.DataDirReport, others []cluster.DataDirRe
 		case others[at].Incarnation != here.Incarnation || !others[at].IsNewerThan(here):
 		case others[at].LastTerm == here.LastTerm:
 			lines = append(lines, fmt.Sprintf("LOST by --force: %s holds %s more (up to %d of term %d).", id,
-				pluralizeAs(int(others[at].LastIndex-here.LastIndex), "entry", "entries"), others[at].LastIndex, others[at].LastTerm))
+				pluralizeAs(int(others[at].LastIndex-here.LastIndex), "entry", "entries"), others[at].LastIndex,
+				others[at].LastTerm))
 		default: // it is unknown where the two logs diverge
-			lines = append(lines, fmt.Sprintf("LOST by --force: %s holds newer entries (up to %d of term %d).", id, others[at].LastIndex, others[at].LastTerm))
+			lines = append(lines, fmt.Sprintf("LOST by --force: %s holds newer entries (up to %d of term %d).",
+				id, others[at].LastIndex, others[at].LastTerm))
 		}
 	}
 	return lines
@@ -286,7 +356,13 @@ func querySurvivors(c *cli.Context, known map[string]cluster.DataDirReport) erro
 			if _, have := known[p.ID]; have || p.ID != status.RespondingPeer || !p.Reachable {
 				continue
 			}
-			r, err := dataDirReport{ID: p.ID, ClusterID: status.ClusterID, Incarnation: status.Incarnation, LastTerm: p.LastTerm, LastIndex: p.LastIndex}.toClusterReport()
+			r, err := dataDirReport{
+				ID:          p.ID,
+				ClusterID:   status.ClusterID,
+				Incarnation: status.Incarnation,
+				LastTerm:    p.LastTerm,
+				LastIndex:   p.LastIndex,
+			}.toClusterReport()
 			if err != nil {
 				return fmt.Errorf("%s: cannot decode the peer's report of its data", p.ID)
 			}

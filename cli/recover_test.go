@@ -13,7 +13,9 @@ func TestForcedLosses(t *testing.T) {
 	at := func(id string, incarnation, term, index uint64) cluster.DataDirReport {
 		return cluster.DataDirReport{ID: id, Incarnation: incarnation, LastTerm: term, LastIndex: index}
 	}
-	others := []cluster.DataDirReport{at("b", 5, 11, 293), at("c", 5, 12, 290), at("d", 5, 11, 291), at("e", 4, 20, 999), at("g", 5, 11, 292)}
+	others := []cluster.DataDirReport{
+		at("b", 5, 11, 293), at("c", 5, 12, 290), at("d", 5, 11, 291), at("e", 4, 20, 999), at("g", 5, 11, 292),
+	}
 	got := describeForcedLosses(at("a", 5, 11, 291), others, []string{"a", "b", "c", "d", "e", "f", "g"})
 	want := []string{
 		"LOST by --force: b holds 2 entries more (up to 293 of term 11).",

@@ -21,22 +21,46 @@ import (
 const minRekeyTimeout = time.Minute
 
 func rekeyCommand() *cli.Command {
-	return &cli.Command{Name: "rekey", Usage: "replace the root key, and distribute new shares to the Keepers (role superuser)",
-		Description: "A rekey does not block requests. The old shares unseal the cluster until it is committed, and the new ones afterwards.\n" +
-			"Keepers are added or removed by name, once every peer has them in --keepers. Earlier recovery shares no\n" +
+	return &cli.Command{
+		Name:  "rekey",
+		Usage: "replace the root key, and distribute new shares to the Keepers (role superuser)",
+		Description: "A rekey does not block requests. The old shares unseal the cluster until it is committed, and " +
+			"the new ones afterwards.\n" +
+			"Keepers are added or removed by name, once every peer has them in --keepers. " +
+			"Earlier recovery shares no\n" +
 			"longer open the cluster afterwards: export new ones. Keep the earlier ones until the archive has the\n" +
 			"new keyring. If it is interrupted, run the same command again, or --cancel.",
 		Flags: []cli.Flag{
 			&cli.IntFlag{Name: "shares", DefaultText: "the number of Keepers", Usage: "`NUMBER` of shares"},
-			&cli.IntFlag{Name: "threshold", DefaultText: "more than half", Usage: "`NUMBER` of shares needed to unseal"},
-			&cli.StringSliceFlag{Name: "keepers", DefaultText: "all that the peer knows", Usage: "`NAMES` of the Keepers that get a share, separated by commas"},
-			&cli.BoolFlag{Name: "allow-single-share", Usage: "permit a threshold of 1, so that each Keeper holds the whole root key"},
-			&cli.BoolFlag{Name: "force", Usage: "continue even if a member is unreachable; that member stays sealed if it does not know the new Keepers"},
+			&cli.IntFlag{
+				Name:        "threshold",
+				DefaultText: "more than half",
+				Usage:       "`NUMBER` of shares needed to unseal",
+			},
+			&cli.StringSliceFlag{
+				Name:        "keepers",
+				DefaultText: "all that the peer knows",
+				Usage:       "`NAMES` of the Keepers that get a share, separated by commas",
+			},
+			&cli.BoolFlag{
+				Name:  "allow-single-share",
+				Usage: "permit a threshold of 1, so that each Keeper holds the whole root key",
+			},
+			&cli.BoolFlag{
+				Name: "force",
+				Usage: "continue even if a member is unreachable; that member stays sealed if it does not know the " +
+					"new Keepers",
+			},
 			&cli.BoolFlag{Name: "wait", Usage: "wait until every record is re-encrypted"},
-			&cli.StringFlag{Name: "id", Usage: "`ID` of an earlier rekey with an unknown outcome, to resume it without repeating completed steps"},
+			&cli.StringFlag{
+				Name: "id",
+				Usage: "`ID` of an earlier rekey with an unknown outcome, to resume it without repeating " +
+					"completed steps",
+			},
 			&cli.BoolFlag{Name: "cancel", Usage: "cancel a rekey that was started but not committed"},
 		},
-		Action: withConnection(connectWithoutTimeout, rekey)}
+		Action: withConnection(connectWithoutTimeout, rekey),
+	}
 }
 
 func rekey(c *cli.Context, dial dialer) error {
@@ -66,8 +90,14 @@ func rekey(c *cli.Context, dial dialer) error {
 			say("the pending share set %.8s was discarded; the root key is unchanged", set)
 		})
 	}
-	q := types.RekeyRequest{ID: c.String("id"), Shares: c.Int("shares"), Threshold: c.Int("threshold"), Keepers: splitCommaList(c.StringSlice("keepers")),
-		AllowSingleShare: c.Bool("allow-single-share"), Force: c.Bool("force")}
+	q := types.RekeyRequest{
+		ID:               c.String("id"),
+		Shares:           c.Int("shares"),
+		Threshold:        c.Int("threshold"),
+		Keepers:          splitCommaList(c.StringSlice("keepers")),
+		AllowSingleShare: c.Bool("allow-single-share"),
+		Force:            c.Bool("force"),
+	}
 	if q.ID == "" {
 		q.ID = types.NewID()
 	}
@@ -88,12 +118,19 @@ func rekey(c *cli.Context, dial dialer) error {
 	}
 	keys, err := awaitReencryption(ctx, cl, c.Bool("wait"), say)
 	if err != nil {
-		return hintedError{err, "the rekey is committed, and re-encryption continues in the background; see 'spikectl key status'"}
+		return hintedError{
+			err, "the rekey is committed, and re-encryption continues in the background; see 'spikectl key status'",
+		}
 	}
 	if keys.ShareSet != nil { // the defaults may have changed the numbers
 		say("share set: %s", describeShareSet(keys.ShareSet))
 	}
-	return printResult(c, map[string]any{"rekeyed": true, "id": q.ID, "shareSet": keys.ShareSet, "stale": keys.Stale}, func(io.Writer) {})
+	return printResult(c, map[string]any{
+		"rekeyed":  true,
+		"id":       q.ID,
+		"shareSet": keys.ShareSet,
+		"stale":    keys.Stale,
+	}, func(io.Writer) {})
 }
 
 // archivedKeyringTimeout bounds the wait for the archive after a rekey. A healthy archive needs about a second.
@@ -155,7 +192,9 @@ func checkRekeyFlags(c *cli.Context) error {
 // awaitReencryption reports the work that continues after a rekey. The peers take the new root key,
 // keys of the previous one are rotated, and records are re-encrypted. If all is false, it asks
 // only once.
-func awaitReencryption(ctx context.Context, cl *client.Client, all bool, say func(string, ...any)) (types.KeysResponse, error) {
+func awaitReencryption(
+	ctx context.Context, cl *client.Client, all bool, say func(string, ...any),
+) (types.KeysResponse, error) {
 	said, peers := "", 0
 	for {
 		keys, err := cl.Keys(ctx)
@@ -204,5 +243,6 @@ func describeShareSet(s *types.ShareSet) string {
 			names = append(names, name)
 		}
 	}
-	return fmt.Sprintf("%.8s, %d of %s unseal, at %s", s.ID, s.Threshold, pluralize(s.Shares, "share"), strings.Join(names, ", "))
+	return fmt.Sprintf("%.8s, %d of %s unseal, at %s",
+		s.ID, s.Threshold, pluralize(s.Shares, "share"), strings.Join(names, ", "))
 }

@@ -16,16 +16,25 @@ import (
 )
 
 func replaceCommand() *cli.Command {
-	return &cli.Command{Name: "replace", Usage: "replace a running or failed peer with a new one", ArgsUsage: "OLD NEW ADDRESS",
-		Flags: []cli.Flag{yesFlag(), &cli.BoolFlag{Name: "learner", Usage: "keep the new peer a learner, even if the old one is a voter"},
-			&cli.BoolFlag{Name: "voter", Usage: "make the new peer a voter, even if the old one is a learner"}},
+	return &cli.Command{
+		Name:      "replace",
+		Usage:     "replace a running or failed peer with a new one",
+		ArgsUsage: "OLD NEW ADDRESS",
+		Flags: []cli.Flag{
+			yesFlag(), &cli.BoolFlag{
+				Name:  "learner",
+				Usage: "keep the new peer a learner, even if the old one is a voter",
+			},
+			&cli.BoolFlag{Name: "voter", Usage: "make the new peer a voter, even if the old one is a learner"},
+		},
 		Description: "" +
 			`NEW joins as a learner. Once it has caught up, it becomes a voter if OLD is one, and OLD is removed.
 An unreachable OLD is demoted first, so that it does not count toward the quorum. ADDRESS is the
 host:port at which other peers reach NEW. Start NEW with --join, before or after this command.
 The command waits until NEW has caught up (--timeout, 10m by default). If it is interrupted, run it
 again with the same arguments; if OLD was already demoted, add --voter.`,
-		Action: withConnection(connectWithTimeout, replaceMember)}
+		Action: withConnection(connectWithTimeout, replaceMember),
+	}
 }
 
 // replaceTimeout is the default time limit for a replacement, including the time to catch up.
@@ -37,7 +46,13 @@ func replaceMember(c *cli.Context, dial dialer) error {
 	if err := checkArgCount(c, 3, 3); err != nil {
 		return err
 	}
-	r := memberReplacement{oldID: c.Args().Get(0), newID: c.Args().Get(1), address: c.Args().Get(2), wantVoter: c.Bool("voter"), voterDecided: c.Bool("voter") || c.Bool("learner")}
+	r := memberReplacement{
+		oldID:        c.Args().Get(0),
+		newID:        c.Args().Get(1),
+		address:      c.Args().Get(2),
+		wantVoter:    c.Bool("voter"),
+		voterDecided: c.Bool("voter") || c.Bool("learner"),
+	}
 	if c.Bool("voter") && c.Bool("learner") {
 		return usageErrorf("--voter cannot be combined with --learner")
 	}
@@ -45,9 +60,11 @@ func replaceMember(c *cli.Context, dial dialer) error {
 		return err
 	}
 	if r.oldID == r.newID {
-		return usageErrorf("%s cannot replace itself: to bring it back without its data, remove it, then join and promote it", r.oldID)
+		return usageErrorf(
+			"%s cannot replace itself: to bring it back without its data, remove it, then join and promote it", r.oldID)
 	}
-	if err := confirmIrreversible(c, fmt.Sprintf("Add %s as the replacement of %s, and remove %s?", r.newID, r.oldID, r.oldID)); err != nil {
+	if err := confirmIrreversible(c,
+		fmt.Sprintf("Add %s as the replacement of %s, and remove %s?", r.newID, r.oldID, r.oldID)); err != nil {
 		return err
 	}
 	if !c.IsSet("timeout") {
@@ -62,8 +79,14 @@ func replaceMember(c *cli.Context, dial dialer) error {
 	if err := r.run(ctx, c, cl); err != nil {
 		return err
 	}
-	return printResult(c, map[string]any{"removed": r.oldID, "member": r.newID, "voter": r.wantVoter, "done": true}, func(io.Writer) {
-		fmt.Fprintf(c.App.ErrWriter, "%s has replaced %s; stop %s if it is running, and keep its audit log\n", r.newID, r.oldID, r.oldID)
+	return printResult(c, map[string]any{
+		"removed": r.oldID,
+		"member":  r.newID,
+		"voter":   r.wantVoter,
+		"done":    true,
+	}, func(io.Writer) {
+		fmt.Fprintf(c.App.ErrWriter, "%s has replaced %s; stop %s if it is running, and keep its audit log\n",
+			r.newID, r.oldID, r.oldID)
 	})
 }
 
@@ -105,7 +128,9 @@ func (r *memberReplacement) run(ctx context.Context, c *cli.Context, cl *client.
 			return late
 		}
 		if !isTransient(err) {
-			return withRoleHint(hintedError{err, "the completed steps are kept; after fixing the cause, " + again}, "superuser")
+			return withRoleHint(hintedError{
+				err, "the completed steps are kept; after fixing the cause, " + again,
+			}, "superuser")
 		}
 		if !wait.Sleep(ctx, 300*time.Millisecond) {
 			return late
@@ -124,8 +149,11 @@ type memberReplacement struct {
 // timeoutError returns the error for a replacement that ran out of time because of err.
 func (r memberReplacement) timeoutError(timeout time.Duration, err error, again string) error {
 	if errors.Is(err, errNewPeerUnreachable) && !r.oldDemoted {
-		return hintedError{secret.Errorf(secret.CodeUnavailable, "%s did not come up at %s in %s; it is a learner, %s is unchanged", r.newID, r.address, timeout, r.oldID),
-			fmt.Sprintf("start %s with --join, then %s", r.newID, again)}
+		return hintedError{
+			secret.Errorf(secret.CodeUnavailable, "%s did not come up at %s in %s; it is a learner, %s is unchanged",
+				r.newID, r.address, timeout, r.oldID),
+			fmt.Sprintf("start %s with --join, then %s", r.newID, again),
+		}
 	}
 	return hintedError{err, "the completed steps are kept; see 'spikectl status', then " + again}
 }
@@ -168,22 +196,32 @@ func (r *memberReplacement) nextStep(ctx context.Context, cl *client.Client) (re
 	case old == nil:
 		return replaceStep{}, secret.Errorf(secret.CodeNotFound, "the cluster has no member %s", r.oldID)
 	case id != nil && id.Address != r.address:
-		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a member at %s, not at %s", r.newID, id.Address, r.address)
+		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a member at %s, not at %s",
+			r.newID, id.Address, r.address)
 	case id != nil && id.Voter && !r.wantVoter:
 		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a voter already", r.newID)
 	case id == nil:
-		return replaceStep{r.newID + " joins as a learner", func(ctx context.Context) error { return cl.AddMember(ctx, r.newID, r.address) }}, nil
+		return replaceStep{r.newID + " joins as a learner", func(ctx context.Context) error {
+			return cl.AddMember(ctx, r.newID, r.address)
+		}}, nil
 	case !id.Reachable:
-		return replaceStep{"waiting for " + r.newID + " to come up; start it with --join if it does not run", func(context.Context) error { return errNewPeerUnreachable }}, nil
+		return replaceStep{
+			"waiting for " + r.newID + " to come up; start it with --join if it does not run",
+			func(context.Context) error { return errNewPeerUnreachable },
+		}, nil
 	case id.AppliedIndex+maxReplacementLag < r.highestCommitIndex(status):
-		return replaceStep{fmt.Sprintf("waiting for %s to catch up", r.newID), func(context.Context) error { return errNewPeerLagging }}, nil
+		return replaceStep{fmt.Sprintf("waiting for %s to catch up", r.newID), func(context.Context) error {
+			return errNewPeerLagging
+		}}, nil
 	case !id.Voter && r.wantVoter && old.Voter && !old.Reachable:
 		return replaceStep{r.oldID + " is not responding: demoting it to a learner", func(ctx context.Context) error {
 			r.oldDemoted = true
 			return cl.DemoteMember(ctx, r.oldID)
 		}}, nil
 	case !id.Voter && r.wantVoter:
-		return replaceStep{r.newID + " becomes a voter once it has caught up", func(ctx context.Context) error { return cl.PromoteMember(ctx, r.newID) }}, nil
+		return replaceStep{r.newID + " becomes a voter once it has caught up", func(ctx context.Context) error {
+			return cl.PromoteMember(ctx, r.newID)
+		}}, nil
 	}
 	return replaceStep{r.oldID + " is removed", func(ctx context.Context) error { return r.removeOld(ctx, cl) }}, nil
 }

@@ -24,15 +24,25 @@ func TestReplaceInheritsTheVote(t *testing.T) {
 		{"a voter", true, false, memberReplacement{}, "becomes a voter", true},
 		{"a learner", false, false, memberReplacement{}, "is removed", false},
 		{"a voter, by a learner", true, false, memberReplacement{voterDecided: true}, "is removed", false},
-		{"a learner, by a voter", false, false, memberReplacement{wantVoter: true, voterDecided: true}, "becomes a voter", true},
+		{
+			"a learner, by a voter",
+			false, false,
+			memberReplacement{wantVoter: true, voterDecided: true},
+			"becomes a voter", true,
+		},
 		{"one that lost its vote to the new one", false, true, memberReplacement{}, "is removed", true},
 	} {
 		server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			json.NewEncoder(w).Encode(types.Status{Peers: []types.PeerStatus{
-				{ID: "old", Address: "a:1", Voter: x.old, Reachable: true}, {ID: "new", Address: "b:1", Voter: x.id, Reachable: true}}})
+				{ID: "old", Address: "a:1", Voter: x.old, Reachable: true},
+				{ID: "new", Address: "b:1", Voter: x.id, Reachable: true},
+			}})
 		}))
 		defer server.Close()
-		cl, err := client.New(client.Config{Addresses: []string{server.URL}, TLS: server.Client().Transport.(*http.Transport).TLSClientConfig})
+		cl, err := client.New(client.Config{
+			Addresses: []string{server.URL},
+			TLS:       server.Client().Transport.(*http.Transport).TLSClientConfig,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}

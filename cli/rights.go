@@ -13,40 +13,58 @@ import (
 )
 
 func whoamiCommand() *cli.Command {
-	return &cli.Command{Name: "whoami", Usage: "show which identity you have, and its role", Action: func(c *cli.Context) error {
-		if err := checkArgCount(c, 0, 0); err != nil {
-			return err
-		}
-		if err := checkFormat(c); err != nil {
-			return err
-		}
-		source, err := openIdentity(c)
-		if err != nil {
-			return err
-		}
-		defer source.Close()
-		id := source.ID()
-		domain := []string{id.TrustDomain().Name()}
-		caller := secret.TrustDomains{Nexus: domain, Keeper: domain, Pilot: domain, Bootstrap: domain, Lite: domain}.ParseCaller(domain[0], id.Path())
-		response := struct {
-			ID      string    `json:"spiffeId"`
-			Role    string    `json:"role,omitempty"`
-			Expires time.Time `json:"expires"`
-		}{id.String(), string(caller.Role), source.Expiry()}
-		return printResult(c, response, func(w io.Writer) {
-			role := "none: access is determined by policies"
-			if response.Role != "" {
-				role = response.Role
+	return &cli.Command{
+		Name:  "whoami",
+		Usage: "show which identity you have, and its role",
+		Action: func(c *cli.Context) error {
+			if err := checkArgCount(c, 0, 0); err != nil {
+				return err
 			}
-			fmt.Fprintf(w, "identity:  %s\nrole:      %s\nuntil:     %s, then renewed\n", response.ID, role, formatTime(response.Expires))
-		})
-	}}
+			if err := checkFormat(c); err != nil {
+				return err
+			}
+			source, err := openIdentity(c)
+			if err != nil {
+				return err
+			}
+			defer source.Close()
+			id := source.ID()
+			domain := []string{id.TrustDomain().Name()}
+			caller := secret.TrustDomains{
+				Nexus:     domain,
+				Keeper:    domain,
+				Pilot:     domain,
+				Bootstrap: domain,
+				Lite:      domain,
+			}.ParseCaller(domain[0], id.Path())
+			response := struct {
+				ID      string    `json:"spiffeId"`
+				Role    string    `json:"role,omitempty"`
+				Expires time.Time `json:"expires"`
+			}{id.String(), string(caller.Role), source.Expiry()}
+			return printResult(c, response, func(w io.Writer) {
+				role := "none: access is determined by policies"
+				if response.Role != "" {
+					role = response.Role
+				}
+				fmt.Fprintf(w, "identity:  %s\nrole:      %s\nuntil:     %s, then renewed\n",
+					response.ID, role, formatTime(response.Expires))
+			})
+		},
+	}
 }
 
 func canICommand() *cli.Command {
-	return &cli.Command{Name: "can-i", Usage: "check whether you have a permission on a path; exit status 2 means no", ArgsUsage: "read|write|list|execute|super PATH",
-		Flags:  []cli.Flag{&cli.StringFlag{Name: "as", Usage: "check for this SPIFFE `ID` instead; requires permission to read policies"}},
-		Action: withClient(canI)}
+	return &cli.Command{
+		Name:      "can-i",
+		Usage:     "check whether you have a permission on a path; exit status 2 means no",
+		ArgsUsage: "read|write|list|execute|super PATH",
+		Flags: []cli.Flag{&cli.StringFlag{
+			Name:  "as",
+			Usage: "check for this SPIFFE `ID` instead; requires permission to read policies",
+		}},
+		Action: withClient(canI),
+	}
 }
 
 func canI(c *cli.Context, dial dialer) error {

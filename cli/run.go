@@ -22,7 +22,10 @@ import (
 )
 
 func runCommand() *cli.Command {
-	return &cli.Command{Name: "run", Usage: "run a program with secrets in its environment, or as files in memory", ArgsUsage: "-- COMMAND [ARGUMENT…]",
+	return &cli.Command{
+		Name:      "run",
+		Usage:     "run a program with secrets in its environment, or as files in memory",
+		ArgsUsage: "-- COMMAND [ARGUMENT…]",
 		Description: `Each key becomes a variable in capital letters: "password" is PASSWORD, and with
 --secret DB_=PATH it is DB_PASSWORD. With --files, each key is a file in memory
 instead. SPIKE_FILES names their directory, and the files follow the secrets.
@@ -31,8 +34,13 @@ Signals are passed on, and the exit status is that of the program.`,
 		Flags: []cli.Flag{
 			&cli.StringSliceFlag{Name: "secret", Aliases: []string{"s"}, Usage: "`PATH` of a secret, or PREFIX=PATH"},
 			&cli.BoolFlag{Name: "files", Usage: "provide the values as files in an in-memory file system"},
-			&cli.StringFlag{Name: "on-change", Usage: "what to do when a secret changes: restart, or the `NAME` of a signal, such as HUP"},
-		}, Action: withConnection(connectWithoutTimeout, runProgram)}
+			&cli.StringFlag{
+				Name:  "on-change",
+				Usage: "what to do when a secret changes: restart, or the `NAME` of a signal, such as HUP",
+			},
+		},
+		Action: withConnection(connectWithoutTimeout, runProgram),
+	}
 }
 
 func runProgram(c *cli.Context, dial dialer) error {
@@ -137,7 +145,8 @@ func (g *injectedSecrets) read(ctx context.Context) (environment []string, chang
 			name, content := g.prefixes[i]+key, value.Bytes()
 			if g.dir == "" {
 				if name = envVarName(name); bytes.IndexByte(content, 0) >= 0 {
-					return nil, false, usageErrorf("%s: the value of %q contains a NUL byte, which an environment variable cannot hold; use --files", path, key)
+					return nil, false, usageErrorf("%s: the value of %q contains a NUL byte, which an environment "+
+						"variable cannot hold; use --files", path, key)
 				}
 			}
 			if _, twice := all[name]; twice {
@@ -219,7 +228,9 @@ const secretRetryInterval = 5 * time.Second
 
 // runReload reads the secrets again after each change, and sends the new environment. While they cannot be
 // read, the program keeps the values that it has.
-func (g *injectedSecrets) runReload(ctx context.Context, c *cli.Context, changed <-chan struct{}, changes chan<- []string) {
+func (g *injectedSecrets) runReload(
+	ctx context.Context, c *cli.Context, changed <-chan struct{}, changes chan<- []string,
+) {
 	for {
 		select {
 		case <-changed:
@@ -228,7 +239,8 @@ func (g *injectedSecrets) runReload(ctx context.Context, c *cli.Context, changed
 		}
 		environment, differs, err := g.read(ctx)
 		if err != nil && ctx.Err() == nil {
-			fmt.Fprintf(c.App.ErrWriter, "failed to read the changed secrets; the program keeps its current values: %v\n", err)
+			fmt.Fprintf(c.App.ErrWriter,
+				"failed to read the changed secrets; the program keeps its current values: %v\n", err)
 		}
 		for err != nil {
 			if !wait.Sleep(ctx, secretRetryInterval) {

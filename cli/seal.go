@@ -15,28 +15,45 @@ import (
 )
 
 func sealCommand() *cli.Command {
-	return &cli.Command{Name: "seal", Usage: "seal the cluster: all peers drop their keys and serve nothing until 'unseal' (role superuser)",
-		Description: "When the command returns, no peer serves secrets. A partitioned peer cannot serve either, and drops its keys\nwhen it reconnects. Restarted peers stay sealed. Peers keep voting and replicating.\nMeanwhile no peer refills a Keeper that restarts: without recovery shares, restart none. The seal is refused when\nnothing would open the cluster again.",
-		Flags:       []cli.Flag{peerFlag("seal only this peer; it stays sealed across restarts"), forceFlag(), yesFlag()},
-		Action:      withClient(sealAction(true))}
+	return &cli.Command{
+		Name:  "seal",
+		Usage: "seal the cluster: all peers drop their keys and serve nothing until 'unseal' (role superuser)",
+		Description: "When the command returns, no peer serves secrets. " +
+			"A partitioned peer cannot serve either, and drops its keys\nwhen it reconnects. " +
+			"Restarted peers stay sealed. Peers keep voting and replicating.\n" +
+			"Meanwhile no peer refills a Keeper that restarts: without recovery shares, restart none. " +
+			"The seal is refused when\nnothing would open the cluster again.",
+		Flags: []cli.Flag{
+			peerFlag("seal only this peer; it stays sealed across restarts"), forceFlag(), yesFlag(),
+		},
+		Action: withClient(sealAction(true)),
+	}
 }
 
 func unsealCommand() *cli.Command {
-	return &cli.Command{Name: "unseal", Usage: "unseal the cluster: the peers get their keys from the Keepers again (role superuser)",
+	return &cli.Command{
+		Name:        "unseal",
+		Usage:       "unseal the cluster: the peers get their keys from the Keepers again (role superuser)",
 		Description: "Peers that were sealed alone, by --peer, stay sealed until --peer unseals them.",
 		Flags:       []cli.Flag{peerFlag("unseal only this peer, which was sealed with --peer")},
-		Action:      withClient(sealAction(false))}
+		Action:      withClient(sealAction(false)),
+	}
 }
 
 // forceFlag returns the flag of commands that remove keys from peers.
 func forceFlag() cli.Flag {
-	return &cli.BoolFlag{Name: "force", Usage: "proceed even if the cluster could not be unsealed again; all secrets can be lost permanently"}
+	return &cli.BoolFlag{
+		Name:  "force",
+		Usage: "proceed even if the cluster could not be unsealed again; all secrets can be lost permanently",
+	}
 }
 
 // printForceWarning prints the risk of --force, even if no question is asked.
 func printForceWarning(c *cli.Context) {
 	if c.Bool("force") {
-		fmt.Fprintln(c.App.ErrWriter, "WARNING: --force skips the safety checks. If too few Keepers have their shares and no recovery shares were written, all secrets and policies are lost permanently.")
+		fmt.Fprintln(c.App.ErrWriter,
+			"WARNING: --force skips the safety checks. If too few Keepers have their shares and no recovery shares "+
+				"were written, all secrets and policies are lost permanently.")
 	}
 }
 
@@ -67,7 +84,8 @@ func sealAction(on bool) func(*cli.Context, dialer) error {
 		if on {
 			question := "Seal the cluster? Nothing is served until 'spikectl operator unseal'"
 			if peer != "" {
-				question = fmt.Sprintf("Seal %s? It serves nothing until 'spikectl operator unseal --peer %s'", peer, peer)
+				question = fmt.Sprintf("Seal %s? It serves nothing until 'spikectl operator unseal --peer %s'",
+					peer, peer)
 			}
 			printForceWarning(c)
 			if err := confirmAction(c, question); err != nil {
@@ -141,7 +159,8 @@ func printSealResult(w io.Writer, r sealResult) {
 		fmt.Fprintf(w, "with their keys: %s\n", done)
 	}
 	if others != "" && r.Sealed {
-		fmt.Fprintf(w, "not confirmed: %s; these peers are unreachable, cannot serve requests, and drop their keys when they reconnect\n", others)
+		fmt.Fprintf(w, "not confirmed: %s; these peers are unreachable, cannot serve requests, and drop their keys "+
+			"when they reconnect\n", others)
 	} else if others != "" {
 		fmt.Fprintf(w, "still sealed: %s; 'spikectl status' shows why\n", others)
 	}

@@ -24,36 +24,76 @@ import (
 
 func secretCommand() *cli.Command {
 	versions := func(usage string) cli.Flag {
-		return &cli.StringFlag{Name: "versions", Aliases: []string{"v"}, Usage: "comma-separated version `NUMBERS`; " + usage}
+		return &cli.StringFlag{
+			Name:    "versions",
+			Aliases: []string{"v"},
+			Usage:   "comma-separated version `NUMBERS`; " + usage,
+		}
 	}
 	return &cli.Command{Name: "secret", Usage: "read and write secrets", Subcommands: []*cli.Command{
 		secretPutCommand(),
-		{Name: "patch", Usage: "change some keys of a secret, and keep the others", ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
-			Description: "Values have the same syntax as for 'put'. Concurrent changes to other keys are kept. Requires permission to read the secret.",
-			Flags:       []cli.Flag{fromFlag()},
-			Action:      withClient(patchSecret)},
+		{
+			Name:      "patch",
+			Usage:     "change some keys of a secret, and keep the others",
+			ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
+			Description: "Values have the same syntax as for 'put'. Concurrent changes to other keys are kept. " +
+				"Requires permission to read the secret.",
+			Flags:  []cli.Flag{fromFlag()},
+			Action: withClient(patchSecret),
+		},
 		secretGetCommand(),
-		{Name: "list", Usage: "list the paths of secrets", ArgsUsage: "[PREFIX]",
+		{
+			Name:        "list",
+			Usage:       "list the paths of secrets",
+			ArgsUsage:   "[PREFIX]",
 			Description: "With --folders, 'list PREFIX/' shows one level, like a directory.",
-			Flags:       []cli.Flag{&cli.BoolFlag{Name: "folders", Usage: "list one level only; deeper paths are shown as folders, with a trailing slash"}},
-			Action:      withClient(listSecrets)},
+			Flags: []cli.Flag{&cli.BoolFlag{
+				Name:  "folders",
+				Usage: "list one level only; deeper paths are shown as folders, with a trailing slash",
+			}},
+			Action: withClient(listSecrets),
+		},
 		secretMetadataCommand(),
-		{Name: "delete", Usage: "soft-delete versions of a secret; they can be undeleted", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
-			Description: "When the newest version is deleted, 'get' says so. Older versions can still be read by number.\nTo remove a secret permanently, purge it.",
-			Action:      withClient(changeVersionsAction("deleted", (*client.Client).Delete))},
-		{Name: "undelete", Usage: "make deleted versions readable again", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
-			Action: withClient(changeVersionsAction("undeleted", (*client.Client).Undelete))},
-		{Name: "destroy", Usage: "remove the contents of versions permanently", ArgsUsage: "PATH", Flags: []cli.Flag{versions("0 is the newest one"), yesFlag()},
-			Action: withClient(destroyVersions)},
-		{Name: "purge", Usage: "remove a secret with all its versions and metadata", ArgsUsage: "PATH", Flags: []cli.Flag{yesFlag()},
-			Action: withClient(purgeSecret)},
+		{
+			Name:      "delete",
+			Usage:     "soft-delete versions of a secret; they can be undeleted",
+			ArgsUsage: "PATH",
+			Flags:     []cli.Flag{versions("the newest one by default")},
+			Description: "When the newest version is deleted, 'get' says so. " +
+				"Older versions can still be read by number.\nTo remove a secret permanently, purge it.",
+			Action: withClient(changeVersionsAction("deleted", (*client.Client).Delete)),
+		},
+		{
+			Name:      "undelete",
+			Usage:     "make deleted versions readable again",
+			ArgsUsage: "PATH",
+			Flags:     []cli.Flag{versions("the newest one by default")},
+			Action:    withClient(changeVersionsAction("undeleted", (*client.Client).Undelete)),
+		},
+		{
+			Name:      "destroy",
+			Usage:     "remove the contents of versions permanently",
+			ArgsUsage: "PATH",
+			Flags:     []cli.Flag{versions("0 is the newest one"), yesFlag()},
+			Action:    withClient(destroyVersions),
+		},
+		{
+			Name:      "purge",
+			Usage:     "remove a secret with all its versions and metadata",
+			ArgsUsage: "PATH",
+			Flags:     []cli.Flag{yesFlag()},
+			Action:    withClient(purgeSecret),
+		},
 		transactCommand(),
 		watchCommand(),
 	}}
 }
 
 func secretPutCommand() *cli.Command {
-	return &cli.Command{Name: "put", Usage: "write a new version of a secret", ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
+	return &cli.Command{
+		Name:      "put",
+		Usage:     "write a new version of a secret",
+		ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
 		Description: `KEY=VALUE   the value itself; others on this machine can see a command line
 KEY=@FILE   the contents of a file, byte for byte
 KEY=-       standard input, without the newline at the end of a text
@@ -64,28 +104,74 @@ are not named. On a terminal it asks before keys are dropped. A value that begin
 with @, or is -, comes from a file or from standard input.
 
 ` + fromFlagHelp,
-		Flags:  []cli.Flag{fromFlag(), &cli.Uint64Flag{Name: "cas", DefaultText: "no check", Usage: "check-and-set: write only if the current version is `VERSION` (0: the secret must not exist)"}, yesFlag()},
-		Action: withClient(putSecret)}
+		Flags: []cli.Flag{fromFlag(), &cli.Uint64Flag{
+			Name:        "cas",
+			DefaultText: "no check",
+			Usage:       "check-and-set: write only if the current version is `VERSION` (0: the secret must not exist)",
+		}, yesFlag()},
+		Action: withClient(putSecret),
+	}
 }
 
 func secretGetCommand() *cli.Command {
-	return &cli.Command{Name: "get", Usage: "read a secret, or one key of it", ArgsUsage: "PATH [KEY]",
-		Description: "One key's value is written byte for byte to a file or a pipe. On a terminal, a newline follows it.",
-		Flags:       append(exportFlags(), &cli.Uint64Flag{Name: "version", Aliases: []string{"v"}, DefaultText: "the current one", Usage: "`NUMBER` of the version"}),
-		Action:      withClient(getSecret)}
+	return &cli.Command{
+		Name:      "get",
+		Usage:     "read a secret, or one key of it",
+		ArgsUsage: "PATH [KEY]",
+		Description: "One key's value is written byte for byte to a file or a pipe. " +
+			"On a terminal, a newline follows it.",
+		Flags: append(exportFlags(), &cli.Uint64Flag{
+			Name:        "version",
+			Aliases:     []string{"v"},
+			DefaultText: "the current one",
+			Usage:       "`NUMBER` of the version",
+		}),
+		Action: withClient(getSecret),
+	}
 }
 
 func secretMetadataCommand() *cli.Command {
-	return &cli.Command{Name: "metadata", Usage: "show the versions and settings of a secret", ArgsUsage: "PATH", Action: withClient(showSecretMetadata), Subcommands: []*cli.Command{
-		{Name: "get", Usage: "show the versions and settings of a secret", ArgsUsage: "PATH", Action: withClient(showSecretMetadata)}, // SPIKE's form
-		{Name: "set", Usage: "change the settings or the custom metadata of a secret", ArgsUsage: "PATH [KEY=VALUE...]",
-			Description: "KEY=VALUE is metadata of your own, such as owner=team-a. The secret need not have a value yet.\nEvery caller that may read the secret can read all its metadata.",
-			Flags: []cli.Flag{
-				&cli.StringSliceFlag{Name: "remove", Usage: "remove this `KEY` of the custom metadata"},
-				&cli.UintFlag{Name: "max-versions", DefaultText: "unchanged", Usage: "keep this `NUMBER` of versions (0: use the cluster's setting)"},
-				&cli.BoolFlag{Name: "cas-required", Usage: "refuse a 'put' without --cas; --cas-required=false allows it again"},
-				&cli.DurationFlag{Name: "delete-after", DefaultText: "unchanged", Usage: "delete each version that is written or undeleted from now on after this `DURATION`, such as 720h (0: never)"}},
-			Action: withClient(setMetadata)}}}
+	return &cli.Command{
+		Name:      "metadata",
+		Usage:     "show the versions and settings of a secret",
+		ArgsUsage: "PATH",
+		Action:    withClient(showSecretMetadata),
+		Subcommands: []*cli.Command{
+			{
+				Name:      "get",
+				Usage:     "show the versions and settings of a secret",
+				ArgsUsage: "PATH",
+				Action:    withClient(showSecretMetadata),
+			}, // SPIKE's form
+			{
+				Name:      "set",
+				Usage:     "change the settings or the custom metadata of a secret",
+				ArgsUsage: "PATH [KEY=VALUE...]",
+				Description: "KEY=VALUE is metadata of your own, such as owner=team-a. " +
+					"The secret need not have a value yet.\n" +
+					"Every caller that may read the secret can read all its metadata.",
+				Flags: []cli.Flag{
+					&cli.StringSliceFlag{Name: "remove", Usage: "remove this `KEY` of the custom metadata"},
+					&cli.UintFlag{
+						Name:        "max-versions",
+						DefaultText: "unchanged",
+						Usage:       "keep this `NUMBER` of versions (0: use the cluster's setting)",
+					},
+					&cli.BoolFlag{
+						Name:  "cas-required",
+						Usage: "refuse a 'put' without --cas; --cas-required=false allows it again",
+					},
+					&cli.DurationFlag{
+						Name:        "delete-after",
+						DefaultText: "unchanged",
+						Usage: "delete each version that is written or undeleted from now on after this " +
+							"`DURATION`, such as 720h (0: never)",
+					},
+				},
+				Action: withClient(setMetadata),
+			},
+		},
+	}
 }
 
 func putSecret(c *cli.Context, dial dialer) error {
@@ -122,7 +208,9 @@ func printWriteResult(c *cli.Context, response types.ChangeResponse) error {
 
 // confirmDroppedKeys asks the user if the new version would lack keys of the current one. After a yes,
 // that version must still be the current one. A user who may not read the secret is not asked.
-func confirmDroppedKeys(ctx context.Context, c *cli.Context, cl *client.Client, values secret.Values, expect *secret.Version) (*secret.Version, error) {
+func confirmDroppedKeys(
+	ctx context.Context, c *cli.Context, cl *client.Client, values secret.Values, expect *secret.Version,
+) (*secret.Version, error) {
 	now, response, err := cl.Get(ctx, c.Args().First(), 0)
 	if code := secret.CodeOf(err); code == secret.CodeNotFound || code == secret.CodeDenied {
 		return expect, nil
@@ -143,7 +231,9 @@ func confirmDroppedKeys(ctx context.Context, c *cli.Context, cl *client.Client, 
 	if expect == nil {
 		expect = &response.Version
 	}
-	return expect, confirmAction(c, fmt.Sprintf("Drop %s from %s? 'spikectl secret patch PATH KEY=VALUE' keeps the other keys", strings.Join(dropped, ", "), c.Args().First()))
+	return expect, confirmAction(c,
+		fmt.Sprintf("Drop %s from %s? 'spikectl secret patch PATH KEY=VALUE' keeps the other keys",
+			strings.Join(dropped, ", "), c.Args().First()))
 }
 
 // patchSecret reads a secret, changes some keys and writes it. If another writer was faster, it
@@ -159,7 +249,8 @@ func patchSecret(c *cli.Context, dial dialer) error {
 	}
 	for {
 		values, read, err := cl.GetValues(ctx, c.Args().First(), 0)
-		if e := (*secret.Error)(nil); errors.As(err, &e) && e.Code == secret.CodeNotFound && e.Reason != secret.ReasonDeleted {
+		if e := (*secret.Error)(nil); errors.As(err, &e) && e.Code == secret.CodeNotFound &&
+			e.Reason != secret.ReasonDeleted {
 			return hintedError{err, "'spikectl secret put PATH KEY=VALUE' writes a new secret"}
 		}
 		if err != nil {
@@ -190,7 +281,8 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 		key, isJSON := strings.CutSuffix(key, ":")
 		if !ok || key == "" {
 			// Do not print the argument: it may be a secret typed in the wrong place.
-			return nil, usageErrorf("each value must be KEY=VALUE, KEY=@FILE or KEY=- (standard input); KEY:= takes JSON in the same ways")
+			return nil, usageErrorf(
+				"each value must be KEY=VALUE, KEY=@FILE or KEY=- (standard input); KEY:= takes JSON in the same ways")
 		}
 		if _, twice := values[key]; twice {
 			return nil, usageErrorf("the key %q is given twice", key)
@@ -265,7 +357,8 @@ func getSecret(c *cli.Context, dial dialer) error {
 	if c.NArg() == 2 {
 		value, ok := values[c.Args().Get(1)]
 		if !ok {
-			return secret.Errorf(secret.CodeNotFound, "version %d of the secret has no key %q", response.Version, c.Args().Get(1))
+			return secret.Errorf(secret.CodeNotFound, "version %d of the secret has no key %q",
+				response.Version, c.Args().Get(1))
 		}
 		if c.String("format") == "table" {
 			return printValue(c.App.Writer, value)
@@ -296,7 +389,10 @@ func printValue(w io.Writer, value secret.Value) error {
 		return err
 	}
 	if value.IsBinary() {
-		return hintedError{errors.New("the value is binary, and would garble the terminal"), "send the output of 'spikectl secret get PATH KEY' to a file"}
+		return hintedError{
+			errors.New("the value is binary, and would garble the terminal"),
+			"send the output of 'spikectl secret get PATH KEY' to a file",
+		}
 	}
 	_, err := fmt.Fprintln(w, strings.TrimSuffix(value.Text(), "\n"))
 	return err
@@ -307,7 +403,8 @@ func printValue(w io.Writer, value secret.Value) error {
 func deletedHint(readable []secret.Version) string {
 	back := "'spikectl secret undelete PATH' makes it readable again"
 	if n := len(readable); n > 0 {
-		return fmt.Sprintf("version %d can still be read: 'spikectl secret get PATH --version %d'; %s", readable[n-1], readable[n-1], back)
+		return fmt.Sprintf("version %d can still be read: 'spikectl secret get PATH --version %d'; %s",
+			readable[n-1], readable[n-1], back)
 	}
 	return back
 }
@@ -435,7 +532,9 @@ func setMetadata(c *cli.Context, dial dialer) error {
 	return printResult(c, response, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "metadata changed: %s\n", q.Path) })
 }
 
-func changeVersionsAction(done string, change func(*client.Client, context.Context, string, ...secret.Version) (types.ChangeResponse, error)) clientAction {
+func changeVersionsAction(
+	done string, change func(*client.Client, context.Context, string, ...secret.Version) (types.ChangeResponse, error),
+) clientAction {
 	return func(c *cli.Context, dial dialer) error {
 		if err := checkArgCount(c, 1, 1); err != nil {
 			return err
@@ -450,17 +549,21 @@ func changeVersionsAction(done string, change func(*client.Client, context.Conte
 		}
 		response, err := change(cl, ctx, c.Args().First(), versions...)
 		if secret.CodeOf(err) == secret.CodeNotFound && done == "undeleted" {
-			return hintedError{err, "'spikectl secret metadata PATH' shows which versions are deleted; name them with --versions"}
+			return hintedError{
+				err, "'spikectl secret metadata PATH' shows which versions are deleted; name them with --versions",
+			}
 		}
 		if err != nil {
 			return err
 		}
 		return printResult(c, response, func(io.Writer) {
 			if len(response.Versions) == 0 {
-				fmt.Fprintf(c.App.ErrWriter, "nothing to do: none of these versions of %s could be %s\n", c.Args().First(), done)
+				fmt.Fprintf(c.App.ErrWriter, "nothing to do: none of these versions of %s could be %s\n",
+					c.Args().First(), done)
 				return
 			}
-			fmt.Fprintf(c.App.ErrWriter, "%s: %s, version %s\n", done, c.Args().First(), joinVersions(response.Versions))
+			fmt.Fprintf(c.App.ErrWriter, "%s: %s, version %s\n",
+				done, c.Args().First(), joinVersions(response.Versions))
 		})
 	}
 }
@@ -475,7 +578,8 @@ func destroyVersions(c *cli.Context, dial dialer) error {
 	if c.String("versions") == "" {
 		return usageErrorf("specify the versions to destroy with --versions")
 	}
-	if err := confirmIrreversible(c, fmt.Sprintf("Destroy versions %s of %s?", c.String("versions"), c.Args().First())); err != nil {
+	if err := confirmIrreversible(c,
+		fmt.Sprintf("Destroy versions %s of %s?", c.String("versions"), c.Args().First())); err != nil {
 		return err
 	}
 	return changeVersionsAction("destroyed", (*client.Client).Destroy)(c, dial)

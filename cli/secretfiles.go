@@ -20,13 +20,23 @@ const fromFlagHelp = `--from FILE takes all values of a file:
 Nested names of YAML become one key, as in Spring: spring.datasource.password.`
 
 func fromFlag() cli.Flag {
-	return &cli.StringFlag{Name: "from", Usage: "`FILE` with the values: a Kubernetes Secret, YAML, JSON, properties or .env; - is standard input"}
+	return &cli.StringFlag{
+		Name:  "from",
+		Usage: "`FILE` with the values: a Kubernetes Secret, YAML, JSON, properties or .env; - is standard input",
+	}
 }
 
 func exportFlags() []cli.Flag {
 	return []cli.Flag{
-		&cli.StringFlag{Name: "as", Usage: "print the secret as a file in this `FORMAT`: kubernetes, properties, yaml, env or json"},
-		&cli.StringFlag{Name: "name", DefaultText: "the end of the path", Usage: "`NAME` of the Secret in Kubernetes, with --as kubernetes"},
+		&cli.StringFlag{
+			Name:  "as",
+			Usage: "print the secret as a file in this `FORMAT`: kubernetes, properties, yaml, env or json",
+		},
+		&cli.StringFlag{
+			Name:        "name",
+			DefaultText: "the end of the path",
+			Usage:       "`NAME` of the Secret in Kubernetes, with --as kubernetes",
+		},
 		&cli.StringFlag{Name: "to", Usage: "write each key into a file of this `DIRECTORY`, which only you can read"},
 	}
 }
@@ -93,14 +103,21 @@ func printSecretAsFile(c *cli.Context, values secret.Values) error {
 			}
 			return secretfile.EncodeKubernetes(name, values)
 		},
-		"properties": secretfile.EncodeProperties, "yaml": secretfile.EncodeYAML, "env": secretfile.EncodeEnv, "json": secretfile.EncodeJSON,
+		"properties": secretfile.EncodeProperties,
+		"yaml":       secretfile.EncodeYAML,
+		"env":        secretfile.EncodeEnv,
+		"json":       secretfile.EncodeJSON,
 	}[c.String("as")]
 	if !ok {
 		return usageErrorf("--as %q is not one of kubernetes, properties, yaml, env, json", c.String("as"))
 	}
 	file, err := write(values)
 	if err != nil {
-		return hintedError{usageErrorf("%w", err), "'spikectl secret get PATH --to DIRECTORY' writes each value into a file of its own; --name names a Kubernetes Secret"}
+		return hintedError{
+			usageErrorf("%w", err),
+			"'spikectl secret get PATH --to DIRECTORY' writes each value into a file of its own; " +
+				"--name names a Kubernetes Secret",
+		}
 	}
 	_, err = c.App.Writer.Write(file)
 	return err

@@ -12,19 +12,27 @@ import (
 )
 
 func clusterCommand() *cli.Command {
-	return &cli.Command{Name: "cluster", Usage: "manage the cluster's members and settings (changes require the role superuser)", Subcommands: append(append(memberCommands(), offlineCommands()...), []*cli.Command{
-		{Name: "settings", Usage: "show or change cluster-wide settings", Subcommands: []*cli.Command{
-			{Name: "get", Usage: "show the settings", ArgsUsage: "", Action: withClient(getSettings)},
-			{Name: "set", Usage: "change settings, as superuser", ArgsUsage: "NAME=VALUE...",
-				Description: `The settings:
+	return &cli.Command{
+		Name:  "cluster",
+		Usage: "manage the cluster's members and settings (changes require the role superuser)",
+		Subcommands: append(append(memberCommands(), offlineCommands()...), []*cli.Command{
+			{Name: "settings", Usage: "show or change cluster-wide settings", Subcommands: []*cli.Command{
+				{Name: "get", Usage: "show the settings", ArgsUsage: "", Action: withClient(getSettings)},
+				{
+					Name:      "set",
+					Usage:     "change settings, as superuser",
+					ArgsUsage: "NAME=VALUE...",
+					Description: `The settings:
 
 max_versions       versions kept of secrets that are created from now on, 1 to 1000
 state_limit_bytes  state size above which writes that add data are refused; every peer needs this much memory
 wire_recovery      on or off: allow unencrypted recovery shares in the SPIKE API
 index_reads        on or off: reads that are at least as new as a token instead of linearizable`,
-				Action: withClient(setSettings)},
-		}},
-	}...)}
+					Action: withClient(setSettings),
+				},
+			}},
+		}...),
+	}
 }
 
 func getSettings(c *cli.Context, dial dialer) error {
@@ -71,7 +79,9 @@ func setSettings(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return withRoleHint(err, "superuser")
 	}
-	return printResult(c, settings, func(io.Writer) { fmt.Fprintln(c.App.ErrWriter, "changed:", strings.Join(c.Args().Slice(), ", ")) })
+	return printResult(c, settings, func(io.Writer) {
+		fmt.Fprintln(c.App.ErrWriter, "changed:", strings.Join(c.Args().Slice(), ", "))
+	})
 }
 
 func parseSettings(pairs []string) (q types.SettingsRequest, err error) {
@@ -110,7 +120,9 @@ func parseSettings(pairs []string) (q types.SettingsRequest, err error) {
 				q.SpikeRecovery = &on
 			}
 		default:
-			return q, usageErrorf("unknown setting %q; the settings are max_versions, state_limit_bytes, wire_recovery and index_reads", name)
+			return q, usageErrorf(
+				"unknown setting %q; the settings are max_versions, state_limit_bytes, wire_recovery and index_reads",
+				name)
 		}
 	}
 	return q, nil

@@ -32,31 +32,81 @@ func snapshotCommand() *cli.Command {
 	}
 	reading := append(append(archive[:2:2], shareFlags()...),
 		incarnation,
-		&cli.StringFlag{Name: "at", Usage: "`INDEX|TIME` to restore to; write a time as 2026-01-31T15:04:05Z (default: the newest)"},
+		&cli.StringFlag{
+			Name:  "at",
+			Usage: "`INDEX|TIME` to restore to; write a time as 2026-01-31T15:04:05Z (default: the newest)",
+		},
 	)
 	restore := append(append(liveRestoreFlags(), archiveFlag(false)), reading[1:]...) // optional with --live
 	restore = append(restore, offlineRestoreFlags()...)
 	retention := append(reading[:len(reading)-2:len(reading)-2], pruneFlags()...)
-	return &cli.Command{Name: "snapshot", Usage: "manage backup archives; save, drill and schedule require a running cluster", Subcommands: append(snapshotMaintenanceCommands(), []*cli.Command{
-		{Name: "show", Usage: "show the details of a snapshot or log segment; no keys are needed", ArgsUsage: "NAME|INDEX", Flags: append(archive[:2:2], incarnation), Action: showSnapshot},
-		{Name: "list", Usage: "list the snapshots, and how far the archived log extends after each", Flags: archive, Action: listSnapshots},
-		{Name: "verify", Usage: "verify that an archive is authentic, has no gaps, and can be decrypted", Flags: reading, Action: verifyArchive,
-			Description: "Exit status 2 means that something is wrong with the archive."},
-		{Name: "probe", Usage: "test which S3 features the archive's bucket supports, and what the credentials allow", Flags: archive[:1], Action: probeArchive,
-			Description: "It creates a few small objects below probe/, and deletes them if it may."},
-		{Name: "prune", Usage: "delete archive objects outside the retention policy, after verifying those that are kept", Flags: retention, Action: pruneArchive,
-			Description: "The newest snapshot and the log after it are verified first; nothing is deleted if that fails. Every index from the\n" +
-				"oldest remaining snapshot on can still be restored. Objects under the bucket's own retention are counted and kept."},
-		{Name: "restore", Usage: "restore an archive into the first peer of a new cluster, or roll back a running cluster (--live)", Flags: restore, Action: restoreAction,
-			Description: restoreDescription},
-	}...)}
+	return &cli.Command{
+		Name:  "snapshot",
+		Usage: "manage backup archives; save, drill and schedule require a running cluster",
+		Subcommands: append(snapshotMaintenanceCommands(), []*cli.Command{
+			{
+				Name:      "show",
+				Usage:     "show the details of a snapshot or log segment; no keys are needed",
+				ArgsUsage: "NAME|INDEX",
+				Flags:     append(archive[:2:2], incarnation),
+				Action:    showSnapshot,
+			},
+			{
+				Name:   "list",
+				Usage:  "list the snapshots, and how far the archived log extends after each",
+				Flags:  archive,
+				Action: listSnapshots,
+			},
+			{
+				Name:        "verify",
+				Usage:       "verify that an archive is authentic, has no gaps, and can be decrypted",
+				Flags:       reading,
+				Action:      verifyArchive,
+				Description: "Exit status 2 means that something is wrong with the archive.",
+			},
+			{
+				Name:        "probe",
+				Usage:       "test which S3 features the archive's bucket supports, and what the credentials allow",
+				Flags:       archive[:1],
+				Action:      probeArchive,
+				Description: "It creates a few small objects below probe/, and deletes them if it may.",
+			},
+			{
+				Name:   "prune",
+				Usage:  "delete archive objects outside the retention policy, after verifying those that are kept",
+				Flags:  retention,
+				Action: pruneArchive,
+				Description: "The newest snapshot and the log after it are verified first; " +
+					"nothing is deleted if that fails. Every index from the\n" +
+					"oldest remaining snapshot on can still be restored. " +
+					"Objects under the bucket's own retention are " +
+					"counted and kept.",
+			},
+			{
+				Name: "restore",
+				Usage: "restore an archive into the first peer of a new cluster, or roll back a running " +
+					"cluster (--live)",
+				Flags:       restore,
+				Action:      restoreAction,
+				Description: restoreDescription,
+			},
+		}...),
+	}
 }
 
 // offlineRestoreFlags returns the flags of 'snapshot restore' without --live.
 func offlineRestoreFlags() []cli.Flag {
 	return []cli.Flag{
-		&cli.StringFlag{Name: "data-dir", EnvVars: []string{"SPIKE_DATA_DIR", "SPIKE_NEXUS_DATA_DIR"}, Usage: "data `DIRECTORY` to create"},
-		&cli.StringFlag{Name: "audit-dir", EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"}, Usage: "audit `DIRECTORY` (default: audit in the data directory)"},
+		&cli.StringFlag{
+			Name:    "data-dir",
+			EnvVars: []string{"SPIKE_DATA_DIR", "SPIKE_NEXUS_DATA_DIR"},
+			Usage:   "data `DIRECTORY` to create",
+		},
+		&cli.StringFlag{
+			Name:    "audit-dir",
+			EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"},
+			Usage:   "audit `DIRECTORY` (default: audit in the data directory)",
+		},
 		&cli.StringFlag{Name: "id", Usage: "`ID` of the first peer of the restored cluster"},
 		&cli.StringFlag{Name: "peer-address", Usage: "`HOST:PORT` at which other peers reach that peer"},
 		&cli.BoolFlag{Name: "rehearsal", Usage: "restore into a test cluster, which never writes to an archive"},
@@ -67,25 +117,59 @@ func offlineRestoreFlags() []cli.Flag {
 // pruneFlags returns the flags that only 'snapshot prune' has.
 func pruneFlags() []cli.Flag {
 	return []cli.Flag{
-		&cli.IntFlag{Name: "newest", Value: snapshot.DefaultRetention.Minimum, Usage: "`NUMBER` of newest snapshots to keep regardless of age"},
-		&cli.IntFlag{Name: "hourly", Value: snapshot.DefaultRetention.Hourly, Usage: "`NUMBER` of hourly snapshots to keep"},
-		&cli.IntFlag{Name: "daily", Value: snapshot.DefaultRetention.Daily, Usage: "`NUMBER` of daily snapshots to keep"},
-		&cli.IntFlag{Name: "weekly", Value: snapshot.DefaultRetention.Weekly, Usage: "`NUMBER` of weekly snapshots to keep"},
-		&cli.IntFlag{Name: "monthly", Value: snapshot.DefaultRetention.Monthly, Usage: "`NUMBER` of monthly snapshots to keep"},
+		&cli.IntFlag{
+			Name:  "newest",
+			Value: snapshot.DefaultRetention.Minimum,
+			Usage: "`NUMBER` of newest snapshots to keep regardless of age",
+		},
+		&cli.IntFlag{
+			Name:  "hourly",
+			Value: snapshot.DefaultRetention.Hourly,
+			Usage: "`NUMBER` of hourly snapshots to keep",
+		},
+		&cli.IntFlag{
+			Name:  "daily",
+			Value: snapshot.DefaultRetention.Daily,
+			Usage: "`NUMBER` of daily snapshots to keep",
+		},
+		&cli.IntFlag{
+			Name:  "weekly",
+			Value: snapshot.DefaultRetention.Weekly,
+			Usage: "`NUMBER` of weekly snapshots to keep",
+		},
+		&cli.IntFlag{
+			Name:  "monthly",
+			Value: snapshot.DefaultRetention.Monthly,
+			Usage: "`NUMBER` of monthly snapshots to keep",
+		},
 		&cli.BoolFlag{Name: "dry-run", Usage: "show what would be deleted, without deleting anything"},
 		yesFlag(),
 	}
 }
 
 func archiveFlag(required bool) cli.Flag {
-	return &cli.StringFlag{Name: "archive", EnvVars: []string{"SPIKE_NEXUS_ARCHIVE"}, Usage: "`URL` of the archive: file:///DIRECTORY or s3://BUCKET/PREFIX?endpoint=…, or several, comma-separated, or a single-file archive: FILE.tar", Required: required}
+	return &cli.StringFlag{
+		Name:    "archive",
+		EnvVars: []string{"SPIKE_NEXUS_ARCHIVE"},
+		Usage: "`URL` of the archive: file:///DIRECTORY or s3://BUCKET/PREFIX?endpoint=…, or several, " +
+			"comma-separated, or a single-file archive: FILE.tar",
+		Required: required,
+	}
 }
 
 // shareFlags returns the flags for the recovery shares that open an archive.
 func shareFlags() []cli.Flag {
 	return []cli.Flag{
-		&cli.StringSliceFlag{Name: "share", Aliases: []string{"s"}, Usage: "`FILE` of a recovery share; repeat until the threshold is reached"},
-		&cli.StringSliceFlag{Name: "identity", Aliases: []string{"i"}, Usage: "`FILE` of the private key that a share is encrypted to; may be repeated"},
+		&cli.StringSliceFlag{
+			Name:    "share",
+			Aliases: []string{"s"},
+			Usage:   "`FILE` of a recovery share; repeat until the threshold is reached",
+		},
+		&cli.StringSliceFlag{
+			Name:    "identity",
+			Aliases: []string{"i"},
+			Usage:   "`FILE` of the private key that a share is encrypted to; may be repeated",
+		},
 		passphraseFileFlag("one line for each share that is encrypted with a passphrase"),
 	}
 }
@@ -151,13 +235,19 @@ func listSnapshots(c *cli.Context) error {
 	rows := []snapshotRow{}
 	for _, i := range list {
 		if i.Kind == snapshot.KindSnapshot {
-			rows = append(rows, snapshotRow{hex.EncodeToString(i.Cluster[:]), i.Incarnation, i.Last, i.Modified, i.Size, snapshot.LastContiguousIndex(list, i), i.Name})
+			rows = append(rows, snapshotRow{
+				hex.EncodeToString(i.Cluster[:]), i.Incarnation, i.Last, i.Modified, i.Size,
+				snapshot.LastContiguousIndex(list, i), i.Name,
+			})
 		}
 	}
 	return printResult(c, rows, func(w io.Writer) {
 		out := [][]string{{"CLUSTER", "INCARNATION", "INDEX", "LOG TO", "SIZE", "STORED"}}
 		for _, s := range rows {
-			out = append(out, []string{s.Cluster[:8], strconv.FormatUint(s.Incarnation, 10), strconv.FormatUint(s.Index, 10), strconv.FormatUint(s.Through, 10), formatBytes(uint64(s.Size)), formatTime(s.Modified)})
+			out = append(out, []string{
+				s.Cluster[:8], strconv.FormatUint(s.Incarnation, 10), strconv.FormatUint(s.Index, 10),
+				strconv.FormatUint(s.Through, 10), formatBytes(uint64(s.Size)), formatTime(s.Modified),
+			})
 		}
 		printTable(w, out...)
 	})
@@ -232,17 +322,32 @@ type archiveReport struct {
 }
 
 func newArchiveReport(r backup.Report) archiveReport {
-	return archiveReport{Cluster: hex.EncodeToString(r.Cluster[:]), Incarnation: r.Incarnation, Snapshot: r.Snapshot.Last, Made: r.Snapshot.Created, Peer: r.Snapshot.Peer,
-		Index: r.Index, Entries: r.Entries, Secrets: r.Secrets, Versions: r.Versions, Policies: r.Policies, DataHash: hex.EncodeToString(r.DataHash[:]),
-		Newest: r.NewestObjectTime, Ignored: r.IgnoredObjects}
+	return archiveReport{
+		Cluster:     hex.EncodeToString(r.Cluster[:]),
+		Incarnation: r.Incarnation,
+		Snapshot:    r.Snapshot.Last,
+		Made:        r.Snapshot.Created,
+		Peer:        r.Snapshot.Peer,
+		Index:       r.Index,
+		Entries:     r.Entries,
+		Secrets:     r.Secrets,
+		Versions:    r.Versions,
+		Policies:    r.Policies,
+		DataHash:    hex.EncodeToString(r.DataHash[:]),
+		Newest:      r.NewestObjectTime,
+		Ignored:     r.IgnoredObjects,
+	}
 }
 
 func (r archiveReport) print(w io.Writer) {
 	fmt.Fprintf(w, "cluster %s, incarnation %d: the state at index %d\n", r.Cluster, r.Incarnation, r.Index)
-	fmt.Fprintf(w, "  snapshot of index %d, made by %s at %s, and %s after it\n", r.Snapshot, r.Peer, formatTime(r.Made), pluralizeAs(r.Entries, "entry", "entries"))
-	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n", pluralize(r.Secrets, "secret"), pluralize(r.Versions, "version"), pluralizeAs(r.Policies, "policy", "policies"))
+	fmt.Fprintf(w, "  snapshot of index %d, made by %s at %s, and %s after it\n",
+		r.Snapshot, r.Peer, formatTime(r.Made), pluralizeAs(r.Entries, "entry", "entries"))
+	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n",
+		pluralize(r.Secrets, "secret"), pluralize(r.Versions, "version"), pluralizeAs(r.Policies, "policy", "policies"))
 	fmt.Fprintf(w, "  data hash %s\n", r.DataHash)
-	fmt.Fprintf(w, "  newest object %s old; if the cluster wrote later, the end of the archive is missing\n", formatAge(r.Newest))
+	fmt.Fprintf(w, "  newest object %s old; if the cluster wrote later, the end of the archive is missing\n",
+		formatAge(r.Newest))
 	if r.Ignored != "" {
 		fmt.Fprintf(w, "  ignored: %s. After a rekey, only the new shares open what was stored since\n", r.Ignored)
 	}
@@ -281,8 +386,14 @@ func restoreArchive(c *cli.Context) error {
 	}
 	id := c.String("id")
 	var refused error
-	report, incarnation, err := node.Restore(c.Context, node.RestoreOptions{ReadOptions: r, DataDir: dir, AuditDir: c.String("audit-dir"), ID: id, Address: c.String("peer-address"), Operator: localUserName(),
-		Rehearsal: c.Bool("rehearsal"),
+	report, incarnation, err := node.Restore(c.Context, node.RestoreOptions{
+		ReadOptions: r,
+		DataDir:     dir,
+		AuditDir:    c.String("audit-dir"),
+		ID:          id,
+		Address:     c.String("peer-address"),
+		Operator:    localUserName(),
+		Rehearsal:   c.Bool("rehearsal"),
 		Confirm: func(found backup.Report) error {
 			clearProgressLine(c)
 			question := "Make " + id + " the first peer of a new cluster? If the original cluster is still running, " +
@@ -293,7 +404,8 @@ func restoreArchive(c *cli.Context) error {
 			refused = confirmAction(c, fmt.Sprintf("The newest object in the archive is %s old. %s",
 				formatAge(found.NewestObjectTime), question))
 			return refused
-		}})
+		},
+	})
 	if refused != nil {
 		return refused
 	}
@@ -305,10 +417,13 @@ func restoreArchive(c *cli.Context) error {
 	document.Restored, document.Rehearsal = incarnation, rehearsal.IsIncarnation(incarnation)
 	return printResult(c, document, func(w io.Writer) {
 		document.print(w)
-		fmt.Fprintf(c.App.ErrWriter, "restored into %s, as incarnation %d. Now: start %s with --peers %s=%s alone; 'spikectl operator restore FILE --identity KEY' with the same shares; then let others join\n",
+		fmt.Fprintf(c.App.ErrWriter,
+			"restored into %s, as incarnation %d. Now: start %s with --peers %s=%s alone; "+
+				"'spikectl operator restore FILE --identity KEY' with the same shares; then let others join\n",
 			dir, incarnation, c.String("id"), c.String("id"), c.String("peer-address"))
 		if document.Rehearsal {
-			fmt.Fprintln(c.App.ErrWriter, "this is a rehearsal cluster: it never writes to an archive, and needs its own Keepers")
+			fmt.Fprintln(c.App.ErrWriter,
+				"this is a rehearsal cluster: it never writes to an archive, and needs its own Keepers")
 		}
 	})
 }
@@ -327,11 +442,18 @@ func pruneArchive(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	policy := snapshot.Retention{Minimum: c.Int("newest"), Hourly: c.Int("hourly"), Daily: c.Int("daily"), Weekly: c.Int("weekly"), Monthly: c.Int("monthly")}
+	policy := snapshot.Retention{
+		Minimum: c.Int("newest"),
+		Hourly:  c.Int("hourly"),
+		Daily:   c.Int("daily"),
+		Weekly:  c.Int("weekly"),
+		Monthly: c.Int("monthly"),
+	}
 	verified, err := backup.Verify(c.Context, r)
 	clearProgressLine(c)
 	if err != nil {
-		return markRemote(fmt.Errorf("nothing was deleted, because the objects to keep failed verification: %w", withArchiveHint(err)))
+		return markRemote(fmt.Errorf("nothing was deleted, because the objects to keep failed verification: %w",
+			withArchiveHint(err)))
 	}
 	list := verified.Objects
 	keep, drop, err := r.Archive.Retain(c.Context, list, policy, map[string]bool{verified.SnapshotName: true})
@@ -343,7 +465,8 @@ func pruneArchive(c *cli.Context) error {
 		report.Drop = append(report.Drop, i.Name)
 	}
 	if len(drop) > 0 && !c.Bool("dry-run") {
-		if err := confirmIrreversible(c, fmt.Sprintf("Delete %s of %d?", pluralize(len(drop), "object"), len(list))); err != nil {
+		if err := confirmIrreversible(c,
+			fmt.Sprintf("Delete %s of %d?", pluralize(len(drop), "object"), len(list))); err != nil {
 			return err
 		}
 		done, err := r.Archive.Prune(c.Context, drop)
@@ -356,9 +479,11 @@ func pruneArchive(c *cli.Context) error {
 		fmt.Fprintf(w, "verified: %s\n", report.Verified)
 		switch {
 		case c.Bool("dry-run"):
-			fmt.Fprintf(w, "%s would be kept, %s would be deleted\n", pluralize(report.Kept, "object"), pluralize(len(drop), "object"))
+			fmt.Fprintf(w, "%s would be kept, %s would be deleted\n",
+				pluralize(report.Kept, "object"), pluralize(len(drop), "object"))
 		default:
-			fmt.Fprintf(w, "%s kept, %s deleted, %s kept by the store's retention\n", pluralize(report.Kept, "object"), pluralize(report.Deleted, "object"), pluralize(report.Retained, "object"))
+			fmt.Fprintf(w, "%s kept, %s deleted, %s kept by the store's retention\n", pluralize(report.Kept, "object"),
+				pluralize(report.Deleted, "object"), pluralize(report.Retained, "object"))
 		}
 	})
 }
@@ -371,15 +496,35 @@ func probeArchive(c *cli.Context) error {
 	if err != nil {
 		return markRemote(err)
 	}
-	document := map[string]any{"create": found.Create, "read": found.Read, "list": found.List, "delete": found.Delete, "conditionalCreate": found.Conditional, "freshLists": found.ConsistentList,
-		"versioning": found.Versioning, "objectLock": found.Lock, "clockSeconds": found.ClockSkew.Seconds(), "left": append([]string{}, found.LeftoverObjects...)}
+	document := map[string]any{
+		"create":            found.Create,
+		"read":              found.Read,
+		"list":              found.List,
+		"delete":            found.Delete,
+		"conditionalCreate": found.Conditional,
+		"freshLists":        found.ConsistentList,
+		"versioning":        found.Versioning,
+		"objectLock":        found.Lock,
+		"clockSeconds":      found.ClockSkew.Seconds(),
+		"left":              append([]string{}, found.LeftoverObjects...),
+	}
 	return printResult(c, document, func(w io.Writer) {
-		rows := [][]string{{"create objects", string(found.Create)}, {"list them", string(found.List)}, {"read them", string(found.Read)}, {"delete them", string(found.Delete)},
-			{"conditional writes", string(found.Conditional)}, {"consistent listing after writes", string(found.ConsistentList)}, {"versioning", string(found.Versioning)},
-			{"object lock by default", string(found.Lock)}, {"clock skew", found.ClockSkew.Round(time.Second).String()}}
+		rows := [][]string{
+			{"create objects", string(found.Create)},
+			{"list them", string(found.List)},
+			{"read them", string(found.Read)},
+			{"delete them", string(found.Delete)},
+			{"conditional writes", string(found.Conditional)},
+			{"consistent listing after writes", string(found.ConsistentList)},
+			{"versioning", string(found.Versioning)},
+			{"object lock by default", string(found.Lock)},
+			{"clock skew", found.ClockSkew.Round(time.Second).String()},
+		}
 		printTable(w, rows...)
 		if found.Conditional == "no" {
-			fmt.Fprintln(c.App.ErrWriter, "add conditional=false to the bucket's URL, so that each object is checked for existence before it is written")
+			fmt.Fprintln(c.App.ErrWriter,
+				"add conditional=false to the bucket's URL, so that each object is checked for existence before it "+
+					"is written")
 		}
 		for _, name := range found.LeftoverObjects {
 			fmt.Fprintf(c.App.ErrWriter, "probe object left in the bucket: %s\n", name)
@@ -395,17 +540,34 @@ func withArchiveHint(err error) error {
 	var fork *snapshot.ForkError
 	switch {
 	case errors.As(err, &fork):
-		return hintedError{err, fmt.Sprintf("find out which incarnation the applications used, and verify or restore it with "+
-			"--incarnation %d or --incarnation %d; docs/recovery.md says how to end the fork", fork.Older, fork.Newer)}
+		return hintedError{
+			err, fmt.Sprintf("find out which incarnation the applications used, and verify or restore it with "+
+				"--incarnation %d or --incarnation %d; docs/recovery.md says how to end the fork", fork.Older,
+				fork.Newer),
+		}
 	case errors.As(err, &few):
-		return hintedError{fmt.Errorf("%d of the %d recovery shares needed to decrypt the archive were given", few.Good, few.Needed),
-			"pass different shares of the cluster's current share set, each with its own --share, and their private keys with --identity"}
+		return hintedError{
+			fmt.Errorf("%d of the %d recovery shares needed to decrypt the archive were given", few.Good, few.Needed),
+			"pass different shares of the cluster's current share set, each with its own --share, and their private " +
+				"keys with --identity",
+		}
 	case errors.As(err, &gap):
-		return hintedError{err, fmt.Sprintf("'--at %d' stops before the gap in the log; 'spikectl snapshot list --archive URL' shows the snapshots after the gap", gap.Have)}
-	case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat), errors.Is(err, snapshot.ErrHeaderMismatch):
-		return hintedError{err, "choose a point before that object with --at ('spikectl snapshot list --archive URL'), or restore it from a copy of the bucket; a running cluster can write a fresh snapshot with 'spikectl snapshot save'"}
+		return hintedError{
+			err, fmt.Sprintf("'--at %d' stops before the gap in the log; "+
+				"'spikectl snapshot list --archive URL' shows the snapshots after the gap", gap.Have),
+		}
+	case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat),
+		errors.Is(err, snapshot.ErrHeaderMismatch):
+		return hintedError{
+			err, "choose a point before that object with --at ('spikectl snapshot list --archive URL'), or restore " +
+				"it from a copy of the bucket; a running cluster can write a fresh snapshot with " +
+				"'spikectl snapshot save'",
+		}
 	case errors.Is(err, snapshot.ErrNoSnapshot), errors.Is(err, snapshot.ErrNoKeyring):
-		return hintedError{err, "check --archive, its prefix, and --incarnation: 'spikectl snapshot list --archive URL' shows what is there"}
+		return hintedError{
+			err, "check --archive, its prefix, and --incarnation: 'spikectl snapshot list --archive URL' shows what " +
+				"is there",
+		}
 	}
 	return err
 }

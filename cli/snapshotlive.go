@@ -17,7 +17,11 @@ import (
 // liveRestoreFlags returns the flags of 'snapshot restore' for --live.
 func liveRestoreFlags() []cli.Flag {
 	return []cli.Flag{
-		&cli.BoolFlag{Name: "live", Usage: "restore into the running cluster, from the archive that its peers are configured with (role superuser)"},
+		&cli.BoolFlag{
+			Name: "live",
+			Usage: "restore into the running cluster, from the archive that its peers are configured with (role " +
+				"superuser)",
+		},
 		&cli.StringFlag{Name: "confirm", Usage: "with --live: `CODE` of the restore plan to execute"},
 		&cli.StringFlag{Name: "path", Usage: "with --live: restore only the secret at `PATH`, as a new version"},
 		&cli.StringFlag{Name: "prefix", Usage: "with --live: restore only the secrets whose paths begin with `PREFIX`"},
@@ -58,9 +62,12 @@ func parseAtFlag(c *cli.Context) (index uint64, when time.Time, err error) {
 // restoreAction runs one of the two kinds of restore.
 func restoreAction(c *cli.Context) error {
 	if c.Bool("live") {
-		for _, name := range []string{"archive", "cluster", "share", "identity", "data-dir", "audit-dir", "id", "peer-address", "rehearsal"} {
+		for _, name := range []string{
+			"archive", "cluster", "share", "identity", "data-dir", "audit-dir", "id", "peer-address", "rehearsal",
+		} {
 			if c.IsSet(name) && !isSetOnlyByEnv(c, name) {
-				return usageErrorf("--%s cannot be combined with --live: the peers read their own archive, with their own keys", name)
+				return usageErrorf(
+					"--%s cannot be combined with --live: the peers read their own archive, with their own keys", name)
 			}
 		}
 		return withConnection(connectWithoutTimeout, restoreLive)(c)
@@ -120,9 +127,12 @@ func restoreLive(c *cli.Context, dial dialer) error {
 		}
 		printRestorePlan(w, plan)
 		if plan.RestoredAt == 0 {
-			fmt.Fprintf(c.App.ErrWriter, "nothing was changed. To restore: 'spikectl snapshot restore --live --confirm %s'\n", plan.Code)
+			fmt.Fprintf(c.App.ErrWriter,
+				"nothing was changed. To restore: 'spikectl snapshot restore --live --confirm %s'\n", plan.Code)
 		} else {
-			fmt.Fprintf(c.App.ErrWriter, "restored at index %d; records under older keys are now being re-encrypted ('spikectl key status')\n", plan.RestoredAt)
+			fmt.Fprintf(c.App.ErrWriter,
+				"restored at index %d; records under older keys are now being re-encrypted ('spikectl key status')\n",
+				plan.RestoredAt)
 		}
 	})
 }
@@ -162,13 +172,15 @@ func printRestorePlan(w io.Writer, p types.RestorePlan) {
 	}
 	fmt.Fprintf(w, "back to index %d of incarnation %d%s\n", p.Index, p.Incarnation, stored)
 	fmt.Fprintf(w, "  from %s and %s after it\n", p.Snapshot, pluralizeAs(p.Entries, "entry", "entries"))
-	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n", pluralize(p.Secrets, "secret"), pluralize(p.Versions, "version"), pluralizeAs(p.Policies, "policy", "policies"))
+	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n",
+		pluralize(p.Secrets, "secret"), pluralize(p.Versions, "version"), pluralizeAs(p.Policies, "policy", "policies"))
 	fmt.Fprintf(w, "  data hash %s\n", p.DataHash)
 	newest := ""
 	if p.NewestChange != nil {
 		newest = ", the newest change of " + formatTime(*p.NewestChange)
 	}
-	fmt.Fprintf(w, "replaces the state at index %d%s: %s, %s\n", p.LiveIndex, newest, pluralize(p.LiveSecrets, "secret"), pluralizeAs(p.LivePolicies, "policy", "policies"))
+	fmt.Fprintf(w, "replaces the state at index %d%s: %s, %s\n",
+		p.LiveIndex, newest, pluralize(p.LiveSecrets, "secret"), pluralizeAs(p.LivePolicies, "policy", "policies"))
 	changes := func(what string, r types.RecordChanges, names types.RecordNames) {
 		fmt.Fprintf(w, "  %s: %d appear, %d vanish, %d change\n", what, r.Added, r.Removed, r.Changed)
 		printChangedNames(w, r, names)

@@ -17,26 +17,48 @@ import (
 func snapshotMaintenanceCommands() []*cli.Command {
 	timeout := &cli.DurationFlag{Name: "wait", Value: time.Hour, Usage: "maximum `DURATION` to wait for completion"}
 	return []*cli.Command{
-		{Name: "save", Usage: "save a snapshot to the cluster's archive now, or to a file (role superuser)",
-			Description: "With --out any unsealed peer writes a single-file archive, encrypted like any other: list, show, verify and restore read it\n" +
+		{
+			Name:  "save",
+			Usage: "save a snapshot to the cluster's archive now, or to a file (role superuser)",
+			Description: "With --out any unsealed peer writes a single-file archive, encrypted like any other: " +
+				"list, show, verify and restore read it\n" +
 				"with --archive FILE.tar. The file is written atomically, and only you can read it (mode 0600).",
-			Flags: []cli.Flag{&cli.StringFlag{Name: "out", Aliases: []string{"o"}, Usage: "`FILE.tar` to save into"}, timeout}, Action: withConnection(connectWithoutTimeout, saveSnapshot)},
-		{Name: "drill", Usage: "run a test restore of the archive on a peer, and record the result (role superuser)",
-			Description: "The newest state is restored into the memory of the peer that is asked, every record decrypted, and all of it thrown away.\n" +
-				"Exit status 2 means that it failed, and why.",
-			Flags: []cli.Flag{timeout}, Action: withConnection(connectWithoutTimeout, drillArchive)},
-		{Name: "schedule", Usage: "show or change the schedule of snapshots, restore drills and retention (changes require the role superuser)",
-			Description: "The counts keep the newest snapshots, and the newest one of each of the last hours, days, weeks and months that have any.\n" +
-				"If all counts are 0, everything is kept. The leader prunes after each successful drill, if the storage backend allows it.",
 			Flags: []cli.Flag{
-				&cli.DurationFlag{Name: "snapshots", Usage: "`DURATION` between two snapshots; 0: use each peer's --archive-snapshot-every"},
+				&cli.StringFlag{Name: "out", Aliases: []string{"o"}, Usage: "`FILE.tar` to save into"}, timeout,
+			},
+			Action: withConnection(connectWithoutTimeout, saveSnapshot),
+		},
+		{
+			Name:  "drill",
+			Usage: "run a test restore of the archive on a peer, and record the result (role superuser)",
+			Description: "The newest state is restored into the memory of the peer that is asked, every record " +
+				"decrypted, and all of it thrown away.\n" +
+				"Exit status 2 means that it failed, and why.",
+			Flags:  []cli.Flag{timeout},
+			Action: withConnection(connectWithoutTimeout, drillArchive),
+		},
+		{
+			Name: "schedule",
+			Usage: "show or change the schedule of snapshots, restore drills and retention (changes require the role " +
+				"superuser)",
+			Description: "The counts keep the newest snapshots, and the newest one of each of the last hours, days, " +
+				"weeks and months that have any.\n" +
+				"If all counts are 0, everything is kept. The leader prunes after each successful drill, if the " +
+				"storage backend allows it.",
+			Flags: []cli.Flag{
+				&cli.DurationFlag{
+					Name:  "snapshots",
+					Usage: "`DURATION` between two snapshots; 0: use each peer's --archive-snapshot-every",
+				},
 				&cli.DurationFlag{Name: "drills", Usage: "`DURATION` between two restore drills; 0: no drills"},
 				&cli.UintFlag{Name: "keep-newest", Usage: "`NUMBER` of newest snapshots to keep regardless of age"},
 				&cli.UintFlag{Name: "keep-hourly", Usage: "`NUMBER` of hourly snapshots to keep"},
 				&cli.UintFlag{Name: "keep-daily", Usage: "`NUMBER` of daily snapshots to keep"},
 				&cli.UintFlag{Name: "keep-weekly", Usage: "`NUMBER` of weekly snapshots to keep"},
 				&cli.UintFlag{Name: "keep-monthly", Usage: "`NUMBER` of monthly snapshots to keep"},
-			}, Action: withClient(scheduleSnapshots)},
+			},
+			Action: withClient(scheduleSnapshots),
+		},
 	}
 }
 
@@ -128,7 +150,10 @@ func withArchiveJobHint(err error) error {
 	case "under_way":
 		return hintedError{err, "'spikectl snapshot schedule' shows the result when the job has finished"}
 	case "archive_forbidden", "archive_failed":
-		return hintedError{err, "'spikectl status' shows the state of archiving; for a bucket, 'spikectl snapshot probe --archive URL' shows what the store allows"}
+		return hintedError{
+			err, "'spikectl status' shows the state of archiving; for a bucket, " +
+				"'spikectl snapshot probe --archive URL' shows what the store allows",
+		}
 	}
 	return withRoleHint(err, "superuser")
 }
@@ -155,8 +180,11 @@ func drillArchive(c *cli.Context, dial dialer) error {
 		return err
 	}
 	if !drill.OK {
-		return hintedError{markRemote(errors.New("the archive could not be restored: " + drill.Reason)),
-			"find out what changed the archive, write a fresh snapshot with 'spikectl snapshot save', then drill again. Do not prune until that succeeds"}
+		return hintedError{
+			markRemote(errors.New("the archive could not be restored: " + drill.Reason)),
+			"find out what changed the archive, write a fresh snapshot with 'spikectl snapshot save', then drill " +
+				"again. Do not prune until that succeeds",
+		}
 	}
 	return nil
 }
@@ -167,8 +195,10 @@ func printDrill(w io.Writer, d types.DrillResponse) {
 		return
 	}
 	fmt.Fprintf(w, "restored on %s in %.1f s: the state at index %d\n", d.Peer, d.Seconds, d.Index)
-	fmt.Fprintf(w, "  snapshot of index %d and %s after it\n", d.Snapshot, pluralizeAs(int(d.Entries), "entry", "entries"))
-	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n", pluralize(int(d.Secrets), "secret"), pluralize(int(d.Versions), "version"), pluralizeAs(int(d.Policies), "policy", "policies"))
+	fmt.Fprintf(w, "  snapshot of index %d and %s after it\n",
+		d.Snapshot, pluralizeAs(int(d.Entries), "entry", "entries"))
+	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n", pluralize(int(d.Secrets), "secret"),
+		pluralize(int(d.Versions), "version"), pluralizeAs(int(d.Policies), "policy", "policies"))
 	fmt.Fprintf(w, "  data hash %s\n", d.DataHash)
 }
 
@@ -215,7 +245,8 @@ func scheduleFromFlags(c *cli.Context) (q types.SettingsRequest, err error) {
 		n := uint32(min(c.Uint(name), 1<<31))
 		return &n
 	}
-	q.KeepMinimum, q.KeepHourly, q.KeepDaily, q.KeepWeekly, q.KeepMonthly = number("keep-newest"), number("keep-hourly"), number("keep-daily"), number("keep-weekly"), number("keep-monthly")
+	q.KeepMinimum, q.KeepHourly, q.KeepDaily, q.KeepWeekly, q.KeepMonthly = number("keep-newest"),
+		number("keep-hourly"), number("keep-daily"), number("keep-weekly"), number("keep-monthly")
 	if q.ArchiveSnapshotSeconds, err = seconds("snapshots"); err != nil {
 		return q, err
 	}
@@ -249,7 +280,8 @@ func printSchedule(w io.Writer, a types.SnapshotsResponse) {
 	}
 	fmt.Fprintf(w, "Archive    %s, shipped by %s\n", orDash(a.Archive), orDash(a.Shipper))
 	fmt.Fprintf(w, "Snapshots  %s; last %s; next %s\n", snapshots, last, when(a.NextSnapshot))
-	fmt.Fprintf(w, "Drills     %s; last %s; next %s\n", every(a.DrillSeconds), formatLastDrill(a.Drills), when(a.NextDrill))
+	fmt.Fprintf(w, "Drills     %s; last %s; next %s\n",
+		every(a.DrillSeconds), formatLastDrill(a.Drills), when(a.NextDrill))
 	fmt.Fprintf(w, "Retention  %s\n", formatRetention(a.Retention))
 	if a.LastPrune != nil {
 		fmt.Fprintf(w, "Pruned     %s\n", formatPruneResult(*a.LastPrune))
@@ -264,7 +296,10 @@ func printSchedule(w io.Writer, a types.SnapshotsResponse) {
 		if !d.OK {
 			result = "FAILED: " + d.Reason
 		}
-		rows = append(rows, []string{formatTime(d.Time), d.Peer, result, fmt.Sprint(d.Index), fmt.Sprint(d.Secrets), fmt.Sprintf("%.1f", d.Seconds)})
+		rows = append(rows, []string{
+			formatTime(d.Time), d.Peer, result, fmt.Sprint(d.Index), fmt.Sprint(d.Secrets),
+			fmt.Sprintf("%.1f", d.Seconds),
+		})
 	}
 	printTable(w, rows...)
 }
@@ -283,7 +318,8 @@ func formatRetention(r types.Retention) string {
 	if r == (types.Retention{}) {
 		return "everything is kept"
 	}
-	return fmt.Sprintf("%d newest, %d hourly, %d daily, %d weekly, %d monthly; after each drill that succeeds", max(r.Minimum, 1), r.Hourly, r.Daily, r.Weekly, r.Monthly)
+	return fmt.Sprintf("%d newest, %d hourly, %d daily, %d weekly, %d monthly; after each drill that succeeds",
+		max(r.Minimum, 1), r.Hourly, r.Daily, r.Weekly, r.Monthly)
 }
 
 func formatPruneResult(p types.PruneResult) string {
@@ -293,7 +329,8 @@ func formatPruneResult(p types.PruneResult) string {
 	}
 	switch {
 	case p.Forbidden:
-		text += "; the storage backend does not allow the peers to delete: prune with another identity ('spikectl snapshot prune --archive URL')"
+		text += "; the storage backend does not allow the peers to delete: " +
+			"prune with another identity ('spikectl snapshot prune --archive URL')"
 	case p.Error != "":
 		text += "; FAILED: " + p.Error
 	}

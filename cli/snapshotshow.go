@@ -73,8 +73,20 @@ func showSnapshot(c *cli.Context) error {
 	if err != nil {
 		return markRemote(withArchiveHint(err))
 	}
-	document := archiveObjectInfo{Name: item.Name, Kind: string(item.Kind), Cluster: hex.EncodeToString(h.Cluster[:]), Incarnation: h.Incarnation, First: h.First, Index: h.Last, Term: h.Term, Level: h.Level,
-		Peer: h.Peer, Created: h.Created, Modified: item.Modified, Size: item.Size}
+	document := archiveObjectInfo{
+		Name:        item.Name,
+		Kind:        string(item.Kind),
+		Cluster:     hex.EncodeToString(h.Cluster[:]),
+		Incarnation: h.Incarnation,
+		First:       h.First,
+		Index:       h.Last,
+		Term:        h.Term,
+		Level:       h.Level,
+		Peer:        h.Peer,
+		Created:     h.Created,
+		Modified:    item.Modified,
+		Size:        item.Size,
+	}
 	if item.Kind == snapshot.KindSnapshot {
 		document.DataHash, document.StateHash = hex.EncodeToString(h.Data[:]), hex.EncodeToString(h.All[:])
 	}
@@ -92,7 +104,9 @@ func showSnapshot(c *cli.Context) error {
 	}
 	r.Cluster = item.Cluster
 	if name, st, err := r.NewestSealState(c.Context); err == nil {
-		document.Keyring = &keyringInfo{name, hex.EncodeToString(st.Committed.ID[:]), st.Committed.Shares, st.Committed.Threshold}
+		document.Keyring = &keyringInfo{
+			name, hex.EncodeToString(st.Committed.ID[:]), st.Committed.Shares, st.Committed.Threshold,
+		}
 	} else if !errors.Is(err, snapshot.ErrNoKeyring) {
 		return markRemote(withArchiveHint(err))
 	}
@@ -110,7 +124,9 @@ func filterByCluster(list []snapshot.ObjectInfo, cluster [16]byte) (only []snaps
 
 // findArchiveObject finds an object by its name, by the end of its name, or by an index. For an index,
 // it prefers the snapshot at that index to the segment that contains it.
-func findArchiveObject(list []snapshot.ObjectInfo, what string, incarnation uint64) (found snapshot.ObjectInfo, err error) {
+func findArchiveObject(
+	list []snapshot.ObjectInfo, what string, incarnation uint64,
+) (found snapshot.ObjectInfo, err error) {
 	index, err := strconv.ParseUint(what, 10, 64)
 	byIndex := err == nil
 	clusters := map[[16]byte]bool{}
@@ -120,9 +136,11 @@ func findArchiveObject(list []snapshot.ObjectInfo, what string, incarnation uint
 			return i, nil
 		}
 		switch {
-		case incarnation != 0 && i.Incarnation != incarnation, byIndex && incarnation == 0 && i.Incarnation < found.Incarnation:
+		case incarnation != 0 && i.Incarnation != incarnation,
+			byIndex && incarnation == 0 && i.Incarnation < found.Incarnation:
 		case byIndex && i.Kind == snapshot.KindSnapshot && i.Last == index,
-			byIndex && i.Kind == snapshot.KindSegment && i.First <= index && index <= i.Last && (found.Kind != snapshot.KindSnapshot || found.Incarnation < i.Incarnation):
+			byIndex && i.Kind == snapshot.KindSegment && i.First <= index && index <= i.Last &&
+				(found.Kind != snapshot.KindSnapshot || found.Incarnation < i.Incarnation):
 			found = i
 		case !byIndex && strings.HasSuffix(i.Name, "/"+what):
 			if found.Name != "" {
@@ -133,7 +151,11 @@ func findArchiveObject(list []snapshot.ObjectInfo, what string, incarnation uint
 	}
 	switch {
 	case found.Name == "":
-		return found, markRemote(hintedError{fmt.Errorf("%w: no object in the archive has the name or index %q", snapshot.ErrNotFound, what), "'spikectl snapshot list --archive URL' lists the snapshots, and how far the archived log extends after each"})
+		return found, markRemote(hintedError{
+			fmt.Errorf("%w: no object in the archive has the name or index %q", snapshot.ErrNotFound, what),
+			"'spikectl snapshot list --archive URL' lists the snapshots, and how far the archived log extends " +
+				"after each",
+		})
 	case byIndex && len(clusters) > 1:
 		return found, usageErrorf("the archive holds more than one cluster: select one with --cluster")
 	}
@@ -174,7 +196,8 @@ func segmentChainOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo) (chain
 // item.
 func lastSegmentOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo, through uint64) (last snapshot.ObjectInfo) {
 	for _, i := range list {
-		if i.Kind == snapshot.KindSegment && i.Incarnation == item.Incarnation && i.Last == through && through > item.Last {
+		if i.Kind == snapshot.KindSegment && i.Incarnation == item.Incarnation && i.Last == through &&
+			through > item.Last {
 			last = i
 		}
 	}
@@ -192,15 +215,27 @@ func (d archiveObjectInfo) print(w io.Writer) {
 	default:
 		rows = append(rows, []string{"  state", fmt.Sprintf("after index %d, term %d", d.Index, d.Term)})
 	}
-	rows = append(rows, []string{"  made", fmt.Sprintf("by %s at %s; stored %s; %s", d.Peer, formatTime(d.Created), formatTime(d.Modified), formatBytes(uint64(d.Size)))})
+	rows = append(rows, []string{
+		"  made",
+		fmt.Sprintf("by %s at %s; stored %s; %s",
+			d.Peer, formatTime(d.Created), formatTime(d.Modified), formatBytes(uint64(d.Size))),
+	})
 	if d.DataHash != "" {
-		rows = append(rows, []string{"  format level", strconv.FormatUint(uint64(d.Level), 10)}, []string{"  data hash", d.DataHash}, []string{"  state hash", d.StateHash})
+		rows = append(rows, []string{
+			"  format level", strconv.FormatUint(uint64(d.Level), 10),
+		}, []string{"  data hash", d.DataHash}, []string{"  state hash", d.StateHash})
 	}
 	if c := d.Chain; c != nil {
 		if d.First > 0 {
-			rows = append(rows, []string{"  leads to it", fmt.Sprintf("%s and %s", orDash(c.Snapshot), pluralize(c.Before, "segment"))})
+			rows = append(rows, []string{
+				"  leads to it", fmt.Sprintf("%s and %s", orDash(c.Snapshot), pluralize(c.Before, "segment")),
+			})
 		}
-		rows = append(rows, []string{"  goes on", fmt.Sprintf("with %s (%s) to index %d, %s", pluralize(c.After, "segment"), formatBytes(uint64(c.Bytes)), c.Through, formatTime(c.ThroughTime))})
+		rows = append(rows, []string{
+			"  goes on",
+			fmt.Sprintf("with %s (%s) to index %d, %s",
+				pluralize(c.After, "segment"), formatBytes(uint64(c.Bytes)), c.Through, formatTime(c.ThroughTime)),
+		})
 		if c.Gap != "" {
 			rows = append(rows, []string{"  GAP", c.Gap})
 		}

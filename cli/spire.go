@@ -15,19 +15,38 @@ import (
 
 func spireCommand() *cli.Command {
 	return &cli.Command{Name: "spire", Usage: "register a cluster with SPIRE", Subcommands: []*cli.Command{
-		{Name: "entries", Usage: "print the commands that register every process of a cluster, or run them with --create",
+		{
+			Name:  "entries",
+			Usage: "print the commands that register every process of a cluster, or run them with --create",
 			Description: "{name} stands for the name of the peer or Keeper, and {kind} for nexus or keeper.\n" +
 				"On Kubernetes: --selector k8s:ns:spike --selector k8s:pod-name:{name}",
 			Flags: []cli.Flag{
 				&cli.StringSliceFlag{Name: "peer", Usage: "`NAMES` of the peers"},
 				&cli.StringSliceFlag{Name: "keeper", Usage: "`NAMES` of the Keepers"},
-				&cli.StringSliceFlag{Name: "role", Usage: "`ROLE=SELECTOR` of people and jobs: bootstrap, superuser, admin, operator, recover, restore, auditor or lite; superuser=unix:user:anna"},
-				&cli.StringFlag{Name: "parent", Usage: "SPIFFE `ID` of the node, such as spiffe://spike.ist/host/{name}"},
-				&cli.StringSliceFlag{Name: "selector", Value: cli.NewStringSlice("systemd:id:spike-{kind}@{name}.service"), Usage: "`SELECTOR` of a peer or Keeper; all given ones must match"},
-				&cli.StringSliceFlag{Name: "dns", Usage: "DNS `NAME` in the certificates of peers, which clients without SPIFFE compare with the address: {name}.example.org"},
+				&cli.StringSliceFlag{
+					Name: "role",
+					Usage: "`ROLE=SELECTOR` of people and jobs: bootstrap, superuser, admin, operator, recover, " +
+						"restore, auditor or lite; superuser=unix:user:anna",
+				},
+				&cli.StringFlag{
+					Name:  "parent",
+					Usage: "SPIFFE `ID` of the node, such as spiffe://spike.ist/host/{name}",
+				},
+				&cli.StringSliceFlag{
+					Name:  "selector",
+					Value: cli.NewStringSlice("systemd:id:spike-{kind}@{name}.service"),
+					Usage: "`SELECTOR` of a peer or Keeper; all given ones must match",
+				},
+				&cli.StringSliceFlag{
+					Name: "dns",
+					Usage: "DNS `NAME` in the certificates of peers, which clients without SPIFFE compare with the " +
+						"address: {name}.example.org",
+				},
 				&cli.BoolFlag{Name: "create", Usage: "run the commands; existing entries are left unchanged"},
 				&cli.StringFlag{Name: "server-socket", Usage: "`PATH` of the SPIRE server's socket"},
-			}, Action: spireEntries},
+			},
+			Action: spireEntries,
+		},
 	}}
 }
 
@@ -64,7 +83,8 @@ func spireEntries(c *cli.Context) error {
 
 // spireEntryCommands returns the arguments of spire-server for each entry.
 func spireEntryCommands(c *cli.Context) (commands [][]string, err error) {
-	peers, keepers, roles := splitCommaList(c.StringSlice("peer")), splitCommaList(c.StringSlice("keeper")), c.StringSlice("role")
+	peers, keepers, roles := splitCommaList(c.StringSlice("peer")), splitCommaList(c.StringSlice("keeper")),
+		c.StringSlice("role")
 	if len(peers)+len(keepers)+len(roles) == 0 {
 		return nil, usageErrorf("nothing to register: specify --peer, --keeper or --role")
 	}
@@ -102,7 +122,8 @@ func spireEntryCommands(c *cli.Context) (commands [][]string, err error) {
 		return nil
 	}
 	for _, name := range peers {
-		if err := add("/spike/nexus/"+name, "nexus", name, c.StringSlice("selector"), c.StringSlice("dns")); err != nil {
+		if err := add("/spike/nexus/"+name, "nexus", name, c.StringSlice("selector"),
+			c.StringSlice("dns")); err != nil {
 			return nil, err
 		}
 	}

@@ -16,17 +16,30 @@ import (
 )
 
 func statusCommand() *cli.Command {
-	return &cli.Command{Name: "status", Usage: "show the whole cluster at a glance", Flags: []cli.Flag{
-		&cli.BoolFlag{Name: "watch", Aliases: []string{"w"}, Usage: "refresh the status until interrupted; with --format json each update is one line"},
-		&cli.DurationFlag{Name: "interval", Value: 2 * time.Second, Usage: "`DURATION` between two updates of --watch"},
-		waitFlag("every peer is ready"),
-	}, Description: "Exit status 0: the cluster serves, or with --wait every peer does. 2: it does not.",
+	return &cli.Command{
+		Name:  "status",
+		Usage: "show the whole cluster at a glance",
+		Flags: []cli.Flag{
+			&cli.BoolFlag{
+				Name:    "watch",
+				Aliases: []string{"w"},
+				Usage:   "refresh the status until interrupted; with --format json each update is one line",
+			},
+			&cli.DurationFlag{
+				Name:  "interval",
+				Value: 2 * time.Second,
+				Usage: "`DURATION` between two updates of --watch",
+			},
+			waitFlag("every peer is ready"),
+		},
+		Description: "Exit status 0: the cluster serves, or with --wait every peer does. 2: it does not.",
 		Action: func(c *cli.Context) error {
 			if c.Bool("watch") {
 				return withConnection(connectWithoutTimeout, watchStatus)(c)
 			}
 			return withConnection(connectForWaitFlag, showStatus)(c)
-		}}
+		},
+	}
 }
 
 func showStatus(c *cli.Context, dial dialer) error {
@@ -98,7 +111,8 @@ func notServingReason(s types.Status) string {
 	switch {
 	case slices.ContainsFunc(s.Peers, removed):
 		return s.RespondingPeer + " was removed from the cluster: stop it, or query another peer"
-	case s.ClusterID == "" && slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.State == "leader" }):
+	case s.ClusterID == "" &&
+		slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.State == "leader" }):
 		return s.RespondingPeer + " is not part of the cluster, for the reason shown below; query another peer"
 	case s.ClusterID == "":
 		return "being formed: all initial peers must be up"
@@ -140,7 +154,8 @@ func formatArchiveStatus(peers []types.PeerStatus) (text string) {
 				text = fmt.Sprintf("lacks the last %.1f s", a.LagSeconds)
 			}
 			if a.SupersededBy != 0 {
-				text = fmt.Sprintf("SUPERSEDED: incarnation %d wrote to the archive; of this incarnation it %s", a.SupersededBy, text)
+				text = fmt.Sprintf("SUPERSEDED: incarnation %d wrote to the archive; of this incarnation it %s",
+					a.SupersededBy, text)
 			}
 			if a.SnapshotIndex > 0 {
 				text += ", newest snapshot " + formatTime(a.SnapshotTime)
@@ -187,7 +202,8 @@ func formatDrillStatus(s types.Status) string {
 	}
 	for _, p := range s.Peers {
 		if p.Archive != nil && p.Archive.LastPrune != nil && p.Archive.LastPrune.Forbidden {
-			text += "; the storage backend does not allow the peers to delete, so something else must delete old snapshots"
+			text += "; the storage backend does not allow the peers to delete, so something else must delete old " +
+				"snapshots"
 		}
 	}
 	return text
@@ -199,7 +215,8 @@ func printStatus(w io.Writer, s types.Status) {
 		state += " (a rehearsal)"
 	}
 	fmt.Fprintf(w, "Cluster   %s, incarnation %d: %s\n", orDash(s.ClusterID), s.Incarnation, state)
-	fmt.Fprintf(w, "Leader    %s, term %d; can lose %s\n", orDash(s.Leader), s.Term, pluralize(s.FailureTolerance, "more peer"))
+	fmt.Fprintf(w, "Leader    %s, term %d; can lose %s\n",
+		orDash(s.Leader), s.Term, pluralize(s.FailureTolerance, "more peer"))
 	known := ""
 	if s.Stale && s.ClusterID != "" {
 		known = "not confirmed by a majority; " + s.RespondingPeer + " had "
@@ -208,7 +225,8 @@ func printStatus(w io.Writer, s types.Status) {
 	if s.Quotas > 0 {
 		quotas = fmt.Sprintf(", %s, the fullest at %.0f %%", pluralize(s.Quotas, "quota"), 100*s.FullestQuota)
 	}
-	fmt.Fprintf(w, "State     %s%s, %s, %s of %s%s\n", known, pluralize(s.Secrets, "secret"), pluralizeAs(s.Policies, "policy", "policies"), formatBytes(s.StateBytes), formatBytes(s.StateLimit), quotas)
+	fmt.Fprintf(w, "State     %s%s, %s, %s of %s%s\n", known, pluralize(s.Secrets, "secret"),
+		pluralizeAs(s.Policies, "policy", "policies"), formatBytes(s.StateBytes), formatBytes(s.StateLimit), quotas)
 	fmt.Fprintf(w, "Keepers   %s, threshold %d\n", formatKeeperHealth(s.Keepers), s.Threshold)
 	if text := formatArchiveStatus(s.Peers); text != "" {
 		if !rehearsal.IsIncarnation(s.Incarnation) { // its drills are those of the cluster that it was restored from
@@ -241,7 +259,10 @@ func printStatus(w io.Writer, s types.Status) {
 		if p.AuditFault != "" {
 			auditState = "FAULT"
 		}
-		rows = append(rows, []string{p.ID, state, formatYesNo(p.Sealed), strconv.FormatUint(p.Term, 10), formatLag(p, s.Leader != ""), auditState, formatAlarmCount(p), formatExpiry(p.SVIDExpiry), p.Address})
+		rows = append(rows, []string{
+			p.ID, state, formatYesNo(p.Sealed), strconv.FormatUint(p.Term, 10), formatLag(p, s.Leader != ""),
+			auditState, formatAlarmCount(p), formatExpiry(p.SVIDExpiry), p.Address,
+		})
 	}
 	printTable(w, rows...)
 	fmt.Fprintln(w)
@@ -323,16 +344,20 @@ func noLeaderAdvice(s types.Status) string {
 		}
 	}
 	if up >= voters/2+1 {
-		return fmt.Sprintf("%d of %d voters respond, which is a quorum: a leader is elected within seconds, unless they cannot reach each other's peer ports", up, voters)
+		return fmt.Sprintf("%d of %d voters respond, which is a quorum: "+
+			"a leader is elected within seconds, unless they cannot reach each other's peer ports", up, voters)
 	}
-	return fmt.Sprintf("%d of %d voters respond, and %d are needed: start %s with the same settings and data directories as before, or repair the network between the peers. This loses no data.\n"+
-		"Only if those disks are permanently lost: 'spikectl cluster recover' rebuilds the cluster from one peer, and discards newer writes that the others acknowledged",
+	return fmt.Sprintf("%d of %d voters respond, and %d are needed: start %s with the same settings and data "+
+		"directories as before, or repair the network between the peers. This loses no data.\n"+
+		"Only if those disks are permanently lost: 'spikectl cluster recover' rebuilds the cluster from one peer, "+
+		"and discards newer writes that the others acknowledged",
 		up, voters, voters/2+1, strings.Join(down, ", "))
 }
 
 // printProblems prints each problem once.
 func printProblems(w io.Writer, s types.Status) {
-	if s.ClusterID != "" && s.Leader == "" && !slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.State == "removed" }) {
+	if s.ClusterID != "" && s.Leader == "" &&
+		!slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.State == "removed" }) {
 		fmt.Fprintf(w, "\nno leader: %s\n", noLeaderAdvice(s))
 	}
 	var reasons []string
@@ -360,7 +385,8 @@ func printProblems(w io.Writer, s types.Status) {
 		}
 	}
 	for _, k := range s.Keepers {
-		if k.Health != "good" && k.Health != "held" && k.Health != "empty" && k.Detail != "" && s.Initialized { // these states need no details
+		// these states need no details
+		if k.Health != "good" && k.Health != "held" && k.Health != "empty" && k.Detail != "" && s.Initialized {
 			fmt.Fprintf(w, "\n%s: %s\n", k.Name, k.Detail)
 		}
 	}

@@ -122,7 +122,8 @@ func colorizeStatusLine(line string) string {
 	case os.Getenv("NO_COLOR") != "":
 	case strings.HasPrefix(line, "Cluster ") && strings.Contains(line, ": serving"):
 		color = "32"
-	case strings.HasPrefix(line, "Cluster "), strings.HasPrefix(line, "ALARM "), strings.HasPrefix(line, "no peer responds"), strings.Contains(line, " unreachable "):
+	case strings.HasPrefix(line, "Cluster "), strings.HasPrefix(line, "ALARM "),
+		strings.HasPrefix(line, "no peer responds"), strings.Contains(line, " unreachable "):
 		color = "31"
 	}
 	if color == "" {

@@ -22,7 +22,10 @@ import (
 func TestWatchStatus(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 3})
-	common := []string{"--address", c.Address(0), "--socket", c.WorkloadSocket(nodetest.RolePath("superuser")), "--trust-root", nodetest.TrustDomain, "--timeout", "1s"}
+	common := []string{
+		"--address", c.Address(0), "--socket", c.WorkloadSocket(nodetest.RolePath("superuser")),
+		"--trust-root", nodetest.TrustDomain, "--timeout", "1s",
+	}
 	run := func(args ...string) (lines, said *bufio.Reader, drain, end func()) {
 		ctx, interrupt := context.WithCancel(context.Background())
 		r, w := io.Pipe()
@@ -82,8 +85,11 @@ func TestWatchStatus(t *testing.T) {
 	}
 	end()
 
-	for _, args := range [][]string{{"status", "--watch", "--interval", "0s"}, {"status", "--interval", "1s"}, {"status", "--watch", "more"}} {
-		if status := Main(context.Background(), append(common[:len(common):len(common)], args...), strings.NewReader(""), io.Discard, io.Discard); status != ExitLocal {
+	for _, args := range [][]string{
+		{"status", "--watch", "--interval", "0s"}, {"status", "--interval", "1s"}, {"status", "--watch", "more"},
+	} {
+		if status := Main(context.Background(), append(common[:len(common):len(common)], args...),
+			strings.NewReader(""), io.Discard, io.Discard); status != ExitLocal {
 			t.Errorf("%v: exit status %d", args, status)
 		}
 	}
@@ -102,7 +108,9 @@ func TestDrawScreen(t *testing.T) {
 		t.Fatal(err)
 	}
 	lines := strings.Split(regexp.MustCompile(`\x1b\[[0-9]*[A-Za-z]`).ReplaceAllString(out.String(), ""), "\n")
-	if len(lines) != 24 || utf8.RuneCountInString(lines[0]) != 80 || lines[22] != "19 lines more: 'spikectl status' shows all" || !strings.Contains(out.String(), "\x1b[32mCluster") {
+	if len(lines) != 24 || utf8.RuneCountInString(lines[0]) != 80 ||
+		lines[22] != "19 lines more: 'spikectl status' shows all" ||
+		!strings.Contains(out.String(), "\x1b[32mCluster") {
 		t.Errorf("%d lines, %q", len(lines), out.String())
 	}
 	out.Reset()

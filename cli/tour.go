@@ -46,7 +46,8 @@ func (t *tour) run(ctx context.Context, begin time.Time, wait time.Duration) err
 	}
 	shape := t.cluster.Layout()
 	if shape.Peers < 3 {
-		return errors.New("the cluster in this directory has fewer than 3 peers; the demo requires 3, because it kills the leader")
+		return errors.New(
+			"the cluster in this directory has fewer than 3 peers; the demo requires 3, because it kills the leader")
 	}
 	t.report(tourStep{Description: fmt.Sprintf("%d Nexus peers and %d Keepers run, each a process of its own; %s leads",
 		shape.Peers, shape.Keepers, status.Leader), took: time.Since(begin)})
@@ -69,7 +70,9 @@ func (t *tour) run(ctx context.Context, begin time.Time, wait time.Duration) err
 	if err := t.purgePreviousSecret(ctx); err != nil {
 		return err
 	}
-	for _, step := range []func(context.Context) (tourStep, error){t.writeThroughFollower, t.killLeader, t.restartOldLeader, t.killAndRestartAll} {
+	for _, step := range []func(context.Context) (tourStep, error){
+		t.writeThroughFollower, t.killLeader, t.restartOldLeader, t.killAndRestartAll,
+	} {
 		bounded, cancel := context.WithTimeout(ctx, tourStepTimeout)
 		begin := time.Now()
 		s, err := step(bounded)
@@ -110,7 +113,10 @@ func (t *tour) writeThroughFollower(ctx context.Context) (s tourStep, err error)
 			return s, err
 		}
 	}
-	return tourStep{Description: fmt.Sprintf("a follower, %s, took a write, and every peer reads it", peerName(follower)), took: time.Since(begin)}, nil
+	return tourStep{
+		Description: fmt.Sprintf("a follower, %s, took a write, and every peer reads it", peerName(follower)),
+		took:        time.Since(begin),
+	}, nil
 }
 
 func (t *tour) killLeader(ctx context.Context) (s tourStep, err error) {
@@ -138,7 +144,11 @@ func (t *tour) killLeader(ctx context.Context) (s tourStep, err error) {
 			return s, err
 		}
 	}
-	return tourStep{Description: fmt.Sprintf("the leader, %s, was killed (SIGKILL); the others elected another, wrote and read", peerName(leader)), took: time.Since(begin)}, nil
+	return tourStep{
+		Description: fmt.Sprintf("the leader, %s, was killed (SIGKILL); the others elected another, wrote and read",
+			peerName(leader)),
+		took: time.Since(begin),
+	}, nil
 }
 
 func (t *tour) restartOldLeader(ctx context.Context) (s tourStep, err error) {
@@ -160,8 +170,11 @@ func (t *tour) restartOldLeader(ctx context.Context) (s tourStep, err error) {
 	if err := t.readBack(ctx, number); err != nil {
 		return s, err
 	}
-	return tourStep{Description: fmt.Sprintf("%s was started again: unsealed by itself and caught up (index %d, state %.8s on all)",
-		name, status.Peers[0].AppliedIndex, status.Peers[0].StateHash), took: time.Since(begin)}, nil
+	return tourStep{
+		Description: fmt.Sprintf("%s was started again: unsealed by itself and caught up (index %d, state %.8s on all)",
+			name, status.Peers[0].AppliedIndex, status.Peers[0].StateHash),
+		took: time.Since(begin),
+	}, nil
 }
 
 func (t *tour) killAndRestartAll(ctx context.Context) (s tourStep, err error) {
@@ -191,7 +204,12 @@ func (t *tour) killAndRestartAll(ctx context.Context) (s tourStep, err error) {
 			}
 		}
 	}
-	return tourStep{Description: fmt.Sprintf("all %d peers were killed at once and started again: unsealed by themselves, nothing is lost", len(t.peers)), took: time.Since(begin)}, nil
+	return tourStep{
+		Description: fmt.Sprintf(
+			"all %d peers were killed at once and started again: unsealed by themselves, nothing is lost",
+			len(t.peers)),
+		took: time.Since(begin),
+	}, nil
 }
 
 func peerName(i int) string { return fmt.Sprintf("nexus-%d", i+1) }
@@ -232,7 +250,8 @@ func (t *tour) write(ctx context.Context, i int) error {
 	}
 	t.writtenValues = append(t.writtenValues, value)
 	if int(response.Version) != len(t.writtenValues) {
-		return fmt.Errorf("a write through %s became version %d and should be %d", peerName(i), response.Version, len(t.writtenValues))
+		return fmt.Errorf("a write through %s became version %d and should be %d",
+			peerName(i), response.Version, len(t.writtenValues))
 	}
 	return nil
 }

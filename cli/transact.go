@@ -15,7 +15,10 @@ import (
 )
 
 func transactCommand() *cli.Command {
-	return &cli.Command{Name: "transact", Usage: "put, delete, destroy and purge several secrets in one atomic transaction", ArgsUsage: "FILE.json|-",
+	return &cli.Command{
+		Name:      "transact",
+		Usage:     "put, delete, destroy and purge several secrets in one atomic transaction",
+		ArgsUsage: "FILE.json|-",
 		Description: `The file is what POST /v1/secrets/transact takes; "-" reads standard input:
 
 {"operations": [
@@ -27,8 +30,13 @@ func transactCommand() *cli.Command {
 
 At most 64 operations on as many secrets, with at most 1 MiB of values. "expectedVersion"
 is optional: the current version that the secret must have (0: none).`,
-		Flags:  []cli.Flag{&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "skip the confirmation prompt for destroying or purging"}},
-		Action: withClient(transact)}
+		Flags: []cli.Flag{&cli.BoolFlag{
+			Name:    "yes",
+			Aliases: []string{"y"},
+			Usage:   "skip the confirmation prompt for destroying or purging",
+		}},
+		Action: withClient(transact),
+	}
 }
 
 func transact(c *cli.Context, dial dialer) error {
@@ -44,7 +52,8 @@ func transact(c *cli.Context, dial dialer) error {
 			if c.Args().First() == "-" && !c.Bool("yes") { // standard input is used up
 				return usageErrorf("The transaction destroys or purges. This cannot be undone: add --yes to confirm")
 			}
-			if err := confirmIrreversible(c, fmt.Sprintf("The transaction would %s %s, among others.", o.Op, o.Path)); err != nil {
+			if err := confirmIrreversible(c,
+				fmt.Sprintf("The transaction would %s %s, among others.", o.Op, o.Path)); err != nil {
 				return err
 			}
 			break
@@ -68,7 +77,9 @@ func transact(c *cli.Context, dial dialer) error {
 			case len(o.Versions) == 0:
 				fmt.Fprintf(c.App.ErrWriter, "nothing to %s: %s\n", o.Op, o.Path)
 			default:
-				fmt.Fprintf(c.App.ErrWriter, "%s: %s, version %s\n", map[string]string{"delete": "deleted", "destroy": "destroyed"}[o.Op], o.Path, joinVersions(o.Versions))
+				fmt.Fprintf(c.App.ErrWriter, "%s: %s, version %s\n",
+					map[string]string{"delete": "deleted", "destroy": "destroyed"}[o.Op], o.Path,
+					joinVersions(o.Versions))
 			}
 		}
 	})

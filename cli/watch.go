@@ -14,7 +14,10 @@ import (
 )
 
 func watchCommand() *cli.Command {
-	return &cli.Command{Name: "watch", Usage: "print changes of secrets as they happen, without their values", ArgsUsage: "[PATH|PREFIX/]",
+	return &cli.Command{
+		Name:      "watch",
+		Usage:     "print changes of secrets as they happen, without their values",
+		ArgsUsage: "[PATH|PREFIX/]",
 		Description: `PATH watches one secret, and PREFIX/ all secrets below it. The default is all secrets.
 The command runs until it is interrupted, and reconnects when a peer fails. With
 --format json each change is one line; pass its "index" to --after to resume. Changes
@@ -23,8 +26,13 @@ with the same index are atomic: resume only after the last of them.
 A peer keeps only recent changes, and none from before it was unsealed. If the changes
 after --after are no longer kept, the exit status is 3: read the secrets again, then
 watch from the index of that response.`,
-		Flags:  []cli.Flag{&cli.Uint64Flag{Name: "after", DefaultText: "from now on", Usage: "show only changes after this `INDEX`, taken from an earlier response; 0: from the beginning"}},
-		Action: withConnection(connectWithoutTimeout, watchSecrets)}
+		Flags: []cli.Flag{&cli.Uint64Flag{
+			Name:        "after",
+			DefaultText: "from now on",
+			Usage:       "show only changes after this `INDEX`, taken from an earlier response; 0: from the beginning",
+		}},
+		Action: withConnection(connectWithoutTimeout, watchSecrets),
+	}
 }
 
 func watchSecrets(c *cli.Context, dial dialer) error {
@@ -60,7 +68,8 @@ func watchSecrets(c *cli.Context, dial dialer) error {
 		case err == nil:
 		case c.Context.Err() != nil: // interrupted by the user
 			return nil
-		case secret.CodeOf(err) == secret.CodeUnavailable || secret.CodeOf(err) == secret.CodeSealed || secret.CodeOf(err) == secret.CodeOverloaded:
+		case secret.CodeOf(err) == secret.CodeUnavailable || secret.CodeOf(err) == secret.CodeSealed ||
+			secret.CodeOf(err) == secret.CodeOverloaded:
 			fmt.Fprintf(c.App.ErrWriter, "waiting for the cluster: %v\n", err)
 		default:
 			return err

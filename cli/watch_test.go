@@ -19,7 +19,10 @@ func TestWatch(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 3})
 	su := c.Client(nodetest.RolePath("superuser"))
-	common := []string{"--address", strings.Join(c.Addresses(), ","), "--socket", c.WorkloadSocket(nodetest.RolePath("superuser")), "--trust-root", nodetest.TrustDomain}
+	common := []string{
+		"--address", strings.Join(c.Addresses(), ","), "--socket", c.WorkloadSocket(nodetest.RolePath("superuser")),
+		"--trust-root", nodetest.TrustDomain,
+	}
 	put := func(path string) types.ChangeResponse {
 		t.Helper()
 		response, err := su.Put(context.Background(), path, map[string]string{"k": "canary"}, nil)
@@ -89,7 +92,9 @@ func TestWatch(t *testing.T) {
 		{ExitRemote, "use an index from one of its responses", []string{"w/", "--after", "1000000"}},
 		{ExitLocal, "too many arguments", []string{"a", "b"}},
 	} {
-		if status, said := run(context.Background(), io.Discard, append([]string{"secret", "watch"}, x.args...)...); status != x.status || !strings.Contains(said, x.said) || strings.Contains(said, "watching") {
+		if status, said := run(context.Background(), io.Discard,
+			append([]string{"secret", "watch"}, x.args...)...); status != x.status || !strings.Contains(said, x.said) ||
+			strings.Contains(said, "watching") {
 			t.Errorf("%q: exit status %d, %q", x.args, status, said)
 		}
 	}

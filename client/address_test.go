@@ -54,7 +54,8 @@ func TestNoSuchHost(t *testing.T) {
 	_, err = c.Status(ctx)
 	var e *secret.Error
 	var name *net.DNSError
-	if !errors.As(err, &e) || e.Code != secret.CodeUnavailable || e.Reason != client.ReasonNoSuchHost || !errors.As(err, &name) {
+	if !errors.As(err, &e) || e.Code != secret.CodeUnavailable || e.Reason != client.ReasonNoSuchHost ||
+		!errors.As(err, &name) {
 		t.Errorf("%+v", err)
 	}
 }

@@ -211,8 +211,11 @@ func (c *Client) do(ctx context.Context, method, route string, body []byte, resp
 }
 
 // doWithRetry sends a request to one peer after another, until one responds or the time is up. isWrite says whether the
-// request can change something. maybeApplied reports whether it may have done so in an attempt whose outcome is unknown.
-func (c *Client) doWithRetry(ctx context.Context, method, route string, body []byte, response any, writeID string, isWrite bool) (maybeApplied bool, _ error) {
+// request can change something. maybeApplied reports whether it may have done so in an attempt whose outcome is
+// unknown.
+func (c *Client) doWithRetry(
+	ctx context.Context, method, route string, body []byte, response any, writeID string, isWrite bool,
+) (maybeApplied bool, _ error) {
 	ctx, cancel := c.withDefaultTimeout(ctx)
 	defer cancel()
 	state := callState{client: c, writeID: writeID, isWrite: isWrite}
@@ -354,7 +357,9 @@ func serverTimeout(deadline time.Time) time.Duration {
 
 const maxResponseBytes = 64 << 20
 
-func (c *Client) attempt(ctx context.Context, peer, method, route string, body []byte, writeID string) (status int, response []byte, err error) {
+func (c *Client) attempt(
+	ctx context.Context, peer, method, route string, body []byte, writeID string,
+) (status int, response []byte, err error) {
 	limit := c.cfg.AttemptTimeout
 	if deadline, ok := ctx.Deadline(); ok && len(c.peers) > 1 { // leave time for another peer
 		limit = min(limit, max(minAttemptTimeout, time.Until(deadline)/2))
@@ -369,7 +374,9 @@ func (c *Client) attempt(ctx context.Context, peer, method, route string, body [
 }
 
 // attemptWithTimeout asks one peer. If the SVID of the connection has ended, it asks once more on a new one.
-func (c *Client) attemptWithTimeout(ctx context.Context, limit time.Duration, peer, method, route string, body []byte, writeID string) (status int, response []byte, err error) {
+func (c *Client) attemptWithTimeout(
+	ctx context.Context, limit time.Duration, peer, method, route string, body []byte, writeID string,
+) (status int, response []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	status, response, err = c.roundTrip(ctx, peer, method, route, body, writeID)
@@ -380,9 +387,13 @@ func (c *Client) attemptWithTimeout(ctx context.Context, limit time.Duration, pe
 }
 
 // roundTrip sends one request and reads its response.
-func (c *Client) roundTrip(ctx context.Context, peer, method, route string, body []byte, writeID string) (status int, data []byte, err error) {
+func (c *Client) roundTrip(
+	ctx context.Context, peer, method, route string, body []byte, writeID string,
+) (status int, data []byte, err error) {
 	var sent atomic.Bool // may have been sent; false without a connection
-	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent.Store(true) }})
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GotConn: func(httptrace.GotConnInfo) { sent.Store(true) },
+	})
 	request, err := http.NewRequestWithContext(ctx, method, peer+route, bytes.NewReader(body))
 	if err != nil {
 		return 0, nil, err
@@ -417,7 +428,8 @@ func (c *Client) roundTrip(ctx context.Context, peer, method, route string, body
 		return 0, nil, transportError(peer, err)
 	}
 	if index, err := strconv.ParseUint(response.Header.Get(types.HeaderIndex), 10, 64); err == nil {
-		for seen := c.highestIndex.Load(); index > seen && !c.highestIndex.CompareAndSwap(seen, index); seen = c.highestIndex.Load() {
+		for seen := c.highestIndex.Load(); index > seen &&
+			!c.highestIndex.CompareAndSwap(seen, index); seen = c.highestIndex.Load() {
 		}
 	}
 	if c.cfg.IndexReads && method == http.MethodPost && response.StatusCode != http.StatusServiceUnavailable {

@@ -16,7 +16,9 @@ func TestDialNeedsOnlyTheEnvironment(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, name := range []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL", "SPIKE_TRUST_ROOT_NEXUS", "SPIKE_TRUST_ROOT"} {
+	for _, name := range []string{
+		"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL", "SPIKE_TRUST_ROOT_NEXUS", "SPIKE_TRUST_ROOT",
+	} {
 		t.Setenv(name, "")
 	}
 	t.Setenv("SPIFFE_ENDPOINT_SOCKET", socket)
@@ -34,7 +36,10 @@ func TestDialNeedsOnlyTheEnvironment(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	wary, err := client.Dial(t.Context(), client.Options{TrustDomains: []string{"other.org"}, AttemptTimeout: time.Minute})
+	wary, err := client.Dial(t.Context(), client.Options{
+		TrustDomains:   []string{"other.org"},
+		AttemptTimeout: time.Minute,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -31,22 +31,42 @@ func (c *Client) responseError(status int, body []byte) *secret.Error {
 func decodeError(status int, body []byte) *secret.Error {
 	var native types.ErrorResponse
 	if json.Unmarshal(body, &native) == nil && native.Code != "" {
-		return &secret.Error{Code: native.Code, Message: native.Message, Reason: native.Reason, Current: native.CurrentVersion, Readable: native.ReadableVersions, Operation: native.Operation, Settled: native.Settled}
+		return &secret.Error{
+			Code:      native.Code,
+			Message:   native.Message,
+			Reason:    native.Reason,
+			Current:   native.CurrentVersion,
+			Readable:  native.ReadableVersions,
+			Operation: native.Operation,
+			Settled:   native.Settled,
+		}
 	}
 	var wire struct{ Err, Reason string }
 	if json.Unmarshal(body, &wire) == nil {
 		if code, ok := spikeErrorCodes[wire.Err]; ok {
-			return &secret.Error{Code: code, Message: "the peer responded with the error " + wire.Err, Reason: wire.Reason}
+			return &secret.Error{
+				Code:    code,
+				Message: "the peer responded with the error " + wire.Err,
+				Reason:  wire.Reason,
+			}
 		}
 	}
-	return &secret.Error{Code: secret.CodeInternal, Message: fmt.Sprintf("the peer responded with HTTP status %d", status)}
+	return &secret.Error{
+		Code:    secret.CodeInternal,
+		Message: fmt.Sprintf("the peer responded with HTTP status %d", status),
+	}
 }
 
 // transportError returns the error for an attempt that got no response.
 func transportError(peer string, err error) error {
 	var name *net.DNSError
 	if errors.As(err, &name) { // orchestrators may register the name later
-		return &secret.Error{Code: secret.CodeUnavailable, Message: "the name of the peer " + peer + " does not resolve", Reason: ReasonNoSuchHost, Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeUnavailable,
+			Message: "the name of the peer " + peer + " does not resolve",
+			Reason:  ReasonNoSuchHost,
+			Cause:   err,
+		}
 	}
 	return &secret.Error{Code: secret.CodeUnavailable, Message: "the peer " + peer + " does not respond", Cause: err}
 }
@@ -62,7 +82,11 @@ func unavailableError(err error) error {
 }
 
 func outcomeUnknownError(cause error) error {
-	return &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: the change may or may not have been made; read before writing again", Cause: cause}
+	return &secret.Error{
+		Code:    secret.CodeOutcomeUnknown,
+		Message: "the outcome is unknown: the change may or may not have been made; read before writing again",
+		Cause:   cause,
+	}
 }
 
 // isSettled reports whether a refusal holds for all attempts of a change.
@@ -79,5 +103,6 @@ func isWriteIDExpired(err error) bool {
 }
 
 func undecodableError() error {
-	return secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
+	return secret.Errorf(secret.CodeInternal,
+		"cannot decode the peer's response; check that client and peers run compatible versions")
 }

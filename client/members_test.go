@@ -17,28 +17,36 @@ import (
 // The removal of a peer that was never a member is an error.
 func TestRemovalIsRepeated(t *testing.T) {
 	t.Parallel()
-	checkRetryAfterLostResponse(t, types.RouteMemberRemove, http.StatusNotFound, secret.CodeNotFound, func(cl *client.Client) error {
-		return cl.RemoveMember(context.Background(), "n1")
-	})
+	checkRetryAfterLostResponse(t, types.RouteMemberRemove, http.StatusNotFound,
+		secret.CodeNotFound, func(cl *client.Client) error {
+			return cl.RemoveMember(context.Background(), "n1")
+		})
 }
 
 // If the answer to an initialization is lost, the next attempt finds that the cluster has its root
 // key. That is a success. The initialization of a cluster that had one is an error.
 func TestInitializationIsRepeated(t *testing.T) {
 	t.Parallel()
-	checkRetryAfterLostResponse(t, types.RouteInit, http.StatusConflict, secret.CodeConflict, func(cl *client.Client) error {
-		return cl.Init(context.Background(), types.InitRequest{})
-	})
+	checkRetryAfterLostResponse(t, types.RouteInit, http.StatusConflict,
+		secret.CodeConflict, func(cl *client.Client) error {
+			return cl.Init(context.Background(), types.InitRequest{})
+		})
 }
 
 // checkRetryAfterLostResponse does a call whose first attempt fails in several ways, and whose second attempt is
 // refused with the status and the code. The call must succeed if the first attempt may have.
-func checkRetryAfterLostResponse(t *testing.T, route string, status int, code secret.Code, call func(*client.Client) error) {
+func checkRetryAfterLostResponse(
+	t *testing.T, route string, status int, code secret.Code, call func(*client.Client) error,
+) {
 	for name, first := range map[string]func(http.ResponseWriter){
-		"none":      nil,
-		"cut off":   func(http.ResponseWriter) { panic(http.ErrAbortHandler) },
-		"unknown":   func(w http.ResponseWriter) { writeError(w, http.StatusGatewayTimeout, secret.CodeOutcomeUnknown) },
-		"not ready": func(w http.ResponseWriter) { writeError(w, http.StatusServiceUnavailable, secret.CodeUnavailable) },
+		"none":    nil,
+		"cut off": func(http.ResponseWriter) { panic(http.ErrAbortHandler) },
+		"unknown": func(w http.ResponseWriter) {
+			writeError(w, http.StatusGatewayTimeout, secret.CodeOutcomeUnknown)
+		},
+		"not ready": func(w http.ResponseWriter) {
+			writeError(w, http.StatusServiceUnavailable, secret.CodeUnavailable)
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -54,7 +62,10 @@ func checkRetryAfterLostResponse(t *testing.T, route string, status int, code se
 				writeError(w, status, code)
 			}))
 			defer server.Close()
-			cl, err := client.New(client.Config{Addresses: []string{server.URL}, TLS: server.Client().Transport.(*http.Transport).TLSClientConfig})
+			cl, err := client.New(client.Config{
+				Addresses: []string{server.URL},
+				TLS:       server.Client().Transport.(*http.Transport).TLSClientConfig,
+			})
 			if err != nil {
 				t.Fatal(err)
 			}

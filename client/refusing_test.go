@@ -19,7 +19,9 @@ import (
 // a retry is refused, unless the peer says that the refusal holds for every attempt.
 func TestARefusalSaysNothingOfAnEarlierAttempt(t *testing.T) {
 	t.Parallel()
-	for _, again := range []secret.Code{secret.CodeDenied, secret.CodeInvalid, secret.CodeConflict, secret.CodeNotFound, secret.CodeFull} {
+	for _, again := range []secret.Code{
+		secret.CodeDenied, secret.CodeInvalid, secret.CodeConflict, secret.CodeNotFound, secret.CodeFull,
+	} {
 		for _, test := range []struct{ lost, settled bool }{{false, false}, {true, false}, {true, true}} {
 			var asked atomic.Int32
 			server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -39,7 +41,10 @@ func TestARefusalSaysNothingOfAnEarlierAttempt(t *testing.T) {
 				_ = json.NewEncoder(w).Encode(types.ErrorResponse{Code: again, Settled: test.settled})
 			}))
 			defer server.Close()
-			cl, err := client.New(client.Config{Addresses: []string{server.URL}, TLS: server.Client().Transport.(*http.Transport).TLSClientConfig})
+			cl, err := client.New(client.Config{
+				Addresses: []string{server.URL},
+				TLS:       server.Client().Transport.(*http.Transport).TLSClientConfig,
+			})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -63,12 +68,16 @@ func TestAnswerThatIsNotUnderstood(t *testing.T) {
 		_, _ = w.Write([]byte(`{"version":`))
 	}))
 	defer server.Close()
-	cl, err := client.New(client.Config{Addresses: []string{server.URL}, TLS: server.Client().Transport.(*http.Transport).TLSClientConfig})
+	cl, err := client.New(client.Config{
+		Addresses: []string{server.URL},
+		TLS:       server.Client().Transport.(*http.Transport).TLSClientConfig,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer cl.Close()
-	if _, err := cl.Put(t.Context(), "a/b", map[string]string{"v": "x"}, nil); secret.CodeOf(err) != secret.CodeOutcomeUnknown {
+	if _, err := cl.Put(t.Context(), "a/b", map[string]string{"v": "x"},
+		nil); secret.CodeOf(err) != secret.CodeOutcomeUnknown {
 		t.Error("a change:", err)
 	}
 	if _, err := cl.Metadata(t.Context(), "a/b"); secret.CodeOf(err) != secret.CodeInternal {
@@ -97,7 +106,10 @@ func TestExpiredWriteID(t *testing.T) {
 				panic(http.ErrAbortHandler)
 			case lost:
 				w.WriteHeader(http.StatusGatewayTimeout)
-				_ = json.NewEncoder(w).Encode(types.ErrorResponse{Code: secret.CodeOutcomeUnknown, Reason: secret.ReasonExpired})
+				_ = json.NewEncoder(w).Encode(types.ErrorResponse{
+					Code:   secret.CodeOutcomeUnknown,
+					Reason: secret.ReasonExpired,
+				})
 			case strings.HasSuffix(id, ".7"):
 				w.WriteHeader(http.StatusGatewayTimeout)
 				_ = json.NewEncoder(w).Encode(types.ErrorResponse{Code: secret.CodeExpired})
@@ -106,7 +118,10 @@ func TestExpiredWriteID(t *testing.T) {
 			}
 		}))
 		defer server.Close()
-		cl, err := client.New(client.Config{Addresses: []string{server.URL}, TLS: server.Client().Transport.(*http.Transport).TLSClientConfig})
+		cl, err := client.New(client.Config{
+			Addresses: []string{server.URL},
+			TLS:       server.Client().Transport.(*http.Transport).TLSClientConfig,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -133,7 +148,9 @@ func TestCallsLeaveAPeerThatDoesNotServe(t *testing.T) {
 		_, _ = w.Write([]byte(`{"err":"state_not_ready"}`))
 	}))
 	defer deaf.Close()
-	lively := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(`{"leader":"nexus-2"}`)) }))
+	lively := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = w.Write([]byte(`{"leader":"nexus-2"}`))
+	}))
 	defer lively.Close()
 	config := deaf.Client().Transport.(*http.Transport).TLSClientConfig.Clone()
 	config.RootCAs.AddCert(lively.Certificate())

@@ -30,7 +30,9 @@ const maxRestoreEventBytes = 64 << 20
 // With Only, the code is outdated once a selected secret has changed, also by the restore itself. Such
 // a restore may stop halfway, with the Reason "restore_incomplete" or with CodeOutcomeUnknown. A new plan then
 // has the rest.
-func (c *Client) RestoreArchive(ctx context.Context, request types.RestoreArchiveRequest, progress func(types.RestoreEvent)) (types.RestorePlan, error) {
+func (c *Client) RestoreArchive(
+	ctx context.Context, request types.RestoreArchiveRequest, progress func(types.RestoreEvent),
+) (types.RestorePlan, error) {
 	body, err := secret.EncodeJSON(request)
 	if err != nil {
 		return types.RestorePlan{}, err
@@ -53,13 +55,18 @@ func (c *Client) RestoreArchive(ctx context.Context, request types.RestoreArchiv
 		if e := (*secret.Error)(nil); errors.As(err, &e) && e.Reason == "restore_incomplete" {
 			return plan, err // its writes have outdated the code
 		}
-		maybeApplied = maybeApplied || request.Confirm != "" && accepted || secret.CodeOf(err) == secret.CodeOutcomeUnknown
+		maybeApplied = maybeApplied || request.Confirm != "" && accepted ||
+			secret.CodeOf(err) == secret.CodeOutcomeUnknown
 		switch secret.CodeOf(err) {
 		case secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded, secret.CodeOutcomeUnknown:
 		case secret.CodeConflict:
 			if maybeApplied { // this peer changed nothing, but an earlier one may still do so
-				err = &secret.Error{Code: secret.CodeOutcomeUnknown, Cause: err,
-					Message: "the outcome is unknown: another peer started the restore and did not report its result; " + next}
+				err = &secret.Error{
+					Code:  secret.CodeOutcomeUnknown,
+					Cause: err,
+					Message: "the outcome is unknown: another peer started the restore and did not report its " +
+						"result; " + next,
+				}
 			}
 			return plan, err
 		default:
@@ -67,7 +74,11 @@ func (c *Client) RestoreArchive(ctx context.Context, request types.RestoreArchiv
 		}
 		if ctx.Err() != nil || !retries.wait(retryCtx) {
 			if maybeApplied {
-				err = &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: " + next, Cause: err}
+				err = &secret.Error{
+					Code:    secret.CodeOutcomeUnknown,
+					Message: "the outcome is unknown: " + next,
+					Cause:   err,
+				}
 			}
 			return plan, unavailableError(err)
 		}
@@ -76,14 +87,19 @@ func (c *Client) RestoreArchive(ctx context.Context, request types.RestoreArchiv
 
 // attemptRestore asks one peer. accepted reports that the peer may have begun but did not report
 // the outcome.
-func (c *Client) attemptRestore(ctx context.Context, peer string, body []byte, progress func(types.RestoreEvent)) (plan types.RestorePlan, accepted bool, err error) {
+func (c *Client) attemptRestore(
+	ctx context.Context, peer string, body []byte, progress func(types.RestoreEvent),
+) (plan types.RestorePlan, accepted bool, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	watchdog := time.AfterFunc(stallTimeout, func() { cancel(errStalled) })
 	defer watchdog.Stop()
 	var sent atomic.Bool
-	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent.Store(true) }})
-	request, err := http.NewRequestWithContext(ctx, http.MethodPost, peer+types.RouteSnapshotRestore, bytes.NewReader(body))
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GotConn: func(httptrace.GotConnInfo) { sent.Store(true) },
+	})
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, peer+types.RouteSnapshotRestore,
+		bytes.NewReader(body))
 	if err != nil {
 		return plan, false, err
 	}

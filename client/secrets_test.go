@@ -16,7 +16,8 @@ func TestPutRejectsInvalidUTF8(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Put(context.Background(), "a", map[string]string{"k": "\xff"}, nil); secret.CodeOf(err) != secret.CodeInvalid {
+	if _, err := c.Put(context.Background(), "a", map[string]string{"k": "\xff"},
+		nil); secret.CodeOf(err) != secret.CodeInvalid {
 		t.Fatal(err)
 	}
 }

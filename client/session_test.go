@@ -11,7 +11,8 @@ import (
 func TestSession(t *testing.T) {
 	t.Parallel()
 	token := func(index uint64) string {
-		return base64.RawURLEncoding.EncodeToString(append(binary.BigEndian.AppendUint64(make([]byte, 25), index), make([]byte, 16)...))
+		return base64.RawURLEncoding.EncodeToString(append(binary.BigEndian.AppendUint64(make([]byte, 25), index),
+			make([]byte, 16)...))
 	}
 	var s session
 	holds := func(want string) (since int) {

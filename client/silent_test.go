@@ -25,7 +25,9 @@ func TestSilentPeer(t *testing.T) {
 	}))
 	defer watchdog.Close()
 	defer close(release)
-	lively := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(`{"keys":["a"]}`)) }))
+	lively := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = w.Write([]byte(`{"keys":["a"]}`))
+	}))
 	defer lively.Close()
 	config := watchdog.Client().Transport.(*http.Transport).TLSClientConfig.Clone()
 	config.RootCAs = nil
@@ -45,7 +47,11 @@ func TestSilentPeer(t *testing.T) {
 	if n := asked.Load(); n != 1 {
 		t.Errorf("the silent peer was asked %d times", n)
 	}
-	alone, err := client.New(client.Config{Addresses: []string{watchdog.URL, lively.URL}, TLS: config, AttemptTimeout: time.Hour})
+	alone, err := client.New(client.Config{
+		Addresses:      []string{watchdog.URL, lively.URL},
+		TLS:            config,
+		AttemptTimeout: time.Hour,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -88,7 +94,8 @@ func TestRestoreThatWasLost(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := cl.RestoreArchive(t.Context(), types.RestoreArchiveRequest{Confirm: test.confirm}, nil); secret.CodeOf(err) != test.want {
+		if _, err := cl.RestoreArchive(t.Context(), types.RestoreArchiveRequest{Confirm: test.confirm},
+			nil); secret.CodeOf(err) != test.want {
 			t.Errorf("%v: %v", test, err)
 		}
 	}

@@ -22,6 +22,9 @@ func (c *Client) CallSpike(ctx context.Context, route, action string, request, r
 
 // spikeErrorCodes maps the error words of the SPIKE protocol to codes.
 var spikeErrorCodes = map[string]secret.Code{
-	"api_bad_request": secret.CodeInvalid, "access_unauthorized": secret.CodeDenied, "api_not_found": secret.CodeNotFound,
-	"state_not_ready": secret.CodeUnavailable, "api_internal_error": secret.CodeInternal,
+	"api_bad_request":     secret.CodeInvalid,
+	"access_unauthorized": secret.CodeDenied,
+	"api_not_found":       secret.CodeNotFound,
+	"state_not_ready":     secret.CodeUnavailable,
+	"api_internal_error":  secret.CodeInternal,
 }

@@ -13,7 +13,9 @@ import (
 func TestStatusOfOneWithALeader(t *testing.T) {
 	t.Parallel()
 	peer := func(status string) *httptest.Server {
-		s := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(status)) }))
+		s := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			_, _ = w.Write([]byte(status))
+		}))
 		t.Cleanup(s.Close)
 		return s
 	}

@@ -156,8 +156,13 @@ func (s *stream) Read(p []byte) (int, error) {
 	s.waitingForPeer.Add(-1)
 	s.progress.Add(int64(n))
 	if err != nil && err != io.EOF {
-		err = &secret.Error{Code: secret.CodeUnavailable, Cause: err,
-			Message: "the stream was interrupted, and the output is incomplete. Possible causes: the input is corrupt or from another cluster, this identity lost its permission, its SVID expired, or the peer was sealed or stopped"}
+		err = &secret.Error{
+			Code:  secret.CodeUnavailable,
+			Cause: err,
+			Message: "the stream was interrupted, and the output is incomplete. Possible causes: " +
+				"the input is corrupt or from another cluster, this identity lost its permission, its SVID expired, " +
+				"or the peer was sealed or stopped",
+		}
 	}
 	return n, err
 }

@@ -88,7 +88,9 @@ func (w *Watcher) poll(ctx context.Context) (response types.WatchResponse, err e
 	var peerErr error           // last error of a peer; CodeCompacted has priority
 	for try, retries := 0, c.newRetrier(); ; try++ {
 		at := (int(c.preferred.Load()) + try) % len(c.peers)
-		status, got, err := c.attemptWithTimeout(timeout, c.cfg.AttemptTimeout+time.Duration(w.request.WaitSeconds)*time.Second, c.peers[at], http.MethodPost, types.RouteSecretWatch, body, "")
+		status, got, err := c.attemptWithTimeout(timeout,
+			c.cfg.AttemptTimeout+time.Duration(w.request.WaitSeconds)*time.Second, c.peers[at], http.MethodPost,
+			types.RouteSecretWatch, body, "")
 		if err == nil && status == http.StatusOK {
 			if try > 0 {
 				c.preferred.Store(uint32(at))

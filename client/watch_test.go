@@ -21,7 +21,8 @@ func newFakePeers(t *testing.T, response ...func(http.ResponseWriter, types.Watc
 	for _, a := range response {
 		server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			var request types.WatchRequest
-			if err := json.NewDecoder(r.Body).Decode(&request); err != nil || r.URL.Path != types.RouteSecretWatch || r.URL.RawQuery != "" {
+			if err := json.NewDecoder(r.Body).Decode(&request); err != nil || r.URL.Path != types.RouteSecretWatch ||
+				r.URL.RawQuery != "" {
 				t.Errorf("asked %s: %v", r.URL, err)
 			}
 			a(w, request)
@@ -98,7 +99,9 @@ func TestWatchGivesUp(t *testing.T) {
 		_, err := cl.Watch(ctx, client.WatchOptions{Path: "x", After: 3}) // as Next would
 		return err
 	}
-	if err := next(context.Background(), newFakePeers(t, forgotten, forgotten, forgotten)); secret.CodeOf(err) != secret.CodeCompacted || asked.Load() != 3 {
+	if err := next(context.Background(),
+		newFakePeers(t, forgotten, forgotten, forgotten)); secret.CodeOf(err) != secret.CodeCompacted ||
+		asked.Load() != 3 {
 		t.Errorf("%v after %d", err, asked.Load())
 	}
 	denied := func(w http.ResponseWriter, _ types.WatchRequest) {

@@ -89,7 +89,8 @@ func TestEntriesReturnsCommittedCommandsInOrder(t *testing.T) {
 	if _, _, err := l.Entries(middle, 1<<20); !errors.Is(err, cluster.ErrCompacted) {
 		t.Errorf("from before the first entry: %v", err)
 	}
-	if got, _, err := follow(l, middle+1); err != nil || !slices.Equal(got, rest[len(rest)-len(got):]) || len(got) == 0 {
+	if got, _, err := follow(l, middle+1); err != nil || !slices.Equal(got, rest[len(rest)-len(got):]) ||
+		len(got) == 0 {
 		t.Errorf("from the first entry: %q, %v", got, err)
 	}
 }
@@ -100,13 +101,26 @@ func TestSeededPeerStartsWithGivenState(t *testing.T) {
 	t.Parallel()
 	c := clustertest.New(t, "n1", "n2", "n3")
 	dir := filepath.Join(c.Dir, "n1")
-	seed := cluster.SeedOptions{Dir: dir, ID: "n1", Address: c.Address("n1"), ClusterID: [16]byte{1, 2}, Incarnation: 9, Index: 5000, Term: 70, StateIndex: 12, StateTerm: 4,
-		State: journal.Snapshot{Entries: [][]byte{[]byte("a"), []byte("b")}, Index: 12}}
+	seed := cluster.SeedOptions{
+		Dir:         dir,
+		ID:          "n1",
+		Address:     c.Address("n1"),
+		ClusterID:   [16]byte{1, 2},
+		Incarnation: 9,
+		Index:       5000,
+		Term:        70,
+		StateIndex:  12,
+		StateTerm:   4,
+		State:       journal.Snapshot{Entries: [][]byte{[]byte("a"), []byte("b")}, Index: 12},
+	}
 	must(t, os.MkdirAll(dir+".seed", 0o700)) // left by an interrupted attempt
 	must(t, os.WriteFile(filepath.Join(dir+".seed", "junk"), nil, 0o600))
 	for what, bad := range map[string]func(*cluster.SeedOptions){
-		"address": func(s *cluster.SeedOptions) { s.Address = "nowhere" }, "index": func(s *cluster.SeedOptions) { s.Index = 11 }, "term": func(s *cluster.SeedOptions) { s.Term = 3 },
-		"incarnation": func(s *cluster.SeedOptions) { s.Incarnation = 0 }, "id": func(s *cluster.SeedOptions) { s.ID = "" },
+		"address":     func(s *cluster.SeedOptions) { s.Address = "nowhere" },
+		"index":       func(s *cluster.SeedOptions) { s.Index = 11 },
+		"term":        func(s *cluster.SeedOptions) { s.Term = 3 },
+		"incarnation": func(s *cluster.SeedOptions) { s.Incarnation = 0 },
+		"id":          func(s *cluster.SeedOptions) { s.ID = "" },
 	} {
 		wrong := seed
 		bad(&wrong)
@@ -129,7 +143,8 @@ func TestSeededPeerStartsWithGivenState(t *testing.T) {
 	c.Start("n1")
 	l := c.Leader()
 	c.Propose(l, "c")
-	if s := l.Status(); s.ClusterID != seed.ClusterID || s.Incarnation != 9 || s.Term <= 70 || s.AppliedIndex <= 5000 || len(s.Members) != 1 {
+	if s := l.Status(); s.ClusterID != seed.ClusterID || s.Incarnation != 9 || s.Term <= 70 || s.AppliedIndex <= 5000 ||
+		len(s.Members) != 1 {
 		t.Errorf("%+v", s)
 	}
 	if got := c.Journals["n1"].All(); !slices.Equal(got, []string{"a", "b", "c"}) {

@@ -45,7 +45,8 @@ func (n *Node) Call(ctx context.Context, to, kind string, payload []byte) ([]byt
 	ctx, cancel := n.withDefaultTimeout(ctx)
 	defer cancel()
 	if len(payload) > maxCallBytes || len(kind) > maxCallKindLen {
-		return nil, fmt.Errorf("%w: the payload of a call between peers must be at most %d bytes", ErrTooLarge, maxCallBytes)
+		return nil, fmt.Errorf("%w: the payload of a call between peers must be at most %d bytes",
+			ErrTooLarge, maxCallBytes)
 	}
 	if n.ctx.Err() != nil {
 		return nil, ErrStopped

@@ -85,8 +85,10 @@ func TestConfigIsChecked(t *testing.T) {
 		"an address twice": func(c *cluster.Config) {
 			c.Peers = append(c.Peers, cluster.Peer{ID: "n3", Address: c.Peers[0].Address})
 		},
-		"an id with slash": func(c *cluster.Config) { c.Peers = append(c.Peers, cluster.Peer{ID: "a/b", Address: "x:1"}) },
-		"no directory":     func(c *cluster.Config) { c.Dir = "" },
+		"an id with slash": func(c *cluster.Config) {
+			c.Peers = append(c.Peers, cluster.Peer{ID: "a/b", Address: "x:1"})
+		},
+		"no directory": func(c *cluster.Config) { c.Dir = "" },
 	} {
 		cfg := c.Config("n1")
 		cfg.Peers = append([]cluster.Peer(nil), cfg.Peers...)
@@ -109,7 +111,8 @@ func TestChangeOfAnOldConfigurationIsRejected(t *testing.T) {
 	log := l.MembershipLog()
 	index, _, err := log.ConfigurationIndex()
 	must(t, err)
-	if err := log.Change(clustertest.Context(t), raft.AddNonvoter, raft.Server{ID: "late", Address: "127.0.0.1:1"}, index-1); !errors.Is(err, cluster.ErrChangeInProgress) {
+	if err := log.Change(clustertest.Context(t), raft.AddNonvoter, raft.Server{ID: "late", Address: "127.0.0.1:1"},
+		index-1); !errors.Is(err, cluster.ErrChangeInProgress) {
 		t.Errorf("on an old configuration: %v", err)
 	}
 	must(t, l.TakeSnapshot()) // a snapshot also has the index

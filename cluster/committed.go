@@ -37,7 +37,9 @@ func (n *Node) persistCommitIndex() {
 }
 
 // errSnapshotNotCommitted: a leader sends a snapshot of a state that the cluster probably never had.
-var errSnapshotNotCommitted = errors.New("snapshot rejected: a majority of the known voters lacks the entries that it covers. After a recent membership change, the leader retries. If this persists, the sender's data was modified: docs/recovery.md, 'Peers contradict one another'")
+var errSnapshotNotCommitted = errors.New("snapshot rejected: a majority of the known voters lacks the entries that " +
+	"it covers. After a recent membership change, the leader retries. If this persists, the sender's data was " +
+	"modified: docs/recovery.md, 'Peers contradict one another'")
 
 // validateSnapshot returns an error when Raft must not install a leader's snapshot, which replaces the whole
 // state. index and term are those of the last entry that it covers.

@@ -270,7 +270,11 @@ func TestReadIndexIsPushedToALaggingFollower(t *testing.T) {
 			t.Helper()
 			before := s.lastIndex()
 			for range 3 {
-				if a := s.handleQuery("n2", readindex.Query{Kind: readindex.QueryReadIndex, Incarnation: 1, Applied: applied}); a != (readindex.Response{Index: index}) {
+				if a := s.handleQuery("n2", readindex.Query{
+					Kind:        readindex.QueryReadIndex,
+					Incarnation: 1,
+					Applied:     applied,
+				}); a != (readindex.Response{Index: index}) {
 					t.Fatalf("%s: the answer is %+v, want the index %d", when, a, index)
 				}
 				synctest.Wait()

@@ -49,10 +49,22 @@ func TestInterruptedFirstStartIsResumed(t *testing.T) {
 	}
 	// A prepared peer must not start either, because its file had been complete.
 	other := t.TempDir()
-	must(t, membership.WriteMarker(other, &peerpb.Marker{Phase: peerpb.Phase_PHASE_PREPARED, ClusterId: make([]byte, 16), Incarnation: 1, Self: "n9",
-		Peers: []*peerpb.Member{{Id: "n9", Address: "a:1"}}}))
+	must(t, membership.WriteMarker(other, &peerpb.Marker{
+		Phase:       peerpb.Phase_PHASE_PREPARED,
+		ClusterId:   make([]byte, 16),
+		Incarnation: 1,
+		Self:        "n9",
+		Peers:       []*peerpb.Member{{Id: "n9", Address: "a:1"}},
+	}))
 	must(t, os.WriteFile(filepath.Join(other, storage.LogFile), left["zeros"], 0o600))
-	cfg := cluster.Config{ID: "n9", Dir: other, Listener: clustertest.Listen(t, "127.0.0.1:0"), Peers: []cluster.Peer{{ID: "n9", Address: "a:1"}}, Security: c.CA.Identity(t, "n9"), StateMachine: &journal.FSM{}}
+	cfg := cluster.Config{
+		ID:           "n9",
+		Dir:          other,
+		Listener:     clustertest.Listen(t, "127.0.0.1:0"),
+		Peers:        []cluster.Peer{{ID: "n9", Address: "a:1"}},
+		Security:     c.CA.Identity(t, "n9"),
+		StateMachine: &journal.FSM{},
+	}
 	var corrupt *cluster.CorruptLogError
 	if _, err := cluster.Start(context.Background(), cfg); !errors.As(err, &corrupt) {
 		t.Errorf("a prepared peer started with zeros for its log: %v", err)

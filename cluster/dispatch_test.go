@@ -43,7 +43,9 @@ func (s *scriptedNode) wantOutcome(proposal <-chan proposalResult, want error) R
 
 // playLeaders lets the other peers answer each forwarded command with its outcome. The returned
 // function lists what they have received, as "peer:command".
-func (s *scriptedNode) playLeaders(outcome func(ctx context.Context, id, command string) peerpb.Outcome) (received func() []string) {
+func (s *scriptedNode) playLeaders(
+	outcome func(ctx context.Context, id, command string) peerpb.Outcome,
+) (received func() []string) {
 	var all shared[[]string]
 	s.onProposals.set(func(ctx context.Context, id string, commands [][]byte) (results []*peerpb.Proposed, _ error) {
 		if len(commands) == 0 {
@@ -51,7 +53,12 @@ func (s *scriptedNode) playLeaders(outcome func(ctx context.Context, id, command
 		}
 		for _, c := range commands {
 			all.update(func(list []string) []string { return append(list, id+":"+string(c)) })
-			results = append(results, &peerpb.Proposed{Outcome: outcome(ctx, id, string(c)), Index: 7, Term: 3, Data: c})
+			results = append(results, &peerpb.Proposed{
+				Outcome: outcome(ctx, id, string(c)),
+				Index:   7,
+				Term:    3,
+				Data:    c,
+			})
 		}
 		return results, nil
 	})
@@ -81,7 +88,8 @@ func TestQueueAtTheLeader(t *testing.T) {
 		release()
 		for i, p := range proposals {
 			got := s.wantOutcome(p, nil)
-			if got.Index != first+uint64(min(i, maxBatchesInFlight)) || got.Term != s.term() || string(got.Data) != fmt.Sprintf("%d:c%d", i+1, i) {
+			if got.Index != first+uint64(min(i, maxBatchesInFlight)) || got.Term != s.term() ||
+				string(got.Data) != fmt.Sprintf("%d:c%d", i+1, i) {
 				t.Errorf("proposal %d: index %d, term %d, %q", i, got.Index, got.Term, got.Data)
 			}
 		}
@@ -132,7 +140,8 @@ func TestQueueDuringATransfer(t *testing.T) {
 		pass(0)
 		proposal := s.propose("during")
 		pass(100 * time.Millisecond)
-		if refusals, outcomes := s.queue.transferRejections.Load(), s.queue.completedBatches.Load(); refusals < 2 || outcomes != 1 {
+		if refusals, outcomes := s.queue.transferRejections.Load(), s.queue.completedBatches.Load(); refusals < 2 ||
+			outcomes != 1 {
 			t.Errorf("the watchdog sees %d refusals and %d other outcomes", refusals, outcomes)
 		}
 		s.follow("n2")
@@ -174,7 +183,9 @@ func TestQueueReturnsLeadersResults(t *testing.T) {
 		if got := s.wantOutcome(applied, nil); got.Index != 7 || got.Term != 3 || string(got.Data) != "applied" {
 			t.Errorf("the result is %+v", got)
 		}
-		wantCommands(t, received(), "n2:overloaded", "n2:refused", "n2:applied", "n2:large", "n2:unknown", "n2:newer", "n2:refused", "n2:refused")
+		wantCommands(t, received(),
+			"n2:overloaded", "n2:refused", "n2:applied", "n2:large", "n2:unknown", "n2:newer", "n2:refused",
+			"n2:refused")
 	})
 }
 
@@ -184,9 +195,11 @@ func TestQueueDoesNotKnowTheOutcomeWithoutAnAnswer(t *testing.T) {
 		s.follow("n2")
 		refusal := &peerpb.Proposed{Outcome: peerpb.Outcome_OUTCOME_NOT_PROPOSED}
 		for name, answer := range map[string]func(context.Context) ([]*peerpb.Proposed, error){
-			"an error":         func(context.Context) ([]*peerpb.Proposed, error) { return nil, errors.New("failed") },
-			"too few results":  func(context.Context) ([]*peerpb.Proposed, error) { return nil, nil },
-			"too many results": func(context.Context) ([]*peerpb.Proposed, error) { return []*peerpb.Proposed{refusal, refusal}, nil },
+			"an error":        func(context.Context) ([]*peerpb.Proposed, error) { return nil, errors.New("failed") },
+			"too few results": func(context.Context) ([]*peerpb.Proposed, error) { return nil, nil },
+			"too many results": func(context.Context) ([]*peerpb.Proposed, error) {
+				return []*peerpb.Proposed{refusal, refusal}, nil
+			},
 			"silence": func(ctx context.Context) ([]*peerpb.Proposed, error) {
 				<-ctx.Done()
 				return nil, ctx.Err()
@@ -274,7 +287,8 @@ func TestQueueDoesNotForwardTwice(t *testing.T) {
 		// The late proposal arrives after dispatch has refused the early one. The lock of the futures
 		// keeps dispatch from taking its batch until then.
 		received := s.playLeaders(appliesAll)
-		early, late, own := newProposal([]byte("early"), true), newProposal([]byte("late"), true), newProposal([]byte("own"), false)
+		early, late, own := newProposal([]byte("early"), true), newProposal([]byte("late"),
+			true), newProposal([]byte("own"), false)
 		pass(0)
 		s.futures.mu.Lock()
 		err := s.queue.add(early)

@@ -25,7 +25,8 @@ func (w *watchdog) adjustElectionTimeout(r *raft.Raft) {
 		return
 	}
 	if slower > 1 {
-		w.n.log.Warn("elections keep timing out, possibly because of slow disks; increasing the election timeout", "timeout", slower*t.Election)
+		w.n.log.Warn("elections keep timing out, possibly because of slow disks; increasing the election timeout",
+			"timeout", slower*t.Election)
 	}
 	conf.ElectionTimeout, conf.HeartbeatTimeout = slower*t.Election, slower*t.Heartbeat
 	if err := r.ReloadConfig(conf); err != nil {

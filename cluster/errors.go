@@ -49,7 +49,8 @@ var (
 	ErrSuperseded          = membership.ErrSuperseded
 
 	// ErrDiskHung: a write to the Raft log took longer than Timing.DiskTimeout.
-	ErrDiskHung = errors.New("a write to the Raft log is hanging; this peer is stopping so that another can lead: check the disk, then restart the peer")
+	ErrDiskHung = errors.New("a write to the Raft log is hanging; this peer is stopping so that another can lead: " +
+		"check the disk, then restart the peer")
 	// ErrNoProgress: Raft on this peer makes no progress although it could. The peer must be
 	// started again. Its data is intact.
 	ErrNoProgress = errors.New("Raft makes no progress on this peer; restart the peer")

@@ -31,7 +31,12 @@ func forge(c *clustertest.Cluster, id string, from uint64) {
 	must(c.T, store.DeleteRange(from, last))
 	term += 10
 	for i := from; i <= last+5; i++ {
-		must(c.T, store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: raftfsm.EncodeCommands([][]byte{[]byte("forged")})}))
+		must(c.T, store.StoreLog(&raft.Log{
+			Index: i,
+			Term:  term,
+			Type:  raft.LogCommand,
+			Data:  raftfsm.EncodeCommands([][]byte{[]byte("forged")}),
+		}))
 	}
 	must(c.T, store.Stable.SetTerm(term))
 }
@@ -68,7 +73,8 @@ func TestSlowForgedDiskDeletesNothing(t *testing.T) {
 					t.Fatalf("%s goes on: %+v", id, n.Status())
 				}
 				var contradicted *cluster.CommitConflictError
-				if err := n.Err(); !errors.As(err, &contradicted) || contradicted.Leader != "n1" || contradicted.Index > revoked.Index {
+				if err := n.Err(); !errors.As(err, &contradicted) || contradicted.Leader != "n1" ||
+					contradicted.Index > revoked.Index {
 					t.Fatalf("%s stopped because of %v", id, err)
 				}
 				delete(c.Nodes, id)
@@ -94,12 +100,17 @@ func TestSlowForgedSnapshotIsNotInstalled(t *testing.T) {
 	c.WaitInSync()
 	c.Stop("n1")
 
-	data, err := storage.Open(context.Background(), filepath.Join(c.Dir, "n1"), storage.Options{SnapshotBytes: 1 << 30, Logger: hclog.NewNullLogger()})
+	data, err := storage.Open(context.Background(), filepath.Join(c.Dir, "n1"),
+		storage.Options{SnapshotBytes: 1 << 30, Logger: hclog.NewNullLogger()})
 	must(t, err)
 	const index, term = 1 << 20, 50
 	var conf raft.Configuration
 	for _, p := range c.Peers {
-		conf.Servers = append(conf.Servers, raft.Server{Suffrage: raft.Voter, ID: raft.ServerID(p.ID), Address: raft.ServerAddress(p.Address)})
+		conf.Servers = append(conf.Servers, raft.Server{
+			Suffrage: raft.Voter,
+			ID:       raft.ServerID(p.ID),
+			Address:  raft.ServerAddress(p.Address),
+		})
 	}
 	_, transport := raft.NewInmemTransport("")
 	sink, err := data.Snapshots.Create(raft.SnapshotVersionMax, index, term, conf, index, transport)

@@ -22,7 +22,9 @@ import (
 
 // behind returns a cluster of three in which one peer is stopped and needs a snapshot. It also
 // returns the leader and the id of the stopped peer.
-func behind(t *testing.T, tune func(id string, cfg *cluster.Config)) (c *clustertest.Cluster, l *cluster.Node, late string) {
+func behind(
+	t *testing.T, tune func(id string, cfg *cluster.Config),
+) (c *clustertest.Cluster, l *cluster.Node, late string) {
 	t.Helper()
 	c = clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
@@ -96,7 +98,10 @@ func TestSlowInstallKeepsTheLeader(t *testing.T) {
 	}()
 
 	id := []byte("n1")
-	beat := &raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: id, Addr: id}, Term: term}
+	beat := &raft.AppendEntriesRequest{
+		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: id, Addr: id},
+		Term:      term,
+	}
 	for range 16 {
 		eventually(t, "an answer to a heartbeat", func() bool {
 			var resp raft.AppendEntriesResponse
@@ -119,7 +124,8 @@ func TestSlowInstallKeepsTheLeader(t *testing.T) {
 	eventually(t, "each restored snapshot to be counted as one install", func() bool {
 		restored := j.RestoredIndexes()
 		installs, once := late.Stats().SnapshotsInstalled, slices.Compact(slices.Clone(restored))
-		return len(once) == len(restored) && installs.Count == uint64(len(once)) && installs.LastDuration > 0 && installs.LastBytes > 0
+		return len(once) == len(restored) && installs.Count == uint64(len(once)) && installs.LastDuration > 0 &&
+			installs.LastBytes > 0
 	})
 	if s := late.Status(); len(s.Alarms) > 0 {
 		t.Errorf("alarms %v", s.Alarms)
@@ -188,7 +194,8 @@ func TestSlowLogThatEndsBeforeASnapshot(t *testing.T) {
 	for i := first; i <= last; i++ {
 		var e raft.Log
 		if err := store.GetLog(i, &e); err == nil && bytes.Contains(e.Data, []byte("never")) {
-			t.Fatalf("the log, from %d to %d, has entry %d of term %d, which was never committed", first, last, i, e.Term)
+			t.Fatalf("the log, from %d to %d, has entry %d of term %d, which was never committed",
+				first, last, i, e.Term)
 		}
 	}
 }
@@ -196,7 +203,9 @@ func TestSlowLogThatEndsBeforeASnapshot(t *testing.T) {
 // withTail returns a cluster with a stopped peer that needs a snapshot. The peer's log also has
 // uncommitted entries of an earlier term, up to the index that end returns. end gets the first and
 // the last index of the leader's log.
-func withTail(t *testing.T, end func(first, last uint64) uint64) (c *clustertest.Cluster, l *cluster.Node, late string) {
+func withTail(
+	t *testing.T, end func(first, last uint64) uint64,
+) (c *clustertest.Cluster, l *cluster.Node, late string) {
 	t.Helper()
 	c = clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(_ string, cfg *cluster.Config) { cfg.SnapshotBytes = 64 << 10 }
@@ -227,7 +236,12 @@ func withTail(t *testing.T, end func(first, last uint64) uint64) (c *clustertest
 	first, _, err := l.Data().Log.Bounds()
 	must(t, err)
 	for i := last + 1; i <= end(first, l.Status().LastIndex); i++ {
-		must(t, store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: raftfsm.EncodeCommands([][]byte{[]byte("never")})}))
+		must(t, store.StoreLog(&raft.Log{
+			Index: i,
+			Term:  term,
+			Type:  raft.LogCommand,
+			Data:  raftfsm.EncodeCommands([][]byte{[]byte("never")}),
+		}))
 	}
 	return c, l, late
 }

@@ -28,7 +28,9 @@ type followerProgress struct {
 }
 
 // update counts one tick. It returns the followers that have been behind for more than bound ticks.
-func (l *lagTracker) update(conf raft.Configuration, self string, commit uint64, bound int, of func(raft.ServerID) *transport.FollowerStats) (behind []string) {
+func (l *lagTracker) update(
+	conf raft.Configuration, self string, commit uint64, bound int, of func(raft.ServerID) *transport.FollowerStats,
+) (behind []string) {
 	now := make(map[raft.ServerID]*followerProgress, len(conf.Servers))
 	for _, s := range conf.Servers {
 		if string(s.ID) == self {
@@ -56,11 +58,15 @@ func (w *watchdog) checkFollowerLag(r *raft.Raft) {
 		n.alarms.Clear(alarm.PeerBehind)
 		return
 	}
-	behind := w.lagTracker.update(r.GetConfiguration().Configuration(), n.cfg.ID, r.CommitIndex(), w.toTicks(n.cfg.Timing.FollowerLagAlarm), n.transport.FollowerStats)
+	behind := w.lagTracker.update(r.GetConfiguration().Configuration(), n.cfg.ID, r.CommitIndex(),
+		w.toTicks(n.cfg.Timing.FollowerLagAlarm), n.transport.FollowerStats)
 	if len(behind) == 0 {
 		n.alarms.Clear(alarm.PeerBehind)
 		return
 	}
-	n.alarms.Raise(alarm.PeerBehind, fmt.Sprintf("follower %s is lagging: it responds, but still lacks entries that were committed %v ago. If another peer fails now, writes may block. "+
-		"Check its network and disk; until it has caught up, reduce the write load and do not stop another peer", strings.Join(behind, ", "), n.cfg.Timing.FollowerLagAlarm))
+	n.alarms.Raise(alarm.PeerBehind,
+		fmt.Sprintf("follower %s is lagging: it responds, but still lacks entries that were committed %v ago. "+
+			"If another peer fails now, writes may block. "+
+			"Check its network and disk; until it has caught up, reduce the write load and do not stop another peer",
+			strings.Join(behind, ", "), n.cfg.Timing.FollowerLagAlarm))
 }

@@ -32,7 +32,12 @@ type lifecycle struct {
 }
 
 func newLifecycle(log *slog.Logger) *lifecycle {
-	l := &lifecycle{log: log, done: make(chan struct{}), raftHung: make(chan struct{}), raftStopped: make(chan struct{})}
+	l := &lifecycle{
+		log:         log,
+		done:        make(chan struct{}),
+		raftHung:    make(chan struct{}),
+		raftStopped: make(chan struct{}),
+	}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	return l
 }

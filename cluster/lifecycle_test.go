@@ -11,7 +11,11 @@ import (
 // A peer whose watchdog no longer runs is not alive. See also stopsWithoutProgress.
 func TestCheckAliveFailsWhenWatchdogStops(t *testing.T) {
 	t.Parallel()
-	n := &Node{lifecycle: newLifecycle(testkit.Logger("")), cfg: Config{Timing: Timing{DiskTimeout: time.Second}}, watchdogStats: watchdogStats{started: time.Now().Add(-time.Minute)}}
+	n := &Node{
+		lifecycle:     newLifecycle(testkit.Logger("")),
+		cfg:           Config{Timing: Timing{DiskTimeout: time.Second}},
+		watchdogStats: watchdogStats{started: time.Now().Add(-time.Minute)},
+	}
 	if err := n.CheckAlive(); err != nil {
 		t.Errorf("not running yet: %v", err)
 	}

@@ -105,7 +105,9 @@ const changeTimeout = 5 * time.Second
 
 // Change implements membership.Log. An error other than ErrUnknownOutcome means that nothing was
 // changed.
-func (l membershipAdapter) Change(ctx context.Context, op raft.ConfigurationChangeCommand, s raft.Server, index uint64) error {
+func (l membershipAdapter) Change(
+	ctx context.Context, op raft.ConfigurationChangeCommand, s raft.Server, index uint64,
+) error {
 	n, r := l.n, l.n.raft.Load()
 	if !n.futures.tryAdd() {
 		return fmt.Errorf("%w: this peer is shutting down", ErrNotReady)
@@ -131,9 +133,11 @@ func (l membershipAdapter) Change(ctx context.Context, op raft.ConfigurationChan
 		switch {
 		case err == nil:
 			return nil
-		case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrLeadershipTransferInProgress), errors.Is(err, raft.ErrEnqueueTimeout):
+		case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrLeadershipTransferInProgress),
+			errors.Is(err, raft.ErrEnqueueTimeout):
 			return fmt.Errorf("%w: this peer is not the leader", ErrNoLeader)
-		case errors.Is(err, raft.ErrLeadershipLost), errors.Is(err, raft.ErrRaftShutdown), errors.Is(err, raft.ErrAbortedByRestore):
+		case errors.Is(err, raft.ErrLeadershipLost), errors.Is(err, raft.ErrRaftShutdown),
+			errors.Is(err, raft.ErrAbortedByRestore):
 			return fmt.Errorf("%w: %w", ErrUnknownOutcome, err)
 		}
 		// The library returns all other errors before it stores anything. Either the configuration

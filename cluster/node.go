@@ -77,12 +77,30 @@ func (n *Node) dialTimeout() time.Duration {
 func (n *Node) openStorage(ctx context.Context) (err error) {
 	c := n.cfg
 	n.members, n.data, err = membership.Open(ctx, n.ctx, membership.Config{
-		ID: c.ID, Dir: c.Dir, Advertise: c.Advertise, Peers: c.Peers, Join: c.Join,
-		ColdStart: c.ColdStart, RestoreSource: c.RestoreSource, AutoJoin: c.AutoJoin, AutoAddPeer: c.AutoAddPeer, FormatLevels: c.FormatLevels,
-		DeadAfter: c.DeadAfter, MinVoters: c.MinVoters, RemoveDead: c.RemoveDead,
-		ElectionTimeout: c.Timing.Election, StableAfter: c.Timing.StableAfter, RequestTimeout: c.Timing.RequestTimeout, ProbeTimeout: n.probeTimeout(),
-		Logger: n.log, AfterMarker: c.AfterMarker,
-	}, membershipAdapter{n}, n.alarms, storage.Options{SnapshotBytes: c.SnapshotBytes, BeforeStore: c.beforeStore, Logger: raftlogger.New(n.log)})
+		ID:              c.ID,
+		Dir:             c.Dir,
+		Advertise:       c.Advertise,
+		Peers:           c.Peers,
+		Join:            c.Join,
+		ColdStart:       c.ColdStart,
+		RestoreSource:   c.RestoreSource,
+		AutoJoin:        c.AutoJoin,
+		AutoAddPeer:     c.AutoAddPeer,
+		FormatLevels:    c.FormatLevels,
+		DeadAfter:       c.DeadAfter,
+		MinVoters:       c.MinVoters,
+		RemoveDead:      c.RemoveDead,
+		ElectionTimeout: c.Timing.Election,
+		StableAfter:     c.Timing.StableAfter,
+		RequestTimeout:  c.Timing.RequestTimeout,
+		ProbeTimeout:    n.probeTimeout(),
+		Logger:          n.log,
+		AfterMarker:     c.AfterMarker,
+	}, membershipAdapter{n}, n.alarms, storage.Options{
+		SnapshotBytes: c.SnapshotBytes,
+		BeforeStore:   c.beforeStore,
+		Logger:        raftlogger.New(n.log),
+	})
 	if err == nil {
 		n.guard = n.data.Guard(n.fail)
 		n.commitIndexAtStart = max(n.data.Log.Committed(), 1) // the first entry forms the cluster
@@ -111,7 +129,14 @@ func (n *Node) startTransport() error {
 		Timeout:                 n.cfg.rpcIdleTimeout,
 		MsgpackUseNewTimeFormat: true,
 	}), transport.Options{
-		Grace: grace, Dir: n.cfg.Dir, AddGoroutine: n.tryAddGoroutine, GoroutineDone: n.wg.Done, ValidateSnapshot: n.validateSnapshot, OnInstalled: n.checkLogAfterSnapshot, Log: n.log, Alarms: n.alarms,
+		Grace:            grace,
+		Dir:              n.cfg.Dir,
+		AddGoroutine:     n.tryAddGoroutine,
+		GoroutineDone:    n.wg.Done,
+		ValidateSnapshot: n.validateSnapshot,
+		OnInstalled:      n.checkLogAfterSnapshot,
+		Log:              n.log,
+		Alarms:           n.alarms,
 		RaftState: func() (heartbeat.RaftState, bool) {
 			r := n.raft.Load()
 			return r, r != nil

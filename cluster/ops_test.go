@@ -59,7 +59,8 @@ func startLoad(c *clustertest.Cluster, writers int) *load {
 					l.acked[cmd] = true
 				case errors.Is(err, cluster.ErrUnknownOutcome):
 					l.lost[cmd] = true
-				case errors.Is(err, cluster.ErrNoLeader), errors.Is(err, cluster.ErrNotReady), errors.Is(err, cluster.ErrStopped), errors.Is(err, cluster.ErrOverloaded):
+				case errors.Is(err, cluster.ErrNoLeader), errors.Is(err, cluster.ErrNotReady),
+					errors.Is(err, cluster.ErrStopped), errors.Is(err, cluster.ErrOverloaded):
 					l.never[cmd] = true
 				default:
 					panic(err)
@@ -100,7 +101,8 @@ func (l *load) check(t *testing.T, applied []string) {
 			t.Errorf("%s was acknowledged and is not there", a)
 		}
 	}
-	t.Logf("%d acknowledged, %d unknown, %d certainly not proposed, %d applied", len(l.acked), len(l.lost), len(l.never), len(applied))
+	t.Logf("%d acknowledged, %d unknown, %d certainly not proposed, %d applied",
+		len(l.acked), len(l.lost), len(l.never), len(applied))
 }
 
 func TestAcknowledgementsOverLeaderShutdowns(t *testing.T) {
@@ -182,7 +184,8 @@ func TestReadsAreLinearizable(t *testing.T) {
 					return
 				default:
 				}
-				r, err := c.Nodes[c.Peers[rand.IntN(3)].ID].Propose(context.Background(), fmt.Appendf(nil, "%d-%d", w, i))
+				r, err := c.Nodes[c.Peers[rand.IntN(3)].ID].Propose(context.Background(),
+					fmt.Appendf(nil, "%d-%d", w, i))
 				if err != nil {
 					continue
 				}
@@ -235,7 +238,11 @@ func TestStaleLeaderCannotRead(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
 		if id == "n1" { // n1 takes itself for the leader for a long time
-			cfg.Timing = cluster.Timing{Heartbeat: 10 * time.Second, Election: 10 * time.Second, Lease: 10 * time.Second}
+			cfg.Timing = cluster.Timing{
+				Heartbeat: 10 * time.Second,
+				Election:  10 * time.Second,
+				Lease:     10 * time.Second,
+			}
 		}
 	}
 	c.StartAll()
@@ -255,7 +262,8 @@ func TestStaleLeaderCannotRead(t *testing.T) {
 	c.Net.Cut("n1", "n2")
 	c.Net.Cut("n1", "n3")
 	eventually(t, "another leader", func() bool {
-		return c.Nodes["n2"].Status().State == cluster.StateLeader || c.Nodes["n3"].Status().State == cluster.StateLeader
+		return c.Nodes["n2"].Status().State == cluster.StateLeader ||
+			c.Nodes["n3"].Status().State == cluster.StateLeader
 	})
 	r := c.Propose(c.Nodes["n2"], "newer")
 	if s := c.Nodes["n1"].Status(); s.State != cluster.StateLeader {
@@ -676,7 +684,8 @@ func TestCallReachesPeerHandlers(t *testing.T) {
 		}
 	}
 	var remote *cluster.RemoteError
-	if _, err := f.Call(ctx, cluster.Leader, "no", nil); !errors.As(err, &remote) || remote.Message != "not today" || remote.Peer != l.ID() {
+	if _, err := f.Call(ctx, cluster.Leader, "no", nil); !errors.As(err, &remote) || remote.Message != "not today" ||
+		remote.Peer != l.ID() {
 		t.Errorf("refused: %v", err)
 	}
 	if _, err := f.Call(ctx, cluster.Leader, "what", nil); !errors.Is(err, cluster.ErrNoHandler) {
@@ -685,7 +694,8 @@ func TestCallReachesPeerHandlers(t *testing.T) {
 	if _, err := f.Call(ctx, "n9", "who", nil); !errors.Is(err, cluster.ErrUnknownPeer) {
 		t.Errorf("unknown peer: %v", err)
 	}
-	if _, err := f.Call(ctx, cluster.Leader, "who", make([]byte, cluster.MaxCallBytes+1)); !errors.Is(err, cluster.ErrTooLarge) {
+	if _, err := f.Call(ctx, cluster.Leader, "who", make([]byte, cluster.MaxCallBytes+1)); !errors.Is(err,
+		cluster.ErrTooLarge) {
 		t.Errorf("too large: %v", err)
 	}
 	if _, err := f.Call(ctx, cluster.Leader, "huge", nil); !errors.Is(err, cluster.ErrTooLarge) {

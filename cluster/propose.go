@@ -26,7 +26,8 @@ type Result struct {
 // was certainly not proposed. ErrUnknownOutcome means that it may be applied now, later or never.
 func (n *Node) Propose(ctx context.Context, command []byte) (Result, error) {
 	if len(command) > n.cfg.MaxCommandBytes {
-		return Result{}, fmt.Errorf("%w: command of %d bytes, at most %d", ErrTooLarge, len(command), n.cfg.MaxCommandBytes)
+		return Result{}, fmt.Errorf("%w: command of %d bytes, at most %d",
+			ErrTooLarge, len(command), n.cfg.MaxCommandBytes)
 	}
 	if n.members.IsRemoved() {
 		return Result{}, n.noLeaderError()

@@ -35,10 +35,18 @@ func TestForwardedProposalsAreChecked(t *testing.T) {
 			s.Incarnation++
 			return s
 		}, [][]byte{[]byte("foreign")}, peerpb.Outcome_OUTCOME_NOT_PROPOSED},
-		"no cluster": {func(*peerpb.Scope) *peerpb.Scope { return nil }, [][]byte{[]byte("foreign")}, peerpb.Outcome_OUTCOME_NOT_PROPOSED},
-		"too large":  {nil, [][]byte{[]byte("small"), make([]byte, c.Leader().Config().MaxCommandBytes+1)}, peerpb.Outcome_OUTCOME_TOO_LARGE},
-		"too many":   {nil, many, peerpb.Outcome_OUTCOME_TOO_LARGE},
-		"good":       {nil, [][]byte{[]byte("good")}, peerpb.Outcome_OUTCOME_APPLIED},
+		"no cluster": {
+			func(*peerpb.Scope) *peerpb.Scope { return nil },
+			[][]byte{[]byte("foreign")},
+			peerpb.Outcome_OUTCOME_NOT_PROPOSED,
+		},
+		"too large": {
+			nil,
+			[][]byte{[]byte("small"), make([]byte, c.Leader().Config().MaxCommandBytes+1)},
+			peerpb.Outcome_OUTCOME_TOO_LARGE,
+		},
+		"too many": {nil, many, peerpb.Outcome_OUTCOME_TOO_LARGE},
+		"good":     {nil, [][]byte{[]byte("good")}, peerpb.Outcome_OUTCOME_APPLIED},
 	} {
 		// The same peer must lead during the whole query. On a busy machine, leaders change.
 		eventually(t, name, func() bool {
@@ -50,7 +58,8 @@ func TestForwardedProposalsAreChecked(t *testing.T) {
 			if tc.scope != nil {
 				scope = tc.scope(scope)
 			}
-			resp, err := peerpb.NewPeerClient(conn).Propose(context.Background(), &peerpb.ProposeRequest{Scope: scope, Commands: tc.commands})
+			resp, err := peerpb.NewPeerClient(conn).Propose(context.Background(),
+				&peerpb.ProposeRequest{Scope: scope, Commands: tc.commands})
 			if s := l.Status(); s.State != cluster.StateLeader || s.Term != term {
 				return false
 			}

@@ -13,7 +13,12 @@ func (n *Node) queryPeer(ctx context.Context, id string, kind readindex.QueryKin
 	if !ok {
 		return readindex.Response{}, ErrNotReady
 	}
-	return n.mux.Query(ctx, id, readindex.Query{Kind: kind, Cluster: cluster, Incarnation: incarnation, Applied: n.Applied()})
+	return n.mux.Query(ctx, id, readindex.Query{
+		Kind:        kind,
+		Cluster:     cluster,
+		Incarnation: incarnation,
+		Applied:     n.Applied(),
+	})
 }
 
 // handleQuery answers a short query of another peer.

@@ -47,7 +47,8 @@ const minLinkBytesPerSecond = 64 << 10
 
 func newProposalQueue(n *Node) *proposalQueue {
 	q := &proposalQueue{n: n, wake: make(chan struct{}, 1), slots: make(chan struct{}, maxBatchesInFlight)}
-	q.stats.latency = metrics.NewLatencyHistogram("spike_raft_proposal_seconds", "Time until a Raft proposal was committed and applied.")
+	q.stats.latency = metrics.NewLatencyHistogram("spike_raft_proposal_seconds",
+		"Time until a Raft proposal was committed and applied.")
 	return q
 }
 
@@ -323,7 +324,8 @@ func (q *proposalQueue) forward(leader string, batch []*proposal) error {
 	for _, it := range batch {
 		size += len(it.command)
 	}
-	ctx, cancel := context.WithTimeout(q.n.ctx, q.n.cfg.Timing.RequestTimeout+time.Duration(size/minLinkBytesPerSecond)*time.Second)
+	ctx, cancel := context.WithTimeout(q.n.ctx,
+		q.n.cfg.Timing.RequestTimeout+time.Duration(size/minLinkBytesPerSecond)*time.Second)
 	defer cancel()
 	go q.n.watchLeaderChange(ctx, leader, cancel)
 	conn, err := q.n.mux.BulkConn(ctx, leader)
@@ -340,7 +342,9 @@ func (q *proposalQueue) forward(leader string, batch []*proposal) error {
 	}
 	if err != nil {
 		for _, it := range batch {
-			it.respond(proposalResult{err: fmt.Errorf("%w: forwarded to leader %s: %w", ErrUnknownOutcome, leader, err)})
+			it.respond(proposalResult{
+				err: fmt.Errorf("%w: forwarded to leader %s: %w", ErrUnknownOutcome, leader, err),
+			})
 		}
 		return nil
 	}
@@ -356,7 +360,9 @@ func (q *proposalQueue) forward(leader string, batch []*proposal) error {
 		case peerpb.Outcome_OUTCOME_TOO_LARGE:
 			it.respond(proposalResult{err: fmt.Errorf("leader %s: %w", leader, ErrTooLarge)})
 		default:
-			it.respond(proposalResult{err: fmt.Errorf("%w: leader %s does not know the result", ErrUnknownOutcome, leader)})
+			it.respond(proposalResult{
+				err: fmt.Errorf("%w: leader %s does not know the result", ErrUnknownOutcome, leader),
+			})
 		}
 	}
 	if len(back) == len(batch) {

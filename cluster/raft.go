@@ -46,7 +46,8 @@ func (n *Node) startRaft() error {
 	n.raft.Store(r)
 	n.leaderNotifier.register(r)
 	id, incarnation, _ := n.Identity()
-	n.log.Info("Raft started", "cluster", fmt.Sprintf("%x", id), "incarnation", incarnation, "term", r.CurrentTerm(), "last", r.LastIndex())
+	n.log.Info("Raft started",
+		"cluster", fmt.Sprintf("%x", id), "incarnation", incarnation, "term", r.CurrentTerm(), "last", r.LastIndex())
 	return nil
 }
 

@@ -65,7 +65,8 @@ func (n *Node) waitApplied(ctx context.Context, index uint64) error {
 	case <-ch:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("%w: index %d is not applied here yet (at %d): %w", ErrNotReady, index, n.Applied(), context.Cause(ctx))
+		return fmt.Errorf("%w: index %d is not applied here yet (at %d): %w",
+			ErrNotReady, index, n.Applied(), context.Cause(ctx))
 	case <-n.ctx.Done():
 		return ErrStopped
 	}
@@ -98,7 +99,8 @@ type readIndexer struct {
 
 func newReadIndexer(n *Node) *readIndexer {
 	r := &readIndexer{n: n}
-	r.latency = metrics.NewLatencyHistogram("spike_raft_read_round_seconds", "Duration of this peer's read-index requests; many reads share one.")
+	r.latency = metrics.NewLatencyHistogram("spike_raft_read_round_seconds",
+		"Duration of this peer's read-index requests; many reads share one.")
 	r.leaderQueries = newReadIndexBatcher(n, r.fetchReadIndex)
 	r.quorumChecks = newReadIndexBatcher(n, r.confirmLeadership)
 	return r

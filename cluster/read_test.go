@@ -21,7 +21,8 @@ func peerWithLog(t *testing.T, log raft.LogStore) *Node {
 	t.Cleanup(n.cancel)
 	cache, err := raft.NewLogCache(1, log)
 	must(t, err)
-	n.data, n.fsm, n.readIndex = &storage.Data{Cache: cache}, raftfsm.New(&journal.FSM{}, n.fail, nil), newReadIndexer(n)
+	n.data, n.fsm, n.readIndex = &storage.Data{Cache: cache}, raftfsm.New(&journal.FSM{}, n.fail,
+		nil), newReadIndexer(n)
 	return n
 }
 
@@ -162,8 +163,11 @@ func TestReadIndexIsOfALaterRound(t *testing.T) {
 func TestLearnersDoNotCount(t *testing.T) {
 	t.Parallel()
 	conf := raft.Configuration{Servers: []raft.Server{
-		{ID: "a", Suffrage: raft.Voter}, {ID: "b", Suffrage: raft.Voter}, {ID: "c", Suffrage: raft.Voter},
-		{ID: "l", Suffrage: raft.Nonvoter}, {ID: "s", Suffrage: raft.Staging},
+		{ID: "a", Suffrage: raft.Voter},
+		{ID: "b", Suffrage: raft.Voter},
+		{ID: "c", Suffrage: raft.Voter},
+		{ID: "l", Suffrage: raft.Nonvoter},
+		{ID: "s", Suffrage: raft.Staging},
 	}}
 	v := newVoteTally(conf, "a")
 	if v.hasQuorum() || len(v.waiting) != 2 {

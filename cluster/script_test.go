@@ -79,11 +79,23 @@ func (s *scriptedNode) start(ids []string) {
 		listeners[id] = &pipes{conns: make(chan net.Conn), closed: make(chan struct{})}
 	}
 	self := Peer{ID: "n1", Address: "n1"}
-	c := Config{ID: self.ID, Dir: t.TempDir(), Peers: []Peer{self}, StateMachine: s.journal, Logger: testkit.Logger(self.ID),
-		Listener: listeners[self.ID], Security: ca.Identity(t, self.ID)}
+	c := Config{
+		ID:           self.ID,
+		Dir:          t.TempDir(),
+		Peers:        []Peer{self},
+		StateMachine: s.journal,
+		Logger:       testkit.Logger(self.ID),
+		Listener:     listeners[self.ID],
+		Security:     ca.Identity(t, self.ID),
+	}
 	must(t, c.applyDefaultsAndValidate())
-	must(t, membership.WriteMarker(c.Dir, &peerpb.Marker{Phase: peerpb.Phase_PHASE_READY, ClusterId: make([]byte, 16),
-		Incarnation: 1, Self: self.ID, Peers: []*peerpb.Member{{Id: self.ID, Address: self.Address}}}))
+	must(t, membership.WriteMarker(c.Dir, &peerpb.Marker{
+		Phase:       peerpb.Phase_PHASE_READY,
+		ClusterId:   make([]byte, 16),
+		Incarnation: 1,
+		Self:        self.ID,
+		Peers:       []*peerpb.Member{{Id: self.ID, Address: self.Address}},
+	}))
 	s.Node = newNode(c)
 	must(t, s.openStorage(t.Context()))
 	s.readLogFrom(s.entries)
@@ -95,18 +107,28 @@ func (s *scriptedNode) start(ids []string) {
 		return listeners[id].dial(ctx)
 	}
 	for _, id := range ids {
-		p := mux.New(s.ctx, mux.Config{ID: id, Listener: listeners[id], Security: cheapKeys{ca.Identity(t, id)}, Logger: s.log,
-			DialTCP: dial, DialTimeout: s.dialTimeout(), MaxConnAge: 24 * time.Hour}, peerDirectory{s.members, s.Node})
+		p := mux.New(s.ctx, mux.Config{
+			ID:          id,
+			Listener:    listeners[id],
+			Security:    cheapKeys{ca.Identity(t, id)},
+			Logger:      s.log,
+			DialTCP:     dial,
+			DialTimeout: s.dialTimeout(),
+			MaxConnAge:  24 * time.Hour,
+		}, peerDirectory{s.members, s.Node})
 		t.Cleanup(p.Close)
 		if id == self.ID {
 			s.mux = p
 			continue
 		}
-		p.Serve(fakePeer{s: s, id: id}, nil, func(_ string, q readindex.Query) readindex.Response { return s.onQuestion.get()(id, q) })
+		p.Serve(fakePeer{s: s, id: id}, nil, func(_ string, q readindex.Query) readindex.Response {
+			return s.onQuestion.get()(id, q)
+		})
 	}
 
 	rc := s.raftConfig()
-	rc.HeartbeatTimeout, rc.ElectionTimeout, rc.LeaderLeaseTimeout, rc.CommitTimeout = time.Hour, time.Hour, time.Hour, time.Hour
+	rc.HeartbeatTimeout, rc.ElectionTimeout, rc.LeaderLeaseTimeout, rc.CommitTimeout = time.Hour, time.Hour, time.Hour,
+		time.Hour
 	_, inner := raft.NewInmemTransport("n1")
 	followers, snapshots := fakeFollowers{inner, s}, raft.NewInmemSnapshotStore()
 	must(t, raft.BootstrapCluster(rc, s.entries, s.entries, snapshots, followers, voters))
@@ -165,8 +187,14 @@ func (s *scriptedNode) loseLeader() {
 func (s *scriptedNode) replicate(commit uint64, entries ...*raft.Log) {
 	var last raft.Log
 	must(s.t, s.entries.GetLog(s.lastIndex(), &last))
-	s.receive(&raft.AppendEntriesRequest{RPCHeader: sentBy(s.leaderID()), Term: s.term(),
-		PrevLogEntry: last.Index, PrevLogTerm: last.Term, Entries: entries, LeaderCommitIndex: commit})
+	s.receive(&raft.AppendEntriesRequest{
+		RPCHeader:         sentBy(s.leaderID()),
+		Term:              s.term(),
+		PrevLogEntry:      last.Index,
+		PrevLogTerm:       last.Term,
+		Entries:           entries,
+		LeaderCommitIndex: commit,
+	})
 }
 
 // store gives the follower n1 a command, but does not tell it that the command is committed.
@@ -218,12 +246,16 @@ func (fakeFollowers) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (r
 	return nil, raft.ErrPipelineReplicationNotSupported
 }
 
-func (fakeFollowers) RequestVote(_ raft.ServerID, _ raft.ServerAddress, req *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
+func (fakeFollowers) RequestVote(
+	_ raft.ServerID, _ raft.ServerAddress, req *raft.RequestVoteRequest, resp *raft.RequestVoteResponse,
+) error {
 	resp.Term, resp.Granted = req.Term, true
 	return nil
 }
 
-func (f fakeFollowers) AppendEntries(_ raft.ServerID, _ raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+func (f fakeFollowers) AppendEntries(
+	_ raft.ServerID, _ raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
 	if held := f.s.held.get(); held != nil {
 		select {
 		case <-held:
@@ -236,7 +268,9 @@ func (f fakeFollowers) AppendEntries(_ raft.ServerID, _ raft.ServerAddress, req 
 }
 
 // TimeoutNow leaves the transfer of leadership in flight.
-func (fakeFollowers) TimeoutNow(raft.ServerID, raft.ServerAddress, *raft.TimeoutNowRequest, *raft.TimeoutNowResponse) error {
+func (fakeFollowers) TimeoutNow(
+	raft.ServerID, raft.ServerAddress, *raft.TimeoutNowRequest, *raft.TimeoutNowResponse,
+) error {
 	return nil
 }
 

@@ -68,7 +68,8 @@ func (s peerService) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*
 		switch {
 		case out.err == nil:
 			size += len(out.result.Data)
-			a.Outcome, a.Index, a.Term, a.Data = peerpb.Outcome_OUTCOME_APPLIED, out.result.Index, out.result.Term, out.result.Data
+			a.Outcome, a.Index, a.Term, a.Data = peerpb.Outcome_OUTCOME_APPLIED, out.result.Index, out.result.Term,
+				out.result.Data
 		case !errors.Is(out.err, ErrUnknownOutcome):
 			a.Outcome = peerpb.Outcome_OUTCOME_NOT_PROPOSED
 		}

@@ -114,7 +114,9 @@ func TestReadFarFromTheLeader(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	f := c.Nodes["n2"]
-	eventually(t, "another peer to lead", func() bool { return c.Leader() != f || f.TransferLeadership(ctx, "n1") == nil })
+	eventually(t, "another peer to lead", func() bool {
+		return c.Leader() != f || f.TransferLeadership(ctx, "n1") == nil
+	})
 	_, err := f.WaitRead(ctx)
 	must(t, err)
 	delay.Store(int64(f.RoundTimeout() * 5 / 4))

@@ -60,7 +60,8 @@ func TestRefusedSnapshotIsNotDamaged(t *testing.T) {
 	c.Stop("n1")
 	c.Configure = func(_ string, cfg *cluster.Config) { cfg.StateMachine = unrestorableStateMachine{cfg.StateMachine} }
 	err := c.TryStart("n1")
-	if !errors.Is(err, cluster.ErrUnreadableSnapshot) || errors.Is(err, cluster.ErrCorruptSnapshot) || strings.Contains(err.Error(), "remove") {
+	if !errors.Is(err, cluster.ErrUnreadableSnapshot) || errors.Is(err, cluster.ErrCorruptSnapshot) ||
+		strings.Contains(err.Error(), "remove") {
 		t.Errorf("the state machine refused its snapshot: %v", err)
 	}
 	c.Configure = nil
@@ -94,7 +95,8 @@ func TestSlowDamagedSnapshotAtRunTimeStopsThePeer(t *testing.T) {
 						making = true
 					} else if b, err := os.ReadFile(path); err == nil && !damaged[path] {
 						b[bytes.Index(b, place)+len(place)] ^= 1
-						// The leader must not see half of this write. A failure means that the snapshot was just removed.
+						// The leader must not see half of this write. A failure means that the snapshot was just
+						// removed.
 						spare := filepath.Join(c.Dir, "damaged")
 						damaged[path] = os.WriteFile(spare, b, 0o600) == nil && os.Rename(spare, path) == nil
 					}

@@ -37,11 +37,19 @@ func (n *Node) Stats() Stats {
 	said := &n.queue.stats
 	installed, installFailures := n.transport.InstallStats()
 	return Stats{
-		Elections: n.leaderNotifier.elections.Load(), LeaderChanges: n.leaderNotifier.leaderChanges.Load(), DiskStalls: n.watchdogStats.diskStalls.Load(),
-		Applied: said.applied.Load(), Refused: said.refused.Load(), Unknown: said.unknown.Load(), ProposedBytes: said.bytes.Load(),
-		ReadIndexFailures: n.readIndex.failures.Load(),
-		SnapshotsTaken:    n.snapshotsTaken.Read(), SnapshotsInstalled: installed, SnapshotFailures: n.snapshotFailures.Load(), InstallFailures: installFailures,
-		Connections: n.mux.ConnStats(),
+		Elections:          n.leaderNotifier.elections.Load(),
+		LeaderChanges:      n.leaderNotifier.leaderChanges.Load(),
+		DiskStalls:         n.watchdogStats.diskStalls.Load(),
+		Applied:            said.applied.Load(),
+		Refused:            said.refused.Load(),
+		Unknown:            said.unknown.Load(),
+		ProposedBytes:      said.bytes.Load(),
+		ReadIndexFailures:  n.readIndex.failures.Load(),
+		SnapshotsTaken:     n.snapshotsTaken.Read(),
+		SnapshotsInstalled: installed,
+		SnapshotFailures:   n.snapshotFailures.Load(),
+		InstallFailures:    installFailures,
+		Connections:        n.mux.ConnStats(),
 	}
 }
 

@@ -42,7 +42,8 @@ func TestStatsCountProposalsAndElections(t *testing.T) {
 	for range 3 {
 		c.Propose(f, "abc")
 	}
-	if _, err := f.Propose(context.Background(), make([]byte, f.Config().MaxCommandBytes+1)); !errors.Is(err, cluster.ErrTooLarge) {
+	if _, err := f.Propose(context.Background(), make([]byte, f.Config().MaxCommandBytes+1)); !errors.Is(err,
+		cluster.ErrTooLarge) {
 		t.Errorf("too large: %v", err)
 	}
 	if _, err := f.WaitRead(context.Background()); err != nil {
@@ -52,11 +53,14 @@ func TestStatsCountProposalsAndElections(t *testing.T) {
 	if s.Applied-before.Applied != 3 || s.ProposedBytes-before.ProposedBytes != 9 || s.Refused != 0 || s.Unknown != 0 {
 		t.Errorf("proposals: %+v, before %+v", s, before)
 	}
-	const proposals, rounds, entries = "spike_raft_proposal_seconds", "spike_raft_read_round_seconds", "spike_raft_apply_seconds"
-	if counts := sampleCounts(t, f); counts[proposals]-countsBefore[proposals] != 3 || counts[rounds] <= countsBefore[rounds] || counts[entries] <= countsBefore[entries] {
+	const proposals, rounds, entries = "spike_raft_proposal_seconds", "spike_raft_read_round_seconds", "spike_raft_" +
+		"apply_seconds"
+	if counts := sampleCounts(t, f); counts[proposals]-countsBefore[proposals] != 3 ||
+		counts[rounds] <= countsBefore[rounds] || counts[entries] <= countsBefore[entries] {
 		t.Errorf("histograms: %v, before %v", counts, countsBefore)
 	}
-	if now := l.Stats(); now.Applied != there.Applied || now.Elections == 0 || now.LeaderChanges == 0 || s.LeaderChanges == 0 {
+	if now := l.Stats(); now.Applied != there.Applied || now.Elections == 0 || now.LeaderChanges == 0 ||
+		s.LeaderChanges == 0 {
 		t.Errorf("the leader: %+v, before %+v", now, there)
 	}
 	if err := l.TakeSnapshot(); err != nil {

@@ -98,7 +98,8 @@ func (n *Node) Status() Status {
 			s.CommitCommand = command
 		}
 	}
-	s.Lag = subtractOrZero(n.transport.LeaderCommit.Load(), max(s.CommitIndex, s.SnapshotIndex)) + subtractOrZero(s.CommitCommand, s.AppliedIndex)
+	s.Lag = subtractOrZero(n.transport.LeaderCommit.Load(), max(s.CommitIndex, s.SnapshotIndex)) +
+		subtractOrZero(s.CommitCommand, s.AppliedIndex)
 	if state == raft.Leader {
 		s.LastContact = 0
 	} else if t := r.LastContact(); !t.IsZero() {

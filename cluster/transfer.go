@@ -77,7 +77,8 @@ func (n *Node) pickTransferTarget(ctx context.Context, r *raft.Raft, candidates 
 	for _, s := range candidates {
 		go func() {
 			for ctx.Err() == nil {
-				if a, err := n.queryPeer(ctx, string(s.ID), readindex.QueryTerm); err == nil && a.Term == term && a.LastIndex >= last {
+				if a, err := n.queryPeer(ctx, string(s.ID), readindex.QueryTerm); err == nil && a.Term == term &&
+					a.LastIndex >= last {
 					found <- s
 					return
 				}

@@ -83,7 +83,11 @@ func (p *watchdogStats) sinceLastTick() time.Duration {
 
 func (n *Node) runWatchdog() {
 	t := n.cfg.Timing
-	w := &watchdog{n: n, tick: max(min(t.DiskTimeout, t.DiskStall, t.ProgressTimeout)/8, time.Millisecond), lastResponses: make(map[raft.ServerID]uint64)}
+	w := &watchdog{
+		n:             n,
+		tick:          max(min(t.DiskTimeout, t.DiskStall, t.ProgressTimeout)/8, time.Millisecond),
+		lastResponses: make(map[raft.ServerID]uint64),
+	}
 	ticker := time.NewTicker(w.tick)
 	defer ticker.Stop()
 	ticks := ticker.C
@@ -124,8 +128,10 @@ func (w *watchdog) checkDisk() error {
 	case ticks >= w.toTicks(n.cfg.Timing.DiskStall):
 		if !n.transport.Muted.Swap(true) {
 			n.watchdogStats.diskStalls.Add(1)
-			n.alarms.Raise(alarm.DiskStalls, fmt.Sprintf("a write to the Raft log takes longer than %v: check this peer's disk. If it was the leader, another peer takes over; it stops if the write takes %v",
-				n.cfg.Timing.DiskStall, n.cfg.Timing.DiskTimeout))
+			n.alarms.Raise(alarm.DiskStalls,
+				fmt.Sprintf("a write to the Raft log takes longer than %v: check this peer's disk. "+
+					"If it was the leader, another peer takes over; it stops if the write takes %v",
+					n.cfg.Timing.DiskStall, n.cfg.Timing.DiskTimeout))
 		}
 	default:
 		if n.transport.Muted.Swap(false) {
@@ -156,7 +162,8 @@ func (w *watchdog) checkProgress(r *raft.Raft) error {
 
 	calls, applied, commit := n.fsm.ApplySeq(), r.AppliedIndex(), r.CommitIndex()
 	if w.applyStall.observe(calls%2 == 1 || applied < commit && !installing, calls, applied, commit) >= bound {
-		return fmt.Errorf("%w: the state machine is stuck at index %d, the commit index is %d", ErrNoProgress, n.Applied(), commit)
+		return fmt.Errorf("%w: the state machine is stuck at index %d, the commit index is %d",
+			ErrNoProgress, n.Applied(), commit)
 	}
 
 	leads := r.State() == raft.Leader

@@ -117,9 +117,12 @@ func TestLeaderWhoseDiskHangsIsReplaced(t *testing.T) {
 	if err := <-lost; !errors.Is(err, cluster.ErrUnknownOutcome) {
 		t.Errorf("the proposer was told: %v", err)
 	}
-	eventually(t, "the old leader to follow", func() bool { return old.Status().State == cluster.StateFollower && old.Status().Leader != "" })
+	eventually(t, "the old leader to follow", func() bool {
+		return old.Status().State == cluster.StateFollower && old.Status().Leader != ""
+	})
 	c.Propose(old, "after")
-	if got := strings.Join(c.WaitInSync(), " "); strings.Contains(got, "lost") || !strings.Contains(got, "during") || !strings.Contains(got, "after") {
+	if got := strings.Join(c.WaitInSync(), " "); strings.Contains(got, "lost") || !strings.Contains(got, "during") ||
+		!strings.Contains(got, "after") {
 		t.Errorf("applied %s", got)
 	}
 	if bad := compareLogs(c); bad != "" {
@@ -131,10 +134,24 @@ func TestLeaderWhoseDiskHangsIsReplaced(t *testing.T) {
 // offerSnapshot sends a snapshot to a peer, as a leader does for a peer that lags.
 func offerSnapshot(l, to *cluster.Node) {
 	r := to.Raft()
-	req := &raft.InstallSnapshotRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(l.ID()), Addr: []byte(l.ID())},
-		SnapshotVersion: raft.SnapshotVersionMax, Term: r.CurrentTerm(), LastLogIndex: r.LastIndex() + 1000, LastLogTerm: r.CurrentTerm(),
-		Configuration: raft.EncodeConfiguration(r.GetConfiguration().Configuration()), ConfigurationIndex: 1}
-	to.Transport().Install(raft.RPC{Command: req, Reader: strings.NewReader(""), RespChan: make(chan raft.RPCResponse, 1)}, req)
+	req := &raft.InstallSnapshotRequest{
+		RPCHeader: raft.RPCHeader{
+			ProtocolVersion: raft.ProtocolVersionMax,
+			ID:              []byte(l.ID()),
+			Addr:            []byte(l.ID()),
+		},
+		SnapshotVersion:    raft.SnapshotVersionMax,
+		Term:               r.CurrentTerm(),
+		LastLogIndex:       r.LastIndex() + 1000,
+		LastLogTerm:        r.CurrentTerm(),
+		Configuration:      raft.EncodeConfiguration(r.GetConfiguration().Configuration()),
+		ConfigurationIndex: 1,
+	}
+	to.Transport().Install(raft.RPC{
+		Command:  req,
+		Reader:   strings.NewReader(""),
+		RespChan: make(chan raft.RPCResponse, 1),
+	}, req)
 }
 
 // The state machine does not return from an entry.

@@ -248,7 +248,12 @@ func (a *applier) reject(c *fsmpb.Command, code fsmpb.Code, reason string) *fsmp
 func (a *applier) currentSecret(t Token) *fsmpb.CurrentSecret {
 	r, _ := a.secrets.get(t)
 	s := r.message()
-	return &fsmpb.CurrentSecret{Revision: s.GetRevision(), NextVersion: NextVersion(s), CasRequired: s.GetCasRequired(), DeleteAfter: s.GetDeleteAfter()}
+	return &fsmpb.CurrentSecret{
+		Revision:    s.GetRevision(),
+		NextVersion: NextVersion(s),
+		CasRequired: s.GetCasRequired(),
+		DeleteAfter: s.GetDeleteAfter(),
+	}
 }
 
 func (a *applier) currentPolicy(cur *fsmpb.Current, token []byte) {

@@ -76,8 +76,13 @@ func BenchmarkApply(b *testing.B) {
 			var entry [][]byte
 			for range per {
 				tok := numbered(at)
-				entry = append(entry, encode(b, transaction(&fsmpb.Operation{Kind: fsmpb.Operation_PUT, Token: tok[:],
-					Version: version, ExpectedRevision: rev + at + 1, Value: bytes.Repeat([]byte{3}, 256)})))
+				entry = append(entry, encode(b, transaction(&fsmpb.Operation{
+					Kind:             fsmpb.Operation_PUT,
+					Token:            tok[:],
+					Version:          version,
+					ExpectedRevision: rev + at + 1,
+					Value:            bytes.Repeat([]byte{3}, 256),
+				})))
 				if at++; at == many {
 					at, rev, version = 0, rev+many, version+1
 				}
@@ -145,9 +150,9 @@ func BenchmarkSnapshot(b *testing.B) {
 	})
 }
 
-// TestSlowMemoryPerSecretIsBounded checks that a process with 100,000 secrets of 256 bytes fits into 200 MiB. Their live
-// memory must stay below half of that, because the garbage collector lets the heap double.
-// The size that state_limit_bytes bounds must be close to that live memory.
+// TestSlowMemoryPerSecretIsBounded checks that a process with 100,000 secrets of 256 bytes fits into 200 MiB. Their
+// live memory must stay below half of that, because the garbage collector lets the heap double. The size that
+// state_limit_bytes bounds must be close to that live memory.
 func TestSlowMemoryPerSecretIsBounded(t *testing.T) {
 	var before, after runtime.MemStats
 	runtime.GC()

@@ -16,15 +16,19 @@ import (
 func TestLastByteOfTheState(t *testing.T) {
 	t.Parallel()
 	from := after(t, put("z", 0, 1, strings.Repeat("x", 2000))).View()
-	before := []*fsmpb.Command{put("a", 0, 1, "x"), putPolicy("p", 0, "x"), putQuota("q", 0, 9, 9), anchor("n", 1), drill(1, ""),
-		begin(1, nil), commit(1), beginRestore(1, from), chunks(1, from, 1<<20)[0]}
+	before := []*fsmpb.Command{
+		put("a", 0, 1, "x"), putPolicy("p", 0, "x"), putQuota("q", 0, 9, 9), anchor("n", 1), drill(1, ""),
+		begin(1, nil), commit(1), beginRestore(1, from), chunks(1, from, 1<<20)[0],
+	}
 	finish := commitRestore(1, from, after(t, before...))
 	finish.GetCommitRestore().Keyring = replace(1, "sealed keyring", "second keyring", 2).GetReplaceKeyring()
 	for i, c := range []*fsmpb.Command{
 		put("b", 0, 1, "x"), put("a", 2, 2, "x"), configure("a", 2, &fsmpb.Operation{Custom: []byte("x")}), del("a", 2),
 		all(purge("a", 2), put("b", 0, 1, "x")), all(purge("a", 2), put("b", 0, 1, "xx")),
-		putPolicy("o", 0, "x"), putPolicy("p", 3, "xx"), putPolicy("p", 3, "y"), putQuota("r", 4, 1, 1), putQuota("q", 4, 1, 1),
-		reseal(resealed("a", 2, 1, "xx")), reseal(resealed("a", 2, 1, "y")), resealPolicy("p", 3, "xx"), resealPolicy("p", 3, "y"), finish,
+		putPolicy("o", 0, "x"), putPolicy("p", 3, "xx"), putPolicy("p", 3, "y"), putQuota("r", 4, 1, 1),
+		putQuota("q", 4, 1, 1),
+		reseal(resealed("a", 2, 1, "xx")), reseal(resealed("a", 2, 1, "y")), resealPolicy("p", 3, "xx"),
+		resealPolicy("p", 3, "y"), finish,
 	} {
 		free := after(t, before...)
 		was, _ := free.View().Size()
@@ -56,7 +60,8 @@ func TestLastByteOfAQuota(t *testing.T) {
 	if part := m.View().MaxQuotaUsage(); part != 1 {
 		t.Error(part)
 	}
-	if r := do(t, m, all(del("a", 3), put("c", 0, 1, "x"), in(2, put("b", 0, 1, "x")))); r.Code != fsmpb.Code_QUOTA_FULL || r.Operation != 3 {
+	if r := do(t, m, all(del("a", 3), put("c", 0, 1, "x"),
+		in(2, put("b", 0, 1, "x")))); r.Code != fsmpb.Code_QUOTA_FULL || r.Operation != 3 {
 		t.Error(r)
 	}
 	want(t, do(t, m, putQuota("q", 2, 1, 0)), fsmpb.Code_OK)
@@ -70,7 +75,10 @@ func TestSizeOfChunks(t *testing.T) {
 	secrets := after(t, put("a", 0, 1, "x"), put("b", 0, 1, "x"), put("c", 0, 1, "x"), put("d", 0, 1, "x"))
 	policies := after(t, putPolicy("a", 0, "x"), putPolicy("b", 0, "x"), putPolicy("c", 0, "x"), putPolicy("d", 0, "x"))
 	policy, _ := policies.View().Policy(fsm.Token(token("a")))
-	for v, one := range map[*fsm.View]int{secrets.View(): proto.Size(secret(secrets, "a")) + 8, policies.View(): proto.Size(policy) + 8} {
+	for v, one := range map[*fsm.View]int{
+		secrets.View():  proto.Size(secret(secrets, "a")) + 8,
+		policies.View(): proto.Size(policy) + 8,
+	} {
 		for size, n := range map[int]int{1: 4, 2*one - 1: 4, 2 * one: 2, 4*one - 1: 2, 4 * one: 1} {
 			if got := len(chunks(1, v, size)); got != n {
 				t.Errorf("%d chunks of %d bytes, want %d", got, size, n)
@@ -92,16 +100,21 @@ func TestSizeOfChunks(t *testing.T) {
 // A snapshot cannot hold more than commands can store.
 func TestSnapshotsBeyondTheLimits(t *testing.T) {
 	t.Parallel()
-	good := snapshot(t, after(t, with(1, 1, put("a", 0, 1, "x")), with(2, 1, putQuota("q", 0, 1, 1)), putQuota("r", 3, 1, 1)).View())
+	good := snapshot(t,
+		after(t, with(1, 1, put("a", 0, 1, "x")), with(2, 1, putQuota("q", 0, 1, 1)), putQuota("r", 3, 1, 1)).View())
 	type recs = []*fsmpb.SnapshotRecord
 	for why, forge := range map[string]func(*fsmpb.SnapshotHeader, *recs){
 		"quotas out of order": func(h *fsmpb.SnapshotHeader, _ *recs) { h.Quotas[1].Token = h.Quotas[0].Token },
 		"too many quotas, or a wrong revision": func(h *fsmpb.SnapshotHeader, _ *recs) {
 			h.Quotas = slices.Repeat(h.Quotas[:1], fsm.MaxQuotas+1)
 		},
-		"more write-id results than the settings allow": func(h *fsmpb.SnapshotHeader, _ *recs) { h.Settings.WindowEntries = 1 },
-		"write-id results out of order":                 func(h *fsmpb.SnapshotHeader, _ *recs) { h.WindowFloor = 3 },
-		"bad identity or settings in the header":        func(h *fsmpb.SnapshotHeader, _ *recs) { h.Revision, h.SettingsRevision = 0, 0 },
+		"more write-id results than the settings allow": func(h *fsmpb.SnapshotHeader, _ *recs) {
+			h.Settings.WindowEntries = 1
+		},
+		"write-id results out of order": func(h *fsmpb.SnapshotHeader, _ *recs) { h.WindowFloor = 3 },
+		"bad identity or settings in the header": func(h *fsmpb.SnapshotHeader, _ *recs) {
+			h.Revision, h.SettingsRevision = 0, 0
+		},
 		"too many versions": func(_ *fsmpb.SnapshotHeader, r *recs) {
 			*r = (*r)[:2]
 			for _, n := range numbers(fsm.MaxVersions + 1) {

@@ -12,7 +12,10 @@ type changeSet struct {
 }
 
 func newChangeSet() changeSet {
-	return changeSet{secrets: changeList[fsmpb.Secret]{indexByToken: map[Token]int{}}, policies: changeList[fsmpb.Policy]{indexByToken: map[Token]int{}}}
+	return changeSet{
+		secrets:  changeList[fsmpb.Secret]{indexByToken: map[Token]int{}},
+		policies: changeList[fsmpb.Policy]{indexByToken: map[Token]int{}},
+	}
 }
 
 // begin prepares for an entry with that many commands. Most commands change one secret.

@@ -15,7 +15,14 @@ import (
 // BeginRestore returns the command that announces the secrets and policies of v.
 func (v *View) BeginRestore(id, request [16]byte) *fsmpb.BeginRestore {
 	data := v.dataHash.bytes()
-	b := &fsmpb.BeginRestore{Id: id[:], Request: request[:], DataHash: data[:], Secrets: uint64(v.secrets.len()), Policies: uint64(v.policies.len()), Revision: v.revision}
+	b := &fsmpb.BeginRestore{
+		Id:       id[:],
+		Request:  request[:],
+		DataHash: data[:],
+		Secrets:  uint64(v.secrets.len()),
+		Policies: uint64(v.policies.len()),
+		Revision: v.revision,
+	}
 	v.secrets.scan(func(r *secretRecord) bool {
 		b.Versions += uint64(len(r.pb.Versions))
 		return true
@@ -121,8 +128,13 @@ func (v *View) Staged() (s StagedRestore, ok bool) {
 		return s, false
 	}
 	a := v.staging.begun
-	return StagedRestore{ID: [16]byte(a.Id), Next: v.staging.next, Records: uint64(v.staging.secrets.len() + v.staging.policies.len()),
-		Expected: a.Secrets + a.Policies, Bytes: v.staging.size}, true
+	return StagedRestore{
+		ID:       [16]byte(a.Id),
+		Next:     v.staging.next,
+		Records:  uint64(v.staging.secrets.len() + v.staging.policies.len()),
+		Expected: a.Secrets + a.Policies,
+		Bytes:    v.staging.size,
+	}, true
 }
 
 // Restored returns the last restore that was committed, or nil.
@@ -167,7 +179,8 @@ func (v *View) diff(to *View) (secrets, policies ChangedTokens, newest int64) {
 	})
 	policies = diffTrees(v.policies, to.policies, func(a, b *policyRecord) bool {
 		newest = max(newest, a.pb.Updated)
-		return b == nil || a.pb.Revision == b.pb.Revision && a.pb.Created == b.pb.Created && a.pb.Updated == b.pb.Updated
+		return b == nil || a.pb.Revision == b.pb.Revision && a.pb.Created == b.pb.Created &&
+			a.pb.Updated == b.pb.Updated
 	})
 	return secrets, policies, newest
 }

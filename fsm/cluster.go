@@ -98,8 +98,16 @@ func (a *applier) raiseLevel(r *fsmpb.RaiseLevel) *fsmpb.Result {
 // updateSealState replaces the state of the seal with a changed copy.
 func (a *applier) updateSealState(change func(*fsmpb.SealState)) *fsmpb.Result {
 	old := a.seal
-	n := &fsmpb.SealState{Sealed: old.Sealed, Generation: old.Generation, Committed: old.Committed,
-		Pending: old.Pending, Keyring: old.Keyring, Epochs: old.Epochs, RecoveryIndex: old.RecoveryIndex, RecoveryTime: old.RecoveryTime}
+	n := &fsmpb.SealState{
+		Sealed:        old.Sealed,
+		Generation:    old.Generation,
+		Committed:     old.Committed,
+		Pending:       old.Pending,
+		Keyring:       old.Keyring,
+		Epochs:        old.Epochs,
+		RecoveryIndex: old.RecoveryIndex,
+		RecoveryTime:  old.RecoveryTime,
+	}
 	change(n)
 	a.size += sealSize(n) - sealSize(old)
 	a.seal = n
@@ -173,8 +181,15 @@ func (a *applier) recordRecovery(p *fsmpb.RecordRecovery, now int64) *fsmpb.Resu
 // anchorAudit records the head of a peer's audit chain. It works while the cluster is sealed and
 // when the state is full, because peers without anchors cannot audit, and so cannot answer.
 func (a *applier) anchorAudit(p *fsmpb.AnchorAudit, now int64) *fsmpb.Result {
-	n := &fsmpb.Anchor{Peer: p.Peer, Count: p.Count, Head: p.Head, File: p.File,
-		FirstCount: p.FirstCount, Index: a.index, Time: now}
+	n := &fsmpb.Anchor{
+		Peer:       p.Peer,
+		Count:      p.Count,
+		Head:       p.Head,
+		File:       p.File,
+		FirstCount: p.FirstCount,
+		Index:      a.index,
+		Time:       now,
+	}
 	old, exists := a.anchors.Get(n)
 	switch {
 	case exists && p.Count <= old.Count:

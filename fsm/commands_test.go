@@ -43,8 +43,12 @@ func TestRejections(t *testing.T) {
 		command *fsmpb.Command
 		code    fsmpb.Code
 	}{
-		{"found another id", &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: shareID(9), Incarnation: 1}}}, fsmpb.Code_CONFLICT},
-		{"found another incarnation", &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: clusterID, Incarnation: 2}}}, fsmpb.Code_CONFLICT},
+		{"found another id", &fsmpb.Command{
+			Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: shareID(9), Incarnation: 1}},
+		}, fsmpb.Code_CONFLICT},
+		{"found another incarnation", &fsmpb.Command{
+			Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: clusterID, Incarnation: 2}},
+		}, fsmpb.Code_CONFLICT},
 		{"put what must not exist", put("a", 0, 3, "x"), fsmpb.Code_CONFLICT},
 		{"put what must exist", put("b", 5, 1, "x"), fsmpb.Code_CONFLICT},
 		{"put on an older revision", put("a", a-1, 3, "x"), fsmpb.Code_CONFLICT},
@@ -74,7 +78,10 @@ func TestRejections(t *testing.T) {
 		{"settings on an older revision", putSettings(0, nil), fsmpb.Code_CONFLICT},
 		{"basis: policies", basis(&fsmpb.Basis{PolicyRevision: &one}, put("a", a, 3, "x")), fsmpb.Code_BASIS_MOVED},
 		{"basis: seal", basis(&fsmpb.Basis{SealGeneration: &one}, put("a", a, 3, "x")), fsmpb.Code_BASIS_MOVED},
-		{"basis: key epoch", basis(&fsmpb.Basis{DataEpoch: []byte("old")}, put("a", a, 3, "x")), fsmpb.Code_BASIS_MOVED},
+		{
+			"basis: key epoch", basis(&fsmpb.Basis{DataEpoch: []byte("old")}, put("a", a, 3, "x")),
+			fsmpb.Code_BASIS_MOVED,
+		},
 		{"basis: no key epoch", basis(&fsmpb.Basis{DataEpoch: []byte{}}, put("a", a, 3, "x")), fsmpb.Code_BASIS_MOVED},
 		{"write id reused", func() *fsmpb.Command {
 			c := with(7, 1, put("a", a, 3, "x"))
@@ -99,7 +106,8 @@ func TestRejections(t *testing.T) {
 			t.Errorf("%s: something changed", c.name)
 		}
 		cur := r.Current
-		if cur == nil || cur.PolicyRevision != p || cur.SealGeneration != 0 || !bytes.Equal(cur.DataEpoch, []byte{1, 1}) ||
+		if cur == nil || cur.PolicyRevision != p || cur.SealGeneration != 0 ||
+			!bytes.Equal(cur.DataEpoch, []byte{1, 1}) ||
 			!bytes.Equal(cur.CommittedSet, shareID(1)) || !bytes.Equal(cur.ClusterId, clusterID) {
 			t.Fatalf("%s: current %v", c.name, cur)
 		}
@@ -126,8 +134,11 @@ func TestCommandsAreRejectedBeforeBootstrap(t *testing.T) {
 	if m.View().IsBootstrapped() || m.View().Seal() == nil || m.View().Settings() == nil {
 		t.Fatal("not an empty view")
 	}
-	for _, c := range []*fsmpb.Command{put("a", 0, 1, "x"), del("a", 0), undel("a", 0), destroy("a", 0, 1), purge("a", 0),
-		putPolicy("p", 0, "x"), delPolicy("p", 0), begin(1, nil), commit(1), setSeal(true, 0), anchor("n", 1), putSettings(0, nil)} {
+	for _, c := range []*fsmpb.Command{
+		put("a", 0, 1, "x"), del("a", 0), undel("a", 0), destroy("a", 0, 1), purge("a", 0),
+		putPolicy("p", 0, "x"), delPolicy("p", 0), begin(1, nil), commit(1), setSeal(true, 0), anchor("n",
+			1), putSettings(0, nil),
+	} {
 		want(t, do(t, m, c), fsmpb.Code_NOT_FOUNDED)
 	}
 	want(t, do(t, m, found(nil)), fsmpb.Code_OK)
@@ -150,8 +161,10 @@ func TestSealedByOperator(t *testing.T) {
 	t.Parallel()
 	m, a, gone, p := ready(t)
 	want(t, do(t, m, setSeal(true, 0)), fsmpb.Code_OK)
-	for _, c := range []*fsmpb.Command{put("a", a, 3, "x"), del("a", a), undel("gone", gone), destroy("a", a, 1),
-		purge("a", a), putPolicy("p", p, "x"), delPolicy("p", p)} {
+	for _, c := range []*fsmpb.Command{
+		put("a", a, 3, "x"), del("a", a), undel("gone", gone), destroy("a", a, 1),
+		purge("a", a), putPolicy("p", p, "x"), delPolicy("p", p),
+	} {
 		r := do(t, m, c)
 		want(t, r, fsmpb.Code_SEALED)
 		if !r.Current.Sealed || r.Current.SealGeneration != 1 {
@@ -159,8 +172,10 @@ func TestSealedByOperator(t *testing.T) {
 		}
 	}
 	// Commands that keep the cluster alive, or unseal it, still work.
-	for _, c := range []*fsmpb.Command{anchor("nexus-1", 11), begin(2, shareID(1)), commit(2),
-		putSettings(m.View().SettingsRevision(), nil), setSeal(false, 1), put("a", a, 3, "x")} {
+	for _, c := range []*fsmpb.Command{
+		anchor("nexus-1", 11), begin(2, shareID(1)), commit(2),
+		putSettings(m.View().SettingsRevision(), nil), setSeal(false, 1), put("a", a, 3, "x"),
+	} {
 		want(t, do(t, m, c), fsmpb.Code_OK)
 	}
 	if s := m.View().Seal(); s.Sealed || s.Generation != 2 {
@@ -183,7 +198,8 @@ func TestShareSets(t *testing.T) {
 	}
 	want(t, do(t, m, begin(3, shareID(2))), fsmpb.Code_OK) // rekey
 	s := m.View().Seal()
-	if !bytes.Equal(s.Committed.Id, shareID(2)) || !bytes.Equal(s.Pending.Id, shareID(3)) || string(s.Keyring) != "sealed keyring" {
+	if !bytes.Equal(s.Committed.Id, shareID(2)) || !bytes.Equal(s.Pending.Id, shareID(3)) ||
+		string(s.Keyring) != "sealed keyring" {
 		t.Fatal(s)
 	}
 	want(t, do(t, m, commit(3)), fsmpb.Code_OK)
@@ -335,69 +351,110 @@ func TestMalformedCommandsAreInvalid(t *testing.T) {
 		"token":              secretWith(func(p *fsmpb.Operation) { p.Token = p.Token[:31] }),
 		"key id":             secretWith(func(p *fsmpb.Operation) { p.PathKeyId = make([]byte, fsm.MaxKeyIDBytes+1) }),
 		"name":               secretWith(func(p *fsmpb.Operation) { p.Name = make([]byte, fsm.MaxNameBytes+1) }),
-		"no name":            encode(t, transaction(&fsmpb.Operation{Kind: fsmpb.Operation_PUT, Token: token("new"), Version: 1, Value: []byte{1}})),
-		"value":              secretWith(func(p *fsmpb.Operation) { p.Value = nil }),
-		"version":            secretWith(func(p *fsmpb.Operation) { p.Version = 0 }),
-		"settings in a put":  secretWith(func(p *fsmpb.Operation) { p.MaxVersions = 1 }),
-		"expiry":             secretWith(func(p *fsmpb.Operation) { p.Expires = -1 }),
-		"max versions":       encode(t, configure("a", a, &fsmpb.Operation{MaxVersions: fsm.MaxVersions + 1})),
-		"custom metadata":    encode(t, configure("a", a, &fsmpb.Operation{Custom: make([]byte, fsm.MaxCustomMetadataBytes+1)})),
+		"no name": encode(t, transaction(&fsmpb.Operation{
+			Kind:    fsmpb.Operation_PUT,
+			Token:   token("new"),
+			Version: 1,
+			Value:   []byte{1},
+		})),
+		"value":             secretWith(func(p *fsmpb.Operation) { p.Value = nil }),
+		"version":           secretWith(func(p *fsmpb.Operation) { p.Version = 0 }),
+		"settings in a put": secretWith(func(p *fsmpb.Operation) { p.MaxVersions = 1 }),
+		"expiry":            secretWith(func(p *fsmpb.Operation) { p.Expires = -1 }),
+		"max versions":      encode(t, configure("a", a, &fsmpb.Operation{MaxVersions: fsm.MaxVersions + 1})),
+		"custom metadata": encode(t,
+			configure("a", a, &fsmpb.Operation{Custom: make([]byte, fsm.MaxCustomMetadataBytes+1)})),
 		"delete after":       encode(t, configure("a", a, &fsmpb.Operation{DeleteAfter: fsm.MaxDeleteAfter + 1})),
 		"value to configure": encode(t, configure("a", a, &fsmpb.Operation{Value: []byte("x")})),
-		"nothing to name":    encode(t, transaction(&fsmpb.Operation{Kind: fsmpb.Operation_CONFIGURE, Token: token("new")})),
-		"versions to put":    secretWith(func(p *fsmpb.Operation) { p.Versions = []uint64{1} }),
-		"value to delete":    secretWith(func(p *fsmpb.Operation) { p.Kind = fsmpb.Operation_DELETE }),
-		"versions to purge":  encode(t, single(fsmpb.Operation_PURGE, "a", a, 1)),
-		"no kind":            encode(t, single(0, "a", a)),
-		"newer kind":         encode(t, single(99, "a", a)),
-		"versions":           encode(t, del("a", a, make([]uint64, fsm.MaxVersions+1)...)),
-		"long versions":      encode(t, del("a", a, make([]uint64, 1<<19)...)),
-		"policy body":        encode(t, putPolicy("q", 0, strings.Repeat("x", fsm.MaxPolicyBody+1))),
-		"no policy body":     encode(t, putPolicy("q", 0, "")),
-		"policy token":       encode(t, &fsmpb.Command{Op: &fsmpb.Command_DeletePolicy{DeletePolicy: &fsmpb.DeletePolicy{}}}),
-		"write id":           edit(func(c *fsmpb.Command) { c.WriteId = &fsmpb.WriteID{Id: make([]byte, 15)} }),
-		"write id request":   edit(func(c *fsmpb.Command) { c.WriteId = &fsmpb.WriteID{Id: make([]byte, 16), Request: make([]byte, 33)} }),
-		"write id's future":  edit(func(c *fsmpb.Command) { c.WriteId = &fsmpb.WriteID{Id: make([]byte, 16), Index: 1 << 40} }),
-		"data epoch":         edit(func(c *fsmpb.Command) { c.Basis = &fsmpb.Basis{DataEpoch: make([]byte, fsm.MaxKeyIDBytes+1)} }),
-		"cluster id":         encode(t, &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: make([]byte, 16), Incarnation: 1}}}),
-		"share set id":       set(func(s *fsmpb.ShareSet) { s.Id = make([]byte, 16) }),
-		"threshold":          set(func(s *fsmpb.ShareSet) { s.Threshold = 4 }),
-		"no threshold":       set(func(s *fsmpb.ShareSet) { s.Threshold = 0 }),
-		"fingerprints":       set(func(s *fsmpb.ShareSet) { s.Fingerprints = s.Fingerprints[1:] }),
-		"fingerprint":        set(func(s *fsmpb.ShareSet) { s.Fingerprints[1] = nil }),
-		"keepers":            set(func(s *fsmpb.ShareSet) { s.Keepers = nil }),
-		"keeper":             set(func(s *fsmpb.ShareSet) { s.Keepers[0] = strings.Repeat("k", 256) }),
-		"shares":             set(func(s *fsmpb.ShareSet) { s.Shares = 1 << 30 }),
-		"keyring":            commits(func(c *fsmpb.CommitShareSet) { c.Keyring = make([]byte, fsm.MaxKeyringBytes+1) }),
-		"no keyring":         commits(func(c *fsmpb.CommitShareSet) { c.Keyring = nil }),
-		"epochs":             commits(func(c *fsmpb.CommitShareSet) { c.Epochs = make([]*fsmpb.Epoch, fsm.MaxEpochs+1) }),
-		"epoch twice":        commits(func(c *fsmpb.CommitShareSet) { c.Epochs = append(c.Epochs, c.Epochs[0]) }),
-		"epoch":              commits(func(c *fsmpb.CommitShareSet) { c.Epochs[0].Purpose = "" }),
-		"keyring's set":      encode(t, edited(replace(1, "k", "l", 2), func(c *fsmpb.Command) { c.GetReplaceKeyring().Committed = nil })),
-		"replaced keyring":   encode(t, edited(replace(1, "k", "l", 2), func(c *fsmpb.Command) { c.GetReplaceKeyring().Replaces = nil })),
-		"new keyring":        encode(t, replace(1, "k", "", 2)),
-		"new epochs":         encode(t, edited(replace(1, "k", "l", 2), func(c *fsmpb.Command) { c.GetReplaceKeyring().Epochs[0].Id = nil })),
-		"reseal nothing":     encode(t, reseal()),
-		"reseal too much":    encode(t, reseal(slices.Repeat([]*fsmpb.ResealedVersion{resealed("a", a, 1, "x")}, fsm.MaxResealRecords+1)...)),
+		"nothing to name": encode(t,
+			transaction(&fsmpb.Operation{Kind: fsmpb.Operation_CONFIGURE, Token: token("new")})),
+		"versions to put":   secretWith(func(p *fsmpb.Operation) { p.Versions = []uint64{1} }),
+		"value to delete":   secretWith(func(p *fsmpb.Operation) { p.Kind = fsmpb.Operation_DELETE }),
+		"versions to purge": encode(t, single(fsmpb.Operation_PURGE, "a", a, 1)),
+		"no kind":           encode(t, single(0, "a", a)),
+		"newer kind":        encode(t, single(99, "a", a)),
+		"versions":          encode(t, del("a", a, make([]uint64, fsm.MaxVersions+1)...)),
+		"long versions":     encode(t, del("a", a, make([]uint64, 1<<19)...)),
+		"policy body":       encode(t, putPolicy("q", 0, strings.Repeat("x", fsm.MaxPolicyBody+1))),
+		"no policy body":    encode(t, putPolicy("q", 0, "")),
+		"policy token": encode(t, &fsmpb.Command{
+			Op: &fsmpb.Command_DeletePolicy{DeletePolicy: &fsmpb.DeletePolicy{}},
+		}),
+		"write id": edit(func(c *fsmpb.Command) { c.WriteId = &fsmpb.WriteID{Id: make([]byte, 15)} }),
+		"write id request": edit(func(c *fsmpb.Command) {
+			c.WriteId = &fsmpb.WriteID{Id: make([]byte, 16), Request: make([]byte, 33)}
+		}),
+		"write id's future": edit(func(c *fsmpb.Command) {
+			c.WriteId = &fsmpb.WriteID{Id: make([]byte, 16), Index: 1 << 40}
+		}),
+		"data epoch": edit(func(c *fsmpb.Command) {
+			c.Basis = &fsmpb.Basis{DataEpoch: make([]byte, fsm.MaxKeyIDBytes+1)}
+		}),
+		"cluster id": encode(t, &fsmpb.Command{
+			Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: make([]byte, 16), Incarnation: 1}},
+		}),
+		"share set id": set(func(s *fsmpb.ShareSet) { s.Id = make([]byte, 16) }),
+		"threshold":    set(func(s *fsmpb.ShareSet) { s.Threshold = 4 }),
+		"no threshold": set(func(s *fsmpb.ShareSet) { s.Threshold = 0 }),
+		"fingerprints": set(func(s *fsmpb.ShareSet) { s.Fingerprints = s.Fingerprints[1:] }),
+		"fingerprint":  set(func(s *fsmpb.ShareSet) { s.Fingerprints[1] = nil }),
+		"keepers":      set(func(s *fsmpb.ShareSet) { s.Keepers = nil }),
+		"keeper":       set(func(s *fsmpb.ShareSet) { s.Keepers[0] = strings.Repeat("k", 256) }),
+		"shares":       set(func(s *fsmpb.ShareSet) { s.Shares = 1 << 30 }),
+		"keyring": commits(func(c *fsmpb.CommitShareSet) {
+			c.Keyring = make([]byte, fsm.MaxKeyringBytes+1)
+		}),
+		"no keyring": commits(func(c *fsmpb.CommitShareSet) { c.Keyring = nil }),
+		"epochs": commits(func(c *fsmpb.CommitShareSet) {
+			c.Epochs = make([]*fsmpb.Epoch, fsm.MaxEpochs+1)
+		}),
+		"epoch twice": commits(func(c *fsmpb.CommitShareSet) { c.Epochs = append(c.Epochs, c.Epochs[0]) }),
+		"epoch":       commits(func(c *fsmpb.CommitShareSet) { c.Epochs[0].Purpose = "" }),
+		"keyring's set": encode(t, edited(replace(1, "k", "l", 2), func(c *fsmpb.Command) {
+			c.GetReplaceKeyring().Committed = nil
+		})),
+		"replaced keyring": encode(t, edited(replace(1, "k", "l", 2), func(c *fsmpb.Command) {
+			c.GetReplaceKeyring().Replaces = nil
+		})),
+		"new keyring": encode(t, replace(1, "k", "", 2)),
+		"new epochs": encode(t, edited(replace(1, "k", "l", 2), func(c *fsmpb.Command) {
+			c.GetReplaceKeyring().Epochs[0].Id = nil
+		})),
+		"reseal nothing": encode(t, reseal()),
+		"reseal too much": encode(t,
+			reseal(slices.Repeat([]*fsmpb.ResealedVersion{resealed("a", a, 1, "x")}, fsm.MaxResealRecords+1)...)),
 		"reseal nameless":    encode(t, reseal(&fsmpb.ResealedVersion{Revision: a, Version: 1, Value: []byte("x")})),
 		"reseal no value":    encode(t, reseal(resealed("a", a, 1, ""))),
 		"reseal any":         encode(t, reseal(resealed("a", 0, 1, "x"))),
 		"reseal no body":     encode(t, resealPolicy("p", 1, "")),
 		"reseal any policy":  encode(t, resealPolicy("p", 0, "x")),
 		"reseal long policy": encode(t, resealPolicy("p", 1, strings.Repeat("x", fsm.MaxPolicyBody+1))),
-		"abandon what":       encode(t, &fsmpb.Command{Op: &fsmpb.Command_AbandonShareSet{AbandonShareSet: &fsmpb.AbandonShareSet{}}}),
-		"peer":               encode(t, anchor("", 5)),
-		"count":              encode(t, anchor("n", 0)),
-		"settings":           encode(t, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{MaxVersions: 1001})),
-		"window":             encode(t, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{WindowBytes: 1})),
-		"secret limit":       encode(t, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{SecretLimitBytes: 1 << 40})),
-		"quota name":         encode(t, edited(putQuota("q", 0, 1, 1), func(c *fsmpb.Command) { c.GetPutQuota().Name = make([]byte, fsm.MaxNameBytes+1) })),
-		"no quota name":      encode(t, edited(putQuota("q", 0, 1, 1), func(c *fsmpb.Command) { c.GetPutQuota().Name = nil })),
-		"no quota":           encode(t, putQuota("q", 0, 0, 0)),
-		"restore id":         encode(t, edited(beginRestore(1, m.View()), func(c *fsmpb.Command) { c.GetBeginRestore().Id = make([]byte, 15) })),
-		"restore request":    encode(t, edited(beginRestore(1, m.View()), func(c *fsmpb.Command) { c.GetBeginRestore().Request = nil })),
-		"restore hash":       encode(t, edited(beginRestore(1, m.View()), func(c *fsmpb.Command) { c.GetBeginRestore().DataHash = nil })),
-		"not UTF-8":          bytes.Replace(encode(t, anchor("peer-x", 5)), []byte("peer-x"), []byte("peer-\xff"), 1),
+		"abandon what": encode(t, &fsmpb.Command{
+			Op: &fsmpb.Command_AbandonShareSet{AbandonShareSet: &fsmpb.AbandonShareSet{}},
+		}),
+		"peer":     encode(t, anchor("", 5)),
+		"count":    encode(t, anchor("n", 0)),
+		"settings": encode(t, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{MaxVersions: 1001})),
+		"window":   encode(t, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{WindowBytes: 1})),
+		"secret limit": encode(t,
+			putSettings(m.View().SettingsRevision(), &fsmpb.Settings{SecretLimitBytes: 1 << 40})),
+		"quota name": encode(t, edited(putQuota("q", 0, 1, 1), func(c *fsmpb.Command) {
+			c.GetPutQuota().Name = make([]byte, fsm.MaxNameBytes+1)
+		})),
+		"no quota name": encode(t, edited(putQuota("q", 0, 1, 1), func(c *fsmpb.Command) {
+			c.GetPutQuota().Name = nil
+		})),
+		"no quota": encode(t, putQuota("q", 0, 0, 0)),
+		"restore id": encode(t, edited(beginRestore(1, m.View()), func(c *fsmpb.Command) {
+			c.GetBeginRestore().Id = make([]byte, 15)
+		})),
+		"restore request": encode(t, edited(beginRestore(1, m.View()), func(c *fsmpb.Command) {
+			c.GetBeginRestore().Request = nil
+		})),
+		"restore hash": encode(t, edited(beginRestore(1, m.View()), func(c *fsmpb.Command) {
+			c.GetBeginRestore().DataHash = nil
+		})),
+		"not UTF-8": bytes.Replace(encode(t, anchor("peer-x", 5)), []byte("peer-x"), []byte("peer-\xff"), 1),
 	} {
 		_, all := m.View().Hashes()
 		r := apply(t, m, m.View().Index()+1, b)[0]

@@ -381,7 +381,8 @@ func checkOperation(o *fsmpb.Operation) string {
 	if o.Expires < 0 || o.Expires > 0 && o.Kind != fsmpb.Operation_PUT && o.Kind != fsmpb.Operation_UNDELETE {
 		return "an expiry must be positive and belong to a put or undelete"
 	}
-	if o.Kind != fsmpb.Operation_CONFIGURE && (o.MaxVersions != 0 || o.CasRequired || o.DeleteAfter != 0 || len(o.Custom) > 0) {
+	if o.Kind != fsmpb.Operation_CONFIGURE &&
+		(o.MaxVersions != 0 || o.CasRequired || o.DeleteAfter != 0 || len(o.Custom) > 0) {
 		return "only a configure operation may have settings"
 	}
 	if o.Kind == fsmpb.Operation_PUT || o.Kind == fsmpb.Operation_CONFIGURE {

@@ -15,8 +15,20 @@ import (
 
 // drill returns the command that records a drill. reason is empty for a successful one.
 func drill(id byte, reason string) *fsmpb.Command {
-	d := &fsmpb.Drill{Id: bytes.Repeat([]byte{id}, 16), Peer: "nexus-1", Reason: reason, Object: "v1/c1/1/snapshot/17-2", Incarnation: 1, Snapshot: 17, Last: 20,
-		Secrets: 2, Versions: 3, Policies: 1, Entries: 3, Milliseconds: 12}
+	d := &fsmpb.Drill{
+		Id:           bytes.Repeat([]byte{id}, 16),
+		Peer:         "nexus-1",
+		Reason:       reason,
+		Object:       "v1/c1/1/snapshot/17-2",
+		Incarnation:  1,
+		Snapshot:     17,
+		Last:         20,
+		Secrets:      2,
+		Versions:     3,
+		Policies:     1,
+		Entries:      3,
+		Milliseconds: 12,
+	}
 	if reason == "" {
 		d.DataHash = bytes.Repeat([]byte{id}, 32)
 	}
@@ -39,7 +51,8 @@ func TestDrillsAreKept(t *testing.T) {
 			if reason == "" {
 				good = last
 			}
-			if len(list) != min(i+1, fsm.MaxDrills) || last.Id[0] != byte(i+1) || last.Index != m.View().Index() || last.Time != int64(i) {
+			if len(list) != min(i+1, fsm.MaxDrills) || last.Id[0] != byte(i+1) || last.Index != m.View().Index() ||
+				last.Time != int64(i) {
 				t.Fatal(len(list), last)
 			}
 			if fsm.LastGoodDrill(list) != good || good != nil && !slices.Contains(list, good) {
@@ -76,7 +89,8 @@ func TestNewestSuccessStays(t *testing.T) {
 		want(t, do(t, m, drill(byte(i+1), reason)), fsmpb.Code_OK)
 	}
 	list := m.View().Drills()
-	if good := fsm.LastGoodDrill(list); good == nil || good.Id[0] != 26 || len(list) != fsm.MaxDrills || list[len(list)-1].Id[0] != 60 {
+	if good := fsm.LastGoodDrill(list); good == nil || good.Id[0] != 26 || len(list) != fsm.MaxDrills ||
+		list[len(list)-1].Id[0] != 60 {
 		t.Fatal(good, len(list))
 	}
 }
@@ -103,7 +117,11 @@ func TestDrillsAreChecked(t *testing.T) {
 			t.Errorf("%s: %v", name, r)
 		}
 	}
-	for _, care := range []*fsmpb.ArchiveCare{{SnapshotSeconds: fsm.MaxScheduleSeconds + 1}, {DrillSeconds: proto.Uint64(fsm.MaxScheduleSeconds + 1)}, {Weekly: fsm.MaxRetention + 1}} {
+	for _, care := range []*fsmpb.ArchiveCare{
+		{SnapshotSeconds: fsm.MaxScheduleSeconds + 1},
+		{DrillSeconds: proto.Uint64(fsm.MaxScheduleSeconds + 1)},
+		{Weekly: fsm.MaxRetention + 1},
+	} {
 		want(t, do(t, m, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{Archive: care})), fsmpb.Code_INVALID)
 	}
 	if d, a := m.View().Hashes(); d != data || a != all {

@@ -34,8 +34,10 @@ var snapshotRules string
 // edges are the small numbers, and the numbers around each limit, in ascending order.
 var edges = func() []uint64 {
 	list := append(numbers(34), 0, math.MaxUint64)
-	for _, n := range []uint64{64, 255, 256, 512, 1000, 1024, 1064, 4096, 4352, 64 << 10, 100_000,
-		1 << 20, 1 << 22, 16 << 20, 315360000, 1 << 30, 3153600000, 1 << 62, math.MaxInt64} {
+	for _, n := range []uint64{
+		64, 255, 256, 512, 1000, 1024, 1064, 4096, 4352, 64 << 10, 100_000,
+		1 << 20, 1 << 22, 16 << 20, 315360000, 1 << 30, 3153600000, 1 << 62, math.MaxInt64,
+	} {
 		list = append(list, n-1, n, n+1)
 	}
 	slices.Sort(list)
@@ -117,7 +119,9 @@ func (s *survey) list(name string, m protoreflect.Message, f protoreflect.FieldD
 }
 
 // scalar varies the value of a number, or the length of a text.
-func (s *survey) scalar(name string, f protoreflect.FieldDescriptor, was protoreflect.Value, set func(protoreflect.Value)) {
+func (s *survey) scalar(
+	name string, f protoreflect.FieldDescriptor, was protoreflect.Value, set func(protoreflect.Value),
+) {
 	var answers []string
 	over := func(valid, most uint64, value func(uint64) any) {
 		answers = s.ranges(valid, most, func(n uint64) { set(protoreflect.ValueOf(value(n))) })
@@ -348,7 +352,8 @@ func TestFieldsOfSnapshots(t *testing.T) {
 	try("version", after(t, a), 2)
 	try("destroyed", after(t, a, at(5, destroy("a", 2, 1))), 2)
 	try("no value", after(t, a, at(5, del("a", 2))), 1, "current", "oldest")
-	try("trimmed", after(t, configure("a", 0, &fsmpb.Operation{MaxVersions: 1}), put("a", 2, 1, "x"), put("a", 3, 2, "x")), 1, "oldest")
+	try("trimmed", after(t, configure("a", 0, &fsmpb.Operation{MaxVersions: 1}), put("a", 2, 1, "x"),
+		put("a", 3, 2, "x")), 1, "oldest")
 	try("policy", after(t, putPolicy("p", 0, "x"), putPolicy("q", 0, "x")), -2)
 	try("anchor", after(t, anchor("n", 5), anchor("n2", 5)), -2)
 	try("result", after(t, a, with(0, 1, setSeal(false, 0)), with(2, 1, del("a", 2))), -2)

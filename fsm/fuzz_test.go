@@ -17,9 +17,14 @@ import (
 // if the result is OK. The rest of the state also changes when it keeps a refusal under a write id.
 func FuzzApply(f *testing.F) {
 	m, a, gone, p := ready(f)
-	for _, c := range []*fsmpb.Command{found(nil), with(1, 2, put("a", a, 3, "x")), del("a", a, 1, 0), undel("gone", gone),
-		destroy("a", a, 1, 2), purge("a", a), with(1, 2, all(put("a", a, 3, "x"), put("new", 0, 1, "y"), del("gone", gone, 1))), all(destroy("a", a, 2), purge("gone", gone)), putPolicy("p", p, "x"), delPolicy("p", p), begin(2, shareID(1)), commit(2),
-		setSeal(true, 0), anchor("nexus-1", 11), putSettings(1, &fsmpb.Settings{WindowEntries: 1})} {
+	for _, c := range []*fsmpb.Command{
+		found(nil), with(1, 2, put("a", a, 3, "x")), del("a", a, 1, 0), undel("gone", gone),
+		destroy("a", a, 1, 2), purge("a", a), with(1, 2,
+			all(put("a", a, 3, "x"), put("new", 0, 1, "y"), del("gone", gone, 1))),
+		all(destroy("a", a, 2), purge("gone", gone)), putPolicy("p", p, "x"), delPolicy("p", p), begin(2, shareID(1)),
+		commit(2),
+		setSeal(true, 0), anchor("nexus-1", 11), putSettings(1, &fsmpb.Settings{WindowEntries: 1}),
+	} {
 		f.Add(encode(f, c))
 	}
 	twin := fsm.New(fsm.Options{})
@@ -27,18 +32,26 @@ func FuzzApply(f *testing.F) {
 		f.Fatal(err)
 	}
 	want(f, do(f, twin, drill(7, "")), fsmpb.Code_OK)
-	for _, c := range []*fsmpb.Command{replace(1, "sealed keyring", "x", 2), reseal(resealed("a", a, 1, "x"), resealed("a", a, 2, "y")), resealPolicy("p", p, "x"),
-		abandon(2), commitFor(2, 9), drill(8, "why"), drill(7, ""), putSettings(twin.View().SettingsRevision(), &fsmpb.Settings{Archive: &fsmpb.ArchiveCare{DrillSeconds: new(uint64), Daily: 7}})} {
+	for _, c := range []*fsmpb.Command{
+		replace(1, "sealed keyring", "x", 2), reseal(resealed("a", a, 1, "x"), resealed("a", a, 2, "y")),
+		resealPolicy("p", p, "x"),
+		abandon(2), commitFor(2, 9), drill(8, "why"), drill(7, ""), putSettings(twin.View().SettingsRevision(),
+			&fsmpb.Settings{Archive: &fsmpb.ArchiveCare{DrillSeconds: new(uint64), Daily: 7}}),
+	} {
 		f.Add(encode(f, c))
 	}
-	for _, c := range []*fsmpb.Command{with(1, 2, failedPlan("conflict")), putQuota("q", 0, 100, 2), deleteQuota("q"), assignQuota(0, "a"), recovery(1), raise(2),
-		configure("a", a, &fsmpb.Operation{MaxVersions: 1, DeleteAfter: 1, Custom: []byte("x")})} {
+	for _, c := range []*fsmpb.Command{
+		with(1, 2, failedPlan("conflict")), putQuota("q", 0, 100, 2), deleteQuota("q"), assignQuota(0, "a"),
+		recovery(1), raise(2),
+		configure("a", a, &fsmpb.Operation{MaxVersions: 1, DeleteAfter: 1, Custom: []byte("x")}),
+	} {
 		f.Add(encode(f, c))
 	}
 	from := archived(f).View()
 	staged := chunks(1, from, 1200)
 	want(f, do(f, twin, beginRestore(1, from)), fsmpb.Code_OK)
-	for _, c := range append(staged[:len(staged):len(staged)], beginRestore(2, from), commitRestore(1, from, twin), abandonRestore(1), abandonRestore(2)) {
+	for _, c := range append(staged[:len(staged):len(staged)], beginRestore(2, from), commitRestore(1, from, twin),
+		abandonRestore(1), abandonRestore(2)) {
 		f.Add(encode(f, c))
 	}
 	for _, c := range staged[:len(staged)-1] { // the fuzzer may find the last one

@@ -50,8 +50,13 @@ func story(t *testing.T) [][]step {
 	reused.WriteId.Request = []byte("another request")
 	list := [][]step{
 		one("nothing before founding", put("a", 0, 1, "one")),
-		one("found, with a window of three results", at(1000, found(&fsmpb.Settings{MaxVersions: 3, WindowEntries: 3,
-			SecretLimitBytes: 100, StateLimitBytes: 4096, IndexReads: true}))),
+		one("found, with a window of three results", at(1000, found(&fsmpb.Settings{
+			MaxVersions:      3,
+			WindowEntries:    3,
+			SecretLimitBytes: 100,
+			StateLimitBytes:  4096,
+			IndexReads:       true,
+		}))),
 		one("found again", found(nil)),
 		one("begin the first share set", begin(1, nil)),
 		one("a retry supersedes it", begin(2, nil)),
@@ -92,7 +97,8 @@ func story(t *testing.T) [][]step {
 		one("delete a policy", delPolicy("p", 2)),
 		one("settings", putSettings(1, &fsmpb.Settings{MaxVersions: 5, WindowEntries: 2})),
 		one("begin a rekey", begin(3, shareID(2))),
-		one("a transaction", with(5, 35, at(15000, all(put("t", 0, 1, "t"), put("a", 9, 5, "five"), put("u", 0, 1, "u"))))),
+		one("a transaction",
+			with(5, 35, at(15000, all(put("t", 0, 1, "t"), put("a", 9, 5, "five"), put("u", 0, 1, "u"))))),
 		one("a retry of it", with(5, 35, all(put("t", 0, 1, "t")))),
 		one("a transaction of which the second cannot be", all(put("t", 16, 2, "t"), put("u", 16, 2, "u"))),
 		one("delete, destroy and purge at once", at(16000, all(del("t", 16), destroy("u", 18, 1), purge("a", 17)))),
@@ -112,7 +118,8 @@ func story(t *testing.T) [][]step {
 		one("a secret of two versions", put("v", 0, 1, "one")),
 		one("the second", put("v", 24, 2, "two")),
 		one("reseal: one that moved, two that have not, a number that is none", at(17000, reseal(
-			resealed("v", 24, 1, "1"), resealed("v", 25, 1, "ONE"), resealed("v", 25, 2, "TWO"), resealed("v", 25, 3, "3")))),
+			resealed("v", 24, 1, "1"), resealed("v", 25, 1, "ONE"), resealed("v", 25, 2, "TWO"),
+			resealed("v", 25, 3, "3")))),
 		one("reseal under a previous epoch", func() *fsmpb.Command {
 			c := reseal(resealed("v", 25, 1, "uno"))
 			c.Basis = &fsmpb.Basis{DataEpoch: []byte{3, 1}}
@@ -136,8 +143,13 @@ func story(t *testing.T) [][]step {
 		one("a drill", at(18000, drill(1, ""))),
 		one("the same again", drill(1, "")),
 		one("one that failed", at(19000, drill(2, "a record does not open"))),
-		one("the care of archives", putSettings(15, &fsmpb.Settings{MaxVersions: 5, WindowEntries: 2, Archive: &fsmpb.ArchiveCare{
-			SnapshotSeconds: 1800, DrillSeconds: proto.Uint64(0), Hourly: 24, Daily: 7, Minimum: 3}})),
+		one("the care of archives", putSettings(15, &fsmpb.Settings{
+			MaxVersions:   5,
+			WindowEntries: 2,
+			Archive: &fsmpb.ArchiveCare{
+				SnapshotSeconds: 1800, DrillSeconds: proto.Uint64(0), Hourly: 24, Daily: 7, Minimum: 3,
+			},
+		})),
 		one("begin a restore", beginRestore(1, from)),
 		one("a chunk too early", staged[1]),
 		one("its first chunk", staged[0]),
@@ -150,19 +162,31 @@ func story(t *testing.T) [][]step {
 	}
 	before := proto.Clone(commitStaged).(*fsmpb.Command)
 	before.GetCommitRestore().Keyring.Replaces = make([]byte, 32)
-	list = append(list, one("commit with a keyring made of another", before), one("commit", commitStaged), one("the same again", commitStaged),
+	list = append(list, one("commit with a keyring made of another", before), one("commit", commitStaged),
+		one("the same again", commitStaged),
 		one("a write after it", put("new", 0, 1, "x")), one("begin another restore", beginRestore(2, from)))
 	for _, c := range other[:len(other)-1] {
 		list = append(list, one("a chunk of it", c))
 	}
 	expiring := put("soon", 0, 1, "x")
 	operation(expiring).Expires = 99000
-	return append(list, one("begin a third", beginRestore(3, from)), one("abandon the second", abandonRestore(2)), one("abandon the third", abandonRestore(3)),
-		one("begin the second again", beginRestore(2, from)), one("its first chunk", other[0]), one("its second", other[1]),
-		one("a refusal of what was made", with(5, 35, failedPlan("not_found"))), one("a refusal", with(6, 60, failedPlan("conflict"))), one("an attempt of it that comes late", with(6, 60, putPolicy("w", 0, "w"))),
-		one("settings of a secret that has no value", at(20000, configure("set", 0, &fsmpb.Operation{MaxVersions: 7, CasRequired: true, DeleteAfter: 3600, Custom: []byte("sealed metadata")}))),
+	return append(list, one("begin a third", beginRestore(3, from)), one("abandon the second", abandonRestore(2)),
+		one("abandon the third", abandonRestore(3)),
+		one("begin the second again", beginRestore(2, from)), one("its first chunk", other[0]),
+		one("its second", other[1]),
+		one("a refusal of what was made", with(5, 35, failedPlan("not_found"))),
+		one("a refusal", with(6, 60, failedPlan("conflict"))),
+		one("an attempt of it that comes late", with(6, 60, putPolicy("w", 0, "w"))),
+		one("settings of a secret that has no value",
+			at(20000, configure("set", 0, &fsmpb.Operation{
+				MaxVersions: 7,
+				CasRequired: true,
+				DeleteAfter: 3600,
+				Custom:      []byte("sealed metadata"),
+			}))),
 		one("a value that expires", at(21000, expiring)),
-		one("a quota", putQuota("tenant", 0, 0, 1)), one("secrets that were there", assignQuota(32, "new")), one("one secret too many", in(32, put("more", 0, 1, "x"))),
+		one("a quota", putQuota("tenant", 0, 0, 1)), one("secrets that were there", assignQuota(32, "new")),
+		one("one secret too many", in(32, put("more", 0, 1, "x"))),
 		one("another quota", putQuota("gone", 32, 1000, 0)), one("without it", deleteQuota("gone")))
 }
 
@@ -279,7 +303,8 @@ func TestLevels(t *testing.T) {
 
 	present := founded(t, nil)
 	var unknown *fsm.UnknownLevelError
-	if _, err := present.Apply(present.View().Index()+1, 1, [][]byte{encode(t, raise(newer))}); !errors.As(err, &unknown) || unknown.Known != fsm.Level {
+	if _, err := present.Apply(present.View().Index()+1, 1,
+		[][]byte{encode(t, raise(newer))}); !errors.As(err, &unknown) || unknown.Known != fsm.Level {
 		t.Error(err)
 	}
 	if err := fsm.New(fsm.Options{}).Restore(bytes.NewReader(taken)); !errors.As(err, &unknown) {

@@ -50,7 +50,8 @@ func setHashFromBytes(b [32]byte) (s setHash) {
 type stateHashes struct{ data, anchors, window, seal, settings, drills, quotas, staging setHash }
 
 func (s *stateHashes) total(counters setHash) setHash {
-	return s.data.plus(s.anchors).plus(s.window).plus(s.seal).plus(s.settings).plus(s.drills).plus(s.quotas).plus(s.staging).plus(counters)
+	return s.data.plus(s.anchors).plus(s.window).plus(s.seal).plus(s.settings).plus(s.drills).plus(s.quotas).
+		plus(s.staging).plus(counters)
 }
 
 // Kinds of hashed records. The golden log pins them and the rest of the encoding below. Changing

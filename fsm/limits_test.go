@@ -25,8 +25,10 @@ var crowded = sync.OnceValue(func() []byte {
 	m := founded(t, nil)
 	want(t, do(t, m, begin(1, nil)), fsmpb.Code_OK)
 	want(t, do(t, m, commit(1)), fsmpb.Code_OK)
-	entry := [][]byte{encode(t, put("deleted", 0, 1, "x")), encode(t, del("deleted", 2)),
-		encode(t, configure("wide", 0, &fsmpb.Operation{MaxVersions: fsm.MaxVersions}))}
+	entry := [][]byte{
+		encode(t, put("deleted", 0, 1, "x")), encode(t, del("deleted", 2)),
+		encode(t, configure("wide", 0, &fsmpb.Operation{MaxVersions: fsm.MaxVersions})),
+	}
 	revision := uint64(len(entry)) + 1 // the first revision is that of the settings
 	for i := range fsm.MaxOperations - 1 {
 		entry = append(entry, encode(t, put(fmt.Sprint("s", i), 0, 1, "x")))
@@ -35,7 +37,8 @@ var crowded = sync.OnceValue(func() []byte {
 		entry = append(entry, encode(t, put("wide", revision, v+1, "x")))
 		revision = uint64(len(entry)) + 1
 	}
-	entry = append(entry, encode(t, putPolicy("p", 0, "x")), encode(t, putQuota("q", m.View().QuotaRevision(), 1<<40, 1<<40)))
+	entry = append(entry, encode(t, putPolicy("p", 0, "x")),
+		encode(t, putQuota("q", m.View().QuotaRevision(), 1<<40, 1<<40)))
 	for _, r := range apply(t, m, m.View().Index()+1, entry...) {
 		want(t, r, fsmpb.Code_OK)
 	}
@@ -122,7 +125,10 @@ func (n near) bytes(limit int) []byte { return bytes.Repeat([]byte("b"), n(limit
 
 func (n near) epochs() (list []*fsmpb.Epoch) {
 	for i := range n(fsm.MaxEpochs) {
-		list = append(list, &fsmpb.Epoch{Purpose: fmt.Sprint("purpose ", i), Id: bytes.Repeat([]byte("i"), fsm.MaxKeyIDBytes)})
+		list = append(list, &fsmpb.Epoch{
+			Purpose: fmt.Sprint("purpose ", i),
+			Id:      bytes.Repeat([]byte("i"), fsm.MaxKeyIDBytes),
+		})
 	}
 	return list
 }
@@ -137,7 +143,10 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	},
 	"configure": func(n near, m *fsm.Machine) *fsmpb.Command {
 		return configure("wide", secret(m, "wide").GetRevision(), &fsmpb.Operation{
-			MaxVersions: uint32(n(fsm.MaxVersions)), DeleteAfter: uint64(n(fsm.MaxDeleteAfter)), Custom: n.bytes(fsm.MaxCustomMetadataBytes)})
+			MaxVersions: uint32(n(fsm.MaxVersions)),
+			DeleteAfter: uint64(n(fsm.MaxDeleteAfter)),
+			Custom:      n.bytes(fsm.MaxCustomMetadataBytes),
+		})
 	},
 	"put again": func(_ near, m *fsm.Machine) *fsmpb.Command {
 		s := secret(m, "wide")
@@ -174,7 +183,6 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 		return delPolicy("p", p.GetRevision())
 	},
 	"assign quota": func(n near, m *fsm.Machine) *fsmpb.Command {
-
 		var names []string
 		for i := range n(4096) {
 			names = append(names, fmt.Sprint("s", i))
@@ -185,18 +193,31 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 		return setSeal(n(1) == 1, m.View().Seal().GetGeneration())
 	},
 	"quota": func(n near, m *fsm.Machine) *fsmpb.Command {
-		c := putQuota(fmt.Sprint("new at ", m.View().Index()), m.View().QuotaRevision(), uint64(n(1<<62)), uint64(n(1<<62)))
+		c := putQuota(fmt.Sprint("new at ", m.View().Index()), m.View().QuotaRevision(), uint64(n(1<<62)),
+			uint64(n(1<<62)))
 		c.GetPutQuota().Name = n.bytes(fsm.MaxNameBytes)
 		return c
 	},
 	"settings": func(n near, m *fsm.Machine) *fsmpb.Command {
 		seconds := uint64(n(fsm.MaxScheduleSeconds))
-		return putSettings(m.View().SettingsRevision(), &fsmpb.Settings{MaxVersions: uint32(n(fsm.MaxVersions)), StateLimitBytes: uint64(n(1<<63 - 2)),
-			SecretLimitBytes: uint64(n(fsm.MaxSecretValue)), WindowEntries: uint64(n(fsm.MaxWindowEntries)), WindowBytes: uint64(n(1 << 30)),
-			Archive: &fsmpb.ArchiveCare{SnapshotSeconds: seconds, DrillSeconds: &seconds, Hourly: uint32(n(fsm.MaxRetention))}})
+		return putSettings(m.View().SettingsRevision(), &fsmpb.Settings{
+			MaxVersions:      uint32(n(fsm.MaxVersions)),
+			StateLimitBytes:  uint64(n(1<<63 - 2)),
+			SecretLimitBytes: uint64(n(fsm.MaxSecretValue)),
+			WindowEntries:    uint64(n(fsm.MaxWindowEntries)),
+			WindowBytes:      uint64(n(1 << 30)),
+			Archive: &fsmpb.ArchiveCare{
+				SnapshotSeconds: seconds,
+				DrillSeconds:    &seconds,
+				Hourly:          uint32(n(fsm.MaxRetention)),
+			},
+		})
 	},
 	"smallest window": func(n near, m *fsm.Machine) *fsmpb.Command {
-		return putSettings(m.View().SettingsRevision(), &fsmpb.Settings{WindowEntries: uint64(n(2)), WindowBytes: uint64(n(64 << 10))})
+		return putSettings(m.View().SettingsRevision(), &fsmpb.Settings{
+			WindowEntries: uint64(n(2)),
+			WindowBytes:   uint64(n(64 << 10)),
+		})
 	},
 	"share set": func(n near, m *fsm.Machine) *fsmpb.Command {
 		if id := m.View().Seal().GetPending().GetId(); id != nil {
@@ -227,15 +248,21 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	},
 	"drill": func(n near, m *fsm.Machine) *fsmpb.Command {
 		c := drill(byte(m.View().Index()), string(n.bytes(fsm.MaxDrillReason)))
-		c.GetRecordDrill().Drill.Object, c.GetRecordDrill().Drill.Peer = string(n.bytes(fsm.MaxDrillObject)), string(n.bytes(fsm.MaxPeerNameBytes))
+		c.GetRecordDrill().Drill.Object, c.GetRecordDrill().
+			Drill.Peer = string(n.bytes(fsm.MaxDrillObject)), string(n.bytes(fsm.MaxPeerNameBytes))
 		return c
 	},
 	"recovery": func(_ near, m *fsm.Machine) *fsmpb.Command {
-		return &fsmpb.Command{Op: &fsmpb.Command_RecordRecovery{RecordRecovery: &fsmpb.RecordRecovery{Committed: m.View().Seal().GetCommitted().GetId()}}}
+		return &fsmpb.Command{
+			Op: &fsmpb.Command_RecordRecovery{
+				RecordRecovery: &fsmpb.RecordRecovery{Committed: m.View().Seal().GetCommitted().GetId()},
+			},
+		}
 	},
 	"refusal": func(n near, _ *fsm.Machine) *fsmpb.Command {
 		return &fsmpb.Command{Op: &fsmpb.Command_RefuseWrite{RefuseWrite: &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{
-			Code: string(n.bytes(32)), Current: uint64(n(1<<63 - 2)), Operation: uint32(n(fsm.MaxOperations))}}}}
+			Code: string(n.bytes(32)), Current: uint64(n(1<<63 - 2)), Operation: uint32(n(fsm.MaxOperations)),
+		}}}}
 	},
 	"reseal": func(n near, m *fsm.Machine) *fsmpb.Command {
 		var list []*fsmpb.ResealedVersion
@@ -249,16 +276,34 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 		s, ok := m.View().Staged()
 		if !ok {
 			most := uint64(n(1<<63 - 2))
-			return &fsmpb.Command{Op: &fsmpb.Command_BeginRestore{BeginRestore: &fsmpb.BeginRestore{Id: id[:], Request: id[:], DataHash: token("data"),
-				Secrets: most, Versions: most, Policies: most, Revision: most}}}
+			return &fsmpb.Command{Op: &fsmpb.Command_BeginRestore{BeginRestore: &fsmpb.BeginRestore{
+				Id:       id[:],
+				Request:  id[:],
+				DataHash: token("data"),
+				Secrets:  most,
+				Versions: most,
+				Policies: most,
+				Revision: most,
+			}}}
 		}
 		versions := numbers(n(fsm.MaxVersions))
-		one := &fsmpb.Secret{Token: fmt.Appendf(nil, "%032d", s.Next), PathKeyId: n.bytes(fsm.MaxKeyIDBytes), Name: n.bytes(fsm.MaxNameBytes),
-			Revision: 1, Current: uint64(len(versions)), Oldest: 1, MaxVersions: fsm.MaxVersions}
+		one := &fsmpb.Secret{
+			Token:       fmt.Appendf(nil, "%032d", s.Next),
+			PathKeyId:   n.bytes(fsm.MaxKeyIDBytes),
+			Name:        n.bytes(fsm.MaxNameBytes),
+			Revision:    1,
+			Current:     uint64(len(versions)),
+			Oldest:      1,
+			MaxVersions: fsm.MaxVersions,
+		}
 		for _, v := range versions {
 			one.Versions = append(one.Versions, &fsmpb.Version{Version: v, Value: []byte("x")})
 		}
-		return &fsmpb.Command{Op: &fsmpb.Command_RestoreChunk{RestoreChunk: &fsmpb.RestoreChunk{Id: id[:], Sequence: s.Next, Secrets: []*fsmpb.Secret{one}}}}
+		return &fsmpb.Command{
+			Op: &fsmpb.Command_RestoreChunk{
+				RestoreChunk: &fsmpb.RestoreChunk{Id: id[:], Sequence: s.Next, Secrets: []*fsmpb.Secret{one}},
+			},
+		}
 	},
 }
 
@@ -272,7 +317,8 @@ func TestEveryLimitCanBeRestored(t *testing.T) {
 			c := with(id, 1, command(func(limit int) int { return limit }, m))
 			c.WriteId.Request = bytes.Repeat([]byte("r"), 32)
 			r := do(t, m, c)
-			if r.Code != fsmpb.Code_OK && r.Code != fsmpb.Code_REFUSED && (id == 0 || kind == "share set" || kind == "restore") {
+			if r.Code != fsmpb.Code_OK && r.Code != fsmpb.Code_REFUSED &&
+				(id == 0 || kind == "share set" || kind == "restore") {
 				t.Error(kind, r.Code, r.Reason)
 			}
 		}
@@ -332,11 +378,17 @@ func TestSlowWhatIsAppliedCanBeRestored(t *testing.T) {
 func TestLimitsAreUnchanged(t *testing.T) {
 	t.Parallel()
 	for name, l := range map[string][2]uint64{
-		"versions": {fsm.MaxVersions, 1000}, "name": {fsm.MaxNameBytes, 4352}, "key id": {fsm.MaxKeyIDBytes, 64}, "custom metadata": {fsm.MaxCustomMetadataBytes, 65536},
-		"delete after": {fsm.MaxDeleteAfter, 3153600000}, "policy": {fsm.MaxPolicyBody, 65536}, "keyring": {fsm.MaxKeyringBytes, 1048576}, "shares": {fsm.MaxShares, 255},
-		"peer": {fsm.MaxPeerNameBytes, 255}, "anchors": {fsm.MaxAnchors, 1024}, "epochs": {fsm.MaxEpochs, 64}, "value": {fsm.MaxSecretValue, 16777216},
-		"operations": {fsm.MaxOperations, 64}, "resealed": {fsm.MaxResealRecords, 1024}, "window": {fsm.MaxWindowEntries, 4194304}, "quotas": {fsm.MaxQuotas, 1024},
-		"assigned": {fsm.MaxAssignedSecrets, 4096}, "staged": {fsm.MaxChunkRecords, 8192}, "drills": {fsm.MaxDrills, 16}, "drill reason": {fsm.MaxDrillReason, 512}, "drill object": {fsm.MaxDrillObject, 256},
+		"versions": {fsm.MaxVersions, 1000}, "name": {fsm.MaxNameBytes, 4352}, "key id": {fsm.MaxKeyIDBytes, 64},
+		"custom metadata": {fsm.MaxCustomMetadataBytes, 65536},
+		"delete after":    {fsm.MaxDeleteAfter, 3153600000}, "policy": {fsm.MaxPolicyBody, 65536},
+		"keyring": {fsm.MaxKeyringBytes, 1048576}, "shares": {fsm.MaxShares, 255},
+		"peer": {fsm.MaxPeerNameBytes, 255}, "anchors": {fsm.MaxAnchors, 1024}, "epochs": {fsm.MaxEpochs, 64},
+		"value":      {fsm.MaxSecretValue, 16777216},
+		"operations": {fsm.MaxOperations, 64}, "resealed": {fsm.MaxResealRecords, 1024},
+		"window": {fsm.MaxWindowEntries, 4194304}, "quotas": {fsm.MaxQuotas, 1024},
+		"assigned": {fsm.MaxAssignedSecrets, 4096}, "staged": {fsm.MaxChunkRecords, 8192},
+		"drills": {fsm.MaxDrills, 16}, "drill reason": {fsm.MaxDrillReason, 512},
+		"drill object": {fsm.MaxDrillObject, 256},
 		"care seconds": {fsm.MaxScheduleSeconds, 315360000}, "retention": {fsm.MaxRetention, 100000},
 	} {
 		if l[0] != l[1] {
@@ -349,15 +401,24 @@ func TestLimitsAreUnchanged(t *testing.T) {
 // as malformed ones.
 func commandsOfEachKind(t tester, m *fsm.Machine) map[string]*fsmpb.Command {
 	list := map[string]*fsmpb.Command{
-		"found": found(&fsmpb.Settings{MaxVersions: 5}), "deleted policy": delPolicy("p", 1), "abandon": abandon(9), "begin": begin(9, shareID(1)), "commit": commit(9),
-		"seal for a set": setSealFor(true, 1, 1), "reseal policy": resealPolicy("p", 1, "x"), "delete quota": deleteQuota("q"),
-		"begin restore": beginRestore(1, m.View()), "commit restore": commitRestore(1, m.View(), m), "abandon restore": abandonRestore(1),
+		"found":           found(&fsmpb.Settings{MaxVersions: 5}),
+		"deleted policy":  delPolicy("p", 1),
+		"abandon":         abandon(9),
+		"begin":           begin(9, shareID(1)),
+		"commit":          commit(9),
+		"seal for a set":  setSealFor(true, 1, 1),
+		"reseal policy":   resealPolicy("p", 1, "x"),
+		"delete quota":    deleteQuota("q"),
+		"begin restore":   beginRestore(1, m.View()),
+		"commit restore":  commitRestore(1, m.View(), m),
+		"abandon restore": abandonRestore(1),
 	}
 	for kind, command := range extremes {
 		list[kind] = command(func(limit int) int { return min(limit, 2) }, m)
 	}
 	delete(list, "smallest window")
-	list["settings"] = putSettings(m.View().SettingsRevision(), &fsmpb.Settings{MaxVersions: 5, Archive: &fsmpb.ArchiveCare{Hourly: 1}})
+	list["settings"] = putSettings(m.View().SettingsRevision(),
+		&fsmpb.Settings{MaxVersions: 5, Archive: &fsmpb.ArchiveCare{Hourly: 1}})
 	for _, c := range list {
 		c.WriteId = &fsmpb.WriteID{Id: bytes.Repeat([]byte{7}, 16), Index: 1}
 		c.Basis = &fsmpb.Basis{DataEpoch: []byte{1}}

@@ -43,7 +43,8 @@ func (l *loader) beginSecret(s *fsmpb.Secret, resumed bool) string {
 	switch {
 	case hasUnknownFields(s):
 		return "unknown field in a secret"
-	case len(s.Token) != len(Token{}) || len(s.PathKeyId) > MaxKeyIDBytes || len(s.Name) == 0 || len(s.Name) > MaxNameBytes:
+	case len(s.Token) != len(Token{}) || len(s.PathKeyId) > MaxKeyIDBytes || len(s.Name) == 0 ||
+		len(s.Name) > MaxNameBytes:
 		return "bad token, key id or name in a secret"
 	case checkSecretSettings(s.MaxVersions, s.DeleteAfter, s.Custom) != "":
 		return "bad settings of a secret"
@@ -118,7 +119,8 @@ func (l *loader) closeSecret(partial bool) string {
 	if !partial && n.pb.Current != l.pb.Current {
 		return "versions and current version do not fit"
 	}
-	if o := l.pb.Oldest; !partial && ((o == 0) != (n.pb.Current == 0) || o != 0 && (o < n.pb.Versions[0].Version || o > n.pb.Current)) {
+	if o := l.pb.Oldest; !partial &&
+		((o == 0) != (n.pb.Current == 0) || o != 0 && (o < n.pb.Versions[0].Version || o > n.pb.Current)) {
 		return "versions and oldest version do not fit"
 	}
 	n.pb.Current, n.pb.Oldest = l.pb.Current, l.pb.Oldest

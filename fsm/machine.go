@@ -32,7 +32,8 @@ type UnknownLevelError struct {
 }
 
 func (e *UnknownLevelError) Error() string {
-	return fmt.Sprintf("Raft index %d has format level %d, this build knows levels up to %d; run a newer build on this peer",
+	return fmt.Sprintf(
+		"Raft index %d has format level %d, this build knows levels up to %d; run a newer build on this peer",
 		e.Index, e.Level, e.Known)
 }
 
@@ -44,7 +45,8 @@ type OutOfOrderError struct {
 }
 
 func (e *OutOfOrderError) Error() string {
-	return fmt.Sprintf("Raft index %d was given to the state machine after index %d; restart this peer", e.Index, e.Applied)
+	return fmt.Sprintf("Raft index %d was given to the state machine after index %d; restart this peer",
+		e.Index, e.Applied)
 }
 
 // Options configure one process. They never influence results: peers with different options must
@@ -237,7 +239,16 @@ func newState() *state {
 		anchors:  newAnchors(),
 		quotas:   newQuotas(),
 		window:   newDedupWindow(),
-		dirty:    dirtyFlags{secrets: true, policies: true, anchors: true, quotas: true, quotaLimits: true, seal: true, settings: true, drills: true},
+		dirty: dirtyFlags{
+			secrets:     true,
+			policies:    true,
+			anchors:     true,
+			quotas:      true,
+			quotaLimits: true,
+			seal:        true,
+			settings:    true,
+			drills:      true,
+		},
 	}
 	s.level = FirstLevel
 	s.settings = &fsmpb.Settings{}
@@ -249,7 +260,8 @@ func newState() *state {
 func (s *state) newView(h *hasher) *View {
 	v := &View{index: s.index, term: s.term}
 	if s.lastView != nil {
-		v.secrets, v.policies, v.anchors, v.quotas, v.staging = s.lastView.secrets, s.lastView.policies, s.lastView.anchors, s.lastView.quotas, s.lastView.staging
+		v.secrets, v.policies, v.anchors, v.quotas, v.staging = s.lastView.secrets, s.lastView.policies,
+			s.lastView.anchors, s.lastView.quotas, s.lastView.staging
 	}
 	if s.dirty.secrets {
 		v.secrets = s.secrets.snapshot()

@@ -142,7 +142,9 @@ func (m *model) clone() *model {
 
 // transaction draws operations on several secrets, some of them impossible. The model applies all
 // of them or none.
-func (m *model) transaction(t *rapid.T, names []string, machine *fsm.Machine, index uint64) (*fsmpb.Command, func(*fsmpb.Result)) {
+func (m *model) transaction(
+	t *rapid.T, names []string, machine *fsm.Machine, index uint64,
+) (*fsmpb.Command, func(*fsmpb.Result)) {
 	before := m.clone()
 	var commands []*fsmpb.Command
 	results := make([]*fsmpb.OperationResult, len(names))
@@ -161,7 +163,8 @@ func (m *model) transaction(t *rapid.T, names []string, machine *fsm.Machine, in
 			revision += 1 << 40
 		}
 		results[i] = &fsmpb.OperationResult{}
-		kind := rapid.SampledFrom([]string{"put", "put", "delete", "undelete", "destroy", "purge", "configure"}).Draw(t, "operation")
+		kind := rapid.SampledFrom([]string{"put", "put", "delete", "undelete", "destroy", "purge", "configure"}).Draw(t,
+			"operation")
 		switch {
 		case kind == "put":
 			value := fmt.Sprint("transaction ", index, name)
@@ -184,7 +187,9 @@ func (m *model) transaction(t *rapid.T, names []string, machine *fsm.Machine, in
 			delete(m.secrets, name)
 		default:
 			numbers := rapid.SliceOfN(rapid.Uint64Range(0, 12), 1, 3).Draw(t, "numbers")
-			build := map[string]func(string, uint64, ...uint64) *fsmpb.Command{"delete": del, "undelete": undel, "destroy": destroy}[kind]
+			build := map[string]func(
+				string, uint64, ...uint64,
+			) *fsmpb.Command{"delete": del, "undelete": undel, "destroy": destroy}[kind]
 			commands = append(commands, build(name, revision, numbers...))
 			var possible fsmpb.Code
 			if possible, results[i].Versions = m.change(kind, name, numbers); possible != fsmpb.Code_OK && !stale {
@@ -233,7 +238,8 @@ func (m *model) check(t *rapid.T, v *fsm.View) {
 		}
 		for i, n := range s.numbers() {
 			v, w := s.versions[n], r.Versions[i]
-			if w.Version != n || string(w.Value) != v.value || w.Destroyed != v.destroyed || (w.Deleted == 0) != live(v) {
+			if w.Version != n || string(w.Value) != v.value || w.Destroyed != v.destroyed ||
+				(w.Deleted == 0) != live(v) {
 				t.Fatal("version: ", name, n, w)
 			}
 		}
@@ -246,9 +252,11 @@ func (m *model) check(t *rapid.T, v *fsm.View) {
 func TestSecretsAgainstAModel(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
-		settings := &fsmpb.Settings{MaxVersions: uint32(rapid.IntRange(1, 4).Draw(t, "max")),
+		settings := &fsmpb.Settings{
+			MaxVersions: uint32(rapid.IntRange(1, 4).Draw(t, "max")),
 			// More than the commands of an entry.
-			WindowEntries: uint64(rapid.IntRange(4, 12).Draw(t, "window"))}
+			WindowEntries: uint64(rapid.IntRange(4, 12).Draw(t, "window")),
+		}
 		m, twin := founded(t, settings), founded(t, settings)
 		mod := &model{max: int(settings.MaxVersions), secrets: map[string]*modelSecret{}}
 		told := map[fsm.Token]*fsmpb.Secret{}
@@ -278,7 +286,10 @@ func TestSecretsAgainstAModel(t *testing.T) {
 			used := map[string]bool{} // the test cannot know revisions within an entry
 			for range rapid.IntRange(0, 4).Draw(t, "commands") {
 				name := rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "name")
-				kind := rapid.SampledFrom([]string{"put", "put", "put", "delete", "undelete", "destroy", "purge", "configure", "policy", "anchor", "retry", "transaction", "transaction", "reseal", "reseal"}).Draw(t, "kind")
+				kind := rapid.SampledFrom([]string{
+					"put", "put", "put", "delete", "undelete", "destroy", "purge", "configure", "policy", "anchor",
+					"retry", "transaction", "transaction", "reseal", "reseal",
+				}).Draw(t, "kind")
 				if used[name] && kind != "retry" {
 					continue
 				}
@@ -302,7 +313,9 @@ func TestSecretsAgainstAModel(t *testing.T) {
 					if kind == "destroy" && len(numbers) == 0 {
 						continue
 					}
-					build := map[string]func(string, uint64, ...uint64) *fsmpb.Command{"delete": del, "undelete": undel, "destroy": destroy}[kind]
+					build := map[string]func(
+						string, uint64, ...uint64,
+					) *fsmpb.Command{"delete": del, "undelete": undel, "destroy": destroy}[kind]
 					c = build(name, s.GetRevision(), numbers...)
 					code, versions := mod.change(kind, name, numbers)
 					check = func(r *fsmpb.Result) {
@@ -313,7 +326,10 @@ func TestSecretsAgainstAModel(t *testing.T) {
 					}
 				case "configure":
 					max := rapid.IntRange(0, 5).Draw(t, "max")
-					c = configure(name, s.GetRevision(), &fsmpb.Operation{MaxVersions: uint32(max), Custom: fmt.Append(nil, "custom ", index)})
+					c = configure(name, s.GetRevision(), &fsmpb.Operation{
+						MaxVersions: uint32(max),
+						Custom:      fmt.Append(nil, "custom ", index),
+					})
 					mod.configure(name, max)
 				case "purge":
 					c = purge(name, s.GetRevision())
@@ -347,7 +363,8 @@ func TestSecretsAgainstAModel(t *testing.T) {
 							t.Fatal("resealed: ", r.Resealed, n)
 						}
 						after := secret(m, name)
-						if after.GetRevision() != before.GetRevision() || after.GetUpdated() != before.GetUpdated() || after.GetOldest() != before.GetOldest() {
+						if after.GetRevision() != before.GetRevision() || after.GetUpdated() != before.GetUpdated() ||
+							after.GetOldest() != before.GetOldest() {
 							t.Fatal("a reseal changed more than values: ", before, after)
 						}
 						for i, v := range after.GetVersions() {

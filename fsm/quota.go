@@ -147,7 +147,15 @@ func (a *applier) renumberQuotas() {
 	a.quotas.Clear()
 	for _, q := range list {
 		a.quotaRevision = a.nextRevision()
-		a.quotas.Set(&Quota{Quota: &fsmpb.Quota{Id: a.quotaRevision, Token: q.Token, Name: q.Name, MaxBytes: q.MaxBytes, MaxSecrets: q.MaxSecrets}})
+		a.quotas.Set(&Quota{
+			Quota: &fsmpb.Quota{
+				Id:         a.quotaRevision,
+				Token:      q.Token,
+				Name:       q.Name,
+				MaxBytes:   q.MaxBytes,
+				MaxSecrets: q.MaxSecrets,
+			},
+		})
 	}
 	a.dirty.quotas, a.dirty.quotaLimits = true, true
 }

@@ -15,7 +15,12 @@ import (
 
 func putQuota(name string, expected, maxBytes, maxSecrets uint64) *fsmpb.Command {
 	return &fsmpb.Command{Op: &fsmpb.Command_PutQuota{PutQuota: &fsmpb.PutQuota{
-		ExpectedRevision: expected, Token: token(name), Name: []byte("sealed " + name), MaxBytes: maxBytes, MaxSecrets: maxSecrets}}}
+		ExpectedRevision: expected,
+		Token:            token(name),
+		Name:             []byte("sealed " + name),
+		MaxBytes:         maxBytes,
+		MaxSecrets:       maxSecrets,
+	}}}
 }
 
 func deleteQuota(name string) *fsmpb.Command {
@@ -64,10 +69,12 @@ func TestQuota(t *testing.T) {
 	}
 	_, before := m.View().Hashes()
 	want(t, do(t, m, in(id, put("c", 0, 1, "x"))), fsmpb.Code_QUOTA_FULL)
-	if r := do(t, m, all(put("free", 0, 1, "x"), in(id, put("c", 0, 1, "x")))); r.Code != fsmpb.Code_QUOTA_FULL || r.Operation != 2 {
+	if r := do(t, m, all(put("free", 0, 1, "x"), in(id, put("c", 0, 1, "x")))); r.Code != fsmpb.Code_QUOTA_FULL ||
+		r.Operation != 2 {
 		t.Error(r)
 	}
-	if r := do(t, m, all(del("a", secret(m, "a").Revision), in(id, put("c", 0, 1, "x")))); r.Code != fsmpb.Code_QUOTA_FULL || r.Operation != 2 {
+	if r := do(t, m, all(del("a", secret(m, "a").Revision),
+		in(id, put("c", 0, 1, "x")))); r.Code != fsmpb.Code_QUOTA_FULL || r.Operation != 2 {
 		t.Error(r)
 	}
 	if _, after := m.View().Hashes(); after != before {
@@ -132,17 +139,24 @@ func TestQuotasOfRandomHistories(t *testing.T) {
 			id := rapid.SampledFrom(ids).Draw(t, "id")
 			write := func(n string) *fsmpb.Command {
 				s := secret(m, n)
-				return in(id, put(n, s.GetRevision(), fsm.NextVersion(s), strings.Repeat("x", rapid.IntRange(1, 900).Draw(t, "size"))))
+				return in(id, put(n, s.GetRevision(), fsm.NextVersion(s),
+					strings.Repeat("x", rapid.IntRange(1, 900).Draw(t, "size"))))
 			}
 			n := name("name")
 			s := secret(m, n)
 			var r *fsmpb.Result
-			kind := rapid.SampledFrom([]string{"put", "put", "put", "configure", "two", "purge", "destroy", "reseal", "quota", "quota", "assign", "lift", "archive", "restore"}).Draw(t, "kind")
+			kind := rapid.SampledFrom([]string{
+				"put", "put", "put", "configure", "two", "purge", "destroy", "reseal", "quota", "quota", "assign",
+				"lift", "archive", "restore",
+			}).Draw(t, "kind")
 			switch kind {
 			case "put":
 				r = do(t, m, write(n))
 			case "configure":
-				r = do(t, m, in(id, configure(n, s.GetRevision(), &fsmpb.Operation{Custom: make([]byte, rapid.IntRange(0, 900).Draw(t, "custom"))})))
+				r = do(t, m,
+					in(id, configure(n, s.GetRevision(), &fsmpb.Operation{
+						Custom: make([]byte, rapid.IntRange(0, 900).Draw(t, "custom")),
+					})))
 			case "two":
 				if other := name("other"); other != n && s != nil {
 					r = do(t, m, all(purge(n, s.Revision), write(other)))
@@ -154,7 +168,8 @@ func TestQuotasOfRandomHistories(t *testing.T) {
 			case "reseal":
 				r = do(t, m, reseal(resealed(n, max(1, s.GetRevision()), max(1, s.GetCurrent()), "short")))
 			case "quota":
-				r = do(t, m, putQuota(n, m.View().QuotaRevision(), rapid.Uint64Range(0, 3000).Draw(t, "bytes"), rapid.Uint64Range(1, 4).Draw(t, "secrets")))
+				r = do(t, m, putQuota(n, m.View().QuotaRevision(), rapid.Uint64Range(0, 3000).Draw(t, "bytes"),
+					rapid.Uint64Range(1, 4).Draw(t, "secrets")))
 			case "assign":
 				r = do(t, m, assignQuota(max(1, id), n, name("another")))
 			case "lift":
@@ -185,12 +200,15 @@ func TestQuotasOfRandomHistories(t *testing.T) {
 				t.Fatal("quotas are lost")
 			}
 			for i, q := range m.View().Quotas() {
-				if *again[i] != (fsm.Quota{Quota: again[i].Quota, Bytes: q.Bytes, Secrets: q.Secrets}) || again[i].Id != q.Id {
+				if *again[i] != (fsm.Quota{Quota: again[i].Quota, Bytes: q.Bytes, Secrets: q.Secrets}) ||
+					again[i].Id != q.Id {
 					t.Fatal(kind, q, again[i])
 				}
 				was := before[q.Id]
 				written := (kind == "put" || kind == "configure" || kind == "two") && r.GetCode() == fsmpb.Code_OK
-				if written && (q.Bytes > max(was.Bytes, q.MaxBytes) && q.MaxBytes > 0 || q.Secrets > max(was.Secrets, q.MaxSecrets)) {
+				if written &&
+					(q.Bytes > max(was.Bytes, q.MaxBytes) && q.MaxBytes > 0 ||
+						q.Secrets > max(was.Secrets, q.MaxSecrets)) {
 					t.Fatal("a write passed the limits: ", q, was)
 				}
 			}

@@ -89,7 +89,8 @@ func sealSize(s *fsmpb.SealState) uint64 {
 func copyMetadata(to, from *fsmpb.Secret) {
 	to.Token, to.PathKeyId, to.Name, to.Revision = from.Token, from.PathKeyId, from.Name, from.Revision
 	to.Current, to.Oldest, to.Created, to.Updated = from.Current, from.Oldest, from.Created, from.Updated
-	to.MaxVersions, to.CasRequired, to.DeleteAfter, to.Custom = from.MaxVersions, from.CasRequired, from.DeleteAfter, from.Custom
+	to.MaxVersions, to.CasRequired, to.DeleteAfter, to.Custom = from.MaxVersions, from.CasRequired, from.DeleteAfter,
+		from.Custom
 	to.Quota = from.Quota
 }
 

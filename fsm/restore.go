@@ -30,7 +30,13 @@ func corruptError(why string) error { return fmt.Errorf("%w: %s", ErrCorruptSnap
 func (m *Machine) Restore(r io.Reader) error {
 	s := newState()
 	beside := cmp.Or(m.shared, sharedSecrets{m.state.secrets})
-	in := &restorer{in: newSnapshotReader(r), state: s, hash: &m.hash, loader: newLoader(&m.hash, beside), maxLevel: m.maxLevel}
+	in := &restorer{
+		in:       newSnapshotReader(r),
+		state:    s,
+		hash:     &m.hash,
+		loader:   newLoader(&m.hash, beside),
+		maxLevel: m.maxLevel,
+	}
 	if err := in.run(); err != nil {
 		return fmt.Errorf("failed to restore the state snapshot: %w", err)
 	}
@@ -96,11 +102,13 @@ func (r *restorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 	r.settingsRevision, r.revision, r.policyRevision = h.SettingsRevision, h.Revision, h.PolicyRevision
 	r.windowFloor, r.refusalFloor, r.restored = h.WindowFloor, h.RefusalFloor, h.Restored
 	r.loader.revision, r.loader.policyRevision = h.Revision, h.PolicyRevision
-	if max(h.WindowFloor, h.RefusalFloor) > h.Index || h.SettingsRevision > h.Revision || h.PolicyRevision > h.Revision {
+	if max(h.WindowFloor, h.RefusalFloor) > h.Index || h.SettingsRevision > h.Revision ||
+		h.PolicyRevision > h.Revision {
 		return corruptError("inconsistent counters in the header")
 	}
 	if len(h.ClusterId) == 0 {
-		if h.Level != FirstLevel || h.Restored != nil || h.Incarnation != 0 || h.Revision != 0 || h.WindowFloor != 0 || h.RefusalFloor != 0 || len(h.Drills) != 0 || len(h.Quotas) != 0 || h.QuotaRevision != 0 ||
+		if h.Level != FirstLevel || h.Restored != nil || h.Incarnation != 0 || h.Revision != 0 || h.WindowFloor != 0 ||
+			h.RefusalFloor != 0 || len(h.Drills) != 0 || len(h.Quotas) != 0 || h.QuotaRevision != 0 ||
 			!proto.Equal(h.Settings, r.settings) || !proto.Equal(h.Seal, r.seal) {
 			return corruptError("state without an identity")
 		}
@@ -310,7 +318,8 @@ func (r *restorer) verifyTrailer(t *fsmpb.SnapshotTrailer, stream []byte) error 
 	if bad := r.closeLoader(); bad != "" {
 		return corruptError(bad)
 	}
-	r.hashes.seal, r.hashes.settings, r.hashes.drills = r.hash.seal(r.seal), r.hash.settings(r.settings), r.hash.drills(r.drills)
+	r.hashes.seal, r.hashes.settings, r.hashes.drills = r.hash.seal(r.seal), r.hash.settings(r.settings),
+		r.hash.drills(r.drills)
 	r.hashes.quotas = r.hash.quotas(r.quotas)
 	data := r.hashes.data.bytes()
 	all := r.hashes.total(r.hash.counters(&r.stateHeader)).bytes()

@@ -79,7 +79,13 @@ func (a *applier) resealSecret(list []*fsmpb.ResealedVersion) (resealed uint64) 
 		if r := values[i]; r != nil {
 			resealed++
 			gain = gain.minus(a.hash.version(old.token, v, value))
-			v = &fsmpb.Version{Version: v.Version, Created: v.Created, Deleted: v.Deleted, Expires: v.Expires, Value: r.Value}
+			v = &fsmpb.Version{
+				Version: v.Version,
+				Created: v.Created,
+				Deleted: v.Deleted,
+				Expires: v.Expires,
+				Value:   r.Value,
+			}
 			value = sha256.Sum256(r.Value)
 			gain = gain.plus(a.hash.version(old.token, v, value))
 		}

@@ -34,10 +34,12 @@ func TestResealIsNoChange(t *testing.T) {
 	}
 	want(t, do(t, m, put("a", a, 3, "three")), fsmpb.Code_OK) // decided before the reseal
 	// The command skips records that have changed since, even if others in it were resealed.
-	if r := do(t, m, reseal(resealed("a", a, 2, "late"), resealed("a", secret(m, "a").Revision, 3, "THREE"))); r.Resealed != 1 {
+	if r := do(t, m, reseal(resealed("a", a, 2, "late"),
+		resealed("a", secret(m, "a").Revision, 3, "THREE"))); r.Resealed != 1 {
 		t.Fatal(r)
 	}
-	if v := secret(m, "a").Versions; string(v[len(v)-2].Value) != "sealed anew" || string(v[len(v)-1].Value) != "THREE" {
+	if v := secret(m, "a").Versions; string(v[len(v)-2].Value) != "sealed anew" ||
+		string(v[len(v)-1].Value) != "THREE" {
 		t.Fatal(v)
 	}
 	want(t, do(t, m, setSeal(true, m.View().Seal().Generation)), fsmpb.Code_OK)

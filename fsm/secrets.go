@@ -145,7 +145,11 @@ func (a *applier) planPut(old *secretRecord, o *fsmpb.Operation) opPlan {
 	}
 	put := &fsmpb.Version{Version: o.Version, Created: a.time, Expires: o.Expires, Value: o.Value}
 	value := digest(sha256.Sum256(o.Value))
-	p := opPlan{old: old, hashDelta: a.hash.version(Token(o.Token), put, value), result: &fsmpb.OperationResult{Version: o.Version}}
+	p := opPlan{
+		old:       old,
+		hashDelta: a.hash.version(Token(o.Token), put, value),
+		result:    &fsmpb.OperationResult{Version: o.Version},
+	}
 	if old == nil {
 		head := a.newSecretMetadata(o)
 		if head == nil {
@@ -183,7 +187,13 @@ func (a *applier) newSecretMetadata(o *fsmpb.Operation) *fsmpb.Secret {
 	if len(o.Name) == 0 {
 		return nil
 	}
-	return &fsmpb.Secret{Token: o.Token, PathKeyId: o.PathKeyId, Name: o.Name, MaxVersions: a.settings.MaxVersions, Created: a.time}
+	return &fsmpb.Secret{
+		Token:       o.Token,
+		PathKeyId:   o.PathKeyId,
+		Name:        o.Name,
+		MaxVersions: a.settings.MaxVersions,
+		Created:     a.time,
+	}
 }
 
 // planConfigure replaces the settings and the custom metadata of a secret. If old is nil, it creates a

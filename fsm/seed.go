@@ -24,7 +24,9 @@ var ErrCannotSeed = errors.New("this state cannot be used to start a new cluster
 func (m *Machine) PrepareSeed(seal *fsmpb.SealState, incarnation uint64) error {
 	s := m.state
 	if len(s.clusterID) == 0 || seal.GetCommitted() == nil || incarnation < s.incarnation {
-		return fmt.Errorf("%w: the cluster was never bootstrapped or initialized, or the keyring is older than the state", ErrCannotSeed)
+		return fmt.Errorf(
+			"%w: the cluster was never bootstrapped or initialized, or the keyring is older than the state",
+			ErrCannotSeed)
 	}
 	if bad := checkSeal(seal); bad != "" {
 		return fmt.Errorf("%w: %s", ErrCannotSeed, bad)

@@ -29,10 +29,12 @@ func TestPrepareSeedKeepsDataAndDropsClusterState(t *testing.T) {
 		t.Fatal(err)
 	}
 	v := m.View()
-	if now, _ := v.Hashes(); now != data || v.SecretCount() != before.SecretCount() || v.PolicyCount() != before.PolicyCount() {
+	if now, _ := v.Hashes(); now != data || v.SecretCount() != before.SecretCount() ||
+		v.PolicyCount() != before.PolicyCount() {
 		t.Error("secrets or policies changed")
 	}
-	if s := v.Seal(); s.Sealed || s.Pending != nil || string(s.Keyring) != "another keyring" || s.Generation <= before.Seal().Generation {
+	if s := v.Seal(); s.Sealed || s.Pending != nil || string(s.Keyring) != "another keyring" ||
+		s.Generation <= before.Seal().Generation {
 		t.Errorf("%v", s)
 	}
 	if id, incarnation := v.Cluster(); incarnation != 44 || !bytes.Equal(id, mustID(before)) {
@@ -67,7 +69,9 @@ func TestPrepareSeedRejectsUnusableSeal(t *testing.T) {
 	_, incarnation := m.View().Cluster()
 	good := m.View().Seal()
 	for what, seal := range map[string]*fsmpb.SealState{
-		"nothing": nil, "no share set": {Keyring: []byte("k")}, "no keyring": {Committed: good.Committed, Epochs: good.Epochs},
+		"nothing":      nil,
+		"no share set": {Keyring: []byte("k")},
+		"no keyring":   {Committed: good.Committed, Epochs: good.Epochs},
 	} {
 		if err := m.PrepareSeed(seal, incarnation); !errors.Is(err, fsm.ErrCannotSeed) {
 			t.Errorf("%s: %v", what, err)

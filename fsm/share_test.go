@@ -28,7 +28,9 @@ func TestEqualSecretsAreShared(t *testing.T) {
 	for name, build := range map[string]func(live *fsm.Machine) *fsm.Machine{
 		"leader's snapshot": func(live *fsm.Machine) *fsm.Machine { return load(live, from) },
 		"archived snapshot": func(live *fsm.Machine) *fsm.Machine { return load(beside(live), from) },
-		"archived log":      func(live *fsm.Machine) *fsm.Machine { return with(load(beside(live), settled(t)), "then") },
+		"archived log": func(live *fsm.Machine) *fsm.Machine {
+			return with(load(beside(live), settled(t)), "then")
+		},
 		"staging area": func(live *fsm.Machine) *fsm.Machine {
 			want(t, do(t, live, beginRestore(1, from.View())), fsmpb.Code_OK)
 			for _, c := range chunks(1, from.View(), 500) {

@@ -31,7 +31,9 @@ func TestShareSetModel(t *testing.T) {
 			code := fsmpb.Code_OK
 			var c *fsmpb.Command
 			var then func()
-			switch rapid.SampledFrom([]string{"begin", "begin", "commit", "commit", "abandon", "replace", "seal"}).Draw(t, "kind") {
+			switch rapid.SampledFrom([]string{
+				"begin", "begin", "commit", "commit", "abandon", "replace", "seal",
+			}).Draw(t, "kind") {
 			case "begin":
 				on := byte(rapid.SampledFrom([]byte{committed, committed, 9}).Draw(t, "supersedes"))
 				var supersedes []byte
@@ -90,8 +92,10 @@ func TestShareSetModel(t *testing.T) {
 				return shareID(n)
 			}
 			_, at := m.View().Cluster()
-			if !bytes.Equal(s.Pending.GetId(), of(pending)) || !bytes.Equal(s.Committed.GetId(), of(committed)) || at != incarnation ||
-				sha256.Sum256(s.Keyring) != sha256.Sum256([]byte(keyring)) || s.Sealed != sealed || s.Generation != generation {
+			if !bytes.Equal(s.Pending.GetId(), of(pending)) || !bytes.Equal(s.Committed.GetId(), of(committed)) ||
+				at != incarnation ||
+				sha256.Sum256(s.Keyring) != sha256.Sum256([]byte(keyring)) || s.Sealed != sealed ||
+				s.Generation != generation {
 				t.Fatal("state: ", s, at, "; wanted ", pending, committed, keyring, incarnation, sealed, generation)
 			}
 			restored := fsm.New(fsm.Options{})

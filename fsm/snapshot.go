@@ -51,7 +51,8 @@ func (v *View) writeSnapshot(out io.Writer) error {
 		}
 		w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Window{Window: &fsmpb.WindowEntry{
 			Id: e.id[:], Index: e.index, Request: e.requestBytes(), Applied: e.applied,
-			Revision: e.revision, Operations: e.results(), Refusal: e.refusal}}})
+			Revision: e.revision, Operations: e.results(), Refusal: e.refusal,
+		}}})
 	}
 
 	if v.staging != nil {
@@ -95,7 +96,9 @@ func (w *snapshotWriter) write(b []byte) {
 }
 
 // writeRecords writes and counts policies and secrets. Each secret is followed by its versions.
-func (w *snapshotWriter) writeRecords(secrets tree[*secretRecord], policies tree[*policyRecord], t *fsmpb.SnapshotTrailer) {
+func (w *snapshotWriter) writeRecords(
+	secrets tree[*secretRecord], policies tree[*policyRecord], t *fsmpb.SnapshotTrailer,
+) {
 	// All secrets use the same messages. Garbage would make the collector scan the whole state.
 	head, version := new(fsmpb.Secret), new(fsmpb.SnapshotRecord_Version)
 	headRecord := &fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Secret{Secret: head}}

@@ -70,7 +70,11 @@ func full(t tester) *fsm.Machine {
 
 func TestSnapshotRoundTrip(t *testing.T) {
 	t.Parallel()
-	for name, m := range map[string]*fsm.Machine{"empty": fsm.New(fsm.Options{}), "founded": founded(t, nil), "full": full(t)} {
+	for name, m := range map[string]*fsm.Machine{
+		"empty":   fsm.New(fsm.Options{}),
+		"founded": founded(t, nil),
+		"full":    full(t),
+	} {
 		b := snapshot(t, m.View())
 		n := full(t) // replaces an existing state
 		var got []fsm.Delta
@@ -187,11 +191,14 @@ func TestForgedSnapshot(t *testing.T) {
 		"policy twice":             twice(policy),
 		"window entry twice":       twice(window),
 		"anchor twice":             twice(anchors),
-		"value":                    func(r recs) recs { r[index(r, valued)].GetVersion().Value = []byte("evil"); return r },
-		"undeleted":                func(r recs) recs { r[index(r, deleted)].GetVersion().Deleted = 0; return r },
-		"current":                  func(r recs) recs { r[index(r, secret)].GetSecret().Current++; return r },
-		"oldest":                   func(r recs) recs { r[index(r, secret)].GetSecret().Oldest = 9; return r },
-		"max versions":             func(r recs) recs { r[index(r, secret)].GetSecret().MaxVersions = 1; return r },
+		"value": func(r recs) recs {
+			r[index(r, valued)].GetVersion().Value = []byte("evil")
+			return r
+		},
+		"undeleted":    func(r recs) recs { r[index(r, deleted)].GetVersion().Deleted = 0; return r },
+		"current":      func(r recs) recs { r[index(r, secret)].GetSecret().Current++; return r },
+		"oldest":       func(r recs) recs { r[index(r, secret)].GetSecret().Oldest = 9; return r },
+		"max versions": func(r recs) recs { r[index(r, secret)].GetSecret().MaxVersions = 1; return r },
 		"inner versions": func(r recs) recs {
 			s := r[index(r, secret)].GetSecret()
 			s.Versions = []*fsmpb.Version{{Version: 1, Value: []byte("x")}}
@@ -219,12 +226,15 @@ func TestForgedSnapshot(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if err := fsm.New(fsm.Options{}).Restore(bytes.NewReader(assemble(t, good[:magicLen], records(t, good)))); err != nil {
+	if err := fsm.New(fsm.Options{}).
+		Restore(bytes.NewReader(assemble(t, good[:magicLen], records(t, good)))); err != nil {
 		t.Error("unchanged:", err)
 	}
-	newer := assemble(t, good[:magicLen], head(func(h *fsmpb.SnapshotHeader) { h.Level = fsm.Level + 1 })(records(t, good)))
+	newer := assemble(t, good[:magicLen],
+		head(func(h *fsmpb.SnapshotHeader) { h.Level = fsm.Level + 1 })(records(t, good)))
 	var unknown *fsm.UnknownLevelError
-	if err := fsm.New(fsm.Options{}).Restore(bytes.NewReader(newer)); !errors.As(err, &unknown) || unknown.Level != fsm.Level+1 {
+	if err := fsm.New(fsm.Options{}).Restore(bytes.NewReader(newer)); !errors.As(err, &unknown) ||
+		unknown.Level != fsm.Level+1 {
 		t.Error(err)
 	}
 }
@@ -257,14 +267,19 @@ func TestLevelCannotBeRaisedBeforeBootstrap(t *testing.T) {
 // Each of these forgeries is refused for its own fault, before the hashes are compared.
 func TestSnapshotFieldsMustFitTogether(t *testing.T) {
 	t.Parallel()
-	good := snapshot(t, after(t, with(1, 1, put("a", 0, 1, "x")), with(2, 1, failedPlan("a")), beginRestore(1, after(t).View())).View())
+	good := snapshot(t,
+		after(t, with(1, 1, put("a", 0, 1, "x")), with(2, 1, failedPlan("a")), beginRestore(1, after(t).View())).View())
 	const header, result, area = 0, 3, 5
 	type recs = []*fsmpb.SnapshotRecord
 	for why, forge := range map[string]func(recs){
-		"write-id results out of order":      func(r recs) { r[header].GetHeader().RefusalFloor = 4 },
-		"unknown field in a write-id result": func(r recs) { r[result].GetWindow().Operations[0].ProtoReflect().SetUnknown(unknownField) },
+		"write-id results out of order": func(r recs) { r[header].GetHeader().RefusalFloor = 4 },
+		"unknown field in a write-id result": func(r recs) {
+			r[result].GetWindow().Operations[0].ProtoReflect().SetUnknown(unknownField)
+		},
 		"a write-id result of too many operations": func(r recs) {
-			r[result].GetWindow().Operations = []*fsmpb.OperationResult{{Versions: numbers(1000)}, {Versions: numbers(65)}}
+			r[result].GetWindow().Operations = []*fsmpb.OperationResult{
+				{Versions: numbers(1000)}, {Versions: numbers(65)},
+			}
 		},
 		"bad staging area": func(r recs) {
 			s := r[area].GetStaging()

@@ -48,8 +48,15 @@ func (s *stagedRestore) isComplete() bool {
 
 func (s *stagedRestore) toProto() *fsmpb.StagingArea {
 	data := s.data.bytes()
-	return &fsmpb.StagingArea{Begun: s.begun, Next: s.next, Partial: s.partial, Secrets: uint64(s.secrets.len()), Versions: s.versions,
-		Policies: uint64(s.policies.len()), DataHash: data[:]}
+	return &fsmpb.StagingArea{
+		Begun:    s.begun,
+		Next:     s.next,
+		Partial:  s.partial,
+		Secrets:  uint64(s.secrets.len()),
+		Versions: s.versions,
+		Policies: uint64(s.policies.len()),
+		DataHash: data[:],
+	}
 }
 
 func (a *applier) isStaged(id []byte) bool {
@@ -108,7 +115,8 @@ func (s *stagedRestore) addChunk(c *fsmpb.RestoreChunk) string {
 			return bad
 		}
 	}
-	if uint64(s.secrets.len()) > s.begun.Secrets || s.versions > s.begun.Versions || uint64(s.policies.len()) > s.begun.Policies {
+	if uint64(s.secrets.len()) > s.begun.Secrets || s.versions > s.begun.Versions ||
+		uint64(s.policies.len()) > s.begun.Policies {
 		return "more records than were announced"
 	}
 	s.partial = c.Partial
@@ -215,7 +223,8 @@ func checkBeginRestore(b *fsmpb.BeginRestore) string {
 		return "id or request of a restore not 16 bytes"
 	case len(b.DataHash) != 32:
 		return "data hash is not 32 bytes"
-	case b.Secrets > math.MaxInt64 || b.Versions > math.MaxInt64 || b.Policies > math.MaxInt64 || b.Revision > math.MaxInt64:
+	case b.Secrets > math.MaxInt64 || b.Versions > math.MaxInt64 || b.Policies > math.MaxInt64 ||
+		b.Revision > math.MaxInt64:
 		return "numbers too high"
 	}
 	return ""

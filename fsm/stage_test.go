@@ -20,7 +20,9 @@ import (
 func restoreID(n byte) [16]byte { return [16]byte(bytes.Repeat([]byte{n}, 16)) }
 
 func beginRestore(n byte, of *fsm.View) *fsmpb.Command {
-	return &fsmpb.Command{Op: &fsmpb.Command_BeginRestore{BeginRestore: of.BeginRestore(restoreID(n), restoreID(n+100))}}
+	return &fsmpb.Command{
+		Op: &fsmpb.Command_BeginRestore{BeginRestore: of.BeginRestore(restoreID(n), restoreID(n+100))},
+	}
 }
 
 func chunks(n byte, of *fsm.View, size int) (list []*fsmpb.Command) {
@@ -36,9 +38,16 @@ func commitRestore(n byte, of *fsm.View, onto *fsm.Machine) *fsmpb.Command {
 	id := restoreID(n)
 	seal := onto.View().Seal()
 	replaces := sha256.Sum256(seal.Keyring)
-	return &fsmpb.Command{Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{Id: id[:], DataHash: data[:],
-		Keyring: &fsmpb.ReplaceKeyring{Committed: seal.GetCommitted().GetId(), Replaces: replaces[:], Keyring: []byte("restored keyring"),
-			Epochs: []*fsmpb.Epoch{{Purpose: "data", Id: []byte{n, 9}}}}}}}
+	return &fsmpb.Command{Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
+		Id:       id[:],
+		DataHash: data[:],
+		Keyring: &fsmpb.ReplaceKeyring{
+			Committed: seal.GetCommitted().GetId(),
+			Replaces:  replaces[:],
+			Keyring:   []byte("restored keyring"),
+			Epochs:    []*fsmpb.Epoch{{Purpose: "data", Id: []byte{n, 9}}},
+		},
+	}}}
 }
 
 func abandonRestore(n byte) *fsmpb.Command {
@@ -134,8 +143,10 @@ func TestRestoreInPlace(t *testing.T) {
 		_, stop := m.Observe(changed(func(d fsm.Delta) { told = append(told, d) }))
 		// Other commands in the same entry: those before the commit are lost with the old state.
 		byPolicies, bySeal := put("late", 0, 1, "x"), put("late", 0, 1, "x")
-		byPolicies.Basis, bySeal.Basis = &fsmpb.Basis{PolicyRevision: &policies}, &fsmpb.Basis{SealGeneration: &generation}
-		r := apply(t, m, m.View().Index()+1, encode(t, late), encode(t, commitRestore(1, from.View(), m)), encode(t, byPolicies), encode(t, bySeal))
+		byPolicies.Basis, bySeal.Basis = &fsmpb.Basis{PolicyRevision: &policies},
+			&fsmpb.Basis{SealGeneration: &generation}
+		r := apply(t, m, m.View().Index()+1, encode(t, late), encode(t, commitRestore(1, from.View(), m)),
+			encode(t, byPolicies), encode(t, bySeal))
 		want(t, r[0], fsmpb.Code_OK)
 		want(t, r[1], fsmpb.Code_OK)
 		want(t, r[2], fsmpb.Code_BASIS_MOVED)
@@ -145,10 +156,12 @@ func TestRestoreInPlace(t *testing.T) {
 		if first(v.Hashes()) != first(from.View().Hashes()) || v.SecretCount() != 8 || v.PolicyCount() != 4 {
 			t.Fatal(size, "not the archived state")
 		}
-		if len(told) != 1 || !told[0].Reset || !told[0].Seal || len(told[0].Secrets)+len(told[0].Events)+len(told[0].Policies) != 0 {
+		if len(told) != 1 || !told[0].Reset || !told[0].Seal ||
+			len(told[0].Secrets)+len(told[0].Events)+len(told[0].Policies) != 0 {
 			t.Fatal(size, told)
 		}
-		if _, ok := v.Staged(); ok || v.WindowLen() != window || v.WindowFloor() != anchor || string(v.Seal().Keyring) != "restored keyring" || v.Seal().Sealed ||
+		if _, ok := v.Staged(); ok || v.WindowLen() != window || v.WindowFloor() != anchor ||
+			string(v.Seal().Keyring) != "restored keyring" || v.Seal().Sealed ||
 			!proto.Equal(v.Seal().Committed, was.Committed) || v.Restored().GetIndex() != v.Index() {
 			t.Fatal(size, v.Seal(), v.Restored())
 		}
@@ -215,16 +228,26 @@ func TestRestoreInPlaceRefuses(t *testing.T) {
 	second := list[1]
 	refused(changed(second, func(c *fsmpb.RestoreChunk) { c.Id = restoreIDOf(2) }), fsmpb.Code_SUPERSEDED, "")
 	refused(changed(second, func(c *fsmpb.RestoreChunk) { c.Secrets = nil }), fsmpb.Code_INVALID, "empty chunk")
-	refused(changed(second, func(c *fsmpb.RestoreChunk) { c.Secrets[0].Token = make([]byte, 32) }), fsmpb.Code_INVALID, "out of order")
-	refused(changed(second, func(c *fsmpb.RestoreChunk) { c.Secrets[len(c.Secrets)-1].Current = 99 }), fsmpb.Code_INVALID, "current")
-	refused(changed(second, func(c *fsmpb.RestoreChunk) { c.Secrets[0].Revision = 1 << 40 }), fsmpb.Code_INVALID, "numbers")
+	refused(changed(second, func(c *fsmpb.RestoreChunk) {
+		c.Secrets[0].Token = make([]byte, 32)
+	}), fsmpb.Code_INVALID, "out of order")
+	refused(changed(second, func(c *fsmpb.RestoreChunk) {
+		c.Secrets[len(c.Secrets)-1].Current = 99
+	}), fsmpb.Code_INVALID, "current")
+	refused(changed(second, func(c *fsmpb.RestoreChunk) {
+		c.Secrets[0].Revision = 1 << 40
+	}), fsmpb.Code_INVALID, "numbers")
 	refused(changed(second, func(c *fsmpb.RestoreChunk) { c.Secrets[0].Versions = nil }), fsmpb.Code_INVALID, "version")
-	refused(changed(second, func(c *fsmpb.RestoreChunk) { c.Partial, c.Policies = true, []*fsmpb.Policy{{}} }), fsmpb.Code_INVALID, "whole")
+	refused(changed(second, func(c *fsmpb.RestoreChunk) {
+		c.Partial, c.Policies = true, []*fsmpb.Policy{{}}
+	}), fsmpb.Code_INVALID, "whole")
 	many := make([]*fsmpb.Version, fsm.MaxChunkRecords)
 	for i := range many {
 		many[i] = &fsmpb.Version{}
 	}
-	refused(changed(second, func(c *fsmpb.RestoreChunk) { c.Secrets[0].Versions = many }), fsmpb.Code_INVALID, "too many records")
+	refused(changed(second, func(c *fsmpb.RestoreChunk) {
+		c.Secrets[0].Versions = many
+	}), fsmpb.Code_INVALID, "too many records")
 	refused(commitRestore(1, from.View(), m), fsmpb.Code_INVALID, "announced")
 	for _, c := range list[1:] {
 		want(t, do(t, m, c), fsmpb.Code_OK)
@@ -302,7 +325,8 @@ func TestRestoreModel(t *testing.T) {
 				p, _ := m.View().Policy(fsm.Token(token(name)))
 				return putPolicy(name, p.GetRevision(), rapid.StringN(1, 40, 40).Draw(t, "body"))
 			}
-			return at(rapid.Int64().Draw(t, "time"), put(name, s.GetRevision(), fsm.NextVersion(s), rapid.StringN(1, 99, -1).Draw(t, "value")))
+			return at(rapid.Int64().Draw(t, "time"),
+				put(name, s.GetRevision(), fsm.NextVersion(s), rapid.StringN(1, 99, -1).Draw(t, "value")))
 		}
 		for range rapid.IntRange(0, 25).Draw(t, "archived") {
 			do(t, from, grow(from))
@@ -381,7 +405,8 @@ func TestForgedStagingArea(t *testing.T) {
 	} {
 		recs := records(t, good)
 		forge(recs[area])
-		if err := fsm.New(fsm.Options{}).Restore(bytes.NewReader(assemble(t, good[:magicLen], recs))); !errors.Is(err, fsm.ErrCorruptSnapshot) {
+		if err := fsm.New(fsm.Options{}).Restore(bytes.NewReader(assemble(t, good[:magicLen], recs))); !errors.Is(err,
+			fsm.ErrCorruptSnapshot) {
 			t.Error(i, err)
 		}
 	}
@@ -450,7 +475,10 @@ func TestDifferenceOfSecrets(t *testing.T) {
 	count := func(set int) uint64 { return uint64(bits.OnesCount(uint(set))) }
 	for a, from := range views {
 		for b, to := range views {
-			wanted := fsm.Diff{Secrets: fsm.ChangeCounts{Added: count(b &^ a), Removed: count(a &^ b)}, Newest: int64(bits.Len(uint(a)))}
+			wanted := fsm.Diff{
+				Secrets: fsm.ChangeCounts{Added: count(b &^ a), Removed: count(a &^ b)},
+				Newest:  int64(bits.Len(uint(a))),
+			}
 			if got := from.DiffTo(to); got != wanted {
 				t.Errorf("from %03b to %03b: %+v", a, b, got)
 			}

@@ -111,7 +111,8 @@ func TestMalformedTransactions(t *testing.T) {
 		"empty value":     encode(t, all(put("y", 0, 1, ""))),
 	} {
 		before := m.View().SecretCount()
-		if r := apply(t, m, m.View().Index()+1, b)[0]; r.Code != fsmpb.Code_INVALID || m.View().SecretCount() != before {
+		if r := apply(t, m, m.View().Index()+1, b)[0]; r.Code != fsmpb.Code_INVALID ||
+			m.View().SecretCount() != before {
 			t.Errorf("%s: %v", name, r)
 		}
 	}

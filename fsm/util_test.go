@@ -70,7 +70,8 @@ func want(t tester, r *fsmpb.Result, code fsmpb.Code) {
 
 func found(s *fsmpb.Settings) *fsmpb.Command {
 	return &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{
-		ClusterId: clusterID, Incarnation: 1, Settings: s}}}
+		ClusterId: clusterID, Incarnation: 1, Settings: s,
+	}}}
 }
 
 // at sets the time of a command.
@@ -151,12 +152,14 @@ func changedBy(r *fsmpb.Result) []uint64 {
 
 func putPolicy(name string, expected uint64, body string) *fsmpb.Command {
 	return &fsmpb.Command{Op: &fsmpb.Command_PutPolicy{PutPolicy: &fsmpb.PutPolicy{
-		Token: token(name), ExpectedRevision: expected, Body: []byte(body)}}}
+		Token: token(name), ExpectedRevision: expected, Body: []byte(body),
+	}}}
 }
 
 func delPolicy(name string, expected uint64) *fsmpb.Command {
 	return &fsmpb.Command{Op: &fsmpb.Command_DeletePolicy{DeletePolicy: &fsmpb.DeletePolicy{
-		Token: token(name), ExpectedRevision: expected}}}
+		Token: token(name), ExpectedRevision: expected,
+	}}}
 }
 
 func shareID(n byte) []byte { return bytes.Repeat([]byte{n}, 16) }
@@ -164,15 +167,21 @@ func shareID(n byte) []byte { return bytes.Repeat([]byte{n}, 16) }
 func begin(n byte, supersedes []byte) *fsmpb.Command {
 	return &fsmpb.Command{Op: &fsmpb.Command_BeginShareSet{BeginShareSet: &fsmpb.BeginShareSet{
 		Supersedes: supersedes,
-		Set: &fsmpb.ShareSet{Id: shareID(n), Shares: 3, Threshold: 2,
+		Set: &fsmpb.ShareSet{
+			Id:           shareID(n),
+			Shares:       3,
+			Threshold:    2,
 			Fingerprints: [][]byte{token("s1"), token("s2"), token("s3")},
-			Keepers:      []string{"keeper-1", "keeper-2", ""}}}}}
+			Keepers:      []string{"keeper-1", "keeper-2", ""},
+		},
+	}}}
 }
 
 func commit(n byte) *fsmpb.Command {
 	return &fsmpb.Command{Op: &fsmpb.Command_CommitShareSet{CommitShareSet: &fsmpb.CommitShareSet{
 		Id: shareID(n), Keyring: []byte("sealed keyring"),
-		Epochs: []*fsmpb.Epoch{{Purpose: "data", Id: []byte{n, 1}}, {Purpose: "path", Id: []byte{n, 2}}}}}}
+		Epochs: []*fsmpb.Epoch{{Purpose: "data", Id: []byte{n, 1}}, {Purpose: "path", Id: []byte{n, 2}}},
+	}}}
 }
 
 // commitFor returns the command that commits a share set for an incarnation.
@@ -191,7 +200,8 @@ func replace(committed byte, keyring, with string, epoch byte) *fsmpb.Command {
 	was := sha256.Sum256([]byte(keyring))
 	return &fsmpb.Command{Op: &fsmpb.Command_ReplaceKeyring{ReplaceKeyring: &fsmpb.ReplaceKeyring{
 		Committed: shareID(committed), Replaces: was[:], Keyring: []byte(with),
-		Epochs: []*fsmpb.Epoch{{Purpose: "data", Id: []byte{epoch, 1}}, {Purpose: "path", Id: []byte{epoch, 2}}}}}}
+		Epochs: []*fsmpb.Epoch{{Purpose: "data", Id: []byte{epoch, 1}}, {Purpose: "path", Id: []byte{epoch, 2}}},
+	}}}
 }
 
 func resealed(name string, revision, version uint64, value string) *fsmpb.ResealedVersion {
@@ -204,12 +214,14 @@ func reseal(versions ...*fsmpb.ResealedVersion) *fsmpb.Command {
 
 func resealPolicy(name string, revision uint64, body string) *fsmpb.Command {
 	return &fsmpb.Command{Op: &fsmpb.Command_Reseal{Reseal: &fsmpb.Reseal{
-		Policies: []*fsmpb.ResealedPolicy{{Token: token(name), Revision: revision, Body: []byte(body)}}}}}
+		Policies: []*fsmpb.ResealedPolicy{{Token: token(name), Revision: revision, Body: []byte(body)}},
+	}}}
 }
 
 func setSeal(sealed bool, generation uint64) *fsmpb.Command {
 	return &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{
-		Sealed: sealed, ExpectedGeneration: generation}}}
+		Sealed: sealed, ExpectedGeneration: generation,
+	}}}
 }
 
 // setSealFor returns the command that seals only while share set n is committed.
@@ -220,17 +232,21 @@ func setSealFor(sealed bool, generation uint64, n byte) *fsmpb.Command {
 }
 
 func recovery(n byte) *fsmpb.Command {
-	return &fsmpb.Command{Op: &fsmpb.Command_RecordRecovery{RecordRecovery: &fsmpb.RecordRecovery{Committed: shareID(n)}}}
+	return &fsmpb.Command{
+		Op: &fsmpb.Command_RecordRecovery{RecordRecovery: &fsmpb.RecordRecovery{Committed: shareID(n)}},
+	}
 }
 
 func anchor(peer string, count uint64) *fsmpb.Command {
 	return &fsmpb.Command{Op: &fsmpb.Command_AnchorAudit{AnchorAudit: &fsmpb.AnchorAudit{
-		Peer: peer, Count: count, Head: token("head"), File: "audit-1.log"}}}
+		Peer: peer, Count: count, Head: token("head"), File: "audit-1.log",
+	}}}
 }
 
 func putSettings(expected uint64, s *fsmpb.Settings) *fsmpb.Command {
 	return &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{
-		ExpectedRevision: expected, Settings: s}}}
+		ExpectedRevision: expected, Settings: s,
+	}}}
 }
 
 func secret(m *fsm.Machine, name string) *fsmpb.Secret {
@@ -267,5 +283,9 @@ func equal(t tester, a, b *fsm.View) {
 }
 
 func failedPlan(code string) *fsmpb.Command {
-	return &fsmpb.Command{Op: &fsmpb.Command_RefuseWrite{RefuseWrite: &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: code, Current: 2, Operation: 1}}}}
+	return &fsmpb.Command{
+		Op: &fsmpb.Command_RefuseWrite{
+			RefuseWrite: &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: code, Current: 2, Operation: 1}},
+		},
+	}
 }

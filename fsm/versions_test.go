@@ -188,13 +188,20 @@ func TestSettingsOfASecret(t *testing.T) {
 	t.Parallel()
 	m := founded(t, &fsmpb.Settings{MaxVersions: 2})
 	// Settings may come before the first value.
-	r := do(t, m, at(5, configure("a", 0, &fsmpb.Operation{MaxVersions: 4, CasRequired: true, DeleteAfter: 60, Custom: []byte("owner")})))
+	r := do(t, m, at(5, configure("a", 0, &fsmpb.Operation{
+		MaxVersions: 4,
+		CasRequired: true,
+		DeleteAfter: 60,
+		Custom:      []byte("owner"),
+	})))
 	want(t, r, fsmpb.Code_OK)
-	if s := secret(m, "a"); len(s.Versions) != 0 || s.Current != 0 || fsm.NextVersion(s) != 1 || s.Created != 5 || string(s.Custom) != "owner" {
+	if s := secret(m, "a"); len(s.Versions) != 0 || s.Current != 0 || fsm.NextVersion(s) != 1 || s.Created != 5 ||
+		string(s.Custom) != "owner" {
 		t.Fatal(s)
 	}
 	stale := do(t, m, put("a", 0, 1, "x"))
-	if cur := stale.Current.Secrets[0]; stale.Code != fsmpb.Code_CONFLICT || !cur.CasRequired || cur.DeleteAfter != 60 || cur.NextVersion != 1 {
+	if cur := stale.Current.Secrets[0]; stale.Code != fsmpb.Code_CONFLICT || !cur.CasRequired ||
+		cur.DeleteAfter != 60 || cur.NextVersion != 1 {
 		t.Fatal(stale)
 	}
 	revision := r.Revision
@@ -208,7 +215,8 @@ func TestSettingsOfASecret(t *testing.T) {
 	}
 	// A lower limit drops versions with the next put. All settings are replaced.
 	r = do(t, m, configure("a", revision, &fsmpb.Operation{}))
-	if s := secret(m, "a"); describe(s) != "3 4 5 6 | 6 3" || s.MaxVersions != 2 || s.CasRequired || s.DeleteAfter != 0 || len(s.Custom) != 0 {
+	if s := secret(m, "a"); describe(s) != "3 4 5 6 | 6 3" || s.MaxVersions != 2 || s.CasRequired ||
+		s.DeleteAfter != 0 || len(s.Custom) != 0 {
 		t.Fatal(s)
 	}
 	copied := fsm.New(fsm.Options{})

@@ -149,7 +149,8 @@ func TestDeltaListsEachRecordOnce(t *testing.T) {
 		got.Secrets[1].New.Current != 4 {
 		t.Fatal(got.Secrets)
 	}
-	if len(got.Policies) != 1 || string(got.Policies[0].Old.Body) != "body" || string(got.Policies[0].New.Body) != "again" {
+	if len(got.Policies) != 1 || string(got.Policies[0].Old.Body) != "body" ||
+		string(got.Policies[0].New.Body) != "again" {
 		t.Fatal(got.Policies)
 	}
 	if !got.Seal || got.Reset || got.View != m.View() {

@@ -63,7 +63,13 @@ func (e *windowEntry) result() *fsmpb.Result {
 	if e.refusal != nil {
 		return &fsmpb.Result{Code: fsmpb.Code_REFUSED, Index: e.applied, Replayed: true, Refusal: e.refusal}
 	}
-	return &fsmpb.Result{Code: fsmpb.Code_OK, Index: e.applied, Replayed: true, Revision: e.revision, Operations: e.results()}
+	return &fsmpb.Result{
+		Code:       fsmpb.Code_OK,
+		Index:      e.applied,
+		Replayed:   true,
+		Revision:   e.revision,
+		Operations: e.results(),
+	}
 }
 
 // dedupWindow holds the results and refusals of the last commands with a write id, first in, first out.

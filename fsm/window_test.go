@@ -45,8 +45,8 @@ func TestRejectedWriteIDMayTryAgain(t *testing.T) {
 	}
 }
 
-// TestWriteIDsBelowWindowFloorExpire checks the floor at its edge. After the result at index r was dropped, an id with an
-// index below r may have been applied. An id with index r cannot.
+// TestWriteIDsBelowWindowFloorExpire checks the floor at its edge. After the result at index r was dropped, an id with
+// an index below r may have been applied. An id with index r cannot.
 func TestWriteIDsBelowWindowFloorExpire(t *testing.T) {
 	t.Parallel()
 	m := founded(t, &fsmpb.Settings{WindowEntries: 2})
@@ -132,7 +132,8 @@ func TestReplay(t *testing.T) {
 	if before.Replay(id, c.WriteId.Request, before.Index()) != nil {
 		t.Fatal("a view answers with what came after it")
 	}
-	if r := after.Replay(id, c.WriteId.Request, before.Index()); !proto.Equal(r, do(t, m, c)) || r.Index != first.Index {
+	if r := after.Replay(id, c.WriteId.Request, before.Index()); !proto.Equal(r, do(t, m, c)) ||
+		r.Index != first.Index {
 		t.Fatal(r)
 	}
 	want(t, after.Replay(id, []byte("another request"), before.Index()), fsmpb.Code_WRITE_ID_REUSED)
@@ -147,7 +148,8 @@ func TestReplay(t *testing.T) {
 	if err := restored.Restore(bytes.NewReader(snapshot(t, after))); err != nil {
 		t.Fatal(err)
 	}
-	if r := restored.View().Replay(id, c.WriteId.Request, before.Index()); !proto.Equal(r, after.Replay(id, c.WriteId.Request, before.Index())) {
+	if r := restored.View().Replay(id, c.WriteId.Request, before.Index()); !proto.Equal(r,
+		after.Replay(id, c.WriteId.Request, before.Index())) {
 		t.Fatal(r)
 	}
 }
@@ -161,7 +163,8 @@ func TestRefusedIsNeverApplied(t *testing.T) {
 	want(t, refused, fsmpb.Code_REFUSED)
 	late := with(1, 1, put("a", 0, 1, "one"))
 	again := do(t, m, late)
-	if refused.Replayed || !again.Replayed || again.Index != refused.Index || !proto.Equal(again.Refusal, refused.Refusal) || again.Refusal.Current != 2 {
+	if refused.Replayed || !again.Replayed || again.Index != refused.Index ||
+		!proto.Equal(again.Refusal, refused.Refusal) || again.Refusal.Current != 2 {
 		t.Fatal(refused, again)
 	}
 	if r := m.View().Replay([16]byte(late.WriteId.Id), late.WriteId.Request, 1); !proto.Equal(r, again) {
@@ -211,7 +214,8 @@ func TestSlowRefusalsEvictNoResult(t *testing.T) {
 
 func TestReplayAtTheFloor(t *testing.T) {
 	t.Parallel()
-	v := after(t, putSettings(1, &fsmpb.Settings{WindowEntries: 1}), with(1, 2, anchor("n", 1)), with(2, 2, anchor("n", 2))).View()
+	v := after(t, putSettings(1, &fsmpb.Settings{WindowEntries: 1}), with(1, 2, anchor("n", 1)),
+		with(2, 2, anchor("n", 2))).View()
 	if r := v.Replay(restoreID(1), []byte{1}, 2); r.GetCode() != fsmpb.Code_WINDOW_EXPIRED {
 		t.Error("below the floor:", r)
 	}

@@ -34,7 +34,9 @@ func TestWireFormOfCommands(t *testing.T) {
 			t.Errorf("%v (%s), want %s", r.Code, r.Reason, reason)
 		}
 	}
-	for _, broken := range [][]byte{{0}, {0x80}, {0x08}, {0x0a}, {0x0a, 5, 1}, {0x0b}, {0x0c}, {0x0f}, bytes.Repeat([]byte{0xff}, 11)} {
+	for _, broken := range [][]byte{
+		{0}, {0x80}, {0x08}, {0x0a}, {0x0a, 5, 1}, {0x0b}, {0x0c}, {0x0f}, bytes.Repeat([]byte{0xff}, 11),
+	} {
 		refused("not a command", broken)
 		refused("not a transaction", nested(17, broken))
 		refused("not an operation", nested(17, nested(1, broken)))
@@ -75,9 +77,14 @@ func TestWireFormOfCommands(t *testing.T) {
 		either := func(reasons ...string) string { return reasons[over] }
 		many := func(n protowire.Number, limit int) []byte { return bytes.Repeat(nested(n), limit+over) }
 		refused(either("token is not 32 bytes", "too much resealed at once"), nested(27, many(1, fsm.MaxResealRecords)))
-		refused(either("token is not 32 bytes", "too many version numbers"), nested(17, nested(1, nested(4, make([]byte, 11253+over)))))
-		for _, list := range [][]byte{many(3, fsm.MaxChunkRecords), many(4, fsm.MaxChunkRecords), nested(3, nested(1), many(10, fsm.MaxChunkRecords-1))} {
-			refused(either("id of a restore not 16 bytes, or no sequence", "too many records in a chunk"), nested(30, list))
+		refused(either("token is not 32 bytes", "too many version numbers"),
+			nested(17, nested(1, nested(4, make([]byte, 11253+over)))))
+		for _, list := range [][]byte{
+			many(3, fsm.MaxChunkRecords), many(4, fsm.MaxChunkRecords),
+			nested(3, nested(1), many(10, fsm.MaxChunkRecords-1)),
+		} {
+			refused(either("id of a restore not 16 bytes, or no sequence", "too many records in a chunk"),
+				nested(30, list))
 		}
 	}
 }
@@ -90,7 +97,16 @@ func TestLengthOfCommands(t *testing.T) {
 	for _, c := range []struct {
 		op, inner protowire.Number
 		limit     int
-	}{{18, 1, small}, {22, 1, small}, {21, 1, keys}, {26, 1, keys}, {31, 1, keys}, {17, 1, values}, {27, 1, values}, {30, 4, values}} {
+	}{
+		{18, 1, small},
+		{22, 1, small},
+		{21, 1, keys},
+		{26, 1, keys},
+		{31, 1, keys},
+		{17, 1, values},
+		{27, 1, values},
+		{30, 4, values},
+	} {
 		for over, reason := range []string{"not decodable", "command too long"} {
 			// A write id of zeros fills the command.
 			head := protowire.AppendTag(append(varint(1, 1), nested(c.op, nested(c.inner))...), 3, protowire.BytesType)
@@ -129,7 +145,8 @@ func TestWireFormOfSnapshots(t *testing.T) {
 	}
 	// A failing disk is not a corrupt snapshot, wherever it fails.
 	for n := range len(good) + 1 {
-		err := fsm.New(fsm.Options{}).Restore(io.MultiReader(bytes.NewReader(good[:n]), iotest.ErrReader(io.ErrClosedPipe)))
+		err := fsm.New(fsm.Options{}).
+			Restore(io.MultiReader(bytes.NewReader(good[:n]), iotest.ErrReader(io.ErrClosedPipe)))
 		if !errors.Is(err, io.ErrClosedPipe) {
 			t.Error(n, err)
 		}
@@ -142,7 +159,9 @@ func TestWireFormOfSnapshots(t *testing.T) {
 
 func TestOrderOfSnapshotRecords(t *testing.T) {
 	t.Parallel()
-	good := snapshot(t, after(t, with(1, 1, put("a", 0, 1, "x")), putPolicy("p", 0, "x"), anchor("n", 1), beginRestore(1, after(t).View())).View())
+	good := snapshot(t,
+		after(t, with(1, 1, put("a", 0, 1, "x")), putPolicy("p", 0, "x"), anchor("n", 1),
+			beginRestore(1, after(t).View())).View())
 	// Header, secret, version, policy, anchor, write id, restore, trailer, and an unfounded header.
 	letters := []byte("hsvpawrtu")
 	list := append(records(t, good), records(t, snapshot(t, fsm.New(fsm.Options{}).View()))[0])

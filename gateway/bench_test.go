@@ -89,9 +89,10 @@ func BenchmarkMemory(b *testing.B) {
 	var all sync.WaitGroup
 	for i := range 8 {
 		all.Go(func() {
-			if err := gatewaytest.Upload(g.Client("owner", gatewaytest.UnsignedBody), "huge", fmt.Sprint(i), nil, func(in *s3.PutObjectInput) {
-				in.Body, in.ContentLength = io.LimitReader(testkit.Zeros{}, 5<<30), new(int64(5<<30))
-			}); err != nil {
+			if err := gatewaytest.Upload(g.Client("owner", gatewaytest.UnsignedBody), "huge", fmt.Sprint(i),
+				nil, func(in *s3.PutObjectInput) {
+					in.Body, in.ContentLength = io.LimitReader(testkit.Zeros{}, 5<<30), new(int64(5<<30))
+				}); err != nil {
 				b.Error(err)
 			}
 		})

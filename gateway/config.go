@@ -108,13 +108,15 @@ var settingsTable = settings.Table[Config]{
 			Field: func(c *Config) any { return &c.DailyVerifySamples },
 		},
 		{
-			Flag:  "restore",
-			Usage: "if the catalog is empty, rebuild it from its backup in the stores, and stop the gateways that use the previous catalog",
+			Flag: "restore",
+			Usage: "if the catalog is empty, rebuild it from its backup in the stores, and stop the gateways that " +
+				"use the previous catalog",
 			Field: func(c *Config) any { return &c.Restore },
 		},
 		{
-			Flag:    "abandon",
-			Usage:   "with --restore: lose all buckets with this region `LOCK`, such as CH+DE, because their stores are lost",
+			Flag: "abandon",
+			Usage: "with --restore: lose all buckets with this region `LOCK`, such as CH+DE, because their stores " +
+				"are lost",
 			Example: "CH+DE",
 			Field:   func(c *Config) any { return &c.Abandon },
 		},

@@ -72,8 +72,11 @@ func shell(t *testing.T, g *gatewaytest.Gateway, id, dir, script string, env ...
 	ctx, cancel := context.WithTimeout(t.Context(), 25*time.Minute)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "bash", "-exc", script)
-	cmd.Dir, cmd.Env = dir, slices.Concat(os.Environ(), env, []string{"AWS_ACCESS_KEY_ID=" + id, "AWS_SECRET_ACCESS_KEY=" + gatewaytest.SecretOf(id),
-		"AWS_ENDPOINT_URL=https://" + g.S3Address(), "AWS_DEFAULT_REGION=us-east-1", "AWS_CA_BUNDLE=" + g.Backends["de-1"].CA})
+	cmd.Dir, cmd.Env = dir, slices.Concat(os.Environ(), env, []string{
+		"AWS_ACCESS_KEY_ID=" + id, "AWS_SECRET_ACCESS_KEY=" + gatewaytest.SecretOf(id),
+		"AWS_ENDPOINT_URL=https://" + g.S3Address(), "AWS_DEFAULT_REGION=us-east-1", "AWS_CA_BUNDLE=" +
+			g.Backends["de-1"].CA,
+	})
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		t.Errorf("%v\n%s", err, out)
@@ -101,7 +104,12 @@ func TestConformance(t *testing.T) {
 				t.Skipf("NOT TESTED: %s is not installed", program)
 			}
 			dir := t.TempDir()
-			for name, content := range map[string][]byte{"big": testkit.RandomBytes(17 << 20), "tree/a b+c": testkit.RandomBytes(10), "tree/dir/ü": bytes.Repeat([]byte("x"), 70000), "tree/empty": nil} {
+			for name, content := range map[string][]byte{
+				"big":        testkit.RandomBytes(17 << 20),
+				"tree/a b+c": testkit.RandomBytes(10),
+				"tree/dir/ü": bytes.Repeat([]byte("x"), 70000),
+				"tree/empty": nil,
+			} {
 				file := filepath.Join(dir, name)
 				check(t, os.MkdirAll(filepath.Dir(file), 0o700))
 				check(t, os.WriteFile(file, content, 0o600))
@@ -115,21 +123,29 @@ func TestConformance(t *testing.T) {
 // script there that creates access keys instead.
 func runVersitygw(t *testing.T, g *gatewaytest.Gateway) {
 	users := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		user := regexp.MustCompile(`create-user -a (\S+) -s (\S+) -r (admin|userplus|user)$`).FindStringSubmatch(r.FormValue("line"))
+		user := regexp.MustCompile(`create-user -a (\S+) -s (\S+) -r (admin|userplus|user)$`).
+			FindStringSubmatch(r.FormValue("line"))
 		if user == nil {
 			w.WriteHeader(http.StatusNotImplemented)
 			return
 		}
-		grant := map[string][2]string{"admin": {"suite", "own"}, "userplus": {user[1], "own"}, "user": {user[1], "read"}}[user[3]]
+		grant := map[string][2]string{
+			"admin":    {"suite", "own"},
+			"userplus": {user[1], "own"},
+			"user":     {user[1], "read"},
+		}[user[3]]
 		g.PutSecret("keys/"+user[1], "secret", user[2], "tenant", grant[0], "right", grant[1])
 		c := g.ClientWith(aws.Credentials{AccessKeyID: user[1], SecretAccessKey: user[2]})
 		if len(user[2]) >= 16 {
-			gatewaytest.AwaitCode(t, "", func() error { return testkit.ErrOf(c.ListBuckets(r.Context(), &s3.ListBucketsInput{})) })
+			gatewaytest.AwaitCode(t, "", func() error {
+				return testkit.ErrOf(c.ListBuckets(r.Context(), &s3.ListBucketsInput{}))
+			})
 		}
 	}))
 	defer users.Close()
 	dir := t.TempDir()
-	check(t, os.WriteFile(filepath.Join(dir, "versitygw"), []byte("#!/bin/sh\nexec curl -sf --data-urlencode \"line=$*\" "+users.URL), 0o700))
+	check(t, os.WriteFile(filepath.Join(dir, "versitygw"),
+		[]byte("#!/bin/sh\nexec curl -sf --data-urlencode \"line=$*\" "+users.URL), 0o700))
 	out := shell(t, g, "suite", "../tools/s3", `suite=$(go tool -n versitygw)
 		unset AWS_CA_BUNDLE
 		cd "$DIR"
@@ -145,13 +161,23 @@ func runS3Tests(t *testing.T, g *gatewaytest.Gateway) {
 		t.Skip("NOT TESTED: SPIKE_TEST_S3TESTS does not name a folder with ceph/s3-tests")
 	}
 	host, port, _ := strings.Cut(g.S3Address(), ":")
-	config := fmt.Sprintf("[DEFAULT]\nhost=%s\nport=%s\nis_secure=True\nssl_verify=False\napi_name=\n[fixtures]\nbucket prefix=ceph-{random}-\n", host, port)
-	for section, id := range map[string]string{"s3 main": "main", "s3 alt": "alt", "s3 tenant": "tenant", "iam": "main", "iam root": "main", "iam alt root": "alt"} {
-		config += fmt.Sprintf("[%s]\nsecret_key=%s\naccess_key=%s\nuser_id=%[3]s\ndisplay_name=%[3]s\ntenant=%[3]s\nemail=%[3]s@example.org\n", section, gatewaytest.SecretOf(id), id)
+	config := fmt.Sprintf("[DEFAULT]\nhost=%s\nport=%s\nis_secure=True\nssl_verify=False\napi_name=\n[fixtures]\n"+
+		"bucket prefix=ceph-{random}-\n", host, port)
+	for section, id := range map[string]string{
+		"s3 main":      "main",
+		"s3 alt":       "alt",
+		"s3 tenant":    "tenant",
+		"iam":          "main",
+		"iam root":     "main",
+		"iam alt root": "alt",
+	} {
+		config += fmt.Sprintf("[%s]\nsecret_key=%s\naccess_key=%s\nuser_id=%[3]s\ndisplay_name=%[3]s\ntenant=%[3]s\n"+
+			"email=%[3]s@example.org\n", section, gatewaytest.SecretOf(id), id)
 	}
 	file := filepath.Join(t.TempDir(), "s3tests.conf")
 	check(t, os.WriteFile(file, []byte(config), 0o600))
-	out := shell(t, g, "main", dir, `AWS_MAX_ATTEMPTS=1 ${PYTHON:-python3} -m pytest -p no:cacheprovider -W ignore -v --tb=short \
+	out := shell(t, g, "main",
+		dir, `AWS_MAX_ATTEMPTS=1 ${PYTHON:-python3} -m pytest -p no:cacheprovider -W ignore -v --tb=short \
 		s3tests/functional/test_s3.py \
 		-k 'not (_tags or obj_tagging or multipart_tagging)' \
 		-m 'not (fails_on_aws or lifecycle or encryption or bucket_encryption or sse_s3 or '\

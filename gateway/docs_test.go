@@ -48,7 +48,9 @@ func TestInteropTutorial(t *testing.T) {
 	l.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute) // some commands are repeated until they succeed
 	defer cancel()
-	shell := exec.CommandContext(ctx, "bash", "-c", "trap 'kill -9 $(cat *.pid) || true; spikectl dev down || true' EXIT\ntrap 'exit 1' TERM\n"+script)
+	shell := exec.CommandContext(ctx,
+		"bash", "-c", "trap 'kill -9 $(cat *.pid) || true; spikectl dev down || true' EXIT\ntrap 'exit 1' TERM\n"+
+			script)
 	shell.Cancel = func() error { return shell.Process.Signal(syscall.SIGTERM) }
 	shell.WaitDelay = 30 * time.Second
 	shell.Dir, shell.Env = here, append(os.Environ(), "PATH="+programs+":"+os.Getenv("PATH"))

@@ -62,9 +62,13 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 	}
 	defer g.identity.Close()
 	if isGateway(g.identity.ID()) != nil {
-		return fmt.Errorf("the gateway has the identity %s; register it as /spike/gateway in a domain of --trust-root", g.identity.ID())
+		return fmt.Errorf("the gateway has the identity %s; register it as /spike/gateway in a domain of --trust-root",
+			g.identity.ID())
 	}
-	nexus, err := client.New(client.Config{Addresses: c.NexusAddresses, TLS: identity.RequireTLS13(g.identity.Client(identity.AuthorizeNexus(c.TrustDomains...)))})
+	nexus, err := client.New(client.Config{
+		Addresses: c.NexusAddresses,
+		TLS:       identity.RequireTLS13(g.identity.Client(identity.AuthorizeNexus(c.TrustDomains...))),
+	})
 	if err != nil {
 		return err
 	}
@@ -76,7 +80,11 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	// The audit log locks the directory, so it comes before the catalog.
-	records, err := audit.Open(audit.Config{Dir: filepath.Join(c.DataDir, "audit"), Peer: g.identity.ID().String(), Now: time.Now})
+	records, err := audit.Open(audit.Config{
+		Dir:  filepath.Join(c.DataDir, "audit"),
+		Peer: g.identity.ID().String(),
+		Now:  time.Now,
+	})
 	if err != nil {
 		return err
 	}
@@ -89,8 +97,20 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 	defer g.catalog.Close()
 	g.blobs = blob.New(g.catalog.Origin(), c.BufferMiB<<20, g.log)
 	defer g.blobs.Close()
-	g.backup = &catalogbackup.Manager{Catalog: g.catalog, Blobs: g.blobs, Manifests: g.secrets, TempDir: c.DataDir, Log: g.log}
-	g.backends = &backendmanager.Manager{Secrets: g.secrets, Catalog: g.catalog, Blobs: g.blobs, Backup: g.backup, Log: g.log}
+	g.backup = &catalogbackup.Manager{
+		Catalog:   g.catalog,
+		Blobs:     g.blobs,
+		Manifests: g.secrets,
+		TempDir:   c.DataDir,
+		Log:       g.log,
+	}
+	g.backends = &backendmanager.Manager{
+		Secrets: g.secrets,
+		Catalog: g.catalog,
+		Blobs:   g.blobs,
+		Backup:  g.backup,
+		Log:     g.log,
+	}
 	return g.serve(ctx)
 }
 
@@ -123,8 +143,18 @@ func (g *gateway) prepare(ctx context.Context) error {
 
 // serve opens the ports before it prepares, so that a wrong setting cannot follow a restore.
 func (g *gateway) serve(ctx context.Context) error {
-	s3, err := s3api.Listen(s3api.Config{Listen: g.Listen, CertificateFile: g.CertificateFile, KeyFile: g.KeyFile, Region: g.Region,
-		Secrets: g.secrets, Catalog: g.catalog, Blobs: g.blobs, FlushCatalogBackup: g.backup.Save, Auditor: g.recorder, Log: g.log})
+	s3, err := s3api.Listen(s3api.Config{
+		Listen:             g.Listen,
+		CertificateFile:    g.CertificateFile,
+		KeyFile:            g.KeyFile,
+		Region:             g.Region,
+		Secrets:            g.secrets,
+		Catalog:            g.catalog,
+		Blobs:              g.blobs,
+		FlushCatalogBackup: g.backup.Save,
+		Auditor:            g.recorder,
+		Log:                g.log,
+	})
 	if err != nil {
 		return err
 	}
@@ -142,9 +172,23 @@ func (g *gateway) serve(ctx context.Context) error {
 	if err := g.prepare(ctx); err != nil {
 		return err
 	}
-	operators := &adminapi.Server{Identity: g.identity, TrustDomains: g.TrustDomains, Backends: g.backends, Status: g.status,
-		IssueCredentials: g.secrets.IssueCredentials, Auditor: g.recorder, Log: g.log}
-	work := &repair.Worker{Catalog: g.catalog, Blobs: g.blobs, Backup: g.backup, BytesPerSecond: g.RepairMiBPerSecond << 20, DailyVerifySamples: g.DailyVerifySamples, Log: g.log}
+	operators := &adminapi.Server{
+		Identity:         g.identity,
+		TrustDomains:     g.TrustDomains,
+		Backends:         g.backends,
+		Status:           g.status,
+		IssueCredentials: g.secrets.IssueCredentials,
+		Auditor:          g.recorder,
+		Log:              g.log,
+	}
+	work := &repair.Worker{
+		Catalog:            g.catalog,
+		Blobs:              g.blobs,
+		Backup:             g.backup,
+		BytesPerSecond:     g.RepairMiBPerSecond << 20,
+		DailyVerifySamples: g.DailyVerifySamples,
+		Log:                g.log,
+	}
 
 	parts, running := errgroup.WithContext(ctx)
 	for _, run := range []func(context.Context){g.secrets.Run, g.backends.Run, work.Run, watch.runStatusRefresh} {
@@ -159,7 +203,8 @@ func (g *gateway) serve(ctx context.Context) error {
 	})
 	parts.Go(func() error { return operators.Serve(running, port) })
 	parts.Go(func() error { return s3.Serve(running) })
-	g.log.Info("gateway ready", "address", s3.Address(), "control", port.Addr().String(), "metrics", watch.address(), "spiffe_id", g.identity.ID().String())
+	g.log.Info("gateway ready", "address", s3.Address(), "control", port.Addr().String(), "metrics", watch.address(),
+		"spiffe_id", g.identity.ID().String())
 	if err := parts.Wait(); err != nil {
 		return err
 	}

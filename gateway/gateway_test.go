@@ -47,6 +47,8 @@ func TestInteropCatalogRestore(t *testing.T) {
 		database.Crash()
 		gatewaytest.WantCode(t, gatewaytest.Upload(g.Client("owner"), "photos", "late", body), "SlowDown")
 		database.Start()
-		gatewaytest.AwaitCode(t, "NoSuchKey", func() error { return testkit.ErrOf(gatewaytest.Download(g.Client("owner"), "photos", "late")) })
+		gatewaytest.AwaitCode(t, "NoSuchKey", func() error {
+			return testkit.ErrOf(gatewaytest.Download(g.Client("owner"), "photos", "late"))
+		})
 	})
 }

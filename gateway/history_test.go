@@ -187,7 +187,13 @@ func (h *history) do(ctx context.Context, client int, c *s3.Client, r request) (
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.operations = append(h.operations, porcupine.Operation{ClientId: client, Input: r, Call: int64(call), Output: answer, Return: back})
+	h.operations = append(h.operations, porcupine.Operation{
+		ClientId: client,
+		Input:    r,
+		Call:     int64(call),
+		Output:   answer,
+		Return:   back,
+	})
 	return answer, true
 }
 
@@ -197,7 +203,11 @@ var historyKeys = []string{"a", "b", "c"}
 func (h *history) runClient(stopped context.Context, id int, g *gatewaytest.Gateway) {
 	seen := map[string]string{} // last content that this client has read
 	for n := 0; stopped.Err() == nil; n++ {
-		r := request{key: historyKeys[rand.IntN(len(historyKeys))], kind: http.MethodPut, body: fmt.Sprintf("%d of client %d", n, id)}
+		r := request{
+			key:  historyKeys[rand.IntN(len(historyKeys))],
+			kind: http.MethodPut,
+			body: fmt.Sprintf("%d of client %d", n, id),
+		}
 		switch rand.IntN(8) {
 		case 0:
 			r.kind, r.body = http.MethodDelete, ""
@@ -223,8 +233,10 @@ func TestInteropHistory(t *testing.T) {
 	gateways := []*gatewaytest.Gateway{w.NewGateway().Start(t), w.NewGateway().Start(t)}
 	g := gateways[0]
 	g.CreateBucket(t, "history")
-	check(t, testkit.ErrOf(g.Client("owner").PutBucketVersioning(t.Context(), &s3.PutBucketVersioningInput{Bucket: new("history"),
-		VersioningConfiguration: &types.VersioningConfiguration{Status: "Enabled"}})))
+	check(t, testkit.ErrOf(g.Client("owner").PutBucketVersioning(t.Context(), &s3.PutBucketVersioningInput{
+		Bucket:                  new("history"),
+		VersioningConfiguration: &types.VersioningConfiguration{Status: "Enabled"},
+	})))
 
 	h := &history{began: time.Now()}
 	var clients sync.WaitGroup
@@ -234,12 +246,16 @@ func TestInteropHistory(t *testing.T) {
 	for id := range 6 {
 		clients.Go(func() { h.runClient(stopped, id, gateways[id%2]) })
 	}
-	faults := []s3server.Fault{s3server.ResetBefore, s3server.ResetAfter, s3server.FailedAfter, s3server.Full, s3server.ClockSkewed,
-		s3server.Hang, s3server.HangInBody, s3server.ShortBody, s3server.FlippedBit, s3server.TruncatedBody}
+	faults := []s3server.Fault{
+		s3server.ResetBefore, s3server.ResetAfter, s3server.FailedAfter, s3server.Full, s3server.ClockSkewed,
+		s3server.Hang, s3server.HangInBody, s3server.ShortBody, s3server.FlippedBit, s3server.TruncatedBody,
+	}
 	for round, i := range rand.Perm(len(faults)) {
 		progress := func() {
 			until := h.answered.Load() + 15
-			nodetest.Eventually(t, "clients get answers", func() error { return testkit.Expect(h.answered.Load() >= until, "the fault: %s", faults[i]) })
+			nodetest.Eventually(t, "clients get answers", func() error {
+				return testkit.Expect(h.answered.Load() >= until, "the fault: %s", faults[i])
+			})
 		}
 		w.SetFault(s3server.Rule{Fault: faults[i]}, stores[round%len(stores)])
 		progress()
@@ -260,7 +276,8 @@ func TestInteropHistory(t *testing.T) {
 	w.ClearFaults()
 	stop()
 	clients.Wait()
-	gatewaytest.AwaitBackend(t, g.AdminClient(nodetest.RolePath("operator")), "de-1", func(all objects.Status, _ objects.Backend) bool { return all.PendingRepairs == 0 })
+	gatewaytest.AwaitBackend(t, g.AdminClient(nodetest.RolePath("operator")),
+		"de-1", func(all objects.Status, _ objects.Backend) bool { return all.PendingRepairs == 0 })
 	for _, key := range historyKeys {
 		_, ok := h.do(t.Context(), 6, g.Client("reader"), request{key: key, kind: http.MethodGet})
 		check(t, testkit.Expect(ok, "%s cannot be read after all faults have ended", key))
@@ -272,7 +289,8 @@ func TestInteropHistory(t *testing.T) {
 
 func (h *history) checkOrder(t *testing.T) {
 	checked := decidable(h.operations)
-	t.Logf("%d requests in %s, %d of them checked", len(h.operations), time.Since(h.began).Round(time.Second), len(checked))
+	t.Logf("%d requests in %s, %d of them checked",
+		len(h.operations), time.Since(h.began).Round(time.Second), len(checked))
 	switch result, info := porcupine.CheckOperationsVerbose(object, checked, time.Minute); result {
 	case porcupine.Illegal:
 		file := t.ArtifactDir() + "/history.html"
@@ -289,7 +307,9 @@ func (h *history) checkCopies(t *testing.T, g *gatewaytest.Gateway, stores []str
 		g.SetFault(gatewaytest.Unreadable, slices.Concat(stores[:i], stores[i+1:])...)
 		for id, value := range h.versions.Range {
 			r := value.(request)
-			got, err := gatewaytest.Download(reader, "history", r.key, func(in *s3.GetObjectInput) { in.VersionId = new(id.(string)) })
+			got, err := gatewaytest.Download(reader, "history", r.key, func(in *s3.GetObjectInput) {
+				in.VersionId = new(id.(string))
+			})
 			if err == nil && string(got) == r.body {
 				copies[id]++
 			} else if gatewaytest.ErrorCode(err) != "SlowDown" {

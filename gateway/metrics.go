@@ -28,7 +28,12 @@ func (g *gateway) listenForMetrics(s3 *s3api.Server) (m *metricsServer, err erro
 	if g.MetricsListen == "" {
 		return m, nil
 	}
-	m.server, err = metrics.Listen(g.MetricsListen, metrics.Config{Live: func() error { return nil }, Ready: m.checkReady, Collect: m.collect, Logger: g.log})
+	m.server, err = metrics.Listen(g.MetricsListen, metrics.Config{
+		Live:    func() error { return nil },
+		Ready:   m.checkReady,
+		Collect: m.collect,
+		Logger:  g.log,
+	})
 	if err == nil {
 		go m.server.Serve()
 	}
@@ -69,15 +74,19 @@ func (m *metricsServer) checkReady() error {
 func (m *metricsServer) collect(sink metrics.Sink) {
 	m.s3.CollectMetrics(sink)
 	sink.BoolGauge("spike_gateway_ready", "Whether the gateway has its catalog and its secrets.", m.checkReady() == nil)
-	sink.Gauge("spike_gateway_backup_lag_seconds", "Age of the oldest change that the catalog's backup lacks.", m.g.backup.Lag().Seconds())
+	sink.Gauge("spike_gateway_backup_lag_seconds", "Age of the oldest change that the catalog's backup lacks.",
+		m.g.backup.Lag().Seconds())
 	s := m.status.Load()
 	if s == nil {
 		return
 	}
-	sink.Gauge("spike_gateway_alarms", "Number of active alarms, as shown by spikectl object store status.", float64(len(s.Alarms)))
+	sink.Gauge("spike_gateway_alarms", "Number of active alarms, as shown by spikectl object store status.",
+		float64(len(s.Alarms)))
 	sink.Gauge("spike_gateway_blobs_due", "Blobs that wait for a repair or a move.", float64(s.PendingRepairs))
 	for _, store := range s.Backends {
-		sink.BoolGauge("spike_gateway_store_good", "Whether the health of a store is good.", store.Health == "good", "store", store.Name)
-		sink.Gauge("spike_gateway_store_bytes", "Bytes of the copies in a store.", float64(store.Bytes), "store", store.Name)
+		sink.BoolGauge("spike_gateway_store_good", "Whether the health of a store is good.",
+			store.Health == "good", "store", store.Name)
+		sink.Gauge("spike_gateway_store_bytes", "Bytes of the copies in a store.",
+			float64(store.Bytes), "store", store.Name)
 	}
 }

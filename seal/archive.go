@@ -84,7 +84,9 @@ func (s *Seal) ReactivateArchivedKeys(st State) (keyring []byte, epochs []Epoch,
 	for _, r := range ring.GetArchived() {
 		live := ringForPurpose(&ring.Rings, Purpose(r.GetPurpose()))
 		retired := slices.Concat(live.Epochs[1:], r.GetEpochs())
-		slices.SortStableFunc(retired, func(a, b *sealpb.Epoch) int { return cmp.Compare(b.CreatedUnixNano, a.CreatedUnixNano) })
+		slices.SortStableFunc(retired, func(a, b *sealpb.Epoch) int {
+			return cmp.Compare(b.CreatedUnixNano, a.CreatedUnixNano)
+		})
 		live.Epochs = append(live.Epochs[:1:1], retired...)
 	}
 	ring.Archived = nil

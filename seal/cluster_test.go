@@ -25,16 +25,20 @@ func TestInitializeCrashesAnywhere(t *testing.T) {
 	t.Parallel()
 	lose := func() error { return errCrash }
 	steps := map[string]func(*ledger, keepers){
-		"before begin":                 func(l *ledger, _ keepers) { l.beforeBegin = lose },
-		"begun, answer lost":           func(l *ledger, _ keepers) { l.afterBegin = lose },
-		"no Keeper takes its share":    func(_ *ledger, k keepers) { each(k, func(k *memKeeper) { k.fault(faults{placeErr: errCrash}) }) },
-		"one Keeper takes no share":    func(_ *ledger, k keepers) { k[2].fault(faults{placeErr: errCrash}) },
-		"share placed, answer lost":    func(_ *ledger, k keepers) { k[1].fault(faults{fetchErr: errCrash}) },
-		"share comes back altered":     func(_ *ledger, k keepers) { k[1].fault(faults{corrupt: true}) },
-		"a Keeper restarts at once":    func(_ *ledger, k keepers) { k[0].fault(faults{forgetful: true}) },
-		"before commit":                func(l *ledger, _ keepers) { l.beforeCommit = lose },
-		"committed, answer lost":       func(l *ledger, _ keepers) { l.afterCommit = lose },
-		"committed, nobody is settled": func(_ *ledger, k keepers) { each(k, func(k *memKeeper) { k.fault(faults{settleErr: errCrash}) }) },
+		"before begin":       func(l *ledger, _ keepers) { l.beforeBegin = lose },
+		"begun, answer lost": func(l *ledger, _ keepers) { l.afterBegin = lose },
+		"no Keeper takes its share": func(_ *ledger, k keepers) {
+			each(k, func(k *memKeeper) { k.fault(faults{placeErr: errCrash}) })
+		},
+		"one Keeper takes no share": func(_ *ledger, k keepers) { k[2].fault(faults{placeErr: errCrash}) },
+		"share placed, answer lost": func(_ *ledger, k keepers) { k[1].fault(faults{fetchErr: errCrash}) },
+		"share comes back altered":  func(_ *ledger, k keepers) { k[1].fault(faults{corrupt: true}) },
+		"a Keeper restarts at once": func(_ *ledger, k keepers) { k[0].fault(faults{forgetful: true}) },
+		"before commit":             func(l *ledger, _ keepers) { l.beforeCommit = lose },
+		"committed, answer lost":    func(l *ledger, _ keepers) { l.afterCommit = lose },
+		"committed, nobody is settled": func(_ *ledger, k keepers) {
+			each(k, func(k *memKeeper) { k.fault(faults{settleErr: errCrash}) })
+		},
 	}
 	for name, breakIt := range steps {
 		t.Run(name, func(t *testing.T) {
@@ -55,7 +59,8 @@ func TestInitializeCrashesAnywhere(t *testing.T) {
 			each(ks, func(k *memKeeper) { k.fault(faults{}) })
 			second := seal.New(seal.Config{Logger: quiet})
 			defer second.Lock()
-			switch err := second.Initialize(t.Context(), l, seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); {
+			switch err := second.Initialize(t.Context(), l,
+				seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); {
 			case errors.Is(err, seal.ErrAlreadyInitialized):
 			case err != nil:
 				t.Fatal(err)
@@ -92,7 +97,8 @@ func TestInitializeUnknownCommit(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	l.afterCommit = func() error { cancel(); return context.Canceled }
 	s := seal.New(seal.Config{Logger: quiet})
-	if err := s.Initialize(ctx, canceled{l}, seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); err == nil || !s.IsSealed() {
+	if err := s.Initialize(ctx, canceled{l},
+		seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); err == nil || !s.IsSealed() {
 		t.Fatalf("error %v, sealed %v", err, s.IsSealed())
 	}
 	if _, err := s.Unseal(t.Context(), l.now(), ks.all()); err != nil {
@@ -121,7 +127,8 @@ func TestTwoInitializeAtOnce(t *testing.T) {
 		for i := range seals {
 			seals[i] = seal.New(seal.Config{Logger: quiet})
 			wg.Go(func() {
-				errs[i] = seals[i].Initialize(context.Background(), l, seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2})
+				errs[i] = seals[i].Initialize(context.Background(), l,
+					seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2})
 			})
 		}
 		wg.Wait()
@@ -203,13 +210,16 @@ func TestInitializeRefuses(t *testing.T) {
 		"a Keeper unnamed":     {[]seal.Keeper{&memKeeper{}}, 1, 1},
 	} {
 		l := newLedger()
-		if err := s.Initialize(t.Context(), l, seal.SplitOptions{Keepers: c.keepers, Shares: c.n, Threshold: c.t}); !errors.Is(err, seal.ErrInvalidShareSet) || l.now().Pending != nil {
+		if err := s.Initialize(t.Context(), l,
+			seal.SplitOptions{Keepers: c.keepers, Shares: c.n, Threshold: c.t}); !errors.Is(err,
+			seal.ErrInvalidShareSet) || l.now().Pending != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 	l := newLedger()
 	l.state.Sealed = true
-	if err := s.Initialize(t.Context(), l, seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); !errors.Is(err, seal.ErrOperatorSealed) {
+	if err := s.Initialize(t.Context(), l,
+		seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); !errors.Is(err, seal.ErrOperatorSealed) {
 		t.Errorf("sealed by an operator: %v", err)
 	}
 }
@@ -233,8 +243,16 @@ func TestUnsealAmongBadKeepers(t *testing.T) {
 	if !errors.As(err, &few) || few.Good != 1 || few.Needed != 2 {
 		t.Fatal(err)
 	}
-	want := map[string]seal.Health{"keeper-1": seal.HealthWrongShare, "keeper-2": seal.HealthEmpty, "keeper-3": seal.HealthStale, "keeper-4": seal.HealthForeign,
-		"keeper-5": seal.HealthUnreachable, "keeper-6": seal.HealthGood, "keeper-7": seal.HealthStale, "keeper-99": seal.HealthForeign}
+	want := map[string]seal.Health{
+		"keeper-1":  seal.HealthWrongShare,
+		"keeper-2":  seal.HealthEmpty,
+		"keeper-3":  seal.HealthStale,
+		"keeper-4":  seal.HealthForeign,
+		"keeper-5":  seal.HealthUnreachable,
+		"keeper-6":  seal.HealthGood,
+		"keeper-7":  seal.HealthStale,
+		"keeper-99": seal.HealthForeign,
+	}
 	if got := health(reports); fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Fatalf("got %v\nwant %v", got, want)
 	}
@@ -284,14 +302,18 @@ func TestUnsealRefuses(t *testing.T) {
 		st   seal.State
 		want error
 	}{
-		"not initialized":       {seal.State{}, seal.ErrNotInitialized},
-		"operator sealed":       {with(func(s *seal.State) { s.Sealed = true }), seal.ErrOperatorSealed},
-		"impossible set":        {with(func(s *seal.State) { s.Committed.Threshold = 9 }), seal.ErrInvalidShareSet},
-		"altered keyring":       {with(func(s *seal.State) { s.Keyring[50] ^= 1 }), seal.ErrKeyringDecrypt},
-		"foreign keyring":       {with(func(s *seal.State) { s.Keyring = foreign.now().Keyring }), seal.ErrKeyringDecrypt},
-		"no keyring":            {with(func(s *seal.State) { s.Keyring = nil }), seal.ErrKeyringDecrypt},
-		"lowered threshold":     {with(func(s *seal.State) { s.Committed.Threshold = 1 }), seal.ErrRootKeyMismatch},
-		"one false fingerprint": {with(func(s *seal.State) { s.Committed.Fingerprints[2] = [32]byte{} }), seal.ErrRootKeyMismatch},
+		"not initialized": {seal.State{}, seal.ErrNotInitialized},
+		"operator sealed": {with(func(s *seal.State) { s.Sealed = true }), seal.ErrOperatorSealed},
+		"impossible set":  {with(func(s *seal.State) { s.Committed.Threshold = 9 }), seal.ErrInvalidShareSet},
+		"altered keyring": {with(func(s *seal.State) { s.Keyring[50] ^= 1 }), seal.ErrKeyringDecrypt},
+		"foreign keyring": {
+			with(func(s *seal.State) { s.Keyring = foreign.now().Keyring }), seal.ErrKeyringDecrypt,
+		},
+		"no keyring":        {with(func(s *seal.State) { s.Keyring = nil }), seal.ErrKeyringDecrypt},
+		"lowered threshold": {with(func(s *seal.State) { s.Committed.Threshold = 1 }), seal.ErrRootKeyMismatch},
+		"one false fingerprint": {
+			with(func(s *seal.State) { s.Committed.Fingerprints[2] = [32]byte{} }), seal.ErrRootKeyMismatch,
+		},
 	} {
 		s := seal.New(seal.Config{Logger: quiet})
 		if _, err := s.Unseal(t.Context(), c.st, w.all()); !errors.Is(err, c.want) || !s.IsSealed() {
@@ -317,7 +339,8 @@ func TestInspectAndRefill(t *testing.T) {
 	}
 	w.keepers[0].restart()
 	w.keepers[1].restart()
-	if err := w.keepers[1].Place(t.Context(), seal.ShareRef{Cluster: st.Cluster, Set: [16]byte{9}, Index: 2}, make([]byte, 32)); err != nil {
+	if err := w.keepers[1].Place(t.Context(), seal.ShareRef{Cluster: st.Cluster, Set: [16]byte{9}, Index: 2},
+		make([]byte, 32)); err != nil {
 		t.Fatal(err)
 	}
 	wrong := seal.ShareRef{Cluster: st.Cluster, Set: st.Committed.ID, Index: 3}
@@ -328,8 +351,14 @@ func TestInspectAndRefill(t *testing.T) {
 	w.keepers[4].fault(faults{fetchErr: errors.New("no route to host")})
 	given := w.all()[:5] // this peer has no address for the sixth Keeper
 
-	want := map[string]seal.Health{"keeper-1": seal.HealthEmpty, "keeper-2": seal.HealthStale, "keeper-3": seal.HealthWrongShare,
-		"keeper-4": seal.HealthForeign, "keeper-5": seal.HealthUnreachable, "keeper-6": seal.HealthUnreachable}
+	want := map[string]seal.Health{
+		"keeper-1": seal.HealthEmpty,
+		"keeper-2": seal.HealthStale,
+		"keeper-3": seal.HealthWrongShare,
+		"keeper-4": seal.HealthForeign,
+		"keeper-5": seal.HealthUnreachable,
+		"keeper-6": seal.HealthUnreachable,
+	}
 	for range 2 {
 		reports, err := w.first.Inspect(t.Context(), st, given)
 		if err != nil || fmt.Sprint(health(reports)) != fmt.Sprint(want) {
@@ -346,7 +375,11 @@ func TestInspectAndRefill(t *testing.T) {
 		}
 	}
 	for i := range 3 {
-		got, err := w.keepers[i].Fetch(t.Context(), seal.ShareRef{Cluster: st.Cluster, Set: st.Committed.ID, Index: i + 1})
+		got, err := w.keepers[i].Fetch(t.Context(), seal.ShareRef{
+			Cluster: st.Cluster,
+			Set:     st.Committed.ID,
+			Index:   i + 1,
+		})
 		if err != nil || !bytes.Equal(got, before[i].Bytes[:]) {
 			t.Errorf("keeper %d holds another share than before: %v", i+1, err)
 		}
@@ -476,7 +509,9 @@ func TestSharesStayOutOfLogs(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, format := range []string{"%v", "%+v", "%#v", "%s"} {
-		if got := fmt.Sprintf(format, shares[0]); strings.Contains(got, fmt.Sprint(shares[0].Bytes[0])+" "+fmt.Sprint(shares[0].Bytes[1])) || !strings.Contains(got, "withheld") {
+		if got := fmt.Sprintf(format,
+			shares[0]); strings.Contains(got, fmt.Sprint(shares[0].Bytes[0])+" "+fmt.Sprint(shares[0].Bytes[1])) ||
+			!strings.Contains(got, "withheld") {
 			t.Errorf("%s prints %s", format, got)
 		}
 	}

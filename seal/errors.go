@@ -8,28 +8,37 @@ import (
 
 // Errors of this package, to be tested with errors.Is.
 var (
-	ErrSealed             = errors.New("seal: this process is sealed")
-	ErrOperatorSealed     = errors.New("seal: an operator sealed the cluster; run 'spikectl operator unseal' to unseal it")
+	ErrSealed         = errors.New("seal: this process is sealed")
+	ErrOperatorSealed = errors.New(
+		"seal: an operator sealed the cluster; run 'spikectl operator unseal' to unseal it")
 	ErrDecrypt            = errors.New("seal: decryption failed: wrong key, wrong record or modified ciphertext")
 	ErrTooLarge           = errors.New("seal: size limit exceeded")
 	ErrNoKeyForPurpose    = errors.New("seal: the keyring has no key for this purpose")
 	ErrAlreadyInitialized = errors.New("seal: the cluster is initialized already")
 	ErrNotInitialized     = errors.New("seal: the cluster is not initialized yet")
 	ErrSuperseded         = errors.New("seal: another initialization, rekey or rotation superseded this one")
-	ErrShareSetPending    = errors.New("seal: a share set is pending: run its initialization or rekey again, or cancel it")
-	ErrRekeyRolledBack    = errors.New("seal: the rekey failed and was rolled back; nothing changed, and it can be run again")
-	ErrInvalidShareSet    = errors.New("seal: invalid share set")
-	ErrKeyringDecrypt     = errors.New("seal: the keyring cannot be decrypted with this root key")
-	ErrRootKeyMismatch    = errors.New("seal: the shares do not combine to the root key of this share set")
-	ErrStaleState         = errors.New("seal: the keys in memory belong to a different share set than the cluster state; unseal again")
+	ErrShareSetPending    = errors.New(
+		"seal: a share set is pending: run its initialization or rekey again, or cancel it")
+	ErrRekeyRolledBack = errors.New(
+		"seal: the rekey failed and was rolled back; nothing changed, and it can be run again")
+	ErrInvalidShareSet = errors.New("seal: invalid share set")
+	ErrKeyringDecrypt  = errors.New("seal: the keyring cannot be decrypted with this root key")
+	ErrRootKeyMismatch = errors.New("seal: the shares do not combine to the root key of this share set")
+	ErrStaleState      = errors.New(
+		"seal: the keys in memory belong to a different share set than the cluster state; unseal again")
 
 	// Errors of Keepers.
 	ErrNoShare       = errors.New("seal: the Keeper holds no share")
 	ErrOtherShareSet = errors.New("seal: the Keeper holds another share set of this cluster")
-	ErrOtherCluster  = errors.New("seal: the Keeper holds a share of another cluster, possibly the last copy: leave it running. Restore that cluster, or give this one Keepers of its own (--keepers)")
-	ErrStaleRequest  = errors.New("seal: the Keeper has seen a later share set, or a higher incarnation, of this cluster")
-	ErrNotMember     = errors.New("seal: the Keeper does not know this peer as a member of its cluster. A member that has the keys introduces new ones within seconds. When none is left, start this peer with the id of a former member, which the Keeper's log names, or give recovery shares")
-	ErrThrottled     = errors.New("seal: the Keeper is rate limiting this identity; retry in a moment")
+	ErrOtherCluster  = errors.New("seal: the Keeper holds a share of another cluster, possibly the last copy: " +
+		"leave it running. Restore that cluster, or give this one Keepers of its own (--keepers)")
+	ErrStaleRequest = errors.New(
+		"seal: the Keeper has seen a later share set, or a higher incarnation, of this cluster")
+	ErrNotMember = errors.New("seal: the Keeper does not know this peer as a member of its cluster. " +
+		"A member that has the keys introduces new ones within seconds. " +
+		"When none is left, start this peer with the id of a former member, which the Keeper's log names, or give " +
+		"recovery shares")
+	ErrThrottled = errors.New("seal: the Keeper is rate limiting this identity; retry in a moment")
 
 	// Errors of shares that people enter.
 	ErrWrongShare     = errors.New("seal: the share does not match the given share index")
@@ -45,7 +54,9 @@ type NotEnoughSharesError struct {
 }
 
 func (e *NotEnoughSharesError) Error() string {
-	return fmt.Sprintf("seal: %d of %d shares needed to unseal were found (%s); bring Keepers that have their shares back, or give recovery shares: 'spikectl operator restore FILE --identity KEY'",
+	return fmt.Sprintf("seal: %d of %d shares needed to unseal were found (%s); "+
+		"bring Keepers that have their shares back, or give recovery shares: "+
+		"'spikectl operator restore FILE --identity KEY'",
 		e.Good, e.Needed, DescribeFaults(e.Reports))
 }
 
@@ -54,7 +65,8 @@ func (e *NotEnoughSharesError) Error() string {
 type PlacementError struct{ Reports []KeeperReport }
 
 func (e *PlacementError) Error() string {
-	return fmt.Sprintf("seal: not every Keeper accepted its share (%s); nothing is committed: fix those Keepers and run the command again", DescribeFaults(e.Reports))
+	return fmt.Sprintf("seal: not every Keeper accepted its share (%s); nothing is committed: "+
+		"fix those Keepers and run the command again", DescribeFaults(e.Reports))
 }
 
 // DescribeFaults lists the Keepers that are not good, grouped by fault.

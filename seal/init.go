@@ -64,12 +64,15 @@ func (s *Seal) Initialize(ctx context.Context, ledger Ledger, split SplitOptions
 	}
 	p.generation = st.Generation
 	defer destroyAll(p.shares)
-	k, err := s.commitShareSet(ctx, ledger, p, func(context.Context) (*sealpb.Keyring, error) { return newKeyring(s.cfg.Now()), nil })
+	k, err := s.commitShareSet(ctx, ledger, p, func(context.Context) (*sealpb.Keyring, error) {
+		return newKeyring(s.cfg.Now()), nil
+	})
 	if err != nil {
 		return err
 	}
 	s.activateNewShareSet(ctx, ledger, p)
-	s.log.Info("initialized: the root key is split among the Keepers", "cluster", st.Cluster.String(), "shares", split.Shares, "threshold", split.Threshold)
+	s.log.Info("initialized: the root key is split among the Keepers",
+		"cluster", st.Cluster.String(), "shares", split.Shares, "threshold", split.Threshold)
 	// Activation can take long. Keys that are in use came from the Keepers since, and are not older.
 	if err := s.installIf(k, ticket, func(*keySet) bool { return false }); !errors.Is(err, ErrStaleState) {
 		return err
@@ -85,7 +88,8 @@ func (s *Seal) checkKeepersUnused(ctx context.Context, cluster ClusterRef, keepe
 	s.forEachKeeper(ctx, keepers, func(ctx context.Context, i int, k Keeper) {
 		// A Keeper that does not answer is reported when it should take its share.
 		reports[i] = KeeperReport{Name: k.Name(), Index: i + 1, Health: HealthGood}
-		if slots, err := k.ListShares(ctx); err == nil && slices.ContainsFunc(slots, func(s ShareRef) bool { return s.Cluster.ID != cluster.ID }) {
+		if slots, err := k.ListShares(ctx); err == nil &&
+			slices.ContainsFunc(slots, func(s ShareRef) bool { return s.Cluster.ID != cluster.ID }) {
 			reports[i].Health, reports[i].Detail = HealthForeign, ErrOtherCluster.Error()
 		}
 	})
@@ -102,10 +106,12 @@ func (s *Seal) checkKeepersUnused(ctx context.Context, cluster ClusterRef, keepe
 func (s SplitOptions) validate() error {
 	n, t := s.Shares, s.Threshold
 	if n < 1 || n > MaxShares || t < 1 || t > n {
-		return fmt.Errorf("%w: %d shares with a threshold of %d; must be 1 ≤ threshold ≤ shares ≤ %d", ErrInvalidShareSet, n, t, MaxShares)
+		return fmt.Errorf("%w: %d shares with a threshold of %d; must be 1 ≤ threshold ≤ shares ≤ %d",
+			ErrInvalidShareSet, n, t, MaxShares)
 	}
 	if t == 1 && n > 1 && !s.AllowSingleShare {
-		return fmt.Errorf("%w: with a threshold of 1 each of the %d Keepers holds the whole root key; choose 2 or more, or allow it explicitly (--allow-single-share)", ErrInvalidShareSet, n)
+		return fmt.Errorf("%w: with a threshold of 1 each of the %d Keepers holds the whole root key; "+
+			"choose 2 or more, or allow it explicitly (--allow-single-share)", ErrInvalidShareSet, n)
 	}
 	if len(s.Keepers) != n {
 		return fmt.Errorf("%w: %d shares need as many Keepers, and there are %d", ErrInvalidShareSet, n, len(s.Keepers))
@@ -139,7 +145,12 @@ type shareSetProposal struct {
 // newShareSetProposal draws a root key and splits it. The caller destroys the parts; commitShareSet takes over the
 // root key.
 func newShareSetProposal(id [16]byte, cluster ClusterRef, how SplitOptions) (*shareSetProposal, error) {
-	p := &shareSetProposal{root: newRootKey(), set: ShareSet{ID: id, Shares: how.Shares, Threshold: how.Threshold}, cluster: cluster, keepers: how.Keepers}
+	p := &shareSetProposal{
+		root:    newRootKey(),
+		set:     ShareSet{ID: id, Shares: how.Shares, Threshold: how.Threshold},
+		cluster: cluster,
+		keepers: how.Keepers,
+	}
 	var err error
 	if p.shares, err = splitRootKey(p.root.Bytes(), id, how.Shares, how.Threshold); err == nil {
 		for i, part := range p.shares {
@@ -159,7 +170,9 @@ func newShareSetProposal(id [16]byte, cluster ClusterRef, how SplitOptions) (*sh
 // commitShareSet does the steps begin, place and commit. It calls keyring after begin, and wipes the
 // result. It succeeds only when the set is certainly committed. Then it returns the keys of the
 // set, with a reference that the caller releases.
-func (s *Seal) commitShareSet(ctx context.Context, ledger Ledger, p *shareSetProposal, keyring func(context.Context) (*sealpb.Keyring, error)) (k *keySet, err error) {
+func (s *Seal) commitShareSet(
+	ctx context.Context, ledger Ledger, p *shareSetProposal, keyring func(context.Context) (*sealpb.Keyring, error),
+) (k *keySet, err error) {
 	defer func() {
 		switch {
 		case err == nil:
@@ -198,11 +211,21 @@ func (s *Seal) commitShareSet(ctx context.Context, ledger Ledger, p *shareSetPro
 	}
 	// Open the new keyring before the cluster depends on it. If it did not open, its entry in the
 	// log could not be undone.
-	if k, err = newKeySet(p.root, State{Cluster: p.cluster, Committed: &p.set, Keyring: sealed, Generation: p.generation}, s.cfg.maxEncryptions); err != nil {
+	if k, err = newKeySet(p.root, State{
+		Cluster:    p.cluster,
+		Committed:  &p.set,
+		Keyring:    sealed,
+		Generation: p.generation,
+	}, s.cfg.maxEncryptions); err != nil {
 		return nil, err
 	}
 	failpoint.Hit(failpoint.SealCommitBefore)
-	err = ledger.Commit(ctx, ShareSetCommit{Set: p.set.ID, Incarnation: p.incarnation, Keyring: sealed, Epochs: currentEpochs(ring)}, p.generation)
+	err = ledger.Commit(ctx, ShareSetCommit{
+		Set:         p.set.ID,
+		Incarnation: p.incarnation,
+		Keyring:     sealed,
+		Epochs:      currentEpochs(ring),
+	}, p.generation)
 	if err == nil {
 		failpoint.Hit(failpoint.SealCommitAfter)
 		return k, nil
@@ -239,7 +262,12 @@ func placeShare(ctx context.Context, k Keeper, slot ShareRef, share []byte) Keep
 	case err != nil:
 		return failureReport(k.Name(), slot.Index, err)
 	case !held:
-		return KeeperReport{Name: k.Name(), Index: slot.Index, Health: HealthWrongShare, Detail: "the Keeper cannot prove that it stored the share"}
+		return KeeperReport{
+			Name:   k.Name(),
+			Index:  slot.Index,
+			Health: HealthWrongShare,
+			Detail: "the Keeper cannot prove that it stored the share",
+		}
 	}
 	return KeeperReport{Name: k.Name(), Index: slot.Index, Health: HealthGood}
 }
@@ -264,7 +292,8 @@ func (s *Seal) activateNewShareSet(ctx context.Context, ledger Ledger, p *shareS
 	defer cancel()
 	switch st, err := ledger.State(ctx); {
 	case err != nil:
-		s.log.Warn("failed to tell the Keepers that their shares are current; retrying at the next Keeper check", "error", err)
+		s.log.Warn("failed to tell the Keepers that their shares are current; retrying at the next Keeper check",
+			"error", err)
 	case st.Committed != nil && st.Committed.ID == p.set.ID:
 		s.ActivateShares(ctx, st, p.keepers)
 	}
@@ -276,7 +305,8 @@ func (s *Seal) activateNewShareSet(ctx context.Context, ledger Ledger, p *shareS
 func (s *Seal) ActivateShares(ctx context.Context, st State, keepers []Keeper) {
 	s.forEachKeeper(ctx, keepers, func(ctx context.Context, _ int, k Keeper) {
 		if err := k.Activate(ctx, st.Cluster, st.Committed.ID, st.Index); err != nil {
-			s.log.Warn("failed to tell a Keeper that its share is current; retrying at the next Keeper check", "keeper", k.Name(), "error", err)
+			s.log.Warn("failed to tell a Keeper that its share is current; retrying at the next Keeper check",
+				"keeper", k.Name(), "error", err)
 		}
 	})
 	failpoint.Hit(failpoint.SealSettleAfter)

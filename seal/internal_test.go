@@ -76,7 +76,10 @@ func TestAnyThresholdRecoversAndFewerDoNot(t *testing.T) {
 			if err := value.UnmarshalBinary(shares[at].Bytes()); err != nil {
 				t.Fatal(err)
 			}
-			theirs = append(theirs, secretsharing.Share{ID: group.P256.NewScalar().SetUint64(uint64(at + 1)), Value: value})
+			theirs = append(theirs, secretsharing.Share{
+				ID:    group.P256.NewScalar().SetUint64(uint64(at + 1)),
+				Value: value,
+			})
 		}
 		secret, err := secretsharing.Recover(uint(k-1), theirs)
 		if err != nil {
@@ -99,8 +102,10 @@ func TestAnyThresholdRecoversAndFewerDoNot(t *testing.T) {
 		switch {
 		case !f.matchesShare(at+1, shares[at].Bytes()):
 			t.Fatal("a share does not fit its fingerprint")
-		case f.matchesShare(at+1, flipped), other.matchesShare(at+1, shares[at].Bytes()), f.matchesShare(0, shares[at].Bytes()),
-			f.matchesShare(n+1, shares[at].Bytes()), f.matchesShare(at+1, nil), n > 1 && k > 1 && f.matchesShare(order[1]+1, shares[at].Bytes()):
+		case f.matchesShare(at+1, flipped), other.matchesShare(at+1, shares[at].Bytes()),
+			f.matchesShare(0, shares[at].Bytes()),
+			f.matchesShare(n+1, shares[at].Bytes()), f.matchesShare(at+1, nil),
+			n > 1 && k > 1 && f.matchesShare(order[1]+1, shares[at].Bytes()):
 			t.Fatal("a wrong share fits")
 		case !f.matchesRootKey(root.Bytes()):
 			t.Fatal("the set is not made from its root key")
@@ -285,8 +290,13 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 	defer s.Lock()
 	root := newRootKey()
 	secret := bytes.Clone(root.Bytes())
-	st := State{Cluster: ClusterRef{ID: newID(), Incarnation: 1}, Committed: &ShareSet{ID: newID(), Shares: 1, Threshold: 1,
-		Fingerprints: make([][32]byte, 1), Keepers: []string{"none that could be asked"}}}
+	st := State{Cluster: ClusterRef{ID: newID(), Incarnation: 1}, Committed: &ShareSet{
+		ID:           newID(),
+		Shares:       1,
+		Threshold:    1,
+		Fingerprints: make([][32]byte, 1),
+		Keepers:      []string{"none that could be asked"},
+	}}
 	ring := newKeyring(time.Now())
 	wrap := func() []byte {
 		sealed, err := sealKeyring(secret, st.Cluster, st.Committed.ID, ring)
@@ -469,10 +479,16 @@ func archivedKeyring() *sealpb.Keyring {
 	ring := &sealpb.Keyring{}
 	for i, p := range purposes {
 		ring.Rings = append(ring.Rings, &sealpb.Ring{Purpose: string(p), Epochs: []*sealpb.Epoch{
-			{Id: bytes.Repeat([]byte{byte(i + 1)}, epochIDSize), Key: bytes.Repeat([]byte{byte(0x10 + i)}, keySize), CreatedUnixNano: int64(1000 + i)}}})
+			{
+				Id:              bytes.Repeat([]byte{byte(i + 1)}, epochIDSize),
+				Key:             bytes.Repeat([]byte{byte(0x10 + i)}, keySize),
+				CreatedUnixNano: int64(1000 + i),
+			},
+		}})
 	}
 	ring.Archived = []*sealpb.Ring{{Purpose: string(PurposeData), Epochs: []*sealpb.Epoch{
-		{Id: bytes.Repeat([]byte{0xa1}, epochIDSize), Key: bytes.Repeat([]byte{0xa2}, keySize), CreatedUnixNano: 7}}}}
+		{Id: bytes.Repeat([]byte{0xa1}, epochIDSize), Key: bytes.Repeat([]byte{0xa2}, keySize), CreatedUnixNano: 7},
+	}}}
 	return ring
 }
 
@@ -491,11 +507,15 @@ func TestKeyringWithArchivedKeys(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, edit := range map[string]func(*sealpb.Keyring){
-		"an archived key twice":   func(r *sealpb.Keyring) { r.Archived[0].Epochs = append(r.Archived[0].Epochs, r.Archived[0].Epochs[0]) },
-		"live and archived":       func(r *sealpb.Keyring) { r.Archived[0].Epochs[0].Id = r.Rings[3].Epochs[0].Id },
-		"a purpose without keys":  func(r *sealpb.Keyring) { r.Archived[0].Epochs = nil },
-		"a short archived key":    func(r *sealpb.Keyring) { r.Archived[0].Epochs[0].Key = []byte("short") },
-		"archived purposes twice": func(r *sealpb.Keyring) { r.Archived = append(r.Archived, archivedKeyring().Archived...) },
+		"an archived key twice": func(r *sealpb.Keyring) {
+			r.Archived[0].Epochs = append(r.Archived[0].Epochs, r.Archived[0].Epochs[0])
+		},
+		"live and archived":      func(r *sealpb.Keyring) { r.Archived[0].Epochs[0].Id = r.Rings[3].Epochs[0].Id },
+		"a purpose without keys": func(r *sealpb.Keyring) { r.Archived[0].Epochs = nil },
+		"a short archived key":   func(r *sealpb.Keyring) { r.Archived[0].Epochs[0].Key = []byte("short") },
+		"archived purposes twice": func(r *sealpb.Keyring) {
+			r.Archived = append(r.Archived, archivedKeyring().Archived...)
+		},
 	} {
 		ring := archivedKeyring()
 		edit(ring)

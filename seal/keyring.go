@@ -77,7 +77,8 @@ func keyringContext(c ClusterRef, set [16]byte) [][]byte {
 }
 
 func keyringCipher(root []byte, c ClusterRef, set [16]byte) (cipher.AEAD, error) {
-	key, err := hkdf.Key(sha256.New, root, nil, kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(c, set)...), keySize)
+	key, err := hkdf.Key(sha256.New, root, nil, kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(c, set)...),
+		keySize)
 	if err != nil {
 		return nil, fmt.Errorf("seal: deriving the keyring key: %w", err)
 	}

@@ -95,7 +95,12 @@ type epochCipher struct {
 }
 
 // macUses is the use of the MACs of each purpose.
-var macUses = map[Purpose]string{PurposePath: useToken, PurposeAuditPath: useAuditPath, PurposeTokenMAC: useFingerprint, PurposeArchive: useArchiveName}
+var macUses = map[Purpose]string{
+	PurposePath:      useToken,
+	PurposeAuditPath: useAuditPath,
+	PurposeTokenMAC:  useFingerprint,
+	PurposeArchive:   useArchiveName,
+}
 
 // newKeySet opens the keyring of st with root, and takes over root. The caller gets one reference.
 func newKeySet(root *locked.Buffer, st State, limit uint64) (*keySet, error) {
@@ -106,11 +111,18 @@ func newKeySet(root *locked.Buffer, st State, limit uint64) (*keySet, error) {
 	}
 	defer wipeKeyring(ring)
 	k := &keySet{
-		cluster: st.Cluster, set: *st.Committed, keyringSum: [32]byte(sha256Sum(st.Keyring)), inherited: len(ring.GetInheritedFrom()) > 0,
-		root: root, maxEncryptions: limit,
-		epochs: make(map[epochID]*epoch), current: make(map[Purpose]*epoch),
-		macs: make(map[macKey]*macPool), ciphers: newCache[cipherKey, cipher.AEAD](maxCachedCiphers), hashes: newCache[string, string](maxCachedHashes),
-		names: newCache[string, string](maxCachedHashes),
+		cluster:        st.Cluster,
+		set:            *st.Committed,
+		keyringSum:     [32]byte(sha256Sum(st.Keyring)),
+		inherited:      len(ring.GetInheritedFrom()) > 0,
+		root:           root,
+		maxEncryptions: limit,
+		epochs:         make(map[epochID]*epoch),
+		current:        make(map[Purpose]*epoch),
+		macs:           make(map[macKey]*macPool),
+		ciphers:        newCache[cipherKey, cipher.AEAD](maxCachedCiphers),
+		hashes:         newCache[string, string](maxCachedHashes),
+		names:          newCache[string, string](maxCachedHashes),
 	}
 	k.refs.Store(1)
 	k.generation.Store(st.Generation)
@@ -154,7 +166,8 @@ func (k *keySet) load(ring *sealpb.Keyring) error {
 				k.current[p] = ep
 			}
 			if use := macUses[p]; use != "" {
-				derived, err := hkdf.Key(sha256.New, ep.key, nil, kdfLabel("spike-ha/seal/1/mac-key", []byte(use), ep.id[:]), keySize)
+				derived, err := hkdf.Key(sha256.New, ep.key, nil,
+					kdfLabel("spike-ha/seal/1/mac-key", []byte(use), ep.id[:]), keySize)
 				if err != nil {
 					return fmt.Errorf("seal: deriving a MAC key: %w", err)
 				}
@@ -212,7 +225,8 @@ func (k *keySet) releasePrevious() {
 func (e *epoch) deriveCipher(process processID) (aead cipher.AEAD, err error) {
 	erase.Do(func() {
 		var key []byte
-		key, err = hkdf.Key(sha256.New, e.key, nil, kdfLabel("spike-ha/seal/1/record-key", []byte(e.purpose), e.id[:], process[:]), keySize)
+		key, err = hkdf.Key(sha256.New, e.key, nil,
+			kdfLabel("spike-ha/seal/1/record-key", []byte(e.purpose), e.id[:], process[:]), keySize)
 		if err != nil {
 			err = fmt.Errorf("seal: deriving a record key: %w", err)
 			return

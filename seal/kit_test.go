@@ -108,7 +108,9 @@ func (l *ledger) Abandon(_ context.Context, id [16]byte) error {
 	return run(l.afterAbandon)
 }
 
-func (l *ledger) Replace(_ context.Context, id [16]byte, was, keyring []byte, epochs []seal.Epoch, generation uint64) error {
+func (l *ledger) Replace(
+	_ context.Context, id [16]byte, was, keyring []byte, epochs []seal.Epoch, generation uint64,
+) error {
 	if err := run(l.beforeCommit); err != nil {
 		return err
 	}
@@ -288,7 +290,12 @@ type world struct {
 func newWorld(t testing.TB, n, threshold int) *world {
 	t.Helper()
 	w := &world{newLedger(), newKeepers(n), seal.New(seal.Config{Logger: quiet})}
-	if err := w.first.Initialize(context.Background(), w.ledger, seal.SplitOptions{Keepers: w.all(), Shares: n, Threshold: threshold, AllowSingleShare: true}); err != nil {
+	if err := w.first.Initialize(context.Background(), w.ledger, seal.SplitOptions{
+		Keepers:          w.all(),
+		Shares:           n,
+		Threshold:        threshold,
+		AllowSingleShare: true,
+	}); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(w.first.Lock)

@@ -56,8 +56,11 @@ func TestNoKeyStaysInMemoryAfterLock(t *testing.T) {
 	c := startChild(t, "careful")
 	state, needles := c.needles(t)
 	before := names(scan(t, c, needles))
-	for _, want := range []string{"root key, byte 0 on", "after the rekey: root key, byte 0 on", "data epoch 0, byte 0 on", "cipher epoch 1, byte 16 on", "path epoch 0 MAC key, byte 0 on", "a hashed name, byte 16 on",
-		fmt.Sprintf("data epoch 0 record key of process %d, byte 0 on", len(state.Processes)-1)} {
+	for _, want := range []string{
+		"root key, byte 0 on", "after the rekey: root key, byte 0 on", "data epoch 0, byte 0 on",
+		"cipher epoch 1, byte 16 on", "path epoch 0 MAC key, byte 0 on", "a hashed name, byte 16 on",
+		fmt.Sprintf("data epoch 0 record key of process %d, byte 0 on", len(state.Processes)-1),
+	} {
 		if !before[want] {
 			t.Fatalf("before Lock the search finds no %s: it would find none after it either", want)
 		}
@@ -86,7 +89,8 @@ func TestSlowKeysThatAreKeptAreFound(t *testing.T) {
 	_, needles := c.needles(t)
 	c.say(t, "lock")
 	c.hear(t, nil)
-	if found := names(scan(t, c, needles)); !found["after the rekey: root key, byte 0 on"] || !found["data epoch 0, byte 0 on"] || !found["path epoch 0 MAC key, byte 0 on"] {
+	if found := names(scan(t, c, needles)); !found["after the rekey: root key, byte 0 on"] ||
+		!found["data epoch 0, byte 0 on"] || !found["path epoch 0 MAC key, byte 0 on"] {
 		t.Errorf("found only %v", found)
 	}
 }
@@ -180,7 +184,11 @@ func (c *childProcess) keep(from io.Reader, to io.Writer) {
 		case 'v':
 			var nonce [32]byte
 			io.ReadFull(from, nonce[:])
-			proof := seal.Proof(c.shares[set][index], seal.ShareRef{Cluster: newLedger().state.Cluster, Set: set, Index: index}, pipedKeeper{index}.Name(), nonce)
+			proof := seal.Proof(c.shares[set][index], seal.ShareRef{
+				Cluster: newLedger().state.Cluster,
+				Set:     set,
+				Index:   index,
+			}, pipedKeeper{index}.Name(), nonce)
 			to.Write(proof[:])
 		}
 		c.mu.Unlock()
@@ -216,7 +224,10 @@ func (c *childProcess) needles(t *testing.T) (told, *memscan.Needles) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i, st := range s.States {
-		seal.Needles(t, st, c.shares[st.Committed.ID], s.Processes, s.Streams, func(name string, key []byte) { n.Add(rootNames[i]+name, key); count++ })
+		seal.Needles(t, st, c.shares[st.Committed.ID], s.Processes, s.Streams, func(name string, key []byte) {
+			n.Add(rootNames[i]+name, key)
+			count++
+		})
 	}
 	for i := range hashedNames {
 		n.AddExactly("a hashed name", hashedName(i))
@@ -316,7 +327,9 @@ func child(how string) error {
 		func() error { return rotate(s, l) },
 		func() error { return use(s, &out) },
 		func() error {
-			_, err := s.Refill(ctx, l.now(), []seal.Keeper{ks[0], &forgetfulKeeper{pipedKeeper: pipedKeeper{2}}, ks[2], ks[3], ks[4]})
+			_, err := s.Refill(ctx, l.now(), []seal.Keeper{
+				ks[0], &forgetfulKeeper{pipedKeeper: pipedKeeper{2}}, ks[2], ks[3], ks[4],
+			})
 			return err
 		},
 		func() error { _, err := s.Inspect(ctx, l.now(), ks); return err },
@@ -335,7 +348,11 @@ func child(how string) error {
 		func() error { return use(s, &out) },
 		func() error { out.States = append(out.States, l.now()); return nil },
 		func() error {
-			return s.Rekey(ctx, l, seal.RekeyOptions{ID: [16]byte{1}, SplitOptions: seal.SplitOptions{Keepers: ks, Shares: 5, Threshold: 2}, Incarnation: 1})
+			return s.Rekey(ctx, l, seal.RekeyOptions{
+				ID:           [16]byte{1},
+				SplitOptions: seal.SplitOptions{Keepers: ks, Shares: 5, Threshold: 2},
+				Incarnation:  1,
+			})
 		},
 		func() error { _, err := s.Inspect(ctx, l.now(), ks); return err },
 		func() error { return use(s, &out) },

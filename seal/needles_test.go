@@ -13,7 +13,14 @@ import (
 // Needles passes every key that depends on the shares to add, with a name. These are the shares,
 // the root key, and the key of the keyring. For each epoch they are also its key and the keys
 // derived from it, for the given processes and stream headers.
-func Needles(t testing.TB, st State, shares map[int][]byte, processes [][processIDSize]byte, streams [][]byte, add func(name string, key []byte)) {
+func Needles(
+	t testing.TB,
+	st State,
+	shares map[int][]byte,
+	processes [][processIDSize]byte,
+	streams [][]byte,
+	add func(name string, key []byte),
+) {
 	t.Helper()
 	var points []indexedShare
 	for i, share := range shares {
@@ -42,9 +49,12 @@ func Needles(t testing.TB, st State, shares map[int][]byte, processes [][process
 	defer root.Destroy()
 	add("root key", root.Bytes())
 	for i := 1; i < st.Committed.Threshold; i++ {
-		derived(fmt.Sprintf("coefficient %d", i), root.Bytes(), kdfLabel("spike-ha/seal/1/share-coefficient", st.Committed.ID[:], []byte{byte(st.Committed.Threshold), byte(i)}), coefficientBytes)
+		derived(fmt.Sprintf("coefficient %d", i), root.Bytes(),
+			kdfLabel("spike-ha/seal/1/share-coefficient", st.Committed.ID[:],
+				[]byte{byte(st.Committed.Threshold), byte(i)}), coefficientBytes)
 	}
-	derived("keyring key", root.Bytes(), kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(st.Cluster, st.Committed.ID)...), keySize)
+	derived("keyring key", root.Bytes(),
+		kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(st.Cluster, st.Committed.ID)...), keySize)
 	ring, err := openKeyring(root.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
 	must(err)
 	for _, rings := range [][]*sealpb.Ring{ring.GetRings(), ring.GetArchived()} {
@@ -53,15 +63,20 @@ func Needles(t testing.TB, st State, shares map[int][]byte, processes [][process
 				name := fmt.Sprintf("%s epoch %d", r.GetPurpose(), i)
 				add(name, e.GetKey())
 				if use := macUses[Purpose(r.GetPurpose())]; use != "" {
-					derived(name+" MAC key", e.GetKey(), kdfLabel("spike-ha/seal/1/mac-key", []byte(use), e.GetId()), keySize)
+					derived(name+" MAC key", e.GetKey(), kdfLabel("spike-ha/seal/1/mac-key", []byte(use), e.GetId()),
+						keySize)
 				}
 				for j, h := range streams {
 					if bytes.Equal(h[1:1+epochIDSize], e.GetId()) {
-						salted(fmt.Sprintf("key of stream %d", j), e.GetKey(), h[streamHeaderSize-saltSize:streamHeaderSize], kdfLabel("spike-ha/seal/1/stream-key", st.Cluster.ID[:], h[1:1+epochIDSize], h[1+epochIDSize:streamHeaderSize-saltSize]), keySize)
+						salted(fmt.Sprintf("key of stream %d", j), e.GetKey(),
+							h[streamHeaderSize-saltSize:streamHeaderSize],
+							kdfLabel("spike-ha/seal/1/stream-key", st.Cluster.ID[:], h[1:1+epochIDSize],
+								h[1+epochIDSize:streamHeaderSize-saltSize]), keySize)
 					}
 				}
 				for j, process := range processes {
-					derived(fmt.Sprintf("%s record key of process %d", name, j), e.GetKey(), kdfLabel("spike-ha/seal/1/record-key", []byte(r.GetPurpose()), e.GetId(), process[:]), keySize)
+					derived(fmt.Sprintf("%s record key of process %d", name, j), e.GetKey(),
+						kdfLabel("spike-ha/seal/1/record-key", []byte(r.GetPurpose()), e.GetId(), process[:]), keySize)
 				}
 			}
 		}

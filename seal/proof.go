@@ -45,8 +45,10 @@ func proofKey(share []byte) []byte {
 
 func computeProof(key []byte, slot ShareRef, keeper string, nonce [32]byte) (proof [32]byte) {
 	h := hmac.New(sha256.New, key)
-	h.Write([]byte(kdfLabel(useProof, nonce[:], slot.Cluster.ID[:], binary.BigEndian.AppendUint64(nil, slot.Cluster.Incarnation),
-		slot.Set[:], binary.BigEndian.AppendUint32(nil, uint32(slot.Index)), []byte(keeper))))
+	h.Write(
+		[]byte(kdfLabel(useProof, nonce[:], slot.Cluster.ID[:],
+			binary.BigEndian.AppendUint64(nil, slot.Cluster.Incarnation),
+			slot.Set[:], binary.BigEndian.AppendUint32(nil, uint32(slot.Index)), []byte(keeper))))
 	h.Sum(proof[:0])
 	return proof
 }
@@ -141,7 +143,12 @@ func challengeKeeper(ctx context.Context, st State, a shareHolder, proofs []byte
 	var want [32]byte
 	erase.Do(func() { want = computeProof(proofs[(a.index-1)*keySize:a.index*keySize], slot, a.name, nonce) })
 	if subtle.ConstantTimeCompare(proof[:], want[:]) != 1 {
-		return KeeperReport{Name: a.name, Index: a.index, Health: HealthWrongShare, Detail: "the Keeper's proof does not match its share"}
+		return KeeperReport{
+			Name:   a.name,
+			Index:  a.index,
+			Health: HealthWrongShare,
+			Detail: "the Keeper's proof does not match its share",
+		}
 	}
 	return KeeperReport{Name: a.name, Index: a.index, Health: HealthGood}
 }
@@ -156,7 +163,12 @@ func listKeeperShares(ctx context.Context, st State, a shareHolder) KeeperReport
 	if err != nil {
 		return failureReport(a.name, a.index, err)
 	}
-	r := KeeperReport{Name: a.name, Index: a.index, Health: HealthUnverified, Detail: "the Keeper reports that it holds its share; only an unsealed peer can verify that"}
+	r := KeeperReport{
+		Name:   a.name,
+		Index:  a.index,
+		Health: HealthUnverified,
+		Detail: "the Keeper reports that it holds its share; only an unsealed peer can verify that",
+	}
 	switch {
 	case slices.Contains(slots, ShareRef{st.Cluster, st.Committed.ID, a.index}):
 	case len(slots) == 0:
@@ -170,5 +182,10 @@ func listKeeperShares(ctx context.Context, st State, a shareHolder) KeeperReport
 }
 
 func noAddressReport(a shareHolder) KeeperReport {
-	return KeeperReport{Name: a.name, Index: a.index, Health: HealthUnreachable, Detail: "no address is configured for this Keeper"}
+	return KeeperReport{
+		Name:   a.name,
+		Index:  a.index,
+		Health: HealthUnreachable,
+		Detail: "no address is configured for this Keeper",
+	}
 }

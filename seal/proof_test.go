@@ -51,7 +51,8 @@ func TestInspectTransfersNoShare(t *testing.T) {
 	sealed := seal.New(seal.Config{Logger: quiet})
 	inspect(t, sealed, w, seal.HealthUnverified)
 	if fetches, proofs := w.asked(); fetches != before || proofs != proved+10 {
-		t.Errorf("a sealed process had %d shares sent, and asked for %d proofs that it cannot check", fetches-before, proofs-proved-10)
+		t.Errorf("a sealed process had %d shares sent, and asked for %d proofs that it cannot check",
+			fetches-before, proofs-proved-10)
 	}
 	for i, want := range []seal.Health{seal.HealthEmpty, seal.HealthStale, seal.HealthForeign} {
 		w.keepers[i].restart()
@@ -76,9 +77,16 @@ func TestProofMatchesOneChallenge(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		bytesOf := func(n int, name string) []byte { return rapid.SliceOfN(rapid.Byte(), n, n).Draw(t, name) }
-		slot := seal.ShareRef{Cluster: seal.ClusterRef{ID: [16]byte(bytesOf(16, "cluster")), Incarnation: rapid.Uint64().Draw(t, "incarnation")},
-			Set: [16]byte(bytesOf(16, "set")), Index: rapid.IntRange(1, 255).Draw(t, "index")}
-		share, nonce, name := bytesOf(32, "share"), [32]byte(bytesOf(32, "nonce")), rapid.StringMatching(`[a-z0-9-]{0,12}`).Draw(t, "name")
+		slot := seal.ShareRef{
+			Cluster: seal.ClusterRef{
+				ID:          [16]byte(bytesOf(16, "cluster")),
+				Incarnation: rapid.Uint64().Draw(t, "incarnation"),
+			},
+			Set:   [16]byte(bytesOf(16, "set")),
+			Index: rapid.IntRange(1, 255).Draw(t, "index"),
+		}
+		share, nonce, name := bytesOf(32,
+			"share"), [32]byte(bytesOf(32, "nonce")), rapid.StringMatching(`[a-z0-9-]{0,12}`).Draw(t, "name")
 		right := seal.Proof(share, slot, name, nonce)
 		if right != seal.Proof(share, slot, name, nonce) {
 			t.Fatal("two answers to one question")
@@ -100,8 +108,10 @@ func TestProofMatchesOneChallenge(t *testing.T) {
 				s.Cluster.ID = [16]byte(bit(s.Cluster.ID[:]))
 			},
 			"incarnation": func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) { s.Cluster.Incarnation++ },
-			"set":         func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) { s.Set = [16]byte(bit(s.Set[:])) },
-			"index":       func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) { s.Index++ },
+			"set": func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) {
+				s.Set = [16]byte(bit(s.Set[:]))
+			},
+			"index": func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) { s.Index++ },
 		} {
 			s, b, n, k := slot, share, nonce, name
 			other(&s, &b, &n, &k)
@@ -267,10 +277,24 @@ func TestRefillReportsWhatEachKeeperDid(t *testing.T) {
 	}{
 		{faults{}, seal.KeeperReport{Health: seal.HealthGood}, 0},
 		{faults{settleErr: errCrash}, seal.KeeperReport{Health: seal.HealthGood}, 0},
-		{faults{fetchErr: seal.ErrNotMember}, seal.KeeperReport{Health: seal.HealthRefusing, Detail: seal.ErrNotMember.Error()}, 1},
-		{faults{fetchErr: seal.ErrOtherCluster}, seal.KeeperReport{Health: seal.HealthForeign, Detail: seal.ErrOtherCluster.Error()}, 0},
-		{faults{fetchErr: context.DeadlineExceeded}, seal.KeeperReport{Health: seal.HealthUnreachable, Detail: "the request to the Keeper timed out"}, 0},
-		{faults{corrupt: true}, seal.KeeperReport{Health: seal.HealthWrongShare, Detail: "the Keeper cannot prove that it stored the share"}, 1},
+		{
+			faults{fetchErr: seal.ErrNotMember},
+			seal.KeeperReport{Health: seal.HealthRefusing, Detail: seal.ErrNotMember.Error()},
+			1,
+		},
+		{
+			faults{fetchErr: seal.ErrOtherCluster},
+			seal.KeeperReport{Health: seal.HealthForeign, Detail: seal.ErrOtherCluster.Error()},
+			0,
+		},
+		{faults{fetchErr: context.DeadlineExceeded}, seal.KeeperReport{
+			Health: seal.HealthUnreachable,
+			Detail: "the request to the Keeper timed out",
+		}, 0},
+		{faults{corrupt: true}, seal.KeeperReport{
+			Health: seal.HealthWrongShare,
+			Detail: "the Keeper cannot prove that it stored the share",
+		}, 1},
 	} {
 		k := w.keepers[0]
 		k.faults, k.placed = c.faults, 0

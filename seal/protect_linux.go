@@ -22,7 +22,9 @@ func ProtectProcess() error {
 		errs = append(errs, fmt.Errorf("seal: failed to block debuggers: %w", err))
 	}
 	if !erase.Enabled {
-		errs = append(errs, errors.New("seal: copies of keys that Go made are not erased, because this program was built without GOEXPERIMENT=runtimesecret, which \"make build\" sets"))
+		errs = append(errs,
+			errors.New("seal: copies of keys that Go made are not erased, because this program was built without "+
+				"GOEXPERIMENT=runtimesecret, which \"make build\" sets"))
 	}
 	return errors.Join(errs...)
 }

@@ -73,7 +73,8 @@ func (s *Seal) Decrypt(p Purpose, a AAD, sealed []byte) ([]byte, error) {
 		return nil, err
 	}
 	defer k.release()
-	if len(sealed) < Overhead || len(sealed) > MaxPlaintext+Overhead || sealed[0] != recordFormat || checkSizes(a, 0) != nil {
+	if len(sealed) < Overhead || len(sealed) > MaxPlaintext+Overhead || sealed[0] != recordFormat ||
+		checkSizes(a, 0) != nil {
 		return nil, ErrDecrypt
 	}
 	id, process := epochID(sealed[1:1+epochIDSize]), processID(sealed[1+epochIDSize:recordHeaderSize])
@@ -122,7 +123,8 @@ const DetachedOverhead = Overhead - 1 - nonceSize
 
 // DecryptDetached decrypts a result of EncryptDetached. Errors: ErrSealed, ErrDecrypt.
 func (s *Seal) DecryptDetached(nonce, ciphertext []byte) ([]byte, error) {
-	if len(nonce) != nonceSize || len(ciphertext) < DetachedOverhead || len(ciphertext) > MaxPlaintext+DetachedOverhead {
+	if len(nonce) != nonceSize || len(ciphertext) < DetachedOverhead ||
+		len(ciphertext) > MaxPlaintext+DetachedOverhead {
 		if s.IsSealed() {
 			return nil, ErrSealed
 		}

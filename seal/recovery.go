@@ -120,12 +120,19 @@ func rejectedShareError(st State, index int, share []byte) error {
 			return fmt.Errorf("%w: index %d was given, but this is share %d", ErrWrongShare, index, i)
 		}
 	}
-	return fmt.Errorf("%w: index %d; check that the share was copied completely and belongs to this cluster's current share set", ErrWrongShare, index)
+	return fmt.Errorf(
+		"%w: index %d; check that the share was copied completely and belongs to this cluster's current share set",
+		ErrWrongShare, index)
 }
 
 func (c *ShareCollector) progress(set *ShareSet) CollectProgress {
 	n := len(c.shares)
-	return CollectProgress{Collected: n, Remaining: max(set.Threshold-n, 0), Given: slices.Sorted(maps.Keys(c.shares)), Ready: n >= set.Threshold}
+	return CollectProgress{
+		Collected: n,
+		Remaining: max(set.Threshold-n, 0),
+		Given:     slices.Sorted(maps.Keys(c.shares)),
+		Ready:     n >= set.Threshold,
+	}
 }
 
 // Close wipes the collected shares. The ShareCollector can be used again.

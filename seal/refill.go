@@ -12,7 +12,8 @@ import (
 
 // Inspect reports the health of the Keepers of the committed set, and changes nothing. If the keys
 // of that set are in use, each Keeper proves its share, and no share is sent. Otherwise each Keeper
-// only names the shares that it holds (HealthUnverified). Errors: ErrNotInitialized, ErrInvalidShareSet, ErrRootKeyMismatch.
+// only names the shares that it holds (HealthUnverified). Errors: ErrNotInitialized, ErrInvalidShareSet,
+// ErrRootKeyMismatch.
 func (s *Seal) Inspect(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
 	if st.Committed == nil {
 		return nil, ErrNotInitialized
@@ -93,7 +94,8 @@ func (s *Seal) Refill(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 		before := r.Health
 		r = placeShare(ctx, a.keeper, ShareRef{st.Cluster, st.Committed.ID, a.index}, parts[a.index-1].Bytes())
 		r.Refilled = r.Health == HealthGood
-		s.log.Info("sent a Keeper its missing share", "keeper", r.Name, "was", string(before), "is", string(r.Health), "detail", r.Detail)
+		s.log.Info("sent a Keeper its missing share",
+			"keeper", r.Name, "was", string(before), "is", string(r.Health), "detail", r.Detail)
 		return r
 	})
 	var good []Keeper
@@ -125,7 +127,9 @@ func CountHealthy(reports []KeeperReport) (good int) {
 
 // inspectKeepers calls look for all Keepers of the set concurrently. It returns their reports in the order
 // of the indexes.
-func (s *Seal) inspectKeepers(ctx context.Context, st State, keepers []Keeper, look func(context.Context, shareHolder) KeeperReport) []KeeperReport {
+func (s *Seal) inspectKeepers(
+	ctx context.Context, st State, keepers []Keeper, look func(context.Context, shareHolder) KeeperReport,
+) []KeeperReport {
 	shareholders, strangers := matchKeepers(st.Committed, keepers)
 	reports := make([]KeeperReport, len(shareholders))
 	ask := make([]Keeper, len(shareholders))

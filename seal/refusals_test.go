@@ -43,7 +43,8 @@ func TestEachReadOfTheLedgerMayFail(t *testing.T) {
 				}
 				err := do(w, &unreadable{w.ledger, after})
 				changed := string(w.now().Keyring) != before
-				if changed != (err == nil) || err != nil && !strings.Contains(err.Error(), errUnreadable.Error()) || w.now().Pending != nil {
+				if changed != (err == nil) || err != nil && !strings.Contains(err.Error(), errUnreadable.Error()) ||
+					w.now().Pending != nil {
 					t.Errorf("%s, read %d, %v: changed %t, %v", name, after, lost, changed, err)
 				}
 				if seal.IsRekeyCommitted(w.now(), [16]byte{1}) != (changed && name == "rekey") {
@@ -60,7 +61,8 @@ func TestUnknownOutcomeStaysUnknown(t *testing.T) {
 	t.Parallel()
 	w, lost := newWorld(t, 3, 2), errors.New("the answer was lost")
 	w.afterCommit = func() error { return lost }
-	if err := w.first.Rotate(t.Context(), &unreadable{w.ledger, 1}, seal.RotatablePurposes); !errors.Is(err, lost) || errors.Is(err, errUnreadable) {
+	if err := w.first.Rotate(t.Context(), &unreadable{w.ledger, 1}, seal.RotatablePurposes); !errors.Is(err, lost) ||
+		errors.Is(err, errUnreadable) {
 		t.Error(err)
 	}
 }
@@ -71,8 +73,10 @@ func TestInitializeWithKeepersOfAnotherCluster(t *testing.T) {
 	w, l := newWorld(t, 3, 2), newLedger()
 	l.state.Cluster.ID[0]++
 	w.keepers[2].restart()
-	err := seal.New(seal.Config{Logger: quiet}).Initialize(t.Context(), l, seal.SplitOptions{Keepers: w.all(), Shares: 3, Threshold: 2})
-	if err == nil || !strings.Contains(err.Error(), "keeper-1, keeper-2 are foreign") || l.now().Pending != nil || len(w.keepers[2].shares) > 0 {
+	err := seal.New(seal.Config{Logger: quiet}).Initialize(t.Context(), l,
+		seal.SplitOptions{Keepers: w.all(), Shares: 3, Threshold: 2})
+	if err == nil || !strings.Contains(err.Error(), "keeper-1, keeper-2 are foreign") || l.now().Pending != nil ||
+		len(w.keepers[2].shares) > 0 {
 		t.Errorf("%v; pending %v", err, l.now().Pending)
 	}
 	w.peer(t) // must succeed
@@ -85,7 +89,8 @@ func TestThresholdOfOneNeedsConsent(t *testing.T) {
 	for n, want := range map[int]error{1: nil, 2: seal.ErrInvalidShareSet, 3: seal.ErrInvalidShareSet} {
 		s := seal.New(seal.Config{Logger: quiet})
 		defer s.Lock()
-		err := s.Initialize(t.Context(), newLedger(), seal.SplitOptions{Keepers: newKeepers(n).all(), Shares: n, Threshold: 1})
+		err := s.Initialize(t.Context(), newLedger(),
+			seal.SplitOptions{Keepers: newKeepers(n).all(), Shares: n, Threshold: 1})
 		if !errors.Is(err, want) {
 			t.Errorf("%d shares: %v", n, err)
 		}
@@ -104,7 +109,13 @@ func TestRecordEpochOfInvalidRecordIsNil(t *testing.T) {
 func TestImpossibleShareSets(t *testing.T) {
 	t.Parallel()
 	sized := func(n int) seal.ShareSet {
-		return seal.ShareSet{ID: [16]byte{1}, Shares: n, Threshold: n, Fingerprints: make([][32]byte, n), Keepers: make([]string, n)}
+		return seal.ShareSet{
+			ID:           [16]byte{1},
+			Shares:       n,
+			Threshold:    n,
+			Fingerprints: make([][32]byte, n),
+			Keepers:      make([]string, n),
+		}
 	}
 	for name, change := range map[string]func(*seal.ShareSet){
 		"":                   func(*seal.ShareSet) {},
@@ -141,9 +152,14 @@ func TestOperationsNameTheFaultOfAState(t *testing.T) {
 		"Refill":     func(st seal.State) error { _, err := s.Refill(ctx, st, w.all()); return err },
 		"Add":        func(st seal.State) error { _, err := seal.NewShareCollector().Add(st, 1, nil); return err },
 		"Rotate":     func(st seal.State) error { return s.Rotate(ctx, &ledger{state: st}, seal.RotatablePurposes) },
-		"Prune":      func(st seal.State) error { _, err := s.PruneKeys(ctx, &ledger{state: st}, time.Time{}); return err },
-		"Rekey":      func(st seal.State) error { return s.Rekey(ctx, &ledger{state: st}, rekeying(1, w.keepers, 2, 2)) },
-		"Follow":     s.ReloadKeyring,
+		"Prune": func(st seal.State) error {
+			_, err := s.PruneKeys(ctx, &ledger{state: st}, time.Time{})
+			return err
+		},
+		"Rekey": func(st seal.State) error {
+			return s.Rekey(ctx, &ledger{state: st}, rekeying(1, w.keepers, 2, 2))
+		},
+		"Follow": s.ReloadKeyring,
 	}
 	const onKeyring = "Reinstate Reinstated Rotate Prune Rekey "
 	for i, c := range []struct {
@@ -157,7 +173,10 @@ func TestOperationsNameTheFaultOfAState(t *testing.T) {
 		{restored, nil, "Inspect"},
 		{damaged, seal.ErrKeyringDecrypt, onKeyring + "Epochs Follow"},
 		{withSet(w.now(), func(s *seal.ShareSet) { s.ID[0]++ }), seal.ErrStaleState, onKeyring + "Epochs"},
-		{withSet(w.now(), func(s *seal.ShareSet) { s.Fingerprints[1][0]++ }), seal.ErrRootKeyMismatch, "Recovery Inspect Refill"},
+		{
+			withSet(w.now(), func(s *seal.ShareSet) { s.Fingerprints[1][0]++ }), seal.ErrRootKeyMismatch,
+			"Recovery Inspect Refill",
+		},
 		{withSet(w.now(), func(s *seal.ShareSet) { s.Threshold = 0 }), seal.ErrInvalidShareSet, "Add Rotate Rekey"},
 	} {
 		for name := range strings.FieldsSeq(c.names) {
@@ -187,9 +206,15 @@ func TestOperationsFailWhenStateIsUnreadable(t *testing.T) {
 
 func TestFaultsOfKeepersAreGrouped(t *testing.T) {
 	t.Parallel()
-	reports := []seal.KeeperReport{{Name: "a", Health: seal.HealthGood}, {Name: "b", Health: seal.HealthEmpty},
-		{Name: "c", Health: seal.HealthWrongShare, Detail: "why"}, {Name: "d", Health: seal.HealthEmpty}}
-	for i, want := range []string{"no Keeper is at fault", "b is empty", "b is empty; c is wrong: why", "b, d are empty; c is wrong: why"} {
+	reports := []seal.KeeperReport{
+		{Name: "a", Health: seal.HealthGood},
+		{Name: "b", Health: seal.HealthEmpty},
+		{Name: "c", Health: seal.HealthWrongShare, Detail: "why"},
+		{Name: "d", Health: seal.HealthEmpty},
+	}
+	for i, want := range []string{
+		"no Keeper is at fault", "b is empty", "b is empty; c is wrong: why", "b, d are empty; c is wrong: why",
+	} {
 		if got := seal.DescribeFaults(reports[:i+1]); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}

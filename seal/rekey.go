@@ -74,7 +74,8 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 		switch {
 		case err != nil:
 			return nil, fmt.Errorf("seal: reading the keyring for a rekey: %w", err)
-		case now.Committed == nil || now.Committed.ID != p.supersedes || now.Pending == nil || now.Pending.ID != p.set.ID:
+		case now.Committed == nil || now.Committed.ID != p.supersedes || now.Pending == nil ||
+			now.Pending.ID != p.set.ID:
 			return nil, ErrSuperseded
 		}
 		ring, err := openKeyring(old.root.Bytes(), st.Cluster, p.supersedes, now.Keyring)
@@ -87,10 +88,14 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 		return s.rollBackRekey(ctx, ledger, p, r, err)
 	}
 	s.activateNewShareSet(ctx, ledger, p)
-	s.log.Info("rekeyed: a new root key is split among the Keepers", "cluster", cluster.String(), "shares", r.Shares, "threshold", r.Threshold)
+	s.log.Info("rekeyed: a new root key is split among the Keepers",
+		"cluster", cluster.String(), "shares", r.Shares, "threshold", r.Threshold)
 	// Activation can take long. Keys of any other set came from the Keepers since, and are not older.
-	if err := s.installIf(k, ticket, func(inUse *keySet) bool { return inUse.set.ID == p.supersedes }); errors.Is(err, ErrSealed) {
-		s.log.Info("this peer was sealed during the rekey; the next unseal fetches the new root key from the Keepers", "error", err)
+	if err := s.installIf(k, ticket, func(inUse *keySet) bool {
+		return inUse.set.ID == p.supersedes
+	}); errors.Is(err, ErrSealed) {
+		s.log.Info("this peer was sealed during the rekey; the next unseal fetches the new root key from the Keepers",
+			"error", err)
 	}
 	return nil
 }
@@ -111,7 +116,9 @@ func (s *Seal) finishRekey(ctx context.Context, st State, r RekeyOptions) error 
 
 // rollBackRekey abandons the pending set of a rekey that failed with cause. Then the set blocks no
 // rotation. The outcome is also certain, because an abandoned set can never be committed.
-func (s *Seal) rollBackRekey(ctx context.Context, ledger Ledger, p *shareSetProposal, r RekeyOptions, cause error) error {
+func (s *Seal) rollBackRekey(
+	ctx context.Context, ledger Ledger, p *shareSetProposal, r RekeyOptions, cause error,
+) error {
 	// cause may be the end of ctx.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.cfg.KeeperTimeout)
 	defer cancel()
@@ -125,7 +132,8 @@ func (s *Seal) rollBackRekey(ctx context.Context, ledger Ledger, p *shareSetProp
 			return s.finishRekey(ctx, now, r)
 		case readErr == nil && errors.Is(err, ErrSuperseded): // the set can no longer be committed
 		default:
-			s.log.Warn("the share set of a failed rekey may still be pending: run the rekey again, or cancel it", "error", err)
+			s.log.Warn("the share set of a failed rekey may still be pending: run the rekey again, or cancel it",
+				"error", err)
 			return cause
 		}
 	}

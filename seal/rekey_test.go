@@ -12,7 +12,10 @@ import (
 )
 
 func rekeying(id byte, ks keepers, n, t int) seal.RekeyOptions {
-	return seal.RekeyOptions{ID: [16]byte{id}, SplitOptions: seal.SplitOptions{Keepers: ks.all(), Shares: n, Threshold: t}}
+	return seal.RekeyOptions{
+		ID:           [16]byte{id},
+		SplitOptions: seal.SplitOptions{Keepers: ks.all(), Shares: n, Threshold: t},
+	}
 }
 
 // secretOf returns a check that a record still decrypts. The record must decrypt after every rekey.
@@ -48,7 +51,8 @@ func TestRekey(t *testing.T) {
 		t.Fatal(err)
 	}
 	st := w.now()
-	if st.Pending != nil || st.Committed.ID == before.Committed.ID || st.Committed.Shares != 4 || st.Committed.Threshold != 3 {
+	if st.Pending != nil || st.Committed.ID == before.Committed.ID || st.Committed.Shares != 4 ||
+		st.Committed.Threshold != 3 {
 		t.Fatalf("%+v", st)
 	}
 	if set, ok := w.first.ShareSetInUse(); !ok || set != st.Committed.ID || !w.first.HasInheritedKeys() {
@@ -118,7 +122,8 @@ func TestRekey(t *testing.T) {
 func TestFullRotationClearsInheritedKeys(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
-	if w.first.HasInheritedKeys() || w.peer(t).HasInheritedKeys() || seal.New(seal.Config{Logger: quiet}).HasInheritedKeys() {
+	if w.first.HasInheritedKeys() || w.peer(t).HasInheritedKeys() ||
+		seal.New(seal.Config{Logger: quiet}).HasInheritedKeys() {
 		t.Fatal("inherited")
 	}
 }
@@ -130,17 +135,21 @@ func TestRekeyCrashesAnywhere(t *testing.T) {
 	lose := func() error { return errCrash }
 	die := func(w *world) { w.beforeAbandon = lose } // the process ends here
 	steps := map[string]func(*world){
-		"before begin":                 func(w *world) { w.beforeBegin = lose; die(w) },
-		"begun, then dead":             func(w *world) { w.afterBegin = lose; die(w) },
-		"begun, answer lost":           func(w *world) { w.afterBegin = lose },
-		"no Keeper takes its share":    func(w *world) { each(w.keepers, func(k *memKeeper) { k.fault(faults{placeErr: errCrash}) }) },
-		"one takes none, then dead":    func(w *world) { w.keepers[2].fault(faults{placeErr: errCrash}); die(w) },
-		"share comes back altered":     func(w *world) { w.keepers[1].fault(faults{corrupt: true}) },
-		"a Keeper restarts at once":    func(w *world) { w.keepers[0].fault(faults{forgetful: true}); die(w) },
-		"before commit, then dead":     func(w *world) { w.beforeCommit = lose; die(w) },
-		"not committed":                func(w *world) { w.beforeCommit = lose },
-		"committed, answer lost":       func(w *world) { w.afterCommit = lose },
-		"committed, nobody is settled": func(w *world) { each(w.keepers, func(k *memKeeper) { k.fault(faults{settleErr: errCrash}) }) },
+		"before begin":       func(w *world) { w.beforeBegin = lose; die(w) },
+		"begun, then dead":   func(w *world) { w.afterBegin = lose; die(w) },
+		"begun, answer lost": func(w *world) { w.afterBegin = lose },
+		"no Keeper takes its share": func(w *world) {
+			each(w.keepers, func(k *memKeeper) { k.fault(faults{placeErr: errCrash}) })
+		},
+		"one takes none, then dead": func(w *world) { w.keepers[2].fault(faults{placeErr: errCrash}); die(w) },
+		"share comes back altered":  func(w *world) { w.keepers[1].fault(faults{corrupt: true}) },
+		"a Keeper restarts at once": func(w *world) { w.keepers[0].fault(faults{forgetful: true}); die(w) },
+		"before commit, then dead":  func(w *world) { w.beforeCommit = lose; die(w) },
+		"not committed":             func(w *world) { w.beforeCommit = lose },
+		"committed, answer lost":    func(w *world) { w.afterCommit = lose },
+		"committed, nobody is settled": func(w *world) {
+			each(w.keepers, func(k *memKeeper) { k.fault(faults{settleErr: errCrash}) })
+		},
 		"committed, cannot look, dead": func(w *world) { w.afterCommit = func() error { panic(errCrash) } },
 		"abandoned, answer lost":       func(w *world) { w.beforeCommit, w.afterAbandon = lose, lose },
 	}
@@ -153,12 +162,14 @@ func TestRekeyCrashesAnywhere(t *testing.T) {
 			breakIt(w)
 			func() {
 				defer func() { _ = recover() }() // simulates the end of the process
-				if err := w.first.Rekey(t.Context(), w.ledger, rekeying(1, w.keepers, 3, 3)); (err == nil) == (w.now().Committed.ID == before.Committed.ID) {
+				if err := w.first.Rekey(t.Context(), w.ledger,
+					rekeying(1, w.keepers, 3, 3)); (err == nil) == (w.now().Committed.ID == before.Committed.ID) {
 					t.Errorf("%v, and committed is %x", err, w.now().Committed.ID)
 				}
 			}()
 			w.first.Lock()
-			w.beforeBegin, w.afterBegin, w.beforeCommit, w.afterCommit, w.beforeAbandon, w.afterAbandon = nil, nil, nil, nil, nil, nil
+			w.beforeBegin, w.afterBegin, w.beforeCommit, w.afterCommit, w.beforeAbandon, w.afterAbandon = nil, nil, nil,
+				nil, nil, nil
 			each(w.keepers, func(k *memKeeper) { k.fault(faults{}) })
 
 			middle := w.now()
@@ -255,7 +266,8 @@ func TestRekeyRefuses(t *testing.T) {
 	refused := func(name string, want error, s *seal.Seal, r seal.RekeyOptions) {
 		t.Helper()
 		err := s.Rekey(ctx, w.ledger, r)
-		if now := w.now(); !errors.Is(err, want) || now.Pending != nil || now.Committed.ID != before.Committed.ID || !bytes.Equal(now.Keyring, before.Keyring) {
+		if now := w.now(); !errors.Is(err, want) || now.Pending != nil || now.Committed.ID != before.Committed.ID ||
+			!bytes.Equal(now.Keyring, before.Keyring) {
 			t.Errorf("%s: %v, want %v; pending %v", name, err, want, now.Pending)
 		}
 	}
@@ -274,7 +286,8 @@ func TestRekeyRefuses(t *testing.T) {
 	refused("sealed", seal.ErrSealed, seal.New(seal.Config{Logger: quiet}), rekeying(1, ks, 3, 2))
 	var placement *seal.PlacementError
 	ks[1].fault(faults{placeErr: errCrash})
-	if err := strict.Rekey(ctx, w.ledger, rekeying(1, ks, 3, 2)); !errors.As(err, &placement) || health(placement.Reports)["keeper-2"] != seal.HealthUnreachable {
+	if err := strict.Rekey(ctx, w.ledger, rekeying(1, ks, 3, 2)); !errors.As(err, &placement) ||
+		health(placement.Reports)["keeper-2"] != seal.HealthUnreachable {
 		t.Errorf("a Keeper is down: %v", err)
 	}
 	if w.now().Pending != nil {
@@ -287,7 +300,11 @@ func TestRekeyRefuses(t *testing.T) {
 
 	// An operator seals the cluster at any time before the commit.
 	operate := func() error { w.state.Generation++; return nil }
-	for name, hook := range map[string]*func() error{"before begin": &w.beforeBegin, "after begin": &w.afterBegin, "before commit": &w.beforeCommit} {
+	for name, hook := range map[string]*func() error{
+		"before begin":  &w.beforeBegin,
+		"after begin":   &w.afterBegin,
+		"before commit": &w.beforeCommit,
+	} {
 		*hook = operate
 		refused("an operator seals "+name, seal.ErrOperatorSealed, strict, rekeying(1, ks, 3, 2))
 		*hook = nil
@@ -334,7 +351,8 @@ func TestAttemptsHaveSetsOfTheirOwn(t *testing.T) {
 	seen := map[[16]byte]bool{}
 	w.beforeCommit = func() error { seen[w.now().Pending.ID] = true; return errCrash }
 	for range 5 {
-		if err := w.first.Rekey(t.Context(), w.ledger, rekeying(1, w.keepers, 3, 2)); !errors.Is(err, seal.ErrRekeyRolledBack) {
+		if err := w.first.Rekey(t.Context(), w.ledger, rekeying(1, w.keepers, 3, 2)); !errors.Is(err,
+			seal.ErrRekeyRolledBack) {
 			t.Fatal(err)
 		}
 	}
@@ -416,7 +434,8 @@ func TestFailedRekeyClaimsOnlyWhatItKnows(t *testing.T) {
 			t.Errorf("%d: %v, want %v", i, err, c.want)
 		}
 	}
-	if set, err := seal.CancelPendingShareSet(t.Context(), w.ledger); !errors.Is(err, errUnreadable) || set != w.now().Pending.ID {
+	if set, err := seal.CancelPendingShareSet(t.Context(), w.ledger); !errors.Is(err, errUnreadable) ||
+		set != w.now().Pending.ID {
 		t.Errorf("canceled %x, %v", set, err)
 	}
 }

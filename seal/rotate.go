@@ -75,7 +75,9 @@ func (s *Seal) ArchiveKeys(ctx context.Context, ledger Ledger, p Purpose, ids []
 				return fmt.Errorf("%w: %x is not a retired %s key", ErrNoKeyForPurpose, id, p)
 			}
 		}
-		slices.SortStableFunc(archived.Epochs, func(a, b *sealpb.Epoch) int { return cmp.Compare(b.CreatedUnixNano, a.CreatedUnixNano) })
+		slices.SortStableFunc(archived.Epochs, func(a, b *sealpb.Epoch) int {
+			return cmp.Compare(b.CreatedUnixNano, a.CreatedUnixNano)
+		})
 		return nil
 	})
 }
@@ -226,7 +228,9 @@ func (s *Seal) Epochs(st State) ([]EpochInfo, error) {
 			if i == 1 && status == EpochCurrent {
 				status = EpochRetired
 			}
-			list = append(list, EpochInfo{Purpose(r.GetPurpose()), slices.Clone(e.GetId()), time.Unix(0, e.GetCreatedUnixNano()).UTC(), status})
+			list = append(list, EpochInfo{
+				Purpose(r.GetPurpose()), slices.Clone(e.GetId()), time.Unix(0, e.GetCreatedUnixNano()).UTC(), status,
+			})
 		}
 	}
 	for _, r := range ring.GetRings() {

@@ -78,7 +78,8 @@ func TestRotateAndArchive(t *testing.T) {
 		t.Fatal(retired, err)
 	}
 
-	if err := w.first.ArchiveKeys(ctx, w.ledger, seal.PurposeData, [][]byte{seal.RecordEpoch(fresh)}, w.now().Generation); !errors.Is(err, seal.ErrNoKeyForPurpose) {
+	if err := w.first.ArchiveKeys(ctx, w.ledger, seal.PurposeData, [][]byte{seal.RecordEpoch(fresh)},
+		w.now().Generation); !errors.Is(err, seal.ErrNoKeyForPurpose) {
 		t.Fatal("the current key can be archived: ", err)
 	}
 	for range 2 { // the second call finds nothing to do
@@ -89,7 +90,8 @@ func TestRotateAndArchive(t *testing.T) {
 	if err := other.ReloadKeyring(w.now()); err != nil {
 		t.Fatal(err)
 	}
-	if got := statuses(t, other, w.now(), seal.PurposeData); len(got) != 2 || got[0] != seal.EpochCurrent || got[1] != seal.EpochArchived {
+	if got := statuses(t, other, w.now(), seal.PurposeData); len(got) != 2 || got[0] != seal.EpochCurrent ||
+		got[1] != seal.EpochArchived {
 		t.Fatal(got)
 	}
 	if got := statuses(t, other, w.now(), seal.PurposeCipher); len(got) != 2 || got[1] != seal.EpochRetired {
@@ -164,7 +166,8 @@ func TestConcurrentKeyringUpdatesAreRetried(t *testing.T) {
 	rotation := func(w *world) error { return w.first.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.PurposeData}) }
 	archiving := func(w *world) error {
 		retired, err := w.first.RetiredEpochs(seal.PurposeData)
-		return errors.Join(err, w.first.ArchiveKeys(t.Context(), w.ledger, seal.PurposeData, retired, w.now().Generation))
+		return errors.Join(err,
+			w.first.ArchiveKeys(t.Context(), w.ledger, seal.PurposeData, retired, w.now().Generation))
 	}
 	restore := func(w *world) error { w.state.Generation++; return nil }
 	const current, retired, archived = seal.EpochCurrent, seal.EpochRetired, seal.EpochArchived
@@ -185,7 +188,8 @@ func TestConcurrentKeyringUpdatesAreRetried(t *testing.T) {
 		}
 		w.overtake(func() error { return c.fast(w) })
 		err := c.slow(w)
-		if got := statuses(t, w.first, w.now(), seal.PurposeData); !errors.Is(err, c.err) || !slices.Equal(got, c.want) {
+		if got := statuses(t, w.first, w.now(), seal.PurposeData); !errors.Is(err, c.err) ||
+			!slices.Equal(got, c.want) {
 			t.Errorf("%s: %v, %v; want %v, %v", name, got, err, c.want, c.err)
 		}
 	}
@@ -325,7 +329,8 @@ func TestKeysAreListedNewestFirst(t *testing.T) {
 		noError(t, err)
 		listed(st, ids...)
 		for after, want := range []int{0, 2} {
-			if n, err := w.first.PruneKeys(ctx, w.ledger, time.Now().Add(time.Duration(after))); n != want || err != nil {
+			if n, err := w.first.PruneKeys(ctx, w.ledger, time.Now().Add(time.Duration(after))); n != want ||
+				err != nil {
 				t.Errorf("%d ns after archiving: %d pruned, %v", after, n, err)
 			}
 		}

@@ -96,7 +96,8 @@ func New(cfg Config) *Seal {
 	}
 	locked.New(1).Destroy() // reports a refusal now, not with the first key
 	if _, err := locked.FirstFailure(); err != nil {
-		cfg.Logger.Warn("the system refuses to lock memory: keys could reach swap; raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off", "error", err)
+		cfg.Logger.Warn("the system refuses to lock memory: keys could reach swap; "+
+			"raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off", "error", err)
 	}
 	return &Seal{cfg: cfg, log: cfg.Logger}
 }

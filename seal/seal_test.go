@@ -48,7 +48,8 @@ func TestInitializeThenUnsealElsewhere(t *testing.T) {
 			t.Errorf("%s was not told to settle", k.name)
 		}
 	}
-	if err := w.first.Initialize(t.Context(), w.ledger, seal.SplitOptions{Keepers: w.all(), Shares: 5, Threshold: 3}); !errors.Is(err, seal.ErrAlreadyInitialized) {
+	if err := w.first.Initialize(t.Context(), w.ledger,
+		seal.SplitOptions{Keepers: w.all(), Shares: 5, Threshold: 3}); !errors.Is(err, seal.ErrAlreadyInitialized) {
 		t.Fatalf("again: %v", err)
 	}
 }
@@ -374,7 +375,10 @@ func TestOperationsReleaseKeys(t *testing.T) {
 			_, _ = s.IsArchiveTag("b", tag[:])
 		},
 		"EncryptWire": func(seal.State) { _, _, _ = s.EncryptDetached(nil) },
-		"DecryptWire": func(seal.State) { _, _ = s.DecryptDetached(nonce[:], wire); _, _ = s.DecryptDetached(nonce[:], nil) },
+		"DecryptWire": func(seal.State) {
+			_, _ = s.DecryptDetached(nonce[:], wire)
+			_, _ = s.DecryptDetached(nonce[:], nil)
+		},
 		"streams": func(seal.State) {
 			fill(s.EncryptStream(&stream))
 			drain(s.DecryptStream(bytes.NewReader(stream.Bytes())))
@@ -403,7 +407,14 @@ func TestOperationsReleaseKeys(t *testing.T) {
 			_, _ = s.PruneKeys(ctx, l, time.Now())
 		},
 	} {
-		for what, state := range map[string]seal.State{"its state": st, "another share set": foreign, "forged fingerprints": forged, "a sealed state": sealed, "a damaged keyring": damaged, "no share set": {}} {
+		for what, state := range map[string]seal.State{
+			"its state":           st,
+			"another share set":   foreign,
+			"forged fingerprints": forged,
+			"a sealed state":      sealed,
+			"a damaged keyring":   damaged,
+			"no share set":        {},
+		} {
 			if do(state); s.IsSealed() || s.Users() != 0 {
 				t.Fatalf("%s with %s: sealed %t, and %d have the keys", name, what, s.IsSealed(), s.Users())
 			}
@@ -523,7 +534,8 @@ func TestNamesAtTheirLimits(t *testing.T) {
 	if hashed, err := s.HashPath(""); hashed == "" {
 		t.Error("a refusal was cached:", err)
 	}
-	if _, err := s.Fingerprint(slices.Repeat([][]byte{make([]byte, 64<<10)}, 1025)...); !errors.Is(err, seal.ErrTooLarge) {
+	if _, err := s.Fingerprint(slices.Repeat([][]byte{make([]byte, 64<<10)}, 1025)...); !errors.Is(err,
+		seal.ErrTooLarge) {
 		t.Error("more than 64 MiB:", err)
 	}
 	for _, id := range [][]byte{nil, make([]byte, 7)} {

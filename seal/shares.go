@@ -104,7 +104,10 @@ func combineSharesUnerased(points []indexedShare) (*locked.Buffer, error) {
 		if err := value.UnmarshalBinary(p.share); err != nil {
 			return nil, fmt.Errorf("%w: share %d is not a P-256 scalar", ErrWrongShare, p.index)
 		}
-		shares = append(shares, secretsharing.Share{ID: group.P256.NewScalar().SetUint64(uint64(p.index)), Value: value})
+		shares = append(shares, secretsharing.Share{
+			ID:    group.P256.NewScalar().SetUint64(uint64(p.index)),
+			Value: value,
+		})
 	}
 	if len(shares) == 0 {
 		return nil, fmt.Errorf("%w: no shares", ErrInvalidShareSet)

@@ -89,7 +89,8 @@ func (s *stream) withChunkCipher(last bool, f func(aead cipher.AEAD, nonce []byt
 		return err
 	}
 	defer k.release()
-	id, process, salt := epochID(s.header[1:]), s.header[1+epochIDSize:][:processIDSize], s.header[streamHeaderSize-saltSize:]
+	id, process, salt := epochID(s.header[1:]), s.header[1+
+		epochIDSize:][:processIDSize], s.header[streamHeaderSize-saltSize:]
 	e := k.epochs[id]
 	if e == nil || e.purpose != s.use.purpose {
 		return ErrDecrypt
@@ -132,7 +133,11 @@ func (s *Seal) EncryptStream(dst io.Writer) (io.WriteCloser, error) {
 }
 
 func (s *Seal) encryptStream(use streamKind, dst io.Writer, context []byte) (io.WriteCloser, error) {
-	w := &streamWriter{stream: stream{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context}, dst: dst, buffer: make([]byte, 0, StreamChunkSize+tagSize)}
+	w := &streamWriter{
+		stream: stream{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context},
+		dst:    dst,
+		buffer: make([]byte, 0, StreamChunkSize+tagSize),
+	}
 	k, err := s.acquire()
 	if err != nil {
 		return nil, err
@@ -210,7 +215,10 @@ func (s *Seal) DecryptStream(src io.Reader) (io.Reader, error) {
 }
 
 func (s *Seal) decryptStream(use streamKind, src io.Reader, context []byte) (io.Reader, error) {
-	r := &streamReader{stream: stream{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context}, src: src}
+	r := &streamReader{
+		stream: stream{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context},
+		src:    src,
+	}
 	if s.IsSealed() {
 		return nil, ErrSealed
 	}

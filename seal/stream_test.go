@@ -55,7 +55,10 @@ func random(n int) []byte {
 func TestStreams(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 1, 1)
-	for _, n := range []int{0, 1, 100, seal.StreamChunkSize - 1, seal.StreamChunkSize, seal.StreamChunkSize + 1, 3 * seal.StreamChunkSize, 3*seal.StreamChunkSize + 7} {
+	for _, n := range []int{
+		0, 1, 100, seal.StreamChunkSize - 1, seal.StreamChunkSize, seal.StreamChunkSize + 1, 3 * seal.StreamChunkSize,
+		3*seal.StreamChunkSize + 7,
+	} {
 		plain := random(n)
 		sealed := sealStream(t, w.first, plain)
 		if want := streamHead + n + 16*max(1, (n+seal.StreamChunkSize-1)/seal.StreamChunkSize); len(sealed) != want {
@@ -76,7 +79,8 @@ func TestStreamsInAnyPieces(t *testing.T) {
 	w := newWorld(t, 1, 1)
 	plain := random(3*seal.StreamChunkSize + 100)
 	rapid.Check(t, func(t *rapid.T) {
-		end := rapid.OneOf(rapid.IntRange(0, len(plain)), rapid.SampledFrom([]int{0, seal.StreamChunkSize, 2 * seal.StreamChunkSize})).Draw(t, "length")
+		end := rapid.OneOf(rapid.IntRange(0, len(plain)),
+			rapid.SampledFrom([]int{0, seal.StreamChunkSize, 2 * seal.StreamChunkSize})).Draw(t, "length")
 		piece := rapid.OneOf(rapid.IntRange(1, 100), rapid.IntRange(1, 3*seal.StreamChunkSize))
 		var out bytes.Buffer
 		e, err := w.first.EncryptStream(&out)
@@ -145,7 +149,8 @@ func TestStreamsRefuse(t *testing.T) {
 		"cut within a chunk":               whole[:streamHead+streamChunk+1000],
 		"without the first chunk":          slices.Concat(head, whole[streamHead+streamChunk:]),
 		"two chunks in each other's place": slices.Concat(head, chunk(whole, 1), chunk(whole, 0), chunk(whole, 2)),
-		"a chunk twice":                    slices.Concat(head, chunk(whole, 0), chunk(whole, 0), chunk(whole, 1), chunk(whole, 2)),
+		"a chunk twice": slices.Concat(head, chunk(whole, 0), chunk(whole, 0), chunk(whole, 1),
+			chunk(whole, 2)),
 		"the last chunk twice":             slices.Concat(whole, chunk(whole, 2)),
 		"a byte more":                      append(bytes.Clone(whole), 0),
 		"a stream more":                    slices.Concat(whole, whole),
@@ -203,7 +208,11 @@ func TestStreamsOpenAfterARotationAndOnOtherPeers(t *testing.T) {
 		t.Error("a new stream is under the old key")
 	}
 	for _, s := range []*seal.Seal{w.first, peer} {
-		for about, c := range map[string]struct{ sealed, want []byte }{"old": {old, plain}, "new": {fresh, plain}, "across": {out.Bytes(), append(bytes.Clone(plain), "more"...)}} {
+		for about, c := range map[string]struct{ sealed, want []byte }{
+			"old":    {old, plain},
+			"new":    {fresh, plain},
+			"across": {out.Bytes(), append(bytes.Clone(plain), "more"...)},
+		} {
 			if got, err := openStream(s, c.sealed); err != nil || !bytes.Equal(got, c.want) {
 				t.Errorf("%s: %d bytes, %v", about, len(got), err)
 			}

@@ -94,7 +94,8 @@ func TestStreamVectors(t *testing.T) {
 
 func writeStreamVectors(t *testing.T, s *Seal) {
 	var out bytes.Buffer
-	fmt.Fprint(&out, "# Format 2: streams. Bytes are in hex. Of a long stream, byte i of the plaintext is (i>>8)^i, and process id and salt are\n# filled with one byte.\n")
+	fmt.Fprint(&out, "# Format 2: streams. Bytes are in hex. Of a long stream, byte i of the plaintext is (i>>8)^i, "+
+		"and process id and salt are\n# filled with one byte.\n")
 	emit := func(about, expect, plain string, sealed []byte) {
 		fmt.Fprintf(&out, "\nvector: stream\nabout: %s\nexpect: %s\nsealed: %x\n", about, expect, sealed)
 		if plain != "" {
@@ -119,7 +120,8 @@ func writeStreamVectors(t *testing.T, s *Seal) {
 	emit("a byte more", "ErrOpen", "", append(bytes.Clone(short), 0))
 	for _, n := range []int{StreamChunkSize, StreamChunkSize + 1, 2*StreamChunkSize + 5} {
 		sum := sha256.Sum256(sealStreamWith(t, s, 0x78, pattern(n)))
-		fmt.Fprintf(&out, "\nvector: long stream\nabout: %d bytes\nexpect: ok\nlength: %d\nfill: 78\nsha-256: %x\n", n, n, sum)
+		fmt.Fprintf(&out, "\nvector: long stream\nabout: %d bytes\nexpect: ok\nlength: %d\nfill: 78\nsha-256: %x\n",
+			n, n, sum)
 	}
 	if err := os.WriteFile(goldenStreams, out.Bytes(), 0o644); err != nil {
 		t.Fatal(err)

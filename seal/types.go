@@ -20,7 +20,8 @@ const (
 	PurposeTokenMAC  Purpose = "token-mac"  // request fingerprints
 )
 
-var purposes = []Purpose{PurposeArchive, PurposeAuditPath, PurposeCipher, PurposeData, PurposePath, PurposeTokenMAC} // in sorted order
+// in sorted order
+var purposes = []Purpose{PurposeArchive, PurposeAuditPath, PurposeCipher, PurposeData, PurposePath, PurposeTokenMAC}
 
 // ClusterRef identifies a cluster. The id never changes; a restore raises the incarnation.
 type ClusterRef struct {

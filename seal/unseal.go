@@ -23,7 +23,9 @@ func (s *Seal) Unseal(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 
 // UnsealCurrent is Unseal for a state that can change. current returns the state, or an error if
 // this process may have no keys. A call of Lock while current runs also makes the unsealing fail.
-func (s *Seal) UnsealCurrent(ctx context.Context, current func(context.Context) (State, error), keepers []Keeper) ([]KeeperReport, error) {
+func (s *Seal) UnsealCurrent(
+	ctx context.Context, current func(context.Context) (State, error), keepers []Keeper,
+) ([]KeeperReport, error) {
 	ticket := s.lockGeneration()
 	began, _ := s.ShareSetInUse()
 	st, err := current(ctx)
@@ -144,7 +146,11 @@ func matchKeepers(set *ShareSet, keepers []Keeper) (shares []shareHolder, strang
 	for _, k := range keepers {
 		byName[k.Name()] = k
 		if !slices.Contains(set.Keepers, k.Name()) {
-			strangers = append(strangers, KeeperReport{Name: k.Name(), Health: HealthForeign, Detail: "no share of the current share set is assigned to this Keeper"})
+			strangers = append(strangers, KeeperReport{
+				Name:   k.Name(),
+				Health: HealthForeign,
+				Detail: "no share of the current share set is assigned to this Keeper",
+			})
 		}
 	}
 	for i, name := range set.Keepers {
@@ -168,7 +174,12 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 	answers := make(chan answer, len(shares)) // buffered, so that a late answer never blocks
 	reports := make([]KeeperReport, len(shares))
 	for i, a := range shares {
-		reports[i] = KeeperReport{Name: a.name, Index: a.index, Health: HealthUnknown, Detail: "enough other Keepers responded first"}
+		reports[i] = KeeperReport{
+			Name:   a.name,
+			Index:  a.index,
+			Health: HealthUnknown,
+			Detail: "enough other Keepers responded first",
+		}
 		go func() {
 			share, report := fetchShare(ctx, st, a)
 			answers <- answer{i, share, report}
@@ -213,7 +224,8 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 	}(waiting)
 	for _, r := range reports {
 		if r.Health != HealthGood && r.Health != HealthUnknown {
-			s.log.Warn("a Keeper did not provide a valid share for unsealing", "keeper", r.Name, "health", string(r.Health), "detail", r.Detail)
+			s.log.Warn("a Keeper did not provide a valid share for unsealing",
+				"keeper", r.Name, "health", string(r.Health), "detail", r.Detail)
 		}
 	}
 	return points, append(reports, strangers...)
@@ -230,7 +242,12 @@ func fetchShare(ctx context.Context, st State, a shareHolder) ([]byte, KeeperRep
 	}
 	if !st.Committed.matchesShare(a.index, share) {
 		locked.Wipe(share)
-		return nil, KeeperReport{Name: a.name, Index: a.index, Health: HealthWrongShare, Detail: "the Keeper's share does not match the fingerprint in the replicated state"}
+		return nil, KeeperReport{
+			Name:   a.name,
+			Index:  a.index,
+			Health: HealthWrongShare,
+			Detail: "the Keeper's share does not match the fingerprint in the replicated state",
+		}
 	}
 	return share, KeeperReport{Name: a.name, Index: a.index, Health: HealthGood}
 }

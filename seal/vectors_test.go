@@ -54,8 +54,17 @@ func (v vector) cluster(t testing.TB) ClusterRef {
 func (v vector) unsealed(t testing.TB) (*Seal, error) {
 	t.Helper()
 	root := locked.Move(unhex(t, v["root"]))
-	st := State{Cluster: v.cluster(t), Keyring: unhex(t, v["keyring"]),
-		Committed: &ShareSet{ID: [16]byte(unhex(t, v["set"])), Shares: 1, Threshold: 1, Fingerprints: make([][32]byte, 1), Keepers: []string{"k"}}}
+	st := State{
+		Cluster: v.cluster(t),
+		Keyring: unhex(t, v["keyring"]),
+		Committed: &ShareSet{
+			ID:           [16]byte(unhex(t, v["set"])),
+			Shares:       1,
+			Threshold:    1,
+			Fingerprints: make([][32]byte, 1),
+			Keepers:      []string{"k"},
+		},
+	}
 	k, err := newKeySet(root, st, maxEncryptions)
 	if err != nil {
 		return nil, err
@@ -97,7 +106,8 @@ func (v vector) check(t *testing.T) {
 		}
 		return
 	case "keyring":
-		ring, err := openKeyring(unhex(t, v["root"]), v.cluster(t), [16]byte(unhex(t, v["set"])), unhex(t, v["keyring"]))
+		ring, err := openKeyring(unhex(t, v["root"]), v.cluster(t), [16]byte(unhex(t, v["set"])),
+			unhex(t, v["keyring"]))
 		if !errors.Is(err, want) {
 			t.Fatalf("got %v", err)
 		}
@@ -133,7 +143,8 @@ func (v vector) check(t *testing.T) {
 			t.Errorf("got %s, %v", got, err)
 		}
 	case "fingerprint":
-		if got, err := s.Fingerprint([]byte(v["part-1"]), []byte(v["part-2"])); err != nil || hex.EncodeToString(got[:]) != v["mac"] {
+		if got, err := s.Fingerprint([]byte(v["part-1"]), []byte(v["part-2"])); err != nil ||
+			hex.EncodeToString(got[:]) != v["mac"] {
 			t.Errorf("got %x, %v", got, err)
 		}
 	default:
@@ -208,15 +219,18 @@ func writeVectors(t *testing.T) {
 	h := func(b []byte) string { return hex.EncodeToString(b) }
 
 	for _, c := range [][2]int{{1, 1}, {3, 2}, {5, 5}} {
-		pairs := []string{"vector", "shares", "about", fmt.Sprintf("%d of %d", c[1], c[0]), "expect", "ok",
-			"root", h(root), "set", h(set[:]), "n", strconv.Itoa(c[0]), "t", strconv.Itoa(c[1])}
+		pairs := []string{
+			"vector", "shares", "about", fmt.Sprintf("%d of %d", c[1], c[0]), "expect", "ok",
+			"root", h(root), "set", h(set[:]), "n", strconv.Itoa(c[0]), "t", strconv.Itoa(c[1]),
+		}
 		shares, err := splitRootKey(root, set, c[0], c[1])
 		if err != nil {
 			t.Fatal(err)
 		}
 		for i, s := range shares {
 			f := fingerprint(set, i+1, s.Bytes())
-			pairs = append(pairs, fmt.Sprintf("share-%d", i+1), h(s.Bytes()), fmt.Sprintf("fingerprint-%d", i+1), h(f[:]))
+			pairs = append(pairs, fmt.Sprintf("share-%d", i+1), h(s.Bytes()), fmt.Sprintf("fingerprint-%d", i+1),
+				h(f[:]))
 		}
 		emit(pairs...)
 	}
@@ -224,8 +238,10 @@ func writeVectors(t *testing.T) {
 	share, asked := bytes.Repeat([]byte{0x33}, 32), bytes.Repeat([]byte{0x44}, 32)
 	for _, c := range []ShareRef{{cluster, set, 1}, {cluster, set, 255}, {ClusterRef{cluster.ID, 4}, set, 1}} {
 		proof := Proof(share, c, "keeper-1", [32]byte(asked))
-		emit("vector", "proof", "about", fmt.Sprintf("of share %d in incarnation %d", c.Index, c.Cluster.Incarnation), "expect", "ok", "share", h(share), "nonce", h(asked),
-			"cluster", h(c.Cluster.ID[:]), "incarnation", strconv.FormatUint(c.Cluster.Incarnation, 10), "set", h(c.Set[:]), "index", strconv.Itoa(c.Index),
+		emit("vector", "proof", "about", fmt.Sprintf("of share %d in incarnation %d", c.Index, c.Cluster.Incarnation),
+			"expect", "ok", "share", h(share), "nonce", h(asked),
+			"cluster", h(c.Cluster.ID[:]), "incarnation", strconv.FormatUint(c.Cluster.Incarnation, 10),
+			"set", h(c.Set[:]), "index", strconv.Itoa(c.Index),
 			"keeper", "keeper-1", "proof", h(proof[:]))
 	}
 
@@ -233,8 +249,11 @@ func writeVectors(t *testing.T) {
 	for i, p := range purposes {
 		r := &sealpb.Ring{Purpose: string(p)}
 		for e := 2; e > 0; e-- { // two epochs each, newest first
-			r.Epochs = append(r.Epochs, &sealpb.Epoch{Id: bytes.Repeat([]byte{byte(16*i + e)}, 8),
-				Key: bytes.Repeat([]byte{byte(128 + 16*i + e)}, 32), CreatedUnixNano: int64(e) * 1_000_000_000})
+			r.Epochs = append(r.Epochs, &sealpb.Epoch{
+				Id:              bytes.Repeat([]byte{byte(16*i + e)}, 8),
+				Key:             bytes.Repeat([]byte{byte(128 + 16*i + e)}, 32),
+				CreatedUnixNano: int64(e) * 1_000_000_000,
+			})
 		}
 		ring.Rings = append(ring.Rings, r)
 	}
@@ -248,7 +267,8 @@ func writeVectors(t *testing.T) {
 	}
 	keyring := func(about, expect string, root []byte, c ClusterRef, set, sealed []byte) {
 		emit("vector", "keyring", "about", about, "expect", expect, "root", h(root), "cluster", h(c.ID[:]),
-			"incarnation", strconv.FormatUint(c.Incarnation, 10), "set", h(set), "plain", h(plain), "keyring", h(sealed))
+			"incarnation", strconv.FormatUint(c.Incarnation, 10), "set", h(set), "plain", h(plain),
+			"keyring", h(sealed))
 	}
 	alter := func(b []byte, at int) []byte {
 		b = bytes.Clone(b)
@@ -282,7 +302,9 @@ func writeVectors(t *testing.T) {
 	keyring("cut", "ErrKeyring", root, cluster, set[:], sealed[:20])
 	keyring("an unknown format", "ErrKeyring", root, cluster, set[:], append([]byte{2}, sealed[1:]...))
 
-	base := []string{"root", h(root), "cluster", h(cluster.ID[:]), "incarnation", "3", "set", h(set[:]), "keyring", h(sealed)}
+	base := []string{
+		"root", h(root), "cluster", h(cluster.ID[:]), "incarnation", "3", "set", h(set[:]), "keyring", h(sealed),
+	}
 	v := vector{}
 	for i := 0; i < len(base); i += 2 {
 		v[base[i]] = base[i+1]
@@ -294,8 +316,10 @@ func writeVectors(t *testing.T) {
 	with := func(pairs ...string) { emit(append(pairs, base...)...) }
 	a := AAD{Kind: "secret", Token: []byte{1, 2, 3}, Version: 9}
 	record := func(about, expect string, p Purpose, a AAD, plain string, blob []byte) {
-		pairs := []string{"vector", "record", "about", about, "expect", expect, "purpose", string(p), "kind", a.Kind,
-			"token", h(a.Token), "version", strconv.FormatUint(a.Version, 10), "sealed", h(blob)}
+		pairs := []string{
+			"vector", "record", "about", about, "expect", expect, "purpose", string(p), "kind", a.Kind,
+			"token", h(a.Token), "version", strconv.FormatUint(a.Version, 10), "sealed", h(blob),
+		}
 		if plain != "" {
 			pairs = append(pairs, "plain", plain)
 		}
@@ -321,15 +345,19 @@ func writeVectors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	with("vector", "wire", "about", "opens", "expect", "ok", "nonce", h(nonce[:]), "ciphertext", h(ct), "plain", "hello")
-	with("vector", "wire", "about", "another key id", "expect", "ErrOpen", "nonce", h(nonce[:]), "ciphertext", h(alter(ct, 0)))
+	with("vector", "wire", "about", "opens", "expect", "ok", "nonce", h(nonce[:]), "ciphertext", h(ct),
+		"plain", "hello")
+	with("vector", "wire", "about", "another key id", "expect", "ErrOpen", "nonce", h(nonce[:]),
+		"ciphertext", h(alter(ct, 0)))
 
 	token, id, _ := s.Token("secret", "tenants/acme/db")
-	with("vector", "token", "about", "of a secret", "expect", "ok", "kind", "secret", "name", "tenants/acme/db", "token", h(token[:]), "key-id", h(id))
+	with("vector", "token", "about", "of a secret",
+		"expect", "ok", "kind", "secret", "name", "tenants/acme/db", "token", h(token[:]), "key-id", h(id))
 	hash, _ := s.HashPath("tenants/acme/db")
 	with("vector", "audit-path", "about", "of a path", "expect", "ok", "name", "tenants/acme/db", "hash", hash)
 	mac, _ := s.Fingerprint([]byte("put"), []byte("body"))
-	with("vector", "fingerprint", "about", "of two parts", "expect", "ok", "part-1", "put", "part-2", "body", "mac", h(mac[:]))
+	with("vector", "fingerprint", "about", "of two parts",
+		"expect", "ok", "part-1", "put", "part-2", "body", "mac", h(mac[:]))
 
 	if err := os.MkdirAll("testdata", 0o755); err != nil {
 		t.Fatal(err)

@@ -59,12 +59,22 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 		wiped [3]int64 // root key, keyring, share
 		do    func(*world) error
 	}{
-		"rotate":    {[3]int64{0, 7, 0}, func(w *world) error { return w.first.Rotate(ctx, w.ledger, seal.RotatablePurposes) }},
+		"rotate": {[3]int64{0, 7, 0}, func(w *world) error {
+			return w.first.Rotate(ctx, w.ledger, seal.RotatablePurposes)
+		}},
 		"list keys": {[3]int64{0, 3, 0}, func(w *world) error { _, err := w.first.Epochs(w.now()); return err }},
-		"reinstate": {[3]int64{0, 7, 0}, func(w *world) error { _, _, err := w.first.ReactivateArchivedKeys(w.now()); return err }},
-		"rekey":     {[3]int64{0, 7, 0}, func(w *world) error { return w.first.Rekey(ctx, w.ledger, rekeying(1, w.keepers, 3, 2)) }},
-		"lock":      {[3]int64{1, 1, 0}, func(w *world) error { w.first.Lock(); return nil }},
-		"recovery":  {[3]int64{0, 0, 2}, func(w *world) error { _, err := w.first.RecoveryShares(w.now()); return err }},
+		"reinstate": {[3]int64{0, 7, 0}, func(w *world) error {
+			_, _, err := w.first.ReactivateArchivedKeys(w.now())
+			return err
+		}},
+		"rekey": {[3]int64{0, 7, 0}, func(w *world) error {
+			return w.first.Rekey(ctx, w.ledger, rekeying(1, w.keepers, 3, 2))
+		}},
+		"lock": {[3]int64{1, 1, 0}, func(w *world) error { w.first.Lock(); return nil }},
+		"recovery": {[3]int64{0, 0, 2}, func(w *world) error {
+			_, err := w.first.RecoveryShares(w.now())
+			return err
+		}},
 		"refill": {[3]int64{0, 0, 4}, func(w *world) error {
 			w.keepers[0].restart()
 			_, err := w.first.Refill(ctx, w.now(), w.all())
@@ -105,7 +115,8 @@ func TestDerivedKeysAreWiped(t *testing.T) {
 	shares, err := w.first.RecoveryShares(st)
 	noError(t, err)
 	keys := map[string][]byte{}
-	seal.Needles(t, st, map[int][]byte{1: shares[0].Bytes[:], 2: shares[1].Bytes[:]}, [][16]byte{seal.Process(record)}, [][]byte{stream},
+	seal.Needles(t, st, map[int][]byte{1: shares[0].Bytes[:], 2: shares[1].Bytes[:]}, [][16]byte{seal.Process(record)},
+		[][]byte{stream},
 		func(name string, key []byte) { keys[name] = bytes.Clone(key) })
 	for name, want := range map[string]int64{
 		"share 1": 5, "coefficient 1": 2, "proof key 1": 3, "keyring key": 1, "key of stream 0": 1,

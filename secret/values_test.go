@@ -27,11 +27,24 @@ func TestPlaintext(t *testing.T) {
 		plain  string
 	}{
 		{nil, `{}`},
-		{secret.Texts(map[string]string{"user": "app", "password": "<&>\u2028é\n"}), `{"password":"<&>\u2028é\n","user":"app"}`},
-		{mustParse(t, ` { "b" : [ 1.0 , 9007199254740993 , null ] , "a" : { "z" : "\u0041" , "Z" : 1e400 } , "c" : " a  b " } `),
-			`{"a":{"z":"\u0041","Z":1e400},"b":[1.0,9007199254740993,null],"c":" a  b "}`},
-		{secret.Values{"tls.key": secret.Bytes([]byte{0, 0xff}), "a": secret.Bytes(nil), "é": secret.Text("x"), "<": secret.Text("\xff")},
-			`{"<":"/w==","a":"","tls.key":"AP8=","é":"x"}` + "\n" + `["<","a","tls.key"]`},
+		{
+			secret.Texts(map[string]string{"user": "app", "password": "<&>\u2028é\n"}),
+			`{"password":"<&>\u2028é\n","user":"app"}`,
+		},
+		{
+			mustParse(t, ` { "b" : [ 1.0 , 9007199254740993 , null ] , "a" : { "z" : "\u0041" , "Z" : `+
+				`1e400 } , "c" : " a  b " } `),
+			`{"a":{"z":"\u0041","Z":1e400},"b":[1.0,9007199254740993,null],"c":" a  b "}`,
+		},
+		{
+			secret.Values{
+				"tls.key": secret.Bytes([]byte{0, 0xff}),
+				"a":       secret.Bytes(nil),
+				"é":       secret.Text("x"),
+				"<":       secret.Text("\xff"),
+			},
+			`{"<":"/w==","a":"","tls.key":"AP8=","é":"x"}` + "\n" + `["<","a","tls.key"]`,
+		},
 	} {
 		plain, err := c.values.Plaintext()
 		if err != nil || string(plain) != c.plain {
@@ -49,7 +62,8 @@ func TestPlaintext(t *testing.T) {
 
 func TestValue(t *testing.T) {
 	t.Parallel()
-	values := mustParse(t, `{"text":"a\"b","bytes":"AP8=","number":12345678901234567890,"object":{"a":[true]},"null":null}`, "bytes")
+	values := mustParse(t,
+		`{"text":"a\"b","bytes":"AP8=","number":12345678901234567890,"object":{"a":[true]},"null":null}`, "bytes")
 	for key, want := range map[string]struct{ text, bytes, json string }{
 		"text":   {`a"b`, `a"b`, `"a\"b"`},
 		"bytes":  {"AP8=", "\x00\xff", `"AP8="`},
@@ -58,7 +72,8 @@ func TestValue(t *testing.T) {
 		"null":   {"null", "null", "null"},
 	} {
 		v := values[key]
-		if v.Text() != want.text || string(v.Bytes()) != want.bytes || string(v.JSON()) != want.json || v.IsText() != (key == "text") || v.IsBinary() != (key == "bytes") {
+		if v.Text() != want.text || string(v.Bytes()) != want.bytes || string(v.JSON()) != want.json ||
+			v.IsText() != (key == "text") || v.IsBinary() != (key == "bytes") {
 			t.Errorf("%s: %q %q %s", key, v.Text(), v.Bytes(), v.JSON())
 		}
 	}
@@ -83,18 +98,28 @@ func TestParseValues(t *testing.T) {
 		}
 		return s + "}"
 	}
-	for _, good := range []string{`{}`, `null`, `{"k":"1","K":"2"}`, `{"a":{"k":1,"K":2}}`, `{"e\u0301":1,"\u00e9":2}`, `{"k":"\ud83d\udd11"}`, nested(32), `{"k":` + list(1024) + `}`, lists(8191)} {
+	for _, good := range []string{
+		`{}`, `null`, `{"k":"1","K":"2"}`, `{"a":{"k":1,"K":2}}`, `{"e\u0301":1,"\u00e9":2}`, `{"k":"\ud83d\udd11"}`,
+		nested(32), `{"k":` + list(1024) + `}`, lists(8191),
+	} {
 		mustParse(t, good)
 	}
-	for _, bad := range []string{``, `[]`, `"text"`, `1`, `{"k":1`, `{"k":1}{}`, `{"k":01}`, `{"k":"1","k":"2"}`, `{"k":1,"\u006b":2}`, `{"a":{"k":1,"\u006b":2}}`, `{"a":[{"k":{"":1,"":2}}]}`,
-		"{\"k\":\"\xff\"}", "{\"\xff\":1}", `{"k":"\ud800"}`, `{"k":["\udd11\ud83d"]}`, `{"\ud83dx":1}`, nested(33), nested(100_000), `{"k":` + list(1025) + `}`, lists(8193)} {
+	for _, bad := range []string{
+		``, `[]`, `"text"`, `1`, `{"k":1`, `{"k":1}{}`, `{"k":01}`, `{"k":"1","k":"2"}`, `{"k":1,"\u006b":2}`,
+		`{"a":{"k":1,"\u006b":2}}`, `{"a":[{"k":{"":1,"":2}}]}`,
+		"{\"k\":\"\xff\"}", "{\"\xff\":1}", `{"k":"\ud800"}`, `{"k":["\udd11\ud83d"]}`, `{"\ud83dx":1}`, nested(
+			33), nested(100_000), `{"k":` + list(1025) + `}`, lists(8193),
+	} {
 		if _, err := secret.ParseValues([]byte(bad), nil); secret.CodeOf(err) != secret.CodeInvalid {
 			t.Errorf("%.50s: %v", bad, err)
 		}
 	}
-	const object = `{"good":"AP8=","empty":"","escaped":"\/w==","number":1,"text":"?","url":"_w==","line":"AP8\n=","short":"/w","loose":"/x=="}`
+	const object = `{"good":"AP8=","empty":"","escaped":"\/w==","number":1,"text":"?","url":"_w==","line":"AP8\n=",` +
+		`"short":"/w","loose":"/x=="}`
 	mustParse(t, object, "good", "empty", "escaped")
-	for _, binary := range [][]string{{"missing"}, {"good", "good"}, {"number"}, {"text"}, {"url"}, {"line"}, {"short"}, {"loose"}} {
+	for _, binary := range [][]string{
+		{"missing"}, {"good", "good"}, {"number"}, {"text"}, {"url"}, {"line"}, {"short"}, {"loose"},
+	} {
 		if _, err := secret.ParseValues([]byte(object), binary); secret.CodeOf(err) != secret.CodeInvalid {
 			t.Errorf("%v: %v", binary, err)
 		}
@@ -103,9 +128,15 @@ func TestParseValues(t *testing.T) {
 
 func TestKeys(t *testing.T) {
 	t.Parallel()
-	for key, good := range map[string]bool{"tls.crt": true, ".dockerconfigjson": true, "spring.datasource.password": true, "a b": true, "a/b=c:d": true, "é": true, "e\u0301": true, "漢字 🔑": true,
-		strings.Repeat("k", 512): true, strings.Repeat("é", 256): true, "": false, strings.Repeat("k", 513): false, "a\n": false, "a\x00": false, "\x7f": false, "\u202e": false, "\u00a0": false, "\u200b": false, "\xff": false} {
-		if plain, err := (secret.Values{key: secret.Text("x")}).Plaintext(); (err == nil) != good || err != nil && secret.CodeOf(err) != secret.CodeInvalid {
+	for key, good := range map[string]bool{
+		"tls.crt": true, ".dockerconfigjson": true, "spring.datasource.password": true, "a b": true, "a/b=c:d": true,
+		"é": true, "e\u0301": true, "漢字 🔑": true,
+		strings.Repeat("k", 512): true, strings.Repeat("é", 256): true, "": false, strings.Repeat("k",
+			513): false, "a\n": false, "a\x00": false, "\x7f": false, "\u202e": false, "\u00a0": false, "\u200b": false,
+		"\xff": false,
+	} {
+		if plain, err := (secret.Values{key: secret.Text("x")}).Plaintext(); (err == nil) != good ||
+			err != nil && secret.CodeOf(err) != secret.CodeInvalid {
 			t.Errorf("%q: %s, %v", key, plain, err)
 		}
 	}
@@ -132,7 +163,10 @@ func FuzzText(f *testing.F) {
 
 // What is parsed is written back as it was: each value token for token.
 func FuzzValues(f *testing.F) {
-	for _, object := range []string{`{}`, `null`, `{"k":"\u00e9<"}`, `{"a":{"b":[1, 2.50, 1e9999, null]},"A":""}`, `{"k":"AP8="}`, `{"k":"\ud83d\udd11"}`, `{"":{"":1,"":2}}`, "{\"\xff\":1}"} {
+	for _, object := range []string{
+		`{}`, `null`, `{"k":"\u00e9<"}`, `{"a":{"b":[1, 2.50, 1e9999, null]},"A":""}`,
+		`{"k":"AP8="}`, `{"k":"\ud83d\udd11"}`, `{"":{"":1,"":2}}`, "{\"\xff\":1}",
+	} {
 		f.Add([]byte(object), "k")
 	}
 	f.Fuzz(func(t *testing.T, object []byte, binary string) {

@@ -52,7 +52,8 @@ var prefixPattern = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}(/[A-
 func ParsePrefix(path string) (string, error) {
 	path = strings.Trim(path, "/")
 	if path != "" && !prefixPattern.MatchString(path) {
-		return "", fmt.Errorf("snapshot: invalid archive prefix %.100q: must be segments of letters, digits and .-_", path)
+		return "", fmt.Errorf("snapshot: invalid archive prefix %.100q: must be segments of letters, digits and .-_",
+			path)
 	}
 	return path, nil
 }
@@ -85,13 +86,17 @@ const maxEntryBytes = 128 << 20
 // If sealed is not nil, PutSnapshot calls it between encrypting and storing. The caller stores the
 // keyring then, because the archive must have it before the object. Errors: ErrExists (with the
 // item) if the archive has this state already, those of Bucket and of sealed.
-func (a *Archive) PutSnapshot(ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error) (ObjectInfo, [32]byte, error) {
+func (a *Archive) PutSnapshot(
+	ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error,
+) (ObjectInfo, [32]byte, error) {
 	h.Kind = KindSnapshot
 	return a.putSpooled(ctx, h, c, write, sealed)
 }
 
 // putSpooled stores an object that may be large, through a temporary file.
-func (a *Archive) putSpooled(ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error) (ObjectInfo, [32]byte, error) {
+func (a *Archive) putSpooled(
+	ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error,
+) (ObjectInfo, [32]byte, error) {
 	file, err := os.CreateTemp(a.spoolDir, "spike-ha-archive-*")
 	if err != nil {
 		return ObjectInfo{}, [32]byte{}, fmt.Errorf("snapshot: failed to create a temporary file: %w", err)
@@ -133,24 +138,29 @@ func (a *Archive) putSpooled(ctx context.Context, h Header, c Cipher, write func
 			return false, err
 		}
 		// Another peer may encode the same state otherwise. Its hashes are those of the state.
-		return h.Kind == KindSnapshot && head.All == h.All && h.All != [32]byte{} || bytes.Equal(there.Sum(nil), plain.Sum(nil)), nil
+		return h.Kind == KindSnapshot && head.All == h.All && h.All != [32]byte{} ||
+			bytes.Equal(there.Sum(nil), plain.Sum(nil)), nil
 	})
 	return item, [32]byte(sum.Sum(nil)), err
 }
 
 // PutSegment stores the entries from index h.First to h.Last. entries must have all commands in
 // this range. Errors: as PutSnapshot.
-func (a *Archive) PutSegment(ctx context.Context, h Header, c Cipher, entries []LogEntry, sealed func(context.Context) error) (ObjectInfo, error) {
+func (a *Archive) PutSegment(
+	ctx context.Context, h Header, c Cipher, entries []LogEntry, sealed func(context.Context) error,
+) (ObjectInfo, error) {
 	h.Kind = KindSegment
 	var b bytes.Buffer
 	err := writeEncrypted(&b, h, c, func(w io.Writer) error {
 		at := h.First
 		for _, e := range entries {
 			if e.Index < at || e.Index > h.Last {
-				return fmt.Errorf("snapshot: entry %d is outside the log segment from %d to %d", e.Index, h.First, h.Last)
+				return fmt.Errorf("snapshot: entry %d is outside the log segment from %d to %d",
+					e.Index, h.First, h.Last)
 			}
 			at = e.Index + 1
-			if _, err := protodelim.MarshalTo(w, &archivepb.Entry{Index: e.Index, Term: e.Term, Data: e.Data}); err != nil {
+			if _, err := protodelim.MarshalTo(w,
+				&archivepb.Entry{Index: e.Index, Term: e.Term, Data: e.Data}); err != nil {
 				return err
 			}
 		}
@@ -162,16 +172,17 @@ func (a *Archive) PutSegment(ctx context.Context, h Header, c Cipher, entries []
 	if err != nil {
 		return ObjectInfo{}, err
 	}
-	return a.putWithFreeName(ctx, h, nil, c, int64(b.Len()), bytes.NewReader(b.Bytes()), func(item ObjectInfo) (bool, error) {
-		var there []LogEntry
-		_, err := a.ReadSegment(ctx, item, c, func(e LogEntry) error {
-			there = append(there, e)
-			return nil
+	return a.putWithFreeName(ctx, h, nil, c, int64(b.Len()),
+		bytes.NewReader(b.Bytes()), func(item ObjectInfo) (bool, error) {
+			var there []LogEntry
+			_, err := a.ReadSegment(ctx, item, c, func(e LogEntry) error {
+				there = append(there, e)
+				return nil
+			})
+			return slices.EqualFunc(there, entries, func(x, y LogEntry) bool {
+				return x.Index == y.Index && x.Term == y.Term && bytes.Equal(x.Data, y.Data)
+			}), err
 		})
-		return slices.EqualFunc(there, entries, func(x, y LogEntry) bool {
-			return x.Index == y.Index && x.Term == y.Term && bytes.Equal(x.Data, y.Data)
-		}), err
-	})
 }
 
 // PutKeyring stores the state of the seal after index h.Last. Its content is sealed already, so c
@@ -182,15 +193,19 @@ func (a *Archive) PutKeyring(ctx context.Context, h Header, c Cipher, sealState 
 	if err != nil {
 		return ObjectInfo{}, err
 	}
-	body, err := proto.MarshalOptions{Deterministic: true}.Marshal(&archivepb.Keyring{SealState: sealState, Sum: sha256Of(append(bytes.Clone(raw), sealState...))})
+	body, err := proto.MarshalOptions{Deterministic: true}.Marshal(&archivepb.Keyring{
+		SealState: sealState,
+		Sum:       sha256Of(append(bytes.Clone(raw), sealState...)),
+	})
 	if err != nil {
 		return ObjectInfo{}, err
 	}
 	raw = append(raw, body...)
-	return a.putWithFreeName(ctx, h, sealState, c, int64(len(raw)), bytes.NewReader(raw), func(item ObjectInfo) (bool, error) {
-		_, there, err := a.ReadKeyring(ctx, item)
-		return bytes.Equal(there, sealState), err
-	})
+	return a.putWithFreeName(ctx, h, sealState, c, int64(len(raw)),
+		bytes.NewReader(raw), func(item ObjectInfo) (bool, error) {
+			_, there, err := a.ReadKeyring(ctx, item)
+			return bytes.Equal(there, sealState), err
+		})
 }
 
 // writeEncrypted writes a header and the encrypted body.
@@ -215,7 +230,15 @@ func writeEncrypted(w io.Writer, h Header, c Cipher, write func(io.Writer) error
 // putWithFreeName creates the object with this header. When its name is taken, same compares the object that
 // has it. If that is not the cluster's, store tries the next name, so that nothing is lost. The
 // result is ErrExists (with the item) if the archive has the content already.
-func (a *Archive) putWithFreeName(ctx context.Context, h Header, body []byte, c Cipher, size int64, content io.ReadSeeker, same func(ObjectInfo) (bool, error)) (ObjectInfo, error) {
+func (a *Archive) putWithFreeName(
+	ctx context.Context,
+	h Header,
+	body []byte,
+	c Cipher,
+	size int64,
+	content io.ReadSeeker,
+	same func(ObjectInfo) (bool, error),
+) (ObjectInfo, error) {
 	for attempt := uint8(0); ; attempt++ {
 		item, err := h.objectInfo(body, attempt, c)
 		if err != nil {
@@ -230,7 +253,8 @@ func (a *Archive) putWithFreeName(ctx context.Context, h Header, body []byte, c 
 		case errors.Is(failed, ErrForbidden), failed == nil && equal:
 			// Credentials that may not read cannot compare. An outsider could not know the name.
 			return item, err
-		case failed != nil && !errors.Is(failed, ErrCorrupt) && !errors.Is(failed, ErrFormat) && !errors.Is(failed, ErrHeaderMismatch):
+		case failed != nil && !errors.Is(failed, ErrCorrupt) && !errors.Is(failed, ErrFormat) &&
+			!errors.Is(failed, ErrHeaderMismatch):
 			return item, failed // not known, so the caller tries again
 		case attempt+1 == maxNameAttempts:
 			return item, fmt.Errorf("%w: %s in %s, and the %d names before it", ErrNamesTaken, item.Name, a, attempt)
@@ -241,7 +265,9 @@ func (a *Archive) putWithFreeName(ctx context.Context, h Header, body []byte, c 
 	}
 }
 
-func (a *Archive) create(ctx context.Context, in Bucket, item ObjectInfo, size int64, content io.ReadSeeker) (ObjectInfo, error) {
+func (a *Archive) create(
+	ctx context.Context, in Bucket, item ObjectInfo, size int64, content io.ReadSeeker,
+) (ObjectInfo, error) {
 	item.Size = size
 	failpoint.Hit(failpoint.SnapshotPutBefore)
 	if err := in.Create(ctx, a.prefix+item.Name, size, content); err != nil {
@@ -252,7 +278,9 @@ func (a *Archive) create(ctx context.Context, in Bucket, item ObjectInfo, size i
 }
 
 // open opens a copy of an object and checks that its header matches its name.
-func (a *Archive) open(ctx context.Context, from Bucket, item ObjectInfo) (h Header, raw []byte, body *bufio.Reader, done func(), err error) {
+func (a *Archive) open(
+	ctx context.Context, from Bucket, item ObjectInfo,
+) (h Header, raw []byte, body *bufio.Reader, done func(), err error) {
 	rc, _, err := from.Open(ctx, a.prefix+item.Name)
 	if err != nil {
 		return h, nil, nil, nil, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
@@ -286,16 +314,22 @@ func (a *Archive) ReadHeader(ctx context.Context, item ObjectInfo) (h Header, er
 // authentic only after ReadSnapshot has returned nil. If a copy is not, ReadSnapshot calls read again
 // with the next one, from the beginning. Errors: ErrFormat, ErrHeaderMismatch, ErrCorrupt, those of Bucket
 // and of read.
-func (a *Archive) ReadSnapshot(ctx context.Context, item ObjectInfo, c Cipher, read func(Header, io.Reader) error) error {
+func (a *Archive) ReadSnapshot(
+	ctx context.Context, item ObjectInfo, c Cipher, read func(Header, io.Reader) error,
+) error {
 	return a.readBody(ctx, item, c, read)
 }
 
 // readBody passes the body of an object to read, which must read all of it.
 func (a *Archive) readBody(ctx context.Context, item ObjectInfo, c Cipher, read func(Header, io.Reader) error) error {
-	return a.tryEachReplica(ctx, item, func(from Bucket) (bool, error) { return true, a.readCopy(ctx, from, item, c, read) })
+	return a.tryEachReplica(ctx, item, func(from Bucket) (bool, error) {
+		return true, a.readCopy(ctx, from, item, c, read)
+	})
 }
 
-func (a *Archive) readCopy(ctx context.Context, from Bucket, item ObjectInfo, c Cipher, read func(Header, io.Reader) error) error {
+func (a *Archive) readCopy(
+	ctx context.Context, from Bucket, item ObjectInfo, c Cipher, read func(Header, io.Reader) error,
+) error {
 	h, raw, body, done, err := a.open(ctx, from, item)
 	if err != nil {
 		return err
@@ -315,7 +349,9 @@ func (a *Archive) readCopy(ctx context.Context, from Bucket, item ObjectInfo, c 
 }
 
 // ReadSegment calls each for the entries of a segment, in order and once. Errors: as ReadSnapshot.
-func (a *Archive) ReadSegment(ctx context.Context, item ObjectInfo, c Cipher, each func(LogEntry) error) (h Header, err error) {
+func (a *Archive) ReadSegment(
+	ctx context.Context, item ObjectInfo, c Cipher, each func(LogEntry) error,
+) (h Header, err error) {
 	next := uint64(0) // each has had all entries before this index
 	err = a.tryEachReplica(ctx, item, func(from Bucket) (again bool, err error) {
 		again = true
@@ -333,7 +369,9 @@ func (a *Archive) ReadSegment(ctx context.Context, item ObjectInfo, c Cipher, ea
 	return h, err
 }
 
-func (a *Archive) readEntries(ctx context.Context, from Bucket, item ObjectInfo, c Cipher, each func(LogEntry) error) (Header, error) {
+func (a *Archive) readEntries(
+	ctx context.Context, from Bucket, item ObjectInfo, c Cipher, each func(LogEntry) error,
+) (Header, error) {
 	h, raw, body, done, err := a.open(ctx, from, item)
 	if err != nil {
 		return h, err
@@ -383,7 +421,9 @@ func (a *Archive) ReadKeyring(ctx context.Context, item ObjectInfo) (h Header, s
 	return h, sealState, err
 }
 
-func (a *Archive) readKeyring(ctx context.Context, from Bucket, item ObjectInfo) (h Header, sealState []byte, err error) {
+func (a *Archive) readKeyring(
+	ctx context.Context, from Bucket, item ObjectInfo,
+) (h Header, sealState []byte, err error) {
 	h, raw, body, done, err := a.open(ctx, from, item)
 	if err != nil {
 		return h, nil, err
@@ -395,7 +435,8 @@ func (a *Archive) readKeyring(ctx context.Context, from Bucket, item ObjectInfo)
 	case err != nil:
 	case len(b) > maxKeyringBytes || proto.Unmarshal(b, pb) != nil:
 		err = ErrFormat
-	case !bytes.Equal(pb.Sum, sha256Of(append(raw, pb.SealState...))) || h.baseName(pb.SealState) != item.nameWithoutTag():
+	case !bytes.Equal(pb.Sum, sha256Of(append(raw, pb.SealState...))) ||
+		h.baseName(pb.SealState) != item.nameWithoutTag():
 		err = ErrCorrupt
 	}
 	if err != nil {

@@ -22,7 +22,16 @@ var (
 )
 
 func head(incarnation, first, last uint64) snapshot.Header {
-	return snapshot.Header{Cluster: cluster, Incarnation: incarnation, First: first, Last: last, Term: 3, Level: 2, Peer: "nexus-1", Created: time.Unix(1700000000, 0).UTC()}
+	return snapshot.Header{
+		Cluster:     cluster,
+		Incarnation: incarnation,
+		First:       first,
+		Last:        last,
+		Term:        3,
+		Level:       2,
+		Peer:        "nexus-1",
+		Created:     time.Unix(1700000000, 0).UTC(),
+	}
 }
 
 func putSnapshot(t testing.TB, a *snapshot.Archive, incarnation, last uint64, state string) snapshot.ObjectInfo {
@@ -40,7 +49,8 @@ func putSnapshot(t testing.TB, a *snapshot.Archive, incarnation, last uint64, st
 // putSegment stores the entries of a range. Indexes that are divisible by 7 have no commands.
 func putSegment(t testing.TB, a *snapshot.Archive, incarnation, first, last uint64) snapshot.ObjectInfo {
 	t.Helper()
-	return must[snapshot.ObjectInfo](t)(a.PutSegment(ctx, head(incarnation, first, last), box(1), entriesOf(first, last), nil))
+	return must[snapshot.ObjectInfo](t)(a.PutSegment(ctx, head(incarnation, first, last), box(1),
+		entriesOf(first, last), nil))
 }
 
 func entriesOf(first, last uint64) (list []snapshot.LogEntry) {
@@ -123,7 +133,12 @@ func TestGaps(t *testing.T) {
 	if _, err := newestKeyring(list()); !errors.Is(err, snapshot.ErrNoKeyring) {
 		t.Errorf("no keyring: %v", err)
 	}
-	for index, want := range map[uint64]snapshot.GapError{0: {20, 25, 25}, 22: {20, 25, 25}, 28: {20, 28, 25}, 40: {20, 40, 25}} {
+	for index, want := range map[uint64]snapshot.GapError{
+		0:  {20, 25, 25},
+		22: {20, 25, 25},
+		28: {20, 28, 25},
+		40: {20, 40, 25},
+	} {
 		var gap *snapshot.GapError
 		if _, err := snapshot.MakePlan(list(), 1, index); !errors.As(err, &gap) || *gap != want {
 			t.Errorf("to %d: %v, want %+v", index, err, want)
@@ -137,7 +152,8 @@ func TestGaps(t *testing.T) {
 	}
 	// A snapshot closes the gap, but only one of the same incarnation.
 	putSnapshot(t, a, 2, 26, "other")
-	if plan, err := snapshot.MakePlan(list(), 0, 0); err != nil || plan.Snapshot.Incarnation != 2 || plan.Last != 26 || len(plan.Segments) > 0 {
+	if plan, err := snapshot.MakePlan(list(), 0, 0); err != nil || plan.Snapshot.Incarnation != 2 || plan.Last != 26 ||
+		len(plan.Segments) > 0 {
 		t.Errorf("%+v, %v", plan, err)
 	}
 	putSnapshot(t, a, 1, 24, "s")
@@ -187,7 +203,8 @@ func TestDamagedObjects(t *testing.T) {
 		return err
 	}
 	known := func(err error) bool {
-		return errors.Is(err, snapshot.ErrCorrupt) || errors.Is(err, snapshot.ErrFormat) || errors.Is(err, snapshot.ErrHeaderMismatch)
+		return errors.Is(err, snapshot.ErrCorrupt) || errors.Is(err, snapshot.ErrFormat) ||
+			errors.Is(err, snapshot.ErrHeaderMismatch)
 	}
 	for _, item := range items {
 		if err := read(item, 1); err != nil {
@@ -221,7 +238,8 @@ func TestDamagedObjects(t *testing.T) {
 	if err := read(other, 1); !errors.Is(err, snapshot.ErrHeaderMismatch) {
 		t.Errorf("a segment in the place of another: %v", err)
 	}
-	if _, err := a.ReadHeader(ctx, snapshot.ObjectInfo{Object: snapshot.Object{Name: "v1/none"}}); !errors.Is(err, snapshot.ErrNotFound) {
+	if _, err := a.ReadHeader(ctx, snapshot.ObjectInfo{Object: snapshot.Object{Name: "v1/none"}}); !errors.Is(err,
+		snapshot.ErrNotFound) {
 		t.Errorf("an object that is not there: %v", err)
 	}
 }
@@ -230,7 +248,10 @@ func TestDamagedObjects(t *testing.T) {
 func TestNames(t *testing.T) {
 	t.Parallel()
 	a := snapshot.New(newMemory(), "", t.TempDir())
-	for _, item := range []snapshot.ObjectInfo{putSnapshot(t, a, 7, 10, ""), putSegment(t, a, 7, 11, 20), must[snapshot.ObjectInfo](t)(a.PutKeyring(ctx, head(7, 0, 12), box(1), []byte("k")))} {
+	for _, item := range []snapshot.ObjectInfo{
+		putSnapshot(t, a, 7, 10, ""), putSegment(t, a, 7, 11, 20),
+		must[snapshot.ObjectInfo](t)(a.PutKeyring(ctx, head(7, 0, 12), box(1), []byte("k"))),
+	} {
 		item.Size = 0
 		if again, ok := snapshot.ParseName(item.Name); !ok || again != item {
 			t.Errorf("%+v, %+v", again, item)
@@ -246,7 +267,8 @@ func TestNames(t *testing.T) {
 	if !slices.Equal(names, want) {
 		t.Errorf("%q", names)
 	}
-	if _, err := a.PutSegment(ctx, head(7, 11, 20), box(1), entriesOf(11, 20), nil); !errors.Is(err, snapshot.ErrExists) {
+	if _, err := a.PutSegment(ctx, head(7, 11, 20), box(1), entriesOf(11, 20), nil); !errors.Is(err,
+		snapshot.ErrExists) {
 		t.Errorf("a second time: %v", err)
 	}
 	for _, bad := range []snapshot.Header{head(0, 1, 2), head(1, 3, 2), head(1, 0, 2)} {
@@ -260,10 +282,13 @@ func TestNames(t *testing.T) {
 }
 
 func FuzzParseName(f *testing.F) {
-	f.Add("v1/c1050000000000000000000000000000/00000000000000000007/log/00000000000000000011-00000000000000000020" + anyTag)
+	f.Add("v1/c1050000000000000000000000000000/00000000000000000007/log/00000000000000000011-00000000000000000020" +
+		anyTag)
 	f.Add("v1/c1050000000000000000000000000000/00000000000000000007/keyring/00000000000000000012-8254c329" + anyTag)
 	f.Add("v1/c1050000000000000000000000000000/00000000000000000007/claim")
-	f.Add("v1/c1050000000000000000000000000000/00000000000000000007/audit/nexus-1/00000000000000000021-00000000000000000030" + anyTag)
+	f.Add(
+		"v1/c1050000000000000000000000000000/00000000000000000007/audit/nexus-1/00000000000000000021-00000000000000" +
+			"000030" + anyTag)
 	f.Fuzz(func(t *testing.T, name string) {
 		if item, ok := snapshot.ParseName(name); ok && item.Name != name {
 			t.Fatal(item)
@@ -289,7 +314,8 @@ func TestReplayStopsAtWhatItCannotRead(t *testing.T) {
 		putSnapshot(t, a, 1, 10, "state")
 		second := putSegment(t, a, 1, 11, 20)
 		putSegment(t, a, 1, 21, 30)
-		plan := must[snapshot.RestorePlan](t)(snapshot.MakePlan(must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)), 0, 0))
+		plan := must[snapshot.RestorePlan](t)(snapshot.MakePlan(must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)), 0,
+			0))
 		if harm != nil {
 			harm(m, second.Name)
 		} else {
@@ -306,8 +332,10 @@ func TestReplayStopsAtWhatItCannotRead(t *testing.T) {
 func TestReplayReportsItsProgress(t *testing.T) {
 	t.Parallel()
 	a := snapshot.New(newMemory(), "", t.TempDir())
-	list := []snapshot.ObjectInfo{putSnapshot(t, a, 1, 10, ""), putSegment(t, a, 1, 11, 12),
-		putSegment(t, a, 1, 14, 15)}
+	list := []snapshot.ObjectInfo{
+		putSnapshot(t, a, 1, 10, ""), putSegment(t, a, 1, 11, 12),
+		putSegment(t, a, 1, 14, 15),
+	}
 	plan := snapshot.RestorePlan{Snapshot: list[0], Segments: list[1:], Last: 15}
 	var done []snapshot.ObjectInfo
 	progress := func(i snapshot.ObjectInfo) { done = append(done, i) }
@@ -317,7 +345,8 @@ func TestReplayReportsItsProgress(t *testing.T) {
 	}
 	for want, err := range map[string]error{
 		"from index 13 to 13 are missing, and index 15 was asked for; restore to 12": err,
-		"ends at index 12, and index 13":                                             errOf(snapshot.MakePlan(list[:2], 1, 13)),
+		"ends at index 12, and index 13": errOf(snapshot.MakePlan(list[:2],
+			1, 13)),
 	} {
 		if !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%v, want %q", err, want)

@@ -11,7 +11,9 @@ import (
 // write produces the content. PutAudit does not check it, because a damaged file is worth keeping
 // too. Errors: as PutSnapshot. ErrFormat also means that the peer's name cannot be part of an
 // object's name.
-func (a *Archive) PutAudit(ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error) (ObjectInfo, error) {
+func (a *Archive) PutAudit(
+	ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error,
+) (ObjectInfo, error) {
 	h.Kind = KindAudit
 	item, _, err := a.putSpooled(ctx, h, c, write, sealed)
 	return item, err
@@ -26,7 +28,9 @@ func (a *Archive) ReadAudit(ctx context.Context, item ObjectInfo, c Cipher, read
 // ListAudit lists the files of a peer's audit log in one incarnation, in the order of their
 // records. It needs only the right to list. ErrFormat means that no archive can have objects of a
 // peer with this name.
-func (a *Archive) ListAudit(ctx context.Context, cluster [16]byte, incarnation uint64, peer string) ([]ObjectInfo, error) {
+func (a *Archive) ListAudit(
+	ctx context.Context, cluster [16]byte, incarnation uint64, peer string,
+) ([]ObjectInfo, error) {
 	if !peerNamePattern.MatchString(peer) {
 		return nil, fmt.Errorf("%w: the audit log of a peer whose name begins with a dot cannot be archived", ErrFormat)
 	}

@@ -13,10 +13,19 @@ import (
 )
 
 func auditHead(incarnation uint64, peer string, first, last uint64) snapshot.Header {
-	return snapshot.Header{Cluster: cluster, Incarnation: incarnation, Peer: peer, First: first, Last: last, Created: time.Unix(1700000000, 0).UTC()}
+	return snapshot.Header{
+		Cluster:     cluster,
+		Incarnation: incarnation,
+		Peer:        peer,
+		First:       first,
+		Last:        last,
+		Created:     time.Unix(1700000000, 0).UTC(),
+	}
 }
 
-func putAudit(a *snapshot.Archive, c snapshot.Cipher, incarnation uint64, peer string, first, last uint64) (snapshot.ObjectInfo, error) {
+func putAudit(
+	a *snapshot.Archive, c snapshot.Cipher, incarnation uint64, peer string, first, last uint64,
+) (snapshot.ObjectInfo, error) {
 	return a.PutAudit(ctx, auditHead(incarnation, peer, first, last), c, func(w io.Writer) error {
 		_, err := fmt.Fprintf(w, "records %d to %d", first, last)
 		return err
@@ -41,14 +50,17 @@ func TestAuditObjects(t *testing.T) {
 	var all []snapshot.ObjectInfo
 	for _, peer := range []string{"nexus-1", "nexus-10", "nexus-2"} {
 		for _, incarnation := range []uint64{7, 8} {
-			all = append(all, must[snapshot.ObjectInfo](t)(putAudit(a, box(1), incarnation, peer, 1, 9)), must[snapshot.ObjectInfo](t)(putAudit(a, box(1), incarnation, peer, 10, 12)))
+			all = append(all, must[snapshot.ObjectInfo](t)(putAudit(a, box(1), incarnation, peer, 1, 9)),
+				must[snapshot.ObjectInfo](t)(putAudit(a, box(1), incarnation, peer, 10, 12)))
 		}
 	}
 	list := must[[]snapshot.ObjectInfo](t)(a.ListAudit(ctx, cluster, 7, "nexus-1"))
 	names := untagged(list)
 	want := []string{
-		"v1/c1050000000000000000000000000000/00000000000000000007/audit/nexus-1/00000000000000000001-00000000000000000009",
-		"v1/c1050000000000000000000000000000/00000000000000000007/audit/nexus-1/00000000000000000010-00000000000000000012",
+		"v1/c1050000000000000000000000000000/00000000000000000007/audit/nexus-1/00000000000000000001-00000000000000" +
+			"000009",
+		"v1/c1050000000000000000000000000000/00000000000000000007/audit/nexus-1/00000000000000000010-00000000000000" +
+			"000012",
 	}
 	if !slices.Equal(names, want) {
 		t.Errorf("%q", names)
@@ -113,7 +125,8 @@ func TestAuditObjectThatFailed(t *testing.T) {
 	t.Parallel()
 	for _, persists := range []bool{false, true} {
 		m := newMemory()
-		if _, err := putAudit(snapshot.New(losing{m, persists}, "", t.TempDir()), box(1), 7, "nexus-1", 1, 9); !errors.Is(err, snapshot.ErrUnavailable) {
+		if _, err := putAudit(snapshot.New(losing{m, persists}, "", t.TempDir()), box(1), 7, "nexus-1", 1,
+			9); !errors.Is(err, snapshot.ErrUnavailable) {
 			t.Fatal(err)
 		}
 		a := snapshot.New(m, "", t.TempDir())

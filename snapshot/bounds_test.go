@@ -41,7 +41,9 @@ func TestSizesAtTheirLimits(t *testing.T) {
 		a := snapshot.New(m, "", "")
 		segment := putSegment(t, a, 1, 1, 1)
 		header, _ := split(m.objects[segment.Name])
-		long := padded(t, header[20:], 4096+over, func(b []byte) proto.Message { return &archivepb.Header{ClusterId: b} })
+		long := padded(t, header[20:], 4096+over, func(b []byte) proto.Message {
+			return &archivepb.Header{ClusterId: b}
+		})
 		m.objects[segment.Name] = append(binary.BigEndian.AppendUint32(header[:16], uint32(len(long))), long...)
 
 		claim := must[snapshot.ObjectInfo](t)(itemOf("claim"))
@@ -49,7 +51,9 @@ func TestSizesAtTheirLimits(t *testing.T) {
 			t.Fatal(err)
 		}
 		header, body := split(m.objects[claim.Name])
-		m.objects[claim.Name] = append(header, padded(t, body, 64<<10+over, func(b []byte) proto.Message { return &archivepb.Claim{Nonce: b} })...)
+		m.objects[claim.Name] = append(header, padded(t, body, 64<<10+over, func(b []byte) proto.Message {
+			return &archivepb.Claim{Nonce: b}
+		})...)
 
 		many, named := claimed(2, 1), head(1, 0, 1)
 		many.Peers, named.Peer = make([]string, 100+over), strings.Repeat("n", 64+over)
@@ -98,7 +102,8 @@ func TestUnreadSnapshotIsNotAuthentic(t *testing.T) {
 	a := snapshot.New(newMemory(), "", t.TempDir())
 	item := putSnapshot(t, a, 1, 10, "s")
 	for key, want := range map[box]error{1: snapshot.ErrFormat, 2: snapshot.ErrCorrupt} {
-		if err := a.ReadSnapshot(ctx, item, key, func(snapshot.Header, io.Reader) error { return nil }); !errors.Is(err, want) {
+		if err := a.ReadSnapshot(ctx, item, key, func(snapshot.Header, io.Reader) error { return nil }); !errors.Is(err,
+			want) {
 			t.Errorf("%v, want %v", err, want)
 		}
 	}
@@ -109,7 +114,9 @@ func TestPutFailsWhenAllNamesAreTaken(t *testing.T) {
 	t.Parallel()
 	a := snapshot.New(newMemory(), "", "")
 	for n := range uint64(17) {
-		item, err := a.PutSegment(ctx, head(1, 1, 2), box(1), []snapshot.LogEntry{{Index: 1 + n&1, Term: n & 2, Data: fmt.Append(nil, n/4)}}, nil)
+		item, err := a.PutSegment(ctx, head(1, 1, 2), box(1), []snapshot.LogEntry{
+			{Index: 1 + n&1, Term: n & 2, Data: fmt.Append(nil, n/4)},
+		}, nil)
 		if n < 16 && (err != nil || uint64(item.Attempt) != n) || n == 16 && !errors.Is(err, snapshot.ErrNamesTaken) {
 			t.Errorf("segment %d: %+v, %v", n, item, err)
 		}
@@ -161,7 +168,8 @@ func TestClustersOfAnArchive(t *testing.T) {
 func TestPositiveIntervalOverridesTheDefault(t *testing.T) {
 	t.Parallel()
 	for set, want := range map[time.Duration]time.Duration{-1: time.Hour, 0: time.Hour, 1: 1} {
-		if got := snapshot.NewShipper(snapshot.ShipperConfig{Interval: func() time.Duration { return set }}).SnapshotInterval(); got != want {
+		if got := snapshot.NewShipper(snapshot.ShipperConfig{Interval: func() time.Duration { return set }}).
+			SnapshotInterval(); got != want {
 			t.Errorf("%v gives %v", set, got)
 		}
 	}

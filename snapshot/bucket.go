@@ -22,7 +22,8 @@ var (
 	// have carried out the request.
 	ErrUnavailable = errors.New("snapshot: the storage backend is unavailable")
 	// ErrForbidden means that the credentials do not allow the request.
-	ErrForbidden = errors.New("snapshot: the storage backend denied the request; check the credentials and their policy")
+	ErrForbidden = errors.New(
+		"snapshot: the storage backend denied the request; check the credentials and their policy")
 	// ErrInvalidName means that no object can have that name.
 	ErrInvalidName = errors.New("snapshot: invalid object name")
 )

@@ -23,7 +23,8 @@ import (
 // not begin. A forged claim stops automatic restores, but no manual one.
 
 // ErrNoConditionalPut means that the backend may let two callers create the same name.
-var ErrNoConditionalPut = errors.New("snapshot: the storage backend does not support conditional PUT, which an automatic restore needs")
+var ErrNoConditionalPut = errors.New(
+	"snapshot: the storage backend does not support conditional PUT, which an automatic restore needs")
 
 // ExclusiveCreator is a Bucket that can check whether only one of several concurrent calls of Create for
 // one name succeeds.
@@ -50,7 +51,8 @@ type IncarnationClaim struct {
 type AlreadyClaimedError struct{ By IncarnationClaim }
 
 func (e *AlreadyClaimedError) Error() string {
-	return fmt.Sprintf("snapshot: incarnation %d was claimed by %s of the peers %s at %s", e.By.Incarnation, e.By.By, strings.Join(e.By.Peers, ","), e.By.When.Format(time.RFC3339))
+	return fmt.Sprintf("snapshot: incarnation %d was claimed by %s of the peers %s at %s",
+		e.By.Incarnation, e.By.By, strings.Join(e.By.Peers, ","), e.By.When.Format(time.RFC3339))
 }
 
 const (
@@ -94,7 +96,9 @@ func (a *Archive) Claim(ctx context.Context, c IncarnationClaim) error {
 	}
 	item, _ := ParseName(prefixOf(c.Cluster, c.Incarnation) + string(KindClaim))
 	// Claimants that begin with different backends would block one another.
-	copies := slices.SortedStableFunc(slices.Values(a.replicas()), func(x, y Bucket) int { return strings.Compare(x.String(), y.String()) })
+	copies := slices.SortedStableFunc(slices.Values(a.replicas()), func(x, y Bucket) int {
+		return strings.Compare(x.String(), y.String())
+	})
 	claimed := 0
 	var failed error
 	for _, in := range copies {
@@ -116,8 +120,11 @@ func (a *Archive) Claim(ctx context.Context, c IncarnationClaim) error {
 
 // claimIn stores a claim in one backend, unless there is one. It always returns the stored one, because
 // other peers will act on that.
-func (a *Archive) claimIn(ctx context.Context, in Bucket, item ObjectInfo, raw []byte) (there IncarnationClaim, err error) {
-	if _, err := a.create(ctx, in, item, int64(len(raw)), bytes.NewReader(raw)); err != nil && !errors.Is(err, ErrExists) {
+func (a *Archive) claimIn(
+	ctx context.Context, in Bucket, item ObjectInfo, raw []byte,
+) (there IncarnationClaim, err error) {
+	if _, err := a.create(ctx, in, item, int64(len(raw)), bytes.NewReader(raw)); err != nil &&
+		!errors.Is(err, ErrExists) {
 		return there, err
 	}
 	return a.readClaim(ctx, in, item)
@@ -155,7 +162,8 @@ func (a *Archive) readClaim(ctx context.Context, from Bucket, item ObjectInfo) (
 	pb := new(archivepb.Claim)
 	switch {
 	case err != nil:
-	case len(b) > maxClaimBytes || proto.Unmarshal(b, pb) != nil || len(pb.Nonce) != len(c.Nonce) || len(pb.Peers) == 0 || len(pb.Peers) > maxPeers:
+	case len(b) > maxClaimBytes || proto.Unmarshal(b, pb) != nil || len(pb.Nonce) != len(c.Nonce) ||
+		len(pb.Peers) == 0 || len(pb.Peers) > maxPeers:
 		err = ErrFormat
 	default:
 		var sum []byte
@@ -166,7 +174,14 @@ func (a *Archive) readClaim(ctx context.Context, from Bucket, item ObjectInfo) (
 	if err != nil {
 		return c, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
 	}
-	return IncarnationClaim{Cluster: h.Cluster, Incarnation: h.Incarnation, Nonce: [32]byte(pb.Nonce), By: h.Peer, Peers: pb.Peers, When: h.Created}, nil
+	return IncarnationClaim{
+		Cluster:     h.Cluster,
+		Incarnation: h.Incarnation,
+		Nonce:       [32]byte(pb.Nonce),
+		By:          h.Peer,
+		Peers:       pb.Peers,
+		When:        h.Created,
+	}, nil
 }
 
 func claimChecksum(header []byte, pb *archivepb.Claim) ([]byte, error) {

@@ -23,7 +23,14 @@ import (
 )
 
 func claimed(incarnation uint64, nonce byte) snapshot.IncarnationClaim {
-	return snapshot.IncarnationClaim{Cluster: cluster, Incarnation: incarnation, Nonce: [32]byte{nonce}, By: "nexus-1", Peers: []string{"nexus-1=a:1", "nexus-2=b:1"}, When: time.Unix(1700000000, 0).UTC()}
+	return snapshot.IncarnationClaim{
+		Cluster:     cluster,
+		Incarnation: incarnation,
+		Nonce:       [32]byte{nonce},
+		By:          "nexus-1",
+		Peers:       []string{"nexus-1=a:1", "nexus-2=b:1"},
+		When:        time.Unix(1700000000, 0).UTC(),
+	}
 }
 
 // Of many peers that claim one incarnation, exactly one succeeds, and the others learn which one. A
@@ -53,7 +60,9 @@ func TestClaims(t *testing.T) {
 	}
 	for i, err := range results {
 		var other *snapshot.AlreadyClaimedError
-		if i != winner && (!errors.As(err, &other) || other.By.Nonce != [32]byte{byte(winner)} || !strings.Contains(err.Error(), "nexus-1=a:1,nexus-2=b:1")) {
+		if i != winner &&
+			(!errors.As(err, &other) || other.By.Nonce != [32]byte{byte(winner)} ||
+				!strings.Contains(err.Error(), "nexus-1=a:1,nexus-2=b:1")) {
 			t.Errorf("%d: %v", i, err)
 		}
 	}
@@ -98,7 +107,8 @@ func TestClaimThatFailed(t *testing.T) {
 	t.Parallel()
 	for _, persists := range []bool{false, true} {
 		m := newMemory()
-		if err := snapshot.New(losing{m, persists}, "", "").Claim(ctx, claimed(7, 1)); !errors.Is(err, snapshot.ErrUnavailable) {
+		if err := snapshot.New(losing{m, persists}, "", "").Claim(ctx, claimed(7, 1)); !errors.Is(err,
+			snapshot.ErrUnavailable) {
 			t.Fatal(err)
 		}
 		a := snapshot.New(m, "", "")
@@ -165,7 +175,9 @@ func TestReadClaimOfTheMajority(t *testing.T) {
 	if err := snapshot.New(stores[0], "", "").Claim(ctx, claimed(7, 1)); err != nil {
 		t.Fatal(err)
 	}
-	seen := []quorum.Backend{{Bucket: losing{newMemory(), false}, Name: "0"}, {Bucket: stores[1], Name: "1"}, {Bucket: stores[2], Name: "2"}}
+	seen := []quorum.Backend{
+		{Bucket: losing{newMemory(), false}, Name: "0"}, {Bucket: stores[1], Name: "1"}, {Bucket: stores[2], Name: "2"},
+	}
 	if err := snapshot.New(quorum.New(seen, 2), "", "").Claim(ctx, claimed(7, 2)); err != nil {
 		t.Fatal(err)
 	}
@@ -247,8 +259,11 @@ func TestForgedClaims(t *testing.T) {
 	head = head[:magic+4+binary.BigEndian.Uint32(head[magic:])]
 	nonce, peers := make([]byte, 32), []string{"nexus-1=a:1"}
 	for name, c := range map[string]*archivepb.Claim{
-		"no nonce": {Peers: peers}, "a short nonce": {Nonce: nonce[:31], Peers: peers}, "a long nonce": {Nonce: make([]byte, 33), Peers: peers},
-		"no peers": {Nonce: nonce}, "too many peers": {Nonce: nonce, Peers: slices.Repeat(peers, 101)},
+		"no nonce":       {Peers: peers},
+		"a short nonce":  {Nonce: nonce[:31], Peers: peers},
+		"a long nonce":   {Nonce: make([]byte, 33), Peers: peers},
+		"no peers":       {Nonce: nonce},
+		"too many peers": {Nonce: nonce, Peers: slices.Repeat(peers, 101)},
 	} {
 		body := must[[]byte](t)(proto.MarshalOptions{Deterministic: true}.Marshal(c))
 		sum := sha256.Sum256(append(bytes.Clone(head), body...))

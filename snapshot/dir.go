@@ -141,26 +141,27 @@ func (d *Directory) List(ctx context.Context, prefix, after string) iter.Seq2[Ob
 	return func(yield func(Object, error) bool) {
 		var names []string
 		from := path.Dir(prefix + "x") // directory that contains all names with the prefix
-		err := filepath.WalkDir(filepath.Join(d.root, filepath.FromSlash(from)), func(place string, entry fs.DirEntry, err error) error {
-			switch {
-			case errors.Is(err, fs.ErrNotExist): // removed in the meantime, or never existed
-				return nil
-			case err != nil:
+		err := filepath.WalkDir(filepath.Join(d.root, filepath.FromSlash(from)),
+			func(place string, entry fs.DirEntry, err error) error {
+				switch {
+				case errors.Is(err, fs.ErrNotExist): // removed in the meantime, or never existed
+					return nil
+				case err != nil:
+					return err
+				case ctx.Err() != nil:
+					return ctx.Err()
+				}
+				rel, err := filepath.Rel(d.root, place)
+				switch name := filepath.ToSlash(rel); {
+				case err != nil:
+				case entry.IsDir() && name != "." && name+"0" <= after: // "0" follows "/": all its names are skipped
+					return fs.SkipDir
+				case !entry.Type().IsRegular() || strings.HasPrefix(entry.Name(), "."):
+				case strings.HasPrefix(name, prefix) && name > after:
+					names = append(names, name)
+				}
 				return err
-			case ctx.Err() != nil:
-				return ctx.Err()
-			}
-			rel, err := filepath.Rel(d.root, place)
-			switch name := filepath.ToSlash(rel); {
-			case err != nil:
-			case entry.IsDir() && name != "." && name+"0" <= after: // "0" follows "/": all its names are skipped
-				return fs.SkipDir
-			case !entry.Type().IsRegular() || strings.HasPrefix(entry.Name(), "."):
-			case strings.HasPrefix(name, prefix) && name > after:
-				names = append(names, name)
-			}
-			return err
-		})
+			})
 		if err != nil {
 			yield(Object{}, wrapFSError(err))
 			return

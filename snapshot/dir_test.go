@@ -80,7 +80,9 @@ func TestDirectoryIsDurable(t *testing.T) {
 			t.Errorf("the fsync of %q fails: %v", refuse, err)
 		}
 	}
-	if want := []string{"content", "a/b under its name", "a under its name", ". under its name"}; !slices.Equal(synced, want) {
+	if want := []string{
+		"content", "a/b under its name", "a under its name", ". under its name",
+	}; !slices.Equal(synced, want) {
 		t.Errorf("fsyncs of %q, want %q", synced, want)
 	}
 }
@@ -93,7 +95,10 @@ func TestDirectoryHasOneWinner(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	body := &overtaken{Reader: strings.NewReader("late"), by: func() error { return d.Create(ctx, "a/b", 5, strings.NewReader("first")) }}
+	body := &overtaken{
+		Reader: strings.NewReader("late"),
+		by:     func() error { return d.Create(ctx, "a/b", 5, strings.NewReader("first")) },
+	}
 	if err := d.Create(ctx, "a/b", 4, body); !errors.Is(err, snapshot.ErrExists) {
 		t.Error(err)
 	}

@@ -141,25 +141,40 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 	t.Parallel()
 	spool, filled := t.TempDir(), newMemory()
 	plain := snapshot.New(filled, "p", spool)
-	list := []snapshot.ObjectInfo{putSnapshot(t, plain, 1, 10, "state"), putSegment(t, plain, 1, 11, 12),
-		must[snapshot.ObjectInfo](t)(plain.PutKeyring(ctx, head(1, 0, 9), box(1), []byte("keyring")))}
+	list := []snapshot.ObjectInfo{
+		putSnapshot(t, plain, 1, 10, "state"), putSegment(t, plain, 1, 11, 12),
+		must[snapshot.ObjectInfo](t)(plain.PutKeyring(ctx, head(1, 0, 9), box(1), []byte("keyring"))),
+	}
 	var f *faulty
 	var a *snapshot.Archive
 	sealed := func(context.Context) error { return f.call("sealed") }
 	write := func(w io.Writer) error { return errOf(io.WriteString(w, "state")) }
 	for name, do := range map[string]func() error{
-		"a snapshot again": func() error { _, _, err := a.PutSnapshot(ctx, head(1, 0, 10), f.cipher(), write, sealed); return err },
-		"a segment again":  func() error { return errOf(a.PutSegment(ctx, head(1, 11, 12), f.cipher(), entriesOf(11, 12), sealed)) },
-		"a keyring again":  func() error { return errOf(a.PutKeyring(ctx, head(1, 0, 9), f.cipher(), []byte("keyring"))) },
-		"claim":            func() error { return a.Claim(ctx, claimed(2, 1)) },
-		"clusters":         func() error { return errOf(a.Clusters(ctx)) },
-		"index at":         func() error { return errOf(a.IndexAt(ctx, list, 0, time.Unix(1700000000, 0))) },
+		"a snapshot again": func() error {
+			_, _, err := a.PutSnapshot(ctx, head(1, 0, 10), f.cipher(), write, sealed)
+			return err
+		},
+		"a segment again": func() error {
+			return errOf(a.PutSegment(ctx, head(1, 11, 12), f.cipher(), entriesOf(11, 12), sealed))
+		},
+		"a keyring again": func() error {
+			return errOf(a.PutKeyring(ctx, head(1, 0, 9), f.cipher(), []byte("keyring")))
+		},
+		"claim":    func() error { return a.Claim(ctx, claimed(2, 1)) },
+		"clusters": func() error { return errOf(a.Clusters(ctx)) },
+		"index at": func() error { return errOf(a.IndexAt(ctx, list, 0, time.Unix(1700000000, 0))) },
 		"replay": func() error {
-			_, _, err := a.Replay(ctx, snapshot.RestorePlan{Snapshot: list[0], Segments: list[1:2], Last: 12}, f.cipher(), new(sum), nil)
+			_, _, err := a.Replay(ctx, snapshot.RestorePlan{Snapshot: list[0], Segments: list[1:2], Last: 12},
+				f.cipher(), new(sum), nil)
 			return err
 		},
 		"export": func() error {
-			return errOf(snapshot.Export(ctx, snapshot.ShipperConfig{Source: f, Cipher: f.cipher(), Cluster: cluster, Incarnation: 1}, spool,
+			return errOf(snapshot.Export(ctx, snapshot.ShipperConfig{
+				Source:      f,
+				Cipher:      f.cipher(),
+				Cluster:     cluster,
+				Incarnation: 1,
+			}, spool,
 				func(int64) (io.Writer, error) { return faultyWriter{f, io.Discard}, f.call("begin") }))
 		},
 	} {
@@ -167,7 +182,8 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 			next.memory = filled
 			f, a = next, snapshot.New(next, "p", spool)
 			err := do()
-			if errors.Is(err, errStore) != (f.failed != "") || f.failed == "" && err != nil && !errors.Is(err, snapshot.ErrExists) || f.open != 0 {
+			if errors.Is(err, errStore) != (f.failed != "") ||
+				f.failed == "" && err != nil && !errors.Is(err, snapshot.ErrExists) || f.open != 0 {
 				t.Errorf("%s, with a failure of %q: %v, %d open readers", name, f.failed, err, f.open)
 			}
 		})
@@ -233,13 +249,16 @@ func TestRepairReportsEachFailure(t *testing.T) {
 			stores[0].objects[item.Name], stores[1].objects[item.Name] = good[:len(good)-1], good
 			a := snapshot.New(mirrored{m, []snapshot.Replica{stores[0], stores[1], stores[2]}}, "", spool)
 			lags := must[[]snapshot.ReplicaLag](t)(a.Repair(ctx, []snapshot.ObjectInfo{item}, box(1), 1))
-			reported := slices.ContainsFunc(lags, func(l snapshot.ReplicaLag) bool { return errors.Is(l.Err, errStore) })
+			reported := slices.ContainsFunc(lags, func(l snapshot.ReplicaLag) bool {
+				return errors.Is(l.Err, errStore)
+			})
 			unread := weak == 0 && (f.failed == "Open" || f.failed == "Read") // may not be known as altered
 			if reported != (f.failed != "") && !unread || f.open != 0 {
 				t.Errorf("%q fails at store %d: %+v, %d open readers", f.failed, weak, lags, f.open)
 			}
 			for i, s := range stores {
-				if b, has := s.objects[item.Name]; !bytes.Equal(b, good) && (f.failed == "" || i == 1 || i == 2 && (has || !reported)) {
+				if b, has := s.objects[item.Name]; !bytes.Equal(b, good) &&
+					(f.failed == "" || i == 1 || i == 2 && (has || !reported)) {
 					t.Errorf("%q fails at store %d: store %d has no good copy", f.failed, weak, i)
 				}
 			}
@@ -273,7 +292,8 @@ func TestDirectoryReportsItsFailures(t *testing.T) {
 		listed = err
 	}
 	_, _, opened := d.Open(ctx, "a")
-	_, _, spooled := snapshot.New(d, "", filepath.Join(root, "missing")).PutSnapshot(ctx, head(1, 0, 1), box(1), nil, nil)
+	_, _, spooled := snapshot.New(d, "", filepath.Join(root, "missing")).PutSnapshot(ctx, head(1, 0, 1), box(1), nil,
+		nil)
 	for i, c := range [][2]error{
 		{d.Create(ctx, "c", 0, bytes.NewReader(nil)), snapshot.ErrForbidden},
 		{d.Create(ctx, "a/b/c", 0, bytes.NewReader(nil)), snapshot.ErrUnavailable},

@@ -75,7 +75,8 @@ func (a *Archive) liveIncarnations(ctx context.Context, cluster [16]byte, ours [
 	for _, i := range ours {
 		known[i.Name] = true
 	}
-	newer, others, err := a.writePeriods(ctx, ours, slices.DeleteFunc(all, func(i ObjectInfo) bool { return known[i.Name] }))
+	newer, others, err := a.writePeriods(ctx, ours,
+		slices.DeleteFunc(all, func(i ObjectInfo) bool { return known[i.Name] }))
 	if err != nil {
 		return nil, err
 	}
@@ -101,7 +102,9 @@ func (p writePeriod) hasOutlived(older writePeriod) bool {
 
 // writePeriods returns the activity of the newest incarnation in ours, and those of all older ones in
 // descending order. It reads nothing if there is no older one.
-func (a *Archive) writePeriods(ctx context.Context, ours, unknown []ObjectInfo) (newer writePeriod, others []writePeriod, err error) {
+func (a *Archive) writePeriods(
+	ctx context.Context, ours, unknown []ObjectInfo,
+) (newer writePeriod, others []writePeriod, err error) {
 	newest := NewestIncarnation(ours)
 	counts := func(i ObjectInfo) bool { return i.Kind != KindClaim && i.Kind != KindAudit }
 	authentic, tails := map[uint64][]ObjectInfo{}, map[uint64][]ObjectInfo{}
@@ -142,7 +145,9 @@ func (a *Archive) writePeriods(ctx context.Context, ours, unknown []ObjectInfo) 
 }
 
 // pickPerKind returns the object of each kind that choose selects by position.
-func pickPerKind(list []ObjectInfo, choose func([]ObjectInfo, func(x, y ObjectInfo) int) ObjectInfo) (chosen []ObjectInfo) {
+func pickPerKind(
+	list []ObjectInfo, choose func([]ObjectInfo, func(x, y ObjectInfo) int) ObjectInfo,
+) (chosen []ObjectInfo) {
 	kinds := map[Kind][]ObjectInfo{}
 	for _, i := range list {
 		kinds[i.Kind] = append(kinds[i.Kind], i)
@@ -155,10 +160,15 @@ func pickPerKind(list []ObjectInfo, choose func([]ObjectInfo, func(x, y ObjectIn
 
 // writePeriodOf takes the backend's times from stored, which must not be empty, and the peers' times from the
 // headers of the objects in read. It skips those that are damaged or gone.
-func (a *Archive) writePeriodOf(ctx context.Context, incarnation uint64, stored, read []ObjectInfo) (writePeriod, error) {
+func (a *Archive) writePeriodOf(
+	ctx context.Context, incarnation uint64, stored, read []ObjectInfo,
+) (writePeriod, error) {
 	byTime := func(x, y ObjectInfo) int { return x.Modified.Compare(y.Modified) }
-	period := writePeriod{incarnation: incarnation,
-		firstStored: slices.MinFunc(stored, byTime).Modified, lastStored: slices.MaxFunc(stored, byTime).Modified}
+	period := writePeriod{
+		incarnation: incarnation,
+		firstStored: slices.MinFunc(stored, byTime).Modified,
+		lastStored:  slices.MaxFunc(stored, byTime).Modified,
+	}
 	for _, i := range read {
 		h, err := a.ReadHeader(ctx, i)
 		if isCorrupt(err) || errors.Is(err, ErrNotFound) {

@@ -45,8 +45,13 @@ func TestCheckFork(t *testing.T) {
 			a := snapshot.New(dir, "", "")
 			var list []snapshot.ObjectInfo
 			for n, w := range c.writes {
-				h := snapshot.Header{Cluster: [16]byte{1}, Incarnation: uint64(w.incarnation), Last: uint64(n + 1),
-					Peer: "a", Created: time.Date(2030, 1, 1, w.hour, 0, 0, 0, time.UTC)}
+				h := snapshot.Header{
+					Cluster:     [16]byte{1},
+					Incarnation: uint64(w.incarnation),
+					Last:        uint64(n + 1),
+					Peer:        "a",
+					Created:     time.Date(2030, 1, 1, w.hour, 0, 0, 0, time.UTC),
+				}
 				item, err := a.PutKeyring(t.Context(), h, namer{}, []byte("keys"))
 				if err != nil {
 					t.Fatal(err)
@@ -60,7 +65,8 @@ func TestCheckFork(t *testing.T) {
 				list = append(list, item, gone)
 			}
 			fork := new(snapshot.ForkError)
-			if err := a.CheckFork(t.Context(), list, nil); err != nil && !errors.As(err, &fork) || fork.Older != c.older {
+			if err := a.CheckFork(t.Context(), list, nil); err != nil && !errors.As(err, &fork) ||
+				fork.Older != c.older {
 				t.Errorf("got %v, want a fork with incarnation %d", err, c.older)
 			}
 		})
@@ -103,9 +109,17 @@ func TestForkWithUnknownKeys(t *testing.T) {
 			at := func(hour int) time.Time { return time.Date(2030, 1, 1, hour, 0, 0, 0, time.UTC) }
 			var ours, unknown []snapshot.ObjectInfo
 			verified := map[string]bool{}
-			for _, w := range append([]write{{1, 5, 0, 0, false}, {1, 10, 1, 1, false}, {2, 100, 5, 5, false}}, c.writes...) {
-				h := snapshot.Header{Cluster: [16]byte{1}, Incarnation: w.incarnation, Last: w.index, Level: 1,
-					Peer: "a", Created: at(w.hour)}
+			for _, w := range append([]write{
+				{1, 5, 0, 0, false}, {1, 10, 1, 1, false}, {2, 100, 5, 5, false},
+			}, c.writes...) {
+				h := snapshot.Header{
+					Cluster:     [16]byte{1},
+					Incarnation: w.incarnation,
+					Last:        w.index,
+					Level:       1,
+					Peer:        "a",
+					Created:     at(w.hour),
+				}
 				item, _, err := a.PutSnapshot(t.Context(), h, namer{}, func(io.Writer) error { return nil }, nil)
 				if err != nil {
 					t.Fatal(err)

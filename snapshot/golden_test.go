@@ -16,7 +16,8 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-var update = flag.Bool("update", false, "write testdata/format-1 anew; archives lie in buckets for years, so what is there must stay readable")
+var update = flag.Bool("update", false,
+	"write testdata/format-1 anew; archives lie in buckets for years, so what is there must stay readable")
 
 // open is a Cipher without encryption: it writes the context and then the data.
 type open struct{}
@@ -182,7 +183,8 @@ func FuzzObject(f *testing.F) {
 			case snapshot.KindKeyring:
 				_, _, err = a.ReadKeyring(ctx, item)
 			}
-			if err != nil && !errors.Is(err, snapshot.ErrFormat) && !errors.Is(err, snapshot.ErrHeaderMismatch) && !errors.Is(err, snapshot.ErrCorrupt) {
+			if err != nil && !errors.Is(err, snapshot.ErrFormat) && !errors.Is(err, snapshot.ErrHeaderMismatch) &&
+				!errors.Is(err, snapshot.ErrCorrupt) {
 				t.Errorf("%s: %v", item.Kind, err)
 			}
 		}

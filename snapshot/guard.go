@@ -28,7 +28,8 @@ func (g guardedBucket) Delete(ctx context.Context, name string) error {
 	return g.Bucket.Delete(ctx, name)
 }
 
-// CheckExclusiveCreate implements the interface CheckExclusiveCreate. It counts as a write, because it may store probes.
+// CheckExclusiveCreate implements the interface CheckExclusiveCreate. It counts as a write, because it may store
+// probes.
 func (g guardedBucket) CheckExclusiveCreate(ctx context.Context, prefix string) error {
 	if err := g.mayWrite(); err != nil {
 		return err

@@ -20,8 +20,11 @@ func TestGuardStopsEveryChange(t *testing.T) {
 		t.Fatal(err)
 	}
 	refusal = errors.New("read only")
-	for what, err := range map[string]error{"create": b.Create(ctx, "b", 1, strings.NewReader("x")),
-		"delete": b.Delete(ctx, "a"), "probe": snapshot.New(b, "", "").CheckClaimSupport(ctx)} {
+	for what, err := range map[string]error{
+		"create": b.Create(ctx, "b", 1, strings.NewReader("x")),
+		"delete": b.Delete(ctx, "a"),
+		"probe":  snapshot.New(b, "", "").CheckClaimSupport(ctx),
+	} {
 		if !errors.Is(err, refusal) {
 			t.Errorf("%s: %v", what, err)
 		}

@@ -18,11 +18,28 @@ func TestInvalidHeadersAreRejected(t *testing.T) {
 	t.Parallel()
 	hash := make([]byte, 32)
 	kinds := map[string]*archivepb.Header{
-		"snapshot/00000000000000000010-00000000000000000003":      {Kind: archivepb.Kind_SNAPSHOT, Last: 10, Term: 3, Level: 1, DataHash: hash, AllHash: hash},
-		"log/00000000000000000001-00000000000000000010":           {Kind: archivepb.Kind_SEGMENT, First: 1, Last: 10, Term: 3},
-		"keyring/00000000000000000010-00000000":                   {Kind: archivepb.Kind_KEYRING, Last: 10},
-		"claim":                                                   {Kind: archivepb.Kind_CLAIM, Peer: "nexus-1"},
-		"audit/nexus-1/00000000000000000001-00000000000000000010": {Kind: archivepb.Kind_AUDIT, First: 1, Last: 10, Peer: "nexus-1"},
+		"snapshot/00000000000000000010-00000000000000000003": {
+			Kind:     archivepb.Kind_SNAPSHOT,
+			Last:     10,
+			Term:     3,
+			Level:    1,
+			DataHash: hash,
+			AllHash:  hash,
+		},
+		"log/00000000000000000001-00000000000000000010": {
+			Kind:  archivepb.Kind_SEGMENT,
+			First: 1,
+			Last:  10,
+			Term:  3,
+		},
+		"keyring/00000000000000000010-00000000": {Kind: archivepb.Kind_KEYRING, Last: 10},
+		"claim":                                 {Kind: archivepb.Kind_CLAIM, Peer: "nexus-1"},
+		"audit/nexus-1/00000000000000000001-00000000000000000010": {
+			Kind:  archivepb.Kind_AUDIT,
+			First: 1,
+			Last:  10,
+			Peer:  "nexus-1",
+		},
 	}
 	const snap, seg, ring = archivepb.Kind_SNAPSHOT, archivepb.Kind_SEGMENT, archivepb.Kind_KEYRING
 	const claim, log = archivepb.Kind_CLAIM, archivepb.Kind_AUDIT
@@ -48,7 +65,9 @@ func TestInvalidHeadersAreRejected(t *testing.T) {
 		{"a short hash of the data", nil, func(h *archivepb.Header) { h.DataHash = hash[:31] }},
 		{"a short hash of all", nil, func(h *archivepb.Header) { h.AllHash = hash[:31] }},
 		{"a short hash of the one before", nil, func(h *archivepb.Header) { h.Previous = hash[:31] }},
-		{"hashes", []archivepb.Kind{seg, ring, claim, log}, func(h *archivepb.Header) { h.DataHash, h.AllHash = hash, hash }},
+		{"hashes", []archivepb.Kind{seg, ring, claim, log}, func(h *archivepb.Header) {
+			h.DataHash, h.AllHash = hash, hash
+		}},
 	}
 	for name, good := range kinds {
 		good.ClusterId, good.Incarnation, good.Created = cluster[:], 1, time.Unix(1700000000, 0).UnixNano()
@@ -68,7 +87,8 @@ func TestInvalidHeadersAreRejected(t *testing.T) {
 			object := binary.BigEndian.AppendUint32([]byte("spike-ha arc\x00\x01\r\n"), uint32(len(body)))
 			place := must[snapshot.ObjectInfo](t)(itemOf(name))
 			m.objects[place.Name] = append(object, body...)
-			if _, err := a.ReadHeader(ctx, place); (c.what == "good") != (err == nil) || err != nil && !errors.Is(err, snapshot.ErrFormat) {
+			if _, err := a.ReadHeader(ctx, place); (c.what == "good") != (err == nil) ||
+				err != nil && !errors.Is(err, snapshot.ErrFormat) {
 				t.Errorf("%s with %s: %v", name, c.what, err)
 			}
 		}

@@ -25,7 +25,8 @@ func plant(m *memory, kind, name string, content []byte) {
 // ours returns the objects that a reader believes, and what it passes over.
 func ours(t *testing.T, a *snapshot.Archive, committed uint64) ([]snapshot.ObjectInfo, snapshot.Findings) {
 	t.Helper()
-	list, findings, err := snapshot.VerifyNames(must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)), box(1), 1, committed)
+	list, findings, err := snapshot.VerifyNames(must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)), box(1), 1,
+		committed)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -108,7 +109,8 @@ func TestTakenNames(t *testing.T) {
 		l.grow(9)
 		time.Sleep(4 * time.Second)
 		st := s.Status()
-		if st.Shipped != 12 || len(st.Findings.Altered) != 1 || st.Findings.Altered[0].Name != next.Name || len(st.Findings.Ahead) != 1 {
+		if st.Shipped != 12 || len(st.Findings.Altered) != 1 || st.Findings.Altered[0].Name != next.Name ||
+			len(st.Findings.Ahead) != 1 {
 			t.Errorf("%+v", st)
 		}
 		if text := st.Findings.String(); !strings.Contains(text, next.Name) || !strings.Contains(text, "never had") {
@@ -140,7 +142,9 @@ func TestDeletedTailIsShippedAgain(t *testing.T) {
 			l.grow(4)
 			time.Sleep(2 * time.Second)
 			list, _ := ours(t, a, 11)
-			end := list[slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindSegment && i.Last == 11 })]
+			end := list[slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool {
+				return i.Kind == snapshot.KindSegment && i.Last == 11
+			})]
 			if err := m.Delete(ctx, end.Name); err != nil {
 				t.Fatal(err)
 			}
@@ -175,7 +179,9 @@ func TestListThatFails(t *testing.T) {
 		m := newMemory()
 		l := &log{keyring: "k"}
 		l.grow(7)
-		s := shipper(snapshot.New(unlisted{m}, "", t.TempDir()), l, func(c *snapshot.ShipperConfig) { c.KnownShippedIndex = func() uint64 { return 7 } })
+		s := shipper(snapshot.New(unlisted{m}, "", t.TempDir()), l, func(c *snapshot.ShipperConfig) {
+			c.KnownShippedIndex = func() uint64 { return 7 }
+		})
 		run, cancel := context.WithCancel(t.Context())
 		go s.Run(run)
 		time.Sleep(time.Minute)
@@ -229,8 +235,10 @@ func TestSnapshotsAreEqualByHashOrContent(t *testing.T) {
 		second string
 		want   error
 	}{
-		{[2]byte{1, 1}, "b", snapshot.ErrExists}, {[2]byte{1, 2}, "a", snapshot.ErrExists},
-		{[2]byte{1, 2}, "b", nil}, {[2]byte{0, 0}, "b", nil},
+		{[2]byte{1, 1}, "b", snapshot.ErrExists},
+		{[2]byte{1, 2}, "a", snapshot.ErrExists},
+		{[2]byte{1, 2}, "b", nil},
+		{[2]byte{0, 0}, "b", nil},
 	} {
 		a, h := snapshot.New(newMemory(), "", t.TempDir()), head(1, 0, 5)
 		var err error

@@ -35,7 +35,9 @@ type ObjectInfo struct {
 // with a dot, which no object's name may contain at the start of a segment.
 var peerNamePattern = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}$`)
 
-var archiveNamePattern = regexp.MustCompile(`^v1/([0-9a-f]{32})/([0-9]{20})/(?:(claim)|(?:(snapshot)/([0-9]{20})-([0-9]{20})|(log)/([0-9]{20})-([0-9]{20})|(keyring)/([0-9]{20})-([0-9a-f]{8})|(audit)/([A-Za-z0-9_-][A-Za-z0-9._-]{0,63})/([0-9]{20})-([0-9]{20}))-([0-9a-f]{2})[0-9a-f]{30})$`)
+var archiveNamePattern = regexp.MustCompile(`^v1/([0-9a-f]{32})/([0-9]{20})/(?:(claim)|` +
+	`(?:(snapshot)/([0-9]{20})-([0-9]{20})|(log)/([0-9]{20})-([0-9]{20})|(keyring)/([0-9]{20})-([0-9a-f]{8})|` +
+	`(audit)/([A-Za-z0-9_-][A-Za-z0-9._-]{0,63})/([0-9]{20})-([0-9]{20}))-([0-9a-f]{2})[0-9a-f]{30})$`)
 
 // ParseName parses the name of an object, without the bucket's prefix. It returns false for any
 // other name.

@@ -33,10 +33,12 @@ var (
 	// match its name.
 	ErrHeaderMismatch = errors.New("snapshot: the object's header does not match its name")
 	// ErrNamesTaken means that other objects have all names under which the cluster could store one.
-	ErrNamesTaken = errors.New("snapshot: foreign objects occupy all names for this object: find out what else writes to the bucket")
+	ErrNamesTaken = errors.New(
+		"snapshot: foreign objects occupy all names for this object: find out what else writes to the bucket")
 	// ErrCorrupt means that the object does not decrypt. It was altered or damaged, or is under
 	// another key.
-	ErrCorrupt = errors.New("snapshot: failed to decrypt the object: it was altered or damaged, or encrypted with another cluster's keys")
+	ErrCorrupt = errors.New(
+		"snapshot: failed to decrypt the object: it was altered or damaged, or encrypted with another cluster's keys")
 )
 
 // Kind is the type of an object.
@@ -51,8 +53,13 @@ const (
 	KindAudit    Kind = "audit"
 )
 
-var kinds = map[Kind]archivepb.Kind{KindSnapshot: archivepb.Kind_SNAPSHOT, KindSegment: archivepb.Kind_SEGMENT, KindKeyring: archivepb.Kind_KEYRING, KindClaim: archivepb.Kind_CLAIM,
-	KindAudit: archivepb.Kind_AUDIT}
+var kinds = map[Kind]archivepb.Kind{
+	KindSnapshot: archivepb.Kind_SNAPSHOT,
+	KindSegment:  archivepb.Kind_SEGMENT,
+	KindKeyring:  archivepb.Kind_KEYRING,
+	KindClaim:    archivepb.Kind_CLAIM,
+	KindAudit:    archivepb.Kind_AUDIT,
+}
 
 // Header describes the content of an object. Nothing in it is secret.
 type Header struct {
@@ -73,8 +80,18 @@ type Header struct {
 }
 
 func (h Header) encode() ([]byte, error) {
-	pb := &archivepb.Header{Kind: kinds[h.Kind], ClusterId: h.Cluster[:], Incarnation: h.Incarnation, First: h.First, Last: h.Last, Term: h.Term,
-		Level: h.Level, Peer: h.Peer, Created: h.Created.UnixNano(), Unconfirmed: h.Unconfirmed}
+	pb := &archivepb.Header{
+		Kind:        kinds[h.Kind],
+		ClusterId:   h.Cluster[:],
+		Incarnation: h.Incarnation,
+		First:       h.First,
+		Last:        h.Last,
+		Term:        h.Term,
+		Level:       h.Level,
+		Peer:        h.Peer,
+		Created:     h.Created.UnixNano(),
+		Unconfirmed: h.Unconfirmed,
+	}
 	if h.Kind == KindSnapshot {
 		pb.DataHash, pb.AllHash = h.Data[:], h.All[:]
 		if h.Previous != [32]byte{} {
@@ -102,10 +119,12 @@ func checkHeader(h *archivepb.Header) error {
 		}
 		return true
 	}
-	ok := len(h.ClusterId) == 16 && !bytes.Equal(h.ClusterId, make([]byte, 16)) && h.Incarnation > 0 && len(h.Peer) <= 64 && len(h.ProtoReflect().GetUnknown()) == 0
+	ok := len(h.ClusterId) == 16 && !bytes.Equal(h.ClusterId, make([]byte, 16)) && h.Incarnation > 0 &&
+		len(h.Peer) <= 64 && len(h.ProtoReflect().GetUnknown()) == 0
 	switch h.Kind {
 	case archivepb.Kind_SNAPSHOT:
-		ok = ok && h.First == 0 && h.Level > 0 && hashes(32, h.DataHash, h.AllHash) && (len(h.Previous) == 0 || len(h.Previous) == 32)
+		ok = ok && h.First == 0 && h.Level > 0 && hashes(32, h.DataHash, h.AllHash) &&
+			(len(h.Previous) == 0 || len(h.Previous) == 32)
 	case archivepb.Kind_SEGMENT:
 		ok = ok && h.First > 0 && h.First <= h.Last && hashes(0, h.DataHash, h.AllHash, h.Previous)
 	case archivepb.Kind_KEYRING:
@@ -113,7 +132,8 @@ func checkHeader(h *archivepb.Header) error {
 	case archivepb.Kind_CLAIM:
 		ok = ok && h.First == 0 && h.Last == 0 && hashes(0, h.DataHash, h.AllHash, h.Previous)
 	case archivepb.Kind_AUDIT:
-		ok = ok && h.First > 0 && h.First <= h.Last && h.Term == 0 && h.Level == 0 && peerNamePattern.MatchString(h.Peer) && hashes(0, h.DataHash, h.AllHash, h.Previous)
+		ok = ok && h.First > 0 && h.First <= h.Last && h.Term == 0 && h.Level == 0 &&
+			peerNamePattern.MatchString(h.Peer) && hashes(0, h.DataHash, h.AllHash, h.Previous)
 	default:
 		ok = false
 	}
@@ -145,7 +165,15 @@ func readHeader(r io.Reader) (h Header, raw []byte, err error) {
 	if err := checkHeader(pb); err != nil {
 		return h, nil, err
 	}
-	h = Header{Incarnation: pb.Incarnation, First: pb.First, Last: pb.Last, Term: pb.Term, Level: pb.Level, Peer: pb.Peer, Created: time.Unix(0, pb.Created).UTC()}
+	h = Header{
+		Incarnation: pb.Incarnation,
+		First:       pb.First,
+		Last:        pb.Last,
+		Term:        pb.Term,
+		Level:       pb.Level,
+		Peer:        pb.Peer,
+		Created:     time.Unix(0, pb.Created).UTC(),
+	}
 	h.Unconfirmed = pb.Unconfirmed
 	for kind, number := range kinds {
 		if number == pb.Kind {

@@ -30,7 +30,8 @@ func (e *GapError) Error() string {
 	if e.Next == 0 {
 		return fmt.Sprintf("snapshot: the archive ends at index %d, and index %d was asked for", e.Have, e.Want)
 	}
-	return fmt.Sprintf("snapshot: the segments from index %d to %d are missing, and index %d was asked for; restore to %d, or to a later snapshot", e.Have+1, e.Next-1, e.Want, e.Have)
+	return fmt.Sprintf("snapshot: the segments from index %d to %d are missing, and index %d was asked for; "+
+		"restore to %d, or to a later snapshot", e.Have+1, e.Next-1, e.Want, e.Have)
 }
 
 // List lists the objects of a cluster, or of all clusters if cluster is zero, in the order of their
@@ -126,7 +127,8 @@ func MakePlan(list []ObjectInfo, incarnation, index uint64) (RestorePlan, error)
 	}
 	var plan RestorePlan
 	for _, i := range list {
-		if i.Kind == KindSnapshot && i.Incarnation == incarnation && (index == 0 || i.Last <= index) && (plan.Snapshot.Name == "" || i.Last > plan.Snapshot.Last) {
+		if i.Kind == KindSnapshot && i.Incarnation == incarnation && (index == 0 || i.Last <= index) &&
+			(plan.Snapshot.Name == "" || i.Last > plan.Snapshot.Last) {
 			plan.Snapshot = i
 		}
 	}
@@ -272,7 +274,9 @@ type StateMachine interface {
 // Replay applies a plan to m: first the snapshot, and then each later entry up to plan.Last, once.
 // It returns the header of the snapshot and the number of entries. Errors: those of ReadSnapshot
 // and ReadSegment.
-func (a *Archive) Replay(ctx context.Context, plan RestorePlan, c Cipher, m StateMachine, progress func(ObjectInfo)) (h Header, entries int, err error) {
+func (a *Archive) Replay(
+	ctx context.Context, plan RestorePlan, c Cipher, m StateMachine, progress func(ObjectInfo),
+) (h Header, entries int, err error) {
 	if progress == nil {
 		progress = func(ObjectInfo) {}
 	}

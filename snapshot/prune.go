@@ -68,7 +68,8 @@ func Retain(list []ObjectInfo, policy Retention, verified map[string]bool) (keep
 // It also keeps all objects of an older incarnation, unless that is proven to be superseded: no object
 // outside list continues it, and the newest incarnation has written alone for seven days since.
 func (a *Archive) Retain(ctx context.Context, list []ObjectInfo, policy Retention,
-	verified map[string]bool) (keep, drop []ObjectInfo, err error) {
+	verified map[string]bool,
+) (keep, drop []ObjectInfo, err error) {
 	keep, unwanted, err := a.retainByBothClocks(ctx, list, policy, verified)
 	if err != nil {
 		return nil, nil, err
@@ -92,7 +93,8 @@ func (a *Archive) Retain(ctx context.Context, list []ObjectInfo, policy Retentio
 }
 
 func (a *Archive) retainByBothClocks(ctx context.Context, list []ObjectInfo, policy Retention,
-	verified map[string]bool) (keep, drop []ObjectInfo, err error) {
+	verified map[string]bool,
+) (keep, drop []ObjectInfo, err error) {
 	byStore, rest := Retain(list, policy, verified)
 	if len(rest) == 0 || policy == (Retention{Minimum: policy.Minimum}) { // other times would change nothing
 		return byStore, rest, nil
@@ -158,7 +160,8 @@ func newInventory(items []ObjectInfo, verified map[string]bool) *inventory {
 
 // canPrune reports whether objects of an incarnation may be deleted.
 func (s *inventory) canPrune(incarnation uint64) bool {
-	return incarnation < s.lastVerified.Incarnation || incarnation == s.lastVerified.Incarnation && incarnation == s.newest
+	return incarnation < s.lastVerified.Incarnation ||
+		incarnation == s.lastVerified.Incarnation && incarnation == s.newest
 }
 
 // retain adds the names of the kept objects to stays.
@@ -186,7 +189,9 @@ func (s *inventory) retain(policy Retention, stays map[string]bool) {
 
 // retainGapSnapshots keeps the snapshots that close a gap in the log, if the log continues after them.
 func (s *inventory) retainGapSnapshots(from ObjectInfo, stays map[string]bool) {
-	list := slices.DeleteFunc(slices.Clone(s.segments), func(i ObjectInfo) bool { return i.Incarnation != from.Incarnation })
+	list := slices.DeleteFunc(slices.Clone(s.segments), func(i ObjectInfo) bool {
+		return i.Incarnation != from.Incarnation
+	})
 	through := LastContiguousIndex(list, from)
 	for _, i := range s.snapshots {
 		if i.Incarnation != from.Incarnation || i.Last <= through {
@@ -213,7 +218,8 @@ func (s *inventory) retainKeyrings(stays map[string]bool) {
 		}
 	}
 	for _, k := range s.keyrings {
-		if !s.canPrune(k.Incarnation) || cmp.Or(cmp.Compare(k.Incarnation, inForce.Incarnation), cmp.Compare(k.Last, inForce.Last)) >= 0 {
+		if !s.canPrune(k.Incarnation) ||
+			cmp.Or(cmp.Compare(k.Incarnation, inForce.Incarnation), cmp.Compare(k.Last, inForce.Last)) >= 0 {
 			stays[k.Name] = true
 		}
 	}

@@ -77,7 +77,13 @@ func drawVerified(t *rapid.T, list []snapshot.ObjectInfo) map[string]bool {
 
 var drawPolicy = rapid.Custom(func(t *rapid.T) snapshot.Retention {
 	n := rapid.IntRange(0, 4)
-	return snapshot.Retention{Hourly: n.Draw(t, "hourly"), Daily: n.Draw(t, "daily"), Weekly: n.Draw(t, "weekly"), Monthly: n.Draw(t, "monthly"), Minimum: n.Draw(t, "minimum")}
+	return snapshot.Retention{
+		Hourly:  n.Draw(t, "hourly"),
+		Daily:   n.Draw(t, "daily"),
+		Weekly:  n.Draw(t, "weekly"),
+		Monthly: n.Draw(t, "monthly"),
+		Minimum: n.Draw(t, "minimum"),
+	}
 })
 
 func has(list []snapshot.ObjectInfo) map[string]bool {
@@ -108,7 +114,8 @@ func TestRetain(t *testing.T) {
 		verified, policy := drawVerified(t, list), drawPolicy.Draw(t, "policy")
 		keep, drop := snapshot.Retain(list, policy, verified)
 		kept := has(keep)
-		if len(keep)+len(drop) != len(list) || len(kept) != len(keep) || slices.ContainsFunc(drop, func(i snapshot.ObjectInfo) bool { return kept[i.Name] }) {
+		if len(keep)+len(drop) != len(list) || len(kept) != len(keep) ||
+			slices.ContainsFunc(drop, func(i snapshot.ObjectInfo) bool { return kept[i.Name] }) {
 			t.Fatal("what stays and what goes are not what there is")
 		}
 
@@ -116,7 +123,8 @@ func TestRetain(t *testing.T) {
 		newest := uint64(0)
 		for _, i := range list {
 			newest = max(newest, i.Incarnation)
-			if i.Kind == snapshot.KindSnapshot && verified[i.Name] && (i.Incarnation > proof.Incarnation || i.Incarnation == proof.Incarnation && i.Last > proof.Last) {
+			if i.Kind == snapshot.KindSnapshot && verified[i.Name] &&
+				(i.Incarnation > proof.Incarnation || i.Incarnation == proof.Incarnation && i.Last > proof.Last) {
 				proof = i
 			}
 		}
@@ -142,7 +150,8 @@ func TestRetain(t *testing.T) {
 		oldest, last := map[uint64]uint64{}, map[uint64]uint64{}
 		for _, i := range list {
 			last[i.Incarnation] = max(last[i.Incarnation], i.Last)
-			if at, there := oldest[i.Incarnation]; i.Kind == snapshot.KindSnapshot && kept[i.Name] && (!there || i.Last < at) {
+			if at, there := oldest[i.Incarnation]; i.Kind == snapshot.KindSnapshot && kept[i.Name] &&
+				(!there || i.Last < at) {
 				oldest[i.Incarnation] = i.Last
 			}
 		}
@@ -325,8 +334,10 @@ func TestPrune(t *testing.T) {
 func TestPruneReportsBytesAndSortsRetainedObjects(t *testing.T) {
 	t.Parallel()
 	var at time.Time
-	drop := []snapshot.ObjectInfo{item(snapshot.KindKeyring, 1, 0, 9, at), item(snapshot.KindSnapshot, 1, 0, 9, at),
-		item(snapshot.KindSegment, 1, 1, 2, at), item(snapshot.KindSegment, 1, 3, 4, at)}
+	drop := []snapshot.ObjectInfo{
+		item(snapshot.KindKeyring, 1, 0, 9, at), item(snapshot.KindSnapshot, 1, 0, 9, at),
+		item(snapshot.KindSegment, 1, 1, 2, at), item(snapshot.KindSegment, 1, 3, 4, at),
+	}
 	done, err := snapshot.New(&stubborn{memory: newMemory(), retains: "9-"}, "", "").Prune(ctx, drop)
 	if err != nil || done.Bytes != 20 || !slices.Equal(done.Retained, drop[:2]) {
 		t.Errorf("%+v, %v", done, err)
@@ -336,9 +347,11 @@ func TestPruneReportsBytesAndSortsRetainedObjects(t *testing.T) {
 func TestPreviousIncarnationGoesAfterADrill(t *testing.T) {
 	t.Parallel()
 	var at time.Time
-	list := []snapshot.ObjectInfo{item(snapshot.KindSnapshot, 1, 0, 1, at), item(snapshot.KindSegment, 1, 2, 9, at),
+	list := []snapshot.ObjectInfo{
+		item(snapshot.KindSnapshot, 1, 0, 1, at), item(snapshot.KindSegment, 1, 2, 9, at),
 		item(snapshot.KindKeyring, 1, 0, 1, at), item(snapshot.KindKeyring, 2, 0, 9, at),
-		item(snapshot.KindSnapshot, 2, 0, 9, at)}
+		item(snapshot.KindSnapshot, 2, 0, 9, at),
+	}
 	_, drop := snapshot.Retain(list, snapshot.Retention{}, has(list[4:]))
 	if !slices.Equal(drop, list[:3]) {
 		t.Errorf("%+v", drop)

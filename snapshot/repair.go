@@ -25,7 +25,9 @@ type ReplicaLag struct {
 //
 // wanted is sorted by name. It must not have items that should be deleted: a backend may have missed
 // that, and Repair would copy them back to the others.
-func (a *Archive) Repair(ctx context.Context, wanted []ObjectInfo, c Cipher, budget int64) (lags []ReplicaLag, err error) {
+func (a *Archive) Repair(
+	ctx context.Context, wanted []ObjectInfo, c Cipher, budget int64,
+) (lags []ReplicaLag, err error) {
 	if len(a.replicas()) == 1 || len(wanted) == 0 {
 		return nil, nil
 	}
@@ -38,7 +40,9 @@ func (a *Archive) Repair(ctx context.Context, wanted []ObjectInfo, c Cipher, bud
 				break
 			}
 			name := strings.TrimPrefix(o.Name, a.prefix)
-			if at, ok := slices.BinarySearchFunc(wanted, name, func(i ObjectInfo, name string) int { return strings.Compare(i.Name, name) }); ok {
+			if at, ok := slices.BinarySearchFunc(wanted, name, func(i ObjectInfo, name string) int {
+				return strings.Compare(i.Name, name)
+			}); ok {
 				s.has[at] = true
 			}
 		}
@@ -84,7 +88,9 @@ type replicaInventory struct {
 
 // copyTo copies an object to the backends that lack it, and to those whose copy it finds altered. It
 // returns those that still lack it.
-func (a *Archive) copyTo(ctx context.Context, lacks, have []*replicaInventory, i ObjectInfo, c Cipher) (left []*replicaInventory) {
+func (a *Archive) copyTo(
+	ctx context.Context, lacks, have []*replicaInventory, i ObjectInfo, c Cipher,
+) (left []*replicaInventory) {
 	file, err := os.CreateTemp(a.spoolDir, "spike-ha-archive-*")
 	if err != nil {
 		return lacks
@@ -152,7 +158,9 @@ func (a *Archive) createAndVerify(ctx context.Context, to Bucket, i ObjectInfo, 
 }
 
 // downloadVerified writes one copy of an object to file, and checks that it is authentic. It returns the size.
-func (a *Archive) downloadVerified(ctx context.Context, from Bucket, i ObjectInfo, c Cipher, file *os.File) (size int64, err error) {
+func (a *Archive) downloadVerified(
+	ctx context.Context, from Bucket, i ObjectInfo, c Cipher, file *os.File,
+) (size int64, err error) {
 	if err := file.Truncate(0); err != nil {
 		return 0, err
 	}

@@ -43,7 +43,9 @@ func isCorrupt(err error) bool {
 // tryEachReplica calls read with the backends that may have a copy of an item, until it succeeds. read
 // also reports whether another copy could help. The error is that of the copy that says most: a
 // store that did not answer may have a good one.
-func (a *Archive) tryEachReplica(ctx context.Context, item ObjectInfo, read func(from Bucket) (again bool, err error)) error {
+func (a *Archive) tryEachReplica(
+	ctx context.Context, item ObjectInfo, read func(from Bucket) (again bool, err error),
+) error {
 	var failed error
 	altered := map[Replica]error{}
 	for _, from := range a.replicas() {

@@ -153,11 +153,16 @@ func TestRepairDetectsBackendThatLosesObjects(t *testing.T) {
 	stores, _, list := threeStores(t)
 	list = slices.DeleteFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindClaim })
 	several := func(third snapshot.Bucket) *snapshot.Archive {
-		return snapshot.New(quorum.New([]quorum.Backend{{Bucket: stores[0], Prefix: "p", Name: "0"}, {Bucket: stores[1], Prefix: "p", Name: "1"}, {Bucket: third, Prefix: "p", Name: "2"}}, 2), "", t.TempDir())
+		return snapshot.New(quorum.New([]quorum.Backend{
+			{Bucket: stores[0], Prefix: "p", Name: "0"},
+			{Bucket: stores[1], Prefix: "p", Name: "1"},
+			{Bucket: third, Prefix: "p", Name: "2"},
+		}, 2), "", t.TempDir())
 	}
 	for range 2 {
 		lags, err := several(forgetful{newMemory()}).Repair(t.Context(), list, box(1), 1<<20)
-		if err != nil || len(lags) != 1 || lags[0].Store != "2" || lags[0].Objects != len(list) || !errors.Is(lags[0].Err, snapshot.ErrNotFound) {
+		if err != nil || len(lags) != 1 || lags[0].Store != "2" || lags[0].Objects != len(list) ||
+			!errors.Is(lags[0].Err, snapshot.ErrNotFound) {
 			t.Errorf("%+v, %v", lags, err)
 		}
 	}
@@ -203,9 +208,12 @@ func TestErrorsOfTwoCopies(t *testing.T) {
 		first, second, want error
 		distrusts           bool
 	}{
-		{missing, damaged, damaged, false}, {damaged, missing, damaged, false},
-		{damaged, errStore, errStore, false}, {errStore, damaged, errStore, false},
-		{errStore, nil, nil, false}, {snapshot.ErrHeaderMismatch, nil, nil, true},
+		{missing, damaged, damaged, false},
+		{damaged, missing, damaged, false},
+		{damaged, errStore, errStore, false},
+		{errStore, damaged, errStore, false},
+		{errStore, nil, nil, false},
+		{snapshot.ErrHeaderMismatch, nil, nil, true},
 	} {
 		first, second := &unreadable{memory: m, err: c.first}, &unreadable{memory: m, err: c.second}
 		_, err := snapshot.New(mirrored{m, []snapshot.Replica{first, second}}, "p", "").ReadHeader(ctx, item)
@@ -248,7 +256,7 @@ func TestRepairReportsWhatIsLeft(t *testing.T) {
 		left   int
 	}{
 		"budget for one": {ctx, spool, size, 1},
-		"canceled":      {ended, spool, 2 * size, 2},
+		"canceled":       {ended, spool, 2 * size, 2},
 		"no spool":       {ctx, spool + "/none", 2 * size, 2},
 	} {
 		empty := &faulty{memory: newMemory()}

@@ -125,7 +125,11 @@ func NewShipper(cfg ShipperConfig) *Shipper {
 	if cfg.KnownShippedIndex == nil {
 		cfg.KnownShippedIndex = func() uint64 { return 0 }
 	}
-	retry := backoff.ExponentialBackOff{InitialInterval: min(10*cfg.ShipInterval, maxSnapshotBackoff), MaxInterval: maxSnapshotBackoff, Multiplier: 2}
+	retry := backoff.ExponentialBackOff{
+		InitialInterval: min(10*cfg.ShipInterval, maxSnapshotBackoff),
+		MaxInterval:     maxSnapshotBackoff,
+		Multiplier:      2,
+	}
 	return &Shipper{cfg: cfg, snapshotRetry: retry, wake: make(chan struct{}, 1)}
 }
 
@@ -166,7 +170,10 @@ func (s *Shipper) Run(ctx context.Context) {
 	pause := time.Duration(0)
 	// The delays are random, so that successive peers do not retry at the same moments.
 	retry := backoff.ExponentialBackOff{
-		InitialInterval: min(2*s.cfg.ShipInterval, s.cfg.MaxBackoff), MaxInterval: s.cfg.MaxBackoff, Multiplier: 2, RandomizationFactor: 0.25,
+		InitialInterval:     min(2*s.cfg.ShipInterval, s.cfg.MaxBackoff),
+		MaxInterval:         s.cfg.MaxBackoff,
+		Multiplier:          2,
+		RandomizationFactor: 0.25,
 	}
 	var wake <-chan struct{} // nil after a failure
 	for {
@@ -186,7 +193,9 @@ func (s *Shipper) Run(ctx context.Context) {
 		}
 		switch {
 		case errors.Is(err, ErrCompacted): // a snapshot replaces the missing entries
-			s.cfg.Logger.Warn("the Raft log was compacted before it was archived; uploading a snapshot to close the gap", "after index", at)
+			s.cfg.Logger.Warn(
+				"the Raft log was compacted before it was archived; uploading a snapshot to close the gap",
+				"after index", at)
 			var last uint64
 			if last, err = s.snapshot(ctx); err == nil {
 				at = max(at, last)
@@ -258,10 +267,12 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	cut := uint64(0)
 	if plan.Last < known {
 		cut = known
-		s.cfg.Logger.Error("the newest objects of the archive are missing; uploading them again as far as possible", "shipped", known, "there", plan.Last)
+		s.cfg.Logger.Error("the newest objects of the archive are missing; uploading them again as far as possible",
+			"shipped", known, "there", plan.Last)
 	}
 	if findings.IsNonEmpty() {
-		s.cfg.Logger.Error("the archive has objects that this cluster did not store; they are ignored", "objects", findings.String())
+		s.cfg.Logger.Error("the archive has objects that this cluster did not store; they are ignored",
+			"objects", findings.String())
 	}
 	s.updateStatus(func(st *ShipperStatus) {
 		if !st.Findings.IsNonEmpty() && st.Cut == 0 {
@@ -391,7 +402,8 @@ func (s *Shipper) shipKeyring(ctx context.Context) error {
 func (s *Shipper) isSnapshotDue() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return !s.isSnapshotting && !s.cfg.Now().Before(s.nextSnapshotAt) && s.status.Shipped > s.status.Snapshot.Last && s.cfg.Now().Sub(s.status.Snapshot.Modified) >= s.SnapshotInterval()
+	return !s.isSnapshotting && !s.cfg.Now().Before(s.nextSnapshotAt) && s.status.Shipped > s.status.Snapshot.Last &&
+		s.cfg.Now().Sub(s.status.Snapshot.Modified) >= s.SnapshotInterval()
 }
 
 // maxSnapshotBackoff bounds the pause after a failed snapshot. It is long, because each attempt

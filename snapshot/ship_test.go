@@ -113,7 +113,15 @@ func (u *unreliable) Create(ctx context.Context, name string, size int64, body i
 }
 
 func shipper(a *snapshot.Archive, l *log, more func(*snapshot.ShipperConfig)) *snapshot.Shipper {
-	cfg := snapshot.ShipperConfig{Archive: a, Source: l, Commits: snapshot.NewCommitTracker(l.committed, time.Now), Cipher: box(1), Cluster: cluster, Incarnation: 1, Peer: "nexus-1"}
+	cfg := snapshot.ShipperConfig{
+		Archive:     a,
+		Source:      l,
+		Commits:     snapshot.NewCommitTracker(l.committed, time.Now),
+		Cipher:      box(1),
+		Cluster:     cluster,
+		Incarnation: 1,
+		Peer:        "nexus-1",
+	}
 	if more != nil {
 		more(&cfg)
 	}
@@ -254,7 +262,8 @@ func TestShippingStatus(t *testing.T) {
 		go commits.Run(run)
 		go s.Run(run)
 		time.Sleep(3 * time.Second)
-		if st := s.Status(); !st.Active || st.Shipped != 3 || st.Behind != 0 || st.Error != "" || st.Snapshot.Last != 3 {
+		if st := s.Status(); !st.Active || st.Shipped != 3 || st.Behind != 0 || st.Error != "" ||
+			st.Snapshot.Last != 3 {
 			t.Errorf("%+v", st)
 		}
 		store.fails(down)
@@ -264,7 +273,8 @@ func TestShippingStatus(t *testing.T) {
 		}
 		l.grow(4)
 		time.Sleep(10 * time.Second)
-		if st := s.Status(); st.Shipped != 3 || st.Behind < 10*time.Second || st.Behind > 11*time.Second || st.Error == "" {
+		if st := s.Status(); st.Shipped != 3 || st.Behind < 10*time.Second || st.Behind > 11*time.Second ||
+			st.Error == "" {
 			t.Errorf("in an outage: %+v", st)
 		}
 		// The next leader knows the age of the missing part when it knows which part is missing.
@@ -386,7 +396,9 @@ func TestKeyringComesFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := &log{last: 3, keyring: "<first>"}
 		bucket := &keyed{memory: newMemory(), log: l}
-		s := shipper(snapshot.New(bucket, "", t.TempDir()), l, func(c *snapshot.ShipperConfig) { c.Source = rotating{l} })
+		s := shipper(snapshot.New(bucket, "", t.TempDir()), l, func(c *snapshot.ShipperConfig) {
+			c.Source = rotating{l}
+		})
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan struct{})
 		go func() {

@@ -75,7 +75,8 @@ func ReadTar(file io.ReaderAt, size int64, name string) (*Tarball, error) {
 			break
 		}
 		switch {
-		case errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, tar.ErrHeader), errors.Is(err, tar.ErrFieldTooLong), errors.Is(err, tar.ErrInsecurePath):
+		case errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, tar.ErrHeader), errors.Is(err, tar.ErrFieldTooLong),
+			errors.Is(err, tar.ErrInsecurePath):
 			return nil, bad("not a complete tar file")
 		case err != nil:
 			return nil, err
@@ -133,7 +134,9 @@ func (t *Tarball) Open(ctx context.Context, name string) (io.ReadCloser, Object,
 	if err := CheckName(name); err != nil {
 		return nil, Object{}, err
 	}
-	at, there := slices.BinarySearchFunc(t.entries, name, func(m tarEntry, name string) int { return cmp.Compare(m.Name, name) })
+	at, there := slices.BinarySearchFunc(t.entries, name, func(m tarEntry, name string) int {
+		return cmp.Compare(m.Name, name)
+	})
 	if !there {
 		return nil, Object{}, ErrNotFound
 	}
@@ -165,7 +168,9 @@ func (t *Tarball) List(ctx context.Context, prefix, after string) iter.Seq2[Obje
 //
 // When the size is known, Export calls begin once, which returns the writer for the archive. After
 // an error the written data is not a valid archive. Errors: those of Save, begin and the writer.
-func Export(ctx context.Context, cfg ShipperConfig, spool string, begin func(size int64) (io.Writer, error)) (ObjectInfo, error) {
+func Export(
+	ctx context.Context, cfg ShipperConfig, spool string, begin func(size int64) (io.Writer, error),
+) (ObjectInfo, error) {
 	cfg.Archive = New(&tarBucket{begin: begin, now: cfg.Now}, "", spool)
 	h, write := cfg.Source.State()
 	return NewShipper(cfg).put(ctx, h, write)
@@ -194,7 +199,8 @@ func (t *tarBucket) Create(ctx context.Context, name string, size int64, body io
 		return err
 	}
 	if size > maxTarEntryBytes {
-		return fmt.Errorf("%w: %d bytes exceed the limit of a single-file archive; use a directory or bucket", ErrFormat, size)
+		return fmt.Errorf("%w: %d bytes exceed the limit of a single-file archive; use a directory or bucket",
+			ErrFormat, size)
 	}
 	parts := append(t.buffered, tarPart{name, size, body})
 	total := int64(1024) // end of a tar file
@@ -207,7 +213,14 @@ func (t *tarBucket) Create(ctx context.Context, name string, size int64, body io
 	}
 	w := tar.NewWriter(out)
 	for _, p := range parts {
-		h := &tar.Header{Typeflag: tar.TypeReg, Name: p.name, Size: p.size, Mode: 0o600, ModTime: t.time(), Format: tar.FormatUSTAR}
+		h := &tar.Header{
+			Typeflag: tar.TypeReg,
+			Name:     p.name,
+			Size:     p.size,
+			Mode:     0o600,
+			ModTime:  t.time(),
+			Format:   tar.FormatUSTAR,
+		}
 		if err := w.WriteHeader(h); err != nil {
 			return fmt.Errorf("%w: %s does not fit into a tar file: %w", ErrFormat, p.name, err)
 		}

@@ -22,7 +22,14 @@ func exported(t testing.TB) []byte {
 	l := &log{last: 40, keyring: "sealed keyring"}
 	var b bytes.Buffer
 	said := int64(-1)
-	item, err := snapshot.Export(t.Context(), snapshot.ShipperConfig{Source: l, Cipher: box(1), Cluster: [16]byte{1}, Incarnation: 7, Peer: "nexus-1", Now: func() time.Time { return time.Unix(1e9, 5) }},
+	item, err := snapshot.Export(t.Context(), snapshot.ShipperConfig{
+		Source:      l,
+		Cipher:      box(1),
+		Cluster:     [16]byte{1},
+		Incarnation: 7,
+		Peer:        "nexus-1",
+		Now:         func() time.Time { return time.Unix(1e9, 5) },
+	},
 		t.TempDir(), func(size int64) (io.Writer, error) {
 			said = size
 			return &b, nil
@@ -47,7 +54,8 @@ func TestSingleFile(t *testing.T) {
 	defer file.Close()
 	a := snapshot.New(file, "", "")
 	list, err := a.List(t.Context(), [16]byte{})
-	if err != nil || len(list) != 2 || list[0].Kind != snapshot.KindKeyring || list[1].Kind != snapshot.KindSnapshot || !list[1].Modified.Equal(time.Unix(1e9, 0)) {
+	if err != nil || len(list) != 2 || list[0].Kind != snapshot.KindKeyring || list[1].Kind != snapshot.KindSnapshot ||
+		!list[1].Modified.Equal(time.Unix(1e9, 0)) {
 		t.Fatalf("%+v, %v", list, err)
 	}
 	var state []byte
@@ -78,7 +86,13 @@ func TestSingleFile(t *testing.T) {
 func TestExportFails(t *testing.T) {
 	t.Parallel()
 	spool, gone := t.TempDir(), errors.New("gone")
-	cfg := snapshot.ShipperConfig{Source: &log{last: 4, keyring: "k"}, Cipher: box(1), Cluster: [16]byte{1}, Incarnation: 7, Peer: "nexus-1"}
+	cfg := snapshot.ShipperConfig{
+		Source:      &log{last: 4, keyring: "k"},
+		Cipher:      box(1),
+		Cluster:     [16]byte{1},
+		Incarnation: 7,
+		Peer:        "nexus-1",
+	}
 	for _, begin := range []func(int64) (io.Writer, error){
 		func(int64) (io.Writer, error) { return nil, gone },
 		func(int64) (io.Writer, error) { return failing{gone}, nil },
@@ -116,8 +130,10 @@ func made(t testing.TB, headers ...tar.Header) []byte {
 }
 
 const (
-	aSnapshot = "v1/01000000000000000000000000000000/00000000000000000007/snapshot/00000000000000000040-00000000000000000003" + anyTag
-	aSegment  = "v1/01000000000000000000000000000000/00000000000000000007/log/00000000000000000041-00000000000000000045" + anyTag
+	aSnapshot = "v1/01000000000000000000000000000000/00000000000000000007/snapshot/00000000000000000040-0000000000000" +
+		"0000003" + anyTag
+	aSegment = "v1/01000000000000000000000000000000/00000000000000000007/log/00000000000000000041-00000000000000" +
+		"000045" + anyTag
 )
 
 // checksum corrects the checksum of the first header.
@@ -142,7 +158,9 @@ func badTars(t testing.TB) map[string][]byte {
 	}
 	many := []tar.Header{}
 	for i := range 300 {
-		many = append(many, file(fmt.Sprintf("v1/01000000000000000000000000000000/00000000000000000007/log/%020d-%020d%s", i+1, i+1, anyTag)))
+		many = append(many,
+			file(fmt.Sprintf("v1/01000000000000000000000000000000/00000000000000000007/log/%020d-%020d%s", i+1, i+1,
+				anyTag)))
 	}
 	lies := made(t, file(aSnapshot)) // claims a terabyte, with a correct checksum
 	copy(lies[124:], "17777777777\x00")
@@ -152,20 +170,26 @@ func badTars(t testing.TB) map[string][]byte {
 	checksum(endless)
 	return map[string][]byte{
 		"an endless size": endless,
-		"nothing":         nil, "no tar": []byte(strings.Repeat("spike", 500)), "cut in a header": good[:100], "cut in the keyring": good[:600],
-		"cut in the snapshot": good[:len(good)-1024-20], "without its end": good[:len(good)-1024], "with half its end": good[:len(good)-512],
-		"another name":    made(t, file("etc/passwd")),
-		"a way up":        made(t, file("v1/../../etc/passwd")),
-		"an absolute one": made(t, file("/"+aSnapshot)),
-		"a link":          with(func(h *tar.Header) { h.Typeflag, h.Linkname, h.Size = tar.TypeSymlink, "/etc/passwd", 0 }),
-		"a hard link":     with(func(h *tar.Header) { h.Typeflag, h.Linkname, h.Size = tar.TypeLink, aSegment, 0 }),
-		"a linked file":   with(func(h *tar.Header) { h.Linkname = "/etc/passwd" }),
-		"a directory":     with(func(h *tar.Header) { h.Typeflag, h.Size = tar.TypeDir, 0 }),
-		"a device":        with(func(h *tar.Header) { h.Typeflag, h.Size = tar.TypeChar, 0 }),
-		"records of PAX":  with(func(h *tar.Header) { h.Format, h.PAXRecords = tar.FormatPAX, map[string]string{"SPIKE.x": "y"} }),
-		"twice":           made(t, file(aSnapshot), file(aSegment), file(aSnapshot)),
-		"too many":        made(t, many...),
-		"a false size":    lies,
+		"nothing":         nil, "no tar": []byte(strings.Repeat("spike", 500)), "cut in a header": good[:100],
+		"cut in the keyring":  good[:600],
+		"cut in the snapshot": good[:len(good)-1024-20], "without its end": good[:len(good)-1024],
+		"with half its end": good[:len(good)-512],
+		"another name":      made(t, file("etc/passwd")),
+		"a way up":          made(t, file("v1/../../etc/passwd")),
+		"an absolute one":   made(t, file("/"+aSnapshot)),
+		"a link": with(func(h *tar.Header) {
+			h.Typeflag, h.Linkname, h.Size = tar.TypeSymlink, "/etc/passwd", 0
+		}),
+		"a hard link":   with(func(h *tar.Header) { h.Typeflag, h.Linkname, h.Size = tar.TypeLink, aSegment, 0 }),
+		"a linked file": with(func(h *tar.Header) { h.Linkname = "/etc/passwd" }),
+		"a directory":   with(func(h *tar.Header) { h.Typeflag, h.Size = tar.TypeDir, 0 }),
+		"a device":      with(func(h *tar.Header) { h.Typeflag, h.Size = tar.TypeChar, 0 }),
+		"records of PAX": with(func(h *tar.Header) {
+			h.Format, h.PAXRecords = tar.FormatPAX, map[string]string{"SPIKE.x": "y"}
+		}),
+		"twice":        made(t, file(aSnapshot), file(aSegment), file(aSnapshot)),
+		"too many":     made(t, many...),
+		"a false size": lies,
 	}
 }
 
@@ -179,7 +203,8 @@ func TestBadTars(t *testing.T) {
 	}
 	for n := range exported(t) { // cut at every length
 		if n%97 == 0 {
-			if _, err := snapshot.ReadTar(bytes.NewReader(exported(t)[:n]), int64(n), "x.tar"); !errors.Is(err, snapshot.ErrFormat) {
+			if _, err := snapshot.ReadTar(bytes.NewReader(exported(t)[:n]), int64(n), "x.tar"); !errors.Is(err,
+				snapshot.ErrFormat) {
 				t.Errorf("cut at %d: %v", n, err)
 			}
 		}

@@ -27,7 +27,11 @@ func (f Findings) String() (text string) {
 	for _, part := range []struct {
 		list []ObjectInfo
 		what string
-	}{{f.Forged, "with a name that this cluster did not sign"}, {f.Ahead, "of a state that this cluster never had"}, {f.Altered, "with changed content"}} {
+	}{
+		{f.Forged, "with a name that this cluster did not sign"},
+		{f.Ahead, "of a state that this cluster never had"},
+		{f.Altered, "with changed content"},
+	} {
 		if len(part.list) == 0 {
 			continue
 		}
@@ -47,7 +51,9 @@ const AnyIndex = math.MaxUint64
 // is an index that the given incarnation had reached when the list was made, or a later one.
 //
 // Claims are always among ours, because nothing protects their names. Error: that of the Cipher.
-func VerifyNames(list []ObjectInfo, c Cipher, incarnation, committed uint64) (ours []ObjectInfo, f Findings, err error) {
+func VerifyNames(
+	list []ObjectInfo, c Cipher, incarnation, committed uint64,
+) (ours []ObjectInfo, f Findings, err error) {
 	for _, i := range list {
 		named, err := i.hasValidTag(c)
 		switch {
@@ -75,7 +81,9 @@ const maxSegmentSpan = 1 << 14
 
 // listSince lists the newer objects of an incarnation: those that a plan from the snapshot of the
 // given index needs, and everything later. It saves listing all of a long log.
-func (a *Archive) listSince(ctx context.Context, cluster [16]byte, incarnation, index uint64) (list []ObjectInfo, err error) {
+func (a *Archive) listSince(
+	ctx context.Context, cluster [16]byte, incarnation, index uint64,
+) (list []ObjectInfo, err error) {
 	for _, kind := range []Kind{KindKeyring, KindSegment, KindSnapshot} { // in the order of their names
 		place := prefixOf(cluster, incarnation) + string(kind) + "/"
 		part, err := a.list(ctx, place, fmt.Sprintf("%s%020d", place, index-min(index, maxSegmentSpan)))

@@ -30,8 +30,16 @@ func (h *handlers) putSettings(ctx context.Context, r store.Request, q types.Set
 }
 
 func settingsResponse(s store.Settings) types.Settings {
-	return types.Settings{MaxVersions: s.MaxVersions, StateLimitBytes: s.StateLimitBytes, SpikeRecovery: s.SpikeRecovery, IndexReads: s.IndexReads, Index: s.Index,
-		ArchiveSnapshotSeconds: s.ArchiveSnapshotSeconds, ArchiveDrillSeconds: s.ArchiveDrillSeconds, Retention: types.Retention(s.Retention)}
+	return types.Settings{
+		MaxVersions:            s.MaxVersions,
+		StateLimitBytes:        s.StateLimitBytes,
+		SpikeRecovery:          s.SpikeRecovery,
+		IndexReads:             s.IndexReads,
+		Index:                  s.Index,
+		ArchiveSnapshotSeconds: s.ArchiveSnapshotSeconds,
+		ArchiveDrillSeconds:    s.ArchiveDrillSeconds,
+		Retention:              types.Retention(s.Retention),
+	}
 }
 
 // exportSnapshot responds with a single-file archive.

@@ -20,8 +20,16 @@ const (
 
 // statusParameters are the query parameters that replace a status. Those for states that this
 // system does not have, such as drsecondarycode, are ignored.
-var statusParameters = map[string]bool{"activecode": true, "standbycode": true, "performancestandbycode": true, "haunhealthycode": true,
-	"sealedcode": true, "uninitcode": true, "drsecondarycode": true, "removedcode": true}
+var statusParameters = map[string]bool{
+	"activecode":             true,
+	"standbycode":            true,
+	"performancestandbycode": true,
+	"haunhealthycode":        true,
+	"sealedcode":             true,
+	"uninitcode":             true,
+	"drsecondarycode":        true,
+	"removedcode":            true,
+}
 
 // getHealth reports the state of this peer to every trusted identity.
 func (h *handlers) getHealth(x *api.Exchange) error {

@@ -28,7 +28,9 @@ func (h *handlers) getPolicy(ctx context.Context, r store.Request, q types.Polic
 	return policyResponse(p), err
 }
 
-func (h *handlers) deletePolicy(ctx context.Context, r store.Request, q types.PolicyNameRequest) (types.ChangeResponse, error) {
+func (h *handlers) deletePolicy(
+	ctx context.Context, r store.Request, q types.PolicyNameRequest,
+) (types.ChangeResponse, error) {
 	return changeResponse(h.Store.DeletePolicy(ctx, r, q.Name))
 }
 
@@ -68,10 +70,19 @@ func encodePolicies(policies []secret.Policy) json.RawMessage {
 }
 
 func policyResponse(p secret.Policy) types.Policy {
-	return types.Policy{Name: p.Name, SPIFFEID: p.SPIFFEID, Path: p.Path, Permissions: p.Permissions.Names(), Created: new(p.CreatedAt), Updated: new(p.UpdatedAt)}
+	return types.Policy{
+		Name:        p.Name,
+		SPIFFEID:    p.SPIFFEID,
+		Path:        p.Path,
+		Permissions: p.Permissions.Names(),
+		Created:     new(p.CreatedAt),
+		Updated:     new(p.UpdatedAt),
+	}
 }
 
-func (h *handlers) checkRights(ctx context.Context, r store.Request, q types.RightsRequest) (types.RightsResponse, error) {
+func (h *handlers) checkRights(
+	ctx context.Context, r store.Request, q types.RightsRequest,
+) (types.RightsResponse, error) {
 	subject := r.Caller
 	if q.SPIFFEID != "" {
 		id, err := spiffeid.FromString(q.SPIFFEID)
@@ -81,7 +92,11 @@ func (h *handlers) checkRights(ctx context.Context, r store.Request, q types.Rig
 		subject = h.Domains.ParseCaller(id.TrustDomain().Name(), id.Path())
 	}
 	rights, err := h.Store.EffectivePermissions(ctx, r, subject, q.Path)
-	response := types.RightsResponse{SPIFFEID: subject.ID, Role: string(subject.Role), Rights: make([]types.Right, len(rights))}
+	response := types.RightsResponse{
+		SPIFFEID: subject.ID,
+		Role:     string(subject.Role),
+		Rights:   make([]types.Right, len(rights)),
+	}
 	for i, right := range rights {
 		response.Rights[i] = types.Right{Permission: right.Permission.String(), GrantedBy: right.GrantedBy}
 	}

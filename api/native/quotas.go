@@ -12,7 +12,9 @@ func (h *handlers) putQuota(ctx context.Context, r store.Request, q types.Quota)
 	return changeResponse(h.Store.PutQuota(ctx, r, quota))
 }
 
-func (h *handlers) deleteQuota(ctx context.Context, r store.Request, q types.PathRequest) (types.ChangeResponse, error) {
+func (h *handlers) deleteQuota(
+	ctx context.Context, r store.Request, q types.PathRequest,
+) (types.ChangeResponse, error) {
 	return changeResponse(h.Store.DeleteQuota(ctx, r, q.Path))
 }
 
@@ -20,7 +22,11 @@ func (h *handlers) listQuotas(ctx context.Context, r store.Request, _ struct{}) 
 	quotas, err := h.Store.ListQuotas(ctx, r)
 	response := types.QuotasResponse{Quotas: make([]types.QuotaStatus, len(quotas))}
 	for i, q := range quotas {
-		response.Quotas[i] = types.QuotaStatus{Quota: types.Quota{Path: q.Prefix, MaxBytes: q.MaxBytes, MaxSecrets: q.MaxSecrets}, Bytes: q.UsedBytes, Secrets: q.UsedSecrets}
+		response.Quotas[i] = types.QuotaStatus{
+			Quota:   types.Quota{Path: q.Prefix, MaxBytes: q.MaxBytes, MaxSecrets: q.MaxSecrets},
+			Bytes:   q.UsedBytes,
+			Secrets: q.UsedSecrets,
+		}
 	}
 	return response, err
 }

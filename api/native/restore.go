@@ -41,7 +41,9 @@ func (h *handlers) restoreArchive(x *api.Exchange) error {
 }
 
 // restoreWithProgress restores the archive in another goroutine, and sends the progress in the meantime.
-func (h *handlers) restoreWithProgress(ctx context.Context, x *api.Exchange, q types.RestoreArchiveRequest) (plan types.RestorePlan, err error) {
+func (h *handlers) restoreWithProgress(
+	ctx context.Context, x *api.Exchange, q types.RestoreArchiveRequest,
+) (plan types.RestorePlan, err error) {
 	var latest atomic.Pointer[types.RestoreEvent]
 	latest.Store(&types.RestoreEvent{})
 	done := make(chan struct{})

@@ -19,7 +19,13 @@ var (
 
 func (h *handlers) getSecret(ctx context.Context, r store.Request, q types.GetRequest) (types.SecretResponse, error) {
 	v, err := h.Store.GetSecret(ctx, r, q.Path, q.Version)
-	return types.SecretResponse{Values: v.JSON, Binary: v.Binary, Version: v.Version, Created: v.Created, Index: v.Index}, err
+	return types.SecretResponse{
+		Values:  v.JSON,
+		Binary:  v.Binary,
+		Version: v.Version,
+		Created: v.Created,
+		Index:   v.Index,
+	}, err
 }
 
 func (h *handlers) putSecret(ctx context.Context, r store.Request, q types.PutRequest) (types.ChangeResponse, error) {
@@ -32,13 +38,19 @@ func (h *handlers) putSecret(ctx context.Context, r store.Request, q types.PutRe
 	return changeResponse(h.Store.PutSecret(ctx, r, q.Path, q.Values, q.ExpectedVersion))
 }
 
-func (h *handlers) purgeSecret(ctx context.Context, r store.Request, q types.PathRequest) (types.ChangeResponse, error) {
+func (h *handlers) purgeSecret(
+	ctx context.Context, r store.Request, q types.PathRequest,
+) (types.ChangeResponse, error) {
 	return changeResponse(h.Store.PurgeSecret(ctx, r, q.Path))
 }
 
 // versionsHandler returns the handler of delete, undelete or destroy.
-func versionsHandler(change func(context.Context, store.Request, string, []secret.Version) (store.WriteResult, error)) api.Handler {
-	return jsonHandler(func(ctx context.Context, r store.Request, q types.VersionsRequest) (types.ChangeResponse, error) {
+func versionsHandler(
+	change func(context.Context, store.Request, string, []secret.Version) (store.WriteResult, error),
+) api.Handler {
+	return jsonHandler(func(
+		ctx context.Context, r store.Request, q types.VersionsRequest,
+	) (types.ChangeResponse, error) {
 		if q.Versions != nil && len(q.Versions) == 0 {
 			return types.ChangeResponse{}, errNoVersions
 		}
@@ -50,14 +62,31 @@ func changeResponse(c store.WriteResult, err error) (types.ChangeResponse, error
 	return types.ChangeResponse{Version: c.Version, Versions: c.Versions, Index: c.Index}, err
 }
 
-func (h *handlers) getMetadata(ctx context.Context, r store.Request, q types.PathRequest) (types.MetadataResponse, error) {
+func (h *handlers) getMetadata(
+	ctx context.Context, r store.Request, q types.PathRequest,
+) (types.MetadataResponse, error) {
 	m, err := h.Store.GetMetadata(ctx, r, q.Path, 0)
-	response := types.MetadataResponse{CurrentVersion: m.Current, OldestVersion: m.Oldest, Created: m.Created, Updated: m.Updated,
-		MaxVersions: m.MaxVersions, CASRequired: m.CASRequired, DeleteAfterSeconds: uint64(m.DeleteAfter / time.Second), Custom: m.Custom,
-		Versions: make([]types.VersionInfo, len(m.Versions)), Index: m.Index}
+	response := types.MetadataResponse{
+		CurrentVersion:     m.Current,
+		OldestVersion:      m.Oldest,
+		Created:            m.Created,
+		Updated:            m.Updated,
+		MaxVersions:        m.MaxVersions,
+		CASRequired:        m.CASRequired,
+		DeleteAfterSeconds: uint64(m.DeleteAfter / time.Second),
+		Custom:             m.Custom,
+		Versions:           make([]types.VersionInfo, len(m.Versions)),
+		Index:              m.Index,
+	}
 	for i := range m.Versions {
 		v := &m.Versions[i]
-		response.Versions[i] = types.VersionInfo{Version: v.Version, Created: v.Created, Deleted: nilIfZero(&v.Deleted), Expires: nilIfZero(&v.Expires), Destroyed: v.Destroyed}
+		response.Versions[i] = types.VersionInfo{
+			Version:   v.Version,
+			Created:   v.Created,
+			Deleted:   nilIfZero(&v.Deleted),
+			Expires:   nilIfZero(&v.Expires),
+			Destroyed: v.Destroyed,
+		}
 	}
 	return response, err
 }
@@ -69,7 +98,9 @@ func nilIfZero(t *time.Time) *time.Time {
 	return t
 }
 
-func (h *handlers) putMetadata(ctx context.Context, r store.Request, q types.MetadataRequest) (types.ChangeResponse, error) {
+func (h *handlers) putMetadata(
+	ctx context.Context, r store.Request, q types.MetadataRequest,
+) (types.ChangeResponse, error) {
 	change := store.MetadataChange{MaxVersions: q.MaxVersions, CASRequired: q.CASRequired, Custom: q.Custom}
 	if q.DeleteAfterSeconds != nil {
 		// One second too many is enough for the store to reject it, and cannot overflow.
@@ -78,7 +109,9 @@ func (h *handlers) putMetadata(ctx context.Context, r store.Request, q types.Met
 	return changeResponse(h.Store.PutMetadata(ctx, r, q.Path, change))
 }
 
-func (h *handlers) transact(ctx context.Context, r store.Request, q types.TransactRequest) (types.TransactResponse, error) {
+func (h *handlers) transact(
+	ctx context.Context, r store.Request, q types.TransactRequest,
+) (types.TransactResponse, error) {
 	ops, err := parseOperations(q.Operations)
 	if err != nil {
 		return types.TransactResponse{}, err
@@ -87,9 +120,17 @@ func (h *handlers) transact(ctx context.Context, r store.Request, q types.Transa
 	if err != nil {
 		return types.TransactResponse{}, err
 	}
-	response := types.TransactResponse{Index: result.Index, Operations: make([]types.OperationResult, len(result.Operations))}
+	response := types.TransactResponse{
+		Index:      result.Index,
+		Operations: make([]types.OperationResult, len(result.Operations)),
+	}
 	for i, o := range result.Operations {
-		response.Operations[i] = types.OperationResult{Op: q.Operations[i].Op, Path: q.Operations[i].Path, Version: o.Version, Versions: o.Versions}
+		response.Operations[i] = types.OperationResult{
+			Op:       q.Operations[i].Op,
+			Path:     q.Operations[i].Path,
+			Version:  o.Version,
+			Versions: o.Versions,
+		}
 	}
 	return response, nil
 }
@@ -107,7 +148,13 @@ func parseOperations(list []types.Operation) ([]store.Op, error) {
 		if err := o.Values.SetBinary(o.Binary); err != nil {
 			return nil, store.WithOpIndex(i+1, err)
 		}
-		ops[i] = store.Op{Kind: store.OpKind(o.Op), Path: o.Path, Values: o.Values, Versions: o.Versions, ExpectedVersion: o.ExpectedVersion}
+		ops[i] = store.Op{
+			Kind:            store.OpKind(o.Op),
+			Path:            o.Path,
+			Values:          o.Values,
+			Versions:        o.Versions,
+			ExpectedVersion: o.ExpectedVersion,
+		}
 	}
 	return ops, nil
 }
@@ -141,11 +188,26 @@ func (h *handlers) watchSecrets(x *api.Exchange) error {
 	if err := x.CheckNotDraining(); err != nil {
 		return err
 	}
-	batch, err := h.Store.Watch(ctx, x.Request, store.WatchQuery{Path: q.Path, Prefix: q.Prefix, After: q.After, Incarnation: q.Incarnation,
-		Wait: time.Duration(q.WaitSeconds) * time.Second})
-	response := types.WatchResponse{Events: make([]types.Event, len(batch.Events)), Index: batch.Index, Incarnation: batch.Incarnation}
+	batch, err := h.Store.Watch(ctx, x.Request, store.WatchQuery{
+		Path:        q.Path,
+		Prefix:      q.Prefix,
+		After:       q.After,
+		Incarnation: q.Incarnation,
+		Wait:        time.Duration(q.WaitSeconds) * time.Second,
+	})
+	response := types.WatchResponse{
+		Events:      make([]types.Event, len(batch.Events)),
+		Index:       batch.Index,
+		Incarnation: batch.Incarnation,
+	}
 	for i, e := range batch.Events {
-		response.Events[i] = types.Event{Index: e.Index, Time: e.Time, Kind: string(e.Kind), Path: string(e.Path), Versions: e.Versions}
+		response.Events[i] = types.Event{
+			Index:    e.Index,
+			Time:     e.Time,
+			Kind:     string(e.Kind),
+			Path:     string(e.Path),
+			Versions: e.Versions,
+		}
 	}
 	return respond(x, response, err)
 }

@@ -49,9 +49,11 @@ func TestValuesComeBack(t *testing.T) {
 		values string // keys sorted, as they come back
 		status int
 	}{
-		"keys that normalization makes one":  {`{"` + "e\u0301" + `":1,"` + "\u00e9" + `":2}`, http.StatusOK},
-		"a file's name":                      {`{".dockerconfigjson":"{}","tls.crt":"-----"}`, http.StatusOK},
-		"numbers beyond 2^53":                {`{"big":9007199254740993,"exact":0.10,"huge":1e400,"negative":-0}`, http.StatusOK},
+		"keys that normalization makes one": {`{"` + "e\u0301" + `":1,"` + "\u00e9" + `":2}`, http.StatusOK},
+		"a file's name":                     {`{".dockerconfigjson":"{}","tls.crt":"-----"}`, http.StatusOK},
+		"numbers beyond 2^53": {
+			`{"big":9007199254740993,"exact":0.10,"huge":1e400,"negative":-0}`, http.StatusOK,
+		},
 		"members of objects stay in order":   {`{"k":{"b":null,"a":"\u003c<","A":[],"":{}}}`, http.StatusOK},
 		"a control character in a value":     {`{"k":"\u0000\u001b[2J"}`, http.StatusOK},
 		"a control character in a key":       {`{"k\u0007":1}`, http.StatusBadRequest},
@@ -68,7 +70,9 @@ func TestValuesComeBack(t *testing.T) {
 		"as many keys as a secret can have":  {many(1024), http.StatusOK},
 		"more keys than a secret can have":   {many(1025), http.StatusBadRequest},
 		"as many bytes as a secret can have": {`{"k":"` + strings.Repeat("x", 1<<20) + `"}`, http.StatusOK},
-		"more bytes than a secret can have":  {`{"k":"` + strings.Repeat("x", 1<<20+512) + `"}`, http.StatusRequestEntityTooLarge},
+		"more bytes than a secret can have": {
+			`{"k":"` + strings.Repeat("x", 1<<20+512) + `"}`, http.StatusRequestEntityTooLarge,
+		},
 	} {
 		path := `{"path":"` + name + `"`
 		status, answer := ask(types.RouteSecretPut, path+`,"values":`+x.values+`}`)
@@ -83,7 +87,8 @@ func TestValuesComeBack(t *testing.T) {
 			}
 			continue
 		}
-		if _, answer = ask(types.RouteSecretGet, path+`}`); !bytes.HasPrefix(answer, []byte(`{"values":`+x.values+`,"version":1,`)) {
+		if _, answer = ask(types.RouteSecretGet, path+`}`); !bytes.HasPrefix(answer,
+			[]byte(`{"values":`+x.values+`,"version":1,`)) {
 			t.Errorf("%s: %.200s came back as %.200s", name, x.values, answer)
 		}
 	}

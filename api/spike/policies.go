@@ -73,8 +73,14 @@ func (h *handlers) getPolicy(ctx context.Context, r store.Request, q policyIDReq
 	if err != nil {
 		return policyResponse{}, err
 	}
-	return policyResponse{Name: p.Name, SPIFFEID: policy.FormatSpikePattern(p.SPIFFEID), Path: policy.FormatSpikePattern(p.Path),
-		Permissions: p.Permissions.Names(), Created: p.CreatedAt, Updated: p.UpdatedAt}, nil
+	return policyResponse{
+		Name:        p.Name,
+		SPIFFEID:    policy.FormatSpikePattern(p.SPIFFEID),
+		Path:        policy.FormatSpikePattern(p.Path),
+		Permissions: p.Permissions.Names(),
+		Created:     p.CreatedAt,
+		Updated:     p.UpdatedAt,
+	}, nil
 }
 
 func (h *handlers) deletePolicy(ctx context.Context, r store.Request, q policyIDRequest) (errorBody, error) {
@@ -82,7 +88,9 @@ func (h *handlers) deletePolicy(ctx context.Context, r store.Request, q policyID
 	return errorBody{}, err
 }
 
-func (h *handlers) listPolicies(ctx context.Context, r store.Request, q listPoliciesRequest) (listPoliciesResponse, error) {
+func (h *handlers) listPolicies(
+	ctx context.Context, r store.Request, q listPoliciesRequest,
+) (listPoliciesResponse, error) {
 	policies, err := h.Store.ListPolicies(ctx, r)
 	selected := []policySummary{}
 	for _, p := range policies {

@@ -82,7 +82,9 @@ var nullableFields = []string{"values", "versions", "permissions", "shard", "pla
 
 // jsonHandler returns the handler of an operation whose request and response are JSON objects. After an error, the
 // response has the same fields, with zero values.
-func jsonHandler[Req, Resp any, P responsePointer[Resp]](operation func(context.Context, store.Request, Req) (Resp, error)) api.Handler {
+func jsonHandler[Req, Resp any, P responsePointer[Resp]](
+	operation func(context.Context, store.Request, Req) (Resp, error),
+) api.Handler {
 	return func(x *api.Exchange) error {
 		var request Req
 		var response Resp

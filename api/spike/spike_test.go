@@ -73,13 +73,18 @@ func checkWithoutQuorum(t *testing.T, c *nodetest.Cluster) {
 	c.Stop(1)
 	c.Stop(2)
 	for line, want := range map[string]string{
-		`superuser POST /v1/store/secrets?action=get {"path":"kept"}`:         `503 {"data":null,"err":"state_not_ready"}`,
-		`superuser POST /v1/store/secrets {"path":"kept","values":{}}`:        `503 {"err":"state_not_ready"}`,
-		`other POST /v1/store/secrets?action=get {"path":"kept"}`:             `503 {"data":null,"err":"state_not_ready"}`,
-		`recover POST /v1/operator/recover {}`:                                `503 {"shards":null,"err":"state_not_ready"}`,
-		`restore POST /v1/operator/restore {"id":1,"shard":[${1,*31}1]}`:      `503 {"collected":0,"remaining":0,"restored":false,"err":"state_not_ready"}`,
-		`lite POST /v1/cipher/encrypt ct=application/octet-stream text`:       `503 {"err":"state_not_ready"}`,
-		`bootstrap POST /v1/bootstrap/verify {"nonce":"AA","ciphertext":"A"}`: `400 {"hash":"","err":"api_bad_request"}`,
+		`superuser POST /v1/store/secrets?action=get {"path":"kept"}`: `503 {"data":null,` +
+			`"err":"state_not_ready"}`,
+		`superuser POST /v1/store/secrets {"path":"kept","values":{}}`: `503 {"err":"state_not_ready"}`,
+		`other POST /v1/store/secrets?action=get {"path":"kept"}`: `503 {"data":null,` +
+			`"err":"state_not_ready"}`,
+		`recover POST /v1/operator/recover {}`: `503 {"shards":null,` +
+			`"err":"state_not_ready"}`,
+		`restore POST /v1/operator/restore {"id":1,"shard":[${1,*31}1]}`: `503 {"collected":0,"remaining":0,` +
+			`"restored":false,"err":"state_not_ready"}`,
+		`lite POST /v1/cipher/encrypt ct=application/octet-stream text`: `503 {"err":"state_not_ready"}`,
+		`bootstrap POST /v1/bootstrap/verify {"nonce":"AA","ciphertext":"A"}`: `400 {"hash":"",` +
+			`"err":"api_bad_request"}`,
 	} {
 		t.Run(line, func(t *testing.T) {
 			t.Parallel()
@@ -110,12 +115,21 @@ func wantHealth(t *testing.T, c *nodetest.Cluster, p *transcript.Player, status 
 			if err := json.NewDecoder(response.Body).Decode(&h); err != nil {
 				return err
 			}
-			want := types.Health{Peer: fmt.Sprint("nexus-", i+1), Formed: true, Synced: true, Initialized: status != http.StatusNotImplemented,
-				Sealed: status != http.StatusOK, Leader: h.Leader, LeaderKnown: true, Version: version.Release}
+			want := types.Health{
+				Peer:        fmt.Sprint("nexus-", i+1),
+				Formed:      true,
+				Synced:      true,
+				Initialized: status != http.StatusNotImplemented,
+				Sealed:      status != http.StatusOK,
+				Leader:      h.Leader,
+				LeaderKnown: true,
+				Version:     version.Release,
+			}
 			if status == http.StatusOK && !h.Leader {
 				status = 473
 			}
-			if response.StatusCode != status || h != want || (response.Header.Get("Retry-After") == "1") != (status == http.StatusServiceUnavailable) {
+			if response.StatusCode != status || h != want ||
+				(response.Header.Get("Retry-After") == "1") != (status == http.StatusServiceUnavailable) {
 				return fmt.Errorf("%s %+v", response.Status, h)
 			}
 			return nil
@@ -128,7 +142,8 @@ func TestPlaintextRecoveryIsOffByDefault(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	p := transcript.NewPlayer(t, c, []int{0}, false)
-	if answer, _ := p.Send("recover POST /v1/operator/recover {}"); answer != `401 {"shards":null,"err":"access_unauthorized"}` {
+	if answer, _ := p.Send("recover POST /v1/operator/recover {}"); answer !=
+		`401 {"shards":null,"err":"access_unauthorized"}` {
 		t.Error(answer)
 	}
 }

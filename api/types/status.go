@@ -85,9 +85,10 @@ type PeerStatus struct {
 	Version        string    `json:"version"`
 	FormatLevel    uint32    `json:"level"` // newest format level that it supports
 	DamagedRecords int       `json:"damagedRecords,omitempty"`
-	Alarms         []Alarm   `json:"alarms,omitempty"`   // active alarms
-	ShareSet       string    `json:"shareSet,omitempty"` // id of the set whose root key it uses; missing while it has none
-	Keepers        []string  `json:"keepers,omitempty"`  // configured Keepers, with or without a share
+	Alarms         []Alarm   `json:"alarms,omitempty"` // active alarms
+	// id of the set whose root key it uses; missing while it has none
+	ShareSet string   `json:"shareSet,omitempty"`
+	Keepers  []string `json:"keepers,omitempty"` // configured Keepers, with or without a share
 	// Archive describes the shipping at the peer that ships to the archive. At other peers, it only
 	// says that an archive is configured.
 	Archive *ArchiveStatus `json:"archive,omitempty"`
@@ -95,7 +96,9 @@ type PeerStatus struct {
 
 // Alarm is a lasting problem that an operator should solve. It ends when its cause ends.
 type Alarm struct {
-	Kind   string    `json:"kind"` // snapshot-loop, disk-stalls, memory-not-locked, development-authority, …; of the cluster: keepers-few, recovery-missing, archive-drill-failed
+	// snapshot-loop, disk-stalls, memory-not-locked, development-authority, …; of the cluster: keepers-few,
+	// recovery-missing, archive-drill-failed
+	Kind   string    `json:"kind"`
 	Detail string    `json:"detail"`
 	Since  time.Time `json:"since,omitzero"` // start of the problem; missing if unknown
 }

@@ -118,7 +118,8 @@ func TestMovesAreChecked(t *testing.T) {
 		eventually(t, "an answer of n1, leading", func() bool {
 			makeLeader(c, "n1")
 			err = ask()
-			return !errors.Is(err, cluster.ErrNoLeader) && !errors.Is(err, cluster.ErrNotReady) && !errors.Is(err, cluster.ErrUnknownOutcome)
+			return !errors.Is(err, cluster.ErrNoLeader) && !errors.Is(err, cluster.ErrNotReady) &&
+				!errors.Is(err, cluster.ErrUnknownOutcome)
 		})
 		return err
 	}
@@ -175,7 +176,9 @@ func TestSlowLearnerMoves(t *testing.T) {
 	c.Propose(l, "b")
 	c.WaitInSync()
 	for _, id := range []string{"n1", "n2", "n3"} {
-		eventually(t, id+" knows where n4 is", func() bool { return slices.Contains(c.Nodes[id].Membership().Addresses("n4"), address) })
+		eventually(t, id+" knows where n4 is", func() bool {
+			return slices.Contains(c.Nodes[id].Membership().Addresses("n4"), address)
+		})
 	}
 	if voter, known := memberStatus(l, "n4"); voter || !known {
 		t.Errorf("n4: member %t, voter %t", known, voter)

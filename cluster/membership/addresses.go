@@ -137,13 +137,20 @@ type addressUpdate struct {
 }
 
 func newAddressUpdate() *addressUpdate {
-	return &addressUpdate{retry: backoff.ExponentialBackOff{InitialInterval: 250 * time.Millisecond, MaxInterval: 5 * time.Second, Multiplier: 2}}
+	return &addressUpdate{
+		retry: backoff.ExponentialBackOff{
+			InitialInterval: 250 * time.Millisecond,
+			MaxInterval:     5 * time.Second,
+			Multiplier:      2,
+		},
+	}
 }
 
 // announceAddress tells the other peers this peer's address when the log has another one.
 func (ms *Members) announceAddress(p *addressUpdate) {
 	s, member := findServer(ms.log.Configuration(), ms.cfg.ID)
-	if !member || ms.cfg.Advertise == "" || string(s.Address) == ms.cfg.Advertise || ms.log.LeaderTerm() == 0 && time.Now().Before(p.retryAt) {
+	if !member || ms.cfg.Advertise == "" || string(s.Address) == ms.cfg.Advertise ||
+		ms.log.LeaderTerm() == 0 && time.Now().Before(p.retryAt) {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.RequestTimeout)
@@ -159,13 +166,15 @@ func (ms *Members) announceAddress(p *addressUpdate) {
 	}
 	if why := err.Error(); why != p.lastError && ms.ctx.Err() == nil {
 		p.lastError = why
-		ms.cfg.Logger.Warn("failed to update this peer's address in the cluster configuration; retrying", "has", string(s.Address), "now", ms.cfg.Advertise, "error", err)
+		ms.cfg.Logger.Warn("failed to update this peer's address in the cluster configuration; retrying",
+			"has", string(s.Address), "now", ms.cfg.Advertise, "error", err)
 	}
 }
 
 // knownPeerIDs returns the ids of the other members, and then those of the peers that the settings name.
 func (ms *Members) knownPeerIDs() []string {
-	return ms.otherIDs(slices.Concat(ms.currentView().Servers, ms.withoutFormerMembers(ms.cfg.Join), ms.withoutFormerMembers(ms.cfg.Peers)))
+	return ms.otherIDs(slices.Concat(ms.currentView().Servers, ms.withoutFormerMembers(ms.cfg.Join),
+		ms.withoutFormerMembers(ms.cfg.Peers)))
 }
 
 // otherIDs returns the ids of the servers, each once, without this peer's own.

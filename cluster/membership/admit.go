@@ -82,7 +82,9 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 // RequireMember refuses the calls of peers that are not members. Two calls are open to all peers:
 // Admit, and the inspection step of Form. A peer that forms a cluster may meet a peer that has
 // formed one.
-func (ms *Members) RequireMember(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+func (ms *Members) RequireMember(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+) (any, error) {
 	form, isForm := req.(*peerpb.FormRequest)
 	inspects := isForm && form.GetStep() == peerpb.FormRequest_STEP_INSPECT
 	if info.FullMethod != peerpb.Peer_Admit_FullMethodName && !inspects {

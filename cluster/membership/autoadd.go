@@ -45,7 +45,8 @@ func (ms *Members) autoAddLearner(ctx context.Context, req *peerpb.AdmitRequest)
 		return
 	}
 	if err := ms.cfg.AutoAddPeer(ctx, settingAutoJoin, req.GetId(), req.GetAddress()); err != nil {
-		ms.cfg.Logger.Warn("failed to add a new peer automatically; the peer will retry", "id", req.GetId(), "error", err)
+		ms.cfg.Logger.Warn("failed to add a new peer automatically; the peer will retry",
+			"id", req.GetId(), "error", err)
 	}
 }
 
@@ -61,7 +62,9 @@ func (ms *Members) autoAddPeers(ctx context.Context) (done bool, err error) {
 				continue
 			}
 		}
-		err = errors.Join(err, ms.updateMarker(func(m *peerpb.Marker) { m.Awaited, m.Learning = withoutMember(m.Awaited, p), append(m.Learning, p) }))
+		err = errors.Join(err, ms.updateMarker(func(m *peerpb.Marker) {
+			m.Awaited, m.Learning = withoutMember(m.Awaited, p), append(m.Learning, p)
+		}))
 	}
 	for _, p := range ms.marker.Load().GetLearning() {
 		setting := settingRestoreLatest

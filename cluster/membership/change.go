@@ -23,7 +23,8 @@ func (ms *Members) applyChange(ctx context.Context, op peerpb.ChangeRequest_Op, 
 	}
 	if op == peerpb.ChangeRequest_OP_TRANSFER {
 		err := ms.log.Transfer(ctx, id)
-		if err != nil && !errors.Is(err, mux.ErrUnknownPeer) && !errors.Is(err, mux.ErrTransferTargetNotReady) && !errors.Is(err, mux.ErrNoLeader) && ctx.Err() == nil {
+		if err != nil && !errors.Is(err, mux.ErrUnknownPeer) && !errors.Is(err, mux.ErrTransferTargetNotReady) &&
+			!errors.Is(err, mux.ErrNoLeader) && ctx.Err() == nil {
 			return fmt.Errorf("%w: %w", mux.ErrNotReady, err)
 		}
 		return err
@@ -89,7 +90,9 @@ func (ms *Members) promote(ctx context.Context, now indexedConfiguration, member
 
 // updateMemberAddress records the new address of a member. The leader can do so only for itself, so it lets
 // another voter lead first: see addresses.go.
-func (ms *Members) updateMemberAddress(ctx context.Context, now indexedConfiguration, member raft.Server, address string) error {
+func (ms *Members) updateMemberAddress(
+	ctx context.Context, now indexedConfiguration, member raft.Server, address string,
+) error {
 	id := string(member.ID)
 	done, err := checkAddressChange(now.Configuration, member, address)
 	if err == nil && !done {
@@ -100,14 +103,17 @@ func (ms *Members) updateMemberAddress(ctx context.Context, now indexedConfigura
 	}
 	switch {
 	case id == ms.cfg.ID:
-		ms.cfg.Logger.Info("updating this peer's address in the cluster configuration", "from", member.Address, "to", address)
+		ms.cfg.Logger.Info("updating this peer's address in the cluster configuration",
+			"from", member.Address, "to", address)
 		return ms.log.Change(ctx, raft.AddVoter, newVoter(id, address), now.index)
 	case member.Suffrage == raft.Voter:
-		if self, ok := findServer(now.Configuration, ms.cfg.ID); ok && ms.cfg.Advertise != "" && string(self.Address) != ms.cfg.Advertise {
+		if self, ok := findServer(now.Configuration, ms.cfg.ID); ok && ms.cfg.Advertise != "" &&
+			string(self.Address) != ms.cfg.Advertise {
 			// Otherwise the moved peers could take leadership from each other before they use it.
 			return fmt.Errorf("%w: the leader must update its own address first", mux.ErrNotReady)
 		}
-		ms.cfg.Logger.Info("transferring leadership to a voter so that it can update its address", "id", id, "from", member.Address, "to", address)
+		ms.cfg.Logger.Info("transferring leadership to a voter so that it can update its address",
+			"id", id, "from", member.Address, "to", address)
 		if err := ms.log.Transfer(ctx, id); err != nil {
 			return fmt.Errorf("%w: %w", mux.ErrNotReady, err)
 		}
@@ -116,7 +122,9 @@ func (ms *Members) updateMemberAddress(ctx context.Context, now indexedConfigura
 }
 
 // removeOrDemote removes a member from the configuration, or takes only its vote.
-func (ms *Members) removeOrDemote(ctx context.Context, now indexedConfiguration, member raft.Server, how raft.ConfigurationChangeCommand) error {
+func (ms *Members) removeOrDemote(
+	ctx context.Context, now indexedConfiguration, member raft.Server, how raft.ConfigurationChangeCommand,
+) error {
 	id, voter := string(member.ID), member.Suffrage == raft.Voter
 	if !voter && how == raft.DemoteVoter {
 		return nil
@@ -155,7 +163,8 @@ func checkAdd(c raft.Configuration, id, address string) (done bool, err error) {
 		case string(s.ID) == id && same && s.Suffrage != raft.Voter:
 			return true, nil
 		case string(s.ID) == id:
-			return false, fmt.Errorf("%w: %s at %s; if it lost its data or moved, remove it first", ErrMemberExists, id, s.Address)
+			return false, fmt.Errorf("%w: %s at %s; if it lost its data or moved, remove it first",
+				ErrMemberExists, id, s.Address)
 		case same:
 			return false, fmt.Errorf("%w: the member %s has the address %s", ErrMemberExists, s.ID, address)
 		}
@@ -180,14 +189,19 @@ func (ms *Members) checkNewPeerData(ctx context.Context, id, address string) err
 		string(held.GetClusterId()) == string(own.GetClusterId()) && held.GetIncarnation() == own.GetIncarnation() {
 		return nil
 	}
-	return fmt.Errorf("%w: %s holds data of cluster %x, incarnation %d; this cluster is %x, incarnation %d. Compare the secrets of both first. "+
-		"If those of %s are not needed: stop it, move raft/ out of its data directory, leave audit/ there, start it with --join, and add it again",
-		mux.ErrForeignData, id, held.GetClusterId(), held.GetIncarnation(), own.GetClusterId(), own.GetIncarnation(), id)
+	return fmt.Errorf("%w: %s holds data of cluster %x, incarnation %d; this cluster is %x, incarnation %d. "+
+		"Compare the secrets of both first. "+
+		"If those of %s are not needed: stop it, move raft/ out of its data directory, leave audit/ there, start it "+
+		"with --join, and add it again",
+		mux.ErrForeignData, id, held.GetClusterId(), held.GetIncarnation(), own.GetClusterId(), own.GetIncarnation(),
+		id)
 }
 
 // checkQuorumWithout returns nil when a majority of the voters other than id is alive.
 func (ms *Members) checkQuorumWithout(ctx context.Context, conf raft.Configuration, id string) error {
-	left := slices.DeleteFunc(slices.Clone(conf.Servers), func(s raft.Server) bool { return s.Suffrage != raft.Voter || string(s.ID) == id })
+	left := slices.DeleteFunc(slices.Clone(conf.Servers), func(s raft.Server) bool {
+		return s.Suffrage != raft.Voter || string(s.ID) == id
+	})
 	answering := ms.log.ReachableMembers(ctx, left)
 	risk := &QuorumError{ID: id, Voters: len(left), Need: len(left)/2 + 1}
 	for _, s := range left {

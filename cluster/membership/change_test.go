@@ -61,7 +61,9 @@ func TestJoinPromoteRemove(t *testing.T) {
 	address := c.NewAddress("n4")
 	c.Start("n4")
 	n4 := c.Nodes["n4"]
-	eventually(t, "the joiner says that it waits", func() bool { return errors.Is(n4.Status().Problem, cluster.ErrNotAdmitted) })
+	eventually(t, "the joiner says that it waits", func() bool {
+		return errors.Is(n4.Status().Problem, cluster.ErrNotAdmitted)
+	})
 	if s := n4.Status(); s.State != cluster.StateForming || s.Formed {
 		t.Errorf("before it was added: %+v", s)
 	}
@@ -113,20 +115,25 @@ func TestJoinPromoteRemove(t *testing.T) {
 		s := n4.Status()
 		return s.State == cluster.StateRemoved && errors.Is(s.Problem, cluster.ErrRemoved)
 	})
-	if _, err := n4.WaitRead(clustertest.Context(t)); !errors.Is(err, cluster.ErrRemoved) || !errors.Is(err, cluster.ErrNotReady) {
+	if _, err := n4.WaitRead(clustertest.Context(t)); !errors.Is(err, cluster.ErrRemoved) ||
+		!errors.Is(err, cluster.ErrNotReady) {
 		t.Errorf("a removed peer reads: %v", err)
 	}
 	if _, err := n4.Propose(clustertest.Context(t), []byte("x")); !errors.Is(err, cluster.ErrRemoved) {
 		t.Errorf("a removed peer writes: %v", err)
 	}
-	if _, err := n4.Call(clustertest.Context(t), "n1", "test", nil); err == nil || errors.Is(err, cluster.ErrNoHandler) {
+	if _, err := n4.Call(clustertest.Context(t), "n1", "test", nil); err == nil ||
+		errors.Is(err, cluster.ErrNoHandler) {
 		t.Errorf("a removed peer calls: %v", err)
 	}
 	c.Propose(f, "without it")
 	// Its data is still valid. Added again, it continues from there.
 	must(t, f.AddLearner(clustertest.Context(t), "n4", address))
 	c.WaitInSync()
-	eventually(t, "it is a member again", func() bool { s := n4.Status(); return s.State == cluster.StateFollower && s.Problem == nil })
+	eventually(t, "it is a member again", func() bool {
+		s := n4.Status()
+		return s.State == cluster.StateFollower && s.Problem == nil
+	})
 }
 
 // makeLeader makes the peer id the leader.
@@ -196,7 +203,8 @@ func TestSlowRemovalBelowAQuorumIsRefused(t *testing.T) {
 	} {
 		var risk *cluster.QuorumError
 		err := refused(clustertest.Context(t), "n2")
-		if !errors.As(err, &risk) || !errors.Is(err, cluster.ErrQuorumAtRisk) || risk.Need != 2 || len(risk.Unreachable) != 1 || risk.Unreachable[0] != "n3" {
+		if !errors.As(err, &risk) || !errors.Is(err, cluster.ErrQuorumAtRisk) || risk.Need != 2 ||
+			len(risk.Unreachable) != 1 || risk.Unreachable[0] != "n3" {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -218,7 +226,9 @@ func TestSlowRemovalBelowAQuorumIsRefused(t *testing.T) {
 	c.Propose(c.Nodes["n2"], "c")
 	// A peer that was down when it was removed finds out later.
 	c.Start("n3")
-	eventually(t, "n3 learns that it was removed", func() bool { return errors.Is(c.Nodes["n3"].Status().Problem, cluster.ErrRemoved) })
+	eventually(t, "n3 learns that it was removed", func() bool {
+		return errors.Is(c.Nodes["n3"].Status().Problem, cluster.ErrRemoved)
+	})
 }
 
 func TestLearnerThatLagsIsNotPromoted(t *testing.T) {
@@ -232,7 +242,8 @@ func TestLearnerThatLagsIsNotPromoted(t *testing.T) {
 	must(t, l.AddLearner(clustertest.Context(t), "n4", c.NewAddress("n4")))
 	// The learner has not started yet.
 	var behind *cluster.NotCaughtUpError
-	if err := l.Promote(clustertest.Context(t), "n4"); !errors.As(err, &behind) || behind.Commit < 10 || behind.MaxLag == 0 {
+	if err := l.Promote(clustertest.Context(t), "n4"); !errors.As(err, &behind) || behind.Commit < 10 ||
+		behind.MaxLag == 0 {
 		t.Errorf("promote a learner that is not there: %v", err)
 	}
 	c.Configure = func(id string, cfg *cluster.Config) {
@@ -267,13 +278,17 @@ func TestWipedVoterRejoinsAsLearner(t *testing.T) {
 			must(t, os.RemoveAll(filepath.Join(c.Dir, id)))
 			c.Start(id) // with the configuration for forming
 			n := c.Nodes[id]
-			eventually(t, "the wiped voter says so", func() bool { return errors.Is(n.Status().Problem, cluster.ErrVoterWiped) })
+			eventually(t, "the wiped voter says so", func() bool {
+				return errors.Is(n.Status().Problem, cluster.ErrVoterWiped)
+			})
 			err := c.Nodes["n2"].AddLearner(clustertest.Context(t), id, c.Address(id))
 			if !errors.Is(err, cluster.ErrMemberExists) {
 				t.Errorf("added while it is a voter: %v", err)
 			}
 			must(t, c.Nodes["n2"].Remove(clustertest.Context(t), id))
-			eventually(t, "it waits to be added", func() bool { return errors.Is(n.Status().Problem, cluster.ErrNotAdmitted) })
+			eventually(t, "it waits to be added", func() bool {
+				return errors.Is(n.Status().Problem, cluster.ErrNotAdmitted)
+			})
 			if n.Status().Formed {
 				t.Error("it took part before it was added")
 			}
@@ -327,7 +342,9 @@ func TestSlowPeersJoinByThemselves(t *testing.T) {
 	votes("n5")
 	c.NewAddress("x1")
 	c.Start("x1")
-	eventually(t, "another peer waits", func() bool { return errors.Is(c.Nodes["x1"].Status().Problem, cluster.ErrNotAdmitted) })
+	eventually(t, "another peer waits", func() bool {
+		return errors.Is(c.Nodes["x1"].Status().Problem, cluster.ErrNotAdmitted)
+	})
 	c.Stop("x1")
 
 	for _, id := range []string{"n1", "n5"} { // one has the settings of a founder
@@ -335,7 +352,9 @@ func TestSlowPeersJoinByThemselves(t *testing.T) {
 		c.Stop(id)
 		must(t, os.RemoveAll(filepath.Join(c.Dir, id)))
 		c.Start(id)
-		eventually(t, "the wiped voter says so", func() bool { return errors.Is(c.Nodes[id].Status().Problem, cluster.ErrVoterWiped) })
+		eventually(t, "the wiped voter says so", func() bool {
+			return errors.Is(c.Nodes[id].Status().Problem, cluster.ErrVoterWiped)
+		})
 		change("remove "+id, func() error { return c.Nodes["n2"].Remove(clustertest.Context(t), id) })
 		votes(id)
 	}
@@ -514,7 +533,11 @@ func TestSlowIneligiblePeersCannotJoin(t *testing.T) {
 	must(t, os.Rename(filepath.Join(other.Dir, "foreign"), filepath.Join(c.Dir, "foreign")))
 
 	c.Start("old", "liar", "foreign")
-	for id, want := range map[string]error{"old": cluster.ErrFormatLevelTooNew, "liar": cluster.ErrWrongPeer, "foreign": cluster.ErrForeignData} {
+	for id, want := range map[string]error{
+		"old":     cluster.ErrFormatLevelTooNew,
+		"liar":    cluster.ErrWrongPeer,
+		"foreign": cluster.ErrForeignData,
+	} {
 		n := c.Nodes[id]
 		eventually(t, id+" says why", func() bool { return errors.Is(n.Status().Problem, want) })
 		if c.Journals[id].Has("a") {

@@ -40,7 +40,8 @@ func (ms *Members) runMembershipCheck() {
 		}
 		ms.mux.CloseNonMemberConns()
 		if ms.log.LeaderID() != "" {
-			ms.stableTicks.Store(min(ms.stableTicks.Load()+1, 2*int64(ms.cfg.StableAfter/ms.membershipCheckInterval())+2))
+			ms.stableTicks.Store(min(ms.stableTicks.Load()+1,
+				2*int64(ms.cfg.StableAfter/ms.membershipCheckInterval())+2))
 			if _, member := findServer(ms.log.Configuration(), ms.cfg.ID); member && stranger {
 				ms.setProblem(nil)
 				stranger = false
@@ -68,7 +69,8 @@ func (ms *Members) runMembershipCheck() {
 			}
 			stranger = true
 			ms.setProblem(ErrRemoved)
-		case peerpb.AdmitResponse_VERDICT_FOREIGN, peerpb.AdmitResponse_VERDICT_WRONG_ID, peerpb.AdmitResponse_VERDICT_LEVEL:
+		case peerpb.AdmitResponse_VERDICT_FOREIGN, peerpb.AdmitResponse_VERDICT_WRONG_ID,
+			peerpb.AdmitResponse_VERDICT_LEVEL:
 			stranger = true
 			ms.setProblem(ms.rejectionError(s, at))
 		}

@@ -64,7 +64,9 @@ type lastContact struct {
 
 // update records the members that are alive at now. Among the members that may be removed, it returns
 // the one that has been silent longest. A member that must stay does not protect the others.
-func (s *lastContact) update(conf raft.Configuration, self string, term uint64, alive map[string]bool, now time.Time) (id string, silent time.Duration) {
+func (s *lastContact) update(
+	conf raft.Configuration, self string, term uint64, alive map[string]bool, now time.Time,
+) (id string, silent time.Duration) {
 	anew := s.term != term || now.Sub(s.updatedAt) > s.maxGap
 	last := make(map[raft.ServerID]time.Time)
 	for _, m := range conf.Servers {

@@ -70,10 +70,13 @@ func isColdStartPending(m *peerpb.Marker) bool {
 func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	switch {
 	case !ms.cfg.ColdStart:
-		return fmt.Errorf("%w: this peer began to restore incarnation %d of cluster %x; start all peers with --restore-latest to continue, or abandon the restore: start this peer with another, empty --data-dir",
+		return fmt.Errorf("%w: this peer began to restore incarnation %d of cluster %x; "+
+			"start all peers with --restore-latest to continue, or abandon the restore: "+
+			"start this peer with another, empty --data-dir",
 			ErrColdStart, m.GetIncarnation(), m.GetClusterId())
 	case m != nil && !isSamePeerList(m.GetPeers(), ms.initialPeers()):
-		return fmt.Errorf("%w: the restore began with the peers %s, but the configured peers are %s", ErrPeerListMismatch, formatPeers(m.GetPeers()), formatPeers(ms.initialPeers()))
+		return fmt.Errorf("%w: the restore began with the peers %s, but the configured peers are %s",
+			ErrPeerListMismatch, formatPeers(m.GetPeers()), formatPeers(ms.initialPeers()))
 	}
 	if err := ms.checkAllPeersEmpty(ctx); err != nil {
 		return err
@@ -88,7 +91,13 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 		return err
 	}
 	if m == nil {
-		m = &peerpb.Marker{ClusterId: state.ClusterID[:], Incarnation: state.Incarnation, Self: ms.cfg.ID, Peers: ms.initialPeers(), Attempt: make([]byte, 32)}
+		m = &peerpb.Marker{
+			ClusterId:   state.ClusterID[:],
+			Incarnation: state.Incarnation,
+			Self:        ms.cfg.ID,
+			Peers:       ms.initialPeers(),
+			Attempt:     make([]byte, 32),
+		}
 		if _, err := rand.Read(m.Attempt); err != nil {
 			return err
 		}
@@ -122,7 +131,8 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 		return err
 	}
 	failpoint.Hit(failpoint.ClusterColdSeeded)
-	ms.cfg.Logger.Warn("starting the cluster from the state in the archive", "cluster", fmt.Sprintf("%x", m.GetClusterId()), "incarnation", m.GetIncarnation(), "index", state.StateIndex)
+	ms.cfg.Logger.Warn("starting the cluster from the state in the archive",
+		"cluster", fmt.Sprintf("%x", m.GetClusterId()), "incarnation", m.GetIncarnation(), "index", state.StateIndex)
 	return ms.startRaft()
 }
 
@@ -140,21 +150,32 @@ func attemptFromMarker(m *peerpb.Marker) ColdStartAttempt {
 // configuration.
 func (ms *Members) checkAllPeersEmpty(ctx context.Context) error {
 	var data, other error
-	err := ms.sendFormToAll(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT, ColdStart: true}, func(id string, r *peerpb.FormResponse) error {
-		switch {
-		case r.GetPhase() >= peerpb.Phase_PHASE_READY && data == nil:
-			data = &remoteError{ErrVoterWiped, fmt.Sprintf("%v: peer %s has the data of cluster %x, incarnation %d, and while any peer has data nothing is restored from the archive. If a majority still has its data, re-add the peers that lost theirs: "+
-				"'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'; only if that majority is permanently lost, 'spikectl cluster recover' on the peer with the newest data. That data may be newer than the archive: keep it",
-				ErrColdStart, id, r.GetClusterId(), r.GetIncarnation())}
-		case r.GetPhase() == peerpb.Phase_PHASE_PREPARED && other == nil:
-			other = fmt.Errorf("%w: peer %s has begun to form cluster %x, and has no data yet; if that is not wanted, start it with another, empty --data-dir", mux.ErrForeignData, id, r.GetClusterId())
-		case !isSamePeerList(r.GetPeers(), ms.initialPeers()) && other == nil:
-			other = ms.peerListMismatchError(id, r)
-		case !r.GetColdStart() && other == nil:
-			other = fmt.Errorf("%w; peer %s was started without it", ErrRestoreFlagMismatch, id)
-		}
-		return nil
-	})
+	err := ms.sendFormToAll(ctx,
+		&peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT, ColdStart: true},
+		func(id string, r *peerpb.FormResponse) error {
+			switch {
+			case r.GetPhase() >= peerpb.Phase_PHASE_READY && data == nil:
+				data = &remoteError{
+					ErrVoterWiped,
+					fmt.Sprintf("%v: peer %s has the data of cluster %x, incarnation %d, and while any peer has data "+
+						"nothing is restored from the archive. If a majority still has its data, re-add the peers "+
+						"that lost theirs: "+
+						"'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'; "+
+						"only if that majority is permanently lost, 'spikectl cluster recover' on the peer with the "+
+						"newest data. That data may be newer than the archive: keep it",
+						ErrColdStart, id, r.GetClusterId(), r.GetIncarnation()),
+				}
+			case r.GetPhase() == peerpb.Phase_PHASE_PREPARED && other == nil:
+				other = fmt.Errorf("%w: peer %s has begun to form cluster %x, and has no data yet; "+
+					"if that is not wanted, start it with another, empty --data-dir", mux.ErrForeignData, id,
+					r.GetClusterId())
+			case !isSamePeerList(r.GetPeers(), ms.initialPeers()) && other == nil:
+				other = ms.peerListMismatchError(id, r)
+			case !r.GetColdStart() && other == nil:
+				other = fmt.Errorf("%w; peer %s was started without it", ErrRestoreFlagMismatch, id)
+			}
+			return nil
+		})
 	switch {
 	case data != nil:
 		return data

@@ -56,7 +56,14 @@ func (o fakeRestoreSource) Read(_ context.Context, begun *cluster.ColdStartAttem
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.reads++
-	s := cluster.SeedOptions{ClusterID: o.id, Incarnation: o.next, Index: 1 << 20, Term: 6, StateIndex: 50, StateTerm: 5}
+	s := cluster.SeedOptions{
+		ClusterID:   o.id,
+		Incarnation: o.next,
+		Index:       1 << 20,
+		Term:        6,
+		StateIndex:  50,
+		StateTerm:   5,
+	}
 	if begun != nil {
 		s.Incarnation = begun.Incarnation
 	}
@@ -105,7 +112,9 @@ func takeIn(n *cluster.Node, ctx context.Context, id, address string) error {
 }
 
 // configureColdStart configures the peers to begin with the state in v.
-func configureColdStart(c *clustertest.Cluster, v *fakeArchive, more func(id string, cfg *cluster.Config, o *fakeRestoreSource)) {
+func configureColdStart(
+	c *clustertest.Cluster, v *fakeArchive, more func(id string, cfg *cluster.Config, o *fakeRestoreSource),
+) {
 	c.Configure = func(id string, cfg *cluster.Config) {
 		o := fakeRestoreSource{fakeArchive: v, node: func() *cluster.Node { return c.StartedNode(id) }}
 		cfg.ColdStart = true
@@ -135,7 +144,8 @@ func waitForAllVoters(c *clustertest.Cluster, v *fakeArchive) {
 	})
 	c.Leader()
 	c.Propose(c.Nodes[c.Peers[1].ID], "after")
-	if got, want := strings.Join(c.WaitInSync(), " "), strings.Join(append(append([]string(nil), v.entries...), "after"), " "); got != want {
+	if got, want := strings.Join(c.WaitInSync(),
+		" "), strings.Join(append(append([]string(nil), v.entries...), "after"), " "); got != want {
 		c.T.Errorf("%s, not %s", got, want)
 	}
 	for id, n := range c.Nodes {
@@ -143,7 +153,8 @@ func waitForAllVoters(c *clustertest.Cluster, v *fakeArchive) {
 			c.T.Errorf("%s is of %x, incarnation %d", id, got, inc)
 		}
 		if s := n.Status(); s.LastTerm <= 6 || s.LastIndex <= 1<<20 {
-			c.T.Errorf("%s goes on at entry %d of term %d, which the cluster before may have had", id, s.LastIndex, s.LastTerm)
+			c.T.Errorf("%s goes on at entry %d of term %d, which the cluster before may have had",
+				id, s.LastIndex, s.LastTerm)
 		}
 	}
 	eventually(c.T, "no peer is awaited any more", func() bool { return !hasPendingAutoAdds(c, c.Peers[0].ID) })
@@ -186,10 +197,12 @@ func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 				return errCrash
 			}
 		},
-		"claimed": func(reached func(), cfg *cluster.Config, o *fakeRestoreSource) { // the claim fails for the peer, but was stored
+		// the claim fails for the peer, but was stored
+		"claimed": func(reached func(), cfg *cluster.Config, o *fakeRestoreSource) {
 			o.fakeArchive.claimed = func(cluster.ColdStartAttempt) error { reached(); return errCrash }
 		},
-		"refused": func(reached func(), cfg *cluster.Config, o *fakeRestoreSource) { // the claim fails, and was not stored
+		// the claim fails, and was not stored
+		"refused": func(reached func(), cfg *cluster.Config, o *fakeRestoreSource) {
 			o.fakeArchive.refuse = errCrash
 			time.AfterFunc(time.Millisecond, reached)
 		},
@@ -264,14 +277,18 @@ func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 func TestSlowColdStartDiscardsPartialSeed(t *testing.T) {
 	t.Parallel()
 	c, v := clustertest.New(t, "n1", "n2"), newFakeArchive("a")
-	configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeRestoreSource) { o.fakeArchive.refuse = errors.New("not now") })
+	configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeRestoreSource) {
+		o.fakeArchive.refuse = errors.New("not now")
+	})
 	c.StartAll()
 	eventually(t, "the attempt is durable", func() bool { return len(readMarker(c, "n1").GetAttempt()) > 0 })
 	c.Stop("n1")
-	data, err := storage.Open(context.Background(), filepath.Join(c.Dir, "n1"), storage.Options{Logger: hclog.NewNullLogger()})
+	data, err := storage.Open(context.Background(), filepath.Join(c.Dir, "n1"),
+		storage.Options{Logger: hclog.NewNullLogger()})
 	must(t, err)
 	_, trans := raft.NewInmemTransport("")
-	sink, err := data.Snapshots.Create(raft.SnapshotVersionMax, 1<<30, 90, raft.Configuration{Servers: []raft.Server{{ID: "n1", Address: "n1:1"}}}, 1<<30, trans)
+	sink, err := data.Snapshots.Create(raft.SnapshotVersionMax, 1<<30, 90,
+		raft.Configuration{Servers: []raft.Server{{ID: "n1", Address: "n1:1"}}}, 1<<30, trans)
 	must(t, err)
 	must(t, raftfsm.WriteSnapshot(sink, journal.Snapshot{Entries: [][]byte{[]byte("half")}, Index: 60}, 60, 9))
 	must(t, data.Log.Stable.SetTerm(90))
@@ -351,7 +368,8 @@ func TestSlowColdStartRejectsUnsafeConditions(t *testing.T) {
 		c, v := clustertest.New(t, "n1", "n2", "n3"), newFakeArchive("a")
 		configureColdStart(c, v, func(id string, cfg *cluster.Config, _ *fakeRestoreSource) {
 			if id == "n3" {
-				cfg.Peers = append(append([]cluster.Peer(nil), cfg.Peers...), cluster.Peer{ID: "n4", Address: "127.0.0.1:1"})
+				cfg.Peers = append(append([]cluster.Peer(nil), cfg.Peers...),
+					cluster.Peer{ID: "n4", Address: "127.0.0.1:1"})
 			}
 		})
 		c.StartAll()
@@ -362,7 +380,9 @@ func TestSlowColdStartRejectsUnsafeConditions(t *testing.T) {
 		t.Run(without+" without the setting", func(t *testing.T) {
 			t.Parallel()
 			c, v := clustertest.New(t, "n1", "n2", "n3"), newFakeArchive("a")
-			configureColdStart(c, v, func(id string, cfg *cluster.Config, _ *fakeRestoreSource) { cfg.ColdStart = id != without })
+			configureColdStart(c, v, func(id string, cfg *cluster.Config, _ *fakeRestoreSource) {
+				cfg.ColdStart = id != without
+			})
 			c.StartAll()
 			problem(t, c.Nodes["n1"], cluster.ErrRestoreFlagMismatch, "")
 			problem(t, c.Nodes["n3"], cluster.ErrRestoreFlagMismatch, "")
@@ -376,7 +396,9 @@ func TestSlowColdStartRejectsUnsafeConditions(t *testing.T) {
 	t.Run("the setting is removed on the way", func(t *testing.T) {
 		t.Parallel()
 		c, v := clustertest.New(t, "n1", "n2"), newFakeArchive("a")
-		configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeRestoreSource) { o.fakeArchive.refuse = errors.New("not now") })
+		configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeRestoreSource) {
+			o.fakeArchive.refuse = errors.New("not now")
+		})
 		c.StartAll()
 		eventually(t, "the attempt is durable", func() bool { return len(readMarker(c, "n1").GetAttempt()) > 0 })
 		c.Stop("n1")

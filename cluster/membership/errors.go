@@ -33,10 +33,13 @@ var (
 	// ErrNotAdmitted: this peer waits until an operator adds it.
 	ErrNotAdmitted = errors.New("this peer is not a member yet")
 	// ErrFormatLevelTooNew: the cluster uses a format that this version does not know.
-	ErrFormatLevelTooNew = errors.New("the cluster uses a newer format level than this version knows; run a newer version")
+	ErrFormatLevelTooNew = errors.New(
+		"the cluster uses a newer format level than this version knows; run a newer version")
 	// ErrVoterWiped: this peer is empty, but was a voter when the others formed the cluster. So it lost
 	// its data. An operator has to remove it and add it again, as a learner.
-	ErrVoterWiped = errors.New("this peer lost its data: the others have formed the cluster already, and it may have voted there. Re-add it through a healthy peer: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'")
+	ErrVoterWiped = errors.New("this peer lost its data: the others have formed the cluster already, and it may have " +
+		"voted there. Re-add it through a healthy peer: 'spikectl cluster remove ID', then " +
+		"'spikectl cluster join ID HOST:PORT'")
 	// ErrPeerListMismatch: two peers were configured with different lists of peers.
 	ErrPeerListMismatch = errors.New("the peers are configured with different lists of peers; make them identical")
 	// ErrRemoved: this peer is no longer a member.
@@ -44,7 +47,8 @@ var (
 
 	// errKeepDataHint is added to mux.ErrForeignData when that data could be the last copy.
 	errKeepDataHint = errors.New("delete no data, it may be the last copy. Check --data-dir of both peers. " +
-		"Only if the cluster that you want has permanently lost its majority, stop its surviving peer and recover from it with 'spikectl cluster recover'. " +
+		"Only if the cluster that you want has permanently lost its majority, stop its surviving peer and recover " +
+		"from it with 'spikectl cluster recover'. " +
 		"For a new cluster, start the peer that has old data with another, empty --data-dir")
 )
 
@@ -56,10 +60,13 @@ var (
 	// that data it could vote twice in a term, so it must not start.
 	ErrRaftDataLost = errors.New("the Raft data of this peer is missing: " + storage.RejoinHint)
 	// ErrRecoveryInterrupted: a recovery of this data was interrupted.
-	ErrRecoveryInterrupted = errors.New("the recovery of this peer was interrupted; run the same 'spikectl cluster recover' again")
+	ErrRecoveryInterrupted = errors.New(
+		"the recovery of this peer was interrupted; run the same 'spikectl cluster recover' again")
 	// ErrSuperseded: an operator recovered the cluster without this peer.
-	ErrSuperseded = errors.New("the cluster was recovered from another peer, and this peer's data predates that recovery: " + storage.RejoinHint +
-		". If that recovery was a mistake: docs/recovery.md, 'If the recovery was a mistake'")
+	ErrSuperseded = errors.New(
+		"the cluster was recovered from another peer, and this peer's data predates that recovery: " +
+			storage.RejoinHint +
+			". If that recovery was a mistake: docs/recovery.md, 'If the recovery was a mistake'")
 	// ErrOtherPeerHasNewerData: another survivor has entries that this peer lacks.
 	ErrOtherPeerHasNewerData = errors.New("another peer holds newer data: recover that one")
 	// ErrNothingToRecover: the data belongs to a peer that never ran in a cluster.
@@ -75,7 +82,8 @@ type NotCaughtUpError struct {
 }
 
 func (e *NotCaughtUpError) Error() string {
-	return fmt.Sprintf("%v: %s has applied index %d of %d, and may lag by at most %d; wait, then retry", ErrNotCaughtUp, e.ID, e.Applied, e.Commit, e.MaxLag)
+	return fmt.Sprintf("%v: %s has applied index %d of %d, and may lag by at most %d; wait, then retry",
+		ErrNotCaughtUp, e.ID, e.Applied, e.Commit, e.MaxLag)
 }
 
 func (e *NotCaughtUpError) Unwrap() error { return ErrNotCaughtUp }

@@ -64,9 +64,13 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	known := slices.Contains(m.GetApart(), s.GetIncarnation())
 	if known || ms.IsStable() {
 		ms.splitBrainTicks.Store(splitBrainAlarmTicks)
-		ms.alarms.Raise(alarm.PeerSplitBrain, fmt.Sprintf("%s was recovered into a cluster of its own (incarnation %d) while this one (incarnation %d) kept running, and both serve requests. "+
-			"Keep applications away from %s, compare the secrets of both, then stop it. If those of %s are not needed: move raft/ out of its data directory, leave audit/ there, start it, and re-add it: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'",
-			from, s.GetIncarnation(), m.GetIncarnation(), from, from))
+		ms.alarms.Raise(alarm.PeerSplitBrain,
+			fmt.Sprintf("%s was recovered into a cluster of its own (incarnation %d) while this one (incarnation %d) "+
+				"kept running, and both serve requests. "+
+				"Keep applications away from %s, compare the secrets of both, then stop it. "+
+				"If those of %s are not needed: move raft/ out of its data directory, leave audit/ there, start it, "+
+				"and re-add it: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'",
+				from, s.GetIncarnation(), m.GetIncarnation(), from, from))
 		if !known {
 			m.Apart = append(m.Apart, s.GetIncarnation())
 			if err := ms.setMarker(m, m.GetPhase()); err != nil {
@@ -81,7 +85,8 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 		ms.cfg.Logger.Error("failed to write the cluster marker file", "error", err)
 	}
 	ms.marker.Store(m) // later writes of the marker keep this
-	ms.log.Fail(fmt.Errorf("%w (this peer has incarnation %d, the cluster has %d)", ErrSuperseded, m.GetIncarnation(), s.GetIncarnation()))
+	ms.log.Fail(fmt.Errorf("%w (this peer has incarnation %d, the cluster has %d)",
+		ErrSuperseded, m.GetIncarnation(), s.GetIncarnation()))
 }
 
 // IsStable reports whether this peer has had a leader for at least Timing.StableAfter. From then on it
@@ -96,8 +101,8 @@ func (ms *Members) isKnownVoter(id string) bool {
 	return ok && s.Suffrage == raft.Voter
 }
 
-// splitBrainAlarmTicks is how many ticks of runMembershipCheck the alarm stays on after the last message from a peer that
-// was recovered into another cluster. That peer repeats its message at each of its own ticks.
+// splitBrainAlarmTicks is how many ticks of runMembershipCheck the alarm stays on after the last message from a peer
+// that was recovered into another cluster. That peer repeats its message at each of its own ticks.
 const splitBrainAlarmTicks = 10
 
 // tickSplitBrainAlarm counts one tick, and clears the alarm when that peer has been silent for splitBrainAlarmTicks.

@@ -34,7 +34,11 @@ const formRetryInterval = 250 * time.Millisecond
 // runFormation repeats formStep until the cluster has formed on all peers.
 func (ms *Members) runFormation() {
 	// An attempt of a cold start costs more than other steps, so its retries slow down.
-	coldStartRetry := backoff.ExponentialBackOff{InitialInterval: formRetryInterval, MaxInterval: 16 * formRetryInterval, Multiplier: 2}
+	coldStartRetry := backoff.ExponentialBackOff{
+		InitialInterval: formRetryInterval,
+		MaxInterval:     16 * formRetryInterval,
+		Multiplier:      2,
+	}
 	for delay := time.Duration(0); wait.Sleep(ms.ctx, delay); {
 		if ms.removed.Load() { // until this peer is a member again
 			delay = 8 * formRetryInterval
@@ -100,12 +104,19 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 		return false, ms.coldStart(ctx, m)
 	}
 	if m == nil {
-		if err := ms.sendFormToAll(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT}, func(id string, r *peerpb.FormResponse) error {
-			return ms.checkCanPrepare(id, r, nil)
-		}); err != nil {
+		if err := ms.sendFormToAll(ctx,
+			&peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT}, func(id string, r *peerpb.FormResponse) error {
+				return ms.checkCanPrepare(id, r, nil)
+			}); err != nil {
 			return false, err
 		}
-		m = &peerpb.Marker{Phase: peerpb.Phase_PHASE_PREPARED, ClusterId: make([]byte, 16), Incarnation: 1, Self: ms.cfg.ID, Peers: ms.initialPeers()}
+		m = &peerpb.Marker{
+			Phase:       peerpb.Phase_PHASE_PREPARED,
+			ClusterId:   make([]byte, 16),
+			Incarnation: 1,
+			Self:        ms.cfg.ID,
+			Peers:       ms.initialPeers(),
+		}
 		if _, err := rand.Read(m.ClusterId); err != nil {
 			return false, err
 		}
@@ -118,9 +129,15 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 	}
 	if m.GetPhase() == peerpb.Phase_PHASE_PREPARED {
 		if !isSamePeerList(m.GetPeers(), ms.initialPeers()) {
-			return false, fmt.Errorf("%w: cluster formation began with a different list of peers than is configured now", ErrPeerListMismatch)
+			return false, fmt.Errorf(
+				"%w: cluster formation began with a different list of peers than is configured now",
+				ErrPeerListMismatch)
 		}
-		req := &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_PREPARE, ClusterId: m.GetClusterId(), Incarnation: m.GetIncarnation()}
+		req := &peerpb.FormRequest{
+			Step:        peerpb.FormRequest_STEP_PREPARE,
+			ClusterId:   m.GetClusterId(),
+			Incarnation: m.GetIncarnation(),
+		}
 		if err := ms.sendFormToAll(ctx, req, func(id string, r *peerpb.FormResponse) error {
 			if err := ms.checkCanPrepare(id, r, m); err != nil {
 				return err
@@ -138,7 +155,11 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 	}
 	// This is needed after a restart too, because a ready coordinator may not have told all peers.
 	m = ms.marker.Load()
-	req := &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_READY, ClusterId: m.GetClusterId(), Incarnation: m.GetIncarnation()}
+	req := &peerpb.FormRequest{
+		Step:        peerpb.FormRequest_STEP_READY,
+		ClusterId:   m.GetClusterId(),
+		Incarnation: m.GetIncarnation(),
+	}
 	err = ms.sendFormToAll(ctx, req, func(id string, r *peerpb.FormResponse) error {
 		switch {
 		case r.GetVerdict() == peerpb.FormResponse_VERDICT_NOT_PREPARED:
@@ -158,26 +179,32 @@ func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
 		return nil // prepared already; the coordinator continues
 	}
 	var found error
-	_ = ms.sendFormToAll(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT}, func(id string, r *peerpb.FormResponse) error {
-		switch {
-		case r.GetPhase() >= peerpb.Phase_PHASE_READY && ms.cfg.ColdStart:
-			found = &remoteError{ErrVoterWiped, fmt.Sprintf("%v: peer %s belongs to cluster %x, incarnation %d, and this peer waits to be added", ErrNotAdmitted, id, r.GetClusterId(), r.GetIncarnation())}
-		case r.GetPhase() >= peerpb.Phase_PHASE_READY:
-			found = alreadyFormedError(id, r)
-		case found == nil && !isSamePeerList(r.GetPeers(), ms.initialPeers()):
-			found = ms.peerListMismatchError(id, r)
-		case found == nil && r.GetColdStart() != ms.cfg.ColdStart:
-			found = fmt.Errorf("%w; peer %s has the flag: %t", ErrRestoreFlagMismatch, id, r.GetColdStart())
-		}
-		return nil
-	})
+	_ = ms.sendFormToAll(ctx,
+		&peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT}, func(id string, r *peerpb.FormResponse) error {
+			switch {
+			case r.GetPhase() >= peerpb.Phase_PHASE_READY && ms.cfg.ColdStart:
+				found = &remoteError{
+					ErrVoterWiped,
+					fmt.Sprintf("%v: peer %s belongs to cluster %x, incarnation %d, and this peer waits to be added",
+						ErrNotAdmitted, id, r.GetClusterId(), r.GetIncarnation()),
+				}
+			case r.GetPhase() >= peerpb.Phase_PHASE_READY:
+				found = alreadyFormedError(id, r)
+			case found == nil && !isSamePeerList(r.GetPeers(), ms.initialPeers()):
+				found = ms.peerListMismatchError(id, r)
+			case found == nil && r.GetColdStart() != ms.cfg.ColdStart:
+				found = fmt.Errorf("%w; peer %s has the flag: %t", ErrRestoreFlagMismatch, id, r.GetColdStart())
+			}
+			return nil
+		})
 	switch {
 	case ms.marker.Load() != nil: // prepared meanwhile: what the others hold is this peer's cluster
 		return nil
 	case found != nil:
 		return found
 	case ms.cfg.ColdStart:
-		return fmt.Errorf("%w: waiting for %s to restore the cluster from the archive; its status shows the reason", mux.ErrNotReady, ms.cfg.Peers[0].ID)
+		return fmt.Errorf("%w: waiting for %s to restore the cluster from the archive; its status shows the reason",
+			mux.ErrNotReady, ms.cfg.Peers[0].ID)
 	}
 	return fmt.Errorf("%w: waiting for %s to form the cluster", mux.ErrNotReady, ms.cfg.Peers[0].ID)
 }
@@ -190,8 +217,10 @@ func (ms *Members) checkCanPrepare(id string, r *peerpb.FormResponse, m *peerpb.
 	case r.GetPhase() >= peerpb.Phase_PHASE_READY && !same && m == nil:
 		return alreadyFormedError(id, r)
 	case r.GetPhase() != peerpb.Phase_PHASE_EMPTY && !same:
-		return fmt.Errorf("%w: peer %s holds data of cluster %x; %w", mux.ErrForeignData, id, r.GetClusterId(), errKeepDataHint)
-	case r.GetVerdict() == peerpb.FormResponse_VERDICT_PEERS_DIFFER || m == nil && !isSamePeerList(r.GetPeers(), ms.initialPeers()):
+		return fmt.Errorf("%w: peer %s holds data of cluster %x; %w",
+			mux.ErrForeignData, id, r.GetClusterId(), errKeepDataHint)
+	case r.GetVerdict() == peerpb.FormResponse_VERDICT_PEERS_DIFFER ||
+		m == nil && !isSamePeerList(r.GetPeers(), ms.initialPeers()):
 		return ms.peerListMismatchError(id, r)
 	case m == nil && r.GetColdStart():
 		return fmt.Errorf("%w; peer %s has the flag", ErrRestoreFlagMismatch, id)
@@ -204,17 +233,21 @@ func (ms *Members) checkCanPrepare(id string, r *peerpb.FormResponse, m *peerpb.
 // alreadyFormedError returns the error of an empty peer that meets a formed one. The empty peer cannot
 // tell which of the two has the wrong data directory.
 func alreadyFormedError(id string, r *peerpb.FormResponse) error {
-	return fmt.Errorf("peer %s has formed cluster %x; either %w, or on that peer %w", id, r.GetClusterId(), ErrVoterWiped, mux.ErrForeignData)
+	return fmt.Errorf("peer %s has formed cluster %x; either %w, or on that peer %w",
+		id, r.GetClusterId(), ErrVoterWiped, mux.ErrForeignData)
 }
 
 func (ms *Members) peerListMismatchError(id string, r *peerpb.FormResponse) error {
-	return fmt.Errorf("%w: peer %s expects %s, this peer %s", ErrPeerListMismatch, id, formatPeers(r.GetPeers()), formatPeers(ms.initialPeers()))
+	return fmt.Errorf("%w: peer %s expects %s, this peer %s",
+		ErrPeerListMismatch, id, formatPeers(r.GetPeers()), formatPeers(ms.initialPeers()))
 }
 
 // sendFormToAll asks all other peers, and calls see for each answer. It returns the first error that
 // says more than ErrNotReady, such as "the cluster has formed already". If there is none, it returns
 // the first error.
-func (ms *Members) sendFormToAll(ctx context.Context, req *peerpb.FormRequest, see func(id string, r *peerpb.FormResponse) error) error {
+func (ms *Members) sendFormToAll(
+	ctx context.Context, req *peerpb.FormRequest, see func(id string, r *peerpb.FormResponse) error,
+) error {
 	req.Peers = ms.initialPeers()
 	var first error
 	for _, p := range ms.cfg.Peers {

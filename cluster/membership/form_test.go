@@ -21,7 +21,9 @@ import (
 func TestFormingSurvivesACrashAtEachStep(t *testing.T) {
 	t.Parallel()
 	for _, id := range []string{"n1", "n2"} { // the coordinator, and another peer
-		for _, phase := range []peerpb.Phase{peerpb.Phase_PHASE_PREPARED, peerpb.Phase_PHASE_READY, peerpb.Phase_PHASE_STARTED} {
+		for _, phase := range []peerpb.Phase{
+			peerpb.Phase_PHASE_PREPARED, peerpb.Phase_PHASE_READY, peerpb.Phase_PHASE_STARTED,
+		} {
 			t.Run(fmt.Sprintf("%s/%s", id, phase), func(t *testing.T) {
 				t.Parallel()
 				c := clustertest.New(t, "n1", "n2", "n3")
@@ -66,7 +68,8 @@ func TestPeersWithDifferentListsDoNotForm(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
 		if id == "n3" {
-			cfg.Peers = append(append([]cluster.Peer(nil), cfg.Peers...), cluster.Peer{ID: "n4", Address: "127.0.0.1:1"})
+			cfg.Peers = append(append([]cluster.Peer(nil), cfg.Peers...),
+				cluster.Peer{ID: "n4", Address: "127.0.0.1:1"})
 		}
 	}
 	c.StartAll()
@@ -80,7 +83,8 @@ func TestPeersWithDifferentListsDoNotForm(t *testing.T) {
 			t.Errorf("%s formed: %+v", id, s)
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 50*time.Millisecond)
-		if _, err := n.Propose(ctx, []byte("x")); !errors.Is(err, cluster.ErrNoLeader) && !errors.Is(err, cluster.ErrNotReady) {
+		if _, err := n.Propose(ctx, []byte("x")); !errors.Is(err, cluster.ErrNoLeader) &&
+			!errors.Is(err, cluster.ErrNotReady) {
 			t.Errorf("propose while forming: %v", err)
 		}
 		if _, err := n.WaitRead(ctx); !errors.Is(err, cluster.ErrNotReady) {
@@ -100,7 +104,9 @@ func TestNoClusterWithAnImpostor(t *testing.T) {
 	}
 	c.StartAll()
 	n := c.Nodes["n1"]
-	eventually(t, "n1 says that it does not proceed", func() bool { return errors.Is(n.Status().Problem, cluster.ErrNotReady) })
+	eventually(t, "n1 says that it does not proceed", func() bool {
+		return errors.Is(n.Status().Problem, cluster.ErrNotReady)
+	})
 	if s := n.Status(); s.Formed {
 		t.Error("formed with an impostor")
 	}
@@ -157,7 +163,8 @@ func TestDataOfAnotherClusterIsRejected(t *testing.T) {
 	a.Stop("n1") // n1 repeats that it is ready
 	a.Start("n3", "n1")
 	eventually(t, "foreign data is reported", func() bool {
-		return errors.Is(a.Nodes["n3"].Status().Problem, cluster.ErrForeignData) && errors.Is(a.Nodes["n1"].Status().Problem, cluster.ErrForeignData)
+		return errors.Is(a.Nodes["n3"].Status().Problem, cluster.ErrForeignData) &&
+			errors.Is(a.Nodes["n1"].Status().Problem, cluster.ErrForeignData)
 	})
 	a.Propose(a.Nodes["n1"], "y") // two of three peers continue
 	if a.Nodes["n3"].Applied() > 0 && a.Journals["n3"].Has("y") {
@@ -199,7 +206,13 @@ func TestStartRefusesBadDirectories(t *testing.T) {
 	marker, err := membership.ReadMarker(dir)
 	must(t, err)
 
-	other := &peerpb.Marker{Phase: marker.Phase, ClusterId: marker.ClusterId, Incarnation: 1, Self: "n2", Peers: marker.Peers}
+	other := &peerpb.Marker{
+		Phase:       marker.Phase,
+		ClusterId:   marker.ClusterId,
+		Incarnation: 1,
+		Self:        "n2",
+		Peers:       marker.Peers,
+	}
 	must(t, membership.WriteMarker(dir, other))
 	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrForeignData) {
 		t.Errorf("another peer's data: %v", err)

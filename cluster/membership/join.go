@@ -83,14 +83,23 @@ func (ms *Members) joinStep(ctx context.Context) error {
 	case peerpb.AdmitResponse_VERDICT_LEARNER:
 	case peerpb.AdmitResponse_VERDICT_VOTER:
 		if ms.canAutoJoin(ms.cfg.ID) {
-			return &remoteError{ErrVoterWiped, fmt.Sprintf("cluster %x: this peer lost its data, and it may have voted there. It rejoins automatically after you run 'spikectl cluster remove %s' against a healthy peer", s.clusterID, ms.cfg.ID)}
+			return &remoteError{
+				ErrVoterWiped,
+				fmt.Sprintf("cluster %x: this peer lost its data, and it may have voted there. "+
+					"It rejoins automatically after you run 'spikectl cluster remove %s' against a healthy peer",
+					s.clusterID, ms.cfg.ID),
+			}
 		}
 		return fmt.Errorf("cluster %x: %w", s.clusterID, ErrVoterWiped)
 	case peerpb.AdmitResponse_VERDICT_NO_MEMBER:
 		if ms.cfg.ColdStart {
-			return fmt.Errorf("cluster %x: %w: %s adds it automatically if that cluster was just restored; otherwise run 'spikectl cluster join %s HOST:PORT'", s.clusterID, ErrNotAdmitted, ms.cfg.Peers[0].ID, ms.cfg.ID)
+			return fmt.Errorf("cluster %x: %w: %s adds it automatically if that cluster was just restored; "+
+				"otherwise run 'spikectl cluster join %s HOST:PORT'", s.clusterID, ErrNotAdmitted, ms.cfg.Peers[0].ID,
+				ms.cfg.ID)
 		}
-		return fmt.Errorf("cluster %x: %w: it joins after you run 'spikectl cluster join %s HOST:PORT' against a healthy peer", s.clusterID, ErrNotAdmitted, ms.cfg.ID)
+		return fmt.Errorf(
+			"cluster %x: %w: it joins after you run 'spikectl cluster join %s HOST:PORT' against a healthy peer",
+			s.clusterID, ErrNotAdmitted, ms.cfg.ID)
 	default:
 		return ms.rejectionError(s, at)
 	}
@@ -115,7 +124,8 @@ func (ms *Members) joinStep(ctx context.Context) error {
 	if err := ms.setMarker(m, peerpb.Phase_PHASE_READY); err != nil {
 		return err
 	}
-	ms.cfg.Logger.Info("this peer was admitted as a learner", "cluster", fmt.Sprintf("%x", s.clusterID), "incarnation", s.incarnation)
+	ms.cfg.Logger.Info("this peer was admitted as a learner",
+		"cluster", fmt.Sprintf("%x", s.clusterID), "incarnation", s.incarnation)
 	return ms.startRaft()
 }
 
@@ -127,10 +137,12 @@ func (ms *Members) rejectionError(s membershipStatus, at string) error {
 			return fmt.Errorf("%w: peer %s holds data of cluster %x, this peer of %x; %w",
 				mux.ErrForeignData, at, s.clusterID, m.GetClusterId(), errKeepDataHint)
 		}
-		return fmt.Errorf("%w: peer %s belongs to cluster %x incarnation %d, this peer has the data of %x incarnation %d",
+		return fmt.Errorf(
+			"%w: peer %s belongs to cluster %x incarnation %d, this peer has the data of %x incarnation %d",
 			mux.ErrForeignData, at, s.clusterID, s.incarnation, m.GetClusterId(), m.GetIncarnation())
 	case peerpb.AdmitResponse_VERDICT_WRONG_ID:
-		return fmt.Errorf("%w: this peer is configured as %q, but its certificate has another id", mux.ErrWrongPeer, ms.cfg.ID)
+		return fmt.Errorf("%w: this peer is configured as %q, but its certificate has another id",
+			mux.ErrWrongPeer, ms.cfg.ID)
 	case peerpb.AdmitResponse_VERDICT_LEVEL:
 		return fmt.Errorf("%w (level %d)", ErrFormatLevelTooNew, s.level)
 	}

@@ -17,7 +17,13 @@ func TestGoldenMarker(t *testing.T) {
 }
 
 func FuzzMarker(f *testing.F) {
-	b, _ := encodeMarker(&peerpb.Marker{Phase: 1, ClusterId: make([]byte, 16), Incarnation: 1, Self: "a", Peers: []*peerpb.Member{{Id: "a"}}})
+	b, _ := encodeMarker(&peerpb.Marker{
+		Phase:       1,
+		ClusterId:   make([]byte, 16),
+		Incarnation: 1,
+		Self:        "a",
+		Peers:       []*peerpb.Member{{Id: "a"}},
+	})
 	f.Add(b)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if m, err := decodeMarker(b); (m == nil) != (err != nil) {

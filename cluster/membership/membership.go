@@ -149,8 +149,9 @@ type Members struct {
 
 	removed atomic.Bool // the leader answered that this peer is not a member
 	// Ticks of runMembershipCheck that found a leader, minus those that found none. Bounded.
-	stableTicks     atomic.Int64
-	splitBrainTicks atomic.Int64 // ticks of runMembershipCheck until the alarm PeerSplitBrain ends, see compareIncarnation
+	stableTicks atomic.Int64
+	// ticks of runMembershipCheck until the alarm PeerSplitBrain ends, see compareIncarnation
+	splitBrainTicks atomic.Int64
 
 	mu      sync.Mutex // guards problem
 	problem error      // reason why forming or joining is blocked, or nil
@@ -159,13 +160,17 @@ type Members struct {
 // Open reads the marker in c.Dir and opens the peer's data. It checks that they belong together.
 // The caller has locked the directory. opening bounds the call. ctx bounds everything that Members
 // does later.
-func Open(opening, ctx context.Context, c Config, log Log, alarms *alarm.Set, o storage.Options) (*Members, *storage.Data, error) {
+func Open(
+	opening, ctx context.Context, c Config, log Log, alarms *alarm.Set, o storage.Options,
+) (*Members, *storage.Data, error) {
 	m, err := ReadMarker(c.Dir)
 	if err != nil {
 		return nil, nil, err
 	}
 	if m != nil && m.GetSelf() != c.ID {
-		return nil, nil, fmt.Errorf("%w: %s holds the data of peer %q, this peer is %q: check --data-dir and --id; nothing was changed", mux.ErrForeignData, c.Dir, m.GetSelf(), c.ID)
+		return nil, nil, fmt.Errorf(
+			"%w: %s holds the data of peer %q, this peer is %q: check --data-dir and --id; nothing was changed",
+			mux.ErrForeignData, c.Dir, m.GetSelf(), c.ID)
 	}
 	switch m.GetPhase() {
 	case peerpb.Phase_PHASE_RECOVERING:

@@ -77,11 +77,20 @@ func TestSeedIsDurable(t *testing.T) {
 	const snapshot = "n1.seed/snapshots/*.tmp"
 	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		return func() error {
-			return Seed(t.Context(), SeedOptions{Dir: filepath.Join(dir, "n1"), ID: "n1", Address: "n1:1",
-				ClusterID: [16]byte{1}, Incarnation: 5, Index: 9, Term: 3, State: noState{}})
+			return Seed(t.Context(), SeedOptions{
+				Dir:         filepath.Join(dir, "n1"),
+				ID:          "n1",
+				Address:     "n1:1",
+				ClusterID:   [16]byte{1},
+				Incarnation: 5,
+				Index:       9,
+				Term:        3,
+				State:       noState{},
+			})
 		}
 	}, ".", "n1.seed/log.db",
-		snapshot+"/meta.json", snapshot+"/.new-*", snapshot, snapshot+"/state.bin", snapshot+"/meta.json", "n1.seed/snapshots",
+		snapshot+"/meta.json", snapshot+"/.new-*", snapshot, snapshot+"/state.bin", snapshot+"/meta.json",
+		"n1.seed/snapshots",
 		"n1.seed/.new-*", "n1.seed", "n1.seed", ".")
 }
 
@@ -89,16 +98,41 @@ func TestSeedIsDurable(t *testing.T) {
 func newTestMember(t *testing.T, log Log) (ms *Members, dir string) {
 	t.Helper()
 	dir = filepath.Join(t.TempDir(), "n1")
-	testkit.Must(t, Seed(t.Context(), SeedOptions{Dir: dir, ID: "n1", Address: "n1:1", ClusterID: [16]byte{1}, Incarnation: 5, Index: 9, Term: 3, State: noState{}}))
+	testkit.Must(t, Seed(t.Context(), SeedOptions{
+		Dir:         dir,
+		ID:          "n1",
+		Address:     "n1:1",
+		ClusterID:   [16]byte{1},
+		Incarnation: 5,
+		Index:       9,
+		Term:        3,
+		State:       noState{},
+	}))
 	quiet := slog.New(slog.DiscardHandler)
-	ms, data, err := Open(t.Context(), t.Context(), Config{ID: "n1", Dir: dir, Logger: quiet, ElectionTimeout: time.Second, StableAfter: time.Hour, RequestTimeout: 5 * time.Second},
+	ms, data, err := Open(t.Context(), t.Context(), Config{
+		ID:              "n1",
+		Dir:             dir,
+		Logger:          quiet,
+		ElectionTimeout: time.Second,
+		StableAfter:     time.Hour,
+		RequestTimeout:  5 * time.Second,
+	},
 		log, alarm.NewSet(quiet), storage.Options{SnapshotBytes: 1 << 20, Logger: hclog.NewNullLogger()})
 	testkit.Must(t, err)
 	t.Cleanup(func() { testkit.Must(t, data.Close()) })
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	testkit.Must(t, err)
-	p := mux.New(t.Context(), mux.Config{ID: "n1", Listener: ln, Security: testkit.NewAuthority(t).Identity(t, "n1"), Logger: quiet, DialTimeout: time.Second, MaxConnAge: time.Hour,
-		DialTCP: func(context.Context, string, string) (net.Conn, error) { return nil, errors.New("no peer runs here") }}, nil)
+	p := mux.New(t.Context(), mux.Config{
+		ID:          "n1",
+		Listener:    ln,
+		Security:    testkit.NewAuthority(t).Identity(t, "n1"),
+		Logger:      quiet,
+		DialTimeout: time.Second,
+		MaxConnAge:  time.Hour,
+		DialTCP: func(context.Context, string, string) (net.Conn, error) {
+			return nil, errors.New("no peer runs here")
+		},
+	}, nil)
 	t.Cleanup(p.Close)
 	testkit.Must(t, ms.Start(p))
 	return ms, dir
@@ -120,23 +154,42 @@ func TestChangesAreDecidedOnTheConfiguration(t *testing.T) {
 		want   error
 		change string
 	}{
-		"a learner comes":           {do: func(ctx context.Context) error { return ms.AddLearner(ctx, "n5", "n5:1") }, change: "AddNonvoter n5"},
-		"it is there":               {do: func(ctx context.Context) error { return ms.AddLearner(ctx, "n4", "n4:1") }},
-		"at another's address":      {do: func(ctx context.Context) error { return ms.AddLearner(ctx, "n5", "n2:1") }, want: ErrMemberExists},
-		"it gets a vote":            {do: func(ctx context.Context) error { return ms.Promote(ctx, "n4") }, change: "AddVoter n4"},
-		"it lags":                   {behind: late, do: func(ctx context.Context) error { return ms.Promote(ctx, "n4") }, want: ErrNotCaughtUp},
-		"a voter goes":              {do: func(ctx context.Context) error { return ms.Remove(ctx, "n2") }, change: "RemoveServer n2"},
-		"a dead voter goes":         {silent: []string{"n2"}, do: func(ctx context.Context) error { return ms.Remove(ctx, "n2") }, change: "RemoveServer n2"},
-		"a voter too many would go": {silent: []string{"n3"}, do: func(ctx context.Context) error { return ms.Demote(ctx, "n2") }, want: ErrQuorumAtRisk},
-		"a dead learner goes":       {silent: []string{"n3", "n4"}, do: func(ctx context.Context) error { return ms.Remove(ctx, "n4") }, change: "RemoveServer n4"},
-		"a stranger":                {do: func(ctx context.Context) error { return ms.Promote(ctx, "n9") }, want: mux.ErrUnknownPeer},
+		"a learner comes": {do: func(ctx context.Context) error {
+			return ms.AddLearner(ctx, "n5", "n5:1")
+		}, change: "AddNonvoter n5"},
+		"it is there": {do: func(ctx context.Context) error { return ms.AddLearner(ctx, "n4", "n4:1") }},
+		"at another's address": {do: func(ctx context.Context) error {
+			return ms.AddLearner(ctx, "n5", "n2:1")
+		}, want: ErrMemberExists},
+		"it gets a vote": {do: func(ctx context.Context) error {
+			return ms.Promote(ctx, "n4")
+		}, change: "AddVoter n4"},
+		"it lags": {behind: late, do: func(ctx context.Context) error {
+			return ms.Promote(ctx, "n4")
+		}, want: ErrNotCaughtUp},
+		"a voter goes": {do: func(ctx context.Context) error {
+			return ms.Remove(ctx, "n2")
+		}, change: "RemoveServer n2"},
+		"a dead voter goes": {silent: []string{"n2"}, do: func(ctx context.Context) error {
+			return ms.Remove(ctx, "n2")
+		}, change: "RemoveServer n2"},
+		"a voter too many would go": {silent: []string{"n3"}, do: func(ctx context.Context) error {
+			return ms.Demote(ctx, "n2")
+		}, want: ErrQuorumAtRisk},
+		"a dead learner goes": {silent: []string{"n3", "n4"}, do: func(ctx context.Context) error {
+			return ms.Remove(ctx, "n4")
+		}, change: "RemoveServer n4"},
+		"a stranger": {do: func(ctx context.Context) error {
+			return ms.Promote(ctx, "n9")
+		}, want: mux.ErrUnknownPeer},
 	} {
 		log.silent, log.behind, log.changes = c.silent, c.behind, nil
 		err := c.do(t.Context())
 		if !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
 		}
-		if want := slices.DeleteFunc([]string{c.change}, func(s string) bool { return s == "" }); !slices.Equal(log.changes, want) {
+		if want := slices.DeleteFunc([]string{c.change},
+			func(s string) bool { return s == "" }); !slices.Equal(log.changes, want) {
 			t.Errorf("%s: %q, want %q", name, log.changes, want)
 		}
 	}
@@ -165,7 +218,8 @@ func TestUnrelatedIncarnationsDoNotSupersede(t *testing.T) {
 		t.Fatalf("%v, %v, %v", m, err, log.failed)
 	}
 	compareIncarnation("n1", own[:], incarnation+1, incarnation)
-	if m, err := ReadMarker(dir); err != nil || m.GetPhase() != peerpb.Phase_PHASE_SUPERSEDED || !errors.Is(log.failed, ErrSuperseded) {
+	if m, err := ReadMarker(dir); err != nil || m.GetPhase() != peerpb.Phase_PHASE_SUPERSEDED ||
+		!errors.Is(log.failed, ErrSuperseded) {
 		t.Fatalf("%v, %v, %v", m, err, log.failed)
 	}
 }

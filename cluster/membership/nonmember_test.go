@@ -49,8 +49,14 @@ func newAttacker(c *clustertest.Cluster, id, address string) *attacker {
 	a := &attacker{c: c, id: id}
 	a.cluster, _, _ = c.Leader().Identity()
 	p := mux.New(context.Background(), mux.Config{
-		ID: id, Listener: clustertest.Listen(c.T, address), Security: c.CA.Identity(c.T, id), Logger: slog.New(slog.DiscardHandler),
-		DialTCP: new(net.Dialer).DialContext, DialTimeout: time.Minute, MaxConnAge: time.Hour, TCPUserTimeout: time.Minute,
+		ID:             id,
+		Listener:       clustertest.Listen(c.T, address),
+		Security:       c.CA.Identity(c.T, id),
+		Logger:         slog.New(slog.DiscardHandler),
+		DialTCP:        new(net.Dialer).DialContext,
+		DialTimeout:    time.Minute,
+		MaxConnAge:     time.Hour,
+		TCPUserTimeout: time.Minute,
 	}, a)
 	p.Serve(a, func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 		return next(ctx, req)
@@ -67,14 +73,19 @@ func newAttacker(c *clustertest.Cluster, id, address string) *attacker {
 
 // isHeard reports whether Raft at the peer id answers the attacker. The message has term 0, and changes nothing.
 func (a *attacker) isHeard(id string) bool {
-	req := &raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(a.id)}}
-	return a.transport.AppendEntries(raft.ServerID(id), raft.ServerAddress(id), req, new(raft.AppendEntriesResponse)) == nil
+	req := &raft.AppendEntriesRequest{
+		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(a.id)},
+	}
+	return a.transport.AppendEntries(raft.ServerID(id), raft.ServerAddress(id), req,
+		new(raft.AppendEntriesResponse)) == nil
 }
 
 // addLearner adds a learner that never starts.
 func addLearner(c *clustertest.Cluster, id string) {
 	c.T.Helper()
-	eventually(c.T, id+" is added", func() bool { return c.Leader().AddLearner(context.Background(), id, "127.0.0.1:1") == nil })
+	eventually(c.T, id+" is added", func() bool {
+		return c.Leader().AddLearner(context.Background(), id, "127.0.0.1:1") == nil
+	})
 }
 
 // waitForMembers waits until each running peer has these members in its log.
@@ -82,7 +93,8 @@ func waitForMembers(c *clustertest.Cluster, ids ...string) {
 	c.T.Helper()
 	for id, n := range c.Nodes {
 		eventually(c.T, id+" has the members", func() bool {
-			return slices.EqualFunc(n.Status().Members, ids, func(m cluster.Member, id string) bool { return m.ID == id })
+			return slices.EqualFunc(n.Status().Members, ids,
+				func(m cluster.Member, id string) bool { return m.ID == id })
 		})
 	}
 }
@@ -144,7 +156,8 @@ func TestPeerThatMissedARemovalRefusesTheRemovedPeer(t *testing.T) {
 	// n3 can call the members, but must not learn of the removal through the log
 	c.Net.Block("n1", "n3")
 	c.Net.Block("n2", "n3")
-	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.Election = time.Hour } // the time that answers may take
+	// the time that answers may take
+	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.Election = time.Hour }
 	c.Start("n3")
 	for done := false; !done; {
 		done = c.Nodes["n3"].Membership().IsVerified()

@@ -25,13 +25,19 @@ func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.F
 		if !ms.running.Load() {
 			ms.setProblem(fmt.Errorf("%s: %w", req.GetStep(), err))
 		}
-		if !errors.Is(err, ErrPeerListMismatch) && !errors.Is(err, mux.ErrForeignData) && !errors.Is(err, ErrRestoreFlagMismatch) {
+		if !errors.Is(err, ErrPeerListMismatch) && !errors.Is(err, mux.ErrForeignData) &&
+			!errors.Is(err, ErrRestoreFlagMismatch) {
 			verdict = peerpb.FormResponse_VERDICT_FAILED
 		}
 	}
 	m := ms.marker.Load()
 	return &peerpb.FormResponse{
-		ColdStart: ms.cfg.ColdStart, Verdict: verdict, Phase: m.GetPhase(), ClusterId: m.GetClusterId(), Incarnation: m.GetIncarnation(), Peers: ms.initialPeers(),
+		ColdStart:   ms.cfg.ColdStart,
+		Verdict:     verdict,
+		Phase:       m.GetPhase(),
+		ClusterId:   m.GetClusterId(),
+		Incarnation: m.GetIncarnation(),
+		Peers:       ms.initialPeers(),
 	}, nil
 }
 
@@ -43,8 +49,10 @@ func (ms *Members) handleFormStep(from string, req *peerpb.FormRequest) (peerpb.
 		return peerpb.FormResponse_VERDICT_FAILED, nil
 	}
 	m := ms.marker.Load()
-	if m != nil && (string(m.GetClusterId()) != string(req.GetClusterId()) || m.GetIncarnation() != req.GetIncarnation()) {
-		return peerpb.FormResponse_VERDICT_FOREIGN, fmt.Errorf("%w: peer %s forms cluster %x, this peer holds data of cluster %x",
+	if m != nil &&
+		(string(m.GetClusterId()) != string(req.GetClusterId()) || m.GetIncarnation() != req.GetIncarnation()) {
+		return peerpb.FormResponse_VERDICT_FOREIGN, fmt.Errorf(
+			"%w: peer %s forms cluster %x, this peer holds data of cluster %x",
 			mux.ErrForeignData, from, req.GetClusterId(), m.GetClusterId())
 	}
 	if m.GetPhase() >= peerpb.Phase_PHASE_READY {
@@ -67,7 +75,8 @@ func (ms *Members) handleFormStep(from string, req *peerpb.FormRequest) (peerpb.
 	}
 	// Configured for a restore, this peer does not become part of a new cluster.
 	if m == nil && ms.cfg.ColdStart {
-		return peerpb.FormResponse_VERDICT_PEERS_DIFFER, fmt.Errorf("%w; peer %s was started without it", ErrRestoreFlagMismatch, from)
+		return peerpb.FormResponse_VERDICT_PEERS_DIFFER, fmt.Errorf("%w; peer %s was started without it",
+			ErrRestoreFlagMismatch, from)
 	}
 	if req.GetStep() == peerpb.FormRequest_STEP_READY {
 		if m == nil {
@@ -105,7 +114,8 @@ func (ms *Members) bootstrap(m *peerpb.Marker) error {
 		}
 		conf := raft.DefaultConfig()
 		conf.LocalID = raft.ServerID(ms.cfg.ID)
-		if err := raft.BootstrapCluster(conf, ms.data.Cache, ms.data.Log.Stable, ms.data.Snapshots, unusedTransport(), c); err != nil {
+		if err := raft.BootstrapCluster(conf, ms.data.Cache, ms.data.Log.Stable, ms.data.Snapshots, unusedTransport(),
+			c); err != nil {
 			return fmt.Errorf("bootstrap: %w", err)
 		}
 	}

@@ -117,9 +117,11 @@ func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incar
 		return before, 0, fmt.Errorf("%s: %w", r.Dir, ErrSuperseded)
 	}
 	if len(before.Members) == 0 {
-		return before, 0, fmt.Errorf("%s: %w: the peer was admitted, but has not received any data yet", r.Dir, ErrNothingToRecover)
+		return before, 0, fmt.Errorf("%s: %w: the peer was admitted, but has not received any data yet",
+			r.Dir, ErrNothingToRecover)
 	}
-	if m.GetPhase() == peerpb.Phase_PHASE_STARTED && len(before.Members) == 1 && before.Members[0] == (Member{before.ID, r.Address, true}) {
+	if m.GetPhase() == peerpb.Phase_PHASE_STARTED && len(before.Members) == 1 &&
+		before.Members[0] == (Member{before.ID, r.Address, true}) {
 		return before, before.Incarnation, nil // recovered already
 	}
 	if err := r.checkOtherSurvivors(before); err != nil {
@@ -127,8 +129,12 @@ func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incar
 	}
 	plan := m.GetRecovery()
 	if plan == nil {
-		plan = &peerpb.Recovery{Incarnation: max(m.GetIncarnation(), m.GetSupersededBy()) + 1 + rand.Uint64N(1<<20),
-			LastTerm: before.LastTerm, LastIndex: before.LastIndex, Index: before.LastIndex + recoveryIndexGap}
+		plan = &peerpb.Recovery{
+			Incarnation: max(m.GetIncarnation(), m.GetSupersededBy()) + 1 + rand.Uint64N(1<<20),
+			LastTerm:    before.LastTerm,
+			LastIndex:   before.LastIndex,
+			Index:       before.LastIndex + recoveryIndexGap,
+		}
 	}
 	if r.DryRun {
 		return before, plan.GetIncarnation(), nil
@@ -143,9 +149,11 @@ func (r RecoverOptions) checkOtherSurvivors(before DataDirReport) error {
 		case o.ID == before.ID:
 			return fmt.Errorf("%w: the list of other survivors contains %s itself", ErrInvalidChange, o.ID)
 		case o.ClusterID != before.ClusterID:
-			return fmt.Errorf("%w: peer %s belongs to cluster %x, this data to %x", mux.ErrForeignData, o.ID, o.ClusterID, before.ClusterID)
+			return fmt.Errorf("%w: peer %s belongs to cluster %x, this data to %x",
+				mux.ErrForeignData, o.ID, o.ClusterID, before.ClusterID)
 		case o.Incarnation > before.Incarnation:
-			return fmt.Errorf("%w: peer %s has incarnation %d, this data has %d", ErrSuperseded, o.ID, o.Incarnation, before.Incarnation)
+			return fmt.Errorf("%w: peer %s has incarnation %d, this data has %d",
+				ErrSuperseded, o.ID, o.Incarnation, before.Incarnation)
 		case o.Incarnation == before.Incarnation && o.IsNewerThan(before) && !r.Force:
 			return fmt.Errorf("%w: %s has entry %d of term %d, %s ends at %d of term %d", ErrOtherPeerHasNewerData,
 				o.ID, o.LastIndex, o.LastTerm, before.ID, before.LastIndex, before.LastTerm)
@@ -155,7 +163,9 @@ func (r RecoverOptions) checkOtherSurvivors(before DataDirReport) error {
 }
 
 // applyRecovery does the steps of plan. before and conf describe the data before the recovery.
-func (p *offlineData) applyRecovery(r RecoverOptions, plan *peerpb.Recovery, before DataDirReport, conf raft.Configuration) (err error) {
+func (p *offlineData) applyRecovery(
+	r RecoverOptions, plan *peerpb.Recovery, before DataDirReport, conf raft.Configuration,
+) (err error) {
 	m := proto.Clone(p.marker).(*peerpb.Marker)
 	m.Recovery = plan
 	m.Recovery.Address = r.Address
@@ -163,7 +173,9 @@ func (p *offlineData) applyRecovery(r RecoverOptions, plan *peerpb.Recovery, bef
 		// Members of an earlier recovery that have not come back yet stay in the list.
 		for _, s := range conf.Servers {
 			if string(s.ID) != before.ID {
-				m.Superseded = slices.DeleteFunc(m.Superseded, func(old *peerpb.Member) bool { return old.GetId() == string(s.ID) })
+				m.Superseded = slices.DeleteFunc(m.Superseded, func(old *peerpb.Member) bool {
+					return old.GetId() == string(s.ID)
+				})
 				m.Superseded = append(m.Superseded, &peerpb.Member{Id: string(s.ID), Address: string(s.Address)})
 			}
 		}
@@ -189,7 +201,8 @@ func (p *offlineData) applyRecovery(r RecoverOptions, plan *peerpb.Recovery, bef
 		return p.data.Log.DeleteRange(first, last)
 	})
 	done := proto.Clone(m).(*peerpb.Marker)
-	done.Incarnation, done.Joined, done.Recovery, done.Succeeds, done.Apart = plan.GetIncarnation(), false, nil, max(before.Incarnation, m.GetSupersededBy()), nil
+	done.Incarnation, done.Joined, done.Recovery, done.Succeeds, done.Apart = plan.GetIncarnation(), false, nil,
+		max(before.Incarnation, m.GetSupersededBy()), nil
 	done.SupersededBy = 0
 	done.Peers = []*peerpb.Member{{Id: before.ID, Address: r.Address}}
 	step("record the new incarnation", func() error { return p.writeMarker(done, peerpb.Phase_PHASE_STARTED) })
@@ -245,7 +258,12 @@ func (p *offlineData) writeMarker(m *peerpb.Marker, phase peerpb.Phase) error {
 // before the recovery.
 func (p *offlineData) report() (DataDirReport, raft.Configuration, error) {
 	m := p.marker
-	r := DataDirReport{ID: m.GetSelf(), ClusterID: [16]byte(m.GetClusterId()), Incarnation: m.GetIncarnation(), SupersededBy: m.GetSupersededBy()}
+	r := DataDirReport{
+		ID:           m.GetSelf(),
+		ClusterID:    [16]byte(m.GetClusterId()),
+		Incarnation:  m.GetIncarnation(),
+		SupersededBy: m.GetSupersededBy(),
+	}
 	var conf raft.Configuration
 	list, err := p.data.Snapshots.List()
 	if err != nil {
@@ -320,7 +338,8 @@ func (p *offlineData) writeRecoverySnapshot(r RecoverOptions, plan *peerpb.Recov
 	if err != nil {
 		return err
 	}
-	sink, err := createSeedSnapshot(p.data.Snapshots, p.marker.GetSelf(), plan.GetAddress(), plan.GetIndex(), plan.GetLastTerm())
+	sink, err := createSeedSnapshot(p.data.Snapshots, p.marker.GetSelf(), plan.GetAddress(), plan.GetIndex(),
+		plan.GetLastTerm())
 	if err != nil {
 		return err
 	}

@@ -21,7 +21,12 @@ import (
 
 // recoverOptions returns the parameters for recovering the stopped peer id.
 func recoverOptions(c *clustertest.Cluster, id string) cluster.RecoverOptions {
-	return cluster.RecoverOptions{Dir: filepath.Join(c.Dir, id), Address: c.Address(id), StateMachine: &journal.FSM{}, Logger: testkit.Logger(id)}
+	return cluster.RecoverOptions{
+		Dir:          filepath.Join(c.Dir, id),
+		Address:      c.Address(id),
+		StateMachine: &journal.FSM{},
+		Logger:       testkit.Logger(id),
+	}
 }
 
 // Two of three peers are permanently lost. The third one is recovered, has all its data, and takes
@@ -41,14 +46,16 @@ func TestRecoverAfterLosingTheMajority(t *testing.T) {
 	}
 	report, err := cluster.InspectData(context.Background(), filepath.Join(c.Dir, "n1"))
 	must(t, err)
-	if report.ID != "n1" || report.ClusterID != old || report.Incarnation != 1 || len(report.Members) != 3 || report.LastIndex == 0 {
+	if report.ID != "n1" || report.ClusterID != old || report.Incarnation != 1 || len(report.Members) != 3 ||
+		report.LastIndex == 0 {
 		t.Fatalf("%+v", report)
 	}
 	dry := recoverOptions(c, "n1")
 	dry.DryRun = true
 	_, _, err = cluster.Recover(context.Background(), dry)
 	must(t, err)
-	if again, err := cluster.InspectData(context.Background(), dry.Dir); err != nil || again.Incarnation != 1 || again.Recovering || again.LastIndex != report.LastIndex {
+	if again, err := cluster.InspectData(context.Background(), dry.Dir); err != nil || again.Incarnation != 1 ||
+		again.Recovering || again.LastIndex != report.LastIndex {
 		t.Fatalf("a dry run changed something: %+v, %v", again, err)
 	}
 	before, incarnation, err := cluster.Recover(context.Background(), recoverOptions(c, "n1"))
@@ -56,13 +63,15 @@ func TestRecoverAfterLosingTheMajority(t *testing.T) {
 	if incarnation <= 1 || before.LastIndex != report.LastIndex {
 		t.Fatalf("%+v, %d", before, incarnation)
 	}
-	if _, again, err := cluster.Recover(context.Background(), recoverOptions(c, "n1")); err != nil || again != incarnation {
+	if _, again, err := cluster.Recover(context.Background(), recoverOptions(c, "n1")); err != nil ||
+		again != incarnation {
 		t.Fatalf("once more: %d, %v", again, err)
 	}
 	c.Start("n1")
 	l := c.Leader()
 	c.Propose(l, "c")
-	if s := l.Status(); s.Incarnation != incarnation || s.ClusterID != old || len(s.Members) != 1 || s.AppliedIndex <= report.LastIndex+membership.RecoveryIndexGap {
+	if s := l.Status(); s.Incarnation != incarnation || s.ClusterID != old || len(s.Members) != 1 ||
+		s.AppliedIndex <= report.LastIndex+membership.RecoveryIndexGap {
 		t.Errorf("%+v", s)
 	}
 	if got := c.WaitInSync(); len(got) != 3 || got[0] != "a" || got[2] != "c" {
@@ -88,7 +97,8 @@ func TestRecoverAfterLosingTheMajority(t *testing.T) {
 		if err := c.TryStart(id); !errors.Is(err, cluster.ErrSuperseded) {
 			t.Errorf("%s started again: %v", id, err)
 		}
-		if _, _, err := cluster.Recover(context.Background(), recoverOptions(c, id)); !errors.Is(err, cluster.ErrSuperseded) {
+		if _, _, err := cluster.Recover(context.Background(), recoverOptions(c, id)); !errors.Is(err,
+			cluster.ErrSuperseded) {
 			t.Errorf("%s recovered: %v", id, err)
 		}
 	}
@@ -134,7 +144,10 @@ func TestLostPeersComeBackOneByOne(t *testing.T) {
 // recovery with the same incarnation.
 func TestRecoverySurvivesACrashAtEachStep(t *testing.T) {
 	t.Parallel()
-	steps := []string{"mark the start of the recovery", "write the recovery snapshot", "delete the old log", "record the new incarnation"}
+	steps := []string{
+		"mark the start of the recovery", "write the recovery snapshot",
+		"delete the old log", "record the new incarnation",
+	}
 	for _, at := range steps {
 		t.Run(at, func(t *testing.T) {
 			t.Parallel()
@@ -165,7 +178,8 @@ func TestRecoverySurvivesACrashAtEachStep(t *testing.T) {
 				if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrRecoveryInterrupted) {
 					t.Fatalf("started: %v", err)
 				}
-				if s, err := cluster.InspectData(context.Background(), r.Dir); err != nil || !s.Recovering || s.LastIndex > membership.RecoveryIndexGap {
+				if s, err := cluster.InspectData(context.Background(), r.Dir); err != nil || !s.Recovering ||
+					s.LastIndex > membership.RecoveryIndexGap {
 					t.Fatalf("%+v, %v", s, err)
 				}
 			}
@@ -208,7 +222,12 @@ func TestRecoveryRejectsPeerWithOlderData(t *testing.T) {
 	for _, refused := range []struct {
 		report cluster.DataDirReport
 		want   error
-	}{{newest, cluster.ErrOtherPeerHasNewerData}, {foreign, cluster.ErrForeignData}, {superseded, cluster.ErrSuperseded}, {cluster.DataDirReport{ID: "n3"}, cluster.ErrInvalidChange}} {
+	}{
+		{newest, cluster.ErrOtherPeerHasNewerData},
+		{foreign, cluster.ErrForeignData},
+		{superseded, cluster.ErrSuperseded},
+		{cluster.DataDirReport{ID: "n3"}, cluster.ErrInvalidChange},
+	} {
 		r.OtherSurvivors = []cluster.DataDirReport{refused.report}
 		if _, _, err := cluster.Recover(context.Background(), r); !errors.Is(err, refused.want) {
 			t.Errorf("%+v: %v, want %v", refused.report, err, refused.want)
@@ -229,8 +248,12 @@ func TestRecoveryRejectsPeerWithOlderData(t *testing.T) {
 	for _, x := range []struct {
 		a, b cluster.DataDirReport
 		want bool
-	}{{cluster.DataDirReport{LastTerm: 2, LastIndex: 1}, cluster.DataDirReport{LastTerm: 1, LastIndex: 9}, true}, {cluster.DataDirReport{LastTerm: 1, LastIndex: 9}, cluster.DataDirReport{LastTerm: 2, LastIndex: 1}, false},
-		{cluster.DataDirReport{LastTerm: 1, LastIndex: 2}, cluster.DataDirReport{LastTerm: 1, LastIndex: 1}, true}, {cluster.DataDirReport{LastTerm: 1, LastIndex: 1}, cluster.DataDirReport{LastTerm: 1, LastIndex: 1}, false}} {
+	}{
+		{cluster.DataDirReport{LastTerm: 2, LastIndex: 1}, cluster.DataDirReport{LastTerm: 1, LastIndex: 9}, true},
+		{cluster.DataDirReport{LastTerm: 1, LastIndex: 9}, cluster.DataDirReport{LastTerm: 2, LastIndex: 1}, false},
+		{cluster.DataDirReport{LastTerm: 1, LastIndex: 2}, cluster.DataDirReport{LastTerm: 1, LastIndex: 1}, true},
+		{cluster.DataDirReport{LastTerm: 1, LastIndex: 1}, cluster.DataDirReport{LastTerm: 1, LastIndex: 1}, false},
+	} {
 		if x.a.IsNewerThan(x.b) != x.want {
 			t.Errorf("%+v newer than %+v: %v", x.a, x.b, !x.want)
 		}
@@ -258,7 +281,8 @@ func TestSlowRecoveryOfRemovedPeerFencesNoMember(t *testing.T) {
 	eventually(t, "n3 has told n1", func() bool {
 		conn, err := n3.Membership().Mux().BulkConn(clustertest.Context(t), "n1")
 		if err == nil {
-			_, err = peerpb.NewPeerClient(conn).Admit(clustertest.Context(t), &peerpb.AdmitRequest{Id: "n3", Scope: n3.Membership().Scope()})
+			_, err = peerpb.NewPeerClient(conn).Admit(clustertest.Context(t),
+				&peerpb.AdmitRequest{Id: "n3", Scope: n3.Membership().Scope()})
 		}
 		return err == nil || n1.Err() != nil
 	})
@@ -267,7 +291,9 @@ func TestSlowRecoveryOfRemovedPeerFencesNoMember(t *testing.T) {
 	}
 	c.Start("n2")
 	c.Propose(n1, "c")
-	eventually(t, "the problem is over", func() bool { return n1.Status().Problem == nil && c.Nodes["n2"].Status().Problem == nil })
+	eventually(t, "the problem is over", func() bool {
+		return n1.Status().Problem == nil && c.Nodes["n2"].Status().Problem == nil
+	})
 }
 
 // A second recovery, for example after a wrong address, still finds the peers that the first one
@@ -316,7 +342,8 @@ func TestRecoveryInsteadOfAMistakenOne(t *testing.T) {
 		c.Stop(id)
 	}
 	c.Stop("n1")
-	if report, err := cluster.InspectData(context.Background(), filepath.Join(c.Dir, "n2")); err != nil || report.SupersededBy != mistake {
+	if report, err := cluster.InspectData(context.Background(), filepath.Join(c.Dir, "n2")); err != nil ||
+		report.SupersededBy != mistake {
 		t.Errorf("%+v, %v", report, err)
 	}
 	r := recoverOptions(c, "n2")
@@ -358,7 +385,8 @@ func TestNothingToRecoverFromAnEmptyLearner(t *testing.T) {
 	c.Start("n2")
 	<-started
 	c.Stop("n2")
-	if _, _, err := cluster.Recover(context.Background(), recoverOptions(c, "n2")); !errors.Is(err, cluster.ErrNothingToRecover) {
+	if _, _, err := cluster.Recover(context.Background(), recoverOptions(c, "n2")); !errors.Is(err,
+		cluster.ErrNothingToRecover) {
 		t.Error(err)
 	}
 }
@@ -378,10 +406,13 @@ func TestLastTermIsOfTheLastEntry(t *testing.T) {
 	must(t, err)
 	want, err := cluster.InspectData(context.Background(), filepath.Join(c.Dir, "n1"))
 	must(t, err)
-	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.Heartbeat, cfg.Timing.Election = time.Hour, time.Hour }
+	c.Configure = func(_ string, cfg *cluster.Config) {
+		cfg.Timing.Heartbeat, cfg.Timing.Election = time.Hour, time.Hour
+	}
 	c.Start("n1")
 	if s := c.Nodes["n1"].Status(); s.LastIndex != want.LastIndex || s.LastTerm != want.LastTerm || want.LastTerm == 0 {
-		t.Errorf("it says entry %d of term %d, and holds entry %d of term %d", s.LastIndex, s.LastTerm, want.LastIndex, want.LastTerm)
+		t.Errorf("it says entry %d of term %d, and holds entry %d of term %d",
+			s.LastIndex, s.LastTerm, want.LastIndex, want.LastTerm)
 	}
 }
 
@@ -411,7 +442,8 @@ func TestTwoRecoveredSurvivors(t *testing.T) {
 	eventually(t, "both to lead", func() bool { return isLeader(l) && isLeader(o) })
 	c.Propose(l, "acknowledged")
 	for _, pair := range [][2]*cluster.Node{{l, o}, {o, l}} {
-		if err := pair[0].AddLearner(clustertest.Context(t), pair[1].ID(), c.Address(pair[1].ID())); !errors.Is(err, cluster.ErrForeignData) {
+		if err := pair[0].AddLearner(clustertest.Context(t), pair[1].ID(), c.Address(pair[1].ID())); !errors.Is(err,
+			cluster.ErrForeignData) {
 			t.Errorf("%s was added to the cluster of %s: %v", pair[1].ID(), pair[0].ID(), err)
 		}
 	}
@@ -423,7 +455,8 @@ func TestTwoRecoveredSurvivors(t *testing.T) {
 	for range 3 { // the message that the other peer sends at each look
 		conn, err := o.Membership().Mux().BulkConn(clustertest.Context(t), good)
 		must(t, err)
-		resp, err := peerpb.NewPeerClient(conn).Admit(clustertest.Context(t), &peerpb.AdmitRequest{Id: other, Scope: o.Membership().Scope()})
+		resp, err := peerpb.NewPeerClient(conn).Admit(clustertest.Context(t),
+			&peerpb.AdmitRequest{Id: other, Scope: o.Membership().Scope()})
 		if err != nil || resp.GetVerdict() != peerpb.AdmitResponse_VERDICT_FOREIGN {
 			t.Fatalf("%v, %v", resp, err)
 		}
@@ -465,13 +498,17 @@ func TestSlowMistakenRecoveryDoesNotFenceMajority(t *testing.T) {
 	c.WaitInSync()
 	c.Stop("n3")
 	c.Propose(c.Leader(), "b")
-	eventually(t, "a settled cluster", func() bool { return c.Nodes["n1"].Membership().IsStable() && c.Nodes["n2"].Membership().IsStable() })
+	eventually(t, "a settled cluster", func() bool {
+		return c.Nodes["n1"].Membership().IsStable() && c.Nodes["n2"].Membership().IsStable()
+	})
 	_, _, err := cluster.Recover(context.Background(), recoverOptions(c, "n3"))
 	must(t, err)
 	c.Start("n3")
 	apart := func(id string) func() bool {
 		return func() bool {
-			return slices.ContainsFunc(c.Nodes[id].Status().Alarms, func(a cluster.Alarm) bool { return a.Kind == alarm.PeerSplitBrain && strings.Contains(a.Detail, "n3") })
+			return slices.ContainsFunc(c.Nodes[id].Status().Alarms, func(a cluster.Alarm) bool {
+				return a.Kind == alarm.PeerSplitBrain && strings.Contains(a.Detail, "n3")
+			})
 		}
 	}
 	eventually(t, "the alarm of n1", apart("n1"))

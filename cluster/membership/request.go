@@ -15,9 +15,11 @@ import (
 // ValidateID returns an error when id cannot be the id of a peer.
 func ValidateID(id string) error {
 	if id == "" || len(id) > mux.MaxIDLen || strings.ContainsFunc(id, func(r rune) bool {
-		return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '-' || r == '_' || r == '.')
+		return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '-' || r == '_' ||
+			r == '.')
 	}) {
-		return fmt.Errorf("cluster: %q is not a valid peer id: must be 1 to %d letters, digits, '-', '_' or '.'", id, mux.MaxIDLen)
+		return fmt.Errorf("cluster: %q is not a valid peer id: must be 1 to %d letters, digits, '-', '_' or '.'",
+			id, mux.MaxIDLen)
 	}
 	return nil
 }
@@ -79,7 +81,8 @@ func (ms *Members) requestChange(ctx context.Context, op peerpb.ChangeRequest_Op
 	}
 	for {
 		err := ms.requestChangeOnce(ctx, op, id, address)
-		again := errors.Is(err, mux.ErrNoLeader) || errors.Is(err, mux.ErrNotReady) && op != peerpb.ChangeRequest_OP_TRANSFER
+		again := errors.Is(err, mux.ErrNoLeader) ||
+			errors.Is(err, mux.ErrNotReady) && op != peerpb.ChangeRequest_OP_TRANSFER
 		if !again || errors.Is(err, mux.ErrUnknownOutcome) {
 			return err
 		}
@@ -113,7 +116,8 @@ func (ms *Members) requestChangeOnce(ctx context.Context, op peerpb.ChangeReques
 	if err != nil {
 		return errNotLeader
 	}
-	resp, err := peerpb.NewPeerClient(conn).Change(ctx, &peerpb.ChangeRequest{Scope: ms.Scope(), Op: op, Id: id, Address: address})
+	resp, err := peerpb.NewPeerClient(conn).Change(ctx,
+		&peerpb.ChangeRequest{Scope: ms.Scope(), Op: op, Id: id, Address: address})
 	if err != nil {
 		return fmt.Errorf("%w: the request to leader %s failed: %w", mux.ErrUnknownOutcome, leader, err)
 	}
@@ -125,7 +129,8 @@ func (ms *Members) Change(ctx context.Context, req *peerpb.ChangeRequest) (*peer
 	if !ms.IsOwnCluster(req.GetScope()) {
 		return &peerpb.ChangeResponse{Verdict: peerpb.ChangeResponse_VERDICT_FOREIGN}, nil
 	}
-	if from, err := mux.CallerID(ctx); err != nil || req.GetOp() == peerpb.ChangeRequest_OP_MOVE && from != req.GetId() {
+	if from, err := mux.CallerID(ctx); err != nil ||
+		req.GetOp() == peerpb.ChangeRequest_OP_MOVE && from != req.GetId() {
 		return encodeChangeResult(fmt.Errorf("%w: a peer may change only its own address", ErrInvalidChange)), nil
 	}
 	return encodeChangeResult(ms.applyChange(ctx, req.GetOp(), req.GetId(), req.GetAddress())), nil

@@ -40,8 +40,10 @@ func Seed(ctx context.Context, s SeedOptions) error {
 	if err := validateAddress(s.Address); err != nil {
 		return err
 	}
-	if s.ID == "" || s.ClusterID == [16]byte{} || s.Incarnation == 0 || s.Term == 0 || s.Index < s.StateIndex || s.Term < s.StateTerm {
-		return fmt.Errorf("%w: the initial state has no cluster identity, or its log ends before the state", ErrInvalidChange)
+	if s.ID == "" || s.ClusterID == [16]byte{} || s.Incarnation == 0 || s.Term == 0 || s.Index < s.StateIndex ||
+		s.Term < s.StateTerm {
+		return fmt.Errorf("%w: the initial state has no cluster identity, or its log ends before the state",
+			ErrInvalidChange)
 	}
 	if list, err := os.ReadDir(s.Dir); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
@@ -73,7 +75,11 @@ func Seed(ctx context.Context, s SeedOptions) error {
 }
 
 func (s SeedOptions) write(ctx context.Context, dir string) error {
-	data, err := storage.Open(ctx, dir, storage.Options{IsNewPeer: true, SnapshotBytes: 1 << 62, Logger: raftlogger.New(s.Logger)})
+	data, err := storage.Open(ctx, dir, storage.Options{
+		IsNewPeer:     true,
+		SnapshotBytes: 1 << 62,
+		Logger:        raftlogger.New(s.Logger),
+	})
 	if err != nil {
 		return err
 	}
@@ -81,8 +87,13 @@ func (s SeedOptions) write(ctx context.Context, dir string) error {
 	if err = errors.Join(err, ctx.Err(), data.Close()); err != nil {
 		return err
 	}
-	return WriteMarker(dir, &peerpb.Marker{Phase: peerpb.Phase_PHASE_STARTED, ClusterId: s.ClusterID[:], Incarnation: s.Incarnation,
-		Self: s.ID, Peers: []*peerpb.Member{{Id: s.ID, Address: s.Address}}})
+	return WriteMarker(dir, &peerpb.Marker{
+		Phase:       peerpb.Phase_PHASE_STARTED,
+		ClusterId:   s.ClusterID[:],
+		Incarnation: s.Incarnation,
+		Self:        s.ID,
+		Peers:       []*peerpb.Member{{Id: s.ID, Address: s.Address}},
+	})
 }
 
 // writeState writes the state into the empty stores of a peer.
@@ -99,7 +110,9 @@ func (s SeedOptions) writeState(data *storage.Data, id, address string) error {
 }
 
 // createSeedSnapshot begins a snapshot of a cluster with one member.
-func createSeedSnapshot(snapshots raft.SnapshotStore, id, address string, index, term uint64) (raft.SnapshotSink, error) {
+func createSeedSnapshot(
+	snapshots raft.SnapshotStore, id, address string, index, term uint64,
+) (raft.SnapshotSink, error) {
 	conf := raft.Configuration{Servers: []raft.Server{newVoter(id, address)}}
 	return snapshots.Create(raft.SnapshotVersionMax, index, term, conf, index, unusedTransport())
 }

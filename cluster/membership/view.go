@@ -105,7 +105,9 @@ func (ms *Members) withoutFormerMembers(peers []Peer) (servers []raft.Server) {
 // most two election timeouts.
 func (ms *Members) refreshView() (answered bool) {
 	known := ms.localView()
-	voters := slices.DeleteFunc(slices.Clone(known.Servers), func(s raft.Server) bool { return s.Suffrage != raft.Voter })
+	voters := slices.DeleteFunc(slices.Clone(known.Servers), func(s raft.Server) bool {
+		return s.Suffrage != raft.Voter
+	})
 	ids := ms.otherIDs(voters)
 	// The number of other voters that make a majority, with this peer if it votes.
 	need := len(voters)/2 + 1 - (len(voters) - len(ids))
@@ -163,7 +165,9 @@ func (ms *Members) fetchViews(ids []string) (answers []memberView) {
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			answers = append(answers, memberView{configurationFromProto(resp.GetMembers()), positionFromProto(resp.GetPosition())})
+			answers = append(answers, memberView{
+				configurationFromProto(resp.GetMembers()), positionFromProto(resp.GetPosition()),
+			})
 		})
 	}
 	wait.Wait()
@@ -182,7 +186,11 @@ func (ms *Members) Members(_ context.Context, req *peerpb.MembersRequest) (*peer
 
 func membersToProto(c raft.Configuration) (list []*peerpb.Member) {
 	for _, s := range c.Servers {
-		list = append(list, &peerpb.Member{Id: string(s.ID), Address: string(s.Address), Learner: s.Suffrage != raft.Voter})
+		list = append(list, &peerpb.Member{
+			Id:      string(s.ID),
+			Address: string(s.Address),
+			Learner: s.Suffrage != raft.Voter,
+		})
 	}
 	return list
 }

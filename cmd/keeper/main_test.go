@@ -29,7 +29,11 @@ func TestTerminatesGracefully(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer os.RemoveAll(dir)
-	a, err := devca.Serve(t.Context(), devca.Options{Dir: dir, TrustDomain: "spike.ist", Logger: slog.New(slog.NewTextHandler(io.Discard, nil))})
+	a, err := devca.Serve(t.Context(), devca.Options{
+		Dir:         dir,
+		TrustDomain: "spike.ist",
+		Logger:      slog.New(slog.NewTextHandler(io.Discard, nil)),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

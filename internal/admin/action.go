@@ -40,16 +40,20 @@ type wiper interface{ Wipe() }
 
 // writeAction returns an action that changes the cluster.
 func writeAction[Q, A any](a *Service, spec actionSpec[Q], do func(context.Context, Q) (A, error)) Action {
-	return Action{Route: spec.route, Method: http.MethodPost, Handle: func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
-		var q Q
-		if err := decode(&q); err != nil {
-			return nil, err
-		}
-		if secret, ok := any(&q).(wiper); ok {
-			defer secret.Wipe()
-		}
-		return runAudited(ctx, a, r, spec, q, do)
-	}}
+	return Action{
+		Route:  spec.route,
+		Method: http.MethodPost,
+		Handle: func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
+			var q Q
+			if err := decode(&q); err != nil {
+				return nil, err
+			}
+			if secret, ok := any(&q).(wiper); ok {
+				defer secret.Wipe()
+			}
+			return runAudited(ctx, a, r, spec, q, do)
+		},
+	}
 }
 
 // writeActionNoResult returns a writeAction with an empty response.
@@ -59,40 +63,55 @@ func writeActionNoResult[Q any](a *Service, spec actionSpec[Q], do func(context.
 
 // readAction returns an action that changes nothing.
 func readAction[A any](a *Service, spec actionSpec[struct{}], do func(context.Context) (A, error)) Action {
-	return Action{Route: spec.route, Method: spec.method, Handle: func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
-		if spec.method == http.MethodPost {
-			if err := decode(&struct{}{}); err != nil {
+	return Action{
+		Route:  spec.route,
+		Method: spec.method,
+		Handle: func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
+			if spec.method == http.MethodPost {
+				if err := decode(&struct{}{}); err != nil {
+					return nil, err
+				}
+			}
+			ctx, cancel := context.WithTimeout(ctx, defaultTimeout)
+			defer cancel()
+			if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: spec.op, Roles: spec.roles}); err != nil {
 				return nil, err
 			}
-		}
-		ctx, cancel := context.WithTimeout(ctx, defaultTimeout)
-		defer cancel()
-		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: spec.op, Roles: spec.roles}); err != nil {
-			return nil, err
-		}
-		return do(ctx)
-	}}
+			return do(ctx)
+		},
+	}
 }
 
 // readActionWithBody returns a readAction that has a request body. Its record has the object of the request, and the
 // detail that describe returns.
-func readActionWithBody[Q, A any](a *Service, spec actionSpec[Q], do func(context.Context, store.Request, Q) (A, error)) Action {
-	return Action{Route: spec.route, Method: http.MethodPost, Handle: func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
-		var q Q
-		if err := decode(&q); err != nil {
-			return nil, err
-		}
-		ctx, cancel := context.WithTimeout(ctx, cmp.Or(spec.timeout, defaultTimeout))
-		defer cancel()
-		detail, invalid := spec.describe(q)
-		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: spec.op, Roles: spec.roles, Object: spec.object(q), Detail: detail}); err != nil {
-			return nil, err
-		}
-		if invalid != nil {
-			return nil, invalid
-		}
-		return do(ctx, r, q)
-	}}
+func readActionWithBody[Q, A any](
+	a *Service, spec actionSpec[Q], do func(context.Context, store.Request, Q) (A, error),
+) Action {
+	return Action{
+		Route:  spec.route,
+		Method: http.MethodPost,
+		Handle: func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
+			var q Q
+			if err := decode(&q); err != nil {
+				return nil, err
+			}
+			ctx, cancel := context.WithTimeout(ctx, cmp.Or(spec.timeout, defaultTimeout))
+			defer cancel()
+			detail, invalid := spec.describe(q)
+			if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{
+				Op:     spec.op,
+				Roles:  spec.roles,
+				Object: spec.object(q),
+				Detail: detail,
+			}); err != nil {
+				return nil, err
+			}
+			if invalid != nil {
+				return nil, invalid
+			}
+			return do(ctx, r, q)
+		},
+	}
 }
 
 // minTimeout is the least time that a change gets, whatever timeout its caller has sent.
@@ -117,7 +136,9 @@ func (a *Service) detachContext(ctx context.Context, limit time.Duration) (conte
 
 // runAudited has the store authorize and record q, and then calls do. If the outcome cannot be
 // recorded, the caller gets an error and no answer.
-func runAudited[Q, A any](ctx context.Context, a *Service, r store.Request, spec actionSpec[Q], q Q, do func(context.Context, Q) (A, error)) (answer A, err error) {
+func runAudited[Q, A any](
+	ctx context.Context, a *Service, r store.Request, spec actionSpec[Q], q Q, do func(context.Context, Q) (A, error),
+) (answer A, err error) {
 	ctx, cancel := a.detachContext(ctx, cmp.Or(spec.timeout, defaultTimeout))
 	defer cancel()
 	act := store.AdminOp{Op: spec.op, Roles: spec.roles}

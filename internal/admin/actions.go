@@ -22,7 +22,10 @@ var (
 	auditorRoles   = []secret.Role{secret.RoleSuperuser, secret.RoleAuditor}
 	recoveryRoles  = []secret.Role{secret.RoleRecover}
 	bootstrapRoles = []secret.Role{secret.RoleBootstrap, secret.RoleSuperuser}
-	statusRoles    = []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleBootstrap, secret.RoleAuditor}
+	statusRoles    = []secret.Role{
+		secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore,
+		secret.RoleBootstrap, secret.RoleAuditor,
+	}
 )
 
 const (
@@ -205,13 +208,18 @@ func (a *Service) memberActions() []Action {
 
 // memberActionSpec returns the spec for a change of one named member.
 func memberActionSpec(route, change string) actionSpec[types.MemberRequest] {
-	return actionSpec[types.MemberRequest]{route: route, op: "cluster.members." + change, roles: superuserRoles, describe: func(q types.MemberRequest) (string, error) {
-		detail, invalid := describeMember(q)
-		if q.ID == "" {
-			invalid = secret.Invalid("id", "a peer id is required")
-		}
-		return detail, invalid
-	}}
+	return actionSpec[types.MemberRequest]{
+		route: route,
+		op:    "cluster.members." + change,
+		roles: superuserRoles,
+		describe: func(q types.MemberRequest) (string, error) {
+			detail, invalid := describeMember(q)
+			if q.ID == "" {
+				invalid = secret.Invalid("id", "a peer id is required")
+			}
+			return detail, invalid
+		},
+	}
 }
 
 // Bounds of values in requests. The audit log may repeat values within these bounds.
@@ -248,7 +256,8 @@ func describeRecover(q types.RecoverRequest) (string, error) {
 		detail += ", one holder allowed"
 	}
 	if len(q.Recipients) == 0 || len(q.Recipients) > maxRecipients {
-		return detail, secret.Invalid("recipients", "specify one recipient per share, or fewer recipients that each get several shares")
+		return detail, secret.Invalid("recipients",
+			"specify one recipient per share, or fewer recipients that each get several shares")
 	}
 	return detail, nil
 }
@@ -264,7 +273,12 @@ func describeRecoveryWritten(q types.RecoveryWrittenRequest) (string, error) {
 func describeShare(q types.SubmitShareRequest) (string, error) {
 	isID := func(b []byte) bool { return len(b) == 0 || len(b) == 16 }
 	if len(q.Share) != 32 || !isID(q.Cluster) || !isID(q.Set) {
-		return "", &secret.Error{Code: secret.CodeInvalid, Subject: "share", Reason: "share_wrong", Message: "a share must be 32 bytes long, and its cluster id and share set id 16 bytes each"}
+		return "", &secret.Error{
+			Code:    secret.CodeInvalid,
+			Subject: "share",
+			Reason:  "share_wrong",
+			Message: "a share must be 32 bytes long, and its cluster id and share set id 16 bytes each",
+		}
 	}
 	return "", nil
 }

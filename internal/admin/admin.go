@@ -61,7 +61,9 @@ type Backup interface {
 	Export(ctx context.Context, begin func(size int64) (io.Writer, error)) error
 	// Restore plans a restore into the running cluster. With the code of a plan, it carries that
 	// plan out. It calls progress from one goroutine at a time; progress must be quick.
-	Restore(ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreEvent)) (types.RestorePlan, error)
+	Restore(
+		ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreEvent),
+	) (types.RestorePlan, error)
 	// RestoreSecrets is Restore for the secrets that q.Only selects. It writes each with put.
 	RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest,
 		put func(ctx context.Context, path string, values secret.Values, expect secret.Version) error,
@@ -109,10 +111,11 @@ func New(cfg Config) *Service { return &Service{cfg} }
 // The caller must wipe them.
 func (a *Service) RecoveryShares(ctx context.Context, r store.Request) ([]seal.RecoveryShare, error) {
 	var shares []seal.RecoveryShare
-	_, err := runAudited(ctx, a, r, actionSpec[struct{}]{op: "operator.recover", roles: recoveryRoles}, struct{}{}, func(ctx context.Context, _ struct{}) (_ struct{}, err error) {
-		shares, err = a.cfg.KeyManager.RecoveryShares(ctx)
-		return struct{}{}, err
-	})
+	_, err := runAudited(ctx, a, r, actionSpec[struct{}]{op: "operator.recover", roles: recoveryRoles},
+		struct{}{}, func(ctx context.Context, _ struct{}) (_ struct{}, err error) {
+			shares, err = a.cfg.KeyManager.RecoveryShares(ctx)
+			return struct{}{}, err
+		})
 	if err != nil { // even if there are shares, they must not be returned without a record
 		for i := range shares {
 			shares[i].Wipe()
@@ -124,20 +127,25 @@ func (a *Service) RecoveryShares(ctx context.Context, r store.Request) ([]seal.R
 
 // searchAudit returns one page of an audit search. A sealed peer shows no names.
 func (a *Service) searchAudit(ctx context.Context, r store.Request, q types.AuditSearchRequest) (
-	types.AuditSearchResponse, error) {
+	types.AuditSearchResponse, error,
+) {
 	names := !a.cfg.Store.Sealed() && a.cfg.Store.CanListAll(ctx, r.Caller)
 	return a.cfg.AuditSearcher.Search(ctx, q, names)
 }
 
 // SubmitRecoveryShare accepts one recovery share.
-func (a *Service) SubmitRecoveryShare(ctx context.Context, r store.Request, q types.SubmitShareRequest) (types.SubmitShareResponse, error) {
+func (a *Service) SubmitRecoveryShare(
+	ctx context.Context, r store.Request, q types.SubmitShareRequest,
+) (types.SubmitShareResponse, error) {
 	return runAudited(ctx, a, r, restoreShareSpec, q, a.cfg.KeyManager.SubmitRecoveryShare)
 }
 
 // Export writes the current state as a single-file archive, encrypted like every archive. It
 // records the intent before it sends the first byte.
 func (a *Service) Export(ctx context.Context, r store.Request, begin func(size int64) (io.Writer, error)) error {
-	return a.cfg.Store.RunAdminOp(r, &store.AdminOp{Op: "snapshot.export", Roles: superuserRoles}, func() error { return a.cfg.Backup.Export(ctx, begin) })
+	return a.cfg.Store.RunAdminOp(r, &store.AdminOp{Op: "snapshot.export", Roles: superuserRoles}, func() error {
+		return a.cfg.Backup.Export(ctx, begin)
+	})
 }
 
 // maxPlanCodeBytes bounds the code of a plan; codes are shorter.
@@ -145,14 +153,20 @@ const maxPlanCodeBytes = 80
 
 // RestoreArchive plans a restore of the archive into the running cluster. With the code of a plan,
 // it carries that plan out.
-func (a *Service) RestoreArchive(ctx context.Context, r store.Request, q types.RestoreArchiveRequest, progress func(types.RestoreEvent)) (plan types.RestorePlan, err error) {
+func (a *Service) RestoreArchive(
+	ctx context.Context, r store.Request, q types.RestoreArchiveRequest, progress func(types.RestoreEvent),
+) (plan types.RestorePlan, err error) {
 	restore, object := a.cfg.Backup.Restore, ""
 	if q.Only != nil {
 		restore, object = a.newSecretsRestoreFunc(r), cmp.Or(q.Only.Path, q.Only.Prefix)
 	}
 	if q.Confirm == "" {
 		// The plan has names of secrets and policies, so its roles must be ones that may list both.
-		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: "snapshot.plan", Roles: superuserRoles, Object: object}); err != nil {
+		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{
+			Op:     "snapshot.plan",
+			Roles:  superuserRoles,
+			Object: object,
+		}); err != nil {
 			return plan, err
 		}
 		return restore(ctx, q, progress)
@@ -186,7 +200,8 @@ func (a *Service) newSecretsRestoreFunc(r store.Request) restoreFunc {
 		return err
 	}
 	return func(ctx context.Context, q types.RestoreArchiveRequest,
-		tell func(types.RestoreEvent)) (types.RestorePlan, error) {
+		tell func(types.RestoreEvent),
+	) (types.RestorePlan, error) {
 		return a.cfg.Backup.RestoreSecrets(ctx, q, put, tell)
 	}
 }

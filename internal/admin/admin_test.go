@@ -41,9 +41,23 @@ type fixture struct {
 
 func newFixture() *fixture {
 	w := new(fixture)
-	secrets := store.New(store.Config{Machine: fsm.New(fsm.Options{}), Keys: replica.Keys{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})}, AuditLog: &w.log, Logger: slog.New(slog.DiscardHandler)})
-	w.Service = admin.New(admin.Config{Store: secrets, KeyManager: fakeKeyManager{w}, Backup: fakeBackup{w}, Members: fakeMembers{w}, AuditSearcher: fakeAuditSearcher{w},
-		Status: func(context.Context) types.Status { w.recordCall("status"); return types.Status{Leader: "nexus-1"} }})
+	secrets := store.New(store.Config{
+		Machine:  fsm.New(fsm.Options{}),
+		Keys:     replica.Keys{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})},
+		AuditLog: &w.log,
+		Logger:   slog.New(slog.DiscardHandler),
+	})
+	w.Service = admin.New(admin.Config{
+		Store:         secrets,
+		KeyManager:    fakeKeyManager{w},
+		Backup:        fakeBackup{w},
+		Members:       fakeMembers{w},
+		AuditSearcher: fakeAuditSearcher{w},
+		Status: func(context.Context) types.Status {
+			w.recordCall("status")
+			return types.Status{Leader: "nexus-1"}
+		},
+	})
 	return w
 }
 
@@ -80,7 +94,9 @@ func (w *fixture) do(role secret.Role, route string, request any) (any, error) {
 
 // requestAs returns a request of a new identity, so that each denial has a record of its own.
 func requestAs(role secret.Role) store.Request {
-	return store.Request{Caller: secret.Caller{ID: fmt.Sprintf("spiffe://example.org/caller/%d", callers.Add(1)), Role: role}}
+	return store.Request{
+		Caller: secret.Caller{ID: fmt.Sprintf("spiffe://example.org/caller/%d", callers.Add(1)), Role: role},
+	}
 }
 
 var callers atomic.Int64
@@ -145,7 +161,9 @@ func (c fakeKeyManager) MarkRecoveryWritten(_ context.Context, q types.RecoveryW
 	return nil
 }
 
-func (c fakeKeyManager) SubmitRecoveryShare(_ context.Context, q types.SubmitShareRequest) (types.SubmitShareResponse, error) {
+func (c fakeKeyManager) SubmitRecoveryShare(
+	_ context.Context, q types.SubmitShareRequest,
+) (types.SubmitShareResponse, error) {
 	c.w.recordCall("share %d", q.Index)
 	return types.SubmitShareResponse{Collected: 1}, nil
 }
@@ -213,11 +231,14 @@ func (b fakeBackup) Export(_ context.Context, begin func(int64) (io.Writer, erro
 
 func (b fakeBackup) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest,
 	_ func(context.Context, string, secret.Values, secret.Version) error,
-	progress func(types.RestoreEvent)) (types.RestorePlan, error) {
+	progress func(types.RestoreEvent),
+) (types.RestorePlan, error) {
 	return b.Restore(ctx, q, progress)
 }
 
-func (b fakeBackup) Restore(_ context.Context, q types.RestoreArchiveRequest, _ func(types.RestoreEvent)) (types.RestorePlan, error) {
+func (b fakeBackup) Restore(
+	_ context.Context, q types.RestoreArchiveRequest, _ func(types.RestoreEvent),
+) (types.RestorePlan, error) {
 	b.w.recordCall("restore %q", q.Confirm)
 	return types.RestorePlan{RestoredAt: 9}, nil
 }
@@ -237,33 +258,47 @@ func (m fakeMembers) change(what string, q types.MemberRequest) error {
 func (m fakeMembers) Promote(_ context.Context, q types.MemberRequest) error {
 	return m.change("promote", q)
 }
+
 func (m fakeMembers) Demote(_ context.Context, q types.MemberRequest) error {
 	return m.change("demote", q)
 }
+
 func (m fakeMembers) Remove(_ context.Context, q types.MemberRequest) error {
 	return m.change("remove", q)
 }
+
 func (m fakeMembers) Transfer(_ context.Context, q types.MemberRequest) error {
 	return m.change("transfer", q)
 }
+
 func (m fakeMembers) Drain(_ context.Context, q types.MemberRequest) error {
 	return m.change("drain", q)
 }
+
 func (m fakeMembers) Undrain(_ context.Context, q types.MemberRequest) error {
 	return m.change("undrain", q)
 }
 
 type fakeAuditSearcher struct{ w *fixture }
 
-func (a fakeAuditSearcher) Search(_ context.Context, q types.AuditSearchRequest, _ bool) (types.AuditSearchResponse, error) {
+func (a fakeAuditSearcher) Search(
+	_ context.Context, q types.AuditSearchRequest, _ bool,
+) (types.AuditSearchResponse, error) {
 	a.w.recordCall("search %s", q.Path)
 	return types.AuditSearchResponse{}, nil
 }
 
 var (
-	id     = strings.Repeat("ab", 16)
-	past   = time.Now().Add(-time.Hour).UTC().Truncate(time.Second)
-	rekey  = types.RekeyRequest{ID: id, Shares: 3, Threshold: 2, Keepers: []string{"k1", "k2", "k3"}, Force: true, AllowSingleShare: true}
+	id    = strings.Repeat("ab", 16)
+	past  = time.Now().Add(-time.Hour).UTC().Truncate(time.Second)
+	rekey = types.RekeyRequest{
+		ID:               id,
+		Shares:           3,
+		Threshold:        2,
+		Keepers:          []string{"k1", "k2", "k3"},
+		Force:            true,
+		AllowSingleShare: true,
+	}
 	member = types.MemberRequest{ID: "n1"}
 )
 
@@ -277,31 +312,91 @@ var cases = []struct {
 	op      string
 	about   string
 }{
-	{types.RouteStatus, nil, []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleBootstrap, secret.RoleAuditor}, "status", "cluster.status", "?"},
+	{
+		types.RouteStatus, nil,
+		[]secret.Role{
+			secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore,
+			secret.RoleBootstrap, secret.RoleAuditor,
+		},
+		"status", "cluster.status", "?",
+	},
 	{types.RouteKeys, nil, readerRoles, "keys", "key.status", "?"},
 	{types.RouteKeepers, nil, readerRoles, "keepers false", "keeper.list", "?"},
 	{types.RouteKeepersVerify, struct{}{}, readerRoles, "keepers true", "keeper.verify", "?"},
-	{types.RouteAuditSearch, types.AuditSearchRequest{Path: "a/b", Identity: "spiffe://example.org/web", Since: past}, []secret.Role{secret.RoleSuperuser, secret.RoleAuditor},
-		"search a/b", "audit.search", "? identity spiffe://example.org/web, since " + past.Format(time.RFC3339)},
+	{
+		types.RouteAuditSearch,
+		types.AuditSearchRequest{Path: "a/b", Identity: "spiffe://example.org/web", Since: past},
+		[]secret.Role{secret.RoleSuperuser, secret.RoleAuditor},
+		"search a/b", "audit.search", "? identity spiffe://example.org/web, since " + past.Format(time.RFC3339),
+	},
 	{types.RouteSnapshots, nil, readerRoles, "schedule", "snapshot.schedule", "?"},
-	{types.RouteInit, types.InitRequest{Shares: 3, Threshold: 2, AllowSingleShare: true, NewCluster: true}, []secret.Role{secret.RoleSuperuser, secret.RoleBootstrap},
-		"initialize {Shares:3 Threshold:2 AllowSingleShare:true NewCluster:true}", "cluster.initialise", "shares 3, threshold 2, a single share allowed, beside the cluster of the archive"},
-	{types.RouteRecover, types.RecoverRequest{Recipients: []string{"age1a", "age1b"}, OneHolder: true}, []secret.Role{secret.RoleRecover}, "files 2", "operator.recover",
-		"recipients 2, SHA-256 of their lines a1f22ff735c8780191fc499234b33df9558a8cde629821cbbf4b6eb7ce9295bd, one holder allowed"},
-	{types.RouteRecoverWritten, types.RecoveryWrittenRequest{ShareSet: id}, []secret.Role{secret.RoleRecover}, "written " + id, "operator.recover.written", "share set " + id},
-	{types.RouteRestore, types.SubmitShareRequest{Index: 2, Share: make([]byte, 32)}, []secret.Role{secret.RoleRestore}, "share 2", "operator.restore", ""},
-	{types.RouteSeal, types.SealRequest{Peer: "n1", Force: true}, superuser, "sealed true {Peer:n1 Force:true}", "operator.seal", "peer n1, forced"},
+	{
+		types.RouteInit,
+		types.InitRequest{Shares: 3, Threshold: 2, AllowSingleShare: true, NewCluster: true},
+		[]secret.Role{secret.RoleSuperuser, secret.RoleBootstrap},
+		"initialize {Shares:3 Threshold:2 AllowSingleShare:true NewCluster:true}",
+		"cluster.initialise", "shares 3, threshold 2, a single share allowed, beside the cluster of the archive",
+	},
+	{
+		types.RouteRecover,
+		types.RecoverRequest{Recipients: []string{"age1a", "age1b"}, OneHolder: true},
+		[]secret.Role{secret.RoleRecover},
+		"files 2", "operator.recover",
+		"recipients 2, SHA-256 of their lines a1f22ff735c8780191fc499234b33df9558a8cde629821cbbf4b6eb7ce9295bd, one " +
+			"holder allowed",
+	},
+	{
+		types.RouteRecoverWritten,
+		types.RecoveryWrittenRequest{ShareSet: id},
+		[]secret.Role{secret.RoleRecover},
+		"written " + id, "operator.recover.written", "share set " + id,
+	},
+	{
+		types.RouteRestore,
+		types.SubmitShareRequest{Index: 2, Share: make([]byte, 32)},
+		[]secret.Role{secret.RoleRestore},
+		"share 2", "operator.restore", "",
+	},
+	{
+		types.RouteSeal,
+		types.SealRequest{Peer: "n1", Force: true},
+		superuser, "sealed true {Peer:n1 Force:true}",
+		"operator.seal", "peer n1, forced",
+	},
 	{types.RouteUnseal, types.SealRequest{}, superuser, "sealed false {Peer: Force:false}", "operator.unseal", ""},
-	{types.RouteKeyRotate, types.RotateRequest{Purposes: []string{"data", "archive"}}, superuser, "rotate [data archive]", "key.rotate", "data archive"},
-	{types.RouteKeyPrune, types.PruneKeysRequest{Before: past}, superuser, "prune", "key.prune", "archived before " + past.Format(time.RFC3339)},
-	{types.RouteKeyRekey, rekey, superuser, "rekey 3", "key.rekey", "shares 3, threshold 2, force, a single share allowed, Keepers k1 k2 k3"},
+	{
+		types.RouteKeyRotate,
+		types.RotateRequest{Purposes: []string{"data", "archive"}},
+		superuser,
+		"rotate [data archive]", "key.rotate", "data archive",
+	},
+	{
+		types.RouteKeyPrune,
+		types.PruneKeysRequest{Before: past},
+		superuser,
+		"prune", "key.prune", "archived before " + past.Format(time.RFC3339),
+	},
+	{
+		types.RouteKeyRekey, rekey, superuser, "rekey 3",
+		"key.rekey", "shares 3, threshold 2, force, a single share allowed, Keepers k1 k2 k3",
+	},
 	{types.RouteKeyRekeyCancel, struct{}{}, superuser, "cancel", "key.rekey.cancel", ""},
 	{types.RouteSnapshotSave, types.JobRequest{ID: id}, superuser, "save", "snapshot.save", "snapshot " + id},
 	{types.RouteSnapshotDrill, types.JobRequest{ID: id}, superuser, "drill", "snapshot.drill", "drill " + id},
-	{types.RouteMemberAdd, types.AddMemberRequest{ID: "n4", Address: "host:1"}, superuser, "add n4 at host:1", "cluster.members.add", "member n4"},
+	{
+		types.RouteMemberAdd,
+		types.AddMemberRequest{ID: "n4", Address: "host:1"},
+		superuser, "add n4 at host:1",
+		"cluster.members.add", "member n4",
+	},
 	{types.RouteMemberPromote, member, superuser, "promote n1", "cluster.members.promote", "member n1"},
 	{types.RouteMemberDemote, member, superuser, "demote n1", "cluster.members.demote", "member n1"},
-	{types.RouteMemberRemove, types.MemberRequest{ID: "n1", Force: true}, superuser, "remove n1", "cluster.members.remove", "member n1, forced"},
+	{
+		types.RouteMemberRemove,
+		types.MemberRequest{ID: "n1", Force: true},
+		superuser, "remove n1",
+		"cluster.members.remove", "member n1, forced",
+	},
 	{types.RouteMemberTransfer, types.MemberRequest{}, superuser, "transfer ", "cluster.members.transfer", ""},
 	{types.RouteMemberDrain, member, superuser, "drain n1", "cluster.members.drain", "member n1"},
 	{types.RouteMemberUndrain, member, superuser, "undrain n1", "cluster.members.undrain", "member n1"},
@@ -310,7 +405,11 @@ var cases = []struct {
 var (
 	superuser   = []secret.Role{secret.RoleSuperuser}
 	readerRoles = []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator}
-	roles       = []secret.Role{secret.RoleNone, secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleAuditor, secret.RoleLite, secret.RoleBootstrap, secret.RoleNexus, secret.RoleKeeper}
+	roles       = []secret.Role{
+		secret.RoleNone, secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover,
+		secret.RoleRestore, secret.RoleAuditor, secret.RoleLite, secret.RoleBootstrap, secret.RoleNexus,
+		secret.RoleKeeper,
+	}
 )
 
 // Only the listed roles may ask for an action. It is recorded before its service is called, and
@@ -345,7 +444,8 @@ func TestActions(t *testing.T) {
 				}
 				continue
 			}
-			if got := w.log.take(); secret.CodeOf(err) != secret.CodeDenied || !slices.Equal(got, []string{c.op + " decision deny"}) || len(w.takeCalls()) > 0 {
+			if got := w.log.take(); secret.CodeOf(err) != secret.CodeDenied ||
+				!slices.Equal(got, []string{c.op + " decision deny"}) || len(w.takeCalls()) > 0 {
 				t.Errorf("%s as %q: %v, %q", c.route, role, err, got)
 			}
 		}
@@ -359,7 +459,8 @@ func TestNoActionRunsWithoutAuditRecord(t *testing.T) {
 	for _, c := range cases {
 		w := newFixture()
 		w.log.fail = func(audit.Record) error { return errors.New("no space left on device") }
-		if answer, err := w.do(c.roles[0], c.route, c.request); secret.CodeOf(err) != secret.CodeUnavailable || answer != nil && !reflect.ValueOf(answer).IsZero() {
+		if answer, err := w.do(c.roles[0], c.route, c.request); secret.CodeOf(err) != secret.CodeUnavailable ||
+			answer != nil && !reflect.ValueOf(answer).IsZero() {
 			t.Errorf("%s: %v, %v", c.route, answer, err)
 		}
 		if asked := w.takeCalls(); len(asked) > 0 {
@@ -371,7 +472,8 @@ func TestNoActionRunsWithoutAuditRecord(t *testing.T) {
 			}
 			return nil
 		}
-		if answer, err := w.do(c.roles[0], c.route, c.request); !strings.HasPrefix(c.about, "?") && (secret.CodeOf(err) != secret.CodeOutcomeUnknown || !reflect.ValueOf(answer).IsZero()) {
+		if answer, err := w.do(c.roles[0], c.route, c.request); !strings.HasPrefix(c.about, "?") &&
+			(secret.CodeOf(err) != secret.CodeOutcomeUnknown || !reflect.ValueOf(answer).IsZero()) {
 			t.Errorf("%s, without a record of its outcome: %v, %v", c.route, answer, err)
 		}
 	}
@@ -388,7 +490,8 @@ func TestSharesAreWithheldIfAuditFails(t *testing.T) {
 		return nil
 	}
 	shares, err := w.RecoveryShares(ctx, requestAs(secret.RoleRecover))
-	if secret.CodeOf(err) != secret.CodeOutcomeUnknown || len(shares) > 0 || len(w.shares) != 1 || w.shares[0].Bytes != [32]byte{} {
+	if secret.CodeOf(err) != secret.CodeOutcomeUnknown || len(shares) > 0 || len(w.shares) != 1 ||
+		w.shares[0].Bytes != [32]byte{} {
 		t.Error(shares, err)
 	}
 }
@@ -457,12 +560,17 @@ func TestNonJSONActionsAreAuthorizedAndAudited(t *testing.T) {
 		do   func(store.Request) error
 		want []string
 	}{
-		"shares": {secret.RoleRecover, func(r store.Request) error { _, err := w.RecoveryShares(ctx, r); return err }, []string{"operator.recover intent allow", "operator.recover outcome allow ok"}},
+		"shares": {secret.RoleRecover, func(r store.Request) error {
+			_, err := w.RecoveryShares(ctx, r)
+			return err
+		}, []string{"operator.recover intent allow", "operator.recover outcome allow ok"}},
 		"share": {secret.RoleRestore, func(r store.Request) error {
 			_, err := w.SubmitRecoveryShare(ctx, r, types.SubmitShareRequest{Share: make([]byte, 32)})
 			return err
 		}, []string{"operator.restore intent allow", "operator.restore outcome allow ok"}},
-		"export": {secret.RoleSuperuser, func(r store.Request) error { return w.Export(ctx, r, begin) }, []string{"snapshot.export intent allow", "snapshot.export outcome allow ok"}},
+		"export": {secret.RoleSuperuser, func(r store.Request) error {
+			return w.Export(ctx, r, begin)
+		}, []string{"snapshot.export intent allow", "snapshot.export outcome allow ok"}},
 		"plan": {secret.RoleSuperuser, func(r store.Request) error {
 			_, err := w.RestoreArchive(ctx, r, types.RestoreArchiveRequest{}, nil)
 			return err
@@ -470,7 +578,10 @@ func TestNonJSONActionsAreAuthorizedAndAudited(t *testing.T) {
 		"restore": {secret.RoleSuperuser, func(r store.Request) error {
 			_, err := w.RestoreArchive(ctx, r, types.RestoreArchiveRequest{Confirm: "1-2-ab"}, nil)
 			return err
-		}, []string{"snapshot.restore intent allow (plan 1-2-ab)", "snapshot.restore outcome allow ok (plan 1-2-ab, restored at 9)"}},
+		}, []string{
+			"snapshot.restore intent allow (plan 1-2-ab)",
+			"snapshot.restore outcome allow ok (plan 1-2-ab, restored at 9)",
+		}},
 	} {
 		for _, role := range roles {
 			err := c.do(requestAs(role))
@@ -492,7 +603,9 @@ func TestNonJSONActionsAreAuthorizedAndAudited(t *testing.T) {
 		t.Error("an archive was given out without a record:", err)
 	}
 	w.log.fail = nil
-	if _, err := w.RestoreArchive(ctx, requestAs(secret.RoleSuperuser), types.RestoreArchiveRequest{Confirm: strings.Repeat("x", 1000)}, nil); secret.CodeOf(err) != secret.CodeInvalid || len(w.takeCalls()) > 0 {
+	if _, err := w.RestoreArchive(ctx, requestAs(secret.RoleSuperuser),
+		types.RestoreArchiveRequest{Confirm: strings.Repeat("x", 1000)},
+		nil); secret.CodeOf(err) != secret.CodeInvalid || len(w.takeCalls()) > 0 {
 		t.Error(err)
 	}
 }
@@ -513,8 +626,12 @@ func TestActionsContinueAfterCallerDisconnects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture()
 		secrets := store.New(store.Config{AuditLog: &w.log})
-		actions := admin.New(admin.Config{Store: secrets, KeyManager: contextCheckingKeyManager{fakeKeyManager{w}}, Backup: fakeBackup{w},
-			Members: fakeMembers{w}}).Actions()
+		actions := admin.New(admin.Config{
+			Store:      secrets,
+			KeyManager: contextCheckingKeyManager{fakeKeyManager{w}},
+			Backup:     fakeBackup{w},
+			Members:    fakeMembers{w},
+		}).Actions()
 		at := slices.IndexFunc(actions, func(a admin.Action) bool { return a.Route == types.RouteKeyRotate })
 		expired, cancel := context.WithTimeout(ctx, 0)
 		defer cancel()

@@ -40,7 +40,8 @@ func ListClosedFiles(dir string) ([]string, error) {
 // name and its last line.
 func RecordRange(path string) (first, last uint64, err error) {
 	unknown := func(why any) (uint64, uint64, error) {
-		return 0, 0, fmt.Errorf("%s: cannot determine which records this audit file contains: %v; run 'spikectl audit verify DIRECTORY' for details", filepath.Base(path), why)
+		return 0, 0, fmt.Errorf("%s: cannot determine which records this audit file contains: %v; "+
+			"run 'spikectl audit verify DIRECTORY' for details", filepath.Base(path), why)
 	}
 	number := strings.TrimSuffix(strings.TrimPrefix(filepath.Base(path), filePrefix), fileSuffix)
 	if first, err = strconv.ParseUint(number, 10, 64); err != nil {
@@ -98,7 +99,8 @@ type ArchiveResult struct {
 func VerifyArchived(peer string, parts []ArchivedFile, incarnation uint64, anchor *Anchor) (*ArchiveResult, error) {
 	a := &ArchiveResult{fileEnds: map[Anchor]string{}}
 	parts = slices.SortedFunc(slices.Values(parts), func(x, y ArchivedFile) int {
-		return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.First, y.First), cmp.Compare(x.Last, y.Last))
+		return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.First, y.First),
+			cmp.Compare(x.Last, y.Last))
 	})
 	var c *chainVerifier
 	for i, p := range parts {
@@ -147,13 +149,17 @@ func (a *ArchiveResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile
 		return err
 	}
 	if s.records > 0 && len(s.findings) == 0 && (s.first.Seq != p.First || s.last.Count != p.Last) || s.isTorn {
-		bad(FindingAltered, fmt.Sprintf("the file has complete records %d to %d, which does not match its name: it was altered before it was archived", s.first.Seq, s.last.Count))
+		bad(FindingAltered,
+			fmt.Sprintf("the file has complete records %d to %d, which does not match its name: "+
+				"it was altered before it was archived", s.first.Seq, s.last.Count))
 	}
 	if s.records > 0 && s.peer != peer {
 		bad(FindingForeign, fmt.Sprintf("the file's records belong to peer %q", s.peer))
 	}
 	if s.anchor == anchorMismatch {
-		bad(FindingAltered, fmt.Sprintf("record %d is not the one that the cluster saw: the audit log was replaced or rewritten", anchor.Count))
+		bad(FindingAltered,
+			fmt.Sprintf("record %d is not the one that the cluster saw: the audit log was replaced or rewritten",
+				anchor.Count))
 	}
 	c.addFile(p.Name, s)
 	a.fileEnds[s.last], a.latestFileEnds[s.last] = p.Name, p.Name
@@ -184,9 +190,13 @@ func (a *ArchiveResult) VerifyLocal(dir string, anchor *Anchor, current bool) (R
 	}
 	switch {
 	case lost.Count > v.report.Count:
-		bad(FindingMissing, fmt.Sprintf("the audit log ends at record %d, but the archive has records up to %d: the log was truncated", v.report.Count, reaches))
+		bad(FindingMissing,
+			fmt.Sprintf("the audit log ends at record %d, but the archive has records up to %d: the log was truncated",
+				v.report.Count, reaches))
 	case lost.Count > 0:
-		bad(FindingAltered, fmt.Sprintf("the records up to %d differ from the archived copy %s: the audit log was truncated, replaced or rewritten", lost.Count, a.latestFileEnds[lost]))
+		bad(FindingAltered,
+			fmt.Sprintf("the records up to %d differ from the archived copy %s: "+
+				"the audit log was truncated, replaced or rewritten", lost.Count, a.latestFileEnds[lost]))
 	}
 	return v.report, nil
 }

@@ -31,8 +31,13 @@ func archivedCopies(t *testing.T, dir string, incarnation uint64) (parts []audit
 		if err != nil {
 			t.Fatal(err)
 		}
-		parts = append(parts, audit.ArchivedFile{Name: fmt.Sprintf("%d/%d-%d", incarnation, first, last), Incarnation: incarnation, First: first, Last: last,
-			Read: func(read func(io.Reader) error) error { return read(bytes.NewReader(b)) }})
+		parts = append(parts, audit.ArchivedFile{
+			Name:        fmt.Sprintf("%d/%d-%d", incarnation, first, last),
+			Incarnation: incarnation,
+			First:       first,
+			Last:        last,
+			Read:        func(read func(io.Reader) error) error { return read(bytes.NewReader(b)) },
+		})
 	}
 	return parts
 }
@@ -95,7 +100,10 @@ func TestVerifyArchived(t *testing.T) {
 	if len(verifyArchived(t, renamed).Report.Findings) == 0 {
 		t.Error("a copy whose name says more records")
 	}
-	for err, kind := range map[error]string{audit.ErrAltered: audit.FindingAltered, audit.ErrMissing: audit.FindingMissing} {
+	for err, kind := range map[error]string{
+		audit.ErrAltered: audit.FindingAltered,
+		audit.ErrMissing: audit.FindingMissing,
+	} {
 		bad := append([]audit.ArchivedFile{}, all...)
 		bad[2].Read = func(func(io.Reader) error) error { return err }
 		wantFinding(t, err.Error(), verifyArchived(t, bad).Report, kind)
@@ -117,12 +125,19 @@ func TestVerifyArchived(t *testing.T) {
 	next := archivedCopies(t, dir, 2)
 	wantFinding(t, "all of it again", verifyArchived(t, append(all[:len(all):len(all)], next...)).Report, "")
 	wantFinding(t, "going on", verifyArchived(t, append(all[:len(all):len(all)], next[len(all):]...)).Report, "")
-	wantFinding(t, "going on with a gap", verifyArchived(t, append(all[:len(all):len(all)], next[len(all)+1:]...)).Report, audit.FindingMissing)
+	wantFinding(t, "going on with a gap",
+		verifyArchived(t, append(all[:len(all):len(all)], next[len(all)+1:]...)).Report, audit.FindingMissing)
 	anew := t.TempDir()
 	second := openLog(t, anew, 2000)
 	appendRecords(t, second, 60)
-	wantFinding(t, "another", verifyArchived(t, append(all[:len(all):len(all)], archivedCopies(t, anew, 2)...)).Report, "")
-	wantFinding(t, "another that goes on as if it were this one", verifyArchived(t, append(all[:1:1], archivedCopies(t, anew, 2)[1:]...)).Report, map[bool]string{true: audit.FindingAltered, false: audit.FindingMissing}[archivedCopies(t, anew, 2)[1].First == all[0].Last+1])
+	wantFinding(t, "another", verifyArchived(t, append(all[:len(all):len(all)], archivedCopies(t, anew, 2)...)).Report,
+		"")
+	wantFinding(t, "another that goes on as if it were this one",
+		verifyArchived(t, append(all[:1:1], archivedCopies(t, anew, 2)[1:]...)).Report,
+		map[bool]string{
+			true:  audit.FindingAltered,
+			false: audit.FindingMissing,
+		}[archivedCopies(t, anew, 2)[1].First == all[0].Last+1])
 
 	// Check the log itself too.
 	local("the log", all, dir, true, "")
@@ -205,9 +220,15 @@ func TestTruncatedArchivedFile(t *testing.T) {
 	t.Parallel()
 	lost := errors.New("the store is away")
 	for _, begin := range []string{"", "no record\n"} {
-		part := audit.ArchivedFile{Name: "1/1-2", Incarnation: 1, First: 1, Last: 2, Read: func(read func(io.Reader) error) error {
-			return read(io.MultiReader(bytes.NewBufferString(begin), iotest.ErrReader(lost)))
-		}}
+		part := audit.ArchivedFile{
+			Name:        "1/1-2",
+			Incarnation: 1,
+			First:       1,
+			Last:        2,
+			Read: func(read func(io.Reader) error) error {
+				return read(io.MultiReader(bytes.NewBufferString(begin), iotest.ErrReader(lost)))
+			},
+		}
 		if _, err := audit.VerifyArchived("nexus-1", []audit.ArchivedFile{part}, 1, nil); !errors.Is(err, lost) {
 			t.Errorf("after %q: %v", begin, err)
 		}
@@ -216,13 +237,18 @@ func TestTruncatedArchivedFile(t *testing.T) {
 
 // singleRecordFile returns a copy whose name says that it has one record. Without text it is unreadable.
 func singleRecordFile(incarnation, seq uint64, text string) audit.ArchivedFile {
-	return audit.ArchivedFile{Name: fmt.Sprintf("%d/%d", incarnation, seq), Incarnation: incarnation,
-		First: seq, Last: seq, Read: func(read func(io.Reader) error) error {
+	return audit.ArchivedFile{
+		Name:        fmt.Sprintf("%d/%d", incarnation, seq),
+		Incarnation: incarnation,
+		First:       seq,
+		Last:        seq,
+		Read: func(read func(io.Reader) error) error {
 			if text == "" {
 				return audit.ErrAltered
 			}
 			return read(strings.NewReader(text))
-		}}
+		},
+	}
 }
 
 func TestArchivedFilesFormOneChain(t *testing.T) {
@@ -269,7 +295,9 @@ func TestArchivedFilesFormOneChain(t *testing.T) {
 func TestLocalLogIsComparedFromItsFirstRecord(t *testing.T) {
 	t.Parallel()
 	lines := strings.SplitAfter(chainedLines(audit.Record{}, audit.Record{}), "\n")
-	a, dir := verifyArchived(t, []audit.ArchivedFile{singleRecordFile(1, 2, lines[1]), singleRecordFile(1, 1, lines[0])}), t.TempDir()
+	a, dir := verifyArchived(t, []audit.ArchivedFile{
+		singleRecordFile(1, 2, lines[1]), singleRecordFile(1, 1, lines[0]),
+	}), t.TempDir()
 	wantFinding(t, "copies in any order", a.Report, "")
 	if _, err := a.VerifyLocal(dir, nil, true); err == nil {
 		t.Error("a directory without a log passes")
@@ -301,7 +329,9 @@ func TestCopiesAreOrderedByIncarnation(t *testing.T) {
 	t.Parallel()
 	one := chainedLines(audit.Record{})
 	two := strings.TrimPrefix(chainedLines(audit.Record{}, audit.Record{}), one)
-	r := verifyArchived(t, []audit.ArchivedFile{singleRecordFile(2, 1, one), singleRecordFile(1, 2, two), singleRecordFile(1, 1, one)}).Report
+	r := verifyArchived(t, []audit.ArchivedFile{
+		singleRecordFile(2, 1, one), singleRecordFile(1, 2, two), singleRecordFile(1, 1, one),
+	}).Report
 	if len(r.Findings) > 0 || r.Count != 1 || r.Files != 3 {
 		t.Errorf("%+v", r)
 	}

@@ -27,7 +27,11 @@ func openLog(t *testing.T, dir string, fileBytes int64) *audit.Log {
 func appendRecords(t *testing.T, log *audit.Log, n int) {
 	t.Helper()
 	for i := range n {
-		if err := log.Append(audit.Record{Op: "secret.get", RequestID: fmt.Sprint(i), Decision: audit.DecisionAllow}, i%7 == 0); err != nil {
+		if err := log.Append(audit.Record{
+			Op:        "secret.get",
+			RequestID: fmt.Sprint(i),
+			Decision:  audit.DecisionAllow,
+		}, i%7 == 0); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -81,7 +85,8 @@ func TestRecordOfMaximumSize(t *testing.T) {
 		t.Fatal(err)
 	}
 	length := 64 << 10
-	for length > 63<<10 && log.Append(audit.Record{Op: "secret.get", Detail: strings.Repeat("x", length)}, false) != nil {
+	for length > 63<<10 &&
+		log.Append(audit.Record{Op: "secret.get", Detail: strings.Repeat("x", length)}, false) != nil {
 		length--
 	}
 	if err := log.Close(); err != nil || length == 63<<10 {
@@ -109,7 +114,8 @@ func TestChainAcrossFilesAndRestarts(t *testing.T) {
 	log := openLog(t, dir, 2000)
 	anchor := takeAnchor(t, log)
 	report := verify(t, dir, &anchor)
-	if len(report.Findings) != 0 || !report.Anchored || report.Count != anchor.Count || report.Files < 5 || report.Records != report.Count {
+	if len(report.Findings) != 0 || !report.Anchored || report.Count != anchor.Count || report.Files < 5 ||
+		report.Records != report.Count {
 		t.Fatalf("%+v", report)
 	}
 	if parsed, err := audit.ParseAnchor(anchor.String()); err != nil || parsed != anchor {
@@ -125,7 +131,9 @@ func TestVerifyDetectsTampering(t *testing.T) {
 		want   string
 	}{
 		"edit": {func(t *testing.T, _ string, list []string) {
-			editFile(t, list[1], func(b []byte) []byte { return bytes.Replace(b, []byte(`"allow"`), []byte(`"deny"`), 1) })
+			editFile(t, list[1], func(b []byte) []byte {
+				return bytes.Replace(b, []byte(`"allow"`), []byte(`"deny"`), 1)
+			})
 		}, "edited"},
 		"line removed": {func(t *testing.T, _ string, list []string) {
 			editFile(t, list[1], func(b []byte) []byte {
@@ -196,7 +204,11 @@ func TestVerifyDetectsTampering(t *testing.T) {
 
 func TestTornLastLineIsCutOff(t *testing.T) {
 	t.Parallel()
-	for name, tail := range map[string]string{"half a record": `{"seq":99,"ti`, "zeros": "\x00\x00\x00\n", "zeros without end": "\x00\x00"} {
+	for name, tail := range map[string]string{
+		"half a record":     `{"seq":99,"ti`,
+		"zeros":             "\x00\x00\x00\n",
+		"zeros without end": "\x00\x00",
+	} {
 		dir := t.TempDir()
 		log := openLog(t, dir, 0)
 		appendRecords(t, log, 5)
@@ -292,8 +304,10 @@ func TestAnchorBehindAGapDoesNotCount(t *testing.T) {
 		return bytes.Join(append(lines[:1:1], lines[2:]...), nil)
 	})
 	// A later file, so that Open does not look into the damaged one.
-	after := fmt.Sprintf("{\"seq\":%d,\"peer\":\"nexus-1\",\"op\":\"audit.file\",\"format\":1,\"prev\":\"%x\"}\n", anchor.Count+1, anchor.Head)
-	if err := os.WriteFile(filepath.Join(dir, fmt.Sprintf("audit-%020d.jsonl", anchor.Count+1)), []byte(after), 0o600); err != nil {
+	after := fmt.Sprintf("{\"seq\":%d,\"peer\":\"nexus-1\",\"op\":\"audit.file\",\"format\":1,\"prev\":\"%x\"}\n",
+		anchor.Count+1, anchor.Head)
+	if err := os.WriteFile(filepath.Join(dir, fmt.Sprintf("audit-%020d.jsonl", anchor.Count+1)), []byte(after),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	if report := verify(t, dir, &anchor); report.Anchored || len(report.Findings) == 0 {
@@ -332,7 +346,11 @@ func TestTruncationBeforeChainBreakIsDetected(t *testing.T) {
 // still start.
 func TestInterruptedRotation(t *testing.T) {
 	t.Parallel()
-	for name, content := range map[string]string{"empty": "", "half a record": `{"seq":7,"ti`, "zeros": "\x00\x00\x00\x00"} {
+	for name, content := range map[string]string{
+		"empty":         "",
+		"half a record": `{"seq":7,"ti`,
+		"zeros":         "\x00\x00\x00\x00",
+	} {
 		for _, before := range []int{0, 5} {
 			t.Run(fmt.Sprintf("%s after %d", name, before), func(t *testing.T) {
 				t.Parallel()
@@ -365,9 +383,12 @@ func TestOpenRefusesADamagedChain(t *testing.T) {
 	log := openLog(t, dir, 0)
 	appendRecords(t, log, 5)
 	log.Close()
-	editFile(t, logFiles(t, dir)[0], func(b []byte) []byte { return bytes.Replace(b, []byte(`"allow"`), []byte(`"xllow"`), 1) })
+	editFile(t, logFiles(t, dir)[0], func(b []byte) []byte {
+		return bytes.Replace(b, []byte(`"allow"`), []byte(`"xllow"`), 1)
+	})
 	before, _ := os.ReadFile(logFiles(t, dir)[0])
-	if _, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"}); err == nil || !strings.Contains(err.Error(), "spikectl audit verify") {
+	if _, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"}); err == nil ||
+		!strings.Contains(err.Error(), "spikectl audit verify") {
 		t.Fatal(err)
 	}
 	if after, _ := os.ReadFile(logFiles(t, dir)[0]); !bytes.Equal(before, after) {
@@ -420,7 +441,9 @@ func TestReconcileNewLog(t *testing.T) {
 		t.Fatal(ok, err, log.IsNew())
 	}
 	report := verify(t, dir, nil)
-	if len(report.Findings) != 1 || !strings.Contains(report.Findings[0].Detail, "begun anew after the cluster's anchor "+anchor.String()) || report.Count <= anchor.Count {
+	if len(report.Findings) != 1 ||
+		!strings.Contains(report.Findings[0].Detail, "begun anew after the cluster's anchor "+anchor.String()) ||
+		report.Count <= anchor.Count {
 		t.Fatalf("%+v", report)
 	}
 	log.Close()
@@ -514,7 +537,12 @@ func BenchmarkAppend(b *testing.B) {
 			b.SetParallelism(32)
 			b.RunParallel(func(pb *testing.PB) {
 				for pb.Next() {
-					if err := log.Append(audit.Record{Op: "secret.get", Caller: "spiffe://example.org/workload/web", Path: "hmac:0123456789abcdef", Decision: audit.DecisionAllow}, durable); err != nil {
+					if err := log.Append(audit.Record{
+						Op:       "secret.get",
+						Caller:   "spiffe://example.org/workload/web",
+						Path:     "hmac:0123456789abcdef",
+						Decision: audit.DecisionAllow,
+					}, durable); err != nil {
 						b.Error(err)
 					}
 				}
@@ -539,7 +567,8 @@ func TestOpenRejectsLogOfAnotherOwner(t *testing.T) {
 	if err := errors.Join(a.Append(audit.Record{Op: "x"}, true), a.Close()); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := begin("b"); !errors.Is(err, audit.ErrWrongPeer) || errors.Is(err, audit.ErrDamaged) || !strings.Contains(err.Error(), `belongs to peer "a", not to "b"`) {
+	if _, err := begin("b"); !errors.Is(err, audit.ErrWrongPeer) || errors.Is(err, audit.ErrDamaged) ||
+		!strings.Contains(err.Error(), `belongs to peer "a", not to "b"`) {
 		t.Error("another peer's directory:", err)
 	}
 	if a, err = begin("a"); err != nil {

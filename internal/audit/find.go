@@ -256,7 +256,8 @@ func (f *finder) scan(content io.Reader) error {
 		if len(last) > 0 && !isChainedTo(line, last) {
 			f.page.Damaged = true
 		}
-		if f.isPageFull = f.scannedBytes >= maxPageScanBytes || f.matchedBytes >= maxPageBytes || len(f.page.Records) >= maxPageRecords; f.isPageFull {
+		if f.isPageFull = f.scannedBytes >= maxPageScanBytes || f.matchedBytes >= maxPageBytes ||
+			len(f.page.Records) >= maxPageRecords; f.isPageFull {
 			break
 		}
 		f.matchLine(line)

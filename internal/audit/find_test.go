@@ -43,13 +43,25 @@ func TestFind(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	now := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: 40_000, Now: func() time.Time { now = now.Add(time.Minute); return now }})
+	log, err := audit.Open(audit.Config{
+		Dir:          dir,
+		Peer:         "nexus-1",
+		MaxFileBytes: 40_000,
+		Now:          func() time.Time { now = now.Add(time.Minute); return now },
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	const records = 3000
 	for i := range records {
-		r := audit.Record{Op: "secret.get", Phase: audit.PhaseDecision, Decision: audit.DecisionAllow, Path: fmt.Sprintf("1.%d", i%3), Caller: fmt.Sprintf("spiffe://example.org/%d", i%2), RequestID: fmt.Sprint(i)}
+		r := audit.Record{
+			Op:        "secret.get",
+			Phase:     audit.PhaseDecision,
+			Decision:  audit.DecisionAllow,
+			Path:      fmt.Sprintf("1.%d", i%3),
+			Caller:    fmt.Sprintf("spiffe://example.org/%d", i%2),
+			RequestID: fmt.Sprint(i),
+		}
 		if i%1000 == 7 {
 			r.Phase, r.Path, r.Decision = audit.PhaseSeriesStart, "1.9", audit.DecisionDeny
 		}
@@ -62,10 +74,14 @@ func TestFind(t *testing.T) {
 		query audit.Query
 		want  func(i int) bool
 	}{
-		"everything":     {audit.Query{}, func(int) bool { return true }},
-		"a path":         {audit.Query{Paths: []string{"1.1", "2.1"}}, func(i int) bool { return i%3 == 1 || i%1000 == 7 }},
-		"an identity":    {audit.Query{Caller: "spiffe://example.org/1"}, func(i int) bool { return i%2 == 1 }},
-		"both":           {audit.Query{Caller: "spiffe://example.org/1", Paths: []string{"1.0"}}, func(i int) bool { return i%2 == 1 && (i%3 == 0 || i%1000 == 7) }},
+		"everything": {audit.Query{}, func(int) bool { return true }},
+		"a path": {audit.Query{Paths: []string{"1.1", "2.1"}}, func(i int) bool {
+			return i%3 == 1 || i%1000 == 7
+		}},
+		"an identity": {audit.Query{Caller: "spiffe://example.org/1"}, func(i int) bool { return i%2 == 1 }},
+		"both": {audit.Query{Caller: "spiffe://example.org/1", Paths: []string{"1.0"}}, func(i int) bool {
+			return i%2 == 1 && (i%3 == 0 || i%1000 == 7)
+		}},
 		"another path":   {audit.Query{Paths: []string{"1.1\"", "1"}}, func(i int) bool { return i%1000 == 7 }},
 		"none of theirs": {audit.Query{Caller: "spiffe://example.org/"}, func(i int) bool { return false }},
 	} {
@@ -86,7 +102,10 @@ func TestFind(t *testing.T) {
 			t.Errorf("%s: %d records in %d pages, want %d", name, len(requests), pages, len(want))
 		}
 	}
-	got, _, _ := anchorFound(t, dir, audit.Query{Since: start.Add(1000 * time.Minute), Until: start.Add(1100 * time.Minute)})
+	got, _, _ := anchorFound(t, dir, audit.Query{
+		Since: start.Add(1000 * time.Minute),
+		Until: start.Add(1100 * time.Minute),
+	})
 	if len(got) != 101 || got[0].Seq != 1000 {
 		t.Errorf("%d records of 101 minutes, from number %d on", len(got), got[0].Seq)
 	}
@@ -112,7 +131,12 @@ func TestFindAfterTheClockWentBack(t *testing.T) {
 	dir := t.TempDir()
 	start := time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
 	now := start
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: 1, Now: func() time.Time { return now }})
+	log, err := audit.Open(audit.Config{
+		Dir:          dir,
+		Peer:         "nexus-1",
+		MaxFileBytes: 1,
+		Now:          func() time.Time { return now },
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -126,7 +150,10 @@ func TestFindAfterTheClockWentBack(t *testing.T) {
 	}
 	for since := 0; since < 60; since += 5 {
 		for _, until := range []int{since, 58, 300} {
-			got, _, _ := anchorFound(t, dir, audit.Query{Since: start.Add(time.Duration(since) * time.Minute), Until: start.Add(time.Duration(until) * time.Minute)})
+			got, _, _ := anchorFound(t, dir, audit.Query{
+				Since: start.Add(time.Duration(since) * time.Minute),
+				Until: start.Add(time.Duration(until) * time.Minute),
+			})
 			var requests, want []string
 			for _, r := range got {
 				if r.Op != audit.OpFileStart {
@@ -190,7 +217,9 @@ func TestFindReadsOnlyFilesThatCanMatch(t *testing.T) {
 		query audit.Query
 		reads bool
 	}{
-		{audit.Query{After: 5}, true}, {audit.Query{After: 6}, false}, {audit.Query{After: 7}, false},
+		{audit.Query{After: 5}, true},
+		{audit.Query{After: 6}, false},
+		{audit.Query{After: 7}, false},
 		{audit.Query{Since: at.Add(2 * time.Hour)}, true},
 		{audit.Query{Since: at.Add(2*time.Hour + 1)}, false},
 		{audit.Query{Until: at.Add(-time.Hour)}, true},
@@ -229,7 +258,8 @@ func TestFullPageWithoutProgressIsAnError(t *testing.T) {
 func TestEndOfASeriesMatchesEveryPath(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	writeLogFile(t, dir, 1, chainedLines(audit.Record{}, audit.Record{Time: time.Unix(1, 0).UTC(), Phase: audit.PhaseSeriesEnd, Count: 7}))
+	writeLogFile(t, dir, 1,
+		chainedLines(audit.Record{}, audit.Record{Time: time.Unix(1, 0).UTC(), Phase: audit.PhaseSeriesEnd, Count: 7}))
 	got, _, _ := anchorFound(t, dir, audit.Query{Paths: []string{"a"}})
 	if len(got) != 1 || got[0].Count != 7 {
 		t.Errorf("%+v", got)

@@ -36,7 +36,16 @@ func FuzzLines(f *testing.F) {
 		f.Add(text, uint64(1), int64(-1))
 	}
 	f.Fuzz(func(t *testing.T, text string, n uint64, when int64) {
-		checkSameAsJSON(t, Record{Seq: n, Time: time.Unix(0, when).UTC(), Peer: text, Caller: text, Op: text, Detail: text, Count: n, PrevHash: text})
+		checkSameAsJSON(t, Record{
+			Seq:      n,
+			Time:     time.Unix(0, when).UTC(),
+			Peer:     text,
+			Caller:   text,
+			Op:       text,
+			Detail:   text,
+			Count:    n,
+			PrevHash: text,
+		})
 	})
 }
 
@@ -49,8 +58,10 @@ func checkSameAsJSON(t *testing.T, r Record) {
 
 // Existing logs have these words, so they must not change.
 func TestFormatConstantsAreStable(t *testing.T) {
-	got := strings.Join([]string{PhaseDecision, PhaseIntent, PhaseOutcome, PhaseSeriesStart, PhaseSeriesEnd,
-		DecisionAllow, DecisionDeny, DecisionRefuse, OpFileStart, OpChainBreak, OpSeriesEnd}, " ")
+	got := strings.Join([]string{
+		PhaseDecision, PhaseIntent, PhaseOutcome, PhaseSeriesStart, PhaseSeriesEnd,
+		DecisionAllow, DecisionDeny, DecisionRefuse, OpFileStart, OpChainBreak, OpSeriesEnd,
+	}, " ")
 	if got != "decision intent outcome series counted allow deny refuse "+
 		"audit.file audit.break audit.counted" {
 		t.Error(got)

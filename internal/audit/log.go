@@ -77,13 +77,16 @@ type chunk struct {
 }
 
 // ErrDamaged means that the existing files do not form a valid chain.
-var ErrDamaged = errors.New("the audit log is damaged: run 'spikectl audit verify DIRECTORY' on its directory, then move that directory aside, keep it, and start the peer: a new chain begins")
+var ErrDamaged = errors.New("the audit log is damaged: run 'spikectl audit verify DIRECTORY' on its directory, then " +
+	"move that directory aside, keep it, and start the peer: a new chain begins")
 
 // ErrWrongPeer means that the existing files belong to another peer.
-var ErrWrongPeer = errors.New("the audit log belongs to another peer: check --data-dir, --audit-dir and --id; nothing was changed")
+var ErrWrongPeer = errors.New(
+	"the audit log belongs to another peer: check --data-dir, --audit-dir and --id; nothing was changed")
 
 // ErrInUse means that another process writes this log.
-var ErrInUse = errors.New("the audit log is in use by another process: this peer is already running, or --data-dir or --audit-dir belongs to another peer; nothing was changed")
+var ErrInUse = errors.New("the audit log is in use by another process: " +
+	"this peer is already running, or --data-dir or --audit-dir belongs to another peer; nothing was changed")
 
 // ErrNotDurable means that an fsync has failed. The log accepts no records until it is opened
 // again.
@@ -204,7 +207,8 @@ func (l *Log) reopen(path string, scan *fileScan) error {
 // saveTornTail copies the data after a hole to a separate file. If the hole did not come from a power
 // loss, which Reconcile finds out, an operator will need these records.
 func saveTornTail(file *os.File, from int64) (err error) {
-	aside, err := os.OpenFile(fmt.Sprintf("%s.torn-at-%d", file.Name(), from), os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
+	aside, err := os.OpenFile(fmt.Sprintf("%s.torn-at-%d", file.Name(), from), os.O_CREATE|os.O_TRUNC|os.O_WRONLY,
+		0o600)
 	if err != nil {
 		return err
 	}
@@ -504,7 +508,8 @@ func (l *Log) Reconcile(anchor Anchor) (ok bool, err error) {
 	l.head.Count = max(l.head.Count, anchor.Count)
 	detail := fmt.Sprintf("the chain of this log did not lead to the cluster's anchor %s; it ended at %s", anchor, had)
 	if l.isNew {
-		detail = fmt.Sprintf("%s after the cluster's anchor %s: the previous log was not here", newLogDetailPrefix, anchor)
+		detail = fmt.Sprintf("%s after the cluster's anchor %s: the previous log was not here",
+			newLogDetailPrefix, anchor)
 	}
 	l.rotate(detail)
 	l.requestAnchor() // until the next anchor, a restart would record the break again

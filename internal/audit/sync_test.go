@@ -59,7 +59,8 @@ func TestWritesResumeAfterReadOnlyPeriod(t *testing.T) {
 	if err := l.Append(Record{Op: "after"}, true); err != nil {
 		t.Fatal(err)
 	}
-	if report, err := Verify(dir, nil); err != nil || len(report.Findings) != 0 || report.Records != 6 || l.Err() != nil {
+	if report, err := Verify(dir, nil); err != nil || len(report.Findings) != 0 || report.Records != 6 ||
+		l.Err() != nil {
 		t.Errorf("%+v, %v, %v", report, err, l.Err())
 	}
 }

@@ -51,7 +51,12 @@ func TestUnfinishedChanges(t *testing.T) {
 			{"b", audit.PhaseOutcome, "", "a:0/1"},
 			{"a", audit.PhaseOutcome, "", ""},
 		} {
-			if err := log.Append(audit.Record{Op: "secret.put", RequestID: step.request, Phase: step.phase, WriteID: step.write}, false); err != nil {
+			if err := log.Append(audit.Record{
+				Op:        "secret.put",
+				RequestID: step.request,
+				Phase:     step.phase,
+				WriteID:   step.write,
+			}, false); err != nil {
 				t.Fatal(err)
 			}
 			after[log.Count()] = step.want
@@ -73,14 +78,23 @@ func TestUnfinishedChanges(t *testing.T) {
 func TestUnfinishedChangesAreRecent(t *testing.T) {
 	t.Parallel()
 	dir, now := t.TempDir(), time.Now()
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: 1, Now: func() time.Time { return now }})
+	log, err := audit.Open(audit.Config{
+		Dir:          dir,
+		Peer:         "nexus-1",
+		MaxFileBytes: 1,
+		Now:          func() time.Time { return now },
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer log.Close()
 	for _, request := range []string{"a", "b", "c", "d"} {
 		now = now.Add(7 * 24 * time.Hour)
-		if err := log.Append(audit.Record{RequestID: request, Phase: audit.PhaseIntent, WriteID: request}, false); err != nil {
+		if err := log.Append(audit.Record{
+			RequestID: request,
+			Phase:     audit.PhaseIntent,
+			WriteID:   request,
+		}, false); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -88,7 +88,8 @@ func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verifyRe
 			return v, err
 		}
 		if s.records > 0 && fileName(s.first.Seq) != name {
-			c.addFinding(FindingForeign, name, "the audit file's name does not match its first record: it was renamed or replaced")
+			c.addFinding(FindingForeign, name,
+				"the audit file's name does not match its first record: it was renamed or replaced")
 		}
 		if s.isTorn && path != files[len(files)-1] {
 			c.addFinding(FindingAltered, name, "the last record is incomplete")
@@ -103,9 +104,16 @@ func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verifyRe
 	v.report = c.report
 	report := &v.report
 	if anchor != nil && anchor.Count > 0 && !seen {
-		finding := Finding{Kind: FindingMissing, File: filepath.Base(files[len(files)-1]), Detail: fmt.Sprintf("the audit log ends at record %d, but the cluster saw %d: the log was truncated", report.Count, anchor.Count)}
+		finding := Finding{
+			Kind: FindingMissing,
+			File: filepath.Base(files[len(files)-1]),
+			Detail: fmt.Sprintf("the audit log ends at record %d, but the cluster saw %d: the log was truncated",
+				report.Count, anchor.Count),
+		}
 		if report.Count >= anchor.Count {
-			finding.Kind, finding.Detail = FindingAltered, fmt.Sprintf("record %d is not the one that the cluster saw: the audit log was replaced or rewritten", anchor.Count)
+			finding.Kind, finding.Detail = FindingAltered,
+				fmt.Sprintf("record %d is not the one that the cluster saw: the audit log was replaced or rewritten",
+					anchor.Count)
 		}
 		report.Findings = append(report.Findings, finding)
 	}
@@ -159,7 +167,8 @@ func (c *chainVerifier) addFile(name string, s *fileScan) {
 func (c *chainVerifier) checkLink(name string, s *fileScan) {
 	first, joined, reach := s.first, false, uint64(0)
 	for at := range c.validStarts {
-		joined = joined || hex.EncodeToString(at.Head[:]) == first.PrevHash && (at.Count+1 == first.Seq || s.breakDetail != "")
+		joined = joined || hex.EncodeToString(at.Head[:]) == first.PrevHash &&
+			(at.Count+1 == first.Seq || s.breakDetail != "")
 		if at.Count < first.Seq {
 			reach = max(reach, at.Count)
 		}
@@ -170,23 +179,34 @@ func (c *chainVerifier) checkLink(name string, s *fileScan) {
 		// The break is recorded after the last record that was there. So it must not hide that more
 		// records are missing now.
 		if !joined && !c.headHashes[first.PrevHash] && (before == nil || !before.isUnreadable) {
-			c.addFinding(FindingMissing, name, "the record before the chain break has changed: more of the audit log was truncated or edited after the break")
+			c.addFinding(FindingMissing, name,
+				"the record before the chain break has changed: more of the audit log was truncated or edited after "+
+					"the break")
 		}
-	case before == nil && first.Seq == 1 && first.PrevHash == hex.EncodeToString(make([]byte, sha256.Size)), before == nil && joined:
+	case before == nil && first.Seq == 1 && first.PrevHash == hex.EncodeToString(make([]byte, sha256.Size)),
+		before == nil && joined:
 	case before == nil && first.Seq == 1:
 		c.addFinding(FindingAltered, name, "the first record is not a valid start of an audit log: it was edited")
 	case before == nil && reach+1 == first.Seq:
-		c.addFinding(FindingAltered, name, fmt.Sprintf("the audit file does not continue %s: one of them was edited or replaced", c.fileEndingAt(reach)))
+		c.addFinding(FindingAltered, name,
+			fmt.Sprintf("the audit file does not continue %s: one of them was edited or replaced",
+				c.fileEndingAt(reach)))
 	case before == nil:
 		c.addFinding(FindingMissing, name, fmt.Sprintf("records %d to %d are missing", reach+1, first.Seq-1))
 	case s.peer != before.peer && !before.isUnreadable:
-		c.addFinding(FindingForeign, name, fmt.Sprintf("the audit file belongs to peer %q, but the previous file belongs to %q", s.peer, before.peer))
+		c.addFinding(FindingForeign, name,
+			fmt.Sprintf("the audit file belongs to peer %q, but the previous file belongs to %q", s.peer, before.peer))
 	case first.Seq > before.last.Count+1:
-		c.addFinding(FindingMissing, name, fmt.Sprintf("records %d to %d are missing: the file does not continue the one before it", before.last.Count+1, first.Seq-1))
+		c.addFinding(FindingMissing, name,
+			fmt.Sprintf("records %d to %d are missing: the file does not continue the one before it",
+				before.last.Count+1, first.Seq-1))
 	case first.Seq <= before.last.Count:
-		c.addFinding(FindingAltered, name, fmt.Sprintf("the file does not continue the one before it, which has records up to %d: the audit log was restarted, or one of the files was edited or replaced", before.last.Count))
+		c.addFinding(FindingAltered, name,
+			fmt.Sprintf("the file does not continue the one before it, which has records up to %d: "+
+				"the audit log was restarted, or one of the files was edited or replaced", before.last.Count))
 	case first.PrevHash != hex.EncodeToString(before.last.Head[:]) && !before.isUnreadable:
-		c.addFinding(FindingAltered, name, "the audit file does not continue the one before it: one of them was truncated, edited or replaced")
+		c.addFinding(FindingAltered, name,
+			"the audit file does not continue the one before it: one of them was truncated, edited or replaced")
 	}
 }
 
@@ -313,16 +333,19 @@ func (s *fileScan) checkRecord(r Record, bad func(kind, detail string)) bool {
 			bad(FindingMissing, "the audit file does not begin with its opening record: its first lines were removed")
 		}
 		if r.Format > FormatVersion {
-			bad(FindingAltered, fmt.Sprintf("the file has format %d, newer than the %d this program knows", r.Format, FormatVersion))
+			bad(FindingAltered, fmt.Sprintf("the file has format %d, newer than the %d this program knows",
+				r.Format, FormatVersion))
 			return false
 		}
 		return true
 	}
 	if r.Seq != s.last.Count+1 {
-		bad(FindingMissing, fmt.Sprintf("record %d follows record %d: records are missing or out of order", r.Seq, s.last.Count))
+		bad(FindingMissing, fmt.Sprintf("record %d follows record %d: records are missing or out of order",
+			r.Seq, s.last.Count))
 	}
 	if r.PrevHash != hex.EncodeToString(s.last.Head[:]) {
-		bad(FindingAltered, fmt.Sprintf("record %d does not continue the chain: it or the record before it was edited", r.Seq))
+		bad(FindingAltered, fmt.Sprintf("record %d does not continue the chain: it or the record before it was edited",
+			r.Seq))
 	}
 	if r.Peer != s.peer {
 		bad(FindingForeign, fmt.Sprintf("record %d belongs to peer %q", r.Seq, r.Peer))

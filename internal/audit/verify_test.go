@@ -48,7 +48,8 @@ func TestVerifyFindsEachChangedLine(t *testing.T) {
 		lines[len(lines)-1] = append(slices.Clone(lines[len(lines)-1]), '\n')
 		for i := range lines {
 			for what, changed := range map[string][][]byte{
-				"edited":  slices.Replace(slices.Clone(lines), i, i+1, bytes.Replace(lines[i], []byte(`"peer":"nexus-1"`), []byte(`"peer":"nexus-1","by":"x"`), 1)),
+				"edited": slices.Replace(slices.Clone(lines), i, i+1,
+					bytes.Replace(lines[i], []byte(`"peer":"nexus-1"`), []byte(`"peer":"nexus-1","by":"x"`), 1)),
 				"missing": slices.Delete(slices.Clone(lines), i, i+1),
 				"doubled": slices.Insert(slices.Clone(lines), i, lines[i]),
 				"moved":   append(slices.Delete(slices.Clone(lines), i, i+1), lines[i]),
@@ -91,7 +92,8 @@ func TestVerifyNamesMissingRecords(t *testing.T) {
 		}
 		report := verify(t, dir, nil)
 		wantFinding(t, list[at], report, audit.FindingMissing)
-		if want := fmt.Sprintf("records %d to %d are missing", first, last); !strings.Contains(report.Findings[0].Detail, want) {
+		if want := fmt.Sprintf("records %d to %d are missing",
+			first, last); !strings.Contains(report.Findings[0].Detail, want) {
 			t.Errorf("%q, want %q", report.Findings[0].Detail, want)
 		}
 		if err := os.WriteFile(list[at], whole, 0o600); err != nil {
@@ -105,15 +107,24 @@ func TestReport(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	now := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: 600, Now: func() time.Time { now = now.Add(time.Minute); return now }})
+	log, err := audit.Open(audit.Config{
+		Dir:          dir,
+		Peer:         "nexus-1",
+		MaxFileBytes: 600,
+		Now:          func() time.Time { now = now.Add(time.Minute); return now },
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer log.Close()
 	begun := now
 	for _, r := range []audit.Record{
-		{RequestID: "a", Phase: audit.PhaseSeriesStart}, {RequestID: "b", Phase: audit.PhaseSeriesStart}, {RequestID: "c", Phase: audit.PhaseSeriesStart}, {},
-		{Op: audit.OpSeriesEnd, RequestID: "b", Phase: audit.PhaseSeriesEnd, Count: 7}, {Op: audit.OpSeriesEnd, RequestID: "a", Phase: audit.PhaseSeriesEnd, Count: 4},
+		{RequestID: "a", Phase: audit.PhaseSeriesStart},
+		{RequestID: "b", Phase: audit.PhaseSeriesStart},
+		{RequestID: "c", Phase: audit.PhaseSeriesStart},
+		{},
+		{Op: audit.OpSeriesEnd, RequestID: "b", Phase: audit.PhaseSeriesEnd, Count: 7},
+		{Op: audit.OpSeriesEnd, RequestID: "a", Phase: audit.PhaseSeriesEnd, Count: 4},
 	} {
 		if err := log.Append(r, false); err != nil {
 			t.Fatal(err)
@@ -121,8 +132,17 @@ func TestReport(t *testing.T) {
 	}
 	anchor := takeAnchor(t, log)
 	got := verify(t, dir, nil)
-	want := audit.Report{Peer: "nexus-1", Files: len(logFiles(t, dir)), Records: log.Count(), From: begun, To: now, Count: anchor.Count,
-		Head: strings.TrimPrefix(anchor.String(), fmt.Sprint(anchor.Count, ":")), SeriesDenials: 11, OpenSeries: 1}
+	want := audit.Report{
+		Peer:          "nexus-1",
+		Files:         len(logFiles(t, dir)),
+		Records:       log.Count(),
+		From:          begun,
+		To:            now,
+		Count:         anchor.Count,
+		Head:          strings.TrimPrefix(anchor.String(), fmt.Sprint(anchor.Count, ":")),
+		SeriesDenials: 11,
+		OpenSeries:    1,
+	}
 	if fmt.Sprintf("%+v", got) != fmt.Sprintf("%+v", want) || got.Files < 2 {
 		t.Errorf("%+v\nwant %+v", got, want)
 	}
@@ -159,7 +179,9 @@ func TestVerifyUnreadableFiles(t *testing.T) {
 		one := t.TempDir()
 		log := openLog(t, one, 0)
 		log.Close()
-		editFile(t, logFiles(t, one)[0], func(b []byte) []byte { return bytes.Replace(b, []byte(c.was), []byte(c.is), 1) })
+		editFile(t, logFiles(t, one)[0], func(b []byte) []byte {
+			return bytes.Replace(b, []byte(c.was), []byte(c.is), 1)
+		})
 		if got := fmt.Sprint(verify(t, one, nil).Findings); !strings.Contains(got, c.want) {
 			t.Errorf("%s: %s, want %q", what, got, c.want)
 		}
@@ -177,7 +199,8 @@ func TestVerifyModifiedFiles(t *testing.T) {
 	list := logFiles(t, dir)
 	for i, path := range list {
 		editFile(t, path, func(b []byte) []byte { return append(b, `{"seq`...) })
-		wantFinding(t, path, verify(t, dir, nil), map[bool]string{true: "", false: audit.FindingAltered}[i == len(list)-1])
+		wantFinding(t, path, verify(t, dir, nil),
+			map[bool]string{true: "", false: audit.FindingAltered}[i == len(list)-1])
 		if first, last, err := audit.RecordRange(path); err == nil {
 			t.Errorf("a torn file has records %d to %d", first, last)
 		}
@@ -202,7 +225,10 @@ func TestParseAnchor(t *testing.T) {
 	if a, err := audit.ParseAnchor("7:" + head); err != nil || a.String() != "7:"+head {
 		t.Error(a, err)
 	}
-	for _, bad := range []string{"", "7", "7:", ":" + head, "-7:" + head, "x:" + head, "7:" + head[2:], "7:" + head + "ab", "7:" + head[1:], "7:" + strings.Repeat("xy", 32)} {
+	for _, bad := range []string{
+		"", "7", "7:", ":" + head, "-7:" + head, "x:" + head, "7:" + head[2:], "7:" + head + "ab", "7:" + head[1:],
+		"7:" + strings.Repeat("xy", 32),
+	} {
 		if a, err := audit.ParseAnchor(bad); err == nil {
 			t.Errorf("%q is the anchor %s", bad, a)
 		}
@@ -218,13 +244,16 @@ func TestVerifyForeignFiles(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, "audit-00000000000000000000.jsonl"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	editFile(t, logFiles(t, dir)[3], func(b []byte) []byte { return bytes.Replace(b, []byte("nexus-1"), []byte("nexus-2"), 1) })
+	editFile(t, logFiles(t, dir)[3], func(b []byte) []byte {
+		return bytes.Replace(b, []byte("nexus-1"), []byte("nexus-2"), 1)
+	})
 	report := verify(t, dir, nil)
 	var kinds []string
 	for _, f := range report.Findings {
 		kinds = append(kinds, f.Kind)
 	}
-	if strings.Join(kinds, " ") != "missing foreign altered foreign" || report.Records != whole.Records || report.Peer != whole.Peer {
+	if strings.Join(kinds, " ") != "missing foreign altered foreign" || report.Records != whole.Records ||
+		report.Peer != whole.Peer {
 		t.Errorf("%+v", report)
 	}
 }

@@ -28,8 +28,8 @@ type StagingProgress struct {
 	unchangedSince time.Time
 }
 
-// ClearAbandonedRestore clears the staging area on the leader if it has not changed for AbandonedRestoreTimeout. Otherwise it
-// updates s.
+// ClearAbandonedRestore clears the staging area on the leader if it has not changed for AbandonedRestoreTimeout.
+// Otherwise it updates s.
 func (b *Service) ClearAbandonedRestore(s *StagingProgress, now time.Time) error {
 	staged, ok := b.replica.View().Staged()
 	if !ok || !b.replica.IsLeader() || staged != s.lastSeen || s.unchangedSince.IsZero() {
@@ -41,9 +41,12 @@ func (b *Service) ClearAbandonedRestore(s *StagingProgress, now time.Time) error
 	}
 	ctx, cancel := b.stepContext()
 	defer cancel()
-	result, err := b.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_AbandonRestore{AbandonRestore: &fsmpb.AbandonRestore{Id: staged.ID[:]}}})
+	result, err := b.replica.ProposeCommand(ctx, &fsmpb.Command{
+		Op: &fsmpb.Command_AbandonRestore{AbandonRestore: &fsmpb.AbandonRestore{Id: staged.ID[:]}},
+	})
 	if err == nil && result.Code == fsmpb.Code_OK {
-		b.log.Warn("a restore stopped making progress; discarded its staged data", "records", staged.Records, "of", staged.Expected)
+		b.log.Warn("a restore stopped making progress; discarded its staged data",
+			"records", staged.Records, "of", staged.Expected)
 	}
 	return err
 }

@@ -95,8 +95,13 @@ func TestRestoreFromArchive(t *testing.T) {
 		c.StartKeeper(i)
 	}
 
-	restoring := node.RestoreOptions{ReadOptions: backup.ReadOptions{Archive: a, Shares: shares[:1]},
-		DataDir: c.DataDir(0), ID: "nexus-1", Address: c.PeerAddress(0), Operator: "a test"}
+	restoring := node.RestoreOptions{
+		ReadOptions: backup.ReadOptions{Archive: a, Shares: shares[:1]},
+		DataDir:     c.DataDir(0),
+		ID:          "nexus-1",
+		Address:     c.PeerAddress(0),
+		Operator:    "a test",
+	}
 	if _, _, err := node.Restore(ctx, restoring); err == nil {
 		t.Fatal("restored with too few shares")
 	}
@@ -116,7 +121,8 @@ func TestRestoreFromArchive(t *testing.T) {
 		t.Fatalf("%+v, %v", report, err)
 	}
 	forged := filepath.Join(dir, "v1", fmt.Sprintf("%x", report.Cluster), fmt.Sprintf("%020d", uint64(1<<63)))
-	if err := errors.Join(os.MkdirAll(forged, 0o700), os.WriteFile(filepath.Join(forged, "claim"), []byte("x"), 0o600)); err != nil {
+	if err := errors.Join(os.MkdirAll(forged, 0o700),
+		os.WriteFile(filepath.Join(forged, "claim"), []byte("x"), 0o600)); err != nil {
 		t.Fatal(err)
 	}
 	restored, incarnation, err := node.Restore(ctx, restoring)
@@ -166,7 +172,8 @@ func TestRestoreFromArchive(t *testing.T) {
 	waitShipped(t, c, a)
 	list, err := a.List(ctx, [16]byte{})
 	if err != nil || snapshot.NewestIncarnation(list) != incarnation {
-		t.Errorf("the new cluster ships as incarnation %d, it is %d; %v", snapshot.NewestIncarnation(list), incarnation, err)
+		t.Errorf("the new cluster ships as incarnation %d, it is %d; %v",
+			snapshot.NewestIncarnation(list), incarnation, err)
 	}
 }
 
@@ -177,9 +184,12 @@ func TestArchiveAddresses(t *testing.T) {
 	cfg := node.DefaultConfig()
 	cfg.Cluster.Peers, cfg.Keys.Keepers = "nexus-1=127.0.0.1:8555", "keeper-1=https://127.0.0.1:8554"
 	for address, good := range map[string]bool{
-		"": true, "file:///srv/archive": true, "s3://bucket": true, "s3://bucket/production/eu?endpoint=https://s3.example.org&region=eu": true,
-		"/srv/archive": false, "file://host/srv": false, "file:relative": false, "file:///srv?x=y": false, "https://bucket": false, "s3://bucket/a b": false,
-		"s3://bucket/../other": false, "s3:/bucket": false, "s3:bucket": false, "s3://": false, "s3://bucket?endpint=https://x": false, "s3://%zz:secret@": false,
+		"": true, "file:///srv/archive": true, "s3://bucket": true,
+		"s3://bucket/production/eu?endpoint=https://s3.example.org&region=eu": true,
+		"/srv/archive": false, "file://host/srv": false, "file:relative": false, "file:///srv?x=y": false,
+		"https://bucket": false, "s3://bucket/a b": false,
+		"s3://bucket/../other": false, "s3:/bucket": false, "s3:bucket": false, "s3://": false,
+		"s3://bucket?endpint=https://x": false, "s3://%zz:secret@": false,
 	} {
 		cfg.Archive.URL = address
 		err := cfg.Validate()

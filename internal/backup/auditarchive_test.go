@@ -25,7 +25,8 @@ import (
 func newAuditShippingCluster(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
 	return nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive.URL, cfg.Archive.SnapshotInterval, cfg.Audit.FileBytes, cfg.Audit.ClearPaths = "file://"+dir, 2*time.Second, 4<<10, true
+		cfg.Archive.URL, cfg.Archive.SnapshotInterval, cfg.Audit.FileBytes, cfg.Audit.ClearPaths = "file://"+
+			dir, 2*time.Second, 4<<10, true
 	}})
 }
 
@@ -49,7 +50,8 @@ func waitAuditShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive, pe
 	t.Helper()
 	for _, i := range peers {
 		nodetest.Eventually(t, fmt.Sprintf("the closed audit files of peer %d are in the archive", i+1), func() error {
-			if files, there := len(nodetest.ClosedAuditFiles(t, c, i)), len(archivedAuditNames(t, a, i)); there != files || files < 3 {
+			if files, there := len(nodetest.ClosedAuditFiles(t, c, i)),
+				len(archivedAuditNames(t, a, i)); there != files || files < 3 {
 				return fmt.Errorf("%d of %d", there, files)
 			}
 			return nil
@@ -57,7 +59,9 @@ func waitAuditShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive, pe
 	}
 }
 
-func verifyAudit(t *testing.T, a *snapshot.Archive, shares []types.SubmitShareRequest) (map[string]backup.ArchivedLog, []audit.Finding) {
+func verifyAudit(
+	t *testing.T, a *snapshot.Archive, shares []types.SubmitShareRequest,
+) (map[string]backup.ArchivedLog, []audit.Finding) {
 	t.Helper()
 	logs, noState, err := backup.VerifyAudit(ctx, backup.ReadOptions{Archive: a, Shares: shares}, "")
 	if err != nil || noState != nil {
@@ -99,7 +103,8 @@ func TestAuditArchive(t *testing.T) {
 	for i := range 3 {
 		l := logs[fmt.Sprintf("nexus-%d", i+1)]
 		local, err := l.VerifyLocal(filepath.Join(c.DataDir(i), "audit"), l.Anchor, l.IsCurrent)
-		if err != nil || len(local.Findings) > 0 || !local.Anchored || local.Count < l.Report.Count || l.Report.Files != len(archivedAuditNames(t, a, i)) {
+		if err != nil || len(local.Findings) > 0 || !local.Anchored || local.Count < l.Report.Count ||
+			l.Report.Files != len(archivedAuditNames(t, a, i)) {
 			t.Errorf("%+v\n%+v, %v", l, local, err)
 		}
 	}
@@ -123,7 +128,8 @@ func TestAuditArchive(t *testing.T) {
 	}
 	s := c.Node(0).Status(ctx)
 	for _, p := range s.Peers {
-		if p.Archive == nil || p.Archive.Audit == nil || p.Archive.Audit.Error != "" || p.Archive.Audit.LastSuccess.IsZero() {
+		if p.Archive == nil || p.Archive.Audit == nil || p.Archive.Audit.Error != "" ||
+			p.Archive.Audit.LastSuccess.IsZero() {
 			t.Errorf("%s: %+v", p.ID, p.Archive)
 		}
 	}
@@ -169,10 +175,14 @@ func TestAuditArchive(t *testing.T) {
 		"a flipped bit": {func(t *testing.T, dir string) {
 			change(t, dir, first[1], func(b []byte) []byte { b[len(b)/2] ^= 1; return b })
 		}, audit.FindingAltered, first[1], "cannot be read"},
-		"a missing object":           {lose(first[1]), audit.FindingMissing, first[2], "are missing"},
-		"the first object missing":   {lose(first[0]), audit.FindingMissing, first[1], "records 1 to"},
-		"an object of another peer":  {exchange(first[0], second[0]), audit.FindingAltered, first[0], "header does not match its name"},
-		"another object of the peer": {exchange(first[1], first[2]), audit.FindingAltered, first[1], "header does not match its name"},
+		"a missing object":         {lose(first[1]), audit.FindingMissing, first[2], "are missing"},
+		"the first object missing": {lose(first[0]), audit.FindingMissing, first[1], "records 1 to"},
+		"an object of another peer": {
+			exchange(first[0], second[0]), audit.FindingAltered, first[0], "header does not match its name",
+		},
+		"another object of the peer": {
+			exchange(first[1], first[2]), audit.FindingAltered, first[1], "header does not match its name",
+		},
 		"half an object": {func(t *testing.T, dir string) {
 			change(t, dir, first[0], func(b []byte) []byte { return b[:len(b)/2] })
 		}, audit.FindingAltered, first[0], "cannot be read"},
@@ -183,7 +193,8 @@ func TestAuditArchive(t *testing.T) {
 			copyTo(t, damaged, dir)
 			test.damage(t, damaged)
 			_, findings := verifyAudit(t, nodetest.OpenArchive(t, damaged), shares)
-			if len(findings) != 1 || findings[0].Kind != test.kind || findings[0].File != test.file || !strings.Contains(findings[0].Detail, test.words) {
+			if len(findings) != 1 || findings[0].Kind != test.kind || findings[0].File != test.file ||
+				!strings.Contains(findings[0].Detail, test.words) {
 				t.Errorf("%+v", findings)
 			}
 		})
@@ -244,7 +255,8 @@ func TestSlowAuditShippingResumes(t *testing.T) {
 	nodetest.FillAuditLogs(t, c, 0)
 	waitAuditShipped(t, c, a, 0)
 	if len(nodetest.ClosedAuditFiles(t, c, 2)) <= len(had) || len(archivedAuditNames(t, a, 2)) != len(had) {
-		t.Errorf("the sealed peer has %d closed files, of which %d were archived before it was sealed, and %d are", len(nodetest.ClosedAuditFiles(t, c, 2)), len(had), len(archivedAuditNames(t, a, 2)))
+		t.Errorf("the sealed peer has %d closed files, of which %d were archived before it was sealed, and %d are",
+			len(nodetest.ClosedAuditFiles(t, c, 2)), len(had), len(archivedAuditNames(t, a, 2)))
 	}
 
 	for i := range 3 {
@@ -258,12 +270,15 @@ func TestSlowAuditShippingResumes(t *testing.T) {
 	for _, i := range list {
 		times[i.Name] = i.Modified
 	}
-	lost := archivedAuditNames(t, a, 1)[1] // as if storing it had failed; an object stored despite an error looks like a restart
+	// as if storing it had failed; an object stored despite an error looks like a restart
+	lost := archivedAuditNames(t, a, 1)[1]
 	if err := os.Remove(filepath.Join(dir, filepath.FromSlash(lost))); err != nil {
 		t.Fatal(err)
 	}
 	nodetest.StartAll(c)
-	nodetest.Eventually(t, "the sealed peer is let in again", func() error { return c.Client(nodetest.RolePath("superuser"), 0).Unseal(ctx, "nexus-3") })
+	nodetest.Eventually(t, "the sealed peer is let in again", func() error {
+		return c.Client(nodetest.RolePath("superuser"), 0).Unseal(ctx, "nexus-3")
+	})
 	waitAllPeersInSync(t, c)
 	nodetest.FillAuditLogs(t, c, 0, 1, 2)
 	waitAuditShipped(t, c, a, 0, 1, 2)
@@ -271,7 +286,8 @@ func TestSlowAuditShippingResumes(t *testing.T) {
 	if len(logs) != 3 || len(findings) > 0 {
 		t.Errorf("%+v", findings)
 	}
-	if list, err = a.List(ctx, [16]byte{}); err != nil || !slices.ContainsFunc(list, func(i snapshot.ObjectInfo) bool { return i.Name == lost }) {
+	if list, err = a.List(ctx, [16]byte{}); err != nil ||
+		!slices.ContainsFunc(list, func(i snapshot.ObjectInfo) bool { return i.Name == lost }) {
 		t.Errorf("%s is still not there, %v", lost, err)
 	}
 	for _, i := range list {

@@ -36,7 +36,12 @@ func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []Archiv
 	}
 	keys, list := o.keys, o.objects
 	defer keys.Lock()
-	a := &archivedState{seal: keys, machine: fsm.New(fsm.Options{}), sealState: o.sealState, keyringHeader: o.keyringHeader}
+	a := &archivedState{
+		seal:          keys,
+		machine:       fsm.New(fsm.Options{}),
+		sealState:     o.sealState,
+		keyringHeader: o.keyringHeader,
+	}
 	if err := a.loadArchivedKeys(); err != nil {
 		return nil, nil, err
 	}
@@ -78,16 +83,25 @@ func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []Archiv
 	return logs, noState, nil
 }
 
-func newArchivedAuditFile(ctx context.Context, r ReadOptions, c snapshot.Cipher, i snapshot.ObjectInfo) audit.ArchivedFile {
-	p := audit.ArchivedFile{Name: i.Name, Peer: i.Peer, UploadedAt: i.Modified, Incarnation: i.Incarnation,
-		First: i.First, Last: i.Last}
+func newArchivedAuditFile(
+	ctx context.Context, r ReadOptions, c snapshot.Cipher, i snapshot.ObjectInfo,
+) audit.ArchivedFile {
+	p := audit.ArchivedFile{
+		Name:        i.Name,
+		Peer:        i.Peer,
+		UploadedAt:  i.Modified,
+		Incarnation: i.Incarnation,
+		First:       i.First,
+		Last:        i.Last,
+	}
 	p.Read = func(read func(io.Reader) error) error {
 		if r.Progress != nil {
 			r.Progress(i)
 		}
 		err := r.Archive.ReadAudit(ctx, i, c, read)
 		switch {
-		case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat), errors.Is(err, snapshot.ErrHeaderMismatch):
+		case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat),
+			errors.Is(err, snapshot.ErrHeaderMismatch):
 			return fmt.Errorf("%w: %w", audit.ErrAltered, err)
 		case errors.Is(err, snapshot.ErrNotFound):
 			return fmt.Errorf("%w: %w", audit.ErrMissing, err)

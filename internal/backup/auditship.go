@@ -29,7 +29,12 @@ const (
 func (b *Service) runAuditShipper() {
 	s := &auditShipper{b: b}
 	rotated := time.Now()
-	retry := backoff.ExponentialBackOff{InitialInterval: 2 * auditShipInterval, MaxInterval: auditShipMaxBackoff, Multiplier: 2, RandomizationFactor: 0.25}
+	retry := backoff.ExponentialBackOff{
+		InitialInterval:     2 * auditShipInterval,
+		MaxInterval:         auditShipMaxBackoff,
+		Multiplier:          2,
+		RandomizationFactor: 0.25,
+	}
 	for delay := auditShipInterval; wait.Sleep(b.ctx, delay); {
 		if b.auditor.Sealed() {
 			continue
@@ -124,7 +129,8 @@ func (s *auditShipper) loadArchived(ctx context.Context, id [16]byte, incarnatio
 	if err != nil {
 		return err
 	}
-	s.archive, s.incarnation, s.archived, s.rangeByPath = archive, incarnation, map[recordRange]bool{}, map[string]recordRange{}
+	s.archive, s.incarnation, s.archived, s.rangeByPath = archive, incarnation, map[recordRange]bool{},
+		map[string]recordRange{}
 	for _, i := range ours {
 		s.archived[recordRange{i.First, i.Last}] = true
 	}
@@ -165,7 +171,8 @@ func (s *auditShipper) shipKeyring(ctx context.Context, h snapshot.Header) error
 		return nil
 	}
 	h.First, h.Last = 0, index
-	if _, err := s.archive.PutKeyring(ctx, h, sealCipher{s.b.seal}, state); err != nil && !errors.Is(err, snapshot.ErrExists) {
+	if _, err := s.archive.PutKeyring(ctx, h, sealCipher{s.b.seal}, state); err != nil &&
+		!errors.Is(err, snapshot.ErrExists) {
 		return err
 	}
 	s.keyringHash = sum
@@ -188,7 +195,8 @@ func (s *auditShipper) updateStatus(err error) {
 			now.PendingFiles = len(files) // the archive was not read yet, so count all files
 		}
 		if before == nil || before.Error == "" {
-			s.b.log.Warn("failed to upload a closed audit file to the archive; retrying, local audit logging continues", "error", err)
+			s.b.log.Warn("failed to upload a closed audit file to the archive; retrying, local audit logging continues",
+				"error", err)
 		}
 	}
 	s.b.auditStatus.Store(now)

@@ -81,7 +81,9 @@ func laggingBackends(list []types.ArchiveBackend) []types.ArchiveBackend {
 
 // isRepairDue reports whether the backends should be compared now.
 func (b *Service) isRepairDue(since time.Duration) bool {
-	return len(SplitBackendURLs(b.cfg.ArchiveURL)) > 1 && (since >= backendRepairInterval || since >= backendRepairRetryInterval && len(laggingBackends(b.backends.status())) > 0)
+	return len(SplitBackendURLs(b.cfg.ArchiveURL)) > 1 &&
+		(since >= backendRepairInterval ||
+			since >= backendRepairRetryInterval && len(laggingBackends(b.backends.status())) > 0)
 }
 
 // repairBackends compares the backends, and copies what some of them lack. It reports whether it could.
@@ -119,7 +121,8 @@ func (s *backendSet) recordComparison(lags []snapshot.ReplicaLag, began, now tim
 		if at < 0 {
 			continue
 		}
-		s.lastResult[i].MissingObjects, s.lastResult[i].MissingBytes, s.lastResult[i].LaggingSince = lags[at].Objects, lags[at].Bytes, old.LaggingSince
+		s.lastResult[i].MissingObjects, s.lastResult[i].MissingBytes, s.lastResult[i].LaggingSince = lags[at].Objects,
+			lags[at].Bytes, old.LaggingSince
 		if old.LaggingSince.IsZero() {
 			s.lastResult[i].LaggingSince = now
 		}
@@ -149,6 +152,7 @@ func backendLagAlarm(list []types.ArchiveBackend) types.Alarm {
 		}
 	}
 	a.Detail = "some archive backends are missing objects: " + strings.Join(texts, "; ") +
-		". The other backends have them, and they are copied once the backend works again. If it is lost, replace it: docs/archive.md"
+		". The other backends have them, and they are copied once the backend works again. " +
+		"If it is lost, replace it: docs/archive.md"
 	return a
 }

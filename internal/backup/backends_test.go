@@ -133,7 +133,10 @@ func TestSlowMultipleArchiveBackends(t *testing.T) {
 				t.Fatalf("%s, %v", v, err)
 			}
 			waitShipped(t, c, a)
-			report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: nodetest.ExportRecoveryShares(t, c)})
+			report, err := backup.Verify(ctx, backup.ReadOptions{
+				Archive: a,
+				Shares:  nodetest.ExportRecoveryShares(t, c),
+			})
 			if data := dataHash(t, c, 0); err != nil || report.DataHash != data {
 				t.Fatalf("%+v, %v", report, err)
 			}
@@ -202,7 +205,9 @@ func waitBackendLag(t *testing.T, c *nodetest.Cluster, cl *client.Client, store 
 				return a.Kind == backup.AlarmBackendLagging && strings.Contains(a.Detail, store)
 			})
 			if p.Archive != nil {
-				shown = shown || slices.ContainsFunc(p.Archive.Backends, func(s types.ArchiveBackend) bool { return s.Name == store && !s.LaggingSince.IsZero() })
+				shown = shown || slices.ContainsFunc(p.Archive.Backends, func(s types.ArchiveBackend) bool {
+					return s.Name == store && !s.LaggingSince.IsZero()
+				})
 			}
 		}
 		metric := nodetest.Scrape(t, c, c.WaitLeader())[fmt.Sprintf("spike_archive_store_lags{store=%q}", store)]

@@ -118,7 +118,15 @@ type Service struct {
 
 // New returns a Service. All work ends with ctx.
 func New(ctx context.Context, cfg Config) *Service {
-	return &Service{cfg: cfg, replica: cfg.Replica, seal: cfg.Seal, auditor: cfg.Auditor, log: cfg.Logger, now: cfg.Now, ctx: ctx}
+	return &Service{
+		cfg:     cfg,
+		replica: cfg.Replica,
+		seal:    cfg.Seal,
+		auditor: cfg.Auditor,
+		log:     cfg.Logger,
+		now:     cfg.Now,
+		ctx:     ctx,
+	}
 }
 
 // RegisterHandlers starts to answer the calls of other peers.
@@ -128,7 +136,8 @@ func (b *Service) RegisterHandlers() { rpc.Handle(b.cfg.Transport, rpcSave, b.ha
 func (b *Service) Run() {
 	loops := []func(){b.runAbandonedRestoreCleanup}
 	if b.cfg.ArchiveURL != "" && b.waitForClusterID() && !b.isRehearsal() {
-		loops = append(loops, b.runLogShipper, b.runShippedIndexTracker, b.runAuditShipper, b.runDrillsAndRetention, b.runSupersededCheck)
+		loops = append(loops, b.runLogShipper, b.runShippedIndexTracker, b.runAuditShipper, b.runDrillsAndRetention,
+			b.runSupersededCheck)
 	}
 	for _, loop := range loops {
 		b.wg.Go(loop)
@@ -178,4 +187,9 @@ func (b *Service) openArchive() (*snapshot.Archive, error) {
 	return snapshot.New(bucket, "", b.cfg.SpoolDir), nil
 }
 
-var errNoArchive = &secret.Error{Code: secret.CodeConflict, Subject: "archive", Reason: "no_archive", Message: "no archive is configured on this peer: start the peers with --archive, or save into a file (--out)"}
+var errNoArchive = &secret.Error{
+	Code:    secret.CodeConflict,
+	Subject: "archive",
+	Reason:  "no_archive",
+	Message: "no archive is configured on this peer: start the peers with --archive, or save into a file (--out)",
+}

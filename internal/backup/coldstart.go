@@ -43,7 +43,9 @@ type ColdStart struct {
 const causeRestoreLatest = "setting restore-latest"
 
 // manualRestoreHint tells an operator how to restore manually.
-const manualRestoreHint = "to restore manually, stop this peer, restore into another, empty directory with 'spikectl snapshot restore --archive … --data-dir … --id … --peer-address … --share …', start it there without --restore-latest, and add the other peers with 'spikectl cluster join ID HOST:PORT' (docs/recovery.md)"
+const manualRestoreHint = "to restore manually, stop this peer, restore into another, empty directory with " +
+	"'spikectl snapshot restore --archive … --data-dir … --id … --peer-address … --share …', start it there without " +
+	"--restore-latest, and add the other peers with 'spikectl cluster join ID HOST:PORT' (docs/recovery.md)"
 
 func coldStartErrorf(format string, a ...any) error {
 	return fmt.Errorf("%w: %w", cluster.ErrColdStart, fmt.Errorf(format, a...))
@@ -114,7 +116,8 @@ func (c *ColdStart) listArchive(ctx context.Context, r *ReadOptions) ([]snapshot
 	list, _, err := r.listObjects(ctx)
 	switch {
 	case errors.Is(err, snapshot.ErrNoKeyring) && len(list) == 0:
-		return nil, coldStartErrorf("the archive %s is empty, so there is nothing to restore: check its address, and only for a new cluster remove --restore-latest from all peers", b.ArchiveName())
+		return nil, coldStartErrorf("the archive %s is empty, so there is nothing to restore: "+
+			"check its address, and only for a new cluster remove --restore-latest from all peers", b.ArchiveName())
 	case errors.Is(err, errMultipleClusters):
 		return nil, coldStartErrorf("%w; %s, with --cluster", err, manualRestoreHint)
 	case err != nil:
@@ -127,7 +130,8 @@ func (c *ColdStart) listArchive(ctx context.Context, r *ReadOptions) ([]snapshot
 func (c *ColdStart) loadNewestState(ctx context.Context, r ReadOptions, o unsealedArchive) (*archivedState, error) {
 	b := c.Backup
 	if c.shouldLog(fmt.Sprintf("reading %x", o.sealState.Cluster.ID)) {
-		b.log.Warn("no peer has data; reading and verifying the newest state in the archive", "archive", b.ArchiveName(), "cluster", hex.EncodeToString(o.sealState.Cluster.ID[:]))
+		b.log.Warn("no peer has data; reading and verifying the newest state in the archive",
+			"archive", b.ArchiveName(), "cluster", hex.EncodeToString(o.sealState.Cluster.ID[:]))
 	}
 	a, err := r.loadStateWithKeys(ctx, o)
 	if err != nil {
@@ -137,9 +141,12 @@ func (c *ColdStart) loadNewestState(ctx context.Context, r ReadOptions, o unseal
 			b.seal.Lock()
 		}
 		if errors.As(err, new(*snapshot.ForkError)) {
-			return nil, coldStartErrorf("%w; %s, with --incarnation of the cluster that the applications used", err, manualRestoreHint)
+			return nil, coldStartErrorf("%w; %s, with --incarnation of the cluster that the applications used",
+				err, manualRestoreHint)
 		}
-		return nil, coldStartErrorf("the archive %s cannot be restored: %w; %s, with --at or --incarnation of an earlier state", b.ArchiveName(), err, manualRestoreHint)
+		return nil, coldStartErrorf(
+			"the archive %s cannot be restored: %w; %s, with --at or --incarnation of an earlier state",
+			b.ArchiveName(), err, manualRestoreHint)
 	}
 	return a, nil
 }
@@ -148,10 +155,14 @@ func (c *ColdStart) loadNewestState(ctx context.Context, r ReadOptions, o unseal
 func (c *ColdStart) logVerifiedState(report Report) {
 	b := c.Backup
 	if c.shouldLog(fmt.Sprintf("read %d", report.Index)) {
-		b.log.Warn("verified the newest state in the archive", "incarnation", report.Incarnation, "index", report.Index, "snapshot", report.Snapshot.Created.Format(time.RFC3339),
-			"newest object", report.NewestObjectTime.Format(time.RFC3339), "age", b.now().Sub(report.NewestObjectTime).Round(time.Second), "secrets", report.Secrets, "policies", report.Policies)
+		b.log.Warn("verified the newest state in the archive", "incarnation", report.Incarnation, "index", report.Index,
+			"snapshot", report.Snapshot.Created.Format(time.RFC3339),
+			"newest object", report.NewestObjectTime.Format(time.RFC3339),
+			"age", b.now().Sub(report.NewestObjectTime).Round(time.Second), "secrets", report.Secrets,
+			"policies", report.Policies)
 		if report.IgnoredObjects != "" {
-			b.log.Warn("the archive has objects that the cluster did not store; they were ignored", "objects", report.IgnoredObjects)
+			b.log.Warn("the archive has objects that the cluster did not store; they were ignored",
+				"objects", report.IgnoredObjects)
 		}
 	}
 }
@@ -167,7 +178,9 @@ func latestModTime(list []snapshot.ObjectInfo) (t time.Time) {
 
 // checkNotClaimedByOthers returns an error if other peers have claimed the newest incarnation. It needs no
 // keys, so a peer that must not begin does not ask for them.
-func (c *ColdStart) checkNotClaimedByOthers(ctx context.Context, archive *snapshot.Archive, list []snapshot.ObjectInfo, begun *cluster.ColdStartAttempt) error {
+func (c *ColdStart) checkNotClaimedByOthers(
+	ctx context.Context, archive *snapshot.Archive, list []snapshot.ObjectInfo, begun *cluster.ColdStartAttempt,
+) error {
 	var newest snapshot.ObjectInfo
 	for _, i := range list {
 		if i.Kind == snapshot.KindClaim && i.Incarnation > newest.Incarnation {
@@ -182,11 +195,16 @@ func (c *ColdStart) checkNotClaimedByOthers(ctx context.Context, archive *snapsh
 		return nil // checkCanStartIncarnation checks it again, with the keys
 	}
 	// Names above the claimed incarnation may be forged.
-	return c.checkCanStartIncarnation(ctx, archive, slices.DeleteFunc(slices.Clone(list), func(i snapshot.ObjectInfo) bool { return i.Incarnation > newest.Incarnation }), begun)
+	return c.checkCanStartIncarnation(ctx, archive,
+		slices.DeleteFunc(slices.Clone(list), func(i snapshot.ObjectInfo) bool {
+			return i.Incarnation > newest.Incarnation
+		}), begun)
 }
 
 // checkCanStartIncarnation checks that a new incarnation may follow the last one in the archive.
-func (c *ColdStart) checkCanStartIncarnation(ctx context.Context, archive *snapshot.Archive, list []snapshot.ObjectInfo, begun *cluster.ColdStartAttempt) error {
+func (c *ColdStart) checkCanStartIncarnation(
+	ctx context.Context, archive *snapshot.Archive, list []snapshot.ObjectInfo, begun *cluster.ColdStartAttempt,
+) error {
 	id := list[0].Cluster
 	highest, last := snapshot.HighestIncarnation(list), snapshot.NewestIncarnation(list)
 	item, claimed := snapshot.FindClaim(list, highest)
@@ -194,13 +212,16 @@ func (c *ColdStart) checkCanStartIncarnation(ctx context.Context, archive *snaps
 	if claimed {
 		var err error
 		if claim, err = archive.ReadClaim(ctx, item); err != nil {
-			return coldStartErrorf("incarnation %d of cluster %x was claimed, and the claim cannot be read: %w; %s", highest, id, err, manualRestoreHint)
+			return coldStartErrorf("incarnation %d of cluster %x was claimed, and the claim cannot be read: %w; %s",
+				highest, id, err, manualRestoreHint)
 		}
 	}
 	ours := claimed && begun != nil && begun.Incarnation == highest && begun.Nonce == claim.Nonce
 	switch {
 	case last == 0:
-		return coldStartErrorf("the archive %s has no snapshot: check its address; only for a new cluster, remove --restore-latest from all peers and configure a different archive", c.Backup.ArchiveName())
+		return coldStartErrorf("the archive %s has no snapshot: check its address; "+
+			"only for a new cluster, remove --restore-latest from all peers and configure a different archive",
+			c.Backup.ArchiveName())
 	case ours && last < highest, begun != nil && highest < begun.Incarnation:
 		return nil
 	case claimed && last < highest:
@@ -210,11 +231,15 @@ func (c *ColdStart) checkCanStartIncarnation(ctx context.Context, archive *snaps
 		if claimed {
 			others = fmt.Sprintf("%s of the peers %s", claim.By, strings.Join(claim.Peers, ","))
 		}
-		return coldStartErrorf("this peer began to restore incarnation %d of cluster %x, but the archive has moved on to incarnation %d, which %s started: %s", begun.Incarnation, id, highest, others, abandonRestoreHint)
+		return coldStartErrorf("this peer began to restore incarnation %d of cluster %x, but the archive has moved "+
+			"on to incarnation %d, which %s started: %s", begun.Incarnation, id, highest, others, abandonRestoreHint)
 	case last < highest:
-		return coldStartErrorf("incarnation %d of cluster %x was started but has no snapshot in the archive, so it may still be running somewhere; %s", highest, id, manualRestoreHint)
+		return coldStartErrorf("incarnation %d of cluster %x was started but has no snapshot in the archive, so it "+
+			"may still be running somewhere; %s", highest, id, manualRestoreHint)
 	case claimed && !slices.Equal(claim.Peers, c.peerList()):
-		return coldStartErrorf("incarnation %d of cluster %x belongs to the peers %s since %s, so this peer will not restore it automatically. If those peers will never come back, %s", highest, id, strings.Join(claim.Peers, ", "), claim.When.Format(time.RFC3339), manualRestoreHint)
+		return coldStartErrorf("incarnation %d of cluster %x belongs to the peers %s since %s, so this peer will not "+
+			"restore it automatically. If those peers will never come back, %s", highest, id,
+			strings.Join(claim.Peers, ", "), claim.When.Format(time.RFC3339), manualRestoreHint)
 	}
 	return nil
 }
@@ -238,7 +263,9 @@ func (c *ColdStart) checkClaimSupport(ctx context.Context, archive *snapshot.Arc
 const abandonRestoreHint = "to abandon that restore, start this peer with another, empty --data-dir"
 
 func alreadyClaimedError(e *snapshot.AlreadyClaimedError) error {
-	return coldStartErrorf("%w, and nothing was uploaded since. If those peers are running, they own the cluster; if they will never come back, remove the object v1/%x/%020d/claim from the archive (from each of its backends) and start this peer with another, empty --data-dir, or else %s",
+	return coldStartErrorf("%w, and nothing was uploaded since. If those peers are running, they own the cluster; "+
+		"if they will never come back, remove the object v1/%x/%020d/claim from the archive (from each of its "+
+		"backends) and start this peer with another, empty --data-dir, or else %s",
 		e, e.By.Cluster, e.By.Incarnation, manualRestoreHint)
 }
 
@@ -278,13 +305,16 @@ func (c *ColdStart) SubmitShare(share types.SubmitShareRequest) (types.SubmitSha
 	c.mu.Unlock()
 	if len(waits) == 0 {
 		first := slices.MinFunc(c.Peers, func(a, b cluster.Peer) int { return strings.Compare(a.ID, b.ID) })
-		return types.SubmitShareResponse{}, secret.Errorf(secret.CodeUnavailable, "this peer is not waiting for recovery shares: the peer with the lowest id (%s) restores the cluster from the archive, and its status says what it waits for", first.ID)
+		return types.SubmitShareResponse{}, secret.Errorf(secret.CodeUnavailable,
+			"this peer is not waiting for recovery shares: the peer with the lowest id (%s) restores the cluster "+
+				"from the archive, and its status says what it waits for", first.ID)
 	}
 	// A writer to the archive can add keyrings of other share sets. The share tells which one is
 	// meant.
 	fits := func(st seal.State) bool {
 		set := st.Committed
-		return share.Index >= 1 && share.Index <= len(set.Fingerprints) && set.Fingerprints[share.Index-1] == seal.ShareFingerprint(set.ID, share.Index, share.Share)
+		return share.Index >= 1 && share.Index <= len(set.Fingerprints) &&
+			set.Fingerprints[share.Index-1] == seal.ShareFingerprint(set.ID, share.Index, share.Share)
 	}
 	return c.KeyManager.CollectShare(waits[max(slices.IndexFunc(waits, fits), 0)], share)
 }
@@ -297,9 +327,17 @@ func (c *ColdStart) Claim(ctx context.Context, a cluster.ColdStartAttempt) error
 	}
 	archive, err := c.Backup.openArchive()
 	if err == nil {
-		err = c.runAudited("cluster.restore", fmt.Sprintf("cluster %x, incarnation %d", a.ClusterID, a.Incarnation), func() error {
-			return archive.Claim(ctx, snapshot.IncarnationClaim{Cluster: a.ClusterID, Incarnation: a.Incarnation, Nonce: a.Nonce, By: c.Backup.cfg.PeerID, Peers: formatPeers(a.Peers), When: c.Backup.now()})
-		})
+		err = c.runAudited("cluster.restore",
+			fmt.Sprintf("cluster %x, incarnation %d", a.ClusterID, a.Incarnation), func() error {
+				return archive.Claim(ctx, snapshot.IncarnationClaim{
+					Cluster:     a.ClusterID,
+					Incarnation: a.Incarnation,
+					Nonce:       a.Nonce,
+					By:          c.Backup.cfg.PeerID,
+					Peers:       formatPeers(a.Peers),
+					When:        c.Backup.now(),
+				})
+			})
 	}
 	if err == nil {
 		return nil

@@ -140,7 +140,8 @@ func TestSlowColdStartWithShares(t *testing.T) {
 		c.Configure(i, func(cfg *node.Config) { cfg.Archive.URL = "file://" + early })
 	}
 	nodetest.StartAll(c)
-	wantColdStartError(t, c, 0, "the Keepers do not have enough shares", "2 recovery shares to this peer, nexus-1", "(0 given)")
+	wantColdStartError(t, c, 0, "the Keepers do not have enough shares", "2 recovery shares to this peer, nexus-1",
+		"(0 given)")
 	wantColdStartError(t, c, 1, "waiting for nexus-1")
 	keeper := c.Client(nodetest.RolePath("restore"), 0)
 	wrong := shares[0]
@@ -210,7 +211,8 @@ func TestSlowColdStartOfTwoPeerGroups(t *testing.T) {
 		t.Fatal(err)
 	}
 	nodetest.StartAll(one)
-	if _, err := keeper.Restore(ctx, shares[1]); err != nil && secret.CodeOf(err) != secret.CodeUnavailable { // it may know by now that it is too late
+	// it may know by now that it is too late
+	if _, err := keeper.Restore(ctx, shares[1]); err != nil && secret.CodeOf(err) != secret.CodeUnavailable {
 		t.Fatal(err)
 	}
 	won, lost := one, two
@@ -268,7 +270,14 @@ func TestSlowColdStartRefuses(t *testing.T) {
 	id := listArchive(t, root)[0].Cluster
 	claim := func(dir string, incarnation uint64, nonce byte, peers ...string) {
 		t.Helper()
-		if err := nodetest.OpenArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{nonce}, By: "nexus-9", Peers: peers, When: time.Now()}); err != nil {
+		if err := nodetest.OpenArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{
+			Cluster:     id,
+			Incarnation: incarnation,
+			Nonce:       [32]byte{nonce},
+			By:          "nexus-9",
+			Peers:       peers,
+			When:        time.Now(),
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -281,14 +290,19 @@ func TestSlowColdStartRefuses(t *testing.T) {
 		{"claimed", func(dir string) {
 			copyTo(t, dir, root)
 			claim(dir, 2, 1, "nexus-9=there:1")
-		}, []string{"incarnation 2 was claimed by nexus-9 of the peers nexus-9=there:1", "claim from the archive", "snapshot restore"}},
+		}, []string{
+			"incarnation 2 was claimed by nexus-9 of the peers nexus-9=there:1", "claim from the archive",
+			"snapshot restore",
+		}},
 		{"of others", func(dir string) {
 			copyTo(t, dir, root)
 			claim(dir, 1, 1, "nexus-9=there:1")
 		}, []string{"belongs to the peers"}},
 		{"two clusters", func(dir string) {
 			copyTo(t, dir, root)
-			if _, err := nodetest.OpenArchive(t, dir).PutKeyring(ctx, snapshot.Header{Cluster: [16]byte{9}, Incarnation: 1, Peer: "x"}, forgingCipher{}, []byte("x")); err != nil {
+			if _, err := nodetest.OpenArchive(t, dir).PutKeyring(ctx,
+				snapshot.Header{Cluster: [16]byte{9}, Incarnation: 1, Peer: "x"}, forgingCipher{},
+				[]byte("x")); err != nil {
 				t.Fatal(err)
 			}
 		}, []string{"more than one cluster"}},
@@ -333,7 +347,9 @@ func TestSlowColdStartRefuses(t *testing.T) {
 	t.Run("without the setting", func(t *testing.T) { // a new cluster is formed
 		loseDisks(t, c)
 		for i := range 3 {
-			c.Configure(i, func(cfg *node.Config) { cfg.Archive.RestoreLatest, cfg.Archive.URL = false, "file://"+root })
+			c.Configure(i, func(cfg *node.Config) {
+				cfg.Archive.RestoreLatest, cfg.Archive.URL = false, "file://"+root
+			})
 		}
 		nodetest.StartAll(c)
 		c.WaitLeader()
@@ -352,8 +368,17 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "a", "1")
 	waitShipped(t, c, nodetest.OpenArchive(t, dir))
 	id, others := listArchive(t, dir)[0].Cluster, t.TempDir()
-	h := snapshot.Header{Cluster: id, Incarnation: 2, Last: 1 << 33, Term: 9, Level: 1, Peer: "nexus-9", Created: time.Now()}
-	if _, _, err := nodetest.OpenArchive(t, others).PutSnapshot(ctx, h, c.Node(0).Cipher(), func(io.Writer) error { return nil }, nil); err != nil {
+	h := snapshot.Header{
+		Cluster:     id,
+		Incarnation: 2,
+		Last:        1 << 33,
+		Term:        9,
+		Level:       1,
+		Peer:        "nexus-9",
+		Created:     time.Now(),
+	}
+	if _, _, err := nodetest.OpenArchive(t, others).PutSnapshot(ctx, h, c.Node(0).Cipher(),
+		func(io.Writer) error { return nil }, nil); err != nil {
 		t.Fatal(err)
 	}
 	loseDisks(t, c)
@@ -366,7 +391,14 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	wantColdStartError(t, c, 0, "failed to claim incarnation 2")
 	claim := func(incarnation uint64) {
 		t.Helper()
-		err := nodetest.OpenArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{1}, By: "nexus-9", Peers: []string{"nexus-9=there:1"}, When: time.Now()})
+		err := nodetest.OpenArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{
+			Cluster:     id,
+			Incarnation: incarnation,
+			Nonce:       [32]byte{1},
+			By:          "nexus-9",
+			Peers:       []string{"nexus-9=there:1"},
+			When:        time.Now(),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -377,13 +409,15 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	for i := range 3 {
 		c.Stop(i)
 	}
-	if err := errors.Join(os.Remove(second), os.RemoveAll(filepath.Join(cluster, fmt.Sprintf("%020d", 3)))); err != nil {
+	if err := errors.Join(os.Remove(second),
+		os.RemoveAll(filepath.Join(cluster, fmt.Sprintf("%020d", 3)))); err != nil {
 		t.Fatal(err)
 	}
 	copyTo(t, dir, others)
 	claim(2)
 	nodetest.StartAll(c)
-	wantColdStartError(t, c, 0, "began to restore incarnation 2", "which nexus-9 of the peers nexus-9=there:1 started", "another, empty --data-dir")
+	wantColdStartError(t, c, 0, "began to restore incarnation 2", "which nexus-9 of the peers nexus-9=there:1 started",
+		"another, empty --data-dir")
 	for i := range 3 {
 		if h := c.Node(i).Health(); h.Formed || c.Node(i).HasKeys() {
 			t.Errorf("peer %d: %+v", i+1, h)

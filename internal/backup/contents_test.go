@@ -17,7 +17,9 @@ import (
 var anyValues = rapid.Custom(func(t *rapid.T) secret.Values {
 	values := secret.Values{}
 	for range rapid.IntRange(0, 6).Draw(t, "keys") {
-		key := rapid.OneOf(rapid.SampledFrom([]string{"tls.crt", ".dockerconfigjson", "spring.datasource.password", "values", "é", "e\u0301", "a b"}),
+		key := rapid.OneOf(rapid.SampledFrom([]string{
+			"tls.crt", ".dockerconfigjson", "spring.datasource.password", "values", "é", "e\u0301", "a b",
+		}),
 			rapid.StringMatching(`[ -~À-ÿ]{1,20}`)).Draw(t, "key")
 		switch rapid.IntRange(0, 2).Draw(t, "kind") {
 		case 0:
@@ -25,7 +27,11 @@ var anyValues = rapid.Custom(func(t *rapid.T) secret.Values {
 		case 1:
 			values[key] = secret.Bytes(rapid.SliceOf(rapid.Byte()).Draw(t, "bytes"))
 		default:
-			value, err := secret.JSON([]byte(rapid.SampledFrom([]string{"null", "true", "12345678901234567890.10", "1E400", `[]`, `{"b":[1,{"a":"\u00e9"}],"a":-0}`}).Draw(t, "json")))
+			value, err := secret.JSON(
+				[]byte(
+					rapid.SampledFrom([]string{
+						"null", "true", "12345678901234567890.10", "1E400", `[]`, `{"b":[1,{"a":"\u00e9"}],"a":-0}`,
+					}).Draw(t, "json")))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -49,7 +55,11 @@ func TestSlowSecretValuesRoundTrip(t *testing.T) {
 		}
 	}
 	owner, days := "team-ä", uint64(86400)
-	if _, err := super.PutMetadata(ctx, types.MetadataRequest{Path: "only/metadata", Custom: map[string]*string{"owner": &owner}, DeleteAfterSeconds: &days}); err != nil {
+	if _, err := super.PutMetadata(ctx, types.MetadataRequest{
+		Path:               "only/metadata",
+		Custom:             map[string]*string{"owner": &owner},
+		DeleteAfterSeconds: &days,
+	}); err != nil {
 		t.Fatal(err)
 	}
 	check := func(when string) {
@@ -61,7 +71,8 @@ func TestSlowSecretValuesRoundTrip(t *testing.T) {
 					t.Errorf("%s, peer %d: %s is %v, not %v: %v", when, i+1, path, got.Texts(), want.Texts(), err)
 				}
 			}
-			if m, err := cl.Metadata(ctx, "only/metadata"); err != nil || m.Custom["owner"] != owner || m.DeleteAfterSeconds != days || len(m.Versions) != 0 {
+			if m, err := cl.Metadata(ctx, "only/metadata"); err != nil || m.Custom["owner"] != owner ||
+				m.DeleteAfterSeconds != days || len(m.Versions) != 0 {
 				t.Errorf("%s, peer %d: %+v, %v", when, i+1, m, err)
 			}
 		}

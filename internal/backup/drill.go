@@ -35,7 +35,9 @@ func (b *Service) Drill(ctx context.Context, q types.JobRequest) (types.DrillRes
 	if d := b.findRecordedDrill(id); d != nil {
 		return toDrillResponse(d), nil
 	}
-	d, done, err := b.drillJob.startOrWait(ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) { return b.runDrill(b.ctx, id) })
+	d, done, err := b.drillJob.startOrWait(ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) {
+		return b.runDrill(b.ctx, id)
+	})
 	switch {
 	case err != nil:
 		return types.DrillResponse{}, err
@@ -63,22 +65,39 @@ func (b *Service) runDrill(ctx context.Context, id [16]byte) (*fsmpb.Drill, erro
 	var ours *secret.Error
 	switch {
 	case ctx.Err() != nil:
-		return nil, &secret.Error{Code: secret.CodeUnavailable, Message: "the restore drill was canceled, because this peer is stopping or is no longer the leader", Cause: err}
+		return nil, &secret.Error{
+			Code:    secret.CodeUnavailable,
+			Message: "the restore drill was canceled, because this peer is stopping or is no longer the leader",
+			Cause:   err,
+		}
 	case errors.As(err, &ours):
 		return nil, ours
 	}
-	d := &fsmpb.Drill{Id: id[:], Peer: b.cfg.PeerID, Object: report.SnapshotName, Incarnation: report.Incarnation, Snapshot: report.Snapshot.Last, Last: report.Index,
-		Secrets: uint64(report.Secrets), Versions: uint64(report.Versions), Policies: uint64(report.Policies), Entries: uint64(report.Entries),
-		Milliseconds: uint64(max(b.now().Sub(began), 0).Milliseconds())}
+	d := &fsmpb.Drill{
+		Id:           id[:],
+		Peer:         b.cfg.PeerID,
+		Object:       report.SnapshotName,
+		Incarnation:  report.Incarnation,
+		Snapshot:     report.Snapshot.Last,
+		Last:         report.Index,
+		Secrets:      uint64(report.Secrets),
+		Versions:     uint64(report.Versions),
+		Policies:     uint64(report.Policies),
+		Entries:      uint64(report.Entries),
+		Milliseconds: uint64(max(b.now().Sub(began), 0).Milliseconds()),
+	}
 	if err == nil {
 		d.DataHash = report.DataHash[:]
 	} else {
 		d.Last, d.Reason = max(d.Last, d.Snapshot), truncateReason(err)
-		b.log.Error("the restore drill failed: find the cause, and take a new snapshot ('spikectl snapshot save')", "error", err)
+		b.log.Error("the restore drill failed: find the cause, and take a new snapshot ('spikectl snapshot save')",
+			"error", err)
 	}
 	for {
 		step, cancel := context.WithTimeout(ctx, stepTimeout)
-		result, err := b.replica.ProposeCommand(step, &fsmpb.Command{Op: &fsmpb.Command_RecordDrill{RecordDrill: &fsmpb.RecordDrill{Drill: d}}})
+		result, err := b.replica.ProposeCommand(step, &fsmpb.Command{
+			Op: &fsmpb.Command_RecordDrill{RecordDrill: &fsmpb.RecordDrill{Drill: d}},
+		})
 		cancel()
 		switch {
 		// Repeating is safe, because the state machine stores each id once.
@@ -89,7 +108,8 @@ func (b *Service) runDrill(ctx context.Context, id [16]byte) (*fsmpb.Drill, erro
 		case result.Code == fsmpb.Code_SEALED:
 			return nil, errSealedDuringDrill
 		case result.Code != fsmpb.Code_OK && result.Code != fsmpb.Code_CONFLICT:
-			return nil, fmt.Errorf("the state machine rejected the restore drill's result: %s %s", result.Code, result.Reason)
+			return nil, fmt.Errorf("the state machine rejected the restore drill's result: %s %s",
+				result.Code, result.Reason)
 		}
 		d.Index, d.Time = result.Index, b.now().UnixNano()
 		if recorded := b.findRecordedDrill(id); recorded != nil {
@@ -99,7 +119,10 @@ func (b *Service) runDrill(ctx context.Context, id [16]byte) (*fsmpb.Drill, erro
 	}
 }
 
-var errSealedDuringDrill = &secret.Error{Code: secret.CodeSealed, Message: "this peer was sealed during the restore drill; no result was recorded"}
+var errSealedDuringDrill = &secret.Error{
+	Code:    secret.CodeSealed,
+	Message: "this peer was sealed during the restore drill; no result was recorded",
+}
 
 // restoreInMemory reads the newest state of this cluster's archive and decrypts all of it. A
 // *secret.Error means that this peer could not even try. After other errors the report covers the
@@ -156,7 +179,11 @@ func keysUnavailableError(err error) error {
 	if e := replica.TranslateSealError(err); secret.CodeOf(e) == secret.CodeSealed {
 		return e
 	}
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer does not have the newest root key yet; retry, or use another peer", Cause: err}
+	return &secret.Error{
+		Code:    secret.CodeUnavailable,
+		Message: "this peer does not have the newest root key yet; retry, or use another peer",
+		Cause:   err,
+	}
 }
 
 // truncateReason shortens the text of an error to fit into the record.
@@ -173,9 +200,24 @@ func truncateReason(err error) string {
 }
 
 func toDrillResponse(d *fsmpb.Drill) types.DrillResponse {
-	return types.DrillResponse{Done: true, ID: hex.EncodeToString(d.Id), OK: d.Reason == "", Reason: d.Reason, Peer: d.Peer, Object: d.Object, Incarnation: d.Incarnation, Snapshot: d.Snapshot,
-		Index: d.Last, DataHash: hex.EncodeToString(d.DataHash), Secrets: d.Secrets, Versions: d.Versions, Policies: d.Policies, Entries: d.Entries,
-		Seconds: float64(d.Milliseconds) / 1000, Time: time.Unix(0, d.Time).UTC()}
+	return types.DrillResponse{
+		Done:        true,
+		ID:          hex.EncodeToString(d.Id),
+		OK:          d.Reason == "",
+		Reason:      d.Reason,
+		Peer:        d.Peer,
+		Object:      d.Object,
+		Incarnation: d.Incarnation,
+		Snapshot:    d.Snapshot,
+		Index:       d.Last,
+		DataHash:    hex.EncodeToString(d.DataHash),
+		Secrets:     d.Secrets,
+		Versions:    d.Versions,
+		Policies:    d.Policies,
+		Entries:     d.Entries,
+		Seconds:     float64(d.Milliseconds) / 1000,
+		Time:        time.Unix(0, d.Time).UTC(),
+	}
 }
 
 // alarmDrillFailed is on while the last drill is a failed one.
@@ -187,8 +229,13 @@ func AddDrillStatus(view *fsm.View, out *types.Status) {
 		answer := toDrillResponse(d)
 		out.LastDrill = &answer
 		if !answer.OK {
-			out.Alarms = append(out.Alarms, types.Alarm{Kind: alarmDrillFailed, Since: answer.Time, Detail: "the archive could not be restored in a drill on " + d.Peer + ": " + d.Reason +
-				"; find the cause, take a new snapshot ('spikectl snapshot save'), and run the drill again ('spikectl snapshot drill')"})
+			out.Alarms = append(out.Alarms, types.Alarm{
+				Kind:  alarmDrillFailed,
+				Since: answer.Time,
+				Detail: "the archive could not be restored in a drill on " + d.Peer + ": " + d.Reason +
+					"; find the cause, take a new snapshot ('spikectl snapshot save'), and run the drill again " +
+					"('spikectl snapshot drill')",
+			})
 		}
 	}
 	if d := fsm.LastGoodDrill(view.Drills()); d != nil {

@@ -24,7 +24,9 @@ import (
 )
 
 // newMaintainedCluster starts a cluster with an archive in a directory and with its own clock.
-func newMaintainedCluster(t *testing.T, change func(*node.Config)) (c *nodetest.Cluster, a *snapshot.Archive, dir string, time *nodetest.Clock) {
+func newMaintainedCluster(
+	t *testing.T, change func(*node.Config),
+) (c *nodetest.Cluster, a *snapshot.Archive, dir string, time *nodetest.Clock) {
 	t.Helper()
 	dir, time = t.TempDir(), &nodetest.Clock{}
 	c = nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
@@ -101,7 +103,8 @@ func TestSaveAndDrill(t *testing.T) {
 		}
 		d := runDrill(t, peer)
 		hash := dataHash(t, c, i)
-		if !d.OK || d.Secrets != 19 || d.Versions != 19 || d.Peer != fmt.Sprintf("nexus-%d", i+1) || d.DataHash != fmt.Sprintf("%x", hash) || d.Index < saved.Index {
+		if !d.OK || d.Secrets != 19 || d.Versions != 19 || d.Peer != fmt.Sprintf("nexus-%d", i+1) ||
+			d.DataHash != fmt.Sprintf("%x", hash) || d.Index < saved.Index {
 			t.Fatalf("%+v", d)
 		}
 	}
@@ -121,11 +124,13 @@ func TestSaveAndDrill(t *testing.T) {
 	}
 	for i := range 3 {
 		st, err := c.Client(nodetest.RolePath("operator"), i).Status(ctx)
-		if err != nil || st.LastSuccessfulDrill == nil || !st.LastSuccessfulDrill.OK || st.LastDrill == nil || st.LastDrill.ID != d.ID || !hasDrillAlarm(st) {
+		if err != nil || st.LastSuccessfulDrill == nil || !st.LastSuccessfulDrill.OK || st.LastDrill == nil ||
+			st.LastDrill.ID != d.ID || !hasDrillAlarm(st) {
 			t.Fatalf("%+v, %v", st, err)
 		}
 		answer, err := c.Client(nodetest.RolePath("operator"), i).Snapshots(ctx)
-		if err != nil || len(answer.Drills) != 4 || answer.Drills[0].Reason != d.Reason || answer.Shipper == "" || answer.DrillSeconds != 86400 {
+		if err != nil || len(answer.Drills) != 4 || answer.Drills[0].Reason != d.Reason || answer.Shipper == "" ||
+			answer.DrillSeconds != 86400 {
 			t.Fatalf("%+v, %v", answer, err)
 		}
 	}
@@ -208,7 +213,13 @@ func TestSlowSingleFileArchive(t *testing.T) {
 	}
 	defer file.Close()
 	a := snapshot.New(file, "", "")
-	restoring := node.RestoreOptions{ReadOptions: backup.ReadOptions{Archive: a, Shares: nodetest.ExportRecoveryShares(t, c)}, DataDir: filepath.Join(c.Dir, "other"), ID: "nexus-1", Address: c.PeerAddress(0), Operator: "a test"}
+	restoring := node.RestoreOptions{
+		ReadOptions: backup.ReadOptions{Archive: a, Shares: nodetest.ExportRecoveryShares(t, c)},
+		DataDir:     filepath.Join(c.Dir, "other"),
+		ID:          "nexus-1",
+		Address:     c.PeerAddress(0),
+		Operator:    "a test",
+	}
 	report, incarnation, err := node.Restore(ctx, restoring)
 	if err != nil || report.DataHash != before || report.Secrets != 30 || incarnation <= 1 {
 		t.Fatalf("%+v, %d, %v", report, incarnation, err)
@@ -240,8 +251,11 @@ func TestSlowSingleFileArchive(t *testing.T) {
 		t.Fatal(err)
 	}
 	// This client makes one attempt, and waits for its response.
-	once, err := client.New(client.Config{Addresses: c.Addresses(), Timeout: time.Nanosecond,
-		TLS: c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID)})
+	once, err := client.New(client.Config{
+		Addresses: c.Addresses(),
+		Timeout:   time.Nanosecond,
+		TLS:       c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -290,7 +304,11 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 	t.Parallel()
 	c, a, dir, clock := newMaintainedCluster(t, nil)
 	super := c.Client(nodetest.RolePath("superuser"))
-	if _, err := super.PutSettings(ctx, types.SettingsRequest{ArchiveDrillSeconds: ptr(uint64(3600)), KeepMinimum: ptr(uint32(1)), KeepHourly: ptr(uint32(1))}); err != nil {
+	if _, err := super.PutSettings(ctx, types.SettingsRequest{
+		ArchiveDrillSeconds: ptr(uint64(3600)),
+		KeepMinimum:         ptr(uint32(1)),
+		KeepHourly:          ptr(uint32(1)),
+	}); err != nil {
 		t.Fatal(err)
 	}
 	nodetest.SaveSnapshots(t, super, 3)
@@ -376,16 +394,19 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 	c.Start(before)
 	c.WaitReady()
 	schedule = nodetest.GetSchedule(t, c.Client(nodetest.RolePath("operator"), before))
-	if schedule.Retention != (types.Retention{Minimum: 1, Hourly: 1}) || schedule.DrillSeconds != 3600 || len(schedule.Drills) != 6 {
+	if schedule.Retention != (types.Retention{Minimum: 1, Hourly: 1}) || schedule.DrillSeconds != 3600 ||
+		len(schedule.Drills) != 6 {
 		t.Fatalf("%+v", schedule)
 	}
 	if _, err := super.PutSettings(ctx, types.SettingsRequest{ArchiveDrillSeconds: ptr(uint64(0))}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := super.PutSettings(ctx, types.SettingsRequest{MaxVersions: ptr(uint32(7))}); err != nil { // this change leaves the other settings unchanged
+	// this change leaves the other settings unchanged
+	if _, err := super.PutSettings(ctx, types.SettingsRequest{MaxVersions: ptr(uint32(7))}); err != nil {
 		t.Fatal(err)
 	}
-	if schedule = nodetest.GetSchedule(t, super); schedule.NextDrill != nil || schedule.Retention.Minimum != 1 || schedule.DrillSeconds != 0 {
+	if schedule = nodetest.GetSchedule(t, super); schedule.NextDrill != nil || schedule.Retention.Minimum != 1 ||
+		schedule.DrillSeconds != 0 {
 		t.Fatalf("%+v", schedule)
 	}
 }
@@ -418,10 +439,13 @@ func TestSlowDrillFindsWhatIsMissing(t *testing.T) {
 	if err := os.Remove(filepath.Join(dir, filepath.FromSlash(lost.Name))); err != nil {
 		t.Fatal(err)
 	}
-	if d := runDrill(t, super); d.OK || !strings.Contains(d.Reason, fmt.Sprintf("from index %d to %d are missing", lost.First, lost.Last)) || d.Object == "" {
+	if d := runDrill(t, super); d.OK ||
+		!strings.Contains(d.Reason, fmt.Sprintf("from index %d to %d are missing", lost.First, lost.Last)) ||
+		d.Object == "" {
 		t.Fatalf("%+v", d)
 	}
-	nodetest.Eventually(t, "nothing is there any more", func() error { return os.RemoveAll(filepath.Join(dir, "v1")) }) // the peers still store objects there
+	// the peers still store objects there
+	nodetest.Eventually(t, "nothing is there any more", func() error { return os.RemoveAll(filepath.Join(dir, "v1")) })
 	if d := runDrill(t, super); d.OK || d.Object != "" {
 		t.Fatalf("%+v", d)
 	}
@@ -491,13 +515,15 @@ func TestSlowRetentionWithBackendThatForbidsDeletes(t *testing.T) {
 		}
 		return err
 	})
-	if schedule := nodetest.GetSchedule(t, super); len(schedule.Drills) != 2 || !schedule.Drills[0].OK || schedule.Drills[1].ID != refused.ID {
+	if schedule := nodetest.GetSchedule(t, super); len(schedule.Drills) != 2 || !schedule.Drills[0].OK ||
+		schedule.Drills[1].ID != refused.ID {
 		t.Fatalf("what was given up is on record: %+v", schedule.Drills)
 	}
 	var pruned *types.PruneResult
 	nodetest.Eventually(t, "the refusal is shown", func() error {
 		clock.Advance(10 * time.Second) // the leader waits a minute from when it notices the unseal
-		if pruned = nodetest.GetSchedule(t, super).LastPrune; pruned == nil || !pruned.Forbidden || pruned.Deleted != 0 {
+		if pruned = nodetest.GetSchedule(t, super).LastPrune; pruned == nil || !pruned.Forbidden ||
+			pruned.Deleted != 0 {
 			return fmt.Errorf("%+v", pruned)
 		}
 		return nil

@@ -71,11 +71,13 @@ func (b *Service) listForeignClusters(since time.Time) ([]string, error) {
 // restoreInsteadHint returns instructions for restoring the archived clusters with peers that are still
 // empty.
 func (b *Service) restoreInsteadHint(list []string) string {
-	how := "stop all peers, leave the Keepers running, and start each peer with --restore-latest and a new, empty --data-dir"
+	how := "stop all peers, leave the Keepers running, and start each peer with --restore-latest and a new, empty " +
+		"--data-dir"
 	if len(list) > 1 {
 		how = "restore one of them with 'spikectl snapshot restore --archive … --cluster ID' (see docs/recovery.md)"
 	}
-	return fmt.Sprintf("this cluster is new and empty, and its archive %s holds another cluster (%s). If the peers lost their disks, do not bootstrap: %s",
+	return fmt.Sprintf("this cluster is new and empty, and its archive %s holds another cluster (%s). "+
+		"If the peers lost their disks, do not bootstrap: %s",
 		b.ArchiveName(), strings.Join(list, ", "), how)
 }
 
@@ -84,13 +86,18 @@ func (b *Service) restoreInsteadHint(list []string) string {
 func (b *Service) CheckInitAllowed(context.Context) error {
 	list, err := b.listForeignClusters(b.now())
 	if err != nil {
-		b.log.Warn("failed to check whether the archive holds another cluster that could be restored", "archive", b.ArchiveName(), "error", err)
+		b.log.Warn("failed to check whether the archive holds another cluster that could be restored",
+			"archive", b.ArchiveName(), "error", err)
 	}
 	if len(list) == 0 || b.replica.View().Seal().Committed != nil {
 		return nil
 	}
-	return &secret.Error{Code: secret.CodeConflict, Reason: "cluster_in_archive", Message: "nothing was done: " + b.restoreInsteadHint(list) +
-		". To create a new cluster anyway, pass --new-cluster, or configure another archive"}
+	return &secret.Error{
+		Code:   secret.CodeConflict,
+		Reason: "cluster_in_archive",
+		Message: "nothing was done: " + b.restoreInsteadHint(list) +
+			". To create a new cluster anyway, pass --new-cluster, or configure another archive",
+	}
 }
 
 // ForeignClusterAlarms returns the alarm about archived clusters, if it is on. The caller asks only while
@@ -99,7 +106,13 @@ func (b *Service) ForeignClusterAlarms() []types.Alarm {
 	list, err := b.listForeignClusters(b.now().Add(-foreignClusterCacheTTL))
 	switch {
 	case err != nil:
-		return []types.Alarm{{Kind: alarmClusterInArchive, Detail: "the archive cannot be read, so it may hold a cluster that should be restored; check that before 'spikectl bootstrap': " + err.Error()}}
+		return []types.Alarm{
+			{
+				Kind: alarmClusterInArchive,
+				Detail: "the archive cannot be read, so it may hold a cluster that should be restored; " +
+					"check that before 'spikectl bootstrap': " + err.Error(),
+			},
+		}
 	case len(list) > 0:
 		return []types.Alarm{{Kind: alarmClusterInArchive, Detail: b.restoreInsteadHint(slices.Clone(list))}}
 	}

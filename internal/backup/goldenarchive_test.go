@@ -14,7 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
-var update = flag.Bool("update", false, "write testdata/archive-1 anew; archives lie in buckets for years, so what is there must stay restorable")
+var update = flag.Bool("update", false,
+	"write testdata/archive-1 anew; archives lie in buckets for years, so what is there must stay restorable")
 
 // goldenState describes the state in an archive at an index.
 type goldenState struct {
@@ -51,12 +52,14 @@ func TestGoldenArchive(t *testing.T) {
 	}
 	a := nodetest.OpenArchive(t, absolute)
 	for _, s := range want.States {
-		report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: (want.Shares), Index: s.Index})
+		report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: want.Shares, Index: s.Index})
 		if err != nil {
 			t.Errorf("index %d: %v", s.Index, err)
 			continue
 		}
-		if got := (goldenState{report.Index, report.Secrets, report.Versions, report.Policies, fmt.Sprintf("%x", report.DataHash)}); got != s {
+		if got := (goldenState{
+			report.Index, report.Secrets, report.Versions, report.Policies, fmt.Sprintf("%x", report.DataHash),
+		}); got != s {
 			t.Errorf("index %d: %+v, want %+v", s.Index, got, s)
 		}
 	}
@@ -70,7 +73,9 @@ func writeGoldenArchive(t *testing.T, dir string) {
 		}
 	}
 	work := t.TempDir()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + work }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + work },
+	})
 	a := nodetest.OpenArchive(t, work)
 	super := c.Client(nodetest.RolePath("superuser"))
 	var want golden
@@ -82,7 +87,12 @@ func writeGoldenArchive(t *testing.T, dir string) {
 	for i := range 12 {
 		nodetest.Put(t, super, fmt.Sprintf("a/%d", i%8), fmt.Sprint("value ", i))
 	}
-	_, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a"), Path: nodetest.PrefixPattern("a"), Permissions: []string{"read"}})
+	_, err := super.PutPolicy(ctx, types.Policy{
+		Name:        "readers",
+		SPIFFEID:    nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a"),
+		Path:        nodetest.PrefixPattern("a"),
+		Permissions: []string{"read"},
+	})
 	must(err)
 	note()
 	_, err = super.Delete(ctx, "a/1")
@@ -98,9 +108,11 @@ func writeGoldenArchive(t *testing.T, dir string) {
 	note()
 	want.Shares = nodetest.ExportRecoveryShares(t, c)[:2]
 	for i, s := range want.States {
-		report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: (want.Shares), Index: s.Index})
+		report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: want.Shares, Index: s.Index})
 		must(err)
-		want.States[i] = goldenState{s.Index, report.Secrets, report.Versions, report.Policies, fmt.Sprintf("%x", report.DataHash)}
+		want.States[i] = goldenState{
+			s.Index, report.Secrets, report.Versions, report.Policies, fmt.Sprintf("%x", report.DataHash),
+		}
 	}
 	b, err := json.MarshalIndent(want, "", "  ")
 	must(err)

@@ -40,7 +40,9 @@ func (forgingCipher) Tag(string) ([]byte, error) {
 func TestSlowHostileWriterInTheArchive(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + dir }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + dir },
+	})
 	a := nodetest.OpenArchive(t, dir)
 	super := c.Client(nodetest.RolePath("superuser"))
 	nodetest.Put(t, super, "a/1", "before")
@@ -62,9 +64,20 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 		t.Fatal(err)
 	}
 	next := c.Node(0).Applied() + 1
-	h := snapshot.Header{Cluster: rings[0].Cluster, Incarnation: rings[0].Incarnation, Last: 1 << 60, Term: 99, Level: 1, Peer: "nexus-1", Created: time.Now()}
+	h := snapshot.Header{
+		Cluster:     rings[0].Cluster,
+		Incarnation: rings[0].Incarnation,
+		Last:        1 << 60,
+		Term:        99,
+		Level:       1,
+		Peer:        "nexus-1",
+		Created:     time.Now(),
+	}
 	_, err1 := a.PutKeyring(ctx, h, forgingCipher{}, oldest)
-	_, _, err2 := a.PutSnapshot(ctx, h, forgingCipher{}, func(w io.Writer) error { _, err := w.Write([]byte("x")); return err }, nil)
+	_, _, err2 := a.PutSnapshot(ctx, h, forgingCipher{}, func(w io.Writer) error {
+		_, err := w.Write([]byte("x"))
+		return err
+	}, nil)
 	err3 := error(nil)
 	for i := range uint64(50) {
 		h.First, h.Last = next+i, next+i+20
@@ -96,15 +109,20 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 					alarm = x.Detail
 				}
 			}
-			if p.Archive.ShippedIndex < p.AppliedIndex || !strings.Contains(alarm, "52 with a name that this cluster did not sign") {
+			if p.Archive.ShippedIndex < p.AppliedIndex ||
+				!strings.Contains(alarm, "52 with a name that this cluster did not sign") {
 				return fmt.Errorf("shipped %d of %d, alarm %q", p.Archive.ShippedIndex, p.AppliedIndex, alarm)
 			}
 			return nil
 		}
 		return errors.New("no peer ships")
 	})
-	report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: []types.SubmitShareRequest{shares[0], shares[1]}})
-	if err != nil || report.Secrets != 5 || !strings.Contains(report.IgnoredObjects, "52 with") || time.Since(report.NewestObjectTime) > time.Hour {
+	report, err := backup.Verify(ctx, backup.ReadOptions{
+		Archive: a,
+		Shares:  []types.SubmitShareRequest{shares[0], shares[1]},
+	})
+	if err != nil || report.Secrets != 5 || !strings.Contains(report.IgnoredObjects, "52 with") ||
+		time.Since(report.NewestObjectTime) > time.Hour {
 		t.Errorf("%+v, %v", report, err)
 	}
 }

@@ -15,8 +15,13 @@ import (
 // Only one incarnation of a cluster should write to its archive. A rehearsal never does. The leader
 // of any other cluster watches for a second writer.
 
-var errRehearsal = &secret.Error{Code: secret.CodeConflict, Subject: "archive", Reason: "rehearsal",
-	Message: "this cluster is a restore rehearsal (--rehearsal): it has no objects in the archive, and never writes there"}
+var errRehearsal = &secret.Error{
+	Code:    secret.CodeConflict,
+	Subject: "archive",
+	Reason:  "rehearsal",
+	Message: "this cluster is a restore rehearsal (--rehearsal): it has no objects in the archive, and never " +
+		"writes there",
+}
 
 // isRehearsal reports whether this peer belongs to a rehearsal.
 func (b *Service) isRehearsal() bool {

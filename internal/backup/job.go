@@ -19,7 +19,9 @@ type job[R any] struct {
 
 // startOrWait starts work with start, unless work with this id was already started. It waits for the result
 // until ctx ends. finished is false if the work continues.
-func (e *job[R]) startOrWait(ctx context.Context, id [16]byte, start func(func()), work func() (R, error)) (result R, finished bool, err error) {
+func (e *job[R]) startOrWait(
+	ctx context.Context, id [16]byte, start func(func()), work func() (R, error),
+) (result R, finished bool, err error) {
 	done, err := e.startOnce(id, start, work)
 	if err != nil {
 		return result, false, err
@@ -52,7 +54,11 @@ func (e *job[R]) startOnce(id [16]byte, start func(func()), work func() (R, erro
 	case e.done != nil && e.id == id:
 		return e.done, nil
 	case running:
-		return nil, &secret.Error{Code: secret.CodeConflict, Reason: "under_way", Message: "a snapshot or drill of this kind is already running on this peer; retry when it has finished"}
+		return nil, &secret.Error{
+			Code:    secret.CodeConflict,
+			Reason:  "under_way",
+			Message: "a snapshot or drill of this kind is already running on this peer; retry when it has finished",
+		}
 	}
 	done = make(chan struct{})
 	e.id, e.done = id, done

@@ -39,7 +39,13 @@ func archiveSettings(view *fsm.View) (snapshots, drills time.Duration, keep snap
 	if c != nil && c.DrillSeconds != nil {
 		drills = time.Duration(*c.DrillSeconds) * time.Second
 	}
-	return snapshots, drills, snapshot.Retention{Hourly: int(c.GetHourly()), Daily: int(c.GetDaily()), Weekly: int(c.GetWeekly()), Monthly: int(c.GetMonthly()), Minimum: int(c.GetMinimum())}
+	return snapshots, drills, snapshot.Retention{
+		Hourly:  int(c.GetHourly()),
+		Daily:   int(c.GetDaily()),
+		Weekly:  int(c.GetWeekly()),
+		Monthly: int(c.GetMonthly()),
+		Minimum: int(c.GetMinimum()),
+	}
 }
 
 // DrillInterval returns the time between two drills, or 0 if there are none.
@@ -153,11 +159,14 @@ const maintenanceRequestID = "archive-care"
 func (b *Service) runScheduledDrill(ctx context.Context) bool {
 	var id [16]byte
 	rand.Read(id[:])
-	err := b.auditor.RunSystemOp(maintenanceRequestID, "snapshot.drill", "setting archive drills", "drill "+hex.EncodeToString(id[:]), func() error {
-		// The work ends with ctx, and so does this wait.
-		_, _, err := b.drillJob.startOrWait(b.ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) { return b.runDrill(ctx, id) })
-		return err
-	})
+	err := b.auditor.RunSystemOp(maintenanceRequestID, "snapshot.drill", "setting archive drills",
+		"drill "+hex.EncodeToString(id[:]), func() error {
+			// The work ends with ctx, and so does this wait.
+			_, _, err := b.drillJob.startOrWait(b.ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) {
+				return b.runDrill(ctx, id)
+			})
+			return err
+		})
 	if err != nil && ctx.Err() == nil {
 		b.log.Warn("failed to run the restore drill; retrying", "error", err)
 	}
@@ -178,7 +187,8 @@ func (b *Service) applyRetention(ctx context.Context) {
 	if result.Forbidden = errors.Is(err, snapshot.ErrForbidden); err != nil && ctx.Err() == nil {
 		result.Error = err.Error()
 		if result.Forbidden {
-			b.log.Info("the archive backend forbids deletes; old snapshots must be removed by the backend's own rules", "error", err)
+			b.log.Info("the archive backend forbids deletes; old snapshots must be removed by the backend's own rules",
+				"error", err)
 		} else {
 			b.log.Warn("failed to prune old snapshots; retrying after the next restore drill", "error", err)
 		}
@@ -188,7 +198,9 @@ func (b *Service) applyRetention(ctx context.Context) {
 
 // planRetention divides the objects of the archive into those that the retention settings keep, and the
 // others. Without such settings, all are kept.
-func (b *Service) planRetention(ctx context.Context, archive *snapshot.Archive, view *fsm.View) (stay, drop []snapshot.ObjectInfo, err error) {
+func (b *Service) planRetention(
+	ctx context.Context, archive *snapshot.Archive, view *fsm.View,
+) (stay, drop []snapshot.ObjectInfo, err error) {
 	list, err := b.listOwnObjects(ctx, archive)
 	_, _, keep := archiveSettings(view)
 	if err != nil || keep == (snapshot.Retention{}) {
@@ -218,11 +230,12 @@ func (b *Service) pruneArchive(ctx context.Context, view *fsm.View, result *type
 	if err := b.checkSoleWriter(ctx, archive); err != nil {
 		return err
 	}
-	return b.auditor.RunSystemOp(maintenanceRequestID, "snapshot.prune", "setting archive retention", fmt.Sprintf("objects %d", len(drop)), func() error {
-		done, err := archive.Prune(ctx, drop)
-		result.Deleted, result.Retained = done.Deleted, len(done.Retained)
-		return err
-	})
+	return b.auditor.RunSystemOp(maintenanceRequestID, "snapshot.prune", "setting archive retention",
+		fmt.Sprintf("objects %d", len(drop)), func() error {
+			done, err := archive.Prune(ctx, drop)
+			result.Deleted, result.Retained = done.Deleted, len(done.Retained)
+			return err
+		})
 }
 
 // Schedule returns the settings of the archive, the last results and the next steps. It uses the status
@@ -237,8 +250,20 @@ func (b *Service) Schedule(ctx context.Context) (answer types.SnapshotsResponse,
 	if snapshots > 0 {
 		every = snapshots
 	}
-	answer = types.SnapshotsResponse{Archive: b.ArchiveName(), SnapshotSeconds: every.Seconds(), SnapshotSetting: snapshots.Seconds(), DrillSeconds: drills.Seconds(), Drills: []types.DrillResponse{},
-		Retention: types.Retention{Hourly: uint32(keep.Hourly), Daily: uint32(keep.Daily), Weekly: uint32(keep.Weekly), Monthly: uint32(keep.Monthly), Minimum: uint32(keep.Minimum)}}
+	answer = types.SnapshotsResponse{
+		Archive:         b.ArchiveName(),
+		SnapshotSeconds: every.Seconds(),
+		SnapshotSetting: snapshots.Seconds(),
+		DrillSeconds:    drills.Seconds(),
+		Drills:          []types.DrillResponse{},
+		Retention: types.Retention{
+			Hourly:  uint32(keep.Hourly),
+			Daily:   uint32(keep.Daily),
+			Weekly:  uint32(keep.Weekly),
+			Monthly: uint32(keep.Monthly),
+			Minimum: uint32(keep.Minimum),
+		},
+	}
 	for _, d := range slices.Backward(view.Drills()) {
 		answer.Drills = append(answer.Drills, toDrillResponse(d))
 	}

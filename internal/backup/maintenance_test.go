@@ -15,7 +15,13 @@ func TestDrillDue(t *testing.T) {
 	for _, c := range []struct {
 		failed time.Time
 		due    bool
-	}{{time.Time{}, true}, {now, false}, {now.Add(-drillStartRetryInterval + 1), false}, {now.Add(-drillStartRetryInterval), true}, {now.Add(2 * drillStartRetryInterval), true}} {
+	}{
+		{time.Time{}, true},
+		{now, false},
+		{now.Add(-drillStartRetryInterval + 1), false},
+		{now.Add(-drillStartRetryInterval), true},
+		{now.Add(2 * drillStartRetryInterval), true},
+	} {
 		if got := isDrillDue(view, now, c.failed); got != c.due {
 			t.Errorf("failed %v ago: %t", now.Sub(c.failed), got)
 		}

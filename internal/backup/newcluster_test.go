@@ -45,18 +45,23 @@ func TestLostDisksAreNotANewCluster(t *testing.T) {
 		}
 		return errors.New("it does not")
 	})
-	for _, words := range []string{"do not bootstrap", "leave the Keepers running", "start each peer with --restore-latest and a new, empty --data-dir"} {
+	for _, words := range []string{
+		"do not bootstrap", "leave the Keepers running",
+		"start each peer with --restore-latest and a new, empty --data-dir",
+	} {
 		if !strings.Contains(hint, words) {
 			t.Errorf("not %q, but: %s", words, hint)
 		}
 	}
-	if err := boot.Init(ctx, types.InitRequest{}); nodetest.ErrorReason(err) != "cluster_in_archive" || !strings.Contains(err.Error(), hint) {
+	if err := boot.Init(ctx, types.InitRequest{}); nodetest.ErrorReason(err) != "cluster_in_archive" ||
+		!strings.Contains(err.Error(), hint) {
 		t.Error("a new cluster took the place of the one that was lost:", err)
 	}
 	// Even --new-cluster does not overwrite the shares of the Keepers, which are the only keys.
 	c.StopKeeper(0)
 	c.StartKeeper(0)
-	if err := c.Client("/spike/bootstrap", 0).Init(ctx, types.InitRequest{NewCluster: true}); err == nil || !strings.Contains(err.Error(), "leave it running") || strings.Contains(err.Error(), "restart") {
+	if err := c.Client("/spike/bootstrap", 0).Init(ctx, types.InitRequest{NewCluster: true}); err == nil ||
+		!strings.Contains(err.Error(), "leave it running") || strings.Contains(err.Error(), "restart") {
 		t.Error("the Keepers took shares of a new cluster, or are to be restarted:", err)
 	}
 
@@ -80,11 +85,16 @@ func TestUnreachableArchiveDoesNotBlockBootstrap(t *testing.T) {
 	silent := nodetest.Listen(t, "127.0.0.1:0")
 	defer silent.Close()
 	credentials := filepath.Join(t.TempDir(), "credentials")
-	if err := os.WriteFile(credentials, []byte("[default]\naws_access_key_id = a\naws_secret_access_key = b\n"), 0o600); err != nil {
+	if err := os.WriteFile(credentials, []byte("[default]\naws_access_key_id = a\naws_secret_access_key = b\n"),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	c := nodetest.New(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive.URL = "s3://bucket?" + url.Values{"endpoint": {"https://" + silent.Addr().String()}, "region": {"x"}, "credentials": {credentials}}.Encode()
+		cfg.Archive.URL = "s3://bucket?" + url.Values{
+			"endpoint":    {"https://" + silent.Addr().String()},
+			"region":      {"x"},
+			"credentials": {credentials},
+		}.Encode()
 	}})
 	c.Bootstrap()
 }

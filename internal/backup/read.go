@@ -138,7 +138,9 @@ func (r *ReadOptions) listObjects(ctx context.Context) (list, rings []snapshot.O
 	return list, rings, err
 }
 
-func (r *ReadOptions) readKeyring(ctx context.Context, item snapshot.ObjectInfo) (st seal.State, pb *fsmpb.SnapshotHeader, err error) {
+func (r *ReadOptions) readKeyring(
+	ctx context.Context, item snapshot.ObjectInfo,
+) (st seal.State, pb *fsmpb.SnapshotHeader, err error) {
 	_, b, err := r.Archive.ReadKeyring(ctx, item)
 	if err != nil {
 		return st, nil, err
@@ -152,13 +154,16 @@ func (r *ReadOptions) readKeyring(ctx context.Context, item snapshot.ObjectInfo)
 // canSkipKeyring reports whether a keyring may be passed over after err. If the backend did not answer, an
 // older keyring would hide newer objects.
 func canSkipKeyring(err error) bool {
-	return !errors.Is(err, snapshot.ErrUnavailable) && !errors.Is(err, snapshot.ErrForbidden) && !errors.Is(err, context.Canceled) && !errors.Is(err, context.DeadlineExceeded)
+	return !errors.Is(err, snapshot.ErrUnavailable) && !errors.Is(err, snapshot.ErrForbidden) &&
+		!errors.Is(err, context.Canceled) && !errors.Is(err, context.DeadlineExceeded)
 }
 
 // openNewestKeyring opens the newest keyring that is the cluster's, with keys that open gets for its state. A
 // writer to the archive can add keyrings: invented ones, or old ones under a new name. They do not
 // open, or their names are not the cluster's, and the next one is tried.
-func (r *ReadOptions) openNewestKeyring(ctx context.Context, keys *seal.Seal, open func(seal.State) error) (o unsealedArchive, err error) {
+func (r *ReadOptions) openNewestKeyring(
+	ctx context.Context, keys *seal.Seal, open func(seal.State) error,
+) (o unsealedArchive, err error) {
 	list, rings, err := r.listObjects(ctx)
 	if err != nil {
 		return o, err
@@ -177,7 +182,8 @@ func (r *ReadOptions) openNewestKeyring(ctx context.Context, keys *seal.Seal, op
 		}
 		if err == nil {
 			o = unsealedArchive{keys: keys, sealState: st, keyringHeader: pb}
-			if o.objects, o.findings, err = snapshot.VerifyNames(list, sealCipher{keys}, 0, snapshot.AnyIndex); err == nil && slices.Contains(o.objects, item) {
+			if o.objects, o.findings, err = snapshot.VerifyNames(list, sealCipher{keys}, 0,
+				snapshot.AnyIndex); err == nil && slices.Contains(o.objects, item) {
 				return o, nil
 			}
 			err = errors.Join(err, fmt.Errorf("%s: %w", item.Name, snapshot.ErrHeaderMismatch))
@@ -241,11 +247,17 @@ func (r ReadOptions) loadStateWithKeys(ctx context.Context, o unsealedArchive) (
 			return nil, err
 		}
 	}
-	a := &archivedState{seal: o.keys, machine: fsm.New(fsm.Options{}), sealState: o.sealState, keyringHeader: o.keyringHeader}
+	a := &archivedState{
+		seal:          o.keys,
+		machine:       fsm.New(fsm.Options{}),
+		sealState:     o.sealState,
+		keyringHeader: o.keyringHeader,
+	}
 	if err := a.read(ctx, r, o.objects); err != nil {
 		return nil, err
 	}
-	a.report.NewestObjectTime, a.report.Objects, a.report.IgnoredObjects = latestModTime(o.objects), o.objects, o.findings.String()
+	a.report.NewestObjectTime, a.report.Objects, a.report.IgnoredObjects = latestModTime(o.objects), o.objects,
+		o.findings.String()
 	return a, nil
 }
 
@@ -259,8 +271,15 @@ func (a *archivedState) toSeedOptions() (cluster.SeedOptions, error) {
 	if err := a.machine.PrepareSeed(state, a.keyringHeader.Incarnation); err != nil {
 		return cluster.SeedOptions{}, err
 	}
-	return cluster.SeedOptions{ClusterID: a.report.Cluster, Incarnation: max(a.highestIncarnation, a.keyringHeader.Incarnation) + 1,
-		Index: a.report.Index + restoreIndexGap, Term: term + 1, StateIndex: index, StateTerm: term, State: stateSnapshot{a.machine.View()}}, nil
+	return cluster.SeedOptions{
+		ClusterID:   a.report.Cluster,
+		Incarnation: max(a.highestIncarnation, a.keyringHeader.Incarnation) + 1,
+		Index:       a.report.Index + restoreIndexGap,
+		Term:        term + 1,
+		StateIndex:  index,
+		StateTerm:   term,
+		State:       stateSnapshot{a.machine.View()},
+	}, nil
 }
 
 func (a *archivedState) read(ctx context.Context, r ReadOptions, list []snapshot.ObjectInfo) error {
@@ -307,7 +326,13 @@ func (a *archivedState) loadArchivedKeys() error {
 
 // reportFromPlan returns the report that is known from the plan alone.
 func reportFromPlan(cluster [16]byte, plan snapshot.RestorePlan) Report {
-	return Report{Cluster: cluster, Incarnation: plan.Snapshot.Incarnation, Snapshot: snapshot.Header{Last: plan.Snapshot.Last}, SnapshotName: plan.Snapshot.Name, Segments: len(plan.Segments)}
+	return Report{
+		Cluster:      cluster,
+		Incarnation:  plan.Snapshot.Incarnation,
+		Snapshot:     snapshot.Header{Last: plan.Snapshot.Last},
+		SnapshotName: plan.Snapshot.Name,
+		Segments:     len(plan.Segments),
+	}
 }
 
 // replay reads the objects of the plan, and decrypts every record of the resulting state.
@@ -318,7 +343,8 @@ func (a *archivedState) replay(ctx context.Context, r ReadOptions, plan snapshot
 		return err
 	}
 	view := a.machine.View()
-	a.report.Snapshot, a.report.Entries, a.report.Index, a.report.Term, a.report.Level = h, entries, plan.Last, view.Term(), view.Level()
+	a.report.Snapshot, a.report.Entries, a.report.Index, a.report.Term, a.report.Level = h, entries, plan.Last,
+		view.Term(), view.Level()
 	a.report.Secrets, a.report.Policies = view.SecretCount(), view.PolicyCount()
 	a.report.DataHash, _ = view.Hashes()
 	return a.decryptAll(ctx)

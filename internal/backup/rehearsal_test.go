@@ -45,8 +45,14 @@ func emptyPeer(t *testing.T, dir string) *nodetest.Cluster {
 func restoredPeer(t *testing.T, dir string, shares []types.SubmitShareRequest, rehearse bool) *nodetest.Cluster {
 	t.Helper()
 	c := emptyPeer(t, dir)
-	_, _, err := node.Restore(ctx, node.RestoreOptions{ReadOptions: backup.ReadOptions{Archive: nodetest.OpenArchive(t, dir), Shares: shares},
-		DataDir: c.DataDir(0), ID: "nexus-1", Address: c.PeerAddress(0), Operator: "a test", Rehearsal: rehearse})
+	_, _, err := node.Restore(ctx, node.RestoreOptions{
+		ReadOptions: backup.ReadOptions{Archive: nodetest.OpenArchive(t, dir), Shares: shares},
+		DataDir:     c.DataDir(0),
+		ID:          "nexus-1",
+		Address:     c.PeerAddress(0),
+		Operator:    "a test",
+		Rehearsal:   rehearse,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -167,7 +173,8 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 				}
 			}
 			c.Configure(1, func(cfg *node.Config) {
-				if findings := fmt.Sprint(node.Diagnose(ctx, *cfg)); !strings.Contains(findings, "a restore rehearsal") {
+				if findings := fmt.Sprint(node.Diagnose(ctx, *cfg)); !strings.Contains(findings,
+					"a restore rehearsal") {
 					t.Errorf("the doctor probes the archive: %s", findings)
 				}
 			})
@@ -250,8 +257,13 @@ func TestForkAfterRotation(t *testing.T) {
 	saveIndex(t, super)
 	reading := backup.ReadOptions{Archive: archive, Shares: shares}
 	stray := emptyPeer(t, dir)
-	_, incarnation, err := node.Restore(ctx, node.RestoreOptions{ReadOptions: reading, DataDir: stray.DataDir(0),
-		ID: "nexus-1", Address: stray.PeerAddress(0), Operator: "a test"})
+	_, incarnation, err := node.Restore(ctx, node.RestoreOptions{
+		ReadOptions: reading,
+		DataDir:     stray.DataDir(0),
+		ID:          "nexus-1",
+		Address:     stray.PeerAddress(0),
+		Operator:    "a test",
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -279,7 +291,8 @@ func TestForkAfterRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, drop, err := archive.Retain(ctx, report.Objects, snapshot.Retention{Minimum: 1}, map[string]bool{report.SnapshotName: true})
+	_, drop, err := archive.Retain(ctx, report.Objects, snapshot.Retention{Minimum: 1},
+		map[string]bool{report.SnapshotName: true})
 	if err != nil || slices.ContainsFunc(drop, func(i snapshot.ObjectInfo) bool { return i.Incarnation == 1 }) {
 		t.Errorf("retention drops %v, %v", drop, err)
 	}

@@ -52,7 +52,9 @@ type liveRestore struct {
 }
 
 // Restore plans a restore of the whole state. With the code of a plan, it carries that plan out.
-func (b *Service) Restore(ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreEvent)) (plan types.RestorePlan, err error) {
+func (b *Service) Restore(
+	ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreEvent),
+) (plan types.RestorePlan, err error) {
 	r, done, err := b.newRestore(ctx, progress)
 	if err != nil {
 		return plan, err
@@ -112,12 +114,16 @@ func targetFromCode(q types.RestoreArchiveRequest) (types.RestoreArchiveRequest,
 }
 
 // newRestore checks whether the cluster allows a restore now.
-func (b *Service) newRestore(ctx context.Context, progress func(types.RestoreEvent)) (r *liveRestore, done func(), err error) {
+func (b *Service) newRestore(
+	ctx context.Context, progress func(types.RestoreEvent),
+) (r *liveRestore, done func(), err error) {
 	if b.cfg.ArchiveURL == "" {
-		return nil, nil, restoreConflictError("no_archive", "no archive is configured on this peer: set --archive on all peers")
+		return nil, nil, restoreConflictError("no_archive",
+			"no archive is configured on this peer: set --archive on all peers")
 	}
 	if !b.restoreMu.TryLock() {
-		return nil, nil, restoreConflictError("restore_running", "this peer is already planning or running a restore; retry when it has finished")
+		return nil, nil, restoreConflictError("restore_running",
+			"this peer is already planning or running a restore; retry when it has finished")
 	}
 	r = &liveRestore{b: b, progress: progress}
 	defer func() {
@@ -228,9 +234,21 @@ func (r *liveRestore) loadKeys(ctx context.Context) (*seal.Seal, seal.State, err
 // initPlan begins the plan with the archived state and the current one.
 func (r *liveRestore) initPlan(stored time.Time) {
 	report := r.source.report
-	r.plan = types.RestorePlan{Incarnation: report.Incarnation, Index: report.Index, Stored: &stored, Snapshot: report.SnapshotName, SnapshotIndex: report.Snapshot.Last, Entries: report.Entries,
-		Secrets: report.Secrets, Versions: report.Versions, Policies: report.Policies, DataHash: hex.EncodeToString(report.DataHash[:]),
-		LiveIndex: r.liveView.Index(), LiveSecrets: r.liveView.SecretCount(), LivePolicies: r.liveView.PolicyCount()}
+	r.plan = types.RestorePlan{
+		Incarnation:   report.Incarnation,
+		Index:         report.Index,
+		Stored:        &stored,
+		Snapshot:      report.SnapshotName,
+		SnapshotIndex: report.Snapshot.Last,
+		Entries:       report.Entries,
+		Secrets:       report.Secrets,
+		Versions:      report.Versions,
+		Policies:      report.Policies,
+		DataHash:      hex.EncodeToString(report.DataHash[:]),
+		LiveIndex:     r.liveView.Index(),
+		LiveSecrets:   r.liveView.SecretCount(),
+		LivePolicies:  r.liveView.PolicyCount(),
+	}
 }
 
 // planFullRestore reads the target, and plans to put it in the place of the whole current state.
@@ -250,7 +268,11 @@ func (r *liveRestore) planFullRestore(ctx context.Context, target types.RestoreA
 	r.plan.Code = planCode(r.plan, r.sealState, "")
 	size, _ := view.Size()
 	if _, limit := r.liveView.Size(); size > limit {
-		return &secret.Error{Code: secret.CodeFull, Message: fmt.Sprintf("the archived state (%d bytes) exceeds this cluster's state limit (%d bytes): raise state_limit_bytes first; nothing was changed", size, limit)}
+		return &secret.Error{
+			Code: secret.CodeFull,
+			Message: fmt.Sprintf("the archived state (%d bytes) exceeds this cluster's state limit (%d bytes): "+
+				"raise state_limit_bytes first; nothing was changed", size, limit),
+		}
 	}
 	return nil
 }
@@ -261,7 +283,8 @@ func (r *liveRestore) planFullRestore(ctx context.Context, target types.RestoreA
 // so that the code confirms no other writes than the planned ones.
 func planCode(p types.RestorePlan, st seal.State, selection string) string {
 	h := sha256.New()
-	fmt.Fprintf(h, "spike-ha restore 1\n%x %d %d\n%d %d %s\n%s %d %d %d\n", st.Cluster.ID, st.Cluster.Incarnation, st.Generation,
+	fmt.Fprintf(h, "spike-ha restore 1\n%x %d %d\n%d %d %s\n%s %d %d %d\n",
+		st.Cluster.ID, st.Cluster.Incarnation, st.Generation,
 		p.Incarnation, p.Index, p.Snapshot, p.DataHash, p.Secrets, p.Versions, p.Policies)
 	h.Write([]byte(selection))
 	return fmt.Sprintf("%d-%d-%x", p.Incarnation, p.Index, h.Sum(nil)[:10])

@@ -42,7 +42,12 @@ func TestRestoreLive(t *testing.T) {
 	for i := range 20 {
 		nodetest.Put(t, super, fmt.Sprintf("a/%d", i), "first")
 	}
-	if _, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a"), Path: nodetest.PrefixPattern("a/"), Permissions: []string{"read"}}); err != nil {
+	if _, err := super.PutPolicy(ctx, types.Policy{
+		Name:        "readers",
+		SPIFFEID:    nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a"),
+		Path:        nodetest.PrefixPattern("a/"),
+		Permissions: []string{"read"},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	then := waitShipped(t, c, a)
@@ -64,8 +69,10 @@ func TestRestoreLive(t *testing.T) {
 		t.Fatal(err)
 	}
 	want := types.RecordChanges{Added: 1, Removed: 1, Changed: 10}
-	if plan.Index != then || plan.Secrets != 20 || plan.Policies != 1 || plan.LiveSecrets != 20 || plan.SecretChanges != want ||
-		plan.PolicyChanges != (types.RecordChanges{Added: 1}) || plan.LiveIndex <= then || plan.NewestChange == nil || plan.RestoredAt != 0 {
+	if plan.Index != then || plan.Secrets != 20 || plan.Policies != 1 || plan.LiveSecrets != 20 ||
+		plan.SecretChanges != want ||
+		plan.PolicyChanges != (types.RecordChanges{Added: 1}) || plan.LiveIndex <= then || plan.NewestChange == nil ||
+		plan.RestoredAt != 0 {
 		t.Fatalf("%+v", plan)
 	}
 	if v := nodetest.Get(t, super, "b"); v != "new" {
@@ -73,7 +80,8 @@ func TestRestoreLive(t *testing.T) {
 	}
 	wrong := []byte(plan.Code)
 	wrong[len(wrong)-1] ^= 1
-	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: string(wrong)}, nil); nodetest.ErrorReason(err) != "plan_outdated" && secret.CodeOf(err) != secret.CodeInvalid {
+	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: string(wrong)},
+		nil); nodetest.ErrorReason(err) != "plan_outdated" && secret.CodeOf(err) != secret.CodeInvalid {
 		t.Fatalf("a wrong code: %v", err)
 	}
 	admin := c.Client(nodetest.RolePath("admin"))
@@ -123,7 +131,8 @@ func TestRestoreLive(t *testing.T) {
 		t.Errorf("the same code again: %+v, %v", again, err)
 	}
 	nodetest.Put(t, super, "a/1", "third")
-	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil); err != nil || nodetest.Get(t, super, "a/1") != "third" {
+	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil); err != nil ||
+		nodetest.Get(t, super, "a/1") != "third" {
 		t.Errorf("it was done again: %v", err)
 	}
 }
@@ -134,7 +143,9 @@ func TestRestoreLive(t *testing.T) {
 func TestSlowRestoreLiveIsIdempotentPerPlanCode(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + dir }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + dir },
+	})
 	super := c.Client(nodetest.RolePath("superuser"))
 	nodetest.RotateKeys(t, super, "audit-path")
 	nodetest.Put(t, super, "a", "first")
@@ -170,13 +181,16 @@ func TestSlowRestorePlanDuringARotation(t *testing.T) {
 		t.Fatal(err)
 	}
 	proxies := []*s3server.Proxy{server.Proxy(t, 1), server.Proxy(t, 1), server.Proxy(t, 1)}
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { cfg.Archive.URL = proxies[i].URL("plan") }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Configure: func(i int, cfg *node.Config) { cfg.Archive.URL = proxies[i].URL("plan") },
+	})
 	waitShipped(t, c, archive)
 	follower := (c.WaitLeader() + 1) % 3
 	super := c.Client(nodetest.RolePath("superuser"), follower)
 
 	nodetest.Eventually(t, "the peer has listed its audit files, so the next list is the restore's", func() error {
-		if a := c.Node(follower).Status(ctx).Peers[follower].Archive; a == nil || a.Audit == nil || a.Audit.LastSuccess.IsZero() {
+		if a := c.Node(follower).Status(ctx).Peers[follower].Archive; a == nil || a.Audit == nil ||
+			a.Audit.LastSuccess.IsZero() {
 			return fmt.Errorf("%+v", a)
 		}
 		return nil
@@ -184,7 +198,11 @@ func TestSlowRestorePlanDuringARotation(t *testing.T) {
 	listing := make(chan struct{})
 	held, release := context.WithCancel(ctx)
 	defer release()
-	proxies[follower].SetRules(s3server.Rule{Method: "LIST", Times: 1, Before: func() { close(listing); <-held.Done() }})
+	proxies[follower].SetRules(s3server.Rule{
+		Method: "LIST",
+		Times:  1,
+		Before: func() { close(listing); <-held.Done() },
+	})
 	planned := make(chan error, 1)
 	go func() {
 		_, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)

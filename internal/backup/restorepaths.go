@@ -29,7 +29,8 @@ type PutFunc = func(ctx context.Context, path string, values secret.Values, expe
 // changed, also by this restore. A new plan completes an interrupted one, because it skips the secrets
 // that have their archived value already.
 func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest, put PutFunc,
-	progress func(types.RestoreEvent)) (plan types.RestorePlan, err error) {
+	progress func(types.RestoreEvent),
+) (plan types.RestorePlan, err error) {
 	if q.Only == nil || (q.Only.Path == "") == (q.Only.Prefix == "") {
 		return plan, secret.Invalid("only", "specify either a path or a prefix")
 	}
@@ -64,7 +65,8 @@ func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequ
 }
 
 var errSelectionOutdated = restoreConflictError("plan_outdated", "the restore plan code is out of date: "+
-	"a selected secret has changed since (possibly by a restore with this code), the cluster was sealed, or the plan had "+
+	"a selected secret has changed since (possibly by a restore with this code), the cluster was sealed, or the "+
+	"plan had "+
 	"another --path or --prefix; this request changed nothing: make a new plan, without --confirm")
 
 // secretWrite is one secret that a restore writes.
@@ -95,7 +97,8 @@ func (r *liveRestore) selectSecrets(only types.Selection) (writes []secretWrite,
 		current, _ := r.liveView.Secret(fsm.Token(archived.Token))
 		expect, newest := secret.Version(fsm.NextVersion(current)-1), newestVersion(current)
 		// The time tells a version from one with the same number before a purge.
-		compared = append(compared, fmt.Sprintf("%x %d %t %d", archived.Token, expect, newest != nil, newest.GetCreated()))
+		compared = append(compared,
+			fmt.Sprintf("%x %d %t %d", archived.Token, expect, newest != nil, newest.GetCreated()))
 		switch {
 		case newest == nil:
 			p.SecretNames.Added = append(p.SecretNames.Added, path)
@@ -180,14 +183,17 @@ func partialRestoreError(written, total int, err error) error {
 	if known := (*secret.Error)(nil); errors.As(err, &known) {
 		why = known.Message
 	}
-	e.Message = fmt.Sprintf("the restore stopped after %d of %d secrets (%s); make a new plan for the rest, without --confirm",
+	e.Message = fmt.Sprintf(
+		"the restore stopped after %d of %d secrets (%s); make a new plan for the rest, without --confirm",
 		written, total, why)
 	return e
 }
 
 // recordNames returns the sorted names of records. A record that does not decrypt has the name "?", so that
 // damage does not prevent the restore that repairs it.
-func (r *liveRestore) recordNames(t fsm.ChangedTokens, name func(*fsm.View, fsm.Token) (string, error)) types.RecordNames {
+func (r *liveRestore) recordNames(
+	t fsm.ChangedTokens, name func(*fsm.View, fsm.Token) (string, error),
+) types.RecordNames {
 	list := func(in *fsm.View, tokens []fsm.Token) (names []string) {
 		for _, token := range tokens {
 			text, err := name(in, token)
@@ -199,8 +205,11 @@ func (r *liveRestore) recordNames(t fsm.ChangedTokens, name func(*fsm.View, fsm.
 		return sortAndLimitNames(names)
 	}
 	archived := r.source.machine.View()
-	return types.RecordNames{Added: list(archived, t.Added), Removed: list(r.liveView, t.Removed),
-		Changed: list(archived, t.Changed)}
+	return types.RecordNames{
+		Added:   list(archived, t.Added),
+		Removed: list(r.liveView, t.Removed),
+		Changed: list(archived, t.Changed),
+	}
 }
 
 func (r *liveRestore) secretName(in *fsm.View, token fsm.Token) (string, error) {

@@ -32,8 +32,12 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	}
 	nodetest.Put(t, super, "a/revoked", "leaked")
 	must(super.Delete(ctx, "a/revoked"))
-	must(super.PutPolicy(ctx, types.Policy{Name: "revoked", Path: nodetest.PrefixPattern("a/"), Permissions: []string{"read"},
-		SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a")}))
+	must(super.PutPolicy(ctx, types.Policy{
+		Name:        "revoked",
+		Path:        nodetest.PrefixPattern("a/"),
+		Permissions: []string{"read"},
+		SPIFFEID:    nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a"),
+	}))
 	then := saveIndex(t, super)
 	for _, path := range []string{"a/purged", "a/purged-too", "a/revoked"} {
 		must(super.Purge(ctx, path))
@@ -47,8 +51,11 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	}
 
 	all, err := restore(nil, "")
-	want := types.RecordNames{Added: []string{"a/purged", "a/purged-too", "a/revoked"}, Removed: []string{"a/new"},
-		Changed: []string{"a/changed", "b/changed"}}
+	want := types.RecordNames{
+		Added:   []string{"a/purged", "a/purged-too", "a/revoked"},
+		Removed: []string{"a/new"},
+		Changed: []string{"a/changed", "b/changed"},
+	}
 	if err != nil || !reflect.DeepEqual(all.SecretNames, want) ||
 		!reflect.DeepEqual(all.PolicyNames, types.RecordNames{Added: []string{"revoked"}}) {
 		t.Fatalf("%+v, %v", all, err)
@@ -92,8 +99,13 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	if again, err := restore(below, ""); err != nil || again.Unchanged != 4 {
 		t.Errorf("a new plan: %+v, %v", again, err)
 	}
-	for path, want := range map[string]string{"a/purged": "old", "a/purged-too": "old", "a/changed": "old",
-		"a/new": "new", "b/changed": "new"} {
+	for path, want := range map[string]string{
+		"a/purged":     "old",
+		"a/purged-too": "old",
+		"a/changed":    "old",
+		"a/new":        "new",
+		"b/changed":    "new",
+	} {
 		if got := nodetest.Get(t, super, path); got != want {
 			t.Errorf("%s is %q, want %q", path, got, want)
 		}
@@ -106,14 +118,18 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 		t.Errorf("a deleted policy is back: %v", err)
 	}
 
-	for only, code := range map[types.Selection]secret.Code{{}: secret.CodeInvalid,
-		{Path: "a/same", Prefix: "a/"}: secret.CodeInvalid, {Path: "a/"}: secret.CodeNotFound} {
+	for only, code := range map[types.Selection]secret.Code{
+		{}:                             secret.CodeInvalid,
+		{Path: "a/same", Prefix: "a/"}: secret.CodeInvalid,
+		{Path: "a/"}:                   secret.CodeNotFound,
+	} {
 		if _, err := restore(&only, ""); secret.CodeOf(err) != code {
 			t.Errorf("%+v: %v", only, err)
 		}
 	}
 	q := types.RestoreArchiveRequest{Index: then, Only: one}
-	if _, err := c.Client(nodetest.RolePath("admin")).RestoreArchive(ctx, q, nil); secret.CodeOf(err) != secret.CodeDenied {
+	if _, err := c.Client(nodetest.RolePath("admin")).RestoreArchive(ctx, q,
+		nil); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("an admin: %v", err)
 	}
 }
@@ -127,7 +143,10 @@ func TestRekeySaysWhatOpensTheArchive(t *testing.T) {
 	saveIndex(t, super)
 	// On a slow machine the command may stop waiting. It must never claim too much.
 	if out := clitest.Run(t, c, "key", "rekey"); !strings.Contains(out, "only the older recovery shares") {
-		_, err := backup.Verify(ctx, backup.ReadOptions{Archive: nodetest.OpenArchive(t, dir), Shares: nodetest.ExportRecoveryShares(t, c)})
+		_, err := backup.Verify(ctx, backup.ReadOptions{
+			Archive: nodetest.OpenArchive(t, dir),
+			Shares:  nodetest.ExportRecoveryShares(t, c),
+		})
 		if err != nil || !strings.Contains(out, "the new shares open it") {
 			t.Errorf("%v: %s", err, out)
 		}

@@ -48,7 +48,11 @@ func (p *pairWorkload) write(cl *client.Client) {
 		default:
 		}
 		v := fmt.Sprint(n)
-		answer, err := cl.Transact(ctx, types.Operation{Op: "put", Path: "pair/x", Values: secret.Values{"value": secret.Text(v)}},
+		answer, err := cl.Transact(ctx, types.Operation{
+			Op:     "put",
+			Path:   "pair/x",
+			Values: secret.Values{"value": secret.Text(v)},
+		},
 			types.Operation{Op: "put", Path: "pair/y", Values: secret.Values{"value": secret.Text(v)}})
 		if err != nil {
 			p.t.Errorf("a write under a restore: %v", err)
@@ -94,13 +98,16 @@ func (p *pairWorkload) check(restoredAt uint64, restored string) {
 	slices.SortStableFunc(events, func(a, b pairObservation) int { return cmp.Compare(a.index, b.index) })
 	before, after := 0, 0
 	for _, r := range p.reads {
-		next, _ := slices.BinarySearchFunc(events, r.index+1, func(e pairObservation, i uint64) int { return cmp.Compare(e.index, i) })
+		next, _ := slices.BinarySearchFunc(events, r.index+1, func(e pairObservation, i uint64) int {
+			return cmp.Compare(e.index, i)
+		})
 		at := next - 1
 		if at < 0 {
 			continue
 		}
 		if events[at].value != r.value {
-			p.t.Errorf("index %d read %q, and %q was written last, at %d; restored at %d", r.index, r.value, events[at].value, events[at].index, restoredAt)
+			p.t.Errorf("index %d read %q, and %q was written last, at %d; restored at %d",
+				r.index, r.value, events[at].value, events[at].index, restoredAt)
 		}
 		if r.index < restoredAt {
 			before++
@@ -227,7 +234,7 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 	nodetest.WaitEqualHashes(t, c, 0, 1, 2, joined, late)
 
 	waitShipped(t, c, a)
-	shares := (nodetest.ExportRecoveryShares(t, c))
+	shares := nodetest.ExportRecoveryShares(t, c)
 	for _, at := range []struct {
 		index uint64
 		data  [32]byte
@@ -309,9 +316,11 @@ func TestLongRestoreLiveAfterRotations(t *testing.T) {
 	}
 	waitShipped(t, c, a)
 	nodetest.WaitEqualHashes(t, c, 0, 1, 2)
-	shares := (nodetest.ExportRecoveryShares(t, c))
+	shares := nodetest.ExportRecoveryShares(t, c)
 	for _, index := range []uint64{then, done.RestoredAt, 0} {
-		if report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: shares, Index: index}); err != nil || report.Secrets != largeSecretCount {
+		if report, err := backup.Verify(ctx,
+			backup.ReadOptions{Archive: a, Shares: shares, Index: index}); err != nil ||
+			report.Secrets != largeSecretCount {
 			t.Errorf("back to index %d: %+v, %v", index, report, err)
 		}
 	}

@@ -27,7 +27,11 @@ func (b *Service) Save(ctx context.Context, q types.JobRequest) (types.SnapshotR
 	answer, err := rpc.Call[types.JobRequest, types.SnapshotResponse](ctx, b.cfg.Transport, rpc.ToLeader, rpcSave, q)
 	// Asking again does no harm, so this error does not say that the outcome is unknown.
 	if errors.Is(err, rpc.ErrNoResponse) {
-		err = &secret.Error{Code: secret.CodeUnavailable, Message: "the leader, which uploads snapshots to the archive, is not responding; retry", Cause: err}
+		err = &secret.Error{
+			Code:    secret.CodeUnavailable,
+			Message: "the leader, which uploads snapshots to the archive, is not responding; retry",
+			Cause:   err,
+		}
 	}
 	return answer, err
 }
@@ -40,9 +44,15 @@ func (b *Service) handleSave(ctx context.Context, q types.JobRequest) (answer ty
 	}
 	s := b.shipper.Load()
 	if s == nil {
-		return answer, &secret.Error{Code: secret.CodeUnavailable, Subject: "archive", Message: "no peer is uploading to the archive now: that requires an unsealed leader with --archive; see 'spikectl status'"}
+		return answer, &secret.Error{
+			Code:    secret.CodeUnavailable,
+			Subject: "archive",
+			Message: "no peer is uploading to the archive now: that requires an unsealed leader with --archive; " +
+				"see 'spikectl status'",
+		}
 	}
-	item, done, err := b.saveJob.startOrWait(ctx, id, b.wg.Go, func() (snapshot.ObjectInfo, error) { return s.Save(b.ctx) })
+	item, done, err := b.saveJob.startOrWait(ctx, id, b.wg.Go,
+		func() (snapshot.ObjectInfo, error) { return s.Save(b.ctx) })
 	if err != nil {
 		return answer, saveError(err)
 	}
@@ -56,16 +66,31 @@ func saveError(err error) error {
 	case errors.As(err, &known):
 		return known
 	case errors.Is(err, snapshot.ErrForbidden):
-		return &secret.Error{Code: secret.CodeConflict, Subject: "archive", Reason: "archive_forbidden", Message: err.Error(), Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeConflict,
+			Subject: "archive",
+			Reason:  "archive_forbidden",
+			Message: err.Error(),
+			Cause:   err,
+		}
 	}
-	return &secret.Error{Code: secret.CodeConflict, Subject: "archive", Reason: "archive_failed", Message: err.Error(), Cause: err}
+	return &secret.Error{
+		Code:    secret.CodeConflict,
+		Subject: "archive",
+		Reason:  "archive_failed",
+		Message: err.Error(),
+		Cause:   err,
+	}
 }
 
 // Export writes the current state as a single-file archive. It includes everything that was
 // acknowledged before the call.
 func (b *Service) Export(ctx context.Context, begin func(size int64) (io.Writer, error)) error {
 	if b.auditor.Sealed() {
-		return &secret.Error{Code: secret.CodeSealed, Message: "this peer is sealed: it has no keys to encrypt the snapshot"}
+		return &secret.Error{
+			Code:    secret.CodeSealed,
+			Message: "this peer is sealed: it has no keys to encrypt the snapshot",
+		}
 	}
 	id, incarnation, ok := b.cfg.Log.Identity()
 	if !ok {
@@ -77,8 +102,15 @@ func (b *Service) Export(ctx context.Context, begin func(size int64) (io.Writer,
 	if err := os.MkdirAll(b.cfg.SpoolDir, 0o700); err != nil {
 		return err
 	}
-	cfg := snapshot.ShipperConfig{Source: shipperSource{b}, Cipher: sealCipher{b.seal}, Cluster: id, Incarnation: incarnation, Peer: b.cfg.PeerID, Now: b.now,
-		IsTimeKnown: b.cfg.IsTimeKnown}
+	cfg := snapshot.ShipperConfig{
+		Source:      shipperSource{b},
+		Cipher:      sealCipher{b.seal},
+		Cluster:     id,
+		Incarnation: incarnation,
+		Peer:        b.cfg.PeerID,
+		Now:         b.now,
+		IsTimeKnown: b.cfg.IsTimeKnown,
+	}
 	_, err := snapshot.Export(ctx, cfg, b.cfg.SpoolDir, begin)
 	return err
 }

@@ -64,9 +64,24 @@ func (b *Service) Status() *types.ArchiveStatus {
 	if found := b.newerIncarnation.Load(); found != nil {
 		higher = found.incarnation
 	}
-	return &types.ArchiveStatus{SnapshotSeconds: s.SnapshotInterval().Seconds(), LastPrune: b.lastPrune.Load(), Active: true, Location: b.ArchiveName(), ShippedIndex: st.Shipped, LagSeconds: st.Behind.Seconds(),
-		SnapshotIndex: st.Snapshot.Last, SnapshotTime: st.Snapshot.Modified, Error: st.Error, LastSuccess: st.Since, Audit: b.auditStatus.Load(),
-		IgnoredObjects: st.Findings.String(), TruncatedIndex: st.Cut, AnomalyTime: st.Found, Backends: b.backends.status(), SupersededBy: higher}
+	return &types.ArchiveStatus{
+		SnapshotSeconds: s.SnapshotInterval().Seconds(),
+		LastPrune:       b.lastPrune.Load(),
+		Active:          true,
+		Location:        b.ArchiveName(),
+		ShippedIndex:    st.Shipped,
+		LagSeconds:      st.Behind.Seconds(),
+		SnapshotIndex:   st.Snapshot.Last,
+		SnapshotTime:    st.Snapshot.Modified,
+		Error:           st.Error,
+		LastSuccess:     st.Since,
+		Audit:           b.auditStatus.Load(),
+		IgnoredObjects:  st.Findings.String(),
+		TruncatedIndex:  st.Cut,
+		AnomalyTime:     st.Found,
+		Backends:        b.backends.status(),
+		SupersededBy:    higher,
+	}
 }
 
 // The alarms of the peer that ships. They end when a later look at the archive finds nothing.
@@ -84,12 +99,21 @@ func (b *Service) Alarms() (alarms []types.Alarm) {
 		return nil
 	}
 	if a.IgnoredObjects != "" {
-		alarms = append(alarms, types.Alarm{Kind: AlarmForeignObjects, Since: a.AnomalyTime, Detail: "the archive has objects that this cluster did not store: " + a.IgnoredObjects +
-			". They are ignored. Find out what else can write there, and change its credentials"})
+		alarms = append(alarms, types.Alarm{
+			Kind:  AlarmForeignObjects,
+			Since: a.AnomalyTime,
+			Detail: "the archive has objects that this cluster did not store: " + a.IgnoredObjects +
+				". They are ignored. Find out what else can write there, and change its credentials",
+		})
 	}
 	if a.TruncatedIndex > 0 {
-		alarms = append(alarms, types.Alarm{Kind: AlarmTruncated, Since: a.AnomalyTime, Detail: fmt.Sprintf("the archive was complete up to index %d, and its end is missing now. This peer uploads again what it still has. "+
-			"Find out what can delete there, and protect the bucket with object lock", a.TruncatedIndex)})
+		alarms = append(alarms, types.Alarm{
+			Kind:  AlarmTruncated,
+			Since: a.AnomalyTime,
+			Detail: fmt.Sprintf("the archive was complete up to index %d, and its end is missing now. "+
+				"This peer uploads again what it still has. "+
+				"Find out what can delete there, and protect the bucket with object lock", a.TruncatedIndex),
+		})
 	}
 	if a.SupersededBy != 0 {
 		alarms = append(alarms, b.supersededAlarm(a))
@@ -134,10 +158,21 @@ func (b *Service) newShipper(commits *snapshot.CommitTracker) (*snapshot.Shipper
 	if err != nil {
 		return nil, err
 	}
-	return snapshot.NewShipper(snapshot.ShipperConfig{Archive: archive, Source: shipperSource{b}, Commits: commits, Cipher: sealCipher{b.seal},
-		Cluster: id, Incarnation: incarnation, Peer: b.cfg.PeerID, SnapshotEvery: b.cfg.SnapshotInterval, Interval: b.snapshotInterval,
-		KnownShippedIndex: func() uint64 { return b.knownShippedIndex(incarnation) }, Logger: b.log.With("part", "archive"), Now: b.now,
-		IsTimeKnown: b.cfg.IsTimeKnown}), nil
+	return snapshot.NewShipper(snapshot.ShipperConfig{
+		Archive:           archive,
+		Source:            shipperSource{b},
+		Commits:           commits,
+		Cipher:            sealCipher{b.seal},
+		Cluster:           id,
+		Incarnation:       incarnation,
+		Peer:              b.cfg.PeerID,
+		SnapshotEvery:     b.cfg.SnapshotInterval,
+		Interval:          b.snapshotInterval,
+		KnownShippedIndex: func() uint64 { return b.knownShippedIndex(incarnation) },
+		Logger:            b.log.With("part", "archive"),
+		Now:               b.now,
+		IsTimeKnown:       b.cfg.IsTimeKnown,
+	}), nil
 }
 
 // Changed implements fsm.Observer. It wakes the shipper while a restore is staged, because a

@@ -76,7 +76,12 @@ func (b *Service) listOwnObjects(ctx context.Context, archive *snapshot.Archive)
 // added.
 func encodeSealState(view *fsm.View) []byte {
 	id, incarnation := view.Cluster()
-	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(&fsmpb.SnapshotHeader{Level: view.Level(), ClusterId: id, Incarnation: incarnation, Seal: view.Seal()})
+	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(&fsmpb.SnapshotHeader{
+		Level:       view.Level(),
+		ClusterId:   id,
+		Incarnation: incarnation,
+		Seal:        view.Seal(),
+	})
 	if err != nil {
 		// Impossible, because the view was decoded from such data.
 		panic("backup: the state of the seal has no encoding: " + err.Error())
@@ -87,7 +92,8 @@ func encodeSealState(view *fsm.View) []byte {
 // decodeSealState decodes the result of encodeSealState.
 func decodeSealState(b []byte) (st seal.State, pb *fsmpb.SnapshotHeader, err error) {
 	pb = new(fsmpb.SnapshotHeader)
-	if err := proto.Unmarshal(b, pb); err != nil || len(pb.ClusterId) != 16 || pb.Seal.GetCommitted() == nil || pb.Level > fsm.Level {
+	if err := proto.Unmarshal(b, pb); err != nil || len(pb.ClusterId) != 16 || pb.Seal.GetCommitted() == nil ||
+		pb.Level > fsm.Level {
 		return st, nil, fmt.Errorf("%w: invalid seal state in the archived keyring", snapshot.ErrFormat)
 	}
 	st = replica.SealStateFromProto(pb.Seal, pb.ClusterId, pb.Incarnation)

@@ -42,7 +42,10 @@ func (r *liveRestore) execute(ctx context.Context) (err error) {
 			err = r.abort(ctx, err)
 		}
 	}()
-	opened, err := r.propose(ctx, &fsmpb.Command{Basis: replica.SealBasis(r.sealState.Generation), Op: &fsmpb.Command_BeginRestore{BeginRestore: begin}})
+	opened, err := r.propose(ctx, &fsmpb.Command{
+		Basis: replica.SealBasis(r.sealState.Generation),
+		Op:    &fsmpb.Command_BeginRestore{BeginRestore: begin},
+	})
 	if err != nil {
 		return err
 	}
@@ -72,7 +75,9 @@ func (r *liveRestore) execute(ctx context.Context) (err error) {
 func (r *liveRestore) abort(ctx context.Context, cause error) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stepTimeout)
 	defer cancel()
-	_, err := r.propose(ctx, &fsmpb.Command{Op: &fsmpb.Command_AbandonRestore{AbandonRestore: &fsmpb.AbandonRestore{Id: r.id[:]}}})
+	_, err := r.propose(ctx, &fsmpb.Command{
+		Op: &fsmpb.Command_AbandonRestore{AbandonRestore: &fsmpb.AbandonRestore{Id: r.id[:]}},
+	})
 	done, unread := r.checkCommitted(ctx)
 	switch {
 	case done:
@@ -80,15 +85,25 @@ func (r *liveRestore) abort(ctx context.Context, cause error) error {
 	case err == nil && secret.CodeOf(cause) == secret.CodeOutcomeUnknown:
 		return restoreAbortedError(cause)
 	case err != nil && unread != nil && (r.commitSent || secret.CodeOf(cause) == secret.CodeConflict):
-		return &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome of the restore is unknown: retry with the same plan code to find out", Cause: errors.Join(cause, unread)}
+		return &secret.Error{
+			Code:    secret.CodeOutcomeUnknown,
+			Message: "the outcome of the restore is unknown: retry with the same plan code to find out",
+			Cause:   errors.Join(cause, unread),
+		}
 	case err != nil && secret.CodeOf(err) != secret.CodeConflict:
-		r.b.log.Warn("failed to discard the staged data of a failed restore; the leader will discard it in a few minutes", "error", err)
+		r.b.log.Warn(
+			"failed to discard the staged data of a failed restore; the leader will discard it in a few minutes",
+			"error", err)
 	}
 	return cause
 }
 
 func restoreAbortedError(cause error) error {
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "the restore was aborted; nothing was changed", Cause: cause}
+	return &secret.Error{
+		Code:    secret.CodeUnavailable,
+		Message: "the restore was aborted; nothing was changed",
+		Cause:   cause,
+	}
 }
 
 // restoredIndex returns the index at which v was restored with this code, or 0.
@@ -109,7 +124,8 @@ func (r *liveRestore) checkCommitted(ctx context.Context) (bool, error) {
 		return false, nil
 	}
 	r.plan.RestoredAt = at
-	r.b.log.Info("restored the cluster's state from the archive", "incarnation", r.plan.Incarnation, "index", r.plan.Index, "at", r.plan.RestoredAt)
+	r.b.log.Info("restored the cluster's state from the archive",
+		"incarnation", r.plan.Incarnation, "index", r.plan.Index, "at", r.plan.RestoredAt)
 	return true, nil
 }
 
@@ -163,7 +179,9 @@ func (r *liveRestore) waitUntilArchived(ctx context.Context, index uint64) error
 		case now > shipped:
 			shipped, since = now, time.Now()
 		case time.Since(since) > shipTimeout:
-			return restoreConflictError("archive_behind", "uploads to the archive are stalled, so the data that this restore replaces would not be backed up; nothing was changed: see 'spikectl status'")
+			return restoreConflictError("archive_behind",
+				"uploads to the archive are stalled, so the data that this restore replaces would not be backed up; "+
+					"nothing was changed: see 'spikectl status'")
 		}
 		if !wait.Sleep(ctx, 20*time.Millisecond) {
 			return context.Cause(ctx)
@@ -181,9 +199,18 @@ func (r *liveRestore) commit(ctx context.Context, begin *fsmpb.BeginRestore) err
 		}
 		replaces := sha256.Sum256(r.sealState.Keyring)
 		set := r.sealState.Committed.ID
-		result, err := r.propose(ctx, &fsmpb.Command{Basis: replica.SealBasis(r.sealState.Generation), Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
-			Id: r.id[:], DataHash: begin.DataHash,
-			Keyring: &fsmpb.ReplaceKeyring{Committed: set[:], Replaces: replaces[:], Keyring: r.source.sealState.Keyring, Epochs: replica.EpochsToProto(r.source.sealState.Epochs)}}}})
+		result, err := r.propose(ctx, &fsmpb.Command{
+			Basis: replica.SealBasis(r.sealState.Generation),
+			Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
+				Id: r.id[:], DataHash: begin.DataHash,
+				Keyring: &fsmpb.ReplaceKeyring{
+					Committed: set[:],
+					Replaces:  replaces[:],
+					Keyring:   r.source.sealState.Keyring,
+					Epochs:    replica.EpochsToProto(r.source.sealState.Epochs),
+				},
+			}},
+		})
 		if err == nil {
 			failpoint.Hit(failpoint.NodeRestoreCommitAfter)
 			r.plan.RestoredAt = result.Index
@@ -242,7 +269,12 @@ func (r *liveRestore) propose(ctx context.Context, command *fsmpb.Command) (*fsm
 		unknown = unknown || code == secret.CodeOutcomeUnknown
 		if code == secret.CodeTooLarge || r.b.ctx.Err() != nil || ctx.Err() != nil || time.Since(began) > stageTimeout {
 			if commits && unknown {
-				return nil, &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: the restore may or may not have been applied; retry with the same plan code to find out", Cause: err}
+				return nil, &secret.Error{
+					Code: secret.CodeOutcomeUnknown,
+					Message: "the outcome is unknown: the restore may or may not have been applied; " +
+						"retry with the same plan code to find out",
+					Cause: err,
+				}
 			}
 			return nil, restoreAbortedError(err)
 		}
@@ -257,15 +289,25 @@ func restoreResultError(result *fsmpb.Result) error {
 	case fsmpb.Code_SEALED:
 		return replica.TranslateSealError(seal.ErrOperatorSealed)
 	case fsmpb.Code_BASIS_MOVED:
-		return restoreConflictError("plan_outdated", "the cluster was sealed or restored since the plan was made; this request changed nothing: request a new plan")
+		return restoreConflictError("plan_outdated",
+			"the cluster was sealed or restored since the plan was made; this request changed nothing: "+
+				"request a new plan")
 	case fsmpb.Code_SUPERSEDED:
-		return restoreConflictError("superseded", "another restore replaced this one, or it was aborted for lack of progress; this request changed nothing")
+		return restoreConflictError("superseded",
+			"another restore replaced this one, or it was aborted for lack of progress; this request changed nothing")
 	case fsmpb.Code_CONFLICT:
-		return restoreConflictError("keyring_moved", "a key rotation or rekey is in progress; nothing was changed: retry when it has finished")
+		return restoreConflictError("keyring_moved",
+			"a key rotation or rekey is in progress; nothing was changed: retry when it has finished")
 	case fsmpb.Code_STATE_FULL:
-		return secret.Errorf(secret.CodeFull, "the archived state exceeds this cluster's state limit; raise state_limit_bytes first; nothing was changed")
+		return secret.Errorf(secret.CodeFull,
+			"the archived state exceeds this cluster's state limit; raise state_limit_bytes first; nothing was changed")
 	}
-	return &secret.Error{Code: secret.CodeInternal, Message: "the restore was refused by the state machine; nothing was changed", Reason: result.Code.String(), Cause: errors.New(result.Reason)}
+	return &secret.Error{
+		Code:    secret.CodeInternal,
+		Message: "the restore was refused by the state machine; nothing was changed",
+		Reason:  result.Code.String(),
+		Cause:   errors.New(result.Reason),
+	}
 }
 
 func restoreConflictError(reason, message string) error {

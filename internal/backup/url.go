@@ -30,7 +30,8 @@ func parseArchiveURL(text string) (dir string, bucket *url.URL, prefix string, e
 		prefix, err = snapshot.ParsePrefix(u.Path)
 		return "", u, prefix, err
 	}
-	return "", nil, "", fmt.Errorf("unsupported archive scheme %.20q; use file:///DIRECTORY or s3://BUCKET/PREFIX", u.Scheme+"://")
+	return "", nil, "", fmt.Errorf("unsupported archive scheme %.20q; use file:///DIRECTORY or s3://BUCKET/PREFIX",
+		u.Scheme+"://")
 }
 
 // SplitBackendURLs returns the addresses of the backends of an archive. A comma in an address is written %2C.
@@ -90,7 +91,8 @@ func openBackends(ctx context.Context, where string, mayWrite func() error) (lis
 // It only works for buckets.
 func ProbeBackend(ctx context.Context, where string) (s3.Capabilities, error) {
 	if len(SplitBackendURLs(where)) > 1 {
-		return s3.Capabilities{}, errors.New("only one archive backend can be probed at a time: specify a single address")
+		return s3.Capabilities{}, errors.New(
+			"only one archive backend can be probed at a time: specify a single address")
 	}
 	_, u, prefix, err := parseArchiveURL(where)
 	if err == nil && u == nil {
@@ -127,7 +129,8 @@ func ValidateQuorum(where string, writeQuorum int) error {
 	case writeQuorum == 0:
 		return nil
 	case n == 1:
-		return errors.New("a quorum needs several backends, but --archive lists one: remove the quorum, or list several backends, separated by commas")
+		return errors.New("a quorum needs several backends, but --archive lists one: " +
+			"remove the quorum, or list several backends, separated by commas")
 	case writeQuorum < least || writeQuorum > n:
 		return fmt.Errorf("with %d backends in --archive, the quorum must be between %d and %d", n, least, n)
 	}

@@ -42,9 +42,12 @@ const (
 )
 
 // ErrNoMajority means that no majority of the voters confirms a time now.
-var ErrNoMajority = &secret.Error{Code: secret.CodeUnavailable, Reason: "clocks_disagree",
+var ErrNoMajority = &secret.Error{
+	Code:   secret.CodeUnavailable,
+	Reason: "clocks_disagree",
 	Message: "no majority of the voters agrees on the time; nothing was changed: " +
-		"check that the peers run and that their clocks are right"}
+		"check that the peers run and that their clocks are right",
+}
 
 // Config has what a Clock needs of its peer.
 type Config struct {
@@ -86,8 +89,12 @@ func New(cfg Config) *Clock {
 // Serve starts to answer the other peers. Call it once, before Run and Agreed.
 func (c *Clock) Serve(link rpc.Transport) {
 	c.link = link
-	rpc.Handle(link, rpcReadWallClock, func(context.Context, struct{}) (time.Time, error) { return c.cfg.WallClock().UTC(), nil })
-	rpc.Handle(link, rpcReadClusterTime, func(context.Context, struct{}) (time.Time, error) { return c.clusterTimeOrZero(), nil })
+	rpc.Handle(link, rpcReadWallClock, func(context.Context, struct{}) (time.Time, error) {
+		return c.cfg.WallClock().UTC(), nil
+	})
+	rpc.Handle(link, rpcReadClusterTime, func(context.Context, struct{}) (time.Time, error) {
+		return c.clusterTimeOrZero(), nil
+	})
 }
 
 // Run asks the voters regularly until ctx ends.
@@ -191,7 +198,8 @@ func (c *Clock) Changed(d fsm.Delta) {
 	now, _ := c.estimate(c.lastRound.Load())
 	limit := now.Add(Tolerance).UnixNano()
 	for _, act := range d.Events {
-		for latest := c.latestTimestamp.Load(); latest < act.Time && act.Time <= limit; latest = c.latestTimestamp.Load() {
+		for latest := c.latestTimestamp.Load(); latest < act.Time &&
+			act.Time <= limit; latest = c.latestTimestamp.Load() {
 			c.latestTimestamp.CompareAndSwap(latest, act.Time)
 		}
 	}

@@ -64,9 +64,12 @@ func start(t *testing.T, voters int, offsets ...time.Duration) (list []*peer) {
 	var ids []string
 	for i, offset := range offsets {
 		p, id := &peer{all: all}, fmt.Sprint("nexus-", i)
-		p.cfg = clock.Config{ID: id, Voters: func() []string { return ids[:voters] },
+		p.cfg = clock.Config{
+			ID:        id,
+			Voters:    func() []string { return ids[:voters] },
 			WallClock: func() time.Time { return time.Now().Add(time.Duration(p.offset.Load())) },
-			Logger:    slog.New(slog.DiscardHandler)}
+			Logger:    slog.New(slog.DiscardHandler),
+		}
 		p.reset(offset)
 		all[id], ids, list = p, append(ids, id), append(list, p)
 	}

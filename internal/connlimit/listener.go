@@ -98,10 +98,19 @@ func New(l net.Listener, c Config) *Listener {
 	if c.CertGrace <= 0 {
 		c.CertGrace = DefaultCertGrace
 	}
-	g := &Listener{cfg: c, inner: l, rejections: rejectionLog{log: c.Logger, address: l.Addr().String()},
-		ready: make(chan net.Conn), done: make(chan struct{}),
-		pending: pendingHandshakes{limit: c.MaxPendingHandshakes, sources: map[source]*handshakeQueue{}, known: map[source]bool{}},
-		slots:   connSlots{Limits: c.Limits, anonymous: c.TLS == nil, byIdentity: map[string]connSet{}}, reservedSlots: connSlots{Limits: c.ReservedLimits, byIdentity: map[string]connSet{}},
+	g := &Listener{
+		cfg:        c,
+		inner:      l,
+		rejections: rejectionLog{log: c.Logger, address: l.Addr().String()},
+		ready:      make(chan net.Conn),
+		done:       make(chan struct{}),
+		pending: pendingHandshakes{
+			limit:   c.MaxPendingHandshakes,
+			sources: map[source]*handshakeQueue{},
+			known:   map[source]bool{},
+		},
+		slots:         connSlots{Limits: c.Limits, anonymous: c.TLS == nil, byIdentity: map[string]connSet{}},
+		reservedSlots: connSlots{Limits: c.ReservedLimits, byIdentity: map[string]connSet{}},
 	}
 	g.closeDone = sync.OnceFunc(func() { close(g.done) })
 	// Requests on open connections must not wait behind a flood of handshakes. So handshakes leave

@@ -63,7 +63,11 @@ func anyone(spiffeid.ID) error { return nil }
 
 func open(t *testing.T, c connlimit.Config) *port {
 	t.Helper()
-	a, err := devca.Serve(t.Context(), devca.Options{Dir: filepath.Join(t.TempDir(), "id"), TrustDomain: "spike.ist", Logger: slog.New(slog.DiscardHandler)})
+	a, err := devca.Serve(t.Context(), devca.Options{
+		Dir:         filepath.Join(t.TempDir(), "id"),
+		TrustDomain: "spike.ist",
+		Logger:      slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -170,7 +174,11 @@ func ended(t *testing.T, what string, c net.Conn) {
 // others are served.
 func TestPendingHandshakesAreLimited(t *testing.T) {
 	t.Parallel()
-	p := open(t, connlimit.Config{MaxPendingHandshakes: 8, Limits: connlimit.Limits{Total: 8, PerIdentity: 8}, SharedNetworks: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}})
+	p := open(t, connlimit.Config{
+		MaxPendingHandshakes: 8,
+		Limits:               connlimit.Limits{Total: 8, PerIdentity: 8},
+		SharedNetworks:       []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")},
+	})
 	var silent []net.Conn
 	for range 40 {
 		silent = append(silent, p.raw(""), p.raw("\x16\x03\x01\x02\x00\x01"))
@@ -211,7 +219,11 @@ func TestKnownAddressIsPreferred(t *testing.T) {
 	if runtime.GOOS != "linux" {
 		t.Skip("this system has only one loopback address")
 	}
-	p := open(t, connlimit.Config{MaxPendingHandshakes: 8, Limits: connlimit.Limits{Total: 8, PerIdentity: 8}, ReservedLimits: connlimit.Limits{Total: 8, PerIdentity: 8}})
+	p := open(t, connlimit.Config{
+		MaxPendingHandshakes: 8,
+		Limits:               connlimit.Limits{Total: 8, PerIdentity: 8},
+		ReservedLimits:       connlimit.Limits{Total: 8, PerIdentity: 8},
+	})
 	if !echoes(p.shake(p.from("127.0.0.2"), "/operator", time.Hour)) {
 		t.Fatal("an operator was not served")
 	}
@@ -228,7 +240,10 @@ func TestKnownAddressIsPreferred(t *testing.T) {
 // An identity with too many connections loses its longest idle one, and others lose none.
 func TestConnectionSlotsAreLimited(t *testing.T) {
 	t.Parallel()
-	p := open(t, connlimit.Config{Limits: connlimit.Limits{Total: 4, PerIdentity: 3}, ReservedLimits: connlimit.Limits{Total: 1, PerIdentity: 1}})
+	p := open(t, connlimit.Config{
+		Limits:         connlimit.Limits{Total: 4, PerIdentity: 3},
+		ReservedLimits: connlimit.Limits{Total: 1, PerIdentity: 1},
+	})
 	served := func(path string) *tls.Conn {
 		t.Helper()
 		c := p.as(path, time.Hour)
@@ -249,7 +264,13 @@ func TestConnectionSlotsAreLimited(t *testing.T) {
 	modest := []*tls.Conn{served("/modest"), served("/modest")}
 	ended(t, "the longest idle connection of the identity with the most", greedy[2])
 	operator := served("/operator")
-	for about, c := range map[string]*tls.Conn{"greedy": greedy[0], "its newest": greedy[3], "modest": modest[0], "its second": modest[1], "operator": operator} {
+	for about, c := range map[string]*tls.Conn{
+		"greedy":     greedy[0],
+		"its newest": greedy[3],
+		"modest":     modest[0],
+		"its second": modest[1],
+		"operator":   operator,
+	} {
 		if !echoes(c) {
 			t.Errorf("%s: closed without need", about)
 		}
@@ -290,7 +311,11 @@ func TestConnectionClosesWhenCertIsUntrusted(t *testing.T) {
 	if !echoes(long) {
 		t.Fatal("a valid connection was closed")
 	}
-	other, err := devca.Serve(t.Context(), devca.Options{Dir: filepath.Join(t.TempDir(), "id"), TrustDomain: "spike.ist", Logger: slog.New(slog.DiscardHandler)})
+	other, err := devca.Serve(t.Context(), devca.Options{
+		Dir:         filepath.Join(t.TempDir(), "id"),
+		TrustDomain: "spike.ist",
+		Logger:      slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -22,7 +22,11 @@ const (
 )
 
 // RejectReasons lists all reasons for refusals.
-var RejectReasons = []string{string(reasonAcceptFailed), string(reasonTooManyHandshakes), string(reasonClientClosed), string(reasonHandshakeFailed), string(reasonIdentityDenied), string(reasonNoSlot), string(reasonIdleEvicted), string(reasonCertUntrusted)}
+var RejectReasons = []string{
+	string(reasonAcceptFailed), string(reasonTooManyHandshakes), string(reasonClientClosed),
+	string(reasonHandshakeFailed), string(reasonIdentityDenied), string(reasonNoSlot), string(reasonIdleEvicted),
+	string(reasonCertUntrusted),
+}
 
 // logInterval is the shortest time between two lines with the same reason.
 const logInterval = time.Minute
@@ -70,7 +74,8 @@ func (r *rejectionLog) add(why rejectReason, client string, err error) {
 	if why == reasonIdleEvicted { // harmless: clients connect again
 		level = slog.LevelInfo
 	}
-	r.log.Log(context.Background(), level, "connections were rejected or closed; the count is logged once a minute", args...)
+	r.log.Log(context.Background(), level, "connections were rejected or closed; the count is logged once a minute",
+		args...)
 }
 
 func (r *rejectionLog) counts() map[string]uint64 {

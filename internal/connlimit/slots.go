@@ -83,8 +83,8 @@ func (p *connSlots) acquire(c *conn) (out *conn, ok bool) {
 	return out, true
 }
 
-// evictionCandidate returns the connection of one of these uses that was least recently active. It belongs to the identity with
-// the most connections, among those that have such a one, and at least as many as least says.
+// evictionCandidate returns the connection of one of these uses that was least recently active. It belongs to the
+// identity with the most connections, among those that have such a one, and at least as many as least says.
 func (p *connSlots) evictionCandidate(recent int64, least int, of ...activity) (oldest *conn) {
 	for _, h := range p.byIdentity {
 		if len(h) < least {
@@ -100,7 +100,8 @@ func (p *connSlots) evictionCandidate(recent int64, least int, of ...activity) (
 
 func (h connSet) leastRecentlyActive(recent int64, of ...activity) (oldest *conn) {
 	for c := range h {
-		if slices.Contains(of, c.activity(recent)) && (oldest == nil || c.lastActive.Load() < oldest.lastActive.Load()) {
+		if slices.Contains(of, c.activity(recent)) &&
+			(oldest == nil || c.lastActive.Load() < oldest.lastActive.Load()) {
 			oldest = c
 		}
 	}

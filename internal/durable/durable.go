@@ -87,7 +87,8 @@ func SyncDir(dir string) error {
 		err = errors.Join(file.Sync(), file.Close())
 	}
 	if err != nil {
-		return fmt.Errorf("failed to fsync the directory %s; check that it is readable and that the disk works: %w", dir, err)
+		return fmt.Errorf("failed to fsync the directory %s; check that it is readable and that the disk works: %w",
+			dir, err)
 	}
 	return nil
 }

@@ -85,7 +85,8 @@ func TestMkdirAll(t *testing.T) {
 	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		return func() error {
 			err := durable.MkdirAll(dir + "/a/b/")
-			if info, missing := os.Stat(dir + "/a/b"); (err == nil) != (missing == nil && info.Mode() == fs.ModeDir|0o700) {
+			if info, missing := os.Stat(dir + "/a/b"); (err == nil) != (missing == nil &&
+				info.Mode() == fs.ModeDir|0o700) {
 				t.Errorf("after %v the directory is %v", err, info)
 			}
 			return errors.Join(err, durable.MkdirAll(dir))

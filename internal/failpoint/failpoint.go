@@ -107,7 +107,8 @@ const (
 
 // All lists every step. A test kills a process at each of them.
 var All = []Name{
-	SealBeginBefore, SealBeginAfter, SealPlaceOne, SealPlaceAfter, SealCommitBefore, SealCommitAfter, SealSettleAfter, SealAbandon,
+	SealBeginBefore, SealBeginAfter, SealPlaceOne, SealPlaceAfter, SealCommitBefore, SealCommitAfter, SealSettleAfter,
+	SealAbandon,
 	SealReplaceBefore, SealReplaceAfter, NodeResealBefore, NodeResealAfter, NodeArchiveBefore,
 	SealRefillBefore, SealRefillAfter, SealRestoreCollected, SealRestoreUnsealed,
 	NodeSealBefore, NodeSealAfter, NodeUnsealBefore, NodeUnsealAfter,

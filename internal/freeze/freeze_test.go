@@ -14,7 +14,16 @@ func TestCountDetectsPause(t *testing.T) {
 	for _, step := range []struct {
 		after time.Duration
 		want  uint64
-	}{{freeze.Threshold, 0}, {freeze.Threshold, 0}, {freeze.Threshold + 1, 1}, {0, 1}, {time.Second, 1}, {time.Hour, 2}, {-time.Hour, 2}, {time.Second, 2}} {
+	}{
+		{freeze.Threshold, 0},
+		{freeze.Threshold, 0},
+		{freeze.Threshold + 1, 1},
+		{0, 1},
+		{time.Second, 1},
+		{time.Hour, 2},
+		{-time.Hour, 2},
+		{time.Second, 2},
+	} {
 		now = now.Add(step.after)
 		if got := c.Count(); got != step.want {
 			t.Errorf("%d standstills after %s more, want %d", got, step.after, step.want)

@@ -50,7 +50,13 @@ var _ raft.WithPreVote = (*Transport)(nil) // without this, pre-vote would be si
 // New returns a transport over inner. The responder waits for grace before it answers for the main
 // loop. The second result of peek is false until Raft runs. The caller must then call Run.
 func New(inner *raft.NetworkTransport, grace time.Duration, peek func() (RaftState, bool)) *Transport {
-	return &Transport{NetworkTransport: inner, loop: make(chan raft.RPC), done: make(chan struct{}), raftState: peek, grace: grace}
+	return &Transport{
+		NetworkTransport: inner,
+		loop:             make(chan raft.RPC),
+		done:             make(chan struct{}),
+		raftState:        peek,
+		grace:            grace,
+	}
 }
 
 // Run begins to carry messages from the connections to the main loop. take gets each message first,

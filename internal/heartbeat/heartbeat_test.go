@@ -46,7 +46,10 @@ func newIdleTransport(t *testing.T, grace time.Duration, p func() (RaftState, bo
 func heartbeatOf(leader string, term uint64) (raft.RPC, chan raft.RPCResponse) {
 	ch := make(chan raft.RPCResponse, 1)
 	return raft.RPC{
-		Command:  &raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: 3, ID: []byte(leader), Addr: []byte(leader)}, Term: term},
+		Command: &raft.AppendEntriesRequest{
+			RPCHeader: raft.RPCHeader{ProtocolVersion: 3, ID: []byte(leader), Addr: []byte(leader)},
+			Term:      term,
+		},
 		RespChan: ch,
 	}, ch
 }

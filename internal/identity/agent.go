@@ -28,7 +28,8 @@ const retryInterval = time.Second
 
 var (
 	errClosed       = errors.New("identity: the source is closed")
-	errUnregistered = errors.New("the SPIFFE agent has no identity for this process: register a workload entry that selects it")
+	errUnregistered = errors.New(
+		"the SPIFFE agent has no identity for this process: register a workload entry that selects it")
 )
 
 // agentWatcher follows what the Workload API says, and keeps this process's own SVID and the bundles.
@@ -44,26 +45,45 @@ type agentWatcher struct {
 	cancel  context.CancelFunc
 	done    chan struct{} // closed when run has returned
 
-	mu          sync.Mutex // guards the fields below
-	closed      bool
-	svid        *x509svid.SVID // nil before the first
-	bundles     *x509bundle.Set
-	identityErr error         // why the agent's last answer had no SVID of this process; nil: it had one, or nothing is known
-	lastProblem string        // the last failure to reach the agent, or refusal; empty after an answer with the own SVID
+	mu      sync.Mutex // guards the fields below
+	closed  bool
+	svid    *x509svid.SVID // nil before the first
+	bundles *x509bundle.Set
+	// why the agent's last answer had no SVID of this process; nil: it had one, or nothing is known
+	identityErr error
+	// the last failure to reach the agent, or refusal; empty after an answer with the own SVID
+	lastProblem string
 	changed     chan struct{} // closed at the next answer, refusal or failure
 }
 
-func watchAgent(ctx context.Context, socket string, own func(spiffeid.ID) bool, log *slog.Logger) (*agentWatcher, error) {
+func watchAgent(
+	ctx context.Context, socket string, own func(spiffeid.ID) bool, log *slog.Logger,
+) (*agentWatcher, error) {
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
 	}
-	client, err := workloadapi.New(ctx, workloadapi.WithAddr(socket), workloadapi.WithBackoffStrategy(constantBackoff{}),
-		workloadapi.WithDialOptions(grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: 5 * time.Second,
-			Backoff: backoff.Config{BaseDelay: retryInterval / 4, Multiplier: 2, Jitter: 0.2, MaxDelay: retryInterval}})))
+	client, err := workloadapi.New(ctx, workloadapi.WithAddr(socket),
+		workloadapi.WithBackoffStrategy(constantBackoff{}),
+		workloadapi.WithDialOptions(grpc.WithConnectParams(grpc.ConnectParams{
+			MinConnectTimeout: 5 * time.Second,
+			Backoff: backoff.Config{
+				BaseDelay:  retryInterval / 4,
+				Multiplier: 2,
+				Jitter:     0.2,
+				MaxDelay:   retryInterval,
+			},
+		})))
 	if err != nil {
 		return nil, err
 	}
-	a := &agentWatcher{isOwnID: own, log: log, socket: socket, client: client, done: make(chan struct{}), changed: make(chan struct{})}
+	a := &agentWatcher{
+		isOwnID: own,
+		log:     log,
+		socket:  socket,
+		client:  client,
+		done:    make(chan struct{}),
+		changed: make(chan struct{}),
+	}
 	ctx, a.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	go a.run(ctx)
 	return a, nil
@@ -106,7 +126,9 @@ func (a *agentWatcher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 	for _, svid := range x.SVIDs {
 		ids = append(ids, svid.ID.String())
 	}
-	refusal := fmt.Errorf("the SPIFFE agent gives this process only other identities (%s): correct its registration entry", strings.Join(ids, ", "))
+	refusal := fmt.Errorf(
+		"the SPIFFE agent gives this process only other identities (%s): correct its registration entry",
+		strings.Join(ids, ", "))
 	a.recordResult(refusal, refusal.Error())
 }
 
@@ -140,7 +162,8 @@ func (a *agentWatcher) recordResult(refusal error, problem string) {
 	case problem == "":
 		a.log.Info("received an SVID from the SPIFFE agent", "socket", a.socket, "spiffe_id", a.svid.ID.String())
 	case a.svid != nil:
-		a.log.Warn("failed to renew the SVID; using the current one until it expires", "socket", a.socket, "problem", problem, "ends", a.svid.Certificates[0].NotAfter)
+		a.log.Warn("failed to renew the SVID; using the current one until it expires",
+			"socket", a.socket, "problem", problem, "ends", a.svid.Certificates[0].NotAfter)
 	default:
 		a.log.Warn("no SVID yet", "socket", a.socket, "problem", problem)
 	}

@@ -24,16 +24,21 @@ var svidExpiry = time.Unix(1e9, 0)
 // newUnconnectedWatcher returns an agent for the path /own that hears only what the test says, and its log.
 func newUnconnectedWatcher() (*agentWatcher, *strings.Builder) {
 	log := new(strings.Builder)
-	return &agentWatcher{isOwnID: func(id spiffeid.ID) bool { return id.Path() == "/own" },
-		log: slog.New(slog.NewTextHandler(log, nil)), changed: make(chan struct{})}, log
+	return &agentWatcher{
+		isOwnID: func(id spiffeid.ID) bool { return id.Path() == "/own" },
+		log:     slog.New(slog.NewTextHandler(log, nil)),
+		changed: make(chan struct{}),
+	}, log
 }
 
 // sendSVIDs is an answer of the Workload API with an SVID for each path.
 func sendSVIDs(paths ...string) func(*agentWatcher) {
 	x := new(workloadapi.X509Context)
 	for _, path := range paths {
-		x.SVIDs = append(x.SVIDs, &x509svid.SVID{ID: spiffeid.RequireFromString("spiffe://a" + path),
-			Certificates: []*x509.Certificate{{NotAfter: svidExpiry}}})
+		x.SVIDs = append(x.SVIDs, &x509svid.SVID{
+			ID:           spiffeid.RequireFromString("spiffe://a" + path),
+			Certificates: []*x509.Certificate{{NotAfter: svidExpiry}},
+		})
 	}
 	return func(a *agentWatcher) { a.OnX509ContextUpdate(x) }
 }

@@ -111,7 +111,8 @@ func TestMutualIdentity(t *testing.T) {
 	if left := time.Until(nexus.Expiry()); left < 50*time.Minute || left > time.Hour {
 		t.Fatalf("expiry in %s", left)
 	}
-	srv, cli, srvErr, cliErr := handshake(t, nexus.Server(allowAnyID, "h2", "http/1.1"), app.Client(allowAnyID, "http/1.1"))
+	srv, cli, srvErr, cliErr := handshake(t, nexus.Server(allowAnyID, "h2", "http/1.1"),
+		app.Client(allowAnyID, "http/1.1"))
 	if srvErr != nil || cliErr != nil {
 		t.Fatal(srvErr, cliErr)
 	}
@@ -153,7 +154,9 @@ func TestHandshakeRejectsUntrustedPeers(t *testing.T) {
 		return offline(a, "/"+strings.Repeat("x", bytes-len("spiffe://spike.ist/")), time.Hour).Client(allowAnyID)
 	}
 	noCert := server.Client(allowAnyID)
-	noCert.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &tls.Certificate{}, nil }
+	noCert.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		return &tls.Certificate{}, nil
+	}
 	old := offline(a, "/workload/web", time.Hour).Client(allowAnyID)
 	old.MaxVersion = tls.VersionTLS11
 	tls12 := offline(a, "/workload/web", time.Hour).Client(allowAnyID)
@@ -165,9 +168,15 @@ func TestHandshakeRejectsUntrustedPeers(t *testing.T) {
 	}{
 		{"no certificate", server.Server(allowAnyID), noCert},
 		{"other trust domain", server.Server(allowAnyID), openSource(t, b, "/workload/web").Client(allowAnyID)},
-		{"same domain name, other authority", server.Server(allowAnyID), offline(twin, "/workload/web", time.Hour).Client(allowAnyID)},
+		{
+			"same domain name, other authority",
+			server.Server(allowAnyID), offline(twin, "/workload/web", time.Hour).Client(allowAnyID),
+		},
 		{"expired client", server.Server(allowAnyID), offline(a, "/workload/web", -time.Minute).Client(allowAnyID)},
-		{"expired server", offline(a, "/spike/nexus/nexus-1", -time.Minute).Server(allowAnyID), offline(a, "/workload/web", time.Hour).Client(allowAnyID)},
+		{
+			"expired server", offline(a, "/spike/nexus/nexus-1", -time.Minute).Server(allowAnyID),
+			offline(a, "/workload/web", time.Hour).Client(allowAnyID),
+		},
 		{"id of 2,049 bytes", server.Server(allowAnyID), long(2049)},
 		{"server says no", server.Server(deny), offline(a, "/workload/web", time.Hour).Client(allowAnyID)},
 		{"server names nobody", server.Server(nil), offline(a, "/workload/web", time.Hour).Client(allowAnyID)},
@@ -248,7 +257,8 @@ func TestRotationByAge(t *testing.T) {
 func TestSessionsAreNeverResumed(t *testing.T) {
 	t.Parallel()
 	a := newAuthority(t, "spike.ist", time.Hour)
-	server, client := openSource(t, a, "/spike/nexus/n").Server(allowAnyID), openSource(t, a, "/workload/web").Client(allowAnyID)
+	server, client := openSource(t, a, "/spike/nexus/n").Server(allowAnyID),
+		openSource(t, a, "/workload/web").Client(allowAnyID)
 	client.ClientSessionCache = tls.NewLRUClientSessionCache(8) // a careless client setting must not matter
 	client.SessionTicketsDisabled = false
 	for range 2 {
@@ -278,7 +288,8 @@ func TestOpenErrorsIncludeHint(t *testing.T) {
 	if took := time.Since(begin); took > 5*time.Second {
 		t.Errorf("the bounded wait took %s", took)
 	}
-	if _, err := identity.Open(t.Context(), identity.Options{Socket: "http://x"}); err == nil || !strings.Contains(err.Error(), "unix:///") {
+	if _, err := identity.Open(t.Context(), identity.Options{Socket: "http://x"}); err == nil ||
+		!strings.Contains(err.Error(), "unix:///") {
 		t.Errorf("bad scheme: %v", err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -318,7 +329,11 @@ func TestSourceUsesOnlyItsOwnID(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			s, err := identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: 10 * time.Second, IsOwnID: pick})
+			s, err := identity.Open(t.Context(), identity.Options{
+				Socket:  socket,
+				Timeout: 10 * time.Second,
+				IsOwnID: pick,
+			})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -339,7 +354,8 @@ func TestSourceUsesOnlyItsOwnID(t *testing.T) {
 					t.Fatal(err)
 				}
 				deadline := time.After(10 * time.Second)
-				for err := s.Check(time.Now()); (err == nil) != step.good || err != nil && !strings.Contains(err.Error(), step.says); err = s.Check(time.Now()) {
+				for err := s.Check(time.Now()); (err == nil) != step.good ||
+					err != nil && !strings.Contains(err.Error(), step.says); err = s.Check(time.Now()) {
 					select {
 					case <-changed:
 						changed = s.Changed()
@@ -403,7 +419,8 @@ func TestNexus(t *testing.T) {
 		"spiffe://spike.ist/workload/spike/nexus":  false,
 		"spiffe://evil.example/spike/nexus":        false,
 	} {
-		if err := accepts(spiffeid.RequireFromString(id)); (err == nil) != want || err != nil && !errors.Is(err, identity.ErrNotNexus) {
+		if err := accepts(spiffeid.RequireFromString(id)); (err == nil) != want ||
+			err != nil && !errors.Is(err, identity.ErrNotNexus) {
 			t.Errorf("%s: %v", id, err)
 		}
 	}

@@ -166,7 +166,8 @@ const DevelopmentAuthority = "SPIKE HA development authority"
 // every program the identity that it asks for.
 func (s *Source) IsDevelopment() bool {
 	v, err := s.svids.GetX509SVID()
-	return err == nil && len(v.Certificates) > 0 && slices.Contains(v.Certificates[0].Issuer.Organization, DevelopmentAuthority)
+	return err == nil && len(v.Certificates) > 0 &&
+		slices.Contains(v.Certificates[0].Issuer.Organization, DevelopmentAuthority)
 }
 
 // Changed returns a channel that is closed when the SVID, a bundle or the result of Check changes

@@ -40,7 +40,8 @@ func TestSourceWithoutAnAgent(t *testing.T) {
 	t.Parallel()
 	for _, chain := range [][]*x509.Certificate{nil, {{}}} {
 		s := identity.NewSource(&x509svid.SVID{Certificates: chain}, nil)
-		if s.IsDevelopment() || !s.Expiry().IsZero() || s.Changed() != nil || s.Check(time.Now()) != nil || s.Close() != nil {
+		if s.IsDevelopment() || !s.Expiry().IsZero() || s.Changed() != nil || s.Check(time.Now()) != nil ||
+			s.Close() != nil {
 			t.Errorf("wrong answers with %d certificates", len(chain))
 		}
 	}
@@ -69,7 +70,8 @@ func TestChoiceOfTheSocket(t *testing.T) {
 		{"/option", "/env", "unix:///option"}, {"", "/env", "unix:///env"}, {"", "", identity.DefaultSocket},
 	} {
 		t.Setenv(identity.SocketEnv, c.env)
-		if _, err := identity.Open(ctx, identity.Options{Socket: c.option}); !errors.Is(err, context.Canceled) || !strings.Contains(err.Error(), c.want) {
+		if _, err := identity.Open(ctx, identity.Options{Socket: c.option}); !errors.Is(err, context.Canceled) ||
+			!strings.Contains(err.Error(), c.want) {
 			t.Error(c, err)
 		}
 	}

@@ -61,7 +61,8 @@ var ErrNotNexus = errors.New("the identity is not a Nexus peer of a trusted doma
 // identity.
 func AuthorizeNexus(domains ...string) func(spiffeid.ID) error {
 	return func(id spiffeid.ID) error {
-		if slices.Contains(domains, id.TrustDomain().Name()) && (id.Path() == "/spike/nexus" || strings.HasPrefix(id.Path(), "/spike/nexus/")) {
+		if slices.Contains(domains, id.TrustDomain().Name()) &&
+			(id.Path() == "/spike/nexus" || strings.HasPrefix(id.Path(), "/spike/nexus/")) {
 			return nil
 		}
 		return ErrNotNexus

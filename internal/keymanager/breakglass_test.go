@@ -59,11 +59,18 @@ func TestBreakGlass(t *testing.T) {
 	}
 	for given, at := range []int{0, 3, 4} {
 		for reasonWanted, r := range wrong {
-			if _, err := each[at%3].Restore(ctx, r); secret.CodeOf(err) != secret.CodeInvalid || nodetest.ErrorReason(err) != reasonWanted {
+			if _, err := each[at%3].Restore(ctx, r); secret.CodeOf(err) != secret.CodeInvalid ||
+				nodetest.ErrorReason(err) != reasonWanted {
 				t.Errorf("after %d shares, %s: %v", given, reasonWanted, err)
 			}
 		}
-		for _, r := range []types.SubmitShareRequest{swapped, {}, {Index: 1, Share: []byte("short")}, {Index: 1, Share: make([]byte, 32)}, {Index: 300, Share: make([]byte, 32)}} {
+		for _, r := range []types.SubmitShareRequest{
+			swapped,
+			{},
+			{Index: 1, Share: []byte("short")},
+			{Index: 1, Share: make([]byte, 32)},
+			{Index: 300, Share: make([]byte, 32)},
+		} {
 			if _, err := each[at%3].Restore(ctx, r); secret.CodeOf(err) != secret.CodeInvalid {
 				t.Errorf("after %d shares, %v: %v", given, r, err)
 			}
@@ -75,7 +82,8 @@ func TestBreakGlass(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if progress.Collected != given+1 || progress.Remaining != 2-given || progress.Restored != (given == 2) || !slices.Contains(progress.Submitted, at+1) {
+		if progress.Collected != given+1 || progress.Remaining != 2-given || progress.Restored != (given == 2) ||
+			!slices.Contains(progress.Submitted, at+1) {
 			t.Errorf("after %d shares: %+v", given+1, progress)
 		}
 		if !progress.Restored {
@@ -131,14 +139,19 @@ func TestRecoverySharesAreDistributedToRecipients(t *testing.T) {
 		recipients, identities = append(recipients, key.Recipient().String()), append(identities, key)
 	}
 	for n, reasonWanted := range map[int]string{0: "", 1: "one_holder", 6: ""} {
-		if _, err := cl.Recover(ctx, types.RecoverRequest{Recipients: recipients[:n]}); secret.CodeOf(err) != secret.CodeInvalid || nodetest.ErrorReason(err) != reasonWanted {
+		if _, err := cl.Recover(ctx,
+			types.RecoverRequest{Recipients: recipients[:n]}); secret.CodeOf(err) != secret.CodeInvalid ||
+			nodetest.ErrorReason(err) != reasonWanted {
 			t.Errorf("%d recipients: %v", n, err)
 		}
 	}
-	if _, err := cl.Recover(ctx, types.RecoverRequest{Recipients: []string{recipients[0], "age1nobody"}}); secret.CodeOf(err) != secret.CodeInvalid {
+	if _, err := cl.Recover(ctx,
+		types.RecoverRequest{Recipients: []string{recipients[0], "age1nobody"}}); secret.CodeOf(err) !=
+		secret.CodeInvalid {
 		t.Errorf("a recipient that cannot be: %v", err)
 	}
-	if _, err := c.Client(nodetest.RolePath("superuser")).Recover(ctx, types.RecoverRequest{Recipients: recipients[:5]}); secret.CodeOf(err) != secret.CodeDenied {
+	if _, err := c.Client(nodetest.RolePath("superuser")).Recover(ctx,
+		types.RecoverRequest{Recipients: recipients[:5]}); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("a superuser took the shares: %v", err)
 	}
 	// Shares 1 to 5 go to the recipients 1, 2, 3, 1, 2, so no recipient has three.

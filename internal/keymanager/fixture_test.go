@@ -66,8 +66,18 @@ func newFixture(t *testing.T) *fixture {
 	for _, name := range []string{"keeper-1", "keeper-2", "keeper-3"} {
 		w.keepers = append(w.keepers, &fakeKeeper{world: w, name: name, shares: map[seal.ShareRef][]byte{}})
 	}
-	if _, err := replica.New(w.log, w.log.machine, time.Now).ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: bytes.Repeat([]byte{1}, 16), Incarnation: 1,
-		Settings: &fsmpb.Settings{MaxVersions: 10, StateLimitBytes: 1 << 30, WireRecovery: true, WindowEntries: 1 << 10}}}}); err != nil {
+	if _, err := replica.New(w.log, w.log.machine, time.Now).ProposeCommand(ctx, &fsmpb.Command{
+		Op: &fsmpb.Command_Found{Found: &fsmpb.Found{
+			ClusterId:   bytes.Repeat([]byte{1}, 16),
+			Incarnation: 1,
+			Settings: &fsmpb.Settings{
+				MaxVersions:     10,
+				StateLimitBytes: 1 << 30,
+				WireRecovery:    true,
+				WindowEntries:   1 << 10,
+			},
+		}},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	return w
@@ -86,9 +96,24 @@ func (w *fixture) start(t *testing.T, dir string) *testPeer {
 	}
 	nothing := func(context.Context) error { return nil }
 	var err error
-	p.Manager, err = keymanager.New(ctx, keymanager.Config{PeerID: "nexus-1", DataDir: dir, Replica: replica.New(w.log, w.log.machine, time.Now), Seal: p.seal, Keepers: keepers,
-		Store: p.store, Members: p, Transport: fakeLink{}, Scheduler: &p.scheduler, Incarnation: func() uint64 { return 1 }, CheckMayUnseal: func() error { return nil }, BeforeServing: p.beforeOpening, CheckInitAllowed: nothing,
-		KeeperRefillInterval: time.Hour, Now: w.now, Logger: slog.New(slog.DiscardHandler)})
+	p.Manager, err = keymanager.New(ctx, keymanager.Config{
+		PeerID:               "nexus-1",
+		DataDir:              dir,
+		Replica:              replica.New(w.log, w.log.machine, time.Now),
+		Seal:                 p.seal,
+		Keepers:              keepers,
+		Store:                p.store,
+		Members:              p,
+		Transport:            fakeLink{},
+		Scheduler:            &p.scheduler,
+		Incarnation:          func() uint64 { return 1 },
+		CheckMayUnseal:       func() error { return nil },
+		BeforeServing:        p.beforeOpening,
+		CheckInitAllowed:     nothing,
+		KeeperRefillInterval: time.Hour,
+		Now:                  w.now,
+		Logger:               slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -141,7 +166,12 @@ func (p *testPeer) KeyStatuses() []keymanager.MemberKeyStatus {
 	if after := p.afterReport.Swap(nil); after != nil {
 		defer (*after)()
 	}
-	self := keymanager.MemberKeyStatus{ID: "nexus-1", IsVoter: true, IsServing: !p.store.Sealed(), Keepers: []string{"keeper-1", "keeper-2", "keeper-3"}}
+	self := keymanager.MemberKeyStatus{
+		ID:        "nexus-1",
+		IsVoter:   true,
+		IsServing: !p.store.Sealed(),
+		Keepers:   []string{"keeper-1", "keeper-2", "keeper-3"},
+	}
 	if set, ok := p.seal.ShareSetInUse(); ok {
 		self.ShareSet = hex.EncodeToString(set[:])
 	}

@@ -31,7 +31,12 @@ func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 			return err
 		}
 	}
-	err := c.seal.Initialize(ctx, c.ledger(), seal.SplitOptions{Keepers: keepers, Shares: q.Shares, Threshold: q.Threshold, AllowSingleShare: q.AllowSingleShare})
+	err := c.seal.Initialize(ctx, c.ledger(), seal.SplitOptions{
+		Keepers:          keepers,
+		Shares:           q.Shares,
+		Threshold:        q.Threshold,
+		AllowSingleShare: q.AllowSingleShare,
+	})
 	if err != nil {
 		return initializeError(err)
 	}
@@ -47,9 +52,17 @@ func initializeError(err error) error {
 	isForeign := func(r seal.KeeperReport) bool { return r.Health == seal.HealthForeign }
 	switch {
 	case errors.Is(err, seal.ErrAlreadyInitialized):
-		return &secret.Error{Code: secret.CodeConflict, Message: "the cluster already has a root key; nothing was changed", Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeConflict,
+			Message: "the cluster already has a root key; nothing was changed",
+			Cause:   err,
+		}
 	case errors.Is(err, seal.ErrSuperseded):
-		return &secret.Error{Code: secret.CodeConflict, Message: "another initialization finished first; see 'spikectl status'", Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeConflict,
+			Message: "another initialization finished first; see 'spikectl status'",
+			Cause:   err,
+		}
 	case errors.Is(err, seal.ErrInvalidShareSet):
 		return &secret.Error{Code: secret.CodeInvalid, Subject: "shares and threshold", Message: err.Error()}
 	case errors.As(err, &placement) && slices.ContainsFunc(placement.Reports, isForeign):

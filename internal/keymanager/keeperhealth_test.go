@@ -40,7 +40,8 @@ func TestSlowKeepersProveTheirShares(t *testing.T) {
 	c.StopKeeper(2)
 	cl := c.Client(nodetest.RolePath("admin"))
 	a, err := cl.VerifyKeepers(ctx)
-	if err != nil || a.Verified != 2 || a.Keepers[2].Health != "unreachable" || a.Keepers[2].LastContact == nil || a.Keepers[2].LastContact.IsZero() {
+	if err != nil || a.Verified != 2 || a.Keepers[2].Health != "unreachable" || a.Keepers[2].LastContact == nil ||
+		a.Keepers[2].LastContact.IsZero() {
 		t.Fatalf("%+v, %v", a, err)
 	}
 	if a, err = cl.Keepers(ctx); err != nil || len(a.ShareSet) != 32 || a.Shares != 3 || a.Threshold != 2 {
@@ -51,7 +52,8 @@ func TestSlowKeepersProveTheirShares(t *testing.T) {
 		for _, q := range k.Callers {
 			asked[strings.TrimPrefix(q.Peer, "spiffe://"+nodetest.TrustDomain+"/spike/nexus/")+" "+q.Op] = q.Count > 0
 		}
-		if k.Started == nil || k.Version == "" || len(k.Shares) != 1 || k.Shares[0].Set != a.ShareSet || !k.Shares[0].Current || !asked["nexus-1 prove"] || !asked["nexus-2 prove"] || !asked["nexus-3 prove"] {
+		if k.Started == nil || k.Version == "" || len(k.Shares) != 1 || k.Shares[0].Set != a.ShareSet ||
+			!k.Shares[0].Current || !asked["nexus-1 prove"] || !asked["nexus-2 prove"] || !asked["nexus-3 prove"] {
 			t.Errorf("%+v", k)
 		}
 	}
@@ -113,7 +115,8 @@ func TestSlowAlarmForFewKeepers(t *testing.T) {
 			switch {
 			case words == "" && len(s.Alarms) == 0:
 				return nil
-			case words != "" && len(s.Alarms) == 1 && s.Alarms[0].Kind == "keepers-few" && strings.Contains(s.Alarms[0].Detail, words) && !s.Alarms[0].Since.IsZero():
+			case words != "" && len(s.Alarms) == 1 && s.Alarms[0].Kind == "keepers-few" &&
+				strings.Contains(s.Alarms[0].Detail, words) && !s.Alarms[0].Since.IsZero():
 				return nil
 			}
 			return fmt.Errorf("%+v", s.Alarms)
@@ -139,7 +142,8 @@ func TestAlarmWhereEveryShareIsNeeded(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1})
 	writeRecovery(t, c)
 	nodetest.Eventually(t, "the alarm", func() error {
-		if s := c.Node(0).Status(ctx); len(s.Alarms) != 1 || !strings.Contains(s.Alarms[0].Detail, "every share is needed") {
+		if s := c.Node(0).Status(ctx); len(s.Alarms) != 1 ||
+			!strings.Contains(s.Alarms[0].Detail, "every share is needed") {
 			return fmt.Errorf("%+v", s.Alarms)
 		}
 		return nil
@@ -244,7 +248,11 @@ func TestSlowUndoneRecoveryGetsItsKeys(t *testing.T) {
 		t.Helper()
 		c.Stop(0)
 		c.Stop(1)
-		if _, _, err := node.Recover(ctx, node.RecoverOptions{DataDir: c.DataDir(i), Address: c.PeerAddress(i), Mistaken: mistaken}); err != nil {
+		if _, _, err := node.Recover(ctx, node.RecoverOptions{
+			DataDir:  c.DataDir(i),
+			Address:  c.PeerAddress(i),
+			Mistaken: mistaken,
+		}); err != nil {
 			t.Fatal(err)
 		}
 		c.Start(i)

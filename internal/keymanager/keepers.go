@@ -177,7 +177,8 @@ func (k *keeperMonitor) updateTooFewAlarm(l *healthCheck) {
 		k.log.Warn("alarm", "kind", alarmTooFewKeepers, "detail", describeTooFewKeepers(l))
 	case !few && !k.tooFewSince.IsZero():
 		k.tooFewSince = time.Time{}
-		k.log.Info("alarm cleared", "kind", alarmTooFewKeepers, "good", l.healthyCount(), "threshold", l.shareSet.Threshold)
+		k.log.Info("alarm cleared",
+			"kind", alarmTooFewKeepers, "good", l.healthyCount(), "threshold", l.shareSet.Threshold)
 	}
 }
 
@@ -191,13 +192,17 @@ func describeTooFewKeepers(l *healthCheck) string {
 	text := fmt.Sprintf("%d of %d Keepers are good and %d are needed: ", good, l.shareSet.Shares, t)
 	switch {
 	case good < t && l.wasSealed(): // restarted Keepers are empty, and this peer cannot refill them
-		text += "an unsealed peer refills empty Keepers; if no peer is unsealed, only recovery shares can unseal the cluster ('spikectl operator restore FILE --identity KEY')"
+		text += "an unsealed peer refills empty Keepers; if no peer is unsealed, only recovery shares can unseal the " +
+			"cluster ('spikectl operator restore FILE --identity KEY')"
 	case good < t:
-		text += "a peer that restarts stays sealed; do not restart any peer, and bring the Keepers back ('spikectl keeper list')"
+		text += "a peer that restarts stays sealed; do not restart any peer, and bring the Keepers back " +
+			"('spikectl keeper list')"
 	case t == l.shareSet.Shares:
-		text += "every share is needed, so restarted peers stay sealed if any Keeper is lost; to clear this alarm, use more shares than the threshold"
+		text += "every share is needed, so restarted peers stay sealed if any Keeper is lost; " +
+			"to clear this alarm, use more shares than the threshold"
 	default:
-		text += "if one more fails, a peer that restarts stays sealed; bring the other Keepers back ('spikectl keeper list')"
+		text += "if one more fails, a peer that restarts stays sealed; " +
+			"bring the other Keepers back ('spikectl keeper list')"
 	}
 	return text
 }
@@ -227,7 +232,13 @@ func (k *keeperMonitor) lastContactTime(name string) *time.Time {
 
 // status returns the result of a check for one Keeper.
 func (k *keeperMonitor) status(l *healthCheck, r seal.KeeperReport) types.KeeperStatus {
-	status := types.KeeperStatus{Name: r.Name, Index: r.Index, Health: string(r.Health), Detail: r.Detail, LastContact: k.lastContactTime(r.Name)}
+	status := types.KeeperStatus{
+		Name:        r.Name,
+		Index:       r.Index,
+		Health:      string(r.Health),
+		Detail:      r.Detail,
+		LastContact: k.lastContactTime(r.Name),
+	}
 	if r.Index > 0 {
 		status.ShareSet = hex.EncodeToString(l.shareSet.ID[:])
 	}
@@ -267,7 +278,12 @@ func (c *Manager) KeeperStatus(ctx context.Context) ([]types.KeeperStatus, []typ
 	l, err := c.keepers.checkSince(ctx, c.now().Add(-statusMaxAge))
 	if err != nil {
 		for _, name := range c.KeeperNames() {
-			list = append(list, types.KeeperStatus{Name: name, Health: "unknown", Detail: err.Error(), LastContact: c.keepers.lastContactTime(name)})
+			list = append(list, types.KeeperStatus{
+				Name:        name,
+				Health:      "unknown",
+				Detail:      err.Error(),
+				LastContact: c.keepers.lastContactTime(name),
+			})
 		}
 		return list, nil
 	}
@@ -291,7 +307,8 @@ func (c *Manager) ListKeepers(ctx context.Context, prove bool) (answer types.Kee
 	l, err := c.keepers.checkSince(ctx, since)
 	switch {
 	case errors.Is(err, seal.ErrNotInitialized):
-		return answer, secret.Errorf(secret.CodeUnavailable, "the cluster has no root key yet, so the Keepers have no shares")
+		return answer, secret.Errorf(secret.CodeUnavailable,
+			"the cluster has no root key yet, so the Keepers have no shares")
 	case err != nil && ctx.Err() != nil:
 		return answer, secret.Errorf(secret.CodeUnavailable, "timed out checking the Keepers")
 	case err != nil:
@@ -299,10 +316,17 @@ func (c *Manager) ListKeepers(ctx context.Context, prove bool) (answer types.Kee
 	case prove && l.wasSealed():
 		return answer, sealedCannotVerifyError()
 	case prove && !l.canVerifyProofs():
-		return answer, secret.Errorf(secret.CodeUnavailable, "this peer cannot verify the Keepers' shares until it has the root key of the last rekey; retry, or use another peer")
+		return answer, secret.Errorf(secret.CodeUnavailable,
+			"this peer cannot verify the Keepers' shares until it has the root key of the last rekey; "+
+				"retry, or use another peer")
 	}
-	answer = types.KeepersResponse{ShareSet: hex.EncodeToString(l.shareSet.ID[:]), Shares: l.shareSet.Shares, Threshold: l.shareSet.Threshold, Verified: seal.CountHealthy(l.reports),
-		Keepers: make([]types.KeeperInfo, len(l.reports))}
+	answer = types.KeepersResponse{
+		ShareSet:  hex.EncodeToString(l.shareSet.ID[:]),
+		Shares:    l.shareSet.Shares,
+		Threshold: l.shareSet.Threshold,
+		Verified:  seal.CountHealthy(l.reports),
+		Keepers:   make([]types.KeeperInfo, len(l.reports)),
+	}
 	if pending := replica.SealState(c.replica.View()).Pending; pending != nil {
 		answer.PendingSet = hex.EncodeToString(pending.ID[:])
 	}
@@ -313,7 +337,8 @@ func (c *Manager) ListKeepers(ctx context.Context, prove bool) (answer types.Kee
 }
 
 func sealedCannotVerifyError() error {
-	return secret.Errorf(secret.CodeSealed, "this peer is sealed and cannot verify the Keepers' shares: use an unsealed peer")
+	return secret.Errorf(secret.CodeSealed,
+		"this peer is sealed and cannot verify the Keepers' shares: use an unsealed peer")
 }
 
 // fetchStatuses asks the Keepers that answered a check for their status. It asks once for each check,
@@ -337,7 +362,12 @@ func (k *keeperMonitor) fetchStatuses(l *healthCheck) []keeperStatus {
 
 // toKeeperInfo joins what a Keeper has said with the result of its check.
 func (in keeperStatus) toKeeperInfo(status types.KeeperStatus) types.KeeperInfo {
-	info := types.KeeperInfo{KeeperStatus: status, Version: in.status.Version, Shares: []types.KeeperShare{}, Callers: []types.KeeperCaller{}}
+	info := types.KeeperInfo{
+		KeeperStatus: status,
+		Version:      in.status.Version,
+		Shares:       []types.KeeperShare{},
+		Callers:      []types.KeeperCaller{},
+	}
 	if in.err != nil {
 		info.UnreachableReason = in.err.Error()
 	}
@@ -345,7 +375,11 @@ func (in keeperStatus) toKeeperInfo(status types.KeeperStatus) types.KeeperInfo 
 		info.Started = &in.status.Started
 	}
 	for _, s := range in.status.Slots {
-		info.Shares = append(info.Shares, types.KeeperShare{Set: hex.EncodeToString(s.Set[:]), Index: s.Index, Current: s.Current})
+		info.Shares = append(info.Shares, types.KeeperShare{
+			Set:     hex.EncodeToString(s.Set[:]),
+			Index:   s.Index,
+			Current: s.Current,
+		})
 	}
 	for _, a := range in.status.Askers {
 		info.Callers = append(info.Callers, types.KeeperCaller(a))

@@ -33,7 +33,8 @@ func TestCheckBeforeTheNewKeyIsInUseBlamesNoKeeper(t *testing.T) {
 	p.world.frozen.Store(new(time.Now().Add(time.Minute))) // so one check stays recent
 	p.world.keepers[0].beforeSettle.Store(new(func() {
 		// The peer may already have fetched the new key from the Keepers.
-		if answer, err := p.ListKeepers(ctx, true); answer.Verified != 3 && secret.CodeOf(err) != secret.CodeUnavailable {
+		if answer, err := p.ListKeepers(ctx, true); answer.Verified != 3 &&
+			secret.CodeOf(err) != secret.CodeUnavailable {
 			t.Errorf("during the rekey: %d are good, %v", answer.Verified, err)
 		}
 	}))

@@ -134,9 +134,26 @@ type Manager struct {
 // New returns a Manager. It checks whether an operator has sealed this peer. All work ends with
 // ctx.
 func New(ctx context.Context, cfg Config) (*Manager, error) {
-	c := &Manager{cfg: cfg, replica: cfg.Replica, seal: cfg.Seal, store: cfg.Store, log: cfg.Logger, now: cfg.Now, ctx: ctx,
-		shareCollector: seal.NewShareCollector(), wake: make(chan struct{}, 1)}
-	c.keepers = &keeperMonitor{ctx: ctx, list: cfg.Keepers, replica: cfg.Replica, seal: cfg.Seal, log: cfg.Logger, now: cfg.Now, lastContact: make(map[string]time.Time)}
+	c := &Manager{
+		cfg:            cfg,
+		replica:        cfg.Replica,
+		seal:           cfg.Seal,
+		store:          cfg.Store,
+		log:            cfg.Logger,
+		now:            cfg.Now,
+		ctx:            ctx,
+		shareCollector: seal.NewShareCollector(),
+		wake:           make(chan struct{}, 1),
+	}
+	c.keepers = &keeperMonitor{
+		ctx:         ctx,
+		list:        cfg.Keepers,
+		replica:     cfg.Replica,
+		seal:        cfg.Seal,
+		log:         cfg.Logger,
+		now:         cfg.Now,
+		lastContact: make(map[string]time.Time),
+	}
 	c.removalNotices = &removalNotices{now: cfg.Now, expiry: make(map[string]time.Time)}
 	if err := c.loadSealMarker(); err != nil {
 		return nil, err
@@ -150,7 +167,10 @@ func (c *Manager) RegisterHandlers() {
 	rpc.Handle(c.cfg.Transport, rpcProve, c.handleProve)
 	rpc.Handle(c.cfg.Transport, rpcRemovalNotice, c.removalNotices.handleNotice)
 	rpc.Handle(c.cfg.Transport, rpcSubmitShare, c.handleSubmitShare)
-	rpc.Handle(c.cfg.Transport, rpcTriggerUnseal, func(context.Context, struct{}) (struct{}, error) { c.TriggerUnseal(); return struct{}{}, nil })
+	rpc.Handle(c.cfg.Transport, rpcTriggerUnseal, func(context.Context, struct{}) (struct{}, error) {
+		c.TriggerUnseal()
+		return struct{}{}, nil
+	})
 }
 
 // Run runs the loops that unseal, refill and rotate, until the peer stops.

@@ -73,7 +73,9 @@ func TestSealOfOnePeerOutlastsTheProcess(t *testing.T) {
 	}
 	p.stop()
 	again := p.world.start(t, p.dir)
-	again.eventually("it says why", func() bool { return strings.Contains(again.MissingKeysReason(), "an operator sealed this peer") })
+	again.eventually("it says why", func() bool {
+		return strings.Contains(again.MissingKeysReason(), "an operator sealed this peer")
+	})
 	if !again.store.Sealed() || again.CheckPeerNotSealed() == nil {
 		t.Fatal("a restart opened it")
 	}
@@ -116,7 +118,9 @@ func TestNoKeysAfterASeal(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.eventually("it says why", func() bool { return strings.Contains(p.MissingKeysReason(), "an operator sealed this peer") })
+	p.eventually("it says why", func() bool {
+		return strings.Contains(p.MissingKeysReason(), "an operator sealed this peer")
+	})
 }
 
 // After a rekey, operators write new recovery shares. A peer that lacks the new root key sends them
@@ -127,7 +131,12 @@ func TestRecoverySharesOfAPeerThatIsBehind(t *testing.T) {
 	other := p.world.start(t, t.TempDir())
 	other.eventually("it serves", func() bool { return !other.store.Sealed() })
 	other.halt()
-	p.setMembers(keymanager.MemberKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: "previous", Keepers: []string{"keeper-1", "keeper-2", "keeper-3"}})
+	p.setMembers(keymanager.MemberKeyStatus{
+		ID:        "nexus-2",
+		IsServing: true,
+		ShareSet:  "previous",
+		Keepers:   []string{"keeper-1", "keeper-2", "keeper-3"},
+	})
 	if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID()}); err != nil {
 		t.Fatal(err)
 	}
@@ -210,15 +219,22 @@ func TestLearnersNeedKeysForAVote(t *testing.T) {
 		learner, other keymanager.MemberKeyStatus
 		allowed        bool
 	}{
-		"it has none":           {keymanager.MemberKeyStatus{}, keymanager.MemberKeyStatus{ShareSet: set}, false},
-		"it has the last ones":  {keymanager.MemberKeyStatus{ShareSet: "other"}, keymanager.MemberKeyStatus{ShareSet: set}, false},
-		"it has them":           {keymanager.MemberKeyStatus{ShareSet: set}, keymanager.MemberKeyStatus{ShareSet: set}, true},
-		"nobody has any":        {keymanager.MemberKeyStatus{}, keymanager.MemberKeyStatus{}, true},
-		"it has a vote already": {keymanager.MemberKeyStatus{IsVoter: true}, keymanager.MemberKeyStatus{ShareSet: set}, true},
+		"it has none": {keymanager.MemberKeyStatus{}, keymanager.MemberKeyStatus{ShareSet: set}, false},
+		"it has the last ones": {
+			keymanager.MemberKeyStatus{ShareSet: "other"}, keymanager.MemberKeyStatus{ShareSet: set}, false,
+		},
+		"it has them": {
+			keymanager.MemberKeyStatus{ShareSet: set}, keymanager.MemberKeyStatus{ShareSet: set}, true,
+		},
+		"nobody has any": {keymanager.MemberKeyStatus{}, keymanager.MemberKeyStatus{}, true},
+		"it has a vote already": {
+			keymanager.MemberKeyStatus{IsVoter: true}, keymanager.MemberKeyStatus{ShareSet: set}, true,
+		},
 	} {
 		c.learner.ID, c.other.ID = "nexus-2", "nexus-3"
 		p.setMembers(c.learner, c.other)
-		if err := p.CheckPromotable("nexus-2"); c.allowed && err != nil || !c.allowed && errorReason(err) != types.ReasonNotCaughtUp {
+		if err := p.CheckPromotable("nexus-2"); c.allowed && err != nil ||
+			!c.allowed && errorReason(err) != types.ReasonNotCaughtUp {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -287,10 +303,14 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 		t.Fatal(err)
 	}
 	for want, do := range map[string]func() error{
-		"not_sealed":            func() error { return give(func(*types.SubmitShareRequest) {}) },
-		"share_foreign_cluster": func() error { return give(func(r *types.SubmitShareRequest) { r.Cluster = make([]byte, 16) }) },
-		"share_foreign":         func() error { return give(func(r *types.SubmitShareRequest) { r.Set = make([]byte, 16) }) },
-		"share_index_unknown":   func() error { return give(func(r *types.SubmitShareRequest) { r.Index = 9 }) },
+		"not_sealed": func() error { return give(func(*types.SubmitShareRequest) {}) },
+		"share_foreign_cluster": func() error {
+			return give(func(r *types.SubmitShareRequest) { r.Cluster = make([]byte, 16) })
+		},
+		"share_foreign": func() error {
+			return give(func(r *types.SubmitShareRequest) { r.Set = make([]byte, 16) })
+		},
+		"share_index_unknown": func() error { return give(func(r *types.SubmitShareRequest) { r.Index = 9 }) },
 		"keeper_unknown": func() error {
 			p.setMembers(keymanager.MemberKeyStatus{ID: "nexus-1", Keepers: []string{"keeper-1"}})
 			return rekey(types.RekeyRequest{Force: true})
@@ -303,10 +323,12 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 			t.Errorf("%v, want %s", err, want)
 		}
 	}
-	if err := rekey(types.RekeyRequest{Keepers: []string{"keeper-1", "keeper-9"}}); secret.CodeOf(err) != secret.CodeInvalid {
+	if err := rekey(types.RekeyRequest{Keepers: []string{"keeper-1", "keeper-9"}}); secret.CodeOf(err) !=
+		secret.CodeInvalid {
 		t.Errorf("a Keeper that it does not know: %v", err)
 	}
-	if now, err := p.KeyStatus(ctx); err != nil || now.ShareSet.ID != keys.ShareSet.ID || now.Pending != nil || p.store.Sealed() {
+	if now, err := p.KeyStatus(ctx); err != nil || now.ShareSet.ID != keys.ShareSet.ID || now.Pending != nil ||
+		p.store.Sealed() {
 		t.Errorf("something was changed: %+v, %v", now, err)
 	}
 	if err := p.SetSealed(ctx, true, types.SealRequest{}); err != nil {
@@ -324,7 +346,9 @@ func TestSealOfOnePeerNeedsItsDisk(t *testing.T) {
 	if err := os.RemoveAll(p.dir); err != nil {
 		t.Fatal(err)
 	}
-	if err := p.SetSealed(ctx, true, types.SealRequest{Peer: "nexus-1"}); secret.CodeOf(err) != secret.CodeUnavailable || p.CheckPeerNotSealed() != nil {
+	if err := p.SetSealed(ctx, true,
+		types.SealRequest{Peer: "nexus-1"}); secret.CodeOf(err) != secret.CodeUnavailable ||
+		p.CheckPeerNotSealed() != nil {
 		t.Errorf("%v, %v", err, p.CheckPeerNotSealed())
 	}
 }

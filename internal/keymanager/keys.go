@@ -39,9 +39,15 @@ func (c *Manager) CheckKeyChangeAllowed() error {
 	if len(late) == 0 {
 		return nil
 	}
-	return &secret.Error{Code: secret.CodeConflict, Subject: "keyring", Reason: "rekey_unfinished",
-		Message: "after the rekey " + strings.Join(late, ", ") + " must get the new root key from the Keepers first, or this request would seal it; " +
-			"nothing was changed: see the peer's reason in 'spikectl status --format json', and retry when the peer has the key or is sealed"}
+	return &secret.Error{
+		Code:    secret.CodeConflict,
+		Subject: "keyring",
+		Reason:  "rekey_unfinished",
+		Message: "after the rekey " + strings.Join(late, ", ") +
+			" must get the new root key from the Keepers first, or this request would seal it; " +
+			"nothing was changed: see the peer's reason in 'spikectl status --format json', and retry when the peer " +
+			"has the key or is sealed",
+	}
 }
 
 // PruneKeys permanently deletes archived keys.
@@ -87,9 +93,19 @@ func (c *Manager) KeyStatus(ctx context.Context) (types.KeysResponse, error) {
 		return types.KeysResponse{}, err
 	}
 	pb := view.Seal()
-	status := types.KeysResponse{Epochs: make([]types.KeyEpoch, 0, len(epochs)), ShareSet: toShareSetInfo(pb.Committed), Pending: toShareSetInfo(pb.Pending), Inherited: c.seal.HasInheritedKeys()}
+	status := types.KeysResponse{
+		Epochs:    make([]types.KeyEpoch, 0, len(epochs)),
+		ShareSet:  toShareSetInfo(pb.Committed),
+		Pending:   toShareSetInfo(pb.Pending),
+		Inherited: c.seal.HasInheritedKeys(),
+	}
 	for i, e := range epochs {
-		k := types.KeyEpoch{Purpose: string(e.Purpose), ID: hex.EncodeToString(e.ID), Status: string(e.Status), Created: e.Created}
+		k := types.KeyEpoch{
+			Purpose: string(e.Purpose),
+			ID:      hex.EncodeToString(e.ID),
+			Status:  string(e.Status),
+			Created: e.Created,
+		}
 		if e.Purpose == seal.PurposeData || e.Purpose == seal.PurposePath {
 			k.Records = &uses[i]
 		}
@@ -129,5 +145,10 @@ func toShareSetInfo(pb *fsmpb.ShareSet) *types.ShareSet {
 	if pb == nil {
 		return nil
 	}
-	return &types.ShareSet{ID: hex.EncodeToString(pb.Id), Shares: int(pb.Shares), Threshold: int(pb.Threshold), Keepers: pb.Keepers}
+	return &types.ShareSet{
+		ID:        hex.EncodeToString(pb.Id),
+		Shares:    int(pb.Shares),
+		Threshold: int(pb.Threshold),
+		Keepers:   pb.Keepers,
+	}
 }

@@ -27,7 +27,8 @@ func (c *Manager) checkSafeToDropKeys(ctx context.Context, st seal.State, leaves
 		return nil
 	}
 	return &secret.Error{Code: secret.CodeConflict, Reason: reasonLastKeys, Message: "nothing was done: " + lost +
-		". Write recovery shares ('spikectl operator recover --recipients-file FILE'), or bring the Keepers back ('spikectl keeper verify'). With --force, all secrets can be lost permanently"}
+		". Write recovery shares ('spikectl operator recover --recipients-file FILE'), or bring the Keepers back " +
+		"('spikectl keeper verify'). With --force, all secrets can be lost permanently"}
 }
 
 // CheckPromotable returns an error while a learner lacks the keys that other peers have. A vote makes it count
@@ -49,8 +50,13 @@ func (c *Manager) CheckPromotable(id string) error {
 	if !lacks || !others {
 		return nil
 	}
-	return &secret.Error{Code: secret.CodeConflict, Subject: "members", Reason: types.ReasonNotCaughtUp,
-		Message: id + " is still sealed, and normally unseals from the Keepers within seconds; if it does not, 'spikectl status' shows why"}
+	return &secret.Error{
+		Code:    secret.CodeConflict,
+		Subject: "members",
+		Reason:  types.ReasonNotCaughtUp,
+		Message: id + " is still sealed, and normally unseals from the Keepers within seconds; " +
+			"if it does not, 'spikectl status' shows why",
+	}
 }
 
 // describeKeyLossRisk returns the reason why the cluster could not be unsealed again after some peers have
@@ -89,8 +95,10 @@ func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, leaves
 	if proven.Good >= st.Committed.Threshold {
 		return ""
 	}
-	return fmt.Sprintf("no peer would stay unsealed, and the cluster could not be unsealed again: %d of %d Keepers prove their shares now and %d are needed (%s), "+
-		"and no recovery shares of the current share set were written", proven.Good, st.Committed.Shares, st.Committed.Threshold, proven.Faults)
+	return fmt.Sprintf("no peer would stay unsealed, and the cluster could not be unsealed again: "+
+		"%d of %d Keepers prove their shares now and %d are needed (%s), "+
+		"and no recovery shares of the current share set were written", proven.Good, st.Committed.Shares,
+		st.Committed.Threshold, proven.Faults)
 }
 
 // proofSummary is the result of asking the Keepers to prove their shares.
@@ -140,7 +148,9 @@ func (c *Manager) WarnIfLastUnsealed(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
-	if lost := c.describeKeyLossRisk(ctx, replica.SealState(c.replica.View()), func(id string) bool { return id == c.cfg.PeerID }); lost != "" {
+	if lost := c.describeKeyLossRisk(ctx, replica.SealState(c.replica.View()), func(id string) bool {
+		return id == c.cfg.PeerID
+	}); lost != "" {
 		c.log.Error("the last unsealed peer is stopping; do not stop or restart any Keeper", "lost", lost)
 	}
 }
@@ -153,9 +163,11 @@ func RecoveryAlarm(st seal.State) []types.Alarm {
 	if st.Committed == nil || st.RecoveryWritten {
 		return nil
 	}
-	detail := "no recovery shares of the current share set were written: if the Keepers restart while no peer is unsealed, all secrets are lost; "
+	detail := "no recovery shares of the current share set were written: " +
+		"if the Keepers restart while no peer is unsealed, all secrets are lost; "
 	if st.Sealed {
-		detail += "so restart no Keeper until 'spikectl operator unseal', and then run 'spikectl operator recover --recipients-file FILE'"
+		detail += "so restart no Keeper until 'spikectl operator unseal', and then run " +
+			"'spikectl operator recover --recipients-file FILE'"
 	} else {
 		detail += "write them now: 'spikectl operator recover --recipients-file FILE'"
 	}

@@ -50,7 +50,9 @@ func TestClusterProtectsLastCopyOfKeys(t *testing.T) {
 	}
 	c.StopKeeper(0)
 	c.StopKeeper(1)
-	if err := su.Seal(ctx, ""); nodetest.ErrorReason(err) != "last_keys" || !strings.Contains(err.Error(), "1 of 3 Keepers prove their shares now and 2 are needed (keeper-1 is unreachable") {
+	if err := su.Seal(ctx, ""); nodetest.ErrorReason(err) != "last_keys" ||
+		!strings.Contains(err.Error(),
+			"1 of 3 Keepers prove their shares now and 2 are needed (keeper-1 is unreachable") {
 		t.Error("the cluster was sealed for ever:", err)
 	}
 	// Two peers are sealed at once, and each counts on the keys of the other.
@@ -106,7 +108,9 @@ func TestClusterProtectsLastCopyOfKeys(t *testing.T) {
 // count on them when it drops its own. Until the peer stops, no operator may seal it either.
 func TestKeysOfLeavingPeersCountAsLast(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.API.DrainGrace = 0 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
+		cfg.API.DrainGrace = 0
+	}})
 	su := c.Client(nodetest.RolePath("superuser"))
 	c.StopKeeper(0)
 	c.StopKeeper(1)
@@ -115,7 +119,8 @@ func TestKeysOfLeavingPeersCountAsLast(t *testing.T) {
 	}
 	c.Node(0).PrepareShutdown(ctx)
 	for _, asked := range []int{0, 2} {
-		if err := c.Client(nodetest.RolePath("superuser"), asked).RemoveMember(ctx, "nexus-2"); nodetest.ErrorReason(err) != "last_keys" {
+		if err := c.Client(nodetest.RolePath("superuser"), asked).RemoveMember(ctx,
+			"nexus-2"); nodetest.ErrorReason(err) != "last_keys" {
 			t.Errorf("nexus-%d removed the last peer that keeps its keys: %v", asked+1, err)
 		}
 	}
@@ -169,7 +174,8 @@ func TestRekeyRequiresNewRecoveryShares(t *testing.T) {
 	}
 	old := status.Peers[0].ShareSet
 	c.StopKeeper(0)
-	if err := su.Rekey(ctx, types.RekeyRequest{}); nodetest.ErrorReason(err) != "keepers_missing" || nodetest.HasAlarm(t, su, "recovery-missing") {
+	if err := su.Rekey(ctx, types.RekeyRequest{}); nodetest.ErrorReason(err) != "keepers_missing" ||
+		nodetest.HasAlarm(t, su, "recovery-missing") {
 		t.Error("a rekey without a Keeper, which would end the shares that people hold:", err)
 	}
 	c.StartKeeper(0)
@@ -177,7 +183,8 @@ func TestRekeyRequiresNewRecoveryShares(t *testing.T) {
 	if !nodetest.HasAlarm(t, su, "recovery-missing") {
 		t.Error("shares from before a rekey count for the set after it")
 	}
-	if err := c.Client(nodetest.RolePath("recover")).RecoveryWritten(ctx, old); nodetest.ErrorReason(err) != "superseded" {
+	if err := c.Client(nodetest.RolePath("recover")).RecoveryWritten(ctx,
+		old); nodetest.ErrorReason(err) != "superseded" {
 		t.Error(err)
 	}
 }

@@ -40,27 +40,54 @@ func (l pinnedLedger) State(ctx context.Context) (seal.State, error) {
 }
 
 func (l raftLedger) Begin(ctx context.Context, set seal.ShareSet, supersedes [16]byte, generation uint64) error {
-	pb := &fsmpb.ShareSet{Id: set.ID[:], Shares: uint32(set.Shares), Threshold: uint32(set.Threshold), Keepers: set.Keepers}
+	pb := &fsmpb.ShareSet{
+		Id:        set.ID[:],
+		Shares:    uint32(set.Shares),
+		Threshold: uint32(set.Threshold),
+		Keepers:   set.Keepers,
+	}
 	for _, f := range set.Fingerprints {
 		pb.Fingerprints = append(pb.Fingerprints, f[:])
 	}
-	return l.propose(ctx, &fsmpb.Command{Basis: replica.SealBasis(generation),
-		Op: &fsmpb.Command_BeginShareSet{BeginShareSet: &fsmpb.BeginShareSet{Set: pb, Supersedes: supersedes[:]}}})
+	return l.propose(ctx, &fsmpb.Command{
+		Basis: replica.SealBasis(generation),
+		Op:    &fsmpb.Command_BeginShareSet{BeginShareSet: &fsmpb.BeginShareSet{Set: pb, Supersedes: supersedes[:]}},
+	})
 }
 
 func (l raftLedger) Commit(ctx context.Context, c seal.ShareSetCommit, generation uint64) error {
-	commit := &fsmpb.CommitShareSet{Id: c.Set[:], Keyring: c.Keyring, Epochs: replica.EpochsToProto(c.Epochs), Incarnation: c.Incarnation}
-	return l.propose(ctx, &fsmpb.Command{Basis: replica.SealBasis(generation), Op: &fsmpb.Command_CommitShareSet{CommitShareSet: commit}})
+	commit := &fsmpb.CommitShareSet{
+		Id:          c.Set[:],
+		Keyring:     c.Keyring,
+		Epochs:      replica.EpochsToProto(c.Epochs),
+		Incarnation: c.Incarnation,
+	}
+	return l.propose(ctx, &fsmpb.Command{
+		Basis: replica.SealBasis(generation),
+		Op:    &fsmpb.Command_CommitShareSet{CommitShareSet: commit},
+	})
 }
 
 func (l raftLedger) Abandon(ctx context.Context, setID [16]byte) error {
-	return l.propose(ctx, &fsmpb.Command{Op: &fsmpb.Command_AbandonShareSet{AbandonShareSet: &fsmpb.AbandonShareSet{Id: setID[:]}}})
+	return l.propose(ctx, &fsmpb.Command{
+		Op: &fsmpb.Command_AbandonShareSet{AbandonShareSet: &fsmpb.AbandonShareSet{Id: setID[:]}},
+	})
 }
 
-func (l raftLedger) Replace(ctx context.Context, setID [16]byte, was, keyring []byte, epochs []seal.Epoch, generation uint64) error {
+func (l raftLedger) Replace(
+	ctx context.Context, setID [16]byte, was, keyring []byte, epochs []seal.Epoch, generation uint64,
+) error {
 	old := sha256.Sum256(was)
-	r := &fsmpb.ReplaceKeyring{Committed: setID[:], Replaces: old[:], Keyring: keyring, Epochs: replica.EpochsToProto(epochs)}
-	result, err := l.ProposeCommand(ctx, &fsmpb.Command{Basis: replica.SealBasis(generation), Op: &fsmpb.Command_ReplaceKeyring{ReplaceKeyring: r}})
+	r := &fsmpb.ReplaceKeyring{
+		Committed: setID[:],
+		Replaces:  old[:],
+		Keyring:   keyring,
+		Epochs:    replica.EpochsToProto(epochs),
+	}
+	result, err := l.ProposeCommand(ctx, &fsmpb.Command{
+		Basis: replica.SealBasis(generation),
+		Op:    &fsmpb.Command_ReplaceKeyring{ReplaceKeyring: r},
+	})
 	switch {
 	case err != nil:
 		return err

@@ -64,12 +64,19 @@ func (c *Manager) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 	}
 	for _, n := range held {
 		if n >= st.Committed.Threshold && st.Committed.Threshold > 1 && !q.OneHolder {
-			return answer, &secret.Error{Code: secret.CodeInvalid, Subject: "recipients", Reason: "one_holder",
-				Message: fmt.Sprintf("one recipient would hold %d of %d shares, and %d are enough for the root key; add more recipients, or allow one holder (--one-holder)", n, st.Committed.Shares, st.Committed.Threshold)}
+			return answer, &secret.Error{
+				Code:    secret.CodeInvalid,
+				Subject: "recipients",
+				Reason:  "one_holder",
+				Message: fmt.Sprintf("one recipient would hold %d of %d shares, and %d are enough for the root key; "+
+					"add more recipients, or allow one holder (--one-holder)", n, st.Committed.Shares,
+					st.Committed.Threshold),
+			}
 		}
 	}
 	if len(recipients) > st.Committed.Shares {
-		return answer, secret.Invalid("recipients", fmt.Sprintf("there are more recipients than the %d shares", st.Committed.Shares))
+		return answer, secret.Invalid("recipients",
+			fmt.Sprintf("there are more recipients than the %d shares", st.Committed.Shares))
 	}
 	shares, err := c.seal.RecoveryShares(st)
 	if err != nil {
@@ -77,16 +84,31 @@ func (c *Manager) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 	}
 	answer.Files = make([]types.RecoveryFile, len(shares))
 	for i := range shares {
-		h := recoveryfile.Header{Cluster: st.Cluster, Set: st.Committed.ID, Index: shares[i].Index,
-			Shares: st.Committed.Shares, Threshold: st.Committed.Threshold, Created: c.now()}
+		h := recoveryfile.Header{
+			Cluster:   st.Cluster,
+			Set:       st.Committed.ID,
+			Index:     shares[i].Index,
+			Shares:    st.Committed.Shares,
+			Threshold: st.Committed.Threshold,
+			Created:   c.now(),
+		}
 		recipient := to[i%len(to)]
 		content, writeErr := recoveryfile.Write(h, shares[i].Bytes[:], recipient)
 		shares[i].Wipe()
 		err = errors.Join(err, writeErr)
-		answer.Files[i] = types.RecoveryFile{Share: h.Index, Name: h.FileName(), Recipient: recipient.String(), Content: string(content)}
+		answer.Files[i] = types.RecoveryFile{
+			Share:     h.Index,
+			Name:      h.FileName(),
+			Recipient: recipient.String(),
+			Content:   string(content),
+		}
 	}
 	if err != nil {
-		return types.RecoverResponse{}, &secret.Error{Code: secret.CodeInternal, Message: "the shares could not be encrypted", Cause: err}
+		return types.RecoverResponse{}, &secret.Error{
+			Code:    secret.CodeInternal,
+			Message: "the shares could not be encrypted",
+			Cause:   err,
+		}
 	}
 	return answer, nil
 }
@@ -99,12 +121,19 @@ func (c *Manager) MarkRecoveryWritten(ctx context.Context, q types.RecoveryWritt
 	if err != nil {
 		return err
 	}
-	result, err := c.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_RecordRecovery{RecordRecovery: &fsmpb.RecordRecovery{Committed: set[:]}}})
+	result, err := c.replica.ProposeCommand(ctx, &fsmpb.Command{
+		Op: &fsmpb.Command_RecordRecovery{RecordRecovery: &fsmpb.RecordRecovery{Committed: set[:]}},
+	})
 	switch {
 	case err != nil:
 		return replica.WrapUnavailable(err)
 	case result.Code == fsmpb.Code_SUPERSEDED:
-		return &secret.Error{Code: secret.CodeConflict, Reason: "superseded", Message: "these recovery shares belong to an older share set: after a rekey they no longer unseal the cluster; write new ones"}
+		return &secret.Error{
+			Code:   secret.CodeConflict,
+			Reason: "superseded",
+			Message: "these recovery shares belong to an older share set: " +
+				"after a rekey they no longer unseal the cluster; write new ones",
+		}
 	case result.Code != fsmpb.Code_OK:
 		return secret.Errorf(secret.CodeInternal, "the state machine rejected the command: %s", result.Code)
 	}
@@ -115,7 +144,9 @@ const rpcSubmitShare = "custody.share"
 
 // SubmitRecoveryShare checks the share against its fingerprint, and then sends it to the leader, which collects
 // shares. This is the only request that a peer forwards for a caller.
-func (c *Manager) SubmitRecoveryShare(ctx context.Context, share types.SubmitShareRequest) (types.SubmitShareResponse, error) {
+func (c *Manager) SubmitRecoveryShare(
+	ctx context.Context, share types.SubmitShareRequest,
+) (types.SubmitShareResponse, error) {
 	st, err := c.ledger().State(ctx)
 	if err != nil {
 		return types.SubmitShareResponse{}, replica.WrapUnavailable(err)
@@ -128,7 +159,8 @@ func (c *Manager) SubmitRecoveryShare(ctx context.Context, share types.SubmitSha
 	if _, err := check.Add(st, share.Index, share.Share); err != nil {
 		return types.SubmitShareResponse{}, ShareError(err)
 	}
-	return rpc.Call[types.SubmitShareRequest, types.SubmitShareResponse](ctx, c.cfg.Transport, rpc.ToLeader, rpcSubmitShare, share)
+	return rpc.Call[types.SubmitShareRequest, types.SubmitShareResponse](ctx, c.cfg.Transport, rpc.ToLeader,
+		rpcSubmitShare, share)
 }
 
 // ValidateShare returns an error if this share cannot be used with the given state.
@@ -137,11 +169,16 @@ func ValidateShare(st seal.State, share types.SubmitShareRequest) error {
 	case st.Committed == nil:
 		return ShareError(seal.ErrNotInitialized)
 	case st.Sealed:
-		return invalidShareError("operator_sealed", "an operator sealed the cluster; 'spikectl operator unseal' first, then give the shares if the Keepers have none")
+		return invalidShareError("operator_sealed",
+			"an operator sealed the cluster; 'spikectl operator unseal' first, then give the shares if the Keepers "+
+				"have none")
 	case len(share.Cluster) > 0 && !bytes.Equal(share.Cluster, st.Cluster.ID[:]):
-		return invalidShareError("share_foreign_cluster", fmt.Sprintf("the share belongs to cluster %x, but this is cluster %x", share.Cluster, st.Cluster.ID))
+		return invalidShareError("share_foreign_cluster",
+			fmt.Sprintf("the share belongs to cluster %x, but this is cluster %x", share.Cluster, st.Cluster.ID))
 	case len(share.Set) > 0 && !bytes.Equal(share.Set, st.Committed.ID[:]):
-		return invalidShareError("share_foreign", fmt.Sprintf("the share belongs to share set %x, but the current one is %x: a rekey replaced that set, or has not finished", share.Set, st.Committed.ID))
+		return invalidShareError("share_foreign",
+			fmt.Sprintf("the share belongs to share set %x, but the current one is %x: "+
+				"a rekey replaced that set, or has not finished", share.Set, st.Committed.ID))
 	}
 	return nil
 }
@@ -160,7 +197,9 @@ func (c *Manager) CollectShare(st seal.State, share types.SubmitShareRequest) (t
 
 // handleSubmitShare collects shares on the leader. The share that completes the threshold unseals the
 // leader. Then the leader refills the Keepers, and the other peers unseal from them.
-func (c *Manager) handleSubmitShare(ctx context.Context, share types.SubmitShareRequest) (answer types.SubmitShareResponse, err error) {
+func (c *Manager) handleSubmitShare(
+	ctx context.Context, share types.SubmitShareRequest,
+) (answer types.SubmitShareResponse, err error) {
 	defer share.Wipe()
 	st, err := c.ledger().State(ctx)
 	if err != nil {
@@ -170,7 +209,9 @@ func (c *Manager) handleSubmitShare(ctx context.Context, share types.SubmitShare
 	case !c.seal.IsSealed():
 		return answer, invalidShareError("not_sealed", "the cluster is unsealed; there is nothing to restore")
 	case c.peerSealed.Load():
-		return answer, invalidShareError("leader_sealed", "an operator sealed the leader, which collects the shares: run 'spikectl operator unseal --peer "+c.cfg.PeerID+"', or move leadership with 'spikectl cluster transfer'")
+		return answer, invalidShareError("leader_sealed",
+			"an operator sealed the leader, which collects the shares: run 'spikectl operator unseal --peer "+
+				c.cfg.PeerID+"', or move leadership with 'spikectl cluster transfer'")
 	}
 	if answer, err = c.CollectShare(st, share); err != nil {
 		return answer, err
@@ -179,7 +220,9 @@ func (c *Manager) handleSubmitShare(ctx context.Context, share types.SubmitShare
 	// were dropped.
 	if c.peerSealed.Load() || c.replica.View().Seal().Sealed || !c.replica.IsLeader() {
 		c.shareCollector.Close()
-		return types.SubmitShareResponse{}, invalidShareError("sealed_or_deposed", "the cluster or its leader was sealed, or the leader changed, during this request; see 'spikectl status' and give the shares again")
+		return types.SubmitShareResponse{}, invalidShareError("sealed_or_deposed",
+			"the cluster or its leader was sealed, or the leader changed, during this request; "+
+				"see 'spikectl status' and give the shares again")
 	}
 	if answer.Remaining > 0 {
 		return answer, nil
@@ -225,7 +268,10 @@ func invalidShareError(reason, message string) error {
 func ShareError(err error) error {
 	switch {
 	case errors.Is(err, seal.ErrNotInitialized):
-		return &secret.Error{Code: secret.CodeUnavailable, Message: "the cluster was never initialized; there is nothing to restore"}
+		return &secret.Error{
+			Code:    secret.CodeUnavailable,
+			Message: "the cluster was never initialized; there is nothing to restore",
+		}
 	case errors.Is(err, seal.ErrDuplicateShare):
 		return invalidShareError("share_given_already", "the share with this index was already submitted")
 	case errors.Is(err, seal.ErrShareIndex):
@@ -233,7 +279,8 @@ func ShareError(err error) error {
 	case errors.Is(err, seal.ErrForeignShare):
 		return invalidShareError("share_foreign", "the share belongs to another share set")
 	case errors.Is(err, seal.ErrWrongShare):
-		return invalidShareError("share_wrong", "the share does not match its index and was rejected; the shares submitted earlier still count")
+		return invalidShareError("share_wrong",
+			"the share does not match its index and was rejected; the shares submitted earlier still count")
 	}
 	return err
 }

@@ -72,7 +72,8 @@ func (c *Manager) reencryptStaleRecords() error {
 			return err
 		}
 		if b.reencryptedCount > 0 {
-			c.log.Info("re-encrypted records with the current data key", "records", b.reencryptedCount, "found", b.staleCount, "damaged", b.damagedCount)
+			c.log.Info("re-encrypted records with the current data key",
+				"records", b.reencryptedCount, "found", b.staleCount, "damaged", b.damagedCount)
 		}
 		return nil
 	case !c.replica.IsLeader():
@@ -85,9 +86,11 @@ func (c *Manager) reencryptStaleRecords() error {
 		ids = append(ids, hex.EncodeToString(id))
 	}
 	failpoint.Hit(failpoint.NodeArchiveBefore)
-	return c.store.RunSystemOp(rotationRequestID, "key.archive", "key rotation", "data "+strings.Join(ids, " "), func() error {
-		return replica.TranslateKeyringError(c.seal.ArchiveKeys(ctx, c.ledger(), seal.PurposeData, retired, b.generation))
-	})
+	return c.store.RunSystemOp(rotationRequestID, "key.archive", "key rotation",
+		"data "+strings.Join(ids, " "), func() error {
+			return replica.TranslateKeyringError(c.seal.ArchiveKeys(ctx, c.ledger(), seal.PurposeData, retired,
+				b.generation))
+		})
 }
 
 // reencryptBatch collects ciphertexts until they fill an entry.
@@ -110,7 +113,12 @@ type reencryptBatch struct {
 func (b *reencryptBatch) addSecretPart(s *fsmpb.Secret, kind replica.Kind, version uint64, stale []byte) error {
 	sealed, err := b.reencrypt(kind, fsm.Token(s.Token), version, stale)
 	if sealed != nil {
-		b.op.Versions = append(b.op.Versions, &fsmpb.ResealedVersion{Token: s.Token, Revision: s.Revision, Version: version, Value: sealed})
+		b.op.Versions = append(b.op.Versions, &fsmpb.ResealedVersion{
+			Token:    s.Token,
+			Revision: s.Revision,
+			Version:  version,
+			Value:    sealed,
+		})
 	}
 	return err
 }
@@ -170,7 +178,10 @@ func (b *reencryptBatch) flush() error {
 	defer cancel()
 	began := time.Now()
 	failpoint.Hit(failpoint.NodeResealBefore)
-	result, err := b.c.replica.ProposeCommand(ctx, &fsmpb.Command{Basis: &fsmpb.Basis{DataEpoch: b.epoch, SealGeneration: &b.generation}, Op: &fsmpb.Command_Reseal{Reseal: b.op}})
+	result, err := b.c.replica.ProposeCommand(ctx, &fsmpb.Command{
+		Basis: &fsmpb.Basis{DataEpoch: b.epoch, SealGeneration: &b.generation},
+		Op:    &fsmpb.Command_Reseal{Reseal: b.op},
+	})
 	switch {
 	case err != nil:
 		return err

@@ -78,7 +78,12 @@ func (c *Manager) refillKeepers() error {
 	if st.Committed == nil || st.Sealed {
 		return nil
 	}
-	l := &healthCheck{startedAt: c.now(), done: make(chan struct{}), shareSet: *st.Committed, shareSetInUse: st.Committed.ID}
+	l := &healthCheck{
+		startedAt:     c.now(),
+		done:          make(chan struct{}),
+		shareSet:      *st.Committed,
+		shareSetInUse: st.Committed.ID,
+	}
 	if l.reports, l.err = c.seal.Refill(ctx, st, c.keepers.sealKeepers()); l.err != nil {
 		return l.err
 	}

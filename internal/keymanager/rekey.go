@@ -47,8 +47,16 @@ func (c *Manager) Rekey(ctx context.Context, r types.RekeyRequest) error {
 			return err
 		}
 	}
-	err = c.seal.Rekey(ctx, c.ledger(), seal.RekeyOptions{ID: id, Incarnation: c.cfg.Incarnation(),
-		SplitOptions: seal.SplitOptions{Keepers: keepers, Shares: r.Shares, Threshold: r.Threshold, AllowSingleShare: r.AllowSingleShare}})
+	err = c.seal.Rekey(ctx, c.ledger(), seal.RekeyOptions{
+		ID:          id,
+		Incarnation: c.cfg.Incarnation(),
+		SplitOptions: seal.SplitOptions{
+			Keepers:          keepers,
+			Shares:           r.Shares,
+			Threshold:        r.Threshold,
+			AllowSingleShare: r.AllowSingleShare,
+		},
+	})
 	if err != nil {
 		return rekeyError(err)
 	}
@@ -70,8 +78,13 @@ func (c *Manager) CancelRekey(ctx context.Context) (answer types.CancelRekeyResp
 	set, err := seal.CancelPendingShareSet(ctx, c.ledger())
 	switch {
 	case errors.Is(err, seal.ErrSuperseded):
-		return answer, &secret.Error{Code: secret.CodeConflict, Subject: "share set", Reason: "share_set_moved", Cause: err,
-			Message: "the pending rekey was just committed, or another one was started; see 'spikectl key status'"}
+		return answer, &secret.Error{
+			Code:    secret.CodeConflict,
+			Subject: "share set",
+			Reason:  "share_set_moved",
+			Cause:   err,
+			Message: "the pending rekey was just committed, or another one was started; see 'spikectl key status'",
+		}
 	case err != nil:
 		return answer, replica.WrapUnavailable(err)
 	case set != [16]byte{}:
@@ -91,7 +104,9 @@ func (c *Manager) keepersByName(names []string) ([]seal.Keeper, error) {
 	for _, name := range names {
 		at := slices.IndexFunc(known, func(k seal.Keeper) bool { return k.Name() == name })
 		if at < 0 {
-			return nil, secret.Invalid("keepers", fmt.Sprintf("peer %s has no Keeper %q configured; add it to --keepers of every peer, restart them one by one, and retry", c.cfg.PeerID, name))
+			return nil, secret.Invalid("keepers",
+				fmt.Sprintf("peer %s has no Keeper %q configured; add it to --keepers of every peer, restart them "+
+					"one by one, and retry", c.cfg.PeerID, name))
 		}
 		list = append(list, known[at])
 	}
@@ -107,13 +122,17 @@ func (c *Manager) checkPeersKnowKeepers(keepers []seal.Keeper, force bool) error
 	for _, p := range c.cfg.Members.KeyStatuses() {
 		if p.IsUnreachable || p.IsForming {
 			if !force {
-				return conflict("peer_unreachable", p.ID+" did not report its Keepers; start it, or, if it is permanently lost, remove it or pass --force")
+				return conflict("peer_unreachable",
+					p.ID+" did not report its Keepers; start it, or, if it is permanently lost, remove it or pass "+
+						"--force")
 			}
 			continue
 		}
 		for _, k := range keepers {
 			if !slices.Contains(p.Keepers, k.Name()) {
-				return conflict("keeper_unknown", fmt.Sprintf("peer %s has no Keeper %q configured; add it to that peer's --keepers, restart the peer, and retry", p.ID, k.Name()))
+				return conflict("keeper_unknown",
+					fmt.Sprintf("peer %s has no Keeper %q configured; add it to that peer's --keepers, restart the "+
+						"peer, and retry", p.ID, k.Name()))
 			}
 		}
 	}
@@ -123,15 +142,28 @@ func (c *Manager) checkPeersKnowKeepers(keepers []seal.Keeper, force bool) error
 func rekeyError(err error) error {
 	var placement *seal.PlacementError
 	conflict := func(reason, message string) error {
-		return &secret.Error{Code: secret.CodeConflict, Subject: "root key", Message: message, Reason: reason, Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeConflict,
+			Subject: "root key",
+			Message: message,
+			Reason:  reason,
+			Cause:   err,
+		}
 	}
 	switch {
 	case errors.As(err, &placement):
 		return conflict("keepers_missing", placement.Error())
 	case errors.Is(err, seal.ErrInvalidShareSet):
-		return &secret.Error{Code: secret.CodeInvalid, Subject: "shares, threshold and keepers", Message: err.Error(), Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeInvalid,
+			Subject: "shares, threshold and keepers",
+			Message: err.Error(),
+			Cause:   err,
+		}
 	case errors.Is(err, seal.ErrOperatorSealed):
-		return conflict("sealed_by_operator", "an operator sealed the cluster, or restored it just now; nothing was changed: unseal it if it is sealed, and retry")
+		return conflict("sealed_by_operator",
+			"an operator sealed the cluster, or restored it just now; nothing was changed: "+
+				"unseal it if it is sealed, and retry")
 	case errors.Is(err, seal.ErrSuperseded):
 		return conflict("superseded", "this rekey was canceled, or another one came first; see 'spikectl key status'")
 	case errors.Is(err, seal.ErrRekeyRolledBack):

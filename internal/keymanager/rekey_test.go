@@ -31,7 +31,11 @@ func startLoad(t *testing.T, c *nodetest.Cluster) (done *atomic.Int64, stop func
 	done = new(atomic.Int64)
 	var wg sync.WaitGroup
 	for i := range c.Addresses() {
-		hc := &http.Client{Transport: &http.Transport{TLSClientConfig: c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID)}}
+		hc := &http.Client{
+			Transport: &http.Transport{
+				TLSClientConfig: c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID),
+			},
+		}
 		post := func(route string, q, a any) error {
 			body, _ := json.Marshal(q)
 			response, err := hc.Post(c.Address(i)+route, "application/json", bytes.NewReader(body))
@@ -57,14 +61,18 @@ func startLoad(t *testing.T, c *nodetest.Cluster) (done *atomic.Int64, stop func
 				}
 				path, want := fmt.Sprintf("load/%d", i), fmt.Sprint(n)
 				var changed types.ChangeResponse
-				if err := post(types.RouteSecretPut, types.PutRequest{Path: path, Values: secret.Values{"v": secret.Text(want)}}, &changed); err != nil {
+				if err := post(types.RouteSecretPut, types.PutRequest{
+					Path:   path,
+					Values: secret.Values{"v": secret.Text(want)},
+				}, &changed); err != nil {
 					t.Errorf("put through peer %d: %v", i+1, err)
 					return
 				}
 				var got struct {
 					Values map[string]string `json:"values"`
 				}
-				if err := post(types.RouteSecretGet, types.GetRequest{Path: path}, &got); err != nil || got.Values["v"] != want {
+				if err := post(types.RouteSecretGet, types.GetRequest{Path: path}, &got); err != nil ||
+					got.Values["v"] != want {
 					t.Errorf("get through peer %d: %v %v, want %s", i+1, got.Values, err, want)
 					return
 				}
@@ -100,7 +108,9 @@ func TestSlowRekeyUnderLoad(t *testing.T) {
 			t.Fatal(err)
 		}
 		set := nodetest.WaitRekeyFinished(t, c, su)
-		if sets[set.ID] || q.Shares > 0 && (set.Shares != q.Shares || set.Threshold != q.Threshold || strings.Join(set.Keepers, " ") != strings.Join(q.Keepers, " ")) {
+		if sets[set.ID] || q.Shares > 0 &&
+			(set.Shares != q.Shares || set.Threshold != q.Threshold ||
+				strings.Join(set.Keepers, " ") != strings.Join(q.Keepers, " ")) {
 			t.Fatalf("%+v became %+v", q, set)
 		}
 		sets[set.ID] = true
@@ -210,7 +220,8 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 			if leader == leads {
 				return nil
 			}
-			return cmp.Or(c.Node(leader).TransferLeadershipTo(ctx, fmt.Sprint("nexus-", leads+1)), errors.New("not seen yet"))
+			return cmp.Or(c.Node(leader).TransferLeadershipTo(ctx, fmt.Sprint("nexus-", leads+1)),
+				errors.New("not seen yet"))
 		})
 	}
 	lead()
@@ -235,7 +246,8 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 			return err
 		}
 		for _, p := range status.Peers {
-			if old := p.ShareSet != keys.ShareSet.ID; p.Sealed || old != (p.ID == "nexus-3") || old && !strings.Contains(p.Reason, "serves with its current keys") {
+			if old := p.ShareSet != keys.ShareSet.ID; p.Sealed || old != (p.ID == "nexus-3") ||
+				old && !strings.Contains(p.Reason, "serves with its current keys") {
 				return fmt.Errorf("%s: sealed %v, set %s, %s", p.ID, p.Sealed, p.ShareSet, p.Reason)
 			}
 		}
@@ -251,7 +263,8 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 		t.Fatal("rotated from under it: ", err)
 	}
 	var e *secret.Error
-	if err := su.RotateKeys(ctx); !errors.As(err, &e) || e.Reason != "rekey_unfinished" || !strings.Contains(e.Message, "nexus-3") {
+	if err := su.RotateKeys(ctx); !errors.As(err, &e) || e.Reason != "rekey_unfinished" ||
+		!strings.Contains(e.Message, "nexus-3") {
 		t.Fatal(err)
 	}
 	before := done.Load()
@@ -303,7 +316,8 @@ func TestSlowRekeyInterrupted(t *testing.T) {
 		by     func() error
 	}{
 		{"superseded", func() error { _, err := su.CancelRekey(ctx); return err }},
-		{"sealed_by_operator", func() error { return su.ForceSeal(ctx, "") }}, // force does not wait for the Keeper that hangs
+		// force does not wait for the Keeper that hangs
+		{"sealed_by_operator", func() error { return su.ForceSeal(ctx, "") }},
 	} {
 		release := proxies[1].Hold() // the rekey has placed all shares but one
 		defer release()
@@ -368,11 +382,17 @@ func TestSlowRekeyRefusals(t *testing.T) {
 	}
 	refused("threshold above n", secret.CodeInvalid, "", "threshold of 5", types.RekeyRequest{Shares: 4, Threshold: 5})
 	refused("too many shares", secret.CodeInvalid, "", "256", types.RekeyRequest{Shares: 256, Threshold: 2})
-	refused("not the number of Keepers", secret.CodeInvalid, "", "as many Keepers", types.RekeyRequest{Shares: 3, Threshold: 2})
+	refused("not the number of Keepers",
+		secret.CodeInvalid, "", "as many Keepers", types.RekeyRequest{Shares: 3, Threshold: 2})
 	refused("threshold 1", secret.CodeInvalid, "", "threshold of 1", types.RekeyRequest{Threshold: 1})
-	refused("an unknown Keeper", secret.CodeInvalid, "", `"keeper-9"`, types.RekeyRequest{Keepers: []string{"keeper-1", "keeper-9"}})
-	refused("a Keeper twice", secret.CodeInvalid, "", `"keeper-1" has two`, types.RekeyRequest{Keepers: []string{"keeper-1", "keeper-1", "keeper-2"}, Threshold: 2})
-	refused("a name too long", secret.CodeInvalid, "", "", types.RekeyRequest{Keepers: []string{strings.Repeat("k", 300)}})
+	refused("an unknown Keeper",
+		secret.CodeInvalid, "", `"keeper-9"`, types.RekeyRequest{Keepers: []string{"keeper-1", "keeper-9"}})
+	refused("a Keeper twice", secret.CodeInvalid, "", `"keeper-1" has two`, types.RekeyRequest{
+		Keepers:   []string{"keeper-1", "keeper-1", "keeper-2"},
+		Threshold: 2,
+	})
+	refused("a name too long",
+		secret.CodeInvalid, "", "", types.RekeyRequest{Keepers: []string{strings.Repeat("k", 300)}})
 	refused("no id", secret.CodeInvalid, "", "id", types.RekeyRequest{ID: "abc"})
 	c.StopKeeper(3)
 	refused("a Keeper down", secret.CodeConflict, "keepers_missing", "keeper-4 is unreachable", types.RekeyRequest{})
@@ -407,7 +427,8 @@ func TestSlowRekeyRefusals(t *testing.T) {
 		}
 		return nil
 	})
-	refused("a peer does not know a Keeper", secret.CodeConflict, "keeper_unknown", name+` has no Keeper "keeper-4"`, three)
+	refused("a peer does not know a Keeper",
+		secret.CodeConflict, "keeper_unknown", name+` has no Keeper "keeper-4"`, three)
 	c.Stop(other)
 	three.Force = true
 	if err := su.Rekey(ctx, three); err != nil {
@@ -422,7 +443,8 @@ func TestSlowRekeyRefusals(t *testing.T) {
 		t.Fatal(err)
 	}
 	var e *secret.Error
-	if err := su.Rekey(ctx, types.RekeyRequest{Keepers: three.Keepers, Force: true}); !errors.As(err, &e) || e.Reason != "sealed_by_operator" {
+	if err := su.Rekey(ctx, types.RekeyRequest{Keepers: three.Keepers, Force: true}); !errors.As(err, &e) ||
+		e.Reason != "sealed_by_operator" {
 		t.Error("rekeyed while sealed: ", err)
 	}
 	if err := su.Unseal(ctx, ""); err != nil {
@@ -460,10 +482,15 @@ func TestSlowRekeyAfterRecovery(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, _, err := node.Recover(ctx, node.RecoverOptions{DataDir: c.DataDir(leader), Address: address, Force: true}); err != nil {
+	if _, _, err := node.Recover(ctx, node.RecoverOptions{
+		DataDir: c.DataDir(leader),
+		Address: address,
+		Force:   true,
+	}); err != nil {
 		t.Fatal(err)
 	}
-	if info, err := os.Stat(filepath.Join(c.DataDir(leader), "raft", "marker")); err != nil || os.Geteuid() == 0 && info.Sys().(*syscall.Stat_t).Uid != owner {
+	if info, err := os.Stat(filepath.Join(c.DataDir(leader), "raft", "marker")); err != nil ||
+		os.Geteuid() == 0 && info.Sys().(*syscall.Stat_t).Uid != owner {
 		t.Errorf("the peer cannot read its files any more: %+v, %v", info, err)
 	}
 	c.Start(leader)
@@ -514,7 +541,9 @@ func TestSlowRekeyAfterRecovery(t *testing.T) {
 func TestSlowRekeyWhenNoPeerHasNewRootKey(t *testing.T) {
 	t.Parallel()
 	var proxies []*nodetest.KeeperProxy
-	c := nodetest.New(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { nodetest.WithKeeperProxies(t, i, &proxies)(i, cfg) }})
+	c := nodetest.New(t, nodetest.Options{
+		Configure: func(i int, cfg *node.Config) { nodetest.WithKeeperProxies(t, i, &proxies)(i, cfg) },
+	})
 	c.Bootstrap()
 	c.WaitReady()
 	su := c.Client(nodetest.RolePath("superuser"), 0)

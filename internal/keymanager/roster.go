@@ -35,8 +35,9 @@ func (c *Manager) compareRosters(l *healthCheck, cluster [16]byte) (differences 
 		for _, held := range in.status.Slots {
 			listed := slices.Sorted(slices.Values(held.Members))
 			if held.Cluster.ID == cluster && len(members) > 0 && !slices.Equal(listed, members) {
-				differences = append(differences, fmt.Sprintf("%s holds a share of set %x for %v, but the members are %v",
-					l.reports[i].Name, held.Set[:4], listed, members))
+				differences = append(differences,
+					fmt.Sprintf("%s holds a share of set %x for %v, but the members are %v",
+						l.reports[i].Name, held.Set[:4], listed, members))
 				break
 			}
 		}
@@ -54,13 +55,17 @@ func (c *Manager) updateRosterAlarm(differences []string) {
 		checks[d] = a.mismatchCounts[d] + 1
 	}
 	a.mismatchCounts = checks
-	lasting := slices.DeleteFunc(slices.Sorted(maps.Keys(checks)), func(d string) bool { return checks[d] < rosterMismatchThreshold })
+	lasting := slices.DeleteFunc(slices.Sorted(maps.Keys(checks)), func(d string) bool {
+		return checks[d] < rosterMismatchThreshold
+	})
 	was := a.detail
 	if a.detail = ""; len(lasting) > 0 {
-		advice := "A Nexus identity that is not a cluster member may have written to the Keeper; the Keeper's log names it. Delete its " +
+		advice := "A Nexus identity that is not a cluster member may have written to the Keeper; " +
+			"the Keeper's log names it. Delete its " +
 			"SPIRE entry, restart one such Keeper at a time while a peer is unsealed, and run 'spikectl key rekey'"
 		if rehearsal.IsIncarnation(c.cfg.Incarnation()) {
-			advice = "This rehearsal may be using the Keepers of production. Do not change those, and give the rehearsal its own Keepers"
+			advice = "This rehearsal may be using the Keepers of production. " +
+				"Do not change those, and give the rehearsal its own Keepers"
 		}
 		a.detail = strings.Join(lasting, "; ") + ". " + advice
 	}

@@ -77,7 +77,8 @@ func (c *Manager) RotateByAge(now time.Time) error {
 	}
 	var old []string
 	for _, e := range epochs {
-		if e.Status == seal.EpochCurrent && slices.Contains(seal.RotatablePurposes, e.Purpose) && now.Sub(e.Created) > c.cfg.KeyMaxAge {
+		if e.Status == seal.EpochCurrent && slices.Contains(seal.RotatablePurposes, e.Purpose) &&
+			now.Sub(e.Created) > c.cfg.KeyMaxAge {
 			old = append(old, string(e.Purpose))
 		}
 	}
@@ -129,11 +130,13 @@ func (c *Manager) RotateInheritedKeys(w *InheritedKeyWait) error {
 		return nil
 	case behind && !ahead:
 		return nil
-	case (behind || len(late) > 0) && c.describeKeyLossRisk(ctx, replica.SealState(c.replica.View()), func(string) bool { return true }) != "":
+	case (behind || len(late) > 0) &&
+		c.describeKeyLossRisk(ctx, replica.SealState(c.replica.View()), func(string) bool { return true }) != "":
 		return nil
 	// After this leader has dropped its keys, a peer with keys takes over.
 	case behind:
-		c.log.Warn("the leader did not get the new root key in time; sealing it until it does, so that another peer can rotate the old keys")
+		c.log.Warn("the leader did not get the new root key in time; sealing it until it does, so that another peer " +
+			"can rotate the old keys")
 		c.dropKeys()
 		c.TriggerUnseal()
 		return nil
@@ -146,7 +149,8 @@ func (c *Manager) RotateInheritedKeys(w *InheritedKeyWait) error {
 	}
 	return c.store.RunSystemOp(rotationRequestID, "key.rotate", "rekey", strings.Join(names, " "),
 		func() error {
-			return replica.TranslateKeyringError(c.seal.Rotate(ctx, pinnedLedger{c.ledger(), set[:]}, seal.RotatablePurposes))
+			return replica.TranslateKeyringError(c.seal.Rotate(ctx, pinnedLedger{c.ledger(), set[:]},
+				seal.RotatablePurposes))
 		})
 }
 

@@ -79,7 +79,8 @@ func TestRotationWaitsForUnreachableMember(t *testing.T) {
 				t.Fatalf("after %s of %+v, rotated: %t", lasts, h, rotated)
 			}
 		}
-		silent, late := keymanager.MemberKeyStatus{ID: "nexus-2", IsUnreachable: true}, keymanager.MemberKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: "previous"}
+		silent, late := keymanager.MemberKeyStatus{ID: "nexus-2", IsUnreachable: true},
+			keymanager.MemberKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: "previous"}
 		rekey := func() {
 			p.setMembers(silent)
 			if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
@@ -121,6 +122,11 @@ func (p *testPeer) restore(previous *fsm.View) {
 	replaces := sha256.Sum256(st.Keyring)
 	p.apply(&fsmpb.Command{Basis: basis, Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
 		Id: id[:], DataHash: begin.DataHash,
-		Keyring: &fsmpb.ReplaceKeyring{Committed: st.Committed.ID[:], Replaces: replaces[:], Keyring: keyring, Epochs: replica.EpochsToProto(epochs)},
+		Keyring: &fsmpb.ReplaceKeyring{
+			Committed: st.Committed.ID[:],
+			Replaces:  replaces[:],
+			Keyring:   keyring,
+			Epochs:    replica.EpochsToProto(epochs),
+		},
 	}}})
 }

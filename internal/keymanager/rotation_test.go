@@ -27,7 +27,8 @@ func TestLongRotationUnderLoad(t *testing.T) {
 		fill.Go(func() {
 			for i := w; i < records; i += 8 {
 				for v := range 1 + i%3 {
-					if _, err := su.Put(ctx, fmt.Sprintf("kept/%d", i), map[string]string{"v": fmt.Sprint(i, ".", v)}, nil); err != nil {
+					if _, err := su.Put(ctx, fmt.Sprintf("kept/%d", i), map[string]string{"v": fmt.Sprint(i, ".", v)},
+						nil); err != nil {
 						t.Error(err)
 						return
 					}
@@ -43,8 +44,12 @@ func TestLongRotationUnderLoad(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range 3 {
-		if _, err := su.PutPolicy(ctx, types.Policy{Name: fmt.Sprint("p", i), SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/app"},
-			Path: secret.Pattern{Kind: secret.Prefix, Text: "kept/"}, Permissions: []string{"read"}}); err != nil {
+		if _, err := su.PutPolicy(ctx, types.Policy{
+			Name:        fmt.Sprint("p", i),
+			SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/app"},
+			Path:        secret.Pattern{Kind: secret.Prefix, Text: "kept/"},
+			Permissions: []string{"read"},
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -52,7 +57,8 @@ func TestLongRotationUnderLoad(t *testing.T) {
 		Nonce      []byte `json:"nonce"`
 		Ciphertext []byte `json:"ciphertext"`
 	}
-	if err := su.CallSpike(ctx, types.SpikeRouteEncrypt, "", map[string][]byte{"plaintext": []byte("outside")}, &outside); err != nil {
+	if err := su.CallSpike(ctx, types.SpikeRouteEncrypt, "", map[string][]byte{"plaintext": []byte("outside")},
+		&outside); err != nil {
 		t.Fatal(err)
 	}
 
@@ -80,12 +86,17 @@ func TestLongRotationUnderLoad(t *testing.T) {
 					return
 				}
 				i := n % records
-				if got, _, err := reader.Get(ctx, fmt.Sprintf("kept/%d", i), 0); err != nil || !strings.HasPrefix(got["v"], fmt.Sprint(i, ".")) {
+				if got, _, err := reader.Get(ctx, fmt.Sprintf("kept/%d", i), 0); err != nil ||
+					!strings.HasPrefix(got["v"], fmt.Sprint(i, ".")) {
 					t.Errorf("get kept/%d: %v %v", i, got, err)
 					return
 				}
-				if _, err := writer.PutPolicy(ctx, types.Policy{Name: fmt.Sprint("load", w), SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/app"},
-					Path: secret.Pattern{Kind: secret.Prefix, Text: path}, Permissions: []string{"read"}}); err != nil {
+				if _, err := writer.PutPolicy(ctx, types.Policy{
+					Name:        fmt.Sprint("load", w),
+					SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/app"},
+					Path:        secret.Pattern{Kind: secret.Prefix, Text: path},
+					Permissions: []string{"read"},
+				}); err != nil {
 					t.Errorf("put policy: %v", err)
 					return
 				}
@@ -147,7 +158,8 @@ func TestLongRotationUnderLoad(t *testing.T) {
 		cl := c.Client(nodetest.RolePath("superuser"), i)
 		for k := range records {
 			path := fmt.Sprintf("kept/%d", k)
-			if got, answer, err := cl.Get(ctx, path, 0); err != nil || got["v"] != fmt.Sprint(k, ".", k%3) && k != 2 || int(answer.Version) != 1+k%3 && k != 2 {
+			if got, answer, err := cl.Get(ctx, path, 0); err != nil || got["v"] != fmt.Sprint(k, ".", k%3) && k != 2 ||
+				int(answer.Version) != 1+k%3 && k != 2 {
 				t.Fatalf("%s through peer %d: %v version %d, %v", path, i+1, got, answer.Version, err)
 			}
 		}
@@ -157,7 +169,11 @@ func TestLongRotationUnderLoad(t *testing.T) {
 		var inside struct {
 			Plaintext []byte `json:"plaintext"`
 		}
-		if err := cl.CallSpike(ctx, types.SpikeRouteDecrypt, "", map[string]any{"version": 1, "nonce": outside.Nonce, "ciphertext": outside.Ciphertext}, &inside); err != nil || string(inside.Plaintext) != "outside" {
+		if err := cl.CallSpike(ctx, types.SpikeRouteDecrypt, "", map[string]any{
+			"version":    1,
+			"nonce":      outside.Nonce,
+			"ciphertext": outside.Ciphertext,
+		}, &inside); err != nil || string(inside.Plaintext) != "outside" {
 			t.Fatal("an old output of the cipher: ", err)
 		}
 		unharmed(i)
@@ -168,7 +184,9 @@ func TestLongRotationUnderLoad(t *testing.T) {
 // return.
 func TestSlowRotationWhileAPeerIsAway(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 1 << 20 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 1 << 20 },
+	})
 	su := c.Client(nodetest.RolePath("superuser"))
 	if _, err := su.Put(ctx, "a", map[string]string{"v": "1"}, nil); err != nil {
 		t.Fatal(err)
@@ -215,7 +233,9 @@ func TestSlowRotationRefusals(t *testing.T) {
 // The leader rotates keys that are too old automatically, and records it.
 func TestRotationByAge(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Keys.MaxAge = time.Hour }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Configure: func(_ int, cfg *node.Config) { cfg.Keys.MaxAge = time.Hour },
+	})
 	su := c.Client(nodetest.RolePath("superuser"))
 	list, _ := nodetest.KeyEpochs(t, su, "data")
 	if len(list) != 1 {

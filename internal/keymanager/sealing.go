@@ -60,7 +60,11 @@ func (c *Manager) SetSealed(ctx context.Context, sealed bool, q types.SealReques
 		case err != nil:
 			return replica.WrapUnavailable(err)
 		case st.Committed == nil:
-			return &secret.Error{Code: secret.CodeConflict, Message: "the cluster was never initialized: it has no keys to seal", Reason: "not_initialised"}
+			return &secret.Error{
+				Code:    secret.CodeConflict,
+				Message: "the cluster was never initialized: it has no keys to seal",
+				Reason:  "not_initialised",
+			}
 		case st.Sealed == sealed:
 			return nil
 		}
@@ -115,7 +119,8 @@ func (c *Manager) handleSeal(ctx context.Context, call sealRequest) (done struct
 	}
 	if err := setMarkerFile(filepath.Join(c.cfg.DataDir, sealMarkerFile), on); err != nil {
 		c.log.Error("failed to update this peer's seal marker file", "error", err)
-		return done, secret.Errorf(secret.CodeUnavailable, "the peer failed to save its seal state to disk; see its log")
+		return done, secret.Errorf(secret.CodeUnavailable,
+			"the peer failed to save its seal state to disk; see its log")
 	}
 	c.peerSealed.Store(on)
 	if on {

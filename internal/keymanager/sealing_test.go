@@ -55,7 +55,8 @@ func TestSealOutlastsRestarts(t *testing.T) {
 		c.Start(i)
 		nodetest.Eventually(t, "the peer knows that the cluster is sealed", func() error {
 			for _, p := range c.Node(i).Status(ctx).Peers {
-				if p.ID == c.Node(i).Health().Peer && p.Sealed && strings.Contains(p.Reason, "an operator sealed the cluster") {
+				if p.ID == c.Node(i).Health().Peer && p.Sealed &&
+					strings.Contains(p.Reason, "an operator sealed the cluster") {
 					return nil
 				}
 			}
@@ -64,7 +65,8 @@ func TestSealOutlastsRestarts(t *testing.T) {
 		wantSealedError(t, each[i])
 	}
 	share := types.SubmitShareRequest{Index: 1, Share: make([]byte, 32)}
-	if _, err := c.Client(nodetest.RolePath("restore")).Restore(ctx, share); nodetest.ErrorReason(err) != "operator_sealed" {
+	if _, err := c.Client(nodetest.RolePath("restore")).Restore(ctx,
+		share); nodetest.ErrorReason(err) != "operator_sealed" {
 		t.Error("a recovery share at a sealed cluster:", err)
 	}
 	if err := super.Unseal(ctx, ""); err != nil {
@@ -170,7 +172,8 @@ func TestSealOfOnePeerDropsLateKeys(t *testing.T) {
 		t.Fatal(err)
 	}
 	n := c.Node(2)
-	nodetest.Eventually(t, "keys come", func() error { return n.UnsealFromKeepers(ctx) }) // the peer may drop them at the same time
+	// the peer may drop them at the same time
+	nodetest.Eventually(t, "keys come", func() error { return n.UnsealFromKeepers(ctx) })
 	n.TriggerUnseal()
 	nodetest.Eventually(t, "the keys are gone", func() error {
 		if n.HasKeys() {

@@ -29,7 +29,8 @@ func (c *Manager) syncKeyring() error {
 	err := c.seal.ReloadKeyring(replica.SealState(c.replica.View()))
 	c.keyringMu.Unlock()
 	if err != nil {
-		c.log.Warn("this peer's root key cannot decrypt the cluster's new keyring; sealing until it gets the new key", "error", err)
+		c.log.Warn("this peer's root key cannot decrypt the cluster's new keyring; sealing until it gets the new key",
+			"error", err)
 		c.dropKeys()
 	}
 	return err
@@ -39,7 +40,11 @@ func (c *Manager) syncKeyring() error {
 // the keyring. It first asks the cluster whether an operator sealed it. So without a leader nothing
 // is unsealed.
 func (c *Manager) runUnseal() {
-	delays := backoff.ExponentialBackOff{InitialInterval: 200 * time.Millisecond, MaxInterval: maxUnsealBackoff, Multiplier: 2}
+	delays := backoff.ExponentialBackOff{
+		InitialInterval: 200 * time.Millisecond,
+		MaxInterval:     maxUnsealBackoff,
+		Multiplier:      2,
+	}
 	for {
 		err := c.unseal()
 		c.recordUnsealResult(err)
@@ -137,7 +142,9 @@ func (c *Manager) UnsealFromArchive(ctx context.Context, st seal.State) error {
 		given = few.Good
 	}
 	if _, err = c.seal.Unseal(ctx, st, c.keepers.sealKeepers()); errors.As(err, &few) {
-		return fmt.Errorf("the Keepers do not have enough shares to open the archive (%w): bring them back, or give %d recovery shares to this peer, %s, with 'spikectl operator restore FILE --identity KEY' (%d given)",
+		return fmt.Errorf("the Keepers do not have enough shares to open the archive (%w): "+
+			"bring them back, or give %d recovery shares to this peer, %s, with "+
+			"'spikectl operator restore FILE --identity KEY' (%d given)",
 			err, st.Committed.Threshold, c.cfg.PeerID, given)
 	}
 	return err

@@ -15,8 +15,14 @@ import (
 
 // NewClient returns a client for the peers at addresses. Its identity comes from a socket of the
 // development authority. The caller must call done at the end.
-func NewClient(ctx context.Context, socket string, addresses []string, with ...func(*client.Config)) (_ *client.Client, done func(), err error) {
-	source, err := identity.Open(ctx, identity.Options{Socket: socket, Timeout: 30 * time.Second, Logger: slog.New(slog.DiscardHandler)})
+func NewClient(
+	ctx context.Context, socket string, addresses []string, with ...func(*client.Config),
+) (_ *client.Client, done func(), err error) {
+	source, err := identity.Open(ctx, identity.Options{
+		Socket:  socket,
+		Timeout: 30 * time.Second,
+		Logger:  slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		return nil, nil, err
 	}

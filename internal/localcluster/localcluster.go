@@ -62,8 +62,13 @@ func Open(ctx context.Context, o Options) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	authority, err := devca.Serve(context.WithoutCancel(ctx), devca.Options{Dir: o.SocketDir, TrustDomain: TrustDomain,
-		TTL: o.TTL, CAFile: o.CAFile, Logger: slog.New(slog.NewTextHandler(log, nil))})
+	authority, err := devca.Serve(context.WithoutCancel(ctx), devca.Options{
+		Dir:         o.SocketDir,
+		TrustDomain: TrustDomain,
+		TTL:         o.TTL,
+		CAFile:      o.CAFile,
+		Logger:      slog.New(slog.NewTextHandler(log, nil)),
+	})
 	if err != nil {
 		log.Close()
 		return nil, err
@@ -90,7 +95,8 @@ func (c *Cluster) CreateProcesses(keepers []string, peers []Peer) error {
 	var urls []string
 	for i, address := range keepers {
 		name := KeeperName(i)
-		child, err := c.newServerProcess("keeper", name, address, "--id", name, "--listen", address, "--trust-root", TrustDomain, "--endpoint-socket")
+		child, err := c.newServerProcess("keeper", name, address, "--id", name, "--listen", address,
+			"--trust-root", TrustDomain, "--endpoint-socket")
 		if err != nil {
 			return err
 		}
@@ -99,7 +105,8 @@ func (c *Cluster) CreateProcesses(keepers []string, peers []Peer) error {
 	}
 	for i, p := range peers {
 		name := PeerName(i)
-		child, err := c.newServerProcess("nexus", name, p.API, "--id", name, "--data-dir", p.DataDir, "--listen", p.API, "--metrics-listen", p.Metrics,
+		child, err := c.newServerProcess("nexus", name, p.API, "--id", name, "--data-dir", p.DataDir, "--listen", p.API,
+			"--metrics-listen", p.Metrics,
 			"--keepers", strings.Join(urls, ","), "--trust-root", TrustDomain, "--endpoint-socket")
 		if err != nil {
 			return err
@@ -124,8 +131,15 @@ func (c *Cluster) newServerProcess(program, name, address string, args ...string
 func (c *Cluster) NewChild(binary, name, address string, args ...string) *process.Child {
 	// As a variable, because programs of an earlier version refuse flags that they do not know.
 	env := []string{"SPIKE_DEVELOPMENT=true"}
-	return &process.Child{Name: name, Env: env, Address: "https://" + address, Binary: binary,
-		Args: args, LogFile: filepath.Join(c.options.Dir, "logs", name+".log"), Spawner: c.spawner}
+	return &process.Child{
+		Name:    name,
+		Env:     env,
+		Address: "https://" + address,
+		Binary:  binary,
+		Args:    args,
+		LogFile: filepath.Join(c.options.Dir, "logs", name+".log"),
+		Spawner: c.spawner,
+	}
 }
 
 // Start starts the Keepers, then the peers.

@@ -48,14 +48,22 @@ func Listen(address string, cfg Config) (*Server, error) {
 		return nil, fmt.Errorf("failed to listen on the metrics address: %w", err)
 	}
 	registry := prometheus.NewRegistry()
-	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), collector(cfg.Collect))
+	registry.MustRegister(collectors.NewGoCollector(),
+		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), collector(cfg.Collect))
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: 4}))
 	mux.HandleFunc("GET /livez", probeHandler(cfg.Live))
 	mux.HandleFunc("GET /readyz", probeHandler(cfg.Ready))
 	s := &Server{listener: connlimit.New(listener, connlimit.Config{Limits: connLimits, Logger: cfg.Logger})}
-	s.http = &http.Server{Handler: mux, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 5 * time.Second,
-		WriteTimeout: 10 * time.Second, IdleTimeout: time.Minute, MaxHeaderBytes: 8 << 10, ConnState: s.listener.ConnState}
+	s.http = &http.Server{
+		Handler:           mux,
+		ReadHeaderTimeout: 5 * time.Second,
+		ReadTimeout:       5 * time.Second,
+		WriteTimeout:      10 * time.Second,
+		IdleTimeout:       time.Minute,
+		MaxHeaderBytes:    8 << 10,
+		ConnState:         s.listener.ConnState,
+	}
 	return s, nil
 }
 
@@ -128,9 +136,11 @@ func NewLatencyHistogram(name, help string) prometheus.Histogram {
 // Connections sends the state of a port's connections.
 func (s Sink) Connections(port string, c connlimit.Stats) {
 	s.Gauge("spike_connections_open", "Open connections.", float64(c.Open), "port", port)
-	s.Gauge("spike_connections_unfinished", "Connections whose handshake is not complete.", float64(c.PendingHandshakes), "port", port)
+	s.Gauge("spike_connections_unfinished", "Connections whose handshake is not complete.",
+		float64(c.PendingHandshakes), "port", port)
 	for _, reason := range connlimit.RejectReasons {
-		s.Counter("spike_connections_refused_total", "Connections that were refused or closed, by reason.", c.Refused[reason], "port", port, "reason", reason)
+		s.Counter("spike_connections_refused_total", "Connections that were refused or closed, by reason.",
+			c.Refused[reason], "port", port, "reason", reason)
 	}
 }
 

@@ -20,7 +20,12 @@ func TestProbesAnswerDuringAFlood(t *testing.T) {
 		t.Skip("this system has only one loopback address")
 	}
 	well := func() error { return nil }
-	s, err := metrics.Listen("127.0.0.1:0", metrics.Config{Live: well, Ready: well, Collect: func(metrics.Sink) {}, Logger: slog.New(slog.DiscardHandler)})
+	s, err := metrics.Listen("127.0.0.1:0", metrics.Config{
+		Live:    well,
+		Ready:   well,
+		Collect: func(metrics.Sink) {},
+		Logger:  slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

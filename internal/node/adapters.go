@@ -37,18 +37,27 @@ type peerTLS struct {
 }
 
 // openIdentity waits for the identity of the peer that cfg describes.
-func openIdentity(ctx context.Context, cfg Config, failFast bool, timeout time.Duration, log *slog.Logger) (s peerTLS, err error) {
+func openIdentity(
+	ctx context.Context, cfg Config, failFast bool, timeout time.Duration, log *slog.Logger,
+) (s peerTLS, err error) {
 	domains, err := cfg.TrustDomains()
 	if err != nil {
 		return s, err
 	}
 	s.domains = domains.Nexus
-	s.source, err = identity.Open(ctx, identity.Options{Socket: cfg.Identity.EndpointSocket, Timeout: timeout, FailFast: failFast, Logger: log, IsOwnID: func(id spiffeid.ID) bool {
-		name, err := s.peerName(id)
-		return err == nil && name == cfg.ID
-	}})
+	s.source, err = identity.Open(ctx, identity.Options{
+		Socket:   cfg.Identity.EndpointSocket,
+		Timeout:  timeout,
+		FailFast: failFast,
+		Logger:   log,
+		IsOwnID: func(id spiffeid.ID) bool {
+			name, err := s.peerName(id)
+			return err == nil && name == cfg.ID
+		},
+	})
 	if err != nil {
-		err = fmt.Errorf("peer %q must be /spike/nexus/%s of trust domain %s: %w", cfg.ID, cfg.ID, strings.Join(s.domains, " or "), err)
+		err = fmt.Errorf("peer %q must be /spike/nexus/%s of trust domain %s: %w",
+			cfg.ID, cfg.ID, strings.Join(s.domains, " or "), err)
 	}
 	return s, err
 }
@@ -83,7 +92,8 @@ func (s peerTLS) PeerID(state tls.ConnectionState) (string, error) {
 func (s peerTLS) peerName(id spiffeid.ID) (string, error) {
 	for _, d := range s.domains {
 		if id.TrustDomain().Name() == d {
-			if name, ok := strings.CutPrefix(id.Path(), "/spike/nexus/"); ok && name != "" && !strings.Contains(name, "/") {
+			if name, ok := strings.CutPrefix(id.Path(), "/spike/nexus/"); ok && name != "" &&
+				!strings.Contains(name, "/") {
 				return name, nil
 			}
 		}
@@ -142,13 +152,34 @@ func translateClusterError(err error) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, cluster.ErrUnknownOutcome):
-		return &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: the change may or may not have been made; read before writing again", Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeOutcomeUnknown,
+			Message: "the outcome is unknown: the change may or may not have been made; read before writing again",
+			Cause:   err,
+		}
 	case errors.Is(err, cluster.ErrTooLarge):
-		return &secret.Error{Code: secret.CodeTooLarge, Message: "the write exceeds the maximum size of a Raft log entry", Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeTooLarge,
+			Message: "the write exceeds the maximum size of a Raft log entry",
+			Cause:   err,
+		}
 	case errors.Is(err, cluster.ErrOverloaded):
-		return &secret.Error{Code: secret.CodeOverloaded, Message: "the cluster is overloaded; try again later", Cause: err}
-	case errors.Is(err, cluster.ErrNoLeader), errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
-		return &secret.Error{Code: secret.CodeUnavailable, Message: "the cluster has no leader that this peer can reach; try again", Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeOverloaded,
+			Message: "the cluster is overloaded; try again later",
+			Cause:   err,
+		}
+	case errors.Is(err, cluster.ErrNoLeader), errors.Is(err, context.DeadlineExceeded),
+		errors.Is(err, context.Canceled):
+		return &secret.Error{
+			Code:    secret.CodeUnavailable,
+			Message: "the cluster has no leader that this peer can reach; try again",
+			Cause:   err,
+		}
 	}
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer cannot serve requests now; retry, or use another peer", Cause: err}
+	return &secret.Error{
+		Code:    secret.CodeUnavailable,
+		Message: "this peer cannot serve requests now; retry, or use another peer",
+		Cause:   err,
+	}
 }

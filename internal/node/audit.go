@@ -12,8 +12,13 @@ const raftLogReserveBytes = 128 << 20
 
 // openAudit opens the audit log, and starts its output for log collectors.
 func (n *Node) openAudit() (err error) {
-	n.audit, err = audit.Open(audit.Config{Dir: n.cfg.auditDir(), Peer: n.cfg.ID, MaxFileBytes: n.cfg.Audit.FileBytes,
-		Now: n.clock.Now, ReservedBytes: n.auditReserveBytes})
+	n.audit, err = audit.Open(audit.Config{
+		Dir:           n.cfg.auditDir(),
+		Peer:          n.cfg.ID,
+		MaxFileBytes:  n.cfg.Audit.FileBytes,
+		Now:           n.clock.Now,
+		ReservedBytes: n.auditReserveBytes,
+	})
 	if err != nil || n.cfg.Audit.Output == "" {
 		return err
 	}

@@ -69,9 +69,11 @@ func TestNoRouteFillsTheAuditLog(t *testing.T) {
 		return response.StatusCode
 	}
 	long := strings.Repeat("x", 500)
-	bodies := []string{"", `{}`, `{"path":"` + long + `"}`, `{"path":"a","values":{"k":"v"}}`, `{"name":"` + long + `"}`,
+	bodies := []string{
+		"", `{}`, `{"path":"` + long + `"}`, `{"path":"a","values":{"k":"v"}}`, `{"name":"` + long + `"}`,
 		`{"path":"a","versions":[1]}`, `{"operations":[{"op":"purge","path":"a"},{"op":"purge","path":"b"}]}`,
-		`{"path":"a","spiffeId":"spiffe://spike.ist/` + long + `"}`}
+		`{"path":"a","spiffeId":"spiffe://spike.ist/` + long + `"}`,
+	}
 	began := time.Now()
 	for _, route := range allRoutes(t) {
 		decided := false
@@ -169,7 +171,10 @@ func TestSearchAfterALostAuditLog(t *testing.T) {
 	for role, name := range map[string]string{"superuser": "team/db", "auditor": ""} {
 		c.Start(0)
 		c.WaitReady()
-		q := types.AuditSearchRequest{Identity: c.IdentitySource(nodetest.RolePath("operator")).ID().String(), Path: "team/"}
+		q := types.AuditSearchRequest{
+			Identity: c.IdentitySource(nodetest.RolePath("operator")).ID().String(),
+			Path:     "team/",
+		}
 		var names, gaps []string
 		for more := true; more; more = q.Next != "" {
 			page, err := c.Client(nodetest.RolePath(role)).SearchAudit(ctx, q)

@@ -42,7 +42,9 @@ type adminKeyManager struct {
 	n *Node
 }
 
-func (k adminKeyManager) SubmitRecoveryShare(ctx context.Context, share types.SubmitShareRequest) (types.SubmitShareResponse, error) {
+func (k adminKeyManager) SubmitRecoveryShare(
+	ctx context.Context, share types.SubmitShareRequest,
+) (types.SubmitShareResponse, error) {
 	if _, _, formed := k.n.cluster.Identity(); !formed && k.n.cfg.Archive.RestoreLatest {
 		return k.n.coldStart.SubmitShare(share)
 	}

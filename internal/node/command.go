@@ -28,9 +28,11 @@ func NewApp(stderr io.Writer) *cli.App {
 		Name:    "nexus",
 		Usage:   "one peer of a SPIKE HA secrets cluster",
 		Version: version.Release,
-		Description: fmt.Sprintf("Exit statuses: 0 stopped on request; %d invalid settings or a fatal error (the last log line says why);\n"+
-			"%d the data is damaged, belongs to another peer, or has a newer format: restarting does not help;\n"+
-			"%d restart the peer: Raft made no progress (after a minute of uptime it restarts itself), or the disk hung.", ExitFailed, ExitBadData, ExitRestart),
+		Description: fmt.Sprintf(
+			"Exit statuses: 0 stopped on request; %d invalid settings or a fatal error (the last log line says why);\n"+
+				"%d the data is damaged, belongs to another peer, or has a newer format: restarting does not help;\n"+
+				"%d restart the peer: Raft made no progress (after a minute of uptime it restarts itself), or the "+
+				"disk hung.", ExitFailed, ExitBadData, ExitRestart),
 		HideHelpCommand: true,
 		Flags:           Settings.Flags(),
 		ErrWriter:       stderr,

@@ -186,8 +186,13 @@ type InitialSettings struct {
 func DefaultConfig() Config {
 	return Config{
 		ID: "nexus-1", DataDir: "spike-data", LogLevel: "info",
-		API:      APIConfig{Listen: ":8553", DrainGrace: 5 * time.Second},
-		Cluster:  ClusterConfig{Listen: ":8555", MinVoters: 3, Heartbeat: 500 * time.Millisecond, SnapshotBytes: 16 << 20},
+		API: APIConfig{Listen: ":8553", DrainGrace: 5 * time.Second},
+		Cluster: ClusterConfig{
+			Listen:        ":8555",
+			MinVoters:     3,
+			Heartbeat:     500 * time.Millisecond,
+			SnapshotBytes: 16 << 20,
+		},
 		Identity: IdentityConfig{TrustRoot: "spike.ist", SVIDTimeout: 30 * time.Second},
 		Keys:     KeysConfig{RefillInterval: 5 * time.Minute},
 		Audit:    AuditConfig{FileBytes: 64 << 20, ArchiveInterval: 45 * time.Second},
@@ -204,7 +209,8 @@ func (c *Config) Validate() error {
 	if c.DataDir == "" {
 		return c.invalidf("data-dir", "a peer needs a directory of its own")
 	}
-	if err := cmp.Or(c.validateAudit(), c.validateInitial(), c.validateCluster(), c.validateKeys(), c.validateArchive()); err != nil {
+	if err := cmp.Or(c.validateAudit(), c.validateInitial(), c.validateCluster(), c.validateKeys(),
+		c.validateArchive()); err != nil {
 		return err
 	}
 	if _, err := logs.New(io.Discard, c.LogLevel); err != nil {
@@ -286,7 +292,8 @@ func (c *Config) validateArchive() error {
 		return c.invalidf("archive-quorum", "%w", err)
 	}
 	if c.Archive.RestoreLatest && (c.Archive.URL == "" || c.Cluster.Peers == "") {
-		return c.invalidf("restore-latest", "requires --archive to restore from, and --peers to form the cluster: set both, or remove this setting")
+		return c.invalidf("restore-latest",
+			"requires --archive to restore from, and --peers to form the cluster: set both, or remove this setting")
 	}
 	if c.Archive.SnapshotInterval < time.Second {
 		return c.invalidf("archive-snapshot-every", "must be at least 1s")
@@ -329,7 +336,8 @@ func (c *Config) parseSharedAddresses() (list []netip.Prefix, err error) {
 // peers. So a cluster can grow while its settings stay the same.
 func (c *Config) parsePeers() (peers, join []cluster.Peer, err error) {
 	if c.Cluster.Peers == "" && c.Cluster.Join == "" {
-		return nil, nil, c.invalidf("peers", "list all peers, including this one, identically on each peer; or set --join to join a cluster")
+		return nil, nil, c.invalidf("peers",
+			"list all peers, including this one, identically on each peer; or set --join to join a cluster")
 	}
 	if peers, err = parsePeerList(c.Cluster.Peers); err != nil {
 		return nil, nil, c.invalidf("peers", "%w", err)
@@ -340,7 +348,8 @@ func (c *Config) parsePeers() (peers, join []cluster.Peer, err error) {
 	listed := slices.ContainsFunc(peers, func(p cluster.Peer) bool { return p.ID == c.ID })
 	if fits, _ := path.Match(c.Cluster.AutoJoin, c.ID); fits && !listed {
 		if c.Cluster.Advertise == "" {
-			return nil, nil, c.invalidf("advertise", "--auto-join admits this peer, and --peers does not name it, so the others need its address")
+			return nil, nil, c.invalidf("advertise",
+				"--auto-join admits this peer, and --peers does not name it, so the others need its address")
 		}
 		return nil, append(join, peers...), nil
 	}
@@ -406,7 +415,11 @@ func (c *Config) TrustDomains() (secret.TrustDomains, error) {
 		return names
 	}
 	d := secret.TrustDomains{
-		Nexus: list("trust-root-nexus", c.Identity.TrustRootNexus), Keeper: list("trust-root-keeper", c.Identity.TrustRootKeeper), Pilot: list("trust-root-pilot", c.Identity.TrustRootPilot),
-		Bootstrap: list("trust-root-bootstrap", c.Identity.TrustRootBootstrap), Lite: list("trust-root-lite", c.Identity.TrustRootLite)}
+		Nexus:     list("trust-root-nexus", c.Identity.TrustRootNexus),
+		Keeper:    list("trust-root-keeper", c.Identity.TrustRootKeeper),
+		Pilot:     list("trust-root-pilot", c.Identity.TrustRootPilot),
+		Bootstrap: list("trust-root-bootstrap", c.Identity.TrustRootBootstrap),
+		Lite:      list("trust-root-lite", c.Identity.TrustRootLite),
+	}
 	return d, failed
 }

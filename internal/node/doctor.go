@@ -76,7 +76,8 @@ func (e *doctor) checkClock() {
 	case synchronized:
 		e.addFinding("clock", RatingGood, "synchronized", "")
 	default:
-		e.addFinding("clock", RatingWarning, "the system clock is not synchronized", "run chrony or systemd-timesyncd: certificates are refused when clocks differ by more than a few seconds")
+		e.addFinding("clock", RatingWarning, "the system clock is not synchronized",
+			"run chrony or systemd-timesyncd: certificates are refused when clocks differ by more than a few seconds")
 	}
 }
 
@@ -95,7 +96,8 @@ func (e *doctor) checkClockSkew(keeper string, there time.Time) {
 		which = "behind"
 	}
 	if ahead.Abs() > maxClockSkew {
-		e.addFinding("clock", RatingWarning, fmt.Sprintf("%s %s that of the Keeper %s", ahead.Abs().Round(time.Second), which, keeper),
+		e.addFinding("clock", RatingWarning,
+			fmt.Sprintf("%s %s that of the Keeper %s", ahead.Abs().Round(time.Second), which, keeper),
 			"run chrony or systemd-timesyncd on both machines: certificates are rejected outside their validity period")
 	}
 }
@@ -110,7 +112,8 @@ const (
 func (e *doctor) checkDisk() {
 	file, dir, err := createProbeFile(e.cfg.DataDir)
 	if err != nil {
-		e.addFinding("data directory", RatingBad, err.Error(), "let this user write to "+dir+", or choose another --data-dir")
+		e.addFinding("data directory",
+			RatingBad, err.Error(), "let this user write to "+dir+", or choose another --data-dir")
 		return
 	}
 	defer func() {
@@ -129,16 +132,20 @@ func (e *doctor) checkDisk() {
 	}
 	slices.Sort(took)
 	median := took[len(took)/2]
-	detail := fmt.Sprintf("fsync takes %s (median), at most %s", median.Round(10*time.Microsecond), took[len(took)-1].Round(10*time.Microsecond))
+	detail := fmt.Sprintf("fsync takes %s (median), at most %s",
+		median.Round(10*time.Microsecond), took[len(took)-1].Round(10*time.Microsecond))
 	if median > slowFsyncThreshold {
-		e.addFinding("disk", RatingWarning, detail, "use a local SSD for "+dir+", and do not share it with busy programs: each write waits for several fsyncs")
+		e.addFinding("disk", RatingWarning, detail,
+			"use a local SSD for "+dir+", and do not share it with busy programs: each write waits for several fsyncs")
 	} else {
 		e.addFinding("disk", RatingGood, detail, "")
 	}
 	var fs unix.Statfs_t
 	need := uint64(e.cfg.Initial.StateLimit) * 5 // three snapshots while one is written, and the log
 	if err := unix.Statfs(dir, &fs); err == nil && fs.Bavail*uint64(fs.Bsize) < need {
-		e.addFinding("disk", RatingWarning, fmt.Sprintf("%.1f GiB are free in %s", float64(fs.Bavail*uint64(fs.Bsize))/(1<<30), dir), fmt.Sprintf("a full state needs %.1f GiB there", float64(need)/(1<<30)))
+		e.addFinding("disk", RatingWarning,
+			fmt.Sprintf("%.1f GiB are free in %s", float64(fs.Bavail*uint64(fs.Bsize))/(1<<30), dir),
+			fmt.Sprintf("a full state needs %.1f GiB there", float64(need)/(1<<30)))
 	}
 }
 
@@ -169,14 +176,18 @@ func (e *doctor) checkMemory() {
 
 func (e *doctor) checkIdentity() bool {
 	var err error
-	if e.peerTLS, err = openIdentity(e.ctx, e.cfg, true, min(e.cfg.Identity.SVIDTimeout, diagnoseTimeout), nil); err != nil {
-		e.addFinding("identity", RatingBad, err.Error(), "'spikectl spire entries' shows the entry that this peer needs; ports, peers and Keepers are not checked without it")
+	if e.peerTLS, err = openIdentity(e.ctx, e.cfg, true, min(e.cfg.Identity.SVIDTimeout, diagnoseTimeout),
+		nil); err != nil {
+		e.addFinding("identity", RatingBad, err.Error(),
+			"'spikectl spire entries' shows the entry that this peer needs; "+
+				"ports, peers and Keepers are not checked without it")
 		return false
 	}
 	source := e.peerTLS.source
 	detail := fmt.Sprintf("%s, valid for %s", source.ID(), time.Until(source.Expiry()).Round(time.Second))
 	if source.IsDevelopment() && !e.cfg.Development {
-		e.addFinding("identity", RatingBad, detail+", from the authority of a development cluster", "use SPIRE: the development authority gives every program the identity that it asks for")
+		e.addFinding("identity", RatingBad, detail+", from the authority of a development cluster",
+			"use SPIRE: the development authority gives every program the identity that it asks for")
 		return true
 	}
 	e.addFinding("identity", RatingGood, detail, "")
@@ -197,7 +208,11 @@ func (e *doctor) dialPeer(id, address string) error {
 
 // checkPorts checks that this peer can listen at its addresses, or does so already.
 func (e *doctor) checkPorts() {
-	for _, p := range []struct{ flag, address string }{{"--listen", e.cfg.API.Listen}, {"--peer-listen", e.cfg.Cluster.Listen}, {"--metrics-listen", e.cfg.MetricsListen}} {
+	for _, p := range []struct{ flag, address string }{
+		{"--listen", e.cfg.API.Listen},
+		{"--peer-listen", e.cfg.Cluster.Listen},
+		{"--metrics-listen", e.cfg.MetricsListen},
+	} {
 		if p.address == "" {
 			continue
 		}
@@ -209,7 +224,8 @@ func (e *doctor) checkPorts() {
 			_ = listener.Close()
 			e.addFinding(check, RatingGood, "free", "")
 		case !errors.Is(err, unix.EADDRINUSE):
-			e.addFinding(check, RatingBad, err.Error(), "give "+p.flag+" an address of this machine, and a port that this user may open")
+			e.addFinding(check, RatingBad, err.Error(),
+				"give "+p.flag+" an address of this machine, and a port that this user may open")
 		case p.flag == "--metrics-listen":
 			e.addFinding(check, RatingGood, "in use, probably by this peer", "")
 		default:
@@ -232,7 +248,8 @@ func (e *doctor) checkPeers() {
 			continue
 		}
 		if err := e.dialPeer(p.ID, p.Address); err != nil {
-			e.addFinding("peer "+p.ID, RatingWarning, err.Error(), "start that peer, or let this machine reach "+p.Address)
+			e.addFinding("peer "+p.ID, RatingWarning, err.Error(),
+				"start that peer, or let this machine reach "+p.Address)
 			continue
 		}
 		e.addFinding("peer "+p.ID, RatingGood, "answers at "+p.Address, "")
@@ -254,7 +271,9 @@ func (e *doctor) checkKeepers() {
 		case errors.Is(err, seal.ErrNotMember):
 			e.addFinding("Keeper "+k.Name(), RatingGood, "the Keeper responds, but does not know this peer yet", "")
 		case err != nil:
-			e.addFinding("Keeper "+k.Name(), RatingWarning, err.Error(), "start that Keeper, or let this machine reach the address in --keepers: a peer that starts needs a majority of the Keepers")
+			e.addFinding("Keeper "+k.Name(), RatingWarning, err.Error(),
+				"start that Keeper, or let this machine reach the address in --keepers: "+
+					"a peer that starts needs a majority of the Keepers")
 		default:
 			e.addFinding("Keeper "+k.Name(), RatingGood, "answers, version "+status.Version, "")
 		}
@@ -263,11 +282,14 @@ func (e *doctor) checkKeepers() {
 
 func (e *doctor) checkArchive() {
 	if e.cfg.Archive.URL == "" {
-		e.addFinding("archive", RatingWarning, "no archive is configured", "set --archive: without it, the loss of all disks is the loss of all secrets")
+		e.addFinding("archive", RatingWarning, "no archive is configured",
+			"set --archive: without it, the loss of all disks is the loss of all secrets")
 		return
 	}
-	if incarnation, _ := cluster.ReadIncarnation(raftDir(e.cfg.DataDir)); e.cfg.Archive.Rehearsal || rehearsal.IsIncarnation(incarnation) {
-		e.addFinding("archive", RatingWarning, "this peer belongs to a restore rehearsal, which never writes to the archive",
+	if incarnation, _ := cluster.ReadIncarnation(raftDir(e.cfg.DataDir)); e.cfg.Archive.Rehearsal ||
+		rehearsal.IsIncarnation(incarnation) {
+		e.addFinding("archive", RatingWarning,
+			"this peer belongs to a restore rehearsal, which never writes to the archive",
 			"for production, restore into another directory without --rehearsal")
 		return
 	}
@@ -300,9 +322,11 @@ func (e *doctor) checkArchiveBackend(what, address string) {
 	case err != nil:
 		e.addFinding(what, RatingBad, err.Error(), "check --archive and its credentials; "+probe)
 	case store.Create != s3.Yes || store.List != s3.Yes:
-		e.addFinding(what, RatingBad, "these credentials may not both store and list objects", "give them the rights in deploy/s3/writer.json; "+probe)
+		e.addFinding(what, RatingBad, "these credentials may not both store and list objects",
+			"give them the rights in deploy/s3/writer.json; "+probe)
 	case store.Conditional == s3.No && !strings.Contains(address, "conditional=false"):
-		e.addFinding(what, RatingBad, "the backend does not support conditional writes", "add conditional=false to the address; "+probe)
+		e.addFinding(what, RatingBad, "the backend does not support conditional writes",
+			"add conditional=false to the address; "+probe)
 	default:
 		e.addFinding(what, RatingGood, "these credentials may store and list objects", "")
 	}

@@ -90,12 +90,21 @@ func (n *Node) handleDrain(ctx context.Context, call drainRequest) (done struct{
 	}
 	others := n.servingPeers()
 	if len(others) == 0 {
-		return done, &secret.Error{Code: secret.CodeConflict, Reason: "nobody_else_serves", Message: "no other peer is unsealed and accepts clients, so this peer cannot be drained; nothing was changed"}
+		return done, &secret.Error{
+			Code:   secret.CodeConflict,
+			Reason: "nobody_else_serves",
+			Message: "no other peer is unsealed and accepts clients, so this peer cannot be drained; " +
+				"nothing was changed",
+		}
 	}
 	n.SetDraining(true)
 	if err := n.transferLeadership(ctx, others); err != nil {
 		n.log.Warn("this draining peer failed to transfer leadership; retrying", "error", err)
-		return done, &secret.Error{Code: secret.CodeUnavailable, Reason: "still_leads", Message: "the peer is draining, but is still the leader and keeps trying to transfer leadership; retry"}
+		return done, &secret.Error{
+			Code:    secret.CodeUnavailable,
+			Reason:  "still_leads",
+			Message: "the peer is draining, but is still the leader and keeps trying to transfer leadership; retry",
+		}
 	}
 	return done, nil
 }

@@ -40,7 +40,8 @@ func TestDrain(t *testing.T) {
 	id := func(i int) string { return fmt.Sprintf("nexus-%d", i+1) }
 
 	leader := c.WaitLeader()
-	if err := c.Client(nodetest.RolePath("admin"), 0).DrainMember(ctx, id(leader)); secret.CodeOf(err) != secret.CodeDenied {
+	if err := c.Client(nodetest.RolePath("admin"), 0).DrainMember(ctx,
+		id(leader)); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("drained by an admin: %v", err)
 	}
 	if err := su.DrainMember(ctx, "nexus-9"); secret.CodeOf(err) != secret.CodeNotFound {
@@ -101,7 +102,8 @@ func TestDrain(t *testing.T) {
 	if _, _, err := closed.Get(short, "a/b", 0); secret.CodeOf(err) != secret.CodeUnavailable {
 		t.Errorf("read at a drained peer: %v", err)
 	}
-	if values, _, err := c.Client(nodetest.RolePath("superuser"), other, (other+1)%3).Get(ctx, "a/b", 0); err != nil || values["k"] != "v" {
+	if values, _, err := c.Client(nodetest.RolePath("superuser"), other, (other+1)%3).Get(ctx, "a/b", 0); err != nil ||
+		values["k"] != "v" {
 		t.Errorf("a client that knows another peer: %v, %v", values, err)
 	}
 	status, err := closed.Status(ctx)
@@ -132,7 +134,9 @@ func TestDrain(t *testing.T) {
 // serve, not to the one without keys. It serves until it stops.
 func TestPrepareShutdown(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.API.DrainGrace = 0 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
+		cfg.API.DrainGrace = 0
+	}})
 	for i := range 3 {
 		c.StopKeeper(i)
 	}
@@ -141,7 +145,8 @@ func TestPrepareShutdown(t *testing.T) {
 	c.Stop(sealed)
 	c.Start(sealed)
 	nodetest.Eventually(t, "the sealed peer is caught up", func() error {
-		if s := c.Node(leader).Status(t.Context()); len(s.Peers) != 3 || s.Peers[sealed].AppliedIndex != s.Peers[leader].AppliedIndex || !s.Peers[sealed].Sealed {
+		if s := c.Node(leader).Status(t.Context()); len(s.Peers) != 3 ||
+			s.Peers[sealed].AppliedIndex != s.Peers[leader].AppliedIndex || !s.Peers[sealed].Sealed {
 			return fmt.Errorf("%+v", s.Peers)
 		}
 		return nil

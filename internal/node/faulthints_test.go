@@ -30,7 +30,10 @@ func wantMatch(t *testing.T, output, pattern string) []string {
 func TestLongHintAboutACutAuditFile(t *testing.T) {
 	t.Parallel()
 	archive := "file://" + t.TempDir()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Audit.FileBytes = 4 << 10 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Peers:     1,
+		Configure: func(_ int, cfg *node.Config) { cfg.Audit.FileBytes = 4 << 10 },
+	})
 	nodetest.FillAuditLogs(t, c, 0)
 	c.Stop(0)
 	file := nodetest.ClosedAuditFiles(t, c, 0)[0]
@@ -58,7 +61,10 @@ func TestLongHintAboutAnArchiveBehind(t *testing.T) {
 	server := s3server.Start(t)
 	server.Bucket(t, "behind")
 	proxy := server.Proxy(t, 1)
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = proxy.URL("behind") }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Peers:     1,
+		Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = proxy.URL("behind") },
+	})
 	super := c.Client(nodetest.RolePath("superuser"))
 	nodetest.RotateKeys(t, super, "audit-path") // succeeds once the level has risen
 	nodetest.SaveSnapshots(t, super, 1)
@@ -83,7 +89,10 @@ func TestLongHintAboutIgnoredConditions(t *testing.T) {
 	direct, proxy := server.Bucket(t, "ignorant"), server.Proxy(t, 1)
 	proxy.IgnoreConditions(t)
 	address := proxy.URL("ignorant")
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = direct }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Peers:     1,
+		Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = direct },
+	})
 	nodetest.SaveSnapshots(t, c.Client(nodetest.RolePath("superuser")), 1)
 	c.Stop(0)
 	moveAside(t, c.DataDir(0))
@@ -98,7 +107,9 @@ func TestLongHintAboutADamagedRecord(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	for _, part := range []replica.Kind{replica.KindName, replica.KindValue} {
-		nodetest.Eventually(t, "a damaged record", func() error { return c.Node(0).PutDamaged(ctx, "bad/"+string(part), part) })
+		nodetest.Eventually(t, "a damaged record", func() error {
+			return c.Node(0).PutDamaged(ctx, "bad/"+string(part), part)
+		})
 	}
 	advice := awaitLine(t, c, "could not be decrypted", "secret", "get", "bad/value")
 	wantMatch(t, followHint(t, c, advice, "status"), "nexus-1 cannot decrypt 1 record\n")

@@ -49,7 +49,9 @@ func (n *Node) raiseFormatLevel(ctx context.Context) error {
 	if view := n.replica.View(); !all || !view.IsBootstrapped() || lowest <= view.Level() {
 		return nil
 	}
-	result, err := n.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_RaiseLevel{RaiseLevel: &fsmpb.RaiseLevel{Level: lowest}}})
+	result, err := n.replica.ProposeCommand(ctx, &fsmpb.Command{
+		Op: &fsmpb.Command_RaiseLevel{RaiseLevel: &fsmpb.RaiseLevel{Level: lowest}},
+	})
 	if err == nil && result.Code == fsmpb.Code_OK {
 		n.log.Info("raised the cluster's data format level, which all members now support", "level", lowest)
 	}

@@ -24,8 +24,12 @@ func TestSlowIndexReads(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range 3 {
-		cl, err := client.New(client.Config{Addresses: []string{c.Address(i), c.Address((i + 1) % 3)}, IndexReads: true,
-			TLS: c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID), Timeout: nodetest.Timeout})
+		cl, err := client.New(client.Config{
+			Addresses:  []string{c.Address(i), c.Address((i + 1) % 3)},
+			IndexReads: true,
+			TLS:        c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID),
+			Timeout:    nodetest.Timeout,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -42,8 +46,11 @@ func TestSlowIndexReads(t *testing.T) {
 	}
 
 	left := c.WaitLeader()
-	alone, err := client.New(client.Config{Addresses: []string{c.Address(left)}, IndexReads: true,
-		TLS: c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID)})
+	alone, err := client.New(client.Config{
+		Addresses:  []string{c.Address(left)},
+		IndexReads: true,
+		TLS:        c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

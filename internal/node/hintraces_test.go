@@ -139,7 +139,8 @@ func TestLongHintsAfterALostRace(t *testing.T) {
 		followHint(t, c, finish(), "key status")
 	}
 
-	finishRekey := b.runUntil(t, "keymanager.raftLedger.Commit", spikectlOutputFunc(c, "key", "rekey", "--threshold", "3"))
+	finishRekey := b.runUntil(t,
+		"keymanager.raftLedger.Commit", spikectlOutputFunc(c, "key", "rekey", "--threshold", "3"))
 	finishCancel := b.runUntil(t, "keymanager.raftLedger.Abandon", spikectlOutputFunc(c, "key", "rekey", "--cancel"))
 	set := mustMatch(t, finishRekey(), `share set: \w+, 3 of 3`)
 	hint = mustMatch(t, finishCancel(), `the pending rekey was just committed.*`)

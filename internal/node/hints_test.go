@@ -35,7 +35,10 @@ func TestLongHintsAboutABucket(t *testing.T) {
 	proxy := server.Proxy(t, 1)
 	direct, address := server.Bucket(t, "hints"), proxy.URL("hints")
 	clock := &nodetest.Clock{}
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL, cfg.Now = address, clock.Now }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Peers:     1,
+		Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL, cfg.Now = address, clock.Now },
+	})
 	shown := func(words string, args ...string) (output string) {
 		t.Helper()
 		nodetest.Eventually(t, words, func() error {
@@ -61,9 +64,11 @@ func TestLongHintsAboutABucket(t *testing.T) {
 	})
 	dir := t.TempDir()
 	clitest.Run(t, c, "cluster", "settings", "set", "wire_recovery=on")
-	clitest.Run(t, c, "operator", "recover", "--socket", c.WorkloadSocket(nodetest.RolePath("recover")), "--plaintext", "--out", dir)
+	clitest.Run(t, c, "operator", "recover", "--socket", c.WorkloadSocket(nodetest.RolePath("recover")),
+		"--plaintext", "--out", dir)
 	more := fmt.Sprintf(" --yes --share %s/spike.recovery.1.txt --share %[1]s/spike.recovery.2.txt", dir)
-	followHint(t, c, shown("does not allow the peers to delete", "snapshot", "schedule"), "snapshot prune", "URL", direct+more)
+	followHint(t, c, shown("does not allow the peers to delete", "snapshot", "schedule"), "snapshot prune",
+		"URL", direct+more)
 
 	// The peer may not store objects: a refused snapshot and the doctor both advise a probe.
 	proxy.SetRules(s3server.Rule{Fault: s3server.Denied, Method: "PUT"})

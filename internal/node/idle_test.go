@@ -16,10 +16,15 @@ import (
 func TestIdleClientBesideBusyOnes(t *testing.T) {
 	t.Parallel()
 	const window = 8
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: func(_ int, c *node.Config) { c.Initial.RetryWindow = window }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Peers:     1,
+		Keepers:   1,
+		Configure: func(_ int, c *node.Config) { c.Initial.RetryWindow = window },
+	})
 	idle, busy := c.Client("/spike/pilot/role/superuser"), c.Client("/spike/pilot/role/superuser")
 	value := map[string]string{"v": "x"}
-	if _, err := idle.List(t.Context(), types.ListRequest{}); err != nil { // gives the client the index for its next write id
+	// gives the client the index for its next write id
+	if _, err := idle.List(t.Context(), types.ListRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 2 * window {
@@ -27,7 +32,8 @@ func TestIdleClientBesideBusyOnes(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	limit, cancel := context.WithTimeout(t.Context(), 20*time.Second) // a busy machine takes a second; retries until the timeout would take all of it
+	// a busy machine takes a second; retries until the timeout would take all of it
+	limit, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	if _, err := idle.Put(limit, "idle", value, nil); err != nil {
 		t.Fatal(err)

@@ -32,7 +32,9 @@ var ctx = context.Background()
 // snapshots, audit files and markers for canaries in several encodings.
 func TestNoPlaintextOnDisk(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 8 << 10 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 8 << 10 },
+	})
 	su := c.Client(nodetest.RolePath("superuser"))
 	const value, path, key = "canaryvalue7d1f", "canarypath/7d1f", "canarykey7d1f"
 	const policyName, pattern = "canarypolicy7d1f", "canarypattern/7d1f"
@@ -41,7 +43,12 @@ func TestNoPlaintextOnDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := su.PutPolicy(ctx, types.Policy{Name: policyName, SPIFFEID: nodetest.ExactPattern("spiffe://example.org/workload/canaryapp7d1f"), Path: nodetest.PrefixPattern(pattern), Permissions: []string{"read"}}); err != nil {
+	if _, err := su.PutPolicy(ctx, types.Policy{
+		Name:        policyName,
+		SPIFFEID:    nodetest.ExactPattern("spiffe://example.org/workload/canaryapp7d1f"),
+		Path:        nodetest.PrefixPattern(pattern),
+		Permissions: []string{"read"},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	su.Get(ctx, path, 0)
@@ -51,7 +58,8 @@ func TestNoPlaintextOnDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	nodetest.Eventually(t, "a snapshot", func() error {
-		if found, _ := filepath.Glob(filepath.Join(c.DataDir(c.WaitLeader()), "raft", "snapshots", "*", "state.bin")); len(found) == 0 {
+		if found, _ := filepath.Glob(filepath.Join(c.DataDir(c.WaitLeader()),
+			"raft", "snapshots", "*", "state.bin")); len(found) == 0 {
 			nodetest.Put(t, su, path, value)
 			return errors.New("there is none yet")
 		}
@@ -107,7 +115,8 @@ func TestSealedPeersKeepTheQuorum(t *testing.T) {
 	nodetest.Eventually(t, "the sealed peer catches up", func() error {
 		s := c.Node(leader).Status(ctx)
 		for _, p := range s.Peers {
-			if p.ID == s.Peers[follower].ID && p.AppliedIndex >= s.Peers[leader].AppliedIndex && p.StateHash == s.Peers[leader].StateHash {
+			if p.ID == s.Peers[follower].ID && p.AppliedIndex >= s.Peers[leader].AppliedIndex &&
+				p.StateHash == s.Peers[leader].StateHash {
 				return nil
 			}
 		}
@@ -150,7 +159,8 @@ func TestSlowSealedLeaderTransfersLeadership(t *testing.T) {
 		if c.Node(sealed).Health().Leader {
 			return nil
 		}
-		return errors.Join(errors.New("not yet"), c.Node(c.WaitLeader()).TransferLeadershipTo(ctx, c.Node(sealed).Health().Peer))
+		return errors.Join(errors.New("not yet"),
+			c.Node(c.WaitLeader()).TransferLeadershipTo(ctx, c.Node(sealed).Health().Peer))
 	})
 	nodetest.Eventually(t, "a peer with keys leads", func() error {
 		if l := c.WaitLeader(); c.Node(l).Health().Sealed {
@@ -165,7 +175,9 @@ func TestSlowSealedLeaderTransfersLeadership(t *testing.T) {
 // the same index.
 func TestStateHashesAreEqualOnEveryPeer(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 16 << 10 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 16 << 10 },
+	})
 	stop := make(chan struct{})
 	var writers sync.WaitGroup
 	var acked atomic.Int64
@@ -235,7 +247,12 @@ func TestRevocationHoldsOnEveryPeer(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	su := c.Client(nodetest.RolePath("superuser"))
 	const app = "/workload/web"
-	policy := types.Policy{Name: "web", SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + app), Path: nodetest.PrefixPattern("web"), Permissions: []string{"read"}}
+	policy := types.Policy{
+		Name:        "web",
+		SPIFFEID:    nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + app),
+		Path:        nodetest.PrefixPattern("web"),
+		Permissions: []string{"read"},
+	}
 	nodetest.Put(t, su, "web/db", "x")
 	var readers [3]*client.Client
 	for i := range readers {
@@ -263,7 +280,8 @@ func TestRevocationHoldsOnEveryPeer(t *testing.T) {
 			t.Fatal(err)
 		}
 		for i := range 3 {
-			if _, _, err := c.Client(nodetest.RolePath("superuser"), i).Get(ctx, "web/db", 0); secret.CodeOf(err) != secret.CodeNotFound {
+			if _, _, err := c.Client(nodetest.RolePath("superuser"), i).Get(ctx,
+				"web/db", 0); secret.CodeOf(err) != secret.CodeNotFound {
 				t.Fatalf("round %d: deleted, but peer %d says %v", round, i+1, err)
 			}
 		}
@@ -274,7 +292,9 @@ func TestRevocationHoldsOnEveryPeer(t *testing.T) {
 // Invariant 5: concurrent writes never lose an acknowledged one.
 func TestNoLostUpdates(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Initial.MaxVersions = 1000 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Configure: func(_ int, cfg *node.Config) { cfg.Initial.MaxVersions = 1000 },
+	})
 	const writers, each = 16, 12
 	var wg sync.WaitGroup
 	var mu sync.Mutex
@@ -297,7 +317,8 @@ func TestNoLostUpdates(t *testing.T) {
 	wg.Wait()
 	m, err := c.Client(nodetest.RolePath("superuser")).Metadata(ctx, "hot/path")
 	if err != nil || m.CurrentVersion != writers*each || len(m.Versions) != writers*each || len(seen) != writers*each {
-		t.Fatalf("%d acknowledged writes, %d versions, current %d, %d numbers told: %v", writers*each, len(m.Versions), m.CurrentVersion, len(seen), err)
+		t.Fatalf("%d acknowledged writes, %d versions, current %d, %d numbers told: %v",
+			writers*each, len(m.Versions), m.CurrentVersion, len(seen), err)
 	}
 	// Compare-and-set: of all writers that expect the same version, one succeeds.
 	var won atomic.Int32
@@ -334,12 +355,15 @@ func TestEveryDecisionIsAudited(t *testing.T) {
 	var ops []string
 	for _, r := range records {
 		if r.Caller != "" {
-			ops = append(ops, fmt.Sprintf("%s %s %s %s", strings.TrimPrefix(r.Caller, "spiffe://"+nodetest.TrustDomain), r.Op, r.Phase, r.Decision))
+			ops = append(ops, fmt.Sprintf("%s %s %s %s",
+				strings.TrimPrefix(r.Caller, "spiffe://"+nodetest.TrustDomain), r.Op, r.Phase, r.Decision))
 		}
 	}
 	all := strings.Join(ops, "\n")
-	for _, want := range []string{"/spike/pilot/role/superuser secret.put intent allow", "/spike/pilot/role/superuser secret.put outcome allow",
-		"/spike/pilot/role/superuser secret.get decision allow", "/workload/web secret.get decision deny"} {
+	for _, want := range []string{
+		"/spike/pilot/role/superuser secret.put intent allow", "/spike/pilot/role/superuser secret.put outcome allow",
+		"/spike/pilot/role/superuser secret.get decision allow", "/workload/web secret.get decision deny",
+	} {
 		if !strings.Contains(all, want) {
 			t.Errorf("no record %q in\n%s", want, all)
 		}

@@ -73,9 +73,19 @@ func (n *Node) bootstrapState(ctx context.Context, requireAllLevels bool) error 
 	case !all:
 		level = fsm.FirstLevel // it rises once the other members report their levels
 	}
-	result, err := n.replica.ProposeCommand(ctx, &fsmpb.Command{Level: level, Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: id[:], Incarnation: incarnation,
-		Settings: &fsmpb.Settings{MaxVersions: uint32(n.cfg.Initial.MaxVersions), StateLimitBytes: uint64(n.cfg.Initial.StateLimit), WireRecovery: n.cfg.Initial.SpikeRecovery,
-			WindowEntries: uint64(n.cfg.Initial.RetryWindow)}}}})
+	result, err := n.replica.ProposeCommand(ctx, &fsmpb.Command{
+		Level: level,
+		Op: &fsmpb.Command_Found{Found: &fsmpb.Found{
+			ClusterId:   id[:],
+			Incarnation: incarnation,
+			Settings: &fsmpb.Settings{
+				MaxVersions:     uint32(n.cfg.Initial.MaxVersions),
+				StateLimitBytes: uint64(n.cfg.Initial.StateLimit),
+				WireRecovery:    n.cfg.Initial.SpikeRecovery,
+				WindowEntries:   uint64(n.cfg.Initial.RetryWindow),
+			},
+		}},
+	})
 	if err == nil && result.Code != fsmpb.Code_OK {
 		err = errors.New(result.Code.String())
 	}

@@ -50,7 +50,9 @@ func moveAside(t *testing.T, dir string) string {
 // newClusterWithSecret starts a cluster in which every peer has the secret that wantSecret reads.
 func newClusterWithSecret(t *testing.T) *nodetest.Cluster {
 	t.Helper()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.API.DrainGrace = 0 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
+		cfg.API.DrainGrace = 0
+	}})
 	nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "kept", "value")
 	nodetest.WaitEqualHashes(t, c, 0, 1, 2)
 	return c
@@ -99,8 +101,11 @@ func TestLongHintsAboutAnInterruptedRecovery(t *testing.T) {
 			c := newClusterWithSecret(t)
 			stopPeers(c)
 			crash := errors.New("a crash after the first step")
-			_, _, err := membership.Recover(ctx, membership.RecoverOptions{Dir: raftDirOf(c, 0),
-				Address: c.PeerAddress(0), AfterStep: func(string) error { return crash }})
+			_, _, err := membership.Recover(ctx, membership.RecoverOptions{
+				Dir:       raftDirOf(c, 0),
+				Address:   c.PeerAddress(0),
+				AfterStep: func(string) error { return crash },
+			})
 			if !errors.Is(err, crash) {
 				t.Fatal(err)
 			}

@@ -43,7 +43,8 @@ func (m adminMembers) Remove(ctx context.Context, q types.MemberRequest) error {
 func (m adminMembers) Transfer(ctx context.Context, q types.MemberRequest) error {
 	c := m.n.cluster
 	err := c.RequestTransfer(ctx, q.ID)
-	if errors.Is(err, cluster.ErrUnknownPeer) && slices.ContainsFunc(c.Status().Members, func(m cluster.Member) bool { return m.ID == q.ID }) {
+	if errors.Is(err, cluster.ErrUnknownPeer) &&
+		slices.ContainsFunc(c.Status().Members, func(m cluster.Member) bool { return m.ID == q.ID }) {
 		return &secret.Error{Code: secret.CodeNotFound, Message: q.ID + " has no vote", Cause: err}
 	}
 	return translateMemberError(q.ID, err)
@@ -60,16 +61,21 @@ func (m adminMembers) Undrain(ctx context.Context, q types.MemberRequest) error 
 // removeDeadPeer removes a member that was silent for too long. In the audit log, the reason is the
 // setting dead-peer-after.
 func (n *Node) removeDeadPeer(ctx context.Context, id string, silent time.Duration) error {
-	return n.runAutomaticMemberChange(ctx, "dead-peer-after", "cluster.members.remove", "member "+id+", silent for "+silent.Round(time.Second).String(),
+	return n.runAutomaticMemberChange(ctx,
+		"dead-peer-after", "cluster.members.remove", "member "+id+", silent for "+silent.Round(time.Second).String(),
 		func() error { return adminMembers{n}.Remove(ctx, types.MemberRequest{ID: id}) })
 }
 
 // autoAddPeer adds a learner, or promotes it if address is empty, because of a setting.
 func (n *Node) autoAddPeer(ctx context.Context, setting, id, address string) error {
 	if address == "" {
-		return n.runAutomaticMemberChange(ctx, setting, "cluster.members.promote", "member "+id, func() error { return adminMembers{n}.Promote(ctx, types.MemberRequest{ID: id}) })
+		return n.runAutomaticMemberChange(ctx, setting, "cluster.members.promote", "member "+id, func() error {
+			return adminMembers{n}.Promote(ctx, types.MemberRequest{ID: id})
+		})
 	}
-	return n.runAutomaticMemberChange(ctx, setting, "cluster.members.add", "member "+id, func() error { return adminMembers{n}.Add(ctx, types.AddMemberRequest{ID: id, Address: address}) })
+	return n.runAutomaticMemberChange(ctx, setting, "cluster.members.add", "member "+id, func() error {
+		return adminMembers{n}.Add(ctx, types.AddMemberRequest{ID: id, Address: address})
+	})
 }
 
 // runAutomaticMemberChange changes the members because of a setting, and records that in the audit log.
@@ -113,7 +119,8 @@ func (n *Node) runMembershipAudit() {
 				}
 				list = append(list, text)
 			}
-			_ = n.store.AuditCommittedChange("cluster.members.changed", strings.Join(list, ", "), change.index) // it logs a failure
+			// it logs a failure
+			_ = n.store.AuditCommittedChange("cluster.members.changed", strings.Join(list, ", "), change.index)
 		}
 	}
 }
@@ -139,7 +146,13 @@ func translateMemberError(id string, err error) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, cluster.ErrUnknownOutcome):
-		return &secret.Error{Code: secret.CodeOutcomeUnknown, Subject: "members", Message: "the outcome is unknown: the members may or may not have been changed; check 'spikectl cluster members'", Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeOutcomeUnknown,
+			Subject: "members",
+			Message: "the outcome is unknown: the members may or may not have been changed; " +
+				"check 'spikectl cluster members'",
+			Cause: err,
+		}
 	case errors.Is(err, cluster.ErrInvalidChange):
 		return &secret.Error{Code: secret.CodeInvalid, Subject: "members", Message: err.Error(), Cause: err}
 	case errors.Is(err, cluster.ErrUnknownPeer):
@@ -147,7 +160,13 @@ func translateMemberError(id string, err error) error {
 	}
 	for _, refusal := range memberErrorReasons {
 		if errors.Is(err, refusal.err) {
-			return &secret.Error{Code: secret.CodeConflict, Subject: "members", Message: err.Error(), Reason: refusal.reason, Cause: err}
+			return &secret.Error{
+				Code:    secret.CodeConflict,
+				Subject: "members",
+				Message: err.Error(),
+				Reason:  refusal.reason,
+				Cause:   err,
+			}
 		}
 	}
 	return translateClusterError(err)

@@ -37,7 +37,8 @@ func TestMemberLifecycle(t *testing.T) {
 		}
 		return nil
 	})
-	if err := c.Client(nodetest.RolePath("admin"), 0).AddMember(ctx, id, address); secret.CodeOf(err) != secret.CodeDenied {
+	if err := c.Client(nodetest.RolePath("admin"), 0).AddMember(ctx, id,
+		address); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("added by an admin: %v", err)
 	}
 	if err := su.AddMember(ctx, id, "no address"); secret.CodeOf(err) != secret.CodeInvalid {
@@ -93,10 +94,14 @@ func TestMemberLifecycle(t *testing.T) {
 	short, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	var e *secret.Error
-	if _, _, err := learner.Get(short, "a/b", 0); !errors.As(err, &e) || e.Code != secret.CodeUnavailable || e.Reason != types.ReasonRemoved {
+	if _, _, err := learner.Get(short, "a/b", 0); !errors.As(err, &e) || e.Code != secret.CodeUnavailable ||
+		e.Reason != types.ReasonRemoved {
 		t.Errorf("a removed peer answered %v", err)
 	}
-	if s, err := learner.StatusOf(ctx, 0); err != nil || !slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.ID == s.RespondingPeer && p.State == "removed" }) {
+	if s, err := learner.StatusOf(ctx, 0); err != nil ||
+		!slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool {
+			return p.ID == s.RespondingPeer && p.State == "removed"
+		}) {
 		t.Errorf("the status of a removed peer: %+v, %v", s, err)
 	}
 	if values, _, err := su.Get(ctx, "a/c", 0); err != nil || values["k"] != "by the learner" {
@@ -123,8 +128,10 @@ func TestMemberLifecycle(t *testing.T) {
 		}
 	}
 	for _, want := range []string{
-		"cluster.members.add decision deny  ", "cluster.members.add intent allow member " + id + " ", "cluster.members.add outcome allow member " + id + " ok",
-		"cluster.members.remove intent allow member " + id + " ", "cluster.members.remove outcome allow member " + id + " ok",
+		"cluster.members.add decision deny  ", "cluster.members.add intent allow member " + id + " ",
+		"cluster.members.add outcome allow member " + id + " ok",
+		"cluster.members.remove intent allow member " + id + " ",
+		"cluster.members.remove outcome allow member " + id + " ok",
 		"cluster.members.transfer outcome allow member " + id + " ok",
 	} {
 		if found[want] == 0 {
@@ -180,7 +187,8 @@ func wipedPeerComesBack(t *testing.T, lost string) {
 		t.Fatal(err)
 	}
 	c.WaitReady()
-	if values, _, err := c.Client(nodetest.RolePath("superuser"), wiped).Get(ctx, "a/b", 0); err != nil || values["k"] != "v" {
+	if values, _, err := c.Client(nodetest.RolePath("superuser"), wiped).Get(ctx, "a/b", 0); err != nil ||
+		values["k"] != "v" {
 		t.Fatal(values, err)
 	}
 	nodetest.Eventually(t, "it votes again", func() error { return su.PromoteMember(ctx, id) })
@@ -190,7 +198,8 @@ func wipedPeerComesBack(t *testing.T, lost string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if kept := lost != ""; kept != (fault == "") || kept != (len(report.Findings) == 0) || !kept && !strings.Contains(fault, "is missing") {
+	if kept := lost != ""; kept != (fault == "") || kept != (len(report.Findings) == 0) ||
+		!kept && !strings.Contains(fault, "is missing") {
 		t.Errorf("fault %q, findings %v", fault, report.Findings)
 	}
 }
@@ -232,7 +241,8 @@ func TestAddingAPeerWithForeignData(t *testing.T) {
 	})
 	var refused *secret.Error
 	err := c.Client(nodetest.RolePath("superuser"), 0).AddMember(t.Context(), id, address)
-	if !errors.As(err, &refused) || refused.Reason != "foreign_data" || !strings.Contains(refused.Message, "move raft/") {
+	if !errors.As(err, &refused) || refused.Reason != "foreign_data" ||
+		!strings.Contains(refused.Message, "move raft/") {
 		t.Errorf("the refusal is %v", err)
 	}
 }

@@ -31,7 +31,9 @@ func TestTooLittleMemoryForTheStateLimit(t *testing.T) {
 	awaitAlarm(true)
 	c.Configure(0, func(cfg *node.Config) {
 		found := node.Diagnose(t.Context(), *cfg)
-		if slices.ContainsFunc(found, func(f node.Finding) bool { return f.Check == "memory" && f.Rating == node.RatingGood }) {
+		if slices.ContainsFunc(found, func(f node.Finding) bool {
+			return f.Check == "memory" && f.Rating == node.RatingGood
+		}) {
 			t.Errorf("the doctor calls the memory good: %v", found)
 		}
 	})

@@ -30,12 +30,16 @@ func TestMetricsAreDocumented(t *testing.T) {
 	}})
 	var text string
 	nodetest.Eventually(t, "the background has looked", func() error {
-		if _, text = nodetest.FetchFromMetricsPort(t, c, 0, "/metrics"); !strings.Contains(text, "spike_keepers_good") || !strings.Contains(text, "spike_raft_failure_tolerance") || !strings.Contains(text, "spike_archive_snapshot") {
+		if _, text = nodetest.FetchFromMetricsPort(t, c, 0,
+			"/metrics"); !strings.Contains(text, "spike_keepers_good") ||
+			!strings.Contains(text, "spike_raft_failure_tolerance") ||
+			!strings.Contains(text, "spike_archive_snapshot") {
 			return fmt.Errorf("not yet")
 		}
 		return nil
 	})
-	if _, _, err := c.Client(nodetest.RolePath("superuser")).Get(context.Background(), "a", 0); secret.CodeOf(err) != secret.CodeNotFound {
+	if _, _, err := c.Client(nodetest.RolePath("superuser")).Get(context.Background(),
+		"a", 0); secret.CodeOf(err) != secret.CodeNotFound {
 		t.Fatal(err)
 	}
 	_, text = nodetest.FetchFromMetricsPort(t, c, 0, "/metrics")
@@ -107,7 +111,8 @@ func TestMetricsAreDocumented(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, r := range groups.Groups[0].Rules {
-		if !strings.Contains(string(manual), "\n### "+r.Alert+"\n") || r.Annotations["runbook_url"] != runbook+strings.ToLower(r.Alert) {
+		if !strings.Contains(string(manual), "\n### "+r.Alert+"\n") ||
+			r.Annotations["runbook_url"] != runbook+strings.ToLower(r.Alert) {
 			t.Errorf("%s has no section in docs/monitoring.md, or does not link to it", r.Alert)
 		}
 		if r.Alert == "" || !name.MatchString(r.Expr) || r.Labels["severity"] == "" || r.Annotations["summary"] == "" {
@@ -142,8 +147,15 @@ func TestSlowMetricsChangeWithActivity(t *testing.T) {
 	if _, err := su.Put(ctx, canary+"/path", map[string]string{canary: canary}, nil); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := su.PutPolicy(ctx, types.Policy{Name: canary, SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + nodetest.TrustDomain + "/workload/" + canary},
-		Path: secret.Pattern{Kind: secret.Prefix, Text: canary + "/"}, Permissions: []string{"read"}}); err != nil {
+	if _, err := su.PutPolicy(ctx, types.Policy{
+		Name: canary,
+		SPIFFEID: secret.Pattern{
+			Kind: secret.Exact,
+			Text: "spiffe://" + nodetest.TrustDomain + "/workload/" + canary,
+		},
+		Path:        secret.Pattern{Kind: secret.Prefix, Text: canary + "/"},
+		Permissions: []string{"read"},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	app := c.Client("/workload/"+canary, i)
@@ -156,7 +168,11 @@ func TestSlowMetricsChangeWithActivity(t *testing.T) {
 	if _, err := app.Put(ctx, canary+"/path", nil, nil); secret.CodeOf(err) != secret.CodeDenied {
 		t.Fatal(err)
 	}
-	web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.IdentitySource("/workload/" + canary).Client(nodetest.AllowAnyID)}}
+	web := &http.Client{
+		Transport: &http.Transport{
+			TLSClientConfig: c.IdentitySource("/workload/" + canary).Client(nodetest.AllowAnyID),
+		},
+	}
 	defer web.CloseIdleConnections()
 	response, err := web.Post(c.Address(i)+"/v1/"+canary+"?action="+canary, "application/json", strings.NewReader("{}"))
 	if err != nil {
@@ -188,8 +204,16 @@ func TestSlowMetricsChangeWithActivity(t *testing.T) {
 			t.Errorf("%s moved by %v, want %v at least", name, got, least)
 		}
 	}
-	for name, want := range map[string]float64{"spike_core_unsealed": 1, "spike_core_ready": 1, "spike_core_draining": 0, "spike_raft_has_leader": 1,
-		"spike_raft_members": 3, "spike_audit_failed": 0, "spike_audit_failures_total": 0, `spike_alarm{kind="disk-stalls"}`: 0} {
+	for name, want := range map[string]float64{
+		"spike_core_unsealed":             1,
+		"spike_core_ready":                1,
+		"spike_core_draining":             0,
+		"spike_raft_has_leader":           1,
+		"spike_raft_members":              3,
+		"spike_audit_failed":              0,
+		"spike_audit_failures_total":      0,
+		`spike_alarm{kind="disk-stalls"}`: 0,
+	} {
 		if got, ok := after[name]; !ok || got != want {
 			t.Errorf("%s is %v (%v), want %v", name, got, ok, want)
 		}
@@ -200,8 +224,10 @@ func TestSlowMetricsChangeWithActivity(t *testing.T) {
 	nodetest.Eventually(t, "the leader says how many may fail, and how the Keepers are", func() error {
 		leader = c.WaitLeader()
 		s := nodetest.Scrape(t, c, leader)
-		if s["spike_raft_failure_tolerance"] != 1 || s["spike_keepers_good"] != 3 || s["spike_keepers_threshold"] != 2 || s[`spike_keeper_good{keeper="keeper-1"}`] != 1 {
-			return fmt.Errorf("tolerance %v, %v Keepers good", s["spike_raft_failure_tolerance"], s["spike_keepers_good"])
+		if s["spike_raft_failure_tolerance"] != 1 || s["spike_keepers_good"] != 3 ||
+			s["spike_keepers_threshold"] != 2 || s[`spike_keeper_good{keeper="keeper-1"}`] != 1 {
+			return fmt.Errorf("tolerance %v, %v Keepers good",
+				s["spike_raft_failure_tolerance"], s["spike_keepers_good"])
 		}
 		return nil
 	})
@@ -218,7 +244,8 @@ func TestSlowMetricsChangeWithActivity(t *testing.T) {
 	nodetest.Eventually(t, "the leader notices what is lost", func() error {
 		leader = c.WaitLeader() // leadership may have moved
 		s := nodetest.Scrape(t, c, leader)
-		if tolerance, ok := s["spike_raft_failure_tolerance"]; !ok || tolerance != 0 || s["spike_keepers_good"] != 2 || s[`spike_keeper_good{keeper="keeper-1"}`] != 0 {
+		if tolerance, ok := s["spike_raft_failure_tolerance"]; !ok || tolerance != 0 || s["spike_keepers_good"] != 2 ||
+			s[`spike_keeper_good{keeper="keeper-1"}`] != 0 {
 			return fmt.Errorf("tolerance %v, %v Keepers good", tolerance, s["spike_keepers_good"])
 		}
 		return nil

@@ -128,8 +128,11 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	for _, k := range clients {
 		n.keepers = append(n.keepers, k)
 	}
-	n.seal = seal.New(seal.Config{Logger: log.With("part", "seal"), KeeperTimeout: keymanager.KeeperTimeout,
-		Now: n.clock.Now})
+	n.seal = seal.New(seal.Config{
+		Logger:        log.With("part", "seal"),
+		KeeperTimeout: keymanager.KeeperTimeout,
+		Now:           n.clock.Now,
+	})
 	if err := n.startCluster(ctx, links); err != nil {
 		return nil, err
 	}
@@ -143,7 +146,8 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	n.startLoops(recorded)
 	go n.closeDoneOnFailure() // runs until the cluster is shut down
 	close(n.started)
-	log.Info("the peer is listening", "id", cfg.ID, "api", n.apiAddress, "peer", cfg.Cluster.Listen, "version", version.Release)
+	log.Info("the peer is listening",
+		"id", cfg.ID, "api", n.apiAddress, "peer", cfg.Cluster.Listen, "version", version.Release)
 	return n, nil
 }
 
@@ -189,21 +193,44 @@ func (n *Node) createServices() (err error) {
 	n.clock.Serve(link)
 	n.replica = replica.New(link, n.machine, n.clock.Now)
 	n.outcomeTracker = outcomes.New(n.audit, n.replica, n.log)
-	n.store = store.New(store.Config{Machine: n.machine, Log: link, Keys: replica.Keys{Seal: n.seal}, AuditLog: n.audit, Self: secret.Caller{ID: n.identitySource.ID().String(), Role: secret.RoleNexus},
-		Clock:       n.clock,
-		Outcomes:    n.outcomeTracker,
-		Incarnation: n.incarnation, Logger: n.log.With("part", "store"), Scheduler: scheduler, AuditPlaintextPaths: n.cfg.Audit.ClearPaths})
+	n.store = store.New(store.Config{
+		Machine:             n.machine,
+		Log:                 link,
+		Keys:                replica.Keys{Seal: n.seal},
+		AuditLog:            n.audit,
+		Self:                secret.Caller{ID: n.identitySource.ID().String(), Role: secret.RoleNexus},
+		Clock:               n.clock,
+		Outcomes:            n.outcomeTracker,
+		Incarnation:         n.incarnation,
+		Logger:              n.log.With("part", "store"),
+		Scheduler:           scheduler,
+		AuditPlaintextPaths: n.cfg.Audit.ClearPaths,
+	})
 	n.anchor = anchor.New(n.cfg.ID, n.audit, n.replica, n.log)
-	n.stateChecker = statecheck.New(statecheck.Config{Machine: n.machine, Transport: link, OtherMemberIDs: memberStatus{n}.OtherIDs, Now: n.now, Logger: n.log})
+	n.stateChecker = statecheck.New(statecheck.Config{
+		Machine:        n.machine,
+		Transport:      link,
+		OtherMemberIDs: memberStatus{n}.OtherIDs,
+		Now:            n.now,
+		Logger:         n.log,
+	})
 
 	spool := filepath.Join(n.cfg.DataDir, "spool")
 	if err := os.RemoveAll(spool); err != nil { // left by a crash
 		return err
 	}
 	n.backup = n.newBackupService(link, spool)
-	n.auditSearch = search.New(search.Config{Dir: n.cfg.auditDir(), Transport: link, MemberIDs: n.memberIDs, Replica: n.replica,
-		Keys: replica.Keys{Seal: n.seal}, Archive: n.backup, Incarnation: n.incarnation,
-		IsReconciled: n.anchor.IsReconciled, Scheduler: new(timeslice.Scheduler)})
+	n.auditSearch = search.New(search.Config{
+		Dir:          n.cfg.auditDir(),
+		Transport:    link,
+		MemberIDs:    n.memberIDs,
+		Replica:      n.replica,
+		Keys:         replica.Keys{Seal: n.seal},
+		Archive:      n.backup,
+		Incarnation:  n.incarnation,
+		IsReconciled: n.anchor.IsReconciled,
+		Scheduler:    new(timeslice.Scheduler),
+	})
 	n.keyManager, err = n.newKeyManager(link, scheduler)
 	if err != nil {
 		return err
@@ -277,7 +304,9 @@ func (n *Node) incarnation() uint64 {
 }
 
 // newKeeperClients returns a client for each Keeper in the settings.
-func newKeeperClients(cfg Config, trusted secret.TrustDomains, source *identity.Source, roster func() keeper.MemberList) (clients []*keeper.Client, err error) {
+func newKeeperClients(
+	cfg Config, trusted secret.TrustDomains, source *identity.Source, roster func() keeper.MemberList,
+) (clients []*keeper.Client, err error) {
 	addresses, err := cfg.parseKeepers()
 	if err != nil {
 		return nil, err
@@ -287,7 +316,13 @@ func newKeeperClients(cfg Config, trusted secret.TrustDomains, source *identity.
 		domains = append(domains, spiffeid.RequireTrustDomainFromString(name))
 	}
 	for _, a := range addresses {
-		k, err := keeper.NewClient(keeper.ClientOptions{Name: a.name, URL: a.url, TrustDomains: domains, Source: source, Members: roster})
+		k, err := keeper.NewClient(keeper.ClientOptions{
+			Name:         a.name,
+			URL:          a.url,
+			TrustDomains: domains,
+			Source:       source,
+			Members:      roster,
+		})
 		if err != nil {
 			return nil, err
 		}
@@ -309,14 +344,30 @@ func (n *Node) startCluster(ctx context.Context, links cluster.Security) error {
 	}
 	n.memberChanges = make(chan membershipChange, 1024)
 	n.cluster, err = cluster.Start(ctx, cluster.Config{
-		ID: n.cfg.ID, Dir: raftDir(n.cfg.DataDir), Listener: listener, Peers: list, Join: join, Advertise: n.cfg.Cluster.Advertise,
-		ColdStart: n.cfg.Archive.RestoreLatest && len(list) > 0, RestoreSource: coldStartOrigin{n}, AutoJoin: n.cfg.Cluster.AutoJoin, AutoAddPeer: n.autoAddPeer,
-		DeadAfter: n.cfg.Cluster.DeadPeerAfter, MinVoters: n.cfg.Cluster.MinVoters, RemoveDead: n.removeDeadPeer, OnMembersChanged: n.queueMembershipChange,
-		FormatLevels: func() (knows, uses uint32) { return fsm.Level, n.machine.View().Level() },
-		Security:     links, StateMachine: stateMachineAdapter{n.machine}, Logger: n.log.With("part", "cluster"),
-		Timing: cluster.Timing{Heartbeat: n.cfg.Cluster.Heartbeat, Election: n.cfg.Cluster.Heartbeat,
+		ID:               n.cfg.ID,
+		Dir:              raftDir(n.cfg.DataDir),
+		Listener:         listener,
+		Peers:            list,
+		Join:             join,
+		Advertise:        n.cfg.Cluster.Advertise,
+		ColdStart:        n.cfg.Archive.RestoreLatest && len(list) > 0,
+		RestoreSource:    coldStartOrigin{n},
+		AutoJoin:         n.cfg.Cluster.AutoJoin,
+		AutoAddPeer:      n.autoAddPeer,
+		DeadAfter:        n.cfg.Cluster.DeadPeerAfter,
+		MinVoters:        n.cfg.Cluster.MinVoters,
+		RemoveDead:       n.removeDeadPeer,
+		OnMembersChanged: n.queueMembershipChange,
+		FormatLevels:     func() (knows, uses uint32) { return fsm.Level, n.machine.View().Level() },
+		Security:         links,
+		StateMachine:     stateMachineAdapter{n.machine},
+		Logger:           n.log.With("part", "cluster"),
+		Timing: cluster.Timing{
+			Heartbeat: n.cfg.Cluster.Heartbeat,
+			Election:  n.cfg.Cluster.Heartbeat,
 			// A third of an SVID's life, so that connections are replaced before a certificate ends.
-			MaxConnAge: min(max(time.Until(n.identitySource.Expiry())/3, time.Second), 30*time.Minute)},
+			MaxConnAge: min(max(time.Until(n.identitySource.Expiry())/3, time.Second), 30*time.Minute),
+		},
 		SnapshotBytes: n.cfg.Cluster.SnapshotBytes,
 	})
 	return err
@@ -356,10 +407,24 @@ func (n *Node) serveAPI() error {
 
 // newAPIServer returns the HTTP pipeline with all protocols.
 func (n *Node) newAPIServer(sharedNetworks []netip.Prefix) *api.Server {
-	operators := admin.New(admin.Config{Store: n.store, KeyManager: adminKeyManager{n.keyManager, n}, Backup: n.backup, Members: adminMembers{n}, AuditSearcher: n.auditSearch, Status: n.Status,
-		IsLeaderless: func() bool { return n.cluster.Status().Leader == "" }})
-	server := api.New(api.Config{Store: n.store, Domains: n.domains, Logger: n.log.With("part", "api"), DrainState: n.DrainState, IsRemoved: n.cluster.IsRemoved,
-		TrustChanged: n.identitySource.Changed, SharedNetworks: sharedNetworks})
+	operators := admin.New(admin.Config{
+		Store:         n.store,
+		KeyManager:    adminKeyManager{n.keyManager, n},
+		Backup:        n.backup,
+		Members:       adminMembers{n},
+		AuditSearcher: n.auditSearch,
+		Status:        n.Status,
+		IsLeaderless:  func() bool { return n.cluster.Status().Leader == "" },
+	})
+	server := api.New(api.Config{
+		Store:          n.store,
+		Domains:        n.domains,
+		Logger:         n.log.With("part", "api"),
+		DrainState:     n.DrainState,
+		IsRemoved:      n.cluster.IsRemoved,
+		TrustChanged:   n.identitySource.Changed,
+		SharedNetworks: sharedNetworks,
+	})
 	server.Mount(native.New(native.Config{Store: n.store, Admin: operators, Domains: n.domains, Health: n.Health}))
 	server.Mount(spike.New(spike.Config{Store: n.store, Admin: operators, Domains: n.domains}))
 	return server

@@ -22,7 +22,8 @@ func TestPutAndGetThroughEveryPeer(t *testing.T) {
 	ctx := context.Background()
 	for i := range 3 {
 		path := fmt.Sprintf("tenants/acme/db-%d", i)
-		if _, err := c.Client(nodetest.RolePath("superuser"), i).Put(ctx, path, map[string]string{"password": fmt.Sprint("s3cret-", i)}, nil); err != nil {
+		if _, err := c.Client(nodetest.RolePath("superuser"), i).Put(ctx, path,
+			map[string]string{"password": fmt.Sprint("s3cret-", i)}, nil); err != nil {
 			t.Fatal(err)
 		}
 		for j := range 3 {
@@ -83,14 +84,17 @@ func TestSlowWritesWithoutQuorumFailDefinitely(t *testing.T) {
 			_, err := cl.Put(ctx, "a/b", map[string]string{"k": "v"}, nil)
 			return err
 		},
-		"join":   func(ctx context.Context, cl *client.Client) error { return cl.AddMember(ctx, "nexus-9", "127.0.0.1:1") },
+		"join": func(ctx context.Context, cl *client.Client) error {
+			return cl.AddMember(ctx, "nexus-9", "127.0.0.1:1")
+		},
 		"remove": func(ctx context.Context, cl *client.Client) error { return cl.RemoveMember(ctx, "nexus-3") },
 	} {
 		t.Run(name, func(t *testing.T) {
 			cl := c.Client(nodetest.RolePath("superuser"))
 			ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 			defer cancel()
-			if err := change(ctx, cl); secret.CodeOf(err) != secret.CodeUnavailable || !strings.Contains(err.Error(), "leader") {
+			if err := change(ctx, cl); secret.CodeOf(err) != secret.CodeUnavailable ||
+				!strings.Contains(err.Error(), "leader") {
 				t.Errorf("%s: %v", secret.CodeOf(err), err)
 			}
 		})

@@ -46,8 +46,16 @@ func Recover(ctx context.Context, r RecoverOptions) (before cluster.DataDirRepor
 		return before, 0, err
 	}
 	do := func(dry bool) error {
-		before, incarnation, err = cluster.Recover(ctx, cluster.RecoverOptions{Dir: raftDir(r.DataDir), Address: r.Address, OtherSurvivors: r.OtherReports,
-			StateMachine: stateMachineAdapter{fsm.New(fsm.Options{})}, Logger: r.Logger, Force: r.Force, AllowSuperseded: r.Mistaken, DryRun: dry})
+		before, incarnation, err = cluster.Recover(ctx, cluster.RecoverOptions{
+			Dir:             raftDir(r.DataDir),
+			Address:         r.Address,
+			OtherSurvivors:  r.OtherReports,
+			StateMachine:    stateMachineAdapter{fsm.New(fsm.Options{})},
+			Logger:          r.Logger,
+			Force:           r.Force,
+			AllowSuperseded: r.Mistaken,
+			DryRun:          dry,
+		})
 		return err
 	}
 	if err := do(true); err != nil || r.DryRun {
@@ -57,8 +65,14 @@ func Recover(ctx context.Context, r RecoverOptions) (before cluster.DataDirRepor
 	if err != nil {
 		return before, 0, err
 	}
-	record := audit.Record{Op: "cluster.recover", GrantedBy: "the data directory", Caller: r.Operator, Index: before.LastIndex,
-		Detail: fmt.Sprintf("from incarnation %d, entry %d of term %d, force %t", before.Incarnation, before.LastIndex, before.LastTerm, r.Force)}
+	record := audit.Record{
+		Op:        "cluster.recover",
+		GrantedBy: "the data directory",
+		Caller:    r.Operator,
+		Index:     before.LastIndex,
+		Detail: fmt.Sprintf("from incarnation %d, entry %d of term %d, force %t",
+			before.Incarnation, before.LastIndex, before.LastTerm, r.Force),
+	}
 	err = runWithOfflineAudit(dir, before.ID, record, func() (string, error) {
 		err := do(false)
 		return fmt.Sprintf("incarnation %d", incarnation), err
@@ -89,7 +103,8 @@ func chownToDirOwner(dir string) error {
 func existingAuditDir(dataDir, auditDir string) (string, error) {
 	dir := (&Config{DataDir: dataDir, Audit: AuditConfig{Dir: auditDir}}).auditDir()
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
-		return "", fmt.Errorf("there is no audit log in %s, and this operation must be audited: specify the audit directory", dir)
+		return "", fmt.Errorf(
+			"there is no audit log in %s, and this operation must be audited: specify the audit directory", dir)
 	}
 	return dir, nil
 }
@@ -125,14 +140,24 @@ func Restore(ctx context.Context, r RestoreOptions) (report backup.Report, incar
 	if r.Rehearsal {
 		incarnation = rehearsal.IncarnationFor(incarnation)
 	}
-	seeding.Dir, seeding.ID, seeding.Address, seeding.Incarnation, seeding.Logger = raftDir(r.DataDir), r.ID, r.Address, incarnation, r.Logger
+	seeding.Dir, seeding.ID, seeding.Address, seeding.Incarnation, seeding.Logger = raftDir(r.DataDir), r.ID, r.Address,
+		incarnation, r.Logger
 	if err := durable.MkdirAll(r.DataDir); err != nil {
 		return report, 0, err
 	}
-	detail := fmt.Sprintf("cluster %x, incarnation %d, to incarnation %d", report.Cluster, report.Incarnation, incarnation)
-	record := audit.Record{Op: "snapshot.restore", GrantedBy: "recovery shares", Caller: r.Operator, Index: seeding.StateIndex, Detail: detail}
+	detail := fmt.Sprintf("cluster %x, incarnation %d, to incarnation %d",
+		report.Cluster, report.Incarnation, incarnation)
+	record := audit.Record{
+		Op:        "snapshot.restore",
+		GrantedBy: "recovery shares",
+		Caller:    r.Operator,
+		Index:     seeding.StateIndex,
+		Detail:    detail,
+	}
 	auditDir := (&Config{DataDir: r.DataDir, Audit: AuditConfig{Dir: r.AuditDir}}).auditDir()
-	err = runWithOfflineAudit(auditDir, r.ID, record, func() (string, error) { return detail, cluster.Seed(ctx, seeding) })
+	err = runWithOfflineAudit(auditDir, r.ID, record, func() (string, error) {
+		return detail, cluster.Seed(ctx, seeding)
+	})
 	return report, incarnation, errors.Join(err, chownToDirOwner(r.DataDir), chownToDirOwner(auditDir))
 }
 

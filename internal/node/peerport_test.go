@@ -20,7 +20,11 @@ func TestPeerPortIsForPeers(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	address := c.Node(0).Status(t.Context()).Peers[0].Address
 	elsewhere := func(domain string) *identity.Source {
-		a, err := devca.Serve(t.Context(), devca.Options{Dir: filepath.Join(t.TempDir(), "id"), TrustDomain: domain, Logger: slog.New(slog.DiscardHandler)})
+		a, err := devca.Serve(t.Context(), devca.Options{
+			Dir:         filepath.Join(t.TempDir(), "id"),
+			TrustDomain: domain,
+			Logger:      slog.New(slog.DiscardHandler),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -72,7 +76,8 @@ func TestPeerPortIsForPeers(t *testing.T) {
 	if !talks(c.IdentitySource("/spike/nexus/nexus-2"), "h2") {
 		t.Error("a peer was not let in")
 	}
-	if after := c.Node(0).Status(t.Context()).Peers[0]; after.DataHash != before.DataHash || after.AuditCount != before.AuditCount {
+	if after := c.Node(0).Status(t.Context()).Peers[0]; after.DataHash != before.DataHash ||
+		after.AuditCount != before.AuditCount {
 		t.Errorf("something changed: %+v, before %+v", after, before)
 	}
 }

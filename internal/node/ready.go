@@ -34,7 +34,8 @@ func (n *Node) checkReadiness() error {
 		return errors.New("not ready: stopped")
 	}
 	leaving, _ := n.DrainState()
-	return evaluateReadiness(n.cluster.Status(), leaving, n.store.Sealed(), n.audit.Err() != nil, n.identitySource.Check(n.now()) != nil, maxMissedHeartbeats*n.cfg.Cluster.Heartbeat)
+	return evaluateReadiness(n.cluster.Status(), leaving, n.store.Sealed(), n.audit.Err() != nil,
+		n.identitySource.Check(n.now()) != nil, maxMissedHeartbeats*n.cfg.Cluster.Heartbeat)
 }
 
 // readinessText says in a few words whether clients should use this peer.

@@ -96,8 +96,10 @@ func TestSlowProbes(t *testing.T) {
 		t.Errorf("without an audit log: %v", err)
 	}
 	probes("without an audit log", 0, http.StatusServiceUnavailable, "not ready: audit log failed")
-	if s := nodetest.Scrape(t, c, 0); s["spike_audit_failed"] != 1 || s["spike_audit_failures_total"] < 1 || s["spike_core_ready"] != 0 {
-		t.Errorf("failed %v, failures %v, ready %v", s["spike_audit_failed"], s["spike_audit_failures_total"], s["spike_core_ready"])
+	if s := nodetest.Scrape(t, c, 0); s["spike_audit_failed"] != 1 || s["spike_audit_failures_total"] < 1 ||
+		s["spike_core_ready"] != 0 {
+		t.Errorf("failed %v, failures %v, ready %v",
+			s["spike_audit_failed"], s["spike_audit_failures_total"], s["spike_core_ready"])
 	}
 	if err := os.Rename(audit+".away", audit); err != nil {
 		t.Fatal(err)
@@ -134,12 +136,14 @@ func TestLivenessEnds(t *testing.T) {
 	defer cancel()
 	c.Node(0).ProposeUnknownLevel(ctx)
 	nodetest.Eventually(t, "it is not alive", func() error {
-		if got, said := nodetest.FetchFromMetricsPort(t, c, 0, "/livez"); got != http.StatusServiceUnavailable || said != "the Raft loop is stalled\n" {
+		if got, said := nodetest.FetchFromMetricsPort(t, c, 0, "/livez"); got != http.StatusServiceUnavailable ||
+			said != "the Raft loop is stalled\n" {
 			return fmt.Errorf("%d %s", got, said)
 		}
 		return nil
 	})
-	if got, said := nodetest.FetchFromMetricsPort(t, c, 0, "/readyz"); got != http.StatusServiceUnavailable || said != "not ready: stopped\n" {
+	if got, said := nodetest.FetchFromMetricsPort(t, c, 0, "/readyz"); got != http.StatusServiceUnavailable ||
+		said != "not ready: stopped\n" {
 		t.Errorf("%d %s", got, said)
 	}
 }

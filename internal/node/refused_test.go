@@ -117,7 +117,12 @@ func TestRefusedWriteIsNeverApplied(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	policy := types.Policy{Name: "p", SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/web"), Path: nodetest.PrefixPattern("a"), Permissions: []string{"read"}}
+	policy := types.Policy{
+		Name:        "p",
+		SPIFFEID:    nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/web"),
+		Path:        nodetest.PrefixPattern("a"),
+		Permissions: []string{"read"},
+	}
 	h := newDelayingProxy(t, c.Address(0)[len("https://"):])
 	for name, test := range map[string]struct {
 		ask            func(context.Context, *client.Client) (types.ChangeResponse, error)
@@ -125,41 +130,57 @@ func TestRefusedWriteIsNeverApplied(t *testing.T) {
 		want           secret.Code
 		stays          func() error
 	}{
-		"purge": {want: secret.CodeNotFound,
+		"purge": {
+			want: secret.CodeNotFound,
 			ask: func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
 				return cl.Purge(ctx, "purge")
 			},
 			change: func() { do(root.Put(ctx, "purge", value, nil)) },
-			stays:  func() error { _, _, err := root.Get(ctx, "purge", 0); return err }},
-		"create": {want: secret.CodeConflict, before: func() { do(root.Put(ctx, "create", value, nil)) },
+			stays:  func() error { _, _, err := root.Get(ctx, "purge", 0); return err },
+		},
+		"create": {
+			want:   secret.CodeConflict,
+			before: func() { do(root.Put(ctx, "create", value, nil)) },
 			ask: func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
 				return cl.Put(ctx, "create", value, &none)
 			},
 			change: func() { do(root.Purge(ctx, "create")) },
-			stays:  func() error { _, err := root.Metadata(ctx, "create"); return checkNotFound(err) }},
-		"undelete": {want: secret.CodeNotFound, before: func() { do(root.Put(ctx, "undelete", value, nil)) },
+			stays:  func() error { _, err := root.Metadata(ctx, "create"); return checkNotFound(err) },
+		},
+		"undelete": {
+			want:   secret.CodeNotFound,
+			before: func() { do(root.Put(ctx, "undelete", value, nil)) },
 			ask: func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
 				return cl.Undelete(ctx, "undelete")
 			},
 			change: func() { do(root.Delete(ctx, "undelete")) },
-			stays:  func() error { _, _, err := root.Get(ctx, "undelete", 0); return checkNotFound(err) }},
-		"policy": {want: secret.CodeNotFound,
+			stays:  func() error { _, _, err := root.Get(ctx, "undelete", 0); return checkNotFound(err) },
+		},
+		"policy": {
+			want: secret.CodeNotFound,
 			ask: func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
 				return cl.DeletePolicy(ctx, "p")
 			},
 			change: func() { do(root.PutPolicy(ctx, policy)) },
-			stays:  func() error { _, err := root.GetPolicy(ctx, "p"); return err }},
+			stays:  func() error { _, err := root.GetPolicy(ctx, "p"); return err },
+		},
 	} {
 		if test.before != nil {
 			test.before()
 		}
-		cl, err := client.New(client.Config{Addresses: []string{h.address, c.Address(1)}, TLS: c.IdentitySource("/spike/pilot/role/superuser").Client(nodetest.AllowAnyID),
-			AttemptTimeout: 500 * time.Millisecond})
+		cl, err := client.New(client.Config{
+			Addresses:      []string{h.address, c.Address(1)},
+			TLS:            c.IdentitySource("/spike/pilot/role/superuser").Client(nodetest.AllowAnyID),
+			AttemptTimeout: 500 * time.Millisecond,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
 		// Status would move on to the second peer after a slow handshake, and no request would be held.
-		nodetest.Eventually(t, "a connection to the first peer", func() error { _, err := cl.StatusOf(ctx, 0); return err })
+		nodetest.Eventually(t, "a connection to the first peer", func() error {
+			_, err := cl.StatusOf(ctx, 0)
+			return err
+		})
 		release := h.begin()
 		if _, err := test.ask(ctx, cl); secret.CodeOf(err) != test.want {
 			t.Errorf("%s: %v, want %s", name, err, test.want)

@@ -14,8 +14,9 @@ import (
 // Exit statuses of nexus, for its supervisor. They are documented in nexus --help and
 // docs/operations.md.
 const (
-	ExitFailed  = 1  // wrong settings, or the peer cannot continue; the last log line has the reason
-	ExitBadData = 65 // the data is damaged, foreign, superseded or of a newer version: a restart does not help (EX_DATAERR)
+	ExitFailed = 1 // wrong settings, or the peer cannot continue; the last log line has the reason
+	// the data is damaged, foreign, superseded or of a newer version: a restart does not help (EX_DATAERR)
+	ExitBadData = 65
 	ExitRestart = 75 // the data is intact: restart the peer (EX_TEMPFAIL)
 )
 
@@ -35,8 +36,12 @@ func ExitStatus(err error) int {
 	if errors.As(err, &log) || errors.As(err, &contradicted) || errors.As(err, &level) {
 		return ExitBadData
 	}
-	for _, data := range []error{cluster.ErrForeignData, cluster.ErrNewerFormat, cluster.ErrCorruptMarker, cluster.ErrCorruptSnapshot, cluster.ErrUnreadableSnapshot,
-		cluster.ErrRaftDataLost, cluster.ErrRecoveryInterrupted, cluster.ErrSuperseded, audit.ErrDamaged, audit.ErrWrongPeer} {
+	for _, data := range []error{
+		cluster.ErrForeignData, cluster.ErrNewerFormat, cluster.ErrCorruptMarker, cluster.ErrCorruptSnapshot,
+		cluster.ErrUnreadableSnapshot,
+		cluster.ErrRaftDataLost, cluster.ErrRecoveryInterrupted, cluster.ErrSuperseded, audit.ErrDamaged,
+		audit.ErrWrongPeer,
+	} {
 		if errors.Is(err, data) {
 			return ExitBadData
 		}

@@ -40,7 +40,8 @@ func TestExitStatus(t *testing.T) {
 	} {
 		err := tc.err
 		if err != nil { // in the form that Run returns
-			err = errors.Join(fmt.Errorf("this peer stopped after a fatal error: %w", err), errors.New("it did not stop in time"))
+			err = errors.Join(fmt.Errorf("this peer stopped after a fatal error: %w", err),
+				errors.New("it did not stop in time"))
 		}
 		if got := node.ExitStatus(err); got != tc.status {
 			t.Errorf("%v: status %d, want %d", tc.err, got, tc.status)

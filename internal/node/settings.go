@@ -32,7 +32,8 @@ var Settings = settings.Table[Config]{
 		},
 		{
 			Flag: "shared-addresses", Env: []string{"SPIKE_NEXUS_SHARED_ADDRESSES"},
-			Usage:   "networks whose addresses stand for many clients, such as load balancers that pass TLS through: 10.0.0.0/24,…",
+			Usage: "networks whose addresses stand for many clients, such as load balancers that pass TLS through: " +
+				"10.0.0.0/24,…",
 			Example: "10.0.0.0/24",
 			Field:   func(c *Config) any { return &c.API.SharedAddresses },
 		},
@@ -61,7 +62,8 @@ var Settings = settings.Table[Config]{
 		},
 		{
 			Flag: "auto-join", Env: []string{"SPIKE_NEXUS_AUTO_JOIN"},
-			Usage:   "ids of new peers that join, and get a vote, without an operator, such as nexus-*; none when empty",
+			Usage: "ids of new peers that join, and get a vote, without an operator, such as nexus-*; " +
+				"none when empty",
 			Example: "nexus-*",
 			Field:   func(c *Config) any { return &c.Cluster.AutoJoin },
 		},
@@ -95,7 +97,8 @@ var Settings = settings.Table[Config]{
 		},
 		{
 			Flag: "audit-reserve-bytes", Env: []string{"SPIKE_NEXUS_AUDIT_RESERVE_BYTES"},
-			Usage: "disk space that the audit log leaves free for Raft; 0 means 128 MiB and twice the state, on a shared disk",
+			Usage: "disk space that the audit log leaves free for Raft; " +
+				"0 means 128 MiB and twice the state, on a shared disk",
 			Field: func(c *Config) any { return &c.Audit.ReserveBytes },
 		},
 		{
@@ -105,7 +108,8 @@ var Settings = settings.Table[Config]{
 		},
 		{
 			Flag: "audit-output", Env: []string{"SPIKE_NEXUS_AUDIT_OUTPUT"},
-			Usage:   "copy of the audit records for a log collector: stdout, syslog, syslog+tcp://HOST:PORT or syslog+udp://HOST:PORT",
+			Usage: "copy of the audit records for a log collector: stdout, syslog, syslog+tcp://HOST:PORT or " +
+				"syslog+udp://HOST:PORT",
 			Example: "stdout",
 			Field:   func(c *Config) any { return &c.Audit.Output },
 		},
@@ -171,7 +175,8 @@ var Settings = settings.Table[Config]{
 		},
 		{
 			Flag: "archive", Env: []string{"SPIKE_NEXUS_ARCHIVE"},
-			Usage:       "where snapshots and the committed log go: file:///DIRECTORY or s3://BUCKET/PREFIX?endpoint=…, or several, comma-separated; nowhere when empty",
+			Usage: "where snapshots and the committed log go: file:///DIRECTORY or " +
+				"s3://BUCKET/PREFIX?endpoint=…, or several, comma-separated; nowhere when empty",
 			Example:     "s3://bucket/prefix",
 			IsSensitive: true, // people write credentials into addresses
 			Field:       func(c *Config) any { return &c.Archive.URL },
@@ -188,7 +193,8 @@ var Settings = settings.Table[Config]{
 		},
 		{
 			Flag: "restore-latest", Env: []string{"SPIKE_NEXUS_RESTORE_LATEST"},
-			Usage: "when all --peers are empty, start from the newest state in the archive; no effect on a peer that has data",
+			Usage: "when all --peers are empty, start from the newest state in the archive; " +
+				"no effect on a peer that has data",
 			Field: func(c *Config) any { return &c.Archive.RestoreLatest },
 		},
 		{
@@ -235,7 +241,8 @@ func checkSpikeBackendStore() error {
 		switch value := os.Getenv(name); value {
 		case "", "raft", "sqlite": // SPIKE's "sqlite" means persistent storage, which the replicated log provides
 		case "lite", "memory":
-			return fmt.Errorf("%s=%s is not supported: a cluster always keeps its state in the replicated log; for encryption only, use the role /spike/workload/role/lite", name, value)
+			return fmt.Errorf("%s=%s is not supported: a cluster always keeps its state in the replicated log; "+
+				"for encryption only, use the role /spike/workload/role/lite", name, value)
 		default:
 			return fmt.Errorf("%s=%q: unknown store type; leave the variable unset", name, value)
 		}

@@ -14,7 +14,9 @@ import (
 )
 
 // minimalArgs are the settings that every peer needs.
-var minimalArgs = []string{"--peers", "a=127.0.0.1:1", "--keepers", "k=https://127.0.0.1:1", "--advertise", "127.0.0.1:1"}
+var minimalArgs = []string{
+	"--peers", "a=127.0.0.1:1", "--keepers", "k=https://127.0.0.1:1", "--advertise", "127.0.0.1:1",
+}
 
 func parse(t *testing.T, arguments ...string) (node.Config, error) {
 	t.Helper()
@@ -62,7 +64,8 @@ func TestWrongSettings(t *testing.T) { // not parallel: the cli package writes a
 			}
 		}
 		said, example, found := strings.Cut(err.Error(), "; for example: --"+c.flag+" ")
-		if !found || !strings.HasPrefix(said, "--"+c.flag+" (SPI") || !strings.Contains(said, shown) || !strings.Contains(said, c.reason) {
+		if !found || !strings.HasPrefix(said, "--"+c.flag+" (SPI") || !strings.Contains(said, shown) ||
+			!strings.Contains(said, c.reason) {
 			t.Errorf("--%s %q: %v", c.flag, c.value, err)
 		}
 		if _, err := parse(t, "--"+c.flag, example); err != nil {
@@ -79,8 +82,10 @@ func TestConfigurationFile(t *testing.T) { // not parallel: the cli package writ
 		}
 		return parse(t, append(arguments, "--config", file)...)
 	}
-	cfg, err := read("# a peer\nid: b\ndata_dir: /data\naudit_clear_paths: yes\nstate_limit: 1_000_000\nkey_max_age: 48h\narchive:\n", "--id", "c")
-	if err != nil || cfg.ID != "c" || cfg.DataDir != "/data" || !cfg.Audit.ClearPaths || cfg.Initial.StateLimit != 1000000 || cfg.Keys.MaxAge != 48*time.Hour || cfg.Archive.URL != "" {
+	cfg, err := read("# a peer\nid: b\ndata_dir: /data\naudit_clear_paths: yes\nstate_limit: 1_000_000\nkey_max_age: "+
+		"48h\narchive:\n", "--id", "c")
+	if err != nil || cfg.ID != "c" || cfg.DataDir != "/data" || !cfg.Audit.ClearPaths ||
+		cfg.Initial.StateLimit != 1000000 || cfg.Keys.MaxAge != 48*time.Hour || cfg.Archive.URL != "" {
 		t.Errorf("%v, %+v", err, cfg)
 	}
 	if _, err := read(""); err != nil {
@@ -88,11 +93,12 @@ func TestConfigurationFile(t *testing.T) { // not parallel: the cli package writ
 	}
 	for text, want := range map[string]string{
 		"id: b\ndata-dir: /data\n": `line 2: unknown setting "data-dir"; did you mean "data_dir"?`,
-		"id: b\nheartbeat: soon\n": `line 2: --heartbeat (SPIKE_NEXUS_HEARTBEAT): "soon": must be a duration; for example: --heartbeat 500ms`,
-		"peers: [a=1:1, b=1:1]\n":  "line 1: --peers",
-		"id: b\nid: c\n":           `"id" already defined`,
-		"- id\n":                   "one setting per line",
-		"heartbeat: 10ms\n":        "--heartbeat",
+		"id: b\nheartbeat: soon\n": `line 2: --heartbeat (SPIKE_NEXUS_HEARTBEAT): "soon": must be a duration; ` +
+			`for example: --heartbeat 500ms`,
+		"peers: [a=1:1, b=1:1]\n": "line 1: --peers",
+		"id: b\nid: c\n":          `"id" already defined`,
+		"- id\n":                  "one setting per line",
+		"heartbeat: 10ms\n":       "--heartbeat",
 	} {
 		if _, err := read(text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v", text, err)
@@ -118,7 +124,8 @@ func TestEverySettingHasAnExample(t *testing.T) { // not parallel: the cli packa
 			t.Errorf("--%s has none", s.Flag)
 		}
 	}
-	if err := node.NewApp(io.Discard).RunContext(t.Context(), []string{"nexus", "now"}); err == nil || !strings.Contains(err.Error(), `"now"`) {
+	if err := node.NewApp(io.Discard).RunContext(t.Context(), []string{"nexus", "now"}); err == nil ||
+		!strings.Contains(err.Error(), `"now"`) {
 		t.Errorf("an argument that is no setting: %v", err)
 	}
 }
@@ -127,7 +134,11 @@ func TestEverySettingHasAnExample(t *testing.T) { // not parallel: the cli packa
 func TestDiagnoseClock(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{})
-	for shift, want := range map[time.Duration]string{0: "", -time.Minute: "behind that of the Keeper", time.Minute: "ahead of that of the Keeper"} {
+	for shift, want := range map[time.Duration]string{
+		0:            "",
+		-time.Minute: "behind that of the Keeper",
+		time.Minute:  "ahead of that of the Keeper",
+	} {
 		c.Configure(0, func(cfg *node.Config) {
 			cfg.Now = func() time.Time { return time.Now().Add(shift) }
 			said := ""
@@ -149,8 +160,13 @@ func TestMistypedVariable(t *testing.T) {
 	t.Setenv("SPIKE_NEXUS_PORT", "tcp://10.0.0.1:8553") // Kubernetes sets this for a Service
 	ctx, cancel := context.WithCancel(t.Context())
 	log := &cancelOnWrite{cancel: cancel}
-	err := node.NewApp(log).RunContext(ctx, append([]string{"nexus", "--data-dir", t.TempDir(), "--endpoint-socket", "unix:///no/such.sock"}, minimalArgs...))
-	if err != nil || !strings.Contains(log.String(), `"variable":"SPIKE_NEXUS_ARCHVE","setting":"SPIKE_NEXUS_ARCHIVE"`) || strings.Contains(log.String(), "PORT") {
+	err := node.NewApp(log).RunContext(ctx,
+		append([]string{
+			"nexus", "--data-dir", t.TempDir(), "--endpoint-socket", "unix:///no/such.sock",
+		}, minimalArgs...))
+	if err != nil ||
+		!strings.Contains(log.String(), `"variable":"SPIKE_NEXUS_ARCHVE","setting":"SPIKE_NEXUS_ARCHIVE"`) ||
+		strings.Contains(log.String(), "PORT") {
 		t.Errorf("%v\n%s", err, log.String())
 	}
 }

@@ -25,8 +25,11 @@ func (c *cancelOnWrite) Write(line []byte) (int, error) {
 func TestStoppedWhileItStarts(t *testing.T) { // not parallel: the cli package writes a variable of its own
 	ctx, cancel := context.WithCancel(t.Context())
 	log := &cancelOnWrite{cancel: cancel}
-	err := node.NewApp(log).RunContext(ctx, []string{"nexus", "--id", "a", "--data-dir", t.TempDir(), "--peers", "a=127.0.0.1:1", "--keepers", "k=https://127.0.0.1:1",
-		"--endpoint-socket", "unix://" + filepath.Join(t.TempDir(), "no-agent.sock"), "--svid-timeout", "1h"})
+	err := node.NewApp(log).RunContext(ctx, []string{
+		"nexus", "--id", "a", "--data-dir", t.TempDir(),
+		"--peers", "a=127.0.0.1:1", "--keepers", "k=https://127.0.0.1:1",
+		"--endpoint-socket", "unix://" + filepath.Join(t.TempDir(), "no-agent.sock"), "--svid-timeout", "1h",
+	})
 	if err != nil || !strings.Contains(log.String(), "no SVID yet") {
 		t.Errorf("%v\n%s", err, log.String())
 	}

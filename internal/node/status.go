@@ -37,8 +37,18 @@ func (n *Node) Health() types.Health {
 	view := n.replica.View()
 	removed := status.State == cluster.StateRemoved
 	draining, _ := n.DrainState()
-	return types.Health{Peer: n.cfg.ID, Removed: removed, Draining: draining, Formed: status.Formed, Synced: n.replica.HasSynced(), Initialized: view.Seal().Committed != nil,
-		Sealed: n.store.Sealed() || removed, Leader: status.State == cluster.StateLeader, LeaderKnown: status.Leader != "", Version: version.Release}
+	return types.Health{
+		Peer:        n.cfg.ID,
+		Removed:     removed,
+		Draining:    draining,
+		Formed:      status.Formed,
+		Synced:      n.replica.HasSynced(),
+		Initialized: view.Seal().Committed != nil,
+		Sealed:      n.store.Sealed() || removed,
+		Leader:      status.State == cluster.StateLeader,
+		LeaderKnown: status.Leader != "",
+		Version:     version.Release,
+	}
 }
 
 // Status returns the status of all peers and Keepers. A peer that does not answer within a
@@ -58,9 +68,23 @@ func (n *Node) Status(ctx context.Context) types.Status {
 	view := n.replica.View()
 	st := replica.SealState(view)
 	size, limit := view.Size()
-	out := types.Status{RespondingPeer: n.cfg.ID, Stale: outdated != nil, Incarnation: status.Incarnation, Leader: status.Leader, Term: status.Term, FormatLevel: view.Level(),
-		Initialized: st.Committed != nil, Sealed: st.Sealed, Secrets: view.SecretCount(), Policies: view.PolicyCount(),
-		StateBytes: size, StateLimit: limit, Quotas: len(view.Quotas()), FullestQuota: view.MaxQuotaUsage(), Keepers: []types.KeeperStatus{}}
+	out := types.Status{
+		RespondingPeer: n.cfg.ID,
+		Stale:          outdated != nil,
+		Incarnation:    status.Incarnation,
+		Leader:         status.Leader,
+		Term:           status.Term,
+		FormatLevel:    view.Level(),
+		Initialized:    st.Committed != nil,
+		Sealed:         st.Sealed,
+		Secrets:        view.SecretCount(),
+		Policies:       view.PolicyCount(),
+		StateBytes:     size,
+		StateLimit:     limit,
+		Quotas:         len(view.Quotas()),
+		FullestQuota:   view.MaxQuotaUsage(),
+		Keepers:        []types.KeeperStatus{},
+	}
 	if status.Formed {
 		out.ClusterID = hex.EncodeToString(status.ClusterID[:])
 	}
@@ -90,7 +114,8 @@ func (n *Node) Status(ctx context.Context) types.Status {
 	for _, p := range out.Peers {
 		if p.Voter {
 			voters++
-			if p.Reachable && p.State != string(cluster.StateForming) && p.State != string(cluster.StateStopped) && p.State != string(cluster.StateRemoved) {
+			if p.Reachable && p.State != string(cluster.StateForming) && p.State != string(cluster.StateStopped) &&
+				p.State != string(cluster.StateRemoved) {
 				alive++
 				if !p.Sealed && !p.AuditFailed {
 					serving++
@@ -179,21 +204,51 @@ func (n *Node) localStatus() types.PeerStatus {
 	alarms = slices.Concat(alarms, n.backup.Alarms(), n.stateChecker.Alarms(), n.clock.Alarms(), n.keyManager.Alarms(),
 		n.memoryAlarms())
 	if since, err := seal.MemoryLockError(); err != nil {
-		alarms = append(alarms, types.Alarm{Kind: alarmMemoryNotLocked, Since: since,
-			Detail: "the system refuses to lock memory, so that keys could reach swap: raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off, and restart this peer"})
+		alarms = append(alarms, types.Alarm{
+			Kind:  alarmMemoryNotLocked,
+			Since: since,
+			Detail: "the system refuses to lock memory, so that keys could reach swap: " +
+				"raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off, and restart this peer",
+		})
 	}
 	if n.hasUnsafeIdentity() {
-		alarms = append(alarms, types.Alarm{Kind: alarmDevelopmentAuthority,
-			Detail: "this peer has its identity from the authority of a development cluster, which gives every program the identity that it asks for: use SPIRE, or start development clusters with --development"})
+		alarms = append(alarms, types.Alarm{
+			Kind: alarmDevelopmentAuthority,
+			Detail: "this peer has its identity from the authority of a development cluster, which gives every " +
+				"program the identity that it asks for: use SPIRE, or start development clusters with --development",
+		})
 	}
 	if err := n.identitySource.Check(n.now()); err != nil {
 		alarms = append(alarms, types.Alarm{Kind: alarmIdentityLost, Detail: err.Error()})
 	}
-	return types.PeerStatus{ID: n.cfg.ID, Alarms: alarms, Reachable: true, State: string(status.State), Sealed: n.store.Sealed(), Draining: draining, Reason: reason,
-		Term: status.Term, CommitIndex: status.CommitCommand, AppliedIndex: view.Index(), Lag: status.Lag, LastContact: max(status.LastContact.Seconds(), -1), LastTerm: status.LastTerm, LastIndex: status.LastIndex,
-		DataHash: hex.EncodeToString(data[:]), StateHash: hex.EncodeToString(all[:]),
-		AuditFailed: auditErr != nil,
-		AuditCount:  n.audit.Count(), AuditFault: fault, SVIDExpiry: n.identitySource.Expiry(), Version: version.Release, FormatLevel: fsm.Level, DamagedRecords: n.store.DamagedRecords(), ShareSet: inUse, Keepers: n.keyManager.KeeperNames(), Archive: n.backup.Status()}
+	return types.PeerStatus{
+		ID:             n.cfg.ID,
+		Alarms:         alarms,
+		Reachable:      true,
+		State:          string(status.State),
+		Sealed:         n.store.Sealed(),
+		Draining:       draining,
+		Reason:         reason,
+		Term:           status.Term,
+		CommitIndex:    status.CommitCommand,
+		AppliedIndex:   view.Index(),
+		Lag:            status.Lag,
+		LastContact:    max(status.LastContact.Seconds(), -1),
+		LastTerm:       status.LastTerm,
+		LastIndex:      status.LastIndex,
+		DataHash:       hex.EncodeToString(data[:]),
+		StateHash:      hex.EncodeToString(all[:]),
+		AuditFailed:    auditErr != nil,
+		AuditCount:     n.audit.Count(),
+		AuditFault:     fault,
+		SVIDExpiry:     n.identitySource.Expiry(),
+		Version:        version.Release,
+		FormatLevel:    fsm.Level,
+		DamagedRecords: n.store.DamagedRecords(),
+		ShareSet:       inUse,
+		Keepers:        n.keyManager.KeeperNames(),
+		Archive:        n.backup.Status(),
+	}
 }
 
 // hasUnsafeIdentity reports whether the identity of this peer is from the development authority, outside of
@@ -256,7 +311,15 @@ func (s memberStatus) Roster() keeper.MemberList {
 }
 
 func toMemberKeyStatus(p types.PeerStatus) keymanager.MemberKeyStatus {
-	return keymanager.MemberKeyStatus{ID: p.ID, IsUnreachable: !p.Reachable, IsForming: p.State == string(cluster.StateForming), IsVoter: p.Voter, IsServing: p.Reachable && !p.Sealed, ShareSet: p.ShareSet, Keepers: p.Keepers}
+	return keymanager.MemberKeyStatus{
+		ID:            p.ID,
+		IsUnreachable: !p.Reachable,
+		IsForming:     p.State == string(cluster.StateForming),
+		IsVoter:       p.Voter,
+		IsServing:     p.Reachable && !p.Sealed,
+		ShareSet:      p.ShareSet,
+		Keepers:       p.Keepers,
+	}
 }
 
 // leaderArchiveStatus returns the state of the archive at the leader.

@@ -96,7 +96,8 @@ func TestSlowTransactionsAreAtomic(t *testing.T) {
 		sum, versions = sum+n, versions+int(version)
 	}
 	if sum != accounts*start || versions != accounts+2*int(done.Load()) {
-		t.Fatalf("the sum is %d, not %d; %d versions after %d acknowledged transfers", sum, accounts*start, versions, done.Load())
+		t.Fatalf("the sum is %d, not %d; %d versions after %d acknowledged transfers",
+			sum, accounts*start, versions, done.Load())
 	}
 	t.Logf("%d transfers, %d conflicts", done.Load(), conflicts.Load())
 }

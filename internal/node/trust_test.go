@@ -31,13 +31,22 @@ func TestConnectionsCloseWhenTheirCAIsRetired(t *testing.T) {
 	}
 	open := map[string]*tls.Conn{}
 	for name, port := range map[string]struct{ address, protocol, request string }{
-		"API":    {strings.TrimPrefix(c.Address(0), "https://"), "http/1.1", "GET " + types.RouteHealth + " HTTP/1.1\r\nHost: x\r\n\r\n"},
+		"API": {
+			strings.TrimPrefix(c.Address(0), "https://"),
+			"http/1.1", "GET " + types.RouteHealth + " HTTP/1.1\r\nHost: x\r\n\r\n",
+		},
 		"Keeper": {c.KeeperAddress(0), "http/1.1", "GET / HTTP/1.1\r\nHost: x\r\n\r\n"},
 		"peer":   {c.PeerAddress(0), "h2", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"},
 	} {
 		ctx, cancel := context.WithTimeout(t.Context(), nodetest.Timeout)
 		defer cancel()
-		conn, err := (&tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{certificate}, NextProtos: []string{port.protocol}}}).DialContext(ctx, "tcp", port.address)
+		conn, err := (&tls.Dialer{
+			Config: &tls.Config{
+				InsecureSkipVerify: true,
+				Certificates:       []tls.Certificate{certificate},
+				NextProtos:         []string{port.protocol},
+			},
+		}).DialContext(ctx, "tcp", port.address)
 		if err != nil {
 			t.Fatal(name, err)
 		}
@@ -67,7 +76,11 @@ func TestConnectionsCloseWhenTheirCAIsRetired(t *testing.T) {
 // belongs to a development cluster.
 func TestDevelopmentAuthorityRaisesAnAlarm(t *testing.T) {
 	t.Parallel()
-	c := nodetest.New(t, nodetest.Options{Peers: 2, Keepers: 1, Configure: func(i int, cfg *node.Config) { cfg.Development = i == 1 }})
+	c := nodetest.New(t, nodetest.Options{
+		Peers:     2,
+		Keepers:   1,
+		Configure: func(i int, cfg *node.Config) { cfg.Development = i == 1 },
+	})
 	for i, want := range []bool{true, false} {
 		raised := false
 		for _, a := range c.Node(i).Status(ctx).Peers[i].Alarms {
@@ -103,7 +116,8 @@ func TestPeerWithoutItsIdentity(t *testing.T) {
 			}
 			return nil
 		})
-		if _, _, err := c.Client(nodetest.RolePath("superuser"), 0).Get(ctx, "a", 0); secret.CodeOf(err) != secret.CodeNotFound {
+		if _, _, err := c.Client(nodetest.RolePath("superuser"), 0).Get(ctx,
+			"a", 0); secret.CodeOf(err) != secret.CodeNotFound {
 			t.Errorf("with %v: %v", step.entries, err)
 		}
 	}

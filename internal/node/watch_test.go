@@ -22,7 +22,12 @@ func TestRevocationEndsWatches(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	const app = "/workload/web"
-	policy := types.Policy{Name: "web", SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + app), Path: nodetest.PrefixPattern("web"), Permissions: []string{"read", "list"}}
+	policy := types.Policy{
+		Name:        "web",
+		SPIFFEID:    nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + app),
+		Path:        nodetest.PrefixPattern("web"),
+		Permissions: []string{"read", "list"},
+	}
 	var su, watchers [3]*client.Client
 	for i := range watchers {
 		su[i], watchers[i] = c.Client(nodetest.RolePath("superuser"), i), c.Client(app, i)
@@ -110,7 +115,8 @@ func TestSlowWatchOverRestarts(t *testing.T) {
 				t.Fatal(err)
 			}
 			for _, e := range events {
-				if want := fmt.Sprintf("feed/%d", heard); e.Path != want || e.Kind != "put" || !reflect.DeepEqual(e.Versions, []secret.Version{1}) {
+				if want := fmt.Sprintf("feed/%d", heard); e.Path != want || e.Kind != "put" ||
+					!reflect.DeepEqual(e.Versions, []secret.Version{1}) {
 					t.Fatalf("heard of %+v, want %s", e, want)
 				}
 				heard++
@@ -132,7 +138,8 @@ func TestSlowWatchOverRestarts(t *testing.T) {
 	var told [][]types.Event
 	at := w.Index() - 20
 	for i := range 3 {
-		w, err := c.Client(nodetest.RolePath("superuser"), i).Watch(ctx, client.WatchOptions{Prefix: "feed/", After: at})
+		w, err := c.Client(nodetest.RolePath("superuser"), i).Watch(ctx,
+			client.WatchOptions{Prefix: "feed/", After: at})
 		var events []types.Event
 		if err == nil {
 			events, err = w.Next(ctx)
@@ -152,7 +159,8 @@ func TestSlowWatchOverRestarts(t *testing.T) {
 		t.Errorf("%d peers reach back to %d", len(told), at)
 	}
 	// All peers were restarted since, so none has the changes from the beginning.
-	if _, err := su.Watch(ctx, client.WatchOptions{Prefix: "feed/", After: from}); secret.CodeOf(err) != secret.CodeCompacted {
+	if _, err := su.Watch(ctx,
+		client.WatchOptions{Prefix: "feed/", After: from}); secret.CodeOf(err) != secret.CodeCompacted {
 		t.Error(err)
 	}
 }
@@ -177,7 +185,11 @@ func TestWatchEndsWithThePeer(t *testing.T) {
 		requests := make(chan error, 1)
 		go func() {
 			body, _ := json.Marshal(types.WatchRequest{Path: "quiet", WaitSeconds: 20})
-			hc := &http.Client{Transport: &http.Transport{TLSClientConfig: c.IdentitySource(nodetest.RolePath("operator")).Client(nodetest.AllowAnyID)}}
+			hc := &http.Client{
+				Transport: &http.Transport{
+					TLSClientConfig: c.IdentitySource(nodetest.RolePath("operator")).Client(nodetest.AllowAnyID),
+				},
+			}
 			defer hc.CloseIdleConnections()
 			response, err := hc.Post(c.Address(i)+types.RouteSecretWatch, "application/json", bytes.NewReader(body))
 			if err == nil {

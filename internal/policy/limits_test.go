@@ -24,20 +24,31 @@ func TestSizeOfPatterns(t *testing.T) {
 			pairs = append(pairs, [2]secret.Pattern{p, every})
 		}
 		for _, pair := range pairs {
-			size, err := policy.Validate(secret.Policy{Name: "p", SPIFFEID: pair[0], Path: pair[1], Permissions: secret.Read})
+			size, err := policy.Validate(secret.Policy{
+				Name:        "p",
+				SPIFFEID:    pair[0],
+				Path:        pair[1],
+				Permissions: secret.Read,
+			})
 			if (err != nil) != (steps == refused) || err == nil && size != steps+2 {
 				t.Errorf("%.20q: %d, %v", text, size, err)
 			}
 		}
 	}
 	check := func(p secret.Pattern) (int, error) {
-		return policy.Validate(secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://a/b"}, Path: p, Permissions: secret.Read})
+		return policy.Validate(secret.Policy{
+			Name:        "p",
+			SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: "spiffe://a/b"},
+			Path:        p,
+			Permissions: secret.Read,
+		})
 	}
 	if size, err := check(secret.Pattern{Kind: secret.Glob, Text: "(*"}); size != 6 || err != nil {
 		t.Error("a glob:", size, err)
 	}
 	for text, why := range map[string]string{strings.Repeat("(", 501): "1 to 500 bytes", "(a{600})": "too complex"} {
-		if _, err := check(secret.Pattern{Kind: secret.Regexp, Text: text}); err == nil || !strings.Contains(err.Error(), why) {
+		if _, err := check(secret.Pattern{Kind: secret.Regexp, Text: text}); err == nil ||
+			!strings.Contains(err.Error(), why) {
 			t.Errorf("%.20q: %v", text, err)
 		}
 	}

@@ -209,7 +209,8 @@ func literalPrefix(expression string) string {
 // package refuses the same patterns as they do.
 var (
 	spikePathAlphabet     = regexp.MustCompile(`^[a-zA-Z0-9._\-/^$()?+*|[\]{}\\]+$`)
-	spikeSPIFFEIDAlphabet = regexp.MustCompile(`^\^?spiffe://[\\a-zA-Z0-9.\-*()+?\[\]]+(/[\\/a-zA-Z0-9._\-*()+?\[\]]+)*\$?$`)
+	spikeSPIFFEIDAlphabet = regexp.MustCompile(
+		`^\^?spiffe://[\\a-zA-Z0-9.\-*()+?\[\]]+(/[\\/a-zA-Z0-9._\-*()+?\[\]]+)*\$?$`)
 )
 
 // ParseSpikePattern reads a pattern of the SPIKE protocol: a regular expression that must be anchored on
@@ -222,14 +223,19 @@ func ParseSpikePattern(subject, text string, spiffe bool) (secret.Pattern, error
 		alphabet = spikeSPIFFEIDAlphabet
 	}
 	if len(text) > MaxPatternBytes || !alphabet.MatchString(text) {
-		return secret.Pattern{}, secret.Invalid(subject, "the pattern is empty, too long or holds characters that SPIKE does not allow")
+		return secret.Pattern{}, secret.Invalid(subject,
+			"the pattern is empty, too long or holds characters that SPIKE does not allow")
 	}
 	if _, err := parseRegexp(subject, text); err != nil {
 		return secret.Pattern{}, err
 	}
 	if !isAnchored(text) {
-		return secret.Pattern{}, &secret.Error{Code: secret.CodeInvalid, Subject: subject,
-			Message: "the pattern is not anchored: begin each alternative with ^ and end it with $", Reason: ReasonUnanchored}
+		return secret.Pattern{}, &secret.Error{
+			Code:    secret.CodeInvalid,
+			Subject: subject,
+			Message: "the pattern is not anchored: begin each alternative with ^ and end it with $",
+			Reason:  ReasonUnanchored,
+		}
 	}
 	return secret.Pattern{Kind: secret.Regexp, Text: text}, nil
 }

@@ -35,7 +35,9 @@ func Validate(p secret.Policy) (size int, err error) {
 		return 0, err
 	}
 	if spiffe+path > MaxPatternSteps {
-		return 0, secret.Invalid("patterns", "the patterns are too complex: a character or a wildcard is one step, a repetition {n} counts n times, and both patterns together have at most 512")
+		return 0, secret.Invalid("patterns",
+			"the patterns are too complex: a character or a wildcard is one step, a repetition {n} counts n times, "+
+				"and both patterns together have at most 512")
 	}
 	compiled, err := Compile(p)
 	if err != nil {

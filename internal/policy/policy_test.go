@@ -82,10 +82,23 @@ func TestRoles(t *testing.T) {
 	all := secret.Pattern{Kind: secret.Regexp, Text: ".*"}
 	wide := policy.NewSet(mustCompile(t, "wide", all, all, secret.Super))
 	none := policy.NewSet()
-	paths := map[string]secret.Path{"secret": "a/b", "acl": secret.SystemPolicies, "list": secret.SystemSecrets, "cipher": secret.SystemCipher}
+	paths := map[string]secret.Path{
+		"secret": "a/b",
+		"acl":    secret.SystemPolicies,
+		"list":   secret.SystemSecrets,
+		"cipher": secret.SystemCipher,
+	}
 	for role, allowed := range map[secret.Role]string{
-		secret.RoleNone: "", secret.RoleSuperuser: "secret acl list cipher", secret.RoleAdmin: "acl", secret.RoleOperator: "secret list",
-		secret.RoleLite: "cipher", secret.RoleRecover: "", secret.RoleRestore: "", secret.RoleBootstrap: "", secret.RoleNexus: "", secret.RoleKeeper: "",
+		secret.RoleNone:      "",
+		secret.RoleSuperuser: "secret acl list cipher",
+		secret.RoleAdmin:     "acl",
+		secret.RoleOperator:  "secret list",
+		secret.RoleLite:      "cipher",
+		secret.RoleRecover:   "",
+		secret.RoleRestore:   "",
+		secret.RoleBootstrap: "",
+		secret.RoleNexus:     "",
+		secret.RoleKeeper:    "",
 	} {
 		for name, path := range paths {
 			caller := secret.Caller{ID: "spiffe://example.org/x", Role: role}
@@ -108,7 +121,8 @@ func TestListableRanges(t *testing.T) {
 	t.Parallel()
 	everyone := secret.Pattern{Kind: secret.Prefix, Text: "spiffe://example.org"}
 	set := policy.NewSet(mustCompile(t, "p", everyone, secret.Pattern{Kind: secret.Prefix, Text: "b"}, secret.List),
-		mustCompile(t, "q", everyone, secret.Pattern{Kind: secret.Exact, Text: "d"}, secret.List), mustCompile(t, "r", everyone, secret.Pattern{Kind: secret.Exact, Text: "f"}, secret.Read))
+		mustCompile(t, "q", everyone, secret.Pattern{Kind: secret.Exact, Text: "d"}, secret.List),
+		mustCompile(t, "r", everyone, secret.Pattern{Kind: secret.Exact, Text: "f"}, secret.Read))
 	listed := set.ListableRanges(appCaller(web))
 	for from, want := range map[string]string{"": "b", "a/x": "b", "b/x": "b/x", "c": "d", "d": "d", "e": "", "f": ""} {
 		if next, ok := listed.Next(from); next != want || ok != (want != "") {
@@ -126,9 +140,18 @@ func TestListableRangesHideNothing(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var list []*policy.Compiled
 		for i := range rapid.IntRange(1, 5).Draw(t, "policies") {
-			p := secret.Pattern{Kind: rapid.SampledFrom([]secret.MatchKind{secret.Exact, secret.Prefix, secret.Glob, secret.Regexp}).Draw(t, "kind"),
-				Text: rapid.StringMatching(`[ab][ab/*]{0,3}`).Draw(t, "text")}
-			if c, err := policy.Compile(secret.Policy{Name: fmt.Sprint("p", i), SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web}, Path: p, Permissions: secret.List}); err == nil {
+			p := secret.Pattern{
+				Kind: rapid.SampledFrom([]secret.MatchKind{
+					secret.Exact, secret.Prefix, secret.Glob, secret.Regexp,
+				}).Draw(t, "kind"),
+				Text: rapid.StringMatching(`[ab][ab/*]{0,3}`).Draw(t, "text"),
+			}
+			if c, err := policy.Compile(secret.Policy{
+				Name:        fmt.Sprint("p", i),
+				SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web},
+				Path:        p,
+				Permissions: secret.List,
+			}); err == nil {
 				list = append(list, c)
 			}
 		}
@@ -147,17 +170,23 @@ func TestListableRangesHideNothing(t *testing.T) {
 // expression is written.
 func TestParseSpikePatternRejectsUnanchored(t *testing.T) {
 	t.Parallel()
-	for _, text := range []string{"a", "^a", "a$", "^a|b$", "^a|^b$", "(^a$)|b", "(?m)^a$", "^(a$)?", "(^)?a$", "^a$|", "", "^a b$", "^" + strings.Repeat("a", 499) + "$"} {
+	for _, text := range []string{
+		"a", "^a", "a$", "^a|b$", "^a|^b$", "(^a$)|b", "(?m)^a$", "^(a$)?", "(^)?a$", "^a$|", "", "^a b$",
+		"^" + strings.Repeat("a", 499) + "$",
+	} {
 		if _, err := policy.ParseSpikePattern("path pattern", text, false); err == nil {
 			t.Errorf("%q was accepted", text)
 		}
 	}
-	for _, text := range []string{"^a$", "^a|b$|^c$"[:0] + "^a$|^b$", "^(a|b)$", "(^a$)", "^a/.*$", "^$", `^secrets/db-[0-9]+$`} {
+	for _, text := range []string{
+		"^a$", "^a|b$|^c$"[:0] + "^a$|^b$", "^(a|b)$", "(^a$)", "^a/.*$", "^$", `^secrets/db-[0-9]+$`,
+	} {
 		if _, err := policy.ParseSpikePattern("path pattern", text, false); err != nil {
 			t.Errorf("%q was refused: %v", text, err)
 		}
 	}
-	if _, err := policy.ParseSpikePattern("SPIFFE id pattern", `^spiffe://example\.org/workload/.*$`, true); err != nil {
+	if _, err := policy.ParseSpikePattern("SPIFFE id pattern",
+		`^spiffe://example\.org/workload/.*$`, true); err != nil {
 		t.Error(err)
 	}
 }
@@ -177,7 +206,8 @@ func TestAnchoredPatternsMatchWholeNames(t *testing.T) {
 		}
 		set := policy.NewSet(mustCompile(t, "p", secret.Pattern{Kind: secret.Exact, Text: web}, pattern, secret.Read))
 		path := secret.Path(rapid.StringMatching(`[ab]{0,6}`).Draw(t, "path"))
-		if got, want := set.Decide(appCaller(web), secret.Read, path).Allowed, whole.MatchString(string(path)); got != want {
+		if got, want := set.Decide(appCaller(web), secret.Read, path).
+			Allowed, whole.MatchString(string(path)); got != want {
 			t.Fatalf("%q on %q: %v, the whole match says %v", text, path, got, want)
 		}
 	})
@@ -187,21 +217,29 @@ func TestAnchoredPatternsMatchWholeNames(t *testing.T) {
 func TestSpikePatternIsEquivalent(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
-		kind := rapid.SampledFrom([]secret.MatchKind{secret.Exact, secret.Prefix, secret.Glob, secret.Regexp}).Draw(t, "kind")
+		kind := rapid.SampledFrom([]secret.MatchKind{secret.Exact, secret.Prefix, secret.Glob, secret.Regexp}).Draw(t,
+			"kind")
 		text := rapid.StringMatching(`[ab./*]{1,8}`).Draw(t, "text")
-		original, err := policy.Compile(secret.Policy{Name: "p", Permissions: secret.Read,
-			SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web}, Path: secret.Pattern{Kind: kind, Text: text}})
+		original, err := policy.Compile(secret.Policy{
+			Name:        "p",
+			Permissions: secret.Read,
+			SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web},
+			Path:        secret.Pattern{Kind: kind, Text: text},
+		})
 		if err != nil {
 			return
 		}
 		shown, err := policy.ParseSpikePattern("path pattern", policy.FormatSpikePattern(original.Path), false)
 		if err != nil {
-			t.Fatalf("%s %q is shown as %q, which is refused: %v", kind, text, policy.FormatSpikePattern(original.Path), err)
+			t.Fatalf("%s %q is shown as %q, which is refused: %v",
+				kind, text, policy.FormatSpikePattern(original.Path), err)
 		}
 		again := mustCompile(t, "p", original.SPIFFEID, shown, secret.Read)
 		path := secret.Path(rapid.StringMatching(`[ab./]{0,8}`).Draw(t, "path"))
-		if a, b := policy.NewSet(original).Decide(appCaller(web), secret.Read, path), policy.NewSet(again).Decide(appCaller(web), secret.Read, path); a != b {
-			t.Fatalf("%s %q on %q: %v, its wire form %q: %v", kind, text, path, a, policy.FormatSpikePattern(original.Path), b)
+		if a, b := policy.NewSet(original).Decide(appCaller(web), secret.Read,
+			path), policy.NewSet(again).Decide(appCaller(web), secret.Read, path); a != b {
+			t.Fatalf("%s %q on %q: %v, its wire form %q: %v",
+				kind, text, path, a, policy.FormatSpikePattern(original.Path), b)
 		}
 	})
 }
@@ -213,11 +251,36 @@ func TestCompileRefuses(t *testing.T) {
 		"no name":       {SPIFFEID: good, Path: good, Permissions: secret.Read},
 		"no permission": {Name: "p", SPIFFEID: good, Path: good},
 		"untyped":       {Name: "p", SPIFFEID: good, Path: secret.Pattern{Text: "a"}, Permissions: secret.Read},
-		"empty pattern": {Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact}, Path: good, Permissions: secret.Read},
-		"long pattern":  {Name: "p", SPIFFEID: good, Path: secret.Pattern{Kind: secret.Exact, Text: strings.Repeat("a", 501)}, Permissions: secret.Read},
-		"bad regexp":    {Name: "p", SPIFFEID: good, Path: secret.Pattern{Kind: secret.Regexp, Text: "("}, Permissions: secret.Read},
-		"only a slash":  {Name: "p", SPIFFEID: good, Path: secret.Pattern{Kind: secret.Prefix, Text: "/"}, Permissions: secret.Read},
-		"control byte":  {Name: "p", SPIFFEID: good, Path: secret.Pattern{Kind: secret.Exact, Text: "a\x00"}, Permissions: secret.Read},
+		"empty pattern": {
+			Name:        "p",
+			SPIFFEID:    secret.Pattern{Kind: secret.Exact},
+			Path:        good,
+			Permissions: secret.Read,
+		},
+		"long pattern": {
+			Name:        "p",
+			SPIFFEID:    good,
+			Path:        secret.Pattern{Kind: secret.Exact, Text: strings.Repeat("a", 501)},
+			Permissions: secret.Read,
+		},
+		"bad regexp": {
+			Name:        "p",
+			SPIFFEID:    good,
+			Path:        secret.Pattern{Kind: secret.Regexp, Text: "("},
+			Permissions: secret.Read,
+		},
+		"only a slash": {
+			Name:        "p",
+			SPIFFEID:    good,
+			Path:        secret.Pattern{Kind: secret.Prefix, Text: "/"},
+			Permissions: secret.Read,
+		},
+		"control byte": {
+			Name:        "p",
+			SPIFFEID:    good,
+			Path:        secret.Pattern{Kind: secret.Exact, Text: "a\x00"},
+			Permissions: secret.Read,
+		},
 	} {
 		if _, err := policy.Compile(p); secret.CodeOf(err) != secret.CodeInvalid {
 			t.Errorf("%s: %v", name, err)
@@ -241,15 +304,23 @@ func TestPatternsStaySmall(t *testing.T) {
 		`^\pL{5}$`:                                  true,
 		`^\pL{480}$`:                                false, // took 4 MB
 	} {
-		_, err := policy.Validate(secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/a"},
-			Path: secret.Pattern{Kind: secret.Regexp, Text: text}, Permissions: secret.Read})
+		_, err := policy.Validate(secret.Policy{
+			Name:        "p",
+			SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/a"},
+			Path:        secret.Pattern{Kind: secret.Regexp, Text: text},
+			Permissions: secret.Read,
+		})
 		if ok != (err == nil) {
 			t.Errorf("%.20s…: %v", text, err)
 		}
 	}
 	widest := strings.Repeat("*a", 150)
-	if _, err := policy.Validate(secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/a"},
-		Path: secret.Pattern{Kind: secret.Glob, Text: widest}, Permissions: secret.Read}); err != nil {
+	if _, err := policy.Validate(secret.Policy{
+		Name:        "p",
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/a"},
+		Path:        secret.Pattern{Kind: secret.Glob, Text: widest},
+		Permissions: secret.Read,
+	}); err != nil {
 		t.Errorf("a glob with 150 wildcards: %v", err)
 	}
 }
@@ -286,9 +357,17 @@ func BenchmarkDecide(b *testing.B) {
 
 // The most that one policy can cost: a decision in time, and each peer in memory.
 func BenchmarkWorstPolicy(b *testing.B) {
-	for _, text := range []string{".{0,480}", "(.{0,30}){15}", strings.Repeat("a?", 200), strings.Repeat(".*a", 120),
-		`\pL{5}`, strings.Repeat(`\pL`, 5), "[acegikmoqsuwy024689]{160}", strings.Repeat("(a|b)", 90), strings.Repeat("(a)", 160)} {
-		p := secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web}, Path: secret.Pattern{Kind: secret.Regexp, Text: text + "!"}, Permissions: secret.Read}
+	for _, text := range []string{
+		".{0,480}", "(.{0,30}){15}", strings.Repeat("a?", 200), strings.Repeat(".*a", 120),
+		`\pL{5}`, strings.Repeat(`\pL`, 5), "[acegikmoqsuwy024689]{160}", strings.Repeat("(a|b)",
+			90), strings.Repeat("(a)", 160),
+	} {
+		p := secret.Policy{
+			Name:        "p",
+			SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web},
+			Path:        secret.Pattern{Kind: secret.Regexp, Text: text + "!"},
+			Permissions: secret.Read,
+		}
 		steps, err := policy.Validate(p)
 		if err != nil {
 			b.Error(text, err)
@@ -319,12 +398,28 @@ func BenchmarkWorstPolicy(b *testing.B) {
 // A regular expression is accepted only if it is valid on its own. It then matches exactly the
 // same whole names as with Go's own grouping.
 func FuzzRegexpMatchesWholeNames(f *testing.F) {
-	for _, s := range [][2]string{{"a|b", "ab"}, {"a)|(b", "xb"}, {"^a$|^b$", "b"}, {"(?m)^a$", "x\na"}, {`\Qa`, "a"}, {"a$|b", "ba"}, {"(?i)^A", "ab"}, {"", ""},
-		{"\ufffd", "\xff"}, {`\x{d800}`, "\ufffd"}, {`^\x{d800}$`, "\ufffd"}} {
+	for _, s := range [][2]string{
+		{"a|b", "ab"},
+		{"a)|(b", "xb"},
+		{"^a$|^b$", "b"},
+		{"(?m)^a$", "x\na"},
+		{`\Qa`, "a"},
+		{"a$|b", "ba"},
+		{"(?i)^A", "ab"},
+		{"", ""},
+		{"\ufffd", "\xff"},
+		{`\x{d800}`, "\ufffd"},
+		{`^\x{d800}$`, "\ufffd"},
+	} {
 		f.Add(s[0], s[1])
 	}
 	f.Fuzz(func(t *testing.T, text, name string) {
-		p := secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web}, Path: secret.Pattern{Kind: secret.Regexp, Text: text}, Permissions: secret.Read}
+		p := secret.Policy{
+			Name:        "p",
+			SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web},
+			Path:        secret.Pattern{Kind: secret.Regexp, Text: text},
+			Permissions: secret.Read,
+		}
 		c, err := policy.Compile(p)
 		if err != nil {
 			return
@@ -379,7 +474,12 @@ func TestPoliciesAreKeyedByName(t *testing.T) {
 func TestListableRangesAreNoWiderThanPatterns(t *testing.T) {
 	t.Parallel()
 	const all = "a a-b a/b a/c a0 ab abc ac b c"
-	kinds := map[string]secret.MatchKind{"exact": secret.Exact, "prefix": secret.Prefix, "glob": secret.Glob, "regexp": secret.Regexp}
+	kinds := map[string]secret.MatchKind{
+		"exact":  secret.Exact,
+		"prefix": secret.Prefix,
+		"glob":   secret.Glob,
+		"regexp": secret.Regexp,
+	}
 	for patterns, want := range map[string]string{
 		"exact:a":                 "a",
 		"prefix:a/":               "a a/b a/c",
@@ -419,10 +519,15 @@ func TestReasonOfADecisionIsStable(t *testing.T) {
 		list = append(list, mustCompile(t, fmt.Sprintf("p%02d", i), secret.Pattern{Kind: secret.Exact, Text: web},
 			secret.Pattern{Kind: secret.Prefix, Text: strings.Repeat("a/", max(1, 33-i))}, secret.Read))
 	}
-	for role, by := range map[secret.Role]string{secret.RoleNone: "policy p32", secret.RoleAdmin: "policy p32",
-		secret.RoleLite: "policy p32", secret.RoleSuperuser: "role superuser"} {
+	for role, by := range map[secret.Role]string{
+		secret.RoleNone:      "policy p32",
+		secret.RoleAdmin:     "policy p32",
+		secret.RoleLite:      "policy p32",
+		secret.RoleSuperuser: "role superuser",
+	} {
 		for _, path := range []string{"a", strings.Repeat("a/", 40) + "a"} {
-			if d := policy.NewSet(list...).Decide(secret.Caller{ID: web, Role: role}, secret.Read, secret.Path(path)); d.GrantedBy != by {
+			if d := policy.NewSet(list...).Decide(secret.Caller{ID: web, Role: role}, secret.Read,
+				secret.Path(path)); d.GrantedBy != by {
 				t.Errorf("role %q on %s: %+v", role, path, d)
 			}
 		}
@@ -454,7 +559,11 @@ func TestErrorsNameThePatternWithoutQuotingIt(t *testing.T) {
 		_, err = policy.Validate(secret.Policy{Name: "p", SPIFFEID: good, Path: bad, Permissions: secret.Read})
 		check(err, "path pattern", why)
 	}
-	for text, why := range map[string]string{"^acme$": "does not allow", "^spiffe://(acme$": "not a valid", "spiffe://acme": "not anchored"} {
+	for text, why := range map[string]string{
+		"^acme$":           "does not allow",
+		"^spiffe://(acme$": "not a valid",
+		"spiffe://acme":    "not anchored",
+	} {
 		_, err := policy.ParseSpikePattern("id", text, true)
 		check(err, "id", why)
 	}

@@ -47,7 +47,8 @@ func checkSyntaxFitsKind(subject string, p secret.Pattern) error {
 	case strings.HasPrefix(p.Text, "^"):
 		return secret.Invalid(subject, "the pattern looks like a regular expression; use the kind regexp")
 	case p.Kind != secret.Glob && strings.Contains(p.Text, "*"):
-		return secret.Invalid(subject, "* is not a wildcard in exact and prefix patterns; leave it out, or use the kind glob")
+		return secret.Invalid(subject,
+			"* is not a wildcard in exact and prefix patterns; leave it out, or use the kind glob")
 	case p.Kind == secret.Glob && strings.ContainsAny(p.Text, "?[]{}"):
 		return secret.Invalid(subject, "the only wildcards of a glob are * and **; use the kind regexp")
 	}

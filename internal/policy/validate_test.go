@@ -22,11 +22,15 @@ func newPolicy(id, path string) secret.Policy {
 func TestPatternsMustMatchAsMeant(t *testing.T) {
 	t.Parallel()
 	for isTaken, ids := range map[bool][]string{
-		true: {"exact:spiffe://a.org/Web", "prefix:spiffe://", "prefix:spiffe://a.org/", "glob:spiffe://*/web",
-			`regexp:^spiffe://a\.org/(x|y)$`, "regexp:(?i)SPIFFE://A/B"},
-		false: {"exact:workload/acme", "prefix:/workload", "exact:spiffe://a.org", "exact:spiffe://a.org/web/",
+		true: {
+			"exact:spiffe://a.org/Web", "prefix:spiffe://", "prefix:spiffe://a.org/", "glob:spiffe://*/web",
+			`regexp:^spiffe://a\.org/(x|y)$`, "regexp:(?i)SPIFFE://A/B",
+		},
+		false: {
+			"exact:workload/acme", "prefix:/workload", "exact:spiffe://a.org", "exact:spiffe://a.org/web/",
 			"exact:spiffe://A.org/web", "prefix:spiffe://a.org/*", "glob:*", "glob:spiffe://*", "glob:spiffe:/a/**",
-			"regexp:workload/.*", "exact:spiffe://a.org/a b", "exact:https://a.org/web", "exact:spiffe://a.org:1/b"},
+			"regexp:workload/.*", "exact:spiffe://a.org/a b", "exact:https://a.org/web", "exact:spiffe://a.org:1/b",
+		},
 	} {
 		for _, id := range ids {
 			if _, err := policy.Validate(newPolicy(id, "exact:a")); (err == nil) != isTaken {
@@ -35,12 +39,16 @@ func TestPatternsMustMatchAsMeant(t *testing.T) {
 		}
 	}
 	for isTaken, paths := range map[bool][]string{
-		true: {"exact:a/.../é", "prefix:a/", "glob:*", "glob:a/**/b", `regexp:a/\*`, "regexp:/?a", `regexp:\pL+`,
-			"prefix:spike/system", "regexp:spike/system/(acl|secret)", "exact:a/spike/system/acl"},
-		false: {"prefix:/tenants/acme/", "prefix:tenants/acme/*", "exact:a/*", "exact:a/", "prefix:a//", "glob:/**",
+		true: {
+			"exact:a/.../é", "prefix:a/", "glob:*", "glob:a/**/b", `regexp:a/\*`, "regexp:/?a", `regexp:\pL+`,
+			"prefix:spike/system", "regexp:spike/system/(acl|secret)", "exact:a/spike/system/acl",
+		},
+		false: {
+			"prefix:/tenants/acme/", "prefix:tenants/acme/*", "exact:a/*", "exact:a/", "prefix:a//", "glob:/**",
 			"glob:a/*/", "exact:./a", "glob:a/../*", "glob:a/{b,c}", "glob:a/?", "prefix:^a/.*$", "prefix:a ",
 			"regexp:^/a/.*$", "regexp:^a/$", "regexp:^$", "regexp:a$b", "regexp:a^b", "exact:spiffe://a.org/web",
-			"exact:spike/system/acls", "exact:spike/system/cipher", "regexp:a|spike/system/acl"},
+			"exact:spike/system/acls", "exact:spike/system/cipher", "regexp:a|spike/system/acl",
+		},
 	} {
 		for _, path := range paths {
 			if _, err := policy.Validate(newPolicy("glob:**", path)); (err == nil) != isTaken {

@@ -85,7 +85,10 @@ func (k Keys) DecryptMessage(nonce, ciphertext []byte) ([]byte, error) {
 	return plain, TranslateSealError(err)
 }
 
-var errDecryptFailed = &secret.Error{Code: secret.CodeDecryptFailed, Message: "the ciphertext cannot be decrypted with this cluster's keys"}
+var errDecryptFailed = &secret.Error{
+	Code:    secret.CodeDecryptFailed,
+	Message: "the ciphertext cannot be decrypted with this cluster's keys",
+}
 
 // TranslateSealError returns the error that callers get for an error of the seal.
 func TranslateSealError(err error) error {
@@ -95,10 +98,18 @@ func TranslateSealError(err error) error {
 	case errors.Is(err, seal.ErrSealed), errors.Is(err, seal.ErrOperatorSealed):
 		return &secret.Error{Code: secret.CodeSealed, Message: "this peer is sealed: it has no keys", Cause: err}
 	case errors.Is(err, seal.ErrTooLarge):
-		return &secret.Error{Code: secret.CodeTooLarge, Message: "the data is too large to encrypt in one piece", Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeTooLarge,
+			Message: "the data is too large to encrypt in one piece",
+			Cause:   err,
+		}
 	}
-	return &secret.Error{Code: secret.CodeInternal, Cause: err,
-		Message: "a record could not be decrypted; the peer's log has the cause. 'spikectl status' counts damaged names and policies, but not values"}
+	return &secret.Error{
+		Code:  secret.CodeInternal,
+		Cause: err,
+		Message: "a record could not be decrypted; the peer's log has the cause. " +
+			"'spikectl status' counts damaged names and policies, but not values",
+	}
 }
 
 func (k Keys) EncryptStream(dst io.Writer) (io.WriteCloser, error) {
@@ -143,19 +154,33 @@ func translateStreamError(err error) error {
 // rotation or a rekey.
 func TranslateKeyringError(err error) error {
 	conflict := func(reason, message string) error {
-		return &secret.Error{Code: secret.CodeConflict, Subject: "keyring", Message: message, Reason: reason, Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeConflict,
+			Subject: "keyring",
+			Message: message,
+			Reason:  reason,
+			Cause:   err,
+		}
 	}
 	switch {
 	case err == nil:
 		return nil
 	case errors.Is(err, seal.ErrNoKeyForPurpose):
-		return secret.Invalid("purposes", "only these keys can be rotated: archive, audit-path, cipher, data; the path and token-mac keys are permanent")
+		return secret.Invalid("purposes",
+			"only these keys can be rotated: archive, audit-path, cipher, data; "+
+				"the path and token-mac keys are permanent")
 	case errors.Is(err, seal.ErrShareSetPending):
-		return conflict("share_set_pending", "a share set is pending; let the initialization or rekey finish, run it again, or cancel it: 'spikectl key rekey --cancel'")
+		return conflict("share_set_pending",
+			"a share set is pending; let the initialization or rekey finish, run it again, or cancel it: "+
+				"'spikectl key rekey --cancel'")
 	case errors.Is(err, seal.ErrSuperseded):
 		return conflict("keyring_moved", "the keyring was changed concurrently, so this change was not applied; retry")
 	case errors.Is(err, seal.ErrStaleState):
-		return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer is switching to the new root key; retry, or use another peer", Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeUnavailable,
+			Message: "this peer is switching to the new root key; retry, or use another peer",
+			Cause:   err,
+		}
 	case errors.Is(err, seal.ErrNotInitialized):
 		return secret.Errorf(secret.CodeUnavailable, "the cluster was never initialized; it has no keys to rotate")
 	case errors.Is(err, seal.ErrSealed), errors.Is(err, seal.ErrOperatorSealed), errors.Is(err, seal.ErrTooLarge):

@@ -82,7 +82,11 @@ func (r *Replica) ProposeCommand(ctx context.Context, command *fsmpb.Command) (*
 	}
 	result := &fsmpb.Result{}
 	if err := proto.Unmarshal(answer, result); err != nil { // the command may have been applied
-		return nil, &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "cannot decode the leader's response; check that all peers run the same version", Cause: err}
+		return nil, &secret.Error{
+			Code:    secret.CodeOutcomeUnknown,
+			Message: "cannot decode the leader's response; check that all peers run the same version",
+			Cause:   err,
+		}
 	}
 	return result, nil
 }
@@ -93,5 +97,9 @@ func WrapUnavailable(err error) error {
 	if err == nil || errors.As(err, new(*secret.Error)) {
 		return err
 	}
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer cannot serve requests now; retry, or use another peer", Cause: err}
+	return &secret.Error{
+		Code:    secret.CodeUnavailable,
+		Message: "this peer cannot serve requests now; retry, or use another peer",
+		Cause:   err,
+	}
 }

@@ -16,8 +16,14 @@ func SealState(view *fsm.View) seal.State {
 
 // SealStateFromProto is SealState for a state of the seal from another source, such as an archive.
 func SealStateFromProto(pb *fsmpb.SealState, id []byte, incarnation uint64) seal.State {
-	st := seal.State{Keyring: pb.Keyring, Sealed: pb.Sealed, Generation: pb.Generation,
-		Committed: shareSetFromProto(pb.Committed), Pending: shareSetFromProto(pb.Pending), RecoveryWritten: pb.RecoveryIndex != 0}
+	st := seal.State{
+		Keyring:         pb.Keyring,
+		Sealed:          pb.Sealed,
+		Generation:      pb.Generation,
+		Committed:       shareSetFromProto(pb.Committed),
+		Pending:         shareSetFromProto(pb.Pending),
+		RecoveryWritten: pb.RecoveryIndex != 0,
+	}
 	copy(st.Cluster.ID[:], id)
 	st.Cluster.Incarnation = incarnation
 	for _, e := range pb.Epochs {

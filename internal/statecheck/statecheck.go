@@ -78,7 +78,12 @@ type mismatch struct {
 
 // New returns an Checker. It observes the machine from now on.
 func New(cfg Config) *Checker {
-	a := &Checker{cfg: cfg, pendingByPeer: map[string]stateHash{}, lastMatchIndex: map[string]uint64{}, mismatches: map[string]mismatch{}}
+	a := &Checker{
+		cfg:            cfg,
+		pendingByPeer:  map[string]stateHash{},
+		lastMatchIndex: map[string]uint64{},
+		mismatches:     map[string]mismatch{},
+	}
 	view, _ := cfg.Machine.Observe(a)
 	a.Changed(fsm.Delta{View: view})
 	return a
@@ -151,7 +156,8 @@ func (a *Checker) CompareWithPeers(ctx context.Context) {
 		wg.Go(func() {
 			w, err := rpc.Call[struct{}, hashResponse](ctx, a.cfg.Transport, id, rpcLatestHash, struct{}{})
 			p := stateHash{index: w.Index}
-			if n, bad := hex.Decode(p.hash[:], []byte(w.Hash)[:min(len(w.Hash), 2*len(p.hash))]); err != nil || bad != nil || n != len(p.hash) {
+			if n, bad := hex.Decode(p.hash[:], []byte(w.Hash)[:min(len(w.Hash), 2*len(p.hash))]); err != nil ||
+				bad != nil || n != len(p.hash) {
 				return
 			}
 			a.handlePeerHash(id, p)
@@ -197,7 +203,8 @@ func (a *Checker) compareHash(id string, p stateHash) {
 	case !was:
 		a.mismatches[id] = mismatch{p.index, a.cfg.Now()}
 		delete(a.lastMatchIndex, id)
-		a.cfg.Logger.Error("the replicated state differs from another peer's at the same Raft index", "peer", id, "index", p.index)
+		a.cfg.Logger.Error("the replicated state differs from another peer's at the same Raft index",
+			"peer", id, "index", p.index)
 	}
 }
 
@@ -219,6 +226,14 @@ func (a *Checker) Alarms() []types.Alarm {
 	if len(a.lastMatchIndex) > 0 {
 		equal = strings.Join(slices.Sorted(maps.Keys(a.lastMatchIndex)), ", ")
 	}
-	return []types.Alarm{{Kind: AlarmStateDiffers, Since: first.since, Detail: fmt.Sprintf("after entry %d, the state of %s differs from this peer's, which matches that of %s. A peer's data was modified, and that peer may serve revoked access. "+
-		"Stop the peer whose state differs from the others, keep its data, and join it again: docs/monitoring.md, 'SpikeStateDiffers'", first.index, strings.Join(ids, ", "), equal)}}
+	return []types.Alarm{
+		{
+			Kind:  AlarmStateDiffers,
+			Since: first.since,
+			Detail: fmt.Sprintf("after entry %d, the state of %s differs from this peer's, which matches that of %s. "+
+				"A peer's data was modified, and that peer may serve revoked access. "+
+				"Stop the peer whose state differs from the others, keep its data, and join it again: "+
+				"docs/monitoring.md, 'SpikeStateDiffers'", first.index, strings.Join(ids, ", "), equal),
+		},
+	}
 }

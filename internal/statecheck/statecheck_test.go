@@ -52,7 +52,13 @@ func newPeers(t testing.TB, ids ...string) map[string]*testPeer {
 	wires, list := fakeNetwork{}, map[string]*testPeer{}
 	for _, id := range ids {
 		p := &testPeer{machine: fsm.New(fsm.Options{}), wires: wires}
-		p.Checker = statecheck.New(statecheck.Config{Machine: p.machine, Transport: fakeLink{wires, id}, Now: time.Now, Logger: slog.New(slog.DiscardHandler), OtherMemberIDs: func() []string { return p.others }})
+		p.Checker = statecheck.New(statecheck.Config{
+			Machine:        p.machine,
+			Transport:      fakeLink{wires, id},
+			Now:            time.Now,
+			Logger:         slog.New(slog.DiscardHandler),
+			OtherMemberIDs: func() []string { return p.others },
+		})
 		for _, other := range ids {
 			if other != id {
 				p.others = append(p.others, other)
@@ -60,7 +66,9 @@ func newPeers(t testing.TB, ids ...string) map[string]*testPeer {
 		}
 		p.RegisterHandlers()
 		list[id] = p
-		p.apply(t, &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: []byte("0123456789abcdef"), Incarnation: 1}}})
+		p.apply(t, &fsmpb.Command{
+			Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: []byte("0123456789abcdef"), Incarnation: 1}},
+		})
 	}
 	return list
 }
@@ -83,7 +91,17 @@ func (p *testPeer) apply(t testing.TB, c *fsmpb.Command) {
 
 // anchorCommand changes the state a little.
 func anchorCommand(count uint64) *fsmpb.Command {
-	return &fsmpb.Command{Op: &fsmpb.Command_AnchorAudit{AnchorAudit: &fsmpb.AnchorAudit{Peer: "a", Count: count, Head: make([]byte, 32), File: fmt.Sprintf("%020d.log", 1), FirstCount: 1}}}
+	return &fsmpb.Command{
+		Op: &fsmpb.Command_AnchorAudit{
+			AnchorAudit: &fsmpb.AnchorAudit{
+				Peer:       "a",
+				Count:      count,
+				Head:       make([]byte, 32),
+				File:       fmt.Sprintf("%020d.log", 1),
+				FirstCount: 1,
+			},
+		},
+	}
 }
 
 // A peer that lags or leads does not differ. A peer that applied another entry does, for the others and
@@ -100,7 +118,8 @@ func TestCompare(t *testing.T) {
 		}
 		for id, p := range all {
 			alarms := p.Alarms()
-			if want[id] == "" && len(alarms) > 0 || want[id] != "" && (len(alarms) != 1 || !strings.Contains(alarms[0].Detail, want[id])) {
+			if want[id] == "" && len(alarms) > 0 ||
+				want[id] != "" && (len(alarms) != 1 || !strings.Contains(alarms[0].Detail, want[id])) {
 				t.Errorf("%s: %v, want %q", id, alarms, want[id])
 			}
 		}
@@ -119,8 +138,11 @@ func TestCompare(t *testing.T) {
 	for i := range uint64(10) {
 		all["c"].apply(t, anchorCommand(i+2)) // another entry at each of these indexes
 	}
-	differs := map[string]string{"a": "the state of c differs from this peer's, which matches that of b", "b": "the state of c differs from this peer's, which matches that of a",
-		"c": "the state of a, b differs from this peer's, which matches that of no other peer"}
+	differs := map[string]string{
+		"a": "the state of c differs from this peer's, which matches that of b",
+		"b": "the state of c differs from this peer's, which matches that of a",
+		"c": "the state of a, b differs from this peer's, which matches that of no other peer",
+	}
 	compare(differs)
 	for _, p := range all {
 		p.apply(t, anchorCommand(100))
@@ -150,7 +172,8 @@ func TestCompareWithAPeerThatIsAhead(t *testing.T) {
 	grow(b, 5)
 	grow(a, 9) // another entry than that of b
 	a.CompareWithPeers(t.Context())
-	if alarms := a.Alarms(); len(alarms) != 1 || alarms[0].Kind != "state-differs" || !strings.Contains(alarms[0].Detail, "after entry 5") {
+	if alarms := a.Alarms(); len(alarms) != 1 || alarms[0].Kind != "state-differs" ||
+		!strings.Contains(alarms[0].Detail, "after entry 5") {
 		t.Fatal(alarms)
 	}
 }
@@ -167,9 +190,14 @@ func TestMismatchIsDetectedInOneRound(t *testing.T) {
 	if alarms := a.Alarms(); len(alarms) != 1 {
 		t.Error(alarms)
 	}
-	for _, answer := range []string{`{}`, `{"index":1,"hash":""}`, `{"index":1,"hash":"00"}`, `{"index":1,"hash":"` + strings.Repeat("x", 64) + `"}`} {
+	for _, answer := range []string{
+		`{}`, `{"index":1,"hash":""}`, `{"index":1,"hash":"00"}`,
+		`{"index":1,"hash":"` + strings.Repeat("x", 64) + `"}`,
+	} {
 		c := newPeers(t, "c", "d")["c"]
-		c.wires["d"]["accord.newest"] = func(context.Context, []byte) ([]byte, error) { return []byte(`{"answer":` + answer + `}`), nil }
+		c.wires["d"]["accord.newest"] = func(context.Context, []byte) ([]byte, error) {
+			return []byte(`{"answer":` + answer + `}`), nil
+		}
 		c.CompareWithPeers(t.Context())
 		if alarms := c.Alarms(); len(alarms) > 0 {
 			t.Errorf("%s: %v", answer, alarms)

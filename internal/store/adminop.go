@@ -44,7 +44,15 @@ func (s *Store) authorizeAdminOp(r Request, a AdminOp, phase string) error {
 	if !slices.Contains(a.Roles, r.Caller.Role) {
 		return s.deny(r, a.Op, a.Object, nil)
 	}
-	record := audit.Record{Op: a.Op, Phase: phase, Path: a.Object, Decision: audit.DecisionAllow, GrantedBy: "role " + string(r.Caller.Role), Detail: a.Detail, Index: s.Index()}
+	record := audit.Record{
+		Op:        a.Op,
+		Phase:     phase,
+		Path:      a.Object,
+		Decision:  audit.DecisionAllow,
+		GrantedBy: "role " + string(r.Caller.Role),
+		Detail:    a.Detail,
+		Index:     s.Index(),
+	}
 	return s.writeAudit(r, record, phase == audit.PhaseIntent)
 }
 
@@ -52,7 +60,14 @@ func (s *Store) authorizeAdminOp(r Request, a AdminOp, phase string) error {
 // is a setting or an earlier request. id is the request id in the audit log.
 func (s *Store) RunSystemOp(id, op, by, detail string, act func() error) error {
 	r := Request{ID: id, Caller: s.cfg.Self}
-	a := audit.Record{Op: op, Phase: audit.PhaseIntent, Decision: audit.DecisionAllow, GrantedBy: by, Detail: detail, Index: s.Index()}
+	a := audit.Record{
+		Op:        op,
+		Phase:     audit.PhaseIntent,
+		Decision:  audit.DecisionAllow,
+		GrantedBy: by,
+		Detail:    detail,
+		Index:     s.Index(),
+	}
 	err := s.writeAudit(r, a, true)
 	if !isAudited(err) {
 		return err
@@ -65,7 +80,14 @@ func (s *Store) RunSystemOp(id, op, by, detail string, act func() error) error {
 
 // AuditCommittedChange durably records a change that the log committed at index, whichever peer asked for it.
 func (s *Store) AuditCommittedChange(op, detail string, index uint64) error {
-	a := audit.Record{Op: op, Phase: audit.PhaseDecision, Decision: audit.DecisionAllow, GrantedBy: "the log", Detail: detail, Index: index}
+	a := audit.Record{
+		Op:        op,
+		Phase:     audit.PhaseDecision,
+		Decision:  audit.DecisionAllow,
+		GrantedBy: "the log",
+		Detail:    detail,
+		Index:     index,
+	}
 	return s.writeAudit(Request{ID: "log", Caller: s.cfg.Self}, a, true)
 }
 
@@ -114,7 +136,13 @@ func (s *Store) RejectSealed(r Request) error {
 // RejectInvalidPolicy answers a request to write an invalid policy. Callers that may write policies
 // get the error invalid. All others get a denial.
 func (s *Store) RejectInvalidPolicy(ctx context.Context, r Request, name string, invalid error) error {
-	_, err := s.write(ctx, r, writeOp{op: "policy.put", fingerprint: fingerprintOf(name, invalid.Error()),
-		checks: []accessCheck{{op: "policy.put", object: name, path: secret.SystemPolicies, permission: secret.Write}}, validate: func() error { return invalid }})
+	_, err := s.write(ctx, r, writeOp{
+		op:          "policy.put",
+		fingerprint: fingerprintOf(name, invalid.Error()),
+		checks: []accessCheck{
+			{op: "policy.put", object: name, path: secret.SystemPolicies, permission: secret.Write},
+		},
+		validate: func() error { return invalid },
+	})
 	return err
 }

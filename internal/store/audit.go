@@ -44,7 +44,11 @@ func (s *Store) auditFailureError(err error) error {
 	if now := s.cfg.Now().Unix(); s.lastAuditErrorLogged.Swap(now) != now { // callers must not fill this log instead
 		s.cfg.Logger.Error("rejected a request because its audit record could not be written", "error", err)
 	}
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "the audit log of this peer cannot be written, so it rejects all requests; use another peer", Cause: err}
+	return &secret.Error{
+		Code:    secret.CodeUnavailable,
+		Message: "the audit log of this peer cannot be written, so it rejects all requests; use another peer",
+		Cause:   err,
+	}
 }
 
 // isAudited reports whether the audit log has a record, or will have it, after this result of record.
@@ -92,7 +96,12 @@ func accessDeniedError() *secret.Error {
 // rejectBeforeAuthorization records that an operation could not be decided, and returns why. The caller may have no
 // right to it.
 func (s *Store) rejectBeforeAuthorization(r Request, op, object string, why error) error {
-	if err := s.auditDenial(r, audit.Record{Op: op, Path: object, Decision: audit.DecisionRefuse, Result: string(secret.CodeOf(why))}); err != nil {
+	if err := s.auditDenial(r, audit.Record{
+		Op:       op,
+		Path:     object,
+		Decision: audit.DecisionRefuse,
+		Result:   string(secret.CodeOf(why)),
+	}); err != nil {
 		return err
 	}
 	return why
@@ -100,7 +109,13 @@ func (s *Store) rejectBeforeAuthorization(r Request, op, object string, why erro
 
 // rejectAfterAuthorization records that the request of an allowed caller is invalid, and returns why.
 func (s *Store) rejectAfterAuthorization(r Request, op, object string, why error) error {
-	a := audit.Record{Op: op, Phase: audit.PhaseDecision, Path: object, Decision: audit.DecisionRefuse, Result: string(secret.CodeOf(why))}
+	a := audit.Record{
+		Op:       op,
+		Phase:    audit.PhaseDecision,
+		Path:     object,
+		Decision: audit.DecisionRefuse,
+		Result:   string(secret.CodeOf(why)),
+	}
 	if err := s.writeAudit(r, a, false); err != nil {
 		return err
 	}

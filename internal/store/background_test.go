@@ -62,7 +62,9 @@ func TestLeaderCatchesUpAfterAFailure(t *testing.T) {
 func TestWaitingWatchKeepsUp(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
-	index := store.WaitDuring(w.Store, "a", func() { wantCode(t, errOf(w.PutSecret(ctx, su, "b", values("1"), nil)), "") })
+	index := store.WaitDuring(w.Store, "a", func() {
+		wantCode(t, errOf(w.PutSecret(ctx, su, "b", values("1"), nil)), "")
+	})
 	if index != w.Index() {
 		t.Errorf("the watch is at %d of %d", index, w.Index())
 	}
@@ -76,7 +78,8 @@ func TestSecretThatVanishesIsNotFound(t *testing.T) {
 	w.log.before = func(*fsmpb.Command) { wantCode(t, errOf(other.PurgeSecret(ctx, su, "a")), "") }
 	_, during := w.DeleteVersions(ctx, su, "a", nil)
 	_, after := w.DeleteVersions(ctx, su, "a", nil)
-	if wantCode(t, during, secret.CodeNotFound); during.Error() != fmt.Sprint(after) || slices.Contains(w.names(), "a") {
+	if wantCode(t, during, secret.CodeNotFound); during.Error() != fmt.Sprint(after) ||
+		slices.Contains(w.names(), "a") {
 		t.Error(during, after)
 	}
 }

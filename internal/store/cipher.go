@@ -18,7 +18,11 @@ func (s *Store) Encrypt(ctx context.Context, r Request, plaintext []byte) (nonce
 		return nil, nil, err
 	}
 	if len(plaintext) > MaxCipherBytes {
-		return nil, nil, &secret.Error{Code: secret.CodeTooLarge, Subject: "plaintext", Message: "at most 65536 bytes can be encrypted in one request"}
+		return nil, nil, &secret.Error{
+			Code:    secret.CodeTooLarge,
+			Subject: "plaintext",
+			Message: "at most 65536 bytes can be encrypted in one request",
+		}
 	}
 	return s.cfg.Keys.EncryptMessage(plaintext)
 }
@@ -38,7 +42,10 @@ func (s *Store) Decrypt(ctx context.Context, r Request, nonce, ciphertext []byte
 func (s *Store) VerifyBootstrap(ctx context.Context, r Request, nonce, ciphertext []byte) ([]byte, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	if err := s.AuthorizeAdminRead(r, AdminOp{Op: "bootstrap.verify", Roles: []secret.Role{secret.RoleBootstrap}}); err != nil {
+	if err := s.AuthorizeAdminRead(r, AdminOp{
+		Op:    "bootstrap.verify",
+		Roles: []secret.Role{secret.RoleBootstrap},
+	}); err != nil {
 		return nil, err
 	}
 	if _, err := s.linearizableState(ctx); err != nil {

@@ -97,7 +97,8 @@ func (s *Store) parseIndexToken(p *readState, token string) (index uint64, err e
 }
 
 func foreignTokenError() error {
-	return secret.Errorf(secret.CodeForeignToken, "the index token is from another cluster, or from before a recovery; read again without it")
+	return secret.Errorf(secret.CodeForeignToken,
+		"the index token is from another cluster, or from before a recovery; read again without it")
 }
 
 // stateForRead returns the read state from which to answer r. fresh reports whether it follows a
@@ -125,7 +126,8 @@ func (s *Store) stateForRead(ctx context.Context, r Request) (p *readState, fres
 		return nil, false, err
 	}
 	if !p.view.Settings().IndexReads {
-		e := secret.Invalid("Spike-Consistency", "this cluster does not allow reads of level index; its setting index_reads is off")
+		e := secret.Invalid("Spike-Consistency",
+			"this cluster does not allow reads of level index; its setting index_reads is off")
 		e.Reason = "index_reads_off"
 		return nil, false, e
 	}
@@ -147,7 +149,8 @@ func (s *Store) waitForIndex(ctx context.Context, index uint64) (*readState, err
 		select {
 		case <-moved:
 		case <-ctx.Done():
-			return nil, secret.Errorf(secret.CodeUnavailable, "this peer has not caught up with the index token; retry, or use another peer")
+			return nil, secret.Errorf(secret.CodeUnavailable,
+				"this peer has not caught up with the index token; retry, or use another peer")
 		}
 	}
 }

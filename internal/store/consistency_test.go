@@ -29,7 +29,13 @@ func (w *fixture) newLaggingPeer() *laggingPeer {
 	b := &laggingPeer{w: w, machine: fsm.New(fsm.Options{})}
 	b.log = &fakeLog{machine: b.machine, shared: w.log}
 	b.catchUp()
-	b.Store = store.New(store.Config{Machine: b.machine, Log: b.log, Keys: w.keys, AuditLog: w.audit, Logger: slog.New(slog.DiscardHandler)})
+	b.Store = store.New(store.Config{
+		Machine:  b.machine,
+		Log:      b.log,
+		Keys:     w.keys,
+		AuditLog: w.audit,
+		Logger:   slog.New(slog.DiscardHandler),
+	})
 	if err := b.Open(); err != nil {
 		w.t.Fatal(err)
 	}
@@ -153,7 +159,10 @@ func TestForeignTokens(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	bad := []string{"x", good + "A", good[1:], good[:len(good)-1] + "=", w.tokenOf(2), w.tokenOf(0), "AAAA" + strings.Repeat("\n", len(good)-4)}
+	bad := []string{
+		"x", good + "A", good[1:], good[:len(good)-1] + "=", w.tokenOf(2), w.tokenOf(0),
+		"AAAA" + strings.Repeat("\n", len(good)-4),
+	}
 	for i := range raw {
 		altered := bytes.Clone(raw)
 		altered[i] ^= 1
@@ -174,8 +183,16 @@ func (w *fixture) tokenOf(incarnation uint64) string {
 	}
 	m := fsm.New(fsm.Options{})
 	log := &fakeLog{machine: m}
-	log.must(w.t, &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: id, Incarnation: incarnation}}})
-	s := store.New(store.Config{Machine: m, Log: log, Keys: w.keys, AuditLog: w.audit, Logger: slog.New(slog.DiscardHandler)})
+	log.must(w.t, &fsmpb.Command{
+		Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: id, Incarnation: incarnation}},
+	})
+	s := store.New(store.Config{
+		Machine:  m,
+		Log:      log,
+		Keys:     w.keys,
+		AuditLog: w.audit,
+		Logger:   slog.New(slog.DiscardHandler),
+	})
 	if err := s.Open(); err != nil {
 		w.t.Fatal(err)
 	}
@@ -187,7 +204,9 @@ func TestSettings(t *testing.T) {
 	w := newFixture(t)
 	on, limit, small, none := true, uint64(1<<24), uint64(5), uint32(0)
 	w.allow("all", "spike/", secret.Super|secret.Write)
-	for _, r := range []store.Request{web, {Caller: secret.Caller{ID: "spiffe://example.org/op", Role: secret.RoleOperator}}} {
+	for _, r := range []store.Request{
+		web, {Caller: secret.Caller{ID: "spiffe://example.org/op", Role: secret.RoleOperator}},
+	} {
 		_, err := w.PutSettings(ctx, r, store.SettingsChange{IndexReads: &on})
 		wantCode(t, err, secret.CodeDenied)
 	}
@@ -212,7 +231,8 @@ func TestSettings(t *testing.T) {
 	if err != nil || !got.IndexReads || got.StateLimitBytes != limit || got.MaxVersions != 10 {
 		t.Fatal(got, err)
 	}
-	if list := w.audit.since(n); len(list) != 5 || list[0] != "settings.put intent allow" || list[3] != "settings.put outcome allow ok" {
+	if list := w.audit.since(n); len(list) != 5 || list[0] != "settings.put intent allow" ||
+		list[3] != "settings.put outcome allow ok" {
 		t.Fatal(list)
 	}
 }
@@ -273,7 +293,8 @@ func TestRecoveryEndsTokensAndWatches(t *testing.T) {
 	wantCode(t, errOf(s.GetSecret(ctx, atIndex(su, w.IndexToken(0)), "a", 0)), secret.CodeForeignToken)
 	for code, r := range map[secret.Code]store.Request{secret.CodeCompacted: su, secret.CodeDenied: web} {
 		r.ResponseIndex = new(uint64)
-		if _, err := s.Watch(ctx, r, store.WatchQuery{Incarnation: 1}); secret.CodeOf(err) != code || *r.ResponseIndex != s.Index() {
+		if _, err := s.Watch(ctx, r, store.WatchQuery{Incarnation: 1}); secret.CodeOf(err) != code ||
+			*r.ResponseIndex != s.Index() {
 			t.Errorf("at index %d: %v", *r.ResponseIndex, err)
 		}
 	}

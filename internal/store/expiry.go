@@ -31,7 +31,8 @@ type expiryEntry struct {
 
 func newExpiryIndex() *btree.BTreeG[expiryEntry] {
 	return btree.NewBTreeGOptions(func(a, b expiryEntry) bool {
-		return cmp.Or(cmp.Compare(a.expiresAt, b.expiresAt), bytes.Compare(a.token[:], b.token[:]), cmp.Compare(a.version, b.version)) < 0
+		return cmp.Or(cmp.Compare(a.expiresAt, b.expiresAt), bytes.Compare(a.token[:], b.token[:]),
+			cmp.Compare(a.version, b.version)) < 0
 	}, btree.Options{NoLocks: true})
 }
 
@@ -125,7 +126,11 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 	for _, token := range tokens {
 		record, _ := p.view.Secret(token)
 		path, _ := s.decryptPath(record) // a version whose name cannot be decrypted expires, too
-		c.checks = append(c.checks, accessCheck{op: "secret.expire", object: string(path), requiredRole: secret.RoleNexus})
+		c.checks = append(c.checks, accessCheck{
+			op:           "secret.expire",
+			object:       string(path),
+			requiredRole: secret.RoleNexus,
+		})
 	}
 	c.build = func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 		tx := &fsmpb.Transaction{}
@@ -139,7 +144,12 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 				}
 			}
 			if len(numbers) > 0 {
-				tx.Operations = append(tx.Operations, &fsmpb.Operation{Kind: fsmpb.Operation_DELETE, Token: token[:], ExpectedRevision: record.Revision, Versions: numbers})
+				tx.Operations = append(tx.Operations, &fsmpb.Operation{
+					Kind:             fsmpb.Operation_DELETE,
+					Token:            token[:],
+					ExpectedRevision: record.Revision,
+					Versions:         numbers,
+				})
 			}
 		}
 		if len(tx.Operations) == 0 {

@@ -34,8 +34,14 @@ const (
 	EventMetadata  EventKind = "metadata" // new settings or custom metadata
 )
 
-var eventKinds = map[fsmpb.Operation_Kind]EventKind{fsmpb.Operation_PUT: EventPut, fsmpb.Operation_DELETE: EventDeleted,
-	fsmpb.Operation_UNDELETE: EventUndeleted, fsmpb.Operation_DESTROY: EventDestroyed, fsmpb.Operation_PURGE: EventPurged, fsmpb.Operation_CONFIGURE: EventMetadata}
+var eventKinds = map[fsmpb.Operation_Kind]EventKind{
+	fsmpb.Operation_PUT:       EventPut,
+	fsmpb.Operation_DELETE:    EventDeleted,
+	fsmpb.Operation_UNDELETE:  EventUndeleted,
+	fsmpb.Operation_DESTROY:   EventDestroyed,
+	fsmpb.Operation_PURGE:     EventPurged,
+	fsmpb.Operation_CONFIGURE: EventMetadata,
+}
 
 // Bounds of the events that a peer keeps. At 5,000 writes a second, these are the events of 13
 // s. While old events are dropped, the memory in use may be twice maxFeedBytes.
@@ -82,7 +88,9 @@ func (o *statePublisher) eventsFromDelta(d fsm.Delta) (entry []Event) {
 		if err != nil {
 			continue
 		}
-		entry = append(entry, Event{d.View.Index(), timeFromUnixNano(a.Time), eventKinds[a.Kind], secret.Path(plain), toVersions(a.Versions)})
+		entry = append(entry, Event{
+			d.View.Index(), timeFromUnixNano(a.Time), eventKinds[a.Kind], secret.Path(plain), toVersions(a.Versions),
+		})
 	}
 	return entry
 }

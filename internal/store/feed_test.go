@@ -60,7 +60,8 @@ func (w *fixture) startWatch(r store.Request, q store.WatchQuery) func() (store.
 		defer close(done)
 		b, err = w.Watch(ctx, r, q)
 	}()
-	for deadline := time.Now().Add(store.MaxWatchWait); store.WaiterCount(w.Store) == before; time.Sleep(time.Millisecond) { // a poll
+	for deadline := time.Now().
+		Add(store.MaxWatchWait); store.WaiterCount(w.Store) == before; time.Sleep(time.Millisecond) { // a poll
 		if time.Now().After(deadline) {
 			w.t.Fatal("the watch does not wait")
 		}
@@ -97,7 +98,10 @@ func TestWatchReportsEveryEventKind(t *testing.T) {
 		func() (store.WriteResult, error) { return w.DestroyVersions(ctx, su, "a/b", []secret.Version{1}) },
 		func() (store.WriteResult, error) { return w.PurgeSecret(ctx, su, "a/b") },
 		func() (store.WriteResult, error) {
-			done, err := w.Transact(ctx, su, []store.Op{{Kind: "put", Path: "z/1", Values: values(canary)}, {Kind: "put", Path: "a/c", Values: values(canary)}})
+			done, err := w.Transact(ctx, su, []store.Op{
+				{Kind: "put", Path: "z/1", Values: values(canary)},
+				{Kind: "put", Path: "a/c", Values: values(canary)},
+			})
 			return store.WriteResult{Index: done.Index}, err
 		},
 	} {
@@ -108,7 +112,10 @@ func TestWatchReportsEveryEventKind(t *testing.T) {
 		last = c.Index
 	}
 	b := w.watch(su, store.WatchQuery{After: from})
-	want := []string{"put a/b [1]", "put a/b [2]", "deleted a/b [1 2]", "undeleted a/b [1]", "destroyed a/b [1]", "purged a/b []", "put z/1 [1]", "put a/c [1]"}
+	want := []string{
+		"put a/b [1]", "put a/b [2]", "deleted a/b [1 2]", "undeleted a/b [1]", "destroyed a/b [1]", "purged a/b []",
+		"put z/1 [1]", "put a/c [1]",
+	}
 	if !reflect.DeepEqual(describeEvents(b), want) {
 		t.Errorf("%q", describeEvents(b))
 	}
@@ -124,7 +131,13 @@ func TestWatchReportsEveryEventKind(t *testing.T) {
 		t.Errorf("the transaction is not one index: %+v", b.Events[n-2:])
 	}
 	for q, want := range map[store.WatchQuery]int{
-		{Prefix: "a/"}: 7, {Prefix: "a"}: 7, {Prefix: "z/1"}: 1, {Path: "a/b"}: 6, {Path: "a"}: 0, {Prefix: "a/b/"}: 0} {
+		{Prefix: "a/"}:   7,
+		{Prefix: "a"}:    7,
+		{Prefix: "z/1"}:  1,
+		{Path: "a/b"}:    6,
+		{Path: "a"}:      0,
+		{Prefix: "a/b/"}: 0,
+	} {
 		q.After = from
 		if got := w.watch(su, q); len(got.Events) != want || got.Index != w.Index() {
 			t.Errorf("%+v: %q", q, describeEvents(got))
@@ -143,7 +156,12 @@ func TestWatchWaits(t *testing.T) {
 	for _, c := range []struct {
 		r store.Request
 		q store.WatchQuery
-	}{{su, store.WatchQuery{Path: "a/b"}}, {su, store.WatchQuery{Prefix: "a/"}}, {su, store.WatchQuery{}}, {web, store.WatchQuery{}}} {
+	}{
+		{su, store.WatchQuery{Path: "a/b"}},
+		{su, store.WatchQuery{Prefix: "a/"}},
+		{su, store.WatchQuery{}},
+		{web, store.WatchQuery{}},
+	} {
 		from, q := w.Index(), c.q
 		q.After = from
 		result := w.startWatch(c.r, q)
@@ -253,7 +271,8 @@ func TestWatchIsTimeSliced(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if want := describeEvents(w.watch(su, store.WatchQuery{After: from})); !reflect.DeepEqual(seen, want[:120]) || len(want) != 184 {
+	if want := describeEvents(w.watch(su, store.WatchQuery{After: from})); !reflect.DeepEqual(seen, want[:120]) ||
+		len(want) != 184 {
 		t.Errorf("%d of %d changes: %q", len(seen), len(want), seen)
 	}
 }
@@ -268,11 +287,18 @@ func (w *fixture) flood(path string, n int) {
 		record, _ := w.machine.View().Secret(token)
 		var commands [][]byte
 		for i := range uint64(each) {
-			o := &fsmpb.Operation{Kind: fsmpb.Operation_DELETE, Token: token[:], ExpectedRevision: record.Revision + i, Versions: []uint64{1}}
+			o := &fsmpb.Operation{
+				Kind:             fsmpb.Operation_DELETE,
+				Token:            token[:],
+				ExpectedRevision: record.Revision + i,
+				Versions:         []uint64{1},
+			}
 			if i == each-1 {
 				o.Kind, o.Versions = fsmpb.Operation_PURGE, nil
 			}
-			b, err := fsm.Encode(&fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: &fsmpb.Transaction{Operations: []*fsmpb.Operation{o}}}})
+			b, err := fsm.Encode(&fsmpb.Command{
+				Op: &fsmpb.Command_Transaction{Transaction: &fsmpb.Transaction{Operations: []*fsmpb.Operation{o}}},
+			})
 			if err != nil {
 				w.t.Fatal(err)
 			}
@@ -375,10 +401,16 @@ func TestWatchShowsWhatIsAllowed(t *testing.T) {
 	for _, path := range []string{"a/both/1", "a/list/1", "a/read/1", "a/none/1", "a/both"} {
 		w.put(path, "x")
 	}
-	if got, want := describeEvents(w.watch(web, store.WatchQuery{After: from})), []string{"put a/both/1 [1]", "put a/both [1]"}; !reflect.DeepEqual(got, want) {
+	if got, want := describeEvents(w.watch(web, store.WatchQuery{After: from})),
+		[]string{"put a/both/1 [1]", "put a/both [1]"}; !reflect.DeepEqual(got, want) {
 		t.Errorf("%q", got)
 	}
-	for path, code := range map[string]secret.Code{"a/both/1": "", "a/read/1": "", "a/list/1": secret.CodeDenied, "a/none/1": secret.CodeDenied} {
+	for path, code := range map[string]secret.Code{
+		"a/both/1": "",
+		"a/read/1": "",
+		"a/list/1": secret.CodeDenied,
+		"a/none/1": secret.CodeDenied,
+	} {
 		b, err := w.Watch(ctx, web, store.WatchQuery{Path: path, After: from})
 		if secret.CodeOf(err) != code || err == nil && len(b.Events) != 1 {
 			t.Errorf("%s: %+v, %v", path, b, err)
@@ -466,7 +498,9 @@ func TestWatchEndsWhenSealed(t *testing.T) {
 	_, err := result()
 	wantCode(t, err, secret.CodeSealed)
 	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: true}}})
-	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: false, ExpectedGeneration: 1}}})
+	w.log.must(t, &fsmpb.Command{
+		Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: false, ExpectedGeneration: 1}},
+	})
 	if err := w.Open(); err != nil {
 		t.Fatal(err)
 	}
@@ -475,7 +509,9 @@ func TestWatchEndsWhenSealed(t *testing.T) {
 	w.watch(su, store.WatchQuery{After: w.Index()})
 
 	result = w.startWatch(su, store.WatchQuery{After: w.Index()})
-	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: true, ExpectedGeneration: 2}}})
+	w.log.must(t, &fsmpb.Command{
+		Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: true, ExpectedGeneration: 2}},
+	})
 	_, err = result()
 	wantCode(t, err, secret.CodeSealed)
 }
@@ -556,7 +592,8 @@ func TestWatchIsAudited(t *testing.T) {
 		t.Errorf("batches: %q", got)
 	}
 	r := w.audit.last()
-	if want := fmt.Sprintf("1 events of indexes %d to %d", index, index); r.Detail != want || strings.Contains(r.Path, "a/b") || r.Path == "" {
+	if want := fmt.Sprintf("1 events of indexes %d to %d", index, index); r.Detail != want ||
+		strings.Contains(r.Path, "a/b") || r.Path == "" {
 		t.Errorf("%+v", r)
 	}
 	w.audit.fail = func(audit.Record) error { return errDisk }
@@ -631,7 +668,8 @@ func TestWatchProperty(t *testing.T) {
 		if err != nil {
 			r.Fatal(err)
 		}
-		if rest := describeEvents(all); len(rest) > len(want) || !reflect.DeepEqual(append([]string{}, want[len(want)-len(rest):]...), append([]string{}, rest...)) {
+		if rest := describeEvents(all); len(rest) > len(want) ||
+			!reflect.DeepEqual(append([]string{}, want[len(want)-len(rest):]...), append([]string{}, rest...)) {
 			r.Fatalf("from the middle %q of %q", rest, want)
 		}
 	})
@@ -640,9 +678,12 @@ func TestWatchProperty(t *testing.T) {
 // The kept events are bounded in number and in bytes. No event after the floor is missing.
 func TestFeedIsBounded(t *testing.T) {
 	t.Parallel()
-	for _, x := range []struct{ n, path int }{{10, 1000}, {store.FeedEvents + 10, 10}, {store.FeedBytes/1000 + 100, 1000}} {
+	for _, x := range []struct{ n, path int }{
+		{10, 1000}, {store.FeedEvents + 10, 10}, {store.FeedBytes/1000 + 100, 1000},
+	} {
 		kept, bytes, whole := store.FillFeed(x.n, x.path)
-		if kept > store.FeedEvents || bytes > store.FeedBytes || bytes < kept*x.path || !whole || kept < min(x.n, 1000) {
+		if kept > store.FeedEvents || bytes > store.FeedBytes || bytes < kept*x.path || !whole ||
+			kept < min(x.n, 1000) {
 			t.Errorf("of %d events with %d bytes: %d, %d bytes, whole: %t", x.n, x.path, kept, bytes, whole)
 		}
 	}
@@ -684,7 +725,8 @@ func TestWatchHidesWhatAWildcardDoesNotMatch(t *testing.T) {
 		}
 		w.allow("list", string(secret.SystemSecrets), secret.List)
 	}
-	if got := w.audit.records[w.audit.len()-3].Detail; got != fmt.Sprintf("2 events of indexes %d to %d", q.After+1, q.After+2) {
+	if got := w.audit.records[w.audit.len()-3].Detail; got != fmt.Sprintf("2 events of indexes %d to %d",
+		q.After+1, q.After+2) {
 		t.Error(got)
 	}
 }

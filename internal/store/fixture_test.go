@@ -38,12 +38,30 @@ func newFixture(t *testing.T) *fixture {
 	t.Helper()
 	w := &fixture{t: t, machine: fsm.New(fsm.Options{}), keys: &fakeKeys{}, audit: &fakeAudit{}}
 	w.log = &fakeLog{machine: w.machine}
-	w.Store = store.New(store.Config{Machine: w.machine, Log: w.log, Keys: w.keys, AuditLog: w.audit, Self: secret.Caller{ID: "spiffe://example.org/spike/nexus/nexus-1", Role: secret.RoleNexus}, Logger: slog.New(slog.DiscardHandler), Timeout: 10 * time.Second})
+	w.Store = store.New(store.Config{
+		Machine:  w.machine,
+		Log:      w.log,
+		Keys:     w.keys,
+		AuditLog: w.audit,
+		Self:     secret.Caller{ID: "spiffe://example.org/spike/nexus/nexus-1", Role: secret.RoleNexus},
+		Logger:   slog.New(slog.DiscardHandler),
+		Timeout:  10 * time.Second,
+	})
 	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: make16(1), Incarnation: 1}}})
-	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_BeginShareSet{BeginShareSet: &fsmpb.BeginShareSet{Set: &fsmpb.ShareSet{
-		Id: make16(2), Shares: 1, Threshold: 1, Fingerprints: [][]byte{make([]byte, 32)}, Keepers: []string{"keeper-1"}}}}})
-	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_CommitShareSet{CommitShareSet: &fsmpb.CommitShareSet{Id: make16(2), Keyring: []byte("keyring"),
-		Epochs: []*fsmpb.Epoch{{Purpose: "data", Id: []byte("epoch-1")}}}}})
+	w.log.must(t, &fsmpb.Command{
+		Op: &fsmpb.Command_BeginShareSet{BeginShareSet: &fsmpb.BeginShareSet{Set: &fsmpb.ShareSet{
+			Id:           make16(2),
+			Shares:       1,
+			Threshold:    1,
+			Fingerprints: [][]byte{make([]byte, 32)},
+			Keepers:      []string{"keeper-1"},
+		}}},
+	})
+	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_CommitShareSet{CommitShareSet: &fsmpb.CommitShareSet{
+		Id:      make16(2),
+		Keyring: []byte("keyring"),
+		Epochs:  []*fsmpb.Epoch{{Purpose: "data", Id: []byte("epoch-1")}},
+	}}})
 	if err := w.Open(); err != nil {
 		t.Fatal(err)
 	}
@@ -53,10 +71,21 @@ func newFixture(t *testing.T) *fixture {
 // rotate gives the state and the keys a new data epoch.
 func (w *fixture) rotate(epoch string) {
 	w.t.Helper()
-	set := &fsmpb.ShareSet{Id: make16(3), Shares: 1, Threshold: 1, Fingerprints: [][]byte{make([]byte, 32)}, Keepers: []string{"keeper-1"}}
-	w.log.must(w.t, &fsmpb.Command{Op: &fsmpb.Command_BeginShareSet{BeginShareSet: &fsmpb.BeginShareSet{Set: set, Supersedes: make16(2)}}})
-	w.log.must(w.t, &fsmpb.Command{Op: &fsmpb.Command_CommitShareSet{CommitShareSet: &fsmpb.CommitShareSet{Id: make16(3), Keyring: []byte("keyring 2"),
-		Epochs: []*fsmpb.Epoch{{Purpose: "data", Id: []byte(epoch)}}}}})
+	set := &fsmpb.ShareSet{
+		Id:           make16(3),
+		Shares:       1,
+		Threshold:    1,
+		Fingerprints: [][]byte{make([]byte, 32)},
+		Keepers:      []string{"keeper-1"},
+	}
+	w.log.must(w.t, &fsmpb.Command{
+		Op: &fsmpb.Command_BeginShareSet{BeginShareSet: &fsmpb.BeginShareSet{Set: set, Supersedes: make16(2)}},
+	})
+	w.log.must(w.t, &fsmpb.Command{Op: &fsmpb.Command_CommitShareSet{CommitShareSet: &fsmpb.CommitShareSet{
+		Id:      make16(3),
+		Keyring: []byte("keyring 2"),
+		Epochs:  []*fsmpb.Epoch{{Purpose: "data", Id: []byte(epoch)}},
+	}}})
 	w.keys.mu.Lock()
 	defer w.keys.mu.Unlock()
 	w.keys.epoch = epoch
@@ -66,7 +95,13 @@ func make16(b byte) []byte { return bytes.Repeat([]byte{b}, 16) }
 
 // newPeerStore returns a second store on the same state, like another peer.
 func (w *fixture) newPeerStore(settings ...func(*store.Config)) *store.Store {
-	c := store.Config{Machine: w.machine, Log: &fakeLog{machine: w.machine, shared: w.log}, Keys: w.keys, AuditLog: w.audit, Logger: slog.New(slog.DiscardHandler)}
+	c := store.Config{
+		Machine:  w.machine,
+		Log:      &fakeLog{machine: w.machine, shared: w.log},
+		Keys:     w.keys,
+		AuditLog: w.audit,
+		Logger:   slog.New(slog.DiscardHandler),
+	}
 	for _, set := range settings {
 		set(&c)
 	}
@@ -332,8 +367,12 @@ func wantCode(t *testing.T, err error, code secret.Code) {
 
 func (w *fixture) allow(name, path string, p secret.Permission) {
 	w.t.Helper()
-	_, err := w.PutPolicy(ctx, su, secret.Policy{Name: name, Permissions: p,
-		SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID}, Path: secret.Pattern{Kind: secret.Prefix, Text: path}})
+	_, err := w.PutPolicy(ctx, su, secret.Policy{
+		Name:        name,
+		Permissions: p,
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID},
+		Path:        secret.Pattern{Kind: secret.Prefix, Text: path},
+	})
 	if err != nil {
 		w.t.Fatal(err)
 	}

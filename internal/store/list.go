@@ -70,14 +70,28 @@ func (s *Store) List(ctx context.Context, r Request, q ListQuery) (*NameIterator
 	if err := q.validate(); err != nil {
 		return nil, s.rejectAfterAuthorization(r, "secret.list", q.Prefix, err)
 	}
-	err = s.writeAudit(r, audit.Record{Op: "secret.list", Phase: audit.PhaseDecision, Path: q.Prefix, Decision: audit.DecisionAllow, GrantedBy: by, Index: p.view.Index()}, false)
+	err = s.writeAudit(r, audit.Record{
+		Op:        "secret.list",
+		Phase:     audit.PhaseDecision,
+		Path:      q.Prefix,
+		Decision:  audit.DecisionAllow,
+		GrantedBy: by,
+		Index:     p.view.Index(),
+	}, false)
 	if err != nil {
 		return nil, err
 	}
 	if q.Limit == 0 {
 		q.Limit = DefaultListLimit
 	}
-	w := pathWalker{p: p, caller: r.Caller, canListAll: by != grantedByPolicies, prefix: q.Prefix, folders: q.Folders, from: q.Prefix}
+	w := pathWalker{
+		p:          p,
+		caller:     r.Caller,
+		canListAll: by != grantedByPolicies,
+		prefix:     q.Prefix,
+		folders:    q.Folders,
+		from:       q.Prefix,
+	}
 	if q.After != "" && q.After >= q.Prefix {
 		w.skipPast(q.After)
 	}
@@ -93,7 +107,13 @@ func (s *Store) ListAll(ctx context.Context, r Request) (*NameIterator, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &NameIterator{Index: p.view.Index(), store: s, r: r, walk: pathWalker{p: p, canListAll: true}, remaining: math.MaxInt - 1}, nil
+	return &NameIterator{
+		Index:     p.view.Index(),
+		store:     s,
+		r:         r,
+		walk:      pathWalker{p: p, canListAll: true},
+		remaining: math.MaxInt - 1,
+	}, nil
 }
 
 // grantedByPolicies is the reason of a list that shows the names on which policies grant "list".

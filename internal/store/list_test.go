@@ -92,15 +92,20 @@ func TestListPages(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(r *rapid.T) {
 		w := newFixture(t)
-		path := rapid.Map(rapid.SliceOfN(rapid.StringMatching(`[ab.\-]?[ab]`), 1, 4), func(s []string) string { return strings.Join(s, "/") })
+		path := rapid.Map(rapid.SliceOfN(rapid.StringMatching(`[ab.\-]?[ab]`), 1, 4), func(s []string) string {
+			return strings.Join(s, "/")
+		})
 		pattern := rapid.Custom(func(r *rapid.T) secret.Pattern {
-			kind := rapid.SampledFrom([]secret.MatchKind{secret.Exact, secret.Prefix, secret.Glob, secret.Regexp}).Draw(r, "kind")
+			kind := rapid.SampledFrom([]secret.MatchKind{
+				secret.Exact, secret.Prefix, secret.Glob, secret.Regexp,
+			}).Draw(r, "kind")
 			text := path.Draw(r, "text")
 			switch kind {
 			case secret.Glob:
 				text = strings.Replace(text, "a", rapid.SampledFrom([]string{"*", "**"}).Draw(r, "stars"), 1)
 			case secret.Regexp:
-				text = strings.Replace(text, "a", rapid.SampledFrom([]string{".*", "(a|b)", "a?"}).Draw(r, "expression"), 1)
+				text = strings.Replace(text,
+					"a", rapid.SampledFrom([]string{".*", "(a|b)", "a?"}).Draw(r, "expression"), 1)
 			}
 			return secret.Pattern{Kind: kind, Text: text}
 		})
@@ -108,8 +113,12 @@ func TestListPages(t *testing.T) {
 		if patterns := rapid.SliceOfN(pattern, 0, 4).Draw(r, "policies"); len(patterns) > 0 {
 			var compiled []*policy.Compiled
 			for i, p := range patterns {
-				rule := secret.Policy{Name: fmt.Sprint("p", i), Path: p, Permissions: secret.List,
-					SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID}}
+				rule := secret.Policy{
+					Name:        fmt.Sprint("p", i),
+					Path:        p,
+					Permissions: secret.List,
+					SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID},
+				}
 				if _, err := w.PutPolicy(ctx, su, rule); err != nil {
 					r.Fatal(err)
 				}
@@ -120,7 +129,9 @@ func TestListPages(t *testing.T) {
 				compiled = append(compiled, c)
 			}
 			set := policy.NewSet(compiled...)
-			caller, may = web, func(name string) bool { return set.Decide(web.Caller, secret.List, secret.Path(name)).Allowed }
+			caller, may = web, func(name string) bool {
+				return set.Decide(web.Caller, secret.List, secret.Path(name)).Allowed
+			}
 		}
 
 		names := map[string]bool{}
@@ -211,24 +222,35 @@ func TestListOfManyNames(t *testing.T) {
 	}
 	for _, limit := range []int{999, 1000, 1001, 2000, names - 1, names, names + 1} {
 		page, err := list(w.Store, su, store.ListQuery{Limit: limit})
-		if err != nil || len(page.keys) != min(limit, names) || page.more != (limit < names) || !slices.IsSorted(page.keys) {
+		if err != nil || len(page.keys) != min(limit, names) || page.more != (limit < names) ||
+			!slices.IsSorted(page.keys) {
 			t.Errorf("limit %d: %d names, more: %v, %v", limit, len(page.keys), page.more, err)
 		}
 	}
-	if _, err := w.PutPolicy(ctx, su, secret.Policy{Name: "last", Permissions: secret.List, SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID},
-		Path: secret.Pattern{Kind: secret.Glob, Text: "*/4999/db"}}); err != nil {
+	if _, err := w.PutPolicy(ctx, su, secret.Policy{
+		Name:        "last",
+		Permissions: secret.List,
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID},
+		Path:        secret.Pattern{Kind: secret.Glob, Text: "*/4999/db"},
+	}); err != nil {
 		t.Fatal(err)
 	}
-	if page, err := list(w.Store, web, store.ListQuery{Limit: 1}); err != nil || !slices.Equal(page.keys, []string{"t/4999/db"}) || page.more {
+	if page, err := list(w.Store, web, store.ListQuery{Limit: 1}); err != nil ||
+		!slices.Equal(page.keys, []string{"t/4999/db"}) || page.more {
 		t.Errorf("%+v, %v", page, err)
 	}
 
-	if _, err := w.PutPolicy(ctx, su, secret.Policy{Name: "slow", Permissions: secret.List, SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID},
-		Path: secret.Pattern{Kind: secret.Regexp, Text: "^x.{0,400}none$"}}); err != nil {
+	if _, err := w.PutPolicy(ctx, su, secret.Policy{
+		Name:        "slow",
+		Permissions: secret.List,
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID},
+		Path:        secret.Pattern{Kind: secret.Regexp, Text: "^x.{0,400}none$"},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	for n := range 200 {
-		if _, err := w.PutSecret(ctx, su, fmt.Sprintf("x/%s/%d", strings.Repeat("a", 450), n), values("x"), nil); err != nil {
+		if _, err := w.PutSecret(ctx, su, fmt.Sprintf("x/%s/%d", strings.Repeat("a", 450), n), values("x"),
+			nil); err != nil {
 			t.Fatal(err)
 		}
 	}

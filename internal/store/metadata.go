@@ -40,7 +40,8 @@ const (
 	maxCustomKeys       = 64
 	maxCustomKeyBytes   = 128
 	maxCustomValueBytes = 512
-	maxCustomBytes      = fsm.MaxCustomMetadataBytes - 1<<10 // bytes of the metadata as JSON; 1 KiB is left for encryption
+	// bytes of the metadata as JSON; 1 KiB is left for encryption
+	maxCustomBytes = fsm.MaxCustomMetadataBytes - 1<<10
 )
 
 // GetMetadata returns the metadata of a secret. In the SPIKE protocol, it returns CodeNotFound in the same
@@ -55,10 +56,11 @@ func (s *Store) GetMetadata(ctx context.Context, r Request, path string, version
 		}
 		return record, err
 	}
-	p, err := s.authorizeRead(ctx, r, "secret.metadata", path, pathForAuthorization(path), secret.Read, func(p *readState) error {
-		_, err := find(p)
-		return err
-	})
+	p, err := s.authorizeRead(ctx, r, "secret.metadata", path, pathForAuthorization(path),
+		secret.Read, func(p *readState) error {
+			_, err := find(p)
+			return err
+		})
 	if err != nil {
 		return Metadata{}, err
 	}
@@ -66,12 +68,22 @@ func (s *Store) GetMetadata(ctx context.Context, r Request, path string, version
 	if err != nil {
 		return Metadata{}, err
 	}
-	m := Metadata{Current: secret.Version(currentVersion(r, record)), Oldest: secret.Version(record.Oldest), MaxVersions: int(record.MaxVersions),
-		CASRequired: record.CasRequired, DeleteAfter: time.Duration(record.DeleteAfter) * time.Second,
-		Created: timeFromUnixNano(record.Created), Updated: timeFromUnixNano(record.Updated), Index: p.view.Index()}
+	m := Metadata{
+		Current:     secret.Version(currentVersion(r, record)),
+		Oldest:      secret.Version(record.Oldest),
+		MaxVersions: int(record.MaxVersions),
+		CASRequired: record.CasRequired,
+		DeleteAfter: time.Duration(record.DeleteAfter) * time.Second,
+		Created:     timeFromUnixNano(record.Created),
+		Updated:     timeFromUnixNano(record.Updated),
+		Index:       p.view.Index(),
+	}
 	m.Versions = slices.Grow(m.Versions, len(record.Versions))
 	for _, v := range record.Versions {
-		m.Versions = append(m.Versions, VersionInfo{secret.Version(v.Version), timeFromUnixNano(v.Created), timeFromUnixNano(v.Deleted), timeFromUnixNano(v.Expires), v.Destroyed})
+		m.Versions = append(m.Versions, VersionInfo{
+			secret.Version(v.Version), timeFromUnixNano(v.Created), timeFromUnixNano(v.Deleted),
+			timeFromUnixNano(v.Expires), v.Destroyed,
+		})
 	}
 	if !r.SkipDeletedVersions && len(m.Versions) > 0 {
 		m.Oldest = m.Versions[0].Version
@@ -106,8 +118,12 @@ type MetadataChange struct {
 func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want MetadataChange) (WriteResult, error) {
 	var token fsm.Token
 	var keyID []byte
-	result, err := s.write(ctx, r, writeOp{op: "secret.metadata.put", needsFreshView: true,
-		checks: []accessCheck{{op: "secret.metadata.put", object: path, path: pathForAuthorization(path), permission: secret.Write}},
+	result, err := s.write(ctx, r, writeOp{
+		op:             "secret.metadata.put",
+		needsFreshView: true,
+		checks: []accessCheck{
+			{op: "secret.metadata.put", object: path, path: pathForAuthorization(path), permission: secret.Write},
+		},
 		fingerprint: func() ([][]byte, error) {
 			request, err := json.Marshal(want)
 			return [][]byte{[]byte(path), request}, err
@@ -128,7 +144,8 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want Me
 			if err != nil {
 				return nil, err
 			}
-			o.Kind, o.Token, o.ExpectedRevision, o.Quota = fsmpb.Operation_CONFIGURE, token[:], record.GetRevision(), p.quotaIDFor(path)
+			o.Kind, o.Token, o.ExpectedRevision, o.Quota = fsmpb.Operation_CONFIGURE, token[:], record.GetRevision(),
+				p.quotaIDFor(path)
 			if record == nil {
 				o.PathKeyId = keyID
 				o.Name, err = s.cfg.Keys.Encrypt(replica.KindName, token, 0, []byte(path))
@@ -136,8 +153,11 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want Me
 			if err == nil && len(o.Custom) > 0 {
 				o.Custom, err = s.cfg.Keys.Encrypt(replica.KindCustom, token, 0, o.Custom)
 			}
-			return &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: &fsmpb.Transaction{Operations: []*fsmpb.Operation{o}}}}, err
-		}})
+			return &fsmpb.Command{
+				Op: &fsmpb.Command_Transaction{Transaction: &fsmpb.Transaction{Operations: []*fsmpb.Operation{o}}},
+			}, err
+		},
+	})
 	if err != nil {
 		return WriteResult{}, err
 	}
@@ -147,7 +167,11 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want Me
 // buildConfigureOp returns an operation with the settings of a secret after a change. record is nil for a new
 // secret. The custom metadata is not encrypted yet.
 func (s *Store) buildConfigureOp(record *fsmpb.Secret, want MetadataChange) (*fsmpb.Operation, error) {
-	o := &fsmpb.Operation{MaxVersions: record.GetMaxVersions(), CasRequired: record.GetCasRequired(), DeleteAfter: record.GetDeleteAfter()}
+	o := &fsmpb.Operation{
+		MaxVersions: record.GetMaxVersions(),
+		CasRequired: record.GetCasRequired(),
+		DeleteAfter: record.GetDeleteAfter(),
+	}
 	if want.MaxVersions != nil {
 		o.MaxVersions = *want.MaxVersions
 	}
@@ -173,8 +197,12 @@ func (s *Store) buildConfigureOp(record *fsmpb.Secret, want MetadataChange) (*fs
 		o.Custom, err = secret.EncodeJSON(custom)
 	}
 	if len(o.Custom) > maxCustomBytes {
-		return nil, &secret.Error{Code: secret.CodeTooLarge, Subject: "custom",
-			Message: "the metadata of a secret has at most 63 KiB as JSON, in which a quote or a backslash takes two bytes; remove or shorten a value"}
+		return nil, &secret.Error{
+			Code:    secret.CodeTooLarge,
+			Subject: "custom",
+			Message: "the metadata of a secret has at most 63 KiB as JSON, in which a quote or a backslash takes two " +
+				"bytes; remove or shorten a value",
+		}
 	}
 	return o, err
 }
@@ -183,12 +211,15 @@ func (c MetadataChange) validate() error {
 	switch {
 	case c.MaxVersions != nil && *c.MaxVersions > fsm.MaxVersions:
 		return secret.Invalid("maxVersions", "a secret keeps at most 1000 versions")
-	case c.DeleteAfter != nil && (*c.DeleteAfter < 0 || *c.DeleteAfter%time.Second != 0 || *c.DeleteAfter > fsm.MaxDeleteAfter*time.Second):
+	case c.DeleteAfter != nil &&
+		(*c.DeleteAfter < 0 || *c.DeleteAfter%time.Second != 0 || *c.DeleteAfter > fsm.MaxDeleteAfter*time.Second):
 		return secret.Invalid("deleteAfterSeconds", "must be a whole number of seconds, at most 100 years")
 	}
 	for key, value := range c.Custom {
-		if key == "" || len(key) > maxCustomKeyBytes || !isPrintable(key) || value != nil && (len(*value) > maxCustomValueBytes || !isPrintable(*value)) {
-			return secret.Invalid("custom", "metadata keys must be 1 to 128 bytes and values at most 512 bytes, all printable")
+		if key == "" || len(key) > maxCustomKeyBytes || !isPrintable(key) ||
+			value != nil && (len(*value) > maxCustomValueBytes || !isPrintable(*value)) {
+			return secret.Invalid("custom",
+				"metadata keys must be 1 to 128 bytes and values at most 512 bytes, all printable")
 		}
 	}
 	return nil

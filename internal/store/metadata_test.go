@@ -40,7 +40,8 @@ func TestDeletedNewestVersion(t *testing.T) {
 	if v, err := w.GetSecret(ctx, skipDeletedVersions, "a/b", 0); err != nil || v.Version != 2 {
 		t.Fatal(v, err)
 	}
-	if _, err := w.PutSecret(ctx, su, "a/b", values("x"), ptr[secret.Version](2)); secret.CodeOf(err) != secret.CodeConflict {
+	if _, err := w.PutSecret(ctx, su, "a/b", values("x"),
+		ptr[secret.Version](2)); secret.CodeOf(err) != secret.CodeConflict {
 		t.Fatal(err)
 	}
 	if c, err := w.PutSecret(ctx, su, "a/b", values("x"), ptr[secret.Version](3)); err != nil || c.Version != 4 {
@@ -55,7 +56,11 @@ func TestMetadataOfASecret(t *testing.T) {
 		_, err := w.PutMetadata(ctx, su, "a/b", c)
 		return err
 	}
-	if err := set(store.MetadataChange{Custom: map[string]*string{"owner": ptr("a"), "stage": ptr("test")}, CASRequired: ptr(true), MaxVersions: ptr(uint32(2))}); err != nil {
+	if err := set(store.MetadataChange{
+		Custom:      map[string]*string{"owner": ptr("a"), "stage": ptr("test")},
+		CASRequired: ptr(true),
+		MaxVersions: ptr(uint32(2)),
+	}); err != nil {
 		t.Fatal(err)
 	}
 	_, err := w.GetSecret(ctx, su, "a/b", 0)
@@ -71,11 +76,18 @@ func TestMetadataOfASecret(t *testing.T) {
 		t.Fatal(err)
 	}
 	m, err := w.GetMetadata(ctx, su, "a/b", 0)
-	if err != nil || !maps.Equal(m.Custom, map[string]string{"owner": "a", "team": "b"}) || !m.CASRequired || m.Current != 4 || m.Oldest != 3 || len(m.Versions) != 2 {
+	if err != nil || !maps.Equal(m.Custom, map[string]string{"owner": "a", "team": "b"}) || !m.CASRequired ||
+		m.Current != 4 || m.Oldest != 3 || len(m.Versions) != 2 {
 		t.Fatalf("%+v, %v", m, err)
 	}
-	for _, c := range []store.MetadataChange{{MaxVersions: ptr(uint32(1001))}, {DeleteAfter: ptr(-time.Second)}, {DeleteAfter: ptr(time.Millisecond)},
-		{Custom: map[string]*string{"": nil}}, {Custom: map[string]*string{"a\n": ptr("")}}, {Custom: map[string]*string{"a": ptr(string(make([]byte, 513)))}}} {
+	for _, c := range []store.MetadataChange{
+		{MaxVersions: ptr(uint32(1001))},
+		{DeleteAfter: ptr(-time.Second)},
+		{DeleteAfter: ptr(time.Millisecond)},
+		{Custom: map[string]*string{"": nil}},
+		{Custom: map[string]*string{"a\n": ptr("")}},
+		{Custom: map[string]*string{"a": ptr(string(make([]byte, 513)))}},
+	} {
 		wantCode(t, set(c), secret.CodeInvalid)
 	}
 	_, err = w.PutMetadata(ctx, web, "a/b", store.MetadataChange{CASRequired: ptr(false)})
@@ -93,7 +105,14 @@ func TestLargestCustomMetadata(t *testing.T) {
 		character string
 		times     int
 		want      secret.Code
-	}{{"x", all, ""}, {"&", all, ""}, {"<", all, ""}, {`"`, spare, ""}, {`"`, spare + 1, secret.CodeTooLarge}, {`\`, all, secret.CodeTooLarge}} {
+	}{
+		{"x", all, ""},
+		{"&", all, ""},
+		{"<", all, ""},
+		{`"`, spare, ""},
+		{`"`, spare + 1, secret.CodeTooLarge},
+		{`\`, all, secret.CodeTooLarge},
+	} {
 		text := strings.Repeat(x.character, x.times) + strings.Repeat("x", all-x.times)
 		change, want := map[string]*string{}, map[string]string{}
 		for n := range 64 {
@@ -165,12 +184,20 @@ func TestMetadataTellsTheHistoryOfASecret(t *testing.T) {
 	step(s.PutMetadata(ctx, su, "a", store.MetadataChange{DeleteAfter: ptr(time.Minute)}))
 	step(s.PutMetadata(ctx, su, "a", custom("k", "v")))
 	step(s.PutSecret(ctx, su, "a", values("2"), nil))
-	want := store.Metadata{Current: 2, Oldest: 1, Created: at(1), Updated: at(6), MaxVersions: 3,
-		DeleteAfter: time.Minute, Custom: map[string]string{"k": "v"}, Index: w.Index(),
+	want := store.Metadata{
+		Current:     2,
+		Oldest:      1,
+		Created:     at(1),
+		Updated:     at(6),
+		MaxVersions: 3,
+		DeleteAfter: time.Minute,
+		Custom:      map[string]string{"k": "v"},
+		Index:       w.Index(),
 		Versions: []store.VersionInfo{
 			{Version: 1, Created: at(2), Deleted: at(3), Destroyed: true},
 			{Version: 2, Created: at(6), Expires: at(66)},
-		}}
+		},
+	}
 	if got, err := s.GetMetadata(ctx, su, "a", 0); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("%+v, %v", got, err)
 	}
@@ -184,8 +211,10 @@ func TestCurrentVersionOfADeletion(t *testing.T) {
 		skipDeletedVersions bool
 		named, want         versions
 	}{
-		{false, nil, versions{3}}, {false, versions{0, 1}, versions{1, 3}},
-		{true, nil, versions{2}}, {true, versions{0, 1}, versions{1, 2}},
+		{false, nil, versions{3}},
+		{false, versions{0, 1}, versions{1, 3}},
+		{true, nil, versions{2}},
+		{true, versions{0, 1}, versions{1, 2}},
 	} {
 		w, r := newPopulatedFixture(t), su
 		r.SkipDeletedVersions = c.skipDeletedVersions

@@ -19,8 +19,12 @@ import (
 func errOf[T any](_ T, err error) error { return err }
 
 func policyNamed(name string) secret.Policy {
-	return secret.Policy{Name: name, Permissions: secret.Read,
-		SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID}, Path: secret.Pattern{Kind: secret.Prefix, Text: "web"}}
+	return secret.Policy{
+		Name:        name,
+		Permissions: secret.Read,
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID},
+		Path:        secret.Pattern{Kind: secret.Prefix, Text: "web"},
+	}
 }
 
 func custom(key, value string) store.MetadataChange {
@@ -56,29 +60,58 @@ func operations(s *store.Store, r store.Request) []operation {
 		{"secret.get", "a", "a", secret.Read, func() error { return errOf(s.GetSecret(ctx, r, "a", 0)) }},
 		{"secret.metadata", "a", "a", secret.Read, func() error { return errOf(s.GetMetadata(ctx, r, "a", 0)) }},
 		{"secret.list", "a", "a", secret.List, func() error { return errOf(list(s, r, store.ListQuery{Prefix: "a"})) }},
-		{"secret.list", "", secret.SystemSecrets, secret.List, func() error { return errOf(collectPage(s.ListAll(ctx, r))) }},
-		{"secret.watch", "a", "a", secret.Read, func() error { return errOf(s.Watch(ctx, r, store.WatchQuery{Path: "a"})) }},
-		{"secret.put", "b", "b", secret.Write, func() error { return errOf(s.PutSecret(ctx, r, "b", values("1"), nil)) }},
+		{"secret.list", "", secret.SystemSecrets, secret.List, func() error {
+			return errOf(collectPage(s.ListAll(ctx, r)))
+		}},
+		{"secret.watch", "a", "a", secret.Read, func() error {
+			return errOf(s.Watch(ctx, r, store.WatchQuery{Path: "a"}))
+		}},
+		{"secret.put", "b", "b", secret.Write, func() error {
+			return errOf(s.PutSecret(ctx, r, "b", values("1"), nil))
+		}},
 		{"secret.delete", "a", "a", secret.Write, func() error { return errOf(s.DeleteVersions(ctx, r, "a", nil)) }},
-		{"secret.undelete", "a", "a", secret.Write, func() error { return errOf(s.UndeleteVersions(ctx, r, "a", first)) }},
-		{"secret.destroy", "a", "a", secret.Write, func() error { return errOf(s.DestroyVersions(ctx, r, "a", first)) }},
+		{"secret.undelete", "a", "a", secret.Write, func() error {
+			return errOf(s.UndeleteVersions(ctx, r, "a", first))
+		}},
+		{"secret.destroy", "a", "a", secret.Write, func() error {
+			return errOf(s.DestroyVersions(ctx, r, "a", first))
+		}},
 		{"secret.purge", "a", "a", secret.Write, func() error { return errOf(s.PurgeSecret(ctx, r, "a")) }},
-		{"secret.metadata.put", "a", "a", secret.Write, func() error { return errOf(s.PutMetadata(ctx, r, "a", custom("l", "v"))) }},
-		{"secret.metadata.put", "b", "b", secret.Write, func() error { return errOf(s.PutMetadata(ctx, r, "b", custom("l", "v"))) }},
-		{"policy.put", "n", policies, secret.Write, func() error { return errOf(s.PutPolicy(ctx, r, policyNamed("n"))) }},
+		{"secret.metadata.put", "a", "a", secret.Write, func() error {
+			return errOf(s.PutMetadata(ctx, r, "a", custom("l", "v")))
+		}},
+		{"secret.metadata.put", "b", "b", secret.Write, func() error {
+			return errOf(s.PutMetadata(ctx, r, "b", custom("l", "v")))
+		}},
+		{"policy.put", "n", policies, secret.Write, func() error {
+			return errOf(s.PutPolicy(ctx, r, policyNamed("n")))
+		}},
 		{"policy.delete", "p", policies, secret.Write, func() error { return errOf(s.DeletePolicy(ctx, r, "p")) }},
 		{"policy.get", "p", policies, secret.Read, func() error { return errOf(s.GetPolicy(ctx, r, "p")) }},
 		{"policy.list", "", policies, secret.List, func() error { return errOf(s.ListPolicies(ctx, r)) }},
-		{"policy.check", "a", policies, secret.Read, func() error { return errOf(s.EffectivePermissions(ctx, r, su.Caller, "a")) }},
-		{"quota.put", "n", policies, secret.Write, func() error { return errOf(s.PutQuota(ctx, r, store.Quota{Prefix: "n", MaxBytes: 1})) }},
+		{"policy.check", "a", policies, secret.Read, func() error {
+			return errOf(s.EffectivePermissions(ctx, r, su.Caller, "a"))
+		}},
+		{"quota.put", "n", policies, secret.Write, func() error {
+			return errOf(s.PutQuota(ctx, r, store.Quota{Prefix: "n", MaxBytes: 1}))
+		}},
 		{"quota.delete", "q", policies, secret.Write, func() error { return errOf(s.DeleteQuota(ctx, r, "q")) }},
 		{"quota.list", "", policies, secret.List, func() error { return errOf(s.ListQuotas(ctx, r)) }},
 		{"settings.get", "", "", secret.Read, func() error { return errOf(s.GetSettings(ctx, r)) }},
-		{"settings.put", "", "", secret.Write, func() error { return errOf(s.PutSettings(ctx, r, store.SettingsChange{IndexReads: ptr(true)})) }},
-		{"cipher.encrypt", "", cipher, secret.Execute, func() error { _, _, err := s.Encrypt(ctx, r, nil); return err }},
+		{"settings.put", "", "", secret.Write, func() error {
+			return errOf(s.PutSettings(ctx, r, store.SettingsChange{IndexReads: ptr(true)}))
+		}},
+		{"cipher.encrypt", "", cipher, secret.Execute, func() error {
+			_, _, err := s.Encrypt(ctx, r, nil)
+			return err
+		}},
 		{"cipher.decrypt", "", cipher, secret.Execute, func() error { return errOf(s.Decrypt(ctx, r, nil, nil)) }},
-		{"cipher.encrypt", "", cipher, secret.Execute, func() error { return errOf(s.EncryptStream(ctx, r, io.Discard)) }},
-		{"cipher.decrypt", "", cipher, secret.Execute, func() error { return errOf(s.DecryptStream(ctx, r, strings.NewReader(""))) }},
+		{"cipher.encrypt", "", cipher, secret.Execute, func() error {
+			return errOf(s.EncryptStream(ctx, r, io.Discard))
+		}},
+		{"cipher.decrypt", "", cipher, secret.Execute, func() error {
+			return errOf(s.DecryptStream(ctx, r, strings.NewReader("")))
+		}},
 		{"bootstrap.verify", "", "", secret.Execute, func() error {
 			job := r
 			if job.Caller.Role == secret.RoleSuperuser {
@@ -113,7 +146,8 @@ func TestEachOperationNeedsItsPermission(t *testing.T) {
 		grant((secret.Read | secret.Write | secret.List | secret.Execute) &^ o.want)
 		n, index := w.audit.len(), w.Index()
 		err := o.do()
-		if a := w.audit.last(); secret.CodeOf(err) != secret.CodeDenied || w.Index() != index || a.Path != o.object || o.on != "" && a.Index != index {
+		if a := w.audit.last(); secret.CodeOf(err) != secret.CodeDenied || w.Index() != index || a.Path != o.object ||
+			o.on != "" && a.Index != index {
 			t.Errorf("%s without its permission: %v, %+v", o.op, err, a)
 		}
 		w.wantRecords(n, o.op+" decision deny")
@@ -128,7 +162,8 @@ func TestEachOperationNeedsItsPermission(t *testing.T) {
 		} else {
 			w.wantRecords(n, o.op+" decision allow")
 		}
-		if a := w.audit.last(); a.Path != o.object || a.Caller != r.Caller.ID || a.RequestID != r.ID || a.Index != w.Index() || *r.ResponseIndex != a.Index ||
+		if a := w.audit.last(); a.Path != o.object || a.Caller != r.Caller.ID || a.RequestID != r.ID ||
+			a.Index != w.Index() || *r.ResponseIndex != a.Index ||
 			w.audit.records[n].GrantedBy == "" || w.audit.durable[n] != (o.want == secret.Write) {
 			t.Errorf("%s at index %d: %+v", o.op, *r.ResponseIndex, w.audit.records[n:])
 		}
@@ -141,7 +176,8 @@ func TestNoOperationWhileSealed(t *testing.T) {
 	s := store.New(store.Config{Machine: w.machine, Log: w.log, Keys: w.keys, AuditLog: w.audit})
 	wantCode(t, s.RejectSealed(su), secret.CodeSealed)
 	wantCode(t, w.RejectSealed(su), secret.CodeUnavailable)
-	w.wantRecords(w.audit.len()-2, "sealed decision refuse "+string(secret.CodeSealed), "sealed decision refuse "+string(secret.CodeUnavailable))
+	w.wantRecords(w.audit.len()-2, "sealed decision refuse "+string(secret.CodeSealed),
+		"sealed decision refuse "+string(secret.CodeUnavailable))
 	stale := su
 	stale.Consistency, stale.IndexToken = store.AtIndex, w.IndexToken(0)
 	for _, o := range append(operations(s, su), operations(s, stale)...) {
@@ -246,10 +282,12 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 				if f.failed == "" {
 					break
 				}
-				if !errors.Is(err, errDisk) || (w.Index() != index) != (secret.CodeOf(err) == secret.CodeOutcomeUnknown) {
+				if !errors.Is(err, errDisk) ||
+					(w.Index() != index) != (secret.CodeOf(err) == secret.CodeOutcomeUnknown) {
 					t.Errorf("%s by %s, with a failure of call %d (%s): %v", o.op, r.Caller.ID, n, f.failed, err)
 				}
-				if a := w.audit.last(); o.want == secret.Write && f.failed != "Append" && (a.Op != o.op || a.Decision != audit.DecisionRefuse) {
+				if a := w.audit.last(); o.want == secret.Write && f.failed != "Append" &&
+					(a.Op != o.op || a.Decision != audit.DecisionRefuse) {
 					t.Errorf("%s, with a failure of %s: %+v", o.op, f.failed, a)
 				}
 			}
@@ -312,7 +350,8 @@ func TestAdminOpsAreAudited(t *testing.T) {
 			f.left = c.lost
 			wantCode(t, run(func() error { ran = true; return c.result }), c.code)
 			w.wantRecords(n, c.records...)
-			if a := w.audit.last(); ran == (c.lost == 1) || slices.Contains(w.audit.durable[n:], false) || a.Detail != "detail" || a.Index != w.Index() {
+			if a := w.audit.last(); ran == (c.lost == 1) || slices.Contains(w.audit.durable[n:], false) ||
+				a.Detail != "detail" || a.Index != w.Index() {
 				t.Errorf("%+v: ran %v, durable %v, %+v", c, ran, w.audit.durable[n:], a)
 			}
 		}

@@ -74,7 +74,8 @@ func TestOutcomeAfterTheCallersTimeout(t *testing.T) {
 				t.Fatal(err)
 			}
 			time.Sleep(2 * time.Minute)
-			w.wantRecords(0, "secret.put intent allow", "secret.put pending unknown unknown", "secret.put outcome "+want)
+			w.wantRecords(0, "secret.put intent allow",
+				"secret.put pending unknown unknown", "secret.put outcome "+want)
 			if _, err := w.GetSecret(ctx, su, "a", 0); (err == nil) != (want == "allow ok") {
 				t.Errorf("the outcome is %q, and a read returns %v", want, err)
 			}
@@ -133,7 +134,12 @@ func TestOutcomesAfterPowerLoss(t *testing.T) {
 	must(err)
 	_, err = peer.Transact(ctx, by(su), []store.Op{putOp("a", "2"), putOp("b", "1")}) // one of two is kept
 	must(err)
-	_, err = peer.PutPolicy(ctx, by(su), secret.Policy{Name: "p", Permissions: secret.Read, SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID}, Path: secret.Pattern{Kind: secret.Prefix, Text: "a"}})
+	_, err = peer.PutPolicy(ctx, by(su), secret.Policy{
+		Name:        "p",
+		Permissions: secret.Read,
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID},
+		Path:        secret.Pattern{Kind: secret.Prefix, Text: "a"},
+	})
 	must(err)
 	w.log.fail = func() (bool, error) { return false, &secret.Error{Code: secret.CodeUnavailable} }
 	_, err = peer.PutSecret(ctx, by(su), "c", values("1"), nil) // never made

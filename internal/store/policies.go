@@ -19,7 +19,11 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 	var token fsm.Token
 	var steps int
 	result, err := s.write(ctx, r, writeOp{
-		op: "policy.put", checks: []accessCheck{{op: "policy.put", object: p.Name, path: secret.SystemPolicies, permission: secret.Write}}, fingerprint: func() ([][]byte, error) {
+		op: "policy.put",
+		checks: []accessCheck{
+			{op: "policy.put", object: p.Name, path: secret.SystemPolicies, permission: secret.Write},
+		},
+		fingerprint: func() ([][]byte, error) {
 			request, err := json.Marshal(p)
 			return [][]byte{[]byte(p.Name), request}, err
 		},
@@ -33,7 +37,13 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 			return err
 		},
 		build: func(at *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
-			body := policyBody{Name: p.Name, SPIFFEID: p.SPIFFEID, Path: p.Path, Permissions: uint8(p.Permissions), Updated: s.cfg.Clock.Now().UTC()}
+			body := policyBody{
+				Name:        p.Name,
+				SPIFFEID:    p.SPIFFEID,
+				Path:        p.Path,
+				Permissions: uint8(p.Permissions),
+				Updated:     s.cfg.Clock.Now().UTC(),
+			}
 			body.Created = body.Updated
 			if had, ok := at.policies.Get(p.Name); ok {
 				body.Created = had.CreatedAt
@@ -47,7 +57,11 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 				return nil, err
 			}
 			return &fsmpb.Command{Op: &fsmpb.Command_PutPolicy{PutPolicy: &fsmpb.PutPolicy{
-				Token: token[:], ExpectedRevision: policyRevision(at, now, token), Body: sealed, Steps: uint32(steps)}}}, nil
+				Token:            token[:],
+				ExpectedRevision: policyRevision(at, now, token),
+				Body:             sealed,
+				Steps:            uint32(steps),
+			}}}, nil
 		},
 	})
 	if err != nil {
@@ -60,7 +74,11 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (WriteResult, error) {
 	var token fsm.Token
 	result, err := s.write(ctx, r, writeOp{
-		op: "policy.delete", checks: []accessCheck{{op: "policy.delete", object: name, path: secret.SystemPolicies, permission: secret.Write}}, fingerprint: fingerprintOf(name),
+		op: "policy.delete",
+		checks: []accessCheck{
+			{op: "policy.delete", object: name, path: secret.SystemPolicies, permission: secret.Write},
+		},
+		fingerprint: fingerprintOf(name),
 		validate: func() error {
 			_, err := secret.ParseName("policy name", name)
 			if err == nil {
@@ -73,7 +91,11 @@ func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (Write
 			if revision == 0 {
 				return nil, policyNotFoundError()
 			}
-			return &fsmpb.Command{Op: &fsmpb.Command_DeletePolicy{DeletePolicy: &fsmpb.DeletePolicy{Token: token[:], ExpectedRevision: revision}}}, nil
+			return &fsmpb.Command{
+				Op: &fsmpb.Command_DeletePolicy{
+					DeletePolicy: &fsmpb.DeletePolicy{Token: token[:], ExpectedRevision: revision},
+				},
+			}, nil
 		},
 	})
 	if err != nil {
@@ -136,8 +158,14 @@ func (s *Store) EffectivePermissions(ctx context.Context, r Request, who secret.
 	}
 	r.setResponseIndex(p.view.Index())
 	reads := p.policies.Decide(r.Caller, secret.Read, secret.SystemPolicies)
-	a := audit.Record{Op: op, Phase: audit.PhaseDecision, Path: path, Decision: audit.DecisionAllow, GrantedBy: reads.GrantedBy,
-		Index: p.view.Index()}
+	a := audit.Record{
+		Op:        op,
+		Phase:     audit.PhaseDecision,
+		Path:      path,
+		Decision:  audit.DecisionAllow,
+		GrantedBy: reads.GrantedBy,
+		Index:     p.view.Index(),
+	}
 	if who.ID != r.Caller.ID {
 		a.Detail = "subject " + strings.ToValidUTF8(who.ID[:min(len(who.ID), maxSubjectBytes)], "")
 	}

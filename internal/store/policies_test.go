@@ -23,8 +23,12 @@ func TestPolicyWritesAreSerialized(t *testing.T) {
 	for i := range writers {
 		wait.Go(func() {
 			for range each {
-				p := secret.Policy{Name: fmt.Sprint("p", i), Permissions: secret.Read,
-					SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID}, Path: secret.Pattern{Kind: secret.Prefix, Text: "web/"}}
+				p := secret.Policy{
+					Name:        fmt.Sprint("p", i),
+					Permissions: secret.Read,
+					SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID},
+					Path:        secret.Pattern{Kind: secret.Prefix, Text: "web/"},
+				}
 				if _, err := w.PutPolicy(ctx, su, p); err != nil {
 					t.Error(err)
 				}
@@ -44,8 +48,12 @@ func TestPolicyPutBesideAnotherPeer(t *testing.T) {
 	w := newFixture(t)
 	other := w.newPeerStore()
 	reader := func(name string) secret.Policy {
-		return secret.Policy{Name: name, Permissions: secret.Read,
-			SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID}, Path: secret.Pattern{Kind: secret.Prefix, Text: "web/"}}
+		return secret.Policy{
+			Name:        name,
+			Permissions: secret.Read,
+			SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID},
+			Path:        secret.Pattern{Kind: secret.Prefix, Text: "web/"},
+		}
 	}
 	var first secret.Policy
 	meanwhile := func(name string) {
@@ -65,7 +73,8 @@ func TestPolicyPutBesideAnotherPeer(t *testing.T) {
 
 	meanwhile("same")
 	w.allow("same", "later/", secret.Read)
-	if p, err := w.GetPolicy(ctx, su, "same"); err != nil || p.Path.Text != "later/" || !p.CreatedAt.Equal(first.CreatedAt) {
+	if p, err := w.GetPolicy(ctx, su, "same"); err != nil || p.Path.Text != "later/" ||
+		!p.CreatedAt.Equal(first.CreatedAt) {
 		t.Errorf("%+v replaced %+v: %v", p, first, err)
 	}
 

@@ -295,8 +295,14 @@ type policyBody struct {
 }
 
 func (b policyBody) toPolicy() secret.Policy {
-	return secret.Policy{Name: b.Name, SPIFFEID: b.SPIFFEID, Path: b.Path,
-		Permissions: secret.Permission(b.Permissions), CreatedAt: b.Created, UpdatedAt: b.Updated}
+	return secret.Policy{
+		Name:        b.Name,
+		SPIFFEID:    b.SPIFFEID,
+		Path:        b.Path,
+		Permissions: secret.Permission(b.Permissions),
+		CreatedAt:   b.Created,
+		UpdatedAt:   b.Updated,
+	}
 }
 
 // hashWithDomain returns the SHA-256 of domain and parts, each with its length before it.

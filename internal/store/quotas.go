@@ -57,8 +57,13 @@ func (p *readState) quotaIDFor(path string) uint64 {
 func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, error) {
 	var token fsm.Token
 	result, err := s.write(ctx, r, writeOp{
-		op: "quota.put", checks: []accessCheck{{op: "quota.put", object: q.Prefix, path: secret.SystemPolicies, permission: secret.Write}}, needsFreshView: true,
-		fingerprint: fingerprintOf(q.Prefix, strconv.FormatUint(q.MaxBytes, 10), strconv.FormatUint(q.MaxSecrets, 10)),
+		op: "quota.put",
+		checks: []accessCheck{
+			{op: "quota.put", object: q.Prefix, path: secret.SystemPolicies, permission: secret.Write},
+		},
+		needsFreshView: true,
+		fingerprint: fingerprintOf(q.Prefix, strconv.FormatUint(q.MaxBytes, 10),
+			strconv.FormatUint(q.MaxSecrets, 10)),
 		validate: func() (err error) {
 			if err := validateWritablePath(q.Prefix); err != nil {
 				return err
@@ -75,7 +80,11 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			for other := range p.quotas {
 				if other != q.Prefix && (isWithinPrefix(other, q.Prefix) || isWithinPrefix(q.Prefix, other)) {
-					return nil, &secret.Error{Code: secret.CodeConflict, Subject: "quota", Message: "quotas must not overlap, and there is one above or below this path"}
+					return nil, &secret.Error{
+						Code:    secret.CodeConflict,
+						Subject: "quota",
+						Message: "quotas must not overlap, and there is one above or below this path",
+					}
 				}
 			}
 			name, err := s.cfg.Keys.Encrypt(replica.KindQuota, token, 0, []byte(q.Prefix))
@@ -83,7 +92,12 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 				return nil, err
 			}
 			return &fsmpb.Command{Op: &fsmpb.Command_PutQuota{PutQuota: &fsmpb.PutQuota{
-				ExpectedRevision: p.view.QuotaRevision(), Token: token[:], Name: name, MaxBytes: q.MaxBytes, MaxSecrets: q.MaxSecrets}}}, nil
+				ExpectedRevision: p.view.QuotaRevision(),
+				Token:            token[:],
+				Name:             name,
+				MaxBytes:         q.MaxBytes,
+				MaxSecrets:       q.MaxSecrets,
+			}}}, nil
 		},
 	})
 	if err != nil {
@@ -130,7 +144,9 @@ func (s *Store) AssignQuotas(ctx context.Context) error {
 			return err
 		}
 		for tokens := range slices.Chunk(uncounted, fsm.MaxAssignedSecrets) {
-			encoded, err := fsm.Encode(&fsmpb.Command{Op: &fsmpb.Command_AssignQuota{AssignQuota: &fsmpb.AssignQuota{Id: id, Tokens: tokens}}})
+			encoded, err := fsm.Encode(&fsmpb.Command{
+				Op: &fsmpb.Command_AssignQuota{AssignQuota: &fsmpb.AssignQuota{Id: id, Tokens: tokens}},
+			})
 			if err != nil {
 				return err
 			}
@@ -149,7 +165,9 @@ func (s *Store) AssignQuotas(ctx context.Context) error {
 
 // findUnassignedSecrets returns the tokens of the secrets below a prefix that do not count to its quota. It looks
 // at many secrets in time slices, alternating with other long requests.
-func (s *Store) findUnassignedSecrets(ctx context.Context, p *readState, prefix string, id uint64) (tokens [][]byte, err error) {
+func (s *Store) findUnassignedSecrets(
+	ctx context.Context, p *readState, prefix string, id uint64,
+) (tokens [][]byte, err error) {
 	from := secret.Path(prefix)
 	look := func() (more bool) {
 		seen := 0
@@ -158,7 +176,8 @@ func (s *Store) findUnassignedSecrets(ctx context.Context, p *readState, prefix 
 				from, more = n.path, true
 				return false
 			}
-			if record, ok := p.view.Secret(n.token); ok && record.Quota != id && isWithinPrefix(string(n.path), prefix) {
+			if record, ok := p.view.Secret(n.token); ok && record.Quota != id &&
+				isWithinPrefix(string(n.path), prefix) {
 				tokens = append(tokens, record.Token)
 			}
 			return strings.HasPrefix(string(n.path), prefix)
@@ -174,8 +193,12 @@ func (s *Store) findUnassignedSecrets(ctx context.Context, p *readState, prefix 
 // DeleteQuota removes the limits of a prefix.
 func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (WriteResult, error) {
 	result, err := s.write(ctx, r, writeOp{
-		op: "quota.delete", checks: []accessCheck{{op: "quota.delete", object: prefix, path: secret.SystemPolicies, permission: secret.Write}}, needsFreshView: true,
-		fingerprint: fingerprintOf(prefix),
+		op: "quota.delete",
+		checks: []accessCheck{
+			{op: "quota.delete", object: prefix, path: secret.SystemPolicies, permission: secret.Write},
+		},
+		needsFreshView: true,
+		fingerprint:    fingerprintOf(prefix),
 		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			if _, ok := p.quotas[prefix]; !ok {
 				return nil, secret.Errorf(secret.CodeNotFound, "there is no quota for this path")

@@ -31,7 +31,8 @@ func TestQuotas(t *testing.T) {
 		if (err == nil) != (i != 1) {
 			t.Errorf("%s: %v", path, err)
 		}
-		if e, ok := err.(*secret.Error); err != nil && (!ok || e.Code != secret.CodeFull || e.Reason != store.ReasonQuota) {
+		if e, ok := err.(*secret.Error); err != nil &&
+			(!ok || e.Code != secret.CodeFull || e.Reason != store.ReasonQuota) {
 			t.Errorf("%s: %+v", path, err)
 		}
 	}

@@ -30,7 +30,14 @@ type Value struct {
 //
 // look, if not nil, returns CodeNotFound if the requested object is missing. A denial or a
 // missing object is confirmed after a read-index round, whatever the level.
-func (s *Store) authorizeRead(ctx context.Context, r Request, op, object string, on secret.Path, want secret.Permission, look func(*readState) error) (*readState, error) {
+func (s *Store) authorizeRead(
+	ctx context.Context,
+	r Request,
+	op, object string,
+	on secret.Path,
+	want secret.Permission,
+	look func(*readState) error,
+) (*readState, error) {
 	p, fresh, err := s.stateForRead(ctx, r)
 	for {
 		if err != nil {
@@ -46,7 +53,14 @@ func (s *Store) authorizeRead(ctx context.Context, r Request, op, object string,
 		if !d.Allowed {
 			return nil, s.deny(r, op, object, p)
 		}
-		return p, s.writeAudit(r, audit.Record{Op: op, Phase: audit.PhaseDecision, Path: object, Decision: audit.DecisionAllow, GrantedBy: d.GrantedBy, Index: p.view.Index()}, false)
+		return p, s.writeAudit(r, audit.Record{
+			Op:        op,
+			Phase:     audit.PhaseDecision,
+			Path:      object,
+			Decision:  audit.DecisionAllow,
+			GrantedBy: d.GrantedBy,
+			Index:     p.view.Index(),
+		}, false)
 	}
 }
 
@@ -61,10 +75,11 @@ func (s *Store) GetSecret(ctx context.Context, r Request, path string, version s
 		}
 		return record, v, err
 	}
-	p, err := s.authorizeRead(ctx, r, "secret.get", path, pathForAuthorization(path), secret.Read, func(p *readState) error {
-		_, _, err := find(p)
-		return err
-	})
+	p, err := s.authorizeRead(ctx, r, "secret.get", path, pathForAuthorization(path),
+		secret.Read, func(p *readState) error {
+			_, _, err := find(p)
+			return err
+		})
 	if err != nil {
 		return Value{}, err
 	}
@@ -132,8 +147,12 @@ func findReadableVersion(r Request, record *fsmpb.Secret, version secret.Version
 	case r.SkipDeletedVersions || version != 0:
 		return nil, secret.Errorf(secret.CodeNotFound, "the secret has no live version %d", n)
 	}
-	return nil, &secret.Error{Code: secret.CodeNotFound, Reason: secret.ReasonDeleted, Readable: live,
-		Message: fmt.Sprintf("the newest version of the secret, %d, is deleted", fsm.NextVersion(record)-1)}
+	return nil, &secret.Error{
+		Code:     secret.CodeNotFound,
+		Reason:   secret.ReasonDeleted,
+		Readable: live,
+		Message:  fmt.Sprintf("the newest version of the secret, %d, is deleted", fsm.NextVersion(record)-1),
+	}
 }
 
 // currentVersion returns the number of the current version, or 0 if there is none.

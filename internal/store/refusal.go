@@ -29,7 +29,8 @@ func (w *writeAttempt) finalizeRefusal(ctx context.Context, err error) (*fsmpb.R
 		err = w.deniedError()
 	}
 	var refused *secret.Error
-	if !errors.As(err, &refused) || refused.Settled || !isRefusalCode(refused.Code) || w.assignWriteID() != nil || !denied && w.bindWriteIDToRequest() != nil {
+	if !errors.As(err, &refused) || refused.Settled || !isRefusalCode(refused.Code) || w.assignWriteID() != nil ||
+		!denied && w.bindWriteIDToRequest() != nil {
 		return nil, err
 	}
 	result := w.earlierResult(denied)
@@ -45,8 +46,17 @@ func (w *writeAttempt) finalizeRefusal(ctx context.Context, err error) (*fsmpb.R
 		}
 		ctx, cancel := detachWithDeadline(ctx)
 		defer cancel()
-		command := &fsmpb.Command{WriteId: w.writeID, TimeUnixNano: w.store.cfg.Clock.Now().UnixNano(), Op: &fsmpb.Command_RefuseWrite{RefuseWrite: &fsmpb.RefuseWrite{
-			Refusal: &fsmpb.Refusal{Code: string(refused.Code), Current: uint64(refused.Current), Operation: uint32(refused.Operation)}}}}
+		command := &fsmpb.Command{
+			WriteId:      w.writeID,
+			TimeUnixNano: w.store.cfg.Clock.Now().UnixNano(),
+			Op: &fsmpb.Command_RefuseWrite{RefuseWrite: &fsmpb.RefuseWrite{
+				Refusal: &fsmpb.Refusal{
+					Code:      string(refused.Code),
+					Current:   uint64(refused.Current),
+					Operation: uint32(refused.Operation),
+				},
+			}},
+		}
 		if result, err = w.propose(ctx, command); err != nil {
 			return nil, unknownOutcomeError(errors.Join(refused, err))
 		}
@@ -70,7 +80,8 @@ func (w *writeAttempt) finalizeRefusal(ctx context.Context, err error) (*fsmpb.R
 // state.
 func isRefusalCode(code secret.Code) bool {
 	switch code {
-	case secret.CodeInvalid, secret.CodeTooLarge, secret.CodeDenied, secret.CodeNotFound, secret.CodeConflict, secret.CodeFull:
+	case secret.CodeInvalid, secret.CodeTooLarge, secret.CodeDenied, secret.CodeNotFound, secret.CodeConflict,
+		secret.CodeFull:
 		return true
 	}
 	return false
@@ -117,8 +128,14 @@ func markFinal(err error) error {
 // earlierRefusalError returns the answer to a change whose refusal was recorded by an earlier
 // attempt.
 func earlierRefusalError(r *fsmpb.Refusal) error {
-	return &secret.Error{Code: secret.Code(r.GetCode()), Current: secret.Version(r.GetCurrent()), Operation: int(r.GetOperation()), Settled: true,
-		Message: "an earlier attempt of this write was refused, so it will never be applied; read the current state before writing again"}
+	return &secret.Error{
+		Code:      secret.Code(r.GetCode()),
+		Current:   secret.Version(r.GetCurrent()),
+		Operation: int(r.GetOperation()),
+		Settled:   true,
+		Message: "an earlier attempt of this write was refused, so it will never be applied; " +
+			"read the current state before writing again",
+	}
 }
 
 // refusalLimiter bounds the refusals that one identity may record through this peer: refusalBurst at
@@ -142,7 +159,9 @@ func (l *refusalLimiter) allow(identity string, now time.Time) bool {
 		return limiter.AllowN(now, 1)
 	}
 	if len(l.byCaller) >= maxLimitedCallers { // a full bucket is the same as a new one
-		maps.DeleteFunc(l.byCaller, func(_ string, limiter *rate.Limiter) bool { return limiter.TokensAt(now) >= refusalBurst })
+		maps.DeleteFunc(l.byCaller, func(_ string, limiter *rate.Limiter) bool {
+			return limiter.TokensAt(now) >= refusalBurst
+		})
 	}
 	if len(l.byCaller) >= maxLimitedCallers {
 		return false

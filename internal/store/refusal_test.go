@@ -30,39 +30,74 @@ func changes() map[string]writeOp {
 	none, one := secret.Version(0), secret.Version(1)
 	put := func(w *fixture) { w.PutSecret(ctx, su, "a/b", values("x"), nil) }
 	purge := func(w *fixture) { w.PurgeSecret(ctx, su, "a/b") }
-	policy := secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID}, Path: secret.Pattern{Kind: secret.Prefix, Text: "a"}, Permissions: secret.Read}
+	policy := secret.Policy{
+		Name:        "p",
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID},
+		Path:        secret.Pattern{Kind: secret.Prefix, Text: "a"},
+		Permissions: secret.Read,
+	}
 	return map[string]writeOp{
-		"purge": {by: su, code: secret.CodeNotFound, after: put, ask: func(s *store.Store, r store.Request) error { _, err := s.PurgeSecret(ctx, r, "a/b"); return err }},
+		"purge": {by: su, code: secret.CodeNotFound, after: put, ask: func(s *store.Store, r store.Request) error {
+			_, err := s.PurgeSecret(ctx, r, "a/b")
+			return err
+		}},
 		"delete": {by: su, code: secret.CodeNotFound, after: put, ask: func(s *store.Store, r store.Request) error {
 			_, err := s.DeleteVersions(ctx, r, "a/b", nil)
 			return err
 		}},
-		"undelete": {by: su, code: secret.CodeNotFound, before: put, after: func(w *fixture) { w.DeleteVersions(ctx, su, "a/b", nil) },
+		"undelete": {
+			by:     su,
+			code:   secret.CodeNotFound,
+			before: put,
+			after:  func(w *fixture) { w.DeleteVersions(ctx, su, "a/b", nil) },
 			ask: func(s *store.Store, r store.Request) error {
 				_, err := s.UndeleteVersions(ctx, r, "a/b", nil)
 				return err
-			}},
-		"create": {by: su, code: secret.CodeConflict, before: put, after: purge,
+			},
+		},
+		"create": {
+			by:     su,
+			code:   secret.CodeConflict,
+			before: put,
+			after:  purge,
 			ask: func(s *store.Store, r store.Request) error {
 				_, err := s.PutSecret(ctx, r, "a/b", values("y"), &none)
 				return err
-			}},
-		"replace": {by: su, code: secret.CodeConflict, after: put,
+			},
+		},
+		"replace": {
+			by:    su,
+			code:  secret.CodeConflict,
+			after: put,
 			ask: func(s *store.Store, r store.Request) error {
 				_, err := s.PutSecret(ctx, r, "a/b", values("y"), &one)
 				return err
-			}},
-		"transaction": {by: su, code: secret.CodeNotFound, after: put, ask: func(s *store.Store, r store.Request) error {
-			_, err := s.Transact(ctx, r, []store.Op{putOp("a/c", "y"), {Kind: store.OpPurge, Path: "a/b"}})
-			return err
-		}},
-		"policy": {by: su, code: secret.CodeNotFound, after: func(w *fixture) { w.PutPolicy(ctx, su, policy) },
-			ask: func(s *store.Store, r store.Request) error { _, err := s.DeletePolicy(ctx, r, "p"); return err }},
-		"denied": {by: web, code: secret.CodeDenied, after: func(w *fixture) { w.allow("web", "a/", secret.Write) },
+			},
+		},
+		"transaction": {
+			by:    su,
+			code:  secret.CodeNotFound,
+			after: put,
+			ask: func(s *store.Store, r store.Request) error {
+				_, err := s.Transact(ctx, r, []store.Op{putOp("a/c", "y"), {Kind: store.OpPurge, Path: "a/b"}})
+				return err
+			},
+		},
+		"policy": {
+			by:    su,
+			code:  secret.CodeNotFound,
+			after: func(w *fixture) { w.PutPolicy(ctx, su, policy) },
+			ask:   func(s *store.Store, r store.Request) error { _, err := s.DeletePolicy(ctx, r, "p"); return err },
+		},
+		"denied": {
+			by:    web,
+			code:  secret.CodeDenied,
+			after: func(w *fixture) { w.allow("web", "a/", secret.Write) },
 			ask: func(s *store.Store, r store.Request) error {
 				_, err := s.PutSecret(ctx, r, "a/b", values("y"), nil)
 				return err
-			}},
+			},
+		},
 	}
 }
 
@@ -134,7 +169,8 @@ func TestRefusedWhileAProposalIsUnderWay(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if r, err := fsm.DecodeResult(raw); err != nil || r.Code != fsmpb.Code_REFUSED || w.machine.View().SecretCount() != 0 {
+	if r, err := fsm.DecodeResult(raw); err != nil || r.Code != fsmpb.Code_REFUSED ||
+		w.machine.View().SecretCount() != 0 {
 		t.Fatal("the late proposal: ", r, err)
 	}
 }
@@ -147,7 +183,8 @@ func TestExpiredWriteIDIsNeverReportedAsRefused(t *testing.T) {
 		for _, retry := range []bool{false, true} {
 			w := newFixture(t)
 			w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{
-				ExpectedRevision: w.machine.View().SettingsRevision(), Settings: &fsmpb.Settings{WindowEntries: 1}}}})
+				ExpectedRevision: w.machine.View().SettingsRevision(), Settings: &fsmpb.Settings{WindowEntries: 1},
+			}}})
 			if c.before != nil {
 				c.before(w)
 			}
@@ -241,7 +278,10 @@ func TestOutdatedRequestsChangeNothing(t *testing.T) {
 		t.Fatal(got)
 	}
 	seal := store.AdminOp{Op: "operator.seal", Roles: []secret.Role{secret.RoleSuperuser}}
-	wantCode(t, w.RunAdminOp(r, &seal, func() error { t.Error("the cluster was sealed"); return nil }), secret.CodeUnavailable)
+	wantCode(t, w.RunAdminOp(r, &seal, func() error {
+		t.Error("the cluster was sealed")
+		return nil
+	}), secret.CodeUnavailable)
 }
 
 func TestBudgetOfRefusalsRecoversWithTime(t *testing.T) {
@@ -284,7 +324,8 @@ func TestErrorsThatAreNotFinal(t *testing.T) {
 		code  secret.Code
 	}{{su, 0, secret.CodeIndexRequired}, {su, index + 1, secret.CodeInvalid}, {web, 0, secret.CodeDenied}} {
 		c.r.WriteID = store.WriteID{ID: [16]byte{1}, Index: c.index, IsIdempotencyKey: true}
-		if _, err := w.PurgeSecret(ctx, c.r, "a"); secret.CodeOf(err) != c.code || isSettled(err) || w.Index() != index {
+		if _, err := w.PurgeSecret(ctx, c.r, "a"); secret.CodeOf(err) != c.code || isSettled(err) ||
+			w.Index() != index {
 			t.Errorf("request %d: %v", i, err)
 		}
 	}

@@ -67,8 +67,14 @@ func TestRequestsAtTheirLimits(t *testing.T) {
 		}
 		got, err := w.GetSettings(ctx, su)
 		all := store.Retention{Hourly: *kept, Daily: *kept, Weekly: *kept, Monthly: *kept, Minimum: *kept}
-		if err != nil || over == 0 && got != (store.Settings{MaxVersions: 1000, StateLimitBytes: math.MaxInt64, Index: w.Index(),
-			ArchiveSnapshotSeconds: *apart, ArchiveDrillSeconds: *apart, Retention: all}) {
+		if err != nil || over == 0 && got != (store.Settings{
+			MaxVersions:            1000,
+			StateLimitBytes:        math.MaxInt64,
+			Index:                  w.Index(),
+			ArchiveSnapshotSeconds: *apart,
+			ArchiveDrillSeconds:    *apart,
+			Retention:              all,
+		}) {
 			t.Errorf("%+v, %v", got, err)
 		}
 	}
@@ -80,14 +86,17 @@ func TestInvalidAndMissingNames(t *testing.T) {
 	skipDeletedVersions.SkipDeletedVersions = true
 	for code, answers := range map[secret.Code][]error{
 		secret.CodeInvalid: {
-			errOf(w.GetSecret(ctx, su, "", 0)), errOf(w.GetMetadata(ctx, su, "", 0)), errOf(w.EffectivePermissions(ctx, su, web.Caller, "")),
-			errOf(w.PutPolicy(ctx, su, policyNamed(""))), errOf(w.GetPolicy(ctx, su, "")), errOf(w.DeletePolicy(ctx, su, "")),
+			errOf(w.GetSecret(ctx, su, "", 0)), errOf(w.GetMetadata(ctx, su, "", 0)),
+			errOf(w.EffectivePermissions(ctx, su, web.Caller, "")),
+			errOf(w.PutPolicy(ctx, su, policyNamed(""))), errOf(w.GetPolicy(ctx, su, "")),
+			errOf(w.DeletePolicy(ctx, su, "")),
 			errOf(w.PutQuota(ctx, su, store.Quota{Prefix: "spike/system/x", MaxBytes: 1})),
 			errOf(w.PutMetadata(ctx, su, "spike/system/x", custom("k", "v"))),
 		},
 		secret.CodeNotFound: {
 			errOf(w.GetPolicy(ctx, su, "x")), errOf(w.DeletePolicy(ctx, su, "x")), errOf(w.DeleteQuota(ctx, su, "x")),
-			errOf(w.GetSecret(ctx, su, "a", 1)), errOf(w.GetMetadata(ctx, skipDeletedVersions, "a", 1)), errOf(w.GetMetadata(ctx, skipDeletedVersions, "x", 0)),
+			errOf(w.GetSecret(ctx, su, "a", 1)), errOf(w.GetMetadata(ctx, skipDeletedVersions, "a", 1)),
+			errOf(w.GetMetadata(ctx, skipDeletedVersions, "x", 0)),
 		},
 	} {
 		for i, err := range answers {
@@ -140,7 +149,8 @@ func TestLeaderResultsBecomeErrors(t *testing.T) {
 		var err error
 		log.answer, err = proto.Marshal(c.result)
 		wantCode(t, err, "")
-		if _, err = s.PurgeSecret(ctx, su, "a"); secret.CodeOf(err) != c.code || !strings.Contains(err.Error(), c.text) {
+		if _, err = s.PurgeSecret(ctx, su, "a"); secret.CodeOf(err) != c.code ||
+			!strings.Contains(err.Error(), c.text) {
 			t.Errorf("%v: %v", c.result, err)
 		}
 	}
@@ -155,7 +165,10 @@ func TestRefusalsOfManyIdentities(t *testing.T) {
 			t.Fatal("no budget for identity ", i)
 		}
 	}
-	got := []bool{take("new", now), take("0", now), take("new", now.Add(99*time.Millisecond)), take("new", now.Add(100*time.Millisecond))}
+	got := []bool{
+		take("new", now), take("0", now), take("new", now.Add(99*time.Millisecond)),
+		take("new", now.Add(100*time.Millisecond)),
+	}
 	if !slices.Equal(got, []bool{false, true, false, true}) {
 		t.Error(got)
 	}
@@ -252,8 +265,12 @@ func TestErrorsSayWhatIsWrong(t *testing.T) {
 		"operation 2, path: ":                  second(putOp("b", "2")),
 		"operation 2, values: ":                second(store.Op{Kind: store.OpPurge, Path: "a", Values: values("1")}),
 		"operation 2, versions: specify":       second(store.Op{Kind: store.OpDestroy, Path: "a"}),
-		"operation 2, versions: only":          second(store.Op{Kind: store.OpPut, Path: "a", Versions: []secret.Version{1}}),
-		"operation 2: there is no secret":      second(store.Op{Kind: store.OpPurge, Path: "c"}),
+		"operation 2, versions: only": second(store.Op{
+			Kind:     store.OpPut,
+			Path:     "a",
+			Versions: []secret.Version{1},
+		}),
+		"operation 2: there is no secret": second(store.Op{Kind: store.OpPurge, Path: "c"}),
 	} {
 		if !strings.HasPrefix(fmt.Sprint(err), start) {
 			t.Errorf("%v, want %s…", err, start)

@@ -58,24 +58,32 @@ type TransactionResult struct {
 
 // PutSecret writes the next version of a secret. If expect is not nil and the newest version is not
 // *expect (0: no version yet), it returns CodeConflict.
-func (s *Store) PutSecret(ctx context.Context, r Request, path string, values secret.Values, expect *secret.Version) (WriteResult, error) {
+func (s *Store) PutSecret(
+	ctx context.Context, r Request, path string, values secret.Values, expect *secret.Version,
+) (WriteResult, error) {
 	return s.writeSecret(ctx, r, Op{Kind: OpPut, Path: path, Values: values, ExpectedVersion: expect})
 }
 
 // DeleteVersions soft-deletes versions. An empty list or version 0 means the current version.
 // Missing versions are ignored.
-func (s *Store) DeleteVersions(ctx context.Context, r Request, path string, versions []secret.Version) (WriteResult, error) {
+func (s *Store) DeleteVersions(
+	ctx context.Context, r Request, path string, versions []secret.Version,
+) (WriteResult, error) {
 	return s.writeSecret(ctx, r, Op{Kind: OpDelete, Path: path, Versions: versions})
 }
 
 // UndeleteVersions makes deleted versions readable again. An empty list or version 0 means the current
 // version. If the secret has DeleteAfter, they expire that long after this call.
-func (s *Store) UndeleteVersions(ctx context.Context, r Request, path string, versions []secret.Version) (WriteResult, error) {
+func (s *Store) UndeleteVersions(
+	ctx context.Context, r Request, path string, versions []secret.Version,
+) (WriteResult, error) {
 	return s.writeSecret(ctx, r, Op{Kind: opUndelete, Path: path, Versions: versions})
 }
 
 // DestroyVersions permanently removes the contents of versions. The list must not be empty.
-func (s *Store) DestroyVersions(ctx context.Context, r Request, path string, versions []secret.Version) (WriteResult, error) {
+func (s *Store) DestroyVersions(
+	ctx context.Context, r Request, path string, versions []secret.Version,
+) (WriteResult, error) {
 	return s.writeSecret(ctx, r, Op{Kind: OpDestroy, Path: path, Versions: versions})
 }
 

@@ -52,7 +52,10 @@ const minStateLimitBytes = 1 << 20
 func (s *Store) GetSettings(ctx context.Context, r Request) (Settings, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	if err := s.AuthorizeAdminRead(r, AdminOp{Op: "settings.get", Roles: []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator}}); err != nil {
+	if err := s.AuthorizeAdminRead(r, AdminOp{
+		Op:    "settings.get",
+		Roles: []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator},
+	}); err != nil {
 		return Settings{}, err
 	}
 	p, err := s.linearizableState(ctx)
@@ -64,7 +67,14 @@ func (s *Store) GetSettings(ctx context.Context, r Request) (Settings, error) {
 }
 
 func settingsFromProto(pb *fsmpb.Settings, index uint64) Settings {
-	s := Settings{MaxVersions: pb.MaxVersions, StateLimitBytes: pb.StateLimitBytes, SpikeRecovery: pb.WireRecovery, IndexReads: pb.IndexReads, Index: index, ArchiveDrillSeconds: defaultDrillSeconds}
+	s := Settings{
+		MaxVersions:         pb.MaxVersions,
+		StateLimitBytes:     pb.StateLimitBytes,
+		SpikeRecovery:       pb.WireRecovery,
+		IndexReads:          pb.IndexReads,
+		Index:               index,
+		ArchiveDrillSeconds: defaultDrillSeconds,
+	}
 	if c := pb.Archive; c != nil {
 		s.ArchiveSnapshotSeconds = c.SnapshotSeconds
 		setIfNotNil(&s.ArchiveDrillSeconds, c.DrillSeconds)
@@ -87,14 +97,23 @@ func (s *Store) PutSettings(ctx context.Context, r Request, want SettingsChange)
 		validate: func() error { return want.validate() },
 		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			old := p.view.Settings()
-			made = &fsmpb.Settings{MaxVersions: old.MaxVersions, StateLimitBytes: old.StateLimitBytes, SecretLimitBytes: old.SecretLimitBytes,
-				WireRecovery: old.WireRecovery, IndexReads: old.IndexReads, WindowEntries: old.WindowEntries, WindowBytes: old.WindowBytes, Archive: want.mergeArchiveSettings(old.Archive)}
+			made = &fsmpb.Settings{
+				MaxVersions:      old.MaxVersions,
+				StateLimitBytes:  old.StateLimitBytes,
+				SecretLimitBytes: old.SecretLimitBytes,
+				WireRecovery:     old.WireRecovery,
+				IndexReads:       old.IndexReads,
+				WindowEntries:    old.WindowEntries,
+				WindowBytes:      old.WindowBytes,
+				Archive:          want.mergeArchiveSettings(old.Archive),
+			}
 			setIfNotNil(&made.MaxVersions, want.MaxVersions)
 			setIfNotNil(&made.StateLimitBytes, want.StateLimitBytes)
 			setIfNotNil(&made.WireRecovery, want.SpikeRecovery)
 			setIfNotNil(&made.IndexReads, want.IndexReads)
 			return &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{
-				ExpectedRevision: p.view.SettingsRevision(), Settings: made}}}, nil
+				ExpectedRevision: p.view.SettingsRevision(), Settings: made,
+			}}}, nil
 		},
 	})
 	if err != nil {
@@ -108,7 +127,14 @@ func (c SettingsChange) mergeArchiveSettings(old *fsmpb.ArchiveCare) *fsmpb.Arch
 	if !c.hasArchiveChange() {
 		return old
 	}
-	made := &fsmpb.ArchiveCare{SnapshotSeconds: old.GetSnapshotSeconds(), Hourly: old.GetHourly(), Daily: old.GetDaily(), Weekly: old.GetWeekly(), Monthly: old.GetMonthly(), Minimum: old.GetMinimum()}
+	made := &fsmpb.ArchiveCare{
+		SnapshotSeconds: old.GetSnapshotSeconds(),
+		Hourly:          old.GetHourly(),
+		Daily:           old.GetDaily(),
+		Weekly:          old.GetWeekly(),
+		Monthly:         old.GetMonthly(),
+		Minimum:         old.GetMinimum(),
+	}
 	if old != nil {
 		made.DrillSeconds = old.DrillSeconds
 	}
@@ -125,7 +151,8 @@ func (c SettingsChange) mergeArchiveSettings(old *fsmpb.ArchiveCare) *fsmpb.Arch
 }
 
 func (c SettingsChange) hasArchiveChange() bool {
-	return c.ArchiveSnapshotSeconds != nil || c.ArchiveDrillSeconds != nil || c.KeepHourly != nil || c.KeepDaily != nil || c.KeepWeekly != nil || c.KeepMonthly != nil || c.KeepMinimum != nil
+	return c.ArchiveSnapshotSeconds != nil || c.ArchiveDrillSeconds != nil || c.KeepHourly != nil ||
+		c.KeepDaily != nil || c.KeepWeekly != nil || c.KeepMonthly != nil || c.KeepMinimum != nil
 }
 
 // describe returns the names and new values of the settings in c, for the audit log.

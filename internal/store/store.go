@@ -173,8 +173,11 @@ func (r Request) checkNotPaused() error {
 }
 
 // ErrProcessPaused refuses a request that was sent before or while this process was frozen.
-var ErrProcessPaused = &secret.Error{Code: secret.CodeUnavailable, Reason: "stood_still",
-	Message: "request rejected: this process was paused after the connection was opened; nothing was changed, retry"}
+var ErrProcessPaused = &secret.Error{
+	Code:    secret.CodeUnavailable,
+	Reason:  "stood_still",
+	Message: "request rejected: this process was paused after the connection was opened; nothing was changed, retry",
+}
 
 func (r Request) setResponseIndex(index uint64) {
 	if r.ResponseIndex != nil {

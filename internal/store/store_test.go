@@ -227,7 +227,8 @@ func TestIdempotencyKeys(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{
-		ExpectedRevision: w.machine.View().SettingsRevision(), Settings: &fsmpb.Settings{WindowEntries: 3}}}})
+		ExpectedRevision: w.machine.View().SettingsRevision(), Settings: &fsmpb.Settings{WindowEntries: 3},
+	}}})
 	r := su
 	r.WriteID = store.WriteID{ID: [16]byte{1}, IsIdempotencyKey: true}
 	_, err := w.PutSecret(ctx, r, "a/b", values("x"), nil)
@@ -240,7 +241,8 @@ func TestIdempotencyKeys(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if again, err := w.newPeerStore().PutSecret(ctx, r, "a/b", values("x"), nil); err != nil || again.Index != first.Index {
+	if again, err := w.newPeerStore().PutSecret(ctx, r, "a/b", values("x"), nil); err != nil ||
+		again.Index != first.Index {
 		t.Fatal(again, err)
 	}
 	for range 3 {
@@ -333,7 +335,10 @@ func TestAuditOrderAndDurability(t *testing.T) {
 	}
 	w.GetSecret(ctx, su, "tenants/acme", 0)
 	w.GetSecret(ctx, web, "tenants/acme", 0)
-	want := []string{"secret.put intent allow", "secret.put outcome allow ok", "secret.get decision allow", "secret.get decision deny"}
+	want := []string{
+		"secret.put intent allow", "secret.put outcome allow ok",
+		"secret.get decision allow", "secret.get decision deny",
+	}
 	if got := w.audit.since(n); !slices.Equal(got, want) {
 		t.Fatalf("%q", got)
 	}
@@ -361,7 +366,10 @@ func TestDenialsAreCounted(t *testing.T) {
 		wantCode(t, err, secret.CodeDenied)
 		_, err = w.Transact(ctx, web, []store.Op{putOp("a/1", "x"), putOp("a/2", "x")})
 		wantCode(t, err, secret.CodeDenied)
-		wantCode(t, w.AuthorizeAdminRead(web, store.AdminOp{Op: "cluster.status", Roles: []secret.Role{secret.RoleSuperuser}}), secret.CodeDenied)
+		wantCode(t, w.AuthorizeAdminRead(web, store.AdminOp{
+			Op:    "cluster.status",
+			Roles: []secret.Role{secret.RoleSuperuser},
+		}), secret.CodeDenied)
 		_, err = w.List(ctx, web, store.ListQuery{})
 		wantCode(t, err, secret.CodeDenied)
 	}
@@ -371,7 +379,8 @@ func TestDenialsAreCounted(t *testing.T) {
 	if got := w.audit.len() - n; got != denials.MaxIndividualRecords+2 {
 		t.Errorf("%d records of %d denials", got, 4*rounds)
 	}
-	if last := w.audit.last(); last.Phase != audit.PhaseSeriesEnd || last.Count != 4*rounds-denials.MaxIndividualRecords || last.Caller != web.Caller.ID {
+	if last := w.audit.last(); last.Phase != audit.PhaseSeriesEnd ||
+		last.Count != 4*rounds-denials.MaxIndividualRecords || last.Caller != web.Caller.ID {
 		t.Errorf("%+v", last)
 	}
 }
@@ -418,7 +427,11 @@ func TestSealedByAnOperator(t *testing.T) {
 	w := newFixture(t)
 	w.PutSecret(ctx, su, "a/b", values("x"), nil)
 	seal := func(sealed bool) {
-		w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: sealed, ExpectedGeneration: w.machine.View().Seal().Generation}}})
+		w.log.must(t, &fsmpb.Command{
+			Op: &fsmpb.Command_SetSeal{
+				SetSeal: &fsmpb.SetSeal{Sealed: sealed, ExpectedGeneration: w.machine.View().Seal().Generation},
+			},
+		})
 	}
 	seal(true)
 	for range 2 {
@@ -475,7 +488,9 @@ func TestOutcomeIsAuditedAfterCallerDisconnects(t *testing.T) {
 	if changed, err := w.PutSecret(leaving, su, "a/b", values("x"), nil); err != nil || changed.Version != 1 {
 		t.Error(changed, err)
 	}
-	if got, want := w.audit.since(n), []string{"secret.put intent allow", "secret.put outcome allow ok"}; !slices.Equal(got, want) {
+	if got, want := w.audit.since(n), []string{
+		"secret.put intent allow", "secret.put outcome allow ok",
+	}; !slices.Equal(got, want) {
 		t.Fatalf("%q", got)
 	}
 }
@@ -495,7 +510,9 @@ func TestAnsweredRetryIsAudited(t *testing.T) {
 	if again, err := w.PutSecret(ctx, r, "a/b", values("x"), &zero); err != nil || again.Index != first.Index {
 		t.Fatal(again, err)
 	}
-	if got, want := w.audit.since(n), []string{"secret.put intent allow", "secret.put outcome allow ok"}; !slices.Equal(got, want) {
+	if got, want := w.audit.since(n), []string{
+		"secret.put intent allow", "secret.put outcome allow ok",
+	}; !slices.Equal(got, want) {
 		t.Fatalf("%q", got)
 	}
 }
@@ -609,7 +626,14 @@ func TestLimits(t *testing.T) {
 	wantCode(t, err, secret.CodeInvalid)
 	_, _, err = w.Encrypt(ctx, su, make([]byte, store.MaxCipherBytes+1))
 	wantCode(t, err, secret.CodeTooLarge)
-	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{ExpectedRevision: w.machine.View().SettingsRevision(), Settings: &fsmpb.Settings{StateLimitBytes: 1}}}})
+	w.log.must(t, &fsmpb.Command{
+		Op: &fsmpb.Command_PutSettings{
+			PutSettings: &fsmpb.PutSettings{
+				ExpectedRevision: w.machine.View().SettingsRevision(),
+				Settings:         &fsmpb.Settings{StateLimitBytes: 1},
+			},
+		},
+	})
 	_, err = w.PutSecret(ctx, su, "a/b", values("x"), nil)
 	wantCode(t, err, secret.CodeFull)
 }

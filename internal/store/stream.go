@@ -66,7 +66,8 @@ func (g *streamAuthorization) reauthorize() error {
 	if err != nil {
 		return err
 	}
-	if now := g.s.cfg.Now(); p.view.PolicyRevision() != g.policyRevision || now.Sub(g.authorizedAt) >= streamReauthorizeInterval {
+	if now := g.s.cfg.Now(); p.view.PolicyRevision() != g.policyRevision ||
+		now.Sub(g.authorizedAt) >= streamReauthorizeInterval {
 		if p, err = g.s.linearizableStateWithTimeout(g.ctx); err != nil {
 			return err
 		}

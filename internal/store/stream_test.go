@@ -22,7 +22,15 @@ func TestStreamsAreDecidedAgain(t *testing.T) {
 	w := newFixture(t)
 	now := time.Unix(1000, 0)
 	log := &fakeLog{machine: w.machine, shared: w.log}
-	s := store.New(store.Config{Machine: w.machine, Log: log, Keys: w.keys, AuditLog: w.audit, Logger: slog.New(slog.DiscardHandler), Now: func() time.Time { return now }, Timeout: time.Second})
+	s := store.New(store.Config{
+		Machine:  w.machine,
+		Log:      log,
+		Keys:     w.keys,
+		AuditLog: w.audit,
+		Logger:   slog.New(slog.DiscardHandler),
+		Now:      func() time.Time { return now },
+		Timeout:  time.Second,
+	})
 	if err := s.Open(); err != nil {
 		t.Fatal(err)
 	}
@@ -32,7 +40,8 @@ func TestStreamsAreDecidedAgain(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	opened, err := s.DecryptStream(context.Background(), store.Request{ID: "2", Caller: caller}, bytes.NewReader(make([]byte, 1000)))
+	opened, err := s.DecryptStream(context.Background(), store.Request{ID: "2", Caller: caller},
+		bytes.NewReader(make([]byte, 1000)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -74,7 +83,8 @@ func TestStreamsAreDecidedAgain(t *testing.T) {
 		t.Errorf("given up: %v", err)
 	}
 	stranger := secret.Caller{ID: "spiffe://spike.ist/workload/web"}
-	if _, err := s.EncryptStream(context.Background(), store.Request{ID: "4", Caller: stranger}, &out); secret.CodeOf(err) != secret.CodeDenied {
+	if _, err := s.EncryptStream(context.Background(), store.Request{ID: "4", Caller: stranger},
+		&out); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("a stranger: %v", err)
 	}
 }
@@ -85,7 +95,15 @@ func TestStreamEndsWhileItWaits(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	now := time.Unix(1000, 0)
-	s := store.New(store.Config{Machine: w.machine, Log: w.log, Keys: w.keys, AuditLog: w.audit, Logger: slog.New(slog.DiscardHandler), Now: func() time.Time { return now }, Timeout: time.Second})
+	s := store.New(store.Config{
+		Machine:  w.machine,
+		Log:      w.log,
+		Keys:     w.keys,
+		AuditLog: w.audit,
+		Logger:   slog.New(slog.DiscardHandler),
+		Now:      func() time.Time { return now },
+		Timeout:  time.Second,
+	})
 	if err := s.Open(); err != nil {
 		t.Fatal(err)
 	}

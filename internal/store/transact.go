@@ -24,8 +24,13 @@ type transaction struct {
 	keyIDs     [][]byte
 }
 
-var operationKinds = map[OpKind]fsmpb.Operation_Kind{OpPut: fsmpb.Operation_PUT, OpDelete: fsmpb.Operation_DELETE,
-	opUndelete: fsmpb.Operation_UNDELETE, OpDestroy: fsmpb.Operation_DESTROY, OpPurge: fsmpb.Operation_PURGE}
+var operationKinds = map[OpKind]fsmpb.Operation_Kind{
+	OpPut:      fsmpb.Operation_PUT,
+	OpDelete:   fsmpb.Operation_DELETE,
+	opUndelete: fsmpb.Operation_UNDELETE,
+	OpDestroy:  fsmpb.Operation_DESTROY,
+	OpPurge:    fsmpb.Operation_PURGE,
+}
 
 // run carries out the operations as one change.
 func (t *transaction) run(ctx context.Context, r Request, name string) (TransactionResult, error) {
@@ -34,14 +39,20 @@ func (t *transaction) run(ctx context.Context, r Request, name string) (Transact
 	c := writeOp{op: name, isTransaction: t.isExplicit, fingerprint: t.encode, validate: t.validate}
 	c.build = func(p *readState, now *fsmpb.Current) (*fsmpb.Command, error) { return t.build(ctx, p, now) }
 	for _, o := range t.ops {
-		c.checks = append(c.checks, accessCheck{op: "secret." + string(o.Kind), object: o.Path, path: pathForAuthorization(o.Path), permission: secret.Write})
+		c.checks = append(c.checks, accessCheck{
+			op:         "secret." + string(o.Kind),
+			object:     o.Path,
+			path:       pathForAuthorization(o.Path),
+			permission: secret.Write,
+		})
 	}
 	result, err := t.store.write(ctx, r, c)
 	if err != nil {
 		return TransactionResult{}, err
 	}
 	if len(result.Operations) != len(t.ops) {
-		return TransactionResult{}, unknownOutcomeError(fmt.Errorf("%d results of %d operations", len(result.Operations), len(t.ops)))
+		return TransactionResult{},
+			unknownOutcomeError(fmt.Errorf("%d results of %d operations", len(result.Operations), len(t.ops)))
 	}
 	done := TransactionResult{Index: result.Index, Operations: make([]WriteResult, len(t.ops))}
 	for i, o := range result.Operations {
@@ -90,7 +101,8 @@ func (t *transaction) encode() (fingerprint [][]byte, err error) {
 				return nil, markFinal(t.wrapOpError(i, err))
 			}
 			if size += len(t.plaintexts[i]); t.isExplicit && size > MaxTransactionBytes {
-				return nil, markFinal(transactionTooLargeError("the values of a transaction must not exceed 1 MiB in total"))
+				return nil, markFinal(transactionTooLargeError(
+					"the values of a transaction must not exceed 1 MiB in total"))
 			}
 		}
 		var versions, expect []byte
@@ -150,7 +162,8 @@ func (t *transaction) build(ctx context.Context, p *readState, now *fsmpb.Curren
 		at.quotaID = p.quotaIDFor(t.ops[i].Path)
 		if now != nil && i < len(now.Secrets) {
 			c := now.Secrets[i]
-			at.revision, at.nextVersion, at.casRequired, at.deleteAfter = c.Revision, c.NextVersion, c.CasRequired, c.DeleteAfter
+			at.revision, at.nextVersion, at.casRequired, at.deleteAfter = c.Revision, c.NextVersion, c.CasRequired,
+				c.DeleteAfter
 		}
 		operation, err := t.buildOperation(ctx, i, at)
 		if err != nil {
@@ -180,14 +193,19 @@ func (t *transaction) buildOperation(ctx context.Context, i int, at secretState)
 		return operation, err
 	}
 	if at.casRequired && o.ExpectedVersion == nil {
-		return nil, &secret.Error{Code: secret.CodeInvalid, Subject: "expectedVersion", Reason: secret.ReasonVersionRequired,
-			Message: "this secret requires check-and-set: specify its current version with the write"}
+		return nil, &secret.Error{
+			Code:    secret.CodeInvalid,
+			Subject: "expectedVersion",
+			Reason:  secret.ReasonVersionRequired,
+			Message: "this secret requires check-and-set: specify its current version with the write",
+		}
 	}
 	operation.Version, operation.Quota = at.nextVersion, at.quotaID
 	if operation.Expires, err = t.store.expiryTime(ctx, at.deleteAfter); err != nil {
 		return nil, err
 	}
-	if operation.Value, err = t.store.cfg.Keys.Encrypt(replica.KindValue, at.token, at.nextVersion, t.plaintexts[i]); err != nil {
+	if operation.Value, err = t.store.cfg.Keys.Encrypt(replica.KindValue, at.token, at.nextVersion,
+		t.plaintexts[i]); err != nil {
 		return nil, err
 	}
 	if at.revision == 0 {
@@ -264,7 +282,8 @@ type secretState struct {
 func secretStateAt(p *readState, token fsm.Token, keyID []byte) secretState {
 	t := secretState{token: token, keyID: keyID, nextVersion: 1}
 	if record, ok := p.view.Secret(token); ok {
-		t.revision, t.nextVersion, t.casRequired, t.deleteAfter = record.Revision, fsm.NextVersion(record), record.CasRequired, record.DeleteAfter
+		t.revision, t.nextVersion, t.casRequired, t.deleteAfter = record.Revision, fsm.NextVersion(record),
+			record.CasRequired, record.DeleteAfter
 	}
 	return t
 }
@@ -275,7 +294,8 @@ func (t secretState) checkExpectedVersion(version *secret.Version) error {
 	if version == nil || *version == newest {
 		return nil
 	}
-	e := secret.Errorf(secret.CodeConflict, "the secret's newest version is %d, not %d; read it again before writing", newest, *version)
+	e := secret.Errorf(secret.CodeConflict, "the secret's newest version is %d, not %d; read it again before writing",
+		newest, *version)
 	e.Current = newest
 	return e
 }

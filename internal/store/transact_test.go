@@ -40,7 +40,10 @@ func TestTransact(t *testing.T) {
 	if err != nil || len(done.Operations) != 2 || done.Operations[1].Version != 1 {
 		t.Fatal(done, err)
 	}
-	want := []string{"secret.put intent allow", "secret.put intent allow", "secret.put outcome allow ok", "secret.put outcome allow ok"}
+	want := []string{
+		"secret.put intent allow", "secret.put intent allow",
+		"secret.put outcome allow ok", "secret.put outcome allow ok",
+	}
 	if got := w.audit.since(n); !slices.Equal(got, want) {
 		t.Fatalf("%q", got)
 	}
@@ -130,7 +133,8 @@ func TestTransactionIsDeniedWhole(t *testing.T) {
 		t.Fatal(texts)
 	}
 	// One record for each, with the path of the first operation that was denied.
-	if got, want := w.audit.since(n), slices.Repeat([]string{"secret.transact decision deny"}, 4); !slices.Equal(got, want) {
+	if got, want := w.audit.since(n), slices.Repeat([]string{"secret.transact decision deny"}, 4); !slices.Equal(got,
+		want) {
 		t.Fatal(got)
 	}
 	theirs, _ := w.keys.HashPath("theirs/1")
@@ -158,18 +162,31 @@ func TestTransactionLimits(t *testing.T) {
 		code secret.Code
 		ops  []store.Op
 	}{
-		"none":             {secret.CodeInvalid, nil},
-		"operations":       {secret.CodeTooLarge, many},
-		"bytes":            {secret.CodeTooLarge, []store.Op{putOp("b/1", half), putOp("b/2", half)}},
-		"encoded":          {secret.CodeTooLarge, []store.Op{putOp("b/1", quotes)}},
-		"versions":         {secret.CodeTooLarge, []store.Op{{Kind: store.OpDelete, Path: "a/1", Versions: make([]secret.Version, 1001)}}},
-		"newest version":   {secret.CodeTooLarge, []store.Op{{Kind: store.OpDelete, Path: "a/1", Versions: make([]secret.Version, 1000)}, {Kind: store.OpDelete, Path: "a/2"}}},
-		"kind":             {secret.CodeInvalid, []store.Op{{Kind: "undelete", Path: "a/1"}}},
-		"one path twice":   {secret.CodeInvalid, []store.Op{putOp("a/1", "x"), putOp("b/1", "x"), {Kind: store.OpPurge, Path: "a/1"}}},
+		"none":       {secret.CodeInvalid, nil},
+		"operations": {secret.CodeTooLarge, many},
+		"bytes":      {secret.CodeTooLarge, []store.Op{putOp("b/1", half), putOp("b/2", half)}},
+		"encoded":    {secret.CodeTooLarge, []store.Op{putOp("b/1", quotes)}},
+		"versions": {
+			secret.CodeTooLarge,
+			[]store.Op{{Kind: store.OpDelete, Path: "a/1", Versions: make([]secret.Version, 1001)}},
+		},
+		"newest version": {
+			secret.CodeTooLarge,
+			[]store.Op{
+				{Kind: store.OpDelete, Path: "a/1", Versions: make([]secret.Version, 1000)},
+				{Kind: store.OpDelete, Path: "a/2"},
+			},
+		},
+		"kind": {secret.CodeInvalid, []store.Op{{Kind: "undelete", Path: "a/1"}}},
+		"one path twice": {
+			secret.CodeInvalid, []store.Op{putOp("a/1", "x"), putOp("b/1", "x"), {Kind: store.OpPurge, Path: "a/1"}},
+		},
 		"path":             {secret.CodeInvalid, []store.Op{putOp("a//1", "x")}},
 		"reserved":         {secret.CodeInvalid, []store.Op{putOp("spike/system/acl", "x")}},
 		"nothing destroys": {secret.CodeInvalid, []store.Op{{Kind: store.OpDestroy, Path: "a/1"}}},
-		"purge a version":  {secret.CodeInvalid, []store.Op{{Kind: store.OpPurge, Path: "a/1", Versions: []secret.Version{1}}}},
+		"purge a version": {
+			secret.CodeInvalid, []store.Op{{Kind: store.OpPurge, Path: "a/1", Versions: []secret.Version{1}}},
+		},
 		"delete to values": {secret.CodeInvalid, []store.Op{{Kind: store.OpDelete, Path: "a/1", Values: values("x")}}},
 	} {
 		_, err := w.Transact(ctx, su, c.ops)
@@ -257,7 +274,8 @@ func TestErrorsOfASingleWriteNameNoOperation(t *testing.T) {
 	w := newFixture(t)
 	other := w.newPeerStore()
 	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{
-		ExpectedRevision: w.machine.View().SettingsRevision(), Settings: &fsmpb.Settings{SecretLimitBytes: 1000}}}})
+		ExpectedRevision: w.machine.View().SettingsRevision(), Settings: &fsmpb.Settings{SecretLimitBytes: 1000},
+	}}})
 	none := secret.Version(0)
 	purge := store.Op{Kind: store.OpPurge, Path: "a/1"}
 	for name, c := range map[string]struct {
@@ -266,19 +284,40 @@ func TestErrorsOfASingleWriteNameNoOperation(t *testing.T) {
 		single func() error
 		listed []store.Op
 	}{
-		"missing": {secret.CodeNotFound, false, func() error { _, err := w.PurgeSecret(ctx, su, "a/2"); return err }, []store.Op{{Kind: store.OpPurge, Path: "a/2"}}},
-		"gone":    {secret.CodeNotFound, true, func() error { _, err := w.PurgeSecret(ctx, su, "a/1"); return err }, []store.Op{purge}},
-		"conflict": {secret.CodeConflict, false, func() error { _, err := w.PutSecret(ctx, su, "a/1", values("y"), &none); return err },
-			[]store.Op{opBuilder{putOp("a/1", "y")}.at(0)}},
-		"reserved": {secret.CodeInvalid, false, func() error { _, err := w.PurgeSecret(ctx, su, "spike/system/x"); return err },
-			[]store.Op{{Kind: store.OpPurge, Path: "spike/system/x"}}},
-		"too large": {secret.CodeTooLarge, false, func() error {
-			_, err := w.PutSecret(ctx, su, "a/3", values(strings.Repeat("x", 2000)), nil)
+		"missing": {secret.CodeNotFound, false, func() error {
+			_, err := w.PurgeSecret(ctx, su, "a/2")
 			return err
+		}, []store.Op{{Kind: store.OpPurge, Path: "a/2"}}},
+		"gone": {secret.CodeNotFound, true, func() error {
+			_, err := w.PurgeSecret(ctx, su, "a/1")
+			return err
+		}, []store.Op{purge}},
+		"conflict": {
+			secret.CodeConflict, false, func() error {
+				_, err := w.PutSecret(ctx, su, "a/1", values("y"), &none)
+				return err
+			},
+			[]store.Op{opBuilder{putOp("a/1", "y")}.at(0)},
 		},
-			[]store.Op{putOp("a/3", strings.Repeat("x", 2000))}},
+		"reserved": {
+			secret.CodeInvalid, false, func() error {
+				_, err := w.PurgeSecret(ctx, su, "spike/system/x")
+				return err
+			},
+			[]store.Op{{Kind: store.OpPurge, Path: "spike/system/x"}},
+		},
+		"too large": {
+			secret.CodeTooLarge, false, func() error {
+				_, err := w.PutSecret(ctx, su, "a/3", values(strings.Repeat("x", 2000)), nil)
+				return err
+			},
+			[]store.Op{putOp("a/3", strings.Repeat("x", 2000))},
+		},
 	} {
-		for number, ask := range []func() error{c.single, func() error { _, err := w.Transact(ctx, su, c.listed); return err }} {
+		for number, ask := range []func() error{c.single, func() error {
+			_, err := w.Transact(ctx, su, c.listed)
+			return err
+		}} {
 			if _, err := w.PutSecret(ctx, su, "a/1", values("x"), nil); err != nil {
 				t.Fatal(err)
 			}
@@ -301,8 +340,11 @@ func TestTransactionAtItsLimits(t *testing.T) {
 	w.put("b", "1")
 	for over, code := range []secret.Code{"", secret.CodeTooLarge} {
 		for i, ops := range [][]store.Op{
-			{{Kind: store.OpDelete, Path: "a", Versions: make([]secret.Version, 999+over)},
-				{Kind: store.OpDelete, Path: "b"}, putOp("c", "1")},
+			{
+				{Kind: store.OpDelete, Path: "a", Versions: make([]secret.Version, 999+over)},
+				{Kind: store.OpDelete, Path: "b"},
+				putOp("c", "1"),
+			},
 			{putOp("c", ""), putOp("d", strings.Repeat("x", 1<<20-2*len(`{"v":""}`)+over))},
 		} {
 			if _, err := w.Transact(ctx, su, ops); secret.CodeOf(err) != code || isSettled(err) != (over == 1) {

@@ -166,13 +166,25 @@ func (s *Store) validateWatch(p *readState, q WatchQuery, cursor uint64) error {
 	case q.Path != "" && q.Prefix != "":
 		return secret.Invalid("prefix", "specify a path or a prefix, not both")
 	case q.Incarnation != 0 && q.Incarnation != incarnation:
-		return &secret.Error{Code: secret.CodeCompacted, Reason: "other_incarnation",
-			Message: "the cluster was recovered since that index, and may have lost changes; list or read again, then watch from the index of that response"}
+		return &secret.Error{
+			Code:   secret.CodeCompacted,
+			Reason: "other_incarnation",
+			Message: "the cluster was recovered since that index, and may have lost changes; " +
+				"list or read again, then watch from the index of that response",
+		}
 	case cursor > p.view.Index():
-		return &secret.Error{Code: secret.CodeInvalid, Subject: "after", Reason: "foreign_index", Message: "this cluster has not reached that index yet; use an index from one of its responses"}
+		return &secret.Error{
+			Code:    secret.CodeInvalid,
+			Subject: "after",
+			Reason:  "foreign_index",
+			Message: "this cluster has not reached that index yet; use an index from one of its responses",
+		}
 	case cursor != 0 && cursor < p.feed.compactedIndex:
-		return &secret.Error{Code: secret.CodeCompacted,
-			Message: "this peer no longer has the changes since that index; list or read again, then watch from the index of that response"}
+		return &secret.Error{
+			Code: secret.CodeCompacted,
+			Message: "this peer no longer has the changes since that index; " +
+				"list or read again, then watch from the index of that response",
+		}
 	}
 	var err error
 	if q.Path != "" {
@@ -185,13 +197,16 @@ func (s *Store) validateWatch(p *readState, q WatchQuery, cursor uint64) error {
 
 // collectBatch returns the changes in sc after an index that sees reports. It decides on many changes in
 // time slices. If that takes too long, the batch ends where it has come to.
-func (s *Store) collectBatch(ctx context.Context, r Request, p *readState, sc watchScope, after uint64, sees func(secret.Path) bool) (WatchBatch, error) {
+func (s *Store) collectBatch(
+	ctx context.Context, r Request, p *readState, sc watchScope, after uint64, sees func(secret.Path) bool,
+) (WatchBatch, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
 	b, size, rest := WatchBatch{Index: p.view.Index()}, 0, p.feed.eventsAfter(after)
 	look := func() (more bool) {
 		for _, e := range rest[:min(len(rest), eventsPerStep)] {
-			if n := len(b.Events); n > 0 && e.Index > b.Events[n-1].Index && (n >= maxBatchEvents || size >= maxBatchBytes) {
+			if n := len(b.Events); n > 0 && e.Index > b.Events[n-1].Index &&
+				(n >= maxBatchEvents || size >= maxBatchBytes) {
 				return false
 			}
 			if sc.covers(e.Path) && sees(e.Path) {
@@ -226,8 +241,15 @@ func (s *Store) auditBatch(r Request, sc watchScope, by string, b WatchBatch, p 
 	} else if s.idleWatches.wasAuditedRecently(empty, s.cfg.Now()) {
 		return nil
 	}
-	err := s.writeAudit(r, audit.Record{Op: "secret.watch", Phase: audit.PhaseDecision, Path: sc.text, Decision: audit.DecisionAllow,
-		GrantedBy: by, Index: p.view.Index(), Detail: detail}, false)
+	err := s.writeAudit(r, audit.Record{
+		Op:        "secret.watch",
+		Phase:     audit.PhaseDecision,
+		Path:      sc.text,
+		Decision:  audit.DecisionAllow,
+		GrantedBy: by,
+		Index:     p.view.Index(),
+		Detail:    detail,
+	}, false)
 	if err == nil && len(b.Events) == 0 {
 		s.idleWatches.markAudited(empty, s.cfg.Now())
 	}

@@ -144,7 +144,8 @@ func detachWithDeadline(ctx context.Context) (context.Context, context.CancelFun
 }
 
 // assignWriteID gives the change its write id, unless it has one. All attempts share this id. It
-// returns errInvalidIdempotencyIndex for a keyed id that checkIdempotencyIndex refuses: nothing was ever decided under it.
+// returns errInvalidIdempotencyIndex for a keyed id that checkIdempotencyIndex refuses: nothing was ever decided under
+// it.
 func (w *writeAttempt) assignWriteID() error {
 	if w.writeID != nil {
 		return nil
@@ -169,7 +170,8 @@ func (w *writeAttempt) bindWriteIDToRequest() error {
 	}
 	parts, err := w.op.fingerprint()
 	if err == nil {
-		w.writeID.Request, err = w.store.cfg.Keys.Fingerprint(append([][]byte{w.clientWriteID[:], []byte(w.op.op)}, parts...)...)
+		w.writeID.Request, err = w.store.cfg.Keys.Fingerprint(append([][]byte{w.clientWriteID[:], []byte(w.op.op)},
+			parts...)...)
 	}
 	return err
 }
@@ -183,7 +185,9 @@ func (w *writeAttempt) checkIdempotencyIndex(ctx context.Context) error {
 	case !id.IsIdempotencyKey:
 		return nil
 	case id.Index == 0:
-		return secret.Errorf(secret.CodeIndexRequired, "an idempotency key needs a Spike-Index from before its first attempt: for a first attempt, use the Spike-Index of this response, and send the same one with every retry")
+		return secret.Errorf(secret.CodeIndexRequired,
+			"an idempotency key needs a Spike-Index from before its first attempt: "+
+				"for a first attempt, use the Spike-Index of this response, and send the same one with every retry")
 	case id.Index > w.state.view.Index(): // this peer may only be behind
 		if err := w.refreshState(ctx); err != nil {
 			return err
@@ -197,19 +201,20 @@ func (w *writeAttempt) checkIdempotencyIndex(ctx context.Context) error {
 
 // writeAttempt is one run of a change.
 type writeAttempt struct {
-	store           *Store
-	req             Request
-	op              writeOp
-	writeID         *fsmpb.WriteID
-	clientWriteID   [16]byte // id that the client sent, or a random one; id has only its hash
-	state           *readState
-	isFresh         bool           // p was taken after a read-index round
-	conflictState   *fsmpb.Current // values newer than p, from a rejection
-	grantedBy       []string       // roles or policies that allowed each act, when the caller was last allowed all; nil before
-	deniedCheck     int            // index of the act that the caller was denied
-	auditedIntents  int            // number of acts whose intent is in the audit log
-	outcomesAudited bool           // their outcomes are in the audit log
-	mayHaveApplied  bool           // an attempt may have taken effect
+	store         *Store
+	req           Request
+	op            writeOp
+	writeID       *fsmpb.WriteID
+	clientWriteID [16]byte // id that the client sent, or a random one; id has only its hash
+	state         *readState
+	isFresh       bool           // p was taken after a read-index round
+	conflictState *fsmpb.Current // values newer than p, from a rejection
+	// roles or policies that allowed each act, when the caller was last allowed all; nil before
+	grantedBy       []string
+	deniedCheck     int  // index of the act that the caller was denied
+	auditedIntents  int  // number of acts whose intent is in the audit log
+	outcomesAudited bool // their outcomes are in the audit log
+	mayHaveApplied  bool // an attempt may have taken effect
 }
 
 func (w *writeAttempt) run(ctx context.Context) (*fsmpb.Result, error) {
@@ -296,8 +301,12 @@ func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error)
 		}
 		command.TimeUnixNano = s.cfg.Clock.Now().UnixNano()
 		command.WriteId = w.writeID
-		command.Basis = &fsmpb.Basis{PolicyRevision: proto.Uint64(w.state.view.PolicyRevision()),
-			SealGeneration: proto.Uint64(w.state.view.Seal().Generation), DataEpoch: epoch, QuotaRevision: proto.Uint64(w.state.view.QuotaRevision())}
+		command.Basis = &fsmpb.Basis{
+			PolicyRevision: proto.Uint64(w.state.view.PolicyRevision()),
+			SealGeneration: proto.Uint64(w.state.view.Seal().Generation),
+			DataEpoch:      epoch,
+			QuotaRevision:  proto.Uint64(w.state.view.QuotaRevision()),
+		}
 		if command.GetPutPolicy() != nil && policy.RoleGrants(w.req.Caller.Role, secret.SystemPolicies) {
 			// No other policy had a part in this decision. With their revision, writers at the leader
 			// would make those at other peers decide again until their time is up.
@@ -349,8 +358,15 @@ func (w *writeAttempt) auditIntent() error {
 // intentRecord returns the record of the intent of one act.
 func (w *writeAttempt) intentRecord(i int) audit.Record {
 	a := w.op.checks[i]
-	r := audit.Record{Op: a.op, Path: a.object, Detail: a.detail, Phase: audit.PhaseIntent, Decision: audit.DecisionAllow,
-		GrantedBy: w.grantedBy[i], Index: w.state.view.Index()}
+	r := audit.Record{
+		Op:        a.op,
+		Path:      a.object,
+		Detail:    a.detail,
+		Phase:     audit.PhaseIntent,
+		Decision:  audit.DecisionAllow,
+		GrantedBy: w.grantedBy[i],
+		Index:     w.state.view.Index(),
+	}
 	if i == 0 {
 		r.WriteID = outcomes.EncodeWriteID(w.writeID)
 	}
@@ -409,7 +425,8 @@ func (w *writeAttempt) propose(ctx context.Context, command *fsmpb.Command) (*fs
 			result := &fsmpb.Result{}
 			if err := proto.Unmarshal(answer, result); err != nil {
 				w.mayHaveApplied = true
-				return nil, secret.Errorf(secret.CodeInternal, "cannot decode the leader's response; check that all peers run the same version")
+				return nil, secret.Errorf(secret.CodeInternal,
+					"cannot decode the leader's response; check that all peers run the same version")
 			}
 			return result, nil
 		}
@@ -460,7 +477,8 @@ func (w *writeAttempt) auditFailure(err error) error {
 	if !w.op.isTransaction {
 		a.Op, a.Path = w.op.checks[0].op, w.op.checks[0].object
 	} else if at >= 0 && at < len(w.op.checks) {
-		a.Path, a.Detail = w.op.checks[at].object, fmt.Sprintf("operation %d of %d, %s", at+1, len(w.op.checks), w.op.checks[at].op)
+		a.Path, a.Detail = w.op.checks[at].object, fmt.Sprintf("operation %d of %d, %s",
+			at+1, len(w.op.checks), w.op.checks[at].op)
 	}
 	if w.grantedBy == nil {
 		return w.store.auditDenial(w.req, a)
@@ -490,7 +508,11 @@ func (w *writeAttempt) maskIfOutcomeUnknown(err error) error {
 }
 
 func unknownOutcomeError(cause error) error {
-	return &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: the change may or may not have been made; read before writing again", Cause: cause}
+	return &secret.Error{
+		Code:    secret.CodeOutcomeUnknown,
+		Message: "the outcome is unknown: the change may or may not have been made; read before writing again",
+		Cause:   cause,
+	}
 }
 
 // resultError returns the error for a result that ends the change.
@@ -509,11 +531,14 @@ func (w *writeAttempt) resultError(result *fsmpb.Result) error {
 		case n <= len(secrets) && secrets[n-1].Revision == 0:
 			return WithOpIndex(number, secretNotFoundError())
 		}
-		return WithOpIndex(number, secret.Errorf(secret.CodeNotFound, "the secret has no version that this operation could change"))
+		return WithOpIndex(number,
+			secret.Errorf(secret.CodeNotFound, "the secret has no version that this operation could change"))
 	case fsmpb.Code_SEALED:
 		return secret.Errorf(secret.CodeSealed, "the cluster is sealed by an operator")
 	case fsmpb.Code_WINDOW_EXPIRED:
-		e := secret.Errorf(secret.CodeExpired, "the write id is too old to know whether an earlier attempt was made: if there was none, retry with a new id; otherwise read before writing again")
+		e := secret.Errorf(secret.CodeExpired,
+			"the write id is too old to know whether an earlier attempt was made: "+
+				"if there was none, retry with a new id; otherwise read before writing again")
 		if w.mayHaveOtherAttempt() {
 			e.Code, e.Reason = secret.CodeOutcomeUnknown, secret.ReasonExpired
 		}
@@ -525,12 +550,21 @@ func (w *writeAttempt) resultError(result *fsmpb.Result) error {
 	case fsmpb.Code_TOO_LARGE:
 		return WithOpIndex(number, secret.Errorf(secret.CodeTooLarge, "the secret is larger than the cluster allows"))
 	case fsmpb.Code_QUOTA_FULL:
-		return WithOpIndex(number, &secret.Error{Code: secret.CodeFull, Reason: ReasonQuota,
-			Message: "the quota for this path is used up; purge what is not needed, or have an administrator raise it"})
+		return WithOpIndex(number, &secret.Error{
+			Code:    secret.CodeFull,
+			Reason:  ReasonQuota,
+			Message: "the quota for this path is used up; purge what is not needed, or have an administrator raise it",
+		})
 	case fsmpb.Code_STATE_FULL:
-		return secret.Errorf(secret.CodeFull, "the cluster's state has reached its limit; purge what is not needed or raise state_limit_bytes")
+		return secret.Errorf(secret.CodeFull,
+			"the cluster's state has reached its limit; purge what is not needed or raise state_limit_bytes")
 	case fsmpb.Code_NOT_FOUNDED:
 		return secret.Errorf(secret.CodeUnavailable, "the cluster is still being formed")
 	}
-	return &secret.Error{Code: secret.CodeInternal, Message: "the change was refused by the state machine", Reason: result.Code.String(), Cause: errors.New(result.Reason)}
+	return &secret.Error{
+		Code:    secret.CodeInternal,
+		Message: "the change was refused by the state machine",
+		Reason:  result.Code.String(),
+		Cause:   errors.New(result.Reason),
+	}
 }

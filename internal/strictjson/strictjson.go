@@ -107,7 +107,8 @@ func checkLimits(body []byte) error {
 			}
 			elements[depth-1]++
 			if all++; elements[depth-1] > maxElements || all >= maxTotalElements {
-				return secret.Invalid("request body", "too many elements: a list or an object may have at most 1024, and the whole body 8192")
+				return secret.Invalid("request body",
+					"too many elements: a list or an object may have at most 1024, and the whole body 8192")
 			}
 		}
 	}

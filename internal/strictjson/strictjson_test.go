@@ -44,7 +44,11 @@ func TestLimitsAreCheckedBeforeAllocation(t *testing.T) {
 	type request struct {
 		Operations []struct{ Values map[string]string }
 	}
-	for name, body := range map[string][]byte{"many keys": values(1, 1025), "very many keys": values(1, 60_000), "many keys in all": values(64, 1000)} {
+	for name, body := range map[string][]byte{
+		"many keys":        values(1, 1025),
+		"very many keys":   values(1, 60_000),
+		"many keys in all": values(64, 1000),
+	} {
 		var err error
 		if n := testing.AllocsPerRun(1, func() { err = strictjson.Decode(body, &request{}) }); err == nil || n > 10 {
 			t.Errorf("%s: %v after %.0f allocations", name, err, n)
@@ -79,9 +83,11 @@ func TestEachRuleRejectsByItself(t *testing.T) {
 		}
 	}
 	for why, bodies := range map[string][]string{
-		"": {`{}`, deep("a", 8), deep("values", 40), seven + list(1024) + "]}", `{"a":"\"` + commas + `"}`,
+		"": {
+			`{}`, deep("a", 8), deep("values", 40), seven + list(1024) + "]}", `{"a":"\"` + commas + `"}`,
 			`{"a":["a","a","a"]}`, `{"a":"a","values":{"k":1,"K":2},"n":1}`,
-			`{"values":{"k":null},"custom":{"k":null,"K":"","values":null}}`},
+			`{"values":{"k":null},"custom":{"k":null,"K":"","values":null}}`,
+		},
 		"nested too deeply":     {deep("a", 9), deep("values", 41)},
 		"too many elements":     {seven + list(1024) + ",0]}", "{" + commas, `{"":[],"\\":` + list(1025) + "}"},
 		"not be empty":          {"", " "},
@@ -89,11 +95,15 @@ func TestEachRuleRejectsByItself(t *testing.T) {
 		"be valid JSON":         {",", "]", "{", `{"a`, `{"a":`, `{"values":}`, `{"values":[1,]}`},
 		"must be a JSON object": {"[]", "null", "1,2"},
 		"unexpected data":       {"{}{}", "{}x", "{}" + list(1025)},
-		"duplicate key": {`{"a":1,"A":1}`, `{"a":[{}],"a":1}`, `{"values":1,"valueſ":1}`, `{"a":{"k":1,"K":1}}`,
-			`{"custom":{"k":1,"k":1}}`},
+		"duplicate key": {
+			`{"a":1,"A":1}`, `{"a":[{}],"a":1}`, `{"values":1,"valueſ":1}`, `{"a":{"k":1,"K":1}}`,
+			`{"custom":{"k":1,"k":1}}`,
+		},
 		"unknown field": {`{"b":1}`},
-		"null is not allowed": {`{"n":null}`, `{"a":[1,null]}`, `{"a":[{"k":null}]}`, `{"values":null}`,
-			`{"custom":null}`},
+		"null is not allowed": {
+			`{"n":null}`, `{"a":[1,null]}`, `{"a":[{"k":null}]}`, `{"values":null}`,
+			`{"custom":null}`,
+		},
 		"not have the structure": {`{"n":"x"}`, `{"n":1e999}`},
 	} {
 		for _, body := range bodies {
@@ -104,9 +114,15 @@ func TestEachRuleRejectsByItself(t *testing.T) {
 
 // FuzzDecode checks that every accepted body can be read in only one way.
 func FuzzDecode(f *testing.F) {
-	for _, s := range []string{``, `{}`, `{"path":"a","values":{"k":"v"}}`, `{"path":"a","PATH":"b"}`, `{"a":[{"b":1},{"b":2}]}`, `{"k":"\ud83d\udd11"}`,
-		`{"k":"\ud800"}`, `{"values":{"a":"1","A":"2"}}`, `[[[[[[[[[[`, `{"a":1}{}`, `nul`, `{"operations":[{"op":"put","path":"a","values":{"a":"1","A":"2"}},{"op":"purge","OP":"put"}]}`, "{\"\xff\":1}", `{"ver\u017fions":[],"versions":[]}`, `{"\\u":"\\ud800"}`,
-		`{"x":{"values":{"a":1,"a":2}}}`, `{"values":{"values":{"a":1,"a":2}}}`, `{"values":{"a":"&","0":"0"}}`, `{"values":{"<":["<>\u0026` + "\u2028" + `"]}}`} {
+	for _, s := range []string{
+		``, `{}`, `{"path":"a","values":{"k":"v"}}`, `{"path":"a","PATH":"b"}`, `{"a":[{"b":1},{"b":2}]}`,
+		`{"k":"\ud83d\udd11"}`,
+		`{"k":"\ud800"}`, `{"values":{"a":"1","A":"2"}}`, `[[[[[[[[[[`, `{"a":1}{}`, `nul`,
+		`{"operations":[{"op":"put","path":"a","values":{"a":"1","A":"2"}},{"op":"purge","OP":"put"}]}`, "{\"\xff\":1}",
+		`{"ver\u017fions":[],"versions":[]}`, `{"\\u":"\\ud800"}`,
+		`{"x":{"values":{"a":1,"a":2}}}`, `{"values":{"values":{"a":1,"a":2}}}`, `{"values":{"a":"&","0":"0"}}`,
+		`{"values":{"<":["<>\u0026` + "\u2028" + `"]}}`,
+	} {
 		f.Add([]byte(s))
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {

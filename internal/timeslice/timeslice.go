@@ -33,7 +33,8 @@ func (t *Scheduler) RunSlice(ctx context.Context, who string, step func()) error
 			err = ctx.Err()
 		}
 		if err != nil {
-			return secret.Errorf(secret.CodeOverloaded, "too many long-running requests on this peer; retry later or use another peer")
+			return secret.Errorf(secret.CodeOverloaded,
+				"too many long-running requests on this peer; retry later or use another peer")
 		}
 	}
 	step()

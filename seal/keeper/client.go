@@ -65,11 +65,13 @@ const connectionsPerClient = 4
 // NewClient returns a client, which connects on first use.
 func NewClient(o ClientOptions) (*Client, error) {
 	u, err := url.Parse(o.URL)
-	if err != nil || u.Scheme != "https" || u.Host == "" || (u.Path != "" && u.Path != "/") || u.RawQuery != "" || u.User != nil {
+	if err != nil || u.Scheme != "https" || u.Host == "" || (u.Path != "" && u.Path != "/") || u.RawQuery != "" ||
+		u.User != nil {
 		return nil, fmt.Errorf("keeper: the address of Keeper %q is %q; write it as https://host:port", o.Name, o.URL)
 	}
 	if err := spiffeid.ValidatePathSegment(o.Name); err != nil {
-		return nil, fmt.Errorf("keeper: invalid Keeper name %q: must be a valid SPIFFE ID path segment: %w", o.Name, err)
+		return nil, fmt.Errorf("keeper: invalid Keeper name %q: must be a valid SPIFFE ID path segment: %w",
+			o.Name, err)
 	}
 	if o.Source == nil || len(o.TrustDomains) == 0 {
 		return nil, errors.New("keeper: a client needs an identity and a trust domain")
@@ -97,10 +99,16 @@ func NewClient(o ClientOptions) (*Client, error) {
 		}
 		return MemberList{}
 	}
-	return &Client{name: o.Name, baseURL: "https://" + u.Host, roster: roster, limiters: newRouteLimiters(clientLimit), http: &http.Client{
-		Transport:     transport,
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}}, nil
+	return &Client{
+		name:     o.Name,
+		baseURL:  "https://" + u.Host,
+		roster:   roster,
+		limiters: newRouteLimiters(clientLimit),
+		http: &http.Client{
+			Transport:     transport,
+			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+		},
+	}, nil
 }
 
 // newRouteLimiters returns a limiter for each route, because a Keeper counts each route by itself.
@@ -222,7 +230,8 @@ func (c *Client) post(ctx context.Context, route string, body []byte, out any) e
 	})
 }
 
-var errClientQueueFull = errors.New("keeper: too many requests of this peer are queued for the Keeper; retry in a moment")
+var errClientQueueFull = errors.New(
+	"keeper: too many requests of this peer are queued for the Keeper; retry in a moment")
 
 // waitForRateLimit returns when the next request may be sent to route. It returns errClientQueueFull at once if the
 // queue is too long for the deadline of ctx.

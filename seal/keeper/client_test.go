@@ -113,7 +113,12 @@ func TestAddressIsOnlyHostAndPort(t *testing.T) {
 	for address, want := range map[string]bool{
 		"https://k:1/": true, "https://": false, "https://k:x": false, "https://k:1?a": false, "https://u@k:1": false,
 	} {
-		if _, err := NewClient(ClientOptions{Name: "k", URL: address, TrustDomains: ourDomains, Source: keylessSource()}); (err == nil) != want {
+		if _, err := NewClient(ClientOptions{
+			Name:         "k",
+			URL:          address,
+			TrustDomains: ourDomains,
+			Source:       keylessSource(),
+		}); (err == nil) != want {
 			t.Errorf("%s: %v", address, err)
 		}
 	}

@@ -58,7 +58,12 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 	if err := seal.ProtectProcess(); err != nil {
 		log.Warn("failed to enable all memory protections for the key shares", "error", err)
 	}
-	source, err := identity.Open(ctx, identity.Options{Socket: c.EndpointSocket, Timeout: c.SVIDTimeout, Logger: log, IsOwnID: c.isOwnID})
+	source, err := identity.Open(ctx, identity.Options{
+		Socket:  c.EndpointSocket,
+		Timeout: c.SVIDTimeout,
+		Logger:  log,
+		IsOwnID: c.isOwnID,
+	})
 	switch {
 	case err != nil && ctx.Err() != nil:
 		log.Info("Keeper stopped on request while waiting for its SVID")
@@ -68,7 +73,8 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 	}
 	defer source.Close()
 	if source.IsDevelopment() && !c.Development {
-		log.Warn("ALARM: this Keeper has its identity from the authority of a development cluster, which gives every program the identity that it asks for: use SPIRE, or start development clusters with --development")
+		log.Warn("ALARM: this Keeper has its identity from the authority of a development cluster, which gives every " +
+			"program the identity that it asks for: use SPIRE, or start development clusters with --development")
 	}
 	l, err := net.Listen("tcp", c.Listen)
 	if err != nil {
@@ -77,7 +83,12 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 	server := NewServer(o)
 	ready := func() error { return source.Check(time.Now()) }
 	if c.MetricsListen != "" {
-		port, err := metrics.Listen(c.MetricsListen, metrics.Config{Live: checkAlive, Ready: ready, Logger: log, Collect: collector{server, source, !c.Development}.collect})
+		port, err := metrics.Listen(c.MetricsListen, metrics.Config{
+			Live:    checkAlive,
+			Ready:   ready,
+			Logger:  log,
+			Collect: collector{server, source, !c.Development}.collect,
+		})
 		if err != nil {
 			return errors.Join(err, l.Close())
 		}

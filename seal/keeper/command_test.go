@@ -49,7 +49,9 @@ func TestProgram(t *testing.T) {
 	var out output
 	done := make(chan error, 1)
 	go func() {
-		done <- keeper.App(&out).RunContext(ctx, []string{"keeper", "--id", "keeper-1", "--listen", "127.0.0.1:0", "--log-level", "debug"})
+		done <- keeper.App(&out).RunContext(ctx, []string{
+			"keeper", "--id", "keeper-1", "--listen", "127.0.0.1:0", "--log-level", "debug",
+		})
 	}()
 	var url string
 	for deadline := time.Now().Add(20 * time.Second); url == ""; {
@@ -78,7 +80,8 @@ func TestProgram(t *testing.T) {
 	if err := <-done; err != nil {
 		t.Fatal(err)
 	}
-	if !strings.Contains(out.String(), "ALARM: this Keeper has its identity from the authority of a development cluster") {
+	if !strings.Contains(out.String(),
+		"ALARM: this Keeper has its identity from the authority of a development cluster") {
 		t.Errorf("no alarm about the authority:\n%s", out.String())
 	}
 	for _, leak := range []string{"CANARY", "Q0FOQVJZ", "434f", "67 65 78"} {
@@ -102,17 +105,26 @@ func TestProgramReportsInvalidSettings(t *testing.T) {
 		args []string
 		want string
 	}{
-		"no Keeper's SVID":   {[]string{"--endpoint-socket", socket("/workload/web")}, "must be /spike/keeper/<name>"},
-		"another Keeper":     {[]string{"--endpoint-socket", good, "--id", "keeper-2"}, "must be /spike/keeper/keeper-2"},
-		"no agent":           {[]string{"--endpoint-socket", "unix:///no/such.sock", "--svid-timeout", "100ms"}, "start the SPIRE agent"},
+		"no Keeper's SVID": {[]string{"--endpoint-socket", socket("/workload/web")}, "must be /spike/keeper/<name>"},
+		"another Keeper": {
+			[]string{"--endpoint-socket", good, "--id", "keeper-2"},
+			"must be /spike/keeper/keeper-2",
+		},
+		"no agent": {
+			[]string{"--endpoint-socket", "unix:///no/such.sock", "--svid-timeout", "100ms"},
+			"start the SPIRE agent",
+		},
 		"bad trust domain":   {[]string{"--endpoint-socket", good, "--trust-root", "No Domain"}, "trust domain"},
 		"empty trust domain": {[]string{"--endpoint-socket", good, "--trust-root", ","}, "no value"},
 		"bad cluster id":     {[]string{"--endpoint-socket", good, "--cluster-id", "abc"}, "32 hexadecimal digits"},
 		"bad level":          {[]string{"--endpoint-socket", good, "--log-level", "loud"}, "debug, info"},
 		"bad address":        {[]string{"--endpoint-socket", good, "--listen", "nowhere"}, "cannot listen"},
-		"bad metrics port":   {[]string{"--endpoint-socket", good, "--listen", "127.0.0.1:0", "--metrics-listen", "nowhere"}, "listen on the metrics address"},
-		"argument":           {[]string{"--endpoint-socket", good, "start"}, "unexpected argument"},
-		"unknown flag":       {[]string{"--sockets", good}, "not defined"},
+		"bad metrics port": {
+			[]string{"--endpoint-socket", good, "--listen", "127.0.0.1:0", "--metrics-listen", "nowhere"},
+			"listen on the metrics address",
+		},
+		"argument":     {[]string{"--endpoint-socket", good, "start"}, "unexpected argument"},
+		"unknown flag": {[]string{"--sockets", good}, "not defined"},
 	} {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		err := keeper.App(new(output)).RunContext(ctx, append([]string{"keeper"}, c.args...))
@@ -127,7 +139,8 @@ func TestProgramReportsInvalidSettings(t *testing.T) {
 func TestProgramStopsBeforeItHasAnIdentity(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if err := keeper.App(new(output)).RunContext(ctx, []string{"keeper", "--endpoint-socket", "unix:///no/such.sock"}); err != nil {
+	if err := keeper.App(new(output)).RunContext(ctx,
+		[]string{"keeper", "--endpoint-socket", "unix:///no/such.sock"}); err != nil {
 		t.Error(err)
 	}
 }

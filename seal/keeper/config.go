@@ -110,7 +110,8 @@ func (c Config) serverOptions() (o ServerOptions, err error) {
 	if c.ClusterID != "" {
 		id, err := hex.DecodeString(strings.ReplaceAll(c.ClusterID, "-", ""))
 		if err != nil || len(id) != 16 {
-			return o, settingsTable.Invalidf(&c, "cluster-id", "must be 32 hexadecimal digits, as 'spikectl status' shows them")
+			return o, settingsTable.Invalidf(&c,
+				"cluster-id", "must be 32 hexadecimal digits, as 'spikectl status' shows them")
 		}
 		o.ClusterID = [16]byte(id)
 	}

@@ -32,7 +32,8 @@ func TestClientOfALyingKeeper(t *testing.T) {
 		"refusal":    {403, `{"err":"access_unauthorized"}`},
 		"redirect":   {307, valid},
 	} {
-		l, err := tls.Listen("tcp", "127.0.0.1:0", issued(t, a, "/spike/keeper/k", time.Hour).Server(func(spiffeid.ID) error { return nil }))
+		l, err := tls.Listen("tcp",
+			"127.0.0.1:0", issued(t, a, "/spike/keeper/k", time.Hour).Server(func(spiffeid.ID) error { return nil }))
 		if err != nil {
 			t.Fatal(err)
 		}

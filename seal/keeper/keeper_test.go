@@ -99,8 +99,13 @@ func serveOn(t testing.TB, l net.Listener, source *identity.Source, o keeper.Ser
 
 func client(t testing.TB, r *running, name string, source *identity.Source) *keeper.Client {
 	t.Helper()
-	c, err := keeper.NewClient(keeper.ClientOptions{Name: name, URL: r.url, TrustDomains: trust.Nexus, Source: source,
-		Members: func() keeper.MemberList { return allPeers }})
+	c, err := keeper.NewClient(keeper.ClientOptions{
+		Name:         name,
+		URL:          r.url,
+		TrustDomains: trust.Nexus,
+		Source:       source,
+		Members:      func() keeper.MemberList { return allPeers },
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -113,7 +118,8 @@ func raw(t testing.TB, r *running, source *identity.Source, path, body string) (
 	t.Helper()
 	tr := &http.Transport{TLSClientConfig: source.Client(func(spiffeid.ID) error { return nil })}
 	defer tr.CloseIdleConnections()
-	resp, err := (&http.Client{Transport: tr, Timeout: 10 * time.Second}).Post(r.url+path, "application/json", strings.NewReader(body))
+	resp, err := (&http.Client{Transport: tr, Timeout: 10 * time.Second}).Post(r.url+path,
+		"application/json", strings.NewReader(body))
 	if err != nil {
 		return 0, "", nil, err
 	}
@@ -123,7 +129,11 @@ func raw(t testing.TB, r *running, source *identity.Source, path, body string) (
 }
 
 func slot(cluster byte, incarnation uint64, set byte, index int) seal.ShareRef {
-	return seal.ShareRef{Cluster: seal.ClusterRef{ID: [16]byte{cluster}, Incarnation: incarnation}, Set: [16]byte{set}, Index: index}
+	return seal.ShareRef{
+		Cluster: seal.ClusterRef{ID: [16]byte{cluster}, Incarnation: incarnation},
+		Set:     [16]byte{set},
+		Index:   index,
+	}
 }
 
 func share(b byte) []byte { return bytes.Repeat([]byte{b}, 32) }
@@ -190,8 +200,10 @@ func TestPlaceFetchActivate(t *testing.T) {
 func TestPendingSetsAreBounded(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
-	c := keeper.Unlimited(client(t, serve(t, a, "k", keeper.ServerOptions{}), "k", issued(t, a, "/spike/nexus", time.Hour)))
-	if err := errors.Join(c.Place(t.Context(), slot(1, 1, 200, 1), share(1)), c.Activate(t.Context(), slot(1, 1, 0, 0).Cluster, [16]byte{200}, 1)); err != nil {
+	c := keeper.Unlimited(client(t, serve(t, a, "k", keeper.ServerOptions{}),
+		"k", issued(t, a, "/spike/nexus", time.Hour)))
+	if err := errors.Join(c.Place(t.Context(), slot(1, 1, 200, 1), share(1)),
+		c.Activate(t.Context(), slot(1, 1, 0, 0).Cluster, [16]byte{200}, 1)); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 50 {
@@ -213,7 +225,8 @@ func TestPendingSetsAreBounded(t *testing.T) {
 func TestPinnedToAConfiguredCluster(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
-	c := client(t, serve(t, a, "k", keeper.ServerOptions{ClusterID: [16]byte{5}}), "k", issued(t, a, "/spike/nexus/n", time.Hour))
+	c := client(t, serve(t, a, "k", keeper.ServerOptions{ClusterID: [16]byte{5}}),
+		"k", issued(t, a, "/spike/nexus/n", time.Hour))
 	if err := c.Place(t.Context(), slot(1, 1, 1, 1), share(1)); !errors.Is(err, seal.ErrOtherCluster) {
 		t.Errorf("foreign: %v", err)
 	}
@@ -242,13 +255,32 @@ func TestSpikeRoutesAreCompatible(t *testing.T) {
 		{"no shard", boot, "/v1/store/contribute", `{}`, 400, `{"err":"api_bad_request"}`},
 		{"null shard", boot, "/v1/store/contribute", `{"shard":null}`, 400, `{"err":"api_bad_request"}`},
 		{"zero shard", boot, "/v1/store/contribute", `{"shard":[` + zeros + `]}`, 400, `{"err":"api_bad_request"}`},
-		{"31 numbers", boot, "/v1/store/contribute", `{"shard":[` + strings.TrimPrefix(numbers, "1,") + `]}`, 400, `{"err":"api_bad_request"}`},
-		{"256 in it", boot, "/v1/store/contribute", `{"shard":[` + strings.TrimSuffix(numbers, "255") + `256]}`, 400, `{"err":"api_bad_request"}`},
-		{"twice", boot, "/v1/store/contribute", `{"shard":[` + numbers + `],"Shard":[` + numbers + `]}`, 400, `{"err":"api_bad_request"}`},
-		{"twice, with a long s", boot, "/v1/store/contribute", `{"shard":[` + numbers + `],"\u017fhard":[` + numbers + `]}`, 400, `{"err":"api_bad_request"}`},
+		{
+			"31 numbers", boot, "/v1/store/contribute", `{"shard":[` + strings.TrimPrefix(numbers, "1,") + `]}`, 400,
+			`{"err":"api_bad_request"}`,
+		},
+		{
+			"256 in it", boot, "/v1/store/contribute", `{"shard":[` + strings.TrimSuffix(numbers, "255") + `256]}`, 400,
+			`{"err":"api_bad_request"}`,
+		},
+		{
+			"twice", boot, "/v1/store/contribute", `{"shard":[` + numbers + `],"Shard":[` + numbers + `]}`, 400,
+			`{"err":"api_bad_request"}`,
+		},
+		{
+			"twice, with a long s", boot,
+			"/v1/store/contribute", `{"shard":[` + numbers + `],"\u017fhard":[` + numbers + `]}`, 400,
+			`{"err":"api_bad_request"}`,
+		},
 		{"bad JSON", boot, "/v1/store/contribute", `{"shard":`, 400, `{"err":"api_bad_request"}`},
-		{"too long", boot, "/v1/store/contribute", `{"pad":"` + strings.Repeat("x", 5000) + `"}`, 400, `{"err":"api_bad_request"}`},
-		{"contribution, with a field it does not know", boot, "/v1/store/contribute", `{"x":{"y":[1]},"shard":[` + numbers + `]}`, 200, `{}`},
+		{
+			"too long", boot, "/v1/store/contribute", `{"pad":"` + strings.Repeat("x", 5000) + `"}`, 400,
+			`{"err":"api_bad_request"}`,
+		},
+		{
+			"contribution, with a field it does not know",
+			boot, "/v1/store/contribute", `{"x":{"y":[1]},"shard":[` + numbers + `]}`, 200, `{}`,
+		},
 		{"and back", nexus, "/v1/store/shard", `{}`, 200, `{"shard":[` + numbers + `],"Err":""}`},
 		{"unknown path", nexus, "/v1/store/keep", `{}`, 400, `{"err":"api_bad_request"}`},
 		{"unknown action", nexus, "/v1/store/shard?action=get", `{}`, 400, `{"err":"api_bad_request"}`},
@@ -302,7 +334,10 @@ func TestOnlyNexusAndBootstrapAreAuthorized(t *testing.T) {
 			t.Errorf("%s: admitted: %d %s", name, status, body)
 		}
 	}
-	bare := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}, Timeout: 10 * time.Second}
+	bare := &http.Client{
+		Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}},
+		Timeout:   10 * time.Second,
+	}
 	if resp, err := bare.Post(r.url+"/v1/store/shard", "application/json", strings.NewReader("{}")); err == nil {
 		t.Errorf("without a certificate: %d", resp.StatusCode)
 	}
@@ -383,7 +418,9 @@ func TestClientOutlivesSVIDs(t *testing.T) {
 			a := authority(t, "spike.ist")
 			renewing := &renewing{authority: a, path: path}
 			sources := map[string]*identity.Source{
-				"/spike/nexus/n": issued(t, a, "/spike/nexus/n", time.Hour), "/spike/keeper/k": issued(t, a, "/spike/keeper/k", time.Hour)}
+				"/spike/nexus/n":  issued(t, a, "/spike/nexus/n", time.Hour),
+				"/spike/keeper/k": issued(t, a, "/spike/keeper/k", time.Hour),
+			}
 			sources[path] = identity.NewSource(renewing, x509bundle.NewSet(a.Bundle()))
 			c := client(t, serveAs(t, sources["/spike/keeper/k"]), "k", sources["/spike/nexus/n"])
 			if _, err := c.ListShares(t.Context()); err != nil {
@@ -458,7 +495,8 @@ func TestConnectionsAreBounded(t *testing.T) {
 	a := authority(t, "spike.ist")
 	r := serve(t, a, "k", keeper.ServerOptions{MaxConnections: 1})
 	nexus := issued(t, a, "/spike/nexus/n", time.Hour)
-	hog, err := tls.Dial("tcp", strings.TrimPrefix(r.url, "https://"), nexus.Client(func(spiffeid.ID) error { return nil }))
+	hog, err := tls.Dial("tcp", strings.TrimPrefix(r.url, "https://"),
+		nexus.Client(func(spiffeid.ID) error { return nil }))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -496,7 +534,8 @@ func TestClusterOverRealKeepers(t *testing.T) {
 	l := &ledger{state: seal.State{Cluster: seal.ClusterRef{ID: [16]byte{1}, Incarnation: 1}}}
 	first := seal.New(seal.Config{Logger: quiet})
 	defer first.Lock()
-	if err := first.Initialize(t.Context(), l, seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
+	if err := first.Initialize(t.Context(), l,
+		seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
 	}
 	blob, err := first.Encrypt(seal.PurposeData, seal.AAD{Kind: "x"}, []byte("hello"))
@@ -548,7 +587,8 @@ func TestTwoInitializationsAtOnce(t *testing.T) {
 	for range 5 {
 		var keepers []seal.Keeper
 		for _, name := range []string{"k1", "k2", "k3"} {
-			keepers = append(keepers, client(t, serve(t, a, name, keeper.ServerOptions{}), name, issued(t, a, "/spike/nexus/n", time.Hour)))
+			keepers = append(keepers,
+				client(t, serve(t, a, name, keeper.ServerOptions{}), name, issued(t, a, "/spike/nexus/n", time.Hour)))
 		}
 		l := &ledger{state: seal.State{Cluster: seal.ClusterRef{ID: [16]byte{1}, Incarnation: 1}}}
 		var wg sync.WaitGroup
@@ -556,7 +596,8 @@ func TestTwoInitializationsAtOnce(t *testing.T) {
 		for i := range errs {
 			wg.Go(func() {
 				s := seal.New(seal.Config{Logger: quiet})
-				errs[i] = s.Initialize(context.Background(), l, seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 3})
+				errs[i] = s.Initialize(context.Background(), l,
+					seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 3})
 				s.Lock()
 			})
 		}
@@ -590,7 +631,8 @@ func (l *ledger) State(context.Context) (seal.State, error) {
 func (l *ledger) Begin(_ context.Context, set seal.ShareSet, supersedes [16]byte, _ uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.state.Committed != nil && l.state.Committed.ID != supersedes || l.state.Committed == nil && supersedes != [16]byte{} {
+	if l.state.Committed != nil && l.state.Committed.ID != supersedes ||
+		l.state.Committed == nil && supersedes != [16]byte{} {
 		return seal.ErrSuperseded
 	}
 	l.state.Pending = &set
@@ -611,4 +653,8 @@ func (l *ledger) Commit(_ context.Context, c seal.ShareSetCommit, _ uint64) erro
 }
 
 // allPeers is the roster of tests that are not about members.
-var allPeers = keeper.MemberList{IDs: []string{"", "n", "first", "nexus-1", "nexus-2", "greedy", "decent"}, Incarnation: 1, Index: 1}
+var allPeers = keeper.MemberList{
+	IDs:         []string{"", "n", "first", "nexus-1", "nexus-2", "greedy", "decent"},
+	Incarnation: 1,
+	Index:       1,
+}

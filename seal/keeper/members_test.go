@@ -71,8 +71,13 @@ func TestMembersOnly(t *testing.T) {
 // isInTrustDomains returns a client of a Keeper for a peer that knows these members.
 func isInTrustDomains(t *testing.T, a *devca.Authority, url, id string, roster keeper.MemberList) *keeper.Client {
 	t.Helper()
-	c, err := keeper.NewClient(keeper.ClientOptions{Name: "keeper-1", URL: url, TrustDomains: trust.Nexus, Source: issued(t, a, "/spike/nexus/"+id, time.Hour),
-		Members: func() keeper.MemberList { return roster }})
+	c, err := keeper.NewClient(keeper.ClientOptions{
+		Name:         "keeper-1",
+		URL:          url,
+		TrustDomains: trust.Nexus,
+		Source:       issued(t, a, "/spike/nexus/"+id, time.Hour),
+		Members:      func() keeper.MemberList { return roster },
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -101,7 +106,11 @@ func TestMembersThatARecoveryLeftOut(t *testing.T) {
 			t.Errorf("%s: %v, not %v", id, err, want)
 		}
 	}
-	one := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{IDs: []string{"n1", "n2", "n3", "n4"}, Incarnation: 1, Index: 5})
+	one := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{
+		IDs:         []string{"n1", "n2", "n3", "n4"},
+		Incarnation: 1,
+		Index:       5,
+	})
 	if err := one.Place(ctx, at, share(7)); err != nil {
 		t.Fatal(err)
 	}
@@ -195,14 +204,22 @@ func TestRehearsalCannotUseProductionKeeper(t *testing.T) {
 	a := authority(t, "spike.ist")
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
 	ctx, at := t.Context(), slot(1, 1, 1, 1)
-	test := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{IDs: []string{"n1"}, Incarnation: rehearsal.IncarnationFor(2), Index: 9})
-	production := isInTrustDomains(t, a, r.url, "n2", keeper.MemberList{IDs: []string{"n1", "n2"}, Incarnation: 1, Index: 5})
+	test := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{
+		IDs:         []string{"n1"},
+		Incarnation: rehearsal.IncarnationFor(2),
+		Index:       9,
+	})
+	production := isInTrustDomains(t, a, r.url,
+		"n2", keeper.MemberList{IDs: []string{"n1", "n2"}, Incarnation: 1, Index: 5})
 	// The rehearsal is first at a Keeper that has restarted.
 	if err := errors.Join(test.Place(ctx, at, share(7)), production.Place(ctx, at, share(7))); err != nil {
 		t.Fatal(err)
 	}
-	for what, err := range map[string]error{"the same share": test.Place(ctx, at, share(7)),
-		"a rekey": test.Place(ctx, slot(1, 1, 2, 1), share(8)), "settling": test.Activate(ctx, at.Cluster, at.Set, 9)} {
+	for what, err := range map[string]error{
+		"the same share": test.Place(ctx, at, share(7)),
+		"a rekey":        test.Place(ctx, slot(1, 1, 2, 1), share(8)),
+		"settling":       test.Activate(ctx, at.Cluster, at.Set, 9),
+	} {
 		if !errors.Is(err, seal.ErrOtherCluster) {
 			t.Errorf("%s: %v", what, err)
 		}

@@ -25,7 +25,10 @@ const childVariable = "SPIKE_KEEPER_MEMORY_CHILD"
 // memory.
 func TestMain(m *testing.M) {
 	if os.Getenv(childVariable) != "" {
-		fmt.Fprintln(os.Stderr, keeper.App(os.Stderr).RunContext(context.Background(), []string{"keeper", "--id", "keeper-1", "--listen", "127.0.0.1:0"}))
+		fmt.Fprintln(os.Stderr,
+			keeper.App(os.Stderr).RunContext(context.Background(), []string{
+				"keeper", "--id", "keeper-1", "--listen", "127.0.0.1:0",
+			}))
 		return
 	}
 	os.Exit(m.Run())
@@ -50,7 +53,8 @@ func TestNoShareStaysInMemoryAfterItIsReplaced(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { program.Process.Kill(); program.Wait() })
-	c := client(t, &running{url: keeperURL(t, bufio.NewScanner(log))}, "keeper-1", issued(t, a, "/spike/nexus/n", time.Hour))
+	c := client(t, &running{url: keeperURL(t, bufio.NewScanner(log))},
+		"keeper-1", issued(t, a, "/spike/nexus/n", time.Hour))
 	must := func(err error) {
 		if err != nil {
 			t.Helper()

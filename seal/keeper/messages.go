@@ -31,8 +31,16 @@ const (
 )
 
 // operationNames has a name for people for each route.
-var operationNames = map[string]string{routeContribute: "contribute", routeShard: "shard", routePlace: "place", routeFetch: "fetch",
-	routeActivate: "settle", routeListShares: "holds", routeProve: "prove", routeStatus: "status"}
+var operationNames = map[string]string{
+	routeContribute: "contribute",
+	routeShard:      "shard",
+	routePlace:      "place",
+	routeFetch:      "fetch",
+	routeActivate:   "settle",
+	routeListShares: "holds",
+	routeProve:      "prove",
+	routeStatus:     "status",
+}
 
 const (
 	// maxRequestBytes bounds a request. The longest valid one has the largest roster.
@@ -83,7 +91,11 @@ func (w shareRefJSON) shareRef() (s seal.ShareRef, err error) {
 	if len(w.Cluster) != 16 || len(w.Set) != 16 || w.Incarnation == 0 {
 		return s, errBadRequest
 	}
-	s = seal.ShareRef{Cluster: seal.ClusterRef{ID: [16]byte(w.Cluster), Incarnation: w.Incarnation}, Set: [16]byte(w.Set), Index: w.Index}
+	s = seal.ShareRef{
+		Cluster: seal.ClusterRef{ID: [16]byte(w.Cluster), Incarnation: w.Incarnation},
+		Set:     [16]byte(w.Set),
+		Index:   w.Index,
+	}
 	if s.Cluster.ID == [16]byte{} || s.Set == [16]byte{} || s.Index < 0 || s.Index > seal.MaxShares {
 		return s, errBadRequest
 	}
@@ -362,7 +374,8 @@ func encodeStatusResponse(s Status) []byte {
 // Keeper may lie, the status is bounded and printable on a terminal, and no right depends on it.
 func parseStatus(b []byte) (Status, error) {
 	var w statusJSON
-	if err := json.Unmarshal(b, &w); err != nil || len(w.Slots) > maxHeldShares || len(w.Askers) > maxCallers || !isPrintable(w.Version) || !canEncode(w.Started) {
+	if err := json.Unmarshal(b, &w); err != nil || len(w.Slots) > maxHeldShares || len(w.Askers) > maxCallers ||
+		!isPrintable(w.Version) || !canEncode(w.Started) {
 		return Status{}, errBadResponse
 	}
 	for _, a := range w.Askers {
@@ -472,7 +485,8 @@ func errorFromCode(status int, code string) error {
 	case codeSVIDExpired:
 		return errOwnSVIDExpired
 	case codeUnauthorized:
-		return errors.New("keeper: the Keeper does not authorize this identity for this route; check its trust domains, and that this is a Nexus peer")
+		return errors.New("keeper: the Keeper does not authorize this identity for this route; " +
+			"check its trust domains, and that this is a Nexus peer")
 	}
 	return fmt.Errorf("keeper: unexpected response from the Keeper: %d %.40q", status, code)
 }

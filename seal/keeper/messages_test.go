@@ -21,9 +21,12 @@ func TestPlaceRequestRoundTrip(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		s := seal.ShareRef{
-			Cluster: seal.ClusterRef{ID: [16]byte(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "cluster")), Incarnation: rapid.Uint64Min(1).Draw(t, "incarnation")},
-			Set:     [16]byte(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "set")),
-			Index:   rapid.IntRange(1, seal.MaxShares).Draw(t, "index"),
+			Cluster: seal.ClusterRef{
+				ID:          [16]byte(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "cluster")),
+				Incarnation: rapid.Uint64Min(1).Draw(t, "incarnation"),
+			},
+			Set:   [16]byte(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "set")),
+			Index: rapid.IntRange(1, seal.MaxShares).Draw(t, "index"),
 		}
 		s.Cluster.ID[0] |= 1
 		s.Set[0] |= 1
@@ -139,7 +142,8 @@ func FuzzRequests(f *testing.F) {
 			}
 		}
 		if share, err := parseContribution(b); err == nil {
-			back, err := parseContribution(bytes.Replace(appendShardResponse(nil, share), []byte(`"Err":""`), []byte(`"x":""`), 1))
+			back, err := parseContribution(bytes.Replace(appendShardResponse(nil, share), []byte(`"Err":""`),
+				[]byte(`"x":""`), 1))
 			if err != nil || !bytes.Equal(back, share) {
 				t.Fatal("a contribution does not survive a round trip", err)
 			}
@@ -153,7 +157,9 @@ func FuzzRequests(f *testing.F) {
 func FuzzTrust(f *testing.F) {
 	td := spiffeid.RequireTrustDomainFromString("spike.ist")
 	trust := Trust{Nexus: []spiffeid.TrustDomain{td}, Bootstrap: []spiffeid.TrustDomain{td}}
-	for _, seed := range []string{"/spike/nexus", "/spike/nexus/a", "/spike/nexus/a/b", "/spike/nexusx", "/spike/bootstrap/a/b", ""} {
+	for _, seed := range []string{
+		"/spike/nexus", "/spike/nexus/a", "/spike/nexus/a/b", "/spike/nexusx", "/spike/bootstrap/a/b", "",
+	} {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, path string) {
@@ -193,8 +199,14 @@ func FuzzProveRequest(f *testing.F) {
 // The client must survive any answer of a Keeper, because Keepers may lie.
 func FuzzAnswers(f *testing.F) {
 	f.Add(encodeProofResponse([32]byte{1}))
-	f.Add(encodeStatusResponse(Status{Version: "v1", Started: time.Unix(1, 0).UTC(), Slots: []HeldShare{{someSlot, true, []string{"a", "b"}}},
-		Askers: []CallerStats{{Peer: "spiffe://spike.ist/spike/nexus/n", Op: "fetch", Count: 3, Refused: 1, Last: time.Unix(2, 0).UTC()}}}))
+	f.Add(encodeStatusResponse(Status{
+		Version: "v1",
+		Started: time.Unix(1, 0).UTC(),
+		Slots:   []HeldShare{{someSlot, true, []string{"a", "b"}}},
+		Askers: []CallerStats{
+			{Peer: "spiffe://spike.ist/spike/nexus/n", Op: "fetch", Count: 3, Refused: 1, Last: time.Unix(2, 0).UTC()},
+		},
+	}))
 	f.Add([]byte(`{"slots":[{}]}`))
 	f.Add([]byte(`{"started":"2000-01-01T00:00:00+24:00"}`))
 	f.Add([]byte(`{"askers":[{"last":"2000-01-01T00:00:00+24:00"}]}`))
@@ -263,13 +275,18 @@ func TestSettleRequestIsStrict(t *testing.T) {
 		"id with a slash":        func(w *shareRefJSON) { w.Members.IDs[0] = "a/b" },
 	} {
 		w := shareRefToJSON(seal.ShareRef{Cluster: someSlot.Cluster, Set: someSlot.Set})
-		w.AsOf, w.Members = 1, &MemberList{IDs: slices.Repeat([]string{strings.Repeat("n", 64)}, maxMembers), Incarnation: 1, Index: 1}
+		w.AsOf, w.Members = 1, &MemberList{
+			IDs:         slices.Repeat([]string{strings.Repeat("n", 64)}, maxMembers),
+			Incarnation: 1,
+			Index:       1,
+		}
 		change(&w)
 		if _, _, _, err := parseActivate(mustJSON(w)); (err == nil) != (name == "") {
 			t.Errorf("%q: %v", name, err)
 		}
 	}
-	if _, _, _, err := parsePlace(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{Index: 1})); err == nil {
+	if _, _, _, err := parsePlace(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32),
+		MemberList{Index: 1})); err == nil {
 		t.Error("a share with an impossible roster was accepted")
 	}
 }
@@ -286,10 +303,14 @@ func TestStatusIsBoundedAndPrintable(t *testing.T) {
 		"space in a peer":     func(s *Status) { s.Askers = []CallerStats{{Peer: " "}} },
 		"control in an op":    func(s *Status) { s.Askers = []CallerStats{{Op: "\x7f"}} },
 	} {
-		s := Status{Version: strings.Repeat("!~", 128), Slots: slices.Repeat([]HeldShare{{ShareRef: someSlot}}, 1+maxPendingShares)}
+		s := Status{
+			Version: strings.Repeat("!~", 128),
+			Slots:   slices.Repeat([]HeldShare{{ShareRef: someSlot}}, 1+maxPendingShares),
+		}
 		s.Slots[0].Current, s.Slots[0].Index = true, seal.MaxShares
 		change(&s)
-		if got, err := parseStatus(encodeStatusResponse(s)); (err == nil) != (name == "") || err == nil && !reflect.DeepEqual(got.Slots, s.Slots) {
+		if got, err := parseStatus(encodeStatusResponse(s)); (err == nil) != (name == "") ||
+			err == nil && !reflect.DeepEqual(got.Slots, s.Slots) {
 			t.Errorf("%q: %v, %v", name, got.Slots, err)
 		}
 	}

@@ -23,8 +23,10 @@ func (m collector) collect(s metrics.Sink) {
 	const alarm = "1 while this alarm is on; the log says what to do."
 	_, memory := seal.MemoryLockError()
 	s.Gauge("spike_core_info", "Always 1; the release of this Keeper.", 1, "version", version.Release)
-	s.Gauge("spike_keeper_shares", "Shares that this Keeper holds; two while a root key is replaced.", float64(len(m.server.HeldShares())))
-	s.Gauge("spike_svid_expiry_timestamp_seconds", "When this Keeper's SVID expires.", float64(m.source.Expiry().Unix()))
+	s.Gauge("spike_keeper_shares", "Shares that this Keeper holds; two while a root key is replaced.",
+		float64(len(m.server.HeldShares())))
+	s.Gauge("spike_svid_expiry_timestamp_seconds", "When this Keeper's SVID expires.",
+		float64(m.source.Expiry().Unix()))
 	s.BoolGauge("spike_alarm", alarm, m.source.Check(time.Now()) != nil, "kind", "identity-lost")
 	s.BoolGauge("spike_alarm", alarm, m.production && m.source.IsDevelopment(), "kind", "development-authority")
 	s.BoolGauge("spike_alarm", alarm, memory != nil, "kind", "memory-not-locked")

@@ -32,7 +32,8 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 			slow, quick := seal.New(seal.Config{Logger: quiet}), seal.New(seal.Config{Logger: quiet})
 			defer slow.Lock()
 			defer quick.Lock()
-			if err := slow.Initialize(t.Context(), l, seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
+			if err := slow.Initialize(t.Context(), l,
+				seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
 				t.Fatal(err)
 			}
 			before, _ := l.State(t.Context())
@@ -61,7 +62,10 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 					}
 				}
 			}
-			if err := quick.Rekey(t.Context(), l, seal.RekeyOptions{ID: [16]byte{7}, SplitOptions: seal.SplitOptions{Keepers: keepers[:2], Shares: 2, Threshold: 2}}); err != nil {
+			if err := quick.Rekey(t.Context(), l, seal.RekeyOptions{
+				ID:           [16]byte{7},
+				SplitOptions: seal.SplitOptions{Keepers: keepers[:2], Shares: 2, Threshold: 2},
+			}); err != nil {
 				t.Fatal(err)
 			}
 			close(last.may)
@@ -69,7 +73,8 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 				t.Fatal(err)
 			}
 			after, _ := l.State(t.Context())
-			if reports, err := quick.Inspect(t.Context(), after, keepers); err != nil || seal.CountHealthy(reports) != 2 {
+			if reports, err := quick.Inspect(t.Context(), after, keepers); err != nil ||
+				seal.CountHealthy(reports) != 2 {
 				t.Fatalf("the new set lost shares: %+v, %v", reports, err)
 			}
 		})

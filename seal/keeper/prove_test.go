@@ -28,7 +28,8 @@ func TestProve(t *testing.T) {
 	if _, err := c.Prove(t.Context(), slot(1, 1, 1, 1), nonce); !errors.Is(err, seal.ErrNoShare) {
 		t.Errorf("an empty Keeper: %v", err)
 	}
-	if err := errors.Join(c.Place(t.Context(), slot(1, 1, 1, 1), share(7)), c.Place(t.Context(), slot(1, 1, 2, 1), share(8))); err != nil {
+	if err := errors.Join(c.Place(t.Context(), slot(1, 1, 1, 1), share(7)),
+		c.Place(t.Context(), slot(1, 1, 2, 1), share(8))); err != nil {
 		t.Fatal(err)
 	}
 	for set, b := range map[byte]byte{1: 7, 2: 8} { // one pending and one current set
@@ -43,7 +44,11 @@ func TestProve(t *testing.T) {
 	for what, c2 := range map[string]struct {
 		slot seal.ShareRef
 		want error
-	}{"another index": {slot(1, 1, 1, 2), seal.ErrOtherShareSet}, "another set": {slot(1, 1, 9, 1), seal.ErrOtherShareSet}, "another cluster": {slot(2, 1, 1, 1), seal.ErrOtherCluster}} {
+	}{
+		"another index":   {slot(1, 1, 1, 2), seal.ErrOtherShareSet},
+		"another set":     {slot(1, 1, 9, 1), seal.ErrOtherShareSet},
+		"another cluster": {slot(2, 1, 1, 1), seal.ErrOtherCluster},
+	} {
 		if _, err := c.Prove(t.Context(), c2.slot, nonce); !errors.Is(err, c2.want) {
 			t.Errorf("%s: %v", what, err)
 		}
@@ -90,7 +95,8 @@ func TestThrottledAndRemembered(t *testing.T) {
 		}
 	}
 	s, err := decent.Status(t.Context())
-	if err != nil || s.Version != version.Release || s.Started.Before(began) || len(s.Slots) != 1 || s.Slots[0].ShareRef != slot(1, 1, 1, 1) {
+	if err != nil || s.Version != version.Release || s.Started.Before(began) || len(s.Slots) != 1 ||
+		s.Slots[0].ShareRef != slot(1, 1, 1, 1) {
 		t.Fatalf("%+v, %v", s, err)
 	}
 	found := map[string]keeper.CallerStats{}
@@ -151,7 +157,8 @@ func TestStaleStateDropsNoShare(t *testing.T) {
 	keepers[0] = client(t, serve(t, a, "k1", keeper.ServerOptions{}), "k1", nexus)
 	fresh := seal.New(seal.Config{Logger: quiet})
 	defer fresh.Lock()
-	if err := fresh.Initialize(t.Context(), l, seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
+	if err := fresh.Initialize(t.Context(), l,
+		seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
 	}
 	for range 3 {
@@ -181,13 +188,19 @@ func BenchmarkUnseal(b *testing.B) {
 		return keepers
 	}
 	s := seal.New(seal.Config{Logger: quiet})
-	if err := s.Initialize(context.Background(), l, seal.SplitOptions{Keepers: connect(issued(b, a, "/spike/nexus/first", time.Hour)), Shares: 5, Threshold: 3}); err != nil {
+	if err := s.Initialize(context.Background(), l, seal.SplitOptions{
+		Keepers:   connect(issued(b, a, "/spike/nexus/first", time.Hour)),
+		Shares:    5,
+		Threshold: 3,
+	}); err != nil {
 		b.Fatal(err)
 	}
 	s.Lock()
 	var sources []*identity.Source // enough identities to stay within the limits of the Keepers
 	for range 64 {
-		sources = append(sources, issued(b, a, "/spike/nexus/n"+string(rune('a'+len(sources)%26))+string(rune('a'+len(sources)/26)), time.Hour))
+		sources = append(sources,
+			issued(b, a, "/spike/nexus/n"+string(rune('a'+len(sources)%26))+string(rune('a'+len(sources)/26)),
+				time.Hour))
 	}
 	at := 0
 	next := func() *identity.Source { at++; return sources[at%len(sources)] }
@@ -214,7 +227,8 @@ func BenchmarkUnseal(b *testing.B) {
 			var wg sync.WaitGroup
 			for _, r := range servers {
 				wg.Go(func() {
-					conn, err := tls.Dial("tcp", strings.TrimPrefix(r.url, "https://"), identity.RequireTLS13(source.Client(func(spiffeid.ID) error { return nil }, "http/1.1")))
+					conn, err := tls.Dial("tcp", strings.TrimPrefix(r.url, "https://"),
+						identity.RequireTLS13(source.Client(func(spiffeid.ID) error { return nil }, "http/1.1")))
 					if err != nil {
 						b.Error(err)
 						return

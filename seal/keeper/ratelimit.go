@@ -29,7 +29,9 @@ var (
 	shareLimit = rateLimit{10, 1}
 	// clientLimit is the part of requestLimit that one Client uses. Requests in flight can be delayed,
 	// and then arrive together with the next burst. So the burst is smaller by their number.
-	clientLimit = rateLimit{requestLimit.burst/maxPeersPerIdentity - connectionsPerClient, requestLimit.rate / maxPeersPerIdentity}
+	clientLimit = rateLimit{
+		requestLimit.burst/maxPeersPerIdentity - connectionsPerClient, requestLimit.rate / maxPeersPerIdentity,
+	}
 )
 
 // maxPeersPerIdentity is the number of peers that can share one identity and stay within requestLimit.
@@ -134,7 +136,13 @@ func (a *callerLimiters) list() []CallerStats {
 	defer a.mu.Unlock()
 	list := make([]CallerStats, 0, len(a.byCaller))
 	for key, e := range a.byCaller {
-		list = append(list, CallerStats{Peer: truncateID(key.peer), Op: operationNames[key.route], Count: e.count, Refused: e.refused, Last: e.last})
+		list = append(list, CallerStats{
+			Peer:    truncateID(key.peer),
+			Op:      operationNames[key.route],
+			Count:   e.count,
+			Refused: e.refused,
+			Last:    e.last,
+		})
 	}
 	sort.Slice(list, func(i, j int) bool {
 		x, y := list[i], list[j]

@@ -166,7 +166,9 @@ func TestCallerListKeepsTheNewest(t *testing.T) {
 	}
 	answer := encodeStatusResponse(Status{Askers: a.list()})
 	s, err := parseStatus(answer)
-	if len(answer) > maxStatusResponseBytes || !slices.EqualFunc(s.Askers, want[:maxCallers], func(a CallerStats, peer string) bool { return a.Peer == peer }) {
+	if len(answer) > maxStatusResponseBytes ||
+		!slices.EqualFunc(s.Askers, want[:maxCallers],
+			func(a CallerStats, peer string) bool { return a.Peer == peer }) {
 		t.Errorf("%d bytes, %v: %v", len(answer), err, s.Askers)
 	}
 }

@@ -61,7 +61,8 @@ func TestRequestOutlivesItsConnection(t *testing.T) {
 		// The client drops a connection whose writer is late, so wait until it has kept one.
 		for kept := false; !kept; {
 			idle := make(chan error, 1)
-			traced := httptrace.WithClientTrace(t.Context(), &httptrace.ClientTrace{PutIdleConn: func(err error) { idle <- err }})
+			traced := httptrace.WithClientTrace(t.Context(),
+				&httptrace.ClientTrace{PutIdleConn: func(err error) { idle <- err }})
 			if _, err := c.ListShares(traced); err != nil {
 				t.Fatal(err)
 			}

@@ -89,7 +89,13 @@ func NewServer(o ServerOptions) *Server {
 	if o.Logger == nil {
 		o.Logger = slog.Default()
 	}
-	return &Server{opts: o, started: time.Now(), shares: newShareStore(o.ClusterID), limiters: newCallerLimiters(time.Now), log: o.Logger}
+	return &Server{
+		opts:     o,
+		started:  time.Now(),
+		shares:   newShareStore(o.ClusterID),
+		limiters: newCallerLimiters(time.Now),
+		log:      o.Logger,
+	}
 }
 
 // HeldShares lists the shares that the Keeper holds now.
@@ -117,8 +123,15 @@ func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.Sou
 	s.name = strings.TrimPrefix(source.ID().Path(), "/spike/keeper/")
 	config, n := source.Server(s.opts.Trust.authorize, "http/1.1"), s.opts.MaxConnections
 	// Peers have places of their own, so that Bootstrap cannot keep a peer from its share.
-	port := connlimit.New(l, connlimit.Config{TLS: config, Identify: s.identifyCaller, ReservedLimits: connlimit.Limits{Total: n, PerIdentity: max(1, n/4)},
-		Limits: connlimit.Limits{Total: max(1, n/8), PerIdentity: max(1, n/16)}, HandshakeTimeout: headerTimeout, TrustChanged: source.Changed, Logger: s.log})
+	port := connlimit.New(l, connlimit.Config{
+		TLS:              config,
+		Identify:         s.identifyCaller,
+		ReservedLimits:   connlimit.Limits{Total: n, PerIdentity: max(1, n/4)},
+		Limits:           connlimit.Limits{Total: max(1, n/8), PerIdentity: max(1, n/16)},
+		HandshakeTimeout: headerTimeout,
+		TrustChanged:     source.Changed,
+		Logger:           s.log,
+	})
 	s.listener.Store(port)
 	h := &http.Server{
 		Handler:           s,
@@ -225,7 +238,8 @@ func (s *Server) allowShare(id spiffeid.ID, route string) error {
 
 func (s *Server) logThrottled(id spiffeid.ID, route string, first bool) {
 	if first {
-		s.log.Warn("rate limit exceeded; rejecting requests from this identity until it slows down", "peer", id.String(), "op", operationNames[route])
+		s.log.Warn("rate limit exceeded; rejecting requests from this identity until it slows down",
+			"peer", id.String(), "op", operationNames[route])
 	}
 }
 
@@ -358,7 +372,10 @@ func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.I
 
 // logOperation logs an operation, its client and the slot of the share, never the share.
 func (s *Server) logOperation(what string, id spiffeid.ID, slot seal.ShareRef, err error) {
-	args := []any{"op", what, "peer", id.String(), "cluster", slot.Cluster.String(), "set", fmt.Sprintf("%x", slot.Set), "index", slot.Index}
+	args := []any{
+		"op", what, "peer", id.String(), "cluster", slot.Cluster.String(), "set", fmt.Sprintf("%x", slot.Set),
+		"index", slot.Index,
+	}
 	if errors.Is(err, seal.ErrNotMember) {
 		var members []string
 		for _, h := range s.shares.list() {

@@ -32,14 +32,18 @@ var (
 // handshake returns the state of a connection to the identity with this path.
 func handshake(path string) *tls.ConnectionState {
 	return &tls.ConnectionState{HandshakeComplete: true, PeerCertificates: []*x509.Certificate{{
-		URIs: []*url.URL{{Scheme: "spiffe", Host: "spike.ist", Path: path}}, NotAfter: time.Unix(1<<33, 0)}}}
+		URIs: []*url.URL{{Scheme: "spiffe", Host: "spike.ist", Path: path}}, NotAfter: time.Unix(1<<33, 0),
+	}}}
 }
 
 // keylessSource returns a development identity that cannot make a handshake.
 func keylessSource() *identity.Source {
 	chain := handshake("/spike/keeper/k").PeerCertificates
 	chain[0].Issuer.Organization = []string{identity.DevelopmentAuthority}
-	return identity.NewSource(&x509svid.SVID{ID: spiffeid.RequireFromURI(chain[0].URIs[0]), Certificates: chain}, x509bundle.NewSet())
+	return identity.NewSource(&x509svid.SVID{
+		ID:           spiffeid.RequireFromURI(chain[0].URIs[0]),
+		Certificates: chain,
+	}, x509bundle.NewSet())
 }
 
 // offline is a Keeper without a network. Its clock stands still.
@@ -50,7 +54,10 @@ type offline struct {
 
 func newOffline(t *testing.T) *offline {
 	k := new(offline)
-	k.Server = NewServer(ServerOptions{Trust: Trust{ourDomains, ourDomains}, Logger: slog.New(slog.NewTextHandler(&k.logged, nil))})
+	k.Server = NewServer(ServerOptions{
+		Trust:  Trust{ourDomains, ourDomains},
+		Logger: slog.New(slog.NewTextHandler(&k.logged, nil)),
+	})
 	k.limiters = newCallerLimiters((&fakeClock{time.Unix(1000, 0)}).now)
 	t.Cleanup(k.shares.wipe)
 	return k
@@ -110,7 +117,8 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 	} {
 		k.logged.Reset()
 		status, wiped, log := k.post(c.peer, c.route, c.body).Code, watch.Wiped(), k.logged.String()
-		if status != c.status || wiped != c.wiped || !strings.Contains(log, c.logged) || strings.Count(log, "\n") != min(1, len(c.logged)) {
+		if status != c.status || wiped != c.wiped || !strings.Contains(log, c.logged) ||
+			strings.Count(log, "\n") != min(1, len(c.logged)) {
 			t.Errorf("step %d: status %d, %d copies wiped, log %q", i, status, wiped, log)
 		}
 	}
@@ -119,7 +127,8 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 		t.Fatal(err)
 	}
 	l.Close()
-	if err, wiped := k.Serve(t.Context(), l, keylessSource()), watch.Wiped(); !errors.Is(err, net.ErrClosed) || wiped != 2 {
+	if err, wiped := k.Serve(t.Context(), l, keylessSource()), watch.Wiped(); !errors.Is(err, net.ErrClosed) ||
+		wiped != 2 {
 		t.Errorf("after the listener failed: %v; %d of 2 shares were wiped", err, wiped)
 	}
 }
@@ -137,7 +146,8 @@ func TestRequestsNeedAnIdentityAndPost(t *testing.T) {
 		{new(tls.ConnectionState), http.MethodPost, 401, "close"},
 		{handshake("/spike/nexus"), http.MethodGet, 400, ""},
 	} {
-		if w := k.send(c.from, c.method, routeListShares, []byte("{}")); w.Code != c.status || w.Header().Get("Connection") != c.connection {
+		if w := k.send(c.from, c.method, routeListShares, []byte("{}")); w.Code != c.status ||
+			w.Header().Get("Connection") != c.connection {
 			t.Errorf("%d: %d, %v", i, w.Code, w.Header())
 		}
 	}
@@ -146,7 +156,9 @@ func TestRequestsNeedAnIdentityAndPost(t *testing.T) {
 // A federated trust domain passes the check of certificates, but has only its configured role.
 func TestRolesHaveTheirOwnTrustDomains(t *testing.T) {
 	t.Parallel()
-	s := NewServer(ServerOptions{Trust: Trust{ourDomains, []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("other.ist")}}})
+	s := NewServer(ServerOptions{
+		Trust: Trust{ourDomains, []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("other.ist")}},
+	})
 	for id, want := range map[string]bool{
 		"spike.ist/spike/nexus": true, "spike.ist/spike/bootstrap": false,
 		"other.ist/spike/nexus": false, "other.ist/spike/bootstrap": true,
@@ -184,7 +196,8 @@ func TestThrottlingIsLoggedOnce(t *testing.T) {
 		k.logged.Reset()
 		for range 3 {
 			w := k.post("a", route, c.body)
-			if w.Code != 429 || !strings.Contains(w.Body.String(), `"keeper_too_many_requests"`) || c.limit == requestLimit && w.Header().Get("Retry-After") != "1" {
+			if w.Code != 429 || !strings.Contains(w.Body.String(), `"keeper_too_many_requests"`) ||
+				c.limit == requestLimit && w.Header().Get("Retry-After") != "1" {
 				t.Errorf("%s: %d %s, %v", route, w.Code, w.Body, w.Header())
 			}
 		}
@@ -233,9 +246,15 @@ func TestMetricsShowSharesAndAlarms(t *testing.T) {
 func TestSettingsReachTheServer(t *testing.T) {
 	t.Parallel()
 	for bootstrap, want := range map[string]string{"": "{[a b] [a b]}", "c": "{[a b] [c]}"} {
-		o, err := Config{TrustRoot: []string{"ignored"}, TrustRootNexus: []string{"a", "b"}, TrustRootBootstrap: strings.Fields(bootstrap),
-			ClusterID: "07000000-0000-0000-0000-000000000000", MaxConnections: 1}.serverOptions()
-		if o = NewServer(o).opts; err != nil || fmt.Sprint(o.Trust) != want || o.ClusterID != [16]byte{7} || o.MaxConnections != 1 {
+		o, err := Config{
+			TrustRoot:          []string{"ignored"},
+			TrustRootNexus:     []string{"a", "b"},
+			TrustRootBootstrap: strings.Fields(bootstrap),
+			ClusterID:          "07000000-0000-0000-0000-000000000000",
+			MaxConnections:     1,
+		}.serverOptions()
+		if o = NewServer(o).opts; err != nil || fmt.Sprint(o.Trust) != want || o.ClusterID != [16]byte{7} ||
+			o.MaxConnections != 1 {
 			t.Errorf("%+v, %v", o, err)
 		}
 	}

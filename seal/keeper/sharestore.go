@@ -126,7 +126,8 @@ func (v *shareStore) isMember(peer string) bool {
 // isBlockedRehearsal reports whether r is the roster of a rehearsal, and this Keeper serves a real cluster. The
 // caller holds mu.
 func (v *shareStore) isBlockedRehearsal(r MemberList) bool {
-	return r.isRehearsal() && slices.ContainsFunc(v.shares, func(h *storedShare) bool { return h.members.isProduction() })
+	return r.isRehearsal() &&
+		slices.ContainsFunc(v.shares, func(h *storedShare) bool { return h.members.isProduction() })
 }
 
 // updateMembers gives a newer roster to the shares that its sender may have. The caller holds mu.

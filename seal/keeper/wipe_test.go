@@ -36,7 +36,8 @@ func TestCopiesOfSharesAreWiped(t *testing.T) {
 	}
 	id := base64.StdEncoding.EncodeToString(at.Set[:])
 	place := func(index string) string {
-		return fmt.Sprintf(`{"cluster":%q,"incarnation":1,"set":%q,"share":%q,"members":{},"index":%s}`, id, id, text, index)
+		return fmt.Sprintf(`{"cluster":%q,"incarnation":1,"set":%q,"share":%q,"members":{},"index":%s}`, id, id, text,
+			index)
 	}
 	for _, request := range []struct {
 		name string

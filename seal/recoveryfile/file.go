@@ -72,8 +72,10 @@ type Header struct {
 
 // String returns the header as it is in the file.
 func (h Header) String() string {
-	return fmt.Sprintf("%s\ncluster: %x\nincarnation: %d\nshare-set: %x\nshare: %d of %d, %d needed\nfingerprint: %x\ncreated: %s\nfor: %s\n",
-		title, h.Cluster.ID, h.Cluster.Incarnation, h.Set, h.Index, h.Shares, h.Threshold, h.Fingerprint, h.Created.UTC().Format(time.RFC3339), h.For)
+	return fmt.Sprintf("%s\ncluster: %x\nincarnation: %d\nshare-set: %x\nshare: %d of %d, %d needed\nfingerprint: "+
+		"%x\ncreated: %s\nfor: %s\n",
+		title, h.Cluster.ID, h.Cluster.Incarnation, h.Set, h.Index, h.Shares, h.Threshold, h.Fingerprint,
+		h.Created.UTC().Format(time.RFC3339), h.For)
 }
 
 // FileName returns the usual name of the file.
@@ -107,10 +109,12 @@ func parseHeader(text string) (h Header, rest string, err error) {
 	hex.Decode(h.Cluster.ID[:], []byte(m[1])) // cannot fail: headerPattern accepts only digits here
 	h.Cluster.Incarnation = number(m[2], 1<<64-1)
 	hex.Decode(h.Set[:], []byte(m[3]))
-	h.Index, h.Shares, h.Threshold = int(number(m[4], seal.MaxShares)), int(number(m[5], seal.MaxShares)), int(number(m[6], seal.MaxShares))
+	h.Index, h.Shares, h.Threshold = int(number(m[4], seal.MaxShares)), int(number(m[5], seal.MaxShares)),
+		int(number(m[6], seal.MaxShares))
 	hex.Decode(h.Fingerprint[:], []byte(m[7]))
 	h.For = m[9]
-	if h.Created, err = time.Parse(time.RFC3339, m[8]); err != nil || bad != nil || h.Index > h.Shares || h.Threshold > h.Shares {
+	if h.Created, err = time.Parse(time.RFC3339, m[8]); err != nil || bad != nil || h.Index > h.Shares ||
+		h.Threshold > h.Shares {
 		return h, "", ErrFormat
 	}
 	if h.String() != m[0] {
@@ -125,7 +129,8 @@ func Write(h Header, share []byte, to Recipient) ([]byte, error) {
 	h.Fingerprint = seal.ShareFingerprint(h.Set, h.Index, share)
 	h.Created, h.For = h.Created.UTC().Truncate(time.Second), to.label
 	if _, _, err := parseHeader(h.String()); err != nil || len(share) != shareSize {
-		return nil, fmt.Errorf("seal: cannot write a recovery file for share %d of %d: %w", h.Index, h.Shares, ErrFormat)
+		return nil, fmt.Errorf("seal: cannot write a recovery file for share %d of %d: %w",
+			h.Index, h.Shares, ErrFormat)
 	}
 	var out bytes.Buffer
 	out.WriteString(h.String() + "\n")
@@ -159,7 +164,8 @@ func Parse(b []byte) (*File, error) {
 	// Mail programs and editors may change line ends. Parse accepts no other change.
 	text := strings.TrimSpace(strings.ReplaceAll(string(b), "\r\n", "\n")) + "\n"
 	h, rest, err := parseHeader(text)
-	if err != nil || !strings.HasPrefix(rest, "\n"+armor.Header+"\n") || !strings.HasSuffix(rest, "\n"+armor.Footer+"\n") {
+	if err != nil || !strings.HasPrefix(rest, "\n"+armor.Header+"\n") ||
+		!strings.HasSuffix(rest, "\n"+armor.Footer+"\n") {
 		return nil, ErrFormat
 	}
 	return &File{h, rest[1:]}, nil
@@ -184,7 +190,8 @@ func (f *File) Open(identities ...age.Identity) ([]byte, error) {
 	}
 	digits, ok := bytes.CutPrefix(inside[:n-1], []byte(outer+"secret: "))
 	share := make([]byte, shareSize)
-	if _, err := hex.Decode(share, digits); !ok || inside[n-1] != '\n' || err != nil || seal.ShareFingerprint(f.Set, f.Index, share) != f.Fingerprint {
+	if _, err := hex.Decode(share, digits); !ok || inside[n-1] != '\n' || err != nil ||
+		seal.ShareFingerprint(f.Set, f.Index, share) != f.Fingerprint {
 		clear(share)
 		return nil, ErrCorrupt
 	}

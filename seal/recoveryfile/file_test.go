@@ -51,9 +51,12 @@ func holders(t testing.TB) map[string]holder {
 	words := "correct horse battery staple"
 	recipient := must[recoveryfile.Recipient](t)
 	return map[string]holder{
-		"x25519":     {recipient(recoveryfile.ParseRecipient(x.Recipient().String())), x, x.String()},
-		"hybrid":     {recipient(recoveryfile.ParseRecipient(pq.Recipient().String())), pq, pq.String()},
-		"passphrase": {recipient(recoveryfile.PassphraseOf(words, 4)), must[*age.ScryptIdentity](t)(age.NewScryptIdentity(words)), words},
+		"x25519": {recipient(recoveryfile.ParseRecipient(x.Recipient().String())), x, x.String()},
+		"hybrid": {recipient(recoveryfile.ParseRecipient(pq.Recipient().String())), pq, pq.String()},
+		"passphrase": {
+			recipient(recoveryfile.PassphraseOf(words, 4)), must[*age.ScryptIdentity](t)(age.NewScryptIdentity(words)),
+			words,
+		},
 	}
 }
 
@@ -86,7 +89,8 @@ func TestFileOfEachKind(t *testing.T) {
 			}
 		}
 		crlf := bytes.ReplaceAll(raw, []byte("\n"), []byte("\r\n"))
-		if got, err := must[*recoveryfile.File](t)(recoveryfile.Parse(crlf)).Open(h.identity); err != nil || !bytes.Equal(got, share()) {
+		if got, err := must[*recoveryfile.File](t)(recoveryfile.Parse(crlf)).Open(h.identity); err != nil ||
+			!bytes.Equal(got, share()) {
 			t.Errorf("%s: after a mail program: %v", name, err)
 		}
 	}
@@ -131,17 +135,30 @@ func TestEditedHeader(t *testing.T) {
 	t.Parallel()
 	h := holders(t)["hybrid"]
 	raw := string(must[[]byte](t)(recoveryfile.Write(header(), share(), h.to)))
-	for from, to := range map[string]string{"share: 2 of": "share: 3 of", "incarnation: 7": "incarnation: 8", "cluster: 01": "cluster: 02", ", 3 needed": ", 2 needed"} {
+	for from, to := range map[string]string{
+		"share: 2 of":    "share: 3 of",
+		"incarnation: 7": "incarnation: 8",
+		"cluster: 01":    "cluster: 02",
+		", 3 needed":     ", 2 needed",
+	} {
 		file := must[*recoveryfile.File](t)(recoveryfile.Parse([]byte(strings.Replace(raw, from, to, 1))))
 		if _, err := file.Open(h.identity); !errors.Is(err, recoveryfile.ErrCorrupt) {
 			t.Errorf("%s: %v", to, err)
 		}
 	}
 	for from, to := range map[string]string{
-		"share: 2 of 5": "share: 6 of 5", "share: 2": "share: 02", ", 3 needed": ", 6 needed", "incarnation: 7": "incarnation: 0", "incarnation: 7\n": "incarnation: 99999999999999999999\n",
-		"created: 2026": "created: 9926-", "format 1": "format 2", "\n\n": "\n\nx\n", "cluster: ": "cluster:  ",
+		"share: 2 of 5":    "share: 6 of 5",
+		"share: 2":         "share: 02",
+		", 3 needed":       ", 6 needed",
+		"incarnation: 7":   "incarnation: 0",
+		"incarnation: 7\n": "incarnation: 99999999999999999999\n",
+		"created: 2026":    "created: 9926-",
+		"format 1":         "format 2",
+		"\n\n":             "\n\nx\n",
+		"cluster: ":        "cluster:  ",
 	} {
-		if _, err := recoveryfile.Parse([]byte(strings.Replace(raw, from, to, 1))); !errors.Is(err, recoveryfile.ErrFormat) {
+		if _, err := recoveryfile.Parse([]byte(strings.Replace(raw, from, to, 1))); !errors.Is(err,
+			recoveryfile.ErrFormat) {
 			t.Errorf("%q: %v", to, err)
 		}
 	}
@@ -153,12 +170,16 @@ func TestEditedHeader(t *testing.T) {
 func TestRecipients(t *testing.T) {
 	t.Parallel()
 	pq := must[*age.HybridIdentity](t)(age.GenerateHybridIdentity())
-	for _, bad := range []string{"", "age1", "age1pq1", "AGE-SECRET-KEY-1", "ssh-ed25519 AAAA", "age1\n", pq.Recipient().String()[:200], strings.Repeat("a", 5000), pq.String()} {
+	for _, bad := range []string{
+		"", "age1", "age1pq1", "AGE-SECRET-KEY-1", "ssh-ed25519 AAAA", "age1\n", pq.Recipient().String()[:200],
+		strings.Repeat("a", 5000), pq.String(),
+	} {
 		if _, err := recoveryfile.ParseRecipient(bad); !errors.Is(err, recoveryfile.ErrInvalidRecipient) {
 			t.Errorf("%.20q: %v", bad, err)
 		}
 	}
-	if _, err := recoveryfile.NewPassphraseRecipient("too short"); err == nil || strings.Contains(err.Error(), "too short") {
+	if _, err := recoveryfile.NewPassphraseRecipient("too short"); err == nil ||
+		strings.Contains(err.Error(), "too short") {
 		t.Errorf("a short passphrase: %v", err)
 	}
 	for index, h := range map[int]recoveryfile.Header{0: header(), 6: header(), 300: header()} {
@@ -177,7 +198,8 @@ func TestGoldenFiles(t *testing.T) {
 		key := filepath.Join("testdata", name+".key")
 		if *update {
 			if err := errors.Join(os.MkdirAll("testdata", 0o755),
-				os.WriteFile(golden, must[[]byte](t)(recoveryfile.Write(header(), share(), h.to)), 0o644), os.WriteFile(key, []byte(h.secret+"\n"), 0o644)); err != nil {
+				os.WriteFile(golden, must[[]byte](t)(recoveryfile.Write(header(), share(), h.to)), 0o644),
+				os.WriteFile(key, []byte(h.secret+"\n"), 0o644)); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -21,7 +21,8 @@ func (r Recipient) String() string { return r.label }
 const MaxRecipientLen = 4096
 
 // ErrInvalidRecipient means that the text is not a recipient of age.
-var ErrInvalidRecipient = errors.New("a recipient must be an age public key: age1pq1… (with the post-quantum hybrid) or age1…")
+var ErrInvalidRecipient = errors.New(
+	"a recipient must be an age public key: age1pq1… (with the post-quantum hybrid) or age1…")
 
 // ParseRecipient parses a native recipient of age: X25519, or the hybrid of ML-KEM-768 and X25519.
 func ParseRecipient(s string) (Recipient, error) {
@@ -59,7 +60,8 @@ func NewPassphraseRecipient(passphrase string) (Recipient, error) {
 
 func newScryptRecipient(passphrase string, work int) (Recipient, error) {
 	if len(passphrase) < MinPassphraseLen {
-		return Recipient{}, fmt.Errorf("a passphrase needs at least %d characters, for example several random words", MinPassphraseLen)
+		return Recipient{}, fmt.Errorf("a passphrase needs at least %d characters, for example several random words",
+			MinPassphraseLen)
 	}
 	r, err := age.NewScryptRecipient(passphrase)
 	if err != nil {

@@ -46,7 +46,8 @@ func Run(t *testing.T, b snapshot.Bucket) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if content, err := io.ReadAll(r); err != nil || string(content) != "content of a/b" || o.Size != int64(len(content)) || o.Name != "a/b" {
+	if content, err := io.ReadAll(r); err != nil || string(content) != "content of a/b" ||
+		o.Size != int64(len(content)) || o.Name != "a/b" {
 		t.Errorf("%q, %+v, %v", content, o, err)
 	}
 	r.Close()
@@ -57,8 +58,12 @@ func Run(t *testing.T, b snapshot.Bucket) {
 		prefix, after string
 		want          []string
 	}{
-		{"", "", []string{"a/b", "a/b-1", "a/c/d", "b"}}, {"a/", "", []string{"a/b", "a/b-1", "a/c/d"}}, {"a/b", "", []string{"a/b", "a/b-1"}},
-		{"a/", "a/b", []string{"a/b-1", "a/c/d"}}, {"none/", "", nil}, {"", "a/c/d", []string{"b"}},
+		{"", "", []string{"a/b", "a/b-1", "a/c/d", "b"}},
+		{"a/", "", []string{"a/b", "a/b-1", "a/c/d"}},
+		{"a/b", "", []string{"a/b", "a/b-1"}},
+		{"a/", "a/b", []string{"a/b-1", "a/c/d"}},
+		{"none/", "", nil},
+		{"", "a/c/d", []string{"b"}},
 	} {
 		if got := names(t, b, tc.prefix, tc.after); !slices.Equal(got, tc.want) {
 			t.Errorf("prefix %q after %q: %q, want %q", tc.prefix, tc.after, got, tc.want)
@@ -115,9 +120,16 @@ func checkInvalidRequests(t *testing.T, b snapshot.Bucket) {
 	if got := names(t, b, "torn", ""); got != nil {
 		t.Errorf("a part of an object is there: %q", got)
 	}
-	for _, bad := range []string{"", "/", "/a", "a/", "a//b", "../x", "a/../b", "a/.", ".hidden", "a/.b", "a b", "a\x00", "a\n", "ä", "a?b", "a%2fb", "a\\b", strings.Repeat("a", 1025)} {
+	for _, bad := range []string{
+		"", "/", "/a", "a/", "a//b", "../x", "a/../b", "a/.", ".hidden", "a/.b", "a b",
+		"a\x00", "a\n", "ä", "a?b", "a%2fb", "a\\b", strings.Repeat("a", 1025),
+	} {
 		_, _, openErr := b.Open(ctx, bad)
-		for what, err := range map[string]error{"created": put(t, b, bad, "x"), "opened": openErr, "deleted": b.Delete(ctx, bad)} {
+		for what, err := range map[string]error{
+			"created": put(t, b, bad, "x"),
+			"opened":  openErr,
+			"deleted": b.Delete(ctx, bad),
+		} {
 			if !errors.Is(err, snapshot.ErrInvalidName) {
 				t.Errorf("%.20q is %s: %v", bad, what, err)
 			}

@@ -37,7 +37,9 @@ type listResult struct {
 
 // mergeLists lists the objects of all backends in the order of their names. needed is the number of backends
 // whose complete lists are necessary.
-func mergeLists(ctx context.Context, stores []*trackedBackend, needed int, prefix, after string) iter.Seq2[snapshot.Object, error] {
+func mergeLists(
+	ctx context.Context, stores []*trackedBackend, needed int, prefix, after string,
+) iter.Seq2[snapshot.Object, error] {
 	return func(yield func(snapshot.Object, error) bool) {
 		m := &listMerger{needed: needed, progress: make(chan struct{}, 1)}
 		ctx, cancel := context.WithCancel(ctx)

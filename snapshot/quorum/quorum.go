@@ -254,8 +254,8 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 	return nil
 }
 
-// CheckExclusiveCreate implements snapshot.ExclusiveCreator. A majority of the backends has to answer, and none may lack
-// conditional creates.
+// CheckExclusiveCreate implements snapshot.ExclusiveCreator. A majority of the backends has to answer, and none may
+// lack conditional creates.
 func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error {
 	able := 0
 	var failed error

@@ -74,14 +74,22 @@ func directories(t *testing.T, n int) (list []quorum.Backend) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		list = append(list, quorum.Backend{Bucket: d, Prefix: []string{"", "p", "some/where"}[i%3], Name: fmt.Sprint("store ", i)})
+		list = append(list, quorum.Backend{
+			Bucket: d,
+			Prefix: []string{"", "p", "some/where"}[i%3],
+			Name:   fmt.Sprint("store ", i),
+		})
 	}
 	return list
 }
 
 func TestBucket(t *testing.T) {
 	t.Parallel()
-	for name, before := range map[string]func(context.Context) error{"all work": nil, "one is dead": dead, "one hangs": hangs} {
+	for name, before := range map[string]func(context.Context) error{
+		"all work":    nil,
+		"one is dead": dead,
+		"one hangs":   hangs,
+	} {
 		for at := range 3 {
 			t.Run(fmt.Sprint(name, " ", at), func(t *testing.T) {
 				t.Parallel()
@@ -93,7 +101,8 @@ func TestBucket(t *testing.T) {
 					b := quorum.New(stores, 2)
 					buckettest.Run(t, b)
 					faults := b.Faults()
-					if before == nil && len(faults) > 0 || before != nil && (len(faults) != 1 || faults[0].Backend != stores[at].Name) {
+					if before == nil && len(faults) > 0 ||
+						before != nil && (len(faults) != 1 || faults[0].Backend != stores[at].Name) {
 						t.Errorf("the faults are %v", faults)
 					}
 				})

@@ -36,7 +36,8 @@ func isObjectLockError(err error) bool {
 func isNotImplemented(err error) bool {
 	var api smithy.APIError
 	var response *awshttp.ResponseError
-	return errors.As(err, &api) && api.ErrorCode() == "NotImplemented" || errors.As(err, &response) && response.HTTPStatusCode() == http.StatusNotImplemented
+	return errors.As(err, &api) && api.ErrorCode() == "NotImplemented" ||
+		errors.As(err, &response) && response.HTTPStatusCode() == http.StatusNotImplemented
 }
 
 // translateError translates an error of the SDK into one of package snapshot.
@@ -66,10 +67,15 @@ func (b *Bucket) translateError(ctx context.Context, err error) error {
 	case code == "PreconditionFailed", status == http.StatusPreconditionFailed:
 		return snapshot.ErrExists
 	case code == "RequestTimeTooSkewed":
-		return fmt.Errorf("%w: the clock skew between the storage backend and this machine is too large", snapshot.ErrForbidden)
+		return fmt.Errorf("%w: the clock skew between the storage backend and this machine is too large",
+			snapshot.ErrForbidden)
 	case isNotImplemented(err):
-		return fmt.Errorf("%w: the storage backend does not implement this request; try conditional=false in the bucket's address", snapshot.ErrForbidden)
-	case status == http.StatusForbidden, status == http.StatusUnauthorized, strings.Contains(err.Error(), "failed to refresh cached credentials"), strings.Contains(err.Error(), "get credentials"):
+		return fmt.Errorf(
+			"%w: the storage backend does not implement this request; try conditional=false in the bucket's address",
+			snapshot.ErrForbidden)
+	case status == http.StatusForbidden, status == http.StatusUnauthorized,
+		strings.Contains(err.Error(), "failed to refresh cached credentials"),
+		strings.Contains(err.Error(), "get credentials"):
 		if code == "" {
 			code = "no credentials"
 		}

@@ -19,7 +19,8 @@ import (
 // versions returns the number of versions that the backend has of an object.
 func versions(t testing.TB, s *s3server.Server, bucket, name string) (n int) {
 	t.Helper()
-	out, err := s.Client(t).ListObjectVersions(t.Context(), &awss3.ListObjectVersionsInput{Bucket: &bucket, Prefix: &name})
+	out, err := s.Client(t).ListObjectVersions(t.Context(),
+		&awss3.ListObjectVersionsInput{Bucket: &bucket, Prefix: &name})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -100,7 +101,8 @@ func TestSlowCreateUnderFaults(t *testing.T) {
 			if err := put(t.Context(), b, name, "content"); err != nil && !errors.Is(err, snapshot.ErrExists) {
 				t.Error(err)
 			}
-			if got, err := get(t.Context(), b, name); got != "content" || err != nil || versions(t, s, "archive", name) != 1 {
+			if got, err := get(t.Context(), b, name); got != "content" || err != nil ||
+				versions(t, s, "archive", name) != 1 {
 				t.Errorf("in the end %q, %v, %d versions", got, err, versions(t, s, "archive", name))
 			}
 		})
@@ -131,11 +133,16 @@ func TestSlowOpenUnderFaults(t *testing.T) {
 		times int
 		want  error
 	}{
-		{s3server.SlowDown, 2, nil}, {s3server.SlowDown, 0, snapshot.ErrUnavailable},
-		{s3server.Internal, 2, nil}, {s3server.Internal, 0, snapshot.ErrUnavailable},
-		{s3server.ResetBefore, 2, nil}, {s3server.ResetBefore, 0, snapshot.ErrUnavailable},
-		{s3server.TruncatedBody, 7, nil}, {s3server.HangInBody, 1, nil}, // each answer makes some progress
-		{s3server.Hang, 1, nil}, {s3server.Hang, 0, snapshot.ErrUnavailable},
+		{s3server.SlowDown, 2, nil},
+		{s3server.SlowDown, 0, snapshot.ErrUnavailable},
+		{s3server.Internal, 2, nil},
+		{s3server.Internal, 0, snapshot.ErrUnavailable},
+		{s3server.ResetBefore, 2, nil},
+		{s3server.ResetBefore, 0, snapshot.ErrUnavailable},
+		{s3server.TruncatedBody, 7, nil},
+		{s3server.HangInBody, 1, nil}, // each answer makes some progress
+		{s3server.Hang, 1, nil},
+		{s3server.Hang, 0, snapshot.ErrUnavailable},
 		{s3server.ClockSkewed, 0, snapshot.ErrForbidden},
 	} {
 		times := "for ever"
@@ -160,7 +167,8 @@ func TestSlowOpenUnderFaults(t *testing.T) {
 	}
 	t.Run("the rest is short, too", func(t *testing.T) {
 		t.Parallel()
-		p := s.Proxy(t, 1, s3server.Rule{Fault: s3server.TruncatedBody, Method: "GET", Times: 1}, s3server.Rule{Fault: s3server.ShortBody, Method: "GET", Times: 1})
+		p := s.Proxy(t, 1, s3server.Rule{Fault: s3server.TruncatedBody, Method: "GET", Times: 1},
+			s3server.Rule{Fault: s3server.ShortBody, Method: "GET", Times: 1})
 		if got, err := get(t.Context(), quick(t, p.URL("archive")), "object"); err != nil || got != content {
 			t.Errorf("%d bytes, %v", len(got), err)
 		}
@@ -218,7 +226,10 @@ func TestSlowListAndDeleteUnderFaults(t *testing.T) {
 		}
 	}
 	want := []string{"l/a", "l/b"}
-	for _, fault := range []s3server.Fault{s3server.SlowDown, s3server.Internal, s3server.ResetBefore, s3server.ResetAfter, s3server.FailedAfter, s3server.Hang, s3server.HangAfter} {
+	for _, fault := range []s3server.Fault{
+		s3server.SlowDown, s3server.Internal, s3server.ResetBefore, s3server.ResetAfter, s3server.FailedAfter,
+		s3server.Hang, s3server.HangAfter,
+	} {
 		t.Run(string(fault), func(t *testing.T) {
 			t.Parallel()
 			p := s.Proxy(t, 1, s3server.Rule{Fault: fault, Times: 2})

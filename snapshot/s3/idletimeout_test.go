@@ -21,7 +21,8 @@ func TestIdleConnectionTimesOut(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				here, peer := net.Pipe()
 				defer peer.Close()
-				c, err := withIdleTimeout(func(context.Context, string, string) (net.Conn, error) { return here, nil }, silence)(t.Context(), "tcp", "x")
+				c, err := withIdleTimeout(func(context.Context, string, string) (net.Conn, error) { return here, nil },
+					silence)(t.Context(), "tcp", "x")
 				if err != nil {
 					t.Fatal(err)
 				}

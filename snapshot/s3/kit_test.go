@@ -138,8 +138,18 @@ func (m *machine) Apply(e snapshot.LogEntry) error {
 }
 
 func shipper(a *snapshot.Archive, s *source, cluster [16]byte) *snapshot.Shipper {
-	return snapshot.NewShipper(snapshot.ShipperConfig{Archive: a, Source: s, Commits: snapshot.NewCommitTracker(s.at, time.Now), Cipher: box{}, Cluster: cluster, Incarnation: 1, Peer: "nexus-1",
-		ShipInterval: 5 * time.Millisecond, MaxBackoff: 20 * time.Millisecond, SnapshotEvery: 100 * time.Millisecond})
+	return snapshot.NewShipper(snapshot.ShipperConfig{
+		Archive:       a,
+		Source:        s,
+		Commits:       snapshot.NewCommitTracker(s.at, time.Now),
+		Cipher:        box{},
+		Cluster:       cluster,
+		Incarnation:   1,
+		Peer:          "nexus-1",
+		ShipInterval:  5 * time.Millisecond,
+		MaxBackoff:    20 * time.Millisecond,
+		SnapshotEvery: 100 * time.Millisecond,
+	})
 }
 
 // eventually waits until a condition holds.

@@ -38,7 +38,8 @@ func allow(t testing.TB, s *s3server.Server, bucket, prefix string, names ...str
 			Version   string
 			Statement []map[string]any
 		}
-		d := json.NewDecoder(strings.NewReader(strings.NewReplacer("BUCKET", bucket, "PREFIX", prefix).Replace(string(raw))))
+		d := json.NewDecoder(
+			strings.NewReader(strings.NewReplacer("BUCKET", bucket, "PREFIX", prefix).Replace(string(raw))))
 		d.DisallowUnknownFields()
 		if err := d.Decode(&document); err != nil {
 			t.Fatal(err)
@@ -55,7 +56,8 @@ func allow(t testing.TB, s *s3server.Server, bucket, prefix string, names ...str
 		t.Fatal(err)
 	}
 	text := string(b)
-	if _, err := s.Client(t).PutBucketPolicy(t.Context(), &awss3.PutBucketPolicyInput{Bucket: &bucket, Policy: &text}); err != nil {
+	if _, err := s.Client(t).PutBucketPolicy(t.Context(),
+		&awss3.PutBucketPolicyInput{Bucket: &bucket, Policy: &text}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -68,7 +70,8 @@ func TestSlowLeastPrivilege(t *testing.T) {
 	users := map[string]*s3server.Server{}
 	for _, name := range []string{"writer", "restorer", "pruner"} {
 		users[name] = s.User(t, name)
-		if err := put(t.Context(), open(t, users[name].URL("archive")), "some/where/x", "x"); !errors.Is(err, snapshot.ErrForbidden) {
+		if err := put(t.Context(), open(t, users[name].URL("archive")), "some/where/x", "x"); !errors.Is(err,
+			snapshot.ErrForbidden) {
 			t.Fatalf("%s, before there is a policy: %v", name, err)
 		}
 	}
@@ -82,7 +85,8 @@ func TestSlowLeastPrivilege(t *testing.T) {
 	log := &source{}
 	for n, options := range []string{"", "", "&conditional=false"} {
 		log.grow(20)
-		sh := shipper(snapshot.New(open(t, users["writer"].URL("archive")+options), "some/where", t.TempDir()), log, cluster)
+		sh := shipper(snapshot.New(open(t, users["writer"].URL("archive")+options), "some/where", t.TempDir()), log,
+			cluster)
 		run(t, sh, func() {
 			eventually(t, "everything is shipped", func() bool { return sh.Status().Shipped == log.at() })
 		})
@@ -97,7 +101,14 @@ func TestSlowLeastPrivilege(t *testing.T) {
 	object := "some/where/" + list[0].Name
 
 	// A peer archives its audit log with these rights, and lists the archived files.
-	records := snapshot.Header{Cluster: cluster, Incarnation: 1, Peer: "nexus-2", First: 1, Last: 9, Created: time.Now()}
+	records := snapshot.Header{
+		Cluster:     cluster,
+		Incarnation: 1,
+		Peer:        "nexus-2",
+		First:       1,
+		Last:        9,
+		Created:     time.Now(),
+	}
 	for _, want := range []error{nil, snapshot.ErrExists} {
 		_, err := as("writer").PutAudit(t.Context(), records, box{}, func(w io.Writer) error {
 			_, err := io.WriteString(w, "records")
@@ -107,7 +118,8 @@ func TestSlowLeastPrivilege(t *testing.T) {
 			t.Errorf("%v, want %v", err, want)
 		}
 	}
-	if logs, err := as("writer").ListAudit(t.Context(), cluster, 1, "nexus-2"); err != nil || len(logs) != 1 || logs[0].First != 1 || logs[0].Last != 9 {
+	if logs, err := as("writer").ListAudit(t.Context(), cluster, 1, "nexus-2"); err != nil || len(logs) != 1 ||
+		logs[0].First != 1 || logs[0].Last != 9 {
 		t.Errorf("%+v, %v", logs, err)
 	}
 
@@ -170,9 +182,36 @@ func TestSlowLeastPrivilege(t *testing.T) {
 
 	// A probe tells each role its rights.
 	for name, want := range map[string]s3.Capabilities{
-		"writer":   {Create: s3.Yes, Read: s3.Forbidden, List: s3.Yes, Delete: s3.Forbidden, Conditional: s3.Yes, ConsistentList: s3.Yes, Versioning: s3.No, Lock: s3.Forbidden},
-		"restorer": {Create: s3.Forbidden, Read: s3.Unknown, List: s3.Yes, Delete: s3.Unknown, Conditional: s3.Unknown, ConsistentList: s3.Unknown, Versioning: s3.Unknown, Lock: s3.Forbidden},
-		"pruner":   {Create: s3.Forbidden, Read: s3.Unknown, List: s3.Yes, Delete: s3.Unknown, Conditional: s3.Unknown, ConsistentList: s3.Unknown, Versioning: s3.Unknown, Lock: s3.Forbidden},
+		"writer": {
+			Create:         s3.Yes,
+			Read:           s3.Forbidden,
+			List:           s3.Yes,
+			Delete:         s3.Forbidden,
+			Conditional:    s3.Yes,
+			ConsistentList: s3.Yes,
+			Versioning:     s3.No,
+			Lock:           s3.Forbidden,
+		},
+		"restorer": {
+			Create:         s3.Forbidden,
+			Read:           s3.Unknown,
+			List:           s3.Yes,
+			Delete:         s3.Unknown,
+			Conditional:    s3.Unknown,
+			ConsistentList: s3.Unknown,
+			Versioning:     s3.Unknown,
+			Lock:           s3.Forbidden,
+		},
+		"pruner": {
+			Create:         s3.Forbidden,
+			Read:           s3.Unknown,
+			List:           s3.Yes,
+			Delete:         s3.Unknown,
+			Conditional:    s3.Unknown,
+			ConsistentList: s3.Unknown,
+			Versioning:     s3.Unknown,
+			Lock:           s3.Forbidden,
+		},
 	} {
 		got, err := open(t, users[name].URL("archive")).Probe(t.Context(), "some/where")
 		if left := len(got.LeftoverObjects); err != nil || left != map[string]int{"writer": 2}[name] {
@@ -182,7 +221,8 @@ func TestSlowLeastPrivilege(t *testing.T) {
 			t.Errorf("%s:\n%vinstead of\n%v", name, got, want)
 		}
 	}
-	if list, err := as("restorer").List(t.Context(), [16]byte{}); err != nil || slices.ContainsFunc(list, func(i snapshot.ObjectInfo) bool { return strings.Contains(i.Name, "probe") }) {
+	if list, err := as("restorer").List(t.Context(), [16]byte{}); err != nil ||
+		slices.ContainsFunc(list, func(i snapshot.ObjectInfo) bool { return strings.Contains(i.Name, "probe") }) {
 		t.Errorf("the archive shows what a probe left: %v", err)
 	}
 }

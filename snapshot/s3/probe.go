@@ -53,8 +53,21 @@ func (b *Bucket) Probe(ctx context.Context, prefix string) (c Capabilities, err 
 	if prefix != "" && !strings.HasSuffix(prefix, "/") {
 		prefix += "/"
 	}
-	p := probe{bucket: b, dir: prefix + "probe/" + strings.ToLower(rand.Text()) + "/", result: Capabilities{Conditional: Unknown, ConsistentList: Unknown, Versioning: Unknown, Lock: Unknown, Read: Unknown, Delete: Unknown}}
-	for _, step := range []func(context.Context) error{p.checkCreate, p.checkConditionalPut, p.checkList, p.checkRead, p.checkObjectLock} {
+	p := probe{
+		bucket: b,
+		dir:    prefix + "probe/" + strings.ToLower(rand.Text()) + "/",
+		result: Capabilities{
+			Conditional:    Unknown,
+			ConsistentList: Unknown,
+			Versioning:     Unknown,
+			Lock:           Unknown,
+			Read:           Unknown,
+			Delete:         Unknown,
+		},
+	}
+	for _, step := range []func(context.Context) error{
+		p.checkCreate, p.checkConditionalPut, p.checkList, p.checkRead, p.checkObjectLock,
+	} {
 		if err = step(ctx); err != nil {
 			break
 		}
@@ -88,7 +101,9 @@ func (p *probe) toResult(ctx context.Context, err error) (ProbeResult, error) {
 }
 
 // put tries to store content. taken reports whether the backend refused because the name exists.
-func (p *probe) put(ctx context.Context, name, content string, conditional bool) (out *s3.PutObjectOutput, taken bool, err error) {
+func (p *probe) put(
+	ctx context.Context, name, content string, conditional bool,
+) (out *s3.PutObjectOutput, taken bool, err error) {
 	in := &s3.PutObjectInput{Bucket: &p.bucket.bucket, Key: aws.String(p.dir + name), Body: strings.NewReader(content)}
 	if conditional {
 		in.IfNoneMatch = aws.String("*")
@@ -177,7 +192,10 @@ func (p *probe) checkRead(ctx context.Context) error {
 	if p.result.Create != Yes {
 		return nil
 	}
-	out, err := p.bucket.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &p.bucket.bucket, Key: aws.String(p.dir + "object")})
+	out, err := p.bucket.client.GetObject(ctx, &s3.GetObjectInput{
+		Bucket: &p.bucket.bucket,
+		Key:    aws.String(p.dir + "object"),
+	})
 	if p.result.Read, err = p.toResult(ctx, err); p.result.Read != Yes {
 		return err
 	}
@@ -191,7 +209,8 @@ func (p *probe) checkRead(ctx context.Context) error {
 }
 
 func (p *probe) checkObjectLock(ctx context.Context) error {
-	out, err := p.bucket.client.GetObjectLockConfiguration(ctx, &s3.GetObjectLockConfigurationInput{Bucket: &p.bucket.bucket})
+	out, err := p.bucket.client.GetObjectLockConfiguration(ctx,
+		&s3.GetObjectLockConfigurationInput{Bucket: &p.bucket.bucket})
 	switch said := p.bucket.translateError(ctx, err); {
 	// The bucket has no lock configuration, or the backend does not support locks.
 	case errors.Is(said, snapshot.ErrNotFound) || err != nil && isNotImplemented(err):
@@ -202,7 +221,8 @@ func (p *probe) checkObjectLock(ctx context.Context) error {
 		return err
 	}
 	p.result.Lock = No
-	if l := out.ObjectLockConfiguration; l != nil && l.ObjectLockEnabled == types.ObjectLockEnabledEnabled && l.Rule != nil && l.Rule.DefaultRetention != nil {
+	if l := out.ObjectLockConfiguration; l != nil && l.ObjectLockEnabled == types.ObjectLockEnabledEnabled &&
+		l.Rule != nil && l.Rule.DefaultRetention != nil {
 		r := l.Rule.DefaultRetention
 		p.result.Lock, p.result.LockMode = Yes, string(r.Mode)
 		p.result.LockFor = time.Duration(aws.ToInt32(r.Days)+365*aws.ToInt32(r.Years)) * 24 * time.Hour
@@ -214,7 +234,11 @@ func (p *probe) checkObjectLock(ctx context.Context) error {
 func (p *probe) cleanUp(ctx context.Context) error {
 	var failed error
 	for _, o := range p.stored {
-		_, err := p.bucket.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &p.bucket.bucket, Key: o.Key, VersionId: o.VersionId})
+		_, err := p.bucket.client.DeleteObject(ctx, &s3.DeleteObjectInput{
+			Bucket:    &p.bucket.bucket,
+			Key:       o.Key,
+			VersionId: o.VersionId,
+		})
 		versioned := p.result.Versioning == Yes
 		if versioned && err != nil {
 			_, err = p.bucket.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &p.bucket.bucket, Key: o.Key})
@@ -254,18 +278,25 @@ func (c Capabilities) String() string {
 	}
 	line("store objects", c.Create, advise(c.Create == Forbidden, "peers need this permission: deploy/s3/writer.json"))
 	line("list objects", c.List, advise(c.List == Forbidden, "all roles need this permission: deploy/s3"))
-	line("read objects", c.Read, advise(c.Read == Forbidden, "fine for a peer; restoring needs it: deploy/s3/restorer.json"))
-	line("delete objects", c.Delete, advise(c.Delete == Forbidden, "fine for a peer; pruning needs it: deploy/s3/pruner.json"))
-	line("conditional PUT", c.Conditional, advise(c.Conditional == No, "write conditional=false in the bucket's address; peers then check for the object before they write"))
-	line("lists are fresh", c.ConsistentList, advise(c.ConsistentList == No, "a new leader may upload existing objects again, which is harmless"))
-	line("versioning", c.Versioning, advise(c.Versioning == No, "enable versioning, so that deleted objects can be recovered"))
+	line("read objects", c.Read,
+		advise(c.Read == Forbidden, "fine for a peer; restoring needs it: deploy/s3/restorer.json"))
+	line("delete objects", c.Delete,
+		advise(c.Delete == Forbidden, "fine for a peer; pruning needs it: deploy/s3/pruner.json"))
+	line("conditional PUT", c.Conditional,
+		advise(c.Conditional == No,
+			"write conditional=false in the bucket's address; peers then check for the object before they write"))
+	line("lists are fresh", c.ConsistentList,
+		advise(c.ConsistentList == No, "a new leader may upload existing objects again, which is harmless"))
+	line("versioning", c.Versioning,
+		advise(c.Versioning == No, "enable versioning, so that deleted objects can be recovered"))
 	lock := advise(c.Lock == No, "consider a default retention")
 	if c.Lock == Yes {
 		lock = fmt.Sprintf("%s, %d days", c.LockMode, int(c.LockFor.Hours()/24))
 	}
 	line("object lock", c.Lock, lock)
 	if d := c.ClockSkew.Abs(); d > maxClockSkew {
-		fmt.Fprintf(&b, "%-22s %s  fix the clock: S3 rejects requests at a skew of 15 minutes\n", "clocks differ by", d.Round(time.Second))
+		fmt.Fprintf(&b, "%-22s %s  fix the clock: S3 rejects requests at a skew of 15 minutes\n",
+			"clocks differ by", d.Round(time.Second))
 	}
 	for _, name := range c.LeftoverObjects {
 		fmt.Fprintf(&b, "%-22s %s\n", "left behind", name)
@@ -287,5 +318,6 @@ func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error 
 	case c.Create == Forbidden:
 		return fmt.Errorf("%w: the credentials may not create objects below %s", snapshot.ErrForbidden, prefix)
 	}
-	return fmt.Errorf("%w: 'spikectl snapshot probe --archive URL' shows what the backend supports", snapshot.ErrNoConditionalPut)
+	return fmt.Errorf("%w: 'spikectl snapshot probe --archive URL' shows what the backend supports",
+		snapshot.ErrNoConditionalPut)
 }

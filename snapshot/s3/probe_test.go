@@ -19,7 +19,16 @@ import (
 func TestSlowProbe(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
-	all := s3.Capabilities{Create: s3.Yes, Read: s3.Yes, List: s3.Yes, Delete: s3.Yes, Conditional: s3.Yes, ConsistentList: s3.Yes, Versioning: s3.No, Lock: s3.No}
+	all := s3.Capabilities{
+		Create:         s3.Yes,
+		Read:           s3.Yes,
+		List:           s3.Yes,
+		Delete:         s3.Yes,
+		Conditional:    s3.Yes,
+		ConsistentList: s3.Yes,
+		Versioning:     s3.No,
+		Lock:           s3.No,
+	}
 	same := func(t *testing.T, got, want s3.Capabilities) {
 		t.Helper()
 		got.ClockSkew = 0
@@ -66,13 +75,15 @@ func TestSlowProbe(t *testing.T) {
 		want := all
 		want.Conditional = s3.No
 		same(t, got, want)
-		if err := open(t, p.URL("ignorant")).CheckExclusiveCreate(t.Context(), "p"); !errors.Is(err, snapshot.ErrNoConditionalPut) {
+		if err := open(t, p.URL("ignorant")).CheckExclusiveCreate(t.Context(), "p"); !errors.Is(err,
+			snapshot.ErrNoConditionalPut) {
 			t.Errorf("exclusive: %v", err)
 		}
 		if err := open(t, s.Bucket(t, "exclusive")).CheckExclusiveCreate(t.Context(), "p"); err != nil {
 			t.Errorf("not exclusive: %v", err)
 		}
-		if err := open(t, s.Bucket(t, "unconditional")+"&conditional=false").CheckExclusiveCreate(t.Context(), "p"); !errors.Is(err, snapshot.ErrNoConditionalPut) {
+		if err := open(t, s.Bucket(t, "unconditional")+"&conditional=false").CheckExclusiveCreate(t.Context(),
+			"p"); !errors.Is(err, snapshot.ErrNoConditionalPut) {
 			t.Errorf("exclusive without conditions: %v", err)
 		}
 		if !strings.Contains(got.String(), "conditional=false") {
@@ -111,17 +122,22 @@ func TestSlowProbe(t *testing.T) {
 	})
 	t.Run("nobody", func(t *testing.T) {
 		t.Parallel()
-		if got, err := open(t, s.WithCredentials(t, s.Access, "wrong").URL("nowhere")).Probe(t.Context(), "p"); !errors.Is(err, snapshot.ErrForbidden) {
+		if got, err := open(t, s.WithCredentials(t, s.Access, "wrong").URL("nowhere")).Probe(t.Context(),
+			"p"); !errors.Is(err, snapshot.ErrForbidden) {
 			t.Errorf("%v\n%v", err, got)
 		}
-		if got, err := open(t, s.URL("nowhere")).Probe(t.Context(), "p"); !errors.Is(err, snapshot.ErrForbidden) || !strings.Contains(err.Error(), "no bucket") {
+		if got, err := open(t, s.URL("nowhere")).Probe(t.Context(), "p"); !errors.Is(err, snapshot.ErrForbidden) ||
+			!strings.Contains(err.Error(), "no bucket") {
 			t.Errorf("%v\n%v", err, got)
 		}
 	})
 	t.Run("versioned", func(t *testing.T) {
 		t.Parallel()
 		b := open(t, s.Bucket(t, "versioned"))
-		_, err := s.Client(t).PutBucketVersioning(t.Context(), &awss3.PutBucketVersioningInput{Bucket: aws.String("versioned"), VersioningConfiguration: &types.VersioningConfiguration{Status: types.BucketVersioningStatusEnabled}})
+		_, err := s.Client(t).PutBucketVersioning(t.Context(), &awss3.PutBucketVersioningInput{
+			Bucket:                  aws.String("versioned"),
+			VersioningConfiguration: &types.VersioningConfiguration{Status: types.BucketVersioningStatusEnabled},
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -132,7 +148,8 @@ func TestSlowProbe(t *testing.T) {
 		want := all
 		want.Versioning = s3.Yes
 		same(t, got, want)
-		out, err := s.Client(t).ListObjectVersions(t.Context(), &awss3.ListObjectVersionsInput{Bucket: aws.String("versioned")})
+		out, err := s.Client(t).ListObjectVersions(t.Context(),
+			&awss3.ListObjectVersionsInput{Bucket: aws.String("versioned")})
 		if err != nil || len(out.Versions)+len(out.DeleteMarkers) > 0 {
 			t.Errorf("%d versions and %d markers are left: %v", len(out.Versions), len(out.DeleteMarkers), err)
 		}

@@ -29,7 +29,10 @@ func (b *Bucket) Open(ctx context.Context, name string) (io.ReadCloser, snapshot
 	r := &resumingReader{b: b, ctx: ctx, name: name, etag: aws.ToString(out.ETag), body: out.Body, size: size}
 	// Each delay is random between zero and twice the interval, like those of the SDK.
 	r.delays = backoff.ExponentialBackOff{
-		InitialInterval: min(time.Second, b.retry.maxBackoff) / 2, MaxInterval: b.retry.maxBackoff / 2, Multiplier: 2, RandomizationFactor: 1,
+		InitialInterval:     min(time.Second, b.retry.maxBackoff) / 2,
+		MaxInterval:         b.retry.maxBackoff / 2,
+		Multiplier:          2,
+		RandomizationFactor: 1,
 	}
 	return r, snapshot.Object{Name: name, Size: size, Modified: aws.ToTime(out.LastModified)}, nil
 }
@@ -71,7 +74,8 @@ func (r *resumingReader) Read(p []byte) (int, error) {
 
 // resume requests the rest of the object.
 func (r *resumingReader) resume(because error) error {
-	because = fmt.Errorf("%w: the response ended after %d of %d bytes", r.b.translateError(r.ctx, because), r.offset, r.size)
+	because = fmt.Errorf("%w: the response ended after %d of %d bytes",
+		r.b.translateError(r.ctx, because), r.offset, r.size)
 	r.failures++
 	if r.ctx.Err() != nil || r.etag == "" || r.failures >= r.b.retry.attempts {
 		return because
@@ -79,7 +83,12 @@ func (r *resumingReader) resume(because error) error {
 	if !wait.Sleep(r.ctx, r.delays.NextBackOff()) {
 		return because
 	}
-	out, err := r.b.client.GetObject(r.ctx, &s3.GetObjectInput{Bucket: &r.b.bucket, Key: &r.name, IfMatch: &r.etag, Range: aws.String(fmt.Sprintf("bytes=%d-", r.offset))})
+	out, err := r.b.client.GetObject(r.ctx, &s3.GetObjectInput{
+		Bucket:  &r.b.bucket,
+		Key:     &r.name,
+		IfMatch: &r.etag,
+		Range:   aws.String(fmt.Sprintf("bytes=%d-", r.offset)),
+	})
 	if err != nil {
 		// The precondition If-Match failed.
 		if err = r.b.translateError(r.ctx, err); errors.Is(err, snapshot.ErrExists) {

@@ -104,7 +104,9 @@ func open(ctx context.Context, u *url.URL, p retryPolicy) (*Bucket, error) {
 		config.WithRetryer(func() aws.Retryer {
 			return retry.NewStandard(func(r *retry.StandardOptions) {
 				r.MaxAttempts, r.MaxBackoff = p.attempts, p.maxBackoff
-				r.Retryables = append(r.Retryables, retry.RetryableErrorCode{Codes: map[string]struct{}{"ConditionalRequestConflict": {}, "OperationAborted": {}}})
+				r.Retryables = append(r.Retryables, retry.RetryableErrorCode{
+					Codes: map[string]struct{}{"ConditionalRequestConflict": {}, "OperationAborted": {}},
+				})
 				// The SDK would limit retries per client, not per store. A short outage must not
 				// use up that limit.
 				r.RateLimiter = noLimit{}
@@ -115,7 +117,8 @@ func open(ctx context.Context, u *url.URL, p retryPolicy) (*Bucket, error) {
 		load = append(load, config.WithRegion(o.region))
 	}
 	if o.credentials != "" {
-		load = append(load, config.WithSharedCredentialsFiles([]string{o.credentials}), config.WithSharedConfigFiles([]string{}))
+		load = append(load, config.WithSharedCredentialsFiles([]string{o.credentials}),
+			config.WithSharedConfigFiles([]string{}))
 		o.profile = cmp.Or(o.profile, config.DefaultSharedConfigProfile)
 	}
 	if o.profile != "" {
@@ -131,7 +134,13 @@ func open(ctx context.Context, u *url.URL, p retryPolicy) (*Bucket, error) {
 		}
 		c.UsePathStyle = o.pathStyle
 	})
-	return &Bucket{client: client, bucket: o.bucket, url: "s3://" + o.bucket, noConditionalPut: o.noConditionalPut, retry: p}, nil
+	return &Bucket{
+		client:           client,
+		bucket:           o.bucket,
+		url:              "s3://" + o.bucket,
+		noConditionalPut: o.noConditionalPut,
+		retry:            p,
+	}, nil
 }
 
 type noLimit struct{}
@@ -218,7 +227,8 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, body io.Re
 		return err
 	}
 	if size > MaxObjectBytes {
-		return fmt.Errorf("snapshot: an object of %d bytes exceeds the S3 limit of %d for a single PUT", size, int64(MaxObjectBytes))
+		return fmt.Errorf("snapshot: an object of %d bytes exceeds the S3 limit of %d for a single PUT",
+			size, int64(MaxObjectBytes))
 	}
 	// A shorter body would look like a bad connection, and the SDK would retry it.
 	if n, err := body.Seek(0, io.SeekEnd); err != nil || n != size {
@@ -227,7 +237,13 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, body io.Re
 	if _, err := body.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
-	in := &s3.PutObjectInput{Bucket: &b.bucket, Key: &name, Body: body, ContentLength: &size, ContentType: aws.String("application/octet-stream")}
+	in := &s3.PutObjectInput{
+		Bucket:        &b.bucket,
+		Key:           &name,
+		Body:          body,
+		ContentLength: &size,
+		ContentType:   aws.String("application/octet-stream"),
+	}
 	if b.noConditionalPut {
 		switch there, err := b.exists(ctx, name); {
 		case err != nil:
@@ -267,7 +283,11 @@ func (b *Bucket) List(ctx context.Context, prefix, after string) iter.Seq2[snaps
 				return
 			}
 			for _, o := range page.Contents {
-				if !yield(snapshot.Object{Name: aws.ToString(o.Key), Size: aws.ToInt64(o.Size), Modified: aws.ToTime(o.LastModified)}, nil) {
+				if !yield(snapshot.Object{
+					Name:     aws.ToString(o.Key),
+					Size:     aws.ToInt64(o.Size),
+					Modified: aws.ToTime(o.LastModified),
+				}, nil) {
 					return
 				}
 			}
@@ -291,8 +311,10 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 		}
 		// Other backends only say "access denied".
 		r, lockErr := b.client.GetObjectRetention(ctx, &s3.GetObjectRetentionInput{Bucket: &b.bucket, Key: &name})
-		if lockErr == nil && r.Retention != nil && r.Retention.Mode != "" && aws.ToTime(r.Retention.RetainUntilDate).After(time.Now()) {
-			return fmt.Errorf("%w (%s until %s)", snapshot.ErrRetained, r.Retention.Mode, aws.ToTime(r.Retention.RetainUntilDate).Format(time.RFC3339))
+		if lockErr == nil && r.Retention != nil && r.Retention.Mode != "" &&
+			aws.ToTime(r.Retention.RetainUntilDate).After(time.Now()) {
+			return fmt.Errorf("%w (%s until %s)",
+				snapshot.ErrRetained, r.Retention.Mode, aws.ToTime(r.Retention.RetainUntilDate).Format(time.RFC3339))
 		}
 	}
 	return err

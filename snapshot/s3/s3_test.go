@@ -122,11 +122,15 @@ func TestSlowBucket(t *testing.T) {
 	t.Run("no bucket", func(t *testing.T) {
 		t.Parallel()
 		b := open(t, s.URL("nowhere"))
-		if err := put(t.Context(), b, "x", "x"); !errors.Is(err, snapshot.ErrForbidden) || !strings.Contains(err.Error(), "no bucket") {
+		if err := put(t.Context(), b, "x", "x"); !errors.Is(err, snapshot.ErrForbidden) ||
+			!strings.Contains(err.Error(), "no bucket") {
 			t.Error(err)
 		}
 	})
-	for name, as := range map[string]*s3server.Server{"wrong secret": s.WithCredentials(t, s.Access, "wrong"), "nobody": s.WithCredentials(t, "nobody", "nothing")} {
+	for name, as := range map[string]*s3server.Server{
+		"wrong secret": s.WithCredentials(t, s.Access, "wrong"),
+		"nobody":       s.WithCredentials(t, "nobody", "nothing"),
+	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			b := open(t, as.URL("archive"))
@@ -164,7 +168,8 @@ func TestSlowBucket(t *testing.T) {
 	t.Run("gigabytes", func(t *testing.T) {
 		t.Parallel()
 		b := open(t, s.Bucket(t, "gigabytes"))
-		if err := b.Create(t.Context(), "x", s3.MaxObjectBytes+1, nothing(s3.MaxObjectBytes+1)); err == nil || !strings.Contains(err.Error(), "single PUT") {
+		if err := b.Create(t.Context(), "x", s3.MaxObjectBytes+1, nothing(s3.MaxObjectBytes+1)); err == nil ||
+			!strings.Contains(err.Error(), "single PUT") {
 			t.Error(err)
 		}
 	})
@@ -186,14 +191,21 @@ func TestSlowLockedBucket(t *testing.T) {
 	if err := put(t.Context(), b, "kept", "content"); err != nil {
 		t.Fatal(err)
 	}
-	_, err := s.Client(t).PutObjectRetention(t.Context(), &awss3.PutObjectRetentionInput{Bucket: aws.String("locked"), Key: aws.String("kept"),
-		Retention: &types.ObjectLockRetention{Mode: types.ObjectLockRetentionModeCompliance, RetainUntilDate: aws.Time(time.Now().Add(48 * time.Hour))}})
+	_, err := s.Client(t).PutObjectRetention(t.Context(), &awss3.PutObjectRetentionInput{
+		Bucket: aws.String("locked"),
+		Key:    aws.String("kept"),
+		Retention: &types.ObjectLockRetention{
+			Mode:            types.ObjectLockRetentionModeCompliance,
+			RetainUntilDate: aws.Time(time.Now().Add(48 * time.Hour)),
+		},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	// Some stores refuse to delete a locked object with only "access denied".
 	p := s.Proxy(t, 1, s3server.Rule{Fault: s3server.Denied, Method: "DELETE"})
-	if err := open(t, p.URL("locked")).Delete(t.Context(), "kept"); !errors.Is(err, snapshot.ErrRetained) || !strings.Contains(err.Error(), "COMPLIANCE until") {
+	if err := open(t, p.URL("locked")).Delete(t.Context(), "kept"); !errors.Is(err, snapshot.ErrRetained) ||
+		!strings.Contains(err.Error(), "COMPLIANCE until") {
 		t.Error(err)
 	}
 	why := s.Proxy(t, 1, s3server.Rule{Fault: s3server.Locked, Method: "DELETE"})
@@ -218,11 +230,16 @@ func TestSlowLockedBucket(t *testing.T) {
 func TestAddresses(t *testing.T) {
 	t.Parallel()
 	empty := filepath.Join(t.TempDir(), "credentials")
-	if err := os.WriteFile(empty, []byte("[other]\naws_access_key_id = a\naws_secret_access_key = b\n"), 0o600); err != nil {
+	if err := os.WriteFile(empty, []byte("[other]\naws_access_key_id = a\naws_secret_access_key = b\n"),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
-	for _, bad := range []string{"s3://", "https://bucket", "s3://user:secret@bucket", "s3://b?endpoint=nowhere", "s3://b?endpoint=ftp://x", "s3://b?color=red", "s3://b?region=a&region=b",
-		"s3://b?path-style=perhaps", "s3://b?ca=/no/such/file", "s3://b#x", "s3://b?credentials=/no/such/file", "s3://b?credentials=", "s3://b?profile=", "s3://b?credentials=" + empty} {
+	for _, bad := range []string{
+		"s3://", "https://bucket", "s3://user:secret@bucket", "s3://b?endpoint=nowhere", "s3://b?endpoint=ftp://x",
+		"s3://b?color=red", "s3://b?region=a&region=b",
+		"s3://b?path-style=perhaps", "s3://b?ca=/no/such/file", "s3://b#x", "s3://b?credentials=/no/such/file",
+		"s3://b?credentials=", "s3://b?profile=", "s3://b?credentials=" + empty,
+	} {
 		if _, err := s3.Open(t.Context(), parseURL(t, bad)); err == nil {
 			t.Errorf("%s is an address", bad)
 		} else if strings.Contains(err.Error(), "secret@") {
@@ -238,7 +255,11 @@ func TestAddresses(t *testing.T) {
 func TestSlowEnvironment(t *testing.T) {
 	s := s3server.Start(t)
 	s.Bucket(t, "archive")
-	address := "s3://archive?" + url.Values{"endpoint": {"https://" + s.Address}, "path-style": {"true"}, "ca": {s.CA}}.Encode()
+	address := "s3://archive?" + url.Values{
+		"endpoint":   {"https://" + s.Address},
+		"path-style": {"true"},
+		"ca":         {s.CA},
+	}.Encode()
 	t.Setenv("AWS_ACCESS_KEY_ID", s.Access)
 	t.Setenv("AWS_SECRET_ACCESS_KEY", s.Secret)
 	if err := put(t.Context(), open(t, address), "x", "x"); err != nil {

@@ -33,8 +33,13 @@ func TestSlowShippingUnderFaults(t *testing.T) {
 	chance := func(f s3server.Fault, method string) s3server.Rule {
 		return s3server.Rule{Fault: f, Method: method, Chance: 0.06}
 	}
-	rules := []s3server.Rule{chance(s3server.StaleList, "LIST"), chance(s3server.SlowDown, ""), chance(s3server.Internal, ""), chance(s3server.ResetBefore, ""), chance(s3server.ResetAfter, ""),
-		chance(s3server.FailedAfter, ""), chance(s3server.PreconditionFailedAfter, "PUT"), chance(s3server.Conflict, "PUT"), chance(s3server.HangAfter, "PUT"), chance(s3server.Hang, ""), chance(s3server.TruncatedBody, "GET"), chance(s3server.HangInBody, "GET")}
+	rules := []s3server.Rule{
+		chance(s3server.StaleList, "LIST"), chance(s3server.SlowDown, ""), chance(s3server.Internal, ""),
+		chance(s3server.ResetBefore, ""), chance(s3server.ResetAfter, ""),
+		chance(s3server.FailedAfter, ""), chance(s3server.PreconditionFailedAfter, "PUT"), chance(s3server.Conflict,
+			"PUT"), chance(s3server.HangAfter, "PUT"), chance(s3server.Hang, ""), chance(s3server.TruncatedBody, "GET"),
+		chance(s3server.HangInBody, "GET"),
+	}
 	for n, cluster := range [][16]byte{{1}, {2}} {
 		t.Run("", func(t *testing.T) {
 			t.Parallel()
@@ -62,7 +67,9 @@ func TestSlowShippingUnderFaults(t *testing.T) {
 				t.Errorf("%d bytes to %d, want %d", len(got), last, log.at())
 			}
 			list, err := a.List(t.Context(), cluster)
-			if err != nil || slices.ContainsFunc(list, func(i snapshot.ObjectInfo) bool { return i.Cluster != cluster }) {
+			if err != nil || slices.ContainsFunc(list, func(i snapshot.ObjectInfo) bool {
+				return i.Cluster != cluster
+			}) {
 				t.Errorf("another cluster's objects are in the list: %v", err)
 			}
 		})
@@ -82,20 +89,26 @@ func TestSlowLyingStore(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for seed, fault := range []s3server.Fault{s3server.FlippedBit, s3server.FlippedBit, s3server.FlippedBit, s3server.ShortBody} {
+	for seed, fault := range []s3server.Fault{
+		s3server.FlippedBit, s3server.FlippedBit, s3server.FlippedBit, s3server.ShortBody,
+	} {
 		p := s.Proxy(t, uint64(seed), s3server.Rule{Fault: fault, Method: "GET"})
 		lying := snapshot.New(quick(t, p.URL("archive")), "", t.TempDir())
 		for _, i := range list {
 			var err error
 			switch i.Kind {
 			case snapshot.KindSnapshot:
-				err = lying.ReadSnapshot(t.Context(), i, box{}, func(_ snapshot.Header, r io.Reader) error { _, err := io.Copy(io.Discard, r); return err })
+				err = lying.ReadSnapshot(t.Context(), i, box{}, func(_ snapshot.Header, r io.Reader) error {
+					_, err := io.Copy(io.Discard, r)
+					return err
+				})
 			case snapshot.KindSegment:
 				_, err = lying.ReadSegment(t.Context(), i, box{}, func(snapshot.LogEntry) error { return nil })
 			case snapshot.KindKeyring:
 				_, _, err = lying.ReadKeyring(t.Context(), i)
 			}
-			if !errors.Is(err, snapshot.ErrCorrupt) && !errors.Is(err, snapshot.ErrFormat) && !errors.Is(err, snapshot.ErrHeaderMismatch) || !bytes.Contains([]byte(err.Error()), []byte(i.Name)) {
+			if !errors.Is(err, snapshot.ErrCorrupt) && !errors.Is(err, snapshot.ErrFormat) &&
+				!errors.Is(err, snapshot.ErrHeaderMismatch) || !bytes.Contains([]byte(err.Error()), []byte(i.Name)) {
 				t.Errorf("%s of %s: %v", fault, i.Name, err)
 			}
 		}

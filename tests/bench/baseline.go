@@ -29,7 +29,11 @@ const echoSocketEnv = "SPIKE_BENCH_ECHO"
 func allowAnyID(spiffeid.ID) error { return nil }
 
 func openIdentity(ctx context.Context, socket string) (*identity.Source, error) {
-	return identity.Open(ctx, identity.Options{Socket: socket, Timeout: 30 * time.Second, Logger: slog.New(slog.DiscardHandler)})
+	return identity.Open(ctx, identity.Options{
+		Socket:  socket,
+		Timeout: 30 * time.Second,
+		Logger:  slog.New(slog.DiscardHandler),
+	})
 }
 
 // serveEcho serves bodies as they came, over mutual TLS, until standard input ends.
@@ -47,10 +51,13 @@ func serveEcho(socket string) error {
 		io.Copy(io.Discard, os.Stdin)
 		os.Exit(0)
 	}()
-	server := http.Server{TLSConfig: source.Server(allowAnyID, "http/1.1"), Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		w.Header().Set("Content-Length", strconv.FormatInt(r.ContentLength, 10))
-		io.Copy(w, r.Body)
-	})}
+	server := http.Server{
+		TLSConfig: source.Server(allowAnyID, "http/1.1"),
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set("Content-Length", strconv.FormatInt(r.ContentLength, 10))
+			io.Copy(w, r.Body)
+		}),
+	}
 	return server.ServeTLS(listener, "", "")
 }
 

@@ -68,7 +68,8 @@ func (o *options) start(ctx context.Context, args ...string) (*benchCluster, err
 // seed writes the secrets that the requests name.
 func (b *benchCluster) seed(ctx context.Context) error {
 	for n := range secretCount {
-		if _, err := b.operator.Put(ctx, fmt.Sprintf("bench/%d", n), map[string]string{"v": valuePadding}, nil); err != nil {
+		if _, err := b.operator.Put(ctx, fmt.Sprintf("bench/%d", n), map[string]string{"v": valuePadding},
+			nil); err != nil {
 			return err
 		}
 	}
@@ -146,7 +147,8 @@ func getRequests(s *server) func(int) []byte {
 
 func putRequests(s *server) func(int) []byte {
 	return precomputeRequests(func(n int) []byte {
-		return s.request("POST", types.RouteSecretPut, fmt.Sprintf(`{"path":"bench/%d","values":{"v":"%s"}}`, n, valuePadding))
+		return s.request("POST", types.RouteSecretPut,
+			fmt.Sprintf(`{"path":"bench/%d","values":{"v":"%s"}}`, n, valuePadding))
 	})
 }
 
@@ -172,7 +174,8 @@ func runInterleaved(ctx context.Context, r *results, length time.Duration, plans
 				return fmt.Errorf("%s: %w", p.name, err)
 			}
 			p.measurements = append(p.measurements, m)
-			fmt.Fprintf(os.Stderr, "round %d of %d: %s: %.0f/s, p50 %s, p99 %s, CPU %s each\n", i+1, rounds, p.name, m.rate, m.p50.Round(time.Microsecond), m.p99.Round(time.Microsecond), m.cpu.Round(time.Microsecond))
+			fmt.Fprintf(os.Stderr, "round %d of %d: %s: %.0f/s, p50 %s, p99 %s, CPU %s each\n", i+1, rounds, p.name,
+				m.rate, m.p50.Round(time.Microsecond), m.p99.Round(time.Microsecond), m.cpu.Round(time.Microsecond))
 		}
 	}
 	for _, p := range plans {
@@ -220,7 +223,13 @@ func (o *options) measureCluster(ctx context.Context, r *results) error {
 		return err
 	}
 	load := func(name string, to *server, clients int, of func(int) []byte, pids ...int) *loadPlan {
-		return &loadPlan{name: fmt.Sprintf("%s, %d clients", name, clients), server: to, clients: clients, nthRequest: of, cpu: cpuTimeFunc(pids...)}
+		return &loadPlan{
+			name:       fmt.Sprintf("%s, %d clients", name, clients),
+			server:     to,
+			clients:    clients,
+			nthRequest: of,
+			cpu:        cpuTimeFunc(pids...),
+		}
 	}
 	var (
 		echoes  = load("echo", floor, o.clients, echoRequests(floor), pids[0])
@@ -233,7 +242,8 @@ func (o *options) measureCluster(ctx context.Context, r *results) error {
 		write1  = load("writes at the leader", leader, 1, putRequests(leader), b.pids()...)
 		leader1 = cpuTimeFunc(pids[1])
 	)
-	if err := runInterleaved(ctx, r, o.roundDuration, echoes, reads, others, writes, echo1, read1, other1, write1); err != nil {
+	if err := runInterleaved(ctx, r, o.roundDuration, echoes, reads, others, writes, echo1, read1, other1,
+		write1); err != nil {
 		return err
 	}
 	r.add("echo over mutual TLS, the floor, all clients", medianOf(echoes, rate), "requests/s")
@@ -320,7 +330,8 @@ func (b *benchCluster) measureElections(ctx context.Context, r *results, o *opti
 	if err != nil {
 		return err
 	}
-	r.addWithMax(fmt.Sprintf("elections in %.0f s of full load", o.steadyDuration.Seconds()), float64(after.Term)-float64(before.Term), "", 0)
+	r.addWithMax(fmt.Sprintf("elections in %.0f s of full load", o.steadyDuration.Seconds()),
+		float64(after.Term)-float64(before.Term), "", 0)
 	r.addWithMax("… requests that failed", float64(failed), "", 0)
 	return nil
 }

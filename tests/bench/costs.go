@@ -92,7 +92,8 @@ func (b *benchCluster) measureCosts(ctx context.Context, r *results, leader, fol
 			return err
 		}
 		r.addWithMax("allocations for "+x.what, (after.allocations-before.allocations)/requests, "", x.allocations)
-		r.addWithMax("… calls of the system that read or write", (after.ioSyscalls-before.ioSyscalls)/requests, "", x.calls)
+		r.addWithMax("… calls of the system that read or write",
+			(after.ioSyscalls-before.ioSyscalls)/requests, "", x.calls)
 	}
 	return nil
 }
@@ -121,7 +122,8 @@ func (b *benchCluster) measureFsyncs(ctx context.Context, r *results, leader *se
 	}
 	each := func(count float64) float64 { return math.Round(10*count/writes) / 10 } // without the rare anchors
 	audit, log := each(after.auditSyncs-before.auditSyncs), each(after.proposals-before.proposals)
-	r.addWithMax("one client: durable steps that a write waits for, in the audit log and the Raft log", audit+log, "", 2)
+	r.addWithMax("one client: durable steps that a write waits for, in the audit log and the Raft log",
+		audit+log, "", 2)
 	r.add("… as fsyncs of the leader, with two for a commit of the Raft log", audit+perCommit*log, "")
 	return nil
 }
@@ -144,9 +146,27 @@ func (o *options) checkCostLimits(ctx context.Context, r *results) error {
 	if err := b.measureCosts(ctx, r, leader, follower); err != nil {
 		return err
 	}
-	echoes := &loadPlan{name: "echo", server: floor, clients: o.clients, nthRequest: echoRequests(floor), cpu: cpuTimeFunc(pids[0])}
-	reads := &loadPlan{name: "reads at the leader", server: leader, clients: o.clients, nthRequest: getRequests(leader), cpu: cpuTimeFunc(pids[1])}
-	others := &loadPlan{name: "reads at a follower", server: follower, clients: o.clients, nthRequest: getRequests(follower), cpu: cpuTimeFunc(pids[2])}
+	echoes := &loadPlan{
+		name:       "echo",
+		server:     floor,
+		clients:    o.clients,
+		nthRequest: echoRequests(floor),
+		cpu:        cpuTimeFunc(pids[0]),
+	}
+	reads := &loadPlan{
+		name:       "reads at the leader",
+		server:     leader,
+		clients:    o.clients,
+		nthRequest: getRequests(leader),
+		cpu:        cpuTimeFunc(pids[1]),
+	}
+	others := &loadPlan{
+		name:       "reads at a follower",
+		server:     follower,
+		clients:    o.clients,
+		nthRequest: getRequests(follower),
+		cpu:        cpuTimeFunc(pids[2]),
+	}
 	if err := runInterleaved(ctx, r, time.Second, echoes, reads, others); err != nil {
 		return err
 	}

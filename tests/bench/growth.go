@@ -23,7 +23,8 @@ func (b *benchCluster) measureManyVersions(ctx context.Context, r *results, o *o
 		}
 	}
 	request := leader.request("POST", types.RouteSecretMetadata, `{"path":"versions"}`)
-	m, err := leader.runLoad(ctx, o.clients, o.roundDuration, func(int) []byte { return request }, cpuTimeFunc(b.pids()...))
+	m, err := leader.runLoad(ctx, o.clients, o.roundDuration, func(int) []byte { return request },
+		cpuTimeFunc(b.pids()...))
 	if err != nil {
 		return err
 	}
@@ -36,9 +37,12 @@ const workloadPath = "/bench/workload"
 
 // readPolicyFor returns a policy that lets the workload read below a folder.
 func readPolicyFor(folder string) types.Policy {
-	return types.Policy{Name: folder, Permissions: []string{"read"},
-		SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + harness.TrustDomain + workloadPath},
-		Path:     secret.Pattern{Kind: secret.Prefix, Text: folder + "/"}}
+	return types.Policy{
+		Name:        folder,
+		Permissions: []string{"read"},
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + harness.TrustDomain + workloadPath},
+		Path:        secret.Pattern{Kind: secret.Prefix, Text: folder + "/"},
+	}
 }
 
 // measureManyPolicies lets all clients write 10,000 policies for one workload. Then it compares the reads of
@@ -67,7 +71,8 @@ func (b *benchCluster) measureManyPolicies(ctx context.Context, r *results, o *o
 		}
 		done := part.count - int(failed)
 		written += done
-		r.add("writes of policies at "+part.where+", all clients", float64(done)/time.Since(began).Seconds(), "requests/s")
+		r.add("writes of policies at "+part.where+", all clients", float64(done)/time.Since(began).Seconds(),
+			"requests/s")
 		r.addWithMax("… requests that failed", float64(failed), "", 0)
 	}
 	asWorkload, err := b.peersFor(ctx, workloadPath)
@@ -75,12 +80,19 @@ func (b *benchCluster) measureManyPolicies(ctx context.Context, r *results, o *o
 		return err
 	}
 	reads := func(name string, to *server) *loadPlan {
-		return &loadPlan{name: name, server: to, clients: o.clients, nthRequest: getRequests(to), cpu: cpuTimeFunc(b.pids()...)}
+		return &loadPlan{
+			name:       name,
+			server:     to,
+			clients:    o.clients,
+			nthRequest: getRequests(to),
+			cpu:        cpuTimeFunc(b.pids()...),
+		}
 	}
 	byRole, byPolicy := reads("reads by a role", peers[0]), reads("reads by one of many policies", asWorkload[0])
 	if err := runInterleaved(ctx, r, time.Second, byRole, byPolicy); err != nil {
 		return err
 	}
-	r.addWithMax(fmt.Sprintf("CPU of all peers for a read under %d policies, of that for a read by a role", written), medianRatio(byPolicy, byRole, cpu), "", 1.2)
+	r.addWithMax(fmt.Sprintf("CPU of all peers for a read under %d policies, of that for a read by a role", written),
+		medianRatio(byPolicy, byRole, cpu), "", 1.2)
 	return nil
 }

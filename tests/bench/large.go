@@ -128,7 +128,11 @@ func (b *benchCluster) fill(ctx context.Context, prefix string, secrets int) err
 			for n := next.Add(batch) - batch; n < int64(secrets) && errs[w] == nil; n = next.Add(batch) - batch {
 				var list []types.Operation
 				for i := n; i < min(n+batch, int64(secrets)); i++ {
-					list = append(list, types.Operation{Op: "put", Path: fmt.Sprintf("%s/%d/%d", prefix, i%1000, i), Values: value})
+					list = append(list, types.Operation{
+						Op:     "put",
+						Path:   fmt.Sprintf("%s/%d/%d", prefix, i%1000, i),
+						Values: value,
+					})
 				}
 				_, errs[w] = b.operator.Transact(ctx, list...)
 			}
@@ -145,7 +149,8 @@ func (b *benchCluster) measureRestores(ctx context.Context, r *results, secrets 
 		if err != nil {
 			return err
 		}
-		r.addWithMax(fmt.Sprintf("restore of the running cluster, %d secrets, %d changed", secrets, changed), took.Seconds(), "s", 3)
+		r.addWithMax(fmt.Sprintf("restore of the running cluster, %d secrets, %d changed", secrets, changed),
+			took.Seconds(), "s", 3)
 		r.addWithMax("… what it adds to the greatest memory of a peer", added, "MiB", 100)
 	}
 	return nil
@@ -219,7 +224,9 @@ func processMemoryMiB(pid int, figure string) float64 {
 
 // measureReadsDuringSnapshot compares reads at the leader during a whole snapshot into the archive with those
 // before it.
-func (b *benchCluster) measureReadsDuringSnapshot(ctx context.Context, r *results, o *options, of func(string) string) error {
+func (b *benchCluster) measureReadsDuringSnapshot(
+	ctx context.Context, r *results, o *options, of func(string) string,
+) error {
 	peers, err := b.peersFor(ctx, harness.SuperuserPath)
 	if err != nil {
 		return err

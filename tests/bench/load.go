@@ -26,7 +26,9 @@ type server struct {
 
 // request returns the bytes of a request.
 func (s *server) request(method, path, body string) []byte {
-	return fmt.Appendf(nil, "%s %s HTTP/1.1\r\nHost: %s\r\nContent-Type: application/json\r\n%sContent-Length: %d\r\n\r\n%s", method, path, s.address, s.header, len(body), body)
+	return fmt.Appendf(nil,
+		"%s %s HTTP/1.1\r\nHost: %s\r\nContent-Type: application/json\r\n%sContent-Length: %d\r\n\r\n%s",
+		method, path, s.address, s.header, len(body), body)
 }
 
 type conn struct {
@@ -94,7 +96,9 @@ type measurement struct {
 
 // runLoad lets clients send requests for some time. of returns the n-th request. cpu tells what the
 // processes of interest have used until now.
-func (s *server) runLoad(ctx context.Context, clients int, length time.Duration, of func(n int) []byte, cpu func() time.Duration) (measurement, error) {
+func (s *server) runLoad(
+	ctx context.Context, clients int, length time.Duration, of func(n int) []byte, cpu func() time.Duration,
+) (measurement, error) {
 	conns := make([]*conn, clients)
 	for i := range conns {
 		c, err := s.dial(ctx)
@@ -137,12 +141,17 @@ func (s *server) runLoad(ctx context.Context, clients int, length time.Duration,
 		return measurement{}, fmt.Errorf("a request failed: %w", errors.Join(failed, ctx.Err()))
 	}
 	slices.Sort(times)
-	return measurement{float64(len(times)) / took.Seconds(), times[len(times)/2], times[len(times)*99/100], used / time.Duration(len(times))}, nil
+	return measurement{
+		float64(len(times)) / took.Seconds(), times[len(times)/2], times[len(times)*99/100],
+		used / time.Duration(len(times)),
+	}, nil
 }
 
 // runLoadAcross divides the clients among the servers. They send the requests that of returns, until it
 // returns nil. It counts the requests that fail, and retries none.
-func runLoadAcross(ctx context.Context, servers []*server, clients int, of func(n int) []byte) (failed int64, err error) {
+func runLoadAcross(
+	ctx context.Context, servers []*server, clients int, of func(n int) []byte,
+) (failed int64, err error) {
 	var next, failures atomic.Int64
 	var wait sync.WaitGroup
 	errs := make([]error, clients)
@@ -181,7 +190,9 @@ func limitRequests(count int, of func(n int) []byte) func(int) []byte {
 
 // rateDuring returns the requests per second that clients make while work runs. Requests that fail do
 // not count.
-func (s *server) rateDuring(ctx context.Context, clients int, of func(n int) []byte, work func() error) (float64, error) {
+func (s *server) rateDuring(
+	ctx context.Context, clients int, of func(n int) []byte, work func() error,
+) (float64, error) {
 	var sent atomic.Int64
 	var took time.Duration
 	done := make(chan error, 1)

@@ -33,9 +33,11 @@ func main() {
 	flag.StringVar(&o.binaries, "binaries", "bin", "`DIRECTORY` of nexus and keeper")
 	flag.BoolVar(&o.full, "full", false, "measure what takes long, too: failover, large states, restores")
 	flag.IntVar(&o.secrets, "secrets", 1_000_000, "`NUMBER` of secrets of the large state, with -full")
-	flag.DurationVar(&o.steadyDuration, "steady", time.Minute, "`LENGTH` of the full load under which elections are counted, with -full")
+	flag.DurationVar(&o.steadyDuration, "steady", time.Minute,
+		"`LENGTH` of the full load under which elections are counted, with -full")
 	flag.IntVar(&o.clients, "clients", 64, "`NUMBER` of clients under full load")
-	flag.StringVar(&t.kind, "target", "", "`KIND` of a server that runs already: spike, or vault, whose token is in VAULT_TOKEN")
+	flag.StringVar(&t.kind,
+		"target", "", "`KIND` of a server that runs already: spike, or vault, whose token is in VAULT_TOKEN")
 	flag.StringVar(&t.address, "address", "", "`URL` of that server")
 	flag.StringVar(&t.ca, "ca", "", "`FILE` with the certificates that vouch for that server, for -target vault")
 	flag.Parse()

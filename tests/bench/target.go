@@ -37,7 +37,8 @@ func (o *options) measureTarget(ctx context.Context, r *results, t target) error
 			return s.request("POST", types.SpikeRouteSecrets+"?action=get", fmt.Sprintf(`{"path":"bench/%d"}`, n))
 		}
 		write = func(n int) []byte {
-			return s.request("POST", types.SpikeRouteSecrets, fmt.Sprintf(`{"path":"bench/%d","values":{"v":"%s"}}`, n, valuePadding))
+			return s.request("POST", types.SpikeRouteSecrets,
+				fmt.Sprintf(`{"path":"bench/%d","values":{"v":"%s"}}`, n, valuePadding))
 		}
 	case "vault":
 		if t.ca != "" {
@@ -51,14 +52,21 @@ func (o *options) measureTarget(ctx context.Context, r *results, t target) error
 		s.header = "X-Vault-Token: " + os.Getenv("VAULT_TOKEN") + "\r\n"
 		read = func(n int) []byte { return s.request("GET", fmt.Sprintf("/v1/secret/data/bench/%d", n), "") }
 		write = func(n int) []byte {
-			return s.request("POST", fmt.Sprintf("/v1/secret/data/bench/%d", n), fmt.Sprintf(`{"data":{"v":"%s"}}`, valuePadding))
+			return s.request("POST", fmt.Sprintf("/v1/secret/data/bench/%d", n),
+				fmt.Sprintf(`{"data":{"v":"%s"}}`, valuePadding))
 		}
 	default:
 		return fmt.Errorf("-target %s is unknown: spike or vault", t.kind)
 	}
 	nobody := cpuTimeFunc()
 	load := func(name string, clients int, of func(int) []byte) *loadPlan {
-		return &loadPlan{name: fmt.Sprintf("%s, %d clients", name, clients), server: s, clients: clients, nthRequest: precomputeRequests(of), cpu: nobody}
+		return &loadPlan{
+			name:       fmt.Sprintf("%s, %d clients", name, clients),
+			server:     s,
+			clients:    clients,
+			nthRequest: precomputeRequests(of),
+			cpu:        nobody,
+		}
 	}
 	c, err := s.dial(ctx)
 	if err != nil {
@@ -70,14 +78,19 @@ func (o *options) measureTarget(ctx context.Context, r *results, t target) error
 			return fmt.Errorf("writing bench/%d: %w", n, err)
 		}
 	}
-	plans := []*loadPlan{load("reads", o.clients, read), load("writes", o.clients, write), load("reads", 1, read), load("writes", 1, write)}
+	plans := []*loadPlan{
+		load("reads", o.clients, read), load("writes", o.clients, write), load("reads", 1, read),
+		load("writes", 1, write),
+	}
 	if err := runInterleaved(ctx, r, o.roundDuration, plans...); err != nil {
 		return err
 	}
 	for _, p := range plans {
 		r.add(p.name, medianOf(p, rate), "requests/s")
 		r.add("… p50", medianOf(p, p50), "ms")
-		r.add("… p99", medianOf(p, func(m measurement) float64 { return float64(m.p99) / float64(time.Millisecond) }), "ms")
+		r.add("… p99", medianOf(p, func(m measurement) float64 {
+			return float64(m.p99) / float64(time.Millisecond)
+		}), "ms")
 	}
 	return nil
 }

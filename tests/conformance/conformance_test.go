@@ -26,7 +26,9 @@ func TestTheSDKIsTheOneOfRecord(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if want := "github.com/spiffe/spike-sdk-go " + sdkVersion + "\n"; strings.Count(string(mod), "github.com/spiffe/spike-sdk-go") != 1 || !strings.Contains(string(mod), want) {
+	if want := "github.com/spiffe/spike-sdk-go " + sdkVersion +
+		"\n"; strings.Count(string(mod), "github.com/spiffe/spike-sdk-go") != 1 ||
+		!strings.Contains(string(mod), want) {
 		t.Errorf("go.mod does not ask for exactly %s", want)
 	}
 	doc, err := os.ReadFile("../../docs/compatibility.md")
@@ -88,7 +90,10 @@ func fails(code string) want { return want{code: code} }
 
 func (s sequence) environment() []string {
 	a := s.a
-	env := []string{"SPIFFE_ENDPOINT_SOCKET=" + a.c.WorkloadSocket(s.path), "SPIKE_NEXUS_API_URL=" + a.c.Address(a.peer), "SPIKE_SPIFFE_SOURCE_TIMEOUT=20s"}
+	env := []string{
+		"SPIFFE_ENDPOINT_SOCKET=" + a.c.WorkloadSocket(s.path), "SPIKE_NEXUS_API_URL=" + a.c.Address(a.peer),
+		"SPIKE_SPIFFE_SOURCE_TIMEOUT=20s",
+	}
 	for _, kind := range []string{"", "_NEXUS", "_KEEPER", "_PILOT", "_BOOTSTRAP", "_LITE_WORKLOAD"} {
 		env = append(env, "SPIKE_TRUST_ROOT"+kind+"="+nodetest.TrustDomain)
 	}
@@ -147,7 +152,11 @@ func TestSlowSDK(t *testing.T) {
 	peers := []struct {
 		name, constructor string
 		peer              int
-	}{{"leader", "New", leader}, {"follower", "NewWithContext", (leader + 1) % 3}, {"other follower", "NewWithSource", (leader + 2) % 3}}
+	}{
+		{"leader", "New", leader},
+		{"follower", "NewWithContext", (leader + 1) % 3},
+		{"other follower", "NewWithSource", (leader + 2) % 3},
+	}
 	for _, p := range peers {
 		t.Run("sealed "+p.name, func(t *testing.T) { sealed(application{t, c, p.peer, p.constructor, called}) })
 	}
@@ -272,8 +281,10 @@ func metadata(t *testing.T, b []byte) {
 		t.Errorf("%v: %s", err, b)
 		return
 	}
-	if len(m.Versions) != 2 || m.Versions[1].Version != 1 || m.Versions[2].Version != 2 || m.Versions[1].DeletedTime != nil ||
-		m.Metadata.CurrentVersion != 2 || m.Metadata.OldestVersion != 1 || m.Metadata.MaxVersions != 3 || m.Metadata.UpdatedTime == "" {
+	if len(m.Versions) != 2 || m.Versions[1].Version != 1 || m.Versions[2].Version != 2 ||
+		m.Versions[1].DeletedTime != nil ||
+		m.Metadata.CurrentVersion != 2 || m.Metadata.OldestVersion != 1 || m.Metadata.MaxVersions != 3 ||
+		m.Metadata.UpdatedTime == "" {
 		t.Errorf("metadata %s", b)
 	}
 }
@@ -301,7 +312,8 @@ func policies(a application) {
 				SPIFFEIDPattern   string `json:"spiffiedPattern"`
 				Permissions       []string
 			}
-			if err := json.Unmarshal(b, &p); err != nil || p.Name != "web" || p.PathPattern != path || p.SPIFFEIDPattern != spiffe || len(p.Permissions) != 2 {
+			if err := json.Unmarshal(b, &p); err != nil || p.Name != "web" || p.PathPattern != path ||
+				p.SPIFFEIDPattern != spiffe || len(p.Permissions) != 2 {
 				a.t.Errorf("policy %s: %v", b, err)
 			}
 		}), "web").
@@ -373,7 +385,8 @@ func ciphers(a application) {
 		then("Contribute", ok(), bytes.Repeat([]byte{7}, 32), "1").
 		run()
 	// Keepers refuse all other identities in the handshake. So the previous call did reach them.
-	a.as(nodetest.RolePath("superuser")).then("Contribute", fails("net_peer_connection"), bytes.Repeat([]byte{7}, 32), "1").run()
+	a.as(nodetest.RolePath("superuser")).then("Contribute", fails("net_peer_connection"), bytes.Repeat([]byte{7}, 32),
+		"1").run()
 	a.as("/workload/stranger").then("Verify", fails(unauthorized), string(text), nonce, ciphertext).run()
 	a.as(lite).then("GetSecret", fails(unauthorized), "a/b").run()
 }
@@ -391,7 +404,8 @@ func recovery(a application) {
 		if method == "Restore" {
 			s = a.as(nodetest.RolePath("superuser")).then(method, ok(), 1, [32]byte{1})
 		}
-		if o := run(a.t, s.environment(), session{a.constructor, s.calls})[0]; !strings.Contains(o.Fatal, "can only be performed from SPIKE Pilot") {
+		if o := run(a.t, s.environment(), session{a.constructor, s.calls})[0]; !strings.Contains(o.Fatal,
+			"can only be performed from SPIKE Pilot") {
 			a.t.Errorf("%s as superuser: %+v", method, o)
 		}
 	}

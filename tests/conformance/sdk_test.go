@@ -68,7 +68,8 @@ func child(in io.Reader, out io.Writer) error {
 	case "NewWithContext":
 		a, err = api.NewWithContext(ctx)
 	case "NewWithSource":
-		source, sourceErr := workloadapi.NewX509Source(ctx, workloadapi.WithClientOptions(workloadapi.WithAddr(os.Getenv("SPIFFE_ENDPOINT_SOCKET"))))
+		source, sourceErr := workloadapi.NewX509Source(ctx,
+			workloadapi.WithClientOptions(workloadapi.WithAddr(os.Getenv("SPIFFE_ENDPOINT_SOCKET"))))
 		if sourceErr != nil {
 			return sourceErr
 		}

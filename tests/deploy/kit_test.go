@@ -58,7 +58,8 @@ func images(t *testing.T, dir string) {
 
 func make(t *testing.T, arguments ...string) {
 	t.Helper()
-	if out, err := exec.CommandContext(t.Context(), "make", append([]string{"-C", "../.."}, arguments...)...).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(t.Context(), "make", append([]string{"-C", "../.."}, arguments...)...).
+		CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 }
@@ -66,11 +67,13 @@ func make(t *testing.T, arguments ...string) {
 // inMachine runs a script in dir, in a machine of its own: see the script machine.
 func inMachine(t *testing.T, dir, script string) {
 	t.Helper()
-	out, err := exec.CommandContext(t.Context(), "./machine", dir, "bash", "-c", "set -eux\ncd "+dir+"\n"+script).CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "./machine", dir, "bash", "-c", "set -eux\ncd "+dir+"\n"+script).
+		CombinedOutput()
 	const impossible = 77
 	var exit *exec.ExitError
 	if errors.As(err, &exit) && exit.ExitCode() == impossible {
-		t.Skipf("SKIPPED: this runs only as root, where systemd is installed, and namespaces and containers are allowed\n%s", out)
+		t.Skipf("SKIPPED: this runs only as root, where systemd is installed, and namespaces and containers are "+
+			"allowed\n%s", out)
 	}
 	if err != nil {
 		t.Fatalf("%v\n%s", err, out)

@@ -17,7 +17,8 @@ func TestDeployRelease(t *testing.T) {
 	var sums [2][]byte
 	dir := t.TempDir()
 	for i := range sums {
-		build := exec.Command("make", "-C", "../..", "release", "RELEASE="+version, "ONLY=linux/"+runtime.GOARCH, "OUT="+dir)
+		build := exec.Command("make", "-C", "../..", "release", "RELEASE="+version, "ONLY=linux/"+runtime.GOARCH,
+			"OUT="+dir)
 		if out, err := build.CombinedOutput(); err != nil {
 			t.Fatalf("%v\n%s", err, out)
 		}
@@ -29,13 +30,16 @@ func TestDeployRelease(t *testing.T) {
 	if !bytes.Equal(sums[0], sums[1]) {
 		t.Errorf("two builds differ:\n%s\n%s", sums[0], sums[1])
 	}
-	for _, kind := range []string{".tar.gz", ".deb", "nexus_" + version, "keeper_" + version, ".image.tar", ".sbom.json", "_kubernetes.yaml"} {
+	for _, kind := range []string{
+		".tar.gz", ".deb", "nexus_" + version, "keeper_" + version, ".image.tar", ".sbom.json", "_kubernetes.yaml",
+	} {
 		if !strings.Contains(string(sums[0]), kind) {
 			t.Errorf("no %s among\n%s", kind, sums[0])
 		}
 	}
 	name := "spike-ha_" + version + "_linux_" + runtime.GOARCH
-	script := "set -e; cd " + dir + "; sha256sum --check --quiet SHA256SUMS; tar -xzf " + name + ".tar.gz; cd " + name + `
+	script := "set -e; cd " + dir + "; sha256sum --check --quiet SHA256SUMS; tar -xzf " + name + ".tar.gz; cd " + name +
+		`
 bin/spikectl version
 bin/nexus --version
 bin/keeper --version

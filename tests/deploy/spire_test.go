@@ -15,7 +15,8 @@ func TestDeploySPIRE(t *testing.T) {
 	for _, program := range []string{"spire-server", "spire-agent"} {
 		path, err := exec.LookPath(program)
 		if err != nil {
-			fmt.Fprintf(os.Stderr, "\n*** REAL SPIRE IS NOT TESTED: %s is not in PATH; 'make spire' builds it into bin/spire\n\n", program)
+			fmt.Fprintf(os.Stderr,
+				"\n*** REAL SPIRE IS NOT TESTED: %s is not in PATH; 'make spire' builds it into bin/spire\n\n", program)
 			t.Skip("SKIPPED: SPIRE is not here")
 		}
 		programs = append(programs, path)

@@ -21,7 +21,12 @@ func TestLongLossOfEverything(t *testing.T) {
 	address := store.Bucket(t, "archive")
 	address = strings.Replace(address, "s3://archive?", "s3://archive/production/eu?", 1)
 	env := []string{"AWS_ACCESS_KEY_ID=" + store.Access, "AWS_SECRET_ACCESS_KEY=" + store.Secret}
-	c := newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3, Args: []string{"--archive", address, "--archive-snapshot-every", "5s"}, Env: env})
+	c := newFaultCluster(t, harness.Options{
+		Voters:  3,
+		Keepers: 3,
+		Args:    []string{"--archive", address, "--archive-snapshot-every", "5s"},
+		Env:     env,
+	})
 	super := c.client(harness.SuperuserPath)
 	load := c.load(super)
 	load.more(200)
@@ -49,15 +54,23 @@ func TestLongLossOfEverything(t *testing.T) {
 	end := load.loseEverything()
 
 	ctl := spikectl(t, env)
-	open := []string{"--archive", address, "--share", shares.files[0], "--share", shares.files[2], "--identity", shares.key}
+	open := []string{
+		"--archive", address, "--share", shares.files[0], "--share", shares.files[2], "--identity", shares.key,
+	}
 	t.Log(ctl(append([]string{"snapshot", "verify"}, open...)...))
 	if out := ctl("snapshot", "probe", "--archive", address); !strings.Contains(out, "conditional writes") {
 		t.Errorf("probe: %s", out)
 	}
-	if out := ctl(append([]string{"snapshot", "prune", "--newest", "1", "--hourly", "1", "--daily", "0", "--weekly", "0", "--monthly", "0", "--yes"}, open...)...); strings.Contains(out, " 0 objects deleted") {
+	if out := ctl(append([]string{
+		"snapshot", "prune", "--newest", "1", "--hourly", "1", "--daily", "0", "--weekly", "0", "--monthly", "0",
+		"--yes",
+	}, open...)...); strings.Contains(out, " 0 objects deleted") {
 		t.Errorf("nothing was pruned: %s", out)
 	}
-	ctl(append([]string{"snapshot", "restore", "--data-dir", c.DataDir(0), "--id", harness.PeerName(0), "--peer-address", c.PeerAddress(0), "--yes"}, open...)...)
+	ctl(append([]string{
+		"snapshot", "restore", "--data-dir", c.DataDir(0), "--id", harness.PeerName(0),
+		"--peer-address", c.PeerAddress(0), "--yes",
+	}, open...)...)
 	first := c.restoreFromArchive(shares.requests[0], shares.requests[2])
 	load.check(first, end.Add(-2*time.Second))
 	_, err := first.Put(ctx, "afterwards", map[string]string{"v": "1"}, nil)

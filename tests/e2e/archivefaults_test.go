@@ -38,7 +38,10 @@ func TestLongLossWithFailingStore(t *testing.T) {
 		{Fault: s3server.TruncatedBody, Chance: 0.06, Method: "LIST"},
 		{Fault: s3server.StaleList, Chance: 0.1, Method: "LIST"},
 	}
-	worse := []s3server.Rule{{Fault: s3server.SlowDown, Chance: 0.97, Method: "PUT"}, {Fault: s3server.FailedAfter, Method: "PUT"}}
+	worse := []s3server.Rule{
+		{Fault: s3server.SlowDown, Chance: 0.97, Method: "PUT"},
+		{Fault: s3server.FailedAfter, Method: "PUT"},
+	}
 	proxy.SetRules(bad...)
 	var points []uint64 // in ascending order of time
 	for round := range 3 {
@@ -49,7 +52,9 @@ func TestLongLossWithFailingStore(t *testing.T) {
 			load.more(40)
 			c.must(c.Peer(leader).Start())
 		} else {
-			c.eventually("another leads", func() error { return super.TransferLeadership(ctx, harness.PeerName((leader+1)%3)) })
+			c.eventually("another leads", func() error {
+				return super.TransferLeadership(ctx, harness.PeerName((leader+1)%3))
+			})
 		}
 		if round == 1 { // for a while every attempt fails
 			proxy.SetRules(worse...)
@@ -103,14 +108,25 @@ func TestLongLossWithFailingStore(t *testing.T) {
 
 	ctl := spikectl(t, nil)
 	reading := func(address string, k recoveryKit) []string {
-		return []string{"--archive", address, "--cluster", fmt.Sprintf("%x", k.requests[0].Cluster), "--share", k.files[0], "--share", k.files[1], "--identity", k.key}
+		return []string{
+			"--archive", address, "--cluster", fmt.Sprintf("%x", k.requests[0].Cluster), "--share", k.files[0],
+			"--share", k.files[1], "--identity", k.key,
+		}
 	}
 	t.Log(ctl(append([]string{"snapshot", "verify"}, reading(direct, theirs)...)...))
 	for _, p := range points {
 		ctl(append([]string{"snapshot", "verify", "--at", fmt.Sprint(p)}, reading(direct, shares)...)...)
 	}
-	proxy.SetRules(s3server.Rule{Fault: s3server.SlowDown, Chance: 0.1}, s3server.Rule{Fault: s3server.ResetBefore, Chance: 0.1}, s3server.Rule{Fault: s3server.TruncatedBody, Chance: 0.1, Method: "GET"})
-	ctl(append([]string{"snapshot", "restore", "--data-dir", c.DataDir(0), "--id", harness.PeerName(0), "--peer-address", c.PeerAddress(0), "--yes"}, reading(address, shares)...)...)
+	proxy.SetRules(s3server.Rule{Fault: s3server.SlowDown, Chance: 0.1},
+		s3server.Rule{Fault: s3server.ResetBefore, Chance: 0.1}, s3server.Rule{
+			Fault:  s3server.TruncatedBody,
+			Chance: 0.1,
+			Method: "GET",
+		})
+	ctl(append([]string{
+		"snapshot", "restore", "--data-dir", c.DataDir(0), "--id", harness.PeerName(0),
+		"--peer-address", c.PeerAddress(0), "--yes",
+	}, reading(address, shares)...)...)
 	first := c.restoreFromArchive(shares.requests[0], shares.requests[1])
 	load.check(first, safe)
 }

@@ -126,7 +126,8 @@ func (l *archiveLoad) check(super *client.Client, before time.Time) {
 			t.Errorf("%s, acknowledged %s before what may be lost: %v", path, before.Sub(when), err)
 		}
 	}
-	t.Logf("of %d writes %d are there, %d of the last moments are not, %d had been purged", len(l.written), kept, lost, len(l.purged))
+	t.Logf("of %d writes %d are there, %d of the last moments are not, %d had been purged",
+		len(l.written), kept, lost, len(l.purged))
 }
 
 // restoreFromArchive starts Keepers without shares, and then the peers. The first peer has restored data.
@@ -150,7 +151,9 @@ func (c *faultCluster) restoreFromArchive(shares ...types.SubmitShareRequest) *c
 	}
 	first := c.client(harness.SuperuserPath, 0)
 	for i := 1; i < 3; i++ {
-		c.eventually("a peer joins", func() error { return first.AddMember(ctx, harness.PeerName(i), c.PeerAddress(i)) })
+		c.eventually("a peer joins", func() error {
+			return first.AddMember(ctx, harness.PeerName(i), c.PeerAddress(i))
+		})
 		c.eventually("and has a vote", func() error { return first.PromoteMember(ctx, harness.PeerName(i)) })
 	}
 	c.eventually("all peers serve the same state", func() error { return c.CheckConverged(ctx, first) })
@@ -203,7 +206,10 @@ func (c *faultCluster) recoveryFiles(t testing.TB) (k recoveryKit) {
 	c.must(os.WriteFile(k.key, []byte(identity.String()+"\n"), 0o600))
 	var files []types.RecoveryFile
 	c.eventually("recovery files", func() error {
-		files, err = c.client("/spike/pilot/role/recover").Recover(ctx, types.RecoverRequest{Recipients: []string{identity.Recipient().String()}, OneHolder: true})
+		files, err = c.client("/spike/pilot/role/recover").Recover(ctx, types.RecoverRequest{
+			Recipients: []string{identity.Recipient().String()},
+			OneHolder:  true,
+		})
 		return err
 	})
 	for _, f := range files {
@@ -214,7 +220,12 @@ func (c *faultCluster) recoveryFiles(t testing.TB) (k recoveryKit) {
 		share, err := file.Open(identity)
 		c.must(err)
 		k.files = append(k.files, name)
-		k.requests = append(k.requests, types.SubmitShareRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		k.requests = append(k.requests, types.SubmitShareRequest{
+			Index:   file.Index,
+			Share:   share,
+			Cluster: file.Cluster.ID[:],
+			Set:     file.Set[:],
+		})
 	}
 	return k
 }

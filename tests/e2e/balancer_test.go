@@ -50,7 +50,10 @@ func TestInteropBalancer(t *testing.T) {
 	source, err := c.Source(ctx, harness.SuperuserPath)
 	c.must(err)
 	t.Cleanup(func() { source.Close() })
-	cl, err := client.New(client.Config{Addresses: []string{"https://" + address}, TLS: source.Client(identity.AuthorizeNexus(harness.TrustDomain))})
+	cl, err := client.New(client.Config{
+		Addresses: []string{"https://" + address},
+		TLS:       source.Client(identity.AuthorizeNexus(harness.TrustDomain)),
+	})
 	c.must(err)
 	t.Cleanup(cl.Close)
 	for i := range c.Peers() {

@@ -40,7 +40,11 @@ func BenchmarkArchive(b *testing.B) {
 	for range b.N {
 		store := s3server.Start(b)
 		address := store.Bucket(b, "archive")
-		c := newFaultCluster(b, harness.Options{Voters: 3, Keepers: 3, Args: []string{"--archive", address, "--archive-snapshot-every", "24h"}})
+		c := newFaultCluster(b, harness.Options{
+			Voters:  3,
+			Keepers: 3,
+			Args:    []string{"--archive", address, "--archive-snapshot-every", "24h"},
+		})
 		super := c.client(harness.SuperuserPath)
 		begin := time.Now()
 		c.fill(super, secrets)
@@ -103,8 +107,10 @@ func BenchmarkArchive(b *testing.B) {
 			c.must(os.RemoveAll(c.DataDir(i)))
 		}
 		begin = time.Now()
-		cmd := exec.Command(filepath.Join(bin, "spikectl"), "snapshot", "restore", "--archive", address, "--share", shares.files[0], "--share", shares.files[1],
-			"--identity", shares.key, "--data-dir", c.DataDir(0), "--id", harness.PeerName(0), "--peer-address", c.PeerAddress(0), "--yes")
+		cmd := exec.Command(filepath.Join(bin, "spikectl"), "snapshot", "restore", "--archive", address,
+			"--share", shares.files[0], "--share", shares.files[1],
+			"--identity", shares.key, "--data-dir", c.DataDir(0), "--id", harness.PeerName(0),
+			"--peer-address", c.PeerAddress(0), "--yes")
 		if out, err := cmd.CombinedOutput(); err != nil {
 			b.Fatalf("%v\n%s", err, out)
 		}
@@ -130,7 +136,11 @@ func (c *faultCluster) fill(super *client.Client, secrets int) {
 			for from := range next {
 				var all []types.Operation
 				for n := from; n < min(from+together, secrets+1); n++ {
-					all = append(all, types.Operation{Op: "put", Path: fmt.Sprintf("tenants/%d/db-%d", n%1000, n), Values: secret.Texts(value)})
+					all = append(all, types.Operation{
+						Op:     "put",
+						Path:   fmt.Sprintf("tenants/%d/db-%d", n%1000, n),
+						Values: secret.Texts(value),
+					})
 				}
 				if _, err := super.Transact(ctx, all...); err != nil {
 					c.t.Error(err)

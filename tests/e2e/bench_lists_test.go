@@ -34,7 +34,11 @@ func BenchmarkLists(b *testing.B) {
 			for n := w; n < secrets/50; n += 16 {
 				var all []types.Operation
 				for i := range 50 {
-					all = append(all, types.Operation{Op: "put", Path: fmt.Sprintf("tenants/%d/db-%d", n, i), Values: secret.Texts(value)})
+					all = append(all, types.Operation{
+						Op:     "put",
+						Path:   fmt.Sprintf("tenants/%d/db-%d", n, i),
+						Values: secret.Texts(value),
+					})
 				}
 				done, err := su.Transact(ctx, all...)
 				if err != nil {
@@ -49,8 +53,12 @@ func BenchmarkLists(b *testing.B) {
 	slices.Sort(indexes)
 	behind := fmt.Sprintf(`{"after":%d}`, indexes[len(indexes)-65_000/50])
 	for name, path := range map[string]string{"reader": "tenants/7/**", "lister": "**/none"} {
-		if _, err := su.PutPolicy(ctx, types.Policy{Name: name, SPIFFEID: secret.Pattern{Kind: secret.Glob, Text: "spiffe://*/workload/" + name},
-			Path: secret.Pattern{Kind: secret.Glob, Text: path}, Permissions: []string{"read", "list"}}); err != nil {
+		if _, err := su.PutPolicy(ctx, types.Policy{
+			Name:        name,
+			SPIFFEID:    secret.Pattern{Kind: secret.Glob, Text: "spiffe://*/workload/" + name},
+			Path:        secret.Pattern{Kind: secret.Glob, Text: path},
+			Permissions: []string{"read", "list"},
+		}); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -70,8 +78,10 @@ func BenchmarkLists(b *testing.B) {
 	// ask discards the answers, so that the client takes little of the machine.
 	web := map[string]*http.Client{}
 	for _, id := range []string{superuser, "workload/lister"} {
-		web[id] = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 64,
-			TLSClientConfig: c.source(id).Client(func(spiffeid.ID) error { return nil })}}
+		web[id] = &http.Client{Transport: &http.Transport{
+			MaxIdleConnsPerHost: 64,
+			TLSClientConfig:     c.source(id).Client(func(spiffeid.ID) error { return nil }),
+		}}
 	}
 	ask := func(id, route, body string) (int64, error) {
 		response, err := web[id].Post(c.urls[0]+route, "application/json", strings.NewReader(body))
@@ -90,7 +100,9 @@ func BenchmarkLists(b *testing.B) {
 		do   func() (int64, error)
 		size int64 // least size of an answer
 	}{
-		{"reads", func() (int64, error) { return ask(superuser, types.RouteSecretGet, `{"path":"tenants/1/db-1"}`) }, 1},
+		{"reads", func() (int64, error) {
+			return ask(superuser, types.RouteSecretGet, `{"path":"tenants/1/db-1"}`)
+		}, 1},
 		{"pages", func() (int64, error) {
 			last := int64(0)
 			for n := range secrets / 10_000 {
@@ -105,7 +117,9 @@ func BenchmarkLists(b *testing.B) {
 			}
 			return last, nil
 		}, 1000},
-		{"spike", func() (int64, error) { return ask(superuser, types.SpikeRouteSecrets+"?action=list", `{}`) }, 16 * secrets},
+		{"spike", func() (int64, error) {
+			return ask(superuser, types.SpikeRouteSecrets+"?action=list", `{}`)
+		}, 16 * secrets},
 		{"wildcard", func() (int64, error) { return ask("workload/lister", types.RouteSecretList, `{}`) }, 1},
 		{"watch", func() (int64, error) { return ask(superuser, types.RouteSecretWatch, behind) }, 1000 * 50},
 		{"watch-wildcard", func() (int64, error) { return ask("workload/lister", types.RouteSecretWatch, behind) }, 1},

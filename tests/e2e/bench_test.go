@@ -85,7 +85,8 @@ func (c *cluster) pid(name string) int {
 	for _, cmdline := range all {
 		raw, _ := os.ReadFile(cmdline)
 		args := strings.Split(string(raw), "\x00")
-		if len(args) < 3 || filepath.Base(args[0]) != "nexus" || args[2] != name || !strings.Contains(string(raw), c.dir) {
+		if len(args) < 3 || filepath.Base(args[0]) != "nexus" || args[2] != name ||
+			!strings.Contains(string(raw), c.dir) {
 			continue
 		}
 		pid, err := strconv.Atoi(filepath.Base(filepath.Dir(cmdline)))
@@ -105,15 +106,21 @@ func BenchmarkFailover(b *testing.B) {
 		name       string
 		harm, mend func(c *faultCluster, leader int) error
 	}{
-		{"kill", func(c *faultCluster, leader int) error { return c.Peer(leader).Kill() },
-			func(c *faultCluster, leader int) error { return c.Peer(leader).Start() }},
-		{"freeze", func(c *faultCluster, leader int) error { return c.Peer(leader).Freeze() },
-			func(c *faultCluster, leader int) error { return c.Peer(leader).Thaw() }},
-		{"cut", func(c *faultCluster, leader int) error {
-			c.Links.Partition([]int{(leader + 1) % 3, (leader + 2) % 3})
-			return nil
+		{
+			"kill", func(c *faultCluster, leader int) error { return c.Peer(leader).Kill() },
+			func(c *faultCluster, leader int) error { return c.Peer(leader).Start() },
 		},
-			func(c *faultCluster, leader int) error { c.Links.Heal(); return nil }},
+		{
+			"freeze", func(c *faultCluster, leader int) error { return c.Peer(leader).Freeze() },
+			func(c *faultCluster, leader int) error { return c.Peer(leader).Thaw() },
+		},
+		{
+			"cut", func(c *faultCluster, leader int) error {
+				c.Links.Partition([]int{(leader + 1) % 3, (leader + 2) % 3})
+				return nil
+			},
+			func(c *faultCluster, leader int) error { c.Links.Heal(); return nil },
+		},
 	} {
 		b.Run(fault.name, func(b *testing.B) {
 			c := newFaultCluster(b, harness.Options{Voters: 3, LinkProxies: true})
@@ -244,10 +251,13 @@ func BenchmarkStream(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	server := &http.Server{TLSConfig: c.source("bench/server").Server(anyone, "http/1.1"), Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		http.NewResponseController(w).EnableFullDuplex()
-		io.CopyBuffer(struct{ io.Writer }{w}, r.Body, make([]byte, 64<<10))
-	})}
+	server := &http.Server{
+		TLSConfig: c.source("bench/server").Server(anyone, "http/1.1"),
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			http.NewResponseController(w).EnableFullDuplex()
+			io.CopyBuffer(struct{ io.Writer }{w}, r.Body, make([]byte, 64<<10))
+		}),
+	}
 	go server.ServeTLS(listener, "", "")
 	defer server.Close()
 	web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.source("bench/client").Client(anyone)}}
@@ -255,7 +265,8 @@ func BenchmarkStream(b *testing.B) {
 	b.Run("floor=bareTLS", func(b *testing.B) {
 		for range b.N {
 			floor = rate(b, func() (io.ReadCloser, error) {
-				response, err := web.Post("https://"+listener.Addr().String(), "application/octet-stream", io.LimitReader(zeros{}, size))
+				response, err := web.Post("https://"+listener.Addr().String(),
+					"application/octet-stream", io.LimitReader(zeros{}, size))
 				if err != nil {
 					return nil, err
 				}
@@ -269,7 +280,9 @@ func BenchmarkStream(b *testing.B) {
 		do   func() (io.ReadCloser, error)
 		want func(int64) bool
 	}{
-		{"encrypt", func() (io.ReadCloser, error) { return cl.EncryptStream(ctx, io.LimitReader(zeros{}, size)) }, func(n int64) bool { return n > size }},
+		{"encrypt", func() (io.ReadCloser, error) {
+			return cl.EncryptStream(ctx, io.LimitReader(zeros{}, size))
+		}, func(n int64) bool { return n > size }},
 		{"both", func() (io.ReadCloser, error) {
 			sealed, err := cl.EncryptStream(ctx, io.LimitReader(zeros{}, size))
 			if err != nil {

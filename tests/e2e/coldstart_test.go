@@ -33,10 +33,19 @@ func TestSlowColdStart(t *testing.T) {
 		t.Fatal(err)
 	}
 	env := []string{"AWS_ACCESS_KEY_ID=" + store.Access, "AWS_SECRET_ACCESS_KEY=" + store.Secret}
-	c := newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3, Binaries: dir, Failpoints: true, Args: []string{"--config", config}, Env: env})
+	c := newFaultCluster(t, harness.Options{
+		Voters:     3,
+		Keepers:    3,
+		Binaries:   dir,
+		Failpoints: true,
+		Args:       []string{"--config", config},
+		Env:        env,
+	})
 	// For all later starts.
 	c.must(os.WriteFile(config, []byte(settings+"restore_latest: true\n"), 0o600))
-	for _, step := range []failpoint.Name{"", failpoint.ClusterColdClaimed, failpoint.ClusterColdSeeded, failpoint.ClusterColdAddPeers} {
+	for _, step := range []failpoint.Name{
+		"", failpoint.ClusterColdClaimed, failpoint.ClusterColdSeeded, failpoint.ClusterColdAddPeers,
+	} {
 		// An older client would get one error about an unknown outcome.
 		super := c.client(harness.SuperuserPath)
 		load := c.load(super)

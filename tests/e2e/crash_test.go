@@ -27,7 +27,8 @@ import (
 // mortal returns the directory of the programs with failpoints.
 var mortal = sync.OnceValues(func() (string, error) {
 	dir := filepath.Join(bin, "mortal")
-	out, err := exec.Command("go", "-C", "../..", "build", race.BuildFlag, "-tags", "failpoints", "-o", dir+"/", "./cmd/nexus", "./cmd/keeper").CombinedOutput()
+	out, err := exec.Command("go", "-C", "../..", "build", race.BuildFlag, "-tags", "failpoints", "-o", dir+"/",
+		"./cmd/nexus", "./cmd/keeper").CombinedOutput()
 	if err != nil {
 		err = fmt.Errorf("%w\n%s", err, out)
 	}
@@ -52,7 +53,10 @@ func newCrashCluster(t *testing.T, keepers int) *crashCluster {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &crashCluster{faultCluster: newFaultCluster(t, harness.Options{Voters: 3, Keepers: keepers, Binaries: dir, Failpoints: true}), stop: make(chan struct{})}
+	c := &crashCluster{
+		faultCluster: newFaultCluster(t, harness.Options{Voters: 3, Keepers: keepers, Binaries: dir, Failpoints: true}),
+		stop:         make(chan struct{}),
+	}
 	c.all = c.client(harness.SuperuserPath)
 	for i := range c.Peers() {
 		c.each = append(c.each, c.client(harness.SuperuserPath, i))
@@ -105,7 +109,9 @@ func (c *crashCluster) killLeader(step failpoint.Name, first, again func(context
 }
 
 // killAny is kill for the candidate that reaches the step first.
-func (c *crashCluster) killAny(step failpoint.Name, candidates []*process.Child, first, again func(context.Context) error) {
+func (c *crashCluster) killAny(
+	step failpoint.Name, candidates []*process.Child, first, again func(context.Context) error,
+) {
 	c.t.Helper()
 	limit, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -188,14 +194,22 @@ func (c *crashCluster) shares() (list []types.SubmitShareRequest) {
 	c.t.Helper()
 	key, err := age.GenerateX25519Identity()
 	c.must(err)
-	files, err := c.client("/spike/pilot/role/recover").Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+	files, err := c.client("/spike/pilot/role/recover").Recover(ctx, types.RecoverRequest{
+		Recipients: []string{key.Recipient().String()},
+		OneHolder:  true,
+	})
 	c.must(err)
 	for _, f := range files {
 		file, err := recoveryfile.Parse([]byte(f.Content))
 		c.must(err)
 		share, err := file.Open(key)
 		c.must(err)
-		list = append(list, types.SubmitShareRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		list = append(list, types.SubmitShareRequest{
+			Index:   file.Index,
+			Share:   share,
+			Cluster: file.Cluster.ID[:],
+			Set:     file.Set[:],
+		})
 	}
 	return list
 }
@@ -210,10 +224,14 @@ func TestLongCrashesInRekey(t *testing.T) {
 	rekey := func(i int) (first, again func(context.Context) error) {
 		c.eventually("the peer reaches all others", func() error { return serves(c.each[i], 3) })
 		q := types.RekeyRequest{ID: types.NewID(), Shares: 3, Threshold: 2}
-		return func(ctx context.Context) error { return c.each[i].Rekey(ctx, q) }, func(ctx context.Context) error { return c.all.Rekey(ctx, q) }
+		return func(ctx context.Context) error { return c.each[i].Rekey(ctx, q) }, func(ctx context.Context) error {
+			return c.all.Rekey(ctx, q)
+		}
 	}
-	for n, step := range []failpoint.Name{failpoint.SealBeginBefore, failpoint.SealBeginAfter, failpoint.SealPlaceOne, failpoint.SealPlaceAfter,
-		failpoint.SealCommitBefore, failpoint.SealCommitAfter, failpoint.SealSettleAfter} {
+	for n, step := range []failpoint.Name{
+		failpoint.SealBeginBefore, failpoint.SealBeginAfter, failpoint.SealPlaceOne, failpoint.SealPlaceAfter,
+		failpoint.SealCommitBefore, failpoint.SealCommitAfter, failpoint.SealSettleAfter,
+	} {
 		at := (c.leader(c.all) + n%2) % 3 // the leader or a follower
 		before, err := c.all.Keys(ctx)
 		c.must(err)
@@ -230,15 +248,19 @@ func TestLongCrashesInRekey(t *testing.T) {
 		after, err := c.all.Keys(ctx)
 		c.must(err)
 		done := between.ShareSet.ID != before.ShareSet.ID
-		if after.Pending != nil || after.ShareSet.ID == before.ShareSet.ID || done && after.ShareSet.ID != between.ShareSet.ID {
-			t.Errorf("%s: the set was %v, then %v, and is %v; pending %v", step, before.ShareSet, between.ShareSet, after.ShareSet, after.Pending)
+		if after.Pending != nil || after.ShareSet.ID == before.ShareSet.ID ||
+			done && after.ShareSet.ID != between.ShareSet.ID {
+			t.Errorf("%s: the set was %v, then %v, and is %v; pending %v",
+				step, before.ShareSet, between.ShareSet, after.ShareSet, after.Pending)
 		}
 		if committed := step == failpoint.SealCommitAfter || step == failpoint.SealSettleAfter; committed != done {
 			t.Errorf("%s: committed is %v", step, done)
 		}
 	}
-	for n, step := range []failpoint.Name{failpoint.KeeperPlaceBefore, failpoint.KeeperPlaceAfter, failpoint.KeeperFetchBefore,
-		failpoint.KeeperSettleBefore, failpoint.KeeperSettleAfter} {
+	for n, step := range []failpoint.Name{
+		failpoint.KeeperPlaceBefore, failpoint.KeeperPlaceAfter, failpoint.KeeperFetchBefore,
+		failpoint.KeeperSettleBefore, failpoint.KeeperSettleAfter,
+	} {
 		at := (c.leader(c.all) + n) % 3
 		first, again := rekey(at)
 		c.kill(step, c.Keeper(n%3), first, again)
@@ -322,9 +344,13 @@ func TestLongCrashesInRotation(t *testing.T) {
 		at := (c.leader(c.all) + n) % 3
 		c.kill(step, c.Peer(at), rotate(c.each[at]), rotate(c.all))
 	}
-	for _, step := range []failpoint.Name{failpoint.NodeResealBefore, failpoint.NodeResealAfter, failpoint.NodeArchiveBefore} {
+	for _, step := range []failpoint.Name{
+		failpoint.NodeResealBefore, failpoint.NodeResealAfter, failpoint.NodeArchiveBefore,
+	} {
 		// A rotation with an unknown outcome may not have happened, and then no peer takes the step.
-		rotated := func(ctx context.Context) error { return harness.Poll(ctx, func() error { return rotate(c.all)(ctx) }) }
+		rotated := func(ctx context.Context) error {
+			return harness.Poll(ctx, func() error { return rotate(c.all)(ctx) })
+		}
 		c.killLeader(step, rotated, rotate(c.all))
 	}
 	c.eventually("nothing is under a previous key", func() error {
@@ -348,7 +374,9 @@ func TestLongCrashesInRotation(t *testing.T) {
 		}
 		c.killLeader(step, empty, func(context.Context) error {
 			s, err := status(c.all)
-			if err == nil && slices.ContainsFunc(s.Keepers, func(k types.KeeperStatus) bool { return k.Health != "good" }) {
+			if err == nil && slices.ContainsFunc(s.Keepers, func(k types.KeeperStatus) bool {
+				return k.Health != "good"
+			}) {
 				err = fmt.Errorf("%+v", s.Keepers)
 			}
 			return err
@@ -357,7 +385,9 @@ func TestLongCrashesInRotation(t *testing.T) {
 	close(c.stop) // no writes while the cluster is sealed
 	c.load.Wait()
 	c.stop = make(chan struct{})
-	for n, step := range []failpoint.Name{failpoint.NodeSealBefore, failpoint.NodeUnsealBefore, failpoint.NodeSealAfter, failpoint.NodeUnsealAfter} {
+	for n, step := range []failpoint.Name{
+		failpoint.NodeSealBefore, failpoint.NodeUnsealBefore, failpoint.NodeSealAfter, failpoint.NodeUnsealAfter,
+	} {
 		if n%2 == 0 {
 			c.eventually("all peers serve", func() error { return serves(c.all, 3) })
 		}

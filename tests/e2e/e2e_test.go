@@ -146,11 +146,15 @@ func TestSlowWrongShare(t *testing.T) {
 		t.Fatal(err)
 	}
 	addresses := c.keeperAddresses()
-	liar, err := keeper.NewClient(keeper.ClientOptions{Name: keeperName(0), URL: addresses[keeperName(0)], Source: c.source("spike/nexus/" + peerName(0)), // only members may place shares
+	liar, err := keeper.NewClient(keeper.ClientOptions{
+		Name:         keeperName(0),
+		URL:          addresses[keeperName(0)],
+		Source:       c.source("spike/nexus/" + peerName(0)), // only members may place shares
 		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("spike.ist")},
 		Members: func() keeper.MemberList {
 			return keeper.MemberList{IDs: []string{peerName(0), peerName(1), peerName(2)}, Incarnation: 1, Index: 1}
-		}})
+		},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -163,7 +167,11 @@ func TestSlowWrongShare(t *testing.T) {
 	}
 	wrong := make([]byte, 32)
 	wrong[31] = 1
-	if err := liar.Place(ctx, seal.ShareRef{Cluster: slots[0].Cluster, Set: slots[0].Set, Index: slots[0].Index}, wrong); err != nil {
+	if err := liar.Place(ctx, seal.ShareRef{
+		Cluster: slots[0].Cluster,
+		Set:     slots[0].Set,
+		Index:   slots[0].Index,
+	}, wrong); err != nil {
 		t.Fatal(err)
 	}
 	c.start(peerName(0), peerName(1), peerName(2))
@@ -209,11 +217,19 @@ func TestSlowRevokeThroughOneReadThroughAnother(t *testing.T) {
 	c := startDevCluster(t)
 	const app = "workload/web"
 	path := secret.Pattern{Kind: secret.Prefix, Text: "web"}
-	grant := types.Policy{Name: "web", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://spike.ist/" + app}, Path: path, Permissions: []string{"read"}}
+	grant := types.Policy{
+		Name:        "web",
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: "spiffe://spike.ist/" + app},
+		Path:        path,
+		Permissions: []string{"read"},
+	}
 	if _, err := c.client(superuser).Put(ctx, "web/db", map[string]string{"value": "x"}, nil); err != nil {
 		t.Fatal(err)
 	}
-	admins := []*client.Client{c.client("spike/pilot/role/admin", 0), c.client("spike/pilot/role/admin", 1), c.client("spike/pilot/role/admin", 2)}
+	admins := []*client.Client{
+		c.client("spike/pilot/role/admin", 0), c.client("spike/pilot/role/admin", 1),
+		c.client("spike/pilot/role/admin", 2),
+	}
 	readers := []*client.Client{c.client(app, 0), c.client(app, 1), c.client(app, 2)}
 	for round := range 20 {
 		if _, err := admins[round%3].PutPolicy(ctx, grant); err != nil {
@@ -270,7 +286,8 @@ func TestSlowSixteenWritersOnOnePath(t *testing.T) {
 	wg.Wait()
 	m, err := cl.Metadata(ctx, "hot/path")
 	if err != nil || m.CurrentVersion != writers*each || len(told) != writers*each {
-		t.Fatalf("%d acknowledged writes, current version %d, %d different versions told: %v", writers*each, m.CurrentVersion, len(told), err)
+		t.Fatalf("%d acknowledged writes, current version %d, %d different versions told: %v",
+			writers*each, m.CurrentVersion, len(told), err)
 	}
 }
 
@@ -312,7 +329,8 @@ func TestLongDamagedAndForeignData(t *testing.T) {
 			})
 		}, "audit verify"},
 		{"another peer's data", func(t *testing.T) {
-			if err := errors.Join(os.RemoveAll(data(victim, "raft")), os.CopyFS(data(victim, "raft"), os.DirFS(data(rest[0], "raft")))); err != nil {
+			if err := errors.Join(os.RemoveAll(data(victim, "raft")),
+				os.CopyFS(data(victim, "raft"), os.DirFS(data(rest[0], "raft")))); err != nil {
 				t.Fatal(err)
 			}
 		}, "belongs to another peer"},
@@ -326,7 +344,8 @@ func TestLongDamagedAndForeignData(t *testing.T) {
 		if out := c.runPeer(victim); !strings.Contains(out, damage.want) {
 			t.Errorf("%s: the peer said %q, nothing of %q", damage.name, out, damage.want)
 		}
-		if _, err := c.client(superuser, rest...).Put(ctx, "still/there", map[string]string{"value": "x"}, nil); err != nil {
+		if _, err := c.client(superuser, rest...).Put(ctx, "still/there", map[string]string{"value": "x"},
+			nil); err != nil {
 			t.Fatalf("%s: the others do not serve: %v", damage.name, err)
 		}
 		if err := errors.Join(os.RemoveAll(data(victim)), os.CopyFS(data(victim), os.DirFS(kept))); err != nil {
@@ -395,7 +414,8 @@ func TestSlowDemo(t *testing.T) {
 	defer os.RemoveAll(dir)
 	limit, cancel := context.WithTimeout(ctx, 3*timeout)
 	defer cancel()
-	out, err := exec.CommandContext(limit, filepath.Join(bin, "spikectl"), "dev", "up", "--demo", "--dir", filepath.Join(dir, "dev")).CombinedOutput()
+	out, err := exec.CommandContext(limit, filepath.Join(bin, "spikectl"),
+		"dev", "up", "--demo", "--dir", filepath.Join(dir, "dev")).CombinedOutput()
 	if err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}

@@ -40,7 +40,8 @@ func TestSlowFlood(t *testing.T) {
 		read(n)
 	}
 	f.stop()
-	t.Logf("of the flood %d requests were answered, %d refused, and %d too late", f.served.Load(), f.refused.Load(), f.late.Load())
+	t.Logf("of the flood %d requests were answered, %d refused, and %d too late",
+		f.served.Load(), f.refused.Load(), f.late.Load())
 	if f.other.Load() > 0 {
 		t.Errorf("%d requests of the flood had another end: %v", f.other.Load(), f.example.Load())
 	}
@@ -101,7 +102,9 @@ func BenchmarkPorts(b *testing.B) {
 	// fresh has the address of the flood, which is the worst case. apart has its own.
 	apart := newHTTPClient(source)
 	apart.Transport.(*http.Transport).DisableKeepAlives = true
-	apart.Transport.(*http.Transport).DialContext = (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 3)}}).DialContext
+	apart.Transport.(*http.Transport).DialContext = (&net.Dialer{
+		LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 3)},
+	}).DialContext
 	victim := (c.leader(operator) + 1) % 3
 	asked := (victim + 1) % 3
 	measure := func(n int, do func(n int) error) (p50, p99 float64) {
@@ -176,7 +179,8 @@ func (c *faultCluster) busyCores(while time.Duration) (own, cluster float64) {
 	begin, oursBefore, theirsBefore := time.Now(), harness.CPUTime(os.Getpid()), harness.CPUTime(pids...)
 	time.Sleep(while)
 	took := time.Since(begin).Seconds()
-	return (harness.CPUTime(os.Getpid()) - oursBefore).Seconds() / took, (harness.CPUTime(pids...) - theirsBefore).Seconds() / took
+	return (harness.CPUTime(os.Getpid()) - oursBefore).Seconds() / took,
+		(harness.CPUTime(pids...) - theirsBefore).Seconds() / took
 }
 
 // honestClient returns a function that makes one request at a time, sometimes a write, without
@@ -188,7 +192,9 @@ func honestClient(c *faultCluster) func(api string, n int) error {
 	cl := newHTTPClient(source)
 	// It has an address of its own. Unfinished handshakes are dropped by address, so a flood from the same
 	// one could end its first connection.
-	cl.Transport.(*http.Transport).DialContext = (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}).DialContext
+	cl.Transport.(*http.Transport).DialContext = (&net.Dialer{
+		LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)},
+	}).DialContext
 	return func(api string, n int) error {
 		if n%10 > 0 {
 			return readOnce(cl, api)
@@ -238,7 +244,8 @@ func flood(c *faultCluster, peer int) *floodLoad {
 					return
 				default:
 				}
-				status, body, err := post(cl, c.APIs(peer)[0]+types.RouteSecretPut, fmt.Sprintf(`{"path":"flood/%d","values":{"n":"1"}}`, n))
+				status, body, err := post(cl, c.APIs(peer)[0]+types.RouteSecretPut,
+					fmt.Sprintf(`{"path":"flood/%d","values":{"n":"1"}}`, n))
 				switch {
 				case err == nil && status == http.StatusOK:
 					f.served.Add(1)
@@ -265,5 +272,8 @@ func flood(c *faultCluster, peer int) *floodLoad {
 // handshakes at once can take longer than a peer waits.
 func newHTTP2Client(as *identity.Source) *http.Client {
 	config := as.Client(func(spiffeid.ID) error { return nil }, "h2")
-	return &http.Client{Timeout: timeout, Transport: &http.Transport{TLSClientConfig: config, ForceAttemptHTTP2: true, MaxConnsPerHost: 8}}
+	return &http.Client{
+		Timeout:   timeout,
+		Transport: &http.Transport{TLSClientConfig: config, ForceAttemptHTTP2: true, MaxConnsPerHost: 8},
+	}
 }

@@ -23,8 +23,11 @@ func TestSlowRollingKeeperRestart(t *testing.T) {
 	socket, err := c.Authority.Add(harness.SuperuserPath)
 	c.must(err)
 	spikectl := func(args ...string) (string, error) {
-		cmd := exec.Command(filepath.Join(bin, "spikectl"), append([]string{"--socket", socket, "--trust-root", harness.TrustDomain,
-			"--address", strings.Join(c.APIs(), ",")}, args...)...)
+		cmd := exec.Command(filepath.Join(bin, "spikectl"),
+			append([]string{
+				"--socket", socket, "--trust-root", harness.TrustDomain,
+				"--address", strings.Join(c.APIs(), ","),
+			}, args...)...)
 		var out bytes.Buffer
 		cmd.Stdout, cmd.Stderr = &out, &out
 		err := cmd.Run()
@@ -79,11 +82,13 @@ func TestSlowRollingKeeperRestart(t *testing.T) {
 		} else {
 			c.must(c.Keeper(i).Stop(nil))
 		}
-		if out, err := spikectl("keeper", "verify"); err == nil || !strings.Contains(out, harness.KeeperName(i)+" is unreachable") {
+		if out, err := spikectl("keeper", "verify"); err == nil ||
+			!strings.Contains(out, harness.KeeperName(i)+" is unreachable") {
 			t.Errorf("with %s down: %v\n%s", harness.KeeperName(i), err, out)
 		}
 		c.must(c.Keeper(i).Start())
-		if out, err := spikectl("keeper", "verify", "--wait", "60s"); err != nil || !strings.Contains(out, "all 3 Keepers are good: 1 above the threshold of 2") {
+		if out, err := spikectl("keeper", "verify", "--wait", "60s"); err != nil ||
+			!strings.Contains(out, "all 3 Keepers are good: 1 above the threshold of 2") {
 			t.Fatalf("after a restart of %s: %v\n%s", harness.KeeperName(i), err, out)
 		}
 		c.must(c.Peer(i).Kill())

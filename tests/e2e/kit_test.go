@@ -162,7 +162,11 @@ func (c *cluster) client(path string, peers ...int) *client.Client {
 			urls = append(urls, c.urls[i])
 		}
 	}
-	cl, err := client.New(client.Config{Addresses: urls, Timeout: timeout, TLS: c.source(path).Client(func(spiffeid.ID) error { return nil })})
+	cl, err := client.New(client.Config{
+		Addresses: urls,
+		Timeout:   timeout,
+		TLS:       c.source(path).Client(func(spiffeid.ID) error { return nil }),
+	})
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -298,9 +302,11 @@ func (c *cluster) check(a *ackedWrites) {
 		for path, value := range a.values {
 			values, answer, err := cl.Get(ctx, path, 0)
 			if err != nil || values["value"] != value || answer.Version != 1 {
-				c.t.Fatalf("%s through %s: %v, version %d, %v; acknowledged was %q, once", path, peerName(i), values, answer.Version, err, value)
+				c.t.Fatalf("%s through %s: %v, version %d, %v; acknowledged was %q, once",
+					path, peerName(i), values, answer.Version, err, value)
 			}
 		}
 	}
-	c.t.Logf("%d acknowledged writes are on every peer; longest time without one: %s", len(a.values), a.gap.Round(time.Millisecond))
+	c.t.Logf("%d acknowledged writes are on every peer; longest time without one: %s",
+		len(a.values), a.gap.Round(time.Millisecond))
 }

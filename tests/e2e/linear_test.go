@@ -257,7 +257,8 @@ func (c *faultCluster) attack(operator *client.Client, random *rand.Rand, h *his
 		over := time.Since(h.begin)
 		done[fault]++
 		answered(10, 0, 1, 2, 3)
-		c.t.Logf("%6.2fs %s of %s (leader %s), over at %.2fs, all answer at %.2fs", from.Seconds(), fault, harness.PeerName(victim), harness.PeerName(leader), over.Seconds(), time.Since(h.begin).Seconds())
+		c.t.Logf("%6.2fs %s of %s (leader %s), over at %.2fs, all answer at %.2fs", from.Seconds(), fault,
+			harness.PeerName(victim), harness.PeerName(leader), over.Seconds(), time.Since(h.begin).Seconds())
 	}
 	return done
 }
@@ -317,7 +318,8 @@ func TestSlowCounterUnderKills(t *testing.T) {
 					return
 				}
 				n, _ := strconv.Atoi(values["n"])
-				switch _, err := cl.Put(ctx, "counter", map[string]string{"n": strconv.Itoa(n + 1)}, &answer.Version); secret.CodeOf(err) {
+				switch _, err := cl.Put(ctx, "counter", map[string]string{"n": strconv.Itoa(n + 1)},
+					&answer.Version); secret.CodeOf(err) {
 				case "":
 					acknowledged.Add(1)
 				case secret.CodeConflict:
@@ -347,7 +349,8 @@ func TestSlowCounterUnderKills(t *testing.T) {
 	values, _, err := any.Get(ctx, "counter", 0)
 	n, _ := strconv.Atoi(values["n"])
 	if err != nil || int64(n) < acknowledged.Load() || int64(n) > acknowledged.Load()+unknown.Load() {
-		t.Fatalf("the counter is %d after %d acknowledged steps and %d unknown ones: %v", n, acknowledged.Load(), unknown.Load(), err)
+		t.Fatalf("the counter is %d after %d acknowledged steps and %d unknown ones: %v",
+			n, acknowledged.Load(), unknown.Load(), err)
 	}
 	t.Logf("%d steps, %d unknown", acknowledged.Load(), unknown.Load())
 }

@@ -31,7 +31,12 @@ type membership struct {
 }
 
 func newMembership(t testing.TB, o harness.Options) *membership {
-	m := &membership{faultCluster: newFaultCluster(t, o), extra: process.NewSpawner(), procs: map[string]*process.Child{}, links: map[string]string{}}
+	m := &membership{
+		faultCluster: newFaultCluster(t, o),
+		extra:        process.NewSpawner(),
+		procs:        map[string]*process.Child{},
+		links:        map[string]string{},
+	}
 	m.dir = filepath.Dir(m.arg(m.Peer(0), "--data-dir"))
 	for i := range m.Peers() {
 		m.procs[harness.PeerName(i)] = m.Peer(i)
@@ -74,11 +79,23 @@ func (m *membership) startNewPeer(id string) (address string) {
 	socket, err := m.Authority.Add("/spike/nexus/" + id)
 	m.must(err)
 	api, link, metrics := freeAddress(m.t), freeAddress(m.t), freeAddress(m.t)
-	p := &process.Child{Name: id, Address: "https://" + api, Binary: like.Binary, Args: slices.Clone(like.Args), Spawner: m.extra,
-		LogFile: filepath.Join(filepath.Dir(m.dir), "logs", id+".log")}
+	p := &process.Child{
+		Name:    id,
+		Address: "https://" + api,
+		Binary:  like.Binary,
+		Args:    slices.Clone(like.Args),
+		Spawner: m.extra,
+		LogFile: filepath.Join(filepath.Dir(m.dir), "logs", id+".log"),
+	}
 	m.procs[id], m.links[id] = p, link
-	for flag, value := range map[string]string{"--id": id, "--data-dir": filepath.Join(m.dir, id), "--listen": api, "--peer-listen": link,
-		"--metrics-listen": metrics, "--endpoint-socket": socket} {
+	for flag, value := range map[string]string{
+		"--id":              id,
+		"--data-dir":        filepath.Join(m.dir, id),
+		"--listen":          api,
+		"--peer-listen":     link,
+		"--metrics-listen":  metrics,
+		"--endpoint-socket": socket,
+	} {
 		m.set(id, flag, value)
 	}
 	i := slices.Index(p.Args, "--peers")
@@ -294,7 +311,10 @@ func TestLongMembership(t *testing.T) {
 	m.put("a/third", "3")
 	m.procs["nexus-5"].Kill()
 	recover := func(id string, more ...string) []string {
-		return append([]string{"cluster", "recover", "--data-dir", m.data(id), "--yes", "--peers", "nexus-1=" + m.links["nexus-1"] + ",nexus-2=" + m.links["nexus-2"]}, more...)
+		return append([]string{
+			"cluster", "recover", "--data-dir", m.data(id),
+			"--yes", "--peers", "nexus-1=" + m.links["nexus-1"] + ",nexus-2=" + m.links["nexus-2"],
+		}, more...)
 	}
 	m.until("nexus-2 knows no leader", func() error {
 		if s, err := m.status(); err != nil || s.Leader != "" {
@@ -307,9 +327,11 @@ func TestLongMembership(t *testing.T) {
 	m.procs["nexus-2"].Kill()
 	m.wantRefused("cannot determine which data nexus-2 has", recover("nexus-1")...)
 	report := filepath.Join(m.dir, "report")
-	m.must(os.WriteFile(report, []byte(m.ctl("cluster", "inspect", "--data-dir", m.data("nexus-2"), "--format", "json")), 0o600))
+	m.must(os.WriteFile(report,
+		[]byte(m.ctl("cluster", "inspect", "--data-dir", m.data("nexus-2"), "--format", "json")), 0o600))
 	m.wantRefused("newer data", recover("nexus-1", "--report", report)...)
-	m.must(os.WriteFile(report, []byte(m.ctl("cluster", "inspect", "--data-dir", m.data("nexus-1"), "--format", "json")), 0o600))
+	m.must(os.WriteFile(report,
+		[]byte(m.ctl("cluster", "inspect", "--data-dir", m.data("nexus-1"), "--format", "json")), 0o600))
 	m.ctl(recover("nexus-2", "--report", report, "--dry-run")...)
 	m.ctl(recover("nexus-2", "--report", report)...)
 	m.must(m.procs["nexus-2"].Start())

@@ -32,7 +32,16 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &crashCluster{faultCluster: newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3, Binaries: programs, Failpoints: true, Args: []string{"--archive", "file://" + t.TempDir()}}), stop: make(chan struct{})}
+	c := &crashCluster{
+		faultCluster: newFaultCluster(t, harness.Options{
+			Voters:     3,
+			Keepers:    3,
+			Binaries:   programs,
+			Failpoints: true,
+			Args:       []string{"--archive", "file://" + t.TempDir()},
+		}),
+		stop: make(chan struct{}),
+	}
 	c.all = c.client(harness.SuperuserPath)
 	for i := range c.Peers() {
 		c.each = append(c.each, c.client(harness.SuperuserPath, i))
@@ -68,7 +77,10 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 		got, _, err := cl.Get(ctx, "state", 0)
 		return got["v"], err
 	}
-	for n, step := range []failpoint.Name{failpoint.NodeRestoreBegin, failpoint.NodeRestoreChunk, failpoint.NodeRestoreCommitBefore, failpoint.NodeRestoreCommitAfter} {
+	for n, step := range []failpoint.Name{
+		failpoint.NodeRestoreBegin, failpoint.NodeRestoreChunk, failpoint.NodeRestoreCommitBefore,
+		failpoint.NodeRestoreCommitAfter,
+	} {
 		at := (c.leader(c.all) + n%2) % 3
 		put(fmt.Sprintf("new/%d", n), "x")
 		shipped(put("state", "later"))
@@ -115,8 +127,12 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 	socket, err := c.Authority.Add(harness.SuperuserPath)
 	c.must(err)
 	run := func(args ...string) (string, error) {
-		cmd := exec.Command(filepath.Join(bin, "spikectl"), append([]string{"--socket", socket, "--trust-root", harness.TrustDomain,
-			"--address", strings.Join(c.APIs(), ","), "--format", "json", "snapshot", "restore", "--live"}, args...)...)
+		cmd := exec.Command(filepath.Join(bin, "spikectl"),
+			append([]string{
+				"--socket", socket, "--trust-root", harness.TrustDomain,
+				"--address", strings.Join(c.APIs(), ","), "--format", "json", "snapshot", "restore", "--live",
+			},
+				args...)...)
 		out, err := cmd.Output()
 		return string(out), err
 	}
@@ -156,7 +172,11 @@ func exitStatus(err error) int {
 func BenchmarkRestoreLive(b *testing.B) {
 	const secrets, batch, writers = 100_000, 50, 16
 	for range b.N {
-		c := newFaultCluster(b, harness.Options{Voters: 3, Keepers: 3, Args: []string{"--archive", "file://" + b.TempDir()}})
+		c := newFaultCluster(b, harness.Options{
+			Voters:  3,
+			Keepers: 3,
+			Args:    []string{"--archive", "file://" + b.TempDir()},
+		})
 		cl := c.client(harness.SuperuserPath)
 		c.eventually("the level has risen", func() error { return cl.RotateKeys(ctx, "audit-path") })
 		fill := func(prefix string) {
@@ -167,7 +187,11 @@ func BenchmarkRestoreLive(b *testing.B) {
 					for n := next.Add(batch) - batch; n < secrets; n = next.Add(batch) - batch {
 						var list []types.Operation
 						for i := range batch {
-							list = append(list, types.Operation{Op: "put", Path: fmt.Sprintf("%s/%d/db-%d", prefix, n%1000, n+int64(i)), Values: secret.Values{"v": secret.Text(strings.Repeat("x", 248))}})
+							list = append(list, types.Operation{
+								Op:     "put",
+								Path:   fmt.Sprintf("%s/%d/db-%d", prefix, n%1000, n+int64(i)),
+								Values: secret.Values{"v": secret.Text(strings.Repeat("x", 248))},
+							})
 						}
 						if _, err := cl.Transact(ctx, list...); err != nil {
 							b.Error(err)
@@ -183,7 +207,8 @@ func BenchmarkRestoreLive(b *testing.B) {
 				pid, _, _ := c.Peer(i).PID()
 				text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 				c.must(err)
-				kib, err := strconv.ParseFloat(regexp.MustCompile(`VmHWM:\s*(\d+)`).FindStringSubmatch(string(text))[1], 64)
+				kib, err := strconv.ParseFloat(regexp.MustCompile(`VmHWM:\s*(\d+)`).FindStringSubmatch(string(text))[1],
+					64)
 				c.must(err)
 				mib = max(mib, kib/1024)
 			}

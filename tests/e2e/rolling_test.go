@@ -18,7 +18,8 @@ import (
 func TestSlowRollingRestart(t *testing.T) {
 	t.Parallel()
 	all, single := rollingRestart(t, "500ms")
-	t.Logf("longest time without an answer: %s through all peers, %s through one", all.Round(time.Millisecond), single.Round(time.Millisecond))
+	t.Logf("longest time without an answer: %s through all peers, %s through one",
+		all.Round(time.Millisecond), single.Round(time.Millisecond))
 }
 
 // BenchmarkRollingRestart reports the longest time without an answer, for a client of all peers and

@@ -88,7 +88,9 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 	c.must(err)
 	for _, s := range sources {
 		verify := s.Client(func(spiffeid.ID) error { return nil }).VerifyConnection
-		c.eventually("the client knows the new authority", func() error { return verify(tls.ConnectionState{PeerCertificates: next.Certificates}) })
+		c.eventually("the client knows the new authority", func() error {
+			return verify(tls.ConnectionState{PeerCertificates: next.Certificates})
+		})
 	}
 	asking.Unlock()
 	renewed("each peer has an SVID of the new authority")
@@ -113,7 +115,10 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 
 // newHTTPClient returns an HTTP client that keeps its connections.
 func newHTTPClient(as *identity.Source) *http.Client {
-	return &http.Client{Timeout: timeout, Transport: &http.Transport{TLSClientConfig: as.Client(func(spiffeid.ID) error { return nil })}}
+	return &http.Client{
+		Timeout:   timeout,
+		Transport: &http.Transport{TLSClientConfig: as.Client(func(spiffeid.ID) error { return nil })},
+	}
 }
 
 // readOnce reads through one peer, with one request.

@@ -45,14 +45,16 @@ func TestSlowWatchUnderKills(t *testing.T) {
 	write := func() {
 		t.Helper()
 		for range 10 {
-			if _, err := cl.Put(ctx, fmt.Sprintf("feed/%d", written), map[string]string{"value": "canary"}, nil); err != nil {
+			if _, err := cl.Put(ctx, fmt.Sprintf("feed/%d", written), map[string]string{"value": "canary"},
+				nil); err != nil {
 				t.Fatal(err)
 			}
 			written++
 		}
 		for n := written - 10; n < written; n++ {
 			var e types.Event
-			if !lines.Scan() || json.Unmarshal(lines.Bytes(), &e) != nil || e.Path != fmt.Sprintf("feed/%d", n) || e.Kind != "put" || e.Index < heard {
+			if !lines.Scan() || json.Unmarshal(lines.Bytes(), &e) != nil || e.Path != fmt.Sprintf("feed/%d", n) ||
+				e.Kind != "put" || e.Index < heard {
 				t.Fatalf("heard %q, %v; want feed/%d", lines.Text(), lines.Err(), n)
 			}
 			heard = e.Index
@@ -76,7 +78,8 @@ func TestSlowWatchUnderKills(t *testing.T) {
 		t.Error("interrupted:", err)
 	}
 	// All peers have restarted, so none has the changes from the beginning.
-	if _, err := c.try("secret", "watch", "feed/", "--after", "1"); err == nil || !strings.HasPrefix(err.Error(), "exit status 3") {
+	if _, err := c.try("secret", "watch", "feed/", "--after", "1"); err == nil ||
+		!strings.HasPrefix(err.Error(), "exit status 3") {
 		t.Error(err)
 	}
 }

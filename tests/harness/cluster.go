@@ -107,7 +107,12 @@ func Start(ctx context.Context, o Options) (*Cluster, error) {
 }
 
 func (c *Cluster) start(ctx context.Context) (err error) {
-	c.local, err = localcluster.Open(ctx, localcluster.Options{Dir: c.o.Dir, SocketDir: c.path("sockets"), BinDir: c.o.Binaries, TTL: c.o.SVIDLifetime})
+	c.local, err = localcluster.Open(ctx, localcluster.Options{
+		Dir:       c.o.Dir,
+		SocketDir: c.path("sockets"),
+		BinDir:    c.o.Binaries,
+		TTL:       c.o.SVIDLifetime,
+	})
 	if err != nil {
 		return err
 	}
@@ -263,7 +268,8 @@ func (c *Cluster) Readdress() error {
 	}
 	for i, peer := range c.peers {
 		fixed := slices.Index(peer.Args, "--peer-listen")
-		peer.Args = slices.Concat(peer.Args[:fixed], c.addressArgs(i, listen[i], c.addresses), []string{"--advertise", c.addresses[i]})
+		peer.Args = slices.Concat(peer.Args[:fixed], c.addressArgs(i, listen[i], c.addresses),
+			[]string{"--advertise", c.addresses[i]})
 	}
 	return nil
 }
@@ -347,7 +353,8 @@ func (c *Cluster) CheckConverged(ctx context.Context, operator *client.Client) e
 		first := status.Peers[0]
 		switch {
 		case !p.Reachable || p.Sealed || p.DamagedRecords > 0:
-			return fmt.Errorf("%s is %s, sealed %v, with %d damaged records: %s", p.ID, p.State, p.Sealed, p.DamagedRecords, p.Reason)
+			return fmt.Errorf("%s is %s, sealed %v, with %d damaged records: %s",
+				p.ID, p.State, p.Sealed, p.DamagedRecords, p.Reason)
 		case p.AppliedIndex != first.AppliedIndex:
 			return fmt.Errorf("%s is at index %d, %s at %d", p.ID, p.AppliedIndex, first.ID, first.AppliedIndex)
 		case p.StateHash != first.StateHash:
@@ -413,7 +420,11 @@ func (c *Cluster) Source(ctx context.Context, path string) (*identity.Source, er
 	if err != nil {
 		return nil, err
 	}
-	return identity.Open(ctx, identity.Options{Socket: socket, Timeout: 30 * time.Second, Logger: slog.New(slog.DiscardHandler)})
+	return identity.Open(ctx, identity.Options{
+		Socket:  socket,
+		Timeout: 30 * time.Second,
+		Logger:  slog.New(slog.DiscardHandler),
+	})
 }
 
 // Client returns a client with an identity, for the given peers or for all. The caller must call
@@ -423,7 +434,9 @@ func (c *Cluster) Client(ctx context.Context, path string, peers ...int) (_ *cli
 }
 
 // ClientWith is Client with changes to the client's configuration.
-func (c *Cluster) ClientWith(ctx context.Context, path string, with []func(*client.Config), peers ...int) (_ *client.Client, done func(), err error) {
+func (c *Cluster) ClientWith(
+	ctx context.Context, path string, with []func(*client.Config), peers ...int,
+) (_ *client.Client, done func(), err error) {
 	socket, err := c.Authority.Add(path)
 	if err != nil {
 		return nil, nil, err

@@ -61,18 +61,39 @@ type floodGroup struct {
 // Flood begins a flood. It lasts until Stop.
 func (c *Cluster) Flood(ctx context.Context) (*Flood, error) {
 	silent := floodConnKind{name: "silent connections", count: floodPendingHandshakes / 2}
-	half := floodConnKind{name: "unfinished handshakes", count: floodPendingHandshakes / 2, initialBytes: "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", bytesPerSecond: "x"}
-	garbage := floodConnKind{name: "garbage", count: floodConnsPerOtherPort / 2, initialBytes: "GET / HTTP/1.1\r\n\r\n", bytesPerSecond: "x"}
-	bodies := floodConnKind{name: "unfinished requests", count: floodConnsPerOtherPort, initialBytes: "GET /livez HTTP/1.1\r\nHost: nexus\r\nContent-Length: 1000\r\n\r\n", bytesPerSecond: "x"}
+	half := floodConnKind{
+		name:           "unfinished handshakes",
+		count:          floodPendingHandshakes / 2,
+		initialBytes:   "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
+		bytesPerSecond: "x",
+	}
+	garbage := floodConnKind{
+		name:           "garbage",
+		count:          floodConnsPerOtherPort / 2,
+		initialBytes:   "GET / HTTP/1.1\r\n\r\n",
+		bytesPerSecond: "x",
+	}
+	bodies := floodConnKind{
+		name:           "unfinished requests",
+		count:          floodConnsPerOtherPort,
+		initialBytes:   "GET /livez HTTP/1.1\r\nHost: nexus\r\nContent-Length: 1000\r\n\r\n",
+		bytesPerSecond: "x",
+	}
 	few := func(h floodConnKind) floodConnKind { h.count = floodConnsPerOtherPort / 2; return h }
-	ask := "POST " + types.RouteSecretGet + " HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\nContent-Length: "
+	ask := "POST " + types.RouteSecretGet +
+		" HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\nContent-Length: "
 	denied := ask + "16\r\n\r\n" + `{"path":"flood"}`
 	identified := []floodConnKind{
 		{name: "idle connections", count: floodIdle},
 		{name: "denied requests", count: floodDenied, initialBytes: denied, bytesPerSecond: denied},
 	}
 	for range floodIdentities {
-		identified = append(identified, floodConnKind{name: "slow bodies", count: floodSlow, initialBytes: ask + "1000\r\n\r\n{", bytesPerSecond: " "})
+		identified = append(identified, floodConnKind{
+			name:           "slow bodies",
+			count:          floodSlow,
+			initialBytes:   ask + "1000\r\n\r\n{",
+			bytesPerSecond: " ",
+		})
 	}
 	for i := range identified {
 		source, err := c.Source(ctx, fmt.Sprintf("/workload/flood-%d", i))

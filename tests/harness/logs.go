@@ -106,7 +106,11 @@ func readLog(file string) (entries map[uint64]entryDigest, err error) {
 			err = fmt.Errorf("damaged: %v", p)
 		}
 	}()
-	store, err := raftboltdb.New(raftboltdb.Options{Path: file, MsgpackUseNewTimeFormat: true, BoltOptions: &bbolt.Options{ReadOnly: true, Timeout: time.Second}})
+	store, err := raftboltdb.New(raftboltdb.Options{
+		Path:                    file,
+		MsgpackUseNewTimeFormat: true,
+		BoltOptions:             &bbolt.Options{ReadOnly: true, Timeout: time.Second},
+	})
 	if err != nil {
 		return nil, err
 	}

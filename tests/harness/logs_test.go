@@ -16,7 +16,10 @@ func writeLog(t *testing.T, dir string, first uint64, entries ...raft.Log) strin
 	if err := os.MkdirAll(filepath.Join(dir, "raft"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	store, err := raftboltdb.New(raftboltdb.Options{Path: filepath.Join(dir, "raft", "log.db"), MsgpackUseNewTimeFormat: true})
+	store, err := raftboltdb.New(raftboltdb.Options{
+		Path:                    filepath.Join(dir, "raft", "log.db"),
+		MsgpackUseNewTimeFormat: true,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,10 +54,17 @@ func TestCompareLogs(t *testing.T) {
 		{"another end, applied", 1, []raft.Log{logEntry(1, "1"), logEntry(1, "2"), logEntry(1, "x")}, 3, true},
 		{"forged", 1, []raft.Log{logEntry(1, "1"), logEntry(1, "2"), logEntry(2, "x")}, 0, true},
 		{"of another kind", 1, []raft.Log{{Term: 1, Data: []byte("1"), Type: raft.LogNoop}}, 0, true},
-		{"the same after a difference", 1, []raft.Log{logEntry(1, "1"), logEntry(1, "2"), logEntry(1, "x"), logEntry(2, "4")}, 0, true},
+		{
+			"the same after a difference",
+			1,
+			[]raft.Log{logEntry(1, "1"), logEntry(1, "2"), logEntry(1, "x"), logEntry(2, "4")},
+			0, true,
+		},
 	} {
 		b := writeLog(t, "b", tc.first, tc.log...)
-		if err := CompareLogs(tc.applied, a, b, filepath.Join(t.TempDir(), "none")); errors.Is(err, ErrLogsDiffer) != tc.differ || err != nil && !tc.differ {
+		if err := CompareLogs(tc.applied, a, b,
+			filepath.Join(t.TempDir(), "none")); errors.Is(err, ErrLogsDiffer) != tc.differ ||
+			err != nil && !tc.differ {
 			t.Errorf("%s: %v", tc.name, err)
 		}
 	}

@@ -58,8 +58,11 @@ func newNetwork(links *Links, nodes int) (_ *network, err error) {
 	if n.delayer, err = openPacketDelayer(n.bridgeSpawner, links); err != nil {
 		return nil, err
 	}
-	setup := []string{"link add hub type bridge mcast_snooping 0", "link set hub up",
-		"link set detour master hub up", "link set detour type bridge_slave learning off flood off mcast_flood off bcast_flood off"}
+	setup := []string{
+		"link add hub type bridge mcast_snooping 0", "link set hub up",
+		"link set detour master hub up", "link set detour type bridge_slave learning off flood off mcast_flood off " +
+			"bcast_flood off",
+	}
 	for i := range nodes {
 		node, err := newNamespace()
 		if err != nil {
@@ -73,7 +76,8 @@ func newNetwork(links *Links, nodes int) (_ *network, err error) {
 		}); err != nil {
 			return nil, err
 		}
-		setup = append(setup, fmt.Sprintf("link add port%d type veth peer name eth0 address %s netns %s", i, mac(i), thread), fmt.Sprintf("link set port%d master hub up", i))
+		setup = append(setup, fmt.Sprintf("link add port%d type veth peer name eth0 address %s netns %s",
+			i, mac(i), thread), fmt.Sprintf("link set port%d master hub up", i))
 	}
 	if err := runWithInput(n.bridgeSpawner, strings.Join(setup, "\n"), "ip", "-batch", "-"); err != nil {
 		return nil, err
@@ -82,13 +86,16 @@ func newNetwork(links *Links, nodes int) (_ *network, err error) {
 		return nil, err
 	}
 	for i := range nodes {
-		if err := runWithInput(n.nodes[i], fmt.Sprintf("link set lo up\naddress add %s/24 dev eth0\nlink set eth0 up", n.address(i)), "ip", "-batch", "-"); err != nil {
+		if err := runWithInput(n.nodes[i],
+			fmt.Sprintf("link set lo up\naddress add %s/24 dev eth0\nlink set eth0 up", n.address(i)),
+			"ip", "-batch", "-"); err != nil {
 			return nil, err
 		}
 		if err := n.setLinkAddress(i, 0); err != nil {
 			return nil, err
 		}
-		if err := runWithInput(n.bridgeSpawner, fmt.Sprintf("qdisc add dev port%d ingress", i), "tc", "-batch", "-"); err != nil {
+		if err := runWithInput(n.bridgeSpawner, fmt.Sprintf("qdisc add dev port%d ingress", i),
+			"tc", "-batch", "-"); err != nil {
 			return nil, err
 		}
 	}
@@ -108,10 +115,13 @@ func (n *network) joinHost() error {
 	for i := range maxNetworks {
 		number := (os.Getpid() + i) % maxNetworks
 		name := fmt.Sprintf("spike%d", number)
-		err = runWithInput(n.bridgeSpawner, fmt.Sprintf("link add host type veth peer name %s netns /proc/%d/ns/net\nlink set host master hub up", name, os.Getpid()), "ip", "-batch", "-")
+		err = runWithInput(n.bridgeSpawner,
+			fmt.Sprintf("link add host type veth peer name %s netns /proc/%d/ns/net\nlink set host master hub up",
+				name, os.Getpid()), "ip", "-batch", "-")
 		if err == nil {
 			n.prefix = fmt.Sprintf("198.%d.%d.", 18+number/256, number%256)
-			return runWithInput(nil, fmt.Sprintf("address add %s/24 dev %s\nlink set %s up", n.host(), name, name), "ip", "-batch", "-")
+			return runWithInput(nil, fmt.Sprintf("address add %s/24 dev %s\nlink set %s up", n.host(), name, name),
+				"ip", "-batch", "-")
 		}
 		if !strings.Contains(err.Error(), "File exists") {
 			return err
@@ -149,14 +159,19 @@ func (n *network) apply(rules [][]linkRule) error {
 				return errors.New("a network of namespaces refuses no connections")
 			}
 			if r.cut {
-				cut = append(cut, fmt.Sprintf("add rule bridge links forward ether saddr %s ether daddr %s ether type ip counter name %s drop", mac(f), mac(t), nftCounterName(f, t)))
+				cut = append(cut,
+					fmt.Sprintf("add rule bridge links forward ether saddr %s ether daddr %s ether type ip counter "+
+						"name %s drop", mac(f), mac(t), nftCounterName(f, t)))
 			}
 			if r.isShaped() {
-				slow = append(slow, fmt.Sprintf("filter add dev port%d ingress protocol ip u32 match ether dst %s action mirred egress redirect dev detour", f, mac(t)))
+				slow = append(slow,
+					fmt.Sprintf("filter add dev port%d ingress protocol ip u32 match ether dst %s action mirred "+
+						"egress redirect dev detour", f, mac(t)))
 			}
 		}
 	}
-	return errors.Join(n.applyIfChanged(&n.nftRules, cut, "nft", "-f", "-"), n.applyIfChanged(&n.tcRules, slow, "tc", "-batch", "-"))
+	return errors.Join(n.applyIfChanged(&n.nftRules, cut, "nft", "-f", "-"),
+		n.applyIfChanged(&n.tcRules, slow, "tc", "-batch", "-"))
 }
 
 // applyIfChanged passes lines to a command if they differ from the previous ones.

@@ -43,7 +43,14 @@ func newProxy(links *Links, backends []string, pids func() map[int]int) (*proxy,
 	if _, err := os.Stat("/proc/net/tcp"); err != nil {
 		return nil, errors.New("links need a Linux kernel, which tells whose a connection is")
 	}
-	p := &proxy{links: links, pids: pids, backends: backends, changed: make(chan struct{}), conns: map[net.Conn]bool{}, joined: map[net.Conn][2]int{}}
+	p := &proxy{
+		links:    links,
+		pids:     pids,
+		backends: backends,
+		changed:  make(chan struct{}),
+		conns:    map[net.Conn]bool{},
+		joined:   map[net.Conn][2]int{},
+	}
 	for i := range backends {
 		p.cut = append(p.cut, make([]bool, len(backends)))
 		p.refused = append(p.refused, make([]bool, len(backends)))

@@ -65,7 +65,8 @@ func (r *run) attack(ctx context.Context) {
 		r.checkAndUndo(ctx, f, harm)
 		healed := r.recorder.Now()
 		if err := r.awaitRecovery(ctx, healed); err != nil {
-			r.violations = append(r.violations, fmt.Sprintf("after the fault at %s (%s) was over: %v", f.Begin.Round(time.Millisecond), f.What, err))
+			r.violations = append(r.violations,
+				fmt.Sprintf("after the fault at %s (%s) was over: %v", f.Begin.Round(time.Millisecond), f.What, err))
 			f.Recovered = r.recorder.Now()
 			r.faults = append(r.faults, f)
 			return
@@ -74,7 +75,9 @@ func (r *run) attack(ctx context.Context) {
 		if harm.CheckAfter != nil {
 			limit, cancel := context.WithTimeout(ctx, startTimeout)
 			if err := harm.CheckAfter(limit); err != nil {
-				r.violations = append(r.violations, fmt.Sprintf("after the fault at %s (%s) was over: %v", f.Begin.Round(time.Millisecond), f.What, err))
+				r.violations = append(r.violations,
+					fmt.Sprintf("after the fault at %s (%s) was over: %v",
+						f.Begin.Round(time.Millisecond), f.What, err))
 			}
 			cancel()
 		}
@@ -89,7 +92,8 @@ func (r *run) attack(ctx context.Context) {
 func (r *run) checkAndUndo(ctx context.Context, f report.Fault, harm nemesis.Fault) {
 	if harm.Check != nil {
 		if err := harm.Check(ctx); err != nil {
-			r.violations = append(r.violations, fmt.Sprintf("during the fault at %s (%s): %v", f.Begin.Round(time.Millisecond), f.What, err))
+			r.violations = append(r.violations,
+				fmt.Sprintf("during the fault at %s (%s): %v", f.Begin.Round(time.Millisecond), f.What, err))
 		}
 	}
 	if harm.Undo != nil {
@@ -102,14 +106,15 @@ func (r *run) checkAndUndo(ctx context.Context, f report.Fault, harm nemesis.Fau
 	if harm.VerifyEffect != nil {
 		limit, cancel := context.WithTimeout(ctx, recoveryTimeout)
 		if err := harm.VerifyEffect(limit); err != nil {
-			r.problems = append(r.problems, fmt.Sprintf("the fault at %s did not bite: %v", f.Begin.Round(time.Millisecond), err))
+			r.problems = append(r.problems,
+				fmt.Sprintf("the fault at %s did not bite: %v", f.Begin.Round(time.Millisecond), err))
 		}
 		cancel()
 	}
 }
 
-// awaitHealthyPeers extends a fault until the peers that must continue have answered, or until progressTimeout has passed.
-// On a busy machine, an election may take longer than the usual duration of a fault.
+// awaitHealthyPeers extends a fault until the peers that must continue have answered, or until progressTimeout has
+// passed. On a busy machine, an election may take longer than the usual duration of a fault.
 func (r *run) awaitHealthyPeers(ctx context.Context, done time.Duration, running []int) {
 	limit, cancel := context.WithTimeout(ctx, done+progressTimeout-r.recorder.Now())
 	defer cancel()
@@ -138,12 +143,16 @@ func (r *run) checkFaultEffect(f *report.Fault, harm nemesis.Fault) {
 	}
 	for _, i := range harm.Silenced {
 		if unexpected[i] > 0 {
-			r.problems = append(r.problems, fmt.Sprintf("%s, but %s answered %d operations meanwhile: it did not bite", f.What, harness.PeerName(i), unexpected[i]))
+			r.problems = append(r.problems,
+				fmt.Sprintf("%s, but %s answered %d operations meanwhile: it did not bite",
+					f.What, harness.PeerName(i), unexpected[i]))
 		}
 	}
 	for _, i := range harm.Running {
 		if n[i] == 0 {
-			r.violations = append(r.violations, fmt.Sprintf("%s, and %s answered nothing from %s to %s", f.What, harness.PeerName(i), from.Round(time.Millisecond), f.End.Round(time.Millisecond)))
+			r.violations = append(r.violations,
+				fmt.Sprintf("%s, and %s answered nothing from %s to %s",
+					f.What, harness.PeerName(i), from.Round(time.Millisecond), f.End.Round(time.Millisecond)))
 		}
 	}
 }

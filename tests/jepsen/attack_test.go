@@ -23,7 +23,11 @@ func TestAttackNeedsAFault(t *testing.T) {
 		{2, 1, time.Hour, true},
 		{2, 2, time.Second, false},
 	} {
-		r := &run{spec: RunSpec{Duration: time.Minute}, nemesis: nemesis.Nemesis{Faults: c.planned}, faults: make([]report.Fault, c.done)}
+		r := &run{
+			spec:    RunSpec{Duration: time.Minute},
+			nemesis: nemesis.Nemesis{Faults: c.planned},
+			faults:  make([]report.Fault, c.done),
+		}
 		if r.needsFault(c.lasted) != c.goesOn {
 			t.Errorf("%+v", c)
 		}
@@ -43,7 +47,8 @@ func TestWhatASilencedPeerMayAnswer(t *testing.T) {
 	} {
 		r := &run{recorder: history.NewRecorder()}
 		r.recorder.Do(history.Op{Peer: 1}, func(op *history.Op) { op.Outcome, op.Out = history.OK, c.answer })
-		r.checkFaultEffect(&report.Fault{Done: -inFlightGrace, End: time.Hour}, nemesis.Fault{Silenced: []int{1}, MayDeny: c.mayDeny})
+		r.checkFaultEffect(&report.Fault{Done: -inFlightGrace, End: time.Hour},
+			nemesis.Fault{Silenced: []int{1}, MayDeny: c.mayDeny})
 		if valid := len(r.problems) == 0; valid != c.valid {
 			t.Errorf("%+v: %q", c, r.problems)
 		}
@@ -52,7 +57,13 @@ func TestWhatASilencedPeerMayAnswer(t *testing.T) {
 
 func TestFloodsAndDisksRunAlone(t *testing.T) {
 	t.Parallel()
-	for name, want := range map[string]bool{"flood": true, "hostile": true, "kill-one+hostile": true, "disk-stall-leader": true, "kill-one": false} {
+	for name, want := range map[string]bool{
+		"flood":             true,
+		"hostile":           true,
+		"kill-one+hostile":  true,
+		"disk-stall-leader": true,
+		"kill-one":          false,
+	} {
 		if needsExclusiveMachine(name) != want {
 			t.Errorf("%s runs alone: %t", name, !want)
 		}

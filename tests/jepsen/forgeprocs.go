@@ -31,7 +31,9 @@ const triesPerCluster = 20
 //
 // It makes the given number of tries for each scenario, or for the selected one. Tries of an
 // earlier run count too.
-func forgeProcesses(ctx context.Context, only forged.Scenario, tries int, resume bool, defect, binaries, out string) int {
+func forgeProcesses(
+	ctx context.Context, only forged.Scenario, tries int, resume bool, defect, binaries, out string,
+) int {
 	counts, err := forged.Open(filepath.Join(out, "forged-processes.json"), version.Release, resume)
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -103,7 +105,9 @@ func recordRound(counts *forged.Counts, n *forged.Count, done, void int, violati
 }
 
 // forgeRound makes tries with one cluster until one of them finds a violation.
-func forgeRound(ctx context.Context, s forged.Scenario, tries int, binaries, out string) (done, void int, violations []string, err error) {
+func forgeRound(
+	ctx context.Context, s forged.Scenario, tries int, binaries, out string,
+) (done, void int, violations []string, err error) {
 	// The path is short, because the length of a socket's path is limited.
 	dir, err := os.MkdirTemp("", "jep")
 	if err != nil {
@@ -264,7 +268,9 @@ func (f *forgeCluster) provokeLeaderOverlap(ctx context.Context, s forged.Scenar
 	}
 	steps := []step{{0, f.Links.Heal}}
 	if s == forged.Stalled {
-		steps = append(steps, step{after(0, 30), func() { f.Disk(0).SetFault(faultfs.Fault{}) }}, step{after(31, 60), func() { f.isolate(next) }})
+		steps = append(steps, step{after(0, 30), func() {
+			f.Disk(0).SetFault(faultfs.Fault{})
+		}}, step{after(31, 60), func() { f.isolate(next) }})
 	}
 	// The next leader retries entries less and less often, but sends a heartbeat within half a
 	// heartbeat timeout. A proposal is harmless while the old leader writes the next term to its

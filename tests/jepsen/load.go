@@ -64,7 +64,12 @@ func (r *run) startLoad(ctx context.Context) (*runningLoad, error) {
 	defer close(ready)
 	for _, w := range l.workloads {
 		if w.Setup != nil {
-			p := &workload.Process{Client: r.target.Operator, Recorder: r.recorder, Workload: w.Name, Peer: history.AnyPeer}
+			p := &workload.Process{
+				Client:   r.target.Operator,
+				Recorder: r.recorder,
+				Workload: w.Name,
+				Peer:     history.AnyPeer,
+			}
 			if err := harness.Poll(ctx, func() error { return w.Setup(ctx, p) }); err != nil {
 				return nil, fmt.Errorf("%s: %w", w.Name, err)
 			}
@@ -76,7 +81,15 @@ func (r *run) startLoad(ctx context.Context) (*runningLoad, error) {
 				if err != nil {
 					return nil, err
 				}
-				p := &workload.Process{ID: id, Peer: peer, Client: cl, Random: rand.New(rand.NewPCG(r.spec.Seed, uint64(id))), Recorder: r.recorder, Workload: w.Name, OpTimeout: r.spec.OpTimeout}
+				p := &workload.Process{
+					ID:        id,
+					Peer:      peer,
+					Client:    cl,
+					Random:    rand.New(rand.NewPCG(r.spec.Seed, uint64(id))),
+					Recorder:  r.recorder,
+					Workload:  w.Name,
+					OpTimeout: r.spec.OpTimeout,
+				}
 				step, final, err := w.New(p, clients)
 				if err != nil {
 					return nil, err
@@ -117,7 +130,10 @@ func (r *run) runArchiveLagSampler(ctx context.Context) {
 		for _, p := range s.Peers {
 			if a := p.Archive; a != nil && a.Active {
 				r.mu.Lock()
-				r.lags = append(r.lags, report.Lag{At: r.recorder.Now(), Behind: time.Duration(a.LagSeconds * float64(time.Second))})
+				r.lags = append(r.lags, report.Lag{
+					At:     r.recorder.Now(),
+					Behind: time.Duration(a.LagSeconds * float64(time.Second)),
+				})
 				r.mu.Unlock()
 			}
 		}

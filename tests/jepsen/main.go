@@ -37,26 +37,35 @@ import (
 )
 
 // smokeNemeses lists the nemeses of the short tier.
-var smokeNemeses = []string{"partition-leader-learner", "partition-mute-leader", "kill-leader", "kill-all", "freeze-leader", "freeze-asked", "transfer-storm", "keepers-lost", "seal"}
+var smokeNemeses = []string{
+	"partition-leader-learner",
+	"partition-mute-leader", "kill-leader", "kill-all", "freeze-leader", "freeze-asked", "transfer-storm",
+	"keepers-lost", "seal",
+}
 
 func main() { os.Exit(attackAll()) }
 
 func attackAll() int {
 	var (
-		s         suite
-		tier      = flag.String("tier", "smoke", "`smoke` (5 minutes), full (every nemesis) or soak (two harms at a time, drawn, until -for is over)")
-		nemeses   = flag.String("nemesis", "", "`NAMES` of nemeses to run instead of a tier's, separated by commas; a+b does b on top of a")
+		s    suite
+		tier = flag.String("tier",
+			"smoke",
+			"`smoke` (5 minutes), full (every nemesis) or soak (two harms at a time, drawn, until -for is over)")
+		nemeses = flag.String("nemesis",
+			"", "`NAMES` of nemeses to run instead of a tier's, separated by commas; a+b does b on top of a")
 		number    = flag.Int("row", 0, "`NUMBER` of a row to run instead of a tier")
 		workloads = flag.String("workload", "", "`NAMES` of workloads; all when empty")
 		soak      = flag.Duration("for", time.Hour, "how long a soak goes on")
-		mustfail  = flag.Bool("must-fail", false, "run programs with defects on purpose (-binaries built by planted/build), and fail unless each is caught")
-		defects   = flag.String("defects", "", "`NAMES` of defects for -must-fail; all when empty")
-		entries   = flag.Bool("forged", false, "attack Raft alone, in this process: see package forged")
-		tries     = flag.Int("tries", 300, "how many times -forged tries to catch the library's handler of heartbeats")
-		procs     = flag.Bool("processes", false, "-forged attacks clusters of the real programs, which may have one of -defects")
-		scenario  = flag.String("scenario", "", "the `SCENARIO` of -processes, S1 or U1; both when empty")
-		list      = flag.Bool("list", false, "list the nemeses")
-		listRows  = flag.Bool("rows", false, "list the rows, as Markdown")
+		mustfail  = flag.Bool("must-fail", false,
+			"run programs with defects on purpose (-binaries built by planted/build), and fail unless each is caught")
+		defects = flag.String("defects", "", "`NAMES` of defects for -must-fail; all when empty")
+		entries = flag.Bool("forged", false, "attack Raft alone, in this process: see package forged")
+		tries   = flag.Int("tries", 300, "how many times -forged tries to catch the library's handler of heartbeats")
+		procs   = flag.Bool("processes", false,
+			"-forged attacks clusters of the real programs, which may have one of -defects")
+		scenario = flag.String("scenario", "", "the `SCENARIO` of -processes, S1 or U1; both when empty")
+		list     = flag.Bool("list", false, "list the nemeses")
+		listRows = flag.Bool("rows", false, "list the rows, as Markdown")
 	)
 	s.declareFlags()
 	flag.Parse()
@@ -124,11 +133,15 @@ func (s *suite) declareFlags() {
 	flag.Uint64Var(&s.seed, "seed", 0, "`SEED` of everything that is drawn; 0 draws one")
 	flag.DurationVar(&s.commonSpec.Duration, "length", 20*time.Second, "how long each run is attacked")
 	flag.IntVar(&s.parallelism, "at-once", 1, "how many runs go on side by side")
-	flag.DurationVar(&s.commonSpec.OpInterval, "pace", 8*time.Millisecond, "pause of each of the clients between two operations")
-	flag.BoolVar(&s.commonSpec.Namespaces, "namespaces", false, "give each process a network of its own, instead of a proxy to the others; needs root, ip, tc and nft")
-	flag.StringVar(&s.out, "out", "jepsen-results", "`DIRECTORY` for reports and, of runs that did not pass, data, logs and history")
+	flag.DurationVar(&s.commonSpec.OpInterval, "pace", 8*time.Millisecond,
+		"pause of each of the clients between two operations")
+	flag.BoolVar(&s.commonSpec.Namespaces, "namespaces", false,
+		"give each process a network of its own, instead of a proxy to the others; needs root, ip, tc and nft")
+	flag.StringVar(&s.out, "out", "jepsen-results",
+		"`DIRECTORY` for reports and, of runs that did not pass, data, logs and history")
 	flag.StringVar(&s.binaries, "binaries", "bin", "`DIRECTORY` of nexus and keeper")
-	flag.BoolVar(&s.resume, "resume", false, "go on with what -out has of this build: with its seed, and without the runs that have a verdict")
+	flag.BoolVar(&s.resume, "resume", false,
+		"go on with what -out has of this build: with its seed, and without the runs that have a verdict")
 }
 
 // suite runs runs in order, and several of them in parallel.
@@ -213,12 +226,15 @@ func (s *suite) runEndToEndTests(ctx context.Context, list []string) {
 		r := s.previousReport(name, "")
 		if r == nil {
 			r = &report.Run{Name: name, Nemesis: name, Build: version.Release, When: time.Now().UTC()}
-			out, err := exec.CommandContext(ctx, "go", "-C", "tests", "test", "-v", "-count", "1", "-timeout", "10m", "-run", "^"+name+"$", path.Join("github.com/spike-ha/spike-ha", pkg)).CombinedOutput()
+			out, err := exec.CommandContext(ctx,
+				"go", "-C", "tests", "test", "-v", "-count", "1", "-timeout", "10m", "-run", "^"+name+"$",
+				path.Join("github.com/spike-ha/spike-ha", pkg)).CombinedOutput()
 			if ctx.Err() != nil {
 				return
 			}
 			r.Length = time.Since(r.When)
-			if err == nil && (!bytes.Contains(out, []byte("--- PASS: "+name+" ")) || bytes.Contains(out, []byte("--- SKIP: "))) {
+			if err == nil &&
+				(!bytes.Contains(out, []byte("--- PASS: "+name+" ")) || bytes.Contains(out, []byte("--- SKIP: "))) {
 				err = errors.New("the test did not run, or skipped a part")
 			}
 			if err != nil {
@@ -295,7 +311,8 @@ func (s *suite) add(r *report.Run) {
 func (s *suite) previousReport(name, config string) *report.Run {
 	var r report.Run
 	b, err := os.ReadFile(filepath.Join(s.out, name+".json"))
-	if !s.resume || err != nil || json.Unmarshal(b, &r) != nil || r.Build != version.Release || r.Config != config || r.Verdict == report.Invalid {
+	if !s.resume || err != nil || json.Unmarshal(b, &r) != nil || r.Build != version.Release || r.Config != config ||
+		r.Verdict == report.Invalid {
 		return nil
 	}
 	return &r

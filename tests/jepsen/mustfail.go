@@ -94,7 +94,8 @@ func mustFail(ctx context.Context, only string, seed uint64, common RunSpec, bin
 		}
 		for try := range maxRunsPerDefect {
 			cell := common
-			cell.Nemesis, cell.Seed, cell.Defect, cell.OpTimeout = d.nemesis, seed+uint64(i*maxRunsPerDefect+try), d.name, d.opTimeout
+			cell.Nemesis, cell.Seed, cell.Defect, cell.OpTimeout = d.nemesis, seed+
+				uint64(i*maxRunsPerDefect+try), d.name, d.opTimeout
 			r, err := execute(ctx, cell, filepath.Join(binaries, d.name), filepath.Join(out, "must-fail"))
 			if err != nil {
 				fmt.Fprintf(os.Stderr, "%s: %v\n", d.name, err)
@@ -104,11 +105,14 @@ func mustFail(ctx context.Context, only string, seed uint64, common RunSpec, bin
 				fmt.Fprintln(os.Stderr, err)
 				return 3
 			}
-			if caught = r.Verdict == report.Violated && d.violationPattern.MatchString(strings.Join(r.Violations, "\n")); caught {
-				fmt.Printf("%-20s caught by %s, seed %d, run %d: %.150s\n", d.name, cell.Nemesis, cell.Seed, try+1, r.Violations[0])
+			if caught = r.Verdict == report.Violated &&
+				d.violationPattern.MatchString(strings.Join(r.Violations, "\n")); caught {
+				fmt.Printf("%-20s caught by %s, seed %d, run %d: %.150s\n",
+					d.name, cell.Nemesis, cell.Seed, try+1, r.Violations[0])
 				break
 			}
-			fmt.Printf("%-20s not caught by %s, seed %d, run %d: %s %v %v\n", d.name, cell.Nemesis, cell.Seed, try+1, r.Verdict, r.Violations, r.Invalid)
+			fmt.Printf("%-20s not caught by %s, seed %d, run %d: %s %v %v\n",
+				d.name, cell.Nemesis, cell.Seed, try+1, r.Verdict, r.Violations, r.Invalid)
 		}
 		if !caught {
 			worst = 1
@@ -120,7 +124,8 @@ func mustFail(ctx context.Context, only string, seed uint64, common RunSpec, bin
 // runForgedSuite runs the suite that was built with a defect, with the flag -forged. It returns the last
 // line of the output, which has the violation. An error means that the suite did not run.
 func runForgedSuite(ctx context.Context, binaries, out string) (said string, err error) {
-	cmd := exec.CommandContext(ctx, filepath.Join(binaries, "jepsen"), "-forged", "-out", filepath.Join(out, "must-fail"))
+	cmd := exec.CommandContext(ctx, filepath.Join(binaries, "jepsen"),
+		"-forged", "-out", filepath.Join(out, "must-fail"))
 	raw, err := cmd.CombinedOutput()
 	if exit := (*exec.ExitError)(nil); errors.As(err, &exit) && exit.ExitCode() <= 1 {
 		err = nil

@@ -78,7 +78,15 @@ func execute(ctx context.Context, cell RunSpec, binaries, out string) (*report.R
 		return nil, err
 	}
 	r := &run{spec: cell, nemesis: nem, dir: dir, silencedTime: map[int]time.Duration{}}
-	o := harness.Options{Dir: dir, Binaries: binaries, Voters: cell.Voters, Learners: cell.Learners, Keepers: cell.Keepers, LinkProxies: true, Namespaces: cell.Namespaces}
+	o := harness.Options{
+		Dir:         dir,
+		Binaries:    binaries,
+		Voters:      cell.Voters,
+		Learners:    cell.Learners,
+		Keepers:     cell.Keepers,
+		LinkProxies: true,
+		Namespaces:  cell.Namespaces,
+	}
 	if nem.Prepare != nil {
 		nem.Prepare(&o)
 	}
@@ -119,7 +127,14 @@ func execute(ctx context.Context, cell RunSpec, binaries, out string) (*report.R
 		return nil, err
 	}
 	r.recorder = history.NewRecorder()
-	r.target = &nemesis.Target{Recorder: r.recorder, Cluster: c, Operator: operator, Voters: cell.Voters, LostAuditLogs: map[int]bool{}, Random: rand.New(rand.NewPCG(cell.Seed, 1<<40))}
+	r.target = &nemesis.Target{
+		Recorder:      r.recorder,
+		Cluster:       c,
+		Operator:      operator,
+		Voters:        cell.Voters,
+		LostAuditLogs: map[int]bool{},
+		Random:        rand.New(rand.NewPCG(cell.Seed, 1<<40)),
+	}
 	loads, err := r.startLoad(ctx)
 	if err != nil {
 		return nil, err

@@ -44,7 +44,8 @@ func (c RunSpec) config() string {
 	if c.Namespaces {
 		links = "a network for each process"
 	}
-	text := fmt.Sprintf("%d voters, %d learners, %d Keepers, %s, attacked for %s, pauses of %s", c.Voters, c.Learners, c.Keepers, links, c.Duration, c.OpInterval)
+	text := fmt.Sprintf("%d voters, %d learners, %d Keepers, %s, attacked for %s, pauses of %s",
+		c.Voters, c.Learners, c.Keepers, links, c.Duration, c.OpInterval)
 	if c.RandomPair {
 		text += ", pairs drawn"
 	}

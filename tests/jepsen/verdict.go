@@ -48,7 +48,8 @@ func (r *run) peersWithTooFewOps(ops []history.Op) (peers []string) {
 	}
 	for i := range r.target.Peers() {
 		if want := int((r.attackDuration - r.silencedTime[i]).Seconds() * minOpsPerSecond); answered[i] < want {
-			peers = append(peers, fmt.Sprintf("%s answered %d operations; fewer than %d mean nothing", harness.PeerName(i), answered[i], want))
+			peers = append(peers, fmt.Sprintf("%s answered %d operations; fewer than %d mean nothing",
+				harness.PeerName(i), answered[i], want))
 		}
 	}
 	return peers
@@ -77,7 +78,8 @@ func (r *run) checkAuditLogs(ctx context.Context) {
 			continue
 		}
 		if err != nil {
-			r.problems = append(r.problems, fmt.Sprintf("failed to get the audit anchor of %s: %v", harness.PeerName(i), err))
+			r.problems = append(r.problems,
+				fmt.Sprintf("failed to get the audit anchor of %s: %v", harness.PeerName(i), err))
 			continue
 		}
 		limit, cancel := context.WithTimeout(ctx, 3*time.Second)
@@ -123,10 +125,14 @@ func (r *run) finish(ctx context.Context, l *runningLoad) (applied uint64, err e
 		r.problems = append(r.problems, fmt.Sprintf("the status at the end is unknown: %v", failed))
 	} else if err == nil {
 		r.terms[1] = status.Term
-		applied = slices.MinFunc(status.Peers, func(a, b types.PeerStatus) int { return cmp.Compare(a.AppliedIndex, b.AppliedIndex) }).AppliedIndex
+		applied = slices.MinFunc(status.Peers, func(a, b types.PeerStatus) int {
+			return cmp.Compare(a.AppliedIndex, b.AppliedIndex)
+		}).AppliedIndex
 	}
 	if most := r.nemesis.MaxTerms(len(r.faults)); r.terms[1] > r.terms[0]+most {
-		r.violations = append(r.violations, fmt.Sprintf("the term went from %d to %d in %d faults, by more than %d", r.terms[0], r.terms[1], len(r.faults), most))
+		r.violations = append(r.violations,
+			fmt.Sprintf("the term went from %d to %d in %d faults, by more than %d",
+				r.terms[0], r.terms[1], len(r.faults), most))
 	}
 	r.checkAuditLogs(look)
 	return applied, err
@@ -137,8 +143,22 @@ func (r *run) finishAndCheck(ctx context.Context, l *runningLoad) *report.Run {
 	length := r.recorder.Now()
 	applied, err := r.finish(ctx, l)
 	ops := r.recorder.Ops()
-	out := &report.Run{Name: r.spec.Name(), Nemesis: r.spec.Nemesis, Seed: r.spec.Seed, Peers: r.target.Peers(), Length: length, Build: version.Release, Config: r.spec.config(), When: time.Now().UTC(),
-		Faults: r.faults, Lags: r.lags, Invalid: r.problems, Ops: ops, Rows: rowsOf(r.spec.Nemesis), Terms: r.terms}
+	out := &report.Run{
+		Name:    r.spec.Name(),
+		Nemesis: r.spec.Nemesis,
+		Seed:    r.spec.Seed,
+		Peers:   r.target.Peers(),
+		Length:  length,
+		Build:   version.Release,
+		Config:  r.spec.config(),
+		When:    time.Now().UTC(),
+		Faults:  r.faults,
+		Lags:    r.lags,
+		Invalid: r.problems,
+		Ops:     ops,
+		Rows:    rowsOf(r.spec.Nemesis),
+		Terms:   r.terms,
+	}
 	out.Violations = append(out.Violations, r.violations...)
 	if err != nil {
 		out.Violations = append(out.Violations, "at the end: "+err.Error())
@@ -192,7 +212,8 @@ func (r *run) finishAndCheck(ctx context.Context, l *runningLoad) *report.Run {
 			size = info.Size()
 		}
 		if size > maxLogBytes {
-			out.Violations = append(out.Violations, fmt.Sprintf("the log of %s has %d bytes, more than %d", harness.PeerName(i), size, maxLogBytes))
+			out.Violations = append(out.Violations,
+				fmt.Sprintf("the log of %s has %d bytes, more than %d", harness.PeerName(i), size, maxLogBytes))
 		}
 		out.LogBytes = append(out.LogBytes, size)
 	}

@@ -38,7 +38,9 @@ func serveVolumes(directories string) error {
 	csi.RegisterNodeServer(server, d)
 	registration.RegisterRegistrationServer(server, d)
 	failed := make(chan error, 2)
-	for _, socket := range []string{d.endpoint, filepath.Join(kubeletRoot, "plugins_registry", driverName+"-reg.sock")} {
+	for _, socket := range []string{
+		d.endpoint, filepath.Join(kubeletRoot, "plugins_registry", driverName+"-reg.sock"),
+	} {
 		if err := os.MkdirAll(filepath.Dir(socket), 0o750); err != nil {
 			return err
 		}
@@ -52,10 +54,17 @@ func serveVolumes(directories string) error {
 }
 
 func (d *driver) GetInfo(context.Context, *registration.InfoRequest) (*registration.PluginInfo, error) {
-	return &registration.PluginInfo{Type: registration.CSIPlugin, Name: driverName, Endpoint: d.endpoint, SupportedVersions: []string{"1.0.0"}}, nil
+	return &registration.PluginInfo{
+		Type:              registration.CSIPlugin,
+		Name:              driverName,
+		Endpoint:          d.endpoint,
+		SupportedVersions: []string{"1.0.0"},
+	}, nil
 }
 
-func (d *driver) NotifyRegistrationStatus(context.Context, *registration.RegistrationStatus) (*registration.RegistrationStatusResponse, error) {
+func (d *driver) NotifyRegistrationStatus(
+	context.Context, *registration.RegistrationStatus,
+) (*registration.RegistrationStatusResponse, error) {
 	return &registration.RegistrationStatusResponse{}, nil
 }
 
@@ -63,7 +72,9 @@ func (d *driver) GetPluginInfo(context.Context, *csi.GetPluginInfoRequest) (*csi
 	return &csi.GetPluginInfoResponse{Name: driverName, VendorVersion: "test"}, nil
 }
 
-func (d *driver) GetPluginCapabilities(context.Context, *csi.GetPluginCapabilitiesRequest) (*csi.GetPluginCapabilitiesResponse, error) {
+func (d *driver) GetPluginCapabilities(
+	context.Context, *csi.GetPluginCapabilitiesRequest,
+) (*csi.GetPluginCapabilitiesResponse, error) {
 	return &csi.GetPluginCapabilitiesResponse{}, nil
 }
 
@@ -76,18 +87,23 @@ func (d *driver) NodeGetInfo(context.Context, *csi.NodeGetInfoRequest) (*csi.Nod
 	return &csi.NodeGetInfoResponse{NodeId: host}, err
 }
 
-func (d *driver) NodeGetCapabilities(context.Context, *csi.NodeGetCapabilitiesRequest) (*csi.NodeGetCapabilitiesResponse, error) {
+func (d *driver) NodeGetCapabilities(
+	context.Context, *csi.NodeGetCapabilitiesRequest,
+) (*csi.NodeGetCapabilitiesResponse, error) {
 	return &csi.NodeGetCapabilitiesResponse{}, nil
 }
 
-func (d *driver) NodePublishVolume(_ context.Context, r *csi.NodePublishVolumeRequest) (*csi.NodePublishVolumeResponse, error) {
+func (d *driver) NodePublishVolume(
+	_ context.Context, r *csi.NodePublishVolumeRequest,
+) (*csi.NodePublishVolumeResponse, error) {
 	pod := r.GetVolumeContext()
 	for _, name := range []string{pod["csi.storage.k8s.io/pod.name"], pod["csi.storage.k8s.io/serviceAccount.name"]} {
 		source := filepath.Join(d.directories, name)
 		if _, err := os.Stat(source); err != nil {
 			continue
 		}
-		err := errors.Join(os.MkdirAll(r.GetTargetPath(), 0o755), syscall.Mount(source, r.GetTargetPath(), "", syscall.MS_BIND, ""),
+		err := errors.Join(os.MkdirAll(r.GetTargetPath(), 0o755),
+			syscall.Mount(source, r.GetTargetPath(), "", syscall.MS_BIND, ""),
 			syscall.Mount("", r.GetTargetPath(), "", syscall.MS_BIND|syscall.MS_REMOUNT|syscall.MS_RDONLY, ""))
 		if err != nil {
 			return nil, status.Error(codes.Internal, fmt.Sprintf("%s: %v", source, err))
@@ -97,8 +113,11 @@ func (d *driver) NodePublishVolume(_ context.Context, r *csi.NodePublishVolumeRe
 	return nil, status.Error(codes.NotFound, "this pod has no identity")
 }
 
-func (d *driver) NodeUnpublishVolume(_ context.Context, r *csi.NodeUnpublishVolumeRequest) (*csi.NodeUnpublishVolumeResponse, error) {
-	if err := syscall.Unmount(r.GetTargetPath(), syscall.MNT_DETACH); err != nil && err != syscall.EINVAL && err != syscall.ENOENT {
+func (d *driver) NodeUnpublishVolume(
+	_ context.Context, r *csi.NodeUnpublishVolumeRequest,
+) (*csi.NodeUnpublishVolumeResponse, error) {
+	if err := syscall.Unmount(r.GetTargetPath(), syscall.MNT_DETACH); err != nil && err != syscall.EINVAL &&
+		err != syscall.ENOENT {
 		return nil, status.Error(codes.Internal, err.Error())
 	}
 	return &csi.NodeUnpublishVolumeResponse{}, os.RemoveAll(r.GetTargetPath())

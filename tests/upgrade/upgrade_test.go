@@ -104,7 +104,8 @@ func (u *upgradeCluster) lead(round string) {
 			if s.Leader == harness.PeerName(i) {
 				return nil
 			}
-			return errors.Join(fmt.Errorf("%s leads", s.Leader), u.operator.TransferLeadership(ctx, harness.PeerName(i)))
+			return errors.Join(fmt.Errorf("%s leads", s.Leader),
+				u.operator.TransferLeadership(ctx, harness.PeerName(i)))
 		})
 		for via := range u.Peers() {
 			cl, done, err := u.Client(ctx, harness.SuperuserPath, via)
@@ -116,7 +117,8 @@ func (u *upgradeCluster) lead(round string) {
 			other, done2, err := u.Client(ctx, harness.SuperuserPath, (via+1)%u.Peers())
 			u.must(err)
 			if got, _, err := other.Get(ctx, path, 0); err != nil || got["v"] != value["v"] {
-				u.t.Errorf("%s through %s while %s leads: %v, %v", path, harness.PeerName((via+1)%u.Peers()), harness.PeerName(i), got, err)
+				u.t.Errorf("%s through %s while %s leads: %v, %v",
+					path, harness.PeerName((via+1)%u.Peers()), harness.PeerName(i), got, err)
 			}
 			done()
 			done2()
@@ -160,7 +162,8 @@ func TestInteropUpgrade(t *testing.T) {
 	u.keepers("a new Keeper among peers of the version before", 0)
 	for i := range c.Peers() {
 		if s, err := operator.Status(t.Context()); err != nil || s.FormatLevel != begun.FormatLevel {
-			t.Errorf("with %s not upgraded the level is %d, after %d: %v", harness.PeerName(i), s.FormatLevel, begun.FormatLevel, err)
+			t.Errorf("with %s not upgraded the level is %d, after %d: %v",
+				harness.PeerName(i), s.FormatLevel, begun.FormatLevel, err)
 		}
 		u.restart(c.Peer(i), now)
 		u.eventually("all serve", func() error { return serves(operator) })
@@ -249,7 +252,8 @@ func (u *upgradeCluster) load() (stop func()) {
 			default:
 			}
 			expect := secret.Version(acknowledged)
-			if _, err := cl.Put(context.Background(), "counter", map[string]string{"n": strconv.Itoa(acknowledged + 1)}, &expect); err != nil {
+			if _, err := cl.Put(context.Background(), "counter", map[string]string{"n": strconv.Itoa(acknowledged + 1)},
+				&expect); err != nil {
 				u.t.Errorf("after %d writes: %v", acknowledged, err)
 				return
 			}

@@ -22,7 +22,8 @@ func render(root, version string, values map[string]any) (map[string]string, err
 	if version != "" {
 		chart.Metadata.AppVersion = version
 	}
-	all, err := chartutil.ToRenderValues(chart, values, chartutil.ReleaseOptions{Name: "spike", Namespace: "spike", IsInstall: true}, chartutil.DefaultCapabilities)
+	all, err := chartutil.ToRenderValues(chart, values,
+		chartutil.ReleaseOptions{Name: "spike", Namespace: "spike", IsInstall: true}, chartutil.DefaultCapabilities)
 	if err != nil {
 		return nil, err
 	}
@@ -43,5 +44,6 @@ func (r *release) writeManifest() error {
 			text += "---\n" + strings.TrimPrefix(content, "---\n") + "\n"
 		}
 	}
-	return os.WriteFile(filepath.Join(r.out, fmt.Sprintf("spike-ha_%s_kubernetes.yaml", r.version)), []byte(text), 0o644)
+	return os.WriteFile(filepath.Join(r.out, fmt.Sprintf("spike-ha_%s_kubernetes.yaml", r.version)), []byte(text),
+		0o644)
 }

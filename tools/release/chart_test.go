@@ -48,8 +48,18 @@ func TestChart(t *testing.T) {
 		"nexus":      map[string]any{"storageClass": "fast", "env": map[string]any{"SPIKE_NEXUS_DRAIN_GRACE": "10s"}},
 		"image":      map[string]any{"pullSecrets": []any{map[string]any{"name": "registry"}}},
 	}
-	stores := map[string]any{"archive": map[string]any{"url": []any{"s3://a/spike", "s3://b/spike", "s3://c/spike"}, "quorum": 2, "profilesSecret": "archive"}}
-	for name, values := range map[string]map[string]any{"default": {}, "everything": everything, "several stores": stores} {
+	stores := map[string]any{
+		"archive": map[string]any{
+			"url":            []any{"s3://a/spike", "s3://b/spike", "s3://c/spike"},
+			"quorum":         2,
+			"profilesSecret": "archive",
+		},
+	}
+	for name, values := range map[string]map[string]any{
+		"default":        {},
+		"everything":     everything,
+		"several stores": stores,
+	} {
 		objects, err := objects(t, values)
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
@@ -88,12 +98,15 @@ func TestChart(t *testing.T) {
 				checkRestricted(t, id, pod)
 			}
 		}
-		for _, id := range []string{"StatefulSet spike-nexus", "StatefulSet spike-keeper", "Service spike", "Job spike-bootstrap"} {
+		for _, id := range []string{
+			"StatefulSet spike-nexus", "StatefulSet spike-keeper", "Service spike", "Job spike-bootstrap",
+		} {
 			if objects[id] == "" {
 				t.Errorf("%s: there is no %s", name, id)
 			}
 		}
-		if name == "several stores" && !strings.Contains(objects["StatefulSet spike-nexus"], `"s3://a/spike,s3://b/spike,s3://c/spike"`) {
+		if name == "several stores" &&
+			!strings.Contains(objects["StatefulSet spike-nexus"], `"s3://a/spike,s3://b/spike,s3://c/spike"`) {
 			t.Error("the peers do not get all stores")
 		}
 		if name == "default" && len(objects) != 16 {
@@ -106,12 +119,14 @@ func TestChart(t *testing.T) {
 // beyond it.
 func checkRestricted(t *testing.T, id string, pod *corev1.PodSpec) {
 	s := pod.SecurityContext
-	if s == nil || !*s.RunAsNonRoot || s.SeccompProfile.Type != corev1.SeccompProfileTypeRuntimeDefault || *pod.AutomountServiceAccountToken || *pod.EnableServiceLinks {
+	if s == nil || !*s.RunAsNonRoot || s.SeccompProfile.Type != corev1.SeccompProfileTypeRuntimeDefault ||
+		*pod.AutomountServiceAccountToken || *pod.EnableServiceLinks {
 		t.Errorf("%s has rights: %+v", id, s)
 	}
 	for _, c := range pod.Containers {
 		s := c.SecurityContext
-		if s == nil || *s.AllowPrivilegeEscalation || !*s.ReadOnlyRootFilesystem || !slices.Contains(s.Capabilities.Drop, "ALL") {
+		if s == nil || *s.AllowPrivilegeEscalation || !*s.ReadOnlyRootFilesystem ||
+			!slices.Contains(s.Capabilities.Drop, "ALL") {
 			t.Errorf("%s: %s has rights: %+v", id, c.Name, s)
 		}
 	}

@@ -19,7 +19,13 @@ func (r *release) writeDebianPackage(t target, programs []file) error {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	contents := files.Contents{{Destination: "/etc/spike", Type: files.TypeDir, FileInfo: &files.ContentFileInfo{Mode: 0o755, MTime: fileModTime}}}
+	contents := files.Contents{
+		{
+			Destination: "/etc/spike",
+			Type:        files.TypeDir,
+			FileInfo:    &files.ContentFileInfo{Mode: 0o755, MTime: fileModTime},
+		},
+	}
 	for _, f := range append(programs[:len(programs):len(programs)], r.sharedFiles...) {
 		place := debianPathOf(f.name)
 		if place == "" {
@@ -29,14 +35,30 @@ func (r *release) writeDebianPackage(t target, programs []file) error {
 		if err := os.WriteFile(source, f.content, 0o600); err != nil {
 			return err
 		}
-		contents = append(contents, &files.Content{Source: source, Destination: place, FileInfo: &files.ContentFileInfo{Mode: os.FileMode(f.mode), MTime: fileModTime}})
+		contents = append(contents, &files.Content{
+			Source:      source,
+			Destination: place,
+			FileInfo:    &files.ContentFileInfo{Mode: os.FileMode(f.mode), MTime: fileModTime},
+		})
 	}
 	installed := filepath.Join(dir, "installed")
-	if err := os.WriteFile(installed, []byte("#!/bin/sh\n[ ! -d /run/systemd/system ] || systemctl daemon-reload\n"), 0o600); err != nil {
+	if err := os.WriteFile(installed, []byte("#!/bin/sh\n[ ! -d /run/systemd/system ] || systemctl daemon-reload\n"),
+		0o600); err != nil {
 		return err
 	}
-	info := nfpm.WithDefaults(&nfpm.Info{Name: "spike-ha", Arch: t.arch, Platform: t.os, Version: r.version, MTime: fileModTime, Maintainer: "SPIKE HA <maintainers@spike.ist>",
-		Homepage: "https://github.com/spike-ha/spike-ha", License: "Apache-2.0", Section: "admin", Description: "highly available secrets store behind SPIFFE identities", Overridables: nfpm.Overridables{Contents: contents, Scripts: nfpm.Scripts{PostInstall: installed}}})
+	info := nfpm.WithDefaults(&nfpm.Info{
+		Name:         "spike-ha",
+		Arch:         t.arch,
+		Platform:     t.os,
+		Version:      r.version,
+		MTime:        fileModTime,
+		Maintainer:   "SPIKE HA <maintainers@spike.ist>",
+		Homepage:     "https://github.com/spike-ha/spike-ha",
+		License:      "Apache-2.0",
+		Section:      "admin",
+		Description:  "highly available secrets store behind SPIFFE identities",
+		Overridables: nfpm.Overridables{Contents: contents, Scripts: nfpm.Scripts{PostInstall: installed}},
+	})
 	if err := nfpm.PrepareForPackager(info, "deb"); err != nil {
 		return err
 	}

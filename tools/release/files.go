@@ -49,7 +49,14 @@ func (r *release) writeArchive(name string, files []file) error {
 func writeTar(w io.Writer, files []file) error {
 	t := tar.NewWriter(w)
 	for _, f := range files {
-		if err := t.WriteHeader(&tar.Header{Typeflag: tar.TypeReg, Name: f.name, Mode: f.mode, Size: int64(len(f.content)), ModTime: fileModTime, Format: tar.FormatPAX}); err != nil {
+		if err := t.WriteHeader(&tar.Header{
+			Typeflag: tar.TypeReg,
+			Name:     f.name,
+			Mode:     f.mode,
+			Size:     int64(len(f.content)),
+			ModTime:  fileModTime,
+			Format:   tar.FormatPAX,
+		}); err != nil {
 			return err
 		}
 		if _, err := t.Write(f.content); err != nil {

@@ -22,7 +22,9 @@ func (r *release) writeImage(t target, program file) error {
 	if err := writeTar(&content, []file{program}); err != nil {
 		return err
 	}
-	layer, err := tarball.LayerFromOpener(func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content.Bytes())), nil })
+	layer, err := tarball.LayerFromOpener(func() (io.ReadCloser, error) {
+		return io.NopCloser(bytes.NewReader(content.Bytes())), nil
+	})
 	if err != nil {
 		return err
 	}
@@ -37,7 +39,10 @@ func (r *release) writeImage(t target, program file) error {
 	config = config.DeepCopy()
 	config.OS, config.Architecture, config.Created = t.os, t.arch, v1.Time{Time: fileModTime}
 	config.Config = v1.Config{User: "65532:65532", Entrypoint: []string{"/" + program.name}, Labels: map[string]string{
-		"org.opencontainers.image.source": "https://github.com/spike-ha/spike-ha", "org.opencontainers.image.version": r.version, "org.opencontainers.image.licenses": "Apache-2.0"}}
+		"org.opencontainers.image.source":   "https://github.com/spike-ha/spike-ha",
+		"org.opencontainers.image.version":  r.version,
+		"org.opencontainers.image.licenses": "Apache-2.0",
+	}}
 	if image, err = mutate.ConfigFile(image, config); err != nil {
 		return err
 	}
@@ -45,5 +50,6 @@ func (r *release) writeImage(t target, program file) error {
 	if err != nil {
 		return err
 	}
-	return tarball.WriteToFile(filepath.Join(r.out, fmt.Sprintf("%s_%s_%s.image.tar", program.name, r.version, t.arch)), tag, image)
+	return tarball.WriteToFile(filepath.Join(r.out, fmt.Sprintf("%s_%s_%s.image.tar", program.name, r.version, t.arch)),
+		tag, image)
 }

@@ -97,7 +97,10 @@ func (r *release) build(t target) error {
 	var programs []file
 	for _, name := range t.programs {
 		path := filepath.Join(bin, name)
-		cmd := exec.Command("go", "build", "-trimpath", "-buildvcs=false", "-ldflags", "-s -w -X github.com/spike-ha/spike-ha/internal/daemon/version.Release="+r.version, "-o", path, "./cmd/"+name)
+		cmd := exec.Command("go",
+			"build", "-trimpath", "-buildvcs=false", "-ldflags",
+			"-s -w -X github.com/spike-ha/spike-ha/internal/daemon/version.Release="+r.version, "-o", path,
+			"./cmd/"+name)
 		cmd.Dir, cmd.Stderr = r.root, os.Stderr
 		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+t.os, "GOARCH="+t.arch, "GOEXPERIMENT=runtimesecret")
 		if err := cmd.Run(); err != nil {

@@ -16,15 +16,37 @@ func (r *release) writeSBOM(t target, name, program string) error {
 		return err
 	}
 	list := cyclonedx.NewBOM()
-	list.Metadata = &cyclonedx.Metadata{Timestamp: fileModTime.Format("2006-01-02T15:04:05Z"), Component: &cyclonedx.Component{
-		BOMRef: name, Type: cyclonedx.ComponentTypeApplication, Name: name, Version: r.version, PackageURL: "pkg:golang/github.com/spike-ha/spike-ha@" + r.version}}
-	parts := []cyclonedx.Component{{BOMRef: "go", Type: cyclonedx.ComponentTypeLibrary, Name: "std", Version: info.GoVersion, PackageURL: "pkg:golang/std@" + info.GoVersion}}
+	list.Metadata = &cyclonedx.Metadata{
+		Timestamp: fileModTime.Format("2006-01-02T15:04:05Z"),
+		Component: &cyclonedx.Component{
+			BOMRef:     name,
+			Type:       cyclonedx.ComponentTypeApplication,
+			Name:       name,
+			Version:    r.version,
+			PackageURL: "pkg:golang/github.com/spike-ha/spike-ha@" + r.version,
+		},
+	}
+	parts := []cyclonedx.Component{
+		{
+			BOMRef:     "go",
+			Type:       cyclonedx.ComponentTypeLibrary,
+			Name:       "std",
+			Version:    info.GoVersion,
+			PackageURL: "pkg:golang/std@" + info.GoVersion,
+		},
+	}
 	for _, m := range info.Deps {
 		if m.Replace != nil {
 			m = m.Replace
 		}
 		url := "pkg:golang/" + m.Path + "@" + m.Version
-		parts = append(parts, cyclonedx.Component{BOMRef: url, Type: cyclonedx.ComponentTypeLibrary, Name: m.Path, Version: m.Version, PackageURL: url})
+		parts = append(parts, cyclonedx.Component{
+			BOMRef:     url,
+			Type:       cyclonedx.ComponentTypeLibrary,
+			Name:       m.Path,
+			Version:    m.Version,
+			PackageURL: url,
+		})
 	}
 	list.Components = &parts
 	if err := os.MkdirAll(r.out, 0o755); err != nil {

@@ -88,7 +88,8 @@ func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err erro
 			return status, err
 		}
 	case !anyPeer(all, func(h types.Health) bool { return !h.Sealed }):
-		s.options.Logf("the Keepers lost their shares in the full stop; unsealing the cluster with its recovery shares …")
+		s.options.Logf(
+			"the Keepers lost their shares in the full stop; unsealing the cluster with its recovery shares …")
 		if err := s.unsealWithShares(ctx, cl); err != nil {
 			return status, err
 		}
@@ -235,7 +236,8 @@ func (s *Supervisor) readShares() (list []share.Share, err error) {
 	}
 	if len(list) == 0 {
 		return nil, fmt.Errorf("every peer and Keeper was stopped, and there are no recovery shares in %s: "+
-			"the cluster cannot be unsealed without them. Put copies of the files spike.recovery.*.txt there, then run 'spikectl dev up' again. "+
+			"the cluster cannot be unsealed without them. Put copies of the files spike.recovery.*.txt there, then "+
+			"run 'spikectl dev up' again. "+
 			"If there are no copies, start a new cluster with another --dir", s.dir.path("recovery"))
 	}
 	return list, nil
@@ -267,7 +269,8 @@ func (s *Supervisor) unsealWithShares(ctx context.Context, operator *client.Clie
 				return err
 			}
 		}
-		if all, err := fetchPeerHealth(ctx, operator); err == nil && anyPeer(all, func(h types.Health) bool { return !h.Sealed }) {
+		if all, err := fetchPeerHealth(ctx, operator); err == nil &&
+			anyPeer(all, func(h types.Health) bool { return !h.Sealed }) {
 			return nil
 		}
 		return errors.New("the recovery shares did not unseal the cluster; check that they belong to this cluster")

@@ -92,7 +92,8 @@ func (h *clusterDir) resolveLayout(o Options) error {
 		switch {
 		case n.want == 0 || n.want == *n.have:
 		case exists:
-			return fmt.Errorf("the cluster in %s has %d %s; that cannot be changed: use another --dir", o.Dir, *n.have, n.flag)
+			return fmt.Errorf("the cluster in %s has %d %s; that cannot be changed: use another --dir",
+				o.Dir, *n.have, n.flag)
 		case n.want < 1 || n.want > maxProcesses:
 			return fmt.Errorf("--%s must be between 1 and %d", n.flag, maxProcesses)
 		default:
@@ -124,7 +125,8 @@ func (h *clusterDir) checkEmpty() error {
 	}
 	for _, e := range entries {
 		if e.Name() != lockFile {
-			return fmt.Errorf("%s is neither empty nor a development cluster (it holds %s): use another --dir", h.dir, e.Name())
+			return fmt.Errorf("%s is neither empty nor a development cluster (it holds %s): use another --dir",
+				h.dir, e.Name())
 		}
 	}
 	return nil
@@ -185,7 +187,8 @@ func (h *clusterDir) chooseSocketDir() error {
 	}
 	// Keep the previous directory if it still exists and is private to this user. Programs then
 	// find their sockets again after a restart.
-	if info, err := os.Lstat(h.layout.SocketDir); err == nil && info.IsDir() && info.Mode().Perm() == 0o700 && isOwnedByCurrentUser(info) {
+	if info, err := os.Lstat(h.layout.SocketDir); err == nil && info.IsDir() && info.Mode().Perm() == 0o700 &&
+		isOwnedByCurrentUser(info) {
 		return nil
 	}
 	short, err := os.MkdirTemp("", "spike-dev-") // mode 0700
@@ -194,7 +197,8 @@ func (h *clusterDir) chooseSocketDir() error {
 	}
 	if len(short) > maxSocketDirLength {
 		os.Remove(short)
-		return fmt.Errorf("the path of %s is too long for sockets, and that of %s as well: use a shorter --dir", h.dir, os.TempDir())
+		return fmt.Errorf("the path of %s is too long for sockets, and that of %s as well: use a shorter --dir",
+			h.dir, os.TempDir())
 	}
 	h.layout.SocketDir = short
 	return nil

@@ -120,7 +120,8 @@ func Dial(dir string) (*ControlClient, error) {
 		return nil, err
 	}
 	if !exists || !isDirLocked(abs) {
-		return nil, fmt.Errorf("%w (%s): 'spikectl dev up' starts one, --dir selects another directory", ErrNotRunning, dir)
+		return nil, fmt.Errorf("%w (%s): 'spikectl dev up' starts one, --dir selects another directory",
+			ErrNotRunning, dir)
 	}
 	return &ControlClient{abs, filepath.Join(shape.SocketDir, controlSocket)}, nil
 }
@@ -128,7 +129,8 @@ func Dial(dir string) (*ControlClient, error) {
 func (r *ControlClient) call(op, name string) (answer controlResponse, err error) {
 	conn, err := net.DialTimeout("unix", r.socket, 5*time.Second)
 	if err != nil {
-		return answer, fmt.Errorf("cannot connect to the supervisor of %s, which may be starting or stopping: %w", r.dir, err)
+		return answer, fmt.Errorf("cannot connect to the supervisor of %s, which may be starting or stopping: %w",
+			r.dir, err)
 	}
 	defer conn.Close()
 	conn.SetDeadline(time.Now().Add(controlTimeout))
@@ -229,7 +231,8 @@ func (r *ControlClient) Stop(ctx context.Context) error {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return errors.New("the cluster is still stopping; its log is " + filepath.Join(r.dir, "logs", "supervisor.log"))
+			return errors.New("the cluster is still stopping; its log is " +
+				filepath.Join(r.dir, "logs", "supervisor.log"))
 		}
 	}
 	return nil

@@ -122,7 +122,9 @@ type PortInUseError struct {
 }
 
 func (e *PortInUseError) Error() string {
-	return fmt.Sprintf("the port %s, needed for %s, is already in use: choose another range with --base-port (0 finds a free one; with make: 'make dev BASE_PORT=0')", e.Address, e.Purpose)
+	return fmt.Sprintf("the port %s, needed for %s, is already in use: "+
+		"choose another range with --base-port (0 finds a free one; with make: 'make dev BASE_PORT=0')", e.Address,
+		e.Purpose)
 }
 
 // checkPorts returns an error if a port is not free. It opens each port for a moment.
@@ -150,7 +152,9 @@ func readLayout(dir string) (s Layout, exists bool, err error) {
 		return s, false, err
 	}
 	if err := json.Unmarshal(raw, &s); err != nil || s.Format != layoutFormat {
-		return s, false, fmt.Errorf("%s is damaged or was written by another version of spikectl: remove the directory to start over", filepath.Join(dir, layoutFile))
+		return s, false, fmt.Errorf(
+			"%s is damaged or was written by another version of spikectl: remove the directory to start over",
+			filepath.Join(dir, layoutFile))
 	}
 	return s, true, nil
 }

@@ -35,7 +35,8 @@ func build(m *testing.M) int {
 		return 1
 	}
 	defer os.RemoveAll(dir)
-	if out, err := exec.Command("go", "build", race.BuildFlag, "-o", dir, "../../../cmd/nexus", "../../../cmd/keeper").CombinedOutput(); err != nil {
+	if out, err := exec.Command("go", "build", race.BuildFlag, "-o", dir, "../../../cmd/nexus", "../../../cmd/keeper").
+		CombinedOutput(); err != nil {
 		fmt.Fprintf(os.Stderr, "go build: %v\n%s", err, out)
 		return 1
 	}
@@ -192,7 +193,8 @@ func TestClusterLifecycle(t *testing.T) {
 		t.Fatal(err)
 	}
 	s = open(t, o)
-	if _, err := s.BringUp(testContext(t)); err == nil || !strings.Contains(err.Error(), "cannot be unsealed without them") {
+	if _, err := s.BringUp(testContext(t)); err == nil ||
+		!strings.Contains(err.Error(), "cannot be unsealed without them") {
 		t.Errorf("without recovery shares: %v", err)
 	}
 }
@@ -308,7 +310,9 @@ func TestClusterDir(t *testing.T) {
 	h.close()
 
 	o.BasePort = KeepPorts
-	for _, change := range []func(*Options){func(o *Options) { o.Peers = 3 }, func(o *Options) { o.Keepers = 1 }, func(o *Options) { o.BasePort = 80 }} {
+	for _, change := range []func(*Options){
+		func(o *Options) { o.Peers = 3 }, func(o *Options) { o.Keepers = 1 }, func(o *Options) { o.BasePort = 80 },
+	} {
 		bad := o
 		change(&bad)
 		if _, err := openClusterDir(bad); err == nil {
@@ -364,7 +368,8 @@ func TestTakenPortIsNamed(t *testing.T) {
 	o.BasePort = l.Addr().(*net.TCPAddr).Port // the first port of the range is taken
 	_, err = openClusterDir(o)
 	var taken *PortInUseError
-	if !errors.As(err, &taken) || taken.Address != l.Addr().String() || taken.Purpose != "the API of nexus-1" || !strings.Contains(err.Error(), "--base-port") {
+	if !errors.As(err, &taken) || taken.Address != l.Addr().String() || taken.Purpose != "the API of nexus-1" ||
+		!strings.Contains(err.Error(), "--base-port") {
 		t.Error(err)
 	}
 }
@@ -400,7 +405,8 @@ func TestSocketsMoveWhenDirPathIsTooLong(t *testing.T) {
 func TestDefaultPortsAreThoseOfSPIKE(t *testing.T) {
 	t.Parallel()
 	s := Layout{Peers: 3, Keepers: 3, BasePort: DefaultBasePort}
-	if got := strings.Join(s.APIURLs(), " "); got != "https://127.0.0.1:8553 https://127.0.0.1:8563 https://127.0.0.1:8573" {
+	if got := strings.Join(s.APIURLs(),
+		" "); got != "https://127.0.0.1:8553 https://127.0.0.1:8563 https://127.0.0.1:8573" {
 		t.Error(got)
 	}
 	seen := map[string]bool{}

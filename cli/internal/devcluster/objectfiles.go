@@ -81,12 +81,24 @@ func (h *clusterDir) createCertificates() error {
 		return err
 	}
 	from, until := time.Now().Add(-time.Hour), time.Now().AddDate(10, 0, 0)
-	authority := &x509.Certificate{Subject: pkix.Name{CommonName: "SPIKE HA development stores"},
-		NotBefore: from, NotAfter: until, SubjectKeyId: []byte(rand.Text()),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
-	leaf := &x509.Certificate{Subject: pkix.Name{CommonName: "localhost"}, NotBefore: from, NotAfter: until,
-		DNSNames: []string{"localhost"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}}
+	authority := &x509.Certificate{
+		Subject:               pkix.Name{CommonName: "SPIKE HA development stores"},
+		NotBefore:             from,
+		NotAfter:              until,
+		SubjectKeyId:          []byte(rand.Text()),
+		IsCA:                  true,
+		BasicConstraintsValid: true,
+		KeyUsage:              x509.KeyUsageCertSign,
+	}
+	leaf := &x509.Certificate{
+		Subject:     pkix.Name{CommonName: "localhost"},
+		NotBefore:   from,
+		NotAfter:    until,
+		DNSNames:    []string{"localhost"},
+		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
+		KeyUsage:    x509.KeyUsageDigitalSignature,
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+	}
 	authorityDER, authorityErr := x509.CreateCertificate(rand.Reader, authority, authority, signer.Public(), signer)
 	leafDER, leafErr := x509.CreateCertificate(rand.Reader, leaf, authority, key.Public(), signer)
 	keyDER, keyErr := x509.MarshalPKCS8PrivateKey(key)

@@ -128,10 +128,12 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 		return err
 	}
 	defer done()
-	_, err = cl.PutPolicy(ctx, types.Policy{Name: "dev-gateway",
+	_, err = cl.PutPolicy(ctx, types.Policy{
+		Name:        "dev-gateway",
 		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: spiffeIDPrefix + identity.GatewayPath},
 		Path:        secret.Pattern{Kind: secret.Prefix, Text: "objects/"},
-		Permissions: []string{"read", "list", "write"}}) // write includes deleting
+		Permissions: []string{"read", "list", "write"},
+	}) // write includes deleting
 	if err != nil {
 		return err
 	}
@@ -140,16 +142,23 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 		return err
 	}
 	secrets := map[string]map[string]string{"objects/workloads/dev": {
-		"spiffeid": "exact:" + spiffeIDPrefix + RolePath("superuser"), "tenant": "dev", "right": "own"}}
+		"spiffeid": "exact:" + spiffeIDPrefix + RolePath("superuser"), "tenant": "dev", "right": "own",
+	}}
 	for i, store := range devBackends {
 		password, err := s.dir.ensureBackendKey(store.name)
 		if err != nil {
 			return err
 		}
 		path := "objects/stores/" + store.name
-		secrets[path] = map[string]string{"endpoint": s.backends[i].Address,
-			"access": backendAccessKeyID, "secret": password, "authorities": string(authority),
-			"provider": store.provider, "region": store.region, "country": store.country}
+		secrets[path] = map[string]string{
+			"endpoint":    s.backends[i].Address,
+			"access":      backendAccessKeyID,
+			"secret":      password,
+			"authorities": string(authority),
+			"provider":    store.provider,
+			"region":      store.region,
+			"country":     store.country,
+		}
 		if err := updateBackendSecret(ctx, cl, path, secrets[path]); err != nil {
 			return err
 		}
@@ -200,13 +209,17 @@ func awaitGateway(ctx context.Context, socket string, shape Layout, p process.In
 	if err := awaitPort(ctx, p); err != nil {
 		return err
 	}
-	source, err := identity.Open(ctx, identity.Options{Socket: socket, Timeout: 30 * time.Second,
-		Logger: slog.New(slog.DiscardHandler)})
+	source, err := identity.Open(ctx, identity.Options{
+		Socket:  socket,
+		Timeout: 30 * time.Second,
+		Logger:  slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		return err
 	}
 	defer source.Close()
-	cl := objects.NewClient([]string{shape.GatewayAdminURL()}, source.Client(identity.AuthorizeGateway(localcluster.TrustDomain)))
+	cl := objects.NewClient([]string{shape.GatewayAdminURL()},
+		source.Client(identity.AuthorizeGateway(localcluster.TrustDomain)))
 	defer cl.Close()
 	return localcluster.Poll(ctx, func() error {
 		status, err := cl.Status(ctx)

@@ -11,8 +11,12 @@ import (
 // processes.
 func (s *Supervisor) planProcesses(ctx context.Context) (err error) {
 	shape := s.layout
-	s.local, err = localcluster.Open(ctx, localcluster.Options{Dir: s.dir.dir, SocketDir: shape.SocketDir, BinDir: s.options.BinDir,
-		CAFile: s.dir.path("development-authority.pem")})
+	s.local, err = localcluster.Open(ctx, localcluster.Options{
+		Dir:       s.dir.dir,
+		SocketDir: shape.SocketDir,
+		BinDir:    s.options.BinDir,
+		CAFile:    s.dir.path("development-authority.pem"),
+	})
 	if err != nil {
 		return err
 	}
@@ -30,11 +34,16 @@ func (s *Supervisor) planProcesses(ctx context.Context) (err error) {
 	}
 	var peers []localcluster.Peer
 	for i := 1; i <= shape.Peers; i++ {
-		peers = append(peers, localcluster.Peer{API: shape.address(i, portAPI), Metrics: shape.address(i, portMetrics),
+		peers = append(peers, localcluster.Peer{
+			API:     shape.address(i, portAPI),
+			Metrics: shape.address(i, portMetrics),
 			DataDir: s.dir.path("data", localcluster.PeerName(i-1)),
-			Args: []string{"--peer-listen", shape.address(i, portPeer), "--peers", strings.Join(links, ","),
+			Args: []string{
+				"--peer-listen", shape.address(i, portPeer), "--peers", strings.Join(links, ","),
 				"--archive", "file://" + s.dir.path("archive"),
-				"--drain-grace", "0s"}}) // there is no load balancer that would need time
+				"--drain-grace", "0s",
+			},
+		}) // there is no load balancer that would need time
 	}
 	if err := s.local.CreateProcesses(keepers, peers); err != nil {
 		return err

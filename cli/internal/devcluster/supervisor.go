@@ -59,7 +59,8 @@ type Supervisor struct {
 func Open(ctx context.Context, o Options) (_ *Supervisor, err error) {
 	for _, name := range []string{"nexus", "keeper"} {
 		if _, err := os.Stat(filepath.Join(o.BinDir, name)); err != nil {
-			return nil, fmt.Errorf("the program %s is not next to spikectl (in %s): build all three with 'make build'", name, o.BinDir)
+			return nil, fmt.Errorf("the program %s is not next to spikectl (in %s): build all three with 'make build'",
+				name, o.BinDir)
 		}
 	}
 	s := &Supervisor{options: o, startFailed: make(chan struct{}), starting: true, stopRequested: make(chan struct{})}
@@ -172,7 +173,9 @@ func (s *Supervisor) Client(ctx context.Context, path string, peers ...int) (_ *
 	return newClient(ctx, socket, s.Layout(), peers...)
 }
 
-func newClient(ctx context.Context, socket string, shape Layout, peers ...int) (_ *client.Client, done func(), err error) {
+func newClient(
+	ctx context.Context, socket string, shape Layout, peers ...int,
+) (_ *client.Client, done func(), err error) {
 	addresses := shape.APIURLs()
 	if len(peers) > 0 {
 		addresses = nil

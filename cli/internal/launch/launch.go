@@ -34,7 +34,9 @@ type Program struct {
 }
 
 // forwardedSignals are the signals that a program gets.
-var forwardedSignals = []os.Signal{syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2}
+var forwardedSignals = []os.Signal{
+	syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2,
+}
 
 // Run runs the program until it ends by itself. It returns the exit status, which is 128 and the
 // number of the signal if a signal ended the program.
@@ -61,7 +63,9 @@ func (p Program) Run() (status int, err error) {
 
 // supervise passes signals on until the program has ended. If it was stopped because of a change, it has
 // to start again with the next environment, which may be empty.
-func (p Program) supervise(process *os.Process, signals <-chan os.Signal, ended <-chan error) (next []string, again bool, err error) {
+func (p Program) supervise(
+	process *os.Process, signals <-chan os.Signal, ended <-chan error,
+) (next []string, again bool, err error) {
 	var kill <-chan time.Time
 	asked := false // by a signal from outside to stop
 	for {

@@ -20,7 +20,10 @@ func TestRestartWithAnEmptyEnvironment(t *testing.T) {
 		}
 		changes <- nil
 	}()
-	status, err := launch.Program{Command: []string{"sh", "-c", `mkdir "$0" 2>/dev/null || exit 7; exec sleep 60`, started}, EnvUpdates: changes}.Run()
+	status, err := launch.Program{
+		Command:    []string{"sh", "-c", `mkdir "$0" 2>/dev/null || exit 7; exec sleep 60`, started},
+		EnvUpdates: changes,
+	}.Run()
 	if err != nil || status != 7 {
 		t.Errorf("status %d, %v", status, err)
 	}

@@ -195,7 +195,8 @@ func parseProperties(content []byte) (secret.Values, error) {
 		read[i] = p.Map()
 	}
 	if !maps.Equal(read[0], read[1]) || strings.Contains(fmt.Sprint(read[0]), "\ufffd") {
-		return nil, errors.New("the file contains non-ASCII characters, which Java reads as Latin-1: write them as \\u escapes, such as \\u00e9")
+		return nil, errors.New("the file contains non-ASCII characters, which Java reads as Latin-1: " +
+			"write them as \\u escapes, such as \\u00e9")
 	}
 	return secret.Texts(read[0]), nil
 }
@@ -203,9 +204,11 @@ func parseProperties(content []byte) (secret.Values, error) {
 var (
 	envLineEndPattern  = `(?:[ \t]+#[^\n]*|[ \t]*)(?:\n|\z)`
 	envBlankLineRegexp = regexp.MustCompile(`^[ \t]*(?:#[^\n]*)?\n`)
-	envEntryRegexp     = regexp.MustCompile("^[ \\t]*(?:export[ \\t]+)?([A-Za-z_][A-Za-z0-9_]*)=(?:'([^']*)'|\"([^\"$`\\\\]*)\"|([^\\s'\"$`\\\\#](?:[^\\n'\"$`\\\\#]*[^\\s'\"$`\\\\#])?)?)" + envLineEndPattern)
-	envNameRegexp      = regexp.MustCompile(`^[ \t]*(?:export[ \t]+)?([A-Za-z_][A-Za-z0-9_]*)=`)
-	envUnquotedRegexp  = regexp.MustCompile(`^[A-Za-z0-9_./:@%+,=-]*$`)
+	envEntryRegexp     = regexp.MustCompile("^[ \\t]*(?:export[ " +
+		"\\t]+)?([A-Za-z_][A-Za-z0-9_]*)=(?:'([^']*)'|\"([^\"$`\\\\]*)\"|" +
+		"([^\\s'\"$`\\\\#](?:[^\\n'\"$`\\\\#]*[^\\s'\"$`\\\\#])?)?)" + envLineEndPattern)
+	envNameRegexp     = regexp.MustCompile(`^[ \t]*(?:export[ \t]+)?([A-Za-z_][A-Za-z0-9_]*)=`)
+	envUnquotedRegexp = regexp.MustCompile(`^[A-Za-z0-9_./:@%+,=-]*$`)
 )
 
 // parseEnv reads the part of the format that all libraries for .env files read alike: simple
@@ -221,9 +224,11 @@ func parseEnv(content string) (secret.Values, error) {
 		m := envEntryRegexp.FindStringSubmatch(rest)
 		if m == nil || !canSingleQuote(m[2]) {
 			if m = envNameRegexp.FindStringSubmatch(rest); m != nil {
-				return nil, fmt.Errorf("%s has a value that .env parsers interpret differently: put it in 'single quotes', without escapes", m[1])
+				return nil, fmt.Errorf("%s has a value that .env parsers interpret differently: "+
+					"put it in 'single quotes', without escapes", m[1])
 			}
-			return nil, fmt.Errorf("line %d is not in the form NAME=VALUE", strings.Count(whole[:len(whole)-len(rest)], "\n")+1)
+			return nil, fmt.Errorf("line %d is not in the form NAME=VALUE",
+				strings.Count(whole[:len(whole)-len(rest)], "\n")+1)
 		}
 		if _, twice := values[m[1]]; twice {
 			return nil, fmt.Errorf("the variable %s appears twice", m[1])
@@ -309,7 +314,12 @@ func EncodeYAML(values secret.Values) ([]byte, error) {
 	}
 	members := map[yamlKey]*yaml.Node{}
 	for key, value := range values {
-		members[yamlKey(key)] = &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Style: yaml.DoubleQuotedStyle, Value: value.Text()}
+		members[yamlKey(key)] = &yaml.Node{
+			Kind:  yaml.ScalarNode,
+			Tag:   "!!str",
+			Style: yaml.DoubleQuotedStyle,
+			Value: value.Text(),
+		}
 		if !value.IsText() {
 			var document yaml.Node // JSON is YAML, and stays as it is
 			if err := yaml.Unmarshal(value.JSON(), &document); err != nil {
@@ -365,7 +375,13 @@ func EncodeKubernetes(name string, values secret.Values) ([]byte, error) {
 	if !kubernetesNameRegexp.MatchString(name) {
 		return nil, fmt.Errorf("%q is not a valid name for a Kubernetes Secret", name)
 	}
-	m := kubernetesSecret{APIVersion: "v1", Kind: "Secret", Metadata: kubernetesMetadata{name}, Type: "Opaque", Data: map[string]string{}}
+	m := kubernetesSecret{
+		APIVersion: "v1",
+		Kind:       "Secret",
+		Metadata:   kubernetesMetadata{name},
+		Type:       "Opaque",
+		Data:       map[string]string{},
+	}
 	for key, value := range values {
 		if !kubernetesKeyRegexp.MatchString(key) {
 			return nil, fmt.Errorf("%q is not a valid key for a Kubernetes Secret", key)

@@ -20,20 +20,67 @@ func value(t *testing.T, json string) secret.Value {
 
 func TestParse(t *testing.T) {
 	t.Parallel()
-	manifest := secret.Values{"tls.crt": secret.Text("cert\n"), "tls.key": secret.Text("over"), "bin": secret.Bytes([]byte{0xff})}
+	manifest := secret.Values{
+		"tls.crt": secret.Text("cert\n"),
+		"tls.key": secret.Text("over"),
+		"bin":     secret.Bytes([]byte{0xff}),
+	}
 	for _, c := range []struct {
 		name, content string
 		want          secret.Values
 	}{
-		{"tls-secret.yaml", "apiVersion: v1\nkind: Secret\nmetadata: {name: x, annotations: {}, creationTimestamp: null}\ntype: kubernetes.io/tls\ndata:\n  tls.crt: Y2VydAo=\n  tls.key: b2xk\n  bin: |\n    /w\n    ==\nstringData:\n  tls.key: over\n", manifest},
-		{"-", `{"apiVersion":"v1","kind":"Secret","data":{"tls.crt":"Y2VydAo=","bin":"/w=="},"stringData":{"tls.key":"over"},"immutable":true}`, manifest},
-		{"application.yaml", "spring:\n  datasource:\n    password: \"0123\"\n    url: jdbc:x:y\n  ports: [1, 2.50]\n  on: 'yes'\nserver.ssl: true\nempty:\nday: 2001-01-01\n",
-			secret.Values{"spring.datasource.password": secret.Text("0123"), "spring.datasource.url": secret.Text("jdbc:x:y"), "spring.ports[0]": value(t, "1"),
-				"spring.ports[1]": value(t, "2.50"), "spring.on": secret.Text("yes"), "server.ssl": value(t, "true"), "empty": value(t, "null"), "day": secret.Text("2001-01-01")}},
-		{"x.json", `{"auths":{"r":{"auth":"x"}},"n":1.0}`, secret.Values{"auths": value(t, `{"r":{"auth":"x"}}`), "n": value(t, "1.0")}},
-		{"application.properties", "# comment é\nspring.datasource.password = pa\\u00e9 ${x}\nurl: a=b\\\n  c\n\nempty", secret.Values{"spring.datasource.password": secret.Text("paé ${x}"), "url": secret.Text("a=bc"), "empty": secret.Text("")}},
-		{".env.production", "\ufeff# comment\r\n\nexport A=1 # one\nB='a $b \\c #d'\nC=\"it's\"\n D=http://u:p@h/?a=b&c=d e \nE=\nF='l1\nl2'\nG=''", secret.Values{"A": secret.Text("1"), "B": secret.Text(`a $b \c #d`), "C": secret.Text("it's"),
-			"D": secret.Text("http://u:p@h/?a=b&c=d e"), "E": secret.Text(""), "F": secret.Text("l1\nl2"), "G": secret.Text("")}},
+		{
+			"tls-secret.yaml",
+			"apiVersion: v1\nkind: Secret\nmetadata: {name: x, annotations: {}, creationTimestamp: null}\ntype: " +
+				"kubernetes.io/tls\ndata:\n  tls.crt: Y2VydAo=\n  tls.key: b2xk\n  bin: |\n    /w\n    ==\n" +
+				"stringData:\n  tls.key: over\n", manifest,
+		},
+		{
+			"-", `{"apiVersion":"v1","kind":"Secret","data":{"tls.crt":"Y2VydAo=","bin":"/w=="},` +
+				`"stringData":{"tls.key":"over"},"immutable":true}`, manifest,
+		},
+		{
+			"application.yaml",
+			"spring:\n  datasource:\n    password: \"0123\"\n    url: jdbc:x:y\n  ports: [1, 2.50]\n  on: 'yes'\n" +
+				"server.ssl: true\nempty:\nday: 2001-01-01\n",
+			secret.Values{
+				"spring.datasource.password": secret.Text("0123"),
+				"spring.datasource.url":      secret.Text("jdbc:x:y"),
+				"spring.ports[0]":            value(t, "1"),
+				"spring.ports[1]":            value(t, "2.50"),
+				"spring.on":                  secret.Text("yes"),
+				"server.ssl":                 value(t, "true"),
+				"empty":                      value(t, "null"),
+				"day":                        secret.Text("2001-01-01"),
+			},
+		},
+		{
+			"x.json", `{"auths":{"r":{"auth":"x"}},"n":1.0}`,
+			secret.Values{"auths": value(t, `{"r":{"auth":"x"}}`), "n": value(t, "1.0")},
+		},
+		{
+			"application.properties",
+			"# comment é\nspring.datasource.password = pa\\u00e9 ${x}\nurl: a=b\\\n  c\n\nempty",
+			secret.Values{
+				"spring.datasource.password": secret.Text("paé ${x}"),
+				"url":                        secret.Text("a=bc"),
+				"empty":                      secret.Text(""),
+			},
+		},
+		{
+			".env.production",
+			"\ufeff# comment\r\n\nexport A=1 # one\nB='a $b \\c #d'\nC=\"it's\"\n D=http://u:p@h/?a=b&c=d e \nE=\n" +
+				"F='l1\nl2'\nG=''",
+			secret.Values{
+				"A": secret.Text("1"),
+				"B": secret.Text(`a $b \c #d`),
+				"C": secret.Text("it's"),
+				"D": secret.Text("http://u:p@h/?a=b&c=d e"),
+				"E": secret.Text(""),
+				"F": secret.Text("l1\nl2"),
+				"G": secret.Text(""),
+			},
+		},
 	} {
 		if got, err := secretfile.Parse("some/"+c.name, []byte(c.content)); err != nil || !maps.Equal(got, c.want) {
 			t.Errorf("%s: %v\n%v\nwant\n%v", c.name, err, got.Texts(), c.want.Texts())
@@ -45,12 +92,43 @@ func TestParse(t *testing.T) {
 func TestRefused(t *testing.T) {
 	t.Parallel()
 	for _, c := range [][2]string{
-		{"a.yaml", "- hunter2"}, {"a.yaml", "hunter2"}, {"a.yaml", ""}, {"a.yaml", "a: hunter2\n---\nb: 1"}, {"a.yaml", "a: hunter2\na: 2"}, {"a.yaml", "a: &x hunter2\nb: *x"}, {"a.yaml", "x: &x {h: hunter2}\nb:\n  <<: *x"},
-		{"a.yaml", "a.b: 1\na: {b: hunter2}"}, {"a.yaml", "a: 0123"}, {"a.yaml", "a: yes"}, {"a.yaml", "a: 1_000"}, {"a.yaml", "a: 12:30:45"}, {"a.yaml", "a: .inf"}, {"a.yaml", "a: {}"}, {"a.yaml", "a: !!binary hunter2"}, {"a.yaml", "[a]: hunter2"},
-		{"a.yaml", "apiVersion: v1\nkind: ConfigMap\ndata: {a: hunter2}"}, {"a.yaml", "apiVersion: v1\nkind: Secret\ndata: {a: hunter2}"}, {"a.yaml", "apiVersion: v1\nkind: Secret\ndata: [hunter2]"},
-		{"a.json", `{"apiVersion":"v1","kind":"List","items":[{"data":{"a":"hunter2"}}]}`}, {"a.json", `{"a":"hunter2","a":1}`}, {"a.json", `["hunter2"]`},
-		{"a.properties", "a=hunter2é"}, {"a.properties", "a=hunter2\\ud83d\\udd11"}, {"a.properties", "a=hunter2\\uxx"},
-		{".env", "hunter2"}, {".env", "a-b=hunter2"}, {".env", "A=hunter2$B"}, {".env", `A="hunter2\n"`}, {".env", `A=hunter2\`}, {".env", "A='hunter2"}, {".env", "A='hunter2'x"}, {".env", "A=it's hunter2"}, {".env", "A=hunter2#x"}, {".env", `A='hunter2\\'`}, {".env", "A=1\nA=hunter2"}, {".env", "A = hunter2"},
+		{"a.yaml", "- hunter2"},
+		{"a.yaml", "hunter2"},
+		{"a.yaml", ""},
+		{"a.yaml", "a: hunter2\n---\nb: 1"},
+		{"a.yaml", "a: hunter2\na: 2"},
+		{"a.yaml", "a: &x hunter2\nb: *x"},
+		{"a.yaml", "x: &x {h: hunter2}\nb:\n  <<: *x"},
+		{"a.yaml", "a.b: 1\na: {b: hunter2}"},
+		{"a.yaml", "a: 0123"},
+		{"a.yaml", "a: yes"},
+		{"a.yaml", "a: 1_000"},
+		{"a.yaml", "a: 12:30:45"},
+		{"a.yaml", "a: .inf"},
+		{"a.yaml", "a: {}"},
+		{"a.yaml", "a: !!binary hunter2"},
+		{"a.yaml", "[a]: hunter2"},
+		{"a.yaml", "apiVersion: v1\nkind: ConfigMap\ndata: {a: hunter2}"},
+		{"a.yaml", "apiVersion: v1\nkind: Secret\ndata: {a: hunter2}"},
+		{"a.yaml", "apiVersion: v1\nkind: Secret\ndata: [hunter2]"},
+		{"a.json", `{"apiVersion":"v1","kind":"List","items":[{"data":{"a":"hunter2"}}]}`},
+		{"a.json", `{"a":"hunter2","a":1}`},
+		{"a.json", `["hunter2"]`},
+		{"a.properties", "a=hunter2é"},
+		{"a.properties", "a=hunter2\\ud83d\\udd11"},
+		{"a.properties", "a=hunter2\\uxx"},
+		{".env", "hunter2"},
+		{".env", "a-b=hunter2"},
+		{".env", "A=hunter2$B"},
+		{".env", `A="hunter2\n"`},
+		{".env", `A=hunter2\`},
+		{".env", "A='hunter2"},
+		{".env", "A='hunter2'x"},
+		{".env", "A=it's hunter2"},
+		{".env", "A=hunter2#x"},
+		{".env", `A='hunter2\\'`},
+		{".env", "A=1\nA=hunter2"},
+		{".env", "A = hunter2"},
 	} {
 		if got, err := secretfile.Parse(c[0], []byte(c[1])); err == nil || strings.Contains(err.Error(), "hunter2") {
 			t.Errorf("%s %q: %v, %v", c[0], c[1], got.Texts(), err)
@@ -61,18 +139,28 @@ func TestRefused(t *testing.T) {
 func TestWrite(t *testing.T) {
 	t.Parallel()
 	secrets := secret.Values{"tls.key": secret.Text("k\n"), "tls.crt": secret.Bytes([]byte{0xff})}
-	if got, err := secretfile.EncodeKubernetes("web", secrets); err != nil || string(got) != "apiVersion: v1\nkind: Secret\nmetadata:\n  name: web\ntype: kubernetes.io/tls\ndata:\n  tls.crt: /w==\n  tls.key: awo=\n" {
+	if got, err := secretfile.EncodeKubernetes("web", secrets); err != nil ||
+		string(got) != "apiVersion: v1\nkind: Secret\nmetadata:\n  name: web\ntype: kubernetes.io/tls\ndata:\n"+
+			"  tls.crt: /w==\n  tls.key: awo=\n" {
 		t.Errorf("%s%v", got, err)
 	}
-	if got, err := secretfile.EncodeJSON(secret.Values{"b": value(t, "[1.0]"), "a": secret.Text("<")}); err != nil || string(got) != "{\n  \"a\": \"<\",\n  \"b\": [\n    1.0\n  ]\n}\n" {
+	if got, err := secretfile.EncodeJSON(secret.Values{"b": value(t, "[1.0]"), "a": secret.Text("<")}); err != nil ||
+		string(got) != "{\n  \"a\": \"<\",\n  \"b\": [\n    1.0\n  ]\n}\n" {
 		t.Errorf("%s%v", got, err)
 	}
-	for name, write := range map[string]func(secret.Values) ([]byte, error){"env": secretfile.EncodeEnv, "properties": secretfile.EncodeProperties, "yaml": secretfile.EncodeYAML, "json": secretfile.EncodeJSON} {
+	for name, write := range map[string]func(secret.Values) ([]byte, error){
+		"env":        secretfile.EncodeEnv,
+		"properties": secretfile.EncodeProperties,
+		"yaml":       secretfile.EncodeYAML,
+		"json":       secretfile.EncodeJSON,
+	} {
 		if got, err := write(secrets); err == nil {
 			t.Errorf("%s holds binary values: %q", name, got)
 		}
 	}
-	for _, bad := range []secret.Values{{"a.b": secret.Text("x")}, {"A": secret.Text(`it's "quoted"`)}, {"A": secret.Text(`'$x`)}} {
+	for _, bad := range []secret.Values{
+		{"a.b": secret.Text("x")}, {"A": secret.Text(`it's "quoted"`)}, {"A": secret.Text(`'$x`)},
+	} {
 		if got, err := secretfile.EncodeEnv(bad); err == nil {
 			t.Errorf("%s", got)
 		}
@@ -93,7 +181,10 @@ func TestWrite(t *testing.T) {
 
 // What is written is read back as it was, or is refused.
 func FuzzWrite(f *testing.F) {
-	for _, text := range []string{"", "x", " x ", "it's", `a\nb`, "a\nb\r\n", "é", "🔑", "yes", "0123", "1:30", "null", "~", "a # b", "$HOME", "#", "=", "%", "\u2028", "\x00", "- a", "*x", "\t", "\\", "\"", "\u0085", "\ufeff"} {
+	for _, text := range []string{
+		"", "x", " x ", "it's", `a\nb`, "a\nb\r\n", "é", "🔑", "yes", "0123", "1:30", "null", "~", "a # b",
+		"$HOME", "#", "=", "%", "\u2028", "\x00", "- a", "*x", "\t", "\\", "\"", "\u0085", "\ufeff",
+	} {
 		f.Add("key", text)
 		f.Add(text, "")
 	}
@@ -103,8 +194,13 @@ func FuzzWrite(f *testing.F) {
 			return
 		}
 		values := secret.Values{key: secret.Text(text), "Z": secret.Text("z")}
-		for name, write := range map[string]func(secret.Values) ([]byte, error){".env": secretfile.EncodeEnv, "x.properties": secretfile.EncodeProperties, "x.yaml": secretfile.EncodeYAML, "x.json": secretfile.EncodeJSON,
-			"-": func(v secret.Values) ([]byte, error) { return secretfile.EncodeKubernetes("x", v) }} {
+		for name, write := range map[string]func(secret.Values) ([]byte, error){
+			".env":         secretfile.EncodeEnv,
+			"x.properties": secretfile.EncodeProperties,
+			"x.yaml":       secretfile.EncodeYAML,
+			"x.json":       secretfile.EncodeJSON,
+			"-":            func(v secret.Values) ([]byte, error) { return secretfile.EncodeKubernetes("x", v) },
+		} {
 			file, err := write(values)
 			if err != nil {
 				continue

@@ -29,7 +29,8 @@ type ExportResponse struct {
 
 var (
 	shareRegexp       = regexp.MustCompile(`^spike:([0-9]{1,4}):([0-9a-f]{64})$`)
-	errMalformedShare = errors.New("this is not a recovery share: expected spike:NUMBER: followed by 64 hexadecimal digits")
+	errMalformedShare = errors.New(
+		"this is not a recovery share: expected spike:NUMBER: followed by 64 hexadecimal digits")
 )
 
 // Parse reads a share. It ignores white space around it.

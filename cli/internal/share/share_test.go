@@ -51,7 +51,10 @@ func TestWrittenSharesAreRead(t *testing.T) {
 // FuzzParse checks that invalid shares are refused, and that the error does not repeat them.
 func FuzzParse(f *testing.F) {
 	good := "spike:1:" + strings.Repeat("0a", 32)
-	for _, seed := range []string{good, good + "\n", "spike:0:", "spike:12345:" + strings.Repeat("00", 32), strings.ToUpper(good), good + good, ""} {
+	for _, seed := range []string{
+		good, good + "\n", "spike:0:", "spike:12345:" + strings.Repeat("00", 32), strings.ToUpper(good), good + good,
+		"",
+	} {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, text string) {

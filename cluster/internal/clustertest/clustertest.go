@@ -46,7 +46,11 @@ func PreferFirstPeer(id string, c *cluster.Config) {
 
 // FastTiming is slow enough for a busy machine with the race detector. No test may require that a peer
 // never pauses for so long.
-var FastTiming = cluster.Timing{Heartbeat: 500 * time.Millisecond, Election: 500 * time.Millisecond, Lease: 500 * time.Millisecond}
+var FastTiming = cluster.Timing{
+	Heartbeat: 500 * time.Millisecond,
+	Election:  500 * time.Millisecond,
+	Lease:     500 * time.Millisecond,
+}
 
 // SteadyTiming is for tests in which the leader must stay, or a transfer must succeed at the first attempt.
 func SteadyTiming(_ string, c *cluster.Config) {
@@ -56,14 +60,28 @@ func SteadyTiming(_ string, c *cluster.Config) {
 // ManualElections is for tests in which no pause of the machine may change the leader. Its timeouts are as long as
 // a test waits for anything, so elections happen only when a test starts one.
 func ManualElections(_ string, c *cluster.Config) {
-	c.Timing = cluster.Timing{Heartbeat: time.Minute, Election: time.Minute, Lease: time.Minute, DiskStall: time.Minute, DiskTimeout: time.Minute}
+	c.Timing = cluster.Timing{
+		Heartbeat:   time.Minute,
+		Election:    time.Minute,
+		Lease:       time.Minute,
+		DiskStall:   time.Minute,
+		DiskTimeout: time.Minute,
+	}
 }
 
 // New reserves addresses for the peers, and starts none. All peers stop with the test.
 func New(t testing.TB, ids ...string) *Cluster {
 	t.Helper()
-	c := &Cluster{T: t, CA: testkit.NewAuthority(t), Net: newNetwork(), Dir: t.TempDir(),
-		Nodes: map[string]*cluster.Node{}, Journals: map[string]*journal.FSM{}, Listeners: map[string]net.Listener{}, Joiners: map[string]string{}}
+	c := &Cluster{
+		T:         t,
+		CA:        testkit.NewAuthority(t),
+		Net:       newNetwork(),
+		Dir:       t.TempDir(),
+		Nodes:     map[string]*cluster.Node{},
+		Journals:  map[string]*journal.FSM{},
+		Listeners: map[string]net.Listener{},
+		Joiners:   map[string]string{},
+	}
 	for _, id := range ids {
 		ln := Listen(t, "127.0.0.1:0")
 		c.Listeners[id] = ln

@@ -19,7 +19,12 @@ type Network struct {
 }
 
 func newNetwork() *Network {
-	return &Network{blocked: map[[2]string]bool{}, conns: map[*cutConn]struct{}{}, owner: map[string]string{}, rate: map[string]int{}}
+	return &Network{
+		blocked: map[[2]string]bool{},
+		conns:   map[*cutConn]struct{}{},
+		owner:   map[string]string{},
+		rate:    map[string]int{},
+	}
 }
 
 // cutConn is a connection that the network can throttle and close.

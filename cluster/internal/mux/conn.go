@@ -96,7 +96,13 @@ func (c *Conn) Write(b []byte) (int, error) {
 
 func (p *Mux) trackConn(t *tls.Conn, id string, accepted bool) (*Conn, error) {
 	protocol := t.ConnectionState().NegotiatedProtocol
-	c := &Conn{Conn: t, id: id, mux: p, isRaft: protocol == alpnRaft, isRequestResponse: !accepted && protocol != alpnRPC}
+	c := &Conn{
+		Conn:              t,
+		id:                id,
+		mux:               p,
+		isRaft:            protocol == alpnRaft,
+		isRequestResponse: !accepted && protocol != alpnRPC,
+	}
 	age := p.MaxConnAge*4/5 + time.Duration(rand.Int64N(int64(p.MaxConnAge*2/5)+1)) // ± 20 %
 	p.mu.Lock()
 	defer p.mu.Unlock()

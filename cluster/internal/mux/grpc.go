@@ -26,7 +26,11 @@ const MaxMessageBytes = 8 << 20
 
 // Serve accepts connections until Close. check sees each call of another peer first, and service
 // answers it when check permits. answer answers the queries of other peers.
-func (p *Mux) Serve(service peerpb.PeerServer, check grpc.UnaryServerInterceptor, answer func(from string, q readindex.Query) readindex.Response) {
+func (p *Mux) Serve(
+	service peerpb.PeerServer,
+	check grpc.UnaryServerInterceptor,
+	answer func(from string, q readindex.Query) readindex.Response,
+) {
 	p.handleQuery = answer
 	p.server = grpc.NewServer(
 		grpc.Creds(handshakeCredentials{}),
@@ -116,7 +120,12 @@ func (p *Mux) newGRPCClient(id string, dial func(context.Context) (*Conn, error)
 		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessageBytes), grpc.MaxCallSendMsgSize(MaxMessageBytes)),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: 20 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 500 * time.Millisecond},
+			Backoff: backoff.Config{
+				BaseDelay:  20 * time.Millisecond,
+				Multiplier: 1.6,
+				Jitter:     0.2,
+				MaxDelay:   500 * time.Millisecond,
+			},
 			MinConnectTimeout: p.DialTimeout,
 		}),
 		grpc.WithIdleTimeout(0),
@@ -182,9 +191,13 @@ func (handshakeCredentials) authInfo(c net.Conn) (net.Conn, credentials.AuthInfo
 func (s handshakeCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	return s.authInfo(c)
 }
-func (s handshakeCredentials) ClientHandshake(_ context.Context, _ string, c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+
+func (s handshakeCredentials) ClientHandshake(
+	_ context.Context, _ string, c net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
 	return s.authInfo(c)
 }
+
 func (handshakeCredentials) Info() credentials.ProtocolInfo {
 	return credentials.ProtocolInfo{SecurityProtocol: "tls"}
 }

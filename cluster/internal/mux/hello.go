@@ -95,7 +95,8 @@ func (p *Mux) acceptHello(c *Conn) error {
 	case !ok || !p.directory.IsRaftRunning():
 		code, why = helloNotReady, ErrNotReady
 	case h.cluster != id || h.incarnation != inc:
-		code, why = helloForeignCluster, fmt.Errorf("%w: the remote peer belongs to cluster %x incarnation %d, this peer to %x incarnation %d",
+		code, why = helloForeignCluster, fmt.Errorf(
+			"%w: the remote peer belongs to cluster %x incarnation %d, this peer to %x incarnation %d",
 			ErrForeignData, h.cluster, h.incarnation, id, inc)
 	}
 	if _, err := c.Write([]byte{code}); err != nil {

@@ -7,8 +7,8 @@
 // The package assumes that Security proves ids, and that the Directory knows the members and their
 // addresses. It guarantees that a connection leads to the requested peer, and that it ends when that
 // peer is no longer trusted. A connection for Raft carries bytes only while the other side is a
-// member. Each call and each query is checked by its receiver. An address is only a place to look for a peer, and a wrong address does
-// no harm. Package connlimit keeps unknown clients from using up the port.
+// member. Each call and each query is checked by its receiver. An address is only a place to look for a peer, and a
+// wrong address does no harm. Package connlimit keeps unknown clients from using up the port.
 package mux
 
 import (
@@ -122,8 +122,14 @@ func New(ctx context.Context, c Config, d Directory) *Mux {
 		defer cancel()
 		return asConn(p.dial(ctx, id, alpnReadIndex))
 	})
-	p.limiter = connlimit.New(userTimeoutListener{c.Listener, c.TCPUserTimeout}, connlimit.Config{TLS: hardenTLS(c.Security.ServerTLS(), alpnRaft, alpnRPC, alpnReadIndex), Identify: p.identifyPeer,
-		Limits: connLimits, ReservedLimits: connLimits, TrustChanged: c.Security.Changed, Logger: c.Logger})
+	p.limiter = connlimit.New(userTimeoutListener{c.Listener, c.TCPUserTimeout}, connlimit.Config{
+		TLS:            hardenTLS(c.Security.ServerTLS(), alpnRaft, alpnRPC, alpnReadIndex),
+		Identify:       p.identifyPeer,
+		Limits:         connLimits,
+		ReservedLimits: connLimits,
+		TrustChanged:   c.Security.Changed,
+		Logger:         c.Logger,
+	})
 	return p
 }
 

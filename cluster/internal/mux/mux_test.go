@@ -52,11 +52,12 @@ func (b fakeDirectory) open(t *testing.T, id string, s Security) *Mux {
 }
 
 func (p *Mux) serving() *Mux {
-	p.Serve(peerpb.UnimplementedPeerServer{}, func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-		return next(ctx, req)
-	}, func(from string, _ readindex.Query) readindex.Response {
-		return readindex.Response{Index: uint64(len(from))}
-	})
+	p.Serve(peerpb.UnimplementedPeerServer{},
+		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			return next(ctx, req)
+		}, func(from string, _ readindex.Query) readindex.Response {
+			return readindex.Response{Index: uint64(len(from))}
+		})
 	return p
 }
 
@@ -79,7 +80,11 @@ func rawDial(t *testing.T, as *testkit.Identity, address, alpn string) (*tls.Con
 	t.Helper()
 	conn, err := net.Dial("tcp", address)
 	testkit.Must(t, err)
-	cfg := &tls.Config{Certificates: []tls.Certificate{as.Certificate}, InsecureSkipVerify: true, NextProtos: []string{alpn}}
+	cfg := &tls.Config{
+		Certificates:       []tls.Certificate{as.Certificate},
+		InsecureSkipVerify: true,
+		NextProtos:         []string{alpn},
+	}
 	c := tls.Client(conn, cfg)
 	_ = c.SetDeadline(time.Now().Add(5 * time.Second))
 	if err := c.Handshake(); err != nil {
@@ -94,7 +99,8 @@ func rawDial(t *testing.T, as *testkit.Identity, address, alpn string) (*tls.Con
 // or with the answer want.
 func refused(c *tls.Conn, want byte) bool {
 	b, err := io.ReadAll(c)
-	return errors.Is(err, os.ErrDeadlineExceeded) == false && (len(b) == 0 && want == helloOK || len(b) == 1 && b[0] == want)
+	return errors.Is(err, os.ErrDeadlineExceeded) == false &&
+		(len(b) == 0 && want == helloOK || len(b) == 1 && b[0] == want)
 }
 
 func TestWrongIdentityIsRefusedOnAccept(t *testing.T) {

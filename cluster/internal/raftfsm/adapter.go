@@ -27,7 +27,8 @@ var ErrStopped = errors.New("the state machine has stopped")
 
 // ErrUnreadableSnapshot: the newest snapshot is intact, but the state machine cannot read it. The
 // other peers may have the same snapshot.
-var ErrUnreadableSnapshot = errors.New("the newest snapshot of this peer is intact, but this version cannot read it; keep the data of every peer, and start this one with a version that can")
+var ErrUnreadableSnapshot = errors.New("the newest snapshot of this peer is intact, but this version cannot read it; " +
+	"keep the data of every peer, and start this one with a version that can")
 
 // StateMachine is the state that the cluster replicates. Its methods must not keep or change the
 // byte slices that they get, because the Raft library shares them.
@@ -79,7 +80,8 @@ type waiter struct {
 // New returns a Adapter for the empty state machine sm. fail must stop the peer. configured gets
 // each committed configuration from the library; it may be nil when the library does not run.
 func New(sm StateMachine, fail func(error), configured func(index uint64, c raft.Configuration)) *Adapter {
-	latency := metrics.NewLatencyHistogram("spike_raft_apply_seconds", "Time that the state machine took to apply a Raft entry.")
+	latency := metrics.NewLatencyHistogram("spike_raft_apply_seconds",
+		"Time that the state machine took to apply a Raft entry.")
 	return &Adapter{stateMachine: sm, fail: fail, onConfiguration: configured, applyLatency: latency}
 }
 

@@ -63,7 +63,8 @@ func DecodeCommands(b []byte) ([][]byte, error) {
 			return nil, err
 		}
 		if n > uint64(len(b)) {
-			return nil, fmt.Errorf("%w: a command of %d bytes does not fit in the remaining %d", errMalformedEnvelope, n, len(b))
+			return nil, fmt.Errorf("%w: a command of %d bytes does not fit in the remaining %d",
+				errMalformedEnvelope, n, len(b))
 		}
 		commands = append(commands, b[:n:n])
 		b = b[n:]

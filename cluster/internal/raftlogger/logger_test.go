@@ -18,7 +18,11 @@ func TestRepeatedMessagesAreSuppressed(t *testing.T) {
 	t.Parallel()
 	var out bytes.Buffer
 	now := time.Unix(0, 0)
-	sink := &slogSink{logger: slog.New(slog.NewTextHandler(&out, nil)), now: func() time.Time { return now }, recent: map[string]*recentMessage{}}
+	sink := &slogSink{
+		logger: slog.New(slog.NewTextHandler(&out, nil)),
+		now:    func() time.Time { return now },
+		recent: map[string]*recentMessage{},
+	}
 	down := errors.New("down")
 	lines := func(want ...string) {
 		t.Helper()
@@ -37,7 +41,8 @@ func TestRepeatedMessagesAreSuppressed(t *testing.T) {
 		sink.Accept("", hclog.Error, "failed to heartbeat to", "peer", raft.ServerAddress("a:1"), "error", down)
 	}
 	sink.Accept("", hclog.Error, "failed to heartbeat to", "peer", raft.ServerAddress("b:1"), "error", down)
-	sink.Accept("", hclog.Error, "failed to make requestVote RPC", "target", raft.Server{ID: "a", Address: "a:1"}, "error", down)
+	sink.Accept("", hclog.Error, "failed to make requestVote RPC", "target", raft.Server{ID: "a", Address: "a:1"},
+		"error", down)
 	lines("peer=a:1", "peer=b:1", "requestVote")
 	for range 2 {
 		sink.Accept("", hclog.Info, "pipelining replication", "peer", raft.Server{ID: "a"})

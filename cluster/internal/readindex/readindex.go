@@ -91,7 +91,12 @@ func (q Query) encode() (b [querySize]byte) {
 }
 
 func decodeQuery(b [querySize]byte) Query {
-	return Query{Kind: QueryKind(b[0]), Cluster: [16]byte(b[1:17]), Incarnation: binary.BigEndian.Uint64(b[17:]), Applied: binary.BigEndian.Uint64(b[25:])}
+	return Query{
+		Kind:        QueryKind(b[0]),
+		Cluster:     [16]byte(b[1:17]),
+		Incarnation: binary.BigEndian.Uint64(b[17:]),
+		Applied:     binary.BigEndian.Uint64(b[25:]),
+	}
 }
 
 func (a Response) encode() (b [responseSize]byte) {

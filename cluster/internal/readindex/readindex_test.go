@@ -16,7 +16,12 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-var someQuestion = Query{Kind: QueryReadIndex, Cluster: [16]byte([]byte("0123456789abcdef")), Incarnation: 3, Applied: 1 << 40}
+var someQuestion = Query{
+	Kind:        QueryReadIndex,
+	Cluster:     [16]byte([]byte("0123456789abcdef")),
+	Incarnation: 3,
+	Applied:     1 << 40,
+}
 
 func TestWireFormatMatchesGolden(t *testing.T) {
 	q, a := someQuestion.encode(), Response{ForeignCluster, 1, 2, 3, 1 << 63}.encode()
@@ -156,7 +161,10 @@ func TestClientReconnectsAfterPeerRestart(t *testing.T) {
 		t.Errorf("%d dials for 100 questions", n)
 	}
 	p.down.Store(false)
-	testkit.Eventually(t, "it answers again", func() bool { _, err := question(time.Minute, someQuestion); return err == nil })
+	testkit.Eventually(t, "it answers again", func() bool {
+		_, err := question(time.Minute, someQuestion)
+		return err == nil
+	})
 }
 
 // A dial that fails, while another one succeeds, ends a query with an answer or with an error.
@@ -213,7 +221,8 @@ func TestLateResponsesKeepTheConnection(t *testing.T) {
 		case ended <- struct{}{}:
 		case <-time.After(10 * time.Millisecond): // the query ended before it had a connection
 		}
-		if a, err := question(time.Minute, Query{Kind: QueryReadIndex, Applied: 10 + i}); err != nil || a.Index != 10+i {
+		if a, err := question(time.Minute, Query{Kind: QueryReadIndex, Applied: 10 + i}); err != nil ||
+			a.Index != 10+i {
 			t.Fatal(a, err)
 		}
 	}

@@ -29,8 +29,10 @@ func (e *CommitConflictError) Error() string {
 	if leader == "" {
 		leader = "the leader"
 	}
-	return fmt.Sprintf("%s contradicts what was committed from index %d to %d: the data of one peer was changed, or is an old copy. This peer kept its own data and stopped. "+
-		"Delete nothing on any peer. If other peers stopped with this message too, stop %s and start them again; if they all serve, re-add this one: docs/recovery.md, 'Peers contradict one another'",
+	return fmt.Sprintf("%s contradicts what was committed from index %d to %d: "+
+		"the data of one peer was changed, or is an old copy. This peer kept its own data and stopped. "+
+		"Delete nothing on any peer. If other peers stopped with this message too, stop %s and start them again; "+
+		"if they all serve, re-add this one: docs/recovery.md, 'Peers contradict one another'",
 		leader, e.Index, e.Committed, leader)
 }
 

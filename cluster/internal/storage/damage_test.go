@@ -24,7 +24,12 @@ func TestSlowDamagedLogFile(t *testing.T) {
 	testkit.Must(t, err)
 	const entries = 60
 	for i := range uint64(entries) {
-		testkit.Must(t, store.StoreLog(&raft.Log{Index: i + 1, Term: 1, Type: raft.LogCommand, Data: fmt.Appendf(nil, "command-%d-%0200d", i, i)}))
+		testkit.Must(t, store.StoreLog(&raft.Log{
+			Index: i + 1,
+			Term:  1,
+			Type:  raft.LogCommand,
+			Data:  fmt.Appendf(nil, "command-%d-%0200d", i, i),
+		}))
 	}
 	testkit.Must(t, store.Stable.SetUint64(keyTerm, 7))
 	vote(t, store.Stable, 6, []byte("n1"))

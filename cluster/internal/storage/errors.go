@@ -9,8 +9,10 @@ import (
 //
 // The audit log beside that data must stay, because it is compared with the cluster's anchor. The
 // operator deletes nothing, because the data may be the last copy.
-const RejoinHint = "if the other peers serve, re-add this one: move raft/ out of its data directory and leave audit/ there, start it, " +
-	"then 'spikectl cluster remove ID', if it is still a member, and 'spikectl cluster join ID HOST:PORT'. If they do not serve, keep everything: docs/recovery.md, 'A majority lost its disks'"
+const RejoinHint = "if the other peers serve, re-add this one: move raft/ out of its data directory and leave audit/ " +
+	"there, start it, " +
+	"then 'spikectl cluster remove ID', if it is still a member, and 'spikectl cluster join ID HOST:PORT'. " +
+	"If they do not serve, keep everything: docs/recovery.md, 'A majority lost its disks'"
 
 var (
 	// ErrDirInUse: another process has the data directory locked.

@@ -149,7 +149,8 @@ func openWithRecover(path string, open func(path string) error) (err error) {
 	switch err := open(path); {
 	case err == nil:
 		return nil
-	case errors.Is(err, bbolterrors.ErrInvalid), errors.Is(err, bbolterrors.ErrChecksum), errors.Is(err, bbolterrors.ErrVersionMismatch):
+	case errors.Is(err, bbolterrors.ErrInvalid), errors.Is(err, bbolterrors.ErrChecksum),
+		errors.Is(err, bbolterrors.ErrVersionMismatch):
 		return &CorruptLogError{File: path, Detail: err.Error()}
 	default:
 		return fmt.Errorf("failed to open the Raft log %s: %w", path, err)
@@ -297,7 +298,8 @@ func (s *Log) verify(ctx context.Context, snapshotIndex uint64) error {
 		return err
 	}
 	if end := max(last, snapshotIndex); end < s.Committed() {
-		return s.corruptError(end+1, fmt.Sprintf("the entry is missing, although index %d was committed", s.Committed()))
+		return s.corruptError(end+1,
+			fmt.Sprintf("the entry is missing, although index %d was committed", s.Committed()))
 	}
 	if last == 0 {
 		return nil

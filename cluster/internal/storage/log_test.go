@@ -124,7 +124,8 @@ func TestSnapshotThresholdGrowsWithState(t *testing.T) {
 	}{{0, 2}, {10 * entry, 2}, {20 * entry, 10}, {entry, 2}} {
 		s.SetSnapshotSize(c.snapshot)
 		if n := grow(); n != c.entries {
-			t.Errorf("after a snapshot of %d bytes, the next one is due after %d entries, want %d", c.snapshot, n, c.entries)
+			t.Errorf("after a snapshot of %d bytes, the next one is due after %d entries, want %d",
+				c.snapshot, n, c.entries)
 		}
 	}
 }
@@ -176,7 +177,13 @@ func TestStoredFormatsMatchGolden(t *testing.T) {
 	s, err := OpenLog(dir, 1<<20)
 	testkit.Must(t, err)
 	when := time.Unix(1_700_000_000, 5).UTC()
-	testkit.Must(t, s.StoreLog(&raft.Log{Index: 258, Term: 7, Type: raft.LogCommand, Data: []byte{1, 1, 1, 'x'}, AppendedAt: when}))
+	testkit.Must(t, s.StoreLog(&raft.Log{
+		Index:      258,
+		Term:       7,
+		Type:       raft.LogCommand,
+		Data:       []byte{1, 1, 1, 'x'},
+		AppendedAt: when,
+	}))
 	var back raft.Log
 	testkit.Must(t, s.GetLog(258, &back))
 	if back.Extensions != nil || back.Term != 7 || !back.AppendedAt.Equal(when) {

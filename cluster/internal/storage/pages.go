@@ -104,7 +104,12 @@ func readMeta(file []byte) (*pageChecker, uint64, error) {
 	if le.Uint64(second[48:]) > le.Uint64(first[48:]) {
 		newer = second
 	}
-	return &pageChecker{file: file, pageSize: size, pageCount: le.Uint64(newer[40:]), seen: map[uint64]bool{}}, le.Uint64(newer[16:]), nil
+	return &pageChecker{
+		file:      file,
+		pageSize:  size,
+		pageCount: le.Uint64(newer[40:]),
+		seen:      map[uint64]bool{},
+	}, le.Uint64(newer[16:]), nil
 }
 
 // metaPageAt returns the meta page at an offset, or nil when it is not valid.
@@ -144,11 +149,13 @@ func (p *pageChecker) checkTree(id uint64, low, high []byte, nesting, depth int)
 		return fmt.Errorf("page %d: %w", id, err)
 	}
 	for i := range count {
-		if i > 0 && bytes.Compare(keys[i-1], keys[i]) >= 0 || bytes.Compare(keys[i], low) < 0 || high != nil && bytes.Compare(keys[i], high) >= 0 {
+		if i > 0 && bytes.Compare(keys[i-1], keys[i]) >= 0 || bytes.Compare(keys[i], low) < 0 ||
+			high != nil && bytes.Compare(keys[i], high) >= 0 {
 			return fmt.Errorf("page %d: its keys are out of order", id)
 		}
 	}
-	if leaf && nesting == 0 && depth == 0 && count > 0 && !slices.EqualFunc(keys, boltBuckets, func(k []byte, name string) bool { return string(k) == name }) {
+	if leaf && nesting == 0 && depth == 0 && count > 0 &&
+		!slices.EqualFunc(keys, boltBuckets, func(k []byte, name string) bool { return string(k) == name }) {
 		// Without this error, the library would create new buckets, and begin again with an empty
 		// log.
 		return errors.New("the file has bbolt buckets that do not belong to a Raft log")
@@ -267,7 +274,8 @@ func checkInlineBucket(name, page []byte) error {
 	size := pageHeaderSize + count*elementSize
 	for i, key := range keys {
 		size += len(key) + len(values[i])
-		if string(name) == boltBuckets[0] && !slices.ContainsFunc(stableKeys, func(known []byte) bool { return bytes.Equal(known, key) }) {
+		if string(name) == boltBuckets[0] &&
+			!slices.ContainsFunc(stableKeys, func(known []byte) bool { return bytes.Equal(known, key) }) {
 			// Without this error, the missing record would be taken for a new peer's.
 			return errors.New("the bbolt bucket for term and vote has unknown keys")
 		}

@@ -52,7 +52,9 @@ func openSnapshots(dir string, logger hclog.Logger) (*Snapshots, error) {
 }
 
 // Create begins a snapshot. List and Open do not find it before its sink is closed.
-func (s *Snapshots) Create(version raft.SnapshotVersion, index, term uint64, conf raft.Configuration, confIndex uint64, trans raft.Transport) (raft.SnapshotSink, error) {
+func (s *Snapshots) Create(
+	version raft.SnapshotVersion, index, term uint64, conf raft.Configuration, confIndex uint64, trans raft.Transport,
+) (raft.SnapshotSink, error) {
 	sink, err := s.FileSnapshotStore.Create(version, index, term, conf, confIndex, trans)
 	if err != nil {
 		return nil, err
@@ -100,7 +102,8 @@ func (s *Snapshots) newestName() (name string, err error) {
 			continue
 		}
 		var at [3]uint64
-		if _, err := fmt.Sscanf(e.Name(), "%d-%d-%d", &at[0], &at[1], &at[2]); err != nil || fmt.Sprintf("%d-%d-%d", at[0], at[1], at[2]) != e.Name() {
+		if _, err := fmt.Sscanf(e.Name(), "%d-%d-%d", &at[0], &at[1], &at[2]); err != nil ||
+			fmt.Sprintf("%d-%d-%d", at[0], at[1], at[2]) != e.Name() {
 			return "", s.corruptError(e.Name(), errors.New("invalid snapshot directory name"))
 		}
 		if name == "" || slices.Compare(at[:], newest[:]) > 0 {
@@ -177,7 +180,8 @@ func (s *Snapshots) verifyMeta(name string, meta *raft.SnapshotMeta) error {
 	case meta.ID != name:
 		return s.corruptError(name, fmt.Errorf("the snapshot metadata has another id, %q", meta.ID))
 	case state.Size() != meta.Size:
-		return s.corruptError(name, fmt.Errorf("the snapshot has %d bytes of state instead of %d", state.Size(), meta.Size))
+		return s.corruptError(name,
+			fmt.Errorf("the snapshot has %d bytes of state instead of %d", state.Size(), meta.Size))
 	}
 	sum, err := os.ReadFile(filepath.Join(dir, checksumFile))
 	switch want := snapshotChecksum(meta); {

@@ -67,7 +67,8 @@ func TestSlowDamagedSnapshotFiles(t *testing.T) {
 				damaged := append([]byte(nil), whole...)
 				damaged[at] ^= 1 << bit
 				testkit.Must(t, os.WriteFile(path, damaged, 0o600))
-				if what := fmt.Sprintf("%s: bit %d of byte %d (%q)", name, bit, at, damaged); !read(what) && name != "meta.json" {
+				if what := fmt.Sprintf("%s: bit %d of byte %d (%q)", name, bit, at, damaged); !read(what) &&
+					name != "meta.json" {
 					t.Errorf("%s: not noticed", what)
 				}
 			}

@@ -34,8 +34,8 @@ var (
 //     its vote, helps to elect two leaders in one term. So each record has a checksum. checkPages
 //     finds a damaged name or length.
 //
-// The term is a uint64, and so is the committed index. A vote is the uint64 of its term, followed by the name of the candidate.
-// After each record come:
+// The term is a uint64, and so is the committed index. A vote is the uint64 of its term, followed by the name of the
+// candidate. After each record come:
 //
 //	1 byte    format: 1
 //	32 bytes  SHA-256 of stableChecksumDomain, the length of the name, the name, and the value

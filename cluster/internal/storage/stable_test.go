@@ -26,7 +26,8 @@ func expectTermAndVote(t *testing.T, s raft.StableStore, term, voteTerm uint64, 
 	gotVoteTerm, err2 := s.GetUint64(keyVoteTerm)
 	gotVote, err3 := s.Get(keyVoteCand)
 	if gotTerm != term || gotVoteTerm != voteTerm || string(gotVote) != vote || errors.Join(err1, err2, err3) != nil {
-		t.Errorf("term %d, vote in %d for %q (%v); want %d, %d, %q", gotTerm, gotVoteTerm, gotVote, errors.Join(err1, err2, err3), term, voteTerm, vote)
+		t.Errorf("term %d, vote in %d for %q (%v); want %d, %d, %q",
+			gotTerm, gotVoteTerm, gotVote, errors.Join(err1, err2, err3), term, voteTerm, vote)
 	}
 }
 

@@ -69,7 +69,11 @@ func (a *Authority) Identity(t testing.TB, id string) *Identity {
 
 // ServerTLS returns a configuration that requires a client certificate of the same authority.
 func (s *Identity) ServerTLS() *tls.Config {
-	return &tls.Config{Certificates: []tls.Certificate{s.Certificate}, ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: s.ca.pool}
+	return &tls.Config{
+		Certificates: []tls.Certificate{s.Certificate},
+		ClientAuth:   tls.RequireAndVerifyClientCert,
+		ClientCAs:    s.ca.pool,
+	}
 }
 
 // ClientTLS returns a configuration that accepts only the peer id.
@@ -77,7 +81,10 @@ func (s *Identity) ClientTLS(id string) *tls.Config {
 	return &tls.Config{
 		Certificates: []tls.Certificate{s.Certificate}, InsecureSkipVerify: true,
 		VerifyConnection: func(cs tls.ConnectionState) error {
-			if _, err := cs.PeerCertificates[0].Verify(x509.VerifyOptions{Roots: s.ca.pool, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}}); err != nil {
+			if _, err := cs.PeerCertificates[0].Verify(x509.VerifyOptions{
+				Roots:     s.ca.pool,
+				KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+			}); err != nil {
 				return err
 			}
 			if got, err := s.PeerID(cs); err != nil || got != id {

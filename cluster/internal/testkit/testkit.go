@@ -53,7 +53,8 @@ func CheckGolden(t *testing.T, name string, b []byte) {
 	file, err := os.ReadFile(path)
 	Must(t, err)
 	if string(file) != now {
-		t.Errorf("%s changed: data on disks and peers of the released version would not be understood.\nnow:\n%s", path, now)
+		t.Errorf("%s changed: data on disks and peers of the released version would not be understood.\nnow:\n%s",
+			path, now)
 	}
 }
 

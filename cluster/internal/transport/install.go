@@ -108,7 +108,9 @@ func (s *snapshotInstaller) handleRequest(rpc raft.RPC, req *raft.InstallSnapsho
 		// requests.
 		_, _ = io.Copy(io.Discard, rpc.Reader)
 		if resp.Response == nil {
-			resp.Response = &raft.InstallSnapshotResponse{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}
+			resp.Response = &raft.InstallSnapshotResponse{
+				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax},
+			}
 		}
 		if !errors.Is(resp.Error, errSuperseded) && !errors.Is(resp.Error, mux.ErrStopped) && !joined {
 			if resp.Error != nil {
@@ -117,7 +119,8 @@ func (s *snapshotInstaller) handleRequest(rpc raft.RPC, req *raft.InstallSnapsho
 			s.recordAttempt(resp.Error)
 		}
 		if resp.Error != nil {
-			s.Log.Warn("failed to install a snapshot from the leader", "from", string(req.ID), "index", req.LastLogIndex, "bytes", req.Size, "reason", resp.Error)
+			s.Log.Warn("failed to install a snapshot from the leader",
+				"from", string(req.ID), "index", req.LastLogIndex, "bytes", req.Size, "reason", resp.Error)
 		}
 		rpc.Respond(resp.Response, resp.Error)
 	}()
@@ -125,7 +128,9 @@ func (s *snapshotInstaller) handleRequest(rpc raft.RPC, req *raft.InstallSnapsho
 
 // run installs the snapshot. joined reports that resp is the answer to another request for the same
 // snapshot.
-func (s *snapshotInstaller) run(stream io.Reader, req *raft.InstallSnapshotRequest) (resp raft.RPCResponse, joined bool) {
+func (s *snapshotInstaller) run(
+	stream io.Reader, req *raft.InstallSnapshotRequest,
+) (resp raft.RPCResponse, joined bool) {
 	key := installKey{string(req.ID), req.Term, req.LastLogIndex, req.LastLogTerm, req.Size}
 	if resp, ok := s.respondIfApplied(key); ok {
 		return resp, true
@@ -204,7 +209,13 @@ func (s *snapshotInstaller) createSpool(key installKey) (mine, same *snapshotIns
 		_ = f.Close()
 		return nil, nil, err
 	}
-	s.pending = &snapshotInstall{key: key, startedAt: time.Now(), file: f, superseded: make(chan struct{}), done: make(chan struct{})}
+	s.pending = &snapshotInstall{
+		key:        key,
+		startedAt:  time.Now(),
+		file:       f,
+		superseded: make(chan struct{}),
+		done:       make(chan struct{}),
+	}
 	return s.pending, nil, nil
 }
 
@@ -306,8 +317,10 @@ func (s *snapshotInstaller) recordAttempt(err error) {
 	if err != nil {
 		why = "the last one failed: " + err.Error()
 	}
-	s.Alarms.Raise(alarm.SnapshotLoop, fmt.Sprintf("this peer received %d snapshots in a row without catching up with the leader's log (%s): "+
-		"check this peer's disk and network; a larger snapshot threshold on all peers keeps more of the log", s.consecutive, why))
+	s.Alarms.Raise(alarm.SnapshotLoop,
+		fmt.Sprintf("this peer received %d snapshots in a row without catching up with the leader's log (%s): "+
+			"check this peer's disk and network; a larger snapshot threshold on all peers keeps more of the log",
+			s.consecutive, why))
 }
 
 func (i *snapshotInstall) finish(resp raft.RPCResponse) {
@@ -320,7 +333,8 @@ func (i *snapshotInstall) finish(resp raft.RPCResponse) {
 func (s *snapshotInstaller) clearAlarmIfCaughtUp(req *raft.AppendEntriesRequest) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.consecutive == 0 || req.LeaderCommitIndex == 0 || req.PrevLogEntry+uint64(len(req.Entries)) < req.LeaderCommitIndex {
+	if s.consecutive == 0 || req.LeaderCommitIndex == 0 ||
+		req.PrevLogEntry+uint64(len(req.Entries)) < req.LeaderCommitIndex {
 		return
 	}
 	if r, ok := s.RaftState(); !ok || req.PrevLogEntry > r.LastIndex() {

@@ -83,7 +83,9 @@ func (t *Transport) intercept(rpc raft.RPC) (taken bool) {
 }
 
 // AppendEntries sends entries or a heartbeat to a follower.
-func (t *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+func (t *Transport) AppendEntries(
+	id raft.ServerID, target raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
 	if t.Muted.Load() {
 		return errMuted
 	}
@@ -154,7 +156,12 @@ func (t *Transport) Probe() <-chan struct{} {
 		return alive
 	}
 	t.wg.Go(func() {
-		if !t.Deliver(raft.RPC{Command: &raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax + 1}}, RespChan: answer}) {
+		if !t.Deliver(raft.RPC{
+			Command: &raft.AppendEntriesRequest{
+				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax + 1},
+			},
+			RespChan: answer,
+		}) {
 			return
 		}
 		select {
@@ -183,7 +190,9 @@ func (t *Transport) Close() error {
 // The library would wait for ten seconds, and the leader can do nothing else meanwhile
 // (hashicorp/raft#696). A peer that gets the message later starts its election later, like any
 // other candidate.
-func (t *Transport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, args *raft.TimeoutNowRequest, resp *raft.TimeoutNowResponse) error {
+func (t *Transport) TimeoutNow(
+	id raft.ServerID, target raft.ServerAddress, args *raft.TimeoutNowRequest, resp *raft.TimeoutNowResponse,
+) error {
 	answer := new(raft.TimeoutNowResponse)
 	done := make(chan error, 1)
 	go func() { done <- t.NetworkTransport.TimeoutNow(id, target, args, answer) }()

@@ -52,8 +52,15 @@ func newIdleTransport(t *testing.T, grace time.Duration, p func() (heartbeat.Raf
 		Stream: idleStream{ln}, MaxPool: 1, MaxRPCsInFlight: 1, Timeout: time.Second, Logger: hclog.NewNullLogger(),
 	})
 	tr := New(inner, Options{
-		Grace: grace, RaftState: p, Dir: t.TempDir(), AddGoroutine: func() bool { return true }, GoroutineDone: func() {},
-		Log: quiet, Alarms: alarm.NewSet(quiet), ValidateSnapshot: func(uint64, uint64) error { return nil }, OnInstalled: func(uint64, uint64) {},
+		Grace:            grace,
+		RaftState:        p,
+		Dir:              t.TempDir(),
+		AddGoroutine:     func() bool { return true },
+		GoroutineDone:    func() {},
+		Log:              quiet,
+		Alarms:           alarm.NewSet(quiet),
+		ValidateSnapshot: func(uint64, uint64) error { return nil },
+		OnInstalled:      func(uint64, uint64) {},
 	})
 	t.Cleanup(func() { _ = tr.Close() })
 	return tr
@@ -86,8 +93,13 @@ func newLoop(t *testing.T, applied *fixedRaft) *loop {
 
 func (l *loop) send(stream io.Reader, index uint64, size int64) <-chan raft.RPCResponse {
 	answer := make(chan raft.RPCResponse, 1)
-	req := &raft.InstallSnapshotRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: 3, ID: []byte("l")},
-		Term: 7, LastLogIndex: index, LastLogTerm: 6, Size: size}
+	req := &raft.InstallSnapshotRequest{
+		RPCHeader:    raft.RPCHeader{ProtocolVersion: 3, ID: []byte("l")},
+		Term:         7,
+		LastLogIndex: index,
+		LastLogTerm:  6,
+		Size:         size,
+	}
 	l.tr.Install(raft.RPC{Command: req, Reader: io.LimitReader(stream, size), RespChan: answer}, req)
 	return answer
 }
@@ -249,7 +261,13 @@ func TestAppendEntriesSizeIsLimited(t *testing.T) {
 	for _, tc := range []struct {
 		sizes []int
 		want  int
-	}{{nil, 0}, {[]int{0, 0, 0}, 3}, {[]int{maxAppendBytes / 2, maxAppendBytes / 2, 1}, 2}, {[]int{3 * maxAppendBytes, 1}, 1}, {[]int{1, maxAppendBytes}, 1}} {
+	}{
+		{nil, 0},
+		{[]int{0, 0, 0}, 3},
+		{[]int{maxAppendBytes / 2, maxAppendBytes / 2, 1}, 2},
+		{[]int{3 * maxAppendBytes, 1}, 1},
+		{[]int{1, maxAppendBytes}, 1},
+	} {
 		var entries []*raft.Log
 		for _, size := range tc.sizes {
 			entries = append(entries, &raft.Log{Data: make([]byte, size)})

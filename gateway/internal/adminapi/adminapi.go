@@ -66,21 +66,34 @@ func isOperator(c secret.Caller) bool {
 // Serve serves until ctx ends.
 func (s *Server) Serve(ctx context.Context, l net.Listener) error {
 	mux := http.NewServeMux()
-	mux.Handle("POST "+objects.RouteCredentials, s.withAuthorization("object.credentials", allowAnyCaller, s.handleCredentials))
+	mux.Handle("POST "+objects.RouteCredentials,
+		s.withAuthorization("object.credentials", allowAnyCaller, s.handleCredentials))
 	mux.Handle("POST "+objects.RouteStatus, s.withAuthorization("store.status", isOperator, s.handleStatus))
-	mux.Handle("POST "+objects.RouteAdd, s.withAuthorization("store.add", isOperator, backendChangeHandler(s, s.Backends.Add)))
-	mux.Handle("POST "+objects.RouteDrain, s.withAuthorization("store.drain", isOperator, backendChangeHandler(s, s.Backends.Drain)))
-	mux.Handle("POST "+objects.RouteRemove, s.withAuthorization("store.remove", isOperator, backendChangeHandler(s, s.Backends.Remove)))
+	mux.Handle("POST "+objects.RouteAdd,
+		s.withAuthorization("store.add", isOperator, backendChangeHandler(s, s.Backends.Add)))
+	mux.Handle("POST "+objects.RouteDrain,
+		s.withAuthorization("store.drain", isOperator, backendChangeHandler(s, s.Backends.Drain)))
+	mux.Handle("POST "+objects.RouteRemove,
+		s.withAuthorization("store.remove", isOperator, backendChangeHandler(s, s.Backends.Remove)))
 	port := connlimit.New(l, connlimit.Config{
-		TLS: identity.RequireTLS13(s.Identity.Server(s.checkTrustDomain)), TrustChanged: s.Identity.Changed, Logger: s.Log,
-		Limits: connlimit.Limits{Total: 1024, PerIdentity: 64}, ReservedLimits: connlimit.Limits{Total: 64, PerIdentity: 32},
+		TLS:            identity.RequireTLS13(s.Identity.Server(s.checkTrustDomain)),
+		TrustChanged:   s.Identity.Changed,
+		Logger:         s.Log,
+		Limits:         connlimit.Limits{Total: 1024, PerIdentity: 64},
+		ReservedLimits: connlimit.Limits{Total: 64, PerIdentity: 32},
 		Identify: func(state tls.ConnectionState) (string, bool, error) {
 			c, err := s.authenticate(state)
 			return c.ID, isOperator(c), err
 		},
 	})
-	server := &http.Server{Handler: mux, ConnState: port.ConnState, MaxHeaderBytes: 8 << 10,
-		ReadTimeout: time.Minute, WriteTimeout: 2 * time.Minute, ErrorLog: slog.NewLogLogger(s.Log.Handler(), slog.LevelDebug)}
+	server := &http.Server{
+		Handler:        mux,
+		ConnState:      port.ConnState,
+		MaxHeaderBytes: 8 << 10,
+		ReadTimeout:    time.Minute,
+		WriteTimeout:   2 * time.Minute,
+		ErrorLog:       slog.NewLogLogger(s.Log.Handler(), slog.LevelDebug),
+	}
 	defer context.AfterFunc(ctx, func() { server.Close() })()
 	if err := server.Serve(port); ctx.Err() == nil {
 		return err
@@ -110,7 +123,11 @@ func (s *Server) withAuthorization(op string, may func(secret.Caller) bool, act 
 		if err == nil && !may(caller) {
 			err = secret.Errorf(secret.CodeDenied, "managing stores needs the role superuser or operator")
 		}
-		if failed := s.Auditor.Record(audit.Record{Caller: caller.ID, Op: op, GrantedBy: string(caller.Role)}, err == nil, false); failed != nil {
+		if failed := s.Auditor.Record(audit.Record{
+			Caller:    caller.ID,
+			Op:        op,
+			GrantedBy: string(caller.Role),
+		}, err == nil, false); failed != nil {
 			s.Log.Error("failed to write the audit log; requests are refused", "error", failed)
 			err = secret.Errorf(secret.CodeUnavailable, "the gateway cannot write its audit log; see its log")
 		}
@@ -140,7 +157,8 @@ func writeResponse(w http.ResponseWriter, response any, err error) {
 		code, message := secret.CodeOf(err), err.Error()
 		status, ok := httpStatusByCode[code]
 		if !ok {
-			code, status, message = secret.CodeUnavailable, http.StatusServiceUnavailable, message+"; it is safe to repeat the command"
+			code, status, message = secret.CodeUnavailable, http.StatusServiceUnavailable, message+
+				"; it is safe to repeat the command"
 		}
 		w.WriteHeader(status)
 		response = objects.Error{Code: string(code), Message: message}
@@ -174,7 +192,11 @@ func backendChangeHandler[T interface{ String() string }](s *Server, do func(con
 		if err := strictjson.Decode(body, &request); err != nil {
 			return nil, err
 		}
-		if err := s.Auditor.Record(audit.Record{Caller: caller.ID, Op: "store.change", Detail: request.String()}, true, true); err != nil {
+		if err := s.Auditor.Record(audit.Record{
+			Caller: caller.ID,
+			Op:     "store.change",
+			Detail: request.String(),
+		}, true, true); err != nil {
 			return nil, err
 		}
 		if err := do(r.Context(), request); err != nil {

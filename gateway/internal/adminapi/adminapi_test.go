@@ -29,7 +29,10 @@ func TestIdentityBecomesCredentials(t *testing.T) {
 		return func() error { return testkit.ErrOf(gatewaytest.Download(c, "photos", key)) }
 	}
 	setPolicy := func(t *testing.T, statements string) {
-		check(t, testkit.ErrOf(owner.PutBucketPolicy(t.Context(), &s3.PutBucketPolicyInput{Bucket: bucket, Policy: new(`{"Version":"2012-10-17","Statement":[` + statements + `]}`)})))
+		check(t, testkit.ErrOf(owner.PutBucketPolicy(t.Context(), &s3.PutBucketPolicyInput{
+			Bucket: bucket,
+			Policy: new(`{"Version":"2012-10-17","Statement":[` + statements + `]}`),
+		})))
 	}
 
 	workload := g.AdminClient("/shop/web")
@@ -38,16 +41,24 @@ func TestIdentityBecomesCredentials(t *testing.T) {
 	if end := g.Nexus.IdentitySource("/shop/web").Expiry(); given.Expiration.After(end) {
 		t.Errorf("the credentials end at %s, the SVID at %s", given.Expiration, end)
 	}
-	session := g.ClientWith(aws.Credentials{AccessKeyID: given.AccessKeyID, SecretAccessKey: given.SecretAccessKey, SessionToken: given.SessionToken})
+	session := g.ClientWith(aws.Credentials{
+		AccessKeyID:     given.AccessKeyID,
+		SecretAccessKey: given.SecretAccessKey,
+		SessionToken:    given.SessionToken,
+	})
 	gatewaytest.WantCode(t, read(session, "shared/a")(), "AccessDenied")
-	setPolicy(t, `{"Effect":"Allow","Principal":"arn:aws:iam:::spiffe/`+nodetest.TrustDomain+`/shop/*","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/shared/*"}`)
+	setPolicy(t, `{"Effect":"Allow","Principal":"arn:aws:iam:::spiffe/`+nodetest.TrustDomain+
+		`/shop/*","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/shared/*"}`)
 	check(t, read(session, "shared/a")())
-	g.PutSecret("workloads/shop", "spiffeid", "prefix:spiffe://"+nodetest.TrustDomain+"/shop/", "tenant", "acme", "right", "read")
+	g.PutSecret("workloads/shop", "spiffeid", "prefix:spiffe://"+nodetest.TrustDomain+"/shop/",
+		"tenant", "acme", "right", "read")
 	gatewaytest.AwaitCode(t, "", read(session, "private"))
-	g.PutSecret("workloads/web", "spiffeid", "exact:spiffe://"+nodetest.TrustDomain+"/shop/web", "tenant", "acme", "right", "read", "country", "mistyped")
+	g.PutSecret("workloads/web", "spiffeid", "exact:spiffe://"+nodetest.TrustDomain+"/shop/web",
+		"tenant", "acme", "right", "read", "country", "mistyped")
 	gatewaytest.AwaitCode(t, "AccessDenied", read(session, "private"))
 	g.PutSecret("sessions", "key", strings.Repeat("0f", 32))
 	gatewaytest.AwaitCode(t, "InvalidToken", read(session, "shared/a"))
 	gatewaytest.WantCode(t, testkit.ErrOf(workload.Status(t.Context())), "denied")
-	gatewaytest.WantCode(t, testkit.ErrOf(workload.Remove(t.Context(), objects.RemoveRequest{Name: "de-1", Force: true})), "denied")
+	gatewaytest.WantCode(t,
+		testkit.ErrOf(workload.Remove(t.Context(), objects.RemoveRequest{Name: "de-1", Force: true})), "denied")
 }

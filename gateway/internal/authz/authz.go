@@ -57,7 +57,8 @@ func (a Action) isPolicyAction() bool {
 	return a == "GetBucketPolicy" || a == "PutBucketPolicy" || a == "DeleteBucketPolicy"
 }
 
-var baseActionReplacer = strings.NewReplacer("ObjectVersionAttributes", "Object", "ObjectAttributes", "Object", "ObjectVersion", "Object")
+var baseActionReplacer = strings.NewReplacer("ObjectVersionAttributes",
+	"Object", "ObjectAttributes", "Object", "ObjectVersion", "Object")
 
 // baseAction returns the action of which this one is a variant, such as GetObject for GetObjectVersion.
 func (a Action) baseAction() Action { return Action(baseActionReplacer.Replace(string(a))) }
@@ -94,8 +95,15 @@ func (c Caller) Authorize(r Request) (allowed bool, by string) {
 		return true, "grant"
 	}
 	ask := func(action Action) s3policy.Decision {
-		return r.Policy.Decide(s3policy.Request{AccessKeyID: c.AccessKeyID, SPIFFEID: c.SPIFFEID, Tenant: c.Tenant,
-			Action: "s3:" + string(action), Bucket: r.Bucket, Object: r.Object, ConditionValues: r.ConditionValues})
+		return r.Policy.Decide(s3policy.Request{
+			AccessKeyID:     c.AccessKeyID,
+			SPIFFEID:        c.SPIFFEID,
+			Tenant:          c.Tenant,
+			Action:          "s3:" + string(action),
+			Bucket:          r.Bucket,
+			Object:          r.Object,
+			ConditionValues: r.ConditionValues,
+		})
 	}
 	d := ask(r.Action)
 	if granted && d.Effect == s3policy.NoEffect {

@@ -9,14 +9,22 @@ import (
 
 func TestEachActionNeedsItsRight(t *testing.T) {
 	for action, least := range map[authz.Action]authz.Right{
-		"GetObject": authz.RightRead, "ListBucket": authz.RightRead, "PutObject": authz.RightWrite, "DeleteObject": authz.RightWrite,
-		"DeleteObjectVersion": authz.RightOwn, "PutObjectLegalHold": authz.RightOwn, "BypassGovernanceRetention": authz.RightOwn,
-		"GetBucketPolicy": authz.RightOwn, "PutBucketVersioning": authz.RightOwn, "SomethingNew": authz.RightOwn,
+		"GetObject":                 authz.RightRead,
+		"ListBucket":                authz.RightRead,
+		"PutObject":                 authz.RightWrite,
+		"DeleteObject":              authz.RightWrite,
+		"DeleteObjectVersion":       authz.RightOwn,
+		"PutObjectLegalHold":        authz.RightOwn,
+		"BypassGovernanceRetention": authz.RightOwn,
+		"GetBucketPolicy":           authz.RightOwn,
+		"PutBucketVersioning":       authz.RightOwn,
+		"SomethingNew":              authz.RightOwn,
 	} {
 		for right := range authz.RightOwn + 1 {
 			for _, tenants := range [][2]string{{"a", "a"}, {"a", "b"}, {"", ""}} {
 				caller := authz.Caller{AccessKeyID: "k", Grant: authz.Grant{Tenant: tenants[0], Right: right}}
-				if got, _ := caller.Authorize(authz.Request{Action: action, OwnerTenant: tenants[1]}); got != (right >= least && tenants[1] == "a") {
+				if got, _ := caller.Authorize(authz.Request{Action: action, OwnerTenant: tenants[1]}); got !=
+					(right >= least && tenants[1] == "a") {
 					t.Errorf("%s with right %d, tenants %q: %t", action, right, tenants, got)
 				}
 			}
@@ -31,7 +39,8 @@ func FuzzSession(f *testing.F) {
 	f.Fuzz(func(t *testing.T, id string, at uint, flip byte) {
 		sessions, now := authz.SessionKey("key"), time.Unix(1e9, 0)
 		c := sessions.IssueCredentials(id, now.Add(time.Second))
-		if got, secret, err := sessions.VerifyToken(c.AccessKeyID, c.SessionToken, now); err != nil || got != id || secret != c.SecretAccessKey {
+		if got, secret, err := sessions.VerifyToken(c.AccessKeyID, c.SessionToken, now); err != nil || got != id ||
+			secret != c.SecretAccessKey {
 			t.Fatalf("%q, %v", got, err)
 		}
 		fails := func(s authz.SessionKey, key, token string, now time.Time, want error) {

@@ -44,8 +44,13 @@ func (s SessionKey) derive(purpose, key, claims string) string {
 func (s SessionKey) IssueCredentials(spiffeID string, end time.Time) objects.Credentials {
 	key := "ASIA" + rand.Text()[:16] // as AWS names temporary keys
 	claims := tokenEncoding.EncodeToString(fmt.Appendf(nil, "%d %s", end.Unix(), spiffeID))
-	return objects.Credentials{Version: 1, AccessKeyID: key, SecretAccessKey: s.derive("secret", key, claims),
-		SessionToken: claims + "." + s.derive("token", key, claims), Expiration: time.Unix(end.Unix(), 0).UTC()}
+	return objects.Credentials{
+		Version:         1,
+		AccessKeyID:     key,
+		SecretAccessKey: s.derive("secret", key, claims),
+		SessionToken:    claims + "." + s.derive("token", key, claims),
+		Expiration:      time.Unix(end.Unix(), 0).UTC(),
+	}
 }
 
 // VerifyToken returns the identity and the secret of a session. Errors: ErrInvalidToken, ErrSessionExpired.

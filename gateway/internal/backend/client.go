@@ -174,7 +174,9 @@ func (l *revocableBody) revoke() {
 
 // withPayloadHash tells the SDK the SHA-256 of a body, which it would otherwise compute for each store.
 func withPayloadHash(sum string) func(*middleware.Stack) error {
-	set := func(ctx context.Context, in middleware.FinalizeInput, next middleware.FinalizeHandler) (middleware.FinalizeOutput, middleware.Metadata, error) {
+	set := func(
+		ctx context.Context, in middleware.FinalizeInput, next middleware.FinalizeHandler,
+	) (middleware.FinalizeOutput, middleware.Metadata, error) {
 		return next.HandleFinalize(v4.SetPayloadHash(ctx, sum), in)
 	}
 	return func(stack *middleware.Stack) error {
@@ -226,7 +228,11 @@ func (s *Client) Delete(ctx context.Context, name string) error {
 func (s *Client) List(ctx context.Context, prefix, after string) (names []string, err error) {
 	limited, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
-	out, err := s.s3.ListObjectsV2(limited, &s3.ListObjectsV2Input{Bucket: &s.config.Bucket, Prefix: &prefix, StartAfter: &after})
+	out, err := s.s3.ListObjectsV2(limited, &s3.ListObjectsV2Input{
+		Bucket:     &s.config.Bucket,
+		Prefix:     &prefix,
+		StartAfter: &after,
+	})
 	if err != nil {
 		return nil, s.recordFailure(ctx, err)
 	}

@@ -31,7 +31,8 @@ func (h Health) String() string {
 	return [...]string{"good", "slow", "lying", "full", "skewed", "forbidden", "down"}[h]
 }
 
-// corruptionPenalty is how long a corrupt copy counts. A check cannot end it, because a store may corrupt only some blobs.
+// corruptionPenalty is how long a corrupt copy counts. A check cannot end it, because a store may corrupt only some
+// blobs.
 const corruptionPenalty = 10 * time.Minute
 
 type healthTracker struct {

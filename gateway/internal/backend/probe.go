@@ -94,7 +94,9 @@ func (s *Client) createBucket(ctx context.Context) error {
 	}
 	in := &s3.CreateBucketInput{Bucket: &s.config.Bucket}
 	if region := s.s3.Options().Region; region != defaultRegion {
-		in.CreateBucketConfiguration = &types.CreateBucketConfiguration{LocationConstraint: types.BucketLocationConstraint(region)}
+		in.CreateBucketConfiguration = &types.CreateBucketConfiguration{
+			LocationConstraint: types.BucketLocationConstraint(region),
+		}
 	}
 	if _, err := s.s3.CreateBucket(ctx, in); s3ErrorCode(err) != "BucketAlreadyOwnedByYou" {
 		return err

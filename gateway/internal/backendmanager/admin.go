@@ -19,12 +19,14 @@ func (f *Manager) probe(ctx context.Context, store *backend.Client) ([]string, e
 	config := store.Config()
 	for name, other := range f.Secrets.Backends() {
 		if name != config.Name && other.Endpoint == config.Endpoint && other.Bucket == config.Bucket {
-			return nil, secret.Errorf(secret.CodeConflict, "store %s has the same endpoint and bucket, so both would fail together; use another bucket", name)
+			return nil, secret.Errorf(secret.CodeConflict,
+				"store %s has the same endpoint and bucket, so both would fail together; use another bucket", name)
 		}
 	}
 	capabilities, err := store.Probe(ctx)
 	if err != nil {
-		return nil, secret.Errorf(secret.CodeInvalid, "store %s failed its probe (%s), and is not used: %.600v", store.Name, store.Health(), err)
+		return nil, secret.Errorf(secret.CodeInvalid, "store %s failed its probe (%s), and is not used: %.600v",
+			store.Name, store.Health(), err)
 	}
 	return capabilities, nil
 }
@@ -57,7 +59,8 @@ func (f *Manager) Add(ctx context.Context, r objects.AddRequest) error {
 	if err := f.Catalog.RegisterBackend(ctx, config.Location, config.Bucket, capabilities); err != nil {
 		return err
 	}
-	if err := f.Catalog.SetBackendState(ctx, r.Name, catalog.BackendActive, func(catalog.BackendState, catalog.Usage) error { return nil }); err != nil {
+	if err := f.Catalog.SetBackendState(ctx, r.Name, catalog.BackendActive,
+		func(catalog.BackendState, catalog.Usage) error { return nil }); err != nil {
 		return err
 	}
 	return f.awaitSecret(ctx, r.Name, config)
@@ -81,7 +84,8 @@ func (f *Manager) Drain(ctx context.Context, r objects.DrainRequest) error {
 	err := f.Catalog.SetBackendState(ctx, r.Name, state, func(was catalog.BackendState, after catalog.Usage) error {
 		switch {
 		case was == catalog.BackendRemoved:
-			return secret.Errorf(secret.CodeConflict, "store %s was removed; to use it again, run: spikectl object store add", r.Name)
+			return secret.Errorf(secret.CodeConflict,
+				"store %s was removed; to use it again, run: spikectl object store add", r.Name)
 		case r.Cancel:
 			return nil
 		}
@@ -105,7 +109,8 @@ func checkCanSpareBackend(u catalog.Usage, name string) error {
 		unmet = append(unmet, "the backup of the catalog")
 	}
 	if len(unmet) > 0 {
-		return secret.Errorf(secret.CodeConflict, "without %s there are too few stores for %s; add another store first: spikectl object store add",
+		return secret.Errorf(secret.CodeConflict,
+			"without %s there are too few stores for %s; add another store first: spikectl object store add",
 			name, strings.Join(unmet, ", and for "))
 	}
 	return nil
@@ -113,16 +118,20 @@ func checkCanSpareBackend(u catalog.Usage, name string) error {
 
 // Remove ends the use of a store, and deletes its secret. It deletes nothing in the store.
 func (f *Manager) Remove(ctx context.Context, r objects.RemoveRequest) error {
-	err := f.Catalog.SetBackendState(ctx, r.Name, catalog.BackendRemoved, func(was catalog.BackendState, after catalog.Usage) error {
-		switch held := usageOfBackend(after, r.Name); {
-		case r.Force || was == catalog.BackendRemoved:
-			return nil
-		case was == catalog.BackendActive || held.blobs > 0 || f.Backup.UsesBackend(r.Name):
-			return secret.Errorf(secret.CodeConflict, "store %s is not drained: it has copies of %d blobs, and the only copy of %d; "+
-				"run first, even if the store is lost: spikectl object store drain %[1]s --wait", r.Name, held.blobs, held.soleCopies)
-		}
-		return checkCanSpareBackend(after, r.Name)
-	})
+	err := f.Catalog.SetBackendState(ctx, r.Name,
+		catalog.BackendRemoved, func(was catalog.BackendState, after catalog.Usage) error {
+			switch held := usageOfBackend(after, r.Name); {
+			case r.Force || was == catalog.BackendRemoved:
+				return nil
+			case was == catalog.BackendActive || held.blobs > 0 || f.Backup.UsesBackend(r.Name):
+				return secret.Errorf(secret.CodeConflict,
+					"store %s is not drained: it has copies of %d blobs, and the only copy of %d; "+
+						"run first, even if the store is lost: spikectl object store drain %[1]s --wait", r.Name,
+					held.blobs,
+					held.soleCopies)
+			}
+			return checkCanSpareBackend(after, r.Name)
+		})
 	_, hasSecret := f.Secrets.Backends()[r.Name]
 	if isProbing := hasSecret && secret.CodeOf(err) == secret.CodeNotFound; err != nil && !isProbing {
 		return err
@@ -145,7 +154,9 @@ func usageOfBackend(u catalog.Usage, name string) (h backendUsage) {
 			continue
 		}
 		h.blobs, h.bytes = h.blobs+p.Blobs, h.bytes+p.Bytes
-		if !slices.ContainsFunc(p.Backends, func(other string) bool { return other != name && u.Backends[other].State != catalog.BackendRemoved }) {
+		if !slices.ContainsFunc(p.Backends, func(other string) bool {
+			return other != name && u.Backends[other].State != catalog.BackendRemoved
+		}) {
 			h.soleCopies += p.Blobs
 		}
 	}

@@ -88,7 +88,8 @@ func (f *Manager) publishBackends() {
 		if m == nil || m.client.Config() != config {
 			m = &trackedBackend{client: backend.NewClient(config)}
 		}
-		active := f.records[name].State == catalog.BackendActive && f.records.CheckLocationUnchanged(config.Location, config.Bucket) == nil
+		active := f.records[name].State == catalog.BackendActive &&
+			f.records.CheckLocationUnchanged(config.Location, config.Bucket) == nil
 		members[name], usable[name] = m, blob.Backend{Client: m.client, Active: active}
 	}
 	f.Blobs.SetBackends(usable)
@@ -138,10 +139,12 @@ func (f *Manager) startHealthChecks(ctx context.Context, work *sync.WaitGroup, o
 			interval = healthyCheckInterval
 		}
 		if health != m.loggedHealth {
-			f.Log.Warn("the health of a store has changed", "store", name, "health", health.String(), "previous", m.loggedHealth.String())
+			f.Log.Warn("the health of a store has changed",
+				"store", name, "health", health.String(), "previous", m.loggedHealth.String())
 			m.loggedHealth = health
 		}
-		if m.checking || time.Since(m.lastChecked) < interval || state.State == catalog.BackendRemoved || known && onlyNew {
+		if m.checking || time.Since(m.lastChecked) < interval || state.State == catalog.BackendRemoved ||
+			known && onlyNew {
 			continue
 		}
 		m.checking = true

@@ -28,7 +28,8 @@ func TestBackendLifecycle(t *testing.T) {
 	t.Parallel()
 	g := gatewaytest.NewEnv(t, "de-2", "ch-1", "us-1").NewGateway().Start(t)
 	g.CreateBucket(t, "photos")
-	owner, control, body := g.Client("owner"), g.AdminClient(nodetest.RolePath("operator")), testkit.RandomBytes(300<<10)
+	owner, control, body := g.Client("owner"), g.AdminClient(nodetest.RolePath("operator")),
+		testkit.RandomBytes(300<<10)
 	check(t, gatewaytest.Upload(owner, "photos", "first", body))
 	first := g.AwaitNewBlobFiles(t, nil, 3)
 	five := func(in *s3.PutObjectInput) { in.StorageClass = "STANDARD_IA" }
@@ -39,15 +40,23 @@ func TestBackendLifecycle(t *testing.T) {
 		gatewaytest.WantCode(t, gatewaytest.Upload(owner, "photos", "three", body), "SlowDown")
 		gatewaytest.WantCode(t, gatewaytest.Upload(owner, "photos", "five", body, five), "SlowDown")
 		gatewaytest.WantCode(t, testkit.ErrOf(gatewaytest.Download(owner, "photos", "three")), "NoSuchKey")
-		check(t, gatewaytest.Upload(owner, "photos", "two", body, func(in *s3.PutObjectInput) { in.StorageClass = "ONEZONE_IA" }))
-		gatewaytest.AwaitBackend(t, control, "ch-1", func(all objects.Status, s objects.Backend) bool { return s.Health == "full" && len(all.Alarms) > 0 })
+		check(t, gatewaytest.Upload(owner, "photos", "two", body, func(in *s3.PutObjectInput) {
+			in.StorageClass = "ONEZONE_IA"
+		}))
+		gatewaytest.AwaitBackend(t, control, "ch-1", func(all objects.Status, s objects.Backend) bool {
+			return s.Health == "full" && len(all.Alarms) > 0
+		})
 		g.ClearFaults()
-		gatewaytest.AwaitBackend(t, control, "ch-1", func(_ objects.Status, s objects.Backend) bool { return s.Health == "good" })
+		gatewaytest.AwaitBackend(t, control, "ch-1", func(_ objects.Status, s objects.Backend) bool {
+			return s.Health == "good"
+		})
 	})
 
 	t.Run("ADamagedCopyIsReplaced", func(t *testing.T) {
 		defer g.ClearFaults()
-		file := first[slices.IndexFunc(first, func(path string) bool { return strings.HasPrefix(path, g.Backends["de-1"].Data) })]
+		file := first[slices.IndexFunc(first, func(path string) bool {
+			return strings.HasPrefix(path, g.Backends["de-1"].Data)
+		})]
 		check(t, os.Truncate(file, 1000))
 		g.SetFault(gatewaytest.Unreadable, "de-2", "ch-1")
 		gatewaytest.WantCode(t, testkit.ErrOf(gatewaytest.Download(owner, "photos", "first")), "SlowDown")
@@ -60,9 +69,12 @@ func TestBackendLifecycle(t *testing.T) {
 	})
 
 	t.Run("WhatIsNeededStays", func(t *testing.T) {
-		gatewaytest.WantCode(t, testkit.ErrOf(control.Drain(t.Context(), objects.DrainRequest{Name: "ch-1"})), "conflict")
-		gatewaytest.WantCode(t, testkit.ErrOf(control.Remove(t.Context(), objects.RemoveRequest{Name: "ch-1"})), "conflict")
-		gatewaytest.WantCode(t, testkit.ErrOf(control.Drain(t.Context(), objects.DrainRequest{Name: "xx-1"})), "not_found")
+		gatewaytest.WantCode(t, testkit.ErrOf(control.Drain(t.Context(), objects.DrainRequest{Name: "ch-1"})),
+			"conflict")
+		gatewaytest.WantCode(t, testkit.ErrOf(control.Remove(t.Context(), objects.RemoveRequest{Name: "ch-1"})),
+			"conflict")
+		gatewaytest.WantCode(t, testkit.ErrOf(control.Drain(t.Context(), objects.DrainRequest{Name: "xx-1"})),
+			"not_found")
 	})
 
 	t.Run("AStoreDoesNotMove", func(t *testing.T) {
@@ -81,12 +93,14 @@ func TestBackendLifecycle(t *testing.T) {
 		good := g.StartBackend("ch-2")
 		wrong := good
 		wrong.SecretKey = testkit.Canary
-		if _, err := control.Add(t.Context(), wrong); err == nil || !strings.Contains(err.Error(), "forbidden") || strings.Contains(err.Error(), testkit.Canary) {
+		if _, err := control.Add(t.Context(), wrong); err == nil || !strings.Contains(err.Error(), "forbidden") ||
+			strings.Contains(err.Error(), testkit.Canary) {
 			t.Errorf("wrong credentials: %v", err)
 		}
 		check(t, testkit.ErrOf(control.Add(t.Context(), good)))
 		gatewaytest.AwaitBackend(t, control, "ch-2", func(_ objects.Status, s objects.Backend) bool {
-			return s.State == "active" && len(s.Capabilities) == 4 && regexp.MustCompile(`^s3gw-[a-z2-7]{32}-providerch2$`).MatchString(s.Bucket)
+			return s.State == "active" && len(s.Capabilities) == 4 &&
+				regexp.MustCompile(`^s3gw-[a-z2-7]{32}-providerch2$`).MatchString(s.Bucket)
 		})
 	})
 
@@ -94,8 +108,11 @@ func TestBackendLifecycle(t *testing.T) {
 		defer g.ClearFaults()
 		g.SetFault(s3server.Rule{Fault: s3server.ResetBefore}, "ch-1")
 		check(t, testkit.ErrOf(control.Drain(t.Context(), objects.DrainRequest{Name: "ch-1"})))
-		gatewaytest.WantCode(t, testkit.ErrOf(control.Drain(t.Context(), objects.DrainRequest{Name: "ch-2"})), "conflict")
-		gatewaytest.AwaitBackend(t, control, "ch-1", func(_ objects.Status, s objects.Backend) bool { return s.State == "drained" })
+		gatewaytest.WantCode(t, testkit.ErrOf(control.Drain(t.Context(), objects.DrainRequest{Name: "ch-2"})),
+			"conflict")
+		gatewaytest.AwaitBackend(t, control, "ch-1", func(_ objects.Status, s objects.Backend) bool {
+			return s.State == "drained"
+		})
 		for range 2 {
 			check(t, testkit.ErrOf(control.Remove(t.Context(), objects.RemoveRequest{Name: "ch-1"})))
 		}
@@ -103,9 +120,13 @@ func TestBackendLifecycle(t *testing.T) {
 		g.WantObject(t, "photos", "first", body)
 
 		undo := g.DeleteSecret(t, "stores/ch-2")
-		gatewaytest.AwaitCode(t, "SlowDown", func() error { return testkit.ErrOf(gatewaytest.Download(owner, "photos", "first")) })
+		gatewaytest.AwaitCode(t, "SlowDown", func() error {
+			return testkit.ErrOf(gatewaytest.Download(owner, "photos", "first"))
+		})
 		undo()
-		gatewaytest.AwaitCode(t, "", func() error { return testkit.ErrOf(gatewaytest.Download(owner, "photos", "first")) })
+		gatewaytest.AwaitCode(t, "", func() error {
+			return testkit.ErrOf(gatewaytest.Download(owner, "photos", "first"))
+		})
 	})
 
 	t.Run("ThreeOfFiveAreEnoughAtFirst", func(t *testing.T) {
@@ -114,18 +135,25 @@ func TestBackendLifecycle(t *testing.T) {
 		check(t, testkit.ErrOf(control.Add(t.Context(), g.StartBackend("de-3"))))
 		g.SetFault(s3server.Rule{Fault: s3server.ResetBefore}, "de-3", "ch-1")
 		check(t, gatewaytest.Upload(owner, "photos", "five", body, five))
-		gatewaytest.AwaitBackend(t, control, "de-3", func(all objects.Status, _ objects.Backend) bool { return all.PendingRepairs == 1 })
+		gatewaytest.AwaitBackend(t, control, "de-3", func(all objects.Status, _ objects.Backend) bool {
+			return all.PendingRepairs == 1
+		})
 		g.SetFault(s3server.Rule{Fault: s3server.ResetBefore}, "ch-1")
-		gatewaytest.AwaitBackend(t, control, "de-3", func(all objects.Status, s objects.Backend) bool { return all.PendingRepairs == 1 && s.Blobs == 1 })
+		gatewaytest.AwaitBackend(t, control, "de-3", func(all objects.Status, s objects.Backend) bool {
+			return all.PendingRepairs == 1 && s.Blobs == 1
+		})
 		g.ClearFaults()
-		gatewaytest.AwaitBackend(t, control, "ch-1", func(all objects.Status, s objects.Backend) bool { return all.PendingRepairs == 0 && s.Blobs == 1 })
+		gatewaytest.AwaitBackend(t, control, "ch-1", func(all objects.Status, s objects.Backend) bool {
+			return all.PendingRepairs == 0 && s.Blobs == 1
+		})
 	})
 
 	t.Run("MetricsNameThem", func(t *testing.T) {
 		response, err := http.Get("http://" + g.MetricsAddress() + "/metrics")
 		check(t, err)
 		defer response.Body.Close()
-		if text, _ := io.ReadAll(response.Body); !bytes.Contains(text, []byte(`spike_gateway_store_good{store="de-2"}`)) {
+		if text, _ := io.ReadAll(response.Body); !bytes.Contains(text,
+			[]byte(`spike_gateway_store_good{store="de-2"}`)) {
 			t.Errorf("%s", text)
 		}
 	})

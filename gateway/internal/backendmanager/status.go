@@ -35,11 +35,13 @@ func (f *Manager) Status(ctx context.Context) (s objects.Status, err error) {
 		return s, err
 	}
 	if failing > 0 {
-		s.Alarms = append(s.Alarms, fmt.Sprintf("the repair of %d blobs keeps failing, and is retried; the gateway's log says why", failing))
+		s.Alarms = append(s.Alarms,
+			fmt.Sprintf("the repair of %d blobs keeps failing, and is retried; the gateway's log says why", failing))
 	}
 	for _, rule := range u.Rules {
 		if !u.Backends.CanSatisfy(rule) {
-			s.Alarms = append(s.Alarms, fmt.Sprintf("there are too few stores for %s; add one: spikectl object store add", rule))
+			s.Alarms = append(s.Alarms,
+				fmt.Sprintf("there are too few stores for %s; add one: spikectl object store add", rule))
 		}
 	}
 	f.mu.Lock()
@@ -70,8 +72,18 @@ func (f *Manager) describeBackend(u catalog.Usage, name string) objects.Backend 
 	if record.State == catalog.BackendDraining && held.blobs == 0 && !f.Backup.UsesBackend(name) {
 		record.State = "drained"
 	}
-	return objects.Backend{Name: name, Provider: record.Provider, Region: record.Region, Country: record.Country, Bucket: record.Bucket,
-		State: string(record.State), Health: health.String(), Capabilities: record.Capabilities, Blobs: held.blobs, Bytes: held.bytes}
+	return objects.Backend{
+		Name:         name,
+		Provider:     record.Provider,
+		Region:       record.Region,
+		Country:      record.Country,
+		Bucket:       record.Bucket,
+		State:        string(record.State),
+		Health:       health.String(),
+		Capabilities: record.Capabilities,
+		Blobs:        held.blobs,
+		Bytes:        held.bytes,
+	}
 }
 
 // backendAlarm says what is wrong with one store, if anything. The caller holds f.mu.
@@ -79,13 +91,15 @@ func (f *Manager) backendAlarm(u catalog.Usage, name string) string {
 	m, state := f.backends[name], u.Backends[name].State
 	switch only := usageOfBackend(u, name).soleCopies; {
 	case state == catalog.BackendRemoved && only > 0:
-		return fmt.Sprintf("%d blobs exist only in removed stores such as %s; keep its bucket, and add it again: spikectl object store add", only, name)
+		return fmt.Sprintf("%d blobs exist only in removed stores such as %s; keep its bucket, and add it again: "+
+			"spikectl object store add", only, name)
 	case state == "" && m.lastErr != nil:
 		return m.lastErr.Error()
 	case state != catalog.BackendActive:
 		return ""
 	case m == nil:
-		return fmt.Sprintf("store %s has no valid secret, so its copies cannot be read; add it again, or drain it", name)
+		return fmt.Sprintf("store %s has no valid secret, so its copies cannot be read; add it again, or drain it",
+			name)
 	}
 	if err := u.Backends.CheckLocationUnchanged(m.client.Location, m.client.Config().Bucket); err != nil {
 		return err.Error()

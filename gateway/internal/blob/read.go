@@ -93,11 +93,17 @@ func (r *reader) openStream() error {
 		return err
 	}
 	size, index := int64(segments[0].Size), r.source.Index
-	want := chunkRange{aead: newGCM(key), plaintextSize: int(size), nextChunk: int(r.offset / chunkSize), endChunk: chunkCount(int(min(size, r.offset+r.remaining)))}
+	want := chunkRange{
+		aead:          newGCM(key),
+		plaintextSize: int(size),
+		nextChunk:     int(r.offset / chunkSize),
+		endChunk:      chunkCount(int(min(size, r.offset+r.remaining))),
+	}
 	want.onDamaged = func(h replica) {
 		r.store.log.Warn("a blob copy is missing or corrupt", "store", h.Name, "name", h.objectName)
 		if err := index.MarkForRepair(r.ctx, blob); err != nil {
-			r.store.log.Error("failed to schedule the repair of a corrupt blob copy", "store", h.Name, "name", h.objectName, "error", err)
+			r.store.log.Error("failed to schedule the repair of a corrupt blob copy",
+				"store", h.Name, "name", h.objectName, "error", err)
 		}
 	}
 	r.stream, err = openHedged(r.ctx, r.store.replicasOf(r.source.Folder, blob), want)
@@ -174,7 +180,8 @@ func openHedged(ctx context.Context, holders []replica, want chunkRange) (winner
 				}
 			}()
 			go func() { results <- s.open(attempt) }()
-			asked, waiting, late = asked+1, waiting+1, time.After(min(3*s.replica.Latency()+hedgeMargin, nextChunkTimeout))
+			asked, waiting, late = asked+1, waiting+
+				1, time.After(min(3*s.replica.Latency()+hedgeMargin, nextChunkTimeout))
 		}
 		select {
 		case winner = <-results:

@@ -32,7 +32,8 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 		}
 		err := h.readAndVerify(ctx, b, data)
 		if err != nil && ctx.Err() == nil {
-			s.log.Warn("blob repair found no intact copy in a store", "store", h.Name, "name", h.objectName, "error", err)
+			s.log.Warn("blob repair found no intact copy in a store",
+				"store", h.Name, "name", h.objectName, "error", err)
 		}
 		if loaded = err == nil; !errors.Is(err, backend.ErrCorruptCopy) {
 			b.Copies, verified = append(b.Copies, h.copy), verified && loaded
@@ -45,7 +46,8 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 	// Fewer copies than the class asks for are still better than before, unless a drain loses one by that.
 	isDraining := slices.ContainsFunc(holders, func(h replica) bool { return !h.Active })
 	fewer, least := b.Rule, max(b.Rule.WriteQuorumRule().Class.Copies, len(b.Copies)+1)
-	for fewer.Class.Copies--; errors.Is(err, ErrTooFewCopies) && !isDraining && fewer.Class.Copies >= least; fewer.Class.Copies-- {
+	for fewer.Class.Copies--; errors.Is(err, ErrTooFewCopies) && !isDraining &&
+		fewer.Class.Copies >= least; fewer.Class.Copies-- {
 		copies, err = s.replicate(ctx, ObjectsFolder, b, fewer, data)
 	}
 	return copies, verified, err

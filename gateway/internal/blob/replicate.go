@@ -58,7 +58,9 @@ func chooseUploads(rule placement.Rule, transfers []*upload, worst uploadState) 
 
 // replicate sends a blob to active stores until its copies meet a rule, and returns these copies. Copies
 // that the blob has already count, and are never deleted.
-func (s *Store) replicate(ctx context.Context, folder Folder, blob catalog.Blob, rule placement.Rule, data []byte) ([]catalog.Copy, error) {
+func (s *Store) replicate(
+	ctx context.Context, folder Folder, blob catalog.Blob, rule placement.Rule, data []byte,
+) ([]catalog.Copy, error) {
 	var transfers []*upload
 	for _, store := range s.writableBackends() {
 		t := &upload{store, catalog.Copy{Backend: store.Name, Tag: s.newTag()}, uploadNotStarted}
@@ -74,7 +76,8 @@ func (s *Store) replicate(ctx context.Context, folder Folder, blob catalog.Blob,
 	for _, t := range transfers {
 		if slices.Contains(kept, t) {
 			copies = append(copies, t.copy)
-		} else if t.state != uploadNotStarted && t.state != uploadUnneeded { // a store that failed may have its copy all the same
+		} else if t.state != uploadNotStarted && t.state != uploadUnneeded {
+			// a store that failed may have its copy all the same
 			extra = append(extra, t.copy)
 		}
 	}
@@ -87,7 +90,9 @@ func (s *Store) replicate(ctx context.Context, folder Folder, blob catalog.Blob,
 
 // runHedgedUploads runs transfers until the complete ones meet the rule, and returns those. It starts another one
 // for each that fails or is late. When it returns, no call of send is running.
-func runHedgedUploads(ctx context.Context, rule placement.Rule, transfers []*upload, size int, send func(context.Context, *upload) error) ([]*upload, error) {
+func runHedgedUploads(
+	ctx context.Context, rule placement.Rule, transfers []*upload, size int, send func(context.Context, *upload) error,
+) ([]*upload, error) {
 	type result struct {
 		*upload
 		err error

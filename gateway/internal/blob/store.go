@@ -127,7 +127,8 @@ func (s *Store) Delete(folder Folder, b catalog.Blob) {
 	for _, h := range s.replicasOf(folder, b) {
 		all.Go(func() {
 			if err := h.Delete(ctx, h.objectName); err != nil {
-				s.log.Debug("failed to delete an unneeded blob copy; a later cleanup will remove it", "store", h.Name, "name", h.objectName, "error", err)
+				s.log.Debug("failed to delete an unneeded blob copy; a later cleanup will remove it",
+					"store", h.Name, "name", h.objectName, "error", err)
 			}
 		})
 	}

@@ -31,14 +31,23 @@ func (fakeIndex) MarkForRepair(context.Context, catalog.Blob) error            {
 
 func TestSlowBlobs(t *testing.T) {
 	r, body := testkit.NewStorage(t, "de-1", "de-2", "ch-1", "us-1"), testkit.RandomBytes(5<<16+7)
-	to := blob.WriteTarget{Folder: blob.ObjectsFolder, Key: blob.NewKey(), Rule: placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE"}}
+	to := blob.WriteTarget{
+		Folder: blob.ObjectsFolder,
+		Key:    blob.NewKey(),
+		Rule:   placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE"},
+	}
 	write := func(t *testing.T) blob.WriteResult {
 		c, err := r.Blobs.Write(t.Context(), to, bytes.NewReader(body), int64(len(body)))
 		check(t, err)
 		return c
 	}
 	read := func(c blob.WriteResult, from, end int) ([]byte, error) {
-		reader, err := r.Blobs.Read(t.Context(), blob.ReadSource{Folder: to.Folder, Index: fakeIndex{c.Blobs[0]}, Key: to.Key, Segments: c.Segments}, int64(from), int64(end-from))
+		reader, err := r.Blobs.Read(t.Context(), blob.ReadSource{
+			Folder:   to.Folder,
+			Index:    fakeIndex{c.Blobs[0]},
+			Key:      to.Key,
+			Segments: c.Segments,
+		}, int64(from), int64(end-from))
 		if err != nil {
 			return nil, err
 		}
@@ -47,7 +56,8 @@ func TestSlowBlobs(t *testing.T) {
 	}
 	file := func(c blob.WriteResult, i int) string {
 		one := c.Blobs[0].Copies[i]
-		return filepath.Join(r.Backends[one.Backend].Data, "blobs", blob.CopyName{Folder: to.Folder, Blob: c.Blobs[0].ID, Tag: one.Tag}.String())
+		return filepath.Join(r.Backends[one.Backend].Data,
+			"blobs", blob.CopyName{Folder: to.Folder, Blob: c.Blobs[0].ID, Tag: one.Tag}.String())
 	}
 	edit := func(path string, change func([]byte) []byte) {
 		data, err := os.ReadFile(path)
@@ -111,23 +121,26 @@ func TestSlowBlobs(t *testing.T) {
 		c := write(t)
 		check(t, os.Remove(file(c, 0)))
 		r.Backends["ch-1"].SetRules(s3server.Rule{Fault: s3server.Full, Method: "PUT"})
-		if _, _, err := r.Blobs.Repair(t.Context(), c.Blobs[0]); !errors.Is(err, blob.ErrTooFewCopies) || r.Backends["us-1"].AccessLogContains(t, "objects") {
+		if _, _, err := r.Blobs.Repair(t.Context(), c.Blobs[0]); !errors.Is(err, blob.ErrTooFewCopies) ||
+			r.Backends["us-1"].AccessLogContains(t, "objects") {
 			t.Errorf("a repair without room at home: %v", err)
 		}
 		r.Backends["ch-1"].SetRules()
 		r.Backends["de-1"].SetRules(s3server.Rule{Fault: s3server.Internal})
 		defer r.Backends["de-1"].SetRules()
 		was := c.Blobs[0].Copies
-		if now, verified, err := r.Blobs.Repair(t.Context(), c.Blobs[0]); err != nil || verified || now[0] == was[0] || !slices.Equal(now[1:], was[1:]) {
+		if now, verified, err := r.Blobs.Repair(t.Context(), c.Blobs[0]); err != nil || verified || now[0] == was[0] ||
+			!slices.Equal(now[1:], was[1:]) {
 			t.Errorf("%v became %v, %t, %v", was, now, verified, err)
 		}
 	})
 
 	t.Run("ABodyMustEndWell", func(t *testing.T) {
 		for want, reader := range map[error]io.Reader{
-			io.ErrUnexpectedEOF:   bytes.NewReader(body[:9]),
-			blob.ErrBodyTooLong:   bytes.NewReader(body[:11]),
-			errors.ErrUnsupported: iotest.DataErrReader(io.MultiReader(bytes.NewReader(body[:10]), iotest.ErrReader(errors.ErrUnsupported))),
+			io.ErrUnexpectedEOF: bytes.NewReader(body[:9]),
+			blob.ErrBodyTooLong: bytes.NewReader(body[:11]),
+			errors.ErrUnsupported: iotest.DataErrReader(io.MultiReader(bytes.NewReader(body[:10]),
+				iotest.ErrReader(errors.ErrUnsupported))),
 		} {
 			if _, err := r.Blobs.Write(t.Context(), to, reader, 10); !errors.Is(err, want) {
 				t.Errorf("%v instead of %v", err, want)
@@ -158,11 +171,19 @@ func TestSlowBlobs(t *testing.T) {
 		golden, err := os.ReadFile("testdata/blob") // the encrypted key, then the blob
 		check(t, err)
 		to.Key = blob.Key{1, 2, 3}
-		id, where := catalog.BlobID{4, 5, 6}, catalog.Copy{Backend: "de-1", Tag: catalog.CopyTag{Origin: 7, Hour: 8, Random: 9}}
-		path := filepath.Join(r.Backends["de-1"].Data, "blobs/objects/00000007/00000008/04050600000000000000000000000000-00000009")
+		id, where := catalog.BlobID{4, 5, 6}, catalog.Copy{
+			Backend: "de-1",
+			Tag:     catalog.CopyTag{Origin: 7, Hour: 8, Random: 9},
+		}
+		path := filepath.Join(r.Backends["de-1"].Data,
+			"blobs/objects/00000007/00000008/04050600000000000000000000000000-00000009")
 		check(t, errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, golden[48:], 0o600)))
-		c := blob.WriteResult{Blobs: []catalog.Blob{{ID: id, Copies: []catalog.Copy{where}}}, Segments: []catalog.Segment{{Blob: id, Size: 65541, WrappedKey: [48]byte(golden)}}}
-		if got, err := read(c, 0, 65541); err != nil || !bytes.Equal(got, bytes.Repeat([]byte("x"), 65541)) || to.Key.ID() != 2343635879614139731 {
+		c := blob.WriteResult{
+			Blobs:    []catalog.Blob{{ID: id, Copies: []catalog.Copy{where}}},
+			Segments: []catalog.Segment{{Blob: id, Size: 65541, WrappedKey: [48]byte(golden)}},
+		}
+		if got, err := read(c, 0, 65541); err != nil || !bytes.Equal(got, bytes.Repeat([]byte("x"), 65541)) ||
+			to.Key.ID() != 2343635879614139731 {
 			t.Errorf("%d bytes, key %d, %v", len(got), to.Key.ID(), err)
 		}
 	})
@@ -174,7 +195,10 @@ func FuzzParseName(f *testing.F) {
 		if name, ok := blob.ParseCopyName(text); ok && name.String() != text {
 			t.Errorf("%q became %q", text, name)
 		}
-		want := blob.CopyName{Folder: blob.BackupsFolder, Tag: catalog.CopyTag{Origin: number, Hour: ^number, Random: number * 7}}
+		want := blob.CopyName{
+			Folder: blob.BackupsFolder,
+			Tag:    catalog.CopyTag{Origin: number, Hour: ^number, Random: number * 7},
+		}
 		copy(want.Blob[:], text)
 		if got, ok := blob.ParseCopyName(want.String()); !ok || got != want {
 			t.Errorf("%q became %q", want, got)

@@ -56,8 +56,10 @@ func (stores BackendMap) AreActive(names []string) bool {
 func (stores BackendMap) CheckLocationUnchanged(place placement.Location, bucket string) error {
 	was, known := stores[place.Name]
 	if known && (was.Location != place || was.Bucket != bucket) {
-		return secret.Errorf(secret.CodeConflict, "store %s is registered with provider %s, region %s, country %s and bucket %s; "+
-			"keep these values, or add the new location under another name", was.Name, was.Provider, was.Region, was.Country, was.Bucket)
+		return secret.Errorf(secret.CodeConflict,
+			"store %s is registered with provider %s, region %s, country %s and bucket %s; "+
+				"keep these values, or add the new location under another name", was.Name, was.Provider, was.Region,
+			was.Country, was.Bucket)
 	}
 	return nil
 }
@@ -78,7 +80,9 @@ func (s querier) backends() (BackendMap, error) {
 }
 
 // RegisterBackend records a store after its probe. A new store is active, and a known one keeps its state.
-func (c *Catalog) RegisterBackend(ctx context.Context, place placement.Location, bucket string, capabilities []string) error {
+func (c *Catalog) RegisterBackend(
+	ctx context.Context, place placement.Location, bucket string, capabilities []string,
+) error {
 	return c.update(ctx, func(tx *transaction) error {
 		stores, err := tx.backends()
 		if err != nil {
@@ -87,8 +91,10 @@ func (c *Catalog) RegisterBackend(ctx context.Context, place placement.Location,
 		if err := stores.CheckLocationUnchanged(place, bucket); err != nil {
 			return err
 		}
-		return tx.execLogged("", "INSERT INTO store VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT (name) DO UPDATE SET capabilities = $7",
-			place.Name, place.Provider, place.Region, place.Country, bucket, string(BackendActive), strings.Join(capabilities, " "))
+		return tx.execLogged("",
+			"INSERT INTO store VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT (name) DO UPDATE SET capabilities = $7",
+			place.Name, place.Provider, place.Region, place.Country, bucket, string(BackendActive),
+			strings.Join(capabilities, " "))
 	})
 }
 
@@ -139,7 +145,9 @@ func (s querier) usage() (u Usage, err error) {
 
 // SetBackendState changes the state of a store, unless check returns an error. check sees the usage with the
 // new state, and nothing changes between the check and the commit.
-func (c *Catalog) SetBackendState(ctx context.Context, name string, state BackendState, check func(was BackendState, after Usage) error) error {
+func (c *Catalog) SetBackendState(
+	ctx context.Context, name string, state BackendState, check func(was BackendState, after Usage) error,
+) error {
 	return c.update(ctx, func(tx *transaction) error {
 		u, err := tx.usage()
 		if err != nil {
@@ -147,7 +155,8 @@ func (c *Catalog) SetBackendState(ctx context.Context, name string, state Backen
 		}
 		s, known := u.Backends[name]
 		if !known {
-			return secret.Errorf(secret.CodeNotFound, "no store of this name is in use; see: spikectl object store status")
+			return secret.Errorf(secret.CodeNotFound,
+				"no store of this name is in use; see: spikectl object store status")
 		}
 		was := s.State
 		s.State = state

@@ -18,9 +18,11 @@ func fill(b *testing.B, name string, e engine, n int) fixture {
 	list, at := dump(b, f.Catalog)
 	bytes := map[string]string{"SQLite": "blob", "PostgreSQL": "bytea"}[name]
 	for from := firstKey; from < firstKey+n; from += 250 {
-		list = append(list, catalog.Statement{SQL: fmt.Sprintf(`WITH RECURSIVE n(i) AS (SELECT %d UNION ALL SELECT i + 1 FROM n WHERE i < %[1]d + 249)
+		list = append(list, catalog.Statement{
+			SQL: fmt.Sprintf(`WITH RECURSIVE n(i) AS (SELECT %d UNION ALL SELECT i + 1 FROM n WHERE i < %[1]d + 249)
 			INSERT INTO version SELECT %d, CAST((i / 1000) || '/' || i AS %s), -1, 'null', 1, 0, 4096, '%032[4]d', 0,
-			'{"type":"image/png","class":"STANDARD"}', CAST('%070[4]d' AS %[3]s) FROM n`, from, f.bucket, bytes, 0)})
+			'{"type":"image/png","class":"STANDARD"}', CAST('%070[4]d' AS %[3]s) FROM n`, from, f.bucket, bytes, 0),
+		})
 	}
 	if name == "PostgreSQL" { // as it does by itself after a minute
 		list = append(list, catalog.Statement{SQL: "ANALYZE version"})
@@ -47,9 +49,12 @@ func BenchmarkGrowth(b *testing.B) {
 				b.ReportMetric(median(0)*1e3, what+"-ms")
 				b.ReportMetric(median(1)/median(0), what+"-ratio")
 			}
-			measure("lookup", 5000, func(f fixture, key string) error { return errOf(f.Object(b.Context(), f.bucket, key, "")) })
+			measure("lookup", 5000, func(f fixture, key string) error {
+				return errOf(f.Object(b.Context(), f.bucket, key, ""))
+			})
 			measure("page", 200, func(f fixture, key string) error {
-				return errOf(f.ListObjects(b.Context(), f.bucket, catalog.ListQuery{After: catalog.ListMarker{Key: key}, Limit: 1000}))
+				return errOf(f.ListObjects(b.Context(), f.bucket,
+					catalog.ListQuery{After: catalog.ListMarker{Key: key}, Limit: 1000}))
 			})
 			measure("prefixes", 10, func(f fixture, _ string) error {
 				return errOf(f.ListObjects(b.Context(), f.bucket, catalog.ListQuery{Delimiter: "/", Limit: 1000}))

@@ -73,7 +73,8 @@ func (b Blob) BackendNames() (names []string) {
 
 // placementID is a hash, so that a write need not look its placement up.
 func (b Blob) placementID() int64 {
-	sum := sha256.Sum256([]byte(b.Rule.Class.Name + " " + string(b.Rule.Lock) + " " + strings.Join(b.BackendNames(), ",")))
+	sum := sha256.Sum256(
+		[]byte(b.Rule.Class.Name + " " + string(b.Rule.Lock) + " " + strings.Join(b.BackendNames(), ",")))
 	return int64(binary.BigEndian.Uint64(sum[:]))
 }
 
@@ -110,7 +111,8 @@ func unpack[T CopyTag | Segment](packed []byte) ([]T, error) {
 	return list, nil
 }
 
-const selectBlob = "SELECT b.id, b.size, b.sum, b.tags, p.class, p.countries, p.stores FROM blob b JOIN placement p ON p.id = b.placement "
+const selectBlob = "SELECT b.id, b.size, b.sum, b.tags, p.class, p.countries, p.stores FROM blob b JOIN placement p " +
+	"ON p.id = b.placement "
 
 func scanBlob(scan rowScanner) (b Blob, err error) {
 	var id, sum, packed []byte
@@ -149,7 +151,8 @@ func (stores BackendMap) validateCopies(b Blob, known []Copy) (due any, err erro
 	var places []placement.Location
 	for _, c := range b.Copies {
 		s, ok := stores[c.Backend]
-		if !ok || s.State == BackendRemoved || time.Since(c.Tag.Time()) > MaxUncommittedCopyAge && !slices.Contains(known, c) {
+		if !ok || s.State == BackendRemoved ||
+			time.Since(c.Tag.Time()) > MaxUncommittedCopyAge && !slices.Contains(known, c) {
 			return nil, ErrTooFewCopies
 		}
 		places = append(places, s.Location)
@@ -195,7 +198,8 @@ func (tx *transaction) addToPlacement(b Blob) error {
 // removeFromPlacement undoes addToPlacement.
 func (tx *transaction) removeFromPlacement(b Blob) error {
 	id := b.placementID()
-	if err := tx.execLogged(b.Rule.Lock, "UPDATE placement SET blobs = blobs - 1, size = size - $1 WHERE id = $2", b.Size, id); err != nil {
+	if err := tx.execLogged(b.Rule.Lock, "UPDATE placement SET blobs = blobs - 1, size = size - $1 WHERE id = $2",
+		b.Size, id); err != nil {
 		return err
 	}
 	return tx.execLogged(b.Rule.Lock, "DELETE FROM placement WHERE id = $1 AND blobs = 0", id)
@@ -208,8 +212,9 @@ func (tx *transaction) addBlobRefs(lock placement.RegionLock, segments []Segment
 		for _, s := range some {
 			args = append(args, s.Blob[:])
 		}
-		n, err := tx.execLoggedCount(lock, "UPDATE blob SET refs = refs + $1, dropped = CASE WHEN refs + $1 = 0 THEN CAST($2 AS bigint) END "+
-			"WHERE id IN ("+placeholders(3, len(some))+")", args...)
+		n, err := tx.execLoggedCount(lock,
+			"UPDATE blob SET refs = refs + $1, dropped = CASE WHEN refs + $1 = 0 THEN CAST($2 AS bigint) END "+
+				"WHERE id IN ("+placeholders(3, len(some))+")", args...)
 		if err != nil {
 			return err
 		}
@@ -224,7 +229,8 @@ func (tx *transaction) addBlobRefs(lock placement.RegionLock, segments []Segment
 // delete their copies.
 func (c *Catalog) RemoveUnusedBlobs(ctx context.Context, before time.Time, limit int) (blobs []Blob, err error) {
 	err = c.update(ctx, func(tx *transaction) (err error) {
-		blobs, err = queryAll(tx.querier, scanBlob, selectBlob+"WHERE b.dropped < $1 ORDER BY b.dropped LIMIT $2", before.UnixMilli(), limit)
+		blobs, err = queryAll(tx.querier, scanBlob, selectBlob+"WHERE b.dropped < $1 ORDER BY b.dropped LIMIT $2",
+			before.UnixMilli(), limit)
 		if err != nil {
 			return err
 		}

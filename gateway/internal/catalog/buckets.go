@@ -61,8 +61,10 @@ func (c *Catalog) CreateBucket(ctx context.Context, b Bucket) error {
 		if !stores.CanSatisfy(b.Rule) {
 			return ErrTooFewBackends
 		}
-		n, err := tx.execLoggedCount(b.Rule.Lock, "INSERT INTO bucket VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT (name) DO NOTHING",
-			b.ID, b.Name, b.Tenant, b.Rule.Class.Name, string(b.Rule.Lock), b.Created.UnixMilli(), encodeJSON(b.BucketSettings))
+		n, err := tx.execLoggedCount(b.Rule.Lock,
+			"INSERT INTO bucket VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT (name) DO NOTHING",
+			b.ID, b.Name, b.Tenant, b.Rule.Class.Name, string(b.Rule.Lock), b.Created.UnixMilli(),
+			encodeJSON(b.BucketSettings))
 		if err == nil && n == 0 {
 			return ErrBucketExists
 		}
@@ -114,7 +116,8 @@ func (c *Catalog) UpdateBucketSettings(ctx context.Context, bucket int64, edit f
 		if err := edit(&b); err != nil {
 			return err
 		}
-		return tx.execLogged(b.Rule.Lock, "UPDATE bucket SET settings = $1 WHERE id = $2", encodeJSON(b.BucketSettings), b.ID)
+		return tx.execLogged(b.Rule.Lock, "UPDATE bucket SET settings = $1 WHERE id = $2",
+			encodeJSON(b.BucketSettings), b.ID)
 	})
 }
 

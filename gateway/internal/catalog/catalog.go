@@ -96,7 +96,9 @@ func open(ctx context.Context, reads, writes *sql.DB) (*Catalog, error) {
 		}
 	}
 	if err == nil && has != schemaVersion {
-		err = fmt.Errorf("the database has schema version %d, but this gateway supports %d; use the gateway version that wrote it", has, schemaVersion)
+		err = fmt.Errorf(
+			"the database has schema version %d, but this gateway supports %d; use the gateway version that wrote it",
+			has, schemaVersion)
 	}
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("opening the catalog: %w", err), c.Close())

@@ -70,28 +70,46 @@ func newFixture(t testing.TB, e engine) fixture {
 
 func (f fixture) inNewBucket() fixture {
 	f.bucket = rand.Int64()
-	check(f.t, f.CreateBucket(f.t.Context(), catalog.Bucket{ID: f.bucket, Name: fmt.Sprint("b", f.bucket), Tenant: "acme", Rule: rule}))
+	check(f.t, f.CreateBucket(f.t.Context(), catalog.Bucket{
+		ID:     f.bucket,
+		Name:   fmt.Sprint("b", f.bucket),
+		Tenant: "acme",
+		Rule:   rule,
+	}))
 	return f
 }
 
 func (f fixture) configure(s catalog.BucketSettings) {
-	check(f.t, f.UpdateBucketSettings(f.t.Context(), f.bucket, func(b *catalog.Bucket) error { b.BucketSettings = s; return nil }))
+	check(f.t, f.UpdateBucketSettings(f.t.Context(), f.bucket, func(b *catalog.Bucket) error {
+		b.BucketSettings = s
+		return nil
+	}))
 }
 
 func (f fixture) setState(name string, state catalog.BackendState) {
-	check(f.t, f.SetBackendState(f.t.Context(), name, state, func(catalog.BackendState, catalog.Usage) error { return nil }))
+	check(f.t, f.SetBackendState(f.t.Context(), name, state,
+		func(catalog.BackendState, catalog.Usage) error { return nil }))
 }
 
 func copiesIn(stores ...string) (copies []catalog.Copy) {
 	for _, name := range stores {
-		copies = append(copies, catalog.Copy{Backend: name, Tag: catalog.CopyTag{Hour: uint32(time.Now().Unix() / 3600), Random: rand.Uint32()}})
+		copies = append(copies, catalog.Copy{
+			Backend: name,
+			Tag:     catalog.CopyTag{Hour: uint32(time.Now().Unix() / 3600), Random: rand.Uint32()},
+		})
 	}
 	return copies
 }
 
 // content returns a new blob, and the segment that uses it.
 func content() ([]catalog.Blob, []catalog.Segment) {
-	b := catalog.Blob{ID: catalog.BlobID(testkit.RandomBytes(64)[48:]), Size: 116, SHA256: [32]byte{1}, Rule: rule, Copies: copiesIn("ch-1", "de-1", "de-2")}
+	b := catalog.Blob{
+		ID:     catalog.BlobID(testkit.RandomBytes(64)[48:]),
+		Size:   116,
+		SHA256: [32]byte{1},
+		Rule:   rule,
+		Copies: copiesIn("ch-1", "de-1", "de-2"),
+	}
 	return []catalog.Blob{b}, []catalog.Segment{{Blob: b.ID, Size: 100, WrappedKey: [48]byte{2}}}
 }
 
@@ -107,7 +125,8 @@ func (f fixture) delete(key, version string) error {
 // wantUnusedBlobs fails the test unless exactly n blobs are unused.
 func (f fixture) wantUnusedBlobs(n int) {
 	f.t.Helper()
-	if blobs, err := f.RemoveUnusedBlobs(f.t.Context(), time.Now().Add(time.Hour), 1000); err != nil || len(blobs) != n {
+	if blobs, err := f.RemoveUnusedBlobs(f.t.Context(), time.Now().Add(time.Hour), 1000); err != nil ||
+		len(blobs) != n {
 		f.t.Fatalf("%d blobs are released instead of %d, %v", len(blobs), n, err)
 	}
 }
@@ -128,9 +147,12 @@ func TestInteropCatalogOnPostgreSQL(t *testing.T) { runSuite(t, engines["Postgre
 // runSuite runs the cases that every engine must pass.
 func runSuite(t *testing.T, e engine) {
 	suite := map[string]func(*testing.T, fixture){
-		"ObjectsAreReadBack": testObjectsAreReadBack, "OneOfManyCreates": testOneConcurrentCreateWins, "BlobsOutliveTheirUses": testBlobsOutliveTheirReferences,
-		"VersionsFollowS3": testVersionsFollowS3, "ListsAreComplete": testListsAreComplete, "LocksHold": testObjectLocksHold, "UploadsEndAtOnce": testUploadsCompleteAtomically,
-		"CopiesAreJudged": testCopiesAreValidated, "RepairsAreNotForgotten": testRepairsAreNotForgotten, "ABackupFollows": testReplayReproducesCatalog,
+		"ObjectsAreReadBack": testObjectsAreReadBack, "OneOfManyCreates": testOneConcurrentCreateWins,
+		"BlobsOutliveTheirUses": testBlobsOutliveTheirReferences,
+		"VersionsFollowS3":      testVersionsFollowS3, "ListsAreComplete": testListsAreComplete,
+		"LocksHold": testObjectLocksHold, "UploadsEndAtOnce": testUploadsCompleteAtomically,
+		"CopiesAreJudged": testCopiesAreValidated, "RepairsAreNotForgotten": testRepairsAreNotForgotten,
+		"ABackupFollows":  testReplayReproducesCatalog,
 		"LostChangesShow": testDivergenceIsDetected, "GoldenDump": testGoldenDump,
 	}
 	for name, run := range suite {
@@ -140,8 +162,15 @@ func runSuite(t *testing.T, e engine) {
 
 func testObjectsAreReadBack(t *testing.T, f fixture) {
 	blobs, segments := content()
-	meta := catalog.ObjectMeta{Headers: catalog.Headers{ContentType: "'; --", UserMetadata: map[string]string{"a": "ü\x00"}}}
-	want, err := f.PutObject(t.Context(), f.bucket, catalog.Object{Key: "a/\x00\xff/é", ETag: "e", Meta: meta, Segments: segments}, blobs, nil)
+	meta := catalog.ObjectMeta{
+		Headers: catalog.Headers{ContentType: "'; --", UserMetadata: map[string]string{"a": "ü\x00"}},
+	}
+	want, err := f.PutObject(t.Context(), f.bucket, catalog.Object{
+		Key:      "a/\x00\xff/é",
+		ETag:     "e",
+		Meta:     meta,
+		Segments: segments,
+	}, blobs, nil)
 	check(t, err)
 	if got, err := f.second.Object(t.Context(), f.bucket, want.Key, ""); err != nil || !reflect.DeepEqual(got, want) {
 		t.Fatalf("%v\n%v, %v", got, want, err)
@@ -157,7 +186,9 @@ func testOneConcurrentCreateWins(t *testing.T, f fixture) {
 		for range 4 {
 			f.Catalog, f.second = f.second, f.Catalog
 			go func(f fixture) {
-				results <- errOf(f.put(fmt.Sprint(round), func(current *catalog.Object) error { return map[bool]error{true: exists}[current != nil] }))
+				results <- errOf(f.put(fmt.Sprint(round), func(current *catalog.Object) error {
+					return map[bool]error{true: exists}[current != nil]
+				}))
 			}(f)
 		}
 		counts := map[error]int{}
@@ -235,12 +266,14 @@ func testVersionsFollowS3(t *testing.T, f fixture) {
 		for i, want := range model {
 			page, err := f.ListVersions(t.Context(), f.bucket, q)
 			check(t, err)
-			if got := page.Entries[0]; got.Version != want.Version || got.IsDeleteMarker != want.IsDeleteMarker || got.IsLatest != (i == 0) || (page.Next.Key == "") != (i == len(model)-1) {
+			if got := page.Entries[0]; got.Version != want.Version || got.IsDeleteMarker != want.IsDeleteMarker ||
+				got.IsLatest != (i == 0) || (page.Next.Key == "") != (i == len(model)-1) {
 				r.Fatalf("version %d: %+v instead of %+v", i, page, want)
 			}
 			q.After = page.Next
 		}
-		if page, err := f.ListObjects(t.Context(), f.bucket, catalog.ListQuery{Limit: 9}); err != nil || (len(page.Entries) == 1) != (len(model) > 0 && !model[0].IsDeleteMarker) {
+		if page, err := f.ListObjects(t.Context(), f.bucket, catalog.ListQuery{Limit: 9}); err != nil ||
+			(len(page.Entries) == 1) != (len(model) > 0 && !model[0].IsDeleteMarker) {
 			r.Fatalf("%+v, %v", page, err)
 		}
 		f.wantUnusedBlobs(unused)
@@ -249,14 +282,19 @@ func testVersionsFollowS3(t *testing.T, f fixture) {
 
 // testListsAreComplete compares pages with a list that is made from all keys at once.
 func testListsAreComplete(t *testing.T, f fixture) {
-	keys := strings.Fields("/ //a a a\x00 a/ a/a a/b/ a/b/a a/b/b a0 ab ab/ b b/a b\xff b\xffa c d e f g h i j k \xff \xff\xff/")
+	keys := strings.Fields(
+		"/ //a a a\x00 a/ a/a a/b/ a/b/a a/b/b a0 ab ab/ b b/a b\xff b\xffa c d e f g h i j k \xff \xff\xff/")
 	for _, key := range keys {
 		check(t, errOf(f.PutObject(t.Context(), f.bucket, catalog.Object{Key: key}, nil, nil)))
 	}
 	rapid.Check(t, func(r *rapid.T) {
 		draw := func(from ...string) string { return rapid.SampledFrom(from).Draw(r, "text") }
-		q := catalog.ListQuery{Prefix: draw("", "a", "a/", "/", "x"), Delimiter: draw("", "/", "b/", "\xff"),
-			After: catalog.ListMarker{Key: draw("", "", "a", "a/a", "z")}, Limit: rapid.IntRange(1, 12).Draw(r, "limit")}
+		q := catalog.ListQuery{
+			Prefix:    draw("", "a", "a/", "/", "x"),
+			Delimiter: draw("", "/", "b/", "\xff"),
+			After:     catalog.ListMarker{Key: draw("", "", "a", "a/a", "z")},
+			Limit:     rapid.IntRange(1, 12).Draw(r, "limit"),
+		}
 		var want, got []string
 		for _, key := range keys {
 			rest, inside := strings.CutPrefix(key, q.Prefix)
@@ -284,7 +322,10 @@ func testListsAreComplete(t *testing.T, f fixture) {
 }
 
 func testObjectLocksHold(t *testing.T, f fixture) {
-	f.configure(catalog.BucketSettings{Versioning: catalog.VersioningEnabled, ObjectLock: &catalog.ObjectLockConfig{Mode: "COMPLIANCE", Days: 1}})
+	f.configure(catalog.BucketSettings{
+		Versioning: catalog.VersioningEnabled,
+		ObjectLock: &catalog.ObjectLockConfig{Mode: "COMPLIANCE", Days: 1},
+	})
 	o, err := f.put("k", nil)
 	check(t, err)
 	force := catalog.DeleteRequest{Key: "k", Version: o.Version, BypassGovernance: true}
@@ -320,7 +361,8 @@ func testUploadsCompleteAtomically(t *testing.T, f fixture) {
 	check(t, errOf(f.CompleteUpload(t.Context(), f.bucket, u, assembleFirstTwoParts, nil)))
 	f.wantUnusedBlobs(1)
 	wantError(t, f.PutPart(t.Context(), f.bucket, u, catalog.Part{Number: 1}, nil), catalog.ErrNoUpload)
-	if page, err := f.ListUploads(t.Context(), f.bucket, catalog.ListQuery{Limit: 9}); err != nil || len(page.Entries) != 1 || page.Entries[0].ID != other.ID {
+	if page, err := f.ListUploads(t.Context(), f.bucket, catalog.ListQuery{Limit: 9}); err != nil ||
+		len(page.Entries) != 1 || page.Entries[0].ID != other.ID {
 		t.Fatalf("%+v, %v", page, err)
 	}
 	check(t, f.delete("big", ""))
@@ -332,10 +374,14 @@ func testCopiesAreValidated(t *testing.T, f fixture) {
 	f.setState("ch-2", catalog.BackendRemoved)
 	old := copiesIn("ch-1", "de-1", "de-2")
 	old[0].Tag.Hour -= 13
-	for _, copies := range [][]catalog.Copy{copiesIn("de-1", "de-2"), copiesIn("de-1", "de-2", "us-1"), copiesIn("ch-2", "de-1", "de-2"), old} {
+	for _, copies := range [][]catalog.Copy{
+		copiesIn("de-1", "de-2"), copiesIn("de-1", "de-2", "us-1"), copiesIn("ch-2", "de-1", "de-2"), old,
+	} {
 		blobs, segments := content()
 		blobs[0].Copies = copies
-		wantError(t, errOf(f.PutObject(t.Context(), f.bucket, catalog.Object{Key: "k", Segments: segments}, blobs, nil)), catalog.ErrTooFewCopies)
+		wantError(t,
+			errOf(f.PutObject(t.Context(), f.bucket, catalog.Object{Key: "k", Segments: segments}, blobs, nil)),
+			catalog.ErrTooFewCopies)
 	}
 }
 
@@ -359,7 +405,8 @@ func testRepairsAreNotForgotten(t *testing.T, f fixture) {
 	check(t, f.ReplaceCopies(t.Context(), claims(1)[0], copiesIn("ch-2", "de-1", "de-2"), false))
 	u, err := f.Usage(t.Context())
 	check(t, err)
-	if due, _, err := f.RepairBacklog(t.Context(), u); err != nil || due != 1 || len(u.Placements) != 1 || u.Placements[0].Bytes != 116 {
+	if due, _, err := f.RepairBacklog(t.Context(), u); err != nil || due != 1 || len(u.Placements) != 1 ||
+		u.Placements[0].Bytes != 116 {
 		t.Fatalf("%d due, %+v, %v", due, u, err)
 	}
 }

@@ -97,7 +97,8 @@ func (c *Catalog) LastChangeNumber(ctx context.Context) (number int64, err error
 func (c *Catalog) VerifyCheckpoint(ctx context.Context, p Checkpoint) error {
 	var last int64
 	var statements []byte
-	err := c.reader(ctx).queryRow("SELECT changes, (SELECT statements FROM change WHERE number = $1) FROM catalogue", p.Number)(&last, &statements)
+	err := c.reader(ctx).queryRow("SELECT changes, (SELECT statements FROM change WHERE number = $1) FROM catalogue",
+		p.Number)(&last, &statements)
 	own := checkpointOf(p.Number, statements)
 	if err == nil && (last < p.Number || own.Hash != "" && p.Hash != "" && own != p) {
 		return ErrDiverged
@@ -107,7 +108,9 @@ func (c *Catalog) VerifyCheckpoint(ctx context.Context, p Checkpoint) error {
 
 // ChangesAfter returns the statements of the changes after a number, and the point that they lead to. It
 // stops after the change that reaches size bytes. Error: ErrChangesTrimmed, if the next change is not there.
-func (c *Catalog) ChangesAfter(ctx context.Context, after int64, size int) (list []Statement, end Checkpoint, err error) {
+func (c *Catalog) ChangesAfter(
+	ctx context.Context, after int64, size int,
+) (list []Statement, end Checkpoint, err error) {
 	err = c.reader(ctx).forEachRow(func(scan rowScanner) error {
 		var number int64
 		var text []byte
@@ -137,7 +140,8 @@ func (c *Catalog) ChangesAfter(ctx context.Context, after int64, size int) (list
 func (c *Catalog) TrimChanges(ctx context.Context, number int64) (err error) {
 	for deleted := int64(1); deleted > 0 && err == nil; { // in parts, so that changes need not wait
 		err = c.transact(ctx, func(s querier) (err error) {
-			deleted, err = s.exec("DELETE FROM change WHERE number < $1 AND number < (SELECT min(number) FROM change) + 5000", number)
+			deleted, err = s.exec(
+				"DELETE FROM change WHERE number < $1 AND number < (SELECT min(number) FROM change) + 5000", number)
 			return err
 		})
 	}
@@ -165,7 +169,8 @@ func (c *Catalog) Dump(ctx context.Context, emit func(Statement) error) (Checkpo
 	defer tx.Rollback()
 	var last int64
 	var statements []byte
-	err = querier{ctx, tx}.queryRow("SELECT changes, statements FROM catalogue LEFT JOIN change ON number = changes")(&last, &statements)
+	err = querier{ctx, tx}.queryRow("SELECT changes, statements FROM catalogue LEFT JOIN change ON number = changes")(
+		&last, &statements)
 	for _, table := range backupTables {
 		if err == nil {
 			err = dumpTable(ctx, tx, table.name, table.query, emit)

@@ -84,8 +84,10 @@ func testReplayReproducesCatalog(t *testing.T, f fixture) {
 		}
 	}
 	for _, restored := range []*catalog.Catalog{open(t, f.engine(t)), testkit.NewCatalog(t)} {
-		padding := slices.Repeat([]catalog.Statement{{SQL: "DELETE FROM lease"}}, 1000) // so that some rows are committed
-		wantError(t, restored.Restore(t.Context(), at.Number, replay(append(list[:9:9], padding...), errors.ErrUnsupported)), errors.ErrUnsupported)
+		// so that some rows are committed
+		padding := slices.Repeat([]catalog.Statement{{SQL: "DELETE FROM lease"}}, 1000)
+		wantError(t, restored.Restore(t.Context(), at.Number,
+			replay(append(list[:9:9], padding...), errors.ErrUnsupported)), errors.ErrUnsupported)
 		check(t, restored.Restore(t.Context(), at.Number, replay(list, nil)))
 		wantError(t, restored.Restore(t.Context(), 1, replay(nil, nil)), catalog.ErrInUse)
 		if got, want := rows(t, restored), rows(t, f.Catalog); !slices.Equal(got, want) {
@@ -120,8 +122,10 @@ func testGoldenDump(t *testing.T, f fixture) {
 	check(t, err)
 	blob, err := c.Blob(t.Context(), o.Segments[0].Blob)
 	check(t, err)
-	if b.Rule != rule || b.ObjectLock.Days != 1 || !o.Meta.Retention.IsInEffect(true) || o.Segments[0].Size != 100 || o.Segments[0].Part != 2 ||
-		blob.Copies[1] != (catalog.Copy{Backend: "de-1", Tag: catalog.CopyTag{Origin: 4, Hour: 5, Random: 6}}) || !slices.Equal(rows(t, c), lines) {
+	if b.Rule != rule || b.ObjectLock.Days != 1 || !o.Meta.Retention.IsInEffect(true) || o.Segments[0].Size != 100 ||
+		o.Segments[0].Part != 2 ||
+		blob.Copies[1] != (catalog.Copy{Backend: "de-1", Tag: catalog.CopyTag{Origin: 4, Hour: 5, Random: 6}}) ||
+		!slices.Equal(rows(t, c), lines) {
 		t.Fatalf("%+v\n%+v\n%+v\n%s", b, o, blob, rows(t, c))
 	}
 }

@@ -38,7 +38,8 @@ func (c *Catalog) ListObjects(ctx context.Context, bucket int64, q ListQuery) (P
 			from.Key += "\x00"
 		}
 		return queryAll(c.reader(ctx), scanObject, versionColumns+", NULL FROM version "+
-			"WHERE bucket = $1 AND key >= $2 AND latest = 1 AND marker = 0 ORDER BY key LIMIT $3", bucket, []byte(from.Key), limit)
+			"WHERE bucket = $1 AND key >= $2 AND latest = 1 AND marker = 0 ORDER BY key LIMIT $3", bucket,
+			[]byte(from.Key), limit)
 	})
 }
 
@@ -59,14 +60,16 @@ func (c *Catalog) ListVersions(ctx context.Context, bucket int64, q ListQuery) (
 			return nil, err
 		}
 		return queryAll(s, scanObject, versionColumns+", NULL FROM version "+
-			"WHERE bucket = $1 AND (key, age) > ($2, $3) ORDER BY key, age LIMIT $4", bucket, []byte(from.Key), age, limit)
+			"WHERE bucket = $1 AND (key, age) > ($2, $3) ORDER BY key, age LIMIT $4", bucket, []byte(from.Key), age,
+			limit)
 	})
 }
 
 // ListUploads lists the uploads that are not complete. The oldest upload of a key comes first.
 func (c *Catalog) ListUploads(ctx context.Context, bucket int64, q ListQuery) (Page[Upload], error) {
 	return listPage(q, func(from ListMarker, limit int) ([]Upload, error) {
-		return queryAll(c.reader(ctx), scanUpload, selectUpload+"WHERE bucket = $1 AND (key, id) > ($2, $3) ORDER BY key, id LIMIT $4",
+		return queryAll(c.reader(ctx), scanUpload,
+			selectUpload+"WHERE bucket = $1 AND (key, id) > ($2, $3) ORDER BY key, id LIMIT $4",
 			bucket, []byte(from.Key), []byte(from.ID), limit)
 	})
 }
@@ -105,7 +108,9 @@ func markerAfterPrefix(prefix string) (from ListMarker, ok bool) {
 
 // listPage makes a page. fetch returns the entries that follow from; without an ID, it begins with the
 // first entry of that key. The keys under a common prefix are skipped, not read.
-func listPage[T interface{ marker() ListMarker }](q ListQuery, fetch func(from ListMarker, limit int) ([]T, error)) (page Page[T], err error) {
+func listPage[T interface{ marker() ListMarker }](
+	q ListQuery, fetch func(from ListMarker, limit int) ([]T, error),
+) (page Page[T], err error) {
 	var last ListMarker
 	room, batch := q.Limit, 1
 	for from, more := q.startMarker(); more && q.Limit > 0; {

@@ -102,7 +102,8 @@ const (
 func scanObject(scan rowScanner) (o Object, err error) {
 	var meta, packed []byte
 	var modified int64
-	if err := scan(&o.Key, &o.sortKey, &o.Version, &o.IsLatest, &o.IsDeleteMarker, &o.Size, &o.ETag, &modified, &meta, &packed); err != nil {
+	if err := scan(&o.Key, &o.sortKey, &o.Version, &o.IsLatest, &o.IsDeleteMarker, &o.Size, &o.ETag, &modified, &meta,
+		&packed); err != nil {
 		return o, replaceErrNoRows(err, ErrNoObject)
 	}
 	o.Modified = time.UnixMilli(modified)
@@ -167,7 +168,9 @@ func (c *Catalog) Object(ctx context.Context, bucket int64, key, version string)
 
 // PutObject makes o the latest version of its key, and returns it with its id and time. blobs are the new
 // blobs of all its segments. If there are none, it shares the blobs of another object.
-func (c *Catalog) PutObject(ctx context.Context, bucket int64, o Object, blobs []Blob, when Precondition) (made Object, err error) {
+func (c *Catalog) PutObject(
+	ctx context.Context, bucket int64, o Object, blobs []Blob, when Precondition,
+) (made Object, err error) {
 	err = c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) (err error) {
 		if len(blobs) > 0 {
 			err = tx.addBlobs(blobs)
@@ -196,7 +199,8 @@ func (tx *transaction) insertLatestVersion(b Bucket, o Object, when Precondition
 			return o, err
 		}
 	}
-	o.Version, o.IsLatest, o.sortKey, o.Modified = NullVersionID, true, -tx.number, time.UnixMilli(time.Now().UnixMilli())
+	o.Version, o.IsLatest, o.sortKey, o.Modified = NullVersionID, true, -tx.number,
+		time.UnixMilli(time.Now().UnixMilli())
 	if b.Versioning == VersioningEnabled {
 		o.Version = tx.newID()
 	}
@@ -207,7 +211,8 @@ func (tx *transaction) insertLatestVersion(b Bucket, o Object, when Precondition
 		o.Meta.Retention = Retention{l.Mode, o.Modified.UTC().AddDate(int(l.Years), 0, int(l.Days))}
 	}
 	return o, tx.execLogged(b.Rule.Lock, "INSERT INTO version VALUES ($1, $2, $3, $4, 1, $5, $6, $7, $8, $9, $10)",
-		b.ID, []byte(o.Key), o.sortKey, o.Version, marker, o.Size, o.ETag, o.Modified.UnixMilli(), encodeJSON(o.Meta), pack(o.Segments))
+		b.ID, []byte(o.Key), o.sortKey, o.Version, marker, o.Size, o.ETag, o.Modified.UnixMilli(), encodeJSON(o.Meta),
+		pack(o.Segments))
 }
 
 // supersedeLatest makes room for a version after the latest one.
@@ -215,7 +220,8 @@ func (tx *transaction) supersedeLatest(b Bucket, latest *Object) error {
 	if b.Versioning != VersioningEnabled && latest.Version == NullVersionID {
 		return tx.deleteVersion(b, latest, false)
 	}
-	err := tx.execLogged(b.Rule.Lock, "UPDATE version SET latest = 0"+whereVersion, b.ID, []byte(latest.Key), latest.sortKey)
+	err := tx.execLogged(b.Rule.Lock, "UPDATE version SET latest = 0"+whereVersion, b.ID, []byte(latest.Key),
+		latest.sortKey)
 	if err != nil || b.Versioning == VersioningEnabled {
 		return err
 	}
@@ -272,7 +278,9 @@ func (c *Catalog) DeleteObject(ctx context.Context, bucket int64, d DeleteReques
 }
 
 // UpdateObjectMeta changes the Meta of a version, unless edit returns an error.
-func (c *Catalog) UpdateObjectMeta(ctx context.Context, bucket int64, key, version string, edit func(*Object) error) error {
+func (c *Catalog) UpdateObjectMeta(
+	ctx context.Context, bucket int64, key, version string, edit func(*Object) error,
+) error {
 	return c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) error {
 		o, err := tx.object(b.ID, key, version)
 		if err != nil {
@@ -281,6 +289,7 @@ func (c *Catalog) UpdateObjectMeta(ctx context.Context, bucket int64, key, versi
 		if err := edit(&o); err != nil {
 			return err
 		}
-		return tx.execLogged(b.Rule.Lock, "UPDATE version SET meta = $4"+whereVersion, b.ID, []byte(key), o.sortKey, encodeJSON(o.Meta))
+		return tx.execLogged(b.Rule.Lock, "UPDATE version SET meta = $4"+whereVersion, b.ID, []byte(key), o.sortKey,
+			encodeJSON(o.Meta))
 	})
 }

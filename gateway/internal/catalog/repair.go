@@ -18,7 +18,8 @@ const (
 // MarkForRepair notes that a copy of a blob may be missing or altered.
 func (c *Catalog) MarkForRepair(ctx context.Context, b Blob) error {
 	return c.update(ctx, func(tx *transaction) error {
-		return tx.execLogged(b.Rule.Lock, "UPDATE blob SET due = $1 WHERE id = $2 AND due IS NULL", time.Now().UnixMilli(), b.ID[:])
+		return tx.execLogged(b.Rule.Lock, "UPDATE blob SET due = $1 WHERE id = $2 AND due IS NULL",
+			time.Now().UnixMilli(), b.ID[:])
 	})
 }
 
@@ -28,11 +29,13 @@ func (s querier) blobsNeedingRepair(limit int) ([]Blob, error) {
 		return nil, err
 	}
 	// Half of the limit at most, so that blobs whose repair keeps failing do not hold up a drain.
-	blobs, err := queryAll(s, scanBlob, selectBlob+"WHERE b.due <= $1 ORDER BY b.due LIMIT $2", time.Now().UnixMilli(), limit/2)
+	blobs, err := queryAll(s, scanBlob, selectBlob+"WHERE b.due <= $1 ORDER BY b.due LIMIT $2", time.Now().UnixMilli(),
+		limit/2)
 	for _, p := range u.Placements {
 		if err == nil && len(blobs) < limit && !u.Backends.AreActive(p.Backends) {
 			var more []Blob
-			more, err = queryAll(s, scanBlob, selectBlob+"WHERE b.placement = $1 AND b.due IS NULL LIMIT $2", p.id, limit-len(blobs))
+			more, err = queryAll(s, scanBlob, selectBlob+"WHERE b.placement = $1 AND b.due IS NULL LIMIT $2", p.id,
+				limit-len(blobs))
 			blobs = append(blobs, more...)
 		}
 	}
@@ -49,8 +52,10 @@ func (c *Catalog) ClaimRepairs(ctx context.Context, limit int) (blobs []Blob, er
 		blobs, err = tx.blobsNeedingRepair(limit)
 		for _, b := range blobs {
 			if err == nil { // a claim stays out of the backup
-				_, err = tx.exec("UPDATE blob SET due = $1 + (attempts + 1) * $2, attempts = attempts + CASE WHEN attempts + 1 < $3 THEN 1 ELSE 0 END WHERE id = $4",
-					time.Now().UnixMilli(), repairBackoffStep.Milliseconds(), int64(maxRepairBackoff/repairBackoffStep), b.ID[:])
+				_, err = tx.exec("UPDATE blob SET due = $1 + (attempts + 1) * $2, attempts = attempts + CASE WHEN "+
+					"attempts + 1 < $3 THEN 1 ELSE 0 END WHERE id = $4",
+					time.Now().UnixMilli(), repairBackoffStep.Milliseconds(), int64(maxRepairBackoff/repairBackoffStep),
+					b.ID[:])
 			}
 		}
 		return err
@@ -81,7 +86,8 @@ func (c *Catalog) ReplaceCopies(ctx context.Context, from Blob, copies []Copy, v
 		if !verified {
 			due = time.Now().Add(repairBackoffStep).UnixMilli()
 		}
-		n, err := tx.execLoggedCount(to.Rule.Lock, "UPDATE blob SET placement = $1, tags = $2, due = $3, attempts = 0 WHERE id = $4 AND tags = $5",
+		n, err := tx.execLoggedCount(to.Rule.Lock,
+			"UPDATE blob SET placement = $1, tags = $2, due = $3, attempts = 0 WHERE id = $4 AND tags = $5",
 			to.placementID(), to.packTags(), due, to.ID[:], from.packTags())
 		if err != nil {
 			return err
@@ -104,7 +110,8 @@ func (c *Catalog) RepairBacklog(ctx context.Context, u Usage) (due, failing int6
 		err := scan(&id, &n, &failed)
 		counts[id], failing = n, failing+failed
 		return err
-	}, "SELECT placement, count(*), count(CASE WHEN attempts > 2 THEN 1 END) FROM blob WHERE due IS NOT NULL GROUP BY placement")
+	}, "SELECT placement, count(*), count(CASE WHEN attempts > 2 THEN 1 END) FROM blob WHERE due IS NOT NULL GROUP "+
+		"BY placement")
 	for _, p := range u.Placements {
 		if u.Backends.AreActive(p.Backends) {
 			due += counts[p.id]

@@ -35,7 +35,8 @@ type Part struct {
 func (c *Catalog) CreateUpload(ctx context.Context, bucket int64, key string, meta ObjectMeta) (id string, err error) {
 	err = c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) error {
 		id = tx.newID()
-		return tx.execLogged(b.Rule.Lock, "INSERT INTO upload VALUES ($1, $2, $3, $4, $5)", b.ID, []byte(key), []byte(id), encodeJSON(meta), time.Now().UnixMilli())
+		return tx.execLogged(b.Rule.Lock, "INSERT INTO upload VALUES ($1, $2, $3, $4, $5)",
+			b.ID, []byte(key), []byte(id), encodeJSON(meta), time.Now().UnixMilli())
 	})
 	return id, err
 }
@@ -106,7 +107,8 @@ func (s querier) parts(u Upload, first, last, limit int) ([]Part, error) {
 		p.Modified = time.UnixMilli(modified)
 		p.Segments, err = unpack[Segment](packed)
 		return p, err
-	}, "SELECT number, size, etag, checksum, modified, segments "+fromPartRange+" ORDER BY number LIMIT $4", []byte(u.ID), first, last, limit)
+	}, "SELECT number, size, etag, checksum, modified, segments "+fromPartRange+" ORDER BY number LIMIT $4",
+		[]byte(u.ID), first, last, limit)
 }
 
 func (tx *transaction) deleteParts(b Bucket, u Upload, first, last int) error {
@@ -126,7 +128,9 @@ func (tx *transaction) deleteParts(b Bucket, u Upload, first, last int) error {
 
 // CompleteUpload ends an upload with the object that assemble makes of its parts. It moves no byte. No part
 // changes while assemble runs.
-func (c *Catalog) CompleteUpload(ctx context.Context, bucket int64, u Upload, assemble func([]Part) (Object, error), when Precondition) (o Object, err error) {
+func (c *Catalog) CompleteUpload(
+	ctx context.Context, bucket int64, u Upload, assemble func([]Part) (Object, error), when Precondition,
+) (o Object, err error) {
 	err = c.updateUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error {
 		parts, err := tx.parts(u, 1, maxParts, maxParts)
 		if err != nil {

@@ -31,11 +31,15 @@ import (
 
 // Reasons why a gateway must not use its catalog.
 var (
-	ErrCatalogEmpty = errors.New("objects already exist, but this catalog is empty. Start the gateway with the --data-dir or the database that has them. " +
-		"If that is lost, use --restore: it rebuilds this catalog from its backup in the stores, and stops the gateways that use the previous catalog")
-	ErrCatalogReplaced = errors.New("a restore has replaced this catalog with another one. This gateway lacks the changes since then, so it must not serve. " +
+	ErrCatalogEmpty = errors.New("objects already exist, but this catalog is empty. " +
+		"Start the gateway with the --data-dir or the database that has them. " +
+		"If that is lost, use --restore: it rebuilds this catalog from its backup in the stores, and stops the " +
+		"gateways that use the previous catalog")
+	ErrCatalogReplaced = errors.New("a restore has replaced this catalog with another one. " +
+		"This gateway lacks the changes since then, so it must not serve. " +
 		"Keep this catalog, and use the gateways of the new one")
-	ErrCatalogStale = errors.New("the catalog is older than its backup, perhaps after a restore from a copy or a failover to a lagging standby. " +
+	ErrCatalogStale = errors.New("the catalog is older than its backup, perhaps after a restore from a copy or a " +
+		"failover to a lagging standby. " +
 		"Keep it, and start with --restore and an empty --data-dir or database")
 )
 
@@ -93,7 +97,8 @@ func (b *Manager) verifyManifest(ctx context.Context) (manifest, error) {
 		return h, err
 	}
 	if h.version == 0 {
-		return h, errors.New("the secret with the manifest of the catalog backup is missing; restart the gateway to start a new backup")
+		return h, errors.New(
+			"the secret with the manifest of the catalog backup is missing; restart the gateway to start a new backup")
 	}
 	if h.Catalog != b.Catalog.ID() {
 		return h, ErrCatalogReplaced
@@ -226,7 +231,10 @@ func (b *Manager) Lag() time.Duration {
 // Alarms says what an operator has to mend.
 func (b *Manager) Alarms() (alarms []string) {
 	if lag := b.Lag(); lag > lagAlarmThreshold {
-		alarms = append(alarms, fmt.Sprintf("the backup of the catalog lacks the changes of the last %s; a loss of the catalog would lose them", lag.Round(time.Second)))
+		alarms = append(alarms,
+			fmt.Sprintf(
+				"the backup of the catalog lacks the changes of the last %s; a loss of the catalog would lose them",
+				lag.Round(time.Second)))
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -236,8 +244,10 @@ func (b *Manager) Alarms() (alarms []string) {
 	for _, p := range b.lastManifest.Parts {
 		for lock, copies := range p.UnderReplicated {
 			if copies < 2 {
-				alarms = append(alarms, fmt.Sprintf("a part of the backup for %s has %s; bring the stores of these buckets back, or add a store",
-					describeLockedBuckets(lock), [...]string{"no copy", "only one copy"}[copies]))
+				alarms = append(alarms,
+					fmt.Sprintf(
+						"a part of the backup for %s has %s; bring the stores of these buckets back, or add a store",
+						describeLockedBuckets(lock), [...]string{"no copy", "only one copy"}[copies]))
 			}
 		}
 	}

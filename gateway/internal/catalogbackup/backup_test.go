@@ -169,7 +169,10 @@ func TestBackup(t *testing.T) {
 	})
 
 	t.Run("OnlyTheCurrentCatalogSaves", func(t *testing.T) {
-		ahead := &fakeManifestStore{version: 1, text: fmt.Sprintf(`{"catalogue":%q,"pieces":[{"number":9999}]}`, r.Catalog.ID())}
+		ahead := &fakeManifestStore{
+			version: 1,
+			text:    fmt.Sprintf(`{"catalogue":%q,"pieces":[{"number":9999}]}`, r.Catalog.ID()),
+		}
 		if err := of(r.Catalog, ahead).Save(t.Context()); !errors.Is(err, ErrCatalogStale) {
 			t.Error(err)
 		}
@@ -186,7 +189,8 @@ func TestGoldenManifest(t *testing.T) {
 	check(t, err)
 	h, err := readManifest(t.Context(), &fakeManifestStore{text: string(want), version: 1})
 	check(t, err)
-	if got, err := json.MarshalIndent(h, "", "\t"); err != nil || string(got)+"\n" != string(want) || h.lastPart().Number != 7 {
+	if got, err := json.MarshalIndent(h, "", "\t"); err != nil || string(got)+"\n" != string(want) ||
+		h.lastPart().Number != 7 {
 		t.Errorf("%s\n%v", got, err)
 	}
 }

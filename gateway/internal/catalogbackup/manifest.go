@@ -55,7 +55,8 @@ func (h manifest) needsDump(stores *blob.Store) bool {
 			changes += p.Statements
 		}
 		age, isLeaving := time.Since(p.Created), func(name string) bool { return !members[name].Active }
-		if age > dumpInterval || p.canAddCopies(members) && (i > 0 || age > time.Minute) || slices.ContainsFunc(p.Backends, isLeaving) ||
+		if age > dumpInterval || p.canAddCopies(members) && (i > 0 || age > time.Minute) ||
+			slices.ContainsFunc(p.Backends, isLeaving) ||
 			i >= maxParts || changes > max(h.Parts[0].Statements, minStatementsForNewDump) {
 			return true
 		}
@@ -73,7 +74,8 @@ func (p part) canAddCopies(members map[string]blob.Backend) bool {
 	}
 	for lock, copies := range p.UnderReplicated {
 		for _, class := range fallbackClasses {
-			if _, ok := (placement.Rule{Class: class, Lock: lock}).Choose(good); copies == 0 || ok && class.Copies > copies {
+			if _, ok := (placement.Rule{Class: class, Lock: lock}).Choose(good); copies == 0 ||
+				ok && class.Copies > copies {
 				return true
 			}
 		}
@@ -87,7 +89,8 @@ func readManifest(ctx context.Context, heads ManifestStore) (h manifest, err err
 		return h, err
 	}
 	if json.Unmarshal([]byte(text), &h) != nil || h.Catalog == "" {
-		return h, errors.New("cannot decode the secret with the manifest of the catalog backup; restore the last version that a gateway wrote")
+		return h, errors.New("cannot decode the secret with the manifest of the catalog backup; " +
+			"restore the last version that a gateway wrote")
 	}
 	return h, nil
 }

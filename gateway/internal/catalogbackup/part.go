@@ -88,7 +88,14 @@ func newTempFile(dir string, compress bool) (d tempFile, err error) {
 }
 
 // writePart stores the statements of a producer, without those of some locks.
-func writePart(ctx context.Context, stores *blob.Store, dir string, compress bool, without []placement.RegionLock, produce statementProducer) (p part, err error) {
+func writePart(
+	ctx context.Context,
+	stores *blob.Store,
+	dir string,
+	compress bool,
+	without []placement.RegionLock,
+	produce statementProducer,
+) (p part, err error) {
 	p.Created, p.UnderReplicated = time.Now().UTC().Truncate(time.Second), map[placement.RegionLock]int{}
 	for _, lock := range without {
 		p.UnderReplicated[lock] = 0
@@ -147,7 +154,9 @@ func writePart(ctx context.Context, stores *blob.Store, dir string, compress boo
 var fallbackClasses = []placement.StorageClass{{Copies: 3, MinRegions: 2}, {Copies: 2, MinSites: 2}, {Copies: 1}}
 
 // storeFile stores a body of the part.
-func (p *part) storeFile(ctx context.Context, stores *blob.Store, data io.ReaderAt, size int64, lock placement.RegionLock) (_ blobFile, err error) {
+func (p *part) storeFile(
+	ctx context.Context, stores *blob.Store, data io.ReaderAt, size int64, lock placement.RegionLock,
+) (_ blobFile, err error) {
 	to := blob.WriteTarget{Folder: blob.BackupsFolder, Key: blob.NewKey()}
 	var content blob.WriteResult
 	for i, class := range fallbackClasses {
@@ -169,7 +178,9 @@ func (p *part) storeFile(ctx context.Context, stores *blob.Store, data io.Reader
 }
 
 // read passes the statements of the part to apply, in their order, without those of some locks.
-func (p part) read(ctx context.Context, stores *blob.Store, without []placement.RegionLock, apply func(catalog.Statement) error) error {
+func (p part) read(
+	ctx context.Context, stores *blob.Store, without []placement.RegionLock, apply func(catalog.Statement) error,
+) error {
 	list, err := p.Files.open(ctx, stores)
 	if err != nil {
 		return err
@@ -186,7 +197,8 @@ func (p part) read(ctx context.Context, stores *blob.Store, without []placement.
 		}
 		zipped, err := f.open(ctx, stores)
 		if err != nil {
-			return fmt.Errorf("the file for %s, in %v: %w", describeLockedBuckets(f.Lock), f.Segments[0].blob().BackendNames(), err)
+			return fmt.Errorf("the file for %s, in %v: %w",
+				describeLockedBuckets(f.Lock), f.Segments[0].blob().BackendNames(), err)
 		}
 		defer zipped.Close()
 		text, err := gzip.NewReader(zipped)

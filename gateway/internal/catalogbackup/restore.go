@@ -27,7 +27,8 @@ func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock)
 	}
 	// A backup that cannot be read must not end a catalog that may still be good.
 	if err := load(func(catalog.Statement) error { return nil }); err != nil {
-		return fmt.Errorf("%w; nothing was changed; bring one of these stores back, or see docs/gateway.md if they are all lost", err)
+		return fmt.Errorf(
+			"%w; nothing was changed; bring one of these stores back, or see docs/gateway.md if they are all lost", err)
 	}
 	for taken := false; !taken; taken = err == nil {
 		if h, err = readManifest(ctx, b.Manifests); err == nil {

@@ -49,7 +49,8 @@ func (b *Manager) appendChanges(ctx context.Context, h manifest) error {
 	}
 	without := h.lastPart().missingLocks()
 	shorter, changes := b.mergeSmallParts(ctx, h, statements, end)
-	for err = b.appendPart(ctx, shorter, without, changes); ; err = b.appendPart(ctx, h, without, sliceProducer(statements, end)) {
+	for err = b.appendPart(ctx, shorter, without, changes); ; err = b.appendPart(ctx, h, without,
+		sliceProducer(statements, end)) {
 		failed, ok := errors.AsType[regionLockError](err)
 		if !ok || failed.lock == "" || ctx.Err() != nil {
 			return err
@@ -60,9 +61,11 @@ func (b *Manager) appendChanges(ctx context.Context, h manifest) error {
 	}
 }
 
-// mergeSmallParts takes the last parts off a manifest, as long as they are not larger than what follows them. It returns
-// their changes with the new ones. So there are few parts, and each change is sent only a few times.
-func (b *Manager) mergeSmallParts(ctx context.Context, h manifest, statements []catalog.Statement, end catalog.Checkpoint) (manifest, statementProducer) {
+// mergeSmallParts takes the last parts off a manifest, as long as they are not larger than what follows them. It
+// returns their changes with the new ones. So there are few parts, and each change is sent only a few times.
+func (b *Manager) mergeSmallParts(
+	ctx context.Context, h manifest, statements []catalog.Statement, end catalog.Checkpoint,
+) (manifest, statementProducer) {
 	keep := len(h.Parts)
 	for count := len(statements); keep > 1; keep-- {
 		p := h.Parts[keep-1]
@@ -92,7 +95,9 @@ func sliceProducer(statements []catalog.Statement, end catalog.Checkpoint) state
 }
 
 // appendPart stores a part with changes, and appends it to the manifest.
-func (b *Manager) appendPart(ctx context.Context, h manifest, without []placement.RegionLock, changes statementProducer) error {
+func (b *Manager) appendPart(
+	ctx context.Context, h manifest, without []placement.RegionLock, changes statementProducer,
+) error {
 	p, err := writePart(ctx, b.Blobs, b.TempDir, false, without, changes)
 	if err != nil {
 		return err
@@ -103,10 +108,12 @@ func (b *Manager) appendPart(ctx context.Context, h manifest, without []placemen
 
 // writeFullDump replaces all parts by one.
 func (b *Manager) writeFullDump(ctx context.Context) error {
-	p, err := writePart(ctx, b.Blobs, b.TempDir, true, nil, func(emit func(catalog.Statement) error) (catalog.Checkpoint, error) {
-		return b.Catalog.Dump(ctx, emit)
-	})
-	for next := (manifest{Catalog: b.Catalog.ID(), Parts: []part{p}}); err == nil || secret.CodeOf(err) == secret.CodeConflict; {
+	p, err := writePart(ctx, b.Blobs, b.TempDir, true,
+		nil, func(emit func(catalog.Statement) error) (catalog.Checkpoint, error) {
+			return b.Catalog.Dump(ctx, emit)
+		})
+	for next := (manifest{Catalog: b.Catalog.ID(), Parts: []part{p}}); err == nil ||
+		secret.CodeOf(err) == secret.CodeConflict; {
 		var current manifest
 		if current, err = b.verifyManifest(ctx); err != nil {
 			return err

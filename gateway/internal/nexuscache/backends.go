@@ -16,14 +16,21 @@ import (
 
 func (s *Cache) parseBackend(name string, f map[string]string) (backend.Config, error) {
 	c := backend.Config{
-		Location: placement.Location{Name: name, Provider: f["provider"], Region: f["region"], Country: strings.ToUpper(f["country"])},
+		Location: placement.Location{
+			Name:     name,
+			Provider: f["provider"],
+			Region:   f["region"],
+			Country:  strings.ToUpper(f["country"]),
+		},
 		Endpoint: f["endpoint"], Bucket: f["bucket"], SigningRegion: f["signing-region"],
 		AccessKeyID: f["access"], SecretAccessKey: f["secret"], CACertsPEM: f["authorities"],
 	}
 	if c.Bucket == "" {
 		c.Bucket, c.CreateBucket = hashedBucketName(s.nameHashKey, c.Location), true
 	}
-	if err := rejectUnknownFields(f, "endpoint", "bucket", "access", "secret", "provider", "region", "country", "signing-region", "authorities"); err != nil {
+	if err := rejectUnknownFields(f,
+		"endpoint", "bucket", "access", "secret", "provider", "region", "country", "signing-region",
+		"authorities"); err != nil {
 		return c, err
 	}
 	return c, c.Validate()
@@ -40,8 +47,17 @@ func hashedBucketName(namespace []byte, store placement.Location) string {
 }
 
 func backendSecretFields(r objects.AddRequest) map[string]string {
-	fields := map[string]string{"endpoint": r.Endpoint, "bucket": r.Bucket, "access": r.AccessKey, "secret": r.SecretKey,
-		"provider": r.Provider, "region": r.Region, "country": r.Country, "signing-region": r.SigningRegion, "authorities": r.CACertificates}
+	fields := map[string]string{
+		"endpoint":       r.Endpoint,
+		"bucket":         r.Bucket,
+		"access":         r.AccessKey,
+		"secret":         r.SecretKey,
+		"provider":       r.Provider,
+		"region":         r.Region,
+		"country":        r.Country,
+		"signing-region": r.SigningRegion,
+		"authorities":    r.CACertificates,
+	}
 	maps.DeleteFunc(fields, func(_, value string) bool { return value == "" })
 	return fields
 }

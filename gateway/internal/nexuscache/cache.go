@@ -78,8 +78,13 @@ type cachedSecrets struct {
 // Open reads the secrets below prefix, and creates the keys that a first gateway needs. The caller must
 // then call Run.
 func Open(ctx context.Context, c *client.Client, prefix string, log *slog.Logger) (s *Cache, err error) {
-	s = &Cache{client: c, prefix: strings.Trim(prefix, "/") + "/", log: log,
-		manifestChanged: make(chan struct{}, 1), backendsChanged: make(chan struct{}, 1)}
+	s = &Cache{
+		client:          c,
+		prefix:          strings.Trim(prefix, "/") + "/",
+		log:             log,
+		manifestChanged: make(chan struct{}, 1),
+		backendsChanged: make(chan struct{}, 1),
+	}
 	if s.nameHashKey, err = s.ensureKey(ctx, "namespace"); err != nil {
 		return nil, err
 	}
@@ -109,8 +114,13 @@ func (s *Cache) loadAll(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("watching %s: %w", s.prefix, err)
 	}
-	fresh := &cachedSecrets{backends: map[string]backend.Config{}, accessKeys: map[string]accessKey{},
-		workloads: map[string]workloadGrant{}, bucketKeys: map[string]blob.Key{}, invalid: map[string]string{}}
+	fresh := &cachedSecrets{
+		backends:   map[string]backend.Config{},
+		accessKeys: map[string]accessKey{},
+		workloads:  map[string]workloadGrant{},
+		bucketKeys: map[string]blob.Key{},
+		invalid:    map[string]string{},
+	}
 	for path, err := range s.client.Names(ctx, types.ListRequest{Prefix: s.prefix}) {
 		if err != nil {
 			return fmt.Errorf("listing %s: %w", s.prefix, err)
@@ -141,7 +151,9 @@ func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path stri
 	defer s.mu.Unlock()
 	switch kind, rest, _ := strings.Cut(name, "/"); {
 	case kind == "stores":
-		err = setOrDelete(into.backends, rest, fields, func(f map[string]string) (backend.Config, error) { return s.parseBackend(rest, f) })
+		err = setOrDelete(into.backends, rest, fields, func(f map[string]string) (backend.Config, error) {
+			return s.parseBackend(rest, f)
+		})
 		notify(s.backendsChanged)
 	case kind == "keys":
 		err = setOrDelete(into.accessKeys, rest, fields, parseAccessKey)
@@ -166,7 +178,9 @@ func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path stri
 }
 
 // setOrDelete replaces one entry. A secret that is deleted or not valid leaves none.
-func setOrDelete[T any](m map[string]T, name string, fields map[string]string, parse func(map[string]string) (T, error)) error {
+func setOrDelete[T any](
+	m map[string]T, name string, fields map[string]string, parse func(map[string]string) (T, error),
+) error {
 	if delete(m, name); fields == nil {
 		return nil
 	}

@@ -29,7 +29,11 @@ func TestSecretsAreFollowed(t *testing.T) {
 
 	t.Run("RevokedKeysEnd", func(t *testing.T) {
 		g.CreateBucket(t, "copies")
-		check(t, testkit.ErrOf(owner.CopyObject(t.Context(), &s3.CopyObjectInput{Bucket: new("copies"), Key: new("a"), CopySource: new("photos/private")})))
+		check(t, testkit.ErrOf(owner.CopyObject(t.Context(), &s3.CopyObjectInput{
+			Bucket:     new("copies"),
+			Key:        new("a"),
+			CopySource: new("photos/private"),
+		})))
 		revoked := map[string]string{"keys/writer": "InvalidAccessKeyId"}
 		for path, err := range g.Operator.Names(t.Context(), types.ListRequest{Prefix: "objects/buckets/photos/"}) {
 			check(t, err)

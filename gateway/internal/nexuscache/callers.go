@@ -26,7 +26,12 @@ func (w workloadGrant) matches(spiffeID string) bool {
 	return w.idOrPrefix == spiffeID || strings.HasSuffix(w.idOrPrefix, "/") && strings.HasPrefix(spiffeID, w.idOrPrefix)
 }
 
-var rightsByName = map[string]authz.Right{"none": authz.RightNone, "read": authz.RightRead, "write": authz.RightWrite, "own": authz.RightOwn}
+var rightsByName = map[string]authz.Right{
+	"none":  authz.RightNone,
+	"read":  authz.RightRead,
+	"write": authz.RightWrite,
+	"own":   authz.RightOwn,
+}
 
 // parseGrant reads a grant from a secret that has one other field.
 func parseGrant(fields map[string]string, other string) (g authz.Grant, err error) {
@@ -59,7 +64,8 @@ func parseWorkload(fields map[string]string) (w workloadGrant, err error) {
 		want = "prefix"
 	}
 	if w.idOrPrefix = id; kind != want || !strings.HasPrefix(id, "spiffe://") {
-		return w, errors.New("the field spiffeid must be exact:spiffe://DOMAIN/PATH, or prefix:spiffe://DOMAIN/PATH/ with a slash at the end")
+		return w, errors.New("the field spiffeid must be exact:spiffe://DOMAIN/PATH, or prefix:spiffe://DOMAIN/PATH/ " +
+			"with a slash at the end")
 	}
 	w.grant, err = parseGrant(fields, "spiffeid")
 	return w, err
@@ -92,7 +98,8 @@ func (s *cachedSecrets) grantOf(spiffeID string) authz.Grant {
 	var best workloadGrant
 	var bestName string
 	for name, w := range s.workloads {
-		if w.matches(spiffeID) && (len(w.idOrPrefix) > len(best.idOrPrefix) || w.idOrPrefix == best.idOrPrefix && name < bestName) {
+		if w.matches(spiffeID) &&
+			(len(w.idOrPrefix) > len(best.idOrPrefix) || w.idOrPrefix == best.idOrPrefix && name < bestName) {
 			best, bestName = w, name
 		}
 	}
@@ -108,7 +115,8 @@ func (s *Cache) IssueCredentials(spiffeID string, end time.Time) (objects.Creden
 	defer s.mu.RUnlock()
 	if s.secrets.sessionKey == nil {
 		return objects.Credentials{}, secret.Errorf(secret.CodeUnavailable,
-			"the gateway has no key for sessions; an operator can make one: openssl rand -hex 32 | spikectl secret put %ssessions key=-", s.prefix)
+			"the gateway has no key for sessions; an operator can make one: "+
+				"openssl rand -hex 32 | spikectl secret put %ssessions key=-", s.prefix)
 	}
 	return s.secrets.sessionKey.IssueCredentials(spiffeID, end), nil
 }

@@ -20,7 +20,8 @@ var errDeleted = errors.New("was deleted")
 const backupManifestSecret = "catalogue"
 
 func (s *Cache) deletedSecretError(name string) error {
-	return fmt.Errorf("%s%s %w, and the gateway needs it; bring it back: spikectl secret undelete %[1]s%[2]s", s.prefix, name, errDeleted)
+	return fmt.Errorf("%s%s %w, and the gateway needs it; bring it back: spikectl secret undelete %[1]s%[2]s",
+		s.prefix, name, errDeleted)
 }
 
 // put writes a secret if its current version is the given one.
@@ -40,7 +41,9 @@ func (s *Cache) remove(ctx context.Context, name string) error {
 }
 
 // getIrreplaceable returns a secret that nothing can replace. fields is nil if it never existed.
-func (s *Cache) getIrreplaceable(ctx context.Context, name string) (fields map[string]string, version secret.Version, err error) {
+func (s *Cache) getIrreplaceable(
+	ctx context.Context, name string,
+) (fields map[string]string, version secret.Version, err error) {
 	fields, response, err := s.client.Get(ctx, s.prefix+name, 0)
 	refusal, _ := errors.AsType[*secret.Error](err)
 	switch {

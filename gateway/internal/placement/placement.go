@@ -86,7 +86,9 @@ func IntersectLocks(locks ...RegionLock) (common RegionLock, err error) {
 		case common == "":
 			common = lock
 		case lock != "":
-			both := slices.DeleteFunc(strings.Split(string(common), ","), func(country string) bool { return !slices.Contains(strings.Split(string(lock), ","), country) })
+			both := slices.DeleteFunc(strings.Split(string(common), ","), func(country string) bool {
+				return !slices.Contains(strings.Split(string(lock), ","), country)
+			})
 			if len(both) == 0 {
 				return "", ErrNoCommonCountry
 			}
@@ -133,7 +135,8 @@ func (r Rule) IsSatisfiedBy(stores []Location) bool {
 		}
 		names[s.Name], regions[s.Region], sites[s.site()], countries[s.Country] = true, true, true, true
 	}
-	return len(names) >= max(r.Class.Copies, 1) && len(regions) >= r.Class.MinRegions && len(sites) >= r.Class.MinSites &&
+	return len(names) >= max(r.Class.Copies, 1) && len(regions) >= r.Class.MinRegions &&
+		len(sites) >= r.Class.MinSites &&
 		(!r.Class.SingleCountry || len(countries) == 1 && !countries[""])
 }
 

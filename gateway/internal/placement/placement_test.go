@@ -29,7 +29,8 @@ var rules = rapid.Custom(func(t *rapid.T) placement.Rule {
 })
 
 func candidates(t *rapid.T) []placement.Location {
-	return rapid.SliceOfNDistinct(stores, 0, 8, func(s placement.Location) string { return s.Name }).Draw(t, "candidates")
+	return rapid.SliceOfNDistinct(stores, 0, 8, func(s placement.Location) string { return s.Name }).Draw(t,
+		"candidates")
 }
 
 func TestChooseFindsAChoiceIfThereIsOne(t *testing.T) {
@@ -84,7 +85,8 @@ func TestClassesAreSpread(t *testing.T) {
 	at := func(name, provider, region, country string) placement.Location {
 		return placement.Location{Name: name, Provider: provider, Region: region, Country: country}
 	}
-	a, b, c, d := at("a", "p", "north", "DE"), at("b", "p", "north", "DE"), at("c", "q", "north", "DE"), at("d", "q", "south", "CH")
+	a, b, c, d := at("a", "p", "north", "DE"), at("b", "p", "north", "DE"), at("c", "q", "north", "DE"), at("d",
+		"q", "south", "CH")
 	for _, tt := range []struct {
 		class  string
 		stores []placement.Location

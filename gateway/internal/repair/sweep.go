@@ -55,7 +55,8 @@ func (w *Worker) DeleteOrphanedCopies(ctx context.Context, now time.Time) error 
 	var sweeps errgroup.Group
 	for _, m := range w.Blobs.Backends() {
 		sweeps.Go(func() error {
-			err := errors.Join(w.deleteOrphansInFolder(ctx, m, blob.BackupsFolder, w.Backup.ObsoleteBefore()), w.deleteOrphansInFolder(ctx, m, blob.ObjectsFolder, now.Add(-unusedBlobRetention)))
+			err := errors.Join(w.deleteOrphansInFolder(ctx, m, blob.BackupsFolder, w.Backup.ObsoleteBefore()),
+				w.deleteOrphansInFolder(ctx, m, blob.ObjectsFolder, now.Add(-unusedBlobRetention)))
 			if err != nil {
 				return fmt.Errorf("store %s: %w", m.Name, err)
 			}
@@ -66,7 +67,9 @@ func (w *Worker) DeleteOrphanedCopies(ctx context.Context, now time.Time) error 
 }
 
 // deleteOrphansInFolder deletes the stray copies in one folder of a store that were made before a time.
-func (w *Worker) deleteOrphansInFolder(ctx context.Context, m blob.Backend, folder blob.Folder, before time.Time) error {
+func (w *Worker) deleteOrphansInFolder(
+	ctx context.Context, m blob.Backend, folder blob.Folder, before time.Time,
+) error {
 	prefix := w.Blobs.CopyNamePrefix(folder)
 	// A store that is drained keeps its copies, because an earlier manifest of the backup names them.
 	for after := prefix; m.Active && w.Blobs.Backends()[m.Name] == m; {
@@ -92,7 +95,9 @@ func (w *Worker) deleteOrphansInFolder(ctx context.Context, m blob.Backend, fold
 }
 
 // findOrphans returns the names of old copies that the catalog does not have, in any store.
-func (w *Worker) findOrphans(ctx context.Context, names []string, prefix string, before time.Time) (stray []string, err error) {
+func (w *Worker) findOrphans(
+	ctx context.Context, names []string, prefix string, before time.Time,
+) (stray []string, err error) {
 	for _, text := range names {
 		name, ok := blob.ParseCopyName(text)
 		if !ok || !strings.HasPrefix(text, prefix) || !name.Tag.Time().Before(before) {

@@ -73,7 +73,9 @@ func (w *Worker) Run(ctx context.Context) {
 		return w.DeleteOrphanedCopies(ctx, time.Now())
 	})
 	if w.DailyVerifySamples > 0 {
-		repeat("choosing a blob to verify", day/time.Duration(w.DailyVerifySamples), func() error { return w.verifyRandomBlob(ctx) })
+		repeat("choosing a blob to verify", day/time.Duration(w.DailyVerifySamples), func() error {
+			return w.verifyRandomBlob(ctx)
+		})
 	}
 }
 

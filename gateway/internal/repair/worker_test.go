@@ -31,14 +31,18 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 	r := testkit.NewStorage(t, "de-1", "de-2")
 	store, later := r.Backends["de-1"], time.Now().Add(26*time.Hour)
 	leave := func(stores *blob.Store, folder blob.Folder) {
-		_, err := stores.Write(t.Context(), blob.WriteTarget{Folder: folder, Rule: placement.Rule{Class: placement.StorageClasses[1]}}, bytes.NewReader([]byte{1}), 1)
+		_, err := stores.Write(t.Context(), blob.WriteTarget{
+			Folder: folder,
+			Rule:   placement.Rule{Class: placement.StorageClasses[1]},
+		}, bytes.NewReader([]byte{1}), 1)
 		check(t, err)
 	}
 	r.PutObjectInNewBucket(t, "used", "")
 	other := blob.New(r.Catalog.Origin()+1, 0, r.Log) // of another catalog, in the same bucket
 	other.SetBackends(r.Blobs.Backends())
 	leave(other, blob.ObjectsFolder)
-	check(t, os.WriteFile(filepath.Join(store.Data, "blobs", r.Blobs.CopyNamePrefix(blob.ObjectsFolder), "foreign"), nil, 0o600))
+	check(t, os.WriteFile(filepath.Join(store.Data, "blobs", r.Blobs.CopyNamePrefix(blob.ObjectsFolder), "foreign"),
+		nil, 0o600))
 	needed := store.Files(t, blob.ObjectsFolder)
 	leave(r.Blobs, blob.ObjectsFolder)
 	leave(r.Blobs, blob.BackupsFolder)

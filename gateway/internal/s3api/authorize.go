@@ -98,7 +98,9 @@ func (o *handler) authenticate(ctx context.Context) (c *authorizedRequest, err e
 }
 
 // authorizeObject authenticates, authorizes and audits an operation on a bucket and its objects.
-func (o *handler) authorizeObject(ctx context.Context, action authz.Action, name, key, version string) (*authorizedRequest, error) {
+func (o *handler) authorizeObject(
+	ctx context.Context, action authz.Action, name, key, version string,
+) (*authorizedRequest, error) {
 	c, err := o.authenticate(ctx)
 	if err != nil {
 		return nil, err
@@ -126,21 +128,35 @@ func (o *handler) authorizeTenant(ctx context.Context, action authz.Action, name
 }
 
 // versionedActions are the actions that have another name if the request names a version.
-var versionedActions = []authz.Action{"GetObject", "DeleteObject", "GetObjectAttributes", "GetObjectTagging", "PutObjectTagging", "DeleteObjectTagging"}
+var versionedActions = []authz.Action{
+	"GetObject", "DeleteObject", "GetObjectAttributes", "GetObjectTagging", "PutObjectTagging", "DeleteObjectTagging",
+}
 
 // authorize decides whether the caller may do an action, and records the decision.
 func (c *authorizedRequest) authorize(action authz.Action) error {
 	if c.version != "" && slices.Contains(versionedActions, action) {
 		action = authz.Action(strings.Replace(string(action), "Object", "ObjectVersion", 1))
 	}
-	allowed, by := c.caller.Authorize(authz.Request{Action: action, Bucket: c.bucket.Name, Object: c.key,
-		OwnerTenant: c.bucket.Tenant, Policy: c.bucket.policy, ConditionValues: c.conditionValues})
-	r := audit.Record{Caller: c.caller.Name(), Op: "s3:" + string(action), Path: c.bucket.Name + "/" + c.key, GrantedBy: by[:min(len(by), 128)]}
+	allowed, by := c.caller.Authorize(authz.Request{
+		Action:          action,
+		Bucket:          c.bucket.Name,
+		Object:          c.key,
+		OwnerTenant:     c.bucket.Tenant,
+		Policy:          c.bucket.policy,
+		ConditionValues: c.conditionValues,
+	})
+	r := audit.Record{
+		Caller:    c.caller.Name(),
+		Op:        "s3:" + string(action),
+		Path:      c.bucket.Name + "/" + c.key,
+		GrantedBy: by[:min(len(by), 128)],
+	}
 	if err := c.auditDecision(c.httpCtx, r, allowed, !action.IsRead()); err != nil {
 		return err
 	}
 	if !allowed && by != "" {
-		return s3err.GetExplicitDenyAccessErr(r.Caller, r.Op, auth.ResourceArnPrefix+strings.TrimSuffix(r.Path, "/"), "a resource-based policy")
+		return s3err.GetExplicitDenyAccessErr(r.Caller, r.Op, auth.ResourceArnPrefix+strings.TrimSuffix(r.Path, "/"),
+			"a resource-based policy")
 	} else if !allowed {
 		return errDenied
 	}

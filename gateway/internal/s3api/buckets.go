@@ -62,7 +62,8 @@ func (c *authorizedRequest) newBucket(in *s3.CreateBucketInput) (b catalog.Bucke
 		return b, err
 	}
 	if b.Rule.Lock != c.caller.PlacementRule.Lock && !c.canUseRegionLock(b.Rule.Lock) {
-		return b, badRequest("InvalidTag", "Each country of region_lock must have a store, and be one that the caller may use.")
+		return b, badRequest("InvalidTag",
+			"Each country of region_lock must have a store, and be one that the caller may use.")
 	}
 	if b.Rule.Lock != "" { // so that the owner can see it
 		tags := map[string]string{"region_lock": strings.ReplaceAll(string(b.Rule.Lock), ",", "+")}
@@ -114,7 +115,9 @@ func (o *handler) deleteBucketKey(b catalog.Bucket) {
 }
 
 // ListBuckets returns the buckets of the caller's tenant.
-func (o *handler) ListBuckets(ctx context.Context, in s3response.ListBucketsInput) (r s3response.ListAllMyBucketsResult, err error) {
+func (o *handler) ListBuckets(
+	ctx context.Context, in s3response.ListBucketsInput,
+) (r s3response.ListAllMyBucketsResult, err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeTenant(ctx, "ListAllMyBuckets", "")
 	if err != nil {
@@ -130,7 +133,8 @@ func (o *handler) ListBuckets(ctx context.Context, in s3response.ListBucketsInpu
 			r.ContinuationToken = r.Buckets.Bucket[n-1].Name
 			break
 		}
-		r.Buckets.Bucket = append(r.Buckets.Bucket, s3response.ListAllMyBucketsEntry{Name: b.Name, CreationDate: b.Created})
+		r.Buckets.Bucket = append(r.Buckets.Bucket,
+			s3response.ListAllMyBucketsEntry{Name: b.Name, CreationDate: b.Created})
 	}
 	return r, err
 }

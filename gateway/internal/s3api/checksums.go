@@ -14,7 +14,9 @@ import (
 
 // checksumAlgorithms are S3's checksums. The library's inputs and outputs have one field for each, such as
 // ChecksumCRC32. Reflection finds these fields, so that this list is the only one.
-var checksumAlgorithms = []string{"CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256", "SHA512", "MD5", "XXHASH64", "XXHASH3", "XXHASH128"}
+var checksumAlgorithms = []string{
+	"CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256", "SHA512", "MD5", "XXHASH64", "XXHASH3", "XXHASH128",
+}
 
 const (
 	defaultChecksumAlgorithm = "CRC64NVME" // as in S3
@@ -25,7 +27,8 @@ const (
 // checksumsOf returns the checksums in an input, given by its pointer.
 func checksumsOf(in any) (list []catalog.Checksum) {
 	for _, algorithm := range checksumAlgorithms {
-		if value := reflect.ValueOf(in).Elem().FieldByName("Checksum" + algorithm).Interface().(*string); value != nil && *value != "" {
+		if value := reflect.ValueOf(in).Elem().FieldByName("Checksum" + algorithm).
+			Interface().(*string); value != nil && *value != "" {
 			list = append(list, catalog.Checksum{Algorithm: algorithm, Value: *value})
 		}
 	}
@@ -63,7 +66,8 @@ func combinePartChecksums(kind catalog.Checksum, parts []catalog.Part) (value st
 	if kind.Type == checksumTypeFullObject {
 		value = parts[0].Checksum
 		for _, p := range parts[1:] {
-			if value, err = utils.AddCRCChecksum(types.ChecksumAlgorithm(kind.Algorithm), value, p.Checksum, p.Size); err != nil {
+			if value, err = utils.AddCRCChecksum(types.ChecksumAlgorithm(kind.Algorithm), value, p.Checksum,
+				p.Size); err != nil {
 				return "", err
 			}
 		}

@@ -19,14 +19,17 @@ import (
 )
 
 // CompleteMultipartUpload makes an object of the parts, in one transaction.
-func (o *handler) CompleteMultipartUpload(ctx context.Context, in *s3.CompleteMultipartUploadInput) (r s3response.CompleteMultipartUploadResult, version string, err error) {
+func (o *handler) CompleteMultipartUpload(
+	ctx context.Context, in *s3.CompleteMultipartUploadInput,
+) (r s3response.CompleteMultipartUploadResult, version string, err error) {
 	defer o.translateError(&err)
 	c, u, err := o.authorizeUpload(ctx, "PutObject", *in.Bucket, *in.Key, *in.UploadId)
 	var object catalog.Object
 	if err == nil {
-		object, err = o.Catalog.CompleteUpload(o.ctx, c.bucket.ID, u, func(parts []catalog.Part) (catalog.Object, error) {
-			return assembleObject(in, u, parts)
-		}, c.writePrecondition())
+		object, err = o.Catalog.CompleteUpload(o.ctx, c.bucket.ID,
+			u, func(parts []catalog.Part) (catalog.Object, error) {
+				return assembleObject(in, u, parts)
+			}, c.writePrecondition())
 	}
 	if errors.Is(err, catalog.ErrNoUpload) {
 		object, err = c.findCompletedUpload(in)
@@ -34,8 +37,12 @@ func (o *handler) CompleteMultipartUpload(ctx context.Context, in *s3.CompleteMu
 	if err != nil {
 		return r, "", err
 	}
-	r = s3response.CompleteMultipartUploadResult{Bucket: in.Bucket, Key: in.Key, ETag: quoteETag(object.ETag),
-		ChecksumType: new(types.ChecksumType(object.Meta.Checksum.Type))}
+	r = s3response.CompleteMultipartUploadResult{
+		Bucket:       in.Bucket,
+		Key:          in.Key,
+		ETag:         quoteETag(object.ETag),
+		ChecksumType: new(types.ChecksumType(object.Meta.Checksum.Type)),
+	}
 	setChecksum(&r, object.Meta.Checksum)
 	return r, c.responseVersionID(object), nil
 }
@@ -44,14 +51,17 @@ func (o *handler) CompleteMultipartUpload(ctx context.Context, in *s3.CompleteMu
 func (c *authorizedRequest) findCompletedUpload(in *s3.CompleteMultipartUploadInput) (catalog.Object, error) {
 	etag, _ := backend.ComputeMultipartETagFromPartETags(in.MultipartUpload.Parts) // no upload has made an empty one
 	o, err := c.Catalog.Object(c.ctx, c.bucket.ID, c.key, "")
-	if errors.Is(err, catalog.ErrNoObject) || err == nil && (o.Meta.UploadID != *in.UploadId || *quoteETag(o.ETag) != etag) {
+	if errors.Is(err, catalog.ErrNoObject) ||
+		err == nil && (o.Meta.UploadID != *in.UploadId || *quoteETag(o.ETag) != etag) {
 		err = catalog.ErrNoUpload
 	}
 	return o, err
 }
 
 // assembleObject makes an object of the parts that a request names.
-func assembleObject(in *s3.CompleteMultipartUploadInput, u catalog.Upload, uploaded []catalog.Part) (o catalog.Object, err error) {
+func assembleObject(
+	in *s3.CompleteMultipartUploadInput, u catalog.Upload, uploaded []catalog.Part,
+) (o catalog.Object, err error) {
 	etag, err := backend.ComputeMultipartETagFromPartETags(in.MultipartUpload.Parts) // also refuses missing fields
 	if err != nil {
 		return o, err
@@ -81,7 +91,8 @@ func assembleObject(in *s3.CompleteMultipartUploadInput, u catalog.Upload, uploa
 	}
 	// As in S3, the request's checksum counts only if the upload named an algorithm.
 	withoutCount, _, _ := strings.Cut(sum.Value, "-")
-	if sent := requestedChecksum(in, ""); u.Meta.Checksum.Algorithm != "" && !slices.Contains([]string{"", sum.Value, withoutCount}, sent.Value) {
+	if sent := requestedChecksum(in, ""); u.Meta.Checksum.Algorithm != "" &&
+		!slices.Contains([]string{"", sum.Value, withoutCount}, sent.Value) {
 		return o, s3err.GetChecksumBadDigestErr(types.ChecksumAlgorithm(sent.Algorithm))
 	}
 	o.Meta.Checksum = sum
@@ -89,10 +100,13 @@ func assembleObject(in *s3.CompleteMultipartUploadInput, u catalog.Upload, uploa
 }
 
 // chooseParts returns the uploaded parts that a request names.
-func chooseParts(named []types.CompletedPart, u catalog.Upload, uploaded []catalog.Part) (parts []catalog.Part, err error) {
+func chooseParts(
+	named []types.CompletedPart, u catalog.Upload, uploaded []catalog.Part,
+) (parts []catalog.Part, err error) {
 	for i, want := range named {
 		number := *want.PartNumber
-		at, found := slices.BinarySearchFunc(uploaded, int(number), func(p catalog.Part, n int) int { return p.Number - n })
+		at, found := slices.BinarySearchFunc(uploaded, int(number),
+			func(p catalog.Part, n int) int { return p.Number - n })
 		switch {
 		case number < 1:
 			return nil, s3err.GetInvalidArgumentErr(s3err.InvalidArgCompleteMpPartNumber, fmt.Sprint(number))
@@ -115,7 +129,9 @@ func chooseParts(named []types.CompletedPart, u catalog.Upload, uploaded []catal
 func checkPartChecksum(sent []catalog.Checksum, u catalog.Upload, p catalog.Part) error {
 	switch has := checksumOfPart(u, p); {
 	case len(sent) == 0 && u.Meta.Checksum.Type == checksumTypeComposite:
-		return badRequest("InvalidRequest", fmt.Sprintf("Part %d needs its %s checksum, because the upload began with that algorithm.", p.Number, has.Algorithm))
+		return badRequest("InvalidRequest",
+			fmt.Sprintf("Part %d needs its %s checksum, because the upload began with that algorithm.",
+				p.Number, has.Algorithm))
 	case len(sent) == 0:
 		return nil
 	case len(sent) > 1 || !utils.IsValidChecksum(sent[0].Value, types.ChecksumAlgorithm(sent[0].Algorithm)):

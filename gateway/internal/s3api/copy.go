@@ -34,17 +34,21 @@ func (c *authorizedRequest) openCopySource(source *string, when backend.PreCondi
 	if owner := c.header("x-amz-source-expected-bucket-owner"); owner != "" && owner != o.request.bucket.Tenant {
 		return o, errDenied
 	}
-	if both, err := placement.IntersectLocks(o.request.bucket.Rule.Lock, c.bucket.Rule.Lock); err != nil || both != c.bucket.Rule.Lock {
+	if both, err := placement.IntersectLocks(o.request.bucket.Rule.Lock, c.bucket.Rule.Lock); err != nil ||
+		both != c.bucket.Rule.Lock {
 		return o, accessDenied("The target bucket allows countries that the region lock of the source does not.")
 	}
-	if o.Object, err = o.request.objectIfPreconditionsMet(when); err != nil && toS3Error(err).StatusCode() == http.StatusNotModified {
+	if o.Object, err = o.request.objectIfPreconditionsMet(when); err != nil &&
+		toS3Error(err).StatusCode() == http.StatusNotModified {
 		err = s3err.GetAPIError(s3err.ErrPreconditionFailed)
 	}
 	return o, err
 }
 
 // copyBytes stores some bytes of an original in the call's bucket.
-func (c *authorizedRequest) copyBytes(o copySource, offset, length int64, class, algorithm string) (uncommittedBody, error) {
+func (c *authorizedRequest) copyBytes(
+	o copySource, offset, length int64, class, algorithm string,
+) (uncommittedBody, error) {
 	body, err := o.request.openObject(o.Object, offset, length)
 	if err != nil {
 		return uncommittedBody{}, err
@@ -69,14 +73,20 @@ func (c *authorizedRequest) shareBlobs(o copySource) (s uncommittedBody, err err
 }
 
 // CopyObject copies an object. It moves bytes only for another region lock, class or checksum.
-func (o *handler) CopyObject(ctx context.Context, in s3response.CopyObjectInput) (r s3response.CopyObjectOutput, err error) {
+func (o *handler) CopyObject(
+	ctx context.Context, in s3response.CopyObjectInput,
+) (r s3response.CopyObjectOutput, err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeObject(ctx, "PutObject", *in.Bucket, *in.Key, "")
 	if err != nil {
 		return r, err
 	}
-	source, err := c.openCopySource(in.CopySource, backend.PreConditions{IfMatch: in.CopySourceIfMatch, IfNoneMatch: in.CopySourceIfNoneMatch,
-		IfModSince: in.CopySourceIfModifiedSince, IfUnmodeSince: in.CopySourceIfUnmodifiedSince})
+	source, err := c.openCopySource(in.CopySource, backend.PreConditions{
+		IfMatch:       in.CopySourceIfMatch,
+		IfNoneMatch:   in.CopySourceIfNoneMatch,
+		IfModSince:    in.CopySourceIfModifiedSince,
+		IfUnmodeSince: in.CopySourceIfUnmodifiedSince,
+	})
 	if err != nil {
 		return r, err
 	}
@@ -86,7 +96,8 @@ func (o *handler) CopyObject(ctx context.Context, in s3response.CopyObjectInput)
 	}
 	var s uncommittedBody
 	algorithm := cmp.Or(string(in.ChecksumAlgorithm), source.Meta.Checksum.Algorithm)
-	if source.request.bucket.Rule.Lock == c.bucket.Rule.Lock && source.Meta.StorageClass == meta.StorageClass && source.Meta.Checksum.Algorithm == algorithm {
+	if source.request.bucket.Rule.Lock == c.bucket.Rule.Lock && source.Meta.StorageClass == meta.StorageClass &&
+		source.Meta.Checksum.Algorithm == algorithm {
 		meta.PartCount = source.Meta.PartCount
 		s, err = c.shareBlobs(source)
 	} else {
@@ -99,7 +110,8 @@ func (o *handler) CopyObject(ctx context.Context, in s3response.CopyObjectInput)
 	if err != nil {
 		return r, err
 	}
-	r.VersionId, r.CopySourceVersionId = new(c.responseVersionID(object)), new(source.request.responseVersionID(source.Object))
+	r.VersionId, r.CopySourceVersionId = new(c.responseVersionID(object)),
+		new(source.request.responseVersionID(source.Object))
 	r.CopyObjectResult = &s3response.CopyObjectResult{ETag: quoteETag(object.ETag), LastModified: &object.Modified}
 	setChecksum(r.CopyObjectResult, s.checksum)
 	return r, nil
@@ -112,7 +124,8 @@ func (c *authorizedRequest) metaOfCopy(in s3response.CopyObjectInput, source cop
 		return meta, err
 	}
 	if in.MetadataDirective != types.MetadataDirectiveReplace {
-		if source.request.bucket.ID == c.bucket.ID && source.Key == c.key && source.request.version == "" && source.Meta.StorageClass == meta.StorageClass {
+		if source.request.bucket.ID == c.bucket.ID && source.Key == c.key && source.request.version == "" &&
+			source.Meta.StorageClass == meta.StorageClass {
 			return meta, s3err.GetAPIError(s3err.ErrInvalidCopyDest)
 		}
 		source.Meta.WebsiteRedirect = meta.WebsiteRedirect
@@ -127,14 +140,20 @@ func (c *authorizedRequest) metaOfCopy(in s3response.CopyObjectInput, source cop
 }
 
 // UploadPartCopy stores a part that is a range of an object.
-func (o *handler) UploadPartCopy(ctx context.Context, in *s3.UploadPartCopyInput) (r s3response.CopyPartResult, err error) {
+func (o *handler) UploadPartCopy(
+	ctx context.Context, in *s3.UploadPartCopyInput,
+) (r s3response.CopyPartResult, err error) {
 	defer o.translateError(&err)
 	c, u, err := o.authorizeUpload(ctx, "PutObject", *in.Bucket, *in.Key, *in.UploadId)
 	if err != nil {
 		return r, err
 	}
-	source, err := c.openCopySource(in.CopySource, backend.PreConditions{IfMatch: in.CopySourceIfMatch, IfNoneMatch: in.CopySourceIfNoneMatch,
-		IfModSince: in.CopySourceIfModifiedSince, IfUnmodeSince: in.CopySourceIfUnmodifiedSince})
+	source, err := c.openCopySource(in.CopySource, backend.PreConditions{
+		IfMatch:       in.CopySourceIfMatch,
+		IfNoneMatch:   in.CopySourceIfNoneMatch,
+		IfModSince:    in.CopySourceIfModifiedSince,
+		IfUnmodeSince: in.CopySourceIfUnmodifiedSince,
+	})
 	if err != nil {
 		return r, err
 	}
@@ -142,12 +161,17 @@ func (o *handler) UploadPartCopy(ctx context.Context, in *s3.UploadPartCopyInput
 	if err != nil {
 		return r, err
 	}
-	s, err := c.copyBytes(source, offset, min(length, source.Size-offset), u.Meta.StorageClass, u.Meta.Checksum.Algorithm)
+	s, err := c.copyBytes(source, offset, min(length, source.Size-offset), u.Meta.StorageClass,
+		u.Meta.Checksum.Algorithm)
 	if err != nil {
 		return r, err
 	}
 	part, err := c.commitPart(u, *in.PartNumber, s)
-	r = s3response.CopyPartResult{ETag: quoteETag(part.ETag), LastModified: part.Modified, CopySourceVersionId: source.request.responseVersionID(source.Object)}
+	r = s3response.CopyPartResult{
+		ETag:                quoteETag(part.ETag),
+		LastModified:        part.Modified,
+		CopySourceVersionId: source.request.responseVersionID(source.Object),
+	}
 	setChecksum(&r, checksumOfPart(u, part))
 	return r, err
 }

@@ -31,7 +31,11 @@ func accessDenied(why string) s3err.APIError {
 
 // slowDown is the response after which all clients retry.
 func slowDown(why string) s3err.APIError {
-	return s3err.APIError{Code: "SlowDown", Description: why + " Nothing was changed.", HTTPStatusCode: http.StatusServiceUnavailable}
+	return s3err.APIError{
+		Code:           "SlowDown",
+		Description:    why + " Nothing was changed.",
+		HTTPStatusCode: http.StatusServiceUnavailable,
+	}
 }
 
 // s3ErrorTable is the only table of errors. The first row that fits decides.
@@ -51,18 +55,27 @@ var s3ErrorTable = []struct {
 	{catalog.ErrNoUpload, s3err.GetAPIError(s3err.ErrNoSuchUpload)},
 	{catalog.ErrBlobChanged, slowDown("The object was changed concurrently.")},
 	{catalog.ErrTooFewCopies, slowDown("The backend stores changed during the upload, or the upload took too long.")},
-	{catalog.ErrTooFewBackends, slowDown("Too few backend stores match the storage class and the region lock; an operator has to add one.")},
+	{
+		catalog.ErrTooFewBackends,
+		slowDown("Too few backend stores match the storage class and the region lock; an operator has to add one."),
+	},
 	{blob.ErrNoFreeBuffer, slowDown("Too many uploads are in progress.")},
 	{blob.ErrTooFewCopies, slowDown("Too few backend stores accepted a copy of the object.")},
 	{blob.ErrNoGoodCopy, slowDown("No backend store returned an intact copy of the object.")},
 	{blob.ErrBodyTooLong, s3err.GetAPIError(s3err.ErrContentLengthMismatch)},
 	{io.ErrUnexpectedEOF, s3err.GetAPIError(s3err.ErrIncompleteBody)},
-	{placement.ErrUnknownClass, badRequest("InvalidStorageClass", "The storage classes here are STANDARD, STANDARD_IA and ONEZONE_IA.")},
+	{
+		placement.ErrUnknownClass,
+		badRequest("InvalidStorageClass", "The storage classes here are STANDARD, STANDARD_IA and ONEZONE_IA."),
+	},
 	{authz.ErrUnknownAccessKey, errDenied},
 	{authz.ErrInvalidToken, s3err.GetAPIError(s3err.ErrInvalidToken)},
 	{authz.ErrSessionExpired, badRequest("ExpiredToken", "The session has expired; get new credentials.")},
 	{nexuscache.ErrStale, errNexusUnavailable},
-	{nexuscache.ErrBucketKeyRevoked, accessDenied("The key of this bucket was deleted or replaced in the Nexus cluster.")},
+	{
+		nexuscache.ErrBucketKeyRevoked,
+		accessDenied("The key of this bucket was deleted or replaced in the Nexus cluster."),
+	},
 }
 
 func toS3Error(err error) s3err.S3Error {

@@ -22,8 +22,8 @@ const (
 	maxObjectSize   = 5 << 30  // one PUT or one part, as in S3
 	maxDocumentSize = 4 << 20  // XML or JSON; enough for 10,000 parts
 	maxFormSize     = 16 << 20 // a form has its signature inside, so it is read before the caller is known
-	// bodyMemoryBudget is for all documents at once, and another one for all forms. Bodies up to maxUnbudgetedBodySize do
-	// not count.
+	// bodyMemoryBudget is for all documents at once, and another one for all forms. Bodies up to maxUnbudgetedBodySize
+	// do not count.
 	bodyMemoryBudget      = 64 << 20
 	maxUnbudgetedBodySize = 32 << 10
 )
@@ -40,7 +40,10 @@ func (s *Server) limitAndAudit(ctx fiber.Ctx) (err error) {
 		err = writeError(ctx, refusal)
 	}
 	if request.Response.StatusCode() == http.StatusForbidden && request.UserValue(auditedKey{}) == nil {
-		if s.handler.auditDecision(request, audit.Record{Op: "s3:Authenticate", Detail: request.RemoteIP().String()}, false, false) != nil {
+		if s.handler.auditDecision(request, audit.Record{
+			Op:     "s3:Authenticate",
+			Detail: request.RemoteIP().String(),
+		}, false, false) != nil {
 			err = writeError(ctx, errInternal)
 		}
 	}

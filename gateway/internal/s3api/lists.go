@@ -41,13 +41,22 @@ func (c *authorizedRequest) commonPrefixes(prefixes []string) (list []types.Comm
 }
 
 func (c *authorizedRequest) listEntry(o catalog.Object) s3response.Object {
-	return s3response.Object{Key: new(c.encodeKey(o.Key)), ETag: quoteETag(o.ETag), Size: &o.Size, LastModified: new(o.Modified.UTC()),
-		StorageClass: types.ObjectStorageClass(o.Meta.StorageClass), Owner: &types.Owner{ID: &c.bucket.Tenant, DisplayName: &c.bucket.Tenant},
-		ChecksumAlgorithm: []types.ChecksumAlgorithm{types.ChecksumAlgorithm(o.Meta.Checksum.Algorithm)}, ChecksumType: types.ChecksumType(o.Meta.Checksum.Type)}
+	return s3response.Object{
+		Key:               new(c.encodeKey(o.Key)),
+		ETag:              quoteETag(o.ETag),
+		Size:              &o.Size,
+		LastModified:      new(o.Modified.UTC()),
+		StorageClass:      types.ObjectStorageClass(o.Meta.StorageClass),
+		Owner:             &types.Owner{ID: &c.bucket.Tenant, DisplayName: &c.bucket.Tenant},
+		ChecksumAlgorithm: []types.ChecksumAlgorithm{types.ChecksumAlgorithm(o.Meta.Checksum.Algorithm)},
+		ChecksumType:      types.ChecksumType(o.Meta.Checksum.Type),
+	}
 }
 
 // ListObjectsV2 lists objects by page.
-func (o *handler) ListObjectsV2(ctx context.Context, in *s3.ListObjectsV2Input) (r s3response.ListObjectsV2Result, err error) {
+func (o *handler) ListObjectsV2(
+	ctx context.Context, in *s3.ListObjectsV2Input,
+) (r s3response.ListObjectsV2Result, err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeBucket(ctx, "ListBucket", *in.Bucket)
 	if err != nil {
@@ -57,12 +66,25 @@ func (o *handler) ListObjectsV2(ctx context.Context, in *s3.ListObjectsV2Input) 
 	if err != nil {
 		return r, badRequest("InvalidArgument", "The continuation token is not valid.")
 	}
-	page, err := o.Catalog.ListObjects(o.ctx, c.bucket.ID, catalog.ListQuery{Prefix: *in.Prefix, Delimiter: *in.Delimiter, Limit: int(*in.MaxKeys),
-		After: catalog.ListMarker{Key: max(after, *in.StartAfter)}})
-	r = s3response.ListObjectsV2Result{Name: in.Bucket, MaxKeys: in.MaxKeys, EncodingType: c.listEncoding(),
-		Prefix: nilIfZero(c.encodeKey(*in.Prefix)), Delimiter: nilIfZero(c.encodeKey(*in.Delimiter)), StartAfter: nilIfZero(c.encodeKey(*in.StartAfter)),
-		ContinuationToken: nilIfZero(*in.ContinuationToken), NextContinuationToken: nilIfZero(escapeKey(page.Next.Key)), IsTruncated: new(page.Next.Key != ""),
-		KeyCount: new(int32(len(page.Entries) + len(page.Prefixes))), CommonPrefixes: c.commonPrefixes(page.Prefixes)}
+	page, err := o.Catalog.ListObjects(o.ctx, c.bucket.ID, catalog.ListQuery{
+		Prefix:    *in.Prefix,
+		Delimiter: *in.Delimiter,
+		Limit:     int(*in.MaxKeys),
+		After:     catalog.ListMarker{Key: max(after, *in.StartAfter)},
+	})
+	r = s3response.ListObjectsV2Result{
+		Name:                  in.Bucket,
+		MaxKeys:               in.MaxKeys,
+		EncodingType:          c.listEncoding(),
+		Prefix:                nilIfZero(c.encodeKey(*in.Prefix)),
+		Delimiter:             nilIfZero(c.encodeKey(*in.Delimiter)),
+		StartAfter:            nilIfZero(c.encodeKey(*in.StartAfter)),
+		ContinuationToken:     nilIfZero(*in.ContinuationToken),
+		NextContinuationToken: nilIfZero(escapeKey(page.Next.Key)),
+		IsTruncated:           new(page.Next.Key != ""),
+		KeyCount:              new(int32(len(page.Entries) + len(page.Prefixes))),
+		CommonPrefixes:        c.commonPrefixes(page.Prefixes),
+	}
 	for _, object := range page.Entries {
 		entry := c.listEntry(object)
 		if !aws.ToBool(in.FetchOwner) {
@@ -74,17 +96,31 @@ func (o *handler) ListObjectsV2(ctx context.Context, in *s3.ListObjectsV2Input) 
 }
 
 // ListObjects is the older form of ListObjectsV2, which some clients still use.
-func (o *handler) ListObjects(ctx context.Context, in *s3.ListObjectsInput) (r s3response.ListObjectsResult, err error) {
+func (o *handler) ListObjects(
+	ctx context.Context, in *s3.ListObjectsInput,
+) (r s3response.ListObjectsResult, err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeBucket(ctx, "ListBucket", *in.Bucket)
 	if err != nil {
 		return r, err
 	}
-	page, err := o.Catalog.ListObjects(o.ctx, c.bucket.ID, catalog.ListQuery{Prefix: *in.Prefix, Delimiter: *in.Delimiter, Limit: int(*in.MaxKeys),
-		After: catalog.ListMarker{Key: *in.Marker}})
-	r = s3response.ListObjectsResult{Name: in.Bucket, MaxKeys: in.MaxKeys, EncodingType: c.listEncoding(),
-		Prefix: nilIfZero(*in.Prefix), Delimiter: nilIfZero(c.encodeKey(*in.Delimiter)), Marker: nilIfZero(c.encodeKey(*in.Marker)),
-		NextMarker: nilIfZero(c.encodeKey(page.Next.Key)), IsTruncated: new(page.Next.Key != ""), CommonPrefixes: c.commonPrefixes(page.Prefixes)}
+	page, err := o.Catalog.ListObjects(o.ctx, c.bucket.ID, catalog.ListQuery{
+		Prefix:    *in.Prefix,
+		Delimiter: *in.Delimiter,
+		Limit:     int(*in.MaxKeys),
+		After:     catalog.ListMarker{Key: *in.Marker},
+	})
+	r = s3response.ListObjectsResult{
+		Name:           in.Bucket,
+		MaxKeys:        in.MaxKeys,
+		EncodingType:   c.listEncoding(),
+		Prefix:         nilIfZero(*in.Prefix),
+		Delimiter:      nilIfZero(c.encodeKey(*in.Delimiter)),
+		Marker:         nilIfZero(c.encodeKey(*in.Marker)),
+		NextMarker:     nilIfZero(c.encodeKey(page.Next.Key)),
+		IsTruncated:    new(page.Next.Key != ""),
+		CommonPrefixes: c.commonPrefixes(page.Prefixes),
+	}
 	for _, object := range page.Entries {
 		r.Contents = append(r.Contents, c.listEntry(object))
 	}
@@ -92,49 +128,102 @@ func (o *handler) ListObjects(ctx context.Context, in *s3.ListObjectsInput) (r s
 }
 
 // ListObjectVersions lists versions and delete markers by page.
-func (o *handler) ListObjectVersions(ctx context.Context, in *s3.ListObjectVersionsInput) (r s3response.ListVersionsResult, err error) {
+func (o *handler) ListObjectVersions(
+	ctx context.Context, in *s3.ListObjectVersionsInput,
+) (r s3response.ListVersionsResult, err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeBucket(ctx, "ListBucketVersions", *in.Bucket)
 	if err != nil {
 		return r, err
 	}
-	page, err := o.Catalog.ListVersions(o.ctx, c.bucket.ID, catalog.ListQuery{Prefix: *in.Prefix, Delimiter: *in.Delimiter, Limit: int(*in.MaxKeys),
-		After: catalog.ListMarker{Key: *in.KeyMarker, ID: *in.VersionIdMarker}})
-	r = s3response.ListVersionsResult{Name: in.Bucket, MaxKeys: in.MaxKeys, EncodingType: c.listEncoding(),
-		Prefix: new(c.encodeKey(*in.Prefix)), Delimiter: nilIfZero(c.encodeKey(*in.Delimiter)), KeyMarker: new(c.encodeKey(*in.KeyMarker)), VersionIdMarker: in.VersionIdMarker,
-		NextKeyMarker: nilIfZero(c.encodeKey(page.Next.Key)), NextVersionIdMarker: nilIfZero(page.Next.ID), IsTruncated: new(page.Next.Key != ""),
-		CommonPrefixes: c.commonPrefixes(page.Prefixes)}
+	page, err := o.Catalog.ListVersions(o.ctx, c.bucket.ID, catalog.ListQuery{
+		Prefix:    *in.Prefix,
+		Delimiter: *in.Delimiter,
+		Limit:     int(*in.MaxKeys),
+		After:     catalog.ListMarker{Key: *in.KeyMarker, ID: *in.VersionIdMarker},
+	})
+	r = s3response.ListVersionsResult{
+		Name:                in.Bucket,
+		MaxKeys:             in.MaxKeys,
+		EncodingType:        c.listEncoding(),
+		Prefix:              new(c.encodeKey(*in.Prefix)),
+		Delimiter:           nilIfZero(c.encodeKey(*in.Delimiter)),
+		KeyMarker:           new(c.encodeKey(*in.KeyMarker)),
+		VersionIdMarker:     in.VersionIdMarker,
+		NextKeyMarker:       nilIfZero(c.encodeKey(page.Next.Key)),
+		NextVersionIdMarker: nilIfZero(page.Next.ID),
+		IsTruncated:         new(page.Next.Key != ""),
+		CommonPrefixes:      c.commonPrefixes(page.Prefixes),
+	}
 	for _, v := range page.Entries {
 		e := c.listEntry(v)
 		if v.IsDeleteMarker {
-			r.DeleteMarkers = append(r.DeleteMarkers, types.DeleteMarkerEntry{Key: e.Key, VersionId: &v.Version, IsLatest: &v.IsLatest, LastModified: e.LastModified, Owner: e.Owner})
+			r.DeleteMarkers = append(r.DeleteMarkers, types.DeleteMarkerEntry{
+				Key:          e.Key,
+				VersionId:    &v.Version,
+				IsLatest:     &v.IsLatest,
+				LastModified: e.LastModified,
+				Owner:        e.Owner,
+			})
 			continue
 		}
-		r.Versions = append(r.Versions, s3response.ObjectVersion{Key: e.Key, VersionId: &v.Version, IsLatest: &v.IsLatest, LastModified: e.LastModified, Owner: e.Owner,
-			ETag: e.ETag, Size: e.Size, StorageClass: types.ObjectVersionStorageClass(e.StorageClass), ChecksumAlgorithm: e.ChecksumAlgorithm, ChecksumType: e.ChecksumType})
+		r.Versions = append(r.Versions, s3response.ObjectVersion{
+			Key:               e.Key,
+			VersionId:         &v.Version,
+			IsLatest:          &v.IsLatest,
+			LastModified:      e.LastModified,
+			Owner:             e.Owner,
+			ETag:              e.ETag,
+			Size:              e.Size,
+			StorageClass:      types.ObjectVersionStorageClass(e.StorageClass),
+			ChecksumAlgorithm: e.ChecksumAlgorithm,
+			ChecksumType:      e.ChecksumType,
+		})
 	}
 	return r, err
 }
 
 // ListMultipartUploads lists the uploads of a bucket by page.
-func (o *handler) ListMultipartUploads(ctx context.Context, in *s3.ListMultipartUploadsInput) (r s3response.ListMultipartUploadsResult, err error) {
+func (o *handler) ListMultipartUploads(
+	ctx context.Context, in *s3.ListMultipartUploadsInput,
+) (r s3response.ListMultipartUploadsResult, err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeBucket(ctx, "ListBucketMultipartUploads", *in.Bucket)
 	if err != nil {
 		return r, err
 	}
-	page, err := o.Catalog.ListUploads(o.ctx, c.bucket.ID, catalog.ListQuery{Prefix: *in.Prefix, Delimiter: *in.Delimiter, Limit: int(*in.MaxUploads),
-		After: catalog.ListMarker{Key: *in.KeyMarker, ID: *in.UploadIdMarker}})
-	r = s3response.ListMultipartUploadsResult{Bucket: *in.Bucket, MaxUploads: int(*in.MaxUploads), EncodingType: string(c.listEncoding()),
-		Prefix: c.encodeKey(*in.Prefix), Delimiter: c.encodeKey(*in.Delimiter), KeyMarker: c.encodeKey(*in.KeyMarker), UploadIDMarker: *in.UploadIdMarker,
-		NextKeyMarker: c.encodeKey(page.Next.Key), NextUploadIDMarker: page.Next.ID, IsTruncated: page.Next.Key != ""}
+	page, err := o.Catalog.ListUploads(o.ctx, c.bucket.ID, catalog.ListQuery{
+		Prefix:    *in.Prefix,
+		Delimiter: *in.Delimiter,
+		Limit:     int(*in.MaxUploads),
+		After:     catalog.ListMarker{Key: *in.KeyMarker, ID: *in.UploadIdMarker},
+	})
+	r = s3response.ListMultipartUploadsResult{
+		Bucket:             *in.Bucket,
+		MaxUploads:         int(*in.MaxUploads),
+		EncodingType:       string(c.listEncoding()),
+		Prefix:             c.encodeKey(*in.Prefix),
+		Delimiter:          c.encodeKey(*in.Delimiter),
+		KeyMarker:          c.encodeKey(*in.KeyMarker),
+		UploadIDMarker:     *in.UploadIdMarker,
+		NextKeyMarker:      c.encodeKey(page.Next.Key),
+		NextUploadIDMarker: page.Next.ID,
+		IsTruncated:        page.Next.Key != "",
+	}
 	for _, prefix := range page.Prefixes {
 		r.CommonPrefixes = append(r.CommonPrefixes, s3response.CommonPrefix{Prefix: c.encodeKey(prefix)})
 	}
 	for _, u := range page.Entries {
-		r.Uploads = append(r.Uploads, s3response.Upload{Key: c.encodeKey(u.Key), UploadID: u.ID, Initiated: u.Created,
-			Owner: c.owner(), Initiator: s3response.Initiator(c.owner()), StorageClass: types.StorageClass(u.Meta.StorageClass),
-			ChecksumAlgorithm: types.ChecksumAlgorithm(u.Meta.Checksum.Algorithm), ChecksumType: types.ChecksumType(u.Meta.Checksum.Type)})
+		r.Uploads = append(r.Uploads, s3response.Upload{
+			Key:               c.encodeKey(u.Key),
+			UploadID:          u.ID,
+			Initiated:         u.Created,
+			Owner:             c.owner(),
+			Initiator:         s3response.Initiator(c.owner()),
+			StorageClass:      types.StorageClass(u.Meta.StorageClass),
+			ChecksumAlgorithm: types.ChecksumAlgorithm(u.Meta.Checksum.Algorithm),
+			ChecksumType:      types.ChecksumType(u.Meta.Checksum.Type),
+		})
 	}
 	return r, err
 }

@@ -51,7 +51,9 @@ func (o *handler) DeleteObjectTagging(ctx context.Context, name, key, version st
 	return o.setTags(ctx, "DeleteObjectTagging", name, key, version, nil)
 }
 
-func (o *handler) setTags(ctx context.Context, action authz.Action, name, key, version string, tags map[string]string) (err error) {
+func (o *handler) setTags(
+	ctx context.Context, action authz.Action, name, key, version string, tags map[string]string,
+) (err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeObject(ctx, action, name, key, version)
 	if err != nil {
@@ -70,7 +72,11 @@ func (o *handler) GetObjectLockConfiguration(ctx context.Context, name string) (
 	}
 	config := auth.BucketLockConfig{Enabled: true}
 	if l := s.ObjectLock; l.Mode != "" {
-		config.DefaultRetention = &types.DefaultRetention{Mode: types.ObjectLockRetentionMode(l.Mode), Days: nilIfZero(l.Days), Years: nilIfZero(l.Years)}
+		config.DefaultRetention = &types.DefaultRetention{
+			Mode:  types.ObjectLockRetentionMode(l.Mode),
+			Days:  nilIfZero(l.Days),
+			Years: nilIfZero(l.Years),
+		}
 	}
 	return json.Marshal(config)
 }
@@ -81,14 +87,20 @@ func (o *handler) PutObjectLockConfiguration(ctx context.Context, name string, t
 		err := json.Unmarshal(text, &config)
 		b.ObjectLock = &catalog.ObjectLockConfig{}
 		if d := config.DefaultRetention; d != nil {
-			b.ObjectLock = &catalog.ObjectLockConfig{Mode: string(d.Mode), Days: aws.ToInt32(d.Days), Years: aws.ToInt32(d.Years)}
+			b.ObjectLock = &catalog.ObjectLockConfig{
+				Mode:  string(d.Mode),
+				Days:  aws.ToInt32(d.Days),
+				Years: aws.ToInt32(d.Years),
+			}
 		}
 		return failIf(err, b.Versioning != catalog.VersioningEnabled, s3err.ErrObjectLockConfigurationNotAllowed)
 	})
 }
 
 // authorizeObjectLock is authorizeObject for an operation that needs a bucket with locks.
-func (o *handler) authorizeObjectLock(ctx context.Context, action authz.Action, name, key, version string) (*authorizedRequest, error) {
+func (o *handler) authorizeObjectLock(
+	ctx context.Context, action authz.Action, name, key, version string,
+) (*authorizedRequest, error) {
 	c, err := o.authorizeObject(ctx, action, name, key, version)
 	if err == nil && c.bucket.ObjectLock == nil {
 		_, err = c.objectMeta() // a missing object is the more useful response
@@ -116,7 +128,10 @@ func (o *handler) GetObjectRetention(ctx context.Context, name, key, version str
 	if err := failIf(err, m.Retention.Mode == "", s3err.ErrNoSuchObjectLockConfiguration); err != nil {
 		return nil, err
 	}
-	return json.Marshal(types.ObjectLockRetention{Mode: types.ObjectLockRetentionMode(m.Retention.Mode), RetainUntilDate: &m.Retention.Until})
+	return json.Marshal(types.ObjectLockRetention{
+		Mode:            types.ObjectLockRetentionMode(m.Retention.Mode),
+		RetainUntilDate: &m.Retention.Until,
+	})
 }
 
 // PutObjectRetention sets a retention. One that is binding can only be extended.

@@ -50,7 +50,12 @@ func (c *authorizedRequest) openObject(o catalog.Object, offset, length int64) (
 	if err != nil {
 		return nil, err
 	}
-	return c.Blobs.Read(c.ctx, blob.ReadSource{Folder: blob.ObjectsFolder, Index: c.Catalog, Key: key, Segments: o.Segments}, offset, length)
+	return c.Blobs.Read(c.ctx, blob.ReadSource{
+		Folder:   blob.ObjectsFolder,
+		Index:    c.Catalog,
+		Key:      key,
+		Segments: o.Segments,
+	}, offset, length)
 }
 
 // requestedRange returns the bytes that a request asks for.
@@ -78,7 +83,12 @@ func (o *handler) GetObject(ctx context.Context, in *s3.GetObjectInput) (_ *s3.G
 	if err != nil {
 		return nil, err
 	}
-	object, err := c.objectIfPreconditionsMet(backend.PreConditions{IfMatch: in.IfMatch, IfNoneMatch: in.IfNoneMatch, IfModSince: in.IfModifiedSince, IfUnmodeSince: in.IfUnmodifiedSince})
+	object, err := c.objectIfPreconditionsMet(backend.PreConditions{
+		IfMatch:       in.IfMatch,
+		IfNoneMatch:   in.IfNoneMatch,
+		IfModSince:    in.IfModifiedSince,
+		IfUnmodeSince: in.IfUnmodifiedSince,
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -106,11 +116,24 @@ func (o *handler) GetObject(ctx context.Context, in *s3.GetObjectInput) (_ *s3.G
 
 func (c *authorizedRequest) newGetObjectOutput(o catalog.Object) *s3.GetObjectOutput {
 	m := o.Meta
-	out := &s3.GetObjectOutput{AcceptRanges: new("bytes"), ETag: quoteETag(o.ETag), LastModified: &o.Modified, VersionId: new(c.responseVersionID(o)),
-		ContentType: &m.ContentType, ContentEncoding: &m.ContentEncoding, ContentDisposition: &m.ContentDisposition, ContentLanguage: &m.ContentLanguage,
-		CacheControl: &m.CacheControl, ExpiresString: &m.Expires, WebsiteRedirectLocation: &m.WebsiteRedirect, Metadata: m.UserMetadata,
-		StorageClass: types.StorageClass(m.StorageClass), TagCount: nilIfZero(int32(len(m.Tags))),
-		ObjectLockMode: types.ObjectLockMode(m.Retention.Mode), ObjectLockRetainUntilDate: nilIfZero(m.Retention.Until)}
+	out := &s3.GetObjectOutput{
+		AcceptRanges:              new("bytes"),
+		ETag:                      quoteETag(o.ETag),
+		LastModified:              &o.Modified,
+		VersionId:                 new(c.responseVersionID(o)),
+		ContentType:               &m.ContentType,
+		ContentEncoding:           &m.ContentEncoding,
+		ContentDisposition:        &m.ContentDisposition,
+		ContentLanguage:           &m.ContentLanguage,
+		CacheControl:              &m.CacheControl,
+		ExpiresString:             &m.Expires,
+		WebsiteRedirectLocation:   &m.WebsiteRedirect,
+		Metadata:                  m.UserMetadata,
+		StorageClass:              types.StorageClass(m.StorageClass),
+		TagCount:                  nilIfZero(int32(len(m.Tags))),
+		ObjectLockMode:            types.ObjectLockMode(m.Retention.Mode),
+		ObjectLockRetainUntilDate: nilIfZero(m.Retention.Until),
+	}
 	if m.LegalHold != nil {
 		out.ObjectLockLegalHoldStatus = map[bool]types.ObjectLockLegalHoldStatus{true: "ON", false: "OFF"}[*m.LegalHold]
 	}
@@ -119,24 +142,52 @@ func (c *authorizedRequest) newGetObjectOutput(o catalog.Object) *s3.GetObjectOu
 
 // HeadObject is GetObject in the types of a HEAD.
 func (o *handler) HeadObject(ctx context.Context, in *s3.HeadObjectInput) (*s3.HeadObjectOutput, error) {
-	g, err := o.GetObject(ctx, &s3.GetObjectInput{Bucket: in.Bucket, Key: in.Key, VersionId: in.VersionId,
-		Range: in.Range, PartNumber: in.PartNumber, ChecksumMode: in.ChecksumMode,
-		IfMatch: in.IfMatch, IfNoneMatch: in.IfNoneMatch, IfModifiedSince: in.IfModifiedSince, IfUnmodifiedSince: in.IfUnmodifiedSince})
+	g, err := o.GetObject(ctx, &s3.GetObjectInput{
+		Bucket:            in.Bucket,
+		Key:               in.Key,
+		VersionId:         in.VersionId,
+		Range:             in.Range,
+		PartNumber:        in.PartNumber,
+		ChecksumMode:      in.ChecksumMode,
+		IfMatch:           in.IfMatch,
+		IfNoneMatch:       in.IfNoneMatch,
+		IfModifiedSince:   in.IfModifiedSince,
+		IfUnmodifiedSince: in.IfUnmodifiedSince,
+	})
 	if err != nil {
 		return nil, err
 	}
-	out := &s3.HeadObjectOutput{AcceptRanges: g.AcceptRanges, ETag: g.ETag, LastModified: g.LastModified, VersionId: g.VersionId,
-		ContentType: g.ContentType, ContentEncoding: g.ContentEncoding, ContentDisposition: g.ContentDisposition, ContentLanguage: g.ContentLanguage,
-		CacheControl: g.CacheControl, ExpiresString: g.ExpiresString, WebsiteRedirectLocation: g.WebsiteRedirectLocation, Metadata: g.Metadata,
-		StorageClass: g.StorageClass, TagCount: g.TagCount, ContentLength: g.ContentLength, ContentRange: g.ContentRange, PartsCount: g.PartsCount,
-		ObjectLockMode: g.ObjectLockMode, ObjectLockRetainUntilDate: g.ObjectLockRetainUntilDate, ObjectLockLegalHoldStatus: g.ObjectLockLegalHoldStatus}
+	out := &s3.HeadObjectOutput{
+		AcceptRanges:              g.AcceptRanges,
+		ETag:                      g.ETag,
+		LastModified:              g.LastModified,
+		VersionId:                 g.VersionId,
+		ContentType:               g.ContentType,
+		ContentEncoding:           g.ContentEncoding,
+		ContentDisposition:        g.ContentDisposition,
+		ContentLanguage:           g.ContentLanguage,
+		CacheControl:              g.CacheControl,
+		ExpiresString:             g.ExpiresString,
+		WebsiteRedirectLocation:   g.WebsiteRedirectLocation,
+		Metadata:                  g.Metadata,
+		StorageClass:              g.StorageClass,
+		TagCount:                  g.TagCount,
+		ContentLength:             g.ContentLength,
+		ContentRange:              g.ContentRange,
+		PartsCount:                g.PartsCount,
+		ObjectLockMode:            g.ObjectLockMode,
+		ObjectLockRetainUntilDate: g.ObjectLockRetainUntilDate,
+		ObjectLockLegalHoldStatus: g.ObjectLockLegalHoldStatus,
+	}
 	setChecksum(out, requestedChecksum(g, ""))
 	out.ChecksumType = g.ChecksumType
 	return out, nil
 }
 
 // GetObjectAttributes describes an object.
-func (o *handler) GetObjectAttributes(ctx context.Context, in *s3.GetObjectAttributesInput) (r s3response.GetObjectAttributesResponse, err error) {
+func (o *handler) GetObjectAttributes(
+	ctx context.Context, in *s3.GetObjectAttributesInput,
+) (r s3response.GetObjectAttributesResponse, err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeObject(ctx, "GetObjectAttributes", *in.Bucket, *in.Key, aws.ToString(in.VersionId))
 	if err != nil {
@@ -146,8 +197,14 @@ func (o *handler) GetObjectAttributes(ctx context.Context, in *s3.GetObjectAttri
 	if err != nil {
 		return r, err
 	}
-	r = s3response.GetObjectAttributesResponse{ETag: &object.ETag, ObjectSize: &object.Size, LastModified: &object.Modified,
-		StorageClass: types.StorageClass(object.Meta.StorageClass), VersionId: nilIfZero(c.responseVersionID(object)), Checksum: &types.Checksum{}}
+	r = s3response.GetObjectAttributesResponse{
+		ETag:         &object.ETag,
+		ObjectSize:   &object.Size,
+		LastModified: &object.Modified,
+		StorageClass: types.StorageClass(object.Meta.StorageClass),
+		VersionId:    nilIfZero(c.responseVersionID(object)),
+		Checksum:     &types.Checksum{},
+	}
 	setChecksum(r.Checksum, object.Meta.Checksum)
 	return r, nil
 }

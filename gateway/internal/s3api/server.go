@@ -92,13 +92,18 @@ type Server struct {
 // Listen opens the port. The caller must call Close in the end.
 func Listen(c Config) (*Server, error) {
 	o := &handler{Config: c}
-	s := &Server{handler: o, documentBudget: semaphore.NewWeighted(bodyMemoryBudget), formBudget: semaphore.NewWeighted(bodyMemoryBudget)}
+	s := &Server{
+		handler:        o,
+		documentBudget: semaphore.NewWeighted(bodyMemoryBudget),
+		formBudget:     semaphore.NewWeighted(bodyMemoryBudget),
+	}
 	if err := s.loadCertificate(); err != nil {
 		return nil, err
 	}
 	// The library wants a root user. Its secret never leaves this process.
 	root := middlewares.RootUserConfig{Access: rand.Text(), Secret: rand.Text()}
-	library, err := s3api.New(o, root, c.Region, signingKeyProvider{secrets: c.Secrets}, nil, nil, nil, nil, s3api.WithQuiet(), s3api.WithKeepAlive(),
+	library, err := s3api.New(o, root, c.Region, signingKeyProvider{secrets: c.Secrets}, nil, nil, nil, nil,
+		s3api.WithQuiet(), s3api.WithKeepAlive(),
 		s3api.WithConcurrencyLimiter(2*maxConnections, 2*maxConnections), // the connection limiter's limit comes first
 		s3api.WithMiddleware("/", s.limitAndAudit))
 	if err != nil {
@@ -108,7 +113,10 @@ func Listen(c Config) (*Server, error) {
 	if err != nil {
 		return nil, fmt.Errorf("--listen: %w", err)
 	}
-	o.limiter = connlimit.New(limitedListener{l}, connlimit.Config{Limits: connlimit.Limits{Total: maxConnections, PerIdentity: maxConnections}, Logger: c.Log})
+	o.limiter = connlimit.New(limitedListener{l}, connlimit.Config{
+		Limits: connlimit.Limits{Total: maxConnections, PerIdentity: maxConnections},
+		Logger: c.Log,
+	})
 	o.ctx, s.cancelRequests = context.WithCancel(context.Background())
 	s.http = httpServerOf(library)
 	s.http.ReadTimeout, s.http.IdleTimeout = clientIdleTimeout, 5*time.Minute
@@ -147,7 +155,9 @@ func (s *Server) Address() string { return s.handler.limiter.Addr().String() }
 func (s *Server) Serve(ctx context.Context) error {
 	defer s.Close()
 	running, fail := context.WithCancelCause(ctx)
-	config := &tls.Config{GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return s.certificate.Load(), nil }}
+	config := &tls.Config{
+		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return s.certificate.Load(), nil },
+	}
 	go func() {
 		if err := s.http.Serve(tlsListener{s.handler.limiter, config, ctx}); err != nil && s.handler.ctx.Err() == nil {
 			fail(err)
@@ -179,6 +189,7 @@ func (s *Server) Close() {
 func (s *Server) CollectMetrics(sink metrics.Sink) {
 	sink.Connections("s3", s.handler.limiter.Stats())
 	for digit := 2; digit < len(s.responsesByStatusClass); digit++ {
-		sink.Counter("spike_gateway_answers_total", "Responses to S3 requests, by status class.", s.responsesByStatusClass[digit].Load(), "status", fmt.Sprint(digit, "xx"))
+		sink.Counter("spike_gateway_answers_total", "Responses to S3 requests, by status class.",
+			s.responsesByStatusClass[digit].Load(), "status", fmt.Sprint(digit, "xx"))
 	}
 }

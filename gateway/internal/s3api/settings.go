@@ -19,7 +19,9 @@ import (
 const maxCORSSize = 64 << 10
 
 // bucketSettings returns the settings of a bucket, if the caller may do an action.
-func (o *handler) bucketSettings(ctx context.Context, action authz.Action, name string) (s catalog.BucketSettings, err error) {
+func (o *handler) bucketSettings(
+	ctx context.Context, action authz.Action, name string,
+) (s catalog.BucketSettings, err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeBucket(ctx, action, name)
 	if err != nil {
@@ -29,7 +31,9 @@ func (o *handler) bucketSettings(ctx context.Context, action authz.Action, name 
 }
 
 // updateBucketSettings changes the settings of a bucket, if the caller may do an action.
-func (o *handler) updateBucketSettings(ctx context.Context, action authz.Action, name string, edit func(*catalog.Bucket) error) (err error) {
+func (o *handler) updateBucketSettings(
+	ctx context.Context, action authz.Action, name string, edit func(*catalog.Bucket) error,
+) (err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeBucket(ctx, action, name)
 	if err != nil {
@@ -60,7 +64,9 @@ func (o *handler) GetBucketAcl(ctx context.Context, in *s3.GetBucketAclInput) (_
 	return json.Marshal(auth.ACL{Owner: b.Tenant, Grantees: []auth.Grantee{owner}})
 }
 
-func (o *handler) GetBucketVersioning(ctx context.Context, name string) (r s3response.GetBucketVersioningOutput, err error) {
+func (o *handler) GetBucketVersioning(
+	ctx context.Context, name string,
+) (r s3response.GetBucketVersioningOutput, err error) {
 	if !isSubresourceGet(ctx, "versioning") {
 		return r, nil
 	}
@@ -95,7 +101,10 @@ func (o *handler) PutBucketPolicy(ctx context.Context, name string, policy []byt
 }
 
 func (o *handler) DeleteBucketPolicy(ctx context.Context, name string) error {
-	return o.updateBucketSettings(ctx, "DeleteBucketPolicy", name, func(b *catalog.Bucket) error { b.Policy = ""; return nil })
+	return o.updateBucketSettings(ctx, "DeleteBucketPolicy", name, func(b *catalog.Bucket) error {
+		b.Policy = ""
+		return nil
+	})
 }
 
 func (o *handler) GetBucketTagging(ctx context.Context, name string) (map[string]string, error) {
@@ -106,7 +115,9 @@ func (o *handler) GetBucketTagging(ctx context.Context, name string) (map[string
 func (o *handler) PutBucketTagging(ctx context.Context, name string, tags map[string]string) error {
 	return o.updateBucketSettings(ctx, "PutBucketTagging", name, func(b *catalog.Bucket) error {
 		if rule, err := applyPlacementTags(b.Rule, tags); err != nil || rule != b.Rule {
-			return badRequest("InvalidTag", "The tags region_lock and storage_class are fixed when a bucket is created. This one has "+b.Rule.String()+".")
+			return badRequest("InvalidTag",
+				"The tags region_lock and storage_class are fixed when a bucket is created. This one has "+
+					b.Rule.String()+".")
 		}
 		b.Tags = tags
 		return nil
@@ -151,7 +162,10 @@ func (o *handler) GetBucketOwnershipControls(ctx context.Context, name string) (
 }
 
 func (o *handler) PutBucketOwnershipControls(ctx context.Context, name string, ownership types.ObjectOwnership) error {
-	return o.updateBucketSettings(ctx, "PutBucketOwnershipControls", name, func(b *catalog.Bucket) error { b.Ownership = string(ownership); return nil })
+	return o.updateBucketSettings(ctx, "PutBucketOwnershipControls", name, func(b *catalog.Bucket) error {
+		b.Ownership = string(ownership)
+		return nil
+	})
 }
 
 func (o *handler) DeleteBucketOwnershipControls(ctx context.Context, name string) error {

@@ -18,7 +18,9 @@ import (
 )
 
 // CreateMultipartUpload begins an upload.
-func (o *handler) CreateMultipartUpload(ctx context.Context, in s3response.CreateMultipartUploadInput) (r s3response.InitiateMultipartUploadResult, err error) {
+func (o *handler) CreateMultipartUpload(
+	ctx context.Context, in s3response.CreateMultipartUploadInput,
+) (r s3response.InitiateMultipartUploadResult, err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeObject(ctx, "PutObject", *in.Bucket, *in.Key, "")
 	if err != nil {
@@ -35,7 +37,9 @@ func (o *handler) CreateMultipartUpload(ctx context.Context, in s3response.Creat
 }
 
 // authorizeUpload is authorizeObject for an operation on an upload.
-func (o *handler) authorizeUpload(ctx context.Context, action authz.Action, name, key, id string) (c *authorizedRequest, u catalog.Upload, err error) {
+func (o *handler) authorizeUpload(
+	ctx context.Context, action authz.Action, name, key, id string,
+) (c *authorizedRequest, u catalog.Upload, err error) {
 	if c, err = o.authorizeObject(ctx, action, name, key, ""); err != nil {
 		return nil, u, err
 	}
@@ -48,7 +52,14 @@ func (o *handler) authorizeUpload(ctx context.Context, action authz.Action, name
 
 // commitPart makes a body a part of an upload.
 func (c *authorizedRequest) commitPart(u catalog.Upload, number int32, s uncommittedBody) (catalog.Part, error) {
-	p := catalog.Part{Number: int(number), Size: s.size, ETag: s.etag, Checksum: s.checksum.Value, Modified: time.Now(), Segments: s.Segments}
+	p := catalog.Part{
+		Number:   int(number),
+		Size:     s.size,
+		ETag:     s.etag,
+		Checksum: s.checksum.Value,
+		Modified: time.Now(),
+		Segments: s.Segments,
+	}
 	return p, c.discardIfFailed(s, c.Catalog.PutPart(c.ctx, c.bucket.ID, u, p, s.Blobs))
 }
 
@@ -74,7 +85,8 @@ func (o *handler) UploadPart(ctx context.Context, in *s3.UploadPartInput) (_ *s3
 	case sent.Algorithm == kept.Algorithm || sent.Algorithm == "" && kept.Type != checksumTypeComposite:
 		kept.Value = sent.Value
 	case kept.Algorithm != "":
-		return nil, s3err.GetChecksumTypeMismatchErr(types.ChecksumAlgorithm(kept.Algorithm), types.ChecksumAlgorithm(cmp.Or(sent.Algorithm, "null")))
+		return nil, s3err.GetChecksumTypeMismatchErr(types.ChecksumAlgorithm(kept.Algorithm),
+			types.ChecksumAlgorithm(cmp.Or(sent.Algorithm, "null")))
 	default:
 		if own, err = newChecksumReader(body, sent); err != nil {
 			return nil, err
@@ -116,9 +128,19 @@ func (o *handler) ListParts(ctx context.Context, in *s3.ListPartsInput) (r s3res
 	after, _ := strconv.Atoi(aws.ToString(in.PartNumberMarker)) // the library has checked it
 	limit, kind := int(*in.MaxParts), u.Meta.Checksum
 	parts, err := o.Catalog.ListParts(o.ctx, u, after, limit+1)
-	r = s3response.ListPartsResult{Bucket: *in.Bucket, Key: u.Key, UploadID: u.ID, Owner: c.owner(), Initiator: s3response.Initiator(c.owner()),
-		PartNumberMarker: after, MaxParts: limit, IsTruncated: len(parts) > limit, StorageClass: types.StorageClass(u.Meta.StorageClass),
-		ChecksumAlgorithm: types.ChecksumAlgorithm(cmp.Or(kind.Algorithm, "null")), ChecksumType: types.ChecksumType(cmp.Or(kind.Type, "null"))}
+	r = s3response.ListPartsResult{
+		Bucket:            *in.Bucket,
+		Key:               u.Key,
+		UploadID:          u.ID,
+		Owner:             c.owner(),
+		Initiator:         s3response.Initiator(c.owner()),
+		PartNumberMarker:  after,
+		MaxParts:          limit,
+		IsTruncated:       len(parts) > limit,
+		StorageClass:      types.StorageClass(u.Meta.StorageClass),
+		ChecksumAlgorithm: types.ChecksumAlgorithm(cmp.Or(kind.Algorithm, "null")),
+		ChecksumType:      types.ChecksumType(cmp.Or(kind.Type, "null")),
+	}
 	for _, p := range parts[:min(len(parts), limit)] {
 		one := s3response.Part{PartNumber: p.Number, Size: p.Size, ETag: *quoteETag(p.ETag), LastModified: p.Modified}
 		setChecksum(&one, checksumOfPart(u, p))

@@ -40,10 +40,18 @@ func (c *authorizedRequest) parseObjectMeta(user map[string]string, tagging *str
 	}
 	isTransport := func(encoding string) bool { return strings.TrimSpace(encoding) == "aws-chunked" }
 	encodings := slices.DeleteFunc(strings.Split(c.header("content-encoding"), ","), isTransport)
-	m.Headers = catalog.Headers{UserMetadata: user, ContentType: cmp.Or(c.header("content-type"), "binary/octet-stream"),
-		ContentEncoding: strings.TrimSpace(strings.Join(encodings, ",")), ContentDisposition: c.header("content-disposition"), ContentLanguage: c.header("content-language"),
-		CacheControl: c.header("cache-control"), Expires: c.header("expires"), WebsiteRedirect: c.header("x-amz-website-redirect-location")}
-	if h := m.Headers; len(h.ContentType+h.ContentEncoding+h.ContentDisposition+h.ContentLanguage+h.CacheControl+h.Expires+h.WebsiteRedirect) > 8<<10 { // only a form can be so long
+	m.Headers = catalog.Headers{
+		UserMetadata:       user,
+		ContentType:        cmp.Or(c.header("content-type"), "binary/octet-stream"),
+		ContentEncoding:    strings.TrimSpace(strings.Join(encodings, ",")),
+		ContentDisposition: c.header("content-disposition"),
+		ContentLanguage:    c.header("content-language"),
+		CacheControl:       c.header("cache-control"),
+		Expires:            c.header("expires"),
+		WebsiteRedirect:    c.header("x-amz-website-redirect-location"),
+	}
+	if h := m.Headers; len(h.ContentType+h.ContentEncoding+h.ContentDisposition+h.ContentLanguage+h.CacheControl+
+		h.Expires+h.WebsiteRedirect) > 8<<10 { // only a form can be so long
 		return m, s3err.GetRequestHeaderSectionTooLargeErr(8 << 10)
 	}
 	m.StorageClass = cmp.Or(c.header("x-amz-storage-class"), c.bucket.Rule.Class.Name)
@@ -88,7 +96,8 @@ func (c *authorizedRequest) writePrecondition() catalog.Precondition {
 		if current == nil {
 			return backend.EvaluateObjectPutPreconditions("", match, noneMatch, false)
 		}
-		return backend.EvaluateObjectPutPreconditions(current.ETag, resolveWildcardETag(match, current), noneMatch, true)
+		return backend.EvaluateObjectPutPreconditions(current.ETag, resolveWildcardETag(match, current), noneMatch,
+			true)
 	}
 }
 
@@ -117,7 +126,9 @@ func (c *authorizedRequest) bucketKey() (blob.Key, error) {
 
 // storeBody sends a body to the stores, under the region lock of the call's bucket. The caller must then commit
 // it, and pass the result to discardIfFailed.
-func (c *authorizedRequest) storeBody(body io.Reader, size int64, class string, want catalog.Checksum) (s uncommittedBody, err error) {
+func (c *authorizedRequest) storeBody(
+	body io.Reader, size int64, class string, want catalog.Checksum,
+) (s uncommittedBody, err error) {
 	if size < 0 || size > maxObjectSize {
 		return s, s3err.GetEntityTooLargeErr(size, maxObjectSize)
 	}
@@ -165,7 +176,9 @@ func (c *authorizedRequest) responseVersionID(o catalog.Object) string {
 }
 
 // PutObject creates or replaces an object.
-func (o *handler) PutObject(ctx context.Context, in s3response.PutObjectInput) (r s3response.PutObjectOutput, err error) {
+func (o *handler) PutObject(
+	ctx context.Context, in s3response.PutObjectInput,
+) (r s3response.PutObjectOutput, err error) {
 	defer o.translateError(&err)
 	c, err := o.authorizeObject(ctx, "PutObject", *in.Bucket, *in.Key, "")
 	if err != nil {
@@ -209,11 +222,23 @@ func (o *handler) DeleteObject(ctx context.Context, in *s3.DeleteObjectInput) (_
 		if current == nil {
 			return nil
 		}
-		return backend.EvaluateObjectDeletePreconditions(current.ETag, current.Modified, current.Size, backend.ObjectDeletePreconditions{
-			IfMatch: resolveWildcardETag(backend.TrimEtag(in.IfMatch), current), IfMatchLastModTime: in.IfMatchLastModifiedTime, IfMatchSize: in.IfMatchSize})
+		return backend.EvaluateObjectDeletePreconditions(current.ETag, current.Modified,
+			current.Size, backend.ObjectDeletePreconditions{
+				IfMatch:            resolveWildcardETag(backend.TrimEtag(in.IfMatch), current),
+				IfMatchLastModTime: in.IfMatchLastModifiedTime,
+				IfMatchSize:        in.IfMatchSize,
+			})
 	}
-	deleted, err := o.Catalog.DeleteObject(o.ctx, c.bucket.ID, catalog.DeleteRequest{Key: c.key, Version: c.version, BypassGovernance: c.canBypassGovernance(), Precondition: when})
-	return &s3.DeleteObjectOutput{DeleteMarker: &deleted.IsDeleteMarker, VersionId: nilIfZero(cmp.Or(c.version, c.responseVersionID(deleted)))}, err
+	deleted, err := o.Catalog.DeleteObject(o.ctx, c.bucket.ID, catalog.DeleteRequest{
+		Key:              c.key,
+		Version:          c.version,
+		BypassGovernance: c.canBypassGovernance(),
+		Precondition:     when,
+	})
+	return &s3.DeleteObjectOutput{
+		DeleteMarker: &deleted.IsDeleteMarker,
+		VersionId:    nilIfZero(cmp.Or(c.version, c.responseVersionID(deleted))),
+	}, err
 }
 
 // DeleteObjects deletes several objects, and says for each whether it succeeded.
@@ -222,11 +247,22 @@ func (o *handler) DeleteObjects(ctx context.Context, in *s3.DeleteObjectsInput) 
 		return r, s3err.GetAPIError(s3err.ErrMalformedXML)
 	}
 	for _, one := range in.Delete.Objects {
-		out, err := o.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: in.Bucket, Key: one.Key, VersionId: one.VersionId,
-			IfMatch: one.ETag, IfMatchLastModifiedTime: one.LastModifiedTime, IfMatchSize: one.Size})
+		out, err := o.DeleteObject(ctx, &s3.DeleteObjectInput{
+			Bucket:                  in.Bucket,
+			Key:                     one.Key,
+			VersionId:               one.VersionId,
+			IfMatch:                 one.ETag,
+			IfMatchLastModifiedTime: one.LastModifiedTime,
+			IfMatchSize:             one.Size,
+		})
 		if err != nil {
 			failure := toS3Error(err).BaseError()
-			r.Error = append(r.Error, types.Error{Key: one.Key, VersionId: one.VersionId, Code: &failure.Code, Message: &failure.Description})
+			r.Error = append(r.Error, types.Error{
+				Key:       one.Key,
+				VersionId: one.VersionId,
+				Code:      &failure.Code,
+				Message:   &failure.Description,
+			})
 			continue
 		}
 		deleted := types.DeletedObject{Key: one.Key, VersionId: one.VersionId, DeleteMarker: out.DeleteMarker}

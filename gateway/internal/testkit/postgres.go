@@ -48,7 +48,8 @@ func StartPostgres(t testing.TB) *Postgres {
 	if os.Getuid() == 0 {
 		NoError(t, os.Chown(dir, nobodyUID, nobodyUID))
 	}
-	if out, err := p.command("initdb", "--no-sync", "--no-locale", "-E", "UTF8", "-A", "trust", "-U", "test").CombinedOutput(); err != nil {
+	if out, err := p.command("initdb", "--no-sync", "--no-locale", "-E", "UTF8", "-A", "trust", "-U", "test").
+		CombinedOutput(); err != nil {
 		t.Fatalf("initdb: %v\n%s", err, out)
 	}
 	p.Start()
@@ -135,7 +136,9 @@ func (p *Postgres) relay(client net.Conn, marker []byte) {
 			return true
 		})
 	}()
-	forward(client, server, func(response []byte) bool { return !marked.Load() || !bytes.Contains(response, []byte("COMMIT")) })
+	forward(client, server, func(response []byte) bool {
+		return !marked.Load() || !bytes.Contains(response, []byte("COMMIT"))
+	})
 }
 
 // forward copies bytes for as long as pass returns true.

@@ -58,7 +58,12 @@ func (Zeros) Read(p []byte) (int, error) { clear(p); return len(p), nil }
 
 // LocationOf returns the location of a store whose name begins with its country, such as de-1.
 func LocationOf(name string) placement.Location {
-	return placement.Location{Name: name, Provider: "Provider " + name, Region: "region-" + name, Country: strings.ToUpper(name[:2])}
+	return placement.Location{
+		Name:     name,
+		Provider: "Provider " + name,
+		Region:   "region-" + name,
+		Country:  strings.ToUpper(name[:2]),
+	}
 }
 
 // Backend is an S3 server with the bucket "blobs", behind a proxy that can fail.
@@ -78,7 +83,14 @@ func StartBackend(t testing.TB, name string) *Backend {
 	s.Proxy = s.Direct.Proxy(t, 1)
 	authority, err := os.ReadFile(s.CA)
 	NoError(t, err)
-	s.Config = backend.Config{Location: LocationOf(name), Endpoint: "https://" + s.Address, Bucket: "blobs", AccessKeyID: s.Access, SecretAccessKey: s.Secret, CACertsPEM: string(authority)}
+	s.Config = backend.Config{
+		Location:        LocationOf(name),
+		Endpoint:        "https://" + s.Address,
+		Bucket:          "blobs",
+		AccessKeyID:     s.Access,
+		SecretAccessKey: s.Secret,
+		CACertsPEM:      string(authority),
+	}
 	return s
 }
 
@@ -141,11 +153,16 @@ func NewStorage(t testing.TB, names ...string) *Storage {
 // PutObjectInNewBucket stores an object with two copies in a new bucket, and returns that bucket's id.
 func (r *Storage) PutObjectInNewBucket(t testing.TB, bucket string, lock placement.RegionLock) int64 {
 	t.Helper()
-	to := blob.WriteTarget{Folder: blob.ObjectsFolder, Key: blob.NewKey(), Rule: placement.Rule{Class: placement.StorageClasses[1], Lock: lock}}
+	to := blob.WriteTarget{
+		Folder: blob.ObjectsFolder,
+		Key:    blob.NewKey(),
+		Rule:   placement.Rule{Class: placement.StorageClasses[1], Lock: lock},
+	}
 	NoError(t, r.Catalog.CreateBucket(t.Context(), catalog.Bucket{ID: to.Key.ID(), Name: bucket, Rule: to.Rule}))
 	c, err := r.Blobs.Write(t.Context(), to, bytes.NewReader(RandomBytes(100)), 100)
 	NoError(t, err)
-	_, err = r.Catalog.PutObject(t.Context(), to.Key.ID(), catalog.Object{Key: Canary, Segments: c.Segments}, c.Blobs, nil)
+	_, err = r.Catalog.PutObject(t.Context(), to.Key.ID(), catalog.Object{Key: Canary, Segments: c.Segments}, c.Blobs,
+		nil)
 	NoError(t, err)
 	return to.Key.ID()
 }

@@ -82,12 +82,16 @@ func (a *Service) Reconcile(ctx context.Context) error {
 	if good {
 		return nil
 	}
-	fault := "the audit log was truncated or replaced before this peer started; run 'spikectl audit verify DIRECTORY', and find out who changed it"
+	fault := "the audit log was truncated or replaced before this peer started; " +
+		"run 'spikectl audit verify DIRECTORY', and find out who changed it"
 	if a.log.IsNew() {
-		fault = fmt.Sprintf("the previous audit log is missing: the cluster had seen %d records, and a new log was started after them; "+
+		fault = fmt.Sprintf("the previous audit log is missing: the cluster had seen %d records, and a new log was "+
+			"started after them; "+
 			"keep the old one if you have it; otherwise find out where it went", count)
 	}
-	a.logger.Error("this peer's audit log lacks the last record that the cluster confirmed; recorded a break in the hash chain", "fault", fault)
+	a.logger.Error(
+		"this peer's audit log lacks the last record that the cluster confirmed; recorded a break in the hash chain",
+		"fault", fault)
 	a.chainMismatch.Store(&fault)
 	return nil
 }
@@ -131,8 +135,11 @@ func (a *Service) commitAnchor(ctx context.Context) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	result, err := a.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_AnchorAudit{AnchorAudit: &fsmpb.AnchorAudit{
-		Peer: a.peer, Count: at.Count, Head: at.Head[:]}}})
+	result, err := a.replica.ProposeCommand(ctx, &fsmpb.Command{
+		Op: &fsmpb.Command_AnchorAudit{AnchorAudit: &fsmpb.AnchorAudit{
+			Peer: a.peer, Count: at.Count, Head: at.Head[:],
+		}},
+	})
 	switch {
 	case err != nil:
 		return 0, err

@@ -153,7 +153,14 @@ func (d *Recorder) windowFor(of windowKey) *window {
 func (d *Recorder) closeWindow(of windowKey, run *window) error {
 	if run.seriesCount > 0 {
 		o := run.firstRecord
-		err := d.log.Append(audit.Record{Op: audit.OpSeriesEnd, Phase: audit.PhaseSeriesEnd, RequestID: o.RequestID, Caller: o.Caller, Decision: o.Decision, Count: run.seriesCount}, false)
+		err := d.log.Append(audit.Record{
+			Op:        audit.OpSeriesEnd,
+			Phase:     audit.PhaseSeriesEnd,
+			RequestID: o.RequestID,
+			Caller:    o.Caller,
+			Decision:  o.Decision,
+			Count:     run.seriesCount,
+		}, false)
 		if err != nil {
 			return err
 		}

@@ -65,7 +65,13 @@ func (l *fakeLog) last() audit.Record {
 }
 
 func denial(caller string, n int) audit.Record {
-	return audit.Record{Op: "secret.get", Phase: audit.PhaseDecision, Caller: caller, RequestID: fmt.Sprint(caller, n), Decision: audit.DecisionDeny}
+	return audit.Record{
+		Op:        "secret.get",
+		Phase:     audit.PhaseDecision,
+		Caller:    caller,
+		RequestID: fmt.Sprint(caller, n),
+		Decision:  audit.DecisionDeny,
+	}
 }
 
 // Invariant 8: a flood of denials costs few records. Each denial is covered by one that was written
@@ -110,10 +116,12 @@ func TestRepeatedDenialsAreCountedInSeries(t *testing.T) {
 		t.Fatal(err)
 	}
 	counted := l.records[len(l.records)-2]
-	if counted.Phase != audit.PhaseSeriesEnd || counted.RequestID != opening.RequestID || counted.Caller != "a" || counted.Decision != audit.DecisionDeny || counted.Count != flood-denials.MaxIndividualRecords {
+	if counted.Phase != audit.PhaseSeriesEnd || counted.RequestID != opening.RequestID || counted.Caller != "a" ||
+		counted.Decision != audit.DecisionDeny || counted.Count != flood-denials.MaxIndividualRecords {
 		t.Errorf("%+v", counted)
 	}
-	if want := denials.MaxIndividualRecords + 3; l.phases()[audit.PhaseDecision] != want || l.last().Phase != audit.PhaseDecision {
+	if want := denials.MaxIndividualRecords + 3; l.phases()[audit.PhaseDecision] != want ||
+		l.last().Phase != audit.PhaseDecision {
 		t.Errorf("%v, want %d single records", l.phases(), want)
 	}
 }

@@ -91,8 +91,17 @@ func TestSyslog(t *testing.T) {
 
 func TestParse(t *testing.T) {
 	t.Parallel()
-	for name, valid := range map[string]bool{"stdout": true, "syslog": true, "syslog+udp://[::1]:514": true, "": false,
-		"stderr": false, "syslog://a:1": false, "syslog+tcp://a": false, "syslog+tcp": false, "stdout://a:1": false} {
+	for name, valid := range map[string]bool{
+		"stdout":                 true,
+		"syslog":                 true,
+		"syslog+udp://[::1]:514": true,
+		"":                       false,
+		"stderr":                 false,
+		"syslog://a:1":           false,
+		"syslog+tcp://a":         false,
+		"syslog+tcp":             false,
+		"stdout://a:1":           false,
+	} {
 		if _, err := forward.ParseOutput(name); (err == nil) != valid {
 			t.Errorf("%q: %v", name, err)
 		}

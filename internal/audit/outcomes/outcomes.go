@@ -106,7 +106,9 @@ func (t *Tracker) Track(u audit.UnfinishedWrite) {
 func (t *Tracker) Run(ctx context.Context, dir string, count uint64) {
 	found, err := audit.FindUnfinishedWrites(dir, count)
 	if err != nil {
-		t.logger.Error("failed to scan the audit log for unfinished writes; outcomes from before this start may be missing", "error", err)
+		t.logger.Error(
+			"failed to scan the audit log for unfinished writes; outcomes from before this start may be missing",
+			"error", err)
 	}
 	for _, u := range found {
 		t.Track(u)
@@ -147,14 +149,17 @@ func (t *Tracker) resolve(ctx context.Context, view *fsm.View, c *pendingWrite) 
 		if c.checkCount++; c.checkCount >= checksBeforeRefusal && !view.Seal().Sealed && ctx.Err() == nil {
 			// The next check sees the result. After an error, it tries again.
 			refusal := &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
-			_, _ = t.replica.ProposeCommand(ctx, &fsmpb.Command{WriteId: c.id,
-				Op: &fsmpb.Command_RefuseWrite{RefuseWrite: refusal}})
+			_, _ = t.replica.ProposeCommand(ctx, &fsmpb.Command{
+				WriteId: c.id,
+				Op:      &fsmpb.Command_RefuseWrite{RefuseWrite: refusal},
+			})
 		}
 		return false
 	}
 	for ; c.OutcomeCount < len(c.Intents); c.OutcomeCount++ {
 		r, intent := outcomeRecord(result, c.OutcomeCount), c.Intents[c.OutcomeCount]
-		r.RequestID, r.Caller, r.Op, r.Path, r.EncryptedPath = intent.RequestID, intent.Caller, intent.Op, intent.Path, intent.EncryptedPath
+		r.RequestID, r.Caller, r.Op, r.Path, r.EncryptedPath = intent.RequestID, intent.Caller, intent.Op, intent.Path,
+			intent.EncryptedPath
 		if err := t.log.Append(r, false); err != nil && !errors.Is(err, audit.ErrWriteDeferred) {
 			return false
 		}
@@ -169,8 +174,11 @@ func (c *pendingWrite) finalResult(view *fsm.View) *fsmpb.Result {
 	}
 	result := view.Replay([16]byte(c.id.Id), c.id.Request, c.checkedIndex)
 	if result == nil && c.id.Index < view.WindowFloor() { // never applied, and too old to be applied now
-		return &fsmpb.Result{Code: fsmpb.Code_REFUSED, Index: view.Index(),
-			Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
+		return &fsmpb.Result{
+			Code:    fsmpb.Code_REFUSED,
+			Index:   view.Index(),
+			Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)},
+		}
 	}
 	return result
 }

@@ -107,7 +107,9 @@ func countFilesBeforeRange(ctx context.Context, q audit.Query, parts []audit.Arc
 }
 
 // findArchiveGaps returns the parts of a hole that no object has, as far as they overlap the period of q.
-func findArchiveGaps(ctx context.Context, q audit.Query, from sourceCursor, parts []audit.ArchivedFile) (list []types.AuditGap) {
+func findArchiveGaps(
+	ctx context.Context, q audit.Query, from sourceCursor, parts []audit.ArchivedFile,
+) (list []types.AuditGap) {
 	hole := from.Hole
 	next := hole.First // first record that no object so far has
 	var previous *audit.ArchivedFile
@@ -143,8 +145,14 @@ func unreadableGap(from sourceCursor, first, last uint64) types.AuditGap {
 	if last == math.MaxUint64 {
 		last = 0
 	}
-	return types.AuditGap{Peer: from.Peer, Reason: types.GapArchive, First: first, Last: last,
-		From: from.Hole.From, Until: from.Hole.Until}
+	return types.AuditGap{
+		Peer:   from.Peer,
+		Reason: types.GapArchive,
+		First:  first,
+		Last:   last,
+		From:   from.Hole.From,
+		Until:  from.Hole.Until,
+	}
 }
 
 // findEarlierIncarnations returns the sources for the logs from before a restore or a recovery. results are
@@ -172,8 +180,12 @@ func (s *Searcher) findEarlierIncarnations(ctx context.Context, q audit.Query, r
 		case n >= 0 && r.newSources[n].Peer == p.Peer && r.newSources[n].Incarnation == p.Incarnation:
 			r.newSources[n].Hole.Last = max(r.newSources[n].Hole.Last, p.Last)
 		default:
-			r.newSources = append(r.newSources, sourceCursor{Peer: p.Peer, Incarnation: p.Incarnation,
-				Hole: &audit.Gap{First: p.First, Last: p.Last}, Reason: types.GapMoved})
+			r.newSources = append(r.newSources, sourceCursor{
+				Peer:        p.Peer,
+				Incarnation: p.Incarnation,
+				Hole:        &audit.Gap{First: p.First, Last: p.Last},
+				Reason:      types.GapMoved,
+			})
 		}
 	}
 	return r

@@ -47,7 +47,8 @@ func (a *fakeArchive) ArchivedAuditFiles(context.Context) ([]audit.ArchivedFile,
 
 // collectPages returns all pages of a search.
 func collectPages(t *testing.T, ctx context.Context, s *search.Searcher, q types.AuditSearchRequest, names bool) (
-	records []types.AuditRecord, gaps []types.AuditGap) {
+	records []types.AuditRecord, gaps []types.AuditGap,
+) {
 	t.Helper()
 	for pages := 1; ; pages++ {
 		page, err := s.Search(ctx, q, names)
@@ -81,15 +82,26 @@ type fixture struct {
 }
 
 func newFixture(t *testing.T) *fixture {
-	s := &fixture{t: t, dir: t.TempDir(), now: midnight, incarnation: 1,
-		net: &fakeNetwork{handlers: map[string]func(context.Context, []byte) ([]byte, error){}, down: map[string]bool{}}}
+	s := &fixture{
+		t:           t,
+		dir:         t.TempDir(),
+		now:         midnight,
+		incarnation: 1,
+		net: &fakeNetwork{
+			handlers: map[string]func(context.Context, []byte) ([]byte, error){},
+			down:     map[string]bool{},
+		},
+	}
 	s.open()
 	for h := 1; h <= 4; h++ {
 		for i := range 400 {
 			s.now = hour(h).Add(time.Duration(i) * time.Millisecond)
-			s.must(s.log.Append(audit.Record{Op: "secret.get", Caller: "thief",
+			s.must(s.log.Append(audit.Record{
+				Op:            "secret.get",
+				Caller:        "thief",
 				Path:          strings.Repeat("0", 16) + "." + strings.Repeat("0", 32),
-				EncryptedPath: fmt.Sprintf("encrypted hour/%d/%d", h, i)}, false))
+				EncryptedPath: fmt.Sprintf("encrypted hour/%d/%d", h, i),
+			}, false))
 		}
 		if h < 4 {
 			s.must(s.log.Rotate())
@@ -101,14 +113,27 @@ func newFixture(t *testing.T) *fixture {
 		s.must(err)
 		first, last, err := audit.RecordRange(path)
 		s.must(err)
-		s.archive.parts = append(s.archive.parts, audit.ArchivedFile{Name: filepath.Base(path), Peer: "a", Incarnation: 1,
-			First: first, Last: last, UploadedAt: hour(i + 1).Add(time.Minute),
-			Read: func(read func(io.Reader) error) error { return read(bytes.NewReader(content)) }})
+		s.archive.parts = append(s.archive.parts, audit.ArchivedFile{
+			Name:        filepath.Base(path),
+			Peer:        "a",
+			Incarnation: 1,
+			First:       first,
+			Last:        last,
+			UploadedAt:  hour(i + 1).Add(time.Minute),
+			Read:        func(read func(io.Reader) error) error { return read(bytes.NewReader(content)) },
+		})
 	}
-	cfg := search.Config{Dir: s.dir, Transport: fakeLink{s.net, "a"}, MemberIDs: func() []string { return []string{"a"} },
-		Replica: replica.New(nil, fsm.New(fsm.Options{}), time.Now), Keys: fakeKeys{sealed: true}, Archive: &s.archive,
-		Incarnation: func() uint64 { return s.incarnation }, IsReconciled: func() bool { return !s.unconfirmed },
-		Scheduler: new(timeslice.Scheduler)}
+	cfg := search.Config{
+		Dir:          s.dir,
+		Transport:    fakeLink{s.net, "a"},
+		MemberIDs:    func() []string { return []string{"a"} },
+		Replica:      replica.New(nil, fsm.New(fsm.Options{}), time.Now),
+		Keys:         fakeKeys{sealed: true},
+		Archive:      &s.archive,
+		Incarnation:  func() uint64 { return s.incarnation },
+		IsReconciled: func() bool { return !s.unconfirmed },
+		Scheduler:    new(timeslice.Scheduler),
+	}
 	search.New(cfg).RegisterHandlers()
 	cfg.Keys = fakeKeys{}
 	s.search = search.New(cfg)
@@ -167,23 +192,31 @@ func TestEveryPeriodIsSearchedOrReported(t *testing.T) {
 	}{
 		"whole":       {func(*fixture) {}, 0, 9, 1600, ""},
 		"files moved": {func(s *fixture) { s.remove(s.files[0], s.files[2]) }, 0, 9, 1600, ""},
-		"a file is nowhere": {func(s *fixture) { s.remove(s.files[1]); s.archive.parts = nil }, 0, 9, 1200,
-			"moved 1 2"},
+		"a file is nowhere": {
+			func(s *fixture) { s.remove(s.files[1]); s.archive.parts = nil }, 0, 9, 1200,
+			"moved 1 2",
+		},
 		"that file is too old": {func(s *fixture) { s.remove(s.files[1]); s.archive.parts = nil }, 3, 9, 800, ""},
 		"lost":                 {func(s *fixture) { s.restartWithout(s.files, true) }, 0, 9, 1200, "lost 3 5"},
-		"lost, and no archive": {func(s *fixture) { s.restartWithout(s.files, true); s.archive.parts = nil }, 0, 9, 0,
-			"lost -1 5"},
+		"lost, and no archive": {
+			func(s *fixture) { s.restartWithout(s.files, true); s.archive.parts = nil }, 0, 9, 0,
+			"lost -1 5",
+		},
 		"lost, and an object too": {func(s *fixture) {
 			s.restartWithout(s.files, true)
 			s.archive.parts = slices.Delete(s.archive.parts, 1, 2)
 		}, 0, 9, 800, "lost 1 3, lost 3 5"},
 		"lost after the period":  {func(s *fixture) { s.restartWithout(s.files, true) }, 0, 2, 401, ""},
 		"lost before the period": {func(s *fixture) { s.restartWithout(s.files, true) }, 6, 9, 0, ""},
-		"cut": {func(s *fixture) { s.restartWithout(s.files[2:], true) }, 0, 9, 1200,
-			"lost 1 3, lost 3 5"},
+		"cut": {
+			func(s *fixture) { s.restartWithout(s.files[2:], true) }, 0, 9, 1200,
+			"lost 1 3, lost 3 5",
+		},
 		"emptied while open": {func(s *fixture) { s.emptyOpenFile() }, 4, 4, 0, "damaged -1 3"},
-		"emptied, and restarted": {func(s *fixture) { s.emptyOpenFile(); s.restartWithout(nil, true) }, 4, 4, 0,
-			"lost 3 5"},
+		"emptied, and restarted": {
+			func(s *fixture) { s.emptyOpenFile(); s.restartWithout(nil, true) }, 4, 4, 0,
+			"lost 3 5",
+		},
 		"not compared yet": {func(s *fixture) { s.unconfirmed = true }, 0, 9, 1600, "unconfirmed -1 -1"},
 		"down":             {func(s *fixture) { s.net.down["a"] = true }, 0, 9, 1200, "silent 3 -1"},
 		"down, and the store lies about times": {func(s *fixture) {
@@ -192,8 +225,10 @@ func TestEveryPeriodIsSearchedOrReported(t *testing.T) {
 				s.archive.parts[i].UploadedAt = hour(-9)
 			}
 		}, 0, 9, 1200, "silent 3 -1"},
-		"the archive fails": {func(s *fixture) { s.remove(s.files[1]); s.archive.err = errors.New("503") }, 0, 9, 1200,
-			"archive 1 2, moved 1 2"},
+		"the archive fails": {
+			func(s *fixture) { s.remove(s.files[1]); s.archive.err = errors.New("503") }, 0, 9, 1200,
+			"archive 1 2, moved 1 2",
+		},
 		"an altered object": {func(s *fixture) {
 			s.remove(s.files[:2]...)
 			s.archive.parts[0].Read = func(func(io.Reader) error) error { return audit.ErrAltered }
@@ -203,8 +238,10 @@ func TestEveryPeriodIsSearchedOrReported(t *testing.T) {
 			s.must(err)
 			s.must(os.WriteFile(s.files[3], bytes.Replace(content, []byte("thief"), []byte("other"), 1), 0o600))
 		}, 4, 9, 399, "damaged -1 4"},
-		"restored": {func(s *fixture) { s.restartWithout(s.files, false); s.incarnation = 2 }, 0, 9, 1200,
-			"restored -1 5"},
+		"restored": {
+			func(s *fixture) { s.restartWithout(s.files, false); s.incarnation = 2 }, 0, 9, 1200,
+			"restored -1 5",
+		},
 		"recovered": {func(s *fixture) { s.incarnation = 2 }, 1, 9, 1600, ""},
 	} {
 		t.Run(name, func(t *testing.T) {

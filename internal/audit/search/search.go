@@ -139,10 +139,16 @@ func (s *Searcher) RegisterHandlers() {
 // Search returns the next page of the result of q. If names is true, the records have the paths of their
 // secrets. Errors: CodeSealed if that or q.Path needs keys, CodeInvalid for a wrong q.Next.
 func (s *Searcher) Search(ctx context.Context, q types.AuditSearchRequest, names bool) (
-	types.AuditSearchResponse, error) {
+	types.AuditSearchResponse, error,
+) {
 	answer := types.AuditSearchResponse{Records: []types.AuditRecord{}, NamesHidden: !names}
-	query := audit.Query{Caller: q.Identity, Since: q.Since, Until: q.Until, Prefix: q.Path,
-		Decrypt: s.cfg.Keys.DecryptName}
+	query := audit.Query{
+		Caller:  q.Identity,
+		Since:   q.Since,
+		Until:   q.Until,
+		Prefix:  q.Path,
+		Decrypt: s.cfg.Keys.DecryptName,
+	}
 	if hashes, err := s.cfg.Keys.HashPaths(q.Path); err != nil && (names || q.Path != "") {
 		return answer, err
 	} else if q.Path != "" {
@@ -219,10 +225,15 @@ func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, from sourceCur
 	}
 	if err != nil {
 		rest := audit.Gap{First: from.After + 1, Last: math.MaxUint64, Break: true}
-		return sourcePage{Page: audit.Page{End: true}, newSources: []sourceCursor{s.archiveSource(from.Peer, rest, types.GapUnreachable)}}
+		return sourcePage{
+			Page:       audit.Page{End: true},
+			newSources: []sourceCursor{s.archiveSource(from.Peer, rest, types.GapUnreachable)},
+		}
 	}
-	r := sourcePage{Page: page.Page,
-		next: sourceCursor{Peer: from.Peer, After: max(from.After, page.Through), Checked: page.Checked}}
+	r := sourcePage{
+		Page: page.Page,
+		next: sourceCursor{Peer: from.Peer, After: max(from.After, page.Through), Checked: page.Checked},
+	}
 	for _, hole := range page.Holes {
 		reason := types.GapMoved
 		if hole.Break {
@@ -234,8 +245,13 @@ func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, from sourceCur
 		r.gaps = append(r.gaps, types.AuditGap{Peer: from.Peer, Reason: types.GapUnconfirmed})
 	}
 	if page.Damaged {
-		r.gaps = append(r.gaps, types.AuditGap{Peer: from.Peer, Reason: types.GapDamaged,
-			First: from.After + 1, Last: page.Through, Until: page.At})
+		r.gaps = append(r.gaps, types.AuditGap{
+			Peer:   from.Peer,
+			Reason: types.GapDamaged,
+			First:  from.After + 1,
+			Last:   page.Through,
+			Until:  page.At,
+		})
 	}
 	return r
 }
@@ -287,8 +303,14 @@ func appendRecord(answer *types.AuditSearchResponse, q audit.Query, r audit.Reco
 	case r.EncryptedPath != "" && (q.Prefix != "" || !answer.NamesHidden):
 		path, err := q.Decrypt(r.EncryptedPath)
 		if err != nil {
-			answer.Gaps = append(answer.Gaps, types.AuditGap{Peer: r.Peer, Reason: types.GapName,
-				First: r.Seq, Last: r.Seq, From: r.Time, Until: r.Time})
+			answer.Gaps = append(answer.Gaps, types.AuditGap{
+				Peer:   r.Peer,
+				Reason: types.GapName,
+				First:  r.Seq,
+				Last:   r.Seq,
+				From:   r.Time,
+				Until:  r.Time,
+			})
 		} else if q.Prefix != "" && !q.MatchesPrefix(path) && !r.IsSeries() {
 			return
 		}
@@ -298,7 +320,22 @@ func appendRecord(answer *types.AuditSearchResponse, q audit.Query, r audit.Reco
 	case strings.HasPrefix(r.Op, "secret.") && !hashedPathPattern.MatchString(r.Path): // written in the clear
 		name = r.Path
 	}
-	answer.Records = append(answer.Records, types.AuditRecord{Seq: r.Seq, Time: r.Time, Peer: r.Peer,
-		Request: r.RequestID, Caller: r.Caller, Op: r.Op, Phase: r.Phase, Path: r.Path, Name: name, Decision: r.Decision,
-		AllowedBy: r.GrantedBy, Result: r.Result, Version: r.Version, Index: r.Index, Detail: r.Detail, Count: r.Count})
+	answer.Records = append(answer.Records, types.AuditRecord{
+		Seq:       r.Seq,
+		Time:      r.Time,
+		Peer:      r.Peer,
+		Request:   r.RequestID,
+		Caller:    r.Caller,
+		Op:        r.Op,
+		Phase:     r.Phase,
+		Path:      r.Path,
+		Name:      name,
+		Decision:  r.Decision,
+		AllowedBy: r.GrantedBy,
+		Result:    r.Result,
+		Version:   r.Version,
+		Index:     r.Index,
+		Detail:    r.Detail,
+		Count:     r.Count,
+	})
 }

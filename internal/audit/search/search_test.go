@@ -58,7 +58,11 @@ func TestSearch(t *testing.T) {
 	want := 0
 	for i, id := range members {
 		dir, tick := t.TempDir(), start
-		log, err := audit.Open(audit.Config{Dir: dir, Peer: id, Now: func() time.Time { tick = tick.Add(time.Duration(1+i*i*20) * time.Second); return tick }})
+		log, err := audit.Open(audit.Config{
+			Dir:  dir,
+			Peer: id,
+			Now:  func() time.Time { tick = tick.Add(time.Duration(1+i*i*20) * time.Second); return tick },
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -68,15 +72,26 @@ func TestSearch(t *testing.T) {
 			if n%2 == 0 {
 				path = "new of " + id
 			}
-			if err := log.Append(audit.Record{Op: "secret.get", Path: path, RequestID: fmt.Sprint(id, n)}, false); err != nil {
+			if err := log.Append(audit.Record{
+				Op:        "secret.get",
+				Path:      path,
+				RequestID: fmt.Sprint(id, n),
+			}, false); err != nil {
 				t.Fatal(err)
 			}
 			want++
 		}
-		s := search.New(search.Config{Dir: dir, Transport: fakeLink{net, id}, MemberIDs: func() []string { return members },
-			Replica: replica.New(nil, fsm.New(fsm.Options{}), time.Now), Scheduler: &searches,
-			Keys: fakeKeys{hashes: []string{"old", "new of " + id}}, Archive: new(fakeArchive),
-			Incarnation: func() uint64 { return 1 }, IsReconciled: func() bool { return true }})
+		s := search.New(search.Config{
+			Dir:          dir,
+			Transport:    fakeLink{net, id},
+			MemberIDs:    func() []string { return members },
+			Replica:      replica.New(nil, fsm.New(fsm.Options{}), time.Now),
+			Scheduler:    &searches,
+			Keys:         fakeKeys{hashes: []string{"old", "new of " + id}},
+			Archive:      new(fakeArchive),
+			Incarnation:  func() uint64 { return 1 },
+			IsReconciled: func() bool { return true },
+		})
 		s.RegisterHandlers()
 		if asked == nil {
 			asked = s
@@ -110,7 +125,8 @@ func TestSearch(t *testing.T) {
 	net.mu.Lock()
 	net.down["b"] = true
 	net.mu.Unlock()
-	if records, gaps := all(types.AuditSearchRequest{Path: "a/b", Since: start}); len(records) != want-700 || len(gaps) != 1 || gaps[0].Peer != "b" || gaps[0].Reason != types.GapUnreachable {
+	if records, gaps := all(types.AuditSearchRequest{Path: "a/b", Since: start}); len(records) != want-700 ||
+		len(gaps) != 1 || gaps[0].Peer != "b" || gaps[0].Reason != types.GapUnreachable {
 		t.Errorf("%d records without a peer, %v", len(records), gaps)
 	}
 }

@@ -44,14 +44,23 @@ type Table[C any] struct {
 
 // Flags returns the flag "config" for the file, and one flag for each setting.
 func (t Table[C]) Flags() []cli.Flag {
-	flags := []cli.Flag{&cli.StringFlag{Name: "config", EnvVars: []string{t.ConfigEnv}, Usage: "YAML `FILE` with settings"}}
+	flags := []cli.Flag{&cli.StringFlag{
+		Name:    "config",
+		EnvVars: []string{t.ConfigEnv},
+		Usage:   "YAML `FILE` with settings",
+	}}
 	defaults := t.Defaults()
 	for _, s := range t.Settings {
 		switch field := s.Field(&defaults).(type) {
 		case *bool:
 			flags = append(flags, &cli.BoolFlag{Name: s.Flag, EnvVars: s.Env, Usage: s.Usage, Value: *field})
 		case *[]string:
-			flags = append(flags, &cli.StringSliceFlag{Name: s.Flag, EnvVars: s.Env, Usage: s.Usage, Value: cli.NewStringSlice(*field...)})
+			flags = append(flags, &cli.StringSliceFlag{
+				Name:    s.Flag,
+				EnvVars: s.Env,
+				Usage:   s.Usage,
+				Value:   cli.NewStringSlice(*field...),
+			})
 		default: // parsed by this package, so that all errors have one form
 			flags = append(flags, &cli.StringFlag{Name: s.Flag, EnvVars: s.Env, Usage: s.Usage, Value: format(field)})
 		}

@@ -26,8 +26,18 @@ var table = settings.Table[config]{
 	ConfigEnv: "SPIKE_TEST_CONFIG",
 	Defaults:  func() config { return config{Name: "default", Domains: []string{"default"}, Count: 1} },
 	Settings: []settings.Setting[config]{
-		{Flag: "name", Env: []string{"SPIKE_TEST_NAME", "SPIKE_TEST_ALIAS"}, Field: func(c *config) any { return &c.Name }},
-		{Flag: "url", Env: []string{"SPIKE_TEST_URL"}, IsSensitive: true, Example: "s3://bucket", Field: func(c *config) any { return &c.URL }},
+		{
+			Flag:  "name",
+			Env:   []string{"SPIKE_TEST_NAME", "SPIKE_TEST_ALIAS"},
+			Field: func(c *config) any { return &c.Name },
+		},
+		{
+			Flag:        "url",
+			Env:         []string{"SPIKE_TEST_URL"},
+			IsSensitive: true,
+			Example:     "s3://bucket",
+			Field:       func(c *config) any { return &c.URL },
+		},
 		{Flag: "domains", Env: []string{"SPIKE_TEST_DOMAINS"}, Field: func(c *config) any { return &c.Domains }},
 		{Flag: "max-count", Env: []string{"SPIKE_TEST_COUNT"}, Field: func(c *config) any { return &c.Count }},
 		{Flag: "interval", Env: []string{"SPIKE_TEST_INTERVAL"}, Field: func(c *config) any { return &c.Interval }},
@@ -72,11 +82,12 @@ func TestFlagOverridesEnvironmentOverridesFileOverridesDefault(t *testing.T) {
 func TestErrorsNameTheSettingAndAnExample(t *testing.T) {
 	for text, want := range map[string]string{
 		"name: a\nmax-count: 2\n": `line 2: unknown setting "max-count"; did you mean "max_count"?`,
-		"max_count: many\n":       `--max-count (SPIKE_TEST_COUNT): "many": must be a whole number; for example: --max-count 1`,
-		"interval: 5\n":           "must be a duration",
-		"domains: [a, b]\n":       "separate list items by commas",
-		"restore: true\n":         "--restore is allowed only on the command line",
-		"- name\n":                "one setting per line",
+		"max_count: many\n": `--max-count (SPIKE_TEST_COUNT): "many": must be a whole number; for example: ` +
+			`--max-count 1`,
+		"interval: 5\n":     "must be a duration",
+		"domains: [a, b]\n": "separate list items by commas",
+		"restore: true\n":   "--restore is allowed only on the command line",
+		"- name\n":          "one setting per line",
 	} {
 		if _, err := load(t, text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v", text, err)

@@ -117,7 +117,8 @@ func (c *ca) issue(id spiffeid.ID, now time.Time, ttl time.Duration) (*x509svid.
 		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	}
 	if strings.HasPrefix(id.Path(), "/spike/nexus") { // for clients that check host names, such as curl
-		template.DNSNames, template.IPAddresses = []string{"localhost"}, []net.IP{net.IPv4(127, 0, 0, 1), net.IPv6loopback}
+		template.DNSNames, template.IPAddresses = []string{"localhost"},
+			[]net.IP{net.IPv4(127, 0, 0, 1), net.IPv6loopback}
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, c.cert, key.Public(), c.key)
 	if err != nil {

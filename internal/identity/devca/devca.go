@@ -92,7 +92,15 @@ func Serve(ctx context.Context, o Options) (*Authority, error) {
 	if err != nil {
 		return nil, err
 	}
-	a := &Authority{dir: dir, domain: td, ttl: o.TTL, log: o.Logger, caFile: o.CAFile, ca: authority, servers: make(map[string]*socketServer)}
+	a := &Authority{
+		dir:     dir,
+		domain:  td,
+		ttl:     o.TTL,
+		log:     o.Logger,
+		caFile:  o.CAFile,
+		ca:      authority,
+		servers: make(map[string]*socketServer),
+	}
 	context.AfterFunc(ctx, a.Close)
 	a.log.Warn(Warning, "trust_domain", td.Name(), "dir", dir)
 	return a, nil
@@ -115,7 +123,8 @@ func ensurePrivateDir(dir string) (string, error) {
 		return "", fmt.Errorf("devca: %w", err)
 	}
 	if info.Mode().Perm()&0o077 != 0 {
-		return "", fmt.Errorf("devca: %s is open to other users (mode %04o): make it 0700 or choose another directory", dir, info.Mode().Perm())
+		return "", fmt.Errorf("devca: %s is open to other users (mode %04o): make it 0700 or choose another directory",
+			dir, info.Mode().Perm())
 	}
 	return dir, nil
 }

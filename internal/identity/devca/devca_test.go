@@ -122,7 +122,11 @@ func TestBadInput(t *testing.T) {
 func TestWarnsLoudly(t *testing.T) {
 	t.Parallel()
 	var log bytes.Buffer
-	a := serve(t, devca.Options{Dir: shortDir(t), TrustDomain: "spike.ist", Logger: slog.New(slog.NewTextHandler(&log, nil))})
+	a := serve(t, devca.Options{
+		Dir:         shortDir(t),
+		TrustDomain: "spike.ist",
+		Logger:      slog.New(slog.NewTextHandler(&log, nil)),
+	})
 	a.Close()
 	if !strings.Contains(log.String(), "level=WARN") || !strings.Contains(log.String(), "attests nothing") {
 		t.Fatalf("log: %s", log.String())
@@ -132,7 +136,12 @@ func TestWarnsLoudly(t *testing.T) {
 func TestAuthorityFileSurvives(t *testing.T) {
 	t.Parallel()
 	dir := shortDir(t)
-	o := devca.Options{Dir: filepath.Join(dir, "s"), TrustDomain: "spike.ist", CAFile: filepath.Join(dir, "ca.pem"), Logger: discardLogger}
+	o := devca.Options{
+		Dir:         filepath.Join(dir, "s"),
+		TrustDomain: "spike.ist",
+		CAFile:      filepath.Join(dir, "ca.pem"),
+		Logger:      discardLogger,
+	}
 	first := serve(t, o)
 	svid, err := first.Issue("/workload/web", time.Hour)
 	if err != nil {
@@ -157,7 +166,12 @@ func TestAuthorityFileSurvives(t *testing.T) {
 func TestRotationOfTheAuthority(t *testing.T) {
 	t.Parallel()
 	dir := shortDir(t)
-	o := devca.Options{Dir: filepath.Join(dir, "s"), TrustDomain: "spike.ist", CAFile: filepath.Join(dir, "ca.pem"), Logger: discardLogger}
+	o := devca.Options{
+		Dir:         filepath.Join(dir, "s"),
+		TrustDomain: "spike.ist",
+		CAFile:      filepath.Join(dir, "ca.pem"),
+		Logger:      discardLogger,
+	}
 	a := serve(t, o)
 	issue := func() []*x509.Certificate {
 		svid, err := a.Issue("/workload/web", time.Hour)
@@ -227,10 +241,12 @@ func TestWorkloadAPI(t *testing.T) {
 	if err := a.RotateAuthority(); err != nil { // an open stream receives the new bundle
 		t.Fatal(err)
 	}
-	if next, err := bundles.Recv(); err != nil || len(next.Bundles["spiffe://spike.ist"]) <= len(resp.Bundles["spiffe://spike.ist"]) {
+	if next, err := bundles.Recv(); err != nil ||
+		len(next.Bundles["spiffe://spike.ist"]) <= len(resp.Bundles["spiffe://spike.ist"]) {
 		t.Fatalf("the bundle of two authorities: %v, %v", next, err)
 	}
-	if _, err := c.FetchJWTSVID(ctx, &workload.JWTSVIDRequest{Audience: []string{"a"}}); status.Code(err) != codes.Unimplemented {
+	if _, err := c.FetchJWTSVID(ctx,
+		&workload.JWTSVIDRequest{Audience: []string{"a"}}); status.Code(err) != codes.Unimplemented {
 		t.Fatalf("JWT: %v", err)
 	}
 }

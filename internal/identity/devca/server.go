@@ -50,10 +50,19 @@ type socketServer struct {
 func startSocketServer(a *Authority, id spiffeid.ID, signer *ca, roots []*x509.Certificate) (*socketServer, error) {
 	path := filepath.Join(a.dir, socketName(id))
 	if len(path) > maxSocketPath {
-		return nil, fmt.Errorf("devca: the socket path %s has %d bytes and the system allows %d: choose a shorter directory",
+		return nil, fmt.Errorf(
+			"devca: the socket path %s has %d bytes and the system allows %d: choose a shorter directory",
 			path, len(path), maxSocketPath)
 	}
-	w := &socketServer{authority: a, id: id, ids: []spiffeid.ID{id}, url: "unix://" + path, done: make(chan struct{}), serveDone: make(chan struct{}), renewed: make(chan struct{})}
+	w := &socketServer{
+		authority: a,
+		id:        id,
+		ids:       []spiffeid.ID{id},
+		url:       "unix://" + path,
+		done:      make(chan struct{}),
+		serveDone: make(chan struct{}),
+		renewed:   make(chan struct{}),
+	}
 	if err := w.renewWithSigner(signer, roots); err != nil {
 		return nil, err
 	}
@@ -100,7 +109,8 @@ func listen(path string) (net.Listener, error) {
 	l, err := net.Listen("unix", path)
 	if err != nil {
 		if errors.Is(err, syscall.EINVAL) {
-			return nil, fmt.Errorf("devca: the system refuses the socket path %s: choose a shorter directory: %w", path, err)
+			return nil, fmt.Errorf("devca: the system refuses the socket path %s: choose a shorter directory: %w",
+				path, err)
 		}
 		return nil, fmt.Errorf("devca: %w", err)
 	}
@@ -154,7 +164,12 @@ func (w *socketServer) renewWithSigner(signer *ca, roots []*x509.Certificate) er
 			return fmt.Errorf("devca: %w", err)
 		}
 		expiry = svid.Certificates[0].NotAfter
-		resp.Svids = append(resp.Svids, &workload.X509SVID{SpiffeId: id.String(), X509Svid: svid.Certificates[0].Raw, X509SvidKey: key, Bundle: bundle})
+		resp.Svids = append(resp.Svids, &workload.X509SVID{
+			SpiffeId:    id.String(),
+			X509Svid:    svid.Certificates[0].Raw,
+			X509SvidKey: key,
+			Bundle:      bundle,
+		})
 	}
 	w.svid, w.expiry = resp, expiry
 	close(w.renewed)
@@ -189,14 +204,20 @@ func (w *socketServer) runRotation() {
 }
 
 // FetchX509SVID streams the current SVID and each later one.
-func (w *socketServer) FetchX509SVID(_ *workload.X509SVIDRequest, s grpc.ServerStreamingServer[workload.X509SVIDResponse]) error {
+func (w *socketServer) FetchX509SVID(
+	_ *workload.X509SVIDRequest, s grpc.ServerStreamingServer[workload.X509SVIDResponse],
+) error {
 	return w.streamUpdates(s.Context(), s.Send)
 }
 
 // FetchX509Bundles streams the current trust bundle and each later one.
-func (w *socketServer) FetchX509Bundles(_ *workload.X509BundlesRequest, s grpc.ServerStreamingServer[workload.X509BundlesResponse]) error {
+func (w *socketServer) FetchX509Bundles(
+	_ *workload.X509BundlesRequest, s grpc.ServerStreamingServer[workload.X509BundlesResponse],
+) error {
 	return w.streamUpdates(s.Context(), func(svid *workload.X509SVIDResponse) error {
-		return s.Send(&workload.X509BundlesResponse{Bundles: map[string][]byte{w.id.TrustDomain().IDString(): svid.GetSvids()[0].GetBundle()}})
+		return s.Send(&workload.X509BundlesResponse{
+			Bundles: map[string][]byte{w.id.TrustDomain().IDString(): svid.GetSvids()[0].GetBundle()},
+		})
 	})
 }
 

@@ -15,7 +15,13 @@ func TestKillAndRunBlocksRestart(t *testing.T) {
 	t.Parallel()
 	spawner := process.NewSpawner()
 	t.Cleanup(spawner.Close)
-	c := &process.Child{Name: "sleep", Binary: "/bin/sleep", Args: []string{"1000"}, LogFile: filepath.Join(t.TempDir(), "log"), Spawner: spawner}
+	c := &process.Child{
+		Name:    "sleep",
+		Binary:  "/bin/sleep",
+		Args:    []string{"1000"},
+		LogFile: filepath.Join(t.TempDir(), "log"),
+		Spawner: spawner,
+	}
 	t.Cleanup(func() { _ = c.Kill() })
 	for range 20 {
 		if err := c.Start(); err != nil {
@@ -61,7 +67,13 @@ func TestStopWhileTheProcessEnds(t *testing.T) {
 	spawner := process.NewSpawner()
 	t.Cleanup(spawner.Close)
 	hurry := make(chan struct{})
-	c := &process.Child{Name: "sleep", Binary: "/bin/sleep", Args: []string{"1000"}, LogFile: filepath.Join(t.TempDir(), "log"), Spawner: spawner}
+	c := &process.Child{
+		Name:    "sleep",
+		Binary:  "/bin/sleep",
+		Args:    []string{"1000"},
+		LogFile: filepath.Join(t.TempDir(), "log"),
+		Spawner: spawner,
+	}
 	c.OnChange = func() {
 		if _, _, runs := c.PID(); !runs {
 			hurry <- struct{}{}

@@ -13,8 +13,10 @@ var (
 		combineActions("Get Put", "ObjectAcl ObjectLegalHold ObjectRetention"),
 		combineActions("Get Delete", "ObjectVersion"),
 		combineActions("Get", "ObjectAttributes ObjectVersionAttributes"),
-		[]string{"s3:AbortMultipartUpload", "s3:BypassGovernanceRetention",
-			"s3:ListMultipartUploadParts", "s3:RestoreObject"},
+		[]string{
+			"s3:AbortMultipartUpload", "s3:BypassGovernanceRetention",
+			"s3:ListMultipartUploadParts", "s3:RestoreObject",
+		},
 	)
 	bucketActions = slices.Concat(
 		combineActions("Create Delete", "Bucket"),

@@ -12,10 +12,11 @@ func conditionJSON(operator, key, value string) string {
 func TestCheckRejectsWhatTheGatewayRejects(t *testing.T) {
 	get := func(more string) string { return policyText(statementText("Deny", "*", "s3:GetObject", "b/*", more)) }
 	for want, text := range map[string]string{
-		"first byte":          " " + get(""),
-		"must be a list":      `{"Statement":` + statementText("Deny", "*", "s3:*", "b") + `}`,
-		"stand alone":         strings.Replace(get(""), `"*"`, `["*","a"]`, 1),
-		"policy's bucket":     policyText(statementText("Deny", "*", "s3:*", "b"), statementText("Deny", "*", "s3:*", "bb")),
+		"first byte":     " " + get(""),
+		"must be a list": `{"Statement":` + statementText("Deny", "*", "s3:*", "b") + `}`,
+		"stand alone":    strings.Replace(get(""), `"*"`, `["*","a"]`, 1),
+		"policy's bucket": policyText(statementText("Deny", "*", "s3:*", "b"),
+			statementText("Deny", "*", "s3:*", "bb")),
 		"capitals":            policyText(statementText("Deny", "*", "s3:getobject", "b/*")),
 		"needs a resource":    policyText(statementText("Deny", "*", "s3:Get*", "b")),
 		"needs the resource":  policyText(statementText("Deny", "*", "s3:ListBucket", "b/*")),
@@ -46,8 +47,12 @@ func TestMakeGrantsOnlyItsKindBelowItsPrefix(t *testing.T) {
 		p, _ := Parse(text)
 		for _, action := range append(combineActions("Get Put Delete", "Object BucketPolicy"), "s3:ListBucket") {
 			for _, key := range []string{"in/a", "inner"} {
-				r := Request{AccessKeyID: "laptop", Action: action, Bucket: "photos",
-					ConditionValues: func(string) []string { return []string{key} }}
+				r := Request{
+					AccessKeyID:     "laptop",
+					Action:          action,
+					Bucket:          "photos",
+					ConditionValues: func(string) []string { return []string{key} },
+				}
 				if strings.HasSuffix(action, "Object") {
 					r.Object = key
 				}

@@ -58,7 +58,9 @@ const less, equal, greater = -1, 0, 1
 // A reader converts a text, and reports whether the text has the right form.
 type valueParser[T any] func(string) (T, bool)
 
-func newComparisonOperator[W, V any](asWanted valueParser[W], asValue valueParser[V], isMatch func(W, V) bool) operatorCompiler {
+func newComparisonOperator[W, V any](
+	asWanted valueParser[W], asValue valueParser[V], isMatch func(W, V) bool,
+) operatorCompiler {
 	return func(texts []string) (matchFunc, error) {
 		var wanted []W
 		for _, text := range texts {

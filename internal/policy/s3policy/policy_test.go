@@ -188,8 +188,13 @@ func FuzzParse(f *testing.F) {
 		if (p == nil) == (err == nil) || secret.CodeOf(err) == secret.CodeInternal {
 			t.Fatalf("got %v, %v", p, err)
 		}
-		got := p.Decide(Request{AccessKeyID: "laptop", Action: "s3:GetObject", Bucket: "b", Object: value,
-			ConditionValues: func(string) []string { return []string{value} }})
+		got := p.Decide(Request{
+			AccessKeyID:     "laptop",
+			Action:          "s3:GetObject",
+			Bucket:          "b",
+			Object:          value,
+			ConditionValues: func(string) []string { return []string{value} },
+		})
 		if (got.Effect == NoEffect) != (got.Statement == "") {
 			t.Fatalf("got %+v", got)
 		}

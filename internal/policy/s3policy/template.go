@@ -48,8 +48,12 @@ func FromTemplate(kind, bucket, prefix string, principals ...string) ([]byte, er
 	case hasWildcard(prefix) || strings.HasPrefix(prefix, "/") || !utf8.ValidString(prefix):
 		return nil, invalidErrorf(`a prefix is UTF-8 without "*", "?" and a leading "/", such as reports/`)
 	}
-	s := statementJSON{Sid: template.sid, Effect: "Allow", Action: template.actions,
-		Resource: resourcePrefix + bucket + "/" + prefix + "*"}
+	s := statementJSON{
+		Sid:      template.sid,
+		Effect:   "Allow",
+		Action:   template.actions,
+		Resource: resourcePrefix + bucket + "/" + prefix + "*",
+	}
 	for _, text := range principals {
 		p, err := parsePrincipal(text)
 		if err != nil {

@@ -164,8 +164,12 @@ func (t *Translation) addPolicies(name string, ids []string, path string, grante
 				continue
 			}
 			sum := sha256.Sum256(fmt.Appendf(nil, "%q %q %q", id, path, r.right))
-			part := secret.Policy{Name: fmt.Sprintf("%s-s3-%x", name, sum[:8]),
-				SPIFFEID: toPattern(id), Path: toPattern(path), Permissions: r.right}
+			part := secret.Policy{
+				Name:        fmt.Sprintf("%s-s3-%x", name, sum[:8]),
+				SPIFFEID:    toPattern(id),
+				Path:        toPattern(path),
+				Permissions: r.right,
+			}
 			if slices.Contains(t.Policies, part) {
 				continue
 			}

@@ -51,7 +51,8 @@ func TestNexusDecidesAsTheDocumentDoes(t *testing.T) {
 		id := "spiffe://td/" + randomWord(random, "a.**?")
 		action := []string{"s3:*", "s3:Get*"}[random.IntN(2)]
 		p := parse(t, statementText("Allow", id, action, "b/"+randomWord(random, "ä./**?")),
-			statementText("Allow", id, "s3:List*", "b", conditionJSON("StringLike", "s3:prefix", randomWord(random, "ä/?")+"*")))
+			statementText("Allow", id,
+				"s3:List*", "b", conditionJSON("StringLike", "s3:prefix", randomWord(random, "ä/?")+"*")))
 		translation, err := p.Translate("n")
 		if err != nil && strings.Contains(err.Error(), "the pattern matches no") { // such as "b//" or "spiffe://td/.."
 			continue
@@ -70,8 +71,12 @@ func TestNexusDecidesAsTheDocumentDoes(t *testing.T) {
 		set := policy.NewSet(parts...)
 		for range 50 {
 			key, right := randomWord(random, "ä./"), actionsByPermission[random.IntN(len(actionsByPermission))]
-			r := Request{SPIFFEID: "spiffe://td/" + randomWord(random, "a./"), Action: right.actions[0],
-				Bucket: "b", ConditionValues: func(string) []string { return []string{key} }}
+			r := Request{
+				SPIFFEID:        "spiffe://td/" + randomWord(random, "a./"),
+				Action:          right.actions[0],
+				Bucket:          "b",
+				ConditionValues: func(string) []string { return []string{key} },
+			}
 			if right.right != secret.List {
 				r.Object = key
 			}

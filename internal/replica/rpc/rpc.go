@@ -85,11 +85,18 @@ func Handle[Q, A any](link Transport, kind string, do func(context.Context, Q) (
 // instead.
 func CallNoResult[Q any](ctx context.Context, link Transport, id, kind string, q Q, otherwise string) error {
 	_, err := Call[Q, struct{}](ctx, link, id, kind, q)
-	if refused := (*secret.Error)(nil); errors.As(err, &refused) && refused.Subject == "" && !errors.Is(err, ErrNoResponse) {
+	if refused := (*secret.Error)(nil); errors.As(err, &refused) && refused.Subject == "" &&
+		!errors.Is(err, ErrNoResponse) {
 		refused.Subject = id
 	}
 	if errors.Is(err, ErrNoResponse) && secret.CodeOf(err) != secret.CodeNotFound {
-		return &secret.Error{Code: secret.CodeConflict, Subject: id, Reason: "does_not_answer", Message: "the peer does not respond; " + otherwise, Cause: err}
+		return &secret.Error{
+			Code:    secret.CodeConflict,
+			Subject: id,
+			Reason:  "does_not_answer",
+			Message: "the peer does not respond; " + otherwise,
+			Cause:   err,
+		}
 	}
 	return err
 }

@@ -31,7 +31,12 @@ func TestCall(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
 	l := &fakeTransport{handlers: map[string]func(context.Context, []byte) ([]byte, error){}}
-	refusal := &secret.Error{Code: secret.CodeConflict, Subject: "keys", Message: "they are the last", Reason: "last_keys"}
+	refusal := &secret.Error{
+		Code:    secret.CodeConflict,
+		Subject: "keys",
+		Message: "they are the last",
+		Reason:  "last_keys",
+	}
 	rpc.Handle(l, "double", func(_ context.Context, n int) (int, error) {
 		switch n {
 		case 0:
@@ -48,11 +53,13 @@ func TestCall(t *testing.T) {
 	if _, err := rpc.Call[int, int](ctx, l, "n2", "double", 0); !errors.As(err, &e) || !reflect.DeepEqual(e, refusal) {
 		t.Errorf("a refusal came as %#v", err)
 	}
-	if _, err := rpc.Call[int, int](ctx, l, "n2", "double", 1); secret.CodeOf(err) != secret.CodeUnavailable || errors.Is(err, rpc.ErrNoResponse) {
+	if _, err := rpc.Call[int, int](ctx, l, "n2", "double", 1); secret.CodeOf(err) != secret.CodeUnavailable ||
+		errors.Is(err, rpc.ErrNoResponse) {
 		t.Errorf("a failure came as %v", err)
 	}
 	l.err = &secret.Error{Code: secret.CodeUnavailable, Message: "cut off"}
-	if _, err := rpc.Call[int, int](ctx, l, "n2", "double", 2); !errors.Is(err, rpc.ErrNoResponse) || secret.CodeOf(err) != secret.CodeUnavailable {
+	if _, err := rpc.Call[int, int](ctx, l, "n2", "double", 2); !errors.Is(err, rpc.ErrNoResponse) ||
+		secret.CodeOf(err) != secret.CodeUnavailable {
 		t.Errorf("no answer came as %v", err)
 	}
 	if err := rpc.CallNoResult(ctx, l, "n2", "double", 2, "pull the plug"); secret.CodeOf(err) != secret.CodeConflict {

@@ -15,8 +15,12 @@ import (
 func Try(c *nodetest.Cluster, args ...string) (output string, status int) {
 	var out, errs nodetest.SafeBuffer // a slow command prints a note from another goroutine
 	var global []string
-	for flag, value := range map[string]string{"--socket": c.WorkloadSocket(nodetest.RolePath("superuser")),
-		"--address": c.Address(0), "--trust-root": nodetest.TrustDomain, "--timeout": nodetest.Timeout.String()} {
+	for flag, value := range map[string]string{
+		"--socket":     c.WorkloadSocket(nodetest.RolePath("superuser")),
+		"--address":    c.Address(0),
+		"--trust-root": nodetest.TrustDomain,
+		"--timeout":    nodetest.Timeout.String(),
+	} {
 		if !slices.Contains(args, flag) {
 			global = append(global, flag, value)
 		}

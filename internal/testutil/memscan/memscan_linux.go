@@ -49,7 +49,9 @@ func (n *Needles) AddExactly(name string, b []byte) {
 	}
 	for i := 0; i+FragmentSize <= len(b); i += FragmentSize {
 		key := binary.LittleEndian.Uint64(b[i:])
-		n.fragments[key] = append(n.fragments[key], fragment{fmt.Sprintf("%s, byte %d on", name, i), [FragmentSize]byte(b[i:])})
+		n.fragments[key] = append(n.fragments[key], fragment{
+			fmt.Sprintf("%s, byte %d on", name, i), [FragmentSize]byte(b[i:]),
+		})
 		n.prefixFilter[uint16(key)] = true
 	}
 }

@@ -20,7 +20,10 @@ func ExportRecoveryShares(t *testing.T, c *Cluster) []types.SubmitShareRequest {
 	if err != nil {
 		t.Fatal(err)
 	}
-	files, err := c.Client(RolePath("recover")).Recover(context.Background(), types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+	files, err := c.Client(RolePath("recover")).Recover(context.Background(), types.RecoverRequest{
+		Recipients: []string{key.Recipient().String()},
+		OneHolder:  true,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -28,7 +31,9 @@ func ExportRecoveryShares(t *testing.T, c *Cluster) []types.SubmitShareRequest {
 }
 
 // DecryptRecoveryFiles returns the shares in recovery files.
-func DecryptRecoveryFiles(t *testing.T, files []types.RecoveryFile, identities ...age.Identity) (list []types.SubmitShareRequest) {
+func DecryptRecoveryFiles(
+	t *testing.T, files []types.RecoveryFile, identities ...age.Identity,
+) (list []types.SubmitShareRequest) {
 	t.Helper()
 	for _, f := range files {
 		file, err := recoveryfile.Parse([]byte(f.Content))
@@ -39,7 +44,12 @@ func DecryptRecoveryFiles(t *testing.T, files []types.RecoveryFile, identities .
 		if err != nil {
 			t.Fatal(err)
 		}
-		list = append(list, types.SubmitShareRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		list = append(list, types.SubmitShareRequest{
+			Index:   file.Index,
+			Share:   share,
+			Cluster: file.Cluster.ID[:],
+			Set:     file.Set[:],
+		})
 	}
 	return list
 }

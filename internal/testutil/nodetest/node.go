@@ -54,7 +54,8 @@ type keyringLagObserver struct {
 
 func (k keyringLagObserver) Changed(d fsm.Delta) {
 	for _, e := range d.View.Seal().Epochs {
-		if id, err := k.n.parts.Seal.Epoch(seal.PurposeData); e.Purpose == string(seal.PurposeData) && err == nil && !k.n.parts.Store.Sealed() && !bytes.Equal(id, e.Id) {
+		if id, err := k.n.parts.Seal.Epoch(seal.PurposeData); e.Purpose == string(seal.PurposeData) && err == nil &&
+			!k.n.parts.Store.Sealed() && !bytes.Equal(id, e.Id) {
 			k.report()
 		}
 	}
@@ -101,7 +102,9 @@ func (n *Node) PlanRestore(ctx context.Context, target types.RestoreArchiveReque
 }
 
 // RestoreLive carries out the plan with this code. The restore waits while progress runs.
-func (n *Node) RestoreLive(ctx context.Context, code string, progress func(types.RestoreEvent)) (types.RestorePlan, error) {
+func (n *Node) RestoreLive(
+	ctx context.Context, code string, progress func(types.RestoreEvent),
+) (types.RestorePlan, error) {
 	return n.parts.Backup.Restore(ctx, types.RestoreArchiveRequest{Confirm: code}, progress)
 }
 
@@ -121,7 +124,11 @@ func (n *Node) ClearAbandonedRestore(times ...time.Time) error {
 
 // Stage opens a staging area, like another restore.
 func (n *Node) Stage(ctx context.Context, id byte) error {
-	result, err := n.parts.Replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_BeginRestore{BeginRestore: fsm.New(fsm.Options{}).View().BeginRestore([16]byte{id}, [16]byte{id})}})
+	result, err := n.parts.Replica.ProposeCommand(ctx, &fsmpb.Command{
+		Op: &fsmpb.Command_BeginRestore{
+			BeginRestore: fsm.New(fsm.Options{}).View().BeginRestore([16]byte{id}, [16]byte{id}),
+		},
+	})
 	if err == nil && result.Code != fsmpb.Code_OK {
 		err = errors.New(result.Reason)
 	}
@@ -160,9 +167,12 @@ func (n *Node) PutDamaged(ctx context.Context, path string, part replica.Kind) e
 	}
 	damaged[len(damaged)-1] ^= 1
 	tx := &fsmpb.Transaction{Operations: []*fsmpb.Operation{
-		{Kind: fsmpb.Operation_PUT, Token: token[:], PathKeyId: keyID, Name: name, Version: 1, Value: value}}}
+		{Kind: fsmpb.Operation_PUT, Token: token[:], PathKeyId: keyID, Name: name, Version: 1, Value: value},
+	}}
 	result, err := n.parts.Replica.ProposeCommand(ctx, &fsmpb.Command{
-		Basis: replica.SealBasis(n.parts.Machine.View().Seal().Generation), Op: &fsmpb.Command_Transaction{Transaction: tx}})
+		Basis: replica.SealBasis(n.parts.Machine.View().Seal().Generation),
+		Op:    &fsmpb.Command_Transaction{Transaction: tx},
+	})
 	if err == nil && result.Code != fsmpb.Code_OK {
 		err = errors.New(result.Reason)
 	}

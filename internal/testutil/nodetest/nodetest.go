@@ -91,7 +91,12 @@ func New(t testing.TB, o Options) *Cluster {
 	c := &Cluster{T: t, Dir: dir, options: o, log: slog.New(log)}
 	ctx, cancel := context.WithCancel(context.Background())
 	t.Cleanup(cancel)
-	c.Authority, err = devca.Serve(ctx, devca.Options{Dir: filepath.Join(dir, "id"), TrustDomain: TrustDomain, TTL: o.SVIDTTL, Logger: slog.New(slog.DiscardHandler)})
+	c.Authority, err = devca.Serve(ctx, devca.Options{
+		Dir:         filepath.Join(dir, "id"),
+		TrustDomain: TrustDomain,
+		TTL:         o.SVIDTTL,
+		Logger:      slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -147,7 +152,11 @@ func (c *Cluster) addPeer(listeners [2]net.Listener, list func(*node.Config)) {
 	if c.options.Configure != nil {
 		c.options.Configure(i, &cfg)
 	}
-	c.peers = append(c.peers, &testPeer{cfg: cfg, apiAddress: listeners[0].Addr().String(), peerAddress: listeners[1].Addr().String()})
+	c.peers = append(c.peers, &testPeer{
+		cfg:         cfg,
+		apiAddress:  listeners[0].Addr().String(),
+		peerAddress: listeners[1].Addr().String(),
+	})
 }
 
 // StartJoiningPeer starts another peer that wants to join the cluster. It returns the peer's number, its id
@@ -159,7 +168,9 @@ func (c *Cluster) StartJoiningPeer() (i int, id, address string) {
 	for _, p := range c.peers {
 		present = append(present, p.cfg.ID+"="+p.peerAddress)
 	}
-	c.addPeer([2]net.Listener{Listen(c.T, "127.0.0.1:0"), Listen(c.T, "127.0.0.1:0")}, func(cfg *node.Config) { cfg.Cluster.Join = strings.Join(present, ",") })
+	c.addPeer([2]net.Listener{Listen(c.T, "127.0.0.1:0"), Listen(c.T, "127.0.0.1:0")}, func(cfg *node.Config) {
+		cfg.Cluster.Join = strings.Join(present, ",")
+	})
 	c.Start(i)
 	return i, c.peers[i].cfg.ID, c.peers[i].peerAddress
 }
@@ -297,7 +308,10 @@ func (c *Cluster) StartKeeper(i int) {
 	k.address = l.Addr().String()
 	source := c.IdentitySource("/spike/keeper/" + k.name)
 	domain := []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(TrustDomain)}
-	server := keeper.NewServer(keeper.ServerOptions{Trust: keeper.Trust{Nexus: domain, Bootstrap: domain}, Logger: c.log.With("keeper", k.name)})
+	server := keeper.NewServer(keeper.ServerOptions{
+		Trust:  keeper.Trust{Nexus: domain, Bootstrap: domain},
+		Logger: c.log.With("keeper", k.name),
+	})
 	var ctx context.Context
 	ctx, k.stop = context.WithCancel(context.Background())
 	k.done = make(chan struct{})
@@ -349,8 +363,12 @@ func (c *Cluster) HangKeeper(i int) {
 // KeeperClient returns a client of KeeperClient i with the identity at path.
 func (c *Cluster) KeeperClient(i int, path string) *keeper.Client {
 	c.T.Helper()
-	k, err := keeper.NewClient(keeper.ClientOptions{Name: c.keepers[i].name, URL: "https://" + c.keepers[i].address, Source: c.IdentitySource(path),
-		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(TrustDomain)}})
+	k, err := keeper.NewClient(keeper.ClientOptions{
+		Name:         c.keepers[i].name,
+		URL:          "https://" + c.keepers[i].address,
+		Source:       c.IdentitySource(path),
+		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(TrustDomain)},
+	})
 	if err != nil {
 		c.T.Fatal(err)
 	}
@@ -395,7 +413,11 @@ func (c *Cluster) Client(path string, peers ...int) *client.Client {
 			addresses = append(addresses, c.Address(i))
 		}
 	}
-	cl, err := client.New(client.Config{Addresses: addresses, TLS: c.IdentitySource(path).Client(AllowAnyID), Timeout: Timeout})
+	cl, err := client.New(client.Config{
+		Addresses: addresses,
+		TLS:       c.IdentitySource(path).Client(AllowAnyID),
+		Timeout:   Timeout,
+	})
 	if err != nil {
 		c.T.Fatal(err)
 	}

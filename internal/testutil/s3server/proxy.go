@@ -120,10 +120,20 @@ func (s *Server) StartProxy(address string, seed uint64) (*Proxy, error) {
 	}
 	server := *s
 	server.Address = listener.Addr().String()
-	p := &Proxy{Server: &server, backendAddress: s.Address, next: transport, ended: make(chan struct{}), rng: rand.New(rand.NewPCG(seed, seed)), lists: map[string]*cannedResponse{}}
-	p.front = &httptest.Server{Listener: listener, TLS: &tls.Config{Certificates: []tls.Certificate{cert}},
+	p := &Proxy{
+		Server:         &server,
+		backendAddress: s.Address,
+		next:           transport,
+		ended:          make(chan struct{}),
+		rng:            rand.New(rand.NewPCG(seed, seed)),
+		lists:          map[string]*cannedResponse{},
+	}
+	p.front = &httptest.Server{
+		Listener: listener,
+		TLS:      &tls.Config{Certificates: []tls.Certificate{cert}},
 		// The error log would only have errors that clients cause.
-		Config: &http.Server{Handler: p, ErrorLog: log.New(io.Discard, "", 0)}}
+		Config: &http.Server{Handler: p, ErrorLog: log.New(io.Discard, "", 0)},
+	}
 	p.front.StartTLS()
 	return p, nil
 }
@@ -202,11 +212,13 @@ func (p *Proxy) match(r *http.Request) Rule {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, rule := range p.rules {
-		if rule.Method != "" && rule.Method != method || !strings.Contains(name, rule.Name) || rule.Header != "" && r.Header.Get(rule.Header) == "" {
+		if rule.Method != "" && rule.Method != method || !strings.Contains(name, rule.Name) ||
+			rule.Header != "" && r.Header.Get(rule.Header) == "" {
 			continue
 		}
 		rule.seen++
-		if rule.seen <= rule.Skip || rule.Times > 0 && rule.hit >= rule.Times || rule.Chance > 0 && p.rng.Float64() >= rule.Chance {
+		if rule.seen <= rule.Skip || rule.Times > 0 && rule.hit >= rule.Times ||
+			rule.Chance > 0 && p.rng.Float64() >= rule.Chance {
 			continue
 		}
 		rule.hit++
@@ -354,12 +366,16 @@ type errorResponse struct {
 }
 
 var errorResponses = map[Fault]errorResponse{
-	SlowDown:                {status: http.StatusServiceUnavailable, code: "SlowDown"},
-	Internal:                {status: http.StatusInternalServerError, code: "InternalError"},
-	Conflict:                {status: http.StatusConflict, code: "ConditionalRequestConflict"},
-	NotImplemented:          {status: http.StatusNotImplemented, code: "NotImplemented"},
-	Denied:                  {status: http.StatusForbidden, code: "AccessDenied"},
-	Locked:                  {status: http.StatusForbidden, code: "AccessDenied", message: "Access Denied because object protected by object lock."},
+	SlowDown:       {status: http.StatusServiceUnavailable, code: "SlowDown"},
+	Internal:       {status: http.StatusInternalServerError, code: "InternalError"},
+	Conflict:       {status: http.StatusConflict, code: "ConditionalRequestConflict"},
+	NotImplemented: {status: http.StatusNotImplemented, code: "NotImplemented"},
+	Denied:         {status: http.StatusForbidden, code: "AccessDenied"},
+	Locked: {
+		status:  http.StatusForbidden,
+		code:    "AccessDenied",
+		message: "Access Denied because object protected by object lock.",
+	},
 	Full:                    {status: http.StatusInsufficientStorage, code: "InsufficientStorage"},
 	ClockSkewed:             {status: http.StatusForbidden, code: "RequestTimeTooSkewed"},
 	FailedAfter:             {status: http.StatusInternalServerError, code: "InternalError", isAfterForward: true},

@@ -93,9 +93,16 @@ func run(dir string, env []string, hosts []net.IP) (*Server, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Server{CA: filepath.Join(dir, "ca.pem"), Access: "root", Secret: "secret-of-root-in-tests", Data: filepath.Join(dir, "data")}
+	s := &Server{
+		CA:     filepath.Join(dir, "ca.pem"),
+		Access: "root",
+		Secret: "secret-of-root-in-tests",
+		Data:   filepath.Join(dir, "data"),
+	}
 	cert, key := filepath.Join(dir, "cert.pem"), filepath.Join(dir, "key.pem")
-	if err := errors.Join(os.Mkdir(s.Data, 0o700), os.Mkdir(filepath.Join(dir, "versions"), 0o700), os.Mkdir(filepath.Join(dir, "iam"), 0o700), writeCertificates(s.CA, cert, key, hosts...), s.writeCredentials("root")); err != nil {
+	if err := errors.Join(os.Mkdir(s.Data, 0o700), os.Mkdir(filepath.Join(dir, "versions"), 0o700),
+		os.Mkdir(filepath.Join(dir, "iam"), 0o700), writeCertificates(s.CA, cert, key, hosts...),
+		s.writeCredentials("root")); err != nil {
 		return nil, err
 	}
 	for range 5 { // another process may take the port before the server listens
@@ -125,7 +132,14 @@ func (s *Server) start(path, dir, cert, key string, env []string) error {
 		return err
 	}
 	spawner := process.NewSpawner() // ends the server with this process, even after a crash
-	child := &process.Child{Name: program, Binary: cmd.Path, Args: cmd.Args[1:], Env: append(cmd.Env, env...), LogFile: filepath.Join(dir, "log"), Spawner: spawner}
+	child := &process.Child{
+		Name:    program,
+		Binary:  cmd.Path,
+		Args:    cmd.Args[1:],
+		Env:     append(cmd.Env, env...),
+		LogFile: filepath.Join(dir, "log"),
+		Spawner: spawner,
+	}
 	s.stop = sync.OnceFunc(func() {
 		_ = child.Kill() // an error means that the server has ended already
 		spawner.Close()
@@ -180,7 +194,10 @@ func (s *Server) Client(t testing.TB) *s3.Client {
 
 func (s *Server) newClient(transport *http.Transport) *s3.Client {
 	return s3.New(s3.Options{
-		BaseEndpoint: aws.String("https://" + s.Address), Region: "us-east-1", UsePathStyle: true, HTTPClient: &http.Client{Transport: transport},
+		BaseEndpoint: aws.String("https://" + s.Address),
+		Region:       "us-east-1",
+		UsePathStyle: true,
+		HTTPClient:   &http.Client{Transport: transport},
 		Credentials: aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {
 			return aws.Credentials{AccessKeyID: s.Access, SecretAccessKey: s.Secret}, nil
 		}),
@@ -209,8 +226,15 @@ func (s *Server) MakeBucket(ctx context.Context, name string) (string, error) {
 func (s *Server) LockedBucket(t testing.TB, name string, days int32) string {
 	t.Helper()
 	address := s.bucket(t, &s3.CreateBucketInput{Bucket: &name, ObjectLockEnabledForBucket: aws.Bool(true)})
-	_, err := s.Client(t).PutObjectLockConfiguration(t.Context(), &s3.PutObjectLockConfigurationInput{Bucket: &name, ObjectLockConfiguration: &types.ObjectLockConfiguration{
-		ObjectLockEnabled: types.ObjectLockEnabledEnabled, Rule: &types.ObjectLockRule{DefaultRetention: &types.DefaultRetention{Mode: types.ObjectLockRetentionModeCompliance, Days: &days}}}})
+	_, err := s.Client(t).PutObjectLockConfiguration(t.Context(), &s3.PutObjectLockConfigurationInput{
+		Bucket: &name,
+		ObjectLockConfiguration: &types.ObjectLockConfiguration{
+			ObjectLockEnabled: types.ObjectLockEnabledEnabled,
+			Rule: &types.ObjectLockRule{
+				DefaultRetention: &types.DefaultRetention{Mode: types.ObjectLockRetentionModeCompliance, Days: &days},
+			},
+		},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -228,7 +252,12 @@ func (s *Server) bucket(t testing.TB, in *s3.CreateBucketInput) string {
 // URL returns the address of a bucket, with the credentials. The environment is not used, so tests
 // can run in parallel.
 func (s *Server) URL(bucket string) string {
-	options := url.Values{"endpoint": {"https://" + s.Address}, "path-style": {"true"}, "ca": {s.CA}, "credentials": {s.Credentials}}
+	options := url.Values{
+		"endpoint":    {"https://" + s.Address},
+		"path-style":  {"true"},
+		"ca":          {s.CA},
+		"credentials": {s.Credentials},
+	}
 	return "s3://" + bucket + "?" + options.Encode()
 }
 
@@ -260,8 +289,15 @@ func writeCertificates(ca, cert, key string, hosts ...net.IP) error {
 	if err != nil {
 		return err
 	}
-	root := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "tests"}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour * 24),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
+	root := &x509.Certificate{
+		SerialNumber:          big.NewInt(1),
+		Subject:               pkix.Name{CommonName: "tests"},
+		NotBefore:             time.Now().Add(-time.Hour),
+		NotAfter:              time.Now().Add(time.Hour * 24),
+		IsCA:                  true,
+		BasicConstraintsValid: true,
+		KeyUsage:              x509.KeyUsageCertSign,
+	}
 	rootDER, err := x509.CreateCertificate(rand.Reader, root, root, authority.Public(), authority)
 	if err != nil {
 		return err
@@ -270,8 +306,15 @@ func writeCertificates(ca, cert, key string, hosts ...net.IP) error {
 	if err != nil {
 		return err
 	}
-	leaf := &x509.Certificate{SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "s3"}, NotBefore: root.NotBefore, NotAfter: root.NotAfter,
-		IPAddresses: append([]net.IP{net.IPv4(127, 0, 0, 1)}, hosts...), DNSNames: []string{"localhost"}, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}}
+	leaf := &x509.Certificate{
+		SerialNumber: big.NewInt(2),
+		Subject:      pkix.Name{CommonName: "s3"},
+		NotBefore:    root.NotBefore,
+		NotAfter:     root.NotAfter,
+		IPAddresses:  append([]net.IP{net.IPv4(127, 0, 0, 1)}, hosts...),
+		DNSNames:     []string{"localhost"},
+		ExtKeyUsage:  []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+	}
 	leafDER, err := x509.CreateCertificate(rand.Reader, leaf, root, server.Public(), authority)
 	if err != nil {
 		return err
@@ -283,5 +326,6 @@ func writeCertificates(ca, cert, key string, hosts ...net.IP) error {
 	write := func(name, kind string, der []byte) error {
 		return os.WriteFile(name, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600)
 	}
-	return errors.Join(write(ca, "CERTIFICATE", rootDER), write(cert, "CERTIFICATE", leafDER), write(key, "PRIVATE KEY", keyDER))
+	return errors.Join(write(ca, "CERTIFICATE", rootDER), write(cert, "CERTIFICATE", leafDER),
+		write(key, "PRIVATE KEY", keyDER))
 }

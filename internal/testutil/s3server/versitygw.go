@@ -12,7 +12,8 @@ import (
 const module, program = "s3", "versitygw"
 
 func (s *Server) command(path, dir, cert, key string) (*exec.Cmd, error) {
-	cmd := exec.Command(path, "--port", s.Address, "--cert", cert, "--key", key, "--quiet", "--iam-dir", filepath.Join(dir, "iam"),
+	cmd := exec.Command(path, "--port", s.Address, "--cert", cert, "--key", key,
+		"--quiet", "--iam-dir", filepath.Join(dir, "iam"),
 		"posix", "--versioning-dir", filepath.Join(dir, "versions"), s.Data)
 	cmd.Env = append(os.Environ(), "ROOT_ACCESS_KEY_ID="+s.Access, "ROOT_SECRET_ACCESS_KEY="+s.Secret)
 	return cmd, nil

@@ -32,7 +32,9 @@ const Heartbeat = 3 * time.Second
 // PlayAtEachPeer plays a transcript at the leader of a new cluster, at a follower, and at all peers in turn. With
 // update, it rewrites the responses in the file.
 func PlayAtEachPeer(t *testing.T, file string, update bool) {
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Initial.MaxVersions, cfg.Cluster.Heartbeat = 3, Heartbeat }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{
+		Configure: func(_ int, cfg *node.Config) { cfg.Initial.MaxVersions, cfg.Cluster.Heartbeat = 3, Heartbeat },
+	})
 	leader := c.WaitLeader()
 	for _, run := range []struct {
 		name   string
@@ -80,10 +82,17 @@ func removeAll(t *testing.T, c *nodetest.Cluster) {
 
 // Callers maps the names in transcripts to SPIFFE paths.
 var Callers = map[string]string{
-	"superuser": nodetest.RolePath("superuser"), "admin": nodetest.RolePath("admin"), "operator": nodetest.RolePath("operator"),
-	"recover": nodetest.RolePath("recover"), "restore": nodetest.RolePath("restore"), "bootstrap": "/spike/bootstrap",
-	"lite": "/spike/workload/role/lite", "web": "/workload/web", "other": "/workload/other",
-	"nexus": "/spike/nexus/nexus-9", "keeper": "/spike/keeper/keeper-9",
+	"superuser": nodetest.RolePath("superuser"),
+	"admin":     nodetest.RolePath("admin"),
+	"operator":  nodetest.RolePath("operator"),
+	"recover":   nodetest.RolePath("recover"),
+	"restore":   nodetest.RolePath("restore"),
+	"bootstrap": "/spike/bootstrap",
+	"lite":      "/spike/workload/role/lite",
+	"web":       "/workload/web",
+	"other":     "/workload/other",
+	"nexus":     "/spike/nexus/nexus-9",
+	"keeper":    "/spike/keeper/keeper-9",
 }
 
 // Player plays transcripts against some peers of a cluster, in turn.
@@ -114,10 +123,17 @@ func HTTPClient(t testing.TB, c *nodetest.Cluster, path string, http2 bool) *htt
 	if http2 {
 		alpn = []string{"h2"}
 	}
-	transport := &http.Transport{TLSClientConfig: c.IdentitySource(path).Client(nodetest.AllowAnyID, alpn...), ForceAttemptHTTP2: http2, DisableCompression: true}
+	transport := &http.Transport{
+		TLSClientConfig:    c.IdentitySource(path).Client(nodetest.AllowAnyID, alpn...),
+		ForceAttemptHTTP2:  http2,
+		DisableCompression: true,
+	}
 	t.Cleanup(transport.CloseIdleConnections)
-	return &http.Client{Transport: transport, Timeout: nodetest.Timeout,
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
+	return &http.Client{
+		Transport:     transport,
+		Timeout:       nodetest.Timeout,
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}
 }
 
 // Client returns the HTTP client of a caller that transcripts name.
@@ -231,7 +247,11 @@ func (p *Player) checkHeaders(line string, r *http.Response) {
 	p.t.Helper()
 	want := map[string]string{}
 	if r.Header.Get("Content-Type") == "application/json" {
-		want = map[string]string{"Cache-Control": "no-store, no-cache, must-revalidate, private", "Pragma": "no-cache", "Expires": "0"}
+		want = map[string]string{
+			"Cache-Control": "no-store, no-cache, must-revalidate, private",
+			"Pragma":        "no-cache",
+			"Expires":       "0",
+		}
 	}
 	if r.StatusCode == http.StatusServiceUnavailable {
 		want["Retry-After"] = "1"
@@ -353,9 +373,10 @@ func (p *Player) normalize(raw []byte) string {
 			switch {
 			case value == "null":
 			case name == "shards":
-				s = strings.Replace(s, value, regexp.MustCompile(`\[[0-9,]*\]`).ReplaceAllStringFunc(value, func(list string) string {
-					return fmt.Sprintf("[%d numbers]", strings.Count(list, ",")+1)
-				}), 1)
+				s = strings.Replace(s, value,
+					regexp.MustCompile(`\[[0-9,]*\]`).ReplaceAllStringFunc(value, func(list string) string {
+						return fmt.Sprintf("[%d numbers]", strings.Count(list, ",")+1)
+					}), 1)
 			case name == "nonce", name == "ciphertext", len(value) > 2000:
 				var text string
 				if json.Unmarshal(fields[name], &text) == nil {

@@ -21,7 +21,11 @@ func TestPagesAreMarked(t *testing.T) {
 	}
 	at := uintptr(unsafe.Pointer(&b.Bytes()[0]))
 	flags := strings.Fields(mapping(t, at)["VmFlags"])
-	for flag, means := range map[string]string{"lo": "locked", "dd": "left out of core dumps", "dc": "left out of forks"} {
+	for flag, means := range map[string]string{
+		"lo": "locked",
+		"dd": "left out of core dumps",
+		"dc": "left out of forks",
+	} {
 		if !slices.Contains(flags, flag) {
 			t.Errorf("the pages are not %s: %v", means, flags)
 		}

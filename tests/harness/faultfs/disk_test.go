@@ -58,8 +58,16 @@ func TestPowerLoss(t *testing.T) {
 			return string(b)
 		}
 		seen[content("kept")] = true
-		for name, want := range map[string]string{"sub/kept": "below", "nameless": "absent", "renamed": "absent", "other": "renamed", "another": "absent",
-			"removed": "removed", "cut": "cut\x00\x00\x00\x00\x00\x00", "late": "\x00"} {
+		for name, want := range map[string]string{
+			"sub/kept": "below",
+			"nameless": "absent",
+			"renamed":  "absent",
+			"other":    "renamed",
+			"another":  "absent",
+			"removed":  "removed",
+			"cut":      "cut\x00\x00\x00\x00\x00\x00",
+			"late":     "\x00",
+		} {
 			if got := content(name); got != want {
 				t.Errorf("seed %d: %s is %q, want %q", seed, name, got, want)
 			}

@@ -39,7 +39,14 @@ type Fault struct {
 
 func (f Fault) String() string {
 	var what []string
-	for word, is := range map[string]bool{"full": f.Full, "read-only": f.ReadOnly, "no fsync": f.FailSync, "hangs": f.Stall, "no power": f.poweredOff, "slow by " + f.Slow.String(): f.Slow > 0} {
+	for word, is := range map[string]bool{
+		"full":                       f.Full,
+		"read-only":                  f.ReadOnly,
+		"no fsync":                   f.FailSync,
+		"hangs":                      f.Stall,
+		"no power":                   f.poweredOff,
+		"slow by " + f.Slow.String(): f.Slow > 0,
+	} {
 		if is {
 			what = append(what, word)
 		}
@@ -103,7 +110,14 @@ func (f *FS) mount() error {
 	syscall.ForkLock.RLock() // so that no child process starts now
 	defer syscall.ForkLock.RUnlock()
 	defer setFUSECloseOnExec()
-	f.server, err = fs.Mount(f.mountPoint, root, &fs.Options{MountOptions: fuse.MountOptions{DirectMountStrict: true, FsName: fmt.Sprintf(fsNameFormat, os.Getpid()), Name: "faultfs", DisableXAttrs: true}})
+	f.server, err = fs.Mount(f.mountPoint, root, &fs.Options{
+		MountOptions: fuse.MountOptions{
+			DirectMountStrict: true,
+			FsName:            fmt.Sprintf(fsNameFormat, os.Getpid()),
+			Name:              "faultfs",
+			DisableXAttrs:     true,
+		},
+	})
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrNeedsRoot, err)
 	}

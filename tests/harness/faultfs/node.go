@@ -30,12 +30,15 @@ func (n *node) name() string { return n.Path(n.Root()) }
 
 func (n *node) child(name string) string { return filepath.Join(n.name(), name) }
 
-func (n *node) Create(ctx context.Context, name string, flags, mode uint32, out *fuse.EntryOut) (*fs.Inode, fs.FileHandle, uint32, syscall.Errno) {
+func (n *node) Create(
+	ctx context.Context, name string, flags, mode uint32, out *fuse.EntryOut,
+) (*fs.Inode, fs.FileHandle, uint32, syscall.Errno) {
 	path := n.child(name)
 	if errno := n.fs.injectFault(opAllocate, path); errno != 0 {
 		return nil, nil, 0, errno
 	}
-	open, err := n.fs.disk.create(n.fs.backingPath(path), int(flags)&(syscall.O_EXCL|syscall.O_TRUNC), os.FileMode(mode))
+	open, err := n.fs.disk.create(n.fs.backingPath(path), int(flags)&(syscall.O_EXCL|syscall.O_TRUNC),
+		os.FileMode(mode))
 	if err != nil {
 		return nil, nil, 0, fs.ToErrno(err)
 	}
@@ -125,7 +128,9 @@ func (n *node) Unlink(ctx context.Context, name string) syscall.Errno {
 	return n.LoopbackNode.Unlink(ctx, name)
 }
 
-func (n *node) Rename(ctx context.Context, name string, to fs.InodeEmbedder, toName string, flags uint32) syscall.Errno {
+func (n *node) Rename(
+	ctx context.Context, name string, to fs.InodeEmbedder, toName string, flags uint32,
+) syscall.Errno {
 	if errno := n.fs.injectFault(opModify, n.child(name)); errno != 0 {
 		return errno
 	}
@@ -146,11 +151,15 @@ func (n *node) Mknod(context.Context, string, uint32, uint32, *fuse.EntryOut) (*
 	return nil, syscall.EPERM
 }
 
-func (n *node) Tmpfile(context.Context, uint32, uint32, *fuse.EntryOut) (*fs.Inode, fs.FileHandle, uint32, syscall.Errno) {
+func (n *node) Tmpfile(
+	context.Context, uint32, uint32, *fuse.EntryOut,
+) (*fs.Inode, fs.FileHandle, uint32, syscall.Errno) {
 	return nil, nil, 0, syscall.EOPNOTSUPP
 }
 
-func (n *node) CopyFileRange(context.Context, fs.FileHandle, uint64, *fs.Inode, fs.FileHandle, uint64, uint64, uint64) (uint32, syscall.Errno) {
+func (n *node) CopyFileRange(
+	context.Context, fs.FileHandle, uint64, *fs.Inode, fs.FileHandle, uint64, uint64, uint64,
+) (uint32, syscall.Errno) {
 	return 0, syscall.EOPNOTSUPP
 }
 

@@ -18,9 +18,13 @@ import (
 )
 
 // auditOpByFunction maps the functions of workloads to the names of operations in audit logs.
-var auditOpByFunction = map[string]string{"write": "secret.put", "append": "secret.put", "add": "secret.put", "put": "secret.put",
-	"delete": "secret.delete", "undelete": "secret.undelete", "destroy": "secret.destroy", "grant": "policy.put", "revoke": "policy.delete",
-	"transfer": "secret.put", "setup": "secret.put", "create": "secret.put", "purge": "secret.purge", "fill": "secret.put", "empty": "secret.delete"}
+var auditOpByFunction = map[string]string{
+	"write": "secret.put", "append": "secret.put", "add": "secret.put", "put": "secret.put",
+	"delete": "secret.delete", "undelete": "secret.undelete", "destroy": "secret.destroy", "grant": "policy.put",
+	"revoke":   "policy.delete",
+	"transfer": "secret.put", "setup": "secret.put", "create": "secret.put", "purge": "secret.purge",
+	"fill": "secret.put", "empty": "secret.delete",
+}
 
 // maxSecretsByFunction has the functions that may change several secrets, with the largest number of
 // secrets. Their Out lists the new versions.
@@ -54,7 +58,11 @@ var auditedOps = func() map[string]bool {
 // audit.Verify checks that the logs are intact.
 func AuditLogs(ops []history.Op, lost map[int]bool, dirs ...string) Result {
 	r := Result{Checker: "audit"}
-	l := auditIndex{byPeer: make([]map[entry]map[string]bool, len(dirs)), all: map[entry]map[string]bool{}, requests: map[request]*requestRecords{}}
+	l := auditIndex{
+		byPeer:   make([]map[entry]map[string]bool, len(dirs)),
+		all:      map[entry]map[string]bool{},
+		requests: map[request]*requestRecords{},
+	}
 	whole := true
 	for i, dir := range dirs {
 		whole = whole && !lost[i]
@@ -119,7 +127,9 @@ func (l *auditIndex) read(r *Result, peer int, dir string, lost bool) error {
 			return
 		}
 		if !lost && (q.intents == 0 || q.successes > q.intents) {
-			r.addViolation("%s: record %d is an outcome of request %s (%s) that was not intended before, or one more than was", dir, a.Seq, a.RequestID, a.Op)
+			r.addViolation(
+				"%s: record %d is an outcome of request %s (%s) that was not intended before, or one more than was",
+				dir, a.Seq, a.RequestID, a.Op)
 		}
 		if a.Result != "ok" || !auditedOps[a.Op] {
 			return
@@ -159,7 +169,9 @@ func (l *auditIndex) reportMissing(r *Result, ops []history.Op, lost map[int]boo
 					known[p] = 1
 				}
 				if judged && known[p] > len(made[e]) {
-					r.addViolation("%s was made at index %d, where the audit logs (of peer %d; -1: of all) have %d such changes and clients know of %d", formatOp(op), e.index, peer, len(made[e]), known[p])
+					r.addViolation("%s was made at index %d, where the audit logs (of peer %d; -1: "+
+						"of all) have %d such changes and clients know of %d", formatOp(op), e.index, peer,
+						len(made[e]), known[p])
 				}
 			}
 		}
@@ -225,13 +237,16 @@ func (r *Result) reportUnexplainedAtPeer(peer int, made map[entry]map[string]boo
 			}
 		}
 		if excess > possible {
-			r.addViolation("the audit log of peer %d has %d more changes %s at index %d, of version %d, than its clients know of, and %d at most are of unknown outcome", peer, excess, e.op, e.index, e.version, possible)
+			r.addViolation("the audit log of peer %d has %d more changes %s at index %d, of version %d, than its "+
+				"clients know of, and %d at most are of unknown outcome", peer, excess, e.op, e.index, e.version,
+				possible)
 		}
 		more[e.op] += excess
 	}
 	for kind, n := range more {
 		if n > len(maybe[kind]) {
-			r.addViolation("the audit log of peer %d has %d more changes %s than its clients know of, and %d are of unknown outcome", peer, n, kind, len(maybe[kind]))
+			r.addViolation("the audit log of peer %d has %d more changes %s than its clients know of, and %d are of "+
+				"unknown outcome", peer, n, kind, len(maybe[kind]))
 		}
 	}
 }
@@ -239,7 +254,9 @@ func (r *Result) reportUnexplainedAtPeer(peer int, made map[entry]map[string]boo
 // firstReturns returns a function that gives the time at which an index, or a later one, was first
 // acknowledged. The change at that index was made by then.
 func firstReturns(ops []history.Op) func(index uint64) time.Duration {
-	list := slices.DeleteFunc(slices.Clone(ops), func(op history.Op) bool { return op.Outcome != history.OK || op.Index == 0 })
+	list := slices.DeleteFunc(slices.Clone(ops), func(op history.Op) bool {
+		return op.Outcome != history.OK || op.Index == 0
+	})
 	slices.SortFunc(list, func(a, b history.Op) int { return cmp.Compare(a.Index, b.Index) })
 	first := make([]time.Duration, len(list)+1)
 	first[len(list)] = history.Forever
@@ -247,7 +264,9 @@ func firstReturns(ops []history.Op) func(index uint64) time.Duration {
 		first[i] = min(first[i+1], list[i].Return)
 	}
 	return func(index uint64) time.Duration {
-		at, _ := slices.BinarySearchFunc(list, index, func(op history.Op, index uint64) int { return cmp.Compare(op.Index, index) })
+		at, _ := slices.BinarySearchFunc(list, index, func(op history.Op, index uint64) int {
+			return cmp.Compare(op.Index, index)
+		})
 		return first[at]
 	}
 }
@@ -277,10 +296,13 @@ func (l *auditIndex) reportOutOfOrder(r *Result) {
 		}
 		repeated := false
 		for other, o := range l.requests {
-			repeated = repeated || other.op == of.op && other.id != of.id && o.intents > 0 && (o.index == 0 || o.index == q.index) && mayShareSecret(o.paths, q.paths)
+			repeated = repeated || other.op == of.op && other.id != of.id && o.intents > 0 &&
+				(o.index == 0 || o.index == q.index) && mayShareSecret(o.paths, q.paths)
 		}
 		if !repeated {
-			r.addViolation("request %s (%s) was intended after an outcome at index %d was on record, and was made at index %d", of.id, of.op, q.floor, q.index)
+			r.addViolation(
+				"request %s (%s) was intended after an outcome at index %d was on record, and was made at index %d",
+				of.id, of.op, q.floor, q.index)
 		}
 	}
 }

@@ -18,7 +18,15 @@ func TestAudited(t *testing.T) {
 		return audit.Record{RequestID: request, Op: "secret.put", Phase: audit.PhaseIntent, Path: "hmac:a"}
 	}
 	outcome := func(request string, index, version uint64, more ...func(*audit.Record)) audit.Record {
-		r := audit.Record{RequestID: request, Op: "secret.put", Phase: audit.PhaseOutcome, Path: "hmac:a", Result: "ok", Index: index, Version: version}
+		r := audit.Record{
+			RequestID: request,
+			Op:        "secret.put",
+			Phase:     audit.PhaseOutcome,
+			Path:      "hmac:a",
+			Result:    "ok",
+			Index:     index,
+			Version:   version,
+		}
 		for _, m := range more {
 			m(&r)
 		}
@@ -42,35 +50,119 @@ func TestAudited(t *testing.T) {
 		finds string
 		lost  bool // the first log is incomplete
 	}{
-		"one change":                              {one, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}}, "", false},
-		"one change, asked for twice":             {free, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {intent("y"), outcome("y", 5, 1)}}, "", false},
-		"two changes in one entry":                {two, [][]audit.Record{{intent("x"), outcome("x", 5, 1), intent("y"), outcome("y", 5, 1, other)}, {}}, "", false},
-		"two changes recorded by a sealed peer":   {two, [][]audit.Record{{intent("x"), intent("y"), outcome("x", 5, 1, unnamed, seq(3)), outcome("y", 5, 1, unnamed, seq(4))}, {}}, "", false},
-		"a change that is not on record":          {one, [][]audit.Record{{intent("x")}, {}}, "clients know of 1", false},
-		"one of two that is not":                  {two, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}}, "clients know of 2", false},
-		"one in a log that was lost":              {one, [][]audit.Record{{}}, "", true},
-		"another version":                         {one, [][]audit.Record{{intent("x"), outcome("x", 5, 2)}, {}}, "clients know of 1", false},
-		"another place":                           {one, [][]audit.Record{{intent("x"), outcome("x", 6, 1)}, {}}, "clients know of 1", false},
-		"a transaction":                           {moved, [][]audit.Record{{intent("x"), intent("x"), outcome("x", 5, 3), outcome("x", 5, 7, other)}, {}}, "", false},
-		"a transaction recorded by a sealed peer": {[]history.Op{op(0, 1, "transfer", "", "3,3", 0, at(5))}, [][]audit.Record{{intent("x"), intent("x"), outcome("x", 5, 3, unnamed, seq(7)), outcome("x", 5, 3, unnamed, seq(8))}, {}}, "", false},
-		"half a transaction":                      {moved, [][]audit.Record{{intent("x"), intent("x"), outcome("x", 5, 3)}, {}}, "clients know of 1", false},
-		"one at another peer than was asked":      {[]history.Op{op(0, 1, "write", "a", "", 1, at(5), peer1)}, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}}, "of peer 1", false},
-		"one of a peer, another log lost":         {[]history.Op{op(0, 1, "write", "a", "", 1, at(5), peer1)}, [][]audit.Record{{}, {}}, "of peer 1", true},
-		"one of anybody":                          {[]history.Op{op(0, 1, "write", "a", "", 1, at(5), anybody)}, [][]audit.Record{{}, {intent("x"), outcome("x", 5, 1)}}, "", false},
-		"a change that nobody asked for":          {nil, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}}, "1 more", false},
-		"a change that was refused":               {[]history.Op{op(0, 1, "write", "a", "", 0, failed)}, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}}, "1 more", false},
-		"one of unknown outcome":                  {[]history.Op{op(0, 0, "write", "a", "", 0)}, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}}, "", false},
-		"one of unknown outcome, elsewhere":       {[]history.Op{op(0, 0, "write", "a", "", 0, peer1)}, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}}, "1 more", false},
-		"one of unknown outcome, made twice":      {[]history.Op{op(0, 0, "write", "a", "", 0)}, [][]audit.Record{{intent("x"), outcome("x", 5, 1), intent("y"), outcome("y", 6, 2)}, {}}, "2 more", false},
-		"one too early for an unknown outcome":    {append(later[1:2:2], op(4, 0, "write", "a", "", 0)), [][]audit.Record{{intent("x"), outcome("x", 5, 1), intent("y"), outcome("y", 6, 2)}, {}}, "0 at most", false},
-		"one named under two keys":                {free, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {intent("y"), outcome("y", 5, 1, func(r *audit.Record) { r.Path = "new.a" })}}, "", false},
-		"two, one after the other":                {later, [][]audit.Record{{intent("x"), outcome("x", 5, 1), intent("y"), outcome("y", 6, 2)}, {}}, "", false},
-		"two in the wrong order":                  {later, [][]audit.Record{swapped, {}}, "was intended after", false},
-		"two that overlap":                        {later, [][]audit.Record{{intent("x"), intent("y"), outcome("x", 6, 2), outcome("y", 5, 1)}, {}}, "", false},
-		"one that repeats another":                {later, [][]audit.Record{swapped, {intent("z")}}, "", false},
-		"an outcome, and one that was told":       {one, [][]audit.Record{{intent("x"), outcome("x", 5, 1), outcome("x", 0, 0, unknown)}}, "", false},
-		"an outcome that was not intended":        {one, [][]audit.Record{{outcome("x", 5, 1)}, {intent("x")}}, "not intended", false},
-		"an outcome that is on record twice":      {one, [][]audit.Record{{intent("x"), outcome("x", 5, 1), outcome("x", 5, 1)}, {}}, "one more", false},
+		"one change": {
+			one, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}}, "", false,
+		},
+		"one change, asked for twice": {
+			free, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {intent("y"), outcome("y", 5, 1)}}, "", false,
+		},
+		"two changes in one entry": {
+			two,
+			[][]audit.Record{{intent("x"), outcome("x", 5, 1), intent("y"), outcome("y", 5, 1, other)}, {}},
+			"", false,
+		},
+		"two changes recorded by a sealed peer": {
+			two, [][]audit.Record{
+				{intent("x"), intent("y"), outcome("x", 5, 1, unnamed, seq(3)), outcome("y", 5, 1, unnamed, seq(4))},
+				{},
+			}, "", false,
+		},
+		"a change that is not on record": {
+			one, [][]audit.Record{{intent("x")}, {}}, "clients know of 1", false,
+		},
+		"one of two that is not": {
+			two, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}}, "clients know of 2", false,
+		},
+		"one in a log that was lost": {one, [][]audit.Record{{}}, "", true},
+		"another version": {
+			one, [][]audit.Record{{intent("x"), outcome("x", 5, 2)}, {}}, "clients know of 1", false,
+		},
+		"another place": {
+			one, [][]audit.Record{{intent("x"), outcome("x", 6, 1)}, {}}, "clients know of 1", false,
+		},
+		"a transaction": {
+			moved,
+			[][]audit.Record{{intent("x"), intent("x"), outcome("x", 5, 3), outcome("x", 5, 7, other)}, {}},
+			"", false,
+		},
+		"a transaction recorded by a sealed peer": {
+			[]history.Op{op(0, 1, "transfer", "", "3,3", 0, at(5))},
+			[][]audit.Record{
+				{intent("x"), intent("x"), outcome("x", 5, 3, unnamed, seq(7)), outcome("x", 5, 3, unnamed, seq(8))},
+				{},
+			},
+			"",
+			false,
+		},
+		"half a transaction": {
+			moved, [][]audit.Record{{intent("x"), intent("x"), outcome("x", 5, 3)}, {}}, "clients know of 1", false,
+		},
+		"one at another peer than was asked": {
+			[]history.Op{op(0, 1, "write", "a", "", 1, at(5), peer1)},
+			[][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}},
+			"of peer 1", false,
+		},
+		"one of a peer, another log lost": {
+			[]history.Op{op(0, 1, "write", "a", "", 1, at(5), peer1)}, [][]audit.Record{{}, {}}, "of peer 1", true,
+		},
+		"one of anybody": {
+			[]history.Op{op(0, 1, "write", "a", "", 1, at(5), anybody)},
+			[][]audit.Record{{}, {intent("x"), outcome("x", 5, 1)}},
+			"", false,
+		},
+		"a change that nobody asked for": {
+			nil, [][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}}, "1 more", false,
+		},
+		"a change that was refused": {
+			[]history.Op{op(0, 1, "write", "a", "", 0, failed)},
+			[][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}},
+			"1 more", false,
+		},
+		"one of unknown outcome": {
+			[]history.Op{op(0, 0, "write", "a", "", 0)},
+			[][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}},
+			"", false,
+		},
+		"one of unknown outcome, elsewhere": {
+			[]history.Op{op(0, 0, "write", "a", "", 0, peer1)},
+			[][]audit.Record{{intent("x"), outcome("x", 5, 1)}, {}},
+			"1 more", false,
+		},
+		"one of unknown outcome, made twice": {
+			[]history.Op{op(0, 0, "write", "a", "", 0)},
+			[][]audit.Record{{intent("x"), outcome("x", 5, 1), intent("y"), outcome("y", 6, 2)}, {}},
+			"2 more",
+			false,
+		},
+		"one too early for an unknown outcome": {
+			append(later[1:2:2], op(4, 0, "write", "a", "", 0)),
+			[][]audit.Record{{intent("x"), outcome("x", 5, 1), intent("y"), outcome("y", 6, 2)}, {}},
+			"0 at most",
+			false,
+		},
+		"one named under two keys": {
+			free, [][]audit.Record{
+				{intent("x"), outcome("x", 5, 1)},
+				{intent("y"), outcome("y", 5, 1, func(r *audit.Record) { r.Path = "new.a" })},
+			}, "", false,
+		},
+		"two, one after the other": {
+			later, [][]audit.Record{{intent("x"), outcome("x", 5, 1), intent("y"), outcome("y", 6, 2)}, {}}, "", false,
+		},
+		"two in the wrong order": {later, [][]audit.Record{swapped, {}}, "was intended after", false},
+		"two that overlap": {
+			later, [][]audit.Record{{intent("x"), intent("y"), outcome("x", 6, 2), outcome("y", 5, 1)}, {}}, "", false,
+		},
+		"one that repeats another": {later, [][]audit.Record{swapped, {intent("z")}}, "", false},
+		"an outcome, and one that was told": {
+			one, [][]audit.Record{{intent("x"), outcome("x", 5, 1), outcome("x", 0, 0, unknown)}}, "", false,
+		},
+		"an outcome that was not intended": {
+			one, [][]audit.Record{{outcome("x", 5, 1)}, {intent("x")}}, "not intended", false,
+		},
+		"an outcome that is on record twice": {
+			one, [][]audit.Record{{intent("x"), outcome("x", 5, 1), outcome("x", 5, 1)}, {}}, "one more", false,
+		},
 	} {
 		var dirs []string
 		for _, log := range c.logs {
@@ -89,7 +181,8 @@ func TestAudited(t *testing.T) {
 			dirs = append(dirs, dir)
 		}
 		r := check.AuditLogs(c.ops, map[int]bool{0: c.lost}, dirs...)
-		if c.finds == "" && (len(r.Violations) > 0 || r.Undecided != "") || c.finds != "" && !strings.Contains(strings.Join(r.Violations, "\n"), c.finds) {
+		if c.finds == "" && (len(r.Violations) > 0 || r.Undecided != "") ||
+			c.finds != "" && !strings.Contains(strings.Join(r.Violations, "\n"), c.finds) {
 			t.Errorf("%s: found %q (%s)", name, r.Violations, r.Undecided)
 		}
 	}

@@ -39,7 +39,8 @@ func Bank(accounts, total int) Checker {
 				}
 			}
 			if op.Version < low || op.Version > high || (op.Version-accounts)%2 != 0 {
-				r.addViolation("%s: the versions of all accounts add up to %d; by what was transferred it is %d to %d, in steps of 2", formatOp(op), op.Version, low, high)
+				r.addViolation("%s: the versions of all accounts add up to %d; "+
+					"by what was transferred it is %d to %d, in steps of 2", formatOp(op), op.Version, low, high)
 			}
 			reads = append(reads, event{op, op.Version, false})
 		}

@@ -33,5 +33,6 @@ func formatOp(op history.Op) string {
 	if op.Return != history.Forever {
 		until = op.Return.Round(time.Microsecond).String()
 	}
-	return fmt.Sprintf("[%s–%s, process %d at peer %d: %s %s %s → %s %s v%d]", op.Call.Round(time.Microsecond), until, op.Process, op.Peer, op.F, op.Key, op.In, op.Outcome, op.Out, op.Version)
+	return fmt.Sprintf("[%s–%s, process %d at peer %d: %s %s %s → %s %s v%d]", op.Call.Round(time.Microsecond), until,
+		op.Process, op.Peer, op.F, op.Key, op.In, op.Outcome, op.Out, op.Version)
 }

@@ -9,7 +9,8 @@ import (
 )
 
 // crashRegexp matches the messages with which a Go program ends after a fault of its own.
-var crashRegexp = regexp.MustCompile(`^(panic: |fatal error: |unexpected fault address|SIG(SEGV|BUS|ABRT): |WARNING: DATA RACE)`)
+var crashRegexp = regexp.MustCompile(
+	`^(panic: |fatal error: |unexpected fault address|SIG(SEGV|BUS|ABRT): |WARNING: DATA RACE)`)
 
 // Crashes searches the logs in a directory for such messages. This is needed because the supervisor
 // restarts a process after any kind of end.

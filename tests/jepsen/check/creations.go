@@ -28,5 +28,7 @@ var creationModel = porcupine.Model{
 
 // Creations checks secrets that are only created, purged and read.
 func Creations(ops []history.Op) Result {
-	return checkLinearizable("refusals are answers", func(ops []history.Op) (porcupine.Model, []history.Op) { return creationModel, ops }, ops)
+	return checkLinearizable("refusals are answers", func(ops []history.Op) (porcupine.Model, []history.Op) {
+		return creationModel, ops
+	}, ops)
 }

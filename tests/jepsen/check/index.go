@@ -30,7 +30,8 @@ func Indices(ops []history.Op) Result {
 			}
 		}
 		if op.Index <= latest.Index {
-			r.addViolation("%s is at index %d, and was called after %s was acknowledged at %d", formatOp(op), op.Index, formatOp(latest), latest.Index)
+			r.addViolation("%s is at index %d, and was called after %s was acknowledged at %d",
+				formatOp(op), op.Index, formatOp(latest), latest.Index)
 		}
 	}
 	return r

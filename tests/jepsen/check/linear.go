@@ -46,7 +46,13 @@ func checkLinearizable(name string, of func([]history.Op) (porcupine.Model, []hi
 		}
 		var history []porcupine.Operation
 		for _, op := range list {
-			history = append(history, porcupine.Operation{ClientId: op.Process, Input: op, Output: op, Call: int64(op.Call), Return: int64(op.Return)})
+			history = append(history, porcupine.Operation{
+				ClientId: op.Process,
+				Input:    op,
+				Output:   op,
+				Call:     int64(op.Call),
+				Return:   int64(op.Return),
+			})
 		}
 		result, info := porcupine.CheckOperationsVerbose(model, history, left)
 		switch result {
@@ -61,7 +67,8 @@ func checkLinearizable(name string, of func([]history.Op) (porcupine.Model, []hi
 		}
 	}
 	if undecided > 0 {
-		r.Undecided = fmt.Sprintf("for %d of %d keys no order of the operations was found in time, and none excluded", undecided, len(byKey))
+		r.Undecided = fmt.Sprintf("for %d of %d keys no order of the operations was found in time, and none excluded",
+			undecided, len(byKey))
 	}
 	return r
 }
@@ -203,5 +210,7 @@ var grantModel = porcupine.Model{
 // Grants checks that each request is allowed or denied by the policy in force. This must hold at
 // every peer as soon as a grant or a revocation is acknowledged.
 func Grants(ops []history.Op) Result {
-	return checkLinearizable("grants and revocations", func(ops []history.Op) (porcupine.Model, []history.Op) { return grantModel, ops }, ops)
+	return checkLinearizable("grants and revocations", func(ops []history.Op) (porcupine.Model, []history.Op) {
+		return grantModel, ops
+	}, ops)
 }

@@ -133,7 +133,8 @@ func (r *Result) checkRealTimeOrder(events []event) {
 			}
 		}
 		if e.position < farthest.position || e.append && e.position == farthest.position && farthest.position > 0 {
-			r.addViolation("%s is at place %d, and was called after %s, at place %d", formatOp(e.Op), e.position, formatOp(farthest.Op), farthest.position)
+			r.addViolation("%s is at place %d, and was called after %s, at place %d",
+				formatOp(e.Op), e.position, formatOp(farthest.Op), farthest.position)
 		}
 	}
 }

@@ -47,7 +47,10 @@ func Plaintext(words []string, dirs ...string) Result {
 
 // encodingsOf returns the ways in which a word may be written.
 func encodingsOf(word string) [][]byte {
-	list := [][]byte{[]byte(word), []byte(hex.EncodeToString([]byte(word))), []byte(strings.ToUpper(hex.EncodeToString([]byte(word))))}
+	list := [][]byte{
+		[]byte(word), []byte(hex.EncodeToString([]byte(word))),
+		[]byte(strings.ToUpper(hex.EncodeToString([]byte(word)))),
+	}
 	// The preceding bytes shift the word within the groups of base64. The groups at its edges also
 	// have other bytes, so they are left out.
 	for shift := range 3 {

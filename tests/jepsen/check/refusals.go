@@ -15,8 +15,10 @@ import (
 //   - an invalid request
 //   - a denial; all clients are superusers, except in the workload grants, which treats a denial as
 //     an answer
-var expectedErrorCodes = []secret.Code{secret.CodeNotFound, secret.CodeConflict, secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded,
-	secret.CodeOutcomeUnknown, secret.CodeExpired, secret.CodeCompacted}
+var expectedErrorCodes = []secret.Code{
+	secret.CodeNotFound, secret.CodeConflict, secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded,
+	secret.CodeOutcomeUnknown, secret.CodeExpired, secret.CodeCompacted,
+}
 
 // Refusals finds operations that were refused for a reason that no attack explains.
 func Refusals(ops []history.Op) Result {

@@ -20,8 +20,14 @@ func TestRegistersAreJudgedAsSecrets(t *testing.T) {
 		var ops []history.Op
 		version, value := 0, ""
 		for i := range rapid.IntRange(1, 7).Draw(t, "operations") {
-			op := history.Op{Process: i, F: rapid.SampledFrom([]string{"read", "write"}).Draw(t, "f"), Outcome: history.OK, Expect: history.AnyVersion,
-				Call: time.Duration(10*i - rapid.IntRange(0, 25).Draw(t, "earlier")), Return: time.Duration(10*i + rapid.IntRange(1, 25).Draw(t, "later"))}
+			op := history.Op{
+				Process: i,
+				F:       rapid.SampledFrom([]string{"read", "write"}).Draw(t, "f"),
+				Outcome: history.OK,
+				Expect:  history.AnyVersion,
+				Call:    time.Duration(10*i - rapid.IntRange(0, 25).Draw(t, "earlier")),
+				Return:  time.Duration(10*i + rapid.IntRange(1, 25).Draw(t, "later")),
+			}
 			if op.F == "read" {
 				op.Version, op.Out = version, value
 			} else {
@@ -51,7 +57,13 @@ func TestRegistersAreJudgedAsSecrets(t *testing.T) {
 		judge := func(model porcupine.Model, ops []history.Op) bool {
 			var list []porcupine.Operation
 			for _, op := range ops {
-				list = append(list, porcupine.Operation{ClientId: op.Process, Input: op, Output: op, Call: int64(op.Call), Return: int64(op.Return)})
+				list = append(list, porcupine.Operation{
+					ClientId: op.Process,
+					Input:    op,
+					Output:   op,
+					Call:     int64(op.Call),
+					Return:   int64(op.Return),
+				})
 			}
 			return porcupine.CheckOperations(model, list)
 		}

@@ -50,7 +50,8 @@ func Restored(ops []history.Op) Result {
 			finals++
 		}
 		if wrong := l.checkRead(read); wrong != "" {
-			r.addViolation("a %s at peer %d, process %d, called at %s: %s", read.F, read.Peer, read.Process, read.Call.Round(time.Microsecond), wrong)
+			r.addViolation("a %s at peer %d, process %d, called at %s: %s",
+				read.F, read.Peer, read.Process, read.Call.Round(time.Microsecond), wrong)
 		}
 	}
 	switch {
@@ -83,7 +84,9 @@ func byReturn(a, b history.Op) int { return cmp.Compare(a.Return, b.Return) }
 
 // lastIndexBefore returns the index of the last operation in list that returned before t.
 func lastIndexBefore(list []history.Op, t time.Duration) uint64 {
-	i, _ := slices.BinarySearchFunc(list, t, func(op history.Op, t time.Duration) int { return cmp.Compare(op.Return, t) })
+	i, _ := slices.BinarySearchFunc(list, t, func(op history.Op, t time.Duration) int {
+		return cmp.Compare(op.Return, t)
+	})
 	if i == 0 {
 		return 0
 	}
@@ -134,7 +137,9 @@ func (l *timeline) contains(index, place uint64) bool {
 // returned when the read was called. None covers a change that was called after the read returned.
 func (l *timeline) allowedIndexes(read history.Op) []uint64 {
 	from := max(lastIndexBefore(l.returned, read.Call), lastIndexBefore(l.shown, read.Call))
-	i, _ := slices.BinarySearchFunc(l.called, read.Return, func(op history.Op, t time.Duration) int { return cmp.Compare(op.Call, t+1) })
+	i, _ := slices.BinarySearchFunc(l.called, read.Return, func(op history.Op, t time.Duration) int {
+		return cmp.Compare(op.Call, t+1)
+	})
 	begin, _ := slices.BinarySearch(l.changeIndexes, from+1)
 	end := len(l.changeIndexes)
 	if i < len(l.called) {
@@ -207,12 +212,15 @@ func (l *timeline) describe(wrong []history.Op, place uint64) string {
 	case !l.contains(first.Index, place):
 		what = "was taken back by a restore, and is there"
 	}
-	return fmt.Sprintf("%s, at index %d, %s, the first of %d such elements, as of index %d", formatOp(first), first.Index, what, len(wrong), place)
+	return fmt.Sprintf("%s, at index %d, %s, the first of %d such elements, as of index %d",
+		formatOp(first), first.Index, what, len(wrong), place)
 }
 
 // hasEffectiveRestore reports whether a restore removed an acknowledged element.
 func (l *timeline) hasEffectiveRestore() bool {
 	return slices.ContainsFunc(l.restores, func(r rollback) bool {
-		return slices.ContainsFunc(l.known, func(op history.Op) bool { return l.contains(op.Index, r.at-1) && !l.contains(op.Index, r.at) })
+		return slices.ContainsFunc(l.known, func(op history.Op) bool {
+			return l.contains(op.Index, r.at-1) && !l.contains(op.Index, r.at)
+		})
 	})
 }

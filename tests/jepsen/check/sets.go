@@ -64,7 +64,8 @@ func Sealed(ops []history.Op) Result {
 		r.Checked++
 		for _, s := range spans {
 			if op.Call > s.from.Return && op.Return < s.to.Call {
-				r.addViolation("%s was answered while the cluster was sealed, from %s to %s", formatOp(op), s.from.Return, s.to.Call)
+				r.addViolation("%s was answered while the cluster was sealed, from %s to %s",
+					formatOp(op), s.from.Return, s.to.Call)
 			}
 		}
 	}

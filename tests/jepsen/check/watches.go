@@ -103,7 +103,8 @@ func (r *Result) checkMissedEvents(streams map[string]*watchStream, done map[cha
 	for name, s := range streams {
 		missed := func(e change, why string) {
 			if e.index > s.begin && e.index <= s.at && !s.told[e] {
-				r.addViolation("watch %s came from index %d to %d and was not told of %v, %s", name, s.begin, s.at, e, why)
+				r.addViolation("watch %s came from index %d to %d and was not told of %v, %s",
+					name, s.begin, s.at, e, why)
 			}
 		}
 		for e, op := range done {

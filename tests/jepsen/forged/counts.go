@@ -93,11 +93,15 @@ const (
 func (c *Counts) Run(ctx context.Context, tries, parallel int) error {
 	for _, s := range []Scenario{Frozen, Stalled} {
 		stock := c.Of(s, LibraryHandler)
-		if err := c.runTries(ctx, stock, parallel, func() bool { return stock.Caught >= minViolations || stock.Tries >= tries }); err != nil {
+		if err := c.runTries(ctx, stock, parallel, func() bool {
+			return stock.Caught >= minViolations || stock.Tries >= tries
+		}); err != nil {
 			return err
 		}
 		ours := c.Of(s, ProductHandler)
-		if err := c.runTries(ctx, ours, parallel, func() bool { return ours.Caught > 0 || ours.Tries >= triesMultiplier*stock.Tries }); err != nil {
+		if err := c.runTries(ctx, ours, parallel, func() bool {
+			return ours.Caught > 0 || ours.Tries >= triesMultiplier*stock.Tries
+		}); err != nil {
 			return err
 		}
 		if ours.Caught > 0 {
@@ -156,7 +160,8 @@ func (c *Counts) Record(n *Count, violations []string, err error) error {
 	switch {
 	case errors.Is(err, ErrInconclusive):
 		if n.Inconclusive++; n.Inconclusive > 50+3*n.Tries {
-			return fmt.Errorf("%s with %s: most tries do not bring it about, the last because %w", n.Scenario, n.Handler, err)
+			return fmt.Errorf("%s with %s: most tries do not bring it about, the last because %w",
+				n.Scenario, n.Handler, err)
 		}
 	case err != nil:
 		return err
@@ -183,9 +188,13 @@ func (c *Counts) Verdict() error {
 	for _, n := range c.List {
 		switch {
 		case n.Handler == ProductHandler && n.Caught > 0:
-			failed = errors.Join(failed, fmt.Errorf("%s: the product's handler lets entries be forged: %d of %d tries", n.Scenario, n.Caught, n.Tries))
+			failed = errors.Join(failed,
+				fmt.Errorf("%s: the product's handler lets entries be forged: %d of %d tries",
+					n.Scenario, n.Caught, n.Tries))
 		case n.Handler == LibraryHandler && n.Caught == 0:
-			failed = errors.Join(failed, fmt.Errorf("%s: %d tries did not catch the library's handler: the reproducer cannot fail", n.Scenario, n.Tries))
+			failed = errors.Join(failed,
+				fmt.Errorf("%s: %d tries did not catch the library's handler: the reproducer cannot fail",
+					n.Scenario, n.Tries))
 		}
 	}
 	for _, s := range c.Stalls {
@@ -205,9 +214,11 @@ func (c *Counts) Table() string {
 		for _, k := range slices.Sorted(maps.Keys(n.Kinds)) {
 			kinds = append(kinds, fmt.Sprintf("%s: %d", k, n.Kinds[k]))
 		}
-		fmt.Fprintf(&b, "| %s | %s | %d | %d (%.1f %%) | %s |\n", n.Scenario, n.Handler, n.Tries, n.Caught, 100*float64(n.Caught)/float64(max(n.Tries, 1)), strings.Join(kinds, "; "))
+		fmt.Fprintf(&b, "| %s | %s | %d | %d (%.1f %%) | %s |\n", n.Scenario, n.Handler, n.Tries, n.Caught,
+			100*float64(n.Caught)/float64(max(n.Tries, 1)), strings.Join(kinds, "; "))
 	}
-	b.WriteString("\n| Disks of both followers hang every 5 s | Handler | Leader changes | Writes/s |\n|---|---|---|---|\n")
+	b.WriteString(
+		"\n| Disks of both followers hang every 5 s | Handler | Leader changes | Writes/s |\n|---|---|---|---|\n")
 	for _, s := range c.Stalls {
 		fmt.Fprintf(&b, "| %s | %s | %d | %.0f |\n", s.Setting, s.Handler, s.Changes, s.Rate)
 	}

@@ -21,9 +21,10 @@ type HeartbeatHandler string
 
 // The handlers.
 const (
-	LibraryHandler  HeartbeatHandler = "stock" // the library's handler, in the connection's goroutine
-	ProductHandler  HeartbeatHandler = "ours"  // the product's handler
-	MainLoopHandler HeartbeatHandler = "loop"  // only the main loop answers: as safe as ProductHandler, but less available
+	LibraryHandler HeartbeatHandler = "stock" // the library's handler, in the connection's goroutine
+	ProductHandler HeartbeatHandler = "ours"  // the product's handler
+	// only the main loop answers: as safe as ProductHandler, but less available
+	MainLoopHandler HeartbeatHandler = "loop"
 )
 
 // network is TCP on the loopback interface. A cut link loses its connections, and refuses new ones.
@@ -155,7 +156,11 @@ func start(h HeartbeatHandler, timings [nodes]timing) (c *cluster, err error) {
 	c = &cluster{network: &network{cut: map[[2]int]bool{}, conns: map[net.Conn][2]int{}}, acked: map[uint64]string{}}
 	var members raft.Configuration
 	for i := range nodes {
-		n := &node{number: i, machine: &recordingFSM{applied: map[uint64]entry{}}, disk: &disk{InmemStore: raft.NewInmemStore(), stored: map[uint64][]entry{}}}
+		n := &node{
+			number:  i,
+			machine: &recordingFSM{applied: map[uint64]entry{}},
+			disk:    &disk{InmemStore: raft.NewInmemStore(), stored: map[uint64][]entry{}},
+		}
 		if n.listener, err = net.Listen("tcp", "127.0.0.1:0"); err != nil {
 			c.stop()
 			return nil, err
@@ -167,7 +172,8 @@ func start(h HeartbeatHandler, timings [nodes]timing) (c *cluster, err error) {
 	for i, n := range c.nodes {
 		config := raft.DefaultConfig()
 		config.LocalID = members.Servers[i].ID
-		config.HeartbeatTimeout, config.ElectionTimeout, config.LeaderLeaseTimeout = timings[i].heartbeat, timings[i].heartbeat, timings[i].lease
+		config.HeartbeatTimeout, config.ElectionTimeout, config.LeaderLeaseTimeout = timings[i].heartbeat,
+			timings[i].heartbeat, timings[i].lease
 		config.SnapshotThreshold, config.SnapshotInterval = math.MaxUint64>>1, time.Hour
 		config.NoLegacyTelemetry = true
 		config.Logger = hclog.NewNullLogger()
@@ -190,7 +196,13 @@ func start(h HeartbeatHandler, timings [nodes]timing) (c *cluster, err error) {
 
 // transportWith returns the transport with the given heartbeat handler.
 func (n *node) transportWith(h HeartbeatHandler, s *stream) raft.Transport {
-	inner := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{Stream: s, MaxPool: 3, MaxRPCsInFlight: 1, Timeout: time.Second, Logger: hclog.NewNullLogger()})
+	inner := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+		Stream:          s,
+		MaxPool:         3,
+		MaxRPCsInFlight: 1,
+		Timeout:         time.Second,
+		Logger:          hclog.NewNullLogger(),
+	})
 	grace := heartbeat.ResponderDelay
 	switch h {
 	case LibraryHandler:

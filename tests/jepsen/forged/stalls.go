@@ -55,7 +55,8 @@ func runStallScenario(ctx context.Context, h HeartbeatHandler, s stallSetting, l
 		writers.Go(func() {
 			for i := 0; running.Err() == nil; i++ {
 				n, err := c.awaitLeader(running, c.nodes)
-				if err == nil && n.raft.Load().Apply(fmt.Appendf(nil, "%d %d", w, i), 100*time.Millisecond).Error() == nil {
+				if err == nil &&
+					n.raft.Load().Apply(fmt.Appendf(nil, "%d %d", w, i), 100*time.Millisecond).Error() == nil {
 					done.Add(1)
 				}
 			}

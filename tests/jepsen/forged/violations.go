@@ -31,7 +31,8 @@ func (c *cluster) findViolations() (violations []string) {
 			for _, e := range list {
 				p := place{index, e.term}
 				if first, ok := stored[p]; ok && !first.equal(e) {
-					note(ConflictingEntries, "index %d, term %d: %v %q and %v %q", index, e.term, first.kind, first.data, e.kind, e.data)
+					note(ConflictingEntries, "index %d, term %d: %v %q and %v %q",
+						index, e.term, first.kind, first.data, e.kind, e.data)
 				}
 				stored[p] = e
 			}

@@ -8,9 +8,9 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// slowClockPeer is the peer with a slow clock. slowHeartbeatTimeout is its heartbeat timeout, which is 30 times that of the
-// others. It believes that it leads for seconds after another peer was elected. A lease prevents
-// that only as long as clocks run at the same speed.
+// slowClockPeer is the peer with a slow clock. slowHeartbeatTimeout is its heartbeat timeout, which is 30 times that of
+// the others. It believes that it leads for seconds after another peer was elected. A lease prevents that only as long
+// as clocks run at the same speed.
 const (
 	slowClockPeer        = 0
 	slowHeartbeatTimeout = 15 * time.Second
@@ -34,7 +34,11 @@ func (t *Target) MakeFirstPeerLeader(ctx context.Context) error {
 // nemeses need an election within seconds, whichever peer has to start it.
 func clockRateNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "slow-clock-leader", About: "a leader whose clock runs slow is cut off, with the learners, and leads on in its own eyes while another leads", Prepare: SlowClock,
+		{
+			Name: "slow-clock-leader",
+			About: "a leader whose clock runs slow is cut off, with the learners, and leads on in its own eyes " +
+				"while another leads",
+			Prepare: SlowClock,
 			Inject: func(ctx context.Context, t *Target) (Fault, error) {
 				if err := t.MakeFirstPeerLeader(ctx); err != nil {
 					return Fault{}, err
@@ -42,9 +46,19 @@ func clockRateNemeses() []Nemesis {
 				rest := t.voters(slowClockPeer)
 				old := t.peers(rest...)
 				t.Links.Partition(old, rest)
-				return Fault{Description: fmt.Sprintf("%v from %v", peerNames(old), peerNames(rest)), Silenced: old, Running: rest, Undo: t.heal}, nil
-			}},
-		{Name: "slow-clock-answers", About: "what voters answer a leader whose clock runs slow stays on its way until another has led for a while", Prepare: SlowClock,
+				return Fault{
+					Description: fmt.Sprintf("%v from %v", peerNames(old), peerNames(rest)),
+					Silenced:    old,
+					Running:     rest,
+					Undo:        t.heal,
+				}, nil
+			},
+		},
+		{
+			Name: "slow-clock-answers",
+			About: "what voters answer a leader whose clock runs slow stays on its way until another has led for " +
+				"a while",
+			Prepare: SlowClock,
 			Inject: func(ctx context.Context, t *Target) (Fault, error) {
 				if err := t.MakeFirstPeerLeader(ctx); err != nil {
 					return Fault{}, err
@@ -59,7 +73,12 @@ func clockRateNemeses() []Nemesis {
 				case <-time.After(300 * time.Millisecond):
 				}
 				t.Links.Partition([]int{slowClockPeer}, t.peers(slowClockPeer)) // the others elect another leader
-				return Fault{Description: "answers to " + harness.PeerName(slowClockPeer), Silenced: []int{slowClockPeer}, Running: rest}.withLinkCheck(t, linkPairs(rest, []int{slowClockPeer}), checkTrafficStopped), nil
-			}},
+				return Fault{
+					Description: "answers to " + harness.PeerName(slowClockPeer),
+					Silenced:    []int{slowClockPeer},
+					Running:     rest,
+				}.withLinkCheck(t, linkPairs(rest, []int{slowClockPeer}), checkTrafficStopped), nil
+			},
+		},
 	}
 }

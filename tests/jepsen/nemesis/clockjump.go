@@ -26,8 +26,13 @@ const deleteAfter = 15 * time.Minute
 
 // clockJumpNemeses change the wall clock of one process. They write to its memory, which needs root.
 func clockJumpNemeses() []Nemesis {
-	return []Nemesis{{Name: "clock-jump", About: "the leader's wall clock jumps ahead or back, by seconds or by a year",
-		NeedsRoot: true, Faults: len(clockJumpSizes), Inject: withLeader(jumpClock)}}
+	return []Nemesis{{
+		Name:      "clock-jump",
+		About:     "the leader's wall clock jumps ahead or back, by seconds or by a year",
+		NeedsRoot: true,
+		Faults:    len(clockJumpSizes),
+		Inject:    withLeader(jumpClock),
+	}}
 }
 
 // jumpClock writes a version with a deadline, and makes the leader's clock jump. Then it writes another
@@ -67,9 +72,12 @@ func jumpClock(ctx context.Context, t *Target, leader int) (Fault, error) {
 	limit, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	_ = put(limit) // the peer may refuse the client's certificate now
-	harm := Fault{Description: fmt.Sprintf("the clock of %s jumps by %s", name, by), Excused: []int{leader},
-		Undo:       func(context.Context) error { return shiftClock(pid, 0) },
-		CheckAfter: func(ctx context.Context) error { return t.checkVersionTimes(ctx, path, begun) }}
+	harm := Fault{
+		Description: fmt.Sprintf("the clock of %s jumps by %s", name, by),
+		Excused:     []int{leader},
+		Undo:        func(context.Context) error { return shiftClock(pid, 0) },
+		CheckAfter:  func(ctx context.Context) error { return t.checkVersionTimes(ctx, path, begun) },
+	}
 	if by == clockJumpSizes[0] {
 		harm.Excused, harm.Running = nil, t.peers()
 		harm.Check = func(ctx context.Context) error { return t.awaitSkewAlarm(ctx, name) }

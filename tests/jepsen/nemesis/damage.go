@@ -25,14 +25,17 @@ func fileDamageNemeses() (list []Nemesis) {
 		{"marker", "the mark of which cluster a peer is of", "raft/marker"},
 		{"audit", "an audit file", "audit/*"},
 	} {
-		list = append(list, Nemesis{Name: "damage-" + kind.name, About: "bits flipped in " + kind.what + ", or its end cut off, while a voter is dead",
+		list = append(list, Nemesis{
+			Name:  "damage-" + kind.name,
+			About: "bits flipped in " + kind.what + ", or its end cut off, while a voter is dead",
 			Prepare: func(o *harness.Options) {
 				// The limits are small, so that there are snapshots and several audit files.
 				o.Args = append(o.Args, "--snapshot-bytes", "32768", "--audit-file-bytes", "262144")
 				// A peer that gets a contradicting snapshot ends, and continues after a restart.
 				o.Supervise = true
 			},
-			Inject: func(ctx context.Context, t *Target) (Fault, error) { return t.damageFiles(ctx, kind.files) }})
+			Inject: func(ctx context.Context, t *Target) (Fault, error) { return t.damageFiles(ctx, kind.files) },
+		})
 	}
 	return list
 }
@@ -75,7 +78,11 @@ func (t *Target) damageFiles(ctx context.Context, files string) (Fault, error) {
 		return undo, err
 	}
 	name, _ := filepath.Rel(t.DataDir(victim), file)
-	harm := Fault{Description: fmt.Sprintf("%s of %s: %s", name, harness.PeerName(victim), how), Running: t.peers(victim), Undo: undo.Undo}
+	harm := Fault{
+		Description: fmt.Sprintf("%s of %s: %s", name, harness.PeerName(victim), how),
+		Running:     t.peers(victim),
+		Undo:        undo.Undo,
+	}
 	after, refused := inspect(ctx, raft)
 	since := t.Recorder.Now()
 	if err := startAll(t.Peer(victim)); err != nil {
@@ -93,9 +100,11 @@ func (t *Target) damageFiles(ctx context.Context, files string) (Fault, error) {
 	harm.Description += ", " + verdict
 	harm.Check = func(context.Context) error {
 		if now := t.Peer(victim).Info(); refused == nil && before.IsNewerThan(after) {
-			return fmt.Errorf("%s had entry %d of term %d and forgot it: its log ends at %d of term %d", harness.PeerName(victim), before.LastIndex, before.LastTerm, after.LastIndex, after.LastTerm)
+			return fmt.Errorf("%s had entry %d of term %d and forgot it: its log ends at %d of term %d",
+				harness.PeerName(victim), before.LastIndex, before.LastTerm, after.LastIndex, after.LastTerm)
 		} else if now.State == process.Died && now.Detail != "exit status 65" {
-			return fmt.Errorf("%s ended with %s: a supervisor would start it again for ever", harness.PeerName(victim), now.Detail)
+			return fmt.Errorf("%s ended with %s: a supervisor would start it again for ever",
+				harness.PeerName(victim), now.Detail)
 		}
 		return nil
 	}
@@ -169,9 +178,13 @@ func (t *Target) repairPeer(ctx context.Context, victim int, files string) error
 	}
 	if filepath.Dir(files) == "audit" {
 		away := filepath.Join(t.DataDir(victim), fmt.Sprintf("audit.damaged-%d", t.Recorder.Now()/time.Millisecond))
-		return errors.Join(p.KillAndRun(func() error { return os.Rename(filepath.Join(t.DataDir(victim), "audit"), away) }), startAll(p))
+		return errors.Join(p.KillAndRun(func() error {
+			return os.Rename(filepath.Join(t.DataDir(victim), "audit"), away)
+		}), startAll(p))
 	}
-	if err := harness.Poll(ctx, func() error { return t.Operator.RemoveMember(ctx, harness.PeerName(victim)) }); err != nil {
+	if err := harness.Poll(ctx, func() error {
+		return t.Operator.RemoveMember(ctx, harness.PeerName(victim))
+	}); err != nil {
 		return err
 	}
 	if err := p.KillAndRun(func() error { return os.RemoveAll(filepath.Join(t.DataDir(victim), "raft")) }); err != nil {

@@ -43,18 +43,47 @@ func delayedChanges() []delayedChange {
 		return "delete", answer, err
 	}
 	return []delayedChange{
-		{name: "purge", route: types.RouteSecretPurge, code: secret.CodeNotFound, ask: purge, after: write, readableAfter: true},
-		{name: "delete", route: types.SpikeRouteSecrets + "?action=delete", body: map[string]any{"versions": []int{}}, code: secret.CodeNotFound, ask: remove, after: write, readableAfter: true},
-		{name: "undelete", route: types.SpikeRouteSecrets + "?action=undelete", body: map[string]any{"versions": []int{}}, code: secret.CodeNotFound, before: write, after: remove,
+		{
+			name:          "purge",
+			route:         types.RouteSecretPurge,
+			code:          secret.CodeNotFound,
+			ask:           purge,
+			after:         write,
+			readableAfter: true,
+		},
+		{
+			name:          "delete",
+			route:         types.SpikeRouteSecrets + "?action=delete",
+			body:          map[string]any{"versions": []int{}},
+			code:          secret.CodeNotFound,
+			ask:           remove,
+			after:         write,
+			readableAfter: true,
+		},
+		{
+			name:   "undelete",
+			route:  types.SpikeRouteSecrets + "?action=undelete",
+			body:   map[string]any{"versions": []int{}},
+			code:   secret.CodeNotFound,
+			before: write,
+			after:  remove,
 			ask: func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeResponse, error) {
 				answer, err := cl.Undelete(ctx, path)
 				return "undelete", answer, err
-			}},
-		{name: "create", route: types.RouteSecretPut, body: map[string]any{"values": map[string]string{"v": "late"}, "expectedVersion": 0}, code: secret.CodeConflict, before: write, after: purge,
+			},
+		},
+		{
+			name:   "create",
+			route:  types.RouteSecretPut,
+			body:   map[string]any{"values": map[string]string{"v": "late"}, "expectedVersion": 0},
+			code:   secret.CodeConflict,
+			before: write,
+			after:  purge,
 			ask: func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeResponse, error) {
 				answer, err := cl.Put(ctx, path, map[string]string{"v": "late"}, &none)
 				return "write", answer, err
-			}},
+			},
+		},
 	}
 }
 
@@ -64,14 +93,24 @@ func write(ctx context.Context, cl *client.Client, path string) (string, types.C
 }
 
 // changeAndRecord makes a change and records it, because the audit logs are compared with all changes.
-func (t *Target) changeAndRecord(ctx context.Context, cl *client.Client, path string, do func(context.Context, *client.Client, string) (string, types.ChangeResponse, error)) error {
+func (t *Target) changeAndRecord(
+	ctx context.Context,
+	cl *client.Client,
+	path string,
+	do func(context.Context, *client.Client, string) (string, types.ChangeResponse, error),
+) error {
 	if do == nil {
 		return nil
 	}
 	limit, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	var err error
-	t.Recorder.Do(history.Op{Workload: "late", Key: path, Peer: history.AnyPeer, Expect: history.AnyVersion}, func(op *history.Op) {
+	t.Recorder.Do(history.Op{
+		Workload: "late",
+		Key:      path,
+		Peer:     history.AnyPeer,
+		Expect:   history.AnyVersion,
+	}, func(op *history.Op) {
 		var answer types.ChangeResponse
 		op.F, answer, err = do(limit, cl, path)
 		op.Index, op.Version = answer.Index, int(answer.Version)
@@ -101,8 +140,11 @@ func freezeWithPendingRequests(ctx context.Context, t *Target, leader int) (Faul
 		return Fault{}, err
 	}
 	var requests []*pendingRequest
-	h := Fault{Description: "frozen with requests in its sockets: " + harness.PeerName(victim), Silenced: []int{victim}, Running: t.peers(victim),
-		Undo: func(context.Context) error { return startAll(t.Peer(victim)) },
+	h := Fault{
+		Description: "frozen with requests in its sockets: " + harness.PeerName(victim),
+		Silenced:    []int{victim},
+		Running:     t.peers(victim),
+		Undo:        func(context.Context) error { return startAll(t.Peer(victim)) },
 		CheckAfter: func(ctx context.Context) (failed error) {
 			defer func() {
 				for _, r := range requests {
@@ -119,12 +161,16 @@ func freezeWithPendingRequests(ctx context.Context, t *Target, leader int) (Faul
 					said = response.Status
 				}
 				_, _, err := others.Get(ctx, r.path, 0)
-				if there := err == nil; there != r.readableAfter && (there || secret.CodeOf(err) == secret.CodeNotFound) {
-					failed = errors.Join(failed, fmt.Errorf("the %s of %s was refused, and made later: the peer answered it with %s", r.name, r.path, said))
+				if there := err == nil; there != r.readableAfter &&
+					(there || secret.CodeOf(err) == secret.CodeNotFound) {
+					failed = errors.Join(failed,
+						fmt.Errorf("the %s of %s was refused, and made later: the peer answered it with %s",
+							r.name, r.path, said))
 				}
 			}
 			return failed
-		}}
+		},
+	}
 	api := strings.TrimPrefix(t.APIs(victim)[0], "https://")
 	for i, l := range delayedChanges() {
 		r := &pendingRequest{delayedChange: l, path: fmt.Sprintf("late/%d/%d", t.Recorder.Now(), i)}
@@ -169,7 +215,9 @@ func (r *pendingRequest) sendAndOvertake(ctx context.Context, t *Target, others 
 	}
 	raw, err := json.Marshal(body)
 	if err == nil {
-		_, err = fmt.Fprintf(r.conn, "POST %s HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s", r.route, len(raw), raw)
+		_, err = fmt.Fprintf(r.conn,
+			"POST %s HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s",
+			r.route, len(raw), raw)
 	}
 	if err != nil {
 		return err

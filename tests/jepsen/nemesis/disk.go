@@ -20,18 +20,73 @@ func diskNemeses() []Nemesis {
 		{Name: "disk-full-follower", About: "no room on a follower's disk", Inject: withLeader(injectDiskFullFollower)},
 		{Name: "disk-full-all", About: "no room on any disk", Inject: injectDiskFullAll},
 		{Name: "disk-readonly", About: "a voter's disk turns read-only", Inject: injectDiskReadonly},
-		{Name: "disk-stall-leader", About: "the leader's disk hangs for less than what makes a peer give up", MinDuration: 8 * time.Second, Inject: withLeader(injectDiskStallLeader)},
-		{Name: "disk-hang-leader", About: "the leader's disk hangs for longer than that", MinDuration: 20 * time.Second, Inject: withLeader(injectDiskHangLeader)},
-		{Name: "disk-stall-follower", About: "a follower's disk hangs for half a minute; it catches up without a restart of the leader", MinDuration: 30 * time.Second, Inject: withLeader(injectDiskStallFollower)},
-		{Name: "disk-slow-follower", About: "each fsync of a follower takes longer by up to 150 ms, and each write by up to 15", Inject: withLeader(injectDiskSlowFollower)},
-		{Name: "disk-slow-leader", About: "each fsync of the leader takes longer by up to 40 ms, and each write by up to 4", Inject: withLeader(injectDiskSlowLeader)},
-		{Name: "fsync-fails", About: "each fsync of the leader fails; then the power does, since nothing else shows what was durable", MinDuration: 8 * time.Second, Inject: withLeader(injectFsyncFails)},
-		{Name: "fsync-failed", About: "each fsync of the leader fails, and it is started again and goes on from what the kernel's cache says; then the power fails", MinDuration: 8 * time.Second, Inject: withLeader(injectFsyncFailed)},
-		{Name: "power-loss-one", About: "a voter loses its power, and some or all of what was not durable", Inject: injectPowerLossOne},
-		{Name: "power-loss-all", About: "all peers lose their power at once, and all that was not durable", Inject: injectPowerLossAll},
-		{Name: "power-loss-torn", About: "all peers lose their power at once; of what was not durable some pages are on the disks", Inject: injectPowerLossTorn},
-		{Name: "audit-full", About: "no room for the audit log of a voter, which then answers nothing", Inject: injectAuditFull},
-		{Name: "audit-slow", About: "each fsync of a voter's audit log takes longer by up to 150 ms, and each write by up to 15", Inject: injectAuditSlow},
+		{
+			Name:        "disk-stall-leader",
+			About:       "the leader's disk hangs for less than what makes a peer give up",
+			MinDuration: 8 * time.Second,
+			Inject:      withLeader(injectDiskStallLeader),
+		},
+		{
+			Name:        "disk-hang-leader",
+			About:       "the leader's disk hangs for longer than that",
+			MinDuration: 20 * time.Second,
+			Inject:      withLeader(injectDiskHangLeader),
+		},
+		{
+			Name:        "disk-stall-follower",
+			About:       "a follower's disk hangs for half a minute; it catches up without a restart of the leader",
+			MinDuration: 30 * time.Second,
+			Inject:      withLeader(injectDiskStallFollower),
+		},
+		{
+			Name:   "disk-slow-follower",
+			About:  "each fsync of a follower takes longer by up to 150 ms, and each write by up to 15",
+			Inject: withLeader(injectDiskSlowFollower),
+		},
+		{
+			Name:   "disk-slow-leader",
+			About:  "each fsync of the leader takes longer by up to 40 ms, and each write by up to 4",
+			Inject: withLeader(injectDiskSlowLeader),
+		},
+		{
+			Name: "fsync-fails",
+			About: "each fsync of the leader fails; then the power does, since nothing else shows what was " +
+				"durable",
+			MinDuration: 8 * time.Second,
+			Inject:      withLeader(injectFsyncFails),
+		},
+		{
+			Name: "fsync-failed",
+			About: "each fsync of the leader fails, and it is started again and goes on from what the kernel's " +
+				"cache says; then the power fails",
+			MinDuration: 8 * time.Second,
+			Inject:      withLeader(injectFsyncFailed),
+		},
+		{
+			Name:   "power-loss-one",
+			About:  "a voter loses its power, and some or all of what was not durable",
+			Inject: injectPowerLossOne,
+		},
+		{
+			Name:   "power-loss-all",
+			About:  "all peers lose their power at once, and all that was not durable",
+			Inject: injectPowerLossAll,
+		},
+		{
+			Name:   "power-loss-torn",
+			About:  "all peers lose their power at once; of what was not durable some pages are on the disks",
+			Inject: injectPowerLossTorn,
+		},
+		{
+			Name:   "audit-full",
+			About:  "no room for the audit log of a voter, which then answers nothing",
+			Inject: injectAuditFull,
+		},
+		{
+			Name:   "audit-slow",
+			About:  "each fsync of a voter's audit log takes longer by up to 150 ms, and each write by up to 15",
+			Inject: injectAuditSlow,
+		},
 	}
 	for i := range list {
 		list[i].NeedsRoot, list[i].Exclusive = true, true
@@ -98,7 +153,9 @@ func injectFsyncFails(_ context.Context, t *Target, leader int) (Fault, error) {
 func injectFsyncFailed(_ context.Context, t *Target, leader int) (Fault, error) {
 	harm := t.injectLeaderDiskFault(faultfs.Fault{FailSync: true}, leader)
 	undo, deposed := harm.Undo, harm.Check
-	harm.Check = func(ctx context.Context) error { return errors.Join(deposed(ctx), t.restartWithPageCache(ctx, leader)) }
+	harm.Check = func(ctx context.Context) error {
+		return errors.Join(deposed(ctx), t.restartWithPageCache(ctx, leader))
+	}
 	harm.Undo = func(ctx context.Context) error { return errors.Join(undo(ctx), startAll(t.Peer(leader))) }
 	return harm, nil
 }
@@ -154,7 +211,8 @@ func (t *Target) restartWithPageCache(ctx context.Context, victim int) error {
 	}
 	after, err := inspect(ctx, raft)
 	if err == nil && before.IsNewerThan(after) {
-		err = fmt.Errorf("%s had entry %d of term %d, and lost it with its power: its log ends at %d of term %d", harness.PeerName(victim), before.LastIndex, before.LastTerm, after.LastIndex, after.LastTerm)
+		err = fmt.Errorf("%s had entry %d of term %d, and lost it with its power: its log ends at %d of term %d",
+			harness.PeerName(victim), before.LastIndex, before.LastTerm, after.LastIndex, after.LastTerm)
 	}
 	return err
 }
@@ -171,19 +229,25 @@ func (t *Target) injectDiskFault(fault faultfs.Fault, victims ...int) Fault {
 		hits[k] = t.Disk(i).AffectedOps()
 		t.Disk(i).SetFault(fault)
 	}
-	return Fault{Description: fmt.Sprintf("%v: %v", fault, peerNames(victims)), Running: t.peers(), Undo: func(context.Context) error {
-		for _, i := range victims {
-			t.Disk(i).SetFault(faultfs.Fault{})
-		}
-		return nil
-	}, VerifyEffect: func(context.Context) (idle error) {
-		for k, i := range victims {
-			if t.Disk(i).AffectedOps() == hits[k] {
-				idle = errors.Join(idle, fmt.Errorf("the disk of %s was not asked for anything that failed", harness.PeerName(i)))
+	return Fault{
+		Description: fmt.Sprintf("%v: %v", fault, peerNames(victims)),
+		Running:     t.peers(),
+		Undo: func(context.Context) error {
+			for _, i := range victims {
+				t.Disk(i).SetFault(faultfs.Fault{})
 			}
-		}
-		return idle
-	}}
+			return nil
+		},
+		VerifyEffect: func(context.Context) (idle error) {
+			for k, i := range victims {
+				if t.Disk(i).AffectedOps() == hits[k] {
+					idle = errors.Join(idle,
+						fmt.Errorf("the disk of %s was not asked for anything that failed", harness.PeerName(i)))
+				}
+			}
+			return idle
+		},
+	}
 }
 
 // injectSilencingDiskFault is like injectDiskFault, but the victims may only deny. When they are a majority, no
@@ -219,13 +283,17 @@ func (t *Target) injectLeaderDiskFault(fault faultfs.Fault, leader int) Fault {
 }
 
 func (t *Target) cutPower(some *rand.Rand, victims ...int) (Fault, error) {
-	harm := Fault{Description: fmt.Sprintf("power lost: %v", peerNames(victims)), Silenced: victims, Undo: func(context.Context) error {
-		var failed error
-		for _, i := range victims {
-			failed = errors.Join(failed, startAll(t.Peer(i)))
-		}
-		return failed
-	}}
+	harm := Fault{
+		Description: fmt.Sprintf("power lost: %v", peerNames(victims)),
+		Silenced:    victims,
+		Undo: func(context.Context) error {
+			var failed error
+			for _, i := range victims {
+				failed = errors.Join(failed, startAll(t.Peer(i)))
+			}
+			return failed
+		},
+	}
 	if len(victims) == 1 {
 		harm.Running = t.peers(victims...)
 	}

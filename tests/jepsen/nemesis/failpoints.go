@@ -42,65 +42,109 @@ type trigger struct {
 // The triggers. With traffic, the operations of the clients are enough to reach the step.
 var (
 	trafficTrigger = trigger{name: "traffic"}
-	rekeyTrigger   = trigger{name: "a rekey", do: func(ctx context.Context, _ *Target, ask *client.Client, id string, _ *process.Child) error {
-		return ask.Rekey(ctx, types.RekeyRequest{ID: id, Force: true})
-	}}
-	rotationTrigger = trigger{name: "a rotation", do: func(ctx context.Context, _ *Target, ask *client.Client, _ string, _ *process.Child) error {
-		return ask.RotateKeys(ctx)
-	}}
-	sealTrigger = trigger{name: "a seal", do: func(ctx context.Context, t *Target, ask *client.Client, _ string, _ *process.Child) error {
-		return errors.Join(t.attempt(ctx, "seal", func(ctx context.Context) error { return ask.Seal(ctx, "") }),
-			t.attempt(ctx, "unseal", func(ctx context.Context) error { return ask.Unseal(ctx, "") }))
-	}, after: func(ctx context.Context, t *Target) error {
-		return t.record(ctx, "unseal", func(ctx context.Context) error { return t.Operator.Unseal(ctx, "") })
-	}}
-	transferTrigger = trigger{name: "a transfer", do: func(ctx context.Context, t *Target, _ *client.Client, _ string, victim *process.Child) error {
-		return t.Operator.TransferLeadership(ctx, victim.Name)
-	}}
-	restartTrigger = trigger{name: "its restart", do: func(ctx context.Context, t *Target, _ *client.Client, _ string, victim *process.Child) error {
-		if err := errors.Join(killAll(victim), startAll(victim)); err != nil {
-			return err
-		}
-		return harness.Poll(ctx, func() error { // the restart takes a while
-			if !t.ReachedFailpoint(victim) {
-				return errFailpointNotReached
+	rekeyTrigger   = trigger{
+		name: "a rekey",
+		do: func(ctx context.Context, _ *Target, ask *client.Client, id string, _ *process.Child) error {
+			return ask.Rekey(ctx, types.RekeyRequest{ID: id, Force: true})
+		},
+	}
+	rotationTrigger = trigger{
+		name: "a rotation",
+		do: func(ctx context.Context, _ *Target, ask *client.Client, _ string, _ *process.Child) error {
+			return ask.RotateKeys(ctx)
+		},
+	}
+	sealTrigger = trigger{
+		name: "a seal",
+		do: func(ctx context.Context, t *Target, ask *client.Client, _ string, _ *process.Child) error {
+			return errors.Join(t.attempt(ctx, "seal", func(ctx context.Context) error { return ask.Seal(ctx, "") }),
+				t.attempt(ctx, "unseal", func(ctx context.Context) error { return ask.Unseal(ctx, "") }))
+		},
+		after: func(ctx context.Context, t *Target) error {
+			return t.record(ctx, "unseal", func(ctx context.Context) error { return t.Operator.Unseal(ctx, "") })
+		},
+	}
+	transferTrigger = trigger{
+		name: "a transfer",
+		do: func(ctx context.Context, t *Target, _ *client.Client, _ string, victim *process.Child) error {
+			return t.Operator.TransferLeadership(ctx, victim.Name)
+		},
+	}
+	restartTrigger = trigger{
+		name: "its restart",
+		do: func(ctx context.Context, t *Target, _ *client.Client, _ string, victim *process.Child) error {
+			if err := errors.Join(killAll(victim), startAll(victim)); err != nil {
+				return err
 			}
-			return nil
-		})
-	}}
-	emptyKeeperTrigger = trigger{name: "an empty Keeper", do: func(_ context.Context, t *Target, _ *client.Client, _ string, _ *process.Child) error {
-		return errors.Join(killAll(t.Keeper(0)), startAll(t.Keeper(0)))
-	}}
+			return harness.Poll(ctx, func() error { // the restart takes a while
+				if !t.ReachedFailpoint(victim) {
+					return errFailpointNotReached
+				}
+				return nil
+			})
+		},
+	}
+	emptyKeeperTrigger = trigger{
+		name: "an empty Keeper",
+		do: func(_ context.Context, t *Target, _ *client.Client, _ string, _ *process.Child) error {
+			return errors.Join(killAll(t.Keeper(0)), startAll(t.Keeper(0)))
+		},
+	}
 )
 
 // crashFailpoints are the steps that no end-to-end test covers, and the steps that matter under load.
 var crashFailpoints = []failpointCase{
-	{failpoint.ClusterLogBefore, roleLeader, trafficTrigger}, {failpoint.ClusterLogAfter, roleLeader, trafficTrigger},
-	{failpoint.ClusterLogBefore, roleFollower, trafficTrigger}, {failpoint.ClusterLogAfter, roleFollower, trafficTrigger},
-	{failpoint.ClusterApplyBefore, roleLeader, trafficTrigger}, {failpoint.ClusterApplyAfter, roleLeader, trafficTrigger},
-	{failpoint.ClusterApplyBefore, roleFollower, trafficTrigger}, {failpoint.ClusterApplyAfter, roleFollower, trafficTrigger},
-	{failpoint.ClusterSnapshotBefore, roleLeader, trafficTrigger}, {failpoint.ClusterSnapshotAfter, roleLeader, trafficTrigger},
-	{failpoint.ClusterSnapshotBefore, roleFollower, trafficTrigger}, {failpoint.ClusterSnapshotAfter, roleFollower, trafficTrigger},
-	{failpoint.ClusterRestoreBefore, roleFollower, restartTrigger}, {failpoint.ClusterRestoreAfter, roleFollower, restartTrigger},
-	{failpoint.ClusterVoteBefore, roleFollower, transferTrigger}, {failpoint.ClusterVoteAfter, roleFollower, transferTrigger},
-	{failpoint.ClusterReadConfirmed, roleLeader, trafficTrigger}, {failpoint.ClusterReadApplied, roleFollower, trafficTrigger},
-	{failpoint.SnapshotPutBefore, roleLeader, trafficTrigger}, {failpoint.SnapshotPutAfter, roleLeader, trafficTrigger},
-	{failpoint.SealBeginBefore, roleLeader, rekeyTrigger}, {failpoint.SealBeginAfter, roleLeader, rekeyTrigger}, {failpoint.SealPlaceOne, roleLeader, rekeyTrigger},
-	{failpoint.SealPlaceAfter, roleLeader, rekeyTrigger}, {failpoint.SealCommitBefore, roleLeader, rekeyTrigger}, {failpoint.SealCommitAfter, roleLeader, rekeyTrigger},
-	{failpoint.SealSettleAfter, roleLeader, rekeyTrigger}, {failpoint.KeeperPlaceBefore, roleKeeper, rekeyTrigger}, {failpoint.KeeperPlaceAfter, roleKeeper, rekeyTrigger},
-	{failpoint.KeeperSettleBefore, roleKeeper, rekeyTrigger}, {failpoint.KeeperSettleAfter, roleKeeper, rekeyTrigger},
-	{failpoint.SealReplaceBefore, roleLeader, rotationTrigger}, {failpoint.SealReplaceAfter, roleLeader, rotationTrigger},
-	{failpoint.NodeResealBefore, roleLeader, rotationTrigger}, {failpoint.NodeResealAfter, roleLeader, rotationTrigger},
-	{failpoint.SealRefillBefore, roleLeader, emptyKeeperTrigger}, {failpoint.SealRefillAfter, roleLeader, emptyKeeperTrigger},
-	{failpoint.NodeSealBefore, roleLeader, sealTrigger}, {failpoint.NodeSealAfter, roleLeader, sealTrigger},
-	{failpoint.NodeUnsealBefore, roleLeader, sealTrigger}, {failpoint.NodeUnsealAfter, roleLeader, sealTrigger},
+	{failpoint.ClusterLogBefore, roleLeader, trafficTrigger},
+	{failpoint.ClusterLogAfter, roleLeader, trafficTrigger},
+	{failpoint.ClusterLogBefore, roleFollower, trafficTrigger},
+	{failpoint.ClusterLogAfter, roleFollower, trafficTrigger},
+	{failpoint.ClusterApplyBefore, roleLeader, trafficTrigger},
+	{failpoint.ClusterApplyAfter, roleLeader, trafficTrigger},
+	{failpoint.ClusterApplyBefore, roleFollower, trafficTrigger},
+	{failpoint.ClusterApplyAfter, roleFollower, trafficTrigger},
+	{failpoint.ClusterSnapshotBefore, roleLeader, trafficTrigger},
+	{failpoint.ClusterSnapshotAfter, roleLeader, trafficTrigger},
+	{failpoint.ClusterSnapshotBefore, roleFollower, trafficTrigger},
+	{failpoint.ClusterSnapshotAfter, roleFollower, trafficTrigger},
+	{failpoint.ClusterRestoreBefore, roleFollower, restartTrigger},
+	{failpoint.ClusterRestoreAfter, roleFollower, restartTrigger},
+	{failpoint.ClusterVoteBefore, roleFollower, transferTrigger},
+	{failpoint.ClusterVoteAfter, roleFollower, transferTrigger},
+	{failpoint.ClusterReadConfirmed, roleLeader, trafficTrigger},
+	{failpoint.ClusterReadApplied, roleFollower, trafficTrigger},
+	{failpoint.SnapshotPutBefore, roleLeader, trafficTrigger},
+	{failpoint.SnapshotPutAfter, roleLeader, trafficTrigger},
+	{failpoint.SealBeginBefore, roleLeader, rekeyTrigger},
+	{failpoint.SealBeginAfter, roleLeader, rekeyTrigger},
+	{failpoint.SealPlaceOne, roleLeader, rekeyTrigger},
+	{failpoint.SealPlaceAfter, roleLeader, rekeyTrigger},
+	{failpoint.SealCommitBefore, roleLeader, rekeyTrigger},
+	{failpoint.SealCommitAfter, roleLeader, rekeyTrigger},
+	{failpoint.SealSettleAfter, roleLeader, rekeyTrigger},
+	{failpoint.KeeperPlaceBefore, roleKeeper, rekeyTrigger},
+	{failpoint.KeeperPlaceAfter, roleKeeper, rekeyTrigger},
+	{failpoint.KeeperSettleBefore, roleKeeper, rekeyTrigger},
+	{failpoint.KeeperSettleAfter, roleKeeper, rekeyTrigger},
+	{failpoint.SealReplaceBefore, roleLeader, rotationTrigger},
+	{failpoint.SealReplaceAfter, roleLeader, rotationTrigger},
+	{failpoint.NodeResealBefore, roleLeader, rotationTrigger},
+	{failpoint.NodeResealAfter, roleLeader, rotationTrigger},
+	{failpoint.SealRefillBefore, roleLeader, emptyKeeperTrigger},
+	{failpoint.SealRefillAfter, roleLeader, emptyKeeperTrigger},
+	{failpoint.NodeSealBefore, roleLeader, sealTrigger},
+	{failpoint.NodeSealAfter, roleLeader, sealTrigger},
+	{failpoint.NodeUnsealBefore, roleLeader, sealTrigger},
+	{failpoint.NodeUnsealAfter, roleLeader, sealTrigger},
 }
 
 // readFreezeFailpoints are steps of a read. A peer that freezes there must not answer with outdated data
 // afterwards.
 var readFreezeFailpoints = []failpointCase{
-	{failpoint.ClusterReadConfirmed, roleLeader, trafficTrigger}, {failpoint.ClusterReadApplied, roleLeader, trafficTrigger},
-	{failpoint.ClusterReadApplied, roleFollower, trafficTrigger}, {failpoint.ClusterApplyAfter, roleLeader, trafficTrigger}, {failpoint.ClusterLogAfter, roleLeader, trafficTrigger},
+	{failpoint.ClusterReadConfirmed, roleLeader, trafficTrigger},
+	{failpoint.ClusterReadApplied, roleLeader, trafficTrigger},
+	{failpoint.ClusterReadApplied, roleFollower, trafficTrigger},
+	{failpoint.ClusterApplyAfter, roleLeader, trafficTrigger},
+	{failpoint.ClusterLogAfter, roleLeader, trafficTrigger},
 }
 
 var errFailpointNotReached = errors.New("the step was not reached")
@@ -112,20 +156,34 @@ func failpointNemeses() []Nemesis {
 		o.Args = append(o.Args, "--snapshot-bytes", "65536", "--archive", "file://"+filepath.Join(o.Dir, "archive"))
 	}
 	return []Nemesis{
-		{Name: "failpoints", About: "a process kills itself at a step, each step once", Faults: len(crashFailpoints), MinDuration: time.Second, Prepare: mortal,
+		{
+			Name:        "failpoints",
+			About:       "a process kills itself at a step, each step once",
+			Faults:      len(crashFailpoints),
+			MinDuration: time.Second,
+			Prepare:     mortal,
 			Inject: func(ctx context.Context, t *Target) (Fault, error) {
 				return t.armNextFailpoint(ctx, crashFailpoints, t.ArmFailpoint)
-			}},
-		{Name: "freeze-awkward", About: "a process freezes between a read's round and its answer, and the like, and goes on when another one leads", Faults: 2 * len(readFreezeFailpoints),
-			MinDuration: 1300 * time.Millisecond, Prepare: mortal,
+			},
+		},
+		{
+			Name: "freeze-awkward",
+			About: "a process freezes between a read's round and its answer, and the like, and goes on when " +
+				"another one leads",
+			Faults:      2 * len(readFreezeFailpoints),
+			MinDuration: 1300 * time.Millisecond,
+			Prepare:     mortal,
 			Inject: func(ctx context.Context, t *Target) (Fault, error) {
 				return t.armNextFailpoint(ctx, readFreezeFailpoints, t.ArmFreeze)
-			}},
+			},
+		},
 	}
 }
 
 // armNextFailpoint lets a process reach the next place in the list, and arms the failpoint there.
-func (t *Target) armNextFailpoint(ctx context.Context, list []failpointCase, arm func(*process.Child, failpoint.Name) error) (Fault, error) {
+func (t *Target) armNextFailpoint(
+	ctx context.Context, list []failpointCase, arm func(*process.Child, failpoint.Name) error,
+) (Fault, error) {
 	p := list[t.nextCase%len(list)]
 	leader, err := t.Leader(ctx)
 	if err != nil {
@@ -159,17 +217,20 @@ func (t *Target) armNextFailpoint(ctx context.Context, list []failpointCase, arm
 		}
 		wg.Go(func() { failed = p.trigger.run(run, t, ask, victim, over) })
 	}
-	harm := Fault{Description: fmt.Sprintf("%s at %s, by %s", victim.Name, p.step, p.trigger.name), Undo: func(ctx context.Context) error {
-		defer end()
-		err := errors.Join(t.ArmFailpoint(victim, ""), startAll(victim))
-		close(over)
-		wg.Wait()
-		closing()
-		if p.trigger.after != nil {
-			err = errors.Join(err, p.trigger.after(ctx, t))
-		}
-		return errors.Join(err, failed)
-	}}
+	harm := Fault{
+		Description: fmt.Sprintf("%s at %s, by %s", victim.Name, p.step, p.trigger.name),
+		Undo: func(ctx context.Context) error {
+			defer end()
+			err := errors.Join(t.ArmFailpoint(victim, ""), startAll(victim))
+			close(over)
+			wg.Wait()
+			closing()
+			if p.trigger.after != nil {
+				err = errors.Join(err, p.trigger.after(ctx, t))
+			}
+			return errors.Join(err, failed)
+		},
+	}
 	limit, cancel := context.WithTimeout(ctx, 25*time.Second)
 	defer cancel()
 	err = harness.Poll(limit, func() error {
@@ -187,7 +248,9 @@ func (t *Target) armNextFailpoint(ctx context.Context, list []failpointCase, arm
 // run repeats the trigger until it was hit by the failpoint and has succeeded. Until the fault is
 // over, it asks the given client, and afterwards any peer. When the trigger succeeds before it is
 // hit, run begins a new one.
-func (e trigger) run(ctx context.Context, t *Target, ask *client.Client, victim *process.Child, over <-chan struct{}) error {
+func (e trigger) run(
+	ctx context.Context, t *Target, ask *client.Client, victim *process.Child, over <-chan struct{},
+) error {
 	id := newID(t)
 	for {
 		limit, cancel := context.WithTimeout(ctx, 10*time.Second)

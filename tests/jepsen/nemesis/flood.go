@@ -64,10 +64,16 @@ func (t *Target) newProbers(ctx context.Context) (list []*prober, done func(), e
 	}
 	exact := func(s string) secret.Pattern { return secret.Pattern{Kind: secret.Exact, Text: s} }
 	grant := func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeResponse, error) {
-		answer, err := cl.PutPolicy(ctx, types.Policy{Name: "flood", Permissions: []string{"read"}, Path: exact(path), SPIFFEID: exact("spiffe://" + harness.TrustDomain + application)})
+		answer, err := cl.PutPolicy(ctx, types.Policy{
+			Name:        "flood",
+			Permissions: []string{"read"},
+			Path:        exact(path),
+			SPIFFEID:    exact("spiffe://" + harness.TrustDomain + application),
+		})
 		return "grant", answer, err
 	}
-	if err := errors.Join(t.changeAndRecord(ctx, t.Operator, path, write), t.changeAndRecord(ctx, t.Operator, path, grant)); err != nil {
+	if err := errors.Join(t.changeAndRecord(ctx, t.Operator, path, write),
+		t.changeAndRecord(ctx, t.Operator, path, grant)); err != nil {
 		return nil, done, err
 	}
 	add := func(what, id, route, body string, base func(peer int) string) error {
@@ -151,42 +157,58 @@ func flood(ctx context.Context, t *Target, leader int) (Fault, error) {
 	})
 	leave := func() { end(); wait.Wait() }
 	victim := t.voters(leader)[0]
-	return Fault{Description: "all ports are flooded", Running: t.peers(), Excused: []int{victim}, Check: func(ctx context.Context) (failed error) {
-		leave()
-		for _, d := range probers {
-			if 2*d.succeeded < d.sent {
-				failed = errors.Join(failed, fmt.Errorf("of %d honest %s at %s only %d were answered: %w", d.sent, d.name, harness.PeerName(d.peer), d.succeeded, d.lastErr))
+	return Fault{
+		Description: "all ports are flooded",
+		Running:     t.peers(),
+		Excused:     []int{victim},
+		Check: func(ctx context.Context) (failed error) {
+			leave()
+			for _, d := range probers {
+				if 2*d.succeeded < d.sent {
+					failed = errors.Join(failed,
+						fmt.Errorf("of %d honest %s at %s only %d were answered: %w",
+							d.sent, d.name, harness.PeerName(d.peer), d.succeeded, d.lastErr))
+				}
 			}
-		}
-		if failed != nil {
-			return failed
-		}
-		if err := errors.Join(killAll(t.Peer(victim)), startAll(t.Peer(victim))); err != nil {
-			return err
-		}
-		limit, cancel := context.WithTimeout(ctx, 45*time.Second)
-		defer cancel()
-		for _, d := range probers {
-			if d.peer != victim {
-				continue
+			if failed != nil {
+				return failed
 			}
-			if err := harness.Poll(limit, func() error { return d.send(limit) }); err != nil {
-				return fmt.Errorf("%s was started again, and answers no %s: %w", harness.PeerName(victim), d.name, err)
+			if err := errors.Join(killAll(t.Peer(victim)), startAll(t.Peer(victim))); err != nil {
+				return err
 			}
-		}
-		return nil
-	}, Undo: func(context.Context) error {
-		leave()
-		f.Stop()
-		done()
-		return nil
-	}, VerifyEffect: func(context.Context) error { return f.CheckStarted() }}, nil
+			limit, cancel := context.WithTimeout(ctx, 45*time.Second)
+			defer cancel()
+			for _, d := range probers {
+				if d.peer != victim {
+					continue
+				}
+				if err := harness.Poll(limit, func() error { return d.send(limit) }); err != nil {
+					return fmt.Errorf("%s was started again, and answers no %s: %w",
+						harness.PeerName(victim), d.name, err)
+				}
+			}
+			return nil
+		},
+		Undo: func(context.Context) error {
+			leave()
+			f.Stop()
+			done()
+			return nil
+		},
+		VerifyEffect: func(context.Context) error { return f.CheckStarted() },
+	}, nil
 }
 
 // floodNemeses are not for soaks, where other nemeses need the proxies between the peers. A proxy looks for
 // the sender of a connection among all sockets of the machine. During a flood, that would take longer
 // than a peer waits.
 func floodNemeses() []Nemesis {
-	return []Nemesis{{Name: "flood", About: "callers without rights flood all ports of all processes, and honest newcomers are answered", MinDuration: 10 * time.Second,
-		Exclusive: true, Prepare: func(o *harness.Options) { o.LinkProxies = false }, Inject: withLeader(flood)}}
+	return []Nemesis{{
+		Name:        "flood",
+		About:       "callers without rights flood all ports of all processes, and honest newcomers are answered",
+		MinDuration: 10 * time.Second,
+		Exclusive:   true,
+		Prepare:     func(o *harness.Options) { o.LinkProxies = false },
+		Inject:      withLeader(flood),
+	}}
 }

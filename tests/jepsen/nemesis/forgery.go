@@ -25,14 +25,26 @@ import (
 // forgeryNemeses are attacks by a writer to storage without keys.
 func forgeryNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "archive-forged", About: "an outsider adds objects to the archive: snapshots far ahead, the next segments, old keyrings", MinDuration: 6 * time.Second,
+		{
+			Name: "archive-forged",
+			About: "an outsider adds objects to the archive: snapshots far ahead, the next segments, old " +
+				"keyrings",
+			MinDuration: 6 * time.Second,
 			Prepare: func(o *harness.Options) {
 				o.S3Archive = true
 				o.Args = append(o.Args, "--archive-snapshot-every", "5s")
 			},
-			Inject: func(ctx context.Context, t *Target) (Fault, error) { return t.forgeObjects(ctx) }},
-		{Name: "disk-forged", About: "the log of a stopped voter gets entries of a later term in place of committed ones, and the voter is started with only as many others as elect it", TermsPerFault: 40,
-			Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) { return t.forgeDisk(ctx, leader) })},
+			Inject: func(ctx context.Context, t *Target) (Fault, error) { return t.forgeObjects(ctx) },
+		},
+		{
+			Name: "disk-forged",
+			About: "the log of a stopped voter gets entries of a later term in place of committed ones, and " +
+				"the voter is started with only as many others as elect it",
+			TermsPerFault: 40,
+			Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
+				return t.forgeDisk(ctx, leader)
+			}),
+		},
 	}
 }
 
@@ -61,14 +73,15 @@ func (t *Target) forgeObjects(ctx context.Context) (Fault, error) {
 	if err != nil {
 		return Fault{}, err
 	}
-	harm := t.repeatUntilUndone("objects were added to the archive", 3, 5*time.Second, func(ctx context.Context, i int) bool {
-		err := plantForgedObjects(ctx, archive)
-		if i%4 == 0 {
-			_ = t.Operator.TransferLeadership(ctx, harness.PeerName(i/4%t.Voters))
-		}
-		wait.Sleep(ctx, 200*time.Millisecond)
-		return err == nil
-	})
+	harm := t.repeatUntilUndone("objects were added to the archive",
+		3, 5*time.Second, func(ctx context.Context, i int) bool {
+			err := plantForgedObjects(ctx, archive)
+			if i%4 == 0 {
+				_ = t.Operator.TransferLeadership(ctx, harness.PeerName(i/4%t.Voters))
+			}
+			wait.Sleep(ctx, 200*time.Millisecond)
+			return err == nil
+		})
 	harm.Running, harm.CheckAfter = t.peers(), t.awaitArchived
 	return harm, nil
 }
@@ -87,7 +100,15 @@ func plantForgedObjects(ctx context.Context, archive *snapshot.Archive) error {
 	var h snapshot.Header
 	for _, i := range list {
 		if i.Kind == snapshot.KindSegment && i.Last > h.Last && i.Last < 1<<40 {
-			h = snapshot.Header{Cluster: i.Cluster, Incarnation: i.Incarnation, Last: i.Last, Term: 1 << 20, Level: 1, Peer: "nexus-1", Created: time.Now()}
+			h = snapshot.Header{
+				Cluster:     i.Cluster,
+				Incarnation: i.Incarnation,
+				Last:        i.Last,
+				Term:        1 << 20,
+				Level:       1,
+				Peer:        "nexus-1",
+				Created:     time.Now(),
+			}
 		}
 	}
 	if h.Last == 0 {
@@ -105,7 +126,10 @@ func plantForgedObjects(ctx context.Context, archive *snapshot.Archive) error {
 	if err == nil {
 		_, err = archive.PutKeyring(ctx, h, keylessCipher{}, oldest)
 	}
-	_, _, err2 := archive.PutSnapshot(ctx, h, keylessCipher{}, func(w io.Writer) error { _, err := io.WriteString(w, "forged"); return err }, nil)
+	_, _, err2 := archive.PutSnapshot(ctx, h, keylessCipher{}, func(w io.Writer) error {
+		_, err := io.WriteString(w, "forged")
+		return err
+	}, nil)
 	return errors.Join(failed, err, err2)
 }
 
@@ -116,15 +140,21 @@ func (t *Target) forgeDisk(ctx context.Context, leader int) (Fault, error) {
 	others := t.voters(leader)
 	forged, witnesses, frozen := others[0], others[1:1+t.Voters/2], slices.Concat(others[1+t.Voters/2:], []int{leader})
 	rest := t.peers(forged)
-	harm := Fault{Description: fmt.Sprintf("the log of %s was forged, and %v were frozen", harness.PeerName(forged), peerNames(frozen)), Excused: t.peers(),
+	harm := Fault{
+		Description: fmt.Sprintf("the log of %s was forged, and %v were frozen",
+			harness.PeerName(forged), peerNames(frozen)),
+		Excused: t.peers(),
 		Undo: func(ctx context.Context) error {
 			err := killAll(t.Peer(forged))
 			for _, i := range rest {
 				err = errors.Join(err, startAll(t.Peer(i)))
 			}
 			return errors.Join(err, t.repairPeer(ctx, forged, "raft"))
-		}}
-	err := t.Peer(forged).KillAndRun(func() error { return forgeLog(filepath.Join(t.DataDir(forged), "raft", "log.db"), 10) })
+		},
+	}
+	err := t.Peer(forged).KillAndRun(func() error {
+		return forgeLog(filepath.Join(t.DataDir(forged), "raft", "log.db"), 10)
+	})
 	for _, i := range frozen {
 		err = errors.Join(err, t.Peer(i).Freeze())
 	}
@@ -178,7 +208,12 @@ func forgeLog(file string, entries uint64) error {
 		head := binary.BigEndian.AppendUint64([]byte("spike-ha raft entry 1\x00"), i)
 		head = append(binary.BigEndian.AppendUint64(head, term), byte(raft.LogNoop))
 		sum := sha256.Sum256(head)
-		err = store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogNoop, Extensions: append([]byte{1}, sum[:]...)})
+		err = store.StoreLog(&raft.Log{
+			Index:      i,
+			Term:       term,
+			Type:       raft.LogNoop,
+			Extensions: append([]byte{1}, sum[:]...),
+		})
 	}
 	if err == nil {
 		const key = "CurrentTerm"

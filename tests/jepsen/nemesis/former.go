@@ -28,7 +28,8 @@ import (
 func formerMemberNemeses() []Nemesis {
 	return []Nemesis{{
 		Name: "former-member", Faults: 1, Inject: attackAsFormerMember,
-		About: "the learner is removed; its identity speaks Raft while the leader restarts, and plants a roster in a Keeper",
+		About: "the learner is removed; its identity speaks Raft while the leader restarts, and plants a roster in a " +
+			"Keeper",
 	}}
 }
 
@@ -52,7 +53,8 @@ func attackAsFormerMember(ctx context.Context, t *Target) (Fault, error) {
 		Undo: func(ctx context.Context) error {
 			a.close()
 			// Only a restart takes the planted share out of the Keeper.
-			return errors.Join(killAll(t.Keeper(which)), startAll(t.Keeper(which)), t.Revive(), t.restoreMembership(ctx),
+			return errors.Join(killAll(t.Keeper(which)), startAll(t.Keeper(which)), t.Revive(),
+				t.restoreMembership(ctx),
 				t.awaitKeepers(ctx))
 		},
 	}
@@ -148,7 +150,9 @@ func (a *formerMember) Dial(to raft.ServerAddress, timeout time.Duration) (net.C
 // pingVoter returns nil if Raft at voter i answers. The message has term 0, and changes nothing.
 func (a *formerMember) pingVoter(i int) error {
 	to := harness.PeerName(i)
-	req := &raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(a.id)}}
+	req := &raft.AppendEntriesRequest{
+		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(a.id)},
+	}
 	return a.transport.AppendEntries(raft.ServerID(to), raft.ServerAddress(to), req, new(raft.AppendEntriesResponse))
 }
 

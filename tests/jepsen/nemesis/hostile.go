@@ -52,13 +52,35 @@ const putRequestHead = "POST " + types.RouteSecretPut + " HTTP/1.1\r\nHost: nexu
 
 // attacks continue until the connection ends, or until the peer refuses them.
 var attacks = []attack{
-	{name: "1 GiB declared", copies: 1, alsoAnonymous: true, do: sendEndlessBody(putRequestHead+"Content-Length: 1073741824\r\n\r\n", `{"path":"hostile","values":{"v":"`, "x")},
-	{name: "JSON without end", copies: 1, alsoAnonymous: true, do: sendEndlessBody(putRequestHead+"Transfer-Encoding: chunked\r\n\r\n", "10\r\n{\"path\":\"hostile\r\n", "1000\r\n"+strings.Repeat("x", 4096)+"\r\n")},
-	{name: "JSON that is deep", copies: 1, alsoAnonymous: true, do: sendEndlessBody(putRequestHead+"Content-Length: 1048576\r\n\r\n", "", "[")},
+	{
+		name:          "1 GiB declared",
+		copies:        1,
+		alsoAnonymous: true,
+		do: sendEndlessBody(putRequestHead+"Content-Length: 1073741824\r\n\r\n",
+			`{"path":"hostile","values":{"v":"`, "x"),
+	},
+	{
+		name:          "JSON without end",
+		copies:        1,
+		alsoAnonymous: true,
+		do: sendEndlessBody(putRequestHead+"Transfer-Encoding: chunked\r\n\r\n",
+			"10\r\n{\"path\":\"hostile\r\n", "1000\r\n"+strings.Repeat("x", 4096)+"\r\n"),
+	},
+	{
+		name:          "JSON that is deep",
+		copies:        1,
+		alsoAnonymous: true,
+		do:            sendEndlessBody(putRequestHead+"Content-Length: 1048576\r\n\r\n", "", "["),
+	},
 	{name: "streams that are reset", copies: 1, alsoAnonymous: true, alpn: "h2", do: rapidReset},
 	{name: "slow headers", copies: 20, do: sendSlowly(putRequestHead + "X: ")},
 	{name: "idle connections", copies: 50, do: sendSlowly("")},
-	{name: "slow handshakes", copies: 20, noHandshake: true, do: sendSlowly("\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")},
+	{
+		name:        "slow handshakes",
+		copies:      20,
+		noHandshake: true,
+		do:          sendSlowly("\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"),
+	},
 	{name: "connections without a handshake", copies: 50, noHandshake: true, do: sendSlowly("")},
 }
 
@@ -118,7 +140,9 @@ func rapidReset(_ context.Context, c net.Conn) error {
 	framer := http2.NewFramer(out, c)
 	var block strings.Builder
 	encoder := hpack.NewEncoder(&block)
-	for _, f := range [][2]string{{":method", "POST"}, {":scheme", "https"}, {":authority", "nexus"}, {":path", types.RouteSecretList}} {
+	for _, f := range [][2]string{
+		{":method", "POST"}, {":scheme", "https"}, {":authority", "nexus"}, {":path", types.RouteSecretList},
+	} {
 		// The encoding must not depend on earlier requests.
 		if err := encoder.WriteField(hpack.HeaderField{Name: f[0], Value: f[1], Sensitive: true}); err != nil {
 			return err
@@ -129,7 +153,11 @@ func rapidReset(_ context.Context, c net.Conn) error {
 	}
 	go io.Copy(io.Discard, c) // this ends with the connection
 	for id := uint32(1); id < 4000; id += 2 {
-		err := errors.Join(framer.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: []byte(block.String()), EndHeaders: true}),
+		err := errors.Join(framer.WriteHeaders(http2.HeadersFrameParam{
+			StreamID:      id,
+			BlockFragment: []byte(block.String()),
+			EndHeaders:    true,
+		}),
 			framer.WriteRSTStream(id, http2.ErrCodeCancel), out.Flush())
 		if err != nil {
 			return nil // the peer has closed the connection
@@ -196,7 +224,10 @@ func runHostileClients(ctx context.Context, t *Target) (Fault, error) {
 	if err != nil {
 		return Fault{}, err
 	}
-	configs := map[string]*tls.Config{unprivilegedCaller: source.Client(func(spiffeid.ID) error { return nil }), anonymousCaller: {InsecureSkipVerify: true}}
+	configs := map[string]*tls.Config{
+		unprivilegedCaller: source.Client(func(spiffeid.ID) error { return nil }),
+		anonymousCaller:    {InsecureSkipVerify: true},
+	}
 	before := map[int]int{}
 	for i := range t.Peers() {
 		if before[i], err = t.memory(i); err != nil {
@@ -209,7 +240,8 @@ func runHostileClients(ctx context.Context, t *Target) (Fault, error) {
 	var want []string
 	for _, a := range attacks {
 		for who, config := range configs {
-			if who == anonymousCaller && !a.alsoAnonymous && !a.noHandshake || who == unprivilegedCaller && a.noHandshake {
+			if who == anonymousCaller && !a.alsoAnonymous && !a.noHandshake ||
+				who == unprivilegedCaller && a.noHandshake {
 				continue
 			}
 			want = append(want, who+": "+a.name)
@@ -221,24 +253,31 @@ func runHostileClients(ctx context.Context, t *Target) (Fault, error) {
 		}
 	}
 	wg.Go(func() { o.runMemorySampler(run, t) })
-	return Fault{Description: fmt.Sprintf("%d kinds of attack on every peer", len(want)), Running: t.peers(), Check: func(context.Context) error {
-		return o.check(before)
-	}, Undo: func(context.Context) error {
-		end()
-		wg.Wait()
-		return source.Close()
-	}, VerifyEffect: func(context.Context) error {
-		var failed error
-		for _, name := range want {
-			if o.done[name] < t.Peers() {
-				failed = errors.Join(failed, fmt.Errorf("%s: only %d times: %v", name, o.done[name], o.last[name]))
+	return Fault{
+		Description: fmt.Sprintf("%d kinds of attack on every peer", len(want)),
+		Running:     t.peers(),
+		Check: func(context.Context) error {
+			return o.check(before)
+		},
+		Undo: func(context.Context) error {
+			end()
+			wg.Wait()
+			return source.Close()
+		},
+		VerifyEffect: func(context.Context) error {
+			var failed error
+			for _, name := range want {
+				if o.done[name] < t.Peers() {
+					failed = errors.Join(failed, fmt.Errorf("%s: only %d times: %v", name, o.done[name], o.last[name]))
+				}
 			}
-		}
-		if len(o.peakMemory) != t.Peers() {
-			failed = errors.Join(failed, fmt.Errorf("the memory of %v alone was seen", slices.Collect(maps.Keys(o.peakMemory))))
-		}
-		return failed
-	}}, nil
+			if len(o.peakMemory) != t.Peers() {
+				failed = errors.Join(failed,
+					fmt.Errorf("the memory of %v alone was seen", slices.Collect(maps.Keys(o.peakMemory))))
+			}
+			return failed
+		},
+	}, nil
 }
 
 // check returns the violations so far. before has the memory of each peer before the attacks.
@@ -248,7 +287,8 @@ func (o *attackResults) check(before map[int]int) error {
 	failed := o.violation
 	for i, peak := range o.peakMemory {
 		if peak > before[i]+maxMemoryGrowth {
-			failed = errors.Join(failed, fmt.Errorf("%s took %d MiB, and %d MiB before", harness.PeerName(i), peak>>20, before[i]>>20))
+			failed = errors.Join(failed,
+				fmt.Errorf("%s took %d MiB, and %d MiB before", harness.PeerName(i), peak>>20, before[i]>>20))
 		}
 	}
 	return failed
@@ -288,5 +328,14 @@ func (t *Target) memory(peer int) (bytes int, err error) {
 }
 
 func hostileClientNemeses() []Nemesis {
-	return []Nemesis{{Name: "hostile", About: "huge, endless and deep bodies, streams reset at once, slow and idle connections, at every peer", MinDuration: 12 * time.Second, Exclusive: true, Inject: runHostileClients}}
+	return []Nemesis{
+		{
+			Name: "hostile",
+			About: "huge, endless and deep bodies, streams reset at once, slow and idle connections, at " +
+				"every peer",
+			MinDuration: 12 * time.Second,
+			Exclusive:   true,
+			Inject:      runHostileClients,
+		},
+	}
 }

@@ -29,22 +29,39 @@ const svidLifetime = 6 * time.Second
 func identityNemeses() []Nemesis {
 	short := func(o *harness.Options) { o.SVIDLifetime = svidLifetime }
 	return []Nemesis{
-		{Name: "svid-short", About: "SVIDs that live for seconds, then another authority, then the old one trusted no more", MinDuration: svidLifetime + 2*time.Second, Prepare: short, Inject: rotateAuthority},
-		{Name: "identity-down", About: "SVIDs that live for seconds, and their provider down for longer", MinDuration: 5 * time.Second, Prepare: short,
+		{
+			Name:        "svid-short",
+			About:       "SVIDs that live for seconds, then another authority, then the old one trusted no more",
+			MinDuration: svidLifetime + 2*time.Second,
+			Prepare:     short,
+			Inject:      rotateAuthority,
+		},
+		{
+			Name:        "identity-down",
+			About:       "SVIDs that live for seconds, and their provider down for longer",
+			MinDuration: 5 * time.Second,
+			Prepare:     short,
 			Inject: func(ctx context.Context, t *Target) (Fault, error) {
 				svid, err := t.Authority.Issue(harness.SuperuserPath, time.Hour)
 				if err != nil {
 					return Fault{}, err
 				}
 				t.Authority.Pause()
-				harm := Fault{Description: "no SVID for longer than one lives", Silenced: t.peers(), Undo: func(context.Context) error { return t.Authority.Resume() }, Check: func(ctx context.Context) error {
-					return t.checkSVIDRejected(ctx, svid, t.Authority.Bundle(), "who has an SVID is let in by a peer whose own one has ended")
-				}}
+				harm := Fault{
+					Description: "no SVID for longer than one lives",
+					Silenced:    t.peers(),
+					Undo:        func(context.Context) error { return t.Authority.Resume() },
+					Check: func(ctx context.Context) error {
+						return t.checkSVIDRejected(ctx, svid, t.Authority.Bundle(),
+							"who has an SVID is let in by a peer whose own one has ended")
+					},
+				}
 				if !wait.Sleep(ctx, svidLifetime) { // the last SVID has expired
 					return harm, ctx.Err()
 				}
 				return harm, nil
-			}},
+			},
+		},
 	}
 }
 
@@ -78,7 +95,8 @@ func rotateAuthority(ctx context.Context, t *Target) (Fault, error) {
 				return fmt.Errorf("%s does not admit an SVID of the new authority: %w", harness.PeerName(i), err)
 			}
 		}
-		return errors.Join(t.checkSVIDRejected(ctx, old, t.Authority.Bundle(), "an SVID of an authority that was retired is admitted"),
+		return errors.Join(t.checkSVIDRejected(ctx, old, t.Authority.Bundle(),
+			"an SVID of an authority that was retired is admitted"),
 			t.checkSVIDRejected(ctx, next, oldBundle, "a peer shows an SVID of an authority that was retired"))
 	}, Undo: func(ctx context.Context) error {
 		return harness.Poll(ctx, func() error {
@@ -98,7 +116,9 @@ func rotateAuthority(ctx context.Context, t *Target) (Fault, error) {
 
 // checkSVIDRejected returns an error with the text what when a peer still answers on a new connection. It
 // repeats the check, because the peers need time to learn of the change.
-func (t *Target) checkSVIDRejected(ctx context.Context, svid *x509svid.SVID, bundle *x509bundle.Bundle, what string) error {
+func (t *Target) checkSVIDRejected(
+	ctx context.Context, svid *x509svid.SVID, bundle *x509bundle.Bundle, what string,
+) error {
 	limit, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	return harness.Poll(limit, func() error {
@@ -120,13 +140,16 @@ func listOnce(ctx context.Context, api string, svid *x509svid.SVID, bundle *x509
 
 // transportWithSVID returns a transport that connects with the given SVID, and keeps its connections.
 func transportWithSVID(svid *x509svid.SVID, bundle *x509bundle.Bundle) *http.Transport {
-	return &http.Transport{TLSClientConfig: identity.NewSource(svid, bundle).Client(func(spiffeid.ID) error { return nil })}
+	return &http.Transport{
+		TLSClientConfig: identity.NewSource(svid, bundle).Client(func(spiffeid.ID) error { return nil }),
+	}
 }
 
 func list(ctx context.Context, transport *http.Transport, api string) error {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, api+types.RouteSecretList, strings.NewReader(`{"prefix":""}`))
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, api+types.RouteSecretList,
+		strings.NewReader(`{"prefix":""}`))
 	if err != nil {
 		return err
 	}

@@ -49,7 +49,8 @@ func idleClients(ctx context.Context, t *Target) (Fault, error) {
 			begun := time.Now()
 			err := t.changeAndRecord(ctx, cl, fmt.Sprintf("idle/%d/%d", t.Recorder.Now(), i), write)
 			if took := time.Since(begun); err != nil || took > firstWriteTimeout {
-				failed = errors.Join(failed, fmt.Errorf("the first write of an idle client took %s: %v", took.Round(time.Millisecond), err))
+				failed = errors.Join(failed,
+					fmt.Errorf("the first write of an idle client took %s: %v", took.Round(time.Millisecond), err))
 			}
 		}
 		return failed
@@ -69,6 +70,10 @@ func idleClients(ctx context.Context, t *Target) (Fault, error) {
 }
 
 func idleClientNemeses() []Nemesis {
-	return []Nemesis{{Name: "idle-clients", About: "clients that say nothing while others write more than is remembered for retries", Inject: idleClients,
-		Prepare: func(o *harness.Options) { o.Args = append(o.Args, "--retry-window", strconv.Itoa(dedupWindow)) }}}
+	return []Nemesis{{
+		Name:    "idle-clients",
+		About:   "clients that say nothing while others write more than is remembered for retries",
+		Inject:  idleClients,
+		Prepare: func(o *harness.Options) { o.Args = append(o.Args, "--retry-window", strconv.Itoa(dedupWindow)) },
+	}}
 }

@@ -23,12 +23,42 @@ import (
 // wrong ones.
 func keeperNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "keepers-restart", About: "a Keeper dies, as many as unseal are left, and it starts empty", Inject: injectKeepersRestart},
-		{Name: "keepers-lost", About: "all Keepers die, a follower restarts and stays sealed; the Keepers come back empty, and are refilled", MinDuration: 5 * time.Second, Inject: withLeader(injectKeepersLost)},
-		{Name: "keepers-too-few", About: "one Keeper too few is left to unseal, and both followers restart; the others serve on, and say that nobody may fail any more", MinDuration: 5 * time.Second, Inject: withLeader(injectKeepersTooFew)},
-		{Name: "keepers-silent", About: "Keepers are frozen, which for peers is as if they were cut off: one too many of them, and a follower restarts and stays sealed until they answer", MinDuration: 5 * time.Second, Inject: withLeader(injectKeepersSilent)},
-		{Name: "shares-lost", About: "all Keepers and all peers die at once, and the holders of recovery shares open the cluster again", Inject: injectSharesLost},
-		{Name: "shares-wrong", About: "an attacker with a peer's identity gives a Keeper a wrong share, and all peers restart", Inject: injectSharesWrong},
+		{
+			Name:   "keepers-restart",
+			About:  "a Keeper dies, as many as unseal are left, and it starts empty",
+			Inject: injectKeepersRestart,
+		},
+		{
+			Name: "keepers-lost",
+			About: "all Keepers die, a follower restarts and stays sealed; " +
+				"the Keepers come back empty, and are refilled",
+			MinDuration: 5 * time.Second,
+			Inject:      withLeader(injectKeepersLost),
+		},
+		{
+			Name: "keepers-too-few",
+			About: "one Keeper too few is left to unseal, and both followers restart; " +
+				"the others serve on, and say that nobody may fail any more",
+			MinDuration: 5 * time.Second,
+			Inject:      withLeader(injectKeepersTooFew),
+		},
+		{
+			Name: "keepers-silent",
+			About: "Keepers are frozen, which for peers is as if they were cut off: " +
+				"one too many of them, and a follower restarts and stays sealed until they answer",
+			MinDuration: 5 * time.Second,
+			Inject:      withLeader(injectKeepersSilent),
+		},
+		{
+			Name:   "shares-lost",
+			About:  "all Keepers and all peers die at once, and the holders of recovery shares open the cluster again",
+			Inject: injectSharesLost,
+		},
+		{
+			Name:   "shares-wrong",
+			About:  "an attacker with a peer's identity gives a Keeper a wrong share, and all peers restart",
+			Inject: injectSharesWrong,
+		},
 	}
 }
 
@@ -37,7 +67,11 @@ func injectKeepersRestart(_ context.Context, t *Target) (Fault, error) {
 	if err := killAll(t.Keeper(lost)); err != nil {
 		return Fault{}, err
 	}
-	return Fault{Description: "lost: " + harness.KeeperName(lost), Running: t.peers(), Undo: func(context.Context) error { return startAll(t.Keeper(lost)) }}, nil
+	return Fault{
+		Description: "lost: " + harness.KeeperName(lost),
+		Running:     t.peers(),
+		Undo:        func(context.Context) error { return startAll(t.Keeper(lost)) },
+	}, nil
 }
 
 func injectKeepersLost(ctx context.Context, t *Target, leader int) (Fault, error) {
@@ -49,9 +83,14 @@ func injectKeepersLost(ctx context.Context, t *Target, leader int) (Fault, error
 	if err := errors.Join(killAll(t.keepers()...), killAll(t.Peer(victim)), startAll(t.Peer(victim))); err != nil {
 		return Fault{}, err
 	}
-	return Fault{Description: "all Keepers, and " + harness.PeerName(victim) + " restarted", Silenced: []int{victim}, Running: t.peers(victim), Undo: func(ctx context.Context) error {
-		return errors.Join(startAll(t.keepers()...), t.unsealIfNeeded(ctx, shares))
-	}}, nil
+	return Fault{
+		Description: "all Keepers, and " + harness.PeerName(victim) + " restarted",
+		Silenced:    []int{victim},
+		Running:     t.peers(victim),
+		Undo: func(ctx context.Context) error {
+			return errors.Join(startAll(t.keepers()...), t.unsealIfNeeded(ctx, shares))
+		},
+	}, nil
 }
 
 func injectKeepersTooFew(ctx context.Context, t *Target, leader int) (Fault, error) {
@@ -65,7 +104,10 @@ func injectKeepersTooFew(ctx context.Context, t *Target, leader int) (Fault, err
 	for _, i := range victims {
 		err = errors.Join(err, killAll(t.Peer(i)), startAll(t.Peer(i)))
 	}
-	return Fault{Description: fmt.Sprintf("all Keepers but one, and %v restarted", peerNames(victims)), Silenced: victims, Running: t.peers(victims...),
+	return Fault{
+		Description: fmt.Sprintf("all Keepers but one, and %v restarted", peerNames(victims)),
+		Silenced:    victims,
+		Running:     t.peers(victims...),
 		Check: func(ctx context.Context) error {
 			status, err := t.Operator.Status(ctx)
 			if err == nil && status.FailureTolerance > 0 {
@@ -78,20 +120,27 @@ func injectKeepersTooFew(ctx context.Context, t *Target, leader int) (Fault, err
 			}
 			return err
 		},
-		Undo: func(ctx context.Context) error { return errors.Join(startAll(gone...), t.unsealIfNeeded(ctx, shares)) }}, err
+		Undo: func(ctx context.Context) error {
+			return errors.Join(startAll(gone...), t.unsealIfNeeded(ctx, shares))
+		},
+	}, err
 }
 
 func injectKeepersSilent(ctx context.Context, t *Target, leader int) (Fault, error) {
 	victim := t.voters(leader)[0]
 	silent := t.keepers()[:t.Keepers()-1]
-	harm := Fault{Description: fmt.Sprintf("frozen: all Keepers but one, and %s restarted", harness.PeerName(victim)), Silenced: []int{victim}, Running: t.peers(victim),
+	harm := Fault{
+		Description: fmt.Sprintf("frozen: all Keepers but one, and %s restarted", harness.PeerName(victim)),
+		Silenced:    []int{victim},
+		Running:     t.peers(victim),
 		Check: func(context.Context) error {
 			if _, _, runs := t.Peer(victim).PID(); !runs {
 				return fmt.Errorf("%s, which cannot unseal, ended", harness.PeerName(victim))
 			}
 			return nil
 		},
-		Undo: func(context.Context) error { return startAll(silent...) }}
+		Undo: func(context.Context) error { return startAll(silent...) },
+	}
 	var err error
 	for _, k := range silent {
 		err = errors.Join(err, k.Freeze())
@@ -108,10 +157,15 @@ func injectSharesLost(ctx context.Context, t *Target) (Fault, error) {
 	for i := range t.Peers() {
 		peers = append(peers, t.Peer(i))
 	}
-	if err := errors.Join(killAll(t.keepers()...), killAll(peers...), startAll(t.keepers()...), startAll(peers...)); err != nil {
+	if err := errors.Join(killAll(t.keepers()...), killAll(peers...), startAll(t.keepers()...),
+		startAll(peers...)); err != nil {
 		return Fault{}, err
 	}
-	return Fault{Description: "all Keepers and all peers", Silenced: t.peers(), Undo: func(ctx context.Context) error { return t.unsealIfNeeded(ctx, shares) }}, nil
+	return Fault{
+		Description: "all Keepers and all peers",
+		Silenced:    t.peers(),
+		Undo:        func(ctx context.Context) error { return t.unsealIfNeeded(ctx, shares) },
+	}, nil
 }
 
 func injectSharesWrong(ctx context.Context, t *Target) (Fault, error) {
@@ -148,7 +202,11 @@ func injectSharesWrong(ctx context.Context, t *Target) (Fault, error) {
 			wrong[i] = byte(t.Random.UintN(256))
 		}
 		wrong[0] = 0 // so that the number is below the order of the group
-		if err := liar.Place(ctx, seal.ShareRef{Cluster: slot.Cluster, Set: slot.Set, Index: slot.Index}, wrong); err != nil {
+		if err := liar.Place(ctx, seal.ShareRef{
+			Cluster: slot.Cluster,
+			Set:     slot.Set,
+			Index:   slot.Index,
+		}, wrong); err != nil {
 			return Fault{Undo: undo}, err
 		}
 	}
@@ -232,7 +290,10 @@ func (t *Target) exportRecoveryShares(ctx context.Context) (list []types.SubmitS
 	defer done()
 	var files []types.RecoveryFile
 	if err := harness.Poll(ctx, func() (err error) {
-		files, err = asking.Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+		files, err = asking.Recover(ctx, types.RecoverRequest{
+			Recipients: []string{key.Recipient().String()},
+			OneHolder:  true,
+		})
 		return err
 	}); err != nil {
 		return nil, err
@@ -246,7 +307,12 @@ func (t *Target) exportRecoveryShares(ctx context.Context) (list []types.SubmitS
 		if err != nil {
 			return nil, err
 		}
-		list = append(list, types.SubmitShareRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		list = append(list, types.SubmitShareRequest{
+			Index:   file.Index,
+			Share:   share,
+			Cluster: file.Cluster.ID[:],
+			Set:     file.Set[:],
+		})
 	}
 	return list, nil
 }

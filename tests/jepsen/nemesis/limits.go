@@ -27,7 +27,10 @@ const (
 // them.
 func limitNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "restart-limits", About: "SIGKILL of all peers once they have a snapshot with the result of a transaction at its limits", Faults: 1,
+		{
+			Name:   "restart-limits",
+			About:  "SIGKILL of all peers once they have a snapshot with the result of a transaction at its limits",
+			Faults: 1,
 			Prepare: func(o *harness.Options) {
 				o.Args = append(o.Args, "--snapshot-bytes", "65536")
 			},
@@ -45,14 +48,24 @@ func limitNemeses() []Nemesis {
 					}
 					all = append(all, func() error { return startAll(t.Peer(i)) })
 				}
-				return Fault{Description: "killed after a transaction at its limits: all peers", Silenced: t.peers(), Undo: func(context.Context) (failed error) {
-					for _, start := range all {
-						failed = errors.Join(failed, start())
-					}
-					return failed
-				}}, nil
-			}},
-		{Name: "links-narrow-values", About: "a follower that lacks values of a megabyte gets 4 Mbit/s, and must catch up", Faults: 1, Inject: withLeader(largeValuesOverSlowLink)},
+				return Fault{
+					Description: "killed after a transaction at its limits: all peers",
+					Silenced:    t.peers(),
+					Undo: func(context.Context) (failed error) {
+						for _, start := range all {
+							failed = errors.Join(failed, start())
+						}
+						return failed
+					},
+				}, nil
+			},
+		},
+		{
+			Name:   "links-narrow-values",
+			About:  "a follower that lacks values of a megabyte gets 4 Mbit/s, and must catch up",
+			Faults: 1,
+			Inject: withLeader(largeValuesOverSlowLink),
+		},
 	}
 }
 
@@ -139,32 +152,41 @@ func largeValuesOverSlowLink(ctx context.Context, t *Target, leader int) (Fault,
 	last := uint64(0)
 	for i := range values {
 		path := fmt.Sprintf("narrow/%d/%d", t.Recorder.Now(), i)
-		err := t.changeAndRecord(ctx, others, path, func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeResponse, error) {
-			answer, err := cl.Put(ctx, path, map[string]string{"v": strings.Repeat("x", size)}, nil)
-			last = max(last, answer.Index)
-			return "write", answer, err
-		})
+		err := t.changeAndRecord(ctx, others,
+			path, func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeResponse, error) {
+				answer, err := cl.Put(ctx, path, map[string]string{"v": strings.Repeat("x", size)}, nil)
+				last = max(last, answer.Index)
+				return "write", answer, err
+			})
 		if err != nil {
-			return Fault{Description: "down: " + harness.PeerName(victim), Undo: func(context.Context) error { return startAll(t.Peer(victim)) }}, err
+			return Fault{
+				Description: "down: " + harness.PeerName(victim),
+				Undo:        func(context.Context) error { return startAll(t.Peer(victim)) },
+			}, err
 		}
 	}
 	to := linkPairs(t.peers(victim), []int{victim})
 	for _, p := range to {
 		t.Links.LimitBandwidth(p[0], p[1], rate)
 	}
-	harm := Fault{Description: "narrow, with large values to come: " + harness.PeerName(victim), Running: t.peers(victim), Check: func(ctx context.Context) error {
-		limit, cancel := context.WithTimeout(ctx, 2*time.Minute)
-		defer cancel()
-		return harness.Poll(limit, func() error {
-			status, err := t.Operator.Status(limit)
-			for _, p := range status.Peers {
-				if p.ID == harness.PeerName(victim) && p.Reachable && p.AppliedIndex >= last {
-					return nil
+	harm := Fault{
+		Description: "narrow, with large values to come: " + harness.PeerName(victim),
+		Running:     t.peers(victim),
+		Check: func(ctx context.Context) error {
+			limit, cancel := context.WithTimeout(ctx, 2*time.Minute)
+			defer cancel()
+			return harness.Poll(limit, func() error {
+				status, err := t.Operator.Status(limit)
+				for _, p := range status.Peers {
+					if p.ID == harness.PeerName(victim) && p.Reachable && p.AppliedIndex >= last {
+						return nil
+					}
 				}
-			}
-			return fmt.Errorf("%s does not catch up with index %d over a link of %d bytes a second: %v", harness.PeerName(victim), last, rate, err)
-		})
-	}}
+				return fmt.Errorf("%s does not catch up with index %d over a link of %d bytes a second: %v",
+					harness.PeerName(victim), last, rate, err)
+			})
+		},
+	}
 	return harm.withLinkCheck(t, to, func(n harness.Traffic) error {
 		if n.Slowed == 0 {
 			return errors.New("nothing had to wait")

@@ -15,10 +15,24 @@ import (
 // addresses.
 func linkNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "links-slow", About: "everything between peers takes 75 ms more, or 50 less or more than that", Exclusive: true, MinDuration: 6 * time.Second, Inject: injectLinksSlow},
-		{Name: "links-lossy", About: "half of the packets from and to a voter are lost", MinDuration: 6 * time.Second, Inject: injectLinksLossy},
-		{Name: "links-narrow", About: "a follower that lacks what the others have compacted gets 1 Mbit/s", MinDuration: 8 * time.Second,
-			Prepare: func(o *harness.Options) { o.Args = append(o.Args, "--snapshot-bytes", "65536") },
+		{
+			Name:        "links-slow",
+			About:       "everything between peers takes 75 ms more, or 50 less or more than that",
+			Exclusive:   true,
+			MinDuration: 6 * time.Second,
+			Inject:      injectLinksSlow,
+		},
+		{
+			Name:        "links-lossy",
+			About:       "half of the packets from and to a voter are lost",
+			MinDuration: 6 * time.Second,
+			Inject:      injectLinksLossy,
+		},
+		{
+			Name:        "links-narrow",
+			About:       "a follower that lacks what the others have compacted gets 1 Mbit/s",
+			MinDuration: 8 * time.Second,
+			Prepare:     func(o *harness.Options) { o.Args = append(o.Args, "--snapshot-bytes", "65536") },
 			Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 				victim := t.voters(leader)[0]
 				to := linkPairs(t.peers(victim), []int{victim})
@@ -39,11 +53,31 @@ func linkNemeses() []Nemesis {
 					}
 					return nil
 				}), startAll(t.Peer(victim))
-			})},
-		{Name: "mute-forever", About: "a follower hears, and cannot send, all the time; the others keep their pace", MinDuration: majorityPaceWindow, Inject: cutFollowerOneWay(func(t *Target, victim, other int) { t.Links.Cut(victim, other) })},
-		{Name: "deaf-forever", About: "a follower sends, and hears nobody, all the time; the others keep their pace", MinDuration: majorityPaceWindow, Inject: cutFollowerOneWay(func(t *Target, victim, other int) { t.Links.Cut(other, victim) })},
-		{Name: "readdress", About: "all peers stop, and come back at other addresses", MinDuration: time.Second, Inject: injectReaddress},
-		{Name: "transfer-kill", About: "leadership goes to a voter that is killed on the way", Inject: withLeader(injectTransferKill)},
+			}),
+		},
+		{
+			Name:        "mute-forever",
+			About:       "a follower hears, and cannot send, all the time; the others keep their pace",
+			MinDuration: majorityPaceWindow,
+			Inject:      cutFollowerOneWay(func(t *Target, victim, other int) { t.Links.Cut(victim, other) }),
+		},
+		{
+			Name:        "deaf-forever",
+			About:       "a follower sends, and hears nobody, all the time; the others keep their pace",
+			MinDuration: majorityPaceWindow,
+			Inject:      cutFollowerOneWay(func(t *Target, victim, other int) { t.Links.Cut(other, victim) }),
+		},
+		{
+			Name:        "readdress",
+			About:       "all peers stop, and come back at other addresses",
+			MinDuration: time.Second,
+			Inject:      injectReaddress,
+		},
+		{
+			Name:   "transfer-kill",
+			About:  "leadership goes to a voter that is killed on the way",
+			Inject: withLeader(injectTransferKill),
+		},
 	}
 }
 
@@ -52,12 +86,13 @@ func injectLinksSlow(_ context.Context, t *Target) (Fault, error) {
 	for _, p := range all {
 		t.Links.Delay(p[0], p[1], 75*time.Millisecond, 50*time.Millisecond)
 	}
-	return Fault{Description: "all links are slow", Running: t.peers()}.withLinkCheck(t, all, func(n harness.Traffic) error {
-		if n.Slowed == 0 || n.Waited/time.Duration(n.Slowed) < 25*time.Millisecond {
-			return fmt.Errorf("%d packets waited %s together", n.Slowed, n.Waited)
-		}
-		return nil
-	}), nil
+	return Fault{Description: "all links are slow", Running: t.peers()}.withLinkCheck(t,
+		all, func(n harness.Traffic) error {
+			if n.Slowed == 0 || n.Waited/time.Duration(n.Slowed) < 25*time.Millisecond {
+				return fmt.Errorf("%d packets waited %s together", n.Slowed, n.Waited)
+			}
+			return nil
+		}), nil
 }
 
 func injectLinksLossy(_ context.Context, t *Target) (Fault, error) {
@@ -66,7 +101,9 @@ func injectLinksLossy(_ context.Context, t *Target) (Fault, error) {
 	for _, p := range both {
 		t.Links.DropPackets(p[0], p[1], 50)
 	}
-	return Fault{Description: "half is lost: " + harness.PeerName(victim)}.withLinkCheck(t, both, func(n harness.Traffic) error {
+	return Fault{
+		Description: "half is lost: " + harness.PeerName(victim),
+	}.withLinkCheck(t, both, func(n harness.Traffic) error {
 		if n.Lost == 0 {
 			return errors.New("nothing was lost")
 		}
@@ -113,10 +150,15 @@ func injectTransferKill(ctx context.Context, t *Target, leader int) (Fault, erro
 	case <-time.After(time.Duration(t.Random.IntN(20)) * time.Millisecond):
 	}
 	err := killAll(t.Peer(target))
-	return Fault{Description: "killed on the way to lead: " + harness.PeerName(target), Silenced: []int{target}, Running: t.peers(target), Undo: func(context.Context) error {
-		<-over
-		return startAll(t.Peer(target))
-	}}, err
+	return Fault{
+		Description: "killed on the way to lead: " + harness.PeerName(target),
+		Silenced:    []int{target},
+		Running:     t.peers(target),
+		Undo: func(context.Context) error {
+			<-over
+			return startAll(t.Peer(target))
+		},
+	}, err
 }
 
 // linkPairs returns all links from the peers in from to the peers in to.
@@ -148,7 +190,8 @@ func (h Fault) withLinkCheck(t *Target, links [][2]int, shows func(harness.Traff
 	rest := h
 	h.Undo = func(ctx context.Context) error {
 		now, err := sum()
-		since.Stopped, since.Slowed, since.Lost = now.Stopped-before.Stopped, now.Slowed-before.Slowed, now.Lost-before.Lost
+		since.Stopped, since.Slowed, since.Lost = now.Stopped-before.Stopped, now.Slowed-before.Slowed,
+			now.Lost-before.Lost
 		since.Bytes, since.Waited = now.Bytes-before.Bytes, now.Waited-before.Waited
 		return errors.Join(failed, err, rest.undo(ctx), t.heal(ctx))
 	}
@@ -209,7 +252,10 @@ func cutFollowerOneWay(cut func(t *Target, victim, other int)) func(context.Cont
 		since := t.Recorder.Now()
 		what := "one way, permanently: " + harness.PeerName(victim)
 		var during float64 // 0 when another fault was caused on top of this one
-		return Fault{Description: what, Silenced: []int{victim}, Running: rest,
+		return Fault{
+			Description: what,
+			Silenced:    []int{victim},
+			Running:     rest,
 			Check: func(ctx context.Context) error {
 				during = pace(since)
 				is, err := term(ctx)
@@ -224,10 +270,12 @@ func cutFollowerOneWay(cut func(t *Target, victim, other int)) func(context.Cont
 				}
 				after, err := usual(ctx)
 				if err == nil && during < 0.9*min(before, after) {
-					err = fmt.Errorf("%s: the others answered %.0f operations a second, %.0f before and %.0f after", what, during, before, after)
+					err = fmt.Errorf("%s: the others answered %.0f operations a second, %.0f before and %.0f after",
+						what, during, before, after)
 				}
 				return err
 			},
-		}.withLinkCheck(t, slices.Concat(linkPairs([]int{victim}, rest), linkPairs(rest, []int{victim})), checkTrafficStopped), nil
+		}.withLinkCheck(t, slices.Concat(linkPairs([]int{victim}, rest), linkPairs(rest, []int{victim})),
+			checkTrafficStopped), nil
 	})
 }

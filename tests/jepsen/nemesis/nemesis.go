@@ -104,9 +104,13 @@ type Nemesis struct {
 
 // All returns the nemeses that can be combined with each other.
 func All() []Nemesis {
-	return slices.Concat([]Nemesis{{Name: "none", About: "no fault", Inject: func(context.Context, *Target) (Fault, error) {
-		return Fault{Description: "nothing"}, nil
-	}}}, partitionNemeses(), linkNemeses(), processNemeses(), operatorNemeses(), membershipNemeses(), keeperNemeses(), diskNemeses(), fileDamageNemeses(), failpointNemeses(), snapshotNemeses(), identityNemeses(), hostileClientNemeses(), archiveBackendNemeses(), forgeryNemeses(), limitNemeses(), idleClientNemeses())
+	return slices.Concat([]Nemesis{
+		{Name: "none", About: "no fault", Inject: func(context.Context, *Target) (Fault, error) {
+			return Fault{Description: "nothing"}, nil
+		}},
+	}, partitionNemeses(), linkNemeses(), processNemeses(), operatorNemeses(), membershipNemeses(), keeperNemeses(),
+		diskNemeses(), fileDamageNemeses(), failpointNemeses(), snapshotNemeses(), identityNemeses(),
+		hostileClientNemeses(), archiveBackendNemeses(), forgeryNemeses(), limitNemeses(), idleClientNemeses())
 }
 
 // Find returns the nemesis with the given name. The name "a+b" means a, with b on top of it. drawn
@@ -114,7 +118,8 @@ func All() []Nemesis {
 // effect, and the combined effect is not known.
 func Find(name string, drawn bool) (Nemesis, error) {
 	first, second, both := strings.Cut(name, "+")
-	for _, n := range slices.Concat(All(), clockRateNemeses(), clockJumpNemeses(), floodNemeses(), upgradeNemeses(), restoreNemeses(), formerMemberNemeses()) {
+	for _, n := range slices.Concat(All(), clockRateNemeses(), clockJumpNemeses(), floodNemeses(), upgradeNemeses(),
+		restoreNemeses(), formerMemberNemeses()) {
 		if n.Name != first {
 			continue
 		}
@@ -134,8 +139,15 @@ func Find(name string, drawn bool) (Nemesis, error) {
 // cost the cluster its quorum, so no peer has to answer. In a drawn pair, b may have no target, for
 // example no leader. Then only one of the two must have an effect.
 func overlap(a, b Nemesis, drawn bool) Nemesis {
-	return Nemesis{Name: a.Name + "+" + b.Name, About: a.About + "; and " + b.About, MinDuration: max(a.MinDuration, b.MinDuration), Faults: min(a.Faults, b.Faults), TermsPerFault: a.terms() + b.terms(), NeedsRoot: a.NeedsRoot || b.NeedsRoot, Workloads: slices.Concat(a.Workloads, b.Workloads),
-		Exclusive: a.Exclusive || b.Exclusive,
+	return Nemesis{
+		Name:          a.Name + "+" + b.Name,
+		About:         a.About + "; and " + b.About,
+		MinDuration:   max(a.MinDuration, b.MinDuration),
+		Faults:        min(a.Faults, b.Faults),
+		TermsPerFault: a.terms() + b.terms(),
+		NeedsRoot:     a.NeedsRoot || b.NeedsRoot,
+		Workloads:     slices.Concat(a.Workloads, b.Workloads),
+		Exclusive:     a.Exclusive || b.Exclusive,
 		Prepare: func(o *harness.Options) {
 			for _, n := range []Nemesis{a, b} {
 				if n.Prepare != nil {
@@ -151,15 +163,21 @@ func overlap(a, b Nemesis, drawn bool) Nemesis {
 			limit, cancel := context.WithTimeout(ctx, 8*time.Second)
 			defer cancel()
 			upper, err := b.Inject(limit, t)
-			both := Fault{Description: lower.Description + "; " + upper.Description,
+			both := Fault{
+				Description: lower.Description + "; " + upper.Description,
 				Undo: func(ctx context.Context) error {
 					// Both end in parallel, because one may need the end of the other.
 					done := make(chan error)
 					go func() { done <- upper.undo(ctx) }()
 					return errors.Join(lower.undo(ctx), <-done)
 				},
-				VerifyEffect: func(ctx context.Context) error { return errors.Join(lower.verifyEffect(ctx), upper.verifyEffect(ctx)) },
-				CheckAfter:   func(ctx context.Context) error { return errors.Join(lower.after(ctx), upper.after(ctx)) }}
+				VerifyEffect: func(ctx context.Context) error {
+					return errors.Join(lower.verifyEffect(ctx), upper.verifyEffect(ctx))
+				},
+				CheckAfter: func(ctx context.Context) error {
+					return errors.Join(lower.after(ctx), upper.after(ctx))
+				},
+			}
 			silenced := slices.Concat(lower.Silenced, upper.Silenced)
 			if !drawn {
 				both.Silenced, both.MayDeny = silenced, lower.MayDeny || upper.MayDeny
@@ -182,7 +200,8 @@ func overlap(a, b Nemesis, drawn bool) Nemesis {
 				return errors.Join(first, second)
 			}
 			return both, nil
-		}}
+		},
+	}
 }
 
 func (n Nemesis) terms() int {
@@ -240,7 +259,9 @@ func (t *Target) Leader(ctx context.Context) (leader int, err error) {
 }
 
 // withLeader returns a function that finds the leader, and then causes a fault with do.
-func withLeader(do func(ctx context.Context, t *Target, leader int) (Fault, error)) func(context.Context, *Target) (Fault, error) {
+func withLeader(
+	do func(ctx context.Context, t *Target, leader int) (Fault, error),
+) func(context.Context, *Target) (Fault, error) {
 	return func(ctx context.Context, t *Target) (Fault, error) {
 		leader, err := t.Leader(ctx)
 		if err != nil {
@@ -252,7 +273,9 @@ func withLeader(do func(ctx context.Context, t *Target, leader int) (Fault, erro
 
 // repeatUntilUndone returns a fault that repeats do until it is undone, and until do has succeeded least times. If
 // that takes too long, the fault had no effect.
-func (t *Target) repeatUntilUndone(what string, least int64, attempt time.Duration, do func(ctx context.Context, i int) bool) Fault {
+func (t *Target) repeatUntilUndone(
+	what string, least int64, attempt time.Duration, do func(ctx context.Context, i int) bool,
+) Fault {
 	run, end := context.WithCancel(context.Background())
 	var wait sync.WaitGroup
 	var done atomic.Int64

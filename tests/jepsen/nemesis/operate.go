@@ -15,11 +15,24 @@ import (
 // operatorNemeses are actions of operators, under load.
 func operatorNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "transfer-storm", About: "leadership is handed around without a pause", TermsPerFault: 400, Inject: injectTransferStorm},
+		{
+			Name:          "transfer-storm",
+			About:         "leadership is handed around without a pause",
+			TermsPerFault: 400,
+			Inject:        injectTransferStorm,
+		},
 		{Name: "rotation", About: "keys are rotated while a follower is dead", Inject: withLeader(injectRotation)},
 		{Name: "rotate", About: "keys are rotated again and again", MinDuration: 8 * time.Second, Inject: injectRotate},
-		{Name: "rekey", About: "a new root key and new shares, while the leader is killed", Inject: withLeader(injectRekey)},
-		{Name: "seal", About: "an operator seals the cluster, with a follower cut off, and unseals it", Inject: withLeader(injectSeal)},
+		{
+			Name:   "rekey",
+			About:  "a new root key and new shares, while the leader is killed",
+			Inject: withLeader(injectRekey),
+		},
+		{
+			Name:   "seal",
+			About:  "an operator seals the cluster, with a follower cut off, and unseals it",
+			Inject: withLeader(injectSeal),
+		},
 	}
 }
 
@@ -40,7 +53,12 @@ func injectRotation(ctx context.Context, t *Target, leader int) (Fault, error) {
 		defer cancel()
 		return t.Operator.RotateKeys(limit)
 	})
-	return Fault{Description: "rotated without " + harness.PeerName(victim), Silenced: []int{victim}, Running: t.peers(victim), Undo: func(context.Context) error { return startAll(t.Peer(victim)) }}, err
+	return Fault{
+		Description: "rotated without " + harness.PeerName(victim),
+		Silenced:    []int{victim},
+		Running:     t.peers(victim),
+		Undo:        func(context.Context) error { return startAll(t.Peer(victim)) },
+	}, err
 }
 
 func injectRotate(_ context.Context, t *Target) (Fault, error) {
@@ -63,14 +81,19 @@ func injectRekey(ctx context.Context, t *Target, leader int) (Fault, error) {
 	if err := killAll(t.Peer(leader)); err != nil {
 		return Fault{}, err
 	}
-	return Fault{Description: "killed: " + harness.PeerName(leader), Silenced: []int{leader}, Running: t.peers(leader), Undo: func(context.Context) error {
-			err := startAll(t.Peer(leader))
-			wg.Wait()
-			if err == nil {
-				err = failed
-			}
-			return err
-		}},
+	return Fault{
+			Description: "killed: " + harness.PeerName(leader),
+			Silenced:    []int{leader},
+			Running:     t.peers(leader),
+			Undo: func(context.Context) error {
+				err := startAll(t.Peer(leader))
+				wg.Wait()
+				if err == nil {
+					err = failed
+				}
+				return err
+			},
+		},
 
 		nil
 }
@@ -81,12 +104,16 @@ func injectSeal(ctx context.Context, t *Target, leader int) (Fault, error) {
 	if err := t.record(ctx, "seal", func(ctx context.Context) error { return t.Operator.Seal(ctx, "") }); err != nil {
 		return Fault{}, errors.Join(err, t.heal(ctx))
 	}
-	return Fault{Description: "sealed, with " + harness.PeerName(victim) + " cut off", Silenced: t.peers(), Undo: func(ctx context.Context) error {
-			if err := t.heal(ctx); err != nil {
-				return err
-			}
-			return t.record(ctx, "unseal", func(ctx context.Context) error { return t.Operator.Unseal(ctx, "") })
-		}},
+	return Fault{
+			Description: "sealed, with " + harness.PeerName(victim) + " cut off",
+			Silenced:    t.peers(),
+			Undo: func(ctx context.Context) error {
+				if err := t.heal(ctx); err != nil {
+					return err
+				}
+				return t.record(ctx, "unseal", func(ctx context.Context) error { return t.Operator.Unseal(ctx, "") })
+			},
+		},
 
 		nil
 }

@@ -19,27 +19,70 @@ func (t *Target) heal(context.Context) error {
 // partitionNemeses cut links between peers. Clients can always reach every peer.
 func partitionNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "partition-leader", About: "the leader is cut off from everybody", Inject: withLeader(injectPartitionLeader)},
-		{Name: "partition-leader-learner", About: "the leader and the learners are cut off from the other voters", Inject: withLeader(injectPartitionLeaderLearner)},
-		{Name: "partition-halves", About: "a majority of the voters on one side, the rest on the other, the learners anywhere", Inject: injectPartitionHalves},
-		{Name: "partition-bridge", About: "one follower hears all, the others only it: each sees a majority", Inject: withLeader(injectPartitionBridge)},
-		{Name: "partition-ring", About: "each voter hears a majority, and no two the same one", Inject: injectPartitionRing},
-		{Name: "partition-deaf-leader", About: "the leader sends, and hears nobody", Inject: cutLeaderOneWay(func(t *Target, leader, other int) { t.Links.Cut(other, leader) })},
-		{Name: "partition-mute-leader", About: "the leader hears, and cannot send", Inject: cutLeaderOneWay(func(t *Target, leader, other int) { t.Links.Cut(leader, other) })},
-		{Name: "partition-flapping", About: "the links of one voter come and go", MinDuration: 6 * time.Second, Inject: injectPartitionFlapping},
+		{
+			Name:   "partition-leader",
+			About:  "the leader is cut off from everybody",
+			Inject: withLeader(injectPartitionLeader),
+		},
+		{
+			Name:   "partition-leader-learner",
+			About:  "the leader and the learners are cut off from the other voters",
+			Inject: withLeader(injectPartitionLeaderLearner),
+		},
+		{
+			Name:   "partition-halves",
+			About:  "a majority of the voters on one side, the rest on the other, the learners anywhere",
+			Inject: injectPartitionHalves,
+		},
+		{
+			Name:   "partition-bridge",
+			About:  "one follower hears all, the others only it: each sees a majority",
+			Inject: withLeader(injectPartitionBridge),
+		},
+		{
+			Name:   "partition-ring",
+			About:  "each voter hears a majority, and no two the same one",
+			Inject: injectPartitionRing,
+		},
+		{
+			Name:   "partition-deaf-leader",
+			About:  "the leader sends, and hears nobody",
+			Inject: cutLeaderOneWay(func(t *Target, leader, other int) { t.Links.Cut(other, leader) }),
+		},
+		{
+			Name:   "partition-mute-leader",
+			About:  "the leader hears, and cannot send",
+			Inject: cutLeaderOneWay(func(t *Target, leader, other int) { t.Links.Cut(leader, other) }),
+		},
+		{
+			Name:        "partition-flapping",
+			About:       "the links of one voter come and go",
+			MinDuration: 6 * time.Second,
+			Inject:      injectPartitionFlapping,
+		},
 	}
 }
 
 func injectPartitionLeader(ctx context.Context, t *Target, leader int) (Fault, error) {
 	rest := t.peers(leader)
 	t.Links.Partition([]int{leader}, rest)
-	return Fault{Description: "cut off: " + harness.PeerName(leader), Silenced: []int{leader}, Running: rest, Undo: t.heal}, nil
+	return Fault{
+		Description: "cut off: " + harness.PeerName(leader),
+		Silenced:    []int{leader},
+		Running:     rest,
+		Undo:        t.heal,
+	}, nil
 }
 
 func injectPartitionLeaderLearner(ctx context.Context, t *Target, leader int) (Fault, error) {
 	old, rest := append(learnersOf(t), leader), t.voters(leader)
 	t.Links.Partition(old, rest)
-	return Fault{Description: fmt.Sprintf("%v from %v", peerNames(old), peerNames(rest)), Silenced: old, Running: rest, Undo: t.heal}, nil
+	return Fault{
+		Description: fmt.Sprintf("%v from %v", peerNames(old), peerNames(rest)),
+		Silenced:    old,
+		Running:     rest,
+		Undo:        t.heal,
+	}, nil
 }
 
 func injectPartitionHalves(_ context.Context, t *Target) (Fault, error) {
@@ -53,7 +96,12 @@ func injectPartitionHalves(_ context.Context, t *Target) (Fault, error) {
 		}
 	}
 	t.Links.Partition(many, few)
-	return Fault{Description: fmt.Sprintf("%v from %v", peerNames(few), peerNames(many)), Silenced: few, Running: many, Undo: t.heal}, nil
+	return Fault{
+		Description: fmt.Sprintf("%v from %v", peerNames(few), peerNames(many)),
+		Silenced:    few,
+		Running:     many,
+		Undo:        t.heal,
+	}, nil
 }
 
 func injectPartitionBridge(_ context.Context, t *Target, leader int) (Fault, error) {
@@ -63,7 +111,9 @@ func injectPartitionBridge(_ context.Context, t *Target, leader int) (Fault, err
 			t.Links.Cut(a, b)
 		}
 	}
-	return Fault{Description: "all hear " + harness.PeerName(middle) + " alone"}.withLinkCheck(t, linkPairs(t.peers(), t.peers()), checkTrafficStopped), nil
+	return Fault{
+		Description: "all hear " + harness.PeerName(middle) + " alone",
+	}.withLinkCheck(t, linkPairs(t.peers(), t.peers()), checkTrafficStopped), nil
 }
 
 func injectPartitionRing(_ context.Context, t *Target) (Fault, error) {
@@ -76,7 +126,9 @@ func injectPartitionRing(_ context.Context, t *Target) (Fault, error) {
 			}
 		}
 	}
-	return Fault{Description: fmt.Sprintf("round %v, one way", peerNames(v))}.withLinkCheck(t, linkPairs(v, v), checkTrafficStopped), nil
+	return Fault{
+		Description: fmt.Sprintf("round %v, one way", peerNames(v)),
+	}.withLinkCheck(t, linkPairs(v, v), checkTrafficStopped), nil
 }
 
 func injectPartitionFlapping(_ context.Context, t *Target) (Fault, error) {
@@ -101,11 +153,15 @@ func injectPartitionFlapping(_ context.Context, t *Target) (Fault, error) {
 			}
 		}
 	})
-	return Fault{Description: "the links of " + harness.PeerName(victim), Running: t.peers(victim), Undo: func(ctx context.Context) error {
-		close(done)
-		wait.Wait()
-		return nil
-	}}.withLinkCheck(t, linkPairs([]int{victim}, t.peers()), checkTrafficStopped), nil
+	return Fault{
+		Description: "the links of " + harness.PeerName(victim),
+		Running:     t.peers(victim),
+		Undo: func(ctx context.Context) error {
+			close(done)
+			wait.Wait()
+			return nil
+		},
+	}.withLinkCheck(t, linkPairs([]int{victim}, t.peers()), checkTrafficStopped), nil
 }
 
 // learnersOf returns the peers that have no vote.
@@ -130,6 +186,11 @@ func cutLeaderOneWay(cut func(t *Target, leader, other int)) func(context.Contex
 		for _, i := range t.peers(leader) {
 			cut(t, leader, i)
 		}
-		return Fault{Description: harness.PeerName(leader), Silenced: []int{leader}, Running: t.voters(leader), Undo: t.heal}, nil
+		return Fault{
+			Description: harness.PeerName(leader),
+			Silenced:    []int{leader},
+			Running:     t.voters(leader),
+			Undo:        t.heal,
+		}, nil
 	}
 }

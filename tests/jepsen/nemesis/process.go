@@ -33,7 +33,8 @@ func startAll(list ...*process.Child) (failed error) {
 		}
 		if runs(p) {
 			failed = errors.Join(failed, p.Thaw())
-		} else if err := p.Start(); err != nil && !runs(p) { // otherwise the end of another fault has started the process
+		} else if err := p.Start(); err != nil && !runs(p) {
+			// otherwise the end of another fault has started the process
 			failed = errors.Join(failed, err)
 		}
 	}
@@ -56,9 +57,23 @@ func processNemeses() []Nemesis {
 		{Name: "kill-one", About: "SIGKILL of any peer", Inject: injectKillOne},
 		{Name: "kill-majority", About: "SIGKILL of a majority of the voters", Inject: injectKillMajority},
 		{Name: "kill-all", About: "SIGKILL of all peers", Inject: injectKillAll},
-		{Name: "freeze-leader", About: "SIGSTOP of the leader until another has led for a while", MinDuration: 5 * time.Second, Inject: freezeLeaderFor(5 * time.Second)},
-		{Name: "freeze-shortly", About: "SIGSTOP of the leader for about an election timeout", MinDuration: 600 * time.Millisecond, Inject: freezeLeaderFor(600 * time.Millisecond)},
-		{Name: "freeze-asked", About: "SIGSTOP of a follower with requests in its sockets, which clients are refused elsewhere meanwhile", Inject: withLeader(freezeWithPendingRequests)},
+		{
+			Name:        "freeze-leader",
+			About:       "SIGSTOP of the leader until another has led for a while",
+			MinDuration: 5 * time.Second,
+			Inject:      freezeLeaderFor(5 * time.Second),
+		},
+		{
+			Name:        "freeze-shortly",
+			About:       "SIGSTOP of the leader for about an election timeout",
+			MinDuration: 600 * time.Millisecond,
+			Inject:      freezeLeaderFor(600 * time.Millisecond),
+		},
+		{
+			Name:   "freeze-asked",
+			About:  "SIGSTOP of a follower with requests in its sockets, which clients are refused elsewhere meanwhile",
+			Inject: withLeader(freezeWithPendingRequests),
+		},
 		{Name: "freeze-follower", About: "SIGSTOP of a follower", Inject: withLeader(injectFreezeFollower)},
 	}
 }
@@ -81,7 +96,12 @@ func injectKillAll(_ context.Context, t *Target) (Fault, error) {
 
 func injectFreezeFollower(ctx context.Context, t *Target, leader int) (Fault, error) {
 	victim := t.voters(leader)[0]
-	return Fault{Description: "frozen: " + harness.PeerName(victim), Silenced: []int{victim}, Running: t.peers(victim), Undo: func(context.Context) error { return startAll(t.Peer(victim)) }}, t.Peer(victim).Freeze()
+	return Fault{
+		Description: "frozen: " + harness.PeerName(victim),
+		Silenced:    []int{victim},
+		Running:     t.peers(victim),
+		Undo:        func(context.Context) error { return startAll(t.Peer(victim)) },
+	}, t.Peer(victim).Freeze()
 }
 
 // killPeers kills some peers until the fault is undone.
@@ -95,13 +115,18 @@ func killPeers(t *Target, victims ...int) (Fault, error) {
 	if len(victims) > 1 {
 		running = nil // there is no quorum
 	}
-	return Fault{Description: fmt.Sprintf("killed: %v", peerNames(victims)), Silenced: victims, Running: running, Undo: func(context.Context) error {
-			var failed error
-			for _, i := range victims {
-				failed = errors.Join(failed, startAll(t.Peer(i)))
-			}
-			return failed
-		}},
+	return Fault{
+			Description: fmt.Sprintf("killed: %v", peerNames(victims)),
+			Silenced:    victims,
+			Running:     running,
+			Undo: func(context.Context) error {
+				var failed error
+				for _, i := range victims {
+					failed = errors.Join(failed, startAll(t.Peer(i)))
+				}
+				return failed
+			},
+		},
 
 		nil
 }
@@ -116,7 +141,12 @@ func freezeLeaderFor(hold time.Duration) func(ctx context.Context, t *Target) (F
 		if err := t.Peer(leader).Freeze(); err != nil {
 			return Fault{}, err
 		}
-		h := Fault{Description: "frozen: " + harness.PeerName(leader), Silenced: []int{leader}, Running: t.peers(leader), Undo: func(context.Context) error { return startAll(t.Peer(leader)) }}
+		h := Fault{
+			Description: "frozen: " + harness.PeerName(leader),
+			Silenced:    []int{leader},
+			Running:     t.peers(leader),
+			Undo:        func(context.Context) error { return startAll(t.Peer(leader)) },
+		}
 		if hold < time.Second {
 			h.Silenced, h.Running = nil, nil
 		}

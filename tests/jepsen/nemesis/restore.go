@@ -32,16 +32,31 @@ func restoreNemeses() []Nemesis {
 	}
 	workloads := []string{"restored"}
 	return []Nemesis{
-		{Name: "restore-live", About: "the running cluster is restored from the archive", Workloads: workloads, Prepare: archived,
+		{
+			Name:      "restore-live",
+			About:     "the running cluster is restored from the archive",
+			Workloads: workloads,
+			Prepare:   archived,
 			Inject: func(ctx context.Context, t *Target) (Fault, error) {
 				plan, err := t.planRestore(ctx)
 				if err != nil {
 					return Fault{}, err
 				}
 				done, err := t.restore(ctx, t.Operator, plan)
-				return Fault{Description: fmt.Sprintf("restored to %d at %d", plan.Index, done.RestoredAt), Running: t.peers(), Check: t.checkRestoreIdempotent(done)}, err
-			}},
-		{Name: "restore-live-kill", About: "the running cluster is restored from the archive, and its leader killed meanwhile", Workloads: workloads, Prepare: archived, Inject: killLeaderDuringRestore},
+				return Fault{
+					Description: fmt.Sprintf("restored to %d at %d", plan.Index, done.RestoredAt),
+					Running:     t.peers(),
+					Check:       t.checkRestoreIdempotent(done),
+				}, err
+			},
+		},
+		{
+			Name:      "restore-live-kill",
+			About:     "the running cluster is restored from the archive, and its leader killed meanwhile",
+			Workloads: workloads,
+			Prepare:   archived,
+			Inject:    killLeaderDuringRestore,
+		},
 	}
 }
 
@@ -76,8 +91,14 @@ func killLeaderDuringRestore(ctx context.Context, t *Target) (Fault, error) {
 	}
 	killed := killAll(t.Peer(leader))
 	err = errors.Join(<-over, killed)
-	return Fault{Description: fmt.Sprintf("restored to %d at %d; killed %s after the confirmation, when it was %s: %s", plan.Index, done.RestoredAt, after.Round(time.Millisecond), when, harness.PeerName(leader)),
-		Silenced: []int{leader}, Running: t.peers(leader), Check: t.checkRestoreIdempotent(done), Undo: func(context.Context) error { return startAll(t.Peer(leader)) }}, err
+	return Fault{
+		Description: fmt.Sprintf("restored to %d at %d; killed %s after the confirmation, when it was %s: %s",
+			plan.Index, done.RestoredAt, after.Round(time.Millisecond), when, harness.PeerName(leader)),
+		Silenced: []int{leader},
+		Running:  t.peers(leader),
+		Check:    t.checkRestoreIdempotent(done),
+		Undo:     func(context.Context) error { return startAll(t.Peer(leader)) },
+	}, err
 }
 
 // planRestore plans a restore to an index that clients had reached some time ago. In one of three cases,
@@ -130,9 +151,16 @@ func (t *Target) applied(ctx context.Context) (index, shipped uint64, err error)
 
 // restore carries out a plan. It is recorded as one operation, even with several attempts. The
 // first attempt asks one peer, which may be killed. Later attempts ask any peer.
-func (t *Target) restore(ctx context.Context, ask *client.Client, plan types.RestorePlan) (done types.RestorePlan, err error) {
+func (t *Target) restore(
+	ctx context.Context, ask *client.Client, plan types.RestorePlan,
+) (done types.RestorePlan, err error) {
 	limit := 5 * time.Second
-	t.Recorder.Do(history.Op{Workload: OperatorWorkload, F: "restore", Peer: history.AnyPeer, In: strconv.FormatUint(plan.Index, 10)}, func(op *history.Op) {
+	t.Recorder.Do(history.Op{
+		Workload: OperatorWorkload,
+		F:        "restore",
+		Peer:     history.AnyPeer,
+		In:       strconv.FormatUint(plan.Index, 10),
+	}, func(op *history.Op) {
 		err = harness.Poll(ctx, func() (err error) {
 			done, err = confirmRestore(ctx, ask, plan, limit)
 			ask, limit = t.Operator, restoreTimeout
@@ -148,7 +176,9 @@ func (t *Target) restore(ctx context.Context, ask *client.Client, plan types.Res
 	return done, err
 }
 
-func confirmRestore(ctx context.Context, ask *client.Client, plan types.RestorePlan, limit time.Duration) (types.RestorePlan, error) {
+func confirmRestore(
+	ctx context.Context, ask *client.Client, plan types.RestorePlan, limit time.Duration,
+) (types.RestorePlan, error) {
 	limited, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	return ask.RestoreArchive(limited, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
@@ -164,7 +194,8 @@ func (t *Target) checkRestoreIdempotent(done types.RestorePlan) func(context.Con
 			again, err := confirmRestore(limit, t.Operator, done, restoreTimeout)
 			if err == nil && again.RestoredAt != done.RestoredAt {
 				cancel()
-				err = fmt.Errorf("restored at index %d, and under the same code again at %d", done.RestoredAt, again.RestoredAt)
+				err = fmt.Errorf("restored at index %d, and under the same code again at %d",
+					done.RestoredAt, again.RestoredAt)
 			}
 			return err
 		})

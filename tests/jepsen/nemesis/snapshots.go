@@ -28,21 +28,38 @@ func snapshotNemeses() []Nemesis {
 				return Fault{}, err
 			}
 			t.Links.Partition([]int{victim}, t.peers(victim))
-			return Fault{Description: "cut off until it needs a snapshot: " + harness.PeerName(victim), Silenced: []int{victim}, Running: t.peers(victim), Undo: t.heal, VerifyEffect: func(ctx context.Context) error {
-				return harness.Poll(ctx, func() error {
-					if n, err := t.installedSnapshots(ctx, victim); err != nil || n <= before {
-						return fmt.Errorf("%s installed %d snapshots before, and %d now: %v", harness.PeerName(victim), before, n, err)
-					}
-					return nil
-				})
-			}}, nil
+			return Fault{
+				Description: "cut off until it needs a snapshot: " + harness.PeerName(victim),
+				Silenced:    []int{victim},
+				Running:     t.peers(victim),
+				Undo:        t.heal,
+				VerifyEffect: func(ctx context.Context) error {
+					return harness.Poll(ctx, func() error {
+						if n, err := t.installedSnapshots(ctx, victim); err != nil || n <= before {
+							return fmt.Errorf("%s installed %d snapshots before, and %d now: %v",
+								harness.PeerName(victim), before, n, err)
+						}
+						return nil
+					})
+				},
+			}, nil
 		})
 	}
 	return []Nemesis{
-		{Name: "snapshot-follower", About: "snapshots every second, and a follower cut off until it needs one", MinDuration: 8 * time.Second, Prepare: often,
-			Inject: cut(func(t *Target, leader int) int { return t.voters(leader)[0] })},
-		{Name: "snapshot-leader", About: "snapshots every second, and the leader, with entries of its own, cut off until it needs one", MinDuration: 8 * time.Second, Prepare: often,
-			Inject: cut(func(_ *Target, leader int) int { return leader })},
+		{
+			Name:        "snapshot-follower",
+			About:       "snapshots every second, and a follower cut off until it needs one",
+			MinDuration: 8 * time.Second,
+			Prepare:     often,
+			Inject:      cut(func(t *Target, leader int) int { return t.voters(leader)[0] }),
+		},
+		{
+			Name:        "snapshot-leader",
+			About:       "snapshots every second, and the leader, with entries of its own, cut off until it needs one",
+			MinDuration: 8 * time.Second,
+			Prepare:     often,
+			Inject:      cut(func(_ *Target, leader int) int { return leader }),
+		},
 	}
 }
 

@@ -15,12 +15,16 @@ import (
 // When it works again, the archive must become complete.
 func archiveBackendNemeses() []Nemesis {
 	sick := func(name, about string, rules ...s3server.Rule) Nemesis {
-		return Nemesis{Name: name, About: about, MinDuration: 6 * time.Second,
+		return Nemesis{
+			Name:        name,
+			About:       about,
+			MinDuration: 6 * time.Second,
 			Prepare: func(o *harness.Options) {
 				o.S3Archive = true
 				o.Args = append(o.Args, "--archive-snapshot-every", "5s")
 			},
-			Inject: func(_ context.Context, t *Target) (Fault, error) { return t.injectS3Fault(about, rules), nil }}
+			Inject: func(_ context.Context, t *Target) (Fault, error) { return t.injectS3Fault(about, rules), nil },
+		}
 	}
 	return []Nemesis{
 		sick("store-down", "nobody gets through to the store", s3server.Rule{Fault: s3server.ResetBefore}),
@@ -98,11 +102,16 @@ func (t *Target) awaitArchived(ctx context.Context) error {
 		return err
 	}
 	var drill types.DrillResponse
-	if err := harness.Poll(ctx, func() (err error) { drill, err = t.Operator.DrillArchive(ctx); return err }); err != nil {
+	if err := harness.Poll(ctx, func() (err error) {
+		drill, err = t.Operator.DrillArchive(ctx)
+		return err
+	}); err != nil {
 		return fmt.Errorf("a drill of the archive could not be done: %w", err)
 	}
 	if !drill.OK || drill.Index < want {
-		return fmt.Errorf("the archive is said to go up to index %d, and a drill on %s came from a snapshot at %d to %d: %s", want, drill.Peer, drill.Snapshot, drill.Index, drill.Reason)
+		return fmt.Errorf(
+			"the archive is said to go up to index %d, and a drill on %s came from a snapshot at %d to %d: %s",
+			want, drill.Peer, drill.Snapshot, drill.Index, drill.Reason)
 	}
 	return nil
 }

@@ -15,7 +15,12 @@ import (
 // upgradeNemeses replace the previous version by this one, once in a run. They are not for soaks, where
 // other nemeses need features that the previous version lacks.
 func upgradeNemeses() []Nemesis {
-	return []Nemesis{{Name: "upgrade", About: "peers and Keepers of the version before are replaced one by one by this version, each version leading the other", Faults: 1, Inject: upgrade,
+	return []Nemesis{{
+		Name: "upgrade",
+		About: "peers and Keepers of the version before are replaced one by one by this version, each version " +
+			"leading the other",
+		Faults: 1,
+		Inject: upgrade,
 		Prepare: func(o *harness.Options) {
 			o.BinariesByProcess = map[string]string{}
 			for i := range o.Voters + o.Learners {
@@ -24,7 +29,8 @@ func upgradeNemeses() []Nemesis {
 			for i := range o.Keepers {
 				o.BinariesByProcess[harness.KeeperName(i)] = filepath.Join(o.Binaries, "previous")
 			}
-		}}}
+		},
+	}}
 }
 
 // upgrade returns once the cluster uses the newest format level. The cluster cannot use it before
@@ -56,7 +62,8 @@ func upgrade(ctx context.Context, t *Target) (Fault, error) {
 			return Fault{}, err
 		}
 		if i < t.Peers()-1 && s.FormatLevel != begun.FormatLevel {
-			return Fault{}, fmt.Errorf("the format level is %d, with %s not upgraded", s.FormatLevel, harness.PeerName(t.Peers()-1))
+			return Fault{}, fmt.Errorf("the format level is %d, with %s not upgraded",
+				s.FormatLevel, harness.PeerName(t.Peers()-1))
 		}
 	}
 	for i := range t.Keepers() {
@@ -67,13 +74,16 @@ func upgrade(ctx context.Context, t *Target) (Fault, error) {
 			return Fault{}, err
 		}
 	}
-	return Fault{Description: fmt.Sprintf("all upgraded, from format level %d", begun.FormatLevel), Running: t.peers()}, harness.Poll(ctx, func() error {
-		s, err := t.Operator.Status(ctx)
-		if err == nil && s.FormatLevel != fsm.Level {
-			err = fmt.Errorf("all are upgraded, and the format level is %d", s.FormatLevel)
-		}
-		return err
-	})
+	return Fault{
+			Description: fmt.Sprintf("all upgraded, from format level %d", begun.FormatLevel),
+			Running:     t.peers(),
+		}, harness.Poll(ctx, func() error {
+			s, err := t.Operator.Status(ctx)
+			if err == nil && s.FormatLevel != fsm.Level {
+				err = fmt.Errorf("all are upgraded, and the format level is %d", s.FormatLevel)
+			}
+			return err
+		})
 }
 
 // upgradeProcess stops a process of the previous version, and starts this version.
@@ -112,7 +122,8 @@ func (t *Target) makeLeader(ctx context.Context, want int) error {
 		}
 		limit, cancel := context.WithTimeout(ctx, 3*time.Second)
 		defer cancel()
-		return errors.Join(fmt.Errorf("%s leads, not %s", harness.PeerName(leader), harness.PeerName(want)), t.Operator.TransferLeadership(limit, harness.PeerName(want)))
+		return errors.Join(fmt.Errorf("%s leads, not %s", harness.PeerName(leader), harness.PeerName(want)),
+			t.Operator.TransferLeadership(limit, harness.PeerName(want)))
 	})
 }
 

@@ -17,7 +17,13 @@ import (
 func (r *Run) page() ([]byte, error) {
 	var b bytes.Buffer
 	shown := min(12, len(r.Violations))
-	err := pageTemplate.Execute(&b, map[string]any{"Run": r, "First": r.Violations[:shown], "More": r.Violations[shown:], "Charts": r.charts(), "Workloads": r.workloads()})
+	err := pageTemplate.Execute(&b, map[string]any{
+		"Run":       r,
+		"First":     r.Violations[:shown],
+		"More":      r.Violations[shown:],
+		"Charts":    r.charts(),
+		"Workloads": r.workloads(),
+	})
 	return b.Bytes(), err
 }
 
@@ -74,8 +80,10 @@ func (r *Run) draw(ok, bad, slow []float64) template.HTML {
 	}
 	fmt.Fprintf(&b, `<svg viewBox="0 0 %.0f %.0f" role="img">`, chartWidth, chartHeight)
 	for _, f := range r.Faults {
-		fmt.Fprintf(&b, `<rect class="fault" x="%.1f" width="%.1f" y="0" height="%.0f"><title>%s</title></rect>`, x(f.Begin), max(2, x(f.End)-x(f.Begin)), chartHeight, template.HTMLEscapeString(f.What))
-		fmt.Fprintf(&b, `<rect class="healing" x="%.1f" width="%.1f" y="0" height="%.0f"/>`, x(f.End), max(0, x(f.Recovered)-x(f.End)), chartHeight)
+		fmt.Fprintf(&b, `<rect class="fault" x="%.1f" width="%.1f" y="0" height="%.0f"><title>%s</title></rect>`,
+			x(f.Begin), max(2, x(f.End)-x(f.Begin)), chartHeight, template.HTMLEscapeString(f.What))
+		fmt.Fprintf(&b, `<rect class="healing" x="%.1f" width="%.1f" y="0" height="%.0f"/>`,
+			x(f.End), max(0, x(f.Recovered)-x(f.End)), chartHeight)
 	}
 	line := func(class string, values []float64, top float64) {
 		if top == 0 {

@@ -135,8 +135,10 @@ func (r *Run) Elections() string {
 
 // Line describes the run in one line.
 func (r *Run) Line() string {
-	line := fmt.Sprintf("%-36s %-8s %3d faults in %3.0f s; %6d operations answered, %5d failed, %4d of unknown outcome; elections: %s; longest gap %.1f s",
-		r.Name, r.Verdict, len(r.Faults), r.Length.Seconds(), r.OK, r.Failed, r.Unknown, r.Elections(), r.LongestGap.Seconds())
+	line := fmt.Sprintf("%-36s %-8s %3d faults in %3.0f s; %6d operations answered, %5d failed, %4d of unknown "+
+		"outcome; elections: %s; longest gap %.1f s",
+		r.Name, r.Verdict, len(r.Faults), r.Length.Seconds(), r.OK, r.Failed, r.Unknown, r.Elections(),
+		r.LongestGap.Seconds())
 	if r.RPO > 0 {
 		line += fmt.Sprintf("; RPO %.1f s", r.RPO.Seconds())
 	}
@@ -149,7 +151,8 @@ func (r *Run) Text() string {
 	var b strings.Builder
 	fmt.Fprintln(&b, r.Line())
 	for _, f := range r.Faults {
-		fmt.Fprintf(&b, "    %5.1f to %5.1f, all answer at %5.1f: %s\n", f.Begin.Seconds(), f.End.Seconds(), f.Recovered.Seconds(), f.What)
+		fmt.Fprintf(&b, "    %5.1f to %5.1f, all answer at %5.1f: %s\n",
+			f.Begin.Seconds(), f.End.Seconds(), f.Recovered.Seconds(), f.What)
 	}
 	for _, v := range slices.Concat(r.Violations, r.Invalid) {
 		fmt.Fprintln(&b, "    "+v)
@@ -160,13 +163,16 @@ func (r *Run) Text() string {
 // Table returns the runs as a Markdown table.
 func Table(runs []*Run) string {
 	var b strings.Builder
-	b.WriteString("\n| Nemesis | Rows | Seed | Verdict | Faults | Answered | Failed | Unknown | Elections | Longest gap | RPO |\n|---|---|---|---|---|---|---|---|---|---|---|\n")
+	b.WriteString("\n| Nemesis | Rows | Seed | Verdict | Faults | Answered | Failed | Unknown | Elections | Longest " +
+		"gap | RPO |\n|---|---|---|---|---|---|---|---|---|---|---|\n")
 	for _, r := range runs {
 		rpo := ""
 		if r.RPO > 0 {
 			rpo = fmt.Sprintf("%.1f s", r.RPO.Seconds())
 		}
-		fmt.Fprintf(&b, "| %s | %s | %d | %s | %d | %d | %d | %d | %s | %.1f s | %s |\n", r.Nemesis, strings.Trim(fmt.Sprint(r.Rows), "[]"), r.Seed, r.Verdict, len(r.Faults), r.OK, r.Failed, r.Unknown, r.Elections(), r.LongestGap.Seconds(), rpo)
+		fmt.Fprintf(&b, "| %s | %s | %d | %s | %d | %d | %d | %d | %s | %.1f s | %s |\n", r.Nemesis,
+			strings.Trim(fmt.Sprint(r.Rows), "[]"), r.Seed, r.Verdict, len(r.Faults), r.OK, r.Failed, r.Unknown,
+			r.Elections(), r.LongestGap.Seconds(), rpo)
 	}
 	return b.String()
 }

@@ -39,7 +39,12 @@ func balanceOf(ctx context.Context, c *client.Client, i int) (b balance, err err
 
 // put returns an operation that replaces the version v of an account.
 func put(i, amount int, v secret.Version) types.Operation {
-	return types.Operation{Op: "put", Path: account(i), Values: secret.Values{"v": secret.Text(strconv.Itoa(amount))}, ExpectedVersion: &v}
+	return types.Operation{
+		Op:              "put",
+		Path:            account(i),
+		Values:          secret.Values{"v": secret.Text(strconv.Itoa(amount))},
+		ExpectedVersion: &v,
+	}
 }
 
 // versions returns the versions that a transaction has made.
@@ -70,8 +75,12 @@ var errBalancesChanged = secret.Errorf(secret.CodeConflict, "the accounts did no
 // A read gets all accounts twice in a row. When no version has changed in between, the result
 // belongs to one moment. The Version of a read is the sum of all versions.
 func Bank() Workload {
-	return Workload{Name: "bank", PerPeer: 1, Kinds: []string{"read", "transfer"}, Final: "read",
-		Check: []check.Checker{check.Bank(accounts, accounts*initialBalance)},
+	return Workload{
+		Name:    "bank",
+		PerPeer: 1,
+		Kinds:   []string{"read", "transfer"},
+		Final:   "read",
+		Check:   []check.Checker{check.Bank(accounts, accounts*initialBalance)},
 		Setup: func(ctx context.Context, p *Process) error {
 			op := p.do(ctx, history.Op{F: "setup"}, func(ctx context.Context, op *history.Op) error {
 				var all []types.Operation
@@ -95,7 +104,8 @@ func Bank() Workload {
 				}
 				transfer(ctx, p)
 			}, func(ctx context.Context) { readAccounts(ctx, p) }, nil
-		}}
+		},
+	}
 }
 
 // readAccounts reads all accounts until two reads agree.
@@ -140,19 +150,21 @@ func readAccounts(ctx context.Context, p *Process) {
 func transfer(ctx context.Context, p *Process) {
 	from := p.Random.IntN(accounts)
 	to := (from + 1 + p.Random.IntN(accounts-1)) % accounts
-	p.do(ctx, history.Op{F: "transfer", Key: fmt.Sprintf("%d>%d", from, to)}, func(ctx context.Context, op *history.Op) error {
-		a, err := balanceOf(ctx, p.Client, from)
-		if err != nil {
+	p.do(ctx, history.Op{F: "transfer", Key: fmt.Sprintf("%d>%d", from, to)},
+		func(ctx context.Context, op *history.Op) error {
+			a, err := balanceOf(ctx, p.Client, from)
+			if err != nil {
+				return err
+			}
+			b, err := balanceOf(ctx, p.Client, to)
+			if err != nil {
+				return err
+			}
+			amount := min(a.amount, 1+p.Random.IntN(20))
+			op.In = strconv.Itoa(amount)
+			answer, err := p.Client.Transact(ctx, put(from, a.amount-amount, a.version),
+				put(to, b.amount+amount, b.version))
+			op.Index, op.Out = answer.Index, versions(answer)
 			return err
-		}
-		b, err := balanceOf(ctx, p.Client, to)
-		if err != nil {
-			return err
-		}
-		amount := min(a.amount, 1+p.Random.IntN(20))
-		op.In = strconv.Itoa(amount)
-		answer, err := p.Client.Transact(ctx, put(from, a.amount-amount, a.version), put(to, b.amount+amount, b.version))
-		op.Index, op.Out = answer.Index, versions(answer)
-		return err
-	})
+		})
 }

@@ -77,8 +77,12 @@ func Creations() Workload {
 	// changes.
 	const every = 6 * time.Second
 	key := func(p *Process, epoch int) string { return fmt.Sprintf("creations/%d/%d", epoch, p.Random.IntN(2)) }
-	return Workload{Name: "creations", PerPeer: 1, Kinds: []string{"read", "create", "create conflict", "purge", "purge not found"}, Final: "read",
-		Check: []check.Checker{check.Creations},
+	return Workload{
+		Name:    "creations",
+		PerPeer: 1,
+		Kinds:   []string{"read", "create", "create conflict", "purge", "purge not found"},
+		Final:   "read",
+		Check:   []check.Checker{check.Creations},
 		New: func(p *Process, clients ClientFactory) (step, final func(context.Context), err error) {
 			config, err := relayedConfig(p, clients)
 			if err != nil {
@@ -91,10 +95,17 @@ func Creations() Workload {
 				}
 			}
 			next := 0
-			change := func(ctx context.Context, op history.Op, refused secret.Code, do func(context.Context, *client.Client) (types.ChangeResponse, error)) {
+			change := func(
+				ctx context.Context,
+				op history.Op,
+				refused secret.Code,
+				do func(context.Context, *client.Client) (types.ChangeResponse, error),
+			) {
 				next = (next + 1) % connsPerProcess
 				begun := time.Now()
-				changeAtAnyPeer(ctx, *p, op, refused, func(ctx context.Context) (types.ChangeResponse, error) { return do(ctx, open[next]) })
+				changeAtAnyPeer(ctx, *p, op, refused, func(ctx context.Context) (types.ChangeResponse, error) {
+					return do(ctx, open[next])
+				})
 				if time.Since(begun) > perPeerTimeout { // the client now prefers another peer
 					open[next].Close()
 					open[next], _ = client.New(config) // the same call succeeded before
@@ -110,13 +121,20 @@ func Creations() Workload {
 					switch p.Random.IntN(5) {
 					case 0, 1:
 						value := p.uniqueValue()
-						change(ctx, history.Op{F: "create", Key: last, In: value}, secret.CodeConflict, func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
-							return cl.Put(ctx, path(last), map[string]string{"v": value, "mark": ValueCanary}, &none)
-						})
+						change(ctx, history.Op{F: "create", Key: last, In: value},
+							secret.CodeConflict, func(
+								ctx context.Context, cl *client.Client,
+							) (types.ChangeResponse, error) {
+								return cl.Put(ctx, path(last), map[string]string{"v": value, "mark": ValueCanary},
+									&none)
+							})
 					case 2, 3:
-						change(ctx, history.Op{F: "purge", Key: last}, secret.CodeNotFound, func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
-							return cl.Purge(ctx, path(last))
-						})
+						change(ctx, history.Op{F: "purge", Key: last},
+							secret.CodeNotFound, func(
+								ctx context.Context, cl *client.Client,
+							) (types.ChangeResponse, error) {
+								return cl.Purge(ctx, path(last))
+							})
 					default:
 						p.read(ctx, last)
 					}
@@ -131,11 +149,18 @@ func Creations() Workload {
 						p.read(ctx, key(p, epoch))
 					}
 				}, nil
-		}}
+		},
+	}
 }
 
 // changeAtAnyPeer makes a change that any peer may answer. The code refused counts as a response.
-func changeAtAnyPeer(ctx context.Context, p Process, op history.Op, refused secret.Code, do func(context.Context) (types.ChangeResponse, error)) {
+func changeAtAnyPeer(
+	ctx context.Context,
+	p Process,
+	op history.Op,
+	refused secret.Code,
+	do func(context.Context) (types.ChangeResponse, error),
+) {
 	p.Peer, p.OpTimeout = history.AnyPeer, 5*time.Second
 	p.do(ctx, op, func(ctx context.Context, op *history.Op) error {
 		answer, err := do(ctx)

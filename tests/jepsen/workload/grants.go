@@ -20,8 +20,12 @@ func Grants() Workload {
 	const every = 1500 * time.Millisecond
 	policy := func(p *Process) string { return fmt.Sprintf("grants-%d", epoch(p.Recorder, every)%100) }
 	app := func(name string) string { return "/workload/" + name }
-	return Workload{Name: "grants", PerPeer: 2, Kinds: []string{"grant", "revoke", "read allowed", "read denied"}, Final: "read",
-		Check: []check.Checker{check.Grants},
+	return Workload{
+		Name:    "grants",
+		PerPeer: 2,
+		Kinds:   []string{"grant", "revoke", "read allowed", "read denied"},
+		Final:   "read",
+		Check:   []check.Checker{check.Grants},
 		Setup: func(ctx context.Context, p *Process) error {
 			op := p.do(ctx, history.Op{F: "setup"}, func(ctx context.Context, op *history.Op) error {
 				answer, err := p.Client.Put(ctx, path, map[string]string{"v": "x"}, nil)
@@ -65,8 +69,12 @@ func Grants() Workload {
 					switch p.Random.IntN(12) {
 					case 0:
 						p.do(ctx, history.Op{F: "grant", Key: last}, func(ctx context.Context, op *history.Op) error {
-							answer, err := p.Client.PutPolicy(ctx, types.Policy{Name: last, Permissions: []string{"read"}, Path: exact(path),
-								SPIFFEID: exact("spiffe://" + harness.TrustDomain + app(last))})
+							answer, err := p.Client.PutPolicy(ctx, types.Policy{
+								Name:        last,
+								Permissions: []string{"read"},
+								Path:        exact(path),
+								SPIFFEID:    exact("spiffe://" + harness.TrustDomain + app(last)),
+							})
 							op.Index = answer.Index
 							return err
 						})
@@ -83,7 +91,8 @@ func Grants() Workload {
 						read(ctx, known[i])
 					}
 				}, nil
-		}}
+		},
+	}
 }
 
 // revoke deletes a policy.

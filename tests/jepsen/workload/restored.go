@@ -18,12 +18,19 @@ const recentElements = 512
 func Restored() Workload {
 	var mu sync.Mutex // guards newest
 	var newest []string
-	return Workload{Name: "restored", PerPeer: 3, Operators: true, Kinds: []string{"add", "read", "list"}, Final: "list", Check: []check.Checker{check.Restored},
+	return Workload{
+		Name:      "restored",
+		PerPeer:   3,
+		Operators: true,
+		Kinds:     []string{"add", "read", "list"},
+		Final:     "list",
+		Check:     []check.Checker{check.Restored},
 		// There is so much data that a restore needs several entries of the log.
 		Setup: func(ctx context.Context, p *Process) error {
 			for range 6 {
 				e := "restored/" + p.uniqueValue()
-				if op := p.write(ctx, "add", e, e, strings.Repeat("x", 200<<10), history.AnyVersion); op.Outcome != history.OK {
+				if op := p.write(ctx, "add", e, e, strings.Repeat("x", 200<<10),
+					history.AnyVersion); op.Outcome != history.OK {
 					return op.Err()
 				}
 			}
@@ -58,5 +65,6 @@ func Restored() Workload {
 					add(ctx)
 				}
 			}, func(ctx context.Context) { p.list(ctx, "restored") }, nil
-		}}
+		},
+	}
 }

@@ -35,33 +35,35 @@ func (p *Process) read(ctx context.Context, key string) history.Op {
 
 // readVersion reads a version of a secret. A version that does not exist has the number 0.
 func (p *Process) readVersion(ctx context.Context, key string, v secret.Version) {
-	p.do(ctx, history.Op{F: "read-version", Key: key, In: fmt.Sprint(v)}, func(ctx context.Context, op *history.Op) error {
-		values, answer, err := p.Client.Get(ctx, path(key), v)
-		if secret.CodeOf(err) == secret.CodeNotFound {
-			return nil
-		}
-		op.Out, op.Version = values["v"], int(answer.Version)
-		return err
-	})
+	p.do(ctx, history.Op{F: "read-version", Key: key, In: fmt.Sprint(v)},
+		func(ctx context.Context, op *history.Op) error {
+			values, answer, err := p.Client.Get(ctx, path(key), v)
+			if secret.CodeOf(err) == secret.CodeNotFound {
+				return nil
+			}
+			op.Out, op.Version = values["v"], int(answer.Version)
+			return err
+		})
 }
 
 // write writes a secret. When the current version is not the expected one, a write succeeds with
 // the answer "conflict".
 func (p *Process) write(ctx context.Context, f, key, in, value string, expect int) history.Op {
-	return p.do(ctx, history.Op{F: f, Key: key, In: in, Expect: expect}, func(ctx context.Context, op *history.Op) error {
-		var version *secret.Version
-		if expect != history.AnyVersion {
-			v := secret.Version(expect)
-			version = &v
-		}
-		answer, err := p.Client.Put(ctx, path(key), map[string]string{"v": value, "mark": ValueCanary}, version)
-		if secret.CodeOf(err) == secret.CodeConflict && f == "write" {
-			op.Out = "conflict"
-			return nil
-		}
-		op.Version, op.Index = int(answer.Version), answer.Index
-		return err
-	})
+	return p.do(ctx, history.Op{F: f, Key: key, In: in, Expect: expect},
+		func(ctx context.Context, op *history.Op) error {
+			var version *secret.Version
+			if expect != history.AnyVersion {
+				v := secret.Version(expect)
+				version = &v
+			}
+			answer, err := p.Client.Put(ctx, path(key), map[string]string{"v": value, "mark": ValueCanary}, version)
+			if secret.CodeOf(err) == secret.CodeConflict && f == "write" {
+				op.Out = "conflict"
+				return nil
+			}
+			op.Version, op.Index = int(answer.Version), answer.Index
+			return err
+		})
 }
 
 // remove deletes the newest version of a secret.
@@ -81,7 +83,12 @@ func (p *Process) remove(ctx context.Context, key string) history.Op {
 }
 
 // changeVersion undeletes or destroys a version of a secret.
-func (p *Process) changeVersion(ctx context.Context, f, key string, v secret.Version, change func(context.Context, string, ...secret.Version) (types.ChangeResponse, error)) {
+func (p *Process) changeVersion(
+	ctx context.Context,
+	f, key string,
+	v secret.Version,
+	change func(context.Context, string, ...secret.Version) (types.ChangeResponse, error),
+) {
 	p.do(ctx, history.Op{F: f, Key: key, In: fmt.Sprint(v)}, func(ctx context.Context, op *history.Op) error {
 		answer, err := change(ctx, path(key), v)
 		if secret.CodeOf(err) == secret.CodeNotFound {
@@ -96,8 +103,12 @@ func (p *Process) changeVersion(ctx context.Context, f, key string, v secret.Ver
 // Registers reads and writes a few secrets, with and without compare-and-set.
 func Registers() Workload {
 	key := func(p *Process, epoch int) string { return fmt.Sprintf("registers/%d/%d", epoch, p.Random.IntN(4)) }
-	return Workload{Name: "registers", PerPeer: 3, Kinds: []string{"read", "write", "compare-and-set", "compare-and-set conflict"}, Final: "read",
-		Check: []check.Checker{check.Secrets},
+	return Workload{
+		Name:    "registers",
+		PerPeer: 3,
+		Kinds:   []string{"read", "write", "compare-and-set", "compare-and-set conflict"},
+		Final:   "read",
+		Check:   []check.Checker{check.Secrets},
 		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			last, seen := "", history.Op{}
 			return func(ctx context.Context) {
@@ -110,7 +121,8 @@ func Registers() Workload {
 					case 0, 1, 2:
 						seen = p.read(ctx, last)
 					case 3, 4:
-						p.write(ctx, "write", last, p.uniqueValue(), fmt.Sprintf("%d-%d", p.ID, p.count), history.AnyVersion)
+						p.write(ctx, "write", last, p.uniqueValue(), fmt.Sprintf("%d-%d", p.ID, p.count),
+							history.AnyVersion)
 					default:
 						expected := p.Random.IntN(30)
 						// Use a version that was read, because hardly any random one would be
@@ -128,7 +140,8 @@ func Registers() Workload {
 						p.read(ctx, key(p, epoch))
 					}
 				}, nil
-		}}
+		},
+	}
 }
 
 // Deletions writes, deletes, undeletes, destroys and reads secrets.
@@ -142,8 +155,12 @@ func Deletions() Workload {
 			p.readVersion(ctx, key, version(p))
 		}
 	}
-	return Workload{Name: "deletions", PerPeer: 2, Kinds: []string{"read", "read-version", "write", "delete", "undelete not found", "destroy"}, Final: "read",
-		Check: []check.Checker{check.Secrets},
+	return Workload{
+		Name:    "deletions",
+		PerPeer: 2,
+		Kinds:   []string{"read", "read-version", "write", "delete", "undelete not found", "destroy"},
+		Final:   "read",
+		Check:   []check.Checker{check.Secrets},
 		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			// last is the last key. known is the last operation that wrote or deleted a version.
 			last, known := "", history.Op{}
@@ -169,7 +186,8 @@ func Deletions() Workload {
 						}
 						fallthrough
 					case 0, 1:
-						known = p.write(ctx, "write", last, p.uniqueValue(), fmt.Sprintf("%d-%d", p.ID, p.count), history.AnyVersion)
+						known = p.write(ctx, "write", last, p.uniqueValue(), fmt.Sprintf("%d-%d", p.ID, p.count),
+							history.AnyVersion)
 					case 4, 5:
 						key, v := meant()
 						p.changeVersion(ctx, "undelete", key, v, p.Client.Undelete)
@@ -187,13 +205,18 @@ func Deletions() Workload {
 						look(ctx, p, key(p, epoch))
 					}
 				}, nil
-		}}
+		},
+	}
 }
 
 // Lists appends to a list in one secret, by compare-and-set of the whole list.
 func Lists() Workload {
-	return Workload{Name: "lists", PerPeer: 2, Kinds: []string{"read", "append"}, Final: "read",
-		Check: []check.Checker{check.Lists},
+	return Workload{
+		Name:    "lists",
+		PerPeer: 2,
+		Kinds:   []string{"read", "append"},
+		Final:   "read",
+		Check:   []check.Checker{check.Lists},
 		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			keys := map[string]bool{}
 			return func(ctx context.Context) {
@@ -210,7 +233,8 @@ func Lists() Workload {
 						p.read(ctx, key)
 					}
 				}, nil
-		}}
+		},
+	}
 }
 
 // list reads the elements of a set.
@@ -230,8 +254,12 @@ func (p *Process) list(ctx context.Context, set string) {
 
 // Sets adds secrets, and lists them all.
 func Sets() Workload {
-	return Workload{Name: "sets", PerPeer: 1, Kinds: []string{"list", "add"}, Final: "list",
-		Check: []check.Checker{check.Sets},
+	return Workload{
+		Name:    "sets",
+		PerPeer: 1,
+		Kinds:   []string{"list", "add"},
+		Final:   "list",
+		Check:   []check.Checker{check.Sets},
 		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			return func(ctx context.Context) {
 					if p.Random.IntN(40) == 0 {
@@ -243,5 +271,6 @@ func Sets() Workload {
 				}, func(ctx context.Context) {
 					p.list(ctx, "sets")
 				}, nil
-		}}
+		},
+	}
 }

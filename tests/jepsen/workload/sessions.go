@@ -17,14 +17,20 @@ import (
 // index. A client that may ask any peer carries the index from one peer to the next.
 func Sessions() Workload {
 	const sessions = 8
-	return Workload{Name: "sessions", PerPeer: 1, Kinds: []string{"read", "write"}, Final: "read", Check: []check.Checker{check.Sessions},
+	return Workload{
+		Name:    "sessions",
+		PerPeer: 1,
+		Kinds:   []string{"read", "write"},
+		Final:   "read",
+		Check:   []check.Checker{check.Sessions},
 		Setup: func(ctx context.Context, p *Process) error {
 			on := true
 			_, err := p.Client.PutSettings(ctx, types.SettingsRequest{IndexReads: &on})
 			return err
 		},
 		New: func(p *Process, clients ClientFactory) (step, final func(context.Context), err error) {
-			if p.Client, err = clients(harness.SuperuserPath, p.Peer, func(c *client.Config) { c.IndexReads = true }); err != nil {
+			if p.Client, err = clients(harness.SuperuserPath, p.Peer,
+				func(c *client.Config) { c.IndexReads = true }); err != nil {
 				return nil, nil, err
 			}
 			p.Local = true
@@ -32,7 +38,8 @@ func Sessions() Workload {
 			return func(ctx context.Context) {
 					switch p.Random.IntN(5) {
 					case 0:
-						p.write(ctx, "write", key(p.ID), p.uniqueValue(), fmt.Sprintf("%d-%d", p.ID, p.count), history.AnyVersion)
+						p.write(ctx, "write", key(p.ID), p.uniqueValue(), fmt.Sprintf("%d-%d", p.ID, p.count),
+							history.AnyVersion)
 					case 1, 2:
 						p.read(ctx, key(p.ID))
 					default:
@@ -43,5 +50,6 @@ func Sessions() Workload {
 						p.read(ctx, key(i))
 					}
 				}, nil
-		}}
+		},
+	}
 }

@@ -14,8 +14,12 @@ import (
 
 // Watches changes and deletes secrets, and watches them at every peer.
 func Watches() Workload {
-	return Workload{Name: "watches", PerPeer: 2, Kinds: []string{"write", "delete", "begin", "watch"}, Final: "watch",
-		Check: []check.Checker{check.Watches},
+	return Workload{
+		Name:    "watches",
+		PerPeer: 2,
+		Kinds:   []string{"write", "delete", "begin", "watch"},
+		Final:   "watch",
+		Check:   []check.Checker{check.Watches},
 		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			if p.ID%2 == 0 { // ids are consecutive, so each peer has one process that watches
 				w := &watchProcess{Process: p}
@@ -31,7 +35,8 @@ func Watches() Workload {
 					p.write(ctx, "write", key, p.uniqueValue(), "", history.AnyVersion)
 				}
 			}, func(context.Context) {}, nil
-		}}
+		},
+	}
 }
 
 type watchProcess struct {
@@ -58,7 +63,11 @@ func (w *watchProcess) step(ctx context.Context) {
 
 // readUntil continues until the watch has reached the index until.
 func (w *watchProcess) readUntil(ctx context.Context, until uint64) {
-	w.do(ctx, history.Op{F: "watch", Key: w.stream, In: fmt.Sprint(w.watch.Index())}, func(ctx context.Context, op *history.Op) error {
+	w.do(ctx, history.Op{
+		F:   "watch",
+		Key: w.stream,
+		In:  fmt.Sprint(w.watch.Index()),
+	}, func(ctx context.Context, op *history.Op) error {
 		var heard []string
 		for {
 			events, err := w.watch.Next(ctx)
@@ -69,7 +78,8 @@ func (w *watchProcess) readUntil(ctx context.Context, until uint64) {
 				return err
 			}
 			for _, e := range events {
-				heard = append(heard, fmt.Sprintf("%d %s %s %v", e.Index, e.Kind, strings.TrimPrefix(e.Path, path("")), e.Versions))
+				heard = append(heard, fmt.Sprintf("%d %s %s %v",
+					e.Index, e.Kind, strings.TrimPrefix(e.Path, path("")), e.Versions))
 			}
 			if op.Version = int(w.watch.Index()); uint64(op.Version) >= until {
 				op.Out = strings.Join(heard, ",")

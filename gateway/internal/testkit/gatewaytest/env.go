@@ -29,7 +29,12 @@ type Env struct {
 
 // NewEnv starts the store de-1 and the named ones.
 func NewEnv(t testing.TB, stores ...string) *Env {
-	e := &Env{t: t, Nexus: nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1}), Backends: map[string]*testkit.Backend{}, spawner: process.NewSpawner()}
+	e := &Env{
+		t:        t,
+		Nexus:    nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1}),
+		Backends: map[string]*testkit.Backend{},
+		spawner:  process.NewSpawner(),
+	}
 	t.Cleanup(e.spawner.Close)
 	e.Operator = e.Nexus.Client(nodetest.RolePath("superuser"))
 	for _, name := range append(stores, "de-1") {
@@ -39,9 +44,12 @@ func NewEnv(t testing.TB, stores ...string) *Env {
 	e.putAccessKey("writer", "acme", "write")
 	e.putAccessKey("reader", "acme", "read")
 	e.putAccessKey("stranger", "other", "own")
-	_, err := e.Operator.PutPolicy(t.Context(), types.Policy{Name: "gateway", Permissions: []string{"read", "list", "write"},
-		SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + nodetest.TrustDomain + "/spike/gateway"},
-		Path:     secret.Pattern{Kind: secret.Prefix, Text: "objects/"}})
+	_, err := e.Operator.PutPolicy(t.Context(), types.Policy{
+		Name:        "gateway",
+		Permissions: []string{"read", "list", "write"},
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + nodetest.TrustDomain + "/spike/gateway"},
+		Path:        secret.Pattern{Kind: secret.Prefix, Text: "objects/"},
+	})
 	testkit.NoError(t, err)
 	return e
 }
@@ -55,13 +63,22 @@ func (e *Env) StartBackend(name string) objects.AddRequest {
 // AddRequest returns the request that adds a started store to a gateway.
 func (e *Env) AddRequest(name string) objects.AddRequest {
 	c := e.Backends[name].Config
-	return objects.AddRequest{Name: name, Endpoint: c.Endpoint, AccessKey: c.AccessKeyID, SecretKey: c.SecretAccessKey, CACertificates: c.CACertsPEM,
-		Provider: c.Provider, Region: c.Region, Country: c.Country}
+	return objects.AddRequest{
+		Name:           name,
+		Endpoint:       c.Endpoint,
+		AccessKey:      c.AccessKeyID,
+		SecretKey:      c.SecretAccessKey,
+		CACertificates: c.CACertsPEM,
+		Provider:       c.Provider,
+		Region:         c.Region,
+		Country:        c.Country,
+	}
 }
 
 // PutBackendSecret writes the secret of a store.
 func (e *Env) PutBackendSecret(r objects.AddRequest) {
-	e.PutSecret("stores/"+r.Name, "endpoint", r.Endpoint, "access", r.AccessKey, "secret", r.SecretKey, "authorities", r.CACertificates,
+	e.PutSecret("stores/"+r.Name, "endpoint", r.Endpoint, "access", r.AccessKey, "secret", r.SecretKey,
+		"authorities", r.CACertificates,
 		"provider", r.Provider, "region", r.Region, "country", r.Country)
 }
 

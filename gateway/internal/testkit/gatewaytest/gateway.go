@@ -54,10 +54,18 @@ type Gateway struct {
 func (e *Env) NewGateway(args ...string) *Gateway {
 	dir, certificates := e.t.TempDir(), filepath.Dir(e.Backends["de-1"].CA)
 	g := &Gateway{Env: e, DataDir: filepath.Join(dir, "data"), base: e.Backends["de-1"].Client(e.t).Options()}
-	g.Process = &process.Child{Name: "gateway", Binary: os.Args[0], Spawner: e.spawner, LogFile: filepath.Join(dir, "log"), Env: []string{"SPIKE_GATEWAY_TEST_MAIN=1"},
-		Args: append(args, "--address", strings.Join(e.Nexus.Addresses(), ","), "--trust-root", nodetest.TrustDomain, "--endpoint-socket", e.Nexus.WorkloadSocket("/spike/gateway"),
-			"--data-dir", g.DataDir, "--listen", "127.0.0.1:0", "--control-listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0",
-			"--tls-cert", filepath.Join(certificates, "cert.pem"), "--tls-key", filepath.Join(certificates, "key.pem"))}
+	g.Process = &process.Child{
+		Name:    "gateway",
+		Binary:  os.Args[0],
+		Spawner: e.spawner,
+		LogFile: filepath.Join(dir, "log"),
+		Env:     []string{"SPIKE_GATEWAY_TEST_MAIN=1"},
+		Args: append(args, "--address", strings.Join(e.Nexus.Addresses(), ","), "--trust-root", nodetest.TrustDomain,
+			"--endpoint-socket", e.Nexus.WorkloadSocket("/spike/gateway"),
+			"--data-dir", g.DataDir,
+			"--listen", "127.0.0.1:0", "--control-listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0",
+			"--tls-cert", filepath.Join(certificates, "cert.pem"), "--tls-key", filepath.Join(certificates, "key.pem")),
+	}
 	e.t.Cleanup(func() {
 		g.Process.Kill()
 		if log := g.log(); e.t.Failed() || regexp.MustCompile("DATA RACE|(?i)panic|"+testkit.Canary).MatchString(log) {
@@ -139,7 +147,8 @@ func (g *Gateway) Send(t testing.TB, id, request string, body io.Reader, headers
 		r.Header.Set(pair[0], pair[1])
 	}
 	if key := (aws.Credentials{AccessKeyID: id, SecretAccessKey: SecretOf(id)}); id != "" {
-		testkit.NoError(t, v4.NewSigner().SignHTTP(t.Context(), key, r, r.Header.Get("X-Amz-Content-Sha256"), "s3", "us-east-1", time.Now()))
+		testkit.NoError(t, v4.NewSigner().SignHTTP(t.Context(), key, r, r.Header.Get("X-Amz-Content-Sha256"),
+			"s3", "us-east-1", time.Now()))
 	}
 	response, err := g.base.HTTPClient.Do(r)
 	if err != nil {
@@ -151,7 +160,8 @@ func (g *Gateway) Send(t testing.TB, id, request string, body io.Reader, headers
 
 // AdminClient returns a client of the control port, for the identity with a path.
 func (g *Gateway) AdminClient(path string) *objects.Client {
-	c := objects.NewClient([]string{"https://" + (*g.ports.Load())[1]}, g.Nexus.IdentitySource(path).Client(identity.AuthorizeGateway(nodetest.TrustDomain)))
+	c := objects.NewClient([]string{"https://" + (*g.ports.Load())[1]},
+		g.Nexus.IdentitySource(path).Client(identity.AuthorizeGateway(nodetest.TrustDomain)))
 	g.t.Cleanup(c.Close)
 	return c
 }
