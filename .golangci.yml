@@ -81,7 +81,7 @@ linters:
     rules:
       - {path: _test\.go, linters: [funlen, gocognit]}
       # Stored formats and JSON fields keep their spelling.
-      - {linters: [misspell], source: '"(catalogue|initialised|cancelled)[",]|(FROM|INTO|UPDATE) catalogue'}
+      - {linters: [misspell], source: '["_](catalogue|initialised|cancelled)[",]|(FROM|INTO|UPDATE) catalogue'}
 
 formatters:
   enable: [gofumpt, golines]

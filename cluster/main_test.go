@@ -12,7 +12,4 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-var (
-	must       = testkit.Must
-	eventually = testkit.Eventually
-)
+var must = testkit.Must

@@ -166,10 +166,11 @@ func TestOrderOfSnapshotRecords(t *testing.T) {
 	letters := []byte("hsvpawrtu")
 	list := append(records(t, good), records(t, snapshot(t, fsm.New(fsm.Options{}).View()))[0])
 	for why, orders := range map[string][]string{
-		"ok":                                      {"hsvpawrt"},
-		"records out of order":                    {"hh", "hps", "hap", "hwa", "hra", "hrw", "hrr"},
-		"records without an identity":             {"us", "ua", "ur"},
-		"a version without its secret":            {"hv", "hsvpv"},
+		"ok":                           {"hsvpawrt"},
+		"records out of order":         {"hh", "hps", "hap", "hwa", "hra", "hrw", "hrr"},
+		"records without an identity":  {"us", "ua", "ur"},
+		"a version without its secret": {"hv", "hsvpv"},
+
 		"versions and current version do not fit": {"hsp", "hst"},
 	} {
 		for _, order := range orders {

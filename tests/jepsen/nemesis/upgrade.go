@@ -74,16 +74,17 @@ func upgrade(ctx context.Context, t *Target) (Fault, error) {
 			return Fault{}, err
 		}
 	}
-	return Fault{
-			Description: fmt.Sprintf("all upgraded, from format level %d", begun.FormatLevel),
-			Running:     t.peers(),
-		}, harness.Poll(ctx, func() error {
-			s, err := t.Operator.Status(ctx)
-			if err == nil && s.FormatLevel != fsm.Level {
-				err = fmt.Errorf("all are upgraded, and the format level is %d", s.FormatLevel)
-			}
-			return err
-		})
+	fault := Fault{
+		Description: fmt.Sprintf("all upgraded, from format level %d", begun.FormatLevel),
+		Running:     t.peers(),
+	}
+	return fault, harness.Poll(ctx, func() error {
+		s, err := t.Operator.Status(ctx)
+		if err == nil && s.FormatLevel != fsm.Level {
+			err = fmt.Errorf("all are upgraded, and the format level is %d", s.FormatLevel)
+		}
+		return err
+	})
 }
 
 // upgradeProcess stops a process of the previous version, and starts this version.
