@@ -57,8 +57,10 @@ run_tier = status=0; for module in $(TESTED_MODULES); do \
 	[ -z "$$packages" ] || $(GO) -C $$module $(TEST) -run '^$(1)' $$packages || status=1; \
 	done; exit $$status
 
+# The gateway's tests need an S3 server. It is built first, or several of them would build it at once.
 test: ##! run the tests; needs only Go. RACE=1 adds the race detector
 	@status=0; for module in $(TESTED_MODULES); do \
+		[ $$module != gateway ] || $(GO) -C tools/s3 tool -n versitygw >/dev/null; \
 		$(GO) -C $$module $(TEST) -skip '$(OTHER_TIERS)' ./... || status=1; \
 	done; exit $$status
 

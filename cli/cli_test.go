@@ -61,7 +61,7 @@ func (s suite) Run() int {
 var commands = map[string]func(*testscript.TestScript, bool, []string){
 	"exits":      cmdExits,
 	"eventually": cmdEventually,
-	"follow":     relaySupervisorOutput,
+	"follow":     follow,
 	"shows":      cmdShows,
 	"refuses":    cmdRefuses,
 	"configure":  cmdConfigure,

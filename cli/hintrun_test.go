@@ -125,10 +125,10 @@ func TestHintsAreCommands(t *testing.T) {
 	}
 }
 
-// relaySupervisorOutput WORDS [ARGUMENT…] runs the command that begins with these words and that the last
+// follow WORDS [ARGUMENT…] runs the command that begins with these words and that the last
 // command has advised as 'spikectl …'. It takes the words in capitals from the environment
 // (THE_FILE for FILE, THE_ID for "--id …"), and adds the arguments at the end.
-func relaySupervisorOutput(ts *testscript.TestScript, neg bool, args []string) {
+func follow(ts *testscript.TestScript, neg bool, args []string) {
 	if len(args) == 0 {
 		ts.Fatalf("usage: follow WORDS [ARGUMENT...]")
 	}

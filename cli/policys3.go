@@ -90,7 +90,7 @@ func translateS3Policy(text []byte, name string) (s3policy.Translation, error) {
 func listPolicyParts(ctx context.Context, cl *client.Client, name string) (parts []string, err error) {
 	all, err := cl.ListPolicies(ctx)
 	for _, p := range all {
-		if p.Name == name || s3policy.IsTranslatedFrom(p.Name, name) {
+		if p.Name == name || s3policy.IsTranslatedPolicyName(p.Name, name) {
 			parts = append(parts, p.Name)
 		}
 	}

@@ -173,13 +173,13 @@ func recoverFromDataDir(c *cli.Context) error {
 		return err
 	}
 	r := node.RecoverOptions{
-		DataDir:  dir,
-		AuditDir: c.String("audit-dir"),
-		Force:    c.Bool("force"),
-		Mistaken: c.Bool("mistaken-recovery"),
-		DryRun:   c.Bool("dry-run"),
-		Operator: localUserName(),
-		Logger:   slog.New(slog.DiscardHandler),
+		DataDir:         dir,
+		AuditDir:        c.String("audit-dir"),
+		Force:           c.Bool("force"),
+		AllowSuperseded: c.Bool("mistaken-recovery"),
+		DryRun:          c.Bool("dry-run"),
+		Operator:        localUserName(),
+		Logger:          slog.New(slog.DiscardHandler),
 	}
 	var ids []string
 	for _, item := range splitCommaList([]string{c.String("peers")}) {
@@ -199,12 +199,12 @@ func recoverFromDataDir(c *cli.Context) error {
 		return err
 	}
 	before, incarnation, err := node.Recover(c.Context, node.RecoverOptions{
-		DataDir:      r.DataDir,
-		Address:      r.Address,
-		OtherReports: r.OtherReports,
-		Force:        r.Force,
-		Mistaken:     r.Mistaken,
-		DryRun:       true,
+		DataDir:         r.DataDir,
+		Address:         r.Address,
+		OtherReports:    r.OtherReports,
+		Force:           r.Force,
+		AllowSuperseded: r.AllowSuperseded,
+		DryRun:          true,
 	})
 	if err != nil {
 		return markLocal(err)

@@ -219,7 +219,7 @@ type snapshotRow struct {
 	Index       uint64    `json:"index"`
 	Modified    time.Time `json:"modified"`
 	Size        int64     `json:"size"`
-	Through     uint64    `json:"through"` // index up to which the log continues after it
+	LogEndIndex uint64    `json:"through"` // index up to which the log continues after it
 	Name        string    `json:"name"`
 }
 
@@ -246,7 +246,7 @@ func listSnapshots(c *cli.Context) error {
 		for _, s := range rows {
 			out = append(out, []string{
 				s.Cluster[:8], strconv.FormatUint(s.Incarnation, 10), strconv.FormatUint(s.Index, 10),
-				strconv.FormatUint(s.Through, 10), formatBytes(uint64(s.Size)), formatTime(s.Modified),
+				strconv.FormatUint(s.LogEndIndex, 10), formatBytes(uint64(s.Size)), formatTime(s.Modified),
 			})
 		}
 		printTable(w, out...)
@@ -501,10 +501,10 @@ func probeArchive(c *cli.Context) error {
 		"read":              found.Read,
 		"list":              found.List,
 		"delete":            found.Delete,
-		"conditionalCreate": found.Conditional,
+		"conditionalCreate": found.ConditionalPut,
 		"freshLists":        found.ConsistentList,
 		"versioning":        found.Versioning,
-		"objectLock":        found.Lock,
+		"objectLock":        found.ObjectLock,
 		"clockSeconds":      found.ClockSkew.Seconds(),
 		"left":              append([]string{}, found.LeftoverObjects...),
 	}
@@ -514,14 +514,14 @@ func probeArchive(c *cli.Context) error {
 			{"list them", string(found.List)},
 			{"read them", string(found.Read)},
 			{"delete them", string(found.Delete)},
-			{"conditional writes", string(found.Conditional)},
+			{"conditional writes", string(found.ConditionalPut)},
 			{"consistent listing after writes", string(found.ConsistentList)},
 			{"versioning", string(found.Versioning)},
-			{"object lock by default", string(found.Lock)},
+			{"object lock by default", string(found.ObjectLock)},
 			{"clock skew", found.ClockSkew.Round(time.Second).String()},
 		}
 		printTable(w, rows...)
-		if found.Conditional == "no" {
+		if found.ConditionalPut == "no" {
 			fmt.Fprintln(c.App.ErrWriter,
 				"add conditional=false to the bucket's URL, so that each object is checked for existence before it "+
 					"is written")

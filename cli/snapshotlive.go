@@ -115,7 +115,7 @@ func restoreLive(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	plan, err := cl.RestoreArchive(ctx, q, func(l types.RestoreEvent) { printRestoreProgress(c, l) })
+	plan, err := cl.RestoreArchive(ctx, q, func(l types.RestoreProgress) { printRestoreProgress(c, l) })
 	clearProgressLine(c)
 	if err != nil {
 		return markIfInterrupted(ctx, withRoleHint(err, "superuser"))
@@ -147,7 +147,7 @@ func markIfInterrupted(ctx context.Context, err error) error {
 }
 
 // printRestoreProgress overwrites one line of a terminal.
-func printRestoreProgress(c *cli.Context, l types.RestoreEvent) {
+func printRestoreProgress(c *cli.Context, l types.RestoreProgress) {
 	if !isTerminal(c.App.ErrWriter) || l.Step == "" {
 		return
 	}

@@ -40,7 +40,7 @@ type segmentChainInfo struct {
 	Snapshot    string    `json:"snapshot"`    // snapshot from which a restore starts
 	Before      int       `json:"before"`      // segments from the snapshot up to this object
 	After       int       `json:"after"`       // number of segments after this object
-	Through     uint64    `json:"through"`     // index of the end of the last segment
+	LogEndIndex uint64    `json:"through"`     // index of the end of the last segment
 	ThroughTime time.Time `json:"throughTime"` // time when the last segment was made
 	Bytes       int64     `json:"bytes"`       // size of the segments after this object
 	Gap         string    `json:"gap,omitempty"`
@@ -88,13 +88,13 @@ func showSnapshot(c *cli.Context) error {
 		Size:        item.Size,
 	}
 	if item.Kind == snapshot.KindSnapshot {
-		document.DataHash, document.StateHash = hex.EncodeToString(h.Data[:]), hex.EncodeToString(h.All[:])
+		document.DataHash, document.StateHash = hex.EncodeToString(h.DataHash[:]), hex.EncodeToString(h.StateHash[:])
 	}
 	list = filterByCluster(list, item.Cluster)
 	if item.Kind == snapshot.KindSnapshot || item.Kind == snapshot.KindSegment {
 		chain := segmentChainOf(list, item)
 		last := h.Created
-		if at := lastSegmentOf(list, item, chain.Through); at.Name != "" {
+		if at := lastSegmentOf(list, item, chain.LogEndIndex); at.Name != "" {
 			if head, err := r.Archive.ReadHeader(c.Context, at); err == nil {
 				last = head.Created
 			}
@@ -185,7 +185,7 @@ func segmentChainOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo) (chain
 	if err != nil {
 		chain.Gap = err.Error()
 	}
-	chain.After, chain.Through = len(onward.Segments), onward.Last
+	chain.After, chain.LogEndIndex = len(onward.Segments), onward.Last
 	for _, i := range onward.Segments {
 		chain.Bytes += i.Size
 	}
@@ -234,7 +234,7 @@ func (d archiveObjectInfo) print(w io.Writer) {
 		rows = append(rows, []string{
 			"  goes on",
 			fmt.Sprintf("with %s (%s) to index %d, %s",
-				pluralize(c.After, "segment"), formatBytes(uint64(c.Bytes)), c.Through, formatTime(c.ThroughTime)),
+				pluralize(c.After, "segment"), formatBytes(uint64(c.Bytes)), c.LogEndIndex, formatTime(c.ThroughTime)),
 		})
 		if c.Gap != "" {
 			rows = append(rows, []string{"  GAP", c.Gap})

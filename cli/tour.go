@@ -246,7 +246,7 @@ func (t *tour) write(ctx context.Context, i int) error {
 	value := rand.Text()
 	response, err := t.peers[i].Put(ctx, tourPath, map[string]string{tourKey: value}, nil)
 	if err != nil {
-		return fmt.Errorf("a write through %s: %w", peerName(i), err)
+		return fmt.Errorf("writing a secret through %s failed: %w", peerName(i), err)
 	}
 	t.writtenValues = append(t.writtenValues, value)
 	if int(response.Version) != len(t.writtenValues) {
@@ -264,7 +264,7 @@ func (t *tour) readBack(ctx context.Context, i int) error {
 func (t *tour) readVersion(ctx context.Context, i, version int, want string) error {
 	values, _, err := t.peers[i].Get(ctx, tourPath, secret.Version(version))
 	if err != nil {
-		return fmt.Errorf("a read through %s: %w", peerName(i), err)
+		return fmt.Errorf("reading a secret through %s failed: %w", peerName(i), err)
 	}
 	if values[tourKey] != want {
 		return fmt.Errorf("%s did not return the last written value", peerName(i))
@@ -281,7 +281,7 @@ func (t *tour) awaitConvergence(ctx context.Context) (status types.Status, err e
 		first := status.Peers[0]
 		for _, p := range status.Peers[1:] {
 			if p.AppliedIndex != first.AppliedIndex || p.StateHash != first.StateHash {
-				return fmt.Errorf("%s is at index %d (state %.8s…) and %s at %d (%.8s…)",
+				return fmt.Errorf("the peers differ: %s is at Raft index %d (state %.8s…) and %s at %d (%.8s…)",
 					p.ID, p.AppliedIndex, p.StateHash, first.ID, first.AppliedIndex, first.StateHash)
 			}
 		}

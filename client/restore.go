@@ -31,14 +31,14 @@ const maxRestoreEventBytes = 64 << 20
 // a restore may stop halfway, with the Reason "restore_incomplete" or with CodeOutcomeUnknown. A new plan then
 // has the rest.
 func (c *Client) RestoreArchive(
-	ctx context.Context, request types.RestoreArchiveRequest, progress func(types.RestoreEvent),
+	ctx context.Context, request types.RestoreArchiveRequest, progress func(types.RestoreProgress),
 ) (types.RestorePlan, error) {
 	body, err := secret.EncodeJSON(request)
 	if err != nil {
 		return types.RestorePlan{}, err
 	}
 	if progress == nil {
-		progress = func(types.RestoreEvent) {}
+		progress = func(types.RestoreProgress) {}
 	}
 	retryCtx, cancel := context.WithTimeout(ctx, c.cfg.Timeout) // only for finding a peer that accepts it
 	defer cancel()
@@ -88,7 +88,7 @@ func (c *Client) RestoreArchive(
 // attemptRestore asks one peer. accepted reports that the peer may have begun but did not report
 // the outcome.
 func (c *Client) attemptRestore(
-	ctx context.Context, peer string, body []byte, progress func(types.RestoreEvent),
+	ctx context.Context, peer string, body []byte, progress func(types.RestoreProgress),
 ) (plan types.RestorePlan, accepted bool, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -121,7 +121,7 @@ func (c *Client) attemptRestore(
 	lines.Buffer(nil, maxRestoreEventBytes)
 	for lines.Scan() {
 		watchdog.Reset(stallTimeout)
-		var line types.RestoreEvent
+		var line types.RestoreProgress
 		if err := json.Unmarshal(lines.Bytes(), &line); err != nil {
 			return plan, true, undecodableError()
 		}

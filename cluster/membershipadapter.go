@@ -237,7 +237,7 @@ func (n *Node) fetchAppliedIndex(ctx context.Context, term uint64, id string) (a
 	case err != nil:
 		return 0, fmt.Errorf("peer %s: %w", id, err)
 	case a.Term != term:
-		return 0, fmt.Errorf("peer %s is in term %d, not %d", id, a.Term, term)
+		return 0, fmt.Errorf("peer %s is in Raft term %d, not %d", id, a.Term, term)
 	}
 	return a.Applied, nil
 }

@@ -145,7 +145,7 @@ func (a *applier) dispatch(c *fsmpb.Command) *fsmpb.Result {
 	a.time = now
 	switch op := c.Op.(type) {
 	case *fsmpb.Command_Found:
-		return a.applyFound(op.Found, c.Level)
+		return a.applyBootstrap(op.Found, c.Level)
 	case *fsmpb.Command_PutSettings:
 		return a.putSettings(op.PutSettings)
 	case *fsmpb.Command_BeginShareSet:

@@ -115,11 +115,11 @@ func (c *chunker) addSecret(s *fsmpb.Secret) {
 
 // StagedRestore is the progress of a restore that was begun and is not committed.
 type StagedRestore struct {
-	ID       [16]byte
-	Next     uint64 // sequence number of the chunk that the staging area expects
-	Records  uint64 // number of staged secrets and policies
-	Expected uint64
-	Bytes    uint64 // size of the staged records, computed as in Size
+	ID              [16]byte
+	NextSequence    uint64 // sequence number of the chunk that the staging area expects
+	Records         uint64 // number of staged secrets and policies
+	ExpectedRecords uint64
+	Bytes           uint64 // size of the staged records, computed as in Size
 }
 
 // Staged returns the progress of the staged restore; ok is false if there is none.
@@ -127,13 +127,13 @@ func (v *View) Staged() (s StagedRestore, ok bool) {
 	if v.staging == nil {
 		return s, false
 	}
-	a := v.staging.begun
+	a := v.staging.beginIndex
 	return StagedRestore{
-		ID:       [16]byte(a.Id),
-		Next:     v.staging.next,
-		Records:  uint64(v.staging.secrets.len() + v.staging.policies.len()),
-		Expected: a.Secrets + a.Policies,
-		Bytes:    v.staging.size,
+		ID:              [16]byte(a.Id),
+		NextSequence:    v.staging.next,
+		Records:         uint64(v.staging.secrets.len() + v.staging.policies.len()),
+		ExpectedRecords: a.Secrets + a.Policies,
+		Bytes:           v.staging.size,
 	}, true
 }
 
@@ -143,9 +143,9 @@ func (v *View) Restored() *fsmpb.Restored { return v.restored }
 // Diff counts the differences between two states.
 type Diff struct {
 	Secrets, Policies ChangeCounts
-	// Newest is the time of the newest change in the first state, in Unix nanoseconds by the clock
+	// NewestChangeTime is the time of the newest change in the first state, in Unix nanoseconds by the clock
 	// of the proposer. It is 0 if that state is empty.
-	Newest int64
+	NewestChangeTime int64
 }
 
 // ChangeCounts count the records that are added, removed and changed on the way from one state to
@@ -156,7 +156,7 @@ type ChangeCounts struct{ Added, Removed, Changed uint64 }
 // ciphertexts. So a record that was only encrypted again counts as unchanged.
 func (v *View) DiffTo(to *View) Diff {
 	secrets, policies, newest := v.diff(to)
-	return Diff{Secrets: secrets.count(), Policies: policies.count(), Newest: newest}
+	return Diff{Secrets: secrets.count(), Policies: policies.count(), NewestChangeTime: newest}
 }
 
 // ChangedTokens has the tokens of the records that ChangeCounts counts, in their order.

@@ -54,9 +54,9 @@ func (a *applier) deletePolicy(p *fsmpb.DeletePolicy) *fsmpb.Result {
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
-// applyFound gives the state its identity and its format level. A repeated command is accepted if the
+// applyBootstrap gives the state its identity and its format level. A repeated command is accepted if the
 // identity is the same. It does not compare the settings, because they may have changed since.
-func (a *applier) applyFound(f *fsmpb.Found, level uint32) *fsmpb.Result {
+func (a *applier) applyBootstrap(f *fsmpb.Found, level uint32) *fsmpb.Result {
 	if len(a.clusterID) != 0 {
 		if bytes.Equal(a.clusterID, f.ClusterId) && a.incarnation == f.Incarnation {
 			return &fsmpb.Result{Code: fsmpb.Code_OK}

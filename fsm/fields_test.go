@@ -294,7 +294,7 @@ func TestFieldsOfCommands(t *testing.T) {
 	failed := drill(1, "")
 	failed.GetRecordDrill().Drill.Reason = "why"
 	op("failed drill", failed)
-	op("refuse", with(1, 1, failedPlan("conflict")))
+	op("refuse", with(1, 1, refuseWrite("conflict")))
 	from := after(t, a, put("a", 2, 2, "y"), p).View()
 	begun, chunk := beginRestore(1, from), chunks(1, from, 1<<20)[0]
 	finish := commitRestore(1, from, after(t, begin(1, nil), commit(1)))
@@ -357,7 +357,7 @@ func TestFieldsOfSnapshots(t *testing.T) {
 	try("policy", after(t, putPolicy("p", 0, "x"), putPolicy("q", 0, "x")), -2)
 	try("anchor", after(t, anchor("n", 5), anchor("n2", 5)), -2)
 	try("result", after(t, a, with(0, 1, setSeal(false, 0)), with(2, 1, del("a", 2))), -2)
-	try("refusal", after(t, with(1, 1, failedPlan("a")), with(2, 1, failedPlan("b"))), -2)
+	try("refusal", after(t, with(1, 1, refuseWrite("a")), with(2, 1, refuseWrite("b"))), -2)
 	try("area", after(t, beginRestore(1, empty)), -2)
 	try("trailer", after(t), -1)
 	s.expect(t, snapshotRules)

@@ -41,7 +41,7 @@ func FuzzApply(f *testing.F) {
 		f.Add(encode(f, c))
 	}
 	for _, c := range []*fsmpb.Command{
-		with(1, 2, failedPlan("conflict")), putQuota("q", 0, 100, 2), deleteQuota("q"), assignQuota(0, "a"),
+		with(1, 2, refuseWrite("conflict")), putQuota("q", 0, 100, 2), deleteQuota("q"), assignQuota(0, "a"),
 		recovery(1), raise(2),
 		configure("a", a, &fsmpb.Operation{MaxVersions: 1, DeleteAfter: 1, Custom: []byte("x")}),
 	} {
@@ -106,7 +106,7 @@ func FuzzRestore(f *testing.F) {
 	f.Add(snapshot(f, fsm.New(fsm.Options{}).View()))
 	f.Add(snapshot(f, founded(f, nil).View()))
 	f.Add(snapshot(f, full(f).View()))
-	f.Add(snapshot(f, stagedRestore(f).View()))
+	f.Add(snapshot(f, machineWithStagedRestore(f).View()))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		tryRestore(t, b)
 		if fitting, ok := refit(b); ok {
@@ -156,7 +156,7 @@ func refit(b []byte) (out []byte, ok bool) {
 
 // FuzzRestoreRecord replaces one record of a valid snapshot by a random one.
 func FuzzRestoreRecord(f *testing.F) {
-	good := snapshot(f, stagedRestore(f).View())
+	good := snapshot(f, machineWithStagedRestore(f).View())
 	recs := records(f, good)
 	for i, r := range recs {
 		raw, err := proto.Marshal(r)

@@ -174,8 +174,8 @@ func story(t *testing.T) [][]step {
 		one("abandon the third", abandonRestore(3)),
 		one("begin the second again", beginRestore(2, from)), one("its first chunk", other[0]),
 		one("its second", other[1]),
-		one("a refusal of what was made", with(5, 35, failedPlan("not_found"))),
-		one("a refusal", with(6, 60, failedPlan("conflict"))),
+		one("a refusal of what was made", with(5, 35, refuseWrite("not_found"))),
+		one("a refusal", with(6, 60, refuseWrite("conflict"))),
 		one("an attempt of it that comes late", with(6, 60, putPolicy("w", 0, "w"))),
 		one("settings of a secret that has no value",
 			at(20000, configure("set", 0, &fsmpb.Operation{

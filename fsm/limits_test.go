@@ -288,7 +288,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 		}
 		versions := numbers(n(fsm.MaxVersions))
 		one := &fsmpb.Secret{
-			Token:       fmt.Appendf(nil, "%032d", s.Next),
+			Token:       fmt.Appendf(nil, "%032d", s.NextSequence),
 			PathKeyId:   n.bytes(fsm.MaxKeyIDBytes),
 			Name:        n.bytes(fsm.MaxNameBytes),
 			Revision:    1,
@@ -301,7 +301,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 		}
 		return &fsmpb.Command{
 			Op: &fsmpb.Command_RestoreChunk{
-				RestoreChunk: &fsmpb.RestoreChunk{Id: id[:], Sequence: s.Next, Secrets: []*fsmpb.Secret{one}},
+				RestoreChunk: &fsmpb.RestoreChunk{Id: id[:], Sequence: s.NextSequence, Secrets: []*fsmpb.Secret{one}},
 			},
 		}
 	},

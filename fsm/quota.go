@@ -79,7 +79,7 @@ func (a *applier) putQuota(p *fsmpb.PutQuota) *fsmpb.Result {
 	} else if a.quotas.Len() >= MaxQuotas {
 		return failure(fsmpb.Code_TOO_LARGE, "there are too many quotas")
 	}
-	if !a.hasRoom(quotaSize(n.Quota), was) {
+	if !a.fitsStateLimit(quotaSize(n.Quota), was) {
 		return failure(fsmpb.Code_STATE_FULL, "")
 	}
 	a.quotaRevision = a.nextRevision()

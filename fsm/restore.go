@@ -47,13 +47,13 @@ func (m *Machine) Restore(r io.Reader) error {
 
 type restorer struct {
 	*state
-	in       *snapshotReader
-	hash     *hasher
-	maxLevel uint32             // newest format level; see Machine.maxLevel
-	loader   loader             // loads the records of the state, and then the staged ones
-	area     *fsmpb.StagingArea // staging area being read; nil while the state's records are read
-	counts   fsmpb.SnapshotTrailer
-	section  int // part of the stream that is being read, by the field numbers of SnapshotRecord
+	in           *snapshotReader
+	hash         *hasher
+	maxLevel     uint32             // newest format level; see Machine.maxLevel
+	loader       loader             // loads the records of the state, and then the staged ones
+	stagingArea  *fsmpb.StagingArea // staging area being read; nil while the state's records are read
+	recordCounts fsmpb.SnapshotTrailer
+	section      int // part of the stream that is being read, by the field numbers of SnapshotRecord
 }
 
 func (r *restorer) run() error {
@@ -165,7 +165,7 @@ func (r *restorer) loadRecord(rec *fsmpb.SnapshotRecord) string {
 	part := 0
 	switch x := rec.Record.(type) {
 	case *fsmpb.SnapshotRecord_Version:
-		r.counts.Versions++
+		r.recordCounts.Versions++
 		return r.loader.addVersion(x.Version) // versions are in the same part as secrets
 	case *fsmpb.SnapshotRecord_Secret:
 		part = 2
@@ -178,7 +178,7 @@ func (r *restorer) loadRecord(rec *fsmpb.SnapshotRecord) string {
 	case *fsmpb.SnapshotRecord_Staging:
 		part = 8
 	}
-	if part < r.section || part == 0 || r.area != nil && part > 4 {
+	if part < r.section || part == 0 || r.stagingArea != nil && part > 4 {
 		return "records out of order"
 	}
 	r.section = part
@@ -190,13 +190,13 @@ func (r *restorer) loadRecord(rec *fsmpb.SnapshotRecord) string {
 	}
 	switch x := rec.Record.(type) {
 	case *fsmpb.SnapshotRecord_Secret:
-		r.counts.Secrets++
+		r.recordCounts.Secrets++
 		if len(x.Secret.Versions) != 0 {
 			return "unknown field in a secret"
 		}
 		return r.loader.beginSecret(x.Secret, false)
 	case *fsmpb.SnapshotRecord_Policy:
-		r.counts.Policies++
+		r.recordCounts.Policies++
 		return r.loader.addPolicy(x.Policy)
 	case *fsmpb.SnapshotRecord_Anchor:
 		return r.loadAnchor(x.Anchor)
@@ -215,13 +215,13 @@ func (r *restorer) loadAnchor(a *fsmpb.Anchor) string {
 	if bad := checkAnchor(a.Peer, a.File, a.Head, a.Count, a.FirstCount); bad != "" {
 		return bad
 	}
-	if last, ok := r.anchors.Max(); ok && last.Peer >= a.Peer || r.counts.Anchors >= MaxAnchors {
+	if last, ok := r.anchors.Max(); ok && last.Peer >= a.Peer || r.recordCounts.Anchors >= MaxAnchors {
 		return "anchors out of order or too many"
 	}
 	r.hashes.anchors = r.hashes.anchors.plus(r.hash.anchor(a))
 	r.size += anchorSize(a)
 	r.anchors.Set(a)
-	r.counts.Anchors++
+	r.recordCounts.Anchors++
 	return ""
 }
 
@@ -258,7 +258,7 @@ func (r *restorer) loadWindowEntry(w *fsmpb.WindowEntry) string {
 	if floors != [2]uint64{r.windowFloor, r.refusalFloor} {
 		return "more write-id results than the settings allow"
 	}
-	r.counts.Window++
+	r.recordCounts.Window++
 	return ""
 }
 
@@ -287,7 +287,7 @@ func (r *restorer) loadStagingArea(s *fsmpb.StagingArea) string {
 	if hasUnknownFields(s) || s.Next == 0 || s.Partial && (s.Secrets == 0 || s.Policies != 0) {
 		return "bad staging area"
 	}
-	r.area, r.section = s, 0
+	r.stagingArea, r.section = s, 0
 	r.loader = newStagedRestore(s.Begun, r.hash, sharedSecrets{r.secrets}).loader
 	return ""
 }
@@ -295,24 +295,29 @@ func (r *restorer) loadStagingArea(s *fsmpb.StagingArea) string {
 // closeLoader moves the loaded records into the state, or into its staging area.
 func (r *restorer) closeLoader() string {
 	l := &r.loader
-	if r.area == nil {
+	if r.stagingArea == nil {
 		r.secrets, r.policies, r.hashes.data = l.secrets, l.policies, l.data
 		r.size += l.size
 		r.recomputeQuotaUsage()
 		return ""
 	}
-	r.staging = &stagedRestore{begun: r.area.Begun, next: r.area.Next, partial: r.area.Partial, loader: *l}
-	if !proto.Equal(r.staging.toProto(), r.area) {
+	r.staging = &stagedRestore{
+		beginIndex: r.stagingArea.Begun,
+		next:       r.stagingArea.Next,
+		partial:    r.stagingArea.Partial,
+		loader:     *l,
+	}
+	if !proto.Equal(r.staging.toProto(), r.stagingArea) {
 		return "the staged records do not match the staging header"
 	}
-	r.hashes.staging = r.hash.staging(r.area)
+	r.hashes.staging = r.hash.staging(r.stagingArea)
 	r.dirty.staging = true
 	return ""
 }
 
 // verifyTrailer checks the loaded state against the counts and hashes of the trailer.
 func (r *restorer) verifyTrailer(t *fsmpb.SnapshotTrailer, stream []byte) error {
-	if bad := r.loader.closeSecret(r.area.GetPartial()); bad != "" {
+	if bad := r.loader.closeSecret(r.stagingArea.GetPartial()); bad != "" {
 		return corruptError(bad)
 	}
 	if bad := r.closeLoader(); bad != "" {
@@ -326,8 +331,9 @@ func (r *restorer) verifyTrailer(t *fsmpb.SnapshotTrailer, stream []byte) error 
 	switch {
 	case hasUnknownFields(t):
 		return corruptError("unknown field in the trailer")
-	case t.Secrets != r.counts.Secrets || t.Versions != r.counts.Versions || t.Policies != r.counts.Policies ||
-		t.Anchors != r.counts.Anchors || t.Window != r.counts.Window:
+	case t.Secrets != r.recordCounts.Secrets || t.Versions != r.recordCounts.Versions ||
+		t.Policies != r.recordCounts.Policies ||
+		t.Anchors != r.recordCounts.Anchors || t.Window != r.recordCounts.Window:
 		return corruptError("the record counts do not match the trailer")
 	case !bytes.Equal(t.StreamHash, stream):
 		return corruptError("the checksum of the stream does not match")

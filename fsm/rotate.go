@@ -91,7 +91,7 @@ func (a *applier) resealSecret(list []*fsmpb.ResealedVersion) (resealed uint64) 
 		}
 		n.addVersion(v, value)
 	}
-	if resealed == 0 || !a.hasRoom(n.size, old.size) {
+	if resealed == 0 || !a.fitsStateLimit(n.size, old.size) {
 		return 0
 	}
 	n.metadataHash = a.hash.secret(&n.pb)
@@ -112,7 +112,7 @@ func (a *applier) resealPolicy(r *fsmpb.ResealedPolicy) (resealed uint64) {
 	n := &policyRecord{token: old.token}
 	n.pb.Token, n.pb.Body, n.pb.Revision = n.token[:], r.Body, old.pb.Revision
 	n.pb.Created, n.pb.Updated, n.pb.Steps = old.pb.Created, old.pb.Updated, old.pb.Steps
-	if n.size = policySize(&n.pb); !a.hasRoom(n.size, old.size) {
+	if n.size = policySize(&n.pb); !a.fitsStateLimit(n.size, old.size) {
 		return 0
 	}
 	n.hash = a.hash.policy(&n.pb)

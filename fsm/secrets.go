@@ -47,7 +47,7 @@ func (a *applier) applyTransaction(t *fsmpb.Transaction) *fsmpb.Result {
 		more, less = more+m, less+l
 		a.plans = append(a.plans, p)
 	}
-	if !a.hasRoom(more, less) {
+	if !a.fitsStateLimit(more, less) {
 		return failure(fsmpb.Code_STATE_FULL, "")
 	}
 	if at := a.firstOpOverQuota(a.plans); at > 0 {
@@ -61,10 +61,10 @@ func (a *applier) applyTransaction(t *fsmpb.Transaction) *fsmpb.Result {
 	return r
 }
 
-// hasRoom reports whether the state may change by so many bytes. Changes that do not grow it are
+// fitsStateLimit reports whether the state may change by so many bytes. Changes that do not grow it are
 // always allowed.
-func (a *applier) hasRoom(more, less uint64) bool {
-	return more <= less || a.size-less+more <= a.settings.StateLimitBytes
+func (a *applier) fitsStateLimit(addedBytes, freedBytes uint64) bool {
+	return addedBytes <= freedBytes || a.size-freedBytes+addedBytes <= a.settings.StateLimitBytes
 }
 
 // applyPlan applies a plan to the state.

@@ -268,7 +268,8 @@ func TestLevelCannotBeRaisedBeforeBootstrap(t *testing.T) {
 func TestSnapshotFieldsMustFitTogether(t *testing.T) {
 	t.Parallel()
 	good := snapshot(t,
-		after(t, with(1, 1, put("a", 0, 1, "x")), with(2, 1, failedPlan("a")), beginRestore(1, after(t).View())).View())
+		after(t, with(1, 1, put("a", 0, 1, "x")), with(2, 1, refuseWrite("a")), beginRestore(1, after(t).View())).
+			View())
 	const header, result, area = 0, 3, 5
 	type recs = []*fsmpb.SnapshotRecord
 	for why, forge := range map[string]func(recs){

@@ -23,33 +23,33 @@ const MaxChunkRecords = 8192
 
 // stagedRestore holds the records that a restore has staged so far.
 type stagedRestore struct {
-	begun   *fsmpb.BeginRestore // never changes
-	next    uint64              // sequence number of the expected chunk
-	partial bool                // the next chunk continues the last secret
+	beginIndex *fsmpb.BeginRestore // never changes
+	next       uint64              // sequence number of the expected chunk
+	partial    bool                // the next chunk continues the last secret
 	loader
 }
 
 func newStagedRestore(b *fsmpb.BeginRestore, h *hasher, k sharedSecrets) *stagedRestore {
-	s := &stagedRestore{begun: b, next: 1, loader: newLoader(h, k)}
+	s := &stagedRestore{beginIndex: b, next: 1, loader: newLoader(h, k)}
 	s.revision, s.policyRevision = b.Revision, b.Revision
 	return s
 }
 
 func (s *stagedRestore) clone() *stagedRestore {
-	return &stagedRestore{begun: s.begun, next: s.next, partial: s.partial, loader: s.loader.clone()}
+	return &stagedRestore{beginIndex: s.beginIndex, next: s.next, partial: s.partial, loader: s.loader.clone()}
 }
 
 // isComplete reports whether exactly the announced records are staged.
 func (s *stagedRestore) isComplete() bool {
 	data := s.data.bytes()
-	return !s.partial && uint64(s.secrets.len()) == s.begun.Secrets && s.versions == s.begun.Versions &&
-		uint64(s.policies.len()) == s.begun.Policies && bytes.Equal(data[:], s.begun.DataHash)
+	return !s.partial && uint64(s.secrets.len()) == s.beginIndex.Secrets && s.versions == s.beginIndex.Versions &&
+		uint64(s.policies.len()) == s.beginIndex.Policies && bytes.Equal(data[:], s.beginIndex.DataHash)
 }
 
 func (s *stagedRestore) toProto() *fsmpb.StagingArea {
 	data := s.data.bytes()
 	return &fsmpb.StagingArea{
-		Begun:    s.begun,
+		Begun:    s.beginIndex,
 		Next:     s.next,
 		Partial:  s.partial,
 		Secrets:  uint64(s.secrets.len()),
@@ -60,7 +60,7 @@ func (s *stagedRestore) toProto() *fsmpb.StagingArea {
 }
 
 func (a *applier) isStaged(id []byte) bool {
-	return a.staging != nil && bytes.Equal(a.staging.begun.Id, id)
+	return a.staging != nil && bytes.Equal(a.staging.beginIndex.Id, id)
 }
 
 func (a *applier) beginRestore(b *fsmpb.BeginRestore) *fsmpb.Result {
@@ -115,8 +115,8 @@ func (s *stagedRestore) addChunk(c *fsmpb.RestoreChunk) string {
 			return bad
 		}
 	}
-	if uint64(s.secrets.len()) > s.begun.Secrets || s.versions > s.begun.Versions ||
-		uint64(s.policies.len()) > s.begun.Policies {
+	if uint64(s.secrets.len()) > s.beginIndex.Secrets || s.versions > s.beginIndex.Versions ||
+		uint64(s.policies.len()) > s.beginIndex.Policies {
 		return "more records than were announced"
 	}
 	s.partial = c.Partial
@@ -132,7 +132,7 @@ func (a *applier) commitRestore(c *fsmpb.CommitRestore) *fsmpb.Result {
 	switch {
 	case !a.isStaged(c.Id):
 		return failure(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
-	case !s.isComplete() || !bytes.Equal(c.DataHash, s.begun.DataHash):
+	case !s.isComplete() || !bytes.Equal(c.DataHash, s.beginIndex.DataHash):
 		return failure(fsmpb.Code_INVALID, "what is staged is not what was announced")
 	}
 	if why := a.keyringConflict(c.Keyring); why != "" {
@@ -147,16 +147,16 @@ func (a *applier) commitRestore(c *fsmpb.CommitRestore) *fsmpb.Result {
 		size += anchorSize(x)
 		return true
 	})
-	if !a.hasRoom(size, a.size) {
+	if !a.fitsStateLimit(size, a.size) {
 		return failure(fsmpb.Code_STATE_FULL, "")
 	}
 	a.secrets, a.policies, a.hashes.data, a.size = s.secrets, s.policies, s.data, size
 	a.dirty.secrets, a.dirty.policies = true, true
 	// The revision is now above every revision in either state, so every earlier decision is stale.
-	a.revision = max(a.revision, s.begun.Revision)
+	a.revision = max(a.revision, s.beginIndex.Revision)
 	a.policyRevision = a.nextRevision()
 	a.renumberQuotas()
-	a.restored = &fsmpb.Restored{Id: c.Id, Request: s.begun.Request, Index: a.index}
+	a.restored = &fsmpb.Restored{Id: c.Id, Request: s.beginIndex.Request, Index: a.index}
 	a.clearStaging()
 	a.changes.reset = true
 	return a.updateSealState(func(s *fsmpb.SealState) {

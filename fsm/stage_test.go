@@ -87,9 +87,9 @@ func settled(t tester) *fsm.Machine {
 	return m
 }
 
-// stagedRestore returns such a machine with a half-finished restore, which stopped in the middle of a
+// machineWithStagedRestore returns such a machine with a half-finished restore, which stopped in the middle of a
 // secret.
-func stagedRestore(t tester) *fsm.Machine {
+func machineWithStagedRestore(t tester) *fsm.Machine {
 	t.Helper()
 	m, from := settled(t), archived(t)
 	want(t, do(t, m, beginRestore(1, from.View())), fsmpb.Code_OK)
@@ -127,7 +127,7 @@ func TestRestoreInPlace(t *testing.T) {
 		list := chunks(1, from.View(), size)
 		for i, c := range list {
 			want(t, do(t, m, c), fsmpb.Code_OK)
-			if s, ok := m.View().Staged(); !ok || s.Next != uint64(i+2) {
+			if s, ok := m.View().Staged(); !ok || s.NextSequence != uint64(i+2) {
 				t.Fatal(size, i, s)
 			}
 			if data, _ := m.View().Hashes(); data != first(before.Hashes()) {
@@ -352,7 +352,7 @@ func TestRestoreModel(t *testing.T) {
 				both(grow(m))
 			case 1:
 				want(t, both(list[rapid.IntRange(0, next).Draw(t, "again")]), fsmpb.Code_OK)
-				next = int(must(m.View().Staged()).Next) - 1
+				next = int(must(m.View().Staged()).NextSequence) - 1
 			case 2:
 				if early := rapid.IntRange(next, len(list)-1).Draw(t, "early"); early > next {
 					want(t, both(list[early]), fsmpb.Code_CONFLICT)
@@ -392,7 +392,7 @@ func must(s fsm.StagedRestore, ok bool) fsm.StagedRestore {
 // Restore refuses a snapshot with an inconsistent staging area.
 func TestForgedStagingArea(t *testing.T) {
 	t.Parallel()
-	good := snapshot(t, stagedRestore(t).View())
+	good := snapshot(t, machineWithStagedRestore(t).View())
 	area := slices.IndexFunc(records(t, good), func(r *fsmpb.SnapshotRecord) bool { return r.GetStaging() != nil })
 	for i, forge := range []func(*fsmpb.SnapshotRecord){
 		func(r *fsmpb.SnapshotRecord) { r.GetStaging().Secrets++ },
@@ -439,7 +439,7 @@ func TestRestoreMustMatchAnnouncedCounts(t *testing.T) {
 			m := after(t, begin(1, nil), commit(1), c)
 			want(t, do(t, m, chunks(1, from, 1<<20)[0]), code)
 			want(t, do(t, m, commitRestore(1, from, m)), fsmpb.Code_INVALID)
-			if s, _ := m.View().Staged(); s.Records != count || s.Expected != b.Secrets+b.Policies {
+			if s, _ := m.View().Staged(); s.Records != count || s.ExpectedRecords != b.Secrets+b.Policies {
 				t.Error(s)
 			}
 		}
@@ -476,8 +476,8 @@ func TestDifferenceOfSecrets(t *testing.T) {
 	for a, from := range views {
 		for b, to := range views {
 			wanted := fsm.Diff{
-				Secrets: fsm.ChangeCounts{Added: count(b &^ a), Removed: count(a &^ b)},
-				Newest:  int64(bits.Len(uint(a))),
+				Secrets:          fsm.ChangeCounts{Added: count(b &^ a), Removed: count(a &^ b)},
+				NewestChangeTime: int64(bits.Len(uint(a))),
 			}
 			if got := from.DiffTo(to); got != wanted {
 				t.Errorf("from %03b to %03b: %+v", a, b, got)

@@ -282,7 +282,7 @@ func equal(t tester, a, b *fsm.View) {
 	}
 }
 
-func failedPlan(code string) *fsmpb.Command {
+func refuseWrite(code string) *fsmpb.Command {
 	return &fsmpb.Command{
 		Op: &fsmpb.Command_RefuseWrite{
 			RefuseWrite: &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: code, Current: 2, Operation: 1}},

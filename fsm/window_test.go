@@ -159,7 +159,7 @@ func TestReplay(t *testing.T) {
 func TestRefusedIsNeverApplied(t *testing.T) {
 	t.Parallel()
 	m := founded(t, nil)
-	refused := do(t, m, with(1, 1, failedPlan("conflict")))
+	refused := do(t, m, with(1, 1, refuseWrite("conflict")))
 	want(t, refused, fsmpb.Code_REFUSED)
 	late := with(1, 1, put("a", 0, 1, "one"))
 	again := do(t, m, late)
@@ -171,7 +171,7 @@ func TestRefusedIsNeverApplied(t *testing.T) {
 		t.Fatal(r)
 	}
 	made := do(t, m, with(2, 1, put("b", 0, 1, "one")))
-	if r := do(t, m, with(2, 1, failedPlan("not_found"))); r.Code != fsmpb.Code_OK || r.Index != made.Index {
+	if r := do(t, m, with(2, 1, refuseWrite("not_found"))); r.Code != fsmpb.Code_OK || r.Index != made.Index {
 		t.Fatal("the refusal of a change that was made: ", r)
 	}
 	restored := fsm.New(fsm.Options{})
@@ -192,7 +192,7 @@ func TestSlowRefusalsEvictNoResult(t *testing.T) {
 	const many = 1<<15 + 1
 	commands := make([][]byte, 0, many)
 	for i := range many {
-		c := failedPlan("denied")
+		c := refuseWrite("denied")
 		c.WriteId = &fsmpb.WriteID{Id: binary.BigEndian.AppendUint64(make([]byte, 8), uint64(i)), Index: 2}
 		commands = append(commands, encode(t, c))
 	}

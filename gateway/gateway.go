@@ -40,7 +40,7 @@ type gateway struct {
 	log      *slog.Logger
 	identity *identity.Source
 	secrets  *nexuscache.Cache
-	recorder *authz.Auditor
+	auditor  *authz.Auditor
 	catalog  *catalog.Catalog
 	blobs    *blob.Store
 	backup   *catalogbackup.Manager
@@ -89,8 +89,8 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	defer records.Close()
-	g.recorder = authz.NewAuditor(records, g.secrets.NameHashKey())
-	defer g.recorder.Close()
+	g.auditor = authz.NewAuditor(records, g.secrets.NameHashKey())
+	defer g.auditor.Close()
 	if g.catalog, err = g.openCatalog(ctx); err != nil {
 		return err
 	}
@@ -152,7 +152,7 @@ func (g *gateway) serve(ctx context.Context) error {
 		Catalog:            g.catalog,
 		Blobs:              g.blobs,
 		FlushCatalogBackup: g.backup.Save,
-		Auditor:            g.recorder,
+		Auditor:            g.auditor,
 		Log:                g.log,
 	})
 	if err != nil {
@@ -178,7 +178,7 @@ func (g *gateway) serve(ctx context.Context) error {
 		Backends:         g.backends,
 		Status:           g.status,
 		IssueCredentials: g.secrets.IssueCredentials,
-		Auditor:          g.recorder,
+		Auditor:          g.auditor,
 		Log:              g.log,
 	}
 	work := &repair.Worker{

@@ -136,9 +136,9 @@ func (s *Seal) WithArchivedKeys(st State) (*Seal, State, error) {
 		fresh.release()
 		return nil, st, ErrSealed
 	}
-	if s.children == nil {
-		s.children = make(map[*Seal]struct{})
+	if s.derivedSeals == nil {
+		s.derivedSeals = make(map[*Seal]struct{})
 	}
-	s.children[r] = struct{}{}
+	s.derivedSeals[r] = struct{}{}
 	return r, st, nil
 }

@@ -18,7 +18,7 @@ func (s *Seal) EncryptName(path string) (string, error) {
 		return "", err
 	}
 	defer k.release()
-	if text, ok := k.names.get(path); ok {
+	if text, ok := k.nameCache.get(path); ok {
 		return text, nil
 	}
 	var name string
@@ -32,7 +32,7 @@ func (s *Seal) EncryptName(path string) (string, error) {
 	}
 	text := base64.RawURLEncoding.EncodeToString(sealed)
 	if len(name) <= maxCachedNameLen {
-		k.names.put(name, text)
+		k.nameCache.put(name, text)
 	}
 	return text, nil
 }

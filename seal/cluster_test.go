@@ -531,7 +531,8 @@ func TestCollectorNamesTheIndexOfAMisplacedShare(t *testing.T) {
 		index := s.Index%3 + 1
 		p, err := c.Add(w.now(), index, s.Bytes[:])
 		want := fmt.Sprintf("index %d was given, but this is share %d", index, s.Index)
-		if !strings.HasSuffix(fmt.Sprint(err), want) || p.Remaining != 0 || !slices.Equal(p.Given, []int{1, 2, 3}) {
+		if !strings.HasSuffix(fmt.Sprint(err), want) || p.Remaining != 0 ||
+			!slices.Equal(p.SubmittedIndexes, []int{1, 2, 3}) {
 			t.Errorf("%+v, %v", p, err)
 		}
 	}

@@ -247,10 +247,10 @@ func TestHashCacheIsBounded(t *testing.T) {
 	}
 	hash(strings.Repeat("x", maxCachedNameLen+1))
 	size := 0
-	for name := range k.hashes.entries {
+	for name := range k.pathHashCache.entries {
 		size += len(name)
 	}
-	if n := len(k.hashes.entries); n != maxCachedHashes || size > maxCachedHashes*len("12345") {
+	if n := len(k.pathHashCache.entries); n != maxCachedHashes || size > maxCachedHashes*len("12345") {
 		t.Errorf("%d names with %d bytes are kept", n, size)
 	}
 	for _, name := range []string{"first", "first", "50", strconv.Itoa(maxCachedHashes)} {

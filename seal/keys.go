@@ -60,15 +60,15 @@ type keySet struct {
 	maxEncryptions uint64              // encryptions per process id
 	encryptor      atomic.Pointer[encryptor]
 	encryptorMu    sync.Mutex // held while a new writer is made
-	proofs         proofKeys
+	proofKeyCache  proofKeys
 
-	// previous holds the previous keys for a while, then nil. Operations that began earlier may have
+	// previousKeys holds the previous keys for a while, then nil. Operations that began earlier may have
 	// records whose key is archived by now.
-	previous atomic.Pointer[keySet]
+	previousKeys atomic.Pointer[keySet]
 
-	ciphers *cache[cipherKey, cipher.AEAD] // derived keys that have opened something
-	hashes  *cache[string, string]         // results of HashPath by name; both were allocated within erase.Do
-	names   *cache[string, string]         // results of EncryptName by name, likewise
+	ciphers       *cache[cipherKey, cipher.AEAD] // derived keys that have opened something
+	pathHashCache *cache[string, string]         // results of HashPath by name; both were allocated within erase.Do
+	nameCache     *cache[string, string]         // results of EncryptName by name, likewise
 }
 
 type cipherKey struct {
@@ -121,8 +121,8 @@ func newKeySet(root *locked.Buffer, st State, limit uint64) (*keySet, error) {
 		current:        make(map[Purpose]*epoch),
 		macs:           make(map[macKey]*macPool),
 		ciphers:        newCache[cipherKey, cipher.AEAD](maxCachedCiphers),
-		hashes:         newCache[string, string](maxCachedHashes),
-		names:          newCache[string, string](maxCachedHashes),
+		pathHashCache:  newCache[string, string](maxCachedHashes),
+		nameCache:      newCache[string, string](maxCachedHashes),
 	}
 	k.refs.Store(1)
 	k.generation.Store(st.Generation)
@@ -208,15 +208,15 @@ func (k *keySet) release() {
 	k.releasePrevious()
 	k.root.Destroy()
 	k.keyMemory.Destroy()
-	k.proofs.keys.Destroy()
+	k.proofKeyCache.keys.Destroy()
 	k.encryptor.Store(nil)
-	k.macs, k.ciphers, k.hashes, k.names = nil, nil, nil, nil
+	k.macs, k.ciphers, k.pathHashCache, k.nameCache = nil, nil, nil, nil
 	erase.ScheduleGC() // ciphers, MACs and names are on the heap
 }
 
 // releasePrevious releases the previous keys.
 func (k *keySet) releasePrevious() {
-	if p := k.previous.Swap(nil); p != nil {
+	if p := k.previousKeys.Swap(nil); p != nil {
 		p.release()
 	}
 }
@@ -276,7 +276,7 @@ func (k *keySet) nextEncryptor() (*encryptor, error) {
 func (k *keySet) decrypt(p Purpose, id epochID, process processID, sealed, aad []byte) ([]byte, error) {
 	e := k.epochs[id]
 	if e == nil {
-		if prior := k.previous.Load(); prior != nil && prior.retain() {
+		if prior := k.previousKeys.Load(); prior != nil && prior.retain() {
 			defer prior.release()
 			return prior.decrypt(p, id, process, sealed, aad)
 		}
@@ -313,9 +313,9 @@ func (k *keySet) belongsTo(st State) bool {
 	return st.Committed != nil && k.cluster == st.Cluster && k.set.ID == st.Committed.ID
 }
 
-// canServe reports whether k has all keys that the records of st may need. After a restore, they may
+// hasAllRecordKeys reports whether k has all keys that the records of st may need. After a restore, they may
 // need keys that were archived.
-func (k *keySet) canServe(st State) bool {
+func (k *keySet) hasAllRecordKeys(st State) bool {
 	for _, e := range st.Epochs {
 		if have := k.current[e.Purpose]; have == nil || !bytes.Equal(have.id[:], e.ID) {
 			return false

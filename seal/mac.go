@@ -48,7 +48,7 @@ func (s *Seal) HashPath(path string) (hashed string, err error) {
 		return "", err
 	}
 	defer k.release()
-	if hashed, ok := k.hashes.get(path); ok {
+	if hashed, ok := k.pathHashCache.get(path); ok {
 		return hashed, nil
 	}
 	var name string
@@ -60,7 +60,7 @@ func (s *Seal) HashPath(path string) (hashed string, err error) {
 		}
 	})
 	if err == nil && len(name) <= maxCachedNameLen {
-		k.hashes.put(name, hashed)
+		k.pathHashCache.put(name, hashed)
 	}
 	return hashed, err
 }
@@ -116,7 +116,7 @@ func (k *keySet) mac(p Purpose, id []byte, parts ...[]byte) (out [32]byte, keyID
 		size += len(part)
 	}
 	if size > MaxPlaintext || (p != PurposeTokenMAC && size > 2*maxNameLen) {
-		return out, nil, fmt.Errorf("%w: a name of %d bytes", ErrTooLarge, size)
+		return out, nil, fmt.Errorf("%w: a name of %d bytes is too long", ErrTooLarge, size)
 	}
 	at := k.current[p].id // exists, because checkKeyring requires every purpose
 	if id != nil {

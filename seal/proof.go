@@ -63,24 +63,24 @@ type proofKeys struct {
 // shareProofKeys returns the proof keys of k's share set. They are valid while the caller holds its
 // reference to k.
 func (k *keySet) shareProofKeys() ([]byte, error) {
-	k.proofs.mu.Lock()
-	defer k.proofs.mu.Unlock()
-	if k.proofs.keys == nil {
+	k.proofKeyCache.mu.Lock()
+	defer k.proofKeyCache.mu.Unlock()
+	if k.proofKeyCache.keys == nil {
 		shares, err := k.computeShares()
 		if err != nil {
 			return nil, err
 		}
 		defer destroyAll(shares)
-		k.proofs.keys = locked.New(len(shares) * keySize)
+		k.proofKeyCache.keys = locked.New(len(shares) * keySize)
 		erase.Do(func() {
 			for i, share := range shares {
 				key := proofKey(share.Bytes())
-				copy(k.proofs.keys.Bytes()[i*keySize:], key)
+				copy(k.proofKeyCache.keys.Bytes()[i*keySize:], key)
 				locked.Wipe(key)
 			}
 		})
 	}
-	return k.proofs.keys.Bytes(), nil
+	return k.proofKeyCache.keys.Bytes(), nil
 }
 
 // computeShares computes all shares of the set that k's root key belongs to.

@@ -58,10 +58,10 @@ func ShareFingerprint(set [16]byte, index int, share []byte) [32]byte {
 
 // CollectProgress is the progress of a ShareCollector.
 type CollectProgress struct {
-	Collected int
-	Remaining int
-	Given     []int // indexes of the collected shares, ascending
-	Ready     bool  // enough shares for UnsealWith
+	Collected        int
+	Remaining        int
+	SubmittedIndexes []int // indexes of the collected shares, ascending
+	Ready            bool  // enough shares for UnsealWith
 }
 
 // ShareCollector gathers recovery shares, one at a time, in locked memory. It checks each share
@@ -98,7 +98,8 @@ func (c *ShareCollector) Add(st State, index int, share []byte) (CollectProgress
 	}
 	switch {
 	case index < 1 || index > set.Shares:
-		return c.progress(set), fmt.Errorf("%w: %d; there are shares 1 to %d", ErrShareIndex, index, set.Shares)
+		return c.progress(set), fmt.Errorf("%w: got %d, but the shares are numbered 1 to %d",
+			ErrShareIndex, index, set.Shares)
 	case !set.matchesShare(index, share):
 		return c.progress(set), rejectedShareError(st, index, share)
 	case c.shares[index] != nil:
@@ -128,10 +129,10 @@ func rejectedShareError(st State, index int, share []byte) error {
 func (c *ShareCollector) progress(set *ShareSet) CollectProgress {
 	n := len(c.shares)
 	return CollectProgress{
-		Collected: n,
-		Remaining: max(set.Threshold-n, 0),
-		Given:     slices.Sorted(maps.Keys(c.shares)),
-		Ready:     n >= set.Threshold,
+		Collected:        n,
+		Remaining:        max(set.Threshold-n, 0),
+		SubmittedIndexes: slices.Sorted(maps.Keys(c.shares)),
+		Ready:            n >= set.Threshold,
 	}
 }
 

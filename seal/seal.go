@@ -71,10 +71,10 @@ type Seal struct {
 	// use it.
 	keys atomic.Pointer[keySet]
 
-	mu        sync.Mutex         // orders Lock against the installation of new keys
-	lockCount uint64             // counts calls of Lock; guarded by mu
-	children  map[*Seal]struct{} // seals made by WithArchivedKeys and not locked yet; guarded by mu
-	parent    *Seal              // the Seal whose WithArchivedKeys made this one; nil for most
+	mu           sync.Mutex         // orders Lock against the installation of new keys
+	lockCount    uint64             // counts calls of Lock; guarded by mu
+	derivedSeals map[*Seal]struct{} // seals made by WithArchivedKeys and not locked yet; guarded by mu
+	parent       *Seal              // the Seal whose WithArchivedKeys made this one; nil for most
 }
 
 // New returns a sealed Seal. It logs a warning if the system does not let this process lock memory.
@@ -116,15 +116,15 @@ func (s *Seal) Lock() {
 	s.mu.Lock()
 	s.lockCount++
 	k := s.keys.Swap(nil)
-	lent := s.children
-	s.children = nil
+	lent := s.derivedSeals
+	s.derivedSeals = nil
 	s.mu.Unlock()
 	for l := range lent {
 		l.Lock()
 	}
 	if s.parent != nil {
 		s.parent.mu.Lock()
-		delete(s.parent.children, s)
+		delete(s.parent.derivedSeals, s)
 		s.parent.mu.Unlock()
 	}
 	if k != nil {
@@ -162,7 +162,7 @@ func (s *Seal) installIf(k *keySet, ticket uint64, mayReplace func(inUse *keySet
 		k.release()
 		return err
 	}
-	k.previous.Store(old)
+	k.previousKeys.Store(old)
 	s.keys.Store(k)
 	s.mu.Unlock()
 	if old != nil {

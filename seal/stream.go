@@ -230,10 +230,10 @@ type streamReader struct {
 	src io.Reader
 	// buffer has room for a chunk and one more byte, which shows that the chunk is not the last. It
 	// is nil until the header is read.
-	buffer []byte
-	ahead  int    // bytes of the next chunk at the end of the buffer: 0 or 1
-	plain  []byte // decrypted bytes that were not read yet, in the buffer
-	err    error  // first error; the reader keeps it
+	buffer    []byte
+	lookahead int    // bytes of the next chunk at the end of the buffer: 0 or 1
+	plain     []byte // decrypted bytes that were not read yet, in the buffer
+	err       error  // first error; the reader keeps it
 }
 
 // Read implements io.Reader.
@@ -267,9 +267,9 @@ func (r *streamReader) fill() {
 		}
 		r.buffer = make([]byte, sealed+1)
 	}
-	copy(r.buffer, r.buffer[sealed:][:r.ahead])
-	n, err := io.ReadFull(r.src, r.buffer[r.ahead:])
-	n += r.ahead
+	copy(r.buffer, r.buffer[sealed:][:r.lookahead])
+	n, err := io.ReadFull(r.src, r.buffer[r.lookahead:])
+	n += r.lookahead
 	last := err != nil
 	switch {
 	case last && !errors.Is(eofAsDecryptError(err), ErrDecrypt):
@@ -282,7 +282,7 @@ func (r *streamReader) fill() {
 	case !last:
 		n = sealed
 	}
-	r.ahead = 1
+	r.lookahead = 1
 	var plain []byte
 	r.err = r.withChunkCipher(last, func(aead cipher.AEAD, nonce []byte) (err error) {
 		if plain, err = aead.Open(r.buffer[:0], nonce, r.buffer[:n], r.aad()); err != nil { // in place

@@ -55,9 +55,11 @@ func (s *ShareSet) Validate() error {
 	case s.Shares < 1 || s.Shares > MaxShares:
 		return fmt.Errorf("%w: %d shares; must be 1 to %d", ErrInvalidShareSet, s.Shares, MaxShares)
 	case s.Threshold < 1 || s.Threshold > s.Shares:
-		return fmt.Errorf("%w: a threshold of %d with %d shares", ErrInvalidShareSet, s.Threshold, s.Shares)
+		return fmt.Errorf("%w: a threshold of %d is not possible with %d shares",
+			ErrInvalidShareSet, s.Threshold, s.Shares)
 	case len(s.Fingerprints) != s.Shares:
-		return fmt.Errorf("%w: %d fingerprints for %d shares", ErrInvalidShareSet, len(s.Fingerprints), s.Shares)
+		return fmt.Errorf("%w: there are %d fingerprints for %d shares",
+			ErrInvalidShareSet, len(s.Fingerprints), s.Shares)
 	case len(s.Keepers) != s.Shares:
 		return fmt.Errorf("%w: %d Keepers for %d shares", ErrInvalidShareSet, len(s.Keepers), s.Shares)
 	}

@@ -85,7 +85,7 @@ func (s *Seal) ReloadKeyring(st State) error {
 		k.generation.Store(st.Generation)
 		return nil
 	case k.belongsTo(st):
-	case k.canServe(st): // the same keys under another root key
+	case k.hasAllRecordKeys(st): // the same keys under another root key
 		return nil
 	default:
 		return ErrStaleState
@@ -166,12 +166,12 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.KeeperTimeout)
 	defer cancel()
 	shares, strangers := matchKeepers(st.Committed, keepers)
-	type answer struct {
+	type fetchResult struct {
 		at     int
 		share  []byte
 		report KeeperReport
 	}
-	answers := make(chan answer, len(shares)) // buffered, so that a late answer never blocks
+	answers := make(chan fetchResult, len(shares)) // buffered, so that a late answer never blocks
 	reports := make([]KeeperReport, len(shares))
 	for i, a := range shares {
 		reports[i] = KeeperReport{
@@ -182,12 +182,12 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 		}
 		go func() {
 			share, report := fetchShare(ctx, st, a)
-			answers <- answer{i, share, report}
+			answers <- fetchResult{i, share, report}
 		}()
 	}
 	var points []indexedShare
 	waiting := len(shares)
-	take := func(a answer) {
+	take := func(a fetchResult) {
 		waiting--
 		reports[a.at] = a.report
 		if a.report.Health == HealthGood {

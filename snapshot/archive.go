@@ -138,7 +138,7 @@ func (a *Archive) putSpooled(
 			return false, err
 		}
 		// Another peer may encode the same state otherwise. Its hashes are those of the state.
-		return h.Kind == KindSnapshot && head.All == h.All && h.All != [32]byte{} ||
+		return h.Kind == KindSnapshot && head.StateHash == h.StateHash && h.StateHash != [32]byte{} ||
 			bytes.Equal(there.Sum(nil), plain.Sum(nil)), nil
 	})
 	return item, [32]byte(sum.Sum(nil)), err
@@ -257,7 +257,8 @@ func (a *Archive) putWithFreeName(
 			!errors.Is(failed, ErrHeaderMismatch):
 			return item, failed // not known, so the caller tries again
 		case attempt+1 == maxNameAttempts:
-			return item, fmt.Errorf("%w: %s in %s, and the %d names before it", ErrNamesTaken, item.Name, a, attempt)
+			return item, fmt.Errorf("%w: the name %s in the archive %s is taken, and so are the %d names before it",
+				ErrNamesTaken, item.Name, a, attempt)
 		}
 		if _, err := content.Seek(0, io.SeekStart); err != nil {
 			return item, err
@@ -271,7 +272,7 @@ func (a *Archive) create(
 	item.Size = size
 	failpoint.Hit(failpoint.SnapshotPutBefore)
 	if err := in.Create(ctx, a.prefix+item.Name, size, content); err != nil {
-		return item, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(in), err)
+		return item, fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(in), err)
 	}
 	failpoint.Hit(failpoint.SnapshotPutAfter)
 	return item, nil
@@ -283,7 +284,7 @@ func (a *Archive) open(
 ) (h Header, raw []byte, body *bufio.Reader, done func(), err error) {
 	rc, _, err := from.Open(ctx, a.prefix+item.Name)
 	if err != nil {
-		return h, nil, nil, nil, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
+		return h, nil, nil, nil, fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(from), err)
 	}
 	body = bufio.NewReaderSize(rc, 256<<10)
 	if h, raw, err = readHeader(body); err == nil && !h.matchesName(item) {
@@ -291,7 +292,7 @@ func (a *Archive) open(
 	}
 	if err != nil {
 		rc.Close()
-		return h, nil, nil, nil, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
+		return h, nil, nil, nil, fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(from), err)
 	}
 	return h, raw, body, func() { rc.Close() }, nil
 }
@@ -337,13 +338,14 @@ func (a *Archive) readCopy(
 	defer done()
 	plain := c.Open(body, cipherContext(raw))
 	if err := read(h, plain); err != nil {
-		return fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
+		return fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(from), err)
 	}
 	switch n, err := io.Copy(io.Discard, io.LimitReader(plain, 1)); {
 	case err != nil:
-		return fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
+		return fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(from), err)
 	case n > 0:
-		return fmt.Errorf("%s in %s: %w: the object has trailing data", item.Name, a.locationIn(from), ErrFormat)
+		return fmt.Errorf("object %s in the archive %s: %w: the object has trailing data",
+			item.Name, a.locationIn(from), ErrFormat)
 	}
 	return nil
 }
@@ -394,7 +396,7 @@ func (a *Archive) readEntries(
 			err = each(LogEntry{pb.Index, pb.Term, pb.Data})
 		}
 		if err != nil {
-			return h, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
+			return h, fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(from), err)
 		}
 	}
 }
@@ -440,7 +442,7 @@ func (a *Archive) readKeyring(
 		err = ErrCorrupt
 	}
 	if err != nil {
-		return h, nil, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
+		return h, nil, fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(from), err)
 	}
 	return h, pb.SealState, nil
 }

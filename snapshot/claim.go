@@ -42,17 +42,18 @@ type IncarnationClaim struct {
 	Cluster     [16]byte
 	Incarnation uint64
 	Nonce       [32]byte // random; the claimant knows it before it claims
-	By          string   // peer that claims
+	Claimant    string   // peer that claims
 	Peers       []string // peers that will form the cluster, as id=host:port
-	When        time.Time
+	ClaimedAt   time.Time
 }
 
 // AlreadyClaimedError reports that another peer has claimed the incarnation.
-type AlreadyClaimedError struct{ By IncarnationClaim }
+type AlreadyClaimedError struct{ Claimant IncarnationClaim }
 
 func (e *AlreadyClaimedError) Error() string {
 	return fmt.Sprintf("snapshot: incarnation %d was claimed by %s of the peers %s at %s",
-		e.By.Incarnation, e.By.By, strings.Join(e.By.Peers, ","), e.By.When.Format(time.RFC3339))
+		e.Claimant.Incarnation, e.Claimant.Claimant, strings.Join(e.Claimant.Peers, ","),
+		e.Claimant.ClaimedAt.Format(time.RFC3339))
 }
 
 const (
@@ -77,7 +78,7 @@ func (a *Archive) CheckClaimSupport(ctx context.Context) error {
 // With several backends, a majority must have this claim, and no backend that answers may have another.
 // So two peers never both succeed, even if one backend fails or lies. Perhaps neither does.
 func (a *Archive) Claim(ctx context.Context, c IncarnationClaim) error {
-	h := Header{Kind: KindClaim, Cluster: c.Cluster, Incarnation: c.Incarnation, Peer: c.By, Created: c.When}
+	h := Header{Kind: KindClaim, Cluster: c.Cluster, Incarnation: c.Incarnation, Peer: c.Claimant, Created: c.ClaimedAt}
 	raw, err := h.encode()
 	if err != nil {
 		return err
@@ -92,7 +93,7 @@ func (a *Archive) Claim(ctx context.Context, c IncarnationClaim) error {
 	}
 	raw = append(raw, body...)
 	if len(raw) > maxClaimBytes || len(c.Peers) > maxPeers {
-		return fmt.Errorf("%w: a claim for %d peers", ErrFormat, len(c.Peers))
+		return fmt.Errorf("%w: an incarnation claim must not list %d peers", ErrFormat, len(c.Peers))
 	}
 	item, _ := ParseName(prefixOf(c.Cluster, c.Incarnation) + string(KindClaim))
 	// Claimants that begin with different backends would block one another.
@@ -172,15 +173,15 @@ func (a *Archive) readClaim(ctx context.Context, from Bucket, item ObjectInfo) (
 		}
 	}
 	if err != nil {
-		return c, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
+		return c, fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(from), err)
 	}
 	return IncarnationClaim{
 		Cluster:     h.Cluster,
 		Incarnation: h.Incarnation,
 		Nonce:       [32]byte(pb.Nonce),
-		By:          h.Peer,
+		Claimant:    h.Peer,
 		Peers:       pb.Peers,
-		When:        h.Created,
+		ClaimedAt:   h.Created,
 	}, nil
 }
 

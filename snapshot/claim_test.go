@@ -27,9 +27,9 @@ func claimed(incarnation uint64, nonce byte) snapshot.IncarnationClaim {
 		Cluster:     cluster,
 		Incarnation: incarnation,
 		Nonce:       [32]byte{nonce},
-		By:          "nexus-1",
+		Claimant:    "nexus-1",
 		Peers:       []string{"nexus-1=a:1", "nexus-2=b:1"},
-		When:        time.Unix(1700000000, 0).UTC(),
+		ClaimedAt:   time.Unix(1700000000, 0).UTC(),
 	}
 }
 
@@ -61,7 +61,7 @@ func TestClaims(t *testing.T) {
 	for i, err := range results {
 		var other *snapshot.AlreadyClaimedError
 		if i != winner &&
-			(!errors.As(err, &other) || other.By.Nonce != [32]byte{byte(winner)} ||
+			(!errors.As(err, &other) || other.Claimant.Nonce != [32]byte{byte(winner)} ||
 				!strings.Contains(err.Error(), "nexus-1=a:1,nexus-2=b:1")) {
 			t.Errorf("%d: %v", i, err)
 		}
@@ -218,7 +218,7 @@ func TestInvalidClaimsAreRejected(t *testing.T) {
 	for name, change := range map[string]func(*snapshot.IncarnationClaim){
 		"no cluster":     func(c *snapshot.IncarnationClaim) { c.Cluster = [16]byte{} },
 		"no incarnation": func(c *snapshot.IncarnationClaim) { c.Incarnation = 0 },
-		"a long peer":    func(c *snapshot.IncarnationClaim) { c.By = strings.Repeat("x", 65) },
+		"a long peer":    func(c *snapshot.IncarnationClaim) { c.Claimant = strings.Repeat("x", 65) },
 		"too many peers": func(c *snapshot.IncarnationClaim) { c.Peers = slices.Repeat(c.Peers, 51) },
 		"too long":       func(c *snapshot.IncarnationClaim) { c.Peers = []string{strings.Repeat("x", 64<<10)} },
 	} {

@@ -62,7 +62,7 @@ func (d *Directory) Create(ctx context.Context, name string, size int64, body io
 	defer os.Remove(temp.Name())
 	n, err := io.Copy(temp, contextReader{ctx, body})
 	if err == nil && n != size {
-		err = fmt.Errorf("wrote %d bytes instead of %d", n, size)
+		err = fmt.Errorf("wrote %d bytes of the object instead of %d", n, size)
 	}
 	if err == nil {
 		err = d.sync(temp)

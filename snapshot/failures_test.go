@@ -213,7 +213,8 @@ func TestShipperReportsEachFailure(t *testing.T) {
 			}
 			status := s.Status()
 			plan, _ := snapshot.MakePlan(must[[]snapshot.ObjectInfo](t)(plain.List(ctx, cluster)), 0, 0)
-			if (status.Error != "") != (f.failed != "") || status.Shipped != plan.Last || status.Findings.IsNonEmpty() {
+			if (status.Error != "") != (f.failed != "") || status.ShippedIndex != plan.Last ||
+				status.Findings.IsNonEmpty() {
 				t.Errorf("with a failure of %q, the archive ends at %d: %+v", f.failed, plan.Last, status)
 			}
 			f.mu.Lock()

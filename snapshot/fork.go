@@ -12,15 +12,15 @@ import (
 // ForkError reports that two incarnations of a cluster wrote to the archive side by side. Only an
 // operator knows which of them has the right data.
 type ForkError struct {
-	Older, Newer uint64    // incarnations
-	OlderWrote   time.Time // creation of the last object of Older
-	NewerBegan   time.Time // creation of the first object of Newer
+	Older, Newer    uint64    // incarnations
+	OlderLastWrite  time.Time // creation of the last object of Older
+	NewerFirstWrite time.Time // creation of the first object of Newer
 }
 
 func (e *ForkError) Error() string {
 	return fmt.Sprintf("snapshot: two clusters wrote to the archive: incarnation %d still wrote at %s, "+
-		"after incarnation %d began at %s", e.Older, e.OlderWrote.UTC().Format(time.RFC3339),
-		e.Newer, e.NewerBegan.UTC().Format(time.RFC3339))
+		"after incarnation %d began at %s", e.Older, e.OlderLastWrite.UTC().Format(time.RFC3339),
+		e.Newer, e.NewerFirstWrite.UTC().Format(time.RFC3339))
 }
 
 // forkExpiry is the time for which the newest incarnation must have written alone until a fork no
@@ -48,9 +48,9 @@ func (a *Archive) CheckFork(ctx context.Context, ours, unknown []ObjectInfo) err
 		case newer.hasOutlived(older):
 			continue
 		case !newer.first.IsZero() && older.last.After(newer.first):
-			fork.OlderWrote, fork.NewerBegan = older.last, newer.first
+			fork.OlderLastWrite, fork.NewerFirstWrite = older.last, newer.first
 		case older.hasUnknownTail && older.lastStored.After(newer.firstStored):
-			fork.OlderWrote, fork.NewerBegan = older.lastStored, newer.firstStored
+			fork.OlderLastWrite, fork.NewerFirstWrite = older.lastStored, newer.firstStored
 		default:
 			continue
 		}

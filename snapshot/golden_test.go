@@ -51,7 +51,7 @@ func (open) IsTag(name string, mac []byte) (bool, error) {
 func writeGolden(t testing.TB, a *snapshot.Archive) {
 	t.Helper()
 	h := head(7, 0, 10)
-	h.Data, h.All, h.Previous = [32]byte{1, 2, 3}, [32]byte{4, 5, 6}, [32]byte{7, 8, 9}
+	h.DataHash, h.StateHash, h.Previous = [32]byte{1, 2, 3}, [32]byte{4, 5, 6}, [32]byte{7, 8, 9}
 	_, _, err := a.PutSnapshot(ctx, h, open{}, func(w io.Writer) error {
 		_, err := io.WriteString(w, "the state")
 		return err
@@ -96,7 +96,7 @@ func TestGolden(t *testing.T) {
 		got := ""
 		switch item.Kind {
 		case snapshot.KindSnapshot:
-			want.Data, want.All, want.Previous = [32]byte{1, 2, 3}, [32]byte{4, 5, 6}, [32]byte{7, 8, 9}
+			want.DataHash, want.StateHash, want.Previous = [32]byte{1, 2, 3}, [32]byte{4, 5, 6}, [32]byte{7, 8, 9}
 			err := a.ReadSnapshot(ctx, item, open{}, func(_ snapshot.Header, r io.Reader) error {
 				b, err := io.ReadAll(r)
 				got = string(b)

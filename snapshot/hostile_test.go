@@ -71,13 +71,13 @@ func TestForgedNamesAreIgnored(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		l.grow(20)
 		time.Sleep(2 * time.Second)
-		if st := s.Status(); st.Shipped != 30 || st.Error != "" || len(st.Findings.Forged) != 4 {
+		if st := s.Status(); st.ShippedIndex != 30 || st.Error != "" || len(st.Findings.Forged) != 4 {
 			t.Errorf("%+v", st)
 		}
-		found := s.Status().Found
+		found := s.Status().AnomalyTime
 		time.Sleep(time.Hour) // some looks later
-		if st := s.Status(); found.IsZero() || st.Found != found {
-			t.Errorf("found at %s, and then at %s", found, st.Found)
+		if st := s.Status(); found.IsZero() || st.AnomalyTime != found {
+			t.Errorf("found at %s, and then at %s", found, st.AnomalyTime)
 		}
 		cancel()
 		synctest.Wait()
@@ -109,8 +109,8 @@ func TestTakenNames(t *testing.T) {
 		l.grow(9)
 		time.Sleep(4 * time.Second)
 		st := s.Status()
-		if st.Shipped != 12 || len(st.Findings.Altered) != 1 || st.Findings.Altered[0].Name != next.Name ||
-			len(st.Findings.Ahead) != 1 {
+		if st.ShippedIndex != 12 || len(st.Findings.Altered) != 1 || st.Findings.Altered[0].Name != next.Name ||
+			len(st.Findings.Uncommitted) != 1 {
 			t.Errorf("%+v", st)
 		}
 		if text := st.Findings.String(); !strings.Contains(text, next.Name) || !strings.Contains(text, "never had") {
@@ -157,12 +157,13 @@ func TestDeletedTailIsShippedAgain(t *testing.T) {
 				go s.Run(run)
 			}
 			time.Sleep(11 * time.Minute)
-			if st := s.Status(); successor && st.Found.IsZero() || !successor && st.Cut != 11 || st.Shipped != 11 {
+			if st := s.Status(); successor && st.AnomalyTime.IsZero() || !successor && st.TruncatedIndex != 11 ||
+				st.ShippedIndex != 11 {
 				t.Errorf("successor %v: %+v", successor, st)
 			}
 			restores(t, a, 11)
 			time.Sleep(11 * time.Minute)
-			if st := s.Status(); st.Cut != 0 {
+			if st := s.Status(); st.TruncatedIndex != 0 {
 				t.Errorf("the alarm stays on: %+v", st)
 			}
 			cancel()
@@ -185,7 +186,7 @@ func TestListThatFails(t *testing.T) {
 		run, cancel := context.WithCancel(t.Context())
 		go s.Run(run)
 		time.Sleep(time.Minute)
-		if st := s.Status(); st.Error == "" || st.Cut != 0 || st.Shipped != 0 || len(m.objects) > 0 {
+		if st := s.Status(); st.Error == "" || st.TruncatedIndex != 0 || st.ShippedIndex != 0 || len(m.objects) > 0 {
 			t.Errorf("%+v, and %d objects", st, len(m.objects))
 		}
 		cancel()
@@ -243,7 +244,7 @@ func TestSnapshotsAreEqualByHashOrContent(t *testing.T) {
 		a, h := snapshot.New(newMemory(), "", t.TempDir()), head(1, 0, 5)
 		var err error
 		for i, state := range []string{"a", c.second} {
-			h.All[0] = c.hashes[i]
+			h.StateHash[0] = c.hashes[i]
 			write := func(w io.Writer) error { return errOf(io.WriteString(w, state)) }
 			_, _, err = a.PutSnapshot(ctx, h, box(1), write, nil)
 		}
@@ -271,7 +272,7 @@ func TestTakenNameThatCannotBeRead(t *testing.T) {
 func TestOneFindingIsReported(t *testing.T) {
 	t.Parallel()
 	one := []snapshot.ObjectInfo{{Object: snapshot.Object{Name: "x"}}}
-	for _, f := range []snapshot.Findings{{Forged: one}, {Ahead: one}, {Altered: one}} {
+	for _, f := range []snapshot.Findings{{Forged: one}, {Uncommitted: one}, {Altered: one}} {
 		if text := f.String(); !f.IsNonEmpty() || !strings.HasPrefix(text, "1 ") {
 			t.Error(f.IsNonEmpty(), text)
 		}

@@ -68,13 +68,13 @@ type Header struct {
 	Incarnation uint64
 	// First and Last are log indexes; for an audit log, they are numbers of records. Snapshots and
 	// keyrings have only Last.
-	First, Last uint64
-	Term        uint64 // term of the last command
-	Level       uint32 // format level of the state
-	Data, All   [32]byte
-	Peer        string // peer that made the object; for an audit log, the peer that wrote the log
-	Created     time.Time
-	Previous    [32]byte // snapshot: SHA-256 of the previous snapshot's object; zero if unknown
+	First, Last         uint64
+	Term                uint64 // term of the last command
+	Level               uint32 // format level of the state
+	DataHash, StateHash [32]byte
+	Peer                string // peer that made the object; for an audit log, the peer that wrote the log
+	Created             time.Time
+	Previous            [32]byte // snapshot: SHA-256 of the previous snapshot's object; zero if unknown
 	// Unconfirmed means that the peer did not know the time of the cluster, so Created may be wrong.
 	Unconfirmed bool
 }
@@ -93,7 +93,7 @@ func (h Header) encode() ([]byte, error) {
 		Unconfirmed: h.Unconfirmed,
 	}
 	if h.Kind == KindSnapshot {
-		pb.DataHash, pb.AllHash = h.Data[:], h.All[:]
+		pb.DataHash, pb.AllHash = h.DataHash[:], h.StateHash[:]
 		if h.Previous != [32]byte{} {
 			pb.Previous = h.Previous[:]
 		}
@@ -103,7 +103,7 @@ func (h Header) encode() ([]byte, error) {
 	}
 	body, err := proto.MarshalOptions{Deterministic: true}.Marshal(pb)
 	if err != nil || len(body) > maxHeaderBytes {
-		return nil, fmt.Errorf("%w: a header of %d bytes", ErrFormat, len(body))
+		return nil, fmt.Errorf("%w: an object header of %d bytes is too large", ErrFormat, len(body))
 	}
 	b := append([]byte(magic), 0, 0, 0, 0)
 	binary.BigEndian.PutUint32(b[len(magic):], uint32(len(body)))
@@ -181,8 +181,8 @@ func readHeader(r io.Reader) (h Header, raw []byte, err error) {
 		}
 	}
 	copy(h.Cluster[:], pb.ClusterId)
-	copy(h.Data[:], pb.DataHash)
-	copy(h.All[:], pb.AllHash)
+	copy(h.DataHash[:], pb.DataHash)
+	copy(h.StateHash[:], pb.AllHash)
 	copy(h.Previous[:], pb.Previous)
 	return h, append(raw, body...), nil
 }

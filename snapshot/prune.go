@@ -255,10 +255,10 @@ func (p Retention) selectSnapshots(snapshots []ObjectInfo) map[string]bool {
 
 // PruneResult is the result of Prune.
 type PruneResult struct {
-	Deleted  int
-	Bytes    int64
-	Retained []ObjectInfo // objects that the backend's retention still protects; a later Prune deletes them
-	Left     int          // objects that are left because of the error
+	Deleted   int
+	Bytes     int64
+	Retained  []ObjectInfo // objects that the backend's retention still protects; a later Prune deletes them
+	Undeleted int          // objects that are left because of the error
 }
 
 // pruneWorkers is the number of concurrent deletions.
@@ -284,7 +284,7 @@ func (a *Archive) Prune(ctx context.Context, drop []ObjectInfo) (done PruneResul
 					case errors.Is(e, ErrRetained):
 						done.Retained = append(done.Retained, i)
 					default:
-						done.Left++
+						done.Undeleted++
 						if err == nil {
 							err = fmt.Errorf("deleting %s in %s: %w", i.Name, a, e)
 						}
@@ -300,7 +300,7 @@ func (a *Archive) Prune(ctx context.Context, drop []ObjectInfo) (done PruneResul
 			mu.Lock()
 			ended := err != nil
 			if ended {
-				done.Left++
+				done.Undeleted++
 			}
 			mu.Unlock()
 			if !ended {

@@ -305,7 +305,7 @@ func TestPrune(t *testing.T) {
 	}
 	store.fail = "/log/"
 	done, err := a.Prune(ctx, drop)
-	if !errors.Is(err, snapshot.ErrUnavailable) || done.Deleted != 2 || len(done.Retained) != 1 || done.Left != 6 {
+	if !errors.Is(err, snapshot.ErrUnavailable) || done.Deleted != 2 || len(done.Retained) != 1 || done.Undeleted != 6 {
 		t.Errorf("%+v, %v", done, err)
 	}
 	for _, name := range store.deleted {
@@ -317,7 +317,7 @@ func TestPrune(t *testing.T) {
 	list = must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	_, drop = snapshot.Retain(list, snapshot.Retention{Minimum: 2}, verified)
 	done, err = a.Prune(ctx, drop)
-	if err != nil || done.Deleted != 6 || len(done.Retained) != 1 || done.Left != 0 {
+	if err != nil || done.Deleted != 6 || len(done.Retained) != 1 || done.Undeleted != 0 {
 		t.Errorf("%+v, %v", done, err)
 	}
 	if state, last := replayed(t, a); last != 50 || state != wantState("empty", 1, 50) {
@@ -326,7 +326,7 @@ func TestPrune(t *testing.T) {
 	if left := must[[]snapshot.ObjectInfo](t)(a.List(ctx, other)); len(left) != 1 {
 		t.Error("another cluster's object went")
 	}
-	if done, err := a.Prune(ctx, drop); err != nil || done.Left != 0 {
+	if done, err := a.Prune(ctx, drop); err != nil || done.Undeleted != 0 {
 		t.Errorf("again: %+v, %v", done, err)
 	}
 }

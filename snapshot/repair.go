@@ -170,7 +170,7 @@ func (a *Archive) downloadVerified(
 	}
 	defer r.Close()
 	if size, err = io.Copy(io.NewOffsetWriter(file, 0), r); err != nil {
-		return 0, fmt.Errorf("%s in %s: %w", i.Name, a.locationIn(from), err)
+		return 0, fmt.Errorf("object %s in the archive %s: %w", i.Name, a.locationIn(from), err)
 	}
 	return size, a.verifyObject(ctx, staticBucket{from, file, size}, i, c)
 }

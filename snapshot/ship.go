@@ -69,19 +69,19 @@ type ShipperConfig struct {
 
 // ShipperStatus is the status of a Shipper.
 type ShipperStatus struct {
-	Active  bool
-	Shipped uint64 // the archive has everything up to this index
-	// Behind is the age of the oldest change that the archive lacks, so everything since then would
-	// be lost now. Until Shipped is known, it is the time since the start of Run.
-	Behind   time.Duration
-	Snapshot ObjectInfo // newest known snapshot
-	Error    string     // error of the last attempt; empty if it succeeded
-	Since    time.Time  // time of the last successful attempt
-	Findings Findings   // objects that the cluster did not store, at the last scan
-	// Cut is the index up to which the archive had everything before its end disappeared. It is 0 if
+	Active       bool
+	ShippedIndex uint64 // the archive has everything up to this index
+	// Lag is the age of the oldest change that the archive lacks, so everything since then would
+	// be lost now. Until ShippedIndex is known, it is the time since the start of Run.
+	Lag         time.Duration
+	Snapshot    ObjectInfo // newest known snapshot
+	Error       string     // error of the last attempt; empty if it succeeded
+	LastSuccess time.Time  // time of the last successful attempt
+	Findings    Findings   // objects that the cluster did not store, at the last scan
+	// TruncatedIndex is the index up to which the archive had everything before its end disappeared. It is 0 if
 	// nothing was missing at the last scan.
-	Cut   uint64
-	Found time.Time // time at which the findings or the cut were first seen
+	TruncatedIndex uint64
+	AnomalyTime    time.Time // time at which the findings or the cut were first seen
 }
 
 // Shipper copies the committed log of one peer into an archive while Run is active. Normally only
@@ -151,10 +151,10 @@ func (s *Shipper) Status() ShipperStatus {
 		status.Error = s.snapshotError
 	}
 	switch {
-	case status.Shipped > 0:
-		status.Behind = s.cfg.Commits.Lag(status.Shipped)
+	case status.ShippedIndex > 0:
+		status.Lag = s.cfg.Commits.Lag(status.ShippedIndex)
 	case !s.startedAt.IsZero(): // the end of the archive is not known yet
-		status.Behind = s.cfg.Now().Sub(s.startedAt)
+		status.Lag = s.cfg.Now().Sub(s.startedAt)
 	}
 	return status
 }
@@ -208,7 +208,7 @@ func (s *Shipper) Run(ctx context.Context) {
 			return
 		}
 		if err == nil {
-			s.updateStatus(func(st *ShipperStatus) { st.Error, st.Since = "", s.cfg.Now() })
+			s.updateStatus(func(st *ShipperStatus) { st.Error, st.LastSuccess = "", s.cfg.Now() })
 			retry.Reset()
 			pause, wake = s.cfg.ShipInterval, s.wake
 			continue
@@ -252,7 +252,7 @@ func (s *Shipper) scheduleScan(in time.Duration) {
 // deleted, it is shipped again. Objects that the list does not show yet are also shipped again.
 func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	before := s.Status()
-	known := max(before.Shipped, s.cfg.KnownShippedIndex())
+	known := max(before.ShippedIndex, s.cfg.KnownShippedIndex())
 	plan, findings, err := s.scanArchive(ctx, before.Snapshot)
 	if err == nil && plan.Last < known {
 		// A list may lag behind what was stored. A second one, a little later, would not.
@@ -275,10 +275,10 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 			"objects", findings.String())
 	}
 	s.updateStatus(func(st *ShipperStatus) {
-		if !st.Findings.IsNonEmpty() && st.Cut == 0 {
-			st.Found = s.cfg.Now()
+		if !st.Findings.IsNonEmpty() && st.TruncatedIndex == 0 {
+			st.AnomalyTime = s.cfg.Now()
 		}
-		st.Findings, st.Cut = findings, cut
+		st.Findings, st.TruncatedIndex = findings, cut
 	})
 	if plan.Snapshot.Name == "" || plan.hasGap {
 		last, err := s.snapshot(ctx)
@@ -291,7 +291,7 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 			if !s.isSnapshotting { // a snapshot in progress may be newer than the list
 				st.Snapshot = plan.Snapshot
 			}
-			st.Shipped = plan.Last
+			st.ShippedIndex = plan.Last
 		})
 	}
 	s.scheduleScan(s.cfg.ScanInterval)
@@ -359,7 +359,7 @@ func (s *Shipper) ship(ctx context.Context, at uint64) (uint64, error) {
 		}
 		s.rescanIfNameTaken(item)
 		at = through
-		s.updateStatus(func(st *ShipperStatus) { st.Shipped = max(st.Shipped, at) })
+		s.updateStatus(func(st *ShipperStatus) { st.ShippedIndex = max(st.ShippedIndex, at) })
 	}
 	return at, ctx.Err()
 }
@@ -402,7 +402,8 @@ func (s *Shipper) shipKeyring(ctx context.Context) error {
 func (s *Shipper) isSnapshotDue() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return !s.isSnapshotting && !s.cfg.Now().Before(s.nextSnapshotAt) && s.status.Shipped > s.status.Snapshot.Last &&
+	return !s.isSnapshotting && !s.cfg.Now().Before(s.nextSnapshotAt) &&
+		s.status.ShippedIndex > s.status.Snapshot.Last &&
 		s.cfg.Now().Sub(s.status.Snapshot.Modified) >= s.SnapshotInterval()
 }
 
@@ -467,7 +468,7 @@ func (s *Shipper) put(ctx context.Context, h Header, write func(io.Writer) error
 		if item.Last >= st.Snapshot.Last {
 			st.Snapshot = item
 		}
-		st.Shipped = max(st.Shipped, item.Last)
+		st.ShippedIndex = max(st.ShippedIndex, item.Last)
 	})
 	return item, nil
 }

@@ -262,18 +262,18 @@ func TestShippingStatus(t *testing.T) {
 		go commits.Run(run)
 		go s.Run(run)
 		time.Sleep(3 * time.Second)
-		if st := s.Status(); !st.Active || st.Shipped != 3 || st.Behind != 0 || st.Error != "" ||
+		if st := s.Status(); !st.Active || st.ShippedIndex != 3 || st.Lag != 0 || st.Error != "" ||
 			st.Snapshot.Last != 3 {
 			t.Errorf("%+v", st)
 		}
 		store.fails(down)
 		time.Sleep(time.Hour)
-		if st := s.Status(); st.Behind != 0 {
+		if st := s.Status(); st.Lag != 0 {
 			t.Errorf("nothing has changed, and it is behind: %+v", st)
 		}
 		l.grow(4)
 		time.Sleep(10 * time.Second)
-		if st := s.Status(); st.Shipped != 3 || st.Behind < 10*time.Second || st.Behind > 11*time.Second ||
+		if st := s.Status(); st.ShippedIndex != 3 || st.Lag < 10*time.Second || st.Lag > 11*time.Second ||
 			st.Error == "" {
 			t.Errorf("in an outage: %+v", st)
 		}
@@ -283,13 +283,13 @@ func TestShippingStatus(t *testing.T) {
 		go next.Run(running)
 		time.Sleep(500 * time.Millisecond)
 		time.Sleep(time.Minute)
-		if st := next.Status(); st.Shipped != 3 || st.Behind < 70*time.Second || st.Behind > 72*time.Second {
+		if st := next.Status(); st.ShippedIndex != 3 || st.Lag < 70*time.Second || st.Lag > 72*time.Second {
 			t.Errorf("after a change of leaders: %+v", st)
 		}
 		end()
 		store.fails(0)
 		time.Sleep(time.Minute)
-		if st := s.Status(); st.Shipped != 7 || st.Behind != 0 || st.Error != "" {
+		if st := s.Status(); st.ShippedIndex != 7 || st.Lag != 0 || st.Error != "" {
 			t.Errorf("after it: %+v", st)
 		}
 		if _, last := replayed(t, a); last != 7 {
@@ -438,7 +438,7 @@ func TestScheduledSnapshotThatFails(t *testing.T) {
 		if tries := store.refuse(true); tries == 0 || tries > 25 {
 			t.Errorf("%d tries in two hours", tries)
 		}
-		if st := s.Status(); st.Shipped != 4 || st.Error == "" {
+		if st := s.Status(); st.ShippedIndex != 4 || st.Error == "" {
 			t.Errorf("%+v", st)
 		}
 		store.refuse(false)
@@ -501,7 +501,7 @@ func TestWakeShipsAtOnceUnlessTheStoreFails(t *testing.T) {
 			l.grow(1)
 			s.Wake()
 			synctest.Wait()
-			if st := s.Status(); st.Shipped != 2 || !st.Since.Equal(time.Now()) {
+			if st := s.Status(); st.ShippedIndex != 2 || !st.LastSuccess.Equal(time.Now()) {
 				t.Errorf("step %d: %+v", step, st)
 			}
 		}
@@ -519,10 +519,10 @@ func TestShipperIsBehindUntilItKnowsTheArchive(t *testing.T) {
 		var logged strings.Builder
 		s := shipper(snapshot.New(unlisted{newMemory()}, "", ""), new(log),
 			func(c *snapshot.ShipperConfig) { c.Logger = slog.New(slog.NewTextHandler(&logged, nil)) })
-		before := s.Status().Behind
+		before := s.Status().Lag
 		go s.Run(t.Context())
 		advance(time.Minute)
-		if st := s.Status(); before != 0 || st.Behind != time.Minute {
+		if st := s.Status(); before != 0 || st.Lag != time.Minute {
 			t.Errorf("%s before Run, then %+v", before, st)
 		}
 		if text := logged.String(); strings.Count(text, "\n") != 1 {
@@ -545,7 +545,7 @@ func TestStaleListIsNotTruncation(t *testing.T) {
 		advance(4 * time.Second)
 		putSegment(t, a, 1, 4, 5)
 		advance(time.Second)
-		if st := s.Status(); st.Cut != 0 || st.Shipped != 5 || st.Snapshot.Name != first.Name {
+		if st := s.Status(); st.TruncatedIndex != 0 || st.ShippedIndex != 5 || st.Snapshot.Name != first.Name {
 			t.Errorf("%+v", st)
 		}
 	})
@@ -607,7 +607,7 @@ func TestSaveNeverMovesTheStatusBack(t *testing.T) {
 	for _, l.last = range []uint64{5, 5, 4} {
 		item, err := s.Save(ctx)
 		st := s.Status()
-		if err != nil || item.Last != l.last || st.Shipped != 5 || st.Snapshot.Last != 5 {
+		if err != nil || item.Last != l.last || st.ShippedIndex != 5 || st.Snapshot.Last != 5 {
 			t.Errorf("at index %d: %+v, %v", l.last, st, err)
 		}
 	}

@@ -11,16 +11,16 @@ import (
 type Findings struct {
 	// Forged objects have names that no peer of the cluster gave them.
 	Forged []ObjectInfo
-	// Ahead are objects of a later state than the cluster has ever committed. A peer with the keys,
+	// Uncommitted are objects of a later state than the cluster has ever committed. A peer with the keys,
 	// or a copy of one, stored them.
-	Ahead []ObjectInfo
+	Uncommitted []ObjectInfo
 	// Altered objects had another content than the cluster stored. It stored them again under
 	// another name.
 	Altered []ObjectInfo
 }
 
 // IsNonEmpty reports whether there is a finding.
-func (f Findings) IsNonEmpty() bool { return len(f.Forged)+len(f.Ahead)+len(f.Altered) > 0 }
+func (f Findings) IsNonEmpty() bool { return len(f.Forged)+len(f.Uncommitted)+len(f.Altered) > 0 }
 
 // String describes the findings, with one example of each kind.
 func (f Findings) String() (text string) {
@@ -29,7 +29,7 @@ func (f Findings) String() (text string) {
 		what string
 	}{
 		{f.Forged, "with a name that this cluster did not sign"},
-		{f.Ahead, "of a state that this cluster never had"},
+		{f.Uncommitted, "of a state that this cluster never had"},
 		{f.Altered, "with changed content"},
 	} {
 		if len(part.list) == 0 {
@@ -63,7 +63,7 @@ func VerifyNames(
 			f.Forged = append(f.Forged, i)
 			continue
 		case i.Incarnation == incarnation && i.Last > committed && i.Kind != KindAudit:
-			f.Ahead = append(f.Ahead, i)
+			f.Uncommitted = append(f.Uncommitted, i)
 			continue
 		}
 		// Objects of one content follow one another, the last attempt being the good one.

@@ -30,9 +30,9 @@ func (h *handlers) restoreArchive(x *api.Exchange) error {
 	plan, err := h.restoreWithProgress(ctx, x, q)
 	switch {
 	case err == nil:
-		writeEvent(x, types.RestoreEvent{Plan: &plan})
+		writeEvent(x, types.RestoreProgress{Plan: &plan})
 	case x.IsHeaderSent():
-		writeEvent(x, types.RestoreEvent{Error: errorResponse(x, err)})
+		writeEvent(x, types.RestoreProgress{Error: errorResponse(x, err)})
 	default:
 		x.ExtendWriteDeadline()
 		return err
@@ -44,16 +44,16 @@ func (h *handlers) restoreArchive(x *api.Exchange) error {
 func (h *handlers) restoreWithProgress(
 	ctx context.Context, x *api.Exchange, q types.RestoreArchiveRequest,
 ) (plan types.RestorePlan, err error) {
-	var latest atomic.Pointer[types.RestoreEvent]
-	latest.Store(&types.RestoreEvent{})
+	var latest atomic.Pointer[types.RestoreProgress]
+	latest.Store(&types.RestoreProgress{})
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		plan, err = h.Admin.RestoreArchive(ctx, x.Request, q, func(e types.RestoreEvent) { latest.Store(&e) })
+		plan, err = h.Admin.RestoreArchive(ctx, x.Request, q, func(e types.RestoreProgress) { latest.Store(&e) })
 	}()
 	ticker := time.NewTicker(progressInterval)
 	defer ticker.Stop()
-	sent, sentAt := types.RestoreEvent{}, time.Now()
+	sent, sentAt := types.RestoreProgress{}, time.Now()
 	for {
 		select {
 		case <-done:
@@ -68,7 +68,7 @@ func (h *handlers) restoreWithProgress(
 }
 
 // writeEvent ignores errors: if the client has left, the context of the request ends.
-func writeEvent(x *api.Exchange, event types.RestoreEvent) {
+func writeEvent(x *api.Exchange, event types.RestoreProgress) {
 	x.ExtendWriteDeadline()
 	if !x.IsHeaderSent() {
 		x.Header().Set("Content-Type", "application/x-ndjson")

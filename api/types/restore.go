@@ -4,7 +4,7 @@ import "time"
 
 // RouteSnapshotRestore plans a restore of the archive into the running cluster. With the code
 // of a plan, it carries that plan out. The response consists of lines of JSON, each a
-// RestoreEvent.
+// RestoreProgress.
 const RouteSnapshotRestore = "/v1/sys/snapshots/restore"
 
 // RestoreArchiveRequest selects the state of the archive to restore.
@@ -25,9 +25,9 @@ type Selection struct {
 	Prefix string `json:"prefix,omitempty"` // text that the paths begin with
 }
 
-// RestoreEvent is one line of the response. The last line holds a plan or a failure. Without that
+// RestoreProgress is one line of the response. The last line holds a plan or a failure. Without that
 // line, the response is incomplete.
-type RestoreEvent struct {
+type RestoreProgress struct {
 	Step  string `json:"step,omitempty"` // "reading" the archive, "staging" its records, or "writing" secrets
 	Done  uint64 `json:"done,omitempty"` // number of objects or records
 	Total uint64 `json:"total,omitempty"`

@@ -35,7 +35,7 @@ import (
 
 // ErrColdStart: the cluster cannot begin from the state in the archive, or not all peers
 // are configured for it. The text has the reason.
-var ErrColdStart = errors.New("the cluster is not restored")
+var ErrColdStart = errors.New("the cluster has not been restored from the archive yet")
 
 // ErrRestoreFlagMismatch: some peers are configured to restore the cluster, and others to form a new one.
 var ErrRestoreFlagMismatch = fmt.Errorf("%w: configure all peers with --restore-latest, or none", ErrColdStart)
@@ -172,7 +172,7 @@ func (ms *Members) checkAllPeersEmpty(ctx context.Context) error {
 			case !isSamePeerList(r.GetPeers(), ms.initialPeers()) && other == nil:
 				other = ms.peerListMismatchError(id, r)
 			case !r.GetColdStart() && other == nil:
-				other = fmt.Errorf("%w; peer %s was started without it", ErrRestoreFlagMismatch, id)
+				other = fmt.Errorf("%w; peer %s was started without --restore-latest", ErrRestoreFlagMismatch, id)
 			}
 			return nil
 		})

@@ -157,7 +157,7 @@ func waitForAllVoters(c *clustertest.Cluster, v *fakeArchive) {
 				id, s.LastIndex, s.LastTerm)
 		}
 	}
-	eventually(c.T, "no peer is awaited any more", func() bool { return !hasPendingAutoAdds(c, c.Peers[0].ID) })
+	eventually(c.T, "no peer is awaited any more", func() bool { return !autoAddsPeers(c, c.Peers[0].ID) })
 }
 
 // readMarker returns the marker on the disk of the peer id.
@@ -168,8 +168,8 @@ func readMarker(c *clustertest.Cluster, id string) *peerpb.Marker {
 	return m
 }
 
-// hasPendingAutoAdds reports whether the peer id still has to add or promote others.
-func hasPendingAutoAdds(c *clustertest.Cluster, id string) bool {
+// autoAddsPeers reports whether the peer id still has to add or promote others.
+func autoAddsPeers(c *clustertest.Cluster, id string) bool {
 	m := readMarker(c, id)
 	return len(m.GetAwaited()) > 0 || len(m.GetLearning()) > 0
 }
@@ -489,7 +489,7 @@ func TestSlowColdStartAddsEachPeerOnce(t *testing.T) {
 	mu.Lock()
 	hold = nil
 	mu.Unlock()
-	eventually(t, "no peer is awaited", func() bool { return !hasPendingAutoAdds(c, "n1") })
+	eventually(t, "no peer is awaited", func() bool { return !autoAddsPeers(c, "n1") })
 	if _, known := memberStatus(c.Nodes["n1"], "n3"); known {
 		t.Error("n3 came back")
 	}

@@ -193,7 +193,7 @@ func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
 			case found == nil && !isSamePeerList(r.GetPeers(), ms.initialPeers()):
 				found = ms.peerListMismatchError(id, r)
 			case found == nil && r.GetColdStart() != ms.cfg.ColdStart:
-				found = fmt.Errorf("%w; peer %s has the flag: %t", ErrRestoreFlagMismatch, id, r.GetColdStart())
+				found = fmt.Errorf("%w; peer %s has --restore-latest=%t", ErrRestoreFlagMismatch, id, r.GetColdStart())
 			}
 			return nil
 		})
@@ -223,7 +223,7 @@ func (ms *Members) checkCanPrepare(id string, r *peerpb.FormResponse, m *peerpb.
 		m == nil && !isSamePeerList(r.GetPeers(), ms.initialPeers()):
 		return ms.peerListMismatchError(id, r)
 	case m == nil && r.GetColdStart():
-		return fmt.Errorf("%w; peer %s has the flag", ErrRestoreFlagMismatch, id)
+		return fmt.Errorf("%w; peer %s was started with --restore-latest", ErrRestoreFlagMismatch, id)
 	case r.GetVerdict() != peerpb.FormResponse_VERDICT_OK:
 		return fmt.Errorf("peer %s: %v", id, r.GetVerdict())
 	}
@@ -238,7 +238,7 @@ func alreadyFormedError(id string, r *peerpb.FormResponse) error {
 }
 
 func (ms *Members) peerListMismatchError(id string, r *peerpb.FormResponse) error {
-	return fmt.Errorf("%w: peer %s expects %s, this peer %s",
+	return fmt.Errorf("%w: peer %s is configured with the peers %s, this peer with %s",
 		ErrPeerListMismatch, id, formatPeers(r.GetPeers()), formatPeers(ms.initialPeers()))
 }
 

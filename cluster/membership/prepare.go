@@ -67,7 +67,8 @@ func (ms *Members) handleFormStep(from string, req *peerpb.FormRequest) (peerpb.
 		return peerpb.FormResponse_VERDICT_NOT_PREPARED, nil
 	}
 	if !isSamePeerList(req.GetPeers(), ms.initialPeers()) {
-		return peerpb.FormResponse_VERDICT_PEERS_DIFFER, fmt.Errorf("%w: peer %s expects %s, this peer %s",
+		return peerpb.FormResponse_VERDICT_PEERS_DIFFER, fmt.Errorf(
+			"%w: peer %s is configured with the peers %s, this peer with %s",
 			ErrPeerListMismatch, from, formatPeers(req.GetPeers()), formatPeers(ms.initialPeers()))
 	}
 	if from != ms.cfg.Peers[0].ID || from == ms.cfg.ID {
@@ -75,7 +76,7 @@ func (ms *Members) handleFormStep(from string, req *peerpb.FormRequest) (peerpb.
 	}
 	// Configured for a restore, this peer does not become part of a new cluster.
 	if m == nil && ms.cfg.ColdStart {
-		return peerpb.FormResponse_VERDICT_PEERS_DIFFER, fmt.Errorf("%w; peer %s was started without it",
+		return peerpb.FormResponse_VERDICT_PEERS_DIFFER, fmt.Errorf("%w; peer %s was started without --restore-latest",
 			ErrRestoreFlagMismatch, from)
 	}
 	if req.GetStep() == peerpb.FormRequest_STEP_READY {

@@ -155,7 +155,8 @@ func (r RecoverOptions) checkOtherSurvivors(before DataDirReport) error {
 			return fmt.Errorf("%w: peer %s has incarnation %d, this data has %d",
 				ErrSuperseded, o.ID, o.Incarnation, before.Incarnation)
 		case o.Incarnation == before.Incarnation && o.IsNewerThan(before) && !r.Force:
-			return fmt.Errorf("%w: %s has entry %d of term %d, %s ends at %d of term %d", ErrOtherPeerHasNewerData,
+			return fmt.Errorf("%w: the log of %s has entry %d of term %d, but that of %s ends at %d of term %d",
+				ErrOtherPeerHasNewerData,
 				o.ID, o.LastIndex, o.LastTerm, before.ID, before.LastIndex, before.LastTerm)
 		}
 	}

@@ -308,7 +308,7 @@ func appendForced(detail string, force bool) string {
 func describeRotate(q types.RotateRequest) (string, error) {
 	tooLong := func(p string) bool { return len(p) > maxPurposeBytes }
 	if len(q.Purposes) > maxPurposes || slices.ContainsFunc(q.Purposes, tooLong) {
-		return "", secret.Invalid("purposes", "unknown key purposes")
+		return "", secret.Invalid("purposes", "too many key purposes, or one is too long")
 	}
 	return strings.Join(q.Purposes, " "), nil
 }

@@ -62,12 +62,12 @@ type Backup interface {
 	// Restore plans a restore into the running cluster. With the code of a plan, it carries that
 	// plan out. It calls progress from one goroutine at a time; progress must be quick.
 	Restore(
-		ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreEvent),
+		ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreProgress),
 	) (types.RestorePlan, error)
 	// RestoreSecrets is Restore for the secrets that q.Only selects. It writes each with put.
 	RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest,
 		put func(ctx context.Context, path string, values secret.Values, expect secret.Version) error,
-		progress func(types.RestoreEvent)) (types.RestorePlan, error)
+		progress func(types.RestoreProgress)) (types.RestorePlan, error)
 }
 
 // Members changes the membership of the cluster. CodeConflict means that the cluster refuses the
@@ -154,7 +154,7 @@ const maxPlanCodeBytes = 80
 // RestoreArchive plans a restore of the archive into the running cluster. With the code of a plan,
 // it carries that plan out.
 func (a *Service) RestoreArchive(
-	ctx context.Context, r store.Request, q types.RestoreArchiveRequest, progress func(types.RestoreEvent),
+	ctx context.Context, r store.Request, q types.RestoreArchiveRequest, progress func(types.RestoreProgress),
 ) (plan types.RestorePlan, err error) {
 	restore, object := a.cfg.Backup.Restore, ""
 	if q.Only != nil {
@@ -189,7 +189,7 @@ func (a *Service) RestoreArchive(
 }
 
 type restoreFunc = func(context.Context, types.RestoreArchiveRequest,
-	func(types.RestoreEvent)) (types.RestorePlan, error)
+	func(types.RestoreProgress)) (types.RestorePlan, error)
 
 // newSecretsRestoreFunc returns a restore of selected secrets. Each secret is an ordinary write of the caller
 // of r, with its own write id and its own records in the audit log.
@@ -200,7 +200,7 @@ func (a *Service) newSecretsRestoreFunc(r store.Request) restoreFunc {
 		return err
 	}
 	return func(ctx context.Context, q types.RestoreArchiveRequest,
-		tell func(types.RestoreEvent),
+		tell func(types.RestoreProgress),
 	) (types.RestorePlan, error) {
 		return a.cfg.Backup.RestoreSecrets(ctx, q, put, tell)
 	}

@@ -231,13 +231,13 @@ func (b fakeBackup) Export(_ context.Context, begin func(int64) (io.Writer, erro
 
 func (b fakeBackup) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest,
 	_ func(context.Context, string, secret.Values, secret.Version) error,
-	progress func(types.RestoreEvent),
+	progress func(types.RestoreProgress),
 ) (types.RestorePlan, error) {
 	return b.Restore(ctx, q, progress)
 }
 
 func (b fakeBackup) Restore(
-	_ context.Context, q types.RestoreArchiveRequest, _ func(types.RestoreEvent),
+	_ context.Context, q types.RestoreArchiveRequest, _ func(types.RestoreProgress),
 ) (types.RestorePlan, error) {
 	b.w.recordCall("restore %q", q.Confirm)
 	return types.RestorePlan{RestoredAt: 9}, nil

@@ -9,7 +9,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/durable/durabletest"
 )
 
-const findStartFile, secondFile = "audit-*01.jsonl", "audit-*02.jsonl"
+const firstFile, secondFile = "audit-*01.jsonl", "audit-*02.jsonl"
 
 // openFunc returns an operation that opens the log in dir. The log ends with the test.
 func openFunc(t *testing.T, dir string) func() error {
@@ -26,7 +26,7 @@ func TestNewLogIsDurable(t *testing.T) {
 	t.Parallel()
 	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		return openFunc(t, filepath.Join(dir, "audit"))
-	}, ".", "audit", "audit/"+findStartFile)
+	}, ".", "audit", "audit/"+firstFile)
 }
 
 // The previous file and the name of the next one are on the disk before a record counts as durable.
@@ -35,7 +35,7 @@ func TestRotationIsDurable(t *testing.T) {
 	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		log := openLog(t, dir, 1)
 		return func() error { return log.Append(audit.Record{}, true) }
-	}, findStartFile, ".", secondFile)
+	}, firstFile, ".", secondFile)
 }
 
 // Open cuts records off only when their copy is on the disk. The removal of an empty last file is
@@ -45,12 +45,12 @@ func TestRepairsAreDurable(t *testing.T) {
 	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		writeLogFile(t, dir, 1, chainedLines(audit.Record{})+"\x00\nbehind the hole\n")
 		return openFunc(t, dir)
-	}, findStartFile+".torn-at-*", ".", findStartFile)
+	}, firstFile+".torn-at-*", ".", firstFile)
 	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		writeLogFile(t, dir, 1, chainedLines(audit.Record{}))
 		writeLogFile(t, dir, 2, "")
 		return openFunc(t, dir)
-	}, ".", findStartFile, ".", secondFile)
+	}, ".", firstFile, ".", secondFile)
 }
 
 // A closed log adds no record to its chain, and begins no file.

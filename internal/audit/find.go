@@ -59,18 +59,18 @@ func (q Query) IsAfterRange(t time.Time) bool {
 // Page is a part of the answer to a Query.
 type Page struct {
 	Records []Record // in the order of the log
-	// Through is the number of the last record that was searched, and At its time.
-	Through uint64
-	At      time.Time
-	// End reports whether nothing is left to search.
-	End bool
-	// First is the number of the first record in the directory, and From its time. Older files were
+	// LastSeq is the number of the last record that was searched, and LastTime its time.
+	LastSeq  uint64
+	LastTime time.Time
+	// IsLast reports whether nothing is left to search.
+	IsLast bool
+	// OldestSeq is the number of the first record in the directory, and From its time. Older files were
 	// moved away.
-	First uint64
-	From  time.Time
-	// Damaged reports whether something in the searched files is not a record, or does not continue the
+	OldestSeq  uint64
+	OldestTime time.Time
+	// IsDamaged reports whether something in the searched files is not a record, or does not continue the
 	// record before it. Verify says where.
-	Damaged bool
+	IsDamaged bool
 }
 
 // Bounds of one Page.
@@ -90,7 +90,7 @@ const maxClockSkew = time.Hour
 func Find(ctx context.Context, dir string, q Query) (Page, error) {
 	files, err := listFiles(dir)
 	if err != nil || len(files) == 0 {
-		return Page{Through: q.After, End: true}, err
+		return Page{LastSeq: q.After, IsLast: true}, err
 	}
 	first, err := readFirstRecord(files[0])
 	if err != nil {
@@ -101,7 +101,7 @@ func Find(ctx context.Context, dir string, q Query) (Page, error) {
 		return Page{}, err
 	}
 	f := newFinder(ctx, q)
-	f.page.First, f.page.From = first.Seq, first.Time
+	f.page.OldestSeq, f.page.OldestTime = first.Seq, first.Time
 	for i := start; i < len(files); i++ {
 		if late, err := startsAfterRange(files[i:], q); err != nil {
 			return f.page, err
@@ -112,13 +112,13 @@ func Find(ctx context.Context, dir string, q Query) (Page, error) {
 			return f.page, err
 		}
 		if f.isPageFull || i-start >= maxPageFiles {
-			if f.page.Through <= q.After {
+			if f.page.LastSeq <= q.After {
 				return f.page, fmt.Errorf("%s: %w", filepath.Base(files[i]), ErrDamaged)
 			}
 			return f.page, nil
 		}
 	}
-	f.page.End = true
+	f.page.IsLast = true
 	return f.page, nil
 }
 
@@ -128,7 +128,7 @@ func Scan(ctx context.Context, content io.Reader, q Query) (Page, error) {
 	if err := f.scan(content); err != nil {
 		return f.page, err
 	}
-	f.page.End = !f.isPageFull
+	f.page.IsLast = !f.isPageFull
 	_, err := io.Copy(io.Discard, content)
 	return f.page, err
 }
@@ -202,7 +202,7 @@ type finder struct {
 
 func newFinder(ctx context.Context, q Query) *finder {
 	f := &finder{Query: q, ctx: ctx, nameMatches: map[string]bool{}, reader: bufio.NewReaderSize(nil, maxLineBytes)}
-	f.page.Through = q.After
+	f.page.LastSeq = q.After
 	if q.Caller != "" {
 		f.caller = encodeField("caller", q.Caller)
 	}
@@ -233,7 +233,7 @@ func (f *finder) scan(content io.Reader) error {
 	for n := 0; ; n++ {
 		line, err := f.reader.ReadSlice('\n')
 		if errors.Is(err, bufio.ErrBufferFull) { // longer than any record
-			f.page.Damaged = true
+			f.page.IsDamaged = true
 			for errors.Is(err, bufio.ErrBufferFull) {
 				_, err = f.reader.ReadSlice('\n')
 			}
@@ -254,7 +254,7 @@ func (f *finder) scan(content io.Reader) error {
 		}
 		line = line[:len(line)-1]
 		if len(last) > 0 && !isChainedTo(line, last) {
-			f.page.Damaged = true
+			f.page.IsDamaged = true
 		}
 		if f.isPageFull = f.scannedBytes >= maxPageScanBytes || f.matchedBytes >= maxPageBytes ||
 			len(f.page.Records) >= maxPageRecords; f.isPageFull {
@@ -265,7 +265,7 @@ func (f *finder) scan(content io.Reader) error {
 	}
 	var r Record
 	if len(last) > 0 && json.Unmarshal(last, &r) == nil {
-		f.page.Through, f.page.At = max(f.page.Through, r.Seq), r.Time
+		f.page.LastSeq, f.page.LastTime = max(f.page.LastSeq, r.Seq), r.Time
 	}
 	return nil
 }
@@ -281,7 +281,7 @@ func isChainedTo(line, previous []byte) bool {
 func (f *finder) matchLine(line []byte) {
 	f.scannedBytes += len(line) + 1
 	if _, ok := parseSeq(line); !ok {
-		f.page.Damaged = true
+		f.page.IsDamaged = true
 	}
 	if !bytes.Contains(line, f.caller) {
 		return
@@ -293,7 +293,7 @@ func (f *finder) matchLine(line []byte) {
 	}
 	var r Record
 	if json.Unmarshal(line, &r) != nil {
-		f.page.Damaged = true
+		f.page.IsDamaged = true
 		return
 	}
 	switch {

@@ -14,8 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/audit"
 )
 
-// anchorFound returns the records of all pages.
-func anchorFound(t *testing.T, dir string, q audit.Query) (all []audit.Record, pages int, damaged bool) {
+// findAllPages returns the records of all pages.
+func findAllPages(t *testing.T, dir string, q audit.Query) (all []audit.Record, pages int, damaged bool) {
 	t.Helper()
 	for {
 		page, err := audit.Find(t.Context(), dir, q)
@@ -25,17 +25,17 @@ func anchorFound(t *testing.T, dir string, q audit.Query) (all []audit.Record, p
 		if len(page.Records) > 500 {
 			t.Errorf("%d records in one page", len(page.Records))
 		}
-		if n := len(page.Records); n > 0 && (page.Through < page.Records[n-1].Seq || page.At.IsZero()) {
-			t.Errorf("searched to record %d of %s, and found %d", page.Through, page.At, page.Records[n-1].Seq)
+		if n := len(page.Records); n > 0 && (page.LastSeq < page.Records[n-1].Seq || page.LastTime.IsZero()) {
+			t.Errorf("searched to record %d of %s, and found %d", page.LastSeq, page.LastTime, page.Records[n-1].Seq)
 		}
-		all, damaged, pages = append(all, page.Records...), damaged || page.Damaged, pages+1
-		if page.End {
+		all, damaged, pages = append(all, page.Records...), damaged || page.IsDamaged, pages+1
+		if page.IsLast {
 			return all, pages, damaged
 		}
-		if page.Through <= q.After {
+		if page.LastSeq <= q.After {
 			t.Fatalf("the search does not get past record %d", q.After)
 		}
-		q.After = page.Through
+		q.After = page.LastSeq
 	}
 }
 
@@ -85,7 +85,7 @@ func TestFind(t *testing.T) {
 		"another path":   {audit.Query{Paths: []string{"1.1\"", "1"}}, func(i int) bool { return i%1000 == 7 }},
 		"none of theirs": {audit.Query{Caller: "spiffe://example.org/"}, func(i int) bool { return false }},
 	} {
-		got, pages, damaged := anchorFound(t, dir, c.query)
+		got, pages, damaged := findAllPages(t, dir, c.query)
 		var requests []string
 		for _, r := range got {
 			if r.Op != audit.OpFileStart {
@@ -102,7 +102,7 @@ func TestFind(t *testing.T) {
 			t.Errorf("%s: %d records in %d pages, want %d", name, len(requests), pages, len(want))
 		}
 	}
-	got, _, _ := anchorFound(t, dir, audit.Query{
+	got, _, _ := findAllPages(t, dir, audit.Query{
 		Since: start.Add(1000 * time.Minute),
 		Until: start.Add(1100 * time.Minute),
 	})
@@ -117,11 +117,11 @@ func TestFind(t *testing.T) {
 		lines[3] = []byte(strings.Repeat("x", 200_000) + "\n\x00\n")
 		return bytes.Join(lines, nil)
 	})
-	if all, _, damaged := anchorFound(t, dir, audit.Query{}); !damaged || len(all) != int(log.Count())-1 {
+	if all, _, damaged := findAllPages(t, dir, audit.Query{}); !damaged || len(all) != int(log.Count())-1 {
 		t.Errorf("%d records of %d, damaged %t", len(all), log.Count(), damaged)
 	}
-	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || page.First != 1 {
-		t.Error(page.First, err)
+	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || page.OldestSeq != 1 {
+		t.Error(page.OldestSeq, err)
 	}
 }
 
@@ -150,7 +150,7 @@ func TestFindAfterTheClockWentBack(t *testing.T) {
 	}
 	for since := 0; since < 60; since += 5 {
 		for _, until := range []int{since, 58, 300} {
-			got, _, _ := anchorFound(t, dir, audit.Query{
+			got, _, _ := findAllPages(t, dir, audit.Query{
 				Since: start.Add(time.Duration(since) * time.Minute),
 				Until: start.Add(time.Duration(until) * time.Minute),
 			})
@@ -195,7 +195,7 @@ func TestFindSkipsEachKindOfDamage(t *testing.T) {
 		writeLogFile(t, dir, 3, bad+chainedLines(audit.Record{Seq: 4}))
 		writeLogFile(t, dir, 5, "")
 		page, err := audit.Find(t.Context(), dir, audit.Query{After: 1})
-		if err != nil || !page.Damaged || !page.End || len(page.Records) != 2 || page.Through != 4 {
+		if err != nil || !page.IsDamaged || !page.IsLast || len(page.Records) != 2 || page.LastSeq != 4 {
 			t.Errorf("%.20q: %+v, %v", bad, page, err)
 		}
 	}
@@ -205,11 +205,11 @@ func TestFindSkipsEachKindOfDamage(t *testing.T) {
 func TestFindReadsOnlyFilesThatCanMatch(t *testing.T) {
 	t.Parallel()
 	dir, at := t.TempDir(), time.Unix(1e9, 0)
-	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || !page.End {
+	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || !page.IsLast {
 		t.Errorf("without files: %+v, %v", page, err)
 	}
 	writeLogFile(t, dir, 5, chainedLines(audit.Record{Seq: 5, Time: at})+"x\n")
-	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || page.First != 5 {
+	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || page.OldestSeq != 5 {
 		t.Errorf("with one file: %+v, %v", page, err)
 	}
 	writeLogFile(t, dir, 7, chainedLines(audit.Record{Seq: 7, Time: at.Add(time.Hour)}))
@@ -226,7 +226,7 @@ func TestFindReadsOnlyFilesThatCanMatch(t *testing.T) {
 		{audit.Query{Until: at.Add(-time.Hour - 1)}, false},
 	} {
 		page, err := audit.Find(t.Context(), dir, c.query)
-		if err != nil || page.Damaged != c.reads || page.Through < c.query.After || !page.From.Equal(at) {
+		if err != nil || page.IsDamaged != c.reads || page.LastSeq < c.query.After || !page.OldestTime.Equal(at) {
 			t.Errorf("%+v: %+v, %v", c.query, page, err)
 		}
 	}
@@ -240,8 +240,8 @@ func TestPageEndsAtOneMebibyte(t *testing.T) {
 	}
 	writeLogFile(t, dir, 10, string(text))
 	page, err := audit.Find(t.Context(), dir, audit.Query{})
-	if err != nil || len(page.Records) != 32 || page.End || page.Through != 41 {
-		t.Errorf("%d records to number %d, end %t, %v", len(page.Records), page.Through, page.End, err)
+	if err != nil || len(page.Records) != 32 || page.IsLast || page.LastSeq != 41 {
+		t.Errorf("%d records to number %d, end %t, %v", len(page.Records), page.LastSeq, page.IsLast, err)
 	}
 }
 
@@ -260,7 +260,7 @@ func TestEndOfASeriesMatchesEveryPath(t *testing.T) {
 	dir := t.TempDir()
 	writeLogFile(t, dir, 1,
 		chainedLines(audit.Record{}, audit.Record{Time: time.Unix(1, 0).UTC(), Phase: audit.PhaseSeriesEnd, Count: 7}))
-	got, _, _ := anchorFound(t, dir, audit.Query{Paths: []string{"a"}})
+	got, _, _ := findAllPages(t, dir, audit.Query{Paths: []string{"a"}})
 	if len(got) != 1 || got[0].Count != 7 {
 		t.Errorf("%+v", got)
 	}

@@ -193,7 +193,7 @@ func TestNoFileStaysOpen(t *testing.T) {
 	writeLogFile(t, dir, 1, chainedLines(audit.Record{})+"\x00\n")
 	log := openLog(t, dir, 1)
 	appendRecords(t, log, 1)
-	anchorFound(t, dir, audit.Query{})
+	findAllPages(t, dir, audit.Query{})
 	describeUnfinished(t, dir, 3)
 	archivedCopies(t, dir, 1)
 	verify(t, dir, nil)

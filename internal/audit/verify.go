@@ -76,7 +76,7 @@ func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verifyRe
 		return v, err
 	}
 	if len(files) == 0 {
-		return v, fmt.Errorf("%s holds no audit files", dir)
+		return v, fmt.Errorf("the directory %s holds no audit files", dir)
 	}
 	c := chainVerifier{validStarts: joints}
 	v.fileEnds = map[Anchor]bool{}

@@ -46,7 +46,7 @@ func (b *Service) ClearAbandonedRestore(s *StagingProgress, now time.Time) error
 	})
 	if err == nil && result.Code == fsmpb.Code_OK {
 		b.log.Warn("a restore stopped making progress; discarded its staged data",
-			"records", staged.Records, "of", staged.Expected)
+			"records", staged.Records, "of", staged.ExpectedRecords)
 	}
 	return err
 }

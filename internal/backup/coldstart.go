@@ -225,11 +225,11 @@ func (c *ColdStart) checkCanStartIncarnation(
 	case ours && last < highest, begun != nil && highest < begun.Incarnation:
 		return nil
 	case claimed && last < highest:
-		return alreadyClaimedError(&snapshot.AlreadyClaimedError{By: claim})
+		return alreadyClaimedError(&snapshot.AlreadyClaimedError{Claimant: claim})
 	case begun != nil:
 		others := "others"
 		if claimed {
-			others = fmt.Sprintf("%s of the peers %s", claim.By, strings.Join(claim.Peers, ","))
+			others = fmt.Sprintf("%s of the peers %s", claim.Claimant, strings.Join(claim.Peers, ","))
 		}
 		return coldStartErrorf("this peer began to restore incarnation %d of cluster %x, but the archive has moved "+
 			"on to incarnation %d, which %s started: %s", begun.Incarnation, id, highest, others, abandonRestoreHint)
@@ -239,7 +239,7 @@ func (c *ColdStart) checkCanStartIncarnation(
 	case claimed && !slices.Equal(claim.Peers, c.peerList()):
 		return coldStartErrorf("incarnation %d of cluster %x belongs to the peers %s since %s, so this peer will not "+
 			"restore it automatically. If those peers will never come back, %s", highest, id,
-			strings.Join(claim.Peers, ", "), claim.When.Format(time.RFC3339), manualRestoreHint)
+			strings.Join(claim.Peers, ", "), claim.ClaimedAt.Format(time.RFC3339), manualRestoreHint)
 	}
 	return nil
 }
@@ -266,7 +266,7 @@ func alreadyClaimedError(e *snapshot.AlreadyClaimedError) error {
 	return coldStartErrorf("%w, and nothing was uploaded since. If those peers are running, they own the cluster; "+
 		"if they will never come back, remove the object v1/%x/%020d/claim from the archive (from each of its "+
 		"backends) and start this peer with another, empty --data-dir, or else %s",
-		e, e.By.Cluster, e.By.Incarnation, manualRestoreHint)
+		e, e.Claimant.Cluster, e.Claimant.Incarnation, manualRestoreHint)
 }
 
 func (c *ColdStart) peerList() (list []string) { return formatPeers(c.Peers) }
@@ -333,9 +333,9 @@ func (c *ColdStart) Claim(ctx context.Context, a cluster.ColdStartAttempt) error
 					Cluster:     a.ClusterID,
 					Incarnation: a.Incarnation,
 					Nonce:       a.Nonce,
-					By:          c.Backup.cfg.PeerID,
+					Claimant:    c.Backup.cfg.PeerID,
 					Peers:       formatPeers(a.Peers),
-					When:        c.Backup.now(),
+					ClaimedAt:   c.Backup.now(),
 				})
 			})
 	}

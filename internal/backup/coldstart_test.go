@@ -274,9 +274,9 @@ func TestSlowColdStartRefuses(t *testing.T) {
 			Cluster:     id,
 			Incarnation: incarnation,
 			Nonce:       [32]byte{nonce},
-			By:          "nexus-9",
+			Claimant:    "nexus-9",
 			Peers:       peers,
-			When:        time.Now(),
+			ClaimedAt:   time.Now(),
 		}); err != nil {
 			t.Fatal(err)
 		}
@@ -395,9 +395,9 @@ func TestSlowColdStartTooLate(t *testing.T) {
 			Cluster:     id,
 			Incarnation: incarnation,
 			Nonce:       [32]byte{1},
-			By:          "nexus-9",
+			Claimant:    "nexus-9",
 			Peers:       []string{"nexus-9=there:1"},
-			When:        time.Now(),
+			ClaimedAt:   time.Now(),
 		})
 		if err != nil {
 			t.Fatal(err)

@@ -423,7 +423,7 @@ func (m replayTarget) Restore(h snapshot.Header, r io.Reader) error {
 	view := m.View()
 	id, _ := view.Cluster()
 	data, all := view.Hashes()
-	if view.Index() != h.Last || data != h.Data || all != h.All || [16]byte(id) != m.cluster {
+	if view.Index() != h.Last || data != h.DataHash || all != h.StateHash || [16]byte(id) != m.cluster {
 		return fmt.Errorf("%w: the snapshot's content does not match its header", snapshot.ErrHeaderMismatch)
 	}
 	return nil

@@ -35,7 +35,7 @@ import (
 // liveRestore is one restore, or one plan for a restore.
 type liveRestore struct {
 	b         *Service
-	progress  func(types.RestoreEvent)
+	progress  func(types.RestoreProgress)
 	archive   *snapshot.Archive
 	source    *archivedState
 	liveView  *fsm.View  // current state, which the restore would replace
@@ -53,7 +53,7 @@ type liveRestore struct {
 
 // Restore plans a restore of the whole state. With the code of a plan, it carries that plan out.
 func (b *Service) Restore(
-	ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreEvent),
+	ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreProgress),
 ) (plan types.RestorePlan, err error) {
 	r, done, err := b.newRestore(ctx, progress)
 	if err != nil {
@@ -115,7 +115,7 @@ func targetFromCode(q types.RestoreArchiveRequest) (types.RestoreArchiveRequest,
 
 // newRestore checks whether the cluster allows a restore now.
 func (b *Service) newRestore(
-	ctx context.Context, progress func(types.RestoreEvent),
+	ctx context.Context, progress func(types.RestoreProgress),
 ) (r *liveRestore, done func(), err error) {
 	if b.cfg.ArchiveURL == "" {
 		return nil, nil, restoreConflictError("no_archive",
@@ -188,10 +188,10 @@ func (r *liveRestore) readTarget(ctx context.Context, target types.RestoreArchiv
 	}
 	total := uint64(len(way.Segments) + 1)
 	read := uint64(0)
-	r.progress(types.RestoreEvent{Step: "reading", Total: total})
+	r.progress(types.RestoreProgress{Step: "reading", Total: total})
 	err = r.source.replay(ctx, ReadOptions{Archive: r.archive, Cluster: id, Progress: func(snapshot.ObjectInfo) {
 		read++
-		r.progress(types.RestoreEvent{Step: "reading", Done: read, Total: total})
+		r.progress(types.RestoreProgress{Step: "reading", Done: read, Total: total})
 	}}, way)
 	if err != nil {
 		return archiveError(err)
@@ -261,8 +261,8 @@ func (r *liveRestore) planFullRestore(ctx context.Context, target types.RestoreA
 	r.plan.SecretChanges, r.plan.PolicyChanges = types.RecordChanges(d.Secrets), types.RecordChanges(d.Policies)
 	secrets, policies := r.liveView.TokensChangedBy(view)
 	r.plan.SecretNames, r.plan.PolicyNames = r.recordNames(secrets, r.secretName), r.recordNames(policies, r.policyName)
-	if d.Newest != 0 {
-		newest := time.Unix(0, d.Newest).UTC()
+	if d.NewestChangeTime != 0 {
+		newest := time.Unix(0, d.NewestChangeTime).UTC()
 		r.plan.NewestChange = &newest
 	}
 	r.plan.Code = planCode(r.plan, r.sealState, "")

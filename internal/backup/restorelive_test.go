@@ -156,9 +156,9 @@ func TestSlowRestoreLiveIsIdempotentPerPlanCode(t *testing.T) {
 		t.Fatal(err)
 	}
 	var first types.RestorePlan
-	second, err := c.Node(1).RestoreLive(ctx, plan.Code, func(s types.RestoreEvent) {
+	second, err := c.Node(1).RestoreLive(ctx, plan.Code, func(s types.RestoreProgress) {
 		if first.RestoredAt == 0 && s.Step == "reading" {
-			if first, err = c.Node(0).RestoreLive(ctx, plan.Code, func(types.RestoreEvent) {}); err != nil {
+			if first, err = c.Node(0).RestoreLive(ctx, plan.Code, func(types.RestoreProgress) {}); err != nil {
 				t.Error(err)
 			}
 		}

@@ -29,7 +29,7 @@ type PutFunc = func(ctx context.Context, path string, values secret.Values, expe
 // changed, also by this restore. A new plan completes an interrupted one, because it skips the secrets
 // that have their archived value already.
 func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest, put PutFunc,
-	progress func(types.RestoreEvent),
+	progress func(types.RestoreProgress),
 ) (plan types.RestorePlan, err error) {
 	if q.Only == nil || (q.Only.Path == "") == (q.Only.Prefix == "") {
 		return plan, secret.Invalid("only", "specify either a path or a prefix")
@@ -55,7 +55,7 @@ func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequ
 		return plan, errSelectionOutdated
 	}
 	for i, w := range writes {
-		progress(types.RestoreEvent{Step: "writing", Done: uint64(i), Total: uint64(len(writes))})
+		progress(types.RestoreProgress{Step: "writing", Done: uint64(i), Total: uint64(len(writes))})
 		if err := r.writeSecret(ctx, w, put); err != nil {
 			return plan, partialRestoreError(i, len(writes), err)
 		}

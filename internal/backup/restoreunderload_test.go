@@ -137,7 +137,7 @@ func putLargeSecrets(t *testing.T, cl *client.Client, value string) {
 func restoreWithHook(t *testing.T, n *nodetest.Node, code string, between func()) (types.RestorePlan, error) {
 	t.Helper()
 	once := false
-	return n.RestoreLive(ctx, code, func(s types.RestoreEvent) {
+	return n.RestoreLive(ctx, code, func(s types.RestoreProgress) {
 		if !once && s.Step == "staging" && s.Done >= s.Total/2 {
 			once = true
 			between()
@@ -249,7 +249,7 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Node(0).RestoreLive(ctx, forward.Code, func(types.RestoreEvent) {}); err != nil {
+	if _, err := c.Node(0).RestoreLive(ctx, forward.Code, func(types.RestoreProgress) {}); err != nil {
 		t.Fatal(err)
 	}
 	if v := nodetest.Get(t, super, "large/3"); !strings.HasPrefix(v, "later ") {
@@ -437,7 +437,7 @@ func TestSlowRestoreLiveRefuses(t *testing.T) {
 	unchanged("superseded")
 	// The caller leaves.
 	leaving, leave := context.WithCancel(ctx)
-	_, err = c.Node(0).RestoreLive(leaving, p.Code, func(s types.RestoreEvent) {
+	_, err = c.Node(0).RestoreLive(leaving, p.Code, func(s types.RestoreProgress) {
 		if s.Step == "staging" && s.Done > 0 {
 			leave()
 		}
@@ -458,7 +458,7 @@ func TestSlowRestoreLiveRefuses(t *testing.T) {
 	}
 	c.WaitReady()
 	unchanged("sealed")
-	_, err = c.Node(0).RestoreLive(ctx, p.Code, func(types.RestoreEvent) {})
+	_, err = c.Node(0).RestoreLive(ctx, p.Code, func(types.RestoreProgress) {})
 	want("a plan from before the seal", err, secret.CodeConflict, "plan_outdated")
 	// The state reaches its limit.
 	limit := uint64(1 << 20)
@@ -476,7 +476,7 @@ func TestSlowRestoreLiveRefuses(t *testing.T) {
 	// restore.
 	p = plan()
 	corruptSegment(t, a, dir, then)
-	_, err = c.Node(0).RestoreLive(ctx, p.Code, func(types.RestoreEvent) {})
+	_, err = c.Node(0).RestoreLive(ctx, p.Code, func(types.RestoreProgress) {})
 	want("damaged", err, secret.CodeConflict, "archive_damaged")
 	unchanged("damaged")
 }

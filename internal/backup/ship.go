@@ -44,7 +44,7 @@ func (b *Service) runLogShipper() {
 		cancel()
 		<-done
 		b.shipper.Store(nil)
-		b.log.Info("stopped uploading the Raft log to the archive", "shipped", s.Status().Shipped)
+		b.log.Info("stopped uploading the Raft log to the archive", "shipped", s.Status().ShippedIndex)
 	}
 }
 
@@ -69,16 +69,16 @@ func (b *Service) Status() *types.ArchiveStatus {
 		LastPrune:       b.lastPrune.Load(),
 		Active:          true,
 		Location:        b.ArchiveName(),
-		ShippedIndex:    st.Shipped,
-		LagSeconds:      st.Behind.Seconds(),
+		ShippedIndex:    st.ShippedIndex,
+		LagSeconds:      st.Lag.Seconds(),
 		SnapshotIndex:   st.Snapshot.Last,
 		SnapshotTime:    st.Snapshot.Modified,
 		Error:           st.Error,
-		LastSuccess:     st.Since,
+		LastSuccess:     st.LastSuccess,
 		Audit:           b.auditStatus.Load(),
 		IgnoredObjects:  st.Findings.String(),
-		TruncatedIndex:  st.Cut,
-		AnomalyTime:     st.Found,
+		TruncatedIndex:  st.TruncatedIndex,
+		AnomalyTime:     st.AnomalyTime,
 		Backends:        b.backends.status(),
 		SupersededBy:    higher,
 	}
@@ -180,7 +180,7 @@ func (b *Service) newShipper(commits *snapshot.CommitTracker) (*snapshot.Shipper
 func (b *Service) Changed(d fsm.Delta) {
 	// Wake it at the beginning, to save the state that the restore will replace, and then every 2
 	// MiB. Small segments cost as much as large ones.
-	if st, staged := d.View.Staged(); staged && st.Next%8 == 1 {
+	if st, staged := d.View.Staged(); staged && st.NextSequence%8 == 1 {
 		if s := b.shipper.Load(); s != nil {
 			s.Wake()
 		}

@@ -31,7 +31,7 @@ func stateHeader(view *fsm.View) (h snapshot.Header) {
 		return h
 	}
 	h.Last, h.Term, h.Level = view.Index(), view.Term(), view.Level()
-	h.Data, h.All = view.Hashes()
+	h.DataHash, h.StateHash = view.Hashes()
 	return h
 }
 

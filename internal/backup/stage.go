@@ -132,7 +132,7 @@ func (r *liveRestore) checkCommitted(ctx context.Context) (bool, error) {
 // stage sends the records, one chunk at a time. Concurrent chunks would overtake one another. The
 // state machine refuses such a chunk only after all peers have stored it.
 func (r *liveRestore) stage(ctx context.Context, view *fsm.View, begin *fsmpb.BeginRestore) error {
-	step := types.RestoreEvent{Step: "staging", Total: begin.Secrets + begin.Policies}
+	step := types.RestoreProgress{Step: "staging", Total: begin.Secrets + begin.Policies}
 	r.progress(step)
 	for c := range view.RestoreChunks(r.id, stageChunkBytes) {
 		if err := cmp.Or(r.throttleForShipper(ctx), context.Cause(ctx)); err != nil {

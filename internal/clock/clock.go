@@ -59,8 +59,8 @@ type Config struct {
 
 // Clock is the time of the cluster at one peer. It is safe for concurrent use.
 type Clock struct {
-	cfg  Config
-	link rpc.Transport // set by Serve
+	cfg       Config
+	transport rpc.Transport // set by RegisterHandlers
 
 	lastRound       atomic.Pointer[syncRound]
 	latestTimestamp atomic.Int64  // latest time that was given out or seen in the log, in Unix nanoseconds
@@ -86,9 +86,9 @@ func New(cfg Config) *Clock {
 	return c
 }
 
-// Serve starts to answer the other peers. Call it once, before Run and Agreed.
-func (c *Clock) Serve(link rpc.Transport) {
-	c.link = link
+// RegisterHandlers starts to answer the other peers. Call it once, before Run and Agreed.
+func (c *Clock) RegisterHandlers(link rpc.Transport) {
+	c.transport = link
 	rpc.Handle(link, rpcReadWallClock, func(context.Context, struct{}) (time.Time, error) {
 		return c.cfg.WallClock().UTC(), nil
 	})
@@ -281,7 +281,7 @@ func (c *Clock) readVoterClocks(ctx context.Context, call string, voters []strin
 func (c *Clock) readVoterClock(ctx context.Context, call, id string) (time.Time, error) {
 	switch {
 	case id != c.cfg.ID:
-		return rpc.Call[struct{}, time.Time](ctx, c.link, id, call, struct{}{})
+		return rpc.Call[struct{}, time.Time](ctx, c.transport, id, call, struct{}{})
 	case call == rpcReadClusterTime:
 		return c.clusterTimeOrZero(), nil
 	}

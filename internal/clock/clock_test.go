@@ -49,7 +49,7 @@ func (p *peer) reset(offset time.Duration) {
 	}
 	p.offset.Store(int64(offset))
 	p.Clock = clock.New(p.cfg)
-	p.Serve(p)
+	p.RegisterHandlers(p)
 }
 
 func (p *peer) run(t *testing.T) {

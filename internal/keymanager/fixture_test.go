@@ -374,7 +374,7 @@ func (m *fakeKeeper) Status(context.Context) (keeper.Status, error) {
 	defer m.mu.Unlock()
 	status := keeper.Status{Version: "test"}
 	for slot := range m.shares {
-		status.Slots = append(status.Slots, keeper.HeldShare{ShareRef: slot, Members: m.roster.IDs})
+		status.HeldShares = append(status.HeldShares, keeper.HeldShare{ShareRef: slot, Members: m.roster.IDs})
 	}
 	return status, nil
 }

@@ -249,9 +249,9 @@ func TestSlowUndoneRecoveryGetsItsKeys(t *testing.T) {
 		c.Stop(0)
 		c.Stop(1)
 		if _, _, err := node.Recover(ctx, node.RecoverOptions{
-			DataDir:  c.DataDir(i),
-			Address:  c.PeerAddress(i),
-			Mistaken: mistaken,
+			DataDir:         c.DataDir(i),
+			Address:         c.PeerAddress(i),
+			AllowSuperseded: mistaken,
 		}); err != nil {
 			t.Fatal(err)
 		}

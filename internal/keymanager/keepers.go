@@ -374,14 +374,14 @@ func (in keeperStatus) toKeeperInfo(status types.KeeperStatus) types.KeeperInfo 
 	if !in.status.Started.IsZero() {
 		info.Started = &in.status.Started
 	}
-	for _, s := range in.status.Slots {
+	for _, s := range in.status.HeldShares {
 		info.Shares = append(info.Shares, types.KeeperShare{
 			Set:     hex.EncodeToString(s.Set[:]),
 			Index:   s.Index,
 			Current: s.Current,
 		})
 	}
-	for _, a := range in.status.Askers {
+	for _, a := range in.status.Callers {
 		info.Callers = append(info.Callers, types.KeeperCaller(a))
 	}
 	return info

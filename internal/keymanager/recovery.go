@@ -192,7 +192,7 @@ func (c *Manager) CollectShare(st seal.State, share types.SubmitShareRequest) (t
 	if err != nil {
 		return types.SubmitShareResponse{}, ShareError(err)
 	}
-	return types.SubmitShareResponse{Collected: p.Collected, Remaining: p.Remaining, Submitted: p.Given}, nil
+	return types.SubmitShareResponse{Collected: p.Collected, Remaining: p.Remaining, Submitted: p.SubmittedIndexes}, nil
 }
 
 // handleSubmitShare collects shares on the leader. The share that completes the threshold unseals the

@@ -32,7 +32,7 @@ type rosterAlarm struct {
 func (c *Manager) compareRosters(l *healthCheck, cluster [16]byte) (differences []string) {
 	members := slices.Sorted(slices.Values(c.cfg.Members.Roster().IDs))
 	for i, in := range c.keepers.fetchStatuses(l) {
-		for _, held := range in.status.Slots {
+		for _, held := range in.status.HeldShares {
 			listed := slices.Sorted(slices.Values(held.Members))
 			if held.Cluster.ID == cluster && len(members) > 0 && !slices.Equal(listed, members) {
 				differences = append(differences,

@@ -324,7 +324,7 @@ func (e *doctor) checkArchiveBackend(what, address string) {
 	case store.Create != s3.Yes || store.List != s3.Yes:
 		e.addFinding(what, RatingBad, "these credentials may not both store and list objects",
 			"give them the rights in deploy/s3/writer.json; "+probe)
-	case store.Conditional == s3.No && !strings.Contains(address, "conditional=false"):
+	case store.ConditionalPut == s3.No && !strings.Contains(address, "conditional=false"):
 		e.addFinding(what, RatingBad, "the backend does not support conditional writes",
 			"add conditional=false to the address; "+probe)
 	default:

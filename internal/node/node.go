@@ -190,7 +190,7 @@ func (n *Node) startLoops(auditRecords uint64) {
 // createServices creates the services that work on the replicated state.
 func (n *Node) createServices() (err error) {
 	link, scheduler := clusterAdapter{n.cluster}, new(timeslice.Scheduler)
-	n.clock.Serve(link)
+	n.clock.RegisterHandlers(link)
 	n.replica = replica.New(link, n.machine, n.clock.Now)
 	n.outcomeTracker = outcomes.New(n.audit, n.replica, n.log)
 	n.store = store.New(store.Config{

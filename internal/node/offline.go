@@ -31,7 +31,7 @@ type RecoverOptions struct {
 	OtherReports      []cluster.DataDirReport // reports of the other survivors; without Force, none may be newer
 	Operator          string                  // name of the operator for the audit log
 	Force, DryRun     bool
-	Mistaken          bool // see cluster.RecoverOptions
+	AllowSuperseded   bool // see cluster.RecoverOptions
 	Logger            *slog.Logger
 }
 
@@ -53,7 +53,7 @@ func Recover(ctx context.Context, r RecoverOptions) (before cluster.DataDirRepor
 			StateMachine:    stateMachineAdapter{fsm.New(fsm.Options{})},
 			Logger:          r.Logger,
 			Force:           r.Force,
-			AllowSuperseded: r.Mistaken,
+			AllowSuperseded: r.AllowSuperseded,
 			DryRun:          dry,
 		})
 		return err

@@ -90,7 +90,8 @@ func (s *Store) deny(r Request, op, object string, p *readState) error {
 }
 
 func accessDeniedError() *secret.Error {
-	return secret.Errorf(secret.CodeDenied, "this identity may not do that; an administrator can grant it by a policy")
+	return secret.Errorf(secret.CodeDenied,
+		"permission denied for this identity; an administrator can grant it with a policy")
 }
 
 // rejectBeforeAuthorization records that an operation could not be decided, and returns why. The caller may have no

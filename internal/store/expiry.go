@@ -153,7 +153,7 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 			}
 		}
 		if len(tx.Operations) == 0 {
-			return nil, secret.Errorf(secret.CodeNotFound, "none of these secret versions is expired any more")
+			return nil, secret.Errorf(secret.CodeNotFound, "the secret versions to delete are no longer expired")
 		}
 		return &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: tx}}, nil
 	}

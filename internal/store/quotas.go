@@ -72,7 +72,7 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 				return secret.Invalid("quota", "a quota must limit the bytes, the number of secrets, or both")
 			}
 			if q.MaxBytes > 1<<62 || q.MaxSecrets > 1<<62 {
-				return secret.Invalid("quota", "the limit is too high")
+				return secret.Invalid("quota", "a quota limit must not exceed 2^62")
 			}
 			token, _, err = s.cfg.Keys.Token(replica.KindQuota, q.Prefix)
 			return err

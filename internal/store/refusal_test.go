@@ -16,8 +16,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// writeOp is a change that is refused at first, but could be made later.
-type writeOp struct {
+// testChange is a change that is refused at first, but could be made later.
+type testChange struct {
 	ask    func(s *store.Store, r store.Request) error
 	before func(w *fixture) // produces the state in which it is refused
 	after  func(w *fixture) // produces a state in which it could be made
@@ -26,7 +26,7 @@ type writeOp struct {
 }
 
 // changes returns one change for each kind of refusal.
-func changes() map[string]writeOp {
+func changes() map[string]testChange {
 	none, one := secret.Version(0), secret.Version(1)
 	put := func(w *fixture) { w.PutSecret(ctx, su, "a/b", values("x"), nil) }
 	purge := func(w *fixture) { w.PurgeSecret(ctx, su, "a/b") }
@@ -36,7 +36,7 @@ func changes() map[string]writeOp {
 		Path:        secret.Pattern{Kind: secret.Prefix, Text: "a"},
 		Permissions: secret.Read,
 	}
-	return map[string]writeOp{
+	return map[string]testChange{
 		"purge": {by: su, code: secret.CodeNotFound, after: put, ask: func(s *store.Store, r store.Request) error {
 			_, err := s.PurgeSecret(ctx, r, "a/b")
 			return err

@@ -52,7 +52,8 @@ func (t *transaction) run(ctx context.Context, r Request, name string) (Transact
 	}
 	if len(result.Operations) != len(t.ops) {
 		return TransactionResult{},
-			unknownOutcomeError(fmt.Errorf("%d results of %d operations", len(result.Operations), len(t.ops)))
+			unknownOutcomeError(fmt.Errorf("the state machine returned %d results for %d operations",
+				len(result.Operations), len(t.ops)))
 	}
 	done := TransactionResult{Index: result.Index, Operations: make([]WriteResult, len(t.ops))}
 	for i, o := range result.Operations {

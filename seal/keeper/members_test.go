@@ -20,7 +20,7 @@ func TestMembersOnly(t *testing.T) {
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
 	peer := func(id string, index uint64, members ...string) *keeper.Client {
 		t.Helper()
-		return isInTrustDomains(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: 1, Index: index})
+		return newMemberClient(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: 1, Index: index})
 	}
 	may := func(what string, err error) {
 		t.Helper()
@@ -68,8 +68,8 @@ func TestMembersOnly(t *testing.T) {
 	may("that peer afterwards", fetch(leader))
 }
 
-// isInTrustDomains returns a client of a Keeper for a peer that knows these members.
-func isInTrustDomains(t *testing.T, a *devca.Authority, url, id string, roster keeper.MemberList) *keeper.Client {
+// newMemberClient returns a client of a Keeper for a peer that knows these members.
+func newMemberClient(t *testing.T, a *devca.Authority, url, id string, roster keeper.MemberList) *keeper.Client {
 	t.Helper()
 	c, err := keeper.NewClient(keeper.ClientOptions{
 		Name:         "keeper-1",
@@ -94,19 +94,19 @@ func TestMembersThatARecoveryLeftOut(t *testing.T) {
 	ctx, at := t.Context(), slot(1, 1, 1, 1)
 	settle := func(id string, incarnation, index uint64, members ...string) {
 		t.Helper()
-		c := isInTrustDomains(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: incarnation, Index: index})
+		c := newMemberClient(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: incarnation, Index: index})
 		if err := c.Activate(ctx, at.Cluster, at.Set, index); err != nil {
 			t.Fatal(err)
 		}
 	}
 	fetch := func(id string, at seal.ShareRef, want error) {
 		t.Helper()
-		c := isInTrustDomains(t, a, r.url, id, keeper.MemberList{})
+		c := newMemberClient(t, a, r.url, id, keeper.MemberList{})
 		if _, err := c.Fetch(ctx, at); !errors.Is(err, want) {
 			t.Errorf("%s: %v, not %v", id, err, want)
 		}
 	}
-	one := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{
+	one := newMemberClient(t, a, r.url, "n1", keeper.MemberList{
 		IDs:         []string{"n1", "n2", "n3", "n4"},
 		Incarnation: 1,
 		Index:       5,
@@ -126,7 +126,7 @@ func TestMembersThatARecoveryLeftOut(t *testing.T) {
 	fetch("n1", at, nil)
 	fetch("n3", at, nil)
 	later := slot(1, 90, 2, 1)
-	two := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{IDs: []string{"n1"}, Incarnation: 90, Index: 8})
+	two := newMemberClient(t, a, r.url, "n1", keeper.MemberList{IDs: []string{"n1"}, Incarnation: 90, Index: 8})
 	if err := two.Place(ctx, later, share(8)); err != nil {
 		t.Fatal(err)
 	}
@@ -152,7 +152,7 @@ func TestPlantedRosterOpensNoOtherShare(t *testing.T) {
 			a, ctx := authority(t, "spike.ist"), t.Context()
 			r := serve(t, a, "keeper-1", keeper.ServerOptions{})
 			peer := func(id string, index uint64, members ...string) *keeper.Client {
-				return isInTrustDomains(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: 1, Index: index})
+				return newMemberClient(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: 1, Index: index})
 			}
 			stranger := peer("evil", 1<<62, "n1", "n2", "evil")
 			plant := func() error {
@@ -187,11 +187,11 @@ func TestShareWithoutRoster(t *testing.T) {
 	t.Parallel()
 	a, ctx, at := authority(t, "spike.ist"), t.Context(), slot(1, 1, 1, 1)
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
-	if err := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{}).Place(ctx, at, share(7)); err != nil {
+	if err := newMemberClient(t, a, r.url, "n1", keeper.MemberList{}).Place(ctx, at, share(7)); err != nil {
 		t.Fatal(err)
 	}
 	for id, want := range map[string]error{"n1": nil, "n2": seal.ErrNotMember} {
-		if _, err := isInTrustDomains(t, a, r.url, id, keeper.MemberList{}).Fetch(ctx, at); !errors.Is(err, want) {
+		if _, err := newMemberClient(t, a, r.url, id, keeper.MemberList{}).Fetch(ctx, at); !errors.Is(err, want) {
 			t.Errorf("%s: %v, not %v", id, err, want)
 		}
 	}
@@ -204,12 +204,12 @@ func TestRehearsalCannotUseProductionKeeper(t *testing.T) {
 	a := authority(t, "spike.ist")
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
 	ctx, at := t.Context(), slot(1, 1, 1, 1)
-	test := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{
+	test := newMemberClient(t, a, r.url, "n1", keeper.MemberList{
 		IDs:         []string{"n1"},
 		Incarnation: rehearsal.IncarnationFor(2),
 		Index:       9,
 	})
-	production := isInTrustDomains(t, a, r.url,
+	production := newMemberClient(t, a, r.url,
 		"n2", keeper.MemberList{IDs: []string{"n1", "n2"}, Incarnation: 1, Index: 5})
 	// The rehearsal is first at a Keeper that has restarted.
 	if err := errors.Join(test.Place(ctx, at, share(7)), production.Place(ctx, at, share(7))); err != nil {

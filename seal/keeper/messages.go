@@ -243,12 +243,12 @@ func isValidShare(b []byte) bool {
 func checkJSONObject(body []byte) (top []string, err error) {
 	d := json.NewDecoder(bytes.NewReader(body))
 	d.UseNumber()
-	type level struct {
+	type jsonLevel struct {
 		object bool
 		key    bool // the next token is a name
 		seen   map[string]bool
 	}
-	var stack []level
+	var stack []jsonLevel
 	for first := true; first || len(stack) > 0; first = false {
 		token, err := d.Token()
 		if err != nil {
@@ -274,7 +274,7 @@ func checkJSONObject(body []byte) (top []string, err error) {
 			if len(stack) == maxDepth {
 				return nil, errBadRequest
 			}
-			stack = append(stack, level{object: delim == '{', key: delim == '{', seen: make(map[string]bool)})
+			stack = append(stack, jsonLevel{object: delim == '{', key: delim == '{', seen: make(map[string]bool)})
 			continue
 		case isDelim:
 			stack = stack[:len(stack)-1]
@@ -347,10 +347,10 @@ func heldSharesFromJSON(list []shareRefJSON) ([]HeldShare, error) {
 
 // Status is the status that a Keeper reports to Nexus peers.
 type Status struct {
-	Version string
-	Started time.Time
-	Slots   []HeldShare
-	Askers  []CallerStats // latest clients, the newest first; bounded
+	Version    string
+	Started    time.Time
+	HeldShares []HeldShare
+	Callers    []CallerStats // latest clients, the newest first; bounded
 }
 
 type statusJSON struct {
@@ -361,13 +361,13 @@ type statusJSON struct {
 }
 
 func encodeStatusResponse(s Status) []byte {
-	slots := heldSharesToJSON(s.Slots)
-	for i, h := range s.Slots {
+	slots := heldSharesToJSON(s.HeldShares)
+	for i, h := range s.HeldShares {
 		if len(h.Members) > 0 {
 			slots[i].Members = &MemberList{IDs: h.Members}
 		}
 	}
-	return mustJSON(statusJSON{s.Version, s.Started, slots, s.Askers})
+	return mustJSON(statusJSON{s.Version, s.Started, slots, s.Callers})
 }
 
 // parseStatus parses a status. It ignores unknown fields, which a later release may add. Because a

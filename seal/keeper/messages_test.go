@@ -200,10 +200,10 @@ func FuzzProveRequest(f *testing.F) {
 func FuzzAnswers(f *testing.F) {
 	f.Add(encodeProofResponse([32]byte{1}))
 	f.Add(encodeStatusResponse(Status{
-		Version: "v1",
-		Started: time.Unix(1, 0).UTC(),
-		Slots:   []HeldShare{{someSlot, true, []string{"a", "b"}}},
-		Askers: []CallerStats{
+		Version:    "v1",
+		Started:    time.Unix(1, 0).UTC(),
+		HeldShares: []HeldShare{{someSlot, true, []string{"a", "b"}}},
+		Callers: []CallerStats{
 			{Peer: "spiffe://spike.ist/spike/nexus/n", Op: "fetch", Count: 3, Refused: 1, Last: time.Unix(2, 0).UTC()},
 		},
 	}))
@@ -221,10 +221,10 @@ func FuzzAnswers(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if len(s.Slots) > maxHeldShares || len(s.Askers) > maxCallers || len(s.Version) > 256 {
+		if len(s.HeldShares) > maxHeldShares || len(s.Callers) > maxCallers || len(s.Version) > 256 {
 			t.Fatal("an answer without bounds")
 		}
-		for _, a := range append(s.Askers, CallerStats{Peer: s.Version}) {
+		for _, a := range append(s.Callers, CallerStats{Peer: s.Version}) {
 			if strings.ContainsAny(a.Peer+a.Op, "\x00\x07\x1b\n\r\t") {
 				t.Fatalf("%+q could do something to a terminal", a.Peer+a.Op)
 			}
@@ -296,22 +296,22 @@ func TestStatusIsBoundedAndPrintable(t *testing.T) {
 	for name, change := range map[string]func(*Status){
 		"":                    func(*Status) {},
 		"long version":        func(s *Status) { s.Version += "x" },
-		"too many slots":      func(s *Status) { s.Slots = append(s.Slots, s.Slots[0]) },
-		"too many askers":     func(s *Status) { s.Askers = make([]CallerStats, maxCallers+1) },
-		"control in a member": func(s *Status) { s.Slots[0].Members = []string{"\x1b"} },
-		"impossible slot":     func(s *Status) { s.Slots[0].Index++ },
-		"space in a peer":     func(s *Status) { s.Askers = []CallerStats{{Peer: " "}} },
-		"control in an op":    func(s *Status) { s.Askers = []CallerStats{{Op: "\x7f"}} },
+		"too many slots":      func(s *Status) { s.HeldShares = append(s.HeldShares, s.HeldShares[0]) },
+		"too many askers":     func(s *Status) { s.Callers = make([]CallerStats, maxCallers+1) },
+		"control in a member": func(s *Status) { s.HeldShares[0].Members = []string{"\x1b"} },
+		"impossible slot":     func(s *Status) { s.HeldShares[0].Index++ },
+		"space in a peer":     func(s *Status) { s.Callers = []CallerStats{{Peer: " "}} },
+		"control in an op":    func(s *Status) { s.Callers = []CallerStats{{Op: "\x7f"}} },
 	} {
 		s := Status{
-			Version: strings.Repeat("!~", 128),
-			Slots:   slices.Repeat([]HeldShare{{ShareRef: someSlot}}, 1+maxPendingShares),
+			Version:    strings.Repeat("!~", 128),
+			HeldShares: slices.Repeat([]HeldShare{{ShareRef: someSlot}}, 1+maxPendingShares),
 		}
-		s.Slots[0].Current, s.Slots[0].Index = true, seal.MaxShares
+		s.HeldShares[0].Current, s.HeldShares[0].Index = true, seal.MaxShares
 		change(&s)
 		if got, err := parseStatus(encodeStatusResponse(s)); (err == nil) != (name == "") ||
-			err == nil && !reflect.DeepEqual(got.Slots, s.Slots) {
-			t.Errorf("%q: %v, %v", name, got.Slots, err)
+			err == nil && !reflect.DeepEqual(got.HeldShares, s.HeldShares) {
+			t.Errorf("%q: %v, %v", name, got.HeldShares, err)
 		}
 	}
 }

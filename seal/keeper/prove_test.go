@@ -95,12 +95,12 @@ func TestThrottledAndRemembered(t *testing.T) {
 		}
 	}
 	s, err := decent.Status(t.Context())
-	if err != nil || s.Version != version.Release || s.Started.Before(began) || len(s.Slots) != 1 ||
-		s.Slots[0].ShareRef != slot(1, 1, 1, 1) {
+	if err != nil || s.Version != version.Release || s.Started.Before(began) || len(s.HeldShares) != 1 ||
+		s.HeldShares[0].ShareRef != slot(1, 1, 1, 1) {
 		t.Fatalf("%+v, %v", s, err)
 	}
 	found := map[string]keeper.CallerStats{}
-	for _, q := range s.Askers {
+	for _, q := range s.Callers {
 		found[strings.TrimPrefix(q.Peer, "spiffe://spike.ist/spike/nexus/")+" "+q.Op] = q
 	}
 	if q := found["greedy fetch"]; q.Count != 40 || q.Refused != refused || q.Last.Before(began) {
@@ -110,7 +110,7 @@ func TestThrottledAndRemembered(t *testing.T) {
 		t.Errorf("%+v", q)
 	}
 	if len(found) != 4 || found["decent place"].Count != 1 || found["decent status"].Count != 1 {
-		t.Errorf("%+v", s.Askers)
+		t.Errorf("%+v", s.Callers)
 	}
 }
 

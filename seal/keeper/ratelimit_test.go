@@ -164,11 +164,11 @@ func TestCallerListKeepsTheNewest(t *testing.T) {
 		a.allowRequest(long, routeContribute)
 		want = slices.Insert(want, 0, long[:200]+"...", short)
 	}
-	answer := encodeStatusResponse(Status{Askers: a.list()})
+	answer := encodeStatusResponse(Status{Callers: a.list()})
 	s, err := parseStatus(answer)
 	if len(answer) > maxStatusResponseBytes ||
-		!slices.EqualFunc(s.Askers, want[:maxCallers],
+		!slices.EqualFunc(s.Callers, want[:maxCallers],
 			func(a CallerStats, peer string) bool { return a.Peer == peer }) {
-		t.Errorf("%d bytes, %v: %v", len(answer), err, s.Askers)
+		t.Errorf("%d bytes, %v: %v", len(answer), err, s.Callers)
 	}
 }

@@ -88,7 +88,7 @@ func TestSlowLeastPrivilege(t *testing.T) {
 		sh := shipper(snapshot.New(open(t, users["writer"].URL("archive")+options), "some/where", t.TempDir()), log,
 			cluster)
 		run(t, sh, func() {
-			eventually(t, "everything is shipped", func() bool { return sh.Status().Shipped == log.at() })
+			eventually(t, "everything is shipped", func() bool { return sh.Status().ShippedIndex == log.at() })
 		})
 		if n > 0 && sh.Status().Error != "" {
 			t.Error(sh.Status().Error)
@@ -187,30 +187,30 @@ func TestSlowLeastPrivilege(t *testing.T) {
 			Read:           s3.Forbidden,
 			List:           s3.Yes,
 			Delete:         s3.Forbidden,
-			Conditional:    s3.Yes,
+			ConditionalPut: s3.Yes,
 			ConsistentList: s3.Yes,
 			Versioning:     s3.No,
-			Lock:           s3.Forbidden,
+			ObjectLock:     s3.Forbidden,
 		},
 		"restorer": {
 			Create:         s3.Forbidden,
 			Read:           s3.Unknown,
 			List:           s3.Yes,
 			Delete:         s3.Unknown,
-			Conditional:    s3.Unknown,
+			ConditionalPut: s3.Unknown,
 			ConsistentList: s3.Unknown,
 			Versioning:     s3.Unknown,
-			Lock:           s3.Forbidden,
+			ObjectLock:     s3.Forbidden,
 		},
 		"pruner": {
 			Create:         s3.Forbidden,
 			Read:           s3.Unknown,
 			List:           s3.Yes,
 			Delete:         s3.Unknown,
-			Conditional:    s3.Unknown,
+			ConditionalPut: s3.Unknown,
 			ConsistentList: s3.Unknown,
 			Versioning:     s3.Unknown,
-			Lock:           s3.Forbidden,
+			ObjectLock:     s3.Forbidden,
 		},
 	} {
 		got, err := open(t, users[name].URL("archive")).Probe(t.Context(), "some/where")

@@ -32,12 +32,12 @@ const (
 // Capabilities describes the features of a backend, and the rights of the credentials.
 type Capabilities struct {
 	Create, Read, List, Delete ProbeResult
-	Conditional                ProbeResult // the backend can refuse a second PUT of a name
+	ConditionalPut             ProbeResult // the backend can refuse a second PUT of a name
 	ConsistentList             ProbeResult // a list shows new objects at once
 	Versioning                 ProbeResult
-	Lock                       ProbeResult   // new objects are locked by default
+	ObjectLock                 ProbeResult   // new objects are locked by default
 	LockMode                   string        // COMPLIANCE or GOVERNANCE
-	LockFor                    time.Duration // a year counts as 365 days
+	LockDuration               time.Duration // a year counts as 365 days
 	ClockSkew                  time.Duration // difference of the backend's clock from this machine's
 	LeftoverObjects            []string      // objects of the probe that could not be deleted
 }
@@ -57,10 +57,10 @@ func (b *Bucket) Probe(ctx context.Context, prefix string) (c Capabilities, err 
 		bucket: b,
 		dir:    prefix + "probe/" + strings.ToLower(rand.Text()) + "/",
 		result: Capabilities{
-			Conditional:    Unknown,
+			ConditionalPut: Unknown,
 			ConsistentList: Unknown,
 			Versioning:     Unknown,
-			Lock:           Unknown,
+			ObjectLock:     Unknown,
 			Read:           Unknown,
 			Delete:         Unknown,
 		},
@@ -122,7 +122,7 @@ const probeContent = "the first content"
 func (p *probe) checkCreate(ctx context.Context) error {
 	out, _, err := p.put(ctx, "object", probeContent, true)
 	if err != nil && isNotImplemented(err) {
-		p.result.Conditional = No
+		p.result.ConditionalPut = No
 		out, _, err = p.put(ctx, "object", probeContent, false)
 	}
 	if p.result.Create, err = p.toResult(ctx, err); p.result.Create != Yes {
@@ -139,7 +139,7 @@ func (p *probe) checkCreate(ctx context.Context) error {
 // checkConditionalPut makes several attempts to create one name at the same time. Then it tries to create a
 // name that already exists.
 func (p *probe) checkConditionalPut(ctx context.Context) error {
-	if p.result.Create != Yes || p.result.Conditional == No {
+	if p.result.Create != Yes || p.result.ConditionalPut == No {
 		return nil
 	}
 	var wg sync.WaitGroup
@@ -167,9 +167,9 @@ func (p *probe) checkConditionalPut(ctx context.Context) error {
 			return p.bucket.translateError(ctx, err)
 		}
 	}
-	p.result.Conditional = No
+	p.result.ConditionalPut = No
 	if won == 1 {
-		p.result.Conditional = Yes
+		p.result.ConditionalPut = Yes
 	}
 	return nil
 }
@@ -202,7 +202,7 @@ func (p *probe) checkRead(ctx context.Context) error {
 	defer out.Body.Close()
 	if content, err := io.ReadAll(io.LimitReader(out.Body, 1<<10)); err != nil {
 		return p.bucket.translateError(ctx, err)
-	} else if string(content) != probeContent && p.result.Conditional == Yes {
+	} else if string(content) != probeContent && p.result.ConditionalPut == Yes {
 		return fmt.Errorf("%w: the backend returned different content than was stored", snapshot.ErrUnavailable)
 	}
 	return nil
@@ -214,18 +214,18 @@ func (p *probe) checkObjectLock(ctx context.Context) error {
 	switch said := p.bucket.translateError(ctx, err); {
 	// The bucket has no lock configuration, or the backend does not support locks.
 	case errors.Is(said, snapshot.ErrNotFound) || err != nil && isNotImplemented(err):
-		p.result.Lock = No
+		p.result.ObjectLock = No
 		return nil
 	case err != nil:
-		p.result.Lock, err = p.toResult(ctx, err)
+		p.result.ObjectLock, err = p.toResult(ctx, err)
 		return err
 	}
-	p.result.Lock = No
+	p.result.ObjectLock = No
 	if l := out.ObjectLockConfiguration; l != nil && l.ObjectLockEnabled == types.ObjectLockEnabledEnabled &&
 		l.Rule != nil && l.Rule.DefaultRetention != nil {
 		r := l.Rule.DefaultRetention
-		p.result.Lock, p.result.LockMode = Yes, string(r.Mode)
-		p.result.LockFor = time.Duration(aws.ToInt32(r.Days)+365*aws.ToInt32(r.Years)) * 24 * time.Hour
+		p.result.ObjectLock, p.result.LockMode = Yes, string(r.Mode)
+		p.result.LockDuration = time.Duration(aws.ToInt32(r.Days)+365*aws.ToInt32(r.Years)) * 24 * time.Hour
 	}
 	return nil
 }
@@ -282,18 +282,18 @@ func (c Capabilities) String() string {
 		advise(c.Read == Forbidden, "fine for a peer; restoring needs it: deploy/s3/restorer.json"))
 	line("delete objects", c.Delete,
 		advise(c.Delete == Forbidden, "fine for a peer; pruning needs it: deploy/s3/pruner.json"))
-	line("conditional PUT", c.Conditional,
-		advise(c.Conditional == No,
+	line("conditional PUT", c.ConditionalPut,
+		advise(c.ConditionalPut == No,
 			"write conditional=false in the bucket's address; peers then check for the object before they write"))
 	line("lists are fresh", c.ConsistentList,
 		advise(c.ConsistentList == No, "a new leader may upload existing objects again, which is harmless"))
 	line("versioning", c.Versioning,
 		advise(c.Versioning == No, "enable versioning, so that deleted objects can be recovered"))
-	lock := advise(c.Lock == No, "consider a default retention")
-	if c.Lock == Yes {
-		lock = fmt.Sprintf("%s, %d days", c.LockMode, int(c.LockFor.Hours()/24))
+	lock := advise(c.ObjectLock == No, "consider a default retention")
+	if c.ObjectLock == Yes {
+		lock = fmt.Sprintf("%s, %d days", c.LockMode, int(c.LockDuration.Hours()/24))
 	}
-	line("object lock", c.Lock, lock)
+	line("object lock", c.ObjectLock, lock)
 	if d := c.ClockSkew.Abs(); d > maxClockSkew {
 		fmt.Fprintf(&b, "%-22s %s  fix the clock: S3 rejects requests at a skew of 15 minutes\n",
 			"clocks differ by", d.Round(time.Second))
@@ -311,7 +311,7 @@ func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error 
 	}
 	c, err := b.Probe(ctx, prefix)
 	switch {
-	case c.Conditional == Yes:
+	case c.ConditionalPut == Yes:
 		return nil
 	case err != nil:
 		return err

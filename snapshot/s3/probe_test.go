@@ -24,10 +24,10 @@ func TestSlowProbe(t *testing.T) {
 		Read:           s3.Yes,
 		List:           s3.Yes,
 		Delete:         s3.Yes,
-		Conditional:    s3.Yes,
+		ConditionalPut: s3.Yes,
 		ConsistentList: s3.Yes,
 		Versioning:     s3.No,
-		Lock:           s3.No,
+		ObjectLock:     s3.No,
 	}
 	same := func(t *testing.T, got, want s3.Capabilities) {
 		t.Helper()
@@ -60,7 +60,8 @@ func TestSlowProbe(t *testing.T) {
 		}
 		got.LeftoverObjects, got.Delete = nil, s3.Yes // stores differ in whether a locked object can be hidden
 		want := all
-		want.Versioning, want.Lock, want.LockMode, want.LockFor = s3.Yes, s3.Yes, "COMPLIANCE", 30*24*time.Hour
+		want.Versioning, want.ObjectLock, want.LockMode, want.LockDuration = s3.Yes, s3.Yes,
+			"COMPLIANCE", 30*24*time.Hour
 		same(t, got, want)
 	})
 	t.Run("a store that ignores conditions", func(t *testing.T) {
@@ -73,7 +74,7 @@ func TestSlowProbe(t *testing.T) {
 			t.Fatal(err)
 		}
 		want := all
-		want.Conditional = s3.No
+		want.ConditionalPut = s3.No
 		same(t, got, want)
 		if err := open(t, p.URL("ignorant")).CheckExclusiveCreate(t.Context(), "p"); !errors.Is(err,
 			snapshot.ErrNoConditionalPut) {
@@ -103,7 +104,7 @@ func TestSlowProbe(t *testing.T) {
 			t.Fatal(err)
 		}
 		want := all
-		want.Conditional = s3.No
+		want.ConditionalPut = s3.No
 		same(t, got, want)
 		if err := put(t.Context(), b, "x", "x"); err == nil || !strings.Contains(err.Error(), "conditional=false") {
 			t.Errorf("no advice: %v", err)

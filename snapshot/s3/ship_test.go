@@ -55,7 +55,9 @@ func TestSlowShippingUnderFaults(t *testing.T) {
 				run(t, sh, func() {
 					for range 3 {
 						log.grow(20)
-						eventually(t, "everything is shipped", func() bool { return sh.Status().Shipped == log.at() })
+						eventually(t, "everything is shipped", func() bool {
+							return sh.Status().ShippedIndex == log.at()
+						})
 					}
 				})
 			}
@@ -84,7 +86,7 @@ func TestSlowLyingStore(t *testing.T) {
 	log := &source{}
 	log.grow(50)
 	sh := shipper(a, log, cluster)
-	run(t, sh, func() { eventually(t, "it is shipped", func() bool { return sh.Status().Shipped == 50 }) })
+	run(t, sh, func() { eventually(t, "it is shipped", func() bool { return sh.Status().ShippedIndex == 50 }) })
 	list, err := a.List(t.Context(), cluster)
 	if err != nil {
 		t.Fatal(err)

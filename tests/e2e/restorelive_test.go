@@ -239,7 +239,7 @@ func BenchmarkRestoreLive(b *testing.B) {
 		planned := time.Since(began)
 		began = time.Now()
 		var staging time.Duration
-		_, err = cl.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, func(l types.RestoreEvent) {
+		_, err = cl.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, func(l types.RestoreProgress) {
 			if l.Step == "staging" && staging == 0 {
 				staging = time.Since(began)
 			}

@@ -58,7 +58,7 @@ func CallerID(ctx context.Context) (string, error) {
 			return a.id, nil
 		}
 	}
-	return "", status.Error(codes.Unauthenticated, "no peer identity")
+	return "", status.Error(codes.Unauthenticated, "the connection has no peer identity")
 }
 
 // Query sends the peer id a short query. ctx must have a deadline.

@@ -146,7 +146,7 @@ func (s *snapshotInstaller) run(
 	defer func() { _ = mine.file.Close() }()
 	n, err := io.Copy(mine.file, io.LimitReader(stream, req.Size))
 	if err == nil && n != req.Size {
-		err = fmt.Errorf("%w: %d of %d bytes", errSnapshotTruncated, n, req.Size)
+		err = fmt.Errorf("%w: received only %d of %d bytes", errSnapshotTruncated, n, req.Size)
 	}
 	if err == nil {
 		_, err = mine.file.Seek(0, io.SeekStart)
@@ -178,7 +178,7 @@ func (s *snapshotInstaller) respondIfApplied(key installKey) (raft.RPCResponse, 
 func (s *snapshotInstaller) createSpool(key installKey) (mine, same *snapshotInstall, err error) {
 	// The disk is the only limit, because a peer must accept any snapshot that another peer has.
 	if key.size < 0 || key.size > math.MaxInt64/4 {
-		return nil, nil, fmt.Errorf("%w: snapshot of %d bytes", mux.ErrTooLarge, key.size)
+		return nil, nil, fmt.Errorf("%w: a snapshot cannot have %d bytes", mux.ErrTooLarge, key.size)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -139,7 +139,7 @@ func (f *Manager) startHealthChecks(ctx context.Context, work *sync.WaitGroup, o
 			interval = healthyCheckInterval
 		}
 		if health != m.loggedHealth {
-			f.Log.Warn("the health of a store has changed",
+			f.Log.Warn("the health of an S3 backend store has changed",
 				"store", name, "health", health.String(), "previous", m.loggedHealth.String())
 			m.loggedHealth = health
 		}

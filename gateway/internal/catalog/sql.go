@@ -29,7 +29,7 @@ type querier struct {
 type rowScanner func(...any) error
 
 // errStopScan ends a scan early, without an error.
-var errStopScan = errors.New("no more rows are needed")
+var errStopScan = errors.New("the catalog scan was stopped early")
 
 func (c *Catalog) reader(ctx context.Context) querier { return querier{ctx, c.readDB} }
 

@@ -41,16 +41,16 @@ func (p part) missingLocks() (locks []placement.RegionLock) {
 	return locks
 }
 
-// regionLockError is a failure to store the file of one lock.
-type regionLockError struct {
+// residencyWriteError is a failure to store the file of one lock.
+type residencyWriteError struct {
 	lock placement.RegionLock
 	error
 }
 
-func (e regionLockError) Error() string {
+func (e residencyWriteError) Error() string {
 	return fmt.Sprintf("the file for %s: %v", describeLockedBuckets(e.lock), e.error)
 }
-func (e regionLockError) Unwrap() error { return e.error }
+func (e residencyWriteError) Unwrap() error { return e.error }
 
 func describeLockedBuckets(lock placement.RegionLock) string {
 	if lock == "" {
@@ -139,7 +139,7 @@ func writePart(
 		}
 		f, err := p.storeFile(ctx, stores, d.file, size, lock)
 		if err != nil {
-			return p, regionLockError{lock, err}
+			return p, residencyWriteError{lock, err}
 		}
 		files, p.Size = append(files, f), p.Size+size
 	}
@@ -197,7 +197,7 @@ func (p part) read(
 		}
 		zipped, err := f.open(ctx, stores)
 		if err != nil {
-			return fmt.Errorf("the file for %s, in %v: %w",
+			return fmt.Errorf("catalog backup file for the region lock %s, in the stores %v: %w",
 				describeLockedBuckets(f.Lock), f.Segments[0].blob().BackendNames(), err)
 		}
 		defer zipped.Close()

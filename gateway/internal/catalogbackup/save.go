@@ -51,7 +51,7 @@ func (b *Manager) appendChanges(ctx context.Context, h manifest) error {
 	shorter, changes := b.mergeSmallParts(ctx, h, statements, end)
 	for err = b.appendPart(ctx, shorter, without, changes); ; err = b.appendPart(ctx, h, without,
 		sliceProducer(statements, end)) {
-		failed, ok := errors.AsType[regionLockError](err)
+		failed, ok := errors.AsType[residencyWriteError](err)
 		if !ok || failed.lock == "" || ctx.Err() != nil {
 			return err
 		}

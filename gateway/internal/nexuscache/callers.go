@@ -115,7 +115,7 @@ func (s *Cache) IssueCredentials(spiffeID string, end time.Time) (objects.Creden
 	defer s.mu.RUnlock()
 	if s.secrets.sessionKey == nil {
 		return objects.Credentials{}, secret.Errorf(secret.CodeUnavailable,
-			"the gateway has no key for sessions; an operator can make one: "+
+			"the gateway has no session signing key; an operator can create one: "+
 				"openssl rand -hex 32 | spikectl secret put %ssessions key=-", s.prefix)
 	}
 	return s.secrets.sessionKey.IssueCredentials(spiffeID, end), nil

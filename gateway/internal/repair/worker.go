@@ -28,8 +28,8 @@ const (
 	day = 24 * time.Hour
 	// repairBatchSize is the number of blobs that are repaired at once.
 	repairBatchSize = 8
-	// minRepairCostBytes is what a small blob counts for in the budget. So the budget also limits requests.
-	minRepairCostBytes = 256 << 10
+	// minRateLimitedBytesPerBlob is what a small blob counts for in the budget. So the budget also limits requests.
+	minRateLimitedBytesPerBlob = 256 << 10
 )
 
 // Backup is the backup of the catalog.
@@ -105,7 +105,7 @@ func (w *Worker) RepairAll(ctx context.Context, budget *rate.Limiter) error {
 }
 
 func (w *Worker) repair(ctx context.Context, budget *rate.Limiter, b catalog.Blob) error {
-	if err := budget.WaitN(ctx, max(b.Size, minRepairCostBytes)); err != nil {
+	if err := budget.WaitN(ctx, max(b.Size, minRateLimitedBytesPerBlob)); err != nil {
 		return err
 	}
 	copies, verified, err := w.Blobs.Repair(ctx, b)
@@ -113,7 +113,8 @@ func (w *Worker) repair(ctx context.Context, budget *rate.Limiter, b catalog.Blo
 		err = w.Catalog.ReplaceCopies(ctx, b, copies, verified)
 	}
 	if err != nil && !errors.Is(err, catalog.ErrBlobChanged) { // then another worker was faster
-		return fmt.Errorf("blob %x of %s, in %v: %w", b.ID, b.Rule, b.BackendNames(), err)
+		return fmt.Errorf("blob %x with the placement rule %s, in the stores %v: %w",
+			b.ID, b.Rule, b.BackendNames(), err)
 	}
 	return nil
 }

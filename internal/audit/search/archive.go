@@ -24,7 +24,7 @@ func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, from source
 	r, hole := sourcePage{next: from}, from.Hole
 	all, err := s.cfg.Archive.ArchivedAuditFiles(ctx)
 	if err != nil {
-		r.End, r.gaps = true, []types.AuditGap{unreadableGap(from, hole.First, hole.Last)}
+		r.IsLast, r.gaps = true, []types.AuditGap{unreadableGap(from, hole.First, hole.Last)}
 		if from.Object == "" {
 			r.gaps = append(r.gaps, findArchiveGaps(ctx, q, from, nil)...)
 		}
@@ -55,23 +55,23 @@ func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, from source
 		case err != nil && i > 0: // the next page tries again, with all of its time
 			return r
 		case err != nil:
-			r.End, r.gaps = true, append(r.gaps, unreadableGap(from, p.First, hole.Last))
+			r.IsLast, r.gaps = true, append(r.gaps, unreadableGap(from, p.First, hole.Last))
 			return r
-		case page.Damaged:
+		case page.IsDamaged:
 			r.gaps = append(r.gaps, unreadableGap(from, p.First, p.Last))
 		}
-		r.Records, r.At = append(r.Records, page.Records...), page.At
+		r.Records, r.LastTime = append(r.Records, page.Records...), page.LastTime
 		r.objects = append(r.objects, slices.Repeat([]string{p.Name}, len(page.Records))...)
-		if !page.End && page.Through > q.After {
-			r.next.After = page.Through
+		if !page.IsLast && page.LastSeq > q.After {
+			r.next.After = page.LastSeq
 			return r
 		}
-		if wasLate && q.IsAfterRange(page.At) {
+		if wasLate && q.IsAfterRange(page.LastTime) {
 			break
 		}
-		wasLate = q.IsAfterRange(page.At)
+		wasLate = q.IsAfterRange(page.LastTime)
 	}
-	r.End = true
+	r.IsLast = true
 	return r
 }
 
@@ -90,7 +90,7 @@ func lastRecordTime(ctx context.Context, p audit.ArchivedFile) time.Time {
 	if err != nil {
 		return time.Time{}
 	}
-	return page.At
+	return page.LastTime
 }
 
 // countFilesBeforeRange returns the number of leading objects that end before the period of q. The times of the
@@ -159,11 +159,11 @@ func unreadableGap(from sourceCursor, first, last uint64) types.AuditGap {
 // the first pages of the members. If no member's log reaches back to the period of q, that is a gap: the
 // state no longer says which peers there were, nor where their logs ended.
 func (s *Searcher) findEarlierIncarnations(ctx context.Context, q audit.Query, results []sourcePage) (r sourcePage) {
-	r.End = true
+	r.IsLast = true
 	var began time.Time
 	for _, peer := range results {
-		if !peer.From.IsZero() && (began.IsZero() || peer.From.Before(began)) {
-			began = peer.From
+		if !peer.OldestTime.IsZero() && (began.IsZero() || peer.OldestTime.Before(began)) {
+			began = peer.OldestTime
 		}
 	}
 	if began.IsZero() || began.After(q.Since) {

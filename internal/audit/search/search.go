@@ -226,13 +226,13 @@ func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, from sourceCur
 	if err != nil {
 		rest := audit.Gap{First: from.After + 1, Last: math.MaxUint64, Break: true}
 		return sourcePage{
-			Page:       audit.Page{End: true},
+			Page:       audit.Page{IsLast: true},
 			newSources: []sourceCursor{s.archiveSource(from.Peer, rest, types.GapUnreachable)},
 		}
 	}
 	r := sourcePage{
 		Page: page.Page,
-		next: sourceCursor{Peer: from.Peer, After: max(from.After, page.Through), Checked: page.Checked},
+		next: sourceCursor{Peer: from.Peer, After: max(from.After, page.LastSeq), Checked: page.Checked},
 	}
 	for _, hole := range page.Holes {
 		reason := types.GapMoved
@@ -244,13 +244,13 @@ func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, from sourceCur
 	if page.Unconfirmed && from.Checked == 0 {
 		r.gaps = append(r.gaps, types.AuditGap{Peer: from.Peer, Reason: types.GapUnconfirmed})
 	}
-	if page.Damaged {
+	if page.IsDamaged {
 		r.gaps = append(r.gaps, types.AuditGap{
 			Peer:   from.Peer,
 			Reason: types.GapDamaged,
 			First:  from.After + 1,
-			Last:   page.Through,
-			Until:  page.At,
+			Last:   page.LastSeq,
+			Until:  page.LastTime,
 		})
 	}
 	return r
@@ -264,8 +264,8 @@ func mergePages(results []sourcePage) (records []audit.Record, next []sourceCurs
 	for _, r := range results {
 		if len(r.newSources) > 0 { // a new source has reached no time yet
 			reached = append(reached, time.Time{})
-		} else if !r.End {
-			reached = append(reached, r.At)
+		} else if !r.IsLast {
+			reached = append(reached, r.LastTime)
 		}
 	}
 	var complete time.Time
@@ -276,13 +276,13 @@ func mergePages(results []sourcePage) (records []audit.Record, next []sourceCurs
 	for _, r := range results {
 		// The source that is complete until then keeps all of its records, even if its clock went back,
 		// so that every page comes further.
-		if at := slices.IndexFunc(r.Records, isLater); at >= 0 && (r.End || !r.At.Equal(complete)) {
-			if r.next.After, r.End = r.Records[at].Seq-1, false; r.objects != nil {
+		if at := slices.IndexFunc(r.Records, isLater); at >= 0 && (r.IsLast || !r.LastTime.Equal(complete)) {
+			if r.next.After, r.IsLast = r.Records[at].Seq-1, false; r.objects != nil {
 				r.next.Object = r.objects[at]
 			}
 			r.Records = r.Records[:at]
 		}
-		if !r.End {
+		if !r.IsLast {
 			next = append(next, r.next)
 		}
 		records, next = append(records, r.Records...), append(next, r.newSources...)

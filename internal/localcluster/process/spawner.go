@@ -46,7 +46,7 @@ func (s *Spawner) Do(do func() error) error {
 	case s.requests <- spawnRequest{do, answer}:
 		return <-answer
 	case <-s.done:
-		return errors.New("the spawner is closed")
+		return errors.New("cannot start a process: the supervisor is shutting down")
 	}
 }
 

@@ -95,7 +95,9 @@ func (c condition) check(actions []string) error {
 	for _, action := range actions {
 		isFitting := slices.ContainsFunc(fitting, func(p string) bool { return matchesWildcard(p, action) })
 		if !isFitting && !hasWildcard(action) {
-			return invalidErrorf("%s has no %s; give that action a statement of its own", action, c.key)
+			return invalidErrorf(
+				"the action %s does not support the condition key %s; move that action into a separate statement",
+				action, c.key)
 		}
 	}
 	return nil

@@ -35,7 +35,7 @@ type condition struct {
 	match      matchFunc
 	isNegated  bool
 	isForAll   bool // whether every value of the request must pass, and not only one
-	isOptional bool // whether the operator ends in IfExists
+	isIfExists bool // whether the operator ends in IfExists
 }
 
 func parseConditions(raw json.RawMessage) ([]condition, error) {
@@ -75,7 +75,7 @@ func parseOperator(name string) (c condition, compile operatorCompiler, err erro
 	if !isForAny {
 		rest, c.isForAll = strings.CutPrefix(name, "ForAllValues:")
 	}
-	c.operator, c.isOptional = strings.CutSuffix(rest, "IfExists")
+	c.operator, c.isIfExists = strings.CutSuffix(rest, "IfExists")
 	compile = operators[c.operator]
 	if opposite, ok := negations[c.operator]; ok {
 		// Without a quantifier, a negated operator means that no value matches.
@@ -113,7 +113,7 @@ func (c condition) isMet(values []string, effect Effect) bool {
 		values = []string{strconv.FormatBool(len(values) == 0)}
 	}
 	if len(values) == 0 {
-		return c.isOptional || c.isForAll
+		return c.isIfExists || c.isForAll
 	}
 	passed := 0
 	for _, value := range values {

@@ -34,9 +34,9 @@ type Translation struct {
 
 var translatedNameSuffix = regexp.MustCompile(`^-s3-[0-9a-f]{16}$`)
 
-// IsTranslatedFrom reports whether part is a name that Translate(name) gives to its policies.
-func IsTranslatedFrom(part, name string) bool {
-	suffix, ok := strings.CutPrefix(part, name)
+// IsTranslatedPolicyName reports whether policyName is a name that Translate(name) gives to its policies.
+func IsTranslatedPolicyName(policyName, name string) bool {
+	suffix, ok := strings.CutPrefix(policyName, name)
 	return ok && translatedNameSuffix.MatchString(suffix)
 }
 

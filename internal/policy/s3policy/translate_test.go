@@ -63,7 +63,7 @@ func TestNexusDecidesAsTheDocumentDoes(t *testing.T) {
 		var parts []*policy.Compiled
 		for _, part := range translation.Policies {
 			compiled, err := policy.Compile(part)
-			if err != nil || !IsTranslatedFrom(part.Name, "n") || IsTranslatedFrom(part.Name, "n-s3") {
+			if err != nil || !IsTranslatedPolicyName(part.Name, "n") || IsTranslatedPolicyName(part.Name, "n-s3") {
 				t.Fatal(part, err)
 			}
 			parts = append(parts, compiled)

@@ -98,12 +98,12 @@ func (n *Node) TriggerUnseal() { n.parts.KeyManager.TriggerUnseal() }
 
 // PlanRestore plans a restore into the running cluster, as a superuser can.
 func (n *Node) PlanRestore(ctx context.Context, target types.RestoreArchiveRequest) (types.RestorePlan, error) {
-	return n.parts.Backup.Restore(ctx, target, func(types.RestoreEvent) {})
+	return n.parts.Backup.Restore(ctx, target, func(types.RestoreProgress) {})
 }
 
 // RestoreLive carries out the plan with this code. The restore waits while progress runs.
 func (n *Node) RestoreLive(
-	ctx context.Context, code string, progress func(types.RestoreEvent),
+	ctx context.Context, code string, progress func(types.RestoreProgress),
 ) (types.RestorePlan, error) {
 	return n.parts.Backup.Restore(ctx, types.RestoreArchiveRequest{Confirm: code}, progress)
 }
