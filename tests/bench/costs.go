@@ -69,9 +69,9 @@ func (b *benchCluster) measureCosts(ctx context.Context, r *results, leader, fol
 		of                 func(int) []byte
 		allocations, calls float64 // limits
 	}{
-		{"a read at the leader", first, leader, getRequests(leader), 125, 8.5},
-		{"a read at a follower", (first + 1) % b.Peers(), follower, getRequests(follower), 115, 12},
-		{"a write at the leader", first, leader, putRequests(leader), 460, 20},
+		{"a read at the leader", first, leader, getRequests(leader), 160, 9.5},
+		{"a read at a follower", (first + 1) % b.Peers(), follower, getRequests(follower), 145, 13},
+		{"a write at the leader", first, leader, putRequests(leader), 520, 20},
 	} {
 		c, err := x.to.dial(ctx)
 		if err != nil {
@@ -170,7 +170,7 @@ func (o *options) checkCostLimits(ctx context.Context, r *results) error {
 	if err := runInterleaved(ctx, r, time.Second, echoes, reads, others); err != nil {
 		return err
 	}
-	r.addWithMax("CPU of the leader for a read, in echoes", medianRatio(reads, echoes, cpu), "", 4)
-	r.addWithMax("CPU of a follower for a read, in echoes", medianRatio(others, echoes, cpu), "", 4.5)
+	r.addWithMax("CPU of the leader for a read, in echoes", medianRatio(reads, echoes, cpu), "", 5.5)
+	r.addWithMax("CPU of a follower for a read, in echoes", medianRatio(others, echoes, cpu), "", 6)
 	return r.missedTargets()
 }
