@@ -24,6 +24,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -69,22 +70,17 @@ func runBeforeEachAction(commands []*cli.Command, do func()) {
 // Main runs spikectl with args (without the program's name) and returns the exit status. Apart
 // from its arguments, it uses only the environment.
 func Main(ctx context.Context, args []string, in io.Reader, out, errOut io.Writer) int {
-	switch {
-	case len(args) == 1 && args[0] == "--version":
+	if len(args) == 1 && args[0] == "--version" {
 		args = []string{"version"}
-	case len(args) > 1 && args[0] == "help": // the library's own help command ignores subcommands
-		args = append(args[1:len(args):len(args)], "--help")
 	}
-	out, errOut = escapeIfTerminal(out), escapeIfTerminal(errOut)
+	out, errOut, bar := attachProgressBar(escapeIfTerminal(out), escapeIfTerminal(errOut))
 	parserMu.Lock()
 	parsed := sync.OnceFunc(parserMu.Unlock)
 	defer parsed()
 	app := newApp(in, out, errOut)
 	runBeforeEachAction(app.Commands, parsed)
-	args, err := reorderFlags(app, args)
-	if err == nil {
-		err = app.RunContext(ctx, append([]string{"spikectl"}, args...))
-	}
+	err := runApp(ctx, app, args)
+	bar.Stop()
 	if err == nil {
 		return ExitOK
 	}
@@ -107,6 +103,21 @@ func Main(ctx context.Context, args []string, in io.Reader, out, errOut io.Write
 		return ExitRemote
 	}
 	return ExitLocal
+}
+
+// runApp runs a command line, or prints the help that it asks for.
+func runApp(ctx context.Context, app *cli.App, args []string) error {
+	if len(args) > 0 && args[0] == "help" {
+		return printHelp(app, args[1:])
+	}
+	args, err := reorderFlags(app, args)
+	if help, ok := errors.AsType[helpRequest](err); ok {
+		return printHelp(app, help)
+	}
+	if err != nil {
+		return err
+	}
+	return app.RunContext(ctx, append([]string{"spikectl"}, args...))
 }
 
 // unwrapURLError removes the details that the HTTP client adds about the request.
@@ -221,6 +232,7 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 		Reader:               in,
 		Writer:               out,
 		ErrWriter:            synchronizeWriter(errOut),
+		HideHelpCommand:      true,
 		HideVersion:          true,
 		EnableBashCompletion: true,
 		ExitErrHandler:       func(*cli.Context, error) {},
@@ -252,7 +264,7 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 			},
 			&cli.StringFlag{
 				Name:    "format",
-				Aliases: []string{"f"},
+				Aliases: []string{"o", "f"},
 				EnvVars: []string{"SPIKE_FORMAT"},
 				Value:   "table",
 				Usage:   "output `FORMAT`: table, json or yaml",
@@ -273,41 +285,49 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 			if c.NArg() > 0 {
 				return unknownCommandError(c.App.Commands, c.Args().First(), "spikectl")
 			}
-			return cli.ShowAppHelp(c)
+			return printHelp(c.App, nil)
 		},
 	}
-	applyCommandDefaults(app.Commands)
+	applyCommandDefaults(app.Commands, nil)
 	return app
 }
 
 // applyCommandDefaults sets the common options of all commands. Errors about wrong use are printed only by
 // Main. A group without a subcommand prints its help.
-func applyCommandDefaults(commands []*cli.Command) {
+func applyCommandDefaults(commands []*cli.Command, parent []string) {
 	for _, c := range commands {
-		c.OnUsageError = onUsageError
+		path := append(slices.Clone(parent), c.Name)
+		c.OnUsageError, c.HideHelpCommand = onUsageError, true // "help" may be an argument
+		if alias, ok := aliases[c.Name]; ok {
+			c.Aliases = append(c.Aliases, alias)
+		}
+		if label, ok := waitLabels[strings.Join(path, " ")]; ok {
+			c.Action = withWaitLabel(label, c.Action)
+		}
 		for _, f := range c.Flags {
 			if b, ok := f.(*cli.BoolFlag); ok {
 				b.DisableDefaultText = true
 			}
 		}
 		if len(c.Subcommands) == 0 {
-			c.HideHelpCommand = true // "help" may be an argument
 			addNameCompletion(c)
 			continue
 		}
-		applyCommandDefaults(c.Subcommands)
+		applyCommandDefaults(c.Subcommands, path)
 		if c.Action != nil { // a command of its own, whose argument may be none of the subcommands
-			c.HideHelpCommand = true
 			continue
 		}
 		c.Action = func(c *cli.Context) error {
-			if c.NArg() > 0 {
+			if c.NArg() > 0 && c.Args().First() != "help" {
 				return unknownCommandError(c.Command.Subcommands, c.Args().First(), c.Command.HelpName)
 			}
-			return cli.ShowSubcommandHelp(c)
+			return printHelp(c.App, slices.Concat(path, c.Args().Tail()))
 		}
 	}
 }
+
+// aliases are the second names of commands, in every group.
+var aliases = map[string]string{"list": "ls", "delete": "rm", "remove": "rm"}
 
 // unknownCommandError returns the error for an unknown command, with the most similar one there is.
 func unknownCommandError(commands []*cli.Command, name, group string) error {
@@ -365,6 +385,7 @@ func connectWithTimeout(c *cli.Context) (*client.Client, context.Context, func()
 		cancel()
 		return nil, nil, nil, err
 	}
+	progressBar(c).Start("waiting for the cluster")
 	return cl, ctx, func() { done(); cancel() }, nil
 }
 
@@ -549,6 +570,7 @@ func confirmAction(c *cli.Context, question string) error {
 	if in, ok := c.App.Reader.(*os.File); ok {
 		if info, err := in.Stat(); err == nil && info.Mode()&os.ModeCharDevice != 0 {
 			fmt.Fprintf(c.App.ErrWriter, "%s. Type \"yes\": ", question)
+			defer progressBar(c).EndPrompt()
 			var answer string
 			switch n, _ := fmt.Fscanln(in, &answer); {
 			case answer == "yes":

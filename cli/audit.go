@@ -192,7 +192,6 @@ func verifyAuditArchive(c *cli.Context) error {
 		return err
 	}
 	logs, noState, err := backup.VerifyAudit(c.Context, r, peer)
-	clearProgressLine(c)
 	if err != nil {
 		return markRemote(withArchiveHint(err))
 	}

@@ -25,9 +25,8 @@ const (
 func cipherCommand() *cli.Command {
 	file := &cli.StringFlag{Name: "file", Usage: "read `FILE` instead of standard input"}
 	out := &cli.StringFlag{
-		Name:    "out",
-		Aliases: []string{"o"},
-		Usage:   "write `FILE` (mode 0600) instead of standard output",
+		Name:  "out",
+		Usage: "write `FILE` (mode 0600) instead of standard output",
 	}
 	stream := &cli.BoolFlag{Name: "stream", Usage: "process input of any length as a stream of raw bytes"}
 	return &cli.Command{

@@ -7,8 +7,6 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"strings"
-	"time"
 
 	"github.com/urfave/cli/v2"
 
@@ -60,10 +58,8 @@ func runCipherStream(c *cli.Context, dial dialer, stream cipherStreamFunc) (err 
 		return err
 	}
 	defer func() { err = keep(err) }()
-	if size >= 0 && isTerminal(c.App.ErrWriter) && (c.IsSet("out") || !isTerminal(c.App.Writer)) {
-		bar := newProgressBar(c.App.ErrWriter, size)
-		defer bar.finish()
-		in = io.TeeReader(in, bar)
+	if !isStdinTerminal(c) || c.IsSet("file") {
+		in = progressBar(c).Reader(c.Command.Name+"ing", in, size)
 	}
 	input := &errorTracker{Reader: in}
 	response, err := stream(cl, ctx, input)
@@ -143,41 +139,4 @@ func openAtomicOutput(c *cli.Context) (out io.Writer, keep func(error) error, er
 		}
 		return nil
 	}, nil
-}
-
-// progressBar shows the progress of a known number of bytes on a terminal.
-type progressBar struct {
-	w                     io.Writer
-	totalBytes, doneBytes int64
-	startedAt, lastDrawn  time.Time
-}
-
-func newProgressBar(w io.Writer, total int64) *progressBar {
-	return &progressBar{w: w, totalBytes: total, startedAt: time.Now()}
-}
-
-// Write counts the bytes of p.
-func (b *progressBar) Write(p []byte) (int, error) {
-	b.doneBytes += int64(len(p))
-	if now := time.Now(); now.Sub(b.lastDrawn) >= 200*time.Millisecond {
-		b.lastDrawn = now
-		_ = writeUnescaped(b.w, "\r"+formatProgressBar(b.doneBytes, b.totalBytes, now.Sub(b.startedAt)))
-	}
-	return len(p), nil
-}
-
-func (b *progressBar) finish() {
-	_ = writeUnescaped(b.w, "\r"+formatProgressBar(b.doneBytes, b.totalBytes, time.Since(b.startedAt))+"\n")
-}
-
-func formatProgressBar(done, total int64, took time.Duration) string {
-	const width = 30
-	part := 1.0
-	if total > 0 {
-		part = min(float64(done)/float64(total), 1)
-	}
-	filled := int(part * width)
-	mib := float64(done) / (1 << 20)
-	return fmt.Sprintf("[%s%s] %3.0f %%  %.1f MiB, %.0f MiB/s ",
-		strings.Repeat("#", filled), strings.Repeat(".", width-filled), 100*part, mib, mib/max(took.Seconds(), 0.001))
 }

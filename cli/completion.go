@@ -20,17 +20,21 @@ var (
 	completionBash string
 	//go:embed completion.zsh
 	completionZsh string
+	//go:embed completion.fish
+	completionFish string
 )
 
-// Completion returns the script that completes command lines of spikectl in bash or zsh.
+// Completion returns the script that completes command lines of spikectl in bash, zsh or fish.
 func Completion(shell string) (string, error) {
 	switch shell {
 	case "bash":
 		return completionBash, nil
 	case "zsh":
 		return completionZsh, nil
+	case "fish":
+		return completionFish, nil
 	}
-	return "", usageErrorf("completion is available for bash and zsh, not for %q", shell)
+	return "", usageErrorf("completion is available for bash, zsh and fish, not for %q", shell)
 }
 
 // Manual returns the manual page of spikectl, in the format of man.
@@ -40,7 +44,7 @@ func completionCommand() *cli.Command {
 	return &cli.Command{
 		Name:      "completion",
 		Usage:     "print a shell completion script: source <(spikectl completion bash)",
-		ArgsUsage: "bash|zsh",
+		ArgsUsage: "bash|zsh|fish",
 		Action: func(c *cli.Context) error {
 			if err := checkArgCount(c, 1, 1); err != nil {
 				return err

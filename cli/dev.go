@@ -320,7 +320,7 @@ func devProcessAction(op string) cli.ActionFunc {
 		if err != nil {
 			return err
 		}
-		names, err := selectedDevProcesses(c, remote)
+		names, err := selectedDevProcesses(c, remote, op)
 		if err != nil {
 			return err
 		}
@@ -357,15 +357,21 @@ func devProcessAction(op string) cli.ActionFunc {
 // maxDevProcesses is more than the number of processes in a development cluster.
 const maxDevProcesses = 64
 
-// selectedDevProcesses returns the names of the processes that the arguments select.
-func selectedDevProcesses(c *cli.Context, remote *devcluster.ControlClient) ([]string, error) {
+// selectedDevProcesses returns the names of the processes that the arguments select. To start "all" means to start
+// those that are not running.
+func selectedDevProcesses(c *cli.Context, remote *devcluster.ControlClient, op string) ([]string, error) {
 	if !slices.Equal(c.Args().Slice(), []string{"all"}) {
 		return c.Args().Slice(), nil
 	}
 	report, err := remote.Report()
 	var names []string
 	for _, p := range report.Processes {
-		names = append(names, p.Name)
+		if op != "start" || p.State != process.Running {
+			names = append(names, p.Name)
+		}
+	}
+	if err == nil && len(names) == 0 {
+		fmt.Fprintln(c.App.ErrWriter, "all processes are already running")
 	}
 	return names, err
 }

@@ -176,6 +176,7 @@ func devDetach(c *cli.Context, say func(string, ...any)) error {
 	}
 	stopped := context.AfterFunc(c.Context, func() { supervisor.Process.Signal(syscall.SIGTERM) })
 	defer stopped()
+	progressBar(c).Start("starting the cluster")
 	if err := relaySupervisorOutput(words, say, func() { printDevWarnings(say, dir) }); err != nil {
 		supervisor.Wait()
 		return err

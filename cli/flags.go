@@ -11,7 +11,7 @@ import (
 // belongs to the innermost command that knows it. Everything after "--" is an argument.
 //
 // It returns a usage error if a flag for one value gets different ones, because the library would
-// silently use the last.
+// silently use the last. For --help, it returns a helpRequest.
 func reorderFlags(app *cli.App, args []string) ([]string, error) {
 	if len(args) > 0 && args[len(args)-1] == "--generate-bash-completion" {
 		return args, nil // the library looks for it at the end
@@ -19,6 +19,7 @@ func reorderFlags(app *cli.App, args []string) ([]string, error) {
 	levels := []commandLevel{{flags: append([]cli.Flag{cli.HelpFlag}, app.Flags...)}}
 	commands := app.Commands
 	var arguments []string
+	wantsHelp := false
 	values := map[cli.Flag]string{}
 	for i := 0; i < len(args); i++ {
 		arg := args[i]
@@ -43,6 +44,7 @@ func reorderFlags(app *cli.App, args []string) ([]string, error) {
 				at = k
 			}
 		}
+		wantsHelp = wantsHelp || flag == cli.HelpFlag
 		levels[at].given = append(levels[at].given, arg) // the library refuses an unknown flag there
 		if _, boolean := flag.(*cli.BoolFlag); flag != nil && !boolean && !hasValue && i+1 < len(args) {
 			i++
@@ -56,7 +58,22 @@ func reorderFlags(app *cli.App, args []string) ([]string, error) {
 			values[flag] = value
 		}
 	}
+	if wantsHelp {
+		return nil, newHelpRequest(levels)
+	}
 	return joinLevels(levels, arguments), nil
+}
+
+// helpRequest has the names of the command whose help was asked for.
+type helpRequest []string
+
+func (helpRequest) Error() string { return "help was requested" }
+
+func newHelpRequest(levels []commandLevel) (names helpRequest) {
+	for _, level := range levels[1:] {
+		names = append(names, level.name)
+	}
+	return names
 }
 
 // commandLevel is one command of a command line, with the flags that it knows and the words that it gets.

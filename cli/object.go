@@ -48,6 +48,7 @@ func printObjectCredentials(c *cli.Context) error {
 
 // withGatewayClient calls do with a client of the gateways, and a context that --timeout bounds.
 func withGatewayClient(c *cli.Context, do func(context.Context, *objects.Client) error) error {
+	progressBar(c).Start("waiting for the gateway")
 	domains, err := trustDomains(c)
 	if err := errors.Join(err, checkFormat(c)); err != nil {
 		return err

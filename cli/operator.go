@@ -42,7 +42,6 @@ func operatorCommand() *cli.Command {
 				Flags: []cli.Flag{
 					&cli.StringFlag{
 						Name:     "out",
-						Aliases:  []string{"o"},
 						Required: true,
 						Usage:    "`FILE` for the private key; it must not exist",
 					},
@@ -87,7 +86,6 @@ func operatorRecoverCommand() *cli.Command {
 		Flags: []cli.Flag{
 			&cli.StringFlag{
 				Name:    "out",
-				Aliases: []string{"o"},
 				EnvVars: []string{"SPIKE_PILOT_RECOVERY_DIR"},
 				Usage:   "`DIRECTORY` for the files (default: ~/.spike/recover)",
 			},

@@ -36,7 +36,6 @@ func TestReorderFlagsAcceptsAnyPosition(t *testing.T) {
 		{"secret get secret get", "secret get -- secret get"}, // arguments with the names of commands
 		{"operator restore -", "operator restore -- -"},
 		{"dev identity add workload/x --dir d", "dev identity add --dir d -- workload/x"},
-		{"secret get a --help", "secret get --help -- a"},
 		{"status --format", "--format status"}, // the library refuses the missing value
 		{"secret get --generate-bash-completion", "secret get --generate-bash-completion"},
 		{"nonsense --format json", "--format json -- nonsense"},

@@ -291,10 +291,8 @@ func addSharesAndProgress(c *cli.Context, r *backup.ReadOptions) (err error) {
 	if id := r.Shares[0].Cluster; r.Cluster == [16]byte{} && len(id) == len(r.Cluster) {
 		r.Cluster = [16]byte(id)
 	}
-	if isTerminal(c.App.ErrWriter) {
-		r.Progress = func(i snapshot.ObjectInfo) {
-			_ = writeUnescaped(c.App.ErrWriter, fmt.Sprintf("\r%s: read to %d ", i.Kind, i.Last))
-		}
+	r.Progress = func(i snapshot.ObjectInfo) {
+		progressBar(c).Set(fmt.Sprintf("reading the archive, at index %d", i.Last), 0, 0)
 	}
 	return nil
 }
@@ -361,18 +359,11 @@ func verifyArchive(c *cli.Context) error {
 		return err
 	}
 	report, err := backup.Verify(c.Context, r)
-	clearProgressLine(c)
 	if err != nil {
 		return markRemote(withArchiveHint(err))
 	}
 	document := newArchiveReport(report)
 	return printResult(c, document, func(w io.Writer) { document.print(w) })
-}
-
-func clearProgressLine(c *cli.Context) {
-	if isTerminal(c.App.ErrWriter) {
-		_ = writeUnescaped(c.App.ErrWriter, "\r\x1b[K")
-	}
 }
 
 func restoreArchive(c *cli.Context) error {
@@ -395,7 +386,6 @@ func restoreArchive(c *cli.Context) error {
 		Operator:    localUserName(),
 		Rehearsal:   c.Bool("rehearsal"),
 		Confirm: func(found backup.Report) error {
-			clearProgressLine(c)
 			question := "Make " + id + " the first peer of a new cluster? If the original cluster is still running, " +
 				"there will be two, and both write to the archive; a test needs --rehearsal"
 			if c.Bool("rehearsal") {
@@ -409,7 +399,6 @@ func restoreArchive(c *cli.Context) error {
 	if refused != nil {
 		return refused
 	}
-	clearProgressLine(c)
 	if err != nil {
 		return markRemote(withArchiveHint(err))
 	}
@@ -450,7 +439,6 @@ func pruneArchive(c *cli.Context) error {
 		Monthly: c.Int("monthly"),
 	}
 	verified, err := backup.Verify(c.Context, r)
-	clearProgressLine(c)
 	if err != nil {
 		return markRemote(fmt.Errorf("nothing was deleted, because the objects to keep failed verification: %w",
 			withArchiveHint(err)))

@@ -115,8 +115,7 @@ func restoreLive(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	plan, err := cl.RestoreArchive(ctx, q, func(l types.RestoreProgress) { printRestoreProgress(c, l) })
-	clearProgressLine(c)
+	plan, err := cl.RestoreArchive(ctx, q, func(l types.RestoreProgress) { showRestoreProgress(c, l) })
 	if err != nil {
 		return markIfInterrupted(ctx, withRoleHint(err, "superuser"))
 	}
@@ -146,19 +145,15 @@ func markIfInterrupted(ctx context.Context, err error) error {
 	return err
 }
 
-// printRestoreProgress overwrites one line of a terminal.
-func printRestoreProgress(c *cli.Context, l types.RestoreProgress) {
-	if !isTerminal(c.App.ErrWriter) || l.Step == "" {
-		return
+func showRestoreProgress(c *cli.Context, l types.RestoreProgress) {
+	labels := map[string]string{
+		"reading": "reading objects",
+		"staging": "staging records",
+		"writing": "writing secrets",
 	}
-	what := "objects of the archive read"
-	switch l.Step {
-	case "staging":
-		what = "records staged"
-	case "writing":
-		what = "secrets written"
+	if label, ok := labels[l.Step]; ok {
+		progressBar(c).Set(label, int64(l.Done), int64(l.Total))
 	}
-	_ = writeUnescaped(c.App.ErrWriter, fmt.Sprintf("\r\x1b[K%d of %d %s", l.Done, l.Total, what))
 }
 
 func printRestorePlan(w io.Writer, p types.RestorePlan) {

@@ -24,7 +24,7 @@ func snapshotMaintenanceCommands() []*cli.Command {
 				"list, show, verify and restore read it\n" +
 				"with --archive FILE.tar. The file is written atomically, and only you can read it (mode 0600).",
 			Flags: []cli.Flag{
-				&cli.StringFlag{Name: "out", Aliases: []string{"o"}, Usage: "`FILE.tar` to save into"}, timeout,
+				&cli.StringFlag{Name: "out", Usage: "`FILE.tar` to save into"}, timeout,
 			},
 			Action: withConnection(connectWithoutTimeout, saveSnapshot),
 		},
@@ -121,12 +121,7 @@ func exportSnapshot(c *cli.Context, dial dialer) (err error) {
 			})
 		}
 	}()
-	in := io.Reader(file)
-	if isTerminal(c.App.ErrWriter) {
-		bar := newProgressBar(c.App.ErrWriter, size)
-		defer bar.finish()
-		in = io.TeeReader(in, bar)
-	}
+	in := progressBar(c).Reader("saving the snapshot", file, size)
 	output := &errorTracker{Writer: out}
 	n, err := io.Copy(output, in)
 	switch {
@@ -168,11 +163,7 @@ func drillArchive(c *cli.Context, dial dialer) error {
 	}
 	ctx, cancel := contextWithWaitFlag(c, ctx)
 	defer cancel()
-	if isTerminal(c.App.ErrWriter) {
-		fmt.Fprint(c.App.ErrWriter, "restoring the archive into memory… ")
-	}
 	drill, err := cl.DrillArchive(ctx)
-	clearProgressLine(c)
 	if err != nil {
 		return withArchiveJobHint(err)
 	}

@@ -9,21 +9,40 @@ import (
 	"unicode/utf8"
 
 	"golang.org/x/term"
+
+	"github.com/spike-ha/spike-ha/cli/internal/progress"
 )
 
 // terminalWriter writes to a terminal. Secrets, names and messages of a cluster may contain control
 // characters, with which their author could change what the user sees or types. The terminal gets
 // them in a visible form, such as \x1b. The program's own control characters go through control.
-type terminalWriter struct{ file *os.File }
+type terminalWriter struct {
+	file *os.File
+	bar  *progress.Bar // on this terminal, or nil
+}
 
 // escapeIfTerminal returns w. If w is a terminal, control characters in what is written become visible.
 func escapeIfTerminal(w io.Writer) io.Writer {
 	if file, ok := w.(*os.File); ok {
 		if info, err := file.Stat(); err == nil && info.Mode()&os.ModeCharDevice != 0 {
-			return terminalWriter{file}
+			return terminalWriter{file: file}
 		}
 	}
 	return w
+}
+
+// attachProgressBar gives errOut a progress bar if it is a terminal. Both writers then remove the bar before they
+// write.
+func attachProgressBar(out, errOut io.Writer) (_, _ io.Writer, bar *progress.Bar) {
+	terminal, ok := errOut.(terminalWriter)
+	if !ok || !term.IsTerminal(int(terminal.file.Fd())) || os.Getenv("TERM") == "dumb" {
+		return out, errOut, nil
+	}
+	bar = progress.New(terminal.file, func() int { width, _ := terminalSize(errOut); return width })
+	if other, ok := out.(terminalWriter); ok && term.IsTerminal(int(other.file.Fd())) {
+		out = terminalWriter{other.file, bar}
+	}
+	return out, terminalWriter{terminal.file, bar}, bar
 }
 
 func isTerminal(w io.Writer) bool {
@@ -43,7 +62,7 @@ func terminalSize(w io.Writer) (width, height int) {
 
 // Write implements io.Writer.
 func (t terminalWriter) Write(p []byte) (int, error) {
-	if _, err := io.WriteString(t.file, escapeControlChars(string(p))); err != nil {
+	if err := t.bar.Print(t.file, escapeControlChars(string(p))); err != nil {
 		return 0, err
 	}
 	return len(p), nil
@@ -52,7 +71,7 @@ func (t terminalWriter) Write(p []byte) (int, error) {
 // writeUnescaped writes text as it is. The caller must pass no untrusted text.
 func writeUnescaped(w io.Writer, text string) error {
 	if t, ok := w.(terminalWriter); ok {
-		w = t.file
+		return t.bar.Print(t.file, text)
 	}
 	_, err := io.WriteString(w, text)
 	return err

@@ -40,10 +40,10 @@ func TestOnlyTerminalOutputIsEscaped(t *testing.T) {
 	if !isTerminal(escapeIfTerminal(null)) { // a character device, like a terminal
 		t.Error("a character device is not taken for a terminal")
 	}
-	if _, err := (terminalWriter{file}).Write([]byte("a\x1b[2Jb")); err != nil {
+	if _, err := (terminalWriter{file: file}).Write([]byte("a\x1b[2Jb")); err != nil {
 		t.Fatal(err)
 	}
-	if err := writeUnescaped(terminalWriter{file}, "\r"); err != nil {
+	if err := writeUnescaped(terminalWriter{file: file}, "\r"); err != nil {
 		t.Fatal(err)
 	}
 	if b, err := os.ReadFile(file.Name()); err != nil || string(b) != `a\x1b[2Jb`+"\r" {

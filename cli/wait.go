@@ -37,6 +37,7 @@ func connectForWaitFlag(c *cli.Context) (*client.Client, context.Context, func()
 // retryUntilDone makes one attempt, and with --wait further ones until one is done. It returns the error of
 // the last attempt. An error that does not pass by itself ends it early.
 func retryUntilDone(ctx context.Context, c *cli.Context, attempt func(context.Context) (done bool, err error)) error {
+	progressBar(c).Start("waiting for the cluster")
 	until := time.Now().Add(c.Duration("wait"))
 	for {
 		bounded, cancel := context.WithTimeout(ctx, c.Duration("timeout"))

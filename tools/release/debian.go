@@ -89,6 +89,8 @@ func debianPathOf(name string) string {
 		return "/usr/share/bash-completion/completions/spikectl"
 	case "completions/spikectl.zsh":
 		return "/usr/share/zsh/vendor-completions/_spikectl"
+	case "completions/spikectl.fish":
+		return "/usr/share/fish/vendor_completions.d/spikectl.fish"
 	case "LICENSE":
 		return "/usr/share/doc/spike-ha/copyright"
 	}

@@ -141,7 +141,7 @@ func (r *release) documents() (all []file, err error) {
 		}
 		all = append(all, file{"man/" + name + ".1", 0o644, []byte(text)})
 	}
-	for _, shell := range []string{"bash", "zsh"} {
+	for _, shell := range []string{"bash", "zsh", "fish"} {
 		script, err := cli.Completion(shell)
 		if err != nil {
 			return nil, err
