@@ -74,13 +74,20 @@ func Main(ctx context.Context, args []string, in io.Reader, out, errOut io.Write
 		args = []string{"version"}
 	}
 	out, errOut, bar := attachProgressBar(escapeIfTerminal(out), escapeIfTerminal(errOut))
+	stdout := &checkedWriter{w: out}
 	parserMu.Lock()
 	parsed := sync.OnceFunc(parserMu.Unlock)
 	defer parsed()
-	app := newApp(in, out, errOut)
+	app := newApp(in, stdout, errOut)
 	runBeforeEachAction(app.Commands, parsed)
 	err := runApp(ctx, app, args)
 	bar.Stop()
+	if stdout.err != nil && (err == nil || errors.Is(err, stdout.err) || errors.As(err, new(exitStatusError))) {
+		err = hintedError{
+			fmt.Errorf("writing to standard output failed: %w", stdout.err),
+			"the output is incomplete; a change that the command has made stays in effect",
+		}
+	}
 	if err == nil {
 		return ExitOK
 	}
@@ -88,7 +95,7 @@ func Main(ctx context.Context, args []string, in io.Reader, out, errOut io.Write
 	if errors.As(err, &status) {
 		return int(status)
 	}
-	fmt.Fprintln(errOut, "Error:", err)
+	fmt.Fprintln(errOut, "Error:", hideValues(err.Error(), args))
 	var remote *secret.Error
 	if errors.As(err, &remote) && remote.Code == secret.CodeUnavailable && remote.Cause != nil {
 		fmt.Fprintln(errOut, "Cause:", unwrapURLError(remote.Cause))
@@ -288,6 +295,7 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 			return printHelp(c.App, nil)
 		},
 	}
+	app.DisableSliceFlagSeparator = true // names may contain commas; flags that take lists use splitCommaList
 	applyCommandDefaults(app.Commands, nil)
 	return app
 }
@@ -305,10 +313,14 @@ func applyCommandDefaults(commands []*cli.Command, parent []string) {
 			c.Action = withWaitLabel(label, c.Action)
 		}
 		for _, f := range c.Flags {
-			if b, ok := f.(*cli.BoolFlag); ok {
-				b.DisableDefaultText = true
+			switch f := f.(type) {
+			case *cli.BoolFlag:
+				f.DisableDefaultText = true
+			case *cli.StringSliceFlag:
+				f.KeepSpace = true
 			}
 		}
+		refuseExtraArguments(c)
 		if len(c.Subcommands) == 0 {
 			addNameCompletion(c)
 			continue
@@ -337,10 +349,15 @@ func unknownCommandError(commands []*cli.Command, name, group string) error {
 			similar, best = fmt.Sprintf(" did you mean %q?", c.Name), likeness
 		}
 	}
-	return usageErrorf("unknown command %q;%s see %s --help", name, similar, group)
+	return usageErrorf("unknown command %q;%s see %s --help", hideValue(name), similar, group)
 }
 
 func onUsageError(c *cli.Context, err error, _ bool) error {
+	const unknown = "flag provided but not defined"
+	if text := err.Error(); takesValues(c.Command) &&
+		(strings.HasPrefix(text, unknown) || strings.HasPrefix(text, "bad flag syntax")) {
+		err = errors.New(unknown + " (it is not shown, because it may be a value)")
+	}
 	return usageErrorf("%w; see %s --help", err, c.Command.HelpName)
 }
 
@@ -537,6 +554,20 @@ func checkArgCount(c *cli.Context, least, most int) error {
 		return usageErrorf("too many arguments; usage: %s", words)
 	}
 	return nil
+}
+
+// refuseExtraArguments makes a command refuse more arguments than its ArgsUsage names, so that none is ignored.
+func refuseExtraArguments(command *cli.Command) {
+	action, usage := command.Action, command.ArgsUsage
+	if action == nil || strings.Contains(usage, "...") || strings.Contains(usage, "…") {
+		return
+	}
+	command.Action = func(c *cli.Context) error {
+		if err := checkArgCount(c, 0, len(strings.Fields(usage))); err != nil {
+			return err
+		}
+		return action(c)
+	}
 }
 
 func versionCommand() *cli.Command {

@@ -26,9 +26,6 @@ func searchAudit(c *cli.Context, dial dialer) error {
 	switch {
 	case q.Path == "" && q.Identity == "":
 		return usageErrorf("specify --path, --identity, or both")
-	case strings.HasSuffix(q.Path, "*"):
-		return usageErrorf(
-			"--path does not accept patterns: specify a folder, such as tenants/acme/, to find all secrets below it")
 	case c.String("since") == "":
 		return usageErrorf("--since is required, because searching entire audit logs can be slow")
 	}
@@ -45,7 +42,7 @@ func searchAudit(c *cli.Context, dial dialer) error {
 		return err
 	}
 	var gaps []types.AuditGap
-	hidden := false
+	hidden, found := false, false
 	for {
 		page, err := cl.SearchAudit(ctx, q)
 		if err != nil {
@@ -55,6 +52,7 @@ func searchAudit(c *cli.Context, dial dialer) error {
 			if err := printAuditRecord(c, r); err != nil {
 				return markLocal(err)
 			}
+			found = found || strings.HasPrefix(r.Op, "secret.")
 			hidden = hidden || page.NamesHidden && q.Path == "" && r.Name == "" && strings.HasPrefix(r.Op, "secret.")
 		}
 		gaps = append(gaps, page.Gaps...)
@@ -68,6 +66,10 @@ func searchAudit(c *cli.Context, dial dialer) error {
 	}
 	for _, g := range gaps {
 		fmt.Fprintln(c.App.ErrWriter, "NOT SEARCHED", formatAuditGap(g))
+	}
+	if !found && strings.HasSuffix(q.Path, "*") {
+		return usageErrorf("nothing was found, and --path does not accept patterns: " +
+			"specify a folder, such as tenants/acme/, to find all secrets below it")
 	}
 	return exitStatusForFindings(nil, len(gaps))
 }

@@ -2,11 +2,10 @@ package cli
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/base64"
-	"errors"
 	"fmt"
 	"io"
-	"os"
 
 	"github.com/urfave/cli/v2"
 
@@ -23,10 +22,10 @@ const (
 )
 
 func cipherCommand() *cli.Command {
-	file := &cli.StringFlag{Name: "file", Usage: "read `FILE` instead of standard input"}
+	file := &cli.StringFlag{Name: "file", Usage: "read `FILE` instead of standard input (-)"}
 	out := &cli.StringFlag{
 		Name:  "out",
-		Usage: "write `FILE` (mode 0600) instead of standard output",
+		Usage: "write `FILE` (mode 0600) instead of standard output (-)",
 	}
 	stream := &cli.BoolFlag{Name: "stream", Usage: "process input of any length as a stream of raw bytes"}
 	return &cli.Command{
@@ -75,7 +74,10 @@ func encrypt(c *cli.Context, dial dialer) error {
 		}, nil)
 	}
 	if c.IsSet("out") {
-		return writeCipherOutput(c, framed)
+		if err := refuseBinaryOnTerminal(c); err != nil {
+			return err
+		}
+		return writeOutput(c, framed)
 	}
 	fmt.Fprintln(c.App.Writer, base64.StdEncoding.EncodeToString(framed))
 	return nil
@@ -113,7 +115,7 @@ func decrypt(c *cli.Context, dial dialer) error {
 	if c.String("format") != "table" {
 		return printResult(c, map[string]any{"plaintext": response.Plaintext}, nil)
 	}
-	return writeCipherOutput(c, response.Plaintext)
+	return writeOutput(c, response.Plaintext)
 }
 
 func readCipherInput(c *cli.Context, limit int64) ([]byte, error) {
@@ -123,37 +125,14 @@ func readCipherInput(c *cli.Context, limit int64) ([]byte, error) {
 	if c.IsSet("out") && c.String("format") != "table" {
 		return nil, usageErrorf("--out writes raw bytes: omit --format (SPIKE_FORMAT)")
 	}
-	in := c.App.Reader
-	if c.IsSet("file") {
-		file, err := os.Open(c.String("file"))
-		if err != nil {
-			return nil, err
-		}
-		defer file.Close()
-		in = file
+	in, err := openInput(c, cmp.Or(c.String("file"), "-"))
+	if err != nil {
+		return nil, err
 	}
+	defer in.Close()
 	b, err := io.ReadAll(io.LimitReader(in, limit+1))
 	if err == nil && int64(len(b)) > limit {
 		err = usageErrorf("the input exceeds the 64 KiB limit for a single request: add --stream")
 	}
 	return b, err
-}
-
-func writeCipherOutput(c *cli.Context, b []byte) error {
-	if c.IsSet("out") {
-		file, err := os.OpenFile(c.String("out"), os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
-		if err != nil {
-			return err
-		}
-		info, err := file.Stat()
-		if err == nil && info.Mode().IsRegular() {
-			err = file.Chmod(0o600) // an existing file may be readable by others
-		}
-		if err == nil {
-			_, err = file.Write(b)
-		}
-		return errors.Join(err, file.Close())
-	}
-	_, err := c.App.Writer.Write(b)
-	return err
 }

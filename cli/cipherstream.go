@@ -1,17 +1,16 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"os"
-	"path/filepath"
 
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/client"
-	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 // cipherStreamFunc is a method of the client that encrypts or decrypts a stream.
@@ -37,14 +36,16 @@ func runCipherStream(c *cli.Context, dial dialer, stream cipherStreamFunc) (err 
 	if c.String("format") != "table" {
 		return usageErrorf("--stream writes raw bytes: omit --format (SPIKE_FORMAT)")
 	}
-	in, size := c.App.Reader, int64(-1)
-	if c.IsSet("file") {
-		file, err := os.Open(c.String("file"))
-		if err != nil {
-			return err
-		}
-		defer file.Close()
-		in = file
+	if err := refuseBinaryOnTerminal(c); err != nil && c.Command.Name == "encrypt" {
+		return err
+	}
+	source, err := openInput(c, cmp.Or(c.String("file"), "-"))
+	if err != nil {
+		return err
+	}
+	defer source.Close()
+	in, size := io.Reader(source), int64(-1)
+	if file, ok := source.(*os.File); ok {
 		if info, err := file.Stat(); err == nil && info.Mode().IsRegular() {
 			size = info.Size()
 		}
@@ -53,7 +54,7 @@ func runCipherStream(c *cli.Context, dial dialer, stream cipherStreamFunc) (err 
 	if err != nil {
 		return err
 	}
-	out, keep, err := openAtomicOutput(c)
+	out, keep, err := openOutput(c)
 	if err != nil {
 		return err
 	}
@@ -100,43 +101,4 @@ func (r *errorTracker) Write(p []byte) (int, error) {
 	n, err := r.Writer.Write(p)
 	r.err = err
 	return n, err
-}
-
-// openAtomicOutput opens the output. A new file appears under its name only when keep is called
-// without an error. It is then complete, and readable only by its owner.
-func openAtomicOutput(c *cli.Context) (out io.Writer, keep func(error) error, err error) {
-	if !c.IsSet("out") {
-		return c.App.Writer, func(err error) error { return err }, nil
-	}
-	name := c.String("out")
-	if info, err := os.Stat(name); err == nil && !info.Mode().IsRegular() { // a pipe or a device
-		file, err := os.OpenFile(name, os.O_WRONLY, 0)
-		if err != nil {
-			return nil, nil, err
-		}
-		return file, func(err error) error { return errors.Join(err, file.Close()) }, nil
-	}
-	file, err := os.CreateTemp(filepath.Dir(name), ".spikectl-*") // mode 0600
-	if err != nil {
-		return nil, nil, err
-	}
-	return file, func(err error) error {
-		if err == nil {
-			err = markLocal(file.Sync())
-		}
-		if closed := file.Close(); err == nil {
-			err = markLocal(closed)
-		}
-		if err == nil {
-			err = markLocal(os.Rename(file.Name(), name))
-		}
-		if err != nil {
-			os.Remove(file.Name())
-			return err
-		}
-		if err := durable.SyncDir(filepath.Dir(name)); err != nil {
-			return markLocal(fmt.Errorf("%s is complete, but a power failure could still lose it: %w", name, err))
-		}
-		return nil
-	}, nil
 }

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"slices"
 	"strings"
 
 	"github.com/urfave/cli/v2"
@@ -12,38 +13,33 @@ import (
 //
 // It returns a usage error if a flag for one value gets different ones, because the library would
 // silently use the last. For --help, it returns a helpRequest.
+// See checkFlagValue and errPairAsPath for the other errors.
 func reorderFlags(app *cli.App, args []string) ([]string, error) {
-	if len(args) > 0 && args[len(args)-1] == "--generate-bash-completion" {
+	if len(args) > 0 && args[len(args)-1] == "--generate-bash-completion" && !slices.Contains(args, "--") {
 		return args, nil // the library looks for it at the end
 	}
 	levels := []commandLevel{{flags: append([]cli.Flag{cli.HelpFlag}, app.Flags...)}}
-	commands := app.Commands
-	var arguments []string
+	command := &cli.Command{Subcommands: app.Commands}
+	var arguments, literal []string // before and after "--"
 	wantsHelp := false
 	values := map[cli.Flag]string{}
 	for i := 0; i < len(args); i++ {
 		arg := args[i]
 		if arg == "--" {
-			arguments = append(arguments, args[i+1:]...)
+			literal = args[i+1:]
 			break
 		}
 		if len(arg) < 2 || arg[0] != '-' {
-			if next := findCommand(commands, arg); next != nil && len(arguments) == 0 {
+			if next := findCommand(command.Subcommands, arg); next != nil && len(arguments) == 0 {
 				levels = append(levels, commandLevel{name: arg, flags: append([]cli.Flag{cli.HelpFlag}, next.Flags...)})
-				commands = next.Subcommands
+				command = next
 			} else {
 				arguments = append(arguments, arg)
 			}
 			continue
 		}
 		name, value, hasValue := strings.Cut(strings.TrimLeft(arg, "-"), "=")
-		at := len(levels) - 1
-		var flag cli.Flag
-		for k := at; k >= 0 && flag == nil; k-- {
-			if flag = findFlag(levels[k].flags, name); flag != nil {
-				at = k
-			}
-		}
+		flag, at := findInnermostFlag(levels, name)
 		wantsHelp = wantsHelp || flag == cli.HelpFlag
 		levels[at].given = append(levels[at].given, arg) // the library refuses an unknown flag there
 		if _, boolean := flag.(*cli.BoolFlag); flag != nil && !boolean && !hasValue && i+1 < len(args) {
@@ -51,17 +47,59 @@ func reorderFlags(app *cli.App, args []string) ([]string, error) {
 			levels[at].given = append(levels[at].given, args[i])
 			value, hasValue = args[i], true
 		}
-		if hasValue && takesOneValue(flag) {
-			if earlier, given := values[flag]; given && earlier != value {
-				return nil, usageErrorf("--%s accepts only one value, but was given several", flag.Names()[0])
-			}
-			values[flag] = value
+		if !hasValue || flag == nil {
+			continue
+		}
+		if earlier, given := values[flag]; given && earlier != value && takesOneValue(flag) {
+			return nil, usageErrorf("--%s accepts only one value, but was given several", flag.Names()[0])
+		}
+		values[flag] = value
+		if err := checkFlagValue(flag, value); err != nil && at > 0 { // an empty global flag overrides its variable
+			return nil, err
 		}
 	}
 	if wantsHelp {
 		return nil, newHelpRequest(levels)
 	}
-	return joinLevels(levels, arguments), nil
+	return finishCommandLine(levels, command, arguments, literal)
+}
+
+// findInnermostFlag returns the flag with this name, and its level. An unknown flag is nil, at the last level.
+func findInnermostFlag(levels []commandLevel, name string) (flag cli.Flag, at int) {
+	for at, level := range slices.Backward(levels) {
+		if flag := findFlag(level.flags, name); flag != nil {
+			return flag, at
+		}
+	}
+	return nil, len(levels) - 1
+}
+
+// checkFlagValue refuses values that a command would take for something else. An empty value, which is usually an
+// unset variable, would select the default. "-" is no name of a directory, unless the flag's usage explains it.
+func checkFlagValue(flag cli.Flag, value string) error {
+	usage := ""
+	if documented, ok := flag.(cli.DocGenerationFlag); ok {
+		usage = documented.GetUsage()
+	}
+	switch name := flag.Names()[0]; {
+	case value == "":
+		return usageErrorf("--%s is empty: give it a value, or omit it", name)
+	case value == "-" && strings.Contains(usage, "`DIRECTORY`") && !strings.Contains(usage, " - "):
+		return usageErrorf("--%s needs a directory, and cannot use standard input or output", name)
+	}
+	return nil
+}
+
+// finishCommandLine returns the whole command line. literal are the arguments after "--", which are never taken for
+// a pair or a subcommand.
+func finishCommandLine(levels []commandLevel, command *cli.Command, arguments, literal []string) ([]string, error) {
+	switch {
+	case len(arguments) > 0 && takesValues(command) && looksLikePair(arguments[0]):
+		return nil, errPairAsPath
+	case len(literal) > 0 && command.ArgsUsage != "" && findCommand(command.Subcommands, "get") != nil:
+		levels = append(levels, commandLevel{name: "get"}) // "metadata -- set" shows the secret named set
+	}
+	return joinLevels(levels, append(arguments, literal...)), nil
 }
 
 // helpRequest has the names of the command whose help was asked for.
@@ -101,7 +139,7 @@ func joinLevels(levels []commandLevel, arguments []string) []string {
 // takesOneValue reports whether a second value of the flag would replace the first.
 func takesOneValue(flag cli.Flag) bool {
 	switch flag.(type) {
-	case nil, *cli.StringSliceFlag, *cli.GenericFlag:
+	case *cli.StringSliceFlag, *cli.GenericFlag:
 		return false
 	}
 	return true

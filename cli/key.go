@@ -53,7 +53,7 @@ func rotateKeys(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	if err := cl.RotateKeys(ctx, c.StringSlice("purpose")...); err != nil {
+	if err := cl.RotateKeys(ctx, splitCommaList(c.StringSlice("purpose"))...); err != nil {
 		return withRoleHint(err, "superuser")
 	}
 	return printResult(c, map[string]bool{"rotated": true}, func(io.Writer) {

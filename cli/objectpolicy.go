@@ -78,7 +78,8 @@ func makeObjectPolicy(c *cli.Context) error {
 	if err := errors.Join(checkArgCount(c, 1, 1), requireFlags(c, "bucket", "to")); err != nil {
 		return err
 	}
-	text, err := s3policy.FromTemplate(c.Args().First(), c.String("bucket"), c.String("prefix"), c.StringSlice("to")...)
+	principals := splitCommaList(c.StringSlice("to"))
+	text, err := s3policy.FromTemplate(c.Args().First(), c.String("bucket"), c.String("prefix"), principals...)
 	if err == nil {
 		_, err = c.App.Writer.Write(text)
 	}

@@ -94,7 +94,7 @@ func addBackend(c *cli.Context) error {
 	if err := errors.Join(checkArgCount(c, 1, 1), missing); err != nil {
 		return err
 	}
-	key, err := readInput(c, c.String("secret-file"))
+	key, err := readSecretInput(c, "secret-file")
 	if err != nil {
 		return err
 	}

@@ -3,6 +3,7 @@ package cli
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/hex"
 	"errors"
@@ -20,6 +21,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/cli/internal/outfile"
 	"github.com/spike-ha/spike-ha/cli/internal/share"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/durable"
@@ -43,7 +45,7 @@ func operatorCommand() *cli.Command {
 					&cli.StringFlag{
 						Name:     "out",
 						Required: true,
-						Usage:    "`FILE` for the private key; it must not exist",
+						Usage:    "`FILE` for the private key; it must not exist; - is standard output",
 					},
 					&cli.BoolFlag{
 						Name:  "x25519",
@@ -135,8 +137,18 @@ func generateRecoveryKey(c *cli.Context) error {
 	}
 	text := fmt.Sprintf("# created: %s\n# public key: %s\n%s\n",
 		time.Now().UTC().Format(time.RFC3339), recipient, identity)
-	if err := durable.Create(c.String("out"), []byte(text)); err != nil {
+	var err error
+	if isOutStdout(c) || outfile.IsStream(c.String("out")) {
+		err = writeOutput(c, []byte(text))
+	} else {
+		err = durable.Create(c.String("out"), []byte(text))
+	}
+	if err != nil {
 		return err
+	}
+	if isOutStdout(c) {
+		fmt.Fprintln(c.App.ErrWriter, "public key:", recipient)
+		return nil
 	}
 	return printResult(c, map[string]string{"recipient": recipient, "file": c.String("out")}, func(w io.Writer) {
 		fmt.Fprintln(w, recipient)
@@ -232,9 +244,9 @@ func recoveryDir(c *cli.Context) (string, error) {
 }
 
 func recipientsFromFlags(c *cli.Context) ([]string, error) {
-	list := c.StringSlice("recipient")
+	list := splitCommaList(c.StringSlice("recipient"))
 	if name := c.String("recipients-file"); name != "" {
-		raw, err := os.ReadFile(name)
+		raw, err := readInput(c, name)
 		if err != nil {
 			return nil, err
 		}
@@ -339,7 +351,7 @@ func restoreShare(c *cli.Context, dial dialer) error {
 	if err := checkArgCount(c, 0, 1); err != nil {
 		return err
 	}
-	request, err := readShare(c, c.Args().First())
+	request, err := readShare(c, cmp.Or(c.Args().First(), "-"), newPassphraseReader(c))
 	if err != nil {
 		return err
 	}
@@ -371,28 +383,28 @@ func restoreShare(c *cli.Context, dial dialer) error {
 
 // readShare reads a recovery file, or a share in SPIKE's form. It reads the named file, or
 // standard input. Its errors name the file, because users have several.
-func readShare(c *cli.Context, name string) (r types.SubmitShareRequest, err error) {
+func readShare(c *cli.Context, name string, passphrases *passphraseReader) (r types.SubmitShareRequest, err error) {
 	defer func() {
-		if err != nil && name != "" && name != "-" && !errors.As(err, new(*fs.PathError)) {
+		if err != nil && name != "-" && !errors.As(err, new(*fs.PathError)) {
 			err = fmt.Errorf("%s: %w", name, err)
 		}
 	}()
-	source := c.App.Reader
-	if name != "" && name != "-" {
-		file, err := os.Open(name)
-		if err != nil {
-			return r, err
-		}
-		defer file.Close()
-		source = file
+	source, err := openInput(c, name)
+	if err != nil {
+		return r, err
 	}
+	defer source.Close()
 	in := bufio.NewReader(source)
-	if start, _ := in.Peek(6); string(start) == "spike:" { // read one line only, because it may be typed
-		line, err := in.ReadString('\n')
+	if start, _ := in.Peek(6); string(start) == "spike:" {
+		end := byte(0) // read all, so that a second share is refused and not ignored
+		if name == "-" && isStdinTerminal(c) {
+			end = '\n'
+		}
+		text, err := in.ReadString(end)
 		if err != nil && err != io.EOF {
 			return r, err
 		}
-		plain, err := share.Parse(line)
+		plain, err := share.Parse(text)
 		return types.SubmitShareRequest{Index: plain.ID, Share: plain.Shard[:]}, err
 	}
 	raw, err := io.ReadAll(io.LimitReader(in, recoveryfile.MaxSize+1))
@@ -406,7 +418,7 @@ func readShare(c *cli.Context, name string) (r types.SubmitShareRequest, err err
 		}
 		return r, err
 	}
-	identities, err := ageIdentitiesFor(c, file)
+	identities, err := ageIdentitiesFor(c, file, passphrases)
 	if err != nil {
 		return r, err
 	}
@@ -418,9 +430,11 @@ func readShare(c *cli.Context, name string) (r types.SubmitShareRequest, err err
 	return r, err
 }
 
-func ageIdentitiesFor(c *cli.Context, file *recoveryfile.File) (list []age.Identity, err error) {
+func ageIdentitiesFor(
+	c *cli.Context, file *recoveryfile.File, passphrases *passphraseReader,
+) (list []age.Identity, err error) {
 	if file.IsPassphraseProtected() {
-		passphrase, err := newPassphraseReader(c).next(fmt.Sprintf("Passphrase of share %d of %d",
+		passphrase, err := passphrases.next(fmt.Sprintf("Passphrase of share %d of %d",
 			file.Index, file.Shares), false)
 		if err != nil {
 			return nil, err
@@ -436,7 +450,7 @@ func ageIdentitiesFor(c *cli.Context, file *recoveryfile.File) (list []age.Ident
 		return nil, usageErrorf("the share is encrypted to %s: give the private key with --identity", file.For)
 	}
 	for _, name := range names {
-		raw, err := os.ReadFile(name)
+		raw, err := readInput(c, name)
 		if err != nil {
 			return nil, err
 		}

@@ -1,11 +1,9 @@
 package cli
 
 import (
-	"bufio"
-	"bytes"
 	"fmt"
-	"io"
 	"os"
+	"strings"
 
 	"github.com/urfave/cli/v2"
 	"golang.org/x/term"
@@ -18,44 +16,38 @@ func passphraseFileFlag(what string) cli.Flag {
 	}
 }
 
-// maxPassphraseBytes is the longest line with a passphrase, in bytes.
-const maxPassphraseBytes = 4096
-
 // passphraseReader reads passphrases from a file, one per line, or from the terminal, without an
 // echo.
 type passphraseReader struct {
 	c     *cli.Context
-	lines *bufio.Scanner // nil: use the terminal, or the file is not open yet
+	lines []string // nil: use the terminal, or the file is not read yet
+	used  int      // number of lines that were returned
 }
 
 func newPassphraseReader(c *cli.Context) *passphraseReader { return &passphraseReader{c: c} }
 
 // next returns the next passphrase. At the terminal, a new passphrase must be typed twice.
 func (p *passphraseReader) next(question string, isNew bool) (string, error) {
-	name := p.c.String("passphrase-file")
-	if name == "" {
+	if !p.c.IsSet("passphrase-file") {
 		return p.prompt(question, isNew)
 	}
 	if p.lines == nil {
-		source := p.c.App.Reader
-		if name != "-" {
-			file, err := os.Open(name)
-			if err != nil {
-				return "", err
-			}
-			defer file.Close()
-			source = file
-		}
-		all, err := io.ReadAll(io.LimitReader(source, 256*maxPassphraseBytes))
+		all, err := readSecretInput(p.c, "passphrase-file")
 		if err != nil {
 			return "", err
 		}
-		p.lines = bufio.NewScanner(bytes.NewReader(all))
+		for line := range strings.Lines(string(all)) {
+			p.lines = append(p.lines, strings.TrimSuffix(strings.TrimSuffix(line, "\n"), "\r"))
+		}
 	}
-	if !p.lines.Scan() {
+	if len(p.lines) == 1 && !isNew { // one passphrase opens all shares
+		return p.lines[0], nil
+	}
+	if p.used == len(p.lines) {
 		return "", usageErrorf("%s: no passphrase is left in the file", question)
 	}
-	return p.lines.Text(), nil
+	p.used++
+	return p.lines[p.used-1], nil
 }
 
 func (p *passphraseReader) prompt(question string, isNew bool) (string, error) {

@@ -3,8 +3,11 @@ package cli
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
+	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/urfave/cli/v2"
@@ -12,6 +15,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/policy"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -56,6 +60,7 @@ func policyCommand() *cli.Command {
 			Description: patternHelp +
 				"\n\nA file has name, spiffeidPattern, pathPattern and permissions, or is what " +
 				"'policy get --format yaml' prints." +
+				"\nSeveral policies are separated by ---. All are checked, and then applied in order." +
 				"\nWith --name, it may be a policy in S3's format whose resources are paths of secrets.",
 			Flags: append([]cli.Flag{&cli.StringFlag{
 				Name:  "file",
@@ -136,7 +141,7 @@ func createPolicy(c *cli.Context, dial dialer) error {
 	case secret.CodeOf(err) != secret.CodeNotFound:
 		return err
 	}
-	return putPolicy(c, ctx, cl, p)
+	return putPolicies(c, ctx, cl, p)
 }
 
 // policyFile is a policy file: written by hand, written for SPIKE, or printed by "policy get".
@@ -149,7 +154,7 @@ type policyFile struct {
 }
 
 func applyPolicy(c *cli.Context, dial dialer) error {
-	var p types.Policy
+	policies := make([]types.Policy, 1)
 	text, err := readPolicyFile(c)
 	switch {
 	case err != nil:
@@ -157,9 +162,9 @@ func applyPolicy(c *cli.Context, dial dialer) error {
 	case s3PolicyRegexp.Match(text):
 		return applyS3Policy(c, dial, text)
 	case c.IsSet("file"):
-		p, err = policyFromYAML(text)
+		policies, err = policiesFromYAML(text)
 	default:
-		p, err = policyFromFlags(c)
+		policies[0], err = policyFromFlags(c)
 	}
 	if err != nil {
 		return err
@@ -168,7 +173,7 @@ func applyPolicy(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return putPolicy(c, ctx, cl, p)
+	return putPolicies(c, ctx, cl, policies...)
 }
 
 // readPolicyFile returns the content of --file, if that is set. It refuses flags that the file
@@ -189,31 +194,89 @@ func readPolicyFile(c *cli.Context) ([]byte, error) {
 	return text, nil
 }
 
-func policyFromYAML(text []byte) (p types.Policy, err error) {
-	var f policyFile
+// quotedValueRegexp matches the parts of the YAML library's errors that repeat a value or name a Go type.
+var quotedValueRegexp = regexp.MustCompile("(?s) `.*?`| in type cli.policyFile")
+
+// policiesFromYAML returns the policies of all documents of a file. It checks several policies as the cluster does, so
+// that a mistake in a later one does not leave the file half applied.
+func policiesFromYAML(text []byte) (policies []types.Policy, err error) {
 	decoder := yaml.NewDecoder(bytes.NewReader(text))
 	decoder.KnownFields(true)
-	if err := decoder.Decode(&f); err != nil {
-		return p, usageErrorf("invalid policy file: %s", strings.ReplaceAll(err.Error(), " in type cli.policyFile", ""))
+	for number := 1; ; number++ {
+		var f *policyFile
+		if err := decoder.Decode(&f); errors.Is(err, io.EOF) {
+			break
+		} else if err != nil {
+			return nil, usageErrorf("invalid policy file: %s", quotedValueRegexp.ReplaceAllString(err.Error(), ""))
+		}
+		if f == nil { // an empty document
+			continue
+		}
+		p, err := f.policy()
+		if err != nil {
+			return nil, usageErrorf("document %d of the policy file: %w", number, err)
+		}
+		if slices.ContainsFunc(policies, func(other types.Policy) bool { return other.Name == p.Name }) {
+			return nil, usageErrorf("the policy file has two policies named %q", p.Name)
+		}
+		policies = append(policies, p)
 	}
-	p = f.Policy
-	if p.SPIFFEID == (secret.Pattern{}) {
+	if len(policies) == 0 {
+		return nil, usageErrorf("the policy file has no policy")
+	}
+	for _, p := range policies[1:] { // the cluster checks the first before anything changes
+		if err := validatePolicy(p); err != nil {
+			return nil, markLocal(usageErrorf("policy %q: %w; nothing was changed", p.Name, err))
+		}
+	}
+	return policies, nil
+}
+
+func validatePolicy(p types.Policy) error {
+	permissions, err := secret.ParsePermissions(p.Permissions)
+	if err == nil {
+		_, err = policy.Validate(secret.Policy{
+			Name:        p.Name,
+			SPIFFEID:    p.SPIFFEID,
+			Path:        p.Path,
+			Permissions: permissions,
+		})
+	}
+	return err
+}
+
+// policy returns the policy of one document, which has each pattern in one of two forms.
+func (f policyFile) policy() (p types.Policy, err error) {
+	p, none := f.Policy, secret.Pattern{}
+	if p.SPIFFEID != none && f.SPIFFEIDPattern != "" || p.Path != none && f.PathPattern != "" {
+		return p, usageErrorf("a pattern is given twice: use spiffeId or spiffeidPattern, and path or pathPattern")
+	}
+	if p.SPIFFEID == none {
 		if p.SPIFFEID, err = parsePattern("spiffeid-pattern", f.SPIFFEIDPattern); err != nil {
 			return p, err
 		}
 	}
-	if p.Path == (secret.Pattern{}) {
+	if p.Path == none {
 		p.Path, err = parsePattern("path-pattern", f.PathPattern)
 	}
 	return p, err
 }
 
-func putPolicy(c *cli.Context, ctx context.Context, cl *client.Client, p types.Policy) error {
-	response, err := cl.PutPolicy(ctx, p)
-	if err != nil {
-		return err
+// putPolicies puts the policies one after the other. The document that it prints has the index of the last.
+func putPolicies(c *cli.Context, ctx context.Context, cl *client.Client, policies ...types.Policy) (err error) {
+	var response types.ChangeResponse
+	for i, p := range policies {
+		if response, err = cl.PutPolicy(ctx, p); err != nil && len(policies) > 1 {
+			return fmt.Errorf("policy %q: %w; %d of %d policies were applied before it", p.Name, err, i, len(policies))
+		} else if err != nil {
+			return err
+		}
 	}
-	return printResult(c, response, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "policy %s is in force\n", p.Name) })
+	return printResult(c, response, func(io.Writer) {
+		for _, p := range policies {
+			fmt.Fprintf(c.App.ErrWriter, "policy %s is in force\n", p.Name)
+		}
+	})
 }
 
 func getPolicy(c *cli.Context, dial dialer) error {

@@ -3,7 +3,6 @@ package cli
 import (
 	"context"
 	"encoding/hex"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/strictjson"
 )
 
 // offlineCommands returns the commands of 'spikectl cluster' for the data directory of a
@@ -266,14 +266,18 @@ func printRecoveryPlan(w io.Writer, r node.RecoverOptions, before cluster.DataDi
 func collectSurvivorReports(c *cli.Context, here cluster.DataDirReport, ids []string) ([]cluster.DataDirReport, error) {
 	known := map[string]cluster.DataDirReport{}
 	for _, file := range c.StringSlice("report") {
-		b, err := os.ReadFile(file)
+		b, err := readInput(c, file)
 		if err != nil {
 			return nil, err
 		}
 		var d dataDirReport
-		if err = json.Unmarshal(b, &d); err == nil {
-			known[d.ID], err = d.toClusterReport()
+		if strictjson.Decode(b, &d) != nil {
+			d = dataDirReport{} // toClusterReport says what the file must be
 		}
+		if _, twice := known[d.ID]; twice {
+			return nil, usageErrorf("%s is a second report of %s; pass only the newest", file, d.ID)
+		}
+		known[d.ID], err = d.toClusterReport()
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", file, err)
 		}

@@ -78,9 +78,6 @@ func sealAction(on bool) func(*cli.Context, dialer) error {
 			return err
 		}
 		peer := c.String("peer")
-		if c.IsSet("peer") && peer == "" {
-			return usageErrorf("--peer must not be empty; omit it to select the whole cluster")
-		}
 		if on {
 			question := "Seal the cluster? Nothing is served until 'spikectl operator unseal'"
 			if peer != "" {

@@ -38,10 +38,11 @@ func secretCommand() *cli.Command {
 			ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
 			Description: "Values have the same syntax as for 'put'. Concurrent changes to other keys are kept. " +
 				"Requires permission to read the secret.",
-			Flags:  []cli.Flag{fromFlag()},
+			Flags:  []cli.Flag{fromFlag(), generateFlag()},
 			Action: withClient(patchSecret),
 		},
 		secretGetCommand(),
+		secretEditCommand(), secretCopyCommand(), secretRollbackCommand(),
 		{
 			Name:        "list",
 			Usage:       "list the paths of secrets",
@@ -50,7 +51,7 @@ func secretCommand() *cli.Command {
 			Flags: []cli.Flag{&cli.BoolFlag{
 				Name:  "folders",
 				Usage: "list one level only; deeper paths are shown as folders, with a trailing slash",
-			}},
+			}, &cli.StringFlag{Name: "search", Usage: "list only paths that contain `TEXT`, in upper or lower case"}},
 			Action: withClient(listSecrets),
 		},
 		secretMetadataCommand(),
@@ -103,8 +104,10 @@ The new version holds these keys and no others: 'secret patch' keeps those that
 are not named. On a terminal it asks before keys are dropped. A value that begins
 with @, or is -, comes from a file or from standard input.
 
-` + fromFlagHelp,
-		Flags: []cli.Flag{fromFlag(), &cli.Uint64Flag{
+On a terminal, KEY=- asks for the value and does not show it.
+
+` + generateFlagHelp + "\n\n" + fromFlagHelp,
+		Flags: []cli.Flag{fromFlag(), generateFlag(), &cli.Uint64Flag{
 			Name:        "cas",
 			DefaultText: "no check",
 			Usage:       "check-and-set: write only if the current version is `VERSION` (0: the secret must not exist)",
@@ -151,7 +154,10 @@ func secretMetadataCommand() *cli.Command {
 					"The secret need not have a value yet.\n" +
 					"Every caller that may read the secret can read all its metadata.",
 				Flags: []cli.Flag{
-					&cli.StringSliceFlag{Name: "remove", Usage: "remove this `KEY` of the custom metadata"},
+					&cli.StringSliceFlag{
+						Name:  "remove",
+						Usage: "remove this `KEY` of the custom metadata; may be repeated",
+					},
 					&cli.UintFlag{
 						Name:        "max-versions",
 						DefaultText: "unchanged",
@@ -175,7 +181,7 @@ func secretMetadataCommand() *cli.Command {
 }
 
 func putSecret(c *cli.Context, dial dialer) error {
-	values, err := valuesFromArgs(c)
+	values, err := valuesToWrite(c)
 	if err != nil {
 		return err
 	}
@@ -239,7 +245,7 @@ func confirmDroppedKeys(
 // patchSecret reads a secret, changes some keys and writes it. If another writer was faster, it
 // starts again.
 func patchSecret(c *cli.Context, dial dialer) error {
-	changes, err := valuesFromArgs(c)
+	changes, err := valuesToWrite(c)
 	if err != nil {
 		return err
 	}
@@ -279,7 +285,7 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 	for _, pair := range pairs {
 		key, text, ok := strings.Cut(pair, "=")
 		key, isJSON := strings.CutSuffix(key, ":")
-		if !ok || key == "" {
+		if !ok || key == "" || looksLikeBareValue(pair) {
 			// Do not print the argument: it may be a secret typed in the wrong place.
 			return nil, usageErrorf(
 				"each value must be KEY=VALUE, KEY=@FILE or KEY=- (standard input); KEY:= takes JSON in the same ways")
@@ -287,7 +293,12 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 		if _, twice := values[key]; twice {
 			return nil, usageErrorf("the key %q is given twice", key)
 		}
-		switch {
+		switch terminal, isTerminal := stdin.(valuePrompter); {
+		case text == "-" && isTerminal:
+			var err error
+			if text, err = terminal.ask(key); err != nil {
+				return nil, err
+			}
 		case text == "-":
 			if stdinUsed {
 				return nil, usageErrorf("only one key can be read from standard input")
@@ -301,16 +312,10 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 				text = strings.TrimSuffix(read, "\n")
 			}
 		case strings.HasPrefix(text, "@"):
-			file, err := os.Open(text[1:])
-			if err != nil {
-				return nil, usageErrorf("value of %q: %w", key, err)
+			var err error
+			if text, err = readValueFile(key, text[1:]); err != nil {
+				return nil, err
 			}
-			read, err := readLimited(file)
-			file.Close()
-			if err != nil {
-				return nil, usageErrorf("value of %q: %w", key, err)
-			}
-			text = read
 		}
 		values[key] = secret.Text(text)
 		if isJSON {
@@ -322,6 +327,23 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 		}
 	}
 	return values, nil
+}
+
+// readValueFile returns the content of the file in KEY=@FILE. Its errors do not show the name, which may be a password
+// that begins with @.
+func readValueFile(key, name string) (text string, err error) {
+	file, err := os.Open(name)
+	if err == nil {
+		defer file.Close()
+		text, err = readLimited(file)
+	}
+	if err != nil {
+		return "", hintedError{
+			usageErrorf("value of %q: %w", key, withoutFileName(err)),
+			"KEY=@FILE reads a file; pass a value that begins with @ through standard input, with KEY=-",
+		}
+	}
+	return text, nil
 }
 
 func readLimited(r io.Reader) (string, error) {
@@ -339,6 +361,12 @@ func getSecret(c *cli.Context, dial dialer) error {
 	}
 	if err := checkArgCount(c, 1, most); err != nil {
 		return err
+	}
+	switch {
+	case c.IsSet("as") && c.IsSet("to"):
+		return usageErrorf("--as cannot be combined with --to")
+	case c.IsSet("name") && c.String("as") != "kubernetes":
+		return usageErrorf("--name requires --as kubernetes")
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -426,6 +454,9 @@ func listSecrets(c *cli.Context, dial dialer) error {
 		if all.Index == 0 { // a watch from here on misses nothing
 			all.Index = page.Index
 		}
+		page.Keys = slices.DeleteFunc(page.Keys, func(path string) bool {
+			return !strings.Contains(strings.ToLower(path), strings.ToLower(c.String("search")))
+		})
 		if c.String("format") != "table" { // one document
 			all.Keys = append(all.Keys, page.Keys...)
 			continue
@@ -495,8 +526,11 @@ func setMetadata(c *cli.Context, dial dialer) error {
 	q := types.MetadataRequest{Path: c.Args().First(), Custom: map[string]*string{}}
 	for _, pair := range c.Args().Tail() {
 		key, value, ok := strings.Cut(pair, "=")
-		if !ok || key == "" {
+		if !ok || key == "" || looksLikeBareValue(pair) {
 			return usageErrorf("metadata must be in the form KEY=VALUE")
+		}
+		if _, twice := q.Custom[key]; twice || slices.Contains(c.StringSlice("remove"), key) {
+			return usageErrorf("the key %q is given twice", key)
 		}
 		q.Custom[key] = &value
 	}

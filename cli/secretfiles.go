@@ -3,7 +3,6 @@ package cli
 import (
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"path"
 	"path/filepath"
@@ -43,7 +42,7 @@ func exportFlags() []cli.Flag {
 
 // valuesFromArgs returns the values of the file --from and of the arguments after the path.
 func valuesFromArgs(c *cli.Context) (secret.Values, error) {
-	from, stdin := c.String("from"), c.App.Reader
+	from, stdin := c.String("from"), stdinForValues(c)
 	if from == "" {
 		if err := checkArgCount(c, 2, -1); err != nil {
 			return nil, err
@@ -53,15 +52,12 @@ func valuesFromArgs(c *cli.Context) (secret.Values, error) {
 	if err := checkArgCount(c, 1, -1); err != nil {
 		return nil, err
 	}
-	file := io.NopCloser(stdin)
 	if from == "-" {
 		stdin = consumedStdin{}
-	} else {
-		opened, err := os.Open(from)
-		if err != nil {
-			return nil, usageErrorf("%w", err)
-		}
-		file = opened
+	}
+	file, err := openInput(c, from)
+	if err != nil {
+		return nil, err
 	}
 	defer file.Close()
 	content, err := readLimited(file)

@@ -202,7 +202,9 @@ func readOptionsFromFlags(c *cli.Context, flag string) (r backup.ReadOptions, er
 // ends.
 func openArchive(c *cli.Context) (*snapshot.Archive, error) {
 	name := c.String("archive")
-	if strings.Contains(name, "://") || !strings.HasSuffix(name, ".tar") {
+	info, err := os.Stat(name)
+	isFile := err == nil && !info.IsDir() || strings.HasSuffix(name, ".tar")
+	if !isFile || strings.Contains(name, "://") {
 		return backup.OpenArchive(c.Context, name, "")
 	}
 	file, err := snapshot.OpenTar(name)
@@ -255,8 +257,9 @@ func listSnapshots(c *cli.Context) error {
 
 // readSharesFromFlags returns the decrypted recovery shares that the flags name.
 func readSharesFromFlags(c *cli.Context) (list []types.SubmitShareRequest, err error) {
+	passphrases := newPassphraseReader(c)
 	for _, name := range c.StringSlice("share") {
-		share, err := readShare(c, name)
+		share, err := readShare(c, name, passphrases)
 		if err != nil {
 			return nil, err
 		}

@@ -104,11 +104,10 @@ func restoreLive(c *cli.Context, dial dialer) error {
 	if q.Index, q.Time, err = parseAtFlag(c); err != nil {
 		return err
 	}
-	// An empty value, from an unset variable, must not mean "everything".
 	if c.IsSet("path") || c.IsSet("prefix") {
 		q.Only = &types.Selection{Path: c.String("path"), Prefix: c.String("prefix")}
-		if c.IsSet("path") && c.IsSet("prefix") || *q.Only == (types.Selection{}) {
-			return usageErrorf("specify either --path or --prefix, with a non-empty value")
+		if c.IsSet("path") && c.IsSet("prefix") {
+			return usageErrorf("specify either --path or --prefix")
 		}
 	}
 	cl, ctx, err := dial()

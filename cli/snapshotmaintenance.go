@@ -24,7 +24,7 @@ func snapshotMaintenanceCommands() []*cli.Command {
 				"list, show, verify and restore read it\n" +
 				"with --archive FILE.tar. The file is written atomically, and only you can read it (mode 0600).",
 			Flags: []cli.Flag{
-				&cli.StringFlag{Name: "out", Usage: "`FILE.tar` to save into"}, timeout,
+				&cli.StringFlag{Name: "out", Usage: "`FILE.tar` to save into; - is standard output"}, timeout,
 			},
 			Action: withConnection(connectWithoutTimeout, saveSnapshot),
 		},
@@ -96,8 +96,8 @@ type exportResult struct {
 }
 
 func exportSnapshot(c *cli.Context, dial dialer) (err error) {
-	if c.String("out") == "" {
-		return usageErrorf("--out must not be empty; specify a file name")
+	if err := refuseBinaryOnTerminal(c); err != nil {
+		return err
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -110,12 +110,12 @@ func exportSnapshot(c *cli.Context, dial dialer) (err error) {
 		return withArchiveJobHint(err)
 	}
 	defer file.Close()
-	out, keep, err := openAtomicOutput(c)
+	out, keep, err := openOutput(c)
 	if err != nil {
 		return err
 	}
-	defer func() { // print the result only once the file is complete
-		if err = keep(err); err == nil {
+	defer func() { // print the result only once the file is complete, and never into it
+		if err = keep(err); err == nil && !isOutStdout(c) {
 			err = printResult(c, exportResult{c.String("out"), size}, func(w io.Writer) {
 				fmt.Fprintf(w, "%s, %s\n", c.String("out"), formatBytes(uint64(size)))
 			})
@@ -128,7 +128,7 @@ func exportSnapshot(c *cli.Context, dial dialer) (err error) {
 	case output.err != nil:
 		return markLocal(fmt.Errorf("writing the output: %w", output.err))
 	case err == nil && n != size:
-		return markRemote(fmt.Errorf("received %d bytes instead of %d; the file was not saved", n, size))
+		return markRemote(fmt.Errorf("received %d bytes instead of %d; the snapshot was not saved", n, size))
 	}
 	return err
 }

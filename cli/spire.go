@@ -123,7 +123,7 @@ func spireEntryCommands(c *cli.Context) (commands [][]string, err error) {
 	}
 	for _, name := range peers {
 		if err := add("/spike/nexus/"+name, "nexus", name, c.StringSlice("selector"),
-			c.StringSlice("dns")); err != nil {
+			splitCommaList(c.StringSlice("dns"))); err != nil {
 			return nil, err
 		}
 	}

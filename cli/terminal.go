@@ -24,7 +24,8 @@ type terminalWriter struct {
 // escapeIfTerminal returns w. If w is a terminal, control characters in what is written become visible.
 func escapeIfTerminal(w io.Writer) io.Writer {
 	if file, ok := w.(*os.File); ok {
-		if info, err := file.Stat(); err == nil && info.Mode()&os.ModeCharDevice != 0 {
+		if info, err := file.Stat(); err == nil && info.Mode()&os.ModeCharDevice != 0 &&
+			term.IsTerminal(int(file.Fd())) {
 			return terminalWriter{file: file}
 		}
 	}
@@ -35,24 +36,33 @@ func escapeIfTerminal(w io.Writer) io.Writer {
 // write.
 func attachProgressBar(out, errOut io.Writer) (_, _ io.Writer, bar *progress.Bar) {
 	terminal, ok := errOut.(terminalWriter)
-	if !ok || !term.IsTerminal(int(terminal.file.Fd())) || os.Getenv("TERM") == "dumb" {
+	if !ok || os.Getenv("TERM") == "dumb" {
 		return out, errOut, nil
 	}
 	bar = progress.New(terminal.file, func() int { width, _ := terminalSize(errOut); return width })
-	if other, ok := out.(terminalWriter); ok && term.IsTerminal(int(other.file.Fd())) {
+	if other, ok := out.(terminalWriter); ok {
 		out = terminalWriter{other.file, bar}
 	}
 	return out, terminalWriter{terminal.file, bar}, bar
 }
 
+// asTerminal returns the terminal that w writes to, if it is one.
+func asTerminal(w io.Writer) (terminalWriter, bool) {
+	if checked, ok := w.(*checkedWriter); ok {
+		w = checked.w
+	}
+	t, ok := w.(terminalWriter)
+	return t, ok
+}
+
 func isTerminal(w io.Writer) bool {
-	_, ok := w.(terminalWriter)
+	_, ok := asTerminal(w)
 	return ok
 }
 
 // terminalSize returns the columns and lines of the terminal w, or the usual ones if it has none.
 func terminalSize(w io.Writer) (width, height int) {
-	if t, ok := w.(terminalWriter); ok {
+	if t, ok := asTerminal(w); ok {
 		if width, height, err := term.GetSize(int(t.file.Fd())); err == nil && width > 0 && height > 2 {
 			return width, height
 		}
@@ -70,7 +80,7 @@ func (t terminalWriter) Write(p []byte) (int, error) {
 
 // writeUnescaped writes text as it is. The caller must pass no untrusted text.
 func writeUnescaped(w io.Writer, text string) error {
-	if t, ok := w.(terminalWriter); ok {
+	if t, ok := asTerminal(w); ok {
 		return t.bar.Print(t.file, text)
 	}
 	_, err := io.WriteString(w, text)

@@ -37,8 +37,8 @@ func TestOnlyTerminalOutputIsEscaped(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer null.Close()
-	if !isTerminal(escapeIfTerminal(null)) { // a character device, like a terminal
-		t.Error("a character device is not taken for a terminal")
+	if isTerminal(escapeIfTerminal(null)) { // a tape drive is a character device too
+		t.Error("a character device is taken for a terminal")
 	}
 	if _, err := (terminalWriter{file: file}).Write([]byte("a\x1b[2Jb")); err != nil {
 		t.Fatal(err)

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 
 	"github.com/urfave/cli/v2"
 
@@ -43,7 +42,7 @@ func transact(c *cli.Context, dial dialer) error {
 	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
-	request, err := readTransaction(c.Args().First(), c.App.Reader)
+	request, err := readTransaction(c, c.Args().First())
 	if err != nil {
 		return err
 	}
@@ -86,15 +85,15 @@ func transact(c *cli.Context, dial dialer) error {
 }
 
 // readTransaction reads the operations. Its errors never repeat the input.
-func readTransaction(name string, stdin io.Reader) (request types.TransactRequest, err error) {
-	in, what := stdin, "standard input"
-	if name != "-" {
-		file, err := os.Open(name)
-		if err != nil {
-			return request, usageErrorf("%w", err)
-		}
-		defer file.Close()
-		in, what = file, name
+func readTransaction(c *cli.Context, name string) (request types.TransactRequest, err error) {
+	in, err := openInput(c, name)
+	if err != nil {
+		return request, err
+	}
+	defer in.Close()
+	what := name
+	if name == "-" {
+		what = "standard input"
 	}
 	text, err := readLimited(in)
 	if err != nil {
