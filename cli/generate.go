@@ -9,6 +9,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/cli/internal/secretfile"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -30,24 +31,24 @@ func generateFlag() cli.Flag {
 }
 
 // valuesToWrite returns the values of --from, of the arguments, and of --generate.
-func valuesToWrite(c *cli.Context) (values secret.Values, err error) {
-	values = secret.Values{}
+func valuesToWrite(c *cli.Context) (input secretfile.File, err error) {
+	input.Values = secret.Values{}
 	if c.NArg() != 1 || c.IsSet("from") || !c.IsSet("generate") {
-		if values, err = valuesFromArgs(c); err != nil {
-			return nil, err
+		if input, err = valuesFromArgs(c); err != nil {
+			return input, err
 		}
 	}
 	for _, item := range c.StringSlice("generate") {
 		key, text, err := generateValue(item)
 		if err != nil {
-			return nil, err
+			return input, err
 		}
-		if _, twice := values[key]; twice {
-			return nil, usageErrorf("the key %q is given twice", key)
+		if _, twice := input.Values[key]; twice {
+			return input, usageErrorf("the key %q is given twice", key)
 		}
-		values[key] = secret.Text(text)
+		input.Values[key] = secret.Text(text)
 	}
-	return values, nil
+	return input, nil
 }
 
 // generateValue returns the key and a new value for one --generate. Its error does not repeat the input.

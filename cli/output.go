@@ -10,7 +10,8 @@ import (
 	"time"
 
 	"github.com/urfave/cli/v2"
-	"go.yaml.in/yaml/v3"
+
+	"github.com/spike-ha/spike-ha/cli/internal/jsonyaml"
 )
 
 func checkFormat(c *cli.Context) error {
@@ -43,32 +44,12 @@ func printJSON(w io.Writer, value any) error {
 // printYAML prints the same document as printJSON. Fields have the same names and the same
 // order.
 func printYAML(w io.Writer, value any) error {
-	raw, err := json.Marshal(value)
+	document, err := jsonyaml.Marshal(value)
 	if err != nil {
 		return err
 	}
-	var document yaml.Node
-	if err := yaml.Unmarshal(raw, &document); err != nil { // every JSON document is also YAML
-		return err
-	}
-	resetYAMLStyle(&document)
-	encoder := yaml.NewEncoder(w)
-	encoder.SetIndent(2)
-	if err := encoder.Encode(&document); err != nil {
-		return err
-	}
-	return encoder.Close()
-}
-
-// resetYAMLStyle replaces the JSON style, with braces and quotes, by the YAML style. Strings keep their
-// tag, and so the quotes that they need.
-func resetYAMLStyle(n *yaml.Node) {
-	if n.Value != "<<" { // the library would not quote it, and then it merges two mappings
-		n.Style = 0
-	}
-	for _, child := range n.Content {
-		resetYAMLStyle(child)
-	}
+	_, err = w.Write(document)
+	return err
 }
 
 // printTable writes rows in columns.

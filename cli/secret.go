@@ -13,11 +13,11 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode/utf8"
 
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/cli/internal/secretfile"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -38,7 +38,7 @@ func secretCommand() *cli.Command {
 			ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
 			Description: "Values have the same syntax as for 'put'. Concurrent changes to other keys are kept. " +
 				"Requires permission to read the secret.",
-			Flags:  []cli.Flag{fromFlag(), generateFlag()},
+			Flags:  []cli.Flag{fromFlag(), fromFormatFlag(), generateFlag()},
 			Action: withClient(patchSecret),
 		},
 		secretGetCommand(),
@@ -97,7 +97,7 @@ func secretPutCommand() *cli.Command {
 		ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
 		Description: `KEY=VALUE   the value itself; others on this machine can see a command line
 KEY=@FILE   the contents of a file, byte for byte
-KEY=-       standard input, without the newline at the end of a text
+KEY=-       standard input, byte for byte; a single line loses its line end
 KEY:=@FILE  JSON, such as a number or an object, from a file; KEY:=- and KEY:=VALUE likewise
 
 The new version holds these keys and no others: 'secret patch' keeps those that
@@ -107,7 +107,7 @@ with @, or is -, comes from a file or from standard input.
 On a terminal, KEY=- asks for the value and does not show it.
 
 ` + generateFlagHelp + "\n\n" + fromFlagHelp,
-		Flags: []cli.Flag{fromFlag(), generateFlag(), &cli.Uint64Flag{
+		Flags: []cli.Flag{fromFlag(), fromFormatFlag(), generateFlag(), &cli.Uint64Flag{
 			Name:        "cas",
 			DefaultText: "no check",
 			Usage:       "check-and-set: write only if the current version is `VERSION` (0: the secret must not exist)",
@@ -181,7 +181,7 @@ func secretMetadataCommand() *cli.Command {
 }
 
 func putSecret(c *cli.Context, dial dialer) error {
-	values, err := valuesToWrite(c)
+	input, err := valuesToWrite(c)
 	if err != nil {
 		return err
 	}
@@ -195,12 +195,15 @@ func putSecret(c *cli.Context, dial dialer) error {
 		return err
 	}
 	if isStdinTerminal(c) && !c.Bool("yes") {
-		if expect, err = confirmDroppedKeys(ctx, c, cl, values, expect); err != nil {
+		if expect, err = confirmDroppedKeys(ctx, c, cl, input.Values, expect); err != nil {
 			return err
 		}
 	}
-	response, err := cl.PutValues(ctx, c.Args().First(), values, expect)
+	response, err := cl.PutValues(ctx, c.Args().First(), input.Values, expect)
 	if err != nil {
+		return err
+	}
+	if err := saveKubernetesType(ctx, cl, c.Args().First(), input.KubernetesType); err != nil {
 		return err
 	}
 	return printWriteResult(c, response)
@@ -262,7 +265,7 @@ func patchSecret(c *cli.Context, dial dialer) error {
 		if err != nil {
 			return err
 		}
-		maps.Copy(values, changes)
+		maps.Copy(values, changes.Values)
 		response, err := cl.PutValues(ctx, c.Args().First(), values, &read.Version)
 		if secret.CodeOf(err) == secret.CodeConflict && ctx.Err() == nil { // another writer was faster: keep its keys
 			continue
@@ -308,9 +311,7 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 			if err != nil {
 				return nil, usageErrorf("standard input: %w", err)
 			}
-			if text = read; utf8.ValidString(read) {
-				text = strings.TrimSuffix(read, "\n")
-			}
+			text = secretfile.TrimLineEnd(read)
 		case strings.HasPrefix(text, "@"):
 			var err error
 			if text, err = readValueFile(key, text[1:]); err != nil {
@@ -319,7 +320,7 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 		}
 		values[key] = secret.Text(text)
 		if isJSON {
-			value, err := secret.JSON([]byte(text))
+			value, err := secretfile.ParseJSONValue([]byte(text))
 			if err != nil {
 				return nil, markLocal(usageErrorf("value of %q: %w", key, err))
 			}
@@ -380,7 +381,7 @@ func getSecret(c *cli.Context, dial dialer) error {
 		return writeSecretToDir(c, c.String("to"), values)
 	}
 	if c.IsSet("as") {
-		return printSecretAsFile(c, values)
+		return printSecretAsFile(ctx, c, cl, values)
 	}
 	if c.NArg() == 2 {
 		value, ok := values[c.Args().Get(1)]

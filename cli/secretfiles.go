@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -9,14 +11,20 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cli/internal/secretfile"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-const fromFlagHelp = `--from FILE takes all values of a file:
-  *.yaml, *.json, -   the manifest of a Kubernetes Secret; or a configuration
+const fromFlagHelp = `--from FILE takes all values of a file. Its name, or --from-format, tells
+the format:
+  *.yaml, *.json      the manifest of a Kubernetes Secret; or a configuration
   *.properties, .env  a configuration, such as Spring's application.properties
 Nested names of YAML become one key, as in Spring: spring.datasource.password.`
+
+// kubernetesTypeKey is the key of the custom metadata that holds the type of an imported Kubernetes Secret.
+const kubernetesTypeKey = "kubernetes-type"
 
 func fromFlag() cli.Flag {
 	return &cli.StringFlag{
@@ -25,11 +33,19 @@ func fromFlag() cli.Flag {
 	}
 }
 
+func fromFormatFlag() cli.Flag {
+	return &cli.StringFlag{
+		Name:        "from-format",
+		DefaultText: "by its name or content",
+		Usage:       "`FORMAT` of the file --from: " + secretfile.Formats,
+	}
+}
+
 func exportFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.StringFlag{
 			Name:  "as",
-			Usage: "print the secret as a file in this `FORMAT`: kubernetes, properties, yaml, env or json",
+			Usage: "print the secret as a file in this `FORMAT`: " + secretfile.Formats,
 		},
 		&cli.StringFlag{
 			Name:        "name",
@@ -41,47 +57,51 @@ func exportFlags() []cli.Flag {
 }
 
 // valuesFromArgs returns the values of the file --from and of the arguments after the path.
-func valuesFromArgs(c *cli.Context) (secret.Values, error) {
+func valuesFromArgs(c *cli.Context) (input secretfile.File, err error) {
 	from, stdin := c.String("from"), stdinForValues(c)
 	if from == "" {
 		if err := checkArgCount(c, 2, -1); err != nil {
-			return nil, err
+			return input, err
 		}
-		return readValues(c.Args().Tail(), stdin)
+		if c.IsSet("from-format") {
+			return input, usageErrorf("--from-format needs --from")
+		}
+		input.Values, err = readValues(c.Args().Tail(), stdin)
+		return input, err
 	}
 	if err := checkArgCount(c, 1, -1); err != nil {
-		return nil, err
+		return input, err
 	}
 	if from == "-" {
 		stdin = consumedStdin{}
 	}
 	file, err := openInput(c, from)
 	if err != nil {
-		return nil, err
+		return input, err
 	}
 	defer file.Close()
 	content, err := readLimited(file)
 	if err != nil {
-		return nil, usageErrorf("%s: %w", from, err)
+		return input, usageErrorf("%s: %w", from, err)
 	}
-	values, err := secretfile.Parse(from, []byte(content))
+	input, err = secretfile.Parse(cmp.Or(c.String("from-format"), secretfile.FormatOf(from)), []byte(content))
 	if err != nil {
-		return nil, markLocal(usageErrorf("%s: %w", from, err))
+		return input, markLocal(usageErrorf("%s: %w", from, err))
 	}
 	more, err := readValues(c.Args().Tail(), stdin)
 	if err != nil {
-		return nil, err
+		return input, err
 	}
 	for key, value := range more {
-		if _, twice := values[key]; twice {
-			return nil, usageErrorf("the key %q is also set in %s", key, from)
+		if _, twice := input.Values[key]; twice {
+			return input, usageErrorf("the key %q is also set in %s", key, from)
 		}
-		values[key] = value
+		input.Values[key] = value
 	}
-	if len(values) == 0 {
-		return nil, usageErrorf("%s has no values", from)
+	if len(input.Values) == 0 {
+		return input, usageErrorf("%s has no values", from)
 	}
-	return values, nil
+	return input, nil
 }
 
 // consumedStdin is a standard input that was already read.
@@ -89,23 +109,41 @@ type consumedStdin struct{}
 
 func (consumedStdin) Read([]byte) (int, error) { return 0, errors.New("already consumed by --from -") }
 
+// saveKubernetesType keeps the type of an imported Kubernetes Secret, if there is one. Kubernetes does not
+// let a type change, so the type belongs to the secret and not to a version.
+func saveKubernetesType(ctx context.Context, cl *client.Client, path, secretType string) error {
+	if secretType == "" {
+		return nil
+	}
+	_, err := cl.PutMetadata(ctx,
+		types.MetadataRequest{Path: path, Custom: map[string]*string{kubernetesTypeKey: &secretType}})
+	if err != nil {
+		return hintedError{err, "the values were written, but the Secret's type may be missing; import the file again"}
+	}
+	return nil
+}
+
 // printSecretAsFile prints a secret in the format --as.
-func printSecretAsFile(c *cli.Context, values secret.Values) error {
+func printSecretAsFile(ctx context.Context, c *cli.Context, cl *client.Client, values secret.Values) error {
 	write, ok := map[string]func(secret.Values) ([]byte, error){
-		"kubernetes": func(values secret.Values) ([]byte, error) {
-			name := c.String("name")
-			if name == "" {
-				name = path.Base(c.Args().First())
-			}
-			return secretfile.EncodeKubernetes(name, values)
-		},
-		"properties": secretfile.EncodeProperties,
 		"yaml":       secretfile.EncodeYAML,
-		"env":        secretfile.EncodeEnv,
 		"json":       secretfile.EncodeJSON,
+		"properties": secretfile.EncodeProperties,
+		"env":        secretfile.EncodeEnv,
+		"dotenv":     secretfile.EncodeDotenv,
+		"docker-env": secretfile.EncodeDockerEnv,
 	}[c.String("as")]
-	if !ok {
-		return usageErrorf("--as %q is not one of kubernetes, properties, yaml, env, json", c.String("as"))
+	if c.String("as") == "kubernetes" {
+		metadata, err := cl.Metadata(ctx, c.Args().First())
+		if err != nil {
+			return err
+		}
+		write = func(values secret.Values) ([]byte, error) {
+			name := cmp.Or(c.String("name"), path.Base(c.Args().First()))
+			return secretfile.EncodeKubernetes(name, metadata.Custom[kubernetesTypeKey], values)
+		}
+	} else if !ok {
+		return usageErrorf("--as %q is not one of %s", c.String("as"), secretfile.Formats)
 	}
 	file, err := write(values)
 	if err != nil {

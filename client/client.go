@@ -4,6 +4,8 @@
 // Client asks the next. It also retries while the cluster elects a leader. Retries are safe:
 // all attempts of a change carry one write id, and the cluster applies each id once.
 //
+// A Client connects through the proxy in HTTPS_PROXY, except to loopback and to the hosts in NO_PROXY.
+//
 // A Client guarantees:
 //
 //   - An error with the code secret.CodeUnavailable means "certainly not done".
@@ -34,6 +36,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/internal/httpproxy"
 	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -86,15 +89,14 @@ func New(cfg Config) (*Client, error) {
 	}
 	c := &Client{cfg: cfg, peers: peers}
 	c.http = &http.Client{
-		Transport: &http.Transport{
+		Transport: httpproxy.Configure(&http.Transport{
 			TLSClientConfig:     cfg.TLS,
-			DialContext:         (&net.Dialer{Timeout: 3 * time.Second}).DialContext,
 			TLSHandshakeTimeout: 5 * time.Second,
 			MaxIdleConnsPerHost: 64,
 			IdleConnTimeout:     time.Minute,
 			// For streams, which end this wait themselves.
 			ExpectContinueTimeout: 2 * cfg.AttemptTimeout,
-		},
+		}, &net.Dialer{Timeout: 3 * time.Second}),
 		// Peers never redirect, so no redirect is followed.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}

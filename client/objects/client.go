@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/httpproxy"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -27,7 +28,7 @@ const (
 //
 // A call tries the addresses in order, each once, until a gateway is available. The caller's
 // context bounds the call. Every error is a *secret.Error. A change whose response is lost is not
-// sent again, and fails with secret.CodeOutcomeUnknown.
+// sent again, and fails with secret.CodeOutcomeUnknown. Connections follow HTTPS_PROXY and NO_PROXY.
 type Client struct {
 	addresses []string
 	transport *http.Transport
@@ -36,15 +37,14 @@ type Client struct {
 // NewClient returns a client for addresses of the form https://host:port or host:port. config
 // must present the caller's SVID, and should accept only identity.AuthorizeGateway.
 func NewClient(addresses []string, config *tls.Config) *Client {
-	return &Client{slices.Clone(addresses), &http.Transport{
-		DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext,
+	return &Client{slices.Clone(addresses), httpproxy.Configure(&http.Transport{
 		TLSClientConfig:     config.Clone(),
 		TLSHandshakeTimeout: connectTimeout,
 		ForceAttemptHTTP2:   true,
 		// Calls are rare. A new connection has the newest SVID, and shows that the gateway is
 		// alive before a change is sent.
 		DisableKeepAlives: true,
-	}}
+	}, &net.Dialer{Timeout: connectTimeout})}
 }
 
 // Close releases the client's connections.
@@ -101,9 +101,17 @@ func call[A any](ctx context.Context, c *Client, route string, request any) (non
 
 // post makes one attempt. It follows no redirect, because the body may hold credentials.
 func (c *Client) post(ctx context.Context, address, route string, body []byte, answer any) *secret.Error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	// The transport waits a minute for a proxy's tunnel. That would leave no time for the next gateway.
+	connecting := time.AfterFunc(3*connectTimeout, cancel)
+	defer connecting.Stop()
 	var isConnected atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		GotConn: func(httptrace.GotConnInfo) { isConnected.Store(true) },
+		GotConn: func(httptrace.GotConnInfo) {
+			connecting.Stop()
+			isConnected.Store(true)
+		},
 	})
 	lost := func(cause error) *secret.Error {
 		e := secret.Errorf(secret.CodeUnavailable, "the gateway %s does not respond", address)

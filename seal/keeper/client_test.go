@@ -42,6 +42,17 @@ func Unlimited(c *Client) *Client {
 	return c
 }
 
+func TestClientUsesNoProxy(t *testing.T) {
+	t.Parallel()
+	c, err := NewClient(ClientOptions{Name: "k", URL: "https://k:1", TrustDomains: ourDomains, Source: keylessSource()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if c.http.Transport.(*http.Transport).Proxy != nil {
+		t.Error("shares would travel through a proxy")
+	}
+}
+
 // A call that cannot get its turn in time sends nothing. Calls to other routes do not wait for it.
 func TestCallsAreRateLimitedByRoute(t *testing.T) {
 	t.Parallel()

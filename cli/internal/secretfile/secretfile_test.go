@@ -18,6 +18,12 @@ func value(t *testing.T, json string) secret.Value {
 	return v
 }
 
+// parse reads a file in the format that its name implies.
+func parse(name string, content []byte) (secret.Values, error) {
+	file, err := secretfile.Parse(secretfile.FormatOf(name), content)
+	return file.Values, err
+}
+
 func TestParse(t *testing.T) {
 	t.Parallel()
 	manifest := secret.Values{
@@ -41,16 +47,16 @@ func TestParse(t *testing.T) {
 		},
 		{
 			"application.yaml",
-			"spring:\n  datasource:\n    password: \"0123\"\n    url: jdbc:x:y\n  ports: [1, 2.50]\n  on: 'yes'\n" +
+			"spring:\n  datasource:\n    password: \"0123\"\n    url: jdbc:x:y\n  ports: [1, 2.50]\n  'on': 'yes'\n" +
 				"server.ssl: true\nempty:\nday: 2001-01-01\n",
 			secret.Values{
 				"spring.datasource.password": secret.Text("0123"),
 				"spring.datasource.url":      secret.Text("jdbc:x:y"),
 				"spring.ports[0]":            value(t, "1"),
-				"spring.ports[1]":            value(t, "2.50"),
+				"spring.ports[1]":            value(t, "2.5"),
 				"spring.on":                  secret.Text("yes"),
 				"server.ssl":                 value(t, "true"),
-				"empty":                      value(t, "null"),
+				"empty":                      secret.Text(""),
 				"day":                        secret.Text("2001-01-01"),
 			},
 		},
@@ -82,8 +88,54 @@ func TestParse(t *testing.T) {
 			},
 		},
 	} {
-		if got, err := secretfile.Parse("some/"+c.name, []byte(c.content)); err != nil || !maps.Equal(got, c.want) {
+		if got, err := parse("some/"+c.name, []byte(c.content)); err != nil || !maps.Equal(got, c.want) {
 			t.Errorf("%s: %v\n%v\nwant\n%v", c.name, err, got.Texts(), c.want.Texts())
+		}
+	}
+}
+
+const secretManifest = "apiVersion: v1\nkind: Secret\nmetadata: {name: s}\nstringData: {k: v}\n"
+
+// Each of these files has one meaning for its readers.
+func TestOrdinaryFilesAreAccepted(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct{ name, content, key, want string }{
+		{"a.yml", "a: &x v\nb: *x", "b", "v"},
+		{"a.yml", "a: &x {k: v, l: 1}\nb: {l: 2, <<: *x}", "b.l", "2"},
+		{"a.yml", "k: []\nl: {}", "k", ""},
+		{"a.yml", "---\nk: v\n---\n# end\n", "k", "v"},
+		{"a.yml", "k: {404: True}", "k[404]", "true"},
+		{"a.yml", "k: n", "k", "n"},
+		{"a.yml", "apiVersion: v1\nkind: Service\n---\n" + secretManifest, "k", "v"},
+		{".env.yaml", "k: v", "k", "v"},
+		{"A.JSON", "\ufeff{\"k\": {\"l\": 1}}", "k", `{"l":1}`},
+		{"a.json", "\xff\xfe{\x00\"\x00k\x00\"\x00:\x00[\x00]\x00}\x00", "k", "[]"},
+		{"-", `{"apiVersion":"v1","kind":"List","items":[{"kind":"Secret","data":{"k":"dg=="}}]}`, "k", "v"},
+		{"-", "# comment\nk=a: b\n", "k", "a: b"},
+		{"-", "k: a=b\n", "k", "a=b"},
+		{"a.properties", `k=\ud83d\udd11`, "k", "🔑"},
+		{"a.properties", "k=caf\xe9\\\r\n  s\r\n", "k", "cafés"},
+		{".env", `k="a\nb"`, "k", "a\nb"},
+		{".env", "k=1\rk = it's C:\\x\r", "k", `it's C:\x`},
+		{"a.env.local", `a.b-c={"a": 1}`, "a.b-c", `{"a": 1}`},
+	} {
+		values, err := parse(c.name, []byte(c.content))
+		if got, ok := values[c.key]; err != nil || !ok || got.Text() != c.want {
+			t.Errorf("%s %q: %v, %v", c.name, c.content, values.Texts(), err)
+		}
+	}
+}
+
+func TestTrimLineEnd(t *testing.T) {
+	t.Parallel()
+	for _, input := range []string{"pw", "pw\n", "pw\r\n"} {
+		if got := secretfile.TrimLineEnd(input); got != "pw" {
+			t.Errorf("%q became %q", input, got)
+		}
+	}
+	for _, input := range []string{"a\nb\n", "a\r\nb\r\n", "a\n\n", "a\r", "\xff\n", "\x00\n"} {
+		if got := secretfile.TrimLineEnd(input); got != input {
+			t.Errorf("%q became %q", input, got)
 		}
 	}
 }
@@ -97,15 +149,30 @@ func TestRefused(t *testing.T) {
 		{"a.yaml", ""},
 		{"a.yaml", "a: hunter2\n---\nb: 1"},
 		{"a.yaml", "a: hunter2\na: 2"},
-		{"a.yaml", "a: &x hunter2\nb: *x"},
-		{"a.yaml", "x: &x {h: hunter2}\nb:\n  <<: *x"},
+		{"a.yaml", "a: *hunter2"},
+		{"a.yaml", "a: &x [hunter2, *x]"},
+		{"a.yaml", "a: &x hunter2\nb:\n  <<: *x"},
+		{"a.yaml", "a: !vault hunter2"},
+		{"a.yaml", "on: hunter2"},
+		{"a.yaml", "a: 12e34"},
+		{"a.yaml", "a: 0.12345678901234567890"},
+		{"a.yaml", secretManifest + "---\n" + secretManifest},
+		{"a.yaml", secretManifest + "---\na: hunter2"},
+		{"a.yaml", secretManifest + "stringdata: {a: hunter2}"},
+		{"a.yaml", secretManifest + "data: {y: aGk=}"},
+		{"a.json", `{"a":"hunter2",}`},
+		{"a.json", `{"a":"hunter2" /* comment */}`},
+		{"a.json", "a: hunter2"},
+		{"a.json", "null"},
+		{"-", `{"a":"hunter2",}`},
+		{"-", `A="hunter2"`},
+		{"-", `A=hunter2\t`},
 		{"a.yaml", "a.b: 1\na: {b: hunter2}"},
 		{"a.yaml", "a: 0123"},
 		{"a.yaml", "a: yes"},
 		{"a.yaml", "a: 1_000"},
 		{"a.yaml", "a: 12:30:45"},
 		{"a.yaml", "a: .inf"},
-		{"a.yaml", "a: {}"},
 		{"a.yaml", "a: !!binary hunter2"},
 		{"a.yaml", "[a]: hunter2"},
 		{"a.yaml", "apiVersion: v1\nkind: ConfigMap\ndata: {a: hunter2}"},
@@ -115,22 +182,20 @@ func TestRefused(t *testing.T) {
 		{"a.json", `{"a":"hunter2","a":1}`},
 		{"a.json", `["hunter2"]`},
 		{"a.properties", "a=hunter2é"},
-		{"a.properties", "a=hunter2\\ud83d\\udd11"},
+		{"a.properties", "a=hunter2\\ud83d"},
+		{"a.properties", "\ufeffa=hunter2"},
 		{"a.properties", "a=hunter2\\uxx"},
 		{".env", "hunter2"},
-		{".env", "a-b=hunter2"},
+		{".env", "A='${hunter2}'"},
 		{".env", "A=hunter2$B"},
-		{".env", `A="hunter2\n"`},
-		{".env", `A=hunter2\`},
+		{".env", `A="hunter2\t"`},
 		{".env", "A='hunter2"},
 		{".env", "A='hunter2'x"},
-		{".env", "A=it's hunter2"},
 		{".env", "A=hunter2#x"},
 		{".env", `A='hunter2\\'`},
-		{".env", "A=1\nA=hunter2"},
-		{".env", "A = hunter2"},
+		{".env", "A= # hunter2"},
 	} {
-		if got, err := secretfile.Parse(c[0], []byte(c[1])); err == nil || strings.Contains(err.Error(), "hunter2") {
+		if got, err := parse(c[0], []byte(c[1])); err == nil || strings.Contains(err.Error(), "hunter2") {
 			t.Errorf("%s %q: %v, %v", c[0], c[1], got.Texts(), err)
 		}
 	}
@@ -139,7 +204,7 @@ func TestRefused(t *testing.T) {
 func TestWrite(t *testing.T) {
 	t.Parallel()
 	secrets := secret.Values{"tls.key": secret.Text("k\n"), "tls.crt": secret.Bytes([]byte{0xff})}
-	if got, err := secretfile.EncodeKubernetes("web", secrets); err != nil ||
+	if got, err := secretfile.EncodeKubernetes("web", "", secrets); err != nil ||
 		string(got) != "apiVersion: v1\nkind: Secret\nmetadata:\n  name: web\ntype: kubernetes.io/tls\ndata:\n"+
 			"  tls.crt: /w==\n  tls.key: awo=\n" {
 		t.Errorf("%s%v", got, err)
@@ -159,22 +224,20 @@ func TestWrite(t *testing.T) {
 		}
 	}
 	for _, bad := range []secret.Values{
-		{"a.b": secret.Text("x")}, {"A": secret.Text(`it's "quoted"`)}, {"A": secret.Text(`'$x`)},
+		{"a.b": secret.Text("x")},
+		{"A": secret.Text(`it's "quoted"`)},
+		{"A": secret.Text(`'$x`)},
+		{"A": secret.Text("${x}")},
+		{"A": value(t, "null")},
 	} {
-		if got, err := secretfile.EncodeEnv(bad); err == nil {
+		if got, err := secretfile.EncodeDotenv(bad); err == nil {
 			t.Errorf("%s", got)
 		}
 	}
-	for _, bad := range []string{"a", "b", "c"} {
-		values := secret.Texts(map[string]string{"a": "x", "b": "x", "c": "x", bad: "\ufffd"})
-		if _, err := secretfile.EncodeProperties(values); err == nil || !strings.HasPrefix(err.Error(), `"`+bad) {
-			t.Errorf("%s is at fault: %v", bad, err)
-		}
-	}
-	if _, err := secretfile.EncodeKubernetes("Web", secrets); err == nil {
+	if _, err := secretfile.EncodeKubernetes("Web", "", secrets); err == nil {
 		t.Error("a name that is none")
 	}
-	if _, err := secretfile.EncodeKubernetes("web", secret.Values{"a b": secret.Text("")}); err == nil {
+	if _, err := secretfile.EncodeKubernetes("web", "", secret.Values{"a b": secret.Text("")}); err == nil {
 		t.Error("a key that is none")
 	}
 }
@@ -196,17 +259,43 @@ func FuzzWrite(f *testing.F) {
 		values := secret.Values{key: secret.Text(text), "Z": secret.Text("z")}
 		for name, write := range map[string]func(secret.Values) ([]byte, error){
 			".env":         secretfile.EncodeEnv,
+			"quoted.env":   secretfile.EncodeDotenv,
 			"x.properties": secretfile.EncodeProperties,
 			"x.yaml":       secretfile.EncodeYAML,
 			"x.json":       secretfile.EncodeJSON,
-			"-":            func(v secret.Values) ([]byte, error) { return secretfile.EncodeKubernetes("x", v) },
+			"-":            func(v secret.Values) ([]byte, error) { return secretfile.EncodeKubernetes("x", "", v) },
 		} {
 			file, err := write(values)
 			if err != nil {
 				continue
 			}
-			if got, err := secretfile.Parse(name, file); err != nil || !maps.Equal(got, values) {
+			if got, err := parse(name, file); err != nil || !maps.Equal(got, values) {
 				t.Errorf("%s: %v became\n%s\nand then %v: %v", name, values.Texts(), file, got.Texts(), err)
+			}
+		}
+	})
+}
+
+// No input makes a parser panic, and each value that it returns is valid JSON.
+func FuzzParse(f *testing.F) {
+	g := newGenerator()
+	for _, entry := range []func() string{g.property, g.variable, g.yamlMember} {
+		for range 10 {
+			f.Add(g.encode(g.file(entry)))
+		}
+	}
+	f.Add([]byte(secretManifest))
+	f.Add([]byte(`{"apiVersion":"v1","kind":"List","items":[{"kind":"Secret","data":{"k":"dg=="}}]}`))
+	f.Fuzz(func(t *testing.T, content []byte) {
+		for format := range strings.SplitSeq(secretfile.Formats, ", ") {
+			file, err := secretfile.Parse(format, content)
+			if err != nil {
+				continue
+			}
+			for key, v := range file.Values {
+				if _, err := secret.JSON(v.JSON()); err != nil {
+					t.Errorf("%s: the value of %q: %v", format, key, err)
+				}
 			}
 		}
 	})
