@@ -10,11 +10,49 @@ serves() { until systemctl status "spike-nexus@$1" | grep -q 'Status: "serving"'
 for peer in a b c; do serves $peer; done
 `
 
+// failsClosed shows that no service starts without its secret. "bare" has no check of its own.
+const failsClosed = `
+cat >/etc/systemd/system/bare.service <<'END'
+[Service]
+Type=oneshot
+LoadCredential=db:/run/spike/secret-db
+ExecStart=cp %d/db /run/bare
+END
+refused() {
+	rm -f /run/bare
+	if systemctl start bare; then exit 1; fi
+	test "$(systemctl show -P ExecMainStatus bare)" = 243
+	test ! -e /run/bare
+	systemctl reset-failed bare
+}
+systemctl start bare
+test "$(cat /run/bare)" = s3cr3t
+
+mv /etc/spike/client.env /etc/spike/away
+refused
+sed 's/:94.3/:1/g' /etc/spike/away >/etc/spike/client.env # no peer answers there
+refused
+mv /etc/spike/away /etc/spike/client.env
+
+systemctl mask --runtime spike-secret-db@.service
+mv /etc/systemd/system/spike-secret-db@.service /etc/spike/away
+systemctl daemon-reload
+if systemctl start app; then exit 1; fi
+mv /etc/spike/away /etc/systemd/system/spike-secret-db@.service
+systemctl unmask --runtime spike-secret-db@.service
+systemctl restart spike-secret-db.socket
+systemctl start app
+
+spikectl policy delete host --yes
+refused
+if systemctl start app; then exit 1; fi
+`
+
 // The cluster of docs/systemd.md serves under a real systemd, from the units that users get. A peer that is killed or
-// stands still comes back, and one with damaged data stays down.
+// stands still comes back, and one with damaged data stays down. A service does not start without its secret.
 func TestDeploySystemd(t *testing.T) {
 	t.Parallel()
-	inMachine(t, prepare(t), commands(t, "systemd.md")+serves+`
+	inMachine(t, prepare(t), commands(t, "systemd.md")+serves+failsClosed+`
 if spikectl status | grep -E 'ALARM.*(memory|identity)'; then exit 1; fi
 
 systemctl kill -s KILL spike-nexus@b
