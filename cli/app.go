@@ -1,4 +1,5 @@
-// Package cli has the commands of spikectl. They can run inside another program.
+// Package cli has the commands of spikectl. They can run inside another program, except "run", which
+// takes over the process.
 //
 // Rules for the output:
 //
@@ -284,6 +285,7 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 		},
 		Commands: []*cli.Command{
 			secretCommand(), policyCommand(), quotaCommand(), whoamiCommand(), canICommand(), runCommand(),
+			templateCommand(),
 			cipherCommand(), objectCommand(), statusCommand(), doctorCommand(), clusterCommand(), bootstrapCommand(),
 			keyCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(),
 			devCommand(), completionCommand(), versionCommand(),

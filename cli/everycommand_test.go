@@ -54,6 +54,7 @@ secret copy full/a full/b --overwrite
 secret get full/a
 secret get full/a k
 secret get full/a --as env
+template --template DIR/transaction.json --to -
 secret list
 secret watch --after INDEX
 secret metadata full/a

@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"maps"
@@ -9,16 +8,15 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/urfave/cli/v2"
 	"golang.org/x/sys/unix"
-	"golang.org/x/term"
 
+	"github.com/spike-ha/spike-ha/cli/internal/environ"
+	"github.com/spike-ha/spike-ha/cli/internal/follow"
 	"github.com/spike-ha/spike-ha/cli/internal/launch"
-	"github.com/spike-ha/spike-ha/client"
-	"github.com/spike-ha/spike-ha/internal/wait"
-	"github.com/spike-ha/spike-ha/secret"
 )
 
 func runCommand() *cli.Command {
@@ -26,249 +24,247 @@ func runCommand() *cli.Command {
 		Name:      "run",
 		Usage:     "run a program with secrets in its environment, or as files in memory",
 		ArgsUsage: "-- COMMAND [ARGUMENT…]",
-		Description: `Each key becomes a variable in capital letters: "password" is PASSWORD, and with
---secret DB_=PATH it is DB_PASSWORD. With --files, each key is a file in memory
-instead. SPIKE_FILES names their directory, and the files follow the secrets.
+		Description: `--env sets one variable, with the name as you type it. Put a path or key
+that contains "#" in double quotes: --env 'NAME="a#b"#key'.
 
-Signals are passed on, and the exit status is that of the program.`,
-		Flags: []cli.Flag{
-			&cli.StringSliceFlag{Name: "secret", Aliases: []string{"s"}, Usage: "`PATH` of a secret, or PREFIX=PATH"},
-			&cli.BoolFlag{Name: "files", Usage: "provide the values as files in an in-memory file system"},
+--secret makes each key a variable in capital letters: "password" is
+PASSWORD, and with --secret DB_=PATH it is DB_PASSWORD. It refuses names
+that are already set, or that control programs, such as PATH and LD_PRELOAD.
+Write a path such as a=b as =a=b. With --files, each key is a file in memory
+instead. SPIKE_FILES names their directory, and they follow the secrets.
+
+The program gets all signals, and its exit status is that of this command.
+
+Example:
+   spikectl run --env PGPASSWORD=tenants/acme/db#password -- psql
+   spikectl run --secret DB_=tenants/acme/db --on-change restart -- ./app`,
+		Flags: append([]cli.Flag{
+			&cli.StringSliceFlag{
+				Name:    "env",
+				Aliases: []string{"e"},
+				Usage:   "set a variable to the value of a key: `NAME=PATH#KEY`",
+			},
+			&cli.StringSliceFlag{Name: "env-file", Usage: "`FILE` with lines of NAME=PATH#KEY"},
+			&cli.StringSliceFlag{
+				Name:    "secret",
+				Aliases: []string{"s"},
+				Usage:   "provide all keys of the secret at `PATH`, or PREFIX=PATH",
+			},
+			&cli.BoolFlag{Name: "files", Usage: "provide the keys of --secret as files in an in-memory file system"},
 			&cli.StringFlag{
 				Name:  "on-change",
 				Usage: "what to do when a secret changes: restart, or the `NAME` of a signal, such as HUP",
 			},
-		},
+			&cli.DurationFlag{
+				Name:  "stop-timeout",
+				Value: 15 * time.Second,
+				Usage: "`DURATION` between SIGTERM and SIGKILL when the program is restarted",
+			},
+		}, fileAccessFlags()...),
 		Action: withConnection(connectWithoutTimeout, runProgram),
 	}
 }
 
 func runProgram(c *cli.Context, dial dialer) error {
-	if c.NArg() == 0 {
-		return usageErrorf("no command was given; usage: spikectl run --secret PATH -- COMMAND")
-	}
-	if _, err := exec.LookPath(c.Args().First()); err != nil {
-		return usageErrorf("%w", err)
-	}
-	program := launch.Program{Command: c.Args().Slice(), HasTerminal: term.IsTerminal(int(os.Stdin.Fd()))}
-	onChange := c.String("on-change")
-	if onChange != "" && onChange != "restart" {
-		number := unix.SignalNum("SIG" + strings.TrimPrefix(strings.ToUpper(onChange), "SIG"))
-		if number == 0 {
-			return usageErrorf("--on-change %q is neither restart nor a signal, such as HUP", onChange)
-		}
-		program.ReloadSignal = number
-	}
-	given, err := parseInjectedSecrets(c)
+	launch.ResetSignals()
+	r, err := parseProgramRun(c)
 	if err != nil {
 		return err
 	}
-	cl, _, err := dial()
+	follower, ctx, err := dialFollower(c, dial)
 	if err != nil {
 		return err
 	}
-	given.client, given.timeout = cl, c.Duration("timeout")
+	var variables map[string]string
+	var files map[string][]byte
+	err = firstUpdate(ctx, c, follower, func(read follow.Reader) (err error) {
+		variables, files, err = r.resolve(read)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	isWatched := c.String("on-change") != "" || c.Bool("files")
+	if !isWatched && os.Getpid() != 1 { // few programs do what process 1 must do
+		return markLocal(launch.Exec(c.Args().Slice(), variables))
+	}
 	if c.Bool("files") {
-		if given.dir, err = makeTmpfsDir(); err != nil {
+		if r.dir.path, err = makeTmpfsDir(r.dir.access.DirMode()); err != nil {
 			return markLocal(err)
 		}
-		defer os.RemoveAll(given.dir)
+		defer os.RemoveAll(r.dir.path)
 	}
-	// A signal goes to the program, and this command ends only after the program.
-	ctx, cancel := context.WithCancel(context.WithoutCancel(c.Context))
-	defer cancel()
-	var changed <-chan struct{}
-	if onChange != "" || given.dir != "" { // before the first read, so that no change is missed in between
-		if changed, err = given.watch(ctx); err != nil {
-			return err
-		}
-	}
-	if program.Environment, _, err = given.read(ctx); err != nil {
-		return err
-	}
-	if changed != nil {
-		changes := make(chan []string)
-		if onChange != "" {
-			program.EnvUpdates = changes
-		}
-		go given.runReload(ctx, c, changed, changes)
-	}
-	status, err := program.Run()
-	if err != nil {
+	if err := r.start(variables, files); err != nil {
 		return markLocal(err)
 	}
-	if status != 0 {
+	if isWatched {
+		defer r.startFollowing(ctx, follower)() // ends before the files are removed
+	}
+	if status := r.wrapper.Wait(); status != 0 {
 		return exitStatusError(status)
 	}
 	return nil
 }
 
-// injectedSecrets are the secrets that a program gets.
-type injectedSecrets struct {
-	client     *client.Client
-	timeout    time.Duration // for one read
-	paths      []string
-	prefixes   []string          // of each path
-	dir        string            // of the files; empty: values go into the environment
-	lastValues map[string][]byte // values by the names that the program sees
+// programRun is one "spikectl run".
+type programRun struct {
+	c            *cli.Context
+	mapping      environ.Mapping
+	fileImports  []environ.Import
+	reloadSignal syscall.Signal // 0 unless --on-change names a signal
+
+	wrapper   *launch.Wrapper
+	dir       outputDir           // without a path unless --files is set
+	variables map[string]string   // those of the last change that the program was told about
+	isStale   bool                // the files have changed since then
+	ignored   []environ.Reference // the added keys that the user was told about
 }
 
-func parseInjectedSecrets(c *cli.Context) (*injectedSecrets, error) {
-	g := &injectedSecrets{}
-	for _, s := range c.StringSlice("secret") {
-		prefix, path, ok := strings.Cut(s, "=")
-		if !ok {
-			prefix, path = "", s
-		}
-		if _, err := secret.ParsePath(path); err != nil {
-			return nil, usageErrorf("--secret %q: %w", s, err)
-		}
-		g.paths, g.prefixes = append(g.paths, path), append(g.prefixes, prefix)
+func parseProgramRun(c *cli.Context) (*programRun, error) {
+	if c.NArg() == 0 {
+		return nil, usageErrorf("no command was given; usage: spikectl run --secret PATH -- COMMAND")
 	}
-	if len(g.paths) == 0 {
-		return nil, usageErrorf("no secret was given: add --secret PATH")
+	if _, err := exec.LookPath(c.Args().First()); err != nil {
+		return nil, usageErrorf("%w", err)
 	}
-	return g, nil
-}
-
-// read reads all secrets. It returns the environment, and whether anything differs from the last read.
-func (g *injectedSecrets) read(ctx context.Context) (environment []string, changed bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, g.timeout)
-	defer cancel()
-	all := map[string][]byte{}
-	for i, path := range g.paths {
-		values, _, err := g.client.GetValues(ctx, path, 0)
+	r := &programRun{c: c}
+	if onChange := c.String("on-change"); onChange != "" && onChange != "restart" {
+		r.reloadSignal = unix.SignalNum("SIG" + strings.TrimPrefix(strings.ToUpper(onChange), "SIG"))
+		if r.reloadSignal == 0 {
+			return nil, usageErrorf("--on-change %q is neither restart nor a signal, such as HUP", onChange)
+		}
+	}
+	var err error
+	if r.dir.access, err = parseFileAccess(c, "files"); err != nil {
+		return nil, err
+	}
+	if r.mapping.References, err = parseReferences(c); err != nil {
+		return nil, err
+	}
+	for _, text := range c.StringSlice("secret") {
+		i, err := environ.ParseImport(text)
 		if err != nil {
-			return nil, false, fmt.Errorf("%s: %w", path, err)
+			return nil, usageErrorf("--secret %q: %v", text, err)
+		}
+		r.mapping.Imports = append(r.mapping.Imports, i)
+	}
+	if len(r.mapping.Imports) == 0 && (len(r.mapping.References) == 0 || c.Bool("files")) {
+		return nil, usageErrorf("no secret was given: add --secret PATH, or --env NAME=PATH#KEY without --files")
+	}
+	if c.Bool("files") {
+		r.fileImports, r.mapping.Imports = r.mapping.Imports, nil
+	}
+	return r, nil
+}
+
+// parseReferences returns the references of --env-file and --env.
+func parseReferences(c *cli.Context) (references []environ.Reference, err error) {
+	for _, name := range c.StringSlice("env-file") {
+		content, err := os.ReadFile(name)
+		if err != nil {
+			return nil, usageErrorf("--env-file: %w", err)
+		}
+		more, err := environ.ParseFile(string(content))
+		if err != nil {
+			return nil, usageErrorf("%s: %v", name, err)
+		}
+		references = append(references, more...)
+	}
+	for i, text := range c.StringSlice("env") {
+		reference, err := environ.ParseReference(text)
+		if err != nil {
+			return nil, usageErrorf("--env number %d: %v", i+1, err)
+		}
+		references = append(references, reference)
+	}
+	return references, nil
+}
+
+// resolve returns the variables and the files that the program should have now.
+func (r *programRun) resolve(read follow.Reader) (map[string]string, map[string][]byte, error) {
+	variables, ignored, err := r.mapping.Resolve(read)
+	if err != nil {
+		return nil, nil, err
+	}
+	for _, i := range ignored {
+		if !slices.Contains(r.ignored, i) {
+			fmt.Fprintf(r.c.App.ErrWriter, "%s: the new key %q is ignored until this command is started again\n",
+				i.Path, i.Key)
+		}
+	}
+	r.ignored = ignored
+	files := map[string][]byte{}
+	for _, i := range r.fileImports {
+		values, err := read(i.Path)
+		if err != nil {
+			return nil, nil, fmt.Errorf("%s: %w", i.Path, err)
 		}
 		for key, value := range values {
-			name, content := g.prefixes[i]+key, value.Bytes()
-			if g.dir == "" {
-				if name = envVarName(name); bytes.IndexByte(content, 0) >= 0 {
-					return nil, false, usageErrorf("%s: the value of %q contains a NUL byte, which an environment "+
-						"variable cannot hold; use --files", path, key)
-				}
+			if _, twice := files[i.Prefix+key]; twice {
+				return nil, nil, usageErrorf("two files would both be named %s; use --secret PREFIX=PATH", i.Prefix+key)
 			}
-			if _, twice := all[name]; twice {
-				return nil, false, usageErrorf("two values would both be named %s; use --secret PREFIX=PATH", name)
-			}
-			all[name] = content
+			files[i.Prefix+key] = value.Bytes()
 		}
 	}
-	changed = !maps.EqualFunc(all, g.lastValues, bytes.Equal)
-	if g.dir != "" {
-		return []string{"SPIKE_FILES=" + g.dir}, changed, g.writeFiles(all)
-	}
-	for _, name := range slices.Sorted(maps.Keys(all)) {
-		environment = append(environment, name+"="+string(all[name]))
-	}
-	g.lastValues = all
-	return environment, changed, nil
+	return variables, files, nil
 }
 
-// writeFiles makes the files those of all.
-func (g *injectedSecrets) writeFiles(all map[string][]byte) error {
-	for name, content := range all {
-		if had, ok := g.lastValues[name]; ok && bytes.Equal(had, content) {
-			continue
-		}
-		if err := checkFileName(name); err != nil {
-			return err
-		}
-		if err := replaceFile(g.dir, name, content); err != nil {
-			return markLocal(err)
-		}
+// start starts the supervisor before it writes the files, so that they are removed however this process ends.
+func (r *programRun) start(variables map[string]string, files map[string][]byte) (err error) {
+	r.wrapper, err = launch.NewWrapper(launch.Program{
+		Command:     r.c.Args().Slice(),
+		StopTimeout: r.c.Duration("stop-timeout"),
+		TempDir:     r.dir.path,
+	})
+	if err != nil {
+		return err
 	}
-	for name := range g.lastValues {
-		if _, ok := all[name]; !ok {
-			if err := os.Remove(g.dir + "/" + name); err != nil {
-				return markLocal(err)
-			}
-		}
+	if err = r.writeFiles(variables, files); err == nil {
+		r.variables, r.isStale, err = variables, false, r.wrapper.Start(variables)
 	}
-	g.lastValues = all
-	return nil
+	if err != nil {
+		r.wrapper.Cancel()
+	}
+	return err
 }
 
-// watch returns a channel that receives when any of the secrets may have changed.
-func (g *injectedSecrets) watch(ctx context.Context) (<-chan struct{}, error) {
-	changed := make(chan struct{}, 1)
-	for _, path := range g.paths {
-		w, err := g.client.Watch(ctx, client.WatchOptions{Path: path})
-		if err != nil {
-			return nil, fmt.Errorf("%s: %w", path, err)
-		}
-		go func() {
-			for {
-				_, err := w.Next(ctx)
-				if secret.CodeOf(err) == secret.CodeCompacted { // anything may have changed since
-					var anew *client.Watcher
-					if anew, err = g.client.Watch(ctx, client.WatchOptions{Path: path}); err == nil {
-						w = anew
-					}
-				}
-				if err != nil { // also a denial, which comes at once
-					if !wait.Sleep(ctx, secretRetryInterval) {
-						return
-					}
-					continue
-				}
-				select {
-				case changed <- struct{}{}:
-				default: // one is waiting already
-				}
-			}
-		}()
+// writeFiles writes the files of --files, and adds their directory to variables.
+func (r *programRun) writeFiles(variables map[string]string, files map[string][]byte) error {
+	if r.dir.path == "" {
+		return nil
 	}
-	return changed, nil
+	variables["SPIKE_FILES"] = r.dir.path
+	isChanged, err := r.dir.update(files)
+	r.isStale = r.isStale || isChanged
+	return err
 }
 
-// secretRetryInterval is the time between attempts to watch or read a secret that is refused.
-const secretRetryInterval = 5 * time.Second
-
-// runReload reads the secrets again after each change, and sends the new environment. While they cannot be
-// read, the program keeps the values that it has.
-func (g *injectedSecrets) runReload(
-	ctx context.Context, c *cli.Context, changed <-chan struct{}, changes chan<- []string,
-) {
-	for {
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return
-		}
-		environment, differs, err := g.read(ctx)
-		if err != nil && ctx.Err() == nil {
-			fmt.Fprintf(c.App.ErrWriter,
-				"failed to read the changed secrets; the program keeps its current values: %v\n", err)
-		}
-		for err != nil {
-			if !wait.Sleep(ctx, secretRetryInterval) {
-				return
-			}
-			environment, differs, err = g.read(ctx)
-		}
-		switch {
-		case !differs || c.String("on-change") == "":
-			continue
-		}
-		select {
-		case changes <- environment:
-		case <-ctx.Done():
-			return
-		}
-	}
+// startFollowing gives the program each change, until stop is called.
+func (r *programRun) startFollowing(ctx context.Context, follower *follow.Follower) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		follower.Run(ctx, r.update, reportUpdates(r.c, "the program keeps its current values"))
+	}()
+	return func() { cancel(); <-ended }
 }
 
-// envVarName returns the environment variable for a key: capital letters, digits and "_".
-func envVarName(key string) string {
-	return strings.Map(func(r rune) rune {
-		switch {
-		case r >= 'a' && r <= 'z':
-			return r - 'a' + 'A'
-		case r >= 'A' && r <= 'Z', r >= '0' && r <= '9':
-			return r
-		}
-		return '_'
-	}, key)
+// update reads the secrets again, and does what --on-change says if they differ.
+func (r *programRun) update(read follow.Reader) error {
+	variables, files, err := r.resolve(read)
+	if err == nil {
+		err = r.writeFiles(variables, files)
+	}
+	switch {
+	case err != nil || !r.isStale && maps.Equal(variables, r.variables):
+	case r.reloadSignal != 0:
+		r.wrapper.Signal(r.reloadSignal)
+	case r.c.String("on-change") == "restart":
+		err = r.wrapper.Start(variables)
+	}
+	if err == nil {
+		r.variables, r.isStale = variables, false
+	}
+	return err
 }

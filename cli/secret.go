@@ -123,7 +123,7 @@ func secretGetCommand() *cli.Command {
 		ArgsUsage: "PATH [KEY]",
 		Description: "One key's value is written byte for byte to a file or a pipe. " +
 			"On a terminal, a newline follows it.",
-		Flags: append(exportFlags(), &cli.Uint64Flag{
+		Flags: append(append(exportFlags(), fileAccessFlags()...), &cli.Uint64Flag{
 			Name:        "version",
 			Aliases:     []string{"v"},
 			DefaultText: "the current one",
@@ -369,6 +369,10 @@ func getSecret(c *cli.Context, dial dialer) error {
 	case c.IsSet("name") && c.String("as") != "kubernetes":
 		return usageErrorf("--name requires --as kubernetes")
 	}
+	access, err := parseFileAccess(c, "to")
+	if err != nil {
+		return err
+	}
 	cl, ctx, err := dial()
 	if err != nil {
 		return err
@@ -378,7 +382,7 @@ func getSecret(c *cli.Context, dial dialer) error {
 		return err
 	}
 	if c.IsSet("to") {
-		return writeSecretToDir(c, c.String("to"), values)
+		return writeSecretToDir(c, outputDir{path: c.String("to"), access: access}, values)
 	}
 	if c.IsSet("as") {
 		return printSecretAsFile(ctx, c, cl, values)

@@ -197,7 +197,7 @@ func editValues(c *cli.Context, form editForm) (secret.Values, error) {
 // makeEditDir makes a private directory in memory, for the file and for the editor's copies of it. A shell removes the
 // directory when its standard input ends, and so even if this process is killed.
 func makeEditDir() (dir string, remove func(), err error) {
-	if dir, err = makeTmpfsDir(); err != nil {
+	if dir, err = makeTmpfsDir(0o700); err != nil {
 		return "", nil, errors.New("no in-memory file system was found for the editor (XDG_RUNTIME_DIR, /dev/shm)")
 	}
 	cleaner := exec.Command("/bin/sh", "-c", `read -r line; command -p rm -rf "$0"`, dir)

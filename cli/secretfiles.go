@@ -5,9 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path"
-	"path/filepath"
 
 	"github.com/urfave/cli/v2"
 
@@ -52,7 +50,7 @@ func exportFlags() []cli.Flag {
 			DefaultText: "the end of the path",
 			Usage:       "`NAME` of the Secret in Kubernetes, with --as kubernetes",
 		},
-		&cli.StringFlag{Name: "to", Usage: "write each key into a file of this `DIRECTORY`, which only you can read"},
+		&cli.StringFlag{Name: "to", Usage: "make the keys the files of this `DIRECTORY`, all in one step"},
 	}
 }
 
@@ -157,42 +155,15 @@ func printSecretAsFile(ctx context.Context, c *cli.Context, cl *client.Client, v
 	return err
 }
 
-// writeSecretToDir writes each value into a file with the name of its key. A program that reads such a
-// file while it is replaced sees the old value or the new one.
-func writeSecretToDir(c *cli.Context, dir string, values secret.Values) error {
-	for key := range values {
-		if err := checkFileName(key); err != nil {
-			return err
-		}
-	}
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return usageErrorf("%w", err)
-	}
+// writeSecretToDir makes the values the files of dir, each with the name of its key.
+func writeSecretToDir(c *cli.Context, dir outputDir, values secret.Values) error {
+	files := map[string][]byte{}
 	for key, value := range values {
-		if err := replaceFile(dir, key, value.Bytes()); err != nil {
-			return usageErrorf("%w", err)
-		}
+		files[key] = value.Bytes()
 	}
-	fmt.Fprintf(c.App.ErrWriter, "written: %d files in %s\n", len(values), dir)
-	return nil
-}
-
-func checkFileName(key string) error {
-	if key == "." || !filepath.IsLocal(key) || filepath.Base(key) != key {
-		return usageErrorf("the key %q is not a valid file name", key)
-	}
-	return nil
-}
-
-func replaceFile(dir, name string, content []byte) error {
-	file, err := os.CreateTemp(dir, ".new-") // only its owner can read it
-	if err != nil {
+	if _, err := dir.update(files); err != nil {
 		return err
 	}
-	defer os.Remove(file.Name())
-	_, err = file.Write(content)
-	if err = errors.Join(err, file.Close()); err != nil {
-		return err
-	}
-	return os.Rename(file.Name(), filepath.Join(dir, name))
+	fmt.Fprintf(c.App.ErrWriter, "written: %d files in %s\n", len(values), dir.path)
+	return nil
 }

@@ -1,109 +1,115 @@
-// Package launch runs one program as if it had been started directly, and starts it again or signals
-// it when its environment changes.
+// Package launch runs one program as if it had been started directly.
 //
-// It assumes that the program shares the terminal and the process group of this process. It guarantees
-// that signals reach the program, and that the exit status is the program's.
+// Exec replaces this process with the program. A Wrapper stays, so that it can restart or signal the program:
+//
+//	wrapper (this process)
+//	└─ supervisor (this executable again; it leads a new process group)
+//	   └─ program, and the processes that it starts
+//
+// The wrapper passes signals on, and shares the terminal with that group. The supervisor starts and stops the program,
+// and collects its orphans. It takes its requests from a pipe, whose end tells it that the wrapper was killed. Then
+// it kills all processes of the program, and removes their files. If the supervisor is killed, the wrapper does that
+// for the group.
+//
+// Both ways change how the whole process handles signals, so a process uses one of them, once.
 package launch
 
 import (
-	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"os/signal"
+	"slices"
+	"strings"
 	"syscall"
-	"time"
 )
 
-// DefaultStopTimeout is the time that a program has to stop before it is killed for a new start.
-const DefaultStopTimeout = 15 * time.Second
+// ignoredAtStart are the signals that the parent made this process ignore, as nohup does. Go tells that only about
+// these two, and only until the first signal.Notify.
+var ignoredAtStart = slices.DeleteFunc([]os.Signal{syscall.SIGHUP, syscall.SIGINT},
+	func(s os.Signal) bool { return !signal.Ignored(s) })
 
-// Program is a program to run.
-type Program struct {
-	Command []string
-	// Environment has the variables that are added to those of this process.
-	Environment []string
-	// EnvUpdates delivers each next Environment. It may be nil.
-	EnvUpdates <-chan []string
-	// ReloadSignal tells the program of a change. If it is nil, a change restarts the program.
-	ReloadSignal os.Signal
-	// StopTimeout is the time to stop before a restart. 0 means DefaultStopTimeout.
-	StopTimeout time.Duration
-	// HasTerminal says that a terminal sends its signals to this process and the program alike.
-	HasTerminal bool
+// ResetSignals makes the signals that stop a program stop this process, as they did when it started. The caller
+// must call it before it prepares the start, so that no handler takes a signal that is meant for the program.
+func ResetSignals() {
+	signal.Reset(syscall.SIGINT, syscall.SIGTERM)
+	for _, s := range ignoredAtStart {
+		signal.Ignore(s)
+	}
 }
 
-// forwardedSignals are the signals that a program gets.
-var forwardedSignals = []os.Signal{
-	syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2,
+// Exec replaces this process with the command. It adds variables to the environment. It returns only on failure.
+func Exec(command []string, variables map[string]string) error {
+	path, environment, err := prepare(command, variables)
+	if err != nil {
+		return err
+	}
+	return execute(path, command, func(path string, args []string) error {
+		return syscall.Exec(path, args, environment)
+	})
 }
 
-// Run runs the program until it ends by itself. It returns the exit status, which is 128 and the
-// number of the signal if a signal ended the program.
-func (p Program) Run() (status int, err error) {
-	signals := make(chan os.Signal, 16)
-	signal.Notify(signals, forwardedSignals...)
-	defer signal.Stop(signals)
-	for environment := p.Environment; ; {
-		cmd := exec.Command(p.Command[0], p.Command[1:]...)
-		cmd.Env = append(os.Environ(), environment...)
-		cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
-		if err := cmd.Start(); err != nil {
-			return 0, err
+// execute calls start for a command. As execvp does, it gives a script without "#!" to the shell.
+func execute(path string, command []string, start func(path string, args []string) error) error {
+	err := start(path, command)
+	if err == syscall.ENOEXEC {
+		err = start("/bin/sh", append([]string{"sh", path}, command[1:]...))
+	}
+	if err != nil {
+		return fmt.Errorf("failed to start %s: %w", path, err)
+	}
+	return nil
+}
+
+// prepare returns the executable and the whole environment of a command. It fails if the kernel would refuse them.
+func prepare(command []string, variables map[string]string) (path string, environment []string, err error) {
+	if path, err = exec.LookPath(command[0]); err != nil {
+		return "", nil, err
+	}
+	environment = slices.DeleteFunc(os.Environ(), func(entry string) bool {
+		name, _, _ := strings.Cut(entry, "=")
+		_, replaced := variables[name]
+		return replaced
+	})
+	each, total := environmentLimits()
+	for name, value := range variables {
+		entry := name + "=" + value
+		if len(entry) >= each {
+			return "", nil, fmt.Errorf("%s is too large for an environment variable, which holds %d KiB; use --files",
+				name, each>>10)
 		}
-		ended := make(chan error, 1)
-		go func() { ended <- cmd.Wait() }()
-		next, again, err := p.supervise(cmd.Process, signals, ended)
-		if !again {
-			return exitStatusOf(cmd, err)
-		}
-		environment = next
+		environment = append(environment, entry)
 	}
+	const (
+		overhead = 1 + 8   // a NUL byte and a pointer
+		reserve  = 4 << 10 // for the interpreter of a script
+	)
+	size := reserve + len(path)
+	for _, text := range slices.Concat(command, environment) {
+		size += len(text) + overhead
+	}
+	if size > total {
+		return "", nil, fmt.Errorf("the environment and the arguments exceed the limit of %d KiB; use --files",
+			total>>10)
+	}
+	return path, environment, nil
 }
 
-// supervise passes signals on until the program has ended. If it was stopped because of a change, it has
-// to start again with the next environment, which may be empty.
-func (p Program) supervise(
-	process *os.Process, signals <-chan os.Signal, ended <-chan error,
-) (next []string, again bool, err error) {
-	var kill <-chan time.Time
-	asked := false // by a signal from outside to stop
-	for {
-		select {
-		case err := <-ended:
-			return next, kill != nil && !asked, err
-		case s := <-signals:
-			asked = asked || s == syscall.SIGTERM || s == syscall.SIGINT || s == syscall.SIGQUIT
-			if !p.HasTerminal || s != syscall.SIGINT && s != syscall.SIGQUIT {
-				_ = process.Signal(s) // it may have ended just now
-			}
-		case environment := <-p.EnvUpdates:
-			if p.ReloadSignal != nil {
-				_ = process.Signal(p.ReloadSignal)
-				continue
-			}
-			next = environment
-			if kill == nil {
-				_ = process.Signal(syscall.SIGTERM)
-				timeout := p.StopTimeout
-				if timeout == 0 {
-					timeout = DefaultStopTimeout
-				}
-				kill = time.After(timeout)
-			}
-		case <-kill:
-			_ = process.Kill()
+// catchSignals sends to c the signals that are meant for the program, without those in except.
+func catchSignals(c chan<- os.Signal, except ...os.Signal) {
+	// These are about this process itself. Go uses SIGURG to preempt goroutines.
+	own := []os.Signal{syscall.SIGCHLD, syscall.SIGPIPE, syscall.SIGURG, syscall.SIGKILL, syscall.SIGSTOP}
+	for s := syscall.Signal(1); s <= lastSignal; s++ {
+		if !slices.Contains(own, os.Signal(s)) && !slices.Contains(except, os.Signal(s)) {
+			signal.Notify(c, s)
 		}
 	}
 }
 
-func exitStatusOf(cmd *exec.Cmd, err error) (int, error) {
-	var exit *exec.ExitError
-	if err != nil && !errors.As(err, &exit) {
-		return 0, fmt.Errorf("waiting for %s: %w", cmd.Path, err)
+// exitStatusOf returns the status as a shell shows it: 128 and the number of the signal, if one ended the process.
+func exitStatusOf(status syscall.WaitStatus) int {
+	if status.Signaled() {
+		return 128 + int(status.Signal())
 	}
-	if state, ok := cmd.ProcessState.Sys().(syscall.WaitStatus); ok && state.Signaled() {
-		return 128 + int(state.Signal()), nil
-	}
-	return cmd.ProcessState.ExitCode(), nil
+	return status.ExitStatus()
 }

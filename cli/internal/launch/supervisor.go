@@ -1,0 +1,233 @@
+package launch
+
+import (
+	"encoding/gob"
+	"fmt"
+	"os"
+	"os/signal"
+	"strconv"
+	"syscall"
+	"time"
+)
+
+const (
+	// supervisorName is the first argument of the supervisor. The second is the file descriptor of its requests.
+	supervisorName = "spike-supervisor"
+	// signalBuffer is the number of signals that can wait to be passed on.
+	signalBuffer = 256
+	// pollInterval is the time between looks at the processes that are being stopped.
+	pollInterval = 20 * time.Millisecond
+)
+
+// Each executable with this package can be the supervisor, whatever its main function does. During initialization
+// the goroutine stays on the main thread, whose end is what triggers the program's parent-death signal.
+func init() {
+	if len(os.Args) == 2 && os.Args[0] == supervisorName {
+		status, err := supervise(os.Args[1])
+		if err != nil {
+			fmt.Fprintln(os.Stderr, "Error:", err)
+			status = 1
+		}
+		os.Exit(status)
+	}
+}
+
+// request asks the supervisor to send a signal, or to start the program.
+type request struct {
+	Signal      syscall.Signal // 0 for a start
+	Path        string
+	Environment []string
+}
+
+// supervisor is the state of the supervisor's process. One goroutine owns it.
+type supervisor struct {
+	Program
+	pid    int      // of the program; 0 while it does not run
+	status int      // of the program's last end
+	next   *request // the start that is due
+
+	killAt    time.Time // when the processes that are being stopped get SIGKILL; zero if none are
+	holdUntil time.Time // no restart begins before, because the program may be ending on SIGINT or SIGQUIT
+	isEnding  bool      // the program was asked to end, or did so, and does not start again
+}
+
+func supervise(descriptor string) (status int, err error) {
+	fd, err := strconv.Atoi(descriptor)
+	if err != nil {
+		return 0, err
+	}
+	syscall.CloseOnExec(fd)
+	// The program gets the signals for the group by itself. The terminal stops this process together with it.
+	signals, children := make(chan os.Signal, signalBuffer), make(chan os.Signal, 1)
+	catchSignals(signals, append(ignoredAtStart, syscall.SIGTSTP, syscall.SIGTTIN, syscall.SIGTTOU)...)
+	signal.Notify(children, syscall.SIGCHLD, syscall.SIGPIPE)
+	adoptOrphans()
+	s, decoder := &supervisor{}, gob.NewDecoder(os.NewFile(uintptr(fd), "requests"))
+	if err := decoder.Decode(&s.Program); err != nil {
+		return 0, fmt.Errorf("the supervisor got no program: %w", err)
+	}
+	requests := make(chan request)
+	go func() {
+		defer close(requests)
+		for r := (request{}); decoder.Decode(&r) == nil; r = (request{}) {
+			requests <- r
+		}
+	}()
+	return s.run(requests, signals, children)
+}
+
+func (s *supervisor) run(requests <-chan request, signals, children <-chan os.Signal) (status int, err error) {
+	for {
+		var poll <-chan time.Time
+		if s.isStopping() || s.next != nil {
+			poll = time.After(pollInterval)
+		}
+		select {
+		case r, ok := <-requests:
+			switch {
+			case !ok:
+				requests, s.isEnding, s.killAt = nil, true, time.Now()
+				s.removeTempDir()
+				defer s.removeTempDir() // again, when no process can write there any more
+			case r.Signal == 0:
+				s.next = &r
+			default:
+				s.deliver(r.Signal)
+			}
+		case received := <-signals:
+			if received != syscall.SIGTERM { // stop sends that one to the group, and so do scripts that end
+				s.noteSignal(received.(syscall.Signal))
+			}
+		case <-children:
+		case <-poll:
+		}
+		s.reap()
+		if isDone, err := s.advance(); isDone || err != nil {
+			return s.status, err
+		}
+	}
+}
+
+func (s *supervisor) removeTempDir() {
+	if s.TempDir != "" {
+		_ = os.RemoveAll(s.TempDir)
+	}
+}
+
+func (s *supervisor) isStopping() bool { return !s.killAt.IsZero() }
+
+// deliver sends a signal to the program. Between two programs, only a signal to end has an effect. Another one
+// would kill the next program before it has set its handlers.
+func (s *supervisor) deliver(sig syscall.Signal) {
+	s.noteSignal(sig)
+	if s.pid != 0 {
+		_ = syscall.Kill(s.pid, sig)
+	}
+}
+
+// noteSignal makes sure that no restart undoes a request to end. Many programs survive SIGINT or SIGQUIT, so
+// these only delay a restart.
+func (s *supervisor) noteSignal(sig syscall.Signal) {
+	switch {
+	case sig != syscall.SIGTERM && sig != syscall.SIGINT && sig != syscall.SIGQUIT:
+	case s.pid == 0 && !s.isEnding:
+		s.isEnding, s.status = true, 128+int(sig)
+	case sig == syscall.SIGTERM || s.isStopping():
+		s.isEnding = true
+	default:
+		s.holdUntil = time.Now().Add(s.StopTimeout)
+	}
+}
+
+// reap collects the children that have ended.
+func (s *supervisor) reap() {
+	for {
+		var state syscall.WaitStatus
+		pid, _ := syscall.Wait4(-1, &state, syscall.WNOHANG, nil)
+		if pid <= 0 {
+			return
+		}
+		if pid != s.pid {
+			continue
+		}
+		s.pid, s.status = 0, exitStatusOf(state)
+		if !s.isStopping() {
+			s.isEnding = true
+			s.stop()
+		}
+	}
+}
+
+// advance takes the steps that are due: it stops the old processes, kills those that stay, and starts the program.
+func (s *supervisor) advance() (isDone bool, err error) {
+	if s.pid != 0 && s.next != nil && !s.isEnding && !s.isStopping() && time.Now().After(s.holdUntil) {
+		s.stop()
+	}
+	if s.isStopping() {
+		remaining := s.processes()
+		if time.Now().After(s.killAt) {
+			for _, p := range remaining {
+				_ = syscall.Kill(p.pid, syscall.SIGKILL)
+			}
+		}
+		if len(remaining) > 0 || s.pid != 0 {
+			return false, nil
+		}
+		s.killAt = time.Time{}
+	}
+	if s.pid != 0 || s.isEnding || s.next == nil {
+		return s.pid == 0 && s.isEnding, nil
+	}
+	return false, s.start()
+}
+
+func (s *supervisor) start() error {
+	next := s.next
+	s.next = nil
+	return execute(next.Path, s.Command, func(path string, args []string) (err error) {
+		s.pid, err = syscall.ForkExec(path, args,
+			&syscall.ProcAttr{Env: next.Environment, Files: []uintptr{0, 1, 2}, Sys: programAttributes()})
+		return err
+	})
+}
+
+// stop asks all processes of the program to end. As in systemd, SIGCONT follows for those that are stopped.
+func (s *supervisor) stop() {
+	s.killAt = time.Now().Add(s.StopTimeout)
+	targets := []int{-os.Getpid()}
+	for _, p := range s.processes() {
+		if p.group != os.Getpid() {
+			targets = append(targets, p.pid)
+		}
+	}
+	for _, target := range targets {
+		_ = syscall.Kill(target, syscall.SIGTERM)
+		_ = syscall.Kill(target, syscall.SIGCONT)
+	}
+}
+
+// process is an entry of the system's table of processes.
+type process struct{ pid, parent, group int }
+
+// processes returns the program, the other members of its group, and all their descendants. It leaves out those that
+// this process may not signal, except the program itself.
+func (s *supervisor) processes() (found []process) {
+	self, table := os.Getpid(), listProcesses()
+	isOurs := map[int]bool{self: true}
+	if len(table) == 0 && s.pid != 0 {
+		return []process{{s.pid, self, self}}
+	}
+	for known := 0; known != len(isOurs); {
+		known = len(isOurs)
+		for _, p := range table {
+			if isOurs[p.pid] || !isOurs[p.parent] && p.group != self {
+				continue
+			}
+			isOurs[p.pid] = true
+			if p.pid == s.pid || syscall.Kill(p.pid, 0) == nil {
+				found = append(found, p)
+			}
+		}
+	}
+	return found
+}

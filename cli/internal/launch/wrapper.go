@@ -1,0 +1,175 @@
+package launch
+
+import (
+	"encoding/gob"
+	"fmt"
+	"os"
+	"os/signal"
+	"slices"
+	"strconv"
+	"syscall"
+	"time"
+)
+
+// Program is a program that a Wrapper runs.
+type Program struct {
+	Command []string
+	// StopTimeout is the time between SIGTERM and SIGKILL, at a restart and for the processes that the program leaves.
+	StopTimeout time.Duration
+	// TempDir, if set, is removed when the wrapper is killed. In all other cases the caller removes it.
+	TempDir string
+}
+
+// Wrapper runs a program under a supervisor. Start and Signal may be called while Wait runs.
+type Wrapper struct {
+	command    []string
+	supervisor int // its process id, which is also the id of the program's process group
+	terminal   *terminal
+	signals    chan os.Signal
+	requests   chan request
+}
+
+// NewWrapper starts the supervisor. Signals wait for the program from now on. The caller must call Start and Wait,
+// or Cancel.
+func NewWrapper(p Program) (*Wrapper, error) {
+	w := &Wrapper{
+		command:  p.Command,
+		signals:  make(chan os.Signal, signalBuffer),
+		requests: make(chan request, signalBuffer),
+	}
+	w.terminal = openTerminal(w.signals)
+	catchSignals(w.signals, ignoredAtStart...) // the supervisor and the program inherit what is ignored
+	pipe, err := w.startSupervisor()
+	if err != nil {
+		return nil, fmt.Errorf("failed to start the supervisor of %s: %w", p.Command[0], err)
+	}
+	catchSignals(w.signals)
+	signal.Ignore(syscall.SIGPIPE) // a closed standard error must not end the program
+	w.offerTerminal()
+	encoder := gob.NewEncoder(pipe)
+	_ = encoder.Encode(p) // Wait learns when the supervisor has ended
+	// A stopped supervisor does not read. That must not block the signal that continues it.
+	go func() {
+		for r := range w.requests {
+			_ = encoder.Encode(r)
+		}
+	}()
+	return w, nil
+}
+
+// startSupervisor returns the pipe for the requests.
+func (w *Wrapper) startSupervisor() (*os.File, error) {
+	executable, err := ownExecutable()
+	if err != nil {
+		return nil, err
+	}
+	reader, writer, err := os.Pipe()
+	if err != nil {
+		return nil, err
+	}
+	defer reader.Close()
+	// A duplicate is inherited under its own number. So the program still gets the files of this process from 3 on.
+	inherited, err := syscall.Dup(int(reader.Fd()))
+	if err != nil {
+		return nil, err
+	}
+	defer syscall.Close(inherited)
+	w.supervisor, err = syscall.ForkExec(executable, []string{supervisorName, strconv.Itoa(inherited)},
+		&syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: &syscall.SysProcAttr{Setpgid: true}})
+	return writer, err
+}
+
+// Start starts the program, with variables added to the environment. If the program runs already, all its processes
+// are stopped first. If the kernel would refuse the start, Start fails and leaves the running program alone.
+func (w *Wrapper) Start(variables map[string]string) error {
+	path, environment, err := prepare(w.command, variables)
+	if err == nil {
+		w.requests <- request{Path: path, Environment: environment}
+	}
+	return err
+}
+
+// Signal sends a signal to the program, but not to the processes that it has started.
+func (w *Wrapper) Signal(s syscall.Signal) { w.requests <- request{Signal: s} }
+
+// Wait passes signals on until the program and all its processes have ended. It returns the program's exit status,
+// which is 128 and the number of the signal if one ended the program. As process 1, it also collects all orphans.
+func (w *Wrapper) Wait() int {
+	states := make(chan syscall.WaitStatus)
+	go w.runReaper(states)
+	for {
+		select {
+		case s := <-w.signals:
+			w.forward(s.(syscall.Signal))
+		case state := <-states:
+			if state.Exited() || state.Signaled() {
+				_ = syscall.Kill(-w.supervisor, syscall.SIGKILL) // finds processes only if the supervisor was killed
+				w.terminal.pass(w.supervisor, syscall.Getpgrp())
+				return exitStatusOf(state)
+			}
+			w.handleStop(state.StopSignal())
+		}
+	}
+}
+
+// Cancel ends the supervisor of a program that was never started.
+func (w *Wrapper) Cancel() {
+	_ = syscall.Kill(w.supervisor, syscall.SIGKILL)
+	w.Wait()
+}
+
+// runReaper sends each stop of the supervisor, and its end.
+func (w *Wrapper) runReaper(states chan<- syscall.WaitStatus) {
+	children := w.supervisor
+	if os.Getpid() == 1 {
+		children = -1
+	}
+	for {
+		var state syscall.WaitStatus
+		pid, err := syscall.Wait4(children, &state, syscall.WUNTRACED, nil)
+		if pid == w.supervisor {
+			states <- state
+		} else if err != nil && err != syscall.EINTR {
+			return
+		}
+	}
+}
+
+// terminalSignals are the signals that a terminal sends to all processes in its foreground.
+var terminalSignals = []syscall.Signal{syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTSTP, syscall.SIGWINCH}
+
+func (w *Wrapper) forward(s syscall.Signal) {
+	switch {
+	case s == syscall.SIGCONT:
+		w.resume()
+	case slices.Contains(terminalSignals, s) && w.terminal.isForeground(syscall.Getpgrp()):
+		_ = syscall.Kill(-w.supervisor, s)
+	default:
+		w.Signal(s)
+	}
+}
+
+// handleStop reacts when the terminal has stopped the program's group, of which the supervisor is a member.
+func (w *Wrapper) handleStop(s syscall.Signal) {
+	switch {
+	case s != syscall.SIGTSTP && s != syscall.SIGTTIN && s != syscall.SIGTTOU:
+		return
+	case s != syscall.SIGTSTP && w.terminal.isForeground(syscall.Getpgrp()): // the program needs the terminal
+		w.terminal.isForProgram = true
+	default:
+		suspendGroup(s) // the shell waits for this process
+	}
+	w.resume()
+}
+
+// resume continues the program, in the foreground if this process is there.
+func (w *Wrapper) resume() {
+	w.offerTerminal()
+	_ = syscall.Kill(-w.supervisor, syscall.SIGCONT)
+}
+
+func (w *Wrapper) offerTerminal() {
+	if w.terminal.isForProgram {
+		w.terminal.pass(syscall.Getpgrp(), w.supervisor)
+	}
+}
