@@ -427,7 +427,7 @@ func printValue(w io.Writer, value secret.Value) error {
 			"send the output of 'spikectl secret get PATH KEY' to a file",
 		}
 	}
-	_, err := fmt.Fprintln(w, strings.TrimSuffix(value.Text(), "\n"))
+	_, err := fmt.Fprintln(w, strings.TrimSuffix(string(value.Bytes()), "\n"))
 	return err
 }
 

@@ -147,7 +147,7 @@ func (f oneValueForm) encode() (string, []byte, error) {
 
 func (f oneValueForm) decode(content []byte) (values secret.Values, err error) {
 	values = maps.Clone(f.values)
-	old, existed := values[f.key]
+	old := values[f.key]
 	if !old.IsBinary() && !bytes.HasSuffix(old.Bytes(), []byte("\n")) {
 		content = bytes.TrimSuffix(content, []byte("\n"))
 	}
@@ -157,7 +157,7 @@ func (f oneValueForm) decode(content []byte) (values secret.Values, err error) {
 		err = errors.New("the file is empty")
 	case old.IsBinary():
 		values[f.key] = secret.Bytes(content)
-	case existed && !old.IsText():
+	case len(old.Bytes()) > 0 && !old.IsText(): // a new key and null become texts
 		values[f.key], err = secret.JSON(content)
 	default:
 		values[f.key] = secret.Text(string(content))

@@ -93,8 +93,11 @@ func (v Value) Text() string {
 }
 
 // Bytes returns what a file with this value holds: the bytes, the text in UTF-8, or the JSON text
-// of any other value.
+// of any other value. The file of null is empty, so that no program gets the password "null".
 func (v Value) Bytes() []byte {
+	if v.json == "null" {
+		return []byte{}
+	}
 	if v.binary {
 		b, _ := base64.StdEncoding.DecodeString(v.Text()) // it was parsed before
 		return b

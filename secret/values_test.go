@@ -69,7 +69,7 @@ func TestValue(t *testing.T) {
 		"bytes":  {"AP8=", "\x00\xff", `"AP8="`},
 		"number": {"12345678901234567890", "12345678901234567890", "12345678901234567890"},
 		"object": {`{"a":[true]}`, `{"a":[true]}`, `{"a":[true]}`},
-		"null":   {"null", "null", "null"},
+		"null":   {"null", "", "null"},
 	} {
 		v := values[key]
 		if v.Text() != want.text || string(v.Bytes()) != want.bytes || string(v.JSON()) != want.json ||

@@ -129,9 +129,6 @@ func EncodeKubernetes(name, secretType string, values secret.Values) ([]byte, er
 	if !kubernetesNameRegexp.MatchString(name) || len(name) > 253 {
 		return nil, fmt.Errorf("%q is not a valid name for a Kubernetes Secret", name)
 	}
-	if err := rejectNull(values, "a Kubernetes Secret"); err != nil {
-		return nil, err
-	}
 	data := map[string]string{}
 	for key, value := range values {
 		if !kubernetesKeyRegexp.MatchString(key) || key == "." || strings.HasPrefix(key, "..") {

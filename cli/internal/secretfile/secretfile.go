@@ -8,7 +8,6 @@ package secretfile
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -155,24 +154,14 @@ func rejectBinary(values secret.Values, what string) error {
 	return nil
 }
 
-// rejectNull returns an error if a value is JSON's null. A program would take it for the text "null".
-func rejectNull(values secret.Values, what string) error {
-	for _, key := range slices.Sorted(maps.Keys(values)) {
-		if string(values[key].JSON()) == "null" {
-			return fmt.Errorf("%q is null, which %s cannot hold", key, what)
-		}
-	}
-	return nil
-}
-
 // encodeLines returns a file with one entry for each value, sorted by key. what names the format in errors.
 func encodeLines(values secret.Values, what string, encode func(key, text string) (string, error)) ([]byte, error) {
-	if err := cmp.Or(rejectBinary(values, what), rejectNull(values, what)); err != nil {
+	if err := rejectBinary(values, what); err != nil {
 		return nil, err
 	}
 	var file []byte
 	for _, key := range slices.Sorted(maps.Keys(values)) {
-		line, err := encode(key, values[key].Text())
+		line, err := encode(key, string(values[key].Bytes()))
 		if err != nil {
 			return nil, err
 		}

@@ -228,7 +228,6 @@ func TestWrite(t *testing.T) {
 		{"A": secret.Text(`it's "quoted"`)},
 		{"A": secret.Text(`'$x`)},
 		{"A": secret.Text("${x}")},
-		{"A": value(t, "null")},
 	} {
 		if got, err := secretfile.EncodeDotenv(bad); err == nil {
 			t.Errorf("%s", got)
