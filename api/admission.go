@@ -7,13 +7,13 @@ import (
 	"time"
 )
 
-// Class is a set of slots that the requests of some routes share.
-type Class int
+// AdmissionClass is a set of slots that the requests of some routes share.
+type AdmissionClass int
 
 // The classes.
 const (
 	// ClassDefault is for short requests.
-	ClassDefault Class = iota
+	ClassDefault AdmissionClass = iota
 	// ClassAdmin has the slots of operators, who must not wait behind the overload that they examine. Other callers of
 	// such a route get ClassDefault.
 	ClassAdmin
@@ -25,28 +25,29 @@ const (
 	classCount
 )
 
-// classes has the name of each class in the metrics, and its limits. With 256 running requests, 200 concurrent writers
-// can fill the log's entries. One caller gets a quarter of the slots. Watches and streams never wait for a slot.
-var classes = [classCount]struct {
+// admissionClasses has the name of each class in the metrics, and its limits. With 256 running requests, 200 concurrent
+// writers can fill the log's entries. One caller gets a quarter of the slots. Watches and streams never wait for a
+// slot.
+var admissionClasses = [classCount]struct {
 	name   string
-	limits limits
+	limits admissionLimits
 }{
-	ClassDefault: {"requests", limits{
-		running:          256,
+	ClassDefault: {"requests", admissionLimits{
+		maxRunning:       256,
 		runningPerCaller: 64,
-		waiting:          2048,
+		maxWaiting:       2048,
 		waitingPerCaller: 512,
-		timeout:          2 * time.Second,
+		maxWait:          2 * time.Second,
 	}},
-	ClassAdmin: {"operators", limits{
-		running:          128,
+	ClassAdmin: {"operators", admissionLimits{
+		maxRunning:       128,
 		runningPerCaller: 8,
-		waiting:          64,
+		maxWaiting:       64,
 		waitingPerCaller: 16,
-		timeout:          2 * time.Second,
+		maxWait:          2 * time.Second,
 	}},
-	ClassWatch:  {"watches", limits{running: 1024, runningPerCaller: 256}},
-	ClassStream: {"streams", limits{running: 64, runningPerCaller: 16}},
+	ClassWatch:  {"watches", admissionLimits{maxRunning: 1024, runningPerCaller: 256}},
+	ClassStream: {"streams", admissionLimits{maxRunning: 64, runningPerCaller: 16}},
 }
 
 // admit waits for a slot for x.
@@ -57,10 +58,10 @@ func (s *Server) admit(x *Exchange) error {
 	}
 	a := s.admissions[class]
 	if !a.acquire(x.Context(), caller.ID) {
-		a.rejected.Add(1)
+		a.rejectedCount.Add(1)
 		return errOverloaded
 	}
-	x.slot = a
+	x.slotAdmission = a
 	return nil
 }
 
@@ -74,37 +75,37 @@ func (s *Server) admit(x *Exchange) error {
 // waits for at most one request of each other queue, and then shares the peer with at most
 // limits.runningPerCaller of them.
 type admission struct {
-	limits limits
+	limits admissionLimits
 
-	mu      sync.Mutex // guards the fields below, except rejected
-	running int
-	waiting int
-	queues  map[string]*callerQueue // identities with requests running or waiting
-	backlog []*callerQueue          // queues with waiting requests, in round-robin order
+	mu               sync.Mutex // guards the fields below, except rejected
+	runningCount     int
+	waitingCount     int
+	callerQueues     map[string]*callerQueue // identities with requests running or waiting
+	backloggedQueues []*callerQueue          // queues with waiting requests, in round-robin order
 
-	rejected atomic.Uint64 // number of requests refused so far, because too many ran or waited
+	rejectedCount atomic.Uint64 // number of requests refused so far, because too many ran or waited
 }
 
-// limits are the bounds for the requests of one peer. A request that would exceed the bounds on
+// admissionLimits are the bounds for the requests of one peer. A request that would exceed the bounds on
 // waiting is refused at once.
-type limits struct {
-	running, runningPerCaller int
-	waiting, waitingPerCaller int
-	timeout                   time.Duration // longest wait for a slot
+type admissionLimits struct {
+	maxRunning, runningPerCaller int
+	maxWaiting, waitingPerCaller int
+	maxWait                      time.Duration // longest wait for a slot
 }
 
 // callerQueue holds the requests of one identity.
 type callerQueue struct {
-	caller  string
-	running int
-	waiters []*waiter
+	caller       string
+	runningCount int
+	waiters      []*slotWaiter
 }
 
-// waiter is a waiting request. Its channel is closed when the request may run.
-type waiter struct{ granted chan struct{} }
+// slotWaiter is a waiting request. Its channel is closed when the request may run.
+type slotWaiter struct{ granted chan struct{} }
 
-func newAdmission(l limits) *admission {
-	return &admission{limits: l, queues: map[string]*callerQueue{}}
+func newAdmission(l admissionLimits) *admission {
+	return &admission{limits: l, callerQueues: map[string]*callerQueue{}}
 }
 
 // acquire waits until a caller may run a request. It returns false if too many
@@ -115,7 +116,7 @@ func (a *admission) acquire(ctx context.Context, caller string) bool {
 	if w == nil {
 		return ok
 	}
-	timer := time.NewTimer(a.limits.timeout)
+	timer := time.NewTimer(a.limits.maxWait)
 	defer timer.Stop()
 	select {
 	case <-w.granted:
@@ -127,48 +128,48 @@ func (a *admission) acquire(ctx context.Context, caller string) bool {
 }
 
 // enqueue admits a request (true), makes it wait (a waiter) or refuses it (false).
-func (a *admission) enqueue(caller string) (*waiter, bool) {
+func (a *admission) enqueue(caller string) (*slotWaiter, bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	q := a.queues[caller]
+	q := a.callerQueues[caller]
 	if q == nil {
 		q = &callerQueue{caller: caller}
 	}
 	switch {
-	case a.running < a.limits.running && q.running < a.limits.runningPerCaller:
+	case a.runningCount < a.limits.maxRunning && q.runningCount < a.limits.runningPerCaller:
 		// If this identity has waiting requests, it already runs as many as it may: see grant.
-		a.queues[caller] = q
-		a.running++
-		q.running++
+		a.callerQueues[caller] = q
+		a.runningCount++
+		q.runningCount++
 		return nil, true
 	case len(q.waiters) >= a.limits.waitingPerCaller:
 		return nil, false
-	case a.waiting >= a.limits.waiting && len(q.waiters) >= a.limits.waiting/(len(a.backlog)+1):
+	case a.waitingCount >= a.limits.maxWaiting && len(q.waiters) >= a.limits.maxWaiting/(len(a.backloggedQueues)+1):
 		// A few identities may fill the queue, but then others still get their part.
 		return nil, false
 	}
-	a.queues[caller] = q
+	a.callerQueues[caller] = q
 	if len(q.waiters) == 0 {
-		a.backlog = append(a.backlog, q)
+		a.backloggedQueues = append(a.backloggedQueues, q)
 	}
-	w := &waiter{make(chan struct{})}
+	w := &slotWaiter{make(chan struct{})}
 	q.waiters = append(q.waiters, w)
-	a.waiting++
+	a.waitingCount++
 	return w, true
 }
 
 // cancelWait removes w from its queue. It returns false if w has just been granted.
-func (a *admission) cancelWait(caller string, w *waiter) bool {
+func (a *admission) cancelWait(caller string, w *slotWaiter) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	q := a.queues[caller]
+	q := a.callerQueues[caller]
 	if q == nil {
 		return false
 	}
 	for i, other := range q.waiters {
 		if other == w {
 			q.waiters = append(q.waiters[:i], q.waiters[i+1:]...)
-			a.waiting--
+			a.waitingCount--
 			if len(q.waiters) == 0 {
 				a.removeFromBacklog(q)
 			}
@@ -193,55 +194,55 @@ func (a *admission) keepLateGrant(ctx context.Context, caller string) bool {
 func (a *admission) release(caller string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	q := a.queues[caller]
-	a.running--
-	q.running--
-	a.grant()
+	q := a.callerQueues[caller]
+	a.runningCount--
+	q.runningCount--
+	a.grantFreeSlots()
 	a.deleteIfIdle(q)
 }
 
-// grant starts waiting requests, one from each queue in turn. Afterwards either no slot is
+// grantFreeSlots starts waiting requests, one from each queue in turn. Afterwards either no slot is
 // free, or each waiting queue runs as many requests as it may.
-func (a *admission) grant() {
-	for skipped := 0; a.running < a.limits.running && skipped < len(a.backlog); {
-		q := a.backlog[0]
-		a.backlog = a.backlog[1:]
-		if q.running >= a.limits.runningPerCaller {
-			a.backlog = append(a.backlog, q)
+func (a *admission) grantFreeSlots() {
+	for skipped := 0; a.runningCount < a.limits.maxRunning && skipped < len(a.backloggedQueues); {
+		q := a.backloggedQueues[0]
+		a.backloggedQueues = a.backloggedQueues[1:]
+		if q.runningCount >= a.limits.runningPerCaller {
+			a.backloggedQueues = append(a.backloggedQueues, q)
 			skipped++
 			continue
 		}
 		skipped = 0
 		w := q.waiters[0]
 		q.waiters = q.waiters[1:]
-		a.waiting--
-		a.running++
-		q.running++
+		a.waitingCount--
+		a.runningCount++
+		q.runningCount++
 		close(w.granted)
 		if len(q.waiters) > 0 {
-			a.backlog = append(a.backlog, q)
+			a.backloggedQueues = append(a.backloggedQueues, q)
 		}
 	}
 }
 
 func (a *admission) removeFromBacklog(q *callerQueue) {
-	for i, other := range a.backlog {
+	for i, other := range a.backloggedQueues {
 		if other == q {
-			a.backlog = append(a.backlog[:i], a.backlog[i+1:]...)
+			a.backloggedQueues = append(a.backloggedQueues[:i], a.backloggedQueues[i+1:]...)
 			return
 		}
 	}
 }
 
 func (a *admission) deleteIfIdle(q *callerQueue) {
-	if q.running == 0 && len(q.waiters) == 0 {
-		delete(a.queues, q.caller)
+	if q.runningCount == 0 && len(q.waiters) == 0 {
+		delete(a.callerQueues, q.caller)
 	}
 }
 
-// load returns the number of running and of waiting requests.
-func (a *admission) load() (running, waiting int) {
+// requestCounts returns the number of running and of waiting requests.
+func (a *admission) requestCounts() (running, waiting int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.running, a.waiting
+	return a.runningCount, a.waitingCount
 }

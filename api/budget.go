@@ -21,68 +21,68 @@ import (
 // When all identities together need too much, the one with the most memory loses its oldest waiting
 // request.
 type memoryBudget struct {
-	total, perCaller int // limits in bytes
+	maxTotalBytes, maxBytesPerCaller int // limits in bytes
 
-	mu      sync.Mutex // guards the fields below, except evictions
-	bytes   int
-	callers map[string]*callerUsage
+	mu            sync.Mutex // guards the fields below, except evictions
+	reservedBytes int
+	usageByCaller map[string]*callerUsage
 
-	evictions atomic.Uint64 // number of requests that were evicted so far
+	evictionCount atomic.Uint64 // number of requests that were evicted so far
 }
 
 // callerUsage is the memory of one identity.
 type callerUsage struct {
-	caller       string
-	bytes        int
-	reservations int
-	waiting      []*reservation // the oldest first
+	caller              string
+	reservedBytes       int
+	reservationCount    int
+	waitingReservations []*memoryReservation // the oldest first
 }
 
-// reservation is the body and the response of one request. The mutex of the memoryBudget guards it.
-type reservation struct {
-	usage     *callerUsage // nil before register
-	bytes     int
-	interrupt func() // ends the wait
-	isEvicted bool   // the request was evicted to make room for others
+// memoryReservation is the body and the response of one request. The mutex of the memoryBudget guards it.
+type memoryReservation struct {
+	callerUsage   *callerUsage // nil before register
+	reservedBytes int
+	interruptWait func() // ends the wait
+	isEvicted     bool   // the request was evicted to make room for others
 }
 
 // reservationOverhead is what a waiting request needs apart from its body: a goroutine and buffers.
 const reservationOverhead = 32 << 10
 
 // budgetPerCaller is enough for 64 requests with the largest body. One identity may run as many at once.
-const budgetPerCaller, budgetTotal = 80 << 20, 256 << 20
+const budgetPerCaller, totalBudgetBytes = 80 << 20, 256 << 20
 
 var errEvicted = errors.New("request canceled: its client is too slow, and other requests need the memory")
 
 func newMemoryBudget(total, perCaller int) *memoryBudget {
-	return &memoryBudget{total: total, perCaller: perCaller, callers: map[string]*callerUsage{}}
+	return &memoryBudget{maxTotalBytes: total, maxBytesPerCaller: perCaller, usageByCaller: map[string]*callerUsage{}}
 }
 
 // register counts r for a caller, until release.
-func (b *memoryBudget) register(r *reservation, caller string) {
+func (b *memoryBudget) register(r *memoryReservation, caller string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	u := b.callers[caller]
+	u := b.usageByCaller[caller]
 	if u == nil {
 		u = &callerUsage{caller: caller}
-		b.callers[caller] = u
+		b.usageByCaller[caller] = u
 	}
-	u.reservations++
-	*r = reservation{usage: u}
+	u.reservationCount++
+	*r = memoryReservation{callerUsage: u}
 }
 
 // startWait notes that r waits for its client from now on, and returns at once. To make room, b calls interrupt
 // with the mutex locked, so interrupt must not call b.
-func (b *memoryBudget) startWait(r *reservation, interrupt func()) {
+func (b *memoryBudget) startWait(r *memoryReservation, interrupt func()) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	r.interrupt = interrupt
-	r.usage.waiting = append(r.usage.waiting, r)
+	r.interruptWait = interrupt
+	r.callerUsage.waitingReservations = append(r.callerUsage.waitingReservations, r)
 	b.grow(r, reservationOverhead)
 }
 
 // reserve counts n more bytes before they are allocated. It returns false if the request was evicted.
-func (b *memoryBudget) reserve(r *reservation, n int) bool {
+func (b *memoryBudget) reserve(r *memoryReservation, n int) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if !r.isEvicted {
@@ -93,7 +93,7 @@ func (b *memoryBudget) reserve(r *reservation, n int) bool {
 
 // endWait notes that r no longer waits. From then on, r is not evicted to make room. endWait returns false if
 // it was evicted before.
-func (b *memoryBudget) endWait(r *reservation) bool {
+func (b *memoryBudget) endWait(r *memoryReservation) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if !r.isEvicted {
@@ -104,58 +104,58 @@ func (b *memoryBudget) endWait(r *reservation) bool {
 }
 
 // release ends the request r, also during a wait.
-func (b *memoryBudget) release(r *reservation) {
+func (b *memoryBudget) release(r *memoryReservation) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	u := r.usage
+	u := r.callerUsage
 	b.removeWaiting(r)
-	b.grow(r, -r.bytes)
-	if u.reservations--; u.reservations == 0 {
-		delete(b.callers, u.caller)
+	b.grow(r, -r.reservedBytes)
+	if u.reservationCount--; u.reservationCount == 0 {
+		delete(b.usageByCaller, u.caller)
 	}
 }
 
 // grow changes the size of r, and evicts waiting requests until the limits hold. Requests that do not
 // wait are never evicted.
-func (b *memoryBudget) grow(r *reservation, n int) {
-	r.bytes += n
-	r.usage.bytes += n
-	b.bytes += n
-	for r.usage.bytes > b.perCaller && len(r.usage.waiting) > 0 {
-		b.evict(r.usage.waiting[0])
+func (b *memoryBudget) grow(r *memoryReservation, n int) {
+	r.reservedBytes += n
+	r.callerUsage.reservedBytes += n
+	b.reservedBytes += n
+	for r.callerUsage.reservedBytes > b.maxBytesPerCaller && len(r.callerUsage.waitingReservations) > 0 {
+		b.evict(r.callerUsage.waitingReservations[0])
 	}
-	for b.bytes > b.total {
+	for b.reservedBytes > b.maxTotalBytes {
 		var largest *callerUsage
-		for _, u := range b.callers {
-			if len(u.waiting) > 0 && (largest == nil || u.bytes > largest.bytes) {
+		for _, u := range b.usageByCaller {
+			if len(u.waitingReservations) > 0 && (largest == nil || u.reservedBytes > largest.reservedBytes) {
 				largest = u
 			}
 		}
 		if largest == nil {
 			return
 		}
-		b.evict(largest.waiting[0])
+		b.evict(largest.waitingReservations[0])
 	}
 }
 
-func (b *memoryBudget) evict(r *reservation) {
+func (b *memoryBudget) evict(r *memoryReservation) {
 	b.removeWaiting(r)
 	r.isEvicted = true
-	r.usage.bytes -= r.bytes
-	b.bytes -= r.bytes
-	r.bytes = 0
-	b.evictions.Add(1)
-	r.interrupt()
+	r.callerUsage.reservedBytes -= r.reservedBytes
+	b.reservedBytes -= r.reservedBytes
+	r.reservedBytes = 0
+	b.evictionCount.Add(1)
+	r.interruptWait()
 }
 
-func (b *memoryBudget) removeWaiting(r *reservation) {
-	if i := slices.Index(r.usage.waiting, r); i >= 0 {
-		r.usage.waiting = slices.Delete(r.usage.waiting, i, i+1)
+func (b *memoryBudget) removeWaiting(r *memoryReservation) {
+	if i := slices.Index(r.callerUsage.waitingReservations, r); i >= 0 {
+		r.callerUsage.waitingReservations = slices.Delete(r.callerUsage.waitingReservations, i, i+1)
 	}
 }
 
 // readAll reads a body that ends or fails after at most limit bytes. Its error is io.EOF after a whole body.
-func (b *memoryBudget) readAll(r *reservation, body io.Reader, declared, limit int64) (data []byte, err error) {
+func (b *memoryBudget) readAll(r *memoryReservation, body io.Reader, declared, limit int64) (data []byte, err error) {
 	const first = 4 << 10
 	size := first
 	if declared >= 0 {
@@ -196,7 +196,7 @@ var (
 // readBody reads the body before the request waits for a slot, so that a slow client holds none. It returns an error
 // only if the request was evicted. Exchange.Body returns the other errors.
 func (s *Server) readBody(x *Exchange) error {
-	s.budget.register(&x.reservation, x.principal.Caller.ID)
+	s.memoryBudget.register(&x.reservation, x.principal.Caller.ID)
 	r, limit := x.HTTP, cmp.Or(x.route.MaxBodyBytes, DefaultBodyLimit)
 	if r.Body == nil || r.Body == http.NoBody || x.route.Class == ClassStream {
 		return nil
@@ -206,10 +206,10 @@ func (s *Server) readBody(x *Exchange) error {
 		return nil
 	}
 	control := http.NewResponseController(x.w)
-	s.budget.startWait(&x.reservation, func() { _ = control.SetReadDeadline(time.Now()) })
-	body, err := s.budget.readAll(&x.reservation, http.MaxBytesReader(x.w, r.Body, limit), r.ContentLength, limit)
+	s.memoryBudget.startWait(&x.reservation, func() { _ = control.SetReadDeadline(time.Now()) })
+	body, err := s.memoryBudget.readAll(&x.reservation, http.MaxBytesReader(x.w, r.Body, limit), r.ContentLength, limit)
 	x.body = body
-	if !s.budget.endWait(&x.reservation) {
+	if !s.memoryBudget.endWait(&x.reservation) {
 		x.closeConnection()
 		return errOverloaded
 	}
@@ -221,9 +221,9 @@ func (s *Server) readBody(x *Exchange) error {
 	return nil
 }
 
-// load returns the number of reserved bytes.
-func (b *memoryBudget) load() int {
+// totalReserved returns the number of reserved bytes.
+func (b *memoryBudget) totalReserved() int {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.bytes
+	return b.reservedBytes
 }

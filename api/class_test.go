@@ -41,7 +41,7 @@ func TestWatchesAreBounded(t *testing.T) {
 	}
 	hold := func(config *tls.Config, want int) (release func()) {
 		release = a.hold(t, config, types.RouteSecretWatch)
-		if n := a.server.Watches(); n != want {
+		if n := a.server.WatchCount(); n != want {
 			t.Errorf("%d watches, not %d", n, want)
 		}
 		return release

@@ -44,8 +44,8 @@ func (s *Server) EndWatches() {
 	l.ctx, l.cancel = context.WithCancelCause(context.Background())
 }
 
-// Watches returns the number of running watches.
-func (s *Server) Watches() int {
-	running, _ := s.admissions[ClassWatch].load()
+// WatchCount returns the number of running watches.
+func (s *Server) WatchCount() int {
+	running, _ := s.admissions[ClassWatch].requestCounts()
 	return running
 }

@@ -27,16 +27,16 @@ type Exchange struct {
 	// Request identifies the caller and the request to package store. In Protocol.WriteError it may be empty.
 	Request store.Request
 
-	server    *Server
-	route     *mountedRoute
-	principal Principal
-	w         http.ResponseWriter
-	status    int // 0 until the header is sent
+	server     *Server
+	route      *mountedRoute
+	principal  Principal
+	w          http.ResponseWriter
+	sentStatus int // 0 until the header is sent
 
-	body        []byte
-	bodyErr     error
-	reservation reservation
-	slot        *admission // in which the request holds a slot, or nil
+	body          []byte
+	bodyErr       error
+	reservation   memoryReservation
+	slotAdmission *admission // in which the request holds a slot, or nil
 }
 
 // Context returns the context of the request. It ends when the client leaves, or when its timeout is over.
@@ -80,10 +80,10 @@ func (x *Exchange) Header() http.Header { return x.w.Header() }
 // WriteHeader implements http.ResponseWriter. It adds the index token, if the caller was authenticated. Later calls
 // do nothing.
 func (x *Exchange) WriteHeader(status int) {
-	if x.status != 0 {
+	if x.sentStatus != 0 {
 		return
 	}
-	x.status = status
+	x.sentStatus = status
 	if index := x.Request.ResponseIndex; index != nil {
 		if token := x.server.cfg.Store.IndexToken(*index); token != "" {
 			x.Header().Set(types.HeaderIndexToken, token)
@@ -106,7 +106,7 @@ func (x *Exchange) Write(p []byte) (int, error) {
 func (x *Exchange) Unwrap() http.ResponseWriter { return x.w }
 
 // IsHeaderSent reports whether the response has begun.
-func (x *Exchange) IsHeaderSent() bool { return x.status != 0 }
+func (x *Exchange) IsHeaderSent() bool { return x.sentStatus != 0 }
 
 // WriteJSON sends v as the whole response. It does not escape HTML, because no client displays the JSON as HTML.
 func (x *Exchange) WriteJSON(status int, v any) {
@@ -131,7 +131,7 @@ func (x *Exchange) WriteBytes(status int, mediaType string, body []byte) {
 // ExtendWriteDeadline gives the client the usual time to read what is written next. A handler calls it if its work
 // may take longer than that time.
 func (x *Exchange) ExtendWriteDeadline() {
-	_ = http.NewResponseController(x.w).SetWriteDeadline(time.Now().Add(x.server.http.WriteTimeout))
+	_ = http.NewResponseController(x.w).SetWriteDeadline(time.Now().Add(x.server.httpServer.WriteTimeout))
 }
 
 // PublicError returns the form of err that a client may see. It logs internal errors, whose causes the client does
@@ -169,28 +169,28 @@ func (x *Exchange) setContentType(mediaType string) {
 func (x *Exchange) closeConnection() { x.Header().Set("Connection", "close") }
 
 func (x *Exchange) checkCredential() error {
-	if x.principal.Check == nil {
+	if x.principal.CheckCredential == nil {
 		return nil
 	}
-	return x.principal.Check()
+	return x.principal.CheckCredential()
 }
 
 // releaseSlotBeforeWrite gives back the request's slot before a response of n bytes is sent, so that a client that
 // reads slowly holds none. The response counts against the memory budget until the client has read it.
 func (x *Exchange) releaseSlotBeforeWrite(n int) {
-	if x.slot == nil {
+	if x.slotAdmission == nil {
 		return
 	}
 	x.releaseSlot()
 	control := http.NewResponseController(x.w)
-	x.server.budget.startWait(&x.reservation, func() { _ = control.SetWriteDeadline(time.Now()) })
-	x.server.budget.reserve(&x.reservation, n)
+	x.server.memoryBudget.startWait(&x.reservation, func() { _ = control.SetWriteDeadline(time.Now()) })
+	x.server.memoryBudget.reserve(&x.reservation, n)
 }
 
 func (x *Exchange) releaseSlot() {
-	if x.slot != nil {
-		x.slot.release(x.principal.Caller.ID)
-		x.slot = nil
+	if x.slotAdmission != nil {
+		x.slotAdmission.release(x.principal.Caller.ID)
+		x.slotAdmission = nil
 	}
 }
 
@@ -198,7 +198,7 @@ func (x *Exchange) releaseSlot() {
 func (x *Exchange) release() {
 	x.releaseSlot()
 	clear(x.body)
-	if x.reservation.usage != nil {
-		x.server.budget.release(&x.reservation)
+	if x.reservation.callerUsage != nil {
+		x.server.memoryBudget.release(&x.reservation)
 	}
 }

@@ -16,14 +16,14 @@ var (
 // SetLimits replaces the limits on running and waiting requests, in all and of each identity.
 // Call it before Serve.
 func (s *Server) SetLimits(all, each, waiting, waitingPerCaller int) {
-	s.admissions[ClassDefault] = newAdmission(limits{all, each, waiting, waitingPerCaller, time.Minute})
+	s.admissions[ClassDefault] = newAdmission(admissionLimits{all, each, waiting, waitingPerCaller, time.Minute})
 }
 
 // Admission is an admission without a server.
 type Admission struct{ a *admission }
 
 func NewAdmission(all, each, waiting, waitingPerCaller int) Admission {
-	return Admission{newAdmission(limits{all, each, waiting, waitingPerCaller, time.Hour})}
+	return Admission{newAdmission(admissionLimits{all, each, waiting, waitingPerCaller, time.Hour})}
 }
 
 // Enqueue starts a request of the identity caller (true), makes it wait (a channel) or refuses it
@@ -36,13 +36,13 @@ func (l Admission) Enqueue(caller string) (<-chan struct{}, bool) {
 	return nil, ok
 }
 func (l Admission) Release(caller string)        { l.a.release(caller) }
-func (l Admission) Load() (running, waiting int) { return l.a.load() }
+func (l Admission) Load() (running, waiting int) { return l.a.requestCounts() }
 
 // CancelWait withdraws the request that waits for granted. It belongs to the identity caller.
 func (l Admission) CancelWait(caller string, granted <-chan struct{}) bool {
 	l.a.mu.Lock()
-	var found *waiter
-	if queue := l.a.queues[caller]; queue != nil {
+	var found *slotWaiter
+	if queue := l.a.callerQueues[caller]; queue != nil {
 		for _, t := range queue.waiters {
 			if t.granted == granted {
 				found = t
@@ -62,42 +62,43 @@ func (l Admission) KeepLateGrant(ctx context.Context, caller string) bool {
 func (l Admission) Queues() (callers, backlog int) {
 	l.a.mu.Lock()
 	defer l.a.mu.Unlock()
-	return len(l.a.queues), len(l.a.backlog)
+	return len(l.a.callerQueues), len(l.a.backloggedQueues)
 }
 
 // SetWatchLimits replaces the limits on watches. Call it before Serve.
 func (s *Server) SetWatchLimits(all, each int) {
-	s.admissions[ClassWatch] = newAdmission(limits{running: all, runningPerCaller: each})
+	s.admissions[ClassWatch] = newAdmission(admissionLimits{maxRunning: all, runningPerCaller: each})
 }
 
 // SetStreamDefaults replaces the limits on streams, and the longest times for a chunk and for
 // other requests. It affects the servers made until undo is called.
 func SetStreamDefaults(all, each int, timeout, others time.Duration) (undo func()) {
-	l, p, r, w := classes[ClassStream].limits, streamTimeout, readTimeout, writeTimeout
-	classes[ClassStream].limits, streamTimeout, readTimeout, writeTimeout = limits{
-		running:          all,
+	l, p, r, w := admissionClasses[ClassStream].limits, streamTimeout, readTimeout, writeTimeout
+	admissionClasses[ClassStream].limits, streamTimeout, readTimeout, writeTimeout = admissionLimits{
+		maxRunning:       all,
 		runningPerCaller: each,
 	}, timeout, others, others
-	return func() { classes[ClassStream].limits, streamTimeout, readTimeout, writeTimeout = l, p, r, w }
+	return func() { admissionClasses[ClassStream].limits, streamTimeout, readTimeout, writeTimeout = l, p, r, w }
 }
 
 // SetTimeouts replaces the server's timeouts. Call it before Serve.
 func (s *Server) SetTimeouts(header, read, write, idle time.Duration) {
-	s.http.ReadHeaderTimeout, s.http.ReadTimeout, s.http.WriteTimeout, s.http.IdleTimeout = header, read, write, idle
+	h := s.httpServer
+	h.ReadHeaderTimeout, h.ReadTimeout, h.WriteTimeout, h.IdleTimeout = header, read, write, idle
 }
 
 // SetBudget replaces the limits on the memory of waiting requests, in all and of each identity. Call
 // it before Serve.
-func (s *Server) SetBudget(all, each int) { s.budget = newMemoryBudget(all, each) }
+func (s *Server) SetBudget(all, each int) { s.memoryBudget = newMemoryBudget(all, each) }
 
 // BudgetLoad returns the reserved bytes, and the number of evictions so far.
 func (s *Server) BudgetLoad() (bytes int, evictions uint64) {
-	return s.budget.load(), s.budget.evictions.Load()
+	return s.memoryBudget.totalReserved(), s.memoryBudget.evictionCount.Load()
 }
 
 // Waiting returns the number of requests of ClassDefault that wait for a slot.
 func (s *Server) Waiting() int {
-	_, waiting := s.admissions[ClassDefault].load()
+	_, waiting := s.admissions[ClassDefault].requestCounts()
 	return waiting
 }
 

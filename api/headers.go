@@ -12,15 +12,15 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// singleHeaders may occur at most once in a request.
-var singleHeaders = []string{
+// singleValueHeaders may occur at most once in a request.
+var singleValueHeaders = []string{
 	types.HeaderTimeout, types.HeaderWriteID, types.HeaderIdempotencyKey,
 	types.HeaderIndex, types.HeaderConsistency, types.HeaderIndexToken,
 }
 
 // parseHeaders reads the headers for retries and consistency into r. They work in every protocol.
 func parseHeaders(h http.Header, r *store.Request) (err error) {
-	for _, name := range singleHeaders {
+	for _, name := range singleValueHeaders {
 		if len(h[name]) > 1 {
 			return secret.Invalid(name, "must not be sent twice")
 		}

@@ -54,23 +54,24 @@ func (m *requestMetrics) observe(route string, status int, duration time.Duratio
 	m.durations.WithLabelValues(route).Observe(duration.Seconds())
 }
 
-// Collect sends the metrics of the server. No label has a path or an identity.
-func (s *Server) Collect(sink metrics.Sink) {
+// CollectMetrics sends the metrics of the server. No label has a path or an identity.
+func (s *Server) CollectMetrics(sink metrics.Sink) {
 	s.metrics.requests.Collect(sink)
 	s.metrics.durations.Collect(sink)
 	sink.Gauge("spike_api_waiting_bytes", "Memory of API requests that wait for their client, and of request bodies.",
-		float64(s.budget.load()))
+		float64(s.memoryBudget.totalReserved()))
 	sink.Counter("spike_api_too_slow_total",
-		"API requests of slow clients that were canceled to free memory for others.", s.budget.evictions.Load())
+		"API requests of slow clients that were canceled to free memory for others.",
+		s.memoryBudget.evictionCount.Load())
 	for class, a := range s.admissions {
-		running, waiting := a.load()
-		name := classes[class].name
+		running, waiting := a.requestCounts()
+		name := admissionClasses[class].name
 		sink.Gauge("spike_api_requests_running", "API requests in flight, by admission class.",
 			float64(running), "lane", name)
 		sink.Gauge("spike_api_requests_waiting", "API requests that wait for a slot, by admission class.",
 			float64(waiting), "lane", name)
 		sink.Counter("spike_api_requests_refused_total", "API requests that were rejected for lack of a slot.",
-			a.rejected.Load(), "lane", name)
+			a.rejectedCount.Load(), "lane", name)
 	}
 	var connections connlimit.Stats
 	if listener := s.listener.Load(); listener != nil {

@@ -14,7 +14,7 @@ import (
 )
 
 var (
-	errRemoved = &secret.Error{
+	errPeerRemoved = &secret.Error{
 		Code:    secret.CodeUnavailable,
 		Reason:  types.ReasonRemoved,
 		Message: "this peer was removed from the cluster; stop it, or use another peer",
@@ -39,17 +39,18 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	x := &Exchange{HTTP: r, server: s, route: route, w: w}
 	defer func() {
 		x.release()
-		s.metrics.observe(route.Metric, x.status, time.Since(start))
+		s.metrics.observe(route.MetricLabel, x.sentStatus, time.Since(start))
 	}()
 	err := s.handle(x, methodErr)
 	switch {
 	case err == nil:
-	case x.status == 0:
+	case x.sentStatus == 0:
 		x.writeError(err)
 	default:
 		// The connection ends, or the HTTP/2 stream is reset, so that no client takes the response for complete.
-		s.cfg.Logger.Info("response aborted after its first bytes", "request", x.Request.ID, "reason", err)
-		x.status = 0
+		s.cfg.Logger.Info("HTTP response aborted after its first bytes were sent; the client gets an incomplete body",
+			"request", x.Request.ID, "reason", err)
+		x.sentStatus = 0
 		panic(http.ErrAbortHandler)
 	}
 }
@@ -60,7 +61,7 @@ func (s *Server) handle(x *Exchange, methodErr error) error {
 	}
 	principal, err := x.route.protocol.Authenticate(x.HTTP)
 	if err != nil {
-		s.assignID(x)
+		s.assignRequestID(x)
 		return err
 	}
 	x.principal = principal
@@ -98,7 +99,7 @@ func (s *Server) checkState(x *Exchange) error {
 	rejected := AnyState &^ x.route.AllowWhile
 	switch {
 	case rejected&Removed != 0 && s.cfg.IsRemoved():
-		return errRemoved
+		return errPeerRemoved
 	case rejected&Paused != 0 && s.predatesPause(x.HTTP):
 		x.closeConnection()
 		return store.ErrProcessPaused
@@ -108,7 +109,7 @@ func (s *Server) checkState(x *Exchange) error {
 	return nil
 }
 
-func (s *Server) assignID(x *Exchange) {
+func (s *Server) assignRequestID(x *Exchange) {
 	var id [12]byte
 	rand.Read(id[:])
 	x.Request.ID = hex.EncodeToString(id[:])
@@ -118,7 +119,7 @@ func (s *Server) assignID(x *Exchange) {
 
 // beginRequest fills x.Request.
 func (s *Server) beginRequest(x *Exchange) error {
-	s.assignID(x)
+	s.assignRequestID(x)
 	if err := x.checkCredential(); err != nil {
 		return err
 	}

@@ -22,9 +22,9 @@ type Protocol struct {
 // Principal is the authenticated sender of a request.
 type Principal struct {
 	Caller secret.Caller
-	// Check, if set, returns an error once the credential has expired or was revoked. The pipeline calls it after
-	// the request has waited for its body and its slot, and for each chunk of a stream.
-	Check func() error
+	// CheckCredential, if set, returns an error once the credential has expired or was revoked. The pipeline calls it
+	// after the request has waited for its body and its slot, and for each chunk of a stream.
+	CheckCredential func() error
 }
 
 // Route has everything that the pipeline knows about one operation.
@@ -42,9 +42,9 @@ type Route struct {
 	Pattern string
 	// Handler sends the response, or returns an error. An error after the first byte aborts the response.
 	Handler Handler
-	Class   Class
-	// Metric is the label "route" in the metrics. Routes may share one, because each is a time series.
-	Metric string
+	Class   AdmissionClass
+	// MetricLabel is the label "route" in the metrics. Routes may share one, because each is a time series.
+	MetricLabel string
 	// AllowWhile are the states of the peer in which the handler still runs.
 	AllowWhile State
 	// MaxBodyBytes limits the request body. 0 means DefaultBodyLimit. It does not apply to ClassStream.
@@ -84,25 +84,25 @@ type mountedRoute struct {
 
 // router is the route table. It is not changed while the server runs.
 type router struct {
-	byPattern map[string][]*mountedRoute // routes of one pattern differ in their methods
-	wildcards []string                   // patterns with parameters, in the order of mounting
+	byPattern      map[string][]*mountedRoute // routes of one pattern differ in their methods
+	wildcardRoutes []string                   // patterns with parameters, in the order of mounting
 }
 
 // add panics if two routes would match the same requests.
 func (t *router) add(route *mountedRoute) {
 	others := t.byPattern[route.Pattern]
 	for _, other := range others {
-		if len(route.Methods) == 0 || slices.ContainsFunc(route.Methods, other.accepts) {
+		if len(route.Methods) == 0 || slices.ContainsFunc(route.Methods, other.acceptsMethod) {
 			panic(fmt.Sprintf("api: two routes have the pattern %q and the same method", route.Pattern))
 		}
 	}
 	if len(others) == 0 && strings.Contains(route.Pattern, "{") {
-		t.wildcards = append(t.wildcards, route.Pattern)
+		t.wildcardRoutes = append(t.wildcardRoutes, route.Pattern)
 	}
 	t.byPattern[route.Pattern] = append(others, route)
 }
 
-func (r *Route) accepts(method string) bool {
+func (r *Route) acceptsMethod(method string) bool {
 	return len(r.Methods) == 0 || slices.Contains(r.Methods, method)
 }
 
@@ -115,7 +115,7 @@ func (t *router) match(r *http.Request) (*mountedRoute, error) {
 	}
 	var allowed []string
 	for _, route := range routes {
-		if route.accepts(r.Method) {
+		if route.acceptsMethod(r.Method) {
 			return route, nil
 		}
 		allowed = append(allowed, route.Methods...)
@@ -131,7 +131,7 @@ func (t *router) lookup(r *http.Request) []*mountedRoute {
 	if routes := t.byPattern[path]; routes != nil {
 		return routes
 	}
-	for _, pattern := range t.wildcards {
+	for _, pattern := range t.wildcardRoutes {
 		if parameters, ok := matchPattern(pattern, path, r.URL.RawQuery); ok {
 			for name, value := range parameters {
 				r.SetPathValue(name, value)

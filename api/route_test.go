@@ -29,9 +29,15 @@ func (p *tokenProtocol) protocol() api.Protocol {
 	get := []string{http.MethodGet}
 	return api.Protocol{
 		Routes: []api.Route{
-			{Methods: get, Pattern: "/v2/items/{name}", Handler: p.echo, Metric: "token", AllowWhile: api.Sealed},
-			{Methods: []string{http.MethodPut}, Pattern: "/v2/items/{name}", Handler: p.echo, Metric: "token"},
-			{Methods: get, Pattern: "/v2/tree/{name...}", Handler: p.echo, Metric: "token", AllowWhile: api.Sealed},
+			{Methods: get, Pattern: "/v2/items/{name}", Handler: p.echo, MetricLabel: "token", AllowWhile: api.Sealed},
+			{Methods: []string{http.MethodPut}, Pattern: "/v2/items/{name}", Handler: p.echo, MetricLabel: "token"},
+			{
+				Methods:     get,
+				Pattern:     "/v2/tree/{name...}",
+				Handler:     p.echo,
+				MetricLabel: "token",
+				AllowWhile:  api.Sealed,
+			},
 		},
 		Authenticate: p.authenticate,
 		WriteError: func(x *api.Exchange, err error) {
@@ -52,7 +58,7 @@ func (p *tokenProtocol) authenticate(r *http.Request) (api.Principal, error) {
 		}
 		return nil
 	}
-	return api.Principal{Caller: secret.Caller{ID: "spiffe://tokens/" + token}, Check: check}, nil
+	return api.Principal{Caller: secret.Caller{ID: "spiffe://tokens/" + token}, CheckCredential: check}, nil
 }
 
 func (p *tokenProtocol) echo(x *api.Exchange) error {

@@ -21,16 +21,16 @@ import (
 // Config holds the collaborators and the options of a Server.
 type Config struct {
 	Store *store.Store
-	// Domains give identities their roles. Connections of operators have reserved slots.
-	Domains secret.TrustDomains
-	Logger  *slog.Logger
+	// TrustDomains give identities their roles. Connections of operators have reserved slots.
+	TrustDomains secret.TrustDomains
+	Logger       *slog.Logger
 	// DrainState, if set, reports the progress of a drain. With isDraining, the server still responds, but closes each
 	// connection after its response. With isClosed, it is in the state Draining.
 	DrainState func() (isDraining, isClosed bool)
 	// IsRemoved, if set, reports whether this peer is no longer a member.
 	IsRemoved func() bool
-	// Pauses counts how often this process was paused. If it is nil, the server uses a new detector.
-	Pauses *freeze.Detector
+	// PauseDetector counts how often this process was paused. If it is nil, the server uses a new detector.
+	PauseDetector *freeze.Detector
 	// TrustChanged, if set, returns a channel that is closed when the trusted authorities change next.
 	TrustChanged func() <-chan struct{}
 	// SharedNetworks are networks in which one address stands for many clients.
@@ -39,14 +39,14 @@ type Config struct {
 
 // Server serves the mounted protocols on one listener.
 type Server struct {
-	cfg      Config
-	http     *http.Server
-	listener atomic.Pointer[connlimit.Listener] // nil until Serve
-	router   router
+	cfg        Config
+	httpServer *http.Server
+	listener   atomic.Pointer[connlimit.Listener] // nil until Serve
+	router     router
 
 	connLimits    connlimit.Limits
 	admissions    [classCount]*admission
-	budget        *memoryBudget
+	memoryBudget  *memoryBudget
 	longRequests  *longRequests
 	streamTimeout time.Duration
 	metrics       *requestMetrics
@@ -67,8 +67,8 @@ var (
 
 // New returns a server without routes.
 func New(cfg Config) *Server {
-	if cfg.Pauses == nil {
-		cfg.Pauses = freeze.New(nil)
+	if cfg.PauseDetector == nil {
+		cfg.PauseDetector = freeze.New(nil)
 	}
 	if cfg.DrainState == nil {
 		cfg.DrainState = func() (bool, bool) { return false, false }
@@ -80,15 +80,15 @@ func New(cfg Config) *Server {
 		cfg:           cfg,
 		router:        router{byPattern: map[string][]*mountedRoute{}},
 		connLimits:    connLimits,
-		budget:        newMemoryBudget(budgetTotal, budgetPerCaller),
+		memoryBudget:  newMemoryBudget(totalBudgetBytes, budgetPerCaller),
 		longRequests:  newLongRequests(),
 		streamTimeout: streamTimeout,
 		metrics:       newRequestMetrics(),
 	}
-	for class, c := range classes {
+	for class, c := range admissionClasses {
 		s.admissions[class] = newAdmission(c.limits)
 	}
-	s.http = &http.Server{
+	s.httpServer = &http.Server{
 		Handler: s,
 		// Handle "OPTIONS *" like other requests, so that it needs a valid identity.
 		DisableGeneralOptionsHandler: true,
@@ -109,28 +109,28 @@ func New(cfg Config) *Server {
 func (s *Server) Mount(p Protocol) {
 	for _, route := range p.Routes {
 		s.router.add(&mountedRoute{Route: route, protocol: &p})
-		s.metrics.addRoute(route.Metric)
+		s.metrics.addRoute(route.MetricLabel)
 	}
 }
 
 // Serve serves requests on listener until Shutdown. config must authenticate both sides.
 func (s *Server) Serve(listener net.Listener, config *tls.Config) error {
-	limited := connlimit.New(connInfoListener{listener, s.cfg.Pauses}, connlimit.Config{
+	limited := connlimit.New(connInfoListener{listener, s.cfg.PauseDetector}, connlimit.Config{
 		TLS:              config,
 		Identify:         s.identifyConn,
 		Limits:           s.connLimits,
 		ReservedLimits:   reservedConnLimits,
-		HandshakeTimeout: s.http.ReadHeaderTimeout,
+		HandshakeTimeout: s.httpServer.ReadHeaderTimeout,
 		SharedNetworks:   s.cfg.SharedNetworks,
 		TrustChanged:     s.cfg.TrustChanged,
 		Logger:           s.cfg.Logger,
 	})
 	s.listener.Store(limited)
-	s.http.TLSConfig, s.http.ConnState = config, limited.ConnState
+	s.httpServer.TLSConfig, s.httpServer.ConnState = config, limited.ConnState
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	go s.cfg.Pauses.Run(ctx)
-	if err := s.http.Serve(limited); !errors.Is(err, http.ErrServerClosed) {
+	go s.cfg.PauseDetector.Run(ctx)
+	if err := s.httpServer.Serve(limited); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}
 	return nil
@@ -142,12 +142,12 @@ func (s *Server) identifyConn(state tls.ConnectionState) (id string, isReserved 
 	if err != nil {
 		return "", false, err
 	}
-	caller := s.cfg.Domains.ParseCaller(peer.TrustDomain().Name(), peer.Path())
+	caller := s.cfg.TrustDomains.ParseCaller(peer.TrustDomain().Name(), peer.Path())
 	return caller.ID, caller.Role.IsOperator(), nil
 }
 
 // Shutdown ends all watches at once, and waits for other requests until ctx ends.
 func (s *Server) Shutdown(ctx context.Context) error {
 	s.longRequests.close()
-	return errors.Join(s.http.Shutdown(ctx), s.http.Close())
+	return errors.Join(s.httpServer.Shutdown(ctx), s.httpServer.Close())
 }

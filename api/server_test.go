@@ -117,7 +117,7 @@ func newAuthority(t *testing.T, domain string) *devca.Authority {
 
 func source(t *testing.T, a *devca.Authority, path string) *identity.Source {
 	t.Helper()
-	socket, err := a.Add(path)
+	socket, err := a.AddIdentity(path)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -154,7 +154,12 @@ func newTestServerWithPauses(t *testing.T, pauses *freeze.Detector, prepare func
 		AuditSearcher: struct{ admin.AuditSearcher }{},
 	})
 	domains := secret.TrustDomains{Nexus: domain, Pilot: domain}
-	server := api.New(api.Config{Store: st, Domains: domains, Logger: slog.New(slog.DiscardHandler), Pauses: pauses})
+	server := api.New(api.Config{
+		Store:         st,
+		TrustDomains:  domains,
+		Logger:        slog.New(slog.DiscardHandler),
+		PauseDetector: pauses,
+	})
 	health := func() types.Health {
 		return types.Health{
 			Peer:        "alone",
@@ -165,14 +170,14 @@ func newTestServerWithPauses(t *testing.T, pauses *freeze.Detector, prepare func
 			LeaderKnown: true,
 		}
 	}
-	server.Mount(native.New(native.Config{Store: st, Admin: operators, Domains: domains, Health: health}))
-	server.Mount(spike.New(spike.Config{Store: st, Admin: operators, Domains: domains}))
+	server.Mount(native.New(native.Config{Store: st, Admin: operators, TrustDomains: domains, Health: health}))
+	server.Mount(spike.New(spike.Config{Store: st, Admin: operators, TrustDomains: domains}))
 	if prepare != nil {
 		prepare(server)
 	}
 	l := nodetest.Listen(t, "127.0.0.1:0")
 	done := make(chan error, 1)
-	config := source(t, authority, "/spike/nexus/alone").Server(nodetest.AllowAnyID, "h2", "http/1.1")
+	config := source(t, authority, "/spike/nexus/alone").ServerTLSConfig(nodetest.AllowAnyID, "h2", "http/1.1")
 	go func() { done <- server.Serve(l, config) }()
 	t.Cleanup(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), nodetest.Timeout)
@@ -187,7 +192,7 @@ func newTestServerWithPauses(t *testing.T, pauses *freeze.Detector, prepare func
 // issueSVID returns a client configuration with a new SVID.
 func issueSVID(t *testing.T, a *devca.Authority, path string, life time.Duration) (*tls.Config, *x509svid.SVID) {
 	t.Helper()
-	svid, err := a.Issue(path, life)
+	svid, err := a.IssueSVID(path, life)
 	if err != nil {
 		t.Fatal(err)
 	}

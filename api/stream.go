@@ -16,8 +16,8 @@ var streamTimeout = time.Minute
 const (
 	chunkBytes = 64 << 10
 	// Limits for reading the rest of a request body after an error.
-	discardBytes   = 8 << 20
-	discardTimeout = 5 * time.Second
+	maxDiscardBytes = 8 << 20
+	discardTimeout  = 5 * time.Second
 )
 
 // Stream runs work, which reads the request body from src and writes the response to dst, both as MediaTypeBytes and
@@ -29,8 +29,8 @@ func (x *Exchange) Stream(work func(dst io.Writer, src io.Reader) error) error {
 	case x.HTTP.Header.Get("Content-Type") != MediaTypeBytes:
 		return secret.Invalid("Content-Type", "must be "+MediaTypeBytes+" on this route")
 	}
-	s := &stream{x: x, control: http.NewResponseController(x.w), timeout: x.server.streamTimeout}
-	_ = s.control.EnableFullDuplex() // HTTP/2 is always full duplex, and returns an error here
+	s := &duplexStream{exchange: x, controller: http.NewResponseController(x.w), timeout: x.server.streamTimeout}
+	_ = s.controller.EnableFullDuplex() // HTTP/2 is always full duplex, and returns an error here
 	err := work(s, s)
 	switch {
 	case err == nil:
@@ -46,17 +46,17 @@ func (x *Exchange) Stream(work func(dst io.Writer, src io.Reader) error) error {
 	// Closing the connection while the client still sends would reset it, and the error might be lost. So send the
 	// error now, and read some of the rest.
 	x.writeError(err)
-	_ = s.control.Flush()
-	_ = s.control.SetReadDeadline(time.Now().Add(min(s.timeout, discardTimeout)))
-	_, _ = io.CopyN(io.Discard, x.HTTP.Body, discardBytes)
+	_ = s.controller.Flush()
+	_ = s.controller.SetReadDeadline(time.Now().Add(min(s.timeout, discardTimeout)))
+	_, _ = io.CopyN(io.Discard, x.HTTP.Body, maxDiscardBytes)
 	return nil
 }
 
-// stream is a request whose response is sent while its body is still being received.
-type stream struct {
-	x       *Exchange
-	control *http.ResponseController
-	timeout time.Duration
+// duplexStream is a request whose response is sent while its body is still being received.
+type duplexStream struct {
+	exchange   *Exchange
+	controller *http.ResponseController
+	timeout    time.Duration
 
 	untilRenewal int   // bytes that may be read before the deadline is renewed
 	isReading    bool  // reading of the body has begun
@@ -64,35 +64,35 @@ type stream struct {
 }
 
 // Write sends a part of the response.
-func (s *stream) Write(p []byte) (int, error) {
-	_ = s.control.SetWriteDeadline(time.Now().Add(s.timeout))
+func (s *duplexStream) Write(p []byte) (int, error) {
+	_ = s.controller.SetWriteDeadline(time.Now().Add(s.timeout))
 	s.writeHeader()
 	s.untilRenewal = 0
-	return s.x.Write(p)
+	return s.exchange.Write(p)
 }
 
-func (s *stream) writeHeader() {
-	if !s.x.IsHeaderSent() {
-		s.x.setContentType(MediaTypeBytes)
-		s.x.WriteHeader(http.StatusOK)
+func (s *duplexStream) writeHeader() {
+	if !s.exchange.IsHeaderSent() {
+		s.exchange.setContentType(MediaTypeBytes)
+		s.exchange.WriteHeader(http.StatusOK)
 	}
 }
 
 // Read reads a part of the request body. It checks for each chunk that the caller's credential is still valid.
-func (s *stream) Read(p []byte) (int, error) {
+func (s *duplexStream) Read(p []byte) (int, error) {
 	if s.untilRenewal <= 0 {
-		if err := s.x.checkCredential(); err != nil {
+		if err := s.exchange.checkCredential(); err != nil {
 			return 0, err
 		}
-		_ = s.control.SetReadDeadline(time.Now().Add(s.timeout))
+		_ = s.controller.SetReadDeadline(time.Now().Add(s.timeout))
 		s.untilRenewal = chunkBytes
 	}
 	s.isReading = true
-	n, err := s.x.HTTP.Body.Read(p)
+	n, err := s.exchange.HTTP.Body.Read(p)
 	s.untilRenewal -= n
 	switch {
 	case errors.Is(err, io.EOF):
-		_ = s.control.SetReadDeadline(time.Time{}) // otherwise it would end the response too
+		_ = s.controller.SetReadDeadline(time.Time{}) // otherwise it would end the response too
 	case err != nil:
 		s.readErr = err
 	}
@@ -101,8 +101,8 @@ func (s *stream) Read(p []byte) (int, error) {
 
 var chunkPool = sync.Pool{New: func() any { return new([chunkBytes]byte) }}
 
-// Copy is like io.Copy, but overwrites its buffer afterwards.
-func Copy(dst io.Writer, src io.Reader) error {
+// CopyAndWipe is like io.Copy, but overwrites its buffer afterwards.
+func CopyAndWipe(dst io.Writer, src io.Reader) error {
 	buffer := chunkPool.Get().(*[chunkBytes]byte)
 	defer func() {
 		clear(buffer[:])

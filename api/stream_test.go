@@ -163,7 +163,8 @@ func TestStreamsRoundTrip(t *testing.T) {
 		}
 	}
 	if answer := http10(t, c.Address(0),
-		c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID)); !strings.Contains(answer, " 400 ") {
+		c.IdentitySource(transcript.Callers["lite"]).ClientTLSConfig(nodetest.AllowAnyID)); !strings.Contains(answer,
+		" 400 ") {
 		t.Errorf("HTTP/1.0: %s", answer)
 	}
 	// Each stream is recorded once, before its answer. Refusals are recorded too.
@@ -305,7 +306,7 @@ func TestSlowStreamsAreBounded(t *testing.T) {
 	quick := func(caller string) *client.Client {
 		cl, err := client.New(client.Config{
 			Addresses: []string{c.Address(0)},
-			TLS:       c.IdentitySource(transcript.Callers[caller]).Client(nodetest.AllowAnyID),
+			TLS:       c.IdentitySource(transcript.Callers[caller]).ClientTLSConfig(nodetest.AllowAnyID),
 			Timeout:   time.Second,
 		})
 		if err != nil {
@@ -401,7 +402,7 @@ func TestSlowStreamsOutlastDraining(t *testing.T) {
 	c.Node(drained).SetDraining(true)
 	impatient, err := client.New(client.Config{
 		Addresses: []string{c.Address(drained)},
-		TLS:       c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID),
+		TLS:       c.IdentitySource(transcript.Callers["lite"]).ClientTLSConfig(nodetest.AllowAnyID),
 		Timeout:   time.Second,
 	})
 	if err != nil {
@@ -430,7 +431,7 @@ func TestStreamsLeaveAPeerThatHangs(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	l := tls.NewListener(nodetest.Listen(t, "127.0.0.1:0"),
-		c.IdentitySource("/spike/nexus/nexus-9").Server(nodetest.AllowAnyID, "http/1.1"))
+		c.IdentitySource("/spike/nexus/nexus-9").ServerTLSConfig(nodetest.AllowAnyID, "http/1.1"))
 	got := make(chan string, 1)
 	go func() {
 		conn, err := l.Accept()
@@ -444,7 +445,7 @@ func TestStreamsLeaveAPeerThatHangs(t *testing.T) {
 	t.Cleanup(func() { l.Close() })
 	cl, err := client.New(client.Config{
 		Addresses:      []string{"https://" + l.Addr().String(), c.Address(0)},
-		TLS:            c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID),
+		TLS:            c.IdentitySource(transcript.Callers["lite"]).ClientTLSConfig(nodetest.AllowAnyID),
 		AttemptTimeout: 3 * time.Second,
 		Timeout:        nodetest.Timeout,
 	})

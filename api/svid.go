@@ -36,6 +36,6 @@ func AuthenticateSVID(domains secret.TrustDomains) func(*http.Request) (Principa
 			}
 			return nil
 		}
-		return Principal{Caller: domains.ParseCaller(id.TrustDomain().Name(), id.Path()), Check: check}, nil
+		return Principal{Caller: domains.ParseCaller(id.TrustDomain().Name(), id.Path()), CheckCredential: check}, nil
 	}
 }

@@ -151,8 +151,8 @@ var errLocal = errors.New("local")
 // usageErrorf returns an error about wrong use of a command.
 func usageErrorf(format string, args ...any) error { return fmt.Errorf(format, args...) }
 
-// markLocal marks err as a local failure.
-func markLocal(err error) error {
+// markLocalError marks err as a local failure.
+func markLocalError(err error) error {
 	if err == nil {
 		return nil
 	}
@@ -221,7 +221,7 @@ func hintFor(err error) string {
 		return "check which identity you use (SPIFFE_ENDPOINT_SOCKET) and the policies ('spikectl policy list')"
 	}
 	if e := (*secret.Error)(nil); errors.As(err, &e) && e.Reason == secret.ReasonDeleted {
-		return deletedHint(e.Readable)
+		return deletedVersionHint(e.Readable)
 	}
 	switch {
 	case errors.Is(err, cluster.ErrDirInUse):
@@ -426,10 +426,13 @@ func connectWithoutTimeout(c *cli.Context) (cl *client.Client, ctx context.Conte
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	cl, err = client.New(client.Config{Addresses: addresses, TLS: source.Client(identity.AuthorizeNexus(domains...))})
+	cl, err = client.New(client.Config{
+		Addresses: addresses,
+		TLS:       source.ClientTLSConfig(identity.AuthorizeNexus(domains...)),
+	})
 	if err != nil {
 		source.Close()
-		return nil, nil, nil, markLocal(err)
+		return nil, nil, nil, markLocalError(err)
 	}
 	return cl, c.Context, func() { cl.Close(); source.Close() }, nil
 }
@@ -449,7 +452,7 @@ func trustDomains(c *cli.Context) ([]string, error) {
 
 // openIdentity returns the identity of this process. The caller must close it.
 func openIdentity(c *cli.Context) (*identity.Source, error) {
-	if err := checkSocket(c.String("socket")); err != nil {
+	if err := checkAgentSocket(c.String("socket")); err != nil {
 		return nil, err
 	}
 	own := func(id spiffeid.ID) bool { return c.String("spiffe-id") == "" || c.String("spiffe-id") == id.String() }
@@ -488,9 +491,9 @@ func splitCommaList(given []string) (list []string) {
 	return list
 }
 
-// checkSocket returns an error at once if no process serves the socket. identity.Open would
+// checkAgentSocket returns an error at once if no process serves the socket. identity.Open would
 // wait, because services may start before their agent.
-func checkSocket(address string) error {
+func checkAgentSocket(address string) error {
 	if address == "" {
 		address = identity.DefaultSocket
 	}
@@ -508,10 +511,10 @@ func checkSocket(address string) error {
 
 // clientAction is a command that talks to the cluster. It must check its arguments before it calls
 // dial, so that users see typing errors at once.
-type clientAction func(c *cli.Context, dial dialer) error
+type clientAction func(c *cli.Context, dial clientDialer) error
 
-// dialer returns the client of a command, and the context that bounds it.
-type dialer func() (*client.Client, context.Context, error)
+// clientDialer returns the client of a command, and the context that bounds it.
+type clientDialer func() (*client.Client, context.Context, error)
 
 // withClient runs an action and closes its client. If the cluster refuses something, the error begins
 // with the command's first argument.
@@ -521,7 +524,7 @@ func withConnection(
 	connect func(*cli.Context) (*client.Client, context.Context, func(), error), do clientAction,
 ) cli.ActionFunc {
 	return func(c *cli.Context) (err error) {
-		if err := checkFormat(c); err != nil {
+		if err := checkOutputFormat(c); err != nil {
 			return err
 		}
 		done := func() {}
@@ -574,7 +577,7 @@ func refuseExtraArguments(command *cli.Command) {
 
 func versionCommand() *cli.Command {
 	return &cli.Command{Name: "version", Usage: "print the version", Action: func(c *cli.Context) error {
-		if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
+		if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 0, 0)); err != nil {
 			return err
 		}
 		return printResult(c, map[string]string{"version": version.Release}, func(w io.Writer) {

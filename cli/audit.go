@@ -63,10 +63,10 @@ func verifyAudit(c *cli.Context) error {
 	if c.String("archive") != "" {
 		return verifyAuditArchive(c)
 	}
-	if err := errors.Join(checkFormat(c), checkArgCount(c, 1, 1)); err != nil {
+	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 1, 1)); err != nil {
 		return err
 	}
-	report, anchor, err := verifyAuditLog(c, func(anchor *audit.Anchor) (audit.Report, error) {
+	report, anchor, err := verifyAuditLog(c, func(anchor *audit.Anchor) (audit.VerifyReport, error) {
 		return audit.Verify(c.Args().First(), anchor)
 	})
 	if err != nil {
@@ -84,8 +84,8 @@ func verifyAudit(c *cli.Context) error {
 
 // verifyAuditLog verifies a log in a directory, against the anchor that the flags select.
 func verifyAuditLog(
-	c *cli.Context, verify func(*audit.Anchor) (audit.Report, error),
-) (report audit.Report, anchor *audit.Anchor, err error) {
+	c *cli.Context, verify func(*audit.Anchor) (audit.VerifyReport, error),
+) (report audit.VerifyReport, anchor *audit.Anchor, err error) {
 	if report, err = verify(nil); err != nil {
 		return report, nil, err
 	}
@@ -100,12 +100,12 @@ func verifyAuditLog(
 		}
 	}
 	if want := c.String("peer"); want != "" && want != report.Peer {
-		report.Findings = append(report.Findings, audit.Finding{
+		report.Findings = append(report.Findings, audit.IntegrityFinding{
 			Kind:   audit.FindingForeign,
 			Detail: fmt.Sprintf("the audit log belongs to peer %q, not to %q", report.Peer, want),
 		})
 	}
-	report.Findings = append([]audit.Finding{}, report.Findings...) // a list in JSON, even if it is empty
+	report.Findings = append([]audit.IntegrityFinding{}, report.Findings...) // a list in JSON, even if it is empty
 	return report, anchor, nil
 }
 
@@ -117,7 +117,7 @@ func exitStatusForFindings(err error, found int) error {
 	return err
 }
 
-func printFindings(w io.Writer, list []audit.Finding) {
+func printFindings(w io.Writer, list []audit.IntegrityFinding) {
 	for _, f := range list {
 		place := ""
 		if f.File != "" {
@@ -132,7 +132,7 @@ func printFindings(w io.Writer, list []audit.Finding) {
 }
 
 // printDenialCounts prints what a report says about refusals that have no record each.
-func printDenialCounts(w io.Writer, report audit.Report) {
+func printDenialCounts(w io.Writer, report audit.VerifyReport) {
 	if report.SeriesDenials > 0 {
 		fmt.Fprintf(w, "%d repeated denials were counted instead of being recorded individually\n",
 			report.SeriesDenials)
@@ -143,7 +143,7 @@ func printDenialCounts(w io.Writer, report audit.Report) {
 	}
 }
 
-func printChainVerdict(w io.Writer, report audit.Report, anchor *audit.Anchor) {
+func printChainVerdict(w io.Writer, report audit.VerifyReport, anchor *audit.Anchor) {
 	switch {
 	case len(report.Findings) > 0:
 	case report.Anchored:
@@ -156,21 +156,21 @@ func printChainVerdict(w io.Writer, report audit.Report, anchor *audit.Anchor) {
 // auditArchiveReport is the document of 'audit verify --archive'.
 type auditArchiveReport struct {
 	Peers []archivedAuditLog `json:"peers"`
-	// State is the reason why the newest state of the archive, with its anchors, could not be read.
-	State string `json:"state,omitempty"`
+	// StateError is the reason why the newest state of the archive, with its anchors, could not be read.
+	StateError string `json:"state,omitempty"`
 }
 
 type archivedAuditLog struct {
-	Peer           string        `json:"peer"`
-	Incarnations   []uint64      `json:"incarnations"`     // incarnations that have parts of the log
-	Anchor         string        `json:"anchor,omitempty"` // anchor in the newest state of the archive
-	Archived       *audit.Report `json:"archived"`         // files are objects; null: none archived
-	Local          *audit.Report `json:"local,omitempty"`  // log in the directory
-	selectedAnchor *audit.Anchor // anchor selected by the flags
+	Peer           string              `json:"peer"`
+	Incarnations   []uint64            `json:"incarnations"`     // incarnations that have parts of the log
+	Anchor         string              `json:"anchor,omitempty"` // anchor in the newest state of the archive
+	ArchivedReport *audit.VerifyReport `json:"archived"`         // files are objects; null: none archived
+	LocalReport    *audit.VerifyReport `json:"local,omitempty"`  // log in the directory
+	selectedAnchor *audit.Anchor       // anchor selected by the flags
 }
 
 func verifyAuditArchive(c *cli.Context) error {
-	if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 1)); err != nil {
+	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 0, 1)); err != nil {
 		return err
 	}
 	dir, peer := c.Args().First(), c.String("peer")
@@ -193,15 +193,15 @@ func verifyAuditArchive(c *cli.Context) error {
 	}
 	logs, noState, err := backup.VerifyAudit(c.Context, r, peer)
 	if err != nil {
-		return markRemote(withArchiveHint(err))
+		return markRemoteError(withArchiveHint(err))
 	}
 	document := auditArchiveReport{Peers: []archivedAuditLog{}}
 	if noState != nil {
-		document.State = noState.Error()
+		document.StateError = noState.Error()
 	}
 	for _, l := range logs {
-		l.Report.Findings = append([]audit.Finding{}, l.Report.Findings...)
-		row := archivedAuditLog{Peer: l.Peer, Incarnations: l.Incarnations, Archived: &l.Report}
+		l.Report.Findings = append([]audit.IntegrityFinding{}, l.Report.Findings...)
+		row := archivedAuditLog{Peer: l.Peer, Incarnations: l.Incarnations, ArchivedReport: &l.Report}
 		if l.Anchor != nil {
 			row.Anchor = l.Anchor.String()
 		}
@@ -216,14 +216,14 @@ func verifyAuditArchive(c *cli.Context) error {
 		if peer != "" {
 			what = fmt.Sprintf("no audit log of the peer %q", peer)
 		}
-		return markRemote(hintedError{
+		return markRemoteError(hintedError{
 			fmt.Errorf("the archive holds %s", what),
 			"an unsealed peer archives its audit files within a minute (audit-archive-every); see 'spikectl status'",
 		})
 	}
 	if dir != "" {
 		row := &document.Peers[0]
-		report, anchor, err := verifyAuditLog(c, func(anchor *audit.Anchor) (audit.Report, error) {
+		report, anchor, err := verifyAuditLog(c, func(anchor *audit.Anchor) (audit.VerifyReport, error) {
 			if anchor == nil && logs[0].IsCurrent {
 				anchor = logs[0].Anchor
 			}
@@ -232,7 +232,7 @@ func verifyAuditArchive(c *cli.Context) error {
 		if err != nil {
 			return err
 		}
-		if row.Local, row.selectedAnchor = &report, anchor; anchor == nil {
+		if row.LocalReport, row.selectedAnchor = &report, anchor; anchor == nil {
 			row.selectedAnchor = logs[0].Anchor
 		}
 	}
@@ -244,7 +244,7 @@ func verifyAuditArchive(c *cli.Context) error {
 func (d auditArchiveReport) countFindings() int {
 	found := 0
 	for _, p := range d.Peers {
-		for _, r := range []*audit.Report{p.Archived, p.Local} {
+		for _, r := range []*audit.VerifyReport{p.ArchivedReport, p.LocalReport} {
 			if r != nil {
 				found += len(r.Findings)
 			}
@@ -255,7 +255,7 @@ func (d auditArchiveReport) countFindings() int {
 
 func (d auditArchiveReport) print(w io.Writer) {
 	for _, p := range d.Peers {
-		if r := p.Archived; r == nil {
+		if r := p.ArchivedReport; r == nil {
 			fmt.Fprintf(w, "peer %s: no audit records in the archive\n", p.Peer)
 		} else {
 			fmt.Fprintf(w, "peer %s: %d records to number %d in %s of incarnation %s, %s to %s\n", p.Peer, r.Records,
@@ -276,7 +276,7 @@ func (d auditArchiveReport) print(w io.Writer) {
 					"  the archived hash chain is intact; missing newest objects cannot be detected without an anchor")
 			}
 		}
-		if r := p.Local; r != nil {
+		if r := p.LocalReport; r != nil {
 			fmt.Fprintf(w, "  local log: %d records to number %d in %s, %s to %s\n",
 				r.Records, r.Count, pluralize(r.Files, "file"), formatTime(r.From), formatTime(r.To))
 			printDenialCounts(w, *r)
@@ -285,8 +285,8 @@ func (d auditArchiveReport) print(w io.Writer) {
 			printChainVerdict(w, *r, p.selectedAnchor)
 		}
 	}
-	if d.State != "" {
-		fmt.Fprintf(w, "failed to read the audit anchors from the archive's newest state: %s\n", d.State)
+	if d.StateError != "" {
+		fmt.Fprintf(w, "failed to read the audit anchors from the archive's newest state: %s\n", d.StateError)
 	}
 }
 

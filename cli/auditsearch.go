@@ -16,7 +16,7 @@ import (
 )
 
 // searchAudit prints the records page by page, so that any number of them fits into memory.
-func searchAudit(c *cli.Context, dial dialer) error {
+func searchAudit(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -50,7 +50,7 @@ func searchAudit(c *cli.Context, dial dialer) error {
 		}
 		for _, r := range page.Records {
 			if err := printAuditRecord(c, r); err != nil {
-				return markLocal(err)
+				return markLocalError(err)
 			}
 			found = found || strings.HasPrefix(r.Op, "secret.")
 			hidden = hidden || page.NamesHidden && q.Path == "" && r.Name == "" && strings.HasPrefix(r.Op, "secret.")

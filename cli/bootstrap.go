@@ -36,7 +36,7 @@ func bootstrapCommand() *cli.Command {
 				Usage: "initialize even if the archive holds another cluster that could be restored instead",
 			},
 		},
-		Action: withClient(func(c *cli.Context, dial dialer) error {
+		Action: withClient(func(c *cli.Context, dial clientDialer) error {
 			if err := checkArgCount(c, 0, 0); err != nil {
 				return err
 			}

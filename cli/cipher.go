@@ -48,7 +48,7 @@ func cipherCommand() *cli.Command {
 	}
 }
 
-func encrypt(c *cli.Context, dial dialer) error {
+func encrypt(c *cli.Context, dial clientDialer) error {
 	plain, err := readCipherInput(c, maxCipherInput)
 	if err != nil {
 		return err
@@ -83,7 +83,7 @@ func encrypt(c *cli.Context, dial dialer) error {
 	return nil
 }
 
-func decrypt(c *cli.Context, dial dialer) error {
+func decrypt(c *cli.Context, dial clientDialer) error {
 	input, err := readCipherInput(c, 2*maxCipherInput) // base64 and the overhead of encryption make it longer
 	if err != nil {
 		return err

@@ -23,13 +23,13 @@ func bufferedOrStreamAction(piece clientAction, stream cipherStreamFunc) cli.Act
 		if !c.Bool("stream") {
 			return withClient(piece)(c)
 		}
-		return withConnection(connectWithoutTimeout, func(c *cli.Context, dial dialer) error {
+		return withConnection(connectWithoutTimeout, func(c *cli.Context, dial clientDialer) error {
 			return runCipherStream(c, dial, stream)
 		})(c)
 	}
 }
 
-func runCipherStream(c *cli.Context, dial dialer, stream cipherStreamFunc) (err error) {
+func runCipherStream(c *cli.Context, dial clientDialer, stream cipherStreamFunc) (err error) {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -62,34 +62,34 @@ func runCipherStream(c *cli.Context, dial dialer, stream cipherStreamFunc) (err 
 	if !isStdinTerminal(c) || c.IsSet("file") {
 		in = progressBar(c).Reader(c.Command.Name+"ing", in, size)
 	}
-	input := &errorTracker{Reader: in}
+	input := &ioErrorTracker{Reader: in}
 	response, err := stream(cl, ctx, input)
 	if input.err != nil {
-		return markLocal(fmt.Errorf("reading the input: %w", input.err))
+		return markLocalError(fmt.Errorf("reading the input: %w", input.err))
 	}
 	if err != nil {
 		return err
 	}
 	defer response.Close()
-	output := &errorTracker{Writer: out}
+	output := &ioErrorTracker{Writer: out}
 	_, err = io.Copy(output, response)
 	switch {
 	case input.err != nil:
-		return markLocal(fmt.Errorf("reading the input: %w; the output is incomplete", input.err))
+		return markLocalError(fmt.Errorf("reading the input: %w; the output is incomplete", input.err))
 	case output.err != nil:
-		return markLocal(fmt.Errorf("writing the output: %w", output.err))
+		return markLocalError(fmt.Errorf("writing the output: %w", output.err))
 	}
 	return err
 }
 
-// errorTracker keeps the error of a reader or writer, because the stream may hide it.
-type errorTracker struct {
+// ioErrorTracker keeps the error of a reader or writer, because the stream may hide it.
+type ioErrorTracker struct {
 	io.Reader
 	io.Writer
 	err error
 }
 
-func (r *errorTracker) Read(p []byte) (int, error) {
+func (r *ioErrorTracker) Read(p []byte) (int, error) {
 	n, err := r.Reader.Read(p)
 	if err != nil && !errors.Is(err, io.EOF) {
 		r.err = err
@@ -97,7 +97,7 @@ func (r *errorTracker) Read(p []byte) (int, error) {
 	return n, err
 }
 
-func (r *errorTracker) Write(p []byte) (int, error) {
+func (r *ioErrorTracker) Write(p []byte) (int, error) {
 	n, err := r.Writer.Write(p)
 	r.err = err
 	return n, err

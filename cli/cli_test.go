@@ -175,7 +175,7 @@ func TestCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(other.Close)
-	elsewhere, err := other.Add(nodetest.RolePath("superuser"))
+	elsewhere, err := other.AddIdentity(nodetest.RolePath("superuser"))
 	if err != nil {
 		t.Fatal(err)
 	}

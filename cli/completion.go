@@ -17,28 +17,28 @@ import (
 
 var (
 	//go:embed completion.bash
-	completionBash string
+	bashCompletionScript string
 	//go:embed completion.zsh
-	completionZsh string
+	zshCompletionScript string
 	//go:embed completion.fish
 	completionFish string
 )
 
-// Completion returns the script that completes command lines of spikectl in bash, zsh or fish.
-func Completion(shell string) (string, error) {
+// CompletionScript returns the script that completes command lines of spikectl in bash, zsh or fish.
+func CompletionScript(shell string) (string, error) {
 	switch shell {
 	case "bash":
-		return completionBash, nil
+		return bashCompletionScript, nil
 	case "zsh":
-		return completionZsh, nil
+		return zshCompletionScript, nil
 	case "fish":
 		return completionFish, nil
 	}
 	return "", usageErrorf("completion is available for bash, zsh and fish, not for %q", shell)
 }
 
-// Manual returns the manual page of spikectl, in the format of man.
-func Manual() (string, error) { return newApp(nil, io.Discard, io.Discard).ToManWithSection(1) }
+// ManPage returns the manual page of spikectl, in the format of man.
+func ManPage() (string, error) { return newApp(nil, io.Discard, io.Discard).ToManWithSection(1) }
 
 func completionCommand() *cli.Command {
 	return &cli.Command{
@@ -49,7 +49,7 @@ func completionCommand() *cli.Command {
 			if err := checkArgCount(c, 1, 1); err != nil {
 				return err
 			}
-			script, err := Completion(c.Args().First())
+			script, err := CompletionScript(c.Args().First())
 			if err == nil {
 				_, err = io.WriteString(c.App.Writer, script)
 			}

@@ -90,7 +90,12 @@ func devCommand() *cli.Command {
 			},
 			process("stop", "stop processes gracefully"),
 			process("kill", "kill processes at once (SIGKILL)"),
-			{Name: "supervise", Hidden: true, Flags: append([]cli.Flag{dir}, devUpFlags()...), Action: devSupervise},
+			{
+				Name:   "supervise",
+				Hidden: true,
+				Flags:  append([]cli.Flag{dir}, devUpFlags()...),
+				Action: superviseDevCluster,
+			},
 		},
 	}
 }
@@ -98,20 +103,20 @@ func devCommand() *cli.Command {
 // devRoles are the roles for 'dev env'. Each has a SPIFFE path.
 var devRoles = []string{"superuser", "admin", "operator", "recover", "restore", "auditor", "bootstrap", "lite"}
 
-func rolePath(role string) (string, bool) {
+func spiffePathForRole(role string) (string, bool) {
 	switch {
 	case role == "bootstrap":
 		return "/spike/bootstrap", true
 	case role == "lite":
 		return "/spike/workload/role/lite", true
 	case slices.Contains(devRoles, role):
-		return devcluster.RolePath(role), true
+		return devcluster.SPIFFEPathForRole(role), true
 	}
 	return "", false
 }
 
-func devDial(c *cli.Context, least, most int) (*devcluster.ControlClient, error) {
-	if err := errors.Join(checkFormat(c), checkArgCount(c, least, most)); err != nil {
+func dialDevCluster(c *cli.Context, least, most int) (*devcluster.ControlClient, error) {
+	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, least, most)); err != nil {
 		return nil, err
 	}
 	return devcluster.Dial(c.String("dir"))
@@ -122,7 +127,7 @@ func devDial(c *cli.Context, least, most int) (*devcluster.ControlClient, error)
 const devStopTimeout = 90 * time.Second
 
 func devDown(c *cli.Context) error {
-	remote, err := devDial(c, 0, 0)
+	remote, err := dialDevCluster(c, 0, 0)
 	if err != nil {
 		return err
 	}
@@ -138,17 +143,17 @@ func devDown(c *cli.Context) error {
 
 // devStatusResponse is the document of "dev status".
 type devStatusResponse struct {
-	devcluster.Report
+	devcluster.SupervisorReport
 	Cluster *types.Status `json:"cluster"` // null if no peer answers
 }
 
 func devStatus(c *cli.Context) error {
-	remote, err := devDial(c, 0, 0)
+	remote, err := dialDevCluster(c, 0, 0)
 	if err != nil {
 		return err
 	}
 	var response devStatusResponse
-	if response.Report, err = remote.Report(); err != nil {
+	if response.SupervisorReport, err = remote.Report(); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(c.Context, min(5*time.Second, c.Duration("timeout")))
@@ -188,13 +193,13 @@ func formatProcessExit(how string) string {
 }
 
 func devEnv(c *cli.Context) error {
-	path, ok := rolePath(c.String("role"))
+	path, ok := spiffePathForRole(c.String("role"))
 	if !ok {
 		return usageErrorf(
 			"unknown role %q: choose one of %s; 'spikectl dev identity add' creates identities for applications",
 			c.String("role"), strings.Join(devRoles, ", "))
 	}
-	remote, err := devDial(c, 0, 0)
+	remote, err := dialDevCluster(c, 0, 0)
 	if err != nil {
 		return err
 	}
@@ -237,11 +242,11 @@ func devEnv(c *cli.Context) error {
 func shellQuote(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
 
 func devAddIdentity(c *cli.Context) error {
-	remote, err := devDial(c, 1, 1)
+	remote, err := dialDevCluster(c, 1, 1)
 	if err != nil {
 		return err
 	}
-	path, err := identityPath(c.Args().First())
+	path, err := identitySPIFFEPath(c.Args().First())
 	if err != nil {
 		return err
 	}
@@ -297,10 +302,10 @@ func writeIdentity(c *cli.Context, socket, dir string) error {
 	})
 }
 
-// identityPath returns the path for a role, a path, or a whole SPIFFE id of the development
+// identitySPIFFEPath returns the path for a role, a path, or a whole SPIFFE id of the development
 // trust domain.
-func identityPath(s string) (string, error) {
-	if path, ok := rolePath(s); ok {
+func identitySPIFFEPath(s string) (string, error) {
+	if path, ok := spiffePathForRole(s); ok {
 		return path, nil
 	}
 	path, whole := strings.CutPrefix(s, "spiffe://"+localcluster.TrustDomain)
@@ -316,7 +321,7 @@ var devResultMessages = map[string]string{"start": "runs", "stop": "is stopped",
 
 func devProcessAction(op string) cli.ActionFunc {
 	return func(c *cli.Context) error {
-		remote, err := devDial(c, 1, maxDevProcesses)
+		remote, err := dialDevCluster(c, 1, maxDevProcesses)
 		if err != nil {
 			return err
 		}

@@ -14,8 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/cli/internal/devcluster"
 )
 
-func devDemo(c *cli.Context, o devcluster.Options) (err error) {
-	if o.Peers != 0 && o.Peers < 3 {
+func runDevDemo(c *cli.Context, o devcluster.Options) (err error) {
+	if o.PeerCount != 0 && o.PeerCount < 3 {
 		return usageErrorf("the demo requires at least 3 peers, because it kills the leader")
 	}
 	if !c.IsSet("base-port") {
@@ -35,8 +35,8 @@ func devDemo(c *cli.Context, o devcluster.Options) (err error) {
 		}()
 	}
 	var steps []tourStep
-	t := &tour{report: func(s tourStep) {
-		s.Seconds = s.took.Seconds()
+	t := &demoTour{reportStep: func(s tourStep) {
+		s.Seconds = s.duration.Seconds()
 		steps = append(steps, s)
 		if c.String("format") == "table" {
 			printTourStep(c.App.Writer, "✓", s)
@@ -52,12 +52,12 @@ func devDemo(c *cli.Context, o devcluster.Options) (err error) {
 	stopping := time.Now()
 	if stopped := t.cluster.Close(notifyOnNextInterrupt()); err == nil {
 		if err = stopped; err == nil {
-			t.report(tourStep{Description: "everything is stopped again", took: time.Since(stopping)})
+			t.reportStep(tourStep{Description: "everything is stopped again", duration: time.Since(stopping)})
 		}
 	}
 	if err != nil {
 		if c.Context.Err() != nil {
-			return usageErrorf("interrupted; everything is stopped")
+			return usageErrorf("the demo was interrupted; everything is stopped")
 		}
 		return fmt.Errorf("the demo failed: %w\n  everything is stopped; data and logs are in %s", err, o.Dir)
 	}
@@ -67,9 +67,9 @@ func devDemo(c *cli.Context, o devcluster.Options) (err error) {
 // printTourStep prints a sentence, and its duration in a column on the right.
 func printTourStep(w io.Writer, mark string, s tourStep) {
 	const width = 100
-	took := s.took.Round(time.Millisecond).String()
-	if s.took >= time.Second {
-		took = fmt.Sprintf("%.1fs", s.took.Seconds())
+	took := s.duration.Round(time.Millisecond).String()
+	if s.duration >= time.Second {
+		took = fmt.Sprintf("%.1fs", s.duration.Seconds())
 	}
 	space := max(2, width-utf8.RuneCountInString(s.Description)-len(took))
 	fmt.Fprintf(w, "%s %s%s%s\n", mark, s.Description, strings.Repeat(" ", space), took)

@@ -49,7 +49,7 @@ func devUpFlags() []cli.Flag {
 
 // devOptions reads the flags. Options that are not set keep the values of the directory.
 func devOptions(c *cli.Context, say func(string, ...any)) (o devcluster.Options, err error) {
-	if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
+	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return o, err
 	}
 	self, err := os.Executable()
@@ -66,7 +66,7 @@ func devOptions(c *cli.Context, say func(string, ...any)) (o devcluster.Options,
 	for _, n := range []struct {
 		flag string
 		to   *int
-	}{{"peers", &o.Peers}, {"keepers", &o.Keepers}} {
+	}{{"peers", &o.PeerCount}, {"keepers", &o.KeeperCount}} {
 		if c.IsSet(n.flag) {
 			if *n.to = c.Int(n.flag); *n.to < 1 {
 				return o, usageErrorf("--%s must be at least 1", n.flag)
@@ -97,9 +97,9 @@ func devUp(c *cli.Context) error {
 	case c.Bool("demo") && o.WithGateway:
 		return usageErrorf("--demo cannot be combined with --objects")
 	case c.Bool("demo"):
-		return devDemo(c, o)
+		return runDevDemo(c, o)
 	case c.Bool("detach"):
-		return devDetach(c, say)
+		return startDetachedCluster(c, say)
 	}
 	s, err := devcluster.Open(c.Context, o)
 	if err != nil {
@@ -131,8 +131,8 @@ func devUp(c *cli.Context) error {
 }
 
 func printDevWarnings(say func(string, ...any), dir string) {
-	say("%s", devca.Warning)
-	say(devcluster.Warning, filepath.Join(dir, "recovery"))
+	say("%s", devca.DevelopmentWarning)
+	say(devcluster.DevelopmentWarning, filepath.Join(dir, "recovery"))
 	say("")
 }
 
@@ -144,9 +144,9 @@ func notifyOnNextInterrupt() <-chan struct{} {
 	return hurry
 }
 
-// devDetach starts a supervisor in its own session. It prints the supervisor's messages until
+// startDetachedCluster starts a supervisor in its own session. It prints the supervisor's messages until
 // the cluster serves.
-func devDetach(c *cli.Context, say func(string, ...any)) error {
+func startDetachedCluster(c *cli.Context, say func(string, ...any)) error {
 	self, err := os.Executable()
 	if err != nil {
 		return err
@@ -227,9 +227,9 @@ func relaySupervisorOutput(words io.Reader, say func(string, ...any), started fu
 		"the supervisor exited before the cluster was ready; see logs/supervisor.log in the cluster directory")
 }
 
-// devSupervise is the supervisor of "dev up --detach". It writes its log into the directory.
+// superviseDevCluster is the supervisor of "dev up --detach". It writes its log into the directory.
 // Until the cluster serves, it also reports its progress to descriptor 3.
-func devSupervise(c *cli.Context) error {
+func superviseDevCluster(c *cli.Context) error {
 	starter := os.NewFile(3, "starter")
 	// Without a starter, the runtime may have opened a file as this descriptor.
 	if info, err := starter.Stat(); err != nil || info.Mode()&os.ModeNamedPipe == 0 {

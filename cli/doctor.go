@@ -26,7 +26,7 @@ func doctorCommand() *cli.Command {
 }
 
 func runDoctor(c *cli.Context) error {
-	if err := checkFormat(c); err != nil {
+	if err := checkOutputFormat(c); err != nil {
 		return err
 	}
 	parserMu.Lock()
@@ -39,14 +39,14 @@ func runDoctor(c *cli.Context) error {
 	if err := printResult(c, found, func(w io.Writer) { printDoctorFindings(w, found) }); err != nil {
 		return err
 	}
-	if slices.ContainsFunc(found, func(f node.Finding) bool { return f.Rating == node.RatingBad }) {
+	if slices.ContainsFunc(found, func(f node.DoctorFinding) bool { return f.Rating == node.RatingBad }) {
 		return exitStatusError(ExitRemote)
 	}
 	return nil
 }
 
 // printDoctorFindings prints a table, and below it what to do.
-func printDoctorFindings(w io.Writer, found []node.Finding) {
+func printDoctorFindings(w io.Writer, found []node.DoctorFinding) {
 	rows := [][]string{{"CHECK", "RESULT", "DETAIL"}}
 	for _, f := range found {
 		rating := f.Rating

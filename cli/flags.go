@@ -41,10 +41,10 @@ func reorderFlags(app *cli.App, args []string) ([]string, error) {
 		name, value, hasValue := strings.Cut(strings.TrimLeft(arg, "-"), "=")
 		flag, at := findInnermostFlag(levels, name)
 		wantsHelp = wantsHelp || flag == cli.HelpFlag
-		levels[at].given = append(levels[at].given, arg) // the library refuses an unknown flag there
+		levels[at].givenFlags = append(levels[at].givenFlags, arg) // the library refuses an unknown flag there
 		if _, boolean := flag.(*cli.BoolFlag); flag != nil && !boolean && !hasValue && i+1 < len(args) {
 			i++
-			levels[at].given = append(levels[at].given, args[i])
+			levels[at].givenFlags = append(levels[at].givenFlags, args[i])
 			value, hasValue = args[i], true
 		}
 		if !hasValue || flag == nil {
@@ -99,7 +99,7 @@ func finishCommandLine(levels []commandLevel, command *cli.Command, arguments, l
 	case len(literal) > 0 && command.ArgsUsage != "" && findCommand(command.Subcommands, "get") != nil:
 		levels = append(levels, commandLevel{name: "get"}) // "metadata -- set" shows the secret named set
 	}
-	return joinLevels(levels, append(arguments, literal...)), nil
+	return joinCommandLevels(levels, append(arguments, literal...)), nil
 }
 
 // helpRequest has the names of the command whose help was asked for.
@@ -116,19 +116,19 @@ func newHelpRequest(levels []commandLevel) (names helpRequest) {
 
 // commandLevel is one command of a command line, with the flags that it knows and the words that it gets.
 type commandLevel struct {
-	name  string
-	flags []cli.Flag
-	given []string
+	name       string
+	flags      []cli.Flag
+	givenFlags []string
 }
 
-// joinLevels returns a command line in which each command is followed by its flags.
-func joinLevels(levels []commandLevel, arguments []string) []string {
+// joinCommandLevels returns a command line in which each command is followed by its flags.
+func joinCommandLevels(levels []commandLevel, arguments []string) []string {
 	var out []string
 	for k, l := range levels {
 		if k > 0 {
 			out = append(out, l.name)
 		}
-		out = append(out, l.given...)
+		out = append(out, l.givenFlags...)
 	}
 	if len(arguments) > 0 {
 		out = append(append(out, "--"), arguments...)

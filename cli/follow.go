@@ -10,7 +10,7 @@ import (
 )
 
 // dialFollower connects a command that follows secrets. --timeout limits each of its updates.
-func dialFollower(c *cli.Context, dial dialer) (*follow.Follower, context.Context, error) {
+func dialFollower(c *cli.Context, dial clientDialer) (*follow.Follower, context.Context, error) {
 	if c.Duration("timeout") <= 0 {
 		return nil, nil, usageErrorf("--timeout %s must be a positive duration", c.Duration("timeout"))
 	}

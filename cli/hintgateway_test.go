@@ -47,7 +47,8 @@ func TestLongHintAfterLostGatewayResponse(t *testing.T) {
 	})}
 	defer server.Close()
 	listener := nodetest.Listen(t, "127.0.0.1:0")
-	go server.Serve(tls.NewListener(listener, c.IdentitySource(identity.GatewayPath).Server(nodetest.AllowAnyID)))
+	go server.Serve(tls.NewListener(listener,
+		c.IdentitySource(identity.GatewayPath).ServerTLSConfig(nodetest.AllowAnyID)))
 	run := func(want int, pattern string, args ...string) string {
 		t.Helper()
 		var out strings.Builder

@@ -38,7 +38,7 @@ func keeperCommand() *cli.Command {
 	}
 }
 
-func listKeepers(c *cli.Context, dial dialer) error {
+func listKeepers(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -104,7 +104,7 @@ func printKeepers(w io.Writer, a types.KeepersResponse) {
 
 // verifyKeepers asks until all Keepers are good, or until --wait has passed. It also retries
 // errors that may pass, for example while the only unsealed peer restarts.
-func verifyKeepers(c *cli.Context, dial dialer) error {
+func verifyKeepers(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}

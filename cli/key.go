@@ -45,7 +45,7 @@ func keyCommand() *cli.Command {
 	}}
 }
 
-func rotateKeys(c *cli.Context, dial dialer) error {
+func rotateKeys(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -62,7 +62,7 @@ func rotateKeys(c *cli.Context, dial dialer) error {
 	})
 }
 
-func pruneKeys(c *cli.Context, dial dialer) error {
+func pruneKeys(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -88,7 +88,7 @@ func pruneKeys(c *cli.Context, dial dialer) error {
 	})
 }
 
-func keyStatus(c *cli.Context, dial dialer) error {
+func keyStatus(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}

@@ -121,7 +121,7 @@ func memberAction(
 	question string,
 	checks ...func(*cli.Context) error,
 ) cli.ActionFunc {
-	return withConnection(connectForWaitFlag, func(c *cli.Context, dial dialer) error {
+	return withConnection(connectForWaitFlag, func(c *cli.Context, dial clientDialer) error {
 		if err := checkArgCount(c, least, most); err != nil {
 			return err
 		}
@@ -162,7 +162,7 @@ func memberAction(
 	})
 }
 
-func listMembers(c *cli.Context, dial dialer) error {
+func listMembers(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -175,14 +175,14 @@ func listMembers(c *cli.Context, dial dialer) error {
 		return err
 	}
 	type member struct {
-		ID       string `json:"id"`
-		Address  string `json:"address"`
-		Voter    bool   `json:"voter"`
-		Leader   bool   `json:"leader"`
-		State    string `json:"state"`
-		Applied  uint64 `json:"appliedIndex"`
-		Reason   string `json:"reason,omitempty"`
-		Draining bool   `json:"draining,omitempty"`
+		ID           string `json:"id"`
+		Address      string `json:"address"`
+		IsVoter      bool   `json:"voter"`
+		IsLeader     bool   `json:"leader"`
+		State        string `json:"state"`
+		AppliedIndex uint64 `json:"appliedIndex"`
+		Reason       string `json:"reason,omitempty"`
+		Draining     bool   `json:"draining,omitempty"`
 	}
 	members := make([]member, len(status.Peers))
 	for i, p := range status.Peers {
@@ -194,7 +194,8 @@ func listMembers(c *cli.Context, dial dialer) error {
 		rows := [][]string{{"PEER", "VOTE", "STATE", "APPLIED", "ADDRESS"}}
 		for _, m := range members {
 			rows = append(rows, []string{
-				m.ID, formatYesNo(m.Voter), formatPeerState(m.State, m.Draining), strconv.FormatUint(m.Applied, 10),
+				m.ID, formatYesNo(m.IsVoter), formatPeerState(m.State, m.Draining),
+				strconv.FormatUint(m.AppliedIndex, 10),
 				m.Address,
 			})
 		}

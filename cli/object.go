@@ -50,7 +50,7 @@ func printObjectCredentials(c *cli.Context) error {
 func withGatewayClient(c *cli.Context, do func(context.Context, *objects.Client) error) error {
 	progressBar(c).Start("waiting for the gateway")
 	domains, err := trustDomains(c)
-	if err := errors.Join(err, checkFormat(c)); err != nil {
+	if err := errors.Join(err, checkOutputFormat(c)); err != nil {
 		return err
 	}
 	if c.Duration("timeout") <= 0 {
@@ -71,7 +71,8 @@ func withGatewayClient(c *cli.Context, do func(context.Context, *objects.Client)
 		return err
 	}
 	defer source.Close()
-	gateway := objects.NewClient(addresses, identity.RequireTLS13(source.Client(identity.AuthorizeGateway(domains...))))
+	gateway := objects.NewClient(addresses,
+		identity.RequireTLS13(source.ClientTLSConfig(identity.AuthorizeGateway(domains...))))
 	defer gateway.Close()
 	ctx, cancel := context.WithTimeout(c.Context, c.Duration("timeout"))
 	defer cancel()

@@ -68,7 +68,7 @@ func runFakeGateway() {
 	}
 	go http.ListenAndServeTLS(flagValue("listen"), flagValue("tls-cert"), flagValue("tls-key"), nil)
 	source := orExit(identity.Open(ctx, identity.Options{Socket: flagValue("endpoint-socket")}))
-	config := source.Server(func(spiffeid.ID) error { return nil })
+	config := source.ServerTLSConfig(func(spiffeid.ID) error { return nil })
 	log.Fatal(http.Serve(orExit(tls.Listen("tcp", flagValue("control-listen"), config)), control))
 }
 

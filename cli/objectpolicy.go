@@ -83,11 +83,11 @@ func makeObjectPolicy(c *cli.Context) error {
 	if err == nil {
 		_, err = c.App.Writer.Write(text)
 	}
-	return markLocal(err)
+	return markLocalError(err)
 }
 
 func readObjectPolicy(c *cli.Context) ([]byte, error) {
-	if err := errors.Join(checkFormat(c), checkArgCount(c, 1, 1)); err != nil {
+	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 1, 1)); err != nil {
 		return nil, err
 	}
 	return readInput(c, c.Args().First())
@@ -100,7 +100,7 @@ func checkObjectPolicy(c *cli.Context) error {
 	}
 	notes, err := s3policy.Check(text, c.String("bucket"))
 	if err != nil {
-		return markLocal(err)
+		return markLocalError(err)
 	}
 	return printResult(c, map[string]any{"valid": true, "notes": append([]string{}, notes...)}, func(w io.Writer) {
 		fmt.Fprintln(w, "the policy is valid")
@@ -112,15 +112,15 @@ func checkObjectPolicy(c *cli.Context) error {
 
 // policyExplanation is the document of "object policy explain".
 type policyExplanation struct {
-	Effect    string   `json:"effect"`
-	Statement string   `json:"statement,omitempty"`
-	Absent    []string `json:"absent,omitempty"` // condition keys that were needed and had no value
+	Effect               string   `json:"effect"`
+	Statement            string   `json:"statement,omitempty"`
+	MissingConditionKeys []string `json:"absent,omitempty"` // condition keys that were needed and had no value
 }
 
 func explainObjectPolicy(c *cli.Context) error {
 	r, values, err := s3RequestFromFlags(c)
 	if err != nil {
-		return markLocal(err)
+		return markLocalError(err)
 	}
 	text, err := readObjectPolicy(c)
 	if err != nil {
@@ -128,7 +128,7 @@ func explainObjectPolicy(c *cli.Context) error {
 	}
 	p, err := s3policy.Parse(text)
 	if err != nil {
-		return markLocal(err)
+		return markLocalError(err)
 	}
 	var absent []string
 	r.ConditionValues = func(key string) []string {

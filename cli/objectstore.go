@@ -175,7 +175,7 @@ func awaitDrain(c *cli.Context, gateway *objects.Client, name string, status obj
 		switch {
 		case err == nil:
 			status, failures = next, nil
-		case isTransient(err):
+		case isTransientError(err):
 			failures = []string{err.Error() + "; retrying"}
 		default:
 			return status, err

@@ -118,7 +118,7 @@ func operatorRecoverCommand() *cli.Command {
 }
 
 func generateRecoveryKey(c *cli.Context) error {
-	if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
+	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return err
 	}
 	var identity, recipient string
@@ -155,7 +155,7 @@ func generateRecoveryKey(c *cli.Context) error {
 	})
 }
 
-func exportRecoveryShares(c *cli.Context, dial dialer) error {
+func exportRecoveryShares(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -174,7 +174,7 @@ func exportRecoveryShares(c *cli.Context, dial dialer) error {
 			"'spikectl operator keygen --out FILE') for each of several people, else --passphrase, or --plaintext " +
 			"for shares that every reader of the files can use")
 	}
-	dir, err := recoveryDir(c)
+	dir, err := recoveryShareDir(c)
 	if err != nil {
 		return err
 	}
@@ -225,8 +225,8 @@ func exportRecoveryShares(c *cli.Context, dial dialer) error {
 	return nil
 }
 
-// recoveryDir returns the directory for the files. It must not hold recovery files yet.
-func recoveryDir(c *cli.Context) (string, error) {
+// recoveryShareDir returns the directory for the files. It must not hold recovery files yet.
+func recoveryShareDir(c *cli.Context) (string, error) {
 	dir := c.String("out")
 	if dir == "" {
 		home, err := os.UserHomeDir()
@@ -256,7 +256,7 @@ func recipientsFromFlags(c *cli.Context) ([]string, error) {
 			}
 		}
 		if len(list) == 0 {
-			return nil, usageErrorf("%s contains no recipients", name)
+			return nil, usageErrorf("%s contains no recipients (public keys to encrypt the recovery shares to)", name)
 		}
 	}
 	for i, r := range list {
@@ -299,18 +299,18 @@ func exportEncryptedShares(
 		ask := newPassphraseReader(c)
 		shares := map[string]int{} // number of shares per passphrase
 		again = func(f *recoveryfile.File, _ []byte) ([]byte, error) {
-			passphrase, err := ask.next(fmt.Sprintf("Passphrase for share %d of %d", f.Index, f.Shares), true)
+			passphrase, err := ask.next(fmt.Sprintf("Passphrase for share %d of %d", f.ShareIndex, f.ShareCount), true)
 			if err != nil {
 				return nil, err
 			}
 			to, err := recoveryfile.NewPassphraseRecipient(passphrase)
 			if err != nil {
-				return nil, usageErrorf("share %d: %v", f.Index, err)
+				return nil, usageErrorf("share %d: %v", f.ShareIndex, err)
 			}
 			if shares[passphrase]++; shares[passphrase] >= f.Threshold && !c.Bool("one-holder") {
 				return nil, usageErrorf("share %d: one passphrase would open %d of %d shares, and %d are enough for "+
 					"the root key; give each share its own, or allow one holder (--one-holder)",
-					f.Index, shares[passphrase], f.Shares, f.Threshold)
+					f.ShareIndex, shares[passphrase], f.ShareCount, f.Threshold)
 			}
 			secret, err := f.Open(key)
 			if err != nil {
@@ -333,7 +333,7 @@ func exportEncryptedShares(
 		if contents[i], err = again(file, []byte(f.Content)); err != nil {
 			return nil, "", err
 		}
-		set = hex.EncodeToString(file.Set[:])
+		set = hex.EncodeToString(file.ShareSetID[:])
 		names = append(names, filepath.Join(dir, file.FileName()))
 	}
 	for i, name := range names {
@@ -347,7 +347,7 @@ func exportEncryptedShares(
 	return names, set, nil
 }
 
-func restoreShare(c *cli.Context, dial dialer) error {
+func restoreShare(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 1); err != nil {
 		return err
 	}
@@ -422,10 +422,10 @@ func readShare(c *cli.Context, name string, passphrases *passphraseReader) (r ty
 	if err != nil {
 		return r, err
 	}
-	r = types.SubmitShareRequest{Index: file.Index, Cluster: file.Cluster.ID[:], Set: file.Set[:]}
+	r = types.SubmitShareRequest{Index: file.ShareIndex, Cluster: file.Cluster.ID[:], Set: file.ShareSetID[:]}
 	r.Share, err = file.Open(identities...)
 	if errors.Is(err, recoveryfile.ErrWrongIdentity) {
-		err = fmt.Errorf("%w; the share is encrypted to %s", err, file.For)
+		err = fmt.Errorf("%w; the share is encrypted to %s", err, file.RecipientLabel)
 	}
 	return r, err
 }
@@ -435,7 +435,7 @@ func ageIdentitiesFor(
 ) (list []age.Identity, err error) {
 	if file.IsPassphraseProtected() {
 		passphrase, err := passphrases.next(fmt.Sprintf("Passphrase of share %d of %d",
-			file.Index, file.Shares), false)
+			file.ShareIndex, file.ShareCount), false)
 		if err != nil {
 			return nil, err
 		}
@@ -447,7 +447,8 @@ func ageIdentitiesFor(
 	}
 	names := c.StringSlice("identity")
 	if len(names) == 0 {
-		return nil, usageErrorf("the share is encrypted to %s: give the private key with --identity", file.For)
+		return nil, usageErrorf("the share is encrypted to %s: give the private key with --identity",
+			file.RecipientLabel)
 	}
 	for _, name := range names {
 		raw, err := readInput(c, name)

@@ -73,7 +73,7 @@ func openOutput(c *cli.Context) (out io.Writer, finish func(error) error, err er
 			file.Discard()
 			return err
 		}
-		return markLocal(file.Commit())
+		return markLocalError(file.Commit())
 	}, nil
 }
 

@@ -14,7 +14,7 @@ import (
 	"github.com/spike-ha/spike-ha/cli/internal/jsonyaml"
 )
 
-func checkFormat(c *cli.Context) error {
+func checkOutputFormat(c *cli.Context) error {
 	switch c.String("format") {
 	case "table", "json", "yaml":
 		return nil

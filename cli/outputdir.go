@@ -76,7 +76,7 @@ func (d *outputDir) update(files map[string][]byte) (isChanged bool, err error) 
 		return false, nil
 	}
 	if err := atomicdir.Write(d.path, files, d.access); err != nil {
-		return false, markLocal(err)
+		return false, markLocalError(err)
 	}
 	d.written = files
 	return true, nil

@@ -204,12 +204,12 @@ func TestIdentityPath(t *testing.T) {
 		"bootstrap":                       "/spike/bootstrap",
 		"lite":                            "/spike/workload/role/lite",
 	} {
-		if got, err := identityPath(given); err != nil || got != want {
+		if got, err := identitySPIFFEPath(given); err != nil || got != want {
 			t.Errorf("%q: %q, %v", given, got, err)
 		}
 	}
 	for _, bad := range []string{"", "/", "web", "workload//web", "spiffe://example.org/workload/web"} {
-		if got, err := identityPath(bad); err == nil {
+		if got, err := identitySPIFFEPath(bad); err == nil {
 			t.Errorf("%q became %q", bad, got)
 		}
 	}
@@ -236,8 +236,8 @@ func TestShellWords(t *testing.T) {
 func TestStepsAreAligned(t *testing.T) {
 	t.Parallel()
 	var b bytes.Buffer
-	printTourStep(&b, "✓", tourStep{Description: "short", took: 12 * time.Millisecond})
-	printTourStep(&b, "✓", tourStep{Description: "longer — with a dash", took: 2345 * time.Millisecond})
+	printTourStep(&b, "✓", tourStep{Description: "short", duration: 12 * time.Millisecond})
+	printTourStep(&b, "✓", tourStep{Description: "longer — with a dash", duration: 2345 * time.Millisecond})
 	lines := strings.Split(strings.TrimSpace(b.String()), "\n")
 	if len([]rune(lines[0])) != len([]rune(lines[1])) || !strings.HasSuffix(lines[0], " 12ms") ||
 		!strings.HasSuffix(lines[1], " 2.3s") {
@@ -248,10 +248,10 @@ func TestStepsAreAligned(t *testing.T) {
 func TestExitStatuses(t *testing.T) {
 	t.Parallel()
 	remote := secret.Errorf(secret.CodeConflict, "refused")
-	if errors.Is(remote, errLocal) || !errors.Is(markLocal(remote), errLocal) || markLocal(nil) != nil {
+	if errors.Is(remote, errLocal) || !errors.Is(markLocalError(remote), errLocal) || markLocalError(nil) != nil {
 		t.Error("a remote failure is told from a local one by its mark")
 	}
-	if got := secret.CodeOf(markLocal(remote)); got != secret.CodeConflict {
+	if got := secret.CodeOf(markLocalError(remote)); got != secret.CodeConflict {
 		t.Error("marking loses the code:", got)
 	}
 }

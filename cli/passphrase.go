@@ -19,46 +19,46 @@ func passphraseFileFlag(what string) cli.Flag {
 // passphraseReader reads passphrases from a file, one per line, or from the terminal, without an
 // echo.
 type passphraseReader struct {
-	c     *cli.Context
-	lines []string // nil: use the terminal, or the file is not read yet
-	used  int      // number of lines that were returned
+	cliContext *cli.Context
+	fileLines  []string // nil: use the terminal, or the file is not read yet
+	used       int      // number of lines that were returned
 }
 
-func newPassphraseReader(c *cli.Context) *passphraseReader { return &passphraseReader{c: c} }
+func newPassphraseReader(c *cli.Context) *passphraseReader { return &passphraseReader{cliContext: c} }
 
 // next returns the next passphrase. At the terminal, a new passphrase must be typed twice.
 func (p *passphraseReader) next(question string, isNew bool) (string, error) {
-	if !p.c.IsSet("passphrase-file") {
+	if !p.cliContext.IsSet("passphrase-file") {
 		return p.prompt(question, isNew)
 	}
-	if p.lines == nil {
-		all, err := readSecretInput(p.c, "passphrase-file")
+	if p.fileLines == nil {
+		all, err := readSecretInput(p.cliContext, "passphrase-file")
 		if err != nil {
 			return "", err
 		}
 		for line := range strings.Lines(string(all)) {
-			p.lines = append(p.lines, strings.TrimSuffix(strings.TrimSuffix(line, "\n"), "\r"))
+			p.fileLines = append(p.fileLines, strings.TrimSuffix(strings.TrimSuffix(line, "\n"), "\r"))
 		}
 	}
-	if len(p.lines) == 1 && !isNew { // one passphrase opens all shares
-		return p.lines[0], nil
+	if len(p.fileLines) == 1 && !isNew { // one passphrase opens all shares
+		return p.fileLines[0], nil
 	}
-	if p.used == len(p.lines) {
-		return "", usageErrorf("%s: no passphrase is left in the file", question)
+	if p.used == len(p.fileLines) {
+		return "", usageErrorf("%s: no passphrase is left in the file; it needs one line for each passphrase", question)
 	}
 	p.used++
-	return p.lines[p.used-1], nil
+	return p.fileLines[p.used-1], nil
 }
 
 func (p *passphraseReader) prompt(question string, isNew bool) (string, error) {
-	in, ok := p.c.App.Reader.(*os.File)
+	in, ok := p.cliContext.App.Reader.(*os.File)
 	if !ok || !term.IsTerminal(int(in.Fd())) {
 		return "", usageErrorf("%s: cannot prompt without a terminal; use --passphrase-file", question)
 	}
 	read := func(question string) (string, error) {
-		fmt.Fprintf(p.c.App.ErrWriter, "%s: ", question)
+		fmt.Fprintf(p.cliContext.App.ErrWriter, "%s: ", question)
 		answer, err := term.ReadPassword(int(in.Fd()))
-		fmt.Fprintln(p.c.App.ErrWriter)
+		fmt.Fprintln(p.cliContext.App.ErrWriter)
 		defer clear(answer)
 		return string(answer), err
 	}

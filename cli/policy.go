@@ -123,7 +123,7 @@ func policyFromFlags(c *cli.Context) (types.Policy, error) {
 	}, nil
 }
 
-func createPolicy(c *cli.Context, dial dialer) error {
+func createPolicy(c *cli.Context, dial clientDialer) error {
 	p, err := policyFromFlags(c)
 	if err != nil {
 		return err
@@ -153,7 +153,7 @@ type policyFile struct {
 	Updated         string `yaml:"updatedTime"`
 }
 
-func applyPolicy(c *cli.Context, dial dialer) error {
+func applyPolicy(c *cli.Context, dial clientDialer) error {
 	policies := make([]types.Policy, 1)
 	text, err := readPolicyFile(c)
 	switch {
@@ -226,7 +226,7 @@ func policiesFromYAML(text []byte) (policies []types.Policy, err error) {
 	}
 	for _, p := range policies[1:] { // the cluster checks the first before anything changes
 		if err := validatePolicy(p); err != nil {
-			return nil, markLocal(usageErrorf("policy %q: %w; nothing was changed", p.Name, err))
+			return nil, markLocalError(usageErrorf("policy %q: %w; nothing was changed", p.Name, err))
 		}
 	}
 	return policies, nil
@@ -279,7 +279,7 @@ func putPolicies(c *cli.Context, ctx context.Context, cl *client.Client, policie
 	})
 }
 
-func getPolicy(c *cli.Context, dial dialer) error {
+func getPolicy(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
@@ -299,7 +299,7 @@ func getPolicy(c *cli.Context, dial dialer) error {
 	})
 }
 
-func listPolicies(c *cli.Context, dial dialer) error {
+func listPolicies(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -324,7 +324,7 @@ func printPolicies(w io.Writer, list []types.Policy) {
 	printTable(w, rows...)
 }
 
-func deletePolicy(c *cli.Context, dial dialer) error {
+func deletePolicy(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}

@@ -20,21 +20,23 @@ var s3PolicyRegexp = regexp.MustCompile(`(?s)^\s*\{.*"Statement"\s*:`)
 
 // s3PolicyApplyResult is the document of "policy apply" for a file in S3's format.
 type s3PolicyApplyResult struct {
-	Policies []types.Policy `json:"policies"`
-	Deleted  []string       `json:"deleted,omitempty"` // names of the previous edition's policies
-	Notes    []string       `json:"notes,omitempty"`
+	Policies        []types.Policy `json:"policies"`
+	DeletedPolicies []string       `json:"deleted,omitempty"` // names of the previous edition's policies
+	Notes           []string       `json:"notes,omitempty"`
 }
 
 // applyS3Policy puts the policies of the new edition, and then deletes those of previous ones.
 // In this order, a right that both editions grant is never interrupted.
-func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
+func applyS3Policy(c *cli.Context, dial clientDialer, text []byte) error {
 	name := c.String("name")
 	if name == "" {
 		return usageErrorf("a policy in S3's format requires --name, by which a later version replaces it")
 	}
 	t, err := translateS3Policy(text, name)
 	if err != nil {
-		return hintedError{markLocal(err), "nothing was changed; any previous version of the policy stays in force"}
+		return hintedError{
+			markLocalError(err), "nothing was changed; any previous version of the policy stays in force",
+		}
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -47,7 +49,7 @@ func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 	incomplete := func(err error) error {
 		return fmt.Errorf("%w; parts of both the old and the new policy may be in force: run the command again", err)
 	}
-	response := s3PolicyApplyResult{Policies: []types.Policy{}, Deleted: previous, Notes: t.Notes}
+	response := s3PolicyApplyResult{Policies: []types.Policy{}, DeletedPolicies: previous, Notes: t.Notes}
 	for _, part := range t.Policies {
 		p := types.Policy{
 			Name:        part.Name,
@@ -59,9 +61,10 @@ func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 			return incomplete(err)
 		}
 		response.Policies = append(response.Policies, p)
-		response.Deleted = slices.DeleteFunc(response.Deleted, func(n string) bool { return n == p.Name })
+		response.DeletedPolicies = slices.DeleteFunc(response.DeletedPolicies,
+			func(n string) bool { return n == p.Name })
 	}
-	if _, err := deletePolicyParts(ctx, cl, response.Deleted); err != nil {
+	if _, err := deletePolicyParts(ctx, cl, response.DeletedPolicies); err != nil {
 		return incomplete(err)
 	}
 	if len(t.Policies) == 0 {
@@ -72,7 +75,7 @@ func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 		for _, note := range response.Notes {
 			fmt.Fprintln(c.App.ErrWriter, "Note:", note)
 		}
-		for _, part := range response.Deleted {
+		for _, part := range response.DeletedPolicies {
 			fmt.Fprintf(c.App.ErrWriter, "policy %s of the previous version is deleted\n", part)
 		}
 	})

@@ -55,7 +55,7 @@ func parseSize(text string) (uint64, error) {
 	return n << shift, nil
 }
 
-func setQuota(c *cli.Context, dial dialer) error {
+func setQuota(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
@@ -93,7 +93,7 @@ func formatQuotaLimits(q types.Quota) string {
 	return strings.Join(parts, " and ")
 }
 
-func listQuotas(c *cli.Context, dial dialer) error {
+func listQuotas(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -123,7 +123,7 @@ func listQuotas(c *cli.Context, dial dialer) error {
 	})
 }
 
-func deleteQuota(c *cli.Context, dial dialer) error {
+func deleteQuota(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}

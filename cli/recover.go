@@ -80,18 +80,18 @@ func offlineCommands() []*cli.Command {
 
 // dataDirReport is the document of 'cluster inspect', and the format of the files for --report.
 type dataDirReport struct {
-	ID          string         `json:"id"`
-	ClusterID   string         `json:"clusterId"`
-	Incarnation uint64         `json:"incarnation"`
-	LastTerm    uint64         `json:"lastTerm"`
-	LastIndex   uint64         `json:"lastIndex"`
-	Members     []reportMember `json:"members"`
-	Recovering  bool           `json:"recovering"`
+	ID          string          `json:"id"`
+	ClusterID   string          `json:"clusterId"`
+	Incarnation uint64          `json:"incarnation"`
+	LastTerm    uint64          `json:"lastTerm"`
+	LastIndex   uint64          `json:"lastIndex"`
+	Members     []dataDirMember `json:"members"`
+	Recovering  bool            `json:"recovering"`
 	// SupersededBy is the incarnation of a recovered cluster that has stopped this peer.
 	SupersededBy uint64 `json:"supersededBy,omitempty"`
 }
 
-type reportMember struct {
+type dataDirMember struct {
 	ID      string `json:"id"`
 	Address string `json:"address"`
 	Voter   bool   `json:"voter"`
@@ -100,11 +100,11 @@ type reportMember struct {
 func newDataDirReport(r cluster.DataDirReport) dataDirReport {
 	d := dataDirReport{
 		r.ID, hex.EncodeToString(r.ClusterID[:]), r.Incarnation, r.LastTerm, r.LastIndex,
-		[]reportMember{},
+		[]dataDirMember{},
 		r.Recovering, r.SupersededBy,
 	}
 	for _, m := range r.Members {
-		d.Members = append(d.Members, reportMember(m))
+		d.Members = append(d.Members, dataDirMember(m))
 	}
 	return d
 }
@@ -124,7 +124,7 @@ func (d dataDirReport) toClusterReport() (r cluster.DataDirReport, err error) {
 }
 
 func dataDirFromFlags(c *cli.Context) (string, error) {
-	if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
+	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return "", err
 	}
 	if c.String("data-dir") == "" {
@@ -138,7 +138,7 @@ func inspectDataDir(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	r, err := node.Inspect(c.Context, dir)
+	r, err := node.InspectDataDir(c.Context, dir)
 	if err != nil {
 		return err
 	}
@@ -168,7 +168,7 @@ func recoverFromDataDir(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	here, err := node.Inspect(c.Context, dir)
+	here, err := node.InspectDataDir(c.Context, dir)
 	if err != nil {
 		return err
 	}
@@ -207,7 +207,7 @@ func recoverFromDataDir(c *cli.Context) error {
 		DryRun:          true,
 	})
 	if err != nil {
-		return markLocal(err)
+		return markLocalError(err)
 	}
 	lost, w := printRecoveryPlan(c.App.ErrWriter, r, before, ids), c.App.ErrWriter
 	if r.DryRun {
@@ -221,10 +221,10 @@ func recoverFromDataDir(c *cli.Context) error {
 		}
 	}
 	response := struct {
-		Before      dataDirReport `json:"before"`
-		Incarnation uint64        `json:"incarnation,omitempty"`
-		Lost        []string      `json:"lost"`
-		DryRun      bool          `json:"dryRun"`
+		BeforeRecovery dataDirReport `json:"before"`
+		Incarnation    uint64        `json:"incarnation,omitempty"`
+		PossibleLosses []string      `json:"lost"`
+		DryRun         bool          `json:"dryRun"`
 	}{newDataDirReport(before), incarnation, lost, r.DryRun}
 	if r.DryRun {
 		response.Incarnation = 0 // the actual recovery chooses a new one
@@ -275,7 +275,7 @@ func collectSurvivorReports(c *cli.Context, here cluster.DataDirReport, ids []st
 			d = dataDirReport{} // toClusterReport says what the file must be
 		}
 		if _, twice := known[d.ID]; twice {
-			return nil, usageErrorf("%s is a second report of %s; pass only the newest", file, d.ID)
+			return nil, usageErrorf("%s is a second report of %s; pass only the newest report of each peer", file, d.ID)
 		}
 		known[d.ID], err = d.toClusterReport()
 		if err != nil {
@@ -301,7 +301,7 @@ func collectSurvivorReports(c *cli.Context, here cluster.DataDirReport, ids []st
 	}
 	if left := missing(); len(left) > 0 && !c.Bool("force") {
 		return nil, hintedError{
-			fmt.Errorf("cannot determine which data %s has: %w", strings.Join(left, ", "), why),
+			fmt.Errorf("cannot determine which data %s has in its Raft log: %w", strings.Join(left, ", "), why),
 			"pass the peer's API address (--address), or stop it and pass --report FILE from " +
 				"'spikectl cluster inspect --format json'; do not list lost peers in --peers",
 		}

@@ -63,7 +63,7 @@ func rekeyCommand() *cli.Command {
 	}
 }
 
-func rekey(c *cli.Context, dial dialer) error {
+func rekey(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}

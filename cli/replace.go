@@ -42,7 +42,7 @@ const replaceTimeout = 10 * time.Minute
 
 // replaceMember repeatedly reads the members and takes the next step. It needs no other state,
 // because the members show the steps that are done, by this run or an earlier one.
-func replaceMember(c *cli.Context, dial dialer) error {
+func replaceMember(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 3, 3); err != nil {
 		return err
 	}
@@ -127,7 +127,7 @@ func (r *memberReplacement) run(ctx context.Context, c *cli.Context, cl *client.
 		if late = r.timeoutError(c.Duration("timeout"), err, again); ctx.Err() != nil {
 			return late
 		}
-		if !isTransient(err) {
+		if !isTransientError(err) {
 			return withRoleHint(hintedError{
 				err, "the completed steps are kept; after fixing the cause, " + again,
 			}, "superuser")
@@ -199,7 +199,7 @@ func (r *memberReplacement) nextStep(ctx context.Context, cl *client.Client) (re
 		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a member at %s, not at %s",
 			r.newID, id.Address, r.address)
 	case id != nil && id.Voter && !r.wantVoter:
-		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a voter already", r.newID)
+		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a voter already in the Raft cluster", r.newID)
 	case id == nil:
 		return replaceStep{r.newID + " joins as a learner", func(ctx context.Context) error {
 			return cl.AddMember(ctx, r.newID, r.address)
@@ -249,5 +249,6 @@ func (r memberReplacement) removeOld(ctx context.Context, cl *client.Client) err
 
 var (
 	errNewPeerUnreachable = secret.Errorf(secret.CodeUnavailable, "the new peer is not reachable")
-	errNewPeerLagging     = secret.Errorf(secret.CodeUnavailable, "the new peer has not caught up")
+	errNewPeerLagging     = secret.Errorf(secret.CodeUnavailable,
+		"the new peer has not caught up with the leader's Raft log")
 )

@@ -20,7 +20,7 @@ func whoamiCommand() *cli.Command {
 			if err := checkArgCount(c, 0, 0); err != nil {
 				return err
 			}
-			if err := checkFormat(c); err != nil {
+			if err := checkOutputFormat(c); err != nil {
 				return err
 			}
 			source, err := openIdentity(c)
@@ -63,11 +63,11 @@ func canICommand() *cli.Command {
 			Name:  "as",
 			Usage: "check for this SPIFFE `ID` instead; requires permission to read policies",
 		}},
-		Action: withClient(canI),
+		Action: withClient(runCanI),
 	}
 }
 
-func canI(c *cli.Context, dial dialer) error {
+func runCanI(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 2, 2); err != nil {
 		return err
 	}
@@ -89,8 +89,8 @@ func canI(c *cli.Context, dial dialer) error {
 		by = response.Rights[at].GrantedBy
 	}
 	err = printResult(c, struct {
-		Allowed bool   `json:"allowed"`
-		By      string `json:"by,omitempty"`
+		Allowed   bool   `json:"allowed"`
+		GrantedBy string `json:"by,omitempty"`
 	}{allowed, by}, func(w io.Writer) {
 		switch {
 		case !allowed:

@@ -65,7 +65,7 @@ Example:
 	}
 }
 
-func runProgram(c *cli.Context, dial dialer) error {
+func runProgram(c *cli.Context, dial clientDialer) error {
 	launch.ResetSignals()
 	r, err := parseProgramRun(c)
 	if err != nil {
@@ -86,16 +86,16 @@ func runProgram(c *cli.Context, dial dialer) error {
 	}
 	isWatched := c.String("on-change") != "" || c.Bool("files")
 	if !isWatched && os.Getpid() != 1 { // few programs do what process 1 must do
-		return markLocal(launch.Exec(c.Args().Slice(), variables))
+		return markLocalError(launch.Exec(c.Args().Slice(), variables))
 	}
 	if c.Bool("files") {
 		if r.dir.path, err = makeTmpfsDir(r.dir.access.DirMode()); err != nil {
-			return markLocal(err)
+			return markLocalError(err)
 		}
 		defer os.RemoveAll(r.dir.path)
 	}
 	if err := r.start(variables, files); err != nil {
-		return markLocal(err)
+		return markLocalError(err)
 	}
 	if isWatched {
 		defer r.startFollowing(ctx, follower)() // ends before the files are removed

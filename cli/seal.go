@@ -66,14 +66,14 @@ const sealTimeout = 10 * time.Second
 
 // sealResult is the result of a change of the seal.
 type sealResult struct {
-	Sealed bool     `json:"sealed"` // requested state
-	Peer   string   `json:"peer,omitempty"`
-	Done   []string `json:"done"`   // peers in the requested state
-	Others []string `json:"others"` // peers in another state, or without a response
+	WantSealed   bool     `json:"sealed"` // requested state
+	Peer         string   `json:"peer,omitempty"`
+	PeersDone    []string `json:"done"`   // peers in the requested state
+	PeersNotDone []string `json:"others"` // peers in another state, or without a response
 }
 
-func sealAction(on bool) func(*cli.Context, dialer) error {
-	return func(c *cli.Context, dial dialer) error {
+func sealAction(on bool) func(*cli.Context, clientDialer) error {
+	return func(c *cli.Context, dial clientDialer) error {
 		if err := checkArgCount(c, 0, 0); err != nil {
 			return err
 		}
@@ -113,21 +113,21 @@ func sealAction(on bool) func(*cli.Context, dialer) error {
 func awaitSealState(ctx context.Context, cl *client.Client, on bool, peer string) sealResult {
 	ctx, cancel := context.WithTimeout(ctx, sealTimeout)
 	defer cancel()
-	result := sealResult{Sealed: on, Peer: peer, Done: []string{}, Others: []string{}}
+	result := sealResult{WantSealed: on, Peer: peer, PeersDone: []string{}, PeersNotDone: []string{}}
 	for {
 		status, err := cl.Status(ctx)
 		if err == nil {
-			result.Done, result.Others = []string{}, []string{}
+			result.PeersDone, result.PeersNotDone = []string{}, []string{}
 			for _, p := range status.Peers {
 				switch {
 				case peer != "" && p.ID != peer:
 				case p.Reachable && p.Sealed == on:
-					result.Done = append(result.Done, p.ID)
+					result.PeersDone = append(result.PeersDone, p.ID)
 				default:
-					result.Others = append(result.Others, p.ID)
+					result.PeersNotDone = append(result.PeersNotDone, p.ID)
 				}
 			}
-			if len(result.Others) == 0 {
+			if len(result.PeersNotDone) == 0 {
 				return result
 			}
 		}
@@ -138,24 +138,24 @@ func awaitSealState(ctx context.Context, cl *client.Client, on bool, peer string
 }
 
 func printSealResult(w io.Writer, r sealResult) {
-	slices.Sort(r.Done)
-	done, others := strings.Join(r.Done, ", "), strings.Join(r.Others, ", ")
+	slices.Sort(r.PeersDone)
+	done, others := strings.Join(r.PeersDone, ", "), strings.Join(r.PeersNotDone, ", ")
 	switch {
-	case r.Sealed && r.Peer == "":
+	case r.WantSealed && r.Peer == "":
 		fmt.Fprintln(w, "the cluster is sealed: nothing is served until 'spikectl operator unseal'")
-	case r.Sealed:
+	case r.WantSealed:
 		fmt.Fprintf(w, "%s is sealed until 'spikectl operator unseal --peer %s'\n", r.Peer, r.Peer)
 	case r.Peer == "":
 		fmt.Fprintln(w, "the cluster is no longer sealed")
 	default:
 		fmt.Fprintf(w, "%s is allowed to unseal again\n", r.Peer)
 	}
-	if done != "" && r.Sealed {
+	if done != "" && r.WantSealed {
 		fmt.Fprintf(w, "without keys: %s\n", done)
 	} else if done != "" {
 		fmt.Fprintf(w, "with their keys: %s\n", done)
 	}
-	if others != "" && r.Sealed {
+	if others != "" && r.WantSealed {
 		fmt.Fprintf(w, "not confirmed: %s; these peers are unreachable, cannot serve requests, and drop their keys "+
 			"when they reconnect\n", others)
 	} else if others != "" {

@@ -180,7 +180,7 @@ func secretMetadataCommand() *cli.Command {
 	}
 }
 
-func putSecret(c *cli.Context, dial dialer) error {
+func putSecret(c *cli.Context, dial clientDialer) error {
 	input, err := valuesToWrite(c)
 	if err != nil {
 		return err
@@ -247,7 +247,7 @@ func confirmDroppedKeys(
 
 // patchSecret reads a secret, changes some keys and writes it. If another writer was faster, it
 // starts again.
-func patchSecret(c *cli.Context, dial dialer) error {
+func patchSecret(c *cli.Context, dial clientDialer) error {
 	changes, err := valuesToWrite(c)
 	if err != nil {
 		return err
@@ -322,7 +322,7 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 		if isJSON {
 			value, err := secretfile.ParseJSONValue([]byte(text))
 			if err != nil {
-				return nil, markLocal(usageErrorf("value of %q: %w", key, err))
+				return nil, markLocalError(usageErrorf("value of %q: %w", key, err))
 			}
 			values[key] = value
 		}
@@ -355,7 +355,7 @@ func readLimited(r io.Reader) (string, error) {
 	return string(b), err
 }
 
-func getSecret(c *cli.Context, dial dialer) error {
+func getSecret(c *cli.Context, dial clientDialer) error {
 	most := 2
 	if c.IsSet("as") || c.IsSet("to") {
 		most = 1
@@ -431,9 +431,9 @@ func printValue(w io.Writer, value secret.Value) error {
 	return err
 }
 
-// deletedHint says what can be done when the newest version is deleted. readable are the versions that
+// deletedVersionHint says what can be done when the newest version is deleted. readable are the versions that
 // are left.
-func deletedHint(readable []secret.Version) string {
+func deletedVersionHint(readable []secret.Version) string {
 	back := "'spikectl secret undelete PATH' makes it readable again"
 	if n := len(readable); n > 0 {
 		return fmt.Sprintf("version %d can still be read: 'spikectl secret get PATH --version %d'; %s",
@@ -442,7 +442,7 @@ func deletedHint(readable []secret.Version) string {
 	return back
 }
 
-func listSecrets(c *cli.Context, dial dialer) error {
+func listSecrets(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 1); err != nil {
 		return err
 	}
@@ -469,7 +469,7 @@ func listSecrets(c *cli.Context, dial dialer) error {
 		printed += len(page.Keys)
 		for _, key := range page.Keys {
 			if _, err := fmt.Fprintln(c.App.Writer, key); err != nil {
-				return markLocal(err)
+				return markLocalError(err)
 			}
 		}
 	}
@@ -480,7 +480,7 @@ func listSecrets(c *cli.Context, dial dialer) error {
 	})
 }
 
-func showSecretMetadata(c *cli.Context, dial dialer) error {
+func showSecretMetadata(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
@@ -524,7 +524,7 @@ func showSecretMetadata(c *cli.Context, dial dialer) error {
 	})
 }
 
-func setMetadata(c *cli.Context, dial dialer) error {
+func setMetadata(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, -1); err != nil {
 		return err
 	}
@@ -574,7 +574,7 @@ func setMetadata(c *cli.Context, dial dialer) error {
 func changeVersionsAction(
 	done string, change func(*client.Client, context.Context, string, ...secret.Version) (types.ChangeResponse, error),
 ) clientAction {
-	return func(c *cli.Context, dial dialer) error {
+	return func(c *cli.Context, dial clientDialer) error {
 		if err := checkArgCount(c, 1, 1); err != nil {
 			return err
 		}
@@ -607,7 +607,7 @@ func changeVersionsAction(
 	}
 }
 
-func destroyVersions(c *cli.Context, dial dialer) error {
+func destroyVersions(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
@@ -624,7 +624,7 @@ func destroyVersions(c *cli.Context, dial dialer) error {
 	return changeVersionsAction("destroyed", (*client.Client).Destroy)(c, dial)
 }
 
-func purgeSecret(c *cli.Context, dial dialer) error {
+func purgeSecret(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}

@@ -38,7 +38,7 @@ Example:
 	}
 }
 
-func copySecret(c *cli.Context, dial dialer) error {
+func copySecret(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 2, 2); err != nil {
 		return err
 	}
@@ -92,7 +92,7 @@ Example:
 	}
 }
 
-func rollBackSecret(c *cli.Context, dial dialer) error {
+func rollBackSecret(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}

@@ -40,7 +40,7 @@ Example:
 	}
 }
 
-func editSecret(c *cli.Context, dial dialer) error {
+func editSecret(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, 2); err != nil {
 		return err
 	}
@@ -65,7 +65,7 @@ func editSecret(c *cli.Context, dial dialer) error {
 	}
 	after, err := editValues(c, form)
 	if err != nil {
-		return markLocal(fmt.Errorf("%w; %s was not changed", err, path))
+		return markLocalError(fmt.Errorf("%w; %s was not changed", err, path))
 	}
 	if maps.Equal(before, after) {
 		return printResult(c, types.ChangeResponse{Version: version}, func(io.Writer) {
@@ -124,7 +124,7 @@ func (f wholeSecretForm) decode(content []byte) (secret.Values, error) {
 		return nil, err
 	}
 	if len(values) == 0 && len(f.values) > 0 {
-		return nil, errors.New("the file has no values")
+		return nil, errors.New("the file has no values; a secret needs at least one key")
 	}
 	binary := slices.DeleteFunc(f.values.BinaryKeys(), func(key string) bool { return values[key] == secret.Value{} })
 	if values.SetBinary(binary) != nil {
@@ -208,7 +208,7 @@ func makeEditDir() (dir string, remove func(), err error) {
 	}
 	if err != nil {
 		os.Remove(dir)
-		return "", nil, fmt.Errorf("the editor needs a shell: %w", err)
+		return "", nil, fmt.Errorf("the editor needs a shell to start it: %w", err)
 	}
 	return dir, func() {
 		os.RemoveAll(dir)

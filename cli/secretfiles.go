@@ -84,7 +84,7 @@ func valuesFromArgs(c *cli.Context) (input secretfile.File, err error) {
 	}
 	input, err = secretfile.Parse(cmp.Or(c.String("from-format"), secretfile.FormatOf(from)), []byte(content))
 	if err != nil {
-		return input, markLocal(usageErrorf("%s: %w", from, err))
+		return input, markLocalError(usageErrorf("%s: %w", from, err))
 	}
 	more, err := readValues(c.Args().Tail(), stdin)
 	if err != nil {
@@ -97,7 +97,7 @@ func valuesFromArgs(c *cli.Context) (input secretfile.File, err error) {
 		input.Values[key] = value
 	}
 	if len(input.Values) == 0 {
-		return input, usageErrorf("%s has no values", from)
+		return input, usageErrorf("%s has no values to store in the secret", from)
 	}
 	return input, nil
 }
@@ -105,7 +105,9 @@ func valuesFromArgs(c *cli.Context) (input secretfile.File, err error) {
 // consumedStdin is a standard input that was already read.
 type consumedStdin struct{}
 
-func (consumedStdin) Read([]byte) (int, error) { return 0, errors.New("already consumed by --from -") }
+func (consumedStdin) Read([]byte) (int, error) {
+	return 0, errors.New("standard input was already consumed by --from -")
+}
 
 // saveKubernetesType keeps the type of an imported Kubernetes Secret, if there is one. Kubernetes does not
 // let a type change, so the type belongs to the secret and not to a version.

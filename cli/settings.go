@@ -35,7 +35,7 @@ index_reads        on or off: reads that are at least as new as a token instead 
 	}
 }
 
-func getSettings(c *cli.Context, dial dialer) error {
+func getSettings(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -63,7 +63,7 @@ func formatOnOff(on bool) string {
 	return "off"
 }
 
-func setSettings(c *cli.Context, dial dialer) error {
+func setSettings(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, -1); err != nil {
 		return err
 	}

@@ -176,7 +176,7 @@ func shareFlags() []cli.Flag {
 
 // readOptionsFromArgs returns the archive and the cluster that the flags select.
 func readOptionsFromArgs(c *cli.Context) (r backup.ReadOptions, err error) {
-	if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
+	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return r, err
 	}
 	return readOptionsFromFlags(c, "cluster")
@@ -216,11 +216,11 @@ func openArchive(c *cli.Context) (*snapshot.Archive, error) {
 
 // snapshotRow is one snapshot of 'snapshot list'.
 type snapshotRow struct {
-	Cluster     string    `json:"cluster"`
+	ClusterID   string    `json:"cluster"`
 	Incarnation uint64    `json:"incarnation"`
 	Index       uint64    `json:"index"`
-	Modified    time.Time `json:"modified"`
-	Size        int64     `json:"size"`
+	ModifiedAt  time.Time `json:"modified"`
+	SizeBytes   int64     `json:"size"`
 	LogEndIndex uint64    `json:"through"` // index up to which the log continues after it
 	Name        string    `json:"name"`
 }
@@ -232,7 +232,7 @@ func listSnapshots(c *cli.Context) error {
 	}
 	list, err := r.Archive.List(c.Context, r.Cluster)
 	if err != nil {
-		return markRemote(err)
+		return markRemoteError(err)
 	}
 	rows := []snapshotRow{}
 	for _, i := range list {
@@ -247,8 +247,8 @@ func listSnapshots(c *cli.Context) error {
 		out := [][]string{{"CLUSTER", "INCARNATION", "INDEX", "LOG TO", "SIZE", "STORED"}}
 		for _, s := range rows {
 			out = append(out, []string{
-				s.Cluster[:8], strconv.FormatUint(s.Incarnation, 10), strconv.FormatUint(s.Index, 10),
-				strconv.FormatUint(s.LogEndIndex, 10), formatBytes(uint64(s.Size)), formatTime(s.Modified),
+				s.ClusterID[:8], strconv.FormatUint(s.Incarnation, 10), strconv.FormatUint(s.Index, 10),
+				strconv.FormatUint(s.LogEndIndex, 10), formatBytes(uint64(s.SizeBytes)), formatTime(s.ModifiedAt),
 			})
 		}
 		printTable(w, out...)
@@ -302,55 +302,57 @@ func addSharesAndProgress(c *cli.Context, r *backup.ReadOptions) (err error) {
 
 // archiveReport is the document of verify and restore.
 type archiveReport struct {
-	Cluster     string    `json:"cluster"`
-	Incarnation uint64    `json:"incarnation"`
-	Snapshot    uint64    `json:"snapshot"` // index of the snapshot
-	Made        time.Time `json:"made"`
-	Peer        string    `json:"peer"`
-	Index       uint64    `json:"index"`
-	Entries     int       `json:"entries"`
-	Secrets     int       `json:"secrets"`
-	Versions    int       `json:"versions"`
-	Policies    int       `json:"policies"`
-	DataHash    string    `json:"dataHash"`
-	Newest      time.Time `json:"newest"` // time at which the newest object of the cluster was stored
-	// Ignored describes the objects that the cluster did not store.
-	Ignored string `json:"ignored,omitempty"`
-	// Restored is the new incarnation after a restore.
-	Restored uint64 `json:"restored,omitempty"`
-	// Rehearsal reports whether the restored cluster is a rehearsal.
-	Rehearsal bool `json:"rehearsal,omitempty"`
+	ClusterID        string    `json:"cluster"`
+	Incarnation      uint64    `json:"incarnation"`
+	SnapshotIndex    uint64    `json:"snapshot"` // index of the snapshot
+	SnapshotTime     time.Time `json:"made"`
+	Peer             string    `json:"peer"`
+	Index            uint64    `json:"index"`
+	EntryCount       int       `json:"entries"`
+	SecretCount      int       `json:"secrets"`
+	VersionCount     int       `json:"versions"`
+	PolicyCount      int       `json:"policies"`
+	DataHash         string    `json:"dataHash"`
+	NewestObjectTime time.Time `json:"newest"` // time at which the newest object of the cluster was stored
+	// IgnoredObjects describes the objects that the cluster did not store.
+	IgnoredObjects string `json:"ignored,omitempty"`
+	// RestoredIncarnation is the new incarnation after a restore.
+	RestoredIncarnation uint64 `json:"restored,omitempty"`
+	// IsRehearsal reports whether the restored cluster is a rehearsal.
+	IsRehearsal bool `json:"rehearsal,omitempty"`
 }
 
-func newArchiveReport(r backup.Report) archiveReport {
+func newArchiveReport(r backup.ArchiveReport) archiveReport {
 	return archiveReport{
-		Cluster:     hex.EncodeToString(r.Cluster[:]),
-		Incarnation: r.Incarnation,
-		Snapshot:    r.Snapshot.Last,
-		Made:        r.Snapshot.Created,
-		Peer:        r.Snapshot.Peer,
-		Index:       r.Index,
-		Entries:     r.Entries,
-		Secrets:     r.Secrets,
-		Versions:    r.Versions,
-		Policies:    r.Policies,
-		DataHash:    hex.EncodeToString(r.DataHash[:]),
-		Newest:      r.NewestObjectTime,
-		Ignored:     r.IgnoredObjects,
+		ClusterID:        hex.EncodeToString(r.Cluster[:]),
+		Incarnation:      r.Incarnation,
+		SnapshotIndex:    r.Snapshot.Last,
+		SnapshotTime:     r.Snapshot.Created,
+		Peer:             r.Snapshot.Peer,
+		Index:            r.Index,
+		EntryCount:       r.Entries,
+		SecretCount:      r.Secrets,
+		VersionCount:     r.Versions,
+		PolicyCount:      r.Policies,
+		DataHash:         hex.EncodeToString(r.DataHash[:]),
+		NewestObjectTime: r.NewestObjectTime,
+		IgnoredObjects:   r.IgnoredObjects,
 	}
 }
 
 func (r archiveReport) print(w io.Writer) {
-	fmt.Fprintf(w, "cluster %s, incarnation %d: the state at index %d\n", r.Cluster, r.Incarnation, r.Index)
+	fmt.Fprintf(w, "cluster %s, incarnation %d: the state at index %d\n", r.ClusterID, r.Incarnation, r.Index)
 	fmt.Fprintf(w, "  snapshot of index %d, made by %s at %s, and %s after it\n",
-		r.Snapshot, r.Peer, formatTime(r.Made), pluralizeAs(r.Entries, "entry", "entries"))
+		r.SnapshotIndex, r.Peer, formatTime(r.SnapshotTime), pluralizeAs(r.EntryCount, "entry", "entries"))
 	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n",
-		pluralize(r.Secrets, "secret"), pluralize(r.Versions, "version"), pluralizeAs(r.Policies, "policy", "policies"))
+		pluralize(r.SecretCount, "secret"), pluralize(r.VersionCount, "version"),
+		pluralizeAs(r.PolicyCount, "policy", "policies"))
 	fmt.Fprintf(w, "  data hash %s\n", r.DataHash)
 	fmt.Fprintf(w, "  newest object %s old; if the cluster wrote later, the end of the archive is missing\n",
-		formatAge(r.Newest))
-	if r.Ignored != "" {
-		fmt.Fprintf(w, "  ignored: %s. After a rekey, only the new shares open what was stored since\n", r.Ignored)
+		formatAge(r.NewestObjectTime))
+	if r.IgnoredObjects != "" {
+		fmt.Fprintf(w, "  ignored: %s. After a rekey, only the new shares open what was stored since\n",
+			r.IgnoredObjects)
 	}
 }
 
@@ -363,7 +365,7 @@ func verifyArchive(c *cli.Context) error {
 	}
 	report, err := backup.Verify(c.Context, r)
 	if err != nil {
-		return markRemote(withArchiveHint(err))
+		return markRemoteError(withArchiveHint(err))
 	}
 	document := newArchiveReport(report)
 	return printResult(c, document, func(w io.Writer) { document.print(w) })
@@ -388,7 +390,7 @@ func restoreArchive(c *cli.Context) error {
 		Address:     c.String("peer-address"),
 		Operator:    localUserName(),
 		Rehearsal:   c.Bool("rehearsal"),
-		Confirm: func(found backup.Report) error {
+		Confirm: func(found backup.ArchiveReport) error {
 			question := "Make " + id + " the first peer of a new cluster? If the original cluster is still running, " +
 				"there will be two, and both write to the archive; a test needs --rehearsal"
 			if c.Bool("rehearsal") {
@@ -403,17 +405,17 @@ func restoreArchive(c *cli.Context) error {
 		return refused
 	}
 	if err != nil {
-		return markRemote(withArchiveHint(err))
+		return markRemoteError(withArchiveHint(err))
 	}
 	document := newArchiveReport(report)
-	document.Restored, document.Rehearsal = incarnation, rehearsal.IsIncarnation(incarnation)
+	document.RestoredIncarnation, document.IsRehearsal = incarnation, rehearsal.IsIncarnation(incarnation)
 	return printResult(c, document, func(w io.Writer) {
 		document.print(w)
 		fmt.Fprintf(c.App.ErrWriter,
 			"restored into %s, as incarnation %d. Now: start %s with --peers %s=%s alone; "+
 				"'spikectl operator restore FILE --identity KEY' with the same shares; then let others join\n",
 			dir, incarnation, c.String("id"), c.String("id"), c.String("peer-address"))
-		if document.Rehearsal {
+		if document.IsRehearsal {
 			fmt.Fprintln(c.App.ErrWriter,
 				"this is a rehearsal cluster: it never writes to an archive, and needs its own Keepers")
 		}
@@ -422,11 +424,11 @@ func restoreArchive(c *cli.Context) error {
 
 // pruneReport is the document of 'snapshot prune'.
 type pruneReport struct {
-	Verified string   `json:"verified"` // name of the verified snapshot
-	Kept     int      `json:"kept"`     // number of objects
-	Drop     []string `json:"drop"`     // names of the objects to delete
-	Deleted  int      `json:"deleted"`
-	Retained int      `json:"retained"` // objects that the bucket's own retention keeps
+	VerifiedSnapshot     string   `json:"verified"` // name of the verified snapshot
+	KeptCount            int      `json:"kept"`     // number of objects
+	ObjectsToDelete      []string `json:"drop"`     // names of the objects to delete
+	DeletedCount         int      `json:"deleted"`
+	RetentionLockedCount int      `json:"retained"` // objects that the bucket's own retention keeps
 }
 
 func pruneArchive(c *cli.Context) error {
@@ -443,17 +445,17 @@ func pruneArchive(c *cli.Context) error {
 	}
 	verified, err := backup.Verify(c.Context, r)
 	if err != nil {
-		return markRemote(fmt.Errorf("nothing was deleted, because the objects to keep failed verification: %w",
+		return markRemoteError(fmt.Errorf("nothing was deleted, because the objects to keep failed verification: %w",
 			withArchiveHint(err)))
 	}
 	list := verified.Objects
-	keep, drop, err := r.Archive.Retain(c.Context, list, policy, map[string]bool{verified.SnapshotName: true})
+	keep, drop, err := r.Archive.SplitByRetention(c.Context, list, policy, map[string]bool{verified.SnapshotName: true})
 	if err != nil {
-		return markRemote(err)
+		return markRemoteError(err)
 	}
-	report := pruneReport{Verified: verified.SnapshotName, Kept: len(keep), Drop: []string{}}
+	report := pruneReport{VerifiedSnapshot: verified.SnapshotName, KeptCount: len(keep), ObjectsToDelete: []string{}}
 	for _, i := range drop {
-		report.Drop = append(report.Drop, i.Name)
+		report.ObjectsToDelete = append(report.ObjectsToDelete, i.Name)
 	}
 	if len(drop) > 0 && !c.Bool("dry-run") {
 		if err := confirmIrreversible(c,
@@ -462,36 +464,37 @@ func pruneArchive(c *cli.Context) error {
 		}
 		done, err := r.Archive.Prune(c.Context, drop)
 		if err != nil {
-			return markRemote(err)
+			return markRemoteError(err)
 		}
-		report.Deleted, report.Retained = done.Deleted, len(done.Retained)
+		report.DeletedCount, report.RetentionLockedCount = done.DeletedCount, len(done.RetentionLocked)
 	}
 	return printResult(c, report, func(w io.Writer) {
-		fmt.Fprintf(w, "verified: %s\n", report.Verified)
+		fmt.Fprintf(w, "verified: %s\n", report.VerifiedSnapshot)
 		switch {
 		case c.Bool("dry-run"):
 			fmt.Fprintf(w, "%s would be kept, %s would be deleted\n",
-				pluralize(report.Kept, "object"), pluralize(len(drop), "object"))
+				pluralize(report.KeptCount, "object"), pluralize(len(drop), "object"))
 		default:
-			fmt.Fprintf(w, "%s kept, %s deleted, %s kept by the store's retention\n", pluralize(report.Kept, "object"),
-				pluralize(report.Deleted, "object"), pluralize(report.Retained, "object"))
+			fmt.Fprintf(w, "%s kept, %s deleted, %s kept by the store's retention\n",
+				pluralize(report.KeptCount, "object"),
+				pluralize(report.DeletedCount, "object"), pluralize(report.RetentionLockedCount, "object"))
 		}
 	})
 }
 
 func probeArchive(c *cli.Context) error {
-	if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
+	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return err
 	}
 	found, err := backup.ProbeBackend(c.Context, c.String("archive"))
 	if err != nil {
-		return markRemote(err)
+		return markRemoteError(err)
 	}
 	document := map[string]any{
-		"create":            found.Create,
-		"read":              found.Read,
-		"list":              found.List,
-		"delete":            found.Delete,
+		"create":            found.CanCreateObjects,
+		"read":              found.CanReadObjects,
+		"list":              found.CanListObjects,
+		"delete":            found.CanDeleteObjects,
 		"conditionalCreate": found.ConditionalPut,
 		"freshLists":        found.ConsistentList,
 		"versioning":        found.Versioning,
@@ -501,10 +504,10 @@ func probeArchive(c *cli.Context) error {
 	}
 	return printResult(c, document, func(w io.Writer) {
 		rows := [][]string{
-			{"create objects", string(found.Create)},
-			{"list them", string(found.List)},
-			{"read them", string(found.Read)},
-			{"delete them", string(found.Delete)},
+			{"create objects", string(found.CanCreateObjects)},
+			{"list them", string(found.CanListObjects)},
+			{"read them", string(found.CanReadObjects)},
+			{"delete them", string(found.CanDeleteObjects)},
 			{"conditional writes", string(found.ConditionalPut)},
 			{"consistent listing after writes", string(found.ConsistentList)},
 			{"versioning", string(found.Versioning)},
@@ -533,19 +536,21 @@ func withArchiveHint(err error) error {
 	case errors.As(err, &fork):
 		return hintedError{
 			err, fmt.Sprintf("find out which incarnation the applications used, and verify or restore it with "+
-				"--incarnation %d or --incarnation %d; docs/recovery.md says how to end the fork", fork.Older,
-				fork.Newer),
+				"--incarnation %d or --incarnation %d; docs/recovery.md says how to end the fork",
+				fork.OlderIncarnation,
+				fork.NewerIncarnation),
 		}
 	case errors.As(err, &few):
 		return hintedError{
-			fmt.Errorf("%d of the %d recovery shares needed to decrypt the archive were given", few.Good, few.Needed),
+			fmt.Errorf("%d of the %d recovery shares needed to decrypt the archive were given",
+				few.GoodShares, few.NeededShares),
 			"pass different shares of the cluster's current share set, each with its own --share, and their private " +
 				"keys with --identity",
 		}
 	case errors.As(err, &gap):
 		return hintedError{
 			err, fmt.Sprintf("'--at %d' stops before the gap in the log; "+
-				"'spikectl snapshot list --archive URL' shows the snapshots after the gap", gap.Have),
+				"'spikectl snapshot list --archive URL' shows the snapshots after the gap", gap.HaveIndex),
 		}
 	case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat),
 		errors.Is(err, snapshot.ErrHeaderMismatch):
@@ -563,8 +568,8 @@ func withArchiveHint(err error) error {
 	return err
 }
 
-// markRemote marks an error of a bucket or an archive as a remote failure.
-func markRemote(err error) error {
+// markRemoteError marks an error of a bucket or an archive as a remote failure.
+func markRemoteError(err error) error {
 	if err == nil || errors.Is(err, context.Canceled) {
 		return err
 	}

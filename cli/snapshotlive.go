@@ -95,7 +95,7 @@ func isSetOnlyByEnv(c *cli.Context, name string) bool {
 	return true
 }
 
-func restoreLive(c *cli.Context, dial dialer) error {
+func restoreLive(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}

@@ -67,7 +67,7 @@ func contextWithWaitFlag(c *cli.Context, ctx context.Context) (context.Context, 
 	return context.WithTimeout(ctx, c.Duration("wait"))
 }
 
-func saveSnapshot(c *cli.Context, dial dialer) (err error) {
+func saveSnapshot(c *cli.Context, dial clientDialer) (err error) {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -91,11 +91,11 @@ func saveSnapshot(c *cli.Context, dial dialer) (err error) {
 
 // exportResult is the document of 'snapshot save --out'.
 type exportResult struct {
-	File string `json:"file"`
-	Size int64  `json:"size"`
+	File      string `json:"file"`
+	SizeBytes int64  `json:"size"`
 }
 
-func exportSnapshot(c *cli.Context, dial dialer) (err error) {
+func exportSnapshot(c *cli.Context, dial clientDialer) (err error) {
 	if err := refuseBinaryOnTerminal(c); err != nil {
 		return err
 	}
@@ -122,13 +122,13 @@ func exportSnapshot(c *cli.Context, dial dialer) (err error) {
 		}
 	}()
 	in := progressBar(c).Reader("saving the snapshot", file, size)
-	output := &errorTracker{Writer: out}
+	output := &ioErrorTracker{Writer: out}
 	n, err := io.Copy(output, in)
 	switch {
 	case output.err != nil:
-		return markLocal(fmt.Errorf("writing the output: %w", output.err))
+		return markLocalError(fmt.Errorf("writing the output: %w", output.err))
 	case err == nil && n != size:
-		return markRemote(fmt.Errorf("received %d bytes instead of %d; the snapshot was not saved", n, size))
+		return markRemoteError(fmt.Errorf("received %d bytes instead of %d; the snapshot was not saved", n, size))
 	}
 	return err
 }
@@ -153,7 +153,7 @@ func withArchiveJobHint(err error) error {
 	return withRoleHint(err, "superuser")
 }
 
-func drillArchive(c *cli.Context, dial dialer) error {
+func drillArchive(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -172,7 +172,7 @@ func drillArchive(c *cli.Context, dial dialer) error {
 	}
 	if !drill.OK {
 		return hintedError{
-			markRemote(errors.New("the archive could not be restored: " + drill.Reason)),
+			markRemoteError(errors.New("the archive could not be restored: " + drill.Reason)),
 			"find out what changed the archive, write a fresh snapshot with 'spikectl snapshot save', then drill " +
 				"again. Do not prune until that succeeds",
 		}
@@ -193,7 +193,7 @@ func printDrill(w io.Writer, d types.DrillResponse) {
 	fmt.Fprintf(w, "  data hash %s\n", d.DataHash)
 }
 
-func scheduleSnapshots(c *cli.Context, dial dialer) error {
+func scheduleSnapshots(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}

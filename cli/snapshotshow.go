@@ -18,43 +18,43 @@ import (
 type archiveObjectInfo struct {
 	Name        string    `json:"name"`
 	Kind        string    `json:"kind"` // snapshot, log, keyring, claim or audit
-	Cluster     string    `json:"cluster"`
+	ClusterID   string    `json:"cluster"`
 	Incarnation uint64    `json:"incarnation"`
-	First       uint64    `json:"first,omitempty"` // first index, or number of the first audit record
-	Index       uint64    `json:"index"`           // last index, or number of the last audit record
+	FirstIndex  uint64    `json:"first,omitempty"` // first index, or number of the first audit record
+	LastIndex   uint64    `json:"index"`           // last index, or number of the last audit record
 	Term        uint64    `json:"term"`
-	Level       uint32    `json:"level,omitempty"`
+	FormatLevel uint32    `json:"level,omitempty"`
 	Peer        string    `json:"peer"`
 	Created     time.Time `json:"created"`
 	Modified    time.Time `json:"modified"` // time of storage, according to the bucket
-	Size        int64     `json:"size"`
+	SizeBytes   int64     `json:"size"`
 	DataHash    string    `json:"dataHash,omitempty"`
 	StateHash   string    `json:"stateHash,omitempty"`
-	// Chain describes how to restore a snapshot or segment, and which segments follow it.
-	Chain *segmentChainInfo `json:"chain,omitempty"`
+	// SegmentChain describes how to restore a snapshot or segment, and which segments follow it.
+	SegmentChain *segmentChainInfo `json:"chain,omitempty"`
 	// Keyring is the keyring that opens the object. It is null if there is none.
 	Keyring *keyringInfo `json:"keyring"`
 }
 
 type segmentChainInfo struct {
-	Snapshot    string    `json:"snapshot"`    // snapshot from which a restore starts
-	Before      int       `json:"before"`      // segments from the snapshot up to this object
-	After       int       `json:"after"`       // number of segments after this object
-	LogEndIndex uint64    `json:"through"`     // index of the end of the last segment
-	ThroughTime time.Time `json:"throughTime"` // time when the last segment was made
-	Bytes       int64     `json:"bytes"`       // size of the segments after this object
-	Gap         string    `json:"gap,omitempty"`
+	BaseSnapshot   string    `json:"snapshot"`    // snapshot from which a restore starts
+	SegmentsBefore int       `json:"before"`      // segments from the snapshot up to this object
+	SegmentsAfter  int       `json:"after"`       // number of segments after this object
+	LogEndIndex    uint64    `json:"through"`     // index of the end of the last segment
+	ThroughTime    time.Time `json:"throughTime"` // time when the last segment was made
+	BytesAfter     int64     `json:"bytes"`       // size of the segments after this object
+	Gap            string    `json:"gap,omitempty"`
 }
 
 type keyringInfo struct {
-	Name      string `json:"name"`
-	ShareSet  string `json:"shareSet"`
-	Shares    int    `json:"shares"`
-	Threshold int    `json:"threshold"`
+	Name       string `json:"name"`
+	ShareSet   string `json:"shareSet"`
+	ShareCount int    `json:"shares"`
+	Threshold  int    `json:"threshold"`
 }
 
 func showSnapshot(c *cli.Context) error {
-	if err := errors.Join(checkFormat(c), checkArgCount(c, 1, 1)); err != nil {
+	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 1, 1)); err != nil {
 		return err
 	}
 	r, err := readOptionsFromFlags(c, "cluster")
@@ -63,7 +63,7 @@ func showSnapshot(c *cli.Context) error {
 	}
 	list, err := r.Archive.List(c.Context, r.Cluster)
 	if err != nil {
-		return markRemote(err)
+		return markRemoteError(err)
 	}
 	item, err := findArchiveObject(list, c.Args().First(), c.Uint64("incarnation"))
 	if err != nil {
@@ -71,21 +71,21 @@ func showSnapshot(c *cli.Context) error {
 	}
 	h, err := r.Archive.ReadHeader(c.Context, item)
 	if err != nil {
-		return markRemote(withArchiveHint(err))
+		return markRemoteError(withArchiveHint(err))
 	}
 	document := archiveObjectInfo{
 		Name:        item.Name,
 		Kind:        string(item.Kind),
-		Cluster:     hex.EncodeToString(h.Cluster[:]),
+		ClusterID:   hex.EncodeToString(h.Cluster[:]),
 		Incarnation: h.Incarnation,
-		First:       h.First,
-		Index:       h.Last,
+		FirstIndex:  h.First,
+		LastIndex:   h.Last,
 		Term:        h.Term,
-		Level:       h.Level,
+		FormatLevel: h.Level,
 		Peer:        h.Peer,
 		Created:     h.Created,
 		Modified:    item.Modified,
-		Size:        item.Size,
+		SizeBytes:   item.Size,
 	}
 	if item.Kind == snapshot.KindSnapshot {
 		document.DataHash, document.StateHash = hex.EncodeToString(h.DataHash[:]), hex.EncodeToString(h.StateHash[:])
@@ -100,7 +100,7 @@ func showSnapshot(c *cli.Context) error {
 			}
 		}
 		chain.ThroughTime = last
-		document.Chain = &chain
+		document.SegmentChain = &chain
 	}
 	r.Cluster = item.Cluster
 	if name, st, err := r.NewestSealState(c.Context); err == nil {
@@ -108,7 +108,7 @@ func showSnapshot(c *cli.Context) error {
 			name, hex.EncodeToString(st.Committed.ID[:]), st.Committed.Shares, st.Committed.Threshold,
 		}
 	} else if !errors.Is(err, snapshot.ErrNoKeyring) {
-		return markRemote(withArchiveHint(err))
+		return markRemoteError(withArchiveHint(err))
 	}
 	return printResult(c, document, func(w io.Writer) { document.print(w) })
 }
@@ -151,7 +151,7 @@ func findArchiveObject(
 	}
 	switch {
 	case found.Name == "":
-		return found, markRemote(hintedError{
+		return found, markRemoteError(hintedError{
 			fmt.Errorf("%w: no object in the archive has the name or index %q", snapshot.ErrNotFound, what),
 			"'spikectl snapshot list --archive URL' lists the snapshots, and how far the archived log extends " +
 				"after each",
@@ -164,11 +164,11 @@ func findArchiveObject(
 
 // segmentChainOf returns the chain that leads to an object and continues after it.
 func segmentChainOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo) (chain segmentChainInfo) {
-	plan, err := snapshot.MakePlan(list, item.Incarnation, item.Last)
+	plan, err := snapshot.PlanRestore(list, item.Incarnation, item.Last)
 	if item.Kind == snapshot.KindSnapshot {
-		plan = snapshot.RestorePlan{Snapshot: item, Last: item.Last}
+		plan = snapshot.RestorePlan{Snapshot: item, TargetIndex: item.Last}
 	}
-	chain.Snapshot, chain.Before = plan.Snapshot.Name, len(plan.Segments)
+	chain.BaseSnapshot, chain.SegmentsBefore = plan.Snapshot.Name, len(plan.Segments)
 	if err != nil {
 		chain.Gap = err.Error()
 	}
@@ -181,13 +181,13 @@ func segmentChainOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo) (chain
 			rest = append(rest, i)
 		}
 	}
-	onward, err := snapshot.MakePlan(rest, item.Incarnation, 0)
+	onward, err := snapshot.PlanRestore(rest, item.Incarnation, 0)
 	if err != nil {
 		chain.Gap = err.Error()
 	}
-	chain.After, chain.LogEndIndex = len(onward.Segments), onward.Last
+	chain.SegmentsAfter, chain.LogEndIndex = len(onward.Segments), onward.TargetIndex
 	for _, i := range onward.Segments {
-		chain.Bytes += i.Size
+		chain.BytesAfter += i.Size
 	}
 	return chain
 }
@@ -206,35 +206,41 @@ func lastSegmentOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo, through
 
 func (d archiveObjectInfo) print(w io.Writer) {
 	fmt.Fprintln(w, d.Name)
-	rows := [][]string{{"  cluster", fmt.Sprintf("%s, incarnation %d", d.Cluster, d.Incarnation)}}
+	rows := [][]string{{"  cluster", fmt.Sprintf("%s, incarnation %d", d.ClusterID, d.Incarnation)}}
 	switch {
 	case d.Kind == string(snapshot.KindAudit):
-		rows = append(rows, []string{"  audit log", fmt.Sprintf("of %s, records %d to %d", d.Peer, d.First, d.Index)})
-	case d.First > 0:
-		rows = append(rows, []string{"  log", fmt.Sprintf("from index %d to %d, term %d", d.First, d.Index, d.Term)})
+		rows = append(rows, []string{
+			"  audit log", fmt.Sprintf("of %s, records %d to %d", d.Peer, d.FirstIndex, d.LastIndex),
+		})
+	case d.FirstIndex > 0:
+		rows = append(rows, []string{
+			"  log", fmt.Sprintf("from index %d to %d, term %d", d.FirstIndex, d.LastIndex, d.Term),
+		})
 	default:
-		rows = append(rows, []string{"  state", fmt.Sprintf("after index %d, term %d", d.Index, d.Term)})
+		rows = append(rows, []string{"  state", fmt.Sprintf("after index %d, term %d", d.LastIndex, d.Term)})
 	}
 	rows = append(rows, []string{
 		"  made",
 		fmt.Sprintf("by %s at %s; stored %s; %s",
-			d.Peer, formatTime(d.Created), formatTime(d.Modified), formatBytes(uint64(d.Size))),
+			d.Peer, formatTime(d.Created), formatTime(d.Modified), formatBytes(uint64(d.SizeBytes))),
 	})
 	if d.DataHash != "" {
 		rows = append(rows, []string{
-			"  format level", strconv.FormatUint(uint64(d.Level), 10),
+			"  format level", strconv.FormatUint(uint64(d.FormatLevel), 10),
 		}, []string{"  data hash", d.DataHash}, []string{"  state hash", d.StateHash})
 	}
-	if c := d.Chain; c != nil {
-		if d.First > 0 {
+	if c := d.SegmentChain; c != nil {
+		if d.FirstIndex > 0 {
 			rows = append(rows, []string{
-				"  leads to it", fmt.Sprintf("%s and %s", orDash(c.Snapshot), pluralize(c.Before, "segment")),
+				"  leads to it",
+				fmt.Sprintf("%s and %s", orDash(c.BaseSnapshot), pluralize(c.SegmentsBefore, "segment")),
 			})
 		}
 		rows = append(rows, []string{
 			"  goes on",
 			fmt.Sprintf("with %s (%s) to index %d, %s",
-				pluralize(c.After, "segment"), formatBytes(uint64(c.Bytes)), c.LogEndIndex, formatTime(c.ThroughTime)),
+				pluralize(c.SegmentsAfter, "segment"), formatBytes(uint64(c.BytesAfter)), c.LogEndIndex,
+				formatTime(c.ThroughTime)),
 		})
 		if c.Gap != "" {
 			rows = append(rows, []string{"  GAP", c.Gap})
@@ -242,7 +248,7 @@ func (d archiveObjectInfo) print(w io.Writer) {
 	}
 	opened := "nothing: the archive has no keyring"
 	if k := d.Keyring; k != nil {
-		opened = fmt.Sprintf("%s; any %d of the %d shares of the set %s", k.Name, k.Threshold, k.Shares, k.ShareSet)
+		opened = fmt.Sprintf("%s; any %d of the %d shares of the set %s", k.Name, k.Threshold, k.ShareCount, k.ShareSet)
 	}
 	printTable(w, append(rows, []string{"  opened by", opened})...)
 }

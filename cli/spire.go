@@ -75,7 +75,7 @@ func spireEntries(c *cli.Context) error {
 		case bytes.Contains(out, []byte("AlreadyExists")):
 			fmt.Fprintln(c.App.ErrWriter, "registered already:", id)
 		default:
-			return markLocal(fmt.Errorf("%s is not registered: %w: %s", id, err, bytes.TrimSpace(out)))
+			return markLocalError(fmt.Errorf("%s is not registered: %w: %s", id, err, bytes.TrimSpace(out)))
 		}
 	}
 	return nil

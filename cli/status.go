@@ -42,7 +42,7 @@ func statusCommand() *cli.Command {
 	}
 }
 
-func showStatus(c *cli.Context, dial dialer) error {
+func showStatus(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}

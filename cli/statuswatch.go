@@ -18,7 +18,7 @@ import (
 
 // watchStatus prints the status repeatedly until it is interrupted. Errors are printed and do
 // not end it, because users watch the status while peers are down.
-func watchStatus(c *cli.Context, dial dialer) error {
+func watchStatus(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -43,7 +43,7 @@ func watchStatus(c *cli.Context, dial dialer) error {
 			return nil
 		}
 		if err == nil {
-			err = markLocal(drawStatus(c, screen, status))
+			err = markLocalError(drawStatus(c, screen, status))
 		} else {
 			err = drawStatusError(c, screen, err)
 		}
@@ -85,10 +85,10 @@ func drawStatus(c *cli.Context, screen bool, status types.Status) error {
 func drawStatusError(c *cli.Context, screen bool, why error) error {
 	text := fmt.Sprintf("%s\n\nno peer responds: %v\n", formatTime(time.Now()), why)
 	if screen && c.String("format") == "table" {
-		return markLocal(drawScreen(c.App.Writer, screen, text))
+		return markLocalError(drawScreen(c.App.Writer, screen, text))
 	}
 	_, err := io.WriteString(c.App.ErrWriter, text)
-	return markLocal(err)
+	return markLocalError(err)
 }
 
 // drawScreen writes text to w. On a terminal, it replaces what is there, and cuts off what has no room.

@@ -44,7 +44,7 @@ Example:
 	}
 }
 
-func renderTemplates(c *cli.Context, dial dialer) error {
+func renderTemplates(c *cli.Context, dial clientDialer) error {
 	r, err := parseTemplateRun(c)
 	if err != nil {
 		return err
@@ -145,7 +145,7 @@ func (r *templateRun) print(read follow.Reader) error {
 	}
 	for _, name := range r.names {
 		if _, err := r.c.App.Writer.Write(files[name]); err != nil {
-			return markLocal(err)
+			return markLocalError(err)
 		}
 	}
 	return nil

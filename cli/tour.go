@@ -16,28 +16,28 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// tour is the guided tour. It starts and kills real processes, and checks each of its claims.
-type tour struct {
-	cluster       *devcluster.Supervisor
-	operator      *client.Client   // asks any peer
-	peers         []*client.Client // peers[i] asks only nexus-(i+1)
-	writtenValues []string         // acknowledged value of each version
-	report        func(tourStep)
+// demoTour is the guided tour. It starts and kills real processes, and checks each of its claims.
+type demoTour struct {
+	cluster        *devcluster.Supervisor
+	operatorClient *client.Client   // asks any peer
+	peerClients    []*client.Client // peers[i] asks only nexus-(i+1)
+	writtenValues  []string         // acknowledged value of each version
+	reportStep     func(tourStep)
 }
 
 type tourStep struct {
 	Description string  `json:"what"`
 	Seconds     float64 `json:"seconds"`
-	took        time.Duration
+	duration    time.Duration
 }
 
 const (
-	tourPath        = "demo/greeting"
-	tourKey         = "text"
+	tourSecretPath  = "demo/greeting"
+	tourSecretKey   = "text"
 	tourStepTimeout = 60 * time.Second
 )
 
-func (t *tour) run(ctx context.Context, begin time.Time, wait time.Duration) error {
+func (t *demoTour) run(ctx context.Context, begin time.Time, wait time.Duration) error {
 	up, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	status, err := t.cluster.BringUp(up)
@@ -49,22 +49,25 @@ func (t *tour) run(ctx context.Context, begin time.Time, wait time.Duration) err
 		return errors.New(
 			"the cluster in this directory has fewer than 3 peers; the demo requires 3, because it kills the leader")
 	}
-	t.report(tourStep{Description: fmt.Sprintf("%d Nexus peers and %d Keepers run, each a process of its own; %s leads",
-		shape.Peers, shape.Keepers, status.Leader), took: time.Since(begin)})
+	t.reportStep(tourStep{
+		Description: fmt.Sprintf("%d Nexus peers and %d Keepers run, each a process of its own; %s leads",
+			shape.Peers, shape.Keepers, status.Leader),
+		duration: time.Since(begin),
+	})
 	for i := 0; i <= shape.Peers; i++ {
 		var only []int
 		if i > 0 {
 			only = []int{i}
 		}
-		cl, done, err := t.cluster.Client(ctx, devcluster.RolePath("superuser"), only...)
+		cl, done, err := t.cluster.Client(ctx, devcluster.SPIFFEPathForRole("superuser"), only...)
 		if err != nil {
 			return err
 		}
 		defer done()
 		if i == 0 {
-			t.operator = cl
+			t.operatorClient = cl
 		} else {
-			t.peers = append(t.peers, cl)
+			t.peerClients = append(t.peerClients, cl)
 		}
 	}
 	if err := t.purgePreviousSecret(ctx); err != nil {
@@ -80,46 +83,46 @@ func (t *tour) run(ctx context.Context, begin time.Time, wait time.Duration) err
 		if err != nil {
 			return err
 		}
-		if s.took == 0 {
-			s.took = time.Since(begin)
+		if s.duration == 0 {
+			s.duration = time.Since(begin)
 		}
-		t.report(s)
+		t.reportStep(s)
 	}
 	return nil
 }
 
 // purgePreviousSecret purges the secret of an earlier tour in the same directory.
-func (t *tour) purgePreviousSecret(ctx context.Context) error {
-	response, err := t.operator.List(ctx, types.ListRequest{Prefix: tourPath})
+func (t *demoTour) purgePreviousSecret(ctx context.Context) error {
+	response, err := t.operatorClient.List(ctx, types.ListRequest{Prefix: tourSecretPath})
 	if err != nil || len(response.Keys) == 0 {
 		return err
 	}
-	_, err = t.operator.Purge(ctx, tourPath)
+	_, err = t.operatorClient.Purge(ctx, tourSecretPath)
 	return err
 }
 
-func (t *tour) writeThroughFollower(ctx context.Context) (s tourStep, err error) {
+func (t *demoTour) writeThroughFollower(ctx context.Context) (s tourStep, err error) {
 	leader, err := t.awaitLeader(ctx)
 	if err != nil {
 		return s, err
 	}
-	follower := (leader + 1) % len(t.peers)
+	follower := (leader + 1) % len(t.peerClients)
 	begin := time.Now()
-	if err := t.write(ctx, follower); err != nil {
+	if err := t.writeNextVersion(ctx, follower); err != nil {
 		return s, err
 	}
-	for i := range t.peers {
+	for i := range t.peerClients {
 		if err := t.readBack(ctx, i); err != nil {
 			return s, err
 		}
 	}
 	return tourStep{
 		Description: fmt.Sprintf("a follower, %s, took a write, and every peer reads it", peerName(follower)),
-		took:        time.Since(begin),
+		duration:    time.Since(begin),
 	}, nil
 }
 
-func (t *tour) killLeader(ctx context.Context) (s tourStep, err error) {
+func (t *demoTour) killLeader(ctx context.Context) (s tourStep, err error) {
 	leader, err := t.awaitLeader(ctx)
 	if err != nil {
 		return s, err
@@ -128,15 +131,15 @@ func (t *tour) killLeader(ctx context.Context) (s tourStep, err error) {
 		return s, err
 	}
 	begin := time.Now()
-	for i := range t.peers {
+	for i := range t.peerClients {
 		if i == leader {
 			continue
 		}
-		if err := t.write(ctx, i); err != nil {
+		if err := t.writeNextVersion(ctx, i); err != nil {
 			return s, fmt.Errorf("after the leader %s was killed: %w", peerName(leader), err)
 		}
 	}
-	for i := range t.peers {
+	for i := range t.peerClients {
 		if i == leader {
 			continue
 		}
@@ -147,14 +150,14 @@ func (t *tour) killLeader(ctx context.Context) (s tourStep, err error) {
 	return tourStep{
 		Description: fmt.Sprintf("the leader, %s, was killed (SIGKILL); the others elected another, wrote and read",
 			peerName(leader)),
-		took: time.Since(begin),
+		duration: time.Since(begin),
 	}, nil
 }
 
-func (t *tour) restartOldLeader(ctx context.Context) (s tourStep, err error) {
+func (t *demoTour) restartOldLeader(ctx context.Context) (s tourStep, err error) {
 	var name string
 	var number int
-	for i := range t.peers {
+	for i := range t.peerClients {
 		if p := t.processInfo(peerName(i)); p.State == process.Killed {
 			name, number = p.Name, i
 		}
@@ -173,23 +176,23 @@ func (t *tour) restartOldLeader(ctx context.Context) (s tourStep, err error) {
 	return tourStep{
 		Description: fmt.Sprintf("%s was started again: unsealed by itself and caught up (index %d, state %.8s on all)",
 			name, status.Peers[0].AppliedIndex, status.Peers[0].StateHash),
-		took: time.Since(begin),
+		duration: time.Since(begin),
 	}, nil
 }
 
-func (t *tour) killAndRestartAll(ctx context.Context) (s tourStep, err error) {
+func (t *demoTour) killAndRestartAll(ctx context.Context) (s tourStep, err error) {
 	var wait sync.WaitGroup
-	for i := range t.peers {
+	for i := range t.peerClients {
 		wait.Go(func() { t.cluster.Kill(peerName(i)) }) // the result is checked below
 	}
 	wait.Wait()
-	for i := range t.peers {
+	for i := range t.peerClients {
 		if p := t.processInfo(peerName(i)); p.State != process.Killed {
 			return s, fmt.Errorf("%s should have been killed, but is %s", p.Name, p.State)
 		}
 	}
 	begin := time.Now()
-	for i := range t.peers {
+	for i := range t.peerClients {
 		if err := t.cluster.Start(peerName(i)); err != nil {
 			return s, err
 		}
@@ -197,7 +200,7 @@ func (t *tour) killAndRestartAll(ctx context.Context) (s tourStep, err error) {
 	if _, err := t.awaitConvergence(ctx); err != nil {
 		return s, fmt.Errorf("after every peer was killed and started again: %w", err)
 	}
-	for i := range t.peers {
+	for i := range t.peerClients {
 		for v, want := range t.writtenValues {
 			if err := t.readVersion(ctx, i, v+1, want); err != nil {
 				return s, err
@@ -207,14 +210,14 @@ func (t *tour) killAndRestartAll(ctx context.Context) (s tourStep, err error) {
 	return tourStep{
 		Description: fmt.Sprintf(
 			"all %d peers were killed at once and started again: unsealed by themselves, nothing is lost",
-			len(t.peers)),
-		took: time.Since(begin),
+			len(t.peerClients)),
+		duration: time.Since(begin),
 	}, nil
 }
 
 func peerName(i int) string { return fmt.Sprintf("nexus-%d", i+1) }
 
-func (t *tour) processInfo(name string) process.Info {
+func (t *demoTour) processInfo(name string) process.Info {
 	for _, p := range t.cluster.Processes() {
 		if p.Name == name {
 			return p
@@ -224,13 +227,13 @@ func (t *tour) processInfo(name string) process.Info {
 }
 
 // awaitLeader waits for a leader and returns its number.
-func (t *tour) awaitLeader(ctx context.Context) (leader int, err error) {
+func (t *demoTour) awaitLeader(ctx context.Context) (leader int, err error) {
 	err = localcluster.Poll(ctx, func() error {
-		status, err := t.operator.Status(ctx)
+		status, err := t.operatorClient.Status(ctx)
 		if err != nil {
 			return err
 		}
-		for i := range t.peers {
+		for i := range t.peerClients {
 			if status.Leader == peerName(i) {
 				leader = i
 				return nil
@@ -241,10 +244,10 @@ func (t *tour) awaitLeader(ctx context.Context) (leader int, err error) {
 	return leader, err
 }
 
-// write writes the next version, through peer i only.
-func (t *tour) write(ctx context.Context, i int) error {
+// writeNextVersion writes the next version, through peer i only.
+func (t *demoTour) writeNextVersion(ctx context.Context, i int) error {
 	value := rand.Text()
-	response, err := t.peers[i].Put(ctx, tourPath, map[string]string{tourKey: value}, nil)
+	response, err := t.peerClients[i].Put(ctx, tourSecretPath, map[string]string{tourSecretKey: value}, nil)
 	if err != nil {
 		return fmt.Errorf("writing a secret through %s failed: %w", peerName(i), err)
 	}
@@ -257,25 +260,25 @@ func (t *tour) write(ctx context.Context, i int) error {
 }
 
 // readBack reads the latest version, through peer i only.
-func (t *tour) readBack(ctx context.Context, i int) error {
+func (t *demoTour) readBack(ctx context.Context, i int) error {
 	return t.readVersion(ctx, i, 0, t.writtenValues[len(t.writtenValues)-1])
 }
 
-func (t *tour) readVersion(ctx context.Context, i, version int, want string) error {
-	values, _, err := t.peers[i].Get(ctx, tourPath, secret.Version(version))
+func (t *demoTour) readVersion(ctx context.Context, i, version int, want string) error {
+	values, _, err := t.peerClients[i].Get(ctx, tourSecretPath, secret.Version(version))
 	if err != nil {
 		return fmt.Errorf("reading a secret through %s failed: %w", peerName(i), err)
 	}
-	if values[tourKey] != want {
+	if values[tourSecretKey] != want {
 		return fmt.Errorf("%s did not return the last written value", peerName(i))
 	}
 	return nil
 }
 
 // awaitConvergence waits until all peers are up, unsealed, and have the same state.
-func (t *tour) awaitConvergence(ctx context.Context) (status types.Status, err error) {
+func (t *demoTour) awaitConvergence(ctx context.Context) (status types.Status, err error) {
 	err = localcluster.Poll(ctx, func() (err error) {
-		if status, err = t.cluster.AwaitServing(ctx, t.operator); err != nil {
+		if status, err = t.cluster.AwaitServing(ctx, t.operatorClient); err != nil {
 			return err
 		}
 		first := status.Peers[0]

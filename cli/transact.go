@@ -38,7 +38,7 @@ is optional: the current version that the secret must have (0: none).`,
 	}
 }
 
-func transact(c *cli.Context, dial dialer) error {
+func transact(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
@@ -109,7 +109,7 @@ func readTransaction(c *cli.Context, name string) (request types.TransactRequest
 			what, refused.Message)
 	}
 	if len(request.Operations) == 0 {
-		return request, usageErrorf("%s has no operations", what)
+		return request, usageErrorf("%s has no operations; a transaction needs at least one", what)
 	}
 	return request, nil
 }

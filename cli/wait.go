@@ -43,7 +43,7 @@ func retryUntilDone(ctx context.Context, c *cli.Context, attempt func(context.Co
 		bounded, cancel := context.WithTimeout(ctx, c.Duration("timeout"))
 		done, err := attempt(bounded)
 		cancel()
-		if done || err != nil && !isTransient(err) || time.Now().Add(waitRetryInterval).After(until) {
+		if done || err != nil && !isTransientError(err) || time.Now().Add(waitRetryInterval).After(until) {
 			return err
 		}
 		if !wait.Sleep(ctx, waitRetryInterval) {
@@ -52,8 +52,8 @@ func retryUntilDone(ctx context.Context, c *cli.Context, attempt func(context.Co
 	}
 }
 
-// isTransient reports whether the error may disappear by itself.
-func isTransient(err error) bool {
+// isTransientError reports whether the error may disappear by itself.
+func isTransientError(err error) bool {
 	var e *secret.Error
 	if !errors.As(err, &e) {
 		return errors.Is(err, context.DeadlineExceeded)

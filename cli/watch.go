@@ -35,7 +35,7 @@ watch from the index of that response.`,
 	}
 }
 
-func watchSecrets(c *cli.Context, dial dialer) error {
+func watchSecrets(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 1); err != nil {
 		return err
 	}
@@ -85,14 +85,14 @@ func printEvents(c *cli.Context, events []types.Event) error {
 			encoder := json.NewEncoder(c.App.Writer)
 			encoder.SetEscapeHTML(false)
 			if err := encoder.Encode(e); err != nil {
-				return markLocal(err)
+				return markLocalError(err)
 			}
 		case "yaml":
 			if _, err := io.WriteString(c.App.Writer, "---\n"); err != nil {
-				return markLocal(err)
+				return markLocalError(err)
 			}
 			if err := printYAML(c.App.Writer, e); err != nil {
-				return markLocal(err)
+				return markLocalError(err)
 			}
 		default:
 			line := fmt.Sprintf("%d  %s  %-9s  %s", e.Index, formatTime(e.Time), e.Kind, e.Path)
@@ -100,7 +100,7 @@ func printEvents(c *cli.Context, events []types.Event) error {
 				line += "  version " + joinVersions(e.Versions)
 			}
 			if _, err := fmt.Fprintln(c.App.Writer, line); err != nil {
-				return markLocal(err)
+				return markLocalError(err)
 			}
 		}
 	}

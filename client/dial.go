@@ -45,7 +45,7 @@ func Dial(ctx context.Context, o Options) (*Client, error) {
 	}
 	c, err := New(Config{
 		Addresses:      addresses,
-		TLS:            source.Client(identity.AuthorizeNexus(domains...)),
+		TLS:            source.ClientTLSConfig(identity.AuthorizeNexus(domains...)),
 		AttemptTimeout: o.AttemptTimeout,
 		Timeout:        o.Timeout,
 		IndexReads:     o.IndexReads,

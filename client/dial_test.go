@@ -12,7 +12,7 @@ import (
 
 func TestDialNeedsOnlyTheEnvironment(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1})
-	socket, err := c.Authority.Add(nodetest.RolePath("superuser") + "/dial")
+	socket, err := c.Authority.AddIdentity(nodetest.RolePath("superuser") + "/dial")
 	if err != nil {
 		t.Fatal(err)
 	}

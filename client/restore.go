@@ -135,7 +135,7 @@ func (c *Client) attemptRestore(
 		progress(line)
 	}
 	if err = lines.Err(); err == nil {
-		err = errors.New("the response ended early")
+		err = errors.New("the response ended early, before the result of the restore")
 	}
 	return plan, true, transportError(peer, err)
 }

@@ -32,18 +32,18 @@ func (n *Node) Entries(after uint64, maxBytes int) (list []Entry, through uint64
 		return nil, after, ErrNotReady
 	}
 	through = after
-	last := n.fsm.Applied()
+	last := n.fsm.AppliedIndex()
 	if last <= after {
 		return nil, after, nil
 	}
-	if first, err := n.data.Log.FirstIndex(); err != nil {
+	if first, err := n.storageData.Log.FirstIndex(); err != nil {
 		return nil, after, err
 	} else if first == 0 || after+1 < first {
 		return nil, after, ErrCompacted
 	}
 	for size := 0; through < last && size < maxBytes; {
 		var l raft.Log
-		switch err := n.data.Cache.GetLog(through+1, &l); {
+		switch err := n.storageData.Cache.GetLog(through+1, &l); {
 		case errors.Is(err, raft.ErrLogNotFound):
 			return nil, after, ErrCompacted
 		case err != nil:

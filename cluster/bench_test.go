@@ -17,7 +17,7 @@ import (
 func benchCluster(b *testing.B) *clustertest.Cluster {
 	c := clustertest.New(b, "n1", "n2", "n3")
 	c.Configure = func(_ string, cfg *cluster.Config) {
-		cfg.Timing = cluster.Timing{Heartbeat: time.Second, Election: time.Second}
+		cfg.Timing = cluster.Timing{HeartbeatTimeout: time.Second, ElectionTimeout: time.Second}
 		cfg.StateMachine = discard{}
 	}
 	c.StartAll()

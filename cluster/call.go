@@ -15,20 +15,20 @@ const Leader = "@leader"
 // handlerRegistry holds the functions that answer calls of other peers. Safe for concurrent use.
 type handlerRegistry struct {
 	mu     sync.RWMutex // guards of
-	byKind map[string]Handler
+	byKind map[string]CallHandler
 }
 
 // Handle sets the handler for calls of a kind. It replaces the previous one.
-func (n *Node) Handle(kind string, h Handler) {
-	n.handlers.mu.Lock()
-	defer n.handlers.mu.Unlock()
-	if n.handlers.byKind == nil {
-		n.handlers.byKind = make(map[string]Handler)
+func (n *Node) Handle(kind string, h CallHandler) {
+	n.callHandlers.mu.Lock()
+	defer n.callHandlers.mu.Unlock()
+	if n.callHandlers.byKind == nil {
+		n.callHandlers.byKind = make(map[string]CallHandler)
 	}
-	n.handlers.byKind[kind] = h
+	n.callHandlers.byKind[kind] = h
 }
 
-func (h *handlerRegistry) get(kind string) Handler {
+func (h *handlerRegistry) get(kind string) CallHandler {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
 	return h.byKind[kind]
@@ -88,14 +88,14 @@ func (s peerService) Call(ctx context.Context, req *peerpb.CallRequest) (*peerpb
 	if err != nil {
 		return nil, err
 	}
-	return s.n.handleCall(ctx, from, req), nil
+	return s.node.handleCall(ctx, from, req), nil
 }
 
 func (n *Node) handleCall(ctx context.Context, from string, req *peerpb.CallRequest) *peerpb.CallResponse {
 	if _, _, formed := n.Identity(); formed && req.GetScope() != nil && !n.members.IsOwnCluster(req.GetScope()) {
 		return &peerpb.CallResponse{Status: peerpb.CallResponse_STATUS_FOREIGN}
 	}
-	h := n.handlers.get(req.GetKind())
+	h := n.callHandlers.get(req.GetKind())
 	if h == nil {
 		return &peerpb.CallResponse{Status: peerpb.CallResponse_STATUS_UNKNOWN_KIND}
 	}

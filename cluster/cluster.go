@@ -24,25 +24,25 @@ type (
 	Security     = mux.Security
 )
 
-// Handler answers calls of one kind. from is the authenticated caller. The caller receives an error
+// CallHandler answers calls of one kind. from is the authenticated caller. The caller receives an error
 // as text, in a RemoteError.
-type Handler func(ctx context.Context, from string, payload []byte) ([]byte, error)
+type CallHandler func(ctx context.Context, from string, payload []byte) ([]byte, error)
 
 // Timing holds the timeouts and intervals of a peer. A zero value selects the default. All peers
 // should have the same values.
 type Timing struct {
-	// Heartbeat is how long a follower waits for a leader's message before it starts an election.
+	// HeartbeatTimeout is how long a follower waits for a leader's message before it starts an election.
 	// Default: 500 ms.
-	Heartbeat time.Duration
-	// Election is how long a candidate waits before it starts the next election. At least
+	HeartbeatTimeout time.Duration
+	// ElectionTimeout is how long a candidate waits before it starts the next election. At least
 	// Heartbeat. Default: 500 ms.
-	Election time.Duration
-	// Lease is how long a leader continues without answers from a majority before it steps down. At
-	// most Heartbeat, which is the default.
-	Lease time.Duration
-	// Commit is how long an idle follower waits before it learns the commit index. A read there does not
+	ElectionTimeout time.Duration
+	// LeaderLeaseTimeout is how long a leader continues without answers from a majority before it steps down. At
+	// most HeartbeatTimeout, which is the default.
+	LeaderLeaseTimeout time.Duration
+	// CommitTimeout is how long an idle follower waits before it learns the commit index. A read there does not
 	// wait: see reads.broadcastCommitIndex. A leader sends messages at this rate when nothing happens. Default: 50 ms.
-	Commit time.Duration
+	CommitTimeout time.Duration
 	// DiskStall is how long a leader may take for one write to its log before another peer may take
 	// over. At most DiskTimeout. Default: 2 s.
 	DiskStall time.Duration
@@ -111,7 +111,7 @@ type Config struct {
 	Security     Security
 	StateMachine StateMachine
 	// Handlers answer the calls of other peers, by kind. Node.Handle adds more.
-	Handlers map[string]Handler
+	Handlers map[string]CallHandler
 	Logger   *slog.Logger // default: discard
 	Timing   Timing
 
@@ -153,10 +153,10 @@ func (c *Config) applyDefaults() {
 			*d = v
 		}
 	}
-	def(&c.Timing.Heartbeat, 500*time.Millisecond)
-	def(&c.Timing.Election, max(500*time.Millisecond, c.Timing.Heartbeat))
-	def(&c.Timing.Lease, c.Timing.Heartbeat)
-	def(&c.Timing.Commit, 50*time.Millisecond)
+	def(&c.Timing.HeartbeatTimeout, 500*time.Millisecond)
+	def(&c.Timing.ElectionTimeout, max(500*time.Millisecond, c.Timing.HeartbeatTimeout))
+	def(&c.Timing.LeaderLeaseTimeout, c.Timing.HeartbeatTimeout)
+	def(&c.Timing.CommitTimeout, 50*time.Millisecond)
 	def(&c.Timing.DiskTimeout, 10*time.Second)
 	def(&c.Timing.DiskStall, min(2*time.Second, c.Timing.DiskTimeout))
 	def(&c.Timing.ProgressTimeout, 30*time.Second)
@@ -269,7 +269,7 @@ func Start(ctx context.Context, c Config) (_ *Node, err error) {
 			n.closeResources()
 		}
 	}()
-	if n.lock, err = storage.LockDir(c.Dir); err != nil {
+	if n.dataDirLock, err = storage.LockDir(c.Dir); err != nil {
 		return nil, err
 	}
 	if err := n.openStorage(ctx); err != nil {

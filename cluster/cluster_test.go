@@ -111,7 +111,8 @@ func TestChangeOfAnOldConfigurationIsRejected(t *testing.T) {
 	log := l.MembershipLog()
 	index, _, err := log.ConfigurationIndex()
 	must(t, err)
-	if err := log.Change(clustertest.Context(t), raft.AddNonvoter, raft.Server{ID: "late", Address: "127.0.0.1:1"},
+	if err := log.ChangeConfiguration(clustertest.Context(t), raft.AddNonvoter,
+		raft.Server{ID: "late", Address: "127.0.0.1:1"},
 		index-1); !errors.Is(err, cluster.ErrChangeInProgress) {
 		t.Errorf("on an old configuration: %v", err)
 	}

@@ -30,7 +30,7 @@ func (n *Node) runPersistCommitIndex() {
 
 func (n *Node) persistCommitIndex() {
 	if r := n.raft.Load(); r != nil {
-		if err := n.data.Log.RecordCommitted(r.CommitIndex()); err != nil {
+		if err := n.storageData.Log.RecordCommitted(r.CommitIndex()); err != nil {
 			n.fail(err)
 		}
 	}
@@ -48,7 +48,7 @@ var errSnapshotNotCommitted = errors.New("snapshot rejected: a majority of the k
 // snapshot covers, it refuses the snapshot and keeps running, because its own list of voters may be
 // old.
 func (n *Node) validateSnapshot(index, term uint64) error {
-	if err := n.guard.ValidateSnapshot(index, term); err != nil {
+	if err := n.storageGuard.ValidateSnapshot(index, term); err != nil {
 		n.fail(err)
 		return err
 	}
@@ -57,9 +57,9 @@ func (n *Node) validateSnapshot(index, term uint64) error {
 		return nil
 	}
 	lacking := newVoteTally(r.GetConfiguration().Configuration(), n.cfg.ID)
-	for id := range lacking.waiting {
+	for id := range lacking.pendingVoters {
 		last, err := n.fetchLastIndex(id)
-		lacking.count(id, err == nil && last < index)
+		lacking.countAnswer(id, err == nil && last < index)
 	}
 	if lacking.hasQuorum() {
 		return errSnapshotNotCommitted

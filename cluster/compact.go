@@ -20,11 +20,11 @@ func (n *Node) runLogCompaction() {
 		select {
 		case <-n.ctx.Done():
 			return
-		case <-n.data.Log.SnapshotDue:
+		case <-n.storageData.Log.SnapshotDue:
 		}
 		r := n.raft.Load()
 		// Entries that were stored while the last snapshot was written have filled SnapshotDue again.
-		if r == nil || !n.data.Log.IsSnapshotDue() {
+		if r == nil || !n.storageData.Log.IsSnapshotDue() {
 			continue
 		}
 		err := n.takeSnapshot(r)
@@ -41,7 +41,7 @@ func (n *Node) runLogCompaction() {
 }
 
 func (n *Node) takeSnapshot(r *raft.Raft) error {
-	size, count := n.data.Log.SinceSnapshot()
+	size, count := n.storageData.Log.SinceSnapshot()
 	rc := r.ReloadableConfig()
 	rc.TrailingLogs = uint64(min(max(count, 64), 1<<14))
 	if err := r.ReloadConfig(rc); err != nil {
@@ -56,15 +56,15 @@ func (n *Node) takeSnapshot(r *raft.Raft) error {
 		n.snapshotFailures.Add(1)
 		return err
 	}
-	n.data.Log.SubtractCompacted(size, count)
+	n.storageData.Log.SubtractCompacted(size, count)
 	return nil
 }
 
 // refreshSnapshotSize returns the size of the newest snapshot, and tells the log about it.
 func (n *Node) refreshSnapshotSize() (size int64) {
-	if list, err := n.guard.Snapshots().List(); err == nil && len(list) > 0 {
+	if list, err := n.storageGuard.Snapshots().List(); err == nil && len(list) > 0 {
 		size = list[0].Size
-		n.data.Log.SetSnapshotSize(size)
+		n.storageData.Log.SetSnapshotSize(size)
 	}
 	return size
 }

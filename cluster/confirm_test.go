@@ -14,20 +14,20 @@ import (
 
 // read starts a read at n1. The outcome has the read index.
 func (s *scriptedNode) read() <-chan proposalResult {
-	return started(func() (Result, error) {
+	return started(func() (ProposalResult, error) {
 		index, err := s.WaitRead(s.t.Context())
-		if applied := s.Applied(); err == nil && applied < index {
+		if applied := s.AppliedIndex(); err == nil && applied < index {
 			s.t.Errorf("the read began at index %d, before %d was applied", applied, index)
 		}
-		return Result{Index: index}, err
+		return ProposalResult{Index: index}, err
 	})
 }
 
 // round starts one round of the leader. Unlike a read, it is not retried.
 func (s *scriptedNode) round() <-chan proposalResult {
-	return started(func() (Result, error) {
-		index, err := s.readIndex.quorumChecks.do(s.t.Context())
-		return Result{Index: index}, err
+	return started(func() (ProposalResult, error) {
+		index, err := s.readIndex.quorumChecks.joinNextBatch(s.t.Context())
+		return ProposalResult{Index: index}, err
 	})
 }
 
@@ -212,12 +212,12 @@ func TestReadIndexAtAFollower(t *testing.T) {
 		refused("the leader has no majority", ErrNotReady)
 
 		read := s.read()
-		answer(readindex.Response{Index: index})
+		answer(readindex.Response{ReadIndex: index})
 		pass(s.cfg.Timing.RequestTimeout / 2)
 		s.replicate(index)
 		s.wantIndex(read, index)
 
-		answer(readindex.Response{Index: s.store()})
+		answer(readindex.Response{ReadIndex: s.store()})
 		refused("the index is not applied", ErrNotReady)
 		read = s.read()
 		s.stop()
@@ -271,10 +271,10 @@ func TestReadIndexIsPushedToALaggingFollower(t *testing.T) {
 			before := s.lastIndex()
 			for range 3 {
 				if a := s.handleQuery("n2", readindex.Query{
-					Kind:        readindex.QueryReadIndex,
-					Incarnation: 1,
-					Applied:     applied,
-				}); a != (readindex.Response{Index: index}) {
+					Kind:         readindex.QueryReadIndex,
+					Incarnation:  1,
+					AppliedIndex: applied,
+				}); a != (readindex.Response{ReadIndex: index}) {
 					t.Fatalf("%s: the answer is %+v, want the index %d", when, a, index)
 				}
 				synctest.Wait()

@@ -15,7 +15,7 @@ import (
 
 // propose starts a proposal at n1. The proposer does not give up, so the queue has to answer.
 func (s *scriptedNode) propose(command string) <-chan proposalResult {
-	return started(func() (Result, error) {
+	return started(func() (ProposalResult, error) {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 		defer cancel()
 		result, err := s.Propose(ctx, []byte(command))
@@ -27,7 +27,7 @@ func (s *scriptedNode) propose(command string) <-chan proposalResult {
 }
 
 // wantOutcome checks that a proposal ends with want, and with no error that means something else.
-func (s *scriptedNode) wantOutcome(proposal <-chan proposalResult, want error) Result {
+func (s *scriptedNode) wantOutcome(proposal <-chan proposalResult, want error) ProposalResult {
 	s.t.Helper()
 	got := <-proposal
 	if !errors.Is(got.err, want) {
@@ -140,7 +140,8 @@ func TestQueueDuringATransfer(t *testing.T) {
 		pass(0)
 		proposal := s.propose("during")
 		pass(100 * time.Millisecond)
-		if refusals, outcomes := s.queue.transferRejections.Load(), s.queue.completedBatches.Load(); refusals < 2 ||
+		if refusals, outcomes := s.proposalQueue.transferRejections.Load(),
+			s.proposalQueue.completedBatches.Load(); refusals < 2 ||
 			outcomes != 1 {
 			t.Errorf("the watchdog sees %d refusals and %d other outcomes", refusals, outcomes)
 		}
@@ -255,7 +256,7 @@ func TestQueueKeepsWhatWasNotSent(t *testing.T) {
 	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		received := s.playLeaders(appliesAll)
 		ctx, cancel := context.WithCancel(t.Context())
-		withdrawn := started(func() (Result, error) { return s.Propose(ctx, []byte("withdrawn")) })
+		withdrawn := started(func() (ProposalResult, error) { return s.Propose(ctx, []byte("withdrawn")) })
 		pass(100 * time.Millisecond)
 		cancel()
 		s.wantOutcome(withdrawn, ErrNoLeader)
@@ -268,7 +269,7 @@ func TestQueueKeepsWhatWasNotSent(t *testing.T) {
 		s.follow("n3")
 		s.wantOutcome(kept, nil)
 		wantCommands(t, received(), "n3:kept")
-		if pass(0); len(s.queue.slots) > 0 {
+		if pass(0); len(s.proposalQueue.batchSlots) > 0 {
 			t.Error("a slot stays taken without a batch in flight")
 		}
 	})
@@ -280,7 +281,7 @@ func TestQueueDoesNotForwardTwice(t *testing.T) {
 		for _, change := range []func(){func() {}, func() { s.follow("n2") }} {
 			change()
 			it := newProposal([]byte("remote"), true)
-			must(t, s.queue.add(it))
+			must(t, s.proposalQueue.add(it))
 			s.wantOutcome(it.result, ErrNotReady)
 		}
 
@@ -290,11 +291,11 @@ func TestQueueDoesNotForwardTwice(t *testing.T) {
 		early, late, own := newProposal([]byte("early"), true), newProposal([]byte("late"),
 			true), newProposal([]byte("own"), false)
 		pass(0)
-		s.futures.mu.Lock()
-		err := s.queue.add(early)
+		s.pendingFutures.mu.Lock()
+		err := s.proposalQueue.add(early)
 		<-early.result
-		err = errors.Join(err, s.queue.add(late, own))
-		s.futures.mu.Unlock()
+		err = errors.Join(err, s.proposalQueue.add(late, own))
+		s.pendingFutures.mu.Unlock()
 		must(t, err)
 		s.wantOutcome(late.result, ErrNotReady)
 		s.wantOutcome(own.result, nil)

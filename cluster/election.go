@@ -18,19 +18,19 @@ func (w *watchdog) adjustElectionTimeout(r *raft.Raft) {
 	if _, leader := r.LeaderWithID(); leader != "" || w.lastTermWithLeader == 0 {
 		w.lastTermWithLeader = term
 	}
-	t := w.n.cfg.Timing
+	t := w.node.cfg.Timing
 	slower := time.Duration(1) << min((term-w.lastTermWithLeader)/2, maxTimeoutDoublings)
 	conf := r.ReloadableConfig()
-	if conf.ElectionTimeout == slower*t.Election {
+	if conf.ElectionTimeout == slower*t.ElectionTimeout {
 		return
 	}
 	if slower > 1 {
-		w.n.log.Warn("elections keep timing out, possibly because of slow disks; increasing the election timeout",
-			"timeout", slower*t.Election)
+		w.node.log.Warn("elections keep timing out, possibly because of slow disks; increasing the election timeout",
+			"timeout", slower*t.ElectionTimeout)
 	}
-	conf.ElectionTimeout, conf.HeartbeatTimeout = slower*t.Election, slower*t.Heartbeat
+	conf.ElectionTimeout, conf.HeartbeatTimeout = slower*t.ElectionTimeout, slower*t.HeartbeatTimeout
 	if err := r.ReloadConfig(conf); err != nil {
-		w.n.log.Error("failed to change the election timeout", "error", err)
+		w.node.log.Error("failed to change the election timeout of Raft", "error", err)
 	}
 }
 

@@ -27,7 +27,7 @@ func (c *Config) DisableHeartbeatResponder()            { c.disableHeartbeatResp
 
 func (n *Node) Config() Config                  { return n.cfg }
 func (n *Node) Raft() *raft.Raft                { return n.raft.Load() }
-func (n *Node) Data() *storage.Data             { return n.data }
+func (n *Node) Data() *storage.Data             { return n.storageData }
 func (n *Node) Mux() *mux.Mux                   { return n.mux }
 func (n *Node) Transport() *transport.Transport { return n.transport }
 func (n *Node) FSM() *raftfsm.Adapter           { return n.fsm }
@@ -37,12 +37,12 @@ func (n *Node) WatchdogTicks() chan<- time.Time { return n.cfg.watchdogTicks }
 func (n *Node) IsLeader() bool                  { return n.isLeader() }
 func (n *Node) IsRaftRunning() bool             { return peerDirectory{n.members, n}.IsRaftRunning() }
 func (n *Node) TakeSnapshot() error             { return n.takeSnapshot(n.raft.Load()) }
-func (n *Node) CountTransferRejection()         { n.queue.transferRejections.Add(1) }
+func (n *Node) CountTransferRejection()         { n.proposalQueue.transferRejections.Add(1) }
 func (n *Node) RoundTimeout() time.Duration     { return n.roundTimeout() }
 
 // QueueSize returns the number of proposals in memory, and the number and size of those that wait.
 func (n *Node) QueueSize() (kept, queued, bytes int) {
-	n.queue.mu.Lock()
-	defer n.queue.mu.Unlock()
-	return len(n.queue.items), n.queue.queued, n.queue.bytes
+	n.proposalQueue.mu.Lock()
+	defer n.proposalQueue.mu.Unlock()
+	return len(n.proposalQueue.proposals), n.proposalQueue.queuedCount, n.proposalQueue.queuedBytes
 }

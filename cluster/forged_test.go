@@ -26,7 +26,7 @@ func forge(c *clustertest.Cluster, id string, from uint64) {
 	defer func() { must(c.T, store.Close()) }()
 	term, err := store.Stable.Term()
 	must(c.T, err)
-	_, last, err := store.Bounds()
+	_, last, err := store.IndexRange()
 	must(c.T, err)
 	must(c.T, store.DeleteRange(from, last))
 	term += 10
@@ -74,7 +74,7 @@ func TestSlowForgedDiskDeletesNothing(t *testing.T) {
 				}
 				var contradicted *cluster.CommitConflictError
 				if err := n.Err(); !errors.As(err, &contradicted) || contradicted.Leader != "n1" ||
-					contradicted.Index > revoked.Index {
+					contradicted.ConflictIndex > revoked.Index {
 					t.Fatalf("%s stopped because of %v", id, err)
 				}
 				delete(c.Nodes, id)

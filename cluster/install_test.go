@@ -62,7 +62,11 @@ func otherThan(c *clustertest.Cluster, ids ...string) *cluster.Node {
 	return nil
 }
 
-var patient = cluster.Timing{Heartbeat: time.Second, Election: time.Second, Lease: time.Second}
+var patient = cluster.Timing{
+	HeartbeatTimeout:   time.Second,
+	ElectionTimeout:    time.Second,
+	LeaderLeaseTimeout: time.Second,
+}
 
 // One peer is down. Another one installs a snapshot, which takes long. The responder answers the leader's
 // heartbeats for the busy peer, and the watchdog does not treat the install as a hang.
@@ -189,7 +193,7 @@ func TestSlowLogThatEndsBeforeASnapshot(t *testing.T) {
 	store, err := storage.OpenLog(filepath.Join(c.Dir, late), 1<<30)
 	must(t, err)
 	defer store.Close()
-	first, last, err := store.Bounds()
+	first, last, err := store.IndexRange()
 	must(t, err)
 	for i := first; i <= last; i++ {
 		var e raft.Log
@@ -233,7 +237,7 @@ func withTail(
 	defer func() { must(t, store.Close()) }()
 	last, err := store.LastIndex()
 	must(t, err)
-	first, _, err := l.Data().Log.Bounds()
+	first, _, err := l.Data().Log.IndexRange()
 	must(t, err)
 	for i := last + 1; i <= end(first, l.Status().LastIndex); i++ {
 		must(t, store.StoreLog(&raft.Log{

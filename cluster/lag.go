@@ -22,9 +22,9 @@ type lagTracker struct {
 }
 
 type followerProgress struct {
-	targetIndex uint64 // commit index when ticks was 0
-	ticks       int
-	heartbeats  uint64 // heartbeats that the follower had answered when ticks was 0
+	targetIndex       uint64 // commit index when ticks was 0
+	ticksBehind       int
+	heartbeatsAtStart uint64 // heartbeats that the follower had answered when ticks was 0
 }
 
 // update counts one tick. It returns the followers that have been behind for more than bound ticks.
@@ -38,9 +38,9 @@ func (l *lagTracker) update(
 		}
 		c, f := of(s.ID), l.followers[s.ID]
 		if f == nil || c.MatchIndex.Load() >= f.targetIndex {
-			f = &followerProgress{targetIndex: commit, heartbeats: c.Heartbeats.Load()}
+			f = &followerProgress{targetIndex: commit, heartbeatsAtStart: c.Heartbeats.Load()}
 		}
-		if f.ticks++; f.ticks > bound && c.Heartbeats.Load() > f.heartbeats {
+		if f.ticksBehind++; f.ticksBehind > bound && c.Heartbeats.Load() > f.heartbeatsAtStart {
 			behind = append(behind, string(s.ID))
 		}
 		now[s.ID] = f
@@ -52,7 +52,7 @@ func (l *lagTracker) update(
 
 // checkFollowerLag raises or clears this leader's alarm about followers that are behind.
 func (w *watchdog) checkFollowerLag(r *raft.Raft) {
-	n := w.n
+	n := w.node
 	if r.State() != raft.Leader {
 		w.lagTracker = lagTracker{}
 		n.alarms.Clear(alarm.PeerBehind)

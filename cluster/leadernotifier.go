@@ -11,11 +11,11 @@ import (
 // when the buffer is full, an observation is dropped. That is safe, because an observation only
 // says that the receiver should look again.
 type leaderNotifier struct {
-	events   chan raft.Observation
-	observer *raft.Observer
+	observations chan raft.Observation
+	observer     *raft.Observer
 
 	// Numbers of elections in which this peer was a candidate, and of leaders that it learned of.
-	elections, leaderChanges atomic.Uint64
+	electionCount, leaderChanges atomic.Uint64
 
 	mu          sync.Mutex    // guards the fields below
 	changed     chan struct{} // closed and replaced at each change
@@ -25,13 +25,13 @@ type leaderNotifier struct {
 }
 
 func newLeaderNotifier() *leaderNotifier {
-	h := &leaderNotifier{events: make(chan raft.Observation, 64), changed: make(chan struct{})}
-	h.observer = raft.NewObserver(h.events, false, func(o *raft.Observation) bool {
+	h := &leaderNotifier{observations: make(chan raft.Observation, 64), changed: make(chan struct{})}
+	h.observer = raft.NewObserver(h.observations, false, func(o *raft.Observation) bool {
 		// The library calls this for each observation, so none is missed here.
 		switch seen := o.Data.(type) {
 		case raft.RaftState:
 			if seen == raft.Candidate {
-				h.elections.Add(1)
+				h.electionCount.Add(1)
 			}
 			return true
 		case raft.LeaderObservation:
@@ -49,7 +49,7 @@ func (h *leaderNotifier) register(r *raft.Raft) {
 	r.RegisterObserver(h.observer)
 	select {
 	// This covers changes that happened before the observer was registered.
-	case h.events <- raft.Observation{}:
+	case h.observations <- raft.Observation{}:
 	default:
 	}
 }
@@ -66,12 +66,12 @@ func (h *leaderNotifier) publish(_ string, leads bool) {
 	}
 	h.isLeader = leads
 	for _, s := range h.subscribers {
-		sendLatest(s, leads)
+		sendReplacingOld(s, leads)
 	}
 }
 
-// sendLatest leaves the newest value in a channel of capacity 1.
-func sendLatest(s chan bool, v bool) {
+// sendReplacingOld leaves the newest value in a channel of capacity 1.
+func sendReplacingOld(s chan bool, v bool) {
 	select {
 	case <-s:
 	default:

@@ -20,15 +20,15 @@ type lifecycle struct {
 	wg     sync.WaitGroup // goroutines that must end before the peer has stopped
 	done   chan struct{}  // closed when everything has stopped
 
-	running     atomic.Bool   // all parts have started
+	isRunning   atomic.Bool   // all parts have started
 	raftHung    chan struct{} // closed by the watchdog when Raft may never end
 	raftStopped chan struct{} // closed when Raft answers no requests any more
 
 	failOnce, stopOnce sync.Once
 
-	mu      sync.Mutex // guards the fields below
-	closing bool       // no new goroutine may begin
-	err     error      // reason why the peer stopped by itself
+	mu        sync.Mutex // guards the fields below
+	isClosing bool       // no new goroutine may begin
+	err       error      // reason why the peer stopped by itself
 }
 
 func newLifecycle(log *slog.Logger) *lifecycle {
@@ -47,7 +47,7 @@ func newLifecycle(log *slog.Logger) *lifecycle {
 func (l *lifecycle) tryAddGoroutine() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.closing {
+	if l.isClosing {
 		return false
 	}
 	l.wg.Add(1)
@@ -72,7 +72,7 @@ func (l *lifecycle) fail(err error) {
 		l.err = err
 		l.mu.Unlock()
 		l.log.Error("this peer is stopping because of a fatal error", "reason", err)
-		if l.running.Load() {
+		if l.isRunning.Load() {
 			go l.stop()
 		} // otherwise run stops the peer, or Start fails
 	})
@@ -95,7 +95,7 @@ func (l *lifecycle) Err() error {
 func (n *Node) Shutdown(ctx context.Context) error {
 	if n.ctx.Err() == nil {
 		if r := n.raft.Load(); r != nil && r.State() == raft.Leader {
-			tctx, cancel := context.WithTimeout(ctx, 2*n.cfg.Timing.Election)
+			tctx, cancel := context.WithTimeout(ctx, 2*n.cfg.Timing.ElectionTimeout)
 			if err := n.TransferLeadership(tctx, ""); err != nil && n.ctx.Err() == nil {
 				n.log.Info("failed to transfer leadership before shutdown", "reason", err)
 			}
@@ -123,10 +123,10 @@ func (n *Node) stopComponents() {
 	n.stopOnce.Do(func() {
 		n.cancel()
 		n.mu.Lock()
-		n.closing = true
+		n.isClosing = true
 		n.mu.Unlock()
-		n.queue.close()
-		n.futures.drain(2 * n.cfg.Timing.Lease)
+		n.proposalQueue.close()
+		n.pendingFutures.drain(2 * n.cfg.Timing.LeaderLeaseTimeout)
 		ended := make(chan struct{}) // closed when Raft's goroutines have ended
 		n.members.WaitIdle()         // the membership may be about to start Raft
 		r := n.raft.Load()
@@ -151,8 +151,8 @@ func (n *Node) stopComponents() {
 		finish := func() {
 			<-ended
 			n.wg.Wait()
-			n.futures.wg.Wait()
-			n.queue.failQueued()
+			n.pendingFutures.wg.Wait()
+			n.proposalQueue.failQueued()
 			if n.Err() == nil {
 				n.persistCommitIndex()
 			}
@@ -177,12 +177,12 @@ func (n *Node) closeResources() {
 	if n.mux != nil {
 		n.mux.Close()
 	}
-	if n.data != nil {
-		if err := n.data.Close(); err != nil {
+	if n.storageData != nil {
+		if err := n.storageData.Close(); err != nil {
 			n.log.Error("failed to close the Raft log", "error", err)
 		}
 	}
-	if n.lock != nil {
-		_ = n.lock.Close()
+	if n.dataDirLock != nil {
+		_ = n.dataDirLock.Close()
 	}
 }

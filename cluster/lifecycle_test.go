@@ -14,16 +14,16 @@ func TestCheckAliveFailsWhenWatchdogStops(t *testing.T) {
 	n := &Node{
 		lifecycle:     newLifecycle(testkit.Logger("")),
 		cfg:           Config{Timing: Timing{DiskTimeout: time.Second}},
-		watchdogStats: watchdogStats{started: time.Now().Add(-time.Minute)},
+		watchdogStats: watchdogStats{startedAt: time.Now().Add(-time.Minute)},
 	}
 	if err := n.CheckAlive(); err != nil {
 		t.Errorf("not running yet: %v", err)
 	}
-	n.running.Store(true)
+	n.isRunning.Store(true)
 	if err := n.CheckAlive(); !errors.Is(err, ErrNoProgress) {
 		t.Errorf("nobody looked for a minute: %v", err)
 	}
-	n.watchdogStats.last.Store(int64(time.Minute))
+	n.watchdogStats.lastTickNanos.Store(int64(time.Minute))
 	if err := n.CheckAlive(); err != nil {
 		t.Errorf("looked just now: %v", err)
 	}

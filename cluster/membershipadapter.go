@@ -17,39 +17,39 @@ import (
 )
 
 // membershipAdapter implements membership.Log: the log as package membership uses it.
-type membershipAdapter struct{ n *Node }
+type membershipAdapter struct{ node *Node }
 
-func (l membershipAdapter) Start() error     { return l.n.startRaft() }
-func (l membershipAdapter) LeaderID() string { return l.n.leaderID() }
-func (l membershipAdapter) Fail(err error)   { l.n.fail(err) }
+func (l membershipAdapter) Start() error     { return l.node.startRaft() }
+func (l membershipAdapter) LeaderID() string { return l.node.leaderID() }
+func (l membershipAdapter) Fail(err error)   { l.node.fail(err) }
 
 func (l membershipAdapter) LeaderTerm() (term uint64) {
-	if !l.n.isLeader() {
+	if !l.node.isLeader() {
 		return 0
 	}
-	return l.n.raft.Load().CurrentTerm()
+	return l.node.raft.Load().CurrentTerm()
 }
 
 func (l membershipAdapter) Configuration() raft.Configuration {
-	r := l.n.raft.Load()
+	r := l.node.raft.Load()
 	if r == nil {
 		return raft.Configuration{}
 	}
 	return r.GetConfiguration().Configuration()
 }
 
-func (l membershipAdapter) LastPosition() membership.Position {
-	r := l.n.raft.Load()
+func (l membershipAdapter) LastPosition() membership.LogPosition {
+	r := l.node.raft.Load()
 	if r == nil {
-		return membership.Position{}
+		return membership.LogPosition{}
 	}
 	return lastPositionFromStats(r.Stats())
 }
 
 // lastPositionFromStats reads the end of the log from the library's statistics. The log may be empty, or end
 // before the snapshot.
-func lastPositionFromStats(stats map[string]string) membership.Position {
-	read := func(of string) (p membership.Position) {
+func lastPositionFromStats(stats map[string]string) membership.LogPosition {
+	read := func(of string) (p membership.LogPosition) {
 		p.Term, _ = strconv.ParseUint(stats[of+"_term"], 10, 64)
 		p.Index, _ = strconv.ParseUint(stats[of+"_index"], 10, 64)
 		return p
@@ -62,23 +62,23 @@ func lastPositionFromStats(stats map[string]string) membership.Position {
 }
 
 func (l membershipAdapter) ConfirmLeadership(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, 2*l.n.roundTimeout())
+	ctx, cancel := context.WithTimeout(ctx, 2*l.node.roundTimeout())
 	defer cancel()
-	_, err := l.n.readIndex.quorumChecks.do(ctx)
+	_, err := l.node.readIndex.quorumChecks.joinNextBatch(ctx)
 	return err
 }
 
 func (l membershipAdapter) Transfer(ctx context.Context, to string) error {
-	return l.n.TransferLeadership(ctx, to)
+	return l.node.TransferLeadership(ctx, to)
 }
 
 // ConfigurationIndex finds the newest configuration in the log. The library does not report its
 // index: the index of its future is always 0, and its statistics do not have it.
 func (l membershipAdapter) ConfigurationIndex() (index uint64, committed bool, err error) {
-	n, r := l.n, l.n.raft.Load()
+	n, r := l.node, l.node.raft.Load()
 	for i := r.LastIndex(); i > 0; i-- {
 		var e raft.Log
-		err := n.data.Cache.GetLog(i, &e)
+		err := n.storageData.Cache.GetLog(i, &e)
 		if errors.Is(err, raft.ErrLogNotFound) {
 			break
 		}
@@ -90,7 +90,7 @@ func (l membershipAdapter) ConfigurationIndex() (index uint64, committed bool, e
 			return i, i <= r.CommitIndex(), nil
 		}
 	}
-	list, err := n.guard.Snapshots().List()
+	list, err := n.storageGuard.Snapshots().List()
 	if err != nil {
 		return 0, false, fmt.Errorf("%w: %w", ErrNotReady, err)
 	}
@@ -100,33 +100,33 @@ func (l membershipAdapter) ConfigurationIndex() (index uint64, committed bool, e
 	return list[0].ConfigurationIndex, true, nil
 }
 
-// changeTimeout bounds the time until the library accepts a change, not the time until the commit.
-const changeTimeout = 5 * time.Second
+// membershipChangeTimeout bounds the time until the library accepts a change, not the time until the commit.
+const membershipChangeTimeout = 5 * time.Second
 
-// Change implements membership.Log. An error other than ErrUnknownOutcome means that nothing was
+// ChangeConfiguration implements membership.Log. An error other than ErrUnknownOutcome means that nothing was
 // changed.
-func (l membershipAdapter) Change(
+func (l membershipAdapter) ChangeConfiguration(
 	ctx context.Context, op raft.ConfigurationChangeCommand, s raft.Server, index uint64,
 ) error {
-	n, r := l.n, l.n.raft.Load()
-	if !n.futures.tryAdd() {
+	n, r := l.node, l.node.raft.Load()
+	if !n.pendingFutures.tryAdd() {
 		return fmt.Errorf("%w: this peer is shutting down", ErrNotReady)
 	}
 	var f raft.IndexFuture
 	switch op {
 	case raft.AddVoter:
-		f = r.AddVoter(s.ID, s.Address, index, changeTimeout)
+		f = r.AddVoter(s.ID, s.Address, index, membershipChangeTimeout)
 	case raft.AddNonvoter:
-		f = r.AddNonvoter(s.ID, s.Address, index, changeTimeout)
+		f = r.AddNonvoter(s.ID, s.Address, index, membershipChangeTimeout)
 	case raft.DemoteVoter:
-		f = r.DemoteVoter(s.ID, index, changeTimeout)
+		f = r.DemoteVoter(s.ID, index, membershipChangeTimeout)
 	default:
-		f = r.RemoveServer(s.ID, index, changeTimeout)
+		f = r.RemoveServer(s.ID, index, membershipChangeTimeout)
 	}
 	done := make(chan error, 1)
 	go func() {
-		defer n.futures.wg.Done()
-		done <- n.futures.await(f)
+		defer n.pendingFutures.wg.Done()
+		done <- n.pendingFutures.await(f)
 	}()
 	select {
 	case err := <-done:
@@ -156,13 +156,13 @@ const maxPromoteLag = 64
 // must have applied everything that was committed at the first check. Without this, an empty
 // learner would pass in a young cluster.
 func (l membershipAdapter) CheckCaughtUp(ctx context.Context, id string) error {
-	n, r := l.n, l.n.raft.Load()
+	n, r := l.node, l.node.raft.Load()
 	first, err := n.readIndex.lastCommandIndex(r.CommitIndex())
 	if err != nil {
 		return err
 	}
 	behind := func(applied, commit uint64) error {
-		return &membership.NotCaughtUpError{ID: id, Applied: applied, Commit: commit, MaxLag: maxPromoteLag}
+		return &membership.NotCaughtUpError{ID: id, AppliedIndex: applied, CommitIndex: commit, MaxLag: maxPromoteLag}
 	}
 	applied, err := n.fetchAppliedIndex(ctx, r.CurrentTerm(), id)
 	if err != nil {
@@ -171,7 +171,7 @@ func (l membershipAdapter) CheckCaughtUp(ctx context.Context, id string) error {
 	if applied+maxPromoteLag < first {
 		return behind(applied, first)
 	}
-	deadline := time.Now().Add(max(n.cfg.Timing.Heartbeat, 100*time.Millisecond))
+	deadline := time.Now().Add(max(n.cfg.Timing.HeartbeatTimeout, 100*time.Millisecond))
 	retry := backoff.ExponentialBackOff{InitialInterval: 5 * time.Millisecond, MaxInterval: time.Second, Multiplier: 2}
 	for {
 		commit, err := n.readIndex.lastCommandIndex(r.CommitIndex())
@@ -197,7 +197,7 @@ func (l membershipAdapter) CheckCaughtUp(ctx context.Context, id string) error {
 // ReachableMembers asks all members at the same time. It waits for the slowest answer, up to
 // probeTimeout.
 func (l membershipAdapter) ReachableMembers(ctx context.Context, members []raft.Server) map[string]bool {
-	n := l.n
+	n := l.node
 	ctx, cancel := context.WithTimeout(ctx, n.probeTimeout())
 	defer cancel()
 	alive := make(map[string]bool)
@@ -239,5 +239,5 @@ func (n *Node) fetchAppliedIndex(ctx context.Context, term uint64, id string) (a
 	case a.Term != term:
 		return 0, fmt.Errorf("peer %s is in Raft term %d, not %d", id, a.Term, term)
 	}
-	return a.Applied, nil
+	return a.AppliedIndex, nil
 }

@@ -25,9 +25,9 @@ type Node struct {
 	*lifecycle
 	cfg Config
 
-	lock  *os.File
-	data  *storage.Data
-	guard *storage.Guard // data with checks, for the Raft library
+	dataDirLock  *os.File
+	storageData  *storage.Data
+	storageGuard *storage.Guard // data with checks, for the Raft library
 	// Index up to which an earlier run of this peer has seen the log committed. Constant after open.
 	commitIndexAtStart uint64
 
@@ -37,12 +37,12 @@ type Node struct {
 	raft      atomic.Pointer[raft.Raft] // nil until the cluster has formed
 
 	members        *membership.Members
-	queue          *proposalQueue // proposals that wait
+	proposalQueue  *proposalQueue // proposals that wait
 	readIndex      *readIndexer
 	leaderNotifier *leaderNotifier // tells which peer leads
-	handlers       handlerRegistry
+	callHandlers   handlerRegistry
 
-	futures           futureTracker // requests that the library still has to answer
+	pendingFutures    futureTracker // requests that the library still has to answer
 	transfersInFlight atomic.Int32  // transfers of leadership that were requested and are in flight
 	alarms            *alarm.Set
 	watchdogStats     watchdogStats
@@ -54,15 +54,15 @@ func newNode(c Config) *Node {
 	n := &Node{
 		cfg:           c,
 		lifecycle:     newLifecycle(c.Logger.With("peer", c.ID)),
-		watchdogStats: watchdogStats{started: time.Now()},
-		handlers:      handlerRegistry{byKind: maps.Clone(c.Handlers)},
+		watchdogStats: watchdogStats{startedAt: time.Now()},
+		callHandlers:  handlerRegistry{byKind: maps.Clone(c.Handlers)},
 	}
 	n.stop = n.stopComponents
-	n.futures.lifecycle = n.lifecycle
+	n.pendingFutures.lifecycle = n.lifecycle
 	n.fsm = raftfsm.New(c.StateMachine, n.fail, n.onConfigurationCommitted)
 	n.alarms = alarm.NewSet(n.log)
 	n.leaderNotifier = newLeaderNotifier()
-	n.queue = newProposalQueue(n)
+	n.proposalQueue = newProposalQueue(n)
 	n.readIndex = newReadIndexer(n)
 	return n
 }
@@ -70,13 +70,13 @@ func newNode(c Config) *Node {
 // dialTimeout limits connecting to a peer. It is about the duration of an election, so that an
 // unreachable peer cannot delay decisions of the reachable ones.
 func (n *Node) dialTimeout() time.Duration {
-	return max(2*n.cfg.Timing.Election, 500*time.Millisecond)
+	return max(2*n.cfg.Timing.ElectionTimeout, 500*time.Millisecond)
 }
 
 // openStorage opens and checks the data of this peer.
 func (n *Node) openStorage(ctx context.Context) (err error) {
 	c := n.cfg
-	n.members, n.data, err = membership.Open(ctx, n.ctx, membership.Config{
+	n.members, n.storageData, err = membership.Open(ctx, n.ctx, membership.Config{
 		ID:              c.ID,
 		Dir:             c.Dir,
 		Advertise:       c.Advertise,
@@ -90,7 +90,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 		DeadAfter:       c.DeadAfter,
 		MinVoters:       c.MinVoters,
 		RemoveDead:      c.RemoveDead,
-		ElectionTimeout: c.Timing.Election,
+		ElectionTimeout: c.Timing.ElectionTimeout,
 		StableAfter:     c.Timing.StableAfter,
 		RequestTimeout:  c.Timing.RequestTimeout,
 		ProbeTimeout:    n.probeTimeout(),
@@ -102,8 +102,8 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 		Logger:        raftlogger.New(n.log),
 	})
 	if err == nil {
-		n.guard = n.data.Guard(n.fail)
-		n.commitIndexAtStart = max(n.data.Log.Committed(), 1) // the first entry forms the cluster
+		n.storageGuard = n.storageData.Guard(n.fail)
+		n.commitIndexAtStart = max(n.storageData.Log.CommitIndex(), 1) // the first entry forms the cluster
 	}
 	return err
 }
@@ -113,7 +113,7 @@ func (n *Node) startTransport() error {
 	t := n.cfg.Timing
 	n.mux = mux.New(n.ctx, mux.Config{
 		ID: n.cfg.ID, Listener: n.cfg.Listener, Security: n.cfg.Security, Logger: n.log, DialTCP: n.cfg.Dial,
-		DialTimeout: n.dialTimeout(), MaxConnAge: t.MaxConnAge, TCPUserTimeout: max(3*t.Election, time.Second),
+		DialTimeout: n.dialTimeout(), MaxConnAge: t.MaxConnAge, TCPUserTimeout: max(3*t.ElectionTimeout, time.Second),
 	}, peerDirectory{n.members, n})
 	s := n.mux.RaftStream()
 	grace := heartbeat.ResponderDelay
@@ -129,7 +129,7 @@ func (n *Node) startTransport() error {
 		Timeout:                 n.cfg.rpcIdleTimeout,
 		MsgpackUseNewTimeFormat: true,
 	}), transport.Options{
-		Grace:            grace,
+		HeartbeatGrace:   grace,
 		Dir:              n.cfg.Dir,
 		AddGoroutine:     n.tryAddGoroutine,
 		GoroutineDone:    n.wg.Done,
@@ -148,21 +148,21 @@ func (n *Node) startTransport() error {
 // peerDirectory gives the port the members of this peer's cluster, and tells it whether Raft runs.
 type peerDirectory struct {
 	*membership.Members
-	n *Node
+	node *Node
 }
 
-func (d peerDirectory) IsRaftRunning() bool { return d.n.raft.Load() != nil && d.IsVerified() }
+func (d peerDirectory) IsRaftRunning() bool { return d.node.raft.Load() != nil && d.IsVerified() }
 
 // startBackground starts the goroutines that work in the background.
 func (n *Node) startBackground() {
-	n.mux.Serve(peerService{n: n}, n.members.RequireMember, n.handleQuery)
+	n.mux.Serve(peerService{node: n}, n.members.RequireMember, n.handleQuery)
 	n.spawn(n.members.Run)
-	n.spawn(n.queue.run)
+	n.spawn(n.proposalQueue.run)
 	n.spawn(n.runLeadershipObserver)
 	go n.runWatchdog()
 	n.spawn(n.runLogCompaction)
 	n.spawn(n.runPersistCommitIndex)
-	n.running.Store(true)
+	n.isRunning.Store(true)
 	if n.Err() != nil {
 		go n.stop()
 	}

@@ -239,9 +239,9 @@ func TestStaleLeaderCannotRead(t *testing.T) {
 	c.Configure = func(id string, cfg *cluster.Config) {
 		if id == "n1" { // n1 takes itself for the leader for a long time
 			cfg.Timing = cluster.Timing{
-				Heartbeat: 10 * time.Second,
-				Election:  10 * time.Second,
-				Lease:     10 * time.Second,
+				HeartbeatTimeout:   10 * time.Second,
+				ElectionTimeout:    10 * time.Second,
+				LeaderLeaseTimeout: 10 * time.Second,
 			}
 		}
 	}
@@ -280,7 +280,7 @@ func TestStaleLeaderCannotRead(t *testing.T) {
 func TestIdleFollowerCatchesUpAtOnce(t *testing.T) {
 	t.Parallel()
 	c := clustertest.New(t, "n1", "n2", "n3")
-	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.Commit = time.Hour }
+	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.CommitTimeout = time.Hour }
 	c.StartAll()
 	l, f := c.Leader(), c.Follower()
 	for i := range 5 {
@@ -317,8 +317,8 @@ func TestSlowSnapshotsAndCatchingUp(t *testing.T) {
 	if got := c.WaitInSync(); len(got) != 401 {
 		t.Errorf("%d commands", len(got))
 	}
-	if s := c.Nodes[f.ID()]; s.Applied() != l.Applied() {
-		t.Errorf("applied %d, the leader %d", s.Applied(), l.Applied())
+	if s := c.Nodes[f.ID()]; s.AppliedIndex() != l.AppliedIndex() {
+		t.Errorf("applied %d, the leader %d", s.AppliedIndex(), l.AppliedIndex())
 	}
 	c.Propose(c.Nodes[f.ID()], "second")
 	before := c.WaitInSync()
@@ -390,8 +390,8 @@ func TestReadAfterASnapshotThatEndsInABarrier(t *testing.T) {
 			t.Errorf("%s: %v", at, err)
 		}
 		cancel()
-		if n.Applied() != c.Nodes[id].Applied() {
-			t.Errorf("%s applied %d, %s %d", at, n.Applied(), id, c.Nodes[id].Applied())
+		if n.AppliedIndex() != c.Nodes[id].AppliedIndex() {
+			t.Errorf("%s applied %d, %s %d", at, n.AppliedIndex(), id, c.Nodes[id].AppliedIndex())
 		}
 	}
 }
@@ -660,7 +660,7 @@ func TestCallReachesPeerHandlers(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
 		clustertest.SteadyTiming(id, cfg)
-		cfg.Handlers = map[string]cluster.Handler{
+		cfg.Handlers = map[string]cluster.CallHandler{
 			"who": func(_ context.Context, from string, p []byte) ([]byte, error) {
 				return []byte(id + "<" + from + ":" + string(p)), nil
 			},

@@ -9,8 +9,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Result is the outcome of a proposal that was applied.
-type Result struct {
+// ProposalResult is the outcome of a proposal that was applied.
+type ProposalResult struct {
 	Index, Term uint64
 	Data        []byte // answer of the state machine
 }
@@ -24,32 +24,32 @@ type Result struct {
 //
 // Errors: ErrNoLeader, ErrNotReady, ErrOverloaded, ErrTooLarge and ErrStopped mean that the command
 // was certainly not proposed. ErrUnknownOutcome means that it may be applied now, later or never.
-func (n *Node) Propose(ctx context.Context, command []byte) (Result, error) {
+func (n *Node) Propose(ctx context.Context, command []byte) (ProposalResult, error) {
 	if len(command) > n.cfg.MaxCommandBytes {
-		return Result{}, fmt.Errorf("%w: command of %d bytes, at most %d",
+		return ProposalResult{}, fmt.Errorf("%w: the Raft command has %d bytes, but at most %d are allowed",
 			ErrTooLarge, len(command), n.cfg.MaxCommandBytes)
 	}
 	if n.members.IsRemoved() {
-		return Result{}, n.noLeaderError()
+		return ProposalResult{}, n.noLeaderError()
 	}
 	ctx, cancel := n.withDefaultTimeout(ctx)
 	defer cancel()
-	said := &n.queue.stats
+	said := &n.proposalQueue.stats
 	defer prometheus.NewTimer(said.latency).ObserveDuration()
-	said.bytes.Add(uint64(len(command)))
+	said.commandBytes.Add(uint64(len(command)))
 	it := newProposal(command, false)
-	if err := n.queue.add(it); err != nil {
-		said.refused.Add(1)
-		return Result{}, err
+	if err := n.proposalQueue.add(it); err != nil {
+		said.refusedCount.Add(1)
+		return ProposalResult{}, err
 	}
-	out := n.queue.await(ctx, it)
+	out := n.proposalQueue.await(ctx, it)
 	switch {
 	case out.err == nil:
-		said.applied.Add(1)
+		said.appliedCount.Add(1)
 	case !errors.Is(out.err, ErrUnknownOutcome):
-		said.refused.Add(1)
+		said.refusedCount.Add(1)
 	default:
-		said.unknown.Add(1)
+		said.unknownOutcomeCount.Add(1)
 	}
 	return out.result, out.err
 }
@@ -80,7 +80,7 @@ const (
 )
 
 type proposalResult struct {
-	result Result
+	result ProposalResult
 	err    error
 }
 
@@ -90,7 +90,7 @@ func newProposal(command []byte, remote bool) *proposal {
 
 // proposalStats counts the answers that proposers at this peer got. Safe for concurrent use.
 type proposalStats struct {
-	applied, refused, unknown atomic.Uint64
-	bytes                     atomic.Uint64        // total size of the commands
-	latency                   prometheus.Histogram // time until the answer
+	appliedCount, refusedCount, unknownOutcomeCount atomic.Uint64
+	commandBytes                                    atomic.Uint64        // total size of the commands
+	latency                                         prometheus.Histogram // time until the answer
 }

@@ -14,10 +14,10 @@ func (n *Node) queryPeer(ctx context.Context, id string, kind readindex.QueryKin
 		return readindex.Response{}, ErrNotReady
 	}
 	return n.mux.Query(ctx, id, readindex.Query{
-		Kind:        kind,
-		Cluster:     cluster,
-		Incarnation: incarnation,
-		Applied:     n.Applied(),
+		Kind:         kind,
+		ClusterID:    cluster,
+		Incarnation:  incarnation,
+		AppliedIndex: n.AppliedIndex(),
 	})
 }
 
@@ -26,18 +26,18 @@ func (n *Node) handleQuery(from string, q readindex.Query) readindex.Response {
 	cluster, incarnation, ok := n.members.Identity()
 	r := n.raft.Load()
 	switch {
-	case !ok || q.Cluster != cluster || q.Incarnation != incarnation || !n.members.IsMember(from):
+	case !ok || q.ClusterID != cluster || q.Incarnation != incarnation || !n.members.IsMember(from):
 		return readindex.Response{Rejection: readindex.ForeignCluster}
 	case r == nil || n.ctx.Err() != nil || n.members.IsRemoved():
 		return readindex.Response{Rejection: readindex.NotReady}
 	case q.Kind == readindex.QueryTerm:
-		return readindex.Response{Term: r.CurrentTerm(), Applied: n.Applied(), LastIndex: r.LastIndex()}
+		return readindex.Response{Term: r.CurrentTerm(), AppliedIndex: n.AppliedIndex(), LastIndex: r.LastIndex()}
 	case q.Kind != readindex.QueryReadIndex:
 		return readindex.Response{Rejection: readindex.NotReady}
 	case !n.isLeader():
 		return readindex.Response{Rejection: readindex.NotLeader}
 	}
-	index, err := n.readIndex.quorumChecks.do(n.ctx)
+	index, err := n.readIndex.quorumChecks.joinNextBatch(n.ctx)
 	switch {
 	case errors.Is(err, ErrNoLeader):
 		return readindex.Response{Rejection: readindex.NotLeader}
@@ -46,8 +46,8 @@ func (n *Node) handleQuery(from string, q readindex.Query) readindex.Response {
 	case err != nil:
 		return readindex.Response{Rejection: readindex.NotReady}
 	}
-	if q.Applied < index {
+	if q.AppliedIndex < index {
 		n.readIndex.broadcastCommitIndex(index)
 	}
-	return readindex.Response{Index: index}
+	return readindex.Response{ReadIndex: index}
 }

@@ -20,19 +20,19 @@ import (
 // sends it to the leader as one message. Two batches may be in flight, so that the next one is
 // collected while the previous one is on its way.
 type proposalQueue struct {
-	n     *Node
-	wake  chan struct{} // capacity 1: there are new items
-	slots chan struct{} // capacity maxBatchesInFlight: one element for each batch in flight
+	node       *Node
+	wake       chan struct{} // capacity 1: there are new items
+	batchSlots chan struct{} // capacity maxBatchesInFlight: one element for each batch in flight
 
 	transferRejections atomic.Uint64 // batches refused because leadership was being transferred
 	completedBatches   atomic.Uint64 // batches that ended otherwise
 	stats              proposalStats
 
-	mu     sync.Mutex  // guards the fields below
-	items  []*proposal // queued items, and some withdrawn ones: see releaseWithdrawn
-	queued int         // number of queued items
-	bytes  int         // total size of their commands
-	closed bool
+	mu          sync.Mutex  // guards the fields below
+	proposals   []*proposal // queued items, and some withdrawn ones: see releaseWithdrawn
+	queuedCount int         // number of queued items
+	queuedBytes int         // total size of their commands
+	closed      bool
 }
 
 const maxBatchesInFlight = 2
@@ -46,7 +46,7 @@ const maxBatchBytes = 256 << 10
 const minLinkBytesPerSecond = 64 << 10
 
 func newProposalQueue(n *Node) *proposalQueue {
-	q := &proposalQueue{n: n, wake: make(chan struct{}, 1), slots: make(chan struct{}, maxBatchesInFlight)}
+	q := &proposalQueue{node: n, wake: make(chan struct{}, 1), batchSlots: make(chan struct{}, maxBatchesInFlight)}
 	q.stats.latency = metrics.NewLatencyHistogram("spike_raft_proposal_seconds",
 		"Time until a Raft proposal was committed and applied.")
 	return q
@@ -62,12 +62,12 @@ func (q *proposalQueue) add(items ...*proposal) error {
 	if q.closed {
 		return ErrStopped
 	}
-	if q.queued+len(items) > maxQueuedProposals || q.bytes+size > maxQueuedBytes {
+	if q.queuedCount+len(items) > maxQueuedProposals || q.queuedBytes+size > maxQueuedBytes {
 		return ErrOverloaded
 	}
-	q.items = append(q.items, items...)
-	q.queued += len(items)
-	q.bytes += size
+	q.proposals = append(q.proposals, items...)
+	q.queuedCount += len(items)
+	q.queuedBytes += size
 	q.signal()
 	return nil
 }
@@ -89,7 +89,7 @@ func (q *proposalQueue) await(ctx context.Context, it *proposal) proposalResult 
 		if it.state.CompareAndSwap(proposalQueued, proposalWithdrawn) {
 			q.releaseWithdrawn(it)
 			why := ErrNotReady
-			if q.n.leaderID() == "" {
+			if q.node.leaderID() == "" {
 				why = ErrNoLeader
 			}
 			return proposalResult{err: fmt.Errorf("%w (not proposed: %w)", why, context.Cause(ctx))}
@@ -110,10 +110,12 @@ func (q *proposalQueue) await(ctx context.Context, it *proposal) proposalResult 
 func (q *proposalQueue) releaseWithdrawn(it *proposal) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.queued--
-	q.bytes -= len(it.command)
-	if len(q.items) > 2*q.queued+raftfsm.MaxCommands {
-		q.items = slices.DeleteFunc(q.items, func(it *proposal) bool { return it.state.Load() == proposalWithdrawn })
+	q.queuedCount--
+	q.queuedBytes -= len(it.command)
+	if len(q.proposals) > 2*q.queuedCount+raftfsm.MaxCommands {
+		q.proposals = slices.DeleteFunc(q.proposals, func(it *proposal) bool {
+			return it.state.Load() == proposalWithdrawn
+		})
 	}
 }
 
@@ -123,8 +125,8 @@ func (q *proposalQueue) takeBatch() []*proposal {
 	defer q.mu.Unlock()
 	var batch []*proposal
 	size, i := 0, 0
-	for ; i < len(q.items) && len(batch) < raftfsm.MaxCommands; i++ {
-		it := q.items[i]
+	for ; i < len(q.proposals) && len(batch) < raftfsm.MaxCommands; i++ {
+		it := q.proposals[i]
 		if len(batch) > 0 && size+len(it.command) > maxBatchBytes {
 			break
 		}
@@ -133,11 +135,11 @@ func (q *proposalQueue) takeBatch() []*proposal {
 			size += len(it.command)
 		}
 	}
-	q.queued -= len(batch)
-	q.bytes -= size
-	clear(q.items[:i])
-	if q.items = q.items[i:]; len(q.items) == 0 {
-		q.items = nil // frees the array
+	q.queuedCount -= len(batch)
+	q.queuedBytes -= size
+	clear(q.proposals[:i])
+	if q.proposals = q.proposals[i:]; len(q.proposals) == 0 {
+		q.proposals = nil // frees the array
 	}
 	return batch
 }
@@ -163,9 +165,9 @@ func (q *proposalQueue) requeue(batch []*proposal, why error) {
 		}
 		return
 	}
-	q.items = append(back, q.items...)
-	q.queued += len(back)
-	q.bytes += size
+	q.proposals = append(back, q.proposals...)
+	q.queuedCount += len(back)
+	q.queuedBytes += size
 	q.signal()
 }
 
@@ -175,13 +177,13 @@ func (it *proposal) respond(o proposalResult) { it.result <- o }
 func (q *proposalQueue) rejectForwarded() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.items = slices.DeleteFunc(q.items, func(it *proposal) bool {
+	q.proposals = slices.DeleteFunc(q.proposals, func(it *proposal) bool {
 		if !it.isForwarded {
 			return false
 		}
 		if it.state.CompareAndSwap(proposalQueued, proposalTaken) {
-			q.queued--
-			q.bytes -= len(it.command)
+			q.queuedCount--
+			q.queuedBytes -= len(it.command)
 			it.respond(proposalResult{err: ErrNotReady})
 		}
 		return true
@@ -191,45 +193,45 @@ func (q *proposalQueue) rejectForwarded() {
 func (q *proposalQueue) isEmpty() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return len(q.items) == 0
+	return len(q.proposals) == 0
 }
 
 // run sends batches until the node stops.
 func (q *proposalQueue) run() {
 	for {
 		select {
-		case <-q.n.ctx.Done():
+		case <-q.node.ctx.Done():
 			return
 		case <-q.wake:
 		}
 		for !q.isEmpty() {
 			select {
-			case <-q.n.ctx.Done():
+			case <-q.node.ctx.Done():
 				return
-			case q.slots <- struct{}{}:
+			case q.batchSlots <- struct{}{}:
 			}
-			if !q.dispatch() {
-				<-q.slots
+			if !q.dispatchBatch() {
+				<-q.batchSlots
 			}
 		}
 	}
 }
 
-// dispatch sends one batch, or waits briefly for a leader. It reports whether the batch took the
+// dispatchBatch sends one batch, or waits briefly for a leader. It reports whether the batch took the
 // slot.
-func (q *proposalQueue) dispatch() bool {
-	changed := q.n.leaderNotifier.nextChange()
-	r := q.n.raft.Load()
+func (q *proposalQueue) dispatchBatch() bool {
+	changed := q.node.leaderNotifier.nextChange()
+	r := q.node.raft.Load()
 	local := r != nil && r.State() == raft.Leader
-	leader := q.n.leaderID()
+	leader := q.node.leaderID()
 	if !local {
 		q.rejectForwarded()
-		if leader == "" || leader == q.n.cfg.ID {
+		if leader == "" || leader == q.node.cfg.ID {
 			q.waitForLeaderChange(changed)
 			return false
 		}
 	}
-	if !q.n.futures.tryAdd() {
+	if !q.node.pendingFutures.tryAdd() {
 		return false
 	}
 	batch := q.takeBatch()
@@ -242,16 +244,16 @@ func (q *proposalQueue) dispatch() bool {
 		})
 	}
 	if len(batch) == 0 {
-		q.n.futures.wg.Done()
+		q.node.pendingFutures.wg.Done()
 		return false
 	}
 	go func() {
-		defer q.n.futures.wg.Done()
+		defer q.node.pendingFutures.wg.Done()
 		var back error
 		if local {
-			back = q.propose(r, batch)
+			back = q.proposeBatch(r, batch)
 		} else {
-			back = q.forward(leader, batch)
+			back = q.forwardToLeader(leader, batch)
 		}
 		if back != nil {
 			// The batch was not proposed, because leadership is moving. The slot stays taken during
@@ -259,7 +261,7 @@ func (q *proposalQueue) dispatch() bool {
 			q.waitForLeaderChange(changed)
 			q.requeue(batch, back)
 		}
-		<-q.slots
+		<-q.batchSlots
 	}()
 	return true
 }
@@ -271,19 +273,19 @@ func (q *proposalQueue) waitForLeaderChange(changed <-chan struct{}) {
 	select {
 	case <-changed:
 	case <-t.C:
-	case <-q.n.ctx.Done():
+	case <-q.node.ctx.Done():
 	}
 }
 
-// propose writes batch as one Raft entry and answers its items. It returns an error when the batch
+// proposeBatch writes batch as one Raft entry and answers its items. It returns an error when the batch
 // was certainly not proposed.
-func (q *proposalQueue) propose(r *raft.Raft, batch []*proposal) error {
+func (q *proposalQueue) proposeBatch(r *raft.Raft, batch []*proposal) error {
 	commands := make([][]byte, len(batch))
 	for i, it := range batch {
 		commands[i] = it.command
 	}
 	f := r.ApplyLog(raft.Log{Data: raftfsm.EncodeCommands(commands)}, 10*time.Second)
-	err := q.n.futures.await(f)
+	err := q.node.pendingFutures.await(f)
 	if errors.Is(err, raft.ErrLeadershipTransferInProgress) {
 		q.transferRejections.Add(1)
 	} else {
@@ -303,7 +305,9 @@ func (q *proposalQueue) propose(r *raft.Raft, batch []*proposal) error {
 			it.respond(proposalResult{err: fmt.Errorf("%w: %w", ErrUnknownOutcome, err)})
 			continue
 		}
-		it.respond(proposalResult{result: Result{Index: f.Index(), Term: applied.Term, Data: applied.Results[i]}})
+		it.respond(proposalResult{
+			result: ProposalResult{Index: f.Index(), Term: applied.Term, Data: applied.Results[i]},
+		})
 	}
 	return nil
 }
@@ -317,22 +321,22 @@ func isNotProposedError(err error) bool {
 		errors.Is(err, raft.ErrEnqueueTimeout)
 }
 
-// forward sends batch to the leader and answers its items. It returns an error when no item of the
+// forwardToLeader sends batch to the leader and answers its items. It returns an error when no item of the
 // batch was proposed.
-func (q *proposalQueue) forward(leader string, batch []*proposal) error {
+func (q *proposalQueue) forwardToLeader(leader string, batch []*proposal) error {
 	size := 0
 	for _, it := range batch {
 		size += len(it.command)
 	}
-	ctx, cancel := context.WithTimeout(q.n.ctx,
-		q.n.cfg.Timing.RequestTimeout+time.Duration(size/minLinkBytesPerSecond)*time.Second)
+	ctx, cancel := context.WithTimeout(q.node.ctx,
+		q.node.cfg.Timing.RequestTimeout+time.Duration(size/minLinkBytesPerSecond)*time.Second)
 	defer cancel()
-	go q.n.watchLeaderChange(ctx, leader, cancel)
-	conn, err := q.n.mux.BulkConn(ctx, leader)
+	go q.node.watchLeaderChange(ctx, leader, cancel)
+	conn, err := q.node.mux.BulkConn(ctx, leader)
 	if err != nil {
 		return fmt.Errorf("%w: leader %s: %w", ErrNotReady, leader, err)
 	}
-	req := &peerpb.ProposeRequest{Scope: q.n.members.Scope(), Commands: make([][]byte, len(batch))}
+	req := &peerpb.ProposeRequest{Scope: q.node.members.Scope(), Commands: make([][]byte, len(batch))}
 	for i, it := range batch {
 		req.Commands[i] = it.command
 	}
@@ -343,7 +347,7 @@ func (q *proposalQueue) forward(leader string, batch []*proposal) error {
 	if err != nil {
 		for _, it := range batch {
 			it.respond(proposalResult{
-				err: fmt.Errorf("%w: forwarded to leader %s: %w", ErrUnknownOutcome, leader, err),
+				err: fmt.Errorf("%w: the proposal was forwarded to leader %s: %w", ErrUnknownOutcome, leader, err),
 			})
 		}
 		return nil
@@ -352,7 +356,9 @@ func (q *proposalQueue) forward(leader string, batch []*proposal) error {
 	for i, it := range batch {
 		switch a := resp.GetResults()[i]; a.GetOutcome() {
 		case peerpb.Outcome_OUTCOME_APPLIED:
-			it.respond(proposalResult{result: Result{Index: a.GetIndex(), Term: a.GetTerm(), Data: a.GetData()}})
+			it.respond(proposalResult{
+				result: ProposalResult{Index: a.GetIndex(), Term: a.GetTerm(), Data: a.GetData()},
+			})
 		case peerpb.Outcome_OUTCOME_NOT_PROPOSED:
 			back = append(back, it)
 		case peerpb.Outcome_OUTCOME_OVERLOADED:
@@ -361,7 +367,8 @@ func (q *proposalQueue) forward(leader string, batch []*proposal) error {
 			it.respond(proposalResult{err: fmt.Errorf("leader %s: %w", leader, ErrTooLarge)})
 		default:
 			it.respond(proposalResult{
-				err: fmt.Errorf("%w: leader %s does not know the result", ErrUnknownOutcome, leader),
+				err: fmt.Errorf("%w: leader %s does not know the result of the forwarded proposal",
+					ErrUnknownOutcome, leader),
 			})
 		}
 	}
@@ -402,10 +409,10 @@ func (q *proposalQueue) close() {
 func (q *proposalQueue) failQueued() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	for _, it := range q.items {
+	for _, it := range q.proposals {
 		if it.state.CompareAndSwap(proposalQueued, proposalTaken) {
 			it.respond(proposalResult{err: ErrStopped})
 		} // otherwise the item was withdrawn, and releaseWithdrawn only corrects the counters
 	}
-	q.items, q.queued, q.bytes = nil, 0, 0
+	q.proposals, q.queuedCount, q.queuedBytes = nil, 0, 0
 }

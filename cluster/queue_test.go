@@ -64,7 +64,7 @@ func (m *queueModel) Take(t *rapid.T) {
 		count++
 	}
 	// A large withdrawn item may end the batch early.
-	exact := len(m.q.items) == len(m.waiting)
+	exact := len(m.q.proposals) == len(m.waiting)
 	batch := m.q.takeBatch()
 	if len(batch) > count || len(batch) < count && (exact || len(batch) == 0) ||
 		!slices.Equal(batch, m.waiting[:len(batch)]) {
@@ -129,9 +129,9 @@ func (m *queueModel) Stop(t *rapid.T) {
 }
 
 func (m *queueModel) Check(t *rapid.T) {
-	if m.q.queued != len(m.waiting) || m.q.bytes != commandBytes(m.waiting) {
+	if m.q.queuedCount != len(m.waiting) || m.q.queuedBytes != commandBytes(m.waiting) {
 		t.Fatalf("the queue counts %d proposals of %d bytes, and has %d of %d",
-			m.q.queued, m.q.bytes, len(m.waiting), commandBytes(m.waiting))
+			m.q.queuedCount, m.q.queuedBytes, len(m.waiting), commandBytes(m.waiting))
 	}
 	if slices.ContainsFunc(m.waiting, func(it *proposal) bool { return len(it.result) > 0 }) {
 		t.Fatal("a proposal was answered, and can still be sent")

@@ -16,10 +16,10 @@ func (n *Node) raftConfig() *raft.Config {
 	t := n.cfg.Timing
 	c := raft.DefaultConfig()
 	c.LocalID = raft.ServerID(n.cfg.ID)
-	c.HeartbeatTimeout = t.Heartbeat
-	c.ElectionTimeout = t.Election
-	c.LeaderLeaseTimeout = t.Lease
-	c.CommitTimeout = t.Commit
+	c.HeartbeatTimeout = t.HeartbeatTimeout
+	c.ElectionTimeout = t.ElectionTimeout
+	c.LeaderLeaseTimeout = t.LeaderLeaseTimeout
+	c.CommitTimeout = t.CommitTimeout
 	c.MaxAppendEntries = 64
 	c.BatchApplyCh = true
 	// The removed peer asks the members, and reports it: see package membership.
@@ -35,14 +35,15 @@ func (n *Node) raftConfig() *raft.Config {
 
 // startRaft starts the library on the data of this peer. The membership calls it once.
 func (n *Node) startRaft() error {
-	r, err := raft.NewRaft(n.raftConfig(), n.fsm, n.guard.Log(), n.guard.Stable(), n.guard.Snapshots(), n.transport)
+	r, err := raft.NewRaft(n.raftConfig(), n.fsm, n.storageGuard.Log(), n.storageGuard.Stable(),
+		n.storageGuard.Snapshots(), n.transport)
 	if err != nil {
 		if err := n.Err(); err != nil { // an error from Restore, or from reading the snapshots
 			return err
 		}
 		return fmt.Errorf("failed to start Raft: %w", err)
 	}
-	n.guard.SetRaft(r)
+	n.storageGuard.SetRaft(r)
 	n.raft.Store(r)
 	n.leaderNotifier.register(r)
 	id, incarnation, _ := n.Identity()
@@ -59,7 +60,7 @@ func (n *Node) runLeadershipObserver() {
 		select {
 		case <-n.ctx.Done():
 			return
-		case <-n.leaderNotifier.events:
+		case <-n.leaderNotifier.observations:
 			r := n.raft.Load()
 			if r == nil {
 				continue
@@ -82,15 +83,15 @@ func (n *Node) runLeadershipObserver() {
 // ended before the snapshot, checkLogAfterSnapshot drops them at once: see dropDiverging.
 func (n *Node) checkLogAfterSnapshot(index, term uint64) {
 	var l raft.Log
-	err := n.data.Log.GetLog(index, &l)
+	err := n.storageData.Log.GetLog(index, &l)
 	switch {
 	case err == nil && l.Term != term:
 		n.fail(fmt.Errorf("%w: its log contradicts the snapshot that it was sent, at index %d", ErrNoProgress, index))
 	case errors.Is(err, raft.ErrLogNotFound):
-		first, last, err := n.data.Log.Bounds()
+		first, last, err := n.storageData.Log.IndexRange()
 		if last = min(last, index); err == nil && first > 0 && first <= last {
 			// The library will not append any of these indexes again.
-			err = n.data.Cache.DeleteRange(first, last)
+			err = n.storageData.Cache.DeleteRange(first, last)
 		}
 		if err != nil {
 			n.fail(fmt.Errorf("failed to truncate the Raft log: %w", err))

@@ -31,11 +31,11 @@ func (n *Node) WaitRead(ctx context.Context) (uint64, error) {
 			return 0, n.noLeaderError()
 		}
 		changed := n.leaderNotifier.nextChange()
-		index, err := n.readIndex.leaderQueries.do(ctx)
+		index, err := n.readIndex.leaderQueries.joinNextBatch(ctx)
 		if err == nil {
 			err = n.waitApplied(ctx, index)
 			if err == nil {
-				failpoint.Hit(failpoint.ClusterReadApplied)
+				failpoint.Hit(failpoint.AfterReadIndexApplied)
 				return index, nil
 			}
 		}
@@ -65,21 +65,21 @@ func (n *Node) waitApplied(ctx context.Context, index uint64) error {
 	case <-ch:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("%w: index %d is not applied here yet (at %d): %w",
-			ErrNotReady, index, n.Applied(), context.Cause(ctx))
+		return fmt.Errorf("%w: Raft index %d is not applied here yet (at %d): %w",
+			ErrNotReady, index, n.AppliedIndex(), context.Cause(ctx))
 	case <-n.ctx.Done():
 		return ErrStopped
 	}
 }
 
-// Applied returns the index of the last command that this peer's state machine has applied. Other
+// AppliedIndex returns the index of the last command that this peer's state machine has applied. Other
 // entries of the log do not count.
-func (n *Node) Applied() uint64 { return n.fsm.Applied() }
+func (n *Node) AppliedIndex() uint64 { return n.fsm.AppliedIndex() }
 
 // readIndexer shares read-index rounds among callers. In leaderQueries, this peer asks the leader. In quorumChecks, the
 // leader asks the voters.
 type readIndexer struct {
-	n             *Node
+	node          *Node
 	leaderQueries *readIndexBatcher
 	quorumChecks  *readIndexBatcher
 
@@ -88,8 +88,8 @@ type readIndexer struct {
 
 	slowVoters slowVoterSet // voters
 
-	latency  prometheus.Histogram // time until the leader answered
-	failures atomic.Uint64        // queries to the leader that failed
+	queryLatency  prometheus.Histogram // time until the leader answered
+	failedQueries atomic.Uint64        // queries to the leader that failed
 
 	mu                sync.Mutex // guards the rest
 	lastCommandCache  struct{ commit, lastCommandIndex uint64 }
@@ -98,8 +98,8 @@ type readIndexer struct {
 }
 
 func newReadIndexer(n *Node) *readIndexer {
-	r := &readIndexer{n: n}
-	r.latency = metrics.NewLatencyHistogram("spike_raft_read_round_seconds",
+	r := &readIndexer{node: n}
+	r.queryLatency = metrics.NewLatencyHistogram("spike_raft_read_round_seconds",
 		"Duration of this peer's read-index requests; many reads share one.")
 	r.leaderQueries = newReadIndexBatcher(n, r.fetchReadIndex)
 	r.quorumChecks = newReadIndexBatcher(n, r.confirmLeadership)
@@ -110,18 +110,18 @@ func newReadIndexer(n *Node) *readIndexer {
 func (r *readIndexer) fetchReadIndex(ctx context.Context) (uint64, error) {
 	begun := time.Now()
 	index, err := r.fetchReadIndexOnce(ctx)
-	r.latency.Observe(time.Since(begun).Seconds())
+	r.queryLatency.Observe(time.Since(begun).Seconds())
 	if err != nil {
-		r.failures.Add(1)
+		r.failedQueries.Add(1)
 	}
-	half := begun.Add(r.n.roundTimeout() / 2)
+	half := begun.Add(r.node.roundTimeout() / 2)
 	r.isLeaderDistant.Store(time.Now().After(half) && (err == nil || r.hasLeaderContactSince(half)))
 	return index, err
 }
 
 // hasLeaderContactSince reports whether a message of the leader has arrived since a time.
 func (r *readIndexer) hasLeaderContactSince(since time.Time) bool {
-	ra := r.n.raft.Load()
+	ra := r.node.raft.Load()
 	return ra != nil && ra.LastContact().After(since)
 }
 
@@ -130,17 +130,17 @@ func (r *readIndexer) hasLeaderContactSince(since time.Time) bool {
 // flight, and the next one.
 func (r *readIndexer) queryTimeout() time.Duration {
 	if r.isLeaderDistant.Load() {
-		return 3 * r.n.roundTimeout()
+		return 3 * r.node.roundTimeout()
 	}
-	return r.n.roundTimeout()
+	return r.node.roundTimeout()
 }
 
 func (r *readIndexer) fetchReadIndexOnce(ctx context.Context) (uint64, error) {
-	n := r.n
+	n := r.node
 	ctx, cancel := context.WithTimeout(ctx, r.queryTimeout())
 	defer cancel()
 	if n.isLeader() {
-		return r.quorumChecks.do(ctx)
+		return r.quorumChecks.joinNextBatch(ctx)
 	}
 	leader := n.leaderID()
 	if leader == "" || leader == n.cfg.ID {
@@ -153,10 +153,12 @@ func (r *readIndexer) fetchReadIndexOnce(ctx context.Context) (uint64, error) {
 	case err != nil:
 		return 0, fmt.Errorf("%w: leader %s: %w", ErrNotReady, leader, err)
 	}
-	return a.Index, nil
+	return a.ReadIndex, nil
 }
 
-func (n *Node) roundTimeout() time.Duration { return max(n.cfg.Timing.Heartbeat, 200*time.Millisecond) }
+func (n *Node) roundTimeout() time.Duration {
+	return max(n.cfg.Timing.HeartbeatTimeout, 200*time.Millisecond)
+}
 
 var errNoMajority = fmt.Errorf("%w: no majority of the voters confirmed the leader's term", ErrNotReady)
 
@@ -172,7 +174,7 @@ var errNoMajority = fmt.Errorf("%w: no majority of the voters confirmed the lead
 //     had voted for it by then. Any two majorities share a voter, and that voter would answer with
 //     the later term.
 func (r *readIndexer) confirmLeadership(ctx context.Context) (uint64, error) {
-	n := r.n
+	n := r.node
 	ra := n.raft.Load()
 	if ra == nil {
 		return 0, ErrNotReady
@@ -188,7 +190,7 @@ func (r *readIndexer) confirmLeadership(ctx context.Context) (uint64, error) {
 	if err := r.pollVoters(ctx, ra, term); err != nil {
 		return 0, err
 	}
-	failpoint.Hit(failpoint.ClusterReadConfirmed)
+	failpoint.Hit(failpoint.AfterReadIndexConfirmed)
 	index, err := r.lastCommandIndex(commit)
 	if err != nil {
 		return 0, err
@@ -212,9 +214,9 @@ func (r *readIndexer) commitIndexInTerm(term uint64, commitIndex func() uint64) 
 		return commit, nil
 	}
 	var l raft.Log
-	err := r.n.data.Cache.GetLog(commit, &l)
+	err := r.node.storageData.Cache.GetLog(commit, &l)
 	if err != nil && !errors.Is(err, raft.ErrLogNotFound) {
-		r.n.fail(err)
+		r.node.fail(err)
 	}
 	if err != nil || l.Term != term {
 		return 0, fmt.Errorf("%w: the leader has not committed in its term %d yet", ErrNotReady, term)
@@ -232,7 +234,7 @@ const hedgeDelay = 5 * time.Millisecond
 // It begins with as many voters as it takes, those that answered in time before. When one of them
 // does not answer in time, or is in another term, it asks the others, too.
 func (r *readIndexer) pollVoters(ctx context.Context, ra *raft.Raft, term uint64) error {
-	n := r.n
+	n := r.node
 	votes := newVoteTally(ra.GetConfiguration().Configuration(), n.cfg.ID)
 	if votes.hasQuorum() {
 		return nil
@@ -243,8 +245,8 @@ func (r *readIndexer) pollVoters(ctx context.Context, ra *raft.Raft, term uint64
 		id string
 		ok bool
 	}
-	answers := make(chan answer, len(votes.waiting))
-	voters := r.slowVoters.sortSlowLast(votes.waiting)
+	answers := make(chan answer, len(votes.pendingVoters))
+	voters := r.slowVoters.sortSlowLast(votes.pendingVoters)
 	asked := 0
 	next := func(count int) {
 		for range min(count, len(voters)-asked) {
@@ -256,7 +258,7 @@ func (r *readIndexer) pollVoters(ctx context.Context, ra *raft.Raft, term uint64
 			}()
 		}
 	}
-	next(votes.need - votes.yes)
+	next(votes.votesNeeded - votes.yesVotes)
 	late := time.NewTimer(hedgeDelay)
 	defer late.Stop()
 	for !votes.hasQuorum() {
@@ -266,13 +268,13 @@ func (r *readIndexer) pollVoters(ctx context.Context, ra *raft.Raft, term uint64
 		select {
 		case a := <-answers:
 			r.slowVoters.set(a.id, !a.ok)
-			votes.count(a.id, a.ok)
+			votes.countAnswer(a.id, a.ok)
 			if !a.ok {
 				next(1)
 			}
 		case <-late.C:
 			for _, id := range voters[:asked] {
-				if votes.waiting[id] {
+				if votes.pendingVoters[id] {
 					r.slowVoters.set(id, true)
 				}
 			}
@@ -294,7 +296,7 @@ func (r *readIndexer) pollVoters(ctx context.Context, ra *raft.Raft, term uint64
 // index. Applied counts only commands on every peer, even after a restore (see raftfsm). So the
 // asking peer reaches the index from any snapshot.
 func (r *readIndexer) lastCommandIndex(commit uint64) (uint64, error) {
-	applied := r.n.fsm.Applied()
+	applied := r.node.fsm.AppliedIndex()
 	if applied >= commit {
 		return applied, nil
 	}
@@ -312,12 +314,12 @@ func (r *readIndexer) lastCommandIndex(commit uint64) (uint64, error) {
 			break
 		}
 		var l raft.Log
-		err := r.n.data.Cache.GetLog(i, &l)
+		err := r.node.storageData.Cache.GetLog(i, &l)
 		if errors.Is(err, raft.ErrLogNotFound) {
-			return r.n.fsm.Applied(), nil
+			return r.node.fsm.AppliedIndex(), nil
 		}
 		if err != nil {
-			r.n.fail(err)
+			r.node.fail(err)
 			return 0, err
 		}
 		if l.Type == raft.LogCommand {
@@ -341,15 +343,15 @@ func (r *readIndexer) broadcastCommitIndex(index uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.wantedCommitIndex = max(r.wantedCommitIndex, index)
-	ra := r.n.raft.Load()
-	if ra == nil || r.isBarrierInFlight || ra.LastIndex() > ra.CommitIndex() || !r.n.futures.tryAdd() {
+	ra := r.node.raft.Load()
+	if ra == nil || r.isBarrierInFlight || ra.LastIndex() > ra.CommitIndex() || !r.node.pendingFutures.tryAdd() {
 		return
 	}
 	r.isBarrierInFlight = true
 	told := ra.CommitIndex()
 	go func() {
-		defer r.n.futures.wg.Done()
-		_ = r.n.futures.await(ra.Barrier(time.Second))
+		defer r.node.pendingFutures.wg.Done()
+		_ = r.node.pendingFutures.await(ra.Barrier(time.Second))
 		r.mu.Lock()
 		r.isBarrierInFlight = false
 		wanted := r.wantedCommitIndex

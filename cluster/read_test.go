@@ -21,7 +21,7 @@ func peerWithLog(t *testing.T, log raft.LogStore) *Node {
 	t.Cleanup(n.cancel)
 	cache, err := raft.NewLogCache(1, log)
 	must(t, err)
-	n.data, n.fsm, n.readIndex = &storage.Data{Cache: cache}, raftfsm.New(&journal.FSM{}, n.fail,
+	n.storageData, n.fsm, n.readIndex = &storage.Data{Cache: cache}, raftfsm.New(&journal.FSM{}, n.fail,
 		nil), newReadIndexer(n)
 	return n
 }
@@ -50,14 +50,14 @@ func TestReadIndexIsTheLastCommand(t *testing.T) {
 		passed := uint64(0)
 		r.Repeat(map[string]func(*rapid.T){
 			"apply": func(*rapid.T) {
-				if passed = min(passed+1, uint64(len(last)-1)); last[passed] > n.Applied() {
+				if passed = min(passed+1, uint64(len(last)-1)); last[passed] > n.AppliedIndex() {
 					n.fsm.Apply(commandAt(passed))
 				}
 			},
 			"compact": func(*rapid.T) { must(t, log.DeleteRange(0, passed)) },
 			"read": func(r *rapid.T) {
 				commit := rapid.Uint64Max(uint64(len(last)-1)).Draw(r, "commit")
-				want := max(last[commit], n.Applied())
+				want := max(last[commit], n.AppliedIndex())
 				if got, err := n.readIndex.lastCommandIndex(commit); got != want || err != nil {
 					r.Fatalf("the read index is %d (%v), want %d", got, err, want)
 				}
@@ -114,7 +114,7 @@ func TestReadIndexOfADamagedLogStopsThePeer(t *testing.T) {
 
 func TestReadIndexNeedsRaft(t *testing.T) {
 	t.Parallel()
-	if _, err := peerWithLog(t, nil).readIndex.quorumChecks.do(t.Context()); !errors.Is(err, ErrNotReady) {
+	if _, err := peerWithLog(t, nil).readIndex.quorumChecks.joinNextBatch(t.Context()); !errors.Is(err, ErrNotReady) {
 		t.Errorf("a round before the cluster has formed: %v", err)
 	}
 }
@@ -148,7 +148,7 @@ func TestReadIndexIsOfALaterRound(t *testing.T) {
 		})
 		var got [4]uint64
 		for i := range got {
-			go func() { got[i], _ = g.do(t.Context()) }()
+			go func() { got[i], _ = g.joinNextBatch(t.Context()) }()
 			synctest.Wait()
 		}
 		close(release)
@@ -170,31 +170,31 @@ func TestLearnersDoNotCount(t *testing.T) {
 		{ID: "s", Suffrage: raft.Staging},
 	}}
 	v := newVoteTally(conf, "a")
-	if v.hasQuorum() || len(v.waiting) != 2 {
+	if v.hasQuorum() || len(v.pendingVoters) != 2 {
 		t.Fatalf("%+v", v)
 	}
-	v.count("l", true)
-	v.count("s", true)
-	v.count("a", true) // the peer's own vote counts only once
-	v.count("x", true)
+	v.countAnswer("l", true)
+	v.countAnswer("s", true)
+	v.countAnswer("a", true) // the peer's own vote counts only once
+	v.countAnswer("x", true)
 	if v.hasQuorum() {
 		t.Error("won without a voter")
 	}
-	v.count("b", false)
-	v.count("b", true) // only the first answer of a voter counts
+	v.countAnswer("b", false)
+	v.countAnswer("b", true) // only the first answer of a voter counts
 	if v.hasQuorum() || v.isQuorumImpossible() {
 		t.Errorf("after one no: %+v", v)
 	}
-	v.count("c", true)
+	v.countAnswer("c", true)
 	if !v.hasQuorum() {
 		t.Error("two of three is a majority")
 	}
-	if w := newVoteTally(conf, "l"); w.yes != 0 || w.need != 2 {
+	if w := newVoteTally(conf, "l"); w.yesVotes != 0 || w.votesNeeded != 2 {
 		t.Errorf("a learner's own tally: %+v", w)
 	}
 	w := newVoteTally(conf, "a")
-	w.count("b", false)
-	w.count("c", false)
+	w.countAnswer("b", false)
+	w.countAnswer("c", false)
 	if !w.isQuorumImpossible() {
 		t.Error("two of three said no")
 	}

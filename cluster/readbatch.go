@@ -12,12 +12,12 @@ import (
 // arrives later gets a later run. Two runs may overlap, so that a lost message delays only the
 // callers of its own run.
 type readIndexBatcher struct {
-	n     *Node
-	fetch func(context.Context) (uint64, error)
-	slots chan struct{}
+	node           *Node
+	fetchReadIndex func(context.Context) (uint64, error)
+	slots          chan struct{}
 
-	mu   sync.Mutex      // guards next
-	next *readIndexBatch // the next run, which has not begun
+	mu        sync.Mutex      // guards next
+	nextBatch *readIndexBatch // the next run, which has not begun
 }
 
 type readIndexBatch struct {
@@ -27,22 +27,22 @@ type readIndexBatch struct {
 }
 
 func newReadIndexBatcher(n *Node, f func(context.Context) (uint64, error)) *readIndexBatcher {
-	return &readIndexBatcher{n: n, fetch: f, slots: make(chan struct{}, 2)}
+	return &readIndexBatcher{node: n, fetchReadIndex: f, slots: make(chan struct{}, 2)}
 }
 
-// do joins the next run, or starts it. A run continues when its callers give up, but ends with the
+// joinNextBatch joins the next run, or starts it. A run continues when its callers give up, but ends with the
 // node.
-func (g *readIndexBatcher) do(ctx context.Context) (uint64, error) {
+func (g *readIndexBatcher) joinNextBatch(ctx context.Context) (uint64, error) {
 	g.mu.Lock()
-	mine := g.next
+	mine := g.nextBatch
 	if mine == nil {
 		mine = &readIndexBatch{done: make(chan struct{})}
-		if !g.n.tryAddGoroutine() {
+		if !g.node.tryAddGoroutine() {
 			g.mu.Unlock()
 			return 0, ErrStopped
 		}
-		g.next = mine
-		go g.run(g.n.ctx, mine)
+		g.nextBatch = mine
+		go g.run(g.node.ctx, mine)
 	}
 	g.mu.Unlock()
 	select {
@@ -54,7 +54,7 @@ func (g *readIndexBatcher) do(ctx context.Context) (uint64, error) {
 }
 
 func (g *readIndexBatcher) run(ctx context.Context, r *readIndexBatch) {
-	defer g.n.wg.Done()
+	defer g.node.wg.Done()
 	defer close(r.done)
 	select {
 	case g.slots <- struct{}{}:
@@ -63,10 +63,10 @@ func (g *readIndexBatcher) run(ctx context.Context, r *readIndexBatch) {
 		r.err = ErrStopped
 	}
 	g.mu.Lock()
-	g.next = nil // callers that arrive now get a later run
+	g.nextBatch = nil // callers that arrive now get a later run
 	g.mu.Unlock()
 	if r.err == nil {
-		r.index, r.err = g.fetch(ctx)
+		r.index, r.err = g.fetchReadIndex(ctx)
 	}
 }
 
@@ -105,12 +105,12 @@ func (s *slowVoterSet) sortSlowLast(voters map[string]bool) []string {
 
 // voteTally counts each voter's answer once. Learners do not count.
 type voteTally struct {
-	waiting   map[string]bool
-	yes, need int
+	pendingVoters         map[string]bool
+	yesVotes, votesNeeded int
 }
 
 func newVoteTally(c raft.Configuration, self string) *voteTally {
-	t := &voteTally{waiting: make(map[string]bool)}
+	t := &voteTally{pendingVoters: make(map[string]bool)}
 	voters := 0
 	for _, s := range c.Servers {
 		if s.Suffrage != raft.Voter {
@@ -118,24 +118,24 @@ func newVoteTally(c raft.Configuration, self string) *voteTally {
 		}
 		voters++
 		if string(s.ID) == self {
-			t.yes++
+			t.yesVotes++
 		} else {
-			t.waiting[string(s.ID)] = true
+			t.pendingVoters[string(s.ID)] = true
 		}
 	}
-	t.need = voters/2 + 1
+	t.votesNeeded = voters/2 + 1
 	return t
 }
 
-func (t *voteTally) count(id string, yes bool) {
-	if !t.waiting[id] {
+func (t *voteTally) countAnswer(id string, yes bool) {
+	if !t.pendingVoters[id] {
 		return
 	}
-	delete(t.waiting, id)
+	delete(t.pendingVoters, id)
 	if yes {
-		t.yes++
+		t.yesVotes++
 	}
 }
 
-func (t *voteTally) hasQuorum() bool          { return t.yes >= t.need }
-func (t *voteTally) isQuorumImpossible() bool { return t.yes+len(t.waiting) < t.need }
+func (t *voteTally) hasQuorum() bool          { return t.yesVotes >= t.votesNeeded }
+func (t *voteTally) isQuorumImpossible() bool { return t.yesVotes+len(t.pendingVoters) < t.votesNeeded }

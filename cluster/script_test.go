@@ -137,15 +137,15 @@ func (s *scriptedNode) start(ids []string) {
 	s.raft.Store(r)
 	s.leaderNotifier.register(r)
 	s.spawn(s.runLeadershipObserver)
-	s.spawn(s.queue.run)
+	s.spawn(s.proposalQueue.run)
 	s.stop = sync.OnceFunc(func() {
 		s.cancel()
-		s.queue.close()
-		s.futures.drain(time.Second) // the library may forget requests when it shuts down
+		s.proposalQueue.close()
+		s.pendingFutures.drain(time.Second) // the library may forget requests when it shuts down
 		_ = r.Shutdown().Error()
 		close(s.raftStopped)
 		s.wg.Wait()
-		s.futures.wg.Wait() // the test hangs when a request was not counted out
+		s.pendingFutures.wg.Wait() // the test hangs when a request was not counted out
 		s.closeResources()
 	})
 	t.Cleanup(s.stop)
@@ -157,7 +157,7 @@ func (s *scriptedNode) term() uint64 { return s.raft.Load().CurrentTerm() }
 func (s *scriptedNode) readLogFrom(log raft.LogStore) {
 	cache, err := raft.NewLogCache(1, log)
 	must(s.t, err)
-	s.data.Cache = cache
+	s.storageData.Cache = cache
 }
 
 // receive gives n1 a message of Raft, and waits until n1 has done all that follows from it.
@@ -224,7 +224,7 @@ func pass(d time.Duration) {
 }
 
 // started calls f in the background, and returns when f has ended or waits.
-func started(f func() (Result, error)) <-chan proposalResult {
+func started(f func() (ProposalResult, error)) <-chan proposalResult {
 	out := make(chan proposalResult, 1)
 	go func() {
 		result, err := f()

@@ -13,25 +13,25 @@ import (
 // must name this cluster in its scope.
 type peerService struct {
 	peerpb.UnimplementedPeerServer
-	n *Node
+	node *Node
 }
 
 // Package membership answers the next four calls.
 
 func (s peerService) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
-	return s.n.members.Form(ctx, req)
+	return s.node.members.Form(ctx, req)
 }
 
 func (s peerService) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
-	return s.n.members.Admit(ctx, req)
+	return s.node.members.Admit(ctx, req)
 }
 
 func (s peerService) Members(ctx context.Context, req *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
-	return s.n.members.Members(ctx, req)
+	return s.node.members.Members(ctx, req)
 }
 
 func (s peerService) Change(ctx context.Context, req *peerpb.ChangeRequest) (*peerpb.ChangeResponse, error) {
-	return s.n.members.Change(ctx, req)
+	return s.node.members.Change(ctx, req)
 }
 
 func (s peerService) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*peerpb.ProposeResponse, error) {
@@ -42,7 +42,7 @@ func (s peerService) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*
 		}
 		return resp, nil
 	}
-	if !s.n.members.IsOwnCluster(req.GetScope()) || !s.n.isLeader() {
+	if !s.node.members.IsOwnCluster(req.GetScope()) || !s.node.isLeader() {
 		return all(peerpb.Outcome_OUTCOME_NOT_PROPOSED)
 	}
 	if len(req.GetCommands()) > raftfsm.MaxCommands {
@@ -50,12 +50,12 @@ func (s peerService) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*
 	}
 	items := make([]*proposal, len(req.GetCommands()))
 	for i, c := range req.GetCommands() {
-		if len(c) > s.n.cfg.MaxCommandBytes {
+		if len(c) > s.node.cfg.MaxCommandBytes {
 			return all(peerpb.Outcome_OUTCOME_TOO_LARGE)
 		}
 		items[i] = newProposal(c, true)
 	}
-	if err := s.n.queue.add(items...); err != nil {
+	if err := s.node.proposalQueue.add(items...); err != nil {
 		if errors.Is(err, ErrOverloaded) {
 			return all(peerpb.Outcome_OUTCOME_OVERLOADED)
 		}
@@ -63,7 +63,7 @@ func (s peerService) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*
 	}
 	size := 0
 	for i, it := range items {
-		out := s.n.queue.await(ctx, it)
+		out := s.node.proposalQueue.await(ctx, it)
 		a := &peerpb.Proposed{}
 		switch {
 		case out.err == nil:

@@ -36,7 +36,7 @@ func TestUnresponsiveLeaderDoesNotBlockProposals(t *testing.T) {
 		}()
 	}
 	eventually(t, "the leader has something that it does not answer", func() bool {
-		return old.Status().LastIndex > old.Applied() && c.Journals[follower.ID()].Has("forwarded")
+		return old.Status().LastIndex > old.AppliedIndex() && c.Journals[follower.ID()].Has("forwarded")
 	})
 	must(t, old.TransferLeadership(t.Context(), ""))
 	for range cap(answers) {

@@ -15,9 +15,10 @@ type Stats struct {
 	LeaderChanges uint64 // times that this peer learned of a leader, a new or the same one
 	DiskStalls    uint64 // writes to the log that took longer than Timing.DiskStall
 
-	Applied, Refused, Unknown uint64 // proposals made at this peer, by outcome
-	ProposedBytes             uint64 // total size of their commands
-	ReadIndexFailures         uint64 // read-index rounds that this peer asked for and that failed
+	ProposalsApplied, ProposalsRefused, ProposalsUnknown uint64 // proposals made at this peer, by outcome
+	ProposedBytes                                        uint64 // total size of their commands
+	// read-index rounds that this peer asked for and that failed
+	ReadIndexFailures uint64
 
 	Connections connlimit.Stats // of the peer port
 
@@ -34,17 +35,17 @@ type SnapshotStats = storage.SnapshotStats
 
 // Stats returns the counters without waiting for anything.
 func (n *Node) Stats() Stats {
-	said := &n.queue.stats
+	said := &n.proposalQueue.stats
 	installed, installFailures := n.transport.InstallStats()
 	return Stats{
-		Elections:          n.leaderNotifier.elections.Load(),
+		Elections:          n.leaderNotifier.electionCount.Load(),
 		LeaderChanges:      n.leaderNotifier.leaderChanges.Load(),
 		DiskStalls:         n.watchdogStats.diskStalls.Load(),
-		Applied:            said.applied.Load(),
-		Refused:            said.refused.Load(),
-		Unknown:            said.unknown.Load(),
-		ProposedBytes:      said.bytes.Load(),
-		ReadIndexFailures:  n.readIndex.failures.Load(),
+		ProposalsApplied:   said.appliedCount.Load(),
+		ProposalsRefused:   said.refusedCount.Load(),
+		ProposalsUnknown:   said.unknownOutcomeCount.Load(),
+		ProposedBytes:      said.commandBytes.Load(),
+		ReadIndexFailures:  n.readIndex.failedQueries.Load(),
 		SnapshotsTaken:     n.snapshotsTaken.Read(),
 		SnapshotsInstalled: installed,
 		SnapshotFailures:   n.snapshotFailures.Load(),
@@ -55,7 +56,7 @@ func (n *Node) Stats() Stats {
 
 // Histograms returns the latencies of proposals, of read-index rounds and of applying entries.
 func (n *Node) Histograms() []prometheus.Histogram {
-	return []prometheus.Histogram{n.queue.stats.latency, n.readIndex.latency, n.fsm.ApplyLatency()}
+	return []prometheus.Histogram{n.proposalQueue.stats.latency, n.readIndex.queryLatency, n.fsm.ApplyLatency()}
 }
 
 // CheckAlive returns an error when this peer stands still until it is started again: it has stopped by
@@ -65,7 +66,7 @@ func (n *Node) CheckAlive() error {
 	if err := n.Err(); err != nil {
 		return err
 	}
-	if since := n.watchdogStats.sinceLastTick(); n.running.Load() && since > n.cfg.Timing.DiskTimeout {
+	if since := n.watchdogStats.sinceLastTick(); n.isRunning.Load() && since > n.cfg.Timing.DiskTimeout {
 		return ErrNoProgress
 	}
 	return nil
@@ -82,12 +83,12 @@ func (n *Node) FailureTolerance() (int, error) {
 	conf, term := r.GetConfiguration().Configuration(), r.CurrentTerm()
 	votes := newVoteTally(conf, n.cfg.ID)
 	for id := range (membershipAdapter{n}).ReachableMembers(n.ctx, conf.Servers) {
-		votes.count(id, true)
+		votes.countAnswer(id, true)
 	}
 	if r.State() != raft.Leader || r.CurrentTerm() != term {
 		return 0, ErrNoLeader
 	}
-	return max(0, votes.yes-votes.need), nil
+	return max(0, votes.yesVotes-votes.votesNeeded), nil
 }
 
 func subtractOrZero(a, b uint64) uint64 {

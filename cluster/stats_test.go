@@ -50,7 +50,8 @@ func TestStatsCountProposalsAndElections(t *testing.T) {
 		t.Fatal(err)
 	}
 	s := f.Stats()
-	if s.Applied-before.Applied != 3 || s.ProposedBytes-before.ProposedBytes != 9 || s.Refused != 0 || s.Unknown != 0 {
+	if s.ProposalsApplied-before.ProposalsApplied != 3 || s.ProposedBytes-before.ProposedBytes != 9 ||
+		s.ProposalsRefused != 0 || s.ProposalsUnknown != 0 {
 		t.Errorf("proposals: %+v, before %+v", s, before)
 	}
 	const proposals, rounds, entries = "spike_raft_proposal_seconds", "spike_raft_read_round_seconds", "spike_raft_" +
@@ -59,7 +60,8 @@ func TestStatsCountProposalsAndElections(t *testing.T) {
 		counts[rounds] <= countsBefore[rounds] || counts[entries] <= countsBefore[entries] {
 		t.Errorf("histograms: %v, before %v", counts, countsBefore)
 	}
-	if now := l.Stats(); now.Applied != there.Applied || now.Elections == 0 || now.LeaderChanges == 0 ||
+	if now := l.Stats(); now.ProposalsApplied != there.ProposalsApplied || now.Elections == 0 ||
+		now.LeaderChanges == 0 ||
 		s.LeaderChanges == 0 {
 		t.Errorf("the leader: %+v, before %+v", now, there)
 	}

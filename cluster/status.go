@@ -59,7 +59,13 @@ var AlarmKinds = alarm.Kinds
 
 // Status returns the current status without waiting for Raft or the disk.
 func (n *Node) Status() Status {
-	s := Status{ID: n.cfg.ID, State: StateForming, LastContact: -1, AppliedIndex: n.Applied(), Alarms: n.alarms.List()}
+	s := Status{
+		ID:           n.cfg.ID,
+		State:        StateForming,
+		LastContact:  -1,
+		AppliedIndex: n.AppliedIndex(),
+		Alarms:       n.alarms.List(),
+	}
 	s.ClusterID, s.Incarnation, s.Formed = n.Identity()
 	if s.Problem = n.Err(); s.Problem == nil {
 		s.Problem = n.members.Problem()

@@ -32,9 +32,9 @@ func (n *Node) TransferLeadership(ctx context.Context, to string) error {
 	case to == n.cfg.ID:
 		return nil
 	case len(others) == 0:
-		return fmt.Errorf("%w: there is no other voter", ErrUnknownPeer)
+		return fmt.Errorf("%w: there is no other voter to transfer leadership to", ErrUnknownPeer)
 	case to != "" && named < 0:
-		return fmt.Errorf("%w: %q is not a voter", ErrUnknownPeer, to)
+		return fmt.Errorf("%w: %q is not a voter, so it cannot become the leader", ErrUnknownPeer, to)
 	case to != "":
 		others = others[named : named+1]
 	}
@@ -42,15 +42,15 @@ func (n *Node) TransferLeadership(ctx context.Context, to string) error {
 	if err != nil {
 		return err
 	}
-	if !n.futures.tryAdd() {
+	if !n.pendingFutures.tryAdd() {
 		return ErrStopped
 	}
 	n.transfersInFlight.Add(1)
 	done := make(chan error, 1)
 	go func() {
-		defer n.futures.wg.Done()
+		defer n.pendingFutures.wg.Done()
 		defer n.transfersInFlight.Add(-1)
-		done <- n.futures.await(r.LeadershipTransferToServer(next.ID, next.Address))
+		done <- n.pendingFutures.await(r.LeadershipTransferToServer(next.ID, next.Address))
 	}()
 	select {
 	case err := <-done:
@@ -94,5 +94,5 @@ func (n *Node) pickTransferTarget(ctx context.Context, r *raft.Raft, candidates 
 	if len(candidates) == 1 {
 		return raft.Server{}, fmt.Errorf("%w (%s)", ErrTransferTargetNotReady, candidates[0].ID)
 	}
-	return raft.Server{}, fmt.Errorf("%w (all other voters were tried)", ErrTransferTargetNotReady)
+	return raft.Server{}, fmt.Errorf("%w (all other voters were tried as the new leader)", ErrTransferTargetNotReady)
 }

@@ -23,7 +23,7 @@ func TestLeaderWithSlowDiskStaysLeader(t *testing.T) {
 	c.StartAll()
 	l := c.Leader()
 	term := l.Status().Term
-	slow.Store(int64(5 * clustertest.FastTiming.Heartbeat / 2))
+	slow.Store(int64(5 * clustertest.FastTiming.HeartbeatTimeout / 2))
 	c.Propose(l, "slow")
 	slow.Store(0)
 	c.Propose(l, "fast")
@@ -43,7 +43,7 @@ func TestSlowElectionOnSlowDisks(t *testing.T) {
 	}
 	c.StartAll()
 	l := c.Leader()
-	slow.Store(int64(clustertest.FastTiming.Election))
+	slow.Store(int64(clustertest.FastTiming.ElectionTimeout))
 	for _, p := range c.Peers { // a leader that stops would hand leadership over, which takes no such election
 		if p.ID != l.ID() {
 			c.Net.Cut(l.ID(), p.ID)
@@ -83,7 +83,7 @@ func TestSlowStalledFollowersStartNoElection(t *testing.T) {
 	leader.Store(new(l.ID()))
 	term := l.Status().Term
 	for range 3 {
-		slow.Store(int64(2 * patient.Heartbeat))
+		slow.Store(int64(2 * patient.HeartbeatTimeout))
 		c.Propose(l, "while the disks stall")
 		slow.Store(0)
 		c.Propose(l, "afterwards")

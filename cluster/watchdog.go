@@ -34,8 +34,8 @@ import (
 // The watchdog counts its own ticks instead of reading a clock. So neither a frozen process nor a
 // clock that was set exceeds a bound.
 type watchdog struct {
-	n    *Node
-	tick time.Duration
+	node         *Node
+	tickInterval time.Duration
 
 	diskStall                     stallCounter
 	applyStall                    stallCounter
@@ -51,44 +51,44 @@ type watchdog struct {
 
 // stallCounter counts ticks during which a value stayed the same.
 type stallCounter struct {
-	last  [4]uint64
-	ticks int
+	lastValue    [4]uint64
+	stalledTicks int
 }
 
-// observe counts one tick. It returns for how many ticks waiting has been true with the same values.
-func (s *stallCounter) observe(waiting bool, values ...uint64) int {
+// observeTick counts one tick. It returns for how many ticks waiting has been true with the same values.
+func (s *stallCounter) observeTick(waiting bool, values ...uint64) int {
 	var now [4]uint64
 	copy(now[:], values)
-	if s.ticks++; !waiting || now != s.last {
-		s.ticks = 0
+	if s.stalledTicks++; !waiting || now != s.lastValue {
+		s.stalledTicks = 0
 	}
-	s.last = now
-	return s.ticks
+	s.lastValue = now
+	return s.stalledTicks
 }
 
 // watchdogStats holds the time of the watchdog's last tick, and the number of disk stalls. Safe for
 // concurrent use.
 type watchdogStats struct {
-	started time.Time
-	last    atomic.Int64 // nanoseconds from started to the last tick
+	startedAt     time.Time
+	lastTickNanos atomic.Int64 // nanoseconds from started to the last tick
 
 	diskStalls atomic.Uint64 // writes to the log that took longer than Timing.DiskStall
 }
 
-func (p *watchdogStats) recordTick() { p.last.Store(int64(time.Since(p.started))) }
+func (p *watchdogStats) recordTick() { p.lastTickNanos.Store(int64(time.Since(p.startedAt))) }
 
 func (p *watchdogStats) sinceLastTick() time.Duration {
-	return time.Since(p.started) - time.Duration(p.last.Load())
+	return time.Since(p.startedAt) - time.Duration(p.lastTickNanos.Load())
 }
 
 func (n *Node) runWatchdog() {
 	t := n.cfg.Timing
 	w := &watchdog{
-		n:             n,
-		tick:          max(min(t.DiskTimeout, t.DiskStall, t.ProgressTimeout)/8, time.Millisecond),
+		node:          n,
+		tickInterval:  max(min(t.DiskTimeout, t.DiskStall, t.ProgressTimeout)/8, time.Millisecond),
 		lastResponses: make(map[raft.ServerID]uint64),
 	}
-	ticker := time.NewTicker(w.tick)
+	ticker := time.NewTicker(w.tickInterval)
 	defer ticker.Stop()
 	ticks := ticker.C
 	if n.cfg.watchdogTicks != nil {
@@ -116,12 +116,14 @@ func (n *Node) runWatchdog() {
 }
 
 // toTicks returns d as a number of ticks.
-func (w *watchdog) toTicks(d time.Duration) int { return int(max((d+w.tick-1)/w.tick, 1)) }
+func (w *watchdog) toTicks(d time.Duration) int {
+	return int(max((d+w.tickInterval-1)/w.tickInterval, 1))
+}
 
 func (w *watchdog) checkDisk() error {
-	n := w.n
-	writes := n.data.Log.WriteSeq()
-	ticks := w.diskStall.observe(writes%2 == 1, writes)
+	n := w.node
+	writes := n.storageData.Log.WriteSeq()
+	ticks := w.diskStall.observeTick(writes%2 == 1, writes)
 	switch {
 	case ticks >= w.toTicks(n.cfg.Timing.DiskTimeout):
 		return ErrDiskHung
@@ -142,18 +144,18 @@ func (w *watchdog) checkDisk() error {
 }
 
 func (w *watchdog) checkProgress(r *raft.Raft) error {
-	n := w.n
+	n := w.node
 	bound := w.toTicks(n.cfg.Timing.ProgressTimeout)
 	installing := n.transport.IsInstalling()
 
 	if w.probeDone == nil {
-		w.probeDone = n.transport.Probe()
+		w.probeDone = n.transport.ProbeMainLoop()
 	}
 	select {
 	case <-w.probeDone:
 		w.probeDone, w.mainLoopTicks = nil, 0
 	default:
-		if installing || w.diskStall.ticks > 0 {
+		if installing || w.diskStall.stalledTicks > 0 {
 			w.mainLoopTicks = 0
 		} else if w.mainLoopTicks++; w.mainLoopTicks >= bound {
 			return fmt.Errorf("%w: the Raft main loop accepts no messages", ErrNoProgress)
@@ -161,13 +163,13 @@ func (w *watchdog) checkProgress(r *raft.Raft) error {
 	}
 
 	calls, applied, commit := n.fsm.ApplySeq(), r.AppliedIndex(), r.CommitIndex()
-	if w.applyStall.observe(calls%2 == 1 || applied < commit && !installing, calls, applied, commit) >= bound {
+	if w.applyStall.observeTick(calls%2 == 1 || applied < commit && !installing, calls, applied, commit) >= bound {
 		return fmt.Errorf("%w: the state machine is stuck at index %d, the commit index is %d",
-			ErrNoProgress, n.Applied(), commit)
+			ErrNoProgress, n.AppliedIndex(), commit)
 	}
 
 	leads := r.State() == raft.Leader
-	refusals, outcomes := n.queue.transferRejections.Load(), n.queue.completedBatches.Load()
+	refusals, outcomes := n.proposalQueue.transferRejections.Load(), n.proposalQueue.completedBatches.Load()
 	switch {
 	case !leads || outcomes != w.lastCompletedBatches || n.transfersInFlight.Load() > 0:
 		w.rejectionTicks = 0
@@ -175,12 +177,12 @@ func (w *watchdog) checkProgress(r *raft.Raft) error {
 		w.rejectionTicks++
 	}
 	w.lastTransferRejections, w.lastCompletedBatches = refusals, outcomes
-	if w.rejectionTicks >= min(bound, w.toTicks(max(10*n.cfg.Timing.Election, 5*time.Second))) {
+	if w.rejectionTicks >= min(bound, w.toTicks(max(10*n.cfg.Timing.ElectionTimeout, 5*time.Second))) {
 		return fmt.Errorf("%w: a leadership transfer never finished, and the leader rejects proposals", ErrNoProgress)
 	}
 
 	waits := w.hasQuorumResponded(r) && leads && r.LastIndex() > commit
-	if w.commitStall.observe(waits, commit, r.CurrentTerm(), n.transport.AcceptedAppends.Load()) >= bound {
+	if w.commitStall.observeTick(waits, commit, r.CurrentTerm(), n.transport.AcceptedAppends.Load()) >= bound {
 		return fmt.Errorf("%w: index %d was not committed, although a majority answers", ErrNoProgress, commit+1)
 	}
 	return nil
@@ -189,10 +191,10 @@ func (w *watchdog) checkProgress(r *raft.Raft) error {
 // hasQuorumResponded reports whether the main loops of a majority of the voters answered this leader's
 // appends since the last tick.
 func (w *watchdog) hasQuorumResponded(r *raft.Raft) bool {
-	votes := newVoteTally(r.GetConfiguration().Configuration(), w.n.cfg.ID)
-	for id := range votes.waiting {
-		now := w.n.transport.FollowerStats(raft.ServerID(id)).Responses.Load()
-		votes.count(id, now != w.lastResponses[raft.ServerID(id)])
+	votes := newVoteTally(r.GetConfiguration().Configuration(), w.node.cfg.ID)
+	for id := range votes.pendingVoters {
+		now := w.node.transport.FollowerStats(raft.ServerID(id)).Responses.Load()
+		votes.countAnswer(id, now != w.lastResponses[raft.ServerID(id)])
 		w.lastResponses[raft.ServerID(id)] = now
 	}
 	return votes.hasQuorum()

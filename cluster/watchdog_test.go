@@ -38,7 +38,7 @@ func tick(n *cluster.Node) bool {
 // tickAfterLoop gives a tick once the main loop has taken a message. So a slow machine never looks like a hang.
 func tickAfterLoop(n *cluster.Node) bool {
 	select {
-	case <-n.Transport().Probe():
+	case <-n.Transport().ProbeMainLoop():
 		return tick(n)
 	case <-n.RaftHung():
 		return false
@@ -147,7 +147,7 @@ func offerSnapshot(l, to *cluster.Node) {
 		Configuration:      raft.EncodeConfiguration(r.GetConfiguration().Configuration()),
 		ConfigurationIndex: 1,
 	}
-	to.Transport().Install(raft.RPC{
+	to.Transport().InstallFromRPC(raft.RPC{
 		Command:  req,
 		Reader:   strings.NewReader(""),
 		RespChan: make(chan raft.RPCResponse, 1),
@@ -242,7 +242,8 @@ func TestSlowLeaderThatCommitsNothing(t *testing.T) {
 	c.Configure = func(id string, cfg *cluster.Config) {
 		withManualWatchdogTicks(id, cfg)
 		if id == "n1" { // n1 leads without a majority
-			cfg.Timing.Heartbeat, cfg.Timing.Election, cfg.Timing.Lease = time.Hour, time.Hour, time.Hour
+			cfg.Timing.HeartbeatTimeout, cfg.Timing.ElectionTimeout, cfg.Timing.LeaderLeaseTimeout = time.Hour,
+				time.Hour, time.Hour
 		}
 	}
 	c.StartAll()

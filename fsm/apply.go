@@ -8,19 +8,19 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 )
 
-// RequiredLevel returns the lowest format level that supports the command.
-func RequiredLevel(c *fsmpb.Command) uint32 {
+// RequiredFormatLevel returns the lowest format level that supports the command.
+func RequiredFormatLevel(c *fsmpb.Command) uint32 {
 	if raise, ok := c.Op.(*fsmpb.Command_RaiseLevel); ok {
 		return raise.RaiseLevel.GetLevel()
 	}
-	return FirstLevel
+	return FirstFormatLevel
 }
 
-// Encode marshals a command for proposing. It replaces a level of 0 by that of RequiredLevel. The only
+// Encode marshals a command for proposing. It replaces a level of 0 by that of RequiredFormatLevel. The only
 // possible error is a string that is not UTF-8.
 func Encode(c *fsmpb.Command) ([]byte, error) {
 	if c.Level == 0 {
-		c.Level = RequiredLevel(c)
+		c.Level = RequiredFormatLevel(c)
 	}
 	return proto.Marshal(c)
 }
@@ -47,17 +47,17 @@ func encodeResult(r *fsmpb.Result) []byte {
 // applier applies the commands of one entry to the state.
 type applier struct {
 	*state
-	hash    *hasher
-	changes *changeSet
-	shared  sharedSecrets // see Options.ShareWith
-	time    int64         // time of the current command
-	plans   []opPlan      // plans of the current transaction; the memory is reused
+	hasher        *recordHasher
+	changes       *changeSet
+	sharedSecrets sharedSecrets // see Options.ShareWith
+	commandTime   int64         // time of the current command
+	opPlans       []opPlan      // plans of the current transaction; the memory is reused
 }
 
 // applyCommand applies one command and returns its result. The order of its checks is part of the format
 // level.
 func (a *applier) applyCommand(b []byte, s scanResult) *fsmpb.Result {
-	c, bad := decode(b, s)
+	c, bad := decodeCommand(b, s)
 	if bad == "" && c.WriteId != nil && c.WriteId.Index >= a.index {
 		// Such an id would stay above the floor after the window dropped its result.
 		bad = "write id carries an index that was not published yet"
@@ -71,12 +71,12 @@ func (a *applier) applyCommand(b []byte, s scanResult) *fsmpb.Result {
 		switch {
 		case len(a.clusterID) == 0:
 			return a.reject(c, fsmpb.Code_NOT_FOUNDED, "")
-		case c.Level > a.level && c.GetRaiseLevel() == nil:
+		case c.Level > a.formatLevel && c.GetRaiseLevel() == nil:
 			return a.reject(c, fsmpb.Code_LEVEL_TOO_LOW, "")
 		}
 	}
 	if w := c.WriteId; w != nil {
-		if e, ok := a.window.byID[[16]byte(w.Id)]; ok {
+		if e, ok := a.dedupWindow.byID[[16]byte(w.Id)]; ok {
 			if !bytes.Equal(e.requestBytes(), w.Request) {
 				return a.reject(c, fsmpb.Code_WRITE_ID_REUSED, "")
 			}
@@ -90,7 +90,7 @@ func (a *applier) applyCommand(b []byte, s scanResult) *fsmpb.Result {
 	if op, ok := c.Op.(*fsmpb.Command_RefuseWrite); ok {
 		e := newWindowEntry(c.WriteId, a.index)
 		e.refusal = op.RefuseWrite.Refusal
-		a.addToWindow(a.hash, e)
+		a.addToWindow(a.hasher, e)
 		r := e.result()
 		r.Replayed = false
 		return r
@@ -98,18 +98,18 @@ func (a *applier) applyCommand(b []byte, s scanResult) *fsmpb.Result {
 	if !a.isBasisCurrent(c.Basis) {
 		return a.reject(c, fsmpb.Code_BASIS_MOVED, "")
 	}
-	r := a.dispatch(c)
+	r := a.dispatchCommand(c)
 	if r.Code != fsmpb.Code_OK {
 		rejected := a.reject(c, r.Code, r.Reason)
 		rejected.Operation = r.Operation
 		return rejected
 	}
-	r.Index, r.Revision = a.index, a.revision
+	r.Index, r.Revision = a.index, a.lastRevision
 	if w := c.WriteId; w != nil {
 		e := newWindowEntry(w, a.index)
 		e.revision = r.Revision
 		e.setResults(r.Operations)
-		a.addToWindow(a.hash, e)
+		a.addToWindow(a.hasher, e)
 	}
 	return r
 }
@@ -120,7 +120,7 @@ func (a *applier) isBasisCurrent(b *fsmpb.Basis) bool {
 	case b == nil:
 		return true
 	case b.PolicyRevision != nil && *b.PolicyRevision != a.policyRevision,
-		b.SealGeneration != nil && *b.SealGeneration != a.seal.Generation,
+		b.SealGeneration != nil && *b.SealGeneration != a.sealState.Generation,
 		b.QuotaRevision != nil && *b.QuotaRevision != a.quotaRevision,
 		b.DataEpoch != nil && !bytes.Equal(b.DataEpoch, a.dataEpoch()):
 		return false
@@ -130,7 +130,7 @@ func (a *applier) isBasisCurrent(b *fsmpb.Basis) bool {
 
 // dataEpoch returns the id of the key epoch that encrypts secrets.
 func (a *applier) dataEpoch() []byte {
-	for _, e := range a.seal.Epochs {
+	for _, e := range a.sealState.Epochs {
 		if e.Purpose == "data" {
 			return e.Id
 		}
@@ -138,11 +138,11 @@ func (a *applier) dataEpoch() []byte {
 	return nil
 }
 
-// dispatch makes the remaining checks and changes the state. When the result is not OK, do changed
+// dispatchCommand makes the remaining checks and changes the state. When the result is not OK, do changed
 // nothing, and reject completes the result.
-func (a *applier) dispatch(c *fsmpb.Command) *fsmpb.Result {
+func (a *applier) dispatchCommand(c *fsmpb.Command) *fsmpb.Result {
 	now := c.TimeUnixNano
-	a.time = now
+	a.commandTime = now
 	switch op := c.Op.(type) {
 	case *fsmpb.Command_Found:
 		return a.applyBootstrap(op.Found, c.Level)
@@ -161,14 +161,14 @@ func (a *applier) dispatch(c *fsmpb.Command) *fsmpb.Result {
 	case *fsmpb.Command_AnchorAudit:
 		return a.anchorAudit(op.AnchorAudit, now)
 	case *fsmpb.Command_RaiseLevel:
-		return a.raiseLevel(op.RaiseLevel)
+		return a.raiseFormatLevel(op.RaiseLevel)
 	case *fsmpb.Command_AbandonRestore:
 		return a.abandonRestore(op.AbandonRestore)
 	}
 	// The other commands change secrets, policies or keys. They are refused while an operator has
 	// sealed the cluster.
-	if a.seal.Sealed {
-		return failure(fsmpb.Code_SEALED, "")
+	if a.sealState.Sealed {
+		return failureResult(fsmpb.Code_SEALED, "")
 	}
 	switch op := c.Op.(type) {
 	case *fsmpb.Command_Transaction:
@@ -188,7 +188,7 @@ func (a *applier) dispatch(c *fsmpb.Command) *fsmpb.Result {
 	case *fsmpb.Command_AssignQuota:
 		return a.assignQuota(op.AssignQuota)
 	case *fsmpb.Command_RecordDrill:
-		return a.recordDrill(op.RecordDrill.Drill, now)
+		return a.recordRestoreDrill(op.RecordDrill.Drill, now)
 	case *fsmpb.Command_BeginRestore:
 		return a.beginRestore(op.BeginRestore)
 	case *fsmpb.Command_RestoreChunk:
@@ -196,18 +196,18 @@ func (a *applier) dispatch(c *fsmpb.Command) *fsmpb.Result {
 	case *fsmpb.Command_CommitRestore:
 		return a.commitRestore(op.CommitRestore)
 	}
-	return failure(fsmpb.Code_INVALID, "no operation") // unreachable: decode refuses such commands
+	return failureResult(fsmpb.Code_INVALID, "no operation") // unreachable: decode refuses such commands
 }
 
-func failure(code fsmpb.Code, reason string) *fsmpb.Result {
+func failureResult(code fsmpb.Code, reason string) *fsmpb.Result {
 	return &fsmpb.Result{Code: code, Reason: reason}
 }
 
 // nextRevision returns the next revision. One counter serves all records. It advances with each change,
 // not with each entry, so that two changes of one record in one entry have different revisions.
 func (a *applier) nextRevision() uint64 {
-	a.revision++
-	return a.revision
+	a.lastRevision++
+	return a.lastRevision
 }
 
 // reject completes a rejection with what the writer needs to decide again. The command is nil if it
@@ -215,18 +215,18 @@ func (a *applier) nextRevision() uint64 {
 func (a *applier) reject(c *fsmpb.Command, code fsmpb.Code, reason string) *fsmpb.Result {
 	cur := &fsmpb.Current{
 		PolicyRevision:   a.policyRevision,
-		SealGeneration:   a.seal.Generation,
-		Sealed:           a.seal.Sealed,
+		SealGeneration:   a.sealState.Generation,
+		Sealed:           a.sealState.Sealed,
 		DataEpoch:        a.dataEpoch(),
-		PendingSet:       a.seal.Pending.GetId(),
-		CommittedSet:     a.seal.Committed.GetId(),
+		PendingSet:       a.sealState.Pending.GetId(),
+		CommittedSet:     a.sealState.Committed.GetId(),
 		SettingsRevision: a.settingsRevision,
 		WindowFloor:      a.dedupFloor(),
 		ClusterId:        a.clusterID,
 		Incarnation:      a.incarnation,
 	}
-	if a.staging != nil {
-		cur.StagedNext = a.staging.next
+	if a.stagedRestore != nil {
+		cur.StagedNext = a.stagedRestore.nextSequence
 	}
 	switch op := c.GetOp().(type) {
 	case *fsmpb.Command_Transaction:
@@ -238,7 +238,7 @@ func (a *applier) reject(c *fsmpb.Command, code fsmpb.Code, reason string) *fsmp
 	case *fsmpb.Command_DeletePolicy:
 		a.currentPolicy(cur, op.DeletePolicy.Token)
 	case *fsmpb.Command_AnchorAudit:
-		if old, ok := a.anchors.Get(&fsmpb.Anchor{Peer: op.AnchorAudit.Peer}); ok {
+		if old, ok := a.auditAnchors.Get(&fsmpb.Anchor{Peer: op.AnchorAudit.Peer}); ok {
 			cur.AnchorCount = old.Count
 		}
 	}
@@ -247,7 +247,7 @@ func (a *applier) reject(c *fsmpb.Command, code fsmpb.Code, reason string) *fsmp
 
 func (a *applier) currentSecret(t Token) *fsmpb.CurrentSecret {
 	r, _ := a.secrets.get(t)
-	s := r.message()
+	s := r.toProto()
 	return &fsmpb.CurrentSecret{
 		Revision:    s.GetRevision(),
 		NextVersion: NextVersion(s),

@@ -172,7 +172,7 @@ func TestSlowMemoryPerSecretIsBounded(t *testing.T) {
 	live := float64(after.HeapAlloc-before.HeapAlloc) / (1 << 20)
 	accounted, _ := m.View().Size()
 	t.Logf("%d secrets, %d results for retries: %.1f MiB live, %.1f MiB accounted for, %.1f MiB from the system",
-		m.View().SecretCount(), m.View().WindowLen(), live, float64(accounted)/(1<<20), float64(after.Sys)/(1<<20))
+		m.View().SecretCount(), m.View().DedupWindowLen(), live, float64(accounted)/(1<<20), float64(after.Sys)/(1<<20))
 	if live > 100 {
 		t.Errorf("%.1f MiB live", live)
 	}

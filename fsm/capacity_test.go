@@ -37,9 +37,9 @@ func TestLastByteOfTheState(t *testing.T) {
 		for _, limit := range []uint64{size - 1, size} {
 			m := after(t, before...)
 			want(t, do(t, m, putSettings(1, &fsmpb.Settings{StateLimitBytes: limit})), fsmpb.Code_OK)
-			hash := second(m.View().Hashes())
+			hash := second(m.View().StateHashes())
 			r := do(t, m, c)
-			if applied := second(m.View().Hashes()) != hash; applied != (limit == size || size <= was) {
+			if applied := second(m.View().StateHashes()) != hash; applied != (limit == size || size <= was) {
 				t.Errorf("command %d, from %d to %d of %d bytes: %v", i, was, size, limit, r.Code)
 			}
 		}
@@ -124,7 +124,7 @@ func TestSnapshotsBeyondTheLimits(t *testing.T) {
 		},
 		"anchors out of order or too many": func(_ *fsmpb.SnapshotHeader, r *recs) {
 			*r = (*r)[:1]
-			for n := range fsm.MaxAnchors + 1 {
+			for n := range fsm.MaxAuditAnchors + 1 {
 				a := &fsmpb.Anchor{Peer: fmt.Sprint(1000 + n), Count: 1, Head: token("head"), Index: 1}
 				*r = append(*r, &fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Anchor{Anchor: a}})
 			}

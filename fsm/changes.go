@@ -4,11 +4,11 @@ import "github.com/spike-ha/spike-ha/fsm/fsmpb"
 
 // changeSet collects the changes of one entry.
 type changeSet struct {
-	events   []SecretEvent // all events, in order
-	secrets  changeList[fsmpb.Secret]
-	policies changeList[fsmpb.Policy]
-	capacity int  // number of commands in the entry
-	reset    bool // a restore replaced the whole state
+	events        []SecretEvent // all events, in order
+	secrets       changeList[fsmpb.Secret]
+	policies      changeList[fsmpb.Policy]
+	commandCount  int  // number of commands in the entry
+	stateReplaced bool // a restore replaced the whole state
 }
 
 func newChangeSet() changeSet {
@@ -19,11 +19,11 @@ func newChangeSet() changeSet {
 }
 
 // begin prepares for an entry with that many commands. Most commands change one secret.
-func (c *changeSet) begin(commands int) { c.capacity, c.secrets.capacity = commands, commands }
+func (c *changeSet) begin(commands int) { c.commandCount, c.secrets.capacity = commands, commands }
 
 func (c *changeSet) addEvent(a SecretEvent) {
 	if c.events == nil {
-		c.events = make([]SecretEvent, 0, c.capacity)
+		c.events = make([]SecretEvent, 0, c.commandCount)
 	}
 	c.events = append(c.events, a)
 }
@@ -31,9 +31,9 @@ func (c *changeSet) addEvent(a SecretEvent) {
 // takeDelta returns the collected changes and resets c for the next entry. After a restore it returns
 // no lists, because they would begin in another state.
 func (c *changeSet) takeDelta() Delta {
-	if c.reset {
+	if c.stateReplaced {
 		*c = newChangeSet()
-		return Delta{Reset: true}
+		return Delta{StateReplaced: true}
 	}
 	d := Delta{Secrets: c.secrets.take(), Policies: c.policies.take(), Events: c.events}
 	c.events = nil

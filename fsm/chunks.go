@@ -21,7 +21,7 @@ func (v *View) BeginRestore(id, request [16]byte) *fsmpb.BeginRestore {
 		DataHash: data[:],
 		Secrets:  uint64(v.secrets.len()),
 		Policies: uint64(v.policies.len()),
-		Revision: v.revision,
+		Revision: v.lastRevision,
 	}
 	v.secrets.scan(func(r *secretRecord) bool {
 		b.Versions += uint64(len(r.pb.Versions))
@@ -35,7 +35,7 @@ func (v *View) BeginRestore(id, request [16]byte) *fsmpb.BeginRestore {
 // memory with v.
 func (v *View) RestoreChunks(id [16]byte, size int) iter.Seq[*fsmpb.RestoreChunk] {
 	return func(yield func(*fsmpb.RestoreChunk) bool) {
-		c := &chunker{id: id, limit: size, yield: yield, wantsMore: true}
+		c := &restoreChunker{restoreID: id, maxChunkBytes: size, yield: yield, wantsMore: true}
 		v.secrets.scan(func(r *secretRecord) bool {
 			c.addSecret(&r.pb)
 			return c.wantsMore
@@ -45,71 +45,71 @@ func (v *View) RestoreChunks(id [16]byte, size int) iter.Seq[*fsmpb.RestoreChunk
 			c.chunk.Policies = append(c.chunk.Policies, &r.pb)
 			return c.wantsMore
 		})
-		c.emit(false)
+		c.emitChunk(false)
 	}
 }
 
 // recordFramingBytes is an upper bound of the bytes that protobuf adds around a record.
 const recordFramingBytes = 8
 
-type chunker struct {
-	id        [16]byte
-	limit     int
-	yield     func(*fsmpb.RestoreChunk) bool
-	wantsMore bool // the caller wants more chunks
-	sequence  uint64
-	chunk     *fsmpb.RestoreChunk // nil if the next record begins a new chunk
-	size      int                 // bytes in chunk
-	count     int                 // records in chunk
+type restoreChunker struct {
+	restoreID     [16]byte
+	maxChunkBytes int
+	yield         func(*fsmpb.RestoreChunk) bool
+	wantsMore     bool // the caller wants more chunks
+	sequence      uint64
+	chunk         *fsmpb.RestoreChunk // nil if the next record begins a new chunk
+	chunkBytes    int                 // bytes in chunk
+	chunkRecords  int                 // records in chunk
 }
 
 // ensureRoom adds a record's size to the current chunk. If the record does not fit, room first emits that
 // chunk and begins a new one.
-func (c *chunker) ensureRoom(size, count int) {
-	if c.count > 0 && (c.size+size > c.limit || c.count+count > MaxChunkRecords) {
-		c.emit(false)
+func (c *restoreChunker) ensureRoom(size, count int) {
+	if c.chunkRecords > 0 && (c.chunkBytes+size > c.maxChunkBytes || c.chunkRecords+count > MaxChunkRecords) {
+		c.emitChunk(false)
 	}
 	c.reserve(size, count)
 }
 
-func (c *chunker) reserve(size, count int) {
+func (c *restoreChunker) reserve(size, count int) {
 	if c.chunk == nil {
 		c.sequence++
-		c.chunk = &fsmpb.RestoreChunk{Id: c.id[:], Sequence: c.sequence}
+		c.chunk = &fsmpb.RestoreChunk{Id: c.restoreID[:], Sequence: c.sequence}
 	}
-	c.size += size
-	c.count += count
+	c.chunkBytes += size
+	c.chunkRecords += count
 }
 
-func (c *chunker) emit(partial bool) {
+func (c *restoreChunker) emitChunk(partial bool) {
 	if c.chunk != nil && c.wantsMore {
 		c.chunk.Partial = partial
 		c.wantsMore = c.yield(c.chunk)
 	}
-	c.chunk, c.size, c.count = nil, 0, 0
+	c.chunk, c.chunkBytes, c.chunkRecords = nil, 0, 0
 }
 
 // addSecret puts a secret into one chunk, or into several if it is too large for one.
-func (c *chunker) addSecret(s *fsmpb.Secret) {
-	if size := proto.Size(s) + recordFramingBytes; size <= c.limit {
+func (c *restoreChunker) addSecret(s *fsmpb.Secret) {
+	if size := proto.Size(s) + recordFramingBytes; size <= c.maxChunkBytes {
 		c.ensureRoom(size, 1+len(s.Versions))
 		c.chunk.Secrets = append(c.chunk.Secrets, s)
 		return
 	}
-	c.emit(false)
+	c.emitChunk(false)
 	for rest, unsent := s.Versions, true; unsent && c.wantsMore; unsent = len(rest) > 0 { // once without versions
 		part := metadataOf(s)
 		c.reserve(proto.Size(part)+recordFramingBytes, 1)
 		for n := 0; len(rest) > 0; n++ {
 			size := proto.Size(rest[0]) + recordFramingBytes
-			if n > 0 && c.size+size > c.limit {
+			if n > 0 && c.chunkBytes+size > c.maxChunkBytes {
 				break
 			}
 			c.reserve(size, 1)
 			part.Versions, rest = append(part.Versions, rest[0]), rest[1:]
 		}
 		c.chunk.Secrets = []*fsmpb.Secret{part}
-		c.emit(len(rest) > 0)
+		c.emitChunk(len(rest) > 0)
 	}
 }
 
@@ -117,28 +117,28 @@ func (c *chunker) addSecret(s *fsmpb.Secret) {
 type StagedRestore struct {
 	ID              [16]byte
 	NextSequence    uint64 // sequence number of the chunk that the staging area expects
-	Records         uint64 // number of staged secrets and policies
+	StagedRecords   uint64 // number of staged secrets and policies
 	ExpectedRecords uint64
-	Bytes           uint64 // size of the staged records, computed as in Size
+	StagedBytes     uint64 // size of the staged records, computed as in Size
 }
 
-// Staged returns the progress of the staged restore; ok is false if there is none.
-func (v *View) Staged() (s StagedRestore, ok bool) {
-	if v.staging == nil {
+// StagedRestore returns the progress of the staged restore; ok is false if there is none.
+func (v *View) StagedRestore() (s StagedRestore, ok bool) {
+	if v.stagedRestore == nil {
 		return s, false
 	}
-	a := v.staging.beginIndex
+	a := v.stagedRestore.beginIndex
 	return StagedRestore{
 		ID:              [16]byte(a.Id),
-		NextSequence:    v.staging.next,
-		Records:         uint64(v.staging.secrets.len() + v.staging.policies.len()),
+		NextSequence:    v.stagedRestore.nextSequence,
+		StagedRecords:   uint64(v.stagedRestore.secrets.len() + v.stagedRestore.policies.len()),
 		ExpectedRecords: a.Secrets + a.Policies,
-		Bytes:           v.staging.size,
+		StagedBytes:     v.stagedRestore.sizeBytes,
 	}, true
 }
 
-// Restored returns the last restore that was committed, or nil.
-func (v *View) Restored() *fsmpb.Restored { return v.restored }
+// LastRestore returns the last restore that was committed, or nil.
+func (v *View) LastRestore() *fsmpb.Restored { return v.lastRestore }
 
 // Diff counts the differences between two states.
 type Diff struct {
@@ -187,7 +187,7 @@ func (v *View) diff(to *View) (secrets, policies ChangedTokens, newest int64) {
 
 // diffTrees walks two trees at once. It calls same for each record of the first tree, with the record
 // of the same token in the second tree or with nil.
-func diffTrees[R tokenRecord](from, to tree[R], same func(a, b R) bool) (c ChangedTokens) {
+func diffTrees[R tokenRecord](from, to recordTree[R], same func(a, b R) bool) (c ChangedTokens) {
 	var none R
 	next, stop := iter.Pull(func(yield func(R) bool) { to.scan(yield) })
 	defer stop()

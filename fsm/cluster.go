@@ -11,28 +11,28 @@ func (a *applier) putPolicy(p *fsmpb.PutPolicy, now int64) *fsmpb.Result {
 	old, exists := a.policies.get(Token(p.Token))
 	n := &policyRecord{token: Token(p.Token)}
 	n.pb.Token, n.pb.Body, n.pb.Steps, n.pb.Created, n.pb.Updated = n.token[:], p.Body, p.Steps, now, now
-	n.size = policySize(&n.pb)
+	n.sizeBytes = policySize(&n.pb)
 	var was, revision uint64
 	if exists {
-		was, revision, n.pb.Created = old.size, old.pb.Revision, old.pb.Created
+		was, revision, n.pb.Created = old.sizeBytes, old.pb.Revision, old.pb.Created
 	}
 	if p.ExpectedRevision != revision {
-		return failure(fsmpb.Code_CONFLICT, "the policy changed")
+		return failureResult(fsmpb.Code_CONFLICT, "the policy changed")
 	}
-	if n.size > was && a.size-was+n.size > a.settings.StateLimitBytes {
-		return failure(fsmpb.Code_STATE_FULL, "")
+	if n.sizeBytes > was && a.sizeBytes-was+n.sizeBytes > a.settings.StateLimitBytes {
+		return failureResult(fsmpb.Code_STATE_FULL, "")
 	}
 	a.policyRevision = a.nextRevision()
 	n.pb.Revision = a.policyRevision
-	n.hash = a.hash.policy(&n.pb)
-	a.hashes.data = a.hashes.data.plus(n.hash)
+	n.hash = a.hasher.hashPolicy(&n.pb)
+	a.hashes.dataHash = a.hashes.dataHash.plus(n.hash)
 	if exists {
-		a.hashes.data = a.hashes.data.minus(old.hash)
+		a.hashes.dataHash = a.hashes.dataHash.minus(old.hash)
 	}
-	a.size += n.size - was
+	a.sizeBytes += n.sizeBytes - was
 	a.policies.set(n)
-	a.dirty.policies = true
-	a.changes.policies.add(n.token, old.message(), &n.pb)
+	a.dirty.policiesChanged = true
+	a.changes.policies.add(n.token, old.toProto(), &n.pb)
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
@@ -40,16 +40,16 @@ func (a *applier) putPolicy(p *fsmpb.PutPolicy, now int64) *fsmpb.Result {
 func (a *applier) deletePolicy(p *fsmpb.DeletePolicy) *fsmpb.Result {
 	old, ok := a.policies.get(Token(p.Token))
 	if !ok {
-		return failure(fsmpb.Code_NOT_FOUND, "")
+		return failureResult(fsmpb.Code_NOT_FOUND, "")
 	}
 	if p.ExpectedRevision != old.pb.Revision {
-		return failure(fsmpb.Code_CONFLICT, "the policy changed")
+		return failureResult(fsmpb.Code_CONFLICT, "the policy changed")
 	}
 	a.policyRevision = a.nextRevision()
-	a.hashes.data = a.hashes.data.minus(old.hash)
-	a.size -= old.size
+	a.hashes.dataHash = a.hashes.dataHash.minus(old.hash)
+	a.sizeBytes -= old.sizeBytes
 	a.policies.delete(old)
-	a.dirty.policies = true
+	a.dirty.policiesChanged = true
 	a.changes.policies.add(old.token, &old.pb, nil)
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
@@ -61,9 +61,9 @@ func (a *applier) applyBootstrap(f *fsmpb.Found, level uint32) *fsmpb.Result {
 		if bytes.Equal(a.clusterID, f.ClusterId) && a.incarnation == f.Incarnation {
 			return &fsmpb.Result{Code: fsmpb.Code_OK}
 		}
-		return failure(fsmpb.Code_CONFLICT, "founded as another cluster")
+		return failureResult(fsmpb.Code_CONFLICT, "founded as another cluster")
 	}
-	a.clusterID, a.incarnation, a.level = f.ClusterId, f.Incarnation, level
+	a.clusterID, a.incarnation, a.formatLevel = f.ClusterId, f.Incarnation, level
 	return a.applySettings(f.Settings)
 }
 
@@ -71,7 +71,7 @@ func (a *applier) applyBootstrap(f *fsmpb.Found, level uint32) *fsmpb.Result {
 // commands that grow the state are refused. A smaller write-id window drops results at once.
 func (a *applier) putSettings(p *fsmpb.PutSettings) *fsmpb.Result {
 	if p.ExpectedRevision != a.settingsRevision {
-		return failure(fsmpb.Code_CONFLICT, "the settings changed")
+		return failureResult(fsmpb.Code_CONFLICT, "the settings changed")
 	}
 	return a.applySettings(p.Settings)
 }
@@ -79,25 +79,25 @@ func (a *applier) putSettings(p *fsmpb.PutSettings) *fsmpb.Result {
 func (a *applier) applySettings(s *fsmpb.Settings) *fsmpb.Result {
 	settings, bad := withDefaults(s)
 	if bad != "" {
-		return failure(fsmpb.Code_INVALID, bad) // unreachable: decode refuses such commands
+		return failureResult(fsmpb.Code_INVALID, bad) // unreachable: decode refuses such commands
 	}
 	a.settings = settings
 	a.settingsRevision = a.nextRevision()
-	a.dirty.settings = true
-	a.trimWindow(a.hash)
+	a.dirty.settingsChanged = true
+	a.trimDedupWindow(a.hasher)
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
-// raiseLevel allows commands to use a newer level. Builds that do not know the level have already
+// raiseFormatLevel allows commands to use a newer level. Builds that do not know the level have already
 // stopped at this command.
-func (a *applier) raiseLevel(r *fsmpb.RaiseLevel) *fsmpb.Result {
-	a.level = max(a.level, r.Level)
+func (a *applier) raiseFormatLevel(r *fsmpb.RaiseLevel) *fsmpb.Result {
+	a.formatLevel = max(a.formatLevel, r.Level)
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
 // updateSealState replaces the state of the seal with a changed copy.
 func (a *applier) updateSealState(change func(*fsmpb.SealState)) *fsmpb.Result {
-	old := a.seal
+	old := a.sealState
 	n := &fsmpb.SealState{
 		Sealed:        old.Sealed,
 		Generation:    old.Generation,
@@ -109,9 +109,9 @@ func (a *applier) updateSealState(change func(*fsmpb.SealState)) *fsmpb.Result {
 		RecoveryTime:  old.RecoveryTime,
 	}
 	change(n)
-	a.size += sealSize(n) - sealSize(old)
-	a.seal = n
-	a.dirty.seal = true
+	a.sizeBytes += sealStateSize(n) - sealStateSize(old)
+	a.sealState = n
+	a.dirty.sealStateChanged = true
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
@@ -122,12 +122,12 @@ func (a *applier) beginShareSet(b *fsmpb.BeginShareSet) *fsmpb.Result {
 	if isID(b.Supersedes) {
 		supersedes = b.Supersedes
 	}
-	committed := a.seal.Committed.GetId()
+	committed := a.sealState.Committed.GetId()
 	if !bytes.Equal(supersedes, committed) {
-		return failure(fsmpb.Code_CONFLICT, "another share set is committed")
+		return failureResult(fsmpb.Code_CONFLICT, "another share set is committed")
 	}
 	if bytes.Equal(b.Set.Id, committed) {
-		return failure(fsmpb.Code_CONFLICT, "this share set is committed already")
+		return failureResult(fsmpb.Code_CONFLICT, "this share set is committed already")
 	}
 	return a.updateSealState(func(s *fsmpb.SealState) { s.Pending = b.Set })
 }
@@ -135,12 +135,12 @@ func (a *applier) beginShareSet(b *fsmpb.BeginShareSet) *fsmpb.Result {
 // commitShareSet makes the pending share set the committed one, and stores the keyring that is
 // encrypted under its root key.
 func (a *applier) commitShareSet(c *fsmpb.CommitShareSet) *fsmpb.Result {
-	if !bytes.Equal(c.Id, a.seal.Pending.GetId()) {
-		return failure(fsmpb.Code_SUPERSEDED, "")
+	if !bytes.Equal(c.Id, a.sealState.Pending.GetId()) {
+		return failureResult(fsmpb.Code_SUPERSEDED, "")
 	}
 	if c.Incarnation != 0 {
 		if c.Incarnation < a.incarnation {
-			return failure(fsmpb.Code_CONFLICT, "the incarnation would fall")
+			return failureResult(fsmpb.Code_CONFLICT, "the incarnation would fall")
 		}
 		a.incarnation = c.Incarnation
 	}
@@ -153,27 +153,27 @@ func (a *applier) commitShareSet(c *fsmpb.CommitShareSet) *fsmpb.Result {
 
 // abandonShareSet drops the pending share set.
 func (a *applier) abandonShareSet(c *fsmpb.AbandonShareSet) *fsmpb.Result {
-	if !bytes.Equal(c.Id, a.seal.Pending.GetId()) {
-		return failure(fsmpb.Code_SUPERSEDED, "")
+	if !bytes.Equal(c.Id, a.sealState.Pending.GetId()) {
+		return failureResult(fsmpb.Code_SUPERSEDED, "")
 	}
 	return a.updateSealState(func(s *fsmpb.SealState) { s.Pending = nil })
 }
 
 // setSeal seals or unseals the cluster by order of an operator.
 func (a *applier) setSeal(p *fsmpb.SetSeal) *fsmpb.Result {
-	if p.ExpectedGeneration != a.seal.Generation {
-		return failure(fsmpb.Code_CONFLICT, "the seal changed")
+	if p.ExpectedGeneration != a.sealState.Generation {
+		return failureResult(fsmpb.Code_CONFLICT, "the seal changed")
 	}
-	if len(p.Committed) != 0 && !bytes.Equal(p.Committed, a.seal.Committed.GetId()) {
-		return failure(fsmpb.Code_CONFLICT, "another share set is committed")
+	if len(p.Committed) != 0 && !bytes.Equal(p.Committed, a.sealState.Committed.GetId()) {
+		return failureResult(fsmpb.Code_CONFLICT, "another share set is committed")
 	}
 	return a.updateSealState(func(s *fsmpb.SealState) { s.Sealed, s.Generation = p.Sealed, s.Generation+1 })
 }
 
 // recordRecovery records that people hold recovery shares of the committed set.
 func (a *applier) recordRecovery(p *fsmpb.RecordRecovery, now int64) *fsmpb.Result {
-	if !bytes.Equal(p.Committed, a.seal.Committed.GetId()) {
-		return failure(fsmpb.Code_SUPERSEDED, "")
+	if !bytes.Equal(p.Committed, a.sealState.Committed.GetId()) {
+		return failureResult(fsmpb.Code_SUPERSEDED, "")
 	}
 	return a.updateSealState(func(s *fsmpb.SealState) { s.RecoveryIndex, s.RecoveryTime = a.index, now })
 }
@@ -190,19 +190,19 @@ func (a *applier) anchorAudit(p *fsmpb.AnchorAudit, now int64) *fsmpb.Result {
 		Index:      a.index,
 		Time:       now,
 	}
-	old, exists := a.anchors.Get(n)
+	old, exists := a.auditAnchors.Get(n)
 	switch {
 	case exists && p.Count <= old.Count:
-		return failure(fsmpb.Code_CONFLICT, "the audit chain is anchored further on")
+		return failureResult(fsmpb.Code_CONFLICT, "the audit chain is anchored further on")
 	case exists:
-		a.hashes.anchors = a.hashes.anchors.minus(a.hash.anchor(old))
-		a.size -= anchorSize(old)
-	case a.anchors.Len() >= MaxAnchors:
-		return failure(fsmpb.Code_TOO_LARGE, "too many peers have anchored")
+		a.hashes.auditAnchorsHash = a.hashes.auditAnchorsHash.minus(a.hasher.hashAuditAnchor(old))
+		a.sizeBytes -= auditAnchorSize(old)
+	case a.auditAnchors.Len() >= MaxAuditAnchors:
+		return failureResult(fsmpb.Code_TOO_LARGE, "too many peers have anchored")
 	}
-	a.hashes.anchors = a.hashes.anchors.plus(a.hash.anchor(n))
-	a.size += anchorSize(n)
-	a.anchors.Set(n)
-	a.dirty.anchors = true
+	a.hashes.auditAnchorsHash = a.hashes.auditAnchorsHash.plus(a.hasher.hashAuditAnchor(n))
+	a.sizeBytes += auditAnchorSize(n)
+	a.auditAnchors.Set(n)
+	a.dirty.auditAnchorsChanged = true
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }

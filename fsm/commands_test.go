@@ -89,9 +89,9 @@ func TestRejections(t *testing.T) {
 			return c
 		}(), fsmpb.Code_WRITE_ID_REUSED},
 	} {
-		before, all := m.View().Hashes()
+		before, all := m.View().StateHashes()
 		size, _ := m.View().Size()
-		window := m.View().WindowLen()
+		window := m.View().DedupWindowLen()
 		if c.command.WriteId == nil {
 			c.command = with(99, 1, c.command) // must not enter the window
 		}
@@ -100,9 +100,9 @@ func TestRejections(t *testing.T) {
 			t.Errorf("%s: %v, want %v", c.name, r.Code, c.code)
 		}
 		v := m.View()
-		data2, all2 := v.Hashes()
+		data2, all2 := v.StateHashes()
 		size2, _ := v.Size()
-		if data2 != before || all2 != all || size2 != size || v.WindowLen() != window {
+		if data2 != before || all2 != all || size2 != size || v.DedupWindowLen() != window {
 			t.Errorf("%s: something changed", c.name)
 		}
 		cur := r.Current
@@ -142,9 +142,9 @@ func TestCommandsAreRejectedBeforeBootstrap(t *testing.T) {
 		want(t, do(t, m, c), fsmpb.Code_NOT_FOUNDED)
 	}
 	want(t, do(t, m, found(nil)), fsmpb.Code_OK)
-	data, all := m.View().Hashes()
+	data, all := m.View().StateHashes()
 	want(t, do(t, m, found(nil)), fsmpb.Code_OK) // repeated
-	if d, a := m.View().Hashes(); d != data || a != all {
+	if d, a := m.View().StateHashes(); d != data || a != all {
 		t.Error("founding again changed the state")
 	}
 	s := m.View().Settings()
@@ -248,16 +248,16 @@ func TestAnchors(t *testing.T) {
 		t.Fatal(r)
 	}
 	var peers string
-	for peer, a := range m.View().Anchors() {
+	for peer, a := range m.View().AuditAnchors() {
 		peers += peer + " "
-		if b, ok := m.View().Anchor(peer); !ok || a != b {
+		if b, ok := m.View().AuditAnchor(peer); !ok || a != b {
 			t.Error(peer)
 		}
 	}
 	if peers != "nexus-1 nexus-2 " {
 		t.Fatal(peers)
 	}
-	if a, _ := m.View().Anchor("nexus-1"); a.Count != 3 || a.Index != 3 || a.Time != 9 {
+	if a, _ := m.View().AuditAnchor("nexus-1"); a.Count != 3 || a.Index != 3 || a.Time != 9 {
 		t.Fatal(a)
 	}
 }
@@ -265,17 +265,18 @@ func TestAnchors(t *testing.T) {
 func TestUnknownLevelStopsTheWholeEntry(t *testing.T) {
 	t.Parallel()
 	m := founded(t, nil)
-	_, all := m.View().Hashes()
+	_, all := m.View().StateHashes()
 	newer := encode(t, &fsmpb.Command{Level: fsm.Level + 1, Op: put("b", 0, 1, "x").Op})
 	// Field that this build does not know.
 	newer = protowire.AppendTag(newer, 200, protowire.BytesType)
 	newer = protowire.AppendBytes(newer, []byte("?"))
 	_, err := m.Apply(7, 1, [][]byte{encode(t, put("a", 0, 1, "x")), newer})
 	var unknown *fsm.UnknownLevelError
-	if !errors.As(err, &unknown) || unknown.Level != fsm.Level+1 || unknown.Known != fsm.Level || unknown.Index != 7 {
+	if !errors.As(err, &unknown) || unknown.FormatLevel != fsm.Level+1 || unknown.MaxKnownLevel != fsm.Level ||
+		unknown.Index != 7 {
 		t.Fatal(err)
 	}
-	if _, after := m.View().Hashes(); after != all || m.View().Index() != 1 {
+	if _, after := m.View().StateHashes(); after != all || m.View().Index() != 1 {
 		t.Fatal("something was applied")
 	}
 	if r := do(t, m, put("a", 0, 1, "x")); r.Revision != 2 {
@@ -406,7 +407,7 @@ func TestMalformedCommandsAreInvalid(t *testing.T) {
 		}),
 		"no keyring": commits(func(c *fsmpb.CommitShareSet) { c.Keyring = nil }),
 		"epochs": commits(func(c *fsmpb.CommitShareSet) {
-			c.Epochs = make([]*fsmpb.Epoch, fsm.MaxEpochs+1)
+			c.Epochs = make([]*fsmpb.Epoch, fsm.MaxKeyEpochs+1)
 		}),
 		"epoch twice": commits(func(c *fsmpb.CommitShareSet) { c.Epochs = append(c.Epochs, c.Epochs[0]) }),
 		"epoch":       commits(func(c *fsmpb.CommitShareSet) { c.Epochs[0].Purpose = "" }),
@@ -456,12 +457,12 @@ func TestMalformedCommandsAreInvalid(t *testing.T) {
 		})),
 		"not UTF-8": bytes.Replace(encode(t, anchor("peer-x", 5)), []byte("peer-x"), []byte("peer-\xff"), 1),
 	} {
-		_, all := m.View().Hashes()
+		_, all := m.View().StateHashes()
 		r := apply(t, m, m.View().Index()+1, b)[0]
 		if r.Code != fsmpb.Code_INVALID || r.Reason == "" || r.Current == nil {
 			t.Errorf("%s: %v", name, r)
 		}
-		if _, after := m.View().Hashes(); after != all {
+		if _, after := m.View().StateHashes(); after != all {
 			t.Errorf("%s: something changed", name)
 		}
 	}

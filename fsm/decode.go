@@ -24,8 +24,8 @@ const (
 	MaxKeyringBytes        = 1 << 20               // bytes of an encrypted keyring
 	MaxShares              = 255                   // in a share set
 	MaxPeerNameBytes       = 255                   // bytes of the name of a peer, Keeper or file
-	MaxAnchors             = 1024                  // peers that have ever anchored
-	MaxEpochs              = 64                    // purposes in a keyring
+	MaxAuditAnchors        = 1024                  // peers that have ever anchored
+	MaxKeyEpochs           = 64                    // purposes in a keyring
 	MaxSecretValue         = 16 << 20              // bytes; upper bound of the setting
 	MaxOperations          = 64                    // operations in one transaction
 	// maxChangedVersions bounds the versions that one command changes: the versions that it names, and the
@@ -40,7 +40,7 @@ const (
 
 // scanResult is what scan finds out about a command before anything is allocated for it.
 type scanResult struct {
-	level         uint32
+	formatLevel   uint32
 	invalidReason string // reason why the command is invalid; empty if decode may go on
 }
 
@@ -49,7 +49,7 @@ type scanResult struct {
 func scanCommand(b []byte) scanResult {
 	var s scanResult
 	var seen uint64
-	limit, ops, since := 0, 0, uint32(FirstLevel) // since: level that introduced the operation
+	limit, ops, since := 0, 0, uint32(FirstFormatLevel) // since: level that introduced the operation
 	for rest := b; len(rest) > 0; {
 		num, typ, n := protowire.ConsumeTag(rest)
 		if n < 0 {
@@ -62,7 +62,7 @@ func scanCommand(b []byte) scanResult {
 		}
 		if num == 1 && typ == protowire.VarintType {
 			v, _ := protowire.ConsumeVarint(rest)
-			s.level = max(s.level, uint32(min(v, math.MaxUint32)))
+			s.formatLevel = max(s.formatLevel, uint32(min(v, math.MaxUint32)))
 		}
 		rest = rest[n:]
 		want := protowire.BytesType
@@ -105,9 +105,9 @@ func scanCommand(b []byte) scanResult {
 	}
 	switch {
 	case s.invalidReason != "":
-	case s.level == 0:
+	case s.formatLevel == 0:
 		s.invalidReason = "no format level"
-	case s.level < since:
+	case s.formatLevel < since:
 		s.invalidReason = "unknown field"
 	case ops != 1:
 		s.invalidReason = "not one operation"
@@ -121,7 +121,7 @@ func scanCommand(b []byte) scanResult {
 func levelOfOperation(num protowire.Number) uint32 {
 	switch {
 	case num >= 16 && num <= 38:
-		return FirstLevel
+		return FirstFormatLevel
 	}
 	return 0
 }
@@ -181,9 +181,9 @@ func scanReseal(b []byte) string {
 	return ""
 }
 
-// decode decodes a command and checks everything that does not depend on the state. The second
+// decodeCommand decodes a command and checks everything that does not depend on the state. The second
 // return value is the reason why the command is invalid, or empty.
-func decode(b []byte, s scanResult) (*fsmpb.Command, string) {
+func decodeCommand(b []byte, s scanResult) (*fsmpb.Command, string) {
 	if s.invalidReason != "" {
 		return nil, s.invalidReason
 	}
@@ -324,7 +324,7 @@ func checkClusterOp(c *fsmpb.Command) string {
 		if hasUnknownFields(op.RecordDrill) {
 			return "unknown field"
 		}
-		return checkDrill(op.RecordDrill.Drill)
+		return checkRestoreDrill(op.RecordDrill.Drill)
 	case *fsmpb.Command_BeginRestore:
 		return checkBeginRestore(op.BeginRestore)
 	case *fsmpb.Command_RestoreChunk:
@@ -344,7 +344,7 @@ func checkClusterOp(c *fsmpb.Command) string {
 		if hasUnknownFields(a) {
 			return "unknown field"
 		}
-		return checkAnchor(a.Peer, a.File, a.Head, a.Count, a.FirstCount)
+		return checkAuditAnchor(a.Peer, a.File, a.Head, a.Count, a.FirstCount)
 	}
 	return "no operation"
 }
@@ -450,7 +450,7 @@ func checkToken(token []byte, unknown bool) string {
 	return ""
 }
 
-func checkAnchor(peer, file string, head []byte, count, first uint64) string {
+func checkAuditAnchor(peer, file string, head []byte, count, first uint64) string {
 	switch {
 	case peer == "" || len(peer) > MaxPeerNameBytes:
 		return "peer name empty or too long"
@@ -499,7 +499,7 @@ func checkCommitShareSet(c *fsmpb.CommitShareSet) string {
 	case len(c.Keyring) == 0 || len(c.Keyring) > MaxKeyringBytes:
 		return "keyring empty or too long"
 	}
-	return checkEpochs(c.Epochs)
+	return checkKeyEpochs(c.Epochs)
 }
 
 func checkReplaceKeyring(r *fsmpb.ReplaceKeyring) string {
@@ -513,7 +513,7 @@ func checkReplaceKeyring(r *fsmpb.ReplaceKeyring) string {
 	case len(r.Keyring) == 0 || len(r.Keyring) > MaxKeyringBytes:
 		return "keyring empty or too long"
 	}
-	return checkEpochs(r.Epochs)
+	return checkKeyEpochs(r.Epochs)
 }
 
 func checkReseal(r *fsmpb.Reseal) string {
@@ -549,8 +549,8 @@ func checkReseal(r *fsmpb.Reseal) string {
 	return ""
 }
 
-func checkEpochs(epochs []*fsmpb.Epoch) string {
-	if len(epochs) > MaxEpochs {
+func checkKeyEpochs(epochs []*fsmpb.Epoch) string {
+	if len(epochs) > MaxKeyEpochs {
 		return "too many epochs"
 	}
 	for i, e := range epochs {

@@ -14,33 +14,33 @@ import (
 // Bounds of the records of drills and of the archive's settings. They decide results, and so belong
 // to the format level.
 const (
-	MaxDrills          = 16               // stored results
-	MaxDrillReason     = 512              // bytes of the reason of a failure
-	MaxDrillObject     = 256              // bytes of an object's name
-	MaxScheduleSeconds = 10 * 365 * 86400 // longest time between two snapshots or drills
-	MaxRetention       = 100_000          // snapshots of one kind
-	drillOverhead      = 256
+	MaxRestoreDrills     = 16               // stored results
+	MaxDrillReason       = 512              // bytes of the reason of a failure
+	MaxDrillObject       = 256              // bytes of an object's name
+	MaxScheduleSeconds   = 10 * 365 * 86400 // longest time between two snapshots or drills
+	MaxRetention         = 100_000          // snapshots of one kind
+	restoreDrillOverhead = 256
 )
 
-// recordDrill appends a result and drops the oldest if there are too many. It never drops the
+// recordRestoreDrill appends a result and drops the oldest if there are too many. It never drops the
 // newest success: retention depends on it, and operators need its age.
-func (a *applier) recordDrill(d *fsmpb.Drill, now int64) *fsmpb.Result {
-	if slices.ContainsFunc(a.drills, func(old *fsmpb.Drill) bool { return string(old.Id) == string(d.Id) }) {
-		return failure(fsmpb.Code_CONFLICT, "this drill is on record already")
+func (a *applier) recordRestoreDrill(d *fsmpb.Drill, now int64) *fsmpb.Result {
+	if slices.ContainsFunc(a.restoreDrills, func(old *fsmpb.Drill) bool { return string(old.Id) == string(d.Id) }) {
+		return failureResult(fsmpb.Code_CONFLICT, "this drill is on record already")
 	}
 	n := proto.Clone(d).(*fsmpb.Drill)
 	n.Index, n.Time = a.index, now
-	list := append(slices.Clone(a.drills), n)
-	if len(list) > MaxDrills {
+	list := append(slices.Clone(a.restoreDrills), n)
+	if len(list) > MaxRestoreDrills {
 		at := 0
 		if list[0] == LastGoodDrill(list) {
 			at = 1
 		}
 		list = slices.Delete(list, at, at+1)
 	}
-	a.size += drillsSize(list) - drillsSize(a.drills)
-	a.drills = list
-	a.dirty.drills = true
+	a.sizeBytes += restoreDrillsSize(list) - restoreDrillsSize(a.restoreDrills)
+	a.restoreDrills = list
+	a.dirty.restoreDrillsChanged = true
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
@@ -54,11 +54,11 @@ func LastGoodDrill(list []*fsmpb.Drill) *fsmpb.Drill {
 	return nil
 }
 
-// Drills returns the results of the last drills of the archive, oldest first. Callers share them
+// RestoreDrills returns the results of the last drills of the archive, oldest first. Callers share them
 // and must not change them.
-func (v *View) Drills() []*fsmpb.Drill { return v.drills }
+func (v *View) RestoreDrills() []*fsmpb.Drill { return v.restoreDrills }
 
-func checkDrill(d *fsmpb.Drill) string {
+func checkRestoreDrill(d *fsmpb.Drill) string {
 	switch {
 	case d == nil:
 		return "no drill"
@@ -80,9 +80,9 @@ func checkDrill(d *fsmpb.Drill) string {
 	return ""
 }
 
-// checkDrills checks the drills in the header of a snapshot.
-func checkDrills(h *fsmpb.SnapshotHeader) string {
-	if len(h.Drills) > MaxDrills {
+// checkRestoreDrills checks the drills in the header of a snapshot.
+func checkRestoreDrills(h *fsmpb.SnapshotHeader) string {
+	if len(h.Drills) > MaxRestoreDrills {
 		return "too many drills"
 	}
 	last := uint64(0)
@@ -93,7 +93,7 @@ func checkDrills(h *fsmpb.SnapshotHeader) string {
 		last = d.Index
 		asked := proto.Clone(d).(*fsmpb.Drill)
 		asked.Index, asked.Time = 0, 0
-		if bad := checkDrill(asked); bad != "" {
+		if bad := checkRestoreDrill(asked); bad != "" {
 			return bad
 		}
 	}
@@ -112,19 +112,19 @@ func checkArchiveSchedule(c *fsmpb.ArchiveCare) string {
 	return ""
 }
 
-func drillsSize(list []*fsmpb.Drill) (size uint64) {
+func restoreDrillsSize(list []*fsmpb.Drill) (size uint64) {
 	for _, d := range list {
-		size += drillOverhead + uint64(len(d.Id)+len(d.Peer)+len(d.Reason)+len(d.Object)+len(d.DataHash))
+		size += restoreDrillOverhead + uint64(len(d.Id)+len(d.Peer)+len(d.Reason)+len(d.Object)+len(d.DataHash))
 	}
 	return size
 }
 
-// drills hashes all drills. The hash of an empty list is zero.
-func (h *hasher) drills(list []*fsmpb.Drill) (none setHash) {
+// hashRestoreDrills hashes all drills. The hash of an empty list is zero.
+func (h *recordHasher) hashRestoreDrills(list []*fsmpb.Drill) (none setHash) {
 	if len(list) == 0 {
 		return none
 	}
-	h.begin(kindDrills)
+	h.begin(kindRestoreDrills)
 	h.writeUint(uint64(len(list)))
 	for _, d := range list {
 		h.writeBytes(d.Id)
@@ -146,8 +146,8 @@ func (h *hasher) drills(list []*fsmpb.Drill) (none setHash) {
 	return h.end()
 }
 
-// archiveSchedule adds the archive's settings to the hash of the settings.
-func (h *hasher) archiveSchedule(c *fsmpb.ArchiveCare) {
+// hashArchiveSchedule adds the archive's settings to the hash of the settings.
+func (h *recordHasher) hashArchiveSchedule(c *fsmpb.ArchiveCare) {
 	h.writeUint(c.SnapshotSeconds)
 	h.writeBool(c.DrillSeconds != nil)
 	h.writeUint(c.GetDrillSeconds())

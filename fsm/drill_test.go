@@ -43,15 +43,16 @@ func TestDrillsAreKept(t *testing.T) {
 		m := founded(t, nil)
 		empty, _ := m.View().Size()
 		var good *fsmpb.Drill
-		for i := range rapid.IntRange(0, 3*fsm.MaxDrills).Draw(t, "drills") {
+		for i := range rapid.IntRange(0, 3*fsm.MaxRestoreDrills).Draw(t, "drills") {
 			reason := rapid.SampledFrom([]string{"", "no", "no", "no"}).Draw(t, "reason")
 			want(t, do(t, m, at(int64(i), drill(byte(i+1), reason))), fsmpb.Code_OK)
-			list := m.View().Drills()
+			list := m.View().RestoreDrills()
 			last := list[len(list)-1]
 			if reason == "" {
 				good = last
 			}
-			if len(list) != min(i+1, fsm.MaxDrills) || last.Id[0] != byte(i+1) || last.Index != m.View().Index() ||
+			if len(list) != min(i+1, fsm.MaxRestoreDrills) || last.Id[0] != byte(i+1) ||
+				last.Index != m.View().Index() ||
 				last.Time != int64(i) {
 				t.Fatal(len(list), last)
 			}
@@ -62,7 +63,7 @@ func TestDrillsAreKept(t *testing.T) {
 				t.Fatal("out of order")
 			}
 		}
-		if size, _ := m.View().Size(); (size > empty) != (len(m.View().Drills()) > 0) {
+		if size, _ := m.View().Size(); (size > empty) != (len(m.View().RestoreDrills()) > 0) {
 			t.Fatal("its size is not counted")
 		}
 		twin := fsm.New(fsm.Options{})
@@ -88,8 +89,8 @@ func TestNewestSuccessStays(t *testing.T) {
 		}
 		want(t, do(t, m, drill(byte(i+1), reason)), fsmpb.Code_OK)
 	}
-	list := m.View().Drills()
-	if good := fsm.LastGoodDrill(list); good == nil || good.Id[0] != 26 || len(list) != fsm.MaxDrills ||
+	list := m.View().RestoreDrills()
+	if good := fsm.LastGoodDrill(list); good == nil || good.Id[0] != 26 || len(list) != fsm.MaxRestoreDrills ||
 		list[len(list)-1].Id[0] != 60 {
 		t.Fatal(good, len(list))
 	}
@@ -99,7 +100,7 @@ func TestNewestSuccessStays(t *testing.T) {
 func TestDrillsAreChecked(t *testing.T) {
 	t.Parallel()
 	m := founded(t, nil)
-	data, all := m.View().Hashes()
+	data, all := m.View().StateHashes()
 	for name, change := range map[string]func(*fsmpb.Drill){
 		"no id":            func(d *fsmpb.Drill) { d.Id = nil },
 		"no peer":          func(d *fsmpb.Drill) { d.Peer = "" },
@@ -124,11 +125,11 @@ func TestDrillsAreChecked(t *testing.T) {
 	} {
 		want(t, do(t, m, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{Archive: care})), fsmpb.Code_INVALID)
 	}
-	if d, a := m.View().Hashes(); d != data || a != all {
+	if d, a := m.View().StateHashes(); d != data || a != all {
 		t.Fatal("something changed")
 	}
 	want(t, do(t, m, drill(1, "")), fsmpb.Code_OK)
-	if d, a := m.View().Hashes(); d != data || a == all {
+	if d, a := m.View().StateHashes(); d != data || a == all {
 		t.Error("a drill is of all, and not of the data")
 	}
 	want(t, do(t, m, setSeal(true, 0)), fsmpb.Code_OK)

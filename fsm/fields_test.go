@@ -245,14 +245,14 @@ func TestFieldsOfCommands(t *testing.T) {
 	s := new(survey)
 	try := func(name string, part protoreflect.Message, c *fsmpb.Command, before ...*fsmpb.Command) {
 		m := after(t, before...)
-		was := second(m.View().Hashes())
+		was := second(m.View().StateHashes())
 		s.answer = func() string {
 			r := do(t, m, c)
 			if r.Code == fsmpb.Code_OK || r.Code == fsmpb.Code_REFUSED {
 				m = after(t, before...)
 				return "ok"
 			}
-			if second(m.View().Hashes()) != was {
+			if second(m.View().StateHashes()) != was {
 				t.Fatal(name, " was rejected and changed the state: ", r)
 			}
 			if r.Code == fsmpb.Code_INVALID {

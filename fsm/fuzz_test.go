@@ -65,7 +65,7 @@ func FuzzApply(f *testing.F) {
 				t.Fatal(err)
 			}
 		}
-		dataBefore, before := m.View().Hashes()
+		dataBefore, before := m.View().StateHashes()
 		index := m.View().Index() + 1
 		raw, err := m.Apply(index, 1, [][]byte{b, b})
 		raw2, err2 := twin.Apply(index, 1, [][]byte{bytes.Clone(b), b})
@@ -88,7 +88,7 @@ func FuzzApply(f *testing.F) {
 			}
 			accepted, remembered = accepted || r.Code == fsmpb.Code_OK, remembered || kept
 		}
-		if data, after := m.View().Hashes(); !accepted && data != dataBefore || !remembered && after != before {
+		if data, after := m.View().StateHashes(); !accepted && data != dataBefore || !remembered && after != before {
 			t.Fatal("a rejection changed the state")
 		}
 		// The accepted state must be restorable.

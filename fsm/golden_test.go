@@ -107,7 +107,7 @@ func story(t *testing.T) [][]step {
 		{},
 		one("a newer level before the cluster has it", level(newer, putPolicy("r", 0, "r"))),
 		{{"a newer level, raised by a command of an older one", encode(t, level(newer-1, raise(newer)))}},
-		one("raise the level to what it is", raise(fsm.FirstLevel)),
+		one("raise the level to what it is", raise(fsm.FirstFormatLevel)),
 		one("a policy", putPolicy("r", 0, "r")),
 		one("a policy with patterns", costly),
 		one("another keyring while a share set is pending", replace(2, "sealed keyring", "keyring 2", 4)),
@@ -218,7 +218,7 @@ func TestGoldenLog(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := fsm.New(fsm.Options{Level: newer})
+	m := fsm.New(fsm.Options{MaxFormatLevel: newer})
 	var index, term uint64
 	var commands, results [][]byte
 	codes := map[fsmpb.Code]bool{}
@@ -282,19 +282,19 @@ func TestGoldenLog(t *testing.T) {
 // know a level stops when the cluster is raised to it.
 func TestLevels(t *testing.T) {
 	t.Parallel()
-	m := fsm.New(fsm.Options{Level: newer})
+	m := fsm.New(fsm.Options{MaxFormatLevel: newer})
 	want(t, do(t, m, found(nil)), fsmpb.Code_OK)
-	if m.View().Level() != fsm.FirstLevel {
-		t.Fatal(m.View().Level())
+	if m.View().FormatLevel() != fsm.FirstFormatLevel {
+		t.Fatal(m.View().FormatLevel())
 	}
 	want(t, do(t, m, level(newer, putPolicy("a", 0, "x"))), fsmpb.Code_LEVEL_TOO_LOW)
-	_, before := m.View().Hashes()
+	_, before := m.View().StateHashes()
 	want(t, do(t, m, raise(newer)), fsmpb.Code_OK)
-	if _, after := m.View().Hashes(); after == before || m.View().Level() != newer {
-		t.Error("the level is not in the hash, or not raised: ", m.View().Level())
+	if _, after := m.View().StateHashes(); after == before || m.View().FormatLevel() != newer {
+		t.Error("the level is not in the hash, or not raised: ", m.View().FormatLevel())
 	}
 	taken := snapshot(t, m.View())
-	restored := fsm.New(fsm.Options{Level: newer})
+	restored := fsm.New(fsm.Options{MaxFormatLevel: newer})
 	if err := restored.Restore(bytes.NewReader(taken)); err != nil {
 		t.Fatal(err)
 	}
@@ -304,7 +304,7 @@ func TestLevels(t *testing.T) {
 	present := founded(t, nil)
 	var unknown *fsm.UnknownLevelError
 	if _, err := present.Apply(present.View().Index()+1, 1,
-		[][]byte{encode(t, raise(newer))}); !errors.As(err, &unknown) || unknown.Known != fsm.Level {
+		[][]byte{encode(t, raise(newer))}); !errors.As(err, &unknown) || unknown.MaxKnownLevel != fsm.Level {
 		t.Error(err)
 	}
 	if err := fsm.New(fsm.Options{}).Restore(bytes.NewReader(taken)); !errors.As(err, &unknown) {
@@ -313,7 +313,7 @@ func TestLevels(t *testing.T) {
 }
 
 func stateLine(v *fsm.View) string {
-	data, all := v.Hashes()
+	data, all := v.StateHashes()
 	size, _ := v.Size()
 	return fmt.Sprintf("%x %x %d", data, all, size)
 }
@@ -322,7 +322,7 @@ func writeGolden(t *testing.T) {
 	var out bytes.Buffer
 	fmt.Fprintln(&out, "# Commands of every kind with their results and the state after each entry.")
 	fmt.Fprintln(&out, "# Written by go test -run GoldenLog -update; at a released level nothing here may change.")
-	m := fsm.New(fsm.Options{Level: newer})
+	m := fsm.New(fsm.Options{MaxFormatLevel: newer})
 	for i, entry := range story(t) {
 		index, term := uint64(i+1), uint64(1+i/10)
 		fmt.Fprintf(&out, "\nentry %d %d\n", index, term)

@@ -47,11 +47,15 @@ func setHashFromBytes(b [32]byte) (s setHash) {
 
 // stateHashes are the parts of the state hashes. Data, anchors and window change with each record. Seal,
 // settings, drills, quotas and staging are computed again after each change.
-type stateHashes struct{ data, anchors, window, seal, settings, drills, quotas, staging setHash }
+type stateHashes struct {
+	dataHash, auditAnchorsHash, dedupWindowHash, sealStateHash     setHash
+	settingsHash, restoreDrillsHash, quotasHash, stagedRestoreHash setHash
+}
 
 func (s *stateHashes) total(counters setHash) setHash {
-	return s.data.plus(s.anchors).plus(s.window).plus(s.seal).plus(s.settings).plus(s.drills).plus(s.quotas).
-		plus(s.staging).plus(counters)
+	return s.dataHash.plus(s.auditAnchorsHash).plus(s.dedupWindowHash).plus(s.sealStateHash).plus(s.settingsHash).
+		plus(s.restoreDrillsHash).plus(s.quotasHash).
+		plus(s.stagedRestoreHash).plus(counters)
 }
 
 // Kinds of hashed records. The golden log pins them and the rest of the encoding below. Changing
@@ -60,36 +64,36 @@ const (
 	kindSecret byte = iota + 1
 	kindVersion
 	kindPolicy
-	kindAnchor
-	kindWindow
+	kindAuditAnchor
+	kindDedupWindow
 	kindSeal
 	kindSettings
 	kindCounters
 	kindStaging
-	kindDrills byte = 32
-	kindQuotas byte = 33
+	kindRestoreDrills byte = 32
+	kindQuotas        byte = 33
 )
 
-// hasher computes the hashes of records over an encoding of its own. It writes one byte for the
+// recordHasher computes the hashes of records over an encoding of its own. It writes one byte for the
 // kind, then each field in order. Numbers are 8 bytes big-endian, and byte strings follow their
 // length. The protobuf encoding would not do, because it may differ between builds. Only one
 // goroutine may use a hasher.
-type hasher struct {
+type recordHasher struct {
 	buf []byte
 }
 
-func newHasher() hasher { return hasher{buf: make([]byte, 0, 1024)} }
+func newHasher() recordHasher { return recordHasher{buf: make([]byte, 0, 1024)} }
 
-func (h *hasher) begin(kind byte) {
+func (h *recordHasher) begin(kind byte) {
 	if cap(h.buf) > 256<<10 { // left large by a big keyring
 		h.buf = make([]byte, 0, 1024)
 	}
 	h.buf = append(h.buf[:0], kind)
 }
 
-func (h *hasher) writeUint(n uint64) { h.buf = binary.BigEndian.AppendUint64(h.buf, n) }
+func (h *recordHasher) writeUint(n uint64) { h.buf = binary.BigEndian.AppendUint64(h.buf, n) }
 
-func (h *hasher) writeBool(f bool) {
+func (h *recordHasher) writeBool(f bool) {
 	if f {
 		h.writeUint(1)
 	} else {
@@ -97,20 +101,20 @@ func (h *hasher) writeBool(f bool) {
 	}
 }
 
-func (h *hasher) writeBytes(b []byte) {
+func (h *recordHasher) writeBytes(b []byte) {
 	h.writeUint(uint64(len(b)))
 	h.buf = append(h.buf, b...)
 }
 
-func (h *hasher) writeString(s string) {
+func (h *recordHasher) writeString(s string) {
 	h.writeUint(uint64(len(s)))
 	h.buf = append(h.buf, s...)
 }
 
-func (h *hasher) end() setHash { return setHashFromBytes(sha256.Sum256(h.buf)) }
+func (h *recordHasher) end() setHash { return setHashFromBytes(sha256.Sum256(h.buf)) }
 
-// secret hashes a secret without its versions.
-func (h *hasher) secret(s *fsmpb.Secret) setHash {
+// hashSecret hashes a secret without its versions.
+func (h *recordHasher) hashSecret(s *fsmpb.Secret) setHash {
 	h.begin(kindSecret)
 	h.writeBytes(s.Token)
 	h.writeBytes(s.PathKeyId)
@@ -129,9 +133,9 @@ func (h *hasher) secret(s *fsmpb.Secret) setHash {
 	return h.end()
 }
 
-// version hashes one version of a secret, with the digest of its value in place of the value. So a
+// hashVersion hashes one version of a secret, with the digest of its value in place of the value. So a
 // change that keeps the value costs the same for values of any size.
-func (h *hasher) version(t Token, v *fsmpb.Version, value digest) setHash {
+func (h *recordHasher) hashVersion(t Token, v *fsmpb.Version, value valueDigest) setHash {
 	h.begin(kindVersion)
 	h.writeBytes(t[:])
 	h.writeUint(v.Version)
@@ -143,7 +147,7 @@ func (h *hasher) version(t Token, v *fsmpb.Version, value digest) setHash {
 	return h.end()
 }
 
-func (h *hasher) policy(p *fsmpb.Policy) setHash {
+func (h *recordHasher) hashPolicy(p *fsmpb.Policy) setHash {
 	h.begin(kindPolicy)
 	h.writeBytes(p.Token)
 	h.writeUint(p.Revision)
@@ -154,8 +158,8 @@ func (h *hasher) policy(p *fsmpb.Policy) setHash {
 	return h.end()
 }
 
-func (h *hasher) anchor(a *fsmpb.Anchor) setHash {
-	h.begin(kindAnchor)
+func (h *recordHasher) hashAuditAnchor(a *fsmpb.Anchor) setHash {
+	h.begin(kindAuditAnchor)
 	h.writeString(a.Peer)
 	h.writeUint(a.Count)
 	h.writeBytes(a.Head)
@@ -166,15 +170,15 @@ func (h *hasher) anchor(a *fsmpb.Anchor) setHash {
 	return h.end()
 }
 
-func (h *hasher) window(e *windowEntry) setHash {
-	h.begin(kindWindow)
-	h.writeBytes(e.id[:])
-	h.writeUint(e.index)
+func (h *recordHasher) hashDedupEntry(e *dedupEntry) setHash {
+	h.begin(kindDedupWindow)
+	h.writeBytes(e.writeID[:])
+	h.writeUint(e.writeIDIndex)
 	h.writeBytes(e.requestBytes())
-	h.writeUint(e.applied)
+	h.writeUint(e.appliedIndex)
 	h.writeUint(e.revision)
-	h.writeUint(uint64(len(e.operations)))
-	for _, n := range e.operations {
+	h.writeUint(uint64(len(e.operationResults)))
+	for _, n := range e.operationResults {
 		h.writeUint(n)
 	}
 	if r := e.refusal; r != nil {
@@ -185,7 +189,7 @@ func (h *hasher) window(e *windowEntry) setHash {
 	return h.end()
 }
 
-func (h *hasher) seal(s *fsmpb.SealState) setHash {
+func (h *recordHasher) hashSealState(s *fsmpb.SealState) setHash {
 	h.begin(kindSeal)
 	h.writeBool(s.Sealed)
 	h.writeUint(s.Generation)
@@ -214,7 +218,7 @@ func (h *hasher) seal(s *fsmpb.SealState) setHash {
 	return h.end()
 }
 
-func (h *hasher) settings(s *fsmpb.Settings) setHash {
+func (h *recordHasher) hashSettings(s *fsmpb.Settings) setHash {
 	h.begin(kindSettings)
 	h.writeUint(uint64(s.MaxVersions))
 	h.writeUint(s.StateLimitBytes)
@@ -224,23 +228,23 @@ func (h *hasher) settings(s *fsmpb.Settings) setHash {
 	h.writeUint(s.WindowEntries)
 	h.writeUint(s.WindowBytes)
 	if s.Archive != nil {
-		h.archiveSchedule(s.Archive)
+		h.hashArchiveSchedule(s.Archive)
 	}
 	return h.end()
 }
 
-func (h *hasher) counters(s *stateHeader) setHash {
+func (h *recordHasher) hashCounters(s *stateHeader) setHash {
 	h.begin(kindCounters)
 	h.writeBytes(s.clusterID)
 	h.writeUint(s.incarnation)
 	h.writeUint(s.settingsRevision)
-	h.writeUint(s.revision)
+	h.writeUint(s.lastRevision)
 	h.writeUint(s.policyRevision)
 	h.writeUint(s.quotaRevision)
 	h.writeUint(s.windowFloor)
 	h.writeUint(s.refusalFloor)
-	h.writeUint(uint64(s.level))
-	if r := s.restored; r != nil {
+	h.writeUint(uint64(s.formatLevel))
+	if r := s.lastRestore; r != nil {
 		h.writeBytes(r.Id)
 		h.writeBytes(r.Request)
 		h.writeUint(r.Index)
@@ -248,8 +252,8 @@ func (h *hasher) counters(s *stateHeader) setHash {
 	return h.end()
 }
 
-// staging hashes the staging area, with the data hash in place of its records.
-func (h *hasher) staging(s *fsmpb.StagingArea) setHash {
+// hashStagedRestore hashes the staging area, with the data hash in place of its records.
+func (h *recordHasher) hashStagedRestore(s *fsmpb.StagingArea) setHash {
 	h.begin(kindStaging)
 	h.writeBytes(s.Begun.Id)
 	h.writeBytes(s.Begun.Request)

@@ -67,7 +67,7 @@ func readBack(t tester, m *fsm.Machine) *fsm.Machine {
 	if err := n.Restore(bytes.NewReader(snapshot(t, m.View()))); err != nil {
 		t.Fatal(err)
 	}
-	if _, all := n.View().Hashes(); all != second(m.View().Hashes()) {
+	if _, all := n.View().StateHashes(); all != second(m.View().StateHashes()) {
 		t.Fatal("the restored state is another one")
 	}
 	return n
@@ -124,7 +124,7 @@ type near func(limit int) int
 func (n near) bytes(limit int) []byte { return bytes.Repeat([]byte("b"), n(limit)) }
 
 func (n near) epochs() (list []*fsmpb.Epoch) {
-	for i := range n(fsm.MaxEpochs) {
+	for i := range n(fsm.MaxKeyEpochs) {
 		list = append(list, &fsmpb.Epoch{
 			Purpose: fmt.Sprint("purpose ", i),
 			Id:      bytes.Repeat([]byte("i"), fsm.MaxKeyIDBytes),
@@ -273,7 +273,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	},
 	"restore": func(n near, m *fsm.Machine) *fsmpb.Command {
 		id := restoreID(1)
-		s, ok := m.View().Staged()
+		s, ok := m.View().StagedRestore()
 		if !ok {
 			most := uint64(n(1<<63 - 2))
 			return &fsmpb.Command{Op: &fsmpb.Command_BeginRestore{BeginRestore: &fsmpb.BeginRestore{
@@ -331,12 +331,12 @@ func TestAnchorsAtTheirLimit(t *testing.T) {
 	t.Parallel()
 	m := founded(t, nil)
 	var entry [][]byte
-	for i := range fsm.MaxAnchors + 1 {
+	for i := range fsm.MaxAuditAnchors + 1 {
 		entry = append(entry, encode(t, anchor(fmt.Sprint("peer-", i), 1)))
 	}
 	r := apply(t, m, 2, entry...)
-	want(t, r[fsm.MaxAnchors-1], fsmpb.Code_OK)
-	want(t, r[fsm.MaxAnchors], fsmpb.Code_TOO_LARGE)
+	want(t, r[fsm.MaxAuditAnchors-1], fsmpb.Code_OK)
+	want(t, r[fsm.MaxAuditAnchors], fsmpb.Code_TOO_LARGE)
 	readBack(t, m)
 }
 
@@ -382,12 +382,12 @@ func TestLimitsAreUnchanged(t *testing.T) {
 		"custom metadata": {fsm.MaxCustomMetadataBytes, 65536},
 		"delete after":    {fsm.MaxDeleteAfter, 3153600000}, "policy": {fsm.MaxPolicyBody, 65536},
 		"keyring": {fsm.MaxKeyringBytes, 1048576}, "shares": {fsm.MaxShares, 255},
-		"peer": {fsm.MaxPeerNameBytes, 255}, "anchors": {fsm.MaxAnchors, 1024}, "epochs": {fsm.MaxEpochs, 64},
+		"peer": {fsm.MaxPeerNameBytes, 255}, "anchors": {fsm.MaxAuditAnchors, 1024}, "epochs": {fsm.MaxKeyEpochs, 64},
 		"value":      {fsm.MaxSecretValue, 16777216},
 		"operations": {fsm.MaxOperations, 64}, "resealed": {fsm.MaxResealRecords, 1024},
 		"window": {fsm.MaxWindowEntries, 4194304}, "quotas": {fsm.MaxQuotas, 1024},
 		"assigned": {fsm.MaxAssignedSecrets, 4096}, "staged": {fsm.MaxChunkRecords, 8192},
-		"drills": {fsm.MaxDrills, 16}, "drill reason": {fsm.MaxDrillReason, 512},
+		"drills": {fsm.MaxRestoreDrills, 16}, "drill reason": {fsm.MaxDrillReason, 512},
 		"drill object": {fsm.MaxDrillObject, 256},
 		"care seconds": {fsm.MaxScheduleSeconds, 315360000}, "retention": {fsm.MaxRetention, 100000},
 	} {

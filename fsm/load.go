@@ -9,29 +9,34 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 )
 
-// loader builds the trees of secrets and policies from a snapshot or a restore. The records must
+// recordLoader builds the trees of secrets and policies from a snapshot or a restore. The records must
 // come in the order of their tokens. The loader checks each one, so that the result is a state that
 // commands could have made. After an error the loader is unusable.
-type loader struct {
-	secrets        tree[*secretRecord]
-	policies       tree[*policyRecord]
-	data           setHash
-	size, versions uint64
-	revision       uint64 // upper bound of all revisions
-	policyRevision uint64 // upper bound of the revisions of policies
+type recordLoader struct {
+	secrets                 recordTree[*secretRecord]
+	policies                recordTree[*policyRecord]
+	dataHash                setHash
+	sizeBytes, versionCount uint64
+	maxRevision             uint64 // upper bound of all revisions
+	policyRevision          uint64 // upper bound of the revisions of policies
 
-	shared     sharedSecrets
-	hash       *hasher
-	openSecret *secretRecord // secret whose versions are being loaded
-	pb         *fsmpb.Secret // message that began the open secret
+	sharedSecrets   sharedSecrets
+	hasher          *recordHasher
+	openSecret      *secretRecord // secret whose versions are being loaded
+	openSecretProto *fsmpb.Secret // message that began the open secret
 }
 
-func newLoader(h *hasher, k sharedSecrets) loader {
-	return loader{secrets: newTree[*secretRecord](), policies: newTree[*policyRecord](), shared: k, hash: h}
+func newLoader(h *recordHasher, k sharedSecrets) recordLoader {
+	return recordLoader{
+		secrets:       newTree[*secretRecord](),
+		policies:      newTree[*policyRecord](),
+		sharedSecrets: k,
+		hasher:        h,
+	}
 }
 
 // clone returns a loader that continues from the current state of l. l stays as it is.
-func (l *loader) clone() loader {
+func (l *recordLoader) clone() recordLoader {
 	c := *l
 	c.secrets, c.policies = l.secrets.snapshot(), l.policies.snapshot()
 	return c
@@ -39,7 +44,7 @@ func (l *loader) clone() loader {
 
 // beginSecret begins a secret; calls of version and closeSecret follow. If resumed is true, s continues
 // the last secret, which was closed as partial.
-func (l *loader) beginSecret(s *fsmpb.Secret, resumed bool) string {
+func (l *recordLoader) beginSecret(s *fsmpb.Secret, resumed bool) string {
 	switch {
 	case hasUnknownFields(s):
 		return "unknown field in a secret"
@@ -48,13 +53,13 @@ func (l *loader) beginSecret(s *fsmpb.Secret, resumed bool) string {
 		return "bad token, key id or name in a secret"
 	case checkSecretSettings(s.MaxVersions, s.DeleteAfter, s.Custom) != "":
 		return "bad settings of a secret"
-	case s.MaxVersions == 0 || s.Revision == 0 || s.Revision > l.revision:
+	case s.MaxVersions == 0 || s.Revision == 0 || s.Revision > l.maxRevision:
 		return "bad numbers in a secret"
 	case l.policies.len() > 0:
 		return "a secret after a policy"
 	}
 	last, ok := l.secrets.last()
-	l.pb = s
+	l.openSecretProto = s
 	if resumed {
 		if !ok || !hasSameMetadata(s, &last.pb) {
 			return "the chunk does not continue the partial secret"
@@ -63,8 +68,8 @@ func (l *loader) beginSecret(s *fsmpb.Secret, resumed bool) string {
 		for i, v := range last.pb.Versions {
 			l.openSecret.addVersion(v, last.valueDigests[i])
 		}
-		l.data = l.data.minus(last.metadataHash)
-		l.size -= last.size
+		l.dataHash = l.dataHash.minus(last.metadataHash)
+		l.sizeBytes -= last.sizeBytes
 		return ""
 	}
 	if ok && bytes.Compare(last.token[:], s.Token) >= 0 {
@@ -80,7 +85,7 @@ func hasSameMetadata(a, b *fsmpb.Secret) bool {
 }
 
 // addVersion adds the next version to the open secret.
-func (l *loader) addVersion(v *fsmpb.Version) string {
+func (l *recordLoader) addVersion(v *fsmpb.Version) string {
 	if l.openSecret == nil {
 		return "a version without its secret"
 	}
@@ -97,41 +102,41 @@ func (l *loader) addVersion(v *fsmpb.Version) string {
 	case len(v.Value) > MaxSecretValue || v.Destroyed != (len(v.Value) == 0) || v.Destroyed && v.Deleted == 0:
 		return "value and times of a version do not fit"
 	}
-	var value digest
+	var value valueDigest
 	if !v.Destroyed {
 		value = sha256.Sum256(v.Value)
 	}
 	l.openSecret.addVersion(v, value)
-	l.data = l.data.plus(l.hash.version(l.openSecret.token, v, value))
-	l.versions++
+	l.dataHash = l.dataHash.plus(l.hasher.hashVersion(l.openSecret.token, v, value))
+	l.versionCount++
 	return ""
 }
 
 // closeSecret completes the open secret, if any. A partial secret has more versions in the next
 // chunk. So its version numbers can only be checked after that chunk.
-func (l *loader) closeSecret(partial bool) string {
+func (l *recordLoader) closeSecret(partial bool) string {
 	n := l.openSecret
 	if n == nil {
 		return ""
 	}
 	l.openSecret = nil
 	n.updateLiveRange()
-	if !partial && n.pb.Current != l.pb.Current {
+	if !partial && n.pb.Current != l.openSecretProto.Current {
 		return "versions and current version do not fit"
 	}
-	if o := l.pb.Oldest; !partial &&
+	if o := l.openSecretProto.Oldest; !partial &&
 		((o == 0) != (n.pb.Current == 0) || o != 0 && (o < n.pb.Versions[0].Version || o > n.pb.Current)) {
 		return "versions and oldest version do not fit"
 	}
-	n.pb.Current, n.pb.Oldest = l.pb.Current, l.pb.Oldest
-	n.metadataHash = l.hash.secret(&n.pb)
-	l.data = l.data.plus(n.metadataHash)
-	l.size += n.size
-	l.secrets.set(l.shared.intern(n))
+	n.pb.Current, n.pb.Oldest = l.openSecretProto.Current, l.openSecretProto.Oldest
+	n.metadataHash = l.hasher.hashSecret(&n.pb)
+	l.dataHash = l.dataHash.plus(n.metadataHash)
+	l.sizeBytes += n.sizeBytes
+	l.secrets.set(l.sharedSecrets.intern(n))
 	return ""
 }
 
-func (l *loader) addPolicy(p *fsmpb.Policy) string {
+func (l *recordLoader) addPolicy(p *fsmpb.Policy) string {
 	if hasUnknownFields(p) || len(p.Token) != len(Token{}) || len(p.Body) == 0 || len(p.Body) > MaxPolicyBody ||
 		p.Revision == 0 || p.Revision > l.policyRevision {
 		return "bad policy"
@@ -139,11 +144,11 @@ func (l *loader) addPolicy(p *fsmpb.Policy) string {
 	if last, ok := l.policies.last(); ok && bytes.Compare(last.token[:], p.Token) >= 0 {
 		return "policies out of order"
 	}
-	n := &policyRecord{token: Token(p.Token), size: policySize(p), hash: l.hash.policy(p)}
+	n := &policyRecord{token: Token(p.Token), sizeBytes: policySize(p), hash: l.hasher.hashPolicy(p)}
 	n.pb.Token, n.pb.Body, n.pb.Revision = n.token[:], p.Body, p.Revision
 	n.pb.Created, n.pb.Updated, n.pb.Steps = p.Created, p.Updated, p.Steps
-	l.data = l.data.plus(n.hash)
-	l.size += n.size
+	l.dataHash = l.dataHash.plus(n.hash)
+	l.sizeBytes += n.sizeBytes
 	l.policies.set(n)
 	return ""
 }

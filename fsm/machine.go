@@ -15,46 +15,46 @@ import (
 //
 // A cluster begins at the level of its Found command: the lowest that its first members know. When
 // all members know a newer level, a RaiseLevel command raises the cluster to it. Until then no
-// command may use a newer level: see RequiredLevel.
+// command may use a newer level: see RequiredFormatLevel.
 //
-// FirstLevel is the level of the first release. Until that release, formats change in place.
+// FirstFormatLevel is the level of the first release. Until that release, formats change in place.
 const (
-	Level      = 1
-	FirstLevel = 1
+	Level            = 1
+	FirstFormatLevel = 1
 )
 
 // UnknownLevelError reports an entry or a snapshot of a newer build. The peer must stop, because
 // skipping the entry would make the peers differ.
 type UnknownLevelError struct {
-	Index uint64 // index of the Raft entry or snapshot
-	Level uint32 // format level of the entry or snapshot
-	Known uint32 // newest level that this build knows
+	Index         uint64 // index of the Raft entry or snapshot
+	FormatLevel   uint32 // format level of the entry or snapshot
+	MaxKnownLevel uint32 // newest level that this build knows
 }
 
 func (e *UnknownLevelError) Error() string {
 	return fmt.Sprintf(
 		"Raft index %d has format level %d, this build knows levels up to %d; run a newer build on this peer",
-		e.Index, e.Level, e.Known)
+		e.Index, e.FormatLevel, e.MaxKnownLevel)
 }
 
 // OutOfOrderError reports that Apply was called with an index that is already part of the state. This
 // is an error of the caller, which must stop.
 type OutOfOrderError struct {
-	Index   uint64 // index of the refused entry
-	Applied uint64 // index of the last applied entry
+	Index        uint64 // index of the refused entry
+	AppliedIndex uint64 // index of the last applied entry
 }
 
 func (e *OutOfOrderError) Error() string {
 	return fmt.Sprintf("Raft index %d was given to the state machine after index %d; restart this peer",
-		e.Index, e.Applied)
+		e.Index, e.AppliedIndex)
 }
 
 // Options configure one process. They never influence results: peers with different options must
 // have equal states. Everything that decides results is in the replicated settings.
 type Options struct {
-	// Level, if set, replaces the newest format level that the machine knows. With it a test can
+	// MaxFormatLevel, if set, replaces the newest format level that the machine knows. With it a test can
 	// act as a newer build.
-	Level uint32
+	MaxFormatLevel uint32
 	// ShareWith, if set, is a similar state in this process. The machine shares equal secrets with it,
 	// to save memory.
 	ShareWith *View
@@ -69,22 +69,27 @@ type Machine struct {
 	mu        sync.Mutex
 	observers []*observer // the slice is replaced, never changed in place
 
-	maxLevel uint32        // newest format level that the machine knows
-	shared   sharedSecrets // secrets of Options.ShareWith
+	maxFormatLevel uint32        // newest format level that the machine knows
+	sharedSecrets  sharedSecrets // secrets of Options.ShareWith
 
 	// The goroutine of Apply and Restore owns the rest.
 	state   *state
-	hash    hasher
+	hasher  recordHasher
 	changes changeSet
 }
 
 // New returns an empty machine. The caller then applies a Found command or restores a snapshot.
 func New(o Options) *Machine {
-	m := &Machine{maxLevel: max(o.Level, Level), state: newState(), hash: newHasher(), changes: newChangeSet()}
-	if o.ShareWith != nil {
-		m.shared = sharedSecrets{o.ShareWith.secrets}
+	m := &Machine{
+		maxFormatLevel: max(o.MaxFormatLevel, Level),
+		state:          newState(),
+		hasher:         newHasher(),
+		changes:        newChangeSet(),
 	}
-	m.view.Store(m.state.newView(&m.hash))
+	if o.ShareWith != nil {
+		m.sharedSecrets = sharedSecrets{o.ShareWith.secrets}
+	}
+	m.view.Store(m.state.newView(&m.hasher))
 	return m
 }
 
@@ -102,22 +107,22 @@ type Observer interface {
 // Delta is what one entry changed.
 type Delta struct {
 	View *View // state after the entry
-	// Reset means that a restore or snapshot replaced the whole state. Everything may differ, and
+	// StateReplaced means that a restore or snapshot replaced the whole state. Everything may differ, and
 	// the lists are empty.
-	Reset    bool
-	Secrets  []Change[fsmpb.Secret]
-	Policies []Change[fsmpb.Policy]
-	Events   []SecretEvent // each change of a secret separately, in the order of the commands
-	Seal     bool          // the state of the seal changed
-	Quotas   bool          // a quota was set or deleted
+	StateReplaced bool
+	Secrets       []Change[fsmpb.Secret]
+	Policies      []Change[fsmpb.Policy]
+	Events        []SecretEvent // each change of a secret separately, in the order of the commands
+	SealChanged   bool          // the state of the seal changed
+	QuotasChanged bool          // a quota was set or deleted
 }
 
 // SecretEvent is one change of one secret. Equal entries give equal events on all peers.
 type SecretEvent struct {
-	Kind     fsmpb.Operation_Kind
-	Secret   *fsmpb.Secret // state after the change; for a purge, the state before it
-	Versions []uint64      // changed versions, ascending; none for a purge
-	Time     int64         // time of the command, in Unix nanoseconds
+	Kind      fsmpb.Operation_Kind
+	Secret    *fsmpb.Secret // state after the change; for a purge, the state before it
+	Versions  []uint64      // changed versions, ascending; none for a purge
+	UnixNanos int64         // time of the command, in Unix nanoseconds
 }
 
 // Change is one changed secret or policy. It is listed once per entry, even when the entry changed
@@ -171,132 +176,136 @@ func (m *Machine) publish(v *View, d Delta) {
 // applied. Only one goroutine may call Apply and Restore.
 func (m *Machine) Apply(index, term uint64, commands [][]byte) (results [][]byte, err error) {
 	if index <= m.state.index {
-		return nil, &OutOfOrderError{Index: index, Applied: m.state.index}
+		return nil, &OutOfOrderError{Index: index, AppliedIndex: m.state.index}
 	}
 	shapes := make([]scanResult, len(commands))
 	for i, c := range commands {
 		shapes[i] = scanCommand(c)
-		if l := shapes[i].level; l > m.maxLevel {
-			return nil, &UnknownLevelError{Index: index, Level: l, Known: m.maxLevel}
+		if l := shapes[i].formatLevel; l > m.maxFormatLevel {
+			return nil, &UnknownLevelError{Index: index, FormatLevel: l, MaxKnownLevel: m.maxFormatLevel}
 		}
 	}
 	m.state.index, m.state.term = index, term
 	m.changes.begin(len(commands))
-	a := applier{state: m.state, hash: &m.hash, changes: &m.changes, shared: m.shared}
+	a := applier{state: m.state, hasher: &m.hasher, changes: &m.changes, sharedSecrets: m.sharedSecrets}
 	results = make([][]byte, len(commands))
 	for i, c := range commands {
 		results[i] = encodeResult(a.applyCommand(c, shapes[i]))
 	}
 	d := m.changes.takeDelta()
-	d.Seal, d.Quotas = m.state.dirty.seal, m.state.dirty.quotaLimits
-	m.publish(m.state.newView(&m.hash), d)
+	d.SealChanged, d.QuotasChanged = m.state.dirty.sealStateChanged, m.state.dirty.quotaLimitsChanged
+	m.publish(m.state.newView(&m.hasher), d)
 	return results, nil
 }
 
 // stateHeader is the part of the state outside the trees. The values behind its pointers and slices
 // never change; a change replaces them.
 type stateHeader struct {
-	level            uint32
+	formatLevel      uint32
 	clusterID        []byte
 	incarnation      uint64
 	settings         *fsmpb.Settings
 	settingsRevision uint64
-	revision         uint64 // last revision given to any record
+	lastRevision     uint64 // last revision given to any record
 	policyRevision   uint64
 	quotaRevision    uint64
-	seal             *fsmpb.SealState
-	windowFloor      uint64 // floor of the results; see trimWindow
+	sealState        *fsmpb.SealState
+	windowFloor      uint64 // floor of the results; see trimDedupWindow
 	refusalFloor     uint64
-	windowBytes      uint64
-	size             uint64
-	drills           []*fsmpb.Drill  // drills of the archive, oldest first
-	restored         *fsmpb.Restored // nil if no restore was committed
+	dedupWindowBytes uint64
+	sizeBytes        uint64
+	restoreDrills    []*fsmpb.Drill  // drills of the archive, oldest first
+	lastRestore      *fsmpb.Restored // nil if no restore was committed
 }
 
 // state is the working copy of Apply, from which publish makes the next view.
 type state struct {
 	index, term uint64
 	stateHeader
-	secrets  tree[*secretRecord]
-	policies tree[*policyRecord]
-	anchors  *btree.BTreeG[*fsmpb.Anchor]
-	quotas   *btree.BTreeG[*Quota]
-	window   dedupWindow
-	staging  *stagedRestore // nil if no restore is staged
-	hashes   stateHashes
-	lastView *View // previous view; the next one shares its unchanged trees
-	dirty    dirtyFlags
+	secrets       recordTree[*secretRecord]
+	policies      recordTree[*policyRecord]
+	auditAnchors  *btree.BTreeG[*fsmpb.Anchor]
+	quotas        *btree.BTreeG[*Quota]
+	dedupWindow   dedupWindow
+	stagedRestore *stagedRestore // nil if no restore is staged
+	hashes        stateHashes
+	lastView      *View // previous view; the next one shares its unchanged trees
+	dirty         dirtyFlags
 }
 
 // dirtyFlags marks the parts that changed since the last view. limits is for the quotas themselves, and
 // quotas also for their use.
-type dirtyFlags struct{ secrets, policies, anchors, quotas, quotaLimits, seal, settings, drills, staging bool }
+type dirtyFlags struct {
+	secretsChanged, policiesChanged, auditAnchorsChanged, quotasChanged, quotaLimitsChanged bool
+	sealStateChanged, settingsChanged, restoreDrillsChanged, stagedRestoreChanged           bool
+}
 
 func newState() *state {
 	s := &state{
-		secrets:  newTree[*secretRecord](),
-		policies: newTree[*policyRecord](),
-		anchors:  newAnchors(),
-		quotas:   newQuotas(),
-		window:   newDedupWindow(),
+		secrets:      newTree[*secretRecord](),
+		policies:     newTree[*policyRecord](),
+		auditAnchors: newAuditAnchors(),
+		quotas:       newQuotas(),
+		dedupWindow:  newDedupWindow(),
 		dirty: dirtyFlags{
-			secrets:     true,
-			policies:    true,
-			anchors:     true,
-			quotas:      true,
-			quotaLimits: true,
-			seal:        true,
-			settings:    true,
-			drills:      true,
+			secretsChanged:       true,
+			policiesChanged:      true,
+			auditAnchorsChanged:  true,
+			quotasChanged:        true,
+			quotaLimitsChanged:   true,
+			sealStateChanged:     true,
+			settingsChanged:      true,
+			restoreDrillsChanged: true,
 		},
 	}
-	s.level = FirstLevel
+	s.formatLevel = FirstFormatLevel
 	s.settings = &fsmpb.Settings{}
-	s.seal = &fsmpb.SealState{}
+	s.sealState = &fsmpb.SealState{}
 	return s
 }
 
 // newView makes an immutable view of the state.
-func (s *state) newView(h *hasher) *View {
+func (s *state) newView(h *recordHasher) *View {
 	v := &View{index: s.index, term: s.term}
 	if s.lastView != nil {
-		v.secrets, v.policies, v.anchors, v.quotas, v.staging = s.lastView.secrets, s.lastView.policies,
-			s.lastView.anchors, s.lastView.quotas, s.lastView.staging
+		v.secrets, v.policies, v.auditAnchors, v.quotas, v.stagedRestore = s.lastView.secrets, s.lastView.policies,
+			s.lastView.auditAnchors, s.lastView.quotas, s.lastView.stagedRestore
 	}
-	if s.dirty.secrets {
+	if s.dirty.secretsChanged {
 		v.secrets = s.secrets.snapshot()
 	}
-	if s.dirty.policies {
+	if s.dirty.policiesChanged {
 		v.policies = s.policies.snapshot()
 	}
-	if s.dirty.anchors {
-		v.anchors = s.anchors.Copy()
+	if s.dirty.auditAnchorsChanged {
+		v.auditAnchors = s.auditAnchors.Copy()
 	}
-	if s.dirty.quotas {
+	if s.dirty.quotasChanged {
 		v.quotas = s.quotas.Copy()
 	}
-	if s.dirty.quotaLimits {
-		s.hashes.quotas = h.quotas(s.quotas)
+	if s.dirty.quotaLimitsChanged {
+		s.hashes.quotasHash = h.hashQuotas(s.quotas)
 	}
-	if s.dirty.seal {
-		s.hashes.seal = h.seal(s.seal)
+	if s.dirty.sealStateChanged {
+		s.hashes.sealStateHash = h.hashSealState(s.sealState)
 	}
-	if s.dirty.settings {
-		s.hashes.settings = h.settings(s.settings)
+	if s.dirty.settingsChanged {
+		s.hashes.settingsHash = h.hashSettings(s.settings)
 	}
-	if s.dirty.drills {
-		s.hashes.drills = h.drills(s.drills)
+	if s.dirty.restoreDrillsChanged {
+		s.hashes.restoreDrillsHash = h.hashRestoreDrills(s.restoreDrills)
 	}
-	if s.dirty.staging {
-		v.staging, s.hashes.staging = nil, setHash{}
-		if s.staging != nil {
-			v.staging, s.hashes.staging = s.staging.clone(), h.staging(s.staging.toProto())
+	if s.dirty.stagedRestoreChanged {
+		v.stagedRestore, s.hashes.stagedRestoreHash = nil, setHash{}
+		if s.stagedRestore != nil {
+			v.stagedRestore, s.hashes.stagedRestoreHash = s.stagedRestore.clone(),
+				h.hashStagedRestore(s.stagedRestore.toProto())
 		}
 	}
-	v.window, v.refusals = clipEntries(s.window.entries), clipEntries(s.window.refusals)
+	v.dedupResults, v.dedupRefusals = clipEntries(s.dedupWindow.entries), clipEntries(s.dedupWindow.refusals)
 	v.stateHeader = s.stateHeader
-	v.dataHash = s.hashes.data
-	v.stateHash = s.hashes.total(h.counters(&s.stateHeader))
+	v.dataHash = s.hashes.dataHash
+	v.stateHash = s.hashes.total(h.hashCounters(&s.stateHeader))
 	s.dirty = dirtyFlags{}
 	s.lastView = v
 	return v

@@ -378,7 +378,7 @@ func TestSecretsAgainstAModel(t *testing.T) {
 					c = putPolicy(name, p.GetRevision(), fmt.Sprint("policy ", index))
 					c.GetPutPolicy().Steps = uint32(index)
 				case "anchor":
-					a, _ := m.View().Anchor(name)
+					a, _ := m.View().AuditAnchor(name)
 					c = anchor(name, a.GetCount()+1)
 				case "retry":
 					if len(retries) == 0 {

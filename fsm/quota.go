@@ -23,7 +23,7 @@ const (
 // Quota is a quota with its current use. It is immutable.
 type Quota struct {
 	*fsmpb.Quota
-	Bytes, Secrets uint64 // size and number of its secrets
+	UsedBytes, UsedSecrets uint64 // size and number of its secrets
 }
 
 func newQuotas() *btree.BTreeG[*Quota] {
@@ -39,10 +39,10 @@ func (v *View) Quotas() []*Quota { return v.quotas.Items() }
 func (v *View) MaxQuotaUsage() (part float64) {
 	for _, q := range v.Quotas() {
 		if q.MaxBytes > 0 {
-			part = max(part, float64(q.Bytes)/float64(q.MaxBytes))
+			part = max(part, float64(q.UsedBytes)/float64(q.MaxBytes))
 		}
 		if q.MaxSecrets > 0 {
-			part = max(part, float64(q.Secrets)/float64(q.MaxSecrets))
+			part = max(part, float64(q.UsedSecrets)/float64(q.MaxSecrets))
 		}
 	}
 	return part
@@ -70,25 +70,25 @@ func (s *state) quota(id uint64) (*Quota, bool) {
 // on only writes that grow the use are refused.
 func (a *applier) putQuota(p *fsmpb.PutQuota) *fsmpb.Result {
 	if p.ExpectedRevision != a.quotaRevision {
-		return failure(fsmpb.Code_CONFLICT, "the quotas changed")
+		return failureResult(fsmpb.Code_CONFLICT, "the quotas changed")
 	}
 	n := &Quota{Quota: &fsmpb.Quota{Token: p.Token, Name: p.Name, MaxBytes: p.MaxBytes, MaxSecrets: p.MaxSecrets}}
 	var was uint64
 	if old, ok := a.quotaByToken(Token(p.Token)); ok {
-		n.Id, n.Bytes, n.Secrets, was = old.Id, old.Bytes, old.Secrets, quotaSize(old.Quota)
+		n.Id, n.UsedBytes, n.UsedSecrets, was = old.Id, old.UsedBytes, old.UsedSecrets, quotaSize(old.Quota)
 	} else if a.quotas.Len() >= MaxQuotas {
-		return failure(fsmpb.Code_TOO_LARGE, "there are too many quotas")
+		return failureResult(fsmpb.Code_TOO_LARGE, "there are too many quotas")
 	}
 	if !a.fitsStateLimit(quotaSize(n.Quota), was) {
-		return failure(fsmpb.Code_STATE_FULL, "")
+		return failureResult(fsmpb.Code_STATE_FULL, "")
 	}
 	a.quotaRevision = a.nextRevision()
 	if n.Id == 0 {
 		n.Id = a.quotaRevision
 	}
-	a.size += quotaSize(n.Quota) - was
+	a.sizeBytes += quotaSize(n.Quota) - was
 	a.quotas.Set(n)
-	a.dirty.quotas, a.dirty.quotaLimits = true, true
+	a.dirty.quotasChanged, a.dirty.quotaLimitsChanged = true, true
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
@@ -96,12 +96,12 @@ func (a *applier) putQuota(p *fsmpb.PutQuota) *fsmpb.Result {
 func (a *applier) deleteQuota(p *fsmpb.DeleteQuota) *fsmpb.Result {
 	old, ok := a.quotaByToken(Token(p.Token))
 	if !ok {
-		return failure(fsmpb.Code_NOT_FOUND, "")
+		return failureResult(fsmpb.Code_NOT_FOUND, "")
 	}
 	a.quotaRevision = a.nextRevision()
-	a.size -= quotaSize(old.Quota)
+	a.sizeBytes -= quotaSize(old.Quota)
 	a.quotas.Delete(old)
-	a.dirty.quotas, a.dirty.quotaLimits = true, true
+	a.dirty.quotasChanged, a.dirty.quotaLimitsChanged = true, true
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
@@ -117,7 +117,7 @@ func (a *applier) quotaByToken(t Token) (found *Quota, ok bool) {
 // exist any more. Their revisions stay, because no decision depends on the quota of a secret.
 func (a *applier) assignQuota(p *fsmpb.AssignQuota) *fsmpb.Result {
 	if _, ok := a.quota(p.Id); !ok {
-		return failure(fsmpb.Code_NOT_FOUND, "")
+		return failureResult(fsmpb.Code_NOT_FOUND, "")
 	}
 	for _, token := range p.Tokens {
 		old, ok := a.secrets.get(Token(token))
@@ -129,11 +129,11 @@ func (a *applier) assignQuota(p *fsmpb.AssignQuota) *fsmpb.Result {
 			n.addVersion(v, old.valueDigests[i])
 		}
 		n.pb.Quota = p.Id
-		n.metadataHash = a.hash.secret(&n.pb)
-		a.hashes.data = a.hashes.data.minus(old.metadataHash).plus(n.metadataHash)
+		n.metadataHash = a.hasher.hashSecret(&n.pb)
+		a.hashes.dataHash = a.hashes.dataHash.minus(old.metadataHash).plus(n.metadataHash)
 		a.updateQuotaUsage(old, n)
 		a.secrets.set(n)
-		a.dirty.secrets = true
+		a.dirty.secretsChanged = true
 		a.changes.secrets.add(n.token, &old.pb, &n.pb)
 	}
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
@@ -157,7 +157,7 @@ func (a *applier) renumberQuotas() {
 			},
 		})
 	}
-	a.dirty.quotas, a.dirty.quotaLimits = true, true
+	a.dirty.quotasChanged, a.dirty.quotaLimitsChanged = true, true
 }
 
 // updateQuotaUsage updates the quotas for a secret that changes from old to n. Either may be nil.
@@ -167,8 +167,8 @@ func (a *applier) updateQuotaUsage(old, n *secretRecord) {
 			return
 		}
 		if q, ok := a.quota(r.pb.Quota); ok {
-			a.quotas.Set(&Quota{q.Quota, q.Bytes + sign*r.size, q.Secrets + sign})
-			a.dirty.quotas = true
+			a.quotas.Set(&Quota{q.Quota, q.UsedBytes + sign*r.sizeBytes, q.UsedSecrets + sign})
+			a.dirty.quotasChanged = true
 		}
 	}
 	add(old, ^uint64(0)) // -1
@@ -186,16 +186,16 @@ func (a *applier) firstOpOverQuota(plans []opPlan) (operation uint32) {
 	add := func(r *secretRecord, sign int64) {
 		if r != nil && r.pb.Quota != 0 {
 			g := grows[r.pb.Quota]
-			grows[r.pb.Quota] = growth{g.bytes + sign*int64(r.size), g.secrets + sign}
+			grows[r.pb.Quota] = growth{g.bytes + sign*int64(r.sizeBytes), g.secrets + sign}
 		}
 	}
 	for i := range plans {
-		add(plans[i].old, -1)
-		add(plans[i].updated, 1)
+		add(plans[i].oldRecord, -1)
+		add(plans[i].newRecord, 1)
 	}
 	for i := range plans {
-		old, n := plans[i].old, plans[i].updated
-		if n == nil || old != nil && old.pb.Quota == n.pb.Quota && old.size >= n.size {
+		old, n := plans[i].oldRecord, plans[i].newRecord
+		if n == nil || old != nil && old.pb.Quota == n.pb.Quota && old.sizeBytes >= n.sizeBytes {
 			continue // another operation is the one that grows the quota
 		}
 		q, ok := a.quota(n.pb.Quota)
@@ -205,7 +205,8 @@ func (a *applier) firstOpOverQuota(plans []opPlan) (operation uint32) {
 		over := func(grows int64, used, limit uint64) bool {
 			return grows > 0 && limit > 0 && used+uint64(grows) > limit
 		}
-		if g := grows[n.pb.Quota]; over(g.bytes, q.Bytes, q.MaxBytes) || over(g.secrets, q.Secrets, q.MaxSecrets) {
+		if g := grows[n.pb.Quota]; over(g.bytes, q.UsedBytes, q.MaxBytes) ||
+			over(g.secrets, q.UsedSecrets, q.MaxSecrets) {
 			return uint32(i + 1)
 		}
 	}
@@ -242,7 +243,7 @@ func checkAssignQuota(p *fsmpb.AssignQuota) string {
 }
 
 // loadQuotas loads the quotas in the header of a snapshot. Their use follows from the secrets.
-func (r *restorer) loadQuotas(h *fsmpb.SnapshotHeader) string {
+func (r *snapshotRestorer) loadQuotas(h *fsmpb.SnapshotHeader) string {
 	last := uint64(0)
 	if len(h.Quotas) > MaxQuotas || h.QuotaRevision > h.Revision {
 		return "too many quotas, or a wrong revision"
@@ -257,7 +258,7 @@ func (r *restorer) loadQuotas(h *fsmpb.SnapshotHeader) string {
 		}
 		last, tokens[Token(q.Token)] = q.Id, true
 		r.quotas.Set(&Quota{Quota: q})
-		r.size += quotaSize(q)
+		r.sizeBytes += quotaSize(q)
 	}
 	r.quotaRevision = h.QuotaRevision
 	return ""
@@ -272,18 +273,18 @@ func (s *state) recomputeQuotaUsage() {
 	s.secrets.scan(func(r *secretRecord) bool {
 		if r.pb.Quota != 0 {
 			u := used[r.pb.Quota]
-			used[r.pb.Quota] = Quota{Bytes: u.Bytes + r.size, Secrets: u.Secrets + 1}
+			used[r.pb.Quota] = Quota{UsedBytes: u.UsedBytes + r.sizeBytes, UsedSecrets: u.UsedSecrets + 1}
 		}
 		return true
 	})
 	for _, q := range s.quotas.Items() {
-		s.quotas.Set(&Quota{q.Quota, used[q.Id].Bytes, used[q.Id].Secrets})
+		s.quotas.Set(&Quota{q.Quota, used[q.Id].UsedBytes, used[q.Id].UsedSecrets})
 	}
-	s.dirty.quotas = true
+	s.dirty.quotasChanged = true
 }
 
-// quotas hashes all quotas, without their use. The hash of an empty list is zero.
-func (h *hasher) quotas(quotas *btree.BTreeG[*Quota]) (none setHash) {
+// hashQuotas hashes all quotas, without their use. The hash of an empty list is zero.
+func (h *recordHasher) hashQuotas(quotas *btree.BTreeG[*Quota]) (none setHash) {
 	if quotas.Len() == 0 {
 		return none
 	}

@@ -48,7 +48,7 @@ func use(t tester, m *fsm.Machine) (id, size, secrets uint64) {
 	if len(list) != 1 {
 		t.Fatal(fmt.Sprintf("%d quotas", len(list)))
 	}
-	return list[0].Id, list[0].Bytes, list[0].Secrets
+	return list[0].Id, list[0].UsedBytes, list[0].UsedSecrets
 }
 
 // A write that grows the use of a quota beyond a limit is refused, and changes nothing. The use is
@@ -67,7 +67,7 @@ func TestQuota(t *testing.T) {
 	if _, size, n := use(t, m); n != 3 || size == 0 || m.View().MaxQuotaUsage() != 1 {
 		t.Fatal(size, n, m.View().MaxQuotaUsage())
 	}
-	_, before := m.View().Hashes()
+	_, before := m.View().StateHashes()
 	want(t, do(t, m, in(id, put("c", 0, 1, "x"))), fsmpb.Code_QUOTA_FULL)
 	if r := do(t, m, all(put("free", 0, 1, "x"), in(id, put("c", 0, 1, "x")))); r.Code != fsmpb.Code_QUOTA_FULL ||
 		r.Operation != 2 {
@@ -77,7 +77,7 @@ func TestQuota(t *testing.T) {
 		in(id, put("c", 0, 1, "x")))); r.Code != fsmpb.Code_QUOTA_FULL || r.Operation != 2 {
 		t.Error(r)
 	}
-	if _, after := m.View().Hashes(); after != before {
+	if _, after := m.View().StateHashes(); after != before {
 		t.Error("a refused write changed the state")
 	}
 	want(t, do(t, m, put("free", 0, 1, "x")), fsmpb.Code_OK)
@@ -188,7 +188,7 @@ func TestQuotasOfRandomHistories(t *testing.T) {
 				}
 				want(t, do(t, m, commitRestore(restores, archive.View(), m)), fsmpb.Code_OK)
 				for _, q := range m.View().Quotas() {
-					if q.Secrets != 0 {
+					if q.UsedSecrets != 0 {
 						t.Fatal("an archived secret counts to a quota of another time")
 					}
 				}
@@ -200,15 +200,19 @@ func TestQuotasOfRandomHistories(t *testing.T) {
 				t.Fatal("quotas are lost")
 			}
 			for i, q := range m.View().Quotas() {
-				if *again[i] != (fsm.Quota{Quota: again[i].Quota, Bytes: q.Bytes, Secrets: q.Secrets}) ||
+				if *again[i] != (fsm.Quota{
+					Quota:       again[i].Quota,
+					UsedBytes:   q.UsedBytes,
+					UsedSecrets: q.UsedSecrets,
+				}) ||
 					again[i].Id != q.Id {
 					t.Fatal(kind, q, again[i])
 				}
 				was := before[q.Id]
 				written := (kind == "put" || kind == "configure" || kind == "two") && r.GetCode() == fsmpb.Code_OK
 				if written &&
-					(q.Bytes > max(was.Bytes, q.MaxBytes) && q.MaxBytes > 0 ||
-						q.Secrets > max(was.Secrets, q.MaxSecrets)) {
+					(q.UsedBytes > max(was.UsedBytes, q.MaxBytes) && q.MaxBytes > 0 ||
+						q.UsedSecrets > max(was.UsedSecrets, q.MaxSecrets)) {
 					t.Fatal("a write passed the limits: ", q, was)
 				}
 			}

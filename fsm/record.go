@@ -6,8 +6,8 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 )
 
-// digest is the SHA-256 of an encrypted value; zero for a destroyed one.
-type digest [sha256.Size]byte
+// valueDigest is the SHA-256 of an encrypted value; zero for a destroyed one.
+type valueDigest [sha256.Size]byte
 
 // secretRecord is a secret with its hashes and its size. It embeds the protobuf message to save one
 // allocation per secret, which counts with a hundred thousand secrets. It is immutable once it is
@@ -15,31 +15,31 @@ type digest [sha256.Size]byte
 type secretRecord struct {
 	pb           fsmpb.Secret // pb.Token is token[:]
 	token        Token
-	valueDigests []digest // one digest for each of pb.Versions
-	metadataHash setHash  // hash of pb without its versions
-	size         uint64   // size by the formula below
+	valueDigests []valueDigest // one digest for each of pb.Versions
+	metadataHash setHash       // hash of pb without its versions
+	sizeBytes    uint64        // size by the formula below
 }
 
 // policyRecord is a policy with its hash and its size.
 type policyRecord struct {
-	pb    fsmpb.Policy
-	token Token
-	hash  setHash
-	size  uint64
+	pb        fsmpb.Policy
+	token     Token
+	hash      setHash
+	sizeBytes uint64
 }
 
 func (r *secretRecord) key() *Token { return &r.token }
 func (r *policyRecord) key() *Token { return &r.token }
 
-// message returns the protobuf message of r, or nil if r is nil.
-func (r *secretRecord) message() *fsmpb.Secret {
+// toProto returns the protobuf message of r, or nil if r is nil.
+func (r *secretRecord) toProto() *fsmpb.Secret {
 	if r == nil {
 		return nil
 	}
 	return &r.pb
 }
 
-func (r *policyRecord) message() *fsmpb.Policy {
+func (r *policyRecord) toProto() *fsmpb.Policy {
 	if r == nil {
 		return nil
 	}
@@ -49,12 +49,12 @@ func (r *policyRecord) message() *fsmpb.Policy {
 // Bytes that count for each record in addition to its variable parts. Together they are about the
 // memory that the record takes. They decide STATE_FULL, and so belong to the format level.
 const (
-	secretOverhead   = 384
-	versionOverhead  = 160
-	policyOverhead   = 256
-	patternStepBytes = 192 // a step of a policy's patterns, on a peer with keys (policy.BenchmarkWorstPolicy)
-	anchorOverhead   = 256
-	windowOverhead   = 192
+	secretOverhead      = 384
+	versionOverhead     = 160
+	policyOverhead      = 256
+	patternStepBytes    = 192 // a step of a policy's patterns, on a peer with keys (policy.BenchmarkWorstPolicy)
+	auditAnchorOverhead = 256
+	dedupEntryOverhead  = 192
 )
 
 func metadataSize(s *fsmpb.Secret) uint64 {
@@ -67,11 +67,11 @@ func policySize(p *fsmpb.Policy) uint64 {
 	return policyOverhead + uint64(len(p.Body)) + patternStepBytes*uint64(p.Steps)
 }
 
-func anchorSize(a *fsmpb.Anchor) uint64 {
-	return anchorOverhead + uint64(len(a.Peer)+len(a.Head)+len(a.File))
+func auditAnchorSize(a *fsmpb.Anchor) uint64 {
+	return auditAnchorOverhead + uint64(len(a.Peer)+len(a.Head)+len(a.File))
 }
 
-func sealSize(s *fsmpb.SealState) uint64 {
+func sealStateSize(s *fsmpb.SealState) uint64 {
 	n := len(s.Keyring)
 	for _, e := range s.Epochs {
 		n += len(e.Purpose) + len(e.Id)
@@ -103,11 +103,11 @@ func metadataOf(s *fsmpb.Secret) *fsmpb.Secret {
 
 // newSecretRecord starts a record with the head of s. The caller adds the versions with addVersion.
 func newSecretRecord(s *fsmpb.Secret, versions int) *secretRecord {
-	r := &secretRecord{token: Token(s.Token), size: metadataSize(s)}
+	r := &secretRecord{token: Token(s.Token), sizeBytes: metadataSize(s)}
 	copyMetadata(&r.pb, s)
 	r.pb.Token = r.token[:]
 	r.pb.Versions = make([]*fsmpb.Version, 0, versions)
-	r.valueDigests = make([]digest, 0, versions)
+	r.valueDigests = make([]valueDigest, 0, versions)
 	return r
 }
 
@@ -116,10 +116,10 @@ func (r *secretRecord) cloneWithoutVersions(versions int) *secretRecord {
 	return newSecretRecord(&r.pb, versions)
 }
 
-func (r *secretRecord) addVersion(v *fsmpb.Version, d digest) {
+func (r *secretRecord) addVersion(v *fsmpb.Version, d valueDigest) {
 	r.pb.Versions = append(r.pb.Versions, v)
 	r.valueDigests = append(r.valueDigests, d)
-	r.size += versionSize(v)
+	r.sizeBytes += versionSize(v)
 }
 
 // updateLiveRange recomputes current and oldest: the highest and the lowest live version.

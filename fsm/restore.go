@@ -23,40 +23,40 @@ func corruptError(why string) error { return fmt.Errorf("%w: %s", ErrCorruptSnap
 
 // Restore replaces the whole state by a snapshot. r must hold the snapshot and nothing else.
 // Restore checks everything before it replaces anything, so after an error the machine is
-// unchanged. Observers get one Delta with Reset set.
+// unchanged. Observers get one Delta with StateReplaced set.
 //
 // The error is ErrCorruptSnapshot, *UnknownLevelError, or an error of r. The index may go back,
 // because Raft decides which snapshot is installed. Only the goroutine of Apply may call Restore.
 func (m *Machine) Restore(r io.Reader) error {
 	s := newState()
-	beside := cmp.Or(m.shared, sharedSecrets{m.state.secrets})
-	in := &restorer{
-		in:       newSnapshotReader(r),
-		state:    s,
-		hash:     &m.hash,
-		loader:   newLoader(&m.hash, beside),
-		maxLevel: m.maxLevel,
+	beside := cmp.Or(m.sharedSecrets, sharedSecrets{m.state.secrets})
+	in := &snapshotRestorer{
+		in:             newSnapshotReader(r),
+		state:          s,
+		hasher:         &m.hasher,
+		loader:         newLoader(&m.hasher, beside),
+		maxFormatLevel: m.maxFormatLevel,
 	}
 	if err := in.run(); err != nil {
 		return fmt.Errorf("failed to restore the state snapshot: %w", err)
 	}
 	m.state = s
-	m.publish(s.newView(&m.hash), Delta{Reset: true, Seal: true})
+	m.publish(s.newView(&m.hasher), Delta{StateReplaced: true, SealChanged: true})
 	return nil
 }
 
-type restorer struct {
+type snapshotRestorer struct {
 	*state
-	in           *snapshotReader
-	hash         *hasher
-	maxLevel     uint32             // newest format level; see Machine.maxLevel
-	loader       loader             // loads the records of the state, and then the staged ones
-	stagingArea  *fsmpb.StagingArea // staging area being read; nil while the state's records are read
-	recordCounts fsmpb.SnapshotTrailer
-	section      int // part of the stream that is being read, by the field numbers of SnapshotRecord
+	in             *snapshotReader
+	hasher         *recordHasher
+	maxFormatLevel uint32             // newest format level; see Machine.maxFormatLevel
+	loader         recordLoader       // loads the records of the state, and then the staged ones
+	stagingArea    *fsmpb.StagingArea // staging area being read; nil while the state's records are read
+	recordCounts   fsmpb.SnapshotTrailer
+	currentSection int // part of the stream that is being read, by the field numbers of SnapshotRecord
 }
 
-func (r *restorer) run() error {
+func (r *snapshotRestorer) run() error {
 	magic := make([]byte, len(snapshotMagic))
 	if _, err := io.ReadFull(r.in, magic); err != nil {
 		return eofAsCorrupt(err)
@@ -87,29 +87,30 @@ func (r *restorer) run() error {
 	}
 }
 
-func (r *restorer) loadHeader(h *fsmpb.SnapshotHeader) error {
+func (r *snapshotRestorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 	switch {
 	case h == nil:
 		return corruptError("no header")
-	case h.Level > r.maxLevel:
-		return &UnknownLevelError{Index: h.Index, Level: h.Level, Known: r.maxLevel}
+	case h.Level > r.maxFormatLevel:
+		return &UnknownLevelError{Index: h.Index, FormatLevel: h.Level, MaxKnownLevel: r.maxFormatLevel}
 	case h.Format != snapshotFormat:
 		return corruptError("unsupported snapshot format")
 	case h.Level == 0 || hasUnknownFields(h) || h.Seal == nil || h.Settings == nil:
 		return corruptError("bad header")
 	}
-	r.index, r.term, r.level = h.Index, h.Term, h.Level
-	r.settingsRevision, r.revision, r.policyRevision = h.SettingsRevision, h.Revision, h.PolicyRevision
-	r.windowFloor, r.refusalFloor, r.restored = h.WindowFloor, h.RefusalFloor, h.Restored
-	r.loader.revision, r.loader.policyRevision = h.Revision, h.PolicyRevision
+	r.index, r.term, r.formatLevel = h.Index, h.Term, h.Level
+	r.settingsRevision, r.lastRevision, r.policyRevision = h.SettingsRevision, h.Revision, h.PolicyRevision
+	r.windowFloor, r.refusalFloor, r.lastRestore = h.WindowFloor, h.RefusalFloor, h.Restored
+	r.loader.maxRevision, r.loader.policyRevision = h.Revision, h.PolicyRevision
 	if max(h.WindowFloor, h.RefusalFloor) > h.Index || h.SettingsRevision > h.Revision ||
 		h.PolicyRevision > h.Revision {
 		return corruptError("inconsistent counters in the header")
 	}
 	if len(h.ClusterId) == 0 {
-		if h.Level != FirstLevel || h.Restored != nil || h.Incarnation != 0 || h.Revision != 0 || h.WindowFloor != 0 ||
+		if h.Level != FirstFormatLevel || h.Restored != nil || h.Incarnation != 0 || h.Revision != 0 ||
+			h.WindowFloor != 0 ||
 			h.RefusalFloor != 0 || len(h.Drills) != 0 || len(h.Quotas) != 0 || h.QuotaRevision != 0 ||
-			!proto.Equal(h.Settings, r.settings) || !proto.Equal(h.Seal, r.seal) {
+			!proto.Equal(h.Settings, r.settings) || !proto.Equal(h.Seal, r.sealState) {
 			return corruptError("state without an identity")
 		}
 		return nil
@@ -118,10 +119,10 @@ func (r *restorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 	if !isID(h.ClusterId) || h.Incarnation == 0 || h.Revision == 0 || bad != "" || !proto.Equal(settings, h.Settings) {
 		return corruptError("bad identity or settings in the header")
 	}
-	if bad := checkSeal(h.Seal); bad != "" {
+	if bad := checkSealState(h.Seal); bad != "" {
 		return corruptError(bad)
 	}
-	if bad := checkDrills(h); bad != "" {
+	if bad := checkRestoreDrills(h); bad != "" {
 		return corruptError(bad)
 	}
 	if h.Seal.RecoveryIndex > h.Index {
@@ -130,15 +131,16 @@ func (r *restorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 	if h.Restored != nil && (h.Restored.Index > h.Index || !isValidRestored(h.Restored)) {
 		return corruptError("bad last restore in the header")
 	}
-	r.size = sealSize(h.Seal) + drillsSize(h.Drills)
+	r.sizeBytes = sealStateSize(h.Seal) + restoreDrillsSize(h.Drills)
 	if bad := r.loadQuotas(h); bad != "" {
 		return corruptError(bad)
 	}
-	r.clusterID, r.incarnation, r.settings, r.seal, r.drills = h.ClusterId, h.Incarnation, h.Settings, h.Seal, h.Drills
+	r.clusterID, r.incarnation, r.settings, r.sealState, r.restoreDrills = h.ClusterId, h.Incarnation, h.Settings,
+		h.Seal, h.Drills
 	return nil
 }
 
-func checkSeal(s *fsmpb.SealState) string {
+func checkSealState(s *fsmpb.SealState) string {
 	if hasUnknownFields(s) {
 		return "unknown field"
 	}
@@ -156,12 +158,12 @@ func checkSeal(s *fsmpb.SealState) string {
 	if s.Committed == nil && s.RecoveryIndex != 0 || s.RecoveryIndex == 0 && s.RecoveryTime != 0 {
 		return "recovery shares of no share set"
 	}
-	return checkEpochs(s.Epochs)
+	return checkKeyEpochs(s.Epochs)
 }
 
 // loadRecord loads one record between header and trailer. It returns the reason why the record is
 // invalid, or an empty string.
-func (r *restorer) loadRecord(rec *fsmpb.SnapshotRecord) string {
+func (r *snapshotRestorer) loadRecord(rec *fsmpb.SnapshotRecord) string {
 	part := 0
 	switch x := rec.Record.(type) {
 	case *fsmpb.SnapshotRecord_Version:
@@ -178,10 +180,10 @@ func (r *restorer) loadRecord(rec *fsmpb.SnapshotRecord) string {
 	case *fsmpb.SnapshotRecord_Staging:
 		part = 8
 	}
-	if part < r.section || part == 0 || r.stagingArea != nil && part > 4 {
+	if part < r.currentSection || part == 0 || r.stagingArea != nil && part > 4 {
 		return "records out of order"
 	}
-	r.section = part
+	r.currentSection = part
 	if bad := r.loader.closeSecret(false); bad != "" {
 		return bad
 	}
@@ -208,24 +210,24 @@ func (r *restorer) loadRecord(rec *fsmpb.SnapshotRecord) string {
 	return ""
 }
 
-func (r *restorer) loadAnchor(a *fsmpb.Anchor) string {
+func (r *snapshotRestorer) loadAnchor(a *fsmpb.Anchor) string {
 	if hasUnknownFields(a) || a.Index == 0 || a.Index > r.index {
 		return "bad anchor"
 	}
-	if bad := checkAnchor(a.Peer, a.File, a.Head, a.Count, a.FirstCount); bad != "" {
+	if bad := checkAuditAnchor(a.Peer, a.File, a.Head, a.Count, a.FirstCount); bad != "" {
 		return bad
 	}
-	if last, ok := r.anchors.Max(); ok && last.Peer >= a.Peer || r.recordCounts.Anchors >= MaxAnchors {
+	if last, ok := r.auditAnchors.Max(); ok && last.Peer >= a.Peer || r.recordCounts.Anchors >= MaxAuditAnchors {
 		return "anchors out of order or too many"
 	}
-	r.hashes.anchors = r.hashes.anchors.plus(r.hash.anchor(a))
-	r.size += anchorSize(a)
-	r.anchors.Set(a)
+	r.hashes.auditAnchorsHash = r.hashes.auditAnchorsHash.plus(r.hasher.hashAuditAnchor(a))
+	r.sizeBytes += auditAnchorSize(a)
+	r.auditAnchors.Set(a)
 	r.recordCounts.Anchors++
 	return ""
 }
 
-func (r *restorer) loadWindowEntry(w *fsmpb.WindowEntry) string {
+func (r *snapshotRestorer) loadWindowEntry(w *fsmpb.WindowEntry) string {
 	if hasUnknownFields(w) || len(w.Id) != 16 || len(w.Request) > 32 {
 		return "bad write-id result"
 	}
@@ -238,23 +240,23 @@ func (r *restorer) loadWindowEntry(w *fsmpb.WindowEntry) string {
 	e := newWindowEntry(&fsmpb.WriteID{Id: w.Id, Index: w.Index, Request: w.Request}, w.Applied)
 	e.revision, e.refusal = w.Revision, w.Refusal
 	e.setResults(w.Operations)
-	if _, twice := r.window.byID[e.id]; twice {
+	if _, twice := r.dedupWindow.byID[e.writeID]; twice {
 		return "two results of one write id"
 	}
-	after, line := r.windowFloor, r.window.entries
+	after, line := r.windowFloor, r.dedupWindow.entries
 	if e.refusal != nil {
-		after, line = r.refusalFloor, r.window.refusals
-	} else if len(r.window.refusals) > 0 {
+		after, line = r.refusalFloor, r.dedupWindow.refusals
+	} else if len(r.dedupWindow.refusals) > 0 {
 		return "a result after the refusals"
 	}
 	if n := len(line); n > 0 {
-		after = line[n-1].applied
+		after = line[n-1].appliedIndex
 	}
-	if e.applied < after || e.applied > r.index || e.index >= e.applied {
+	if e.appliedIndex < after || e.appliedIndex > r.index || e.writeIDIndex >= e.appliedIndex {
 		return "write-id results out of order"
 	}
 	floors := [2]uint64{r.windowFloor, r.refusalFloor}
-	r.addToWindow(r.hash, e)
+	r.addToWindow(r.hasher, e)
 	if floors != [2]uint64{r.windowFloor, r.refusalFloor} {
 		return "more write-id results than the settings allow"
 	}
@@ -277,7 +279,7 @@ func checkOperationResults(results []*fsmpb.OperationResult) string {
 }
 
 // loadStagingArea begins the staging area. Its secrets and policies follow.
-func (r *restorer) loadStagingArea(s *fsmpb.StagingArea) string {
+func (r *snapshotRestorer) loadStagingArea(s *fsmpb.StagingArea) string {
 	if bad := r.closeLoader(); bad != "" {
 		return bad
 	}
@@ -287,47 +289,48 @@ func (r *restorer) loadStagingArea(s *fsmpb.StagingArea) string {
 	if hasUnknownFields(s) || s.Next == 0 || s.Partial && (s.Secrets == 0 || s.Policies != 0) {
 		return "bad staging area"
 	}
-	r.stagingArea, r.section = s, 0
-	r.loader = newStagedRestore(s.Begun, r.hash, sharedSecrets{r.secrets}).loader
+	r.stagingArea, r.currentSection = s, 0
+	r.loader = newStagedRestore(s.Begun, r.hasher, sharedSecrets{r.secrets}).recordLoader
 	return ""
 }
 
 // closeLoader moves the loaded records into the state, or into its staging area.
-func (r *restorer) closeLoader() string {
+func (r *snapshotRestorer) closeLoader() string {
 	l := &r.loader
 	if r.stagingArea == nil {
-		r.secrets, r.policies, r.hashes.data = l.secrets, l.policies, l.data
-		r.size += l.size
+		r.secrets, r.policies, r.hashes.dataHash = l.secrets, l.policies, l.dataHash
+		r.sizeBytes += l.sizeBytes
 		r.recomputeQuotaUsage()
 		return ""
 	}
-	r.staging = &stagedRestore{
-		beginIndex: r.stagingArea.Begun,
-		next:       r.stagingArea.Next,
-		partial:    r.stagingArea.Partial,
-		loader:     *l,
+	r.stagedRestore = &stagedRestore{
+		beginIndex:       r.stagingArea.Begun,
+		nextSequence:     r.stagingArea.Next,
+		hasPartialSecret: r.stagingArea.Partial,
+		recordLoader:     *l,
 	}
-	if !proto.Equal(r.staging.toProto(), r.stagingArea) {
+	if !proto.Equal(r.stagedRestore.toProto(), r.stagingArea) {
 		return "the staged records do not match the staging header"
 	}
-	r.hashes.staging = r.hash.staging(r.stagingArea)
-	r.dirty.staging = true
+	r.hashes.stagedRestoreHash = r.hasher.hashStagedRestore(r.stagingArea)
+	r.dirty.stagedRestoreChanged = true
 	return ""
 }
 
 // verifyTrailer checks the loaded state against the counts and hashes of the trailer.
-func (r *restorer) verifyTrailer(t *fsmpb.SnapshotTrailer, stream []byte) error {
+func (r *snapshotRestorer) verifyTrailer(t *fsmpb.SnapshotTrailer, stream []byte) error {
 	if bad := r.loader.closeSecret(r.stagingArea.GetPartial()); bad != "" {
 		return corruptError(bad)
 	}
 	if bad := r.closeLoader(); bad != "" {
 		return corruptError(bad)
 	}
-	r.hashes.seal, r.hashes.settings, r.hashes.drills = r.hash.seal(r.seal), r.hash.settings(r.settings),
-		r.hash.drills(r.drills)
-	r.hashes.quotas = r.hash.quotas(r.quotas)
-	data := r.hashes.data.bytes()
-	all := r.hashes.total(r.hash.counters(&r.stateHeader)).bytes()
+	r.hashes.sealStateHash, r.hashes.settingsHash, r.hashes.restoreDrillsHash = r.hasher.hashSealState(r.sealState),
+		r.hasher.hashSettings(r.settings),
+		r.hasher.hashRestoreDrills(r.restoreDrills)
+	r.hashes.quotasHash = r.hasher.hashQuotas(r.quotas)
+	data := r.hashes.dataHash.bytes()
+	all := r.hashes.total(r.hasher.hashCounters(&r.stateHeader)).bytes()
 	switch {
 	case hasUnknownFields(t):
 		return corruptError("unknown field in the trailer")

@@ -11,7 +11,7 @@ import (
 // a share set is pending, because the keyring of that set may be older than this one.
 func (a *applier) replaceKeyring(r *fsmpb.ReplaceKeyring) *fsmpb.Result {
 	if why := a.keyringConflict(r); why != "" {
-		return failure(fsmpb.Code_CONFLICT, why)
+		return failureResult(fsmpb.Code_CONFLICT, why)
 	}
 	return a.updateSealState(func(s *fsmpb.SealState) { s.Keyring, s.Epochs = r.Keyring, r.Epochs })
 }
@@ -19,11 +19,11 @@ func (a *applier) replaceKeyring(r *fsmpb.ReplaceKeyring) *fsmpb.Result {
 // keyringConflict returns the reason why r cannot replace the current keyring, or an empty string. The
 // keyring must be the one that r was made from.
 func (a *applier) keyringConflict(r *fsmpb.ReplaceKeyring) string {
-	present := sha256.Sum256(a.seal.Keyring)
+	present := sha256.Sum256(a.sealState.Keyring)
 	switch {
-	case a.seal.Pending != nil:
+	case a.sealState.Pending != nil:
 		return "a share set is pending"
-	case !bytes.Equal(r.Committed, a.seal.Committed.GetId()):
+	case !bytes.Equal(r.Committed, a.sealState.Committed.GetId()):
 		return "another share set is committed"
 	case !bytes.Equal(r.Replaces, present[:]):
 		return "the keyring changed"
@@ -78,7 +78,7 @@ func (a *applier) resealSecret(list []*fsmpb.ResealedVersion) (resealed uint64) 
 		value := old.valueDigests[i]
 		if r := values[i]; r != nil {
 			resealed++
-			gain = gain.minus(a.hash.version(old.token, v, value))
+			gain = gain.minus(a.hasher.hashVersion(old.token, v, value))
 			v = &fsmpb.Version{
 				Version: v.Version,
 				Created: v.Created,
@@ -87,19 +87,19 @@ func (a *applier) resealSecret(list []*fsmpb.ResealedVersion) (resealed uint64) 
 				Value:   r.Value,
 			}
 			value = sha256.Sum256(r.Value)
-			gain = gain.plus(a.hash.version(old.token, v, value))
+			gain = gain.plus(a.hasher.hashVersion(old.token, v, value))
 		}
 		n.addVersion(v, value)
 	}
-	if resealed == 0 || !a.fitsStateLimit(n.size, old.size) {
+	if resealed == 0 || !a.fitsStateLimit(n.sizeBytes, old.sizeBytes) {
 		return 0
 	}
-	n.metadataHash = a.hash.secret(&n.pb)
-	a.hashes.data = a.hashes.data.plus(gain).plus(n.metadataHash).minus(old.metadataHash)
-	a.size += n.size - old.size
+	n.metadataHash = a.hasher.hashSecret(&n.pb)
+	a.hashes.dataHash = a.hashes.dataHash.plus(gain).plus(n.metadataHash).minus(old.metadataHash)
+	a.sizeBytes += n.sizeBytes - old.sizeBytes
 	a.updateQuotaUsage(old, n)
 	a.secrets.set(n)
-	a.dirty.secrets = true
+	a.dirty.secretsChanged = true
 	a.changes.secrets.add(n.token, &old.pb, &n.pb)
 	return resealed
 }
@@ -112,14 +112,14 @@ func (a *applier) resealPolicy(r *fsmpb.ResealedPolicy) (resealed uint64) {
 	n := &policyRecord{token: old.token}
 	n.pb.Token, n.pb.Body, n.pb.Revision = n.token[:], r.Body, old.pb.Revision
 	n.pb.Created, n.pb.Updated, n.pb.Steps = old.pb.Created, old.pb.Updated, old.pb.Steps
-	if n.size = policySize(&n.pb); !a.fitsStateLimit(n.size, old.size) {
+	if n.sizeBytes = policySize(&n.pb); !a.fitsStateLimit(n.sizeBytes, old.sizeBytes) {
 		return 0
 	}
-	n.hash = a.hash.policy(&n.pb)
-	a.hashes.data = a.hashes.data.plus(n.hash).minus(old.hash)
-	a.size += n.size - old.size
+	n.hash = a.hasher.hashPolicy(&n.pb)
+	a.hashes.dataHash = a.hashes.dataHash.plus(n.hash).minus(old.hash)
+	a.sizeBytes += n.sizeBytes - old.sizeBytes
 	a.policies.set(n)
-	a.dirty.policies = true
+	a.dirty.policiesChanged = true
 	a.changes.policies.add(n.token, &old.pb, &n.pb)
 	return 1
 }

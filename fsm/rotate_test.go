@@ -15,7 +15,7 @@ func TestResealIsNoChange(t *testing.T) {
 	_, stop := m.Observe(changed(func(d fsm.Delta) { last = d }))
 	defer stop()
 	policies := m.View().PolicyRevision()
-	data, _ := m.View().Hashes()
+	data, _ := m.View().StateHashes()
 
 	if r := do(t, m, reseal(resealed("a", a, 2, "sealed anew"))); r.Code != fsmpb.Code_OK || r.Resealed != 1 {
 		t.Fatal(r)
@@ -29,7 +29,7 @@ func TestResealIsNoChange(t *testing.T) {
 	if m.View().PolicyRevision() != policies {
 		t.Fatal("the policies moved")
 	}
-	if after, _ := m.View().Hashes(); after == data {
+	if after, _ := m.View().StateHashes(); after == data {
 		t.Fatal("other ciphertexts, and the same hash")
 	}
 	want(t, do(t, m, put("a", a, 3, "three")), fsmpb.Code_OK) // decided before the reseal
@@ -52,12 +52,12 @@ func TestResealSkipsWhatChanged(t *testing.T) {
 	t.Parallel()
 	m := after(t, put("a", 0, 1, "x"), put("a", 2, 2, "x"), putPolicy("p", 0, "x"))
 	current := resealed("a", 3, 1, "x")
-	hash := second(m.View().Hashes())
+	hash := second(m.View().StateHashes())
 	for c, n := range map[*fsmpb.Command]uint64{
 		resealPolicy("p", 3, "y"): 0, resealPolicy("p", 5, "y"): 0, resealPolicy("gone", 4, "y"): 0,
 		reseal(current, resealed("a", 2, 2, "y")): 1, reseal(current, resealed("gone", 3, 2, "y")): 1,
 	} {
-		if r := do(t, m, c); r.Code != fsmpb.Code_OK || r.Resealed != n || second(m.View().Hashes()) != hash {
+		if r := do(t, m, c); r.Code != fsmpb.Code_OK || r.Resealed != n || second(m.View().StateHashes()) != hash {
 			t.Error(c, r)
 		}
 	}
@@ -72,8 +72,8 @@ func TestResealCustomMetadata(t *testing.T) {
 	for before, want := range map[string]string{"old": "sealed anew", "": ""} {
 		m := with(before)
 		do(t, m, reseal(resealed("a", secret(m, "a").Revision, 0, "sealed anew")))
-		got, _ := m.View().Hashes()
-		if hash, _ := with(want).View().Hashes(); string(secret(m, "a").Custom) != want || got != hash {
+		got, _ := m.View().StateHashes()
+		if hash, _ := with(want).View().StateHashes(); string(secret(m, "a").Custom) != want || got != hash {
 			t.Errorf("%q became %q, or the hash is wrong", before, secret(m, "a").Custom)
 		}
 	}

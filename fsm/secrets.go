@@ -11,23 +11,25 @@ import (
 // transaction can make all of its plans before it applies any.
 type opPlan struct {
 	kind fsmpb.Operation_Kind
-	// old is nil for a new secret, and n is nil for a purge. Both are nil when nothing changes,
+	// oldRecord is nil for a new secret, and n is nil for a purge. Both are nil when nothing changes,
 	// which is not an error.
-	old, updated *secretRecord
-	hashDelta    setHash // change of the data hash by the versions of n and old
-	result       *fsmpb.OperationResult
-	failure      *fsmpb.Result // if set, no other field is
+	oldRecord, newRecord *secretRecord
+	hashDelta            setHash // change of the data hash by the versions of n and old
+	result               *fsmpb.OperationResult
+	failure              *fsmpb.Result // if set, no other field is
 }
 
-func failedPlan(code fsmpb.Code, reason string) opPlan { return opPlan{failure: failure(code, reason)} }
+func failedPlan(code fsmpb.Code, reason string) opPlan {
+	return opPlan{failure: failureResult(code, reason)}
+}
 
 // sizeChange returns the bytes that the plan adds to the state and the bytes that it removes.
 func (p *opPlan) sizeChange() (more, less uint64) {
-	if p.updated != nil {
-		more = p.updated.size
+	if p.newRecord != nil {
+		more = p.newRecord.sizeBytes
 	}
-	if p.old != nil {
-		less = p.old.size
+	if p.oldRecord != nil {
+		less = p.oldRecord.sizeBytes
 	}
 	return more, less
 }
@@ -35,7 +37,7 @@ func (p *opPlan) sizeChange() (more, less uint64) {
 // applyTransaction applies all of its operations or none. They name different secrets, so it plans each
 // of them on the same state.
 func (a *applier) applyTransaction(t *fsmpb.Transaction) *fsmpb.Result {
-	a.plans = a.plans[:0]
+	a.opPlans = a.opPlans[:0]
 	var more, less uint64
 	for i, o := range t.Operations {
 		p := a.planOperation(o)
@@ -45,18 +47,18 @@ func (a *applier) applyTransaction(t *fsmpb.Transaction) *fsmpb.Result {
 		}
 		m, l := p.sizeChange()
 		more, less = more+m, less+l
-		a.plans = append(a.plans, p)
+		a.opPlans = append(a.opPlans, p)
 	}
 	if !a.fitsStateLimit(more, less) {
-		return failure(fsmpb.Code_STATE_FULL, "")
+		return failureResult(fsmpb.Code_STATE_FULL, "")
 	}
-	if at := a.firstOpOverQuota(a.plans); at > 0 {
+	if at := a.firstOpOverQuota(a.opPlans); at > 0 {
 		return &fsmpb.Result{Code: fsmpb.Code_QUOTA_FULL, Operation: at}
 	}
-	r := &fsmpb.Result{Code: fsmpb.Code_OK, Operations: make([]*fsmpb.OperationResult, len(a.plans))}
-	for i := range a.plans {
-		a.applyPlan(&a.plans[i])
-		r.Operations[i] = a.plans[i].result
+	r := &fsmpb.Result{Code: fsmpb.Code_OK, Operations: make([]*fsmpb.OperationResult, len(a.opPlans))}
+	for i := range a.opPlans {
+		a.applyPlan(&a.opPlans[i])
+		r.Operations[i] = a.opPlans[i].result
 	}
 	return r
 }
@@ -64,40 +66,45 @@ func (a *applier) applyTransaction(t *fsmpb.Transaction) *fsmpb.Result {
 // fitsStateLimit reports whether the state may change by so many bytes. Changes that do not grow it are
 // always allowed.
 func (a *applier) fitsStateLimit(addedBytes, freedBytes uint64) bool {
-	return addedBytes <= freedBytes || a.size-freedBytes+addedBytes <= a.settings.StateLimitBytes
+	return addedBytes <= freedBytes || a.sizeBytes-freedBytes+addedBytes <= a.settings.StateLimitBytes
 }
 
 // applyPlan applies a plan to the state.
 func (a *applier) applyPlan(p *opPlan) {
-	if p.old == nil && p.updated == nil {
+	if p.oldRecord == nil && p.newRecord == nil {
 		return
 	}
 	revision := a.nextRevision()
-	a.updateQuotaUsage(p.old, p.updated)
-	a.hashes.data = a.hashes.data.plus(p.hashDelta)
-	if p.old != nil {
-		a.hashes.data = a.hashes.data.minus(p.old.metadataHash)
-		a.size -= p.old.size
+	a.updateQuotaUsage(p.oldRecord, p.newRecord)
+	a.hashes.dataHash = a.hashes.dataHash.plus(p.hashDelta)
+	if p.oldRecord != nil {
+		a.hashes.dataHash = a.hashes.dataHash.minus(p.oldRecord.metadataHash)
+		a.sizeBytes -= p.oldRecord.sizeBytes
 	}
-	act := SecretEvent{Kind: p.kind, Secret: p.old.message(), Versions: p.result.Versions, Time: a.time}
-	if n := p.updated; n != nil {
+	act := SecretEvent{
+		Kind:      p.kind,
+		Secret:    p.oldRecord.toProto(),
+		Versions:  p.result.Versions,
+		UnixNanos: a.commandTime,
+	}
+	if n := p.newRecord; n != nil {
 		n.pb.Revision = revision
-		n.metadataHash = a.hash.secret(&n.pb)
-		n = a.shared.intern(n)
-		a.hashes.data = a.hashes.data.plus(n.metadataHash)
-		a.size += n.size
+		n.metadataHash = a.hasher.hashSecret(&n.pb)
+		n = a.sharedSecrets.intern(n)
+		a.hashes.dataHash = a.hashes.dataHash.plus(n.metadataHash)
+		a.sizeBytes += n.sizeBytes
 		a.secrets.set(n)
-		a.changes.secrets.add(n.token, p.old.message(), &n.pb)
+		a.changes.secrets.add(n.token, p.oldRecord.toProto(), &n.pb)
 		act.Secret = &n.pb
 	} else {
-		a.secrets.delete(p.old)
-		a.changes.secrets.add(p.old.token, &p.old.pb, nil)
+		a.secrets.delete(p.oldRecord)
+		a.changes.secrets.add(p.oldRecord.token, &p.oldRecord.pb, nil)
 	}
 	if p.kind == fsmpb.Operation_PUT {
 		act.Versions = []uint64{p.result.Version}
 	}
 	a.changes.addEvent(act)
-	a.dirty.secrets = true
+	a.dirty.secretsChanged = true
 }
 
 // planOperation makes the plan of one operation. It refuses the operation if the secret changed since the
@@ -107,7 +114,7 @@ func (a *applier) planOperation(o *fsmpb.Operation) opPlan {
 	switch {
 	case !exists && o.Kind != fsmpb.Operation_PUT && o.Kind != fsmpb.Operation_CONFIGURE:
 		return failedPlan(fsmpb.Code_NOT_FOUND, "")
-	case o.ExpectedRevision != old.message().GetRevision():
+	case o.ExpectedRevision != old.toProto().GetRevision():
 		return failedPlan(fsmpb.Code_CONFLICT, "the secret changed")
 	}
 	var p opPlan
@@ -115,11 +122,11 @@ func (a *applier) planOperation(o *fsmpb.Operation) opPlan {
 	case fsmpb.Operation_PUT:
 		p = a.planPut(old, o)
 	case fsmpb.Operation_DELETE:
-		p = a.planVersions(old, o.Versions, deletion)
+		p = a.planVersions(old, o.Versions, deleteChange)
 	case fsmpb.Operation_UNDELETE:
-		p = a.planVersions(old, o.Versions, undeletion(o.Expires))
+		p = a.planVersions(old, o.Versions, undeleteChange(o.Expires))
 	case fsmpb.Operation_DESTROY:
-		p = a.planVersions(old, o.Versions, destruction)
+		p = a.planVersions(old, o.Versions, destroyChange)
 	case fsmpb.Operation_PURGE:
 		p = a.planPurge(old)
 	case fsmpb.Operation_CONFIGURE:
@@ -128,8 +135,8 @@ func (a *applier) planOperation(o *fsmpb.Operation) opPlan {
 		// Unreachable: decode refuses such commands.
 		return failedPlan(fsmpb.Code_INVALID, "no operation")
 	}
-	if p.updated != nil && (o.Kind == fsmpb.Operation_PUT || o.Kind == fsmpb.Operation_CONFIGURE) {
-		p.updated.pb.Quota = o.Quota
+	if p.newRecord != nil && (o.Kind == fsmpb.Operation_PUT || o.Kind == fsmpb.Operation_CONFIGURE) {
+		p.newRecord.pb.Quota = o.Quota
 	}
 	p.kind = o.Kind
 	return p
@@ -137,17 +144,17 @@ func (a *applier) planOperation(o *fsmpb.Operation) opPlan {
 
 // planPut writes a version. If old is nil, the version begins a new secret.
 func (a *applier) planPut(old *secretRecord, o *fsmpb.Operation) opPlan {
-	if o.Version != NextVersion(old.message()) {
+	if o.Version != NextVersion(old.toProto()) {
 		return failedPlan(fsmpb.Code_CONFLICT, "the value is sealed under another version number")
 	}
 	if uint64(len(o.Value)) > a.settings.SecretLimitBytes {
 		return failedPlan(fsmpb.Code_TOO_LARGE, "")
 	}
-	put := &fsmpb.Version{Version: o.Version, Created: a.time, Expires: o.Expires, Value: o.Value}
-	value := digest(sha256.Sum256(o.Value))
+	put := &fsmpb.Version{Version: o.Version, Created: a.commandTime, Expires: o.Expires, Value: o.Value}
+	value := valueDigest(sha256.Sum256(o.Value))
 	p := opPlan{
-		old:       old,
-		hashDelta: a.hash.version(Token(o.Token), put, value),
+		oldRecord: old,
+		hashDelta: a.hasher.hashVersion(Token(o.Token), put, value),
 		result:    &fsmpb.OperationResult{Version: o.Version},
 	}
 	if old == nil {
@@ -155,29 +162,29 @@ func (a *applier) planPut(old *secretRecord, o *fsmpb.Operation) opPlan {
 		if head == nil {
 			return failedPlan(fsmpb.Code_INVALID, "a new secret without a name")
 		}
-		head.Updated, head.Current, head.Oldest = a.time, o.Version, o.Version
-		p.updated = newSecretRecord(head, 1)
-		p.updated.addVersion(put, value)
+		head.Updated, head.Current, head.Oldest = a.commandTime, o.Version, o.Version
+		p.newRecord = newSecretRecord(head, 1)
+		p.newRecord.addVersion(put, value)
 		return p
 	}
 
 	versions := old.pb.Versions
 	drop := max(0, len(versions)+1-int(old.pb.MaxVersions)) // number of the lowest versions to drop
-	p.updated = old.cloneWithoutVersions(len(versions) + 1 - drop)
+	p.newRecord = old.cloneWithoutVersions(len(versions) + 1 - drop)
 	for i, v := range versions {
 		if i < drop {
-			p.hashDelta = p.hashDelta.minus(a.hash.version(old.token, v, old.valueDigests[i]))
+			p.hashDelta = p.hashDelta.minus(a.hasher.hashVersion(old.token, v, old.valueDigests[i]))
 		} else {
-			p.updated.addVersion(v, old.valueDigests[i])
+			p.newRecord.addVersion(v, old.valueDigests[i])
 		}
 	}
-	p.updated.addVersion(put, value)
-	p.updated.pb.Updated, p.updated.pb.Current = a.time, o.Version
+	p.newRecord.addVersion(put, value)
+	p.newRecord.pb.Updated, p.newRecord.pb.Current = a.commandTime, o.Version
 	switch {
 	case drop > 0:
-		p.updated.pb.Oldest = p.updated.pb.Versions[0].Version
-	case p.updated.pb.Oldest == 0:
-		p.updated.pb.Oldest = o.Version
+		p.newRecord.pb.Oldest = p.newRecord.pb.Versions[0].Version
+	case p.newRecord.pb.Oldest == 0:
+		p.newRecord.pb.Oldest = o.Version
 	}
 	return p
 }
@@ -192,7 +199,7 @@ func (a *applier) newSecretMetadata(o *fsmpb.Operation) *fsmpb.Secret {
 		PathKeyId:   o.PathKeyId,
 		Name:        o.Name,
 		MaxVersions: a.settings.MaxVersions,
-		Created:     a.time,
+		Created:     a.commandTime,
 	}
 }
 
@@ -205,25 +212,26 @@ func (a *applier) planConfigure(old *secretRecord, o *fsmpb.Operation) opPlan {
 	} else if head = a.newSecretMetadata(o); head == nil {
 		return failedPlan(fsmpb.Code_INVALID, "a new secret without a name")
 	}
-	head.Updated, head.CasRequired, head.DeleteAfter, head.Custom = a.time, o.CasRequired, o.DeleteAfter, o.Custom
+	head.Updated, head.CasRequired, head.DeleteAfter, head.Custom = a.commandTime, o.CasRequired, o.DeleteAfter,
+		o.Custom
 	if head.MaxVersions = o.MaxVersions; o.MaxVersions == 0 {
 		head.MaxVersions = a.settings.MaxVersions
 	}
-	versions := old.message().GetVersions()
+	versions := old.toProto().GetVersions()
 	n := newSecretRecord(head, len(versions))
 	for i, v := range versions {
 		n.addVersion(v, old.valueDigests[i])
 	}
-	return opPlan{old: old, updated: n, result: &fsmpb.OperationResult{}}
+	return opPlan{oldRecord: old, newRecord: n, result: &fsmpb.OperationResult{}}
 }
 
 // planPurge removes a secret with all its versions.
 func (a *applier) planPurge(old *secretRecord) opPlan {
 	var gain setHash
 	for i, v := range old.pb.Versions {
-		gain = gain.minus(a.hash.version(old.token, v, old.valueDigests[i]))
+		gain = gain.minus(a.hasher.hashVersion(old.token, v, old.valueDigests[i]))
 	}
-	return opPlan{old: old, hashDelta: gain, result: &fsmpb.OperationResult{}}
+	return opPlan{oldRecord: old, hashDelta: gain, result: &fsmpb.OperationResult{}}
 }
 
 // versionChange is the difference between delete, undelete and destroy.
@@ -236,9 +244,9 @@ type versionChange struct {
 	mustChange bool
 }
 
-// deletion hides versions. Deleting a version again updates its time. A destroyed version keeps its
+// deleteChange hides versions. Deleting a version again updates its time. A destroyed version keeps its
 // times.
-var deletion = versionChange{
+var deleteChange = versionChange{
 	defaultVersions: func(s *fsmpb.Secret) []uint64 { return []uint64{s.Current} },
 	change: func(v *fsmpb.Version, now int64) *fsmpb.Version {
 		if v.Destroyed {
@@ -248,10 +256,10 @@ var deletion = versionChange{
 	},
 }
 
-// undeletion makes deleted versions live again. An operation without numbers applies to a wholly
+// undeleteChange makes deleted versions live again. An operation without numbers applies to a wholly
 // deleted secret only. It restores the highest version that was not destroyed. expires is the new
 // time of deletion of these versions, or 0.
-func undeletion(expires int64) versionChange {
+func undeleteChange(expires int64) versionChange {
 	return versionChange{
 		defaultVersions: func(s *fsmpb.Secret) []uint64 {
 			if s.Current != 0 {
@@ -274,9 +282,9 @@ func undeletion(expires int64) versionChange {
 	}
 }
 
-// destruction removes values permanently. The number and the times stay. A live version also gets
+// destroyChange removes values permanently. The number and the times stay. A live version also gets
 // the current time as its time of deletion.
-var destruction = versionChange{
+var destroyChange = versionChange{
 	change: func(v *fsmpb.Version, now int64) *fsmpb.Version {
 		if v.Destroyed {
 			return nil
@@ -311,18 +319,18 @@ func (a *applier) planVersions(old *secretRecord, numbers []uint64, c versionCha
 	slices.Sort(numbers)
 
 	n := old.cloneWithoutVersions(len(old.pb.Versions))
-	n.pb.Updated = a.time
+	n.pb.Updated = a.commandTime
 	var gain setHash
 	r := &fsmpb.OperationResult{}
 	for i, v := range old.pb.Versions {
 		value := old.valueDigests[i]
 		if _, meant := slices.BinarySearch(numbers, v.Version); meant {
-			if changed := c.change(v, a.time); changed != nil {
-				gain = gain.minus(a.hash.version(old.token, v, value))
+			if changed := c.change(v, a.commandTime); changed != nil {
+				gain = gain.minus(a.hasher.hashVersion(old.token, v, value))
 				if changed.Destroyed {
-					value = digest{}
+					value = valueDigest{}
 				}
-				gain = gain.plus(a.hash.version(old.token, changed, value))
+				gain = gain.plus(a.hasher.hashVersion(old.token, changed, value))
 				r.Versions = append(r.Versions, v.Version)
 				v = changed
 			}
@@ -337,5 +345,5 @@ func (a *applier) planVersions(old *secretRecord, numbers []uint64, c versionCha
 		return opPlan{result: r}
 	}
 	n.updateLiveRange()
-	return opPlan{old: old, updated: n, hashDelta: gain, result: r}
+	return opPlan{oldRecord: old, newRecord: n, hashDelta: gain, result: r}
 }

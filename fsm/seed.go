@@ -13,7 +13,7 @@ import (
 var ErrCannotSeed = errors.New("this state cannot be used to start a new cluster")
 
 // PrepareSeed turns a state from an archive into one that a new cluster can begin from, and publishes it
-// with a Reset delta. Secrets and policies stay as they are, and so does their data hash.
+// with a StateReplaced delta. Secrets and policies stay as they are, and so does their data hash.
 //
 // PrepareSeed removes what belongs to the previous cluster: a staged restore, the audit anchors, and the
 // results of write ids. So an id of the previous cluster is refused, not mistaken for a new one.
@@ -28,7 +28,7 @@ func (m *Machine) PrepareSeed(seal *fsmpb.SealState, incarnation uint64) error {
 			"%w: the cluster was never bootstrapped or initialized, or the keyring is older than the state",
 			ErrCannotSeed)
 	}
-	if bad := checkSeal(seal); bad != "" {
+	if bad := checkSealState(seal); bad != "" {
 		return fmt.Errorf("%w: %s", ErrCannotSeed, bad)
 	}
 	renewed := proto.Clone(seal).(*fsmpb.SealState)
@@ -36,18 +36,19 @@ func (m *Machine) PrepareSeed(seal *fsmpb.SealState, incarnation uint64) error {
 	// The keyring may be newer than the state, but no index in a state may be above the state's
 	// own.
 	renewed.RecoveryIndex = min(renewed.RecoveryIndex, s.index)
-	renewed.Generation = max(renewed.Generation, s.seal.Generation) + 1
-	s.size += sealSize(renewed) - sealSize(s.seal)
-	s.seal, s.incarnation = renewed, incarnation
-	s.anchors.Scan(func(a *fsmpb.Anchor) bool {
-		s.size -= anchorSize(a)
+	renewed.Generation = max(renewed.Generation, s.sealState.Generation) + 1
+	s.sizeBytes += sealStateSize(renewed) - sealStateSize(s.sealState)
+	s.sealState, s.incarnation = renewed, incarnation
+	s.auditAnchors.Scan(func(a *fsmpb.Anchor) bool {
+		s.sizeBytes -= auditAnchorSize(a)
 		return true
 	})
-	s.anchors, s.hashes.anchors = newAnchors(), setHash{}
-	s.window, s.hashes.window, s.windowBytes, s.windowFloor, s.refusalFloor = newDedupWindow(), setHash{}, 0, s.index, 0
-	s.restored = nil
+	s.auditAnchors, s.hashes.auditAnchorsHash = newAuditAnchors(), setHash{}
+	s.dedupWindow, s.hashes.dedupWindowHash, s.dedupWindowBytes, s.windowFloor, s.refusalFloor = newDedupWindow(),
+		setHash{}, 0, s.index, 0
+	s.lastRestore = nil
 	s.clearStaging()
-	s.dirty.anchors, s.dirty.seal = true, true
-	m.publish(s.newView(&m.hash), Delta{Reset: true, Seal: true})
+	s.dirty.auditAnchorsChanged, s.dirty.sealStateChanged = true, true
+	m.publish(s.newView(&m.hasher), Delta{StateReplaced: true, SealChanged: true})
 	return nil
 }

@@ -20,7 +20,7 @@ func TestPrepareSeedKeepsDataAndDropsClusterState(t *testing.T) {
 	do(t, m, anchor("n1", 40))
 	do(t, m, setSeal(true, m.View().Seal().Generation))
 	before := m.View()
-	data, _ := before.Hashes()
+	data, _ := before.StateHashes()
 	seal := proto.Clone(before.Seal()).(*fsmpb.SealState)
 	seal.Keyring, seal.Pending = []byte("another keyring"), seal.Committed
 	// Recovery shares were written after the restored state.
@@ -29,7 +29,7 @@ func TestPrepareSeedKeepsDataAndDropsClusterState(t *testing.T) {
 		t.Fatal(err)
 	}
 	v := m.View()
-	if now, _ := v.Hashes(); now != data || v.SecretCount() != before.SecretCount() ||
+	if now, _ := v.StateHashes(); now != data || v.SecretCount() != before.SecretCount() ||
 		v.PolicyCount() != before.PolicyCount() {
 		t.Error("secrets or policies changed")
 	}
@@ -40,7 +40,7 @@ func TestPrepareSeedKeepsDataAndDropsClusterState(t *testing.T) {
 	if id, incarnation := v.Cluster(); incarnation != 44 || !bytes.Equal(id, mustID(before)) {
 		t.Errorf("cluster %x, incarnation %d", id, incarnation)
 	}
-	if _, there := v.Anchor("n1"); there {
+	if _, there := v.AuditAnchor("n1"); there {
 		t.Error("an anchor of a previous audit log is there")
 	}
 	if s := v.Seal(); s.RecoveryIndex == 0 || s.RecoveryTime != 7 {

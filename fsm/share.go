@@ -7,7 +7,7 @@ import "google.golang.org/protobuf/proto"
 // A restore, a drill or a leader's snapshot builds a second state beside the current one. Most of
 // their secrets are equal, and records never change. So both states can use the same record, and
 // the second one needs memory only for the differences.
-type sharedSecrets struct{ secrets tree[*secretRecord] }
+type sharedSecrets struct{ secrets recordTree[*secretRecord] }
 
 // intern returns a known record that is equal to r, or else r. r must be complete. It compares the
 // bytes and not only the hashes, so damage to a known record never reaches the new state.

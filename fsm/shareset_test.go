@@ -139,10 +139,10 @@ func TestRecoveryIsOfOneShareSet(t *testing.T) {
 // A cluster begins at the level of its Found command. A repeated Found command does not change it.
 func TestFoundedAtALevel(t *testing.T) {
 	t.Parallel()
-	m := fsm.New(fsm.Options{Level: newer})
+	m := fsm.New(fsm.Options{MaxFormatLevel: newer})
 	want(t, do(t, m, level(newer, found(nil))), fsmpb.Code_OK)
 	want(t, do(t, m, found(nil)), fsmpb.Code_OK)
-	if m.View().Level() != newer {
-		t.Error(m.View().Level())
+	if m.View().FormatLevel() != newer {
+		t.Error(m.View().FormatLevel())
 	}
 }

@@ -39,27 +39,30 @@ func (v *View) writeSnapshot(out io.Writer) error {
 	w.write([]byte(snapshotMagic))
 	w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Header{Header: v.header()}})
 
-	t := &fsmpb.SnapshotTrailer{Anchors: uint64(v.anchors.Len()), Window: uint64(len(v.window) + len(v.refusals))}
+	t := &fsmpb.SnapshotTrailer{
+		Anchors: uint64(v.auditAnchors.Len()),
+		Window:  uint64(len(v.dedupResults) + len(v.dedupRefusals)),
+	}
 	w.writeRecords(v.secrets, v.policies, t)
-	v.anchors.Scan(func(a *fsmpb.Anchor) bool {
+	v.auditAnchors.Scan(func(a *fsmpb.Anchor) bool {
 		w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Anchor{Anchor: a}})
 		return w.err == nil
 	})
-	for _, e := range slices.Concat(v.window, v.refusals) {
+	for _, e := range slices.Concat(v.dedupResults, v.dedupRefusals) {
 		if w.err != nil {
 			break
 		}
 		w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Window{Window: &fsmpb.WindowEntry{
-			Id: e.id[:], Index: e.index, Request: e.requestBytes(), Applied: e.applied,
+			Id: e.writeID[:], Index: e.writeIDIndex, Request: e.requestBytes(), Applied: e.appliedIndex,
 			Revision: e.revision, Operations: e.results(), Refusal: e.refusal,
 		}}})
 	}
 
-	if v.staging != nil {
-		w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Staging{Staging: v.staging.toProto()}})
-		w.writeRecords(v.staging.secrets, v.staging.policies, t)
+	if v.stagedRestore != nil {
+		w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Staging{Staging: v.stagedRestore.toProto()}})
+		w.writeRecords(v.stagedRestore.secrets, v.stagedRestore.policies, t)
 	}
-	data, all := v.Hashes()
+	data, all := v.StateHashes()
 	t.DataHash, t.AllHash, t.StreamHash = data[:], all[:], w.sha.Sum(nil)
 	w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Trailer{Trailer: t}})
 	if w.err != nil {
@@ -70,22 +73,33 @@ func (v *View) writeSnapshot(out io.Writer) error {
 
 func (v *View) header() *fsmpb.SnapshotHeader {
 	return &fsmpb.SnapshotHeader{
-		Format: snapshotFormat, Level: v.level, Index: v.index, Term: v.term,
-		ClusterId: v.clusterID, Incarnation: v.incarnation,
-		Settings: v.settings, SettingsRevision: v.settingsRevision,
-		Revision: v.revision, PolicyRevision: v.policyRevision,
-		Seal: v.seal, WindowFloor: v.windowFloor, RefusalFloor: v.refusalFloor, Restored: v.restored, Drills: v.drills,
-		Quotas: v.quotaLimits(), QuotaRevision: v.quotaRevision,
+		Format:           snapshotFormat,
+		Level:            v.formatLevel,
+		Index:            v.index,
+		Term:             v.term,
+		ClusterId:        v.clusterID,
+		Incarnation:      v.incarnation,
+		Settings:         v.settings,
+		SettingsRevision: v.settingsRevision,
+		Revision:         v.lastRevision,
+		PolicyRevision:   v.policyRevision,
+		Seal:             v.sealState,
+		WindowFloor:      v.windowFloor,
+		RefusalFloor:     v.refusalFloor,
+		Restored:         v.lastRestore,
+		Drills:           v.restoreDrills,
+		Quotas:           v.quotaLimits(),
+		QuotaRevision:    v.quotaRevision,
 	}
 }
 
 // snapshotWriter keeps its first error and writes nothing after it.
 type snapshotWriter struct {
-	out    *bufio.Writer
-	sha    hash.Hash
-	buf    []byte // current record
-	length []byte // length of buf, as a varint
-	err    error
+	out          *bufio.Writer
+	sha          hash.Hash
+	buf          []byte // current record
+	lengthPrefix []byte // length of buf, as a varint
+	err          error
 }
 
 func (w *snapshotWriter) write(b []byte) {
@@ -97,7 +111,7 @@ func (w *snapshotWriter) write(b []byte) {
 
 // writeRecords writes and counts policies and secrets. Each secret is followed by its versions.
 func (w *snapshotWriter) writeRecords(
-	secrets tree[*secretRecord], policies tree[*policyRecord], t *fsmpb.SnapshotTrailer,
+	secrets recordTree[*secretRecord], policies recordTree[*policyRecord], t *fsmpb.SnapshotTrailer,
 ) {
 	// All secrets use the same messages. Garbage would make the collector scan the whole state.
 	head, version := new(fsmpb.Secret), new(fsmpb.SnapshotRecord_Version)
@@ -127,8 +141,8 @@ func (w *snapshotWriter) writeRecord(r *fsmpb.SnapshotRecord) {
 	}
 	opts := proto.MarshalOptions{Deterministic: true}
 	if w.buf, w.err = opts.MarshalAppend(w.buf[:0], r); w.err == nil {
-		w.length = protowire.AppendVarint(w.length[:0], uint64(len(w.buf)))
-		w.write(w.length)
+		w.lengthPrefix = protowire.AppendVarint(w.lengthPrefix[:0], uint64(len(w.buf)))
+		w.write(w.lengthPrefix)
 		w.write(w.buf)
 	}
 }

@@ -84,7 +84,7 @@ func TestSnapshotRoundTrip(t *testing.T) {
 		}
 		stop()
 		equal(t, m.View(), n.View())
-		if len(got) != 1 || !got[0].Reset || got[0].View != n.View() {
+		if len(got) != 1 || !got[0].StateReplaced || got[0].View != n.View() {
 			t.Error(name, "observers were told", got)
 		}
 		if m.View().IsBootstrapped() {
@@ -234,7 +234,7 @@ func TestForgedSnapshot(t *testing.T) {
 		head(func(h *fsmpb.SnapshotHeader) { h.Level = fsm.Level + 1 })(records(t, good)))
 	var unknown *fsm.UnknownLevelError
 	if err := fsm.New(fsm.Options{}).Restore(bytes.NewReader(newer)); !errors.As(err, &unknown) ||
-		unknown.Level != fsm.Level+1 {
+		unknown.FormatLevel != fsm.Level+1 {
 		t.Error(err)
 	}
 }
@@ -255,8 +255,8 @@ func (f failing) Write([]byte) (int, error) { return 0, f.err }
 // A state without an identity has no level of its own and no write ids, or Restore would refuse it.
 func TestLevelCannotBeRaisedBeforeBootstrap(t *testing.T) {
 	t.Parallel()
-	for _, c := range []*fsmpb.Command{raise(newer), with(1, 0, raise(fsm.FirstLevel))} {
-		m := fsm.New(fsm.Options{Level: newer})
+	for _, c := range []*fsmpb.Command{raise(newer), with(1, 0, raise(fsm.FirstFormatLevel))} {
+		m := fsm.New(fsm.Options{MaxFormatLevel: newer})
 		r := do(t, m, c)
 		if err := m.Restore(bytes.NewReader(snapshot(t, m.View()))); err != nil || r.Code != fsmpb.Code_NOT_FOUNDED {
 			t.Error(r.Code, err)

@@ -23,50 +23,56 @@ const MaxChunkRecords = 8192
 
 // stagedRestore holds the records that a restore has staged so far.
 type stagedRestore struct {
-	beginIndex *fsmpb.BeginRestore // never changes
-	next       uint64              // sequence number of the expected chunk
-	partial    bool                // the next chunk continues the last secret
-	loader
+	beginIndex       *fsmpb.BeginRestore // never changes
+	nextSequence     uint64              // sequence number of the expected chunk
+	hasPartialSecret bool                // the next chunk continues the last secret
+	recordLoader
 }
 
-func newStagedRestore(b *fsmpb.BeginRestore, h *hasher, k sharedSecrets) *stagedRestore {
-	s := &stagedRestore{beginIndex: b, next: 1, loader: newLoader(h, k)}
-	s.revision, s.policyRevision = b.Revision, b.Revision
+func newStagedRestore(b *fsmpb.BeginRestore, h *recordHasher, k sharedSecrets) *stagedRestore {
+	s := &stagedRestore{beginIndex: b, nextSequence: 1, recordLoader: newLoader(h, k)}
+	s.maxRevision, s.policyRevision = b.Revision, b.Revision
 	return s
 }
 
 func (s *stagedRestore) clone() *stagedRestore {
-	return &stagedRestore{beginIndex: s.beginIndex, next: s.next, partial: s.partial, loader: s.loader.clone()}
+	return &stagedRestore{
+		beginIndex:       s.beginIndex,
+		nextSequence:     s.nextSequence,
+		hasPartialSecret: s.hasPartialSecret,
+		recordLoader:     s.recordLoader.clone(),
+	}
 }
 
 // isComplete reports whether exactly the announced records are staged.
 func (s *stagedRestore) isComplete() bool {
-	data := s.data.bytes()
-	return !s.partial && uint64(s.secrets.len()) == s.beginIndex.Secrets && s.versions == s.beginIndex.Versions &&
+	data := s.dataHash.bytes()
+	return !s.hasPartialSecret && uint64(s.secrets.len()) == s.beginIndex.Secrets &&
+		s.versionCount == s.beginIndex.Versions &&
 		uint64(s.policies.len()) == s.beginIndex.Policies && bytes.Equal(data[:], s.beginIndex.DataHash)
 }
 
 func (s *stagedRestore) toProto() *fsmpb.StagingArea {
-	data := s.data.bytes()
+	data := s.dataHash.bytes()
 	return &fsmpb.StagingArea{
 		Begun:    s.beginIndex,
-		Next:     s.next,
-		Partial:  s.partial,
+		Next:     s.nextSequence,
+		Partial:  s.hasPartialSecret,
 		Secrets:  uint64(s.secrets.len()),
-		Versions: s.versions,
+		Versions: s.versionCount,
 		Policies: uint64(s.policies.len()),
 		DataHash: data[:],
 	}
 }
 
 func (a *applier) isStaged(id []byte) bool {
-	return a.staging != nil && bytes.Equal(a.staging.beginIndex.Id, id)
+	return a.stagedRestore != nil && bytes.Equal(a.stagedRestore.beginIndex.Id, id)
 }
 
 func (a *applier) beginRestore(b *fsmpb.BeginRestore) *fsmpb.Result {
 	if !a.isStaged(b.Id) {
-		a.staging = newStagedRestore(b, a.hash, sharedSecrets{a.secrets})
-		a.dirty.staging = true
+		a.stagedRestore = newStagedRestore(b, a.hasher, sharedSecrets{a.secrets})
+		a.dirty.stagedRestoreChanged = true
 	}
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
@@ -75,30 +81,30 @@ func (a *applier) beginRestore(b *fsmpb.BeginRestore) *fsmpb.Result {
 func (a *applier) restoreChunk(c *fsmpb.RestoreChunk) *fsmpb.Result {
 	switch {
 	case !a.isStaged(c.Id):
-		return failure(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
-	case c.Sequence < a.staging.next:
+		return failureResult(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
+	case c.Sequence < a.stagedRestore.nextSequence:
 		return &fsmpb.Result{Code: fsmpb.Code_OK}
-	case c.Sequence > a.staging.next:
-		return failure(fsmpb.Code_CONFLICT, "chunks before it are missing")
+	case c.Sequence > a.stagedRestore.nextSequence:
+		return failureResult(fsmpb.Code_CONFLICT, "chunks before it are missing")
 	}
-	s := a.staging.clone()
+	s := a.stagedRestore.clone()
 	if bad := s.addChunk(c); bad != "" {
-		return failure(fsmpb.Code_INVALID, bad)
+		return failureResult(fsmpb.Code_INVALID, bad)
 	}
-	if s.size > a.settings.StateLimitBytes {
-		return failure(fsmpb.Code_STATE_FULL, "")
+	if s.sizeBytes > a.settings.StateLimitBytes {
+		return failureResult(fsmpb.Code_STATE_FULL, "")
 	}
-	a.staging = s
-	a.dirty.staging = true
+	a.stagedRestore = s
+	a.dirty.stagedRestoreChanged = true
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
 func (s *stagedRestore) addChunk(c *fsmpb.RestoreChunk) string {
-	if s.partial && len(c.Secrets) == 0 || c.Partial && (len(c.Secrets) == 0 || len(c.Policies) > 0) {
+	if s.hasPartialSecret && len(c.Secrets) == 0 || c.Partial && (len(c.Secrets) == 0 || len(c.Policies) > 0) {
 		return "a secret is not whole"
 	}
 	for i, secret := range c.Secrets {
-		if bad := s.beginSecret(secret, i == 0 && s.partial); bad != "" {
+		if bad := s.beginSecret(secret, i == 0 && s.hasPartialSecret); bad != "" {
 			return bad
 		}
 		for _, v := range secret.Versions {
@@ -115,12 +121,12 @@ func (s *stagedRestore) addChunk(c *fsmpb.RestoreChunk) string {
 			return bad
 		}
 	}
-	if uint64(s.secrets.len()) > s.beginIndex.Secrets || s.versions > s.beginIndex.Versions ||
+	if uint64(s.secrets.len()) > s.beginIndex.Secrets || s.versionCount > s.beginIndex.Versions ||
 		uint64(s.policies.len()) > s.beginIndex.Policies {
 		return "more records than were announced"
 	}
-	s.partial = c.Partial
-	s.next++
+	s.hasPartialSecret = c.Partial
+	s.nextSequence++
 	return ""
 }
 
@@ -128,37 +134,37 @@ func (s *stagedRestore) addChunk(c *fsmpb.RestoreChunk) string {
 // quotas, the audit anchors and the results of write ids. So the retry of a write that was
 // acknowledged before the restore is still answered with its result.
 func (a *applier) commitRestore(c *fsmpb.CommitRestore) *fsmpb.Result {
-	s := a.staging
+	s := a.stagedRestore
 	switch {
 	case !a.isStaged(c.Id):
-		return failure(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
+		return failureResult(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
 	case !s.isComplete() || !bytes.Equal(c.DataHash, s.beginIndex.DataHash):
-		return failure(fsmpb.Code_INVALID, "what is staged is not what was announced")
+		return failureResult(fsmpb.Code_INVALID, "what is staged is not what was announced")
 	}
 	if why := a.keyringConflict(c.Keyring); why != "" {
-		return failure(fsmpb.Code_CONFLICT, why)
+		return failureResult(fsmpb.Code_CONFLICT, why)
 	}
-	size := s.size + sealSize(a.seal) + drillsSize(a.drills)
+	size := s.sizeBytes + sealStateSize(a.sealState) + restoreDrillsSize(a.restoreDrills)
 	a.quotas.Scan(func(q *Quota) bool {
 		size += quotaSize(q.Quota)
 		return true
 	})
-	a.anchors.Scan(func(x *fsmpb.Anchor) bool {
-		size += anchorSize(x)
+	a.auditAnchors.Scan(func(x *fsmpb.Anchor) bool {
+		size += auditAnchorSize(x)
 		return true
 	})
-	if !a.fitsStateLimit(size, a.size) {
-		return failure(fsmpb.Code_STATE_FULL, "")
+	if !a.fitsStateLimit(size, a.sizeBytes) {
+		return failureResult(fsmpb.Code_STATE_FULL, "")
 	}
-	a.secrets, a.policies, a.hashes.data, a.size = s.secrets, s.policies, s.data, size
-	a.dirty.secrets, a.dirty.policies = true, true
+	a.secrets, a.policies, a.hashes.dataHash, a.sizeBytes = s.secrets, s.policies, s.dataHash, size
+	a.dirty.secretsChanged, a.dirty.policiesChanged = true, true
 	// The revision is now above every revision in either state, so every earlier decision is stale.
-	a.revision = max(a.revision, s.beginIndex.Revision)
+	a.lastRevision = max(a.lastRevision, s.beginIndex.Revision)
 	a.policyRevision = a.nextRevision()
 	a.renumberQuotas()
-	a.restored = &fsmpb.Restored{Id: c.Id, Request: s.beginIndex.Request, Index: a.index}
+	a.lastRestore = &fsmpb.Restored{Id: c.Id, Request: s.beginIndex.Request, Index: a.index}
 	a.clearStaging()
-	a.changes.reset = true
+	a.changes.stateReplaced = true
 	return a.updateSealState(func(s *fsmpb.SealState) {
 		s.Keyring, s.Epochs, s.Generation = c.Keyring.Keyring, c.Keyring.Epochs, s.Generation+1
 	})
@@ -166,15 +172,15 @@ func (a *applier) commitRestore(c *fsmpb.CommitRestore) *fsmpb.Result {
 
 func (a *applier) abandonRestore(c *fsmpb.AbandonRestore) *fsmpb.Result {
 	if !a.isStaged(c.Id) {
-		return failure(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
+		return failureResult(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
 	}
 	a.clearStaging()
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
 func (s *state) clearStaging() {
-	s.staging = nil
-	s.dirty.staging = true
+	s.stagedRestore = nil
+	s.dirty.stagedRestoreChanged = true
 }
 
 // scanChunk counts the records of a chunk before anything is allocated for them.

@@ -34,7 +34,7 @@ func chunks(n byte, of *fsm.View, size int) (list []*fsmpb.Command) {
 
 // commitRestore returns the command that commits a restore onto the current state of a machine.
 func commitRestore(n byte, of *fsm.View, onto *fsm.Machine) *fsmpb.Command {
-	data, _ := of.Hashes()
+	data, _ := of.StateHashes()
 	id := restoreID(n)
 	seal := onto.View().Seal()
 	replaces := sha256.Sum256(seal.Keyring)
@@ -122,15 +122,15 @@ func TestRestoreInPlace(t *testing.T) {
 	for _, size := range []int{1, 300, 700, 1 << 20} {
 		m := settled(t)
 		before, was := m.View(), m.View().Seal()
-		window, anchor := before.WindowLen(), before.WindowFloor()
+		window, anchor := before.DedupWindowLen(), before.DedupWindowFloor()
 		want(t, do(t, m, beginRestore(1, from.View())), fsmpb.Code_OK)
 		list := chunks(1, from.View(), size)
 		for i, c := range list {
 			want(t, do(t, m, c), fsmpb.Code_OK)
-			if s, ok := m.View().Staged(); !ok || s.NextSequence != uint64(i+2) {
+			if s, ok := m.View().StagedRestore(); !ok || s.NextSequence != uint64(i+2) {
 				t.Fatal(size, i, s)
 			}
-			if data, _ := m.View().Hashes(); data != first(before.Hashes()) {
+			if data, _ := m.View().StateHashes(); data != first(before.StateHashes()) {
 				t.Fatal("staging changed the data")
 			}
 			if i%3 == 0 {
@@ -153,19 +153,19 @@ func TestRestoreInPlace(t *testing.T) {
 		want(t, r[3], fsmpb.Code_BASIS_MOVED)
 		stop()
 		v := m.View()
-		if first(v.Hashes()) != first(from.View().Hashes()) || v.SecretCount() != 8 || v.PolicyCount() != 4 {
+		if first(v.StateHashes()) != first(from.View().StateHashes()) || v.SecretCount() != 8 || v.PolicyCount() != 4 {
 			t.Fatal(size, "not the archived state")
 		}
-		if len(told) != 1 || !told[0].Reset || !told[0].Seal ||
+		if len(told) != 1 || !told[0].StateReplaced || !told[0].SealChanged ||
 			len(told[0].Secrets)+len(told[0].Events)+len(told[0].Policies) != 0 {
 			t.Fatal(size, told)
 		}
-		if _, ok := v.Staged(); ok || v.WindowLen() != window || v.WindowFloor() != anchor ||
+		if _, ok := v.StagedRestore(); ok || v.DedupWindowLen() != window || v.DedupWindowFloor() != anchor ||
 			string(v.Seal().Keyring) != "restored keyring" || v.Seal().Sealed ||
-			!proto.Equal(v.Seal().Committed, was.Committed) || v.Restored().GetIndex() != v.Index() {
-			t.Fatal(size, v.Seal(), v.Restored())
+			!proto.Equal(v.Seal().Committed, was.Committed) || v.LastRestore().GetIndex() != v.Index() {
+			t.Fatal(size, v.Seal(), v.LastRestore())
 		}
-		if _, ok := v.Anchor("nexus-1"); !ok {
+		if _, ok := v.AuditAnchor("nexus-1"); !ok {
 			t.Fatal("anchors are gone")
 		}
 		if d := v.DiffTo(from.View()); d.Secrets != (fsm.ChangeCounts{}) || d.Policies != (fsm.ChangeCounts{}) {
@@ -198,13 +198,13 @@ func TestRestoreInPlaceRefuses(t *testing.T) {
 	m := settled(t)
 	refused := func(c *fsmpb.Command, code fsmpb.Code, reason string) {
 		t.Helper()
-		_, before := m.View().Hashes()
+		_, before := m.View().StateHashes()
 		r := do(t, m, c)
 		want(t, r, code)
 		if !strings.Contains(r.Reason, reason) {
 			t.Errorf("%s, not %s", r.Reason, reason)
 		}
-		if _, after := m.View().Hashes(); after != before {
+		if _, after := m.View().StateHashes(); after != before {
 			t.Errorf("%s: something was changed", reason)
 		}
 	}
@@ -219,10 +219,10 @@ func TestRestoreInPlaceRefuses(t *testing.T) {
 	want(t, do(t, m, beginRestore(1, from.View())), fsmpb.Code_OK)
 	refused(list[1], fsmpb.Code_CONFLICT, "missing")
 	want(t, do(t, m, list[0]), fsmpb.Code_OK)
-	_, before := m.View().Hashes()
+	_, before := m.View().StateHashes()
 	want(t, do(t, m, list[0]), fsmpb.Code_OK)
 	want(t, do(t, m, beginRestore(1, from.View())), fsmpb.Code_OK)
-	if _, after := m.View().Hashes(); after != before {
+	if _, after := m.View().StateHashes(); after != before {
 		t.Error("a repetition changed something")
 	}
 	second := list[1]
@@ -281,7 +281,7 @@ func TestRestoreInPlaceRefuses(t *testing.T) {
 	refused(changed(list[0], func(c *fsmpb.RestoreChunk) { c.Id = restoreIDOf(2) }), fsmpb.Code_STATE_FULL, "")
 	refused(list[0], fsmpb.Code_SUPERSEDED, "")
 	want(t, do(t, m, abandonRestore(2)), fsmpb.Code_OK)
-	if _, ok := m.View().Staged(); ok {
+	if _, ok := m.View().StagedRestore(); ok {
 		t.Error("still staged")
 	}
 }
@@ -298,7 +298,7 @@ func TestPrepareSeedDropsStagedRestore(t *testing.T) {
 	if err := m.PrepareSeed(m.View().Seal(), incarnation); err != nil {
 		t.Fatal(err)
 	}
-	if _, ok := m.View().Staged(); ok {
+	if _, ok := m.View().StagedRestore(); ok {
 		t.Error("still staged")
 	}
 	restarted(t, m)
@@ -352,7 +352,7 @@ func TestRestoreModel(t *testing.T) {
 				both(grow(m))
 			case 1:
 				want(t, both(list[rapid.IntRange(0, next).Draw(t, "again")]), fsmpb.Code_OK)
-				next = int(must(m.View().Staged()).NextSequence) - 1
+				next = int(must(m.View().StagedRestore()).NextSequence) - 1
 			case 2:
 				if early := rapid.IntRange(next, len(list)-1).Draw(t, "early"); early > next {
 					want(t, both(list[early]), fsmpb.Code_CONFLICT)
@@ -367,7 +367,7 @@ func TestRestoreModel(t *testing.T) {
 			revisions = append(revisions, s.Revision)
 		}
 		want(t, both(commitRestore(1, from.View(), m)), fsmpb.Code_OK)
-		if first(m.View().Hashes()) != first(from.View().Hashes()) {
+		if first(m.View().StateHashes()) != first(from.View().StateHashes()) {
 			t.Fatal("not the archived state")
 		}
 		for s := range from.View().Secrets() {
@@ -439,7 +439,7 @@ func TestRestoreMustMatchAnnouncedCounts(t *testing.T) {
 			m := after(t, begin(1, nil), commit(1), c)
 			want(t, do(t, m, chunks(1, from, 1<<20)[0]), code)
 			want(t, do(t, m, commitRestore(1, from, m)), fsmpb.Code_INVALID)
-			if s, _ := m.View().Staged(); s.Records != count || s.ExpectedRecords != b.Secrets+b.Policies {
+			if s, _ := m.View().StagedRestore(); s.StagedRecords != count || s.ExpectedRecords != b.Secrets+b.Policies {
 				t.Error(s)
 			}
 		}

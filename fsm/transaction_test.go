@@ -20,7 +20,7 @@ func TestTransactionIsOneChange(t *testing.T) {
 	big := strings.Repeat("x", 1000)
 	want(t, do(t, m, put("a", 0, 1, big)), fsmpb.Code_OK)
 	a := secret(m, "a").Revision
-	_, before := m.View().Hashes()
+	_, before := m.View().StateHashes()
 
 	refused := func(code fsmpb.Code, operation uint32, c *fsmpb.Command) *fsmpb.Result {
 		t.Helper()
@@ -38,7 +38,7 @@ func TestTransactionIsOneChange(t *testing.T) {
 		t.Fatal(s)
 	}
 	refused(fsmpb.Code_NOT_FOUND, 1, all(purge("b", 1), purge("a", a)))
-	if _, after := m.View().Hashes(); before != after {
+	if _, after := m.View().StateHashes(); before != after {
 		t.Fatal("a rejection changed the state")
 	}
 
@@ -71,7 +71,8 @@ func TestTransactionIsReplayed(t *testing.T) {
 		if again.Replayed = false; !proto.Equal(again, first) {
 			t.Fatal(again, first)
 		}
-		if r := x.View().Replay([16]byte(c.WriteId.Id), c.WriteId.Request, 1); r == nil || len(r.Operations) != 3 {
+		if r := x.View().ReplayedResult([16]byte(c.WriteId.Id), c.WriteId.Request, 1); r == nil ||
+			len(r.Operations) != 3 {
 			t.Fatal(r)
 		}
 	}

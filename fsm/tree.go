@@ -9,7 +9,7 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 )
 
-// tree is a copy-on-write B-tree of records by token.
+// recordTree is a copy-on-write B-tree of records by token.
 //
 // It is safe without locks for these reasons (see btree v1.8.2, btreeg.go):
 //
@@ -24,7 +24,7 @@ import (
 // An item is the record and the first eight bytes of its token. Tokens are keyed hashes, so the
 // prefix nearly always decides a comparison, and a look-up reads only the record that it finds. The
 // nodes are small and cheap to copy: an entry of many random tokens copies about one leaf for each.
-type tree[R tokenRecord] struct{ bt *btree.BTreeG[treeItem[R]] }
+type recordTree[R tokenRecord] struct{ bt *btree.BTreeG[treeItem[R]] }
 
 // tokenRecord is a record that has a token.
 type tokenRecord interface {
@@ -33,7 +33,7 @@ type tokenRecord interface {
 }
 
 type treeItem[R tokenRecord] struct {
-	prefix uint64
+	tokenPrefix uint64
 	// The zero record sorts before all others with its prefix, so it marks where a look-up starts.
 	record R
 }
@@ -42,10 +42,10 @@ type treeItem[R tokenRecord] struct {
 // an entry of 256 commands copies more of the inner nodes. Of 8, 16 and 32, this was the fastest.
 const btreeDegree = 32
 
-func newTree[R tokenRecord]() tree[R] {
-	return tree[R]{btree.NewBTreeGOptions(func(a, b treeItem[R]) bool {
-		if a.prefix != b.prefix {
-			return a.prefix < b.prefix
+func newTree[R tokenRecord]() recordTree[R] {
+	return recordTree[R]{btree.NewBTreeGOptions(func(a, b treeItem[R]) bool {
+		if a.tokenPrefix != b.tokenPrefix {
+			return a.tokenPrefix < b.tokenPrefix
 		}
 		var none R
 		if a.record == none || b.record == none {
@@ -55,14 +55,14 @@ func newTree[R tokenRecord]() tree[R] {
 	}, btree.Options{Degree: btreeDegree, NoLocks: true})}
 }
 
-func prefix(t *Token) uint64 { return binary.BigEndian.Uint64(t[:8]) }
+func tokenPrefix(t *Token) uint64 { return binary.BigEndian.Uint64(t[:8]) }
 
 // get finds the record of a token. It searches by prefix, because a pivot with the whole token
 // would need an allocation.
-func (t tree[R]) get(k Token) (r R, ok bool) {
-	p := prefix(&k)
-	t.bt.Ascend(treeItem[R]{prefix: p}, func(i treeItem[R]) bool {
-		if i.prefix != p {
+func (t recordTree[R]) get(k Token) (r R, ok bool) {
+	p := tokenPrefix(&k)
+	t.bt.Ascend(treeItem[R]{tokenPrefix: p}, func(i treeItem[R]) bool {
+		if i.tokenPrefix != p {
 			return false
 		}
 		if *i.record.key() == k {
@@ -73,22 +73,22 @@ func (t tree[R]) get(k Token) (r R, ok bool) {
 	return r, ok
 }
 
-func (t tree[R]) set(r R)           { t.bt.Set(treeItem[R]{prefix(r.key()), r}) }
-func (t tree[R]) delete(r R)        { t.bt.Delete(treeItem[R]{prefix(r.key()), r}) }
-func (t tree[R]) len() int          { return t.bt.Len() }
-func (t tree[R]) snapshot() tree[R] { return tree[R]{t.bt.Copy()} }
+func (t recordTree[R]) set(r R)                 { t.bt.Set(treeItem[R]{tokenPrefix(r.key()), r}) }
+func (t recordTree[R]) delete(r R)              { t.bt.Delete(treeItem[R]{tokenPrefix(r.key()), r}) }
+func (t recordTree[R]) len() int                { return t.bt.Len() }
+func (t recordTree[R]) snapshot() recordTree[R] { return recordTree[R]{t.bt.Copy()} }
 
-func (t tree[R]) scan(f func(R) bool) {
+func (t recordTree[R]) scan(f func(R) bool) {
 	t.bt.Scan(func(i treeItem[R]) bool { return f(i.record) })
 }
 
 // last returns the record with the highest token.
-func (t tree[R]) last() (R, bool) {
+func (t recordTree[R]) last() (R, bool) {
 	i, ok := t.bt.Max()
 	return i.record, ok
 }
 
-func newAnchors() *btree.BTreeG[*fsmpb.Anchor] {
+func newAuditAnchors() *btree.BTreeG[*fsmpb.Anchor] {
 	return btree.NewBTreeGOptions(func(a, b *fsmpb.Anchor) bool { return a.Peer < b.Peer },
 		btree.Options{Degree: btreeDegree, NoLocks: true})
 }

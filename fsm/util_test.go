@@ -269,13 +269,14 @@ func equal(t tester, a, b *fsm.View) {
 	if a.Index() != b.Index() || a.Term() != b.Term() {
 		t.Fatal("indices differ: ", a.Index(), b.Index())
 	}
-	ad, aa := a.Hashes()
-	bd, ba := b.Hashes()
+	ad, aa := a.StateHashes()
+	bd, ba := b.StateHashes()
 	as, _ := a.Size()
 	bs, _ := b.Size()
-	if ad != bd || aa != ba || as != bs || a.WindowFloor() != b.WindowFloor() || a.WindowLen() != b.WindowLen() {
+	if ad != bd || aa != ba || as != bs || a.DedupWindowFloor() != b.DedupWindowFloor() ||
+		a.DedupWindowLen() != b.DedupWindowLen() {
 		t.Fatal(fmt.Sprintf("views at %d differ: data %v all %v size %v/%v window %d/%d",
-			a.Index(), ad == bd, aa == ba, as, bs, a.WindowLen(), b.WindowLen()))
+			a.Index(), ad == bd, aa == ba, as, bs, a.DedupWindowLen(), b.DedupWindowLen()))
 	}
 	if !bytes.Equal(snapshot(t, a), snapshot(t, b)) {
 		t.Fatal("snapshots differ")

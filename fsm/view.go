@@ -17,15 +17,15 @@ type Token [32]byte
 type View struct {
 	index, term uint64
 	stateHeader
-	secrets   tree[*secretRecord]
-	policies  tree[*policyRecord]
-	anchors   *btree.BTreeG[*fsmpb.Anchor]
-	quotas    *btree.BTreeG[*Quota]
-	window    []*windowEntry // results, oldest first; entries never change
-	refusals  []*windowEntry // refusals, oldest first; entries never change
-	staging   *stagedRestore // nil if no restore is staged
-	dataHash  setHash
-	stateHash setHash
+	secrets       recordTree[*secretRecord]
+	policies      recordTree[*policyRecord]
+	auditAnchors  *btree.BTreeG[*fsmpb.Anchor]
+	quotas        *btree.BTreeG[*Quota]
+	dedupResults  []*dedupEntry  // results, oldest first; entries never change
+	dedupRefusals []*dedupEntry  // refusals, oldest first; entries never change
+	stagedRestore *stagedRestore // nil if no restore is staged
+	dataHash      setHash
+	stateHash     setHash
 }
 
 // Index returns the Raft index of the last applied entry, or 0 if there is none.
@@ -42,8 +42,8 @@ func (v *View) IsBootstrapped() bool { return len(v.clusterID) != 0 }
 // and 0.
 func (v *View) Cluster() (id []byte, incarnation uint64) { return v.clusterID, v.incarnation }
 
-// Level returns the cluster's format level. Commands must not use a newer one.
-func (v *View) Level() uint32 { return v.level }
+// FormatLevel returns the cluster's format level. Commands must not use a newer one.
+func (v *View) FormatLevel() uint32 { return v.formatLevel }
 
 // Settings returns the settings in force, with the defaults filled in. It is never nil.
 func (v *View) Settings() *fsmpb.Settings { return v.settings }
@@ -93,32 +93,32 @@ func (v *View) PolicyRevision() uint64 { return v.policyRevision }
 func (v *View) PolicyCount() int { return v.policies.len() }
 
 // Seal returns the state of the seal. It is never nil.
-func (v *View) Seal() *fsmpb.SealState { return v.seal }
+func (v *View) Seal() *fsmpb.SealState { return v.sealState }
 
-// Anchor returns the last audit anchor of a peer.
-func (v *View) Anchor(peer string) (*fsmpb.Anchor, bool) {
-	return v.anchors.Get(&fsmpb.Anchor{Peer: peer})
+// AuditAnchor returns the last audit anchor of a peer.
+func (v *View) AuditAnchor(peer string) (*fsmpb.Anchor, bool) {
+	return v.auditAnchors.Get(&fsmpb.Anchor{Peer: peer})
 }
 
-// Anchors ranges over the peers that have anchored, in the order of their ids.
-func (v *View) Anchors() iter.Seq2[string, *fsmpb.Anchor] {
+// AuditAnchors ranges over the peers that have anchored, in the order of their ids.
+func (v *View) AuditAnchors() iter.Seq2[string, *fsmpb.Anchor] {
 	return func(yield func(string, *fsmpb.Anchor) bool) {
-		v.anchors.Scan(func(a *fsmpb.Anchor) bool { return yield(a.Peer, a) })
+		v.auditAnchors.Scan(func(a *fsmpb.Anchor) bool { return yield(a.Peer, a) })
 	}
 }
 
-// Hashes returns the two state hashes. data covers secrets and policies, and all covers the whole
+// StateHashes returns the two state hashes. data covers secrets and policies, and all covers the whole
 // replicated state. Machines that applied the same entries have equal hashes at equal indexes. The
 // hashes detect divergence, not forgery.
-func (v *View) Hashes() (data, all [32]byte) { return v.dataHash.bytes(), v.stateHash.bytes() }
+func (v *View) StateHashes() (data, all [32]byte) { return v.dataHash.bytes(), v.stateHash.bytes() }
 
 // Size returns the size of the state, computed by a formula, and its limit. Commands that would
 // grow the state above the limit are refused. The write-id window has its own bounds and does not
 // count.
-func (v *View) Size() (bytes, limit uint64) { return v.size, v.settings.GetStateLimitBytes() }
+func (v *View) Size() (bytes, limit uint64) { return v.sizeBytes, v.settings.GetStateLimitBytes() }
 
-// WindowFloor returns the index below which write ids are refused.
-func (v *View) WindowFloor() uint64 { return v.dedupFloor() }
+// DedupWindowFloor returns the index below which write ids are refused.
+func (v *View) DedupWindowFloor() uint64 { return v.dedupFloor() }
 
-// WindowLen returns the number of results that are stored for retries.
-func (v *View) WindowLen() int { return len(v.window) }
+// DedupWindowLen returns the number of results that are stored for retries.
+func (v *View) DedupWindowLen() int { return len(v.dedupResults) }

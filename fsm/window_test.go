@@ -16,14 +16,14 @@ func TestRetryGivesTheSameResultOnce(t *testing.T) {
 	m := founded(t, nil)
 	first := do(t, m, with(1, 1, put("a", 0, 1, "one")))
 	do(t, m, put("a", first.Revision, 2, "two"))
-	_, all := m.View().Hashes()
+	_, all := m.View().StateHashes()
 	// The retry was decided again and encrypted again. Only the id and the request count.
 	again := do(t, m, with(1, 0, put("a", first.Revision+1, 3, "one, sealed again")))
 	first.Replayed = true
 	if !proto.Equal(again, first) {
 		t.Fatalf("retry %v, first %v", again, first)
 	}
-	if _, after := m.View().Hashes(); after != all || len(secret(m, "a").Versions) != 2 {
+	if _, after := m.View().StateHashes(); after != all || len(secret(m, "a").Versions) != 2 {
 		t.Fatal("the retry changed something")
 	}
 	// The same within one entry.
@@ -52,13 +52,13 @@ func TestWriteIDsBelowWindowFloorExpire(t *testing.T) {
 	m := founded(t, &fsmpb.Settings{WindowEntries: 2})
 	want(t, do(t, m, with(1, 1, putPolicy("a", 0, "x"))), fsmpb.Code_OK) // applied at index 2
 	want(t, do(t, m, with(2, 2, putPolicy("b", 0, "x"))), fsmpb.Code_OK) // applied at index 3
-	if m.View().WindowFloor() != 0 {
-		t.Fatal(m.View().WindowFloor())
+	if m.View().DedupWindowFloor() != 0 {
+		t.Fatal(m.View().DedupWindowFloor())
 	}
 	// Applied at index 4; drops id 1.
 	want(t, do(t, m, with(3, 2, putPolicy("c", 0, "x"))), fsmpb.Code_OK)
-	if v := m.View(); v.WindowFloor() != 2 || v.WindowLen() != 2 {
-		t.Fatal(v.WindowFloor(), v.WindowLen())
+	if v := m.View(); v.DedupWindowFloor() != 2 || v.DedupWindowLen() != 2 {
+		t.Fatal(v.DedupWindowFloor(), v.DedupWindowLen())
 	}
 	r := do(t, m, with(1, 1, putPolicy("a", 0, "x"))) // at index 5
 	want(t, r, fsmpb.Code_WINDOW_EXPIRED)
@@ -74,8 +74,8 @@ func TestWriteIDsBelowWindowFloorExpire(t *testing.T) {
 	want(t, do(t, m, with(5, 2, putPolicy("e", 0, "x"))), fsmpb.Code_WINDOW_EXPIRED)
 	// A smaller window drops results at once.
 	want(t, do(t, m, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{WindowEntries: 1})), fsmpb.Code_OK)
-	if v := m.View(); v.WindowLen() != 1 || v.WindowFloor() != 4 {
-		t.Fatal(v.WindowLen(), v.WindowFloor())
+	if v := m.View(); v.DedupWindowLen() != 1 || v.DedupWindowFloor() != 4 {
+		t.Fatal(v.DedupWindowLen(), v.DedupWindowFloor())
 	}
 }
 
@@ -88,8 +88,8 @@ func TestWindowIsBoundedInBytes(t *testing.T) {
 		c.WriteId = &fsmpb.WriteID{Id: id, Index: m.View().Index(), Request: bytes.Repeat([]byte{1}, 32)}
 		want(t, do(t, m, c), fsmpb.Code_OK)
 	}
-	if v := m.View(); v.WindowLen() < 200 || v.WindowLen() > 400 || v.WindowFloor() == 0 {
-		t.Fatal(v.WindowLen(), v.WindowFloor())
+	if v := m.View(); v.DedupWindowLen() < 200 || v.DedupWindowLen() > 400 || v.DedupWindowFloor() == 0 {
+		t.Fatal(v.DedupWindowLen(), v.DedupWindowFloor())
 	}
 }
 
@@ -129,27 +129,27 @@ func TestReplay(t *testing.T) {
 	id := [16]byte(c.WriteId.Id)
 	first := do(t, m, c)
 	after := m.View()
-	if before.Replay(id, c.WriteId.Request, before.Index()) != nil {
+	if before.ReplayedResult(id, c.WriteId.Request, before.Index()) != nil {
 		t.Fatal("a view answers with what came after it")
 	}
-	if r := after.Replay(id, c.WriteId.Request, before.Index()); !proto.Equal(r, do(t, m, c)) ||
+	if r := after.ReplayedResult(id, c.WriteId.Request, before.Index()); !proto.Equal(r, do(t, m, c)) ||
 		r.Index != first.Index {
 		t.Fatal(r)
 	}
-	want(t, after.Replay(id, []byte("another request"), before.Index()), fsmpb.Code_WRITE_ID_REUSED)
-	if r := after.Replay([16]byte{9}, c.WriteId.Request, 0); r != nil {
+	want(t, after.ReplayedResult(id, []byte("another request"), before.Index()), fsmpb.Code_WRITE_ID_REUSED)
+	if r := after.ReplayedResult([16]byte{9}, c.WriteId.Request, 0); r != nil {
 		t.Fatal(r)
 	}
 	// Results at or before the index of a write id belong to other writes.
-	if r := after.Replay(id, c.WriteId.Request, first.Index); r != nil {
+	if r := after.ReplayedResult(id, c.WriteId.Request, first.Index); r != nil {
 		t.Fatal(r)
 	}
 	restored := fsm.New(fsm.Options{})
 	if err := restored.Restore(bytes.NewReader(snapshot(t, after))); err != nil {
 		t.Fatal(err)
 	}
-	if r := restored.View().Replay(id, c.WriteId.Request, before.Index()); !proto.Equal(r,
-		after.Replay(id, c.WriteId.Request, before.Index())) {
+	if r := restored.View().ReplayedResult(id, c.WriteId.Request, before.Index()); !proto.Equal(r,
+		after.ReplayedResult(id, c.WriteId.Request, before.Index())) {
 		t.Fatal(r)
 	}
 }
@@ -167,7 +167,7 @@ func TestRefusedIsNeverApplied(t *testing.T) {
 		!proto.Equal(again.Refusal, refused.Refusal) || again.Refusal.Current != 2 {
 		t.Fatal(refused, again)
 	}
-	if r := m.View().Replay([16]byte(late.WriteId.Id), late.WriteId.Request, 1); !proto.Equal(r, again) {
+	if r := m.View().ReplayedResult([16]byte(late.WriteId.Id), late.WriteId.Request, 1); !proto.Equal(r, again) {
 		t.Fatal(r)
 	}
 	made := do(t, m, with(2, 1, put("b", 0, 1, "one")))
@@ -216,10 +216,10 @@ func TestReplayAtTheFloor(t *testing.T) {
 	t.Parallel()
 	v := after(t, putSettings(1, &fsmpb.Settings{WindowEntries: 1}), with(1, 2, anchor("n", 1)),
 		with(2, 2, anchor("n", 2))).View()
-	if r := v.Replay(restoreID(1), []byte{1}, 2); r.GetCode() != fsmpb.Code_WINDOW_EXPIRED {
+	if r := v.ReplayedResult(restoreID(1), []byte{1}, 2); r.GetCode() != fsmpb.Code_WINDOW_EXPIRED {
 		t.Error("below the floor:", r)
 	}
-	if r := v.Replay(restoreID(3), []byte{3}, 3); r != nil {
+	if r := v.ReplayedResult(restoreID(3), []byte{3}, 3); r != nil {
 		t.Error("at the floor:", r)
 	}
 }

@@ -27,12 +27,12 @@ type Config struct {
 	ControlListen            string // address for spikectl
 	MetricsListen            string // address for metrics and probes; none if empty
 
-	BufferMiB          int64    // MiB of buffers for uploads and repairs
-	RepairMiBPerSecond int64    // MiB of blobs that are repaired in a second
-	DailyVerifySamples int      // random blobs whose copies are verified in a day
-	Restore            bool     // whether an empty catalog is filled from its backup
-	Abandon            []string // region locks, such as CH+DE, whose buckets a restore leaves out
-	LogLevel           string
+	BufferMiB            int64    // MiB of buffers for uploads and repairs
+	RepairMiBPerSecond   int64    // MiB of blobs that are repaired in a second
+	DailyVerifySamples   int      // random blobs whose copies are verified in a day
+	RestoreCatalog       bool     // whether an empty catalog is filled from its backup
+	AbandonedRegionLocks []string // region locks, such as CH+DE, whose buckets a restore leaves out
+	LogLevel             string
 }
 
 var settingsTable = settings.Table[Config]{
@@ -46,64 +46,64 @@ var settingsTable = settings.Table[Config]{
 	},
 	Settings: []settings.Setting[Config]{
 		{
-			Flag: "address", Env: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"},
+			Flag: "address", EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"},
 			Usage:   "API `ADDRESSES` of Nexus peers",
 			Example: "https://a.example.org:8553",
 			Field:   func(c *Config) any { return &c.NexusAddresses },
 		},
-		settings.TrustRoot(func(c *Config) any { return &c.TrustDomains }),
+		settings.TrustDomains(func(c *Config) any { return &c.TrustDomains }),
 		settings.EndpointSocket(func(c *Config) any { return &c.EndpointSocket }),
 		{
-			Flag: "prefix", Env: []string{"SPIKE_GATEWAY_PREFIX"},
+			Flag: "prefix", EnvVars: []string{"SPIKE_GATEWAY_PREFIX"},
 			Usage: "`PATH` prefix of the gateway's secrets",
 			Field: func(c *Config) any { return &c.SecretPrefix },
 		},
 		{
-			Flag: "data-dir", Env: []string{"SPIKE_GATEWAY_DATA_DIR"},
+			Flag: "data-dir", EnvVars: []string{"SPIKE_GATEWAY_DATA_DIR"},
 			Usage:   "`DIRECTORY` for the audit log, and for the catalog unless it is in PostgreSQL",
 			Example: "/var/lib/spike-gateway",
 			Field:   func(c *Config) any { return &c.DataDir },
 		},
 		{
-			Flag: "listen", Env: []string{"SPIKE_GATEWAY_LISTEN"},
+			Flag: "listen", EnvVars: []string{"SPIKE_GATEWAY_LISTEN"},
 			Usage: "`ADDRESS` for S3 clients",
 			Field: func(c *Config) any { return &c.Listen },
 		},
 		{
-			Flag: "tls-cert", Env: []string{"SPIKE_GATEWAY_TLS_CERT"},
+			Flag: "tls-cert", EnvVars: []string{"SPIKE_GATEWAY_TLS_CERT"},
 			Usage:   "`FILE` with the certificate for S3 clients; read again every minute",
 			Example: "/etc/spike/s3.crt",
 			Field:   func(c *Config) any { return &c.CertificateFile },
 		},
 		{
-			Flag: "tls-key", Env: []string{"SPIKE_GATEWAY_TLS_KEY"},
+			Flag: "tls-key", EnvVars: []string{"SPIKE_GATEWAY_TLS_KEY"},
 			Usage:   "`FILE` with the private key for --tls-cert",
 			Example: "/etc/spike/s3.key",
 			Field:   func(c *Config) any { return &c.KeyFile },
 		},
 		{
-			Flag: "region", Env: []string{"SPIKE_GATEWAY_REGION"},
+			Flag: "region", EnvVars: []string{"SPIKE_GATEWAY_REGION"},
 			Usage: "`REGION` that S3 clients sign for",
 			Field: func(c *Config) any { return &c.Region },
 		},
 		{
-			Flag: "control-listen", Env: []string{"SPIKE_GATEWAY_CONTROL_LISTEN"},
+			Flag: "control-listen", EnvVars: []string{"SPIKE_GATEWAY_CONTROL_LISTEN"},
 			Usage: "`ADDRESS` for spikectl object, with mutual TLS",
 			Field: func(c *Config) any { return &c.ControlListen },
 		},
 		settings.MetricsListen("SPIKE_GATEWAY_METRICS_LISTEN", func(c *Config) any { return &c.MetricsListen }),
 		{
-			Flag: "memory", Env: []string{"SPIKE_GATEWAY_MEMORY"},
+			Flag: "memory", EnvVars: []string{"SPIKE_GATEWAY_MEMORY"},
 			Usage: "`MIB` of buffers for uploads and repairs",
 			Field: func(c *Config) any { return &c.BufferMiB },
 		},
 		{
-			Flag: "repair-budget", Env: []string{"SPIKE_GATEWAY_REPAIR_BUDGET"},
+			Flag: "repair-budget", EnvVars: []string{"SPIKE_GATEWAY_REPAIR_BUDGET"},
 			Usage: "`MIB` of blobs to repair or move in a second",
 			Field: func(c *Config) any { return &c.RepairMiBPerSecond },
 		},
 		{
-			Flag: "samples", Env: []string{"SPIKE_GATEWAY_SAMPLES"},
+			Flag: "samples", EnvVars: []string{"SPIKE_GATEWAY_SAMPLES"},
 			Usage: "`NUMBER` of random blobs whose copies are verified in a day",
 			Field: func(c *Config) any { return &c.DailyVerifySamples },
 		},
@@ -111,14 +111,14 @@ var settingsTable = settings.Table[Config]{
 			Flag: "restore",
 			Usage: "if the catalog is empty, rebuild it from its backup in the stores, and stop the gateways that " +
 				"use the previous catalog",
-			Field: func(c *Config) any { return &c.Restore },
+			Field: func(c *Config) any { return &c.RestoreCatalog },
 		},
 		{
 			Flag: "abandon",
 			Usage: "with --restore: lose all buckets with this region `LOCK`, such as CH+DE, because their stores " +
 				"are lost",
 			Example: "CH+DE",
-			Field:   func(c *Config) any { return &c.Abandon },
+			Field:   func(c *Config) any { return &c.AbandonedRegionLocks },
 		},
 		settings.LogLevel(func(c *Config) any { return &c.LogLevel }),
 	},
@@ -161,7 +161,7 @@ func (c Config) validate() error {
 }
 
 func (c Config) parseAbandonedLocks() (locks []placement.RegionLock, err error) {
-	for _, countries := range c.Abandon {
+	for _, countries := range c.AbandonedRegionLocks {
 		lock, err := placement.ParseRegionLock(strings.ReplaceAll(countries, "+", ","))
 		if err != nil || lock == "" {
 			return nil, settingsTable.Invalidf(&c, "abandon", "must be the countries of one region lock")

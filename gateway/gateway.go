@@ -37,14 +37,14 @@ const finalBackupTimeout = 10 * time.Second
 // gateway has the parts of one gateway.
 type gateway struct {
 	Config
-	log      *slog.Logger
-	identity *identity.Source
-	secrets  *nexuscache.Cache
-	auditor  *authz.Auditor
-	catalog  *catalog.Catalog
-	blobs    *blob.Store
-	backup   *catalogbackup.Manager
-	backends *backendmanager.Manager
+	log            *slog.Logger
+	identity       *identity.Source
+	secretCache    *nexuscache.Cache
+	auditor        *authz.Auditor
+	catalog        *catalog.Catalog
+	blobs          *blob.Store
+	catalogBackup  *catalogbackup.Manager
+	backendManager *backendmanager.Manager
 }
 
 // Run runs a gateway until ctx ends. It logs to stderr. The line "gateway ready" means that it serves.
@@ -67,13 +67,13 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 	}
 	nexus, err := client.New(client.Config{
 		Addresses: c.NexusAddresses,
-		TLS:       identity.RequireTLS13(g.identity.Client(identity.AuthorizeNexus(c.TrustDomains...))),
+		TLS:       identity.RequireTLS13(g.identity.ClientTLSConfig(identity.AuthorizeNexus(c.TrustDomains...))),
 	})
 	if err != nil {
 		return err
 	}
 	defer nexus.Close()
-	if g.secrets, err = nexuscache.Open(ctx, nexus, c.SecretPrefix, g.log); err != nil {
+	if g.secretCache, err = nexuscache.Open(ctx, nexus, c.SecretPrefix, g.log); err != nil {
 		return err
 	}
 	if err := durable.MkdirAll(c.DataDir); err != nil {
@@ -89,33 +89,33 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	defer records.Close()
-	g.auditor = authz.NewAuditor(records, g.secrets.NameHashKey())
+	g.auditor = authz.NewAuditor(records, g.secretCache.NameHashKey())
 	defer g.auditor.Close()
 	if g.catalog, err = g.openCatalog(ctx); err != nil {
 		return err
 	}
 	defer g.catalog.Close()
-	g.blobs = blob.New(g.catalog.Origin(), c.BufferMiB<<20, g.log)
+	g.blobs = blob.New(g.catalog.CopyTagOrigin(), c.BufferMiB<<20, g.log)
 	defer g.blobs.Close()
-	g.backup = &catalogbackup.Manager{
+	g.catalogBackup = &catalogbackup.Manager{
 		Catalog:   g.catalog,
 		Blobs:     g.blobs,
-		Manifests: g.secrets,
+		Manifests: g.secretCache,
 		TempDir:   c.DataDir,
 		Log:       g.log,
 	}
-	g.backends = &backendmanager.Manager{
-		Secrets: g.secrets,
+	g.backendManager = &backendmanager.Manager{
+		Secrets: g.secretCache,
 		Catalog: g.catalog,
 		Blobs:   g.blobs,
-		Backup:  g.backup,
+		Backup:  g.catalogBackup,
 		Log:     g.log,
 	}
 	return g.serve(ctx)
 }
 
 func (g *gateway) openCatalog(ctx context.Context) (*catalog.Catalog, error) {
-	switch url, err := g.secrets.DatabaseURL(ctx); {
+	switch url, err := g.secretCache.DatabaseURL(ctx); {
 	case err != nil:
 		return nil, err
 	case url != "":
@@ -124,19 +124,19 @@ func (g *gateway) openCatalog(ctx context.Context) (*catalog.Catalog, error) {
 	return catalog.OpenSQLite(ctx, filepath.Join(g.DataDir, "catalogue.db"))
 }
 
-// prepare makes sure that the catalog is the current one, and brings the stores into use.
-func (g *gateway) prepare(ctx context.Context) error {
-	if err := g.backends.Refresh(ctx); err != nil {
+// prepareCatalog makes sure that the catalog is the current one, and brings the stores into use.
+func (g *gateway) prepareCatalog(ctx context.Context) error {
+	if err := g.backendManager.Refresh(ctx); err != nil {
 		return err
 	}
-	err := g.backup.Open(ctx)
-	if errors.Is(err, catalogbackup.ErrCatalogEmpty) && g.Restore {
-		g.log.Info("restoring the catalog from the stores")
+	err := g.catalogBackup.Open(ctx)
+	if errors.Is(err, catalogbackup.ErrCatalogEmpty) && g.RestoreCatalog {
+		g.log.Info("restoring the catalog from its backup in the S3 backend stores")
 		abandoned, _ := g.parseAbandonedLocks() // Run has validated them
-		err = errors.Join(g.backup.Restore(ctx, abandoned), g.backends.Refresh(ctx))
+		err = errors.Join(g.catalogBackup.Restore(ctx, abandoned), g.backendManager.Refresh(ctx))
 	}
 	if err == nil {
-		g.backends.ProbeNewBackends(ctx)
+		g.backendManager.ProbeNewBackends(ctx)
 	}
 	return err
 }
@@ -148,10 +148,10 @@ func (g *gateway) serve(ctx context.Context) error {
 		CertificateFile:    g.CertificateFile,
 		KeyFile:            g.KeyFile,
 		Region:             g.Region,
-		Secrets:            g.secrets,
+		Secrets:            g.secretCache,
 		Catalog:            g.catalog,
 		Blobs:              g.blobs,
-		FlushCatalogBackup: g.backup.Save,
+		FlushCatalogBackup: g.catalogBackup.Save,
 		Auditor:            g.auditor,
 		Log:                g.log,
 	})
@@ -169,33 +169,35 @@ func (g *gateway) serve(ctx context.Context) error {
 		return fmt.Errorf("--metrics-listen: %w", err)
 	}
 	defer watch.close()
-	if err := g.prepare(ctx); err != nil {
+	if err := g.prepareCatalog(ctx); err != nil {
 		return err
 	}
 	operators := &adminapi.Server{
 		Identity:         g.identity,
 		TrustDomains:     g.TrustDomains,
-		Backends:         g.backends,
+		Backends:         g.backendManager,
 		Status:           g.status,
-		IssueCredentials: g.secrets.IssueCredentials,
+		IssueCredentials: g.secretCache.IssueCredentials,
 		Auditor:          g.auditor,
 		Log:              g.log,
 	}
 	work := &repair.Worker{
 		Catalog:            g.catalog,
 		Blobs:              g.blobs,
-		Backup:             g.backup,
+		Backup:             g.catalogBackup,
 		BytesPerSecond:     g.RepairMiBPerSecond << 20,
 		DailyVerifySamples: g.DailyVerifySamples,
 		Log:                g.log,
 	}
 
 	parts, running := errgroup.WithContext(ctx)
-	for _, run := range []func(context.Context){g.secrets.Run, g.backends.Run, work.Run, watch.runStatusRefresh} {
+	for _, run := range []func(context.Context){
+		g.secretCache.Run, g.backendManager.Run, work.Run, watch.runStatusRefresh,
+	} {
 		parts.Go(func() error { run(running); return nil })
 	}
 	parts.Go(func() error {
-		err := g.backup.Run(running)
+		err := g.catalogBackup.Run(running)
 		if err != nil { // a change of this catalog would be lost, so none may be acknowledged any more
 			s3.Close()
 		}
@@ -211,14 +213,14 @@ func (g *gateway) serve(ctx context.Context) error {
 	// All requests have ended, so the backup gets their last changes.
 	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), finalBackupTimeout)
 	defer cancel()
-	if err := g.backup.Save(last); err != nil {
+	if err := g.catalogBackup.Save(last); err != nil {
 		g.log.Error("the final catalog backup failed; do not delete the catalog", "error", err)
 	}
 	return nil
 }
 
 func (g *gateway) status(ctx context.Context) (objects.Status, error) {
-	s, err := g.backends.Status(ctx)
-	s.Alarms = slices.Concat(s.Alarms, g.backup.Alarms(), g.secrets.Alarms())
+	s, err := g.backendManager.Status(ctx)
+	s.Alarms = slices.Concat(s.Alarms, g.catalogBackup.Alarms(), g.secretCache.Alarms())
 	return s, err
 }

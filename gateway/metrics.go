@@ -17,14 +17,14 @@ const statusRefreshInterval = 5 * time.Second
 
 // metricsServer is the port for metrics and probes. A scrape reads only memory.
 type metricsServer struct {
-	g      *gateway
-	s3     *s3api.Server
-	server *metrics.Server                // nil without --metrics-listen
-	status atomic.Pointer[objects.Status] // nil while the catalog does not answer
+	gateway  *gateway
+	s3Server *s3api.Server
+	server   *metrics.Server                // nil without --metrics-listen
+	status   atomic.Pointer[objects.Status] // nil while the catalog does not answer
 }
 
 func (g *gateway) listenForMetrics(s3 *s3api.Server) (m *metricsServer, err error) {
-	m = &metricsServer{g: g, s3: s3}
+	m = &metricsServer{gateway: g, s3Server: s3}
 	if g.MetricsListen == "" {
 		return m, nil
 	}
@@ -56,7 +56,7 @@ func (m *metricsServer) close() {
 func (m *metricsServer) runStatusRefresh(ctx context.Context) {
 	defer m.status.Store(nil)
 	for more := m.server != nil; more; more = wait.Sleep(ctx, statusRefreshInterval) {
-		if s, err := m.g.status(ctx); err == nil {
+		if s, err := m.gateway.status(ctx); err == nil {
 			m.status.Store(&s)
 		} else {
 			m.status.Store(nil)
@@ -68,14 +68,14 @@ func (m *metricsServer) checkReady() error {
 	if m.status.Load() == nil {
 		return errors.New("the catalog is unavailable")
 	}
-	return m.g.secrets.CheckFresh()
+	return m.gateway.secretCache.CheckFresh()
 }
 
 func (m *metricsServer) collect(sink metrics.Sink) {
-	m.s3.CollectMetrics(sink)
+	m.s3Server.CollectMetrics(sink)
 	sink.BoolGauge("spike_gateway_ready", "Whether the gateway has its catalog and its secrets.", m.checkReady() == nil)
 	sink.Gauge("spike_gateway_backup_lag_seconds", "Age of the oldest change that the catalog's backup lacks.",
-		m.g.backup.Lag().Seconds())
+		m.gateway.catalogBackup.Lag().Seconds())
 	s := m.status.Load()
 	if s == nil {
 		return

@@ -33,7 +33,7 @@ func (s *Seal) ArchiveTag(name string) (tag [32]byte, err error) {
 // any process of the cluster, under any archive key that is still in the keyring. Errors: as
 // ArchiveTag.
 func (s *Seal) IsArchiveTag(name string, tag []byte) (bool, error) {
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return false, err
 	}
@@ -68,7 +68,7 @@ func (s *Seal) ReactivateArchivedKeys(st State) (keyring []byte, epochs []Epoch,
 	if st.Committed == nil {
 		return nil, nil, ErrNotInitialized
 	}
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, nil, err
 	}
@@ -76,13 +76,13 @@ func (s *Seal) ReactivateArchivedKeys(st State) (keyring []byte, epochs []Epoch,
 	if !k.belongsTo(st) {
 		return nil, nil, ErrStaleState
 	}
-	ring, err := openKeyring(k.root.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
+	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
 	if err != nil {
 		return nil, nil, err
 	}
 	defer wipeKeyring(ring)
 	for _, r := range ring.GetArchived() {
-		live := ringForPurpose(&ring.Rings, Purpose(r.GetPurpose()))
+		live := ringForPurpose(&ring.Rings, KeyPurpose(r.GetPurpose()))
 		retired := slices.Concat(live.Epochs[1:], r.GetEpochs())
 		slices.SortStableFunc(retired, func(a, b *sealpb.Epoch) int {
 			return cmp.Compare(b.CreatedUnixNano, a.CreatedUnixNano)
@@ -91,13 +91,13 @@ func (s *Seal) ReactivateArchivedKeys(st State) (keyring []byte, epochs []Epoch,
 	}
 	ring.Archived = nil
 	epochs = currentEpochs(ring)
-	if keyring, err = sealKeyring(k.root.Bytes(), st.Cluster, st.Committed.ID, ring); err != nil {
+	if keyring, err = sealKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, ring); err != nil {
 		return nil, nil, err
 	}
 	if len(keyring) > maxReplicatedKeyringBytes {
 		return nil, nil, ErrTooLarge
 	}
-	opened, err := openKeyring(k.root.Bytes(), st.Cluster, st.Committed.ID, keyring)
+	opened, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, keyring)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -115,7 +115,7 @@ func (s *Seal) WithArchivedKeys(st State) (*Seal, State, error) {
 	if err != nil {
 		return nil, st, err
 	}
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, st, err
 	}

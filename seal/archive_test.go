@@ -28,7 +28,7 @@ func TestArchiveStreams(t *testing.T) {
 	if err := stream.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if err := w.first.Rotate(ctx, w.ledger, seal.RotatablePurposes); err != nil {
+	if err := w.first.RotateKeys(ctx, w.ledger, seal.RotatablePurposes); err != nil {
 		t.Fatal(err)
 	}
 	if err := other.ReloadKeyring(w.now()); err != nil {
@@ -88,7 +88,7 @@ func TestReactivateArchivedKeys(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	current, err := peer.Epoch(seal.PurposeData)
+	current, err := peer.CurrentEpochID(seal.PurposeData)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -122,7 +122,7 @@ func TestReactivateArchivedKeys(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	if now, err := peer.Epoch(seal.PurposeData); err != nil || !bytes.Equal(now, current) {
+	if now, err := peer.CurrentEpochID(seal.PurposeData); err != nil || !bytes.Equal(now, current) {
 		t.Error("another key is current", err)
 	}
 	if retired, err := peer.RetiredEpochs(seal.PurposeData); err != nil || len(retired) != 3 {

@@ -13,7 +13,7 @@ var auditNameAAD = AAD{Kind: "audit-name"}
 // EncryptName returns a path as an audit record keeps it: encrypted under the audit-path key, in
 // base64url. Equal paths may have equal results. Errors: ErrSealed, ErrTooLarge.
 func (s *Seal) EncryptName(path string) (string, error) {
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return "", err
 	}

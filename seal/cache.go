@@ -2,27 +2,27 @@ package seal
 
 import "sync"
 
-// cache holds at most a number of values that can be computed again. When it is full, any entry makes
+// boundedCache holds at most a number of values that can be computed again. When it is full, any entry makes
 // room for the next one: an entry in use returns soon.
-type cache[K comparable, V any] struct {
+type boundedCache[K comparable, V any] struct {
 	capacity int
 
 	mu      sync.RWMutex // guards entries
 	entries map[K]V
 }
 
-func newCache[K comparable, V any](most int) *cache[K, V] {
-	return &cache[K, V]{capacity: most, entries: make(map[K]V)}
+func newCache[K comparable, V any](most int) *boundedCache[K, V] {
+	return &boundedCache[K, V]{capacity: most, entries: make(map[K]V)}
 }
 
-func (c *cache[K, V]) get(key K) (value V, ok bool) {
+func (c *boundedCache[K, V]) get(key K) (value V, ok bool) {
 	c.mu.RLock()
 	defer c.mu.RUnlock()
 	value, ok = c.entries[key]
 	return value, ok
 }
 
-func (c *cache[K, V]) put(key K, value V) {
+func (c *boundedCache[K, V]) put(key K, value V) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(c.entries) >= c.capacity {

@@ -46,7 +46,7 @@ func TestInitializeCrashesAnywhere(t *testing.T) {
 			l, ks := newLedger(), newKeepers(3)
 			breakIt(l, ks)
 			first := seal.New(seal.Config{Logger: quiet})
-			err := first.Initialize(t.Context(), l, seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2})
+			err := first.Initialize(t.Context(), l, seal.SplitOptions{Keepers: ks.all(), ShareCount: 3, Threshold: 2})
 			if (err == nil) == first.IsSealed() {
 				t.Fatalf("error %v, sealed %v", err, first.IsSealed())
 			}
@@ -60,7 +60,7 @@ func TestInitializeCrashesAnywhere(t *testing.T) {
 			second := seal.New(seal.Config{Logger: quiet})
 			defer second.Lock()
 			switch err := second.Initialize(t.Context(), l,
-				seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); {
+				seal.SplitOptions{Keepers: ks.all(), ShareCount: 3, Threshold: 2}); {
 			case errors.Is(err, seal.ErrAlreadyInitialized):
 			case err != nil:
 				t.Fatal(err)
@@ -98,7 +98,7 @@ func TestInitializeUnknownCommit(t *testing.T) {
 	l.afterCommit = func() error { cancel(); return context.Canceled }
 	s := seal.New(seal.Config{Logger: quiet})
 	if err := s.Initialize(ctx, canceled{l},
-		seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); err == nil || !s.IsSealed() {
+		seal.SplitOptions{Keepers: ks.all(), ShareCount: 3, Threshold: 2}); err == nil || !s.IsSealed() {
 		t.Fatalf("error %v, sealed %v", err, s.IsSealed())
 	}
 	if _, err := s.Unseal(t.Context(), l.now(), ks.all()); err != nil {
@@ -128,7 +128,7 @@ func TestTwoInitializeAtOnce(t *testing.T) {
 			seals[i] = seal.New(seal.Config{Logger: quiet})
 			wg.Go(func() {
 				errs[i] = seals[i].Initialize(context.Background(), l,
-					seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2})
+					seal.SplitOptions{Keepers: ks.all(), ShareCount: 3, Threshold: 2})
 			})
 		}
 		wg.Wait()
@@ -165,7 +165,7 @@ func TestInitializeSupersededWhilePlacingShares(t *testing.T) {
 	l, ks := newLedger(), newKeepers(3)
 	winner, loser := seal.New(seal.Config{Logger: quiet}), seal.New(seal.Config{Logger: quiet})
 	defer winner.Lock()
-	split := seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}
+	split := seal.SplitOptions{Keepers: ks.all(), ShareCount: 3, Threshold: 2}
 	overtaken := split
 	overtaken.Keepers = ks.all()
 	overtaken.Keepers[1] = overtaking{ks[1], func() {
@@ -184,8 +184,8 @@ type overtaking struct {
 	placed func()
 }
 
-func (k overtaking) Place(ctx context.Context, s seal.ShareRef, share []byte) error {
-	err := k.memKeeper.Place(ctx, s, share)
+func (k overtaking) PlaceShare(ctx context.Context, s seal.ShareRef, share []byte) error {
+	err := k.memKeeper.PlaceShare(ctx, s, share)
 	k.placed()
 	return err
 }
@@ -211,7 +211,7 @@ func TestInitializeRefuses(t *testing.T) {
 	} {
 		l := newLedger()
 		if err := s.Initialize(t.Context(), l,
-			seal.SplitOptions{Keepers: c.keepers, Shares: c.n, Threshold: c.t}); !errors.Is(err,
+			seal.SplitOptions{Keepers: c.keepers, ShareCount: c.n, Threshold: c.t}); !errors.Is(err,
 			seal.ErrInvalidShareSet) || l.now().Pending != nil {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -219,7 +219,7 @@ func TestInitializeRefuses(t *testing.T) {
 	l := newLedger()
 	l.state.Sealed = true
 	if err := s.Initialize(t.Context(), l,
-		seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); !errors.Is(err, seal.ErrOperatorSealed) {
+		seal.SplitOptions{Keepers: ks.all(), ShareCount: 3, Threshold: 2}); !errors.Is(err, seal.ErrOperatorSealed) {
 		t.Errorf("sealed by an operator: %v", err)
 	}
 }
@@ -240,10 +240,10 @@ func TestUnsealAmongBadKeepers(t *testing.T) {
 	w.keepers[6].fault(faults{fetchErr: seal.ErrStaleRequest})
 	reports, err := s.Unseal(t.Context(), w.now(), append(w.all(), stranger))
 	var few *seal.NotEnoughSharesError
-	if !errors.As(err, &few) || few.Good != 1 || few.Needed != 2 {
+	if !errors.As(err, &few) || few.GoodShares != 1 || few.NeededShares != 2 {
 		t.Fatal(err)
 	}
-	want := map[string]seal.Health{
+	want := map[string]seal.KeeperHealth{
 		"keeper-1":  seal.HealthWrongShare,
 		"keeper-2":  seal.HealthEmpty,
 		"keeper-3":  seal.HealthStale,
@@ -339,19 +339,19 @@ func TestInspectAndRefill(t *testing.T) {
 	}
 	w.keepers[0].restart()
 	w.keepers[1].restart()
-	if err := w.keepers[1].Place(t.Context(), seal.ShareRef{Cluster: st.Cluster, Set: [16]byte{9}, Index: 2},
+	if err := w.keepers[1].PlaceShare(t.Context(), seal.ShareRef{Cluster: st.Cluster, Set: [16]byte{9}, Index: 2},
 		make([]byte, 32)); err != nil {
 		t.Fatal(err)
 	}
 	wrong := seal.ShareRef{Cluster: st.Cluster, Set: st.Committed.ID, Index: 3}
-	if err := w.keepers[2].Place(t.Context(), wrong, bytes.Repeat([]byte{7}, 32)); err != nil {
+	if err := w.keepers[2].PlaceShare(t.Context(), wrong, bytes.Repeat([]byte{7}, 32)); err != nil {
 		t.Fatal(err)
 	}
 	w.keepers[3].fault(faults{fetchErr: seal.ErrOtherCluster})
 	w.keepers[4].fault(faults{fetchErr: errors.New("no route to host")})
 	given := w.all()[:5] // this peer has no address for the sixth Keeper
 
-	want := map[string]seal.Health{
+	want := map[string]seal.KeeperHealth{
 		"keeper-1": seal.HealthEmpty,
 		"keeper-2": seal.HealthStale,
 		"keeper-3": seal.HealthWrongShare,
@@ -360,12 +360,12 @@ func TestInspectAndRefill(t *testing.T) {
 		"keeper-6": seal.HealthUnreachable,
 	}
 	for range 2 {
-		reports, err := w.first.Inspect(t.Context(), st, given)
+		reports, err := w.first.InspectKeepers(t.Context(), st, given)
 		if err != nil || fmt.Sprint(health(reports)) != fmt.Sprint(want) {
 			t.Fatalf("%v, %v", reports, err)
 		}
 	}
-	reports, err := w.first.Refill(t.Context(), st, given)
+	reports, err := w.first.RefillKeepers(t.Context(), st, given)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -375,7 +375,7 @@ func TestInspectAndRefill(t *testing.T) {
 		}
 	}
 	for i := range 3 {
-		got, err := w.keepers[i].Fetch(t.Context(), seal.ShareRef{
+		got, err := w.keepers[i].FetchShare(t.Context(), seal.ShareRef{
 			Cluster: st.Cluster,
 			Set:     st.Committed.ID,
 			Index:   i + 1,
@@ -385,7 +385,7 @@ func TestInspectAndRefill(t *testing.T) {
 		}
 	}
 	other := newWorld(t, 3, 2).now()
-	if _, err := w.first.Refill(t.Context(), other, given); !errors.Is(err, seal.ErrStaleState) {
+	if _, err := w.first.RefillKeepers(t.Context(), other, given); !errors.Is(err, seal.ErrStaleState) {
 		t.Errorf("another set: %v", err)
 	}
 	if _, err := w.first.RecoveryShares(other); !errors.Is(err, seal.ErrStaleState) {
@@ -394,10 +394,10 @@ func TestInspectAndRefill(t *testing.T) {
 	if _, err := w.first.RecoveryShares(seal.State{}); !errors.Is(err, seal.ErrNotInitialized) {
 		t.Error(err)
 	}
-	if _, err := w.first.Refill(t.Context(), seal.State{}, given); !errors.Is(err, seal.ErrNotInitialized) {
+	if _, err := w.first.RefillKeepers(t.Context(), seal.State{}, given); !errors.Is(err, seal.ErrNotInitialized) {
 		t.Error(err)
 	}
-	if _, err := w.first.Inspect(t.Context(), seal.State{}, given); !errors.Is(err, seal.ErrNotInitialized) {
+	if _, err := w.first.InspectKeepers(t.Context(), seal.State{}, given); !errors.Is(err, seal.ErrNotInitialized) {
 		t.Error(err)
 	}
 }
@@ -538,7 +538,7 @@ func TestCollectorNamesTheIndexOfAMisplacedShare(t *testing.T) {
 	}
 	c.Close()
 	var few *seal.NotEnoughSharesError
-	if err := w.first.UnsealWith(w.now(), c); !errors.As(err, &few) || few.Good != 0 || few.Needed != 2 {
+	if err := w.first.UnsealWith(w.now(), c); !errors.As(err, &few) || few.GoodShares != 0 || few.NeededShares != 2 {
 		t.Error("after Close:", err)
 	}
 }

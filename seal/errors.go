@@ -12,8 +12,8 @@ var (
 	ErrOperatorSealed = errors.New(
 		"seal: an operator sealed the cluster; run 'spikectl operator unseal' to unseal it")
 	ErrDecrypt            = errors.New("seal: decryption failed: wrong key, wrong record or modified ciphertext")
-	ErrTooLarge           = errors.New("seal: size limit exceeded")
-	ErrNoKeyForPurpose    = errors.New("seal: the keyring has no key for this purpose")
+	ErrTooLarge           = errors.New("seal: size limit exceeded for data to encrypt or decrypt")
+	ErrNoKeyForPurpose    = errors.New("seal: the keyring has no key for this purpose (data, path, archive or cipher)")
 	ErrAlreadyInitialized = errors.New("seal: the cluster is initialized already")
 	ErrNotInitialized     = errors.New("seal: the cluster is not initialized yet")
 	ErrSuperseded         = errors.New("seal: another initialization, rekey or rotation superseded this one")
@@ -21,14 +21,14 @@ var (
 		"seal: a share set is pending: run its initialization or rekey again, or cancel it")
 	ErrRekeyRolledBack = errors.New(
 		"seal: the rekey failed and was rolled back; nothing changed, and it can be run again")
-	ErrInvalidShareSet = errors.New("seal: invalid share set")
+	ErrInvalidShareSet = errors.New("seal: invalid share set (the Shamir shares of the root key)")
 	ErrKeyringDecrypt  = errors.New("seal: the keyring cannot be decrypted with this root key")
 	ErrRootKeyMismatch = errors.New("seal: the shares do not combine to the root key of this share set")
 	ErrStaleState      = errors.New(
 		"seal: the keys in memory belong to a different share set than the cluster state; unseal again")
 
 	// Errors of Keepers.
-	ErrNoShare       = errors.New("seal: the Keeper holds no share")
+	ErrNoShare       = errors.New("seal: the Keeper holds no share of the root key")
 	ErrOtherShareSet = errors.New("seal: the Keeper holds another share set of this cluster")
 	ErrOtherCluster  = errors.New("seal: the Keeper holds a share of another cluster, possibly the last copy: " +
 		"leave it running. Restore that cluster, or give this one Keepers of its own (--keepers)")
@@ -49,15 +49,15 @@ var (
 
 // NotEnoughSharesError reports that too few good shares were found. Reports has the fault of each Keeper.
 type NotEnoughSharesError struct {
-	Good, Needed int
-	Reports      []KeeperReport
+	GoodShares, NeededShares int
+	Reports                  []KeeperReport
 }
 
 func (e *NotEnoughSharesError) Error() string {
 	return fmt.Sprintf("seal: %d of %d shares needed to unseal were found (%s); "+
 		"bring Keepers that have their shares back, or give recovery shares: "+
 		"'spikectl operator restore FILE --identity KEY'",
-		e.Good, e.Needed, DescribeFaults(e.Reports))
+		e.GoodShares, e.NeededShares, DescribeFaults(e.Reports))
 }
 
 // PlacementError names the Keepers that did not take their share. Nothing was committed; the caller

@@ -18,7 +18,7 @@ import (
 type SplitOptions struct {
 	Keepers []Keeper // keepers[i] gets share i+1
 	// Number of shares, which is the number of Keepers, and of shares that recover the root key.
-	Shares, Threshold int
+	ShareCount, Threshold int
 	// AllowSingleShare permits a threshold of 1 with more than one share. Then each Keeper holds
 	// the root key and can unseal alone.
 	AllowSingleShare bool
@@ -62,7 +62,7 @@ func (s *Seal) Initialize(ctx context.Context, ledger Ledger, split SplitOptions
 	if err != nil {
 		return err
 	}
-	p.generation = st.Generation
+	p.sealGeneration = st.Generation
 	defer destroyAll(p.shares)
 	k, err := s.commitShareSet(ctx, ledger, p, func(context.Context) (*sealpb.Keyring, error) {
 		return newKeyring(s.cfg.Now()), nil
@@ -72,9 +72,9 @@ func (s *Seal) Initialize(ctx context.Context, ledger Ledger, split SplitOptions
 	}
 	s.activateNewShareSet(ctx, ledger, p)
 	s.log.Info("initialized: the root key is split among the Keepers",
-		"cluster", st.Cluster.String(), "shares", split.Shares, "threshold", split.Threshold)
+		"cluster", st.Cluster.String(), "shares", split.ShareCount, "threshold", split.Threshold)
 	// Activation can take long. Keys that are in use came from the Keepers since, and are not older.
-	if err := s.installIf(k, ticket, func(*keySet) bool { return false }); !errors.Is(err, ErrStaleState) {
+	if err := s.installKeysIf(k, ticket, func(*keySet) bool { return false }); !errors.Is(err, ErrStaleState) {
 		return err
 	}
 	return nil
@@ -104,7 +104,7 @@ func (s *Seal) checkKeepersUnused(ctx context.Context, cluster ClusterRef, keepe
 
 // validate refuses impossible numbers, and unsafe ones unless they are explicitly allowed.
 func (s SplitOptions) validate() error {
-	n, t := s.Shares, s.Threshold
+	n, t := s.ShareCount, s.Threshold
 	if n < 1 || n > MaxShares || t < 1 || t > n {
 		return fmt.Errorf("%w: %d shares with a threshold of %d; must be 1 ≤ threshold ≤ shares ≤ %d",
 			ErrInvalidShareSet, n, t, MaxShares)
@@ -114,7 +114,8 @@ func (s SplitOptions) validate() error {
 			"choose 2 or more, or allow it explicitly (--allow-single-share)", ErrInvalidShareSet, n)
 	}
 	if len(s.Keepers) != n {
-		return fmt.Errorf("%w: %d shares need as many Keepers, and there are %d", ErrInvalidShareSet, n, len(s.Keepers))
+		return fmt.Errorf("%w: %d shares need as many Keepers, and there are %d configured",
+			ErrInvalidShareSet, n, len(s.Keepers))
 	}
 	seen := make(map[string]bool, n)
 	for _, k := range s.Keepers {
@@ -122,7 +123,7 @@ func (s SplitOptions) validate() error {
 		case name == "":
 			return fmt.Errorf("%w: a Keeper has no name", ErrInvalidShareSet)
 		case seen[name]:
-			return fmt.Errorf("%w: Keeper %q has two shares", ErrInvalidShareSet, name)
+			return fmt.Errorf("%w: Keeper %q has two shares; each Keeper may hold only one", ErrInvalidShareSet, name)
 		default:
 			seen[name] = true
 		}
@@ -132,35 +133,35 @@ func (s SplitOptions) validate() error {
 
 // shareSetProposal is a share set of a new root key that is not committed yet.
 type shareSetProposal struct {
-	root        *locked.Buffer
-	set         ShareSet
-	shares      []*locked.Buffer // shares 1 … n
-	keepers     []Keeper
-	cluster     ClusterRef // cluster that the shares and the keyring are made for
-	incarnation uint64     // new incarnation of the cluster; 0 if it stays the same
-	supersedes  [16]byte   // id of the committed set; zero if there is none
-	generation  uint64     // generation of the seal that the decision is based on
+	rootKey         *locked.Buffer
+	shareSet        ShareSet
+	shares          []*locked.Buffer // shares 1 … n
+	keepers         []Keeper
+	cluster         ClusterRef // cluster that the shares and the keyring are made for
+	incarnation     uint64     // new incarnation of the cluster; 0 if it stays the same
+	supersededSetID [16]byte   // id of the committed set; zero if there is none
+	sealGeneration  uint64     // generation of the seal that the decision is based on
 }
 
 // newShareSetProposal draws a root key and splits it. The caller destroys the parts; commitShareSet takes over the
 // root key.
 func newShareSetProposal(id [16]byte, cluster ClusterRef, how SplitOptions) (*shareSetProposal, error) {
 	p := &shareSetProposal{
-		root:    newRootKey(),
-		set:     ShareSet{ID: id, Shares: how.Shares, Threshold: how.Threshold},
-		cluster: cluster,
-		keepers: how.Keepers,
+		rootKey:  newRootKey(),
+		shareSet: ShareSet{ID: id, Shares: how.ShareCount, Threshold: how.Threshold},
+		cluster:  cluster,
+		keepers:  how.Keepers,
 	}
 	var err error
-	if p.shares, err = splitRootKey(p.root.Bytes(), id, how.Shares, how.Threshold); err == nil {
+	if p.shares, err = splitRootKey(p.rootKey.Bytes(), id, how.ShareCount, how.Threshold); err == nil {
 		for i, part := range p.shares {
-			p.set.Fingerprints = append(p.set.Fingerprints, fingerprint(id, i+1, part.Bytes()))
-			p.set.Keepers = append(p.set.Keepers, how.Keepers[i].Name())
+			p.shareSet.Fingerprints = append(p.shareSet.Fingerprints, shareFingerprint(id, i+1, part.Bytes()))
+			p.shareSet.Keepers = append(p.shareSet.Keepers, how.Keepers[i].Name())
 		}
-		err = p.set.Validate()
+		err = p.shareSet.Validate()
 	}
 	if err != nil {
-		p.root.Destroy()
+		p.rootKey.Destroy()
 		destroyAll(p.shares)
 		return nil, err
 	}
@@ -180,29 +181,30 @@ func (s *Seal) commitShareSet(
 			k.release() // also destroys the root key
 			k = nil
 		default:
-			p.root.Destroy()
+			p.rootKey.Destroy()
 		}
 	}()
-	failpoint.Hit(failpoint.SealBeginBefore)
-	if err := ledger.Begin(ctx, p.set, p.supersedes, p.generation); err != nil {
-		return nil, fmt.Errorf("seal: recording the share set: %w", err)
+	failpoint.Hit(failpoint.BeforeShareSetBegin)
+	if err := ledger.BeginShareSet(ctx, p.shareSet, p.supersededSetID, p.sealGeneration); err != nil {
+		return nil, fmt.Errorf("seal: recording the share set in the Raft log: %w", err)
 	}
-	failpoint.Hit(failpoint.SealBeginAfter)
-	if err := s.placeAll(ctx, p); err != nil {
+	failpoint.Hit(failpoint.AfterShareSetBegin)
+	if err := s.placeAllShares(ctx, p); err != nil {
 		// A set that won meanwhile makes Keepers drop the share of this one. Then nothing is wrong with
 		// the Keepers, and something may be committed.
-		if now, readErr := ledger.State(ctx); readErr == nil && (now.Pending == nil || now.Pending.ID != p.set.ID) {
+		if now, readErr := ledger.State(ctx); readErr == nil &&
+			(now.Pending == nil || now.Pending.ID != p.shareSet.ID) {
 			return nil, ErrSuperseded
 		}
 		return nil, err
 	}
-	failpoint.Hit(failpoint.SealPlaceAfter)
+	failpoint.Hit(failpoint.AfterAllSharesPlaced)
 	ring, err := keyring(ctx)
 	if err != nil {
 		return nil, err
 	}
 	defer wipeKeyring(ring)
-	sealed, err := sealKeyring(p.root.Bytes(), p.cluster, p.set.ID, ring)
+	sealed, err := sealKeyring(p.rootKey.Bytes(), p.cluster, p.shareSet.ID, ring)
 	if err != nil {
 		return nil, err
 	}
@@ -211,39 +213,39 @@ func (s *Seal) commitShareSet(
 	}
 	// Open the new keyring before the cluster depends on it. If it did not open, its entry in the
 	// log could not be undone.
-	if k, err = newKeySet(p.root, State{
+	if k, err = newKeySet(p.rootKey, State{
 		Cluster:    p.cluster,
-		Committed:  &p.set,
+		Committed:  &p.shareSet,
 		Keyring:    sealed,
-		Generation: p.generation,
+		Generation: p.sealGeneration,
 	}, s.cfg.maxEncryptions); err != nil {
 		return nil, err
 	}
-	failpoint.Hit(failpoint.SealCommitBefore)
-	err = ledger.Commit(ctx, ShareSetCommit{
-		Set:         p.set.ID,
+	failpoint.Hit(failpoint.BeforeShareSetCommit)
+	err = ledger.CommitShareSet(ctx, ShareSetCommit{
+		Set:         p.shareSet.ID,
 		Incarnation: p.incarnation,
 		Keyring:     sealed,
 		Epochs:      currentEpochs(ring),
-	}, p.generation)
+	}, p.sealGeneration)
 	if err == nil {
-		failpoint.Hit(failpoint.SealCommitAfter)
+		failpoint.Hit(failpoint.AfterShareSetCommit)
 		return k, nil
 	}
 	// The commit may have reached the log although it returned an error. Only the state can tell.
 	now, readErr := ledger.State(ctx)
-	if readErr == nil && now.Committed != nil && now.Committed.ID == p.set.ID {
+	if readErr == nil && now.Committed != nil && now.Committed.ID == p.shareSet.ID {
 		return k, nil
 	}
-	return k, fmt.Errorf("seal: committing the share set: %w", errors.Join(err, readErr))
+	return k, fmt.Errorf("seal: committing the share set of the new root key: %w", errors.Join(err, readErr))
 }
 
-// placeAll gives every Keeper its share and has each one prove it.
-func (s *Seal) placeAll(ctx context.Context, p *shareSetProposal) error {
+// placeAllShares gives every Keeper its share and has each one prove it.
+func (s *Seal) placeAllShares(ctx context.Context, p *shareSetProposal) error {
 	reports := make([]KeeperReport, len(p.keepers))
 	s.forEachKeeper(ctx, p.keepers, func(ctx context.Context, i int, k Keeper) {
-		reports[i] = placeShare(ctx, k, ShareRef{p.cluster, p.set.ID, i + 1}, p.shares[i].Bytes())
-		failpoint.Hit(failpoint.SealPlaceOne)
+		reports[i] = placeShare(ctx, k, ShareRef{p.cluster, p.shareSet.ID, i + 1}, p.shares[i].Bytes())
+		failpoint.Hit(failpoint.AfterOneSharePlaced)
 	})
 	for _, r := range reports {
 		if r.Health != HealthGood {
@@ -254,7 +256,7 @@ func (s *Seal) placeAll(ctx context.Context, p *shareSetProposal) error {
 }
 
 func placeShare(ctx context.Context, k Keeper, slot ShareRef, share []byte) KeeperReport {
-	if err := k.Place(ctx, slot, share); err != nil {
+	if err := k.PlaceShare(ctx, slot, share); err != nil {
 		return failureReport(k.Name(), slot.Index, err)
 	}
 	held, err := verifyHoldsShare(ctx, k, slot, share)
@@ -276,7 +278,7 @@ func placeShare(ctx context.Context, k Keeper, slot ShareRef, share []byte) Keep
 func verifyHoldsShare(ctx context.Context, k Keeper, slot ShareRef, share []byte) (bool, error) {
 	var nonce [32]byte
 	rand.Read(nonce[:])
-	proof, err := k.Prove(ctx, slot, nonce)
+	proof, err := k.ProveShare(ctx, slot, nonce)
 	if err != nil {
 		return false, err
 	}
@@ -294,22 +296,22 @@ func (s *Seal) activateNewShareSet(ctx context.Context, ledger Ledger, p *shareS
 	case err != nil:
 		s.log.Warn("failed to tell the Keepers that their shares are current; retrying at the next Keeper check",
 			"error", err)
-	case st.Committed != nil && st.Committed.ID == p.set.ID:
+	case st.Committed != nil && st.Committed.ID == p.shareSet.ID:
 		s.ActivateShares(ctx, st, p.keepers)
 	}
 }
 
 // ActivateShares tells the Keepers that the committed set of st is the current one. It needs no key. st must be
 // the newest state, and have a committed set. A failure is only logged: a Keeper returns a pending share
-// too, and Refill activates again.
+// too, and RefillKeepers activates again.
 func (s *Seal) ActivateShares(ctx context.Context, st State, keepers []Keeper) {
 	s.forEachKeeper(ctx, keepers, func(ctx context.Context, _ int, k Keeper) {
-		if err := k.Activate(ctx, st.Cluster, st.Committed.ID, st.Index); err != nil {
+		if err := k.ActivateShare(ctx, st.Cluster, st.Committed.ID, st.Index); err != nil {
 			s.log.Warn("failed to tell a Keeper that its share is current; retrying at the next Keeper check",
 				"keeper", k.Name(), "error", err)
 		}
 	})
-	failpoint.Hit(failpoint.SealSettleAfter)
+	failpoint.Hit(failpoint.AfterSharesActivated)
 }
 
 // forEachKeeper calls f for all Keepers concurrently and waits. Each call has the configured deadline.

@@ -91,7 +91,7 @@ func TestAnyThresholdRecoversAndFewerDoNot(t *testing.T) {
 		// A fingerprint matches one share, at one index, of one set.
 		f := ShareSet{ID: set, Shares: n, Threshold: k}
 		for i, s := range shares {
-			f.Fingerprints = append(f.Fingerprints, fingerprint(set, i+1, s.Bytes()))
+			f.Fingerprints = append(f.Fingerprints, shareFingerprint(set, i+1, s.Bytes()))
 		}
 		at := order[0]
 		bit := rapid.IntRange(0, 255).Draw(t, "bit")
@@ -170,7 +170,7 @@ func unsealedFor(t testing.TB, c Config) *Seal {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.install(k, 0); err != nil {
+	if err := s.installKeys(k, 0); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(s.Lock)
@@ -268,16 +268,16 @@ func TestHashCacheIsBounded(t *testing.T) {
 func TestKeysAreWipedAfterTheLastUse(t *testing.T) {
 	t.Parallel()
 	s := unsealedFor(t, Config{})
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		t.Fatal(err)
 	}
 	s.Lock()
-	if bytes.Equal(k.root.Bytes(), make([]byte, keySize)) {
+	if bytes.Equal(k.rootKey.Bytes(), make([]byte, keySize)) {
 		t.Fatal("wiped under a user")
 	}
 	k.release()
-	if k.root.Bytes() != nil || k.keyMemory.Bytes() != nil || k.retain() {
+	if k.rootKey.Bytes() != nil || k.keyMemory.Bytes() != nil || k.retain() {
 		t.Fatal("key memory survived its last user")
 	}
 }
@@ -310,7 +310,7 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.install(k, 0); err != nil {
+	if err := s.installKeys(k, 0); err != nil {
 		t.Fatal(err)
 	}
 	old, err := s.Encrypt(PurposeData, AAD{}, []byte("x"))
@@ -345,7 +345,7 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 	if err != nil || bytes.Equal(RecordEpoch(fresh), RecordEpoch(old)) {
 		t.Fatal("the new epoch is not used", err)
 	}
-	if id, err := s.Epoch(PurposeData); err != nil || !bytes.Equal(id, RecordEpoch(fresh)) {
+	if id, err := s.CurrentEpochID(PurposeData); err != nil || !bytes.Equal(id, RecordEpoch(fresh)) {
 		t.Fatal(id, err)
 	}
 	newToken, newKey, _ := s.Token("k", "n")
@@ -477,7 +477,7 @@ func FuzzJoin(f *testing.F) {
 // change.
 func archivedKeyring() *sealpb.Keyring {
 	ring := &sealpb.Keyring{}
-	for i, p := range purposes {
+	for i, p := range keyPurposes {
 		ring.Rings = append(ring.Rings, &sealpb.Ring{Purpose: string(p), Epochs: []*sealpb.Epoch{
 			{
 				Id:              bytes.Repeat([]byte{byte(i + 1)}, epochIDSize),
@@ -546,7 +546,7 @@ func TestPreviousKeysStayBriefly(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := s.install(k, 0); err != nil {
+		if err := s.installKeys(k, 0); err != nil {
 			t.Fatal(err)
 		}
 		return k
@@ -561,12 +561,12 @@ func TestPreviousKeysStayBriefly(t *testing.T) {
 		t.Fatal(err)
 	}
 	second.releasePrevious()
-	if _, err := s.Decrypt(PurposeData, AAD{}, old); !errors.Is(err, ErrDecrypt) || first.root.Bytes() != nil {
+	if _, err := s.Decrypt(PurposeData, AAD{}, old); !errors.Is(err, ErrDecrypt) || first.rootKey.Bytes() != nil {
 		t.Fatal("the previous keys are still there: ", err)
 	}
 	third := make()
 	s.Lock()
-	if second.root.Bytes() != nil || third.root.Bytes() != nil {
+	if second.rootKey.Bytes() != nil || third.rootKey.Bytes() != nil {
 		t.Fatal("previous keys outlive a lock")
 	}
 }

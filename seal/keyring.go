@@ -35,13 +35,13 @@ const (
 	// each.
 	maxKeyringBytes = 4 << 20
 	maxEpochs       = 1 << 15
-	keyringOverhead = 1 + nonceSize + tagSize
+	keyringOverhead = 1 + nonceSize + gcmTagSize
 )
 
 // newKeyring returns a keyring with one new epoch for each purpose.
 func newKeyring(now time.Time) *sealpb.Keyring {
 	ring := &sealpb.Keyring{}
-	for _, p := range purposes {
+	for _, p := range keyPurposes {
 		ring.Rings = append(ring.Rings, &sealpb.Ring{Purpose: string(p), Epochs: []*sealpb.Epoch{newEpoch(now)}})
 	}
 	return ring
@@ -67,7 +67,7 @@ func wipeKeyring(ring *sealpb.Keyring) {
 func currentEpochs(ring *sealpb.Keyring) []Epoch {
 	var out []Epoch
 	for _, r := range ring.GetRings() {
-		out = append(out, Epoch{Purpose: Purpose(r.GetPurpose()), ID: slices.Clone(r.GetEpochs()[0].GetId())})
+		out = append(out, Epoch{Purpose: KeyPurpose(r.GetPurpose()), ID: slices.Clone(r.GetEpochs()[0].GetId())})
 	}
 	return out
 }
@@ -117,7 +117,7 @@ func openKeyringUnerased(root []byte, c ClusterRef, set [16]byte, sealed []byte)
 	case len(sealed) < keyringOverhead || len(sealed) > maxKeyringBytes:
 		return nil, fmt.Errorf("%w: invalid keyring size of %d bytes", ErrKeyringDecrypt, len(sealed))
 	case sealed[0] != keyringFormat:
-		return nil, fmt.Errorf("%w: format %d is unknown to this version", ErrKeyringDecrypt, sealed[0])
+		return nil, fmt.Errorf("%w: keyring format %d is unknown to this version", ErrKeyringDecrypt, sealed[0])
 	}
 	aead, err := keyringCipher(root, c, set)
 	if err != nil {
@@ -162,12 +162,12 @@ func decodeKeyring(plain []byte) (*sealpb.Keyring, error) {
 
 func checkKeyring(ring *sealpb.Keyring, plain []byte) error {
 	ids := make(map[string]bool)
-	have := make(map[Purpose]bool)
+	have := make(map[KeyPurpose]bool)
 	for _, rings := range [][]*sealpb.Ring{ring.GetRings(), ring.GetArchived()} {
 		last := ""
 		for _, r := range rings {
 			if r.GetPurpose() <= last || len(r.GetPurpose()) > 64 || len(r.GetEpochs()) == 0 {
-				return fmt.Errorf("%w: the key purposes are not sorted", ErrKeyringDecrypt)
+				return fmt.Errorf("%w: the key purposes are not sorted in the decrypted keyring", ErrKeyringDecrypt)
 			}
 			last = r.GetPurpose()
 			for _, e := range r.GetEpochs() {
@@ -179,9 +179,9 @@ func checkKeyring(ring *sealpb.Keyring, plain []byte) error {
 		}
 	}
 	for _, r := range ring.GetRings() {
-		have[Purpose(r.GetPurpose())] = true
+		have[KeyPurpose(r.GetPurpose())] = true
 	}
-	for _, p := range purposes {
+	for _, p := range keyPurposes {
 		if !have[p] {
 			return fmt.Errorf("%w: the keyring has no key for %s", ErrKeyringDecrypt, p)
 		}
@@ -190,7 +190,7 @@ func checkKeyring(ring *sealpb.Keyring, plain []byte) error {
 		return fmt.Errorf("%w: the id of the keyring's previous share set is invalid", ErrKeyringDecrypt)
 	}
 	if len(ids) > maxEpochs {
-		return fmt.Errorf("%w: too many key epochs (%d)", ErrKeyringDecrypt, len(ids))
+		return fmt.Errorf("%w: too many key epochs (%d) in the keyring", ErrKeyringDecrypt, len(ids))
 	}
 	again, err := proto.MarshalOptions{Deterministic: true}.Marshal(ring)
 	defer locked.Wipe(again)

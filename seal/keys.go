@@ -33,31 +33,31 @@ type (
 	processID [processIDSize]byte
 )
 
-// epoch is one key of the keyring.
-type epoch struct {
+// keyEpoch is one key of the keyring.
+type keyEpoch struct {
 	id      epochID
-	purpose Purpose
+	purpose KeyPurpose
 	key     []byte // points into keys.keyMemory
 }
 
 // keySet holds everything that is derived from one root key and one keyring. The keys in it are
 // immutable. It counts its references, and is wiped when the last one is released.
 type keySet struct {
-	refs atomic.Int64
+	refCount atomic.Int64
 
-	cluster    ClusterRef
-	set        ShareSet
-	keyringSum [32]byte
-	inherited  bool // the epochs in use were made under a previous root key
-	// generation is that of the newest state that is known to have this keyring.
-	generation atomic.Uint64
+	cluster            ClusterRef
+	shareSet           ShareSet
+	keyringSum         [32]byte
+	hasInheritedEpochs bool // the epochs in use were made under a previous root key
+	// sealGeneration is that of the newest state that is known to have this keyring.
+	sealGeneration atomic.Uint64
 
-	root           *locked.Buffer
-	keyMemory      *locked.Buffer      // all epoch keys and the MAC keys
-	epochs         map[epochID]*epoch  // every epoch
-	current        map[Purpose]*epoch  // newest epoch of each purpose
-	macs           map[macKey]*macPool // MACs of every epoch of the MAC purposes
-	maxEncryptions uint64              // encryptions per process id
+	rootKey        *locked.Buffer
+	keyMemory      *locked.Buffer           // all epoch keys and the MAC keys
+	epochs         map[epochID]*keyEpoch    // every epoch
+	currentEpochs  map[KeyPurpose]*keyEpoch // newest epoch of each purpose
+	macs           map[macKey]*macPool      // MACs of every epoch of the MAC purposes
+	maxEncryptions uint64                   // encryptions per process id
 	encryptor      atomic.Pointer[encryptor]
 	encryptorMu    sync.Mutex // held while a new writer is made
 	proofKeyCache  proofKeys
@@ -66,14 +66,15 @@ type keySet struct {
 	// records whose key is archived by now.
 	previousKeys atomic.Pointer[keySet]
 
-	ciphers       *cache[cipherKey, cipher.AEAD] // derived keys that have opened something
-	pathHashCache *cache[string, string]         // results of HashPath by name; both were allocated within erase.Do
-	nameCache     *cache[string, string]         // results of EncryptName by name, likewise
+	ciphers *boundedCache[cipherKey, cipher.AEAD] // derived keys that have opened something
+	// results of HashPath by name; both were allocated within erase.Do
+	pathHashCache *boundedCache[string, string]
+	nameCache     *boundedCache[string, string] // results of EncryptName by name, likewise
 }
 
 type cipherKey struct {
-	epoch   epochID
-	process processID
+	epoch     epochID
+	processID processID
 }
 
 type macKey struct {
@@ -84,9 +85,9 @@ type macKey struct {
 // encryptor has what this process encrypts with: one process id, its subkeys, and a count of their
 // uses.
 type encryptor struct {
-	process processID
-	used    atomic.Uint64
-	ciphers map[Purpose]*epochCipher
+	processID       processID
+	encryptionCount atomic.Uint64
+	ciphers         map[KeyPurpose]*epochCipher
 }
 
 type epochCipher struct {
@@ -95,10 +96,10 @@ type epochCipher struct {
 }
 
 // macUses is the use of the MACs of each purpose.
-var macUses = map[Purpose]string{
-	PurposePath:      useToken,
+var macUses = map[KeyPurpose]string{
+	PurposePath:      macUseToken,
 	PurposeAuditPath: useAuditPath,
-	PurposeTokenMAC:  useFingerprint,
+	PurposeTokenMAC:  macUseFingerprint,
 	PurposeArchive:   useArchiveName,
 }
 
@@ -111,22 +112,22 @@ func newKeySet(root *locked.Buffer, st State, limit uint64) (*keySet, error) {
 	}
 	defer wipeKeyring(ring)
 	k := &keySet{
-		cluster:        st.Cluster,
-		set:            *st.Committed,
-		keyringSum:     [32]byte(sha256Sum(st.Keyring)),
-		inherited:      len(ring.GetInheritedFrom()) > 0,
-		root:           root,
-		maxEncryptions: limit,
-		epochs:         make(map[epochID]*epoch),
-		current:        make(map[Purpose]*epoch),
-		macs:           make(map[macKey]*macPool),
-		ciphers:        newCache[cipherKey, cipher.AEAD](maxCachedCiphers),
-		pathHashCache:  newCache[string, string](maxCachedHashes),
-		nameCache:      newCache[string, string](maxCachedHashes),
+		cluster:            st.Cluster,
+		shareSet:           *st.Committed,
+		keyringSum:         [32]byte(sha256Sum(st.Keyring)),
+		hasInheritedEpochs: len(ring.GetInheritedFrom()) > 0,
+		rootKey:            root,
+		maxEncryptions:     limit,
+		epochs:             make(map[epochID]*keyEpoch),
+		currentEpochs:      make(map[KeyPurpose]*keyEpoch),
+		macs:               make(map[macKey]*macPool),
+		ciphers:            newCache[cipherKey, cipher.AEAD](maxCachedCiphers),
+		pathHashCache:      newCache[string, string](maxCachedHashes),
+		nameCache:          newCache[string, string](maxCachedHashes),
 	}
-	k.refs.Store(1)
-	k.generation.Store(st.Generation)
-	erase.Do(func() { err = k.load(ring) })
+	k.refCount.Store(1)
+	k.sealGeneration.Store(st.Generation)
+	erase.Do(func() { err = k.loadKeyring(ring) })
 	if err != nil {
 		k.release()
 		return nil, err
@@ -140,12 +141,12 @@ func newKeySet(root *locked.Buffer, st State, limit uint64) (*keySet, error) {
 	return k, nil
 }
 
-// load copies the keyring into locked memory and derives the MAC keys.
-func (k *keySet) load(ring *sealpb.Keyring) error {
+// loadKeyring copies the keyring into locked memory and derives the MAC keys.
+func (k *keySet) loadKeyring(ring *sealpb.Keyring) error {
 	size := 0
 	for _, r := range ring.GetRings() {
 		size += len(r.GetEpochs()) * keySize
-		if macUses[Purpose(r.GetPurpose())] != "" {
+		if macUses[KeyPurpose(r.GetPurpose())] != "" {
 			size += len(r.GetEpochs()) * keySize
 		}
 	}
@@ -158,12 +159,12 @@ func (k *keySet) load(ring *sealpb.Keyring) error {
 		return at
 	}
 	for _, r := range ring.GetRings() {
-		p := Purpose(r.GetPurpose())
+		p := KeyPurpose(r.GetPurpose())
 		for i, e := range r.GetEpochs() {
-			ep := &epoch{id: epochID(e.GetId()), purpose: p, key: store(e.GetKey())}
+			ep := &keyEpoch{id: epochID(e.GetId()), purpose: p, key: store(e.GetKey())}
 			k.epochs[ep.id] = ep
 			if i == 0 {
-				k.current[p] = ep
+				k.currentEpochs[p] = ep
 			}
 			if use := macUses[p]; use != "" {
 				derived, err := hkdf.Key(sha256.New, ep.key, nil,
@@ -181,20 +182,20 @@ func (k *keySet) load(ring *sealpb.Keyring) error {
 
 // copyRoot returns a copy of the root key in a new buffer.
 func (k *keySet) copyRoot() *locked.Buffer {
-	root := locked.New(len(k.root.Bytes()))
+	root := locked.New(len(k.rootKey.Bytes()))
 	// Copies through registers, which Do clears.
-	erase.Do(func() { copy(root.Bytes(), k.root.Bytes()) })
+	erase.Do(func() { copy(root.Bytes(), k.rootKey.Bytes()) })
 	return root
 }
 
 // retain adds a reference. It returns false if the last reference was already released.
 func (k *keySet) retain() bool {
 	for {
-		n := k.refs.Load()
+		n := k.refCount.Load()
 		if n == 0 {
 			return false
 		}
-		if k.refs.CompareAndSwap(n, n+1) {
+		if k.refCount.CompareAndSwap(n, n+1) {
 			return true
 		}
 	}
@@ -202,11 +203,11 @@ func (k *keySet) retain() bool {
 
 // release gives a reference back. The last release wipes the keys.
 func (k *keySet) release() {
-	if k.refs.Add(-1) != 0 {
+	if k.refCount.Add(-1) != 0 {
 		return
 	}
 	k.releasePrevious()
-	k.root.Destroy()
+	k.rootKey.Destroy()
 	k.keyMemory.Destroy()
 	k.proofKeyCache.keys.Destroy()
 	k.encryptor.Store(nil)
@@ -222,7 +223,7 @@ func (k *keySet) releasePrevious() {
 }
 
 // deriveCipher returns the cipher of one process under one epoch.
-func (e *epoch) deriveCipher(process processID) (aead cipher.AEAD, err error) {
+func (e *keyEpoch) deriveCipher(process processID) (aead cipher.AEAD, err error) {
 	erase.Do(func() {
 		var key []byte
 		key, err = hkdf.Key(sha256.New, e.key, nil,
@@ -238,10 +239,10 @@ func (e *epoch) deriveCipher(process processID) (aead cipher.AEAD, err error) {
 }
 
 func (k *keySet) newEncryptor() (*encryptor, error) {
-	w := &encryptor{ciphers: make(map[Purpose]*epochCipher, len(k.current))}
-	rand.Read(w.process[:])
-	for p, e := range k.current {
-		aead, err := e.deriveCipher(w.process)
+	w := &encryptor{ciphers: make(map[KeyPurpose]*epochCipher, len(k.currentEpochs))}
+	rand.Read(w.processID[:])
+	for p, e := range k.currentEpochs {
+		aead, err := e.deriveCipher(w.processID)
 		if err != nil {
 			return nil, err
 		}
@@ -254,26 +255,26 @@ func (k *keySet) newEncryptor() (*encryptor, error) {
 // process id together, which is stricter than one count per subkey.
 func (k *keySet) nextEncryptor() (*encryptor, error) {
 	w := k.encryptor.Load()
-	if w.used.Add(1) <= k.maxEncryptions {
+	if w.encryptionCount.Add(1) <= k.maxEncryptions {
 		return w, nil
 	}
 	k.encryptorMu.Lock()
 	defer k.encryptorMu.Unlock()
-	if w = k.encryptor.Load(); w.used.Add(1) <= k.maxEncryptions {
+	if w = k.encryptor.Load(); w.encryptionCount.Add(1) <= k.maxEncryptions {
 		return w, nil // another goroutine has renewed it in the meantime
 	}
 	w, err := k.newEncryptor()
 	if err != nil {
 		return nil, err
 	}
-	w.used.Store(1)
+	w.encryptionCount.Store(1)
 	k.encryptor.Store(w)
 	return w, nil
 }
 
 // decrypt decrypts a record that the given process encrypted under an epoch of purpose p. It caches a
 // derived key only after a successful decryption. So invented process ids cannot evict useful keys.
-func (k *keySet) decrypt(p Purpose, id epochID, process processID, sealed, aad []byte) ([]byte, error) {
+func (k *keySet) decrypt(p KeyPurpose, id epochID, process processID, sealed, aad []byte) ([]byte, error) {
 	e := k.epochs[id]
 	if e == nil {
 		if prior := k.previousKeys.Load(); prior != nil && prior.retain() {
@@ -292,10 +293,10 @@ func (k *keySet) decrypt(p Purpose, id epochID, process processID, sealed, aad [
 			return nil, err
 		}
 	}
-	if len(sealed) < nonceSize+tagSize {
+	if len(sealed) < nonceSize+gcmTagSize {
 		return nil, ErrDecrypt
 	}
-	plain := make([]byte, 0, len(sealed)-nonceSize-tagSize)
+	plain := make([]byte, 0, len(sealed)-nonceSize-gcmTagSize)
 	var err error
 	// Allocates nothing, because plain is large enough.
 	erase.Do(func() { plain, err = aead.Open(plain, nil, sealed, aad) })
@@ -310,18 +311,18 @@ func (k *keySet) decrypt(p Purpose, id epochID, process processID, sealed, aad [
 
 // belongsTo reports whether k has the keys of the state's committed set.
 func (k *keySet) belongsTo(st State) bool {
-	return st.Committed != nil && k.cluster == st.Cluster && k.set.ID == st.Committed.ID
+	return st.Committed != nil && k.cluster == st.Cluster && k.shareSet.ID == st.Committed.ID
 }
 
 // hasAllRecordKeys reports whether k has all keys that the records of st may need. After a restore, they may
 // need keys that were archived.
 func (k *keySet) hasAllRecordKeys(st State) bool {
 	for _, e := range st.Epochs {
-		if have := k.current[e.Purpose]; have == nil || !bytes.Equal(have.id[:], e.ID) {
+		if have := k.currentEpochs[e.Purpose]; have == nil || !bytes.Equal(have.id[:], e.ID) {
 			return false
 		}
 	}
-	return len(st.Epochs) > 0 && st.Generation <= k.generation.Load()
+	return len(st.Epochs) > 0 && st.Generation <= k.sealGeneration.Load()
 }
 
 // isUpToDate reports whether k has the keyring of the state, so that nothing needs reloading.

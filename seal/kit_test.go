@@ -46,7 +46,7 @@ func (l *ledger) now() seal.State {
 	return st
 }
 
-func (l *ledger) Begin(_ context.Context, set seal.ShareSet, supersedes [16]byte, generation uint64) error {
+func (l *ledger) BeginShareSet(_ context.Context, set seal.ShareSet, supersedes [16]byte, generation uint64) error {
 	if err := run(l.beforeBegin); err != nil {
 		return err
 	}
@@ -71,7 +71,7 @@ func (l *ledger) Begin(_ context.Context, set seal.ShareSet, supersedes [16]byte
 	return run(l.afterBegin)
 }
 
-func (l *ledger) Commit(_ context.Context, c seal.ShareSetCommit, generation uint64) error {
+func (l *ledger) CommitShareSet(_ context.Context, c seal.ShareSetCommit, generation uint64) error {
 	if err := run(l.beforeCommit); err != nil {
 		return err
 	}
@@ -94,7 +94,7 @@ func (l *ledger) Commit(_ context.Context, c seal.ShareSetCommit, generation uin
 	return run(l.afterCommit)
 }
 
-func (l *ledger) Abandon(_ context.Context, id [16]byte) error {
+func (l *ledger) AbandonShareSet(_ context.Context, id [16]byte) error {
 	if err := run(l.beforeAbandon); err != nil {
 		return err
 	}
@@ -108,7 +108,7 @@ func (l *ledger) Abandon(_ context.Context, id [16]byte) error {
 	return run(l.afterAbandon)
 }
 
-func (l *ledger) Replace(
+func (l *ledger) ReplaceKeyring(
 	_ context.Context, id [16]byte, was, keyring []byte, epochs []seal.Epoch, generation uint64,
 ) error {
 	if err := run(l.beforeCommit); err != nil {
@@ -172,7 +172,7 @@ func (k *memKeeper) enter(ctx context.Context) error {
 	return nil
 }
 
-func (k *memKeeper) Place(ctx context.Context, s seal.ShareRef, share []byte) error {
+func (k *memKeeper) PlaceShare(ctx context.Context, s seal.ShareRef, share []byte) error {
 	if err := k.enter(ctx); err != nil {
 		return err
 	}
@@ -188,7 +188,7 @@ func (k *memKeeper) Place(ctx context.Context, s seal.ShareRef, share []byte) er
 	return nil
 }
 
-func (k *memKeeper) Fetch(ctx context.Context, s seal.ShareRef) ([]byte, error) {
+func (k *memKeeper) FetchShare(ctx context.Context, s seal.ShareRef) ([]byte, error) {
 	k.mu.Lock()
 	k.fetches++
 	k.mu.Unlock()
@@ -216,7 +216,7 @@ func (k *memKeeper) share(ctx context.Context, s seal.ShareRef) ([]byte, error) 
 	return nil, seal.ErrNoShare
 }
 
-func (k *memKeeper) Activate(ctx context.Context, c seal.ClusterRef, set [16]byte, _ uint64) error {
+func (k *memKeeper) ActivateShare(ctx context.Context, c seal.ClusterRef, set [16]byte, _ uint64) error {
 	if err := k.enter(ctx); err != nil {
 		return err
 	}
@@ -237,7 +237,7 @@ func (k *memKeeper) Activate(ctx context.Context, c seal.ClusterRef, set [16]byt
 	return nil
 }
 
-func (k *memKeeper) Prove(ctx context.Context, s seal.ShareRef, nonce [32]byte) (proof [32]byte, err error) {
+func (k *memKeeper) ProveShare(ctx context.Context, s seal.ShareRef, nonce [32]byte) (proof [32]byte, err error) {
 	k.mu.Lock()
 	k.proofs++
 	k.mu.Unlock()
@@ -292,7 +292,7 @@ func newWorld(t testing.TB, n, threshold int) *world {
 	w := &world{newLedger(), newKeepers(n), seal.New(seal.Config{Logger: quiet})}
 	if err := w.first.Initialize(context.Background(), w.ledger, seal.SplitOptions{
 		Keepers:          w.all(),
-		Shares:           n,
+		ShareCount:       n,
 		Threshold:        threshold,
 		AllowSingleShare: true,
 	}); err != nil {
@@ -304,7 +304,7 @@ func newWorld(t testing.TB, n, threshold int) *world {
 
 // rotate gives the cluster new keys, and makes s use them.
 func rotate(s *seal.Seal, l *ledger) error {
-	if err := s.Rotate(context.Background(), l, seal.RotatablePurposes); err != nil {
+	if err := s.RotateKeys(context.Background(), l, seal.RotatablePurposes); err != nil {
 		return err
 	}
 	return s.ReloadKeyring(l.now())
@@ -325,8 +325,8 @@ func (w *world) retire(t *testing.T) {
 	}
 }
 
-func health(reports []seal.KeeperReport) map[string]seal.Health {
-	out := make(map[string]seal.Health)
+func health(reports []seal.KeeperReport) map[string]seal.KeeperHealth {
+	out := make(map[string]seal.KeeperHealth)
 	for _, r := range reports {
 		out[r.Name] = r.Health
 	}

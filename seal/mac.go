@@ -16,10 +16,10 @@ import (
 
 // Uses of the MAC keys. They are part of the key derivation.
 const (
-	useToken       = "token"
-	useAuditPath   = "audit-path"
-	useFingerprint = "fingerprint"
-	useArchiveName = "archive-name"
+	macUseToken       = "token"
+	useAuditPath      = "audit-path"
+	macUseFingerprint = "fingerprint"
+	useArchiveName    = "archive-name"
 )
 
 // Token returns the name under which the state machine stores a record. It is a MAC of kind and
@@ -33,7 +33,8 @@ func (s *Seal) Token(kind, name string) (token [32]byte, keyID []byte, err error
 // lacks that key.
 func (s *Seal) TokenWithKey(keyID []byte, kind, name string) (token [32]byte, err error) {
 	if len(keyID) != epochIDSize {
-		return token, fmt.Errorf("%w: no path key has an id of %d bytes", ErrNoKeyForPurpose, len(keyID))
+		return token, fmt.Errorf("%w: the id of the path-hashing key has an invalid length of %d bytes",
+			ErrNoKeyForPurpose, len(keyID))
 	}
 	token, _, err = s.mac(PurposePath, keyID, []byte(kind), []byte(name))
 	return token, err
@@ -43,7 +44,7 @@ func (s *Seal) TokenWithKey(keyID []byte, kind, name string) (token [32]byte, er
 // hex. Equal paths have equal hashes until the audit-path key is rotated. Errors: ErrSealed,
 // ErrTooLarge.
 func (s *Seal) HashPath(path string) (hashed string, err error) {
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return "", err
 	}
@@ -68,7 +69,7 @@ func (s *Seal) HashPath(path string) (hashed string, err error) {
 // HashPaths returns every text that stands for a path in audit records: that of HashPath, and those
 // under the older audit-path keys. Errors: as HashPath.
 func (s *Seal) HashPaths(path string) ([]string, error) {
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, err
 	}
@@ -99,8 +100,8 @@ func (s *Seal) Fingerprint(parts ...[]byte) ([32]byte, error) {
 	return f, err
 }
 
-func (s *Seal) mac(p Purpose, id []byte, parts ...[]byte) (out [32]byte, keyID []byte, err error) {
-	k, err := s.acquire()
+func (s *Seal) mac(p KeyPurpose, id []byte, parts ...[]byte) (out [32]byte, keyID []byte, err error) {
+	k, err := s.acquireKeys()
 	if err != nil {
 		return out, nil, err
 	}
@@ -110,15 +111,15 @@ func (s *Seal) mac(p Purpose, id []byte, parts ...[]byte) (out [32]byte, keyID [
 
 // mac computes HMAC-SHA-256 over the parts, each after its length. id is an epoch of p, or nil for
 // the newest.
-func (k *keySet) mac(p Purpose, id []byte, parts ...[]byte) (out [32]byte, keyID []byte, err error) {
+func (k *keySet) mac(p KeyPurpose, id []byte, parts ...[]byte) (out [32]byte, keyID []byte, err error) {
 	size := 0
 	for _, part := range parts {
 		size += len(part)
 	}
 	if size > MaxPlaintext || (p != PurposeTokenMAC && size > 2*maxNameLen) {
-		return out, nil, fmt.Errorf("%w: a name of %d bytes is too long", ErrTooLarge, size)
+		return out, nil, fmt.Errorf("%w: a name of %d bytes is too long to encrypt or hash", ErrTooLarge, size)
 	}
-	at := k.current[p].id // exists, because checkKeyring requires every purpose
+	at := k.currentEpochs[p].id // exists, because checkKeyring requires every purpose
 	if id != nil {
 		at = epochID(id)
 	}
@@ -126,7 +127,7 @@ func (k *keySet) mac(p Purpose, id []byte, parts ...[]byte) (out [32]byte, keyID
 	if macs == nil {
 		return out, nil, fmt.Errorf("%w: the keyring holds no %s key %x", ErrNoKeyForPurpose, p, at)
 	}
-	h := macs.idle.Get().(hash.Hash)
+	h := macs.idleMACs.Get().(hash.Hash)
 	var length [4]byte
 	erase.Do(func() {
 		for _, part := range parts {
@@ -137,19 +138,19 @@ func (k *keySet) mac(p Purpose, id []byte, parts ...[]byte) (out [32]byte, keyID
 		h.Sum(out[:0])
 		h.Reset() // also clears the name
 	})
-	macs.idle.Put(h)
+	macs.idleMACs.Put(h)
 	return out, slices.Clone(at[:]), nil
 }
 
 // macPool are reusable MACs under one key. They are made within erase.Do, because a new MAC holds its
 // key twice, under masks.
-type macPool struct{ idle sync.Pool }
+type macPool struct{ idleMACs sync.Pool }
 
 // newMACPool returns the MACs under key. It does not copy key, which must stay valid in locked memory
 // while the MACs are in use.
 func newMACPool(key []byte) *macPool {
 	m := &macPool{}
-	m.idle.New = func() (h any) {
+	m.idleMACs.New = func() (h any) {
 		erase.Do(func() {
 			mac := hmac.New(sha256.New, key)
 			mac.Reset() // replaces the masked keys by precomputed states

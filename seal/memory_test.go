@@ -248,7 +248,7 @@ var turn = make(chan struct{}, 1)
 
 func (k pipedKeeper) Name() string { return fmt.Sprintf("keeper-%d", k.index) }
 
-func (k pipedKeeper) Place(_ context.Context, s seal.ShareRef, share []byte) error {
+func (k pipedKeeper) PlaceShare(_ context.Context, s seal.ShareRef, share []byte) error {
 	turn <- struct{}{}
 	defer func() { <-turn }()
 	k.ask('p', s)
@@ -256,7 +256,7 @@ func (k pipedKeeper) Place(_ context.Context, s seal.ShareRef, share []byte) err
 	return err
 }
 
-func (k pipedKeeper) Fetch(_ context.Context, s seal.ShareRef) ([]byte, error) {
+func (k pipedKeeper) FetchShare(_ context.Context, s seal.ShareRef) ([]byte, error) {
 	turn <- struct{}{}
 	defer func() { <-turn }()
 	k.ask('f', s)
@@ -265,9 +265,11 @@ func (k pipedKeeper) Fetch(_ context.Context, s seal.ShareRef) ([]byte, error) {
 	return share, err
 }
 
-func (pipedKeeper) Activate(context.Context, seal.ClusterRef, [16]byte, uint64) error { return nil }
+func (pipedKeeper) ActivateShare(context.Context, seal.ClusterRef, [16]byte, uint64) error {
+	return nil
+}
 
-func (k pipedKeeper) Prove(_ context.Context, s seal.ShareRef, nonce [32]byte) (proof [32]byte, err error) {
+func (k pipedKeeper) ProveShare(_ context.Context, s seal.ShareRef, nonce [32]byte) (proof [32]byte, err error) {
 	turn <- struct{}{}
 	defer func() { <-turn }()
 	k.ask('v', s)
@@ -288,23 +290,23 @@ type forgetfulKeeper struct {
 	has bool
 }
 
-func (k *forgetfulKeeper) Place(ctx context.Context, s seal.ShareRef, share []byte) error {
+func (k *forgetfulKeeper) PlaceShare(ctx context.Context, s seal.ShareRef, share []byte) error {
 	k.has = true
-	return k.pipedKeeper.Place(ctx, s, share)
+	return k.pipedKeeper.PlaceShare(ctx, s, share)
 }
 
-func (k *forgetfulKeeper) Prove(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
+func (k *forgetfulKeeper) ProveShare(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 	if !k.has {
 		return [32]byte{}, seal.ErrNoShare
 	}
-	return k.pipedKeeper.Prove(ctx, s, nonce)
+	return k.pipedKeeper.ProveShare(ctx, s, nonce)
 }
 
-func (k *forgetfulKeeper) Fetch(ctx context.Context, s seal.ShareRef) ([]byte, error) {
+func (k *forgetfulKeeper) FetchShare(ctx context.Context, s seal.ShareRef) ([]byte, error) {
 	if !k.has {
 		return nil, seal.ErrNoShare
 	}
-	return k.pipedKeeper.Fetch(ctx, s)
+	return k.pipedKeeper.FetchShare(ctx, s)
 }
 
 // child gets keys in every possible way, uses each of them, and locks the seal when the test says
@@ -319,7 +321,7 @@ func child(how string) error {
 	out := told{}
 	ctx := context.Background()
 	steps := []func() error{
-		func() error { return s.Initialize(ctx, l, seal.SplitOptions{Keepers: ks, Shares: 5, Threshold: 3}) },
+		func() error { return s.Initialize(ctx, l, seal.SplitOptions{Keepers: ks, ShareCount: 5, Threshold: 3}) },
 		func() error { return use(s, &out) },
 		func() error { s.Lock(); return nil },
 		func() error { _, err := s.Unseal(ctx, l.now(), ks); return err },
@@ -327,12 +329,12 @@ func child(how string) error {
 		func() error { return rotate(s, l) },
 		func() error { return use(s, &out) },
 		func() error {
-			_, err := s.Refill(ctx, l.now(), []seal.Keeper{
+			_, err := s.RefillKeepers(ctx, l.now(), []seal.Keeper{
 				ks[0], &forgetfulKeeper{pipedKeeper: pipedKeeper{2}}, ks[2], ks[3], ks[4],
 			})
 			return err
 		},
-		func() error { _, err := s.Inspect(ctx, l.now(), ks); return err },
+		func() error { _, err := s.InspectKeepers(ctx, l.now(), ks); return err },
 		func() error { return restore(s, l) },
 		func() error { return use(s, &out) },
 		func() error { return rotate(s, l) },
@@ -350,11 +352,11 @@ func child(how string) error {
 		func() error {
 			return s.Rekey(ctx, l, seal.RekeyOptions{
 				ID:           [16]byte{1},
-				SplitOptions: seal.SplitOptions{Keepers: ks, Shares: 5, Threshold: 2},
+				SplitOptions: seal.SplitOptions{Keepers: ks, ShareCount: 5, Threshold: 2},
 				Incarnation:  1,
 			})
 		},
-		func() error { _, err := s.Inspect(ctx, l.now(), ks); return err },
+		func() error { _, err := s.InspectKeepers(ctx, l.now(), ks); return err },
 		func() error { return use(s, &out) },
 		func() error { out.States = append(out.States, l.now()); return nil },
 	}
@@ -463,7 +465,7 @@ func use(s *seal.Seal, out *told) error {
 }
 
 func useOnce(s *seal.Seal, i int) error {
-	for _, p := range []seal.Purpose{seal.PurposeData, seal.PurposePath, seal.PurposeArchive, seal.PurposeCipher} {
+	for _, p := range []seal.KeyPurpose{seal.PurposeData, seal.PurposePath, seal.PurposeArchive, seal.PurposeCipher} {
 		a := seal.AAD{Kind: "secret", Version: uint64(i)}
 		record, err := s.Encrypt(p, a, []byte(strings.Repeat("x", i)))
 		if err != nil {

@@ -42,7 +42,7 @@ func Needles(
 	}
 	derived := func(name string, key []byte, info string, size int) { salted(name, key, nil, info, size) }
 	for i, share := range shares {
-		derived(fmt.Sprintf("proof key %d", i), share, kdfLabel(useProof), keySize)
+		derived(fmt.Sprintf("proof key %d", i), share, kdfLabel(macUseProof), keySize)
 	}
 	root, err := combineShares(points)
 	must(err)
@@ -62,7 +62,7 @@ func Needles(
 			for i, e := range r.GetEpochs() {
 				name := fmt.Sprintf("%s epoch %d", r.GetPurpose(), i)
 				add(name, e.GetKey())
-				if use := macUses[Purpose(r.GetPurpose())]; use != "" {
+				if use := macUses[KeyPurpose(r.GetPurpose())]; use != "" {
 					derived(name+" MAC key", e.GetKey(), kdfLabel("spike-ha/seal/1/mac-key", []byte(use), e.GetId()),
 						keySize)
 				}
@@ -94,7 +94,7 @@ func (s *Seal) Leak() { s.keys.Load().retain() }
 // Users returns the number of operations that have not given the keys in use back.
 func (s *Seal) Users() int64 {
 	if k := s.keys.Load(); k != nil {
-		return k.refs.Load() - 1
+		return k.refCount.Load() - 1
 	}
 	return 0
 }

@@ -22,7 +22,7 @@ import (
 //
 // The nonce makes the proof fresh. The MAC also covers cluster, incarnation, set, index and the
 // Keeper's name. So a proof answers one question to one Keeper only.
-const useProof = "spike-ha/seal/1/share-proof"
+const macUseProof = "spike-ha/seal/1/share-proof"
 
 // Proof returns the answer to a challenge: HMAC-SHA-256 under HKDF-SHA-256(share) over nonce, slot
 // and the Keeper's name.
@@ -36,7 +36,7 @@ func Proof(share []byte, slot ShareRef, keeper string, nonce [32]byte) (proof [3
 }
 
 func proofKey(share []byte) []byte {
-	key, err := hkdf.Key(sha256.New, share, nil, kdfLabel(useProof), keySize)
+	key, err := hkdf.Key(sha256.New, share, nil, kdfLabel(macUseProof), keySize)
 	if err != nil {
 		panic("seal: a share always has a proof key: " + err.Error())
 	}
@@ -46,7 +46,7 @@ func proofKey(share []byte) []byte {
 func computeProof(key []byte, slot ShareRef, keeper string, nonce [32]byte) (proof [32]byte) {
 	h := hmac.New(sha256.New, key)
 	h.Write(
-		[]byte(kdfLabel(useProof, nonce[:], slot.Cluster.ID[:],
+		[]byte(kdfLabel(macUseProof, nonce[:], slot.Cluster.ID[:],
 			binary.BigEndian.AppendUint64(nil, slot.Cluster.Incarnation),
 			slot.Set[:], binary.BigEndian.AppendUint32(nil, uint32(slot.Index)), []byte(keeper))))
 	h.Sum(proof[:0])
@@ -85,12 +85,12 @@ func (k *keySet) shareProofKeys() ([]byte, error) {
 
 // computeShares computes all shares of the set that k's root key belongs to.
 func (k *keySet) computeShares() ([]*locked.Buffer, error) {
-	shares, err := splitRootKey(k.root.Bytes(), k.set.ID, k.set.Shares, k.set.Threshold)
+	shares, err := splitRootKey(k.rootKey.Bytes(), k.shareSet.ID, k.shareSet.Shares, k.shareSet.Threshold)
 	if err != nil {
 		return nil, err
 	}
 	for i, share := range shares {
-		if !k.set.matchesShare(i+1, share.Bytes()) {
+		if !k.shareSet.matchesShare(i+1, share.Bytes()) {
 			destroyAll(shares)
 			return nil, ErrRootKeyMismatch
 		}
@@ -101,14 +101,14 @@ func (k *keySet) computeShares() ([]*locked.Buffer, error) {
 // acquireForShareSet returns the keys in use if they can verify the shares of the state's committed set. The
 // caller releases the reference. Errors: ErrSealed, ErrStaleState, ErrRootKeyMismatch.
 func (s *Seal) acquireForShareSet(st State) (*keySet, error) {
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, err
 	}
 	switch {
 	case !k.belongsTo(st):
 		err = ErrStaleState
-	case !slices.Equal(k.set.Fingerprints, st.Committed.Fingerprints):
+	case !slices.Equal(k.shareSet.Fingerprints, st.Committed.Fingerprints):
 		err = ErrRootKeyMismatch // this id has fingerprints of another set, so the state was forged
 	default:
 		return k, nil
@@ -135,22 +135,24 @@ func challengeKeeper(ctx context.Context, st State, a shareHolder, proofs []byte
 	}
 	var nonce [32]byte
 	rand.Read(nonce[:])
-	slot := ShareRef{st.Cluster, st.Committed.ID, a.index}
-	proof, err := a.keeper.Prove(ctx, slot, nonce)
+	slot := ShareRef{st.Cluster, st.Committed.ID, a.shareIndex}
+	proof, err := a.keeper.ProveShare(ctx, slot, nonce)
 	if err != nil {
-		return failureReport(a.name, a.index, err)
+		return failureReport(a.name, a.shareIndex, err)
 	}
 	var want [32]byte
-	erase.Do(func() { want = computeProof(proofs[(a.index-1)*keySize:a.index*keySize], slot, a.name, nonce) })
+	erase.Do(func() {
+		want = computeProof(proofs[(a.shareIndex-1)*keySize:a.shareIndex*keySize], slot, a.name, nonce)
+	})
 	if subtle.ConstantTimeCompare(proof[:], want[:]) != 1 {
 		return KeeperReport{
 			Name:   a.name,
-			Index:  a.index,
+			Index:  a.shareIndex,
 			Health: HealthWrongShare,
 			Detail: "the Keeper's proof does not match its share",
 		}
 	}
-	return KeeperReport{Name: a.name, Index: a.index, Health: HealthGood}
+	return KeeperReport{Name: a.name, Index: a.shareIndex, Health: HealthGood}
 }
 
 // listKeeperShares asks one Keeper which shares it holds. A sealed process cannot learn more without fetching
@@ -161,16 +163,16 @@ func listKeeperShares(ctx context.Context, st State, a shareHolder) KeeperReport
 	}
 	slots, err := a.keeper.ListShares(ctx)
 	if err != nil {
-		return failureReport(a.name, a.index, err)
+		return failureReport(a.name, a.shareIndex, err)
 	}
 	r := KeeperReport{
 		Name:   a.name,
-		Index:  a.index,
+		Index:  a.shareIndex,
 		Health: HealthUnverified,
 		Detail: "the Keeper reports that it holds its share; only an unsealed peer can verify that",
 	}
 	switch {
-	case slices.Contains(slots, ShareRef{st.Cluster, st.Committed.ID, a.index}):
+	case slices.Contains(slots, ShareRef{st.Cluster, st.Committed.ID, a.shareIndex}):
 	case len(slots) == 0:
 		r.Health, r.Detail = HealthEmpty, ErrNoShare.Error()
 	case slices.ContainsFunc(slots, func(s ShareRef) bool { return s.Cluster.ID != st.Cluster.ID }):
@@ -184,7 +186,7 @@ func listKeeperShares(ctx context.Context, st State, a shareHolder) KeeperReport
 func noAddressReport(a shareHolder) KeeperReport {
 	return KeeperReport{
 		Name:   a.name,
-		Index:  a.index,
+		Index:  a.shareIndex,
 		Health: HealthUnreachable,
 		Detail: "no address is configured for this Keeper",
 	}

@@ -22,9 +22,9 @@ func (ks keepers) asked() (fetches, proofs int) {
 	return fetches, proofs
 }
 
-func inspect(t *testing.T, s *seal.Seal, w *world, want seal.Health) {
+func inspect(t *testing.T, s *seal.Seal, w *world, want seal.KeeperHealth) {
 	t.Helper()
-	reports, err := s.Inspect(t.Context(), w.now(), w.all())
+	reports, err := s.InspectKeepers(t.Context(), w.now(), w.all())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -42,7 +42,7 @@ func TestInspectTransfersNoShare(t *testing.T) {
 	w := newWorld(t, 5, 3)
 	before, proved := w.asked() // during the initialization
 	inspect(t, w.first, w, seal.HealthGood)
-	if _, err := w.first.Refill(t.Context(), w.now(), w.all()); err != nil {
+	if _, err := w.first.RefillKeepers(t.Context(), w.now(), w.all()); err != nil {
 		t.Fatal(err)
 	}
 	if fetches, proofs := w.asked(); fetches != before || proofs != proved+10 {
@@ -54,18 +54,18 @@ func TestInspectTransfersNoShare(t *testing.T) {
 		t.Errorf("a sealed process had %d shares sent, and asked for %d proofs that it cannot check",
 			fetches-before, proofs-proved-10)
 	}
-	for i, want := range []seal.Health{seal.HealthEmpty, seal.HealthStale, seal.HealthForeign} {
+	for i, want := range []seal.KeeperHealth{seal.HealthEmpty, seal.HealthStale, seal.HealthForeign} {
 		w.keepers[i].restart()
 		slot := seal.ShareRef{Cluster: w.now().Cluster, Set: [16]byte{9}, Index: 1}
 		if want == seal.HealthForeign {
 			slot.Cluster.ID[0]++
 		}
 		if want != seal.HealthEmpty {
-			if err := w.keepers[i].Place(t.Context(), slot, make([]byte, 32)); err != nil {
+			if err := w.keepers[i].PlaceShare(t.Context(), slot, make([]byte, 32)); err != nil {
 				t.Fatal(err)
 			}
 		}
-		reports, err := sealed.Inspect(t.Context(), w.now(), w.all())
+		reports, err := sealed.InspectKeepers(t.Context(), w.now(), w.all())
 		if err != nil || reports[i].Health != want {
 			t.Errorf("%+v, %v, want %s", reports[i], err, want)
 		}
@@ -128,7 +128,7 @@ type liar struct {
 	prove func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error)
 }
 
-func (l liar) Prove(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
+func (l liar) ProveShare(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 	return l.prove(ctx, s, nonce)
 }
 
@@ -142,17 +142,17 @@ func TestLyingKeepers(t *testing.T) {
 	lies := map[string]func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error){
 		"replayed": func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 			if first == nil {
-				proof, _ := w.keepers[0].Prove(ctx, s, nonce)
+				proof, _ := w.keepers[0].ProveShare(ctx, s, nonce)
 				first = &proof
 			}
 			return *first, nil
 		},
 		"by another": func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 			s.Index = 2
-			return w.keepers[1].Prove(ctx, s, nonce)
+			return w.keepers[1].ProveShare(ctx, s, nonce)
 		},
 		"in another's name": func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
-			share, err := w.keepers[0].Fetch(ctx, s)
+			share, err := w.keepers[0].FetchShare(ctx, s)
 			return seal.Proof(share, s, "keeper-9", nonce), err
 		},
 		"nothing":   func(context.Context, seal.ShareRef, [32]byte) ([32]byte, error) { return [32]byte{}, nil },
@@ -162,11 +162,11 @@ func TestLyingKeepers(t *testing.T) {
 		ks := w.all()
 		ks[0] = liar{w.keepers[0], lie}
 		if name == "replayed" { // its first proof is right
-			if _, err := w.first.Inspect(t.Context(), st, ks); err != nil {
+			if _, err := w.first.InspectKeepers(t.Context(), st, ks); err != nil {
 				t.Fatal(err)
 			}
 		}
-		reports, err := w.first.Inspect(t.Context(), st, ks)
+		reports, err := w.first.InspectKeepers(t.Context(), st, ks)
 		if err != nil || reports[0].Health != seal.HealthWrongShare || seal.CountHealthy(reports) != 4 {
 			t.Errorf("%s: %+v, %v", name, reports, err)
 		}
@@ -181,7 +181,7 @@ func TestThrottledKeepersAreLeftAlone(t *testing.T) {
 	for _, k := range w.keepers {
 		k.fault(faults{fetchErr: seal.ErrThrottled, placeErr: errors.New("it was given a share")})
 	}
-	reports, err := w.first.Refill(t.Context(), w.now(), w.all())
+	reports, err := w.first.RefillKeepers(t.Context(), w.now(), w.all())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -199,11 +199,11 @@ type together struct {
 	other   <-chan struct{}
 }
 
-func (k together) Place(ctx context.Context, s seal.ShareRef, share []byte) error {
+func (k together) PlaceShare(ctx context.Context, s seal.ShareRef, share []byte) error {
 	close(k.offered)
 	select {
 	case <-k.other:
-		return k.memKeeper.Place(ctx, s, share)
+		return k.memKeeper.PlaceShare(ctx, s, share)
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -219,7 +219,7 @@ func TestRefillTouchesNoGoodKeeper(t *testing.T) {
 	w.keepers[4].fault(faults{fetchErr: errors.New("no route to host")})
 	ks, one, two := w.all(), make(chan struct{}), make(chan struct{})
 	ks[0], ks[1] = together{w.keepers[0], one, two}, together{w.keepers[1], two, one}
-	reports, err := w.first.Refill(t.Context(), w.now(), ks)
+	reports, err := w.first.RefillKeepers(t.Context(), w.now(), ks)
 	if err != nil || !reports[0].Refilled || !reports[1].Refilled || reports[4].Health != seal.HealthUnreachable {
 		t.Fatalf("%+v, %v", reports, err)
 	}
@@ -233,7 +233,7 @@ func TestRefillTouchesNoGoodKeeper(t *testing.T) {
 		t.Errorf("placed %v, settled %v", placed, settled)
 	}
 	w.keepers[4].fault(faults{})
-	if _, err := w.first.Refill(t.Context(), w.now(), w.all()); err != nil {
+	if _, err := w.first.RefillKeepers(t.Context(), w.now(), w.all()); err != nil {
 		t.Fatal(err)
 	}
 	if placed, settled := counts(); placed != [5]int{2, 2, 1, 1, 1} || settled != [5]int{3, 3, 3, 3, 2} {
@@ -241,7 +241,7 @@ func TestRefillTouchesNoGoodKeeper(t *testing.T) {
 	}
 }
 
-// For an impossible share set, Refill and Inspect send nothing to any Keeper.
+// For an impossible share set, RefillKeepers and InspectKeepers send nothing to any Keeper.
 func TestRefillRefusesABadShareSet(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
@@ -253,10 +253,10 @@ func TestRefillRefusesABadShareSet(t *testing.T) {
 	bad.Threshold = 0
 	for want, set := range map[error]*seal.ShareSet{seal.ErrInvalidShareSet: &bad, seal.ErrNotInitialized: nil} {
 		st.Committed = set
-		if _, err := w.first.Refill(t.Context(), st, w.all()); !errors.Is(err, want) {
+		if _, err := w.first.RefillKeepers(t.Context(), st, w.all()); !errors.Is(err, want) {
 			t.Errorf("%v, want %v", err, want)
 		}
-		if _, err := w.first.Inspect(t.Context(), st, w.all()); !errors.Is(err, want) {
+		if _, err := w.first.InspectKeepers(t.Context(), st, w.all()); !errors.Is(err, want) {
 			t.Errorf("inspect: %v, want %v", err, want)
 		}
 	}
@@ -299,7 +299,7 @@ func TestRefillReportsWhatEachKeeperDid(t *testing.T) {
 		k := w.keepers[0]
 		k.faults, k.placed = c.faults, 0
 		c.want.Name, c.want.Index = k.name, 1
-		got, err := w.first.Refill(t.Context(), w.now(), w.all())
+		got, err := w.first.RefillKeepers(t.Context(), w.now(), w.all())
 		if !slices.Equal(got, []seal.KeeperReport{c.want}) || k.placed != c.placed {
 			t.Errorf("%d: %+v, %v; %d shares placed", i, got, err, k.placed)
 		}
@@ -314,9 +314,9 @@ func TestSealedInspectionOfAbsentKeepers(t *testing.T) {
 	w.keepers[1].fault(faults{silent: true})
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	got, err := w.first.Inspect(ctx, withSet(w.now(), func(s *seal.ShareSet) { s.Keepers[2] = "" }), w.all()[1:])
-	want := []seal.Health{seal.HealthUnreachable, seal.HealthUnreachable, seal.HealthForeign}
-	if !slices.EqualFunc(got, want, func(r seal.KeeperReport, h seal.Health) bool { return r.Health == h }) {
+	got, err := w.first.InspectKeepers(ctx, withSet(w.now(), func(s *seal.ShareSet) { s.Keepers[2] = "" }), w.all()[1:])
+	want := []seal.KeeperHealth{seal.HealthUnreachable, seal.HealthUnreachable, seal.HealthForeign}
+	if !slices.EqualFunc(got, want, func(r seal.KeeperReport, h seal.KeeperHealth) bool { return r.Health == h }) {
 		t.Errorf("%+v, %v", got, err)
 	}
 }
@@ -330,7 +330,7 @@ func TestEachPlacementHasANewChallenge(t *testing.T) {
 		return nonce, nil
 	}}
 	for range 2 {
-		_, err := w.first.Refill(t.Context(), w.now(), []seal.Keeper{k})
+		_, err := w.first.RefillKeepers(t.Context(), w.now(), []seal.Keeper{k})
 		noError(t, err)
 	}
 	if len(nonces) != 4 {

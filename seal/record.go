@@ -22,11 +22,11 @@ import (
 const (
 	recordFormat     = 1
 	nonceSize        = 12
-	tagSize          = 16
+	gcmTagSize       = 16
 	recordHeaderSize = 1 + epochIDSize + processIDSize
 
-	// Overhead is the difference in length between a sealed record and its plaintext.
-	Overhead = recordHeaderSize + nonceSize + tagSize
+	// RecordOverhead is the difference in length between a sealed record and its plaintext.
+	RecordOverhead = recordHeaderSize + nonceSize + gcmTagSize
 	// MaxPlaintext is the length of the longest plaintext that one call encrypts.
 	MaxPlaintext = 64 << 20
 	// maxNameLen bounds the length of kinds, tokens and names.
@@ -38,11 +38,11 @@ const cipherAPIKind = "cipher-api"
 
 // Encrypt encrypts the plaintext of record a under the newest key of purpose p.
 // Errors: ErrSealed, ErrNoKeyForPurpose, ErrTooLarge.
-func (s *Seal) Encrypt(p Purpose, a AAD, plaintext []byte) ([]byte, error) {
+func (s *Seal) Encrypt(p KeyPurpose, a AAD, plaintext []byte) ([]byte, error) {
 	if err := checkSizes(a, len(plaintext)); err != nil {
 		return nil, err
 	}
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, err
 	}
@@ -55,11 +55,11 @@ func (s *Seal) Encrypt(p Purpose, a AAD, plaintext []byte) ([]byte, error) {
 	if c == nil {
 		return nil, fmt.Errorf("%w: %q", ErrNoKeyForPurpose, p)
 	}
-	out := make([]byte, 0, len(plaintext)+Overhead)
+	out := make([]byte, 0, len(plaintext)+RecordOverhead)
 	out = append(out, recordFormat)
 	out = append(out, c.epoch[:]...)
-	out = append(out, w.process[:]...)
-	aad := encodeAAD(k.cluster.ID, a, c.epoch, w.process)
+	out = append(out, w.processID[:]...)
+	aad := encodeAAD(k.cluster.ID, a, c.epoch, w.processID)
 	// Allocates nothing, because out is large enough.
 	erase.Do(func() { out = c.aead.Seal(out, nil, plaintext, aad) })
 	return out, nil
@@ -67,13 +67,13 @@ func (s *Seal) Encrypt(p Purpose, a AAD, plaintext []byte) ([]byte, error) {
 
 // Decrypt decrypts a result of Encrypt for the same purpose and AAD. Any process of the cluster may
 // have encrypted it. Errors: ErrSealed, and ErrDecrypt for any fault of the bytes.
-func (s *Seal) Decrypt(p Purpose, a AAD, sealed []byte) ([]byte, error) {
-	k, err := s.acquire()
+func (s *Seal) Decrypt(p KeyPurpose, a AAD, sealed []byte) ([]byte, error) {
+	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, err
 	}
 	defer k.release()
-	if len(sealed) < Overhead || len(sealed) > MaxPlaintext+Overhead || sealed[0] != recordFormat ||
+	if len(sealed) < RecordOverhead || len(sealed) > MaxPlaintext+RecordOverhead || sealed[0] != recordFormat ||
 		checkSizes(a, 0) != nil {
 		return nil, ErrDecrypt
 	}
@@ -84,20 +84,20 @@ func (s *Seal) Decrypt(p Purpose, a AAD, sealed []byte) ([]byte, error) {
 // RecordEpoch returns the id of the epoch that a record is encrypted under, without decrypting it.
 // It returns nil if sealed is not a record. The result is a slice of sealed, to save an allocation.
 func RecordEpoch(sealed []byte) []byte {
-	if len(sealed) < Overhead || sealed[0] != recordFormat {
+	if len(sealed) < RecordOverhead || sealed[0] != recordFormat {
 		return nil
 	}
 	return sealed[1 : 1+epochIDSize : 1+epochIDSize]
 }
 
-// Epoch returns the id of the newest key of a purpose. Errors: ErrSealed, ErrNoKeyForPurpose.
-func (s *Seal) Epoch(p Purpose) ([]byte, error) {
-	k, err := s.acquire()
+// CurrentEpochID returns the id of the newest key of a purpose. Errors: ErrSealed, ErrNoKeyForPurpose.
+func (s *Seal) CurrentEpochID(p KeyPurpose) ([]byte, error) {
+	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, err
 	}
 	defer k.release()
-	e := k.current[p]
+	e := k.currentEpochs[p]
 	if e == nil {
 		return nil, fmt.Errorf("%w: %q", ErrNoKeyForPurpose, p)
 	}
@@ -119,7 +119,7 @@ func (s *Seal) EncryptDetached(plaintext []byte) (nonce [nonceSize]byte, ciphert
 
 // DetachedOverhead is the difference in length between a ciphertext of EncryptDetached, without its nonce,
 // and the plaintext.
-const DetachedOverhead = Overhead - 1 - nonceSize
+const DetachedOverhead = RecordOverhead - 1 - nonceSize
 
 // DecryptDetached decrypts a result of EncryptDetached. Errors: ErrSealed, ErrDecrypt.
 func (s *Seal) DecryptDetached(nonce, ciphertext []byte) ([]byte, error) {
@@ -160,10 +160,12 @@ func appendField(b, f []byte) []byte {
 
 func checkSizes(a AAD, plaintext int) error {
 	if plaintext > MaxPlaintext {
-		return fmt.Errorf("%w: %d bytes of plaintext; at most %d fit", ErrTooLarge, plaintext, MaxPlaintext)
+		return fmt.Errorf("%w: %d bytes of plaintext; at most %d fit into one encrypted record",
+			ErrTooLarge, plaintext, MaxPlaintext)
 	}
 	if len(a.Kind) > maxNameLen || len(a.Token) > maxNameLen {
-		return fmt.Errorf("%w: a kind or token of more than %d bytes", ErrTooLarge, maxNameLen)
+		return fmt.Errorf("%w: the record's kind or token in the associated data has more than %d bytes",
+			ErrTooLarge, maxNameLen)
 	}
 	return nil
 }

@@ -53,7 +53,7 @@ func (s *Seal) RecoveryShares(st State) ([]RecoveryShare, error) {
 // ShareFingerprint returns the fingerprint of a share that the cluster stores. It identifies the
 // right share and reveals nothing about it.
 func ShareFingerprint(set [16]byte, index int, share []byte) [32]byte {
-	return fingerprint(set, index, share)
+	return shareFingerprint(set, index, share)
 }
 
 // CollectProgress is the progress of a ShareCollector.
@@ -68,10 +68,10 @@ type CollectProgress struct {
 // separately, so a wrong one is refused and does no harm. If the cluster's share set changes in the
 // meantime, the ShareCollector starts again with the new set. All methods are safe for concurrent use.
 type ShareCollector struct {
-	mu      sync.Mutex
-	cluster ClusterRef
-	set     [16]byte
-	shares  map[int]*locked.Buffer // shares by index, all of the set; guarded by mu
+	mu         sync.Mutex
+	cluster    ClusterRef
+	shareSetID [16]byte
+	shares     map[int]*locked.Buffer // shares by index, all of the set; guarded by mu
 }
 
 // NewShareCollector returns an empty ShareCollector.
@@ -92,9 +92,9 @@ func (c *ShareCollector) Add(st State, index int, share []byte) (CollectProgress
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.cluster != st.Cluster || c.set != set.ID {
+	if c.cluster != st.Cluster || c.shareSetID != set.ID {
 		c.wipe()
-		c.cluster, c.set = st.Cluster, set.ID
+		c.cluster, c.shareSetID = st.Cluster, set.ID
 	}
 	switch {
 	case index < 1 || index > set.Shares:
@@ -148,7 +148,7 @@ func (c *ShareCollector) wipe() {
 		b.Destroy()
 		delete(c.shares, i)
 	}
-	c.set, c.cluster = [16]byte{}, ClusterRef{}
+	c.shareSetID, c.cluster = [16]byte{}, ClusterRef{}
 }
 
 // UnsealWith unseals with collected shares instead of Keepers. After a success it empties the
@@ -162,11 +162,11 @@ func (s *Seal) UnsealWith(st State, c *ShareCollector) error {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.shares) > 0 && (c.cluster != st.Cluster || c.set != st.Committed.ID) {
+	if len(c.shares) > 0 && (c.cluster != st.Cluster || c.shareSetID != st.Committed.ID) {
 		return fmt.Errorf("%w: the share set changed while shares were collected; submit them again", ErrForeignShare)
 	}
 	if p := c.progress(st.Committed); !p.Ready {
-		return &NotEnoughSharesError{Good: p.Collected, Needed: st.Committed.Threshold}
+		return &NotEnoughSharesError{GoodShares: p.Collected, NeededShares: st.Committed.Threshold}
 	}
 	points := make([]indexedShare, 0, len(c.shares))
 	for index, b := range c.shares {

@@ -10,11 +10,11 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/locked"
 )
 
-// Inspect reports the health of the Keepers of the committed set, and changes nothing. If the keys
+// InspectKeepers reports the health of the Keepers of the committed set, and changes nothing. If the keys
 // of that set are in use, each Keeper proves its share, and no share is sent. Otherwise each Keeper
 // only names the shares that it holds (HealthUnverified). Errors: ErrNotInitialized, ErrInvalidShareSet,
 // ErrRootKeyMismatch.
-func (s *Seal) Inspect(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
+func (s *Seal) InspectKeepers(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
 	if st.Committed == nil {
 		return nil, ErrNotInitialized
 	}
@@ -40,7 +40,7 @@ func (s *Seal) Inspect(ctx context.Context, st State, keepers []Keeper) ([]Keepe
 	}), nil
 }
 
-// Refill makes sure that every Keeper has its share. It asks all Keepers at once to prove their
+// RefillKeepers makes sure that every Keeper has its share. It asks all Keepers at once to prove their
 // shares. It places the share again at each Keeper that is empty, has a wrong share, has another
 // set, or does not know this peer. It does not touch a good Keeper, nor one that serves another
 // cluster or a higher incarnation.
@@ -52,7 +52,7 @@ func (s *Seal) Inspect(ctx context.Context, st State, keepers []Keeper) ([]Keepe
 // Refill may be repeated, and may run on two peers at once. st must be the newest state, read after
 // a read-index round. Errors: ErrNotInitialized, ErrInvalidShareSet, ErrSealed, ErrStaleState, ErrRootKeyMismatch. A
 // Keeper that cannot be refilled only appears in the reports.
-func (s *Seal) Refill(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
+func (s *Seal) RefillKeepers(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
 	if st.Committed == nil {
 		return nil, ErrNotInitialized
 	}
@@ -80,7 +80,7 @@ func (s *Seal) Refill(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 			destroyAll(parts)
 		}
 	}()
-	failpoint.Hit(failpoint.SealRefillBefore)
+	failpoint.Hit(failpoint.BeforeKeeperRefill)
 	reports := s.inspectKeepers(ctx, st, keepers, func(ctx context.Context, a shareHolder) KeeperReport {
 		r := challengeKeeper(ctx, st, a, proofs)
 		if !r.Health.NeedsRefill() {
@@ -92,7 +92,8 @@ func (s *Seal) Refill(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 			return r
 		}
 		before := r.Health
-		r = placeShare(ctx, a.keeper, ShareRef{st.Cluster, st.Committed.ID, a.index}, parts[a.index-1].Bytes())
+		r = placeShare(ctx, a.keeper, ShareRef{st.Cluster, st.Committed.ID, a.shareIndex},
+			parts[a.shareIndex-1].Bytes())
 		r.Refilled = r.Health == HealthGood
 		s.log.Info("sent a Keeper its missing share",
 			"keeper", r.Name, "was", string(before), "is", string(r.Health), "detail", r.Detail)
@@ -106,12 +107,12 @@ func (s *Seal) Refill(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 		}
 	}
 	s.ActivateShares(ctx, st, good)
-	failpoint.Hit(failpoint.SealRefillAfter)
+	failpoint.Hit(failpoint.AfterKeeperRefill)
 	return reports, nil
 }
 
-// NeedsRefill reports whether Refill places the share again at a Keeper in this state.
-func (h Health) NeedsRefill() bool {
+// NeedsRefill reports whether RefillKeepers places the share again at a Keeper in this state.
+func (h KeeperHealth) NeedsRefill() bool {
 	return h == HealthEmpty || h == HealthWrongShare || h == HealthStale || h == HealthRefusing
 }
 

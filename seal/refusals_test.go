@@ -29,7 +29,9 @@ func (l *unreadable) State(ctx context.Context) (seal.State, error) {
 func TestEachReadOfTheLedgerMayFail(t *testing.T) {
 	t.Parallel()
 	for name, do := range map[string]func(*world, seal.Ledger) error{
-		"rotate": func(w *world, l seal.Ledger) error { return w.first.Rotate(t.Context(), l, seal.RotatablePurposes) },
+		"rotate": func(w *world, l seal.Ledger) error {
+			return w.first.RotateKeys(t.Context(), l, seal.RotatablePurposes)
+		},
 		"rekey": func(w *world, l seal.Ledger) error {
 			return w.first.Rekey(t.Context(), l, rekeying(1, w.keepers, 3, 2))
 		},
@@ -61,7 +63,8 @@ func TestUnknownOutcomeStaysUnknown(t *testing.T) {
 	t.Parallel()
 	w, lost := newWorld(t, 3, 2), errors.New("the answer was lost")
 	w.afterCommit = func() error { return lost }
-	if err := w.first.Rotate(t.Context(), &unreadable{w.ledger, 1}, seal.RotatablePurposes); !errors.Is(err, lost) ||
+	if err := w.first.RotateKeys(t.Context(), &unreadable{w.ledger, 1},
+		seal.RotatablePurposes); !errors.Is(err, lost) ||
 		errors.Is(err, errUnreadable) {
 		t.Error(err)
 	}
@@ -74,7 +77,7 @@ func TestInitializeWithKeepersOfAnotherCluster(t *testing.T) {
 	l.state.Cluster.ID[0]++
 	w.keepers[2].restart()
 	err := seal.New(seal.Config{Logger: quiet}).Initialize(t.Context(), l,
-		seal.SplitOptions{Keepers: w.all(), Shares: 3, Threshold: 2})
+		seal.SplitOptions{Keepers: w.all(), ShareCount: 3, Threshold: 2})
 	if err == nil || !strings.Contains(err.Error(), "keeper-1, keeper-2 are foreign") || l.now().Pending != nil ||
 		len(w.keepers[2].shares) > 0 {
 		t.Errorf("%v; pending %v", err, l.now().Pending)
@@ -90,7 +93,7 @@ func TestThresholdOfOneNeedsConsent(t *testing.T) {
 		s := seal.New(seal.Config{Logger: quiet})
 		defer s.Lock()
 		err := s.Initialize(t.Context(), newLedger(),
-			seal.SplitOptions{Keepers: newKeepers(n).all(), Shares: n, Threshold: 1})
+			seal.SplitOptions{Keepers: newKeepers(n).all(), ShareCount: n, Threshold: 1})
 		if !errors.Is(err, want) {
 			t.Errorf("%d shares: %v", n, err)
 		}
@@ -99,7 +102,7 @@ func TestThresholdOfOneNeedsConsent(t *testing.T) {
 
 func TestRecordEpochOfInvalidRecordIsNil(t *testing.T) {
 	t.Parallel()
-	for _, b := range [][]byte{nil, {1}, make([]byte, seal.Overhead)} {
+	for _, b := range [][]byte{nil, {1}, make([]byte, seal.RecordOverhead)} {
 		if epoch := seal.RecordEpoch(b); epoch != nil {
 			t.Errorf("%x has the epoch %x", b, epoch)
 		}
@@ -148,10 +151,12 @@ func TestOperationsNameTheFaultOfAState(t *testing.T) {
 		"Reinstate":  func(st seal.State) error { _, _, err := s.ReactivateArchivedKeys(st); return err },
 		"Reinstated": func(st seal.State) error { _, _, err := s.WithArchivedKeys(st); return err },
 		"Recovery":   func(st seal.State) error { _, err := s.RecoveryShares(st); return err },
-		"Inspect":    func(st seal.State) error { _, err := s.Inspect(ctx, st, w.all()); return err },
-		"Refill":     func(st seal.State) error { _, err := s.Refill(ctx, st, w.all()); return err },
+		"Inspect":    func(st seal.State) error { _, err := s.InspectKeepers(ctx, st, w.all()); return err },
+		"Refill":     func(st seal.State) error { _, err := s.RefillKeepers(ctx, st, w.all()); return err },
 		"Add":        func(st seal.State) error { _, err := seal.NewShareCollector().Add(st, 1, nil); return err },
-		"Rotate":     func(st seal.State) error { return s.Rotate(ctx, &ledger{state: st}, seal.RotatablePurposes) },
+		"Rotate": func(st seal.State) error {
+			return s.RotateKeys(ctx, &ledger{state: st}, seal.RotatablePurposes)
+		},
 		"Prune": func(st seal.State) error {
 			_, err := s.PruneKeys(ctx, &ledger{state: st}, time.Time{})
 			return err

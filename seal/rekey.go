@@ -52,7 +52,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 	if isAttempt(st.Committed.ID, r.ID) {
 		return s.finishRekey(ctx, st, r)
 	}
-	old, err := s.acquire()
+	old, err := s.acquireKeys()
 	if err != nil {
 		return err
 	}
@@ -66,7 +66,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 		return err
 	}
 	defer destroyAll(p.shares)
-	p.incarnation, p.supersedes, p.generation = cluster.Incarnation, st.Committed.ID, st.Generation
+	p.incarnation, p.supersededSetID, p.sealGeneration = cluster.Incarnation, st.Committed.ID, st.Generation
 	k, err := s.commitShareSet(ctx, ledger, p, func(ctx context.Context) (*sealpb.Keyring, error) {
 		// Read the keyring only now: while a set is pending, no rotation can change it before the
 		// commit.
@@ -74,13 +74,13 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 		switch {
 		case err != nil:
 			return nil, fmt.Errorf("seal: reading the keyring for a rekey: %w", err)
-		case now.Committed == nil || now.Committed.ID != p.supersedes || now.Pending == nil ||
-			now.Pending.ID != p.set.ID:
+		case now.Committed == nil || now.Committed.ID != p.supersededSetID || now.Pending == nil ||
+			now.Pending.ID != p.shareSet.ID:
 			return nil, ErrSuperseded
 		}
-		ring, err := openKeyring(old.root.Bytes(), st.Cluster, p.supersedes, now.Keyring)
+		ring, err := openKeyring(old.rootKey.Bytes(), st.Cluster, p.supersededSetID, now.Keyring)
 		if err == nil && len(ring.GetInheritedFrom()) == 0 {
-			ring.InheritedFrom = p.supersedes[:]
+			ring.InheritedFrom = p.supersededSetID[:]
 		}
 		return ring, err
 	})
@@ -89,10 +89,10 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 	}
 	s.activateNewShareSet(ctx, ledger, p)
 	s.log.Info("rekeyed: a new root key is split among the Keepers",
-		"cluster", cluster.String(), "shares", r.Shares, "threshold", r.Threshold)
+		"cluster", cluster.String(), "shares", r.ShareCount, "threshold", r.Threshold)
 	// Activation can take long. Keys of any other set came from the Keepers since, and are not older.
-	if err := s.installIf(k, ticket, func(inUse *keySet) bool {
-		return inUse.set.ID == p.supersedes
+	if err := s.installKeysIf(k, ticket, func(inUse *keySet) bool {
+		return inUse.shareSet.ID == p.supersededSetID
 	}); errors.Is(err, ErrSealed) {
 		s.log.Info("this peer was sealed during the rekey; the next unseal fetches the new root key from the Keepers",
 			"error", err)
@@ -103,7 +103,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 // finishRekey completes a rekey that an earlier call with the same id committed.
 func (s *Seal) finishRekey(ctx context.Context, st State, r RekeyOptions) error {
 	set := st.Committed
-	same := set.Shares == r.Shares && set.Threshold == r.Threshold
+	same := set.Shares == r.ShareCount && set.Threshold == r.Threshold
 	for i, k := range r.Keepers {
 		same = same && i < len(set.Keepers) && set.Keepers[i] == k.Name()
 	}
@@ -122,8 +122,8 @@ func (s *Seal) rollBackRekey(
 	// cause may be the end of ctx.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.cfg.KeeperTimeout)
 	defer cancel()
-	failpoint.Hit(failpoint.SealAbandon)
-	err := ledger.Abandon(ctx, p.set.ID)
+	failpoint.Hit(failpoint.BeforeShareSetAbandon)
+	err := ledger.AbandonShareSet(ctx, p.shareSet.ID)
 	if err != nil {
 		now, readErr := ledger.State(ctx)
 		switch {
@@ -158,7 +158,7 @@ func CancelPendingShareSet(ctx context.Context, ledger Ledger) (set [16]byte, er
 	if err != nil || st.Pending == nil {
 		return set, err
 	}
-	return st.Pending.ID, ledger.Abandon(ctx, st.Pending.ID)
+	return st.Pending.ID, ledger.AbandonShareSet(ctx, st.Pending.ID)
 }
 
 // Each attempt of a rekey needs its own set id, because a set id belongs to one root key. If two
@@ -184,23 +184,23 @@ func requestIDPrefix(request [16]byte) []byte {
 }
 
 // HasInheritedKeys reports whether the keys in use were made under a previous root key. An attacker with
-// shares of that root key and a disk of that time has these keys. A Rotate of all RotatablePurposes
+// shares of that root key and a disk of that time has these keys. A RotateKeys of all RotatablePurposes
 // purposes replaces them.
 func (s *Seal) HasInheritedKeys() bool {
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return false
 	}
 	defer k.release()
-	return k.inherited
+	return k.hasInheritedEpochs
 }
 
 // ShareSetInUse returns the id of the set whose root key is in use; ok is false while sealed.
 func (s *Seal) ShareSetInUse() (set [16]byte, ok bool) {
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return set, false
 	}
 	defer k.release()
-	return k.set.ID, true
+	return k.shareSet.ID, true
 }

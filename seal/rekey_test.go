@@ -14,7 +14,7 @@ import (
 func rekeying(id byte, ks keepers, n, t int) seal.RekeyOptions {
 	return seal.RekeyOptions{
 		ID:           [16]byte{id},
-		SplitOptions: seal.SplitOptions{Keepers: ks.all(), Shares: n, Threshold: t},
+		SplitOptions: seal.SplitOptions{Keepers: ks.all(), ShareCount: n, Threshold: t},
 	}
 }
 
@@ -94,10 +94,10 @@ func TestRekey(t *testing.T) {
 	// After a rotation of some keys, the others are still inherited. After a rotation of all keys,
 	// none is.
 	for _, step := range []struct {
-		purposes  []seal.Purpose
+		purposes  []seal.KeyPurpose
 		inherited bool
-	}{{[]seal.Purpose{seal.PurposeData}, true}, {seal.RotatablePurposes, false}} {
-		if err := w.first.Rotate(ctx, w.ledger, step.purposes); err != nil {
+	}{{[]seal.KeyPurpose{seal.PurposeData}, true}, {seal.RotatablePurposes, false}} {
+		if err := w.first.RotateKeys(ctx, w.ledger, step.purposes); err != nil {
 			t.Fatal(err)
 		}
 		for _, s := range []*seal.Seal{w.first, other} {
@@ -220,7 +220,7 @@ func TestRekeyTakesTheNewestKeyring(t *testing.T) {
 	other := w.peer(t)
 	w.beforeBegin = func() error {
 		w.beforeBegin = nil
-		return other.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.PurposeData})
+		return other.RotateKeys(t.Context(), w.ledger, []seal.KeyPurpose{seal.PurposeData})
 	}
 	if err := w.first.Rekey(t.Context(), w.ledger, rekeying(1, w.keepers, 3, 2)); err != nil {
 		t.Fatal(err)
@@ -311,7 +311,7 @@ func TestRekeyRefuses(t *testing.T) {
 	}
 	// A rotation or a cancellation comes in between.
 	w.beforeCommit = func() error {
-		if err := strict.Rotate(ctx, w.ledger, seal.RotatablePurposes); !errors.Is(err, seal.ErrShareSetPending) {
+		if err := strict.RotateKeys(ctx, w.ledger, seal.RotatablePurposes); !errors.Is(err, seal.ErrShareSetPending) {
 			t.Errorf("a rotation during a rekey: %v", err)
 		}
 		_, err := seal.CancelPendingShareSet(ctx, w.ledger)

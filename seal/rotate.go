@@ -17,18 +17,18 @@ import (
 // maxReplicatedKeyringBytes bounds the size of a keyring in the ledger, to about 15,000 keys.
 const maxReplicatedKeyringBytes = 1 << 20
 
-// RotatablePurposes lists the purposes whose keys Rotate replaces. The path and token-mac keys stay for the
+// RotatablePurposes lists the purposes whose keys RotateKeys replaces. The path and token-mac keys stay for the
 // life of the cluster. A new path key would change every token, and the state machine finds records
 // by token. A new token-mac key would make the retry of a write look like another request, and
 // would invalidate index tokens.
-var RotatablePurposes = []Purpose{PurposeArchive, PurposeAuditPath, PurposeCipher, PurposeData}
+var RotatablePurposes = []KeyPurpose{PurposeArchive, PurposeAuditPath, PurposeCipher, PurposeData}
 
-// Rotate gives each of the purposes a new key, in one entry of the ledger. From then on the new key
+// RotateKeys gives each of the purposes a new key, in one entry of the ledger. From then on the new key
 // encrypts, and the previous keys only decrypt. Each process starts to use the new keyring in
 // ReloadKeyring. Errors: ErrSealed, ErrOperatorSealed, ErrNotInitialized, ErrShareSetPending, ErrSuperseded
 // (other changes overtook every attempt), ErrStaleState, ErrNoKeyForPurpose, ErrTooLarge. Any other error
 // leaves the outcome unknown.
-func (s *Seal) Rotate(ctx context.Context, ledger Ledger, purposes []Purpose) error {
+func (s *Seal) RotateKeys(ctx context.Context, ledger Ledger, purposes []KeyPurpose) error {
 	for _, p := range purposes {
 		if !slices.Contains(RotatablePurposes, p) {
 			return fmt.Errorf("%w that can be rotated: %q", ErrNoKeyForPurpose, p)
@@ -36,11 +36,11 @@ func (s *Seal) Rotate(ctx context.Context, ledger Ledger, purposes []Purpose) er
 	}
 	return s.updateKeyring(ctx, ledger, func(_ State, ring *sealpb.Keyring) error {
 		for _, r := range ring.GetRings() {
-			if slices.Contains(purposes, Purpose(r.GetPurpose())) {
+			if slices.Contains(purposes, KeyPurpose(r.GetPurpose())) {
 				r.Epochs = slices.Insert(r.Epochs, 0, newEpoch(s.cfg.Now()))
 			}
 		}
-		if !slices.ContainsFunc(RotatablePurposes, func(p Purpose) bool { return !slices.Contains(purposes, p) }) {
+		if !slices.ContainsFunc(RotatablePurposes, func(p KeyPurpose) bool { return !slices.Contains(purposes, p) }) {
 			ring.InheritedFrom = nil // no key in use is from a previous root key any more
 		}
 		return nil
@@ -52,9 +52,9 @@ func (s *Seal) Rotate(ctx context.Context, ledger Ledger, purposes []Purpose) er
 //
 // The caller has found no record under these keys in a state of the given generation. A restore
 // raises the generation, and may bring such records back. Then ArchiveKeys fails with ErrSuperseded, and
-// the caller must search again. Further errors: as Rotate, and ErrNoKeyForPurpose for a current or unknown
+// the caller must search again. Further errors: as RotateKeys, and ErrNoKeyForPurpose for a current or unknown
 // key.
-func (s *Seal) ArchiveKeys(ctx context.Context, ledger Ledger, p Purpose, ids [][]byte, generation uint64) error {
+func (s *Seal) ArchiveKeys(ctx context.Context, ledger Ledger, p KeyPurpose, ids [][]byte, generation uint64) error {
 	if len(ids) == 0 {
 		return nil
 	}
@@ -83,11 +83,11 @@ func (s *Seal) ArchiveKeys(ctx context.Context, ledger Ledger, p Purpose, ids []
 }
 
 // errNoChange stops a change of the keyring that would change nothing.
-var errNoChange = errors.New("seal: the keyring needs no change")
+var errNoChange = errors.New("seal: the keyring needs no change, so nothing is written")
 
 // PruneKeys permanently deletes the archived keys that were archived before a given time, and returns
 // their number. Data under them can never be decrypted again. So the caller must know that no
-// archive, disk or backup from before that time will be needed. Errors: as Rotate.
+// archive, disk or backup from before that time will be needed. Errors: as RotateKeys.
 func (s *Seal) PruneKeys(ctx context.Context, ledger Ledger, before time.Time) (pruned int, err error) {
 	err = s.updateKeyring(ctx, ledger, func(_ State, ring *sealpb.Keyring) error {
 		pruned = 0
@@ -118,9 +118,9 @@ func (s *Seal) PruneKeys(ctx context.Context, ledger Ledger, before time.Time) (
 }
 
 // ringForPurpose returns the ring of a purpose. It adds an empty one if there is none.
-func ringForPurpose(rings *[]*sealpb.Ring, p Purpose) *sealpb.Ring {
+func ringForPurpose(rings *[]*sealpb.Ring, p KeyPurpose) *sealpb.Ring {
 	for _, r := range *rings {
-		if Purpose(r.GetPurpose()) == p {
+		if KeyPurpose(r.GetPurpose()) == p {
 			return r
 		}
 	}
@@ -160,7 +160,7 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(S
 	if st.Pending != nil {
 		return ErrShareSetPending
 	}
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return err
 	}
@@ -168,7 +168,7 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(S
 	if !k.belongsTo(st) {
 		return ErrStaleState
 	}
-	ring, err := openKeyring(k.root.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
+	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
 	if err != nil {
 		return err
 	}
@@ -176,7 +176,7 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(S
 	if err := edit(st, ring); err != nil {
 		return err
 	}
-	sealed, err := sealKeyring(k.root.Bytes(), st.Cluster, st.Committed.ID, ring)
+	sealed, err := sealKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, ring)
 	if err != nil {
 		return err
 	}
@@ -184,14 +184,15 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(S
 		return fmt.Errorf("%w: the keyring holds too many keys", ErrTooLarge)
 	}
 	// If the new keyring did not open, its entry in the log could not be undone.
-	opened, err := openKeyring(k.root.Bytes(), st.Cluster, st.Committed.ID, sealed)
+	opened, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, sealed)
 	if err != nil {
 		return err
 	}
 	wipeKeyring(opened)
-	failpoint.Hit(failpoint.SealReplaceBefore)
-	if err = ledger.Replace(ctx, st.Committed.ID, st.Keyring, sealed, currentEpochs(ring), st.Generation); err == nil {
-		failpoint.Hit(failpoint.SealReplaceAfter)
+	failpoint.Hit(failpoint.BeforeKeyringReplace)
+	if err = ledger.ReplaceKeyring(ctx, st.Committed.ID, st.Keyring, sealed, currentEpochs(ring),
+		st.Generation); err == nil {
+		failpoint.Hit(failpoint.AfterKeyringReplace)
 		return nil
 	}
 	// The new keyring may have reached the log although the call returned an error. Only the state
@@ -209,7 +210,7 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(S
 // Epochs lists the keys of the state's keyring by purpose: newest first, archived ones last.
 // Errors: ErrSealed, ErrStaleState, ErrKeyringDecrypt.
 func (s *Seal) Epochs(st State) ([]EpochInfo, error) {
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, err
 	}
@@ -217,7 +218,7 @@ func (s *Seal) Epochs(st State) ([]EpochInfo, error) {
 	if !k.belongsTo(st) {
 		return nil, ErrStaleState
 	}
-	ring, err := openKeyring(k.root.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
+	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
 	if err != nil {
 		return nil, err
 	}
@@ -229,7 +230,7 @@ func (s *Seal) Epochs(st State) ([]EpochInfo, error) {
 				status = EpochRetired
 			}
 			list = append(list, EpochInfo{
-				Purpose(r.GetPurpose()), slices.Clone(e.GetId()), time.Unix(0, e.GetCreatedUnixNano()).UTC(), status,
+				KeyPurpose(r.GetPurpose()), slices.Clone(e.GetId()), time.Unix(0, e.GetCreatedUnixNano()).UTC(), status,
 			})
 		}
 	}
@@ -246,14 +247,14 @@ func (s *Seal) Epochs(st State) ([]EpochInfo, error) {
 
 // RetiredEpochs returns the ids of the keys of a purpose that decrypt and no longer encrypt. Error:
 // ErrSealed.
-func (s *Seal) RetiredEpochs(p Purpose) (ids [][]byte, err error) {
-	k, err := s.acquire()
+func (s *Seal) RetiredEpochs(p KeyPurpose) (ids [][]byte, err error) {
+	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, err
 	}
 	defer k.release()
 	for id, e := range k.epochs {
-		if e.purpose == p && k.current[p] != e {
+		if e.purpose == p && k.currentEpochs[p] != e {
 			ids = append(ids, bytes.Clone(id[:]))
 		}
 	}

@@ -23,7 +23,7 @@ func (w *world) peer(t *testing.T) *seal.Seal {
 	return s
 }
 
-func statuses(t *testing.T, s *seal.Seal, st seal.State, p seal.Purpose) (list []seal.EpochStatus) {
+func statuses(t *testing.T, s *seal.Seal, st seal.State, p seal.KeyPurpose) (list []seal.EpochStatus) {
 	t.Helper()
 	epochs, err := s.Epochs(st)
 	if err != nil {
@@ -48,7 +48,7 @@ func TestRotateAndArchive(t *testing.T) {
 	}
 	token, _, _ := w.first.Token("k", "n")
 	hashed, _ := other.HashPath("n")
-	if err := w.first.Rotate(ctx, w.ledger, seal.RotatablePurposes); err != nil {
+	if err := w.first.RotateKeys(ctx, w.ledger, seal.RotatablePurposes); err != nil {
 		t.Fatal(err)
 	}
 	for _, s := range []*seal.Seal{w.first, other} {
@@ -121,9 +121,9 @@ func TestRotateRefuses(t *testing.T) {
 	t.Parallel()
 	ctx, w := t.Context(), newWorld(t, 3, 2)
 	before := w.now()
-	refused := func(want error, s *seal.Seal, purposes ...seal.Purpose) {
+	refused := func(want error, s *seal.Seal, purposes ...seal.KeyPurpose) {
 		t.Helper()
-		if err := s.Rotate(ctx, w.ledger, purposes); !errors.Is(err, want) {
+		if err := s.RotateKeys(ctx, w.ledger, purposes); !errors.Is(err, want) {
 			t.Fatalf("%v, want %v", err, want)
 		}
 	}
@@ -163,7 +163,9 @@ func (w *world) overtake(other func() error) {
 // must give way to a restore.
 func TestConcurrentKeyringUpdatesAreRetried(t *testing.T) {
 	t.Parallel()
-	rotation := func(w *world) error { return w.first.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.PurposeData}) }
+	rotation := func(w *world) error {
+		return w.first.RotateKeys(t.Context(), w.ledger, []seal.KeyPurpose{seal.PurposeData})
+	}
 	archiving := func(w *world) error {
 		retired, err := w.first.RetiredEpochs(seal.PurposeData)
 		return errors.Join(err,
@@ -200,14 +202,14 @@ func TestRotateFailedButPersisted(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
 	w.afterCommit = func() error { return errors.New("the answer was lost") }
-	if err := w.first.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.PurposeData}); err != nil {
+	if err := w.first.RotateKeys(t.Context(), w.ledger, []seal.KeyPurpose{seal.PurposeData}); err != nil {
 		t.Fatal(err)
 	}
 	if got := statuses(t, w.first, w.now(), seal.PurposeData); len(got) != 2 {
 		t.Fatal(got)
 	}
 	w.beforeCommit = func() error { return errors.New("no leader") }
-	if err := w.first.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.PurposeData}); err == nil {
+	if err := w.first.RotateKeys(t.Context(), w.ledger, []seal.KeyPurpose{seal.PurposeData}); err == nil {
 		t.Fatal("made, as it seems")
 	}
 	if got := statuses(t, w.first, w.now(), seal.PurposeData); len(got) != 2 {
@@ -303,7 +305,7 @@ func TestKeysAreListedNewestFirst(t *testing.T) {
 				time.Sleep(time.Second)
 				noError(t, rotate(w.first, w.ledger))
 			}
-			id, err := w.first.Epoch(p)
+			id, err := w.first.CurrentEpochID(p)
 			noError(t, err)
 			hash, err := w.first.HashPath("n")
 			noError(t, err)

@@ -141,14 +141,14 @@ func (s *Seal) lockGeneration() uint64 {
 	return s.lockCount
 }
 
-// install makes k the keys in use, unless Lock was called since the ticket was taken. It takes over
+// installKeys makes k the keys in use, unless Lock was called since the ticket was taken. It takes over
 // k in either case. The previous keys stay in memory for a while.
-func (s *Seal) install(k *keySet, ticket uint64) error {
-	return s.installIf(k, ticket, func(*keySet) bool { return true })
+func (s *Seal) installKeys(k *keySet, ticket uint64) error {
+	return s.installKeysIf(k, ticket, func(*keySet) bool { return true })
 }
 
-// installIf is install, but returns ErrStaleState if keys are in use that k may not replace.
-func (s *Seal) installIf(k *keySet, ticket uint64, mayReplace func(inUse *keySet) bool) error {
+// installKeysIf is install, but returns ErrStaleState if keys are in use that k may not replace.
+func (s *Seal) installKeysIf(k *keySet, ticket uint64, mayReplace func(inUse *keySet) bool) error {
 	s.mu.Lock()
 	old := s.keys.Load()
 	var err error
@@ -171,8 +171,8 @@ func (s *Seal) installIf(k *keySet, ticket uint64, mayReplace func(inUse *keySet
 	return nil
 }
 
-// acquire returns the keys in use, with a reference that the caller releases.
-func (s *Seal) acquire() (*keySet, error) {
+// acquireKeys returns the keys in use, with a reference that the caller releases.
+func (s *Seal) acquireKeys() (*keySet, error) {
 	for {
 		k := s.keys.Load()
 		if k == nil {

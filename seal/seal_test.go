@@ -49,7 +49,7 @@ func TestInitializeThenUnsealElsewhere(t *testing.T) {
 		}
 	}
 	if err := w.first.Initialize(t.Context(), w.ledger,
-		seal.SplitOptions{Keepers: w.all(), Shares: 5, Threshold: 3}); !errors.Is(err, seal.ErrAlreadyInitialized) {
+		seal.SplitOptions{Keepers: w.all(), ShareCount: 5, Threshold: 3}); !errors.Is(err, seal.ErrAlreadyInitialized) {
 		t.Fatalf("again: %v", err)
 	}
 }
@@ -66,13 +66,13 @@ func TestLockedProcessDoesNothing(t *testing.T) {
 	_, e1 := s.Encrypt(seal.PurposeData, aSecret, nil)
 	_, e2 := s.Decrypt(seal.PurposeData, aSecret, sealed)
 	_, _, e3 := s.Token("secret", "x")
-	_, e4 := s.Epoch(seal.PurposeData)
+	_, e4 := s.CurrentEpochID(seal.PurposeData)
 	_, e5 := s.HashPath("x")
 	_, e6 := s.Fingerprint([]byte("x"))
 	_, _, e7 := s.EncryptDetached(nil)
 	_, e8 := s.DecryptDetached(nonce[:], wire)
 	_, e9 := s.RecoveryShares(st)
-	_, e10 := s.Refill(t.Context(), st, w.all())
+	_, e10 := s.RefillKeepers(t.Context(), st, w.all())
 	_, e11 := s.DecryptDetached(nil, nil)
 	_, e12 := s.RetiredEpochs(seal.PurposeData)
 	_, e13 := s.Epochs(st)
@@ -81,7 +81,7 @@ func TestLockedProcessDoesNothing(t *testing.T) {
 	_, e16 := s.IsArchiveTag("x", nil)
 	_, e17 := s.EncryptStream(io.Discard)
 	_, _, e18 := s.WithArchivedKeys(st)
-	e19 := s.Rotate(t.Context(), w.ledger, seal.RotatablePurposes)
+	e19 := s.RotateKeys(t.Context(), w.ledger, seal.RotatablePurposes)
 	for i, err := range []error{e1, e2, e3, e4, e5, e6, e7, e8, e9, e10, e11, e12, e13, e14, e15, e16, e17, e18, e19} {
 		if !errors.Is(err, seal.ErrSealed) {
 			t.Errorf("operation %d: %v", i+1, err)
@@ -90,7 +90,7 @@ func TestLockedProcessDoesNothing(t *testing.T) {
 	if !s.IsSealed() {
 		t.Error("not sealed")
 	}
-	if _, err := s.Inspect(t.Context(), st, w.all()); err != nil {
+	if _, err := s.InspectKeepers(t.Context(), st, w.all()); err != nil {
 		t.Errorf("inspecting needs no key: %v", err)
 	}
 	if _, err := s.Unseal(t.Context(), st, w.all()); err != nil {
@@ -116,13 +116,13 @@ func TestRecordsDecryptOnlyWithTheirAAD(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(sealed) != len(plain)+seal.Overhead {
+		if len(sealed) != len(plain)+seal.RecordOverhead {
 			t.Fatalf("overhead %d", len(sealed)-len(plain))
 		}
 		if got, err := w.first.Decrypt(seal.PurposeData, a, sealed); err != nil || !bytes.Equal(got, plain) {
 			t.Fatal(got, err)
 		}
-		refused := func(what string, s *seal.Seal, p seal.Purpose, a seal.AAD, b []byte) {
+		refused := func(what string, s *seal.Seal, p seal.KeyPurpose, a seal.AAD, b []byte) {
 			t.Helper()
 			if _, err := s.Decrypt(p, a, b); err != seal.ErrDecrypt {
 				t.Fatalf("%s: %v", what, err)
@@ -245,7 +245,7 @@ func TestLimits(t *testing.T) {
 	if _, err := s.Encrypt("no such purpose", aSecret, nil); !errors.Is(err, seal.ErrNoKeyForPurpose) {
 		t.Error(err)
 	}
-	if _, err := s.Epoch("no such purpose"); !errors.Is(err, seal.ErrNoKeyForPurpose) {
+	if _, err := s.CurrentEpochID("no such purpose"); !errors.Is(err, seal.ErrNoKeyForPurpose) {
 		t.Error(err)
 	}
 }
@@ -356,7 +356,10 @@ func TestOperationsReleaseKeys(t *testing.T) {
 			_, _ = s.Decrypt(seal.PurposeData, aSecret, nil)
 			_, _ = s.Decrypt(seal.PurposeCipher, aSecret, record)
 		},
-		"Epoch":         func(seal.State) { _, _ = s.Epoch(seal.PurposeData); _, _ = s.Epoch("none") },
+		"Epoch": func(seal.State) {
+			_, _ = s.CurrentEpochID(seal.PurposeData)
+			_, _ = s.CurrentEpochID("none")
+		},
 		"RetiredEpochs": func(seal.State) { _, _ = s.RetiredEpochs(seal.PurposeData) },
 		"Token":         func(seal.State) { _, _, _ = s.Token("k", "n") },
 		"TokenUnder": func(seal.State) {
@@ -388,8 +391,8 @@ func TestOperationsReleaseKeys(t *testing.T) {
 			drain(s.OpenArchive(bytes.NewReader(archive.Bytes()), []byte("another")))
 		},
 		"Recovery":      func(st seal.State) { _, _ = s.RecoveryShares(st) },
-		"Inspect":       func(st seal.State) { _, _ = s.Inspect(ctx, st, w.all()) },
-		"Refill":        func(st seal.State) { _, _ = s.Refill(ctx, st, w.all()) },
+		"Inspect":       func(st seal.State) { _, _ = s.InspectKeepers(ctx, st, w.all()) },
+		"Refill":        func(st seal.State) { _, _ = s.RefillKeepers(ctx, st, w.all()) },
 		"Epochs":        func(st seal.State) { _, _ = s.Epochs(st) },
 		"Reinstate":     func(st seal.State) { _, _, _ = s.ReactivateArchivedKeys(st) },
 		"Follow":        func(st seal.State) { _ = s.ReloadKeyring(st) },
@@ -402,7 +405,7 @@ func TestOperationsReleaseKeys(t *testing.T) {
 		},
 		"Rotate": func(st seal.State) {
 			l := &ledger{state: st}
-			_ = s.Rotate(ctx, l, []seal.Purpose{seal.PurposeCipher})
+			_ = s.RotateKeys(ctx, l, []seal.KeyPurpose{seal.PurposeCipher})
 			_ = s.ArchiveKeys(ctx, l, seal.PurposeData, [][]byte{seal.RecordEpoch(record)}, l.now().Generation)
 			_, _ = s.PruneKeys(ctx, l, time.Now())
 		},
@@ -456,10 +459,10 @@ type gatedKeeper struct {
 	asked, go_ chan struct{}
 }
 
-func (k *gatedKeeper) Fetch(ctx context.Context, s seal.ShareRef) ([]byte, error) {
+func (k *gatedKeeper) FetchShare(ctx context.Context, s seal.ShareRef) ([]byte, error) {
 	close(k.asked)
 	<-k.go_
-	return k.Keeper.Fetch(ctx, s)
+	return k.Keeper.FetchShare(ctx, s)
 }
 
 func BenchmarkEncryptDecrypt256(b *testing.B) {

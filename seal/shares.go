@@ -123,9 +123,9 @@ func combineSharesUnerased(points []indexedShare) (*locked.Buffer, error) {
 	return locked.Move(b), nil
 }
 
-// fingerprint returns a hash that identifies a share. It reveals nothing, because a share is a
+// shareFingerprint returns a hash that identifies a share. It reveals nothing, because a share is a
 // uniformly random scalar.
-func fingerprint(set [16]byte, index int, share []byte) (f [32]byte) {
+func shareFingerprint(set [16]byte, index int, share []byte) (f [32]byte) {
 	erase.Do(func() { // the state of a hash keeps the end of its input
 		h := sha256.New()
 		h.Write([]byte("spike-ha/seal/1/share-fingerprint\x00"))
@@ -142,7 +142,7 @@ func (s *ShareSet) matchesShare(index int, share []byte) bool {
 	if index < 1 || index > len(s.Fingerprints) || len(share) != shareSize {
 		return false
 	}
-	f := fingerprint(s.ID, index, share)
+	f := shareFingerprint(s.ID, index, share)
 	return subtle.ConstantTimeCompare(f[:], s.Fingerprints[index-1][:]) == 1
 }
 

@@ -44,9 +44,9 @@ const (
 
 // streamKind separates the uses of streams. A stream for one use does not open for another.
 type streamKind struct {
-	format  byte // first byte of the header; it differs from that of records
-	purpose Purpose
-	label   string // label of the key derivation
+	formatByte byte // first byte of the header; it differs from that of records
+	purpose    KeyPurpose
+	kdfLabel   string // label of the key derivation
 }
 
 var (
@@ -54,20 +54,20 @@ var (
 	archiveStream = streamKind{3, PurposeArchive, "spike-ha/seal/1/archive-stream-key"}
 )
 
-// stream has the common parts of both directions.
-type stream struct {
+// streamState has the common parts of both directions.
+type streamState struct {
 	seal *Seal
 	use  streamKind
 	// lockGeneration is from the start of the stream. Lock ends the stream, even if the process is unsealed
 	// again.
-	lockGeneration uint64
-	header         [streamHeaderSize]byte
-	context        []byte // authenticated with the header
-	next           uint64 // number of the next chunk
+	lockGeneration  uint64
+	header          [streamHeaderSize]byte
+	context         []byte // authenticated with the header
+	nextChunkNumber uint64 // number of the next chunk
 }
 
 // aad returns the AAD of each chunk: the header, and the context if there is one.
-func (s *stream) aad() []byte {
+func (s *streamState) aad() []byte {
 	if s.context == nil {
 		return s.header[:]
 	}
@@ -77,14 +77,15 @@ func (s *stream) aad() []byte {
 // withChunkCipher calls f with the cipher and the nonce of the next chunk; f must not keep them. It derives
 // the key again for each chunk. So a stream that waits for the network holds no key, and after Lock
 // there is none.
-func (s *stream) withChunkCipher(last bool, f func(aead cipher.AEAD, nonce []byte) error) error {
-	if s.next >= maxChunks {
-		return fmt.Errorf("%w: a stream has at most %d bytes", ErrTooLarge, uint64(maxChunks)*StreamChunkSize)
+func (s *streamState) withChunkCipher(last bool, f func(aead cipher.AEAD, nonce []byte) error) error {
+	if s.nextChunkNumber >= maxChunks {
+		return fmt.Errorf("%w: an encrypted stream has at most %d bytes",
+			ErrTooLarge, uint64(maxChunks)*StreamChunkSize)
 	}
 	if s.seal.lockGeneration() != s.lockGeneration {
 		return ErrSealed
 	}
-	k, err := s.seal.acquire()
+	k, err := s.seal.acquireKeys()
 	if err != nil {
 		return err
 	}
@@ -95,9 +96,9 @@ func (s *stream) withChunkCipher(last bool, f func(aead cipher.AEAD, nonce []byt
 	if e == nil || e.purpose != s.use.purpose {
 		return ErrDecrypt
 	}
-	info := kdfLabel(s.use.label, k.cluster.ID[:], id[:], process)
+	info := kdfLabel(s.use.kdfLabel, k.cluster.ID[:], id[:], process)
 	var nonce [nonceSize]byte
-	binary.BigEndian.PutUint64(nonce[3:], s.next)
+	binary.BigEndian.PutUint64(nonce[3:], s.nextChunkNumber)
 	if last {
 		nonce[nonceSize-1] = 1
 	}
@@ -107,7 +108,7 @@ func (s *stream) withChunkCipher(last bool, f func(aead cipher.AEAD, nonce []byt
 			err = f(aead, nonce[:])
 		}
 	})
-	s.next++
+	s.nextChunkNumber++
 	return err
 }
 
@@ -134,31 +135,31 @@ func (s *Seal) EncryptStream(dst io.Writer) (io.WriteCloser, error) {
 
 func (s *Seal) encryptStream(use streamKind, dst io.Writer, context []byte) (io.WriteCloser, error) {
 	w := &streamWriter{
-		stream: stream{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context},
-		dst:    dst,
-		buffer: make([]byte, 0, StreamChunkSize+tagSize),
+		streamState: streamState{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context},
+		dst:         dst,
+		buffer:      make([]byte, 0, StreamChunkSize+gcmTagSize),
 	}
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, err
 	}
 	defer k.release()
-	header := append(w.header[:0], use.format)
+	header := append(w.header[:0], use.formatByte)
 	// Exists, because checkKeyring requires every purpose.
-	id, process := k.current[use.purpose].id, k.encryptor.Load().process
+	id, process := k.currentEpochs[use.purpose].id, k.encryptor.Load().processID
 	header = append(append(header, id[:]...), process[:]...)
 	rand.Read(header[len(header):streamHeaderSize])
 	return w, nil
 }
 
 type streamWriter struct {
-	stream
+	streamState
 	dst    io.Writer
 	buffer []byte // plaintext of the next chunk, with room for its tag
 	err    error  // first error; the writer keeps it
 }
 
-var errStreamClosed = errors.New("seal: the stream was closed")
+var errStreamClosed = errors.New("seal: the encrypting stream was closed and accepts no more data")
 
 // Write implements io.Writer.
 func (w *streamWriter) Write(p []byte) (n int, err error) {
@@ -188,7 +189,7 @@ func (w *streamWriter) Close() error {
 }
 
 func (w *streamWriter) flush(last bool) {
-	first := w.next == 0
+	first := w.nextChunkNumber == 0
 	sealed := w.buffer
 	w.err = w.withChunkCipher(last, func(aead cipher.AEAD, nonce []byte) error {
 		// In place, because the buffer has room for the tag.
@@ -216,8 +217,8 @@ func (s *Seal) DecryptStream(src io.Reader) (io.Reader, error) {
 
 func (s *Seal) decryptStream(use streamKind, src io.Reader, context []byte) (io.Reader, error) {
 	r := &streamReader{
-		stream: stream{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context},
-		src:    src,
+		streamState: streamState{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context},
+		src:         src,
 	}
 	if s.IsSealed() {
 		return nil, ErrSealed
@@ -226,14 +227,14 @@ func (s *Seal) decryptStream(use streamKind, src io.Reader, context []byte) (io.
 }
 
 type streamReader struct {
-	stream
+	streamState
 	src io.Reader
 	// buffer has room for a chunk and one more byte, which shows that the chunk is not the last. It
 	// is nil until the header is read.
-	buffer    []byte
-	lookahead int    // bytes of the next chunk at the end of the buffer: 0 or 1
-	plain     []byte // decrypted bytes that were not read yet, in the buffer
-	err       error  // first error; the reader keeps it
+	buffer          []byte
+	lookaheadBytes  int    // bytes of the next chunk at the end of the buffer: 0 or 1
+	unreadPlaintext []byte // decrypted bytes that were not read yet, in the buffer
+	err             error  // first error; the reader keeps it
 }
 
 // Read implements io.Reader.
@@ -241,48 +242,48 @@ func (r *streamReader) Read(p []byte) (int, error) {
 	if len(p) == 0 {
 		return 0, nil
 	}
-	for len(r.plain) == 0 && r.err == nil {
-		r.fill()
+	for len(r.unreadPlaintext) == 0 && r.err == nil {
+		r.decryptNextChunk()
 	}
-	if len(r.plain) == 0 {
+	if len(r.unreadPlaintext) == 0 {
 		return 0, r.err
 	}
-	n := copy(p, r.plain)
-	clear(r.plain[:n])
-	r.plain = r.plain[n:]
+	n := copy(p, r.unreadPlaintext)
+	clear(r.unreadPlaintext[:n])
+	r.unreadPlaintext = r.unreadPlaintext[n:]
 	return n, nil
 }
 
-// fill decrypts the next chunk. It may set both plain and err. Then Read returns the data first.
-func (r *streamReader) fill() {
-	const sealed = StreamChunkSize + tagSize
+// decryptNextChunk decrypts the next chunk. It may set both plain and err. Then Read returns the data first.
+func (r *streamReader) decryptNextChunk() {
+	const sealed = StreamChunkSize + gcmTagSize
 	if r.buffer == nil {
 		if _, err := io.ReadFull(r.src, r.header[:]); err != nil {
 			r.err = eofAsDecryptError(err)
 			return
 		}
-		if r.header[0] != r.use.format {
+		if r.header[0] != r.use.formatByte {
 			r.err = ErrDecrypt
 			return
 		}
 		r.buffer = make([]byte, sealed+1)
 	}
-	copy(r.buffer, r.buffer[sealed:][:r.lookahead])
-	n, err := io.ReadFull(r.src, r.buffer[r.lookahead:])
-	n += r.lookahead
+	copy(r.buffer, r.buffer[sealed:][:r.lookaheadBytes])
+	n, err := io.ReadFull(r.src, r.buffer[r.lookaheadBytes:])
+	n += r.lookaheadBytes
 	last := err != nil
 	switch {
 	case last && !errors.Is(eofAsDecryptError(err), ErrDecrypt):
 		r.err = err
 		return
-	case last && (n < tagSize || n == tagSize && r.next > 0):
+	case last && (n < gcmTagSize || n == gcmTagSize && r.nextChunkNumber > 0):
 		// The stream was cut, or has an empty last chunk, which EncryptStream never writes.
 		r.err = ErrDecrypt
 		return
 	case !last:
 		n = sealed
 	}
-	r.lookahead = 1
+	r.lookaheadBytes = 1
 	var plain []byte
 	r.err = r.withChunkCipher(last, func(aead cipher.AEAD, nonce []byte) (err error) {
 		if plain, err = aead.Open(r.buffer[:0], nonce, r.buffer[:n], r.aad()); err != nil { // in place
@@ -293,7 +294,7 @@ func (r *streamReader) fill() {
 	if r.err != nil {
 		return
 	}
-	r.plain = plain
+	r.unreadPlaintext = plain
 	if last {
 		r.err = io.EOF
 	}

@@ -7,21 +7,23 @@ import (
 	"time"
 )
 
-// Purpose separates the keys. A key of one purpose does not decrypt records of another.
-type Purpose string
+// KeyPurpose separates the keys. A key of one purpose does not decrypt records of another.
+type KeyPurpose string
 
 // Purposes that every keyring has.
 const (
-	PurposeData      Purpose = "data"       // values of secrets, bodies of policies
-	PurposePath      Purpose = "path"       // names, and the tokens that stand for them
-	PurposeArchive   Purpose = "archive"    // snapshots and log segments in buckets
-	PurposeCipher    Purpose = "cipher"     // records of the cipher API
-	PurposeAuditPath Purpose = "audit-path" // hashed and encrypted paths in audit records
-	PurposeTokenMAC  Purpose = "token-mac"  // request fingerprints
+	PurposeData      KeyPurpose = "data"       // values of secrets, bodies of policies
+	PurposePath      KeyPurpose = "path"       // names, and the tokens that stand for them
+	PurposeArchive   KeyPurpose = "archive"    // snapshots and log segments in buckets
+	PurposeCipher    KeyPurpose = "cipher"     // records of the cipher API
+	PurposeAuditPath KeyPurpose = "audit-path" // hashed and encrypted paths in audit records
+	PurposeTokenMAC  KeyPurpose = "token-mac"  // request fingerprints
 )
 
 // in sorted order
-var purposes = []Purpose{PurposeArchive, PurposeAuditPath, PurposeCipher, PurposeData, PurposePath, PurposeTokenMAC}
+var keyPurposes = []KeyPurpose{
+	PurposeArchive, PurposeAuditPath, PurposeCipher, PurposeData, PurposePath, PurposeTokenMAC,
+}
 
 // ClusterRef identifies a cluster. The id never changes; a restore raises the incarnation.
 type ClusterRef struct {
@@ -53,20 +55,22 @@ func (s *ShareSet) Validate() error {
 	case s.ID == [16]byte{}:
 		return fmt.Errorf("%w: the share set has no id", ErrInvalidShareSet)
 	case s.Shares < 1 || s.Shares > MaxShares:
-		return fmt.Errorf("%w: %d shares; must be 1 to %d", ErrInvalidShareSet, s.Shares, MaxShares)
+		return fmt.Errorf("%w: the root key cannot be split into %d shares; must be 1 to %d",
+			ErrInvalidShareSet, s.Shares, MaxShares)
 	case s.Threshold < 1 || s.Threshold > s.Shares:
 		return fmt.Errorf("%w: a threshold of %d is not possible with %d shares",
 			ErrInvalidShareSet, s.Threshold, s.Shares)
 	case len(s.Fingerprints) != s.Shares:
-		return fmt.Errorf("%w: there are %d fingerprints for %d shares",
+		return fmt.Errorf("%w: there are %d fingerprints for %d shares; each share needs one",
 			ErrInvalidShareSet, len(s.Fingerprints), s.Shares)
 	case len(s.Keepers) != s.Shares:
-		return fmt.Errorf("%w: %d Keepers for %d shares", ErrInvalidShareSet, len(s.Keepers), s.Shares)
+		return fmt.Errorf("%w: %d Keepers for %d shares; the numbers must be equal",
+			ErrInvalidShareSet, len(s.Keepers), s.Shares)
 	}
 	seen := make(map[string]bool, len(s.Keepers))
 	for _, name := range s.Keepers {
 		if name != "" && seen[name] {
-			return fmt.Errorf("%w: Keeper %q has two shares", ErrInvalidShareSet, name)
+			return fmt.Errorf("%w: Keeper %q has two shares; each Keeper may hold only one", ErrInvalidShareSet, name)
 		}
 		seen[name] = true
 	}
@@ -89,13 +93,13 @@ type State struct {
 
 // Epoch identifies the current key of a purpose.
 type Epoch struct {
-	Purpose Purpose
+	Purpose KeyPurpose
 	ID      []byte
 }
 
 // EpochInfo describes one key of the keyring, without the key.
 type EpochInfo struct {
-	Purpose Purpose
+	Purpose KeyPurpose
 	ID      []byte
 	Created time.Time // by the clock of the peer that made it
 	Status  EpochStatus
@@ -126,22 +130,22 @@ type Ledger interface {
 	// State reads the state after a read-index round, so it includes everything acknowledged before
 	// the call.
 	State(ctx context.Context) (State, error)
-	// Begin makes set the pending one and replaces any other. It fails with ErrSuperseded if the id
-	// of the committed set is not supersedes; zero means that none is committed. Begin, Commit and
+	// BeginShareSet makes set the pending one and replaces any other. It fails with ErrSuperseded if the id
+	// of the committed set is not supersedes; zero means that none is committed. Begin, CommitShareSet and
 	// Replace fail with ErrOperatorSealed if generation is not that of the state. Then an operator
 	// has sealed, unsealed or restored the cluster since the caller read the state.
-	Begin(ctx context.Context, set ShareSet, supersedes [16]byte, generation uint64) error
-	// Commit makes the pending set the committed one, together with the keyring under its root key.
+	BeginShareSet(ctx context.Context, set ShareSet, supersedes [16]byte, generation uint64) error
+	// CommitShareSet makes the pending set the committed one, together with the keyring under its root key.
 	// It fails with ErrSuperseded if that set is not pending.
-	Commit(ctx context.Context, c ShareSetCommit, generation uint64) error
-	// Abandon drops the pending set, so that it can never be committed. It fails with ErrSuperseded
+	CommitShareSet(ctx context.Context, c ShareSetCommit, generation uint64) error
+	// AbandonShareSet drops the pending set, so that it can never be committed. It fails with ErrSuperseded
 	// if setID is not pending.
-	Abandon(ctx context.Context, setID [16]byte) error
-	// Replace replaces the keyring was by keyring, which is encrypted under the root key of the
+	AbandonShareSet(ctx context.Context, setID [16]byte) error
+	// ReplaceKeyring replaces the keyring was by keyring, which is encrypted under the root key of the
 	// committed set setID. It fails with ErrShareSetPending while a set is pending. It fails with
 	// ErrSuperseded if setID is not committed or was is not the current keyring. So a caller that
-	// commits a set for an existing keyring must read that keyring after Begin.
-	Replace(ctx context.Context, setID [16]byte, was, keyring []byte, epochs []Epoch, generation uint64) error
+	// commits a set for an existing keyring must read that keyring after BeginShareSet.
+	ReplaceKeyring(ctx context.Context, setID [16]byte, was, keyring []byte, epochs []Epoch, generation uint64) error
 }
 
 // ShareRef identifies one share.
@@ -157,46 +161,46 @@ type ShareRef struct {
 type Keeper interface {
 	// Name returns the Keeper's stable name, as in ShareSet.Keepers.
 	Name() string
-	// Place stores a share as pending. If the Keeper already has a share of the set, current or
-	// pending, Place replaces it. Errors: ErrOtherCluster (the Keeper serves another cluster),
+	// PlaceShare stores a share as pending. If the Keeper already has a share of the set, current or
+	// pending, PlaceShare replaces it. Errors: ErrOtherCluster (the Keeper serves another cluster),
 	// ErrStaleRequest (it knows a higher incarnation), ErrNotMember (it does not know this process as a
 	// member of the cluster, and has another share).
-	Place(ctx context.Context, slot ShareRef, share []byte) error
-	// Fetch returns the share of exactly this slot, current or pending.
+	PlaceShare(ctx context.Context, slot ShareRef, share []byte) error
+	// FetchShare returns the share of exactly this slot, current or pending.
 	// Errors: ErrNoShare, ErrOtherShareSet, ErrOtherCluster, ErrStaleRequest, ErrNotMember.
-	Fetch(ctx context.Context, slot ShareRef) ([]byte, error)
-	// Activate makes the set current and drops the previous current one. It may be repeated. asOf is
+	FetchShare(ctx context.Context, slot ShareRef) ([]byte, error)
+	// ActivateShare makes the set current and drops the previous current one. It may be repeated. asOf is
 	// the Index of a state in which the set is committed. A Keeper that was activated with a newer
-	// state refuses with ErrStaleRequest. Errors: as Fetch.
-	Activate(ctx context.Context, cluster ClusterRef, set [16]byte, asOf uint64) error
-	// Prove answers a challenge with the share of exactly this slot, current or pending, without
-	// revealing the share. See Proof. Errors: as Fetch.
-	Prove(ctx context.Context, slot ShareRef, nonce [32]byte) (proof [32]byte, err error)
+	// state refuses with ErrStaleRequest. Errors: as FetchShare.
+	ActivateShare(ctx context.Context, cluster ClusterRef, set [16]byte, asOf uint64) error
+	// ProveShare answers a challenge with the share of exactly this slot, current or pending, without
+	// revealing the share. See Proof. Errors: as FetchShare.
+	ProveShare(ctx context.Context, slot ShareRef, nonce [32]byte) (proof [32]byte, err error)
 	// ListShares lists the slots of the Keeper's shares, without the shares.
 	ListShares(ctx context.Context) ([]ShareRef, error)
 }
 
-// Health is the result of asking a Keeper for its share.
-type Health string
+// KeeperHealth is the result of asking a Keeper for its share.
+type KeeperHealth string
 
 // Possible results.
 const (
-	HealthGood        Health = "good"        // has the right share, proven or fetched
-	HealthUnverified  Health = "held"        // says that it holds its share; not verified
-	HealthEmpty       Health = "empty"       // restarted, or never had a share
-	HealthWrongShare  Health = "wrong"       // has a share that does not match the fingerprint
-	HealthStale       Health = "stale"       // holds another set, or another incarnation, of this cluster
-	HealthForeign     Health = "foreign"     // serves another cluster, or is not in the share set
-	HealthRefusing    Health = "refusing"    // does not know this peer as a member of the cluster
-	HealthUnreachable Health = "unreachable" // did not answer in time, or could not be reached
-	HealthUnknown     Health = "unknown"     // was not waited for, because enough others had answered
+	HealthGood        KeeperHealth = "good"        // has the right share, proven or fetched
+	HealthUnverified  KeeperHealth = "held"        // says that it holds its share; not verified
+	HealthEmpty       KeeperHealth = "empty"       // restarted, or never had a share
+	HealthWrongShare  KeeperHealth = "wrong"       // has a share that does not match the fingerprint
+	HealthStale       KeeperHealth = "stale"       // holds another set, or another incarnation, of this cluster
+	HealthForeign     KeeperHealth = "foreign"     // serves another cluster, or is not in the share set
+	HealthRefusing    KeeperHealth = "refusing"    // does not know this peer as a member of the cluster
+	HealthUnreachable KeeperHealth = "unreachable" // did not answer in time, or could not be reached
+	HealthUnknown     KeeperHealth = "unknown"     // was not waited for, because enough others had answered
 )
 
 // KeeperReport is the result of asking one Keeper. It holds no secret.
 type KeeperReport struct {
 	Name     string
 	Index    int // index of its share in the committed set; 0 if it has none
-	Health   Health
+	Health   KeeperHealth
 	Detail   string // for people; empty when good
 	Refilled bool   // its share was placed again; Health is the state after that
 }

@@ -48,7 +48,11 @@ func (s *Seal) UnsealCurrent(
 		if err := ctx.Err(); err != nil {
 			return reports, fmt.Errorf("seal: unsealing was canceled or timed out: %w", err)
 		}
-		return reports, &NotEnoughSharesError{Good: len(points), Needed: st.Committed.Threshold, Reports: reports}
+		return reports, &NotEnoughSharesError{
+			GoodShares:   len(points),
+			NeededShares: st.Committed.Threshold,
+			Reports:      reports,
+		}
 	}
 	return reports, s.unseal(st, points[:st.Committed.Threshold], ticket, began)
 }
@@ -72,7 +76,7 @@ func checkUnsealable(st State) error {
 // Lock. ErrSealed means that Lock was called in the meantime.
 func (s *Seal) ReloadKeyring(st State) error {
 	ticket := s.lockGeneration()
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return nil
 	}
@@ -82,7 +86,7 @@ func (s *Seal) ReloadKeyring(st State) error {
 	case st.Committed == nil:
 		return nil
 	case k.isUpToDate(st):
-		k.generation.Store(st.Generation)
+		k.sealGeneration.Store(st.Generation)
 		return nil
 	case k.belongsTo(st):
 	case k.hasAllRecordKeys(st): // the same keys under another root key
@@ -94,13 +98,13 @@ func (s *Seal) ReloadKeyring(st State) error {
 	if err != nil {
 		return err
 	}
-	return s.install(fresh, ticket)
+	return s.installKeys(fresh, ticket)
 }
 
 // hasKeysFor reports whether the keys in use are of the state's share set. ReloadKeyring keeps their keyring
 // up to date.
 func (s *Seal) hasKeysFor(st State) bool {
-	k, err := s.acquire()
+	k, err := s.acquireKeys()
 	if err != nil {
 		return false
 	}
@@ -124,8 +128,8 @@ func (s *Seal) unseal(st State, points []indexedShare, ticket uint64, began [16]
 	if err != nil {
 		return err
 	}
-	mayReplace := func(inUse *keySet) bool { return inUse.set.ID == began || inUse.belongsTo(st) }
-	if err := s.installIf(k, ticket, mayReplace); err != nil {
+	mayReplace := func(inUse *keySet) bool { return inUse.shareSet.ID == began || inUse.belongsTo(st) }
+	if err := s.installKeysIf(k, ticket, mayReplace); err != nil {
 		return err
 	}
 	s.log.Info("unsealed", "cluster", st.Cluster.String(), "threshold", st.Committed.Threshold)
@@ -134,9 +138,9 @@ func (s *Seal) unseal(st State, points []indexedShare, ticket uint64, began [16]
 
 // shareHolder is a share of the set and the Keeper that should have it.
 type shareHolder struct {
-	index  int
-	name   string
-	keeper Keeper // nil: not among those configured
+	shareIndex int
+	name       string
+	keeper     Keeper // nil: not among those configured
 }
 
 // matchKeepers matches the set's shares with the Keepers by name. It reports the Keepers that have no
@@ -167,16 +171,16 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 	defer cancel()
 	shares, strangers := matchKeepers(st.Committed, keepers)
 	type fetchResult struct {
-		at     int
-		share  []byte
-		report KeeperReport
+		holderPosition int
+		share          []byte
+		report         KeeperReport
 	}
 	answers := make(chan fetchResult, len(shares)) // buffered, so that a late answer never blocks
 	reports := make([]KeeperReport, len(shares))
 	for i, a := range shares {
 		reports[i] = KeeperReport{
 			Name:   a.name,
-			Index:  a.index,
+			Index:  a.shareIndex,
 			Health: HealthUnknown,
 			Detail: "enough other Keepers responded first",
 		}
@@ -189,7 +193,7 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 	waiting := len(shares)
 	take := func(a fetchResult) {
 		waiting--
-		reports[a.at] = a.report
+		reports[a.holderPosition] = a.report
 		if a.report.Health == HealthGood {
 			points = append(points, indexedShare{a.report.Index, a.share})
 		}
@@ -236,20 +240,20 @@ func fetchShare(ctx context.Context, st State, a shareHolder) ([]byte, KeeperRep
 	if a.keeper == nil {
 		return nil, noAddressReport(a)
 	}
-	share, err := a.keeper.Fetch(ctx, ShareRef{st.Cluster, st.Committed.ID, a.index})
+	share, err := a.keeper.FetchShare(ctx, ShareRef{st.Cluster, st.Committed.ID, a.shareIndex})
 	if err != nil {
-		return nil, failureReport(a.name, a.index, err)
+		return nil, failureReport(a.name, a.shareIndex, err)
 	}
-	if !st.Committed.matchesShare(a.index, share) {
+	if !st.Committed.matchesShare(a.shareIndex, share) {
 		locked.Wipe(share)
 		return nil, KeeperReport{
 			Name:   a.name,
-			Index:  a.index,
+			Index:  a.shareIndex,
 			Health: HealthWrongShare,
 			Detail: "the Keeper's share does not match the fingerprint in the replicated state",
 		}
 	}
-	return share, KeeperReport{Name: a.name, Index: a.index, Health: HealthGood}
+	return share, KeeperReport{Name: a.name, Index: a.shareIndex, Health: HealthGood}
 }
 
 // failureReport turns the error of a Keeper into a report. A Keeper that refuses because it is asked too

@@ -71,7 +71,7 @@ func (v vector) unsealed(t testing.TB) (*Seal, error) {
 	}
 	s := quietSeal(Config{})
 	t.Cleanup(s.Lock)
-	return s, s.install(k, 0)
+	return s, s.installKeys(k, 0)
 }
 
 // check tests one vector.
@@ -89,7 +89,7 @@ func (v vector) check(t *testing.T) {
 		}
 		defer destroyAll(shares)
 		for i, s := range shares {
-			f := fingerprint(set, i+1, s.Bytes())
+			f := shareFingerprint(set, i+1, s.Bytes())
 			if got := hex.EncodeToString(s.Bytes()); got != v[fmt.Sprintf("share-%d", i+1)] {
 				t.Errorf("share %d is %s", i+1, got)
 			}
@@ -124,7 +124,7 @@ func (v vector) check(t *testing.T) {
 	}
 	switch v["vector"] {
 	case "record":
-		got, err := s.Decrypt(Purpose(v["purpose"]), v.aad(t), unhex(t, v["sealed"]))
+		got, err := s.Decrypt(KeyPurpose(v["purpose"]), v.aad(t), unhex(t, v["sealed"]))
 		if !errors.Is(err, want) || string(got) != v["plain"] {
 			t.Errorf("got %q, %v", got, err)
 		}
@@ -228,7 +228,7 @@ func writeVectors(t *testing.T) {
 			t.Fatal(err)
 		}
 		for i, s := range shares {
-			f := fingerprint(set, i+1, s.Bytes())
+			f := shareFingerprint(set, i+1, s.Bytes())
 			pairs = append(pairs, fmt.Sprintf("share-%d", i+1), h(s.Bytes()), fmt.Sprintf("fingerprint-%d", i+1),
 				h(f[:]))
 		}
@@ -246,7 +246,7 @@ func writeVectors(t *testing.T) {
 	}
 
 	ring := &sealpb.Keyring{}
-	for i, p := range purposes {
+	for i, p := range keyPurposes {
 		r := &sealpb.Ring{Purpose: string(p)}
 		for e := 2; e > 0; e-- { // two epochs each, newest first
 			r.Epochs = append(r.Epochs, &sealpb.Epoch{
@@ -315,7 +315,7 @@ func writeVectors(t *testing.T) {
 	}
 	with := func(pairs ...string) { emit(append(pairs, base...)...) }
 	a := AAD{Kind: "secret", Token: []byte{1, 2, 3}, Version: 9}
-	record := func(about, expect string, p Purpose, a AAD, plain string, blob []byte) {
+	record := func(about, expect string, p KeyPurpose, a AAD, plain string, blob []byte) {
 		pairs := []string{
 			"vector", "record", "about", about, "expect", expect, "purpose", string(p), "kind", a.Kind,
 			"token", h(a.Token), "version", strconv.FormatUint(a.Version, 10), "sealed", h(blob),

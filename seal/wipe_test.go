@@ -60,7 +60,7 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 		do    func(*world) error
 	}{
 		"rotate": {[3]int64{0, 7, 0}, func(w *world) error {
-			return w.first.Rotate(ctx, w.ledger, seal.RotatablePurposes)
+			return w.first.RotateKeys(ctx, w.ledger, seal.RotatablePurposes)
 		}},
 		"list keys": {[3]int64{0, 3, 0}, func(w *world) error { _, err := w.first.Epochs(w.now()); return err }},
 		"reinstate": {[3]int64{0, 7, 0}, func(w *world) error {
@@ -77,7 +77,7 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 		}},
 		"refill": {[3]int64{0, 0, 4}, func(w *world) error {
 			w.keepers[0].restart()
-			_, err := w.first.Refill(ctx, w.now(), w.all())
+			_, err := w.first.RefillKeepers(ctx, w.now(), w.all())
 			return err
 		}},
 		"unseal with a share that does not fit": {[3]int64{0, 0, 1}, func(w *world) error {
@@ -171,7 +171,7 @@ func TestFailedProposalsAreWiped(t *testing.T) {
 			var watch *locked.WipeCounter
 			k := newKeepers(1)[0]
 			k.fault(f)
-			err := propose(seal.SplitOptions{Shares: 1, Threshold: 1, Keepers: []seal.Keeper{overtaking{k, func() {
+			err := propose(seal.SplitOptions{ShareCount: 1, Threshold: 1, Keepers: []seal.Keeper{overtaking{k, func() {
 				for _, share := range k.shares {
 					watch = locked.NewWipeCounter(share)
 				}

@@ -57,7 +57,7 @@ func (s *Seal) RootAndPathKey() (root, path []byte) {
 			path = bytes.Clone(e.key)
 		}
 	}
-	return bytes.Clone(k.root.Bytes()), path
+	return bytes.Clone(k.rootKey.Bytes()), path
 }
 
 // Each refused keyring is just beyond a limit. Its keys are wiped.

@@ -244,7 +244,7 @@ func (a *Archive) putWithFreeName(
 		if err != nil {
 			return item, err
 		}
-		item, err = a.create(ctx, a.bucket, item, size, content)
+		item, err = a.createObject(ctx, a.bucket, item, size, content)
 		if !errors.Is(err, ErrExists) {
 			return item, err
 		}
@@ -266,20 +266,20 @@ func (a *Archive) putWithFreeName(
 	}
 }
 
-func (a *Archive) create(
+func (a *Archive) createObject(
 	ctx context.Context, in Bucket, item ObjectInfo, size int64, content io.ReadSeeker,
 ) (ObjectInfo, error) {
 	item.Size = size
-	failpoint.Hit(failpoint.SnapshotPutBefore)
+	failpoint.Hit(failpoint.BeforeArchiveUpload)
 	if err := in.Create(ctx, a.prefix+item.Name, size, content); err != nil {
 		return item, fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(in), err)
 	}
-	failpoint.Hit(failpoint.SnapshotPutAfter)
+	failpoint.Hit(failpoint.AfterArchiveUpload)
 	return item, nil
 }
 
-// open opens a copy of an object and checks that its header matches its name.
-func (a *Archive) open(
+// openObject opens a copy of an object and checks that its header matches its name.
+func (a *Archive) openObject(
 	ctx context.Context, from Bucket, item ObjectInfo,
 ) (h Header, raw []byte, body *bufio.Reader, done func(), err error) {
 	rc, _, err := from.Open(ctx, a.prefix+item.Name)
@@ -301,7 +301,7 @@ func (a *Archive) open(
 // been read.
 func (a *Archive) ReadHeader(ctx context.Context, item ObjectInfo) (h Header, err error) {
 	err = a.tryEachReplica(ctx, item, func(from Bucket) (bool, error) {
-		head, _, _, done, err := a.open(ctx, from, item)
+		head, _, _, done, err := a.openObject(ctx, from, item)
 		if err == nil {
 			done()
 		}
@@ -331,7 +331,7 @@ func (a *Archive) readBody(ctx context.Context, item ObjectInfo, c Cipher, read 
 func (a *Archive) readCopy(
 	ctx context.Context, from Bucket, item ObjectInfo, c Cipher, read func(Header, io.Reader) error,
 ) error {
-	h, raw, body, done, err := a.open(ctx, from, item)
+	h, raw, body, done, err := a.openObject(ctx, from, item)
 	if err != nil {
 		return err
 	}
@@ -374,7 +374,7 @@ func (a *Archive) ReadSegment(
 func (a *Archive) readEntries(
 	ctx context.Context, from Bucket, item ObjectInfo, c Cipher, each func(LogEntry) error,
 ) (Header, error) {
-	h, raw, body, done, err := a.open(ctx, from, item)
+	h, raw, body, done, err := a.openObject(ctx, from, item)
 	if err != nil {
 		return h, err
 	}
@@ -390,7 +390,7 @@ func (a *Archive) readEntries(
 		case err != nil:
 			err = entryError(err)
 		case pb.Index < at || pb.Index > h.Last:
-			err = fmt.Errorf("%w: log entry %d is out of order", ErrFormat, pb.Index)
+			err = fmt.Errorf("%w: log entry %d is out of order in the archived segment", ErrFormat, pb.Index)
 		default:
 			at = pb.Index + 1
 			err = each(LogEntry{pb.Index, pb.Term, pb.Data})
@@ -426,7 +426,7 @@ func (a *Archive) ReadKeyring(ctx context.Context, item ObjectInfo) (h Header, s
 func (a *Archive) readKeyring(
 	ctx context.Context, from Bucket, item ObjectInfo,
 ) (h Header, sealState []byte, err error) {
-	h, raw, body, done, err := a.open(ctx, from, item)
+	h, raw, body, done, err := a.openObject(ctx, from, item)
 	if err != nil {
 		return h, nil, err
 	}

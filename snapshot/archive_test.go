@@ -95,8 +95,8 @@ func TestReplayOfAnySegmentation(t *testing.T) {
 		}
 		list = rapid.Permutation(list).Draw(rt, "order")
 		index := rapid.Uint64Range(1, last).Draw(rt, "index")
-		plan, err := snapshot.MakePlan(list, 0, index)
-		if err != nil || plan.Last != index {
+		plan, err := snapshot.PlanRestore(list, 0, index)
+		if err != nil || plan.TargetIndex != index {
 			rt.Fatalf("%+v: %v", plan, err)
 		}
 		if want := uint64(0); index >= middle && plan.Snapshot.Last == want {
@@ -109,8 +109,8 @@ func TestReplayOfAnySegmentation(t *testing.T) {
 		if want := wantState("empty", 1, index); s.state != want {
 			rt.Fatalf("state %q, want %q", s.state, want)
 		}
-		all, err := snapshot.MakePlan(list, 0, 0)
-		if err != nil || all.Last != last {
+		all, err := snapshot.PlanRestore(list, 0, 0)
+		if err != nil || all.TargetIndex != last {
 			rt.Fatalf("as far as it goes: %+v, %v", all, err)
 		}
 	})
@@ -120,11 +120,11 @@ func TestGaps(t *testing.T) {
 	t.Parallel()
 	a := snapshot.New(newMemory(), "", t.TempDir())
 	list := func() []snapshot.ObjectInfo { return must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)) }
-	if _, err := snapshot.MakePlan(list(), 0, 0); !errors.Is(err, snapshot.ErrNoSnapshot) {
+	if _, err := snapshot.PlanRestore(list(), 0, 0); !errors.Is(err, snapshot.ErrNoSnapshot) {
 		t.Errorf("an empty archive: %v", err)
 	}
 	putSegment(t, a, 1, 1, 10)
-	if _, err := snapshot.MakePlan(list(), 1, 5); !errors.Is(err, snapshot.ErrNoSnapshot) {
+	if _, err := snapshot.PlanRestore(list(), 1, 5); !errors.Is(err, snapshot.ErrNoSnapshot) {
 		t.Errorf("no snapshot: %v", err)
 	}
 	putSnapshot(t, a, 1, 10, "s")
@@ -140,24 +140,25 @@ func TestGaps(t *testing.T) {
 		40: {20, 40, 25},
 	} {
 		var gap *snapshot.GapError
-		if _, err := snapshot.MakePlan(list(), 1, index); !errors.As(err, &gap) || *gap != want {
+		if _, err := snapshot.PlanRestore(list(), 1, index); !errors.As(err, &gap) || *gap != want {
 			t.Errorf("to %d: %v, want %+v", index, err, want)
 		}
 	}
-	if plan, err := snapshot.MakePlan(list(), 1, 20); err != nil || len(plan.Segments) != 1 {
+	if plan, err := snapshot.PlanRestore(list(), 1, 20); err != nil || len(plan.Segments) != 1 {
 		t.Errorf("%+v, %v", plan, err)
 	}
-	if _, err := snapshot.MakePlan(list(), 1, 5); !errors.Is(err, snapshot.ErrNoSnapshot) {
+	if _, err := snapshot.PlanRestore(list(), 1, 5); !errors.Is(err, snapshot.ErrNoSnapshot) {
 		t.Errorf("to before the first snapshot: %v", err)
 	}
 	// A snapshot closes the gap, but only one of the same incarnation.
 	putSnapshot(t, a, 2, 26, "other")
-	if plan, err := snapshot.MakePlan(list(), 0, 0); err != nil || plan.Snapshot.Incarnation != 2 || plan.Last != 26 ||
+	if plan, err := snapshot.PlanRestore(list(), 0, 0); err != nil || plan.Snapshot.Incarnation != 2 ||
+		plan.TargetIndex != 26 ||
 		len(plan.Segments) > 0 {
 		t.Errorf("%+v, %v", plan, err)
 	}
 	putSnapshot(t, a, 1, 24, "s")
-	if plan, err := snapshot.MakePlan(list(), 1, 0); err != nil || plan.Last != 30 {
+	if plan, err := snapshot.PlanRestore(list(), 1, 0); err != nil || plan.TargetIndex != 30 {
 		t.Errorf("%+v, %v", plan, err)
 	}
 }
@@ -314,7 +315,8 @@ func TestReplayStopsAtWhatItCannotRead(t *testing.T) {
 		putSnapshot(t, a, 1, 10, "state")
 		second := putSegment(t, a, 1, 11, 20)
 		putSegment(t, a, 1, 21, 30)
-		plan := must[snapshot.RestorePlan](t)(snapshot.MakePlan(must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)), 0,
+		plan := must[snapshot.RestorePlan](t)(snapshot.PlanRestore(must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)),
+			0,
 			0))
 		if harm != nil {
 			harm(m, second.Name)
@@ -336,7 +338,7 @@ func TestReplayReportsItsProgress(t *testing.T) {
 		putSnapshot(t, a, 1, 10, ""), putSegment(t, a, 1, 11, 12),
 		putSegment(t, a, 1, 14, 15),
 	}
-	plan := snapshot.RestorePlan{Snapshot: list[0], Segments: list[1:], Last: 15}
+	plan := snapshot.RestorePlan{Snapshot: list[0], Segments: list[1:], TargetIndex: 15}
 	var done []snapshot.ObjectInfo
 	progress := func(i snapshot.ObjectInfo) { done = append(done, i) }
 	h, entries, err := a.Replay(ctx, plan, box(1), new(sum), progress)
@@ -345,7 +347,7 @@ func TestReplayReportsItsProgress(t *testing.T) {
 	}
 	for want, err := range map[string]error{
 		"from index 13 to 13 are missing, and index 15 was asked for; restore to 12": err,
-		"ends at index 12, and index 13": errOf(snapshot.MakePlan(list[:2],
+		"ends at index 12, and index 13": errOf(snapshot.PlanRestore(list[:2],
 			1, 13)),
 	} {
 		if !strings.Contains(fmt.Sprint(err), want) {

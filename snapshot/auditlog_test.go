@@ -102,7 +102,7 @@ func TestAuditObjects(t *testing.T) {
 
 	newest := putSnapshot(t, a, 9, 10, "")
 	list = must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
-	_, drop := snapshot.Retain(list, snapshot.Retention{}, map[string]bool{newest.Name: true})
+	_, drop := snapshot.SplitByRetention(list, snapshot.Retention{}, map[string]bool{newest.Name: true})
 	for _, i := range drop {
 		if i.Kind == snapshot.KindAudit {
 			t.Errorf("retention would take %s", i.Name)

@@ -47,7 +47,7 @@ func TestSizesAtTheirLimits(t *testing.T) {
 		m.objects[segment.Name] = append(binary.BigEndian.AppendUint32(header[:16], uint32(len(long))), long...)
 
 		claim := must[snapshot.ObjectInfo](t)(itemOf("claim"))
-		if err := a.Claim(ctx, claimed(1, 1)); err != nil {
+		if err := a.ClaimIncarnation(ctx, claimed(1, 1)); err != nil {
 			t.Fatal(err)
 		}
 		header, body := split(m.objects[claim.Name])
@@ -60,7 +60,7 @@ func TestSizesAtTheirLimits(t *testing.T) {
 		for name, err := range map[string]error{
 			"header":              errOf(a.ReadHeader(ctx, segment)),
 			"claim":               errOf(a.ReadClaim(ctx, claim)),
-			"peers":               a.Claim(ctx, many),
+			"peers":               a.ClaimIncarnation(ctx, many),
 			"name of a peer":      errOf(a.PutKeyring(ctx, named, box(1), nil)),
 			"name of an object":   snapshot.CheckName(strings.Repeat("n", 1024+over)),
 			"segment of a prefix": errOf(snapshot.ParsePrefix(strings.Repeat("n", 128+over))),
@@ -152,11 +152,11 @@ func TestClustersOfAnArchive(t *testing.T) {
 	for i := range uint64(4) {
 		c := claimed(1+i, 1)
 		c.Cluster = want[i%2]
-		if err := a.Claim(ctx, c); err != nil {
+		if err := a.ClaimIncarnation(ctx, c); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if got, err := a.Clusters(ctx); err != nil || !slices.Equal(got, want) {
+	if got, err := a.ClusterIDs(ctx); err != nil || !slices.Equal(got, want) {
 		t.Error(got, err)
 	}
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, want[0]))
@@ -168,7 +168,9 @@ func TestClustersOfAnArchive(t *testing.T) {
 func TestPositiveIntervalOverridesTheDefault(t *testing.T) {
 	t.Parallel()
 	for set, want := range map[time.Duration]time.Duration{-1: time.Hour, 0: time.Hour, 1: 1} {
-		if got := snapshot.NewShipper(snapshot.ShipperConfig{Interval: func() time.Duration { return set }}).
+		if got := snapshot.NewShipper(snapshot.ShipperConfig{
+			SnapshotIntervalFunc: func() time.Duration { return set },
+		}).
 			SnapshotInterval(); got != want {
 			t.Errorf("%v gives %v", set, got)
 		}

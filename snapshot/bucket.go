@@ -16,8 +16,8 @@ var (
 	ErrExists = errors.New("snapshot: an object with this name already exists")
 	// ErrNotFound means that there is no object with that name.
 	ErrNotFound = errors.New("snapshot: object not found")
-	// ErrRetained means that a retention rule or a lock of the backend protects the object.
-	ErrRetained = errors.New("snapshot: the object is protected by the backend's retention policy")
+	// ErrRetentionLocked means that a retention rule or a lock of the backend protects the object.
+	ErrRetentionLocked = errors.New("snapshot: the object is protected by the backend's retention policy")
 	// ErrUnavailable means that the backend did not answer, or cannot serve the request now. It may
 	// have carried out the request.
 	ErrUnavailable = errors.New("snapshot: the storage backend is unavailable")
@@ -67,7 +67,7 @@ type Bucket interface {
 	// names up to and including after.
 	List(ctx context.Context, prefix, after string) iter.Seq2[Object, error]
 	// Delete removes an object. A missing object is not an error. A backend with versions only hides
-	// the object. Error: ErrRetained.
+	// the object. Error: ErrRetentionLocked.
 	Delete(ctx context.Context, name string) error
 	// String returns the bucket's URL without credentials, for people.
 	String() string

@@ -58,7 +58,7 @@ func (e *AlreadyClaimedError) Error() string {
 
 const (
 	maxClaimBytes = 64 << 10
-	maxPeers      = 100
+	maxClaimPeers = 100
 )
 
 // CheckClaimSupport returns nil if the backend supports claims. Errors: ErrNoConditionalPut, those of Bucket.
@@ -70,14 +70,14 @@ func (a *Archive) CheckClaimSupport(ctx context.Context) error {
 	return b.CheckExclusiveCreate(ctx, strings.TrimSuffix(a.prefix, "/"))
 }
 
-// Claim claims an incarnation. It may be repeated after a crash or an unknown outcome: the peer
+// ClaimIncarnation claims an incarnation. It may be repeated after a crash or an unknown outcome: the peer
 // that knows the nonce in the archive has the claim. Errors: *AlreadyClaimedError, ErrFormat (the existing
 // object is not a claim that this release can read), those of Bucket. After an error of Bucket the
 // outcome is unknown.
 //
 // With several backends, a majority must have this claim, and no backend that answers may have another.
 // So two peers never both succeed, even if one backend fails or lies. Perhaps neither does.
-func (a *Archive) Claim(ctx context.Context, c IncarnationClaim) error {
+func (a *Archive) ClaimIncarnation(ctx context.Context, c IncarnationClaim) error {
 	h := Header{Kind: KindClaim, Cluster: c.Cluster, Incarnation: c.Incarnation, Peer: c.Claimant, Created: c.ClaimedAt}
 	raw, err := h.encode()
 	if err != nil {
@@ -92,8 +92,9 @@ func (a *Archive) Claim(ctx context.Context, c IncarnationClaim) error {
 		return err
 	}
 	raw = append(raw, body...)
-	if len(raw) > maxClaimBytes || len(c.Peers) > maxPeers {
-		return fmt.Errorf("%w: an incarnation claim must not list %d peers", ErrFormat, len(c.Peers))
+	if len(raw) > maxClaimBytes || len(c.Peers) > maxClaimPeers {
+		return fmt.Errorf("%w: an incarnation claim must not list %d peers; the list is too long",
+			ErrFormat, len(c.Peers))
 	}
 	item, _ := ParseName(prefixOf(c.Cluster, c.Incarnation) + string(KindClaim))
 	// Claimants that begin with different backends would block one another.
@@ -124,7 +125,7 @@ func (a *Archive) Claim(ctx context.Context, c IncarnationClaim) error {
 func (a *Archive) claimIn(
 	ctx context.Context, in Bucket, item ObjectInfo, raw []byte,
 ) (there IncarnationClaim, err error) {
-	if _, err := a.create(ctx, in, item, int64(len(raw)), bytes.NewReader(raw)); err != nil &&
+	if _, err := a.createObject(ctx, in, item, int64(len(raw)), bytes.NewReader(raw)); err != nil &&
 		!errors.Is(err, ErrExists) {
 		return there, err
 	}
@@ -154,7 +155,7 @@ func (a *Archive) ReadClaim(ctx context.Context, item ObjectInfo) (c Incarnation
 }
 
 func (a *Archive) readClaim(ctx context.Context, from Bucket, item ObjectInfo) (c IncarnationClaim, err error) {
-	h, raw, body, done, err := a.open(ctx, from, item)
+	h, raw, body, done, err := a.openObject(ctx, from, item)
 	if err != nil {
 		return c, err
 	}
@@ -164,7 +165,7 @@ func (a *Archive) readClaim(ctx context.Context, from Bucket, item ObjectInfo) (
 	switch {
 	case err != nil:
 	case len(b) > maxClaimBytes || proto.Unmarshal(b, pb) != nil || len(pb.Nonce) != len(c.Nonce) ||
-		len(pb.Peers) == 0 || len(pb.Peers) > maxPeers:
+		len(pb.Peers) == 0 || len(pb.Peers) > maxClaimPeers:
 		err = ErrFormat
 	default:
 		var sum []byte

@@ -46,7 +46,7 @@ func TestClaims(t *testing.T) {
 	results := make([]error, many)
 	var wg sync.WaitGroup
 	for i := range results {
-		wg.Go(func() { results[i] = a.Claim(ctx, claimed(7, byte(i))) })
+		wg.Go(func() { results[i] = a.ClaimIncarnation(ctx, claimed(7, byte(i))) })
 	}
 	wg.Wait()
 	winner := -1
@@ -66,7 +66,7 @@ func TestClaims(t *testing.T) {
 			t.Errorf("%d: %v", i, err)
 		}
 	}
-	if err := a.Claim(ctx, claimed(7, byte(winner))); err != nil {
+	if err := a.ClaimIncarnation(ctx, claimed(7, byte(winner))); err != nil {
 		t.Errorf("again: %v", err)
 	}
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
@@ -77,7 +77,7 @@ func TestClaims(t *testing.T) {
 	if _, ok := snapshot.FindClaim(list, 6); ok {
 		t.Error("there is a claim of 6")
 	}
-	_, drop := snapshot.Retain(append(list, item), snapshot.Retention{}, nil)
+	_, drop := snapshot.SplitByRetention(append(list, item), snapshot.Retention{}, nil)
 	if len(drop) != 0 {
 		t.Errorf("retention drops %+v", drop)
 	}
@@ -107,16 +107,16 @@ func TestClaimThatFailed(t *testing.T) {
 	t.Parallel()
 	for _, persists := range []bool{false, true} {
 		m := newMemory()
-		if err := snapshot.New(losing{m, persists}, "", "").Claim(ctx, claimed(7, 1)); !errors.Is(err,
+		if err := snapshot.New(losing{m, persists}, "", "").ClaimIncarnation(ctx, claimed(7, 1)); !errors.Is(err,
 			snapshot.ErrUnavailable) {
 			t.Fatal(err)
 		}
 		a := snapshot.New(m, "", "")
-		other := a.Claim(ctx, claimed(7, 2))
+		other := a.ClaimIncarnation(ctx, claimed(7, 2))
 		if taken := errors.As(other, new(*snapshot.AlreadyClaimedError)); taken != persists {
 			t.Errorf("persists: %t; another: %v", persists, other)
 		}
-		mine := a.Claim(ctx, claimed(7, 1))
+		mine := a.ClaimIncarnation(ctx, claimed(7, 1))
 		if (mine == nil) != persists {
 			t.Errorf("persists: %t; again: %v", persists, mine)
 		}
@@ -152,7 +152,7 @@ func TestSlowClaimInSeveralStores(t *testing.T) {
 						}
 						seen = append(seen, quorum.Backend{Bucket: b})
 					}
-					err := snapshot.New(quorum.New(seen, 2), "", "").Claim(ctx, claimed(7, peer))
+					err := snapshot.New(quorum.New(seen, 2), "", "").ClaimIncarnation(ctx, claimed(7, peer))
 					won = won || err == nil
 				}
 				if won {
@@ -172,13 +172,13 @@ func TestSlowClaimInSeveralStores(t *testing.T) {
 func TestReadClaimOfTheMajority(t *testing.T) {
 	t.Parallel()
 	stores := []*memory{newMemory(), newMemory(), newMemory()}
-	if err := snapshot.New(stores[0], "", "").Claim(ctx, claimed(7, 1)); err != nil {
+	if err := snapshot.New(stores[0], "", "").ClaimIncarnation(ctx, claimed(7, 1)); err != nil {
 		t.Fatal(err)
 	}
 	seen := []quorum.Backend{
 		{Bucket: losing{newMemory(), false}, Name: "0"}, {Bucket: stores[1], Name: "1"}, {Bucket: stores[2], Name: "2"},
 	}
-	if err := snapshot.New(quorum.New(seen, 2), "", "").Claim(ctx, claimed(7, 2)); err != nil {
+	if err := snapshot.New(quorum.New(seen, 2), "", "").ClaimIncarnation(ctx, claimed(7, 2)); err != nil {
 		t.Fatal(err)
 	}
 	seen[0].Bucket = stores[0]
@@ -194,7 +194,7 @@ func TestDamagedClaims(t *testing.T) {
 	t.Parallel()
 	m := newMemory()
 	a := snapshot.New(m, "", "")
-	if err := a.Claim(ctx, claimed(7, 1)); err != nil {
+	if err := a.ClaimIncarnation(ctx, claimed(7, 1)); err != nil {
 		t.Fatal(err)
 	}
 	item := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))[0]
@@ -206,7 +206,7 @@ func TestDamagedClaims(t *testing.T) {
 		if c, err := a.ReadClaim(ctx, item); err == nil {
 			t.Fatalf("byte %d: %+v", i, c)
 		}
-		if err := a.Claim(ctx, claimed(7, 1)); err == nil {
+		if err := a.ClaimIncarnation(ctx, claimed(7, 1)); err == nil {
 			t.Fatalf("byte %d: claimed", i)
 		}
 	}
@@ -224,7 +224,8 @@ func TestInvalidClaimsAreRejected(t *testing.T) {
 	} {
 		m, c := newMemory(), claimed(7, 1)
 		change(&c)
-		if err := snapshot.New(m, "", "").Claim(ctx, c); !errors.Is(err, snapshot.ErrFormat) || len(m.objects) > 0 {
+		if err := snapshot.New(m, "", "").ClaimIncarnation(ctx, c); !errors.Is(err, snapshot.ErrFormat) ||
+			len(m.objects) > 0 {
 			t.Errorf("%s: %v, and %d objects", name, err, len(m.objects))
 		}
 	}
@@ -250,7 +251,7 @@ func TestForgedClaims(t *testing.T) {
 	t.Parallel()
 	m := newMemory()
 	a := snapshot.New(m, "", "")
-	if err := a.Claim(ctx, claimed(7, 1)); err != nil {
+	if err := a.ClaimIncarnation(ctx, claimed(7, 1)); err != nil {
 		t.Fatal(err)
 	}
 	item := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))[0]

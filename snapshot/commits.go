@@ -18,8 +18,8 @@ const (
 // computes the age of the oldest change that an archive lacks. Every peer runs a CommitTracker all the
 // time, so that it has the data when it starts to ship. It is safe for concurrent use.
 type CommitTracker struct {
-	committed func() uint64
-	now       func() time.Time
+	commitIndex func() uint64
+	now         func() time.Time
 
 	mu      sync.Mutex
 	samples []commitSample // sorted by index and time
@@ -34,7 +34,7 @@ type commitSample struct {
 // NewCommitTracker returns a CommitTracker. committed returns the current commit index, as far as this peer
 // knows.
 func NewCommitTracker(committed func() uint64, now func() time.Time) *CommitTracker {
-	c := &CommitTracker{committed: committed, now: now}
+	c := &CommitTracker{commitIndex: committed, now: now}
 	c.sample()
 	return c
 }
@@ -55,7 +55,7 @@ func (c *CommitTracker) Run(ctx context.Context) {
 
 func (c *CommitTracker) sample() {
 	// In this order, so that at time now at most index was committed.
-	now, index := c.now(), c.committed()
+	now, index := c.now(), c.commitIndex()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if n := len(c.samples); n > 0 && c.samples[n-1].index >= index {
@@ -76,7 +76,7 @@ func (c *CommitTracker) sample() {
 // Lag returns the greatest possible age of the oldest change after an index, or 0 if there is no
 // such change. The age is at most the time since NewCommitTracker.
 func (c *CommitTracker) Lag(index uint64) time.Duration {
-	if c.committed() <= index {
+	if c.commitIndex() <= index {
 		return 0
 	}
 	c.mu.Lock()

@@ -18,8 +18,8 @@ import (
 // mode 0600. Create writes and fsyncs a temporary file, and then links it to the object's name. So
 // each object appears complete.
 type Directory struct {
-	root string
-	sync func(*os.File) error // fsync; replaced in tests
+	root  string
+	fsync func(*os.File) error // fsync; replaced in tests
 }
 
 // NewDirectory returns a Bucket in a directory, which need not exist yet.
@@ -65,7 +65,7 @@ func (d *Directory) Create(ctx context.Context, name string, size int64, body io
 		err = fmt.Errorf("wrote %d bytes of the object instead of %d", n, size)
 	}
 	if err == nil {
-		err = d.sync(temp)
+		err = d.fsync(temp)
 	}
 	if err = errors.Join(err, temp.Close()); err != nil {
 		return wrapFSError(err)
@@ -102,7 +102,7 @@ func (d *Directory) syncDir(dir string) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(d.sync(f), f.Close())
+	return errors.Join(d.fsync(f), f.Close())
 }
 
 func wrapFSError(err error) error {

@@ -81,7 +81,7 @@ func (f *faulty) List(ctx context.Context, prefix, after string) iter.Seq2[snaps
 
 func (f *faulty) MarkCorrupt(string, error) {}
 
-func (f *faulty) Committed(context.Context) (uint64, error) {
+func (f *faulty) CommitIndex(context.Context) (uint64, error) {
 	return f.committed(), f.call("Committed")
 }
 
@@ -160,11 +160,11 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 		"a keyring again": func() error {
 			return errOf(a.PutKeyring(ctx, head(1, 0, 9), f.cipher(), []byte("keyring")))
 		},
-		"claim":    func() error { return a.Claim(ctx, claimed(2, 1)) },
-		"clusters": func() error { return errOf(a.Clusters(ctx)) },
+		"claim":    func() error { return a.ClaimIncarnation(ctx, claimed(2, 1)) },
+		"clusters": func() error { return errOf(a.ClusterIDs(ctx)) },
 		"index at": func() error { return errOf(a.IndexAt(ctx, list, 0, time.Unix(1700000000, 0))) },
 		"replay": func() error {
-			_, _, err := a.Replay(ctx, snapshot.RestorePlan{Snapshot: list[0], Segments: list[1:2], Last: 12},
+			_, _, err := a.Replay(ctx, snapshot.RestorePlan{Snapshot: list[0], Segments: list[1:2], TargetIndex: 12},
 				f.cipher(), new(sum), nil)
 			return err
 		},
@@ -212,10 +212,10 @@ func TestShipperReportsEachFailure(t *testing.T) {
 				synctest.Wait()
 			}
 			status := s.Status()
-			plan, _ := snapshot.MakePlan(must[[]snapshot.ObjectInfo](t)(plain.List(ctx, cluster)), 0, 0)
-			if (status.Error != "") != (f.failed != "") || status.ShippedIndex != plan.Last ||
+			plan, _ := snapshot.PlanRestore(must[[]snapshot.ObjectInfo](t)(plain.List(ctx, cluster)), 0, 0)
+			if (status.Error != "") != (f.failed != "") || status.ShippedIndex != plan.TargetIndex ||
 				status.Findings.IsNonEmpty() {
-				t.Errorf("with a failure of %q, the archive ends at %d: %+v", f.failed, plan.Last, status)
+				t.Errorf("with a failure of %q, the archive ends at %d: %+v", f.failed, plan.TargetIndex, status)
 			}
 			f.mu.Lock()
 			f.left = 0
@@ -249,7 +249,7 @@ func TestRepairReportsEachFailure(t *testing.T) {
 			stores[weak] = f
 			stores[0].objects[item.Name], stores[1].objects[item.Name] = good[:len(good)-1], good
 			a := snapshot.New(mirrored{m, []snapshot.Replica{stores[0], stores[1], stores[2]}}, "", spool)
-			lags := must[[]snapshot.ReplicaLag](t)(a.Repair(ctx, []snapshot.ObjectInfo{item}, box(1), 1))
+			lags := must[[]snapshot.ReplicaLag](t)(a.RepairReplicas(ctx, []snapshot.ObjectInfo{item}, box(1), 1))
 			reported := slices.ContainsFunc(lags, func(l snapshot.ReplicaLag) bool {
 				return errors.Is(l.Err, errStore)
 			})

@@ -12,15 +12,15 @@ import (
 // ForkError reports that two incarnations of a cluster wrote to the archive side by side. Only an
 // operator knows which of them has the right data.
 type ForkError struct {
-	Older, Newer    uint64    // incarnations
-	OlderLastWrite  time.Time // creation of the last object of Older
-	NewerFirstWrite time.Time // creation of the first object of Newer
+	OlderIncarnation, NewerIncarnation uint64    // incarnations
+	OlderLastWrite                     time.Time // creation of the last object of OlderIncarnation
+	NewerFirstWrite                    time.Time // creation of the first object of NewerIncarnation
 }
 
 func (e *ForkError) Error() string {
 	return fmt.Sprintf("snapshot: two clusters wrote to the archive: incarnation %d still wrote at %s, "+
-		"after incarnation %d began at %s", e.Older, e.OlderLastWrite.UTC().Format(time.RFC3339),
-		e.Newer, e.NewerFirstWrite.UTC().Format(time.RFC3339))
+		"after incarnation %d began at %s", e.OlderIncarnation, e.OlderLastWrite.UTC().Format(time.RFC3339),
+		e.NewerIncarnation, e.NewerFirstWrite.UTC().Format(time.RFC3339))
 }
 
 // forkExpiry is the time for which the newest incarnation must have written alone until a fork no
@@ -43,12 +43,12 @@ func (a *Archive) CheckFork(ctx context.Context, ours, unknown []ObjectInfo) err
 		return err
 	}
 	for _, older := range others {
-		fork := &ForkError{Older: older.incarnation, Newer: newer.incarnation}
+		fork := &ForkError{OlderIncarnation: older.incarnation, NewerIncarnation: newer.incarnation}
 		switch {
 		case newer.hasOutlived(older):
 			continue
-		case !newer.first.IsZero() && older.last.After(newer.first):
-			fork.OlderLastWrite, fork.NewerFirstWrite = older.last, newer.first
+		case !newer.firstCreated.IsZero() && older.lastCreated.After(newer.firstCreated):
+			fork.OlderLastWrite, fork.NewerFirstWrite = older.lastCreated, newer.firstCreated
 		case older.hasUnknownTail && older.lastStored.After(newer.firstStored):
 			fork.OlderLastWrite, fork.NewerFirstWrite = older.lastStored, newer.firstStored
 		default:
@@ -88,16 +88,16 @@ func (a *Archive) liveIncarnations(ctx context.Context, cluster [16]byte, ours [
 
 // writePeriod is the period in which an incarnation wrote.
 type writePeriod struct {
-	incarnation             uint64
-	first, last             time.Time // by the clocks of its peers; zero if no header is readable
-	firstStored, lastStored time.Time // by the backend's clock
-	hasUnknownTail          bool      // unknown objects follow its authentic ones
+	incarnation               uint64
+	firstCreated, lastCreated time.Time // by the clocks of its peers; zero if no header is readable
+	firstStored, lastStored   time.Time // by the backend's clock
+	hasUnknownTail            bool      // unknown objects follow its authentic ones
 }
 
 // hasOutlived reports whether p wrote for forkExpiry after older had ended. The clocks of the peers and of
 // the backend must agree on that.
 func (p writePeriod) hasOutlived(older writePeriod) bool {
-	return p.last.Sub(older.last) > forkExpiry && p.lastStored.Sub(older.lastStored) > forkExpiry
+	return p.lastCreated.Sub(older.lastCreated) > forkExpiry && p.lastStored.Sub(older.lastStored) > forkExpiry
 }
 
 // writePeriods returns the activity of the newest incarnation in ours, and those of all older ones in
@@ -177,11 +177,11 @@ func (a *Archive) writePeriodOf(
 		if err != nil {
 			return period, err
 		}
-		if period.first.IsZero() || h.Created.Before(period.first) {
-			period.first = h.Created
+		if period.firstCreated.IsZero() || h.Created.Before(period.firstCreated) {
+			period.firstCreated = h.Created
 		}
-		if h.Created.After(period.last) {
-			period.last = h.Created
+		if h.Created.After(period.lastCreated) {
+			period.lastCreated = h.Created
 		}
 	}
 	return period, nil

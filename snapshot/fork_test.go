@@ -66,7 +66,7 @@ func TestCheckFork(t *testing.T) {
 			}
 			fork := new(snapshot.ForkError)
 			if err := a.CheckFork(t.Context(), list, nil); err != nil && !errors.As(err, &fork) ||
-				fork.Older != c.older {
+				fork.OlderIncarnation != c.older {
 				t.Errorf("got %v, want a fork with incarnation %d", err, c.older)
 			}
 		})
@@ -133,7 +133,7 @@ func TestForkWithUnknownKeys(t *testing.T) {
 			if err := a.CheckFork(t.Context(), ours, unknown); errors.As(err, new(*snapshot.ForkError)) != c.fork {
 				t.Errorf("got %v, want a fork: %t", err, c.fork)
 			}
-			_, drop, err := a.Retain(t.Context(), ours, snapshot.Retention{Minimum: 1}, verified)
+			_, drop, err := a.SplitByRetention(t.Context(), ours, snapshot.Retention{Minimum: 1}, verified)
 			older := func(i snapshot.ObjectInfo) bool { return i.Incarnation == 1 }
 			if err != nil || slices.ContainsFunc(drop, older) != c.deletes {
 				t.Errorf("retention drops %v, %v", drop, err)

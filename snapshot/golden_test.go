@@ -61,7 +61,7 @@ func writeGolden(t testing.TB, a *snapshot.Archive) {
 	}
 	must[snapshot.ObjectInfo](t)(a.PutSegment(ctx, head(7, 11, 20), open{}, entriesOf(11, 20), nil))
 	must[snapshot.ObjectInfo](t)(a.PutKeyring(ctx, head(7, 0, 12), open{}, []byte("sealed keyring")))
-	if err := a.Claim(ctx, claimed(7, 1)); err != nil {
+	if err := a.ClaimIncarnation(ctx, claimed(7, 1)); err != nil {
 		t.Fatal(err)
 	}
 	must[snapshot.ObjectInfo](t)(putAudit(a, open{}, 7, "nexus-1", 21, 30))

@@ -23,7 +23,7 @@ func plant(m *memory, kind, name string, content []byte) {
 }
 
 // ours returns the objects that a reader believes, and what it passes over.
-func ours(t *testing.T, a *snapshot.Archive, committed uint64) ([]snapshot.ObjectInfo, snapshot.Findings) {
+func ours(t *testing.T, a *snapshot.Archive, committed uint64) ([]snapshot.ObjectInfo, snapshot.TamperFindings) {
 	t.Helper()
 	list, findings, err := snapshot.VerifyNames(must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)), box(1), 1,
 		committed)
@@ -37,9 +37,9 @@ func ours(t *testing.T, a *snapshot.Archive, committed uint64) ([]snapshot.Objec
 func restores(t *testing.T, a *snapshot.Archive, last uint64) {
 	t.Helper()
 	list, _ := ours(t, a, last)
-	plan, err := snapshot.MakePlan(list, 1, 0)
-	if err != nil || plan.Last != last {
-		t.Fatalf("the archive leads to %d (%v), the log to %d", plan.Last, err, last)
+	plan, err := snapshot.PlanRestore(list, 1, 0)
+	if err != nil || plan.TargetIndex != last {
+		t.Fatalf("the archive leads to %d (%v), the log to %d", plan.TargetIndex, err, last)
 	}
 	var s sum
 	if _, _, err := a.Replay(ctx, plan, box(1), &s, nil); err != nil || s.state != wantState("empty", 1, last) {
@@ -272,7 +272,7 @@ func TestTakenNameThatCannotBeRead(t *testing.T) {
 func TestOneFindingIsReported(t *testing.T) {
 	t.Parallel()
 	one := []snapshot.ObjectInfo{{Object: snapshot.Object{Name: "x"}}}
-	for _, f := range []snapshot.Findings{{Forged: one}, {Uncommitted: one}, {Altered: one}} {
+	for _, f := range []snapshot.TamperFindings{{Forged: one}, {Uncommitted: one}, {Altered: one}} {
 		if text := f.String(); !f.IsNonEmpty() || !strings.HasPrefix(text, "1 ") {
 			t.Error(f.IsNonEmpty(), text)
 		}

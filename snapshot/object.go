@@ -22,7 +22,7 @@ import (
 // of the other objects is a stream of the Cipher. Its context is the SHA-256 of everything before
 // the body.
 const (
-	magic          = "spike-ha arc\x00\x01\r\n"
+	objectMagic    = "spike-ha arc\x00\x01\r\n"
 	maxHeaderBytes = 4 << 10
 )
 
@@ -53,7 +53,7 @@ const (
 	KindAudit    Kind = "audit"
 )
 
-var kinds = map[Kind]archivepb.Kind{
+var objectKinds = map[Kind]archivepb.Kind{
 	KindSnapshot: archivepb.Kind_SNAPSHOT,
 	KindSegment:  archivepb.Kind_SEGMENT,
 	KindKeyring:  archivepb.Kind_KEYRING,
@@ -81,7 +81,7 @@ type Header struct {
 
 func (h Header) encode() ([]byte, error) {
 	pb := &archivepb.Header{
-		Kind:        kinds[h.Kind],
+		Kind:        objectKinds[h.Kind],
 		ClusterId:   h.Cluster[:],
 		Incarnation: h.Incarnation,
 		First:       h.First,
@@ -105,8 +105,8 @@ func (h Header) encode() ([]byte, error) {
 	if err != nil || len(body) > maxHeaderBytes {
 		return nil, fmt.Errorf("%w: an object header of %d bytes is too large", ErrFormat, len(body))
 	}
-	b := append([]byte(magic), 0, 0, 0, 0)
-	binary.BigEndian.PutUint32(b[len(magic):], uint32(len(body)))
+	b := append([]byte(objectMagic), 0, 0, 0, 0)
+	binary.BigEndian.PutUint32(b[len(objectMagic):], uint32(len(body)))
 	return append(b, body...), nil
 }
 
@@ -146,11 +146,11 @@ func checkHeader(h *archivepb.Header) error {
 // readHeader reads the beginning of an object. raw has all bytes read; their hash is the context of
 // the body.
 func readHeader(r io.Reader) (h Header, raw []byte, err error) {
-	raw = make([]byte, len(magic)+4)
-	if _, err := io.ReadFull(r, raw); err != nil || string(raw[:len(magic)]) != magic {
+	raw = make([]byte, len(objectMagic)+4)
+	if _, err := io.ReadFull(r, raw); err != nil || string(raw[:len(objectMagic)]) != objectMagic {
 		return h, nil, eofAsFormatError(err)
 	}
-	n := binary.BigEndian.Uint32(raw[len(magic):])
+	n := binary.BigEndian.Uint32(raw[len(objectMagic):])
 	if n > maxHeaderBytes {
 		return h, nil, ErrFormat
 	}
@@ -175,7 +175,7 @@ func readHeader(r io.Reader) (h Header, raw []byte, err error) {
 		Created:     time.Unix(0, pb.Created).UTC(),
 	}
 	h.Unconfirmed = pb.Unconfirmed
-	for kind, number := range kinds {
+	for kind, number := range objectKinds {
 		if number == pb.Kind {
 			h.Kind = kind
 		}

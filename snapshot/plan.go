@@ -22,16 +22,17 @@ var (
 
 // GapError reports that the log in the archive does not reach the requested index.
 type GapError struct {
-	Have, Want uint64
-	Next       uint64 // first archived index after the gap; 0 if there is none
+	HaveIndex, WantIndex uint64
+	NextArchivedIndex    uint64 // first archived index after the gap; 0 if there is none
 }
 
 func (e *GapError) Error() string {
-	if e.Next == 0 {
-		return fmt.Sprintf("snapshot: the archive ends at index %d, and index %d was asked for", e.Have, e.Want)
+	if e.NextArchivedIndex == 0 {
+		return fmt.Sprintf("snapshot: the archive ends at index %d, and index %d was asked for",
+			e.HaveIndex, e.WantIndex)
 	}
 	return fmt.Sprintf("snapshot: the segments from index %d to %d are missing, and index %d was asked for; "+
-		"restore to %d, or to a later snapshot", e.Have+1, e.Next-1, e.Want, e.Have)
+		"restore to %d, or to a later snapshot", e.HaveIndex+1, e.NextArchivedIndex-1, e.WantIndex, e.HaveIndex)
 }
 
 // List lists the objects of a cluster, or of all clusters if cluster is zero, in the order of their
@@ -45,9 +46,9 @@ func (a *Archive) List(ctx context.Context, cluster [16]byte) ([]ObjectInfo, err
 	return a.list(ctx, prefix, "")
 }
 
-// Clusters returns the ids of all clusters in the archive. It reads one page of names for each
+// ClusterIDs returns the ids of all clusters in the archive. It reads one page of names for each
 // cluster, however many objects the cluster has.
-func (a *Archive) Clusters(ctx context.Context) (list [][16]byte, err error) {
+func (a *Archive) ClusterIDs(ctx context.Context) (list [][16]byte, err error) {
 	for after := ""; ; {
 		found := false
 		for o, err := range a.bucket.List(ctx, a.prefix+"v1/", after) {
@@ -87,9 +88,9 @@ func (a *Archive) list(ctx context.Context, prefix, after string) ([]ObjectInfo,
 
 // RestorePlan is the sequence of objects that leads to a state: a snapshot, and the segments after it.
 type RestorePlan struct {
-	Snapshot ObjectInfo
-	Segments []ObjectInfo
-	Last     uint64 // index of the state; later commands in the last segment are skipped
+	Snapshot    ObjectInfo
+	Segments    []ObjectInfo
+	TargetIndex uint64 // index of the state; later commands in the last segment are skipped
 }
 
 // NewestIncarnation returns the highest incarnation that has a snapshot, or 0.
@@ -118,10 +119,10 @@ func Keyrings(list []ObjectInfo) (rings []ObjectInfo, err error) {
 	return rings, nil
 }
 
-// MakePlan returns the plan for the state after index in an incarnation. It begins with the newest
+// PlanRestore returns the plan for the state after index in an incarnation. It begins with the newest
 // snapshot that is not later. An incarnation of 0 means the newest one. An index of 0 means the end
 // of the archive. Errors: ErrNoSnapshot, *GapError.
-func MakePlan(list []ObjectInfo, incarnation, index uint64) (RestorePlan, error) {
+func PlanRestore(list []ObjectInfo, incarnation, index uint64) (RestorePlan, error) {
 	if incarnation == 0 {
 		incarnation = NewestIncarnation(list)
 	}
@@ -133,35 +134,39 @@ func MakePlan(list []ObjectInfo, incarnation, index uint64) (RestorePlan, error)
 		}
 	}
 	if plan.Snapshot.Name == "" {
-		return plan, fmt.Errorf("%w (incarnation %d, index %d)", ErrNoSnapshot, incarnation, index)
+		return plan, fmt.Errorf("%w (requested: incarnation %d, index %d)", ErrNoSnapshot, incarnation, index)
 	}
-	plan.Last = plan.Snapshot.Last
+	plan.TargetIndex = plan.Snapshot.Last
 	var segments []ObjectInfo
 	for _, i := range list {
-		if i.Kind == KindSegment && i.Incarnation == incarnation && i.Last > plan.Last {
+		if i.Kind == KindSegment && i.Incarnation == incarnation && i.Last > plan.TargetIndex {
 			segments = append(segments, i)
 		}
 	}
 	slices.SortFunc(segments, func(x, y ObjectInfo) int { return cmp.Compare(x.First, y.First) })
-	for at := 0; index == 0 || plan.Last < index; {
+	for at := 0; index == 0 || plan.TargetIndex < index; {
 		var best ObjectInfo // the longest of the segments that continue from here
-		for ; at < len(segments) && segments[at].First <= plan.Last+1; at++ {
+		for ; at < len(segments) && segments[at].First <= plan.TargetIndex+1; at++ {
 			if segments[at].Last > best.Last {
 				best = segments[at]
 			}
 		}
 		switch {
-		case best.Last > plan.Last:
-			plan.Segments, plan.Last = append(plan.Segments, best), best.Last
+		case best.Last > plan.TargetIndex:
+			plan.Segments, plan.TargetIndex = append(plan.Segments, best), best.Last
 		case at < len(segments):
-			return plan, &GapError{Have: plan.Last, Want: max(index, segments[at].First), Next: segments[at].First}
+			return plan, &GapError{
+				HaveIndex:         plan.TargetIndex,
+				WantIndex:         max(index, segments[at].First),
+				NextArchivedIndex: segments[at].First,
+			}
 		case index == 0:
 			return plan, nil
 		default:
-			return plan, &GapError{Have: plan.Last, Want: index}
+			return plan, &GapError{HaveIndex: plan.TargetIndex, WantIndex: index}
 		}
 	}
-	plan.Last = index
+	plan.TargetIndex = index
 	return plan, nil
 }
 
@@ -173,8 +178,8 @@ func LastContiguousIndex(list []ObjectInfo, s ObjectInfo) uint64 {
 			only = append(only, i)
 		}
 	}
-	plan, _ := MakePlan(only, s.Incarnation, 0)
-	return plan.Last
+	plan, _ := PlanRestore(only, s.Incarnation, 0)
+	return plan.TargetIndex
 }
 
 // IndexAt returns the highest index of an incarnation that the archive had at the given time, by
@@ -247,7 +252,8 @@ func (a *Archive) checkTimes(ctx context.Context, objects []ObjectInfo, at int, 
 	early, late := when.Add(-maxStoreSkew), when.Add(maxStoreSkew)
 	for _, item := range objects[at:] {
 		if !item.Modified.IsZero() && item.Modified.Before(early) {
-			return fmt.Errorf("%w (the backend had index %d before that time)", ErrUnreliableTimes, item.Last)
+			return fmt.Errorf("%w (the archive backend had stored Raft index %d before the requested time)",
+				ErrUnreliableTimes, item.Last)
 		}
 	}
 	// A backend also has late times for objects that were copied into it. So only a header proves disorder.
@@ -257,7 +263,8 @@ func (a *Archive) checkTimes(ctx context.Context, objects []ObjectInfo, at int, 
 	}
 	h, err := a.ReadHeader(ctx, objects[first])
 	if err == nil && !h.Unconfirmed && h.Created.After(late) {
-		err = fmt.Errorf("%w (index %d is dated after index %d)", ErrUnreliableTimes, h.Last, objects[at-1].Last)
+		err = fmt.Errorf("%w (in the archive, Raft index %d is dated after index %d)",
+			ErrUnreliableTimes, h.Last, objects[at-1].Last)
 	}
 	return err
 }
@@ -291,10 +298,10 @@ func (a *Archive) Replay(
 	at := plan.Snapshot.Last
 	for _, item := range plan.Segments {
 		if item.First > at+1 {
-			return h, entries, &GapError{Have: at, Want: plan.Last, Next: item.First}
+			return h, entries, &GapError{HaveIndex: at, WantIndex: plan.TargetIndex, NextArchivedIndex: item.First}
 		}
 		_, err := a.ReadSegment(ctx, item, c, func(e LogEntry) error {
-			if e.Index <= at || e.Index > plan.Last {
+			if e.Index <= at || e.Index > plan.TargetIndex {
 				return nil
 			}
 			at = e.Index

@@ -24,7 +24,7 @@ type Retention struct {
 // DefaultRetention keeps snapshots of a whole year.
 var DefaultRetention = Retention{Hourly: 24, Daily: 7, Weekly: 5, Monthly: 12, Minimum: 3}
 
-// Retain divides the objects of an archive into those to keep and those that may be deleted. The
+// SplitByRetention divides the objects of an archive into those to keep and those that may be deleted. The
 // list may have several clusters. verified has the names of the snapshots that a drill has
 // restored. For each cluster these rules hold:
 //
@@ -39,15 +39,15 @@ var DefaultRetention = Retention{Hourly: 24, Daily: 7, Weekly: 5, Monthly: 12, M
 //   - The keyring that was in force at the oldest kept snapshot is kept, and all later ones.
 //
 // A stale list has fewer objects, so less is deleted. An object that may be deleted now would not
-// be kept by a later call. So it does not matter how often Retain is used.
-func Retain(list []ObjectInfo, policy Retention, verified map[string]bool) (keep, drop []ObjectInfo) {
+// be kept by a later call. So it does not matter how often SplitByRetention is used.
+func SplitByRetention(list []ObjectInfo, policy Retention, verified map[string]bool) (keep, drop []ObjectInfo) {
 	clusters := map[[16]byte][]ObjectInfo{}
 	for _, i := range list {
 		clusters[i.Cluster] = append(clusters[i.Cluster], i)
 	}
 	stays := map[string]bool{}
 	for _, items := range clusters {
-		newInventory(items, verified).retain(policy, stays)
+		newInventory(items, verified).markRetained(policy, stays)
 	}
 	for _, i := range list {
 		// A claim keeps other peers from beginning its incarnation again. Audit logs are kept
@@ -61,13 +61,13 @@ func Retain(list []ObjectInfo, policy Retention, verified map[string]bool) (keep
 	return keep, drop
 }
 
-// Retain is like the function Retain, but no single clock decides. It keeps an object if the policy keeps it
-// by the times of the backend, or by the times that the cluster wrote into the snapshots. It may read the header
-// of each snapshot. list has the authentic objects. Errors: those of Bucket.
+// SplitByRetention is like the function SplitByRetention, but no single clock decides. It keeps an object if the policy
+// keeps it by the times of the backend, or by the times that the cluster wrote into the snapshots. It may read the
+// header of each snapshot. list has the authentic objects. Errors: those of Bucket.
 //
 // It also keeps all objects of an older incarnation, unless that is proven to be superseded: no object
 // outside list continues it, and the newest incarnation has written alone for seven days since.
-func (a *Archive) Retain(ctx context.Context, list []ObjectInfo, policy Retention,
+func (a *Archive) SplitByRetention(ctx context.Context, list []ObjectInfo, policy Retention,
 	verified map[string]bool,
 ) (keep, drop []ObjectInfo, err error) {
 	keep, unwanted, err := a.retainByBothClocks(ctx, list, policy, verified)
@@ -95,7 +95,7 @@ func (a *Archive) Retain(ctx context.Context, list []ObjectInfo, policy Retentio
 func (a *Archive) retainByBothClocks(ctx context.Context, list []ObjectInfo, policy Retention,
 	verified map[string]bool,
 ) (keep, drop []ObjectInfo, err error) {
-	byStore, rest := Retain(list, policy, verified)
+	byStore, rest := SplitByRetention(list, policy, verified)
 	if len(rest) == 0 || policy == (Retention{Minimum: policy.Minimum}) { // other times would change nothing
 		return byStore, rest, nil
 	}
@@ -111,7 +111,7 @@ func (a *Archive) retainByBothClocks(ctx context.Context, list []ObjectInfo, pol
 			return nil, nil, err
 		} // otherwise the snapshot is damaged or gone, and has only the backend's time
 	}
-	byCluster, _ := Retain(dated, policy, verified)
+	byCluster, _ := SplitByRetention(dated, policy, verified)
 	stays := map[string]bool{}
 	for _, item := range slices.Concat(byStore, byCluster) {
 		stays[item.Name] = true
@@ -131,18 +131,18 @@ func comparePosition(x, y ObjectInfo) int {
 	return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.Last, y.Last), cmp.Compare(x.Name, y.Name))
 }
 
-// inventory has the objects of one cluster, each kind sorted by position.
-type inventory struct {
+// objectInventory has the objects of one cluster, each kind sorted by position.
+type objectInventory struct {
 	snapshots, segments, keyrings []ObjectInfo
-	newest                        uint64 // newest incarnation
+	newestIncarnation             uint64 // newest incarnation
 	// Newest verified snapshot of the newest incarnation that has one.
 	lastVerified ObjectInfo
 }
 
-func newInventory(items []ObjectInfo, verified map[string]bool) *inventory {
-	s := &inventory{}
+func newInventory(items []ObjectInfo, verified map[string]bool) *objectInventory {
+	s := &objectInventory{}
 	for _, i := range slices.SortedFunc(slices.Values(items), comparePosition) {
-		s.newest = max(s.newest, i.Incarnation)
+		s.newestIncarnation = max(s.newestIncarnation, i.Incarnation)
 		switch i.Kind {
 		case KindSnapshot:
 			s.snapshots = append(s.snapshots, i)
@@ -159,13 +159,13 @@ func newInventory(items []ObjectInfo, verified map[string]bool) *inventory {
 }
 
 // canPrune reports whether objects of an incarnation may be deleted.
-func (s *inventory) canPrune(incarnation uint64) bool {
+func (s *objectInventory) canPrune(incarnation uint64) bool {
 	return incarnation < s.lastVerified.Incarnation ||
-		incarnation == s.lastVerified.Incarnation && incarnation == s.newest
+		incarnation == s.lastVerified.Incarnation && incarnation == s.newestIncarnation
 }
 
-// retain adds the names of the kept objects to stays.
-func (s *inventory) retain(policy Retention, stays map[string]bool) {
+// markRetained adds the names of the kept objects to stays.
+func (s *objectInventory) markRetained(policy Retention, stays map[string]bool) {
 	chosen := policy.selectSnapshots(s.snapshots)
 	oldest := map[uint64]ObjectInfo{} // oldest kept snapshot of each incarnation
 	for _, i := range s.snapshots {
@@ -188,7 +188,7 @@ func (s *inventory) retain(policy Retention, stays map[string]bool) {
 }
 
 // retainGapSnapshots keeps the snapshots that close a gap in the log, if the log continues after them.
-func (s *inventory) retainGapSnapshots(from ObjectInfo, stays map[string]bool) {
+func (s *objectInventory) retainGapSnapshots(from ObjectInfo, stays map[string]bool) {
 	list := slices.DeleteFunc(slices.Clone(s.segments), func(i ObjectInfo) bool {
 		return i.Incarnation != from.Incarnation
 	})
@@ -203,7 +203,7 @@ func (s *inventory) retainGapSnapshots(from ObjectInfo, stays map[string]bool) {
 	}
 }
 
-func (s *inventory) retainKeyrings(stays map[string]bool) {
+func (s *objectInventory) retainKeyrings(stays map[string]bool) {
 	var first ObjectInfo // oldest kept snapshot
 	for _, i := range s.snapshots {
 		if stays[i.Name] {
@@ -255,10 +255,10 @@ func (p Retention) selectSnapshots(snapshots []ObjectInfo) map[string]bool {
 
 // PruneResult is the result of Prune.
 type PruneResult struct {
-	Deleted   int
-	Bytes     int64
-	Retained  []ObjectInfo // objects that the backend's retention still protects; a later Prune deletes them
-	Undeleted int          // objects that are left because of the error
+	DeletedCount    int
+	DeletedBytes    int64
+	RetentionLocked []ObjectInfo // objects that the backend's retention still protects; a later Prune deletes them
+	UndeletedCount  int          // objects that are left because of the error
 }
 
 // pruneWorkers is the number of concurrent deletions.
@@ -279,14 +279,14 @@ func (a *Archive) Prune(ctx context.Context, drop []ObjectInfo) (done PruneResul
 					mu.Lock()
 					switch {
 					case e == nil:
-						done.Deleted++
-						done.Bytes += i.Size
-					case errors.Is(e, ErrRetained):
-						done.Retained = append(done.Retained, i)
+						done.DeletedCount++
+						done.DeletedBytes += i.Size
+					case errors.Is(e, ErrRetentionLocked):
+						done.RetentionLocked = append(done.RetentionLocked, i)
 					default:
-						done.Undeleted++
+						done.UndeletedCount++
 						if err == nil {
-							err = fmt.Errorf("deleting %s in %s: %w", i.Name, a, e)
+							err = fmt.Errorf("deleting the archive object %s in %s: %w", i.Name, a, e)
 						}
 					}
 					mu.Unlock()
@@ -300,7 +300,7 @@ func (a *Archive) Prune(ctx context.Context, drop []ObjectInfo) (done PruneResul
 			mu.Lock()
 			ended := err != nil
 			if ended {
-				done.Undeleted++
+				done.UndeletedCount++
 			}
 			mu.Unlock()
 			if !ended {
@@ -310,6 +310,6 @@ func (a *Archive) Prune(ctx context.Context, drop []ObjectInfo) (done PruneResul
 		close(work)
 		wg.Wait()
 	}
-	slices.SortFunc(done.Retained, func(x, y ObjectInfo) int { return cmp.Compare(x.Name, y.Name) })
+	slices.SortFunc(done.RetentionLocked, func(x, y ObjectInfo) int { return cmp.Compare(x.Name, y.Name) })
 	return done, err
 }

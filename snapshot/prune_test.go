@@ -96,7 +96,7 @@ func has(list []snapshot.ObjectInfo) map[string]bool {
 
 // reached returns the result of the plan for an index, and whether the log leads there.
 func reached(list []snapshot.ObjectInfo, incarnation, index uint64) (how string, byLog bool) {
-	plan, err := snapshot.MakePlan(list, incarnation, index)
+	plan, err := snapshot.PlanRestore(list, incarnation, index)
 	var gap *snapshot.GapError
 	switch {
 	case errors.As(err, &gap):
@@ -104,7 +104,7 @@ func reached(list []snapshot.ObjectInfo, incarnation, index uint64) (how string,
 	case err != nil:
 		return err.Error(), true
 	}
-	return fmt.Sprint(plan.Last), len(plan.Segments) > 0
+	return fmt.Sprint(plan.TargetIndex), len(plan.Segments) > 0
 }
 
 func TestRetain(t *testing.T) {
@@ -112,7 +112,7 @@ func TestRetain(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		list := drawArchive(t, rapid.Uint64Range(1, 3).Draw(t, "incarnations"))
 		verified, policy := drawVerified(t, list), drawPolicy.Draw(t, "policy")
-		keep, drop := snapshot.Retain(list, policy, verified)
+		keep, drop := snapshot.SplitByRetention(list, policy, verified)
 		kept := has(keep)
 		if len(keep)+len(drop) != len(list) || len(kept) != len(keep) ||
 			slices.ContainsFunc(drop, func(i snapshot.ObjectInfo) bool { return kept[i.Name] }) {
@@ -183,7 +183,7 @@ func TestRetain(t *testing.T) {
 			}
 		}
 
-		if _, more := snapshot.Retain(keep, policy, verified); len(more) > 0 {
+		if _, more := snapshot.SplitByRetention(keep, policy, verified); len(more) > 0 {
 			t.Fatalf("a second time %s goes, too", more[0].Name)
 		}
 		// A policy that keeps more never keeps less of anything.
@@ -191,7 +191,7 @@ func TestRetain(t *testing.T) {
 		for _, n := range []*int{&wider.Hourly, &wider.Daily, &wider.Weekly, &wider.Monthly, &wider.Minimum} {
 			*n += rapid.IntRange(0, 2).Draw(t, "more")
 		}
-		wide, _ := snapshot.Retain(list, wider, verified)
+		wide, _ := snapshot.SplitByRetention(list, wider, verified)
 		for _, i := range keep {
 			if !has(wide)[i.Name] {
 				t.Fatalf("%s stays under %+v and not under %+v", i.Name, policy, wider)
@@ -209,8 +209,8 @@ func TestRetainInSteps(t *testing.T) {
 		slices.SortStableFunc(list, func(x, y snapshot.ObjectInfo) int { return x.Modified.Compare(y.Modified) })
 		early := list[:rapid.IntRange(0, len(list)).Draw(t, "early")]
 		verified := drawVerified(t, early)
-		_, gone := snapshot.Retain(early, policy, verified)
-		keep, _ := snapshot.Retain(list, policy, verified)
+		_, gone := snapshot.SplitByRetention(early, policy, verified)
+		keep, _ := snapshot.SplitByRetention(list, policy, verified)
 		for _, i := range gone {
 			if has(keep)[i.Name] {
 				t.Fatalf("%s went, and later it would have stayed", i.Name)
@@ -231,7 +231,7 @@ func TestRetainCounts(t *testing.T) {
 	verified[list[len(list)-1].Name] = true
 	snapshots := list
 	when := func(policy snapshot.Retention) (times []string) {
-		keep, _ := snapshot.Retain(list, policy, verified)
+		keep, _ := snapshot.SplitByRetention(list, policy, verified)
 		for _, i := range keep {
 			if i.Kind != snapshot.KindSnapshot {
 				continue
@@ -274,7 +274,7 @@ func (s *stubborn) Delete(ctx context.Context, name string) error {
 	defer s.mu.Unlock()
 	switch {
 	case s.retains != "" && strings.Contains(name, s.retains):
-		return fmt.Errorf("%w until tomorrow", snapshot.ErrRetained)
+		return fmt.Errorf("%w until tomorrow", snapshot.ErrRetentionLocked)
 	case s.fail != "" && strings.Contains(name, s.fail):
 		return errStore
 	}
@@ -299,13 +299,14 @@ func TestPrune(t *testing.T) {
 
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	verified := map[string]bool{newest.Name: true}
-	_, drop := snapshot.Retain(list, snapshot.Retention{Minimum: 2}, verified)
+	_, drop := snapshot.SplitByRetention(list, snapshot.Retention{Minimum: 2}, verified)
 	if len(drop) != 9 {
 		t.Fatalf("%d go", len(drop))
 	}
 	store.fail = "/log/"
 	done, err := a.Prune(ctx, drop)
-	if !errors.Is(err, snapshot.ErrUnavailable) || done.Deleted != 2 || len(done.Retained) != 1 || done.Undeleted != 6 {
+	if !errors.Is(err, snapshot.ErrUnavailable) || done.DeletedCount != 2 || len(done.RetentionLocked) != 1 ||
+		done.UndeletedCount != 6 {
 		t.Errorf("%+v, %v", done, err)
 	}
 	for _, name := range store.deleted {
@@ -315,9 +316,9 @@ func TestPrune(t *testing.T) {
 	}
 	store.fail = ""
 	list = must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
-	_, drop = snapshot.Retain(list, snapshot.Retention{Minimum: 2}, verified)
+	_, drop = snapshot.SplitByRetention(list, snapshot.Retention{Minimum: 2}, verified)
 	done, err = a.Prune(ctx, drop)
-	if err != nil || done.Deleted != 6 || len(done.Retained) != 1 || done.Undeleted != 0 {
+	if err != nil || done.DeletedCount != 6 || len(done.RetentionLocked) != 1 || done.UndeletedCount != 0 {
 		t.Errorf("%+v, %v", done, err)
 	}
 	if state, last := replayed(t, a); last != 50 || state != wantState("empty", 1, 50) {
@@ -326,7 +327,7 @@ func TestPrune(t *testing.T) {
 	if left := must[[]snapshot.ObjectInfo](t)(a.List(ctx, other)); len(left) != 1 {
 		t.Error("another cluster's object went")
 	}
-	if done, err := a.Prune(ctx, drop); err != nil || done.Undeleted != 0 {
+	if done, err := a.Prune(ctx, drop); err != nil || done.UndeletedCount != 0 {
 		t.Errorf("again: %+v, %v", done, err)
 	}
 }
@@ -339,7 +340,7 @@ func TestPruneReportsBytesAndSortsRetainedObjects(t *testing.T) {
 		item(snapshot.KindSegment, 1, 1, 2, at), item(snapshot.KindSegment, 1, 3, 4, at),
 	}
 	done, err := snapshot.New(&stubborn{memory: newMemory(), retains: "9-"}, "", "").Prune(ctx, drop)
-	if err != nil || done.Bytes != 20 || !slices.Equal(done.Retained, drop[:2]) {
+	if err != nil || done.DeletedBytes != 20 || !slices.Equal(done.RetentionLocked, drop[:2]) {
 		t.Errorf("%+v, %v", done, err)
 	}
 }
@@ -352,7 +353,7 @@ func TestPreviousIncarnationGoesAfterADrill(t *testing.T) {
 		item(snapshot.KindKeyring, 1, 0, 1, at), item(snapshot.KindKeyring, 2, 0, 9, at),
 		item(snapshot.KindSnapshot, 2, 0, 9, at),
 	}
-	_, drop := snapshot.Retain(list, snapshot.Retention{}, has(list[4:]))
+	_, drop := snapshot.SplitByRetention(list, snapshot.Retention{}, has(list[4:]))
 	if !slices.Equal(drop, list[:3]) {
 		t.Errorf("%+v", drop)
 	}

@@ -18,14 +18,14 @@ type ReplicaLag struct {
 	Err     error // reason why the backend could not be listed or filled, if it is known
 }
 
-// Repair copies objects of one cluster to those of several backends that lack them, up to about budget
+// RepairReplicas copies objects of one cluster to those of several backends that lack them, up to about budget
 // bytes. It returns what the backends lack afterwards, in no particular order. It copies only what is
 // authentic, and replaces the altered copies that it or a reader has found. It leaves claims alone,
 // because nothing authenticates them. With one backend, it does nothing.
 //
 // wanted is sorted by name. It must not have items that should be deleted: a backend may have missed
-// that, and Repair would copy them back to the others.
-func (a *Archive) Repair(
+// that, and RepairReplicas would copy them back to the others.
+func (a *Archive) RepairReplicas(
 	ctx context.Context, wanted []ObjectInfo, c Cipher, budget int64,
 ) (lags []ReplicaLag, err error) {
 	if len(a.replicas()) == 1 || len(wanted) == 0 {
@@ -33,7 +33,7 @@ func (a *Archive) Repair(
 	}
 	var stores []*replicaInventory
 	for _, b := range a.replicas() {
-		s := &replicaInventory{Bucket: b, has: make([]bool, len(wanted)), lag: ReplicaLag{Store: b.String()}}
+		s := &replicaInventory{Bucket: b, hasObject: make([]bool, len(wanted)), lag: ReplicaLag{Store: b.String()}}
 		for o, err := range b.List(ctx, a.prefix+prefixOf(wanted[0].Cluster, 0), "") {
 			if err != nil {
 				s.listFailed, s.lag.Err = true, err
@@ -43,7 +43,7 @@ func (a *Archive) Repair(
 			if at, ok := slices.BinarySearchFunc(wanted, name, func(i ObjectInfo, name string) int {
 				return strings.Compare(i.Name, name)
 			}); ok {
-				s.has[at] = true
+				s.hasObject[at] = true
 			}
 		}
 		stores = append(stores, s)
@@ -55,7 +55,7 @@ func (a *Archive) Repair(
 		var have, lacks []*replicaInventory
 		for _, s := range stores {
 			switch {
-			case s.has[at]:
+			case s.hasObject[at]:
 				have = append(have, s)
 			case !s.listFailed:
 				lacks = append(lacks, s)
@@ -78,10 +78,10 @@ func (a *Archive) Repair(
 	return lags, ctx.Err()
 }
 
-// replicaInventory is a backend, and what Repair knows of it.
+// replicaInventory is a backend, and what RepairReplicas knows of it.
 type replicaInventory struct {
 	Bucket
-	has        []bool // for each wanted item, whether the list has it
+	hasObject  []bool // for each wanted item, whether the list has it
 	listFailed bool   // the list could not be read to its end
 	lag        ReplicaLag
 }
@@ -150,7 +150,7 @@ func (a *Archive) createAndVerify(ctx context.Context, to Bucket, i ObjectInfo, 
 	if err != nil {
 		return err
 	}
-	_, _, _, done, err := a.open(ctx, to, i)
+	_, _, _, done, err := a.openObject(ctx, to, i)
 	if err == nil {
 		done()
 	}

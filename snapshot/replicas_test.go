@@ -32,7 +32,7 @@ func threeStores(t *testing.T) (stores []*memory, a *snapshot.Archive, list []sn
 	}
 	must[snapshot.ObjectInfo](t)(a.PutSegment(t.Context(), head(7, 11, 20), box(1), entriesOf(11, 20), nil))
 	must[snapshot.ObjectInfo](t)(putAudit(a, box(1), 7, "nexus-1", 21, 30))
-	if err := a.Claim(t.Context(), claimed(7, 1)); err != nil {
+	if err := a.ClaimIncarnation(t.Context(), claimed(7, 1)); err != nil {
 		t.Fatal(err)
 	}
 	return stores, a, must[[]snapshot.ObjectInfo](t)(a.List(t.Context(), [16]byte{}))
@@ -101,11 +101,11 @@ func TestRepair(t *testing.T) {
 	for name, b := range stores[0].objects {
 		stores[0].objects[name] = append(bytes.Clone(b), 0)
 	}
-	lags, err := a.Repair(t.Context(), wanted, box(1), 0)
+	lags, err := a.RepairReplicas(t.Context(), wanted, box(1), 0)
 	if err != nil || len(lags) != 1 || lags[0].Objects != len(wanted) {
 		t.Fatalf("%+v, %v", lags, err)
 	}
-	if lags, err = a.Repair(t.Context(), wanted, box(1), 1<<20); err != nil || len(lags) > 0 {
+	if lags, err = a.RepairReplicas(t.Context(), wanted, box(1), 1<<20); err != nil || len(lags) > 0 {
 		t.Errorf("after the repair: %+v, %v", lags, err)
 	}
 	for _, i := range wanted {
@@ -128,13 +128,13 @@ func TestRepairOfWhatReadersFound(t *testing.T) {
 	at := slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindSnapshot })
 	name := "p/" + list[at].Name
 	stores[0].objects[name] = append(bytes.Clone(stores[0].objects[name]), 0)
-	if lags, err := a.Repair(t.Context(), list, box(1), 1<<20); err != nil || len(lags) > 0 {
+	if lags, err := a.RepairReplicas(t.Context(), list, box(1), 1<<20); err != nil || len(lags) > 0 {
 		t.Fatalf("%+v, %v", lags, err)
 	}
 	if err := readAll(t.Context(), a, list[at]); err != nil {
 		t.Fatal(err)
 	}
-	if lags, err := a.Repair(t.Context(), list, box(1), 1<<20); err != nil || len(lags) > 0 {
+	if lags, err := a.RepairReplicas(t.Context(), list, box(1), 1<<20); err != nil || len(lags) > 0 {
 		t.Fatalf("%+v, %v", lags, err)
 	}
 	if !bytes.Equal(stores[0].objects[name], stores[1].objects[name]) {
@@ -160,7 +160,7 @@ func TestRepairDetectsBackendThatLosesObjects(t *testing.T) {
 		}, 2), "", t.TempDir())
 	}
 	for range 2 {
-		lags, err := several(forgetful{newMemory()}).Repair(t.Context(), list, box(1), 1<<20)
+		lags, err := several(forgetful{newMemory()}).RepairReplicas(t.Context(), list, box(1), 1<<20)
 		if err != nil || len(lags) != 1 || lags[0].Store != "2" || lags[0].Objects != len(list) ||
 			!errors.Is(lags[0].Err, snapshot.ErrNotFound) {
 			t.Errorf("%+v, %v", lags, err)
@@ -171,7 +171,7 @@ func TestRepairDetectsBackendThatLosesObjects(t *testing.T) {
 			s.objects[name] = []byte("altered")
 		}
 	}
-	lags, err := several(newMemory()).Repair(t.Context(), list, box(1), 1<<20)
+	lags, err := several(newMemory()).RepairReplicas(t.Context(), list, box(1), 1<<20)
 	if err != nil || len(lags) != 3 {
 		t.Fatalf("%+v, %v", lags, err)
 	}
@@ -241,7 +241,7 @@ func TestRepairReportsWhatIsLeft(t *testing.T) {
 	t.Parallel()
 	full, spool := &faulty{memory: newMemory()}, t.TempDir()
 	one := snapshot.New(full, "", spool)
-	if err := one.Claim(ctx, claimed(1, 1)); err != nil {
+	if err := one.ClaimIncarnation(ctx, claimed(1, 1)); err != nil {
 		t.Fatal(err)
 	}
 	list := must[[]snapshot.ObjectInfo](t)(one.List(ctx, cluster))
@@ -261,12 +261,12 @@ func TestRepairReportsWhatIsLeft(t *testing.T) {
 	} {
 		empty := &faulty{memory: newMemory()}
 		a := snapshot.New(mirrored{full, []snapshot.Replica{full, empty}}, "", c.spool)
-		lags, err := a.Repair(c.ctx, list, box(1), c.budget)
+		lags, err := a.RepairReplicas(c.ctx, list, box(1), c.budget)
 		if !errors.Is(err, c.ctx.Err()) || len(empty.objects) != 2-c.left ||
 			len(lags) != 1 || lags[0].Objects != c.left || lags[0].Bytes != int64(c.left)*size {
 			t.Errorf("%s: %+v, %v", name, lags, err)
 		}
-		if lags, err := a.Repair(ctx, nil, box(1), 1); lags != nil || err != nil {
+		if lags, err := a.RepairReplicas(ctx, nil, box(1), 1); lags != nil || err != nil {
 			t.Errorf("nothing is wanted: %+v, %v", lags, err)
 		}
 	}

@@ -15,8 +15,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
-// Source is the peer whose log is shipped.
-type Source interface {
+// ShipperSource is the peer whose log is shipped.
+type ShipperSource interface {
 	// Entries returns committed entries after an index. The list is complete up to the index
 	// through. If there is nothing new, through equals after. ErrCompacted means that the log no
 	// longer has these entries.
@@ -26,8 +26,8 @@ type Source interface {
 	State() (Header, func(io.Writer) error)
 	// Keyring returns the current state of the seal, and an index after which it is in force.
 	Keyring() (sealState []byte, index uint64)
-	// Committed returns an index that covers everything that any peer has committed before the call.
-	Committed(ctx context.Context) (uint64, error)
+	// CommitIndex returns an index that covers everything that any peer has committed before the call.
+	CommitIndex(ctx context.Context) (uint64, error)
 }
 
 // ErrCompacted means that the log no longer has the requested entries.
@@ -35,10 +35,10 @@ var ErrCompacted = errors.New("snapshot: the requested Raft log entries were alr
 
 // ShipperConfig has the settings of a Shipper. Zero durations and sizes mean the defaults.
 type ShipperConfig struct {
-	Archive *Archive
-	Source  Source
-	Cipher  Cipher
-	Commits *CommitTracker // commits of the same peer
+	Archive       *Archive
+	Source        ShipperSource
+	Cipher        Cipher
+	CommitTracker *CommitTracker // commits of the same peer
 	// Cluster, Incarnation and Peer are part of every header.
 	Cluster     [16]byte
 	Incarnation uint64
@@ -51,8 +51,8 @@ type ShipperConfig struct {
 	SegmentBytes int
 	// SnapshotEvery is the time between two snapshots (default 1 h), if anything has changed.
 	SnapshotEvery time.Duration
-	// Interval, if set and positive, overrides SnapshotEvery.
-	Interval func() time.Duration
+	// SnapshotIntervalFunc, if set and positive, overrides SnapshotEvery.
+	SnapshotIntervalFunc func() time.Duration
 	// MaxBackoff bounds the pause after an error (default 30 s).
 	MaxBackoff time.Duration
 	// ScanInterval is the time between two scans of the archive (default 10 min).
@@ -74,10 +74,10 @@ type ShipperStatus struct {
 	// Lag is the age of the oldest change that the archive lacks, so everything since then would
 	// be lost now. Until ShippedIndex is known, it is the time since the start of Run.
 	Lag         time.Duration
-	Snapshot    ObjectInfo // newest known snapshot
-	Error       string     // error of the last attempt; empty if it succeeded
-	LastSuccess time.Time  // time of the last successful attempt
-	Findings    Findings   // objects that the cluster did not store, at the last scan
+	Snapshot    ObjectInfo     // newest known snapshot
+	Error       string         // error of the last attempt; empty if it succeeded
+	LastSuccess time.Time      // time of the last successful attempt
+	Findings    TamperFindings // objects that the cluster did not store, at the last scan
 	// TruncatedIndex is the index up to which the archive had everything before its end disappeared. It is 0 if
 	// nothing was missing at the last scan.
 	TruncatedIndex uint64
@@ -152,7 +152,7 @@ func (s *Shipper) Status() ShipperStatus {
 	}
 	switch {
 	case status.ShippedIndex > 0:
-		status.Lag = s.cfg.Commits.Lag(status.ShippedIndex)
+		status.Lag = s.cfg.CommitTracker.Lag(status.ShippedIndex)
 	case !s.startedAt.IsZero(): // the end of the archive is not known yet
 		status.Lag = s.cfg.Now().Sub(s.startedAt)
 	}
@@ -189,7 +189,7 @@ func (s *Shipper) Run(ctx context.Context) {
 			at, err = s.findResumeIndex(ctx)
 		}
 		if err == nil {
-			at, err = s.ship(ctx, at)
+			at, err = s.shipEntries(ctx, at)
 		}
 		switch {
 		case errors.Is(err, ErrCompacted): // a snapshot replaces the missing entries
@@ -197,7 +197,7 @@ func (s *Shipper) Run(ctx context.Context) {
 				"the Raft log was compacted before it was archived; uploading a snapshot to close the gap",
 				"after index", at)
 			var last uint64
-			if last, err = s.snapshot(ctx); err == nil {
+			if last, err = s.shipSnapshot(ctx); err == nil {
 				at = max(at, last)
 			}
 		case err == nil && s.isSnapshotDue():
@@ -254,7 +254,7 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	before := s.Status()
 	known := max(before.ShippedIndex, s.cfg.KnownShippedIndex())
 	plan, findings, err := s.scanArchive(ctx, before.Snapshot)
-	if err == nil && plan.Last < known {
+	if err == nil && plan.TargetIndex < known {
 		// A list may lag behind what was stored. A second one, a little later, would not.
 		if !wait.Sleep(ctx, listLag*s.cfg.ShipInterval) {
 			return 0, ctx.Err()
@@ -265,10 +265,10 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 		return 0, err
 	}
 	cut := uint64(0)
-	if plan.Last < known {
+	if plan.TargetIndex < known {
 		cut = known
 		s.cfg.Logger.Error("the newest objects of the archive are missing; uploading them again as far as possible",
-			"shipped", known, "there", plan.Last)
+			"shipped", known, "there", plan.TargetIndex)
 	}
 	if findings.IsNonEmpty() {
 		s.cfg.Logger.Error("the archive has objects that this cluster did not store; they are ignored",
@@ -281,21 +281,21 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 		st.Findings, st.TruncatedIndex = findings, cut
 	})
 	if plan.Snapshot.Name == "" || plan.hasGap {
-		last, err := s.snapshot(ctx)
+		last, err := s.shipSnapshot(ctx)
 		if err != nil {
 			return 0, err
 		}
-		plan.Last = last
+		plan.TargetIndex = last
 	} else {
 		s.updateStatus(func(st *ShipperStatus) {
 			if !s.isSnapshotting { // a snapshot in progress may be newer than the list
 				st.Snapshot = plan.Snapshot
 			}
-			st.ShippedIndex = plan.Last
+			st.ShippedIndex = plan.TargetIndex
 		})
 	}
 	s.scheduleScan(s.cfg.ScanInterval)
-	return plan.Last, nil
+	return plan.TargetIndex, nil
 }
 
 // listLag is the time after which a list shows every object, in units of ShipperConfig.ShipInterval.
@@ -309,7 +309,7 @@ type archivePosition struct {
 
 // scanArchive lists the archive, from the snapshot that is known if there is one, and verifies its
 // objects.
-func (s *Shipper) scanArchive(ctx context.Context, from ObjectInfo) (at archivePosition, f Findings, err error) {
+func (s *Shipper) scanArchive(ctx context.Context, from ObjectInfo) (at archivePosition, f TamperFindings, err error) {
 	var list []ObjectInfo
 	if from.Last > 0 {
 		list, err = s.cfg.Archive.listSince(ctx, s.cfg.Cluster, s.cfg.Incarnation, from.Last)
@@ -320,7 +320,7 @@ func (s *Shipper) scanArchive(ctx context.Context, from ObjectInfo) (at archiveP
 		return at, f, err
 	}
 	// In this order, so that a previous shipper cannot have stored anything later.
-	committed, err := s.cfg.Source.Committed(ctx)
+	committed, err := s.cfg.Source.CommitIndex(ctx)
 	if err != nil {
 		return at, f, err
 	}
@@ -328,7 +328,7 @@ func (s *Shipper) scanArchive(ctx context.Context, from ObjectInfo) (at archiveP
 	if err != nil {
 		return at, f, err
 	}
-	at.RestorePlan, err = MakePlan(ours, s.cfg.Incarnation, 0)
+	at.RestorePlan, err = PlanRestore(ours, s.cfg.Incarnation, 0)
 	at.hasGap = errors.As(err, new(*GapError))
 	if errors.Is(err, ErrNoSnapshot) || at.hasGap {
 		err = nil
@@ -336,8 +336,8 @@ func (s *Shipper) scanArchive(ctx context.Context, from ObjectInfo) (at archiveP
 	return at, f, err
 }
 
-// ship ships the entries that were committed after at. It returns the last shipped index.
-func (s *Shipper) ship(ctx context.Context, at uint64) (uint64, error) {
+// shipEntries ships the entries that were committed after at. It returns the last shipped index.
+func (s *Shipper) shipEntries(ctx context.Context, at uint64) (uint64, error) {
 	if err := s.shipKeyring(ctx); err != nil {
 		return at, err
 	}
@@ -414,7 +414,7 @@ const maxSnapshotBackoff = 10 * time.Minute
 // takeScheduledSnapshot makes a snapshot that is due. After each failure the pause before the next attempt
 // grows.
 func (s *Shipper) takeScheduledSnapshot(ctx context.Context) {
-	_, err := s.Save(ctx)
+	_, err := s.SaveSnapshot(ctx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.isSnapshotting = false
@@ -430,31 +430,31 @@ func (s *Shipper) takeScheduledSnapshot(ctx context.Context) {
 
 // SnapshotInterval returns the current time between two snapshots.
 func (s *Shipper) SnapshotInterval() time.Duration {
-	if s.cfg.Interval != nil {
-		if d := s.cfg.Interval(); d > 0 {
+	if s.cfg.SnapshotIntervalFunc != nil {
+		if d := s.cfg.SnapshotIntervalFunc(); d > 0 {
 			return d
 		}
 	}
 	return s.cfg.SnapshotEvery
 }
 
-// snapshot stores the current state in the archive at full speed, because shipping waits for it.
-func (s *Shipper) snapshot(ctx context.Context) (uint64, error) {
+// shipSnapshot stores the current state in the archive at full speed, because shipping waits for it.
+func (s *Shipper) shipSnapshot(ctx context.Context) (uint64, error) {
 	h, write := s.cfg.Source.State()
-	item, err := s.put(ctx, h, write)
+	item, err := s.putSnapshot(ctx, h, write)
 	return item.Last, err
 }
 
-// Save stores the current state in the archive now, even if Run is not active. It writes a large
+// SaveSnapshot stores the current state in the archive now, even if Run is not active. It writes a large
 // state at half speed. Errors: those of PutSnapshot, except ErrExists, which means that the archive
 // already has this state.
-func (s *Shipper) Save(ctx context.Context) (ObjectInfo, error) {
+func (s *Shipper) SaveSnapshot(ctx context.Context) (ObjectInfo, error) {
 	h, write := s.cfg.Source.State()
-	return s.put(ctx, h, throttled(write))
+	return s.putSnapshot(ctx, h, throttleWriteFunc(write))
 }
 
-// put stores a state in the archive, and notes it in the status.
-func (s *Shipper) put(ctx context.Context, h Header, write func(io.Writer) error) (ObjectInfo, error) {
+// putSnapshot stores a state in the archive, and notes it in the status.
+func (s *Shipper) putSnapshot(ctx context.Context, h Header, write func(io.Writer) error) (ObjectInfo, error) {
 	if h.Level == 0 {
 		return ObjectInfo{}, fmt.Errorf("snapshot: there is no state to archive yet")
 	}

@@ -68,7 +68,7 @@ func (l *log) Keyring() ([]byte, uint64) {
 	return []byte(l.keyring), l.last
 }
 
-func (l *log) Committed(context.Context) (uint64, error) { return l.committed(), nil }
+func (l *log) CommitIndex(context.Context) (uint64, error) { return l.committed(), nil }
 
 // unreliable is a bucket that fails like a real store: it did nothing, or it carried out the
 // request and the answer was lost.
@@ -114,13 +114,13 @@ func (u *unreliable) Create(ctx context.Context, name string, size int64, body i
 
 func shipper(a *snapshot.Archive, l *log, more func(*snapshot.ShipperConfig)) *snapshot.Shipper {
 	cfg := snapshot.ShipperConfig{
-		Archive:     a,
-		Source:      l,
-		Commits:     snapshot.NewCommitTracker(l.committed, time.Now),
-		Cipher:      box(1),
-		Cluster:     cluster,
-		Incarnation: 1,
-		Peer:        "nexus-1",
+		Archive:       a,
+		Source:        l,
+		CommitTracker: snapshot.NewCommitTracker(l.committed, time.Now),
+		Cipher:        box(1),
+		Cluster:       cluster,
+		Incarnation:   1,
+		Peer:          "nexus-1",
 	}
 	if more != nil {
 		more(&cfg)
@@ -132,7 +132,7 @@ func shipper(a *snapshot.Archive, l *log, more func(*snapshot.ShipperConfig)) *s
 func replayed(t *testing.T, a *snapshot.Archive) (state string, last uint64) {
 	t.Helper()
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
-	plan, err := snapshot.MakePlan(list, 0, 0)
+	plan, err := snapshot.PlanRestore(list, 0, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -140,7 +140,7 @@ func replayed(t *testing.T, a *snapshot.Archive) (state string, last uint64) {
 	if _, _, err := a.Replay(ctx, plan, box(1), &s, nil); err != nil {
 		t.Fatal(err)
 	}
-	return s.state, plan.Last
+	return s.state, plan.TargetIndex
 }
 
 // Two peers ship at the same time, stop, and follow one another. The backend fails, the log is
@@ -198,7 +198,7 @@ func TestSlowShippers(t *testing.T) {
 			list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 			first := slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindSnapshot })
 			for index := list[first].Last; index <= last && !compacted; index++ {
-				if _, err := snapshot.MakePlan(list, 1, index); err != nil {
+				if _, err := snapshot.PlanRestore(list, 1, index); err != nil {
 					t.Fatalf("no way back to index %d, though the log was there all the time: %v", index, err)
 				}
 			}
@@ -256,7 +256,7 @@ func TestShippingStatus(t *testing.T) {
 		l := &log{keyring: "k"}
 		l.grow(3)
 		commits := snapshot.NewCommitTracker(l.committed, time.Now)
-		s := shipper(a, l, func(c *snapshot.ShipperConfig) { c.Commits = commits })
+		s := shipper(a, l, func(c *snapshot.ShipperConfig) { c.CommitTracker = commits })
 		run, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		go commits.Run(run)
@@ -278,7 +278,7 @@ func TestShippingStatus(t *testing.T) {
 			t.Errorf("in an outage: %+v", st)
 		}
 		// The next leader knows the age of the missing part when it knows which part is missing.
-		next := shipper(a, l, func(c *snapshot.ShipperConfig) { c.Commits = commits })
+		next := shipper(a, l, func(c *snapshot.ShipperConfig) { c.CommitTracker = commits })
 		running, end := context.WithCancel(run)
 		go next.Run(running)
 		time.Sleep(500 * time.Millisecond)
@@ -426,7 +426,9 @@ func TestScheduledSnapshotThatFails(t *testing.T) {
 		l := &log{keyring: "k"}
 		l.grow(3)
 		commits := snapshot.NewCommitTracker(l.committed, time.Now)
-		s := shipper(snapshot.New(store, "", t.TempDir()), l, func(c *snapshot.ShipperConfig) { c.Commits = commits })
+		s := shipper(snapshot.New(store, "", t.TempDir()), l, func(c *snapshot.ShipperConfig) {
+			c.CommitTracker = commits
+		})
 		run, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		go commits.Run(run)
@@ -605,7 +607,7 @@ func TestSaveNeverMovesTheStatusBack(t *testing.T) {
 	l := &log{keyring: "k"}
 	s := shipper(snapshot.New(newMemory(), "", t.TempDir()), l, nil)
 	for _, l.last = range []uint64{5, 5, 4} {
-		item, err := s.Save(ctx)
+		item, err := s.SaveSnapshot(ctx)
 		st := s.Status()
 		if err != nil || item.Last != l.last || st.ShippedIndex != 5 || st.Snapshot.Last != 5 {
 			t.Errorf("at index %d: %+v, %v", l.last, st, err)

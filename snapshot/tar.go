@@ -46,7 +46,7 @@ func OpenTar(name string) (*Tarball, error) {
 	}
 	info, err := file.Stat()
 	if err == nil && !info.Mode().IsRegular() {
-		err = fmt.Errorf("%s is not a file", name)
+		err = fmt.Errorf("%s is not a file, so it cannot be a single-file archive", name)
 	}
 	var t *Tarball
 	if err == nil {
@@ -167,21 +167,21 @@ func (t *Tarball) List(ctx context.Context, prefix, after string) iter.Seq2[Obje
 // that its memory does not grow with the state.
 //
 // When the size is known, Export calls begin once, which returns the writer for the archive. After
-// an error the written data is not a valid archive. Errors: those of Save, begin and the writer.
+// an error the written data is not a valid archive. Errors: those of SaveSnapshot, begin and the writer.
 func Export(
 	ctx context.Context, cfg ShipperConfig, spool string, begin func(size int64) (io.Writer, error),
 ) (ObjectInfo, error) {
 	cfg.Archive = New(&tarBucket{begin: begin, now: cfg.Now}, "", spool)
 	h, write := cfg.Source.State()
-	return NewShipper(cfg).put(ctx, h, write)
+	return NewShipper(cfg).putSnapshot(ctx, h, write)
 }
 
 // tarBucket is a Bucket that turns created keyrings and the first created snapshot into a tar file.
 type tarBucket struct {
-	Bucket   // nil, because the bucket is write-only
-	begin    func(size int64) (io.Writer, error)
-	now      func() time.Time
-	buffered []tarPart // keyrings, held in memory until the size of the file is known
+	Bucket           // nil, because the bucket is write-only
+	begin            func(size int64) (io.Writer, error)
+	now              func() time.Time
+	bufferedKeyrings []tarPart // keyrings, held in memory until the size of the file is known
 }
 
 type tarPart struct {
@@ -195,14 +195,14 @@ func (t *tarBucket) String() string { return "a single file" }
 func (t *tarBucket) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
 	if item, _ := ParseName(name); item.Kind == KindKeyring {
 		b, err := io.ReadAll(body)
-		t.buffered = append(t.buffered, tarPart{name, size, bytes.NewReader(b)})
+		t.bufferedKeyrings = append(t.bufferedKeyrings, tarPart{name, size, bytes.NewReader(b)})
 		return err
 	}
 	if size > maxTarEntryBytes {
 		return fmt.Errorf("%w: %d bytes exceed the limit of a single-file archive; use a directory or bucket",
 			ErrFormat, size)
 	}
-	parts := append(t.buffered, tarPart{name, size, body})
+	parts := append(t.bufferedKeyrings, tarPart{name, size, body})
 	total := int64(1024) // end of a tar file
 	for _, p := range parts {
 		total += 512 + (p.size+511)/512*512

@@ -275,7 +275,7 @@ func TestSingleFileListsAndCloses(t *testing.T) {
 	}
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
-	if _, err := snapshot.New(file, "", "").Clusters(ended); !errors.Is(err, context.Canceled) {
+	if _, err := snapshot.New(file, "", "").ClusterIDs(ended); !errors.Is(err, context.Canceled) {
 		t.Error("canceled:", err)
 	}
 	if first, second := file.Close(), file.Close(); first != nil || !errors.Is(second, os.ErrClosed) {

@@ -10,27 +10,27 @@ const (
 	unthrottledBytes = 16 << 20
 	// minWorkInterval is the least time of work between two pauses. Shorter pauses would be imprecise.
 	minWorkInterval = 2 * time.Millisecond
-	// maxPause bounds a pause. Longer work means that the writer has waited, perhaps for the disk.
-	maxPause = 10 * time.Millisecond
+	// maxThrottlePause bounds a pause. Longer work means that the writer has waited, perhaps for the disk.
+	maxThrottlePause = 10 * time.Millisecond
 )
 
-// throttled returns a function that writes the same as write, but leaves processor time to requests.
+// throttleWriteFunc returns a function that writes the same as write, but leaves processor time to requests.
 // After unthrottledBytes it pauses for as long as it has worked, and so takes about half a core.
-func throttled(write func(io.Writer) error) func(io.Writer) error {
-	return func(w io.Writer) error { return write(&throttledWriter{out: w, resumed: time.Now()}) }
+func throttleWriteFunc(write func(io.Writer) error) func(io.Writer) error {
+	return func(w io.Writer) error { return write(&throttledWriter{out: w, resumedAt: time.Now()}) }
 }
 
 type throttledWriter struct {
-	out     io.Writer
-	written int64
-	resumed time.Time // end of the last pause
+	out          io.Writer
+	writtenBytes int64
+	resumedAt    time.Time // end of the last pause
 }
 
 func (w *throttledWriter) Write(b []byte) (int, error) {
-	w.written += int64(len(b))
-	if worked := time.Since(w.resumed); w.written > unthrottledBytes && worked >= minWorkInterval {
-		time.Sleep(min(worked, maxPause))
-		w.resumed = time.Now()
+	w.writtenBytes += int64(len(b))
+	if worked := time.Since(w.resumedAt); w.writtenBytes > unthrottledBytes && worked >= minWorkInterval {
+		time.Sleep(min(worked, maxThrottlePause))
+		w.resumedAt = time.Now()
 	}
 	return w.out.Write(b)
 }

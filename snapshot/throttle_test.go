@@ -14,7 +14,7 @@ func TestLargeSnapshotsAreThrottled(t *testing.T) {
 	for blocks, want := range map[int]float64{16: 1, 1000: 2} {
 		synctest.Test(t, func(t *testing.T) {
 			began := time.Now()
-			err := throttled(func(w io.Writer) (err error) {
+			err := throttleWriteFunc(func(w io.Writer) (err error) {
 				for n := 0; n < blocks && err == nil; n++ {
 					time.Sleep(time.Millisecond) // the work, on the test's own clock
 					_, err = w.Write(block)

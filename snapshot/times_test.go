@@ -59,7 +59,7 @@ func TestRetentionNeedsBothClocks(t *testing.T) {
 	right, wrong := []int{0, 24, 48, 48, 48}, []int{0, 24, 48, 480, 960}
 	for _, times := range [][2][]int{{right, wrong}, {wrong, right}} {
 		a, list := dated(t, times[0], times[1])
-		_, drop, err := a.Retain(ctx, list, snapshot.Retention{Daily: 2}, map[string]bool{list[4].Name: true})
+		_, drop, err := a.SplitByRetention(ctx, list, snapshot.Retention{Daily: 2}, map[string]bool{list[4].Name: true})
 		if err != nil || len(drop) != 2 || drop[0].Last != 1 || drop[1].Last != 3 {
 			t.Errorf("dropped %v, %v", drop, err)
 		}
@@ -82,7 +82,7 @@ func TestIndexAtRefusesUnconfirmedTimes(t *testing.T) {
 			must[snapshot.ObjectInfo](t)(shipper(a, l, func(c *snapshot.ShipperConfig) {
 				c.Now = func() time.Time { return made }
 				c.IsTimeKnown = func(context.Context) bool { return isKnown(index) }
-			}).Save(ctx))
+			}).SaveSnapshot(ctx))
 		}
 		list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 		for i := range list {

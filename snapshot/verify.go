@@ -6,9 +6,9 @@ import (
 	"math"
 )
 
-// Findings are the objects of an archive that are not what the cluster stored. Readers pass over
+// TamperFindings are the objects of an archive that are not what the cluster stored. Readers pass over
 // them.
-type Findings struct {
+type TamperFindings struct {
 	// Forged objects have names that no peer of the cluster gave them.
 	Forged []ObjectInfo
 	// Uncommitted are objects of a later state than the cluster has ever committed. A peer with the keys,
@@ -20,10 +20,10 @@ type Findings struct {
 }
 
 // IsNonEmpty reports whether there is a finding.
-func (f Findings) IsNonEmpty() bool { return len(f.Forged)+len(f.Uncommitted)+len(f.Altered) > 0 }
+func (f TamperFindings) IsNonEmpty() bool { return len(f.Forged)+len(f.Uncommitted)+len(f.Altered) > 0 }
 
 // String describes the findings, with one example of each kind.
-func (f Findings) String() (text string) {
+func (f TamperFindings) String() (text string) {
 	for _, part := range []struct {
 		list []ObjectInfo
 		what string
@@ -53,7 +53,7 @@ const AnyIndex = math.MaxUint64
 // Claims are always among ours, because nothing protects their names. Error: that of the Cipher.
 func VerifyNames(
 	list []ObjectInfo, c Cipher, incarnation, committed uint64,
-) (ours []ObjectInfo, f Findings, err error) {
+) (ours []ObjectInfo, f TamperFindings, err error) {
 	for _, i := range list {
 		named, err := i.hasValidTag(c)
 		switch {

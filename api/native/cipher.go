@@ -12,7 +12,7 @@ func (h *handlers) encryptStream(x *api.Exchange) error {
 		if err != nil {
 			return err
 		}
-		if err := api.Copy(encrypter, src); err != nil {
+		if err := api.CopyAndWipe(encrypter, src); err != nil {
 			return err
 		}
 		return encrypter.Close()
@@ -25,6 +25,6 @@ func (h *handlers) decryptStream(x *api.Exchange) error {
 		if err != nil {
 			return err
 		}
-		return api.Copy(dst, plaintext)
+		return api.CopyAndWipe(dst, plaintext)
 	})
 }

@@ -13,9 +13,9 @@ import (
 // Statuses of a peer's health that load balancers and scripts for Vault expect. A follower here
 // reads and writes like the leader. Vault calls such a peer a performance standby.
 const (
-	statusStandby   = 473 // serves, but is not the leader
-	statusUnhealthy = 474 // has its keys, but knows no leader
-	statusRemoved   = 530 // is no longer a member
+	httpStatusStandby   = 473 // serves, but is not the leader
+	httpStatusUnhealthy = 474 // has its keys, but knows no leader
+	httpStatusRemoved   = 530 // is no longer a member
 )
 
 // statusParameters are the query parameters that replace a status. Those for states that this
@@ -79,7 +79,7 @@ func healthStatus(h types.Health, rawQuery string) (int, error) {
 	}
 	switch {
 	case h.Removed:
-		return pick(statusRemoved, "removedcode")
+		return pick(httpStatusRemoved, "removedcode")
 	case h.Draining: // has no replacement, so that balancers never send requests here
 		return http.StatusServiceUnavailable, nil
 	case !h.Formed || h.Synced && !h.Initialized: // a peer that has just started may not know the key yet
@@ -87,9 +87,9 @@ func healthStatus(h types.Health, rawQuery string) (int, error) {
 	case h.Sealed:
 		return pick(http.StatusServiceUnavailable, "sealedcode")
 	case !h.Leader && !h.LeaderKnown:
-		return pick(statusUnhealthy, "haunhealthycode")
+		return pick(httpStatusUnhealthy, "haunhealthycode")
 	case h.Leader, ok["standbyok"], ok["perfstandbyok"]:
 		return pick(http.StatusOK, "activecode")
 	}
-	return pick(statusStandby, "performancestandbycode", "standbycode")
+	return pick(httpStatusStandby, "performancestandbycode", "standbycode")
 }

@@ -18,9 +18,9 @@ import (
 
 // Config holds what the handlers call.
 type Config struct {
-	Store   *store.Store
-	Admin   *admin.Service
-	Domains secret.TrustDomains
+	Store        *store.Store
+	Admin        *admin.Service
+	TrustDomains secret.TrustDomains
 	// Health returns the state of this peer, from memory.
 	Health func() types.Health
 }
@@ -32,65 +32,70 @@ func New(cfg Config) api.Protocol {
 	h := (*handlers)(&cfg)
 	return api.Protocol{
 		Routes:       slices.Concat(h.applicationRoutes(), h.adminRoutes()),
-		Authenticate: api.AuthenticateSVID(cfg.Domains),
+		Authenticate: api.AuthenticateSVID(cfg.TrustDomains),
 		WriteError:   writeError,
 	}
 }
 
 // Kinds of routes. All run while the peer is sealed: the store then rejects them, and records the operation.
 var (
-	readRoute   = api.Route{Metric: "native_read", AllowWhile: api.Sealed}
-	writeRoute  = api.Route{Metric: "native_write", AllowWhile: api.Sealed}
-	policyRoute = api.Route{Metric: "native_policy", AllowWhile: api.Sealed}
-	cipherRoute = api.Route{Metric: "native_cipher", AllowWhile: api.Sealed, Class: api.ClassStream}
+	readRoute   = api.Route{MetricLabel: "native_read", AllowWhile: api.Sealed}
+	writeRoute  = api.Route{MetricLabel: "native_write", AllowWhile: api.Sealed}
+	policyRoute = api.Route{MetricLabel: "native_policy", AllowWhile: api.Sealed}
+	cipherRoute = api.Route{MetricLabel: "native_cipher", AllowWhile: api.Sealed, Class: api.ClassStream}
 	// The body of a watch has room for the longest path with every byte escaped. It is small because many watches
 	// wait for a long time, each with its body in memory.
-	watchRoute = api.Route{Metric: "native_watch", AllowWhile: api.Sealed, Class: api.ClassWatch, MaxBodyBytes: 8 << 10}
+	watchRoute = api.Route{
+		MetricLabel:  "native_watch",
+		AllowWhile:   api.Sealed,
+		Class:        api.ClassWatch,
+		MaxBodyBytes: 8 << 10,
+	}
 	// Operators reach a peer that is closed to applications, and can always ask for its state.
-	adminRoute  = api.Route{Metric: "native_sys", AllowWhile: api.Sealed | api.Draining, Class: api.ClassAdmin}
-	statusRoute = api.Route{Metric: "native_sys", AllowWhile: api.AnyState, Class: api.ClassAdmin}
+	adminRoute  = api.Route{MetricLabel: "native_sys", AllowWhile: api.Sealed | api.Draining, Class: api.ClassAdmin}
+	statusRoute = api.Route{MetricLabel: "native_sys", AllowWhile: api.AnyState, Class: api.ClassAdmin}
 )
 
 func (h *handlers) applicationRoutes() []api.Route {
 	return []api.Route{
-		post(types.RouteSecretGet, readRoute, jsonHandler(h.getSecret)),
-		post(types.RouteSecretMetadata, readRoute, jsonHandler(h.getMetadata)),
-		post(types.RouteSecretList, readRoute, h.listSecrets),
-		post(types.RouteSecretWatch, watchRoute, h.watchSecrets),
-		post(types.RouteSecretPut, writeRoute, jsonHandler(h.putSecret)),
-		post(types.RouteSecretDelete, writeRoute, versionsHandler(h.Store.DeleteVersions)),
-		post(types.RouteSecretUndelete, writeRoute, versionsHandler(h.Store.UndeleteVersions)),
-		post(types.RouteSecretDestroy, writeRoute, versionsHandler(h.Store.DestroyVersions)),
-		post(types.RouteSecretPurge, writeRoute, jsonHandler(h.purgeSecret)),
-		post(types.RouteMetadataPut, writeRoute, jsonHandler(h.putMetadata)),
-		post(types.RouteSecretTransact, writeRoute, jsonHandler(h.transact)),
-		post(types.RoutePolicyPut, policyRoute, jsonHandler(h.putPolicy)),
-		post(types.RoutePolicyGet, policyRoute, jsonHandler(h.getPolicy)),
-		post(types.RoutePolicyDelete, policyRoute, jsonHandler(h.deletePolicy)),
-		post(types.RoutePolicyList, policyRoute, h.listPolicies),
-		post(types.RoutePolicyCheck, policyRoute, jsonHandler(h.checkRights)),
-		post(types.RouteQuotaPut, writeRoute, jsonHandler(h.putQuota)),
-		post(types.RouteQuotaDelete, writeRoute, jsonHandler(h.deleteQuota)),
-		post(types.RouteQuotaList, writeRoute, jsonHandler(h.listQuotas)),
-		post(types.RouteCipherEncrypt, cipherRoute, h.encryptStream),
-		post(types.RouteCipherDecrypt, cipherRoute, h.decryptStream),
+		postRoute(types.RouteSecretGet, readRoute, jsonHandler(h.getSecret)),
+		postRoute(types.RouteSecretMetadata, readRoute, jsonHandler(h.getMetadata)),
+		postRoute(types.RouteSecretList, readRoute, h.listSecrets),
+		postRoute(types.RouteSecretWatch, watchRoute, h.watchSecrets),
+		postRoute(types.RouteSecretPut, writeRoute, jsonHandler(h.putSecret)),
+		postRoute(types.RouteSecretDelete, writeRoute, versionsHandler(h.Store.DeleteVersions)),
+		postRoute(types.RouteSecretUndelete, writeRoute, versionsHandler(h.Store.UndeleteVersions)),
+		postRoute(types.RouteSecretDestroy, writeRoute, versionsHandler(h.Store.DestroyVersions)),
+		postRoute(types.RouteSecretPurge, writeRoute, jsonHandler(h.purgeSecret)),
+		postRoute(types.RouteMetadataPut, writeRoute, jsonHandler(h.putMetadata)),
+		postRoute(types.RouteSecretTransact, writeRoute, jsonHandler(h.transact)),
+		postRoute(types.RoutePolicyPut, policyRoute, jsonHandler(h.putPolicy)),
+		postRoute(types.RoutePolicyGet, policyRoute, jsonHandler(h.getPolicy)),
+		postRoute(types.RoutePolicyDelete, policyRoute, jsonHandler(h.deletePolicy)),
+		postRoute(types.RoutePolicyList, policyRoute, h.listPolicies),
+		postRoute(types.RoutePolicyCheck, policyRoute, jsonHandler(h.checkRights)),
+		postRoute(types.RouteQuotaPut, writeRoute, jsonHandler(h.putQuota)),
+		postRoute(types.RouteQuotaDelete, writeRoute, jsonHandler(h.deleteQuota)),
+		postRoute(types.RouteQuotaList, writeRoute, jsonHandler(h.listQuotas)),
+		postRoute(types.RouteCipherEncrypt, cipherRoute, h.encryptStream),
+		postRoute(types.RouteCipherDecrypt, cipherRoute, h.decryptStream),
 	}
 }
 
 func (h *handlers) adminRoutes() []api.Route {
 	routes := []api.Route{
 		{
-			Methods:    []string{http.MethodGet, http.MethodHead},
-			Pattern:    types.RouteHealth,
-			Handler:    h.getHealth,
-			Class:      api.ClassAdmin,
-			Metric:     "native_health",
-			AllowWhile: api.AnyState,
+			Methods:     []string{http.MethodGet, http.MethodHead},
+			Pattern:     types.RouteHealth,
+			Handler:     h.getHealth,
+			Class:       api.ClassAdmin,
+			MetricLabel: "native_health",
+			AllowWhile:  api.AnyState,
 		},
 		newRoute(http.MethodGet, types.RouteSettings, adminRoute, h.getSettings),
-		post(types.RouteSettingsPut, adminRoute, jsonHandler(h.putSettings)),
-		post(types.RouteSnapshotRestore, adminRoute, h.restoreArchive),
-		post(types.RouteSnapshotExport, adminRoute, h.exportSnapshot),
+		postRoute(types.RouteSettingsPut, adminRoute, jsonHandler(h.putSettings)),
+		postRoute(types.RouteSnapshotRestore, adminRoute, h.restoreArchive),
+		postRoute(types.RouteSnapshotExport, adminRoute, h.exportSnapshot),
 	}
 	for _, action := range h.Admin.Actions() {
 		kind := adminRoute
@@ -119,7 +124,7 @@ func newRoute(method, path string, kind api.Route, handler api.Handler) api.Rout
 	return kind
 }
 
-func post(path string, kind api.Route, handler api.Handler) api.Route {
+func postRoute(path string, kind api.Route, handler api.Handler) api.Route {
 	return newRoute(http.MethodPost, path, kind, handler)
 }
 

@@ -89,7 +89,7 @@ func (h *handlers) checkRights(
 		if err != nil {
 			return types.RightsResponse{}, secret.Invalid("spiffeId", "must be a SPIFFE id")
 		}
-		subject = h.Domains.ParseCaller(id.TrustDomain().Name(), id.Path())
+		subject = h.TrustDomains.ParseCaller(id.TrustDomain().Name(), id.Path())
 	}
 	rights, err := h.Store.EffectivePermissions(ctx, r, subject, q.Path)
 	response := types.RightsResponse{

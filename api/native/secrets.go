@@ -191,9 +191,9 @@ func (h *handlers) watchSecrets(x *api.Exchange) error {
 	batch, err := h.Store.Watch(ctx, x.Request, store.WatchQuery{
 		Path:        q.Path,
 		Prefix:      q.Prefix,
-		After:       q.After,
+		AfterIndex:  q.After,
 		Incarnation: q.Incarnation,
-		Wait:        time.Duration(q.WaitSeconds) * time.Second,
+		MaxWait:     time.Duration(q.WaitSeconds) * time.Second,
 	})
 	response := types.WatchResponse{
 		Events:      make([]types.Event, len(batch.Events)),

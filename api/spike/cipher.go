@@ -23,8 +23,8 @@ const (
 
 type (
 	encryptRequest struct {
-		Plaintext []byte    `json:"plaintext"`
-		Algorithm algorithm `json:"algorithm"`
+		Plaintext []byte          `json:"plaintext"`
+		Algorithm cipherAlgorithm `json:"algorithm"`
 	}
 	encryptResponse struct {
 		Version    byte   `json:"version"`
@@ -33,10 +33,10 @@ type (
 		errorBody
 	}
 	decryptRequest struct {
-		Version    int       `json:"version"`
-		Nonce      []byte    `json:"nonce"`
-		Ciphertext []byte    `json:"ciphertext"`
-		Algorithm  algorithm `json:"algorithm"`
+		Version    int             `json:"version"`
+		Nonce      []byte          `json:"nonce"`
+		Ciphertext []byte          `json:"ciphertext"`
+		Algorithm  cipherAlgorithm `json:"algorithm"`
 	}
 	decryptResponse struct {
 		Plaintext []byte `json:"plaintext"`
@@ -44,10 +44,10 @@ type (
 	}
 )
 
-// algorithm is the name of the cipher in a request. There is only one, so other names are rejected.
-type algorithm struct{}
+// cipherAlgorithm is the name of the cipher in a request. There is only one, so other names are rejected.
+type cipherAlgorithm struct{}
 
-func (*algorithm) UnmarshalText(name []byte) error {
+func (*cipherAlgorithm) UnmarshalText(name []byte) error {
 	switch strings.NewReplacer("-", "", "_", "").Replace(strings.ToUpper(string(name))) {
 	case "", "AESGCM", "AES256GCM", "AESGCM256":
 		return nil

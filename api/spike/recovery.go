@@ -10,43 +10,45 @@ import (
 )
 
 type (
-	verifyRequest struct {
+	verifyBootstrapRequest struct {
 		Nonce      []byte `json:"nonce"`
 		Ciphertext []byte `json:"ciphertext"`
 	}
-	verifyResponse struct {
+	verifyBootstrapResponse struct {
 		Hash string `json:"hash"`
 		errorBody
 	}
-	recoverResponse struct {
+	exportSharesResponse struct {
 		Shards map[int][32]byte `json:"shards"`
 		errorBody
 	}
-	restoreRequest struct {
+	submitShareRequest struct {
 		ID    int    `json:"id"`
 		Shard []byte `json:"shard"` // a list of 32 numbers; an array would cut or pad other lengths
 	}
-	restoreResponse struct {
-		Collected int  `json:"collected"`
-		Remaining int  `json:"remaining"`
-		Restored  bool `json:"restored"`
+	submitShareResponse struct {
+		SharesCollected int  `json:"collected"`
+		SharesRemaining int  `json:"remaining"`
+		Restored        bool `json:"restored"`
 		errorBody
 	}
 )
 
-func (h *handlers) verifyBootstrap(ctx context.Context, r store.Request, q verifyRequest) (verifyResponse, error) {
+func (h *handlers) verifyBootstrap(
+	ctx context.Context, r store.Request, q verifyBootstrapRequest,
+) (verifyBootstrapResponse, error) {
 	plaintext, err := h.Store.VerifyBootstrap(ctx, r, q.Nonce, q.Ciphertext)
 	defer clear(plaintext)
 	sum := sha256.Sum256(plaintext)
-	return verifyResponse{Hash: hex.EncodeToString(sum[:])}, err
+	return verifyBootstrapResponse{Hash: hex.EncodeToString(sum[:])}, err
 }
 
-func (h *handlers) exportShares(ctx context.Context, r store.Request, _ struct{}) (recoverResponse, error) {
+func (h *handlers) exportShares(ctx context.Context, r store.Request, _ struct{}) (exportSharesResponse, error) {
 	shares, err := h.Admin.RecoveryShares(ctx, r)
 	if err != nil {
-		return recoverResponse{}, err
+		return exportSharesResponse{}, err
 	}
-	response := recoverResponse{Shards: map[int][32]byte{}}
+	response := exportSharesResponse{Shards: map[int][32]byte{}}
 	for i := range shares {
 		response.Shards[shares[i].Index] = shares[i].Bytes
 		shares[i].Wipe()
@@ -54,8 +56,10 @@ func (h *handlers) exportShares(ctx context.Context, r store.Request, _ struct{}
 	return response, nil
 }
 
-func (h *handlers) submitShare(ctx context.Context, r store.Request, q restoreRequest) (restoreResponse, error) {
+func (h *handlers) submitShare(
+	ctx context.Context, r store.Request, q submitShareRequest,
+) (submitShareResponse, error) {
 	defer clear(q.Shard)
 	p, err := h.Admin.SubmitRecoveryShare(ctx, r, types.SubmitShareRequest{Index: q.ID, Share: q.Shard})
-	return restoreResponse{Collected: p.Collected, Remaining: p.Remaining, Restored: p.Restored}, err
+	return submitShareResponse{SharesCollected: p.Collected, SharesRemaining: p.Remaining, Restored: p.Restored}, err
 }

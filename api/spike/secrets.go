@@ -11,15 +11,15 @@ import (
 )
 
 type (
-	getRequest struct {
+	getSecretRequest struct {
 		Path    string `json:"path"`
 		Version int    `json:"version"`
 	}
-	getResponse struct {
+	getSecretResponse struct {
 		Data json.RawMessage `json:"data"`
 		errorBody
 	}
-	putRequest struct {
+	putSecretRequest struct {
 		Path   string         `json:"path"`
 		Values requiredValues `json:"values"`
 		Err    string         `json:"err"` // unused, but part of the SDK's request
@@ -28,8 +28,8 @@ type (
 		Path     string `json:"path"`
 		Versions []int  `json:"versions"`
 	}
-	listResponse struct {
-		Keys []string `json:"keys"`
+	listSecretsResponse struct {
+		Paths []string `json:"keys"`
 		errorBody
 	}
 	metadataResponse struct {
@@ -63,7 +63,7 @@ func (v *requiredValues) UnmarshalJSON(object []byte) error {
 	return v.values.UnmarshalJSON(object)
 }
 
-func (h *handlers) putSecret(ctx context.Context, r store.Request, q putRequest) (errorBody, error) {
+func (h *handlers) putSecret(ctx context.Context, r store.Request, q putSecretRequest) (errorBody, error) {
 	switch {
 	case !q.Values.isPresent:
 		return errorBody{}, secret.Invalid("values", "the field is missing; write an empty secret as {}")
@@ -76,17 +76,17 @@ func (h *handlers) putSecret(ctx context.Context, r store.Request, q putRequest)
 
 // getSecret returns every value as a string, because SPIKE's clients know no other type. Bytes already are strings of
 // base64.
-func (h *handlers) getSecret(ctx context.Context, r store.Request, q getRequest) (getResponse, error) {
+func (h *handlers) getSecret(ctx context.Context, r store.Request, q getSecretRequest) (getSecretResponse, error) {
 	v, err := h.Store.GetSecret(ctx, r, q.Path, parseVersion(q.Version))
 	if err != nil {
-		return getResponse{}, err
+		return getSecretResponse{}, err
 	}
 	values, err := secret.ParseValues(v.JSON, nil)
 	if err != nil || hasOnlyText(values) {
-		return getResponse{Data: v.JSON}, err
+		return getSecretResponse{Data: v.JSON}, err
 	}
 	data, err := secret.Texts(values.Texts()).MarshalJSON()
-	return getResponse{Data: data}, err
+	return getSecretResponse{Data: data}, err
 }
 
 func hasOnlyText(values secret.Values) bool {
@@ -108,7 +108,7 @@ func (h *handlers) undeleteVersions(ctx context.Context, r store.Request, q vers
 	return errorBody{}, err
 }
 
-func (h *handlers) getMetadata(ctx context.Context, r store.Request, q getRequest) (metadataResponse, error) {
+func (h *handlers) getMetadata(ctx context.Context, r store.Request, q getSecretRequest) (metadataResponse, error) {
 	m, err := h.Store.GetMetadata(ctx, r, q.Path, parseVersion(q.Version))
 	response := metadataResponse{
 		Versions: make(map[secret.Version]versionInfo, len(m.Versions)),
@@ -128,7 +128,7 @@ func (h *handlers) getMetadata(ctx context.Context, r store.Request, q getReques
 func (h *handlers) listSecrets(x *api.Exchange) error {
 	err := h.writeAllNames(x)
 	if err != nil && !x.IsHeaderSent() {
-		writeError(x, &listResponse{}, err)
+		writeError(x, &listSecretsResponse{}, err)
 		return nil
 	}
 	return err

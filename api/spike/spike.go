@@ -17,9 +17,9 @@ import (
 
 // Config holds what the handlers call.
 type Config struct {
-	Store   *store.Store
-	Admin   *admin.Service
-	Domains secret.TrustDomains
+	Store        *store.Store
+	Admin        *admin.Service
+	TrustDomains secret.TrustDomains
 }
 
 type handlers Config
@@ -29,44 +29,44 @@ func New(cfg Config) api.Protocol {
 	h := (*handlers)(&cfg)
 	return api.Protocol{
 		Routes:       h.routes(),
-		Authenticate: api.AuthenticateSVID(cfg.Domains),
+		Authenticate: api.AuthenticateSVID(cfg.TrustDomains),
 		WriteError:   func(x *api.Exchange, err error) { writeError(x, &errorBody{}, err) },
 	}
 }
 
 // Kinds of routes. Like SPIKE, a sealed peer rejects all but recovery before it looks at the request.
 var (
-	readRoute     = api.Route{Metric: "spike_read"}
-	writeRoute    = api.Route{Metric: "spike_write"}
-	policyRoute   = api.Route{Metric: "spike_policy"}
-	cipherRoute   = api.Route{Metric: "spike_cipher"}
-	verifyRoute   = api.Route{Metric: "spike_operator"}
-	recoveryRoute = api.Route{Metric: "spike_operator", AllowWhile: api.Sealed}
+	readRoute     = api.Route{MetricLabel: "spike_read"}
+	writeRoute    = api.Route{MetricLabel: "spike_write"}
+	policyRoute   = api.Route{MetricLabel: "spike_policy"}
+	cipherRoute   = api.Route{MetricLabel: "spike_cipher"}
+	verifyRoute   = api.Route{MetricLabel: "spike_operator"}
+	recoveryRoute = api.Route{MetricLabel: "spike_operator", AllowWhile: api.Sealed}
 )
 
 func (h *handlers) routes() []api.Route {
 	return []api.Route{
-		post(types.SpikeRouteSecrets, "", writeRoute, jsonHandler(h.putSecret)),
-		post(types.SpikeRouteSecrets, "action=get", readRoute, jsonHandler(h.getSecret)),
-		post(types.SpikeRouteSecrets, "action=list", readRoute, h.listSecrets),
-		post(types.SpikeRouteSecrets, "action=delete", writeRoute, jsonHandler(h.deleteVersions)),
-		post(types.SpikeRouteSecrets, "action=undelete", writeRoute, jsonHandler(h.undeleteVersions)),
-		post(types.SpikeRouteMetadata, "action=get", readRoute, jsonHandler(h.getMetadata)),
-		post(types.SpikeRoutePolicy, "", policyRoute, jsonHandler(h.putPolicy)),
-		post(types.SpikeRoutePolicy, "action=get", policyRoute, jsonHandler(h.getPolicy)),
-		post(types.SpikeRoutePolicy, "action=list", policyRoute, jsonHandler(h.listPolicies)),
-		post(types.SpikeRoutePolicy, "action=delete", policyRoute, jsonHandler(h.deletePolicy)),
-		post(types.SpikeRouteEncrypt, "", cipherRoute, byContentType(jsonHandler(h.encryptJSON), h.encryptBytes)),
-		post(types.SpikeRouteDecrypt, "", cipherRoute, byContentType(jsonHandler(h.decryptJSON), h.decryptBytes)),
-		post(types.SpikeRouteVerify, "", verifyRoute, jsonHandler(h.verifyBootstrap)),
-		post(types.SpikeRouteRecover, "", recoveryRoute, jsonHandler(h.exportShares)),
-		post(types.SpikeRouteRestore, "", recoveryRoute, jsonHandler(h.submitShare)),
-		{Pattern: "*", Metric: "other", Handler: rejectUnknownRoute},
+		postRoute(types.SpikeRouteSecrets, "", writeRoute, jsonHandler(h.putSecret)),
+		postRoute(types.SpikeRouteSecrets, "action=get", readRoute, jsonHandler(h.getSecret)),
+		postRoute(types.SpikeRouteSecrets, "action=list", readRoute, h.listSecrets),
+		postRoute(types.SpikeRouteSecrets, "action=delete", writeRoute, jsonHandler(h.deleteVersions)),
+		postRoute(types.SpikeRouteSecrets, "action=undelete", writeRoute, jsonHandler(h.undeleteVersions)),
+		postRoute(types.SpikeRouteMetadata, "action=get", readRoute, jsonHandler(h.getMetadata)),
+		postRoute(types.SpikeRoutePolicy, "", policyRoute, jsonHandler(h.putPolicy)),
+		postRoute(types.SpikeRoutePolicy, "action=get", policyRoute, jsonHandler(h.getPolicy)),
+		postRoute(types.SpikeRoutePolicy, "action=list", policyRoute, jsonHandler(h.listPolicies)),
+		postRoute(types.SpikeRoutePolicy, "action=delete", policyRoute, jsonHandler(h.deletePolicy)),
+		postRoute(types.SpikeRouteEncrypt, "", cipherRoute, byContentType(jsonHandler(h.encryptJSON), h.encryptBytes)),
+		postRoute(types.SpikeRouteDecrypt, "", cipherRoute, byContentType(jsonHandler(h.decryptJSON), h.decryptBytes)),
+		postRoute(types.SpikeRouteVerify, "", verifyRoute, jsonHandler(h.verifyBootstrap)),
+		postRoute(types.SpikeRouteRecover, "", recoveryRoute, jsonHandler(h.exportShares)),
+		postRoute(types.SpikeRouteRestore, "", recoveryRoute, jsonHandler(h.submitShare)),
+		{Pattern: "*", MetricLabel: "other", Handler: rejectUnknownRoute},
 	}
 }
 
-// post returns a route with the properties of kind. The path and the whole query must match exactly.
-func post(path, query string, kind api.Route, handler api.Handler) api.Route {
+// postRoute returns a route with the properties of kind. The path and the whole query must match exactly.
+func postRoute(path, query string, kind api.Route, handler api.Handler) api.Route {
 	kind.Methods, kind.Pattern = []string{http.MethodPost}, path+"?"+query
 	kind.Handler = func(x *api.Exchange) error {
 		x.Request.SkipDeletedVersions = true

@@ -94,7 +94,7 @@ func call[A any](ctx context.Context, c *Client, route string, request any) (non
 		}
 	}
 	if failure == nil {
-		failure = secret.Invalid("gateway", "no address is configured")
+		failure = secret.Invalid("gateway", "no address is configured; the client needs at least one gateway URL")
 	}
 	return none, failure
 }
@@ -145,7 +145,7 @@ func (c *Client) post(ctx context.Context, address, route string, body []byte, a
 	}
 	var refusal Error
 	if decoder.Decode(&refusal) != nil || refusal.Code == "" {
-		return lost(fmt.Errorf("HTTP status %d without an error code", response.StatusCode))
+		return lost(fmt.Errorf("the gateway responded with HTTP status %d without an error code", response.StatusCode))
 	}
 	return &secret.Error{Code: secret.Code(refusal.Code), Message: refusal.Message}
 }

@@ -35,9 +35,9 @@ import (
 
 // addressBook has the addresses of peers that this process has learned.
 type addressBook struct {
-	mu          sync.Mutex // guards the fields below
-	announced   map[string]string
-	lastWorking map[string]string // address at which the peer was found last
+	mu                 sync.Mutex // guards the fields below
+	announcedAddresses map[string]string
+	lastWorking        map[string]string // address at which the peer was found last
 }
 
 // recordAnnouncedAddress records the address that the member id has announced.
@@ -45,18 +45,18 @@ func (ms *Members) recordAnnouncedAddress(id, address string) {
 	if address == "" || id == ms.cfg.ID || validateAddress(address) != nil || !ms.IsMember(id) {
 		return
 	}
-	p := &ms.addresses
+	p := &ms.addressBook
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.announced == nil {
-		p.announced = map[string]string{}
+	if p.announcedAddresses == nil {
+		p.announcedAddresses = map[string]string{}
 	}
-	p.announced[id] = address
+	p.announcedAddresses[id] = address
 }
 
 // RecordAddress records the address at which the peer id was found.
 func (ms *Members) RecordAddress(id, address string) {
-	p := &ms.addresses
+	p := &ms.addressBook
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.lastWorking == nil {
@@ -72,9 +72,9 @@ func (ms *Members) Addresses(id string) (list []string) {
 			list = append(list, address)
 		}
 	}
-	ms.addresses.mu.Lock()
-	worked, announced := ms.addresses.lastWorking[id], ms.addresses.announced[id]
-	ms.addresses.mu.Unlock()
+	ms.addressBook.mu.Lock()
+	worked, announced := ms.addressBook.lastWorking[id], ms.addressBook.announcedAddresses[id]
+	ms.addressBook.mu.Unlock()
 	if s, ok := findServer(ms.log.Configuration(), id); ok {
 		add(string(s.Address))
 	}
@@ -89,7 +89,7 @@ func (ms *Members) Addresses(id string) (list []string) {
 			}
 		}
 	}
-	m := ms.marker.Load()
+	m := ms.clusterMarker.Load()
 	for _, known := range [][]*peerpb.Member{m.GetPeers(), m.GetSuperseded()} {
 		for _, p := range known {
 			if p.GetId() == id {
@@ -123,7 +123,7 @@ func checkAddressChange(c raft.Configuration, s raft.Server, address string) (do
 	}
 	for _, other := range c.Servers {
 		if other.ID != s.ID && string(other.Address) == address {
-			return false, fmt.Errorf("%w: the member %s has the address %s", ErrMemberExists, other.ID, address)
+			return false, fmt.Errorf("%w: the member %s has the address %s already", ErrMemberExists, other.ID, address)
 		}
 	}
 	return string(s.Address) == address, nil

@@ -20,9 +20,13 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 		return nil, err
 	}
 	id, inc, formed := ms.Identity()
-	resp := &peerpb.AdmitResponse{ClusterId: id[:], Incarnation: inc, Succeeds: replacedIncarnation(ms.marker.Load())}
+	resp := &peerpb.AdmitResponse{
+		ClusterId:   id[:],
+		Incarnation: inc,
+		Succeeds:    replacedIncarnation(ms.clusterMarker.Load()),
+	}
 	ms.compareIncarnation(from, req.GetScope())
-	if !formed || !ms.running.Load() || ms.ctx.Err() != nil || ms.removed.Load() {
+	if !formed || !ms.isRaftRunning.Load() || ms.ctx.Err() != nil || ms.wasRemoved.Load() {
 		return &peerpb.AdmitResponse{}, nil
 	}
 	if from != req.GetId() && !ms.IsMember(from) {

@@ -41,7 +41,7 @@ func (ms *Members) autoAddLearner(ctx context.Context, req *peerpb.AdmitRequest)
 	if req.GetScope() != nil || !ms.canAutoJoin(req.GetId()) {
 		return
 	}
-	if done, err := checkAdd(ms.log.Configuration(), req.GetId(), req.GetAddress()); done || err != nil {
+	if done, err := checkAddMember(ms.log.Configuration(), req.GetId(), req.GetAddress()); done || err != nil {
 		return
 	}
 	if err := ms.cfg.AutoAddPeer(ctx, settingAutoJoin, req.GetId(), req.GetAddress()); err != nil {
@@ -54,8 +54,8 @@ func (ms *Members) autoAddLearner(ctx context.Context, req *peerpb.AdmitRequest)
 // with a vote leaves the list. After an interruption autoAddPeers continues, whichever peer leads. A peer
 // that autoAddPeers added and an operator removed stays out.
 func (ms *Members) autoAddPeers(ctx context.Context) (done bool, err error) {
-	failpoint.Hit(failpoint.ClusterColdAddPeers)
-	for _, p := range ms.marker.Load().GetAwaited() {
+	failpoint.Hit(failpoint.BeforeColdStartAddsPeers)
+	for _, p := range ms.clusterMarker.Load().GetAwaited() {
 		if _, member := ms.suffrage(p.GetId()); !member {
 			if failed := ms.cfg.AutoAddPeer(ctx, settingRestoreLatest, p.GetId(), p.GetAddress()); failed != nil {
 				err = errors.Join(err, fmt.Errorf("failed to add peer %s: %w", p.GetId(), failed))
@@ -66,7 +66,7 @@ func (ms *Members) autoAddPeers(ctx context.Context) (done bool, err error) {
 			m.Awaited, m.Learning = withoutMember(m.Awaited, p), append(m.Learning, p)
 		}))
 	}
-	for _, p := range ms.marker.Load().GetLearning() {
+	for _, p := range ms.clusterMarker.Load().GetLearning() {
 		setting := settingRestoreLatest
 		voter, member := ms.suffrage(p.GetId())
 		if p.GetId() == ms.cfg.ID {
@@ -84,7 +84,7 @@ func (ms *Members) autoAddPeers(ctx context.Context) (done bool, err error) {
 		}
 		err = errors.Join(err, ms.updateMarker(func(m *peerpb.Marker) { m.Learning = withoutMember(m.Learning, p) }))
 	}
-	return !hasPendingAutoAdds(ms.marker.Load()), err
+	return !hasPendingAutoAdds(ms.clusterMarker.Load()), err
 }
 
 func hasPendingAutoAdds(m *peerpb.Marker) bool {
@@ -95,7 +95,7 @@ func hasPendingAutoAdds(m *peerpb.Marker) bool {
 func (ms *Members) updateMarker(change func(*peerpb.Marker)) error {
 	ms.stepMu.Lock()
 	defer ms.stepMu.Unlock()
-	m := proto.Clone(ms.marker.Load()).(*peerpb.Marker)
+	m := proto.Clone(ms.clusterMarker.Load()).(*peerpb.Marker)
 	change(m)
 	return ms.setMarker(m, m.GetPhase())
 }

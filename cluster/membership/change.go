@@ -45,7 +45,7 @@ func (ms *Members) applyChange(ctx context.Context, op peerpb.ChangeRequest_Op, 
 	member, known := findServer(now.Configuration, id)
 	switch {
 	case op == peerpb.ChangeRequest_OP_ADD:
-		return ms.add(ctx, now, id, address)
+		return ms.addMember(ctx, now, id, address)
 	case !known:
 		return fmt.Errorf("%w: %q", mux.ErrUnknownPeer, id)
 	case op == peerpb.ChangeRequest_OP_PROMOTE:
@@ -66,15 +66,15 @@ type indexedConfiguration struct {
 	index uint64
 }
 
-func (ms *Members) add(ctx context.Context, now indexedConfiguration, id, address string) error {
-	if done, err := checkAdd(now.Configuration, id, address); done || err != nil {
+func (ms *Members) addMember(ctx context.Context, now indexedConfiguration, id, address string) error {
+	if done, err := checkAddMember(now.Configuration, id, address); done || err != nil {
 		return err
 	}
 	if err := ms.checkNewPeerData(ctx, id, address); err != nil {
 		return err
 	}
 	ms.cfg.Logger.Info("adding a learner", "id", id, "address", address)
-	return ms.log.Change(ctx, raft.AddNonvoter, newVoter(id, address), now.index)
+	return ms.log.ChangeConfiguration(ctx, raft.AddNonvoter, newVoter(id, address), now.index)
 }
 
 func (ms *Members) promote(ctx context.Context, now indexedConfiguration, member raft.Server) error {
@@ -85,7 +85,7 @@ func (ms *Members) promote(ctx context.Context, now indexedConfiguration, member
 		return err
 	}
 	ms.cfg.Logger.Info("promoting a learner", "id", string(member.ID))
-	return ms.log.Change(ctx, raft.AddVoter, member, now.index)
+	return ms.log.ChangeConfiguration(ctx, raft.AddVoter, member, now.index)
 }
 
 // updateMemberAddress records the new address of a member. The leader can do so only for itself, so it lets
@@ -105,12 +105,14 @@ func (ms *Members) updateMemberAddress(
 	case id == ms.cfg.ID:
 		ms.cfg.Logger.Info("updating this peer's address in the cluster configuration",
 			"from", member.Address, "to", address)
-		return ms.log.Change(ctx, raft.AddVoter, newVoter(id, address), now.index)
+		return ms.log.ChangeConfiguration(ctx, raft.AddVoter, newVoter(id, address), now.index)
 	case member.Suffrage == raft.Voter:
 		if self, ok := findServer(now.Configuration, ms.cfg.ID); ok && ms.cfg.Advertise != "" &&
 			string(self.Address) != ms.cfg.Advertise {
 			// Otherwise the moved peers could take leadership from each other before they use it.
-			return fmt.Errorf("%w: the leader must update its own address first", mux.ErrNotReady)
+			return fmt.Errorf(
+				"%w: the leader must update its own address first, before other membership changes; retry shortly",
+				mux.ErrNotReady)
 		}
 		ms.cfg.Logger.Info("transferring leadership to a voter so that it can update its address",
 			"id", id, "from", member.Address, "to", address)
@@ -141,14 +143,14 @@ func (ms *Members) removeOrDemote(
 		return errNotLeader
 	}
 	ms.cfg.Logger.Info("removing or demoting a member", "id", id, "removed", how == raft.RemoveServer)
-	return ms.log.Change(ctx, how, member, now.index)
+	return ms.log.ChangeConfiguration(ctx, how, member, now.index)
 }
 
 // MaxMembers is the largest number of members of a cluster.
 const MaxMembers = 100
 
-// checkAdd checks an addition. done reports that the cluster has this learner already.
-func checkAdd(c raft.Configuration, id, address string) (done bool, err error) {
+// checkAddMember checks an addition. done reports that the cluster has this learner already.
+func checkAddMember(c raft.Configuration, id, address string) (done bool, err error) {
 	if err := ValidateID(id); err != nil {
 		return false, fmt.Errorf("%w: %w", ErrInvalidChange, err)
 	}
@@ -156,7 +158,7 @@ func checkAdd(c raft.Configuration, id, address string) (done bool, err error) {
 		return false, err
 	}
 	if len(c.Servers) >= MaxMembers {
-		return false, fmt.Errorf("%w: the cluster has %d members", ErrInvalidChange, MaxMembers)
+		return false, fmt.Errorf("%w: the cluster has %d members, and cannot have more", ErrInvalidChange, MaxMembers)
 	}
 	for _, s := range c.Servers {
 		switch same := string(s.Address) == address; {
@@ -166,7 +168,7 @@ func checkAdd(c raft.Configuration, id, address string) (done bool, err error) {
 			return false, fmt.Errorf("%w: %s at %s; if it lost its data or moved, remove it first",
 				ErrMemberExists, id, s.Address)
 		case same:
-			return false, fmt.Errorf("%w: the member %s has the address %s", ErrMemberExists, s.ID, address)
+			return false, fmt.Errorf("%w: the member %s has the address %s already", ErrMemberExists, s.ID, address)
 		}
 	}
 	return false, nil
@@ -203,13 +205,13 @@ func (ms *Members) checkQuorumWithout(ctx context.Context, conf raft.Configurati
 		return s.Suffrage != raft.Voter || string(s.ID) == id
 	})
 	answering := ms.log.ReachableMembers(ctx, left)
-	risk := &QuorumError{ID: id, Voters: len(left), Need: len(left)/2 + 1}
+	risk := &QuorumError{ID: id, RemainingVoters: len(left), VotersNeeded: len(left)/2 + 1}
 	for _, s := range left {
 		if !answering[string(s.ID)] {
-			risk.Unreachable = append(risk.Unreachable, string(s.ID))
+			risk.UnreachableVoters = append(risk.UnreachableVoters, string(s.ID))
 		}
 	}
-	if len(left)-len(risk.Unreachable) >= risk.Need {
+	if len(left)-len(risk.UnreachableVoters) >= risk.VotersNeeded {
 		return nil
 	}
 	return risk

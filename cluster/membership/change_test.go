@@ -203,8 +203,8 @@ func TestSlowRemovalBelowAQuorumIsRefused(t *testing.T) {
 	} {
 		var risk *cluster.QuorumError
 		err := refused(clustertest.Context(t), "n2")
-		if !errors.As(err, &risk) || !errors.Is(err, cluster.ErrQuorumAtRisk) || risk.Need != 2 ||
-			len(risk.Unreachable) != 1 || risk.Unreachable[0] != "n3" {
+		if !errors.As(err, &risk) || !errors.Is(err, cluster.ErrQuorumAtRisk) || risk.VotersNeeded != 2 ||
+			len(risk.UnreachableVoters) != 1 || risk.UnreachableVoters[0] != "n3" {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -242,7 +242,7 @@ func TestLearnerThatLagsIsNotPromoted(t *testing.T) {
 	must(t, l.AddLearner(clustertest.Context(t), "n4", c.NewAddress("n4")))
 	// The learner has not started yet.
 	var behind *cluster.NotCaughtUpError
-	if err := l.Promote(clustertest.Context(t), "n4"); !errors.As(err, &behind) || behind.Commit < 10 ||
+	if err := l.Promote(clustertest.Context(t), "n4"); !errors.As(err, &behind) || behind.CommitIndex < 10 ||
 		behind.MaxLag == 0 {
 		t.Errorf("promote a learner that is not there: %v", err)
 	}
@@ -255,7 +255,7 @@ func TestLearnerThatLagsIsNotPromoted(t *testing.T) {
 	}
 	c.Start("n4")
 	eventually(t, "the learner hears the leader", func() bool { return c.Nodes["n4"].Status().Leader != "" })
-	if err := c.Follower().Promote(clustertest.Context(t), "n4"); !errors.As(err, &behind) || behind.Applied != 0 {
+	if err := c.Follower().Promote(clustertest.Context(t), "n4"); !errors.As(err, &behind) || behind.AppliedIndex != 0 {
 		t.Errorf("promote an empty learner: %v", err)
 	}
 	if voter, _ := memberStatus(l, "n4"); voter {

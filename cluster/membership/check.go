@@ -20,9 +20,9 @@ func (ms *Members) runMembershipCheck() {
 	defer t.Stop()
 	stranger := false // this peer was told that it does not belong, and Problem has the reason
 	move := newAddressUpdate()
-	if ms.unverified.Load() {
+	if ms.isUnverified.Load() {
 		ms.refreshView()
-		ms.unverified.Store(false)
+		ms.isUnverified.Store(false)
 	}
 	for {
 		select {
@@ -30,7 +30,7 @@ func (ms *Members) runMembershipCheck() {
 			return
 		case <-t.C:
 		}
-		if !ms.running.Load() {
+		if !ms.isRaftRunning.Load() {
 			continue
 		}
 		ms.tickSplitBrainAlarm()
@@ -45,8 +45,8 @@ func (ms *Members) runMembershipCheck() {
 			if _, member := findServer(ms.log.Configuration(), ms.cfg.ID); member && stranger {
 				ms.setProblem(nil)
 				stranger = false
-				if ms.removed.CompareAndSwap(true, false) {
-					ms.cfg.Logger.Info("this peer is a member again")
+				if ms.wasRemoved.CompareAndSwap(true, false) {
+					ms.cfg.Logger.Info("this peer is a member again: the cluster no longer reports it as removed")
 				}
 			}
 			ms.announceAddress(move)
@@ -64,7 +64,7 @@ func (ms *Members) runMembershipCheck() {
 		ms.compareIncarnation(at, s.scope())
 		switch s.verdict {
 		case peerpb.AdmitResponse_VERDICT_NO_MEMBER:
-			if ms.removed.CompareAndSwap(false, true) {
+			if ms.wasRemoved.CompareAndSwap(false, true) {
 				ms.cfg.Logger.Error("this peer was removed from the cluster and no longer serves requests")
 			}
 			stranger = true

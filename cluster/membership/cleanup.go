@@ -24,7 +24,7 @@ func (ms *Members) runDeadMemberCleanup() {
 	t := time.NewTicker(every)
 	defer t.Stop()
 	gap := 4*every + 4*ms.cfg.ProbeTimeout
-	seen := lastContact{maxGap: gap, minVoters: ms.cfg.MinVoters}
+	seen := contactTracker{maxGap: gap, minVoters: ms.cfg.MinVoters}
 	for {
 		select {
 		case <-ms.ctx.Done():
@@ -33,7 +33,7 @@ func (ms *Members) runDeadMemberCleanup() {
 		}
 		term := ms.log.LeaderTerm()
 		if term == 0 {
-			seen = lastContact{maxGap: gap, minVoters: ms.cfg.MinVoters}
+			seen = contactTracker{maxGap: gap, minVoters: ms.cfg.MinVoters}
 			continue
 		}
 		conf := ms.log.Configuration()
@@ -52,8 +52,8 @@ func (ms *Members) runDeadMemberCleanup() {
 	}
 }
 
-// lastContact records when a leader last saw each other member, since it began to lead.
-type lastContact struct {
+// contactTracker records when a leader last saw each other member, since it began to lead.
+type contactTracker struct {
 	// A longer pause between two updates means that this peer itself was stopped, so it starts again.
 	maxGap    time.Duration
 	minVoters int // number of voters that must stay
@@ -64,7 +64,7 @@ type lastContact struct {
 
 // update records the members that are alive at now. Among the members that may be removed, it returns
 // the one that has been silent longest. A member that must stay does not protect the others.
-func (s *lastContact) update(
+func (s *contactTracker) update(
 	conf raft.Configuration, self string, term uint64, alive map[string]bool, now time.Time,
 ) (id string, silent time.Duration) {
 	anew := s.term != term || now.Sub(s.updatedAt) > s.maxGap

@@ -56,9 +56,9 @@ type RestoreSource interface {
 	// and Address. When begun is not nil, the state must belong to the cluster of that attempt, and
 	// the incarnation stays the same.
 	Read(ctx context.Context, begun *ColdStartAttempt) (SeedOptions, error)
-	// Claim returns nil when the incarnation belongs to this attempt and to no other. A repeated
+	// ClaimIncarnation returns nil when the incarnation belongs to this attempt and to no other. A repeated
 	// claim of the same attempt also succeeds.
-	Claim(context.Context, ColdStartAttempt) error
+	ClaimIncarnation(context.Context, ColdStartAttempt) error
 }
 
 // isColdStartPending reports whether m belongs to a cold start that has not finished.
@@ -112,10 +112,10 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 		return err
 	}
 	attempt = attemptFromMarker(m)
-	if err := ms.cfg.RestoreSource.Claim(ctx, attempt); err != nil {
+	if err := ms.cfg.RestoreSource.ClaimIncarnation(ctx, attempt); err != nil {
 		return err
 	}
-	failpoint.Hit(failpoint.ClusterColdClaimed)
+	failpoint.Hit(failpoint.AfterColdStartClaim)
 	ms.stepMu.Lock()
 	defer ms.stepMu.Unlock()
 	if ms.ctx.Err() != nil {
@@ -130,7 +130,7 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	if err := ms.setMarker(m, peerpb.Phase_PHASE_STARTED); err != nil {
 		return err
 	}
-	failpoint.Hit(failpoint.ClusterColdSeeded)
+	failpoint.Hit(failpoint.AfterColdStartSeed)
 	ms.cfg.Logger.Warn("starting the cluster from the state in the archive",
 		"cluster", fmt.Sprintf("%x", m.GetClusterId()), "incarnation", m.GetIncarnation(), "index", state.StateIndex)
 	return ms.startRaft()

@@ -75,7 +75,7 @@ func (o fakeRestoreSource) Read(_ context.Context, begun *cluster.ColdStartAttem
 	return s, nil
 }
 
-func (o fakeRestoreSource) Claim(_ context.Context, a cluster.ColdStartAttempt) error {
+func (o fakeRestoreSource) ClaimIncarnation(_ context.Context, a cluster.ColdStartAttempt) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.refuse != nil {

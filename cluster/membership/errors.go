@@ -12,7 +12,7 @@ import (
 // Errors of changes.
 var (
 	// ErrNotCaughtUp: the learner lacks too many entries to be promoted; see NotCaughtUpError.
-	ErrNotCaughtUp = errors.New("the learner has not caught up")
+	ErrNotCaughtUp = errors.New("the learner has not caught up with the leader's Raft log")
 	// ErrQuorumAtRisk: too few voters would be alive after the change; see QuorumError.
 	ErrQuorumAtRisk = errors.New("the change would leave too few live voters for a quorum")
 	// ErrChangeInProgress: another change of the members is in progress, or was made in between.
@@ -72,35 +72,35 @@ var (
 	// ErrNothingToRecover: the data belongs to a peer that never ran in a cluster.
 	ErrNothingToRecover = errors.New("this data directory holds no cluster's data")
 	// ErrDirNotEmpty: the new data directory exists already, and is not empty.
-	ErrDirNotEmpty = errors.New("the directory is not empty")
+	ErrDirNotEmpty = errors.New("the directory is not empty, so it cannot become a new data directory")
 )
 
 // NotCaughtUpError is ErrNotCaughtUp with the learner's indexes, which are indexes of commands.
 type NotCaughtUpError struct {
-	ID                      string
-	Applied, Commit, MaxLag uint64
+	ID                                string
+	AppliedIndex, CommitIndex, MaxLag uint64
 }
 
 func (e *NotCaughtUpError) Error() string {
 	return fmt.Sprintf("%v: %s has applied index %d of %d, and may lag by at most %d; wait, then retry",
-		ErrNotCaughtUp, e.ID, e.Applied, e.Commit, e.MaxLag)
+		ErrNotCaughtUp, e.ID, e.AppliedIndex, e.CommitIndex, e.MaxLag)
 }
 
 func (e *NotCaughtUpError) Unwrap() error { return ErrNotCaughtUp }
 
 // QuorumError is ErrQuorumAtRisk with the peers that do not answer.
 type QuorumError struct {
-	ID           string   // id of the voter that would lose its vote
-	Voters, Need int      // number of voters that would stay, and how many of them must be alive
-	Unreachable  []string // ids of the remaining voters that do not answer
+	ID                            string   // id of the voter that would lose its vote
+	RemainingVoters, VotersNeeded int      // number of voters that would stay, and how many of them must be alive
+	UnreachableVoters             []string // ids of the remaining voters that do not answer
 }
 
 func (e *QuorumError) Error() string {
-	if e.Voters == 0 {
+	if e.RemainingVoters == 0 {
 		return fmt.Sprintf("%v: %s is the last voter", ErrQuorumAtRisk, e.ID)
 	}
 	return fmt.Sprintf("%v: without %s %d of %d voters must be alive, but these are unreachable: %s",
-		ErrQuorumAtRisk, e.ID, e.Need, e.Voters, strings.Join(e.Unreachable, ", "))
+		ErrQuorumAtRisk, e.ID, e.VotersNeeded, e.RemainingVoters, strings.Join(e.UnreachableVoters, ", "))
 }
 
 func (e *QuorumError) Unwrap() error { return ErrQuorumAtRisk }

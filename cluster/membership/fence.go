@@ -24,11 +24,11 @@ func (ms *Members) runFencing() {
 			return
 		case <-t.C:
 		}
-		if !ms.running.Load() {
+		if !ms.isRaftRunning.Load() {
 			continue
 		}
 		conf := ms.log.Configuration()
-		for _, p := range ms.marker.Load().GetSuperseded() {
+		for _, p := range ms.clusterMarker.Load().GetSuperseded() {
 			// The peer may have been added as a learner before its old data came back.
 			if s, back := findServer(conf, p.GetId()); back && s.Suffrage == raft.Voter {
 				continue
@@ -50,7 +50,7 @@ func (ms *Members) runFencing() {
 //   - A peer that has just started cannot know which of the two clusters is the good one. It stops
 //     before it could give old answers, but keeps its data. An operator decides: see RecoverOptions.AllowSuperseded.
 func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
-	m := ms.marker.Load()
+	m := ms.clusterMarker.Load()
 	if m.GetPhase() < peerpb.Phase_PHASE_STARTED || string(s.GetClusterId()) != string(m.GetClusterId()) ||
 		s.GetIncarnation() <= m.GetIncarnation() || s.GetSucceeds() < m.GetIncarnation() || !ms.isKnownVoter(from) {
 		return
@@ -60,7 +60,7 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	}
 	ms.stepMu.Lock()
 	defer ms.stepMu.Unlock()
-	m = proto.Clone(ms.marker.Load()).(*peerpb.Marker)
+	m = proto.Clone(ms.clusterMarker.Load()).(*peerpb.Marker)
 	known := slices.Contains(m.GetApart(), s.GetIncarnation())
 	if known || ms.IsStable() {
 		ms.splitBrainTicks.Store(splitBrainAlarmTicks)
@@ -84,7 +84,7 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	if err := WriteMarker(ms.cfg.Dir, m); err != nil {
 		ms.cfg.Logger.Error("failed to write the cluster marker file", "error", err)
 	}
-	ms.marker.Store(m) // later writes of the marker keep this
+	ms.clusterMarker.Store(m) // later writes of the marker keep this
 	ms.log.Fail(fmt.Errorf("%w (this peer has incarnation %d, the cluster has %d)",
 		ErrSuperseded, m.GetIncarnation(), s.GetIncarnation()))
 }

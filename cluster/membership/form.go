@@ -40,13 +40,13 @@ func (ms *Members) runFormation() {
 		Multiplier:      2,
 	}
 	for delay := time.Duration(0); wait.Sleep(ms.ctx, delay); {
-		if ms.removed.Load() { // until this peer is a member again
+		if ms.wasRemoved.Load() { // until this peer is a member again
 			delay = 8 * formRetryInterval
 			continue
 		}
 		done, err := ms.formStep(ms.ctx)
 		delay = formRetryInterval
-		if ms.running.Load() {
+		if ms.isRaftRunning.Load() {
 			// The cluster has formed here. Another peer is down, or does not know it yet.
 			delay = 8 * formRetryInterval
 			if errors.Is(err, mux.ErrNotReady) {
@@ -64,21 +64,21 @@ func (ms *Members) runFormation() {
 
 // formStep does the next possible steps. An error names the obstacle, and runFormation tries again.
 func (ms *Members) formStep(ctx context.Context) (done bool, err error) {
-	m := ms.marker.Load()
+	m := ms.clusterMarker.Load()
 	switch {
-	case hasPendingAutoAdds(m) && ms.running.Load():
+	case hasPendingAutoAdds(m) && ms.isRaftRunning.Load():
 		return ms.autoAddPeers(ctx)
 	case m.GetJoined():
 		// An error came after the marker was written, and before Raft started.
-		if !ms.running.Load() {
+		if !ms.isRaftRunning.Load() {
 			return false, ms.becomeReady()
 		}
 		return true, nil
 	case m == nil && len(ms.cfg.Join) > 0:
 		err := ms.joinStep(ctx)
-		return err == nil && ms.running.Load() && !hasPendingAutoAdds(ms.marker.Load()), err
+		return err == nil && ms.isRaftRunning.Load() && !hasPendingAutoAdds(ms.clusterMarker.Load()), err
 	case len(ms.cfg.Peers) == 0: // formed or prepared under another configuration
-		return ms.running.Load(), nil
+		return ms.isRaftRunning.Load(), nil
 	}
 	done, err = ms.formWithPeers(ctx, m)
 	if m == nil && errors.Is(err, ErrVoterWiped) {
@@ -95,7 +95,7 @@ func (ms *Members) formStep(ctx context.Context) (done bool, err error) {
 
 func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bool, err error) {
 	if ms.cfg.Peers[0].ID != ms.cfg.ID {
-		if ms.running.Load() {
+		if ms.isRaftRunning.Load() {
 			return true, nil
 		}
 		return false, ms.diagnoseFormationWait(ctx)
@@ -154,7 +154,7 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 		}
 	}
 	// This is needed after a restart too, because a ready coordinator may not have told all peers.
-	m = ms.marker.Load()
+	m = ms.clusterMarker.Load()
 	req := &peerpb.FormRequest{
 		Step:        peerpb.FormRequest_STEP_READY,
 		ClusterId:   m.GetClusterId(),
@@ -175,7 +175,7 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 // diagnoseFormationWait tells a peer that waits to be prepared why it waits. The peer cannot know by itself
 // whether the others wait too, or formed the cluster long ago.
 func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
-	if ms.marker.Load() != nil {
+	if ms.clusterMarker.Load() != nil {
 		return nil // prepared already; the coordinator continues
 	}
 	var found error
@@ -193,12 +193,13 @@ func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
 			case found == nil && !isSamePeerList(r.GetPeers(), ms.initialPeers()):
 				found = ms.peerListMismatchError(id, r)
 			case found == nil && r.GetColdStart() != ms.cfg.ColdStart:
-				found = fmt.Errorf("%w; peer %s has --restore-latest=%t", ErrRestoreFlagMismatch, id, r.GetColdStart())
+				found = fmt.Errorf("%w; peer %s has --restore-latest=%t, unlike this peer",
+					ErrRestoreFlagMismatch, id, r.GetColdStart())
 			}
 			return nil
 		})
 	switch {
-	case ms.marker.Load() != nil: // prepared meanwhile: what the others hold is this peer's cluster
+	case ms.clusterMarker.Load() != nil: // prepared meanwhile: what the others hold is this peer's cluster
 		return nil
 	case found != nil:
 		return found
@@ -282,7 +283,7 @@ func (ms *Members) sendForm(ctx context.Context, id string, req *peerpb.FormRequ
 // isStillVoter reports whether the peer id is still a voter. All peers were voters when the cluster
 // formed.
 func (ms *Members) isStillVoter(id string) bool {
-	if !ms.running.Load() {
+	if !ms.isRaftRunning.Load() {
 		return true
 	}
 	s, ok := findServer(ms.log.Configuration(), id)

@@ -167,7 +167,7 @@ func TestDataOfAnotherClusterIsRejected(t *testing.T) {
 			errors.Is(a.Nodes["n1"].Status().Problem, cluster.ErrForeignData)
 	})
 	a.Propose(a.Nodes["n1"], "y") // two of three peers continue
-	if a.Nodes["n3"].Applied() > 0 && a.Journals["n3"].Has("y") {
+	if a.Nodes["n3"].AppliedIndex() > 0 && a.Journals["n3"].Has("y") {
 		t.Error("a foreign peer got our entry")
 	}
 }

@@ -27,9 +27,9 @@ type membershipStatus struct {
 	clusterID           []byte
 	incarnation         uint64
 	members             []*peerpb.Member
-	level               uint32
+	formatLevel         uint32
 	replacedIncarnation uint64
-	position            *peerpb.Position
+	logPosition         *peerpb.Position
 }
 
 func (s membershipStatus) scope() *peerpb.Scope {
@@ -42,7 +42,7 @@ func (ms *Members) queryStatus(ctx context.Context, ids []string) (s membershipS
 	if ms.cfg.FormatLevels != nil {
 		req.Level, _ = ms.cfg.FormatLevels()
 	}
-	err = fmt.Errorf("%w: no other peer is known", mux.ErrNotReady)
+	err = fmt.Errorf("%w: no other peer is known through which to join the cluster", mux.ErrNotReady)
 	for _, id := range ids {
 		resp, askErr := ms.sendAdmit(ctx, id, req)
 		if askErr == nil && resp.GetVerdict() != peerpb.AdmitResponse_VERDICT_UNKNOWN {
@@ -111,12 +111,12 @@ func (ms *Members) joinStep(ctx context.Context) error {
 	if ms.ctx.Err() != nil {
 		return mux.ErrStopped
 	}
-	if ms.marker.Load() != nil {
+	if ms.clusterMarker.Load() != nil {
 		return nil // prepared for forming, or admitted, in the meantime
 	}
 	m := &peerpb.Marker{
 		ClusterId: s.clusterID, Incarnation: s.incarnation, Succeeds: s.replacedIncarnation,
-		Self: ms.cfg.ID, Peers: s.members, Joined: true, JoinedAt: s.position,
+		Self: ms.cfg.ID, Peers: s.members, Joined: true, JoinedAt: s.logPosition,
 	}
 	if ms.canAutoJoin(ms.cfg.ID) {
 		m.Learning = []*peerpb.Member{{Id: ms.cfg.ID, Address: ms.cfg.Advertise}}
@@ -132,7 +132,7 @@ func (ms *Members) joinStep(ctx context.Context) error {
 func (ms *Members) rejectionError(s membershipStatus, at string) error {
 	switch s.verdict {
 	case peerpb.AdmitResponse_VERDICT_FOREIGN:
-		m := ms.marker.Load()
+		m := ms.clusterMarker.Load()
 		if string(s.clusterID) != string(m.GetClusterId()) {
 			return fmt.Errorf("%w: peer %s holds data of cluster %x, this peer of %x; %w",
 				mux.ErrForeignData, at, s.clusterID, m.GetClusterId(), errKeepDataHint)
@@ -144,7 +144,7 @@ func (ms *Members) rejectionError(s membershipStatus, at string) error {
 		return fmt.Errorf("%w: this peer is configured as %q, but its certificate has another id",
 			mux.ErrWrongPeer, ms.cfg.ID)
 	case peerpb.AdmitResponse_VERDICT_LEVEL:
-		return fmt.Errorf("%w (level %d)", ErrFormatLevelTooNew, s.level)
+		return fmt.Errorf("%w (level %d)", ErrFormatLevelTooNew, s.formatLevel)
 	}
 	return fmt.Errorf("%w: peer %s: %v", mux.ErrNotReady, at, s.verdict)
 }

@@ -63,7 +63,7 @@ func decodeMarker(b []byte) (*peerpb.Marker, error) {
 	}
 	body, sum := b[:16+n], b[16+n:]
 	if want := sha256.Sum256(body); !bytes.Equal(want[:], sum) {
-		return nil, fmt.Errorf("%w: checksum does not match", ErrCorruptMarker)
+		return nil, fmt.Errorf("%w: the marker file's checksum does not match", ErrCorruptMarker)
 	}
 	m := new(peerpb.Marker)
 	if err := proto.Unmarshal(body[16:], m); err != nil {
@@ -105,7 +105,7 @@ func WriteMarker(dir string, m *peerpb.Marker) error {
 // Identity returns the cluster's id and incarnation, which are drawn when the cluster forms. ok is
 // true once they are final at this peer.
 func (ms *Members) Identity() (clusterID [16]byte, incarnation uint64, ok bool) {
-	m := ms.marker.Load()
+	m := ms.clusterMarker.Load()
 	if m.GetPhase() < peerpb.Phase_PHASE_READY {
 		return clusterID, 0, false
 	}
@@ -120,7 +120,7 @@ func (ms *Members) Scope() *peerpb.Scope {
 	if !ok {
 		return nil
 	}
-	return &peerpb.Scope{ClusterId: id[:], Incarnation: inc, Succeeds: replacedIncarnation(ms.marker.Load())}
+	return &peerpb.Scope{ClusterId: id[:], Incarnation: inc, Succeeds: replacedIncarnation(ms.clusterMarker.Load())}
 }
 
 // IsOwnCluster reports whether a call comes from this cluster and incarnation.
@@ -137,7 +137,7 @@ func (ms *Members) setMarker(m *peerpb.Marker, phase peerpb.Phase) error {
 	if err := WriteMarker(ms.cfg.Dir, m); err != nil {
 		return fmt.Errorf("failed to write the cluster marker file: %w", err)
 	}
-	ms.marker.Store(m)
+	ms.clusterMarker.Store(m)
 	if h := ms.cfg.AfterMarker; h != nil {
 		return h(ms.ctx, phase)
 	}

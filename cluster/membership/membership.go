@@ -70,7 +70,7 @@ type Log interface {
 	// ConfigurationIndex returns the index of that configuration, and whether it is committed.
 	ConfigurationIndex() (index uint64, committed bool, err error)
 	// LastPosition returns the end of this peer's log. It is zero until Raft runs.
-	LastPosition() Position
+	LastPosition() LogPosition
 	// ConfirmLeadership returns nil once a majority of the voters has confirmed, after the call, that this
 	// peer leads.
 	ConfirmLeadership(context.Context) error
@@ -79,9 +79,9 @@ type Log interface {
 	// CheckCaughtUp returns nil when the learner id has enough of the log to vote. Otherwise it returns
 	// a *NotCaughtUpError.
 	CheckCaughtUp(ctx context.Context, id string) error
-	// Change commits a configuration in which one server has changed. It fails with
+	// ChangeConfiguration commits a configuration in which one server has changed. It fails with
 	// ErrChangeInProgress when the newest configuration is no longer the one at index.
-	Change(ctx context.Context, op raft.ConfigurationChangeCommand, server raft.Server, index uint64) error
+	ChangeConfiguration(ctx context.Context, op raft.ConfigurationChangeCommand, server raft.Server, index uint64) error
 	// Transfer hands leadership to the peer to, or to any voter when to is "".
 	Transfer(ctx context.Context, to string) error
 	// Fail stops this peer. It must then be started again.
@@ -134,27 +134,27 @@ type Members struct {
 	mux    *mux.Mux        // set by Start
 	ctx    context.Context // ends when the peer begins to stop
 
-	stepMu sync.Mutex // held during a step, which changes the marker and may start Raft
-	marker atomic.Pointer[peerpb.Marker]
+	stepMu        sync.Mutex // held during a step, which changes the marker and may start Raft
+	clusterMarker atomic.Pointer[peerpb.Marker]
 
-	running   atomic.Bool // true while Raft runs
-	changeMu  sync.Mutex  // held while this peer, as leader, changes the members
-	addresses addressBook
+	isRaftRunning atomic.Bool // true while Raft runs
+	changeMu      sync.Mutex  // held while this peer, as leader, changes the members
+	addressBook   addressBook
 
 	learnedView atomic.Pointer[memberView] // members that other peers reported, while this peer's log is older
 	// True from a start with earlier data until the other voters were asked for the members.
-	unverified atomic.Bool
+	isUnverified atomic.Bool
 	// True when the log has reached the position at which this peer joined.
 	caughtUp atomic.Bool
 
-	removed atomic.Bool // the leader answered that this peer is not a member
+	wasRemoved atomic.Bool // the leader answered that this peer is not a member
 	// Ticks of runMembershipCheck that found a leader, minus those that found none. Bounded.
 	stableTicks atomic.Int64
 	// ticks of runMembershipCheck until the alarm PeerSplitBrain ends, see compareIncarnation
 	splitBrainTicks atomic.Int64
 
-	mu      sync.Mutex // guards problem
-	problem error      // reason why forming or joining is blocked, or nil
+	mu              sync.Mutex // guards problem
+	blockingProblem error      // reason why forming or joining is blocked, or nil
 }
 
 // Open reads the marker in c.Dir and opens the peer's data. It checks that they belong together.
@@ -183,7 +183,7 @@ func Open(
 		return nil, nil, err
 	}
 	ms := &Members{cfg: c, log: log, alarms: alarms, data: data, ctx: ctx}
-	ms.marker.Store(m)
+	ms.clusterMarker.Store(m)
 	return ms, data, nil
 }
 
@@ -192,7 +192,7 @@ func Open(
 func (ms *Members) Start(p *mux.Mux) error {
 	ms.mux = p
 	if _, _, formed := ms.Identity(); formed {
-		ms.unverified.Store(true)
+		ms.isUnverified.Store(true)
 		return ms.startRaft()
 	}
 	return nil
@@ -215,19 +215,19 @@ func (ms *Members) WaitIdle() {
 }
 
 // IsRemoved reports whether this peer knows that it is no longer a member.
-func (ms *Members) IsRemoved() bool { return ms.removed.Load() }
+func (ms *Members) IsRemoved() bool { return ms.wasRemoved.Load() }
 
 // Problem returns the reason why forming or joining is blocked, or ErrRemoved.
 func (ms *Members) Problem() error {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
-	return ms.problem
+	return ms.blockingProblem
 }
 
 func (ms *Members) setProblem(err error) {
 	ms.mu.Lock()
-	was := ms.problem
-	ms.problem = err
+	was := ms.blockingProblem
+	ms.blockingProblem = err
 	ms.mu.Unlock()
 	if err != nil && ms.ctx.Err() == nil && (was == nil || was.Error() != err.Error()) {
 		ms.cfg.Logger.Warn("this peer cannot form or join the cluster yet", "reason", err)
@@ -237,7 +237,7 @@ func (ms *Members) setProblem(err error) {
 // startRaft runs Raft. It writes the first configuration before, unless the log has it already. Start
 // calls it, or a step does, and only once.
 func (ms *Members) startRaft() error {
-	if m := ms.marker.Load(); m.GetPhase() == peerpb.Phase_PHASE_READY {
+	if m := ms.clusterMarker.Load(); m.GetPhase() == peerpb.Phase_PHASE_READY {
 		first := ms.bootstrap
 		if m.GetJoined() {
 			first = ms.initJoinedPeer
@@ -249,7 +249,7 @@ func (ms *Members) startRaft() error {
 	if err := ms.log.Start(); err != nil {
 		return err
 	}
-	ms.running.Store(true)
+	ms.isRaftRunning.Store(true)
 	return nil
 }
 

@@ -36,7 +36,7 @@ type fakeLog struct {
 
 func (l *fakeLog) Start() error                      { return nil }
 func (l *fakeLog) LeaderID() string                  { return "n1" }
-func (l *fakeLog) LastPosition() Position            { return Position{} }
+func (l *fakeLog) LastPosition() LogPosition         { return LogPosition{} }
 func (l *fakeLog) LeaderTerm() uint64                { return 7 }
 func (l *fakeLog) Configuration() raft.Configuration { return l.conf }
 func (l *fakeLog) ConfigurationIndex() (uint64, bool, error) {
@@ -54,7 +54,9 @@ func (l *fakeLog) ReachableMembers(_ context.Context, members []raft.Server) map
 	return alive
 }
 
-func (l *fakeLog) Change(_ context.Context, op raft.ConfigurationChangeCommand, s raft.Server, index uint64) error {
+func (l *fakeLog) ChangeConfiguration(
+	_ context.Context, op raft.ConfigurationChangeCommand, s raft.Server, index uint64,
+) error {
 	if index != l.index {
 		return ErrChangeInProgress
 	}

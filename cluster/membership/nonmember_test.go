@@ -157,7 +157,7 @@ func TestPeerThatMissedARemovalRefusesTheRemovedPeer(t *testing.T) {
 	c.Net.Block("n1", "n3")
 	c.Net.Block("n2", "n3")
 	// the time that answers may take
-	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.Election = time.Hour }
+	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.ElectionTimeout = time.Hour }
 	c.Start("n3")
 	for done := false; !done; {
 		done = c.Nodes["n3"].Membership().IsVerified()

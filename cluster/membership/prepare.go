@@ -22,7 +22,7 @@ func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.F
 	verdict, err := ms.handleFormStep(from, req)
 	if err != nil {
 		// A running peer learns its own problems in runMembershipCheck, which also notices when they end.
-		if !ms.running.Load() {
+		if !ms.isRaftRunning.Load() {
 			ms.setProblem(fmt.Errorf("%s: %w", req.GetStep(), err))
 		}
 		if !errors.Is(err, ErrPeerListMismatch) && !errors.Is(err, mux.ErrForeignData) &&
@@ -30,7 +30,7 @@ func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.F
 			verdict = peerpb.FormResponse_VERDICT_FAILED
 		}
 	}
-	m := ms.marker.Load()
+	m := ms.clusterMarker.Load()
 	return &peerpb.FormResponse{
 		ColdStart:   ms.cfg.ColdStart,
 		Verdict:     verdict,
@@ -48,7 +48,7 @@ func (ms *Members) handleFormStep(from string, req *peerpb.FormRequest) (peerpb.
 	if ms.ctx.Err() != nil {
 		return peerpb.FormResponse_VERDICT_FAILED, nil
 	}
-	m := ms.marker.Load()
+	m := ms.clusterMarker.Load()
 	if m != nil &&
 		(string(m.GetClusterId()) != string(req.GetClusterId()) || m.GetIncarnation() != req.GetIncarnation()) {
 		return peerpb.FormResponse_VERDICT_FOREIGN, fmt.Errorf(
@@ -57,7 +57,7 @@ func (ms *Members) handleFormStep(from string, req *peerpb.FormRequest) (peerpb.
 	}
 	if m.GetPhase() >= peerpb.Phase_PHASE_READY {
 		// A crash or an error came after the marker was written, and before Raft started.
-		if !ms.running.Load() {
+		if !ms.isRaftRunning.Load() {
 			return peerpb.FormResponse_VERDICT_OK, ms.startRaft()
 		}
 		return peerpb.FormResponse_VERDICT_OK, nil
@@ -133,12 +133,12 @@ func (ms *Members) readyLocked() error {
 	if ms.ctx.Err() != nil {
 		return mux.ErrStopped
 	}
-	if ms.marker.Load().GetPhase() < peerpb.Phase_PHASE_READY {
-		if err := ms.setMarker(ms.marker.Load(), peerpb.Phase_PHASE_READY); err != nil {
+	if ms.clusterMarker.Load().GetPhase() < peerpb.Phase_PHASE_READY {
+		if err := ms.setMarker(ms.clusterMarker.Load(), peerpb.Phase_PHASE_READY); err != nil {
 			return err
 		}
 	}
-	if ms.running.Load() {
+	if ms.isRaftRunning.Load() {
 		return nil
 	}
 	return ms.startRaft()

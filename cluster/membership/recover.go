@@ -108,7 +108,7 @@ func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incar
 		return before, 0, err
 	}
 	defer p.close()
-	m := p.marker
+	m := p.clusterMarker
 	before, conf, err := p.report()
 	if err != nil {
 		return before, 0, err
@@ -167,7 +167,7 @@ func (r RecoverOptions) checkOtherSurvivors(before DataDirReport) error {
 func (p *offlineData) applyRecovery(
 	r RecoverOptions, plan *peerpb.Recovery, before DataDirReport, conf raft.Configuration,
 ) (err error) {
-	m := proto.Clone(p.marker).(*peerpb.Marker)
+	m := proto.Clone(p.clusterMarker).(*peerpb.Marker)
 	m.Recovery = plan
 	m.Recovery.Address = r.Address
 	if m.GetPhase() != peerpb.Phase_PHASE_RECOVERING {
@@ -195,7 +195,7 @@ func (p *offlineData) applyRecovery(
 	step("mark the start of the recovery", func() error { return p.writeMarker(m, peerpb.Phase_PHASE_RECOVERING) })
 	step("write the recovery snapshot", func() error { return p.writeRecoverySnapshot(r, plan) })
 	step("delete the old log", func() error {
-		first, last, err := p.data.Log.Bounds()
+		first, last, err := p.data.Log.IndexRange()
 		if err != nil || first == 0 {
 			return err
 		}
@@ -212,10 +212,10 @@ func (p *offlineData) applyRecovery(
 
 // offlineData holds the open data of a peer that does not run.
 type offlineData struct {
-	dir    string
-	lock   *os.File
-	marker *peerpb.Marker
-	data   *storage.Data
+	dir           string
+	dataDirLock   *os.File
+	clusterMarker *peerpb.Marker
+	data          *storage.Data
 }
 
 // openOfflineData opens and checks the data of a peer that does not run.
@@ -246,7 +246,7 @@ func openOfflineData(ctx context.Context, dir string, logger *slog.Logger) (*off
 
 func (p *offlineData) close() {
 	_ = p.data.Close() // each change is already durable
-	_ = p.lock.Close()
+	_ = p.dataDirLock.Close()
 }
 
 func (p *offlineData) writeMarker(m *peerpb.Marker, phase peerpb.Phase) error {
@@ -258,7 +258,7 @@ func (p *offlineData) writeMarker(m *peerpb.Marker, phase peerpb.Phase) error {
 // report describes the opened data. After a crash during a recovery, it describes the data from
 // before the recovery.
 func (p *offlineData) report() (DataDirReport, raft.Configuration, error) {
-	m := p.marker
+	m := p.clusterMarker
 	r := DataDirReport{
 		ID:           m.GetSelf(),
 		ClusterID:    [16]byte(m.GetClusterId()),
@@ -339,7 +339,7 @@ func (p *offlineData) writeRecoverySnapshot(r RecoverOptions, plan *peerpb.Recov
 	if err != nil {
 		return err
 	}
-	sink, err := createSeedSnapshot(p.data.Snapshots, p.marker.GetSelf(), plan.GetAddress(), plan.GetIndex(),
+	sink, err := createSeedSnapshot(p.data.Snapshots, p.clusterMarker.GetSelf(), plan.GetAddress(), plan.GetIndex(),
 		plan.GetLastTerm())
 	if err != nil {
 		return err

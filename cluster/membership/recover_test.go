@@ -407,7 +407,7 @@ func TestLastTermIsOfTheLastEntry(t *testing.T) {
 	want, err := cluster.InspectData(context.Background(), filepath.Join(c.Dir, "n1"))
 	must(t, err)
 	c.Configure = func(_ string, cfg *cluster.Config) {
-		cfg.Timing.Heartbeat, cfg.Timing.Election = time.Hour, time.Hour
+		cfg.Timing.HeartbeatTimeout, cfg.Timing.ElectionTimeout = time.Hour, time.Hour
 	}
 	c.Start("n1")
 	if s := c.Nodes["n1"].Status(); s.LastIndex != want.LastIndex || s.LastTerm != want.LastTerm || want.LastTerm == 0 {

@@ -96,7 +96,7 @@ func (ms *Members) requestChange(ctx context.Context, op peerpb.ChangeRequest_Op
 		switch {
 		case ms.ctx.Err() != nil:
 			return mux.ErrStopped
-		case ms.removed.Load():
+		case ms.wasRemoved.Load():
 			return fmt.Errorf("%w: %w", mux.ErrNotReady, ErrRemoved)
 		case ctx.Err() != nil:
 			return err
@@ -163,11 +163,12 @@ func encodeChangeResult(err error) *peerpb.ChangeResponse {
 	switch {
 	case errors.As(err, &behind):
 		resp.Verdict = peerpb.ChangeResponse_VERDICT_BEHIND
-		resp.Applied, resp.Commit, resp.Bound = behind.Applied, behind.Commit, behind.MaxLag
+		resp.Applied, resp.Commit, resp.Bound = behind.AppliedIndex, behind.CommitIndex, behind.MaxLag
 		return resp
 	case errors.As(err, &risk):
 		resp.Verdict = peerpb.ChangeResponse_VERDICT_AT_RISK
-		resp.Voters, resp.Need, resp.Unreachable = uint32(risk.Voters), uint32(risk.Need), risk.Unreachable
+		resp.Voters, resp.Need, resp.Unreachable = uint32(risk.RemainingVoters), uint32(risk.VotersNeeded),
+			risk.UnreachableVoters
 		return resp
 	}
 	for _, v := range changeVerdicts {

@@ -27,23 +27,25 @@ import (
 // The result holds until this peer's log is as new as the answers. A sender that lies can keep this peer
 // out, but it cannot bring a peer in while an honest one answers.
 
-// Position is the end of a log.
-type Position struct{ Term, Index uint64 }
+// LogPosition is the end of a log.
+type LogPosition struct{ Term, Index uint64 }
 
 // isAfter reports whether p is the end of a newer log than q, by the rule of Raft's elections
 // (section 5.4.1 of the Raft paper).
-func (p Position) isAfter(q Position) bool {
+func (p LogPosition) isAfter(q LogPosition) bool {
 	return p.Term > q.Term || p.Term == q.Term && p.Index > q.Index
 }
 
-func (p Position) toProto() *peerpb.Position { return &peerpb.Position{Term: p.Term, Index: p.Index} }
+func (p LogPosition) toProto() *peerpb.Position {
+	return &peerpb.Position{Term: p.Term, Index: p.Index}
+}
 
-func positionFromProto(p *peerpb.Position) Position { return Position{p.GetTerm(), p.GetIndex()} }
+func positionFromProto(p *peerpb.Position) LogPosition { return LogPosition{p.GetTerm(), p.GetIndex()} }
 
 // memberView is a list of members, and the end of the log that has them.
 type memberView struct {
 	raft.Configuration
-	position Position
+	position LogPosition
 }
 
 // IsMember reports whether the peer id counts as a member now.
@@ -54,7 +56,7 @@ func (ms *Members) IsMember(id string) bool {
 
 // IsVerified reports whether this peer has compared its members with the other voters since its start.
 // It must exchange no message of Raft before.
-func (ms *Members) IsVerified() bool { return !ms.unverified.Load() }
+func (ms *Members) IsVerified() bool { return !ms.isUnverified.Load() }
 
 // currentView returns the peers that count as members now.
 func (ms *Members) currentView() raft.Configuration {
@@ -70,7 +72,7 @@ func (ms *Members) currentView() raft.Configuration {
 // localView returns the members by this peer's own data. A peer that joined replays old configurations, so
 // the list that it got at joining counts until it has caught up. A peer without data has only its settings.
 func (ms *Members) localView() raft.Configuration {
-	m := ms.marker.Load()
+	m := ms.clusterMarker.Load()
 	if m.GetJoined() && !ms.caughtUp.Load() {
 		if positionFromProto(m.GetJoinedAt()).isAfter(ms.log.LastPosition()) {
 			return configurationFromProto(m.GetPeers())
@@ -90,7 +92,7 @@ func (ms *Members) localView() raft.Configuration {
 // withoutFormerMembers returns the peers of a setting, without those that this peer knows to have left. Settings
 // are seldom cleaned up after a removal.
 func (ms *Members) withoutFormerMembers(peers []Peer) (servers []raft.Server) {
-	m, known := ms.marker.Load(), ms.localView()
+	m, known := ms.clusterMarker.Load(), ms.localView()
 	once := configurationFromProto(slices.Concat(m.GetPeers(), m.GetSuperseded()))
 	for _, p := range peers {
 		_, is := findServer(known, p.ID)
@@ -177,8 +179,9 @@ func (ms *Members) fetchViews(ids []string) (answers []memberView) {
 // Members answers a member that asks for the members. The answer comes from this peer's own data, never
 // from what other peers have told it.
 func (ms *Members) Members(_ context.Context, req *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
-	if !ms.running.Load() || ms.removed.Load() || !ms.IsOwnCluster(req.GetScope()) {
-		return nil, status.Errorf(codes.FailedPrecondition, "%s does not run as a member of this cluster", ms.cfg.ID)
+	if !ms.isRaftRunning.Load() || ms.wasRemoved.Load() || !ms.IsOwnCluster(req.GetScope()) {
+		return nil, status.Errorf(codes.FailedPrecondition, "peer %s does not run as a member of this cluster",
+			ms.cfg.ID)
 	}
 	position := ms.log.LastPosition() // before the members, which are then not older
 	return &peerpb.MembersResponse{Members: membersToProto(ms.localView()), Position: position.toProto()}, nil

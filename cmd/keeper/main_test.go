@@ -38,7 +38,7 @@ func TestTerminatesGracefully(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer a.Close()
-	socket, err := a.Add("/spike/keeper/keeper-1")
+	socket, err := a.AddIdentity("/spike/keeper/keeper-1")
 	if err != nil {
 		t.Fatal(err)
 	}

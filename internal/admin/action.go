@@ -23,20 +23,20 @@ const defaultTimeout = 5 * time.Second
 
 // actionSpec defines the route of an action, which roles may ask for it, and what the audit log says about it.
 type actionSpec[Q any] struct {
-	route   string
-	method  string // only for readAction; all other actions use POST
-	op      string // name of the action in the audit log
-	roles   []secret.Role
-	timeout time.Duration // time limit; 0 means defaultTimeout
-	// describe returns the text that describes the request in the audit log, and an error if the
+	route        string
+	httpMethod   string // only for readAction; all other actions use POST
+	auditOp      string // name of the action in the audit log
+	allowedRoles []secret.Role
+	timeout      time.Duration // time limit; 0 means defaultTimeout
+	// auditDetail returns the text that describes the request in the audit log, and an error if the
 	// request is invalid. Optional.
-	describe func(Q) (detail string, invalid error)
-	// object returns the name that the request is about. Only readActionWithBody uses it.
-	object func(Q) string
+	auditDetail func(Q) (detail string, invalid error)
+	// auditObject returns the name that the request is about. Only readActionWithBody uses it.
+	auditObject func(Q) string
 }
 
-// wiper is a request that contains a secret.
-type wiper interface{ Wipe() }
+// wipeableRequest is a request that contains a secret.
+type wipeableRequest interface{ Wipe() }
 
 // writeAction returns an action that changes the cluster.
 func writeAction[Q, A any](a *Service, spec actionSpec[Q], do func(context.Context, Q) (A, error)) Action {
@@ -48,7 +48,7 @@ func writeAction[Q, A any](a *Service, spec actionSpec[Q], do func(context.Conte
 			if err := decode(&q); err != nil {
 				return nil, err
 			}
-			if secret, ok := any(&q).(wiper); ok {
+			if secret, ok := any(&q).(wipeableRequest); ok {
 				defer secret.Wipe()
 			}
 			return runAudited(ctx, a, r, spec, q, do)
@@ -65,16 +65,17 @@ func writeActionNoResult[Q any](a *Service, spec actionSpec[Q], do func(context.
 func readAction[A any](a *Service, spec actionSpec[struct{}], do func(context.Context) (A, error)) Action {
 	return Action{
 		Route:  spec.route,
-		Method: spec.method,
+		Method: spec.httpMethod,
 		Handle: func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
-			if spec.method == http.MethodPost {
+			if spec.httpMethod == http.MethodPost {
 				if err := decode(&struct{}{}); err != nil {
 					return nil, err
 				}
 			}
 			ctx, cancel := context.WithTimeout(ctx, defaultTimeout)
 			defer cancel()
-			if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: spec.op, Roles: spec.roles}); err != nil {
+			if err := a.cfg.Store.AuthorizeAdminRead(r,
+				store.AdminOp{Op: spec.auditOp, Roles: spec.allowedRoles}); err != nil {
 				return nil, err
 			}
 			return do(ctx)
@@ -97,11 +98,11 @@ func readActionWithBody[Q, A any](
 			}
 			ctx, cancel := context.WithTimeout(ctx, cmp.Or(spec.timeout, defaultTimeout))
 			defer cancel()
-			detail, invalid := spec.describe(q)
+			detail, invalid := spec.auditDetail(q)
 			if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{
-				Op:     spec.op,
-				Roles:  spec.roles,
-				Object: spec.object(q),
+				Op:     spec.auditOp,
+				Roles:  spec.allowedRoles,
+				Object: spec.auditObject(q),
 				Detail: detail,
 			}); err != nil {
 				return nil, err
@@ -141,10 +142,10 @@ func runAudited[Q, A any](
 ) (answer A, err error) {
 	ctx, cancel := a.detachContext(ctx, cmp.Or(spec.timeout, defaultTimeout))
 	defer cancel()
-	act := store.AdminOp{Op: spec.op, Roles: spec.roles}
+	act := store.AdminOp{Op: spec.auditOp, Roles: spec.allowedRoles}
 	var invalid error
-	if spec.describe != nil {
-		act.Detail, invalid = spec.describe(q)
+	if spec.auditDetail != nil {
+		act.Detail, invalid = spec.auditDetail(q)
 	}
 	err = a.cfg.Store.RunAdminOp(r, &act, func() (err error) {
 		if invalid == nil {

@@ -41,11 +41,11 @@ const (
 )
 
 var restoreShareSpec = actionSpec[types.SubmitShareRequest]{
-	route:    types.RouteRestore,
-	op:       "operator.restore",
-	roles:    []secret.Role{secret.RoleRestore},
-	timeout:  restoreTimeout,
-	describe: describeShare,
+	route:        types.RouteRestore,
+	auditOp:      "operator.restore",
+	allowedRoles: []secret.Role{secret.RoleRestore},
+	timeout:      restoreTimeout,
+	auditDetail:  shareAuditDetail,
 }
 
 // Actions returns the table of all actions whose requests and responses are JSON.
@@ -56,24 +56,24 @@ func (a *Service) Actions() []Action {
 func (a *Service) clusterActions() []Action {
 	return []Action{
 		readAction(a, actionSpec[struct{}]{
-			route:  types.RouteStatus,
-			method: http.MethodGet,
-			op:     "cluster.status",
-			roles:  statusRoles,
+			route:        types.RouteStatus,
+			httpMethod:   http.MethodGet,
+			auditOp:      "cluster.status",
+			allowedRoles: statusRoles,
 		}, func(ctx context.Context) (types.Status, error) { return a.cfg.Status(ctx), nil }),
 		writeActionNoResult(a, actionSpec[types.InitRequest]{
-			route:    types.RouteInit,
-			op:       "cluster.initialise",
-			roles:    bootstrapRoles,
-			describe: describeInit,
+			route:        types.RouteInit,
+			auditOp:      "cluster.initialise",
+			allowedRoles: bootstrapRoles,
+			auditDetail:  initAuditDetail,
 		}, a.cfg.KeyManager.Initialize),
 		readActionWithBody(a, actionSpec[types.AuditSearchRequest]{
-			route:    types.RouteAuditSearch,
-			op:       "audit.search",
-			roles:    auditorRoles,
-			timeout:  searchTimeout,
-			describe: describeSearch,
-			object:   func(q types.AuditSearchRequest) string { return q.Path },
+			route:        types.RouteAuditSearch,
+			auditOp:      "audit.search",
+			allowedRoles: auditorRoles,
+			timeout:      searchTimeout,
+			auditDetail:  searchAuditDetail,
+			auditObject:  func(q types.AuditSearchRequest) string { return q.Path },
 		}, a.searchAudit),
 	}
 }
@@ -82,29 +82,29 @@ func (a *Service) sealActions() []Action {
 	keys := a.cfg.KeyManager
 	return []Action{
 		writeAction(a, actionSpec[types.RecoverRequest]{
-			route:    types.RouteRecover,
-			op:       "operator.recover",
-			roles:    recoveryRoles,
-			describe: describeRecover,
+			route:        types.RouteRecover,
+			auditOp:      "operator.recover",
+			allowedRoles: recoveryRoles,
+			auditDetail:  recoverAuditDetail,
 		}, keys.RecoveryFiles),
 		writeActionNoResult(a, actionSpec[types.RecoveryWrittenRequest]{
-			route:    types.RouteRecoverWritten,
-			op:       "operator.recover.written",
-			roles:    recoveryRoles,
-			describe: describeRecoveryWritten,
+			route:        types.RouteRecoverWritten,
+			auditOp:      "operator.recover.written",
+			allowedRoles: recoveryRoles,
+			auditDetail:  recoveryWrittenAuditDetail,
 		}, keys.MarkRecoveryWritten),
 		writeAction(a, restoreShareSpec, keys.SubmitRecoveryShare),
 		writeActionNoResult(a, actionSpec[types.SealRequest]{
-			route:    types.RouteSeal,
-			op:       "operator.seal",
-			roles:    superuserRoles,
-			describe: describeSeal,
+			route:        types.RouteSeal,
+			auditOp:      "operator.seal",
+			allowedRoles: superuserRoles,
+			auditDetail:  sealAuditDetail,
 		}, func(ctx context.Context, q types.SealRequest) error { return keys.SetSealed(ctx, true, q) }),
 		writeActionNoResult(a, actionSpec[types.SealRequest]{
-			route:    types.RouteUnseal,
-			op:       "operator.unseal",
-			roles:    superuserRoles,
-			describe: describeSeal,
+			route:        types.RouteUnseal,
+			auditOp:      "operator.unseal",
+			allowedRoles: superuserRoles,
+			auditDetail:  sealAuditDetail,
 		}, func(ctx context.Context, q types.SealRequest) error { return keys.SetSealed(ctx, false, q) }),
 	}
 }
@@ -113,46 +113,46 @@ func (a *Service) keyActions() []Action {
 	keys := a.cfg.KeyManager
 	return []Action{
 		readAction(a, actionSpec[struct{}]{
-			route:  types.RouteKeys,
-			method: http.MethodGet,
-			op:     "key.status",
-			roles:  readerRoles,
+			route:        types.RouteKeys,
+			httpMethod:   http.MethodGet,
+			auditOp:      "key.status",
+			allowedRoles: readerRoles,
 		}, keys.KeyStatus),
 		writeActionNoResult(a, actionSpec[types.RotateRequest]{
-			route:    types.RouteKeyRotate,
-			op:       "key.rotate",
-			roles:    superuserRoles,
-			describe: describeRotate,
+			route:        types.RouteKeyRotate,
+			auditOp:      "key.rotate",
+			allowedRoles: superuserRoles,
+			auditDetail:  rotateAuditDetail,
 		}, keys.RotateKeys),
 		writeAction(a, actionSpec[types.PruneKeysRequest]{
-			route:    types.RouteKeyPrune,
-			op:       "key.prune",
-			roles:    superuserRoles,
-			describe: describePrune,
+			route:        types.RouteKeyPrune,
+			auditOp:      "key.prune",
+			allowedRoles: superuserRoles,
+			auditDetail:  pruneAuditDetail,
 		}, keys.PruneKeys),
 		writeActionNoResult(a, actionSpec[types.RekeyRequest]{
-			route:    types.RouteKeyRekey,
-			op:       "key.rekey",
-			roles:    superuserRoles,
-			timeout:  rekeyTimeout,
-			describe: describeRekey,
+			route:        types.RouteKeyRekey,
+			auditOp:      "key.rekey",
+			allowedRoles: superuserRoles,
+			timeout:      rekeyTimeout,
+			auditDetail:  rekeyAuditDetail,
 		}, keys.Rekey),
 		writeAction(a, actionSpec[struct{}]{
-			route: types.RouteKeyRekeyCancel,
-			op:    "key.rekey.cancel",
-			roles: superuserRoles,
+			route:        types.RouteKeyRekeyCancel,
+			auditOp:      "key.rekey.cancel",
+			allowedRoles: superuserRoles,
 		}, func(ctx context.Context, _ struct{}) (types.CancelRekeyResponse, error) { return keys.CancelRekey(ctx) }),
 		readAction(a, actionSpec[struct{}]{
-			route:  types.RouteKeepers,
-			method: http.MethodGet,
-			op:     "keeper.list",
-			roles:  readerRoles,
+			route:        types.RouteKeepers,
+			httpMethod:   http.MethodGet,
+			auditOp:      "keeper.list",
+			allowedRoles: readerRoles,
 		}, func(ctx context.Context) (types.KeepersResponse, error) { return keys.ListKeepers(ctx, false) }),
 		readAction(a, actionSpec[struct{}]{
-			route:  types.RouteKeepersVerify,
-			method: http.MethodPost,
-			op:     "keeper.verify",
-			roles:  readerRoles,
+			route:        types.RouteKeepersVerify,
+			httpMethod:   http.MethodPost,
+			auditOp:      "keeper.verify",
+			allowedRoles: readerRoles,
 		}, func(ctx context.Context) (types.KeepersResponse, error) { return keys.ListKeepers(ctx, true) }),
 	}
 }
@@ -161,25 +161,25 @@ func (a *Service) snapshotActions() []Action {
 	backup := a.cfg.Backup
 	return []Action{
 		readAction(a, actionSpec[struct{}]{
-			route:  types.RouteSnapshots,
-			method: http.MethodGet,
-			op:     "snapshot.schedule",
-			roles:  readerRoles,
+			route:        types.RouteSnapshots,
+			httpMethod:   http.MethodGet,
+			auditOp:      "snapshot.schedule",
+			allowedRoles: readerRoles,
 		}, backup.Schedule),
 		writeAction(a, actionSpec[types.JobRequest]{
-			route:    types.RouteSnapshotSave,
-			op:       "snapshot.save",
-			roles:    superuserRoles,
-			timeout:  jobWaitTimeout,
-			describe: describeJob("snapshot "),
+			route:        types.RouteSnapshotSave,
+			auditOp:      "snapshot.save",
+			allowedRoles: superuserRoles,
+			timeout:      jobWaitTimeout,
+			auditDetail:  jobAuditDetail("snapshot "),
 		}, backup.Save),
 		writeAction(a, actionSpec[types.JobRequest]{
-			route:    types.RouteSnapshotDrill,
-			op:       "snapshot.drill",
-			roles:    superuserRoles,
-			timeout:  jobWaitTimeout,
-			describe: describeJob("drill "),
-		}, backup.Drill),
+			route:        types.RouteSnapshotDrill,
+			auditOp:      "snapshot.drill",
+			allowedRoles: superuserRoles,
+			timeout:      jobWaitTimeout,
+			auditDetail:  jobAuditDetail("drill "),
+		}, backup.RunRestoreDrill),
 	}
 }
 
@@ -187,16 +187,16 @@ func (a *Service) memberActions() []Action {
 	members := a.cfg.Members
 	return []Action{
 		writeActionNoResult(a, actionSpec[types.AddMemberRequest]{
-			route:    types.RouteMemberAdd,
-			op:       "cluster.members.add",
-			roles:    superuserRoles,
-			describe: describeAddMember,
+			route:        types.RouteMemberAdd,
+			auditOp:      "cluster.members.add",
+			allowedRoles: superuserRoles,
+			auditDetail:  addMemberAuditDetail,
 		}, members.Add),
 		writeActionNoResult(a, actionSpec[types.MemberRequest]{
-			route:    types.RouteMemberTransfer,
-			op:       "cluster.members.transfer",
-			roles:    superuserRoles,
-			describe: describeMember,
+			route:        types.RouteMemberTransfer,
+			auditOp:      "cluster.members.transfer",
+			allowedRoles: superuserRoles,
+			auditDetail:  memberAuditDetail,
 		}, members.Transfer),
 		writeActionNoResult(a, memberActionSpec(types.RouteMemberPromote, "promote"), members.Promote),
 		writeActionNoResult(a, memberActionSpec(types.RouteMemberDemote, "demote"), members.Demote),
@@ -209,11 +209,11 @@ func (a *Service) memberActions() []Action {
 // memberActionSpec returns the spec for a change of one named member.
 func memberActionSpec(route, change string) actionSpec[types.MemberRequest] {
 	return actionSpec[types.MemberRequest]{
-		route: route,
-		op:    "cluster.members." + change,
-		roles: superuserRoles,
-		describe: func(q types.MemberRequest) (string, error) {
-			detail, invalid := describeMember(q)
+		route:        route,
+		auditOp:      "cluster.members." + change,
+		allowedRoles: superuserRoles,
+		auditDetail: func(q types.MemberRequest) (string, error) {
+			detail, invalid := memberAuditDetail(q)
 			if q.ID == "" {
 				invalid = secret.Invalid("id", "a peer id is required")
 			}
@@ -225,7 +225,7 @@ func memberActionSpec(route, change string) actionSpec[types.MemberRequest] {
 // Bounds of values in requests. The audit log may repeat values within these bounds.
 const (
 	maxMemberIDBytes     = 64
-	maxPurposes          = 16 // there are six
+	maxKeyPurposes       = 16 // there are six
 	maxPurposeBytes      = 16
 	maxRecipients        = 255 // a share set has at most as many shares
 	maxKeepers           = 255
@@ -234,7 +234,7 @@ const (
 	maxSPIFFEIDBytes     = 2048 // bytes of a SPIFFE id, by its specification
 )
 
-func describeInit(q types.InitRequest) (string, error) {
+func initAuditDetail(q types.InitRequest) (string, error) {
 	detail := fmt.Sprintf("shares %d, threshold %d", q.Shares, q.Threshold)
 	if q.AllowSingleShare {
 		detail += ", a single share allowed"
@@ -245,8 +245,8 @@ func describeInit(q types.InitRequest) (string, error) {
 	return detail, nil
 }
 
-// describeRecover identifies the recipients by a hash, because they are people.
-func describeRecover(q types.RecoverRequest) (string, error) {
+// recoverAuditDetail identifies the recipients by a hash, because they are people.
+func recoverAuditDetail(q types.RecoverRequest) (string, error) {
 	h := sha256.New()
 	for _, to := range q.Recipients {
 		fmt.Fprintln(h, to)
@@ -262,7 +262,7 @@ func describeRecover(q types.RecoverRequest) (string, error) {
 	return detail, nil
 }
 
-func describeRecoveryWritten(q types.RecoveryWrittenRequest) (string, error) {
+func recoveryWrittenAuditDetail(q types.RecoveryWrittenRequest) (string, error) {
 	set, err := types.ParseID(q.ShareSet)
 	if err != nil {
 		return "", secret.Invalid("shareSet", "must be the share set id from the recovery files")
@@ -270,7 +270,7 @@ func describeRecoveryWritten(q types.RecoveryWrittenRequest) (string, error) {
 	return fmt.Sprintf("share set %x", set), nil
 }
 
-func describeShare(q types.SubmitShareRequest) (string, error) {
+func shareAuditDetail(q types.SubmitShareRequest) (string, error) {
 	isID := func(b []byte) bool { return len(b) == 0 || len(b) == 16 }
 	if len(q.Share) != 32 || !isID(q.Cluster) || !isID(q.Set) {
 		return "", &secret.Error{
@@ -283,19 +283,19 @@ func describeShare(q types.SubmitShareRequest) (string, error) {
 	return "", nil
 }
 
-func describeSeal(q types.SealRequest) (string, error) {
+func sealAuditDetail(q types.SealRequest) (string, error) {
 	if len(q.Peer) > maxMemberIDBytes {
-		return appendForced("", q.Force), secret.Invalid("peer", "the peer id is too long")
+		return appendForcedDetail("", q.Force), secret.Invalid("peer", "the peer id is too long")
 	}
 	detail := ""
 	if q.Peer != "" {
 		detail = "peer " + q.Peer
 	}
-	return appendForced(detail, q.Force), nil
+	return appendForcedDetail(detail, q.Force), nil
 }
 
-// appendForced adds "forced" to a detail if the caller accepted the loss of the keys.
-func appendForced(detail string, force bool) string {
+// appendForcedDetail adds "forced" to a detail if the caller accepted the loss of the keys.
+func appendForcedDetail(detail string, force bool) string {
 	switch {
 	case !force:
 		return detail
@@ -305,15 +305,15 @@ func appendForced(detail string, force bool) string {
 	return detail + ", forced"
 }
 
-func describeRotate(q types.RotateRequest) (string, error) {
+func rotateAuditDetail(q types.RotateRequest) (string, error) {
 	tooLong := func(p string) bool { return len(p) > maxPurposeBytes }
-	if len(q.Purposes) > maxPurposes || slices.ContainsFunc(q.Purposes, tooLong) {
+	if len(q.Purposes) > maxKeyPurposes || slices.ContainsFunc(q.Purposes, tooLong) {
 		return "", secret.Invalid("purposes", "too many key purposes, or one is too long")
 	}
 	return strings.Join(q.Purposes, " "), nil
 }
 
-func describePrune(q types.PruneKeysRequest) (string, error) {
+func pruneAuditDetail(q types.PruneKeysRequest) (string, error) {
 	detail := "archived before " + q.Before.UTC().Format(time.RFC3339)
 	if q.Before.After(time.Now()) {
 		return detail, secret.Invalid("before", "the time must not be in the future")
@@ -321,7 +321,7 @@ func describePrune(q types.PruneKeysRequest) (string, error) {
 	return detail, nil
 }
 
-func describeRekey(q types.RekeyRequest) (string, error) {
+func rekeyAuditDetail(q types.RekeyRequest) (string, error) {
 	detail := fmt.Sprintf("shares %d, threshold %d", q.Shares, q.Threshold)
 	if q.Force {
 		detail += ", force"
@@ -344,7 +344,7 @@ func describeRekey(q types.RekeyRequest) (string, error) {
 	return detail, nil
 }
 
-func describeSearch(q types.AuditSearchRequest) (string, error) {
+func searchAuditDetail(q types.AuditSearchRequest) (string, error) {
 	detail := "since " + q.Since.UTC().Format(time.RFC3339)
 	switch {
 	case len(q.Identity) > maxSPIFFEIDBytes:
@@ -364,7 +364,7 @@ func describeSearch(q types.AuditSearchRequest) (string, error) {
 	return detail, invalid
 }
 
-func describeJob(what string) func(types.JobRequest) (string, error) {
+func jobAuditDetail(what string) func(types.JobRequest) (string, error) {
 	return func(q types.JobRequest) (string, error) {
 		id, err := types.ParseID(q.ID)
 		if err != nil {
@@ -374,8 +374,8 @@ func describeJob(what string) func(types.JobRequest) (string, error) {
 	}
 }
 
-func describeAddMember(q types.AddMemberRequest) (string, error) {
-	detail, invalid := describeMember(types.MemberRequest{ID: q.ID})
+func addMemberAuditDetail(q types.AddMemberRequest) (string, error) {
+	detail, invalid := memberAuditDetail(types.MemberRequest{ID: q.ID})
 	switch {
 	case q.ID == "":
 		invalid = secret.Invalid("id", "a peer id is required")
@@ -385,17 +385,17 @@ func describeAddMember(q types.AddMemberRequest) (string, error) {
 	return detail, invalid
 }
 
-func describeMember(q types.MemberRequest) (string, error) {
+func memberAuditDetail(q types.MemberRequest) (string, error) {
 	if len(q.ID) > maxMemberIDBytes {
-		return appendForced("", q.Force), secret.Invalid("id", "the peer id is too long")
+		return appendForcedDetail("", q.Force), secret.Invalid("id", "the peer id is too long")
 	}
 	detail := ""
 	if q.ID != "" {
 		detail = "member " + q.ID
 	}
-	return appendForced(detail, q.Force), nil
+	return appendForcedDetail(detail, q.Force), nil
 }
 
-func describeRestoreIndex(plan types.RestorePlan) string {
+func restoreIndexAuditDetail(plan types.RestorePlan) string {
 	return fmt.Sprintf(", restored at %d", plan.RestoredAt)
 }

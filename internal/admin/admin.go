@@ -50,11 +50,11 @@ type KeyManager interface {
 	ListKeepers(ctx context.Context, prove bool) (types.KeepersResponse, error)
 }
 
-// Backup manages the archive. Save and Drill may outlast a request, so each request has an id. If
+// Backup manages the archive. Save and RunRestoreDrill may outlast a request, so each request has an id. If
 // the answer is not Done, the work continues, and the caller asks again with the same id.
 type Backup interface {
 	Save(context.Context, types.JobRequest) (types.SnapshotResponse, error)
-	Drill(context.Context, types.JobRequest) (types.DrillResponse, error)
+	RunRestoreDrill(context.Context, types.JobRequest) (types.DrillResponse, error)
 	Schedule(context.Context) (types.SnapshotsResponse, error)
 	// Export writes the current state as a single-file archive. It calls begin once, when it knows
 	// the size.
@@ -111,7 +111,7 @@ func New(cfg Config) *Service { return &Service{cfg} }
 // The caller must wipe them.
 func (a *Service) RecoveryShares(ctx context.Context, r store.Request) ([]seal.RecoveryShare, error) {
 	var shares []seal.RecoveryShare
-	_, err := runAudited(ctx, a, r, actionSpec[struct{}]{op: "operator.recover", roles: recoveryRoles},
+	_, err := runAudited(ctx, a, r, actionSpec[struct{}]{auditOp: "operator.recover", allowedRoles: recoveryRoles},
 		struct{}{}, func(ctx context.Context, _ struct{}) (_ struct{}, err error) {
 			shares, err = a.cfg.KeyManager.RecoveryShares(ctx)
 			return struct{}{}, err
@@ -181,7 +181,7 @@ func (a *Service) RestoreArchive(
 		}
 		plan, err = restore(ctx, q, progress)
 		if err == nil {
-			act.Detail += describeRestoreIndex(plan)
+			act.Detail += restoreIndexAuditDetail(plan)
 		}
 		return err
 	})

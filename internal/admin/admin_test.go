@@ -210,7 +210,7 @@ func (b fakeBackup) Save(context.Context, types.JobRequest) (types.SnapshotRespo
 	return types.SnapshotResponse{Done: true}, nil
 }
 
-func (b fakeBackup) Drill(context.Context, types.JobRequest) (types.DrillResponse, error) {
+func (b fakeBackup) RunRestoreDrill(context.Context, types.JobRequest) (types.DrillResponse, error) {
 	b.w.recordCall("drill")
 	return types.DrillResponse{Done: true}, nil
 }

@@ -67,16 +67,16 @@ var (
 	// ErrAltered means that the data differs from what was written.
 	ErrAltered = errors.New("the audit data was altered or replaced")
 	// ErrMissing means that the data is not there.
-	ErrMissing = errors.New("the audit data is missing")
+	ErrMissing = errors.New("the audit data is missing: records of the hash chain were not found")
 )
 
 // ArchivedFile is a copy of a closed file of a peer's log.
 type ArchivedFile struct {
-	Name        string    // name of the copy, for findings
-	Peer        string    // peer that wrote the log
-	UploadedAt  time.Time // time of the upload, as the store claims it
-	Incarnation uint64    // the copies of one incarnation form one chain
-	First, Last uint64    // numbers of its records, according to the copy's name
+	Name              string    // name of the copy, for findings
+	Peer              string    // peer that wrote the log
+	UploadedAt        time.Time // time of the upload, as the store claims it
+	Incarnation       uint64    // the copies of one incarnation form one chain
+	FirstSeq, LastSeq uint64    // numbers of its records, according to the copy's name
 	// Read passes the whole content to read. ErrAltered and ErrMissing become findings. Other
 	// errors, including those of read, end the verification.
 	Read func(read func(io.Reader) error) error
@@ -84,7 +84,7 @@ type ArchivedFile struct {
 
 // ArchiveResult is the result of VerifyArchived for the copies of one peer's log.
 type ArchiveResult struct {
-	Report         Report
+	Report         VerifyReport
 	fileEnds       map[Anchor]string // points at which files end, with the names of their copies
 	latestFileEnds map[Anchor]string // these points of the newest incarnation
 }
@@ -99,8 +99,8 @@ type ArchiveResult struct {
 func VerifyArchived(peer string, parts []ArchivedFile, incarnation uint64, anchor *Anchor) (*ArchiveResult, error) {
 	a := &ArchiveResult{fileEnds: map[Anchor]string{}}
 	parts = slices.SortedFunc(slices.Values(parts), func(x, y ArchivedFile) int {
-		return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.First, y.First),
-			cmp.Compare(x.Last, y.Last))
+		return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.FirstSeq, y.FirstSeq),
+			cmp.Compare(x.LastSeq, y.LastSeq))
 	})
 	var c *chainVerifier
 	for i, p := range parts {
@@ -136,33 +136,34 @@ func (a *ArchiveResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile
 		return err
 	})
 	bad := func(kind, detail string) {
-		c.report.Findings = append(c.report.Findings, Finding{Kind: kind, File: p.Name, Detail: detail})
+		c.report.Findings = append(c.report.Findings, IntegrityFinding{Kind: kind, File: p.Name, Detail: detail})
 	}
 	switch {
 	case errors.Is(err, ErrMissing):
 		return nil // like an object that is not listed: the next file shows the gap
 	case errors.Is(err, ErrAltered):
-		bad(FindingAltered, fmt.Sprintf("records %d to %d cannot be read: %v", p.First, p.Last, err))
-		c.skipUnreadable(p.Last)
+		bad(FindingAltered, fmt.Sprintf("records %d to %d cannot be read: %v", p.FirstSeq, p.LastSeq, err))
+		c.skipUnreadable(p.LastSeq)
 		return nil
 	case err != nil:
 		return err
 	}
-	if s.records > 0 && len(s.findings) == 0 && (s.first.Seq != p.First || s.last.Count != p.Last) || s.isTorn {
+	if s.recordCount > 0 && len(s.findings) == 0 &&
+		(s.firstRecord.Seq != p.FirstSeq || s.lastAnchor.Count != p.LastSeq) || s.isTorn {
 		bad(FindingAltered,
 			fmt.Sprintf("the file has complete records %d to %d, which does not match its name: "+
-				"it was altered before it was archived", s.first.Seq, s.last.Count))
+				"it was altered before it was archived", s.firstRecord.Seq, s.lastAnchor.Count))
 	}
-	if s.records > 0 && s.peer != peer {
+	if s.recordCount > 0 && s.peer != peer {
 		bad(FindingForeign, fmt.Sprintf("the file's records belong to peer %q", s.peer))
 	}
-	if s.anchor == anchorMismatch {
+	if s.anchorMatch == anchorMismatch {
 		bad(FindingAltered,
 			fmt.Sprintf("record %d is not the one that the cluster saw: the audit log was replaced or rewritten",
 				anchor.Count))
 	}
 	c.addFile(p.Name, s)
-	a.fileEnds[s.last], a.latestFileEnds[s.last] = p.Name, p.Name
+	a.fileEnds[s.lastAnchor], a.latestFileEnds[s.lastAnchor] = p.Name, p.Name
 	return nil
 }
 
@@ -172,7 +173,7 @@ func (a *ArchiveResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile
 //
 // current reports whether the newest copies are of the cluster's current incarnation. If they are
 // older, the peer may have begun a new log, which need not contain the copied records.
-func (a *ArchiveResult) VerifyLocal(dir string, anchor *Anchor, current bool) (Report, error) {
+func (a *ArchiveResult) VerifyLocal(dir string, anchor *Anchor, current bool) (VerifyReport, error) {
 	v, err := verifyDir(dir, anchor, a.fileEnds)
 	if err != nil || !current {
 		return v.report, err
@@ -186,7 +187,7 @@ func (a *ArchiveResult) VerifyLocal(dir string, anchor *Anchor, current bool) (R
 		}
 	}
 	bad := func(kind, detail string) {
-		v.report.Findings = append(v.report.Findings, Finding{Kind: kind, Detail: detail})
+		v.report.Findings = append(v.report.Findings, IntegrityFinding{Kind: kind, Detail: detail})
 	}
 	switch {
 	case lost.Count > v.report.Count:

@@ -34,8 +34,8 @@ func archivedCopies(t *testing.T, dir string, incarnation uint64) (parts []audit
 		parts = append(parts, audit.ArchivedFile{
 			Name:        fmt.Sprintf("%d/%d-%d", incarnation, first, last),
 			Incarnation: incarnation,
-			First:       first,
-			Last:        last,
+			FirstSeq:    first,
+			LastSeq:     last,
 			Read:        func(read func(io.Reader) error) error { return read(bytes.NewReader(b)) },
 		})
 	}
@@ -52,7 +52,7 @@ func verifyArchived(t *testing.T, parts []audit.ArchivedFile) *audit.ArchiveResu
 }
 
 // wantFinding fails the test unless the report has one finding of the kind, or none if kind is empty.
-func wantFinding(t *testing.T, what string, r audit.Report, kind string) {
+func wantFinding(t *testing.T, what string, r audit.VerifyReport, kind string) {
 	t.Helper()
 	if kind == "" && len(r.Findings) > 0 || kind != "" && (len(r.Findings) != 1 || r.Findings[0].Kind != kind) {
 		t.Errorf("%s: %+v, want %q", what, r.Findings, kind)
@@ -96,7 +96,7 @@ func TestVerifyArchived(t *testing.T) {
 	wantFinding(t, "without the first", verifyArchived(t, all[1:]).Report, audit.FindingMissing)
 	wantFinding(t, "without one", verifyArchived(t, append(all[:2:2], all[3:]...)).Report, audit.FindingMissing)
 	renamed := append([]audit.ArchivedFile{}, all...)
-	renamed[1].Last++
+	renamed[1].LastSeq++
 	if len(verifyArchived(t, renamed).Report.Findings) == 0 {
 		t.Error("a copy whose name says more records")
 	}
@@ -137,7 +137,7 @@ func TestVerifyArchived(t *testing.T) {
 		map[bool]string{
 			true:  audit.FindingAltered,
 			false: audit.FindingMissing,
-		}[archivedCopies(t, anew, 2)[1].First == all[0].Last+1])
+		}[archivedCopies(t, anew, 2)[1].FirstSeq == all[0].LastSeq+1])
 
 	// Check the log itself too.
 	local("the log", all, dir, true, "")
@@ -183,7 +183,7 @@ func TestClosedFilesStayClosed(t *testing.T) {
 	dir := t.TempDir()
 	log := openLog(t, dir, 0)
 	appendRecords(t, log, 5)
-	count := log.Count()
+	count := log.RecordCount()
 	log.Close()
 	path := logFiles(t, dir)[0]
 	before, err := os.ReadFile(path)
@@ -223,8 +223,8 @@ func TestTruncatedArchivedFile(t *testing.T) {
 		part := audit.ArchivedFile{
 			Name:        "1/1-2",
 			Incarnation: 1,
-			First:       1,
-			Last:        2,
+			FirstSeq:    1,
+			LastSeq:     2,
 			Read: func(read func(io.Reader) error) error {
 				return read(io.MultiReader(bytes.NewBufferString(begin), iotest.ErrReader(lost)))
 			},
@@ -240,8 +240,8 @@ func singleRecordFile(incarnation, seq uint64, text string) audit.ArchivedFile {
 	return audit.ArchivedFile{
 		Name:        fmt.Sprintf("%d/%d", incarnation, seq),
 		Incarnation: incarnation,
-		First:       seq,
-		Last:        seq,
+		FirstSeq:    seq,
+		LastSeq:     seq,
 		Read: func(read func(io.Reader) error) error {
 			if text == "" {
 				return audit.ErrAltered
@@ -341,9 +341,11 @@ func TestCopiesAreOrderedByIncarnation(t *testing.T) {
 func TestArchivedFileReadErrors(t *testing.T) {
 	t.Parallel()
 	failing := func(err error) []audit.ArchivedFile {
-		return []audit.ArchivedFile{{Name: "copy", First: 1, Last: 7, Read: func(read func(io.Reader) error) error {
-			return read(iotest.ErrReader(fmt.Errorf("object: %w", err)))
-		}}}
+		return []audit.ArchivedFile{
+			{Name: "copy", FirstSeq: 1, LastSeq: 7, Read: func(read func(io.Reader) error) error {
+				return read(iotest.ErrReader(fmt.Errorf("object: %w", err)))
+			}},
+		}
 	}
 	wantFinding(t, "missing", verifyArchived(t, failing(audit.ErrMissing)).Report, "")
 	r := verifyArchived(t, failing(audit.ErrAltered)).Report

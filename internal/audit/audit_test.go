@@ -46,7 +46,7 @@ func takeAnchor(t *testing.T, log *audit.Log) audit.Anchor {
 	return anchor
 }
 
-func verify(t *testing.T, dir string, anchor *audit.Anchor) audit.Report {
+func verify(t *testing.T, dir string, anchor *audit.Anchor) audit.VerifyReport {
 	t.Helper()
 	report, err := audit.Verify(dir, anchor)
 	if err != nil {
@@ -231,7 +231,7 @@ func TestHoleInTheTail(t *testing.T) {
 		log := openLog(t, dir, 0)
 		appendRecords(t, log, 5)
 		anchor := takeAnchor(t, log) // everything up to here is durable
-		for log.Count() < 2000 {
+		for log.RecordCount() < 2000 {
 			appendRecords(t, log, 100)
 		}
 		log.Close()
@@ -242,7 +242,7 @@ func TestHoleInTheTail(t *testing.T) {
 			return b
 		})
 		log = openLog(t, dir, 0)
-		kept := log.Count()
+		kept := log.RecordCount()
 		if kept <= anchor.Count || kept >= 1000 {
 			t.Errorf("of 2000 records there are %d", kept)
 		}
@@ -359,7 +359,7 @@ func TestInterruptedRotation(t *testing.T) {
 				if before > 0 {
 					log := openLog(t, dir, 0)
 					appendRecords(t, log, before)
-					next = int(log.Count()) + 1
+					next = int(log.RecordCount()) + 1
 					log.Close()
 				}
 				cut := filepath.Join(dir, fmt.Sprintf("audit-%020d.jsonl", next))
@@ -418,8 +418,8 @@ func TestReconcile(t *testing.T) {
 		t.Fatal(ok, err)
 	}
 	appendRecords(t, log, 1)
-	if log.Count() <= anchor.Count {
-		t.Fatalf("count %d fell behind the anchor %d", log.Count(), anchor.Count)
+	if log.RecordCount() <= anchor.Count {
+		t.Fatalf("count %d fell behind the anchor %d", log.RecordCount(), anchor.Count)
 	}
 	next := takeAnchor(t, log)
 	report := verify(t, dir, &next)
@@ -462,7 +462,7 @@ func TestWriteFailure(t *testing.T) {
 	// Rotation needs a new file. Root may write into a directory without write permission, so the
 	// test creates a file with that name instead.
 	var taken []string
-	for seq := log.Count() + 1; seq < log.Count()+20; seq++ {
+	for seq := log.RecordCount() + 1; seq < log.RecordCount()+20; seq++ {
 		name := filepath.Join(dir, fmt.Sprintf("audit-%020d.jsonl", seq))
 		if os.Mkdir(name, 0o700) == nil {
 			taken = append(taken, name)

@@ -62,7 +62,7 @@ func TestClosedLogStaysAsItIs(t *testing.T) {
 		t.Fatal(err)
 	}
 	err := log.Append(audit.Record{}, true)
-	if err == nil || errors.Is(err, audit.ErrNotDurable) || log.Count() != 1 || len(logFiles(t, dir)) != 1 {
-		t.Errorf("%d records in %v: %v", log.Count(), logFiles(t, dir), err)
+	if err == nil || errors.Is(err, audit.ErrNotDurable) || log.RecordCount() != 1 || len(logFiles(t, dir)) != 1 {
+		t.Errorf("%d records in %v: %v", log.RecordCount(), logFiles(t, dir), err)
 	}
 }

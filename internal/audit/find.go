@@ -186,8 +186,8 @@ func readFirstRecord(path string) (r Record, err error) {
 // encodeField returns a field as a line has it.
 func encodeField(name, value string) []byte { return appendJSONString([]byte(`"`+name+`":`), value) }
 
-// finder carries out one Query.
-type finder struct {
+// recordFinder carries out one Query.
+type recordFinder struct {
 	Query
 	ctx context.Context
 	// A matching line has caller, and one of paths or a matching name. So most lines need no decoding.
@@ -200,8 +200,13 @@ type finder struct {
 	isPageFull                 bool
 }
 
-func newFinder(ctx context.Context, q Query) *finder {
-	f := &finder{Query: q, ctx: ctx, nameMatches: map[string]bool{}, reader: bufio.NewReaderSize(nil, maxLineBytes)}
+func newFinder(ctx context.Context, q Query) *recordFinder {
+	f := &recordFinder{
+		Query:       q,
+		ctx:         ctx,
+		nameMatches: map[string]bool{},
+		reader:      bufio.NewReaderSize(nil, maxLineBytes),
+	}
 	f.page.LastSeq = q.After
 	if q.Caller != "" {
 		f.caller = encodeField("caller", q.Caller)
@@ -218,7 +223,7 @@ func newFinder(ctx context.Context, q Query) *finder {
 	return f
 }
 
-func (f *finder) scanFile(path string) error {
+func (f *recordFinder) scanFile(path string) error {
 	file, err := os.Open(path)
 	if err != nil {
 		return err
@@ -227,7 +232,7 @@ func (f *finder) scanFile(path string) error {
 	return f.scan(file)
 }
 
-func (f *finder) scan(content io.Reader) error {
+func (f *recordFinder) scan(content io.Reader) error {
 	f.reader.Reset(content)
 	var last []byte // latest searched line
 	for n := 0; ; n++ {
@@ -278,7 +283,7 @@ func isChainedTo(line, previous []byte) bool {
 	return bytes.HasSuffix(bytes.TrimSuffix(line, []byte(`"}`)), text[:])
 }
 
-func (f *finder) matchLine(line []byte) {
+func (f *recordFinder) matchLine(line []byte) {
 	f.scannedBytes += len(line) + 1
 	if _, ok := parseSeq(line); !ok {
 		f.page.IsDamaged = true
@@ -307,7 +312,7 @@ func (f *finder) matchLine(line []byte) {
 }
 
 // hasMatchingName reports whether line has an encrypted name that matches the prefix.
-func (f *finder) hasMatchingName(line []byte) bool {
+func (f *recordFinder) hasMatchingName(line []byte) bool {
 	if f.Prefix == "" {
 		return false
 	}

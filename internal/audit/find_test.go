@@ -69,7 +69,7 @@ func TestFind(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	start := now.Add(-time.Duration(log.Count()) * time.Minute)
+	start := now.Add(-time.Duration(log.RecordCount()) * time.Minute)
 	for name, c := range map[string]struct {
 		query audit.Query
 		want  func(i int) bool
@@ -117,8 +117,8 @@ func TestFind(t *testing.T) {
 		lines[3] = []byte(strings.Repeat("x", 200_000) + "\n\x00\n")
 		return bytes.Join(lines, nil)
 	})
-	if all, _, damaged := findAllPages(t, dir, audit.Query{}); !damaged || len(all) != int(log.Count())-1 {
-		t.Errorf("%d records of %d, damaged %t", len(all), log.Count(), damaged)
+	if all, _, damaged := findAllPages(t, dir, audit.Query{}); !damaged || len(all) != int(log.RecordCount())-1 {
+		t.Errorf("%d records of %d, damaged %t", len(all), log.RecordCount(), damaged)
 	}
 	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || page.OldestSeq != 1 {
 		t.Error(page.OldestSeq, err)

@@ -24,8 +24,8 @@ const DefaultFileBytes = 64 << 20
 // maxPendingBytes bounds the bytes that wait for a disk that does not accept them.
 const maxPendingBytes = 4 << 20
 
-// hangTimeout is the time after which a write or an fsync in progress counts as a failure.
-const hangTimeout = 10 * time.Second
+// diskHangTimeout is the time after which a write or an fsync in progress counts as a failure.
+const diskHangTimeout = 10 * time.Second
 
 // RecordsPerAnchor is the number of records after which an anchor is due.
 const RecordsPerAnchor = 1024
@@ -46,32 +46,32 @@ type Log struct {
 	cfg       Config
 	anchorDue chan struct{} // holds a token if RecordsPerAnchor records were added since the last anchor
 
-	mu                   sync.Mutex // guards the next fields
-	head                 Anchor     // count and hash of the last chained record
-	isNew                bool       // Open found no record
-	chunks               []chunk    // chained but unwritten records; the last chunk accepts more
-	pendingBytes         int        // bytes in chunks, and in the write in progress
-	fileSize             int64      // size of the current file after the chunks are written
-	anchoredCount        uint64     // count at the last anchor
-	fatalErr             error      // permanent error: a failed fsync, or the log is closed
-	writeErr             error      // error of the last write; nil after a successful one
-	fileFirstSeq         uint64     // number of the current file's opening record
-	bytesUntilSpaceCheck int64      // bytes that may be chained before the free space is checked again
-	diskFullErr          error      // result of that check
+	mu                   sync.Mutex    // guards the next fields
+	chainHead            Anchor        // count and hash of the last chained record
+	isNew                bool          // Open found no record
+	pendingChunks        []recordChunk // chained but unwritten records; the last chunk accepts more
+	pendingBytes         int           // bytes in chunks, and in the write in progress
+	fileSize             int64         // size of the current file after the chunks are written
+	anchoredCount        uint64        // count at the last anchor
+	fatalErr             error         // permanent error: a failed fsync, or the log is closed
+	writeErr             error         // error of the last write; nil after a successful one
+	fileFirstSeq         uint64        // number of the current file's opening record
+	bytesUntilSpaceCheck int64         // bytes that may be chained before the free space is checked again
+	diskFullErr          error         // result of that check
 
-	dirLock    *os.File      // the directory, locked for this process
-	syncFailed chan struct{} // closed when an fsync has failed
-	failures   atomic.Uint64 // number of failed calls of Append
-	syncs      atomic.Uint64 // see SyncCount
+	dirLock       *os.File      // the directory, locked for this process
+	syncFailed    chan struct{} // closed when an fsync has failed
+	failedAppends atomic.Uint64 // number of failed calls of Append
+	syncCount     atomic.Uint64 // see SyncCount
 
-	writeBatcher, syncBatcher coalescer
+	writeBatcher, syncBatcher callCoalescer
 	file                      *os.File // owned by the write in progress, which holds writing.run
 	writtenBytes              int64    // number of complete bytes in file; owned like file
 	hasPartialWrite           bool     // file may end with a partial write; owned like file
 }
 
-// chunk is a sequence of records for one file.
-type chunk struct {
+// recordChunk is a sequence of records for one file.
+type recordChunk struct {
 	newFile string // if set, close the current file and create this one first
 	bytes   []byte
 }
@@ -115,7 +115,7 @@ func Open(cfg Config) (*Log, error) {
 	if l.dirLock, err = lockDir(cfg.Dir); err != nil {
 		return nil, err
 	}
-	if err = l.resume(); err == nil {
+	if err = l.resumeChain(); err == nil {
 		err = l.flush(true)
 	}
 	if err != nil {
@@ -143,10 +143,10 @@ func lockDir(name string) (*os.File, error) {
 	return nil, errors.Join(err, dir.Close())
 }
 
-// resume continues after the last record. A crash or a full disk during a rotation leaves a file
+// resumeChain continues after the last record. A crash or a full disk during a rotation leaves a file
 // without a record, which resume removes. The file before that one stays closed, because it may
 // have been copied already.
-func (l *Log) resume() error {
+func (l *Log) resumeChain() error {
 	files, err := listFiles(l.cfg.Dir)
 	if err != nil {
 		return err
@@ -157,7 +157,7 @@ func (l *Log) resume() error {
 		if err != nil {
 			return err
 		}
-		if scan.records > 0 || len(scan.findings) > 0 {
+		if scan.recordCount > 0 || len(scan.findings) > 0 {
 			if err := l.reopen(path, scan); err != nil {
 				return err
 			}
@@ -194,13 +194,13 @@ func (l *Log) reopen(path string, scan *fileScan) error {
 		err = saveTornTail(file, scan.validBytes)
 	}
 	if err == nil {
-		err = errors.Join(file.Truncate(scan.validBytes), rewrite(file, scan.validBytes), seekEnd(file))
+		err = errors.Join(file.Truncate(scan.validBytes), rewriteFile(file, scan.validBytes), seekEnd(file))
 	}
 	if err != nil {
 		return errors.Join(err, file.Close())
 	}
-	l.file, l.writtenBytes, l.fileSize, l.head = file, scan.validBytes, scan.validBytes, scan.last
-	l.fileFirstSeq = scan.first.Seq
+	l.file, l.writtenBytes, l.fileSize, l.chainHead = file, scan.validBytes, scan.validBytes, scan.lastAnchor
+	l.fileFirstSeq = scan.firstRecord.Seq
 	return nil
 }
 
@@ -216,10 +216,10 @@ func saveTornTail(file *os.File, from int64) (err error) {
 	return errors.Join(err, aside.Sync(), aside.Close(), durable.SyncDir(filepath.Dir(file.Name())))
 }
 
-// rewrite writes the content of a file again, so that the next fsync covers all of it. After a
+// rewriteFile writes the content of a file again, so that the next fsync covers all of it. After a
 // failed fsync in an earlier process, the kernel may show pages that it has not written and never
 // will.
-func rewrite(file *os.File, size int64) error {
+func rewriteFile(file *os.File, size int64) error {
 	page := make([]byte, 1<<20)
 	for at := int64(0); at < size; at += int64(len(page)) {
 		page = page[:min(int64(len(page)), size-at)]
@@ -240,16 +240,16 @@ func rewrite(file *os.File, size int64) error {
 func (l *Log) Append(r Record, durable bool) error {
 	err := l.append(r, durable)
 	if err != nil {
-		l.failures.Add(1)
+		l.failedAppends.Add(1)
 	}
 	return err
 }
 
 // FailureCount returns the number of failed calls of Append.
-func (l *Log) FailureCount() uint64 { return l.failures.Load() }
+func (l *Log) FailureCount() uint64 { return l.failedAppends.Load() }
 
 // SyncCount returns the number of fsyncs that callers have waited for. Concurrent callers share one.
-func (l *Log) SyncCount() uint64 { return l.syncs.Load() }
+func (l *Log) SyncCount() uint64 { return l.syncCount.Load() }
 
 func (l *Log) append(r Record, durable bool) error {
 	l.mu.Lock()
@@ -277,9 +277,9 @@ func (l *Log) append(r Record, durable bool) error {
 	}
 	if !l.appendToChain(r) {
 		l.mu.Unlock()
-		return fmt.Errorf("audit: a record of %s is longer than %d bytes", r.Op, maxLineBytes)
+		return fmt.Errorf("audit: a record of the operation %s is longer than %d bytes", r.Op, maxLineBytes)
 	}
-	if l.head.Count-l.anchoredCount >= RecordsPerAnchor {
+	if l.chainHead.Count-l.anchoredCount >= RecordsPerAnchor {
 		l.requestAnchor()
 	}
 	l.mu.Unlock()
@@ -292,7 +292,7 @@ func (l *Log) append(r Record, durable bool) error {
 // Rotate closes the current file, unless it has only its opening record.
 func (l *Log) Rotate() error {
 	l.mu.Lock()
-	if l.fatalErr != nil || l.head.Count == l.fileFirstSeq {
+	if l.fatalErr != nil || l.chainHead.Count == l.fileFirstSeq {
 		defer l.mu.Unlock()
 		return l.fatalErr
 	}
@@ -304,19 +304,19 @@ func (l *Log) Rotate() error {
 // appendToChain sets the number, the time and the hash of r, and adds r to the last chunk. It returns false,
 // and adds nothing, if readers would take so long a line for damage. The caller holds mu.
 func (l *Log) appendToChain(r Record) bool {
-	r.Seq, r.Time, r.Peer = l.head.Count+1, l.cfg.Now().UTC(), l.cfg.Peer
-	r.PrevHash = hex.EncodeToString(l.head.Head[:])
-	if len(l.chunks) == 0 {
-		l.chunks = append(l.chunks, chunk{})
+	r.Seq, r.Time, r.Peer = l.chainHead.Count+1, l.cfg.Now().UTC(), l.cfg.Peer
+	r.PrevHash = hex.EncodeToString(l.chainHead.Head[:])
+	if len(l.pendingChunks) == 0 {
+		l.pendingChunks = append(l.pendingChunks, recordChunk{})
 	}
-	open := &l.chunks[len(l.chunks)-1]
+	open := &l.pendingChunks[len(l.pendingChunks)-1]
 	before := len(open.bytes)
 	open.bytes = r.appendLine(open.bytes)
 	if len(open.bytes)-before >= maxLineBytes {
 		open.bytes = open.bytes[:before]
 		return false
 	}
-	l.head = Anchor{r.Seq, sha256.Sum256(open.bytes[before:])}
+	l.chainHead = Anchor{r.Seq, sha256.Sum256(open.bytes[before:])}
 	open.bytes = append(open.bytes, '\n')
 	l.pendingBytes += len(open.bytes) - before
 	l.fileSize += int64(len(open.bytes) - before)
@@ -326,8 +326,10 @@ func (l *Log) appendToChain(r Record) bool {
 
 // rotate begins a new file, with an opening record. The caller holds mu.
 func (l *Log) rotate(breakDetail string) {
-	l.chunks = append(l.chunks, chunk{newFile: filepath.Join(l.cfg.Dir, fileName(l.head.Count+1))})
-	l.fileSize, l.fileFirstSeq = 0, l.head.Count+1
+	l.pendingChunks = append(l.pendingChunks, recordChunk{
+		newFile: filepath.Join(l.cfg.Dir, fileName(l.chainHead.Count+1)),
+	})
+	l.fileSize, l.fileFirstSeq = 0, l.chainHead.Count+1
 	if breakDetail != "" {
 		l.appendToChain(Record{Op: OpChainBreak, Format: FormatVersion, Detail: breakDetail})
 		return
@@ -346,8 +348,8 @@ func (l *Log) flush(durable bool) error {
 // write passes everything that was chained so far to the operating system.
 func (l *Log) write() error {
 	l.mu.Lock()
-	chunks := l.chunks
-	l.chunks = nil
+	chunks := l.pendingChunks
+	l.pendingChunks = nil
 	failed := l.fatalErr
 	l.mu.Unlock()
 	if failed != nil {
@@ -357,7 +359,7 @@ func (l *Log) write() error {
 	for i := range chunks {
 		if err := l.writeChunk(&chunks[i]); err != nil {
 			l.mu.Lock() // keep the rest, in order, for the next attempt
-			l.chunks = append(chunks[i:], l.chunks...)
+			l.pendingChunks = append(chunks[i:], l.pendingChunks...)
 			l.pendingBytes -= written
 			l.writeErr = fmt.Errorf("the audit log cannot be written: %w", err)
 			err = l.writeErr
@@ -373,7 +375,7 @@ func (l *Log) write() error {
 	return nil
 }
 
-func (l *Log) writeChunk(c *chunk) error {
+func (l *Log) writeChunk(c *recordChunk) error {
 	// A failed write may have left a part of a line. Remove it, or the next record would continue
 	// that line.
 	if l.hasPartialWrite {
@@ -413,7 +415,7 @@ func (l *Log) writeChunk(c *chunk) error {
 // sync calls fsync for the written records. It holds writing.run only while it reads l.file, so
 // that records that need no fsync do not wait for the disk.
 func (l *Log) sync() error {
-	l.syncs.Add(1)
+	l.syncCount.Add(1)
 	l.writeBatcher.runMu.Lock()
 	file := l.file
 	l.writeBatcher.runMu.Unlock()
@@ -441,7 +443,7 @@ func (l *Log) markSyncFailed(err error) error {
 // Anchor calls fsync for everything that was appended before the call, and returns that point.
 func (l *Log) Anchor() (Anchor, error) {
 	l.mu.Lock()
-	at := l.head
+	at := l.chainHead
 	l.mu.Unlock()
 	if err := l.flush(true); err != nil {
 		return Anchor{}, err
@@ -463,11 +465,11 @@ func (l *Log) requestAnchor() {
 	}
 }
 
-// Count returns the number of records.
-func (l *Log) Count() uint64 {
+// RecordCount returns the number of records.
+func (l *Log) RecordCount() uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.head.Count
+	return l.chainHead.Count
 }
 
 // Err returns the reason why the log accepts no records now, or nil. The error is permanent, or it
@@ -478,8 +480,8 @@ func (l *Log) Err() error {
 	if err := cmp.Or(l.fatalErr, l.writeErr, l.diskFullErr); err != nil {
 		return err
 	}
-	if max(l.writeBatcher.elapsed(), l.syncBatcher.elapsed()) > hangTimeout {
-		return fmt.Errorf("the audit log cannot be written: its disk has not responded for %s", hangTimeout)
+	if max(l.writeBatcher.elapsed(), l.syncBatcher.elapsed()) > diskHangTimeout {
+		return fmt.Errorf("the audit log cannot be written: its disk has not responded for %s", diskHangTimeout)
 	}
 	return nil
 }
@@ -504,8 +506,8 @@ func (l *Log) Reconcile(anchor Anchor) (ok bool, err error) {
 		return found, err
 	}
 	l.mu.Lock()
-	had := l.head
-	l.head.Count = max(l.head.Count, anchor.Count)
+	had := l.chainHead
+	l.chainHead.Count = max(l.chainHead.Count, anchor.Count)
 	detail := fmt.Sprintf("the chain of this log did not lead to the cluster's anchor %s; it ended at %s", anchor, had)
 	if l.isNew {
 		detail = fmt.Sprintf("%s after the cluster's anchor %s: the previous log was not here",
@@ -530,17 +532,17 @@ func (l *Log) Close() error {
 	return errors.Join(err, l.file.Close(), l.dirLock.Close())
 }
 
-// coalescer lets concurrent callers share one run of a function.
-type coalescer struct {
-	runMu sync.Mutex // held during a run
-	mu    sync.Mutex // guards next and began
-	next  *coalescedCall
+// callCoalescer lets concurrent callers share one run of a function.
+type callCoalescer struct {
+	runMu    sync.Mutex // held during a run
+	mu       sync.Mutex // guards next and began
+	nextCall *coalescedCall
 	// startedAt is the start of the current run; zero between runs.
 	startedAt time.Time
 }
 
 // elapsed returns how long the current run has taken so far, or 0.
-func (c *coalescer) elapsed() time.Duration {
+func (c *callCoalescer) elapsed() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.startedAt.IsZero() {
@@ -555,21 +557,21 @@ type coalescedCall struct {
 }
 
 // do returns after a run of f that began after the call of do.
-func (c *coalescer) do(f func() error) error {
+func (c *callCoalescer) do(f func() error) error {
 	c.mu.Lock()
-	if r := c.next; r != nil {
+	if r := c.nextCall; r != nil {
 		c.mu.Unlock()
 		<-r.done
 		return r.err
 	}
 	r := &coalescedCall{done: make(chan struct{})}
-	c.next = r
+	c.nextCall = r
 	c.mu.Unlock()
 
 	c.runMu.Lock() // while this waits, other callers join r
 	defer c.runMu.Unlock()
 	c.mu.Lock()
-	c.next, c.startedAt = nil, time.Now()
+	c.nextCall, c.startedAt = nil, time.Now()
 	c.mu.Unlock()
 	r.err = f()
 	c.mu.Lock()

@@ -26,15 +26,15 @@ func TestAnchorsAreDue(t *testing.T) {
 	}
 	for range 2 {
 		since := takeAnchor(t, log)
-		for log.Count() < since.Count+audit.RecordsPerAnchor-1 {
+		for log.RecordCount() < since.Count+audit.RecordsPerAnchor-1 {
 			appendRecords(t, log, 1)
 		}
 		if due() {
-			t.Errorf("due after %d records", log.Count()-since.Count)
+			t.Errorf("due after %d records", log.RecordCount()-since.Count)
 		}
 		appendRecords(t, log, 1)
 		if !due() || due() {
-			t.Errorf("not due once after %d records", log.Count()-since.Count)
+			t.Errorf("not due once after %d records", log.RecordCount()-since.Count)
 		}
 	}
 }
@@ -91,8 +91,8 @@ func TestReconcileWithoutAnAnchor(t *testing.T) {
 	dir := t.TempDir()
 	log := openLog(t, dir, 0)
 	appendRecords(t, log, 3)
-	if ok, err := log.Reconcile(audit.Anchor{}); !ok || err != nil || log.Count() != 4 {
-		t.Error(ok, err, log.Count())
+	if ok, err := log.Reconcile(audit.Anchor{}); !ok || err != nil || log.RecordCount() != 4 {
+		t.Error(ok, err, log.RecordCount())
 	}
 	// An anchor is compared only with files that can be read.
 	anchor := takeAnchor(t, log)
@@ -102,8 +102,8 @@ func TestReconcileWithoutAnAnchor(t *testing.T) {
 	if err := os.Symlink("none", filepath.Join(dir, "audit-00000000000000000001.jsonl")); err != nil {
 		t.Fatal(err)
 	}
-	if ok, err := log.Reconcile(anchor); ok || !errors.Is(err, os.ErrNotExist) || log.Count() != 4 {
-		t.Error(ok, err, log.Count())
+	if ok, err := log.Reconcile(anchor); ok || !errors.Is(err, os.ErrNotExist) || log.RecordCount() != 4 {
+		t.Error(ok, err, log.RecordCount())
 	}
 }
 
@@ -138,8 +138,8 @@ func TestOpenThatCannotResume(t *testing.T) {
 		if err := os.Remove(broken); err != nil {
 			t.Fatal(err)
 		}
-		if log = openLog(t, dir, 0); log.Count() != 4 {
-			t.Errorf("%s: %d records", obstacle, log.Count())
+		if log = openLog(t, dir, 0); log.RecordCount() != 4 {
+			t.Errorf("%s: %d records", obstacle, log.RecordCount())
 		}
 	}
 }
@@ -176,14 +176,14 @@ func TestReconcileWithoutTheAnchoredFile(t *testing.T) {
 	dir := t.TempDir()
 	writeLogFile(t, dir, 5, chainedLines(audit.Record{Seq: 5}))
 	log := openLog(t, dir, 0)
-	if ok, err := log.Reconcile(audit.Anchor{Count: 1}); ok || err != nil || log.Count() != 6 {
-		t.Error("without the file:", ok, err, log.Count())
+	if ok, err := log.Reconcile(audit.Anchor{Count: 1}); ok || err != nil || log.RecordCount() != 6 {
+		t.Error("without the file:", ok, err, log.RecordCount())
 	}
 	if err := os.RemoveAll(dir); err != nil {
 		t.Fatal(err)
 	}
-	if ok, err := log.Reconcile(audit.Anchor{Count: 1}); ok || err == nil || log.Count() != 6 {
-		t.Error("without the directory:", ok, err, log.Count())
+	if ok, err := log.Reconcile(audit.Anchor{Count: 1}); ok || err == nil || log.RecordCount() != 6 {
+		t.Error("without the directory:", ok, err, log.RecordCount())
 	}
 }
 

@@ -22,8 +22,8 @@ func TestLogKeepsDiskReserveFree(t *testing.T) {
 	}
 	defer log.Close()
 	err = log.Append(audit.Record{Phase: audit.PhaseIntent}, true)
-	if err == nil || errors.Is(err, audit.ErrWriteDeferred) || log.Err() == nil || log.Count() != 1 {
-		t.Fatalf("%d records; %v; %v", log.Count(), err, log.Err())
+	if err == nil || errors.Is(err, audit.ErrWriteDeferred) || log.Err() == nil || log.RecordCount() != 1 {
+		t.Fatalf("%d records; %v; %v", log.RecordCount(), err, log.Err())
 	}
 	if err := log.Append(audit.Record{Phase: audit.PhaseOutcome}, true); err != nil || log.Err() == nil {
 		t.Errorf("an outcome: %v; %v", err, log.Err())

@@ -129,7 +129,7 @@ func TestWaitingRecordsAreBounded(t *testing.T) {
 		})
 	}
 	callers.Wait()
-	kept := l.Count()
+	kept := l.RecordCount()
 	if kept > 1+maxPendingBytes/size {
 		t.Errorf("%d records wait", kept)
 	}
@@ -167,10 +167,10 @@ func TestFailedFsyncEndsTheLog(t *testing.T) {
 			t.Fatalf("%d fsyncs, want only that of Open: %v", l.SyncCount(), err)
 		}
 		first := do(l)
-		count := l.Count()
+		count := l.RecordCount()
 		for i, err := range []error{first, l.Append(Record{}, false), l.write(), l.sync(), l.Err()} {
-			if !errors.Is(err, ErrNotDurable) || l.Count() != count {
-				t.Errorf("%s, call %d: %v, and %d more records", name, i, err, l.Count()-count)
+			if !errors.Is(err, ErrNotDurable) || l.RecordCount() != count {
+				t.Errorf("%s, call %d: %v, and %d more records", name, i, err, l.RecordCount()-count)
 			}
 		}
 		select {
@@ -224,7 +224,7 @@ func TestRewriteReportsItsFailures(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := rewrite(file, 1); (err == nil) != (mode == os.O_RDWR) {
+		if err := rewriteFile(file, 1); (err == nil) != (mode == os.O_RDWR) {
 			t.Errorf("mode %d: %v", mode, err)
 		}
 		if mode == os.O_WRONLY && saveTornTail(file, 0) == nil {

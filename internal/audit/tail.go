@@ -10,7 +10,7 @@ import (
 )
 
 // Tail reads the records of a log as they are written. It reads the files, so a slow reader costs the
-// log neither time nor memory. Only Lag is safe for concurrent use.
+// log neither time nor memory. Only UnreadRecords is safe for concurrent use.
 type Tail struct {
 	log     *Log
 	path    string
@@ -24,23 +24,23 @@ func (l *Log) Tail() (*Tail, error) {
 		return nil, err
 	}
 	t := &Tail{log: l}
-	t.lastSeq.Store(l.Count())
+	t.lastSeq.Store(l.RecordCount())
 	l.writeBatcher.runMu.Lock()
 	defer l.writeBatcher.runMu.Unlock()
 	t.path, t.offset = l.file.Name(), l.writtenBytes
 	return t, nil
 }
 
-// Lag returns the number of records that Read has not passed on yet.
-func (t *Tail) Lag() uint64 {
+// UnreadRecords returns the number of records that Read has not passed on yet.
+func (t *Tail) UnreadRecords() uint64 {
 	read := t.lastSeq.Load()
-	return max(t.log.Count(), read) - read
+	return max(t.log.RecordCount(), read) - read
 }
 
 // Read calls use for each new line, with its newline. use must not keep the line. After an error of
 // use, the next call begins with the same line. Files that were moved away are skipped.
 func (t *Tail) Read(use func(line []byte) error) error {
-	for t.Lag() > 0 {
+	for t.UnreadRecords() > 0 {
 		// Look for the next file first. If it exists, the current one is complete.
 		next, err := t.nextFile()
 		if err != nil {

@@ -59,7 +59,7 @@ func TestUnfinishedChanges(t *testing.T) {
 			}, false); err != nil {
 				t.Fatal(err)
 			}
-			after[log.Count()] = step.want
+			after[log.RecordCount()] = step.want
 		}
 		for count, want := range after {
 			if got := describeUnfinished(t, dir, count); got != want {
@@ -68,7 +68,7 @@ func TestUnfinishedChanges(t *testing.T) {
 		}
 		all := logFiles(t, dir)
 		editFile(t, all[len(all)-1], func(b []byte) []byte { return b[:len(b)-1] })
-		if got := describeUnfinished(t, dir, log.Count()); got != "a:0/1" {
+		if got := describeUnfinished(t, dir, log.RecordCount()); got != "a:0/1" {
 			t.Errorf("with a torn last outcome: %q", got)
 		}
 	}
@@ -98,7 +98,7 @@ func TestUnfinishedChangesAreRecent(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if got := describeUnfinished(t, dir, log.Count()); got != "b:0/1 c:0/1 d:0/1" {
+	if got := describeUnfinished(t, dir, log.RecordCount()); got != "b:0/1 c:0/1 d:0/1" {
 		t.Error(got)
 	}
 }

@@ -29,16 +29,16 @@ const (
 	FindingChainBreak = "broken"  // the log contains a record of a break
 )
 
-// Finding is one fault of a log.
-type Finding struct {
+// IntegrityFinding is one fault of a log.
+type IntegrityFinding struct {
 	Kind   string `json:"kind"`
 	File   string `json:"file"` // or the name of an archived object
 	Line   int    `json:"line,omitempty"`
 	Detail string `json:"detail"`
 }
 
-// Report is the result of Verify.
-type Report struct {
+// VerifyReport is the result of Verify.
+type VerifyReport struct {
 	Peer    string    `json:"peer"`
 	Files   int       `json:"files"`
 	Records uint64    `json:"records"`
@@ -50,21 +50,21 @@ type Report struct {
 	Anchored bool `json:"anchored"`
 	// Refusals in series, which have no record each, and series without a count. Those are still
 	// open, or a crash lost the count.
-	SeriesDenials uint64    `json:"counted"`
-	OpenSeries    int       `json:"uncounted"`
-	Findings      []Finding `json:"findings"`
+	SeriesDenials uint64             `json:"counted"`
+	OpenSeries    int                `json:"uncounted"`
+	Findings      []IntegrityFinding `json:"findings"`
 }
 
 // Verify checks the chain of all files in dir. If anchor is not nil, it also checks that the log
 // contains the anchored point. The returned error concerns reading; faults of the log are in the
 // findings.
-func Verify(dir string, anchor *Anchor) (Report, error) {
+func Verify(dir string, anchor *Anchor) (VerifyReport, error) {
 	v, err := verifyDir(dir, anchor, nil)
 	return v.report, err
 }
 
 type verifyResult struct {
-	report   Report
+	report   VerifyReport
 	firstSeq uint64          // number of the first record
 	fileEnds map[Anchor]bool // points at which files end
 }
@@ -87,7 +87,7 @@ func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verifyRe
 		if err != nil {
 			return v, err
 		}
-		if s.records > 0 && fileName(s.first.Seq) != name {
+		if s.recordCount > 0 && fileName(s.firstRecord.Seq) != name {
 			c.addFinding(FindingForeign, name,
 				"the audit file's name does not match its first record: it was renamed or replaced")
 		}
@@ -96,15 +96,15 @@ func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verifyRe
 		}
 		c.addFile(name, s)
 		if v.firstSeq == 0 {
-			v.firstSeq = s.first.Seq
+			v.firstSeq = s.firstRecord.Seq
 		}
-		v.fileEnds[s.last] = true
-		seen = seen || s.anchor == anchorFound
+		v.fileEnds[s.lastAnchor] = true
+		seen = seen || s.anchorMatch == anchorFound
 	}
 	v.report = c.report
 	report := &v.report
 	if anchor != nil && anchor.Count > 0 && !seen {
-		finding := Finding{
+		finding := IntegrityFinding{
 			Kind: FindingMissing,
 			File: filepath.Base(files[len(files)-1]),
 			Detail: fmt.Sprintf("the audit log ends at record %d, but the cluster saw %d: the log was truncated",
@@ -122,50 +122,51 @@ func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verifyRe
 
 // chainVerifier checks that the files of a log continue one another.
 type chainVerifier struct {
-	report      Report
-	validStarts map[Anchor]string // points, besides the beginning, that the first file may continue
-	headHashes  map[string]bool   // hashes of the last records of the files so far
-	previous    *fileScan         // file with the highest record so far
-	hasGap      bool              // a record within the chain is missing or was altered
+	report       VerifyReport
+	validStarts  map[Anchor]string // points, besides the beginning, that the first file may continue
+	headHashes   map[string]bool   // hashes of the last records of the files so far
+	previousFile *fileScan         // file with the highest record so far
+	hasGap       bool              // a record within the chain is missing or was altered
 }
 
 func (c *chainVerifier) addFinding(kind, name, detail string) {
-	c.report.Findings = append(c.report.Findings, Finding{kind, name, 1, detail})
-	c.hasGap = c.hasGap || kind != FindingChainBreak && c.previous != nil
+	c.report.Findings = append(c.report.Findings, IntegrityFinding{kind, name, 1, detail})
+	c.hasGap = c.hasGap || kind != FindingChainBreak && c.previousFile != nil
 }
 
 func (c *chainVerifier) addFile(name string, s *fileScan) {
 	c.report.Files++
-	if s.records > 0 {
-		c.checkLink(name, s)
+	if s.recordCount > 0 {
+		c.checkChainLink(name, s)
 	} else {
 		c.addFinding(FindingMissing, name, "the file has no records")
 	}
 	c.report.Findings = append(c.report.Findings, s.findings...)
-	c.report.Anchored = c.report.Anchored || s.anchor == anchorFound && !s.hasGapBeforeAnchor && !c.hasGap
+	c.report.Anchored = c.report.Anchored || s.anchorMatch == anchorFound && !s.hasGapBeforeAnchor && !c.hasGap
 	c.hasGap = c.hasGap || len(s.findings) > 0
-	if s.records == 0 {
+	if s.recordCount == 0 {
 		return
 	}
 	if c.headHashes == nil {
 		c.headHashes = map[string]bool{}
 	}
-	c.headHashes[hex.EncodeToString(s.last.Head[:])] = true
+	c.headHashes[hex.EncodeToString(s.lastAnchor.Head[:])] = true
 	if c.report.Records == 0 {
-		c.report.From, c.report.Peer = s.from, s.peer
+		c.report.From, c.report.Peer = s.firstTime, s.peer
 	}
-	c.report.Records += s.records
+	c.report.Records += s.recordCount
 	c.report.SeriesDenials += s.seriesDenials
 	c.report.OpenSeries = max(0, c.report.OpenSeries+s.openSeries)
-	if c.previous == nil || s.last.Count >= c.previous.last.Count {
-		c.report.To, c.report.Count, c.report.Head = s.to, s.last.Count, hex.EncodeToString(s.last.Head[:])
-		c.previous = s
+	if c.previousFile == nil || s.lastAnchor.Count >= c.previousFile.lastAnchor.Count {
+		c.report.To, c.report.Count, c.report.Head = s.lastTime, s.lastAnchor.Count,
+			hex.EncodeToString(s.lastAnchor.Head[:])
+		c.previousFile = s
 	}
 }
 
-// checkLink checks that a file continues the ones before it.
-func (c *chainVerifier) checkLink(name string, s *fileScan) {
-	first, joined, reach := s.first, false, uint64(0)
+// checkChainLink checks that a file continues the ones before it.
+func (c *chainVerifier) checkChainLink(name string, s *fileScan) {
+	first, joined, reach := s.firstRecord, false, uint64(0)
 	for at := range c.validStarts {
 		joined = joined || hex.EncodeToString(at.Head[:]) == first.PrevHash &&
 			(at.Count+1 == first.Seq || s.breakDetail != "")
@@ -173,7 +174,7 @@ func (c *chainVerifier) checkLink(name string, s *fileScan) {
 			reach = max(reach, at.Count)
 		}
 	}
-	switch before := c.previous; {
+	switch before := c.previousFile; {
 	case s.breakDetail != "":
 		c.addFinding(FindingChainBreak, name, "the hash chain was broken here: "+s.breakDetail)
 		// The break is recorded after the last record that was there. So it must not hide that more
@@ -196,15 +197,15 @@ func (c *chainVerifier) checkLink(name string, s *fileScan) {
 	case s.peer != before.peer && !before.isUnreadable:
 		c.addFinding(FindingForeign, name,
 			fmt.Sprintf("the audit file belongs to peer %q, but the previous file belongs to %q", s.peer, before.peer))
-	case first.Seq > before.last.Count+1:
+	case first.Seq > before.lastAnchor.Count+1:
 		c.addFinding(FindingMissing, name,
 			fmt.Sprintf("records %d to %d are missing: the file does not continue the one before it",
-				before.last.Count+1, first.Seq-1))
-	case first.Seq <= before.last.Count:
+				before.lastAnchor.Count+1, first.Seq-1))
+	case first.Seq <= before.lastAnchor.Count:
 		c.addFinding(FindingAltered, name,
 			fmt.Sprintf("the file does not continue the one before it, which has records up to %d: "+
-				"the audit log was restarted, or one of the files was edited or replaced", before.last.Count))
-	case first.PrevHash != hex.EncodeToString(before.last.Head[:]) && !before.isUnreadable:
+				"the audit log was restarted, or one of the files was edited or replaced", before.lastAnchor.Count))
+	case first.PrevHash != hex.EncodeToString(before.lastAnchor.Head[:]) && !before.isUnreadable:
 		c.addFinding(FindingAltered, name,
 			"the audit file does not continue the one before it: one of them was truncated, edited or replaced")
 	}
@@ -223,7 +224,7 @@ func (c *chainVerifier) fileEndingAt(count uint64) (name string) {
 // skipUnreadable takes the place of a file that exists but cannot be read.
 func (c *chainVerifier) skipUnreadable(last uint64) {
 	c.report.Files++
-	c.previous = &fileScan{isUnreadable: true, last: Anchor{Count: last}}
+	c.previousFile = &fileScan{isUnreadable: true, lastAnchor: Anchor{Count: last}}
 }
 
 // ParseAnchor parses "count:head".
@@ -239,21 +240,21 @@ func ParseAnchor(s string) (Anchor, error) {
 
 // fileScan is the result of reading one file.
 type fileScan struct {
-	peer               string
-	first              Record
-	last               Anchor
-	records            uint64
-	validBytes         int64  // length up to the end of the last complete record
-	isTorn             bool   // an incomplete or damaged line follows
-	hasDataAfterTear   bool   // more data follows after that line
-	openSeries         int    // series that begin here, less those that end here
-	seriesDenials      uint64 // refusals in the series that end here
-	from, to           time.Time
-	breakDetail        string
-	findings           []Finding
-	isUnreadable       bool // the file cannot be read; only last.Count is known, from its name
-	anchor             anchorMatch
-	hasGapBeforeAnchor bool // findings precede the anchored record
+	peer                string
+	firstRecord         Record
+	lastAnchor          Anchor
+	recordCount         uint64
+	validBytes          int64  // length up to the end of the last complete record
+	isTorn              bool   // an incomplete or damaged line follows
+	hasDataAfterTear    bool   // more data follows after that line
+	openSeries          int    // series that begin here, less those that end here
+	seriesDenials       uint64 // refusals in the series that end here
+	firstTime, lastTime time.Time
+	breakDetail         string
+	findings            []IntegrityFinding
+	isUnreadable        bool // the file cannot be read; only last.Count is known, from its name
+	anchorMatch         anchorMatch
+	hasGapBeforeAnchor  bool // findings precede the anchored record
 }
 
 // anchorMatch is what a scan has seen of an anchored record.
@@ -290,7 +291,7 @@ func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
 		}
 		var r Record
 		bad := func(kind, detail string) {
-			s.findings = append(s.findings, Finding{kind, name, n, detail})
+			s.findings = append(s.findings, IntegrityFinding{kind, name, n, detail})
 		}
 		if err := json.Unmarshal(line, &r); err != nil {
 			bad(FindingAltered, "the line is not a record")
@@ -306,15 +307,15 @@ func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
 			s.openSeries--
 			s.seriesDenials += r.Count
 		}
-		s.last = Anchor{r.Seq, sha256.Sum256(line)}
-		if anchor != nil && r.Seq == anchor.Count && s.anchor != anchorFound {
-			s.anchor, s.hasGapBeforeAnchor = anchorMismatch, len(s.findings) > 0
-			if s.last == *anchor {
-				s.anchor = anchorFound
+		s.lastAnchor = Anchor{r.Seq, sha256.Sum256(line)}
+		if anchor != nil && r.Seq == anchor.Count && s.anchorMatch != anchorFound {
+			s.anchorMatch, s.hasGapBeforeAnchor = anchorMismatch, len(s.findings) > 0
+			if s.lastAnchor == *anchor {
+				s.anchorMatch = anchorFound
 			}
 		}
-		s.to = r.Time
-		s.records++
+		s.lastTime = r.Time
+		s.recordCount++
 		s.validBytes += int64(len(line)) + 1
 		return true
 	})
@@ -324,8 +325,8 @@ func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
 // checkRecord checks that r opens the file, or continues the previous record. It passes each finding to bad, and
 // reports whether the scan can continue.
 func (s *fileScan) checkRecord(r Record, bad func(kind, detail string)) bool {
-	if s.records == 0 {
-		s.first, s.peer, s.from = r, r.Peer, r.Time
+	if s.recordCount == 0 {
+		s.firstRecord, s.peer, s.firstTime = r, r.Peer, r.Time
 		if r.Op == OpChainBreak {
 			s.breakDetail = r.Detail
 		}
@@ -339,11 +340,11 @@ func (s *fileScan) checkRecord(r Record, bad func(kind, detail string)) bool {
 		}
 		return true
 	}
-	if r.Seq != s.last.Count+1 {
+	if r.Seq != s.lastAnchor.Count+1 {
 		bad(FindingMissing, fmt.Sprintf("record %d follows record %d: records are missing or out of order",
-			r.Seq, s.last.Count))
+			r.Seq, s.lastAnchor.Count))
 	}
-	if r.PrevHash != hex.EncodeToString(s.last.Head[:]) {
+	if r.PrevHash != hex.EncodeToString(s.lastAnchor.Head[:]) {
 		bad(FindingAltered, fmt.Sprintf("record %d does not continue the chain: it or the record before it was edited",
 			r.Seq))
 	}
@@ -364,7 +365,7 @@ func containsAnchor(dir string, anchor Anchor) (bool, error) {
 	for _, path := range slices.Backward(files) {
 		if filepath.Base(path) <= fileName(anchor.Count) {
 			s, err := scanFile(path, &anchor)
-			return err == nil && s.anchor == anchorFound && !s.hasGapBeforeAnchor, err
+			return err == nil && s.anchorMatch == anchorFound && !s.hasGapBeforeAnchor, err
 		}
 	}
 	return false, nil

@@ -132,10 +132,10 @@ func TestReport(t *testing.T) {
 	}
 	anchor := takeAnchor(t, log)
 	got := verify(t, dir, nil)
-	want := audit.Report{
+	want := audit.VerifyReport{
 		Peer:          "nexus-1",
 		Files:         len(logFiles(t, dir)),
-		Records:       log.Count(),
+		Records:       log.RecordCount(),
 		From:          begun,
 		To:            now,
 		Count:         anchor.Count,
@@ -161,7 +161,7 @@ func TestVerifyUnreadableFiles(t *testing.T) {
 	log := openLog(t, dir, 0)
 	appendRecords(t, log, 5)
 	log.Close()
-	next := filepath.Join(dir, fmt.Sprintf("audit-%020d.jsonl", log.Count()+1))
+	next := filepath.Join(dir, fmt.Sprintf("audit-%020d.jsonl", log.RecordCount()+1))
 	if err := os.Symlink(filepath.Join(dir, "none"), next); err != nil {
 		t.Fatal(err)
 	}

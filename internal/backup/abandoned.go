@@ -31,7 +31,7 @@ type StagingProgress struct {
 // ClearAbandonedRestore clears the staging area on the leader if it has not changed for AbandonedRestoreTimeout.
 // Otherwise it updates s.
 func (b *Service) ClearAbandonedRestore(s *StagingProgress, now time.Time) error {
-	staged, ok := b.replica.View().Staged()
+	staged, ok := b.replica.View().StagedRestore()
 	if !ok || !b.replica.IsLeader() || staged != s.lastSeen || s.unchangedSince.IsZero() {
 		s.lastSeen, s.unchangedSince = staged, now
 		return nil
@@ -46,7 +46,7 @@ func (b *Service) ClearAbandonedRestore(s *StagingProgress, now time.Time) error
 	})
 	if err == nil && result.Code == fsmpb.Code_OK {
 		b.log.Warn("a restore stopped making progress; discarded its staged data",
-			"records", staged.Records, "of", staged.ExpectedRecords)
+			"records", staged.StagedRecords, "of", staged.ExpectedRecords)
 	}
 	return err
 }

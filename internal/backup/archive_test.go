@@ -33,12 +33,12 @@ func waitShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive) uint64 
 		if err != nil {
 			return err
 		}
-		plan, err := snapshot.MakePlan(list, 0, 0)
+		plan, err := snapshot.PlanRestore(list, 0, 0)
 		if err != nil {
 			return err
 		}
-		if plan.Last < want {
-			return fmt.Errorf("%d of %d", plan.Last, want)
+		if plan.TargetIndex < want {
+			return fmt.Errorf("%d of %d", plan.TargetIndex, want)
 		}
 		want = max(want, plan.Snapshot.Last) // the archive may have begun after that index
 		return nil

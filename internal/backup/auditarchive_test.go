@@ -61,13 +61,13 @@ func waitAuditShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive, pe
 
 func verifyAudit(
 	t *testing.T, a *snapshot.Archive, shares []types.SubmitShareRequest,
-) (map[string]backup.ArchivedLog, []audit.Finding) {
+) (map[string]backup.ArchivedLog, []audit.IntegrityFinding) {
 	t.Helper()
 	logs, noState, err := backup.VerifyAudit(ctx, backup.ReadOptions{Archive: a, Shares: shares}, "")
 	if err != nil || noState != nil {
 		t.Fatal(err, noState)
 	}
-	var findings []audit.Finding
+	var findings []audit.IntegrityFinding
 	byPeer := map[string]backup.ArchivedLog{}
 	for _, l := range logs {
 		byPeer[l.Peer] = l
@@ -88,7 +88,7 @@ func TestAuditArchive(t *testing.T) {
 	waitAuditShipped(t, c, a, 0, 1, 2)
 	var logs map[string]backup.ArchivedLog
 	nodetest.Eventually(t, "the archive has anchors of all", func() error {
-		var findings []audit.Finding
+		var findings []audit.IntegrityFinding
 		logs, findings = verifyAudit(t, a, shares)
 		if len(logs) != 3 || len(findings) > 0 {
 			t.Fatalf("%d logs, %+v", len(logs), findings)

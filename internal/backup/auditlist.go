@@ -24,17 +24,17 @@ type auditListCache struct {
 
 // auditListing is one listing. Its other fields are set before done is closed.
 type auditListing struct {
-	done    chan struct{}
-	archive *snapshot.Archive
-	items   []snapshot.ObjectInfo
-	err     error
-	expires time.Time
+	done      chan struct{}
+	archive   *snapshot.Archive
+	objects   []snapshot.ObjectInfo
+	err       error
+	expiresAt time.Time
 }
 
 func (l *auditListing) isExpired() bool {
 	select {
 	case <-l.done:
-		return l.err != nil || time.Now().After(l.expires)
+		return l.err != nil || time.Now().After(l.expiresAt)
 	default:
 		return false
 	}
@@ -47,26 +47,26 @@ func (b *Service) ArchivedAuditFiles(ctx context.Context) ([]audit.ArchivedFile,
 	if b.cfg.ArchiveURL == "" {
 		return nil, nil
 	}
-	b.auditList.mu.Lock()
-	l := b.auditList.latest
+	b.auditListCache.mu.Lock()
+	l := b.auditListCache.latest
 	if l == nil || l.isExpired() {
 		l = &auditListing{done: make(chan struct{})}
-		b.auditList.latest = l
+		b.auditListCache.latest = l
 		go func() { // ends with the peer, and changes nothing
 			defer close(l.done)
 			began := time.Now()
-			l.archive, l.items, l.err = b.listAuditObjects()
-			l.expires = time.Now().Add(10 * time.Since(began))
+			l.archive, l.objects, l.err = b.listAuditObjects()
+			l.expiresAt = time.Now().Add(10 * time.Since(began))
 		}()
 	}
-	b.auditList.mu.Unlock()
+	b.auditListCache.mu.Unlock()
 	select {
 	case <-l.done:
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 	var parts []audit.ArchivedFile
-	for _, item := range l.items {
+	for _, item := range l.objects {
 		parts = append(parts, newArchivedAuditFile(ctx, ReadOptions{Archive: l.archive}, sealCipher{b.seal}, item))
 	}
 	return parts, l.err

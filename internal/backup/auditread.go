@@ -30,7 +30,7 @@ type ArchivedLog struct {
 // in the newest archived state. noState is the reason why that state could not be read; it does not
 // concern the logs. VerifyAudit changes nothing.
 func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []ArchivedLog, noState, err error) {
-	o, err := r.unseal(ctx)
+	o, err := r.openKeyring(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -45,10 +45,10 @@ func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []Archiv
 	if err := a.loadArchivedKeys(); err != nil {
 		return nil, nil, err
 	}
-	plan, noState := snapshot.MakePlan(list, 0, 0)
+	plan, noState := snapshot.PlanRestore(list, 0, 0)
 	var gap *snapshot.GapError
 	if errors.As(noState, &gap) {
-		plan, noState = snapshot.MakePlan(list, 0, gap.Have)
+		plan, noState = snapshot.PlanRestore(list, 0, gap.HaveIndex)
 	}
 	if noState == nil {
 		_, _, noState = r.Archive.Replay(ctx, plan, sealCipher{keys}, replayTarget{a.machine, r.Cluster}, r.Progress)
@@ -71,7 +71,7 @@ func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []Archiv
 			}
 		}
 		log.IsCurrent = slices.Max(log.Incarnations) >= newest
-		if anchor, ok := a.machine.View().Anchor(name); ok && noState == nil {
+		if anchor, ok := a.machine.View().AuditAnchor(name); ok && noState == nil {
 			log.Anchor = &audit.Anchor{Count: anchor.Count, Head: [32]byte(anchor.Head)}
 		}
 		if log.ArchiveResult, err = audit.VerifyArchived(name, of, newest, log.Anchor); err != nil {
@@ -91,8 +91,8 @@ func newArchivedAuditFile(
 		Peer:        i.Peer,
 		UploadedAt:  i.Modified,
 		Incarnation: i.Incarnation,
-		First:       i.First,
-		Last:        i.Last,
+		FirstSeq:    i.First,
+		LastSeq:     i.Last,
 	}
 	p.Read = func(read func(io.Reader) error) error {
 		if r.Progress != nil {

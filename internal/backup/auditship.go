@@ -27,7 +27,7 @@ const (
 // has keys. It closes the current file once in Config.AuditRotateInterval, unless older files still wait. Audit
 // logging does not depend on it, and it deletes no file.
 func (b *Service) runAuditShipper() {
-	s := &auditShipper{b: b}
+	s := &auditShipper{service: b}
 	rotated := time.Now()
 	retry := backoff.ExponentialBackOff{
 		InitialInterval:     2 * auditShipInterval,
@@ -43,7 +43,7 @@ func (b *Service) runAuditShipper() {
 			rotated = time.Now()
 			_ = b.cfg.RotateAudit() // the status of the audit log shows its errors
 		}
-		err := s.ship(b.ctx)
+		err := s.shipClosedFiles(b.ctx)
 		// Losing the keys in the meantime is not an error.
 		if b.ctx.Err() != nil || b.auditor.Sealed() {
 			continue
@@ -62,22 +62,22 @@ func (b *Service) runAuditShipper() {
 // then remembers them. If the list was stale, it tries to store an object again, and learns that it
 // exists.
 type auditShipper struct {
-	b            *Service
-	archive      *snapshot.Archive
-	incarnation  uint64
-	archived     map[recordRange]bool   // archived parts of the log
-	rangeByPath  map[string]recordRange // by path
-	pendingFiles int
-	keyringHash  [32]byte // SHA-256 of the keyring that is in the archive
+	service        *Service
+	archive        *snapshot.Archive
+	incarnation    uint64
+	archivedRanges map[recordRange]bool   // archived parts of the log
+	rangeByPath    map[string]recordRange // by path
+	pendingFiles   int
+	keyringHash    [32]byte // SHA-256 of the keyring that is in the archive
 }
 
 // recordRange is the first and the last record of a file.
 type recordRange [2]uint64
 
-// ship ships the closed files that are not archived yet. If one fails, it continues with the
+// shipClosedFiles ships the closed files that are not archived yet. If one fails, it continues with the
 // others.
-func (s *auditShipper) ship(ctx context.Context) error {
-	id, incarnation, ok := s.b.cfg.Log.Identity()
+func (s *auditShipper) shipClosedFiles(ctx context.Context) error {
+	id, incarnation, ok := s.service.cfg.Log.Identity()
 	if !ok {
 		return errors.New("the cluster has not formed yet")
 	}
@@ -86,22 +86,27 @@ func (s *auditShipper) ship(ctx context.Context) error {
 			return err
 		}
 	}
-	files, err := audit.ListClosedFiles(s.b.cfg.AuditDir)
+	files, err := audit.ListClosedFiles(s.service.cfg.AuditDir)
 	if err != nil {
 		return err
 	}
 	var waiting []string
 	for _, path := range files {
-		if !s.archived[s.rangeByPath[path]] {
+		if !s.archivedRanges[s.rangeByPath[path]] {
 			waiting = append(waiting, path)
 		}
 	}
 	s.pendingFiles = len(waiting)
 	for _, path := range waiting {
-		if s.b.auditor.Sealed() {
+		if s.service.auditor.Sealed() {
 			return nil
 		}
-		h := snapshot.Header{Cluster: id, Incarnation: incarnation, Peer: s.b.cfg.PeerID, Created: s.b.now()}
+		h := snapshot.Header{
+			Cluster:     id,
+			Incarnation: incarnation,
+			Peer:        s.service.cfg.PeerID,
+			Created:     s.service.now(),
+		}
 		e := s.shipFile(ctx, h, path)
 		if e == nil {
 			s.pendingFiles--
@@ -117,22 +122,22 @@ func (s *auditShipper) ship(ctx context.Context) error {
 
 // loadArchived lists the objects that the archive already has.
 func (s *auditShipper) loadArchived(ctx context.Context, id [16]byte, incarnation uint64) error {
-	archive, err := s.b.openArchive()
+	archive, err := s.service.openArchive()
 	if err != nil {
 		return err
 	}
-	list, err := archive.ListAudit(ctx, id, incarnation, s.b.cfg.PeerID)
+	list, err := archive.ListAudit(ctx, id, incarnation, s.service.cfg.PeerID)
 	if err != nil {
 		return err
 	}
-	ours, _, err := snapshot.VerifyNames(list, sealCipher{s.b.seal}, incarnation, snapshot.AnyIndex)
+	ours, _, err := snapshot.VerifyNames(list, sealCipher{s.service.seal}, incarnation, snapshot.AnyIndex)
 	if err != nil {
 		return err
 	}
-	s.archive, s.incarnation, s.archived, s.rangeByPath = archive, incarnation, map[recordRange]bool{},
+	s.archive, s.incarnation, s.archivedRanges, s.rangeByPath = archive, incarnation, map[recordRange]bool{},
 		map[string]recordRange{}
 	for _, i := range ours {
-		s.archived[recordRange{i.First, i.Last}] = true
+		s.archivedRanges[recordRange{i.First, i.Last}] = true
 	}
 	return nil
 }
@@ -143,8 +148,8 @@ func (s *auditShipper) shipFile(ctx context.Context, h snapshot.Header, path str
 		return err
 	}
 	records := recordRange{h.First, h.Last}
-	if !s.archived[records] {
-		_, err = s.archive.PutAudit(ctx, h, sealCipher{s.b.seal}, func(w io.Writer) error {
+	if !s.archivedRanges[records] {
+		_, err = s.archive.PutAudit(ctx, h, sealCipher{s.service.seal}, func(w io.Writer) error {
 			file, err := os.Open(path)
 			if err != nil {
 				return err
@@ -156,7 +161,7 @@ func (s *auditShipper) shipFile(ctx context.Context, h snapshot.Header, path str
 		if err != nil && !errors.Is(err, snapshot.ErrExists) {
 			return fmt.Errorf("%s: %w", filepath.Base(path), err)
 		}
-		s.archived[records] = true
+		s.archivedRanges[records] = true
 	}
 	s.rangeByPath[path] = records
 	return nil
@@ -165,13 +170,13 @@ func (s *auditShipper) shipFile(ctx context.Context, h snapshot.Header, path str
 // shipKeyring makes sure that the archive has the keyring before it has an object under its keys.
 // It cannot rely on the leader for this, because this peer may not be the one that ships the log.
 func (s *auditShipper) shipKeyring(ctx context.Context, h snapshot.Header) error {
-	state, index := shipperSource{s.b}.Keyring()
+	state, index := shipperSource{s.service}.Keyring()
 	sum := sha256.Sum256(state)
 	if sum == s.keyringHash {
 		return nil
 	}
 	h.First, h.Last = 0, index
-	if _, err := s.archive.PutKeyring(ctx, h, sealCipher{s.b.seal}, state); err != nil &&
+	if _, err := s.archive.PutKeyring(ctx, h, sealCipher{s.service.seal}, state); err != nil &&
 		!errors.Is(err, snapshot.ErrExists) {
 		return err
 	}
@@ -181,23 +186,24 @@ func (s *auditShipper) shipKeyring(ctx context.Context, h snapshot.Header) error
 
 // updateStatus updates the status, and logs the first error after a success.
 func (s *auditShipper) updateStatus(err error) {
-	before := s.b.auditStatus.Load()
+	before := s.service.auditStatus.Load()
 	now := &types.AuditArchiveStatus{PendingFiles: s.pendingFiles}
 	if before != nil {
 		now.LastSuccess = before.LastSuccess
 	}
 	if err == nil {
-		now.LastSuccess = s.b.now()
+		now.LastSuccess = s.service.now()
 	} else {
 		now.Error = err.Error()
 		if s.archive == nil {
-			files, _ := audit.ListClosedFiles(s.b.cfg.AuditDir)
+			files, _ := audit.ListClosedFiles(s.service.cfg.AuditDir)
 			now.PendingFiles = len(files) // the archive was not read yet, so count all files
 		}
 		if before == nil || before.Error == "" {
-			s.b.log.Warn("failed to upload a closed audit file to the archive; retrying, local audit logging continues",
+			s.service.log.Warn(
+				"failed to upload a closed audit file to the archive; retrying, local audit logging continues",
 				"error", err)
 		}
 	}
-	s.b.auditStatus.Store(now)
+	s.service.auditStatus.Store(now)
 }

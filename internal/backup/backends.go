@@ -64,11 +64,11 @@ func (s *backendSet) status() []types.ArchiveBackend {
 	list := slices.Clone(s.lastResult)
 	for _, f := range s.bucket.Faults() {
 		at := slices.IndexFunc(list, func(l types.ArchiveBackend) bool { return l.Name == f.Backend })
-		if f.Last.Before(s.comparedAt) {
+		if f.LastFailedAt.Before(s.comparedAt) {
 			continue
 		}
 		if list[at].Error = f.Err.Error(); list[at].LaggingSince.IsZero() {
-			list[at].LaggingSince = f.First
+			list[at].LaggingSince = f.FirstFailedAt
 		}
 	}
 	return list
@@ -94,10 +94,10 @@ func (b *Service) repairBackends(ctx context.Context) bool {
 		var wanted []snapshot.ObjectInfo
 		if wanted, _, err = b.planRetention(ctx, archive, b.replica.View()); err == nil {
 			var lags []snapshot.ReplicaLag
-			if lags, err = archive.Repair(ctx, wanted, sealCipher{b.seal}, maxRepairBytes); err == nil {
+			if lags, err = archive.RepairReplicas(ctx, wanted, sealCipher{b.seal}, maxRepairBytes); err == nil {
 				b.backends.recordComparison(lags, began, b.now())
 				if len(lags) == 0 { // tells an operator who replaces a backend when the next one may go
-					b.log.Info("every archive backend has all objects", "archive", b.ArchiveName())
+					b.log.Info("every archive backend has all objects; none lags behind", "archive", b.ArchiveName())
 				}
 			}
 		}

@@ -52,7 +52,7 @@ type Log interface {
 	// Identity returns the cluster's id and the incarnation of this peer's data. ok is false until
 	// the cluster has formed.
 	Identity() (id [16]byte, incarnation uint64, ok bool)
-	Applied() uint64
+	AppliedIndex() uint64
 	// Entries returns the entries after the index after. It returns snapshot.ErrCompacted if the
 	// log no longer has them.
 	Entries(after uint64, maxBytes int) (entries []snapshot.LogEntry, through uint64, err error)
@@ -104,16 +104,16 @@ type Service struct {
 	shipper            atomic.Pointer[snapshot.Shipper] // nil while this peer does not ship the log
 	leaderShippedIndex atomic.Uint64                    // index up to which another leader has shipped
 	// Snapshots on request, on the peer that ships the log.
-	saveJob         job[snapshot.ObjectInfo]
-	drillJob        job[*fsmpb.Drill]                 // drills, on any peer
+	snapshotJob     backgroundJob[snapshot.ObjectInfo]
+	restoreDrillJob backgroundJob[*fsmpb.Drill]       // drills, on any peer
 	lastPrune       atomic.Pointer[types.PruneResult] // last result of retention, on the leader
 	auditStatus     atomic.Pointer[types.AuditArchiveStatus]
 	restoreMu       sync.Mutex          // held while this peer plans or carries out a restore into the cluster
 	foreignClusters foreignClusterCache // other clusters in the archive
 	backends        backendSet          // the backends of the archive, if it has more than one
 
-	newerIncarnation atomic.Pointer[newerIncarnation] // nil unless the last check found a higher incarnation
-	auditList        auditListCache                   // archived audit files, for searches
+	newerIncarnation atomic.Pointer[supersedingIncarnation] // nil unless the last check found a higher incarnation
+	auditListCache   auditListCache                         // archived audit files, for searches
 }
 
 // New returns a Service. All work ends with ctx.

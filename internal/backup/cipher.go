@@ -20,7 +20,7 @@ func (c sealCipher) Seal(w io.Writer, context []byte) (io.WriteCloser, error) {
 
 func (c sealCipher) Open(r io.Reader, context []byte) io.Reader {
 	plain, err := c.keys.OpenArchive(r, context)
-	return &archiveReader{plain, err}
+	return &decryptingReader{plain, err}
 }
 
 func (c sealCipher) Tag(name string) ([]byte, error) {
@@ -32,13 +32,13 @@ func (c sealCipher) IsTag(name string, mac []byte) (bool, error) {
 	return c.keys.IsArchiveTag(name, mac)
 }
 
-// archiveReader replaces seal.ErrDecrypt by snapshot.ErrCorrupt.
-type archiveReader struct {
+// decryptingReader replaces seal.ErrDecrypt by snapshot.ErrCorrupt.
+type decryptingReader struct {
 	plain io.Reader
 	err   error
 }
 
-func (r *archiveReader) Read(p []byte) (n int, err error) {
+func (r *decryptingReader) Read(p []byte) (n int, err error) {
 	if err = r.err; err == nil {
 		n, err = r.plain.Read(p)
 	}

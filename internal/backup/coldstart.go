@@ -81,7 +81,7 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (
 			return none, err
 		}
 	}
-	o, err := c.unseal(ctx, &r)
+	o, err := c.obtainArchiveKeys(ctx, &r)
 	if err != nil {
 		return none, coldStartErrorf("%w", err)
 	}
@@ -152,7 +152,7 @@ func (c *ColdStart) loadNewestState(ctx context.Context, r ReadOptions, o unseal
 }
 
 // logVerifiedState logs the state that will be restored, once for each index.
-func (c *ColdStart) logVerifiedState(report Report) {
+func (c *ColdStart) logVerifiedState(report ArchiveReport) {
 	b := c.Backup
 	if c.shouldLog(fmt.Sprintf("read %d", report.Index)) {
 		b.log.Warn("verified the newest state in the archive", "incarnation", report.Incarnation, "index", report.Index,
@@ -279,9 +279,9 @@ func formatPeers(peers []cluster.Peer) (list []string) {
 	return list
 }
 
-// unseal gets the keys for the archive: from this peer's memory, from the Keepers, or from the
+// obtainArchiveKeys gets the keys for the archive: from this peer's memory, from the Keepers, or from the
 // given shares.
-func (c *ColdStart) unseal(ctx context.Context, r *ReadOptions) (unsealedArchive, error) {
+func (c *ColdStart) obtainArchiveKeys(ctx context.Context, r *ReadOptions) (unsealedArchive, error) {
 	var tried []seal.State
 	o, err := r.openNewestKeyring(ctx, c.Backup.seal, func(st seal.State) error {
 		tried = append(tried, st)
@@ -329,7 +329,7 @@ func (c *ColdStart) Claim(ctx context.Context, a cluster.ColdStartAttempt) error
 	if err == nil {
 		err = c.runAudited("cluster.restore",
 			fmt.Sprintf("cluster %x, incarnation %d", a.ClusterID, a.Incarnation), func() error {
-				return archive.Claim(ctx, snapshot.IncarnationClaim{
+				return archive.ClaimIncarnation(ctx, snapshot.IncarnationClaim{
 					Cluster:     a.ClusterID,
 					Incarnation: a.Incarnation,
 					Nonce:       a.Nonce,

@@ -270,7 +270,7 @@ func TestSlowColdStartRefuses(t *testing.T) {
 	id := listArchive(t, root)[0].Cluster
 	claim := func(dir string, incarnation uint64, nonce byte, peers ...string) {
 		t.Helper()
-		if err := nodetest.OpenArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{
+		if err := nodetest.OpenArchive(t, dir).ClaimIncarnation(ctx, snapshot.IncarnationClaim{
 			Cluster:     id,
 			Incarnation: incarnation,
 			Nonce:       [32]byte{nonce},
@@ -391,7 +391,7 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	wantColdStartError(t, c, 0, "failed to claim incarnation 2")
 	claim := func(incarnation uint64) {
 		t.Helper()
-		err := nodetest.OpenArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{
+		err := nodetest.OpenArchive(t, dir).ClaimIncarnation(ctx, snapshot.IncarnationClaim{
 			Cluster:     id,
 			Incarnation: incarnation,
 			Nonce:       [32]byte{1},

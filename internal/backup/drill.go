@@ -21,8 +21,8 @@ import (
 // A drill restores the newest archived state into memory with the keys of this peer, and then
 // discards it. The log records the result.
 
-// Drill runs a drill on this peer, once for each id. It waits for the result until ctx ends.
-func (b *Service) Drill(ctx context.Context, q types.JobRequest) (types.DrillResponse, error) {
+// RunRestoreDrill runs a drill on this peer, once for each id. It waits for the result until ctx ends.
+func (b *Service) RunRestoreDrill(ctx context.Context, q types.JobRequest) (types.DrillResponse, error) {
 	id, err := types.ParseID(q.ID)
 	switch {
 	case err != nil:
@@ -30,13 +30,13 @@ func (b *Service) Drill(ctx context.Context, q types.JobRequest) (types.DrillRes
 	case b.cfg.ArchiveURL == "":
 		return types.DrillResponse{}, errNoArchive
 	case b.isRehearsal():
-		return types.DrillResponse{}, errRehearsal
+		return types.DrillResponse{}, errRehearsalReadOnly
 	}
 	if d := b.findRecordedDrill(id); d != nil {
 		return toDrillResponse(d), nil
 	}
-	d, done, err := b.drillJob.startOrWait(ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) {
-		return b.runDrill(b.ctx, id)
+	d, done, err := b.restoreDrillJob.startOrWait(ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) {
+		return b.runDrillJob(b.ctx, id)
 	})
 	switch {
 	case err != nil:
@@ -48,7 +48,7 @@ func (b *Service) Drill(ctx context.Context, q types.JobRequest) (types.DrillRes
 }
 
 func (b *Service) findRecordedDrill(id [16]byte) *fsmpb.Drill {
-	for _, d := range b.replica.View().Drills() {
+	for _, d := range b.replica.View().RestoreDrills() {
 		if string(d.Id) == string(id[:]) {
 			return d
 		}
@@ -56,10 +56,10 @@ func (b *Service) findRecordedDrill(id [16]byte) *fsmpb.Drill {
 	return nil
 }
 
-// runDrill restores the newest archived state into memory, with copies of this peer's keys, and
+// runDrillJob restores the newest archived state into memory, with copies of this peer's keys, and
 // records the result. An error means that there is no record, because the cause was not the
 // archive. For example, this peer was sealed, stops, or lost its leadership.
-func (b *Service) runDrill(ctx context.Context, id [16]byte) (*fsmpb.Drill, error) {
+func (b *Service) runDrillJob(ctx context.Context, id [16]byte) (*fsmpb.Drill, error) {
 	began := b.now()
 	report, err := b.restoreInMemory(ctx)
 	var ours *secret.Error
@@ -127,7 +127,7 @@ var errSealedDuringDrill = &secret.Error{
 // restoreInMemory reads the newest state of this cluster's archive and decrypts all of it. A
 // *secret.Error means that this peer could not even try. After other errors the report covers the
 // part that was read.
-func (b *Service) restoreInMemory(ctx context.Context) (report Report, err error) {
+func (b *Service) restoreInMemory(ctx context.Context) (report ArchiveReport, err error) {
 	id, incarnation, ok := b.cfg.Log.Identity()
 	if !ok {
 		return report, errNotFormed
@@ -143,12 +143,12 @@ func (b *Service) restoreInMemory(ctx context.Context) (report Report, err error
 	if err != nil {
 		return report, err
 	}
-	plan, err := snapshot.MakePlan(list, incarnation, 0)
+	plan, err := snapshot.PlanRestore(list, incarnation, 0)
 	if errors.As(err, new(*snapshot.GapError)) {
 		// Segments that arrive during a listing may leave a gap in it: the list misses one and has the
 		// next. So list again.
 		if list, err = b.listOwnObjects(ctx, archive); err == nil {
-			plan, err = snapshot.MakePlan(list, incarnation, 0)
+			plan, err = snapshot.PlanRestore(list, incarnation, 0)
 		}
 	}
 	if report = reportFromPlan(id, plan); err != nil {
@@ -225,7 +225,7 @@ const alarmDrillFailed = "archive-drill-failed"
 
 // AddDrillStatus adds the last drill and the last successful one to a status.
 func AddDrillStatus(view *fsm.View, out *types.Status) {
-	if d := LastDrill(view); d != nil {
+	if d := LastRestoreDrill(view); d != nil {
 		answer := toDrillResponse(d)
 		out.LastDrill = &answer
 		if !answer.OK {
@@ -238,7 +238,7 @@ func AddDrillStatus(view *fsm.View, out *types.Status) {
 			})
 		}
 	}
-	if d := fsm.LastGoodDrill(view.Drills()); d != nil {
+	if d := fsm.LastGoodDrill(view.RestoreDrills()); d != nil {
 		answer := toDrillResponse(d)
 		out.LastSuccessfulDrill = &answer
 	}

@@ -45,7 +45,7 @@ func newestSnapshot(t *testing.T, a *snapshot.Archive) snapshot.ObjectInfo {
 	if err != nil {
 		t.Fatal(err)
 	}
-	plan, err := snapshot.MakePlan(list, 0, 0)
+	plan, err := snapshot.PlanRestore(list, 0, 0)
 	if err != nil && !errors.As(err, new(*snapshot.GapError)) {
 		t.Fatal(err)
 	}
@@ -254,7 +254,7 @@ func TestSlowSingleFileArchive(t *testing.T) {
 	once, err := client.New(client.Config{
 		Addresses: c.Addresses(),
 		Timeout:   time.Nanosecond,
-		TLS:       c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID),
+		TLS:       c.IdentitySource(nodetest.RolePath("superuser")).ClientTLSConfig(nodetest.AllowAnyID),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -422,7 +422,7 @@ func TestSlowDrillFindsWhatIsMissing(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		plan, _ := snapshot.MakePlan(all, 0, 0)
+		plan, _ := snapshot.PlanRestore(all, 0, 0)
 		return plan.Segments
 	}
 	nodetest.Eventually(t, "three segments go on from the snapshot", func() error {

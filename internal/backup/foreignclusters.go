@@ -56,7 +56,7 @@ func (b *Service) listForeignClusters(since time.Time) ([]string, error) {
 	archive, err := b.openArchive()
 	if err == nil {
 		var all [][16]byte
-		all, err = archive.Clusters(ctx)
+		all, err = archive.ClusterIDs(ctx)
 		own, _, _ := b.cfg.Log.Identity()
 		for _, id := range all {
 			if id != own {

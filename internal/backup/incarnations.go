@@ -15,7 +15,7 @@ import (
 // Only one incarnation of a cluster should write to its archive. A rehearsal never does. The leader
 // of any other cluster watches for a second writer.
 
-var errRehearsal = &secret.Error{
+var errRehearsalReadOnly = &secret.Error{
 	Code:    secret.CodeConflict,
 	Subject: "archive",
 	Reason:  "rehearsal",
@@ -32,7 +32,7 @@ func (b *Service) isRehearsal() bool {
 // checkWritable guards every backend that this peer opens.
 func (b *Service) checkWritable() error {
 	if b.isRehearsal() {
-		return errRehearsal
+		return errRehearsalReadOnly
 	}
 	return nil
 }
@@ -55,10 +55,10 @@ const AlarmSuperseded = "archive-superseded"
 // supersededCheckInterval is the time between two checks for a higher incarnation. Each is one short listing.
 const supersededCheckInterval = 10 * time.Second
 
-// newerIncarnation is a higher incarnation in the archive.
-type newerIncarnation struct {
-	incarnation uint64
-	since       time.Time // time at which this peer first saw it
+// supersedingIncarnation is a higher incarnation in the archive.
+type supersedingIncarnation struct {
+	number      uint64
+	firstSeenAt time.Time // time at which this peer first saw it
 }
 
 // runSupersededCheck checks for a higher incarnation while this peer ships the log.
@@ -94,8 +94,8 @@ func (b *Service) findNewerIncarnation(ctx context.Context, archive *snapshot.Ar
 	case err != nil:
 	case higher == 0:
 		b.newerIncarnation.Store(nil)
-	case known == nil || known.incarnation != higher:
-		b.newerIncarnation.Store(&newerIncarnation{incarnation: higher, since: b.now()})
+	case known == nil || known.number != higher:
+		b.newerIncarnation.Store(&supersedingIncarnation{number: higher, firstSeenAt: b.now()})
 		b.log.Error("another cluster with a higher incarnation has written to the archive", "incarnation", higher)
 	}
 	return higher, err
@@ -110,11 +110,11 @@ func (b *Service) checkSoleWriter(ctx context.Context, archive *snapshot.Archive
 	case higher != 0:
 		return fmt.Errorf("another cluster has written to the archive, as the higher incarnation %d", higher)
 	}
-	return b.checkFork(ctx, archive)
+	return b.checkArchiveFork(ctx, archive)
 }
 
-// checkFork returns a *snapshot.ForkError if two incarnations wrote to the archive side by side.
-func (b *Service) checkFork(ctx context.Context, archive *snapshot.Archive) error {
+// checkArchiveFork returns a *snapshot.ForkError if two incarnations wrote to the archive side by side.
+func (b *Service) checkArchiveFork(ctx context.Context, archive *snapshot.Archive) error {
 	id, _, _ := b.cfg.Log.Identity()
 	list, err := archive.List(ctx, id)
 	if err != nil {
@@ -135,7 +135,7 @@ func (b *Service) supersededAlarm(a *types.ArchiveStatus) types.Alarm {
 		"move v1/%x/%020d/ out of the archive, or give the peers a new --archive (docs/recovery.md)",
 		a.SupersededBy, own, id, a.SupersededBy)}
 	if s := b.newerIncarnation.Load(); s != nil {
-		alarm.Since = s.since
+		alarm.Since = s.firstSeenAt
 	}
 	return alarm
 }

@@ -7,9 +7,9 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// job is work that may outlast the requests for it. It continues when a request ends. Another
+// backgroundJob is work that may outlast the requests for it. It continues when a request ends. Another
 // request with the same id waits for the same result. Only one job runs at a time.
-type job[R any] struct {
+type backgroundJob[R any] struct {
 	mu     sync.Mutex
 	id     [16]byte
 	done   chan struct{} // closed when the last job ended; nil if there was none
@@ -19,7 +19,7 @@ type job[R any] struct {
 
 // startOrWait starts work with start, unless work with this id was already started. It waits for the result
 // until ctx ends. finished is false if the work continues.
-func (e *job[R]) startOrWait(
+func (e *backgroundJob[R]) startOrWait(
 	ctx context.Context, id [16]byte, start func(func()), work func() (R, error),
 ) (result R, finished bool, err error) {
 	done, err := e.startOnce(id, start, work)
@@ -39,7 +39,9 @@ func (e *job[R]) startOrWait(
 	}
 }
 
-func (e *job[R]) startOnce(id [16]byte, start func(func()), work func() (R, error)) (done chan struct{}, err error) {
+func (e *backgroundJob[R]) startOnce(
+	id [16]byte, start func(func()), work func() (R, error),
+) (done chan struct{}, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	running := false

@@ -48,8 +48,8 @@ func archiveSettings(view *fsm.View) (snapshots, drills time.Duration, keep snap
 	}
 }
 
-// DrillInterval returns the time between two drills, or 0 if there are none.
-func DrillInterval(view *fsm.View) time.Duration {
+// RestoreDrillInterval returns the time between two drills, or 0 if there are none.
+func RestoreDrillInterval(view *fsm.View) time.Duration {
 	_, every, _ := archiveSettings(view)
 	return every
 }
@@ -64,7 +64,7 @@ func (b *Service) snapshotInterval() time.Duration {
 // state, so a new leader continues the schedule of the previous one.
 func nextDrillTime(view *fsm.View, now time.Time) time.Time {
 	_, every, _ := archiveSettings(view)
-	list := view.Drills()
+	list := view.RestoreDrills()
 	switch {
 	case every == 0:
 		return time.Time{}
@@ -115,7 +115,8 @@ func (b *Service) runDrillsAndRetention() {
 				failed = now
 			}
 		}
-		if d := LastDrill(b.replica.View()); d != nil && d.Reason == "" && d.Index > prunedAfter && ctx.Err() == nil {
+		if d := LastRestoreDrill(b.replica.View()); d != nil && d.Reason == "" && d.Index > prunedAfter &&
+			ctx.Err() == nil {
 			prunedAfter = d.Index
 			b.applyRetention(ctx)
 		}
@@ -129,9 +130,9 @@ func (b *Service) runDrillsAndRetention() {
 	}
 }
 
-// LastDrill returns the newest drill in the state, or nil.
-func LastDrill(view *fsm.View) *fsmpb.Drill {
-	list := view.Drills()
+// LastRestoreDrill returns the newest drill in the state, or nil.
+func LastRestoreDrill(view *fsm.View) *fsmpb.Drill {
+	list := view.RestoreDrills()
 	if len(list) == 0 {
 		return nil
 	}
@@ -162,8 +163,8 @@ func (b *Service) runScheduledDrill(ctx context.Context) bool {
 	err := b.auditor.RunSystemOp(maintenanceRequestID, "snapshot.drill", "setting archive drills",
 		"drill "+hex.EncodeToString(id[:]), func() error {
 			// The work ends with ctx, and so does this wait.
-			_, _, err := b.drillJob.startOrWait(b.ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) {
-				return b.runDrill(ctx, id)
+			_, _, err := b.restoreDrillJob.startOrWait(b.ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) {
+				return b.runDrillJob(ctx, id)
 			})
 			return err
 		})
@@ -207,12 +208,12 @@ func (b *Service) planRetention(
 		return list, nil, err
 	}
 	verified := make(map[string]bool)
-	for _, d := range view.Drills() {
+	for _, d := range view.RestoreDrills() {
 		if d.Reason == "" {
 			verified[d.Object] = true
 		}
 	}
-	return archive.Retain(ctx, list, keep, verified)
+	return archive.SplitByRetention(ctx, list, keep, verified)
 }
 
 func (b *Service) pruneArchive(ctx context.Context, view *fsm.View, result *types.PruneResult) error {
@@ -233,7 +234,7 @@ func (b *Service) pruneArchive(ctx context.Context, view *fsm.View, result *type
 	return b.auditor.RunSystemOp(maintenanceRequestID, "snapshot.prune", "setting archive retention",
 		fmt.Sprintf("objects %d", len(drop)), func() error {
 			done, err := archive.Prune(ctx, drop)
-			result.Deleted, result.Retained = done.Deleted, len(done.Retained)
+			result.Deleted, result.Retained = done.DeletedCount, len(done.RetentionLocked)
 			return err
 		})
 }
@@ -264,7 +265,7 @@ func (b *Service) Schedule(ctx context.Context) (answer types.SnapshotsResponse,
 			Minimum: uint32(keep.Minimum),
 		},
 	}
-	for _, d := range slices.Backward(view.Drills()) {
+	for _, d := range slices.Backward(view.RestoreDrills()) {
 		answer.Drills = append(answer.Drills, toDrillResponse(d))
 	}
 	if b.cfg.ArchiveURL == "" || b.isRehearsal() {

@@ -37,8 +37,8 @@ type ReadOptions struct {
 	Logger   *slog.Logger
 }
 
-// Report describes a state that was read from an archive.
-type Report struct {
+// ArchiveReport describes a state that was read from an archive.
+type ArchiveReport struct {
 	Cluster      [16]byte
 	Incarnation  uint64
 	Snapshot     snapshot.Header
@@ -62,7 +62,7 @@ type Report struct {
 
 // archivedState is a state from an archive, with the keys for its records.
 type archivedState struct {
-	report             Report
+	report             ArchiveReport
 	machine            *fsm.Machine
 	seal               *seal.Seal
 	sealState          seal.State // state of the seal with the newest keyring
@@ -76,7 +76,7 @@ type unsealedArchive struct {
 	sealState     seal.State // state of the seal with the newest keyring
 	keyringHeader *fsmpb.SnapshotHeader
 	objects       []snapshot.ObjectInfo
-	findings      snapshot.Findings
+	findings      snapshot.TamperFindings
 }
 
 var errMultipleClusters = errors.New("the archive holds more than one cluster: specify which one to use")
@@ -208,7 +208,7 @@ func isForeignShareError(err error) bool {
 // loadState reads the archive as r describes, and checks that each record decrypts. The caller locks the
 // seal.
 func (r ReadOptions) loadState(ctx context.Context) (*archivedState, error) {
-	o, err := r.unseal(ctx)
+	o, err := r.openKeyring(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -219,8 +219,8 @@ func (r ReadOptions) loadState(ctx context.Context) (*archivedState, error) {
 	return a, err
 }
 
-// unseal opens the newest keyring with the shares. The caller locks the seal.
-func (r *ReadOptions) unseal(ctx context.Context) (unsealedArchive, error) {
+// openKeyring opens the newest keyring with the shares. The caller locks the seal.
+func (r *ReadOptions) openKeyring(ctx context.Context) (unsealedArchive, error) {
 	if r.Logger == nil {
 		r.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -292,7 +292,7 @@ func (a *archivedState) read(ctx context.Context, r ReadOptions, list []snapshot
 			return err
 		}
 	}
-	plan, err := snapshot.MakePlan(list, r.Incarnation, r.Index)
+	plan, err := snapshot.PlanRestore(list, r.Incarnation, r.Index)
 	if err != nil {
 		return err
 	}
@@ -325,8 +325,8 @@ func (a *archivedState) loadArchivedKeys() error {
 }
 
 // reportFromPlan returns the report that is known from the plan alone.
-func reportFromPlan(cluster [16]byte, plan snapshot.RestorePlan) Report {
-	return Report{
+func reportFromPlan(cluster [16]byte, plan snapshot.RestorePlan) ArchiveReport {
+	return ArchiveReport{
 		Cluster:      cluster,
 		Incarnation:  plan.Snapshot.Incarnation,
 		Snapshot:     snapshot.Header{Last: plan.Snapshot.Last},
@@ -343,10 +343,10 @@ func (a *archivedState) replay(ctx context.Context, r ReadOptions, plan snapshot
 		return err
 	}
 	view := a.machine.View()
-	a.report.Snapshot, a.report.Entries, a.report.Index, a.report.Term, a.report.Level = h, entries, plan.Last,
-		view.Term(), view.Level()
+	a.report.Snapshot, a.report.Entries, a.report.Index, a.report.Term, a.report.Level = h, entries, plan.TargetIndex,
+		view.Term(), view.FormatLevel()
 	a.report.Secrets, a.report.Policies = view.SecretCount(), view.PolicyCount()
-	a.report.DataHash, _ = view.Hashes()
+	a.report.DataHash, _ = view.StateHashes()
 	return a.decryptAll(ctx)
 }
 
@@ -401,10 +401,10 @@ func (a *archivedState) decryptAll(ctx context.Context) error {
 // Verify reads the state that r describes. It checks that each object is authentic, that the log
 // has no gap, that the hashes match those of the peer that wrote them, and that each record
 // decrypts. It changes nothing.
-func Verify(ctx context.Context, r ReadOptions) (Report, error) {
+func Verify(ctx context.Context, r ReadOptions) (ArchiveReport, error) {
 	a, err := r.loadState(ctx)
 	if err != nil {
-		return Report{}, err
+		return ArchiveReport{}, err
 	}
 	a.seal.Lock()
 	return a.report, nil
@@ -413,7 +413,7 @@ func Verify(ctx context.Context, r ReadOptions) (Report, error) {
 // replayTarget applies an archive to a state machine.
 type replayTarget struct {
 	*fsm.Machine
-	cluster [16]byte
+	clusterID [16]byte
 }
 
 func (m replayTarget) Restore(h snapshot.Header, r io.Reader) error {
@@ -422,8 +422,8 @@ func (m replayTarget) Restore(h snapshot.Header, r io.Reader) error {
 	}
 	view := m.View()
 	id, _ := view.Cluster()
-	data, all := view.Hashes()
-	if view.Index() != h.Last || data != h.DataHash || all != h.StateHash || [16]byte(id) != m.cluster {
+	data, all := view.StateHashes()
+	if view.Index() != h.Last || data != h.DataHash || all != h.StateHash || [16]byte(id) != m.clusterID {
 		return fmt.Errorf("%w: the snapshot's content does not match its header", snapshot.ErrHeaderMismatch)
 	}
 	return nil
@@ -448,10 +448,10 @@ const restoreIndexGap = 1 << 32
 
 // PrepareSeed reads and verifies the state that r describes, and returns the data that a separate
 // cluster begins with. It changes nothing.
-func (r ReadOptions) PrepareSeed(ctx context.Context) (Report, cluster.SeedOptions, error) {
+func (r ReadOptions) PrepareSeed(ctx context.Context) (ArchiveReport, cluster.SeedOptions, error) {
 	a, err := r.loadState(ctx)
 	if err != nil {
-		return Report{}, cluster.SeedOptions{}, err
+		return ArchiveReport{}, cluster.SeedOptions{}, err
 	}
 	defer a.seal.Lock()
 	seeding, err := a.toSeedOptions()

@@ -291,7 +291,7 @@ func TestForkAfterRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, drop, err := archive.Retain(ctx, report.Objects, snapshot.Retention{Minimum: 1},
+	_, drop, err := archive.SplitByRetention(ctx, report.Objects, snapshot.Retention{Minimum: 1},
 		map[string]bool{report.SnapshotName: true})
 	if err != nil || slices.ContainsFunc(drop, func(i snapshot.ObjectInfo) bool { return i.Incarnation == 1 }) {
 		t.Errorf("retention drops %v, %v", drop, err)

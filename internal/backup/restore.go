@@ -34,15 +34,15 @@ import (
 
 // liveRestore is one restore, or one plan for a restore.
 type liveRestore struct {
-	b         *Service
-	progress  func(types.RestoreProgress)
-	archive   *snapshot.Archive
-	source    *archivedState
-	liveView  *fsm.View  // current state, which the restore would replace
-	sealState seal.State // state of the seal as last read, with the generation of live
-	plan      types.RestorePlan
-	codeHash  []byte   // hash of the plan's code; nil while planning
-	id        [16]byte // id of this attempt
+	service          *Service
+	reportProgress   func(types.RestoreProgress)
+	archive          *snapshot.Archive
+	source           *archivedState
+	liveView         *fsm.View  // current state, which the restore would replace
+	sealState        seal.State // state of the seal as last read, with the generation of live
+	plan             types.RestorePlan
+	confirmationHash []byte   // hash of the plan's code; nil while planning
+	attemptID        [16]byte // id of this attempt
 
 	commitSent           bool   // a commit may have been sent
 	beginIndex           uint64 // index at which the staging area was opened
@@ -74,7 +74,7 @@ func (r *liveRestore) runConfirmed(ctx context.Context, q types.RestoreArchiveRe
 	if err != nil {
 		return err
 	}
-	r.codeHash = hashPlanCode(q.Confirm)
+	r.confirmationHash = hashPlanCode(q.Confirm)
 	if at := r.restoredIndex(r.liveView); at != 0 {
 		r.plan = types.RestorePlan{Code: q.Confirm, Incarnation: incarnation, Index: index, RestoredAt: at}
 		return nil
@@ -82,7 +82,7 @@ func (r *liveRestore) runConfirmed(ctx context.Context, q types.RestoreArchiveRe
 	if q, err = targetFromCode(q); err != nil {
 		return err
 	}
-	before, _ := r.liveView.Staged()
+	before, _ := r.liveView.StagedRestore()
 	if err := r.planFullRestore(ctx, q); err != nil {
 		return err
 	}
@@ -93,7 +93,7 @@ func (r *liveRestore) runConfirmed(ctx context.Context, q types.RestoreArchiveRe
 	if subtle.ConstantTimeCompare([]byte(r.plan.Code), []byte(q.Confirm)) != 1 {
 		return errPlanOutdated
 	}
-	if now, ok := r.b.replica.View().Staged(); ok && now != before {
+	if now, ok := r.service.replica.View().StagedRestore(); ok && now != before {
 		return restoreConflictError("restore_running", "another restore is in progress; nothing was changed")
 	}
 	return r.execute(ctx)
@@ -125,7 +125,7 @@ func (b *Service) newRestore(
 		return nil, nil, restoreConflictError("restore_running",
 			"this peer is already planning or running a restore; retry when it has finished")
 	}
-	r = &liveRestore{b: b, progress: progress}
+	r = &liveRestore{service: b, reportProgress: progress}
 	defer func() {
 		if err != nil {
 			b.restoreMu.Unlock()
@@ -142,7 +142,7 @@ func (b *Service) newRestore(
 	case r.sealState.Pending != nil:
 		return nil, nil, replica.TranslateKeyringError(seal.ErrShareSetPending)
 	}
-	rand.Read(r.id[:])
+	rand.Read(r.attemptID[:])
 	if r.archive, err = b.openArchive(); err != nil {
 		return nil, nil, archiveError(err)
 	}
@@ -157,7 +157,7 @@ func (b *Service) newRestore(
 // readTarget reads the target from the archive, verifies it, and describes it in the plan.
 func (r *liveRestore) readTarget(ctx context.Context, target types.RestoreArchiveRequest) error {
 	id := r.sealState.Cluster.ID
-	list, err := r.b.listOwnObjects(ctx, r.archive)
+	list, err := r.service.listOwnObjects(ctx, r.archive)
 	if err != nil {
 		return archiveError(err)
 	}
@@ -182,16 +182,16 @@ func (r *liveRestore) readTarget(ctx context.Context, target types.RestoreArchiv
 		}
 		target.Index = at
 	}
-	way, err := snapshot.MakePlan(list, target.Incarnation, target.Index)
+	way, err := snapshot.PlanRestore(list, target.Incarnation, target.Index)
 	if err != nil {
 		return archiveError(err)
 	}
 	total := uint64(len(way.Segments) + 1)
 	read := uint64(0)
-	r.progress(types.RestoreProgress{Step: "reading", Total: total})
+	r.reportProgress(types.RestoreProgress{Step: "reading", Total: total})
 	err = r.source.replay(ctx, ReadOptions{Archive: r.archive, Cluster: id, Progress: func(snapshot.ObjectInfo) {
 		read++
-		r.progress(types.RestoreProgress{Step: "reading", Done: read, Total: total})
+		r.reportProgress(types.RestoreProgress{Step: "reading", Done: read, Total: total})
 	}}, way)
 	if err != nil {
 		return archiveError(err)
@@ -204,35 +204,35 @@ func (r *liveRestore) readTarget(ctx context.Context, target types.RestoreArchiv
 	if err != nil {
 		return archiveError(err)
 	}
-	r.initPlan(head.Created)
+	r.initPlanFromArchive(head.Created)
 	return nil
 }
 
 // defaultIncarnation returns the cluster's own incarnation. If that has no snapshot, as in a rehearsal,
 // it returns the newest one.
 func (r *liveRestore) defaultIncarnation(ctx context.Context, list []snapshot.ObjectInfo) (uint64, error) {
-	_, own, _ := r.b.cfg.Log.Identity()
+	_, own, _ := r.service.cfg.Log.Identity()
 	isOwn := func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindSnapshot && i.Incarnation == own }
 	if slices.ContainsFunc(list, isOwn) {
 		return own, nil
 	}
-	return snapshot.NewestIncarnation(list), r.b.checkFork(ctx, r.archive)
+	return snapshot.NewestIncarnation(list), r.service.checkArchiveFork(ctx, r.archive)
 }
 
 // loadKeys reads the current keyring, and returns its keys together with the archived ones.
 func (r *liveRestore) loadKeys(ctx context.Context) (*seal.Seal, seal.State, error) {
-	st, err := r.b.readSealState(ctx)
+	st, err := r.service.readSealState(ctx)
 	if err != nil {
 		return nil, st, replica.WrapUnavailable(err)
 	}
 	st.Generation = r.sealState.Generation
 	r.sealState = st
-	keys, state, err := r.b.seal.WithArchivedKeys(st)
+	keys, state, err := r.service.seal.WithArchivedKeys(st)
 	return keys, state, replica.TranslateKeyringError(err)
 }
 
-// initPlan begins the plan with the archived state and the current one.
-func (r *liveRestore) initPlan(stored time.Time) {
+// initPlanFromArchive begins the plan with the archived state and the current one.
+func (r *liveRestore) initPlanFromArchive(stored time.Time) {
 	report := r.source.report
 	r.plan = types.RestorePlan{
 		Incarnation:   report.Incarnation,
@@ -265,7 +265,7 @@ func (r *liveRestore) planFullRestore(ctx context.Context, target types.RestoreA
 		newest := time.Unix(0, d.NewestChangeTime).UTC()
 		r.plan.NewestChange = &newest
 	}
-	r.plan.Code = planCode(r.plan, r.sealState, "")
+	r.plan.Code = confirmationCode(r.plan, r.sealState, "")
 	size, _ := view.Size()
 	if _, limit := r.liveView.Size(); size > limit {
 		return &secret.Error{
@@ -277,11 +277,11 @@ func (r *liveRestore) planFullRestore(ctx context.Context, target types.RestoreA
 	return nil
 }
 
-// planCode returns the code of a plan. The code includes the generation of the seal, which
+// confirmationCode returns the code of a plan. The code includes the generation of the seal, which
 // changes with each restore and each seal. So a code is valid only until then. selection is empty
 // for a restore of everything. Otherwise it describes the selected secrets and their current versions,
 // so that the code confirms no other writes than the planned ones.
-func planCode(p types.RestorePlan, st seal.State, selection string) string {
+func confirmationCode(p types.RestorePlan, st seal.State, selection string) string {
 	h := sha256.New()
 	fmt.Fprintf(h, "spike-ha restore 1\n%x %d %d\n%d %d %s\n%s %d %d %d\n",
 		st.Cluster.ID, st.Cluster.Incarnation, st.Generation,

@@ -72,7 +72,7 @@ var errSelectionOutdated = restoreConflictError("plan_outdated", "the restore pl
 // secretWrite is one secret that a restore writes.
 type secretWrite struct {
 	path            string
-	archived        *fsmpb.Secret
+	archivedSecret  *fsmpb.Secret
 	expectedVersion secret.Version // newest version in the cluster; 0 if there is none
 }
 
@@ -116,7 +116,8 @@ func (r *liveRestore) selectSecrets(only types.Selection) (writes []secretWrite,
 				"choose an earlier state with --at", p.Index)}
 	}
 	slices.Sort(compared)
-	p.Only, p.Code = &only, planCode(*p, r.sealState, fmt.Sprintf("%q %q %q\n", only.Path, only.Prefix, compared))
+	p.Only, p.Code = &only, confirmationCode(*p, r.sealState,
+		fmt.Sprintf("%q %q %q\n", only.Path, only.Prefix, compared))
 	names := &p.SecretNames
 	p.SecretChanges = types.RecordChanges{Added: uint64(len(names.Added)), Changed: uint64(len(names.Changed))}
 	names.Added, names.Changed = sortAndLimitNames(names.Added), sortAndLimitNames(names.Changed)
@@ -160,7 +161,7 @@ func (r *liveRestore) writeSecret(ctx context.Context, w secretWrite, put PutFun
 	if err := ctx.Err(); err != nil {
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "the request was canceled or timed out", Cause: err}
 	}
-	plain, err := r.decryptValue(w.archived)
+	plain, err := r.decryptValue(w.archivedSecret)
 	if err != nil {
 		return err
 	}

@@ -185,7 +185,7 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 			return c.Node(c.WaitLeader()).TransferLeadershipTo(ctx, fmt.Sprintf("nexus-%d", restarts+1))
 		})
 		nodetest.Eventually(t, "the peer knows what is staged", func() error {
-			if s, ok := c.Node(restarts).Staged(); !ok || s.Records == 0 {
+			if s, ok := c.Node(restarts).Staged(); !ok || s.StagedRecords == 0 {
 				return errors.New("it does not")
 			}
 			return nil
@@ -198,7 +198,7 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 		nodetest.Eventually(t, "a peer joins", func() error { return super.AddMember(ctx, id, address) })
 		nodetest.Eventually(t, "the peers that came know what is staged", func() error {
 			for _, i := range []int{restarts, joined} {
-				if s, ok := c.Node(i).Staged(); !ok || s.Records == 0 {
+				if s, ok := c.Node(i).Staged(); !ok || s.StagedRecords == 0 {
 					return fmt.Errorf("peer %d does not", i+1)
 				}
 			}

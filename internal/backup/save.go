@@ -22,7 +22,7 @@ func (b *Service) Save(ctx context.Context, q types.JobRequest) (types.SnapshotR
 		return types.SnapshotResponse{}, errNoArchive
 	}
 	if b.isRehearsal() {
-		return types.SnapshotResponse{}, errRehearsal
+		return types.SnapshotResponse{}, errRehearsalReadOnly
 	}
 	answer, err := rpc.Call[types.JobRequest, types.SnapshotResponse](ctx, b.cfg.Transport, rpc.ToLeader, rpcSave, q)
 	// Asking again does no harm, so this error does not say that the outcome is unknown.
@@ -51,8 +51,8 @@ func (b *Service) handleSave(ctx context.Context, q types.JobRequest) (answer ty
 				"see 'spikectl status'",
 		}
 	}
-	item, done, err := b.saveJob.startOrWait(ctx, id, b.wg.Go,
-		func() (snapshot.ObjectInfo, error) { return s.Save(b.ctx) })
+	item, done, err := b.snapshotJob.startOrWait(ctx, id, b.wg.Go,
+		func() (snapshot.ObjectInfo, error) { return s.SaveSnapshot(b.ctx) })
 	if err != nil {
 		return answer, saveError(err)
 	}

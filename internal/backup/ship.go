@@ -16,7 +16,7 @@ import (
 // leader continues from the archived part. For a short time two leaders may ship, which does no
 // harm.
 func (b *Service) runLogShipper() {
-	commits := snapshot.NewCommitTracker(b.cfg.Log.Applied, b.now)
+	commits := snapshot.NewCommitTracker(b.cfg.Log.AppliedIndex, b.now)
 	go commits.Run(b.ctx)
 	said := ""
 	for wait.Sleep(b.ctx, time.Second/4) {
@@ -62,7 +62,7 @@ func (b *Service) Status() *types.ArchiveStatus {
 	st := s.Status()
 	var higher uint64
 	if found := b.newerIncarnation.Load(); found != nil {
-		higher = found.incarnation
+		higher = found.number
 	}
 	return &types.ArchiveStatus{
 		SnapshotSeconds: s.SnapshotInterval().Seconds(),
@@ -143,7 +143,7 @@ func (b *Service) runShippedIndexTracker() {
 // knownShippedIndex returns an index up to which the archive of this incarnation was complete once.
 func (b *Service) knownShippedIndex(incarnation uint64) uint64 {
 	known := b.leaderShippedIndex.Load()
-	if d := fsm.LastGoodDrill(b.replica.View().Drills()); d != nil && d.Incarnation == incarnation {
+	if d := fsm.LastGoodDrill(b.replica.View().RestoreDrills()); d != nil && d.Incarnation == incarnation {
 		known = max(known, d.Last)
 	}
 	return known
@@ -159,19 +159,19 @@ func (b *Service) newShipper(commits *snapshot.CommitTracker) (*snapshot.Shipper
 		return nil, err
 	}
 	return snapshot.NewShipper(snapshot.ShipperConfig{
-		Archive:           archive,
-		Source:            shipperSource{b},
-		Commits:           commits,
-		Cipher:            sealCipher{b.seal},
-		Cluster:           id,
-		Incarnation:       incarnation,
-		Peer:              b.cfg.PeerID,
-		SnapshotEvery:     b.cfg.SnapshotInterval,
-		Interval:          b.snapshotInterval,
-		KnownShippedIndex: func() uint64 { return b.knownShippedIndex(incarnation) },
-		Logger:            b.log.With("part", "archive"),
-		Now:               b.now,
-		IsTimeKnown:       b.cfg.IsTimeKnown,
+		Archive:              archive,
+		Source:               shipperSource{b},
+		CommitTracker:        commits,
+		Cipher:               sealCipher{b.seal},
+		Cluster:              id,
+		Incarnation:          incarnation,
+		Peer:                 b.cfg.PeerID,
+		SnapshotEvery:        b.cfg.SnapshotInterval,
+		SnapshotIntervalFunc: b.snapshotInterval,
+		KnownShippedIndex:    func() uint64 { return b.knownShippedIndex(incarnation) },
+		Logger:               b.log.With("part", "archive"),
+		Now:                  b.now,
+		IsTimeKnown:          b.cfg.IsTimeKnown,
 	}), nil
 }
 
@@ -180,7 +180,7 @@ func (b *Service) newShipper(commits *snapshot.CommitTracker) (*snapshot.Shipper
 func (b *Service) Changed(d fsm.Delta) {
 	// Wake it at the beginning, to save the state that the restore will replace, and then every 2
 	// MiB. Small segments cost as much as large ones.
-	if st, staged := d.View.Staged(); staged && st.NextSequence%8 == 1 {
+	if st, staged := d.View.StagedRestore(); staged && st.NextSequence%8 == 1 {
 		if s := b.shipper.Load(); s != nil {
 			s.Wake()
 		}

@@ -15,14 +15,14 @@ import (
 )
 
 // shipperSource gives a Shipper access to this peer.
-type shipperSource struct{ b *Service }
+type shipperSource struct{ service *Service }
 
 func (s shipperSource) Entries(after uint64, maxBytes int) ([]snapshot.LogEntry, uint64, error) {
-	return s.b.cfg.Log.Entries(after, maxBytes)
+	return s.service.cfg.Log.Entries(after, maxBytes)
 }
 
 func (s shipperSource) State() (snapshot.Header, func(io.Writer) error) {
-	view := s.b.replica.View()
+	view := s.service.replica.View()
 	return stateHeader(view), view.WriteSnapshot
 }
 
@@ -30,23 +30,23 @@ func stateHeader(view *fsm.View) (h snapshot.Header) {
 	if !view.IsBootstrapped() {
 		return h
 	}
-	h.Last, h.Term, h.Level = view.Index(), view.Term(), view.Level()
-	h.DataHash, h.StateHash = view.Hashes()
+	h.Last, h.Term, h.Level = view.Index(), view.Term(), view.FormatLevel()
+	h.DataHash, h.StateHash = view.StateHashes()
 	return h
 }
 
 func (s shipperSource) Keyring() ([]byte, uint64) {
-	view := s.b.replica.View()
+	view := s.service.replica.View()
 	if view.Seal().Committed == nil {
 		return nil, view.Index()
 	}
 	return encodeSealState(view), view.Index()
 }
 
-func (s shipperSource) Committed(ctx context.Context) (uint64, error) {
+func (s shipperSource) CommitIndex(ctx context.Context) (uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
-	view, err := s.b.replica.LinearizableView(ctx)
+	view, err := s.service.replica.LinearizableView(ctx)
 	if err != nil {
 		return 0, err
 	}
@@ -64,7 +64,7 @@ func (b *Service) listOwnObjects(ctx context.Context, archive *snapshot.Archive)
 	if err != nil {
 		return nil, err
 	}
-	committed, err := shipperSource{b}.Committed(ctx)
+	committed, err := shipperSource{b}.CommitIndex(ctx)
 	if err != nil {
 		return nil, replica.WrapUnavailable(err)
 	}
@@ -77,7 +77,7 @@ func (b *Service) listOwnObjects(ctx context.Context, archive *snapshot.Archive)
 func encodeSealState(view *fsm.View) []byte {
 	id, incarnation := view.Cluster()
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(&fsmpb.SnapshotHeader{
-		Level:       view.Level(),
+		Level:       view.FormatLevel(),
 		ClusterId:   id,
 		Incarnation: incarnation,
 		Seal:        view.Seal(),

@@ -36,13 +36,13 @@ const (
 // execute stages the archived records and then replaces the current ones.
 func (r *liveRestore) execute(ctx context.Context) (err error) {
 	view := r.source.machine.View()
-	begin := view.BeginRestore(r.id, [16]byte(r.codeHash))
+	begin := view.BeginRestore(r.attemptID, [16]byte(r.confirmationHash))
 	defer func() {
 		if err != nil {
-			err = r.abort(ctx, err)
+			err = r.abandonRestore(ctx, err)
 		}
 	}()
-	opened, err := r.propose(ctx, &fsmpb.Command{
+	opened, err := r.proposeWithRetry(ctx, &fsmpb.Command{
 		Basis: replica.SealBasis(r.sealState.Generation),
 		Op:    &fsmpb.Command_BeginRestore{BeginRestore: begin},
 	})
@@ -50,8 +50,8 @@ func (r *liveRestore) execute(ctx context.Context) (err error) {
 		return err
 	}
 	r.beginIndex = opened.Index
-	failpoint.Hit(failpoint.NodeRestoreBegin)
-	if err := r.stage(ctx, view, begin); err != nil {
+	failpoint.Hit(failpoint.AfterLiveRestoreBegin)
+	if err := r.stageRecords(ctx, view, begin); err != nil {
 		if secret.CodeOf(err) == secret.CodeInternal {
 			return restoreAbortedError(err)
 		}
@@ -60,23 +60,23 @@ func (r *liveRestore) execute(ctx context.Context) (err error) {
 	if ctx.Err() != nil {
 		return restoreAbortedError(ctx.Err())
 	}
-	failpoint.Hit(failpoint.NodeRestoreCommitBefore)
+	failpoint.Hit(failpoint.BeforeLiveRestoreCommit)
 	// From here on the restore continues even if the caller leaves, because its outcome must become
 	// known.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*stageTimeout)
 	defer cancel()
 	r.commitSent = true
-	return r.commit(ctx, begin)
+	return r.commitStaged(ctx, begin)
 }
 
-// abort abandons a restore that failed with cause, even if the caller has left. An abandoned
+// abandonRestore abandons a restore that failed with cause, even if the caller has left. An abandoned
 // restore can never be committed, so its outcome is certain then. abort returns nil if the plan
 // was carried out after all, by this attempt or by another one with the same code.
-func (r *liveRestore) abort(ctx context.Context, cause error) error {
+func (r *liveRestore) abandonRestore(ctx context.Context, cause error) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stepTimeout)
 	defer cancel()
-	_, err := r.propose(ctx, &fsmpb.Command{
-		Op: &fsmpb.Command_AbandonRestore{AbandonRestore: &fsmpb.AbandonRestore{Id: r.id[:]}},
+	_, err := r.proposeWithRetry(ctx, &fsmpb.Command{
+		Op: &fsmpb.Command_AbandonRestore{AbandonRestore: &fsmpb.AbandonRestore{Id: r.attemptID[:]}},
 	})
 	done, unread := r.checkCommitted(ctx)
 	switch {
@@ -91,7 +91,7 @@ func (r *liveRestore) abort(ctx context.Context, cause error) error {
 			Cause:   errors.Join(cause, unread),
 		}
 	case err != nil && secret.CodeOf(err) != secret.CodeConflict:
-		r.b.log.Warn(
+		r.service.log.Warn(
 			"failed to discard the staged data of a failed restore; the leader will discard it in a few minutes",
 			"error", err)
 	}
@@ -108,7 +108,7 @@ func restoreAbortedError(cause error) error {
 
 // restoredIndex returns the index at which v was restored with this code, or 0.
 func (r *liveRestore) restoredIndex(v *fsm.View) uint64 {
-	if last := v.Restored(); last != nil && subtle.ConstantTimeCompare(last.Request, r.codeHash) == 1 {
+	if last := v.LastRestore(); last != nil && subtle.ConstantTimeCompare(last.Request, r.confirmationHash) == 1 {
 		return last.Index
 	}
 	return 0
@@ -116,36 +116,36 @@ func (r *liveRestore) restoredIndex(v *fsm.View) uint64 {
 
 // checkCommitted reports whether the last committed restore is the one with this code.
 func (r *liveRestore) checkCommitted(ctx context.Context) (bool, error) {
-	if _, err := r.b.replica.WaitRead(ctx); err != nil {
+	if _, err := r.service.replica.WaitRead(ctx); err != nil {
 		return false, err
 	}
-	at := r.restoredIndex(r.b.replica.View())
+	at := r.restoredIndex(r.service.replica.View())
 	if at == 0 {
 		return false, nil
 	}
 	r.plan.RestoredAt = at
-	r.b.log.Info("restored the cluster's state from the archive",
+	r.service.log.Info("restored the cluster's state from the archive",
 		"incarnation", r.plan.Incarnation, "index", r.plan.Index, "at", r.plan.RestoredAt)
 	return true, nil
 }
 
-// stage sends the records, one chunk at a time. Concurrent chunks would overtake one another. The
+// stageRecords sends the records, one chunk at a time. Concurrent chunks would overtake one another. The
 // state machine refuses such a chunk only after all peers have stored it.
-func (r *liveRestore) stage(ctx context.Context, view *fsm.View, begin *fsmpb.BeginRestore) error {
+func (r *liveRestore) stageRecords(ctx context.Context, view *fsm.View, begin *fsmpb.BeginRestore) error {
 	step := types.RestoreProgress{Step: "staging", Total: begin.Secrets + begin.Policies}
-	r.progress(step)
-	for c := range view.RestoreChunks(r.id, stageChunkBytes) {
+	r.reportProgress(step)
+	for c := range view.RestoreChunks(r.attemptID, stageChunkBytes) {
 		if err := cmp.Or(r.throttleForShipper(ctx), context.Cause(ctx)); err != nil {
 			return err
 		}
-		result, err := r.propose(ctx, &fsmpb.Command{Op: &fsmpb.Command_RestoreChunk{RestoreChunk: c}})
+		result, err := r.proposeWithRetry(ctx, &fsmpb.Command{Op: &fsmpb.Command_RestoreChunk{RestoreChunk: c}})
 		if err != nil {
 			return err
 		}
 		r.lastChunkIndex = result.Index
-		failpoint.Hit(failpoint.NodeRestoreChunk)
+		failpoint.Hit(failpoint.AfterRestoreChunkStaged)
 		step.Done += uint64(len(c.Secrets) + len(c.Policies))
-		r.progress(step)
+		r.reportProgress(step)
 	}
 	return r.waitUntilArchived(ctx, r.beginIndex)
 }
@@ -154,7 +154,7 @@ func (r *liveRestore) stage(ctx context.Context, view *fsm.View, begin *fsmpb.Be
 // compacted before it is shipped, the archive would miss a part. Then the state that the restore
 // replaces could not be restored.
 func (r *liveRestore) throttleForShipper(ctx context.Context) error {
-	if r.bytesSinceCheckpoint += stageChunkBytes; r.bytesSinceCheckpoint < int(r.b.cfg.LogCompactionBytes)*3/8 {
+	if r.bytesSinceCheckpoint += stageChunkBytes; r.bytesSinceCheckpoint < int(r.service.cfg.LogCompactionBytes)*3/8 {
 		return nil
 	}
 	mark := r.checkpointIndex
@@ -164,13 +164,13 @@ func (r *liveRestore) throttleForShipper(ctx context.Context) error {
 
 // waitUntilArchived waits until the archive has the log up to index.
 func (r *liveRestore) waitUntilArchived(ctx context.Context, index uint64) error {
-	if r.b.isRehearsal() { // it archives nothing
+	if r.service.isRehearsal() { // it archives nothing
 		return nil
 	}
 	shipped, since := uint64(0), time.Now()
 	for {
 		now := uint64(0)
-		if _, a := r.b.cfg.LeaderArchiveStatus(); a != nil {
+		if _, a := r.service.cfg.LeaderArchiveStatus(); a != nil {
 			now = a.ShippedIndex
 		}
 		switch {
@@ -189,20 +189,20 @@ func (r *liveRestore) waitUntilArchived(ctx context.Context, index uint64) error
 	}
 }
 
-// commit replaces the current records by the staged ones, with a keyring made from the current one.
+// commitStaged replaces the current records by the staged ones, with a keyring made from the current one.
 // If the keyring has changed in the meantime, commit verifies everything again with the new one,
 // because keys may have been pruned.
-func (r *liveRestore) commit(ctx context.Context, begin *fsmpb.BeginRestore) error {
+func (r *liveRestore) commitStaged(ctx context.Context, begin *fsmpb.BeginRestore) error {
 	for try := 1; ; try++ {
 		if err := r.waitForRootKey(); err != nil {
 			return err
 		}
 		replaces := sha256.Sum256(r.sealState.Keyring)
 		set := r.sealState.Committed.ID
-		result, err := r.propose(ctx, &fsmpb.Command{
+		result, err := r.proposeWithRetry(ctx, &fsmpb.Command{
 			Basis: replica.SealBasis(r.sealState.Generation),
 			Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
-				Id: r.id[:], DataHash: begin.DataHash,
+				Id: r.attemptID[:], DataHash: begin.DataHash,
 				Keyring: &fsmpb.ReplaceKeyring{
 					Committed: set[:],
 					Replaces:  replaces[:],
@@ -212,7 +212,7 @@ func (r *liveRestore) commit(ctx context.Context, begin *fsmpb.BeginRestore) err
 			}},
 		})
 		if err == nil {
-			failpoint.Hit(failpoint.NodeRestoreCommitAfter)
+			failpoint.Hit(failpoint.AfterLiveRestoreCommit)
 			r.plan.RestoredAt = result.Index
 			// Wait until this peer has applied it, so that the caller's next read shows it.
 			_, _ = r.checkCommitted(ctx)
@@ -221,7 +221,7 @@ func (r *liveRestore) commit(ctx context.Context, begin *fsmpb.BeginRestore) err
 		if result.GetCode() != fsmpb.Code_CONFLICT || try == maxCommitAttempts {
 			return err
 		}
-		if len(result.GetCurrent().GetPendingSet()) > 0 && !wait.Sleep(r.b.ctx, time.Second) {
+		if len(result.GetCurrent().GetPendingSet()) > 0 && !wait.Sleep(r.service.ctx, time.Second) {
 			return err
 		}
 		if err := r.reloadKeys(ctx); err != nil {
@@ -234,8 +234,8 @@ func (r *liveRestore) commit(ctx context.Context, begin *fsmpb.BeginRestore) err
 // rekey, that usually takes a moment.
 func (r *liveRestore) waitForRootKey() error {
 	for try := 1; ; try++ {
-		err := r.b.cfg.CheckKeyChangeAllowed()
-		if err == nil || try == maxCommitAttempts || !wait.Sleep(r.b.ctx, time.Second) {
+		err := r.service.cfg.CheckKeyChangeAllowed()
+		if err == nil || try == maxCommitAttempts || !wait.Sleep(r.service.ctx, time.Second) {
 			return err
 		}
 	}
@@ -252,22 +252,23 @@ func (r *liveRestore) reloadKeys(ctx context.Context) error {
 	return archiveError(r.source.decryptAll(ctx))
 }
 
-// propose sends a command of the restore until it gets an answer. Each of these commands may be
+// proposeWithRetry sends a command of the restore until it gets an answer. Each of these commands may be
 // repeated. A refusal is returned as both a result and an error.
-func (r *liveRestore) propose(ctx context.Context, command *fsmpb.Command) (*fsmpb.Result, error) {
+func (r *liveRestore) proposeWithRetry(ctx context.Context, command *fsmpb.Command) (*fsmpb.Result, error) {
 	began := time.Now()
 	_, commits := command.Op.(*fsmpb.Command_CommitRestore)
 	unknown := false
 	for {
 		attempt, cancel := context.WithTimeout(ctx, stepTimeout)
-		result, err := r.b.replica.ProposeCommand(attempt, command)
+		result, err := r.service.replica.ProposeCommand(attempt, command)
 		cancel()
 		if err == nil {
 			return result, restoreResultError(result)
 		}
 		code := secret.CodeOf(err)
 		unknown = unknown || code == secret.CodeOutcomeUnknown
-		if code == secret.CodeTooLarge || r.b.ctx.Err() != nil || ctx.Err() != nil || time.Since(began) > stageTimeout {
+		if code == secret.CodeTooLarge || r.service.ctx.Err() != nil || ctx.Err() != nil ||
+			time.Since(began) > stageTimeout {
 			if commits && unknown {
 				return nil, &secret.Error{
 					Code: secret.CodeOutcomeUnknown,

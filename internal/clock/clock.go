@@ -4,7 +4,7 @@
 // its monotonic clock. So a jump of one machine's wall clock changes nothing, not even for a moment.
 // A peer that starts while no majority agrees takes over the time that the other voters carry.
 //
-// It assumes that the clocks of a majority of the voters are right within Tolerance. A cluster with one
+// It assumes that the clocks of a majority of the voters are right within SkewTolerance. A cluster with one
 // voter has only that voter's clock. It guarantees that Agreed returns no time that only a minority has.
 package clock
 
@@ -25,16 +25,16 @@ import (
 )
 
 const (
-	// Tolerance is the largest difference between two clocks that agree.
-	Tolerance = 2 * time.Second
+	// SkewTolerance is the largest difference between two clocks that agree.
+	SkewTolerance = 2 * time.Second
 	// AlarmSkew is on while this peer's clock differs from the cluster's, or while no majority agrees.
 	AlarmSkew = "clock-skew"
 
 	// rpcReadWallClock returns a peer's wall clock. rpcReadClusterTime returns its time of the cluster, or zero.
 	rpcReadWallClock, rpcReadClusterTime = "clock.read", "clock.carried"
 	// Longest and shortest time between two rounds.
-	maxInterval, minInterval = time.Second, 100 * time.Millisecond
-	readTimeout              = time.Second
+	maxSyncInterval, minSyncInterval = time.Second, 100 * time.Millisecond
+	readTimeout                      = time.Second
 	// maxRoundAge is the age at which a round confirms nothing any more.
 	maxRoundAge = 3 * time.Second
 	// minCorrection is the smallest difference that is corrected.
@@ -72,8 +72,8 @@ type Clock struct {
 type syncRound struct {
 	startedAt   time.Time     // start of the round, with a monotonic reading
 	clusterTime time.Time     // time of the cluster at began; zero if this peer does not know it
-	margin      time.Duration // uncertainty of time
-	skew        time.Duration // lead of this machine's clock over time
+	uncertainty time.Duration // uncertainty of time
+	localSkew   time.Duration // lead of this machine's clock over time
 	isAgreed    bool          // whether a majority agreed in this round; otherwise time is carried forward
 	isSplit     bool          // whether a majority answered without agreeing
 	alarmSince  time.Time     // start of the alarm; zero if it is off
@@ -101,14 +101,14 @@ func (c *Clock) RegisterHandlers(link rpc.Transport) {
 func (c *Clock) Run(ctx context.Context) {
 	for {
 		c.syncWithVoters(ctx)
-		if !wait.Sleep(ctx, minInterval) {
+		if !wait.Sleep(ctx, minSyncInterval) {
 			return
 		}
 		select {
 		case <-ctx.Done():
 			return
 		case <-c.wake:
-		case <-time.After(maxInterval - minInterval):
+		case <-time.After(maxSyncInterval - minSyncInterval):
 		}
 	}
 }
@@ -117,9 +117,9 @@ func (c *Clock) Run(ctx context.Context) {
 // from the last agreed time.
 //
 // The result is not before an earlier result, or before a change that this peer has applied. A time that
-// is more than Tolerance ahead does not count for this order, so that it cannot hold back later times.
+// is more than SkewTolerance ahead does not count for this order, so that it cannot hold back later times.
 func (c *Clock) Now() time.Time {
-	now, isSteady := c.estimate(c.lastRound.Load())
+	now, isSteady := c.estimateClusterTime(c.lastRound.Load())
 	if !isSteady {
 		select {
 		case c.wake <- struct{}{}:
@@ -128,7 +128,7 @@ func (c *Clock) Now() time.Time {
 	}
 	for {
 		latest := c.latestTimestamp.Load()
-		if lead := time.Duration(latest - now.UnixNano()); lead > 0 && lead <= Tolerance {
+		if lead := time.Duration(latest - now.UnixNano()); lead > 0 && lead <= SkewTolerance {
 			return time.Unix(0, latest)
 		}
 		if c.latestTimestamp.CompareAndSwap(latest, now.UnixNano()) {
@@ -171,23 +171,23 @@ func (c *Clock) clusterTimeOrZero() time.Time {
 // After a jump either clock of this machine may be wrong: the monotonic one stops during a suspend.
 func (c *Clock) isConfirmed() bool {
 	r := c.lastRound.Load()
-	_, isSteady := c.estimate(r)
+	_, isSteady := c.estimateClusterTime(r)
 	return r.isAgreed && isSteady && time.Since(r.startedAt) < maxRoundAge
 }
 
-// estimate returns the time of the cluster by round r. isSteady reports whether r has a time, and this
+// estimateClusterTime returns the time of the cluster by round r. isSteady reports whether r has a time, and this
 // machine's clock has not jumped since.
-func (c *Clock) estimate(r *syncRound) (now time.Time, isSteady bool) {
+func (c *Clock) estimateClusterTime(r *syncRound) (now time.Time, isSteady bool) {
 	local := c.cfg.WallClock()
 	if r.clusterTime.IsZero() {
 		return local, false
 	}
 	now = r.clusterTime.Add(time.Since(r.startedAt))
 	skew := local.Round(0).Sub(now)
-	if skew.Abs() <= r.margin {
+	if skew.Abs() <= r.uncertainty {
 		now = local
 	}
-	return now, (skew - r.skew).Abs() <= Tolerance
+	return now, (skew - r.localSkew).Abs() <= SkewTolerance
 }
 
 // Changed implements fsm.Observer. It keeps later timestamps from going behind those in the log.
@@ -195,20 +195,20 @@ func (c *Clock) Changed(d fsm.Delta) {
 	if len(d.Events) == 0 {
 		return
 	}
-	now, _ := c.estimate(c.lastRound.Load())
-	limit := now.Add(Tolerance).UnixNano()
+	now, _ := c.estimateClusterTime(c.lastRound.Load())
+	limit := now.Add(SkewTolerance).UnixNano()
 	for _, act := range d.Events {
-		for latest := c.latestTimestamp.Load(); latest < act.Time &&
-			act.Time <= limit; latest = c.latestTimestamp.Load() {
-			c.latestTimestamp.CompareAndSwap(latest, act.Time)
+		for latest := c.latestTimestamp.Load(); latest < act.UnixNanos &&
+			act.UnixNanos <= limit; latest = c.latestTimestamp.Load() {
+			c.latestTimestamp.CompareAndSwap(latest, act.UnixNanos)
 		}
 	}
 }
 
 // clockReading is the clock of one voter at the start of a round.
 type clockReading struct {
-	time   time.Time
-	margin time.Duration // half of the round trip
+	time        time.Time
+	uncertainty time.Duration // half of the round trip
 }
 
 // syncWithVoters returns after a round that began after the call, or when ctx ends.
@@ -237,19 +237,20 @@ func (c *Clock) syncWithVoters(ctx context.Context) {
 		return
 	}
 	if agreed, ok := findMajorityTime(readings, quorum); ok {
-		r.clusterTime, r.margin, r.isAgreed = agreed.time, agreed.margin+minCorrection, true
+		r.clusterTime, r.uncertainty, r.isAgreed = agreed.time, agreed.uncertainty+minCorrection, true
 	} else if r.isSplit = len(readings) >= quorum; !previous.clusterTime.IsZero() {
-		r.clusterTime, r.margin = previous.clusterTime.Add(r.startedAt.Sub(previous.startedAt)), previous.margin
+		r.clusterTime, r.uncertainty = previous.clusterTime.Add(r.startedAt.Sub(previous.startedAt)),
+			previous.uncertainty
 	} else if adopted, ok := findMajorityTime(carried, len(carried)/2+1); ok {
-		r.clusterTime, r.margin = adopted.time, adopted.margin+minCorrection
+		r.clusterTime, r.uncertainty = adopted.time, adopted.uncertainty+minCorrection
 	}
 	now := c.cfg.WallClock().Round(0)
 	if !r.clusterTime.IsZero() {
-		r.skew = now.Sub(r.clusterTime.Add(time.Since(r.startedAt)))
+		r.localSkew = now.Sub(r.clusterTime.Add(time.Since(r.startedAt)))
 	}
-	switch isWrong := r.isSplit || r.skew.Abs() > Tolerance; {
+	switch isWrong := r.isSplit || r.localSkew.Abs() > SkewTolerance; {
 	case isWrong && previous.alarmSince.IsZero():
-		r.alarmSince = now.Add(-r.skew)
+		r.alarmSince = now.Add(-r.localSkew)
 		c.cfg.Logger.Error("clock skew detected between the peers", "detail", r.alarmDetail())
 	case isWrong:
 		r.alarmSince = previous.alarmSince
@@ -289,15 +290,15 @@ func (c *Clock) readVoterClock(ctx context.Context, call, id string) (time.Time,
 }
 
 // findMajorityTime finds the quorum of readings that lie closest together, and returns their median with their
-// largest margin. ok reports whether they are within Tolerance.
+// largest margin. ok reports whether they are within SkewTolerance.
 func findMajorityTime(readings []clockReading, quorum int) (agreed clockReading, ok bool) {
 	slices.SortFunc(readings, func(a, b clockReading) int { return a.time.Compare(b.time) })
-	closest := Tolerance
+	closest := SkewTolerance
 	for ; len(readings) >= quorum; readings = readings[1:] {
 		if spread := readings[quorum-1].time.Sub(readings[0].time); spread <= closest {
 			closest, agreed, ok = spread, readings[(quorum-1)/2], true
 			for _, r := range readings[:quorum] {
-				agreed.margin = max(agreed.margin, r.margin)
+				agreed.uncertainty = max(agreed.uncertainty, r.uncertainty)
 			}
 		}
 	}
@@ -320,9 +321,9 @@ func (r *syncRound) alarmDetail() string {
 			"and versions with a deadline cannot be written: check the time service of each machine"
 	}
 	direction := "ahead of"
-	if r.skew < 0 {
+	if r.localSkew < 0 {
 		direction = "behind"
 	}
 	return fmt.Sprintf("this machine's clock is %s %s the time of the cluster, which the peer uses instead: "+
-		"check the time service of this machine", r.skew.Abs().Round(time.Second), direction)
+		"check the time service of this machine", r.localSkew.Abs().Round(time.Second), direction)
 }

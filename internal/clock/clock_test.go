@@ -102,7 +102,7 @@ func TestMinorityIsOutvoted(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			for i, p := range start(t, c.voters, c.offsets...) {
 				wantTime(t, p, 0)
-				if alarms := p.Alarms(); (len(alarms) > 0) != (c.offsets[i].Abs() > clock.Tolerance) {
+				if alarms := p.Alarms(); (len(alarms) > 0) != (c.offsets[i].Abs() > clock.SkewTolerance) {
 					t.Errorf("%v, peer %d: alarms %v", c.offsets, i, alarms)
 				}
 			}
@@ -164,7 +164,9 @@ func TestTimesStayInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := start(t, 3, 0, 0, 0)[0]
 		logged := time.Now().Add(time.Second)
-		p.Changed(fsm.Delta{Events: []fsm.SecretEvent{{Time: logged.UnixNano()}, {Time: logged.Add(year).UnixNano()}}})
+		p.Changed(fsm.Delta{
+			Events: []fsm.SecretEvent{{UnixNanos: logged.UnixNano()}, {UnixNanos: logged.Add(year).UnixNano()}},
+		})
 		if now := p.Now(); !now.Equal(logged) {
 			t.Errorf("now is %v, after a change at %v", now, logged)
 		}

@@ -9,9 +9,9 @@ import (
 
 // certWatcher checks the certificates of open connections again: when they end, and when trust changes.
 type certWatcher struct {
-	verify    func(tls.ConnectionState) error
-	grace     time.Duration
-	startOnce sync.Once // starts runCertRevalidation
+	verifyCert  func(tls.ConnectionState) error
+	gracePeriod time.Duration
+	startOnce   sync.Once // starts runCertRevalidation
 
 	mu    sync.Mutex // guards the fields below
 	conns map[*watchedConn]bool
@@ -34,7 +34,7 @@ func (g *Listener) WatchCert(state tls.ConnectionState, close func()) (stop func
 
 // watchCert does the same. If changed is closed, trust has changed since the handshake.
 func (g *Listener) watchCert(state tls.ConnectionState, changed <-chan struct{}, close func()) (stop func()) {
-	t := &g.certs
+	t := &g.certWatcher
 	if g.cfg.TrustChanged != nil {
 		t.startOnce.Do(func() { g.spawn(g.runCertRevalidation) })
 	}
@@ -60,12 +60,12 @@ func (g *Listener) watchCert(state tls.ConnectionState, changed <-chan struct{},
 func (g *Listener) runCertRevalidation() {
 	for {
 		changed := g.trustChanged() // before the check, so that no change is missed
-		g.certs.mu.Lock()
-		links := make([]*watchedConn, 0, len(g.certs.conns))
-		for l := range g.certs.conns {
+		g.certWatcher.mu.Lock()
+		links := make([]*watchedConn, 0, len(g.certWatcher.conns))
+		for l := range g.certWatcher.conns {
 			links = append(links, l)
 		}
-		g.certs.mu.Unlock()
+		g.certWatcher.mu.Unlock()
 		for _, l := range links {
 			g.revalidate(l)
 		}
@@ -79,11 +79,11 @@ func (g *Listener) runCertRevalidation() {
 
 // scheduleExpiryCheck checks l when its certificates have ended and the grace is over.
 func (g *Listener) scheduleExpiryCheck(l *watchedConn) {
-	t := &g.certs
+	t := &g.certWatcher
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.conns[l] {
-		l.expiryTimer = time.AfterFunc(time.Until(l.expiresAt())+t.grace, func() {
+		l.expiryTimer = time.AfterFunc(time.Until(l.expiresAt())+t.gracePeriod, func() {
 			if g.revalidate(l) {
 				g.scheduleExpiryCheck(l) // the clock was set back
 			}
@@ -93,23 +93,23 @@ func (g *Listener) scheduleExpiryCheck(l *watchedConn) {
 
 // revalidate reports whether the other side of l is still trusted, and closes l if not.
 func (g *Listener) revalidate(l *watchedConn) bool {
-	err := g.certs.check(l)
+	err := g.certWatcher.check(l)
 	if err == nil {
 		return true
 	}
-	g.rejections.add(reasonCertUntrusted, "", err)
+	g.rejectionLog.add(reasonCertUntrusted, "", err)
 	l.close()
 	return false
 }
 
 func (t *certWatcher) check(l *watchedConn) error {
 	switch now, end := time.Now(), l.expiresAt(); {
-	case !now.Before(end.Add(t.grace)):
+	case !now.Before(end.Add(t.gracePeriod)):
 		return errCertExpired
-	case now.After(end) || t.verify == nil:
+	case now.After(end) || t.verifyCert == nil:
 		return nil
 	}
-	return t.verify(l.state)
+	return t.verifyCert(l.state)
 }
 
 // expiresAt returns the time at which the first certificate of the chain ends.

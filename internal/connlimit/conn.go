@@ -9,46 +9,46 @@ import (
 	"time"
 )
 
-// conn is the TCP connection below an accepted connection.
-type conn struct {
+// trackedConn is the TCP connection below an accepted connection.
+type trackedConn struct {
 	net.Conn
 	listener    *Listener
-	source      source
-	sourceSlots chan struct{} // see handshakeQueue.slots; nil if the address is preferred
+	source      clientSource
+	sourceSlots chan struct{} // see handshakeQueue.cpuSlots; nil if the address is preferred
 	identity    string        // set before the connection has a slot
 
 	// These fields belong to the goroutine of the handshake.
 	isHandshaking bool
 	cpuSlot       chan struct{} // element of cpuSlots that the handshake has; nil: none
-	received      int
+	receivedBytes int
 
 	lastActive   atomic.Int64 // time at which data was last received, or a request ended
-	busy         atomic.Bool  // whether a request is in progress
+	isBusy       atomic.Bool  // whether a request is in progress
 	closed       atomic.Bool
 	isServerTurn atomic.Bool // whether the handshake waits for this process, and not for the client
 
 	// The mutex of the listener guards these fields.
 	isRemoved     bool
-	seq           uint64        // order of acceptance
+	acceptOrder   uint64        // order of acceptance
 	queueElement  *list.Element // entry among the pending handshakes
 	slots         *connSlots
 	stopCertWatch func() // ends the watch over its certificate
 }
 
-func (c *conn) touch() { c.lastActive.Store(time.Now().UnixNano()) }
+func (c *trackedConn) markActive() { c.lastActive.Store(time.Now().UnixNano()) }
 
 // Read lets other handshakes use the processor while this one waits for its client.
-func (c *conn) Read(b []byte) (int, error) {
+func (c *trackedConn) Read(b []byte) (int, error) {
 	if !c.isHandshaking {
 		n, err := c.Conn.Read(b)
-		c.touch()
+		c.markActive()
 		return n, err
 	}
 	c.releaseCPU()
 	c.isServerTurn.Store(false)
 	n, err := c.Conn.Read(b)
 	c.isServerTurn.Store(true)
-	if c.received += n; c.received > maxHandshakeBytes {
+	if c.receivedBytes += n; c.receivedBytes > maxHandshakeBytes {
 		return 0, errors.New("the TLS handshake exceeds the size limit")
 	}
 	if err == nil {
@@ -57,7 +57,7 @@ func (c *conn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-func (c *conn) Write(b []byte) (int, error) {
+func (c *trackedConn) Write(b []byte) (int, error) {
 	if !c.isHandshaking {
 		return c.Conn.Write(b)
 	}
@@ -70,7 +70,7 @@ func (c *conn) Write(b []byte) (int, error) {
 }
 
 // acquireCPU waits until the handshake may use the processor.
-func (c *conn) acquireCPU() error {
+func (c *trackedConn) acquireCPU() error {
 	slot := c.listener.cpuSlots[1]
 	if c.sourceSlots != nil {
 		c.sourceSlots <- struct{}{}
@@ -84,7 +84,7 @@ func (c *conn) acquireCPU() error {
 	return nil
 }
 
-func (c *conn) releaseCPU() {
+func (c *trackedConn) releaseCPU() {
 	if c.cpuSlot == nil {
 		return
 	}
@@ -96,15 +96,15 @@ func (c *conn) releaseCPU() {
 }
 
 // handshakeFailureReason returns the reason to count for a handshake that ended with err.
-func (c *conn) handshakeFailureReason(err error) rejectReason {
-	if c.received == 0 && !errors.Is(err, os.ErrDeadlineExceeded) {
+func (c *trackedConn) handshakeFailureReason(err error) rejectReason {
+	if c.receivedBytes == 0 && !errors.Is(err, os.ErrDeadlineExceeded) {
 		return reasonClientClosed
 	}
 	return reasonHandshakeFailed
 }
 
 // setCertWatch records how to end the watch over the certificate.
-func (c *conn) setCertWatch(stop func()) {
+func (c *trackedConn) setCertWatch(stop func()) {
 	c.listener.mu.Lock()
 	gone := c.isRemoved
 	c.stopCertWatch = stop
@@ -115,14 +115,14 @@ func (c *conn) setCertWatch(stop func()) {
 }
 
 // Close returns an error if the connection was already closed.
-func (c *conn) Close() error {
+func (c *trackedConn) Close() error {
 	if c.closed.Swap(true) {
 		return net.ErrClosed
 	}
 	g := c.listener
 	g.mu.Lock()
 	c.isRemoved = true
-	g.pending.remove(c)
+	g.pendingHandshakes.remove(c)
 	if c.slots != nil {
 		c.slots.release(c)
 	}

@@ -11,12 +11,14 @@ import (
 func TestHandshakesShareCPUFairlyByAddress(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		g := &Listener{pending: pendingHandshakes{limit: 1024, sources: map[source]*handshakeQueue{}}}
+		g := &Listener{
+			pendingHandshakes: pendingHandshakes{maxPending: 1024, queueBySource: map[clientSource]*handshakeQueue{}},
+		}
 		g.cpuSlots[0] = make(chan struct{}, 1)
-		computes := make(chan *conn)
-		arrive := func(network string) *conn {
-			c := &conn{listener: g, source: source{network: netip.MustParsePrefix(network)}}
-			g.pending.add(c)
+		computes := make(chan *trackedConn)
+		arrive := func(network string) *trackedConn {
+			c := &trackedConn{listener: g, source: clientSource{network: netip.MustParsePrefix(network)}}
+			g.pendingHandshakes.add(c)
 			go func() {
 				if err := c.acquireCPU(); err != nil {
 					t.Error(err)

@@ -14,29 +14,29 @@ const (
 	knownSourceAllowance = 16
 )
 
-// source is what the limits of an address apply to: an IPv4 address, or the network of an IPv6
+// clientSource is what the limits of an address apply to: an IPv4 address, or the network of an IPv6
 // address. Addresses that many clients share have one source for each connection.
-type source struct {
+type clientSource struct {
 	network netip.Prefix
 	port    uint16 // of the client, if the address is shared; otherwise 0
 }
 
-func (s source) String() string {
+func (s clientSource) String() string {
 	if s.network.IsSingleIP() {
 		return s.network.Addr().String()
 	}
 	return s.network.String()
 }
 
-func (g *Listener) sourceOf(c net.Conn) source {
+func (g *Listener) sourceOf(c net.Conn) clientSource {
 	at, err := netip.ParseAddrPort(c.RemoteAddr().String())
 	if err != nil {
-		return source{} // not TCP
+		return clientSource{} // not TCP
 	}
 	address := at.Addr().Unmap()
 	for _, shared := range g.cfg.SharedNetworks {
 		if shared.Contains(address) {
-			return source{netip.PrefixFrom(address, address.BitLen()), at.Port()}
+			return clientSource{netip.PrefixFrom(address, address.BitLen()), at.Port()}
 		}
 	}
 	bits := address.BitLen()
@@ -44,17 +44,17 @@ func (g *Listener) sourceOf(c net.Conn) source {
 		bits = 64 // one host can use all addresses of its network
 	}
 	network, _ := address.Prefix(bits)
-	return source{network: network}
+	return clientSource{network: network}
 }
 
 // pendingHandshakes holds the connections whose handshake is not complete. The mutex of the listener guards
 // it.
 type pendingHandshakes struct {
-	limit   int
-	total   int
-	seq     uint64 // number of handshakes so far
-	sources map[source]*handshakeQueue
-	known   map[source]bool // sources at which an identity with reserved slots was
+	maxPending    int
+	pendingCount  int
+	lastSeq       uint64 // number of handshakes so far
+	queueBySource map[clientSource]*handshakeQueue
+	knownSources  map[clientSource]bool // sources at which an identity with reserved slots was
 }
 
 // handshakeQueue holds the handshakes of one source, the oldest first.
@@ -62,90 +62,90 @@ type handshakeQueue struct {
 	list.List
 	// Slots for the handshakes that may use the processor or wait for it. All others of the source
 	// wait for such a slot first, so the sources share the processor fairly.
-	slots chan struct{}
+	cpuSlots chan struct{}
 }
 
 // add adds c. It returns the connection that must be closed, if there are too many.
-func (u *pendingHandshakes) add(c *conn) (dropped *conn) {
-	q := u.sources[c.source]
+func (u *pendingHandshakes) add(c *trackedConn) (dropped *trackedConn) {
+	q := u.queueBySource[c.source]
 	if q == nil {
-		q = &handshakeQueue{slots: make(chan struct{}, cap(c.listener.cpuSlots[0]))}
-		u.sources[c.source] = q
+		q = &handshakeQueue{cpuSlots: make(chan struct{}, cap(c.listener.cpuSlots[0]))}
+		u.queueBySource[c.source] = q
 	}
-	u.seq++
-	c.seq = u.seq
-	if !u.known[c.source] || q.Len() >= knownSourceAllowance {
-		c.sourceSlots = q.slots
+	u.lastSeq++
+	c.acceptOrder = u.lastSeq
+	if !u.knownSources[c.source] || q.Len() >= knownSourceAllowance {
+		c.sourceSlots = q.cpuSlots
 	}
 	c.queueElement = q.PushBack(c)
-	u.total++
-	if u.total > u.limit {
+	u.pendingCount++
+	if u.pendingCount > u.maxPending {
 		dropped = u.longestQueue().evictionCandidate()
 		u.remove(dropped)
 	}
 	return dropped
 }
 
-func (q *handshakeQueue) oldest() *conn { return q.Front().Value.(*conn) }
+func (q *handshakeQueue) oldest() *trackedConn { return q.Front().Value.(*trackedConn) }
 
 // evictionCandidate returns the oldest connection that waits for its client. If all wait for the processor of
 // this machine, the clients are not at fault, and evictionCandidate returns the newest one.
-func (q *handshakeQueue) evictionCandidate() *conn {
+func (q *handshakeQueue) evictionCandidate() *trackedConn {
 	for e := q.Front(); e != nil; e = e.Next() {
-		if c := e.Value.(*conn); !c.isServerTurn.Load() {
+		if c := e.Value.(*trackedConn); !c.isServerTurn.Load() {
 			return c
 		}
 	}
-	return q.Back().Value.(*conn)
+	return q.Back().Value.(*trackedConn)
 }
 
 // longestQueue returns the queue of the source with the most handshakes, and of several the one with the
 // oldest handshake.
 func (u *pendingHandshakes) longestQueue() (longest *handshakeQueue) {
 	most := 0
-	for from, q := range u.sources {
+	for from, q := range u.queueBySource {
 		n := q.Len()
-		if u.known[from] {
+		if u.knownSources[from] {
 			n -= knownSourceAllowance
 		}
-		if longest == nil || n > most || n == most && q.oldest().seq < longest.oldest().seq {
+		if longest == nil || n > most || n == most && q.oldest().acceptOrder < longest.oldest().acceptOrder {
 			longest, most = q, n
 		}
 	}
 	return longest
 }
 
-func (u *pendingHandshakes) remove(c *conn) {
+func (u *pendingHandshakes) remove(c *trackedConn) {
 	if c.queueElement == nil {
 		return
 	}
-	q := u.sources[c.source]
+	q := u.queueBySource[c.source]
 	q.Remove(c.queueElement)
 	c.queueElement = nil
-	u.total--
+	u.pendingCount--
 	if q.Len() == 0 {
-		delete(u.sources, c.source)
+		delete(u.queueBySource, c.source)
 	}
 }
 
 // markKnown remembers a source that is preferred from now on.
-func (u *pendingHandshakes) markKnown(s source) {
-	if s.port != 0 || u.known[s] {
+func (u *pendingHandshakes) markKnown(s clientSource) {
+	if s.port != 0 || u.knownSources[s] {
 		return
 	}
-	for other := range u.known {
-		if len(u.known) < maxKnownSources {
+	for other := range u.knownSources {
+		if len(u.knownSources) < maxKnownSources {
 			break
 		}
-		delete(u.known, other)
+		delete(u.knownSources, other)
 	}
-	u.known[s] = true
+	u.knownSources[s] = true
 }
 
-func (u *pendingHandshakes) all() (list []*conn) {
-	for _, q := range u.sources {
+func (u *pendingHandshakes) all() (list []*trackedConn) {
+	for _, q := range u.queueBySource {
 		for e := q.Front(); e != nil; e = e.Next() {
-			list = append(list, e.Value.(*conn))
+			list = append(list, e.Value.(*trackedConn))
 		}
 	}
 	return list

@@ -69,12 +69,12 @@ type Limits struct{ Total, PerIdentity int }
 // Listener is a net.Listener. With TLS, it returns connections of type *tls.Conn whose handshake is
 // complete. It accepts nothing before the first call of Accept. Safe for concurrent use.
 type Listener struct {
-	cfg        Config
-	inner      net.Listener
-	rejections rejectionLog
-	certs      certWatcher
+	cfg          Config
+	inner        net.Listener
+	rejectionLog rejectionLog
+	certWatcher  certWatcher
 
-	ready      chan net.Conn
+	readyConns chan net.Conn
 	cpuSlots   [2]chan struct{} // slots for handshakes that use the processor: of others, of known addresses
 	done       chan struct{}
 	closeDone  func() // closes done
@@ -83,7 +83,7 @@ type Listener struct {
 
 	mu                   sync.Mutex // guards the fields below
 	closed               bool
-	pending              pendingHandshakes
+	pendingHandshakes    pendingHandshakes
 	slots, reservedSlots connSlots
 }
 
@@ -99,17 +99,17 @@ func New(l net.Listener, c Config) *Listener {
 		c.CertGrace = DefaultCertGrace
 	}
 	g := &Listener{
-		cfg:        c,
-		inner:      l,
-		rejections: rejectionLog{log: c.Logger, address: l.Addr().String()},
-		ready:      make(chan net.Conn),
-		done:       make(chan struct{}),
-		pending: pendingHandshakes{
-			limit:   c.MaxPendingHandshakes,
-			sources: map[source]*handshakeQueue{},
-			known:   map[source]bool{},
+		cfg:          c,
+		inner:        l,
+		rejectionLog: rejectionLog{log: c.Logger, address: l.Addr().String()},
+		readyConns:   make(chan net.Conn),
+		done:         make(chan struct{}),
+		pendingHandshakes: pendingHandshakes{
+			maxPending:    c.MaxPendingHandshakes,
+			queueBySource: map[clientSource]*handshakeQueue{},
+			knownSources:  map[clientSource]bool{},
 		},
-		slots:         connSlots{Limits: c.Limits, anonymous: c.TLS == nil, byIdentity: map[string]connSet{}},
+		slots:         connSlots{Limits: c.Limits, keyedByAddress: c.TLS == nil, byIdentity: map[string]connSet{}},
 		reservedSlots: connSlots{Limits: c.ReservedLimits, byIdentity: map[string]connSet{}},
 	}
 	g.closeDone = sync.OnceFunc(func() { close(g.done) })
@@ -118,10 +118,10 @@ func New(l net.Listener, c Config) *Listener {
 	for i := range g.cpuSlots {
 		g.cpuSlots[i] = make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2))
 	}
-	g.certs = certWatcher{grace: c.CertGrace, conns: map[*watchedConn]bool{}}
+	g.certWatcher = certWatcher{gracePeriod: c.CertGrace, conns: map[*watchedConn]bool{}}
 	if c.TLS != nil {
 		g.cfg.TLS = c.TLS.Clone() // http.Server changes the original
-		g.certs.verify = g.cfg.TLS.VerifyConnection
+		g.certWatcher.verifyCert = g.cfg.TLS.VerifyConnection
 	}
 	return g
 }
@@ -133,7 +133,7 @@ func (g *Listener) Addr() net.Addr { return g.inner.Addr() }
 func (g *Listener) Accept() (net.Conn, error) {
 	g.acceptOnce.Do(func() { g.spawn(g.runAccept) })
 	select {
-	case c := <-g.ready:
+	case c := <-g.readyConns:
 		return c, nil
 	case <-g.done:
 		return nil, net.ErrClosed
@@ -163,7 +163,7 @@ func (g *Listener) runAccept() {
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
-		g.rejections.add(reasonAcceptFailed, "", err)
+		g.rejectionLog.add(reasonAcceptFailed, "", err)
 		select {
 		case <-time.After(retry.NextBackOff()):
 		case <-g.done:
@@ -174,29 +174,29 @@ func (g *Listener) runAccept() {
 
 // beginHandshake begins the handshake of a new connection, and drops another one if there are too many.
 func (g *Listener) beginHandshake(raw net.Conn) {
-	c := &conn{Conn: raw, listener: g, source: g.sourceOf(raw)}
+	c := &trackedConn{Conn: raw, listener: g, source: g.sourceOf(raw)}
 	g.mu.Lock()
 	if g.closed {
 		g.mu.Unlock()
 		_ = raw.Close()
 		return
 	}
-	dropped := g.pending.add(c)
+	dropped := g.pendingHandshakes.add(c)
 	g.wg.Go(func() { g.serveConn(c) })
 	g.mu.Unlock()
 	if dropped != nil {
-		g.rejections.add(reasonTooManyHandshakes, dropped.source.String(), nil)
+		g.rejectionLog.add(reasonTooManyHandshakes, dropped.source.String(), nil)
 		_ = dropped.Close()
 	}
 }
 
 // serveConn completes the handshake of c, gives it a slot and hands it out.
-func (g *Listener) serveConn(c *conn) {
+func (g *Listener) serveConn(c *trackedConn) {
 	changed := g.trustChanged() // before the certificate is verified, so that no change is missed
 	out, state, err := g.handshake(c)
 	if err != nil {
 		if !c.closed.Load() { // otherwise the listener has dropped it, and counted that
-			g.rejections.add(c.handshakeFailureReason(err), c.source.String(), err)
+			g.rejectionLog.add(c.handshakeFailureReason(err), c.source.String(), err)
 		}
 		_ = c.Close()
 		return
@@ -204,7 +204,7 @@ func (g *Listener) serveConn(c *conn) {
 	reserved := false
 	if c.identity = c.source.String(); g.cfg.TLS != nil {
 		if c.identity, reserved, err = g.cfg.Identify(state); err != nil {
-			g.rejections.add(reasonIdentityDenied, c.source.String(), err)
+			g.rejectionLog.add(reasonIdentityDenied, c.source.String(), err)
 			_ = c.Close()
 			return
 		}
@@ -216,45 +216,45 @@ func (g *Listener) serveConn(c *conn) {
 		c.setCertWatch(g.watchCert(state, changed, func() { _ = c.Close() }))
 	}
 	select {
-	case g.ready <- out:
+	case g.readyConns <- out:
 	case <-g.done:
 		_ = c.Close()
 	}
 }
 
 // assignSlot gives c a slot among the open connections. It returns false if c is closed.
-func (g *Listener) assignSlot(c *conn, reserved bool) bool {
-	c.touch()
+func (g *Listener) assignSlot(c *trackedConn, reserved bool) bool {
+	c.markActive()
 	g.mu.Lock()
 	if c.isRemoved {
 		g.mu.Unlock()
 		return false
 	}
-	g.pending.remove(c)
+	g.pendingHandshakes.remove(c)
 	c.slots = &g.slots
 	if reserved {
 		c.slots = &g.reservedSlots
-		g.pending.markKnown(c.source)
+		g.pendingHandshakes.markKnown(c.source)
 	}
 	out, ok := c.slots.acquire(c)
 	g.mu.Unlock()
 	if out != nil {
 		why := reasonIdleEvicted
-		if out.busy.Load() {
+		if out.isBusy.Load() {
 			why = reasonNoSlot
 		}
-		g.rejections.add(why, out.identity, nil)
+		g.rejectionLog.add(why, out.identity, nil)
 		_ = out.Close()
 	}
 	if !ok {
-		g.rejections.add(reasonNoSlot, c.identity, nil)
+		g.rejectionLog.add(reasonNoSlot, c.identity, nil)
 		_ = c.Close()
 	}
 	return ok
 }
 
 // handshake makes the handshake. Without TLS, there is none.
-func (g *Listener) handshake(c *conn) (net.Conn, tls.ConnectionState, error) {
+func (g *Listener) handshake(c *trackedConn) (net.Conn, tls.ConnectionState, error) {
 	if g.cfg.TLS == nil {
 		return c, tls.ConnectionState{}, nil
 	}
@@ -283,8 +283,8 @@ func (g *Listener) trustChanged() <-chan struct{} {
 // http.Server. Without it, a connection is idle when it receives nothing.
 func (g *Listener) ConnState(nc net.Conn, s http.ConnState) {
 	if c := unwrapConn(nc); c != nil {
-		c.touch()
-		c.busy.Store(s == http.StateActive)
+		c.markActive()
+		c.isBusy.Store(s == http.StateActive)
 	}
 }
 
@@ -299,17 +299,17 @@ func UnderlyingConn(nc net.Conn) net.Conn {
 
 // unwrapConn returns the connection of a listener that nc is, or that nc uses for TLS. It returns nil if there
 // is none.
-func unwrapConn(nc net.Conn) *conn {
+func unwrapConn(nc net.Conn) *trackedConn {
 	if t, ok := nc.(interface{ NetConn() net.Conn }); ok { // a *tls.Conn, or one that is embedded
 		nc = t.NetConn()
 	}
-	c, _ := nc.(*conn)
+	c, _ := nc.(*trackedConn)
 	return c
 }
 
 // RecordRejection counts a connection that the caller of Accept refuses, and logs it like all others.
 func (g *Listener) RecordRejection(who string, err error) {
-	g.rejections.add(reasonIdentityDenied, who, err)
+	g.rejectionLog.add(reasonIdentityDenied, who, err)
 }
 
 // Close ends the port and all pending handshakes. Connections that Accept has returned stay
@@ -317,7 +317,7 @@ func (g *Listener) RecordRejection(who string, err error) {
 func (g *Listener) Close() error {
 	g.mu.Lock()
 	g.closed = true
-	unfinished := g.pending.all()
+	unfinished := g.pendingHandshakes.all()
 	g.mu.Unlock()
 	g.closeDone()
 	err := g.inner.Close()
@@ -341,5 +341,7 @@ type Stats struct {
 func (g *Listener) Stats() Stats {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return Stats{g.pending.total, g.slots.open + g.reservedSlots.open, g.rejections.counts()}
+	return Stats{
+		g.pendingHandshakes.pendingCount, g.slots.openCount + g.reservedSlots.openCount, g.rejectionLog.counts(),
+	}
 }

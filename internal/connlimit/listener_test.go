@@ -72,14 +72,14 @@ func open(t *testing.T, c connlimit.Config) *port {
 		t.Fatal(err)
 	}
 	t.Cleanup(a.Close)
-	svid, err := a.Issue("/server", time.Hour)
+	svid, err := a.IssueSVID("/server", time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
 	p := &port{t: t, authority: a, bundle: x509bundle.NewSet(a.Bundle()), log: &lines{}}
 	changed := make(chan struct{})
 	p.changed.Store(&changed)
-	c.TLS = identity.NewSource(svid, p.bundle).Server(anyone)
+	c.TLS = identity.NewSource(svid, p.bundle).ServerTLSConfig(anyone)
 	c.Identify = func(state tls.ConnectionState) (string, bool, error) {
 		id, err := identity.PeerID(state)
 		return id.Path(), id.Path() == "/operator", err
@@ -119,11 +119,11 @@ func (p *port) as(path string, life time.Duration) *tls.Conn {
 // shake makes the handshake on a connection.
 func (p *port) shake(c net.Conn, path string, life time.Duration) *tls.Conn {
 	p.t.Helper()
-	svid, err := p.authority.Issue(path, life)
+	svid, err := p.authority.IssueSVID(path, life)
 	if err != nil {
 		p.t.Fatal(err)
 	}
-	conn := tls.Client(c, identity.NewSource(svid, x509bundle.NewSet(p.authority.Bundle())).Client(anyone))
+	conn := tls.Client(c, identity.NewSource(svid, x509bundle.NewSet(p.authority.Bundle())).ClientTLSConfig(anyone))
 	ctx, cancel := context.WithTimeout(p.t.Context(), timeout)
 	defer cancel()
 	if err := conn.HandshakeContext(ctx); err != nil {

@@ -42,8 +42,8 @@ type rejectionLog struct {
 }
 
 type rejectionCount struct {
-	count, logged uint64 // in all, and up to the last line
-	loggedAt      time.Time
+	total, totalAtLastLog uint64 // in all, and up to the last line
+	loggedAt              time.Time
 }
 
 // add counts a refusal. client is an address or an identity, and err the cause, if there is one.
@@ -57,10 +57,10 @@ func (r *rejectionLog) add(why rejectReason, client string, err error) {
 		k = &rejectionCount{}
 		r.byReason[why] = k
 	}
-	k.count++
-	n, due := k.count-k.logged, k.loggedAt.IsZero() || time.Since(k.loggedAt) >= logInterval
+	k.total++
+	n, due := k.total-k.totalAtLastLog, k.loggedAt.IsZero() || time.Since(k.loggedAt) >= logInterval
 	if due {
-		k.logged, k.loggedAt = k.count, time.Now()
+		k.totalAtLastLog, k.loggedAt = k.total, time.Now()
 	}
 	r.mu.Unlock()
 	if !due || why == reasonClientClosed {
@@ -83,7 +83,7 @@ func (r *rejectionLog) counts() map[string]uint64 {
 	defer r.mu.Unlock()
 	counts := make(map[string]uint64, len(r.byReason))
 	for why, k := range r.byReason {
-		counts[string(why)] = k.count
+		counts[string(why)] = k.total
 	}
 	return counts
 }

@@ -8,30 +8,30 @@ import (
 // connSlots holds open connections by identity. The mutex of the listener guards it.
 type connSlots struct {
 	Limits
-	anonymous  bool // holders are addresses, because clients have no identity
-	open       int
-	byIdentity map[string]connSet
+	keyedByAddress bool // holders are addresses, because clients have no identity
+	openCount      int
+	byIdentity     map[string]connSet
 }
 
 // connSet is the set of open connections of one identity.
-type connSet map[*conn]struct{}
+type connSet map[*trackedConn]struct{}
 
-// activity says how much a connection is needed.
-type activity int
+// connActivity says how much a connection is needed.
+type connActivity int
 
 const (
-	activityIdle   activity = iota
-	activityBusy            // it carries a request
-	activityRecent          // it may carry its first request at any moment
+	activityIdle   connActivity = iota
+	activityBusy                // it carries a request
+	activityRecent              // it may carry its first request at any moment
 )
 
 // recentActivityWindow is the time after the handshake, or after the last request, in which a connection is fresh.
 const recentActivityWindow = time.Second
 
 // activity returns the use of c. recent is the time since which a connection is fresh, in nanoseconds.
-func (c *conn) activity(recent int64) activity {
+func (c *trackedConn) activity(recent int64) connActivity {
 	switch {
-	case c.busy.Load():
+	case c.isBusy.Load():
 		return activityBusy
 	case c.lastActive.Load() > recent:
 		return activityRecent
@@ -49,15 +49,15 @@ func (c *conn) activity(recent int64) activity {
 //
 // acquire returns the connection that made room, which the caller must close. It returns false if there is
 // none.
-func (p *connSlots) acquire(c *conn) (out *conn, ok bool) {
+func (p *connSlots) acquire(c *trackedConn) (out *trackedConn, ok bool) {
 	mine := p.byIdentity[c.identity]
 	recent := time.Now().Add(-recentActivityWindow).UnixNano() // one clock reading for thousands of connections
 	switch {
-	case p.anonymous && p.open >= p.Total:
+	case p.keyedByAddress && p.openCount >= p.Total:
 		out = p.evictionCandidate(recent, 0, activityIdle, activityBusy, activityRecent)
 	case len(mine) >= p.PerIdentity:
 		out = mine.leastRecentlyActive(recent, activityIdle, activityRecent)
-	case p.open >= p.Total:
+	case p.openCount >= p.Total:
 		if out = p.evictionCandidate(recent, len(mine), activityIdle); out == nil {
 			out = p.evictionCandidate(recent, len(mine)+2, activityBusy)
 		}
@@ -79,13 +79,13 @@ func (p *connSlots) acquire(c *conn) (out *conn, ok bool) {
 		p.byIdentity[c.identity] = mine
 	}
 	mine[c] = struct{}{}
-	p.open++
+	p.openCount++
 	return out, true
 }
 
 // evictionCandidate returns the connection of one of these uses that was least recently active. It belongs to the
 // identity with the most connections, among those that have such a one, and at least as many as least says.
-func (p *connSlots) evictionCandidate(recent int64, least int, of ...activity) (oldest *conn) {
+func (p *connSlots) evictionCandidate(recent int64, least int, of ...connActivity) (oldest *trackedConn) {
 	for _, h := range p.byIdentity {
 		if len(h) < least {
 			continue
@@ -98,7 +98,7 @@ func (p *connSlots) evictionCandidate(recent int64, least int, of ...activity) (
 	return oldest
 }
 
-func (h connSet) leastRecentlyActive(recent int64, of ...activity) (oldest *conn) {
+func (h connSet) leastRecentlyActive(recent int64, of ...connActivity) (oldest *trackedConn) {
 	for c := range h {
 		if slices.Contains(of, c.activity(recent)) &&
 			(oldest == nil || c.lastActive.Load() < oldest.lastActive.Load()) {
@@ -108,13 +108,13 @@ func (h connSet) leastRecentlyActive(recent int64, of ...activity) (oldest *conn
 	return oldest
 }
 
-func (p *connSlots) release(c *conn) {
+func (p *connSlots) release(c *trackedConn) {
 	h := p.byIdentity[c.identity]
 	if _, ok := h[c]; !ok {
 		return
 	}
 	delete(h, c)
-	p.open--
+	p.openCount--
 	if len(h) == 0 {
 		delete(p.byIdentity, c.identity)
 	}

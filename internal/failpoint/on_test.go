@@ -12,15 +12,15 @@ func TestDiesAtTheNamedHit(t *testing.T) {
 	var died []Name
 	armed.die = func(n Name) { died = append(died, n) }
 	armed.left = parse("seal.commit.before@2,keeper.place.after")
-	Hit(SealCommitAfter)
-	Hit(SealCommitBefore)
+	Hit(AfterShareSetCommit)
+	Hit(BeforeShareSetCommit)
 	if len(died) != 0 {
 		t.Fatalf("died early, at %v", died)
 	}
-	Hit(SealCommitBefore)
-	Hit(SealCommitBefore)
-	Hit(KeeperPlaceAfter)
-	if len(died) != 2 || died[0] != SealCommitBefore || died[1] != KeeperPlaceAfter {
+	Hit(BeforeShareSetCommit)
+	Hit(BeforeShareSetCommit)
+	Hit(AfterKeeperStoresShare)
+	if len(died) != 2 || died[0] != BeforeShareSetCommit || died[1] != AfterKeeperStoresShare {
 		t.Fatalf("died at %v, want once at each of the two", died)
 	}
 }
@@ -30,14 +30,14 @@ func TestFileTriggersKillOnce(t *testing.T) {
 	armed.die = func(n Name) { died = append(died, n) }
 	armed.file = filepath.Join(t.TempDir(), "armed")
 	defer func() { armed.file = "" }()
-	Hit(SealCommitBefore)
-	if err := os.WriteFile(armed.file, []byte(SealCommitBefore), 0o600); err != nil {
+	Hit(BeforeShareSetCommit)
+	if err := os.WriteFile(armed.file, []byte(BeforeShareSetCommit), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	Hit(SealCommitAfter)
-	Hit(SealCommitBefore)
-	Hit(SealCommitBefore)
-	if len(died) != 1 || died[0] != SealCommitBefore {
+	Hit(AfterShareSetCommit)
+	Hit(BeforeShareSetCommit)
+	Hit(BeforeShareSetCommit)
+	if len(died) != 1 || died[0] != BeforeShareSetCommit {
 		t.Fatalf("died at %v", died)
 	}
 }
@@ -48,13 +48,13 @@ func TestFileTriggersFreezeOnce(t *testing.T) {
 	armed.freeze = func(n Name) { frozen = append(frozen, n) }
 	armed.file = filepath.Join(t.TempDir(), "armed")
 	defer func() { armed.file = "" }()
-	if err := os.WriteFile(armed.file, []byte(FreezePrefix+SealCommitBefore), 0o600); err != nil {
+	if err := os.WriteFile(armed.file, []byte(FreezePrefix+BeforeShareSetCommit), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	Hit(SealCommitAfter)
-	Hit(SealCommitBefore)
-	Hit(SealCommitBefore)
-	if len(died) != 0 || len(frozen) != 1 || frozen[0] != SealCommitBefore {
+	Hit(AfterShareSetCommit)
+	Hit(BeforeShareSetCommit)
+	Hit(BeforeShareSetCommit)
+	if len(died) != 0 || len(frozen) != 1 || frozen[0] != BeforeShareSetCommit {
 		t.Fatalf("died at %v, frozen at %v", died, frozen)
 	}
 }

@@ -27,9 +27,9 @@ const tickInterval = Threshold / 8
 type Detector struct {
 	now func() time.Time
 
-	mu    sync.Mutex // guards the fields below
-	last  time.Time  // time at which the clocks were last read
-	count uint64
+	mu          sync.Mutex // guards the fields below
+	lastTick    time.Time  // time at which the clocks were last read
+	freezeCount uint64
 }
 
 // New returns a counter that reads the clock with now, or with time.Now when now is nil. The caller
@@ -38,7 +38,7 @@ func New(now func() time.Time) *Detector {
 	if now == nil {
 		now = time.Now
 	}
-	return &Detector{now: now, last: now()}
+	return &Detector{now: now, lastTick: now()}
 }
 
 // Run reads the clocks regularly until ctx ends. Without it, a long time without requests would
@@ -62,9 +62,9 @@ func (c *Detector) Count() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := c.now()
-	if now.Sub(c.last) > Threshold || now.Round(0).Sub(c.last.Round(0)) > Threshold {
-		c.count++
+	if now.Sub(c.lastTick) > Threshold || now.Round(0).Sub(c.lastTick.Round(0)) > Threshold {
+		c.freezeCount++
 	}
-	c.last = now
-	return c.count
+	c.lastTick = now
+	return c.freezeCount
 }

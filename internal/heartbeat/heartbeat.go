@@ -24,12 +24,12 @@ import (
 // assertion.
 type Transport struct {
 	*raft.NetworkTransport
-	loop      chan raft.RPC // to the main loop
-	done      chan struct{}
-	wg        sync.WaitGroup
-	once      sync.Once
-	raftState func() (RaftState, bool)
-	grace     time.Duration
+	toMainLoop  chan raft.RPC // to the main loop
+	done        chan struct{}
+	wg          sync.WaitGroup
+	once        sync.Once
+	raftState   func() (RaftState, bool)
+	gracePeriod time.Duration
 }
 
 // ResponderDelay is how long the product waits for the main loop before the responder may answer.
@@ -52,10 +52,10 @@ var _ raft.WithPreVote = (*Transport)(nil) // without this, pre-vote would be si
 func New(inner *raft.NetworkTransport, grace time.Duration, peek func() (RaftState, bool)) *Transport {
 	return &Transport{
 		NetworkTransport: inner,
-		loop:             make(chan raft.RPC),
+		toMainLoop:       make(chan raft.RPC),
 		done:             make(chan struct{}),
 		raftState:        peek,
-		grace:            grace,
+		gracePeriod:      grace,
 	}
 }
 
@@ -77,11 +77,11 @@ func (t *Transport) Run(take func(raft.RPC) bool) {
 }
 
 // Consumer returns the channel from which the main loop receives its messages.
-func (t *Transport) Consumer() <-chan raft.RPC { return t.loop }
+func (t *Transport) Consumer() <-chan raft.RPC { return t.toMainLoop }
 
 // MainLoop returns the sending end of Consumer's channel. After Done is closed, the main loop no longer
 // receives from it.
-func (t *Transport) MainLoop() chan<- raft.RPC { return t.loop }
+func (t *Transport) MainLoop() chan<- raft.RPC { return t.toMainLoop }
 
 // Done returns a channel that Close closes.
 func (t *Transport) Done() <-chan struct{} { return t.done }
@@ -89,7 +89,7 @@ func (t *Transport) Done() <-chan struct{} { return t.done }
 // Deliver waits until the main loop accepts rpc. It returns false when the transport was closed.
 func (t *Transport) Deliver(rpc raft.RPC) bool {
 	select {
-	case t.loop <- rpc:
+	case t.toMainLoop <- rpc:
 		return true
 	case <-t.done:
 		return false
@@ -112,24 +112,24 @@ func (t *Transport) Close() error {
 
 // handleHeartbeat runs in the goroutine of a connection, which waits for the answer.
 func (t *Transport) handleHeartbeat(rpc raft.RPC) {
-	timer := time.NewTimer(t.grace)
+	timer := time.NewTimer(t.gracePeriod)
 	defer timer.Stop()
 	for {
 		select {
-		case t.loop <- rpc:
+		case t.toMainLoop <- rpc:
 			return
 		case <-t.done:
 			return
 		case <-timer.C:
-			if t.respond(rpc) {
+			if t.respondForMainLoop(rpc) {
 				return
 			}
-			timer.Reset(t.grace)
+			timer.Reset(t.gracePeriod)
 		}
 	}
 }
 
-// respond answers a heartbeat with success for a busy main loop, if this peer follows the sender in
+// respondForMainLoop answers a heartbeat with success for a busy main loop, if this peer follows the sender in
 // the sender's term. It writes nothing.
 //
 // Success only means that this peer had voted for no newer leader when the request arrived. The
@@ -139,7 +139,7 @@ func (t *Transport) handleHeartbeat(rpc raft.RPC) {
 // respond reads the state and the leader before the term. They can be out of date in two cases. In
 // the first, the term has changed too. In the second, the main loop has just begun an election. It
 // then increases the term before it asks any peer for a vote.
-func (t *Transport) respond(rpc raft.RPC) bool {
+func (t *Transport) respondForMainLoop(rpc raft.RPC) bool {
 	req, ok := rpc.Command.(*raft.AppendEntriesRequest)
 	if !ok {
 		return false

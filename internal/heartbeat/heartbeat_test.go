@@ -76,7 +76,7 @@ func TestResponderAnswersOnlyCurrentLeader(t *testing.T) {
 	} {
 		tr := &Transport{raftState: func() (RaftState, bool) { return tc.raft, true }}
 		rpc, ch := heartbeatOf(tc.from, tc.term)
-		if got := tr.respond(rpc); got != tc.answer || len(ch) != map[bool]int{true: 1}[got] {
+		if got := tr.respondForMainLoop(rpc); got != tc.answer || len(ch) != map[bool]int{true: 1}[got] {
 			t.Errorf("%s: answered %v", tc.name, got)
 		}
 		if tc.answer {
@@ -87,12 +87,12 @@ func TestResponderAnswersOnlyCurrentLeader(t *testing.T) {
 		}
 	}
 	tr := &Transport{raftState: func() (RaftState, bool) { return nil, false }}
-	if rpc, _ := heartbeatOf("l", 1); tr.respond(rpc) {
+	if rpc, _ := heartbeatOf("l", 1); tr.respondForMainLoop(rpc) {
 		t.Error("answered before Raft runs")
 	}
 	vote := raft.RPC{Command: &raft.RequestVoteRequest{}, RespChan: make(chan raft.RPCResponse, 1)}
 	tr.raftState = func() (RaftState, bool) { return fixedRaft{raft.Follower, "l", 0}, true }
-	if tr.respond(vote) {
+	if tr.respondForMainLoop(vote) {
 		t.Error("answered a vote")
 	}
 }

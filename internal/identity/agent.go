@@ -27,7 +27,7 @@ import (
 const retryInterval = time.Second
 
 var (
-	errClosed       = errors.New("identity: the source is closed")
+	errClosed       = errors.New("identity: the SVID source is closed")
 	errUnregistered = errors.New(
 		"the SPIFFE agent has no identity for this process: register a workload entry that selects it")
 )

@@ -43,7 +43,7 @@ func newAuthority(t *testing.T, domain string, ttl time.Duration) *devca.Authori
 
 func openSource(t *testing.T, a *devca.Authority, path string) *identity.Source {
 	t.Helper()
-	socket, err := a.Add(path)
+	socket, err := a.AddIdentity(path)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -111,8 +111,8 @@ func TestMutualIdentity(t *testing.T) {
 	if left := time.Until(nexus.Expiry()); left < 50*time.Minute || left > time.Hour {
 		t.Fatalf("expiry in %s", left)
 	}
-	srv, cli, srvErr, cliErr := handshake(t, nexus.Server(allowAnyID, "h2", "http/1.1"),
-		app.Client(allowAnyID, "http/1.1"))
+	srv, cli, srvErr, cliErr := handshake(t, nexus.ServerTLSConfig(allowAnyID, "h2", "http/1.1"),
+		app.ClientTLSConfig(allowAnyID, "http/1.1"))
 	if srvErr != nil || cliErr != nil {
 		t.Fatal(srvErr, cliErr)
 	}
@@ -144,46 +144,65 @@ func TestHandshakeRejectsUntrustedPeers(t *testing.T) {
 	deny := func(id spiffeid.ID) error { return errors.New("not you") }
 
 	offline := func(a *devca.Authority, path string, ttl time.Duration) *identity.Source {
-		svid, err := a.Issue(path, ttl)
+		svid, err := a.IssueSVID(path, ttl)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return identity.NewSource(svid, x509bundle.NewSet(a.Bundle()))
 	}
 	long := func(bytes int) *tls.Config {
-		return offline(a, "/"+strings.Repeat("x", bytes-len("spiffe://spike.ist/")), time.Hour).Client(allowAnyID)
+		return offline(a, "/"+strings.Repeat("x", bytes-len("spiffe://spike.ist/")), time.Hour).
+			ClientTLSConfig(allowAnyID)
 	}
-	noCert := server.Client(allowAnyID)
+	noCert := server.ClientTLSConfig(allowAnyID)
 	noCert.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 		return &tls.Certificate{}, nil
 	}
-	old := offline(a, "/workload/web", time.Hour).Client(allowAnyID)
+	old := offline(a, "/workload/web", time.Hour).ClientTLSConfig(allowAnyID)
 	old.MaxVersion = tls.VersionTLS11
-	tls12 := offline(a, "/workload/web", time.Hour).Client(allowAnyID)
+	tls12 := offline(a, "/workload/web", time.Hour).ClientTLSConfig(allowAnyID)
 	tls12.MaxVersion = tls.VersionTLS12
 
 	cases := []struct {
 		name           string
 		server, client *tls.Config
 	}{
-		{"no certificate", server.Server(allowAnyID), noCert},
-		{"other trust domain", server.Server(allowAnyID), openSource(t, b, "/workload/web").Client(allowAnyID)},
+		{"no certificate", server.ServerTLSConfig(allowAnyID), noCert},
+		{
+			"other trust domain", server.ServerTLSConfig(allowAnyID),
+			openSource(t, b, "/workload/web").ClientTLSConfig(allowAnyID),
+		},
 		{
 			"same domain name, other authority",
-			server.Server(allowAnyID), offline(twin, "/workload/web", time.Hour).Client(allowAnyID),
+			server.ServerTLSConfig(allowAnyID), offline(twin, "/workload/web", time.Hour).ClientTLSConfig(allowAnyID),
 		},
-		{"expired client", server.Server(allowAnyID), offline(a, "/workload/web", -time.Minute).Client(allowAnyID)},
 		{
-			"expired server", offline(a, "/spike/nexus/nexus-1", -time.Minute).Server(allowAnyID),
-			offline(a, "/workload/web", time.Hour).Client(allowAnyID),
+			"expired client", server.ServerTLSConfig(allowAnyID),
+			offline(a, "/workload/web", -time.Minute).ClientTLSConfig(allowAnyID),
 		},
-		{"id of 2,049 bytes", server.Server(allowAnyID), long(2049)},
-		{"server says no", server.Server(deny), offline(a, "/workload/web", time.Hour).Client(allowAnyID)},
-		{"server names nobody", server.Server(nil), offline(a, "/workload/web", time.Hour).Client(allowAnyID)},
-		{"client says no", server.Server(allowAnyID), offline(a, "/workload/web", time.Hour).Client(deny)},
-		{"client names nobody", server.Server(allowAnyID), offline(a, "/workload/web", time.Hour).Client(nil)},
-		{"TLS 1.1", server.Server(allowAnyID), old},
-		{"TLS 1.2 on a peer link", identity.RequireTLS13(server.Server(allowAnyID)), tls12},
+		{
+			"expired server", offline(a, "/spike/nexus/nexus-1", -time.Minute).ServerTLSConfig(allowAnyID),
+			offline(a, "/workload/web", time.Hour).ClientTLSConfig(allowAnyID),
+		},
+		{"id of 2,049 bytes", server.ServerTLSConfig(allowAnyID), long(2049)},
+		{
+			"server says no", server.ServerTLSConfig(deny),
+			offline(a, "/workload/web", time.Hour).ClientTLSConfig(allowAnyID),
+		},
+		{
+			"server names nobody", server.ServerTLSConfig(nil),
+			offline(a, "/workload/web", time.Hour).ClientTLSConfig(allowAnyID),
+		},
+		{
+			"client says no", server.ServerTLSConfig(allowAnyID),
+			offline(a, "/workload/web", time.Hour).ClientTLSConfig(deny),
+		},
+		{
+			"client names nobody", server.ServerTLSConfig(allowAnyID),
+			offline(a, "/workload/web", time.Hour).ClientTLSConfig(nil),
+		},
+		{"TLS 1.1", server.ServerTLSConfig(allowAnyID), old},
+		{"TLS 1.2 on a peer link", identity.RequireTLS13(server.ServerTLSConfig(allowAnyID)), tls12},
 	}
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
@@ -194,12 +213,14 @@ func TestHandshakeRejectsUntrustedPeers(t *testing.T) {
 		})
 	}
 	t.Run("id of 2,048 bytes", func(t *testing.T) {
-		if _, _, srvErr, cliErr := handshake(t, server.Server(allowAnyID), long(2048)); srvErr != nil || cliErr != nil {
+		if _, _, srvErr, cliErr := handshake(t, server.ServerTLSConfig(allowAnyID), long(2048)); srvErr != nil ||
+			cliErr != nil {
 			t.Fatal(srvErr, cliErr)
 		}
 	})
 	t.Run("TLS 1.2 elsewhere", func(t *testing.T) {
-		if _, _, srvErr, cliErr := handshake(t, server.Server(allowAnyID), tls12); srvErr != nil || cliErr != nil {
+		if _, _, srvErr, cliErr := handshake(t, server.ServerTLSConfig(allowAnyID), tls12); srvErr != nil ||
+			cliErr != nil {
 			t.Fatal(srvErr, cliErr)
 		}
 	})
@@ -209,13 +230,13 @@ func TestRotationReachesRunningConfigurations(t *testing.T) {
 	t.Parallel()
 	a := newAuthority(t, "spike.ist", time.Hour)
 	nexus, app := openSource(t, a, "/spike/nexus/nexus-1"), openSource(t, a, "/workload/web")
-	server, client := nexus.Server(allowAnyID), app.Client(allowAnyID)
+	server, client := nexus.ServerTLSConfig(allowAnyID), app.ClientTLSConfig(allowAnyID)
 	_, before, _, err := handshake(t, server, client)
 	if err != nil {
 		t.Fatal(err)
 	}
 	changed := nexus.Changed()
-	if err := a.Rotate("/spike/nexus/nexus-1"); err != nil {
+	if err := a.RotateSVID("/spike/nexus/nexus-1"); err != nil {
 		t.Fatal(err)
 	}
 	select {
@@ -257,8 +278,8 @@ func TestRotationByAge(t *testing.T) {
 func TestSessionsAreNeverResumed(t *testing.T) {
 	t.Parallel()
 	a := newAuthority(t, "spike.ist", time.Hour)
-	server, client := openSource(t, a, "/spike/nexus/n").Server(allowAnyID),
-		openSource(t, a, "/workload/web").Client(allowAnyID)
+	server, client := openSource(t, a, "/spike/nexus/n").ServerTLSConfig(allowAnyID),
+		openSource(t, a, "/workload/web").ClientTLSConfig(allowAnyID)
 	client.ClientSessionCache = tls.NewLRUClientSessionCache(8) // a careless client setting must not matter
 	client.SessionTicketsDisabled = false
 	for range 2 {
@@ -303,9 +324,9 @@ func TestClosedSourceRefuses(t *testing.T) {
 	t.Parallel()
 	a := newAuthority(t, "spike.ist", time.Hour)
 	server, app := openSource(t, a, "/spike/nexus/n"), openSource(t, a, "/workload/web")
-	cfg := server.Server(allowAnyID)
+	cfg := server.ServerTLSConfig(allowAnyID)
 	server.Close()
-	if _, _, srvErr, _ := handshake(t, cfg, app.Client(allowAnyID)); srvErr == nil {
+	if _, _, srvErr, _ := handshake(t, cfg, app.ClientTLSConfig(allowAnyID)); srvErr == nil {
 		t.Fatal("a closed source still makes handshakes")
 	}
 	if !server.ID().IsZero() || !server.Expiry().IsZero() {
@@ -325,7 +346,7 @@ func TestSourceUsesOnlyItsOwnID(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			a := newAuthority(t, "spike.ist", time.Hour)
-			socket, err := a.Add(own)
+			socket, err := a.AddIdentity(own)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -379,7 +400,7 @@ func TestRefusedByTheAgent(t *testing.T) {
 	t.Parallel()
 	a := newAuthority(t, "spike.ist", time.Hour)
 	const path = "/workload/web"
-	socket, err := a.Add(path)
+	socket, err := a.AddIdentity(path)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -62,9 +62,9 @@ type Options struct {
 // Source is the identity of this process: its SVID and the trust bundles. Both are kept current
 // in the background. All methods are safe for concurrent use.
 type Source struct {
-	svids   x509svid.Source
-	bundles x509bundle.Source
-	agent   *agentWatcher // nil for a Source made by NewSource
+	svids        x509svid.Source
+	bundles      x509bundle.Source
+	agentWatcher *agentWatcher // nil for a Source made by NewSource
 }
 
 // NewSource returns a Source that reads from the given go-spiffe sources, which must renew
@@ -93,7 +93,7 @@ func Open(ctx context.Context, o Options) (*Source, error) {
 		return nil, fmt.Errorf("identity: %w: %w", ErrUnavailable, err)
 	}
 	if err = follower.waitForFirstSVID(wait, o.FailFast); err == nil {
-		return &Source{svids: follower, bundles: follower, agent: follower}, nil
+		return &Source{svids: follower, bundles: follower, agentWatcher: follower}, nil
 	}
 	defer follower.close()
 	if ctx.Err() != nil {
@@ -174,20 +174,20 @@ func (s *Source) IsDevelopment() bool {
 // next. Call it before reading them, so that no change is missed. The channel is nil for a Source
 // made by NewSource.
 func (s *Source) Changed() <-chan struct{} {
-	if s.agent == nil {
+	if s.agentWatcher == nil {
 		return nil
 	}
-	return s.agent.changedChan()
+	return s.agentWatcher.changedChan()
 }
 
 // Check returns an error if this process has no right to its identity any more: its SVID has ended,
 // or the agent's last answer had no SVID with the id of this process. It returns nil while the
 // agent is away and the SVID holds.
 func (s *Source) Check(now time.Time) error {
-	if s.agent == nil {
+	if s.agentWatcher == nil {
 		return nil
 	}
-	problem, refusal := s.agent.lastErrors()
+	problem, refusal := s.agentWatcher.lastErrors()
 	if end := s.Expiry(); !now.Before(end) {
 		if problem == "" {
 			problem = "the SPIFFE agent sent no new one"
@@ -200,8 +200,8 @@ func (s *Source) Check(now time.Time) error {
 // Close ends the connection to the Workload API. Later handshakes fail; existing connections
 // stay.
 func (s *Source) Close() error {
-	if s.agent == nil {
+	if s.agentWatcher == nil {
 		return nil
 	}
-	return s.agent.close()
+	return s.agentWatcher.close()
 }

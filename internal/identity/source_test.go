@@ -20,8 +20,8 @@ import (
 func TestClosedSourceVerifiesNothing(t *testing.T) {
 	t.Parallel()
 	s := openSource(t, newAuthority(t, "spike.ist", time.Hour), "/web")
-	server := s.Server(allowAnyID)
-	state, _, _, _ := handshake(t, server, s.Client(allowAnyID))
+	server := s.ServerTLSConfig(allowAnyID)
+	state, _, _, _ := handshake(t, server, s.ClientTLSConfig(allowAnyID))
 	if err := server.VerifyConnection(state); err != nil || !s.IsDevelopment() {
 		t.Fatal(err, s.IsDevelopment())
 	}

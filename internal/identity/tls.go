@@ -21,7 +21,7 @@ var (
 	ErrExpired = errors.New("identity: the peer's SVID is outside its validity period; it must reconnect")
 )
 
-// Server returns the configuration of a listener that demands a client SVID. It admits the
+// ServerTLSConfig returns the configuration of a listener that demands a client SVID. It admits the
 // clients for which authorize returns nil.
 //
 // authorize runs in every handshake, after the chain was verified. It must be safe for
@@ -29,7 +29,7 @@ var (
 // off.
 //
 // The listener also accepts TLS 1.2, which existing SPIKE applications may use; see RequireTLS13.
-func (s *Source) Server(authorize func(spiffeid.ID) error, alpn ...string) *tls.Config {
+func (s *Source) ServerTLSConfig(authorize func(spiffeid.ID) error, alpn ...string) *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS12,
 		NextProtos:             alpn,
@@ -40,10 +40,10 @@ func (s *Source) Server(authorize func(spiffeid.ID) error, alpn ...string) *tls.
 	}
 }
 
-// Client returns the configuration of a client that presents this process's SVID. It connects
+// ClientTLSConfig returns the configuration of a client that presents this process's SVID. It connects
 // only to servers for which authorize returns nil. Host names are not checked: the SPIFFE id is
 // the server's whole identity.
-func (s *Source) Client(authorize func(spiffeid.ID) error, alpn ...string) *tls.Config {
+func (s *Source) ClientTLSConfig(authorize func(spiffeid.ID) error, alpn ...string) *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS12,
 		NextProtos:             alpn,
@@ -101,7 +101,7 @@ func (s *Source) newConnectionVerifier(authorize func(spiffeid.ID) error) func(t
 	}
 }
 
-// PeerID returns the peer's identity on a connection made with Server or Client. The handshake
+// PeerID returns the peer's identity on a connection made with ServerTLSConfig or ClientTLSConfig. The handshake
 // has verified its chain. It returns ErrExpired once the peer's SVID has ended. A server that
 // calls PeerID for each request therefore stops serving expired identities.
 func PeerID(cs tls.ConnectionState) (spiffeid.ID, error) { return PeerIDAt(cs, time.Now()) }

@@ -161,7 +161,7 @@ func TestRecoverySharesAreDistributedToRecipients(t *testing.T) {
 	}
 	for i, f := range files {
 		file, err := recoveryfile.Parse([]byte(f.Content))
-		if err != nil || file.Index != i+1 || f.Share != i+1 || f.Name != file.FileName() || file.Threshold != 3 {
+		if err != nil || file.ShareIndex != i+1 || f.Share != i+1 || f.Name != file.FileName() || file.Threshold != 3 {
 			t.Fatal(err, f, file)
 		}
 		for who, identity := range identities {

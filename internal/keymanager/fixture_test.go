@@ -289,7 +289,7 @@ type fakeKeeper struct {
 	mu     sync.Mutex // guards the fields below
 	shares map[seal.ShareRef][]byte
 	roster keeper.MemberList
-	// onSettle, if set, replaces the next call of Activate. The Keeper learns the roster that it returns.
+	// onSettle, if set, replaces the next call of ActivateShare. The Keeper learns the roster that it returns.
 	onSettle func() (keeper.MemberList, error)
 }
 
@@ -304,7 +304,7 @@ func (m *fakeKeeper) restart() {
 
 func (m *fakeKeeper) Name() string { return m.name }
 
-func (m *fakeKeeper) Place(_ context.Context, slot seal.ShareRef, share []byte) error {
+func (m *fakeKeeper) PlaceShare(_ context.Context, slot seal.ShareRef, share []byte) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.world.noRefill.Load() {
@@ -314,7 +314,7 @@ func (m *fakeKeeper) Place(_ context.Context, slot seal.ShareRef, share []byte) 
 	return nil
 }
 
-func (m *fakeKeeper) Fetch(_ context.Context, slot seal.ShareRef) ([]byte, error) {
+func (m *fakeKeeper) FetchShare(_ context.Context, slot seal.ShareRef) ([]byte, error) {
 	if m.down.Load() {
 		return nil, errDown
 	}
@@ -326,7 +326,7 @@ func (m *fakeKeeper) Fetch(_ context.Context, slot seal.ShareRef) ([]byte, error
 	return nil, seal.ErrNoShare
 }
 
-func (m *fakeKeeper) Activate(_ context.Context, _ seal.ClusterRef, set [16]byte, _ uint64) (err error) {
+func (m *fakeKeeper) ActivateShare(_ context.Context, _ seal.ClusterRef, set [16]byte, _ uint64) (err error) {
 	if before := m.beforeSettle.Swap(nil); before != nil {
 		(*before)()
 	}
@@ -348,11 +348,11 @@ func (m *fakeKeeper) Activate(_ context.Context, _ seal.ClusterRef, set [16]byte
 	return nil
 }
 
-func (m *fakeKeeper) Prove(ctx context.Context, slot seal.ShareRef, nonce [32]byte) ([32]byte, error) {
+func (m *fakeKeeper) ProveShare(ctx context.Context, slot seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 	if before := m.beforeProof.Swap(nil); before != nil {
 		(*before)()
 	}
-	share, err := m.Fetch(ctx, slot)
+	share, err := m.FetchShare(ctx, slot)
 	if err != nil {
 		return [32]byte{}, err
 	}

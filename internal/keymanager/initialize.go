@@ -16,7 +16,7 @@ func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 	if !c.replica.View().IsBootstrapped() {
 		return secret.Errorf(secret.CodeUnavailable, "the cluster is still forming: all peers must be running")
 	}
-	keepers := c.keepers.sealKeepers()
+	keepers := c.keeperMonitor.sealKeepers()
 	if q.Shares == 0 {
 		q.Shares = len(keepers)
 	}
@@ -33,7 +33,7 @@ func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 	}
 	err := c.seal.Initialize(ctx, c.ledger(), seal.SplitOptions{
 		Keepers:          keepers,
-		Shares:           q.Shares,
+		ShareCount:       q.Shares,
 		Threshold:        q.Threshold,
 		AllowSingleShare: q.AllowSingleShare,
 	})

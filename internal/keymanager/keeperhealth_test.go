@@ -190,7 +190,7 @@ func TestKeepersServeMembersOnly(t *testing.T) {
 	if err != nil || len(held) != 1 {
 		t.Fatal(held, err)
 	}
-	if _, err := joining.Fetch(ctx, held[0]); !errors.Is(err, seal.ErrNotMember) {
+	if _, err := joining.FetchShare(ctx, held[0]); !errors.Is(err, seal.ErrNotMember) {
 		t.Errorf("a peer got a share before it was a member: %v", err)
 	}
 	su := c.Client(nodetest.RolePath("superuser"), 0)
@@ -205,7 +205,7 @@ func TestKeepersServeMembersOnly(t *testing.T) {
 	})
 	nodetest.Eventually(t, "it is removed", func() error { return su.RemoveMember(ctx, id) })
 	nodetest.Eventually(t, "Keepers refuse it", func() error {
-		share, err := joining.Fetch(ctx, held[0])
+		share, err := joining.FetchShare(ctx, held[0])
 		if !errors.Is(err, seal.ErrNotMember) {
 			return fmt.Errorf("%d bytes, %w", len(share), err)
 		}
@@ -225,7 +225,7 @@ func TestRemovalReachesTheKeepersOfASealedCluster(t *testing.T) {
 	awaitProof := func(want error) {
 		t.Helper()
 		nodetest.Eventually(t, "the Keeper knows the members", func() error {
-			if _, err := k.Prove(ctx, held[0], [32]byte{}); !errors.Is(err, want) {
+			if _, err := k.ProveShare(ctx, held[0], [32]byte{}); !errors.Is(err, want) {
 				return fmt.Errorf("%v, not %v", err, want)
 			}
 			return nil
@@ -268,7 +268,7 @@ func TestSlowUndoneRecoveryGetsItsKeys(t *testing.T) {
 		nodetest.Eventually(t, "the Keeper knows of the recovery", func() error {
 			held, err := k.ListShares(ctx)
 			if err == nil {
-				_, err = k.Fetch(ctx, held[len(held)-1])
+				_, err = k.FetchShare(ctx, held[len(held)-1])
 			}
 			return err
 		})

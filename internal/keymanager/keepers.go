@@ -36,7 +36,7 @@ type Keeper interface {
 // keeperMonitor checks the Keepers for this peer. Concurrent callers share one check. It is safe for
 // concurrent use.
 type keeperMonitor struct {
-	list    []Keeper
+	keepers []Keeper
 	replica *replica.Replica
 	seal    *seal.Seal
 	log     *slog.Logger
@@ -44,15 +44,15 @@ type keeperMonitor struct {
 	ctx     context.Context
 
 	mu              sync.Mutex // guards the rest
-	inFlight        *healthCheck
-	lastCheck       *healthCheck         // last finished check
+	inFlight        *keeperHealthCheck
+	lastCheck       *keeperHealthCheck   // last finished check
 	lastContact     map[string]time.Time // time of the last answer of each Keeper
 	tooFewSince     time.Time            // time since which too few Keepers are good; zero if enough are
-	lastRefillCheck *healthCheck         // last check of the refilling loop
+	lastRefillCheck *keeperHealthCheck   // last check of the refilling loop
 }
 
-// healthCheck is one check of all Keepers. Its results are valid when done is closed.
-type healthCheck struct {
+// keeperHealthCheck is one check of all Keepers. Its results are valid when done is closed.
+type keeperHealthCheck struct {
 	startedAt     time.Time
 	done          chan struct{}
 	shareSet      seal.ShareSet
@@ -65,11 +65,11 @@ type healthCheck struct {
 }
 
 // wasSealed reports whether this peer had no keys during the check.
-func (l *healthCheck) wasSealed() bool { return l.shareSetInUse == [16]byte{} }
+func (l *keeperHealthCheck) wasSealed() bool { return l.shareSetInUse == [16]byte{} }
 
 // canVerifyProofs reports whether this peer had the root key of the checked set, and so could verify
 // proofs. It lacks that key while it is sealed, and for a moment after a rekey.
-func (l *healthCheck) canVerifyProofs() bool { return l.shareSetInUse == l.shareSet.ID }
+func (l *keeperHealthCheck) canVerifyProofs() bool { return l.shareSetInUse == l.shareSet.ID }
 
 // keeperStatus is what a Keeper says about itself.
 type keeperStatus struct {
@@ -79,7 +79,7 @@ type keeperStatus struct {
 
 // healthyCount returns the number of Keepers that have proved their share. If this peer lacked the root
 // key, it counts the Keepers that say that they hold it.
-func (l *healthCheck) healthyCount() int {
+func (l *keeperHealthCheck) healthyCount() int {
 	good := seal.CountHealthy(l.reports)
 	for _, r := range l.reports {
 		if r.Health == seal.HealthUnverified {
@@ -91,16 +91,16 @@ func (l *healthCheck) healthyCount() int {
 
 // sealKeepers returns the Keepers in the type that package seal needs.
 func (k *keeperMonitor) sealKeepers() []seal.Keeper {
-	list := make([]seal.Keeper, len(k.list))
-	for i := range k.list {
-		list[i] = k.list[i]
+	list := make([]seal.Keeper, len(k.keepers))
+	for i := range k.keepers {
+		list[i] = k.keepers[i]
 	}
 	return list
 }
 
 // isCurrent reports whether l is of the current share set, and whether this peer still has the
 // root key that it had then.
-func (k *keeperMonitor) isCurrent(l *healthCheck) bool {
+func (k *keeperMonitor) isCurrent(l *keeperHealthCheck) bool {
 	set := replica.SealState(k.replica.View()).Committed
 	inUse, _ := k.seal.ShareSetInUse()
 	return l.err == nil && set != nil && set.ID == l.shareSet.ID && inUse == l.shareSetInUse
@@ -108,7 +108,7 @@ func (k *keeperMonitor) isCurrent(l *healthCheck) bool {
 
 // checkSince returns a check that began at or after since. It may be the last check, the one in
 // progress, or a new one. A check that a rekey or a seal has overtaken is repeated.
-func (k *keeperMonitor) checkSince(ctx context.Context, since time.Time) (*healthCheck, error) {
+func (k *keeperMonitor) checkSince(ctx context.Context, since time.Time) (*keeperHealthCheck, error) {
 	for {
 		k.mu.Lock()
 		if l := k.lastCheck; l != nil && !l.startedAt.Before(since) && k.isCurrent(l) {
@@ -117,7 +117,7 @@ func (k *keeperMonitor) checkSince(ctx context.Context, since time.Time) (*healt
 		}
 		l := k.inFlight
 		if l == nil {
-			l = &healthCheck{startedAt: k.now(), done: make(chan struct{})}
+			l = &keeperHealthCheck{startedAt: k.now(), done: make(chan struct{})}
 			k.inFlight = l
 			go k.runCheck(l)
 		}
@@ -133,7 +133,7 @@ func (k *keeperMonitor) checkSince(ctx context.Context, since time.Time) (*healt
 	}
 }
 
-func (k *keeperMonitor) runCheck(l *healthCheck) {
+func (k *keeperMonitor) runCheck(l *keeperHealthCheck) {
 	ctx, cancel := context.WithTimeout(k.ctx, healthCheckTimeout)
 	defer cancel()
 	st := replica.SealState(k.replica.View())
@@ -141,7 +141,7 @@ func (k *keeperMonitor) runCheck(l *healthCheck) {
 		l.shareSet = *st.Committed
 	}
 	l.shareSetInUse, _ = k.seal.ShareSetInUse()
-	l.reports, l.err = k.seal.Inspect(ctx, st, k.sealKeepers())
+	l.reports, l.err = k.seal.InspectKeepers(ctx, st, k.sealKeepers())
 	if k.ctx.Err() != nil { // this peer stops, so no Keeper was asked
 		l.err = k.ctx.Err()
 	}
@@ -149,7 +149,7 @@ func (k *keeperMonitor) runCheck(l *healthCheck) {
 }
 
 // recordCheck stores the results of a finished check. A refill counts as a check.
-func (k *keeperMonitor) recordCheck(l *healthCheck) {
+func (k *keeperMonitor) recordCheck(l *keeperHealthCheck) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	for _, r := range l.reports {
@@ -170,7 +170,7 @@ func (k *keeperMonitor) recordCheck(l *healthCheck) {
 }
 
 // updateTooFewAlarm logs when the alarm begins and ends. The caller holds the mutex.
-func (k *keeperMonitor) updateTooFewAlarm(l *healthCheck) {
+func (k *keeperMonitor) updateTooFewAlarm(l *keeperHealthCheck) {
 	switch few := l.healthyCount() <= l.shareSet.Threshold; {
 	case few && k.tooFewSince.IsZero():
 		k.tooFewSince = k.now()
@@ -187,7 +187,7 @@ func (k *keeperMonitor) updateTooFewAlarm(l *healthCheck) {
 const alarmTooFewKeepers = "keepers-few"
 
 // describeTooFewKeepers returns the text of the alarm for the current numbers.
-func describeTooFewKeepers(l *healthCheck) string {
+func describeTooFewKeepers(l *keeperHealthCheck) string {
 	good, t := l.healthyCount(), l.shareSet.Threshold
 	text := fmt.Sprintf("%d of %d Keepers are good and %d are needed: ", good, l.shareSet.Shares, t)
 	switch {
@@ -208,7 +208,7 @@ func describeTooFewKeepers(l *healthCheck) string {
 }
 
 // alarms returns the alarms that result from a check.
-func (k *keeperMonitor) alarms(l *healthCheck) []types.Alarm {
+func (k *keeperMonitor) alarms(l *keeperHealthCheck) []types.Alarm {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if l.err != nil || l.healthyCount() > l.shareSet.Threshold {
@@ -231,7 +231,7 @@ func (k *keeperMonitor) lastContactTime(name string) *time.Time {
 }
 
 // status returns the result of a check for one Keeper.
-func (k *keeperMonitor) status(l *healthCheck, r seal.KeeperReport) types.KeeperStatus {
+func (k *keeperMonitor) status(l *keeperHealthCheck, r seal.KeeperReport) types.KeeperStatus {
 	status := types.KeeperStatus{
 		Name:        r.Name,
 		Index:       r.Index,
@@ -246,7 +246,7 @@ func (k *keeperMonitor) status(l *healthCheck, r seal.KeeperReport) types.Keeper
 }
 
 // setLastRefillCheck stores the last check of the refilling loop.
-func (k *keeperMonitor) setLastRefillCheck(l *healthCheck) {
+func (k *keeperMonitor) setLastRefillCheck(l *keeperHealthCheck) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.lastRefillCheck = l
@@ -254,7 +254,7 @@ func (k *keeperMonitor) setLastRefillCheck(l *healthCheck) {
 
 // KeeperNames returns the names of the Keepers that this peer knows.
 func (c *Manager) KeeperNames() (names []string) {
-	for _, k := range c.keepers.list {
+	for _, k := range c.keeperMonitor.keepers {
 		names = append(names, k.Name())
 	}
 	return names
@@ -262,9 +262,9 @@ func (c *Manager) KeeperNames() (names []string) {
 
 // RecentKeeperReports returns the recent reports of this peer's refilling loop, or false if there are none.
 func (c *Manager) RecentKeeperReports() ([]seal.KeeperReport, bool) {
-	c.keepers.mu.Lock()
-	defer c.keepers.mu.Unlock()
-	l := c.keepers.lastRefillCheck
+	c.keeperMonitor.mu.Lock()
+	defer c.keeperMonitor.mu.Unlock()
+	l := c.keeperMonitor.lastRefillCheck
 	if l == nil || c.now().Sub(l.startedAt) > metricsMaxAge {
 		return nil, false
 	}
@@ -275,22 +275,22 @@ func (c *Manager) RecentKeeperReports() ([]seal.KeeperReport, bool) {
 // the cluster.
 func (c *Manager) KeeperStatus(ctx context.Context) ([]types.KeeperStatus, []types.Alarm) {
 	list := []types.KeeperStatus{}
-	l, err := c.keepers.checkSince(ctx, c.now().Add(-statusMaxAge))
+	l, err := c.keeperMonitor.checkSince(ctx, c.now().Add(-statusMaxAge))
 	if err != nil {
 		for _, name := range c.KeeperNames() {
 			list = append(list, types.KeeperStatus{
 				Name:        name,
 				Health:      "unknown",
 				Detail:      err.Error(),
-				LastContact: c.keepers.lastContactTime(name),
+				LastContact: c.keeperMonitor.lastContactTime(name),
 			})
 		}
 		return list, nil
 	}
 	for _, r := range l.reports {
-		list = append(list, c.keepers.status(l, r))
+		list = append(list, c.keeperMonitor.status(l, r))
 	}
-	return list, c.keepers.alarms(l)
+	return list, c.keeperMonitor.alarms(l)
 }
 
 // ListKeepers returns everything that this peer knows about the ListKeepers, and the status that each one
@@ -304,7 +304,7 @@ func (c *Manager) ListKeepers(ctx context.Context, prove bool) (answer types.Kee
 	if !prove {
 		since = since.Add(-statusMaxAge)
 	}
-	l, err := c.keepers.checkSince(ctx, since)
+	l, err := c.keeperMonitor.checkSince(ctx, since)
 	switch {
 	case errors.Is(err, seal.ErrNotInitialized):
 		return answer, secret.Errorf(secret.CodeUnavailable,
@@ -330,8 +330,8 @@ func (c *Manager) ListKeepers(ctx context.Context, prove bool) (answer types.Kee
 	if pending := replica.SealState(c.replica.View()).Pending; pending != nil {
 		answer.PendingSet = hex.EncodeToString(pending.ID[:])
 	}
-	for i, in := range c.keepers.fetchStatuses(l) {
-		answer.Keepers[i] = in.toKeeperInfo(c.keepers.status(l, l.reports[i]))
+	for i, in := range c.keeperMonitor.fetchStatuses(l) {
+		answer.Keepers[i] = in.toKeeperInfo(c.keeperMonitor.status(l, l.reports[i]))
 	}
 	return answer, nil
 }
@@ -343,16 +343,16 @@ func sealedCannotVerifyError() error {
 
 // fetchStatuses asks the Keepers that answered a check for their status. It asks once for each check,
 // so that many callers cause no more requests than one.
-func (k *keeperMonitor) fetchStatuses(l *healthCheck) []keeperStatus {
+func (k *keeperMonitor) fetchStatuses(l *keeperHealthCheck) []keeperStatus {
 	l.statusOnce.Do(func() {
 		ctx, cancel := context.WithTimeout(k.ctx, healthCheckTimeout)
 		defer cancel()
 		l.statuses = make([]keeperStatus, len(l.reports))
 		var wg sync.WaitGroup
 		for i, r := range l.reports {
-			at := slices.IndexFunc(k.list, func(known Keeper) bool { return known.Name() == r.Name })
+			at := slices.IndexFunc(k.keepers, func(known Keeper) bool { return known.Name() == r.Name })
 			if at >= 0 && r.Health != seal.HealthUnreachable {
-				wg.Go(func() { l.statuses[i].status, l.statuses[i].err = k.list[at].Status(ctx) })
+				wg.Go(func() { l.statuses[i].status, l.statuses[i].err = k.keepers[at].Status(ctx) })
 			}
 		}
 		wg.Wait()

@@ -113,9 +113,9 @@ type Manager struct {
 	ctx     context.Context // ends when the peer stops
 
 	shareCollector *seal.ShareCollector // collected recovery shares
-	keepers        *keeperMonitor
+	keeperMonitor  *keeperMonitor
 	rosterAlarm    rosterAlarm
-	wake           chan struct{} // wakes the unsealing loop
+	wakeUnsealLoop chan struct{} // wakes the unsealing loop
 	// keyringMu orders the calls of seal.Follow: each view taken under it is newer than the previous
 	// one.
 	keyringMu sync.Mutex
@@ -143,18 +143,18 @@ func New(ctx context.Context, cfg Config) (*Manager, error) {
 		now:            cfg.Now,
 		ctx:            ctx,
 		shareCollector: seal.NewShareCollector(),
-		wake:           make(chan struct{}, 1),
+		wakeUnsealLoop: make(chan struct{}, 1),
 	}
-	c.keepers = &keeperMonitor{
+	c.keeperMonitor = &keeperMonitor{
 		ctx:         ctx,
-		list:        cfg.Keepers,
+		keepers:     cfg.Keepers,
 		replica:     cfg.Replica,
 		seal:        cfg.Seal,
 		log:         cfg.Logger,
 		now:         cfg.Now,
 		lastContact: make(map[string]time.Time),
 	}
-	c.removalNotices = &removalNotices{now: cfg.Now, expiry: make(map[string]time.Time)}
+	c.removalNotices = &removalNotices{now: cfg.Now, expiryByRemovalID: make(map[string]time.Time)}
 	if err := c.loadSealMarker(); err != nil {
 		return nil, err
 	}
@@ -189,7 +189,7 @@ func (c *Manager) stepContext() (context.Context, context.CancelFunc) {
 
 // Changed implements fsm.Observer.
 func (c *Manager) Changed(d fsm.Delta) {
-	if !d.Seal && !d.Reset {
+	if !d.SealChanged && !d.StateReplaced {
 		return
 	}
 	if d.View.Seal().Sealed {
@@ -206,7 +206,7 @@ func (c *Manager) Changed(d fsm.Delta) {
 // TriggerUnseal makes this peer check at once whether it should have keys.
 func (c *Manager) TriggerUnseal() {
 	select {
-	case c.wake <- struct{}{}:
+	case c.wakeUnsealLoop <- struct{}{}:
 	default:
 	}
 }

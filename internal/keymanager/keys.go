@@ -22,14 +22,14 @@ func (c *Manager) RotateKeys(ctx context.Context, q types.RotateRequest) error {
 	if len(q.Purposes) > 0 {
 		list = nil
 		for _, p := range q.Purposes {
-			list = append(list, seal.Purpose(p))
+			list = append(list, seal.KeyPurpose(p))
 		}
 	}
 	ledger := pinnedLedger{c.ledger(), c.replica.View().Seal().GetCommitted().GetId()}
 	if err := c.CheckKeyChangeAllowed(); err != nil {
 		return err
 	}
-	return replica.TranslateKeyringError(c.seal.Rotate(ctx, ledger, list))
+	return replica.TranslateKeyringError(c.seal.RotateKeys(ctx, ledger, list))
 }
 
 // CheckKeyChangeAllowed returns an error while a serving peer lacks the committed root key. A rotation or a
@@ -77,7 +77,7 @@ func (c *Manager) KeyStatus(ctx context.Context) (types.KeysResponse, error) {
 			}
 		}
 	}
-	next, stop := iter.Pull(ciphertexts(view))
+	next, stop := iter.Pull(allCiphertexts(view))
 	defer stop()
 	err = c.cfg.Scheduler.RunInSlices(ctx, "key status", func() (more bool) {
 		var some []byte
@@ -120,8 +120,8 @@ func (c *Manager) KeyStatus(ctx context.Context) (types.KeysResponse, error) {
 	return status, nil
 }
 
-// ciphertexts are the names, custom metadata, values and policies of a view.
-func ciphertexts(view *fsm.View) iter.Seq[[]byte] {
+// allCiphertexts are the names, custom metadata, values and policies of a view.
+func allCiphertexts(view *fsm.View) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		for s := range view.Secrets() {
 			if !yield(s.Name) || !yield(s.Custom) {

@@ -130,7 +130,7 @@ func (c *Manager) collectProofs(ctx context.Context, holders []MemberKeyStatus, 
 }
 
 func (c *Manager) handleProve(ctx context.Context, set [16]byte) (proofSummary, error) {
-	switch l, err := c.keepers.checkSince(ctx, c.now()); {
+	switch l, err := c.keeperMonitor.checkSince(ctx, c.now()); {
 	case err != nil:
 		return proofSummary{Faults: err.Error()}, nil
 	case !l.canVerifyProofs() || l.shareSet.ID != set:

@@ -32,7 +32,7 @@ func writeRecovery(t *testing.T, c *nodetest.Cluster) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := cl.RecoveryWritten(ctx, fmt.Sprintf("%x", file.Set)); err != nil {
+	if err := cl.RecoveryWritten(ctx, fmt.Sprintf("%x", file.ShareSetID)); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -39,7 +39,9 @@ func (l pinnedLedger) State(ctx context.Context) (seal.State, error) {
 	return st, err
 }
 
-func (l raftLedger) Begin(ctx context.Context, set seal.ShareSet, supersedes [16]byte, generation uint64) error {
+func (l raftLedger) BeginShareSet(
+	ctx context.Context, set seal.ShareSet, supersedes [16]byte, generation uint64,
+) error {
 	pb := &fsmpb.ShareSet{
 		Id:        set.ID[:],
 		Shares:    uint32(set.Shares),
@@ -55,7 +57,7 @@ func (l raftLedger) Begin(ctx context.Context, set seal.ShareSet, supersedes [16
 	})
 }
 
-func (l raftLedger) Commit(ctx context.Context, c seal.ShareSetCommit, generation uint64) error {
+func (l raftLedger) CommitShareSet(ctx context.Context, c seal.ShareSetCommit, generation uint64) error {
 	commit := &fsmpb.CommitShareSet{
 		Id:          c.Set[:],
 		Keyring:     c.Keyring,
@@ -68,13 +70,13 @@ func (l raftLedger) Commit(ctx context.Context, c seal.ShareSetCommit, generatio
 	})
 }
 
-func (l raftLedger) Abandon(ctx context.Context, setID [16]byte) error {
+func (l raftLedger) AbandonShareSet(ctx context.Context, setID [16]byte) error {
 	return l.propose(ctx, &fsmpb.Command{
 		Op: &fsmpb.Command_AbandonShareSet{AbandonShareSet: &fsmpb.AbandonShareSet{Id: setID[:]}},
 	})
 }
 
-func (l raftLedger) Replace(
+func (l raftLedger) ReplaceKeyring(
 	ctx context.Context, setID [16]byte, was, keyring []byte, epochs []seal.Epoch, generation uint64,
 ) error {
 	old := sha256.Sum256(was)

@@ -85,19 +85,19 @@ func (c *Manager) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 	answer.Files = make([]types.RecoveryFile, len(shares))
 	for i := range shares {
 		h := recoveryfile.Header{
-			Cluster:   st.Cluster,
-			Set:       st.Committed.ID,
-			Index:     shares[i].Index,
-			Shares:    st.Committed.Shares,
-			Threshold: st.Committed.Threshold,
-			Created:   c.now(),
+			Cluster:    st.Cluster,
+			ShareSetID: st.Committed.ID,
+			ShareIndex: shares[i].Index,
+			ShareCount: st.Committed.Shares,
+			Threshold:  st.Committed.Threshold,
+			Created:    c.now(),
 		}
 		recipient := to[i%len(to)]
 		content, writeErr := recoveryfile.Write(h, shares[i].Bytes[:], recipient)
 		shares[i].Wipe()
 		err = errors.Join(err, writeErr)
 		answer.Files[i] = types.RecoveryFile{
-			Share:     h.Index,
+			Share:     h.ShareIndex,
 			Name:      h.FileName(),
 			Recipient: recipient.String(),
 			Content:   string(content),
@@ -227,16 +227,16 @@ func (c *Manager) handleSubmitShare(
 	if answer.Remaining > 0 {
 		return answer, nil
 	}
-	failpoint.Hit(failpoint.SealRestoreCollected)
+	failpoint.Hit(failpoint.AfterRecoverySharesCollected)
 	if err := c.seal.UnsealWith(st, c.shareCollector); err != nil {
 		return answer, replica.TranslateSealError(err)
 	}
-	failpoint.Hit(failpoint.SealRestoreUnsealed)
+	failpoint.Hit(failpoint.AfterRecoveryUnseal)
 	c.shareCollector.Close()
 	if err := c.startServing(ctx); err != nil {
 		return answer, err
 	}
-	if _, err := c.seal.Refill(ctx, st, c.keepers.sealKeepers()); err != nil {
+	if _, err := c.seal.RefillKeepers(ctx, st, c.keeperMonitor.sealKeepers()); err != nil {
 		c.log.Warn("failed to give all Keepers their shares after the restore; retrying", "error", err)
 	}
 	c.triggerUnsealOnPeers()

@@ -43,7 +43,7 @@ func (c *Manager) reencryptStaleRecords() error {
 		return slices.ContainsFunc(retired, func(id []byte) bool { return bytes.Equal(id, epoch) })
 	}
 	view := c.replica.View() // read after the keys, so it includes the entry that retired them
-	b := reencryptBatch{c: c, generation: view.Seal().Generation, maxRecords: 2 * minBatchRecords}
+	b := reencryptBatch{manager: c, sealGeneration: view.Seal().Generation, maxRecords: 2 * minBatchRecords}
 	for s := range view.Secrets() {
 		if stale(s.Custom) {
 			if err := b.addSecretPart(s, replica.KindCustom, 0, s.Custom); err != nil {
@@ -85,25 +85,25 @@ func (c *Manager) reencryptStaleRecords() error {
 	for _, id := range retired {
 		ids = append(ids, hex.EncodeToString(id))
 	}
-	failpoint.Hit(failpoint.NodeArchiveBefore)
+	failpoint.Hit(failpoint.BeforeRetiredKeysArchive)
 	return c.store.RunSystemOp(rotationRequestID, "key.archive", "key rotation",
 		"data "+strings.Join(ids, " "), func() error {
 			return replica.TranslateKeyringError(c.seal.ArchiveKeys(ctx, c.ledger(), seal.PurposeData, retired,
-				b.generation))
+				b.sealGeneration))
 		})
 }
 
 // reencryptBatch collects ciphertexts until they fill an entry.
 type reencryptBatch struct {
-	c *Manager
-	// generation is that of the seal in the view that reseal reads. A restore in the meantime
+	manager *Manager
+	// sealGeneration is that of the seal in the view that reseal reads. A restore in the meantime
 	// changes it, because it may bring other records with the same revisions.
-	generation       uint64
-	epoch            []byte // data key of the ciphertexts in op, or an older one
-	op               *fsmpb.Reseal
+	sealGeneration   uint64
+	dataKeyEpoch     []byte // data key of the ciphertexts in op, or an older one
+	resealOp         *fsmpb.Reseal
 	maxRecords       int // current limit of records in the batch
-	count            int
-	bytes            int
+	recordCount      int
+	sizeBytes        int
 	staleCount       int // stale records in all batches
 	reencryptedCount int // replaced records in all batches
 	damagedCount     int // damaged records in all batches, which keep their key from being archived
@@ -113,7 +113,7 @@ type reencryptBatch struct {
 func (b *reencryptBatch) addSecretPart(s *fsmpb.Secret, kind replica.Kind, version uint64, stale []byte) error {
 	sealed, err := b.reencrypt(kind, fsm.Token(s.Token), version, stale)
 	if sealed != nil {
-		b.op.Versions = append(b.op.Versions, &fsmpb.ResealedVersion{
+		b.resealOp.Versions = append(b.resealOp.Versions, &fsmpb.ResealedVersion{
 			Token:    s.Token,
 			Revision: s.Revision,
 			Version:  version,
@@ -126,7 +126,8 @@ func (b *reencryptBatch) addSecretPart(s *fsmpb.Secret, kind replica.Kind, versi
 func (b *reencryptBatch) addPolicy(p *fsmpb.Policy) error {
 	sealed, err := b.reencrypt(replica.KindPolicy, fsm.Token(p.Token), 0, p.Body)
 	if sealed != nil {
-		b.op.Policies = append(b.op.Policies, &fsmpb.ResealedPolicy{Token: p.Token, Revision: p.Revision, Body: sealed})
+		b.resealOp.Policies = append(b.resealOp.Policies,
+			&fsmpb.ResealedPolicy{Token: p.Token, Revision: p.Revision, Body: sealed})
 	}
 	return err
 }
@@ -134,18 +135,18 @@ func (b *reencryptBatch) addPolicy(p *fsmpb.Policy) error {
 // reencrypt returns the ciphertext under the current key, or nil if the old one does not decrypt.
 func (b *reencryptBatch) reencrypt(kind replica.Kind, token fsm.Token, version uint64, stale []byte) ([]byte, error) {
 	b.staleCount++
-	if b.count >= b.maxRecords || b.bytes+len(stale) > maxBatchBytes && b.count > 0 {
+	if b.recordCount >= b.maxRecords || b.sizeBytes+len(stale) > maxBatchBytes && b.recordCount > 0 {
 		if err := b.flush(); err != nil {
 			return nil, err
 		}
 	}
-	k := replica.Keys{Seal: b.c.seal}
-	if b.op == nil {
+	k := replica.Keys{Seal: b.manager.seal}
+	if b.resealOp == nil {
 		epoch, err := k.DataEpoch() // read before anything is encrypted, as for any write
 		if err != nil {
 			return nil, err
 		}
-		b.op, b.epoch = &fsmpb.Reseal{}, epoch
+		b.resealOp, b.dataKeyEpoch = &fsmpb.Reseal{}, epoch
 	}
 	plain, err := k.Decrypt(kind, token, version, stale)
 	if errors.Is(err, seal.ErrDecrypt) {
@@ -160,27 +161,27 @@ func (b *reencryptBatch) reencrypt(kind replica.Kind, token fsm.Token, version u
 	if err != nil {
 		return nil, err
 	}
-	b.count++
-	b.bytes += len(sealed)
+	b.recordCount++
+	b.sizeBytes += len(sealed)
 	return sealed, nil
 }
 
 // flush proposes the collected records, and then waits for as long as that took. So clients have at
 // least half of the log's capacity, and more when the log is slow.
 func (b *reencryptBatch) flush() error {
-	if b.count == 0 {
+	if b.recordCount == 0 {
 		return nil
 	}
-	if !b.c.replica.IsLeader() {
+	if !b.manager.replica.IsLeader() {
 		return errNotLeader
 	}
-	ctx, cancel := b.c.stepContext()
+	ctx, cancel := b.manager.stepContext()
 	defer cancel()
 	began := time.Now()
-	failpoint.Hit(failpoint.NodeResealBefore)
-	result, err := b.c.replica.ProposeCommand(ctx, &fsmpb.Command{
-		Basis: &fsmpb.Basis{DataEpoch: b.epoch, SealGeneration: &b.generation},
-		Op:    &fsmpb.Command_Reseal{Reseal: b.op},
+	failpoint.Hit(failpoint.BeforeReencryptCommit)
+	result, err := b.manager.replica.ProposeCommand(ctx, &fsmpb.Command{
+		Basis: &fsmpb.Basis{DataEpoch: b.dataKeyEpoch, SealGeneration: &b.sealGeneration},
+		Op:    &fsmpb.Command_Reseal{Reseal: b.resealOp},
 	})
 	switch {
 	case err != nil:
@@ -188,9 +189,9 @@ func (b *reencryptBatch) flush() error {
 	case result.Code != fsmpb.Code_OK:
 		return fmt.Errorf("the state machine rejected the command: %s", result.Code)
 	}
-	failpoint.Hit(failpoint.NodeResealAfter)
+	failpoint.Hit(failpoint.AfterReencryptCommit)
 	b.reencryptedCount += int(result.Resealed)
-	b.op, b.count, b.bytes = nil, 0, 0
+	b.resealOp, b.recordCount, b.sizeBytes = nil, 0, 0
 	took := time.Since(began)
 	switch {
 	case took < targetBatchTime:
@@ -198,7 +199,7 @@ func (b *reencryptBatch) flush() error {
 	case took > 2*targetBatchTime:
 		b.maxRecords = max(b.maxRecords/2, minBatchRecords)
 	}
-	if !wait.Sleep(b.c.ctx, took) {
+	if !wait.Sleep(b.manager.ctx, took) {
 		return context.Canceled
 	}
 	return nil

@@ -32,12 +32,12 @@ func (c *Manager) runKeeperRefill() {
 			c.updateRosterAlarm(nil) // another peer checks the Keepers
 			continue
 		}
-		l, err := c.keepers.checkSince(c.ctx, c.now())
+		l, err := c.keeperMonitor.checkSince(c.ctx, c.now())
 		if err == nil {
 			differences := c.compareRosters(l, st.Cluster.ID)
 			c.updateRosterAlarm(differences)
 			if canRefill {
-				c.keepers.setLastRefillCheck(l)
+				c.keeperMonitor.setLastRefillCheck(l)
 			}
 			isRefillable := func(r seal.KeeperReport) bool { return r.Health.NeedsRefill() }
 			isDue := c.now().Sub(last) >= c.cfg.KeeperRefillInterval || slices.ContainsFunc(l.reports, isRefillable)
@@ -50,7 +50,7 @@ func (c *Manager) runKeeperRefill() {
 			}
 		}
 		if err != nil && c.ctx.Err() == nil {
-			c.log.Warn("failed to check or refill the Keepers", "error", err)
+			c.log.Warn("failed to check or refill the Keepers with their shares of the root key", "error", err)
 		}
 	}
 }
@@ -61,7 +61,7 @@ func (c *Manager) sendRosterToKeepers() error {
 	defer cancel()
 	st, err := c.ledger().State(ctx)
 	if err == nil {
-		c.seal.ActivateShares(ctx, st, c.keepers.sealKeepers())
+		c.seal.ActivateShares(ctx, st, c.keeperMonitor.sealKeepers())
 	}
 	return err
 }
@@ -78,17 +78,17 @@ func (c *Manager) refillKeepers() error {
 	if st.Committed == nil || st.Sealed {
 		return nil
 	}
-	l := &healthCheck{
+	l := &keeperHealthCheck{
 		startedAt:     c.now(),
 		done:          make(chan struct{}),
 		shareSet:      *st.Committed,
 		shareSetInUse: st.Committed.ID,
 	}
-	if l.reports, l.err = c.seal.Refill(ctx, st, c.keepers.sealKeepers()); l.err != nil {
+	if l.reports, l.err = c.seal.RefillKeepers(ctx, st, c.keeperMonitor.sealKeepers()); l.err != nil {
 		return l.err
 	}
-	c.keepers.recordCheck(l)
-	c.keepers.setLastRefillCheck(l)
+	c.keeperMonitor.recordCheck(l)
+	c.keeperMonitor.setLastRefillCheck(l)
 	for _, r := range l.reports {
 		if r.Refilled {
 			c.log.Info("restored a Keeper's share", "keeper", r.Name)

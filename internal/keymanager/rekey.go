@@ -52,7 +52,7 @@ func (c *Manager) Rekey(ctx context.Context, r types.RekeyRequest) error {
 		Incarnation: c.cfg.Incarnation(),
 		SplitOptions: seal.SplitOptions{
 			Keepers:          keepers,
-			Shares:           r.Shares,
+			ShareCount:       r.Shares,
 			Threshold:        r.Threshold,
 			AllowSingleShare: r.AllowSingleShare,
 		},
@@ -65,7 +65,8 @@ func (c *Manager) Rekey(ctx context.Context, r types.RekeyRequest) error {
 		c.log.Warn("the rekey is committed, but this peer does not have the new root key yet; retrying", "error", err)
 	}
 	if again {
-		if _, err := c.seal.Refill(ctx, replica.SealState(c.replica.View()), c.keepers.sealKeepers()); err != nil {
+		if _, err := c.seal.RefillKeepers(ctx, replica.SealState(c.replica.View()),
+			c.keeperMonitor.sealKeepers()); err != nil {
 			c.log.Info("failed to give the Keepers their shares after the rekey; retrying", "reason", err)
 		}
 	}
@@ -96,7 +97,7 @@ func (c *Manager) CancelRekey(ctx context.Context) (answer types.CancelRekeyResp
 // keepersByName returns the Keepers with these names, in this order. Without names it returns all
 // Keepers.
 func (c *Manager) keepersByName(names []string) ([]seal.Keeper, error) {
-	known := c.keepers.sealKeepers()
+	known := c.keeperMonitor.sealKeepers()
 	if len(names) == 0 {
 		return known, nil
 	}

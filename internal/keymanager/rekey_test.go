@@ -33,7 +33,7 @@ func startLoad(t *testing.T, c *nodetest.Cluster) (done *atomic.Int64, stop func
 	for i := range c.Addresses() {
 		hc := &http.Client{
 			Transport: &http.Transport{
-				TLSClientConfig: c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID),
+				TLSClientConfig: c.IdentitySource(nodetest.RolePath("superuser")).ClientTLSConfig(nodetest.AllowAnyID),
 			},
 		}
 		post := func(route string, q, a any) error {

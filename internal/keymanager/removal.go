@@ -25,12 +25,12 @@ import (
 
 const (
 	rpcRemovalNotice = "custody.notice"
-	// noticeTimeout bounds each wait that a notice adds to a removal.
-	noticeTimeout = time.Second
+	// removalNoticeTimeout bounds each wait that a notice adds to a removal.
+	removalNoticeTimeout = time.Second
 	// removalTimeout bounds a removal after its notice.
 	removalTimeout = 10 * time.Second
-	// noticeTTL is the time after which a notice expires, because its sender may have crashed.
-	noticeTTL = 2 * removalTimeout
+	// removalNoticeTTL is the time after which a notice expires, because its sender may have crashed.
+	removalNoticeTTL = 2 * removalTimeout
 )
 
 // RemoveMemberSafely calls remove, which takes the member id out of the cluster. It refuses if the cluster could
@@ -61,7 +61,7 @@ func (c *Manager) canUnsealWithoutPeers(ctx context.Context, st seal.State) bool
 	if st.Committed == nil || st.RecoveryWritten || st.Sealed {
 		return true
 	}
-	ctx, cancel := context.WithTimeout(ctx, noticeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, removalNoticeTimeout)
 	defer cancel()
 	proven, _ := c.handleProve(ctx, st.Committed.ID)
 	return proven.Good >= st.Committed.Threshold
@@ -75,7 +75,7 @@ type removalNotice struct {
 
 // sendRemovalNotice ignores errors, because a dead member must be removable.
 func (c *Manager) sendRemovalNotice(id string, n removalNotice) {
-	ctx, cancel := context.WithTimeout(c.ctx, noticeTimeout)
+	ctx, cancel := context.WithTimeout(c.ctx, removalNoticeTimeout)
 	defer cancel()
 	_, _ = rpc.Call[removalNotice, struct{}](ctx, c.cfg.Transport, id, rpcRemovalNotice, n)
 }
@@ -84,17 +84,17 @@ func (c *Manager) sendRemovalNotice(id string, n removalNotice) {
 type removalNotices struct {
 	now func() time.Time
 
-	mu     sync.Mutex           // guards expiry
-	expiry map[string]time.Time // end of each notice, by the id of its removal
+	mu                sync.Mutex           // guards expiry
+	expiryByRemovalID map[string]time.Time // end of each notice, by the id of its removal
 }
 
 func (ns *removalNotices) handleNotice(_ context.Context, n removalNotice) (done struct{}, err error) {
 	ns.mu.Lock()
 	defer ns.mu.Unlock()
 	if n.Withdrawn {
-		delete(ns.expiry, n.RemovalID)
+		delete(ns.expiryByRemovalID, n.RemovalID)
 	} else {
-		ns.expiry[n.RemovalID] = ns.now().Add(noticeTTL)
+		ns.expiryByRemovalID[n.RemovalID] = ns.now().Add(removalNoticeTTL)
 	}
 	return done, nil
 }
@@ -103,6 +103,6 @@ func (ns *removalNotices) handleNotice(_ context.Context, n removalNotice) (done
 func (ns *removalNotices) hasAny() bool {
 	ns.mu.Lock()
 	defer ns.mu.Unlock()
-	maps.DeleteFunc(ns.expiry, func(_ string, end time.Time) bool { return ns.now().After(end) })
-	return len(ns.expiry) > 0
+	maps.DeleteFunc(ns.expiryByRemovalID, func(_ string, end time.Time) bool { return ns.now().After(end) })
+	return len(ns.expiryByRemovalID) > 0
 }

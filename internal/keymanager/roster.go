@@ -24,14 +24,14 @@ type rosterAlarm struct {
 	mu             sync.Mutex     // guards the fields below
 	mismatchCounts map[string]int // number of consecutive checks that found a difference, by its description
 	detail         string         // empty while the alarm is off
-	since          time.Time
+	raisedAt       time.Time
 }
 
 // compareRosters describes each share of the cluster whose roster differs from the members, at the
 // Keepers that answered the check l.
-func (c *Manager) compareRosters(l *healthCheck, cluster [16]byte) (differences []string) {
+func (c *Manager) compareRosters(l *keeperHealthCheck, cluster [16]byte) (differences []string) {
 	members := slices.Sorted(slices.Values(c.cfg.Members.Roster().IDs))
-	for i, in := range c.keepers.fetchStatuses(l) {
+	for i, in := range c.keeperMonitor.fetchStatuses(l) {
 		for _, held := range in.status.HeldShares {
 			listed := slices.Sorted(slices.Values(held.Members))
 			if held.Cluster.ID == cluster && len(members) > 0 && !slices.Equal(listed, members) {
@@ -71,7 +71,7 @@ func (c *Manager) updateRosterAlarm(differences []string) {
 	}
 	switch {
 	case was == "" && a.detail != "":
-		a.since = c.now()
+		a.raisedAt = c.now()
 		c.log.Warn("alarm", "kind", AlarmRosterMismatch, "detail", a.detail)
 	case was != "" && a.detail == "":
 		c.log.Info("alarm cleared", "kind", AlarmRosterMismatch)
@@ -86,5 +86,5 @@ func (c *Manager) Alarms() []types.Alarm {
 	if a.detail == "" {
 		return nil
 	}
-	return []types.Alarm{{Kind: AlarmRosterMismatch, Detail: a.detail, Since: a.since}}
+	return []types.Alarm{{Kind: AlarmRosterMismatch, Detail: a.detail, Since: a.raisedAt}}
 }

@@ -149,7 +149,7 @@ func (c *Manager) RotateInheritedKeys(w *InheritedKeyWait) error {
 	}
 	return c.store.RunSystemOp(rotationRequestID, "key.rotate", "rekey", strings.Join(names, " "),
 		func() error {
-			return replica.TranslateKeyringError(c.seal.Rotate(ctx, pinnedLedger{c.ledger(), set[:]},
+			return replica.TranslateKeyringError(c.seal.RotateKeys(ctx, pinnedLedger{c.ledger(), set[:]},
 				seal.RotatablePurposes))
 		})
 }

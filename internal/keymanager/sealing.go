@@ -68,9 +68,9 @@ func (c *Manager) SetSealed(ctx context.Context, sealed bool, q types.SealReques
 		case st.Sealed == sealed:
 			return nil
 		}
-		before, after := failpoint.NodeUnsealBefore, failpoint.NodeUnsealAfter
+		before, after := failpoint.BeforeUnsealCommit, failpoint.AfterUnsealCommit
 		if sealed {
-			before, after = failpoint.NodeSealBefore, failpoint.NodeSealAfter
+			before, after = failpoint.BeforeSealCommit, failpoint.AfterSealCommit
 		}
 		set := &fsmpb.SetSeal{Sealed: sealed, ExpectedGeneration: st.Generation}
 		if sealed && !q.Force {

@@ -57,7 +57,7 @@ func (c *Manager) runUnseal() {
 		select {
 		case <-c.ctx.Done():
 			return
-		case <-c.wake:
+		case <-c.wakeUnsealLoop:
 			delays.Reset()
 		case <-retry:
 		}
@@ -76,7 +76,7 @@ func (c *Manager) recordUnsealResult(err error) {
 		reason = "this peer serves with its current keys, but failed to get newer ones: " + reason
 	}
 	if c.setMissingKeysReason(reason) {
-		c.log.Warn("failed to get this peer's keys; retrying", "sealed", sealed, "reason", reason)
+		c.log.Warn("failed to get this peer's keys to unseal it; retrying", "sealed", sealed, "reason", reason)
 	}
 }
 
@@ -84,7 +84,7 @@ func (c *Manager) recordUnsealResult(err error) {
 func (c *Manager) unseal() error {
 	ctx, cancel := c.stepContext()
 	defer cancel()
-	if _, err := c.seal.UnsealCurrent(ctx, c.readStateForUnseal, c.keepers.sealKeepers()); err != nil {
+	if _, err := c.seal.UnsealCurrent(ctx, c.readStateForUnseal, c.keeperMonitor.sealKeepers()); err != nil {
 		return err
 	}
 	return c.startServing(ctx)
@@ -139,9 +139,9 @@ func (c *Manager) UnsealFromArchive(ctx context.Context, st seal.State) error {
 	}
 	given := 0
 	if few != nil {
-		given = few.Good
+		given = few.GoodShares
 	}
-	if _, err = c.seal.Unseal(ctx, st, c.keepers.sealKeepers()); errors.As(err, &few) {
+	if _, err = c.seal.Unseal(ctx, st, c.keeperMonitor.sealKeepers()); errors.As(err, &few) {
 		return fmt.Errorf("the Keepers do not have enough shares to open the archive (%w): "+
 			"bring them back, or give %d recovery shares to this peer, %s, with "+
 			"'spikectl operator restore FILE --identity KEY' (%d given)",

@@ -26,7 +26,11 @@ func NewClient(
 	if err != nil {
 		return nil, nil, err
 	}
-	config := client.Config{Addresses: addresses, AttemptTimeout: 5 * time.Second, TLS: source.Client(authorizePeer)}
+	config := client.Config{
+		Addresses:      addresses,
+		AttemptTimeout: 5 * time.Second,
+		TLS:            source.ClientTLSConfig(authorizePeer),
+	}
 	for _, change := range with {
 		change(&config)
 	}

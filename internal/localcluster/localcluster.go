@@ -36,8 +36,8 @@ type Options struct {
 	SocketDir string // directory for the sockets that serve identities; see devca.Options.Dir
 	BinDir    string // directory with the programs nexus and keeper
 	// File that keeps the authority's key; "" for a new authority at each start.
-	CAFile string
-	TTL    time.Duration // lifetime of SVIDs; 0 selects devca.DefaultTTL
+	CAFile  string
+	SVIDTTL time.Duration // lifetime of SVIDs; 0 selects devca.DefaultTTL
 }
 
 // Cluster holds the authority and the processes of a cluster.
@@ -65,7 +65,7 @@ func Open(ctx context.Context, o Options) (*Cluster, error) {
 	authority, err := devca.Serve(context.WithoutCancel(ctx), devca.Options{
 		Dir:         o.SocketDir,
 		TrustDomain: TrustDomain,
-		TTL:         o.TTL,
+		TTL:         o.SVIDTTL,
 		CAFile:      o.CAFile,
 		Logger:      slog.New(slog.NewTextHandler(log, nil)),
 	})
@@ -78,9 +78,9 @@ func Open(ctx context.Context, o Options) (*Cluster, error) {
 
 // Peer describes a peer before its start.
 type Peer struct {
-	API, Metrics string // each host:port
-	DataDir      string
-	Args         []string // further flags, including the one that names the other peers
+	APIAddress, MetricsAddress string // each host:port
+	DataDir                    string
+	ExtraArgs                  []string // further flags, including the one that names the other peers
 }
 
 // PeerName returns the name of a peer. i begins with 0.
@@ -105,13 +105,14 @@ func (c *Cluster) CreateProcesses(keepers []string, peers []Peer) error {
 	}
 	for i, p := range peers {
 		name := PeerName(i)
-		child, err := c.newServerProcess("nexus", name, p.API, "--id", name, "--data-dir", p.DataDir, "--listen", p.API,
-			"--metrics-listen", p.Metrics,
+		child, err := c.newServerProcess("nexus", name, p.APIAddress, "--id", name, "--data-dir", p.DataDir,
+			"--listen", p.APIAddress,
+			"--metrics-listen", p.MetricsAddress,
 			"--keepers", strings.Join(urls, ","), "--trust-root", TrustDomain, "--endpoint-socket")
 		if err != nil {
 			return err
 		}
-		child.Args = append(child.Args, p.Args...)
+		child.Args = append(child.Args, p.ExtraArgs...)
 		c.Peers = append(c.Peers, child)
 	}
 	return nil
@@ -119,7 +120,7 @@ func (c *Cluster) CreateProcesses(keepers []string, peers []Peer) error {
 
 // newServerProcess creates a process. args must end with the flag that takes the name of the socket.
 func (c *Cluster) newServerProcess(program, name, address string, args ...string) (*process.Child, error) {
-	socket, err := c.Authority.Add("/spike/" + program + "/" + name)
+	socket, err := c.Authority.AddIdentity("/spike/" + program + "/" + name)
 	if err != nil {
 		return nil, err
 	}

@@ -32,8 +32,8 @@ func (s viewSnapshot) Write(w io.Writer) error { return s.view.WriteSnapshot(w) 
 // peerTLS authenticates the connections between peers. The id of a peer is the last segment of
 // its SPIFFE id, /spike/nexus/<id>.
 type peerTLS struct {
-	source  *identity.Source
-	domains []string
+	identitySource *identity.Source
+	trustDomains   []string
 }
 
 // openIdentity waits for the identity of the peer that cfg describes.
@@ -44,8 +44,8 @@ func openIdentity(
 	if err != nil {
 		return s, err
 	}
-	s.domains = domains.Nexus
-	s.source, err = identity.Open(ctx, identity.Options{
+	s.trustDomains = domains.Nexus
+	s.identitySource, err = identity.Open(ctx, identity.Options{
 		Socket:   cfg.Identity.EndpointSocket,
 		Timeout:  timeout,
 		FailFast: failFast,
@@ -57,20 +57,20 @@ func openIdentity(
 	})
 	if err != nil {
 		err = fmt.Errorf("peer %q must be /spike/nexus/%s of trust domain %s: %w",
-			cfg.ID, cfg.ID, strings.Join(s.domains, " or "), err)
+			cfg.ID, cfg.ID, strings.Join(s.trustDomains, " or "), err)
 	}
 	return s, err
 }
 
 func (s peerTLS) ServerTLS() *tls.Config {
-	return identity.RequireTLS13(s.source.Server(func(id spiffeid.ID) error {
+	return identity.RequireTLS13(s.identitySource.ServerTLSConfig(func(id spiffeid.ID) error {
 		_, err := s.peerName(id)
 		return err
 	}))
 }
 
 func (s peerTLS) ClientTLS(want string) *tls.Config {
-	return identity.RequireTLS13(s.source.Client(func(id spiffeid.ID) error {
+	return identity.RequireTLS13(s.identitySource.ClientTLSConfig(func(id spiffeid.ID) error {
 		name, err := s.peerName(id)
 		if err == nil && name != want {
 			err = fmt.Errorf("connected to peer %q, but expected %q", name, want)
@@ -79,7 +79,7 @@ func (s peerTLS) ClientTLS(want string) *tls.Config {
 	}))
 }
 
-func (s peerTLS) Changed() <-chan struct{} { return s.source.Changed() }
+func (s peerTLS) Changed() <-chan struct{} { return s.identitySource.Changed() }
 
 func (s peerTLS) PeerID(state tls.ConnectionState) (string, error) {
 	id, err := identity.PeerID(state)
@@ -90,7 +90,7 @@ func (s peerTLS) PeerID(state tls.ConnectionState) (string, error) {
 }
 
 func (s peerTLS) peerName(id spiffeid.ID) (string, error) {
-	for _, d := range s.domains {
+	for _, d := range s.trustDomains {
 		if id.TrustDomain().Name() == d {
 			if name, ok := strings.CutPrefix(id.Path(), "/spike/nexus/"); ok && name != "" &&
 				!strings.Contains(name, "/") {

@@ -12,7 +12,7 @@ const raftLogReserveBytes = 128 << 20
 
 // openAudit opens the audit log, and starts its output for log collectors.
 func (n *Node) openAudit() (err error) {
-	n.audit, err = audit.Open(audit.Config{
+	n.auditLog, err = audit.Open(audit.Config{
 		Dir:           n.cfg.auditDir(),
 		Peer:          n.cfg.ID,
 		MaxFileBytes:  n.cfg.Audit.FileBytes,
@@ -26,7 +26,7 @@ func (n *Node) openAudit() (err error) {
 	if err != nil {
 		return err
 	}
-	tail, err := n.audit.Tail()
+	tail, err := n.auditLog.Tail()
 	if err == nil {
 		n.auditForwarder = forward.Start(tail, output, n.log)
 	}
@@ -46,6 +46,6 @@ func (n *Node) auditReserveBytes() int64 {
 		raftStat.Dev != auditStat.Dev || unix.Statfs(n.cfg.auditDir(), &fs) != nil {
 		return 0
 	}
-	state, _ := n.machine.View().Size()
+	state, _ := n.stateMachine.View().Size()
 	return min(raftLogReserveBytes+2*int64(state), int64(fs.Blocks)*int64(fs.Bsize)/4)
 }

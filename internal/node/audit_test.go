@@ -53,7 +53,7 @@ func TestNoRouteFillsTheAuditLog(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	const noIdentity = "/workload/stranger"
-	transport := &http.Transport{TLSClientConfig: c.IdentitySource(noIdentity).Client(nodetest.AllowAnyID)}
+	transport := &http.Transport{TLSClientConfig: c.IdentitySource(noIdentity).ClientTLSConfig(nodetest.AllowAnyID)}
 	defer transport.CloseIdleConnections()
 	call := func(method, route, body string) int {
 		request, _ := http.NewRequest(method, c.Address(0)+route, strings.NewReader(body))

@@ -10,11 +10,11 @@ import (
 
 // coldStartOrigin starts the cold start for the cluster. The cluster may call it before the services of
 // this peer exist, so each call waits for them.
-type coldStartOrigin struct{ n *Node }
+type coldStartOrigin struct{ node *Node }
 
 func (o coldStartOrigin) waitStarted(ctx context.Context) error {
 	select {
-	case <-o.n.started:
+	case <-o.node.started:
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
@@ -25,28 +25,28 @@ func (o coldStartOrigin) Read(ctx context.Context, begun *cluster.ColdStartAttem
 	if err := o.waitStarted(ctx); err != nil {
 		return cluster.SeedOptions{}, err
 	}
-	return o.n.coldStart.Read(ctx, begun)
+	return o.node.coldStart.Read(ctx, begun)
 }
 
-func (o coldStartOrigin) Claim(ctx context.Context, a cluster.ColdStartAttempt) error {
+func (o coldStartOrigin) ClaimIncarnation(ctx context.Context, a cluster.ColdStartAttempt) error {
 	if err := o.waitStarted(ctx); err != nil {
 		return err
 	}
-	return o.n.coldStart.Claim(ctx, a)
+	return o.node.coldStart.Claim(ctx, a)
 }
 
 // adminKeyManager is the key manager for operators. Until a cold start has formed the cluster, recovery shares
 // serve to open the archive.
 type adminKeyManager struct {
 	*keymanager.Manager
-	n *Node
+	node *Node
 }
 
 func (k adminKeyManager) SubmitRecoveryShare(
 	ctx context.Context, share types.SubmitShareRequest,
 ) (types.SubmitShareResponse, error) {
-	if _, _, formed := k.n.cluster.Identity(); !formed && k.n.cfg.Archive.RestoreLatest {
-		return k.n.coldStart.SubmitShare(share)
+	if _, _, formed := k.node.cluster.Identity(); !formed && k.node.cfg.Archive.RestoreLatest {
+		return k.node.coldStart.SubmitShare(share)
 	}
 	return k.Manager.SubmitRecoveryShare(ctx, share)
 }

@@ -64,7 +64,8 @@ func Run(ctx context.Context, cfg Config, stderr io.Writer) error {
 		return err
 	}
 	for _, typo := range Settings.FindTypos(os.Environ()) {
-		log.Warn("unknown environment variable: is it mistyped?", "variable", typo.Variable, "setting", typo.Meant)
+		log.Warn("unknown environment variable: is it mistyped?",
+			"variable", typo.Variable, "setting", typo.IntendedName)
 	}
 	if os.Getenv("GOGC") == "" {
 		// The state stays on the heap for the life of the process. A lower GC target saves a
@@ -75,12 +76,12 @@ func Run(ctx context.Context, cfg Config, stderr io.Writer) error {
 		log.Debug("failed to set the garbage collector's memory limit", "error", err)
 	}
 	if err := seal.ProtectProcess(); err != nil {
-		log.Warn("failed to enable all protections for keys in memory", "error", err)
+		log.Warn("failed to enable all protections for keys in memory (against core dumps and debuggers)", "error", err)
 	}
 	n, err := Start(ctx, cfg, log)
 	switch {
 	case err != nil && ctx.Err() != nil:
-		log.Info("stopped on request before startup finished", "error", err)
+		log.Info("this peer stopped on request before startup finished", "error", err)
 		return nil
 	case err != nil:
 		return err

@@ -23,15 +23,15 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot/s3"
 )
 
-// Ratings of a Finding.
+// Ratings of a DoctorFinding.
 const (
 	RatingGood    = "good"
 	RatingWarning = "warning" // the peer runs, but worse than it could
 	RatingBad     = "bad"     // the peer does not run, or not safely
 )
 
-// Finding is one result of Diagnose.
-type Finding struct {
+// DoctorFinding is one result of Diagnose.
+type DoctorFinding struct {
 	Check  string `json:"check"`
 	Rating string `json:"rating"`
 	Detail string `json:"detail"`
@@ -44,13 +44,13 @@ const diagnoseTimeout = 5 * time.Second
 // Diagnose checks whether this machine and these settings suit a peer. The peer may run meanwhile. The
 // caller has the user, the network and the files of the peer. Diagnose writes and removes one file in
 // the data directory, and small objects in the store of the archive.
-func Diagnose(ctx context.Context, cfg Config) []Finding {
+func Diagnose(ctx context.Context, cfg Config) []DoctorFinding {
 	e := &doctor{ctx: ctx, cfg: cfg}
 	e.checkClock()
 	e.checkDisk()
 	e.checkMemory()
 	if e.checkIdentity() {
-		defer e.peerTLS.source.Close()
+		defer e.peerTLS.identitySource.Close()
 		e.checkPorts()
 		e.checkPeers()
 		e.checkKeepers()
@@ -63,11 +63,11 @@ type doctor struct {
 	ctx      context.Context
 	cfg      Config
 	peerTLS  peerTLS
-	findings []Finding
+	findings []DoctorFinding
 }
 
 func (e *doctor) addFinding(check, rating, detail, advice string) {
-	e.findings = append(e.findings, Finding{check, rating, detail, advice})
+	e.findings = append(e.findings, DoctorFinding{check, rating, detail, advice})
 }
 
 func (e *doctor) checkClock() {
@@ -183,7 +183,7 @@ func (e *doctor) checkIdentity() bool {
 				"ports, peers and Keepers are not checked without it")
 		return false
 	}
-	source := e.peerTLS.source
+	source := e.peerTLS.identitySource
 	detail := fmt.Sprintf("%s, valid for %s", source.ID(), time.Until(source.Expiry()).Round(time.Second))
 	if source.IsDevelopment() && !e.cfg.Development {
 		e.addFinding("identity", RatingBad, detail+", from the authority of a development cluster",
@@ -258,7 +258,7 @@ func (e *doctor) checkPeers() {
 
 func (e *doctor) checkKeepers() {
 	domains, _ := e.cfg.TrustDomains()
-	keepers, _ := newKeeperClients(e.cfg, domains, e.peerTLS.source, nil)
+	keepers, _ := newKeeperClients(e.cfg, domains, e.peerTLS.identitySource, nil)
 	for _, k := range keepers {
 		ctx, cancel := context.WithTimeout(e.ctx, diagnoseTimeout)
 		status, err := k.Status(ctx)
@@ -321,10 +321,10 @@ func (e *doctor) checkArchiveBackend(what, address string) {
 	switch {
 	case err != nil:
 		e.addFinding(what, RatingBad, err.Error(), "check --archive and its credentials; "+probe)
-	case store.Create != s3.Yes || store.List != s3.Yes:
+	case store.CanCreateObjects != s3.ProbeYes || store.CanListObjects != s3.ProbeYes:
 		e.addFinding(what, RatingBad, "these credentials may not both store and list objects",
 			"give them the rights in deploy/s3/writer.json; "+probe)
-	case store.ConditionalPut == s3.No && !strings.Contains(address, "conditional=false"):
+	case store.ConditionalPut == s3.ProbeNo && !strings.Contains(address, "conditional=false"):
 		e.addFinding(what, RatingBad, "the backend does not support conditional writes",
 			"add conditional=false to the address; "+probe)
 	default:

@@ -32,7 +32,7 @@ func (n *Node) SetDraining(on bool) {
 	now := n.now()
 	if n.drainingSince.CompareAndSwap(nil, &now) {
 		n.log.Info("this peer is being drained", "serves for", n.cfg.API.DrainGrace)
-		n.api.EndWatches()
+		n.apiServer.EndWatches()
 	}
 }
 

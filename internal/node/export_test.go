@@ -1,7 +1,7 @@
 package node
 
 // Watches returns the number of running watches at this peer.
-func (n *Node) Watches() int { return n.api.Watches() }
+func (n *Node) Watches() int { return n.apiServer.WatchCount() }
 
 var Readiness = evaluateReadiness
 

@@ -19,7 +19,7 @@ const formatUpgradeInterval = 5 * time.Second
 // member is upgraded, and never falls.
 func (n *Node) runFormatUpgrade() {
 	for wait.Sleep(n.ctx, formatUpgradeInterval) {
-		if !n.replica.IsLeader() || n.replica.View().Level() >= fsm.Level {
+		if !n.replica.IsLeader() || n.replica.View().FormatLevel() >= fsm.Level {
 			continue
 		}
 		ctx, cancel := n.stepContext()
@@ -39,14 +39,14 @@ func (n *Node) lowestSupportedLevel(formed bool) (lowest uint32, all bool) {
 			all = false
 			continue
 		}
-		lowest = min(lowest, max(p.FormatLevel, fsm.FirstLevel)) // builds of the first level do not report it
+		lowest = min(lowest, max(p.FormatLevel, fsm.FirstFormatLevel)) // builds of the first level do not report it
 	}
 	return lowest, all
 }
 
 func (n *Node) raiseFormatLevel(ctx context.Context) error {
 	lowest, all := n.lowestSupportedLevel(true)
-	if view := n.replica.View(); !all || !view.IsBootstrapped() || lowest <= view.Level() {
+	if view := n.replica.View(); !all || !view.IsBootstrapped() || lowest <= view.FormatLevel() {
 		return nil
 	}
 	result, err := n.replica.ProposeCommand(ctx, &fsmpb.Command{

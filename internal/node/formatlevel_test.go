@@ -27,7 +27,7 @@ func TestSlowIndexReads(t *testing.T) {
 		cl, err := client.New(client.Config{
 			Addresses:  []string{c.Address(i), c.Address((i + 1) % 3)},
 			IndexReads: true,
-			TLS:        c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID),
+			TLS:        c.IdentitySource(nodetest.RolePath("superuser")).ClientTLSConfig(nodetest.AllowAnyID),
 			Timeout:    nodetest.Timeout,
 		})
 		if err != nil {
@@ -49,7 +49,7 @@ func TestSlowIndexReads(t *testing.T) {
 	alone, err := client.New(client.Config{
 		Addresses:  []string{c.Address(left)},
 		IndexReads: true,
-		TLS:        c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID),
+		TLS:        c.IdentitySource(nodetest.RolePath("superuser")).ClientTLSConfig(nodetest.AllowAnyID),
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -251,7 +251,7 @@ func TestLongHintAboutAnUnknownChangeOfMembers(t *testing.T) {
 	defer resume()
 	b.waiting.Store("adding a learner", func() { <-paused.Done() })
 
-	config := c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID)
+	config := c.IdentitySource(nodetest.RolePath("superuser")).ClientTLSConfig(nodetest.AllowAnyID)
 	caller := &http.Client{Transport: &http.Transport{TLSClientConfig: config}, Timeout: nodetest.Timeout}
 	defer caller.CloseIdleConnections()
 	response, err := caller.Post(c.Address((c.WaitLeader()+1)%3)+types.RouteMemberAdd, "application/json",

@@ -71,7 +71,7 @@ func (n *Node) bootstrapState(ctx context.Context, requireAllLevels bool) error 
 	case !all && requireAllLevels:
 		return errors.New("not every member has reported which data format level it supports")
 	case !all:
-		level = fsm.FirstLevel // it rises once the other members report their levels
+		level = fsm.FirstFormatLevel // it rises once the other members report their levels
 	}
 	result, err := n.replica.ProposeCommand(ctx, &fsmpb.Command{
 		Level: level,
@@ -102,7 +102,7 @@ func (n *Node) runSealedLeaderTransfer() {
 		}
 		state := n.replica.View().Seal()
 		lacksKeys := n.seal.IsSealed() && !state.Sealed && state.Committed != nil
-		if !n.replica.IsLeader() || !lacksKeys && n.audit.Err() == nil {
+		if !n.replica.IsLeader() || !lacksKeys && n.auditLog.Err() == nil {
 			since = time.Time{}
 			continue
 		}

@@ -13,35 +13,35 @@ import (
 )
 
 // adminMembers changes the membership through the leader. It implements admin.Members.
-type adminMembers struct{ n *Node }
+type adminMembers struct{ node *Node }
 
 func (m adminMembers) Add(ctx context.Context, q types.AddMemberRequest) error {
-	return translateMemberError(q.ID, m.n.cluster.AddLearner(ctx, q.ID, q.Address))
+	return translateMemberError(q.ID, m.node.cluster.AddLearner(ctx, q.ID, q.Address))
 }
 
 func (m adminMembers) Promote(ctx context.Context, q types.MemberRequest) error {
-	if err := m.n.keyManager.CheckPromotable(q.ID); err != nil {
+	if err := m.node.keyManager.CheckPromotable(q.ID); err != nil {
 		return err
 	}
-	return translateMemberError(q.ID, m.n.cluster.Promote(ctx, q.ID))
+	return translateMemberError(q.ID, m.node.cluster.Promote(ctx, q.ID))
 }
 
 func (m adminMembers) Demote(ctx context.Context, q types.MemberRequest) error {
-	return translateMemberError(q.ID, m.n.cluster.Demote(ctx, q.ID))
+	return translateMemberError(q.ID, m.node.cluster.Demote(ctx, q.ID))
 }
 
 // Remove removes a member. Without Force it refuses to remove the last peer with keys, because
 // a removed peer drops them.
 func (m adminMembers) Remove(ctx context.Context, q types.MemberRequest) error {
-	remove := func(ctx context.Context) error { return translateMemberError(q.ID, m.n.cluster.Remove(ctx, q.ID)) }
+	remove := func(ctx context.Context) error { return translateMemberError(q.ID, m.node.cluster.Remove(ctx, q.ID)) }
 	if q.Force {
 		return remove(ctx)
 	}
-	return m.n.keyManager.RemoveMemberSafely(ctx, q.ID, remove)
+	return m.node.keyManager.RemoveMemberSafely(ctx, q.ID, remove)
 }
 
 func (m adminMembers) Transfer(ctx context.Context, q types.MemberRequest) error {
-	c := m.n.cluster
+	c := m.node.cluster
 	err := c.RequestTransfer(ctx, q.ID)
 	if errors.Is(err, cluster.ErrUnknownPeer) &&
 		slices.ContainsFunc(c.Status().Members, func(m cluster.Member) bool { return m.ID == q.ID }) {
@@ -51,11 +51,11 @@ func (m adminMembers) Transfer(ctx context.Context, q types.MemberRequest) error
 }
 
 func (m adminMembers) Drain(ctx context.Context, q types.MemberRequest) error {
-	return m.n.drainPeer(ctx, q.ID, true)
+	return m.node.drainPeer(ctx, q.ID, true)
 }
 
 func (m adminMembers) Undrain(ctx context.Context, q types.MemberRequest) error {
-	return m.n.drainPeer(ctx, q.ID, false)
+	return m.node.drainPeer(ctx, q.ID, false)
 }
 
 // removeDeadPeer removes a member that was silent for too long. In the audit log, the reason is the

@@ -31,7 +31,7 @@ func TestTooLittleMemoryForTheStateLimit(t *testing.T) {
 	awaitAlarm(true)
 	c.Configure(0, func(cfg *node.Config) {
 		found := node.Diagnose(t.Context(), *cfg)
-		if slices.ContainsFunc(found, func(f node.Finding) bool {
+		if slices.ContainsFunc(found, func(f node.DoctorFinding) bool {
 			return f.Check == "memory" && f.Rating == node.RatingGood
 		}) {
 			t.Errorf("the doctor calls the memory good: %v", found)

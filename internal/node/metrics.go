@@ -24,45 +24,45 @@ func (n *Node) serveMetrics() (err error) {
 	n.metricsServer, err = metrics.Listen(listenAddress(n.cfg.MetricsListen), metrics.Config{
 		Live:    n.checkLiveness,
 		Ready:   n.checkReadiness,
-		Collect: collector{n}.collect,
+		Collect: metricsCollector{n}.collect,
 		Logger:  n.log,
 	})
 	if err != nil {
 		return err
 	}
-	n.loops.Go(n.metricsServer.Serve)
+	n.backgroundLoops.Go(n.metricsServer.Serve)
 	return nil
 }
 
-// collector exports the state of this peer to Prometheus. A scrape reads from memory, each part
+// metricsCollector exports the state of this peer to Prometheus. A scrape reads from memory, each part
 // once, and asks no other peer. Values that need other peers are observed in the background,
 // and left out if they are too old. Labels have few, fixed values: never a path, an identity or
 // a policy.
-type collector struct{ n *Node }
+type metricsCollector struct{ node *Node }
 
-func (m collector) collect(s metrics.Sink) {
-	status := m.n.cluster.Status()
+func (m metricsCollector) collect(s metrics.Sink) {
+	status := m.node.cluster.Status()
 	m.collectCore(s, status)
 	m.collectRaft(s, status)
 	m.collectState(s)
 	m.collectAudit(s)
 	m.collectKeepers(s)
 	m.collectArchive(s)
-	m.n.api.Collect(s)
-	s.Connections("peer", m.n.cluster.Stats().Connections)
-	s.Connections("metrics", m.n.metricsServer.ConnStats())
+	m.node.apiServer.CollectMetrics(s)
+	s.Connections("peer", m.node.cluster.Stats().Connections)
+	s.Connections("metrics", m.node.metricsServer.ConnStats())
 }
 
-func (m collector) collectCore(s metrics.Sink, status cluster.Status) {
+func (m metricsCollector) collectCore(s metrics.Sink, status cluster.Status) {
 	const alarmHelp = "1 while this alarm is active; spikectl status says what to do."
-	n := m.n
+	n := m.node
 	leaving, _ := n.DrainState()
 	s.Gauge("spike_core_info", "Always 1; the release of this peer.", 1, "version", version.Release)
 	s.BoolGauge("spike_core_unsealed", "1 when this peer is unsealed and serving.", !n.store.Sealed())
 	s.BoolGauge("spike_core_ready", "1 when /readyz reports this peer as ready.", n.checkReadiness() == nil)
 	s.BoolGauge("spike_core_draining", "1 while this peer is being drained: its clients and leadership go to others.",
 		leaving)
-	s.Gauge("spike_core_watches", "Watch requests that are waiting at this peer.", float64(n.api.Watches()))
+	s.Gauge("spike_core_watches", "Watch requests that are waiting at this peer.", float64(n.apiServer.WatchCount()))
 	s.Gauge("spike_svid_expiry_timestamp_seconds", "Expiry time of this peer's SVID.",
 		float64(n.identitySource.Expiry().Unix()))
 	for _, kind := range cluster.AlarmKinds {
@@ -87,8 +87,8 @@ func (m collector) collectCore(s metrics.Sink, status cluster.Status) {
 		"kind", keymanager.AlarmRecoveryMissing)
 }
 
-func (m collector) collectRaft(s metrics.Sink, status cluster.Status) {
-	n, stats := m.n, m.n.cluster.Stats()
+func (m metricsCollector) collectRaft(s metrics.Sink, status cluster.Status) {
+	n, stats := m.node, m.node.cluster.Stats()
 	leads := status.State == cluster.StateLeader
 	s.BoolGauge("spike_raft_is_leader", "1 on the leader.", leads)
 	s.BoolGauge("spike_raft_has_leader", "1 when this peer knows a leader.", status.Leader != "")
@@ -110,9 +110,9 @@ func (m collector) collectRaft(s metrics.Sink, status cluster.Status) {
 		stats.LeaderChanges)
 	s.Counter("spike_raft_disk_stalls_total", "Writes to the Raft log that took seconds.", stats.DiskStalls)
 	const proposals = "Raft proposals at this peer, by outcome; refused ones were never applied."
-	s.Counter("spike_raft_proposals_total", proposals, stats.Applied, "outcome", "applied")
-	s.Counter("spike_raft_proposals_total", proposals, stats.Refused, "outcome", "refused")
-	s.Counter("spike_raft_proposals_total", proposals, stats.Unknown, "outcome", "unknown")
+	s.Counter("spike_raft_proposals_total", proposals, stats.ProposalsApplied, "outcome", "applied")
+	s.Counter("spike_raft_proposals_total", proposals, stats.ProposalsRefused, "outcome", "refused")
+	s.Counter("spike_raft_proposals_total", proposals, stats.ProposalsUnknown, "outcome", "unknown")
 	s.Counter("spike_raft_proposed_bytes_total", "Bytes of Raft proposals at this peer.", stats.ProposedBytes)
 	for _, histogram := range n.cluster.Histograms() {
 		s <- histogram
@@ -136,8 +136,8 @@ func (m collector) collectRaft(s metrics.Sink, status cluster.Status) {
 	s.Counter("spike_raft_snapshot_failures_total", failures, stats.InstallFailures, "kind", "installed")
 }
 
-func (m collector) collectState(s metrics.Sink) {
-	view := m.n.replica.View()
+func (m metricsCollector) collectState(s metrics.Sink) {
+	view := m.node.replica.View()
 	size, limit := view.Size()
 	s.Gauge("spike_state_secrets", "Number of secrets.", float64(view.SecretCount()))
 	s.Gauge("spike_state_policies", "Number of policies.", float64(view.PolicyCount()))
@@ -146,25 +146,27 @@ func (m collector) collectState(s metrics.Sink) {
 	s.Gauge("spike_state_quotas", "Number of path quotas.", float64(len(view.Quotas())))
 	s.Gauge("spike_state_quota_fullest_ratio", "Used fraction of the fullest quota; 1 means full.",
 		view.MaxQuotaUsage())
-	s.Gauge("spike_state_level", "Format level in use by the cluster.", float64(view.Level()))
+	s.Gauge("spike_state_level", "Format level in use by the cluster.", float64(view.FormatLevel()))
 	s.Gauge("spike_state_level_known", "Highest data format level that this peer supports.", float64(fsm.Level))
 	s.Gauge("spike_state_damaged_records", "Records that this peer cannot decrypt and does not serve.",
-		float64(m.n.store.DamagedRecords()))
+		float64(m.node.store.DamagedRecords()))
 }
 
-func (m collector) collectAudit(s metrics.Sink) {
-	n := m.n
-	taken, failed := n.anchor.Counts()
+func (m metricsCollector) collectAudit(s metrics.Sink) {
+	n := m.node
+	taken, failed := n.auditAnchorService.Counts()
 	s.BoolGauge("spike_audit_chain_broken",
-		"1 when this peer found its audit log truncated or replaced at the last start.", n.anchor.ChainMismatch() != "")
-	s.Gauge("spike_audit_records", "Records in this peer's audit chain.", float64(n.audit.Count()))
+		"1 when this peer found its audit log truncated or replaced at the last start.",
+		n.auditAnchorService.ChainMismatch() != "")
+	s.Gauge("spike_audit_records", "Records in this peer's audit chain.", float64(n.auditLog.RecordCount()))
 	s.BoolGauge("spike_audit_failed", "1 when the audit log cannot be written, so this peer rejects all requests.",
-		n.audit.Err() != nil)
+		n.auditLog.Err() != nil)
 	s.Counter("spike_audit_failures_total",
-		"Audit records that could not be written or synced; each one failed a request.", n.audit.FailureCount())
+		"Audit records that could not be written or synced; each one failed a request.", n.auditLog.FailureCount())
 	s.Gauge("spike_audit_output_lag_records", "Records that the output for log collectors has not accepted yet.",
-		float64(n.auditForwarder.Lag()))
-	s.Counter("spike_audit_syncs_total", "Fsyncs of the audit log. Concurrent writes share one.", n.audit.SyncCount())
+		float64(n.auditForwarder.PendingRecords()))
+	s.Counter("spike_audit_syncs_total", "Fsyncs of the audit log. Concurrent writes share one.",
+		n.auditLog.SyncCount())
 	s.Counter("spike_audit_anchors_total",
 		"Hashes of this peer's audit log (anchors) that were recorded in the cluster.", taken)
 	s.Counter("spike_audit_anchor_failures_total",
@@ -173,8 +175,8 @@ func (m collector) collectAudit(s metrics.Sink) {
 
 // collectKeepers exports the state of the Keepers at the peer that checks them. That is the
 // leader, or every unsealed peer while the leader is sealed.
-func (m collector) collectKeepers(s metrics.Sink) {
-	reports, ok := m.n.keyManager.RecentKeeperReports()
+func (m metricsCollector) collectKeepers(s metrics.Sink) {
+	reports, ok := m.node.keyManager.RecentKeeperReports()
 	if !ok {
 		return
 	}
@@ -189,17 +191,17 @@ func (m collector) collectKeepers(s metrics.Sink) {
 	}
 	s.Gauge("spike_keepers_good", "Keepers that hold their share; exported by the peer that checks the Keepers.",
 		float64(good))
-	if set := replica.SealState(m.n.replica.View()).Committed; set != nil {
+	if set := replica.SealState(m.node.replica.View()).Committed; set != nil {
 		s.Gauge("spike_keepers_threshold", "Shares needed to reconstruct the root key.", float64(set.Threshold))
 	}
 }
 
-func (m collector) collectArchive(s metrics.Sink) {
-	st := m.n.backup.Status()
+func (m metricsCollector) collectArchive(s metrics.Sink) {
+	st := m.node.backup.Status()
 	if st == nil || st.Rehearsal {
 		return
 	}
-	m.collectDrills(s)
+	m.collectRestoreDrills(s)
 	if a := st.Audit; a != nil {
 		s.Gauge("spike_archive_audit_waiting", "Closed files of this peer's audit log that are not in the archive.",
 			float64(a.PendingFiles))
@@ -224,20 +226,20 @@ func (m collector) collectArchive(s metrics.Sink) {
 	}
 }
 
-// collectDrills exports the drills at every peer that has an archive, because they are part of the
+// collectRestoreDrills exports the drills at every peer that has an archive, because they are part of the
 // replicated state.
-func (m collector) collectDrills(s metrics.Sink) {
-	view := m.n.replica.View()
-	every := backup.DrillInterval(view)
+func (m metricsCollector) collectRestoreDrills(s metrics.Sink) {
+	view := m.node.replica.View()
+	every := backup.RestoreDrillInterval(view)
 	s.Gauge("spike_archive_drill_interval_seconds", "Interval between restore drills; 0 means disabled.",
 		every.Seconds())
 	verified := 0.0
-	if d := fsm.LastGoodDrill(view.Drills()); d != nil {
+	if d := fsm.LastGoodDrill(view.RestoreDrills()); d != nil {
 		verified = float64(d.Time) / 1e9
 	}
 	s.Gauge("spike_archive_drill_success_timestamp_seconds", "When the archive was last restored in a drill; 0: never.",
 		verified)
-	last := backup.LastDrill(view)
+	last := backup.LastRestoreDrill(view)
 	s.BoolGauge("spike_archive_drill_failed", "1 when the last drill of the archive failed.", last.GetReason() != "")
 	s.Gauge("spike_archive_drill_seconds", "How long the last drill took.", float64(last.GetMilliseconds())/1000)
 }

@@ -170,7 +170,7 @@ func TestSlowMetricsChangeWithActivity(t *testing.T) {
 	}
 	web := &http.Client{
 		Transport: &http.Transport{
-			TLSClientConfig: c.IdentitySource("/workload/" + canary).Client(nodetest.AllowAnyID),
+			TLSClientConfig: c.IdentitySource("/workload/" + canary).ClientTLSConfig(nodetest.AllowAnyID),
 		},
 	}
 	defer web.CloseIdleConnections()

@@ -53,30 +53,30 @@ import (
 // Node is a running peer. It owns the parts, and starts and stops them in order. Each part has
 // its own loops.
 type Node struct {
-	cfg     Config
-	log     *slog.Logger
-	domains secret.TrustDomains
-	now     func() time.Time // clock of this machine
-	clock   *clock.Clock     // time of the cluster
+	cfg          Config
+	log          *slog.Logger
+	trustDomains secret.TrustDomains
+	now          func() time.Time // clock of this machine
+	clock        *clock.Clock     // time of the cluster
 
-	identitySource *identity.Source
-	keepers        []keymanager.Keeper
-	audit          *audit.Log
-	machine        *fsm.Machine
-	seal           *seal.Seal
-	cluster        *cluster.Node
-	replica        *replica.Replica
-	store          *store.Store
-	anchor         *anchor.Service
-	outcomeTracker *outcomes.Tracker
-	auditForwarder *forward.Forwarder // nil without an output for log collectors
-	auditSearch    *search.Searcher
-	keyManager     *keymanager.Manager
-	backup         *backup.Service
-	stateChecker   *statecheck.Checker
-	coldStart      *backup.ColdStart
-	api            *api.Server
-	metricsServer  *metrics.Server // nil without an address for metrics
+	identitySource     *identity.Source
+	keepers            []keymanager.Keeper
+	auditLog           *audit.Log
+	stateMachine       *fsm.Machine
+	seal               *seal.Seal
+	cluster            *cluster.Node
+	replica            *replica.Replica
+	store              *store.Store
+	auditAnchorService *anchor.Service
+	outcomeTracker     *outcomes.Tracker
+	auditForwarder     *forward.Forwarder // nil without an output for log collectors
+	auditSearch        *search.Searcher
+	keyManager         *keymanager.Manager
+	backup             *backup.Service
+	stateChecker       *statecheck.Checker
+	coldStart          *backup.ColdStart
+	apiServer          *api.Server
+	metricsServer      *metrics.Server // nil without an address for metrics
 
 	apiAddress string
 
@@ -85,9 +85,9 @@ type Node struct {
 	drainingSince    atomic.Pointer[time.Time] // start of the current drain; nil: this peer is not drained
 	failureTolerance cachedValue[int]          // failure tolerance, on the leader
 
-	ctx    context.Context // ends when the node stops
-	cancel context.CancelFunc
-	loops  sync.WaitGroup
+	ctx             context.Context // ends when the node stops
+	cancel          context.CancelFunc
+	backgroundLoops sync.WaitGroup
 
 	memberChanges chan membershipChange // changes that are not in the audit log yet
 }
@@ -103,7 +103,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 		n.now = cfg.Now
 	}
 	n.clock = clock.New(clock.Config{ID: cfg.ID, Voters: n.voterIDs, WallClock: n.now, Logger: log})
-	n.domains, _ = cfg.TrustDomains()
+	n.trustDomains, _ = cfg.TrustDomains()
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	defer func() {
 		if err != nil {
@@ -115,13 +115,13 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	if err != nil {
 		return nil, err
 	}
-	n.identitySource = links.source
-	n.machine = fsm.New(fsm.Options{})
+	n.identitySource = links.identitySource
+	n.stateMachine = fsm.New(fsm.Options{})
 	if err := n.openAudit(); err != nil {
 		return nil, err
 	}
-	recorded := n.audit.Count()
-	clients, err := newKeeperClients(cfg, n.domains, n.identitySource, memberStatus{n}.Roster)
+	recorded := n.auditLog.RecordCount()
+	clients, err := newKeeperClients(cfg, n.trustDomains, n.identitySource, memberStatusSource{n}.Roster)
 	if err != nil {
 		return nil, err
 	}
@@ -146,7 +146,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	n.startLoops(recorded)
 	go n.closeDoneOnFailure() // runs until the cluster is shut down
 	close(n.started)
-	log.Info("the peer is listening",
+	log.Info("the peer is listening for connections",
 		"id", cfg.ID, "api", n.apiAddress, "peer", cfg.Cluster.Listen, "version", version.Release)
 	return n, nil
 }
@@ -163,14 +163,14 @@ func (n *Node) registerHandlers() {
 
 // startLoops starts the background work. auditRecords is the length of the audit log at the start of this process.
 func (n *Node) startLoops(auditRecords uint64) {
-	n.machine.Observe(n.clock)
-	n.loops.Go(func() { n.clock.Run(n.ctx) })
-	n.machine.Observe(n.keyManager)
-	n.machine.Observe(n.backup)
+	n.stateMachine.Observe(n.clock)
+	n.backgroundLoops.Go(func() { n.clock.Run(n.ctx) })
+	n.stateMachine.Observe(n.keyManager)
+	n.stateMachine.Observe(n.backup)
 	loops := []func(){
 		n.keyManager.Run,
 		n.backup.Run,
-		func() { n.anchor.Run(n.ctx) },
+		func() { n.auditAnchorService.Run(n.ctx) },
 		func() { n.stateChecker.Run(n.ctx) },
 		func() { n.outcomeTracker.Run(n.ctx, n.cfg.auditDir(), auditRecords) },
 		func() { n.store.RunExpiry(n.ctx, n.replica.IsLeader) },
@@ -183,7 +183,7 @@ func (n *Node) startLoops(auditRecords uint64) {
 		n.runMembershipAudit,
 	}
 	for _, loop := range loops {
-		n.loops.Go(loop)
+		n.backgroundLoops.Go(loop)
 	}
 }
 
@@ -191,26 +191,26 @@ func (n *Node) startLoops(auditRecords uint64) {
 func (n *Node) createServices() (err error) {
 	link, scheduler := clusterAdapter{n.cluster}, new(timeslice.Scheduler)
 	n.clock.RegisterHandlers(link)
-	n.replica = replica.New(link, n.machine, n.clock.Now)
-	n.outcomeTracker = outcomes.New(n.audit, n.replica, n.log)
+	n.replica = replica.New(link, n.stateMachine, n.clock.Now)
+	n.outcomeTracker = outcomes.New(n.auditLog, n.replica, n.log)
 	n.store = store.New(store.Config{
-		Machine:             n.machine,
+		Machine:             n.stateMachine,
 		Log:                 link,
 		Keys:                replica.Keys{Seal: n.seal},
-		AuditLog:            n.audit,
-		Self:                secret.Caller{ID: n.identitySource.ID().String(), Role: secret.RoleNexus},
+		AuditLog:            n.auditLog,
+		SelfIdentity:        secret.Caller{ID: n.identitySource.ID().String(), Role: secret.RoleNexus},
 		Clock:               n.clock,
-		Outcomes:            n.outcomeTracker,
+		OutcomeTracker:      n.outcomeTracker,
 		Incarnation:         n.incarnation,
 		Logger:              n.log.With("part", "store"),
 		Scheduler:           scheduler,
 		AuditPlaintextPaths: n.cfg.Audit.ClearPaths,
 	})
-	n.anchor = anchor.New(n.cfg.ID, n.audit, n.replica, n.log)
+	n.auditAnchorService = anchor.New(n.cfg.ID, n.auditLog, n.replica, n.log)
 	n.stateChecker = statecheck.New(statecheck.Config{
-		Machine:        n.machine,
+		Machine:        n.stateMachine,
 		Transport:      link,
-		OtherMemberIDs: memberStatus{n}.OtherIDs,
+		OtherMemberIDs: memberStatusSource{n}.OtherIDs,
 		Now:            n.now,
 		Logger:         n.log,
 	})
@@ -228,7 +228,7 @@ func (n *Node) createServices() (err error) {
 		Keys:         replica.Keys{Seal: n.seal},
 		Archive:      n.backup,
 		Incarnation:  n.incarnation,
-		IsReconciled: n.anchor.IsReconciled,
+		IsReconciled: n.auditAnchorService.IsReconciled,
 		Scheduler:    new(timeslice.Scheduler),
 	})
 	n.keyManager, err = n.newKeyManager(link, scheduler)
@@ -256,7 +256,7 @@ func (n *Node) newBackupService(link clusterAdapter, spool string) *backup.Servi
 		Transport:             link,
 		LeaderArchiveStatus:   n.leaderArchiveStatus,
 		AuditRotateInterval:   n.cfg.Audit.ArchiveInterval,
-		RotateAudit:           n.audit.Rotate,
+		RotateAudit:           n.auditLog.Rotate,
 		CheckKeyChangeAllowed: func() error { return n.keyManager.CheckKeyChangeAllowed() },
 		Now:                   n.clock.Now,
 		Logger:                n.log,
@@ -273,12 +273,12 @@ func (n *Node) newKeyManager(link clusterAdapter, scheduler *timeslice.Scheduler
 		Seal:                 n.seal,
 		Keepers:              n.keepers,
 		Store:                n.store,
-		Members:              memberStatus{n},
+		Members:              memberStatusSource{n},
 		Transport:            link,
 		Scheduler:            scheduler,
 		Incarnation:          n.incarnation,
 		CheckMayUnseal:       n.checkMayUnseal,
-		BeforeServing:        n.anchor.Reconcile,
+		BeforeServing:        n.auditAnchorService.Reconcile,
 		CheckInitAllowed:     n.backup.CheckInitAllowed,
 		KeeperRefillInterval: n.cfg.Keys.RefillInterval,
 		KeyMaxAge:            n.cfg.Keys.MaxAge,
@@ -358,13 +358,13 @@ func (n *Node) startCluster(ctx context.Context, links cluster.Security) error {
 		MinVoters:        n.cfg.Cluster.MinVoters,
 		RemoveDead:       n.removeDeadPeer,
 		OnMembersChanged: n.queueMembershipChange,
-		FormatLevels:     func() (knows, uses uint32) { return fsm.Level, n.machine.View().Level() },
+		FormatLevels:     func() (knows, uses uint32) { return fsm.Level, n.stateMachine.View().FormatLevel() },
 		Security:         links,
-		StateMachine:     stateMachineAdapter{n.machine},
+		StateMachine:     stateMachineAdapter{n.stateMachine},
 		Logger:           n.log.With("part", "cluster"),
 		Timing: cluster.Timing{
-			Heartbeat: n.cfg.Cluster.Heartbeat,
-			Election:  n.cfg.Cluster.Heartbeat,
+			HeartbeatTimeout: n.cfg.Cluster.Heartbeat,
+			ElectionTimeout:  n.cfg.Cluster.Heartbeat,
 			// A third of an SVID's life, so that connections are replaced before a certificate ends.
 			MaxConnAge: min(max(time.Until(n.identitySource.Expiry())/3, time.Second), 30*time.Minute),
 		},
@@ -375,7 +375,7 @@ func (n *Node) startCluster(ctx context.Context, links cluster.Security) error {
 
 func (n *Node) serveAPI() error {
 	domains := map[string]bool{}
-	for _, d := range n.domains.All() {
+	for _, d := range n.trustDomains.All() {
 		domains[d] = true
 	}
 	listener := n.cfg.API.Listener
@@ -390,15 +390,15 @@ func (n *Node) serveAPI() error {
 	if err != nil {
 		return err
 	}
-	n.api = n.newAPIServer(shared)
-	config := n.identitySource.Server(func(id spiffeid.ID) error {
+	n.apiServer = n.newAPIServer(shared)
+	config := n.identitySource.ServerTLSConfig(func(id spiffeid.ID) error {
 		if !domains[id.TrustDomain().Name()] {
-			return errors.New("its trust domain is not configured here")
+			return errors.New("its trust domain is not configured here as a trust domain of Nexus peers")
 		}
 		return nil
 	}, "h2", "http/1.1")
-	n.loops.Go(func() {
-		if err := n.api.Serve(listener, config); err != nil {
+	n.backgroundLoops.Go(func() {
+		if err := n.apiServer.Serve(listener, config); err != nil {
 			n.log.Error("the API stopped", "error", err)
 		}
 	})
@@ -418,15 +418,20 @@ func (n *Node) newAPIServer(sharedNetworks []netip.Prefix) *api.Server {
 	})
 	server := api.New(api.Config{
 		Store:          n.store,
-		Domains:        n.domains,
+		TrustDomains:   n.trustDomains,
 		Logger:         n.log.With("part", "api"),
 		DrainState:     n.DrainState,
 		IsRemoved:      n.cluster.IsRemoved,
 		TrustChanged:   n.identitySource.Changed,
 		SharedNetworks: sharedNetworks,
 	})
-	server.Mount(native.New(native.Config{Store: n.store, Admin: operators, Domains: n.domains, Health: n.Health}))
-	server.Mount(spike.New(spike.Config{Store: n.store, Admin: operators, Domains: n.domains}))
+	server.Mount(native.New(native.Config{
+		Store:        n.store,
+		Admin:        operators,
+		TrustDomains: n.trustDomains,
+		Health:       n.Health,
+	}))
+	server.Mount(spike.New(spike.Config{Store: n.store, Admin: operators, TrustDomains: n.trustDomains}))
 	return server
 }
 
@@ -447,8 +452,8 @@ func (n *Node) Err() error {
 		return err
 	}
 	select {
-	case <-n.audit.SyncFailed():
-		return n.audit.Err()
+	case <-n.auditLog.SyncFailed():
+		return n.auditLog.Err()
 	default:
 		return nil
 	}
@@ -459,7 +464,7 @@ func (n *Node) Err() error {
 func (n *Node) closeDoneOnFailure() {
 	select {
 	case <-n.cluster.Done():
-	case <-n.audit.SyncFailed():
+	case <-n.auditLog.SyncFailed():
 	}
 	close(n.done)
 }
@@ -474,22 +479,22 @@ func (n *Node) closeDoneOnFailure() {
 func (n *Node) Stop(ctx context.Context) error {
 	var errs []error
 	add := func(err error) { errs = append(errs, err) }
-	if n.api != nil {
-		add(n.api.Shutdown(ctx))
+	if n.apiServer != nil {
+		add(n.apiServer.Shutdown(ctx))
 	}
 	n.cancel()
 	if n.metricsServer != nil {
 		add(n.metricsServer.Close())
 	}
-	n.loops.Wait()
+	n.backgroundLoops.Wait()
 	if n.cluster != nil {
 		add(n.cluster.Shutdown(ctx))
 	}
 	if n.store != nil {
 		add(n.store.FlushDenials())
 	}
-	if n.audit != nil {
-		add(n.audit.Close())
+	if n.auditLog != nil {
+		add(n.auditLog.Close())
 	}
 	if n.auditForwarder != nil {
 		n.auditForwarder.Close()

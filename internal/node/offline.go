@@ -35,14 +35,14 @@ type RecoverOptions struct {
 	Logger            *slog.Logger
 }
 
-// Inspect returns a report on a stopped peer's data directory.
-func Inspect(ctx context.Context, dataDir string) (cluster.DataDirReport, error) {
+// InspectDataDir returns a report on a stopped peer's data directory.
+func InspectDataDir(ctx context.Context, dataDir string) (cluster.DataDirReport, error) {
 	return cluster.InspectData(ctx, raftDir(dataDir))
 }
 
 // Recover turns the stopped peer into a cluster of its own: see cluster.Recover.
 func Recover(ctx context.Context, r RecoverOptions) (before cluster.DataDirReport, incarnation uint64, err error) {
-	if before, err = Inspect(ctx, r.DataDir); err != nil {
+	if before, err = InspectDataDir(ctx, r.DataDir); err != nil {
 		return before, 0, err
 	}
 	do := func(dry bool) error {
@@ -119,7 +119,7 @@ type RestoreOptions struct {
 	Rehearsal bool
 	// Confirm, if set, is called after the archive was verified and before anything is written. Its error
 	// ends Restore.
-	Confirm func(backup.Report) error
+	Confirm func(backup.ArchiveReport) error
 }
 
 // Restore creates a data directory from an archive, after it has verified the archive. The
@@ -128,7 +128,7 @@ type RestoreOptions struct {
 //
 // The peer starts sealed. 'spikectl operator restore' opens it with the shares of the archived
 // cluster. Other peers then join it.
-func Restore(ctx context.Context, r RestoreOptions) (report backup.Report, incarnation uint64, err error) {
+func Restore(ctx context.Context, r RestoreOptions) (report backup.ArchiveReport, incarnation uint64, err error) {
 	report, seeding, err := r.PrepareSeed(ctx)
 	if err == nil && r.Confirm != nil {
 		err = r.Confirm(report)

@@ -11,9 +11,9 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-// Parts are the components of a running peer. They are for package nodetest, whose hooks the tests of the services use.
-// A caller of Parts bypasses authorization and the audit log.
-type Parts struct {
+// Components are the components of a running peer. They are for package nodetest, whose hooks the tests of the services
+// use. A caller of Components bypasses authorization and the audit log.
+type Components struct {
 	Cluster    *cluster.Node
 	Transport  rpc.Transport
 	Machine    *fsm.Machine
@@ -25,12 +25,12 @@ type Parts struct {
 	Backup     *backup.Service
 }
 
-// Parts returns the components of this peer.
-func (n *Node) Parts() Parts {
-	return Parts{
+// Components returns the components of this peer.
+func (n *Node) Components() Components {
+	return Components{
 		Cluster:    n.cluster,
 		Transport:  clusterAdapter{n.cluster},
-		Machine:    n.machine,
+		Machine:    n.stateMachine,
 		Replica:    n.replica,
 		Seal:       n.seal,
 		Keepers:    n.keepers,

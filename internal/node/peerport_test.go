@@ -29,7 +29,7 @@ func TestPeerPortIsForPeers(t *testing.T) {
 			t.Fatal(err)
 		}
 		t.Cleanup(a.Close)
-		socket, err := a.Add("/spike/nexus/nexus-1")
+		socket, err := a.AddIdentity("/spike/nexus/nexus-1")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -42,7 +42,7 @@ func TestPeerPortIsForPeers(t *testing.T) {
 	}
 	// talks reports whether the port sends any data to source, apart from its alert.
 	talks := func(source *identity.Source, protocol string) bool {
-		config := source.Client(nodetest.AllowAnyID)
+		config := source.ClientTLSConfig(nodetest.AllowAnyID)
 		config.VerifyPeerCertificate, config.InsecureSkipVerify = nil, true // the certificate does not matter
 		config.MinVersion, config.NextProtos = tls.VersionTLS13, []string{protocol}
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)

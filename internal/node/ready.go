@@ -17,13 +17,13 @@ const (
 	maxMissedHeartbeats = 4
 )
 
-var errStalled = errors.New("the Raft loop is stalled")
+var errRaftStalled = errors.New("the Raft loop is stalled")
 
 // checkLiveness returns an error if this peer has stalled permanently: see cluster.Node.CheckAlive. It never
 // depends on keys, a leader or other peers, because a cluster that starts would then kill itself.
 func (n *Node) checkLiveness() error {
 	if n.cluster.CheckAlive() != nil {
-		return errStalled // the log has the details
+		return errRaftStalled // the log has the details
 	}
 	return nil
 }
@@ -34,7 +34,7 @@ func (n *Node) checkReadiness() error {
 		return errors.New("not ready: stopped")
 	}
 	leaving, _ := n.DrainState()
-	return evaluateReadiness(n.cluster.Status(), leaving, n.store.Sealed(), n.audit.Err() != nil,
+	return evaluateReadiness(n.cluster.Status(), leaving, n.store.Sealed(), n.auditLog.Err() != nil,
 		n.identitySource.Check(n.now()) != nil, maxMissedHeartbeats*n.cfg.Cluster.Heartbeat)
 }
 

@@ -170,7 +170,7 @@ func TestRefusedWriteIsNeverApplied(t *testing.T) {
 		}
 		cl, err := client.New(client.Config{
 			Addresses:      []string{h.address, c.Address(1)},
-			TLS:            c.IdentitySource("/spike/pilot/role/superuser").Client(nodetest.AllowAnyID),
+			TLS:            c.IdentitySource("/spike/pilot/role/superuser").ClientTLSConfig(nodetest.AllowAnyID),
 			AttemptTimeout: 500 * time.Millisecond,
 		})
 		if err != nil {

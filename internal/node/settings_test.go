@@ -120,7 +120,7 @@ func TestSpikeStoresWithoutPersistenceAreRefused(t *testing.T) {
 
 func TestEverySettingHasAnExample(t *testing.T) { // not parallel: the cli package writes a variable of its own
 	for _, s := range node.Settings.Settings {
-		if node.Settings.Example(s) == "" {
+		if node.Settings.ExampleValue(s) == "" {
 			t.Errorf("--%s has none", s.Flag)
 		}
 	}

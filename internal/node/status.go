@@ -74,7 +74,7 @@ func (n *Node) Status(ctx context.Context) types.Status {
 		Incarnation:    status.Incarnation,
 		Leader:         status.Leader,
 		Term:           status.Term,
-		FormatLevel:    view.Level(),
+		FormatLevel:    view.FormatLevel(),
 		Initialized:    st.Committed != nil,
 		Sealed:         st.Sealed,
 		Secrets:        view.SecretCount(),
@@ -103,7 +103,7 @@ func (n *Node) Status(ctx context.Context) types.Status {
 	backup.AddDrillStatus(view, &out)
 	out.Alarms = append(out.Alarms, keymanager.RecoveryAlarm(st)...)
 	for i := range out.Peers {
-		if a, ok := view.Anchor(out.Peers[i].ID); ok {
+		if a, ok := view.AuditAnchor(out.Peers[i].ID); ok {
 			out.Peers[i].AuditAnchor = audit.Anchor{Count: a.Count, Head: [32]byte(a.Head)}.String()
 		}
 	}
@@ -183,13 +183,13 @@ func (n *Node) handleStatus(context.Context, string, []byte) ([]byte, error) {
 func (n *Node) localStatus() types.PeerStatus {
 	status := n.cluster.Status()
 	view := n.replica.View()
-	data, all := view.Hashes()
+	data, all := view.StateHashes()
 	draining, _ := n.DrainState()
-	reason, fault := n.keyManager.MissingKeysReason(), n.anchor.ChainMismatch()
+	reason, fault := n.keyManager.MissingKeysReason(), n.auditAnchorService.ChainMismatch()
 	if status.Problem != nil {
 		reason = status.Problem.Error()
 	}
-	auditErr := n.audit.Err()
+	auditErr := n.auditLog.Err()
 	if auditErr != nil {
 		fault = auditErr.Error()
 	}
@@ -239,7 +239,7 @@ func (n *Node) localStatus() types.PeerStatus {
 		DataHash:       hex.EncodeToString(data[:]),
 		StateHash:      hex.EncodeToString(all[:]),
 		AuditFailed:    auditErr != nil,
-		AuditCount:     n.audit.Count(),
+		AuditCount:     n.auditLog.RecordCount(),
 		AuditFault:     fault,
 		SVIDExpiry:     n.identitySource.Expiry(),
 		Version:        version.Release,
@@ -257,27 +257,27 @@ func (n *Node) hasUnsafeIdentity() bool {
 	return !n.cfg.Development && n.identitySource.IsDevelopment()
 }
 
-// memberStatus returns the state of the other peers to the services. It implements keymanager.Members.
-type memberStatus struct{ n *Node }
+// memberStatusSource returns the state of the other peers to the services. It implements keymanager.Members.
+type memberStatusSource struct{ node *Node }
 
-func (s memberStatus) KeyStatuses() []keymanager.MemberKeyStatus {
+func (s memberStatusSource) KeyStatuses() []keymanager.MemberKeyStatus {
 	var list []keymanager.MemberKeyStatus
-	for _, p := range s.n.fetchPeerStatuses(s.n.cluster.Status().Members) {
+	for _, p := range s.node.fetchPeerStatuses(s.node.cluster.Status().Members) {
 		list = append(list, toMemberKeyStatus(p))
 	}
 	return list
 }
 
-func (s memberStatus) LeaderKeyStatus() (keymanager.MemberKeyStatus, bool) {
-	leader := s.n.cluster.Status().Leader
+func (s memberStatusSource) LeaderKeyStatus() (keymanager.MemberKeyStatus, bool) {
+	leader := s.node.cluster.Status().Leader
 	if leader == "" {
 		return keymanager.MemberKeyStatus{}, false
 	}
-	return toMemberKeyStatus(s.n.fetchPeerStatus(leader)), true
+	return toMemberKeyStatus(s.node.fetchPeerStatus(leader)), true
 }
 
-func (s memberStatus) OtherIDs() []string {
-	return slices.DeleteFunc(s.n.memberIDs(), func(id string) bool { return id == s.n.cfg.ID })
+func (s memberStatusSource) OtherIDs() []string {
+	return slices.DeleteFunc(s.node.memberIDs(), func(id string) bool { return id == s.node.cfg.ID })
 }
 
 // voterIDs returns the ids of the members that vote.
@@ -298,8 +298,8 @@ func (n *Node) memberIDs() (ids []string) {
 	return ids
 }
 
-func (s memberStatus) Roster() keeper.MemberList {
-	status := s.n.cluster.Status()
+func (s memberStatusSource) Roster() keeper.MemberList {
+	status := s.node.cluster.Status()
 	if !status.Formed || status.CommitIndex == 0 {
 		return keeper.MemberList{}
 	}

@@ -21,7 +21,7 @@ import (
 func TestConnectionsCloseWhenTheirCAIsRetired(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1})
-	svid, err := c.Authority.Issue("/spike/nexus/nexus-2", time.Hour) // which every port accepts
+	svid, err := c.Authority.IssueSVID("/spike/nexus/nexus-2", time.Hour) // which every port accepts
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -187,7 +187,8 @@ func TestWatchEndsWithThePeer(t *testing.T) {
 			body, _ := json.Marshal(types.WatchRequest{Path: "quiet", WaitSeconds: 20})
 			hc := &http.Client{
 				Transport: &http.Transport{
-					TLSClientConfig: c.IdentitySource(nodetest.RolePath("operator")).Client(nodetest.AllowAnyID),
+					TLSClientConfig: c.IdentitySource(nodetest.RolePath("operator")).
+						ClientTLSConfig(nodetest.AllowAnyID),
 				},
 			}
 			defer hc.CloseIdleConnections()

@@ -70,7 +70,7 @@ func (r *callerRules) computeListableRanges() ListableRanges {
 
 // pathRanges returns ranges that hold every name that the policy matches.
 func (c *Compiled) pathRanges() []pathRange {
-	text := c.path.literalPrefix
+	text := c.pathMatcher.literalPrefix
 	exact := pathRange{text, text + "\x00"}
 	switch c.Path.Kind {
 	case secret.Exact:

@@ -19,7 +19,7 @@ import (
 // Compiled is a checked policy, ready for matching.
 type Compiled struct {
 	secret.Policy
-	spiffe, path matcher
+	spiffeIDMatcher, pathMatcher matcher
 }
 
 // Validate returns the size of p's patterns when compiled. It refuses a policy that Compile refuses, one
@@ -68,11 +68,13 @@ func Compile(p secret.Policy) (*Compiled, error) {
 // matchesPath reports whether the policy applies to path. Reserved paths stand for privileges, so no wildcard
 // reaches them by accident: the pattern must begin with their name.
 func (c *Compiled) matchesPath(path secret.Path) bool {
-	return (!path.IsReserved() || c.hasReservedPrefix()) && c.path.match(string(path))
+	return (!path.IsReserved() || c.hasReservedPrefix()) && c.pathMatcher.match(string(path))
 }
 
 // hasReservedPrefix reports whether the path pattern begins with the name of the reserved paths.
-func (c *Compiled) hasReservedPrefix() bool { return secret.Path(c.path.literalPrefix).IsReserved() }
+func (c *Compiled) hasReservedPrefix() bool {
+	return secret.Path(c.pathMatcher.literalPrefix).IsReserved()
+}
 
 // Set is an immutable collection of policies. It selects the rules of a caller once and keeps
 // them. So a decision costs the same with ten policies as with thousands.
@@ -82,8 +84,8 @@ type Set struct {
 	mu            sync.Mutex
 	cachedCallers int // guarded by mu
 
-	sortOnce sync.Once
-	sorted   []secret.Policy // see List
+	sortOnce       sync.Once
+	sortedPolicies []secret.Policy // see List
 }
 
 // maxCachedCallers bounds the number of callers whose rules are kept. Applications have few
@@ -131,11 +133,11 @@ func (s *Set) Get(name string) (secret.Policy, bool) {
 func (s *Set) List() []secret.Policy {
 	s.sortOnce.Do(func() {
 		for _, p := range s.byName {
-			s.sorted = append(s.sorted, p.Policy)
+			s.sortedPolicies = append(s.sortedPolicies, p.Policy)
 		}
-		sort.Slice(s.sorted, func(i, j int) bool { return s.sorted[i].Name < s.sorted[j].Name })
+		sort.Slice(s.sortedPolicies, func(i, j int) bool { return s.sortedPolicies[i].Name < s.sortedPolicies[j].Name })
 	})
-	return s.sorted
+	return s.sortedPolicies
 }
 
 // Decision is an answer with its reason, for the audit record.
@@ -197,8 +199,8 @@ func (s *Set) rulesFor(id string) *callerRules {
 	}
 	r := &callerRules{byPathPrefix: map[string][]*Compiled{}}
 	for _, p := range s.byName {
-		if p.spiffe.match(id) {
-			r.byPathPrefix[p.path.literalPrefix] = append(r.byPathPrefix[p.path.literalPrefix], p)
+		if p.spiffeIDMatcher.match(id) {
+			r.byPathPrefix[p.pathMatcher.literalPrefix] = append(r.byPathPrefix[p.pathMatcher.literalPrefix], p)
 		}
 	}
 	seen := map[int]bool{}

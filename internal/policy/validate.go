@@ -19,7 +19,7 @@ func (c *Compiled) checkPatternsCanMatch() error {
 	if err := checkSyntaxFitsKind(ofPath, c.Path); err != nil {
 		return err
 	}
-	matches := func(p secret.Path) bool { return c.path.match(string(p)) }
+	matches := func(p secret.Path) bool { return c.pathMatcher.match(string(p)) }
 	matchesSystem := slices.ContainsFunc(secret.SystemPaths, matches)
 	mentionsSystem := strings.Contains(strings.ReplaceAll(c.Path.Text, `\`, ""), "spike/system")
 	switch {
@@ -57,7 +57,7 @@ func checkSyntaxFitsKind(subject string, p secret.Pattern) error {
 
 // A grammar is a finite automaton for valid names. It returns the state after r, or rejected. Names begin in
 // state 0, and may end in the state stateInSegment.
-type grammar func(state int, r rune) int
+type nameAutomaton func(state int, r rune) int
 
 // States of the grammars. The states from 0 to len(scheme) count the bytes of a SPIFFE id's scheme.
 const (
@@ -108,7 +108,7 @@ func spiffeIDGrammar(state int, r rune) int {
 
 // canMatch reports whether p, which compiles, matches any name that g accepts. It searches the product of
 // the two automata. It takes word boundaries as met, so in doubt it reports true.
-func canMatch(p secret.Pattern, g grammar) bool {
+func canMatch(p secret.Pattern, g nameAutomaton) bool {
 	parsed, err := syntax.Parse(FormatSpikePattern(p), syntax.Perl)
 	if err != nil {
 		return true
@@ -118,37 +118,39 @@ func canMatch(p secret.Pattern, g grammar) bool {
 		return true
 	}
 	type position struct {
-		pc      uint32
-		state   int
-		isEnded bool // "$" was passed
+		programCounter uint32
+		automatonState int
+		isEnded        bool // "$" was passed
 	}
 	seen := map[position]bool{}
 	var search func(position) bool
 	search = func(at position) bool {
-		if at.state == stateRejected || seen[at] {
+		if at.automatonState == stateRejected || seen[at] {
 			return false
 		}
 		seen[at] = true
-		inst := &program.Inst[at.pc]
-		next := position{inst.Out, at.state, at.isEnded}
+		inst := &program.Inst[at.programCounter]
+		next := position{inst.Out, at.automatonState, at.isEnded}
 		switch inst.Op {
 		case syntax.InstMatch:
-			return at.state == stateInSegment
+			return at.automatonState == stateInSegment
 		case syntax.InstFail:
 			return false
 		case syntax.InstAlt, syntax.InstAltMatch:
-			return search(next) || search(position{inst.Arg, at.state, at.isEnded})
+			return search(next) || search(position{inst.Arg, at.automatonState, at.isEnded})
 		case syntax.InstCapture, syntax.InstNop:
 			return search(next)
 		case syntax.InstEmptyWidth:
 			anchor := syntax.EmptyOp(inst.Arg)
 			next.isEnded = at.isEnded || anchor&syntax.EmptyEndText != 0
-			return (anchor&syntax.EmptyBeginText == 0 || at.state == 0) && search(next)
+			return (anchor&syntax.EmptyBeginText == 0 || at.automatonState == 0) && search(next)
 		}
-		consumes := func(r rune) bool { return inst.MatchRune(r) && search(position{inst.Out, g(at.state, r), false}) }
+		consumes := func(r rune) bool {
+			return inst.MatchRune(r) && search(position{inst.Out, g(at.automatonState, r), false})
+		}
 		return !at.isEnded && (strings.ContainsFunc(sampleRunes, consumes) || slices.ContainsFunc(inst.Rune, consumes))
 	}
-	return search(position{pc: uint32(program.Start)})
+	return search(position{programCounter: uint32(program.Start)})
 }
 
 // sampleRunes stand for the characters inside a class. Its bounds are tried too.

@@ -29,7 +29,7 @@ func recordAAD(kind Kind, token fsm.Token, version uint64) seal.AAD {
 }
 
 // keyPurposeFor returns the purpose of the key that encrypts a kind of record.
-func keyPurposeFor(kind Kind) seal.Purpose {
+func keyPurposeFor(kind Kind) seal.KeyPurpose {
 	if kind == KindName || kind == KindQuota {
 		return seal.PurposePath
 	}
@@ -52,7 +52,7 @@ func (k Keys) Token(kind Kind, name string) (fsm.Token, []byte, error) {
 }
 
 func (k Keys) DataEpoch() ([]byte, error) {
-	epoch, err := k.Seal.Epoch(seal.PurposeData)
+	epoch, err := k.Seal.CurrentEpochID(seal.PurposeData)
 	return epoch, TranslateSealError(err)
 }
 

@@ -40,19 +40,19 @@ type Log interface {
 // Replica is this peer's copy of the state. It is safe for concurrent use.
 type Replica struct {
 	Log
-	machine   *fsm.Machine
-	now       func() time.Time
-	hasSynced atomic.Bool
+	stateMachine *fsm.Machine
+	now          func() time.Time
+	hasSynced    atomic.Bool
 }
 
 // New returns a Replica for a log and its state machine. now is the clock for the times of
 // commands.
 func New(log Log, machine *fsm.Machine, now func() time.Time) *Replica {
-	return &Replica{Log: log, machine: machine, now: now}
+	return &Replica{Log: log, stateMachine: machine, now: now}
 }
 
 // View returns the newest state that this peer has applied.
-func (r *Replica) View() *fsm.View { return r.machine.View() }
+func (r *Replica) View() *fsm.View { return r.stateMachine.View() }
 
 // LinearizableView returns a state that includes everything that was acknowledged before the call.
 func (r *Replica) LinearizableView(ctx context.Context) (*fsm.View, error) {

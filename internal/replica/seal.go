@@ -27,7 +27,7 @@ func SealStateFromProto(pb *fsmpb.SealState, id []byte, incarnation uint64) seal
 	copy(st.Cluster.ID[:], id)
 	st.Cluster.Incarnation = incarnation
 	for _, e := range pb.Epochs {
-		st.Epochs = append(st.Epochs, seal.Epoch{Purpose: seal.Purpose(e.Purpose), ID: e.Id})
+		st.Epochs = append(st.Epochs, seal.Epoch{Purpose: seal.KeyPurpose(e.Purpose), ID: e.Id})
 	}
 	return st
 }

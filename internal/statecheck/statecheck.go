@@ -4,7 +4,7 @@
 // the disk of a peer was changed, or through a defect. Then that peer may serve a policy that was
 // revoked, and Raft does not notice.
 //
-// The state machine keeps a hash of the whole state up to date (fsm.View.Hashes). Each peer remembers
+// The state machine keeps a hash of the whole state up to date (fsm.View.StateHashes). Each peer remembers
 // the hashes after the newest entries, and asks the others every second for their newest one. Two
 // hashes are compared only at the same index. For a write this costs the copy of a hash.
 //
@@ -56,13 +56,13 @@ type Checker struct {
 	cfg Config
 
 	mu           sync.Mutex // guards the next fields
-	history      [historySize]stateHash
+	hashHistory  [historySize]stateHash
 	historyCount int // number of points since the last reset; the newest is at (count-1) % remembered
 
 	// The newest answers that are of a later index than this peer has reached.
 	pendingByPeer  map[string]stateHash
-	lastMatchIndex map[string]uint64   // by peer: index of the last comparison, if the states were equal
-	mismatches     map[string]mismatch // by peer: first difference since the states were last equal
+	lastMatchIndex map[string]uint64       // by peer: index of the last comparison, if the states were equal
+	mismatchByPeer map[string]hashMismatch // by peer: first difference since the states were last equal
 }
 
 // stateHash is the state after an entry.
@@ -71,9 +71,9 @@ type stateHash struct {
 	hash  [32]byte
 }
 
-type mismatch struct {
-	index uint64
-	since time.Time
+type hashMismatch struct {
+	index       uint64
+	firstSeenAt time.Time
 }
 
 // New returns an Checker. It observes the machine from now on.
@@ -82,7 +82,7 @@ func New(cfg Config) *Checker {
 		cfg:            cfg,
 		pendingByPeer:  map[string]stateHash{},
 		lastMatchIndex: map[string]uint64{},
-		mismatches:     map[string]mismatch{},
+		mismatchByPeer: map[string]hashMismatch{},
 	}
 	view, _ := cfg.Machine.Observe(a)
 	a.Changed(fsm.Delta{View: view})
@@ -92,16 +92,16 @@ func New(cfg Config) *Checker {
 // Changed implements fsm.Observer.
 func (a *Checker) Changed(d fsm.Delta) {
 	p := stateHash{index: d.View.Index()}
-	_, p.hash = d.View.Hashes()
+	_, p.hash = d.View.StateHashes()
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.historyCount > 0 && a.latestHash().index >= p.index { // a snapshot, or the entry came before New had the view
-		if !d.Reset {
+		if !d.StateReplaced {
 			return
 		}
 		a.historyCount = 0
 	}
-	a.history[a.historyCount%historySize] = p
+	a.hashHistory[a.historyCount%historySize] = p
 	a.historyCount++
 }
 
@@ -110,13 +110,13 @@ func (a *Checker) latestHash() stateHash {
 	if a.historyCount == 0 {
 		return stateHash{}
 	}
-	return a.history[(a.historyCount-1)%historySize]
+	return a.hashHistory[(a.historyCount-1)%historySize]
 }
 
 // hashAt returns the point after an entry, if it is still known. The caller holds mu.
 func (a *Checker) hashAt(index uint64) (stateHash, bool) {
 	for n := a.historyCount - 1; n >= max(a.historyCount-historySize, 0); n-- {
-		if p := a.history[n%historySize]; p.index <= index {
+		if p := a.hashHistory[n%historySize]; p.index <= index {
 			return p, p.index == index
 		}
 	}
@@ -169,7 +169,7 @@ func (a *Checker) CompareWithPeers(ctx context.Context) {
 	gone := func(id string) bool { return !slices.Contains(others, id) }
 	maps.DeleteFunc(a.pendingByPeer, func(id string, _ stateHash) bool { return gone(id) })
 	maps.DeleteFunc(a.lastMatchIndex, func(id string, _ uint64) bool { return gone(id) })
-	maps.DeleteFunc(a.mismatches, func(id string, _ mismatch) bool { return gone(id) })
+	maps.DeleteFunc(a.mismatchByPeer, func(id string, _ hashMismatch) bool { return gone(id) })
 }
 
 // handlePeerHash compares what another peer has answered. If this peer has not reached that index yet, the
@@ -192,16 +192,16 @@ func (a *Checker) handlePeerHash(id string, p stateHash) {
 // compareHash compares two states after the same entry. The caller holds mu.
 func (a *Checker) compareHash(id string, p stateHash) {
 	own, known := a.hashAt(p.index)
-	switch _, was := a.mismatches[id]; {
+	switch _, was := a.mismatchByPeer[id]; {
 	case !known || p.index == 0:
 	case own.hash == p.hash:
 		a.lastMatchIndex[id] = p.index
 		if was {
-			delete(a.mismatches, id)
+			delete(a.mismatchByPeer, id)
 			a.cfg.Logger.Info("the replicated state matches the other peer's again", "peer", id, "index", p.index)
 		}
 	case !was:
-		a.mismatches[id] = mismatch{p.index, a.cfg.Now()}
+		a.mismatchByPeer[id] = hashMismatch{p.index, a.cfg.Now()}
 		delete(a.lastMatchIndex, id)
 		a.cfg.Logger.Error("the replicated state differs from another peer's at the same Raft index",
 			"peer", id, "index", p.index)
@@ -212,13 +212,13 @@ func (a *Checker) compareHash(id string, p stateHash) {
 func (a *Checker) Alarms() []types.Alarm {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if len(a.mismatches) == 0 {
+	if len(a.mismatchByPeer) == 0 {
 		return nil
 	}
-	ids := slices.Sorted(maps.Keys(a.mismatches))
-	first := a.mismatches[ids[0]]
+	ids := slices.Sorted(maps.Keys(a.mismatchByPeer))
+	first := a.mismatchByPeer[ids[0]]
 	for _, id := range ids {
-		if d := a.mismatches[id]; d.since.Before(first.since) {
+		if d := a.mismatchByPeer[id]; d.firstSeenAt.Before(first.firstSeenAt) {
 			first = d
 		}
 	}
@@ -229,7 +229,7 @@ func (a *Checker) Alarms() []types.Alarm {
 	return []types.Alarm{
 		{
 			Kind:  AlarmStateDiffers,
-			Since: first.since,
+			Since: first.firstSeenAt,
 			Detail: fmt.Sprintf("after entry %d, the state of %s differs from this peer's, which matches that of %s. "+
 				"A peer's data was modified, and that peer may serve revoked access. "+
 				"Stop the peer whose state differs from the others, keep its data, and join it again: "+

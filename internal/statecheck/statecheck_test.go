@@ -213,7 +213,7 @@ func TestMismatchIsDetectedInOneRound(t *testing.T) {
 // BenchmarkChanged measures what each entry costs.
 func BenchmarkChanged(b *testing.B) {
 	p := newPeers(b, "a")["a"]
-	d := fsm.Delta{View: p.machine.View(), Reset: true}
+	d := fsm.Delta{View: p.machine.View(), StateReplaced: true}
 	for b.Loop() {
 		p.Changed(d)
 	}

@@ -42,7 +42,7 @@ func (s *Store) RunAdminOp(r Request, a *AdminOp, do func() error) error {
 
 func (s *Store) authorizeAdminOp(r Request, a AdminOp, phase string) error {
 	if !slices.Contains(a.Roles, r.Caller.Role) {
-		return s.deny(r, a.Op, a.Object, nil)
+		return s.auditAndDeny(r, a.Op, a.Object, nil)
 	}
 	record := audit.Record{
 		Op:        a.Op,
@@ -59,7 +59,7 @@ func (s *Store) authorizeAdminOp(r Request, a AdminOp, phase string) error {
 // RunSystemOp runs act, which this peer does without a request, and records it. The reason, by,
 // is a setting or an earlier request. id is the request id in the audit log.
 func (s *Store) RunSystemOp(id, op, by, detail string, act func() error) error {
-	r := Request{ID: id, Caller: s.cfg.Self}
+	r := Request{ID: id, Caller: s.cfg.SelfIdentity}
 	a := audit.Record{
 		Op:        op,
 		Phase:     audit.PhaseIntent,
@@ -88,7 +88,7 @@ func (s *Store) AuditCommittedChange(op, detail string, index uint64) error {
 		Detail:    detail,
 		Index:     index,
 	}
-	return s.writeAudit(Request{ID: "log", Caller: s.cfg.Self}, a, true)
+	return s.writeAudit(Request{ID: "log", Caller: s.cfg.SelfIdentity}, a, true)
 }
 
 // auditOutcome records the outcome of a change whose intent was recorded.
@@ -121,7 +121,7 @@ func (s *Store) CanListAll(ctx context.Context, caller secret.Caller) bool {
 
 // Sealed reports whether the store is shut: this process has no keys, or does not follow the
 // state yet.
-func (s *Store) Sealed() bool { return s.state.Load() == nil }
+func (s *Store) Sealed() bool { return s.currentReadState.Load() == nil }
 
 // RejectSealed records and returns the refusal of a request that cannot be examined, because
 // this peer has no keys.
@@ -136,11 +136,11 @@ func (s *Store) RejectSealed(r Request) error {
 // RejectInvalidPolicy answers a request to write an invalid policy. Callers that may write policies
 // get the error invalid. All others get a denial.
 func (s *Store) RejectInvalidPolicy(ctx context.Context, r Request, name string, invalid error) error {
-	_, err := s.write(ctx, r, writeOp{
-		op:          "policy.put",
+	_, err := s.executeWrite(ctx, r, writeOp{
+		auditOp:     "policy.put",
 		fingerprint: fingerprintOf(name, invalid.Error()),
-		checks: []accessCheck{
-			{op: "policy.put", object: name, path: secret.SystemPolicies, permission: secret.Write},
+		accessChecks: []accessCheck{
+			{auditOp: "policy.put", objectName: name, path: secret.SystemPolicies, permission: secret.Write},
 		},
 		validate: func() error { return invalid },
 	})

@@ -19,7 +19,7 @@ func (s *Store) writeAudit(r Request, a audit.Record, durable bool) error {
 // such decisions are counted in series.
 func (s *Store) auditDenial(r Request, a audit.Record) error {
 	a.Phase = audit.PhaseDecision
-	return s.auditFailureError(s.denials.Record(s.withCallerAndHashedNames(r, a)))
+	return s.auditFailureError(s.denialRecorder.Record(s.withCallerAndHashedNames(r, a)))
 }
 
 // withCallerAndHashedNames returns a with the caller of r, and with hidden names.
@@ -76,9 +76,9 @@ func (s *Store) hashName(name string) string {
 	return hashed
 }
 
-// deny records and returns a refusal for lack of rights. Its text is the same whether or not
+// auditAndDeny records and returns a refusal for lack of rights. Its text is the same whether or not
 // the object exists.
-func (s *Store) deny(r Request, op, object string, p *readState) error {
+func (s *Store) auditAndDeny(r Request, op, object string, p *readState) error {
 	a := audit.Record{Op: op, Path: object, Decision: audit.DecisionDeny}
 	if p != nil {
 		a.Index = p.view.Index()

@@ -28,9 +28,9 @@ const (
 // (8), and a MAC over these fields (32). It needs no term: within one incarnation, a committed
 // index always means the same entry.
 const (
-	tokenFormat   = 1
-	tokenBodySize = 1 + 16 + 8 + 8
-	tokenSize     = tokenBodySize + 32
+	indexTokenFormat = 1
+	tokenBodySize    = 1 + 16 + 8 + 8
+	indexTokenSize   = tokenBodySize + 32
 )
 
 // indexWaitTimeout is the longest wait for this peer to reach the index of a token.
@@ -39,7 +39,7 @@ const indexWaitTimeout = 2 * time.Second
 // IndexToken returns a token for an answer at this index, or for the newest read state if index is
 // 0. It returns "" while this peer has no keys.
 func (s *Store) IndexToken(index uint64) string {
-	p := s.state.Load()
+	p := s.currentReadState.Load()
 	if p == nil {
 		return ""
 	}
@@ -47,8 +47,8 @@ func (s *Store) IndexToken(index uint64) string {
 		index = p.view.Index()
 	}
 	id, incarnation := s.clusterIdentity(p)
-	b := make([]byte, 0, tokenSize)
-	b = append(append(b, tokenFormat), id...)
+	b := make([]byte, 0, indexTokenSize)
+	b = append(append(b, indexTokenFormat), id...)
 	b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, incarnation), index)
 	if len(b) != tokenBodySize {
 		return ""
@@ -77,11 +77,11 @@ func (s *Store) tokenMAC(body []byte) ([]byte, error) {
 
 // parseIndexToken returns the index of a token that this cluster made in its current incarnation.
 func (s *Store) parseIndexToken(p *readState, token string) (index uint64, err error) {
-	if len(token) != base64.RawURLEncoding.EncodedLen(tokenSize) {
+	if len(token) != base64.RawURLEncoding.EncodedLen(indexTokenSize) {
 		return 0, foreignTokenError()
 	}
 	b, err := base64.RawURLEncoding.Strict().DecodeString(token)
-	if err != nil || len(b) != tokenSize { // the decoder skips line breaks
+	if err != nil || len(b) != indexTokenSize { // the decoder skips line breaks
 		return 0, foreignTokenError()
 	}
 	mac, err := s.tokenMAC(b[:tokenBodySize])
@@ -89,7 +89,7 @@ func (s *Store) parseIndexToken(p *readState, token string) (index uint64, err e
 		return 0, err
 	}
 	id, incarnation := s.clusterIdentity(p)
-	if !hmac.Equal(mac, b[tokenBodySize:]) || b[0] != tokenFormat || string(b[1:17]) != string(id) ||
+	if !hmac.Equal(mac, b[tokenBodySize:]) || b[0] != indexTokenFormat || string(b[1:17]) != string(id) ||
 		binary.BigEndian.Uint64(b[17:]) != incarnation {
 		return 0, foreignTokenError()
 	}

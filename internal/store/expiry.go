@@ -49,10 +49,10 @@ func expiryEntries(record *fsmpb.Secret) (list []expiryEntry) {
 // updateExpiries follows one change of a secret.
 func (o *statePublisher) updateExpiries(old, now *fsmpb.Secret) {
 	for _, e := range expiryEntries(old) {
-		o.next.expiries.Delete(e)
+		o.nextReadState.expiries.Delete(e)
 	}
 	for _, e := range expiryEntries(now) {
-		o.next.expiries.Set(e)
+		o.nextReadState.expiries.Set(e)
 	}
 }
 
@@ -87,7 +87,7 @@ func (s *Store) RunExpiry(ctx context.Context, leads func() bool) {
 
 // expiredVersions returns the expired versions of some secrets, at most as many as fit into a transaction.
 func (s *Store) expiredVersions() map[fsm.Token][]uint64 {
-	p, now := s.state.Load(), s.cfg.Clock.Now().UnixNano()
+	p, now := s.currentReadState.Load(), s.cfg.Clock.Now().UnixNano()
 	if p == nil {
 		return nil
 	}
@@ -116,8 +116,8 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 	}
 	var id [12]byte
 	rand.Read(id[:])
-	r := Request{ID: hex.EncodeToString(id[:]), Caller: s.cfg.Self}
-	c := writeOp{op: "secret.expire", needsFreshView: true, fingerprint: fingerprintOf()}
+	r := Request{ID: hex.EncodeToString(id[:]), Caller: s.cfg.SelfIdentity}
+	c := writeOp{auditOp: "secret.expire", needsFreshView: true, fingerprint: fingerprintOf()}
 	var tokens []fsm.Token
 	for token := range due {
 		tokens = append(tokens, token)
@@ -126,13 +126,13 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 	for _, token := range tokens {
 		record, _ := p.view.Secret(token)
 		path, _ := s.decryptPath(record) // a version whose name cannot be decrypted expires, too
-		c.checks = append(c.checks, accessCheck{
-			op:           "secret.expire",
-			object:       string(path),
+		c.accessChecks = append(c.accessChecks, accessCheck{
+			auditOp:      "secret.expire",
+			objectName:   string(path),
 			requiredRole: secret.RoleNexus,
 		})
 	}
-	c.build = func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
+	c.buildCommand = func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 		tx := &fsmpb.Transaction{}
 		for _, token := range tokens {
 			record, _ := p.view.Secret(token)
@@ -153,11 +153,12 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 			}
 		}
 		if len(tx.Operations) == 0 {
-			return nil, secret.Errorf(secret.CodeNotFound, "the secret versions to delete are no longer expired")
+			return nil, secret.Errorf(secret.CodeNotFound,
+				"the secret versions to delete are no longer expired, so they are kept")
 		}
 		return &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: tx}}, nil
 	}
-	if _, err = s.write(ctx, r, c); secret.CodeOf(err) == secret.CodeNotFound {
+	if _, err = s.executeWrite(ctx, r, c); secret.CodeOf(err) == secret.CodeNotFound {
 		return nil
 	}
 	return err

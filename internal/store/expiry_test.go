@@ -70,7 +70,7 @@ func TestExpiryIsPunctualAndAudited(t *testing.T) {
 			synctest.Wait()
 			w.wantRecords(n, "secret.expire intent allow", "secret.expire outcome allow ok")
 			a := w.audit.last()
-			got := describeEvents(w.watch(su, store.WatchQuery{After: from}))
+			got := describeEvents(w.watch(su, store.WatchQuery{AfterIndex: from}))
 			if !slices.Equal(got, []string{want}) || a.Path != path || a.Caller == "" || a.RequestID == previous {
 				t.Errorf("%q, %+v", got, a)
 			}
@@ -112,7 +112,7 @@ func TestDeadlinesNeedAMajority(t *testing.T) {
 		w.put("a", "x")
 		s := w.newPeerStore(func(c *store.Config) {
 			c.Clock = noQuorumClock{}
-			c.Self = secret.Caller{ID: "spiffe://example.org/spike/nexus/b", Role: secret.RoleNexus}
+			c.SelfIdentity = secret.Caller{ID: "spiffe://example.org/spike/nexus/b", Role: secret.RoleNexus}
 		})
 		go s.RunExpiry(t.Context(), func() bool { return true })
 		<-time.After(time.Minute)

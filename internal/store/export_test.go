@@ -19,7 +19,7 @@ const FeedBytes = maxFeedBytes
 func WaiterCount(s *Store) (n int) {
 	s.watchers.mu.Lock()
 	defer s.watchers.mu.Unlock()
-	for _, set := range s.watchers.waiting {
+	for _, set := range s.watchers.waitersByScope {
 		n += len(set)
 	}
 	return n
@@ -30,7 +30,7 @@ func WaiterCount(s *Store) (n int) {
 func UnwokenWaiterCount(s *Store, index uint64) (n int) {
 	s.watchers.mu.Lock()
 	defer s.watchers.mu.Unlock()
-	for _, set := range s.watchers.waiting {
+	for _, set := range s.watchers.waitersByScope {
 		for w := range set {
 			if w.seenIndex == index && w.wokenAtIndex == 0 {
 				n++
@@ -44,7 +44,7 @@ func UnwokenWaiterCount(s *Store, index uint64) (n int) {
 // meanwhile. It returns whether the waiter would wait, and the index up to which nothing
 // changed at path.
 func WaitAfter(s *Store, path string, meanwhile func()) (waits bool, index uint64) {
-	sc, p := watchScope{path, false}, s.state.Load()
+	sc, p := watchScope{path, false}, s.currentReadState.Load()
 	meanwhile()
 	w, ok := s.addWaiter(sc, func(secret.Path) bool { return true }, p)
 	if !ok {
@@ -60,13 +60,13 @@ func FillFeed(n, path int) (kept, bytes int, whole bool) {
 	for i := range n {
 		f.add([]Event{{Index: uint64(i + 1), Path: secret.Path(strings.Repeat("p", path))}})
 	}
-	return len(f.events), f.bytes, uint64(len(f.eventsAfter(f.compactedIndex))) == uint64(n)-f.compactedIndex
+	return len(f.events), f.sizeBytes, uint64(len(f.eventsAfter(f.compactedIndex))) == uint64(n)-f.compactedIndex
 }
 
 // Indexes returns the content of the indexes of names and expiries, for comparisons.
 func Indexes(s *Store) []any {
-	p := s.state.Load()
-	return []any{p.paths.Items(), p.expiries.Items(), p.damagedCount}
+	p := s.currentReadState.Load()
+	return []any{p.sortedPaths.Items(), p.expiries.Items(), p.damagedCount}
 }
 
 // NewRefusalLimiter returns a function that takes one refusal from a new budget.
@@ -75,7 +75,7 @@ func NewRefusalLimiter() func(identity string, now time.Time) bool { return new(
 // WaitDuring has a waiter for path while meanwhile runs. It returns the index up to which nothing
 // changed at path.
 func WaitDuring(s *Store, path string, meanwhile func()) uint64 {
-	w, _ := s.addWaiter(watchScope{path, false}, func(secret.Path) bool { return true }, s.state.Load())
+	w, _ := s.addWaiter(watchScope{path, false}, func(secret.Path) bool { return true }, s.currentReadState.Load())
 	meanwhile()
 	return s.watchers.removeWaiter(w)
 }

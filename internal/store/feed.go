@@ -56,7 +56,7 @@ const (
 type eventFeed struct {
 	events         []Event // sorted by index; events of one entry in the order of its commands
 	compactedIndex uint64  // every event after this index is in events
-	bytes          int
+	sizeBytes      int
 }
 
 func (e *Event) size() int { return 96 + len(e.Path) + 8*len(e.Versions) }
@@ -65,12 +65,12 @@ func (e *Event) size() int { return 96 + len(e.Path) + 8*len(e.Versions) }
 // an entry lost some of its events, the rest are at the floor, where no watch reads.
 func (f *eventFeed) add(entry []Event) {
 	for i := range entry {
-		f.bytes += entry[i].size()
+		f.sizeBytes += entry[i].size()
 	}
 	f.events = append(f.events, entry...)
-	for len(f.events) > maxFeedEvents || f.bytes > maxFeedBytes {
+	for len(f.events) > maxFeedEvents || f.sizeBytes > maxFeedBytes {
 		f.compactedIndex = f.events[0].Index
-		f.bytes -= f.events[0].size()
+		f.sizeBytes -= f.events[0].size()
 		f.events = f.events[1:]
 	}
 }
@@ -89,7 +89,8 @@ func (o *statePublisher) eventsFromDelta(d fsm.Delta) (entry []Event) {
 			continue
 		}
 		entry = append(entry, Event{
-			d.View.Index(), timeFromUnixNano(a.Time), eventKinds[a.Kind], secret.Path(plain), toVersions(a.Versions),
+			d.View.Index(), timeFromUnixNano(a.UnixNanos), eventKinds[a.Kind], secret.Path(plain),
+			toVersions(a.Versions),
 		})
 	}
 	return entry
@@ -97,27 +98,27 @@ func (o *statePublisher) eventsFromDelta(d fsm.Delta) (entry []Event) {
 
 // watchScope is the subject of a watch: one path, or all paths that begin with a prefix.
 type watchScope struct {
-	text     string
-	isPrefix bool
+	pathOrPrefix string
+	isPrefix     bool
 }
 
 func (s watchScope) covers(path secret.Path) bool {
 	if s.isPrefix {
-		return strings.HasPrefix(string(path), s.text)
+		return strings.HasPrefix(string(path), s.pathOrPrefix)
 	}
-	return string(path) == s.text
+	return string(path) == s.pathOrPrefix
 }
 
 // watchRegistry holds the watches that wait for a change.
 type watchRegistry struct {
-	mu            sync.Mutex // guards the fields below
-	notifiedIndex uint64     // index of the last read state that tell was called for
-	waiting       map[watchScope]map[*waiter]struct{}
-	prefixLengths map[int]int // length of a prefix → number of prefixes of this length in waiting
+	mu             sync.Mutex // guards the fields below
+	notifiedIndex  uint64     // index of the last read state that tell was called for
+	waitersByScope map[watchScope]map[*watchWaiter]struct{}
+	prefixLengths  map[int]int // length of a prefix → number of prefixes of this length in waiting
 }
 
-// waiter is one waiting watch. watchers.mu guards from and hit.
-type waiter struct {
+// watchWaiter is one waiting watch. watchers.mu guards from and hit.
+type watchWaiter struct {
 	watchScope
 	maySee       func(secret.Path) bool // whether the watch may show changes of a path in scope; quick
 	woken        chan struct{}          // closed when hit is set
@@ -127,43 +128,44 @@ type waiter struct {
 
 // addWaiter adds a waiter that has seen every change up to p. If something has changed since p, it
 // adds none and returns ok as false. The caller must then look again.
-func (s *Store) addWaiter(sc watchScope, may func(secret.Path) bool, p *readState) (w *waiter, ok bool) {
+func (s *Store) addWaiter(sc watchScope, may func(secret.Path) bool, p *readState) (w *watchWaiter, ok bool) {
 	g := &s.watchers
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	// A view published from now on is reported to the waiters after this function releases the
 	// lock.
-	now := s.state.Load()
-	if now == nil || now.view.PolicyRevision() != p.view.PolicyRevision() || now.feed.compactedIndex > p.view.Index() {
+	now := s.currentReadState.Load()
+	if now == nil || now.view.PolicyRevision() != p.view.PolicyRevision() ||
+		now.eventFeed.compactedIndex > p.view.Index() {
 		return nil, false
 	}
-	for _, e := range now.feed.eventsAfter(p.view.Index()) {
+	for _, e := range now.eventFeed.eventsAfter(p.view.Index()) {
 		if sc.covers(e.Path) && may(e.Path) {
 			return nil, false
 		}
 	}
-	w = &waiter{watchScope: sc, maySee: may, woken: make(chan struct{}), seenIndex: now.view.Index()}
-	if g.waiting == nil {
-		g.waiting, g.prefixLengths = map[watchScope]map[*waiter]struct{}{}, map[int]int{}
+	w = &watchWaiter{watchScope: sc, maySee: may, woken: make(chan struct{}), seenIndex: now.view.Index()}
+	if g.waitersByScope == nil {
+		g.waitersByScope, g.prefixLengths = map[watchScope]map[*watchWaiter]struct{}{}, map[int]int{}
 	}
-	if g.waiting[sc] == nil {
-		g.waiting[sc] = map[*waiter]struct{}{}
+	if g.waitersByScope[sc] == nil {
+		g.waitersByScope[sc] = map[*watchWaiter]struct{}{}
 		if sc.isPrefix {
-			g.prefixLengths[len(sc.text)]++
+			g.prefixLengths[len(sc.pathOrPrefix)]++
 		}
 	}
-	g.waiting[sc][w] = struct{}{}
+	g.waitersByScope[sc][w] = struct{}{}
 	return w, true
 }
 
 // removeWaiter removes a waiter. It returns the index up to which there is nothing to show.
-func (g *watchRegistry) removeWaiter(w *waiter) uint64 {
+func (g *watchRegistry) removeWaiter(w *watchWaiter) uint64 {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	delete(g.waiting[w.watchScope], w)
-	if len(g.waiting[w.watchScope]) == 0 {
-		delete(g.waiting, w.watchScope)
-		if n := len(w.text); w.isPrefix {
+	delete(g.waitersByScope[w.watchScope], w)
+	if len(g.waitersByScope[w.watchScope]) == 0 {
+		delete(g.waitersByScope, w.watchScope)
+		if n := len(w.pathOrPrefix); w.isPrefix {
 			if g.prefixLengths[n]--; g.prefixLengths[n] == 0 {
 				delete(g.prefixLengths, n)
 			}
@@ -181,7 +183,7 @@ func (g *watchRegistry) notify(index uint64, events []Event) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.notifiedIndex = index
-	if len(g.waiting) == 0 {
+	if len(g.waitersByScope) == 0 {
 		return
 	}
 	for _, e := range events {
@@ -196,7 +198,7 @@ func (g *watchRegistry) notify(index uint64, events []Event) {
 
 // wakeScope wakes the waiters of one scope that may show changes of path. The caller holds g.mu.
 func (g *watchRegistry) wakeScope(sc watchScope, path secret.Path, index uint64) {
-	for w := range g.waiting[sc] {
+	for w := range g.waitersByScope[sc] {
 		if w.wokenAtIndex == 0 && w.maySee(path) {
 			w.wake(index)
 		}
@@ -208,7 +210,7 @@ func (g *watchRegistry) wakeScope(sc watchScope, path secret.Path, index uint64)
 func (g *watchRegistry) notifyAll() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	for _, set := range g.waiting {
+	for _, set := range g.waitersByScope {
 		for w := range set {
 			if w.wokenAtIndex == 0 {
 				w.wake(g.notifiedIndex + 1)
@@ -217,7 +219,7 @@ func (g *watchRegistry) notifyAll() {
 	}
 }
 
-func (w *waiter) wake(index uint64) {
+func (w *watchWaiter) wake(index uint64) {
 	w.wokenAtIndex = index
 	close(w.woken)
 }

@@ -51,7 +51,7 @@ func (w *fixture) watch(r store.Request, q store.WatchQuery) store.WatchBatch {
 // startWatch starts a watch and returns once it waits. The returned function waits for the result.
 func (w *fixture) startWatch(r store.Request, q store.WatchQuery) func() (store.WatchBatch, error) {
 	w.t.Helper()
-	q.Wait = store.MaxWatchWait
+	q.MaxWait = store.MaxWatchWait
 	before := store.WaiterCount(w.Store)
 	var b store.WatchBatch
 	var err error
@@ -111,7 +111,7 @@ func TestWatchReportsEveryEventKind(t *testing.T) {
 		}
 		last = c.Index
 	}
-	b := w.watch(su, store.WatchQuery{After: from})
+	b := w.watch(su, store.WatchQuery{AfterIndex: from})
 	want := []string{
 		"put a/b [1]", "put a/b [2]", "deleted a/b [1 2]", "undeleted a/b [1]", "destroyed a/b [1]", "purged a/b []",
 		"put z/1 [1]", "put a/c [1]",
@@ -138,7 +138,7 @@ func TestWatchReportsEveryEventKind(t *testing.T) {
 		{Path: "a"}:      0,
 		{Prefix: "a/b/"}: 0,
 	} {
-		q.After = from
+		q.AfterIndex = from
 		if got := w.watch(su, q); len(got.Events) != want || got.Index != w.Index() {
 			t.Errorf("%+v: %q", q, describeEvents(got))
 		}
@@ -163,7 +163,7 @@ func TestWatchWaits(t *testing.T) {
 		{web, store.WatchQuery{}},
 	} {
 		from, q := w.Index(), c.q
-		q.After = from
+		q.AfterIndex = from
 		result := w.startWatch(c.r, q)
 		reads := w.log.rounds()
 		if q.Prefix != "" || q.Path != "" || c.r.Caller == web.Caller { // it does not show everything
@@ -188,14 +188,14 @@ func TestWatchWaits(t *testing.T) {
 	}
 	// The feed may have dropped the events that the watch waited through, because they were not
 	// relevant to it.
-	result := w.startWatch(su, store.WatchQuery{Path: "quiet", After: w.Index()})
+	result := w.startWatch(su, store.WatchQuery{Path: "quiet", AfterIndex: w.Index()})
 	long := strings.Repeat("f", 500)
 	w.flood(long, store.FeedBytes/len(long))
 	index := w.put("quiet", "x")
 	if b, err := result(); err != nil || len(b.Events) != 1 || b.Events[0].Index != index {
 		t.Errorf("after a flood: %+v, %v", describeEvents(b), err)
 	}
-	b := w.watch(su, store.WatchQuery{Path: "quiet", Wait: time.Millisecond})
+	b := w.watch(su, store.WatchQuery{Path: "quiet", MaxWait: time.Millisecond})
 	if len(b.Events) != 0 || b.Index != w.Index() {
 		t.Errorf("at the end of the wait: %+v", b)
 	}
@@ -208,7 +208,7 @@ func TestWatchShowsWhatIsGranted(t *testing.T) {
 	w.allow("p", "a", secret.Read|secret.List)
 	for i := range 50 {
 		path := fmt.Sprint("granted/", i)
-		result := w.startWatch(web, store.WatchQuery{After: w.Index()})
+		result := w.startWatch(web, store.WatchQuery{AfterIndex: w.Index()})
 		w.allow("q", path, secret.Read|secret.List)
 		w.put(path, "x")
 		if b, err := result(); err != nil || !reflect.DeepEqual(describeEvents(b), []string{"put " + path + " [1]"}) {
@@ -234,7 +234,7 @@ func TestWatchIsTimeSliced(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	var long timeslice.Scheduler
-	s := w.newPeerStore(func(c *store.Config) { c.Scheduler, c.Timeout = &long, 10*time.Millisecond })
+	s := w.newPeerStore(func(c *store.Config) { c.Scheduler, c.OperationTimeout = &long, 10*time.Millisecond })
 	from := w.Index()
 	write := func(secrets int) {
 		var ops []store.Op
@@ -254,24 +254,24 @@ func TestWatchIsTimeSliced(t *testing.T) {
 	err := long.RunSlice(ctx, "another", func() {
 		at := from
 		for at < last {
-			b, err := s.Watch(ctx, su, store.WatchQuery{After: at})
+			b, err := s.Watch(ctx, su, store.WatchQuery{AfterIndex: at})
 			if n := len(b.Events); err != nil || n == 0 || n > 16 || n%3 != 0 || b.Events[n-1].Index != b.Index {
 				t.Fatalf("%d events up to %d, %v", n, b.Index, err)
 			}
 			seen, at = append(seen, describeEvents(b)...), b.Index
 		}
-		_, err := s.Watch(ctx, su, store.WatchQuery{After: at})
+		_, err := s.Watch(ctx, su, store.WatchQuery{AfterIndex: at})
 		wantCode(t, err, secret.CodeOverloaded) // not even one entry
 
 		var gone cancelingContext
 		gone.Context, gone.leave = context.WithCancelCause(ctx)
-		_, err = s.Watch(gone, su, store.WatchQuery{After: from})
+		_, err = s.Watch(gone, su, store.WatchQuery{AfterIndex: from})
 		wantCode(t, err, secret.CodeUnavailable)
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if want := describeEvents(w.watch(su, store.WatchQuery{After: from})); !reflect.DeepEqual(seen, want[:120]) ||
+	if want := describeEvents(w.watch(su, store.WatchQuery{AfterIndex: from})); !reflect.DeepEqual(seen, want[:120]) ||
 		len(want) != 184 {
 		t.Errorf("%d of %d changes: %q", len(seen), len(want), seen)
 	}
@@ -319,16 +319,16 @@ func TestWatchFailsAfterFeedCompaction(t *testing.T) {
 	w.put("a/b", "x")
 	w.flood("flood", store.FeedEvents/2)
 	kept := w.Index()
-	if b := w.watch(su, store.WatchQuery{After: from}); len(b.Events) < 1000 {
+	if b := w.watch(su, store.WatchQuery{AfterIndex: from}); len(b.Events) < 1000 {
 		t.Fatal("nothing was to be forgotten yet")
 	}
 	w.flood("flood", store.FeedEvents/2)
-	_, err := w.Watch(ctx, su, store.WatchQuery{After: from})
+	_, err := w.Watch(ctx, su, store.WatchQuery{AfterIndex: from})
 	wantCode(t, err, secret.CodeCompacted)
 	// A batch consists of whole entries, and the next one begins where it ends.
 	count, at, entries := 0, kept, map[uint64]bool{}
 	for at < w.Index() {
-		b := w.watch(su, store.WatchQuery{After: at})
+		b := w.watch(su, store.WatchQuery{AfterIndex: at})
 		count += len(b.Events)
 		seen := map[uint64]bool{}
 		for _, e := range b.Events {
@@ -362,10 +362,10 @@ func TestWatchRefuses(t *testing.T) {
 		q    store.WatchQuery
 		code secret.Code
 	}{
-		{su, store.WatchQuery{After: w.Index() + 1}, secret.CodeInvalid},
-		{su, store.WatchQuery{Prefix: "a", After: w.Index() + 1, Incarnation: 9}, secret.CodeCompacted},
-		{su, store.WatchQuery{Prefix: "a", After: w.Index(), Incarnation: 1}, ""},
-		{su, store.WatchQuery{After: 1}, secret.CodeCompacted},
+		{su, store.WatchQuery{AfterIndex: w.Index() + 1}, secret.CodeInvalid},
+		{su, store.WatchQuery{Prefix: "a", AfterIndex: w.Index() + 1, Incarnation: 9}, secret.CodeCompacted},
+		{su, store.WatchQuery{Prefix: "a", AfterIndex: w.Index(), Incarnation: 1}, ""},
+		{su, store.WatchQuery{AfterIndex: 1}, secret.CodeCompacted},
 		{su, store.WatchQuery{Path: "a", Prefix: "b"}, secret.CodeInvalid},
 		{su, store.WatchQuery{Path: "../a"}, secret.CodeInvalid},
 		{su, store.WatchQuery{Prefix: "a//"}, secret.CodeInvalid},
@@ -374,7 +374,7 @@ func TestWatchRefuses(t *testing.T) {
 		{web, store.WatchQuery{Path: "a/../b"}, secret.CodeInvalid},
 		{web, store.WatchQuery{Path: "a/b"}, ""},
 		{web, store.WatchQuery{Path: "b/../a"}, secret.CodeDenied},
-		{web, store.WatchQuery{Path: "b", After: w.Index() + 1}, secret.CodeDenied},
+		{web, store.WatchQuery{Path: "b", AfterIndex: w.Index() + 1}, secret.CodeDenied},
 		{web, store.WatchQuery{Path: long}, secret.CodeDenied},
 	} {
 		before := w.audit.len()
@@ -401,7 +401,7 @@ func TestWatchShowsWhatIsAllowed(t *testing.T) {
 	for _, path := range []string{"a/both/1", "a/list/1", "a/read/1", "a/none/1", "a/both"} {
 		w.put(path, "x")
 	}
-	if got, want := describeEvents(w.watch(web, store.WatchQuery{After: from})),
+	if got, want := describeEvents(w.watch(web, store.WatchQuery{AfterIndex: from})),
 		[]string{"put a/both/1 [1]", "put a/both [1]"}; !reflect.DeepEqual(got, want) {
 		t.Errorf("%q", got)
 	}
@@ -411,7 +411,7 @@ func TestWatchShowsWhatIsAllowed(t *testing.T) {
 		"a/list/1": secret.CodeDenied,
 		"a/none/1": secret.CodeDenied,
 	} {
-		b, err := w.Watch(ctx, web, store.WatchQuery{Path: path, After: from})
+		b, err := w.Watch(ctx, web, store.WatchQuery{Path: path, AfterIndex: from})
 		if secret.CodeOf(err) != code || err == nil && len(b.Events) != 1 {
 			t.Errorf("%s: %+v, %v", path, b, err)
 		}
@@ -425,7 +425,7 @@ func TestWatchEndsWithARevocation(t *testing.T) {
 	w := newFixture(t)
 	for _, q := range []store.WatchQuery{{Path: "a/b"}, {Prefix: "a/"}} {
 		w.allow("p", "a", secret.Read|secret.List)
-		q.After = w.Index()
+		q.AfterIndex = w.Index()
 		result := w.startWatch(web, q)
 		if _, err := w.DeletePolicy(ctx, su, "p"); err != nil {
 			t.Fatal(err)
@@ -435,7 +435,7 @@ func TestWatchEndsWithARevocation(t *testing.T) {
 
 		// The revocation comes between the event and the batch, during the read-index round.
 		w.allow("p", "a", secret.Read|secret.List)
-		q.After = w.Index()
+		q.AfterIndex = w.Index()
 		result = w.startWatch(web, q)
 		var once sync.Once
 		w.log.hook(func() {
@@ -493,7 +493,7 @@ func TestWatchEndsWhenSealed(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	from := w.put("a/b", "x")
-	result := w.startWatch(su, store.WatchQuery{After: from})
+	result := w.startWatch(su, store.WatchQuery{AfterIndex: from})
 	w.Close()
 	_, err := result()
 	wantCode(t, err, secret.CodeSealed)
@@ -504,11 +504,11 @@ func TestWatchEndsWhenSealed(t *testing.T) {
 	if err := w.Open(); err != nil {
 		t.Fatal(err)
 	}
-	_, err = w.Watch(ctx, su, store.WatchQuery{After: from})
+	_, err = w.Watch(ctx, su, store.WatchQuery{AfterIndex: from})
 	wantCode(t, err, secret.CodeCompacted)
-	w.watch(su, store.WatchQuery{After: w.Index()})
+	w.watch(su, store.WatchQuery{AfterIndex: w.Index()})
 
-	result = w.startWatch(su, store.WatchQuery{After: w.Index()})
+	result = w.startWatch(su, store.WatchQuery{AfterIndex: w.Index()})
 	w.log.must(t, &fsmpb.Command{
 		Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: true, ExpectedGeneration: 2}},
 	})
@@ -522,7 +522,7 @@ func TestWatchOverASnapshot(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	from := w.put("a/b", "x")
-	result := w.startWatch(su, store.WatchQuery{Path: "quiet", After: from})
+	result := w.startWatch(su, store.WatchQuery{Path: "quiet", AfterIndex: from})
 	source := newFixture(t)
 	for range 5 {
 		source.put("quiet", "x")
@@ -537,7 +537,7 @@ func TestWatchOverASnapshot(t *testing.T) {
 	}
 	_, err = result()
 	wantCode(t, err, secret.CodeCompacted)
-	w.watch(su, store.WatchQuery{After: w.Index()})
+	w.watch(su, store.WatchQuery{AfterIndex: w.Index()})
 }
 
 // If the context ends with a cause, the watch returns that cause.
@@ -548,7 +548,7 @@ func TestWatchIsCanceled(t *testing.T) {
 		ctx, end := context.WithCancelCause(ctx)
 		done := make(chan error)
 		go func() {
-			_, err := w.Watch(ctx, su, store.WatchQuery{Wait: time.Minute})
+			_, err := w.Watch(ctx, su, store.WatchQuery{MaxWait: time.Minute})
 			done <- err
 		}()
 		end(why)
@@ -569,7 +569,7 @@ func TestWatchIsAudited(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	w.allow("p", "a", secret.Read|secret.List)
-	q := store.WatchQuery{Path: "a/b", After: w.Index()}
+	q := store.WatchQuery{Path: "a/b", AfterIndex: w.Index()}
 	before := w.audit.len()
 	for range 5 {
 		w.watch(web, q)
@@ -615,7 +615,7 @@ func TestWatchProperty(t *testing.T) {
 		q := store.WatchQuery{Prefix: rapid.SampledFrom([]string{"", "a", "a/", "b/"}).Draw(r, "prefix")}
 		var want, got []string
 		look := func() {
-			q.After = at
+			q.AfterIndex = at
 			b, err := peers[rapid.IntRange(0, 1).Draw(r, "peer")].Watch(ctx, su, q)
 			if err != nil {
 				r.Fatal(err)
@@ -663,7 +663,7 @@ func TestWatchProperty(t *testing.T) {
 			r.Fatalf("told %q, want %q", got, want)
 		}
 		// A watch from an index in the middle returns the rest of the same history.
-		q.After = from + uint64(rapid.IntRange(0, int(at-from)).Draw(r, "middle"))
+		q.AfterIndex = from + uint64(rapid.IntRange(0, int(at-from)).Draw(r, "middle"))
 		all, err := w.Watch(ctx, su, q)
 		if err != nil {
 			r.Fatal(err)
@@ -715,7 +715,7 @@ func TestWatchHidesWhatAWildcardDoesNotMatch(t *testing.T) {
 	w, p := newPopulatedFixture(t), policyNamed("list")
 	p.Permissions, p.Path = secret.List, secret.Pattern{Kind: secret.Glob, Text: "*/db"}
 	wantCode(t, errOf(w.PutPolicy(ctx, su, p)), "")
-	q := store.WatchQuery{After: w.Index()}
+	q := store.WatchQuery{AfterIndex: w.Index()}
 	for _, path := range []string{"web/db", "web/key", "other/db"} {
 		w.put(path, "1")
 	}
@@ -726,7 +726,7 @@ func TestWatchHidesWhatAWildcardDoesNotMatch(t *testing.T) {
 		w.allow("list", string(secret.SystemSecrets), secret.List)
 	}
 	if got := w.audit.records[w.audit.len()-3].Detail; got != fmt.Sprintf("2 events of indexes %d to %d",
-		q.After+1, q.After+2) {
+		q.AfterIndex+1, q.AfterIndex+2) {
 		t.Error(got)
 	}
 }

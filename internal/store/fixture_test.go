@@ -39,13 +39,13 @@ func newFixture(t *testing.T) *fixture {
 	w := &fixture{t: t, machine: fsm.New(fsm.Options{}), keys: &fakeKeys{}, audit: &fakeAudit{}}
 	w.log = &fakeLog{machine: w.machine}
 	w.Store = store.New(store.Config{
-		Machine:  w.machine,
-		Log:      w.log,
-		Keys:     w.keys,
-		AuditLog: w.audit,
-		Self:     secret.Caller{ID: "spiffe://example.org/spike/nexus/nexus-1", Role: secret.RoleNexus},
-		Logger:   slog.New(slog.DiscardHandler),
-		Timeout:  10 * time.Second,
+		Machine:          w.machine,
+		Log:              w.log,
+		Keys:             w.keys,
+		AuditLog:         w.audit,
+		SelfIdentity:     secret.Caller{ID: "spiffe://example.org/spike/nexus/nexus-1", Role: secret.RoleNexus},
+		Logger:           slog.New(slog.DiscardHandler),
+		OperationTimeout: 10 * time.Second,
 	})
 	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: make16(1), Incarnation: 1}}})
 	w.log.must(t, &fsmpb.Command{

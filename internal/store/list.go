@@ -39,11 +39,11 @@ type NameIterator struct {
 	// call of Next.
 	HasMore bool
 
-	store     *Store
-	r         Request
-	walk      pathWalker
-	remaining int      // names that may still be returned
-	buf       []string // reused by Next; nil before its first step
+	store          *Store
+	request        Request
+	walker         pathWalker
+	remainingNames int      // names that may still be returned
+	buf            []string // reused by Next; nil before its first step
 }
 
 // List returns the first names that q selects and that the caller may list. With the right "list"
@@ -65,7 +65,7 @@ func (s *Store) List(ctx context.Context, r Request, q ListQuery) (*NameIterator
 	r.setResponseIndex(p.view.Index())
 	by := p.listGrantedBy(r.Caller)
 	if by == "" {
-		return nil, s.deny(r, "secret.list", q.Prefix, p)
+		return nil, s.auditAndDeny(r, "secret.list", q.Prefix, p)
 	}
 	if err := q.validate(); err != nil {
 		return nil, s.rejectAfterAuthorization(r, "secret.list", q.Prefix, err)
@@ -85,17 +85,17 @@ func (s *Store) List(ctx context.Context, r Request, q ListQuery) (*NameIterator
 		q.Limit = DefaultListLimit
 	}
 	w := pathWalker{
-		p:          p,
-		caller:     r.Caller,
-		canListAll: by != grantedByPolicies,
-		prefix:     q.Prefix,
-		folders:    q.Folders,
-		from:       q.Prefix,
+		readState:    p,
+		caller:       r.Caller,
+		canListAll:   by != grantedByPolicies,
+		prefix:       q.Prefix,
+		oneLevelOnly: q.Folders,
+		resumeFrom:   q.Prefix,
 	}
 	if q.After != "" && q.After >= q.Prefix {
 		w.skipPast(q.After)
 	}
-	return &NameIterator{Index: p.view.Index(), store: s, r: r, walk: w, remaining: q.Limit}, nil
+	return &NameIterator{Index: p.view.Index(), store: s, request: r, walker: w, remainingNames: q.Limit}, nil
 }
 
 // ListAll returns the names of all secrets, even of those whose versions are all deleted. It
@@ -108,11 +108,11 @@ func (s *Store) ListAll(ctx context.Context, r Request) (*NameIterator, error) {
 		return nil, err
 	}
 	return &NameIterator{
-		Index:     p.view.Index(),
-		store:     s,
-		r:         r,
-		walk:      pathWalker{p: p, canListAll: true},
-		remaining: math.MaxInt - 1,
+		Index:          p.view.Index(),
+		store:          s,
+		request:        r,
+		walker:         pathWalker{readState: p, canListAll: true},
+		remainingNames: math.MaxInt - 1,
 	}, nil
 }
 
@@ -153,52 +153,52 @@ func (n *NameIterator) Next(ctx context.Context, use func(names []string)) (more
 	defer cancel()
 	step := func() {
 		// One name more than may be returned tells whether others follow.
-		n.buf = n.walk.next(n.buf[:0], min(namesPerStep, n.remaining+1))
-		if len(n.buf) > n.remaining {
-			n.buf, n.HasMore = n.buf[:n.remaining], true
+		n.buf = n.walker.next(n.buf[:0], min(namesPerStep, n.remainingNames+1))
+		if len(n.buf) > n.remainingNames {
+			n.buf, n.HasMore = n.buf[:n.remainingNames], true
 		}
-		n.remaining -= len(n.buf)
+		n.remainingNames -= len(n.buf)
 		if len(n.buf) > 0 {
 			use(n.buf)
 		}
 	}
 	if n.buf == nil {
-		n.buf = make([]string, 0, min(namesPerStep, n.remaining+1))
+		n.buf = make([]string, 0, min(namesPerStep, n.remainingNames+1))
 		step()
-	} else if err := n.store.RunTimeSlice(ctx, n.r, step); err != nil {
+	} else if err := n.store.RunTimeSlice(ctx, n.request, step); err != nil {
 		return false, err
 	}
-	for len(n.buf) == 0 && !n.HasMore && !n.walk.isDone {
-		if err := n.store.RunTimeSlice(ctx, n.r, step); err != nil {
+	for len(n.buf) == 0 && !n.HasMore && !n.walker.isDone {
+		if err := n.store.RunTimeSlice(ctx, n.request, step); err != nil {
 			return false, err
 		}
 	}
-	return !n.HasMore && !n.walk.isDone, nil
+	return !n.HasMore && !n.walker.isDone, nil
 }
 
 // pathWalker goes over the names of a read state that a caller may list.
 type pathWalker struct {
-	p          *readState
-	caller     secret.Caller
-	canListAll bool // the caller may list every name
-	prefix     string
-	folders    bool
-	from       string // names before it are done
-	isDone     bool   // no name is left
+	readState    *readState
+	caller       secret.Caller
+	canListAll   bool // the caller may list every name
+	prefix       string
+	oneLevelOnly bool
+	resumeFrom   string // names before it are done
+	isDone       bool   // no name is left
 }
 
 // skipPast continues the walk after a name, or after the whole folder that the name is in.
 func (w *pathWalker) skipPast(name string) {
 	if folder, ok := w.folderOf(name); ok {
-		w.from = folder[:len(folder)-1] + "0" // "0" follows "/"
+		w.resumeFrom = folder[:len(folder)-1] + "0" // "0" follows "/"
 	} else {
-		w.from = name + "\x00"
+		w.resumeFrom = name + "\x00"
 	}
 }
 
 // folderOf returns the folder that stands for name, if one does.
 func (w *pathWalker) folderOf(name string) (folder string, ok bool) {
-	if !w.folders || !strings.HasPrefix(name, w.prefix) {
+	if !w.oneLevelOnly || !strings.HasPrefix(name, w.prefix) {
 		return "", false
 	}
 	slash := strings.IndexByte(name[len(w.prefix):], '/')
@@ -211,23 +211,23 @@ func (w *pathWalker) next(keys []string, limit int) []string {
 	begin, decided, late := time.Now(), 0, false
 	for len(keys) < limit && !late && !w.isDone {
 		w.isDone = true // unless the walk stops at a name
-		w.p.paths.Ascend(pathEntry{path: secret.Path(w.from)}, func(n pathEntry) bool {
+		w.readState.sortedPaths.Ascend(pathEntry{path: secret.Path(w.resumeFrom)}, func(n pathEntry) bool {
 			name := string(n.path)
 			if !strings.HasPrefix(name, w.prefix) {
 				return false
 			}
 			if len(keys) == limit || late {
-				w.from, w.isDone = name, false
+				w.resumeFrom, w.isDone = name, false
 				return false
 			}
 			if !w.canListAll {
-				allowed := w.p.policies.Decide(w.caller, secret.List, n.path).Allowed
+				allowed := w.readState.policies.Decide(w.caller, secret.List, n.path).Allowed
 				decided++
 				late = decided%16 == 0 && time.Since(begin) > timeslice.SliceDuration
 				if !allowed {
-					next, ok := w.p.policies.ListableRanges(w.caller).Next(name)
+					next, ok := w.readState.policies.ListableRanges(w.caller).Next(name)
 					if next != name {
-						w.from, w.isDone = next, !ok
+						w.resumeFrom, w.isDone = next, !ok
 					}
 					return next == name
 				}

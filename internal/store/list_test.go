@@ -269,7 +269,7 @@ func TestListsComeInParts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
-		q := store.WatchQuery{After: w.Index()}
+		q := store.WatchQuery{AfterIndex: w.Index()}
 		var ops []store.Op
 		for i := range 1001 {
 			ops = append(ops, putOp(fmt.Sprint(i), ""))

@@ -118,11 +118,16 @@ type MetadataChange struct {
 func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want MetadataChange) (WriteResult, error) {
 	var token fsm.Token
 	var keyID []byte
-	result, err := s.write(ctx, r, writeOp{
-		op:             "secret.metadata.put",
+	result, err := s.executeWrite(ctx, r, writeOp{
+		auditOp:        "secret.metadata.put",
 		needsFreshView: true,
-		checks: []accessCheck{
-			{op: "secret.metadata.put", object: path, path: pathForAuthorization(path), permission: secret.Write},
+		accessChecks: []accessCheck{
+			{
+				auditOp:    "secret.metadata.put",
+				objectName: path,
+				path:       pathForAuthorization(path),
+				permission: secret.Write,
+			},
 		},
 		fingerprint: func() ([][]byte, error) {
 			request, err := json.Marshal(want)
@@ -138,7 +143,7 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want Me
 			}
 			return err
 		},
-		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
+		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			record, _ := p.view.Secret(token)
 			o, err := s.buildConfigureOp(record, want)
 			if err != nil {

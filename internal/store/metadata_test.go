@@ -148,7 +148,7 @@ func TestExpiry(t *testing.T) {
 	defer stop()
 	go w.RunExpiry(running, func() bool { return true })
 	for {
-		watched, err := w.Watch(ctx, su, store.WatchQuery{Path: "soon", After: from, Wait: 10 * time.Second})
+		watched, err := w.Watch(ctx, su, store.WatchQuery{Path: "soon", AfterIndex: from, MaxWait: 10 * time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}

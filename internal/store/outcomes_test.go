@@ -64,7 +64,7 @@ func TestOutcomeAfterTheCallersTimeout(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := newFixture(t)
 			tracker, log := w.tracker(w.audit), &slowLog{fakeLog: w.log}
-			peer := w.newPeerStore(func(c *store.Config) { c.Log, c.Outcomes = log, tracker })
+			peer := w.newPeerStore(func(c *store.Config) { c.Log, c.OutcomeTracker = log, tracker })
 			go tracker.Run(t.Context(), t.TempDir(), 0)
 			short, cancel := context.WithTimeout(ctx, time.Millisecond)
 			defer cancel()
@@ -116,7 +116,11 @@ func TestOutcomesAfterPowerLoss(t *testing.T) {
 		return log
 	}
 	log := &unsyncedAuditLog{Log: open(), keep: 2}
-	peer := w.newPeerStore(func(c *store.Config) { c.AuditLog = log; c.Log = w.log; c.Timeout = 50 * time.Millisecond })
+	peer := w.newPeerStore(func(c *store.Config) {
+		c.AuditLog = log
+		c.Log = w.log
+		c.OperationTimeout = 50 * time.Millisecond
+	})
 
 	asks := 0
 	by := func(who store.Request) store.Request {
@@ -151,7 +155,7 @@ func TestOutcomesAfterPowerLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		runCtx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 		defer cancel()
-		w.tracker(again).Run(runCtx, dir, again.Count())
+		w.tracker(again).Run(runCtx, dir, again.RecordCount())
 	})
 	must(again.Close())
 	var got []string

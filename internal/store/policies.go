@@ -18,10 +18,10 @@ import (
 func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (WriteResult, error) {
 	var token fsm.Token
 	var steps int
-	result, err := s.write(ctx, r, writeOp{
-		op: "policy.put",
-		checks: []accessCheck{
-			{op: "policy.put", object: p.Name, path: secret.SystemPolicies, permission: secret.Write},
+	result, err := s.executeWrite(ctx, r, writeOp{
+		auditOp: "policy.put",
+		accessChecks: []accessCheck{
+			{auditOp: "policy.put", objectName: p.Name, path: secret.SystemPolicies, permission: secret.Write},
 		},
 		fingerprint: func() ([][]byte, error) {
 			request, err := json.Marshal(p)
@@ -36,7 +36,7 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 			token, _, err = s.cfg.Keys.Token(replica.KindPolicy, p.Name)
 			return err
 		},
-		build: func(at *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
+		buildCommand: func(at *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
 			body := policyBody{
 				Name:        p.Name,
 				SPIFFEID:    p.SPIFFEID,
@@ -73,10 +73,10 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 // DeletePolicy removes a policy. It returns CodeNotFound if there is no policy of this name.
 func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (WriteResult, error) {
 	var token fsm.Token
-	result, err := s.write(ctx, r, writeOp{
-		op: "policy.delete",
-		checks: []accessCheck{
-			{op: "policy.delete", object: name, path: secret.SystemPolicies, permission: secret.Write},
+	result, err := s.executeWrite(ctx, r, writeOp{
+		auditOp: "policy.delete",
+		accessChecks: []accessCheck{
+			{auditOp: "policy.delete", objectName: name, path: secret.SystemPolicies, permission: secret.Write},
 		},
 		fingerprint: fingerprintOf(name),
 		validate: func() error {
@@ -86,7 +86,7 @@ func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (Write
 			}
 			return err
 		},
-		build: func(at *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
+		buildCommand: func(at *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
 			revision := policyRevision(at, now, token)
 			if revision == 0 {
 				return nil, policyNotFoundError()

@@ -18,13 +18,13 @@ import (
 
 // readState is everything that readers can see at one index. It never changes.
 type readState struct {
-	view         *fsm.View
-	paths        *btree.BTreeG[pathEntry] // decrypted names, sorted
-	expiries     *btree.BTreeG[expiryEntry]
-	policies     *policy.Set
-	quotas       map[string]uint64 // prefix → id; never changes
-	feed         eventFeed
-	damagedCount int // see DamagedRecords
+	view            *fsm.View
+	sortedPaths     *btree.BTreeG[pathEntry] // decrypted names, sorted
+	expiries        *btree.BTreeG[expiryEntry]
+	policies        *policy.Set
+	quotaIDByPrefix map[string]uint64 // prefix → id; never changes
+	eventFeed       eventFeed
+	damagedCount    int // see DamagedRecords
 }
 
 type pathEntry struct {
@@ -36,19 +36,19 @@ func lessByPath(a, b pathEntry) bool { return a.path < b.path }
 
 // lookupToken returns the token of the secret at path, without computing it.
 func (p *readState) lookupToken(path string) (fsm.Token, bool) {
-	n, ok := p.paths.Get(pathEntry{path: secret.Path(path)})
+	n, ok := p.sortedPaths.Get(pathEntry{path: secret.Path(path)})
 	return n.token, ok
 }
 
 // statePublisher derives read states from the deltas of the state machine. Its fields belong to the
 // goroutine that builds the read states: first that of Open, then the apply goroutine.
 type statePublisher struct {
-	store *Store
-	ready chan struct{} // closed when the first read state is complete
-	next  readState
-	stop  func()
+	store         *Store
+	ready         chan struct{} // closed when the first read state is complete
+	nextReadState readState
+	stop          func()
 
-	damaged map[fsm.Token]struct{} // current records that this peer cannot decrypt or understand
+	damagedRecords map[fsm.Token]struct{} // current records that this peer cannot decrypt or understand
 }
 
 // Open opens the store once this process has the keys. It derives the first read state from
@@ -66,7 +66,7 @@ func (s *Store) Open() error {
 	view, stop := s.cfg.Machine.Observe(o)
 	o.stop = stop
 	defer close(o.ready)
-	o.reset(view)
+	o.rebuildReadState(view)
 	// Check the seal only after the records were read. Code that removes the keys calls Close next.
 	// So either this check sees that the keys are gone, or that call of Close shuts the store
 	// again.
@@ -75,12 +75,12 @@ func (s *Store) Open() error {
 		return sealedError()
 	}
 	s.publisher = o
-	s.state.Store(o.snapshot())
+	s.currentReadState.Store(o.snapshot())
 	s.stateChanged.broadcast()
 	s.watchers.notifyAll()
 	s.watchers.notify(view.Index(), nil)
-	if len(o.damaged) > 0 {
-		s.cfg.Logger.Error("some records could not be decrypted; they are not served", "records", len(o.damaged))
+	if len(o.damagedRecords) > 0 {
+		s.cfg.Logger.Error("some records could not be decrypted; they are not served", "records", len(o.damagedRecords))
 	}
 	return nil
 }
@@ -91,7 +91,7 @@ func (s *Store) Close() {
 	s.mu.Lock()
 	o := s.publisher
 	s.publisher = nil
-	s.state.Store(nil)
+	s.currentReadState.Store(nil)
 	s.mu.Unlock()
 	s.stateChanged.broadcast()
 	s.watchers.notifyAll()
@@ -102,7 +102,7 @@ func (s *Store) Close() {
 
 // DamagedRecords returns how many current records this peer cannot decrypt.
 func (s *Store) DamagedRecords() int {
-	if p := s.state.Load(); p != nil {
+	if p := s.currentReadState.Load(); p != nil {
 		return p.damagedCount
 	}
 	return 0
@@ -112,12 +112,12 @@ func (s *Store) DamagedRecords() int {
 func (o *statePublisher) Changed(d fsm.Delta) {
 	<-o.ready
 	var events []Event
-	if d.Reset {
-		o.reset(d.View)
+	if d.StateReplaced {
+		o.rebuildReadState(d.View)
 	} else {
 		o.applyDelta(d)
 		events = o.eventsFromDelta(d)
-		o.next.feed.add(events)
+		o.nextReadState.eventFeed.add(events)
 	}
 	o.store.mu.Lock()
 	defer o.store.mu.Unlock()
@@ -126,12 +126,12 @@ func (o *statePublisher) Changed(d fsm.Delta) {
 	case o.store.publisher != o:
 	case d.View.Seal().Sealed: // sealed by an operator: this view and later ones are not served
 		o.store.publisher = nil
-		o.store.state.Store(nil)
+		o.store.currentReadState.Store(nil)
 		o.store.watchers.notifyAll()
 		o.stop()
 	default:
-		o.store.state.Store(o.snapshot())
-		if d.Reset || len(d.Policies) > 0 {
+		o.store.currentReadState.Store(o.snapshot())
+		if d.StateReplaced || len(d.Policies) > 0 {
 			o.store.watchers.notifyAll()
 		}
 		o.store.watchers.notify(d.View.Index(), events)
@@ -140,34 +140,35 @@ func (o *statePublisher) Changed(d fsm.Delta) {
 
 // snapshot returns an immutable copy of the read state under construction.
 func (o *statePublisher) snapshot() *readState {
-	p := o.next
-	p.paths, p.expiries = o.next.paths.Copy(), o.next.expiries.Copy()
-	p.damagedCount = len(o.damaged) + len(p.view.Quotas()) - len(p.quotas)
+	p := o.nextReadState
+	p.sortedPaths, p.expiries = o.nextReadState.sortedPaths.Copy(), o.nextReadState.expiries.Copy()
+	p.damagedCount = len(o.damagedRecords) + len(p.view.Quotas()) - len(p.quotaIDByPrefix)
 	return &p
 }
 
-// reset derives the next read state from a state that may differ in everything.
-func (o *statePublisher) reset(view *fsm.View) {
+// rebuildReadState derives the next read state from a state that may differ in everything.
+func (o *statePublisher) rebuildReadState(view *fsm.View) {
 	if !o.updateIndexes(view) {
 		o.buildIndexes(view)
 	}
-	o.next.view, o.next.feed = view, eventFeed{compactedIndex: view.Index()}
-	o.next.quotas = o.decryptQuotas(view)
+	o.nextReadState.view, o.nextReadState.eventFeed = view, eventFeed{compactedIndex: view.Index()}
+	o.nextReadState.quotaIDByPrefix = o.decryptQuotas(view)
 	var compiled []*policy.Compiled
 	for record := range view.Policies() {
 		if p := o.compilePolicy(record); p != nil {
 			compiled = append(compiled, p)
 		} else {
-			o.damaged[fsm.Token(record.Token)] = struct{}{}
+			o.damagedRecords[fsm.Token(record.Token)] = struct{}{}
 		}
 	}
-	o.next.policies = policy.NewSet(compiled...)
+	o.nextReadState.policies = policy.NewSet(compiled...)
 }
 
 // buildIndexes makes new indexes of names and expiries. It decrypts every name.
 func (o *statePublisher) buildIndexes(view *fsm.View) {
-	o.damaged = map[fsm.Token]struct{}{}
-	o.next.paths, o.next.expiries = btree.NewBTreeGOptions(lessByPath, btree.Options{NoLocks: true}), newExpiryIndex()
+	o.damagedRecords = map[fsm.Token]struct{}{}
+	o.nextReadState.sortedPaths, o.nextReadState.expiries = btree.NewBTreeGOptions(lessByPath,
+		btree.Options{NoLocks: true}), newExpiryIndex()
 	for record := range view.Secrets() {
 		o.indexPath(record)
 		o.updateExpiries(nil, record)
@@ -177,8 +178,8 @@ func (o *statePublisher) buildIndexes(view *fsm.View) {
 // updateIndexes changes the indexes of the previous view into those of view. It decrypts only the
 // names that differ, because requests wait meanwhile. If it returns false, the indexes are unusable.
 func (o *statePublisher) updateIndexes(view *fsm.View) bool {
-	previous := o.next.view
-	if previous == nil || len(o.damaged) > 0 {
+	previous := o.nextReadState.view
+	if previous == nil || len(o.damagedRecords) > 0 {
 		return false
 	}
 	for old := range previous.Secrets() {
@@ -192,7 +193,7 @@ func (o *statePublisher) updateIndexes(view *fsm.View) bool {
 			if !ok {
 				return false
 			}
-			o.next.paths.Delete(pathEntry{path: path})
+			o.nextReadState.sortedPaths.Delete(pathEntry{path: path})
 		}
 	}
 	for now := range view.Secrets() {
@@ -209,9 +210,9 @@ func (o *statePublisher) updateIndexes(view *fsm.View) bool {
 }
 
 func (o *statePublisher) applyDelta(d fsm.Delta) {
-	o.next.view = d.View
-	if d.Quotas {
-		o.next.quotas = o.decryptQuotas(d.View)
+	o.nextReadState.view = d.View
+	if d.QuotasChanged {
+		o.nextReadState.quotaIDByPrefix = o.decryptQuotas(d.View)
 	}
 	for _, c := range d.Secrets {
 		o.updateExpiries(c.Old, c.New)
@@ -220,9 +221,9 @@ func (o *statePublisher) applyDelta(d fsm.Delta) {
 			o.indexPath(c.New)
 		case c.Old != nil && c.New == nil:
 			if path, ok := o.store.decryptPath(c.Old); ok {
-				o.next.paths.Delete(pathEntry{path: path})
+				o.nextReadState.sortedPaths.Delete(pathEntry{path: path})
 			}
-			delete(o.damaged, fsm.Token(c.Old.Token))
+			delete(o.damagedRecords, fsm.Token(c.Old.Token))
 		}
 	}
 	if len(d.Policies) == 0 {
@@ -233,13 +234,13 @@ func (o *statePublisher) applyDelta(d fsm.Delta) {
 	for _, c := range d.Policies {
 		if c.New != nil {
 			if p := o.compilePolicy(c.New); p != nil {
-				delete(o.damaged, fsm.Token(c.New.Token))
+				delete(o.damagedRecords, fsm.Token(c.New.Token))
 				put = append(put, p)
 				continue
 			}
-			o.damaged[fsm.Token(c.New.Token)] = struct{}{}
+			o.damagedRecords[fsm.Token(c.New.Token)] = struct{}{}
 		} else {
-			delete(o.damaged, fsm.Token(c.Old.Token))
+			delete(o.damagedRecords, fsm.Token(c.Old.Token))
 		}
 		if c.Old != nil { // deleted, or replaced by a policy that cannot be read and so grants nothing
 			if p := o.compilePolicy(c.Old); p != nil {
@@ -247,15 +248,15 @@ func (o *statePublisher) applyDelta(d fsm.Delta) {
 			}
 		}
 	}
-	o.next.policies = o.next.policies.With(put, drop)
+	o.nextReadState.policies = o.nextReadState.policies.With(put, drop)
 }
 
 // indexPath adds the decrypted name of a secret to the index.
 func (o *statePublisher) indexPath(record *fsmpb.Secret) {
 	if path, ok := o.store.decryptPath(record); ok {
-		o.next.paths.Set(pathEntry{path, fsm.Token(record.Token)})
+		o.nextReadState.sortedPaths.Set(pathEntry{path, fsm.Token(record.Token)})
 	} else {
-		o.damaged[fsm.Token(record.Token)] = struct{}{}
+		o.damagedRecords[fsm.Token(record.Token)] = struct{}{}
 	}
 }
 

@@ -69,7 +69,7 @@ func TestDamagedNameIsOmittedUntilItDecrypts(t *testing.T) {
 	w.put("lost", "1")
 	check(1, "a")
 	wantCode(t, w.Open(), "") // an open store keeps its feed
-	if b := w.watch(su, store.WatchQuery{After: from}); len(b.Events) != 0 {
+	if b := w.watch(su, store.WatchQuery{AfterIndex: from}); len(b.Events) != 0 {
 		t.Error(describeEvents(b))
 	}
 	w.keys.lost = ""

@@ -45,21 +45,21 @@ func (o *statePublisher) decryptQuotas(view *fsm.View) map[string]uint64 {
 // quotaIDFor returns the id of the quota that a path counts towards, or 0. There is at most one.
 func (p *readState) quotaIDFor(path string) uint64 {
 	for end := range len(path) {
-		if path[end] == '/' && p.quotas[path[:end]] != 0 {
-			return p.quotas[path[:end]]
+		if path[end] == '/' && p.quotaIDByPrefix[path[:end]] != 0 {
+			return p.quotaIDByPrefix[path[:end]]
 		}
 	}
-	return p.quotas[path]
+	return p.quotaIDByPrefix[path]
 }
 
 // PutQuota limits the size and the number of the secrets at prefix and below it. It replaces the
 // limits of that prefix. The caller needs the right to write policies.
 func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, error) {
 	var token fsm.Token
-	result, err := s.write(ctx, r, writeOp{
-		op: "quota.put",
-		checks: []accessCheck{
-			{op: "quota.put", object: q.Prefix, path: secret.SystemPolicies, permission: secret.Write},
+	result, err := s.executeWrite(ctx, r, writeOp{
+		auditOp: "quota.put",
+		accessChecks: []accessCheck{
+			{auditOp: "quota.put", objectName: q.Prefix, path: secret.SystemPolicies, permission: secret.Write},
 		},
 		needsFreshView: true,
 		fingerprint: fingerprintOf(q.Prefix, strconv.FormatUint(q.MaxBytes, 10),
@@ -77,8 +77,8 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 			token, _, err = s.cfg.Keys.Token(replica.KindQuota, q.Prefix)
 			return err
 		},
-		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
-			for other := range p.quotas {
+		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
+			for other := range p.quotaIDByPrefix {
 				if other != q.Prefix && (isWithinPrefix(other, q.Prefix) || isWithinPrefix(q.Prefix, other)) {
 					return nil, &secret.Error{
 						Code:    secret.CodeConflict,
@@ -138,7 +138,7 @@ func (s *Store) AssignQuotas(ctx context.Context) error {
 	if s.assignedQuotaRevision.Load() == revision {
 		return nil
 	}
-	for prefix, id := range p.quotas {
+	for prefix, id := range p.quotaIDByPrefix {
 		uncounted, err := s.findUnassignedSecrets(ctx, p, prefix, id)
 		if err != nil {
 			return err
@@ -155,7 +155,7 @@ func (s *Store) AssignQuotas(ctx context.Context) error {
 				return err
 			}
 			if r, err := fsm.DecodeResult(answer); err != nil || r.Code != fsmpb.Code_OK {
-				return secret.Errorf(secret.CodeConflict, "the quotas changed during the operation")
+				return secret.Errorf(secret.CodeConflict, "the quotas changed during the operation; retry it")
 			}
 		}
 	}
@@ -171,7 +171,7 @@ func (s *Store) findUnassignedSecrets(
 	from := secret.Path(prefix)
 	look := func() (more bool) {
 		seen := 0
-		p.paths.Ascend(pathEntry{path: from}, func(n pathEntry) bool {
+		p.sortedPaths.Ascend(pathEntry{path: from}, func(n pathEntry) bool {
 			if seen++; seen > 100 {
 				from, more = n.path, true
 				return false
@@ -192,15 +192,15 @@ func (s *Store) findUnassignedSecrets(
 
 // DeleteQuota removes the limits of a prefix.
 func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (WriteResult, error) {
-	result, err := s.write(ctx, r, writeOp{
-		op: "quota.delete",
-		checks: []accessCheck{
-			{op: "quota.delete", object: prefix, path: secret.SystemPolicies, permission: secret.Write},
+	result, err := s.executeWrite(ctx, r, writeOp{
+		auditOp: "quota.delete",
+		accessChecks: []accessCheck{
+			{auditOp: "quota.delete", objectName: prefix, path: secret.SystemPolicies, permission: secret.Write},
 		},
 		needsFreshView: true,
 		fingerprint:    fingerprintOf(prefix),
-		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
-			if _, ok := p.quotas[prefix]; !ok {
+		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
+			if _, ok := p.quotaIDByPrefix[prefix]; !ok {
 				return nil, secret.Errorf(secret.CodeNotFound, "there is no quota for this path")
 			}
 			token, _, err := s.cfg.Keys.Token(replica.KindQuota, prefix)
@@ -226,9 +226,9 @@ func (s *Store) ListQuotas(ctx context.Context, r Request) ([]Quota, error) {
 		byID[q.Id] = q
 	}
 	list := []Quota{}
-	for prefix, id := range p.quotas {
+	for prefix, id := range p.quotaIDByPrefix {
 		q := byID[id]
-		list = append(list, Quota{prefix, q.MaxBytes, q.MaxSecrets, q.Bytes, q.Secrets})
+		list = append(list, Quota{prefix, q.MaxBytes, q.MaxSecrets, q.UsedBytes, q.UsedSecrets})
 	}
 	slices.SortFunc(list, func(a, b Quota) int { return cmp.Compare(a.Prefix, b.Prefix) })
 	return list, nil

@@ -14,8 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Value is one version of a secret.
-type Value struct {
+// SecretValue is one version of a secret.
+type SecretValue struct {
 	// JSON is the object of the secret's keys and values, as stored. Binary names the keys whose
 	// values are base64 of bytes. secret.ParseValues takes both.
 	JSON    json.RawMessage
@@ -51,7 +51,7 @@ func (s *Store) authorizeRead(
 		}
 		r.setResponseIndex(p.view.Index())
 		if !d.Allowed {
-			return nil, s.deny(r, op, object, p)
+			return nil, s.auditAndDeny(r, op, object, p)
 		}
 		return p, s.writeAudit(r, audit.Record{
 			Op:        op,
@@ -66,7 +66,7 @@ func (s *Store) authorizeRead(
 
 // GetSecret returns a version of a secret; 0 means the current one. It returns CodeNotFound if the secret
 // or the version does not exist, or if the version is deleted.
-func (s *Store) GetSecret(ctx context.Context, r Request, path string, version secret.Version) (Value, error) {
+func (s *Store) GetSecret(ctx context.Context, r Request, path string, version secret.Version) (SecretValue, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
 	find := func(p *readState) (record *fsmpb.Secret, v *fsmpb.Version, err error) {
@@ -81,18 +81,18 @@ func (s *Store) GetSecret(ctx context.Context, r Request, path string, version s
 			return err
 		})
 	if err != nil {
-		return Value{}, err
+		return SecretValue{}, err
 	}
 	record, v, err := find(p)
 	if err != nil {
-		return Value{}, err
+		return SecretValue{}, err
 	}
 	plain, err := s.cfg.Keys.Decrypt(replica.KindValue, fsm.Token(record.Token), v.Version, v.Value)
 	if err != nil {
-		return Value{}, err
+		return SecretValue{}, err
 	}
 	object, binary, err := secret.ParsePlaintext(plain)
-	return Value{object, binary, secret.Version(v.Version), timeFromUnixNano(v.Created), p.view.Index()}, err
+	return SecretValue{object, binary, secret.Version(v.Version), timeFromUnixNano(v.Created), p.view.Index()}, err
 }
 
 // findSecret validates path and returns its record. Call it only after authorization: a refusal of a
@@ -141,7 +141,7 @@ func findReadableVersion(r Request, record *fsmpb.Secret, version secret.Version
 	}
 	switch {
 	case len(record.Versions) == 0:
-		return nil, secret.Errorf(secret.CodeNotFound, "the secret has no value yet")
+		return nil, secret.Errorf(secret.CodeNotFound, "the secret has no value yet, only metadata")
 	case r.SkipDeletedVersions && n == 0:
 		return nil, secret.Errorf(secret.CodeNotFound, "all versions of the secret are deleted; undelete one first")
 	case r.SkipDeletedVersions || version != 0:

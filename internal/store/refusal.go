@@ -101,8 +101,8 @@ func (w *writeAttempt) earlierResult(denied bool) *fsmpb.Result {
 	case w.req.WriteID.ID == [16]byte{}:
 		return nil
 	case !denied:
-		return view.Replay([16]byte(w.writeID.Id), w.writeID.Request, w.writeID.Index)
-	case w.writeID.Index < view.WindowFloor():
+		return view.ReplayedResult([16]byte(w.writeID.Id), w.writeID.Request, w.writeID.Index)
+	case w.writeID.Index < view.DedupWindowFloor():
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED}
 	}
 	return nil

@@ -128,10 +128,10 @@ func TestRefusedWriteIsNeverApplied(t *testing.T) {
 				t.Fatal("the refusal is not settled: ", err)
 			}
 			c.after(w)
-			data, _ := w.machine.View().Hashes()
+			data, _ := w.machine.View().StateHashes()
 			err = c.ask(w.newPeerStore(), first)
 			wantCode(t, err, c.code)
-			if after, _ := w.machine.View().Hashes(); after != data {
+			if after, _ := w.machine.View().StateHashes(); after != data {
 				t.Fatal("what was refused was made later")
 			}
 			fresh := c.by // the same change with another id is a different request

@@ -252,19 +252,20 @@ func TestErrorsSayWhatIsWrong(t *testing.T) {
 	wantCode(t, errOf(w.PutMetadata(ctx, su, "empty", custom("k", "v"))), "")
 	second := func(o store.Op) error { return errOf(w.Transact(ctx, su, []store.Op{putOp("b", "1"), o})) }
 	for start, err := range map[string]error{
-		"the secret has no value yet":          errOf(w.GetSecret(ctx, su, "empty", 0)),
-		"all versions of the secret":           errOf(w.GetSecret(ctx, skipDeletedVersions, "a", 0)),
-		"the secret has no live version 1":     errOf(w.GetSecret(ctx, su, "a", 1)),
-		"the secret has no live version 2":     errOf(w.GetSecret(ctx, skipDeletedVersions, "a", 2)),
-		"the newest version of the secret, 2,": errOf(w.GetSecret(ctx, su, "a", 0)),
-		"the secret has no version that":       errOf(w.UndeleteVersions(ctx, su, "a", []secret.Version{9})),
-		"policy name: a name must have":        errOf(w.GetPolicy(ctx, su, "")),
-		"policy name: a name may contain":      errOf(w.DeletePolicy(ctx, su, "/")),
-		"operations: ":                         errOf(w.Transact(ctx, su, nil)),
-		"operation 2, op: ":                    second(store.Op{Path: "a"}),
-		"operation 2, path: ":                  second(putOp("b", "2")),
-		"operation 2, values: ":                second(store.Op{Kind: store.OpPurge, Path: "a", Values: values("1")}),
-		"operation 2, versions: specify":       second(store.Op{Kind: store.OpDestroy, Path: "a"}),
+		"the secret has no value yet, only metadata": errOf(w.GetSecret(ctx, su, "empty", 0)),
+		"all versions of the secret":                 errOf(w.GetSecret(ctx, skipDeletedVersions, "a", 0)),
+		"the secret has no live version 1":           errOf(w.GetSecret(ctx, su, "a", 1)),
+		"the secret has no live version 2":           errOf(w.GetSecret(ctx, skipDeletedVersions, "a", 2)),
+		"the newest version of the secret, 2,":       errOf(w.GetSecret(ctx, su, "a", 0)),
+		"the secret has no version that":             errOf(w.UndeleteVersions(ctx, su, "a", []secret.Version{9})),
+		"policy name: a name must have":              errOf(w.GetPolicy(ctx, su, "")),
+		"policy name: a name may contain":            errOf(w.DeletePolicy(ctx, su, "/")),
+		"operations: ":                               errOf(w.Transact(ctx, su, nil)),
+		"operation 2, op: ":                          second(store.Op{Path: "a"}),
+		"operation 2, path: ":                        second(putOp("b", "2")),
+		"operation 2, values: ": second(
+			store.Op{Kind: store.OpPurge, Path: "a", Values: values("1")}),
+		"operation 2, versions: specify": second(store.Op{Kind: store.OpDestroy, Path: "a"}),
 		"operation 2, versions: only": second(store.Op{
 			Kind:     store.OpPut,
 			Path:     "a",

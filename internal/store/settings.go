@@ -91,11 +91,13 @@ func (s *Store) PutSettings(ctx context.Context, r Request, want SettingsChange)
 		return Settings{}, err
 	}
 	var made *fsmpb.Settings
-	result, err := s.write(ctx, r, writeOp{
-		op: "settings.put", fingerprint: fingerprintOf(string(body)), needsFreshView: true,
-		checks:   []accessCheck{{op: "settings.put", requiredRole: secret.RoleSuperuser, detail: want.describe()}},
+	result, err := s.executeWrite(ctx, r, writeOp{
+		auditOp: "settings.put", fingerprint: fingerprintOf(string(body)), needsFreshView: true,
+		accessChecks: []accessCheck{
+			{auditOp: "settings.put", requiredRole: secret.RoleSuperuser, auditDetail: want.auditDetail()},
+		},
 		validate: func() error { return want.validate() },
-		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
+		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			old := p.view.Settings()
 			made = &fsmpb.Settings{
 				MaxVersions:      old.MaxVersions,
@@ -155,8 +157,8 @@ func (c SettingsChange) hasArchiveChange() bool {
 		c.KeepDaily != nil || c.KeepWeekly != nil || c.KeepMonthly != nil || c.KeepMinimum != nil
 }
 
-// describe returns the names and new values of the settings in c, for the audit log.
-func (c SettingsChange) describe() string {
+// auditDetail returns the names and new values of the settings in c, for the audit log.
+func (c SettingsChange) auditDetail() string {
 	return strings.Join(slices.Concat(
 		describeIfSet("max_versions", c.MaxVersions), describeIfSet("state_limit_bytes", c.StateLimitBytes),
 		describeIfSet("wire_recovery", c.SpikeRecovery), describeIfSet("index_reads", c.IndexReads),

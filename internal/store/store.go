@@ -81,10 +81,10 @@ type Config struct {
 	Log      Log
 	Keys     Keys
 	AuditLog AuditLog
-	// Outcomes gets the changes whose outcome is unknown. If it is nil, their intents stay unfinished.
-	Outcomes OutcomeTracker
-	// Self is the identity of this peer, for records of its own actions.
-	Self secret.Caller
+	// OutcomeTracker gets the changes whose outcome is unknown. If it is nil, their intents stay unfinished.
+	OutcomeTracker OutcomeTracker
+	// SelfIdentity is the identity of this peer, for records of its own actions.
+	SelfIdentity secret.Caller
 	// Incarnation returns the incarnation for index tokens. If it is nil, that of the replicated
 	// state is used.
 	Incarnation func() uint64
@@ -94,8 +94,8 @@ type Config struct {
 	// AuditPlaintextPaths writes paths into audit records in plaintext. By default, records hold keyed
 	// hashes.
 	AuditPlaintextPaths bool
-	// Timeout bounds one operation, including the wait for a leader. 0 means 5 s.
-	Timeout time.Duration
+	// OperationTimeout bounds one operation, including the wait for a leader. 0 means 5 s.
+	OperationTimeout time.Duration
 	// Now is this machine's clock, for durations. If it is nil, time.Now is used.
 	Now func() time.Time
 	// Clock gives all times that are stored or compared with stored ones. If it is nil, Now is used.
@@ -106,10 +106,10 @@ type Config struct {
 // use.
 type Store struct {
 	cfg                   Config
-	denials               *denials.Recorder
+	denialRecorder        *denials.Recorder
 	pathLocks             timeslice.KeyedMutex // one for each name
 	refusalLimiter        refusalLimiter
-	state                 atomic.Pointer[readState] // nil while sealed
+	currentReadState      atomic.Pointer[readState] // nil while sealed
 	stateChanged          broadcaster               // fires after each change of public
 	assignedQuotaRevision atomic.Uint64             // revision of the quotas when AssignQuotas last came to its end
 	lastAuditErrorLogged  atomic.Int64              // Unix second in which a withheld answer was last logged
@@ -123,8 +123,8 @@ type Store struct {
 
 // New returns a sealed store. Call Open once this process has the keys.
 func New(cfg Config) *Store {
-	if cfg.Timeout <= 0 {
-		cfg.Timeout = 5 * time.Second
+	if cfg.OperationTimeout <= 0 {
+		cfg.OperationTimeout = 5 * time.Second
 	}
 	if cfg.Now == nil {
 		cfg.Now = time.Now
@@ -135,12 +135,12 @@ func New(cfg Config) *Store {
 	if cfg.Scheduler == nil {
 		cfg.Scheduler = new(timeslice.Scheduler)
 	}
-	return &Store{cfg: cfg, denials: denials.New(cfg.AuditLog, cfg.Now)}
+	return &Store{cfg: cfg, denialRecorder: denials.New(cfg.AuditLog, cfg.Now)}
 }
 
 // FlushDenials records how many refusals the open series cover. The peer calls it before it closes the
 // audit log.
-func (s *Store) FlushDenials() error { return s.denials.Close() }
+func (s *Store) FlushDenials() error { return s.denialRecorder.Close() }
 
 // Request identifies a caller and its request.
 type Request struct {
@@ -222,7 +222,7 @@ func (s *Store) writeIDForLog(r Request, published uint64) (sent [16]byte, id *f
 
 // localState returns the newest read state of this peer, without asking another peer.
 func (s *Store) localState() (*readState, error) {
-	if p := s.state.Load(); p != nil {
+	if p := s.currentReadState.Load(); p != nil {
 		return p, nil
 	}
 	return nil, sealedError()
@@ -234,7 +234,7 @@ func sealedError() error {
 
 // linearizableState returns a read state that includes everything acknowledged before the call.
 func (s *Store) linearizableState(ctx context.Context) (*readState, error) {
-	if s.state.Load() == nil { // sealed: no read index is needed
+	if s.currentReadState.Load() == nil { // sealed: no read index is needed
 		return s.localState()
 	}
 	if _, err := s.cfg.Log.WaitRead(ctx); err != nil {
@@ -245,7 +245,7 @@ func (s *Store) linearizableState(ctx context.Context) (*readState, error) {
 
 // Index returns the index of the current read state, or 0 while sealed.
 func (s *Store) Index() uint64 {
-	if p := s.state.Load(); p != nil {
+	if p := s.currentReadState.Load(); p != nil {
 		return p.view.Index()
 	}
 	return 0
@@ -263,5 +263,5 @@ func (s *Store) RunTimeSlice(ctx context.Context, r Request, step func()) error 
 }
 
 func (s *Store) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(ctx, s.cfg.Timeout)
+	return context.WithTimeout(ctx, s.cfg.OperationTimeout)
 }

@@ -39,10 +39,10 @@ func (s *Store) DecryptStream(ctx context.Context, r Request, src io.Reader) (io
 
 // streamAuthorization is an authorization that is renewed from time to time. It belongs to one goroutine.
 type streamAuthorization struct {
-	s              *Store
+	store          *Store
 	ctx            context.Context
-	r              Request
-	op             string
+	request        Request
+	auditOp        string
 	policyRevision uint64 // policy revision that it was decided on
 	authorizedAt   time.Time
 }
@@ -62,17 +62,17 @@ func (g *streamAuthorization) reauthorize() error {
 	if err := g.ctx.Err(); err != nil {
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "the stream was canceled", Cause: err}
 	}
-	p, err := g.s.localState()
+	p, err := g.store.localState()
 	if err != nil {
 		return err
 	}
-	if now := g.s.cfg.Now(); p.view.PolicyRevision() != g.policyRevision ||
+	if now := g.store.cfg.Now(); p.view.PolicyRevision() != g.policyRevision ||
 		now.Sub(g.authorizedAt) >= streamReauthorizeInterval {
-		if p, err = g.s.linearizableStateWithTimeout(g.ctx); err != nil {
+		if p, err = g.store.linearizableStateWithTimeout(g.ctx); err != nil {
 			return err
 		}
-		if !p.policies.Decide(g.r.Caller, secret.Execute, secret.SystemCipher).Allowed {
-			return g.s.deny(g.r, g.op, "", p)
+		if !p.policies.Decide(g.request.Caller, secret.Execute, secret.SystemCipher).Allowed {
+			return g.store.auditAndDeny(g.request, g.auditOp, "", p)
 		}
 		g.policyRevision, g.authorizedAt = p.view.PolicyRevision(), now
 	}

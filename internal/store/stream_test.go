@@ -23,13 +23,13 @@ func TestStreamsAreDecidedAgain(t *testing.T) {
 	now := time.Unix(1000, 0)
 	log := &fakeLog{machine: w.machine, shared: w.log}
 	s := store.New(store.Config{
-		Machine:  w.machine,
-		Log:      log,
-		Keys:     w.keys,
-		AuditLog: w.audit,
-		Logger:   slog.New(slog.DiscardHandler),
-		Now:      func() time.Time { return now },
-		Timeout:  time.Second,
+		Machine:          w.machine,
+		Log:              log,
+		Keys:             w.keys,
+		AuditLog:         w.audit,
+		Logger:           slog.New(slog.DiscardHandler),
+		Now:              func() time.Time { return now },
+		OperationTimeout: time.Second,
 	})
 	if err := s.Open(); err != nil {
 		t.Fatal(err)
@@ -96,13 +96,13 @@ func TestStreamEndsWhileItWaits(t *testing.T) {
 	w := newFixture(t)
 	now := time.Unix(1000, 0)
 	s := store.New(store.Config{
-		Machine:  w.machine,
-		Log:      w.log,
-		Keys:     w.keys,
-		AuditLog: w.audit,
-		Logger:   slog.New(slog.DiscardHandler),
-		Now:      func() time.Time { return now },
-		Timeout:  time.Second,
+		Machine:          w.machine,
+		Log:              w.log,
+		Keys:             w.keys,
+		AuditLog:         w.audit,
+		Logger:           slog.New(slog.DiscardHandler),
+		Now:              func() time.Time { return now },
+		OperationTimeout: time.Second,
 	})
 	if err := s.Open(); err != nil {
 		t.Fatal(err)

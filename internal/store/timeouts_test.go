@@ -29,7 +29,7 @@ func TestEachOperationEndsAtItsTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newPopulatedFixture(t)
 		for timeout, want := range map[time.Duration]time.Duration{0: 5 * time.Second, 1: 1} {
-			s := w.newPeerStore(func(c *store.Config) { c.Log, c.Timeout = hangingLog{}, timeout })
+			s := w.newPeerStore(func(c *store.Config) { c.Log, c.OperationTimeout = hangingLog{}, timeout })
 			for _, o := range operations(s, su) {
 				began := time.Now()
 				if err := o.do(); secret.CodeOf(err) != secret.CodeUnavailable || time.Since(began) != want {
@@ -117,7 +117,7 @@ func TestIdleWatchWaitsAtMostTwentySeconds(t *testing.T) {
 		w := newFixture(t)
 		for wait, rounds := range map[time.Duration]int{0: 1, 1: 2, time.Hour: 2} {
 			began, before := time.Now(), w.log.rounds()
-			w.watch(su, store.WatchQuery{Wait: wait})
+			w.watch(su, store.WatchQuery{MaxWait: wait})
 			if n := w.log.rounds() - before; time.Since(began) != min(wait, 20*time.Second) || n != rounds {
 				t.Errorf("a wait of %v took %v and %d rounds", wait, time.Since(began), n)
 			}
@@ -131,11 +131,11 @@ func TestWatchOutlastsOtherWatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, done := newFixture(t), make(chan store.WatchBatch, 1)
 		go func() {
-			b, _ := w.Watch(ctx, su, store.WatchQuery{Prefix: "ab", Wait: time.Hour})
+			b, _ := w.Watch(ctx, su, store.WatchQuery{Prefix: "ab", MaxWait: time.Hour})
 			done <- b
 		}()
 		for _, q := range []store.WatchQuery{{Prefix: "ab"}, {Prefix: "cd"}, {Path: "ab"}} {
-			q.Wait = time.Second
+			q.MaxWait = time.Second
 			w.watch(su, q)
 		}
 		began := time.Now()

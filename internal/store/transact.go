@@ -20,7 +20,7 @@ type transaction struct {
 	// number, and the total size of the values is limited.
 	isExplicit bool
 	plaintexts [][]byte // encoded values of the puts
-	tokens     []fsm.Token
+	pathTokens []fsm.Token
 	keyIDs     [][]byte
 }
 
@@ -36,17 +36,19 @@ var operationKinds = map[OpKind]fsmpb.Operation_Kind{
 func (t *transaction) run(ctx context.Context, r Request, name string) (TransactionResult, error) {
 	defer t.wipe()
 	t.skipDeletedVersions = r.SkipDeletedVersions
-	c := writeOp{op: name, isTransaction: t.isExplicit, fingerprint: t.encode, validate: t.validate}
-	c.build = func(p *readState, now *fsmpb.Current) (*fsmpb.Command, error) { return t.build(ctx, p, now) }
+	c := writeOp{auditOp: name, isTransaction: t.isExplicit, fingerprint: t.encodeValues, validate: t.validate}
+	c.buildCommand = func(p *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
+		return t.buildCommand(ctx, p, now)
+	}
 	for _, o := range t.ops {
-		c.checks = append(c.checks, accessCheck{
-			op:         "secret." + string(o.Kind),
-			object:     o.Path,
+		c.accessChecks = append(c.accessChecks, accessCheck{
+			auditOp:    "secret." + string(o.Kind),
+			objectName: o.Path,
 			path:       pathForAuthorization(o.Path),
 			permission: secret.Write,
 		})
 	}
-	result, err := t.store.write(ctx, r, c)
+	result, err := t.store.executeWrite(ctx, r, c)
 	if err != nil {
 		return TransactionResult{}, err
 	}
@@ -91,9 +93,9 @@ func transactionTooLargeError(message string) error {
 	return &secret.Error{Code: secret.CodeTooLarge, Subject: "operations", Message: message}
 }
 
-// encode encodes the values, and returns the fingerprint that binds the write id to this
+// encodeValues encodes the values, and returns the fingerprint that binds the write id to this
 // request.
-func (t *transaction) encode() (fingerprint [][]byte, err error) {
+func (t *transaction) encodeValues() (fingerprint [][]byte, err error) {
 	t.plaintexts = make([][]byte, len(t.ops))
 	size := 0
 	for i, o := range t.ops {
@@ -128,7 +130,7 @@ func (t *transaction) wipe() {
 // them.
 func (t *transaction) validate() error {
 	named := map[string]bool{}
-	t.tokens, t.keyIDs = make([]fsm.Token, len(t.ops)), make([][]byte, len(t.ops))
+	t.pathTokens, t.keyIDs = make([]fsm.Token, len(t.ops)), make([][]byte, len(t.ops))
 	for i, o := range t.ops {
 		err := validateWritablePath(o.Path)
 		switch {
@@ -146,7 +148,7 @@ func (t *transaction) validate() error {
 			err = secret.Invalid("versions", "only delete and destroy take versions")
 		}
 		if err == nil {
-			t.tokens[i], t.keyIDs[i], err = t.store.cfg.Keys.Token(replica.KindValue, o.Path)
+			t.pathTokens[i], t.keyIDs[i], err = t.store.cfg.Keys.Token(replica.KindValue, o.Path)
 		}
 		if err != nil {
 			return t.wrapOpError(i, err)
@@ -156,10 +158,10 @@ func (t *transaction) validate() error {
 	return nil
 }
 
-func (t *transaction) build(ctx context.Context, p *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
+func (t *transaction) buildCommand(ctx context.Context, p *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
 	tx := &fsmpb.Transaction{Operations: make([]*fsmpb.Operation, len(t.ops))}
 	for i := range t.ops {
-		at := secretStateAt(p, t.tokens[i], t.keyIDs[i])
+		at := secretStateAt(p, t.pathTokens[i], t.keyIDs[i])
 		at.quotaID = p.quotaIDFor(t.ops[i].Path)
 		if now != nil && i < len(now.Secrets) {
 			c := now.Secrets[i]

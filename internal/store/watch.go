@@ -27,14 +27,14 @@ const eventsPerStep = 16
 // Prefix. An empty Prefix selects all.
 type WatchQuery struct {
 	Path, Prefix string
-	// After is the index of an earlier answer. Watch returns the changes after it. 0 means "from
+	// AfterIndex is the index of an earlier answer. Watch returns the changes after it. 0 means "from
 	// now on".
-	After uint64
+	AfterIndex uint64
 	// Incarnation is the incarnation of the cluster that returned After. If it is 0, it is not
 	// checked.
 	Incarnation uint64
-	// Wait is the longest wait for a change, at most MaxWatchWait.
-	Wait time.Duration
+	// MaxWait is the longest wait for a change, at most MaxWatchWait.
+	MaxWait time.Duration
 }
 
 func (q WatchQuery) scope() watchScope {
@@ -44,7 +44,7 @@ func (q WatchQuery) scope() watchScope {
 	return watchScope{q.Prefix, true}
 }
 
-// WatchBatch holds every change after WatchQuery.After up to Index that the caller may see. It never
+// WatchBatch holds every change after WatchQuery.AfterIndex up to Index that the caller may see. It never
 // splits an entry. The events are in the order of the log, which is the same on all peers. The
 // next watch continues after Index. A batch may be empty before the wait is over, if this peer had
 // many changes to decide on.
@@ -70,9 +70,9 @@ type WatchBatch struct {
 //   - CodeOverloaded: too many long requests are under way at this peer.
 //   - The cause of the context, if that is a *secret.Error.
 func (s *Store) Watch(ctx context.Context, r Request, q WatchQuery) (WatchBatch, error) {
-	timer := time.NewTimer(min(q.Wait, MaxWatchWait))
+	timer := time.NewTimer(min(q.MaxWait, MaxWatchWait))
 	defer timer.Stop()
-	cursor, last := q.After, q.Wait <= 0
+	cursor, last := q.AfterIndex, q.MaxWait <= 0
 	for {
 		p, err := s.linearizableStateWithTimeout(ctx)
 		if ctx.Err() != nil {
@@ -80,16 +80,16 @@ func (s *Store) Watch(ctx context.Context, r Request, q WatchQuery) (WatchBatch,
 		}
 		sc := q.scope()
 		if err != nil {
-			return WatchBatch{}, s.rejectBeforeAuthorization(r, "secret.watch", sc.text, err)
+			return WatchBatch{}, s.rejectBeforeAuthorization(r, "secret.watch", sc.pathOrPrefix, err)
 		}
 		by, may, sees := p.authorizeWatch(r.Caller, q)
 		if by == "" {
 			r.setResponseIndex(p.view.Index())
-			return WatchBatch{}, s.deny(r, "secret.watch", sc.text, p)
+			return WatchBatch{}, s.auditAndDeny(r, "secret.watch", sc.pathOrPrefix, p)
 		}
 		if err := s.validateWatch(p, q, cursor); err != nil {
 			r.setResponseIndex(p.view.Index())
-			return WatchBatch{}, s.rejectAfterAuthorization(r, "secret.watch", sc.text, err)
+			return WatchBatch{}, s.rejectAfterAuthorization(r, "secret.watch", sc.pathOrPrefix, err)
 		}
 		if cursor == 0 {
 			cursor = p.view.Index()
@@ -99,7 +99,7 @@ func (s *Store) Watch(ctx context.Context, r Request, q WatchQuery) (WatchBatch,
 			return WatchBatch{}, watchCanceledError(ctx)
 		}
 		if err != nil {
-			return WatchBatch{}, s.rejectAfterAuthorization(r, "secret.watch", sc.text, err)
+			return WatchBatch{}, s.rejectAfterAuthorization(r, "secret.watch", sc.pathOrPrefix, err)
 		}
 		if len(batch.Events) > 0 || last || batch.Index < p.view.Index() {
 			_, batch.Incarnation = s.clusterIdentity(p)
@@ -179,7 +179,7 @@ func (s *Store) validateWatch(p *readState, q WatchQuery, cursor uint64) error {
 			Reason:  "foreign_index",
 			Message: "this cluster has not reached that index yet; use an index from one of its responses",
 		}
-	case cursor != 0 && cursor < p.feed.compactedIndex:
+	case cursor != 0 && cursor < p.eventFeed.compactedIndex:
 		return &secret.Error{
 			Code: secret.CodeCompacted,
 			Message: "this peer no longer has the changes since that index; " +
@@ -202,7 +202,7 @@ func (s *Store) collectBatch(
 ) (WatchBatch, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	b, size, rest := WatchBatch{Index: p.view.Index()}, 0, p.feed.eventsAfter(after)
+	b, size, rest := WatchBatch{Index: p.view.Index()}, 0, p.eventFeed.eventsAfter(after)
 	look := func() (more bool) {
 		for _, e := range rest[:min(len(rest), eventsPerStep)] {
 			if n := len(b.Events); n > 0 && e.Index > b.Events[n-1].Index &&
@@ -244,7 +244,7 @@ func (s *Store) auditBatch(r Request, sc watchScope, by string, b WatchBatch, p 
 	err := s.writeAudit(r, audit.Record{
 		Op:        "secret.watch",
 		Phase:     audit.PhaseDecision,
-		Path:      sc.text,
+		Path:      sc.pathOrPrefix,
 		Decision:  audit.DecisionAllow,
 		GrantedBy: by,
 		Index:     p.view.Index(),

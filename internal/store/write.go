@@ -20,12 +20,12 @@ import (
 
 // accessCheck is the change of one object. Each act is authorized and audited separately.
 type accessCheck struct {
-	op           string // name in the audit record: "secret.put", …
-	object       string // name of the object, as the caller wrote it
+	auditOp      string // name in the audit record: "secret.put", …
+	objectName   string // name of the object, as the caller wrote it
 	path         secret.Path
 	permission   secret.Permission
 	requiredRole secret.Role // if set, only this role may do it, and no policy can grant it
-	detail       string      // more for the intent; it has no names of secrets, and a bounded length
+	auditDetail  string      // more for the intent; it has no names of secrets, and a bounded length
 }
 
 // grantedBy returns the role or policy that lets caller do a, or "" if none does.
@@ -42,8 +42,8 @@ func (a accessCheck) grantedBy(p *readState, caller secret.Caller) (by string) {
 
 // writeOp is a request that writes. It has one act, or several for a transaction.
 type writeOp struct {
-	op     string // operation as a whole
-	checks []accessCheck
+	auditOp      string // operation as a whole
+	accessChecks []accessCheck
 	// fingerprint returns what identifies the request, so that its write id cannot serve for another
 	// one. See bindWriteIDToRequest.
 	fingerprint func() ([][]byte, error)
@@ -54,9 +54,9 @@ type writeOp struct {
 	needsFreshView bool
 	// validate checks the request, after the caller is known to be allowed.
 	validate func() error
-	// build makes the command on p. If now is not nil, it has newer values than p for the objects
+	// buildCommand makes the command on p. If now is not nil, it has newer values than p for the objects
 	// of the command. A *secret.Error from build is a negative answer.
-	build func(p *readState, now *fsmpb.Current) (*fsmpb.Command, error)
+	buildCommand func(p *readState, now *fsmpb.Current) (*fsmpb.Command, error)
 }
 
 // fingerprintOf returns a fingerprint of the given parts.
@@ -73,10 +73,10 @@ func fingerprintOf(parts ...string) func() ([][]byte, error) {
 // attempt is unknown. An election takes some hundred milliseconds.
 const proposeRetryInterval = 25 * time.Millisecond
 
-// write carries out c: authorize, queue, decide, audit, propose. If the basis of the decision
+// executeWrite carries out c: authorize, queue, decide, audit, propose. If the basis of the decision
 // has changed, it decides again. All attempts share one write id, so the change is applied at
 // most once.
-func (s *Store) write(ctx context.Context, r Request, c writeOp) (*fsmpb.Result, error) {
+func (s *Store) executeWrite(ctx context.Context, r Request, c writeOp) (*fsmpb.Result, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
 	w := &writeAttempt{store: s, req: r, op: c}
@@ -102,9 +102,9 @@ func (w *writeAttempt) lockAndRun(ctx context.Context) (*fsmpb.Result, error) {
 	if w.grantedBy, err = w.authorize(ctx); err != nil {
 		return nil, err
 	}
-	names := make([]string, len(w.op.checks))
-	for i, a := range w.op.checks {
-		names[i] = a.object
+	names := make([]string, len(w.op.accessChecks))
+	for i, a := range w.op.accessChecks {
+		names[i] = a.objectName
 		// All policies have one revision, which most decisions name. Two changes at once would refuse
 		// each other again and again.
 		if a.path == secret.SystemPolicies {
@@ -113,7 +113,7 @@ func (w *writeAttempt) lockAndRun(ctx context.Context) (*fsmpb.Result, error) {
 	}
 	leave, err := s.pathLocks.LockAll(ctx, names)
 	if err != nil {
-		return nil, secret.Errorf(secret.CodeOverloaded, "too many writers wait for this path")
+		return nil, secret.Errorf(secret.CodeOverloaded, "too many writers wait for this path; retry later")
 	}
 	defer leave()
 	// From here on the change continues even if the caller leaves. The audit log must say how the
@@ -170,13 +170,13 @@ func (w *writeAttempt) bindWriteIDToRequest() error {
 	}
 	parts, err := w.op.fingerprint()
 	if err == nil {
-		w.writeID.Request, err = w.store.cfg.Keys.Fingerprint(append([][]byte{w.clientWriteID[:], []byte(w.op.op)},
+		w.writeID.Request, err = w.store.cfg.Keys.Fingerprint(append([][]byte{w.clientWriteID[:], []byte(w.op.auditOp)},
 			parts...)...)
 	}
 	return err
 }
 
-var errInvalidIdempotencyIndex = errors.New("the idempotency key has no valid index")
+var errInvalidIdempotencyIndex = errors.New("the idempotency key has no valid index (the Raft index after its dot)")
 
 // checkIdempotencyIndex refuses a keyed id if its index says nothing about the past.
 func (w *writeAttempt) checkIdempotencyIndex(ctx context.Context) error {
@@ -285,7 +285,7 @@ func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error)
 		if err != nil {
 			return nil, err
 		}
-		command, err := w.op.build(w.state, w.conflictState)
+		command, err := w.op.buildCommand(w.state, w.conflictState)
 		var negative *secret.Error
 		if errors.As(err, &negative) && negative.Code != secret.CodeSealed && !w.isFresh && w.conflictState == nil {
 			if err := w.refreshState(ctx); err != nil {
@@ -320,8 +320,8 @@ func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error)
 // allowed. It denies only on a fresh view.
 func (w *writeAttempt) authorize(ctx context.Context) ([]string, error) {
 	for {
-		by := make([]string, 0, len(w.op.checks))
-		for _, a := range w.op.checks {
+		by := make([]string, 0, len(w.op.accessChecks))
+		for _, a := range w.op.accessChecks {
 			why := a.grantedBy(w.state, w.req.Caller)
 			if why == "" {
 				break
@@ -329,7 +329,7 @@ func (w *writeAttempt) authorize(ctx context.Context) ([]string, error) {
 			by = append(by, why)
 		}
 		switch w.deniedCheck = len(by); {
-		case len(by) == len(w.op.checks):
+		case len(by) == len(w.op.accessChecks):
 			return by, nil
 		case w.isFresh:
 			return nil, errDenied
@@ -343,8 +343,8 @@ func (w *writeAttempt) authorize(ctx context.Context) ([]string, error) {
 // auditIntent records the intent of each act, once. All records are in one chain, so the fsync of the
 // last makes all of them durable.
 func (w *writeAttempt) auditIntent() error {
-	for w.auditedIntents < len(w.op.checks) {
-		err := w.store.writeAudit(w.req, w.intentRecord(w.auditedIntents), w.auditedIntents == len(w.op.checks)-1)
+	for w.auditedIntents < len(w.op.accessChecks) {
+		err := w.store.writeAudit(w.req, w.intentRecord(w.auditedIntents), w.auditedIntents == len(w.op.accessChecks)-1)
 		if isAudited(err) {
 			w.auditedIntents++
 		}
@@ -357,11 +357,11 @@ func (w *writeAttempt) auditIntent() error {
 
 // intentRecord returns the record of the intent of one act.
 func (w *writeAttempt) intentRecord(i int) audit.Record {
-	a := w.op.checks[i]
+	a := w.op.accessChecks[i]
 	r := audit.Record{
-		Op:        a.op,
-		Path:      a.object,
-		Detail:    a.detail,
+		Op:        a.auditOp,
+		Path:      a.objectName,
+		Detail:    a.auditDetail,
 		Phase:     audit.PhaseIntent,
 		Decision:  audit.DecisionAllow,
 		GrantedBy: w.grantedBy[i],
@@ -377,24 +377,24 @@ func (w *writeAttempt) intentRecord(i int) audit.Record {
 // outcomes until its disk accepts them.
 func (w *writeAttempt) auditOutcomes(durable bool, record func(act int) audit.Record) (err error) {
 	w.outcomesAudited = true
-	for i, a := range w.op.checks[:w.auditedIntents] {
+	for i, a := range w.op.accessChecks[:w.auditedIntents] {
 		r := record(i)
-		r.Op, r.Path = a.op, a.object
+		r.Op, r.Path = a.auditOp, a.objectName
 		err = cmp.Or(err, w.store.writeAudit(w.req, r, durable && i == w.auditedIntents-1))
 	}
 	return err
 }
 
-// trackUnknownOutcome leaves the outcome of the change to Config.Outcomes.
+// trackUnknownOutcome leaves the outcome of the change to Config.OutcomeTracker.
 func (w *writeAttempt) trackUnknownOutcome() {
-	if w.store.cfg.Outcomes == nil {
+	if w.store.cfg.OutcomeTracker == nil {
 		return
 	}
 	var u audit.UnfinishedWrite
 	for i := range w.auditedIntents {
 		u.Intents = append(u.Intents, w.store.withCallerAndHashedNames(w.req, w.intentRecord(i)))
 	}
-	w.store.cfg.Outcomes.Track(u)
+	w.store.cfg.OutcomeTracker.Track(u)
 }
 
 var errDenied = errors.New("denied")
@@ -468,17 +468,17 @@ func (w *writeAttempt) auditFailure(err error) error {
 		}
 		return w.auditOutcomes(true, func(int) audit.Record { return r })
 	}
-	a, at := audit.Record{Op: w.op.op, Decision: decision, Result: result}, -1
+	a, at := audit.Record{Op: w.op.auditOp, Decision: decision, Result: result}, -1
 	if errors.Is(err, errDenied) {
 		a.Decision, a.Result, a.Index, at = audit.DecisionDeny, "", w.state.view.Index(), w.deniedCheck
 	} else if e := (*secret.Error)(nil); errors.As(err, &e) {
 		at = e.Operation - 1
 	}
 	if !w.op.isTransaction {
-		a.Op, a.Path = w.op.checks[0].op, w.op.checks[0].object
-	} else if at >= 0 && at < len(w.op.checks) {
-		a.Path, a.Detail = w.op.checks[at].object, fmt.Sprintf("operation %d of %d, %s",
-			at+1, len(w.op.checks), w.op.checks[at].op)
+		a.Op, a.Path = w.op.accessChecks[0].auditOp, w.op.accessChecks[0].objectName
+	} else if at >= 0 && at < len(w.op.accessChecks) {
+		a.Path, a.Detail = w.op.accessChecks[at].objectName, fmt.Sprintf("operation %d of %d, %s",
+			at+1, len(w.op.accessChecks), w.op.accessChecks[at].auditOp)
 	}
 	if w.grantedBy == nil {
 		return w.store.auditDenial(w.req, a)

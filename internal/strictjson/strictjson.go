@@ -52,7 +52,7 @@ func Decode(body []byte, v any, nullable ...string) error {
 	case errors.As(err, &refused): // secret.Values refused a value
 		return refused
 	case strings.HasPrefix(err.Error(), "json: unknown field"):
-		return secret.Invalid("request body", "unknown field for this route")
+		return secret.Invalid("request body", "unknown field for this route; docs/http.md lists the allowed fields")
 	}
 	return secret.Invalid("request body", "the JSON does not have the structure that this route expects")
 }
@@ -118,7 +118,7 @@ func checkLimits(body []byte) error {
 // checkStructure checks a body that checkLimits has accepted. It rejects duplicate keys, nulls and invalid UTF-8.
 func checkStructure(body []byte, nullable []string) error {
 	// The decoder reads a Buffer without a copy. Its own check of names would not ignore their case.
-	c := checker{jsontext.NewDecoder(bytes.NewBuffer(body), jsontext.AllowDuplicateNames(true)), nullable}
+	c := structureChecker{jsontext.NewDecoder(bytes.NewBuffer(body), jsontext.AllowDuplicateNames(true)), nullable}
 	switch kind := c.decoder.PeekKind(); {
 	case len(bytes.TrimSpace(body)) == 0:
 		return secret.Invalid("request body", "must not be empty")
@@ -139,13 +139,13 @@ func checkStructure(body []byte, nullable []string) error {
 	return nil
 }
 
-type checker struct {
-	decoder  *jsontext.Decoder
-	nullable []string
+type structureChecker struct {
+	decoder        *jsontext.Decoder
+	nullableFields []string
 }
 
 // checkValue reads one value. field is its folded name, or "" if it is not the value of a field.
-func (c checker) checkValue(field string, allowNull bool) error {
+func (c structureChecker) checkValue(field string, allowNull bool) error {
 	if field == valuesField && c.decoder.PeekKind() != 'n' {
 		return c.decoder.SkipValue()
 	}
@@ -174,7 +174,7 @@ func (c checker) checkValue(field string, allowNull bool) error {
 
 // checkMembers reads the members of an object. In a map, the keys are the caller's. Otherwise they are names of fields,
 // whose case encoding/json ignores.
-func (c checker) checkMembers(isMap bool) error {
+func (c structureChecker) checkMembers(isMap bool) error {
 	seen := map[string]bool{}
 	for c.decoder.PeekKind() != '}' {
 		token, err := c.decoder.ReadToken()
@@ -191,7 +191,7 @@ func (c checker) checkMembers(isMap bool) error {
 		}
 		seen[key] = true
 		isField := func(name string) bool { return strings.EqualFold(name, key) }
-		allowNull := isMap || c.decoder.StackDepth() == 1 && slices.ContainsFunc(c.nullable, isField)
+		allowNull := isMap || c.decoder.StackDepth() == 1 && slices.ContainsFunc(c.nullableFields, isField)
 		if err := c.checkValue(field, allowNull); err != nil {
 			return err
 		}

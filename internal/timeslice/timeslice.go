@@ -65,8 +65,8 @@ type KeyedMutex struct {
 }
 
 type keyLock struct {
-	token chan struct{} // holds a token while no request holds the lock
-	users int
+	semaphore chan struct{} // holds a token while no request holds the lock
+	refCount  int
 }
 
 // maxWaiting is the largest number of requests that hold or wait for one lock.
@@ -81,26 +81,26 @@ func (l *KeyedMutex) Lock(ctx context.Context, name string) (unlock func(), err 
 	}
 	mine := l.byKey[name]
 	if mine == nil {
-		mine = &keyLock{token: make(chan struct{}, 1)}
-		mine.token <- struct{}{}
+		mine = &keyLock{semaphore: make(chan struct{}, 1)}
+		mine.semaphore <- struct{}{}
 		l.byKey[name] = mine
 	}
-	if mine.users >= maxWaiting {
+	if mine.refCount >= maxWaiting {
 		l.mu.Unlock()
 		return nil, context.DeadlineExceeded
 	}
-	mine.users++
+	mine.refCount++
 	l.mu.Unlock()
 	forget := func() {
 		l.mu.Lock()
-		if mine.users--; mine.users == 0 {
+		if mine.refCount--; mine.refCount == 0 {
 			delete(l.byKey, name)
 		}
 		l.mu.Unlock()
 	}
 	select {
-	case <-mine.token:
-		return func() { mine.token <- struct{}{}; forget() }, nil
+	case <-mine.semaphore:
+		return func() { mine.semaphore <- struct{}{}; forget() }, nil
 	case <-ctx.Done():
 		forget()
 		return nil, ctx.Err()

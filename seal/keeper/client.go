@@ -43,11 +43,11 @@ type ClientOptions struct {
 // fail if their deadline is too near. Without that, a script that checks the Keepers in a loop
 // would make them refuse this peer. The peer would report them as unreachable, and not refill them.
 type Client struct {
-	name     string
-	baseURL  string
-	http     *http.Client
-	roster   func() MemberList
-	limiters map[string]*rate.Limiter // one for each route
+	name           string
+	baseURL        string
+	httpClient     *http.Client
+	memberList     func() MemberList
+	limiterByRoute map[string]*rate.Limiter // one for each route
 }
 
 var _ seal.Keeper = (*Client)(nil)
@@ -84,7 +84,7 @@ func NewClient(o ClientOptions) (*Client, error) {
 		return nil
 	}
 	transport := &http.Transport{
-		TLSClientConfig:     identity.RequireTLS13(o.Source.Client(authorize, "http/1.1")),
+		TLSClientConfig:     identity.RequireTLS13(o.Source.ClientTLSConfig(authorize, "http/1.1")),
 		DialContext:         (&net.Dialer{Timeout: 5 * time.Second}).DialContext,
 		TLSHandshakeTimeout: 5 * time.Second,
 		IdleConnTimeout:     30 * time.Second, // short, so that connections soon use a rotated SVID
@@ -100,11 +100,11 @@ func NewClient(o ClientOptions) (*Client, error) {
 		return MemberList{}
 	}
 	return &Client{
-		name:     o.Name,
-		baseURL:  "https://" + u.Host,
-		roster:   roster,
-		limiters: newRouteLimiters(clientLimit),
-		http: &http.Client{
+		name:           o.Name,
+		baseURL:        "https://" + u.Host,
+		memberList:     roster,
+		limiterByRoute: newRouteLimiters(clientLimit),
+		httpClient: &http.Client{
 			Transport:     transport,
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		},
@@ -124,17 +124,17 @@ func newRouteLimiters(limit rateLimit) map[string]*rate.Limiter {
 func (c *Client) Name() string { return c.name }
 
 // Close closes idle connections.
-func (c *Client) Close() { c.http.CloseIdleConnections() }
+func (c *Client) Close() { c.httpClient.CloseIdleConnections() }
 
-// Place implements seal.Keeper.
-func (c *Client) Place(ctx context.Context, slot seal.ShareRef, share []byte) error {
-	body := encodePlaceRequest(slot, share, c.roster())
+// PlaceShare implements seal.Keeper.
+func (c *Client) PlaceShare(ctx context.Context, slot seal.ShareRef, share []byte) error {
+	body := encodePlaceRequest(slot, share, c.memberList())
 	defer locked.Wipe(body)
 	return c.post(ctx, routePlace, body, nil)
 }
 
-// Fetch implements seal.Keeper. The caller must wipe the share.
-func (c *Client) Fetch(ctx context.Context, slot seal.ShareRef) ([]byte, error) {
+// FetchShare implements seal.Keeper. The caller must wipe the share.
+func (c *Client) FetchShare(ctx context.Context, slot seal.ShareRef) ([]byte, error) {
 	body, err := json.Marshal(shareRefToJSON(slot))
 	if err != nil {
 		return nil, fmt.Errorf("keeper: %w", err)
@@ -153,11 +153,11 @@ func (c *Client) Fetch(ctx context.Context, slot seal.ShareRef) ([]byte, error) 
 	return out.Share, nil
 }
 
-// Activate implements seal.Keeper.
-func (c *Client) Activate(ctx context.Context, cluster seal.ClusterRef, set [16]byte, asOf uint64) error {
+// ActivateShare implements seal.Keeper.
+func (c *Client) ActivateShare(ctx context.Context, cluster seal.ClusterRef, set [16]byte, asOf uint64) error {
 	w := shareRefToJSON(seal.ShareRef{Cluster: cluster, Set: set})
 	w.AsOf = asOf
-	members := c.roster()
+	members := c.memberList()
 	w.Members = &members
 	return c.post(ctx, routeActivate, mustJSON(w), nil)
 }
@@ -181,8 +181,8 @@ func (c *Client) ListShares(ctx context.Context) ([]seal.ShareRef, error) {
 	return slots, nil
 }
 
-// Prove implements seal.Keeper.
-func (c *Client) Prove(ctx context.Context, slot seal.ShareRef, nonce [32]byte) (proof [32]byte, err error) {
+// ProveShare implements seal.Keeper.
+func (c *Client) ProveShare(ctx context.Context, slot seal.ShareRef, nonce [32]byte) (proof [32]byte, err error) {
 	w := shareRefToJSON(slot)
 	w.Nonce = nonce[:]
 	err = c.doWithRetry(ctx, routeProve, mustJSON(w), func(answer []byte) error {
@@ -207,7 +207,7 @@ func (c *Client) ServerTime(ctx context.Context) (time.Time, error) {
 	if err != nil {
 		return time.Time{}, fmt.Errorf("keeper: %w", err)
 	}
-	resp, err := c.http.Do(req)
+	resp, err := c.httpClient.Do(req)
 	if err != nil {
 		return time.Time{}, fmt.Errorf("keeper: %s: %w", c.name, err)
 	}
@@ -236,7 +236,7 @@ var errClientQueueFull = errors.New(
 // waitForRateLimit returns when the next request may be sent to route. It returns errClientQueueFull at once if the
 // queue is too long for the deadline of ctx.
 func (c *Client) waitForRateLimit(ctx context.Context, route string) error {
-	switch err := c.limiters[route].Wait(ctx); {
+	switch err := c.limiterByRoute[route].Wait(ctx); {
 	case err == nil:
 		return nil
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
@@ -257,7 +257,7 @@ func (c *Client) doWithRetry(ctx context.Context, route string, body []byte, tak
 		if !errors.Is(err, identity.ErrExpired) && !errors.Is(err, errOwnSVIDExpired) {
 			return err
 		}
-		c.http.CloseIdleConnections()
+		c.httpClient.CloseIdleConnections()
 		if try == connectionsPerClient {
 			return err
 		}
@@ -276,7 +276,7 @@ func (c *Client) doOnce(ctx context.Context, route string, body []byte, take fun
 	// A Keeper may close an idle connection just as it is used. Every request can be repeated, and
 	// this entry lets net/http do so. It is not sent.
 	req.Header["Idempotency-Key"] = nil
-	resp, err := c.http.Do(req)
+	resp, err := c.httpClient.Do(req)
 	if err != nil {
 		return fmt.Errorf("keeper: %s: %w", c.name, err)
 	}

@@ -27,7 +27,11 @@ type canned struct {
 func (c *canned) RoundTrip(*http.Request) (*http.Response, error) { return &c.answer, nil }
 func (c *canned) Close() error                                    { c.closed = true; return nil }
 func (c *canned) client() *Client {
-	return &Client{baseURL: "https://k", limiters: newRouteLimiters(clientLimit), http: &http.Client{Transport: c}}
+	return &Client{
+		baseURL:        "https://k",
+		limiterByRoute: newRouteLimiters(clientLimit),
+		httpClient:     &http.Client{Transport: c},
+	}
 }
 
 func answering(body string) *canned {
@@ -38,7 +42,7 @@ func answering(body string) *canned {
 
 // Unlimited makes c send every request at once, as a hostile peer would.
 func Unlimited(c *Client) *Client {
-	c.limiters = newRouteLimiters(rateLimit{1, rate.Inf})
+	c.limiterByRoute = newRouteLimiters(rateLimit{1, rate.Inf})
 	return c
 }
 
@@ -48,7 +52,7 @@ func TestClientUsesNoProxy(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if c.http.Transport.(*http.Transport).Proxy != nil {
+	if c.httpClient.Transport.(*http.Transport).Proxy != nil {
 		t.Error("shares would travel through a proxy")
 	}
 }
@@ -58,7 +62,7 @@ func TestCallsAreRateLimitedByRoute(t *testing.T) {
 	t.Parallel()
 	k := answering("{}")
 	c := k.client()
-	c.limiters = newRouteLimiters(rateLimit{1, rate.Every(24 * time.Hour)})
+	c.limiterByRoute = newRouteLimiters(rateLimit{1, rate.Every(24 * time.Hour)})
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
 	if _, err := c.ListShares(ctx); err != nil {
@@ -112,7 +116,7 @@ func TestClientTakesNoShareFromAFaultyAnswer(t *testing.T) {
 		{answering(string(appendFetchResponse(nil, canary[:31]))), "invalid share", 1},
 		{answering(strings.Replace(good, "}", `,"share":1}`, 1)), errBadResponse.Error(), 1},
 	} {
-		share, err := c.keeper.client().Fetch(t.Context(), someSlot)
+		share, err := c.keeper.client().FetchShare(t.Context(), someSlot)
 		if wiped := watch.Wiped(); share != nil || !strings.Contains(fmt.Sprint(err), c.why) || wiped != c.wiped {
 			t.Errorf("%s: %v; %d copies were wiped", c.why, err, wiped)
 		}

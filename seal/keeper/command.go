@@ -87,7 +87,7 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 			Live:    checkAlive,
 			Ready:   ready,
 			Logger:  log,
-			Collect: collector{server, source, !c.Development}.collect,
+			Collect: metricsCollector{server, source, !c.Development}.collect,
 		})
 		if err != nil {
 			return errors.Join(err, l.Close())

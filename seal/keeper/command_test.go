@@ -36,7 +36,7 @@ var ready = regexp.MustCompile(`"msg":"keeper ready","address":"([^"]+)"`)
 // share.
 func TestProgram(t *testing.T) {
 	a := authority(t, "spike.ist")
-	socket, err := a.Add("/spike/keeper/keeper-1")
+	socket, err := a.AddIdentity("/spike/keeper/keeper-1")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -70,10 +70,10 @@ func TestProgram(t *testing.T) {
 	}
 	c := client(t, &running{url: url}, "keeper-1", issued(t, a, "/spike/nexus/n", time.Hour))
 	secret := []byte("CANARY-CANARY-CANARY-CANARY-CANA")
-	if err := c.Place(t.Context(), slot(1, 1, 1, 1), secret); err != nil {
+	if err := c.PlaceShare(t.Context(), slot(1, 1, 1, 1), secret); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := c.Fetch(t.Context(), slot(1, 1, 1, 1)); err != nil || !bytes.Equal(got, secret) {
+	if got, err := c.FetchShare(t.Context(), slot(1, 1, 1, 1)); err != nil || !bytes.Equal(got, secret) {
 		t.Fatal(err)
 	}
 	cancel()
@@ -94,7 +94,7 @@ func TestProgram(t *testing.T) {
 func TestProgramReportsInvalidSettings(t *testing.T) {
 	a := authority(t, "spike.ist")
 	socket := func(path string) string {
-		s, err := a.Add(path)
+		s, err := a.AddIdentity(path)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -57,21 +57,21 @@ var settingsTable = settings.Table[Config]{
 	},
 	Settings: []settings.Setting[Config]{
 		{
-			Flag: "id", Env: []string{"SPIKE_KEEPER_ID"},
+			Flag: "id", EnvVars: []string{"SPIKE_KEEPER_ID"},
 			Usage:   "this Keeper's `NAME`; must match its SPIFFE id",
 			Example: "keeper-1",
 			Field:   func(c *Config) any { return &c.ID },
 		},
 		{
-			Flag: "listen", Env: []string{"SPIKE_KEEPER_TLS_PORT"},
+			Flag: "listen", EnvVars: []string{"SPIKE_KEEPER_TLS_PORT"},
 			Usage: "`ADDRESS` to serve on",
 			Field: func(c *Config) any { return &c.Listen },
 		},
-		settings.TrustRoot(func(c *Config) any { return &c.TrustRoot }),
-		settings.TrustRootNexus(func(c *Config) any { return &c.TrustRootNexus }),
-		settings.TrustRootBootstrap(func(c *Config) any { return &c.TrustRootBootstrap }),
+		settings.TrustDomains(func(c *Config) any { return &c.TrustRoot }),
+		settings.NexusTrustDomains(func(c *Config) any { return &c.TrustRootNexus }),
+		settings.BootstrapTrustDomains(func(c *Config) any { return &c.TrustRootBootstrap }),
 		{
-			Flag: "cluster-id", Env: []string{"SPIKE_KEEPER_CLUSTER_ID"},
+			Flag: "cluster-id", EnvVars: []string{"SPIKE_KEEPER_CLUSTER_ID"},
 			Usage:   "serve only the cluster with this `ID`",
 			Example: "5f0c8d1e2b3a49768897a6b5c4d3e2f1",
 			Field:   func(c *Config) any { return &c.ClusterID },
@@ -79,12 +79,12 @@ var settingsTable = settings.Table[Config]{
 		settings.EndpointSocket(func(c *Config) any { return &c.EndpointSocket }),
 		settings.SVIDTimeout(func(c *Config) any { return &c.SVIDTimeout }),
 		{
-			Flag: "max-connections", Env: []string{"SPIKE_KEEPER_MAX_CONNECTIONS"},
+			Flag: "max-connections", EnvVars: []string{"SPIKE_KEEPER_MAX_CONNECTIONS"},
 			Usage: "maximum `NUMBER` of open connections",
 			Field: func(c *Config) any { return &c.MaxConnections },
 		},
 		settings.MetricsListen("SPIKE_KEEPER_METRICS_LISTEN", func(c *Config) any { return &c.MetricsListen }),
-		settings.Development(func(c *Config) any { return &c.Development }),
+		settings.DevelopmentMode(func(c *Config) any { return &c.Development }),
 		settings.LogLevel(func(c *Config) any { return &c.LogLevel }),
 	},
 }

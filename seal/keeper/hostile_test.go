@@ -33,7 +33,8 @@ func TestClientOfALyingKeeper(t *testing.T) {
 		"redirect":   {307, valid},
 	} {
 		l, err := tls.Listen("tcp",
-			"127.0.0.1:0", issued(t, a, "/spike/keeper/k", time.Hour).Server(func(spiffeid.ID) error { return nil }))
+			"127.0.0.1:0",
+			issued(t, a, "/spike/keeper/k", time.Hour).ServerTLSConfig(func(spiffeid.ID) error { return nil }))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -52,8 +53,8 @@ func TestClientOfALyingKeeper(t *testing.T) {
 			t.Fatalf("%s: the Keeper is not reached: %v", name, err)
 		}
 		errs := map[string]error{}
-		_, errs["Fetch"] = c.Fetch(t.Context(), slot(1, 1, 1, 1))
-		_, errs["Prove"] = c.Prove(t.Context(), slot(1, 1, 1, 1), [32]byte{1})
+		_, errs["Fetch"] = c.FetchShare(t.Context(), slot(1, 1, 1, 1))
+		_, errs["Prove"] = c.ProveShare(t.Context(), slot(1, 1, 1, 1), [32]byte{1})
 		_, errs["Holds"] = c.ListShares(t.Context())
 		for call, err := range errs {
 			if err == nil || strings.Contains(err.Error(), "CANARY") {

@@ -29,7 +29,7 @@ import (
 var (
 	quiet = slog.New(slog.NewTextHandler(io.Discard, nil))
 	td    = spiffeid.RequireTrustDomainFromString("spike.ist")
-	trust = keeper.Trust{Nexus: []spiffeid.TrustDomain{td}, Bootstrap: []spiffeid.TrustDomain{td}}
+	trust = keeper.TrustPolicy{Nexus: []spiffeid.TrustDomain{td}, Bootstrap: []spiffeid.TrustDomain{td}}
 )
 
 func authority(t testing.TB, domain string) *devca.Authority {
@@ -50,7 +50,7 @@ func authority(t testing.TB, domain string) *devca.Authority {
 // issued returns an identity without a socket. Its SVID is from the authority and lives for ttl.
 func issued(t testing.TB, a *devca.Authority, path string, ttl time.Duration) *identity.Source {
 	t.Helper()
-	svid, err := a.Issue(path, ttl)
+	svid, err := a.IssueSVID(path, ttl)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -116,7 +116,7 @@ func client(t testing.TB, r *running, name string, source *identity.Source) *kee
 // raw sends a POST request as SPIKE's programs do.
 func raw(t testing.TB, r *running, source *identity.Source, path, body string) (int, string, http.Header, error) {
 	t.Helper()
-	tr := &http.Transport{TLSClientConfig: source.Client(func(spiffeid.ID) error { return nil })}
+	tr := &http.Transport{TLSClientConfig: source.ClientTLSConfig(func(spiffeid.ID) error { return nil })}
 	defer tr.CloseIdleConnections()
 	resp, err := (&http.Client{Transport: tr, Timeout: 10 * time.Second}).Post(r.url+path,
 		"application/json", strings.NewReader(body))
@@ -154,41 +154,42 @@ func TestPlaceFetchActivate(t *testing.T) {
 	}
 	holds := func(what string, s seal.ShareRef, want byte) {
 		t.Helper()
-		got, err := other.Fetch(ctx, s)
+		got, err := other.FetchShare(ctx, s)
 		if err != nil || !bytes.Equal(got, share(want)) {
 			t.Errorf("%s: %x, %v", what, got, err)
 		}
 	}
-	fetch := func(s seal.ShareRef) error { _, err := c.Fetch(ctx, s); return err }
+	fetch := func(s seal.ShareRef) error { _, err := c.FetchShare(ctx, s); return err }
 
 	is("empty", fetch(slot(1, 1, 1, 1)), seal.ErrNoShare)
-	is("settle nothing", c.Activate(ctx, slot(1, 1, 1, 0).Cluster, [16]byte{1}, 1), seal.ErrNoShare)
-	is("place", c.Place(ctx, slot(1, 1, 1, 1), share(1)), nil)
+	is("settle nothing", c.ActivateShare(ctx, slot(1, 1, 1, 0).Cluster, [16]byte{1}, 1), seal.ErrNoShare)
+	is("place", c.PlaceShare(ctx, slot(1, 1, 1, 1), share(1)), nil)
 	holds("pending share", slot(1, 1, 1, 1), 1)
 	is("other index", fetch(slot(1, 1, 1, 2)), seal.ErrOtherShareSet)
 	is("other set", fetch(slot(1, 1, 9, 1)), seal.ErrOtherShareSet)
 	is("foreign fetch", fetch(slot(2, 1, 1, 1)), seal.ErrOtherCluster)
-	is("foreign place", c.Place(ctx, slot(2, 1, 1, 1), share(9)), seal.ErrOtherCluster)
-	is("settle", c.Activate(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 1), nil)
-	is("settle again", c.Activate(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 1), nil)
-	is("replace", c.Place(ctx, slot(1, 1, 1, 1), share(2)), nil)
+	is("foreign place", c.PlaceShare(ctx, slot(2, 1, 1, 1), share(9)), seal.ErrOtherCluster)
+	is("settle", c.ActivateShare(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 1), nil)
+	is("settle again", c.ActivateShare(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 1), nil)
+	is("replace", c.PlaceShare(ctx, slot(1, 1, 1, 1), share(2)), nil)
 	holds("replaced share", slot(1, 1, 1, 1), 2)
 
-	is("settle by a newer state", c.Activate(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 20), nil)
-	is("place the next set", c.Place(ctx, slot(1, 1, 2, 1), share(3)), nil)
+	is("settle by a newer state", c.ActivateShare(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 20), nil)
+	is("place the next set", c.PlaceShare(ctx, slot(1, 1, 2, 1), share(3)), nil)
 	holds("current beside pending", slot(1, 1, 1, 1), 2)
 	holds("pending beside current", slot(1, 1, 2, 1), 3)
-	is("settle by an older state", c.Activate(ctx, slot(1, 1, 2, 1).Cluster, [16]byte{2}, 19), seal.ErrStaleRequest)
+	is("settle by an older state",
+		c.ActivateShare(ctx, slot(1, 1, 2, 1).Cluster, [16]byte{2}, 19), seal.ErrStaleRequest)
 	holds("current as it was", slot(1, 1, 1, 1), 2)
-	is("settle the next set", c.Activate(ctx, slot(1, 1, 2, 1).Cluster, [16]byte{2}, 21), nil)
+	is("settle the next set", c.ActivateShare(ctx, slot(1, 1, 2, 1).Cluster, [16]byte{2}, 21), nil)
 	is("the old set is gone", fetch(slot(1, 1, 1, 1)), seal.ErrStaleRequest)
-	is("the old set stays gone", c.Place(ctx, slot(1, 1, 1, 1), share(2)), seal.ErrStaleRequest)
+	is("the old set stays gone", c.PlaceShare(ctx, slot(1, 1, 1, 1), share(2)), seal.ErrStaleRequest)
 
-	is("higher incarnation", c.Place(ctx, slot(1, 2, 3, 1), share(4)), nil)
+	is("higher incarnation", c.PlaceShare(ctx, slot(1, 2, 3, 1), share(4)), nil)
 	holds("lower one until it is settled", slot(1, 1, 2, 1), 3)
-	is("settle the higher", c.Activate(ctx, slot(1, 2, 3, 1).Cluster, [16]byte{3}, 2), nil)
+	is("settle the higher", c.ActivateShare(ctx, slot(1, 2, 3, 1).Cluster, [16]byte{3}, 2), nil)
 	is("lower fetch", fetch(slot(1, 1, 2, 1)), seal.ErrStaleRequest)
-	is("lower place", c.Place(ctx, slot(1, 1, 7, 1), share(9)), seal.ErrStaleRequest)
+	is("lower place", c.PlaceShare(ctx, slot(1, 1, 7, 1), share(9)), seal.ErrStaleRequest)
 	slots, err := c.ListShares(ctx)
 	if err != nil || len(slots) != 1 || slots[0] != slot(1, 2, 3, 1) {
 		t.Errorf("holds %v, %v", slots, err)
@@ -202,12 +203,12 @@ func TestPendingSetsAreBounded(t *testing.T) {
 	a := authority(t, "spike.ist")
 	c := keeper.Unlimited(client(t, serve(t, a, "k", keeper.ServerOptions{}),
 		"k", issued(t, a, "/spike/nexus", time.Hour)))
-	if err := errors.Join(c.Place(t.Context(), slot(1, 1, 200, 1), share(1)),
-		c.Activate(t.Context(), slot(1, 1, 0, 0).Cluster, [16]byte{200}, 1)); err != nil {
+	if err := errors.Join(c.PlaceShare(t.Context(), slot(1, 1, 200, 1), share(1)),
+		c.ActivateShare(t.Context(), slot(1, 1, 0, 0).Cluster, [16]byte{200}, 1)); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 50 {
-		if err := c.Place(t.Context(), slot(1, 1, byte(i+1), 1), share(2)); err != nil {
+		if err := c.PlaceShare(t.Context(), slot(1, 1, byte(i+1), 1), share(2)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -216,7 +217,7 @@ func TestPendingSetsAreBounded(t *testing.T) {
 		t.Fatalf("%d slots, %v", len(slots), err)
 	}
 	for _, s := range []seal.ShareRef{slot(1, 1, 200, 1), slot(1, 1, 43, 1), slot(1, 1, 50, 1)} {
-		if _, err := c.Fetch(t.Context(), s); err != nil {
+		if _, err := c.FetchShare(t.Context(), s); err != nil {
 			t.Errorf("%v: %v", s.Set[0], err)
 		}
 	}
@@ -227,10 +228,10 @@ func TestPinnedToAConfiguredCluster(t *testing.T) {
 	a := authority(t, "spike.ist")
 	c := client(t, serve(t, a, "k", keeper.ServerOptions{ClusterID: [16]byte{5}}),
 		"k", issued(t, a, "/spike/nexus/n", time.Hour))
-	if err := c.Place(t.Context(), slot(1, 1, 1, 1), share(1)); !errors.Is(err, seal.ErrOtherCluster) {
+	if err := c.PlaceShare(t.Context(), slot(1, 1, 1, 1), share(1)); !errors.Is(err, seal.ErrOtherCluster) {
 		t.Errorf("foreign: %v", err)
 	}
-	if err := c.Place(t.Context(), slot(5, 1, 1, 1), share(1)); err != nil {
+	if err := c.PlaceShare(t.Context(), slot(5, 1, 1, 1), share(1)); err != nil {
 		t.Errorf("own: %v", err)
 	}
 }
@@ -303,7 +304,7 @@ func TestSpikeRoutesAreCompatible(t *testing.T) {
 		}
 	}
 	c := client(t, r, "k", nexus)
-	if _, err := c.Fetch(t.Context(), slot(1, 1, 1, 1)); !errors.Is(err, seal.ErrNoShare) {
+	if _, err := c.FetchShare(t.Context(), slot(1, 1, 1, 1)); !errors.Is(err, seal.ErrNoShare) {
 		t.Errorf("a bare contribution was served as a share: %v", err)
 	}
 }
@@ -355,7 +356,7 @@ func TestClientRejectsWrongKeeper(t *testing.T) {
 		"expired":              serveAs(t, issued(t, a, "/spike/keeper/keeper-1", -time.Second)),
 	} {
 		c := client(t, r, "keeper-1", nexus)
-		if err := c.Place(t.Context(), slot(1, 1, 1, 1), share(1)); err == nil {
+		if err := c.PlaceShare(t.Context(), slot(1, 1, 1, 1), share(1)); err == nil {
 			t.Errorf("%s: got a share", name)
 		}
 	}
@@ -388,7 +389,10 @@ func TestOpenConnectionEndsWithItsSVID(t *testing.T) {
 	a := authority(t, "spike.ist")
 	r := serve(t, a, "k", keeper.ServerOptions{})
 	short := issued(t, a, "/spike/nexus/n", 4*time.Second)
-	tr := &http.Transport{TLSClientConfig: short.Client(func(spiffeid.ID) error { return nil }), MaxConnsPerHost: 1}
+	tr := &http.Transport{
+		TLSClientConfig: short.ClientTLSConfig(func(spiffeid.ID) error { return nil }),
+		MaxConnsPerHost: 1,
+	}
 	defer tr.CloseIdleConnections()
 	c := &http.Client{Transport: tr, Timeout: 10 * time.Second}
 	deadline := time.Now().Add(20 * time.Second)
@@ -442,7 +446,7 @@ type renewing struct {
 }
 
 func (r *renewing) GetX509SVID() (*x509svid.SVID, error) {
-	svid, err := r.authority.Issue(r.path, 4*time.Second)
+	svid, err := r.authority.IssueSVID(r.path, 4*time.Second)
 	if err == nil {
 		r.end.Store(&svid.Certificates[0].NotAfter)
 	}
@@ -453,7 +457,7 @@ func TestRequestsSurviveSVIDRotation(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
 	open := func(path string) *identity.Source {
-		socket, err := a.Add(path)
+		socket, err := a.AddIdentity(path)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -467,14 +471,14 @@ func TestRequestsSurviveSVIDRotation(t *testing.T) {
 	nexus, keep := open("/spike/nexus/n"), open("/spike/keeper/k")
 	r := serveAs(t, keep)
 	c := client(t, r, "k", nexus)
-	if err := c.Place(t.Context(), slot(1, 1, 1, 1), share(1)); err != nil {
+	if err := c.PlaceShare(t.Context(), slot(1, 1, 1, 1), share(1)); err != nil {
 		t.Fatal(err)
 	}
 	for _, s := range []*identity.Source{nexus, keep} {
 		before := s.Expiry()
 		for deadline := time.Now().Add(10 * time.Second); s.Expiry().Equal(before); {
 			changed := s.Changed()
-			if err := a.Rotate(s.ID().Path()); err != nil || time.Now().After(deadline) {
+			if err := a.RotateSVID(s.ID().Path()); err != nil || time.Now().After(deadline) {
 				t.Fatal("no rotation", err)
 			}
 			select {
@@ -484,7 +488,7 @@ func TestRequestsSurviveSVIDRotation(t *testing.T) {
 		}
 	}
 	c.Close() // so that the next request makes a handshake
-	if got, err := c.Fetch(t.Context(), slot(1, 1, 1, 1)); err != nil || !bytes.Equal(got, share(1)) {
+	if got, err := c.FetchShare(t.Context(), slot(1, 1, 1, 1)); err != nil || !bytes.Equal(got, share(1)) {
 		t.Fatal(got, err)
 	}
 }
@@ -496,7 +500,7 @@ func TestConnectionsAreBounded(t *testing.T) {
 	r := serve(t, a, "k", keeper.ServerOptions{MaxConnections: 1})
 	nexus := issued(t, a, "/spike/nexus/n", time.Hour)
 	hog, err := tls.Dial("tcp", strings.TrimPrefix(r.url, "https://"),
-		nexus.Client(func(spiffeid.ID) error { return nil }))
+		nexus.ClientTLSConfig(func(spiffeid.ID) error { return nil }))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -535,7 +539,7 @@ func TestClusterOverRealKeepers(t *testing.T) {
 	first := seal.New(seal.Config{Logger: quiet})
 	defer first.Lock()
 	if err := first.Initialize(t.Context(), l,
-		seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
+		seal.SplitOptions{Keepers: keepers, ShareCount: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
 	}
 	blob, err := first.Encrypt(seal.PurposeData, seal.AAD{Kind: "x"}, []byte("hello"))
@@ -554,7 +558,7 @@ func TestClusterOverRealKeepers(t *testing.T) {
 	if got, err := second.Decrypt(seal.PurposeData, seal.AAD{Kind: "x"}, blob); err != nil || string(got) != "hello" {
 		t.Fatal(got, err)
 	}
-	reports, err = second.Inspect(t.Context(), l.state, keepers)
+	reports, err = second.InspectKeepers(t.Context(), l.state, keepers)
 	if err != nil || reports[1].Health != seal.HealthUnreachable || reports[0].Health != seal.HealthGood {
 		t.Fatal(reports, err)
 	}
@@ -567,10 +571,10 @@ func TestClusterOverRealKeepers(t *testing.T) {
 		time.Sleep(10 * time.Millisecond)
 	}
 	serveOn(t, again, issued(t, a, "/spike/keeper/keeper-2", time.Hour), keeper.ServerOptions{})
-	if reports, _ = second.Inspect(t.Context(), l.state, keepers); reports[1].Health != seal.HealthEmpty {
+	if reports, _ = second.InspectKeepers(t.Context(), l.state, keepers); reports[1].Health != seal.HealthEmpty {
 		t.Fatal(reports)
 	}
-	if reports, err = second.Refill(t.Context(), l.state, keepers); err != nil || !reports[1].Refilled {
+	if reports, err = second.RefillKeepers(t.Context(), l.state, keepers); err != nil || !reports[1].Refilled {
 		t.Fatal(reports, err)
 	}
 	third := seal.New(seal.Config{Logger: quiet})
@@ -597,7 +601,7 @@ func TestTwoInitializationsAtOnce(t *testing.T) {
 			wg.Go(func() {
 				s := seal.New(seal.Config{Logger: quiet})
 				errs[i] = s.Initialize(context.Background(), l,
-					seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 3})
+					seal.SplitOptions{Keepers: keepers, ShareCount: 3, Threshold: 3})
 				s.Lock()
 			})
 		}
@@ -628,7 +632,7 @@ func (l *ledger) State(context.Context) (seal.State, error) {
 	return l.state, nil
 }
 
-func (l *ledger) Begin(_ context.Context, set seal.ShareSet, supersedes [16]byte, _ uint64) error {
+func (l *ledger) BeginShareSet(_ context.Context, set seal.ShareSet, supersedes [16]byte, _ uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.state.Committed != nil && l.state.Committed.ID != supersedes ||
@@ -640,7 +644,7 @@ func (l *ledger) Begin(_ context.Context, set seal.ShareSet, supersedes [16]byte
 	return nil
 }
 
-func (l *ledger) Commit(_ context.Context, c seal.ShareSetCommit, _ uint64) error {
+func (l *ledger) CommitShareSet(_ context.Context, c seal.ShareSetCommit, _ uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.state.Pending == nil || l.state.Pending.ID != c.Set {

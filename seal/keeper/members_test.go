@@ -36,35 +36,35 @@ func TestMembersOnly(t *testing.T) {
 	}
 	ctx, at := t.Context(), slot(1, 1, 1, 1)
 	fetch := func(c *keeper.Client) error {
-		got, err := c.Fetch(ctx, at)
+		got, err := c.FetchShare(ctx, at)
 		if err == nil && !slices.Equal(got, share(7)) {
 			t.Errorf("the share is %x", got)
 		}
 		return err
 	}
 	one, two := peer("n1", 5, "n1", "n2"), peer("n2", 5, "n1", "n2")
-	may("the first share", one.Place(ctx, at, share(7)))
+	may("the first share", one.PlaceShare(ctx, at, share(7)))
 	may("a member", fetch(two))
 
 	stray := peer("n3", 9, "n3")
 	mayNot("a stranger fetches", fetch(stray))
-	_, err := stray.Prove(ctx, at, [32]byte{})
+	_, err := stray.ProveShare(ctx, at, [32]byte{})
 	mayNot("a stranger asks for a proof", err)
-	mayNot("a stranger places", stray.Place(ctx, at, share(8)))
-	mayNot("a stranger places another set", stray.Place(ctx, slot(1, 1, 2, 1), share(7)))
-	mayNot("a stranger settles", stray.Activate(ctx, at.Cluster, at.Set, 1))
+	mayNot("a stranger places", stray.PlaceShare(ctx, at, share(8)))
+	mayNot("a stranger places another set", stray.PlaceShare(ctx, slot(1, 1, 2, 1), share(7)))
+	mayNot("a stranger settles", stray.ActivateShare(ctx, at.Cluster, at.Set, 1))
 	may("a member after that", fetch(two))
 
-	may("another roster", peer("n1", 8, "n1", "n3").Activate(ctx, at.Cluster, at.Set, 2))
+	may("another roster", peer("n1", 8, "n1", "n3").ActivateShare(ctx, at.Cluster, at.Set, 2))
 	mayNot("a removed member", fetch(two))
-	may("an older roster", one.Activate(ctx, at.Cluster, at.Set, 2))
+	may("an older roster", one.ActivateShare(ctx, at.Cluster, at.Set, 2))
 	mayNot("a removed member after an older roster", fetch(two))
 	may("a new member", fetch(stray))
 
 	// A new leader has the root key from recovery shares, and no member introduced it.
 	leader := peer("n4", 10, "n1", "n4")
 	mayNot("a peer that is not introduced", fetch(leader))
-	may("a peer that has the share", leader.Place(ctx, at, share(7)))
+	may("a peer that has the share", leader.PlaceShare(ctx, at, share(7)))
 	may("that peer afterwards", fetch(leader))
 }
 
@@ -95,14 +95,14 @@ func TestMembersThatARecoveryLeftOut(t *testing.T) {
 	settle := func(id string, incarnation, index uint64, members ...string) {
 		t.Helper()
 		c := newMemberClient(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: incarnation, Index: index})
-		if err := c.Activate(ctx, at.Cluster, at.Set, index); err != nil {
+		if err := c.ActivateShare(ctx, at.Cluster, at.Set, index); err != nil {
 			t.Fatal(err)
 		}
 	}
 	fetch := func(id string, at seal.ShareRef, want error) {
 		t.Helper()
 		c := newMemberClient(t, a, r.url, id, keeper.MemberList{})
-		if _, err := c.Fetch(ctx, at); !errors.Is(err, want) {
+		if _, err := c.FetchShare(ctx, at); !errors.Is(err, want) {
 			t.Errorf("%s: %v, not %v", id, err, want)
 		}
 	}
@@ -111,7 +111,7 @@ func TestMembersThatARecoveryLeftOut(t *testing.T) {
 		Incarnation: 1,
 		Index:       5,
 	})
-	if err := one.Place(ctx, at, share(7)); err != nil {
+	if err := one.PlaceShare(ctx, at, share(7)); err != nil {
 		t.Fatal(err)
 	}
 	settle("n1", 1, 6, "n1", "n2", "n3") // n4 is removed
@@ -127,7 +127,7 @@ func TestMembersThatARecoveryLeftOut(t *testing.T) {
 	fetch("n3", at, nil)
 	later := slot(1, 90, 2, 1)
 	two := newMemberClient(t, a, r.url, "n1", keeper.MemberList{IDs: []string{"n1"}, Incarnation: 90, Index: 8})
-	if err := two.Place(ctx, later, share(8)); err != nil {
+	if err := two.PlaceShare(ctx, later, share(8)); err != nil {
 		t.Fatal(err)
 	}
 	fetch("n3", later, seal.ErrNotMember)
@@ -156,26 +156,27 @@ func TestPlantedRosterOpensNoOtherShare(t *testing.T) {
 			}
 			stranger := peer("evil", 1<<62, "n1", "n2", "evil")
 			plant := func() error {
-				err := stranger.Place(ctx, planted.at, share(9))
+				err := stranger.PlaceShare(ctx, planted.at, share(9))
 				if planted.settles {
-					err = errors.Join(err, stranger.Activate(ctx, planted.at.Cluster, planted.at.Set, 1<<62))
+					err = errors.Join(err, stranger.ActivateShare(ctx, planted.at.Cluster, planted.at.Set, 1<<62))
 				}
 				return err
 			}
-			if err := errors.Join(plant(), peer("n1", 5, "n1", "n2").Place(ctx, real, share(7))); err != nil {
+			if err := errors.Join(plant(), peer("n1", 5, "n1", "n2").PlaceShare(ctx, real, share(7))); err != nil {
 				t.Fatal(err)
 			}
 			_ = plant() // whatever the Keeper answers, it must give nothing away
-			_ = stranger.Activate(ctx, real.Cluster, real.Set, 1<<62)
-			if _, err := stranger.Fetch(ctx, real); !errors.Is(err, seal.ErrNotMember) {
+			_ = stranger.ActivateShare(ctx, real.Cluster, real.Set, 1<<62)
+			if _, err := stranger.FetchShare(ctx, real); !errors.Is(err, seal.ErrNotMember) {
 				t.Errorf("the stranger fetches the real share: %v", err)
 			}
 			removed := peer("n2", 5, "n1", "n2")
-			if _, err := removed.Fetch(ctx, real); err != nil {
+			if _, err := removed.FetchShare(ctx, real); err != nil {
 				t.Errorf("a member fetches the real share: %v", err)
 			}
-			_ = peer("n1", 6, "n1").Activate(ctx, real.Cluster, real.Set, 6) // stale beside a planted current share
-			if _, err := removed.Fetch(ctx, real); !errors.Is(err, seal.ErrNotMember) {
+			// stale beside a planted current share
+			_ = peer("n1", 6, "n1").ActivateShare(ctx, real.Cluster, real.Set, 6)
+			if _, err := removed.FetchShare(ctx, real); !errors.Is(err, seal.ErrNotMember) {
 				t.Errorf("a removed member fetches the real share: %v", err)
 			}
 		})
@@ -187,11 +188,11 @@ func TestShareWithoutRoster(t *testing.T) {
 	t.Parallel()
 	a, ctx, at := authority(t, "spike.ist"), t.Context(), slot(1, 1, 1, 1)
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
-	if err := newMemberClient(t, a, r.url, "n1", keeper.MemberList{}).Place(ctx, at, share(7)); err != nil {
+	if err := newMemberClient(t, a, r.url, "n1", keeper.MemberList{}).PlaceShare(ctx, at, share(7)); err != nil {
 		t.Fatal(err)
 	}
 	for id, want := range map[string]error{"n1": nil, "n2": seal.ErrNotMember} {
-		if _, err := newMemberClient(t, a, r.url, id, keeper.MemberList{}).Fetch(ctx, at); !errors.Is(err, want) {
+		if _, err := newMemberClient(t, a, r.url, id, keeper.MemberList{}).FetchShare(ctx, at); !errors.Is(err, want) {
 			t.Errorf("%s: %v, not %v", id, err, want)
 		}
 	}
@@ -212,19 +213,19 @@ func TestRehearsalCannotUseProductionKeeper(t *testing.T) {
 	production := newMemberClient(t, a, r.url,
 		"n2", keeper.MemberList{IDs: []string{"n1", "n2"}, Incarnation: 1, Index: 5})
 	// The rehearsal is first at a Keeper that has restarted.
-	if err := errors.Join(test.Place(ctx, at, share(7)), production.Place(ctx, at, share(7))); err != nil {
+	if err := errors.Join(test.PlaceShare(ctx, at, share(7)), production.PlaceShare(ctx, at, share(7))); err != nil {
 		t.Fatal(err)
 	}
 	for what, err := range map[string]error{
-		"the same share": test.Place(ctx, at, share(7)),
-		"a rekey":        test.Place(ctx, slot(1, 1, 2, 1), share(8)),
-		"settling":       test.Activate(ctx, at.Cluster, at.Set, 9),
+		"the same share": test.PlaceShare(ctx, at, share(7)),
+		"a rekey":        test.PlaceShare(ctx, slot(1, 1, 2, 1), share(8)),
+		"settling":       test.ActivateShare(ctx, at.Cluster, at.Set, 9),
 	} {
 		if !errors.Is(err, seal.ErrOtherCluster) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
-	if _, err := production.Fetch(ctx, at); err != nil {
+	if _, err := production.FetchShare(ctx, at); err != nil {
 		t.Error(err)
 	}
 }

@@ -39,7 +39,7 @@ func TestMain(m *testing.M) {
 func TestNoShareStaysInMemoryAfterItIsReplaced(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
-	socket, err := a.Add("/spike/keeper/keeper-1")
+	socket, err := a.AddIdentity("/spike/keeper/keeper-1")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -67,12 +67,12 @@ func TestNoShareStaysInMemoryAfterItIsReplaced(t *testing.T) {
 	for set := byte(1); set <= old+kept; set++ {
 		share := make([]byte, 32)
 		rand.Read(share)
-		must(c.Place(t.Context(), slot(1, 1, set, 1), share))
-		got, err := c.Fetch(t.Context(), slot(1, 1, set, 1))
+		must(c.PlaceShare(t.Context(), slot(1, 1, set, 1), share))
+		got, err := c.FetchShare(t.Context(), slot(1, 1, set, 1))
 		if err != nil || !bytes.Equal(got, share) {
 			t.Fatal(err)
 		}
-		must(c.Activate(t.Context(), slot(1, 1, set, 1).Cluster, slot(1, 1, set, 1).Set, uint64(set)))
+		must(c.ActivateShare(t.Context(), slot(1, 1, set, 1).Cluster, slot(1, 1, set, 1).Set, uint64(set)))
 		name := "the present share"
 		if set <= old {
 			name = "an old share"

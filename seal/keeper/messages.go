@@ -17,7 +17,7 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/locked"
 )
 
-// Routes, all with POST. The first two are SPIKE's. The protocol says "settle" for Activate, and "holds" for
+// Routes, all with POST. The first two are SPIKE's. The protocol says "settle" for ActivateShare, and "holds" for
 // ListShares.
 const (
 	routeContribute = "/v1/store/contribute"
@@ -46,8 +46,8 @@ const (
 	// maxRequestBytes bounds a request. The longest valid one has the largest roster.
 	maxRequestBytes = 32 << 10
 	nonceSize       = 32
-	// maxDepth bounds nesting. The deepest valid request has an array in an object.
-	maxDepth = 4
+	// maxJSONDepth bounds nesting. The deepest valid request has an array in an object.
+	maxJSONDepth = 4
 )
 
 // Codes in the "err" field of an answer. The first two are SPIKE's.
@@ -244,9 +244,9 @@ func checkJSONObject(body []byte) (top []string, err error) {
 	d := json.NewDecoder(bytes.NewReader(body))
 	d.UseNumber()
 	type jsonLevel struct {
-		object bool
-		key    bool // the next token is a name
-		seen   map[string]bool
+		isObject   bool
+		expectsKey bool // the next token is a name
+		seenKeys   map[string]bool
 	}
 	var stack []jsonLevel
 	for first := true; first || len(stack) > 0; first = false {
@@ -254,13 +254,13 @@ func checkJSONObject(body []byte) (top []string, err error) {
 		if err != nil {
 			return nil, errBadRequest
 		}
-		if name, ok := token.(string); ok && len(stack) > 0 && stack[len(stack)-1].key {
+		if name, ok := token.(string); ok && len(stack) > 0 && stack[len(stack)-1].expectsKey {
 			at := &stack[len(stack)-1]
 			folded := strings.ToLower(strings.ToUpper(name)) // encoding/json also takes U+017F for an s
-			if at.seen[folded] {
+			if at.seenKeys[folded] {
 				return nil, errBadRequest
 			}
-			at.seen[folded], at.key = true, false
+			at.seenKeys[folded], at.expectsKey = true, false
 			if len(stack) == 1 {
 				top = append(top, name)
 			}
@@ -271,16 +271,20 @@ func checkJSONObject(body []byte) (top []string, err error) {
 		case first && (!isDelim || delim != '{'):
 			return nil, errBadRequest
 		case isDelim && (delim == '{' || delim == '['):
-			if len(stack) == maxDepth {
+			if len(stack) == maxJSONDepth {
 				return nil, errBadRequest
 			}
-			stack = append(stack, jsonLevel{object: delim == '{', key: delim == '{', seen: make(map[string]bool)})
+			stack = append(stack, jsonLevel{
+				isObject:   delim == '{',
+				expectsKey: delim == '{',
+				seenKeys:   make(map[string]bool),
+			})
 			continue
 		case isDelim:
 			stack = stack[:len(stack)-1]
 		}
-		if len(stack) > 0 && stack[len(stack)-1].object {
-			stack[len(stack)-1].key = true // after a value, a name or the end follows
+		if len(stack) > 0 && stack[len(stack)-1].isObject {
+			stack[len(stack)-1].expectsKey = true // after a value, a name or the end follows
 		}
 	}
 	if _, err := d.Token(); err != io.EOF {

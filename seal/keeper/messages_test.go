@@ -106,7 +106,7 @@ func TestParserErrorsQuoteNothing(t *testing.T) {
 func TestShareStoreRemembersRetiredSets(t *testing.T) {
 	t.Parallel()
 	v := newShareStore([16]byte{})
-	if err := v.place("", someSlot, bytes.Repeat([]byte{1}, 32), MemberList{}); err != nil {
+	if err := v.placeShare("", someSlot, bytes.Repeat([]byte{1}, 32), MemberList{}); err != nil {
 		t.Fatal(err)
 	}
 	v.storeContribution(bytes.Repeat([]byte{2}, 32))
@@ -117,7 +117,7 @@ func TestShareStoreRemembersRetiredSets(t *testing.T) {
 	for i := range 3 * maxRetiredSets { // one set after another, as with many rekeys
 		s := someSlot
 		s.Set = [16]byte{1, byte(i), byte(i >> 8)}
-		if err := v.place("", s, bytes.Repeat([]byte{1}, 32), MemberList{}); err != nil {
+		if err := v.placeShare("", s, bytes.Repeat([]byte{1}, 32), MemberList{}); err != nil {
 			t.Fatal(err)
 		}
 		if err := v.activate("", s.Cluster, s.Set, 0, MemberList{}); err != nil {
@@ -156,7 +156,7 @@ func FuzzRequests(f *testing.F) {
 
 func FuzzTrust(f *testing.F) {
 	td := spiffeid.RequireTrustDomainFromString("spike.ist")
-	trust := Trust{Nexus: []spiffeid.TrustDomain{td}, Bootstrap: []spiffeid.TrustDomain{td}}
+	trust := TrustPolicy{Nexus: []spiffeid.TrustDomain{td}, Bootstrap: []spiffeid.TrustDomain{td}}
 	for _, seed := range []string{
 		"/spike/nexus", "/spike/nexus/a", "/spike/nexus/a/b", "/spike/nexusx", "/spike/bootstrap/a/b", "",
 	} {

@@ -33,7 +33,7 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 			defer slow.Lock()
 			defer quick.Lock()
 			if err := slow.Initialize(t.Context(), l,
-				seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
+				seal.SplitOptions{Keepers: keepers, ShareCount: 3, Threshold: 2}); err != nil {
 				t.Fatal(err)
 			}
 			before, _ := l.State(t.Context())
@@ -50,7 +50,7 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 			last := waiting{keepers[2].(*keeper.Client), make(chan struct{})}
 			refilled := make(chan error, 1)
 			go func() {
-				_, err := slow.Refill(t.Context(), before, []seal.Keeper{keepers[0], keepers[1], last})
+				_, err := slow.RefillKeepers(t.Context(), before, []seal.Keeper{keepers[0], keepers[1], last})
 				refilled <- err
 			}()
 			for _, k := range keepers[:2] { // a restarted Keeper gets its share again
@@ -64,7 +64,7 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 			}
 			if err := quick.Rekey(t.Context(), l, seal.RekeyOptions{
 				ID:           [16]byte{7},
-				SplitOptions: seal.SplitOptions{Keepers: keepers[:2], Shares: 2, Threshold: 2},
+				SplitOptions: seal.SplitOptions{Keepers: keepers[:2], ShareCount: 2, Threshold: 2},
 			}); err != nil {
 				t.Fatal(err)
 			}
@@ -73,7 +73,7 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 				t.Fatal(err)
 			}
 			after, _ := l.State(t.Context())
-			if reports, err := quick.Inspect(t.Context(), after, keepers); err != nil ||
+			if reports, err := quick.InspectKeepers(t.Context(), after, keepers); err != nil ||
 				seal.CountHealthy(reports) != 2 {
 				t.Fatalf("the new set lost shares: %+v, %v", reports, err)
 			}
@@ -87,14 +87,14 @@ type waiting struct {
 	may chan struct{}
 }
 
-func (k waiting) Prove(ctx context.Context, slot seal.ShareRef, nonce [32]byte) ([32]byte, error) {
+func (k waiting) ProveShare(ctx context.Context, slot seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 	<-k.may
-	return k.Client.Prove(ctx, slot, nonce)
+	return k.Client.ProveShare(ctx, slot, nonce)
 }
 
-// unsettled is a Keeper that ignores Activate.
+// unsettled is a Keeper that ignores ActivateShare.
 type unsettled struct{ *keeper.Client }
 
-func (unsettled) Activate(context.Context, seal.ClusterRef, [16]byte, uint64) error {
+func (unsettled) ActivateShare(context.Context, seal.ClusterRef, [16]byte, uint64) error {
 	return errors.New("not in time")
 }

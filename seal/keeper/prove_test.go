@@ -25,15 +25,15 @@ func TestProve(t *testing.T) {
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
 	c := client(t, r, "keeper-1", issued(t, a, "/spike/nexus/nexus-1", time.Hour))
 	nonce := [32]byte{1, 2, 3}
-	if _, err := c.Prove(t.Context(), slot(1, 1, 1, 1), nonce); !errors.Is(err, seal.ErrNoShare) {
+	if _, err := c.ProveShare(t.Context(), slot(1, 1, 1, 1), nonce); !errors.Is(err, seal.ErrNoShare) {
 		t.Errorf("an empty Keeper: %v", err)
 	}
-	if err := errors.Join(c.Place(t.Context(), slot(1, 1, 1, 1), share(7)),
-		c.Place(t.Context(), slot(1, 1, 2, 1), share(8))); err != nil {
+	if err := errors.Join(c.PlaceShare(t.Context(), slot(1, 1, 1, 1), share(7)),
+		c.PlaceShare(t.Context(), slot(1, 1, 2, 1), share(8))); err != nil {
 		t.Fatal(err)
 	}
 	for set, b := range map[byte]byte{1: 7, 2: 8} { // one pending and one current set
-		got, err := c.Prove(t.Context(), slot(1, 1, set, 1), nonce)
+		got, err := c.ProveShare(t.Context(), slot(1, 1, set, 1), nonce)
 		if err != nil || got != seal.Proof(share(b), slot(1, 1, set, 1), "keeper-1", nonce) {
 			t.Errorf("set %d: %x, %v", set, got, err)
 		}
@@ -49,7 +49,7 @@ func TestProve(t *testing.T) {
 		"another set":     {slot(1, 1, 9, 1), seal.ErrOtherShareSet},
 		"another cluster": {slot(2, 1, 1, 1), seal.ErrOtherCluster},
 	} {
-		if _, err := c.Prove(t.Context(), c2.slot, nonce); !errors.Is(err, c2.want) {
+		if _, err := c.ProveShare(t.Context(), c2.slot, nonce); !errors.Is(err, c2.want) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
@@ -70,12 +70,12 @@ func TestThrottledAndRemembered(t *testing.T) {
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
 	greedy := keeper.Unlimited(client(t, r, "keeper-1", issued(t, a, "/spike/nexus/greedy", time.Hour)))
 	decent := keeper.Unlimited(client(t, r, "keeper-1", issued(t, a, "/spike/nexus/decent", time.Hour)))
-	if err := decent.Place(t.Context(), slot(1, 1, 1, 1), share(1)); err != nil {
+	if err := decent.PlaceShare(t.Context(), slot(1, 1, 1, 1), share(1)); err != nil {
 		t.Fatal(err)
 	}
 	var refused uint64
 	for range 40 {
-		switch _, err := greedy.Fetch(t.Context(), slot(1, 1, 1, 1)); {
+		switch _, err := greedy.FetchShare(t.Context(), slot(1, 1, 1, 1)); {
 		case errors.Is(err, seal.ErrThrottled):
 			refused++
 		case err != nil:
@@ -85,12 +85,12 @@ func TestThrottledAndRemembered(t *testing.T) {
 	if refused < 20 { // on a slow machine some more may pass
 		t.Errorf("%d of 40 were refused", refused)
 	}
-	if _, err := decent.Fetch(t.Context(), slot(1, 1, 1, 1)); err != nil {
+	if _, err := decent.FetchShare(t.Context(), slot(1, 1, 1, 1)); err != nil {
 		t.Errorf("another peer: %v", err)
 	}
 	// The answer that there is no share is not limited.
 	for range 30 {
-		if _, err := decent.Fetch(t.Context(), slot(1, 1, 9, 1)); !errors.Is(err, seal.ErrOtherShareSet) {
+		if _, err := decent.FetchShare(t.Context(), slot(1, 1, 9, 1)); !errors.Is(err, seal.ErrOtherShareSet) {
 			t.Fatal(err)
 		}
 	}
@@ -148,7 +148,8 @@ func TestStaleStateDropsNoShare(t *testing.T) {
 	l := &ledger{state: seal.State{Cluster: seal.ClusterRef{ID: [16]byte{1}, Incarnation: 1}}}
 	old := seal.New(seal.Config{Logger: quiet})
 	defer old.Lock()
-	if err := old.Initialize(t.Context(), l, seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
+	if err := old.Initialize(t.Context(), l,
+		seal.SplitOptions{Keepers: keepers, ShareCount: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
 	}
 	before := l.state
@@ -158,15 +159,16 @@ func TestStaleStateDropsNoShare(t *testing.T) {
 	fresh := seal.New(seal.Config{Logger: quiet})
 	defer fresh.Lock()
 	if err := fresh.Initialize(t.Context(), l,
-		seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
+		seal.SplitOptions{Keepers: keepers, ShareCount: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
 	}
 	for range 3 {
-		if _, err := old.Refill(t.Context(), before, keepers); err != nil {
+		if _, err := old.RefillKeepers(t.Context(), before, keepers); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if reports, err := fresh.Inspect(t.Context(), l.state, keepers); err != nil || seal.CountHealthy(reports) != 3 {
+	if reports, err := fresh.InspectKeepers(t.Context(), l.state, keepers); err != nil ||
+		seal.CountHealthy(reports) != 3 {
 		t.Fatalf("%+v, %v", reports, err)
 	}
 }
@@ -189,9 +191,9 @@ func BenchmarkUnseal(b *testing.B) {
 	}
 	s := seal.New(seal.Config{Logger: quiet})
 	if err := s.Initialize(context.Background(), l, seal.SplitOptions{
-		Keepers:   connect(issued(b, a, "/spike/nexus/first", time.Hour)),
-		Shares:    5,
-		Threshold: 3,
+		Keepers:    connect(issued(b, a, "/spike/nexus/first", time.Hour)),
+		ShareCount: 5,
+		Threshold:  3,
 	}); err != nil {
 		b.Fatal(err)
 	}
@@ -228,7 +230,8 @@ func BenchmarkUnseal(b *testing.B) {
 			for _, r := range servers {
 				wg.Go(func() {
 					conn, err := tls.Dial("tcp", strings.TrimPrefix(r.url, "https://"),
-						identity.RequireTLS13(source.Client(func(spiffeid.ID) error { return nil }, "http/1.1")))
+						identity.RequireTLS13(source.ClientTLSConfig(func(spiffeid.ID) error { return nil },
+							"http/1.1")))
 					if err != nil {
 						b.Error(err)
 						return

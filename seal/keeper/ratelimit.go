@@ -55,10 +55,10 @@ const throttleLogInterval = time.Minute
 
 // callerState is the internal record of one identity and operation.
 type callerState struct {
-	count, refused   uint64
-	last             time.Time
-	requests, shares *rate.Limiter
-	lastThrottled    time.Time // time of the last refusal
+	requestCount, throttledCount uint64
+	lastRequestAt                time.Time
+	requestLimiter, shareLimiter *rate.Limiter
+	lastThrottled                time.Time // time of the last refusal
 }
 
 // callerLimiters limits and records the requests of each identity. It is safe for concurrent use.
@@ -79,9 +79,9 @@ func (a *callerLimiters) allowRequest(peer, route string) (ok, first bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	now, e := a.now(), a.stateFor(peer, route)
-	e.count++
-	e.last = now
-	return e.record(e.requests.AllowN(now, 1))
+	e.requestCount++
+	e.lastRequestAt = now
+	return e.record(e.requestLimiter.AllowN(now, 1))
 }
 
 // allowShare reports whether an admitted request may get the share that it asks for. first is as in
@@ -90,15 +90,15 @@ func (a *callerLimiters) allowShare(peer, route string) (ok, first bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	now, e := a.now(), a.stateFor(peer, route)
-	e.last = now // of may have made a new entry
-	return e.record(e.shares.AllowN(now, 1))
+	e.lastRequestAt = now // of may have made a new entry
+	return e.record(e.shareLimiter.AllowN(now, 1))
 }
 
 func (e *callerState) record(ok bool) (_, first bool) {
 	if !ok {
-		e.refused++
-		first = e.lastThrottled.IsZero() || e.last.Sub(e.lastThrottled) > throttleLogInterval
-		e.lastThrottled = e.last
+		e.throttledCount++
+		first = e.lastThrottled.IsZero() || e.lastRequestAt.Sub(e.lastThrottled) > throttleLogInterval
+		e.lastThrottled = e.lastRequestAt
 	}
 	return ok, first
 }
@@ -109,7 +109,7 @@ func (a *callerLimiters) stateFor(peer, route string) *callerState {
 	e := a.byCaller[key]
 	if e == nil {
 		a.evictIfFull()
-		e = &callerState{requests: requestLimit.newLimiter(), shares: shareLimit.newLimiter()}
+		e = &callerState{requestLimiter: requestLimit.newLimiter(), shareLimiter: shareLimit.newLimiter()}
 		a.byCaller[key] = e
 	}
 	return e
@@ -123,8 +123,8 @@ func (a *callerLimiters) evictIfFull() {
 	var oldest callerKey
 	var at time.Time
 	for key, e := range a.byCaller {
-		if at.IsZero() || e.last.Before(at) {
-			oldest, at = key, e.last
+		if at.IsZero() || e.lastRequestAt.Before(at) {
+			oldest, at = key, e.lastRequestAt
 		}
 	}
 	delete(a.byCaller, oldest)
@@ -139,9 +139,9 @@ func (a *callerLimiters) list() []CallerStats {
 		list = append(list, CallerStats{
 			Peer:    truncateID(key.peer),
 			Op:      operationNames[key.route],
-			Count:   e.count,
-			Refused: e.refused,
-			Last:    e.last,
+			Count:   e.requestCount,
+			Refused: e.throttledCount,
+			Last:    e.lastRequestAt,
 		})
 	}
 	sort.Slice(list, func(i, j int) bool {

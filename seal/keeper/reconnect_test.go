@@ -69,7 +69,7 @@ func TestRequestOutlivesItsConnection(t *testing.T) {
 			kept = len(idle) > 0
 		}
 		lose.Store(true)
-		if err := c.Place(t.Context(), slot(1, 1, 1, 1), share(1)); err != nil {
+		if err := c.PlaceShare(t.Context(), slot(1, 1, 1, 1), share(1)); err != nil {
 			t.Errorf("after a lost %s: %v", what, err)
 		}
 	}

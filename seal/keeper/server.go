@@ -24,18 +24,18 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/locked"
 )
 
-// Trust defines the identities that a Keeper admits, by trust domain and by whole path segments.
-type Trust struct {
+// TrustPolicy defines the identities that a Keeper admits, by trust domain and by whole path segments.
+type TrustPolicy struct {
 	Nexus     []spiffeid.TrustDomain // /spike/nexus and /spike/nexus/<id>
 	Bootstrap []spiffeid.TrustDomain // /spike/bootstrap and below
 }
 
-func (t Trust) isNexus(id spiffeid.ID) bool {
+func (t TrustPolicy) isNexus(id spiffeid.ID) bool {
 	rest, ok := strings.CutPrefix(id.Path(), "/spike/nexus")
 	return ok && isInTrustDomains(t.Nexus, id) && (rest == "" || rest[0] == '/' && !strings.Contains(rest[1:], "/"))
 }
 
-func (t Trust) isBootstrap(id spiffeid.ID) bool {
+func (t TrustPolicy) isBootstrap(id spiffeid.ID) bool {
 	rest, ok := strings.CutPrefix(id.Path(), "/spike/bootstrap")
 	return ok && isInTrustDomains(t.Bootstrap, id) && (rest == "" || rest[0] == '/')
 }
@@ -55,7 +55,7 @@ func isInTrustDomains(domains []spiffeid.TrustDomain, id spiffeid.ID) bool {
 }
 
 // authorize checks an identity in the TLS handshake.
-func (t Trust) authorize(id spiffeid.ID) error {
+func (t TrustPolicy) authorize(id spiffeid.ID) error {
 	if t.isNexus(id) || t.isBootstrap(id) {
 		return nil
 	}
@@ -64,7 +64,7 @@ func (t Trust) authorize(id spiffeid.ID) error {
 
 // ServerOptions configures a Server.
 type ServerOptions struct {
-	Trust          Trust
+	Trust          TrustPolicy
 	ClusterID      [16]byte // only cluster to serve; zero for the first one that places a share
 	MaxConnections int      // each further one ends the longest idle one; default 256
 	Logger         *slog.Logger
@@ -72,13 +72,13 @@ type ServerOptions struct {
 
 // Server is a Keeper.
 type Server struct {
-	opts     ServerOptions
-	name     string // name in the SVID; set by Serve
-	started  time.Time
-	shares   *shareStore
-	limiters *callerLimiters
-	listener atomic.Pointer[connlimit.Listener] // nil before Serve
-	log      *slog.Logger
+	opts           ServerOptions
+	name           string // name in the SVID; set by Serve
+	startedAt      time.Time
+	shareStore     *shareStore
+	callerLimiters *callerLimiters
+	listener       atomic.Pointer[connlimit.Listener] // nil before Serve
+	log            *slog.Logger
 }
 
 // NewServer returns a Keeper without shares.
@@ -90,16 +90,16 @@ func NewServer(o ServerOptions) *Server {
 		o.Logger = slog.Default()
 	}
 	return &Server{
-		opts:     o,
-		started:  time.Now(),
-		shares:   newShareStore(o.ClusterID),
-		limiters: newCallerLimiters(time.Now),
-		log:      o.Logger,
+		opts:           o,
+		startedAt:      time.Now(),
+		shareStore:     newShareStore(o.ClusterID),
+		callerLimiters: newCallerLimiters(time.Now),
+		log:            o.Logger,
 	}
 }
 
 // HeldShares lists the shares that the Keeper holds now.
-func (s *Server) HeldShares() []HeldShare { return s.shares.list() }
+func (s *Server) HeldShares() []HeldShare { return s.shareStore.list() }
 
 // connStats returns the state of the Keeper's port.
 func (s *Server) connStats() connlimit.Stats {
@@ -121,7 +121,7 @@ const (
 // source's SVID.
 func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.Source) error {
 	s.name = strings.TrimPrefix(source.ID().Path(), "/spike/keeper/")
-	config, n := source.Server(s.opts.Trust.authorize, "http/1.1"), s.opts.MaxConnections
+	config, n := source.ServerTLSConfig(s.opts.Trust.authorize, "http/1.1"), s.opts.MaxConnections
 	// Peers have places of their own, so that Bootstrap cannot keep a peer from its share.
 	port := connlimit.New(l, connlimit.Config{
 		TLS:              config,
@@ -147,7 +147,7 @@ func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.Sou
 		Protocols: new(http.Protocols),
 	}
 	h.Protocols.SetHTTP1(true)
-	defer s.shares.wipe()
+	defer s.shareStore.wipe()
 	failed := make(chan error, 1)
 	go func() { failed <- h.Serve(port) }()
 	select {
@@ -204,7 +204,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusForbidden, codeUnauthorized)
 		return
 	}
-	if ok, first := s.limiters.allowRequest(id.String(), route); !ok {
+	if ok, first := s.callerLimiters.allowRequest(id.String(), route); !ok {
 		s.logThrottled(id, route, first)
 		head.Set("Retry-After", "1")
 		writeError(w, http.StatusTooManyRequests, codeThrottled)
@@ -228,7 +228,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // allowShare returns nil if the identity may have a share now, or ErrThrottled.
 func (s *Server) allowShare(id spiffeid.ID, route string) error {
-	ok, first := s.limiters.allowShare(id.String(), route)
+	ok, first := s.callerLimiters.allowShare(id.String(), route)
 	if ok {
 		return nil
 	}
@@ -264,7 +264,7 @@ func (s *Server) handleContribute(w http.ResponseWriter, id spiffeid.ID, body []
 		writeError(w, http.StatusBadRequest, codeBadRequest)
 		return
 	}
-	s.shares.storeContribution(share)
+	s.shareStore.storeContribution(share)
 	locked.Wipe(share)
 	s.log.Info("stored a share from SPIKE's contribute route; unsealing does not use it", "peer", id.String())
 	writeResponse(w, http.StatusOK, []byte("{}"))
@@ -284,7 +284,7 @@ func (s *Server) handleShard(w http.ResponseWriter, id spiffeid.ID, body []byte)
 	}
 	out := make([]byte, 0, 256)
 	var err error
-	if !s.shares.withContribution(peerName(id), func(share []byte) {
+	if !s.shareStore.withContribution(peerName(id), func(share []byte) {
 		if err = s.allowShare(id, routeShard); err == nil {
 			out = appendShardResponse(out, share)
 		}
@@ -311,9 +311,9 @@ func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.I
 		var share []byte
 		var roster MemberList
 		if slot, share, roster, err = parsePlace(body); err == nil {
-			failpoint.Hit(failpoint.KeeperPlaceBefore)
-			err = s.shares.place(peer, slot, share, roster)
-			failpoint.Hit(failpoint.KeeperPlaceAfter)
+			failpoint.Hit(failpoint.BeforeKeeperStoresShare)
+			err = s.shareStore.placeShare(peer, slot, share, roster)
+			failpoint.Hit(failpoint.AfterKeeperStoresShare)
 			locked.Wipe(share)
 			s.logOperation("place", id, slot, err)
 		}
@@ -321,8 +321,8 @@ func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.I
 		var slot seal.ShareRef
 		if slot, _, err = parseShareRequest(body, fetchFields); err == nil {
 			out = make([]byte, 0, 128)
-			failpoint.Hit(failpoint.KeeperFetchBefore)
-			err = s.shares.fetch(peer, slot, func(share []byte) error {
+			failpoint.Hit(failpoint.BeforeKeeperSendsShare)
+			err = s.shareStore.fetchShare(peer, slot, func(share []byte) error {
 				err := s.allowShare(id, routeFetch)
 				if err == nil {
 					out = appendFetchResponse(out, share)
@@ -338,9 +338,9 @@ func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.I
 		var asOf uint64
 		var roster MemberList
 		if slot, asOf, roster, err = parseActivate(body); err == nil {
-			failpoint.Hit(failpoint.KeeperSettleBefore)
-			err = s.shares.activate(peer, slot.Cluster, slot.Set, asOf, roster)
-			failpoint.Hit(failpoint.KeeperSettleAfter)
+			failpoint.Hit(failpoint.BeforeKeeperDropsOldShare)
+			err = s.shareStore.activate(peer, slot.Cluster, slot.Set, asOf, roster)
+			failpoint.Hit(failpoint.AfterKeeperDropsOldShare)
 			s.logOperation("settle", id, slot, err)
 		}
 	case routeProve:
@@ -348,17 +348,19 @@ func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.I
 		var nonce []byte
 		if slot, nonce, err = parseShareRequest(body, proveFields); err == nil {
 			var proof [32]byte
-			if proof, err = s.shares.prove(peer, slot, s.name, [32]byte(nonce)); err == nil {
+			if proof, err = s.shareStore.proveShare(peer, slot, s.name, [32]byte(nonce)); err == nil {
 				out = encodeProofResponse(proof)
 			}
 		}
 	case routeListShares:
 		if err = parseEmpty(body, true); err == nil {
-			out = encodeListSharesResponse(s.shares.list())
+			out = encodeListSharesResponse(s.shareStore.list())
 		}
 	case routeStatus:
 		if err = parseEmpty(body, true); err == nil {
-			out = encodeStatusResponse(Status{version.Release, s.started, s.shares.list(), s.limiters.list()})
+			out = encodeStatusResponse(Status{
+				version.Release, s.startedAt, s.shareStore.list(), s.callerLimiters.list(),
+			})
 		}
 	}
 	if err != nil {
@@ -378,14 +380,14 @@ func (s *Server) logOperation(what string, id spiffeid.ID, slot seal.ShareRef, e
 	}
 	if errors.Is(err, seal.ErrNotMember) {
 		var members []string
-		for _, h := range s.shares.list() {
+		for _, h := range s.shareStore.list() {
 			members = append(members, h.Members...)
 		}
 		slices.Sort(members)
 		args = append(args, "members", strings.Join(slices.Compact(members), ","))
 	}
 	if err != nil {
-		s.log.Warn("refused a share operation", append(args, "reason", err.Error())...)
+		s.log.Warn("the Keeper refused a share operation that a peer requested", append(args, "reason", err.Error())...)
 		return
 	}
 	s.log.Info("share operation", args...)

@@ -55,11 +55,11 @@ type offline struct {
 func newOffline(t *testing.T) *offline {
 	k := new(offline)
 	k.Server = NewServer(ServerOptions{
-		Trust:  Trust{ourDomains, ourDomains},
+		Trust:  TrustPolicy{ourDomains, ourDomains},
 		Logger: slog.New(slog.NewTextHandler(&k.logged, nil)),
 	})
-	k.limiters = newCallerLimiters((&fakeClock{time.Unix(1000, 0)}).now)
-	t.Cleanup(k.shares.wipe)
+	k.callerLimiters = newCallerLimiters((&fakeClock{time.Unix(1000, 0)}).now)
+	t.Cleanup(k.shareStore.wipe)
 	return k
 }
 
@@ -91,7 +91,10 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 		wiped       int64
 		logged      string
 	}{
-		{"a", routeFetch, fetch, 404, 0, `WARN msg="refused a share operation" op=fetch`},
+		{
+			"a", routeFetch, fetch, 404, 0,
+			`WARN msg="the Keeper refused a share operation that a peer requested" op=fetch`,
+		},
 		{"a", routePlace, encodePlaceRequest(someSlot, canary, MemberList{Index: 1}), 400, 1, ""},
 		{"a", routePlace, place, 200, 1, `INFO msg="share operation" op=place peer=spiffe://spike.ist/spike/nexus/a`},
 		{"a", routePlace, place, 200, 1, "op=place"},
@@ -157,7 +160,7 @@ func TestRequestsNeedAnIdentityAndPost(t *testing.T) {
 func TestRolesHaveTheirOwnTrustDomains(t *testing.T) {
 	t.Parallel()
 	s := NewServer(ServerOptions{
-		Trust: Trust{ourDomains, []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("other.ist")}},
+		Trust: TrustPolicy{ourDomains, []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("other.ist")}},
 	})
 	for id, want := range map[string]bool{
 		"spike.ist/spike/nexus": true, "spike.ist/spike/bootstrap": false,
@@ -181,7 +184,7 @@ func TestThrottlingIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	k := newOffline(t)
 	k.post("a", routePlace, encodePlaceRequest(someSlot, canary, MemberList{}))
-	k.shares.storeContribution(canary)
+	k.shareStore.storeContribution(canary)
 	for route, c := range map[string]struct {
 		body  []byte
 		limit rateLimit
@@ -213,7 +216,7 @@ func TestMetricsShowSharesAndAlarms(t *testing.T) {
 	for n, production := range []bool{false, true} {
 		registry := prometheus.NewRegistry()
 		registry.MustRegister(prometheus.CollectorFunc(func(out chan<- prometheus.Metric) {
-			collector{k.Server, keylessSource(), production}.collect(out)
+			metricsCollector{k.Server, keylessSource(), production}.collect(out)
 		}))
 		families, err := registry.Gather()
 		if err != nil {

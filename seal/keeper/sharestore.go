@@ -37,30 +37,30 @@ const (
 
 // storedShare is a stored share.
 type storedShare struct {
-	ref           seal.ShareRef
-	current       bool // the share is activated; at most one is
-	share         *locked.Buffer
-	members       MemberList // peers that may have this share
-	formerMembers []string   // members that a recovery left out while this share was here
+	ref            seal.ShareRef
+	isCurrent      bool // the share is activated; at most one is
+	share          *locked.Buffer
+	allowedMembers MemberList // peers that may have this share
+	formerMembers  []string   // members that a recovery left out while this share was here
 }
 
 // isAllowed reports whether the peer may have this share.
 func (h *storedShare) isAllowed(peer string) bool {
-	return h.members.contains(peer) || slices.Contains(h.formerMembers, peer)
+	return h.allowedMembers.contains(peer) || slices.Contains(h.formerMembers, peer)
 }
 
 // updateMembers replaces the roster by a newer one.
 func (h *storedShare) updateMembers(r MemberList) {
-	if !r.isNewerThan(h.members) {
+	if !r.isNewerThan(h.allowedMembers) {
 		return
 	}
-	gone := slices.DeleteFunc(slices.Clone(h.members.IDs), r.contains)
+	gone := slices.DeleteFunc(slices.Clone(h.allowedMembers.IDs), r.contains)
 	h.formerMembers = slices.DeleteFunc(h.formerMembers, func(id string) bool { return slices.Contains(gone, id) })
-	if r.Incarnation > h.members.Incarnation {
+	if r.Incarnation > h.allowedMembers.Incarnation {
 		h.formerMembers = append(h.formerMembers, gone...)
 		h.formerMembers = h.formerMembers[max(0, len(h.formerMembers)-maxMembers):]
 	}
-	h.members = r
+	h.allowedMembers = r
 }
 
 // shareStore is the memory of a Keeper. Its rules:
@@ -86,24 +86,24 @@ func (h *storedShare) updateMembers(r MemberList) {
 // It is safe for concurrent use.
 type shareStore struct {
 	mu          sync.Mutex
-	cluster     [16]byte // id of the served cluster; zero until the first share
+	clusterID   [16]byte // id of the served cluster; zero until the first share
 	incarnation uint64   // highest activated incarnation
 	// Highest log index with which the current share was activated; 0 if none was.
-	asOf        uint64
-	shares      []*storedShare // oldest first
-	retired     [][16]byte
-	contributed *locked.Buffer // SPIKE's bare contribution; our routes never read it
+	asOf             uint64
+	shares           []*storedShare // oldest first
+	retired          [][16]byte
+	contributedShare *locked.Buffer // SPIKE's bare contribution; our routes never read it
 }
 
 // newShareStore returns an empty shareStore for one cluster. A zero id means the first cluster that places a
 // share.
-func newShareStore(cluster [16]byte) *shareStore { return &shareStore{cluster: cluster} }
+func newShareStore(cluster [16]byte) *shareStore { return &shareStore{clusterID: cluster} }
 
 // authorize checks the cluster and the set of a request, and the peer that sent it. It returns the share
 // of that set if there is one, also with ErrNotMember. The caller holds mu.
 func (v *shareStore) authorize(peer string, c seal.ClusterRef, set [16]byte) (*storedShare, error) {
-	switch h := v.find(c, set); {
-	case v.cluster != [16]byte{} && v.cluster != c.ID:
+	switch h := v.findShare(c, set); {
+	case v.clusterID != [16]byte{} && v.clusterID != c.ID:
 		return nil, seal.ErrOtherCluster
 	case c.Incarnation < v.incarnation, slices.Contains(v.retired, set):
 		return nil, seal.ErrStaleRequest
@@ -117,17 +117,17 @@ func (v *shareStore) authorize(peer string, c seal.ClusterRef, set [16]byte) (*s
 // isMember reports whether the peer is in the roster of the current share. While no share is activated,
 // it must be in the rosters of all shares. The caller holds mu.
 func (v *shareStore) isMember(peer string) bool {
-	if i := slices.IndexFunc(v.shares, func(h *storedShare) bool { return h.current }); i >= 0 {
-		return v.shares[i].members.contains(peer)
+	if i := slices.IndexFunc(v.shares, func(h *storedShare) bool { return h.isCurrent }); i >= 0 {
+		return v.shares[i].allowedMembers.contains(peer)
 	}
-	return !slices.ContainsFunc(v.shares, func(h *storedShare) bool { return !h.members.contains(peer) })
+	return !slices.ContainsFunc(v.shares, func(h *storedShare) bool { return !h.allowedMembers.contains(peer) })
 }
 
 // isBlockedRehearsal reports whether r is the roster of a rehearsal, and this Keeper serves a real cluster. The
 // caller holds mu.
 func (v *shareStore) isBlockedRehearsal(r MemberList) bool {
 	return r.isRehearsal() &&
-		slices.ContainsFunc(v.shares, func(h *storedShare) bool { return h.members.isProduction() })
+		slices.ContainsFunc(v.shares, func(h *storedShare) bool { return h.allowedMembers.isProduction() })
 }
 
 // updateMembers gives a newer roster to the shares that its sender may have. The caller holds mu.
@@ -139,7 +139,7 @@ func (v *shareStore) updateMembers(peer string, r MemberList) {
 	}
 }
 
-func (v *shareStore) find(c seal.ClusterRef, set [16]byte) *storedShare {
+func (v *shareStore) findShare(c seal.ClusterRef, set [16]byte) *storedShare {
 	for _, h := range v.shares {
 		if h.ref.Cluster == c && h.ref.Set == set {
 			return h
@@ -148,8 +148,8 @@ func (v *shareStore) find(c seal.ClusterRef, set [16]byte) *storedShare {
 	return nil
 }
 
-// place stores a copy of the share.
-func (v *shareStore) place(peer string, slot seal.ShareRef, share []byte, roster MemberList) error {
+// placeShare stores a copy of the share.
+func (v *shareStore) placeShare(peer string, slot seal.ShareRef, share []byte, roster MemberList) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.isBlockedRehearsal(roster) {
@@ -165,25 +165,25 @@ func (v *shareStore) place(peer string, slot seal.ShareRef, share []byte, roster
 		return err
 	}
 	v.updateMembers(peer, roster)
-	v.cluster = slot.Cluster.ID
+	v.clusterID = slot.Cluster.ID
 	if len(roster.IDs) == 0 {
 		roster.IDs = []string{peer}
 	}
-	placed := storedShare{ref: slot, share: lockedCopy(share), members: roster}
+	placed := storedShare{ref: slot, share: lockedCopy(share), allowedMembers: roster}
 	if h != nil { // other bytes are another share: nothing of the previous roster stays
 		h.share.Destroy()
-		placed.current = h.current
+		placed.isCurrent = h.isCurrent
 		*h = placed
 		return nil
 	}
 	pending := 0
 	for _, h := range v.shares {
-		if !h.current {
+		if !h.isCurrent {
 			pending++
 		}
 	}
 	if pending >= maxPendingShares {
-		v.drop(slices.IndexFunc(v.shares, func(h *storedShare) bool { return !h.current }))
+		v.dropShare(slices.IndexFunc(v.shares, func(h *storedShare) bool { return !h.isCurrent }))
 	}
 	v.shares = append(v.shares, &placed)
 	return nil
@@ -196,7 +196,7 @@ func lockedCopy(share []byte) *locked.Buffer {
 	return buffer
 }
 
-func (v *shareStore) drop(i int) {
+func (v *shareStore) dropShare(i int) {
 	v.shares[i].share.Destroy()
 	erase.ScheduleGC() // also erases copies from parsing the share
 	v.shares = slices.Delete(v.shares, i, i+1)
@@ -210,8 +210,8 @@ func (v *shareStore) missingShareError() error {
 	return seal.ErrOtherShareSet
 }
 
-// fetch passes the share to use, which must not keep it.
-func (v *shareStore) fetch(peer string, slot seal.ShareRef, use func(share []byte) error) error {
+// fetchShare passes the share to use, which must not keep it.
+func (v *shareStore) fetchShare(peer string, slot seal.ShareRef, use func(share []byte) error) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	h, err := v.authorize(peer, slot.Cluster, slot.Set)
@@ -224,9 +224,11 @@ func (v *shareStore) fetch(peer string, slot seal.ShareRef, use func(share []byt
 	return use(h.share.Bytes())
 }
 
-// prove answers a challenge with the share, under the given Keeper's name.
-func (v *shareStore) prove(peer string, slot seal.ShareRef, keeper string, nonce [32]byte) (proof [32]byte, err error) {
-	err = v.fetch(peer, slot, func(share []byte) error {
+// proveShare answers a challenge with the share, under the given Keeper's name.
+func (v *shareStore) proveShare(
+	peer string, slot seal.ShareRef, keeper string, nonce [32]byte,
+) (proof [32]byte, err error) {
+	err = v.fetchShare(peer, slot, func(share []byte) error {
 		proof = seal.Proof(share, slot, keeper, nonce)
 		return nil
 	})
@@ -247,26 +249,26 @@ func (v *shareStore) activate(peer string, c seal.ClusterRef, set [16]byte, asOf
 		return v.missingShareError()
 	}
 	v.updateMembers(peer, roster) // a removal must arrive, whatever else is wrong
-	if !h.current && !v.isMember(peer) {
+	if !h.isCurrent && !v.isMember(peer) {
 		return seal.ErrNotMember
 	}
 	if c.Incarnation > v.incarnation { // a higher incarnation has another log, with its own indexes
 		v.asOf = 0
 	}
-	if asOf < v.asOf && !h.current {
+	if asOf < v.asOf && !h.isCurrent {
 		return seal.ErrStaleRequest
 	}
 	v.asOf = max(v.asOf, asOf)
-	if h.current {
+	if h.isCurrent {
 		return nil
 	}
 	for i := len(v.shares) - 1; i >= 0; i-- {
-		if old := v.shares[i]; old.current || old.ref.Cluster.Incarnation < c.Incarnation {
+		if old := v.shares[i]; old.isCurrent || old.ref.Cluster.Incarnation < c.Incarnation {
 			v.retire(old.ref.Set)
-			v.drop(i)
+			v.dropShare(i)
 		}
 	}
-	h.current, v.incarnation = true, c.Incarnation
+	h.isCurrent, v.incarnation = true, c.Incarnation
 	return nil
 }
 
@@ -283,7 +285,7 @@ func (v *shareStore) list() []HeldShare {
 	defer v.mu.Unlock()
 	out := make([]HeldShare, len(v.shares))
 	for i, h := range v.shares {
-		out[i] = HeldShare{ShareRef: h.ref, Current: h.current, Members: h.members.IDs}
+		out[i] = HeldShare{ShareRef: h.ref, Current: h.isCurrent, Members: h.allowedMembers.IDs}
 	}
 	return out
 }
@@ -305,18 +307,18 @@ func (v *shareStore) storeContribution(share []byte) {
 	buffer := lockedCopy(share)
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.contributed.Destroy()
-	v.contributed = buffer
+	v.contributedShare.Destroy()
+	v.contributedShare = buffer
 }
 
 // withContribution passes the bare share to use. It returns false if the peer may have none.
 func (v *shareStore) withContribution(peer string, use func(share []byte)) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.contributed == nil || !v.isMember(peer) {
+	if v.contributedShare == nil || !v.isMember(peer) {
 		return false
 	}
-	use(v.contributed.Bytes())
+	use(v.contributedShare.Bytes())
 	return true
 }
 
@@ -325,8 +327,8 @@ func (v *shareStore) wipe() {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	for len(v.shares) > 0 {
-		v.drop(0)
+		v.dropShare(0)
 	}
-	v.contributed.Destroy()
-	v.contributed = nil
+	v.contributedShare.Destroy()
+	v.contributedShare = nil
 }

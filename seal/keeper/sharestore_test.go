@@ -27,7 +27,8 @@ func TestSettlingFollowsTheNewestState(t *testing.T) {
 	} {
 		s := someSlot
 		s.Set[0], s.Cluster.Incarnation = c.set, c.incarnation
-		err := errors.Join(v.place("", s, canary, MemberList{}), v.activate("", s.Cluster, s.Set, c.asOf, MemberList{}))
+		err := errors.Join(v.placeShare("", s, canary, MemberList{}),
+			v.activate("", s.Cluster, s.Set, c.asOf, MemberList{}))
 		if !errors.Is(err, c.want) ||
 			!slices.EqualFunc(v.list(), c.held, func(h HeldShare, set byte) bool { return h.Set[0] == set }) {
 			t.Errorf("step %d: %v, holds %v", i, err, v.list())
@@ -51,14 +52,14 @@ func TestOnlyTheLatestLeftOutMembersAreRemembered(t *testing.T) {
 	t.Parallel()
 	v := newShareStore([16]byte{})
 	defer v.wipe()
-	if err := v.place("", someSlot, canary, MemberList{}); err != nil {
+	if err := v.placeShare("", someSlot, canary, MemberList{}); err != nil {
 		t.Fatal(err)
 	}
 	for i := range uint64(maxMembers + 2) {
 		v.shares[0].updateMembers(MemberList{IDs: []string{fmt.Sprint(i)}, Incarnation: i + 1, Index: 1})
 	}
 	for peer, want := range map[string]error{"0": seal.ErrNotMember, "1": nil} {
-		if _, err := v.prove(peer, someSlot, "k", [32]byte{}); !errors.Is(err, want) {
+		if _, err := v.proveShare(peer, someSlot, "k", [32]byte{}); !errors.Is(err, want) {
 			t.Errorf("%s: %v", peer, err)
 		}
 	}

@@ -44,9 +44,9 @@ func TestCopiesOfSharesAreWiped(t *testing.T) {
 		do   func() error
 		want int64
 	}{
-		{"place", func() error { return c.Place(t.Context(), at, secret) }, 3},
+		{"place", func() error { return c.PlaceShare(t.Context(), at, secret) }, 3},
 		{"fetch", func() error {
-			got, err := c.Fetch(t.Context(), at)
+			got, err := c.FetchShare(t.Context(), at)
 			if err == nil && string(got) != string(secret) {
 				err = errors.New("another share")
 			}

@@ -43,7 +43,7 @@ import (
 const MaxSize = 16 << 10
 
 const (
-	title     = "SPIKE HA recovery share, format 1"
+	fileTitle = "SPIKE HA recovery share, format 1"
 	shareSize = 32
 )
 
@@ -60,30 +60,31 @@ var (
 
 // Header describes the share in a file. Nothing in it is secret.
 type Header struct {
-	Cluster     seal.ClusterRef
-	Set         [16]byte // id of the share set; a rekey makes a new one
-	Index       int      // index of the share, from 1
-	Shares      int      // number of shares in the set
-	Threshold   int      // number of shares that recover the root key
-	Fingerprint [32]byte
-	Created     time.Time // time of creation, to the second
-	For         string    // recipient of the encryption, as text for people
+	Cluster        seal.ClusterRef
+	ShareSetID     [16]byte // id of the share set; a rekey makes a new one
+	ShareIndex     int      // index of the share, from 1
+	ShareCount     int      // number of shares in the set
+	Threshold      int      // number of shares that recover the root key
+	Fingerprint    [32]byte
+	Created        time.Time // time of creation, to the second
+	RecipientLabel string    // recipient of the encryption, as text for people
 }
 
 // String returns the header as it is in the file.
 func (h Header) String() string {
 	return fmt.Sprintf("%s\ncluster: %x\nincarnation: %d\nshare-set: %x\nshare: %d of %d, %d needed\nfingerprint: "+
 		"%x\ncreated: %s\nfor: %s\n",
-		title, h.Cluster.ID, h.Cluster.Incarnation, h.Set, h.Index, h.Shares, h.Threshold, h.Fingerprint,
-		h.Created.UTC().Format(time.RFC3339), h.For)
+		fileTitle, h.Cluster.ID, h.Cluster.Incarnation, h.ShareSetID, h.ShareIndex, h.ShareCount, h.Threshold,
+		h.Fingerprint,
+		h.Created.UTC().Format(time.RFC3339), h.RecipientLabel)
 }
 
 // FileName returns the usual name of the file.
 func (h Header) FileName() string {
-	return fmt.Sprintf("spike-ha-recovery-%x-share-%d-of-%d.age", h.Set[:4], h.Index, h.Shares)
+	return fmt.Sprintf("spike-ha-recovery-%x-share-%d-of-%d.age", h.ShareSetID[:4], h.ShareIndex, h.ShareCount)
 }
 
-var headerPattern = regexp.MustCompile(`^` + title + `
+var headerPattern = regexp.MustCompile(`^` + fileTitle + `
 cluster: ([0-9a-f]{32})
 incarnation: ([1-9][0-9]{0,19})
 share-set: ([0-9a-f]{32})
@@ -108,13 +109,13 @@ func parseHeader(text string) (h Header, rest string, err error) {
 	}
 	hex.Decode(h.Cluster.ID[:], []byte(m[1])) // cannot fail: headerPattern accepts only digits here
 	h.Cluster.Incarnation = number(m[2], 1<<64-1)
-	hex.Decode(h.Set[:], []byte(m[3]))
-	h.Index, h.Shares, h.Threshold = int(number(m[4], seal.MaxShares)), int(number(m[5], seal.MaxShares)),
+	hex.Decode(h.ShareSetID[:], []byte(m[3]))
+	h.ShareIndex, h.ShareCount, h.Threshold = int(number(m[4], seal.MaxShares)), int(number(m[5], seal.MaxShares)),
 		int(number(m[6], seal.MaxShares))
 	hex.Decode(h.Fingerprint[:], []byte(m[7]))
-	h.For = m[9]
-	if h.Created, err = time.Parse(time.RFC3339, m[8]); err != nil || bad != nil || h.Index > h.Shares ||
-		h.Threshold > h.Shares {
+	h.RecipientLabel = m[9]
+	if h.Created, err = time.Parse(time.RFC3339, m[8]); err != nil || bad != nil || h.ShareIndex > h.ShareCount ||
+		h.Threshold > h.ShareCount {
 		return h, "", ErrFormat
 	}
 	if h.String() != m[0] {
@@ -126,11 +127,11 @@ func parseHeader(text string) (h Header, rest string, err error) {
 // Write returns the recovery file of a share. h must describe the share, except for Fingerprint and
 // For, which Write sets.
 func Write(h Header, share []byte, to Recipient) ([]byte, error) {
-	h.Fingerprint = seal.ShareFingerprint(h.Set, h.Index, share)
-	h.Created, h.For = h.Created.UTC().Truncate(time.Second), to.label
+	h.Fingerprint = seal.ShareFingerprint(h.ShareSetID, h.ShareIndex, share)
+	h.Created, h.RecipientLabel = h.Created.UTC().Truncate(time.Second), to.label
 	if _, _, err := parseHeader(h.String()); err != nil || len(share) != shareSize {
 		return nil, fmt.Errorf("seal: cannot write a recovery file for share %d of %d: %w",
-			h.Index, h.Shares, ErrFormat)
+			h.ShareIndex, h.ShareCount, ErrFormat)
 	}
 	var out bytes.Buffer
 	out.WriteString(h.String() + "\n")
@@ -153,7 +154,7 @@ func Write(h Header, share []byte, to Recipient) ([]byte, error) {
 // File is a recovery file with a parsed header.
 type File struct {
 	Header
-	armored string
+	armoredCiphertext string
 }
 
 // Parse parses the header of a recovery file. Errors: ErrFormat.
@@ -173,7 +174,7 @@ func Parse(b []byte) (*File, error) {
 
 // Open decrypts the share. The caller wipes it. Errors: ErrWrongIdentity, ErrCorrupt.
 func (f *File) Open(identities ...age.Identity) ([]byte, error) {
-	plain, err := age.Decrypt(armor.NewReader(strings.NewReader(f.armored)), identities...)
+	plain, err := age.Decrypt(armor.NewReader(strings.NewReader(f.armoredCiphertext)), identities...)
 	if none := new(age.NoIdentityMatchError); errors.As(err, &none) {
 		return nil, ErrWrongIdentity
 	}
@@ -191,7 +192,7 @@ func (f *File) Open(identities ...age.Identity) ([]byte, error) {
 	digits, ok := bytes.CutPrefix(inside[:n-1], []byte(outer+"secret: "))
 	share := make([]byte, shareSize)
 	if _, err := hex.Decode(share, digits); !ok || inside[n-1] != '\n' || err != nil ||
-		seal.ShareFingerprint(f.Set, f.Index, share) != f.Fingerprint {
+		seal.ShareFingerprint(f.ShareSetID, f.ShareIndex, share) != f.Fingerprint {
 		clear(share)
 		return nil, ErrCorrupt
 	}

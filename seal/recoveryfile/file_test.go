@@ -22,8 +22,8 @@ var update = flag.Bool("update", false, "write the golden files anew")
 
 func header() recoveryfile.Header {
 	return recoveryfile.Header{
-		Cluster: seal.ClusterRef{ID: [16]byte{1, 2, 3}, Incarnation: 7}, Set: [16]byte{0xab, 0xcd},
-		Index: 2, Shares: 5, Threshold: 3, Created: time.Date(2026, 11, 22, 18, 0, 0, 0, time.UTC),
+		Cluster: seal.ClusterRef{ID: [16]byte{1, 2, 3}, Incarnation: 7}, ShareSetID: [16]byte{0xab, 0xcd},
+		ShareIndex: 2, ShareCount: 5, Threshold: 3, Created: time.Date(2026, 11, 22, 18, 0, 0, 0, time.UTC),
 	}
 }
 
@@ -70,7 +70,8 @@ func TestFileOfEachKind(t *testing.T) {
 		}
 		file := must[*recoveryfile.File](t)(recoveryfile.Parse(raw))
 		want := header()
-		want.Fingerprint, want.For = seal.ShareFingerprint(want.Set, want.Index, share()), h.to.String()
+		want.Fingerprint, want.RecipientLabel = seal.ShareFingerprint(want.ShareSetID, want.ShareIndex,
+			share()), h.to.String()
 		if file.Header != want {
 			t.Errorf("%s: header %+v, want %+v", name, file.Header, want)
 		}
@@ -183,7 +184,7 @@ func TestRecipients(t *testing.T) {
 		t.Errorf("a short passphrase: %v", err)
 	}
 	for index, h := range map[int]recoveryfile.Header{0: header(), 6: header(), 300: header()} {
-		h.Index = index
+		h.ShareIndex = index
 		if _, err := recoveryfile.Write(h, share(), holders(t)["x25519"].to); !errors.Is(err, recoveryfile.ErrFormat) {
 			t.Errorf("share %d of 5: %v", index, err)
 		}
@@ -215,7 +216,7 @@ func TestGoldenFiles(t *testing.T) {
 			t.Errorf("%s: another share came out", name)
 		}
 		want := header()
-		want.Fingerprint, want.For = file.Fingerprint, file.For
+		want.Fingerprint, want.RecipientLabel = file.Fingerprint, file.RecipientLabel
 		if file.Header != want {
 			t.Errorf("%s: %+v", name, file.Header)
 		}

@@ -50,12 +50,12 @@ func ParseRecipient(s string) (Recipient, error) {
 // offline, so a short passphrase would be found.
 const MinPassphraseLen = 16
 
-// workFactor is log2 of scrypt's N. Each guess takes about a second and 256 MiB.
-const workFactor = 18
+// scryptWorkFactor is log2 of scrypt's N. Each guess takes about a second and 256 MiB.
+const scryptWorkFactor = 18
 
 // NewPassphraseRecipient returns a recipient for people without a key. They open the file with the passphrase.
 func NewPassphraseRecipient(passphrase string) (Recipient, error) {
-	return newScryptRecipient(passphrase, workFactor)
+	return newScryptRecipient(passphrase, scryptWorkFactor)
 }
 
 func newScryptRecipient(passphrase string, work int) (Recipient, error) {
@@ -72,4 +72,4 @@ func newScryptRecipient(passphrase string, work int) (Recipient, error) {
 }
 
 // IsPassphraseProtected reports whether the file opens with a passphrase.
-func (f *File) IsPassphraseProtected() bool { return strings.Contains(f.For, " ") }
+func (f *File) IsPassphraseProtected() bool { return strings.Contains(f.RecipientLabel, " ") }

@@ -36,11 +36,11 @@ func (s Backend) path(name string) string {
 type trackedBackend struct {
 	Backend
 
-	corrupt sync.Map // names of the objects that are not authentic
+	corruptObjects sync.Map // names of the objects that are not authentic
 
 	mu            sync.Mutex   // guards the rest
-	fault         BackendFault // last failure
-	failing       bool         // the backend has not worked since then
+	latestFault   BackendFault // last failure
+	isFailing     bool         // the backend has not worked since then
 	cooldownUntil time.Time    // the cooldown lasts until then; zero if it has worked since its last cooldown
 	stuckCalls    int          // calls that were given up, and have not returned
 }
@@ -61,7 +61,7 @@ func (s *trackedBackend) health() (failed, rests bool) {
 func (s *trackedBackend) lastFault() BackendFault {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.fault
+	return s.latestFault
 }
 
 // recordResult remembers the outcome of a call. A refusal says nothing, because some credentials may only
@@ -73,7 +73,7 @@ func (s *trackedBackend) recordResult(err error) {
 	case !errors.Is(err, snapshot.ErrForbidden):
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.failing, s.cooldownUntil = false, time.Time{}
+		s.isFailing, s.cooldownUntil = false, time.Time{}
 	}
 }
 
@@ -88,17 +88,17 @@ func (s *trackedBackend) recordFailure(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	now := time.Now()
-	first := s.fault.First
-	if !s.failing {
+	first := s.latestFault.FirstFailedAt
+	if !s.isFailing {
 		first = now
 	}
-	s.failing, s.cooldownUntil = true, now.Add(failureCooldown)
-	s.fault = BackendFault{Backend: s.String(), First: first, Last: now, Err: err}
+	s.isFailing, s.cooldownUntil = true, now.Add(failureCooldown)
+	s.latestFault = BackendFault{Backend: s.String(), FirstFailedAt: first, LastFailedAt: now, Err: err}
 }
 
 // MarkCorrupt implements snapshot.Replica.
 func (s *trackedBackend) MarkCorrupt(name string, err error) {
-	s.corrupt.Store(name, true)
+	s.corruptObjects.Store(name, true)
 	s.recordFailure(err)
 }
 
@@ -170,7 +170,7 @@ func (c *backendCall) finish(err error) error {
 	case c.parent.Err() != nil && err != nil: // says nothing about the backend
 		return fmt.Errorf("%w: %w", snapshot.ErrUnavailable, c.parent.Err())
 	case c.ctx.Err() != nil && err != nil:
-		err = fmt.Errorf("%w: no response within %s", snapshot.ErrUnavailable, idleTimeout)
+		err = fmt.Errorf("%w: no response within %s from the archive backend", snapshot.ErrUnavailable, idleTimeout)
 	}
 	c.backend.recordResult(err)
 	if err != nil {
@@ -194,7 +194,7 @@ func (s *trackedBackend) create(ctx context.Context, name string, size int64, of
 	})
 	switch {
 	case err == nil:
-		s.corrupt.Delete(name)
+		s.corruptObjects.Delete(name)
 	case errors.Is(err, snapshot.ErrForbidden):
 		s.recordFailure(err)
 	}
@@ -233,12 +233,12 @@ func (b *sharedBody) close() {
 // progressReader is a body whose readers make progress in a call.
 type progressReader struct {
 	*sharedBody
-	c *backendCall
+	call *backendCall
 }
 
 func (w progressReader) ReadAt(p []byte, at int64) (int, error) {
-	if w.c.ctx.Err() == nil {
-		w.c.idleTimer.Reset(idleTimeout)
+	if w.call.ctx.Err() == nil {
+		w.call.idleTimer.Reset(idleTimeout)
 	}
 	return w.sharedBody.ReadAt(p, at)
 }
@@ -269,21 +269,21 @@ func (s *trackedBackend) Open(ctx context.Context, name string) (io.ReadCloser, 
 // context.
 type idleTimeoutReader struct {
 	io.ReadCloser
-	c *backendCall
+	call *backendCall
 }
 
 func (r *idleTimeoutReader) Read(p []byte) (int, error) {
-	r.c.idleTimer.Reset(idleTimeout)
+	r.call.idleTimer.Reset(idleTimeout)
 	n, err := r.ReadCloser.Read(p)
-	r.c.idleTimer.Stop()
+	r.call.idleTimer.Stop()
 	if err != nil && !errors.Is(err, io.EOF) {
-		err = r.c.finish(err)
+		err = r.call.finish(err)
 	}
 	return n, err
 }
 
 func (r *idleTimeoutReader) Close() error {
-	r.c.cancel()
+	r.call.cancel()
 	return r.ReadCloser.Close()
 }
 
@@ -320,7 +320,7 @@ func (s *trackedBackend) list(ctx context.Context, prefix, after string) iter.Se
 		}
 		for o, err := range s.Bucket.List(ctx, s.path(prefix), after) {
 			o.Name = strings.TrimPrefix(o.Name, s.path(""))
-			if _, altered := s.corrupt.Load(o.Name); altered && err == nil {
+			if _, altered := s.corruptObjects.Load(o.Name); altered && err == nil {
 				continue
 			}
 			if !yield(o, err) {

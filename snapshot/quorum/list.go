@@ -22,12 +22,12 @@ func (b *Bucket) List(ctx context.Context, prefix, after string) iter.Seq2[snaps
 
 // backendListing is the list of one backend, while it is read.
 type backendListing struct {
-	from     *trackedBackend
-	next     chan listResult
-	returned chan struct{} // closed when the backend has returned
-	head     listResult    // next object of the list
-	hasHead  bool          // head is set
-	done     bool          // the list has ended
+	backend    *trackedBackend
+	results    chan listResult
+	returned   chan struct{} // closed when the backend has returned
+	nextObject listResult    // next object of the list
+	hasHead    bool          // head is set
+	done       bool          // the list has ended
 }
 
 type listResult struct {
@@ -41,18 +41,18 @@ func mergeLists(
 	ctx context.Context, stores []*trackedBackend, needed int, prefix, after string,
 ) iter.Seq2[snapshot.Object, error] {
 	return func(yield func(snapshot.Object, error) bool) {
-		m := &listMerger{needed: needed, progress: make(chan struct{}, 1)}
+		m := &listMerger{listsNeeded: needed, progress: make(chan struct{}, 1)}
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		for _, s := range stores {
-			m.lists = append(m.lists, m.start(ctx, s, prefix, after))
+			m.listings = append(m.listings, m.start(ctx, s, prefix, after))
 		}
 		for {
 			if err := m.wait(ctx); err != nil {
 				yield(snapshot.Object{}, err)
 				return
 			}
-			o, ok := m.take()
+			o, ok := m.takeFirstObject()
 			if !ok || !yield(o, nil) {
 				return
 			}
@@ -61,22 +61,22 @@ func mergeLists(
 }
 
 type listMerger struct {
-	needed   int
-	lists    []*backendListing
-	failed   error         // errors of the lists that broke off
-	progress chan struct{} // capacity 1; signals that a list has gone on
+	listsNeeded int
+	listings    []*backendListing
+	listErrors  error         // errors of the lists that broke off
+	progress    chan struct{} // capacity 1; signals that a list has gone on
 }
 
 // start reads the list of a backend in the background, until ctx ends.
 func (m *listMerger) start(ctx context.Context, s *trackedBackend, prefix, after string) *backendListing {
-	l := &backendListing{from: s, next: make(chan listResult, 1000), returned: make(chan struct{})}
+	l := &backendListing{backend: s, results: make(chan listResult, 1000), returned: make(chan struct{})}
 	if s.hasTooManyStuckCalls() {
-		l.head, l.hasHead = listResult{err: errTooSlow}, true
+		l.nextObject, l.hasHead = listResult{err: errTooSlow}, true
 		return l
 	}
 	go func() {
 		defer m.signal()
-		defer close(l.next)
+		defer close(l.results)
 		defer close(l.returned)
 		for o, err := range s.list(ctx, prefix, after) {
 			if err == nil && o.Name <= after {
@@ -84,7 +84,7 @@ func (m *listMerger) start(ctx context.Context, s *trackedBackend, prefix, after
 			}
 			after = o.Name
 			select {
-			case l.next <- listResult{o, err}:
+			case l.results <- listResult{o, err}:
 				m.signal()
 			case <-ctx.Done():
 				return
@@ -107,14 +107,14 @@ func (m *listMerger) wait(ctx context.Context) error {
 	for {
 		waits := m.poll(ctx)
 		limit := idleTimeout
-		if len(m.lists)-waits >= m.needed {
+		if len(m.listings)-waits >= m.listsNeeded {
 			limit = stragglerGrace
 		}
 		switch {
 		case ctx.Err() != nil:
 			return fmt.Errorf("%w: %w", snapshot.ErrUnavailable, ctx.Err())
-		case len(m.lists) < m.needed:
-			return m.failed
+		case len(m.listings) < m.listsNeeded:
+			return m.listErrors
 		case waits == 0:
 			return nil
 		}
@@ -123,12 +123,12 @@ func (m *listMerger) wait(ctx context.Context) error {
 		case <-m.progress:
 		case <-ctx.Done():
 		case <-late.C:
-			m.lists = slices.DeleteFunc(m.lists, func(l *backendListing) bool {
+			m.listings = slices.DeleteFunc(m.listings, func(l *backendListing) bool {
 				if l.hasHead || l.done {
 					return false
 				}
 				m.drop(l, errTooSlow)
-				l.from.trackStuckCall(l.returned)
+				l.backend.trackStuckCall(l.returned)
 				return true
 			})
 		}
@@ -139,42 +139,42 @@ func (m *listMerger) wait(ctx context.Context) error {
 // poll reads the next object of each list that has one ready, and removes the lists that failed. It returns
 // the number of lists that have to be waited for.
 func (m *listMerger) poll(ctx context.Context) (waits int) {
-	m.lists = slices.DeleteFunc(m.lists, func(l *backendListing) bool {
+	m.listings = slices.DeleteFunc(m.listings, func(l *backendListing) bool {
 		if !l.hasHead && !l.done {
 			select {
-			case o, ok := <-l.next:
-				if l.head, l.hasHead, l.done = o, ok, !ok; l.done && ctx.Err() == nil {
-					l.from.recordResult(nil)
+			case o, ok := <-l.results:
+				if l.nextObject, l.hasHead, l.done = o, ok, !ok; l.done && ctx.Err() == nil {
+					l.backend.recordResult(nil)
 				}
 			default:
 				waits++
 			}
 		}
-		if l.hasHead && l.head.err != nil && ctx.Err() == nil {
-			m.drop(l, l.head.err)
+		if l.hasHead && l.nextObject.err != nil && ctx.Err() == nil {
+			m.drop(l, l.nextObject.err)
 		}
-		return l.hasHead && l.head.err != nil
+		return l.hasHead && l.nextObject.err != nil
 	})
 	return waits
 }
 
 func (m *listMerger) drop(l *backendListing, err error) {
-	l.from.recordResult(err)
-	m.failed = joinErrors(m.failed, fmt.Errorf("%s: %w", l.from, err))
+	l.backend.recordResult(err)
+	m.listErrors = joinErrors(m.listErrors, fmt.Errorf("%s: %w", l.backend, err))
 }
 
-// take removes the first object from all lists that have it. It returns false at the end.
-func (m *listMerger) take() (first snapshot.Object, ok bool) {
-	for _, l := range m.lists {
-		if l.hasHead && (!ok || l.head.Name < first.Name) {
-			first, ok = l.head.Object, true
+// takeFirstObject removes the first object from all lists that have it. It returns false at the end.
+func (m *listMerger) takeFirstObject() (first snapshot.Object, ok bool) {
+	for _, l := range m.listings {
+		if l.hasHead && (!ok || l.nextObject.Name < first.Name) {
+			first, ok = l.nextObject.Object, true
 		}
 	}
-	for _, l := range m.lists {
-		if l.hasHead && l.head.Name == first.Name {
+	for _, l := range m.listings {
+		if l.hasHead && l.nextObject.Name == first.Name {
 			l.hasHead = false
-			if l.head.Modified.Before(first.Modified) {
-				first.Modified = l.head.Modified
+			if l.nextObject.Modified.Before(first.Modified) {
+				first.Modified = l.nextObject.Modified
 			}
 		}
 	}

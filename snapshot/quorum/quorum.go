@@ -9,7 +9,7 @@
 //     it, and List and Open need that many answers before they say that an object does not exist.
 //   - While N-W backends are down or hang, everything goes on. One that failed lately is asked last.
 //
-// A backend that was late or down lacks objects, or has some that were deleted. snapshot.Archive.Repair
+// A backend that was late or down lacks objects, or has some that were deleted. snapshot.Archive.RepairReplicas
 // copies what is missing, and the next retention deletes the others again.
 package quorum
 
@@ -112,20 +112,21 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, of io.Read
 	}}
 	ready, resting := b.backendsByHealth()
 	for _, wave := range [][]*trackedBackend{ready, resting} {
-		for len(wave) > 0 && c.copies == 0 {
+		for len(wave) > 0 && c.storedCopies == 0 {
 			began := time.Now()
 			c.record(c.send(wave[0]))
-			c.first, c.took = wave[0], time.Since(began)
+			c.firstBackend, c.firstDuration = wave[0], time.Since(began)
 			wave = wave[1:]
 		}
-		if c.copies < c.quorum {
+		if c.storedCopies < c.quorum {
 			c.sendToAll(wave)
 		}
 	}
 	switch {
-	case c.copies < c.quorum:
-		return fmt.Errorf("only %d of the %d required copies were stored: %w", c.copies, c.quorum, c.failed)
-	case c.existed:
+	case c.storedCopies < c.quorum:
+		return fmt.Errorf("only %d of the %d required copies were stored: %w",
+			c.storedCopies, c.quorum, c.backendErrors)
+	case c.alreadyExisted:
 		return snapshot.ErrExists
 	}
 	return nil
@@ -133,29 +134,29 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, of io.Read
 
 // quorumWrite is one call of Create.
 type quorumWrite struct {
-	quorum  int
-	send    func(*trackedBackend) error
-	first   *trackedBackend // last backend that was asked alone
-	took    time.Duration   // time that it took
-	copies  int             // backends that have the object
-	existed bool            // the first of them had it before
-	failed  error           // errors of the others
+	quorum         int
+	send           func(*trackedBackend) error
+	firstBackend   *trackedBackend // last backend that was asked alone
+	firstDuration  time.Duration   // time that it took
+	storedCopies   int             // backends that have the object
+	alreadyExisted bool            // the first of them had it before
+	backendErrors  error           // errors of the others
 }
 
 func (c *quorumWrite) record(err error) {
 	switch exists := errors.Is(err, snapshot.ErrExists); {
 	case err == nil, exists:
-		c.existed = c.existed || exists && c.copies == 0
-		c.copies++
+		c.alreadyExisted = c.alreadyExisted || exists && c.storedCopies == 0
+		c.storedCopies++
 	default:
-		c.failed = joinErrors(c.failed, err)
+		c.backendErrors = joinErrors(c.backendErrors, err)
 	}
 }
 
 // backendResult is the outcome of a call of one backend.
 type backendResult struct {
-	from *trackedBackend
-	err  error
+	backend *trackedBackend
+	err     error
 }
 
 // sendToAll sends the object to several backends at once. When a quorum has it, the others get a little more
@@ -168,17 +169,17 @@ func (c *quorumWrite) sendToAll(stores []*trackedBackend) {
 	}
 	var late <-chan time.Time
 	for waits := slices.Clone(stores); len(waits) > 0; {
-		if c.copies >= c.quorum && late == nil {
+		if c.storedCopies >= c.quorum && late == nil {
 			took := time.Since(began)
-			late = time.After(stragglerGrace + c.took + took)
-			if c.took > stragglerGrace+2*took {
-				c.first.startCooldown()
+			late = time.After(stragglerGrace + c.firstDuration + took)
+			if c.firstDuration > stragglerGrace+2*took {
+				c.firstBackend.startCooldown()
 			}
 		}
 		select {
 		case a := <-answers:
 			c.record(a.err)
-			waits = slices.DeleteFunc(waits, func(s *trackedBackend) bool { return s == a.from })
+			waits = slices.DeleteFunc(waits, func(s *trackedBackend) bool { return s == a.backend })
 		case <-late:
 			for _, s := range waits {
 				s.recordResult(errTooSlow)
@@ -239,7 +240,7 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 	var failed error
 	for range asked {
 		a := <-answers
-		switch failing, _ := a.from.health(); {
+		switch failing, _ := a.backend.health(); {
 		case a.err == nil:
 			deleted++
 		case failing || errors.Is(a.err, snapshot.ErrUnavailable):
@@ -277,10 +278,10 @@ func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error 
 
 // BackendFault is the last failure of a backend. The backend may lack an object because of it.
 type BackendFault struct {
-	Backend string
-	First   time.Time // time of the first failure after a success
-	Last    time.Time
-	Err     error
+	Backend       string
+	FirstFailedAt time.Time // time of the first failure after a success
+	LastFailedAt  time.Time
+	Err           error
 }
 
 // Faults returns the last failures of the backends that have had any.

@@ -79,7 +79,7 @@ func (r *boxReader) Read(p []byte) (int, error) {
 
 func (box) Open(r io.Reader, context []byte) io.Reader { return &boxReader{in: r, aad: context} }
 
-// source is a snapshot.Source with a log that grows.
+// source is a snapshot.ShipperSource with a log that grows.
 type source struct {
 	mu   sync.Mutex
 	last uint64
@@ -122,7 +122,7 @@ func (s *source) State() (snapshot.Header, func(io.Writer) error) {
 
 func (s *source) Keyring() ([]byte, uint64) { return []byte("keyring"), s.at() }
 
-func (s *source) Committed(context.Context) (uint64, error) { return s.at(), nil }
+func (s *source) CommitIndex(context.Context) (uint64, error) { return s.at(), nil }
 
 // machine is a snapshot.StateMachine that records its input.
 type machine struct{ state []byte }
@@ -141,7 +141,7 @@ func shipper(a *snapshot.Archive, s *source, cluster [16]byte) *snapshot.Shipper
 	return snapshot.NewShipper(snapshot.ShipperConfig{
 		Archive:       a,
 		Source:        s,
-		Commits:       snapshot.NewCommitTracker(s.at, time.Now),
+		CommitTracker: snapshot.NewCommitTracker(s.at, time.Now),
 		Cipher:        box{},
 		Cluster:       cluster,
 		Incarnation:   1,
@@ -169,7 +169,7 @@ func replayed(t testing.TB, a *snapshot.Archive, cluster [16]byte) ([]byte, uint
 	if err != nil {
 		t.Fatal(err)
 	}
-	plan, err := snapshot.MakePlan(list, 0, 0)
+	plan, err := snapshot.PlanRestore(list, 0, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -177,5 +177,5 @@ func replayed(t testing.TB, a *snapshot.Archive, cluster [16]byte) ([]byte, uint
 	if _, _, err := a.Replay(t.Context(), plan, box{}, &m, nil); err != nil {
 		t.Fatal(err)
 	}
-	return m.state, plan.Last
+	return m.state, plan.TargetIndex
 }

@@ -168,9 +168,9 @@ func TestSlowLeastPrivilege(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, drop := snapshot.Retain(list, snapshot.Retention{}, verified)
+	_, drop := snapshot.SplitByRetention(list, snapshot.Retention{}, verified)
 	done, err := as("pruner").Prune(t.Context(), drop)
-	if err != nil || done.Deleted != len(drop) || len(drop) == 0 {
+	if err != nil || done.DeletedCount != len(drop) || len(drop) == 0 {
 		t.Errorf("%+v, %v", done, err)
 	}
 	if got, last := replayed(t, as("restorer"), cluster); last != log.at() || !bytes.Equal(got, state(last)) {
@@ -183,34 +183,34 @@ func TestSlowLeastPrivilege(t *testing.T) {
 	// A probe tells each role its rights.
 	for name, want := range map[string]s3.Capabilities{
 		"writer": {
-			Create:         s3.Yes,
-			Read:           s3.Forbidden,
-			List:           s3.Yes,
-			Delete:         s3.Forbidden,
-			ConditionalPut: s3.Yes,
-			ConsistentList: s3.Yes,
-			Versioning:     s3.No,
-			ObjectLock:     s3.Forbidden,
+			CanCreateObjects: s3.ProbeYes,
+			CanReadObjects:   s3.ProbeForbidden,
+			CanListObjects:   s3.ProbeYes,
+			CanDeleteObjects: s3.ProbeForbidden,
+			ConditionalPut:   s3.ProbeYes,
+			ConsistentList:   s3.ProbeYes,
+			Versioning:       s3.ProbeNo,
+			ObjectLock:       s3.ProbeForbidden,
 		},
 		"restorer": {
-			Create:         s3.Forbidden,
-			Read:           s3.Unknown,
-			List:           s3.Yes,
-			Delete:         s3.Unknown,
-			ConditionalPut: s3.Unknown,
-			ConsistentList: s3.Unknown,
-			Versioning:     s3.Unknown,
-			ObjectLock:     s3.Forbidden,
+			CanCreateObjects: s3.ProbeForbidden,
+			CanReadObjects:   s3.ProbeUnknown,
+			CanListObjects:   s3.ProbeYes,
+			CanDeleteObjects: s3.ProbeUnknown,
+			ConditionalPut:   s3.ProbeUnknown,
+			ConsistentList:   s3.ProbeUnknown,
+			Versioning:       s3.ProbeUnknown,
+			ObjectLock:       s3.ProbeForbidden,
 		},
 		"pruner": {
-			Create:         s3.Forbidden,
-			Read:           s3.Unknown,
-			List:           s3.Yes,
-			Delete:         s3.Unknown,
-			ConditionalPut: s3.Unknown,
-			ConsistentList: s3.Unknown,
-			Versioning:     s3.Unknown,
-			ObjectLock:     s3.Forbidden,
+			CanCreateObjects: s3.ProbeForbidden,
+			CanReadObjects:   s3.ProbeUnknown,
+			CanListObjects:   s3.ProbeYes,
+			CanDeleteObjects: s3.ProbeUnknown,
+			ConditionalPut:   s3.ProbeUnknown,
+			ConsistentList:   s3.ProbeUnknown,
+			Versioning:       s3.ProbeUnknown,
+			ObjectLock:       s3.ProbeForbidden,
 		},
 	} {
 		got, err := open(t, users[name].URL("archive")).Probe(t.Context(), "some/where")

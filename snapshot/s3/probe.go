@@ -23,23 +23,27 @@ type ProbeResult string
 
 // Possible results.
 const (
-	Yes       ProbeResult = "yes"
-	No        ProbeResult = "no"
-	Forbidden ProbeResult = "not allowed" // not with these credentials
-	Unknown   ProbeResult = "unknown"
+	ProbeYes       ProbeResult = "yes"
+	ProbeNo        ProbeResult = "no"
+	ProbeForbidden ProbeResult = "not allowed" // not with these credentials
+	ProbeUnknown   ProbeResult = "unknown"
 )
 
 // Capabilities describes the features of a backend, and the rights of the credentials.
 type Capabilities struct {
-	Create, Read, List, Delete ProbeResult
-	ConditionalPut             ProbeResult // the backend can refuse a second PUT of a name
-	ConsistentList             ProbeResult // a list shows new objects at once
-	Versioning                 ProbeResult
-	ObjectLock                 ProbeResult   // new objects are locked by default
-	LockMode                   string        // COMPLIANCE or GOVERNANCE
-	LockDuration               time.Duration // a year counts as 365 days
-	ClockSkew                  time.Duration // difference of the backend's clock from this machine's
-	LeftoverObjects            []string      // objects of the probe that could not be deleted
+	CanCreateObjects, CanReadObjects, CanListObjects, CanDeleteObjects ProbeResult
+	// the backend can refuse a second PUT of a name
+	ConditionalPut ProbeResult
+	ConsistentList ProbeResult // a list shows new objects at once
+	Versioning     ProbeResult
+	// new objects are locked by default
+	ObjectLock   ProbeResult
+	LockMode     string        // COMPLIANCE or GOVERNANCE
+	LockDuration time.Duration // a year counts as 365 days
+	// difference of the backend's clock from this machine's
+	ClockSkew time.Duration
+	// objects of the probe that could not be deleted
+	LeftoverObjects []string
 }
 
 // concurrentPuts is the number of concurrent attempts to create one name.
@@ -53,16 +57,16 @@ func (b *Bucket) Probe(ctx context.Context, prefix string) (c Capabilities, err 
 	if prefix != "" && !strings.HasSuffix(prefix, "/") {
 		prefix += "/"
 	}
-	p := probe{
-		bucket: b,
-		dir:    prefix + "probe/" + strings.ToLower(rand.Text()) + "/",
+	p := capabilityProbe{
+		bucket:    b,
+		keyPrefix: prefix + "probe/" + strings.ToLower(rand.Text()) + "/",
 		result: Capabilities{
-			ConditionalPut: Unknown,
-			ConsistentList: Unknown,
-			Versioning:     Unknown,
-			ObjectLock:     Unknown,
-			Read:           Unknown,
-			Delete:         Unknown,
+			ConditionalPut:   ProbeUnknown,
+			ConsistentList:   ProbeUnknown,
+			Versioning:       ProbeUnknown,
+			ObjectLock:       ProbeUnknown,
+			CanReadObjects:   ProbeUnknown,
+			CanDeleteObjects: ProbeUnknown,
 		},
 	}
 	for _, step := range []func(context.Context) error{
@@ -73,45 +77,49 @@ func (b *Bucket) Probe(ctx context.Context, prefix string) (c Capabilities, err 
 		}
 	}
 	// Remove the stored objects even if the caller has left.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), b.retry.idleTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), b.retryPolicy.idleTimeout)
 	defer cancel()
 	return p.result, errors.Join(err, p.cleanUp(ctx))
 }
 
-// probe is a probe in progress.
-type probe struct {
-	bucket *Bucket
-	dir    string
-	mu     sync.Mutex // guards stored
-	stored []types.ObjectIdentifier
-	result Capabilities
+// capabilityProbe is a probe in progress.
+type capabilityProbe struct {
+	bucket        *Bucket
+	keyPrefix     string
+	mu            sync.Mutex // guards stored
+	storedObjects []types.ObjectIdentifier
+	result        Capabilities
 }
 
 // toResult converts the error of a request into a result. It returns the error if that says nothing
 // about the capability.
-func (p *probe) toResult(ctx context.Context, err error) (ProbeResult, error) {
+func (p *capabilityProbe) toResult(ctx context.Context, err error) (ProbeResult, error) {
 	switch err := p.bucket.translateError(ctx, err); {
 	case err == nil:
-		return Yes, nil
+		return ProbeYes, nil
 	case errors.Is(err, snapshot.ErrForbidden) && isAccessDenied(err):
-		return Forbidden, nil
+		return ProbeForbidden, nil
 	default:
-		return Unknown, err
+		return ProbeUnknown, err
 	}
 }
 
 // put tries to store content. taken reports whether the backend refused because the name exists.
-func (p *probe) put(
+func (p *capabilityProbe) put(
 	ctx context.Context, name, content string, conditional bool,
 ) (out *s3.PutObjectOutput, taken bool, err error) {
-	in := &s3.PutObjectInput{Bucket: &p.bucket.bucket, Key: aws.String(p.dir + name), Body: strings.NewReader(content)}
+	in := &s3.PutObjectInput{
+		Bucket: &p.bucket.bucket,
+		Key:    aws.String(p.keyPrefix + name),
+		Body:   strings.NewReader(content),
+	}
 	if conditional {
 		in.IfNoneMatch = aws.String("*")
 	}
 	out, err = p.bucket.client.PutObject(ctx, in)
 	if err == nil {
 		p.mu.Lock()
-		p.stored = append(p.stored, types.ObjectIdentifier{Key: in.Key, VersionId: out.VersionId})
+		p.storedObjects = append(p.storedObjects, types.ObjectIdentifier{Key: in.Key, VersionId: out.VersionId})
 		p.mu.Unlock()
 	}
 	return out, errors.Is(p.bucket.translateError(ctx, err), snapshot.ErrExists), err
@@ -119,18 +127,18 @@ func (p *probe) put(
 
 const probeContent = "the first content"
 
-func (p *probe) checkCreate(ctx context.Context) error {
+func (p *capabilityProbe) checkCreate(ctx context.Context) error {
 	out, _, err := p.put(ctx, "object", probeContent, true)
 	if err != nil && isNotImplemented(err) {
-		p.result.ConditionalPut = No
+		p.result.ConditionalPut = ProbeNo
 		out, _, err = p.put(ctx, "object", probeContent, false)
 	}
-	if p.result.Create, err = p.toResult(ctx, err); p.result.Create != Yes {
+	if p.result.CanCreateObjects, err = p.toResult(ctx, err); p.result.CanCreateObjects != ProbeYes {
 		return err
 	}
-	p.result.Versioning = No
+	p.result.Versioning = ProbeNo
 	if aws.ToString(out.VersionId) != "" && aws.ToString(out.VersionId) != "null" {
-		p.result.Versioning = Yes
+		p.result.Versioning = ProbeYes
 	}
 	p.result.ClockSkew, _ = awsmiddleware.GetAttemptSkew(out.ResultMetadata)
 	return nil
@@ -138,8 +146,8 @@ func (p *probe) checkCreate(ctx context.Context) error {
 
 // checkConditionalPut makes several attempts to create one name at the same time. Then it tries to create a
 // name that already exists.
-func (p *probe) checkConditionalPut(ctx context.Context) error {
-	if p.result.Create != Yes || p.result.ConditionalPut == No {
+func (p *capabilityProbe) checkConditionalPut(ctx context.Context) error {
+	if p.result.CanCreateObjects != ProbeYes || p.result.ConditionalPut == ProbeNo {
 		return nil
 	}
 	var wg sync.WaitGroup
@@ -167,88 +175,90 @@ func (p *probe) checkConditionalPut(ctx context.Context) error {
 			return p.bucket.translateError(ctx, err)
 		}
 	}
-	p.result.ConditionalPut = No
+	p.result.ConditionalPut = ProbeNo
 	if won == 1 {
-		p.result.ConditionalPut = Yes
+		p.result.ConditionalPut = ProbeYes
 	}
 	return nil
 }
 
-func (p *probe) checkList(ctx context.Context) error {
-	out, err := p.bucket.client.ListObjectsV2(ctx, &s3.ListObjectsV2Input{Bucket: &p.bucket.bucket, Prefix: &p.dir})
-	if p.result.List, err = p.toResult(ctx, err); p.result.List != Yes || p.result.Create != Yes {
+func (p *capabilityProbe) checkList(ctx context.Context) error {
+	out, err := p.bucket.client.ListObjectsV2(ctx,
+		&s3.ListObjectsV2Input{Bucket: &p.bucket.bucket, Prefix: &p.keyPrefix})
+	if p.result.CanListObjects, err = p.toResult(ctx, err); p.result.CanListObjects != ProbeYes ||
+		p.result.CanCreateObjects != ProbeYes {
 		return err
 	}
-	p.result.ConsistentList = No
+	p.result.ConsistentList = ProbeNo
 	for _, o := range out.Contents {
-		if aws.ToString(o.Key) == p.dir+"object" {
-			p.result.ConsistentList = Yes
+		if aws.ToString(o.Key) == p.keyPrefix+"object" {
+			p.result.ConsistentList = ProbeYes
 		}
 	}
 	return nil
 }
 
-func (p *probe) checkRead(ctx context.Context) error {
-	if p.result.Create != Yes {
+func (p *capabilityProbe) checkRead(ctx context.Context) error {
+	if p.result.CanCreateObjects != ProbeYes {
 		return nil
 	}
 	out, err := p.bucket.client.GetObject(ctx, &s3.GetObjectInput{
 		Bucket: &p.bucket.bucket,
-		Key:    aws.String(p.dir + "object"),
+		Key:    aws.String(p.keyPrefix + "object"),
 	})
-	if p.result.Read, err = p.toResult(ctx, err); p.result.Read != Yes {
+	if p.result.CanReadObjects, err = p.toResult(ctx, err); p.result.CanReadObjects != ProbeYes {
 		return err
 	}
 	defer out.Body.Close()
 	if content, err := io.ReadAll(io.LimitReader(out.Body, 1<<10)); err != nil {
 		return p.bucket.translateError(ctx, err)
-	} else if string(content) != probeContent && p.result.ConditionalPut == Yes {
+	} else if string(content) != probeContent && p.result.ConditionalPut == ProbeYes {
 		return fmt.Errorf("%w: the backend returned different content than was stored", snapshot.ErrUnavailable)
 	}
 	return nil
 }
 
-func (p *probe) checkObjectLock(ctx context.Context) error {
+func (p *capabilityProbe) checkObjectLock(ctx context.Context) error {
 	out, err := p.bucket.client.GetObjectLockConfiguration(ctx,
 		&s3.GetObjectLockConfigurationInput{Bucket: &p.bucket.bucket})
 	switch said := p.bucket.translateError(ctx, err); {
 	// The bucket has no lock configuration, or the backend does not support locks.
 	case errors.Is(said, snapshot.ErrNotFound) || err != nil && isNotImplemented(err):
-		p.result.ObjectLock = No
+		p.result.ObjectLock = ProbeNo
 		return nil
 	case err != nil:
 		p.result.ObjectLock, err = p.toResult(ctx, err)
 		return err
 	}
-	p.result.ObjectLock = No
+	p.result.ObjectLock = ProbeNo
 	if l := out.ObjectLockConfiguration; l != nil && l.ObjectLockEnabled == types.ObjectLockEnabledEnabled &&
 		l.Rule != nil && l.Rule.DefaultRetention != nil {
 		r := l.Rule.DefaultRetention
-		p.result.ObjectLock, p.result.LockMode = Yes, string(r.Mode)
+		p.result.ObjectLock, p.result.LockMode = ProbeYes, string(r.Mode)
 		p.result.LockDuration = time.Duration(aws.ToInt32(r.Days)+365*aws.ToInt32(r.Years)) * 24 * time.Hour
 	}
 	return nil
 }
 
 // cleanUp deletes the stored objects. If it may not delete their versions, it hides them.
-func (p *probe) cleanUp(ctx context.Context) error {
+func (p *capabilityProbe) cleanUp(ctx context.Context) error {
 	var failed error
-	for _, o := range p.stored {
+	for _, o := range p.storedObjects {
 		_, err := p.bucket.client.DeleteObject(ctx, &s3.DeleteObjectInput{
 			Bucket:    &p.bucket.bucket,
 			Key:       o.Key,
 			VersionId: o.VersionId,
 		})
-		versioned := p.result.Versioning == Yes
+		versioned := p.result.Versioning == ProbeYes
 		if versioned && err != nil {
 			_, err = p.bucket.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &p.bucket.bucket, Key: o.Key})
 		}
 		answer, err := p.toResult(ctx, err)
-		if answer != Yes {
+		if answer != ProbeYes {
 			p.result.LeftoverObjects = append(p.result.LeftoverObjects, *o.Key)
 		}
-		if p.result.Delete != Yes {
-			p.result.Delete = answer
+		if p.result.CanDeleteObjects != ProbeYes {
+			p.result.CanDeleteObjects = answer
 		}
 		if err != nil && failed == nil {
 			failed = fmt.Errorf("removing %s: %w", *o.Key, err)
@@ -276,21 +286,23 @@ func (c Capabilities) String() string {
 		}
 		return ""
 	}
-	line("store objects", c.Create, advise(c.Create == Forbidden, "peers need this permission: deploy/s3/writer.json"))
-	line("list objects", c.List, advise(c.List == Forbidden, "all roles need this permission: deploy/s3"))
-	line("read objects", c.Read,
-		advise(c.Read == Forbidden, "fine for a peer; restoring needs it: deploy/s3/restorer.json"))
-	line("delete objects", c.Delete,
-		advise(c.Delete == Forbidden, "fine for a peer; pruning needs it: deploy/s3/pruner.json"))
+	line("store objects", c.CanCreateObjects,
+		advise(c.CanCreateObjects == ProbeForbidden, "peers need this permission: deploy/s3/writer.json"))
+	line("list objects", c.CanListObjects,
+		advise(c.CanListObjects == ProbeForbidden, "all roles need this permission: deploy/s3"))
+	line("read objects", c.CanReadObjects,
+		advise(c.CanReadObjects == ProbeForbidden, "fine for a peer; restoring needs it: deploy/s3/restorer.json"))
+	line("delete objects", c.CanDeleteObjects,
+		advise(c.CanDeleteObjects == ProbeForbidden, "fine for a peer; pruning needs it: deploy/s3/pruner.json"))
 	line("conditional PUT", c.ConditionalPut,
-		advise(c.ConditionalPut == No,
+		advise(c.ConditionalPut == ProbeNo,
 			"write conditional=false in the bucket's address; peers then check for the object before they write"))
 	line("lists are fresh", c.ConsistentList,
-		advise(c.ConsistentList == No, "a new leader may upload existing objects again, which is harmless"))
+		advise(c.ConsistentList == ProbeNo, "a new leader may upload existing objects again, which is harmless"))
 	line("versioning", c.Versioning,
-		advise(c.Versioning == No, "enable versioning, so that deleted objects can be recovered"))
-	lock := advise(c.ObjectLock == No, "consider a default retention")
-	if c.ObjectLock == Yes {
+		advise(c.Versioning == ProbeNo, "enable versioning, so that deleted objects can be recovered"))
+	lock := advise(c.ObjectLock == ProbeNo, "consider a default retention")
+	if c.ObjectLock == ProbeYes {
 		lock = fmt.Sprintf("%s, %d days", c.LockMode, int(c.LockDuration.Hours()/24))
 	}
 	line("object lock", c.ObjectLock, lock)
@@ -307,15 +319,16 @@ func (c Capabilities) String() string {
 // CheckExclusiveCreate implements snapshot.ExclusiveCreator with a probe.
 func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error {
 	if b.noConditionalPut {
-		return fmt.Errorf("%w; the bucket's address has conditional=false", snapshot.ErrNoConditionalPut)
+		return fmt.Errorf("%w; the bucket's address has conditional=false, which turns off conditional PUTs",
+			snapshot.ErrNoConditionalPut)
 	}
 	c, err := b.Probe(ctx, prefix)
 	switch {
-	case c.ConditionalPut == Yes:
+	case c.ConditionalPut == ProbeYes:
 		return nil
 	case err != nil:
 		return err
-	case c.Create == Forbidden:
+	case c.CanCreateObjects == ProbeForbidden:
 		return fmt.Errorf("%w: the credentials may not create objects below %s", snapshot.ErrForbidden, prefix)
 	}
 	return fmt.Errorf("%w: 'spikectl snapshot probe --archive URL' shows what the backend supports",

@@ -20,14 +20,14 @@ func TestSlowProbe(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
 	all := s3.Capabilities{
-		Create:         s3.Yes,
-		Read:           s3.Yes,
-		List:           s3.Yes,
-		Delete:         s3.Yes,
-		ConditionalPut: s3.Yes,
-		ConsistentList: s3.Yes,
-		Versioning:     s3.No,
-		ObjectLock:     s3.No,
+		CanCreateObjects: s3.ProbeYes,
+		CanReadObjects:   s3.ProbeYes,
+		CanListObjects:   s3.ProbeYes,
+		CanDeleteObjects: s3.ProbeYes,
+		ConditionalPut:   s3.ProbeYes,
+		ConsistentList:   s3.ProbeYes,
+		Versioning:       s3.ProbeNo,
+		ObjectLock:       s3.ProbeNo,
 	}
 	same := func(t *testing.T, got, want s3.Capabilities) {
 		t.Helper()
@@ -58,9 +58,10 @@ func TestSlowProbe(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		got.LeftoverObjects, got.Delete = nil, s3.Yes // stores differ in whether a locked object can be hidden
+		// stores differ in whether a locked object can be hidden
+		got.LeftoverObjects, got.CanDeleteObjects = nil, s3.ProbeYes
 		want := all
-		want.Versioning, want.ObjectLock, want.LockMode, want.LockDuration = s3.Yes, s3.Yes,
+		want.Versioning, want.ObjectLock, want.LockMode, want.LockDuration = s3.ProbeYes, s3.ProbeYes,
 			"COMPLIANCE", 30*24*time.Hour
 		same(t, got, want)
 	})
@@ -74,7 +75,7 @@ func TestSlowProbe(t *testing.T) {
 			t.Fatal(err)
 		}
 		want := all
-		want.ConditionalPut = s3.No
+		want.ConditionalPut = s3.ProbeNo
 		same(t, got, want)
 		if err := open(t, p.URL("ignorant")).CheckExclusiveCreate(t.Context(), "p"); !errors.Is(err,
 			snapshot.ErrNoConditionalPut) {
@@ -104,7 +105,7 @@ func TestSlowProbe(t *testing.T) {
 			t.Fatal(err)
 		}
 		want := all
-		want.ConditionalPut = s3.No
+		want.ConditionalPut = s3.ProbeNo
 		same(t, got, want)
 		if err := put(t.Context(), b, "x", "x"); err == nil || !strings.Contains(err.Error(), "conditional=false") {
 			t.Errorf("no advice: %v", err)
@@ -147,7 +148,7 @@ func TestSlowProbe(t *testing.T) {
 			t.Fatal(err)
 		}
 		want := all
-		want.Versioning = s3.Yes
+		want.Versioning = s3.ProbeYes
 		same(t, got, want)
 		out, err := s.Client(t).ListObjectVersions(t.Context(),
 			&awss3.ListObjectVersionsInput{Bucket: aws.String("versioned")})

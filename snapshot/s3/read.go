@@ -26,11 +26,11 @@ func (b *Bucket) Open(ctx context.Context, name string) (io.ReadCloser, snapshot
 		return nil, snapshot.Object{}, b.translateError(ctx, err)
 	}
 	size := aws.ToInt64(out.ContentLength)
-	r := &resumingReader{b: b, ctx: ctx, name: name, etag: aws.ToString(out.ETag), body: out.Body, size: size}
+	r := &resumingReader{bucket: b, ctx: ctx, name: name, etag: aws.ToString(out.ETag), body: out.Body, size: size}
 	// Each delay is random between zero and twice the interval, like those of the SDK.
-	r.delays = backoff.ExponentialBackOff{
-		InitialInterval:     min(time.Second, b.retry.maxBackoff) / 2,
-		MaxInterval:         b.retry.maxBackoff / 2,
+	r.backoff = backoff.ExponentialBackOff{
+		InitialInterval:     min(time.Second, b.retryPolicy.maxBackoff) / 2,
+		MaxInterval:         b.retryPolicy.maxBackoff / 2,
 		Multiplier:          2,
 		RandomizationFactor: 1,
 	}
@@ -39,14 +39,14 @@ func (b *Bucket) Open(ctx context.Context, name string) (io.ReadCloser, snapshot
 
 // resumingReader reads one object, with as many requests as necessary.
 type resumingReader struct {
-	b            *Bucket
-	ctx          context.Context // context of Open, whose caller reads
-	name         string
-	etag         string
-	body         io.ReadCloser
-	offset, size int64
-	failures     int // consecutive requests that returned no data
-	delays       backoff.ExponentialBackOff
+	bucket              *Bucket
+	ctx                 context.Context // context of Open, whose caller reads
+	name                string
+	etag                string
+	body                io.ReadCloser
+	offset, size        int64
+	consecutiveFailures int // consecutive requests that returned no data
+	backoff             backoff.ExponentialBackOff
 }
 
 func (r *resumingReader) Read(p []byte) (int, error) {
@@ -55,8 +55,8 @@ func (r *resumingReader) Read(p []byte) (int, error) {
 		r.offset += int64(n)
 		switch {
 		case n > 0:
-			r.failures = 0
-			r.delays.Reset()
+			r.consecutiveFailures = 0
+			r.backoff.Reset()
 			if r.offset > r.size {
 				return 0, fmt.Errorf("%w: the response is longer than its Content-Length", snapshot.ErrUnavailable)
 			}
@@ -75,23 +75,23 @@ func (r *resumingReader) Read(p []byte) (int, error) {
 // resume requests the rest of the object.
 func (r *resumingReader) resume(because error) error {
 	because = fmt.Errorf("%w: the response ended after %d of %d bytes",
-		r.b.translateError(r.ctx, because), r.offset, r.size)
-	r.failures++
-	if r.ctx.Err() != nil || r.etag == "" || r.failures >= r.b.retry.attempts {
+		r.bucket.translateError(r.ctx, because), r.offset, r.size)
+	r.consecutiveFailures++
+	if r.ctx.Err() != nil || r.etag == "" || r.consecutiveFailures >= r.bucket.retryPolicy.maxAttempts {
 		return because
 	}
-	if !wait.Sleep(r.ctx, r.delays.NextBackOff()) {
+	if !wait.Sleep(r.ctx, r.backoff.NextBackOff()) {
 		return because
 	}
-	out, err := r.b.client.GetObject(r.ctx, &s3.GetObjectInput{
-		Bucket:  &r.b.bucket,
+	out, err := r.bucket.client.GetObject(r.ctx, &s3.GetObjectInput{
+		Bucket:  &r.bucket.bucket,
 		Key:     &r.name,
 		IfMatch: &r.etag,
 		Range:   aws.String(fmt.Sprintf("bytes=%d-", r.offset)),
 	})
 	if err != nil {
 		// The precondition If-Match failed.
-		if err = r.b.translateError(r.ctx, err); errors.Is(err, snapshot.ErrExists) {
+		if err = r.bucket.translateError(r.ctx, err); errors.Is(err, snapshot.ErrExists) {
 			err = snapshot.ErrNotFound
 		}
 		return fmt.Errorf("%w; failed to resume the download: %w", because, err)

@@ -43,14 +43,14 @@ const MaxObjectBytes = 5 << 30
 
 // retryPolicy defines how long to retry requests to a backend that fails.
 type retryPolicy struct {
-	attempts    int           // attempts for one request, and to continue reading one object
+	maxAttempts int           // attempts for one request, and to continue reading one object
 	maxBackoff  time.Duration // longest pause between attempts
 	idleTimeout time.Duration // time without any traffic after which an attempt is abandoned
 }
 
 // defaultRetryPolicy is the default. The last attempt begins about 20 s after the first if the backend refuses
 // at once, and 3 minutes if it is silent.
-var defaultRetryPolicy = retryPolicy{attempts: 6, maxBackoff: 8 * time.Second, idleTimeout: 30 * time.Second}
+var defaultRetryPolicy = retryPolicy{maxAttempts: 6, maxBackoff: 8 * time.Second, idleTimeout: 30 * time.Second}
 
 // Bucket is an S3 bucket. It implements snapshot.Bucket.
 type Bucket struct {
@@ -58,7 +58,7 @@ type Bucket struct {
 	bucket           string
 	url              string
 	noConditionalPut bool // the backend has no conditional PUT
-	retry            retryPolicy
+	retryPolicy      retryPolicy
 }
 
 var _ snapshot.Bucket = (*Bucket)(nil)
@@ -92,7 +92,7 @@ func open(ctx context.Context, u *url.URL, p retryPolicy) (*Bucket, error) {
 		return nil, err
 	}
 	transport := awshttp.NewBuildableClient().WithReadTimeout(0).WithTransportOptions(func(t *http.Transport) {
-		t.TLSClientConfig = &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: o.roots}
+		t.TLSClientConfig = &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: o.rootCAs}
 		t.DialContext = withIdleTimeout(t.DialContext, p.idleTimeout)
 		t.IdleConnTimeout = p.idleTimeout / 2
 		t.MaxIdleConnsPerHost = 8
@@ -103,13 +103,13 @@ func open(ctx context.Context, u *url.URL, p retryPolicy) (*Bucket, error) {
 		config.WithResponseChecksumValidation(aws.ResponseChecksumValidationWhenRequired),
 		config.WithRetryer(func() aws.Retryer {
 			return retry.NewStandard(func(r *retry.StandardOptions) {
-				r.MaxAttempts, r.MaxBackoff = p.attempts, p.maxBackoff
+				r.MaxAttempts, r.MaxBackoff = p.maxAttempts, p.maxBackoff
 				r.Retryables = append(r.Retryables, retry.RetryableErrorCode{
 					Codes: map[string]struct{}{"ConditionalRequestConflict": {}, "OperationAborted": {}},
 				})
 				// The SDK would limit retries per client, not per store. A short outage must not
 				// use up that limit.
-				r.RateLimiter = noLimit{}
+				r.RateLimiter = noRetryRateLimit{}
 			})
 		}),
 	}
@@ -139,27 +139,27 @@ func open(ctx context.Context, u *url.URL, p retryPolicy) (*Bucket, error) {
 		bucket:           o.bucket,
 		url:              "s3://" + o.bucket,
 		noConditionalPut: o.noConditionalPut,
-		retry:            p,
+		retryPolicy:      p,
 	}, nil
 }
 
-type noLimit struct{}
+type noRetryRateLimit struct{}
 
-func (noLimit) GetToken(context.Context, uint) (func() error, error) {
+func (noRetryRateLimit) GetToken(context.Context, uint) (func() error, error) {
 	return func() error { return nil }, nil
 }
 
-func (noLimit) AddTokens(uint) error { return nil }
+func (noRetryRateLimit) AddTokens(uint) error { return nil }
 
-type options struct {
+type urlOptions struct {
 	bucket, endpoint, region    string
 	credentials, profile        string
 	pathStyle, noConditionalPut bool
-	roots                       *x509.CertPool
+	rootCAs                     *x509.CertPool
 }
 
-func parseURL(u *url.URL) (o options, err error) {
-	bad := func(what string) (options, error) {
+func parseURL(u *url.URL) (o urlOptions, err error) {
+	bad := func(what string) (urlOptions, error) {
 		return o, fmt.Errorf("snapshot: invalid bucket address: %s; write s3://BUCKET?endpoint=https://host:port", what)
 	}
 	if u.Scheme != "s3" || u.Host == "" || u.User != nil || u.Fragment != "" {
@@ -201,10 +201,10 @@ func parseURL(u *url.URL) (o options, err error) {
 			if err != nil {
 				return o, fmt.Errorf("snapshot: failed to read the bucket's CA file: %w", err)
 			}
-			if o.roots, err = x509.SystemCertPool(); err != nil {
-				o.roots = x509.NewCertPool()
+			if o.rootCAs, err = x509.SystemCertPool(); err != nil {
+				o.rootCAs = x509.NewCertPool()
 			}
-			ok = o.roots.AppendCertsFromPEM(pem)
+			ok = o.rootCAs.AppendCertsFromPEM(pem)
 		default:
 			return bad("unknown option " + strconv.Quote(name))
 		}
@@ -307,14 +307,15 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 		return nil
 	case errors.Is(err, snapshot.ErrForbidden):
 		if isObjectLockError(deleteErr) {
-			return snapshot.ErrRetained
+			return snapshot.ErrRetentionLocked
 		}
 		// Other backends only say "access denied".
 		r, lockErr := b.client.GetObjectRetention(ctx, &s3.GetObjectRetentionInput{Bucket: &b.bucket, Key: &name})
 		if lockErr == nil && r.Retention != nil && r.Retention.Mode != "" &&
 			aws.ToTime(r.Retention.RetainUntilDate).After(time.Now()) {
 			return fmt.Errorf("%w (%s until %s)",
-				snapshot.ErrRetained, r.Retention.Mode, aws.ToTime(r.Retention.RetainUntilDate).Format(time.RFC3339))
+				snapshot.ErrRetentionLocked, r.Retention.Mode,
+				aws.ToTime(r.Retention.RetainUntilDate).Format(time.RFC3339))
 		}
 	}
 	return err

@@ -204,12 +204,12 @@ func TestSlowLockedBucket(t *testing.T) {
 	}
 	// Some stores refuse to delete a locked object with only "access denied".
 	p := s.Proxy(t, 1, s3server.Rule{Fault: s3server.Denied, Method: "DELETE"})
-	if err := open(t, p.URL("locked")).Delete(t.Context(), "kept"); !errors.Is(err, snapshot.ErrRetained) ||
+	if err := open(t, p.URL("locked")).Delete(t.Context(), "kept"); !errors.Is(err, snapshot.ErrRetentionLocked) ||
 		!strings.Contains(err.Error(), "COMPLIANCE until") {
 		t.Error(err)
 	}
 	why := s.Proxy(t, 1, s3server.Rule{Fault: s3server.Locked, Method: "DELETE"})
-	if err := open(t, why.URL("locked")).Delete(t.Context(), "any"); !errors.Is(err, snapshot.ErrRetained) {
+	if err := open(t, why.URL("locked")).Delete(t.Context(), "any"); !errors.Is(err, snapshot.ErrRetentionLocked) {
 		t.Error(err)
 	}
 	if err := open(t, p.URL("locked")).Delete(t.Context(), "none"); !errors.Is(err, snapshot.ErrForbidden) {

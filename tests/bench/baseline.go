@@ -52,7 +52,7 @@ func serveEcho(socket string) error {
 		os.Exit(0)
 	}()
 	server := http.Server{
-		TLSConfig: source.Server(allowAnyID, "http/1.1"),
+		TLSConfig: source.ServerTLSConfig(allowAnyID, "http/1.1"),
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			w.Header().Set("Content-Length", strconv.FormatInt(r.ContentLength, 10))
 			io.Copy(w, r.Body)

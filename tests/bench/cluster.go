@@ -112,8 +112,8 @@ func (b *benchCluster) servers(ctx context.Context) (floor, leader, follower *se
 	if err != nil {
 		return
 	}
-	config := source.Client(allowAnyID)
-	socket, err := b.Authority.Add("/bench/floor")
+	config := source.ClientTLSConfig(allowAnyID)
+	socket, err := b.Authority.AddIdentity("/bench/floor")
 	if err != nil {
 		return
 	}
@@ -297,7 +297,7 @@ func (b *benchCluster) peersFor(ctx context.Context, path string) (all []*server
 	leader, err := b.awaitLeader(ctx)
 	for i := range b.Peers() {
 		address := strings.TrimPrefix(b.APIs((leader + i) % b.Peers())[0], "https://")
-		all = append(all, &server{address: address, config: source.Client(allowAnyID)})
+		all = append(all, &server{address: address, config: source.ClientTLSConfig(allowAnyID)})
 	}
 	return all, err
 }

@@ -32,7 +32,7 @@ func (o *options) measureTarget(ctx context.Context, r *results, t target) error
 		if err != nil {
 			return err
 		}
-		s.config = source.Client(allowAnyID)
+		s.config = source.ClientTLSConfig(allowAnyID)
 		read = func(n int) []byte {
 			return s.request("POST", types.SpikeRouteSecrets+"?action=get", fmt.Sprintf(`{"path":"bench/%d"}`, n))
 		}

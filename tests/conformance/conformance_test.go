@@ -484,10 +484,10 @@ func TestTheDocumentNamesTheSettings(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, setting := range node.Settings.Settings {
-		if len(setting.Env) < 2 {
+		if len(setting.EnvVars) < 2 {
 			continue
 		}
-		for _, name := range setting.Env {
+		for _, name := range setting.EnvVars {
 			if !strings.Contains(string(doc), name) {
 				t.Errorf("docs/compatibility.md does not name %s", name)
 			}

@@ -221,10 +221,10 @@ func (c *faultCluster) recoveryFiles(t testing.TB) (k recoveryKit) {
 		c.must(err)
 		k.files = append(k.files, name)
 		k.requests = append(k.requests, types.SubmitShareRequest{
-			Index:   file.Index,
+			Index:   file.ShareIndex,
 			Share:   share,
 			Cluster: file.Cluster.ID[:],
-			Set:     file.Set[:],
+			Set:     file.ShareSetID[:],
 		})
 	}
 	return k

@@ -52,7 +52,7 @@ func TestInteropBalancer(t *testing.T) {
 	t.Cleanup(func() { source.Close() })
 	cl, err := client.New(client.Config{
 		Addresses: []string{"https://" + address},
-		TLS:       source.Client(identity.AuthorizeNexus(harness.TrustDomain)),
+		TLS:       source.ClientTLSConfig(identity.AuthorizeNexus(harness.TrustDomain)),
 	})
 	c.must(err)
 	t.Cleanup(cl.Close)

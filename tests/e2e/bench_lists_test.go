@@ -80,7 +80,7 @@ func BenchmarkLists(b *testing.B) {
 	for _, id := range []string{superuser, "workload/lister"} {
 		web[id] = &http.Client{Transport: &http.Transport{
 			MaxIdleConnsPerHost: 64,
-			TLSClientConfig:     c.source(id).Client(func(spiffeid.ID) error { return nil }),
+			TLSClientConfig:     c.source(id).ClientTLSConfig(func(spiffeid.ID) error { return nil }),
 		}}
 	}
 	ask := func(id, route, body string) (int64, error) {

@@ -252,7 +252,7 @@ func BenchmarkStream(b *testing.B) {
 		b.Fatal(err)
 	}
 	server := &http.Server{
-		TLSConfig: c.source("bench/server").Server(anyone, "http/1.1"),
+		TLSConfig: c.source("bench/server").ServerTLSConfig(anyone, "http/1.1"),
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			http.NewResponseController(w).EnableFullDuplex()
 			io.CopyBuffer(struct{ io.Writer }{w}, r.Body, make([]byte, 64<<10))
@@ -260,7 +260,7 @@ func BenchmarkStream(b *testing.B) {
 	}
 	go server.ServeTLS(listener, "", "")
 	defer server.Close()
-	web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.source("bench/client").Client(anyone)}}
+	web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.source("bench/client").ClientTLSConfig(anyone)}}
 	var floor float64
 	b.Run("floor=bareTLS", func(b *testing.B) {
 		for range b.N {

@@ -205,10 +205,10 @@ func (c *crashCluster) shares() (list []types.SubmitShareRequest) {
 		share, err := file.Open(key)
 		c.must(err)
 		list = append(list, types.SubmitShareRequest{
-			Index:   file.Index,
+			Index:   file.ShareIndex,
 			Share:   share,
 			Cluster: file.Cluster.ID[:],
-			Set:     file.Set[:],
+			Set:     file.ShareSetID[:],
 		})
 	}
 	return list
@@ -229,8 +229,9 @@ func TestLongCrashesInRekey(t *testing.T) {
 		}
 	}
 	for n, step := range []failpoint.Name{
-		failpoint.SealBeginBefore, failpoint.SealBeginAfter, failpoint.SealPlaceOne, failpoint.SealPlaceAfter,
-		failpoint.SealCommitBefore, failpoint.SealCommitAfter, failpoint.SealSettleAfter,
+		failpoint.BeforeShareSetBegin, failpoint.AfterShareSetBegin, failpoint.AfterOneSharePlaced,
+		failpoint.AfterAllSharesPlaced,
+		failpoint.BeforeShareSetCommit, failpoint.AfterShareSetCommit, failpoint.AfterSharesActivated,
 	} {
 		at := (c.leader(c.all) + n%2) % 3 // the leader or a follower
 		before, err := c.all.Keys(ctx)
@@ -253,13 +254,14 @@ func TestLongCrashesInRekey(t *testing.T) {
 			t.Errorf("%s: the set was %v, then %v, and is %v; pending %v",
 				step, before.ShareSet, between.ShareSet, after.ShareSet, after.Pending)
 		}
-		if committed := step == failpoint.SealCommitAfter || step == failpoint.SealSettleAfter; committed != done {
+		if committed := step == failpoint.AfterShareSetCommit ||
+			step == failpoint.AfterSharesActivated; committed != done {
 			t.Errorf("%s: committed is %v", step, done)
 		}
 	}
 	for n, step := range []failpoint.Name{
-		failpoint.KeeperPlaceBefore, failpoint.KeeperPlaceAfter, failpoint.KeeperFetchBefore,
-		failpoint.KeeperSettleBefore, failpoint.KeeperSettleAfter,
+		failpoint.BeforeKeeperStoresShare, failpoint.AfterKeeperStoresShare, failpoint.BeforeKeeperSendsShare,
+		failpoint.BeforeKeeperDropsOldShare, failpoint.AfterKeeperDropsOldShare,
 	} {
 		at := (c.leader(c.all) + n) % 3
 		first, again := rekey(at)
@@ -269,7 +271,7 @@ func TestLongCrashesInRekey(t *testing.T) {
 	at := c.leader(c.all)
 	first, again := rekey(at)
 	c.Keeper(0).Kill()
-	c.kill(failpoint.SealAbandon, c.Peer(at), first, func(ctx context.Context) error {
+	c.kill(failpoint.BeforeShareSetAbandon, c.Peer(at), first, func(ctx context.Context) error {
 		if _, _, up := c.Keeper(0).PID(); !up {
 			c.must(c.Keeper(0).Start())
 		}
@@ -307,7 +309,7 @@ func TestLongCrashesInRekey(t *testing.T) {
 	}
 	// The leader dies after it has enough shares, and then after it has the keys. The operator
 	// gives the shares again.
-	for _, step := range []failpoint.Name{failpoint.SealRestoreCollected, failpoint.SealRestoreUnsealed} {
+	for _, step := range []failpoint.Name{failpoint.AfterRecoverySharesCollected, failpoint.AfterRecoveryUnseal} {
 		leader := c.leader(c.all)
 		feed := func(ctx context.Context) error {
 			for _, r := range present[:2] {
@@ -318,7 +320,7 @@ func TestLongCrashesInRekey(t *testing.T) {
 			return nil
 		}
 		c.kill(step, c.Peer(leader), feed, func(context.Context) error { return nil })
-		if step == failpoint.SealRestoreCollected {
+		if step == failpoint.AfterRecoverySharesCollected {
 			continue
 		}
 		c.eventually("the cluster is open again", func() error {
@@ -339,13 +341,13 @@ func TestLongCrashesInRotation(t *testing.T) {
 	rotate := func(cl *client.Client) func(context.Context) error {
 		return func(ctx context.Context) error { return cl.RotateKeys(ctx, "data") }
 	}
-	for n, step := range []failpoint.Name{failpoint.SealReplaceBefore, failpoint.SealReplaceAfter} {
+	for n, step := range []failpoint.Name{failpoint.BeforeKeyringReplace, failpoint.AfterKeyringReplace} {
 		c.eventually("all peers serve", func() error { return serves(c.all, 3) })
 		at := (c.leader(c.all) + n) % 3
 		c.kill(step, c.Peer(at), rotate(c.each[at]), rotate(c.all))
 	}
 	for _, step := range []failpoint.Name{
-		failpoint.NodeResealBefore, failpoint.NodeResealAfter, failpoint.NodeArchiveBefore,
+		failpoint.BeforeReencryptCommit, failpoint.AfterReencryptCommit, failpoint.BeforeRetiredKeysArchive,
 	} {
 		// A rotation with an unknown outcome may not have happened, and then no peer takes the step.
 		rotated := func(ctx context.Context) error {
@@ -365,7 +367,7 @@ func TestLongCrashesInRotation(t *testing.T) {
 		}
 		return nil
 	})
-	for n, step := range []failpoint.Name{failpoint.SealRefillBefore, failpoint.SealRefillAfter} {
+	for n, step := range []failpoint.Name{failpoint.BeforeKeeperRefill, failpoint.AfterKeeperRefill} {
 		// Peers that have just restarted need the Keepers before one of them loses its share.
 		c.eventually("all peers serve", func() error { return serves(c.all, 3) })
 		empty := func(context.Context) error { // a Keeper loses its share
@@ -386,7 +388,8 @@ func TestLongCrashesInRotation(t *testing.T) {
 	c.load.Wait()
 	c.stop = make(chan struct{})
 	for n, step := range []failpoint.Name{
-		failpoint.NodeSealBefore, failpoint.NodeUnsealBefore, failpoint.NodeSealAfter, failpoint.NodeUnsealAfter,
+		failpoint.BeforeSealCommit, failpoint.BeforeUnsealCommit, failpoint.AfterSealCommit,
+		failpoint.AfterUnsealCommit,
 	} {
 		if n%2 == 0 {
 			c.eventually("all peers serve", func() error { return serves(c.all, 3) })

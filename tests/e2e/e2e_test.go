@@ -167,7 +167,7 @@ func TestSlowWrongShare(t *testing.T) {
 	}
 	wrong := make([]byte, 32)
 	wrong[31] = 1
-	if err := liar.Place(ctx, seal.ShareRef{
+	if err := liar.PlaceShare(ctx, seal.ShareRef{
 		Cluster: slots[0].Cluster,
 		Set:     slots[0].Set,
 		Index:   slots[0].Index,

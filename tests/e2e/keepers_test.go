@@ -20,7 +20,7 @@ import (
 func TestSlowRollingKeeperRestart(t *testing.T) {
 	t.Parallel()
 	c := newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3})
-	socket, err := c.Authority.Add(harness.SuperuserPath)
+	socket, err := c.Authority.AddIdentity(harness.SuperuserPath)
 	c.must(err)
 	spikectl := func(args ...string) (string, error) {
 		cmd := exec.Command(filepath.Join(bin, "spikectl"),

@@ -165,7 +165,7 @@ func (c *cluster) client(path string, peers ...int) *client.Client {
 	cl, err := client.New(client.Config{
 		Addresses: urls,
 		Timeout:   timeout,
-		TLS:       c.source(path).Client(func(spiffeid.ID) error { return nil }),
+		TLS:       c.source(path).ClientTLSConfig(func(spiffeid.ID) error { return nil }),
 	})
 	if err != nil {
 		c.t.Fatal(err)

@@ -42,7 +42,7 @@ func newMembership(t testing.TB, o harness.Options) *membership {
 		m.procs[harness.PeerName(i)] = m.Peer(i)
 		m.links[harness.PeerName(i)] = m.PeerAddress(i)
 	}
-	socket, err := m.Authority.Add(harness.SuperuserPath)
+	socket, err := m.Authority.AddIdentity(harness.SuperuserPath)
 	m.must(err)
 	m.env = append(os.Environ(), "SPIFFE_ENDPOINT_SOCKET="+socket, "SPIKE_TRUST_ROOT="+harness.TrustDomain)
 	t.Cleanup(func() {
@@ -76,7 +76,7 @@ func (m *membership) data(id string) string { return m.arg(m.procs[id], "--data-
 func (m *membership) startNewPeer(id string) (address string) {
 	m.t.Helper()
 	like := m.Peer(0)
-	socket, err := m.Authority.Add("/spike/nexus/" + id)
+	socket, err := m.Authority.AddIdentity("/spike/nexus/" + id)
 	m.must(err)
 	api, link, metrics := freeAddress(m.t), freeAddress(m.t), freeAddress(m.t)
 	p := &process.Child{

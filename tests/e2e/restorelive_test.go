@@ -78,8 +78,8 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 		return got["v"], err
 	}
 	for n, step := range []failpoint.Name{
-		failpoint.NodeRestoreBegin, failpoint.NodeRestoreChunk, failpoint.NodeRestoreCommitBefore,
-		failpoint.NodeRestoreCommitAfter,
+		failpoint.AfterLiveRestoreBegin, failpoint.AfterRestoreChunkStaged, failpoint.BeforeLiveRestoreCommit,
+		failpoint.AfterLiveRestoreCommit,
 	} {
 		at := (c.leader(c.all) + n%2) % 3
 		put(fmt.Sprintf("new/%d", n), "x")
@@ -102,7 +102,7 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 			return err
 		})
 		want := "later"
-		if step == failpoint.NodeRestoreCommitAfter {
+		if step == failpoint.AfterLiveRestoreCommit {
 			want = "archived"
 		}
 		if between != want {
@@ -124,7 +124,7 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 	}
 	// The same with the commands of an operator.
 	shipped(put("state", "later"))
-	socket, err := c.Authority.Add(harness.SuperuserPath)
+	socket, err := c.Authority.AddIdentity(harness.SuperuserPath)
 	c.must(err)
 	run := func(args ...string) (string, error) {
 		cmd := exec.Command(filepath.Join(bin, "spikectl"),

@@ -25,7 +25,7 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 	const life = 6 * time.Second
 	c := newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3, SVIDLifetime: life})
 	operator := c.client(harness.SuperuserPath)
-	old, err := c.Authority.Issue(harness.SuperuserPath, time.Hour)
+	old, err := c.Authority.IssueSVID(harness.SuperuserPath, time.Hour)
 	c.must(err)
 	oldBundle := c.Authority.Bundle()
 	if err := readOnce(newHTTPClient(identity.NewSource(old, oldBundle)), c.APIs(0)[0]); err != nil {
@@ -84,10 +84,10 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 	// the clients wait until they know the new authority.
 	asking.Lock()
 	c.must(c.Authority.RotateAuthority())
-	next, err := c.Authority.Issue(harness.SuperuserPath, time.Hour)
+	next, err := c.Authority.IssueSVID(harness.SuperuserPath, time.Hour)
 	c.must(err)
 	for _, s := range sources {
-		verify := s.Client(func(spiffeid.ID) error { return nil }).VerifyConnection
+		verify := s.ClientTLSConfig(func(spiffeid.ID) error { return nil }).VerifyConnection
 		c.eventually("the client knows the new authority", func() error {
 			return verify(tls.ConnectionState{PeerCertificates: next.Certificates})
 		})
@@ -117,7 +117,7 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 func newHTTPClient(as *identity.Source) *http.Client {
 	return &http.Client{
 		Timeout:   timeout,
-		Transport: &http.Transport{TLSClientConfig: as.Client(func(spiffeid.ID) error { return nil })},
+		Transport: &http.Transport{TLSClientConfig: as.ClientTLSConfig(func(spiffeid.ID) error { return nil })},
 	}
 }
 

@@ -111,7 +111,7 @@ func (c *Cluster) start(ctx context.Context) (err error) {
 		Dir:       c.o.Dir,
 		SocketDir: c.path("sockets"),
 		BinDir:    c.o.Binaries,
-		TTL:       c.o.SVIDLifetime,
+		SVIDTTL:   c.o.SVIDLifetime,
 	})
 	if err != nil {
 		return err
@@ -175,15 +175,16 @@ func (c *Cluster) plan(ctx context.Context) error {
 	peers := make([]localcluster.Peer, total)
 	for i := range peers {
 		p := &peers[i]
-		if p.API, err = c.address(i, 8553); err != nil {
+		if p.APIAddress, err = c.address(i, 8553); err != nil {
 			return err
 		}
-		if p.Metrics, err = c.address(i, 9553); err != nil {
+		if p.MetricsAddress, err = c.address(i, 9553); err != nil {
 			return err
 		}
-		c.metrics = append(c.metrics, p.Metrics)
+		c.metrics = append(c.metrics, p.MetricsAddress)
 		p.DataDir = c.DataDir(i)
-		p.Args = slices.Concat(archive, c.o.Args, c.o.ArgsByPeer[PeerName(i)], c.addressArgs(i, listen[i], c.addresses))
+		p.ExtraArgs = slices.Concat(archive, c.o.Args, c.o.ArgsByPeer[PeerName(i)],
+			c.addressArgs(i, listen[i], c.addresses))
 	}
 	if err := c.local.CreateProcesses(keepers, peers); err != nil {
 		return err
@@ -416,7 +417,7 @@ func (c *Cluster) pids() map[int]int {
 
 // Source returns the identity with a SPIFFE path.
 func (c *Cluster) Source(ctx context.Context, path string) (*identity.Source, error) {
-	socket, err := c.Authority.Add(path)
+	socket, err := c.Authority.AddIdentity(path)
 	if err != nil {
 		return nil, err
 	}
@@ -437,7 +438,7 @@ func (c *Cluster) Client(ctx context.Context, path string, peers ...int) (_ *cli
 func (c *Cluster) ClientWith(
 	ctx context.Context, path string, with []func(*client.Config), peers ...int,
 ) (_ *client.Client, done func(), err error) {
-	socket, err := c.Authority.Add(path)
+	socket, err := c.Authority.AddIdentity(path)
 	if err != nil {
 		return nil, nil, err
 	}

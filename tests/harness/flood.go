@@ -100,7 +100,8 @@ func (c *Cluster) Flood(ctx context.Context) (*Flood, error) {
 		if err != nil {
 			return nil, err
 		}
-		identified[i].config, err = withStaticCertificate(source.Client(func(spiffeid.ID) error { return nil }))
+		identified[i].config, err = withStaticCertificate(
+			source.ClientTLSConfig(func(spiffeid.ID) error { return nil }))
 		if err := errors.Join(err, source.Close()); err != nil {
 			return nil, err
 		}

@@ -133,7 +133,7 @@ func (r *release) build(t target) error {
 // documents returns the files that are the same on all platforms.
 func (r *release) documents() (all []file, err error) {
 	for name, make := range map[string]func() (string, error){
-		"spikectl": cli.Manual, "nexus": manualOf(node.NewApp(io.Discard)), "keeper": manualOf(keeper.App(io.Discard)),
+		"spikectl": cli.ManPage, "nexus": manualOf(node.NewApp(io.Discard)), "keeper": manualOf(keeper.App(io.Discard)),
 	} {
 		text, err := make()
 		if err != nil {
@@ -142,7 +142,7 @@ func (r *release) documents() (all []file, err error) {
 		all = append(all, file{"man/" + name + ".1", 0o644, []byte(text)})
 	}
 	for _, shell := range []string{"bash", "zsh", "fish"} {
-		script, err := cli.Completion(shell)
+		script, err := cli.CompletionScript(shell)
 		if err != nil {
 			return nil, err
 		}

@@ -17,8 +17,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// RolePath returns the SPIFFE path of an operator's role.
-func RolePath(role string) string { return "/spike/pilot/role/" + role }
+// SPIFFEPathForRole returns the SPIFFE path of an operator's role.
+func SPIFFEPathForRole(role string) string { return "/spike/pilot/role/" + role }
 
 // BringUp waits until the cluster serves, and returns its status. All peers are unsealed then.
 // It gives a new cluster its root key, and opens a stopped one with its recovery shares. ctx
@@ -31,7 +31,7 @@ func (s *Supervisor) BringUp(ctx context.Context) (types.Status, error) {
 		case <-s.startFailed:
 			cancel(errors.New(s.startFailure))
 		case <-s.stopRequested:
-			cancel(errors.New("a stop was requested"))
+			cancel(errors.New("a stop was requested before the development cluster was ready"))
 		case <-ctx.Done():
 		}
 	}()
@@ -46,13 +46,13 @@ func (s *Supervisor) BringUp(ctx context.Context) (types.Status, error) {
 		return status, fmt.Errorf("the cluster failed to start: %w", err)
 	}
 	s.mu.Lock()
-	s.starting = false
+	s.isStarting = false
 	s.mu.Unlock()
 	return status, nil
 }
 
 func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err error) {
-	cl, done, err := s.Client(ctx, RolePath("superuser"))
+	cl, done, err := s.Client(ctx, SPIFFEPathForRole("superuser"))
 	if err != nil {
 		return status, err
 	}
@@ -64,7 +64,7 @@ func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err erro
 		for _, h := range all {
 			switch {
 			case !h.Formed:
-				return fmt.Errorf("%s is not part of a cluster yet", h.Peer)
+				return fmt.Errorf("peer %s is not part of a cluster yet", h.Peer)
 			case !h.Synced:
 				return fmt.Errorf("%s has not yet confirmed the cluster state with a majority of the peers", h.Peer)
 			}
@@ -176,7 +176,7 @@ func (s *Supervisor) saveRecoveryShares(ctx context.Context, operator *client.Cl
 	if err != nil {
 		return err
 	}
-	cl, done, err := s.Client(ctx, RolePath("recover"))
+	cl, done, err := s.Client(ctx, SPIFFEPathForRole("recover"))
 	if err != nil {
 		return err
 	}
@@ -213,7 +213,7 @@ func (s *Supervisor) saveRecoveryShare(f types.RecoveryFile, key age.Identity) e
 	if err != nil {
 		return err
 	}
-	_, err = share.Write(s.dir.path("recovery"), file.Index, (*[32]byte)(shard), true)
+	_, err = share.Write(s.dir.path("recovery"), file.ShareIndex, (*[32]byte)(shard), true)
 	return err
 }
 
@@ -251,7 +251,7 @@ func (s *Supervisor) unsealWithShares(ctx context.Context, operator *client.Clie
 		return err
 	}
 	defer clear(shares)
-	cl, done, err := s.Client(ctx, RolePath("restore"))
+	cl, done, err := s.Client(ctx, SPIFFEPathForRole("restore"))
 	if err != nil {
 		return err
 	}

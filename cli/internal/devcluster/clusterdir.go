@@ -14,8 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 )
 
-// ErrRunning means that another supervisor uses the directory.
-var ErrRunning = errors.New("a development cluster is already running in this directory")
+// ErrAlreadyRunning means that another supervisor uses the directory.
+var ErrAlreadyRunning = errors.New("a development cluster is already running in this directory")
 
 // clusterDir is the directory of a cluster, locked by this process.
 type clusterDir struct {
@@ -88,7 +88,7 @@ func (h *clusterDir) resolveLayout(o Options) error {
 		flag string
 		want int
 		have *int
-	}{{"peers", o.Peers, &h.layout.Peers}, {"keepers", o.Keepers, &h.layout.Keepers}} {
+	}{{"peers", o.PeerCount, &h.layout.Peers}, {"keepers", o.KeeperCount, &h.layout.Keepers}} {
 		switch {
 		case n.want == 0 || n.want == *n.have:
 		case exists:
@@ -230,7 +230,8 @@ func lockDir(dir string) (*os.File, error) {
 			continue
 		}
 		file.Close()
-		return nil, fmt.Errorf("%w (%s): 'spikectl dev status' shows it, 'spikectl dev down' stops it", ErrRunning, dir)
+		return nil, fmt.Errorf("%w (%s): 'spikectl dev status' shows it, 'spikectl dev down' stops it",
+			ErrAlreadyRunning, dir)
 	}
 }
 

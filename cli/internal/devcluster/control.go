@@ -83,7 +83,7 @@ func (s *Supervisor) handleControlRequest(r controlRequest) (socket string, err 
 	switch r.Op {
 	case "status":
 	case "socket": // identity of a predefined role
-		return s.local.Authority.Add(r.Name)
+		return s.localCluster.Authority.AddIdentity(r.Name)
 	case "identity":
 		return s.AddIdentity(r.Name)
 	case "start":
@@ -95,7 +95,7 @@ func (s *Supervisor) handleControlRequest(r controlRequest) (socket string, err 
 	case "down":
 		s.stopOnce.Do(func() { close(s.stopRequested) })
 	default:
-		err = fmt.Errorf("unknown control request %q", r.Op)
+		err = fmt.Errorf("the development cluster's supervisor got the unknown control request %q", r.Op)
 	}
 	return "", err
 }
@@ -146,17 +146,17 @@ func (r *ControlClient) call(op, name string) (answer controlResponse, err error
 	return answer, nil
 }
 
-// Report describes a supervisor and its processes.
-type Report struct {
+// SupervisorReport describes a supervisor and its processes.
+type SupervisorReport struct {
 	SupervisorPID int            `json:"supervisor"` // process id
 	Layout        Layout         `json:"-"`
 	Processes     []process.Info `json:"processes"`
 }
 
 // Report returns the state of the processes.
-func (r *ControlClient) Report() (Report, error) {
+func (r *ControlClient) Report() (SupervisorReport, error) {
 	a, err := r.call("status", "")
-	return Report{a.SupervisorPID, a.Layout, a.Processes}, err
+	return SupervisorReport{a.SupervisorPID, a.Layout, a.Processes}, err
 }
 
 // ControlProcess starts, stops or kills a process, as op says, and returns its new state.
@@ -184,7 +184,7 @@ func (r *ControlClient) AddIdentity(path string) (string, error) {
 
 // Status returns the status of the cluster itself.
 func (r *ControlClient) Status(ctx context.Context) (types.Status, error) {
-	socket, shape, err := r.IdentitySocket(RolePath("superuser"))
+	socket, shape, err := r.IdentitySocket(SPIFFEPathForRole("superuser"))
 	if err != nil {
 		return types.Status{}, err
 	}
@@ -202,7 +202,7 @@ func (r *ControlClient) AwaitPeer(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	socket, shape, err := r.IdentitySocket(RolePath("superuser"))
+	socket, shape, err := r.IdentitySocket(SPIFFEPathForRole("superuser"))
 	if err != nil {
 		return err
 	}
@@ -214,7 +214,7 @@ func (r *ControlClient) AwaitPeer(ctx context.Context, name string) error {
 	return localcluster.Poll(ctx, func() error {
 		h, err := cl.Health(ctx, 0)
 		if err == nil && (h.Sealed || !h.LeaderKnown) {
-			err = errors.New("the peer is not ready yet")
+			err = errors.New("the peer is not ready yet to serve requests")
 		}
 		return err
 	})

@@ -45,9 +45,10 @@ const (
 	maxProcesses = 9 // of each kind; there are enough ports for ten, but not enough room on the screen
 )
 
-// Warning is the text that programs print when they start a development cluster, together with
-// devca.Warning.
-const Warning = "WARNING: this development cluster keeps its recovery shares next to its data (%s), to unseal itself " +
+// DevelopmentWarning is the text that programs print when they start a development cluster, together with
+// devca.DevelopmentWarning.
+const DevelopmentWarning = "WARNING: this development cluster keeps its recovery shares next to its data (%s), to " +
+	"unseal itself " +
 	"after a full stop. Everyone who can read that directory can read every secret. A real cluster must never do this."
 
 // Layout describes a cluster. It stays in the directory while the cluster is stopped.
@@ -68,15 +69,15 @@ type Layout struct {
 // Ports of peer i and Keeper i, relative to BasePort + 10·(i-1). With the default base port,
 // nexus-1 has 8553 and 8555, and keeper-1 has 8554, as in SPIKE.
 const (
-	portAPI = iota
-	portKeeper
-	portPeer
-	portMetrics
-	portBackend      // of store i
-	portS3           // of the gateway, with i = 1
-	portGatewayAdmin // likewise
-	portClaim        // held by the supervisor: see claimPorts
-	portStep         = 10
+	apiPortOffset = iota
+	keeperPortOffset
+	peerPortOffset
+	metricsPortOffset
+	backendPortOffset // of store i
+	portS3            // of the gateway, with i = 1
+	portGatewayAdmin  // likewise
+	portClaim         // held by the supervisor: see claimPorts
+	portStep          = 10
 )
 
 func (s Layout) address(i, what int) string {
@@ -84,7 +85,7 @@ func (s Layout) address(i, what int) string {
 }
 
 // APIURL returns the address of peer i's API. Peers are numbered from 1.
-func (s Layout) APIURL(i int) string { return "https://" + s.address(i, portAPI) }
+func (s Layout) APIURL(i int) string { return "https://" + s.address(i, apiPortOffset) }
 
 // APIURLs returns the addresses of all peers' APIs.
 func (s Layout) APIURLs() (list []string) {
@@ -97,16 +98,16 @@ func (s Layout) APIURLs() (list []string) {
 // ports returns every address with its purpose.
 func (s Layout) ports() (list [][2]string) {
 	for i := 1; i <= s.Peers; i++ {
-		list = append(list, [2]string{s.address(i, portAPI), fmt.Sprintf("the API of nexus-%d", i)},
-			[2]string{s.address(i, portPeer), fmt.Sprintf("the peer link of nexus-%d", i)},
-			[2]string{s.address(i, portMetrics), fmt.Sprintf("the metrics of nexus-%d", i)})
+		list = append(list, [2]string{s.address(i, apiPortOffset), fmt.Sprintf("the API of nexus-%d", i)},
+			[2]string{s.address(i, peerPortOffset), fmt.Sprintf("the peer link of nexus-%d", i)},
+			[2]string{s.address(i, metricsPortOffset), fmt.Sprintf("the metrics of nexus-%d", i)})
 	}
 	for i := 1; i <= s.Keepers; i++ {
-		list = append(list, [2]string{s.address(i, portKeeper), fmt.Sprintf("keeper-%d", i)})
+		list = append(list, [2]string{s.address(i, keeperPortOffset), fmt.Sprintf("keeper-%d", i)})
 	}
 	if s.WithGateway {
 		for i, store := range devBackends {
-			list = append(list, [2]string{s.address(i+1, portBackend), "the store " + store.name})
+			list = append(list, [2]string{s.address(i+1, backendPortOffset), "the store " + store.name})
 		}
 		list = append(list, [2]string{s.address(1, portS3), "the S3 port of the gateway"},
 			[2]string{s.address(1, portGatewayAdmin), "the control port of the gateway"})

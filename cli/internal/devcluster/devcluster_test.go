@@ -105,7 +105,7 @@ func TestClusterLifecycle(t *testing.T) {
 	t.Parallel()
 	var w logRecorder
 	o := options(t, &w)
-	o.Peers = 1
+	o.PeerCount = 1
 	s := open(t, o)
 	status, err := s.BringUp(testContext(t))
 	if err != nil {
@@ -114,7 +114,7 @@ func TestClusterLifecycle(t *testing.T) {
 	if len(status.Peers) != 1 || len(status.Keepers) != 3 || status.Threshold != 2 {
 		t.Fatalf("%+v", status)
 	}
-	cl, done, err := s.Client(testContext(t), RolePath("superuser"))
+	cl, done, err := s.Client(testContext(t), SPIFFEPathForRole("superuser"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -144,7 +144,7 @@ func TestClusterLifecycle(t *testing.T) {
 	if p, err := r.ControlProcess("start", "keeper-2"); err != nil || p.State != process.Running || p.PID == 0 {
 		t.Errorf("%+v, %v", p, err)
 	}
-	if _, err := Open(t.Context(), o); !errors.Is(err, ErrRunning) {
+	if _, err := Open(t.Context(), o); !errors.Is(err, ErrAlreadyRunning) {
 		t.Errorf("a second supervisor: %v", err)
 	}
 
@@ -200,7 +200,7 @@ func TestClusterLifecycle(t *testing.T) {
 }
 
 func read(t *testing.T, s *Supervisor) (map[string]string, types.SecretResponse, error) {
-	cl, done, err := s.Client(testContext(t), RolePath("superuser"))
+	cl, done, err := s.Client(testContext(t), SPIFFEPathForRole("superuser"))
 	if err != nil {
 		return nil, types.SecretResponse{}, err
 	}
@@ -229,7 +229,7 @@ func TestForcedCloseKillsStuckProcess(t *testing.T) {
 	t.Parallel()
 	var w logRecorder
 	o := options(t, &w)
-	o.Peers, o.Keepers = 1, 1
+	o.PeerCount, o.KeeperCount = 1, 1
 	o.BinDir = writeFakePrograms(t, "trap '' TERM; while :; do sleep 1; done", "exec sleep 60")
 	s := open(t, o)
 	hurry := make(chan struct{})
@@ -299,7 +299,7 @@ func TestClusterDir(t *testing.T) {
 	// Not parallel: another test could take the ports while the home is closed.
 	var w logRecorder
 	o := options(t, &w)
-	o.Peers = 5
+	o.PeerCount = 5
 	h, err := openClusterDir(o)
 	if err != nil {
 		t.Fatal(err)
@@ -311,7 +311,8 @@ func TestClusterDir(t *testing.T) {
 
 	o.BasePort = KeepPorts
 	for _, change := range []func(*Options){
-		func(o *Options) { o.Peers = 3 }, func(o *Options) { o.Keepers = 1 }, func(o *Options) { o.BasePort = 80 },
+		func(o *Options) { o.PeerCount = 3 }, func(o *Options) { o.KeeperCount = 1 },
+		func(o *Options) { o.BasePort = 80 },
 	} {
 		bad := o
 		change(&bad)
@@ -319,7 +320,7 @@ func TestClusterDir(t *testing.T) {
 			t.Errorf("%+v was accepted", bad)
 		}
 	}
-	o.Peers = 0
+	o.PeerCount = 0
 	o.BasePort, o.TemporaryPorts = FreePorts, true
 	passing, err := openClusterDir(o)
 	if err != nil {

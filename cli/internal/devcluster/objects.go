@@ -73,19 +73,19 @@ func (s *Supervisor) planGateway() error {
 		if err != nil {
 			return err
 		}
-		address := s.layout.address(i+1, portBackend)
-		child := s.local.NewChild(storeProgram, store.name, address, "--port", address,
+		address := s.layout.address(i+1, backendPortOffset)
+		child := s.localCluster.NewChild(storeProgram, store.name, address, "--port", address,
 			"--cert", certificate, "--key", key, "--keep-alive", "--quiet",
 			"posix", s.dir.path("stores", store.name))
 		child.Env = append(child.Env, "ROOT_ACCESS_KEY_ID="+backendAccessKeyID, "ROOT_SECRET_ACCESS_KEY="+password)
-		s.backends = append(s.backends, child)
+		s.backendProcesses = append(s.backendProcesses, child)
 	}
-	socket, err := s.local.Authority.Add(identity.GatewayPath)
+	socket, err := s.localCluster.Authority.AddIdentity(identity.GatewayPath)
 	if err != nil {
 		return err
 	}
 	address := s.layout.address(1, portS3)
-	s.gateways = append(s.gateways, s.local.NewChild(gatewayProgram, gatewayName, address,
+	s.gatewayProcesses = append(s.gatewayProcesses, s.localCluster.NewChild(gatewayProgram, gatewayName, address,
 		"--address", strings.Join(s.layout.APIURLs(), ","), "--trust-root", localcluster.TrustDomain,
 		"--endpoint-socket", socket, "--data-dir", s.dir.path(gatewayName),
 		"--listen", address, "--control-listen", s.layout.address(1, portGatewayAdmin),
@@ -96,7 +96,7 @@ func (s *Supervisor) planGateway() error {
 // bringUpGateway starts the gateway last, because it needs its secrets and its stores at once.
 func (s *Supervisor) bringUpGateway(ctx context.Context) error {
 	s.options.Logf("starting %d stores …", len(devBackends))
-	for _, store := range s.backends {
+	for _, store := range s.backendProcesses {
 		if err := store.Start(); err != nil {
 			return err
 		}
@@ -104,26 +104,26 @@ func (s *Supervisor) bringUpGateway(ctx context.Context) error {
 	if err := s.writeGatewaySecrets(ctx); err != nil {
 		return fmt.Errorf("failed to write the gateway's secrets: %w", err)
 	}
-	for _, store := range s.backends {
+	for _, store := range s.backendProcesses {
 		if err := awaitPort(ctx, store.Info()); err != nil {
 			return err
 		}
 	}
 	s.options.Logf("waiting until the gateway has probed the stores …")
-	socket, err := s.local.Authority.Add(RolePath("superuser"))
+	socket, err := s.localCluster.Authority.AddIdentity(SPIFFEPathForRole("superuser"))
 	if err != nil {
 		return err
 	}
 	if err := s.Start(gatewayName); err != nil {
 		return err
 	}
-	return awaitGateway(ctx, socket, s.Layout(), s.gateways[0].Info())
+	return awaitGateway(ctx, socket, s.Layout(), s.gatewayProcesses[0].Info())
 }
 
 // writeGatewaySecrets writes the gateway's policy and secrets. It creates secrets only until that has
 // succeeded once, so that a store or a workload that the user has removed stays removed.
 func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
-	cl, done, err := s.Client(ctx, RolePath("superuser"))
+	cl, done, err := s.Client(ctx, SPIFFEPathForRole("superuser"))
 	if err != nil {
 		return err
 	}
@@ -142,7 +142,7 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 		return err
 	}
 	secrets := map[string]map[string]string{"objects/workloads/dev": {
-		"spiffeid": "exact:" + spiffeIDPrefix + RolePath("superuser"), "tenant": "dev", "right": "own",
+		"spiffeid": "exact:" + spiffeIDPrefix + SPIFFEPathForRole("superuser"), "tenant": "dev", "right": "own",
 	}}
 	for i, store := range devBackends {
 		password, err := s.dir.ensureBackendKey(store.name)
@@ -151,7 +151,7 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 		}
 		path := "objects/stores/" + store.name
 		secrets[path] = map[string]string{
-			"endpoint":    s.backends[i].Address,
+			"endpoint":    s.backendProcesses[i].Address,
 			"access":      backendAccessKeyID,
 			"secret":      password,
 			"authorities": string(authority),
@@ -219,7 +219,7 @@ func awaitGateway(ctx context.Context, socket string, shape Layout, p process.In
 	}
 	defer source.Close()
 	cl := objects.NewClient([]string{shape.GatewayAdminURL()},
-		source.Client(identity.AuthorizeGateway(localcluster.TrustDomain)))
+		source.ClientTLSConfig(identity.AuthorizeGateway(localcluster.TrustDomain)))
 	defer cl.Close()
 	return localcluster.Poll(ctx, func() error {
 		status, err := cl.Status(ctx)
@@ -228,7 +228,8 @@ func awaitGateway(ctx context.Context, socket string, shape Layout, p process.In
 		}
 		for _, store := range status.Backends {
 			if store.State == "probing" {
-				return fmt.Errorf("the gateway is still probing %s; its log is %s", store.Name, p.Log)
+				return fmt.Errorf("the gateway is still probing the S3 backend store %s; its log is %s",
+					store.Name, p.Log)
 			}
 		}
 		return nil
@@ -243,7 +244,7 @@ func (r *ControlClient) AwaitProcess(ctx context.Context, p process.Info) error 
 	case p.Name != gatewayName:
 		return awaitPort(ctx, p)
 	}
-	socket, shape, err := r.IdentitySocket(RolePath("superuser"))
+	socket, shape, err := r.IdentitySocket(SPIFFEPathForRole("superuser"))
 	if err != nil {
 		return err
 	}

@@ -11,7 +11,7 @@ import (
 // processes.
 func (s *Supervisor) planProcesses(ctx context.Context) (err error) {
 	shape := s.layout
-	s.local, err = localcluster.Open(ctx, localcluster.Options{
+	s.localCluster, err = localcluster.Open(ctx, localcluster.Options{
 		Dir:       s.dir.dir,
 		SocketDir: shape.SocketDir,
 		BinDir:    s.options.BinDir,
@@ -21,31 +21,31 @@ func (s *Supervisor) planProcesses(ctx context.Context) (err error) {
 		return err
 	}
 	for _, path := range shape.Identities {
-		if _, err := s.local.Authority.Add(path); err != nil {
+		if _, err := s.localCluster.Authority.AddIdentity(path); err != nil {
 			return err
 		}
 	}
 	var keepers, links []string
 	for i := 1; i <= shape.Keepers; i++ {
-		keepers = append(keepers, shape.address(i, portKeeper))
+		keepers = append(keepers, shape.address(i, keeperPortOffset))
 	}
 	for i := 1; i <= shape.Peers; i++ {
-		links = append(links, localcluster.PeerName(i-1)+"="+shape.address(i, portPeer))
+		links = append(links, localcluster.PeerName(i-1)+"="+shape.address(i, peerPortOffset))
 	}
 	var peers []localcluster.Peer
 	for i := 1; i <= shape.Peers; i++ {
 		peers = append(peers, localcluster.Peer{
-			API:     shape.address(i, portAPI),
-			Metrics: shape.address(i, portMetrics),
-			DataDir: s.dir.path("data", localcluster.PeerName(i-1)),
-			Args: []string{
-				"--peer-listen", shape.address(i, portPeer), "--peers", strings.Join(links, ","),
+			APIAddress:     shape.address(i, apiPortOffset),
+			MetricsAddress: shape.address(i, metricsPortOffset),
+			DataDir:        s.dir.path("data", localcluster.PeerName(i-1)),
+			ExtraArgs: []string{
+				"--peer-listen", shape.address(i, peerPortOffset), "--peers", strings.Join(links, ","),
 				"--archive", "file://" + s.dir.path("archive"),
 				"--drain-grace", "0s",
 			},
 		}) // there is no load balancer that would need time
 	}
-	if err := s.local.CreateProcesses(keepers, peers); err != nil {
+	if err := s.localCluster.CreateProcesses(keepers, peers); err != nil {
 		return err
 	}
 	if shape.WithGateway {
@@ -53,7 +53,7 @@ func (s *Supervisor) planProcesses(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	for _, c := range s.children() {
+	for _, c := range s.childProcesses() {
 		c.OnChange, c.OnUnexpectedExit = s.saveProcessList, s.reportUnexpectedExit
 	}
 	return nil

@@ -19,8 +19,8 @@ import (
 
 // Options selects the cluster to start.
 type Options struct {
-	Dir            string
-	Peers, Keepers int // 0: as in the directory, or 3 in a new one
+	Dir                    string
+	PeerCount, KeeperCount int // 0: as in the directory, or 3 in a new one
 	// BasePort is the first port, or FreePorts or KeepPorts.
 	BasePort int
 	// TemporaryPorts means that BasePort is for this run only. An existing directory keeps its recorded ports.
@@ -37,17 +37,17 @@ type Options struct {
 type Supervisor struct {
 	options         Options
 	dir             *clusterDir
-	local           *localcluster.Cluster // nil if the authority did not start
+	localCluster    *localcluster.Cluster // nil if the authority did not start
 	controlListener net.Listener
 	controlRequests sync.WaitGroup // running requests of the control socket
 
 	// The processes of Options.WithGateway. Open sets them, and BringUp starts them.
-	backends, gateways []*process.Child
+	backendProcesses, gatewayProcesses []*process.Child
 
 	mu            sync.Mutex // guards the fields below, and the files with the layout and the process list
 	layout        Layout
-	closing       bool
-	starting      bool          // the cluster is starting, so the end of a process is an error
+	isClosing     bool
+	isStarting    bool          // the cluster is starting, so the end of a process is an error
 	startFailed   chan struct{} // closed when the first process ends during the start
 	startFailure  string        // description of that end
 	stopOnce      sync.Once
@@ -63,7 +63,7 @@ func Open(ctx context.Context, o Options) (_ *Supervisor, err error) {
 				name, o.BinDir)
 		}
 	}
-	s := &Supervisor{options: o, startFailed: make(chan struct{}), starting: true, stopRequested: make(chan struct{})}
+	s := &Supervisor{options: o, startFailed: make(chan struct{}), isStarting: true, stopRequested: make(chan struct{})}
 	if s.dir, err = openClusterDir(o); err != nil {
 		return nil, err
 	}
@@ -79,20 +79,20 @@ func Open(ctx context.Context, o Options) (_ *Supervisor, err error) {
 	if err := s.serveControl(); err != nil {
 		return nil, err
 	}
-	if err := s.local.Start(); err != nil {
+	if err := s.localCluster.Start(); err != nil {
 		return nil, err
 	}
 	return s, nil
 }
 
-// children returns all processes, peers first.
-func (s *Supervisor) children() []*process.Child {
-	return slices.Concat(s.local.Peers, s.local.Keepers, s.backends, s.gateways)
+// childProcesses returns all processes, peers first.
+func (s *Supervisor) childProcesses() []*process.Child {
+	return slices.Concat(s.localCluster.Peers, s.localCluster.Keepers, s.backendProcesses, s.gatewayProcesses)
 }
 
 func (s *Supervisor) findProcess(name string) (*process.Child, error) {
 	var names []string
-	for _, c := range s.children() {
+	for _, c := range s.childProcesses() {
 		if c.Name == name {
 			return c, nil
 		}
@@ -108,10 +108,10 @@ func (s *Supervisor) Start(name string) error {
 		return err
 	}
 	s.mu.Lock()
-	closing := s.closing
+	closing := s.isClosing
 	s.mu.Unlock()
 	if closing {
-		return errors.New("the cluster is being stopped")
+		return errors.New("the cluster is being stopped, so its processes cannot be started")
 	}
 	return c.Start()
 }
@@ -134,7 +134,7 @@ func (s *Supervisor) Kill(name string) error {
 
 // Processes returns the state of all processes, peers first.
 func (s *Supervisor) Processes() (list []process.Info) {
-	for _, c := range s.children() {
+	for _, c := range s.childProcesses() {
 		list = append(list, c.Info())
 	}
 	return list
@@ -150,7 +150,7 @@ func (s *Supervisor) Layout() Layout {
 // AddIdentity serves an identity and returns the address of its socket. The identity is served
 // again after each start of the cluster.
 func (s *Supervisor) AddIdentity(path string) (string, error) {
-	socket, err := s.local.Authority.Add(path)
+	socket, err := s.localCluster.Authority.AddIdentity(path)
 	if err != nil {
 		return "", err
 	}
@@ -166,7 +166,7 @@ func (s *Supervisor) AddIdentity(path string) (string, error) {
 // Client returns a client with the identity at path. It asks the peers with these numbers (from
 // 1), or all peers if there are none. The caller must run done at the end.
 func (s *Supervisor) Client(ctx context.Context, path string, peers ...int) (_ *client.Client, done func(), err error) {
-	socket, err := s.local.Authority.Add(path)
+	socket, err := s.localCluster.Authority.AddIdentity(path)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -191,7 +191,7 @@ func (s *Supervisor) saveProcessList() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	r := processList{SupervisorPID: os.Getpid()}
-	for _, c := range s.children() {
+	for _, c := range s.childProcesses() {
 		if pid, start, ok := c.PID(); ok {
 			r.Processes = append(r.Processes, processEntry{c.Name, pid, start})
 		}
@@ -205,11 +205,11 @@ func (s *Supervisor) saveProcessList() {
 func (s *Supervisor) reportUnexpectedExit(c *process.Child, how string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closing {
+	if s.isClosing {
 		return
 	}
 	what := fmt.Sprintf("%s ended (%s); its log is %s", c.Name, how, c.LogFile)
-	if s.starting {
+	if s.isStarting {
 		if s.startFailure == "" {
 			s.startFailure = what
 			if words := c.LastLogLine(); words != "" {
@@ -235,24 +235,24 @@ func (s *Supervisor) StopRequested() <-chan struct{} { return s.stopRequested }
 // Closing hurry stops the processes by force.
 func (s *Supervisor) Close(hurry <-chan struct{}) error {
 	s.mu.Lock()
-	if s.closing {
+	if s.isClosing {
 		s.mu.Unlock()
 		return nil
 	}
-	s.closing = true
+	s.isClosing = true
 	s.mu.Unlock()
 	var errs []error
-	if s.local != nil {
+	if s.localCluster != nil {
 		// The gateway needs the stores and the peers to save its catalog.
-		errs = append(errs, stopAll(s.gateways, hurry), stopAll(s.backends, hurry))
-		errs = append(errs, stopAll(s.local.Peers, hurry), stopAll(s.local.Keepers, hurry))
+		errs = append(errs, stopAll(s.gatewayProcesses, hurry), stopAll(s.backendProcesses, hurry))
+		errs = append(errs, stopAll(s.localCluster.Peers, hurry), stopAll(s.localCluster.Keepers, hurry))
 	}
 	if s.controlListener != nil {
 		s.controlListener.Close()
 		s.controlRequests.Wait()
 	}
-	if s.local != nil {
-		s.local.Close()
+	if s.localCluster != nil {
+		s.localCluster.Close()
 	}
 	if err := os.Remove(s.dir.path(processListFile)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		errs = append(errs, err)

@@ -22,7 +22,7 @@ import (
 // Errors of Hidden.
 var (
 	ErrCanceled     = errors.New("the input was canceled")
-	ErrSeveralLines = errors.New("the input has several lines")
+	ErrSeveralLines = errors.New("the input has several lines, but this prompt accepts only one")
 )
 
 // Keys of a terminal in raw mode.

@@ -40,32 +40,40 @@ type Cluster struct {
 // stops, even on a busy machine.
 func PreferFirstPeer(id string, c *cluster.Config) {
 	if id != "n1" {
-		c.Timing = cluster.Timing{Heartbeat: 3 * time.Second, Election: 3 * time.Second, Lease: 1500 * time.Millisecond}
+		c.Timing = cluster.Timing{
+			HeartbeatTimeout:   3 * time.Second,
+			ElectionTimeout:    3 * time.Second,
+			LeaderLeaseTimeout: 1500 * time.Millisecond,
+		}
 	}
 }
 
 // FastTiming is slow enough for a busy machine with the race detector. No test may require that a peer
 // never pauses for so long.
 var FastTiming = cluster.Timing{
-	Heartbeat: 500 * time.Millisecond,
-	Election:  500 * time.Millisecond,
-	Lease:     500 * time.Millisecond,
+	HeartbeatTimeout:   500 * time.Millisecond,
+	ElectionTimeout:    500 * time.Millisecond,
+	LeaderLeaseTimeout: 500 * time.Millisecond,
 }
 
 // SteadyTiming is for tests in which the leader must stay, or a transfer must succeed at the first attempt.
 func SteadyTiming(_ string, c *cluster.Config) {
-	c.Timing = cluster.Timing{Heartbeat: 2 * time.Second, Election: 2 * time.Second, Lease: 2 * time.Second}
+	c.Timing = cluster.Timing{
+		HeartbeatTimeout:   2 * time.Second,
+		ElectionTimeout:    2 * time.Second,
+		LeaderLeaseTimeout: 2 * time.Second,
+	}
 }
 
 // ManualElections is for tests in which no pause of the machine may change the leader. Its timeouts are as long as
 // a test waits for anything, so elections happen only when a test starts one.
 func ManualElections(_ string, c *cluster.Config) {
 	c.Timing = cluster.Timing{
-		Heartbeat:   time.Minute,
-		Election:    time.Minute,
-		Lease:       time.Minute,
-		DiskStall:   time.Minute,
-		DiskTimeout: time.Minute,
+		HeartbeatTimeout:   time.Minute,
+		ElectionTimeout:    time.Minute,
+		LeaderLeaseTimeout: time.Minute,
+		DiskStall:          time.Minute,
+		DiskTimeout:        time.Minute,
 	}
 }
 
@@ -274,7 +282,7 @@ func (c *Cluster) Follower() *cluster.Node {
 }
 
 // Propose proposes s at the peer n until it is applied.
-func (c *Cluster) Propose(n *cluster.Node, s string) cluster.Result {
+func (c *Cluster) Propose(n *cluster.Node, s string) cluster.ProposalResult {
 	c.T.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
@@ -293,7 +301,7 @@ func (c *Cluster) Propose(n *cluster.Node, s string) cluster.Result {
 			c.T.Fatalf("propose %.40q at %s: its outcome is unknown, and %v", s, n.ID(), err)
 		}
 		if c.Journals[n.ID()].Has(s) {
-			return cluster.Result{Index: index}
+			return cluster.ProposalResult{Index: index}
 		}
 	}
 }
@@ -306,7 +314,7 @@ func (c *Cluster) WaitInSync() []string {
 		first = nil
 		for id, n := range c.Nodes {
 			all := c.Journals[id].All()
-			if n.Applied() < c.Journals[id].Last() { // the node counts a command after the journal has it
+			if n.AppliedIndex() < c.Journals[id].Last() { // the node counts a command after the journal has it
 				return false
 			}
 			if first == nil {

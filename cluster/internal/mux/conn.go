@@ -12,7 +12,7 @@ import (
 // Conn is an authenticated connection.
 type Conn struct {
 	*tls.Conn
-	id                string
+	peerID            string
 	mux               *Mux
 	isRaft            bool // carries Raft's messages
 	isRequestResponse bool // dialed, and not for gRPC: each request waits for the answer to the previous one
@@ -54,11 +54,11 @@ func (c *Conn) Close() error {
 // closeIfNotMember closes a connection for Raft when the other side is not a member. The library itself
 // believes every sender.
 func (c *Conn) closeIfNotMember() error {
-	if !c.isRaft || c.mux.directory.IsMember(c.id) {
+	if !c.isRaft || c.mux.directory.IsMember(c.peerID) {
 		return nil
 	}
 	_ = c.Close()
-	return notMemberError(c.id)
+	return notMemberError(c.peerID)
 }
 
 // Read drops what arrives for Raft after the sender was removed.
@@ -98,7 +98,7 @@ func (p *Mux) trackConn(t *tls.Conn, id string, accepted bool) (*Conn, error) {
 	protocol := t.ConnectionState().NegotiatedProtocol
 	c := &Conn{
 		Conn:              t,
-		id:                id,
+		peerID:            id,
 		mux:               p,
 		isRaft:            protocol == alpnRaft,
 		isRequestResponse: !accepted && protocol != alpnRPC,

@@ -21,7 +21,7 @@ func (p *Mux) dial(ctx context.Context, id, alpn string) (*Conn, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	type result struct {
-		c       *Conn
+		conn    *Conn
 		address string
 		err     error
 	}
@@ -56,11 +56,11 @@ func (p *Mux) dial(ctx context.Context, id, alpn string) (*Conn, error) {
 				go func() { // waits for the other attempts, which ctx ends
 					for range inFlight {
 						if late := <-results; late.err == nil {
-							_ = late.c.Close()
+							_ = late.conn.Close()
 						}
 					}
 				}()
-				return r.c, nil
+				return r.conn, nil
 			}
 			failed = append(failed, r.err)
 			switch {
@@ -131,7 +131,7 @@ func (p *Mux) dialAt(ctx context.Context, id, address, alpn string) (*Conn, erro
 		return fail(fmt.Errorf("%w: %w", ErrWrongPeer, err))
 	}
 	if got != id {
-		return fail(fmt.Errorf("%w: its certificate is for %q", ErrWrongPeer, got))
+		return fail(fmt.Errorf("%w: its certificate is for %q, not for the peer that was dialed", ErrWrongPeer, got))
 	}
 	if state.NegotiatedProtocol != alpn {
 		return fail(fmt.Errorf("the peer does not support protocol %s", alpn))

@@ -32,7 +32,7 @@ func (p *Mux) Serve(
 	answer func(from string, q readindex.Query) readindex.Response,
 ) {
 	p.handleQuery = answer
-	p.server = grpc.NewServer(
+	p.grpcServer = grpc.NewServer(
 		grpc.Creds(handshakeCredentials{}),
 		grpc.MaxRecvMsgSize(MaxMessageBytes),
 		grpc.MaxSendMsgSize(MaxMessageBytes),
@@ -46,19 +46,19 @@ func (p *Mux) Serve(
 			MaxConnectionAgeGrace: time.Minute,
 		}),
 	)
-	peerpb.RegisterPeerServer(p.server, service)
+	peerpb.RegisterPeerServer(p.grpcServer, service)
 	p.wg.Go(p.runAccept)
-	p.wg.Go(func() { _ = p.server.Serve(p.rpc) })
+	p.wg.Go(func() { _ = p.grpcServer.Serve(p.rpcListener) })
 }
 
 // CallerID returns the id of the calling peer, as its certificate has it.
 func CallerID(ctx context.Context) (string, error) {
 	if p, ok := peer.FromContext(ctx); ok {
 		if a, ok := p.AuthInfo.(peerAuthInfo); ok {
-			return a.id, nil
+			return a.peerID, nil
 		}
 	}
-	return "", status.Error(codes.Unauthenticated, "the connection has no peer identity")
+	return "", status.Error(codes.Unauthenticated, "the connection has no peer identity from a TLS handshake")
 }
 
 // Query sends the peer id a short query. ctx must have a deadline.
@@ -75,32 +75,34 @@ type grpcClients struct {
 }
 
 type clientKey struct {
-	id     string
+	peerID string
 	isBulk bool
 }
 
 // ControlConn returns the connection for short queries to the peer id. It dials at the first call.
 func (p *Mux) ControlConn(id string) (*grpc.ClientConn, error) {
-	return p.grpcClient(clientKey{id: id})
+	return p.grpcClient(clientKey{peerID: id})
 }
 
 func (p *Mux) grpcClient(key clientKey) (*grpc.ClientConn, error) {
-	p.clients.mu.Lock()
-	defer p.clients.mu.Unlock()
-	if p.clients.closed {
+	p.grpcClients.mu.Lock()
+	defer p.grpcClients.mu.Unlock()
+	if p.grpcClients.closed {
 		return nil, ErrStopped
 	}
-	if c := p.clients.conns[key]; c != nil {
+	if c := p.grpcClients.conns[key]; c != nil {
 		return c, nil
 	}
-	if len(p.directory.Addresses(key.id)) == 0 {
-		return nil, fmt.Errorf("%w: %q", ErrUnknownPeer, key.id)
+	if len(p.directory.Addresses(key.peerID)) == 0 {
+		return nil, fmt.Errorf("%w: %q", ErrUnknownPeer, key.peerID)
 	}
-	c, err := p.newGRPCClient(key.id, func(ctx context.Context) (*Conn, error) { return p.dial(ctx, key.id, alpnRPC) })
+	c, err := p.newGRPCClient(key.peerID, func(ctx context.Context) (*Conn, error) {
+		return p.dial(ctx, key.peerID, alpnRPC)
+	})
 	if err != nil {
 		return nil, err
 	}
-	p.clients.conns[key] = c
+	p.grpcClients.conns[key] = c
 	return c, nil
 }
 
@@ -175,7 +177,7 @@ type handshakeCredentials struct{}
 
 type peerAuthInfo struct {
 	credentials.CommonAuthInfo
-	id string
+	peerID string
 }
 
 func (peerAuthInfo) AuthType() string { return "spike-peer" }
@@ -185,7 +187,7 @@ func (handshakeCredentials) authInfo(c net.Conn) (net.Conn, credentials.AuthInfo
 	if !ok {
 		return nil, nil, ErrWrongPeer
 	}
-	return p, peerAuthInfo{credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}, p.id}, nil
+	return p, peerAuthInfo{credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}, p.peerID}, nil
 }
 
 func (s handshakeCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {

@@ -33,22 +33,22 @@ const (
 
 var errMalformedHello = errors.New("malformed Raft handshake")
 
-type hello struct {
-	cluster     [16]byte
-	incarnation uint64
-	from, to    string
+type helloMessage struct {
+	clusterID            [16]byte
+	incarnation          uint64
+	fromPeerID, toPeerID string
 }
 
-func (h hello) encode() []byte {
+func (h helloMessage) encode() []byte {
 	b := append([]byte(nil), helloMagic...)
 	b = append(b, helloVersion)
-	b = append(b, h.cluster[:]...)
+	b = append(b, h.clusterID[:]...)
 	b = binary.BigEndian.AppendUint64(b, h.incarnation)
-	b = append(append(b, byte(len(h.from))), h.from...)
-	return append(append(b, byte(len(h.to))), h.to...)
+	b = append(append(b, byte(len(h.fromPeerID))), h.fromPeerID...)
+	return append(append(b, byte(len(h.toPeerID))), h.toPeerID...)
 }
 
-func readHello(r io.Reader) (h hello, err error) {
+func readHello(r io.Reader) (h helloMessage, err error) {
 	var head [4 + 1 + 16 + 8]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
 		return h, err
@@ -56,7 +56,7 @@ func readHello(r io.Reader) (h hello, err error) {
 	if !bytes.Equal(head[:4], helloMagic) || head[4] != helloVersion {
 		return h, errMalformedHello
 	}
-	copy(h.cluster[:], head[5:])
+	copy(h.clusterID[:], head[5:])
 	h.incarnation = binary.BigEndian.Uint64(head[21:])
 	id := func() string {
 		var n [1]byte
@@ -73,8 +73,8 @@ func readHello(r io.Reader) (h hello, err error) {
 		_, err = io.ReadFull(r, b)
 		return string(b)
 	}
-	h.from = id()
-	h.to = id()
+	h.fromPeerID = id()
+	h.toPeerID = id()
 	return h, err
 }
 
@@ -88,16 +88,19 @@ func (p *Mux) acceptHello(c *Conn) error {
 	id, inc, ok := p.directory.Identity()
 	code, why := helloOK, error(nil)
 	switch {
-	case h.from != c.id:
-		code, why = helloWrongSender, fmt.Errorf("%w: its handshake claims the id %q", ErrWrongPeer, h.from)
-	case h.to != p.ID:
-		code, why = helloWrongRecipient, fmt.Errorf("%w: its handshake is addressed to %q", ErrWrongPeer, h.to)
+	case h.fromPeerID != c.peerID:
+		code, why = helloWrongSender,
+			fmt.Errorf("%w: its handshake claims the id %q, which differs from its certificate",
+				ErrWrongPeer, h.fromPeerID)
+	case h.toPeerID != p.ID:
+		code, why = helloWrongRecipient, fmt.Errorf("%w: its handshake is addressed to %q, not to this peer",
+			ErrWrongPeer, h.toPeerID)
 	case !ok || !p.directory.IsRaftRunning():
 		code, why = helloNotReady, ErrNotReady
-	case h.cluster != id || h.incarnation != inc:
+	case h.clusterID != id || h.incarnation != inc:
 		code, why = helloForeignCluster, fmt.Errorf(
 			"%w: the remote peer belongs to cluster %x incarnation %d, this peer to %x incarnation %d",
-			ErrForeignData, h.cluster, h.incarnation, id, inc)
+			ErrForeignData, h.clusterID, h.incarnation, id, inc)
 	}
 	if _, err := c.Write([]byte{code}); err != nil {
 		return err
@@ -109,7 +112,7 @@ func (p *Mux) acceptHello(c *Conn) error {
 func (p *Mux) sendHello(c *Conn) error {
 	cluster, inc, _ := p.directory.Identity()
 	_ = c.SetDeadline(time.Now().Add(p.DialTimeout))
-	if _, err := c.Write(hello{cluster, inc, p.ID, c.id}.encode()); err != nil {
+	if _, err := c.Write(helloMessage{cluster, inc, p.ID, c.peerID}.encode()); err != nil {
 		return err
 	}
 	var code [1]byte

@@ -15,8 +15,8 @@ import (
 // request and its answer.
 type idleTimeoutConn struct {
 	net.Conn
-	idleTimeout time.Duration // longest time without progress; 0: no limit
-	unacked     int           // bytes in flight at the last check; -1: no check since a long write
+	idleTimeout      time.Duration // longest time without progress; 0: no limit
+	lastUnackedBytes int           // bytes in flight at the last check; -1: no check since a long write
 }
 
 // largeWriteBytes is larger than a heartbeat, so that the wait for the answer to a heartbeat is not
@@ -40,7 +40,7 @@ func (c *idleTimeoutConn) extendDeadline() {
 
 func (c *idleTimeoutConn) Write(b []byte) (int, error) {
 	if len(b) > largeWriteBytes {
-		c.unacked = -1
+		c.lastUnackedBytes = -1
 	}
 	written := 0
 	for {
@@ -74,7 +74,7 @@ func (c *idleTimeoutConn) Read(b []byte) (int, error) {
 // write does not show that, because a socket accepts megabytes at once and sends them as fast as
 // the link allows.
 func (c *idleTimeoutConn) hasAckProgress() bool {
-	before := c.unacked
-	c.unacked = unacked(c.Conn)
-	return c.unacked >= 0 && (before < 0 || c.unacked < before)
+	before := c.lastUnackedBytes
+	c.lastUnackedBytes = unackedBytes(c.Conn)
+	return c.lastUnackedBytes >= 0 && (before < 0 || c.lastUnackedBytes < before)
 }

@@ -95,11 +95,11 @@ type Mux struct {
 	directory Directory
 	dialCtx   context.Context // ends Raft's dials
 
-	raft, rpc   *chanListener
-	server      *grpc.Server // nil until Serve
-	clients     grpcClients
-	queryClient *readindex.Client
-	handleQuery func(from string, q readindex.Query) readindex.Response
+	raftListener, rpcListener *chanListener
+	grpcServer                *grpc.Server // nil until Serve
+	grpcClients               grpcClients
+	queryClient               *readindex.Client
+	handleQuery               func(from string, q readindex.Query) readindex.Response
 
 	limiter *connlimit.Listener
 
@@ -113,9 +113,9 @@ type Mux struct {
 func New(ctx context.Context, c Config, d Directory) *Mux {
 	p := &Mux{
 		Config: c, directory: d, dialCtx: ctx,
-		raft: newChanListener(c.ID), rpc: newChanListener(c.ID),
-		clients: grpcClients{conns: make(map[clientKey]*grpc.ClientConn)},
-		conns:   make(map[*Conn]struct{}),
+		raftListener: newChanListener(c.ID), rpcListener: newChanListener(c.ID),
+		grpcClients: grpcClients{conns: make(map[clientKey]*grpc.ClientConn)},
+		conns:       make(map[*Conn]struct{}),
 	}
 	p.queryClient = readindex.NewClient(func(ctx context.Context, id string) (net.Conn, error) {
 		ctx, cancel := context.WithTimeout(ctx, p.DialTimeout)
@@ -166,7 +166,9 @@ func (p *Mux) identifyPeer(state tls.ConnectionState) (id string, reserved bool,
 	return id, member, nil
 }
 
-func notMemberError(id string) error { return fmt.Errorf("%w: %q is not a member", ErrWrongPeer, id) }
+func notMemberError(id string) error {
+	return fmt.Errorf("%w: %q is not a member of this Raft cluster", ErrWrongPeer, id)
+}
 
 // CloseNonMemberConns closes Raft's connections with peers that are no longer members. Such a connection carries
 // nothing in any case, but an idle one would stay open.
@@ -204,7 +206,7 @@ func (p *Mux) dispatchConn(t *tls.Conn) {
 	if err != nil {
 		return
 	}
-	to := p.rpc
+	to := p.rpcListener
 	switch t.ConnectionState().NegotiatedProtocol {
 	case alpnReadIndex:
 		readindex.Serve(c, func(q readindex.Query) readindex.Response { return p.handleQuery(id, q) })
@@ -217,7 +219,7 @@ func (p *Mux) dispatchConn(t *tls.Conn) {
 			return
 		}
 		_ = c.SetDeadline(time.Time{})
-		to = p.raft
+		to = p.raftListener
 	}
 	if !to.put(c) {
 		_ = c.Close()
@@ -240,17 +242,17 @@ func (p *Mux) ConnStats() connlimit.Stats { return p.limiter.Stats() }
 
 // Close ends the calls and then all connections. It waits for the port's goroutines.
 func (p *Mux) Close() {
-	if p.server != nil {
-		p.server.Stop()
+	if p.grpcServer != nil {
+		p.grpcServer.Stop()
 	}
-	p.clients.close()
+	p.grpcClients.close()
 	p.queryClient.Close()
 	p.mu.Lock()
 	p.closed = true
 	p.mu.Unlock()
 	_ = p.limiter.Close()
-	_ = p.raft.Close()
-	_ = p.rpc.Close()
+	_ = p.raftListener.Close()
+	_ = p.rpcListener.Close()
 	for _, c := range p.openConns() {
 		_ = c.Close()
 	}

@@ -56,17 +56,17 @@ func (p *Mux) serving() *Mux {
 		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 			return next(ctx, req)
 		}, func(from string, _ readindex.Query) readindex.Response {
-			return readindex.Response{Index: uint64(len(from))}
+			return readindex.Response{ReadIndex: uint64(len(from))}
 		})
 	return p
 }
 
 func TestGoldenHello(t *testing.T) {
-	testkit.CheckGolden(t, "hello", hello{clusterID, 3, "n1", "n2"}.encode())
+	testkit.CheckGolden(t, "hello", helloMessage{clusterID, 3, "n1", "n2"}.encode())
 }
 
 func FuzzHello(f *testing.F) {
-	f.Add(hello{[16]byte{1}, 2, "a", "b"}.encode())
+	f.Add(helloMessage{[16]byte{1}, 2, "a", "b"}.encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		h, err := readHello(bytes.NewReader(b))
 		if err == nil && !bytes.HasPrefix(b, h.encode()) {
@@ -108,7 +108,7 @@ func TestWrongIdentityIsRefusedOnAccept(t *testing.T) {
 	ca, members := testkit.NewAuthority(t), fakeDirectory{"n2": "b:2", "n3": "c:3"}
 	members.open(t, "n1", ca.Identity(t, "n1")).serving()
 	address := members["n1"]
-	good := hello{clusterID, 3, "n2", "n1"}
+	good := helloMessage{clusterID, 3, "n2", "n1"}
 
 	for name, who := range map[string]*testkit.Identity{
 		"not a member": ca.Identity(t, "n9"),
@@ -116,7 +116,7 @@ func TestWrongIdentityIsRefusedOnAccept(t *testing.T) {
 	} {
 		conn, err := rawDial(t, who, address, alpnRaft)
 		if err == nil {
-			_, _ = conn.Write(hello{clusterID, 3, "n9", "n1"}.encode())
+			_, _ = conn.Write(helloMessage{clusterID, 3, "n9", "n1"}.encode())
 			if !refused(conn, helloOK) {
 				t.Errorf("%s: was let in", name)
 			}
@@ -130,10 +130,10 @@ func TestWrongIdentityIsRefusedOnAccept(t *testing.T) {
 		hello []byte
 		code  byte
 	}{
-		"says it is another": {hello{clusterID, 3, "n3", "n1"}.encode(), helloWrongSender},
-		"wants another":      {hello{clusterID, 3, "n2", "n3"}.encode(), helloWrongRecipient},
-		"another cluster":    {hello{[16]byte{1}, 3, "n2", "n1"}.encode(), helloForeignCluster},
-		"another life":       {hello{clusterID, 4, "n2", "n1"}.encode(), helloForeignCluster},
+		"says it is another": {helloMessage{clusterID, 3, "n3", "n1"}.encode(), helloWrongSender},
+		"wants another":      {helloMessage{clusterID, 3, "n2", "n3"}.encode(), helloWrongRecipient},
+		"another cluster":    {helloMessage{[16]byte{1}, 3, "n2", "n1"}.encode(), helloForeignCluster},
+		"another life":       {helloMessage{clusterID, 4, "n2", "n1"}.encode(), helloForeignCluster},
 		"nonsense":           {bytes.Repeat([]byte("x"), 40), helloMalformed},
 	} {
 		conn, err := rawDial(t, n2, address, alpnRaft)
@@ -198,7 +198,7 @@ func TestIdleConnectionsDoNotBlockPeers(t *testing.T) {
 	}
 	conn, err := rawDial(t, ca.Identity(t, "n2"), members["n1"], alpnRaft)
 	testkit.Must(t, err)
-	_, err = conn.Write(hello{clusterID, 3, "n2", "n1"}.encode())
+	_, err = conn.Write(helloMessage{clusterID, 3, "n2", "n1"}.encode())
 	testkit.Must(t, err)
 	var code [1]byte
 	if _, err := io.ReadFull(conn, code[:]); err != nil || code[0] != helloOK {

@@ -17,7 +17,7 @@ type RaftStream struct {
 }
 
 // RaftStream returns the stream with which the library's transport accepts and dials.
-func (p *Mux) RaftStream() RaftStream { return RaftStream{p.raft, p} }
+func (p *Mux) RaftStream() RaftStream { return RaftStream{p.raftListener, p} }
 
 // ServerAddr implements raft.ServerAddressProvider. It makes the library use ids as addresses.
 func (s RaftStream) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {

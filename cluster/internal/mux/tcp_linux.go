@@ -8,9 +8,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// unacked returns how many bytes of a connection the other side has not acknowledged. It returns -1
+// unackedBytes returns how many bytes of a connection the other side has not acknowledged. It returns -1
 // when the system does not tell.
-func unacked(c net.Conn) int {
+func unackedBytes(c net.Conn) int {
 	sc, ok := c.(syscall.Conn)
 	if !ok {
 		return -1

@@ -9,4 +9,4 @@ import (
 
 func setTCPUserTimeout(net.Conn, time.Duration) {}
 
-func unacked(net.Conn) int { return -1 }
+func unackedBytes(net.Conn) int { return -1 }

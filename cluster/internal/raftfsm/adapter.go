@@ -58,21 +58,21 @@ type Snapshot interface {
 // Restore from the goroutine of Start. Any goroutine may call the other methods.
 type Adapter struct {
 	stateMachine    StateMachine
-	fail            func(error) // stops the peer
+	failPeer        func(error) // stops the peer
 	onConfiguration func(index uint64, c raft.Configuration)
 	applyLatency    prometheus.Histogram
 
 	stopped bool // owned by the library's goroutine
 	term    uint64
 
-	applied  atomic.Uint64 // greatest index of a command that sm has applied or restored
-	applySeq atomic.Uint64 // number of times that Apply began or ended; odd during a call
+	appliedIndex atomic.Uint64 // greatest index of a command that sm has applied or restored
+	applySeq     atomic.Uint64 // number of times that Apply began or ended; odd during a call
 
 	mu      sync.Mutex // guards waiters
-	waiters []waiter
+	waiters []applyWaiter
 }
 
-type waiter struct {
+type applyWaiter struct {
 	index uint64
 	ch    chan struct{}
 }
@@ -82,7 +82,7 @@ type waiter struct {
 func New(sm StateMachine, fail func(error), configured func(index uint64, c raft.Configuration)) *Adapter {
 	latency := metrics.NewLatencyHistogram("spike_raft_apply_seconds",
 		"Time that the state machine took to apply a Raft entry.")
-	return &Adapter{stateMachine: sm, fail: fail, onConfiguration: configured, applyLatency: latency}
+	return &Adapter{stateMachine: sm, failPeer: fail, onConfiguration: configured, applyLatency: latency}
 }
 
 // StoreConfiguration implements raft.ConfigurationStore.
@@ -95,8 +95,8 @@ type Result struct {
 	Err     error    // if set, no part of the entry was applied
 }
 
-// Applied returns the index of the last command that was applied or restored.
-func (m *Adapter) Applied() uint64 { return m.applied.Load() }
+// AppliedIndex returns the index of the last command that was applied or restored.
+func (m *Adapter) AppliedIndex() uint64 { return m.appliedIndex.Load() }
 
 // ApplySeq returns how many times Apply began or ended. The number is odd during a call.
 func (m *Adapter) ApplySeq() uint64 { return m.applySeq.Load() }
@@ -113,7 +113,7 @@ func (m *Adapter) Apply(l *raft.Log) any {
 	if err != nil {
 		return m.stop(fmt.Errorf("entry %d: %w; this peer cannot skip the entry and must stop", l.Index, err))
 	}
-	failpoint.Hit(failpoint.ClusterApplyBefore)
+	failpoint.Hit(failpoint.BeforeRaftApply)
 	m.applySeq.Add(1)
 	begun := time.Now()
 	results, err := m.stateMachine.Apply(l.Index, l.Term, commands)
@@ -126,13 +126,13 @@ func (m *Adapter) Apply(l *raft.Log) any {
 		return m.stop(fmt.Errorf("failed to apply log entry %d: %w", l.Index, err))
 	}
 	m.setApplied(l.Index, l.Term)
-	failpoint.Hit(failpoint.ClusterApplyAfter)
+	failpoint.Hit(failpoint.AfterRaftApply)
 	return &Result{Term: l.Term, Results: results}
 }
 
 func (m *Adapter) stop(err error) *Result {
 	m.stopped = true
-	m.fail(err)
+	m.failPeer(err)
 	return &Result{Err: ErrStopped}
 }
 
@@ -140,7 +140,7 @@ func (m *Adapter) setApplied(index, term uint64) {
 	m.term = term
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.applied.Store(index)
+	m.appliedIndex.Store(index)
 	kept := m.waiters[:0]
 	for _, w := range m.waiters {
 		if w.index <= index {
@@ -159,11 +159,11 @@ func (m *Adapter) WaitApplied(index uint64) (<-chan struct{}, func()) {
 	ch := make(chan struct{})
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.applied.Load() >= index {
+	if m.appliedIndex.Load() >= index {
 		close(ch)
 		return ch, func() {}
 	}
-	m.waiters = append(m.waiters, waiter{index, ch})
+	m.waiters = append(m.waiters, applyWaiter{index, ch})
 	return ch, func() {
 		m.mu.Lock()
 		defer m.mu.Unlock()
@@ -185,7 +185,7 @@ func (m *Adapter) Snapshot() (raft.FSMSnapshot, error) {
 	if err != nil {
 		return nil, err
 	}
-	return fsmSnapshot{s, m.applied.Load(), m.term}, nil
+	return fsmSnapshot{s, m.appliedIndex.Load(), m.term}, nil
 }
 
 // Restore implements raft.FSM.
@@ -193,10 +193,10 @@ func (m *Adapter) Restore(rc io.ReadCloser) error {
 	if m.stopped {
 		return ErrStopped // this also prevents a fallback to an older snapshot
 	}
-	failpoint.Hit(failpoint.ClusterRestoreBefore)
+	failpoint.Hit(failpoint.BeforeRaftSnapshotRestore)
 	index, term, err := storage.ReadSnapshotHeader(rc)
-	if err == nil && index < m.applied.Load() { // a reader may have seen later commands
-		err = fmt.Errorf("snapshot index %d is older than the applied index %d", index, m.applied.Load())
+	if err == nil && index < m.appliedIndex.Load() { // a reader may have seen later commands
+		err = fmt.Errorf("snapshot index %d is older than the applied index %d", index, m.appliedIndex.Load())
 	}
 	if err == nil {
 		// The store has checked every byte, so the data is not damaged.
@@ -210,7 +210,7 @@ func (m *Adapter) Restore(rc io.ReadCloser) error {
 		return err
 	}
 	m.setApplied(index, term)
-	failpoint.Hit(failpoint.ClusterRestoreAfter)
+	failpoint.Hit(failpoint.AfterRaftSnapshotRestore)
 	return nil
 }
 
@@ -227,7 +227,7 @@ func (fsmSnapshot) Release() {}
 
 // WriteSnapshot writes a snapshot of state to sink. index and term belong to the last command in state.
 func WriteSnapshot(sink raft.SnapshotSink, state Snapshot, index, term uint64) error {
-	failpoint.Hit(failpoint.ClusterSnapshotBefore)
+	failpoint.Hit(failpoint.BeforeRaftSnapshotWrite)
 	w := bufio.NewWriterSize(sink, 256<<10)
 	_, err := w.Write(storage.EncodeSnapshotHeader(index, term))
 	if err == nil {
@@ -236,7 +236,7 @@ func WriteSnapshot(sink raft.SnapshotSink, state Snapshot, index, term uint64) e
 	if err == nil {
 		err = w.Flush()
 	}
-	failpoint.Hit(failpoint.ClusterSnapshotAfter)
+	failpoint.Hit(failpoint.AfterRaftSnapshotWrite)
 	if err != nil {
 		_ = sink.Cancel()
 		return err

@@ -20,8 +20,8 @@ const envelopeFormat = 1
 const MaxCommands = 256
 
 var (
-	errEnvelopeFormat    = errors.New("unknown format of log entry")
-	errMalformedEnvelope = errors.New("malformed log entry")
+	errEnvelopeFormat    = errors.New("unknown format of log entry in the Raft log")
+	errMalformedEnvelope = errors.New("malformed log entry: its batch of Raft commands cannot be decoded")
 )
 
 // EncodeCommands returns the data of an entry with these commands.

@@ -36,8 +36,8 @@ type slogSink struct {
 }
 
 type recentMessage struct {
-	loggedAt   time.Time
-	suppressed int // messages dropped since the last one that was logged
+	loggedAt        time.Time
+	suppressedCount int // messages dropped since the last one that was logged
 }
 
 // maxRecentMessages limits the number of messages that are remembered.
@@ -60,11 +60,11 @@ func (s *slogSink) shouldSuppress(msg string, args []any) (out bool, count int) 
 	now := s.now()
 	last := s.recent[key]
 	if last != nil && now.Sub(last.loggedAt) < repeatInterval {
-		last.suppressed++
+		last.suppressedCount++
 		return true, 0
 	}
 	if last != nil {
-		count = last.suppressed
+		count = last.suppressedCount
 	}
 	if len(s.recent) >= maxRecentMessages {
 		clear(s.recent)

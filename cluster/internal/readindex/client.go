@@ -37,13 +37,13 @@ type Client struct {
 
 // connPool has the connections to one peer.
 type connPool struct {
-	idle chan net.Conn
+	idleConns chan net.Conn
 
-	mu          sync.Mutex // guards the fields below
-	dials       int
-	nextFailure *dialFailure // of the next dial that fails
-	lastDialErr error        // of the last dial
-	redialAt    time.Time    // no dial before that time
+	mu            sync.Mutex // guards the fields below
+	dialsInFlight int
+	nextFailure   *dialFailure // of the next dial that fails
+	lastDialErr   error        // of the last dial
+	redialAt      time.Time    // no dial before that time
 }
 
 // dialFailure is a dial that failed. Its error is set before the channel is closed.
@@ -119,7 +119,7 @@ func (a *Client) poolFor(id string) *connPool {
 	defer a.mu.Unlock()
 	l := a.pools[id]
 	if l == nil {
-		l = &connPool{idle: make(chan net.Conn, maxIdleConns), nextFailure: newDialFailure()}
+		l = &connPool{idleConns: make(chan net.Conn, maxIdleConns), nextFailure: newDialFailure()}
 		a.pools[id] = l
 	}
 	return l
@@ -128,7 +128,7 @@ func (a *Client) poolFor(id string) *connPool {
 // getConn returns a connection that carries no query.
 func (a *Client) getConn(ctx context.Context, id string, l *connPool) (net.Conn, error) {
 	select {
-	case c := <-l.idle:
+	case c := <-l.idleConns:
 		return c, nil
 	default:
 	}
@@ -137,12 +137,12 @@ func (a *Client) getConn(ctx context.Context, id string, l *connPool) (net.Conn,
 		return nil, err
 	}
 	select {
-	case c := <-l.idle:
+	case c := <-l.idleConns:
 		return c, nil
 	case <-failed.done:
 		return nil, failed.err
 	case <-ctx.Done():
-		return nil, fmt.Errorf("no connection to peer %s yet: %w", id, context.Cause(ctx))
+		return nil, fmt.Errorf("no connection to peer %s yet for read-index queries: %w", id, context.Cause(ctx))
 	}
 }
 
@@ -154,7 +154,7 @@ func (a *Client) startDial(id string, l *connPool) (next *dialFailure, err error
 	if l.lastDialErr != nil && time.Now().Before(l.redialAt) {
 		return nil, l.lastDialErr
 	}
-	if l.dials == maxConcurrentDials {
+	if l.dialsInFlight == maxConcurrentDials {
 		return l.nextFailure, nil
 	}
 	a.mu.Lock()
@@ -162,12 +162,12 @@ func (a *Client) startDial(id string, l *connPool) (next *dialFailure, err error
 	if a.ctx.Err() != nil {
 		return nil, net.ErrClosed
 	}
-	l.dials++
+	l.dialsInFlight++
 	a.wg.Go(func() {
 		c, err := a.dial(a.ctx, id)
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		l.dials--
+		l.dialsInFlight--
 		l.lastDialErr = err
 		if err == nil {
 			l.put(c)
@@ -184,7 +184,7 @@ func (a *Client) startDial(id string, l *connPool) (next *dialFailure, err error
 // put puts a connection aside for the next query.
 func (l *connPool) put(c net.Conn) {
 	select {
-	case l.idle <- c:
+	case l.idleConns <- c:
 	default:
 		_ = c.Close()
 	}
@@ -200,8 +200,8 @@ func (a *Client) Close() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, l := range a.pools {
-		for len(l.idle) > 0 {
-			_ = (<-l.idle).Close()
+		for len(l.idleConns) > 0 {
+			_ = (<-l.idleConns).Close()
 		}
 	}
 }

@@ -31,11 +31,11 @@ const (
 type Query struct {
 	Kind QueryKind
 	// Id and incarnation of the caller's cluster.
-	Cluster     [16]byte
+	ClusterID   [16]byte
 	Incarnation uint64
-	// Applied is the greatest index of a command that the caller has applied. It tells the leader that
+	// AppliedIndex is the greatest index of a command that the caller has applied. It tells the leader that
 	// the caller lags.
-	Applied uint64
+	AppliedIndex uint64
 }
 
 // Rejection is the reason why a peer does not answer a query. It implements error.
@@ -66,11 +66,11 @@ func (r Rejection) Error() string {
 
 // Response is the answer to a query. When Rejection is set, the rest says nothing.
 type Response struct {
-	Rejection Rejection
-	Index     uint64 // for a read to wait for; only in responses to QueryReadIndex
-	Term      uint64 // of the peer; this and the rest only in responses to QueryTerm
-	Applied   uint64 // greatest index of a command that the peer has applied
-	LastIndex uint64 // index of the newest entry of its log
+	Rejection    Rejection
+	ReadIndex    uint64 // for a read to wait for; only in responses to QueryReadIndex
+	Term         uint64 // of the peer; this and the rest only in responses to QueryTerm
+	AppliedIndex uint64 // greatest index of a command that the peer has applied
+	LastIndex    uint64 // index of the newest entry of its log
 }
 
 // Sizes on the wire. Numbers are big endian.
@@ -84,24 +84,24 @@ const (
 
 func (q Query) encode() (b [querySize]byte) {
 	b[0] = byte(q.Kind)
-	copy(b[1:], q.Cluster[:])
+	copy(b[1:], q.ClusterID[:])
 	binary.BigEndian.PutUint64(b[17:], q.Incarnation)
-	binary.BigEndian.PutUint64(b[25:], q.Applied)
+	binary.BigEndian.PutUint64(b[25:], q.AppliedIndex)
 	return b
 }
 
 func decodeQuery(b [querySize]byte) Query {
 	return Query{
-		Kind:        QueryKind(b[0]),
-		Cluster:     [16]byte(b[1:17]),
-		Incarnation: binary.BigEndian.Uint64(b[17:]),
-		Applied:     binary.BigEndian.Uint64(b[25:]),
+		Kind:         QueryKind(b[0]),
+		ClusterID:    [16]byte(b[1:17]),
+		Incarnation:  binary.BigEndian.Uint64(b[17:]),
+		AppliedIndex: binary.BigEndian.Uint64(b[25:]),
 	}
 }
 
 func (a Response) encode() (b [responseSize]byte) {
 	b[0] = byte(a.Rejection)
-	for i, v := range [...]uint64{a.Index, a.Term, a.Applied, a.LastIndex} {
+	for i, v := range [...]uint64{a.ReadIndex, a.Term, a.AppliedIndex, a.LastIndex} {
 		binary.BigEndian.PutUint64(b[1+8*i:], v)
 	}
 	return b
@@ -109,7 +109,7 @@ func (a Response) encode() (b [responseSize]byte) {
 
 func decodeResponse(b [responseSize]byte) Response {
 	at := func(i int) uint64 { return binary.BigEndian.Uint64(b[1+8*i:]) }
-	return Response{Rejection: Rejection(b[0]), Index: at(0), Term: at(1), Applied: at(2), LastIndex: at(3)}
+	return Response{Rejection: Rejection(b[0]), ReadIndex: at(0), Term: at(1), AppliedIndex: at(2), LastIndex: at(3)}
 }
 
 // roundTrip sends one query. Deadline zero means none.

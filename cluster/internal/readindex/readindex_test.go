@@ -17,10 +17,10 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 var someQuestion = Query{
-	Kind:        QueryReadIndex,
-	Cluster:     [16]byte([]byte("0123456789abcdef")),
-	Incarnation: 3,
-	Applied:     1 << 40,
+	Kind:         QueryReadIndex,
+	ClusterID:    [16]byte([]byte("0123456789abcdef")),
+	Incarnation:  3,
+	AppliedIndex: 1 << 40,
 }
 
 func TestWireFormatMatchesGolden(t *testing.T) {
@@ -96,10 +96,10 @@ func asker(t *testing.T, p *peer) func(time.Duration, Query) (Response, error) {
 func TestResponsesMatchTheirQueries(t *testing.T) {
 	t.Parallel()
 	p := &peer{answer: func(q Query) Response {
-		if q.Applied%7 == 0 {
+		if q.AppliedIndex%7 == 0 {
 			time.Sleep(2 * time.Millisecond) // longer than some wait
 		}
-		return Response{Index: q.Applied + 1}
+		return Response{ReadIndex: q.AppliedIndex + 1}
 	}}
 	question := asker(t, p)
 	var wait sync.WaitGroup
@@ -112,10 +112,10 @@ func TestResponsesMatchTheirQueries(t *testing.T) {
 				if i%3 == 0 {
 					within = time.Millisecond
 				}
-				if a, err := question(within, Query{Kind: QueryReadIndex, Applied: applied}); err == nil {
+				if a, err := question(within, Query{Kind: QueryReadIndex, AppliedIndex: applied}); err == nil {
 					good.Add(1)
-					if a.Index != applied+1 {
-						t.Errorf("the answer to %d is %d", applied, a.Index)
+					if a.ReadIndex != applied+1 {
+						t.Errorf("the answer to %d is %d", applied, a.ReadIndex)
 					}
 				}
 				if worker == 0 && i%50 == 0 {
@@ -142,7 +142,7 @@ func TestRejectionsAreErrors(t *testing.T) {
 // dials. When it is back, it is asked again.
 func TestClientReconnectsAfterPeerRestart(t *testing.T) {
 	t.Parallel()
-	p := &peer{answer: func(Query) Response { return Response{Index: 1} }}
+	p := &peer{answer: func(Query) Response { return Response{ReadIndex: 1} }}
 	question := asker(t, p)
 	for range 3 {
 		if _, err := question(time.Minute, someQuestion); err != nil {
@@ -171,7 +171,7 @@ func TestClientReconnectsAfterPeerRestart(t *testing.T) {
 func TestOneOfTwoDialsFails(t *testing.T) {
 	t.Parallel()
 	for range 300 {
-		p := &peer{answer: func(q Query) Response { return Response{Index: 1} }}
+		p := &peer{answer: func(q Query) Response { return Response{ReadIndex: 1} }}
 		both := make(chan struct{})
 		var dials atomic.Int64
 		a := NewClient(func(ctx context.Context, id string) (net.Conn, error) {
@@ -187,7 +187,7 @@ func TestOneOfTwoDialsFails(t *testing.T) {
 			wait.Go(func() {
 				ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 				defer cancel()
-				if answer, err := a.Query(ctx, "n1", someQuestion); err == nil && answer.Index != 1 {
+				if answer, err := a.Query(ctx, "n1", someQuestion); err == nil && answer.ReadIndex != 1 {
 					t.Errorf("the answer is %+v", answer)
 				}
 			})
@@ -207,22 +207,22 @@ func TestLateResponsesKeepTheConnection(t *testing.T) {
 	ended := make(chan struct{})
 	defer close(ended)
 	p := &peer{answer: func(q Query) Response {
-		if q.Applied == late {
+		if q.AppliedIndex == late {
 			<-ended
 		}
-		return Response{Index: q.Applied}
+		return Response{ReadIndex: q.AppliedIndex}
 	}}
 	question := asker(t, p)
 	for i := range uint64(times) {
-		if a, err := question(5*time.Millisecond, Query{Kind: QueryReadIndex, Applied: late}); err == nil {
+		if a, err := question(5*time.Millisecond, Query{Kind: QueryReadIndex, AppliedIndex: late}); err == nil {
 			t.Fatalf("the late answer is %+v", a)
 		}
 		select {
 		case ended <- struct{}{}:
 		case <-time.After(10 * time.Millisecond): // the query ended before it had a connection
 		}
-		if a, err := question(time.Minute, Query{Kind: QueryReadIndex, Applied: 10 + i}); err != nil ||
-			a.Index != 10+i {
+		if a, err := question(time.Minute, Query{Kind: QueryReadIndex, AppliedIndex: 10 + i}); err != nil ||
+			a.ReadIndex != 10+i {
 			t.Fatal(a, err)
 		}
 	}

@@ -19,9 +19,9 @@ import (
 // CommitConflictError means that a leader contradicts entries that this peer knows to be committed.
 // The peer has deleted none of them.
 type CommitConflictError struct {
-	Leader    string // the peer that leads, or "" when it is not known
-	Index     uint64 // first index at which the two differ
-	Committed uint64 // greatest index that this peer knows to be committed
+	Leader        string // the peer that leads, or "" when it is not known
+	ConflictIndex uint64 // first index at which the two differ
+	CommitIndex   uint64 // greatest index that this peer knows to be committed
 }
 
 func (e *CommitConflictError) Error() string {
@@ -33,33 +33,33 @@ func (e *CommitConflictError) Error() string {
 		"the data of one peer was changed, or is an old copy. This peer kept its own data and stopped. "+
 		"Delete nothing on any peer. If other peers stopped with this message too, stop %s and start them again; "+
 		"if they all serve, re-add this one: docs/recovery.md, 'Peers contradict one another'",
-		leader, e.Index, e.Committed, leader)
+		leader, e.ConflictIndex, e.CommitIndex, leader)
 }
 
-// Committed returns the greatest index that was recorded as committed.
-func (s *Log) Committed() uint64 { return s.committed.Load() }
+// CommitIndex returns the greatest index that was recorded as committed.
+func (s *Log) CommitIndex() uint64 { return s.commitIndex.Load() }
 
 // RecordCommitted records durably that the entries up to index are committed. It never goes back.
 func (s *Log) RecordCommitted(index uint64) error {
 	s.commitMu.Lock()
 	defer s.commitMu.Unlock()
-	if index <= s.committed.Load() {
+	if index <= s.commitIndex.Load() {
 		return nil
 	}
 	if err := s.Stable.setCommitted(index); err != nil {
 		return fmt.Errorf("failed to persist the commit index: %w", err)
 	}
-	s.committed.Store(index)
+	s.commitIndex.Store(index)
 	return nil
 }
 
 // readCommitted reads the recorded index when the log is opened.
 func (s *Log) readCommitted() error {
-	index, err := s.Stable.committed()
+	index, err := s.Stable.commitIndex()
 	if err != nil && !errors.Is(err, raftboltdb.ErrKeyNotFound) {
 		return err
 	}
-	s.committed.Store(index)
+	s.commitIndex.Store(index)
 	return nil
 }
 
@@ -70,13 +70,13 @@ func (s *Log) checkCommitConflict(index, term, committed uint64) error {
 	if index > committed || s.GetLog(index, &l) != nil || l.Term == term {
 		return nil // without the entry, nothing can be said
 	}
-	return &CommitConflictError{Index: index, Committed: committed}
+	return &CommitConflictError{ConflictIndex: index, CommitIndex: committed}
 }
 
-// committed returns the greatest index that is known to be committed, by the library or from an
+// commitIndex returns the greatest index that is known to be committed, by the library or from an
 // earlier run.
-func (g *Guard) committed() uint64 {
-	index := g.data.Log.Committed()
+func (g *Guard) commitIndex() uint64 {
+	index := g.data.Log.CommitIndex()
 	if r := g.raft.Load(); r != nil {
 		index = max(index, r.CommitIndex())
 	}
@@ -88,17 +88,17 @@ func (g *Guard) committed() uint64 {
 // log has nothing to delete, although the library may try: see cluster.Node.checkLogAfterSnapshot.
 func (g *Guard) checkDeletable(lo, hi uint64) error {
 	last, err := g.data.Log.LastIndex()
-	committed := g.committed()
+	committed := g.commitIndex()
 	if err != nil || last == 0 || hi < last || lo > committed {
 		return err
 	}
-	return g.recordConflict(&CommitConflictError{Index: lo, Committed: committed})
+	return g.recordConflict(&CommitConflictError{ConflictIndex: lo, CommitIndex: committed})
 }
 
 // ValidateSnapshot returns an CommitConflictError when a leader's snapshot contradicts a committed entry. index
 // and term are those of the last entry that the snapshot covers. The caller must not install it.
 func (g *Guard) ValidateSnapshot(index, term uint64) error {
-	err := g.data.Log.checkCommitConflict(index, term, g.committed())
+	err := g.data.Log.checkCommitConflict(index, term, g.commitIndex())
 	var found *CommitConflictError
 	if errors.As(err, &found) {
 		err = g.recordConflict(found)
@@ -113,5 +113,5 @@ func (g *Guard) recordConflict(e *CommitConflictError) error {
 		_, id := r.LeaderWithID()
 		e.Leader = string(id)
 	}
-	return errors.Join(e, g.data.Log.RecordCommitted(e.Committed))
+	return errors.Join(e, g.data.Log.RecordCommitted(e.CommitIndex))
 }

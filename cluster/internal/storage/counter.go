@@ -7,8 +7,8 @@ import (
 
 // SnapshotCounter counts snapshots of one kind. Safe for concurrent use.
 type SnapshotCounter struct {
-	count        atomic.Uint64
-	nanos, bytes atomic.Int64 // duration and size of the last snapshot
+	count                            atomic.Uint64
+	lastDurationNanos, lastSizeBytes atomic.Int64 // duration and size of the last snapshot
 }
 
 // SnapshotStats holds the values of a SnapshotCounter.
@@ -20,12 +20,12 @@ type SnapshotStats struct {
 
 // Record counts one snapshot.
 func (c *SnapshotCounter) Record(took time.Duration, bytes int64) {
-	c.nanos.Store(int64(took))
-	c.bytes.Store(bytes)
+	c.lastDurationNanos.Store(int64(took))
+	c.lastSizeBytes.Store(bytes)
 	c.count.Add(1)
 }
 
 // Read returns the current values.
 func (c *SnapshotCounter) Read() SnapshotStats {
-	return SnapshotStats{c.count.Load(), time.Duration(c.nanos.Load()), c.bytes.Load()}
+	return SnapshotStats{c.count.Load(), time.Duration(c.lastDurationNanos.Load()), c.lastSizeBytes.Load()}
 }

@@ -93,7 +93,7 @@ func readsBack(t *testing.T, dir string, entries uint64, what string) bool {
 		return false
 	}
 	defer store.bolt.Close()
-	if err := store.verify(context.Background(), 0); err != nil {
+	if err := store.verifyEntries(context.Background(), 0); err != nil {
 		return false
 	}
 	first, err1 := store.FirstIndex()

@@ -19,13 +19,13 @@ import (
 // Guard also ends the goroutine that called the store. Its deferred functions refuse the request
 // that it was about to answer. So nothing is acknowledged after the disk has failed.
 type Guard struct {
-	raft atomic.Pointer[raft.Raft] // nil until SetRaft; before that, errors are returned to the caller
-	fail func(error)               // stops the peer
-	data *Data
+	raft     atomic.Pointer[raft.Raft] // nil until SetRaft; before that, errors are returned to the caller
+	failPeer func(error)               // stops the peer
+	data     *Data
 }
 
 // Guard returns the stores for the library. fail must stop the peer.
-func (d *Data) Guard(fail func(error)) *Guard { return &Guard{fail: fail, data: d} }
+func (d *Data) Guard(fail func(error)) *Guard { return &Guard{failPeer: fail, data: d} }
 
 // SetRaft tells the guard that the library's goroutines run.
 func (g *Guard) SetRaft(r *raft.Raft) { g.raft.Store(r) }
@@ -38,12 +38,12 @@ func (g *Guard) Stable() raft.StableStore { return guardedStable{g.data.Log.Stab
 
 // Snapshots returns the snapshots for the library, and for all other users while the peer runs. It
 // stops the peer when the newest snapshot is damaged.
-func (g *Guard) Snapshots() raft.SnapshotStore { return guardedSnapshots{g.data.Snapshots, g.fail} }
+func (g *Guard) Snapshots() raft.SnapshotStore { return guardedSnapshots{g.data.Snapshots, g.failPeer} }
 
 // abort stops the peer and ends the calling goroutine. It does nothing before SetRaft.
 func (g *Guard) abort(err error) {
 	if g.raft.Load() != nil {
-		g.fail(err)
+		g.failPeer(err)
 		runtime.Goexit()
 	}
 }
@@ -64,12 +64,12 @@ func (s guardedLog) GetLog(index uint64, l *raft.Log) error {
 func (s guardedLog) StoreLog(l *raft.Log) error { return s.StoreLogs([]*raft.Log{l}) }
 
 func (s guardedLog) StoreLogs(logs []*raft.Log) error {
-	failpoint.Hit(failpoint.ClusterLogBefore)
+	failpoint.Hit(failpoint.BeforeRaftLogWrite)
 	err := s.LogCache.StoreLogs(logs)
 	if err != nil {
 		s.guard.abort(fmt.Errorf("failed to write the Raft log: %w", err))
 	}
-	failpoint.Hit(failpoint.ClusterLogAfter)
+	failpoint.Hit(failpoint.AfterRaftLogWrite)
 	return err
 }
 
@@ -86,18 +86,18 @@ func (s guardedLog) DeleteRange(lo, hi uint64) error {
 }
 
 type guardedStable struct {
-	*Stable
+	*StableStore
 	guard *Guard
 }
 
 func (s guardedStable) Get(k []byte) ([]byte, error) {
-	v, err := s.Stable.Get(k)
+	v, err := s.StableStore.Get(k)
 	s.abortOnReadError(err)
 	return v, err
 }
 
 func (s guardedStable) GetUint64(k []byte) (uint64, error) {
-	v, err := s.Stable.GetUint64(k)
+	v, err := s.StableStore.GetUint64(k)
 	s.abortOnReadError(err)
 	return v, err
 }
@@ -111,16 +111,16 @@ func (s guardedStable) abortOnReadError(err error) {
 }
 
 func (s guardedStable) Set(k, v []byte) error {
-	return s.write(func() error { return s.Stable.Set(k, v) })
+	return s.write(func() error { return s.StableStore.Set(k, v) })
 }
 
 func (s guardedStable) SetUint64(k []byte, v uint64) error {
-	return s.write(func() error { return s.Stable.SetUint64(k, v) })
+	return s.write(func() error { return s.StableStore.SetUint64(k, v) })
 }
 
 func (s guardedStable) write(store func() error) error {
 	defer s.guard.data.Log.trackWrite()()
-	failpoint.Hit(failpoint.ClusterVoteBefore)
+	failpoint.Hit(failpoint.BeforeRaftVoteWrite)
 	err := s.guard.data.Log.callBeforeStore()
 	if err == nil {
 		err = store()
@@ -128,31 +128,31 @@ func (s guardedStable) write(store func() error) error {
 	if err != nil {
 		s.guard.abort(fmt.Errorf("failed to write the Raft term or vote: %w", err))
 	}
-	failpoint.Hit(failpoint.ClusterVoteAfter)
+	failpoint.Hit(failpoint.AfterRaftVoteWrite)
 	return err
 }
 
 // guardedSnapshots stops the peer when a snapshot is damaged. The library would continue without the
 // snapshot. As a leader, it could then never bring a follower up to date.
 type guardedSnapshots struct {
-	*Snapshots
-	fail func(error)
+	*SnapshotStore
+	failPeer func(error)
 }
 
 func (s guardedSnapshots) List() ([]*raft.SnapshotMeta, error) {
-	list, err := s.Snapshots.List()
+	list, err := s.SnapshotStore.List()
 	s.failIfCorrupt(err)
 	return list, err
 }
 
 func (s guardedSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
-	meta, rc, err := s.Snapshots.Open(id)
+	meta, rc, err := s.SnapshotStore.Open(id)
 	s.failIfCorrupt(err)
 	return meta, rc, err
 }
 
 func (s guardedSnapshots) failIfCorrupt(err error) {
 	if errors.Is(err, ErrCorruptSnapshot) || errors.Is(err, ErrNewerFormat) {
-		s.fail(err)
+		s.failPeer(err)
 	}
 }

@@ -34,23 +34,23 @@ const (
 // such a checksum. Without it, a peer could send a flipped bit to the others as if they had agreed
 // on it. Safe for concurrent use.
 type Log struct {
-	Stable *Stable // term and vote, in the same file
+	Stable *StableStore // term and vote, in the same file
 	// Capacity 1. Receives a value when the entries since the last snapshot reach the limit.
 	SnapshotDue chan struct{}
 
 	bolt *raftboltdb.BoltStore
 	path string
 
-	bytes                atomic.Int64 // total size of the entries stored since the last snapshot
-	entries              atomic.Int64 // number of these entries
+	bytesSinceSnapshot   atomic.Int64 // total size of the entries stored since the last snapshot
+	entriesSinceSnapshot atomic.Int64 // number of these entries
 	minSnapshotThreshold int64        // Options.SnapshotBytes
 	snapshotThreshold    atomic.Int64 // value of bytes at which SnapshotDue receives a value
 
 	// Number of times that a write of the main loop began or ended. Odd during a write.
 	writeSeq atomic.Uint64
 
-	commitMu  sync.Mutex    // held while committed is written to the disk
-	committed atomic.Uint64 // greatest index that is recorded as committed
+	commitMu    sync.Mutex    // held while committed is written to the disk
+	commitIndex atomic.Uint64 // greatest index that is recorded as committed
 
 	beforeStore func() error // see Options.BeforeStore
 }
@@ -75,12 +75,14 @@ func (s *Log) callBeforeStore() error {
 func (s *Log) WriteSeq() uint64 { return s.writeSeq.Load() }
 
 // SinceSnapshot returns the total size and the number of the entries stored since the last snapshot.
-func (s *Log) SinceSnapshot() (bytes, entries int64) { return s.bytes.Load(), s.entries.Load() }
+func (s *Log) SinceSnapshot() (bytes, entries int64) {
+	return s.bytesSinceSnapshot.Load(), s.entriesSinceSnapshot.Load()
+}
 
 // SubtractCompacted subtracts the entries that a new snapshot covers from these counters.
 func (s *Log) SubtractCompacted(bytes, entries int64) {
-	s.bytes.Add(-bytes)
-	s.entries.Add(-entries)
+	s.bytesSinceSnapshot.Add(-bytes)
+	s.entriesSinceSnapshot.Add(-entries)
 }
 
 // smallSnapshotBytes is the largest size of a snapshot whose cost does not matter.
@@ -97,7 +99,7 @@ func (s *Log) SetSnapshotSize(size int64) {
 }
 
 // IsSnapshotDue reports whether the next snapshot is due.
-func (s *Log) IsSnapshotDue() bool { return s.bytes.Load() >= s.snapshotThreshold.Load() }
+func (s *Log) IsSnapshotDue() bool { return s.bytesSinceSnapshot.Load() >= s.snapshotThreshold.Load() }
 
 // RawStore returns the log without checksums, for tests that damage it.
 func (s *Log) RawStore() *raftboltdb.BoltStore { return s.bolt }
@@ -108,7 +110,7 @@ func (s *Log) Close() error { return s.bolt.Close() }
 // OpenLog opens only the log, without the checks of Open.
 func OpenLog(dir string, limit int64) (*Log, error) {
 	path := filepath.Join(dir, LogFile)
-	if err := checkPages(path); err != nil {
+	if err := checkBoltPages(path); err != nil {
 		return nil, err
 	}
 	log := &Log{path: path, minSnapshotThreshold: limit, SnapshotDue: make(chan struct{}, 1)}
@@ -180,7 +182,7 @@ const deleteBatchSize = 512
 // all of it. A crash between two steps leaves entries that a snapshot covers.
 func (s *Log) DeleteRange(lo, hi uint64) error {
 	for {
-		first, last, err := s.Bounds()
+		first, last, err := s.IndexRange()
 		if err != nil {
 			return err
 		}
@@ -212,8 +214,8 @@ func (s *Log) StoreLogs(logs []*raft.Log) error {
 	if err := s.bolt.StoreLogs(stored); err != nil {
 		return err
 	}
-	s.entries.Add(int64(len(logs)))
-	s.bytes.Add(size)
+	s.entriesSinceSnapshot.Add(int64(len(logs)))
+	s.bytesSinceSnapshot.Add(size)
 	if s.IsSnapshotDue() {
 		select {
 		case s.SnapshotDue <- struct{}{}:
@@ -264,10 +266,10 @@ func (s *Log) dropDiverging(index, term uint64) error {
 	if index == 0 || err == nil && l.Term == term || err != nil && !absent {
 		return nil // verify reports damage
 	}
-	if err := s.checkCommitConflict(index, term, s.Committed()); err != nil {
+	if err := s.checkCommitConflict(index, term, s.CommitIndex()); err != nil {
 		return err
 	}
-	first, last, err := s.Bounds()
+	first, last, err := s.IndexRange()
 	if err != nil {
 		return err
 	}
@@ -280,26 +282,26 @@ func (s *Log) dropDiverging(index, term uint64) error {
 	return s.DeleteRange(first, last)
 }
 
-// Bounds returns the first and the last index, or 0 for an empty log.
-func (s *Log) Bounds() (first, last uint64, err error) {
+// IndexRange returns the first and the last index, or 0 for an empty log.
+func (s *Log) IndexRange() (first, last uint64, err error) {
 	if first, err = s.FirstIndex(); err == nil {
 		last, err = s.LastIndex()
 	}
 	return first, last, err
 }
 
-// verify reads every entry, and returns an error when one is missing after the snapshot. Entries up
+// verifyEntries reads every entry, and returns an error when one is missing after the snapshot. Entries up
 // to snapshotIndex may be missing, because they only help followers that lag. Entries that were
 // recorded as committed must be there. verify also sets the counters of entries that are newer than
 // the snapshot.
-func (s *Log) verify(ctx context.Context, snapshotIndex uint64) error {
-	first, last, err := s.Bounds()
+func (s *Log) verifyEntries(ctx context.Context, snapshotIndex uint64) error {
+	first, last, err := s.IndexRange()
 	if err != nil {
 		return err
 	}
-	if end := max(last, snapshotIndex); end < s.Committed() {
+	if end := max(last, snapshotIndex); end < s.CommitIndex() {
 		return s.corruptError(end+1,
-			fmt.Sprintf("the entry is missing, although index %d was committed", s.Committed()))
+			fmt.Sprintf("the entry is missing, although index %d was committed", s.CommitIndex()))
 	}
 	if last == 0 {
 		return nil
@@ -319,8 +321,8 @@ func (s *Log) verify(ctx context.Context, snapshotIndex uint64) error {
 			continue
 		}
 		if i > snapshotIndex {
-			s.bytes.Add(int64(len(l.Data)))
-			s.entries.Add(1)
+			s.bytesSinceSnapshot.Add(int64(len(l.Data)))
+			s.entriesSinceSnapshot.Add(1)
 		}
 	}
 	if last > snapshotIndex && first > snapshotIndex+1 {

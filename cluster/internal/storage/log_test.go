@@ -38,7 +38,7 @@ func TestDropDiverging(t *testing.T) {
 				testkit.Must(t, store.StoreLog(&raft.Log{Index: i, Term: 1, Type: raft.LogCommand}))
 			}
 			testkit.Must(t, store.dropDiverging(c.index, c.term))
-			if first, last, err := store.Bounds(); err != nil || first != c.first || last != c.last {
+			if first, last, err := store.IndexRange(); err != nil || first != c.first || last != c.last {
 				t.Errorf("from %d to %d is left (%v), want %d to %d", first, last, err, c.first, c.last)
 			}
 		})
@@ -94,7 +94,7 @@ func TestCompactionInSteps(t *testing.T) {
 	testkit.Must(t, s.StoreLogs(entries))
 	keep := entries[3*deleteBatchSize+1].Index
 	testkit.Must(t, s.DeleteRange(1, keep-1))
-	if first, last, err := s.Bounds(); err != nil || first != keep || last != entries[len(entries)-1].Index {
+	if first, last, err := s.IndexRange(); err != nil || first != keep || last != entries[len(entries)-1].Index {
 		t.Errorf("from %d to %d is left (%v), want from %d", first, last, err, keep)
 	}
 }

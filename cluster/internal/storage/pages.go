@@ -11,7 +11,7 @@ import (
 	"slices"
 )
 
-// checkPages reads the log's file as bbolt would, and returns an error when its pages are
+// checkBoltPages reads the log's file as bbolt would, and returns an error when its pages are
 // inconsistent. Each page of the two buckets must be in bounds, be referred to once, and be of a
 // known kind. Its elements must lie inside it, with their keys in order.
 //
@@ -19,7 +19,7 @@ import (
 // a goroutine of its own, and it follows a page that refers to itself forever. The layout is
 // version 2 of bbolt's file format (go.etcd.io/bbolt/internal/common). It is little-endian on all
 // platforms that we build for.
-func checkPages(path string) error {
+func checkBoltPages(path string) error {
 	file, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && len(file) == 0 {
 		return nil // bbolt creates a new file
@@ -27,7 +27,7 @@ func checkPages(path string) error {
 	if err != nil {
 		return err
 	}
-	p, root, err := readMeta(file)
+	p, root, err := readBoltMeta(file)
 	if err == nil {
 		err = p.checkBucket(root, 0)
 	}
@@ -57,59 +57,59 @@ func removeIfUninitialized(path string) error {
 }
 
 const (
-	boltMagic      = 0xED0CDAED
-	boltVersion    = 2
-	pageHeaderSize = 16 // id 8, flags 2, count 2, overflow 4
-	elementSize    = 16
-	branchPage     = 0x01
-	leafPage       = 0x02
-	bucketFlag     = 0x01 // flag of a leaf element whose value is a bucket
-	maxNesting     = 8    // limit for nested buckets
-	maxTreeDepth   = 32
+	boltMagic          = 0xED0CDAED
+	boltVersion        = 2
+	pageHeaderSize     = 16 // id 8, flags 2, count 2, overflow 4
+	boltElementSize    = 16
+	boltBranchPageFlag = 0x01
+	boltLeafPageFlag   = 0x02
+	boltBucketFlag     = 0x01 // flag of a leaf element whose value is a bucket
+	maxBucketNesting   = 8    // limit for nested buckets
+	maxTreeDepth       = 32
 )
 
 // boltBuckets are the buckets of raft-boltdb, in bbolt's order.
 var boltBuckets = []string{"conf", "logs"}
 
-type pageChecker struct {
+type boltPageChecker struct {
 	file      []byte
 	pageSize  uint64 // size of a page
 	pageCount uint64 // number of pages in use
-	seen      map[uint64]bool
+	seenPages map[uint64]bool
 }
 
-var le = binary.LittleEndian
+var littleEndian = binary.LittleEndian
 
-// readMeta returns the newer of the two meta pages. Both must be valid. When one is not, bbolt
+// readBoltMeta returns the newer of the two meta pages. Both must be valid. When one is not, bbolt
 // would use the other one, and would lose the last commit. That commit may have been a vote, or
 // entries that were acknowledged. A crash does not leave an invalid meta page, because bbolt's data
 // in it fits in one sector.
-func readMeta(file []byte) (*pageChecker, uint64, error) {
+func readBoltMeta(file []byte) (*boltPageChecker, uint64, error) {
 	size := uint64(os.Getpagesize())
 	first := metaPageAt(file, 0)
 	if first != nil {
-		size = uint64(le.Uint32(first[8:]))
+		size = uint64(littleEndian.Uint32(first[8:]))
 	}
 	second := metaPageAt(file, size)
 	if first == nil && second == nil {
-		return nil, 0, errors.New("neither of the two bbolt meta pages is valid")
+		return nil, 0, errors.New("neither of the two bbolt meta pages is valid in the Raft log file")
 	}
 	if first == nil || second == nil {
 		return nil, 0, errors.New("one of the two bbolt meta pages is damaged: the last write may be missing")
 	}
 	if size < 512 || size > 1<<16 {
-		return nil, 0, fmt.Errorf("invalid bbolt page size %d", size)
+		return nil, 0, fmt.Errorf("invalid bbolt page size %d in the Raft log file", size)
 	}
 	newer := first
-	if le.Uint64(second[48:]) > le.Uint64(first[48:]) {
+	if littleEndian.Uint64(second[48:]) > littleEndian.Uint64(first[48:]) {
 		newer = second
 	}
-	return &pageChecker{
+	return &boltPageChecker{
 		file:      file,
 		pageSize:  size,
-		pageCount: le.Uint64(newer[40:]),
-		seen:      map[uint64]bool{},
-	}, le.Uint64(newer[16:]), nil
+		pageCount: littleEndian.Uint64(newer[40:]),
+		seenPages: map[uint64]bool{},
+	}, littleEndian.Uint64(newer[16:]), nil
 }
 
 // metaPageAt returns the meta page at an offset, or nil when it is not valid.
@@ -120,38 +120,39 @@ func metaPageAt(file []byte, at uint64) []byte {
 	m := file[at+pageHeaderSize:]
 	sum := fnv.New64a()
 	sum.Write(m[:56])
-	if le.Uint32(m) != boltMagic || le.Uint32(m[4:]) != boltVersion || le.Uint64(m[56:]) != sum.Sum64() {
+	if littleEndian.Uint32(m) != boltMagic || littleEndian.Uint32(m[4:]) != boltVersion ||
+		littleEndian.Uint64(m[56:]) != sum.Sum64() {
 		return nil
 	}
 	return m
 }
 
-func (p *pageChecker) checkBucket(root uint64, nesting int) error {
-	if nesting > maxNesting {
-		return errors.New("the bbolt buckets are nested too deeply")
+func (p *boltPageChecker) checkBucket(root uint64, nesting int) error {
+	if nesting > maxBucketNesting {
+		return errors.New("the bbolt buckets are nested too deeply in the Raft log file")
 	}
 	return p.checkTree(root, nil, nil, nesting, 0)
 }
 
 // checkTree checks the page id and all pages below it. All keys must be in [low, high).
-func (p *pageChecker) checkTree(id uint64, low, high []byte, nesting, depth int) error {
+func (p *boltPageChecker) checkTree(id uint64, low, high []byte, nesting, depth int) error {
 	if depth > maxTreeDepth {
-		return errors.New("the bbolt pages form a loop")
+		return errors.New("the bbolt pages form a loop in the Raft log file")
 	}
 	page, err := p.readPage(id)
 	if err != nil {
 		return err
 	}
-	count := int(le.Uint16(page[10:]))
-	leaf := le.Uint16(page[8:]) == leafPage
-	keys, values, err := parseElements(page, count, leaf)
+	count := int(littleEndian.Uint16(page[10:]))
+	leaf := littleEndian.Uint16(page[8:]) == boltLeafPageFlag
+	keys, values, err := parsePageElements(page, count, leaf)
 	if err != nil {
-		return fmt.Errorf("page %d: %w", id, err)
+		return fmt.Errorf("bbolt page %d of the Raft log file is corrupt: %w", id, err)
 	}
 	for i := range count {
 		if i > 0 && bytes.Compare(keys[i-1], keys[i]) >= 0 || bytes.Compare(keys[i], low) < 0 ||
 			high != nil && bytes.Compare(keys[i], high) >= 0 {
-			return fmt.Errorf("page %d: its keys are out of order", id)
+			return fmt.Errorf("bbolt page %d of the Raft log file: its keys are out of order", id)
 		}
 	}
 	if leaf && nesting == 0 && depth == 0 && count > 0 &&
@@ -167,12 +168,12 @@ func (p *pageChecker) checkTree(id uint64, low, high []byte, nesting, depth int)
 			if i+1 < count {
 				next = keys[i+1]
 			}
-			err = p.checkTree(le.Uint64(values[i]), keys[i], next, nesting, depth+1)
-		case le.Uint32(page[pageHeaderSize+i*elementSize:])&bucketFlag != 0:
+			err = p.checkTree(littleEndian.Uint64(values[i]), keys[i], next, nesting, depth+1)
+		case littleEndian.Uint32(page[pageHeaderSize+i*boltElementSize:])&boltBucketFlag != 0:
 			if len(values[i]) < 16 {
-				return fmt.Errorf("page %d: a bucket is truncated", id)
+				return fmt.Errorf("bbolt page %d of the Raft log file: a bucket is truncated", id)
 			}
-			if root := le.Uint64(values[i]); root != 0 {
+			if root := littleEndian.Uint64(values[i]); root != 0 {
 				err = p.checkBucket(root, nesting+1)
 			} else {
 				err = checkInlineBucket(keys[i], values[i][16:])
@@ -187,45 +188,45 @@ func (p *pageChecker) checkTree(id uint64, low, high []byte, nesting, depth int)
 
 // readPage returns the page id with its overflow pages. It returns an error when another page has
 // referred to one of them already.
-func (p *pageChecker) readPage(id uint64) ([]byte, error) {
+func (p *boltPageChecker) readPage(id uint64) ([]byte, error) {
 	if id < 2 || id >= p.pageCount || (id+1)*p.pageSize > uint64(len(p.file)) {
-		return nil, fmt.Errorf("page %d is out of bounds", id)
+		return nil, fmt.Errorf("bbolt page %d is out of bounds of the Raft log file", id)
 	}
 	page := p.file[id*p.pageSize:]
-	overflow := uint64(le.Uint32(page[12:]))
-	flags := le.Uint16(page[8:])
+	overflow := uint64(littleEndian.Uint32(page[12:]))
+	flags := littleEndian.Uint16(page[8:])
 	switch {
-	case le.Uint64(page) != id || flags != leafPage && flags != branchPage:
-		return nil, fmt.Errorf("page %d has an invalid header", id)
+	case littleEndian.Uint64(page) != id || flags != boltLeafPageFlag && flags != boltBranchPageFlag:
+		return nil, fmt.Errorf("bbolt page %d of the Raft log file has an invalid header", id)
 	case id+overflow >= p.pageCount || (id+overflow+1)*p.pageSize > uint64(len(p.file)):
-		return nil, fmt.Errorf("page %d is out of bounds", id)
-	case flags == branchPage && le.Uint16(page[10:]) == 0:
-		return nil, fmt.Errorf("branch page %d has no children", id)
-	case le.Uint16(page[10:]) == 0 && !isAllZero(page[pageHeaderSize:(overflow+1)*p.pageSize]):
-		return nil, fmt.Errorf("page %d has lost its elements", id)
+		return nil, fmt.Errorf("bbolt page %d is out of bounds of the Raft log file", id)
+	case flags == boltBranchPageFlag && littleEndian.Uint16(page[10:]) == 0:
+		return nil, fmt.Errorf("bbolt branch page %d of the Raft log file has no children", id)
+	case littleEndian.Uint16(page[10:]) == 0 && !isAllZero(page[pageHeaderSize:(overflow+1)*p.pageSize]):
+		return nil, fmt.Errorf("bbolt page %d of the Raft log file has lost its elements", id)
 	}
 	for i := range overflow + 1 {
-		if p.seen[id+i] {
-			return nil, fmt.Errorf("page %d is referred to twice", id+i)
+		if p.seenPages[id+i] {
+			return nil, fmt.Errorf("bbolt page %d is referred to twice in the Raft log file", id+i)
 		}
-		p.seen[id+i] = true
+		p.seenPages[id+i] = true
 	}
 	return page[:(overflow+1)*p.pageSize], nil
 }
 
-// parseElements returns the keys and values of a leaf, or the keys and page ids of a branch. bbolt
+// parsePageElements returns the keys and values of a leaf, or the keys and page ids of a branch. bbolt
 // writes them in order and without gaps, directly after the table of elements. So a gap shows that
 // the count is too small.
-func parseElements(page []byte, count int, leaf bool) (keys, values [][]byte, err error) {
+func parsePageElements(page []byte, count int, leaf bool) (keys, values [][]byte, err error) {
 	keys, values = make([][]byte, count), make([][]byte, count)
-	next := uint64(pageHeaderSize + count*elementSize)
+	next := uint64(pageHeaderSize + count*boltElementSize)
 	for i := range count {
 		var at uint64
-		if keys[i], values[i], at, err = parseElement(page, i, leaf); err != nil {
+		if keys[i], values[i], at, err = parsePageElement(page, i, leaf); err != nil {
 			return nil, nil, err
 		}
 		if at != next {
-			return nil, nil, errors.New("the page has a gap between its elements")
+			return nil, nil, errors.New("the bbolt page has a gap between its key/value elements")
 		}
 		if next += uint64(len(keys[i])); leaf {
 			next += uint64(len(values[i]))
@@ -236,22 +237,23 @@ func parseElements(page []byte, count int, leaf bool) (keys, values [][]byte, er
 
 func isAllZero(b []byte) bool { return !slices.ContainsFunc(b, func(c byte) bool { return c != 0 }) }
 
-// parseElement returns an element, and the position of its key in the page.
-func parseElement(page []byte, i int, leaf bool) (key, value []byte, start uint64, err error) {
-	at := uint64(pageHeaderSize + i*elementSize)
-	if at+elementSize > uint64(len(page)) {
-		return nil, nil, 0, errors.New("the page's element count exceeds its size")
+// parsePageElement returns an element, and the position of its key in the page.
+func parsePageElement(page []byte, i int, leaf bool) (key, value []byte, start uint64, err error) {
+	at := uint64(pageHeaderSize + i*boltElementSize)
+	if at+boltElementSize > uint64(len(page)) {
+		return nil, nil, 0, errors.New("the bbolt page declares more key/value elements than fit into it")
 	}
 	e := page[at:]
-	position, keySize, valueSize := uint64(le.Uint32(e)), uint64(le.Uint32(e[4:])), uint64(0)
+	position, keySize, valueSize := uint64(littleEndian.Uint32(e)), uint64(littleEndian.Uint32(e[4:])), uint64(0)
 	if leaf { // fields of a leaf element: flags, position, key size, value size
-		position, keySize, valueSize = uint64(le.Uint32(e[4:])), uint64(le.Uint32(e[8:])), uint64(le.Uint32(e[12:]))
+		position, keySize, valueSize = uint64(littleEndian.Uint32(e[4:])), uint64(littleEndian.Uint32(e[8:])),
+			uint64(littleEndian.Uint32(e[12:]))
 	}
 	if at+position+keySize+valueSize > uint64(len(page)) {
-		return nil, nil, 0, errors.New("an element extends beyond the page")
+		return nil, nil, 0, errors.New("a key/value element extends beyond the end of its bbolt page")
 	}
 	if keySize == 0 {
-		return nil, nil, 0, errors.New("an element has no key")
+		return nil, nil, 0, errors.New("an element has no key in this bbolt page")
 	}
 	key = e[position : position+keySize]
 	if !leaf {
@@ -263,21 +265,21 @@ func parseElement(page []byte, i int, leaf bool) (key, value []byte, start uint6
 // checkInlineBucket checks a bucket that lies inside a value of its parent, because it is small. The value
 // must have no further bytes. The bucket of term and vote is always inline.
 func checkInlineBucket(name, page []byte) error {
-	if len(page) < pageHeaderSize || le.Uint16(page[8:]) != leafPage {
-		return errors.New("an inline bbolt bucket has an invalid header")
+	if len(page) < pageHeaderSize || littleEndian.Uint16(page[8:]) != boltLeafPageFlag {
+		return errors.New("an inline bbolt bucket has an invalid header in the Raft log file")
 	}
-	count := int(le.Uint16(page[10:]))
-	keys, values, err := parseElements(page, count, true)
+	count := int(littleEndian.Uint16(page[10:]))
+	keys, values, err := parsePageElements(page, count, true)
 	if err != nil {
-		return fmt.Errorf("an inline bucket: %w", err)
+		return fmt.Errorf("invalid inline bbolt bucket in the Raft log file: %w", err)
 	}
-	size := pageHeaderSize + count*elementSize
+	size := pageHeaderSize + count*boltElementSize
 	for i, key := range keys {
 		size += len(key) + len(values[i])
 		if string(name) == boltBuckets[0] &&
 			!slices.ContainsFunc(stableKeys, func(known []byte) bool { return bytes.Equal(known, key) }) {
 			// Without this error, the missing record would be taken for a new peer's.
-			return errors.New("the bbolt bucket for term and vote has unknown keys")
+			return errors.New("the bbolt bucket for the Raft term and vote has unknown keys")
 		}
 	}
 	if size != len(page) {

@@ -20,7 +20,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
-// Snapshots keeps Raft's snapshots with the library's store. The library has a checksum for the
+// SnapshotStore keeps Raft's snapshots with the library's store. The library has a checksum for the
 // state of a snapshot, but not for its description. A flipped bit there could rename a member, or
 // move the index at which the log continues. A leader would send that to the others. So each
 // snapshot has one more file:
@@ -30,7 +30,7 @@ import (
 //
 // A snapshot without that file is damaged. When the newest snapshot is damaged, the peer stops
 // instead of using an older one. Safe for concurrent use.
-type Snapshots struct {
+type SnapshotStore struct {
 	*raft.FileSnapshotStore
 	dir string
 }
@@ -43,16 +43,16 @@ const (
 	retainedSnapshots = 2
 )
 
-func openSnapshots(dir string, logger hclog.Logger) (*Snapshots, error) {
+func openSnapshots(dir string, logger hclog.Logger) (*SnapshotStore, error) {
 	files, err := raft.NewFileSnapshotStoreWithLogger(dir, retainedSnapshots, logger)
 	if err != nil {
 		return nil, fmt.Errorf("failed to open the snapshot store: %w", err)
 	}
-	return &Snapshots{files, filepath.Join(dir, "snapshots")}, nil
+	return &SnapshotStore{files, filepath.Join(dir, "snapshots")}, nil
 }
 
 // Create begins a snapshot. List and Open do not find it before its sink is closed.
-func (s *Snapshots) Create(
+func (s *SnapshotStore) Create(
 	version raft.SnapshotVersion, index, term uint64, conf raft.Configuration, confIndex uint64, trans raft.Transport,
 ) (raft.SnapshotSink, error) {
 	sink, err := s.FileSnapshotStore.Create(version, index, term, conf, confIndex, trans)
@@ -71,7 +71,7 @@ func (s *Snapshots) Create(
 // List returns only the newest snapshot, or ErrCorruptSnapshot when it is damaged. The library
 // would use an older one, but the log after that one may have been compacted away. Damage to older
 // snapshots does not matter, because the newest one has their content.
-func (s *Snapshots) List() ([]*raft.SnapshotMeta, error) {
+func (s *SnapshotStore) List() ([]*raft.SnapshotMeta, error) {
 	for {
 		name, err := s.newestName()
 		if err != nil || name == "" {
@@ -91,7 +91,7 @@ func (s *Snapshots) List() ([]*raft.SnapshotMeta, error) {
 
 // newestName returns the name of the newest complete snapshot, or "" when there is none. It compares
 // the names of the directories, which do not depend on the content of the files.
-func (s *Snapshots) newestName() (name string, err error) {
+func (s *SnapshotStore) newestName() (name string, err error) {
 	entries, err := os.ReadDir(s.dir)
 	if err != nil {
 		return "", err
@@ -104,7 +104,8 @@ func (s *Snapshots) newestName() (name string, err error) {
 		var at [3]uint64
 		if _, err := fmt.Sscanf(e.Name(), "%d-%d-%d", &at[0], &at[1], &at[2]); err != nil ||
 			fmt.Sprintf("%d-%d-%d", at[0], at[1], at[2]) != e.Name() {
-			return "", s.corruptError(e.Name(), errors.New("invalid snapshot directory name"))
+			return "", s.corruptError(e.Name(),
+				errors.New("invalid snapshot directory name in the Raft snapshot store"))
 		}
 		if name == "" || slices.Compare(at[:], newest[:]) > 0 {
 			name, newest = e.Name(), at
@@ -116,7 +117,7 @@ func (s *Snapshots) newestName() (name string, err error) {
 // corruptError returns the error for a snapshot that could not be read because of err. It means damage,
 // unless the system could not read a file at the moment. That may pass, so the operator is not told
 // to discard data.
-func (s *Snapshots) corruptError(name string, err error) error {
+func (s *SnapshotStore) corruptError(name string, err error) error {
 	if IsUnreadable(err) {
 		return fmt.Errorf("failed to read snapshot %s: %w", name, err)
 	}
@@ -130,7 +131,7 @@ func IsUnreadable(err error) bool {
 }
 
 // readMeta returns the description of a snapshot after checking it.
-func (s *Snapshots) readMeta(name string) (*raft.SnapshotMeta, error) {
+func (s *SnapshotStore) readMeta(name string) (*raft.SnapshotMeta, error) {
 	raw, err := os.ReadFile(filepath.Join(s.dir, name, "meta.json"))
 	if err != nil {
 		return nil, s.corruptError(name, err)
@@ -148,7 +149,7 @@ func (s *Snapshots) readMeta(name string) (*raft.SnapshotMeta, error) {
 // Open reads and checks the whole snapshot before it returns it. It returns ErrCorruptSnapshot only
 // for the newest one. An older snapshot may have been removed since it was listed, completely or
 // partly.
-func (s *Snapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+func (s *SnapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	meta, rc, err := s.open(id)
 	if errors.Is(err, ErrCorruptSnapshot) {
 		if newest, failed := s.newestName(); failed != nil {
@@ -160,7 +161,7 @@ func (s *Snapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	return meta, rc, err
 }
 
-func (s *Snapshots) open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+func (s *SnapshotStore) open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	meta, rc, err := s.FileSnapshotStore.Open(id)
 	if err != nil {
 		return nil, nil, s.corruptError(id, err)
@@ -171,14 +172,15 @@ func (s *Snapshots) open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	return meta, rc, nil
 }
 
-func (s *Snapshots) verifyMeta(name string, meta *raft.SnapshotMeta) error {
+func (s *SnapshotStore) verifyMeta(name string, meta *raft.SnapshotMeta) error {
 	dir := filepath.Join(s.dir, name)
 	state, err := os.Stat(filepath.Join(dir, "state.bin"))
 	switch {
 	case err != nil:
 		return s.corruptError(name, err)
 	case meta.ID != name:
-		return s.corruptError(name, fmt.Errorf("the snapshot metadata has another id, %q", meta.ID))
+		return s.corruptError(name,
+			fmt.Errorf("the snapshot metadata has another id, %q, than the snapshot's directory", meta.ID))
 	case state.Size() != meta.Size:
 		return s.corruptError(name,
 			fmt.Errorf("the snapshot has %d bytes of state instead of %d", state.Size(), meta.Size))

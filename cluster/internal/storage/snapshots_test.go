@@ -15,7 +15,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/testkit"
 )
 
-func newTestSnapshot(t *testing.T, s *Snapshots, index uint64) string {
+func newTestSnapshot(t *testing.T, s *SnapshotStore, index uint64) string {
 	t.Helper()
 	_, trans := raft.NewInmemTransport("")
 	sink, err := s.Create(1, index, 4, raft.Configuration{Servers: []raft.Server{

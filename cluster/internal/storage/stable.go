@@ -24,14 +24,14 @@ var (
 	stableKeys   = [][]byte{keyTerm, keyVote, keyCommitted}
 )
 
-// Stable keeps term and vote, and how far the log is committed. It closes two gaps of the library:
+// StableStore keeps term and vote, and how far the log is committed. It closes two gaps of the library:
 //
 //   - The library writes the term of a vote first, and then the candidate. After a crash in
 //     between, the peer would have voted in the new term for the candidate of the previous one. It
 //     would confirm that vote to a candidate that lacks committed entries (hashicorp/raft#661).
 //     Stable waits for the candidate, and writes both as one record.
 //   - The library does not notice a flipped bit. A peer that goes back to a lower term, or forgets
-//     its vote, helps to elect two leaders in one term. So each record has a checksum. checkPages
+//     its vote, helps to elect two leaders in one term. So each record has a checksum. checkBoltPages
 //     finds a damaged name or length.
 //
 // The term is a uint64, and so is the committed index. A vote is the uint64 of its term, followed by the name of the
@@ -42,8 +42,8 @@ var (
 //
 // The library votes for an empty name when a candidate does not send its name. Stable keeps such a
 // vote like any other, because a refusal would let a message stop this peer. Only one goroutine at
-// a time may use a Stable.
-type Stable struct {
+// a time may use a StableStore.
+type StableStore struct {
 	bolt     *raftboltdb.BoltStore
 	path     string
 	voteTerm []byte // term of a vote whose candidate has not been written yet, or nil
@@ -64,10 +64,10 @@ func stableChecksum(key, value []byte) []byte {
 }
 
 // openStable returns the store after checking its records.
-func openStable(bolt *raftboltdb.BoltStore, path string) (*Stable, error) {
-	s := &Stable{bolt: bolt, path: path}
+func openStable(bolt *raftboltdb.BoltStore, path string) (*StableStore, error) {
+	s := &StableStore{bolt: bolt, path: path}
 	for _, key := range stableKeys {
-		if _, err := s.read(key); err != nil && !errors.Is(err, raftboltdb.ErrKeyNotFound) {
+		if _, err := s.readRecord(key); err != nil && !errors.Is(err, raftboltdb.ErrKeyNotFound) {
 			return nil, err
 		}
 	}
@@ -75,7 +75,7 @@ func openStable(bolt *raftboltdb.BoltStore, path string) (*Stable, error) {
 }
 
 // Term returns the current term, or 0 when there is none yet.
-func (s *Stable) Term() (uint64, error) {
+func (s *StableStore) Term() (uint64, error) {
 	term, err := s.GetUint64(keyTerm)
 	if errors.Is(err, raftboltdb.ErrKeyNotFound) {
 		return 0, nil
@@ -84,23 +84,23 @@ func (s *Stable) Term() (uint64, error) {
 }
 
 // SetTerm writes the current term durably.
-func (s *Stable) SetTerm(term uint64) error { return s.SetUint64(keyTerm, term) }
+func (s *StableStore) SetTerm(term uint64) error { return s.SetUint64(keyTerm, term) }
 
-// committed returns the greatest index that was recorded as committed.
-func (s *Stable) committed() (uint64, error) {
-	b, err := s.read(keyCommitted)
+// commitIndex returns the greatest index that was recorded as committed.
+func (s *StableStore) commitIndex() (uint64, error) {
+	b, err := s.readRecord(keyCommitted)
 	if err != nil {
 		return 0, err
 	}
 	return binary.BigEndian.Uint64(b), nil
 }
 
-func (s *Stable) setCommitted(index uint64) error {
-	return s.write(keyCommitted, binary.BigEndian.AppendUint64(nil, index))
+func (s *StableStore) setCommitted(index uint64) error {
+	return s.writeRecord(keyCommitted, binary.BigEndian.AppendUint64(nil, index))
 }
 
-// read returns a record of the file. Each record begins with a uint64.
-func (s *Stable) read(key []byte) ([]byte, error) {
+// readRecord returns a record of the file. Each record begins with a uint64.
+func (s *StableStore) readRecord(key []byte) ([]byte, error) {
 	b, err := s.bolt.Get(key)
 	if err != nil {
 		return nil, err
@@ -120,17 +120,17 @@ func (s *Stable) read(key []byte) ([]byte, error) {
 	return b[:end], nil
 }
 
-func (s *Stable) write(key, value []byte) error {
+func (s *StableStore) writeRecord(key, value []byte) error {
 	return s.bolt.Set(key, append(bytes.Clone(value), stableChecksum(key, value)...))
 }
 
 // Get returns the candidate of the last vote. The result is not nil when there was a vote, because
 // the library treats nil as no vote.
-func (s *Stable) Get(key []byte) ([]byte, error) {
+func (s *StableStore) Get(key []byte) ([]byte, error) {
 	if !bytes.Equal(key, keyVoteCand) {
 		return nil, errUnknownKey(key)
 	}
-	vote, err := s.read(keyVote)
+	vote, err := s.readRecord(keyVote)
 	if err != nil {
 		return nil, err
 	}
@@ -138,11 +138,11 @@ func (s *Stable) Get(key []byte) ([]byte, error) {
 }
 
 // GetUint64 returns the current term, or the term of the last vote.
-func (s *Stable) GetUint64(key []byte) (uint64, error) {
+func (s *StableStore) GetUint64(key []byte) (uint64, error) {
 	if bytes.Equal(key, keyVoteTerm) {
 		key = keyVote
 	}
-	b, err := s.read(key)
+	b, err := s.readRecord(key)
 	if err != nil {
 		return 0, err
 	}
@@ -150,24 +150,24 @@ func (s *Stable) GetUint64(key []byte) (uint64, error) {
 }
 
 // Set writes a vote: the candidate, with the term of the previous call of SetUint64.
-func (s *Stable) Set(key, candidate []byte) error {
+func (s *StableStore) Set(key, candidate []byte) error {
 	if !bytes.Equal(key, keyVoteCand) || s.voteTerm == nil {
 		return errUnknownKey(key)
 	}
 	vote := append(s.voteTerm, candidate...)
 	s.voteTerm = nil
-	return s.write(keyVote, vote)
+	return s.writeRecord(keyVote, vote)
 }
 
 // SetUint64 writes the current term. It only remembers the term of a vote, which Set writes.
-func (s *Stable) SetUint64(key []byte, u uint64) error {
+func (s *StableStore) SetUint64(key []byte, u uint64) error {
 	b := binary.BigEndian.AppendUint64(nil, u)
 	switch {
 	case bytes.Equal(key, keyVoteTerm):
 		s.voteTerm = b
 		return nil
 	case bytes.Equal(key, keyTerm):
-		return s.write(keyTerm, b)
+		return s.writeRecord(keyTerm, b)
 	}
 	return errUnknownKey(key)
 }

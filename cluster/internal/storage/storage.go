@@ -25,7 +25,7 @@ import (
 type Data struct {
 	Log       *Log
 	Cache     *raft.LogCache // the log, with its newest entries in memory
-	Snapshots *Snapshots
+	Snapshots *SnapshotStore
 }
 
 // Options are the options of Open.
@@ -65,7 +65,7 @@ func Open(ctx context.Context, dir string, o Options) (*Data, error) {
 	log.beforeStore = o.BeforeStore
 	err = log.dropDiverging(index, term)
 	if err == nil {
-		err = log.verify(ctx, index)
+		err = log.verifyEntries(ctx, index)
 	}
 	var cache *raft.LogCache
 	if err == nil {
@@ -87,7 +87,7 @@ func (d *Data) Close() error { return d.Log.Close() }
 
 // readNewest reads and checks the whole newest snapshot, and returns its index and term. The
 // library would fall back to an older snapshot, but the log after that one has been compacted away.
-func (s *Snapshots) readNewest() (index, term uint64, err error) {
+func (s *SnapshotStore) readNewest() (index, term uint64, err error) {
 	entries, err := os.ReadDir(s.dir)
 	if err != nil {
 		return 0, 0, err

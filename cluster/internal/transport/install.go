@@ -27,8 +27,8 @@ const (
 )
 
 var (
-	errSuperseded        = errors.New("the leader has sent a newer snapshot meanwhile")
-	errSnapshotTruncated = errors.New("the snapshot stream ended early")
+	errSuperseded        = errors.New("the leader has sent a newer snapshot meanwhile, so this one is not installed")
+	errSnapshotTruncated = errors.New("the snapshot stream ended early while it was received from the leader")
 )
 
 // snapshotInstaller receives snapshots for Raft. The library would read them from the network in its main
@@ -47,17 +47,17 @@ var (
 // Safe for concurrent use.
 type snapshotInstaller struct {
 	Options
-	out  chan<- raft.RPC // to the main loop
-	done <-chan struct{} // closed when the transport has closed
+	toMainLoop chan<- raft.RPC // to the main loop
+	done       <-chan struct{} // closed when the transport has closed
 
-	installed storage.SnapshotCounter
-	failures  atomic.Uint64
+	installedCount storage.SnapshotCounter
+	failureCount   atomic.Uint64
 
-	mu           sync.Mutex       // guards the fields below
-	current      *snapshotInstall // install that Raft has, or that is offered to Raft
-	isInstalling bool             // the main loop has accepted raft
-	pending      *snapshotInstall // install that is being received, or waits for Raft
-	consecutive  int              // snapshots installed or failed since this peer last followed the log
+	mu                  sync.Mutex       // guards the fields below
+	currentInstall      *snapshotInstall // install that Raft has, or that is offered to Raft
+	isInstalling        bool             // the main loop has accepted raft
+	pendingInstall      *snapshotInstall // install that is being received, or waits for Raft
+	consecutiveInstalls int              // snapshots installed or failed since this peer last followed the log
 }
 
 // installKey is equal for two requests for the same snapshot.
@@ -70,8 +70,8 @@ type installKey struct {
 type snapshotInstall struct {
 	key        installKey
 	startedAt  time.Time
-	file       *os.File
-	spooled    bool          // the whole snapshot is in file; guarded by installs.mu
+	spoolFile  *os.File
+	isSpooled  bool          // the whole snapshot is in file; guarded by installs.mu
 	superseded chan struct{} // closed when a newer install replaces this one
 	done       chan struct{} // closed when resp is set
 	resp       raft.RPCResponse
@@ -80,7 +80,7 @@ type snapshotInstall struct {
 // InstallStats returns the number of snapshots that Raft installed from a leader, and the number of
 // attempts that failed.
 func (t *Transport) InstallStats() (taken storage.SnapshotStats, failures uint64) {
-	return t.installer.installed.Read(), t.installer.failures.Load()
+	return t.installer.installedCount.Read(), t.installer.failureCount.Load()
 }
 
 // IsInstalling reports whether Raft's main loop is installing a snapshot. An install that the loop
@@ -91,8 +91,8 @@ func (t *Transport) IsInstalling() bool {
 	return t.installer.isInstalling
 }
 
-// Install handles an InstallSnapshot request, and answers it later.
-func (t *Transport) Install(rpc raft.RPC, req *raft.InstallSnapshotRequest) {
+// InstallFromRPC handles an InstallSnapshot request, and answers it later.
+func (t *Transport) InstallFromRPC(rpc raft.RPC, req *raft.InstallSnapshotRequest) {
 	t.installer.handleRequest(rpc, req)
 }
 
@@ -114,7 +114,7 @@ func (s *snapshotInstaller) handleRequest(rpc raft.RPC, req *raft.InstallSnapsho
 		}
 		if !errors.Is(resp.Error, errSuperseded) && !errors.Is(resp.Error, mux.ErrStopped) && !joined {
 			if resp.Error != nil {
-				s.failures.Add(1)
+				s.failureCount.Add(1)
 			}
 			s.recordAttempt(resp.Error)
 		}
@@ -143,13 +143,13 @@ func (s *snapshotInstaller) run(
 		_, _ = io.Copy(io.Discard, stream)
 		return s.waitFor(same), true
 	}
-	defer func() { _ = mine.file.Close() }()
-	n, err := io.Copy(mine.file, io.LimitReader(stream, req.Size))
+	defer func() { _ = mine.spoolFile.Close() }()
+	n, err := io.Copy(mine.spoolFile, io.LimitReader(stream, req.Size))
 	if err == nil && n != req.Size {
-		err = fmt.Errorf("%w: received only %d of %d bytes", errSnapshotTruncated, n, req.Size)
+		err = fmt.Errorf("%w: received only %d of %d bytes of the leader's snapshot", errSnapshotTruncated, n, req.Size)
 	}
 	if err == nil {
-		_, err = mine.file.Seek(0, io.SeekStart)
+		_, err = mine.spoolFile.Seek(0, io.SeekStart)
 	}
 	if s.acquire(mine, err) {
 		s.handToRaft(mine, req)
@@ -178,23 +178,24 @@ func (s *snapshotInstaller) respondIfApplied(key installKey) (raft.RPCResponse, 
 func (s *snapshotInstaller) createSpool(key installKey) (mine, same *snapshotInstall, err error) {
 	// The disk is the only limit, because a peer must accept any snapshot that another peer has.
 	if key.size < 0 || key.size > math.MaxInt64/4 {
-		return nil, nil, fmt.Errorf("%w: a snapshot cannot have %d bytes", mux.ErrTooLarge, key.size)
+		return nil, nil, fmt.Errorf("%w: the leader announced an invalid snapshot size of %d bytes",
+			mux.ErrTooLarge, key.size)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.current != nil && s.current.key == key {
-		return nil, s.current, nil
+	if s.currentInstall != nil && s.currentInstall.key == key {
+		return nil, s.currentInstall, nil
 	}
-	if s.pending != nil && s.pending.key == key && s.pending.spooled {
-		return nil, s.pending, nil
+	if s.pendingInstall != nil && s.pendingInstall.key == key && s.pendingInstall.isSpooled {
+		return nil, s.pendingInstall, nil
 	}
-	if s.pending != nil && s.pending.key.term > key.term {
+	if s.pendingInstall != nil && s.pendingInstall.key.term > key.term {
 		return nil, nil, errSuperseded
 	}
-	if s.pending != nil {
-		close(s.pending.superseded)
-		_ = s.pending.file.Close() // ends the copy, and frees the disk space
-		s.pending = nil
+	if s.pendingInstall != nil {
+		close(s.pendingInstall.superseded)
+		_ = s.pendingInstall.spoolFile.Close() // ends the copy, and frees the disk space
+		s.pendingInstall = nil
 	}
 	// Raft makes its own copy, so twice the size is needed.
 	if err := checkDiskSpace(s.Dir, 2*key.size+spoolReserveBytes); err != nil {
@@ -209,14 +210,14 @@ func (s *snapshotInstaller) createSpool(key installKey) (mine, same *snapshotIns
 		_ = f.Close()
 		return nil, nil, err
 	}
-	s.pending = &snapshotInstall{
+	s.pendingInstall = &snapshotInstall{
 		key:        key,
 		startedAt:  time.Now(),
-		file:       f,
+		spoolFile:  f,
 		superseded: make(chan struct{}),
 		done:       make(chan struct{}),
 	}
-	return s.pending, nil, nil
+	return s.pendingInstall, nil, nil
 }
 
 func checkDiskSpace(dir string, need int64) error {
@@ -244,23 +245,23 @@ func (s *snapshotInstaller) waitFor(same *snapshotInstall) raft.RPCResponse {
 func (s *snapshotInstaller) acquire(mine *snapshotInstall, err error) bool {
 	for {
 		s.mu.Lock()
-		before := s.current
+		before := s.currentInstall
 		select {
 		case <-mine.superseded:
 			err = errSuperseded
 		default:
 		}
 		if err != nil {
-			if s.pending == mine {
-				s.pending = nil
+			if s.pendingInstall == mine {
+				s.pendingInstall = nil
 			}
 			s.mu.Unlock()
 			mine.finish(raft.RPCResponse{Error: err})
 			return false
 		}
-		mine.spooled = true
+		mine.isSpooled = true
 		if before == nil {
-			s.current, s.pending = mine, nil
+			s.currentInstall, s.pendingInstall = mine, nil
 			s.mu.Unlock()
 			return true
 		}
@@ -284,7 +285,7 @@ func (s *snapshotInstaller) handToRaft(mine *snapshotInstall, req *raft.InstallS
 		answer := make(chan raft.RPCResponse, 1)
 		resp = raft.RPCResponse{Error: mux.ErrStopped}
 		select {
-		case s.out <- raft.RPC{Command: req, Reader: mine.file, RespChan: answer}:
+		case s.toMainLoop <- raft.RPC{Command: req, Reader: mine.spoolFile, RespChan: answer}:
 			s.mu.Lock()
 			s.isInstalling = true
 			s.mu.Unlock()
@@ -295,12 +296,12 @@ func (s *snapshotInstaller) handToRaft(mine *snapshotInstall, req *raft.InstallS
 		case <-s.done:
 		}
 		if r, is := resp.Response.(*raft.InstallSnapshotResponse); is && r.Success && resp.Error == nil {
-			s.installed.Record(time.Since(mine.startedAt), mine.key.size)
+			s.installedCount.Record(time.Since(mine.startedAt), mine.key.size)
 			s.OnInstalled(mine.key.index, mine.key.lastTerm)
 		}
 	}
 	s.mu.Lock()
-	s.current, s.isInstalling = nil, false
+	s.currentInstall, s.isInstalling = nil, false
 	s.mu.Unlock()
 	mine.finish(resp)
 }
@@ -310,7 +311,7 @@ func (s *snapshotInstaller) handToRaft(mine *snapshotInstall, req *raft.InstallS
 func (s *snapshotInstaller) recordAttempt(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.consecutive++; s.consecutive < installLoopThreshold {
+	if s.consecutiveInstalls++; s.consecutiveInstalls < installLoopThreshold {
 		return
 	}
 	why := "the leader compacts its log faster than a snapshot is sent and restored"
@@ -320,7 +321,7 @@ func (s *snapshotInstaller) recordAttempt(err error) {
 	s.Alarms.Raise(alarm.SnapshotLoop,
 		fmt.Sprintf("this peer received %d snapshots in a row without catching up with the leader's log (%s): "+
 			"check this peer's disk and network; a larger snapshot threshold on all peers keeps more of the log",
-			s.consecutive, why))
+			s.consecutiveInstalls, why))
 }
 
 func (i *snapshotInstall) finish(resp raft.RPCResponse) {
@@ -333,13 +334,13 @@ func (i *snapshotInstall) finish(resp raft.RPCResponse) {
 func (s *snapshotInstaller) clearAlarmIfCaughtUp(req *raft.AppendEntriesRequest) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.consecutive == 0 || req.LeaderCommitIndex == 0 ||
+	if s.consecutiveInstalls == 0 || req.LeaderCommitIndex == 0 ||
 		req.PrevLogEntry+uint64(len(req.Entries)) < req.LeaderCommitIndex {
 		return
 	}
 	if r, ok := s.RaftState(); !ok || req.PrevLogEntry > r.LastIndex() {
 		return
 	}
-	s.consecutive = 0
+	s.consecutiveInstalls = 0
 	s.Alarms.Clear(alarm.SnapshotLoop)
 }

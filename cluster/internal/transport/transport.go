@@ -34,19 +34,19 @@ type Transport struct {
 	AcceptedAppends atomic.Uint64 // messages with entries that followers accepted
 	LeaderCommit    atomic.Uint64 // greatest index that a leader reported as committed
 
-	wg     sync.WaitGroup // running probes; none begins after Close
-	mu     sync.Mutex     // guards closed and probe
-	closed bool
-	probe  chan struct{} // result of the probe in flight, or nil
+	wg            sync.WaitGroup // running probes; none begins after Close
+	mu            sync.Mutex     // guards closed and probe
+	closed        bool
+	probeInFlight chan struct{} // result of the probe in flight, or nil
 
-	installer *snapshotInstaller
-	followers sync.Map // raft.ServerID → *FollowerStats
+	installer     *snapshotInstaller
+	followerStats sync.Map // raft.ServerID → *FollowerStats
 }
 
 // Options are the options of New.
 type Options struct {
-	Grace     time.Duration                      // time for which heartbeats are answered without the main loop
-	RaftState func() (heartbeat.RaftState, bool) // reads the state of Raft that a heartbeat is answered from
+	HeartbeatGrace time.Duration                      // time for which heartbeats are answered without the main loop
+	RaftState      func() (heartbeat.RaftState, bool) // reads the state of Raft that a heartbeat is answered from
 
 	Dir              string                         // directory for snapshots before Raft gets them
 	AddGoroutine     func() bool                    // counts a new goroutine; returns false when the peer stops
@@ -61,19 +61,19 @@ var errMuted = errors.New("this leader's disk hangs; another peer should lead")
 
 // New returns a transport that uses the library's transport inner.
 func New(inner *raft.NetworkTransport, o Options) *Transport {
-	t := &Transport{Transport: heartbeat.New(inner, o.Grace, o.RaftState)}
-	t.installer = &snapshotInstaller{Options: o, out: t.MainLoop(), done: t.Done()}
-	t.Run(t.intercept)
+	t := &Transport{Transport: heartbeat.New(inner, o.HeartbeatGrace, o.RaftState)}
+	t.installer = &snapshotInstaller{Options: o, toMainLoop: t.MainLoop(), done: t.Done()}
+	t.Run(t.interceptRPCs)
 	return t
 }
 
-// intercept sees every message except heartbeats. It takes over the snapshots, and leaves other messages
+// interceptRPCs sees every message except heartbeats. It takes over the snapshots, and leaves other messages
 // to the main loop.
-func (t *Transport) intercept(rpc raft.RPC) (taken bool) {
+func (t *Transport) interceptRPCs(rpc raft.RPC) (taken bool) {
 	switch req := rpc.Command.(type) {
 	case *raft.InstallSnapshotRequest:
 		storeMax(&t.LeaderCommit, req.LastLogIndex)
-		t.Install(rpc, req)
+		t.InstallFromRPC(rpc, req)
 		return true
 	case *raft.AppendEntriesRequest:
 		storeMax(&t.LeaderCommit, req.LeaderCommitIndex)
@@ -135,24 +135,24 @@ type FollowerStats struct {
 
 // FollowerStats returns the counters for the follower id.
 func (t *Transport) FollowerStats(id raft.ServerID) *FollowerStats {
-	c, ok := t.followers.Load(id)
+	c, ok := t.followerStats.Load(id)
 	if !ok {
-		c, _ = t.followers.LoadOrStore(id, new(FollowerStats))
+		c, _ = t.followerStats.LoadOrStore(id, new(FollowerStats))
 	}
 	return c.(*FollowerStats)
 }
 
-// Probe checks that the main loop works. It sends a message with a protocol version that does not
+// ProbeMainLoop checks that the main loop works. It sends a message with a protocol version that does not
 // exist, which the loop refuses before it looks at anything else. The returned channel is closed
 // when the loop has answered. Concurrent callers share one probe, so no probe overtakes another.
-func (t *Transport) Probe() <-chan struct{} {
+func (t *Transport) ProbeMainLoop() <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.probe != nil {
-		return t.probe
+	if t.probeInFlight != nil {
+		return t.probeInFlight
 	}
 	alive, answer := make(chan struct{}), make(chan raft.RPCResponse, 1)
-	if t.probe = alive; t.closed {
+	if t.probeInFlight = alive; t.closed {
 		return alive
 	}
 	t.wg.Go(func() {
@@ -168,7 +168,7 @@ func (t *Transport) Probe() <-chan struct{} {
 		case <-answer:
 			t.mu.Lock()
 			defer t.mu.Unlock()
-			t.probe = nil
+			t.probeInFlight = nil
 			close(alive)
 		case <-t.Done():
 		}

@@ -52,7 +52,7 @@ func newIdleTransport(t *testing.T, grace time.Duration, p func() (heartbeat.Raf
 		Stream: idleStream{ln}, MaxPool: 1, MaxRPCsInFlight: 1, Timeout: time.Second, Logger: hclog.NewNullLogger(),
 	})
 	tr := New(inner, Options{
-		Grace:            grace,
+		HeartbeatGrace:   grace,
 		RaftState:        p,
 		Dir:              t.TempDir(),
 		AddGoroutine:     func() bool { return true },
@@ -100,7 +100,7 @@ func (l *loop) send(stream io.Reader, index uint64, size int64) <-chan raft.RPCR
 		LastLogTerm:  6,
 		Size:         size,
 	}
-	l.tr.Install(raft.RPC{Command: req, Reader: io.LimitReader(stream, size), RespChan: answer}, req)
+	l.tr.InstallFromRPC(raft.RPC{Command: req, Reader: io.LimitReader(stream, size), RespChan: answer}, req)
 	return answer
 }
 
@@ -286,7 +286,7 @@ func TestSlowStalledStreamLeavesTheMainLoopFree(t *testing.T) {
 	answer := l.send(r, 100, 10)
 	_, err := w.Write([]byte("begun"))
 	testkit.Must(t, err)
-	alive := l.tr.Probe()
+	alive := l.tr.ProbeMainLoop()
 	probe := <-l.got
 	if _, is := probe.Command.(*raft.AppendEntriesRequest); !is {
 		t.Fatalf("the main loop got %T before the stream had ended", probe.Command)

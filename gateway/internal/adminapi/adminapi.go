@@ -76,7 +76,7 @@ func (s *Server) Serve(ctx context.Context, l net.Listener) error {
 	mux.Handle("POST "+objects.RouteRemove,
 		s.withAuthorization("store.remove", isOperator, backendChangeHandler(s, s.Backends.Remove)))
 	port := connlimit.New(l, connlimit.Config{
-		TLS:            identity.RequireTLS13(s.Identity.Server(s.checkTrustDomain)),
+		TLS:            identity.RequireTLS13(s.Identity.ServerTLSConfig(s.checkTrustDomain)),
 		TrustChanged:   s.Identity.Changed,
 		Logger:         s.Log,
 		Limits:         connlimit.Limits{Total: 1024, PerIdentity: 64},

@@ -34,7 +34,7 @@ import (
 )
 
 // ErrCorruptCopy means that a store answers, and its copy is missing, shortened or altered.
-var ErrCorruptCopy = errors.New("the blob copy is missing or corrupt")
+var ErrCorruptCopy = errors.New("the blob copy is missing or corrupt in this S3 backend store")
 
 const (
 	// RequestTimeout is the longest time for one request to a store.
@@ -82,7 +82,7 @@ func (c Config) Validate() error {
 	case c.Bucket == "" || c.AccessKeyID == "" || c.SecretAccessKey == "":
 		return errors.New("a store needs a bucket, an access key and a secret key")
 	case c.CACertsPEM != "" && !x509.NewCertPool().AppendCertsFromPEM([]byte(c.CACertsPEM)):
-		return errors.New("the store's authorities must be PEM certificates")
+		return errors.New("the store's authorities must be PEM certificates (CA certificates for TLS)")
 	}
 	return nil
 }

@@ -36,10 +36,10 @@ func (h Health) String() string {
 const corruptionPenalty = 10 * time.Minute
 
 type healthTracker struct {
-	mu             sync.Mutex    // guards the next fields
-	lastProblem    Health        // last finding other than corruption; only CheckHealth makes it HealthGood again
-	lastCorruption time.Time     // time of the last corrupt copy
-	latency        time.Duration // moving average of the time to the first byte
+	mu               sync.Mutex    // guards the next fields
+	lastProblem      Health        // last finding other than corruption; only CheckHealth makes it HealthGood again
+	lastCorruption   time.Time     // time of the last corrupt copy
+	firstByteLatency time.Duration // moving average of the time to the first byte
 }
 
 // Health returns the health of the store.
@@ -67,13 +67,13 @@ func (s *Client) ReportHealth(h Health) {
 func (s *Client) Latency() time.Duration {
 	s.health.mu.Lock()
 	defer s.health.mu.Unlock()
-	return s.health.latency
+	return s.health.firstByteLatency
 }
 
 func (s *Client) observeLatency(begin time.Time) {
 	s.health.mu.Lock()
 	defer s.health.mu.Unlock()
-	s.health.latency += (time.Since(begin) - s.health.latency) / 4
+	s.health.firstByteLatency += (time.Since(begin) - s.health.firstByteLatency) / 4
 }
 
 // recordFailure records a failure and returns it. A request that the caller has canceled says nothing.

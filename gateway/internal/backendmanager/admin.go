@@ -14,8 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// probe tries a store, and returns its capabilities.
-func (f *Manager) probe(ctx context.Context, store *backend.Client) ([]string, error) {
+// probeBackend tries a store, and returns its capabilities.
+func (f *Manager) probeBackend(ctx context.Context, store *backend.Client) ([]string, error) {
 	config := store.Config()
 	for name, other := range f.Secrets.Backends() {
 		if name != config.Name && other.Endpoint == config.Endpoint && other.Bucket == config.Bucket {
@@ -46,10 +46,10 @@ func (f *Manager) Add(ctx context.Context, r objects.AddRequest) error {
 	}
 	// The copies of a store are in its bucket. A new, empty one would hide a wrong endpoint.
 	probed, held := config, usageOfBackend(u, r.Name)
-	probed.CreateBucket = config.CreateBucket && held.blobs == 0
+	probed.CreateBucket = config.CreateBucket && held.blobCount == 0
 	store := backend.NewClient(probed)
 	defer store.Close()
-	capabilities, err := f.probe(ctx, store)
+	capabilities, err := f.probeBackend(ctx, store)
 	if err != nil {
 		return err
 	}
@@ -101,7 +101,7 @@ func (f *Manager) Drain(ctx context.Context, r objects.DrainRequest) error {
 func checkCanSpareBackend(u catalog.Usage, name string) error {
 	var unmet []string
 	for _, rule := range u.Rules {
-		if rule.Allows(u.Backends[name].Location) && !u.Backends.CanSatisfy(rule) {
+		if rule.AllowsLocation(u.Backends[name].Location) && !u.Backends.CanSatisfy(rule) {
 			unmet = append(unmet, rule.String())
 		}
 	}
@@ -123,11 +123,11 @@ func (f *Manager) Remove(ctx context.Context, r objects.RemoveRequest) error {
 			switch held := usageOfBackend(after, r.Name); {
 			case r.Force || was == catalog.BackendRemoved:
 				return nil
-			case was == catalog.BackendActive || held.blobs > 0 || f.Backup.UsesBackend(r.Name):
+			case was == catalog.BackendActive || held.blobCount > 0 || f.Backup.UsesBackend(r.Name):
 				return secret.Errorf(secret.CodeConflict,
 					"store %s is not drained: it has copies of %d blobs, and the only copy of %d; "+
 						"run first, even if the store is lost: spikectl object store drain %[1]s --wait", r.Name,
-					held.blobs,
+					held.blobCount,
 					held.soleCopies)
 			}
 			return checkCanSpareBackend(after, r.Name)
@@ -144,8 +144,8 @@ func (f *Manager) Remove(ctx context.Context, r objects.RemoveRequest) error {
 
 // backendUsage are the copies in one store.
 type backendUsage struct {
-	blobs, bytes int64
-	soleCopies   int64 // blobs whose other stores were all removed
+	blobCount, bytes int64
+	soleCopies       int64 // blobs whose other stores were all removed
 }
 
 func usageOfBackend(u catalog.Usage, name string) (h backendUsage) {
@@ -153,7 +153,7 @@ func usageOfBackend(u catalog.Usage, name string) (h backendUsage) {
 		if !slices.Contains(p.Backends, name) {
 			continue
 		}
-		h.blobs, h.bytes = h.blobs+p.Blobs, h.bytes+p.Bytes
+		h.blobCount, h.bytes = h.blobCount+p.Blobs, h.bytes+p.Bytes
 		if !slices.ContainsFunc(p.Backends, func(other string) bool {
 			return other != name && u.Backends[other].State != catalog.BackendRemoved
 		}) {

@@ -49,18 +49,18 @@ type Manager struct {
 
 	refreshMu sync.Mutex // held by Refresh, so that older states never replace newer ones
 
-	mu       sync.Mutex // guards the next fields, and those of the members
-	records  catalog.BackendMap
-	backends map[string]*trackedBackend
+	mu             sync.Mutex // guards the next fields, and those of the members
+	backendRecords catalog.BackendMap
+	backends       map[string]*trackedBackend
 }
 
 // trackedBackend is a store that has a secret.
 type trackedBackend struct {
-	client       *backend.Client
-	checking     bool
-	lastChecked  time.Time
-	lastErr      error          // result of the last check or probe
-	loggedHealth backend.Health // health that the log has last named
+	client           *backend.Client
+	isCheckingHealth bool
+	lastChecked      time.Time
+	lastErr          error          // result of the last check or probe
+	loggedHealth     backend.Health // health that the log has last named
 }
 
 // Refresh reads the states of the stores, and applies them.
@@ -72,7 +72,7 @@ func (f *Manager) Refresh(ctx context.Context) error {
 		return err
 	}
 	f.mu.Lock()
-	f.records = states
+	f.backendRecords = states
 	f.mu.Unlock()
 	f.publishBackends()
 	return nil
@@ -88,9 +88,9 @@ func (f *Manager) publishBackends() {
 		if m == nil || m.client.Config() != config {
 			m = &trackedBackend{client: backend.NewClient(config)}
 		}
-		active := f.records[name].State == catalog.BackendActive &&
-			f.records.CheckLocationUnchanged(config.Location, config.Bucket) == nil
-		members[name], usable[name] = m, blob.Backend{Client: m.client, Active: active}
+		active := f.backendRecords[name].State == catalog.BackendActive &&
+			f.backendRecords.CheckLocationUnchanged(config.Location, config.Bucket) == nil
+		members[name], usable[name] = m, blob.Backend{Client: m.client, AcceptsCopies: active}
 	}
 	f.Blobs.SetBackends(usable)
 	for name, m := range f.backends {
@@ -133,7 +133,7 @@ func (f *Manager) startHealthChecks(ctx context.Context, work *sync.WaitGroup, o
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for name, m := range f.backends {
-		state, known := f.records[name]
+		state, known := f.backendRecords[name]
 		health, interval := m.client.Health(), unhealthyCheckInterval
 		if known && (health == backend.HealthGood || health == backend.HealthCorrupting && m.lastErr == nil) {
 			interval = healthyCheckInterval
@@ -143,11 +143,11 @@ func (f *Manager) startHealthChecks(ctx context.Context, work *sync.WaitGroup, o
 				"store", name, "health", health.String(), "previous", m.loggedHealth.String())
 			m.loggedHealth = health
 		}
-		if m.checking || time.Since(m.lastChecked) < interval || state.State == catalog.BackendRemoved ||
+		if m.isCheckingHealth || time.Since(m.lastChecked) < interval || state.State == catalog.BackendRemoved ||
 			known && onlyNew {
 			continue
 		}
-		m.checking = true
+		m.isCheckingHealth = true
 		work.Go(func() { f.checkHealth(ctx, m, known) })
 	}
 }
@@ -164,12 +164,12 @@ func (f *Manager) checkHealth(ctx context.Context, m *trackedBackend, known bool
 	if err != nil && m.lastErr == nil && ctx.Err() == nil {
 		f.Log.Warn("a store failed its health check; retrying in 3 s", "store", m.client.Name, "error", err)
 	}
-	m.checking, m.lastChecked, m.lastErr = false, time.Now(), err
+	m.isCheckingHealth, m.lastChecked, m.lastErr = false, time.Now(), err
 }
 
 // probeAndRegister probes a store that has only a secret so far, and records it.
 func (f *Manager) probeAndRegister(ctx context.Context, store *backend.Client) error {
-	capabilities, err := f.probe(ctx, store)
+	capabilities, err := f.probeBackend(ctx, store)
 	if err != nil {
 		return err
 	}

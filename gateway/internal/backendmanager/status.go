@@ -69,7 +69,7 @@ func (f *Manager) describeBackend(u catalog.Usage, name string) objects.Backend 
 	if !known {
 		record = catalog.BackendRecord{Location: m.client.Location, Bucket: m.client.Config().Bucket, State: "probing"}
 	}
-	if record.State == catalog.BackendDraining && held.blobs == 0 && !f.Backup.UsesBackend(name) {
+	if record.State == catalog.BackendDraining && held.blobCount == 0 && !f.Backup.UsesBackend(name) {
 		record.State = "drained"
 	}
 	return objects.Backend{
@@ -81,7 +81,7 @@ func (f *Manager) describeBackend(u catalog.Usage, name string) objects.Backend 
 		State:        string(record.State),
 		Health:       health.String(),
 		Capabilities: record.Capabilities,
-		Blobs:        held.blobs,
+		Blobs:        held.blobCount,
 		Bytes:        held.bytes,
 	}
 }

@@ -19,8 +19,8 @@ import (
 
 const (
 	chunkSize          = 64 << 10
-	tagSize            = 16
-	encryptedChunkSize = chunkSize + tagSize
+	gcmTagSize         = 16
+	encryptedChunkSize = chunkSize + gcmTagSize
 )
 
 // ErrWrongKey means that a key is not the one that a segment was encrypted for.
@@ -87,7 +87,7 @@ func must[T any](value T, err error) T {
 func chunkCount(size int) int { return (size + chunkSize - 1) / chunkSize }
 
 // encryptedSize returns the size of the blob for size bytes of plaintext.
-func encryptedSize(size int) int { return size + chunkCount(size)*tagSize }
+func encryptedSize(size int) int { return size + chunkCount(size)*gcmTagSize }
 
 // chunkNonce returns the nonce of a chunk in size bytes of plaintext.
 func chunkNonce(chunk, size int) []byte {
@@ -99,8 +99,8 @@ func chunkNonce(chunk, size int) []byte {
 	return n
 }
 
-// encrypt fills blob with the ciphertext of the next size bytes of body.
-func encrypt(blob, key []byte, body io.Reader, size int) error {
+// encryptBlob fills blob with the ciphertext of the next size bytes of body.
+func encryptBlob(blob, key []byte, body io.Reader, size int) error {
 	aead := newGCM(key)
 	for i := range chunkCount(size) {
 		plain := blob[i*encryptedChunkSize:][:min(chunkSize, size-i*chunkSize)]

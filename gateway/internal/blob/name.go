@@ -47,6 +47,6 @@ func (s *Store) CopyNamePrefix(folder Folder) string {
 	return fmt.Sprintf("%s/%08x/", folder, s.catalogOrigin)
 }
 
-func (s *Store) newTag() catalog.CopyTag {
+func (s *Store) newCopyTag() catalog.CopyTag {
 	return catalog.CopyTag{Origin: s.catalogOrigin, Hour: uint32(time.Now().Unix() / 3600), Random: rand.Uint32()}
 }

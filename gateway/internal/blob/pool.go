@@ -15,7 +15,7 @@ type bufferPool struct {
 	slots chan struct{} // one element for each buffer in use
 
 	mu          sync.Mutex               // guards the next fields
-	free        [][]byte                 // buffers that were used before
+	freeBuffers [][]byte                 // buffers that were used before
 	tenantSlots map[string]chan struct{} // like slots, for each tenant
 }
 
@@ -47,7 +47,7 @@ func (p *bufferPool) acquire(ctx context.Context, tenant string, size int) (buff
 	return whole[:size], func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		p.free = append(p.free, whole)
+		p.freeBuffers = append(p.freeBuffers, whole)
 		<-p.slots
 		<-share
 	}, nil
@@ -65,11 +65,11 @@ func (p *bufferPool) slotsOfTenant(tenant string) chan struct{} {
 func (p *bufferPool) takeBuffer() []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	last := len(p.free) - 1
+	last := len(p.freeBuffers) - 1
 	if last < 0 {
 		return make([]byte, encryptedSize(SegmentSize))
 	}
-	buffer := p.free[last]
-	p.free = p.free[:last]
+	buffer := p.freeBuffers[last]
+	p.freeBuffers = p.freeBuffers[:last]
 	return buffer
 }

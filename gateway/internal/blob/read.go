@@ -40,7 +40,7 @@ type ReadSource struct {
 // Read returns length bytes of a body from offset. It fetches the first chunk before it returns, so
 // that most errors come before the first byte. The caller must close the reader.
 func (s *Store) Read(ctx context.Context, from ReadSource, offset, length int64) (io.ReadCloser, error) {
-	r := &reader{store: s, ctx: ctx, source: from, offset: offset, remaining: length}
+	r := &objectReader{store: s, ctx: ctx, source: from, offset: offset, remainingBytes: length}
 	if length > 0 {
 		if err := r.readNextChunk(); err != nil {
 			return nil, err
@@ -49,19 +49,19 @@ func (s *Store) Read(ctx context.Context, from ReadSource, offset, length int64)
 	return r, nil
 }
 
-type reader struct {
-	store     *Store
-	ctx       context.Context
-	source    ReadSource   // its Segments begin with the current one
-	offset    int64        // position in these segments of the byte after buffered
-	remaining int64        // bytes to return after buffered
-	buffered  []byte       // authenticated plaintext that was not returned yet
-	stream    *chunkStream // nil between two stores or segments
+type objectReader struct {
+	store             *Store
+	ctx               context.Context
+	source            ReadSource   // its Segments begin with the current one
+	offset            int64        // position in these segments of the byte after buffered
+	remainingBytes    int64        // bytes to return after buffered
+	bufferedPlaintext []byte       // authenticated plaintext that was not returned yet
+	stream            *chunkStream // nil between two stores or segments
 }
 
 // readNextChunk puts the next chunk into r.ready.
-func (r *reader) readNextChunk() error {
-	if r.stream != nil && r.stream.next() != nil {
+func (r *objectReader) readNextChunk() error {
+	if r.stream != nil && r.stream.readNextChunk() != nil {
 		r.Close() // at the end of a segment, or after a failure: open goes on from here
 	}
 	if r.stream == nil {
@@ -69,14 +69,15 @@ func (r *reader) readNextChunk() error {
 			return err
 		}
 	}
-	r.buffered = r.stream.plaintext[r.offset%chunkSize:]
-	r.buffered = r.buffered[:min(int64(len(r.buffered)), r.remaining)]
-	r.offset, r.remaining = r.offset+int64(len(r.buffered)), r.remaining-int64(len(r.buffered))
+	r.bufferedPlaintext = r.stream.plaintext[r.offset%chunkSize:]
+	r.bufferedPlaintext = r.bufferedPlaintext[:min(int64(len(r.bufferedPlaintext)), r.remainingBytes)]
+	r.offset, r.remainingBytes = r.offset+
+		int64(len(r.bufferedPlaintext)), r.remainingBytes-int64(len(r.bufferedPlaintext))
 	return nil
 }
 
 // openStream opens a stream whose first chunk has the byte at r.offset.
-func (r *reader) openStream() error {
+func (r *objectReader) openStream() error {
 	segments := r.source.Segments
 	for len(segments) > 0 && r.offset >= int64(segments[0].Size) {
 		r.offset, segments = r.offset-int64(segments[0].Size), segments[1:]
@@ -97,10 +98,11 @@ func (r *reader) openStream() error {
 		aead:          newGCM(key),
 		plaintextSize: int(size),
 		nextChunk:     int(r.offset / chunkSize),
-		endChunk:      chunkCount(int(min(size, r.offset+r.remaining))),
+		endChunk:      chunkCount(int(min(size, r.offset+r.remainingBytes))),
 	}
 	want.onDamaged = func(h replica) {
-		r.store.log.Warn("a blob copy is missing or corrupt", "store", h.Name, "name", h.objectName)
+		r.store.log.Warn("a blob copy is missing or corrupt in an S3 backend store",
+			"store", h.Name, "name", h.objectName)
 		if err := index.MarkForRepair(r.ctx, blob); err != nil {
 			r.store.log.Error("failed to schedule the repair of a corrupt blob copy",
 				"store", h.Name, "name", h.objectName, "error", err)
@@ -111,26 +113,26 @@ func (r *reader) openStream() error {
 }
 
 // Read implements io.Reader.
-func (r *reader) Read(p []byte) (int, error) {
-	if len(r.buffered) == 0 {
-		if r.remaining == 0 {
+func (r *objectReader) Read(p []byte) (int, error) {
+	if len(r.bufferedPlaintext) == 0 {
+		if r.remainingBytes == 0 {
 			return 0, io.EOF
 		}
 		if err := r.readNextChunk(); err != nil {
 			return 0, err
 		}
 	}
-	n := copy(p, r.buffered)
-	r.buffered = r.buffered[n:]
+	n := copy(p, r.bufferedPlaintext)
+	r.bufferedPlaintext = r.bufferedPlaintext[n:]
 	return n, nil
 }
 
 // WriteTo implements io.WriterTo. It saves a copy, and writes whole chunks.
-func (r *reader) WriteTo(w io.Writer) (total int64, err error) {
+func (r *objectReader) WriteTo(w io.Writer) (total int64, err error) {
 	for err == nil {
 		var n int
-		n, err = w.Write(r.buffered)
-		if r.buffered, total = r.buffered[n:], total+int64(n); err != nil || r.remaining == 0 {
+		n, err = w.Write(r.bufferedPlaintext)
+		if r.bufferedPlaintext, total = r.bufferedPlaintext[n:], total+int64(n); err != nil || r.remainingBytes == 0 {
 			break
 		}
 		err = r.readNextChunk()
@@ -139,7 +141,7 @@ func (r *reader) WriteTo(w io.Writer) (total int64, err error) {
 }
 
 // Close implements io.Closer.
-func (r *reader) Close() error {
+func (r *objectReader) Close() error {
 	if r.stream != nil {
 		r.stream.close()
 		r.stream = nil
@@ -158,11 +160,11 @@ type chunkRange struct {
 // chunkStream reads a span from one store.
 type chunkStream struct {
 	chunkRange
-	replica   replica
-	cancel    context.CancelFunc
-	body      io.ReadCloser
-	lag       time.Duration // time by which the last chunks have exceeded chunkTimeBudget
-	plaintext []byte        // last chunk that was read
+	replica        replica
+	cancel         context.CancelFunc
+	body           io.ReadCloser
+	timeOverBudget time.Duration // time by which the last chunks have exceeded chunkTimeBudget
+	plaintext      []byte        // last chunk that was read
 }
 
 // openHedged returns the stream of the first store that delivers a good chunk. It asks the next store when
@@ -221,20 +223,20 @@ func (s *chunkStream) startTimeout(limit time.Duration) *time.Timer {
 	})
 }
 
-// next reads the next chunk into s.plain. It returns io.EOF after the last one.
-func (s *chunkStream) next() error {
+// readNextChunk reads the next chunk into s.plain. It returns io.EOF after the last one.
+func (s *chunkStream) readNextChunk() error {
 	if s.nextChunk == s.endChunk {
 		return io.EOF
 	}
-	defer s.startTimeout(nextChunkTimeout - s.lag).Stop()
+	defer s.startTimeout(nextChunkTimeout - s.timeOverBudget).Stop()
 	begin := time.Now()
 	err := s.readChunk()
-	s.lag = max(s.lag+time.Since(begin)-chunkTimeBudget, 0)
+	s.timeOverBudget = max(s.timeOverBudget+time.Since(begin)-chunkTimeBudget, 0)
 	return err
 }
 
 func (s *chunkStream) readChunk() (err error) {
-	sealed := s.plaintext[:min(chunkSize, s.plaintextSize-s.nextChunk*chunkSize)+tagSize]
+	sealed := s.plaintext[:min(chunkSize, s.plaintextSize-s.nextChunk*chunkSize)+gcmTagSize]
 	if _, err := io.ReadFull(s.body, sealed); err != nil {
 		return err
 	}

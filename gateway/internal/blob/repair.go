@@ -18,7 +18,7 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 	if !s.CanSatisfy(b.Rule.WriteQuorumRule()) {
 		return nil, false, catalog.ErrTooFewBackends
 	}
-	data, release, err := s.pool.acquire(ctx, "", b.Size)
+	data, release, err := s.bufferPool.acquire(ctx, "", b.Size)
 	if err != nil {
 		return nil, false, err
 	}
@@ -27,12 +27,12 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 	b.Copies, verified = nil, true
 	loaded := false                              // whether data is the blob
 	for _, h := range slices.Backward(holders) { // the best store last, so that its bytes stay in data
-		if !h.Active {
+		if !h.AcceptsCopies {
 			continue
 		}
 		err := h.readAndVerify(ctx, b, data)
 		if err != nil && ctx.Err() == nil {
-			s.log.Warn("blob repair found no intact copy in a store",
+			s.log.Warn("blob repair found no intact copy in an S3 backend store that should have one",
 				"store", h.Name, "name", h.objectName, "error", err)
 		}
 		if loaded = err == nil; !errors.Is(err, backend.ErrCorruptCopy) {
@@ -44,7 +44,7 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 	}
 	copies, err = s.replicate(ctx, ObjectsFolder, b, b.Rule, data)
 	// Fewer copies than the class asks for are still better than before, unless a drain loses one by that.
-	isDraining := slices.ContainsFunc(holders, func(h replica) bool { return !h.Active })
+	isDraining := slices.ContainsFunc(holders, func(h replica) bool { return !h.AcceptsCopies })
 	fewer, least := b.Rule, max(b.Rule.WriteQuorumRule().Class.Copies, len(b.Copies)+1)
 	for fewer.Class.Copies--; errors.Is(err, ErrTooFewCopies) && !isDraining &&
 		fewer.Class.Copies >= least; fewer.Class.Copies-- {

@@ -32,8 +32,8 @@ const (
 	uploadFailed
 )
 
-// upload is the way of one blob to one store.
-type upload struct {
+// copyUpload is the way of one blob to one store.
+type copyUpload struct {
 	backend *backend.Client
 	copy    catalog.Copy
 	state   uploadState
@@ -41,15 +41,15 @@ type upload struct {
 
 // chooseUploads returns transfers that meet the rule, among those whose state is not after worst. It returns
 // none if there is no such choice.
-func chooseUploads(rule placement.Rule, transfers []*upload, worst uploadState) (chosen []*upload) {
-	slices.SortStableFunc(transfers, func(a, b *upload) int { return int(a.state - b.state) })
+func chooseUploads(rule placement.Rule, transfers []*copyUpload, worst uploadState) (chosen []*copyUpload) {
+	slices.SortStableFunc(transfers, func(a, b *copyUpload) int { return int(a.state - b.state) })
 	var places []placement.Location
 	for _, t := range transfers {
 		if t.state <= worst {
 			places = append(places, t.backend.Location)
 		}
 	}
-	indexes, _ := rule.Choose(places)
+	indexes, _ := rule.ChooseBackends(places)
 	for _, i := range indexes {
 		chosen = append(chosen, transfers[i])
 	}
@@ -61,15 +61,15 @@ func chooseUploads(rule placement.Rule, transfers []*upload, worst uploadState) 
 func (s *Store) replicate(
 	ctx context.Context, folder Folder, blob catalog.Blob, rule placement.Rule, data []byte,
 ) ([]catalog.Copy, error) {
-	var transfers []*upload
+	var transfers []*copyUpload
 	for _, store := range s.writableBackends() {
-		t := &upload{store, catalog.Copy{Backend: store.Name, Tag: s.newTag()}, uploadNotStarted}
+		t := &copyUpload{store, catalog.Copy{Backend: store.Name, Tag: s.newCopyTag()}, uploadNotStarted}
 		if i := slices.Index(blob.BackendNames(), store.Name); i >= 0 {
 			t.copy, t.state = blob.Copies[i], uploadUnneeded
 		}
 		transfers = append(transfers, t)
 	}
-	kept, err := runHedgedUploads(ctx, rule, transfers, len(data), func(ctx context.Context, t *upload) error {
+	kept, err := runHedgedUploads(ctx, rule, transfers, len(data), func(ctx context.Context, t *copyUpload) error {
 		return t.backend.Put(ctx, CopyName{folder, blob.ID, t.copy.Tag}.String(), data, blob.SHA256)
 	})
 	var copies, extra []catalog.Copy
@@ -91,10 +91,14 @@ func (s *Store) replicate(
 // runHedgedUploads runs transfers until the complete ones meet the rule, and returns those. It starts another one
 // for each that fails or is late. When it returns, no call of send is running.
 func runHedgedUploads(
-	ctx context.Context, rule placement.Rule, transfers []*upload, size int, send func(context.Context, *upload) error,
-) ([]*upload, error) {
+	ctx context.Context,
+	rule placement.Rule,
+	transfers []*copyUpload,
+	size int,
+	send func(context.Context, *copyUpload) error,
+) ([]*copyUpload, error) {
 	type result struct {
-		*upload
+		*copyUpload
 		err error
 	}
 	results := make(chan result, len(transfers))
@@ -141,7 +145,7 @@ func runHedgedUploads(
 }
 
 // reportSlowBackends lowers the health of the stores whose uploads are still late.
-func reportSlowBackends(transfers []*upload) {
+func reportSlowBackends(transfers []*copyUpload) {
 	for _, t := range transfers {
 		if t.state == uploadSlow {
 			t.backend.ReportHealth(backend.HealthSlow)

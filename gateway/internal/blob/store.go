@@ -30,9 +30,9 @@ import (
 
 // Errors of the methods.
 var (
-	ErrTooFewCopies = errors.New("too few stores accepted a copy of the blob")
+	ErrTooFewCopies = errors.New("too few stores accepted a copy of the blob to satisfy its storage class")
 	ErrNoGoodCopy   = errors.New("no store returned an intact copy of the blob")
-	ErrNoFreeBuffer = errors.New("all upload buffers are in use")
+	ErrNoFreeBuffer = errors.New("all upload buffers are in use in the gateway; retry later")
 )
 
 // SegmentSize is the greatest number of plaintext bytes in a blob.
@@ -44,22 +44,22 @@ const deleteTimeout = 10 * time.Second
 // Backend is a store that may be read.
 type Backend struct {
 	*backend.Client
-	Active bool // whether it takes new copies
+	AcceptsCopies bool // whether it takes new copies
 }
 
 // Store is safe for concurrent use.
 type Store struct {
-	catalogOrigin uint32
-	log           *slog.Logger
-	pool          *bufferPool
-	backends      atomic.Pointer[map[string]Backend] // by name; a map is never changed
-	background    sync.WaitGroup                     // copies that are still sent or deleted in the background
+	catalogOrigin  uint32
+	log            *slog.Logger
+	bufferPool     *bufferPool
+	backends       atomic.Pointer[map[string]Backend] // by name; a map is never changed
+	backgroundWork sync.WaitGroup                     // copies that are still sent or deleted in the background
 }
 
 // New returns a set without stores. origin is that of the catalog, and memory the number of bytes
 // for buffers.
 func New(origin uint32, memory int64, log *slog.Logger) *Store {
-	s := &Store{catalogOrigin: origin, log: log, pool: newBufferPool(memory)}
+	s := &Store{catalogOrigin: origin, log: log, bufferPool: newBufferPool(memory)}
 	s.SetBackends(nil)
 	return s
 }
@@ -71,13 +71,13 @@ func (s *Store) SetBackends(members map[string]Backend) { s.backends.Store(&memb
 func (s *Store) Backends() map[string]Backend { return *s.backends.Load() }
 
 // Close waits for copies that are still sent or deleted.
-func (s *Store) Close() { s.background.Wait() }
+func (s *Store) Close() { s.backgroundWork.Wait() }
 
 // writableBackends returns the active stores, the healthy ones first. Among equals the order is random, so
 // that they fill up evenly.
 func (s *Store) writableBackends() (stores []*backend.Client) {
 	for _, m := range s.Backends() {
-		if m.Active {
+		if m.AcceptsCopies {
 			stores = append(stores, m.Client)
 		}
 	}
@@ -110,7 +110,7 @@ func (s *Store) replicasOf(folder Folder, b catalog.Blob) (list []replica) {
 // DeleteAsync deletes blobs in the background. The caller must be sure that the catalog does not have
 // them, and never will.
 func (s *Store) DeleteAsync(folder Folder, blobs []catalog.Blob) {
-	s.background.Go(func() {
+	s.backgroundWork.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), deleteTimeout)
 		defer cancel()
 		for i := 0; i < len(blobs) && ctx.Err() == nil; i++ {

@@ -50,13 +50,13 @@ func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader
 	if !s.CanSatisfy(to.Rule) {
 		return catalog.ErrTooFewBackends
 	}
-	data, release, err := s.pool.acquire(ctx, to.Tenant, encryptedSize(size))
+	data, release, err := s.bufferPool.acquire(ctx, to.Tenant, encryptedSize(size))
 	if err != nil {
 		return err
 	}
 	defer release()
 	key := NewKey()
-	if err := encrypt(data, key[:], body, size); err != nil {
+	if err := encryptBlob(data, key[:], body, size); err != nil {
 		return err
 	}
 	blob := catalog.Blob{Size: len(data), SHA256: sha256.Sum256(data), Rule: to.Rule}
@@ -76,7 +76,7 @@ func (s *Store) CanSatisfy(rule placement.Rule) bool {
 	for _, store := range s.writableBackends() {
 		places = append(places, store.Location)
 	}
-	_, ok := rule.Choose(places)
+	_, ok := rule.ChooseBackends(places)
 	return ok
 }
 

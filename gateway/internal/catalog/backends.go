@@ -42,7 +42,7 @@ func (stores BackendMap) CanSatisfy(rule placement.Rule) bool {
 			active = append(active, s.Location)
 		}
 	}
-	_, ok := rule.Choose(active)
+	_, ok := rule.ChooseBackends(active)
 	return ok
 }
 
@@ -65,9 +65,11 @@ func (stores BackendMap) CheckLocationUnchanged(place placement.Location, bucket
 }
 
 // Backends returns all stores, also removed ones.
-func (c *Catalog) Backends(ctx context.Context) (BackendMap, error) { return c.reader(ctx).backends() }
+func (c *Catalog) Backends(ctx context.Context) (BackendMap, error) {
+	return c.reader(ctx).queryBackends()
+}
 
-func (s querier) backends() (BackendMap, error) {
+func (s querier) queryBackends() (BackendMap, error) {
 	stores := BackendMap{}
 	return stores, s.forEachRow(func(scan rowScanner) error {
 		var one BackendRecord
@@ -83,8 +85,8 @@ func (s querier) backends() (BackendMap, error) {
 func (c *Catalog) RegisterBackend(
 	ctx context.Context, place placement.Location, bucket string, capabilities []string,
 ) error {
-	return c.update(ctx, func(tx *transaction) error {
-		stores, err := tx.backends()
+	return c.commitChange(ctx, func(tx *transaction) error {
+		stores, err := tx.queryBackends()
 		if err != nil {
 			return err
 		}
@@ -114,10 +116,10 @@ type Usage struct {
 }
 
 // Usage returns the current usage. Its cost does not depend on the number of blobs.
-func (c *Catalog) Usage(ctx context.Context) (Usage, error) { return c.reader(ctx).usage() }
+func (c *Catalog) Usage(ctx context.Context) (Usage, error) { return c.reader(ctx).queryUsage() }
 
-func (s querier) usage() (u Usage, err error) {
-	if u.Backends, err = s.backends(); err != nil {
+func (s querier) queryUsage() (u Usage, err error) {
+	if u.Backends, err = s.queryBackends(); err != nil {
 		return u, err
 	}
 	u.Placements, err = queryAll(s, func(scan rowScanner) (p PlacementGroup, err error) {
@@ -148,8 +150,8 @@ func (s querier) usage() (u Usage, err error) {
 func (c *Catalog) SetBackendState(
 	ctx context.Context, name string, state BackendState, check func(was BackendState, after Usage) error,
 ) error {
-	return c.update(ctx, func(tx *transaction) error {
-		u, err := tx.usage()
+	return c.commitChange(ctx, func(tx *transaction) error {
+		u, err := tx.queryUsage()
 		if err != nil {
 			return err
 		}

@@ -19,7 +19,7 @@ var (
 	ErrBlobChanged = errors.New("catalog: the blob was deleted or moved concurrently")
 	// ErrTooFewCopies means that the copies of a new blob do not count any more. Their store was removed, or
 	// they are older than MaxUncommittedCopyAge.
-	ErrTooFewCopies = errors.New("catalog: a blob has too few copies")
+	ErrTooFewCopies = errors.New("catalog: a blob has too few copies for its placement rule")
 
 	errCorruptRow = errors.New("catalog: a database row is corrupt")
 )
@@ -42,8 +42,8 @@ type CopyTag struct {
 // Time returns the beginning of the hour in which the copy was made.
 func (t CopyTag) Time() time.Time { return time.Unix(int64(t.Hour)*3600, 0) }
 
-// Origin returns the Origin in the tags of this catalog's new copies.
-func (c *Catalog) Origin() uint32 {
+// CopyTagOrigin returns the CopyTagOrigin in the tags of this catalog's new copies.
+func (c *Catalog) CopyTagOrigin() uint32 {
 	sum := sha256.Sum256([]byte(c.id))
 	return binary.BigEndian.Uint32(sum[:])
 }
@@ -83,7 +83,7 @@ func (b Blob) packTags() []byte {
 	for _, c := range b.Copies {
 		tags = append(tags, c.Tag)
 	}
-	return pack(tags)
+	return packElements(tags)
 }
 
 // Segment is the piece of an object that one blob holds.
@@ -94,13 +94,13 @@ type Segment struct {
 	WrappedKey [48]byte // key of the blob, encrypted with the key of the bucket
 }
 
-// pack writes the fields of all elements one after the other.
-func pack[T CopyTag | Segment](list []T) []byte {
+// packElements writes the fields of all elements one after the other.
+func packElements[T CopyTag | Segment](list []T) []byte {
 	packed, _ := binary.Append([]byte{}, binary.BigEndian, list) // both types have a fixed size
 	return packed
 }
 
-func unpack[T CopyTag | Segment](packed []byte) ([]T, error) {
+func unpackElements[T CopyTag | Segment](packed []byte) ([]T, error) {
 	if len(packed) == 0 {
 		return nil, nil
 	}
@@ -111,7 +111,8 @@ func unpack[T CopyTag | Segment](packed []byte) ([]T, error) {
 	return list, nil
 }
 
-const selectBlob = "SELECT b.id, b.size, b.sum, b.tags, p.class, p.countries, p.stores FROM blob b JOIN placement p " +
+const selectBlobSQL = "SELECT b.id, b.size, b.sum, b.tags, p.class, p.countries, p.stores FROM blob b JOIN " +
+	"placement p " +
 	"ON p.id = b.placement "
 
 func scanBlob(scan rowScanner) (b Blob, err error) {
@@ -121,7 +122,7 @@ func scanBlob(scan rowScanner) (b Blob, err error) {
 		return b, replaceErrNoRows(err, ErrBlobChanged)
 	}
 	names := strings.Split(stores, ",")
-	tags, err := unpack[CopyTag](packed)
+	tags, err := unpackElements[CopyTag](packed)
 	if err != nil || len(id) != len(b.ID) || len(sum) != len(b.SHA256) || len(tags) != len(names) {
 		return b, errCorruptRow
 	}
@@ -135,14 +136,14 @@ func scanBlob(scan rowScanner) (b Blob, err error) {
 
 // Blob returns a blob. Error: ErrBlobChanged.
 func (c *Catalog) Blob(ctx context.Context, id BlobID) (Blob, error) {
-	return scanBlob(c.reader(ctx).queryRow(selectBlob+"WHERE b.id = $1", id[:]))
+	return scanBlob(c.reader(ctx).queryRow(selectBlobSQL+"WHERE b.id = $1", id[:]))
 }
 
 // RandomBlob returns a random blob. Error: ErrBlobChanged, now and then even if there are some.
 func (c *Catalog) RandomBlob(ctx context.Context) (Blob, error) {
 	var id BlobID
 	rand.Read(id[:])
-	return scanBlob(c.reader(ctx).queryRow(selectBlob+"WHERE b.id >= $1 ORDER BY b.id LIMIT 1", id[:]))
+	return scanBlob(c.reader(ctx).queryRow(selectBlobSQL+"WHERE b.id >= $1 ORDER BY b.id LIMIT 1", id[:]))
 }
 
 // validateCopies checks the copies of a blob before they are recorded. known are those on record already. It
@@ -168,7 +169,7 @@ func (stores BackendMap) validateCopies(b Blob, known []Copy) (due any, err erro
 
 // addBlobs adds new blobs, each with one reference.
 func (tx *transaction) addBlobs(blobs []Blob) error {
-	stores, err := tx.backends()
+	stores, err := tx.queryBackends()
 	if err != nil {
 		return err
 	}
@@ -214,7 +215,7 @@ func (tx *transaction) addBlobRefs(lock placement.RegionLock, segments []Segment
 		}
 		n, err := tx.execLoggedCount(lock,
 			"UPDATE blob SET refs = refs + $1, dropped = CASE WHEN refs + $1 = 0 THEN CAST($2 AS bigint) END "+
-				"WHERE id IN ("+placeholders(3, len(some))+")", args...)
+				"WHERE id IN ("+sqlPlaceholders(3, len(some))+")", args...)
 		if err != nil {
 			return err
 		}
@@ -228,8 +229,8 @@ func (tx *transaction) addBlobRefs(lock placement.RegionLock, segments []Segment
 // RemoveUnusedBlobs forgets blobs that nothing has used since a time, and returns them. The caller may then
 // delete their copies.
 func (c *Catalog) RemoveUnusedBlobs(ctx context.Context, before time.Time, limit int) (blobs []Blob, err error) {
-	err = c.update(ctx, func(tx *transaction) (err error) {
-		blobs, err = queryAll(tx.querier, scanBlob, selectBlob+"WHERE b.dropped < $1 ORDER BY b.dropped LIMIT $2",
+	err = c.commitChange(ctx, func(tx *transaction) (err error) {
+		blobs, err = queryAll(tx.querier, scanBlob, selectBlobSQL+"WHERE b.dropped < $1 ORDER BY b.dropped LIMIT $2",
 			before.UnixMilli(), limit)
 		if err != nil {
 			return err

@@ -14,7 +14,7 @@ import (
 // Errors about buckets.
 var (
 	ErrNoBucket       = errors.New("catalog: there is no such bucket")
-	ErrBucketExists   = errors.New("catalog: the bucket exists")
+	ErrBucketExists   = errors.New("catalog: the bucket exists already")
 	ErrBucketNotEmpty = errors.New("catalog: the bucket is not empty")
 )
 
@@ -53,8 +53,8 @@ type ObjectLockConfig struct {
 
 // CreateBucket creates a bucket. Errors: ErrBucketExists, ErrTooFewBackends.
 func (c *Catalog) CreateBucket(ctx context.Context, b Bucket) error {
-	return c.update(ctx, func(tx *transaction) error {
-		stores, err := tx.backends()
+	return c.commitChange(ctx, func(tx *transaction) error {
+		stores, err := tx.queryBackends()
 		if err != nil {
 			return err
 		}
@@ -72,7 +72,7 @@ func (c *Catalog) CreateBucket(ctx context.Context, b Bucket) error {
 	})
 }
 
-const selectBucket = "SELECT id, name, tenant, class, countries, created, settings FROM bucket "
+const selectBucketSQL = "SELECT id, name, tenant, class, countries, created, settings FROM bucket "
 
 func scanBucket(scan rowScanner) (b Bucket, err error) {
 	var class string
@@ -88,12 +88,12 @@ func scanBucket(scan rowScanner) (b Bucket, err error) {
 
 // Bucket returns a bucket. Error: ErrNoBucket.
 func (c *Catalog) Bucket(ctx context.Context, name string) (Bucket, error) {
-	return scanBucket(c.reader(ctx).queryRow(selectBucket+"WHERE name = $1", name))
+	return scanBucket(c.reader(ctx).queryRow(selectBucketSQL+"WHERE name = $1", name))
 }
 
 // ListBuckets returns the buckets of a tenant, sorted by name.
 func (c *Catalog) ListBuckets(ctx context.Context, tenant string) ([]Bucket, error) {
-	list, err := queryAll(c.reader(ctx), scanBucket, selectBucket+"WHERE tenant = $1", tenant)
+	list, err := queryAll(c.reader(ctx), scanBucket, selectBucketSQL+"WHERE tenant = $1", tenant)
 	// Not in SQL, where the order of text depends on the database's language.
 	slices.SortFunc(list, func(a, b Bucket) int { return strings.Compare(a.Name, b.Name) })
 	return list, err
@@ -101,8 +101,8 @@ func (c *Catalog) ListBuckets(ctx context.Context, tenant string) ([]Bucket, err
 
 // updateInBucket runs a change within a bucket, and gives it the current state of that bucket.
 func (c *Catalog) updateInBucket(ctx context.Context, bucket int64, f func(*transaction, Bucket) error) error {
-	return c.update(ctx, func(tx *transaction) error {
-		b, err := scanBucket(tx.queryRow(selectBucket+"WHERE id = $1", bucket))
+	return c.commitChange(ctx, func(tx *transaction) error {
+		b, err := scanBucket(tx.queryRow(selectBucketSQL+"WHERE id = $1", bucket))
 		if err != nil {
 			return err
 		}
@@ -131,7 +131,7 @@ func (c *Catalog) DeleteBucket(ctx context.Context, bucket int64) error {
 		if used {
 			return ErrBucketNotEmpty
 		}
-		uploads, err := queryAll(tx.querier, scanUpload, selectUpload+"WHERE bucket = $1", b.ID)
+		uploads, err := queryAll(tx.querier, scanUpload, selectUploadSQL+"WHERE bucket = $1", b.ID)
 		if err != nil {
 			return err
 		}

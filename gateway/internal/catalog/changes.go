@@ -21,8 +21,9 @@ import (
 // Errors about backups.
 var (
 	ErrChangesTrimmed = errors.New("catalog: the requested changes were trimmed from the log; a full dump is needed")
-	ErrDiverged       = errors.New("catalog: a previously committed change is missing")
-	ErrInUse          = errors.New("catalog: in use or being restored by another gateway")
+	ErrDiverged       = errors.New(
+		"catalog: a previously committed change is missing; the database may have been rolled back")
+	ErrInUse = errors.New("catalog: in use or being restored by another gateway")
 )
 
 // Statement is one statement that has changed rows.
@@ -194,7 +195,7 @@ func dumpTable(ctx context.Context, tx *sql.Tx, name, query string, emit func(St
 	for i := range values {
 		into = append(into, &values[i])
 	}
-	insert := fmt.Sprintf("INSERT INTO %s VALUES (%s)", name, placeholders(1, len(values)))
+	insert := fmt.Sprintf("INSERT INTO %s VALUES (%s)", name, sqlPlaceholders(1, len(values)))
 	for rows.Next() {
 		if err := rows.Scan(into...); err != nil {
 			return err
@@ -206,8 +207,8 @@ func dumpTable(ctx context.Context, tx *sql.Tx, name, query string, emit func(St
 	return wrapUnavailable(rows.Err())
 }
 
-// placeholders returns n placeholders with commas, such as "$3, $4".
-func placeholders(first, n int) string {
+// sqlPlaceholders returns n placeholders with commas, such as "$3, $4".
+func sqlPlaceholders(first, n int) string {
 	list := make([]string, n)
 	for i := range list {
 		list[i] = "$" + strconv.Itoa(first+i)

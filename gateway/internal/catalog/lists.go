@@ -27,8 +27,8 @@ type Page[T any] struct {
 	Next     ListMarker // After of the next page; zero if this is the last one
 }
 
-func (o Object) marker() ListMarker { return ListMarker{o.Key, o.Version} }
-func (u Upload) marker() ListMarker { return ListMarker{u.Key, u.ID} }
+func (o Object) listMarker() ListMarker { return ListMarker{o.Key, o.Version} }
+func (u Upload) listMarker() ListMarker { return ListMarker{u.Key, u.ID} }
 
 // ListObjects lists the latest versions that are not delete markers, without their segments.
 func (c *Catalog) ListObjects(ctx context.Context, bucket int64, q ListQuery) (Page[Object], error) {
@@ -69,7 +69,7 @@ func (c *Catalog) ListVersions(ctx context.Context, bucket int64, q ListQuery) (
 func (c *Catalog) ListUploads(ctx context.Context, bucket int64, q ListQuery) (Page[Upload], error) {
 	return listPage(q, func(from ListMarker, limit int) ([]Upload, error) {
 		return queryAll(c.reader(ctx), scanUpload,
-			selectUpload+"WHERE bucket = $1 AND (key, id) > ($2, $3) ORDER BY key, id LIMIT $4",
+			selectUploadSQL+"WHERE bucket = $1 AND (key, id) > ($2, $3) ORDER BY key, id LIMIT $4",
 			bucket, []byte(from.Key), []byte(from.ID), limit)
 	})
 }
@@ -108,7 +108,7 @@ func markerAfterPrefix(prefix string) (from ListMarker, ok bool) {
 
 // listPage makes a page. fetch returns the entries that follow from; without an ID, it begins with the
 // first entry of that key. The keys under a common prefix are skipped, not read.
-func listPage[T interface{ marker() ListMarker }](
+func listPage[T interface{ listMarker() ListMarker }](
 	q ListQuery, fetch func(from ListMarker, limit int) ([]T, error),
 ) (page Page[T], err error) {
 	var last ListMarker
@@ -124,7 +124,7 @@ func listPage[T interface{ marker() ListMarker }](
 		}
 		more, batch = len(entries) == limit, limit*8
 		for _, entry := range entries {
-			at := entry.marker()
+			at := entry.listMarker()
 			if !strings.HasPrefix(at.Key, q.Prefix) {
 				return page, nil
 			}

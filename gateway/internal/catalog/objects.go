@@ -14,7 +14,7 @@ import (
 // Errors about objects.
 var (
 	ErrNoObject         = errors.New("catalog: there is no such object")
-	ErrNoVersion        = errors.New("catalog: there is no such version")
+	ErrNoVersion        = errors.New("catalog: there is no such version of the object")
 	ErrInvalidVersionID = errors.New("catalog: invalid object version ID")
 	ErrObjectLocked     = errors.New("catalog: the object version is protected by an object lock")
 )
@@ -94,9 +94,9 @@ func (when Precondition) check(o *Object) error {
 }
 
 const (
-	versionColumns = "SELECT key, age, id, latest, marker, size, etag, modified, meta"
-	selectVersion  = versionColumns + ", segments FROM version WHERE bucket = $1 AND key = $2 "
-	whereVersion   = " WHERE bucket = $1 AND key = $2 AND age = $3"
+	versionColumns   = "SELECT key, age, id, latest, marker, size, etag, modified, meta"
+	selectVersionSQL = versionColumns + ", segments FROM version WHERE bucket = $1 AND key = $2 "
+	whereVersionSQL  = " WHERE bucket = $1 AND key = $2 AND age = $3"
 )
 
 func scanObject(scan rowScanner) (o Object, err error) {
@@ -107,7 +107,7 @@ func scanObject(scan rowScanner) (o Object, err error) {
 		return o, replaceErrNoRows(err, ErrNoObject)
 	}
 	o.Modified = time.UnixMilli(modified)
-	o.Segments, err = unpack[Segment](packed)
+	o.Segments, err = unpackElements[Segment](packed)
 	return o, errors.Join(err, json.Unmarshal(meta, &o.Meta))
 }
 
@@ -115,7 +115,7 @@ var versionIDRegexp = regexp.MustCompile(`^[0-9A-Z]{26}$`)
 
 // newID returns the id of a version or an upload. It begins with the number of the change. The rest is
 // random, because a restored catalog may use a number again.
-func (tx *transaction) newID() string { return fmt.Sprintf("%016X%.10s", tx.number, rand.Text()) }
+func (tx *transaction) newID() string { return fmt.Sprintf("%016X%.10s", tx.changeNumber, rand.Text()) }
 
 // versionSortKey returns the age that the version with an id has or had.
 func versionSortKey(id string) (int64, error) {
@@ -131,15 +131,15 @@ func (s querier) findVersion(bucket int64, key, id string) (*Object, error) {
 	var row rowScanner
 	switch id {
 	case "":
-		row = s.queryRow(selectVersion+"ORDER BY age LIMIT 1", bucket, []byte(key))
+		row = s.queryRow(selectVersionSQL+"ORDER BY age LIMIT 1", bucket, []byte(key))
 	case NullVersionID:
-		row = s.queryRow(selectVersion+"AND id = $3 LIMIT 1", bucket, []byte(key), id)
+		row = s.queryRow(selectVersionSQL+"AND id = $3 LIMIT 1", bucket, []byte(key), id)
 	default:
 		age, err := versionSortKey(id)
 		if err != nil {
 			return nil, err
 		}
-		row = s.queryRow(selectVersion+"AND age = $3 AND id = $4", bucket, []byte(key), age, id)
+		row = s.queryRow(selectVersionSQL+"AND age = $3 AND id = $4", bucket, []byte(key), age, id)
 	}
 	o, err := scanObject(row)
 	if errors.Is(err, ErrNoObject) {
@@ -148,7 +148,7 @@ func (s querier) findVersion(bucket int64, key, id string) (*Object, error) {
 	return &o, err
 }
 
-func (s querier) object(bucket int64, key, version string) (Object, error) {
+func (s querier) queryObject(bucket int64, key, version string) (Object, error) {
 	switch o, err := s.findVersion(bucket, key, version); {
 	case err != nil:
 		return Object{}, err
@@ -163,7 +163,7 @@ func (s querier) object(bucket int64, key, version string) (Object, error) {
 // Object returns a version of an object, or the latest one. It may be a delete marker. Errors:
 // ErrNoObject, ErrNoVersion, ErrInvalidVersionID.
 func (c *Catalog) Object(ctx context.Context, bucket int64, key, version string) (Object, error) {
-	return c.reader(ctx).object(bucket, key, version)
+	return c.reader(ctx).queryObject(bucket, key, version)
 }
 
 // PutObject makes o the latest version of its key, and returns it with its id and time. blobs are the new
@@ -199,7 +199,7 @@ func (tx *transaction) insertLatestVersion(b Bucket, o Object, when Precondition
 			return o, err
 		}
 	}
-	o.Version, o.IsLatest, o.sortKey, o.Modified = NullVersionID, true, -tx.number,
+	o.Version, o.IsLatest, o.sortKey, o.Modified = NullVersionID, true, -tx.changeNumber,
 		time.UnixMilli(time.Now().UnixMilli())
 	if b.Versioning == VersioningEnabled {
 		o.Version = tx.newID()
@@ -212,7 +212,7 @@ func (tx *transaction) insertLatestVersion(b Bucket, o Object, when Precondition
 	}
 	return o, tx.execLogged(b.Rule.Lock, "INSERT INTO version VALUES ($1, $2, $3, $4, 1, $5, $6, $7, $8, $9, $10)",
 		b.ID, []byte(o.Key), o.sortKey, o.Version, marker, o.Size, o.ETag, o.Modified.UnixMilli(), encodeJSON(o.Meta),
-		pack(o.Segments))
+		packElements(o.Segments))
 }
 
 // supersedeLatest makes room for a version after the latest one.
@@ -220,7 +220,7 @@ func (tx *transaction) supersedeLatest(b Bucket, latest *Object) error {
 	if b.Versioning != VersioningEnabled && latest.Version == NullVersionID {
 		return tx.deleteVersion(b, latest, false)
 	}
-	err := tx.execLogged(b.Rule.Lock, "UPDATE version SET latest = 0"+whereVersion, b.ID, []byte(latest.Key),
+	err := tx.execLogged(b.Rule.Lock, "UPDATE version SET latest = 0"+whereVersionSQL, b.ID, []byte(latest.Key),
 		latest.sortKey)
 	if err != nil || b.Versioning == VersioningEnabled {
 		return err
@@ -240,7 +240,7 @@ func (tx *transaction) deleteVersion(b Bucket, o *Object, bypass bool) error {
 	if err := tx.addBlobRefs(b.Rule.Lock, o.Segments, -1); err != nil {
 		return err
 	}
-	return tx.execLogged(b.Rule.Lock, "DELETE FROM version"+whereVersion, b.ID, []byte(o.Key), o.sortKey)
+	return tx.execLogged(b.Rule.Lock, "DELETE FROM version"+whereVersionSQL, b.ID, []byte(o.Key), o.sortKey)
 }
 
 // DeleteRequest says what to delete.
@@ -282,14 +282,14 @@ func (c *Catalog) UpdateObjectMeta(
 	ctx context.Context, bucket int64, key, version string, edit func(*Object) error,
 ) error {
 	return c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) error {
-		o, err := tx.object(b.ID, key, version)
+		o, err := tx.queryObject(b.ID, key, version)
 		if err != nil {
 			return err
 		}
 		if err := edit(&o); err != nil {
 			return err
 		}
-		return tx.execLogged(b.Rule.Lock, "UPDATE version SET meta = $4"+whereVersion, b.ID, []byte(key), o.sortKey,
+		return tx.execLogged(b.Rule.Lock, "UPDATE version SET meta = $4"+whereVersionSQL, b.ID, []byte(key), o.sortKey,
 			encodeJSON(o.Meta))
 	})
 }

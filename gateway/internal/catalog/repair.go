@@ -17,24 +17,25 @@ const (
 
 // MarkForRepair notes that a copy of a blob may be missing or altered.
 func (c *Catalog) MarkForRepair(ctx context.Context, b Blob) error {
-	return c.update(ctx, func(tx *transaction) error {
+	return c.commitChange(ctx, func(tx *transaction) error {
 		return tx.execLogged(b.Rule.Lock, "UPDATE blob SET due = $1 WHERE id = $2 AND due IS NULL",
 			time.Now().UnixMilli(), b.ID[:])
 	})
 }
 
 func (s querier) blobsNeedingRepair(limit int) ([]Blob, error) {
-	u, err := s.usage()
+	u, err := s.queryUsage()
 	if err != nil {
 		return nil, err
 	}
 	// Half of the limit at most, so that blobs whose repair keeps failing do not hold up a drain.
-	blobs, err := queryAll(s, scanBlob, selectBlob+"WHERE b.due <= $1 ORDER BY b.due LIMIT $2", time.Now().UnixMilli(),
+	blobs, err := queryAll(s, scanBlob, selectBlobSQL+"WHERE b.due <= $1 ORDER BY b.due LIMIT $2",
+		time.Now().UnixMilli(),
 		limit/2)
 	for _, p := range u.Placements {
 		if err == nil && len(blobs) < limit && !u.Backends.AreActive(p.Backends) {
 			var more []Blob
-			more, err = queryAll(s, scanBlob, selectBlob+"WHERE b.placement = $1 AND b.due IS NULL LIMIT $2", p.id,
+			more, err = queryAll(s, scanBlob, selectBlobSQL+"WHERE b.placement = $1 AND b.due IS NULL LIMIT $2", p.id,
 				limit-len(blobs))
 			blobs = append(blobs, more...)
 		}
@@ -48,7 +49,7 @@ func (c *Catalog) ClaimRepairs(ctx context.Context, limit int) (blobs []Blob, er
 	if blobs, err = c.reader(ctx).blobsNeedingRepair(limit); err != nil || len(blobs) == 0 {
 		return nil, err
 	}
-	err = c.update(ctx, func(tx *transaction) (err error) {
+	err = c.commitChange(ctx, func(tx *transaction) (err error) {
 		blobs, err = tx.blobsNeedingRepair(limit)
 		for _, b := range blobs {
 			if err == nil { // a claim stays out of the backup
@@ -71,8 +72,8 @@ func (c *Catalog) ClaimRepairs(ctx context.Context, limit int) (blobs []Blob, er
 func (c *Catalog) ReplaceCopies(ctx context.Context, from Blob, copies []Copy, verified bool) error {
 	to := from
 	to.Copies = copies
-	return c.update(ctx, func(tx *transaction) error {
-		stores, err := tx.backends()
+	return c.commitChange(ctx, func(tx *transaction) error {
+		stores, err := tx.queryBackends()
 		if err != nil {
 			return err
 		}

@@ -29,7 +29,7 @@ type querier struct {
 type rowScanner func(...any) error
 
 // errStopScan ends a scan early, without an error.
-var errStopScan = errors.New("the catalog scan was stopped early")
+var errStopScan = errors.New("the catalog scan was stopped early because the caller needs no more rows")
 
 func (c *Catalog) reader(ctx context.Context) querier { return querier{ctx, c.readDB} }
 
@@ -123,8 +123,8 @@ func (c *Catalog) transact(ctx context.Context, f func(querier) error) error {
 // transaction is one change of the catalog. It remembers its statements for the backup.
 type transaction struct {
 	querier
-	number     int64 // number of this change
-	statements []Statement
+	changeNumber int64 // number of this change
+	statements   []Statement
 }
 
 // execLogged runs a statement, and remembers it. Its values may go only to the countries of lock. The
@@ -143,11 +143,12 @@ func (tx *transaction) execLoggedCount(lock placement.RegionLock, text string, a
 	return n, err
 }
 
-// update runs f as the next change. No other change runs meanwhile, at any gateway.
-func (c *Catalog) update(ctx context.Context, f func(*transaction) error) error {
+// commitChange runs f as the next change. No other change runs meanwhile, at any gateway.
+func (c *Catalog) commitChange(ctx context.Context, f func(*transaction) error) error {
 	return c.transact(ctx, func(s querier) error {
 		tx := &transaction{querier: s}
-		if err := s.queryRow("UPDATE catalogue SET changes = changes + 1 RETURNING changes")(&tx.number); err != nil {
+		if err := s.queryRow("UPDATE catalogue SET changes = changes + 1 RETURNING changes")(&tx.changeNumber); err !=
+			nil {
 			return err
 		}
 		err := f(tx)
@@ -156,7 +157,7 @@ func (c *Catalog) update(ctx context.Context, f func(*transaction) error) error 
 		case len(tx.statements) == 0:
 			_, err = s.exec("UPDATE catalogue SET changes = changes - 1")
 		default:
-			_, err = s.exec("INSERT INTO change VALUES ($1, $2)", tx.number, encodeJSON(tx.statements))
+			_, err = s.exec("INSERT INTO change VALUES ($1, $2)", tx.changeNumber, encodeJSON(tx.statements))
 		}
 		return err
 	})

@@ -8,7 +8,7 @@ import (
 )
 
 // ErrNoUpload means that an upload does not exist, or has ended.
-var ErrNoUpload = errors.New("catalog: there is no such upload")
+var ErrNoUpload = errors.New("catalog: there is no such multipart upload")
 
 // maxParts is the greatest number of a part, as in S3.
 const maxParts = 10000
@@ -42,8 +42,8 @@ func (c *Catalog) CreateUpload(ctx context.Context, bucket int64, key string, me
 }
 
 const (
-	selectUpload = "SELECT id, key, meta, created FROM upload "
-	whereUpload  = "WHERE bucket = $1 AND key = $2 AND id = $3"
+	selectUploadSQL = "SELECT id, key, meta, created FROM upload "
+	whereUploadSQL  = "WHERE bucket = $1 AND key = $2 AND id = $3"
 )
 
 func scanUpload(scan rowScanner) (u Upload, err error) {
@@ -57,19 +57,19 @@ func scanUpload(scan rowScanner) (u Upload, err error) {
 	return u, err
 }
 
-func (s querier) upload(bucket int64, key, id string) (Upload, error) {
-	return scanUpload(s.queryRow(selectUpload+whereUpload, bucket, []byte(key), []byte(id)))
+func (s querier) queryUpload(bucket int64, key, id string) (Upload, error) {
+	return scanUpload(s.queryRow(selectUploadSQL+whereUploadSQL, bucket, []byte(key), []byte(id)))
 }
 
 // Upload returns an upload. Error: ErrNoUpload.
 func (c *Catalog) Upload(ctx context.Context, bucket int64, key, id string) (Upload, error) {
-	return c.reader(ctx).upload(bucket, key, id)
+	return c.reader(ctx).queryUpload(bucket, key, id)
 }
 
 // updateUpload runs a change, unless the upload has ended meanwhile.
 func (c *Catalog) updateUpload(ctx context.Context, bucket int64, u Upload, f func(*transaction, Bucket) error) error {
 	return c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) error {
-		if _, err := tx.upload(b.ID, u.Key, u.ID); err != nil {
+		if _, err := tx.queryUpload(b.ID, u.Key, u.ID); err != nil {
 			return err
 		}
 		return f(tx, b)
@@ -86,18 +86,18 @@ func (c *Catalog) PutPart(ctx context.Context, bucket int64, u Upload, p Part, b
 			return err
 		}
 		return tx.execLogged(b.Rule.Lock, "INSERT INTO part VALUES ($1, $2, $3, $4, $5, $6, $7)",
-			[]byte(u.ID), p.Number, p.Size, p.ETag, p.Checksum, p.Modified.UnixMilli(), pack(p.Segments))
+			[]byte(u.ID), p.Number, p.Size, p.ETag, p.Checksum, p.Modified.UnixMilli(), packElements(p.Segments))
 	})
 }
 
 // ListParts returns the parts of an upload after a number, in order.
 func (c *Catalog) ListParts(ctx context.Context, u Upload, after, limit int) ([]Part, error) {
-	return c.reader(ctx).parts(u, after+1, maxParts, limit)
+	return c.reader(ctx).queryParts(u, after+1, maxParts, limit)
 }
 
 const fromPartRange = "FROM part WHERE upload = $1 AND number BETWEEN $2 AND $3"
 
-func (s querier) parts(u Upload, first, last, limit int) ([]Part, error) {
+func (s querier) queryParts(u Upload, first, last, limit int) ([]Part, error) {
 	return queryAll(s, func(scan rowScanner) (p Part, err error) {
 		var packed []byte
 		var modified int64
@@ -105,14 +105,14 @@ func (s querier) parts(u Upload, first, last, limit int) ([]Part, error) {
 			return p, err
 		}
 		p.Modified = time.UnixMilli(modified)
-		p.Segments, err = unpack[Segment](packed)
+		p.Segments, err = unpackElements[Segment](packed)
 		return p, err
 	}, "SELECT number, size, etag, checksum, modified, segments "+fromPartRange+" ORDER BY number LIMIT $4",
 		[]byte(u.ID), first, last, limit)
 }
 
 func (tx *transaction) deleteParts(b Bucket, u Upload, first, last int) error {
-	parts, err := tx.parts(u, first, last, maxParts)
+	parts, err := tx.queryParts(u, first, last, maxParts)
 	if err != nil || len(parts) == 0 {
 		return err
 	}
@@ -132,7 +132,7 @@ func (c *Catalog) CompleteUpload(
 	ctx context.Context, bucket int64, u Upload, assemble func([]Part) (Object, error), when Precondition,
 ) (o Object, err error) {
 	err = c.updateUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error {
-		parts, err := tx.parts(u, 1, maxParts, maxParts)
+		parts, err := tx.queryParts(u, 1, maxParts, maxParts)
 		if err != nil {
 			return err
 		}
@@ -159,5 +159,5 @@ func (tx *transaction) deleteUpload(b Bucket, u Upload) error {
 	if err := tx.deleteParts(b, u, 1, maxParts); err != nil {
 		return err
 	}
-	return tx.execLogged(b.Rule.Lock, "DELETE FROM upload "+whereUpload, b.ID, []byte(u.Key), []byte(u.ID))
+	return tx.execLogged(b.Rule.Lock, "DELETE FROM upload "+whereUploadSQL, b.ID, []byte(u.Key), []byte(u.ID))
 }

@@ -59,8 +59,8 @@ type Manager struct {
 	Log       *slog.Logger
 
 	// Run owns the next two fields.
-	lastDumpErr error     // result of the last dump
-	nextDump    time.Time // earliest time for the next one
+	lastDumpErr    error     // result of the last dump
+	nextFullDumpAt time.Time // earliest time for the next one
 
 	mu            sync.Mutex // guards the next fields
 	lastManifest  manifest   // last manifest that was read
@@ -78,7 +78,7 @@ func (b *Manager) Open(ctx context.Context) error {
 	if err != nil && secret.CodeOf(err) != secret.CodeConflict {
 		return err
 	}
-	if _, err = b.verifyManifest(ctx); isFatal(err) {
+	if _, err = b.verifyManifest(ctx); isFatalError(err) {
 		if last, failed := b.Catalog.LastChangeNumber(ctx); failed == nil && last == 0 {
 			return ErrCatalogEmpty
 		}
@@ -86,7 +86,7 @@ func (b *Manager) Open(ctx context.Context) error {
 	return err
 }
 
-func isFatal(err error) bool {
+func isFatalError(err error) bool {
 	return errors.Is(err, ErrCatalogReplaced) || errors.Is(err, ErrCatalogStale)
 }
 
@@ -128,7 +128,7 @@ func (b *Manager) Run(ctx context.Context) error {
 		case <-tick.C:
 			err = b.saveIfLeaseHolder(ctx, holder)
 		}
-		if isFatal(err) {
+		if isFatalError(err) {
 			return err
 		}
 		if ctx.Err() == nil {
@@ -155,12 +155,12 @@ func (b *Manager) saveIfLeaseHolder(ctx context.Context, holder string) error {
 	switch begin := time.Now(); {
 	case err != nil:
 		return err
-	case !h.needsDump(b.Blobs):
+	case !h.needsFullDump(b.Blobs):
 		b.lastDumpErr = nil
-	case begin.After(b.nextDump):
+	case begin.After(b.nextFullDumpAt):
 		// No change is saved during a dump, so dumps take a tenth of the time at most.
 		b.lastDumpErr = b.writeFullDump(ctx)
-		b.nextDump = begin.Add(10 * time.Since(begin))
+		b.nextFullDumpAt = begin.Add(10 * time.Since(begin))
 	}
 	return cmp.Or(saved, b.lastDumpErr)
 }
@@ -187,7 +187,7 @@ func (b *Manager) updateLag(last int64) bool {
 	if saved >= last {
 		b.laggingSince = time.Time{}
 	}
-	return saved == last && b.lastSaveErr == nil && !b.lastManifest.needsDump(b.Blobs)
+	return saved == last && b.lastSaveErr == nil && !b.lastManifest.needsFullDump(b.Blobs)
 }
 
 func (b *Manager) recordSaveResult(err error) {
@@ -205,7 +205,9 @@ func (b *Manager) recordSaveResult(err error) {
 func (b *Manager) UsesBackend(store string) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return slices.ContainsFunc(b.lastManifest.Parts, func(p part) bool { return slices.Contains(p.Backends, store) })
+	return slices.ContainsFunc(b.lastManifest.Parts, func(p backupPart) bool {
+		return slices.Contains(p.Backends, store)
+	})
 }
 
 // ObsoleteBefore returns the time before which no manifest of the last day has a part.
@@ -215,7 +217,7 @@ func (b *Manager) ObsoleteBefore() time.Time {
 	if len(b.lastManifest.Parts) == 0 {
 		return time.Time{}
 	}
-	return b.lastManifest.Parts[0].Created.Add(-dumpInterval - 25*time.Hour)
+	return b.lastManifest.Parts[0].Created.Add(-fullDumpInterval - 25*time.Hour)
 }
 
 // Lag returns the age of the oldest change that the backup lacks.

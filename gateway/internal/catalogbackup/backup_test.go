@@ -133,7 +133,7 @@ func TestBackup(t *testing.T) {
 				r.Backends[name].SetRules()
 				check(t, m.CheckHealth(t.Context()))
 			}
-			b.nextDump = time.Time{}
+			b.nextFullDumpAt = time.Time{}
 			_ = b.saveIfLeaseHolder(t.Context(), "test") // it still reports the outage
 			if check(t, b.Save(t.Context())); len(b.Alarms()) > 0 {
 				t.Error(b.Alarms())

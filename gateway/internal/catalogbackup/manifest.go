@@ -13,11 +13,11 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// A new dump is due after dumpInterval, after maxParts, or when the changes have more statements than both
+// A new dump is due after fullDumpInterval, after maxBackupParts, or when the changes have more statements than both
 // the dump and minStatementsForNewDump.
 const (
-	dumpInterval            = 24 * time.Hour
-	maxParts                = 200
+	fullDumpInterval        = 24 * time.Hour
+	maxBackupParts          = 200
 	minStatementsForNewDump = 100_000
 )
 
@@ -33,31 +33,31 @@ type ManifestStore interface {
 
 // manifest describes the backup.
 type manifest struct {
-	Catalog string `json:"catalogue"`        // id of the only catalog that may be used
-	Parts   []part `json:"pieces,omitempty"` // a dump, then the changes since
+	Catalog string       `json:"catalogue"`        // id of the only catalog that may be used
+	Parts   []backupPart `json:"pieces,omitempty"` // a dump, then the changes since
 
 	version secret.Version
 }
 
 // lastPart returns the last part, whose Point is the state that the backup restores.
-func (h manifest) lastPart() part {
+func (h manifest) lastPart() backupPart {
 	if len(h.Parts) == 0 {
-		return part{}
+		return backupPart{}
 	}
 	return h.Parts[len(h.Parts)-1]
 }
 
-// needsDump reports whether a dump should replace the parts.
-func (h manifest) needsDump(stores *blob.Store) bool {
+// needsFullDump reports whether a dump should replace the parts.
+func (h manifest) needsFullDump(stores *blob.Store) bool {
 	members, changes := stores.Backends(), 0
 	for i, p := range h.Parts {
 		if i > 0 {
 			changes += p.Statements
 		}
-		age, isLeaving := time.Since(p.Created), func(name string) bool { return !members[name].Active }
-		if age > dumpInterval || p.canAddCopies(members) && (i > 0 || age > time.Minute) ||
+		age, isLeaving := time.Since(p.Created), func(name string) bool { return !members[name].AcceptsCopies }
+		if age > fullDumpInterval || p.canAddCopies(members) && (i > 0 || age > time.Minute) ||
 			slices.ContainsFunc(p.Backends, isLeaving) ||
-			i >= maxParts || changes > max(h.Parts[0].Statements, minStatementsForNewDump) {
+			i >= maxBackupParts || changes > max(h.Parts[0].Statements, minStatementsForNewDump) {
 			return true
 		}
 	}
@@ -65,16 +65,16 @@ func (h manifest) needsDump(stores *blob.Store) bool {
 }
 
 // canAddCopies reports whether a lock is missing, or whether the good stores would now take more copies.
-func (p part) canAddCopies(members map[string]blob.Backend) bool {
+func (p backupPart) canAddCopies(members map[string]blob.Backend) bool {
 	var good []placement.Location
 	for _, m := range members {
-		if m.Active && m.Health() == backend.HealthGood {
+		if m.AcceptsCopies && m.Health() == backend.HealthGood {
 			good = append(good, m.Client.Location)
 		}
 	}
 	for lock, copies := range p.UnderReplicated {
-		for _, class := range fallbackClasses {
-			if _, ok := (placement.Rule{Class: class, Lock: lock}).Choose(good); copies == 0 ||
+		for _, class := range storageClassesByPreference {
+			if _, ok := (placement.Rule{Class: class, Lock: lock}).ChooseBackends(good); copies == 0 ||
 				ok && class.Copies > copies {
 				return true
 			}

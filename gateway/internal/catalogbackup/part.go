@@ -17,9 +17,9 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
-// part is a sequence of statements. It has one file for each lock among them, and each file is in
+// backupPart is a sequence of statements. It has one file for each lock among them, and each file is in
 // stores that its lock allows. A file has lines of JSON, in gzip.
-type part struct {
+type backupPart struct {
 	catalog.Checkpoint           // state after the part
 	Created            time.Time `json:"made"` // time before its first copy was made
 	Statements         int       `json:"statements"`
@@ -31,8 +31,8 @@ type part struct {
 	UnderReplicated map[placement.RegionLock]int `json:"short,omitempty"`
 }
 
-// missingLocks returns the locks that the part leaves out.
-func (p part) missingLocks() (locks []placement.RegionLock) {
+// missingRegionLocks returns the locks that the part leaves out.
+func (p backupPart) missingRegionLocks() (locks []placement.RegionLock) {
 	for lock, copies := range p.UnderReplicated {
 		if copies == 0 {
 			locks = append(locks, lock)
@@ -43,12 +43,12 @@ func (p part) missingLocks() (locks []placement.RegionLock) {
 
 // residencyWriteError is a failure to store the file of one lock.
 type residencyWriteError struct {
-	lock placement.RegionLock
+	regionLock placement.RegionLock
 	error
 }
 
 func (e residencyWriteError) Error() string {
-	return fmt.Sprintf("the file for %s: %v", describeLockedBuckets(e.lock), e.error)
+	return fmt.Sprintf("the file for %s: %v", describeLockedBuckets(e.regionLock), e.error)
 }
 func (e residencyWriteError) Unwrap() error { return e.error }
 
@@ -95,7 +95,7 @@ func writePart(
 	compress bool,
 	without []placement.RegionLock,
 	produce statementProducer,
-) (p part, err error) {
+) (p backupPart, err error) {
 	p.Created, p.UnderReplicated = time.Now().UTC().Truncate(time.Second), map[placement.RegionLock]int{}
 	for _, lock := range without {
 		p.UnderReplicated[lock] = 0
@@ -150,16 +150,18 @@ func writePart(
 	return p, err
 }
 
-// fallbackClasses are tried in this order, because few copies are better than none.
-var fallbackClasses = []placement.StorageClass{{Copies: 3, MinRegions: 2}, {Copies: 2, MinSites: 2}, {Copies: 1}}
+// storageClassesByPreference are tried in this order, because few copies are better than none.
+var storageClassesByPreference = []placement.StorageClass{
+	{Copies: 3, MinRegions: 2}, {Copies: 2, MinSites: 2}, {Copies: 1},
+}
 
 // storeFile stores a body of the part.
-func (p *part) storeFile(
+func (p *backupPart) storeFile(
 	ctx context.Context, stores *blob.Store, data io.ReaderAt, size int64, lock placement.RegionLock,
 ) (_ blobFile, err error) {
 	to := blob.WriteTarget{Folder: blob.BackupsFolder, Key: blob.NewKey()}
 	var content blob.WriteResult
-	for i, class := range fallbackClasses {
+	for i, class := range storageClassesByPreference {
 		to.Rule = placement.Rule{Class: class, Lock: lock}
 		content, err = stores.Write(ctx, to, io.NewSectionReader(data, 0, size), size)
 		if was, ok := p.UnderReplicated[lock]; i > 0 && (!ok || class.Copies < was) {
@@ -177,8 +179,8 @@ func (p *part) storeFile(
 	return newBlobFile(to, content), err
 }
 
-// read passes the statements of the part to apply, in their order, without those of some locks.
-func (p part) read(
+// readStatements passes the statements of the part to apply, in their order, without those of some locks.
+func (p backupPart) readStatements(
 	ctx context.Context, stores *blob.Store, without []placement.RegionLock, apply func(catalog.Statement) error,
 ) error {
 	list, err := p.Files.open(ctx, stores)

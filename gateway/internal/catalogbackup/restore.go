@@ -19,7 +19,7 @@ func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock)
 	}
 	load := func(apply func(catalog.Statement) error) error {
 		for i, p := range h.Parts {
-			if err := p.read(ctx, b.Blobs, abandoned, apply); err != nil {
+			if err := p.readStatements(ctx, b.Blobs, abandoned, apply); err != nil {
 				return fmt.Errorf("restoring part %d of the catalog's backup: %w", i+1, err)
 			}
 		}
@@ -34,7 +34,7 @@ func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock)
 		if h, err = readManifest(ctx, b.Manifests); err == nil {
 			h.Catalog = b.Catalog.ID()
 			if len(abandoned) > 0 && len(h.Parts) > 0 {
-				h.Parts[0].Created = time.Now().Add(-dumpInterval) // so that a dump without them follows
+				h.Parts[0].Created = time.Now().Add(-fullDumpInterval) // so that a dump without them follows
 			}
 			err = h.write(ctx, b.Manifests)
 		}
@@ -45,7 +45,7 @@ func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock)
 	if err := b.Catalog.Restore(ctx, h.lastPart().Number, load); err != nil {
 		return err
 	}
-	for _, lock := range h.lastPart().missingLocks() {
+	for _, lock := range h.lastPart().missingRegionLocks() {
 		b.Log.Warn("some buckets were restored only up to the time when their stores failed", "region_lock", lock)
 	}
 	return b.Open(ctx)

@@ -23,13 +23,15 @@ func (b *Manager) Save(ctx context.Context) error {
 		if h, err = b.verifyManifest(ctx); err != nil {
 			return err
 		}
-		switch missing := h.lastPart().missingLocks(); {
+		switch missing := h.lastPart().missingRegionLocks(); {
 		case h.lastPart().Number < last:
 			if err = b.appendChanges(ctx, h); errors.Is(err, catalog.ErrChangesTrimmed) {
 				err = b.writeFullDump(ctx)
 			}
 		case len(missing) > 0:
-			return fmt.Errorf("no store accepts the catalog backup of %s", describeLockedBuckets(missing[0]))
+			return fmt.Errorf(
+				"no S3 backend store accepts the catalog backup of %s; that part of the catalog is not backed up",
+				describeLockedBuckets(missing[0]))
 		default:
 			return nil
 		}
@@ -47,16 +49,18 @@ func (b *Manager) appendChanges(ctx context.Context, h manifest) error {
 	if err != nil {
 		return err
 	}
-	without := h.lastPart().missingLocks()
+	without := h.lastPart().missingRegionLocks()
 	shorter, changes := b.mergeSmallParts(ctx, h, statements, end)
 	for err = b.appendPart(ctx, shorter, without, changes); ; err = b.appendPart(ctx, h, without,
 		sliceProducer(statements, end)) {
 		failed, ok := errors.AsType[residencyWriteError](err)
-		if !ok || failed.lock == "" || ctx.Err() != nil {
+		if !ok || failed.regionLock == "" || ctx.Err() != nil {
 			return err
 		}
-		if slices.ContainsFunc(statements, func(s catalog.Statement) bool { return s.RegionLock == failed.lock }) {
-			without = append(without, failed.lock)
+		if slices.ContainsFunc(statements, func(s catalog.Statement) bool {
+			return s.RegionLock == failed.regionLock
+		}) {
+			without = append(without, failed.regionLock)
 		}
 	}
 }
@@ -69,7 +73,8 @@ func (b *Manager) mergeSmallParts(
 	keep := len(h.Parts)
 	for count := len(statements); keep > 1; keep-- {
 		p := h.Parts[keep-1]
-		if p.Statements > count || p.Size >= fullPartSize || len(p.missingLocks()) != len(h.lastPart().missingLocks()) {
+		if p.Statements > count || p.Size >= fullPartSize ||
+			len(p.missingRegionLocks()) != len(h.lastPart().missingRegionLocks()) {
 			break
 		}
 		count += p.Statements
@@ -112,7 +117,7 @@ func (b *Manager) writeFullDump(ctx context.Context) error {
 		nil, func(emit func(catalog.Statement) error) (catalog.Checkpoint, error) {
 			return b.Catalog.Dump(ctx, emit)
 		})
-	for next := (manifest{Catalog: b.Catalog.ID(), Parts: []part{p}}); err == nil ||
+	for next := (manifest{Catalog: b.Catalog.ID(), Parts: []backupPart{p}}); err == nil ||
 		secret.CodeOf(err) == secret.CodeConflict; {
 		var current manifest
 		if current, err = b.verifyManifest(ctx); err != nil {

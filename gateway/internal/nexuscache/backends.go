@@ -69,12 +69,12 @@ func (s *Cache) BackendConfigFor(r objects.AddRequest) (backend.Config, error) {
 
 // PutBackend writes the secret of a store. Stores returns it soon afterwards.
 func (s *Cache) PutBackend(ctx context.Context, r objects.AddRequest) error {
-	return s.put(ctx, "stores/"+r.Name, backendSecretFields(r), nil)
+	return s.putSecret(ctx, "stores/"+r.Name, backendSecretFields(r), nil)
 }
 
 // DeleteBackend deletes the secret of a store. An operator can bring it back.
 func (s *Cache) DeleteBackend(ctx context.Context, name string) error {
-	return s.remove(ctx, "stores/"+name)
+	return s.deleteSecret(ctx, "stores/"+name)
 }
 
 // Backends returns the stores that have a valid secret, by name.

@@ -52,11 +52,11 @@ var ErrStale = errors.New("no contact with the Nexus cluster; credentials cannot
 
 // Cache holds the secrets of a gateway. It is safe for concurrent use.
 type Cache struct {
-	client      *client.Client
-	prefix      string
-	log         *slog.Logger
-	nameHashKey []byte
-	watcher     *client.Watcher // used by Run only; nil if a change may have been missed
+	client       *client.Client
+	secretPrefix string
+	log          *slog.Logger
+	nameHashKey  []byte
+	watcher      *client.Watcher // used by Run only; nil if a change may have been missed
 	// Both have capacity 1, and signal changes.
 	manifestChanged, backendsChanged chan struct{}
 
@@ -67,12 +67,12 @@ type Cache struct {
 
 // cachedSecrets are the secrets that are followed, by the rest of their paths.
 type cachedSecrets struct {
-	backends   map[string]backend.Config
-	accessKeys map[string]accessKey
-	workloads  map[string]workloadGrant
-	bucketKeys map[string]blob.Key
-	sessionKey authz.SessionKey
-	invalid    map[string]string // messages about secrets that are ignored
+	backends            map[string]backend.Config
+	accessKeys          map[string]accessKey
+	workloadGrants      map[string]workloadGrant
+	bucketKeys          map[string]blob.Key
+	sessionKey          authz.SessionKey
+	invalidSecretErrors map[string]string // messages about secrets that are ignored
 }
 
 // Open reads the secrets below prefix, and creates the keys that a first gateway needs. The caller must
@@ -80,7 +80,7 @@ type cachedSecrets struct {
 func Open(ctx context.Context, c *client.Client, prefix string, log *slog.Logger) (s *Cache, err error) {
 	s = &Cache{
 		client:          c,
-		prefix:          strings.Trim(prefix, "/") + "/",
+		secretPrefix:    strings.Trim(prefix, "/") + "/",
 		log:             log,
 		manifestChanged: make(chan struct{}, 1),
 		backendsChanged: make(chan struct{}, 1),
@@ -89,20 +89,20 @@ func Open(ctx context.Context, c *client.Client, prefix string, log *slog.Logger
 		return nil, err
 	}
 	// An operator may have deleted this one on purpose, to end all sessions.
-	if _, err := s.ensureKey(ctx, "sessions"); err != nil && !errors.Is(err, errDeleted) {
+	if _, err := s.ensureKey(ctx, "sessions"); err != nil && !errors.Is(err, errSecretDeleted) {
 		return nil, err
 	}
 	return s, s.loadAll(ctx)
 }
 
-// get returns the fields of a secret, or nil if it does not exist or was deleted.
-func (s *Cache) get(ctx context.Context, name string) (map[string]string, error) {
-	fields, _, err := s.client.Get(ctx, s.prefix+name, 0)
+// getSecret returns the fields of a secret, or nil if it does not exist or was deleted.
+func (s *Cache) getSecret(ctx context.Context, name string) (map[string]string, error) {
+	fields, _, err := s.client.Get(ctx, s.secretPrefix+name, 0)
 	switch {
 	case secret.CodeOf(err) == secret.CodeNotFound:
 		return nil, nil
 	case err != nil:
-		return nil, fmt.Errorf("reading %s%s: %w", s.prefix, name, err)
+		return nil, fmt.Errorf("reading %s%s: %w", s.secretPrefix, name, err)
 	}
 	return fields, nil
 }
@@ -110,20 +110,20 @@ func (s *Cache) get(ctx context.Context, name string) (map[string]string, error)
 // loadAll reads all secrets, and begins a watch that misses no change since.
 func (s *Cache) loadAll(ctx context.Context) error {
 	begin := time.Now()
-	watcher, err := s.client.Watch(ctx, client.WatchOptions{Prefix: s.prefix})
+	watcher, err := s.client.Watch(ctx, client.WatchOptions{Prefix: s.secretPrefix})
 	if err != nil {
-		return fmt.Errorf("watching %s: %w", s.prefix, err)
+		return fmt.Errorf("watching %s: %w", s.secretPrefix, err)
 	}
 	fresh := &cachedSecrets{
-		backends:   map[string]backend.Config{},
-		accessKeys: map[string]accessKey{},
-		workloads:  map[string]workloadGrant{},
-		bucketKeys: map[string]blob.Key{},
-		invalid:    map[string]string{},
+		backends:            map[string]backend.Config{},
+		accessKeys:          map[string]accessKey{},
+		workloadGrants:      map[string]workloadGrant{},
+		bucketKeys:          map[string]blob.Key{},
+		invalidSecretErrors: map[string]string{},
 	}
-	for path, err := range s.client.Names(ctx, types.ListRequest{Prefix: s.prefix}) {
+	for path, err := range s.client.Names(ctx, types.ListRequest{Prefix: s.secretPrefix}) {
 		if err != nil {
-			return fmt.Errorf("listing %s: %w", s.prefix, err)
+			return fmt.Errorf("listing %s: %w", s.secretPrefix, err)
 		}
 		if err := s.reloadSecret(ctx, fresh, path); err != nil {
 			return err
@@ -138,12 +138,12 @@ func (s *Cache) loadAll(ctx context.Context) error {
 
 // reloadSecret reads one secret into a cache.
 func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path string) error {
-	name := strings.TrimPrefix(path, s.prefix)
+	name := strings.TrimPrefix(path, s.secretPrefix)
 	if name == backupManifestSecret {
 		notify(s.manifestChanged)
 		return nil
 	}
-	fields, err := s.get(ctx, name)
+	fields, err := s.getSecret(ctx, name)
 	if err != nil {
 		return err
 	}
@@ -158,10 +158,10 @@ func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path stri
 	case kind == "keys":
 		err = setOrDelete(into.accessKeys, rest, fields, parseAccessKey)
 	case kind == "workloads":
-		if err = setOrDelete(into.workloads, rest, fields, parseWorkload); err != nil {
+		if err = setOrDelete(into.workloadGrants, rest, fields, parseWorkload); err != nil {
 			// A mistyped grant gives nothing. Without an entry, a wider grant would apply instead.
 			invalid, _ := parseWorkload(fields)
-			into.workloads[rest] = workloadGrant{idOrPrefix: invalid.idOrPrefix}
+			into.workloadGrants[rest] = workloadGrant{idOrPrefix: invalid.idOrPrefix}
 		}
 	case kind == "buckets":
 		err = setOrDelete(into.bucketKeys, rest, fields, parseBucketKey)
@@ -170,9 +170,9 @@ func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path stri
 			into.sessionKey, err = parseKey(fields)
 		}
 	}
-	if delete(into.invalid, path); err != nil {
+	if delete(into.invalidSecretErrors, path); err != nil {
 		s.log.Warn("ignoring an invalid gateway secret", "path", path, "reason", err)
-		into.invalid[path] = fmt.Sprintf("the secret %s is not valid: %v", path, err)
+		into.invalidSecretErrors[path] = fmt.Sprintf("the secret %s is not valid: %v", path, err)
 	}
 	return nil
 }
@@ -221,7 +221,7 @@ func (s *Cache) applyNextChanges(ctx context.Context) error {
 	events, err := s.watcher.Next(wait)
 	if err != nil && wait.Err() != nil {
 		// Nothing has changed, or no peer has answered. A read fails in the second case.
-		_, err = s.get(ctx, backupManifestSecret)
+		_, err = s.getSecret(ctx, backupManifestSecret)
 	}
 	for _, event := range events {
 		if err == nil {
@@ -254,7 +254,7 @@ func (s *Cache) Alarms() (alarms []string) {
 	}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return append(alarms, slices.Sorted(maps.Values(s.secrets.invalid))...)
+	return append(alarms, slices.Sorted(maps.Values(s.secrets.invalidSecretErrors))...)
 }
 
 // rejectUnknownFields returns an error if there are other fields. A mistyped limit must not be ignored.

@@ -97,7 +97,7 @@ func (s *Cache) LookupCaller(key, token string) (c authz.Caller, secret string, 
 func (s *cachedSecrets) grantOf(spiffeID string) authz.Grant {
 	var best workloadGrant
 	var bestName string
-	for name, w := range s.workloads {
+	for name, w := range s.workloadGrants {
 		if w.matches(spiffeID) &&
 			(len(w.idOrPrefix) > len(best.idOrPrefix) || w.idOrPrefix == best.idOrPrefix && name < bestName) {
 			best, bestName = w, name
@@ -116,7 +116,7 @@ func (s *Cache) IssueCredentials(spiffeID string, end time.Time) (objects.Creden
 	if s.secrets.sessionKey == nil {
 		return objects.Credentials{}, secret.Errorf(secret.CodeUnavailable,
 			"the gateway has no session signing key; an operator can create one: "+
-				"openssl rand -hex 32 | spikectl secret put %ssessions key=-", s.prefix)
+				"openssl rand -hex 32 | spikectl secret put %ssessions key=-", s.secretPrefix)
 	}
 	return s.secrets.sessionKey.IssueCredentials(spiffeID, end), nil
 }

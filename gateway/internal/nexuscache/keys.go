@@ -12,30 +12,30 @@ import (
 )
 
 // ErrBucketKeyRevoked means that the key of a bucket was deleted or replaced.
-var ErrBucketKeyRevoked = errors.New("the key of the bucket is revoked")
+var ErrBucketKeyRevoked = errors.New("the encryption key of the bucket is revoked")
 
-var errDeleted = errors.New("was deleted")
+var errSecretDeleted = errors.New("was deleted")
 
 // backupManifestSecret is the secret with the manifest of the catalog's backup.
 const backupManifestSecret = "catalogue"
 
 func (s *Cache) deletedSecretError(name string) error {
 	return fmt.Errorf("%s%s %w, and the gateway needs it; bring it back: spikectl secret undelete %[1]s%[2]s",
-		s.prefix, name, errDeleted)
+		s.secretPrefix, name, errSecretDeleted)
 }
 
-// put writes a secret if its current version is the given one.
-func (s *Cache) put(ctx context.Context, name string, fields map[string]string, version *secret.Version) error {
-	if _, err := s.client.Put(ctx, s.prefix+name, fields, version); err != nil {
-		return fmt.Errorf("writing %s%s: %w", s.prefix, name, err)
+// putSecret writes a secret if its current version is the given one.
+func (s *Cache) putSecret(ctx context.Context, name string, fields map[string]string, version *secret.Version) error {
+	if _, err := s.client.Put(ctx, s.secretPrefix+name, fields, version); err != nil {
+		return fmt.Errorf("writing %s%s: %w", s.secretPrefix, name, err)
 	}
 	return nil
 }
 
-// remove deletes a secret. An operator can bring it back.
-func (s *Cache) remove(ctx context.Context, name string) error {
-	if _, err := s.client.Delete(ctx, s.prefix+name); err != nil && secret.CodeOf(err) != secret.CodeNotFound {
-		return fmt.Errorf("deleting %s%s: %w", s.prefix, name, err)
+// deleteSecret deletes a secret. An operator can bring it back.
+func (s *Cache) deleteSecret(ctx context.Context, name string) error {
+	if _, err := s.client.Delete(ctx, s.secretPrefix+name); err != nil && secret.CodeOf(err) != secret.CodeNotFound {
+		return fmt.Errorf("deleting %s%s: %w", s.secretPrefix, name, err)
 	}
 	return nil
 }
@@ -44,13 +44,13 @@ func (s *Cache) remove(ctx context.Context, name string) error {
 func (s *Cache) getIrreplaceable(
 	ctx context.Context, name string,
 ) (fields map[string]string, version secret.Version, err error) {
-	fields, response, err := s.client.Get(ctx, s.prefix+name, 0)
+	fields, response, err := s.client.Get(ctx, s.secretPrefix+name, 0)
 	refusal, _ := errors.AsType[*secret.Error](err)
 	switch {
 	case err == nil:
 		return fields, response.Version, nil
 	case secret.CodeOf(err) != secret.CodeNotFound:
-		return nil, 0, fmt.Errorf("reading %s%s: %w", s.prefix, name, err)
+		return nil, 0, fmt.Errorf("reading %s%s: %w", s.secretPrefix, name, err)
 	case refusal.Reason == secret.ReasonDeleted:
 		return nil, 0, s.deletedSecretError(name)
 	}
@@ -58,7 +58,7 @@ func (s *Cache) getIrreplaceable(
 }
 
 func (s *Cache) createKey(ctx context.Context, name string, key blob.Key) error {
-	return s.put(ctx, name, map[string]string{"key": hex.EncodeToString(key[:])}, new(secret.Version(0)))
+	return s.putSecret(ctx, name, map[string]string{"key": hex.EncodeToString(key[:])}, new(secret.Version(0)))
 }
 
 // ensureKey returns a key, and creates it if it never existed.
@@ -75,7 +75,7 @@ func (s *Cache) ensureKey(ctx context.Context, name string) ([]byte, error) {
 	}
 	key, err := parseKey(fields)
 	if err != nil {
-		return nil, fmt.Errorf("%s%s: %w", s.prefix, name, err)
+		return nil, fmt.Errorf("%s%s: %w", s.secretPrefix, name, err)
 	}
 	return key, nil
 }
@@ -83,7 +83,7 @@ func (s *Cache) ensureKey(ctx context.Context, name string) ([]byte, error) {
 func parseKey(fields map[string]string) ([]byte, error) {
 	key, err := hex.DecodeString(strings.TrimSpace(fields["key"]))
 	if err != nil || len(key) != len(blob.Key{}) {
-		return nil, errors.New("the field key must be 64 hexadecimal digits")
+		return nil, errors.New("the field key must be 64 hexadecimal digits (a 256-bit key)")
 	}
 	return key, nil
 }
@@ -99,9 +99,10 @@ func (s *Cache) NameHashKey() []byte { return s.nameHashKey }
 
 // DatabaseURL returns the URL of PostgreSQL, or "" if the catalog is in a file.
 func (s *Cache) DatabaseURL(ctx context.Context) (string, error) {
-	fields, err := s.get(ctx, "database")
+	fields, err := s.getSecret(ctx, "database")
 	if fields != nil && fields["url"] == "" {
-		err = fmt.Errorf("%sdatabase needs the field url", s.prefix)
+		err = fmt.Errorf("the secret %sdatabase needs the field url, the address of the catalog's database",
+			s.secretPrefix)
 	}
 	return strings.TrimSpace(fields["url"]), err
 }
@@ -117,7 +118,7 @@ func (s *Cache) CreateBucketKey(ctx context.Context, bucket string) (id int64, e
 
 // DeleteBucketKey deletes the key of a bucket that does not exist. An operator can bring it back.
 func (s *Cache) DeleteBucketKey(ctx context.Context, bucket string, id int64) error {
-	return s.remove(ctx, "buckets/"+bucketKeyName(bucket, id))
+	return s.deleteSecret(ctx, "buckets/"+bucketKeyName(bucket, id))
 }
 
 // BucketKey returns the key of a bucket. Error: ErrBucketKeyRevoked.
@@ -127,7 +128,7 @@ func (s *Cache) BucketKey(ctx context.Context, bucket string, id int64) (blob.Ke
 	key, ok := s.secrets.bucketKeys[name]
 	s.mu.RUnlock()
 	if !ok { // the watch may not have brought a new key yet
-		fields, err := s.get(ctx, "buckets/"+name)
+		fields, err := s.getSecret(ctx, "buckets/"+name)
 		if err != nil {
 			return key, err
 		}
@@ -147,7 +148,7 @@ func (s *Cache) BackupManifest(ctx context.Context) (text string, version secret
 
 // SetBackupManifest implements catalogbackup.ManifestStore.
 func (s *Cache) SetBackupManifest(ctx context.Context, text string, version secret.Version) error {
-	return s.put(ctx, backupManifestSecret, map[string]string{"head": text}, &version)
+	return s.putSecret(ctx, backupManifestSecret, map[string]string{"head": text}, &version)
 }
 
 // BackupManifestChanged implements catalogbackup.ManifestStore.

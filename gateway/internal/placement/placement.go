@@ -1,7 +1,7 @@
 // Package placement decides which stores may hold an object, and how many copies are enough.
 //
 // It is pure: no clock, randomness or I/O. Every path that puts bytes anywhere asks this package, so
-// that residency has one definition: see Rule.Allows.
+// that residency has one definition: see Rule.AllowsLocation.
 //
 // It assumes that a store's country is what the operator declared. Nothing can prove it.
 package placement
@@ -21,8 +21,8 @@ type Location struct {
 	Country  string // ISO 3166 code of two letters
 }
 
-// site is a place that fails as a whole.
-func (s Location) site() string { return s.Provider + "/" + s.Region }
+// failureDomain is a place that fails as a whole.
+func (s Location) failureDomain() string { return s.Provider + "/" + s.Region }
 
 // StorageClass says how many copies an object has, and how they are spread.
 type StorageClass struct {
@@ -77,7 +77,7 @@ func ParseRegionLock(text string) (RegionLock, error) {
 }
 
 // ErrNoCommonCountry means that locks have no country in common.
-var ErrNoCommonCountry = errors.New("the region locks have no country in common")
+var ErrNoCommonCountry = errors.New("the region locks have no country in common, so no store may hold the data")
 
 // IntersectLocks returns the lock that allows what all given locks allow. Error: ErrNoCommonCountry.
 func IntersectLocks(locks ...RegionLock) (common RegionLock, err error) {
@@ -120,8 +120,8 @@ func (r Rule) String() string {
 	return r.Class.Name + " in " + string(r.Lock)
 }
 
-// Allows reports whether the store may hold a copy. This is the only definition of residency.
-func (r Rule) Allows(s Location) bool {
+// AllowsLocation reports whether the store may hold a copy. This is the only definition of residency.
+func (r Rule) AllowsLocation(s Location) bool {
 	return r.Lock == "" || s.Country != "" && slices.Contains(strings.Split(string(r.Lock), ","), s.Country)
 }
 
@@ -130,20 +130,20 @@ func (r Rule) Allows(s Location) bool {
 func (r Rule) IsSatisfiedBy(stores []Location) bool {
 	names, regions, sites, countries := map[string]bool{}, map[string]bool{}, map[string]bool{}, map[string]bool{}
 	for _, s := range stores {
-		if !r.Allows(s) {
+		if !r.AllowsLocation(s) {
 			return false
 		}
-		names[s.Name], regions[s.Region], sites[s.site()], countries[s.Country] = true, true, true, true
+		names[s.Name], regions[s.Region], sites[s.failureDomain()], countries[s.Country] = true, true, true, true
 	}
 	return len(names) >= max(r.Class.Copies, 1) && len(regions) >= r.Class.MinRegions &&
 		len(sites) >= r.Class.MinSites &&
 		(!r.Class.SingleCountry || len(countries) == 1 && !countries[""])
 }
 
-// Choose returns the stores for a new object, as indexes of candidates. The candidates are in order
+// ChooseBackends returns the stores for a new object, as indexes of candidates. The candidates are in order
 // of preference, and the choice has as many of the first ones as possible. ok is false if no choice
 // meets the rule.
-func (r Rule) Choose(candidates []Location) (chosen []int, ok bool) {
+func (r Rule) ChooseBackends(candidates []Location) (chosen []int, ok bool) {
 	var stores []Location
 	var extend func(from int) bool
 	extend = func(from int) bool {
@@ -151,7 +151,7 @@ func (r Rule) Choose(candidates []Location) (chosen []int, ok bool) {
 			return r.IsSatisfiedBy(stores)
 		}
 		for i := from; i < len(candidates); i++ {
-			if !r.Allows(candidates[i]) {
+			if !r.AllowsLocation(candidates[i]) {
 				continue
 			}
 			chosen, stores = append(chosen, i), append(stores, candidates[i])

@@ -49,7 +49,7 @@ func TestChooseFindsAChoiceIfThereIsOne(t *testing.T) {
 			}
 			possible = possible || rule.IsSatisfiedBy(some)
 		}
-		chosen, ok := rule.Choose(all)
+		chosen, ok := rule.ChooseBackends(all)
 		if ok != possible {
 			t.Fatalf("a choice exists: %v, found: %v", possible, chosen)
 		}
@@ -69,7 +69,7 @@ func TestNoStoreOutsideTheLockIsChosenOrAccepted(t *testing.T) {
 		outside := func(s placement.Location) bool {
 			return rule.Lock != "" && (s.Country == "" || !strings.Contains(string(rule.Lock), s.Country))
 		}
-		chosen, _ := rule.Choose(all)
+		chosen, _ := rule.ChooseBackends(all)
 		for _, i := range chosen {
 			if outside(all[i]) {
 				t.Fatalf("%v was chosen for %q", all[i], rule.Lock)
@@ -127,10 +127,10 @@ func TestCommonAllowsWhatAllLocksAllow(t *testing.T) {
 		var locks []placement.RegionLock
 		want := true
 		for _, rule := range all {
-			locks, want = append(locks, rule.Lock), want && rule.Allows(store)
+			locks, want = append(locks, rule.Lock), want && rule.AllowsLocation(store)
 		}
 		common, err := placement.IntersectLocks(locks...)
-		if got := err == nil && (placement.Rule{Lock: common}).Allows(store); got != want {
+		if got := err == nil && (placement.Rule{Lock: common}).AllowsLocation(store); got != want {
 			t.Fatalf("%q together allow %s: %v, %v", locks, store.Country, got, err)
 		}
 	})

@@ -72,7 +72,7 @@ func (w *Worker) deleteOrphansInFolder(
 ) error {
 	prefix := w.Blobs.CopyNamePrefix(folder)
 	// A store that is drained keeps its copies, because an earlier manifest of the backup names them.
-	for after := prefix; m.Active && w.Blobs.Backends()[m.Name] == m; {
+	for after := prefix; m.AcceptsCopies && w.Blobs.Backends()[m.Name] == m; {
 		names, err := m.List(ctx, prefix, after)
 		if err != nil || len(names) == 0 {
 			return err

@@ -88,7 +88,7 @@ func (w *Worker) RepairAll(ctx context.Context, budget *rate.Limiter) error {
 		}
 		results := make(chan error)
 		for _, b := range due {
-			go func() { results <- w.repair(ctx, budget, b) }()
+			go func() { results <- w.repairBlob(ctx, budget, b) }()
 		}
 		repaired := 0
 		for range due {
@@ -104,7 +104,7 @@ func (w *Worker) RepairAll(ctx context.Context, budget *rate.Limiter) error {
 	}
 }
 
-func (w *Worker) repair(ctx context.Context, budget *rate.Limiter, b catalog.Blob) error {
+func (w *Worker) repairBlob(ctx context.Context, budget *rate.Limiter, b catalog.Blob) error {
 	if err := budget.WaitN(ctx, max(b.Size, minRateLimitedBytesPerBlob)); err != nil {
 		return err
 	}

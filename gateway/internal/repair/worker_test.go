@@ -38,7 +38,7 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 		check(t, err)
 	}
 	r.PutObjectInNewBucket(t, "used", "")
-	other := blob.New(r.Catalog.Origin()+1, 0, r.Log) // of another catalog, in the same bucket
+	other := blob.New(r.Catalog.CopyTagOrigin()+1, 0, r.Log) // of another catalog, in the same bucket
 	other.SetBackends(r.Blobs.Backends())
 	leave(other, blob.ObjectsFolder)
 	check(t, os.WriteFile(filepath.Join(store.Data, "blobs", r.Blobs.CopyNamePrefix(blob.ObjectsFolder), "foreign"),

@@ -62,10 +62,10 @@ type bucketWithPolicy struct {
 // authorizedRequest is a request whose caller was authenticated and authorized.
 type authorizedRequest struct {
 	*handler
-	httpCtx      *fasthttp.RequestCtx
-	caller       authz.Caller
-	bucket       *bucketWithPolicy
-	key, version string // object that the request is about, if any
+	httpCtx              *fasthttp.RequestCtx
+	caller               authz.Caller
+	bucket               *bucketWithPolicy
+	objectKey, versionID string // object that the request is about, if any
 }
 
 // lookupBucket returns a bucket. A request reads it only once.
@@ -108,7 +108,7 @@ func (o *handler) authorizeObject(
 	if c.bucket, err = o.lookupBucket(ctx, name); err != nil {
 		return nil, err
 	}
-	c.key, c.version = key, version
+	c.objectKey, c.versionID = key, version
 	return c, c.authorize(action)
 }
 
@@ -134,13 +134,13 @@ var versionedActions = []authz.Action{
 
 // authorize decides whether the caller may do an action, and records the decision.
 func (c *authorizedRequest) authorize(action authz.Action) error {
-	if c.version != "" && slices.Contains(versionedActions, action) {
+	if c.versionID != "" && slices.Contains(versionedActions, action) {
 		action = authz.Action(strings.Replace(string(action), "Object", "ObjectVersion", 1))
 	}
 	allowed, by := c.caller.Authorize(authz.Request{
 		Action:          action,
 		Bucket:          c.bucket.Name,
-		Object:          c.key,
+		Object:          c.objectKey,
 		OwnerTenant:     c.bucket.Tenant,
 		Policy:          c.bucket.policy,
 		ConditionValues: c.conditionValues,
@@ -148,7 +148,7 @@ func (c *authorizedRequest) authorize(action authz.Action) error {
 	r := audit.Record{
 		Caller:    c.caller.Name(),
 		Op:        "s3:" + string(action),
-		Path:      c.bucket.Name + "/" + c.key,
+		Path:      c.bucket.Name + "/" + c.objectKey,
 		GrantedBy: by[:min(len(by), 128)],
 	}
 	if err := c.auditDecision(c.httpCtx, r, allowed, !action.IsRead()); err != nil {
@@ -208,9 +208,9 @@ func (c *authorizedRequest) conditionValues(key string) []string {
 	case "aws:principalaccount":
 		v = c.caller.Tenant
 	case "versionid":
-		v = c.version
+		v = c.versionID
 	case "prefix", "delimiter", "max-keys":
-		if c.key == "" && c.httpCtx.IsGet() && c.httpCtx.QueryArgs().Has(name) {
+		if c.objectKey == "" && c.httpCtx.IsGet() && c.httpCtx.QueryArgs().Has(name) {
 			return []string{string(c.httpCtx.QueryArgs().Peek(name))}
 		}
 	default:

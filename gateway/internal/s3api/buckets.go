@@ -91,7 +91,7 @@ func applyPlacementTags(rule placement.Rule, tags map[string]string) (_ placemen
 func (c *authorizedRequest) canUseRegionLock(lock placement.RegionLock) bool {
 	usable := map[string]bool{}
 	for _, m := range c.Blobs.Backends() {
-		usable[m.Country] = c.caller.PlacementRule.Allows(m.Client.Location)
+		usable[m.Country] = c.caller.PlacementRule.AllowsLocation(m.Client.Location)
 	}
 	for country := range strings.SplitSeq(string(lock), ",") {
 		if !usable[country] {

@@ -50,7 +50,7 @@ func (o *handler) CompleteMultipartUpload(
 // findCompletedUpload returns the object that an earlier attempt of the same request has made.
 func (c *authorizedRequest) findCompletedUpload(in *s3.CompleteMultipartUploadInput) (catalog.Object, error) {
 	etag, _ := backend.ComputeMultipartETagFromPartETags(in.MultipartUpload.Parts) // no upload has made an empty one
-	o, err := c.Catalog.Object(c.ctx, c.bucket.ID, c.key, "")
+	o, err := c.Catalog.Object(c.ctx, c.bucket.ID, c.objectKey, "")
 	if errors.Is(err, catalog.ErrNoObject) ||
 		err == nil && (o.Meta.UploadID != *in.UploadId || *quoteETag(o.ETag) != etag) {
 		err = catalog.ErrNoUpload

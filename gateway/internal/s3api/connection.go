@@ -35,7 +35,7 @@ type limitedConn struct {
 
 func (c *limitedConn) Read(p []byte) (int, error) {
 	if c.readBudget <= 0 {
-		return 0, errors.New("the request body has too much framing overhead")
+		return 0, errors.New("the request body has too much framing overhead (chunk headers) for its payload")
 	}
 	n, err := c.Conn.Read(p)
 	c.readBudget -= int64(n)

@@ -124,7 +124,7 @@ func (c *authorizedRequest) metaOfCopy(in s3response.CopyObjectInput, source cop
 		return meta, err
 	}
 	if in.MetadataDirective != types.MetadataDirectiveReplace {
-		if source.request.bucket.ID == c.bucket.ID && source.Key == c.key && source.request.version == "" &&
+		if source.request.bucket.ID == c.bucket.ID && source.Key == c.objectKey && source.request.versionID == "" &&
 			source.Meta.StorageClass == meta.StorageClass {
 			return meta, s3err.GetAPIError(s3err.ErrInvalidCopyDest)
 		}

@@ -19,7 +19,7 @@ import (
 
 // updateObjectMeta changes the version that the call is about.
 func (c *authorizedRequest) updateObjectMeta(edit func(*catalog.ObjectMeta) error) error {
-	return c.Catalog.UpdateObjectMeta(c.ctx, c.bucket.ID, c.key, c.version, func(o *catalog.Object) error {
+	return c.Catalog.UpdateObjectMeta(c.ctx, c.bucket.ID, c.objectKey, c.versionID, func(o *catalog.Object) error {
 		if o.IsDeleteMarker {
 			return s3err.GetAPIError(s3err.ErrMethodNotAllowed)
 		}
@@ -29,7 +29,7 @@ func (c *authorizedRequest) updateObjectMeta(edit func(*catalog.ObjectMeta) erro
 
 // objectMeta returns the Meta of the version that the call is about.
 func (c *authorizedRequest) objectMeta() (catalog.ObjectMeta, error) {
-	o, err := c.Catalog.Object(c.ctx, c.bucket.ID, c.key, c.version)
+	o, err := c.Catalog.Object(c.ctx, c.bucket.ID, c.objectKey, c.versionID)
 	return o.Meta, failIf(err, o.IsDeleteMarker, s3err.ErrMethodNotAllowed)
 }
 

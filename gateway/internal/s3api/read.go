@@ -20,14 +20,14 @@ import (
 
 // objectIfPreconditionsMet returns the version that the call is about, if it meets the conditions of a read.
 func (c *authorizedRequest) objectIfPreconditionsMet(when backend.PreConditions) (catalog.Object, error) {
-	o, err := c.Catalog.Object(c.ctx, c.bucket.ID, c.key, c.version)
+	o, err := c.Catalog.Object(c.ctx, c.bucket.ID, c.objectKey, c.versionID)
 	if err != nil {
 		return o, err
 	}
 	headers := &c.httpCtx.Response.Header
 	if o.IsDeleteMarker {
 		headers.Set("x-amz-delete-marker", "true")
-		if c.version == "" {
+		if c.versionID == "" {
 			return o, catalog.ErrNoObject
 		}
 		headers.SetLastModified(o.Modified)

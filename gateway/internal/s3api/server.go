@@ -82,7 +82,7 @@ type handler struct {
 type Server struct {
 	handler        *handler
 	cancelRequests context.CancelFunc // ends the work of all requests
-	http           *fasthttp.Server
+	httpServer     *fasthttp.Server
 	certificate    atomic.Pointer[tls.Certificate]
 	// Budgets of bytes for bodies that the library may hold in memory.
 	documentBudget, formBudget *semaphore.Weighted
@@ -118,10 +118,10 @@ func Listen(c Config) (*Server, error) {
 		Logger: c.Log,
 	})
 	o.ctx, s.cancelRequests = context.WithCancel(context.Background())
-	s.http = httpServerOf(library)
-	s.http.ReadTimeout, s.http.IdleTimeout = clientIdleTimeout, 5*time.Minute
-	s.http.DisablePreParseMultipartForm = true // it would read megabytes before guard sees the request
-	s.http.ConnState = func(c net.Conn, state fasthttp.ConnState) {
+	s.httpServer = httpServerOf(library)
+	s.httpServer.ReadTimeout, s.httpServer.IdleTimeout = clientIdleTimeout, 5*time.Minute
+	s.httpServer.DisablePreParseMultipartForm = true // it would read megabytes before guard sees the request
+	s.httpServer.ConnState = func(c net.Conn, state fasthttp.ConnState) {
 		if state == fasthttp.StateIdle {
 			c.(*lingeringTLSConn).responseWritten.Store(false)
 			o.limiter.ConnState(c, http.StateIdle)
@@ -142,7 +142,7 @@ func httpServerOf(library *s3api.S3ApiServer) *fasthttp.Server {
 func (s *Server) loadCertificate() error {
 	certificate, err := tls.LoadX509KeyPair(s.handler.CertificateFile, s.handler.KeyFile)
 	if err != nil {
-		return fmt.Errorf("--tls-cert and --tls-key: %w", err)
+		return fmt.Errorf("failed to load --tls-cert and --tls-key: %w", err)
 	}
 	s.certificate.Store(&certificate)
 	return nil
@@ -159,7 +159,8 @@ func (s *Server) Serve(ctx context.Context) error {
 		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return s.certificate.Load(), nil },
 	}
 	go func() {
-		if err := s.http.Serve(tlsListener{s.handler.limiter, config, ctx}); err != nil && s.handler.ctx.Err() == nil {
+		if err := s.httpServer.Serve(tlsListener{s.handler.limiter, config, ctx}); err != nil &&
+			s.handler.ctx.Err() == nil {
 			fail(err)
 		}
 	}()
@@ -173,7 +174,7 @@ func (s *Server) Serve(ctx context.Context) error {
 	}
 	wait, cancel := context.WithTimeout(s.handler.ctx, shutdownTimeout)
 	defer cancel()
-	if err := s.http.ShutdownWithContext(wait); err != nil {
+	if err := s.httpServer.ShutdownWithContext(wait); err != nil {
 		s.handler.Log.Warn("shutdown timed out; some S3 requests were aborted", "error", err)
 	}
 	return nil

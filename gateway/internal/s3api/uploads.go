@@ -32,7 +32,7 @@ func (o *handler) CreateMultipartUpload(
 	}
 	meta.Checksum = catalog.Checksum{Algorithm: string(in.ChecksumAlgorithm), Type: string(in.ChecksumType)}
 	r.Bucket, r.Key = *in.Bucket, *in.Key
-	r.UploadId, err = o.Catalog.CreateUpload(o.ctx, c.bucket.ID, c.key, meta)
+	r.UploadId, err = o.Catalog.CreateUpload(o.ctx, c.bucket.ID, c.objectKey, meta)
 	return r, err
 }
 

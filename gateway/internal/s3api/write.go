@@ -32,8 +32,8 @@ const (
 
 // parseObjectMeta reads what a request says about a new object. Tags and object locks need rights of their own.
 func (c *authorizedRequest) parseObjectMeta(user map[string]string, tagging *string) (m catalog.ObjectMeta, err error) {
-	if len(c.key) > maxKeyLength {
-		return m, s3err.GetKeyTooLongErr(int64(len(c.key)), maxKeyLength)
+	if len(c.objectKey) > maxKeyLength {
+		return m, s3err.GetKeyTooLongErr(int64(len(c.objectKey)), maxKeyLength)
 	}
 	if err := c.rejectUnsupportedHeaders(); err != nil {
 		return m, err
@@ -162,7 +162,7 @@ func (c *authorizedRequest) discardIfFailed(s uncommittedBody, err error) error 
 // commitObject makes a body the latest version of the call's object.
 func (c *authorizedRequest) commitObject(s uncommittedBody, meta catalog.ObjectMeta) (catalog.Object, error) {
 	meta.Checksum = s.checksum
-	o := catalog.Object{Key: c.key, Size: s.size, ETag: s.etag, Meta: meta, Segments: s.Segments}
+	o := catalog.Object{Key: c.objectKey, Size: s.size, ETag: s.etag, Meta: meta, Segments: s.Segments}
 	o, err := c.Catalog.PutObject(c.ctx, c.bucket.ID, o, s.Blobs, c.writePrecondition())
 	return o, c.discardIfFailed(s, err)
 }
@@ -215,8 +215,8 @@ func (o *handler) DeleteObject(ctx context.Context, in *s3.DeleteObjectInput) (_
 	if err != nil {
 		return nil, err
 	}
-	if c.key == "" || len(c.key) > maxKeyLength {
-		return nil, s3err.GetKeyTooLongErr(int64(len(c.key)), maxKeyLength)
+	if c.objectKey == "" || len(c.objectKey) > maxKeyLength {
+		return nil, s3err.GetKeyTooLongErr(int64(len(c.objectKey)), maxKeyLength)
 	}
 	when := func(current *catalog.Object) error {
 		if current == nil {
@@ -230,14 +230,14 @@ func (o *handler) DeleteObject(ctx context.Context, in *s3.DeleteObjectInput) (_
 			})
 	}
 	deleted, err := o.Catalog.DeleteObject(o.ctx, c.bucket.ID, catalog.DeleteRequest{
-		Key:              c.key,
-		Version:          c.version,
+		Key:              c.objectKey,
+		Version:          c.versionID,
 		BypassGovernance: c.canBypassGovernance(),
 		Precondition:     when,
 	})
 	return &s3.DeleteObjectOutput{
 		DeleteMarker: &deleted.IsDeleteMarker,
-		VersionId:    nilIfZero(cmp.Or(c.version, c.responseVersionID(deleted))),
+		VersionId:    nilIfZero(cmp.Or(c.versionID, c.responseVersionID(deleted))),
 	}, err
 }
 

@@ -138,11 +138,11 @@ type Storage struct {
 func NewStorage(t testing.TB, names ...string) *Storage {
 	t.Helper()
 	r := &Storage{Catalog: NewCatalog(t), Backends: map[string]*Backend{}, Log: slog.New(slog.DiscardHandler)}
-	r.Blobs = blob.New(r.Catalog.Origin(), 40<<20, r.Log)
+	r.Blobs = blob.New(r.Catalog.CopyTagOrigin(), 40<<20, r.Log)
 	members := map[string]blob.Backend{}
 	for _, name := range names {
 		r.Backends[name] = StartBackend(t, name)
-		members[name] = blob.Backend{Client: backend.NewClient(r.Backends[name].Config), Active: true}
+		members[name] = blob.Backend{Client: backend.NewClient(r.Backends[name].Config), AcceptsCopies: true}
 		NoError(t, r.Catalog.RegisterBackend(t.Context(), LocationOf(name), "blobs", nil))
 	}
 	r.Blobs.SetBackends(members)

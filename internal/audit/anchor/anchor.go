@@ -31,10 +31,10 @@ type Service struct {
 	replica *replica.Replica
 	logger  *slog.Logger
 
-	accepted, failed atomic.Uint64
+	acceptedCount, failedCount atomic.Uint64
 
-	mu         sync.Mutex  // held while the chain is compared
-	reconciled atomic.Bool // the chain was compared with its anchor
+	mu           sync.Mutex  // held while the chain is compared
+	isReconciled atomic.Bool // the chain was compared with its anchor
 
 	chainMismatch atomic.Pointer[string]
 }
@@ -53,10 +53,12 @@ func (a *Service) ChainMismatch() string {
 }
 
 // Counts returns the number of anchors that the cluster accepted, and of failed attempts.
-func (a *Service) Counts() (taken, failed uint64) { return a.accepted.Load(), a.failed.Load() }
+func (a *Service) Counts() (taken, failed uint64) {
+	return a.acceptedCount.Load(), a.failedCount.Load()
+}
 
 // IsReconciled reports whether this process has compared the chain with its anchor.
-func (a *Service) IsReconciled() bool { return a.reconciled.Load() }
+func (a *Service) IsReconciled() bool { return a.isReconciled.Load() }
 
 // Reconcile compares the chain with its anchor, once per process. It needs no keys. If the chain
 // does not contain the anchor, Reconcile logs this and adds a record to the audit log, and ChainMismatch
@@ -64,7 +66,7 @@ func (a *Service) IsReconciled() bool { return a.reconciled.Load() }
 func (a *Service) Reconcile(ctx context.Context) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.reconciled.Load() {
+	if a.isReconciled.Load() {
 		return nil
 	}
 	view, err := a.replica.LinearizableView(ctx)
@@ -72,13 +74,13 @@ func (a *Service) Reconcile(ctx context.Context) error {
 		return err
 	}
 	good, count := true, uint64(0)
-	if anchor, ok := view.Anchor(a.peer); ok {
+	if anchor, ok := view.AuditAnchor(a.peer); ok {
 		count = anchor.Count
 		if good, err = a.log.Reconcile(audit.Anchor{Count: anchor.Count, Head: [32]byte(anchor.Head)}); err != nil {
 			return err
 		}
 	}
-	a.reconciled.Store(true)
+	a.isReconciled.Store(true)
 	if good {
 		return nil
 	}
@@ -110,18 +112,18 @@ func (a *Service) Run(ctx context.Context) {
 		case <-a.log.AnchorDue():
 		}
 		a.log.RetryWrites()
-		if a.log.Count() == done || !a.replica.View().IsBootstrapped() {
+		if a.log.RecordCount() == done || !a.replica.View().IsBootstrapped() {
 			continue
 		}
 		stepCtx, cancel := context.WithTimeout(ctx, anchorTimeout)
 		at, err := a.commitAnchor(stepCtx)
 		cancel()
 		if err != nil {
-			a.failed.Add(1)
+			a.failedCount.Add(1)
 			a.logger.Debug("failed to record the audit log's latest hash in the cluster; retrying", "error", err)
 			continue
 		}
-		a.accepted.Add(1)
+		a.acceptedCount.Add(1)
 		done = at
 	}
 }

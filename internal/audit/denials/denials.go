@@ -39,13 +39,13 @@ type Recorder struct {
 	now func() time.Time
 
 	mu      sync.Mutex // guards runs; a goroutine that holds it never waits for the mutex of a run
-	windows map[windowKey]*window
+	windows map[windowKey]*denialWindow
 }
 
 type windowKey struct{ caller, decision string }
 
-// window counts the refusals of one subject within one WindowDuration.
-type window struct {
+// denialWindow counts the refusals of one subject within one WindowDuration.
+type denialWindow struct {
 	startedAt time.Time
 
 	// mu guards the next fields. It is held while the record that opens a series is written, so that
@@ -60,7 +60,7 @@ type window struct {
 
 // New returns a Recorder that writes to log.
 func New(log Log, now func() time.Time) *Recorder {
-	return &Recorder{log: log, now: now, windows: map[windowKey]*window{}}
+	return &Recorder{log: log, now: now, windows: map[windowKey]*denialWindow{}}
 }
 
 // Record records a refusal, or counts it in a series. An error means that it is not on record, and
@@ -93,7 +93,7 @@ const (
 )
 
 // add adds a refusal to a run.
-func (d *Recorder) add(of windowKey, run *window, r audit.Record) (addResult, error) {
+func (d *Recorder) add(of windowKey, run *denialWindow, r audit.Record) (addResult, error) {
 	run.mu.Lock()
 	defer run.mu.Unlock()
 	if !run.isClosed && d.now().Sub(run.startedAt) >= WindowDuration {
@@ -121,7 +121,7 @@ func (d *Recorder) add(of windowKey, run *window, r audit.Record) (addResult, er
 }
 
 // windowFor returns the current run of a subject, or nil if too many are followed.
-func (d *Recorder) windowFor(of windowKey) *window {
+func (d *Recorder) windowFor(of windowKey) *denialWindow {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if r := d.windows[of]; r != nil {
@@ -143,14 +143,14 @@ func (d *Recorder) windowFor(of windowKey) *window {
 			return nil
 		}
 	}
-	r := &window{startedAt: now}
+	r := &denialWindow{startedAt: now}
 	d.windows[of] = r
 	return r
 }
 
 // closeWindow ends a run, and records the count of its series. The caller holds run.mu. After an error the
 // run goes on, and its count is kept.
-func (d *Recorder) closeWindow(of windowKey, run *window) error {
+func (d *Recorder) closeWindow(of windowKey, run *denialWindow) error {
 	if run.seriesCount > 0 {
 		o := run.firstRecord
 		err := d.log.Append(audit.Record{
@@ -173,7 +173,7 @@ func (d *Recorder) closeWindow(of windowKey, run *window) error {
 	return nil
 }
 
-func (d *Recorder) expire(of windowKey, run *window) {
+func (d *Recorder) expire(of windowKey, run *denialWindow) {
 	run.mu.Lock()
 	defer run.mu.Unlock()
 	if !run.isClosed && d.closeWindow(of, run) != nil {
@@ -184,7 +184,7 @@ func (d *Recorder) expire(of windowKey, run *window) {
 // Close records the counts of all open series. The peer calls it before it closes its audit log.
 func (d *Recorder) Close() error {
 	d.mu.Lock()
-	open := make(map[windowKey]*window, len(d.windows))
+	open := make(map[windowKey]*denialWindow, len(d.windows))
 	for of, run := range d.windows {
 		open[of] = run
 	}

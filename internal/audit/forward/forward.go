@@ -98,12 +98,12 @@ func (f *Forwarder) run(ctx context.Context, output Output, logger *slog.Logger)
 	}
 }
 
-// Lag returns the number of records that the collector has not accepted yet. It is 0 for a nil Forwarder.
-func (f *Forwarder) Lag() uint64 {
+// PendingRecords returns the number of records that the collector has not accepted yet. It is 0 for a nil Forwarder.
+func (f *Forwarder) PendingRecords() uint64 {
 	if f == nil {
 		return 0
 	}
-	return f.tail.Lag()
+	return f.tail.UnreadRecords()
 }
 
 // Close forwards the remaining records. It waits a second at most, because the collector may hang.

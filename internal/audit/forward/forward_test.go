@@ -49,7 +49,7 @@ func TestStalledCollector(t *testing.T) {
 			return pipe, nil
 		}, 100)
 		lines := json.NewDecoder(collector)
-		for seq := uint64(2); seq <= log.Count(); seq++ {
+		for seq := uint64(2); seq <= log.RecordCount(); seq++ {
 			var r audit.Record
 			if err := lines.Decode(&r); err != nil || r.Seq != seq {
 				t.Fatalf("record %d instead of %d: %v", r.Seq, seq, err)
@@ -59,8 +59,8 @@ func TestStalledCollector(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			if f.Lag() != log.Count()-seq {
-				t.Fatalf("a lag of %d after record %d of %d", f.Lag(), seq, log.Count())
+			if f.PendingRecords() != log.RecordCount()-seq {
+				t.Fatalf("a lag of %d after record %d of %d", f.PendingRecords(), seq, log.RecordCount())
 			}
 		}
 	})

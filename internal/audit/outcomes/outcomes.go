@@ -76,14 +76,14 @@ type Tracker struct {
 	replica *replica.Replica
 	logger  *slog.Logger
 
-	mu      sync.Mutex // guards changes
-	pending []*pendingWrite
+	mu            sync.Mutex // guards changes
+	pendingWrites []*pendingWrite
 }
 
 // pendingWrite is an unfinished change. Its fields belong to the goroutine that took it from the Tracker.
 type pendingWrite struct {
 	audit.UnfinishedWrite
-	id           *fsmpb.WriteID // nil if the intent has none
+	writeID      *fsmpb.WriteID // nil if the intent has none
 	checkedIndex uint64         // index up to which the change has no result
 	checkCount   int            // number of views without a result
 }
@@ -98,7 +98,11 @@ func (t *Tracker) Track(u audit.UnfinishedWrite) {
 	id, _ := decodeWriteID(u.Intents[0].WriteID)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.pending = append(t.pending, &pendingWrite{UnfinishedWrite: u, id: id, checkedIndex: id.GetIndex()})
+	t.pendingWrites = append(t.pendingWrites, &pendingWrite{
+		UnfinishedWrite: u,
+		writeID:         id,
+		checkedIndex:    id.GetIndex(),
+	})
 }
 
 // Run records outcomes until ctx ends. It begins with the changes that earlier processes left
@@ -121,8 +125,8 @@ func (t *Tracker) Run(ctx context.Context, dir string, count uint64) {
 // resolvePending records the outcomes that a fresh view has.
 func (t *Tracker) resolvePending(ctx context.Context) {
 	t.mu.Lock()
-	changes := t.pending
-	t.pending = nil
+	changes := t.pendingWrites
+	t.pendingWrites = nil
 	t.mu.Unlock()
 	if len(changes) == 0 {
 		return
@@ -138,7 +142,7 @@ func (t *Tracker) resolvePending(ctx context.Context) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.pending = append(left, t.pending...)
+	t.pendingWrites = append(left, t.pendingWrites...)
 }
 
 // resolve takes the next step for c. It reports whether all outcomes of c are on record.
@@ -150,7 +154,7 @@ func (t *Tracker) resolve(ctx context.Context, view *fsm.View, c *pendingWrite) 
 			// The next check sees the result. After an error, it tries again.
 			refusal := &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
 			_, _ = t.replica.ProposeCommand(ctx, &fsmpb.Command{
-				WriteId: c.id,
+				WriteId: c.writeID,
 				Op:      &fsmpb.Command_RefuseWrite{RefuseWrite: refusal},
 			})
 		}
@@ -169,11 +173,11 @@ func (t *Tracker) resolve(ctx context.Context, view *fsm.View, c *pendingWrite) 
 
 // finalResult returns the final result of c, or nil if c may still take effect.
 func (c *pendingWrite) finalResult(view *fsm.View) *fsmpb.Result {
-	if c.id == nil {
+	if c.writeID == nil {
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED, Index: view.Index()}
 	}
-	result := view.Replay([16]byte(c.id.Id), c.id.Request, c.checkedIndex)
-	if result == nil && c.id.Index < view.WindowFloor() { // never applied, and too old to be applied now
+	result := view.ReplayedResult([16]byte(c.writeID.Id), c.writeID.Request, c.checkedIndex)
+	if result == nil && c.writeID.Index < view.DedupWindowFloor() { // never applied, and too old to be applied now
 		return &fsmpb.Result{
 			Code:    fsmpb.Code_REFUSED,
 			Index:   view.Index(),

@@ -21,7 +21,7 @@ const (
 
 // searchArchive returns the next page of the copies of a hole. The first page has the gaps.
 func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, from sourceCursor) sourcePage {
-	r, hole := sourcePage{next: from}, from.Hole
+	r, hole := sourcePage{nextCursor: from}, from.Hole
 	all, err := s.cfg.Archive.ArchivedAuditFiles(ctx)
 	if err != nil {
 		r.IsLast, r.gaps = true, []types.AuditGap{unreadableGap(from, hole.First, hole.Last)}
@@ -31,8 +31,9 @@ func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, from source
 		return r
 	}
 	parts := slices.DeleteFunc(all, func(p audit.ArchivedFile) bool {
-		return p.Peer != from.Peer || p.Incarnation != from.Incarnation || p.Last < hole.First || p.First > hole.Last ||
-			p.Name < from.Object || slices.Contains(hole.Kept, [2]uint64{p.First, p.Last})
+		return p.Peer != from.Peer || p.Incarnation != from.Incarnation || p.LastSeq < hole.First ||
+			p.FirstSeq > hole.Last ||
+			p.Name < from.Object || slices.Contains(hole.Kept, [2]uint64{p.FirstSeq, p.LastSeq})
 	})
 	if from.Object == "" {
 		r.gaps = findArchiveGaps(ctx, q, from, parts)
@@ -41,29 +42,29 @@ func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, from source
 	began, wasLate := time.Now(), false
 	for i, p := range parts {
 		if p.Name != from.Object {
-			r.next.Object, r.next.After = p.Name, hole.First-1
+			r.nextCursor.Object, r.nextCursor.After = p.Name, hole.First-1
 		}
 		if i > 0 && (len(r.Records) >= maxArchivePageRecords || time.Since(began) > maxArchivePageTime) {
 			return r
 		}
-		q.After = r.next.After
+		q.After = r.nextCursor.After
 		page, err := scanArchivedFile(ctx, p, q)
 		switch {
 		case errors.Is(err, audit.ErrAltered), errors.Is(err, audit.ErrMissing):
-			r.gaps = append(r.gaps, unreadableGap(from, p.First, p.Last))
+			r.gaps = append(r.gaps, unreadableGap(from, p.FirstSeq, p.LastSeq))
 			continue
 		case err != nil && i > 0: // the next page tries again, with all of its time
 			return r
 		case err != nil:
-			r.IsLast, r.gaps = true, append(r.gaps, unreadableGap(from, p.First, hole.Last))
+			r.IsLast, r.gaps = true, append(r.gaps, unreadableGap(from, p.FirstSeq, hole.Last))
 			return r
 		case page.IsDamaged:
-			r.gaps = append(r.gaps, unreadableGap(from, p.First, p.Last))
+			r.gaps = append(r.gaps, unreadableGap(from, p.FirstSeq, p.LastSeq))
 		}
 		r.Records, r.LastTime = append(r.Records, page.Records...), page.LastTime
-		r.objects = append(r.objects, slices.Repeat([]string{p.Name}, len(page.Records))...)
+		r.objectNames = append(r.objectNames, slices.Repeat([]string{p.Name}, len(page.Records))...)
 		if !page.IsLast && page.LastSeq > q.After {
-			r.next.After = page.LastSeq
+			r.nextCursor.After = page.LastSeq
 			return r
 		}
 		if wasLate && q.IsAfterRange(page.LastTime) {
@@ -86,7 +87,7 @@ func scanArchivedFile(ctx context.Context, p audit.ArchivedFile, q audit.Query) 
 
 // lastRecordTime returns the time of the last record of an object, or zero if it cannot be read.
 func lastRecordTime(ctx context.Context, p audit.ArchivedFile) time.Time {
-	page, err := scanArchivedFile(ctx, p, audit.Query{After: p.Last - 1})
+	page, err := scanArchivedFile(ctx, p, audit.Query{After: p.LastSeq - 1})
 	if err != nil {
 		return time.Time{}
 	}
@@ -126,11 +127,11 @@ func findArchiveGaps(
 		}
 	}
 	for i, p := range parts {
-		if p.First > next {
-			add(p.First-1, cmp.Or(lastRecordTime(ctx, p), hole.Until))
+		if p.FirstSeq > next {
+			add(p.FirstSeq-1, cmp.Or(lastRecordTime(ctx, p), hole.Until))
 		}
-		if p.Last >= next {
-			next, previous = p.Last+1, &parts[i]
+		if p.LastSeq >= next {
+			next, previous = p.LastSeq+1, &parts[i]
 		}
 	}
 	// After a break, records may be gone that neither the archive nor the anchor knows of.
@@ -178,12 +179,12 @@ func (s *Searcher) findEarlierIncarnations(ctx context.Context, q audit.Query, r
 		switch {
 		case p.Incarnation >= s.cfg.Incarnation():
 		case n >= 0 && r.newSources[n].Peer == p.Peer && r.newSources[n].Incarnation == p.Incarnation:
-			r.newSources[n].Hole.Last = max(r.newSources[n].Hole.Last, p.Last)
+			r.newSources[n].Hole.Last = max(r.newSources[n].Hole.Last, p.LastSeq)
 		default:
 			r.newSources = append(r.newSources, sourceCursor{
 				Peer:        p.Peer,
 				Incarnation: p.Incarnation,
-				Hole:        &audit.Gap{First: p.First, Last: p.Last},
+				Hole:        &audit.Gap{First: p.FirstSeq, Last: p.LastSeq},
 				Reason:      types.GapMoved,
 			})
 		}

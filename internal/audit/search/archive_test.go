@@ -117,8 +117,8 @@ func newFixture(t *testing.T) *fixture {
 			Name:        filepath.Base(path),
 			Peer:        "a",
 			Incarnation: 1,
-			First:       first,
-			Last:        last,
+			FirstSeq:    first,
+			LastSeq:     last,
 			UploadedAt:  hour(i + 1).Add(time.Minute),
 			Read:        func(read func(io.Reader) error) error { return read(bytes.NewReader(content)) },
 		})

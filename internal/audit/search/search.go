@@ -94,10 +94,10 @@ type sourceCursor struct {
 // sourcePage is one page of one source.
 type sourcePage struct {
 	audit.Page
-	next       sourceCursor // where the source continues if all records are used
-	objects    []string     // for each record of the archive, the name of its object
-	gaps       []types.AuditGap
-	newSources []sourceCursor // parts of the archive that must be searched, too
+	nextCursor  sourceCursor // where the source continues if all records are used
+	objectNames []string     // for each record of the archive, the name of its object
+	gaps        []types.AuditGap
+	newSources  []sourceCursor // parts of the archive that must be searched, too
 }
 
 // findRequest is what one peer asks another.
@@ -125,7 +125,7 @@ func (s *Searcher) RegisterHandlers() {
 			q.Decrypt = s.cfg.Keys.DecryptName
 		}
 		r.Unconfirmed = !s.cfg.IsReconciled()
-		anchor, _ := s.cfg.Replica.View().Anchor(q.Peer)
+		anchor, _ := s.cfg.Replica.View().AuditAnchor(q.Peer)
 		late := s.cfg.Scheduler.RunSlice(ctx, "", func() {
 			r.Holes, r.Checked, err = audit.FindGaps(s.cfg.Dir, q.Query, anchor.GetCount(), q.Checked)
 			if err == nil && len(r.Holes) == 0 {
@@ -197,7 +197,7 @@ func (s *Searcher) initialSources(q audit.Query) (sources []sourceCursor) {
 	for _, id := range slices.Sorted(slices.Values(members)) {
 		sources = append(sources, sourceCursor{Peer: id})
 	}
-	for id, anchor := range s.cfg.Replica.View().Anchors() {
+	for id, anchor := range s.cfg.Replica.View().AuditAnchors() {
 		// A peer goes on answering for a moment after its last anchor.
 		until := time.Unix(0, anchor.Time).Add(time.Minute).UTC()
 		if !slices.Contains(members, id) && q.Overlaps(time.Time{}, until) {
@@ -231,8 +231,8 @@ func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, from sourceCur
 		}
 	}
 	r := sourcePage{
-		Page: page.Page,
-		next: sourceCursor{Peer: from.Peer, After: max(from.After, page.LastSeq), Checked: page.Checked},
+		Page:       page.Page,
+		nextCursor: sourceCursor{Peer: from.Peer, After: max(from.After, page.LastSeq), Checked: page.Checked},
 	}
 	for _, hole := range page.Holes {
 		reason := types.GapMoved
@@ -277,13 +277,13 @@ func mergePages(results []sourcePage) (records []audit.Record, next []sourceCurs
 		// The source that is complete until then keeps all of its records, even if its clock went back,
 		// so that every page comes further.
 		if at := slices.IndexFunc(r.Records, isLater); at >= 0 && (r.IsLast || !r.LastTime.Equal(complete)) {
-			if r.next.After, r.IsLast = r.Records[at].Seq-1, false; r.objects != nil {
-				r.next.Object = r.objects[at]
+			if r.nextCursor.After, r.IsLast = r.Records[at].Seq-1, false; r.objectNames != nil {
+				r.nextCursor.Object = r.objectNames[at]
 			}
 			r.Records = r.Records[:at]
 		}
 		if !r.IsLast {
-			next = append(next, r.next)
+			next = append(next, r.nextCursor)
 		}
 		records, next = append(records, r.Records...), append(next, r.newSources...)
 	}

@@ -38,7 +38,7 @@ func (t Table[C]) findInFile(name string) (Setting[C], error) {
 	suggestion, best := "", 0.0
 	for _, s := range t.Settings {
 		known := strings.ReplaceAll(s.Flag, "-", "_")
-		if known == name && len(s.Env) == 0 {
+		if known == name && len(s.EnvVars) == 0 {
 			return s, fmt.Errorf("--%s is allowed only on the command line", s.Flag)
 		}
 		if known == name {
@@ -58,7 +58,8 @@ func (t Table[C]) decodeValue(s Setting[C], config *C, value yaml.Node) error {
 		value = *value.Alias
 	}
 	if value.Kind != yaml.ScalarNode {
-		return t.invalid(s, "…", errors.New("must be a single text, number or duration; separate list items by commas"))
+		return t.invalidValueError(s,
+			"…", errors.New("must be a single text, number or duration; separate list items by commas"))
 	}
 	if value.Tag == "!!null" {
 		return nil
@@ -70,5 +71,5 @@ func (t Table[C]) decodeValue(s Setting[C], config *C, value yaml.Node) error {
 			return nil
 		}
 	}
-	return t.parse(s, config, value.Value)
+	return t.parseValue(s, config, value.Value)
 }

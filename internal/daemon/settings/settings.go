@@ -23,10 +23,10 @@ import (
 type Setting[C any] struct {
 	// Flag is the name on the command line. In the file, the name has underscores: data_dir.
 	Flag string
-	// Env lists the environment variables, the preferred one first. A setting without any is a one-time
+	// EnvVars lists the environment variables, the preferred one first. A setting without any is a one-time
 	// action. It exists only on the command line, so that it cannot stay on by mistake.
-	Env   []string
-	Usage string
+	EnvVars []string
+	Usage   string
 	// Field returns a *string, *[]string, *bool, *int, *int64 or *time.Duration.
 	Field func(*C) any
 	// Example is a valid value for error messages. The default serves if it is empty.
@@ -53,16 +53,21 @@ func (t Table[C]) Flags() []cli.Flag {
 	for _, s := range t.Settings {
 		switch field := s.Field(&defaults).(type) {
 		case *bool:
-			flags = append(flags, &cli.BoolFlag{Name: s.Flag, EnvVars: s.Env, Usage: s.Usage, Value: *field})
+			flags = append(flags, &cli.BoolFlag{Name: s.Flag, EnvVars: s.EnvVars, Usage: s.Usage, Value: *field})
 		case *[]string:
 			flags = append(flags, &cli.StringSliceFlag{
 				Name:    s.Flag,
-				EnvVars: s.Env,
+				EnvVars: s.EnvVars,
 				Usage:   s.Usage,
 				Value:   cli.NewStringSlice(*field...),
 			})
 		default: // parsed by this package, so that all errors have one form
-			flags = append(flags, &cli.StringFlag{Name: s.Flag, EnvVars: s.Env, Usage: s.Usage, Value: format(field)})
+			flags = append(flags, &cli.StringFlag{
+				Name:    s.Flag,
+				EnvVars: s.EnvVars,
+				Usage:   s.Usage,
+				Value:   formatField(field),
+			})
 		}
 	}
 	return flags
@@ -94,7 +99,7 @@ func (t Table[C]) Load(line *cli.Context) (C, error) {
 		case *[]string:
 			*field = splitList(strings.Join(line.StringSlice(s.Flag), ","))
 		default:
-			if err := t.parse(s, &config, line.String(s.Flag)); err != nil {
+			if err := t.parseValue(s, &config, line.String(s.Flag)); err != nil {
 				return config, err
 			}
 		}
@@ -107,22 +112,22 @@ func (t Table[C]) Load(line *cli.Context) (C, error) {
 func (t Table[C]) Invalidf(config *C, flag, reason string, args ...any) error {
 	for _, s := range t.Settings {
 		if s.Flag == flag {
-			return t.invalid(s, format(s.Field(config)), fmt.Errorf(reason, args...))
+			return t.invalidValueError(s, formatField(s.Field(config)), fmt.Errorf(reason, args...))
 		}
 	}
 	panic("settings: unknown setting " + flag)
 }
 
-// Example returns a valid value of the setting s.
-func (t Table[C]) Example(s Setting[C]) string {
+// ExampleValue returns a valid value of the setting s.
+func (t Table[C]) ExampleValue(s Setting[C]) string {
 	defaults := t.Defaults()
-	return cmp.Or(s.Example, format(s.Field(&defaults)))
+	return cmp.Or(s.Example, formatField(s.Field(&defaults)))
 }
 
-func (t Table[C]) invalid(s Setting[C], value string, reason error) error {
+func (t Table[C]) invalidValueError(s Setting[C], value string, reason error) error {
 	name := "--" + s.Flag
-	if len(s.Env) > 0 {
-		name += " (" + strings.Join(s.Env, ", ") + ")"
+	if len(s.EnvVars) > 0 {
+		name += " (" + strings.Join(s.EnvVars, ", ") + ")"
 	}
 	switch {
 	case value == "":
@@ -136,18 +141,18 @@ func (t Table[C]) invalid(s Setting[C], value string, reason error) error {
 	if _, isBool := s.Field(new(C)).(*bool); isBool {
 		separator = "="
 	}
-	return fmt.Errorf("%s: %s: %w; for example: --%s%s%s", name, value, reason, s.Flag, separator, t.Example(s))
+	return fmt.Errorf("%s: %s: %w; for example: --%s%s%s", name, value, reason, s.Flag, separator, t.ExampleValue(s))
 }
 
-// Typo is an environment variable whose name is almost that of a setting.
-type Typo struct{ Variable, Meant string }
+// EnvVarTypo is an environment variable whose name is almost that of a setting.
+type EnvVarTypo struct{ Variable, IntendedName string }
 
 // FindTypos returns the variables of environ that are probably mistyped. They are no error, because other
 // programs may read them.
-func (t Table[C]) FindTypos(environ []string) (typos []Typo) {
+func (t Table[C]) FindTypos(environ []string) (typos []EnvVarTypo) {
 	var known []string
 	for _, s := range t.Settings {
-		known = append(known, s.Env...)
+		known = append(known, s.EnvVars...)
 	}
 	for _, variable := range environ {
 		name, _, _ := strings.Cut(variable, "=")
@@ -156,14 +161,14 @@ func (t Table[C]) FindTypos(environ []string) (typos []Typo) {
 		}
 		isSimilar := func(other string) bool { return smetrics.WagnerFischer(name, other, 1, 1, 1) <= 2 }
 		if i := slices.IndexFunc(known, isSimilar); i >= 0 {
-			typos = append(typos, Typo{name, known[i]})
+			typos = append(typos, EnvVarTypo{name, known[i]})
 		}
 	}
 	return typos
 }
 
-// parse sets the field of s from its text form.
-func (t Table[C]) parse(s Setting[C], config *C, value string) (err error) {
+// parseValue sets the field of s from its text form.
+func (t Table[C]) parseValue(s Setting[C], config *C, value string) (err error) {
 	kind := ""
 	switch field := s.Field(config).(type) {
 	case *string:
@@ -184,7 +189,7 @@ func (t Table[C]) parse(s Setting[C], config *C, value string) (err error) {
 		*field, err = time.ParseDuration(value)
 	}
 	if err != nil {
-		return t.invalid(s, value, errors.New("must be "+kind))
+		return t.invalidValueError(s, value, errors.New("must be "+kind))
 	}
 	return nil
 }
@@ -199,8 +204,8 @@ func splitList(text string) (items []string) {
 	return items
 }
 
-// format returns the text form of a field.
-func format(field any) string {
+// formatField returns the text form of a field.
+func formatField(field any) string {
 	switch f := field.(type) {
 	case *string:
 		return *f

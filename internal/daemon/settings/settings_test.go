@@ -27,20 +27,20 @@ var table = settings.Table[config]{
 	Defaults:  func() config { return config{Name: "default", Domains: []string{"default"}, Count: 1} },
 	Settings: []settings.Setting[config]{
 		{
-			Flag:  "name",
-			Env:   []string{"SPIKE_TEST_NAME", "SPIKE_TEST_ALIAS"},
-			Field: func(c *config) any { return &c.Name },
+			Flag:    "name",
+			EnvVars: []string{"SPIKE_TEST_NAME", "SPIKE_TEST_ALIAS"},
+			Field:   func(c *config) any { return &c.Name },
 		},
 		{
 			Flag:        "url",
-			Env:         []string{"SPIKE_TEST_URL"},
+			EnvVars:     []string{"SPIKE_TEST_URL"},
 			IsSensitive: true,
 			Example:     "s3://bucket",
 			Field:       func(c *config) any { return &c.URL },
 		},
-		{Flag: "domains", Env: []string{"SPIKE_TEST_DOMAINS"}, Field: func(c *config) any { return &c.Domains }},
-		{Flag: "max-count", Env: []string{"SPIKE_TEST_COUNT"}, Field: func(c *config) any { return &c.Count }},
-		{Flag: "interval", Env: []string{"SPIKE_TEST_INTERVAL"}, Field: func(c *config) any { return &c.Interval }},
+		{Flag: "domains", EnvVars: []string{"SPIKE_TEST_DOMAINS"}, Field: func(c *config) any { return &c.Domains }},
+		{Flag: "max-count", EnvVars: []string{"SPIKE_TEST_COUNT"}, Field: func(c *config) any { return &c.Count }},
+		{Flag: "interval", EnvVars: []string{"SPIKE_TEST_INTERVAL"}, Field: func(c *config) any { return &c.Interval }},
 		{Flag: "restore", Field: func(c *config) any { return &c.Restore }},
 	},
 }

@@ -26,8 +26,8 @@ import (
 
 const (
 	caLifetime = 365 * 24 * time.Hour
-	// backdate lets a peer whose clock is slightly behind accept a new certificate.
-	backdate = 30 * time.Second
+	// certBackdate lets a peer whose clock is slightly behind accept a new certificate.
+	certBackdate = 30 * time.Second
 )
 
 // ca is a self-signed authority for one trust domain. It is immutable.
@@ -70,7 +70,7 @@ func newCA(td spiffeid.TrustDomain) (*ca, error) {
 		SerialNumber:          serial,
 		Subject:               pkix.Name{Organization: []string{identity.DevelopmentAuthority}, CommonName: td.Name()},
 		URIs:                  []*url.URL{td.ID().URL()},
-		NotBefore:             now.Add(-backdate),
+		NotBefore:             now.Add(-certBackdate),
 		NotAfter:              now.Add(caLifetime),
 		IsCA:                  true,
 		BasicConstraintsValid: true,
@@ -87,9 +87,9 @@ func newCA(td spiffeid.TrustDomain) (*ca, error) {
 	return &ca{key: key, cert: cert}, nil
 }
 
-// issue makes an SVID for id that is valid from now (slightly backdated) for ttl. The SVID
+// issueSVID makes an SVID for id that is valid from now (slightly backdated) for ttl. The SVID
 // never outlives the authority.
-func (c *ca) issue(id spiffeid.ID, now time.Time, ttl time.Duration) (*x509svid.SVID, error) {
+func (c *ca) issueSVID(id spiffeid.ID, now time.Time, ttl time.Duration) (*x509svid.SVID, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, fmt.Errorf("devca: %w", err)
@@ -110,7 +110,7 @@ func (c *ca) issue(id spiffeid.ID, now time.Time, ttl time.Duration) (*x509svid.
 		SerialNumber:          serial,
 		Subject:               pkix.Name{Organization: []string{identity.DevelopmentAuthority}},
 		URIs:                  []*url.URL{id.URL()},
-		NotBefore:             begin.Add(-backdate),
+		NotBefore:             begin.Add(-certBackdate),
 		NotAfter:              end,
 		BasicConstraintsValid: true,
 		KeyUsage:              x509.KeyUsageDigitalSignature,

@@ -28,8 +28,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 )
 
-// Warning is the text that programs print when they start this authority.
-const Warning = "WARNING: development SPIFFE authority: it attests nothing. Every program that can open its " +
+// DevelopmentWarning is the text that programs print when they start this authority.
+const DevelopmentWarning = "WARNING: development SPIFFE authority: it attests nothing. " +
+	"Every program that can open its " +
 	"sockets gets the identity that it asks for. For development only; use SPIRE for anything that holds real secrets."
 
 // DefaultTTL is the life of an SVID if Options.TTL is zero.
@@ -54,26 +55,26 @@ type Options struct {
 
 // Authority is a running development authority. All methods are safe for concurrent use.
 type Authority struct {
-	dir    string
-	domain spiffeid.TrustDomain
-	ttl    time.Duration
-	log    *slog.Logger
-	caFile string
+	dir         string
+	trustDomain spiffeid.TrustDomain
+	svidTTL     time.Duration
+	log         *slog.Logger
+	caFile      string
 
 	mu            sync.Mutex // guards the fields below
 	closed        bool
 	paused        bool                     // the sockets are gone, until Resume
-	servers       map[string]*socketServer // by SPIFFE path
+	serversByPath map[string]*socketServer // by SPIFFE path
 	ca            *ca                      // signs new SVIDs
 	previousRoots []*x509.Certificate      // certificates of earlier authorities that are still trusted
 }
 
 // Serve starts an authority. It runs until ctx ends or Close is called. It serves no identity
-// before the first Add.
+// before the first AddIdentity.
 func Serve(ctx context.Context, o Options) (*Authority, error) {
 	td, err := spiffeid.TrustDomainFromString(o.TrustDomain)
 	if err != nil {
-		return nil, fmt.Errorf("devca: trust domain %q: %w", o.TrustDomain, err)
+		return nil, fmt.Errorf("devca: invalid trust domain %q: %w", o.TrustDomain, err)
 	}
 	if o.TTL < 0 || (o.TTL > 0 && o.TTL < time.Second) {
 		return nil, fmt.Errorf("devca: an SVID lifetime of %s is too short: X.509 counts in seconds", o.TTL)
@@ -93,16 +94,16 @@ func Serve(ctx context.Context, o Options) (*Authority, error) {
 		return nil, err
 	}
 	a := &Authority{
-		dir:     dir,
-		domain:  td,
-		ttl:     o.TTL,
-		log:     o.Logger,
-		caFile:  o.CAFile,
-		ca:      authority,
-		servers: make(map[string]*socketServer),
+		dir:           dir,
+		trustDomain:   td,
+		svidTTL:       o.TTL,
+		log:           o.Logger,
+		caFile:        o.CAFile,
+		ca:            authority,
+		serversByPath: make(map[string]*socketServer),
 	}
 	context.AfterFunc(ctx, a.Close)
-	a.log.Warn(Warning, "trust_domain", td.Name(), "dir", dir)
+	a.log.Warn(DevelopmentWarning, "trust_domain", td.Name(), "dir", dir)
 	return a, nil
 }
 
@@ -129,13 +130,13 @@ func ensurePrivateDir(dir string) (string, error) {
 	return dir, nil
 }
 
-// Add serves the identity spiffe://<trust domain><path> on its own socket. It returns the
-// address of the socket, in the form for SPIFFE_ENDPOINT_SOCKET. A second Add of the same path
+// AddIdentity serves the identity spiffe://<trust domain><path> on its own socket. It returns the
+// address of the socket, in the form for SPIFFE_ENDPOINT_SOCKET. A second AddIdentity of the same path
 // returns the same address.
-func (a *Authority) Add(path string) (socketURL string, err error) {
-	id, err := spiffeid.FromPath(a.domain, path)
+func (a *Authority) AddIdentity(path string) (socketURL string, err error) {
+	id, err := spiffeid.FromPath(a.trustDomain, path)
 	if err != nil {
-		return "", fmt.Errorf("devca: identity path %q: %w", path, err)
+		return "", fmt.Errorf("devca: invalid SPIFFE identity path %q: %w", path, err)
 	}
 	if path == "" {
 		return "", errors.New("devca: an identity needs a path, for example /workload/web")
@@ -143,20 +144,22 @@ func (a *Authority) Add(path string) (socketURL string, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.closed {
-		return "", errors.New("devca: the authority is closed")
+		return "", errors.New("devca: the development certificate authority is closed")
 	}
-	if w, ok := a.servers[path]; ok {
+	if w, ok := a.serversByPath[path]; ok {
 		return w.url, nil
 	}
 	if a.paused {
-		return "", errors.New("devca: the authority is paused")
+		return "", errors.New("devca: the development certificate authority is paused and issues no SVIDs")
 	}
-	w, err := startSocketServer(a, id, a.ca, a.roots())
+	w, err := startSocketServer(a, id, a.ca, a.rootCerts())
 	if err != nil {
 		return "", err
 	}
-	a.servers[path] = w
-	a.log.Info("devca serves an identity without attesting it", "spiffe_id", id.String(), "socket", w.url)
+	a.serversByPath[path] = w
+	a.log.Info(
+		"the development CA serves an identity without attesting it: any process that opens its socket gets the SVID",
+		"spiffe_id", id.String(), "socket", w.url)
 	return w.url, nil
 }
 
@@ -165,40 +168,40 @@ func (a *Authority) Add(path string) (socketURL string, err error) {
 func (a *Authority) SetEntries(path string, paths ...string) error {
 	var ids []spiffeid.ID
 	for _, p := range paths {
-		id, err := spiffeid.FromPath(a.domain, p)
+		id, err := spiffeid.FromPath(a.trustDomain, p)
 		if err != nil {
-			return fmt.Errorf("devca: identity path %q: %w", p, err)
+			return fmt.Errorf("devca: invalid SPIFFE identity path %q: %w", p, err)
 		}
 		ids = append(ids, id)
 	}
 	a.mu.Lock()
-	w, ok := a.servers[path]
+	w, ok := a.serversByPath[path]
 	a.mu.Unlock()
 	if !ok {
-		return fmt.Errorf("devca: no identity %q is served here", path)
+		return fmt.Errorf("devca: no identity %q is served by this development CA", path)
 	}
 	w.mu.Lock()
 	w.ids = ids
 	w.mu.Unlock()
-	return w.renew()
+	return w.renewSVIDs()
 }
 
-// Rotate replaces the SVID of an identity now, on all its streams.
-func (a *Authority) Rotate(path string) error {
+// RotateSVID replaces the SVID of an identity now, on all its streams.
+func (a *Authority) RotateSVID(path string) error {
 	a.mu.Lock()
-	w, ok := a.servers[path]
+	w, ok := a.serversByPath[path]
 	a.mu.Unlock()
 	if !ok {
-		return fmt.Errorf("devca: no identity %q is served here", path)
+		return fmt.Errorf("devca: no identity %q is served by this development CA", path)
 	}
-	return w.renew()
+	return w.renewSVIDs()
 }
 
 // RotateAuthority makes a new authority, and replaces every SVID by one that it signed. The
 // previous authority stays in the trust bundle until RetireAuthorities. Options.CAFile keeps
 // only the new one.
 func (a *Authority) RotateAuthority() error {
-	next, err := newCA(a.domain)
+	next, err := newCA(a.trustDomain)
 	if err != nil {
 		return err
 	}
@@ -225,54 +228,54 @@ func (a *Authority) RetireAuthorities() error {
 
 func (a *Authority) renewAll() error {
 	a.mu.Lock()
-	workers := slices.Collect(maps.Values(a.servers))
+	workers := slices.Collect(maps.Values(a.serversByPath))
 	a.mu.Unlock()
 	var errs []error
 	for _, w := range workers {
-		errs = append(errs, w.renew())
+		errs = append(errs, w.renewSVIDs())
 	}
 	return errors.Join(errs...)
 }
 
-// roots returns the certificates of the trusted authorities. The caller holds the lock.
-func (a *Authority) roots() []*x509.Certificate {
+// rootCerts returns the certificates of the trusted authorities. The caller holds the lock.
+func (a *Authority) rootCerts() []*x509.Certificate {
 	return append([]*x509.Certificate{a.ca.cert}, a.previousRoots...)
 }
 
 func (a *Authority) signer() (*ca, []*x509.Certificate) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.ca, a.roots()
+	return a.ca, a.rootCerts()
 }
 
-// Issue returns an SVID that is valid from now for ttl, without a socket. A negative ttl makes
+// IssueSVID returns an SVID that is valid from now for ttl, without a socket. A negative ttl makes
 // an SVID that has already expired. Issue is for tests and for programs that embed the
 // authority.
-func (a *Authority) Issue(path string, ttl time.Duration) (*x509svid.SVID, error) {
-	id, err := spiffeid.FromPath(a.domain, path)
+func (a *Authority) IssueSVID(path string, ttl time.Duration) (*x509svid.SVID, error) {
+	id, err := spiffeid.FromPath(a.trustDomain, path)
 	if err != nil {
-		return nil, fmt.Errorf("devca: identity path %q: %w", path, err)
+		return nil, fmt.Errorf("devca: invalid SPIFFE identity path %q: %w", path, err)
 	}
 	ca, _ := a.signer()
-	return ca.issue(id, time.Now(), ttl)
+	return ca.issueSVID(id, time.Now(), ttl)
 }
 
 // Bundle returns the authority's trust bundle.
 func (a *Authority) Bundle() *x509bundle.Bundle {
 	_, roots := a.signer()
-	return x509bundle.FromX509Authorities(a.domain, roots)
+	return x509bundle.FromX509Authorities(a.trustDomain, roots)
 }
 
 // TrustDomain returns the trust domain of every identity served here.
-func (a *Authority) TrustDomain() spiffeid.TrustDomain { return a.domain }
+func (a *Authority) TrustDomain() spiffeid.TrustDomain { return a.trustDomain }
 
 // Pause stops serving, as if an agent had crashed. Streams end, the sockets disappear, and
-// issued SVIDs expire. Add refuses new identities until Resume; Issue still works.
+// issued SVIDs expire. Add refuses new identities until Resume; IssueSVID still works.
 func (a *Authority) Pause() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.paused = true
-	for _, w := range a.servers {
+	for _, w := range a.serversByPath {
 		w.stop()
 	}
 }
@@ -285,15 +288,15 @@ func (a *Authority) Resume() error {
 	if !a.paused || a.closed {
 		return nil
 	}
-	for path, w := range a.servers {
+	for path, w := range a.serversByPath {
 		if !w.isStopped() {
 			continue // an earlier call has already resumed it
 		}
-		next, err := startSocketServer(a, w.id, a.ca, a.roots())
+		next, err := startSocketServer(a, w.id, a.ca, a.rootCerts())
 		if err != nil {
 			return err
 		}
-		a.servers[path] = next
+		a.serversByPath[path] = next
 	}
 	a.paused = false
 	return nil
@@ -302,8 +305,8 @@ func (a *Authority) Resume() error {
 // Close ends every stream and removes the sockets. It is idempotent.
 func (a *Authority) Close() {
 	a.mu.Lock()
-	workers := a.servers
-	a.servers, a.closed = make(map[string]*socketServer), true
+	workers := a.serversByPath
+	a.serversByPath, a.closed = make(map[string]*socketServer), true
 	a.mu.Unlock()
 	for _, w := range workers {
 		w.stop()

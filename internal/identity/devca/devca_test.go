@@ -51,15 +51,15 @@ func TestAddIsIdempotentAndPrivate(t *testing.T) {
 	dir := filepath.Join(shortDir(t), "s")
 	a := serve(t, devca.Options{Dir: dir, TrustDomain: "spike.ist", Logger: discardLogger})
 	defer a.Close()
-	one, err := a.Add("/spike/nexus/nexus-1")
+	one, err := a.AddIdentity("/spike/nexus/nexus-1")
 	if err != nil {
 		t.Fatal(err)
 	}
-	again, err := a.Add("/spike/nexus/nexus-1")
+	again, err := a.AddIdentity("/spike/nexus/nexus-1")
 	if err != nil || again != one {
 		t.Fatalf("again: %q, %v", again, err)
 	}
-	other, err := a.Add("/spike/keeper/nexus-1")
+	other, err := a.AddIdentity("/spike/keeper/nexus-1")
 	if err != nil || other == one {
 		t.Fatalf("two identities share %q, %v", other, err)
 	}
@@ -71,17 +71,18 @@ func TestAddIsIdempotentAndPrivate(t *testing.T) {
 		t.Fatalf("directory: %v, %v", info.Mode(), err)
 	}
 	second := serve(t, devca.Options{Dir: dir, TrustDomain: "spike.ist", Logger: discardLogger})
-	if _, err := second.Add("/spike/nexus/nexus-1"); err == nil || !strings.Contains(err.Error(), "another authority") {
+	if _, err := second.AddIdentity("/spike/nexus/nexus-1"); err == nil ||
+		!strings.Contains(err.Error(), "another authority") {
 		t.Fatalf("a second authority took the socket over: %v", err)
 	}
 	a.Close()
 	if _, err := os.Stat(path); !os.IsNotExist(err) {
 		t.Fatalf("the socket outlived the authority: %v", err)
 	}
-	if _, err := a.Add("/x"); err == nil {
+	if _, err := a.AddIdentity("/x"); err == nil {
 		t.Fatal("a closed authority adds identities")
 	}
-	if _, err := second.Add("/spike/nexus/nexus-1"); err != nil {
+	if _, err := second.AddIdentity("/spike/nexus/nexus-1"); err != nil {
 		t.Fatalf("after the first one closed: %v", err)
 	}
 }
@@ -106,15 +107,15 @@ func TestBadInput(t *testing.T) {
 		}
 	}
 	a := serve(t, devca.Options{Dir: long, TrustDomain: "spike.ist", Logger: discardLogger})
-	if _, err := a.Add("/spike/nexus/n"); err == nil || !strings.Contains(err.Error(), "shorter directory") {
+	if _, err := a.AddIdentity("/spike/nexus/n"); err == nil || !strings.Contains(err.Error(), "shorter directory") {
 		t.Errorf("long socket path: %v", err)
 	}
 	for _, path := range []string{"", "x", "/a/../b", "/a/", "//", "/ü", "/a b"} {
-		if _, err := a.Add(path); err == nil {
+		if _, err := a.AddIdentity(path); err == nil {
 			t.Errorf("path %q accepted", path)
 		}
 	}
-	if err := a.Rotate("/nobody"); err == nil {
+	if err := a.RotateSVID("/nobody"); err == nil {
 		t.Error("rotated an identity that does not exist")
 	}
 }
@@ -143,7 +144,7 @@ func TestAuthorityFileSurvives(t *testing.T) {
 		Logger:      discardLogger,
 	}
 	first := serve(t, o)
-	svid, err := first.Issue("/workload/web", time.Hour)
+	svid, err := first.IssueSVID("/workload/web", time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -174,7 +175,7 @@ func TestRotationOfTheAuthority(t *testing.T) {
 	}
 	a := serve(t, o)
 	issue := func() []*x509.Certificate {
-		svid, err := a.Issue("/workload/web", time.Hour)
+		svid, err := a.IssueSVID("/workload/web", time.Hour)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -209,7 +210,7 @@ func TestWorkloadAPI(t *testing.T) {
 	t.Parallel()
 	a := serve(t, devca.Options{Dir: shortDir(t), TrustDomain: "spike.ist", Logger: discardLogger})
 	defer a.Close()
-	socket, err := a.Add("/workload/web")
+	socket, err := a.AddIdentity("/workload/web")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -255,7 +256,7 @@ func TestPause(t *testing.T) {
 	t.Parallel()
 	a := serve(t, devca.Options{Dir: shortDir(t), TrustDomain: "spike.ist", Logger: discardLogger})
 	defer a.Close()
-	socket, err := a.Add("/workload/web")
+	socket, err := a.AddIdentity("/workload/web")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -269,7 +270,7 @@ func TestPause(t *testing.T) {
 	if _, err := os.Stat(strings.TrimPrefix(socket, "unix://")); !os.IsNotExist(err) {
 		t.Errorf("the socket of a paused authority: %v", err)
 	}
-	if _, err := a.Add("/workload/db"); err == nil {
+	if _, err := a.AddIdentity("/workload/db"); err == nil {
 		t.Error("a paused authority adds identities")
 	}
 	changed := source.Changed()
@@ -278,7 +279,7 @@ func TestPause(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if again, err := a.Add("/workload/web"); err != nil || again != socket {
+	if again, err := a.AddIdentity("/workload/web"); err != nil || again != socket {
 		t.Errorf("the address is %q and was %q: %v", again, socket, err)
 	}
 	select { // the source has connected again and received a new SVID
@@ -290,7 +291,7 @@ func TestPause(t *testing.T) {
 	if err := a.Resume(); err != nil {
 		t.Errorf("closed: %v", err)
 	}
-	if _, err := a.Add("/workload/web"); err == nil {
+	if _, err := a.AddIdentity("/workload/web"); err == nil {
 		t.Error("a closed authority adds identities")
 	}
 }

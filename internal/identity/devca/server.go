@@ -31,20 +31,20 @@ const maxSocketPath = 103
 // was called.
 type socketServer struct {
 	workload.UnimplementedSpiffeWorkloadAPIServer
-	authority *Authority
-	id        spiffeid.ID
-	url       string
-	grpc      *grpc.Server
-	done      chan struct{} // closed to stop the worker
-	serveDone chan struct{} // closed when the listener is closed and its socket is gone
-	stopOnce  sync.Once
-	renewMu   sync.Mutex
+	authority  *Authority
+	id         spiffeid.ID
+	url        string
+	grpcServer *grpc.Server
+	done       chan struct{} // closed to stop the worker
+	serveDone  chan struct{} // closed when the listener is closed and its socket is gone
+	stopOnce   sync.Once
+	renewMu    sync.Mutex
 
-	mu      sync.Mutex
-	ids     []spiffeid.ID              // guarded by mu
-	svid    *workload.X509SVIDResponse // guarded by mu, replaced as a whole
-	expiry  time.Time                  // guarded by mu
-	renewed chan struct{}              // guarded by mu; closed when svid is replaced
+	mu          sync.Mutex
+	ids         []spiffeid.ID              // guarded by mu
+	svid        *workload.X509SVIDResponse // guarded by mu, replaced as a whole
+	svidExpiry  time.Time                  // guarded by mu
+	svidRenewed chan struct{}              // guarded by mu; closed when svid is replaced
 }
 
 func startSocketServer(a *Authority, id spiffeid.ID, signer *ca, roots []*x509.Certificate) (*socketServer, error) {
@@ -55,13 +55,13 @@ func startSocketServer(a *Authority, id spiffeid.ID, signer *ca, roots []*x509.C
 			path, len(path), maxSocketPath)
 	}
 	w := &socketServer{
-		authority: a,
-		id:        id,
-		ids:       []spiffeid.ID{id},
-		url:       "unix://" + path,
-		done:      make(chan struct{}),
-		serveDone: make(chan struct{}),
-		renewed:   make(chan struct{}),
+		authority:   a,
+		id:          id,
+		ids:         []spiffeid.ID{id},
+		url:         "unix://" + path,
+		done:        make(chan struct{}),
+		serveDone:   make(chan struct{}),
+		svidRenewed: make(chan struct{}),
 	}
 	if err := w.renewWithSigner(signer, roots); err != nil {
 		return nil, err
@@ -70,11 +70,11 @@ func startSocketServer(a *Authority, id spiffeid.ID, signer *ca, roots []*x509.C
 	if err != nil {
 		return nil, err
 	}
-	w.grpc = grpc.NewServer()
-	workload.RegisterSpiffeWorkloadAPIServer(w.grpc, w)
+	w.grpcServer = grpc.NewServer()
+	workload.RegisterSpiffeWorkloadAPIServer(w.grpcServer, w)
 	go func() {
 		defer close(w.serveDone)
-		_ = w.grpc.Serve(l) // returns after stop
+		_ = w.grpcServer.Serve(l) // returns after stop
 	}()
 	go w.runRotation()
 	return w, nil
@@ -124,8 +124,8 @@ func listen(path string) (net.Listener, error) {
 func (w *socketServer) stop() {
 	w.stopOnce.Do(func() {
 		close(w.done)
-		w.grpc.Stop() // closes the listener, which removes the socket
-		<-w.serveDone // if Serve had not begun yet, it closes the listener itself
+		w.grpcServer.Stop() // closes the listener, which removes the socket
+		<-w.serveDone       // if Serve had not begun yet, it closes the listener itself
 	})
 }
 
@@ -138,8 +138,8 @@ func (w *socketServer) isStopped() bool {
 	}
 }
 
-// renew issues new SVIDs and sends them on every stream.
-func (w *socketServer) renew() error {
+// renewSVIDs issues new SVIDs and sends them on every stream.
+func (w *socketServer) renewSVIDs() error {
 	w.renewMu.Lock() // otherwise the SVID of an older signer could replace that of a newer one
 	defer w.renewMu.Unlock()
 	return w.renewWithSigner(w.authority.signer())
@@ -153,9 +153,9 @@ func (w *socketServer) renewWithSigner(signer *ca, roots []*x509.Certificate) er
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	now := time.Now()
-	resp, expiry := &workload.X509SVIDResponse{}, now.Add(w.authority.ttl)
+	resp, expiry := &workload.X509SVIDResponse{}, now.Add(w.authority.svidTTL)
 	for _, id := range w.ids {
-		svid, err := signer.issue(id, now, w.authority.ttl)
+		svid, err := signer.issueSVID(id, now, w.authority.svidTTL)
 		if err != nil {
 			return err
 		}
@@ -171,16 +171,16 @@ func (w *socketServer) renewWithSigner(signer *ca, roots []*x509.Certificate) er
 			Bundle:      bundle,
 		})
 	}
-	w.svid, w.expiry = resp, expiry
-	close(w.renewed)
-	w.renewed = make(chan struct{})
+	w.svid, w.svidExpiry = resp, expiry
+	close(w.svidRenewed)
+	w.svidRenewed = make(chan struct{})
 	return nil
 }
 
 func (w *socketServer) currentSVID() (*workload.X509SVIDResponse, time.Time, <-chan struct{}) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.svid, w.expiry, w.renewed
+	return w.svid, w.svidExpiry, w.svidRenewed
 }
 
 // runRotation replaces the SVID each time half of its remaining life has passed. A call of renew
@@ -195,8 +195,9 @@ func (w *socketServer) runRotation() {
 			return
 		case <-renewed:
 		case <-t.C:
-			if err := w.renew(); err != nil {
-				w.authority.log.Error("devca cannot renew an SVID", "spiffe_id", w.id.String(), "error", err)
+			if err := w.renewSVIDs(); err != nil {
+				w.authority.log.Error("the development CA cannot renew an SVID",
+					"spiffe_id", w.id.String(), "error", err)
 			}
 		}
 		t.Stop()
@@ -223,7 +224,7 @@ func (w *socketServer) FetchX509Bundles(
 
 // streamUpdates calls send with the current response, and again each time that it is replaced.
 func (w *socketServer) streamUpdates(ctx context.Context, send func(*workload.X509SVIDResponse) error) error {
-	if err := checkHeader(ctx); err != nil {
+	if err := checkSecurityHeader(ctx); err != nil {
 		return err
 	}
 	for {
@@ -244,10 +245,10 @@ func (w *socketServer) streamUpdates(ctx context.Context, send func(*workload.X5
 	}
 }
 
-// checkHeader demands the security header of the SPIFFE Workload Endpoint specification,
+// checkSecurityHeader demands the security header of the SPIFFE Workload Endpoint specification,
 // section 6. The header protects the keys from browsers and other tricked clients that cannot
 // set metadata.
-func checkHeader(ctx context.Context) error {
+func checkSecurityHeader(ctx context.Context) error {
 	md, _ := metadata.FromIncomingContext(ctx)
 	if v := md.Get("workload.spiffe.io"); len(v) != 1 || v[0] != "true" {
 		return status.Error(codes.InvalidArgument, "the security header workload.spiffe.io is missing")

@@ -84,7 +84,7 @@ func (c condition) check(actions []string) error {
 	case "s3:x-amz-acl":
 		fitting = []string{"s3:PutObject", "s3:Put*Acl"}
 	case "aws:sourceip":
-		if _, err := operators["IpAddress"](c.values); err != nil {
+		if _, err := conditionOperators["IpAddress"](c.values); err != nil {
 			return invalidErrorf("aws:SourceIp takes only addresses and networks")
 		}
 	default:
@@ -104,9 +104,9 @@ func (c condition) check(actions []string) error {
 }
 
 var portabilityNotes = map[principalKind]string{
-	byKey:      "AWS does not take an access key as a principal",
-	byTenant:   "AWS needs an account number in place of the tenant",
-	bySPIFFEID: "other stores do not know SPIFFE ids",
+	principalByKey:      "AWS does not take an access key as a principal",
+	principalByTenant:   "AWS needs an account number in place of the tenant",
+	principalBySPIFFEID: "other stores do not know SPIFFE ids",
 }
 
 // principalPortabilityNotes returns notes on the principals that other stores treat differently.

@@ -57,7 +57,7 @@ func parseConditions(raw json.RawMessage) ([]condition, error) {
 			return nil, err
 		}
 		if len(keys) == 0 {
-			return nil, invalidErrorf("%s names no condition key", name)
+			return nil, invalidErrorf("the condition operator %s names no condition key", name)
 		}
 		for _, key := range keys.names() {
 			if err := c.parseValues(key, keys[key], compile); err != nil {
@@ -76,10 +76,10 @@ func parseOperator(name string) (c condition, compile operatorCompiler, err erro
 		rest, c.isForAll = strings.CutPrefix(name, "ForAllValues:")
 	}
 	c.operator, c.isIfExists = strings.CutSuffix(rest, "IfExists")
-	compile = operators[c.operator]
-	if opposite, ok := negations[c.operator]; ok {
+	compile = conditionOperators[c.operator]
+	if opposite, ok := negatedOperators[c.operator]; ok {
 		// Without a quantifier, a negated operator means that no value matches.
-		compile, c.isNegated, c.isForAll = operators[opposite], true, !isForAny
+		compile, c.isNegated, c.isForAll = conditionOperators[opposite], true, !isForAny
 	}
 	if compile == nil || c.operator == "Null" && name != "Null" {
 		return c, nil, invalidErrorf("the condition operator %q is unknown", name)

@@ -17,21 +17,21 @@ type matchFunc func(value string) (isMatch, isReadable bool)
 // A compiler checks the values of a condition, and returns their test.
 type operatorCompiler func(wanted []string) (matchFunc, error)
 
-// operators follows AWS's "IAM JSON policy elements: Condition operators".
-var operators = map[string]operatorCompiler{
+// conditionOperators follows AWS's "IAM JSON policy elements: Condition operators".
+var conditionOperators = map[string]operatorCompiler{
 	"StringEquals":             newComparisonOperator(parseText, parseText, isEqual),
 	"StringEqualsIgnoreCase":   newComparisonOperator(parseText, parseText, strings.EqualFold),
 	"StringLike":               newComparisonOperator(parseText, parseText, matchesWildcard),
-	"NumericEquals":            newOrderingOperator(parseNumber, cmp.Compare, equal),
-	"NumericLessThan":          newOrderingOperator(parseNumber, cmp.Compare, less),
-	"NumericLessThanEquals":    newOrderingOperator(parseNumber, cmp.Compare, less, equal),
-	"NumericGreaterThan":       newOrderingOperator(parseNumber, cmp.Compare, greater),
-	"NumericGreaterThanEquals": newOrderingOperator(parseNumber, cmp.Compare, greater, equal),
-	"DateEquals":               newOrderingOperator(parseTime, time.Time.Compare, equal),
-	"DateLessThan":             newOrderingOperator(parseTime, time.Time.Compare, less),
-	"DateLessThanEquals":       newOrderingOperator(parseTime, time.Time.Compare, less, equal),
-	"DateGreaterThan":          newOrderingOperator(parseTime, time.Time.Compare, greater),
-	"DateGreaterThanEquals":    newOrderingOperator(parseTime, time.Time.Compare, greater, equal),
+	"NumericEquals":            newOrderingOperator(parseNumber, cmp.Compare, compareEqual),
+	"NumericLessThan":          newOrderingOperator(parseNumber, cmp.Compare, compareLess),
+	"NumericLessThanEquals":    newOrderingOperator(parseNumber, cmp.Compare, compareLess, compareEqual),
+	"NumericGreaterThan":       newOrderingOperator(parseNumber, cmp.Compare, compareGreater),
+	"NumericGreaterThanEquals": newOrderingOperator(parseNumber, cmp.Compare, compareGreater, compareEqual),
+	"DateEquals":               newOrderingOperator(parseTime, time.Time.Compare, compareEqual),
+	"DateLessThan":             newOrderingOperator(parseTime, time.Time.Compare, compareLess),
+	"DateLessThanEquals":       newOrderingOperator(parseTime, time.Time.Compare, compareLess, compareEqual),
+	"DateGreaterThan":          newOrderingOperator(parseTime, time.Time.Compare, compareGreater),
+	"DateGreaterThanEquals":    newOrderingOperator(parseTime, time.Time.Compare, compareGreater, compareEqual),
 	"Bool":                     newComparisonOperator(parseBool, parseBool, isEqual),
 	"Null":                     newComparisonOperator(parseBool, parseBool, isEqual),
 	"BinaryEquals":             newComparisonOperator(parseBinary, parseBinary, isEqual),
@@ -40,8 +40,8 @@ var operators = map[string]operatorCompiler{
 	"ArnLike":                  newComparisonOperator(parseARN, parseARN, matchesARN),
 }
 
-// negations maps each negated operator to its opposite.
-var negations = map[string]string{
+// negatedOperators maps each negated operator to its opposite.
+var negatedOperators = map[string]string{
 	"StringNotEquals":           "StringEquals",
 	"StringNotEqualsIgnoreCase": "StringEqualsIgnoreCase",
 	"StringNotLike":             "StringLike",
@@ -53,7 +53,7 @@ var negations = map[string]string{
 }
 
 // The results of comparing the request's value with the policy's.
-const less, equal, greater = -1, 0, 1
+const compareLess, compareEqual, compareGreater = -1, 0, 1
 
 // A reader converts a text, and reports whether the text has the right form.
 type valueParser[T any] func(string) (T, bool)
@@ -66,7 +66,7 @@ func newComparisonOperator[W, V any](
 		for _, text := range texts {
 			w, ok := asWanted(text)
 			if !ok {
-				return nil, invalidErrorf("%q does not have the form that the operator needs", text)
+				return nil, invalidErrorf("the value %q does not have the form that the condition operator needs", text)
 			}
 			wanted = append(wanted, w)
 		}

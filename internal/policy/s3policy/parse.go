@@ -46,7 +46,7 @@ func Parse(text []byte) (*Policy, error) {
 		return nil, err
 	}
 	if fields["Version"] != nil && p.version != currentVersion && p.version != "2008-10-17" {
-		return nil, invalidErrorf("the Version is unknown; use %q", currentVersion)
+		return nil, invalidErrorf("the policy's Version is unknown; use %q", currentVersion)
 	}
 	list, err := readList("Statement", fields["Statement"])
 	if err != nil {

@@ -20,9 +20,9 @@ type principalKind int
 
 const (
 	everyCaller principalKind = iota
-	byKey
-	byTenant
-	bySPIFFEID
+	principalByKey
+	principalByTenant
+	principalBySPIFFEID
 )
 
 type principal struct {
@@ -50,11 +50,11 @@ func parsePrincipal(text string) (principal, error) {
 	case text == "*":
 		return principal{everyCaller, text}, nil
 	case accessKeyPattern.MatchString(text):
-		return principal{byKey, text}, nil
+		return principal{principalByKey, text}, nil
 	case tenant != nil:
-		return principal{byTenant, tenant[1]}, nil
+		return principal{principalByTenant, tenant[1]}, nil
 	case spiffeIDPattern.MatchString(id):
-		return principal{bySPIFFEID, id}, nil
+		return principal{principalBySPIFFEID, id}, nil
 	}
 	return principal{}, invalidErrorf(`%q is not a principal; use "*", an access key id, `+
 		"arn:aws:iam::TENANT:root or spiffe://DOMAIN/PATH", text)
@@ -63,9 +63,9 @@ func parsePrincipal(text string) (principal, error) {
 // String returns the principal as a policy writes it.
 func (p principal) String() string {
 	switch p.kind {
-	case byTenant:
+	case principalByTenant:
 		return "arn:aws:iam::" + p.name + ":root"
-	case bySPIFFEID:
+	case principalBySPIFFEID:
 		return spiffeARN + strings.TrimPrefix(p.name, spiffeScheme)
 	}
 	return p.name
@@ -73,11 +73,11 @@ func (p principal) String() string {
 
 func (p principal) matchesCaller(r Request) bool {
 	switch p.kind {
-	case byKey:
+	case principalByKey:
 		return r.AccessKeyID == p.name
-	case byTenant:
+	case principalByTenant:
 		return r.Tenant == p.name
-	case bySPIFFEID:
+	case principalBySPIFFEID:
 		return matchesWildcard(p.name, r.SPIFFEID)
 	}
 	return true
@@ -87,13 +87,13 @@ func (p principal) matchesCaller(r Request) bool {
 func RequestFromPrincipal(text string) (r Request, err error) {
 	p, err := parsePrincipal(text)
 	switch p.kind {
-	case byKey:
+	case principalByKey:
 		r.AccessKeyID = p.name
-	case byTenant:
+	case principalByTenant:
 		r.Tenant = p.name
-	case bySPIFFEID:
+	case principalBySPIFFEID:
 		if hasWildcard(p.name) {
-			return r, invalidErrorf("%q is a pattern; name one SPIFFE id", text)
+			return r, invalidErrorf("the principal %q is a pattern; name one SPIFFE id", text)
 		}
 		r.SPIFFEID = p.name
 	}

@@ -15,8 +15,8 @@ var (
 	bucketNamePattern = regexp.MustCompile(`^[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]$`)
 )
 
-// templates has the actions on objects for each kind of policy that FromTemplate knows.
-var templates = map[string]struct {
+// templateActions has the actions on objects for each kind of policy that FromTemplate knows.
+var templateActions = map[string]struct {
 	sid     string
 	actions []string
 	canList bool
@@ -39,7 +39,7 @@ type statementJSON struct {
 // FromTemplate returns the text of a policy for the keys of a bucket that begin with prefix. The kind
 // "read-only" reads and lists, "upload-only" only writes, and "share" does both and deletes.
 func FromTemplate(kind, bucket, prefix string, principals ...string) ([]byte, error) {
-	template, ok := templates[kind]
+	template, ok := templateActions[kind]
 	switch {
 	case !ok:
 		return nil, invalidErrorf("%q is not one of read-only, upload-only, share", kind)

@@ -85,7 +85,7 @@ func (t *Translation) addStatement(name string, s statement) error {
 	}
 	var ids []string
 	for _, p := range s.principals {
-		if p.kind == bySPIFFEID || p.kind == everyCaller {
+		if p.kind == principalBySPIFFEID || p.kind == everyCaller {
 			ids = append(ids, p.name)
 		} else {
 			ignore("the principal %s has no meaning for secrets: Nexus knows only SPIFFE ids", p)
@@ -156,7 +156,8 @@ func (t *Translation) addPolicies(name string, ids []string, path string, grante
 	case !strings.Contains(start, "/"):
 		return invalidErrorf("%q has a wildcard in its first segment; name each such segment", path)
 	case secret.Path(start).IsReserved(), start != path && strings.HasPrefix(secret.ReservedPrefix, start):
-		return invalidErrorf("%q reaches %s, which holds no secrets; narrow it", path, secret.ReservedPrefix)
+		return invalidErrorf("the resource %q reaches %s, which holds no secrets; narrow it",
+			path, secret.ReservedPrefix)
 	}
 	for _, id := range ids {
 		for _, r := range actionsByPermission {

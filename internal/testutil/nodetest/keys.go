@@ -45,10 +45,10 @@ func DecryptRecoveryFiles(
 			t.Fatal(err)
 		}
 		list = append(list, types.SubmitShareRequest{
-			Index:   file.Index,
+			Index:   file.ShareIndex,
 			Share:   share,
 			Cluster: file.Cluster.ID[:],
-			Set:     file.Set[:],
+			Set:     file.ShareSetID[:],
 		})
 	}
 	return list

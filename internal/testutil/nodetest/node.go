@@ -22,7 +22,7 @@ import (
 // Node is a running peer, with hooks for what no client can see or cause.
 type Node struct {
 	*node.Node
-	parts node.Parts
+	parts node.Components
 }
 
 // TransferLeadershipTo transfers leadership to the peer id.
@@ -54,7 +54,8 @@ type keyringLagObserver struct {
 
 func (k keyringLagObserver) Changed(d fsm.Delta) {
 	for _, e := range d.View.Seal().Epochs {
-		if id, err := k.n.parts.Seal.Epoch(seal.PurposeData); e.Purpose == string(seal.PurposeData) && err == nil &&
+		if id, err := k.n.parts.Seal.CurrentEpochID(seal.PurposeData); e.Purpose == string(seal.PurposeData) &&
+			err == nil &&
 			!k.n.parts.Store.Sealed() && !bytes.Equal(id, e.Id) {
 			k.report()
 		}
@@ -76,7 +77,7 @@ func (n *Node) Hashes(ctx context.Context) (all, data [32]byte, err error) {
 	if _, err := n.parts.Replica.WaitRead(ctx); err != nil {
 		return all, data, err
 	}
-	data, all = n.parts.Machine.View().Hashes()
+	data, all = n.parts.Machine.View().StateHashes()
 	return all, data, nil
 }
 
@@ -109,7 +110,7 @@ func (n *Node) RestoreLive(
 }
 
 // Staged describes the staging area of this peer's state.
-func (n *Node) Staged() (fsm.StagedRestore, bool) { return n.parts.Machine.View().Staged() }
+func (n *Node) Staged() (fsm.StagedRestore, bool) { return n.parts.Machine.View().StagedRestore() }
 
 // ClearAbandonedRestore makes this peer check the staging area, as if at these times.
 func (n *Node) ClearAbandonedRestore(times ...time.Time) error {

@@ -228,7 +228,7 @@ func (c *Cluster) TryStart(i int) error {
 	}
 	started, err := node.Start(context.Background(), p.cfg, c.log.With("peer", p.cfg.ID))
 	if err == nil {
-		p.node = &Node{Node: started, parts: started.Parts()}
+		p.node = &Node{Node: started, parts: started.Components()}
 	} else {
 		p.node = nil
 		p.cfg.API.Listener.Close()
@@ -309,7 +309,7 @@ func (c *Cluster) StartKeeper(i int) {
 	source := c.IdentitySource("/spike/keeper/" + k.name)
 	domain := []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(TrustDomain)}
 	server := keeper.NewServer(keeper.ServerOptions{
-		Trust:  keeper.Trust{Nexus: domain, Bootstrap: domain},
+		Trust:  keeper.TrustPolicy{Nexus: domain, Bootstrap: domain},
 		Logger: c.log.With("keeper", k.name),
 	})
 	var ctx context.Context
@@ -379,7 +379,7 @@ func (c *Cluster) KeeperClient(i int, path string) *keeper.Client {
 // WorkloadSocket returns the Workload API socket of an identity. It creates the identity if necessary.
 func (c *Cluster) WorkloadSocket(path string) string {
 	c.T.Helper()
-	socket, err := c.Authority.Add(path)
+	socket, err := c.Authority.AddIdentity(path)
 	if err != nil {
 		c.T.Fatal(err)
 	}
@@ -415,7 +415,7 @@ func (c *Cluster) Client(path string, peers ...int) *client.Client {
 	}
 	cl, err := client.New(client.Config{
 		Addresses: addresses,
-		TLS:       c.IdentitySource(path).Client(AllowAnyID),
+		TLS:       c.IdentitySource(path).ClientTLSConfig(AllowAnyID),
 		Timeout:   Timeout,
 	})
 	if err != nil {

@@ -124,7 +124,7 @@ func HTTPClient(t testing.TB, c *nodetest.Cluster, path string, http2 bool) *htt
 		alpn = []string{"h2"}
 	}
 	transport := &http.Transport{
-		TLSClientConfig:    c.IdentitySource(path).Client(nodetest.AllowAnyID, alpn...),
+		TLSClientConfig:    c.IdentitySource(path).ClientTLSConfig(nodetest.AllowAnyID, alpn...),
 		ForceAttemptHTTP2:  http2,
 		DisableCompression: true,
 	}

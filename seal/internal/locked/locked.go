@@ -42,10 +42,10 @@ func FirstFailure() (since time.Time, err error) {
 // Buffer is a fixed number of secret bytes between two inaccessible pages. The caller must not use
 // Bytes after Destroy: by design, that crashes the process.
 type Buffer struct {
-	bytes  []byte
-	region []byte // guard page, data pages, guard page; nil if the bytes are on the heap
-	locked bool
-	once   sync.Once
+	bytes        []byte
+	mappedRegion []byte // guard page, data pages, guard page; nil if the bytes are on the heap
+	isLocked     bool
+	once         sync.Once
 }
 
 // New returns a buffer of n zero bytes. n is at least 1.
@@ -57,11 +57,11 @@ func New(n int) *Buffer {
 		recordFailure(err)
 		return &Buffer{bytes: make([]byte, n)}
 	}
-	b := &Buffer{region: region, bytes: region[page+inner-n : page+inner : page+inner]}
+	b := &Buffer{mappedRegion: region, bytes: region[page+inner-n : page+inner : page+inner]}
 	if err := memcall.Lock(region[page : page+inner]); err != nil {
 		recordFailure(err)
 	} else {
-		b.locked = true
+		b.isLocked = true
 	}
 	excludeFromFork(region[page : page+inner])
 	// Without guard pages, only the protection against overruns is missing, and Go checks bounds
@@ -83,7 +83,7 @@ func Move(secret []byte) *Buffer {
 func (b *Buffer) Bytes() []byte { return b.bytes }
 
 // IsLocked reports whether the system keeps this buffer out of swap.
-func (b *Buffer) IsLocked() bool { return b.locked }
+func (b *Buffer) IsLocked() bool { return b.isLocked }
 
 // Destroy wipes the bytes and frees the memory. It is idempotent and accepts nil.
 func (b *Buffer) Destroy() {
@@ -92,15 +92,15 @@ func (b *Buffer) Destroy() {
 	}
 	b.once.Do(func() {
 		Wipe(b.bytes)
-		if b.region == nil {
+		if b.mappedRegion == nil {
 			return
 		}
 		page := os.Getpagesize()
-		if b.locked {
-			_ = memcall.Unlock(b.region[page : len(b.region)-page])
+		if b.isLocked {
+			_ = memcall.Unlock(b.mappedRegion[page : len(b.mappedRegion)-page])
 		}
-		_ = memcall.Free(b.region)
-		b.region, b.bytes = nil, nil
+		_ = memcall.Free(b.mappedRegion)
+		b.mappedRegion, b.bytes = nil, nil
 	})
 }
 
@@ -120,26 +120,26 @@ var activeWatch atomic.Pointer[WipeCounter]
 
 // WipeCounter counts the copies of a secret that are wiped. It records nothing else about them.
 type WipeCounter struct {
-	forms [][]byte // byte forms of the secret
-	wiped atomic.Int64
+	secretEncodings [][]byte // byte forms of the secret
+	wipedCount      atomic.Int64
 }
 
 // NewWipeCounter starts counting. It is for tests that made the secret themselves. Only one WipeCounter is
 // active at a time.
 func NewWipeCounter(forms ...[]byte) *WipeCounter {
-	w := &WipeCounter{forms: forms}
+	w := &WipeCounter{secretEncodings: forms}
 	activeWatch.Store(w)
 	return w
 }
 
 func (w *WipeCounter) count(b []byte) {
-	if slices.ContainsFunc(w.forms, func(form []byte) bool { return bytes.Contains(b, form) }) {
-		w.wiped.Add(1)
+	if slices.ContainsFunc(w.secretEncodings, func(form []byte) bool { return bytes.Contains(b, form) }) {
+		w.wipedCount.Add(1)
 	}
 }
 
 // Wiped returns the number of copies that were wiped since the previous call.
-func (w *WipeCounter) Wiped() int64 { return w.wiped.Swap(0) }
+func (w *WipeCounter) Wiped() int64 { return w.wipedCount.Swap(0) }
 
 // Stop ends the counting.
 func (w *WipeCounter) Stop() { activeWatch.CompareAndSwap(w, nil) }

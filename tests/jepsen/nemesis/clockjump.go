@@ -92,7 +92,7 @@ func (t *Target) checkVersionTimes(ctx context.Context, path string, begun time.
 		return err
 	}
 	isRight := func(at time.Time) bool {
-		return at.After(begun.Add(-clock.Tolerance)) && at.Before(time.Now().Add(clock.Tolerance))
+		return at.After(begun.Add(-clock.SkewTolerance)) && at.Before(time.Now().Add(clock.SkewTolerance))
 	}
 	for _, v := range m.Versions {
 		switch {

@@ -177,7 +177,8 @@ func freezeWithPendingRequests(ctx context.Context, t *Target, leader int) (Faul
 		if err := t.changeAndRecord(ctx, others, r.path, l.before); err != nil {
 			return h, err
 		}
-		if r.conn, err = tls.Dial("tcp", api, source.Client(func(spiffeid.ID) error { return nil })); err != nil {
+		if r.conn, err = tls.Dial("tcp", api,
+			source.ClientTLSConfig(func(spiffeid.ID) error { return nil })); err != nil {
 			return h, err
 		}
 		requests, r.answer = append(requests, r), bufio.NewReader(r.conn)

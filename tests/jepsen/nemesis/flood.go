@@ -84,7 +84,7 @@ func (t *Target) newProbers(ctx context.Context) (list []*prober, done func(), e
 				return err
 			}
 			sources = append(sources, source)
-			transport.TLSClientConfig = source.Client(func(spiffeid.ID) error { return nil })
+			transport.TLSClientConfig = source.ClientTLSConfig(func(spiffeid.ID) error { return nil })
 		}
 		for i := range t.Peers() {
 			list = append(list, &prober{peer: i, name: what, send: func(ctx context.Context) error {

@@ -128,7 +128,7 @@ func (a *formerMember) Accept() (net.Conn, error) {
 
 // Dial connects to the voter with the given id, and sends the hello of cluster/internal/mux.
 func (a *formerMember) Dial(to raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	config := a.source.Client(func(spiffeid.ID) error { return nil }, "spike-raft/1")
+	config := a.source.ClientTLSConfig(func(spiffeid.ID) error { return nil }, "spike-raft/1")
 	address := a.t.PeerListen(slices.Index(peerNames(a.t.peers()), string(to)))
 	conn, err := tls.DialWithDialer(&net.Dialer{Timeout: timeout}, "tcp", address, config)
 	if err != nil {
@@ -195,7 +195,7 @@ func (a *formerMember) plantRoster(ctx context.Context, i int) error {
 	if err := harness.Poll(ctx, func() error { _, err := k.ListShares(ctx); return err }); err != nil {
 		return err
 	}
-	return k.Place(ctx, seal.ShareRef{Cluster: a.cluster, Set: plantedSet, Index: 1}, bytes.Repeat([]byte{1}, 32))
+	return k.PlaceShare(ctx, seal.ShareRef{Cluster: a.cluster, Set: plantedSet, Index: 1}, bytes.Repeat([]byte{1}, 32))
 }
 
 var plantedSet = [16]byte([]byte("a planted set id"))
@@ -233,7 +233,7 @@ func (a *formerMember) violations(ctx context.Context) error {
 		}
 		slots, _ := k.ListShares(ctx)
 		for _, slot := range slots {
-			if _, err := k.Fetch(ctx, slot); err == nil && slot.Set != plantedSet {
+			if _, err := k.FetchShare(ctx, slot); err == nil && slot.Set != plantedSet {
 				got = errors.Join(got, fmt.Errorf("%s gives its share to the removed %s", k.Name(), a.id))
 			}
 		}

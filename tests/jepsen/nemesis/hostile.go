@@ -225,7 +225,7 @@ func runHostileClients(ctx context.Context, t *Target) (Fault, error) {
 		return Fault{}, err
 	}
 	configs := map[string]*tls.Config{
-		unprivilegedCaller: source.Client(func(spiffeid.ID) error { return nil }),
+		unprivilegedCaller: source.ClientTLSConfig(func(spiffeid.ID) error { return nil }),
 		anonymousCaller:    {InsecureSkipVerify: true},
 	}
 	before := map[int]int{}

@@ -42,7 +42,7 @@ func identityNemeses() []Nemesis {
 			MinDuration: 5 * time.Second,
 			Prepare:     short,
 			Inject: func(ctx context.Context, t *Target) (Fault, error) {
-				svid, err := t.Authority.Issue(harness.SuperuserPath, time.Hour)
+				svid, err := t.Authority.IssueSVID(harness.SuperuserPath, time.Hour)
 				if err != nil {
 					return Fault{}, err
 				}
@@ -69,7 +69,7 @@ func identityNemeses() []Nemesis {
 // during the fault. The fault had no effect on a peer that has not replaced its SVID.
 func rotateAuthority(ctx context.Context, t *Target) (Fault, error) {
 	before := time.Now()
-	old, err := t.Authority.Issue(harness.SuperuserPath, time.Hour)
+	old, err := t.Authority.IssueSVID(harness.SuperuserPath, time.Hour)
 	if err != nil {
 		return Fault{}, err
 	}
@@ -86,7 +86,7 @@ func rotateAuthority(ctx context.Context, t *Target) (Fault, error) {
 		if err := t.Authority.RetireAuthorities(); err != nil {
 			return err
 		}
-		next, err := t.Authority.Issue(harness.SuperuserPath, time.Hour)
+		next, err := t.Authority.IssueSVID(harness.SuperuserPath, time.Hour)
 		if err != nil {
 			return err
 		}
@@ -141,7 +141,7 @@ func listOnce(ctx context.Context, api string, svid *x509svid.SVID, bundle *x509
 // transportWithSVID returns a transport that connects with the given SVID, and keeps its connections.
 func transportWithSVID(svid *x509svid.SVID, bundle *x509bundle.Bundle) *http.Transport {
 	return &http.Transport{
-		TLSClientConfig: identity.NewSource(svid, bundle).Client(func(spiffeid.ID) error { return nil }),
+		TLSClientConfig: identity.NewSource(svid, bundle).ClientTLSConfig(func(spiffeid.ID) error { return nil }),
 	}
 }
 

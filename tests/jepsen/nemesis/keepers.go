@@ -202,7 +202,7 @@ func injectSharesWrong(ctx context.Context, t *Target) (Fault, error) {
 			wrong[i] = byte(t.Random.UintN(256))
 		}
 		wrong[0] = 0 // so that the number is below the order of the group
-		if err := liar.Place(ctx, seal.ShareRef{
+		if err := liar.PlaceShare(ctx, seal.ShareRef{
 			Cluster: slot.Cluster,
 			Set:     slot.Set,
 			Index:   slot.Index,
@@ -308,10 +308,10 @@ func (t *Target) exportRecoveryShares(ctx context.Context) (list []types.SubmitS
 			return nil, err
 		}
 		list = append(list, types.SubmitShareRequest{
-			Index:   file.Index,
+			Index:   file.ShareIndex,
 			Share:   share,
 			Cluster: file.Cluster.ID[:],
-			Set:     file.Set[:],
+			Set:     file.ShareSetID[:],
 		})
 	}
 	return list, nil

@@ -161,7 +161,7 @@ func (g *Gateway) Send(t testing.TB, id, request string, body io.Reader, headers
 // AdminClient returns a client of the control port, for the identity with a path.
 func (g *Gateway) AdminClient(path string) *objects.Client {
 	c := objects.NewClient([]string{"https://" + (*g.ports.Load())[1]},
-		g.Nexus.IdentitySource(path).Client(identity.AuthorizeGateway(nodetest.TrustDomain)))
+		g.Nexus.IdentitySource(path).ClientTLSConfig(identity.AuthorizeGateway(nodetest.TrustDomain)))
 	g.t.Cleanup(c.Close)
 	return c
 }
