@@ -76,6 +76,7 @@ func findInnermostFlag(levels []commandLevel, name string) (flag cli.Flag, at in
 
 // checkFlagValue refuses values that a command would take for something else. An empty value, which is usually an
 // unset variable, would select the default. "-" is no name of a directory, unless the flag's usage explains it.
+// The library reads the number 010 as 8.
 func checkFlagValue(flag cli.Flag, value string) error {
 	usage := ""
 	if documented, ok := flag.(cli.DocGenerationFlag); ok {
@@ -86,8 +87,18 @@ func checkFlagValue(flag cli.Flag, value string) error {
 		return usageErrorf("--%s is empty: give it a value, or omit it", name)
 	case value == "-" && strings.Contains(usage, "`DIRECTORY`") && !strings.Contains(usage, " - "):
 		return usageErrorf("--%s needs a directory, and cannot use standard input or output", name)
+	case takesNumber(flag) && len(value) > 1 && value[0] == '0':
+		return usageErrorf("--%s needs a decimal number without a leading zero", name)
 	}
 	return nil
+}
+
+func takesNumber(flag cli.Flag) bool {
+	switch flag.(type) {
+	case *cli.IntFlag, *cli.UintFlag, *cli.Uint64Flag:
+		return true
+	}
+	return false
 }
 
 // finishCommandLine returns the whole command line. literal are the arguments after "--", which are never taken for

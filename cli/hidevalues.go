@@ -64,14 +64,22 @@ func hideValues(message string, args []string) string {
 var bareValueRegexp = regexp.MustCompile(`^\s*\{\s*"|^[^=]*://[^=]*[@?]`)
 
 // looksLikeBareValue reports whether an argument is more likely a value without a key than KEY=VALUE: JSON, a URL, or
-// base64 with padding. With one equals sign, base64 must be unlike a key with an empty value: long, and with a digit.
+// base64.
 func looksLikeBareValue(arg string) bool {
-	if bareValueRegexp.MatchString(arg) {
-		return true
+	return bareValueRegexp.MatchString(arg) || looksLikeBase64(arg)
+}
+
+// looksLikeBase64 reports whether text is base64 with padding. With one equals sign, it must be unlike a key with an
+// empty value: it encodes printable text, or it has a digit and is long or of mixed case.
+func looksLikeBase64(text string) bool {
+	decoded, err := base64.StdEncoding.Strict().DecodeString(text)
+	if err != nil || len(text) < 12 || !strings.HasSuffix(text, "=") {
+		return false
 	}
-	_, err := base64.StdEncoding.Strict().DecodeString(arg)
-	return err == nil && (len(arg) >= 12 && strings.HasSuffix(arg, "==") ||
-		len(arg) >= 24 && strings.HasSuffix(arg, "=") && strings.ContainsAny(arg, "0123456789"))
+	isPrintable := !slices.ContainsFunc(decoded, func(b byte) bool { return b < ' ' || b > '~' })
+	isMixed := text != strings.ToLower(text) && text != strings.ToUpper(text)
+	return strings.HasSuffix(text, "==") || isPrintable ||
+		strings.ContainsAny(text, "0123456789") && (isMixed || len(text) >= 24)
 }
 
 // contentRegexp matches what users pass by mistake in place of the name of a file: a document, a key, or a share.

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"os"
@@ -18,6 +19,9 @@ import (
 	"github.com/spike-ha/spike-ha/cli/internal/follow"
 	"github.com/spike-ha/spike-ha/cli/internal/launch"
 )
+
+// The exit statuses of shells and env for a command that cannot be started.
+const exitCannotExecute, exitCommandNotFound = 126, 127
 
 func runCommand() *cli.Command {
 	return &cli.Command{
@@ -75,6 +79,11 @@ func runProgram(c *cli.Context, dial clientDialer) error {
 	if err != nil {
 		return err
 	}
+	defer func() { // after all other cleanup
+		if r.wrapper != nil {
+			r.wrapper.RaiseInterrupt()
+		}
+	}()
 	var variables map[string]string
 	var files map[string][]byte
 	err = firstUpdate(ctx, c, follower, func(read follow.Reader) (err error) {
@@ -125,7 +134,11 @@ func parseProgramRun(c *cli.Context) (*programRun, error) {
 		return nil, usageErrorf("no command was given; usage: spikectl run --secret PATH -- COMMAND")
 	}
 	if _, err := exec.LookPath(c.Args().First()); err != nil {
-		return nil, usageErrorf("%w", err)
+		fmt.Fprintln(c.App.ErrWriter, "Error:", err)
+		if errors.Is(err, exec.ErrNotFound) || errors.Is(err, os.ErrNotExist) {
+			return nil, exitStatusError(exitCommandNotFound)
+		}
+		return nil, exitStatusError(exitCannotExecute)
 	}
 	r := &programRun{c: c}
 	if onChange := c.String("on-change"); onChange != "" && onChange != "restart" {

@@ -44,31 +44,44 @@ func TestRunInItsSurroundings(t *testing.T) {
 	run := append([]string{filepath.Join(programs, "spikectl")}, superuserFlags(c)...)
 	run = append(run, "run", "--secret", "db")
 
-	const program = `while read -r line; do echo "got $line"; done </dev/tty`
+	// play runs a script on a terminal. Each step types its first text, and waits for its second.
+	play := func(t *testing.T, options, script, program string, steps ...[2]string) {
+		screen, terminal := openTerminal(t)
+		ctx, cancel := context.WithTimeout(t.Context(), nodetest.Timeout)
+		defer cancel()
+		shell := exec.CommandContext(ctx, "sh", options, script, "sh")
+		shell.Args = append(append(shell.Args, run...), "--files", "--", "sh", "-c", program)
+		shell.Stdin, shell.Stdout, shell.Stderr = terminal, terminal, terminal
+		shell.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
+		if err := shell.Start(); err != nil {
+			t.Fatal(err)
+		}
+		defer shell.Wait()
+		terminal.Close()
+		lines := bufio.NewScanner(screen)
+		for _, step := range steps {
+			io.WriteString(screen, step[0])
+			awaitLine(t, lines, step[1])
+		}
+	}
+	const echo = `while read -r line; do echo "got $line"; done </dev/tty`
 	for name, job := range map[string]string{"terminal": `"$@"`, "pipeline": `"$@" | cat`} {
 		t.Run(name, func(t *testing.T) {
-			screen, terminal := openTerminal(t)
-			ctx, cancel := context.WithTimeout(t.Context(), nodetest.Timeout)
-			defer cancel()
-			shell := exec.CommandContext(ctx, "sh", "-mc", job+`; echo suspended; fg >/dev/null; echo "status $?"`,
-				"sh")
-			shell.Args = append(append(shell.Args, run...), "--files", "--", "sh", "-c", program)
-			shell.Stdin, shell.Stdout, shell.Stderr = terminal, terminal, terminal
-			shell.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
-			if err := shell.Start(); err != nil {
-				t.Fatal(err)
-			}
-			defer shell.Wait()
-			terminal.Close()
-			lines := bufio.NewScanner(screen)
-			for _, step := range [][2]string{
-				{"one\n", "got one"}, {"\x1a", "suspended"}, {"two\n", "got two"}, {"\x04", "status 0"},
-			} {
-				io.WriteString(screen, step[0])
-				awaitLine(t, lines, step[1])
-			}
+			play(t, "-mc", job+`; echo suspended; fg >/dev/null; echo "status $?"`, echo,
+				[2]string{"one\n", "got one"}, [2]string{"\x1a", "suspended"},
+				[2]string{"two\n", "got two"}, [2]string{"\x04", "status 0"})
 		})
 	}
+	t.Run("a pager gets the terminal back", func(t *testing.T) {
+		// The program runs until the pager has closed the pipe.
+		play(t, "-mc", `"$@" | { read -r x; echo "got $x"; read -r x </dev/tty; echo "pager got $x"; }; echo ended`,
+			`read -r x; while echo "$x"; do sleep 0.05; done`,
+			[2]string{"one\n", "got one"}, [2]string{"two\n", "pager got two"}, [2]string{"", "ended"})
+	})
+	t.Run("Ctrl-C reaches the calling script", func(t *testing.T) {
+		play(t, "-c", `trap 'echo "script interrupted"' INT; "$@"; echo "status $?"`, echo,
+			[2]string{"one\n", "got one"}, [2]string{"\x03", "script interrupted"}, [2]string{"", "status 130"})
+	})
 
 	t.Run("process 1", func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), nodetest.Timeout)

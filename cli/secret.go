@@ -302,7 +302,7 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 			if text, err = terminal.ask(key); err != nil {
 				return nil, err
 			}
-		case text == "-":
+		case text == "-", strings.HasPrefix(text, "@") && isPipedStdin(text[1:]):
 			if stdinUsed {
 				return nil, usageErrorf("only one key can be read from standard input")
 			}
@@ -311,7 +311,10 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 			if err != nil {
 				return nil, usageErrorf("standard input: %w", err)
 			}
-			text = secretfile.TrimLineEnd(read)
+			if text == "-" {
+				read = secretfile.TrimLineEnd(read)
+			}
+			text = read
 		case strings.HasPrefix(text, "@"):
 			var err error
 			if text, err = readValueFile(key, text[1:]); err != nil {

@@ -11,6 +11,7 @@ import (
 	"maps"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
 	"slices"
 	"syscall"
@@ -72,7 +73,7 @@ func editSecret(c *cli.Context, dial clientDialer) error {
 			fmt.Fprintf(c.App.ErrWriter, "not changed: %s\n", path)
 		})
 	}
-	writing, cancel := context.WithTimeout(ctx, c.Duration("timeout"))
+	writing, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.Duration("timeout"))
 	defer cancel()
 	response, err := cl.PutValues(writing, path, after, &version)
 	if secret.CodeOf(err) == secret.CodeConflict {
@@ -220,7 +221,13 @@ func makeEditDir() (dir string, remove func(), err error) {
 // runEditor runs the user's editor on a file. As in Git, the variable is a shell command, so it may have arguments.
 func runEditor(c *cli.Context, name string) error {
 	command := cmp.Or(os.Getenv("VISUAL"), os.Getenv("EDITOR"), "vi")
-	editor := exec.CommandContext(c.Context, "/bin/sh", "-c", command+` "$@"`, "sh", name)
+	// Ctrl-C is meant for the editor. It ends neither this command nor the shell between them.
+	interrupts := make(chan os.Signal, 1)
+	signal.Notify(interrupts, os.Interrupt)
+	defer signal.Stop(interrupts)
+	ctx, stop := signal.NotifyContext(context.WithoutCancel(c.Context), syscall.SIGTERM)
+	defer stop()
+	editor := exec.CommandContext(ctx, "/bin/sh", "-c", "trap : INT; "+command+` "$@"`, "sh", name)
 	editor.Cancel = func() error { return editor.Process.Signal(syscall.SIGTERM) }
 	if in, ok := c.App.Reader.(*os.File); ok {
 		editor.Stdin = in

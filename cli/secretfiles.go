@@ -5,11 +5,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
+	"maps"
+	"os"
 	"path"
+	"slices"
+	"strings"
 
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/cli/internal/environ"
 	"github.com/spike-ha/spike-ha/cli/internal/secretfile"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
@@ -50,6 +56,10 @@ func exportFlags() []cli.Flag {
 			DefaultText: "the end of the path",
 			Usage:       "`NAME` of the Secret in Kubernetes, with --as kubernetes",
 		},
+		&cli.StringSliceFlag{
+			Name:  "allow-variable",
+			Usage: "with --as env, dotenv or docker-env: write the variable `NAME`, although it controls programs",
+		},
 		&cli.StringFlag{Name: "to", Usage: "make the keys the files of this `DIRECTORY`, all in one step"},
 	}
 }
@@ -70,7 +80,7 @@ func valuesFromArgs(c *cli.Context) (input secretfile.File, err error) {
 	if err := checkArgCount(c, 1, -1); err != nil {
 		return input, err
 	}
-	if from == "-" {
+	if from == "-" || isPipedStdin(from) {
 		stdin = consumedStdin{}
 	}
 	file, err := openInput(c, from)
@@ -81,6 +91,9 @@ func valuesFromArgs(c *cli.Context) (input secretfile.File, err error) {
 	content, err := readLimited(file)
 	if err != nil {
 		return input, usageErrorf("%s: %w", from, err)
+	}
+	if !c.IsSet("from-format") && looksLikeBase64(strings.TrimSpace(content)) {
+		return input, usageErrorf("%s holds a value without a key: store it with KEY=@FILE", from)
 	}
 	input, err = secretfile.Parse(cmp.Or(c.String("from-format"), secretfile.FormatOf(from)), []byte(content))
 	if err != nil {
@@ -101,6 +114,15 @@ func valuesFromArgs(c *cli.Context) (input secretfile.File, err error) {
 	}
 	return input, nil
 }
+
+// isPipedStdin reports whether a file name, such as /dev/stdin, stands for a standard input that can be read only once.
+func isPipedStdin(name string) bool {
+	file, fileErr := os.Stat(name)
+	stdin, stdinErr := os.Stdin.Stat()
+	return fileErr == nil && stdinErr == nil && os.SameFile(file, stdin) && isPipe(stdin)
+}
+
+func isPipe(info fs.FileInfo) bool { return info.Mode()&(fs.ModeNamedPipe|fs.ModeSocket) != 0 }
 
 // consumedStdin is a standard input that was already read.
 type consumedStdin struct{}
@@ -145,6 +167,9 @@ func printSecretAsFile(ctx context.Context, c *cli.Context, cl *client.Client, v
 	} else if !ok {
 		return usageErrorf("--as %q is not one of %s", c.String("as"), secretfile.Formats)
 	}
+	if err := checkVariableNames(c, values); err != nil {
+		return err
+	}
 	file, err := write(values)
 	if err != nil {
 		return hintedError{
@@ -155,6 +180,20 @@ func printSecretAsFile(ctx context.Context, c *cli.Context, cl *client.Client, v
 	}
 	_, err = c.App.Writer.Write(file)
 	return err
+}
+
+// checkVariableNames keeps the writer of a secret from controlling the process that loads a file of variables.
+func checkVariableNames(c *cli.Context, values secret.Values) error {
+	if !strings.HasSuffix(c.String("as"), "env") {
+		return nil
+	}
+	for _, key := range slices.Sorted(maps.Keys(values)) {
+		if environ.ControlsProcess(key) && !slices.Contains(c.StringSlice("allow-variable"), key) {
+			return usageErrorf("the key %q names a variable that controls how programs run; "+
+				"if you trust the writers of this secret with that, add --allow-variable NAME", key)
+		}
+	}
+	return nil
 }
 
 // writeSecretToDir makes the values the files of dir, each with the name of its key.

@@ -39,6 +39,11 @@ func attachProgressBar(out, errOut io.Writer) (_, _ io.Writer, bar *progress.Bar
 	if !ok || os.Getenv("TERM") == "dumb" {
 		return out, errOut, nil
 	}
+	if file, ok := out.(*os.File); ok { // another command of a pipeline may use the terminal, as ssh does for a prompt
+		if info, err := file.Stat(); err == nil && isPipe(info) {
+			return out, errOut, nil
+		}
+	}
 	bar = progress.New(terminal.file, func() int { width, _ := terminalSize(errOut); return width })
 	if other, ok := out.(terminalWriter); ok {
 		out = terminalWriter{other.file, bar}

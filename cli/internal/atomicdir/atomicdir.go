@@ -56,6 +56,11 @@ func Write(dir string, files map[string][]byte, access Access) error {
 			return fmt.Errorf("%s is a directory; move it away, or choose another place", filepath.Join(dir, name))
 		}
 	}
+	if target, err := os.Readlink(filepath.Join(dir, dataLink)); err == nil &&
+		!strings.HasPrefix(target, versionPrefix) {
+		return fmt.Errorf("another program, such as the kubelet, manages the files in %s; choose another directory",
+			dir)
+	}
 	if err := makeDir(dir, access.DirMode()); err != nil {
 		return err
 	}

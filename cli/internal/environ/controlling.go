@@ -15,6 +15,7 @@ var controllingNames = []string{
 	"GTK_* GIO_* GDK_* QT_* GST_* LIBGL_* SASL_* KRB5* GSS_*",
 	// Shells, and the programs that others start.
 	"PATH HOME SHELL ENV BASH* SHELLOPTS IFS CDPATH FPATH GLOBIGNORE PS0 PS1 PS2 PS3 PS4 PROMPT_COMMAND",
+	"OPTIND RANDOM SRANDOM SECONDS LINENO HISTCMD HISTSIZE MAILCHECK MAILPATH TMOUT", // shells evaluate their values
 	"ZDOTDIR NULLCMD READNULLCMD TMPPREFIX HISTFILE INPUTRC POSIXLY_CORRECT TMPDIR TMP TEMP XDG_*",
 	"EDITOR VISUAL *PAGER BROWSER LESS* MANOPT VIM* EXINIT *ASKPASS* SSH_AUTH_SOCK SSH_SK_* RSYNC_* GIT_*",
 	"TAR_OPTIONS GZIP ZIPOPT UNZIP AWKPATH AWKLIBPATH MAKE* GNUMAKEFLAGS CC CXX CFLAGS CXXFLAGS CPPFLAGS LDFLAGS",
@@ -38,7 +39,9 @@ var (
 	harmlessRegexp = regexp.MustCompile(`^NODE_ENV$|_(?:TOKEN|PASSWORD|SECRET|KEY|USER|USERNAME)$`)
 )
 
-// controlsProcess reports whether a name in capitals is known to control how a process runs.
-func controlsProcess(name string) bool {
+// ControlsProcess reports whether a variable is known to control how a process runs. It ignores case, because many
+// programs do.
+func ControlsProcess(name string) bool {
+	name = strings.ToUpper(name)
 	return controllingRegexp.MatchString(name) && !harmlessRegexp.MatchString(name)
 }

@@ -97,7 +97,7 @@ func (m *Mapping) isReferenced(r Reference) bool {
 
 // objectionTo returns why a stored key may not choose this name, or "".
 func objectionTo(name string) string {
-	if controlsProcess(name) {
+	if ControlsProcess(name) {
 		return "controls how programs run"
 	}
 	if _, inherited := os.LookupEnv(name); inherited {

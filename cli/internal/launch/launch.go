@@ -22,6 +22,7 @@ import (
 	"slices"
 	"strings"
 	"syscall"
+	"time"
 )
 
 // ignoredAtStart are the signals that the parent made this process ignore, as nohup does. Go tells that only about
@@ -104,6 +105,17 @@ func catchSignals(c chan<- os.Signal, except ...os.Signal) {
 			signal.Notify(c, s)
 		}
 	}
+}
+
+// raiseInterrupt sends SIGINT to target, which is this process, or 0 for its group. It returns only if this process
+// ignores the signal, as process 1 does.
+func raiseInterrupt(target int) {
+	if os.Getpid() == 1 {
+		return
+	}
+	signal.Reset(syscall.SIGINT)
+	_ = syscall.Kill(target, syscall.SIGINT)
+	time.Sleep(time.Second) // another thread takes the signal
 }
 
 // exitStatusOf returns the status as a shell shows it: 128 and the number of the signal, if one ended the process.

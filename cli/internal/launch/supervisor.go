@@ -46,6 +46,8 @@ type supervisor struct {
 	status int      // of the program's last end
 	next   *request // the start that is due
 
+	wasInterrupted bool // SIGINT caused the program's last end
+
 	killAt    time.Time // when the processes that are being stopped get SIGKILL; zero if none are
 	holdUntil time.Time // no restart begins before, because the program may be ending on SIGINT or SIGQUIT
 	isEnding  bool      // the program was asked to end, or did so, and does not start again
@@ -73,7 +75,10 @@ func supervise(descriptor string) (status int, err error) {
 			requests <- r
 		}
 	}()
-	return s.run(requests, signals, children)
+	if status, err = s.run(requests, signals, children); err == nil && s.wasInterrupted {
+		raiseInterrupt(os.Getpid()) // a program can also exit with the status 130 by itself
+	}
+	return status, err
 }
 
 func (s *supervisor) run(requests <-chan request, signals, children <-chan os.Signal) (status int, err error) {
@@ -151,6 +156,7 @@ func (s *supervisor) reap() {
 			continue
 		}
 		s.pid, s.status = 0, exitStatusOf(state)
+		s.wasInterrupted = state.Signaled() && state.Signal() == syscall.SIGINT
 		if !s.isStopping() {
 			s.isEnding = true
 			s.stop()

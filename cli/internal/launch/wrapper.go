@@ -27,6 +27,9 @@ type Wrapper struct {
 	terminal   *terminal
 	signals    chan os.Signal
 	requests   chan request
+
+	wasInterrupted bool // SIGINT ended the program
+	hadTerminal    bool // the program's group was in the foreground when the program ended
 }
 
 // NewWrapper starts the supervisor. Signals wait for the program from now on. The caller must call Start and Wait,
@@ -104,11 +107,25 @@ func (w *Wrapper) Wait() int {
 		case state := <-states:
 			if state.Exited() || state.Signaled() {
 				_ = syscall.Kill(-w.supervisor, syscall.SIGKILL) // finds processes only if the supervisor was killed
+				w.wasInterrupted = state.Signaled() && state.Signal() == syscall.SIGINT
+				w.hadTerminal = w.terminal.isForeground(w.supervisor)
 				w.terminal.pass(w.supervisor, syscall.Getpgrp())
 				return exitStatusOf(state)
 			}
 			w.handleStop(state.StopSignal())
 		}
+	}
+}
+
+// RaiseInterrupt ends this process by SIGINT, if that signal has ended the program. Only then does a calling script
+// stop too. If the program had the terminal, Ctrl-C has not reached that script, which gets the signal now. Call it
+// after Wait and after all cleanup.
+func (w *Wrapper) RaiseInterrupt() {
+	switch {
+	case w.wasInterrupted && w.hadTerminal:
+		raiseInterrupt(0)
+	case w.wasInterrupted:
+		raiseInterrupt(os.Getpid())
 	}
 }
 
@@ -142,6 +159,11 @@ func (w *Wrapper) forward(s syscall.Signal) {
 	switch {
 	case s == syscall.SIGCONT:
 		w.resume()
+	case (s == syscall.SIGTTIN || s == syscall.SIGTTOU) && w.terminal.isForeground(w.supervisor):
+		// Another command of the pipeline, such as a pager, has tried to use the terminal, and was stopped for that.
+		w.terminal.isForProgram = false
+		w.terminal.pass(w.supervisor, syscall.Getpgrp())
+		_ = syscall.Kill(0, syscall.SIGCONT)
 	case slices.Contains(terminalSignals, s) && w.terminal.isForeground(syscall.Getpgrp()):
 		_ = syscall.Kill(-w.supervisor, s)
 	default:

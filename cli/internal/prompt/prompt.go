@@ -22,6 +22,7 @@ import (
 // Errors of Hidden.
 var (
 	ErrCanceled     = errors.New("the input was canceled")
+	ErrControlKey   = errors.New("the input has a control key, such as an arrow, which this prompt does not support")
 	ErrSeveralLines = errors.New("the input has several lines, but this prompt accepts only one")
 )
 
@@ -88,6 +89,9 @@ func parseLine(typed []byte) (string, error) {
 		case '\r', '\n':
 			if len(bytes.Trim(typed[i:], "\r\n\x04\x00")) > 0 { // Linux keeps an early Ctrl-D as 0
 				return "", ErrSeveralLines
+			}
+			if bytes.ContainsFunc(line, func(r rune) bool { return r < ' ' && r != '\t' }) {
+				return "", ErrControlKey // the user cannot see that it became part of the value
 			}
 			return string(line), nil
 		case ctrlC, ctrlD:

@@ -13,6 +13,8 @@ func TestParseLine(t *testing.T) {
 		"a\r\n":          "a",
 		"\x7faé\x7fb\n":  "ab",
 		"wrong\x15ok\r":  "ok",
+		"ab\x1b[Dc\r":    ErrControlKey,
+		"a\x1a\r":        ErrControlKey,
 		"one\rtwo":       ErrSeveralLines,
 		"half\x03\r":     ErrCanceled,
 		"\x04":           ErrCanceled,
