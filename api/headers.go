@@ -98,7 +98,7 @@ func parseWriteID(header string) (store.WriteID, error) {
 	// This peer's own index would admit a retry whose result is already forgotten.
 	if w.IsRetry && w.Index == 0 {
 		return store.WriteID{}, secret.Invalid(types.HeaderWriteID,
-			"a retry needs an index from a response before the first attempt")
+			"a retry needs an index from a response before the first attempt of the write")
 	}
 	return w, nil
 }

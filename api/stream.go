@@ -58,16 +58,16 @@ type duplexStream struct {
 	controller *http.ResponseController
 	timeout    time.Duration
 
-	untilRenewal int   // bytes that may be read before the deadline is renewed
-	isReading    bool  // reading of the body has begun
-	readErr      error // error while reading the body
+	bytesUntilNewDeadline int   // bytes that may be read before the deadline is renewed
+	isReading             bool  // reading of the body has begun
+	readErr               error // error while reading the body
 }
 
 // Write sends a part of the response.
 func (s *duplexStream) Write(p []byte) (int, error) {
 	_ = s.controller.SetWriteDeadline(time.Now().Add(s.timeout))
 	s.writeHeader()
-	s.untilRenewal = 0
+	s.bytesUntilNewDeadline = 0
 	return s.exchange.Write(p)
 }
 
@@ -80,16 +80,16 @@ func (s *duplexStream) writeHeader() {
 
 // Read reads a part of the request body. It checks for each chunk that the caller's credential is still valid.
 func (s *duplexStream) Read(p []byte) (int, error) {
-	if s.untilRenewal <= 0 {
+	if s.bytesUntilNewDeadline <= 0 {
 		if err := s.exchange.checkCredential(); err != nil {
 			return 0, err
 		}
 		_ = s.controller.SetReadDeadline(time.Now().Add(s.timeout))
-		s.untilRenewal = chunkBytes
+		s.bytesUntilNewDeadline = chunkBytes
 	}
 	s.isReading = true
 	n, err := s.exchange.HTTP.Body.Read(p)
-	s.untilRenewal -= n
+	s.bytesUntilNewDeadline -= n
 	switch {
 	case errors.Is(err, io.EOF):
 		_ = s.controller.SetReadDeadline(time.Time{}) // otherwise it would end the response too

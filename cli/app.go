@@ -56,15 +56,15 @@ const (
 var parserMu sync.Mutex
 
 // runBeforeEachAction makes each command call do before its action.
-func runBeforeEachAction(commands []*cli.Command, do func()) {
+func runBeforeEachAction(commands []*cli.Command, hook func()) {
 	for _, c := range commands {
 		if action := c.Action; action != nil {
 			c.Action = func(ctx *cli.Context) error {
-				do()
+				hook()
 				return action(ctx)
 			}
 		}
-		runBeforeEachAction(c.Subcommands, do)
+		runBeforeEachAction(c.Subcommands, hook)
 	}
 }
 
@@ -356,7 +356,7 @@ func unknownCommandError(commands []*cli.Command, name, group string) error {
 
 func onUsageError(c *cli.Context, err error, _ bool) error {
 	const unknown = "flag provided but not defined"
-	if text := err.Error(); takesValues(c.Command) &&
+	if text := err.Error(); takesKeyValuePairs(c.Command) &&
 		(strings.HasPrefix(text, unknown) || strings.HasPrefix(text, "bad flag syntax")) {
 		err = errors.New(unknown + " (it is not shown, because it may be a value)")
 	}
@@ -376,11 +376,11 @@ func connect(c *cli.Context) (*client.Client, context.Context, func(), error) {
 
 // startSlowResponseNotice prints a note if no peer answers soon. The caller must call heard when one has
 // answered.
-func startSlowResponseNotice(c *cli.Context) (heard func()) {
+func startSlowResponseNotice(c *cli.Context) (stopNotice func()) {
 	return startSlowResponseNoticeUntil(c, fmt.Sprintf(" for up to %s (--timeout)", c.Duration("timeout")))
 }
 
-func startSlowResponseNoticeUntil(c *cli.Context, until string) (heard func()) {
+func startSlowResponseNoticeUntil(c *cli.Context, until string) (stopNotice func()) {
 	printed := make(chan struct{})
 	note := time.AfterFunc(slowResponseDelay, func() {
 		defer close(printed)
@@ -518,10 +518,10 @@ type clientDialer func() (*client.Client, context.Context, error)
 
 // withClient runs an action and closes its client. If the cluster refuses something, the error begins
 // with the command's first argument.
-func withClient(do clientAction) cli.ActionFunc { return withConnection(connect, do) }
+func withClient(action clientAction) cli.ActionFunc { return withConnection(connect, action) }
 
 func withConnection(
-	connect func(*cli.Context) (*client.Client, context.Context, func(), error), do clientAction,
+	connect func(*cli.Context) (*client.Client, context.Context, func(), error), action clientAction,
 ) cli.ActionFunc {
 	return func(c *cli.Context) (err error) {
 		if err := checkOutputFormat(c); err != nil {
@@ -537,7 +537,7 @@ func withConnection(
 				}
 			}
 		}()
-		return do(c, func() (*client.Client, context.Context, error) {
+		return action(c, func() (*client.Client, context.Context, error) {
 			cl, ctx, end, err := connect(c)
 			if err == nil {
 				done = end
@@ -549,13 +549,13 @@ func withConnection(
 
 // checkArgCount checks the number of positional arguments. It must be from least to most. most < 0
 // means any number.
-func checkArgCount(c *cli.Context, least, most int) error {
+func checkArgCount(c *cli.Context, minArgs, maxArgs int) error {
 	n := c.NArg()
 	words := strings.TrimSpace(c.Command.HelpName + " " + c.Command.ArgsUsage)
 	switch {
-	case n < least:
+	case n < minArgs:
 		return usageErrorf("too few arguments; usage: %s", words)
-	case most >= 0 && n > most:
+	case maxArgs >= 0 && n > maxArgs:
 		return usageErrorf("too many arguments; usage: %s", words)
 	}
 	return nil

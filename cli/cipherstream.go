@@ -18,10 +18,10 @@ type cipherStreamFunc func(*client.Client, context.Context, io.Reader) (io.ReadC
 
 // bufferedOrStreamAction runs piece, which processes the whole input at once. With --stream it runs
 // stream, which may take as long as its input.
-func bufferedOrStreamAction(piece clientAction, stream cipherStreamFunc) cli.ActionFunc {
+func bufferedOrStreamAction(buffered clientAction, stream cipherStreamFunc) cli.ActionFunc {
 	return func(c *cli.Context) error {
 		if !c.Bool("stream") {
-			return withClient(piece)(c)
+			return withClient(buffered)(c)
 		}
 		return withConnection(connectWithoutTimeout, func(c *cli.Context, dial clientDialer) error {
 			return runCipherStream(c, dial, stream)
@@ -65,7 +65,7 @@ func runCipherStream(c *cli.Context, dial clientDialer, stream cipherStreamFunc)
 	input := &ioErrorTracker{Reader: in}
 	response, err := stream(cl, ctx, input)
 	if input.err != nil {
-		return markLocalError(fmt.Errorf("reading the input: %w", input.err))
+		return markLocalError(fmt.Errorf("reading the input failed: %w", input.err))
 	}
 	if err != nil {
 		return err
@@ -75,9 +75,9 @@ func runCipherStream(c *cli.Context, dial clientDialer, stream cipherStreamFunc)
 	_, err = io.Copy(output, response)
 	switch {
 	case input.err != nil:
-		return markLocalError(fmt.Errorf("reading the input: %w; the output is incomplete", input.err))
+		return markLocalError(fmt.Errorf("reading the input failed: %w; the output is incomplete", input.err))
 	case output.err != nil:
-		return markLocalError(fmt.Errorf("writing the output: %w", output.err))
+		return markLocalError(fmt.Errorf("writing the output failed: %w", output.err))
 	}
 	return err
 }

@@ -115,8 +115,8 @@ func spiffePathForRole(role string) (string, bool) {
 	return "", false
 }
 
-func dialDevCluster(c *cli.Context, least, most int) (*devcluster.ControlClient, error) {
-	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, least, most)); err != nil {
+func dialDevCluster(c *cli.Context, minArgs, maxArgs int) (*devcluster.ControlClient, error) {
+	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, minArgs, maxArgs)); err != nil {
 		return nil, err
 	}
 	return devcluster.Dial(c.String("dir"))
@@ -185,11 +185,11 @@ func devStatus(c *cli.Context) error {
 
 // formatProcessExit describes how a process ended without a dev command. Exit status 0 means that it was
 // stopped in another way, so it did not die.
-func formatProcessExit(how string) string {
-	if how == "exit status 0" {
-		return "ended (" + how + ")"
+func formatProcessExit(exitReason string) string {
+	if exitReason == "exit status 0" {
+		return "ended (" + exitReason + ")"
 	}
-	return string(process.Died) + " (" + how + ")"
+	return string(process.Died) + " (" + exitReason + ")"
 }
 
 func devEnv(c *cli.Context) error {

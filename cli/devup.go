@@ -48,7 +48,7 @@ func devUpFlags() []cli.Flag {
 }
 
 // devOptions reads the flags. Options that are not set keep the values of the directory.
-func devOptions(c *cli.Context, say func(string, ...any)) (o devcluster.Options, err error) {
+func devOptions(c *cli.Context, logf func(string, ...any)) (o devcluster.Options, err error) {
 	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return o, err
 	}
@@ -61,7 +61,7 @@ func devOptions(c *cli.Context, say func(string, ...any)) (o devcluster.Options,
 		BasePort:    devcluster.KeepPorts,
 		BinDir:      filepath.Dir(self),
 		WithGateway: c.Bool("objects"),
-		Logf:        say,
+		Logf:        logf,
 	}
 	for _, n := range []struct {
 		flag string
@@ -130,10 +130,10 @@ func devUp(c *cli.Context) error {
 	return err
 }
 
-func printDevWarnings(say func(string, ...any), dir string) {
-	say("%s", devca.DevelopmentWarning)
-	say(devcluster.DevelopmentWarning, filepath.Join(dir, "recovery"))
-	say("")
+func printDevWarnings(logf func(string, ...any), dir string) {
+	logf("%s", devca.DevelopmentWarning)
+	logf(devcluster.DevelopmentWarning, filepath.Join(dir, "recovery"))
+	logf("")
 }
 
 // notifyOnNextInterrupt returns a channel that is closed at the next Ctrl-C.
@@ -146,7 +146,7 @@ func notifyOnNextInterrupt() <-chan struct{} {
 
 // startDetachedCluster starts a supervisor in its own session. It prints the supervisor's messages until
 // the cluster serves.
-func startDetachedCluster(c *cli.Context, say func(string, ...any)) error {
+func startDetachedCluster(c *cli.Context, logf func(string, ...any)) error {
 	self, err := os.Executable()
 	if err != nil {
 		return err
@@ -177,7 +177,7 @@ func startDetachedCluster(c *cli.Context, say func(string, ...any)) error {
 	stopped := context.AfterFunc(c.Context, func() { supervisor.Process.Signal(syscall.SIGTERM) })
 	defer stopped()
 	progressBar(c).Start("starting the cluster")
-	if err := relaySupervisorOutput(words, say, func() { printDevWarnings(say, dir) }); err != nil {
+	if err := relaySupervisorOutput(words, logf, func() { printDevWarnings(logf, dir) }); err != nil {
 		supervisor.Wait()
 		return err
 	}
@@ -208,8 +208,8 @@ const (
 )
 
 // relaySupervisorOutput prints the supervisor's messages. It calls started before the first progress message.
-func relaySupervisorOutput(words io.Reader, say func(string, ...any), started func()) error {
-	lines := bufio.NewScanner(words)
+func relaySupervisorOutput(output io.Reader, logf func(string, ...any), started func()) error {
+	lines := bufio.NewScanner(output)
 	first := sync.OnceFunc(started)
 	for lines.Scan() {
 		line := lines.Text()
@@ -221,7 +221,7 @@ func relaySupervisorOutput(words io.Reader, say func(string, ...any), started fu
 			return errors.Join(errors.New(what), err)
 		}
 		first()
-		say("%s", strings.TrimPrefix(line, supervisorProgressPrefix))
+		logf("%s", strings.TrimPrefix(line, supervisorProgressPrefix))
 	}
 	return errors.New(
 		"the supervisor exited before the cluster was ready; see logs/supervisor.log in the cluster directory")

@@ -13,7 +13,7 @@ import (
 //
 // It returns a usage error if a flag for one value gets different ones, because the library would
 // silently use the last. For --help, it returns a helpRequest.
-// See checkFlagValue and errPairAsPath for the other errors.
+// See checkFlagValue and errKeyValueAsPath for the other errors.
 func reorderFlags(app *cli.App, args []string) ([]string, error) {
 	if len(args) > 0 && args[len(args)-1] == "--generate-bash-completion" && !slices.Contains(args, "--") {
 		return args, nil // the library looks for it at the end
@@ -65,10 +65,10 @@ func reorderFlags(app *cli.App, args []string) ([]string, error) {
 }
 
 // findInnermostFlag returns the flag with this name, and its level. An unknown flag is nil, at the last level.
-func findInnermostFlag(levels []commandLevel, name string) (flag cli.Flag, at int) {
-	for at, level := range slices.Backward(levels) {
+func findInnermostFlag(levels []commandLevel, name string) (flag cli.Flag, levelIndex int) {
+	for levelIndex, level := range slices.Backward(levels) {
 		if flag := findFlag(level.flags, name); flag != nil {
-			return flag, at
+			return flag, levelIndex
 		}
 	}
 	return nil, len(levels) - 1
@@ -105,8 +105,8 @@ func takesNumber(flag cli.Flag) bool {
 // a pair or a subcommand.
 func finishCommandLine(levels []commandLevel, command *cli.Command, arguments, literal []string) ([]string, error) {
 	switch {
-	case len(arguments) > 0 && takesValues(command) && looksLikePair(arguments[0]):
-		return nil, errPairAsPath
+	case len(arguments) > 0 && takesKeyValuePairs(command) && looksLikeKeyValue(arguments[0]):
+		return nil, errKeyValueAsPath
 	case len(literal) > 0 && command.ArgsUsage != "" && findCommand(command.Subcommands, "get") != nil:
 		levels = append(levels, commandLevel{name: "get"}) // "metadata -- set" shows the secret named set
 	}

@@ -18,16 +18,16 @@ func dialFollower(c *cli.Context, dial clientDialer) (*follow.Follower, context.
 	return &follow.Follower{Client: cl, Timeout: c.Duration("timeout")}, ctx, err
 }
 
-// firstUpdate runs the update that the user waits for.
-func firstUpdate(ctx context.Context, c *cli.Context, f *follow.Follower, update func(follow.Reader) error) error {
+// runFirstUpdate runs the update that the user waits for.
+func runFirstUpdate(ctx context.Context, c *cli.Context, f *follow.Follower, update func(follow.Reader) error) error {
 	progressBar(c).Start("waiting for the cluster")
 	defer progressBar(c).Stop()
-	return f.Once(ctx, update)
+	return f.UpdateOnce(ctx, update)
 }
 
-// reportUpdates returns a function that tells the user when updates fail, with the consequence, and when they work
-// again.
-func reportUpdates(c *cli.Context, consequence string) func(error) {
+// newUpdateErrorReporter returns a function that tells the user when updates fail, with the consequence, and when they
+// work again.
+func newUpdateErrorReporter(c *cli.Context, consequence string) func(error) {
 	return func(err error) {
 		if err == nil {
 			fmt.Fprintln(c.App.ErrWriter, "the secrets are up to date again")

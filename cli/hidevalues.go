@@ -19,23 +19,24 @@ import (
 // A secret value may land at any place of a command line: after a space too many, or because a variable was empty.
 // This file keeps such a value out of messages and names.
 
-// takesValues reports whether the arguments of a command are a path and KEY=VALUE pairs.
-func takesValues(command *cli.Command) bool {
+// takesKeyValuePairs reports whether the arguments of a command are a path and KEY=VALUE pairs.
+func takesKeyValuePairs(command *cli.Command) bool {
 	return strings.HasPrefix(command.ArgsUsage, "PATH ") && strings.Contains(command.ArgsUsage, "KEY=")
 }
 
-// looksLikePair reports whether an argument is more likely KEY=VALUE than a path: no slash precedes its equals sign.
-func looksLikePair(arg string) bool {
+// looksLikeKeyValue reports whether an argument is more likely KEY=VALUE than a path: no slash precedes its equals
+// sign.
+func looksLikeKeyValue(arg string) bool {
 	key, _, ok := strings.Cut(arg, "=")
 	return ok && !strings.Contains(key, "/")
 }
 
-var errPairAsPath = errors.New("the path is missing: the first argument has the form KEY=VALUE; " +
+var errKeyValueAsPath = errors.New("the path is missing: the first argument has the form KEY=VALUE; " +
 	"write -- before a path that really has this form")
 
 // hideValue returns arg without the value, if it has the form KEY=VALUE.
 func hideValue(arg string) string {
-	if key, value, _ := strings.Cut(arg, "="); looksLikePair(arg) && value != "" {
+	if key, value, _ := strings.Cut(arg, "="); looksLikeKeyValue(arg) && value != "" {
 		return key + "=…"
 	}
 	return arg
@@ -48,7 +49,7 @@ func hideValues(message string, args []string) string {
 	}
 	args = slices.SortedFunc(slices.Values(args), func(a, b string) int { return len(b) - len(a) })
 	for _, arg := range args { // the longest first, because one may begin with another
-		if _, value, _ := strings.Cut(arg, "="); strings.HasPrefix(arg, "-") && looksLikePair(value) {
+		if _, value, _ := strings.Cut(arg, "="); strings.HasPrefix(arg, "-") && looksLikeKeyValue(value) {
 			arg = value // --flag=KEY=VALUE
 		}
 		if strings.HasSuffix(arg, "=-") { // it has no value
@@ -109,7 +110,7 @@ func stdinForValues(c *cli.Context) io.Reader {
 }
 
 func (p valuePrompter) ask(key string) (string, error) {
-	text, err := prompt.Hidden(p.c.Context, p.File, p.c.App.ErrWriter, "Value of "+key+" (hidden)")
+	text, err := prompt.ReadHidden(p.c.Context, p.File, p.c.App.ErrWriter, "Value of "+key+" (hidden)")
 	switch {
 	case errors.Is(err, prompt.ErrSeveralLines):
 		return "", usageErrorf("value of %q: %w; nothing was written: use KEY=@FILE or a pipe", key, err)

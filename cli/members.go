@@ -115,14 +115,14 @@ func checkPeerAddress(address string) error {
 // memberAction returns the action of a command that changes the members. It first runs the
 // checks, and then asks the question, if there is one.
 func memberAction(
-	least, most int,
-	done string,
+	minArgs, maxArgs int,
+	doneMessage string,
 	change func(context.Context, *client.Client, *cli.Context) error,
 	question string,
 	checks ...func(*cli.Context) error,
 ) cli.ActionFunc {
 	return withConnection(connectForWaitFlag, func(c *cli.Context, dial clientDialer) error {
-		if err := checkArgCount(c, least, most); err != nil {
+		if err := checkArgCount(c, minArgs, maxArgs); err != nil {
 			return err
 		}
 		for _, check := range checks {
@@ -157,7 +157,7 @@ func memberAction(
 			if id == "" {
 				id = "another voter"
 			}
-			fmt.Fprintln(c.App.ErrWriter, id, done)
+			fmt.Fprintln(c.App.ErrWriter, id, doneMessage)
 		})
 	})
 }

@@ -47,7 +47,7 @@ func printObjectCredentials(c *cli.Context) error {
 }
 
 // withGatewayClient calls do with a client of the gateways, and a context that --timeout bounds.
-func withGatewayClient(c *cli.Context, do func(context.Context, *objects.Client) error) error {
+func withGatewayClient(c *cli.Context, action func(context.Context, *objects.Client) error) error {
 	progressBar(c).Start("waiting for the gateway")
 	domains, err := trustDomains(c)
 	if err := errors.Join(err, checkOutputFormat(c)); err != nil {
@@ -76,7 +76,7 @@ func withGatewayClient(c *cli.Context, do func(context.Context, *objects.Client)
 	defer gateway.Close()
 	ctx, cancel := context.WithTimeout(c.Context, c.Duration("timeout"))
 	defer cancel()
-	return withGatewayHint(do(ctx, gateway))
+	return withGatewayHint(action(ctx, gateway))
 }
 
 // withGatewayHint replaces the usual hints, which are about Nexus. A gateway's own refusal needs none,

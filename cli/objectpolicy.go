@@ -71,7 +71,7 @@ func (v conditionValues) Set(pair string) error {
 	}
 	key = strings.ToLower(key)
 	v[key] = append(v[key], value)
-	return s3policy.CheckKey(key)
+	return s3policy.CheckConditionKey(key)
 }
 
 func makeObjectPolicy(c *cli.Context) error {

@@ -299,7 +299,8 @@ func exportEncryptedShares(
 		ask := newPassphraseReader(c)
 		shares := map[string]int{} // number of shares per passphrase
 		again = func(f *recoveryfile.File, _ []byte) ([]byte, error) {
-			passphrase, err := ask.next(fmt.Sprintf("Passphrase for share %d of %d", f.ShareIndex, f.ShareCount), true)
+			passphrase, err := ask.nextPassphrase(fmt.Sprintf("Passphrase for share %d of %d",
+				f.ShareIndex, f.ShareCount), true)
 			if err != nil {
 				return nil, err
 			}
@@ -414,7 +415,7 @@ func readShare(c *cli.Context, name string, passphrases *passphraseReader) (r ty
 	file, err := recoveryfile.Parse(raw)
 	if err != nil {
 		if _, plain := share.Parse(string(raw)); plain != nil {
-			return r, fmt.Errorf("%w, nor a share in SPIKE's format", err)
+			return r, fmt.Errorf("%w, nor a share in SPIKE's format (a plaintext recovery share)", err)
 		}
 		return r, err
 	}
@@ -434,7 +435,7 @@ func ageIdentitiesFor(
 	c *cli.Context, file *recoveryfile.File, passphrases *passphraseReader,
 ) (list []age.Identity, err error) {
 	if file.IsPassphraseProtected() {
-		passphrase, err := passphrases.next(fmt.Sprintf("Passphrase of share %d of %d",
+		passphrase, err := passphrases.nextPassphrase(fmt.Sprintf("Passphrase of share %d of %d",
 			file.ShareIndex, file.ShareCount), false)
 		if err != nil {
 			return nil, err

@@ -24,11 +24,11 @@ func (w *checkedWriter) Write(p []byte) (n int, err error) {
 	return n, w.err
 }
 
-// fileBehind returns the file that w writes to, or nil.
-func fileBehind(w io.Writer) *os.File {
+// underlyingFile returns the file that w writes to, or nil.
+func underlyingFile(w io.Writer) *os.File {
 	switch w := w.(type) {
 	case *checkedWriter:
-		return fileBehind(w.w)
+		return underlyingFile(w.w)
 	case terminalWriter:
 		return w.file
 	case *os.File:
@@ -46,7 +46,7 @@ func isOutStdout(c *cli.Context) bool {
 	if err != nil {
 		return false
 	}
-	stdout, err := fileBehind(c.App.Writer).Stat()
+	stdout, err := underlyingFile(c.App.Writer).Stat()
 	return err == nil && os.SameFile(named, stdout)
 }
 
@@ -84,7 +84,7 @@ func writeOutput(c *cli.Context, content []byte) error {
 		return err
 	}
 	if _, err = out.Write(content); err != nil {
-		err = fmt.Errorf("writing the output: %w", err)
+		err = fmt.Errorf("writing the output failed: %w", err)
 	}
 	return finish(err)
 }

@@ -21,13 +21,13 @@ func passphraseFileFlag(what string) cli.Flag {
 type passphraseReader struct {
 	cliContext *cli.Context
 	fileLines  []string // nil: use the terminal, or the file is not read yet
-	used       int      // number of lines that were returned
+	usedLines  int      // number of lines that were returned
 }
 
 func newPassphraseReader(c *cli.Context) *passphraseReader { return &passphraseReader{cliContext: c} }
 
-// next returns the next passphrase. At the terminal, a new passphrase must be typed twice.
-func (p *passphraseReader) next(question string, isNew bool) (string, error) {
+// nextPassphrase returns the next passphrase. At the terminal, a new passphrase must be typed twice.
+func (p *passphraseReader) nextPassphrase(question string, isNew bool) (string, error) {
 	if !p.cliContext.IsSet("passphrase-file") {
 		return p.prompt(question, isNew)
 	}
@@ -43,11 +43,11 @@ func (p *passphraseReader) next(question string, isNew bool) (string, error) {
 	if len(p.fileLines) == 1 && !isNew { // one passphrase opens all shares
 		return p.fileLines[0], nil
 	}
-	if p.used == len(p.fileLines) {
+	if p.usedLines == len(p.fileLines) {
 		return "", usageErrorf("%s: no passphrase is left in the file; it needs one line for each passphrase", question)
 	}
-	p.used++
-	return p.fileLines[p.used-1], nil
+	p.usedLines++
+	return p.fileLines[p.usedLines-1], nil
 }
 
 func (p *passphraseReader) prompt(question string, isNew bool) (string, error) {

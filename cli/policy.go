@@ -214,7 +214,7 @@ func policiesFromYAML(text []byte) (policies []types.Policy, err error) {
 		}
 		p, err := f.policy()
 		if err != nil {
-			return nil, usageErrorf("document %d of the policy file: %w", number, err)
+			return nil, usageErrorf("document %d of the policy file is invalid: %w", number, err)
 		}
 		if slices.ContainsFunc(policies, func(other types.Policy) bool { return other.Name == p.Name }) {
 			return nil, usageErrorf("the policy file has two policies named %q", p.Name)

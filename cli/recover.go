@@ -263,7 +263,9 @@ func printRecoveryPlan(w io.Writer, r node.RecoverOptions, before cluster.DataDi
 }
 
 // collectSurvivorReports returns the reports of the other survivors, from files and from their APIs.
-func collectSurvivorReports(c *cli.Context, here cluster.DataDirReport, ids []string) ([]cluster.DataDirReport, error) {
+func collectSurvivorReports(
+	c *cli.Context, local cluster.DataDirReport, ids []string,
+) ([]cluster.DataDirReport, error) {
 	known := map[string]cluster.DataDirReport{}
 	for _, file := range c.StringSlice("report") {
 		b, err := readInput(c, file)
@@ -284,7 +286,7 @@ func collectSurvivorReports(c *cli.Context, here cluster.DataDirReport, ids []st
 	}
 	missing := func() (ids2 []string) {
 		for _, id := range ids {
-			if _, ok := known[id]; !ok && id != here.ID {
+			if _, ok := known[id]; !ok && id != local.ID {
 				ids2 = append(ids2, id)
 			}
 		}
@@ -308,7 +310,7 @@ func collectSurvivorReports(c *cli.Context, here cluster.DataDirReport, ids []st
 	}
 	var list []cluster.DataDirReport
 	for id, r := range known {
-		if id != here.ID {
+		if id != local.ID {
 			list = append(list, r)
 		}
 	}
@@ -317,17 +319,17 @@ func collectSurvivorReports(c *cli.Context, here cluster.DataDirReport, ids []st
 
 // describeForcedLosses lists the data of the survivors ids that the recovered peer lacks, or may lack.
 // Without --force, such a loss stops the recovery.
-func describeForcedLosses(here cluster.DataDirReport, others []cluster.DataDirReport, ids []string) (lines []string) {
+func describeForcedLosses(local cluster.DataDirReport, others []cluster.DataDirReport, ids []string) (lines []string) {
 	for _, id := range ids {
 		at := slices.IndexFunc(others, func(o cluster.DataDirReport) bool { return o.ID == id })
 		switch {
-		case id == here.ID:
+		case id == local.ID:
 		case at < 0:
 			lines = append(lines, fmt.Sprintf("The data of %s is unknown: it may be newer, and would be lost.", id))
-		case others[at].Incarnation != here.Incarnation || !others[at].IsNewerThan(here):
-		case others[at].LastTerm == here.LastTerm:
+		case others[at].Incarnation != local.Incarnation || !others[at].IsNewerThan(local):
+		case others[at].LastTerm == local.LastTerm:
 			lines = append(lines, fmt.Sprintf("LOST by --force: %s holds %s more (up to %d of term %d).", id,
-				pluralizeAs(int(others[at].LastIndex-here.LastIndex), "entry", "entries"), others[at].LastIndex,
+				pluralizeAs(int(others[at].LastIndex-local.LastIndex), "entry", "entries"), others[at].LastIndex,
 				others[at].LastTerm))
 		default: // it is unknown where the two logs diverge
 			lines = append(lines, fmt.Sprintf("LOST by --force: %s holds newer entries (up to %d of term %d).",

@@ -193,12 +193,12 @@ func checkRekeyFlags(c *cli.Context) error {
 // keys of the previous one are rotated, and records are re-encrypted. If all is false, it asks
 // only once.
 func awaitReencryption(
-	ctx context.Context, cl *client.Client, all bool, say func(string, ...any),
+	ctx context.Context, cl *client.Client, waitUntilDone bool, logf func(string, ...any),
 ) (types.KeysResponse, error) {
 	said, peers := "", 0
 	for {
 		keys, err := cl.Keys(ctx)
-		if err != nil || !all {
+		if err != nil || !waitUntilDone {
 			return keys, err
 		}
 		now := ""
@@ -211,12 +211,12 @@ func awaitReencryption(
 		case keys.Stale > 0:
 			now = fmt.Sprintf("re-encrypting: %d of %s left", keys.Stale, pluralize(keys.Records, "record"))
 		default:
-			say("done: every record is encrypted under keys of the new root key")
+			logf("done: every record is encrypted under keys of the new root key")
 			return keys, nil
 		}
 		if now != said {
 			said = now
-			say("%s", now)
+			logf("%s", now)
 		}
 		if !wait.Sleep(ctx, 500*time.Millisecond) {
 			return keys, ctx.Err()

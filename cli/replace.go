@@ -147,15 +147,15 @@ type memberReplacement struct {
 }
 
 // timeoutError returns the error for a replacement that ran out of time because of err.
-func (r memberReplacement) timeoutError(timeout time.Duration, err error, again string) error {
+func (r memberReplacement) timeoutError(timeout time.Duration, err error, retryHint string) error {
 	if errors.Is(err, errNewPeerUnreachable) && !r.oldDemoted {
 		return hintedError{
 			secret.Errorf(secret.CodeUnavailable, "%s did not come up at %s in %s; it is a learner, %s is unchanged",
 				r.newID, r.address, timeout, r.oldID),
-			fmt.Sprintf("start %s with --join, then %s", r.newID, again),
+			fmt.Sprintf("start %s with --join, then %s", r.newID, retryHint),
 		}
 	}
-	return hintedError{err, "the completed steps are kept; see 'spikectl status', then " + again}
+	return hintedError{err, "the completed steps are kept; see 'spikectl status', then " + retryHint}
 }
 
 type replaceStep struct {
@@ -196,7 +196,7 @@ func (r *memberReplacement) nextStep(ctx context.Context, cl *client.Client) (re
 	case old == nil:
 		return replaceStep{}, secret.Errorf(secret.CodeNotFound, "the cluster has no member %s", r.oldID)
 	case id != nil && id.Address != r.address:
-		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a member at %s, not at %s",
+		return replaceStep{}, secret.Errorf(secret.CodeConflict, "the peer %s is a member at %s, not at %s",
 			r.newID, id.Address, r.address)
 	case id != nil && id.Voter && !r.wantVoter:
 		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a voter already in the Raft cluster", r.newID)

@@ -86,7 +86,7 @@ func runProgram(c *cli.Context, dial clientDialer) error {
 	}()
 	var variables map[string]string
 	var files map[string][]byte
-	err = firstUpdate(ctx, c, follower, func(read follow.Reader) (err error) {
+	err = runFirstUpdate(ctx, c, follower, func(read follow.Reader) (err error) {
 		variables, files, err = r.resolve(read)
 		return err
 	})
@@ -186,7 +186,7 @@ func parseReferences(c *cli.Context) (references []environ.Reference, err error)
 	for i, text := range c.StringSlice("env") {
 		reference, err := environ.ParseReference(text)
 		if err != nil {
-			return nil, usageErrorf("--env number %d: %v", i+1, err)
+			return nil, usageErrorf("--env number %d is invalid: %v", i+1, err)
 		}
 		references = append(references, reference)
 	}
@@ -258,7 +258,7 @@ func (r *programRun) startFollowing(ctx context.Context, follower *follow.Follow
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
-		follower.Run(ctx, r.update, reportUpdates(r.c, "the program keeps its current values"))
+		follower.Run(ctx, r.update, newUpdateErrorReporter(r.c, "the program keeps its current values"))
 	}()
 	return func() { cancel(); <-ended }
 }

@@ -72,13 +72,13 @@ type sealResult struct {
 	PeersNotDone []string `json:"others"` // peers in another state, or without a response
 }
 
-func sealAction(on bool) func(*cli.Context, clientDialer) error {
+func sealAction(wantSealed bool) func(*cli.Context, clientDialer) error {
 	return func(c *cli.Context, dial clientDialer) error {
 		if err := checkArgCount(c, 0, 0); err != nil {
 			return err
 		}
 		peer := c.String("peer")
-		if on {
+		if wantSealed {
 			question := "Seal the cluster? Nothing is served until 'spikectl operator unseal'"
 			if peer != "" {
 				question = fmt.Sprintf("Seal %s? It serves nothing until 'spikectl operator unseal --peer %s'",
@@ -95,25 +95,25 @@ func sealAction(on bool) func(*cli.Context, clientDialer) error {
 		}
 		change := cl.Unseal
 		switch {
-		case on && c.Bool("force"):
+		case wantSealed && c.Bool("force"):
 			change = cl.ForceSeal
-		case on:
+		case wantSealed:
 			change = cl.Seal
 		}
 		if err := change(ctx, peer); err != nil {
 			return withRoleHint(err, "superuser")
 		}
-		result := awaitSealState(ctx, cl, on, peer)
+		result := awaitSealState(ctx, cl, wantSealed, peer)
 		return printResult(c, result, func(io.Writer) { printSealResult(c.App.ErrWriter, result) })
 	}
 }
 
 // awaitSealState waits until all affected peers are in the requested state, or until sealTimeout
 // is over.
-func awaitSealState(ctx context.Context, cl *client.Client, on bool, peer string) sealResult {
+func awaitSealState(ctx context.Context, cl *client.Client, wantSealed bool, peer string) sealResult {
 	ctx, cancel := context.WithTimeout(ctx, sealTimeout)
 	defer cancel()
-	result := sealResult{WantSealed: on, Peer: peer, PeersDone: []string{}, PeersNotDone: []string{}}
+	result := sealResult{WantSealed: wantSealed, Peer: peer, PeersDone: []string{}, PeersNotDone: []string{}}
 	for {
 		status, err := cl.Status(ctx)
 		if err == nil {
@@ -121,7 +121,7 @@ func awaitSealState(ctx context.Context, cl *client.Client, on bool, peer string
 			for _, p := range status.Peers {
 				switch {
 				case peer != "" && p.ID != peer:
-				case p.Reachable && p.Sealed == on:
+				case p.Reachable && p.Sealed == wantSealed:
 					result.PeersDone = append(result.PeersDone, p.ID)
 				default:
 					result.PeersNotDone = append(result.PeersNotDone, p.ID)

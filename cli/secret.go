@@ -575,7 +575,8 @@ func setMetadata(c *cli.Context, dial clientDialer) error {
 }
 
 func changeVersionsAction(
-	done string, change func(*client.Client, context.Context, string, ...secret.Version) (types.ChangeResponse, error),
+	doneMessage string,
+	change func(*client.Client, context.Context, string, ...secret.Version) (types.ChangeResponse, error),
 ) clientAction {
 	return func(c *cli.Context, dial clientDialer) error {
 		if err := checkArgCount(c, 1, 1); err != nil {
@@ -590,7 +591,7 @@ func changeVersionsAction(
 			return err
 		}
 		response, err := change(cl, ctx, c.Args().First(), versions...)
-		if secret.CodeOf(err) == secret.CodeNotFound && done == "undeleted" {
+		if secret.CodeOf(err) == secret.CodeNotFound && doneMessage == "undeleted" {
 			return hintedError{
 				err, "'spikectl secret metadata PATH' shows which versions are deleted; name them with --versions",
 			}
@@ -601,11 +602,11 @@ func changeVersionsAction(
 		return printResult(c, response, func(io.Writer) {
 			if len(response.Versions) == 0 {
 				fmt.Fprintf(c.App.ErrWriter, "nothing to do: none of these versions of %s could be %s\n",
-					c.Args().First(), done)
+					c.Args().First(), doneMessage)
 				return
 			}
 			fmt.Fprintf(c.App.ErrWriter, "%s: %s, version %s\n",
-				done, c.Args().First(), joinVersions(response.Versions))
+				doneMessage, c.Args().First(), joinVersions(response.Versions))
 		})
 	}
 }

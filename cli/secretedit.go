@@ -57,12 +57,12 @@ func editSecret(c *cli.Context, dial clientDialer) error {
 	if err != nil {
 		return err
 	}
-	var form editForm = wholeSecretForm{before}
+	var form editorFormat = wholeSecretFormat{before}
 	if c.NArg() == 2 {
-		if _, known := before[c.Args().Get(1)]; !known && looksLikePair(c.Args().Get(1)) {
+		if _, known := before[c.Args().Get(1)]; !known && looksLikeKeyValue(c.Args().Get(1)) {
 			return usageErrorf("the second argument must be a key, without a value")
 		}
-		form = oneValueForm{before, c.Args().Get(1)}
+		form = singleValueFormat{before, c.Args().Get(1)}
 	}
 	after, err := editValues(c, form)
 	if err != nil {
@@ -97,24 +97,24 @@ func readSecretToEdit(ctx context.Context, cl *client.Client, path string) (secr
 	return values, read.Version, err
 }
 
-// editForm is the form in which an editor shows a secret.
-type editForm interface {
+// editorFormat is the form in which an editor shows a secret.
+type editorFormat interface {
 	// encode returns the name and the content of the file.
 	encode() (name string, content []byte, err error)
 	// decode returns all values of the secret after the edit. Its errors do not repeat the content.
 	decode(content []byte) (secret.Values, error)
 }
 
-// wholeSecretForm shows all values as one JSON object, which keeps their types.
-type wholeSecretForm struct{ values secret.Values }
+// wholeSecretFormat shows all values as one JSON object, which keeps their types.
+type wholeSecretFormat struct{ values secret.Values }
 
-func (f wholeSecretForm) encode() (string, []byte, error) {
+func (f wholeSecretFormat) encode() (string, []byte, error) {
 	var content bytes.Buffer
 	err := printJSON(&content, f.values)
 	return "secret.json", content.Bytes(), err
 }
 
-func (f wholeSecretForm) decode(content []byte) (secret.Values, error) {
+func (f wholeSecretFormat) decode(content []byte) (secret.Values, error) {
 	var syntax *json.SyntaxError
 	if errors.As(json.Unmarshal(content, new(json.RawMessage)), &syntax) {
 		return nil, fmt.Errorf("the file is not valid JSON, near line %d",
@@ -135,18 +135,18 @@ func (f wholeSecretForm) decode(content []byte) (secret.Values, error) {
 	return values, err
 }
 
-// oneValueForm shows one value as it is.
-type oneValueForm struct {
+// singleValueFormat shows one value as it is.
+type singleValueFormat struct {
 	values secret.Values
 	key    string
 }
 
-func (f oneValueForm) encode() (string, []byte, error) {
+func (f singleValueFormat) encode() (string, []byte, error) {
 	_, err := secret.ParseKey(f.key)
 	return "value", f.values[f.key].Bytes(), err
 }
 
-func (f oneValueForm) decode(content []byte) (values secret.Values, err error) {
+func (f singleValueFormat) decode(content []byte) (values secret.Values, err error) {
 	values = maps.Clone(f.values)
 	old := values[f.key]
 	if !old.IsBinary() && !bytes.HasSuffix(old.Bytes(), []byte("\n")) {
@@ -155,7 +155,7 @@ func (f oneValueForm) decode(content []byte) (values secret.Values, err error) {
 	switch {
 	case bytes.Equal(content, old.Bytes()):
 	case len(content) == 0: // the usual way to cancel an edit
-		err = errors.New("the file is empty")
+		err = errors.New("the file is empty after editing")
 	case old.IsBinary():
 		values[f.key] = secret.Bytes(content)
 	case len(old.Bytes()) > 0 && !old.IsText(): // a new key and null become texts
@@ -167,7 +167,7 @@ func (f oneValueForm) decode(content []byte) (values secret.Values, err error) {
 }
 
 // editValues runs the editor. On a terminal, the user can correct a file that is not valid.
-func editValues(c *cli.Context, form editForm) (secret.Values, error) {
+func editValues(c *cli.Context, form editorFormat) (secret.Values, error) {
 	name, content, err := form.encode()
 	if err != nil {
 		return nil, err
@@ -232,11 +232,11 @@ func runEditor(c *cli.Context, name string) error {
 	if in, ok := c.App.Reader.(*os.File); ok {
 		editor.Stdin = in
 	}
-	if screen := fileBehind(c.App.ErrWriter); screen != nil { // standard output is for data
+	if screen := underlyingFile(c.App.ErrWriter); screen != nil { // standard output is for data
 		editor.Stdout, editor.Stderr = screen, screen
 	}
 	if isTerminal(c.App.Writer) {
-		editor.Stdout = fileBehind(c.App.Writer)
+		editor.Stdout = underlyingFile(c.App.Writer)
 	}
 	if err := editor.Run(); err != nil {
 		return fmt.Errorf("the editor %q failed: %w", command, err)

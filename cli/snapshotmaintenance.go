@@ -35,7 +35,7 @@ func snapshotMaintenanceCommands() []*cli.Command {
 				"decrypted, and all of it thrown away.\n" +
 				"Exit status 2 means that it failed, and why.",
 			Flags:  []cli.Flag{timeout},
-			Action: withConnection(connectWithoutTimeout, drillArchive),
+			Action: withConnection(connectWithoutTimeout, runRestoreDrill),
 		},
 		{
 			Name: "schedule",
@@ -126,7 +126,7 @@ func exportSnapshot(c *cli.Context, dial clientDialer) (err error) {
 	n, err := io.Copy(output, in)
 	switch {
 	case output.err != nil:
-		return markLocalError(fmt.Errorf("writing the output: %w", output.err))
+		return markLocalError(fmt.Errorf("writing the output failed: %w", output.err))
 	case err == nil && n != size:
 		return markRemoteError(fmt.Errorf("received %d bytes instead of %d; the snapshot was not saved", n, size))
 	}
@@ -153,7 +153,7 @@ func withArchiveJobHint(err error) error {
 	return withRoleHint(err, "superuser")
 }
 
-func drillArchive(c *cli.Context, dial clientDialer) error {
+func runRestoreDrill(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -167,7 +167,7 @@ func drillArchive(c *cli.Context, dial clientDialer) error {
 	if err != nil {
 		return withArchiveJobHint(err)
 	}
-	if err := printResult(c, drill, func(w io.Writer) { printDrill(w, drill) }); err != nil {
+	if err := printResult(c, drill, func(w io.Writer) { printRestoreDrill(w, drill) }); err != nil {
 		return err
 	}
 	if !drill.OK {
@@ -180,7 +180,7 @@ func drillArchive(c *cli.Context, dial clientDialer) error {
 	return nil
 }
 
-func printDrill(w io.Writer, d types.DrillResponse) {
+func printRestoreDrill(w io.Writer, d types.DrillResponse) {
 	if !d.OK {
 		fmt.Fprintf(w, "FAILED on %s after %.1f s: %s\n", d.Peer, d.Seconds, d.Reason)
 		return
@@ -272,7 +272,7 @@ func printSchedule(w io.Writer, a types.SnapshotsResponse) {
 	fmt.Fprintf(w, "Archive    %s, shipped by %s\n", orDash(a.Archive), orDash(a.Shipper))
 	fmt.Fprintf(w, "Snapshots  %s; last %s; next %s\n", snapshots, last, when(a.NextSnapshot))
 	fmt.Fprintf(w, "Drills     %s; last %s; next %s\n",
-		every(a.DrillSeconds), formatLastDrill(a.Drills), when(a.NextDrill))
+		every(a.DrillSeconds), formatLastRestoreDrill(a.Drills), when(a.NextDrill))
 	fmt.Fprintf(w, "Retention  %s\n", formatRetention(a.Retention))
 	if a.LastPrune != nil {
 		fmt.Fprintf(w, "Pruned     %s\n", formatPruneResult(*a.LastPrune))
@@ -295,7 +295,7 @@ func printSchedule(w io.Writer, a types.SnapshotsResponse) {
 	printTable(w, rows...)
 }
 
-func formatLastDrill(list []types.DrillResponse) string {
+func formatLastRestoreDrill(list []types.DrillResponse) string {
 	switch {
 	case len(list) == 0:
 		return "none yet"

@@ -125,14 +125,14 @@ func filterByCluster(list []snapshot.ObjectInfo, cluster [16]byte) (only []snaps
 // findArchiveObject finds an object by its name, by the end of its name, or by an index. For an index,
 // it prefers the snapshot at that index to the segment that contains it.
 func findArchiveObject(
-	list []snapshot.ObjectInfo, what string, incarnation uint64,
+	list []snapshot.ObjectInfo, nameOrIndex string, incarnation uint64,
 ) (found snapshot.ObjectInfo, err error) {
-	index, err := strconv.ParseUint(what, 10, 64)
+	index, err := strconv.ParseUint(nameOrIndex, 10, 64)
 	byIndex := err == nil
 	clusters := map[[16]byte]bool{}
 	for _, i := range list {
 		clusters[i.Cluster] = true
-		if i.Name == what {
+		if i.Name == nameOrIndex {
 			return i, nil
 		}
 		switch {
@@ -142,7 +142,7 @@ func findArchiveObject(
 			byIndex && i.Kind == snapshot.KindSegment && i.First <= index && index <= i.Last &&
 				(found.Kind != snapshot.KindSnapshot || found.Incarnation < i.Incarnation):
 			found = i
-		case !byIndex && strings.HasSuffix(i.Name, "/"+what):
+		case !byIndex && strings.HasSuffix(i.Name, "/"+nameOrIndex):
 			if found.Name != "" {
 				return found, usageErrorf("several objects have that name; specify the full name, such as %s", i.Name)
 			}
@@ -152,7 +152,7 @@ func findArchiveObject(
 	switch {
 	case found.Name == "":
 		return found, markRemoteError(hintedError{
-			fmt.Errorf("%w: no object in the archive has the name or index %q", snapshot.ErrNotFound, what),
+			fmt.Errorf("%w: no object in the archive has the name or index %q", snapshot.ErrNotFound, nameOrIndex),
 			"'spikectl snapshot list --archive URL' lists the snapshots, and how far the archived log extends " +
 				"after each",
 		})

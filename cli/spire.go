@@ -75,7 +75,8 @@ func spireEntries(c *cli.Context) error {
 		case bytes.Contains(out, []byte("AlreadyExists")):
 			fmt.Fprintln(c.App.ErrWriter, "registered already:", id)
 		default:
-			return markLocalError(fmt.Errorf("%s is not registered: %w: %s", id, err, bytes.TrimSpace(out)))
+			return markLocalError(fmt.Errorf("the SPIRE entry for %s is not registered: %w: %s",
+				id, err, bytes.TrimSpace(out)))
 		}
 	}
 	return nil

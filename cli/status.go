@@ -191,8 +191,8 @@ func formatAuditArchiveStatus(peers []types.PeerStatus) (text string) {
 	return text
 }
 
-// formatDrillStatus says when the archive was last verified.
-func formatDrillStatus(s types.Status) string {
+// formatRestoreDrillStatus says when the archive was last verified.
+func formatRestoreDrillStatus(s types.Status) string {
 	text := ", never verified"
 	if s.LastSuccessfulDrill != nil {
 		text = ", last verified snapshot " + formatTime(s.LastSuccessfulDrill.Time)
@@ -230,7 +230,7 @@ func printStatus(w io.Writer, s types.Status) {
 	fmt.Fprintf(w, "Keepers   %s, threshold %d\n", formatKeeperHealth(s.Keepers), s.Threshold)
 	if text := formatArchiveStatus(s.Peers); text != "" {
 		if !rehearsal.IsIncarnation(s.Incarnation) { // its drills are those of the cluster that it was restored from
-			text += formatDrillStatus(s) + formatAuditArchiveStatus(s.Peers)
+			text += formatRestoreDrillStatus(s) + formatAuditArchiveStatus(s.Peers)
 		}
 		fmt.Fprintf(w, "Archive   %s\n", text)
 	}
@@ -280,9 +280,9 @@ const staleContactSeconds = 0.5
 
 // formatLag says how far p is behind the leader. It adds the time since the last contact if that
 // is long.
-func formatLag(p types.PeerStatus, led bool) string {
+func formatLag(p types.PeerStatus, hasLeader bool) string {
 	text := strconv.FormatUint(p.Lag, 10)
-	if !led { // without a leader, the lag is unknown
+	if !hasLeader { // without a leader, the lag is unknown
 		text = "?"
 	}
 	switch {

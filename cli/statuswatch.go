@@ -58,7 +58,7 @@ func watchStatus(c *cli.Context, dial clientDialer) error {
 
 // drawStatus writes one status in a single write. On a terminal it replaces the previous one, and
 // otherwise follows it.
-func drawStatus(c *cli.Context, screen bool, status types.Status) error {
+func drawStatus(c *cli.Context, fullScreen bool, status types.Status) error {
 	var look bytes.Buffer
 	switch c.String("format") {
 	case "json":
@@ -75,25 +75,25 @@ func drawStatus(c *cli.Context, screen bool, status types.Status) error {
 	default:
 		fmt.Fprintf(&look, "%s\n\n", formatTime(time.Now()))
 		printStatus(&look, status)
-		return drawScreen(c.App.Writer, screen, look.String())
+		return drawScreen(c.App.Writer, fullScreen, look.String())
 	}
 	_, err := look.WriteTo(c.App.Writer)
 	return err
 }
 
 // drawStatusError reports a failed request: on the page, or on standard error.
-func drawStatusError(c *cli.Context, screen bool, why error) error {
-	text := fmt.Sprintf("%s\n\nno peer responds: %v\n", formatTime(time.Now()), why)
-	if screen && c.String("format") == "table" {
-		return markLocalError(drawScreen(c.App.Writer, screen, text))
+func drawStatusError(c *cli.Context, fullScreen bool, cause error) error {
+	text := fmt.Sprintf("%s\n\nno peer responds: %v\n", formatTime(time.Now()), cause)
+	if fullScreen && c.String("format") == "table" {
+		return markLocalError(drawScreen(c.App.Writer, fullScreen, text))
 	}
 	_, err := io.WriteString(c.App.ErrWriter, text)
 	return markLocalError(err)
 }
 
 // drawScreen writes text to w. On a terminal, it replaces what is there, and cuts off what has no room.
-func drawScreen(w io.Writer, screen bool, text string) error {
-	if !screen {
+func drawScreen(w io.Writer, fullScreen bool, text string) error {
+	if !fullScreen {
 		_, err := io.WriteString(w, text+"\n")
 		return err
 	}

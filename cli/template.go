@@ -54,14 +54,14 @@ func renderTemplates(c *cli.Context, dial clientDialer) error {
 		return err
 	}
 	if r.dir.path == "-" {
-		return firstUpdate(ctx, c, follower, r.print)
+		return runFirstUpdate(ctx, c, follower, r.print)
 	}
 	if c.Bool("once") {
-		return firstUpdate(ctx, c, follower, r.update)
+		return runFirstUpdate(ctx, c, follower, r.update)
 	}
-	report := reportUpdates(c, "the last good files stay")
+	report := newUpdateErrorReporter(c, "the last good files stay")
 	// A mistake ends the command at its start. An outage does not, and neither does a reload before the program runs.
-	switch err := firstUpdate(ctx, c, follower, r.update); {
+	switch err := runFirstUpdate(ctx, c, follower, r.update); {
 	case err == nil || ctx.Err() != nil:
 	case r.isReloadDue || slices.Contains(outageCodes, secret.CodeOf(err)):
 		report(err)
@@ -93,7 +93,7 @@ func parseTemplateRun(c *cli.Context) (*templateRun, error) {
 			return nil, usageErrorf("--to - writes no files, so it takes no reload command")
 		}
 		if _, err := exec.LookPath(c.Args().First()); err != nil {
-			return nil, usageErrorf("the reload command: %w", err)
+			return nil, usageErrorf("cannot run the reload command: %w", err)
 		}
 	}
 	access, err := parseFileAccess(c, "to")

@@ -136,7 +136,8 @@ func (t *demoTour) killLeader(ctx context.Context) (s tourStep, err error) {
 			continue
 		}
 		if err := t.writeNextVersion(ctx, i); err != nil {
-			return s, fmt.Errorf("after the leader %s was killed: %w", peerName(leader), err)
+			return s, fmt.Errorf("the demo's failover check failed after the leader %s was killed: %w",
+				peerName(leader), err)
 		}
 	}
 	for i := range t.peerClients {
@@ -168,7 +169,8 @@ func (t *demoTour) restartOldLeader(ctx context.Context) (s tourStep, err error)
 	}
 	status, err := t.awaitConvergence(ctx)
 	if err != nil {
-		return s, fmt.Errorf("after %s was started again: %w", name, err)
+		return s, fmt.Errorf("the demo's check that the peers catch up failed after %s was started again: %w",
+			name, err)
 	}
 	if err := t.readBack(ctx, number); err != nil {
 		return s, err
@@ -198,7 +200,7 @@ func (t *demoTour) killAndRestartAll(ctx context.Context) (s tourStep, err error
 		}
 	}
 	if _, err := t.awaitConvergence(ctx); err != nil {
-		return s, fmt.Errorf("after every peer was killed and started again: %w", err)
+		return s, fmt.Errorf("the demo's recovery check failed after every peer was killed and started again: %w", err)
 	}
 	for i := range t.peerClients {
 		for v, want := range t.writtenValues {

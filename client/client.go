@@ -64,9 +64,9 @@ type Client struct {
 	cfg   Config
 	peers []string
 	http  *http.Client
-	// preferred is the peer to ask first: the last one that answered, or the next if that one no
+	// preferredPeer is the peer to ask first: the last one that answered, or the next if that one no
 	// longer serves.
-	preferred atomic.Uint32
+	preferredPeer atomic.Uint32
 	// highestIndex is the highest index in any response. Write ids contain it.
 	highestIndex atomic.Uint64
 	session      session
@@ -222,7 +222,7 @@ func (c *Client) doWithRetry(
 	defer cancel()
 	state := callState{client: c, writeID: writeID, isWrite: isWrite}
 	var peerErr, transportErr error // last error of a peer, and last error of an attempt: both say more than a timeout
-	first := int(c.preferred.Load())
+	first := int(c.preferredPeer.Load())
 	for try, retries := 0, c.newRetrier(); ; try++ {
 		at := (first + try) % len(c.peers)
 		status, got, err := c.attempt(ctx, c.peers[at], method, route, body, state.writeIDHeader())
@@ -237,7 +237,7 @@ func (c *Client) doWithRetry(
 			peerErr = err
 		default:
 			if at != first {
-				c.preferred.Store(uint32(at))
+				c.preferredPeer.Store(uint32(at))
 			}
 			err = state.decode(got, response)
 			return state.maybeApplied, err
@@ -246,7 +246,7 @@ func (c *Client) doWithRetry(
 			return state.maybeApplied, err
 		}
 		if !errors.Is(ctx.Err(), context.Canceled) { // the next call must not begin with a peer that does not serve
-			c.preferred.CompareAndSwap(uint32(at), uint32((at+1)%len(c.peers)))
+			c.preferredPeer.CompareAndSwap(uint32(at), uint32((at+1)%len(c.peers)))
 		}
 		if !retries.wait(ctx) {
 			err = cmp.Or(peerErr, transportErr, err)
@@ -305,7 +305,8 @@ func (s *callState) finalError(err error) error {
 		if s.writeID == "" {
 			return err
 		}
-		if s.maybeApplied && !isSettled(err) { // the refusal of this attempt says nothing about an earlier one
+		// the refusal of this attempt says nothing about an earlier one
+		if s.maybeApplied && !isDefiniteRejection(err) {
 			return outcomeUnknownError(err)
 		}
 		s.maybeApplied = false
@@ -325,12 +326,12 @@ const minRemainingTime = 500 * time.Millisecond
 // retrier paces the attempts of one call. It does not wait before every peer was tried once. Then the waits grow from
 // about 25 ms to about 400 ms.
 type retrier struct {
-	untried int // peers
-	backoff backoff.ExponentialBackOff
+	untriedPeers int // peers
+	backoff      backoff.ExponentialBackOff
 }
 
 func (c *Client) newRetrier() *retrier {
-	return &retrier{untried: len(c.peers), backoff: backoff.ExponentialBackOff{
+	return &retrier{untriedPeers: len(c.peers), backoff: backoff.ExponentialBackOff{
 		InitialInterval:     25 * time.Millisecond,
 		MaxInterval:         400 * time.Millisecond,
 		Multiplier:          2,
@@ -341,7 +342,7 @@ func (c *Client) newRetrier() *retrier {
 // wait waits after a failed attempt. It returns false if there is no time for another one.
 func (r *retrier) wait(ctx context.Context) bool {
 	var delay time.Duration
-	if r.untried--; r.untried <= 0 {
+	if r.untriedPeers--; r.untriedPeers <= 0 {
 		delay = r.backoff.NextBackOff()
 	}
 	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < delay+minRemainingTime {

@@ -89,8 +89,8 @@ func outcomeUnknownError(cause error) error {
 	}
 }
 
-// isSettled reports whether a refusal holds for all attempts of a change.
-func isSettled(err error) bool {
+// isDefiniteRejection reports whether a refusal holds for all attempts of a change.
+func isDefiniteRejection(err error) bool {
 	var e *secret.Error
 	return errors.As(err, &e) && e.Settled
 }

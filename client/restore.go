@@ -47,7 +47,7 @@ func (c *Client) RestoreArchive(
 		next = "make a new plan, which shows what is left to do"
 	}
 	for try, retries := 0, c.newRetrier(); ; try++ {
-		peer := c.peers[(int(c.preferred.Load())+try)%len(c.peers)]
+		peer := c.peers[(int(c.preferredPeer.Load())+try)%len(c.peers)]
 		plan, accepted, err := c.attemptRestore(ctx, peer, body, progress)
 		if err == nil {
 			return plan, nil

@@ -16,19 +16,19 @@ type session struct {
 	mu         sync.Mutex // guards the fields below
 	indexToken string     // token with the highest index; "": none
 	index      uint64
-	resets     int // number of responses without a token
+	resetCount int // number of responses without a token
 }
 
 // token returns the token for a read, or "". since must be given to update after the attempt.
-func (s *session) token() (text string, since int) {
+func (s *session) token() (text string, resetCount int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.indexToken, s.resets
+	return s.indexToken, s.resetCount
 }
 
 // update takes the token of a response. since is the value that token returned before the
 // attempt.
-func (s *session) update(text string, since int) {
+func (s *session) update(text string, resetCount int) {
 	b, err := base64.RawURLEncoding.DecodeString(text)
 	if err != nil || len(b) < 33 {
 		s.reset()
@@ -36,7 +36,7 @@ func (s *session) update(text string, since int) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if index := binary.BigEndian.Uint64(b[25:]); since == s.resets && (s.indexToken == "" || index > s.index) {
+	if index := binary.BigEndian.Uint64(b[25:]); resetCount == s.resetCount && (s.indexToken == "" || index > s.index) {
 		s.indexToken, s.index = text, index
 	}
 }
@@ -45,5 +45,5 @@ func (s *session) update(text string, since int) {
 func (s *session) reset() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.indexToken, s.resets = "", s.resets+1
+	s.indexToken, s.resetCount = "", s.resetCount+1
 }

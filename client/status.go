@@ -30,7 +30,7 @@ func (c *Client) Status(ctx context.Context) (types.Status, error) {
 	}
 	for range c.peers {
 		if i := <-responses; i >= 0 {
-			c.preferred.Store(uint32(i))
+			c.preferredPeer.Store(uint32(i))
 			return all[i], nil
 		}
 	}

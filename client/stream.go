@@ -47,11 +47,11 @@ func (c *Client) openStreamWithSize(ctx context.Context, route string, body io.R
 	defer cancel()
 	var last error // last error of an attempt that ctx did not end; it says more than a timeout
 	for try, retries := 0, c.newRetrier(); ; try++ {
-		at := (int(c.preferred.Load()) + try) % len(c.peers)
+		at := (int(c.preferredPeer.Load()) + try) % len(c.peers)
 		s := &stream{body: body, peer: c.peers[at]}
 		response, err := s.open(ctx, c, route)
 		if err == nil {
-			c.preferred.Store(uint32(at))
+			c.preferredPeer.Store(uint32(at))
 			return response, s.size, nil
 		}
 		switch secret.CodeOf(err) {

@@ -87,13 +87,13 @@ func (w *Watcher) poll(ctx context.Context) (response types.WatchResponse, err e
 	compacted := map[int]bool{} // peers that no longer have the changes after the index
 	var peerErr error           // last error of a peer; CodeCompacted has priority
 	for try, retries := 0, c.newRetrier(); ; try++ {
-		at := (int(c.preferred.Load()) + try) % len(c.peers)
+		at := (int(c.preferredPeer.Load()) + try) % len(c.peers)
 		status, got, err := c.attemptWithTimeout(timeout,
 			c.cfg.AttemptTimeout+time.Duration(w.request.WaitSeconds)*time.Second, c.peers[at], http.MethodPost,
 			types.RouteSecretWatch, body, "")
 		if err == nil && status == http.StatusOK {
 			if try > 0 {
-				c.preferred.Store(uint32(at))
+				c.preferredPeer.Store(uint32(at))
 			}
 			if json.Unmarshal(got, &response) != nil || response.Index < w.request.After {
 				return response, undecodableError()

@@ -27,33 +27,33 @@ func (e Entry) Commands() ([][]byte, error) { return raftfsm.DecodeCommands(e.Da
 //
 // The list and the entries before it have all commands up to the index through. When there is
 // nothing new, through equals after. Errors: ErrCompacted, ErrNotReady.
-func (n *Node) Entries(after uint64, maxBytes int) (list []Entry, through uint64, err error) {
+func (n *Node) Entries(afterIndex uint64, maxBytes int) (entries []Entry, throughIndex uint64, err error) {
 	if n.raft.Load() == nil {
-		return nil, after, ErrNotReady
+		return nil, afterIndex, ErrNotReady
 	}
-	through = after
+	throughIndex = afterIndex
 	last := n.fsm.AppliedIndex()
-	if last <= after {
-		return nil, after, nil
+	if last <= afterIndex {
+		return nil, afterIndex, nil
 	}
 	if first, err := n.storageData.Log.FirstIndex(); err != nil {
-		return nil, after, err
-	} else if first == 0 || after+1 < first {
-		return nil, after, ErrCompacted
+		return nil, afterIndex, err
+	} else if first == 0 || afterIndex+1 < first {
+		return nil, afterIndex, ErrCompacted
 	}
-	for size := 0; through < last && size < maxBytes; {
+	for size := 0; throughIndex < last && size < maxBytes; {
 		var l raft.Log
-		switch err := n.storageData.Cache.GetLog(through+1, &l); {
+		switch err := n.storageData.Cache.GetLog(throughIndex+1, &l); {
 		case errors.Is(err, raft.ErrLogNotFound):
-			return nil, after, ErrCompacted
+			return nil, afterIndex, ErrCompacted
 		case err != nil:
-			return nil, after, err
+			return nil, afterIndex, err
 		}
-		through++
+		throughIndex++
 		if l.Type == raft.LogCommand {
-			list = append(list, Entry{l.Index, l.Term, l.Data})
+			entries = append(entries, Entry{l.Index, l.Term, l.Data})
 			size += len(l.Data)
 		}
 	}
-	return list, through, nil
+	return entries, throughIndex, nil
 }

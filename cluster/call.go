@@ -41,7 +41,7 @@ func (h *handlerRegistry) get(kind string) CallHandler {
 // Errors: *RemoteError when the handler returned an error, ErrNoHandler, ErrUnknownPeer,
 // ErrNoLeader, ErrTooLarge, ErrForeignData, ErrStopped. ErrNotReady means that nothing was sent.
 // ErrUnknownOutcome means that no answer came back.
-func (n *Node) Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error) {
+func (n *Node) Call(ctx context.Context, peerID, kind string, payload []byte) ([]byte, error) {
 	ctx, cancel := n.withDefaultTimeout(ctx)
 	defer cancel()
 	if len(payload) > maxCallBytes || len(kind) > maxCallKindLen {
@@ -51,35 +51,35 @@ func (n *Node) Call(ctx context.Context, to, kind string, payload []byte) ([]byt
 	if n.ctx.Err() != nil {
 		return nil, ErrStopped
 	}
-	if to == Leader {
-		if to = n.leaderID(); to == "" {
+	if peerID == Leader {
+		if peerID = n.leaderID(); peerID == "" {
 			return nil, n.noLeaderError()
 		}
 	}
 	req := &peerpb.CallRequest{Kind: kind, Payload: payload, Scope: n.members.Scope()}
 	var resp *peerpb.CallResponse
-	if to == n.cfg.ID {
-		resp = n.handleCall(ctx, to, req)
+	if peerID == n.cfg.ID {
+		resp = n.handleCall(ctx, peerID, req)
 	} else {
-		conn, err := n.mux.BulkConn(ctx, to)
+		conn, err := n.mux.BulkConn(ctx, peerID)
 		if err != nil {
-			return nil, fmt.Errorf("%w: call %q of peer %s: %w", ErrNotReady, kind, to, err)
+			return nil, fmt.Errorf("%w: failed to send the RPC %q to peer %s: %w", ErrNotReady, kind, peerID, err)
 		}
 		if resp, err = peerpb.NewPeerClient(conn).Call(ctx, req); err != nil {
-			return nil, fmt.Errorf("%w: call %q of peer %s: %w", ErrUnknownOutcome, kind, to, err)
+			return nil, fmt.Errorf("%w: the RPC %q to peer %s failed: %w", ErrUnknownOutcome, kind, peerID, err)
 		}
 	}
 	switch resp.GetStatus() {
 	case peerpb.CallResponse_STATUS_OK:
 		return resp.GetPayload(), nil
 	case peerpb.CallResponse_STATUS_UNKNOWN_KIND:
-		return nil, fmt.Errorf("peer %s, call %q: %w", to, kind, ErrNoHandler)
+		return nil, fmt.Errorf("peer %s cannot serve the RPC %q: %w", peerID, kind, ErrNoHandler)
 	case peerpb.CallResponse_STATUS_TOO_LARGE:
-		return nil, fmt.Errorf("peer %s, call %q: the response is %w", to, kind, ErrTooLarge)
+		return nil, fmt.Errorf("the response of peer %s to the RPC %q is %w", peerID, kind, ErrTooLarge)
 	case peerpb.CallResponse_STATUS_FOREIGN:
-		return nil, fmt.Errorf("peer %s, call %q: %w", to, kind, ErrForeignData)
+		return nil, fmt.Errorf("peer %s rejected the RPC %q: %w", peerID, kind, ErrForeignData)
 	default:
-		return nil, &RemoteError{Peer: to, Kind: kind, Message: resp.GetError()}
+		return nil, &RemoteError{Peer: peerID, Kind: kind, Message: resp.GetError()}
 	}
 }
 

@@ -69,7 +69,7 @@ func (n *Node) validateSnapshot(index, term uint64) error {
 
 // fetchLastIndex returns the index of the last entry of a peer, which comes with the answer about its term.
 func (n *Node) fetchLastIndex(id string) (uint64, error) {
-	ctx, cancel := context.WithTimeout(n.ctx, n.roundTimeout())
+	ctx, cancel := context.WithTimeout(n.ctx, n.quorumRoundTimeout())
 	defer cancel()
 	a, err := n.queryPeer(ctx, id, readindex.QueryTerm)
 	return a.LastIndex, err

@@ -41,7 +41,7 @@ func (n *Node) runLogCompaction() {
 }
 
 func (n *Node) takeSnapshot(r *raft.Raft) error {
-	size, count := n.storageData.Log.SinceSnapshot()
+	size, count := n.storageData.Log.GrowthSinceSnapshot()
 	rc := r.ReloadableConfig()
 	rc.TrailingLogs = uint64(min(max(count, 64), 1<<14))
 	if err := r.ReloadConfig(rc); err != nil {

@@ -61,9 +61,9 @@ func TestReadIndexNeedsAMajority(t *testing.T) {
 			s.onQuestion.set(func(id string, _ readindex.Query) readindex.Response {
 				switch voters[slices.Index(others, id)] {
 				case 'w':
-					s.delay(s.roundTimeout() / 2)
+					s.delay(s.quorumRoundTimeout() / 2)
 				case '-':
-					s.delay(2 * s.roundTimeout())
+					s.delay(2 * s.quorumRoundTimeout())
 				case 'n':
 					return readindex.Response{Term: s.term() + 1}
 				case 'r':
@@ -79,7 +79,7 @@ func TestReadIndexNeedsAMajority(t *testing.T) {
 			if count['w']+count['-'] == 0 && len(round) == 0 {
 				t.Errorf("%s: the round waits, although all voters answer at once", voters)
 			}
-			pass(s.roundTimeout() * 3 / 4)
+			pass(s.quorumRoundTimeout() * 3 / 4)
 			if count['n']+count['r'] > 2 && len(round) == 0 {
 				t.Errorf("%s: the round waits, although it cannot succeed", voters)
 			}
@@ -90,7 +90,7 @@ func TestReadIndexNeedsAMajority(t *testing.T) {
 			if got := <-round; !errors.Is(got.err, want) {
 				t.Errorf("%s: %v, want %v", voters, got.err, want)
 			}
-			pass(3 * s.roundTimeout()) // the late answers arrive
+			pass(3 * s.quorumRoundTimeout()) // the late answers arrive
 		}
 	})
 }
@@ -102,7 +102,7 @@ func TestReadIndexAvoidsAFailedVoter(t *testing.T) {
 		for _, failed := range []struct {
 			id    string
 			delay time.Duration
-		}{{"n2", 2 * s.roundTimeout()}, {"n3", 0}} {
+		}{{"n2", 2 * s.quorumRoundTimeout()}, {"n3", 0}} {
 			var asked shared[int]
 			s.onQuestion.set(func(id string, _ readindex.Query) readindex.Response {
 				if id != failed.id {
@@ -118,7 +118,7 @@ func TestReadIndexAvoidsAFailedVoter(t *testing.T) {
 			if asked.get() > 1 {
 				t.Errorf("%s was asked %d times", failed.id, asked.get())
 			}
-			pass(3 * s.roundTimeout())
+			pass(3 * s.quorumRoundTimeout())
 		}
 	})
 }
@@ -230,7 +230,7 @@ func TestReadIndexAtAFollower(t *testing.T) {
 // A follower waits longer for a leader that is far away. It does not for one that is frozen.
 func TestReadIndexOfASlowLeader(t *testing.T) {
 	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
-		timeout := s.roundTimeout()
+		timeout := s.quorumRoundTimeout()
 		answerAfter := func(d time.Duration) {
 			s.onQuestion.set(func(id string, _ readindex.Query) readindex.Response {
 				if id == "n2" {

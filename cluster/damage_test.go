@@ -49,7 +49,7 @@ func TestInterruptedFirstStartIsResumed(t *testing.T) {
 	}
 	// A prepared peer must not start either, because its file had been complete.
 	other := t.TempDir()
-	must(t, membership.WriteMarker(other, &peerpb.Marker{
+	must(t, membership.WriteDataDirMarker(other, &peerpb.Marker{
 		Phase:       peerpb.Phase_PHASE_PREPARED,
 		ClusterId:   make([]byte, 16),
 		Incarnation: 1,

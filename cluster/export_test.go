@@ -38,7 +38,7 @@ func (n *Node) IsLeader() bool                  { return n.isLeader() }
 func (n *Node) IsRaftRunning() bool             { return peerDirectory{n.members, n}.IsRaftRunning() }
 func (n *Node) TakeSnapshot() error             { return n.takeSnapshot(n.raft.Load()) }
 func (n *Node) CountTransferRejection()         { n.proposalQueue.transferRejections.Add(1) }
-func (n *Node) RoundTimeout() time.Duration     { return n.roundTimeout() }
+func (n *Node) RoundTimeout() time.Duration     { return n.quorumRoundTimeout() }
 
 // QueueSize returns the number of proposals in memory, and the number and size of those that wait.
 func (n *Node) QueueSize() (kept, queued, bytes int) {

@@ -49,7 +49,7 @@ func (f *futureTracker) await(request raft.Future) error {
 }
 
 // drain refuses new requests. It waits at most limit for those in flight.
-func (f *futureTracker) drain(limit time.Duration) {
+func (f *futureTracker) drain(timeout time.Duration) {
 	f.mu.Lock()
 	f.closed = true
 	f.mu.Unlock()
@@ -58,7 +58,7 @@ func (f *futureTracker) drain(limit time.Duration) {
 		f.wg.Wait()
 		close(done)
 	}()
-	t := time.NewTimer(limit)
+	t := time.NewTimer(timeout)
 	defer t.Stop()
 	select {
 	case <-done:

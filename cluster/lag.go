@@ -29,25 +29,29 @@ type followerProgress struct {
 
 // update counts one tick. It returns the followers that have been behind for more than bound ticks.
 func (l *lagTracker) update(
-	conf raft.Configuration, self string, commit uint64, bound int, of func(raft.ServerID) *transport.FollowerStats,
-) (behind []string) {
+	conf raft.Configuration,
+	self string,
+	commit uint64,
+	maxTicksBehind int,
+	statsOf func(raft.ServerID) *transport.FollowerStats,
+) (laggingIDs []string) {
 	now := make(map[raft.ServerID]*followerProgress, len(conf.Servers))
 	for _, s := range conf.Servers {
 		if string(s.ID) == self {
 			continue
 		}
-		c, f := of(s.ID), l.followers[s.ID]
+		c, f := statsOf(s.ID), l.followers[s.ID]
 		if f == nil || c.MatchIndex.Load() >= f.targetIndex {
 			f = &followerProgress{targetIndex: commit, heartbeatsAtStart: c.Heartbeats.Load()}
 		}
-		if f.ticksBehind++; f.ticksBehind > bound && c.Heartbeats.Load() > f.heartbeatsAtStart {
-			behind = append(behind, string(s.ID))
+		if f.ticksBehind++; f.ticksBehind > maxTicksBehind && c.Heartbeats.Load() > f.heartbeatsAtStart {
+			laggingIDs = append(laggingIDs, string(s.ID))
 		}
 		now[s.ID] = f
 	}
 	l.followers = now
-	slices.Sort(behind)
-	return behind
+	slices.Sort(laggingIDs)
+	return laggingIDs
 }
 
 // checkFollowerLag raises or clears this leader's alarm about followers that are behind.

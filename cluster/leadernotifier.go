@@ -56,17 +56,17 @@ func (h *leaderNotifier) register(r *raft.Raft) {
 
 func (h *leaderNotifier) deregister(r *raft.Raft) { r.DeregisterObserver(h.observer) }
 
-func (h *leaderNotifier) publish(_ string, leads bool) {
+func (h *leaderNotifier) publish(_ string, isLeader bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	close(h.changed)
 	h.changed = make(chan struct{})
-	if leads == h.isLeader {
+	if isLeader == h.isLeader {
 		return
 	}
-	h.isLeader = leads
+	h.isLeader = isLeader
 	for _, s := range h.subscribers {
-		sendReplacingOld(s, leads)
+		sendReplacingOld(s, isLeader)
 	}
 }
 

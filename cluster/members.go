@@ -41,12 +41,12 @@ func InspectData(ctx context.Context, dir string) (DataDirReport, error) {
 
 // ReadIncarnation returns the incarnation of the data in dir, or 0 if there is none. The peer may run.
 func ReadIncarnation(dir string) (uint64, error) {
-	m, err := membership.ReadMarker(dir)
+	m, err := membership.ReadDataDirMarker(dir)
 	return m.GetIncarnation(), err
 }
 
 // Recover turns a stopped peer into a cluster of its own: see membership.Recover.
-func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incarnation uint64, err error) {
+func Recover(ctx context.Context, r RecoverOptions) (reportBefore DataDirReport, incarnation uint64, err error) {
 	return membership.Recover(ctx, r)
 }
 
@@ -102,7 +102,7 @@ func (n *Node) Demote(ctx context.Context, id string) error { return n.members.D
 // Remove takes a member out of the cluster. For a voter, the conditions of Demote apply.
 func (n *Node) Remove(ctx context.Context, id string) error { return n.members.Remove(ctx, id) }
 
-// RequestTransfer does the same as TransferLeadership, but may be called at any peer.
-func (n *Node) RequestTransfer(ctx context.Context, to string) error {
-	return n.members.Transfer(ctx, to)
+// RequestLeaderTransfer does the same as TransferLeadership, but may be called at any peer.
+func (n *Node) RequestLeaderTransfer(ctx context.Context, targetID string) error {
+	return n.members.Transfer(ctx, targetID)
 }

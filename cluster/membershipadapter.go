@@ -62,14 +62,14 @@ func lastPositionFromStats(stats map[string]string) membership.LogPosition {
 }
 
 func (l membershipAdapter) ConfirmLeadership(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, 2*l.node.roundTimeout())
+	ctx, cancel := context.WithTimeout(ctx, 2*l.node.quorumRoundTimeout())
 	defer cancel()
 	_, err := l.node.readIndex.quorumChecks.joinNextBatch(ctx)
 	return err
 }
 
-func (l membershipAdapter) Transfer(ctx context.Context, to string) error {
-	return l.node.TransferLeadership(ctx, to)
+func (l membershipAdapter) Transfer(ctx context.Context, targetID string) error {
+	return l.node.TransferLeadership(ctx, targetID)
 }
 
 // ConfigurationIndex finds the newest configuration in the log. The library does not report its
@@ -225,7 +225,7 @@ func (l membershipAdapter) ReachableMembers(ctx context.Context, members []raft.
 	return alive
 }
 
-func (n *Node) probeTimeout() time.Duration { return n.dialTimeout() + n.roundTimeout() }
+func (n *Node) probeTimeout() time.Duration { return n.dialTimeout() + n.quorumRoundTimeout() }
 
 // fetchAppliedIndex returns the index that a peer has applied. It fails when the peer is not in the given
 // term.

@@ -151,7 +151,9 @@ type peerDirectory struct {
 	node *Node
 }
 
-func (d peerDirectory) IsRaftRunning() bool { return d.node.raft.Load() != nil && d.IsVerified() }
+func (d peerDirectory) IsRaftRunning() bool {
+	return d.node.raft.Load() != nil && d.IsMemberListVerified()
+}
 
 // startBackground starts the goroutines that work in the background.
 func (n *Node) startBackground() {

@@ -84,8 +84,8 @@ type proposalResult struct {
 	err    error
 }
 
-func newProposal(command []byte, remote bool) *proposal {
-	return &proposal{command: command, isForwarded: remote, result: make(chan proposalResult, 1)}
+func newProposal(command []byte, isForwarded bool) *proposal {
+	return &proposal{command: command, isForwarded: isForwarded, result: make(chan proposalResult, 1)}
 }
 
 // proposalStats counts the answers that proposers at this peer got. Safe for concurrent use.

@@ -79,24 +79,24 @@ func (q *proposalQueue) signal() {
 	}
 }
 
-func (q *proposalQueue) await(ctx context.Context, it *proposal) proposalResult {
+func (q *proposalQueue) await(ctx context.Context, item *proposal) proposalResult {
 	select {
-	case out := <-it.result:
+	case out := <-item.result:
 		return out
 	case <-ctx.Done():
 	}
 	for { // requeue may move the item from taken back to queued, so both attempts can fail at first
-		if it.state.CompareAndSwap(proposalQueued, proposalWithdrawn) {
-			q.releaseWithdrawn(it)
+		if item.state.CompareAndSwap(proposalQueued, proposalWithdrawn) {
+			q.releaseWithdrawn(item)
 			why := ErrNotReady
 			if q.node.leaderID() == "" {
 				why = ErrNoLeader
 			}
 			return proposalResult{err: fmt.Errorf("%w (not proposed: %w)", why, context.Cause(ctx))}
 		}
-		if it.state.CompareAndSwap(proposalTaken, proposalAbandoned) {
+		if item.state.CompareAndSwap(proposalTaken, proposalAbandoned) {
 			select {
-			case out := <-it.result: // the answer came just in time
+			case out := <-item.result: // the answer came just in time
 				return out
 			default:
 				return proposalResult{err: fmt.Errorf("%w (%w)", ErrUnknownOutcome, context.Cause(ctx))}
@@ -107,14 +107,14 @@ func (q *proposalQueue) await(ctx context.Context, it *proposal) proposalResult 
 
 // releaseWithdrawn frees the slot of a withdrawn proposal in the queue. From time to time it also frees the
 // memory.
-func (q *proposalQueue) releaseWithdrawn(it *proposal) {
+func (q *proposalQueue) releaseWithdrawn(item *proposal) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.queuedCount--
-	q.queuedBytes -= len(it.command)
+	q.queuedBytes -= len(item.command)
 	if len(q.proposals) > 2*q.queuedCount+raftfsm.MaxCommands {
-		q.proposals = slices.DeleteFunc(q.proposals, func(it *proposal) bool {
-			return it.state.Load() == proposalWithdrawn
+		q.proposals = slices.DeleteFunc(q.proposals, func(item *proposal) bool {
+			return item.state.Load() == proposalWithdrawn
 		})
 	}
 }
@@ -146,12 +146,12 @@ func (q *proposalQueue) takeBatch() []*proposal {
 
 // requeue puts items that were certainly not proposed back at the front of the queue. An item of
 // another peer is answered with why instead, and that peer decides whether to retry.
-func (q *proposalQueue) requeue(batch []*proposal, why error) {
+func (q *proposalQueue) requeue(batch []*proposal, cause error) {
 	var back []*proposal
 	size := 0
 	for _, it := range batch {
 		if it.isForwarded {
-			it.respond(proposalResult{err: why})
+			it.respond(proposalResult{err: cause})
 		} else if it.state.CompareAndSwap(proposalTaken, proposalQueued) {
 			back = append(back, it)
 			size += len(it.command)
@@ -347,7 +347,7 @@ func (q *proposalQueue) forwardToLeader(leader string, batch []*proposal) error 
 	if err != nil {
 		for _, it := range batch {
 			it.respond(proposalResult{
-				err: fmt.Errorf("%w: the proposal was forwarded to leader %s: %w", ErrUnknownOutcome, leader, err),
+				err: fmt.Errorf("%w: forwarding the proposal to leader %s failed: %w", ErrUnknownOutcome, leader, err),
 			})
 		}
 		return nil
@@ -382,11 +382,11 @@ func (q *proposalQueue) forwardToLeader(leader string, batch []*proposal) error 
 // watchLeaderChange calls lost when a peer other than leader leads, unless ctx ends first. A previous
 // leader that was cut off or frozen does not answer. Without this, its proposals would delay the
 // later ones.
-func (n *Node) watchLeaderChange(ctx context.Context, leader string, lost func()) {
+func (n *Node) watchLeaderChange(ctx context.Context, leader string, onLeaderLost func()) {
 	for {
 		changed := n.leaderNotifier.nextChange()
 		if now := n.leaderID(); now != "" && now != leader {
-			lost()
+			onLeaderLost()
 			return
 		}
 		select {

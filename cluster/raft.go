@@ -80,13 +80,14 @@ func (n *Node) runLeadershipObserver() {
 //
 // The library would keep such entries, refuse all entries after the snapshot, and receive the
 // snapshot again forever (hashicorp/raft#697). A start drops them, so the peer stops. When the log
-// ended before the snapshot, checkLogAfterSnapshot drops them at once: see dropDiverging.
+// ended before the snapshot, checkLogAfterSnapshot drops them at once: see dropDivergingEntries.
 func (n *Node) checkLogAfterSnapshot(index, term uint64) {
 	var l raft.Log
 	err := n.storageData.Log.GetLog(index, &l)
 	switch {
 	case err == nil && l.Term != term:
-		n.fail(fmt.Errorf("%w: its log contradicts the snapshot that it was sent, at index %d", ErrNoProgress, index))
+		n.fail(fmt.Errorf("%w: this peer's Raft log contradicts the leader's snapshot at index %d",
+			ErrNoProgress, index))
 	case errors.Is(err, raft.ErrLogNotFound):
 		first, last, err := n.storageData.Log.IndexRange()
 		if last = min(last, index); err == nil && first > 0 && first <= last {

@@ -114,7 +114,7 @@ func (r *readIndexer) fetchReadIndex(ctx context.Context) (uint64, error) {
 	if err != nil {
 		r.failedQueries.Add(1)
 	}
-	half := begun.Add(r.node.roundTimeout() / 2)
+	half := begun.Add(r.node.quorumRoundTimeout() / 2)
 	r.isLeaderDistant.Store(time.Now().After(half) && (err == nil || r.hasLeaderContactSince(half)))
 	return index, err
 }
@@ -130,9 +130,9 @@ func (r *readIndexer) hasLeaderContactSince(since time.Time) bool {
 // flight, and the next one.
 func (r *readIndexer) queryTimeout() time.Duration {
 	if r.isLeaderDistant.Load() {
-		return 3 * r.node.roundTimeout()
+		return 3 * r.node.quorumRoundTimeout()
 	}
-	return r.node.roundTimeout()
+	return r.node.quorumRoundTimeout()
 }
 
 func (r *readIndexer) fetchReadIndexOnce(ctx context.Context) (uint64, error) {
@@ -156,7 +156,7 @@ func (r *readIndexer) fetchReadIndexOnce(ctx context.Context) (uint64, error) {
 	return a.ReadIndex, nil
 }
 
-func (n *Node) roundTimeout() time.Duration {
+func (n *Node) quorumRoundTimeout() time.Duration {
 	return max(n.cfg.Timing.HeartbeatTimeout, 200*time.Millisecond)
 }
 
@@ -239,7 +239,7 @@ func (r *readIndexer) pollVoters(ctx context.Context, ra *raft.Raft, term uint64
 	if votes.hasQuorum() {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, n.roundTimeout())
+	ctx, cancel := context.WithTimeout(ctx, n.quorumRoundTimeout())
 	defer cancel()
 	type answer struct {
 		id string

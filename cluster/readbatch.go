@@ -26,8 +26,8 @@ type readIndexBatch struct {
 	err   error
 }
 
-func newReadIndexBatcher(n *Node, f func(context.Context) (uint64, error)) *readIndexBatcher {
-	return &readIndexBatcher{node: n, fetchReadIndex: f, slots: make(chan struct{}, 2)}
+func newReadIndexBatcher(n *Node, fetchReadIndex func(context.Context) (uint64, error)) *readIndexBatcher {
+	return &readIndexBatcher{node: n, fetchReadIndex: fetchReadIndex, slots: make(chan struct{}, 2)}
 }
 
 // joinNextBatch joins the next run, or starts it. A run continues when its callers give up, but ends with the
@@ -76,16 +76,16 @@ type slowVoterSet struct {
 	ids map[string]bool
 }
 
-func (s *slowVoterSet) set(id string, late bool) {
+func (s *slowVoterSet) set(id string, isSlow bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.ids[id] == late {
+	if s.ids[id] == isSlow {
 		return
 	}
 	if s.ids == nil {
 		s.ids = make(map[string]bool)
 	}
-	s.ids[id] = late
+	s.ids[id] = isSlow
 }
 
 // sortSlowLast returns the voters, the slow ones last.
@@ -127,12 +127,12 @@ func newVoteTally(c raft.Configuration, self string) *voteTally {
 	return t
 }
 
-func (t *voteTally) countAnswer(id string, yes bool) {
+func (t *voteTally) countAnswer(id string, confirmed bool) {
 	if !t.pendingVoters[id] {
 		return
 	}
 	delete(t.pendingVoters, id)
-	if yes {
+	if confirmed {
 		t.yesVotes++
 	}
 }

@@ -89,7 +89,7 @@ func (s *scriptedNode) start(ids []string) {
 		Security:     ca.Identity(t, self.ID),
 	}
 	must(t, c.applyDefaultsAndValidate())
-	must(t, membership.WriteMarker(c.Dir, &peerpb.Marker{
+	must(t, membership.WriteDataDirMarker(c.Dir, &peerpb.Marker{
 		Phase:       peerpb.Phase_PHASE_READY,
 		ClusterId:   make([]byte, 16),
 		Incarnation: 1,

@@ -16,7 +16,7 @@ import (
 // TransferLeadership hands leadership to the peer to. When to is "", it chooses a voter that has
 // the whole log. It returns ErrNoLeader when this peer does not lead. ErrTransferTargetNotReady and
 // ErrUnknownPeer mean that nothing was done.
-func (n *Node) TransferLeadership(ctx context.Context, to string) error {
+func (n *Node) TransferLeadership(ctx context.Context, targetID string) error {
 	if !n.isLeader() {
 		return fmt.Errorf("%w: this peer is not the leader", ErrNoLeader)
 	}
@@ -27,15 +27,15 @@ func (n *Node) TransferLeadership(ctx context.Context, to string) error {
 			others = append(others, s)
 		}
 	}
-	named := slices.IndexFunc(others, func(s raft.Server) bool { return string(s.ID) == to })
+	named := slices.IndexFunc(others, func(s raft.Server) bool { return string(s.ID) == targetID })
 	switch {
-	case to == n.cfg.ID:
+	case targetID == n.cfg.ID:
 		return nil
 	case len(others) == 0:
 		return fmt.Errorf("%w: there is no other voter to transfer leadership to", ErrUnknownPeer)
-	case to != "" && named < 0:
-		return fmt.Errorf("%w: %q is not a voter, so it cannot become the leader", ErrUnknownPeer, to)
-	case to != "":
+	case targetID != "" && named < 0:
+		return fmt.Errorf("%w: %q is not a voter, so it cannot become the leader", ErrUnknownPeer, targetID)
+	case targetID != "":
 		others = others[named : named+1]
 	}
 	next, err := n.pickTransferTarget(ctx, r, others)

@@ -25,7 +25,7 @@ func TestSlowTransferToAPeerThatIsDown(t *testing.T) {
 		c.Propose(l, "while it is down")
 	}
 	term := l.Status().Term
-	if err := l.RequestTransfer(t.Context(), id); !errors.Is(err, cluster.ErrTransferTargetNotReady) {
+	if err := l.RequestLeaderTransfer(t.Context(), id); !errors.Is(err, cluster.ErrTransferTargetNotReady) {
 		t.Errorf("to a peer that is down: %v", err)
 	}
 	if s := l.Status(); s.State != cluster.StateLeader || s.Term != term {
@@ -35,7 +35,8 @@ func TestSlowTransferToAPeerThatIsDown(t *testing.T) {
 
 	c.Start(id)
 	eventually(t, "it answers", func() bool { return c.Nodes[id].Status().Leader != "" })
-	if err := l.RequestTransfer(t.Context(), id); err != nil && !errors.Is(err, cluster.ErrTransferTargetNotReady) {
+	if err := l.RequestLeaderTransfer(t.Context(), id); err != nil &&
+		!errors.Is(err, cluster.ErrTransferTargetNotReady) {
 		t.Errorf("to a peer that has just come back: %v", err)
 	}
 	c.Propose(c.Leader(), "at once, too")
@@ -43,7 +44,7 @@ func TestSlowTransferToAPeerThatIsDown(t *testing.T) {
 	l = c.Leader()
 	down = c.Follower()
 	c.Stop(down.ID())
-	must(t, l.RequestTransfer(t.Context(), ""))
+	must(t, l.RequestLeaderTransfer(t.Context(), ""))
 	if now := c.Leader().ID(); now == l.ID() || now == down.ID() {
 		t.Errorf("%s leads after %s handed over, and %s is down", now, l.ID(), down.ID())
 	}

@@ -37,16 +37,16 @@ type watchdog struct {
 	node         *Node
 	tickInterval time.Duration
 
-	diskStall                     stallCounter
-	applyStall                    stallCounter
-	commitStall                   stallCounter
-	mainLoopTicks, rejectionTicks int // in ticks
-	probeDone                     <-chan struct{}
-	lagTracker                    lagTracker
-	lastTermWithLeader            uint64 // newest term in which this peer knew a leader
+	diskStall                              stallCounter
+	applyStall                             stallCounter
+	commitStall                            stallCounter
+	mainLoopStallTicks, transferStallTicks int // in ticks
+	mainLoopProbeDone                      <-chan struct{}
+	lagTracker                             lagTracker
+	lastTermWithLeader                     uint64 // newest term in which this peer knew a leader
 
 	lastTransferRejections, lastCompletedBatches uint64 // counters of the queue at the previous tick
-	lastResponses                                map[raft.ServerID]uint64
+	lastResponseCounts                           map[raft.ServerID]uint64
 }
 
 // stallCounter counts ticks during which a value stayed the same.
@@ -84,9 +84,9 @@ func (p *watchdogStats) sinceLastTick() time.Duration {
 func (n *Node) runWatchdog() {
 	t := n.cfg.Timing
 	w := &watchdog{
-		node:          n,
-		tickInterval:  max(min(t.DiskTimeout, t.DiskStall, t.ProgressTimeout)/8, time.Millisecond),
-		lastResponses: make(map[raft.ServerID]uint64),
+		node:               n,
+		tickInterval:       max(min(t.DiskTimeout, t.DiskStall, t.ProgressTimeout)/8, time.Millisecond),
+		lastResponseCounts: make(map[raft.ServerID]uint64),
 	}
 	ticker := time.NewTicker(w.tickInterval)
 	defer ticker.Stop()
@@ -128,7 +128,7 @@ func (w *watchdog) checkDisk() error {
 	case ticks >= w.toTicks(n.cfg.Timing.DiskTimeout):
 		return ErrDiskHung
 	case ticks >= w.toTicks(n.cfg.Timing.DiskStall):
-		if !n.transport.Muted.Swap(true) {
+		if !n.transport.OutboundMuted.Swap(true) {
 			n.watchdogStats.diskStalls.Add(1)
 			n.alarms.Raise(alarm.DiskStalls,
 				fmt.Sprintf("a write to the Raft log takes longer than %v: check this peer's disk. "+
@@ -136,7 +136,7 @@ func (w *watchdog) checkDisk() error {
 					n.cfg.Timing.DiskStall, n.cfg.Timing.DiskTimeout))
 		}
 	default:
-		if n.transport.Muted.Swap(false) {
+		if n.transport.OutboundMuted.Swap(false) {
 			n.alarms.Clear(alarm.DiskStalls)
 		}
 	}
@@ -148,16 +148,16 @@ func (w *watchdog) checkProgress(r *raft.Raft) error {
 	bound := w.toTicks(n.cfg.Timing.ProgressTimeout)
 	installing := n.transport.IsInstalling()
 
-	if w.probeDone == nil {
-		w.probeDone = n.transport.ProbeMainLoop()
+	if w.mainLoopProbeDone == nil {
+		w.mainLoopProbeDone = n.transport.ProbeMainLoop()
 	}
 	select {
-	case <-w.probeDone:
-		w.probeDone, w.mainLoopTicks = nil, 0
+	case <-w.mainLoopProbeDone:
+		w.mainLoopProbeDone, w.mainLoopStallTicks = nil, 0
 	default:
 		if installing || w.diskStall.stalledTicks > 0 {
-			w.mainLoopTicks = 0
-		} else if w.mainLoopTicks++; w.mainLoopTicks >= bound {
+			w.mainLoopStallTicks = 0
+		} else if w.mainLoopStallTicks++; w.mainLoopStallTicks >= bound {
 			return fmt.Errorf("%w: the Raft main loop accepts no messages", ErrNoProgress)
 		}
 	}
@@ -172,18 +172,19 @@ func (w *watchdog) checkProgress(r *raft.Raft) error {
 	refusals, outcomes := n.proposalQueue.transferRejections.Load(), n.proposalQueue.completedBatches.Load()
 	switch {
 	case !leads || outcomes != w.lastCompletedBatches || n.transfersInFlight.Load() > 0:
-		w.rejectionTicks = 0
+		w.transferStallTicks = 0
 	case refusals != w.lastTransferRejections:
-		w.rejectionTicks++
+		w.transferStallTicks++
 	}
 	w.lastTransferRejections, w.lastCompletedBatches = refusals, outcomes
-	if w.rejectionTicks >= min(bound, w.toTicks(max(10*n.cfg.Timing.ElectionTimeout, 5*time.Second))) {
+	if w.transferStallTicks >= min(bound, w.toTicks(max(10*n.cfg.Timing.ElectionTimeout, 5*time.Second))) {
 		return fmt.Errorf("%w: a leadership transfer never finished, and the leader rejects proposals", ErrNoProgress)
 	}
 
 	waits := w.hasQuorumResponded(r) && leads && r.LastIndex() > commit
 	if w.commitStall.observeTick(waits, commit, r.CurrentTerm(), n.transport.AcceptedAppends.Load()) >= bound {
-		return fmt.Errorf("%w: index %d was not committed, although a majority answers", ErrNoProgress, commit+1)
+		return fmt.Errorf("%w: Raft log entry %d was not committed, although a majority of the voters responds",
+			ErrNoProgress, commit+1)
 	}
 	return nil
 }
@@ -194,8 +195,8 @@ func (w *watchdog) hasQuorumResponded(r *raft.Raft) bool {
 	votes := newVoteTally(r.GetConfiguration().Configuration(), w.node.cfg.ID)
 	for id := range votes.pendingVoters {
 		now := w.node.transport.FollowerStats(raft.ServerID(id)).Responses.Load()
-		votes.countAnswer(id, now != w.lastResponses[raft.ServerID(id)])
-		w.lastResponses[raft.ServerID(id)] = now
+		votes.countAnswer(id, now != w.lastResponseCounts[raft.ServerID(id)])
+		w.lastResponseCounts[raft.ServerID(id)] = now
 	}
 	return votes.hasQuorum()
 }

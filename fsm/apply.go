@@ -88,14 +88,14 @@ func (a *applier) applyCommand(b []byte, s scanResult) *fsmpb.Result {
 	}
 	// A refusal changes no record, so it needs no check of the basis.
 	if op, ok := c.Op.(*fsmpb.Command_RefuseWrite); ok {
-		e := newWindowEntry(c.WriteId, a.index)
+		e := newDedupEntry(c.WriteId, a.index)
 		e.refusal = op.RefuseWrite.Refusal
-		a.addToWindow(a.hasher, e)
+		a.addToDedupWindow(a.hasher, e)
 		r := e.result()
 		r.Replayed = false
 		return r
 	}
-	if !a.isBasisCurrent(c.Basis) {
+	if !a.arePreconditionsMet(c.Basis) {
 		return a.reject(c, fsmpb.Code_BASIS_MOVED, "")
 	}
 	r := a.dispatchCommand(c)
@@ -106,30 +106,30 @@ func (a *applier) applyCommand(b []byte, s scanResult) *fsmpb.Result {
 	}
 	r.Index, r.Revision = a.index, a.lastRevision
 	if w := c.WriteId; w != nil {
-		e := newWindowEntry(w, a.index)
+		e := newDedupEntry(w, a.index)
 		e.revision = r.Revision
 		e.setResults(r.Operations)
-		a.addToWindow(a.hasher, e)
+		a.addToDedupWindow(a.hasher, e)
 	}
 	return r
 }
 
-// isBasisCurrent reports whether everything that the proposer based its decision on is unchanged.
-func (a *applier) isBasisCurrent(b *fsmpb.Basis) bool {
+// arePreconditionsMet reports whether everything that the proposer based its decision on is unchanged.
+func (a *applier) arePreconditionsMet(b *fsmpb.Basis) bool {
 	switch {
 	case b == nil:
 		return true
 	case b.PolicyRevision != nil && *b.PolicyRevision != a.policyRevision,
 		b.SealGeneration != nil && *b.SealGeneration != a.sealState.Generation,
 		b.QuotaRevision != nil && *b.QuotaRevision != a.quotaRevision,
-		b.DataEpoch != nil && !bytes.Equal(b.DataEpoch, a.dataEpoch()):
+		b.DataEpoch != nil && !bytes.Equal(b.DataEpoch, a.currentDataKeyID()):
 		return false
 	}
 	return true
 }
 
-// dataEpoch returns the id of the key epoch that encrypts secrets.
-func (a *applier) dataEpoch() []byte {
+// currentDataKeyID returns the id of the key epoch that encrypts secrets.
+func (a *applier) currentDataKeyID() []byte {
 	for _, e := range a.sealState.Epochs {
 		if e.Purpose == "data" {
 			return e.Id
@@ -217,7 +217,7 @@ func (a *applier) reject(c *fsmpb.Command, code fsmpb.Code, reason string) *fsmp
 		PolicyRevision:   a.policyRevision,
 		SealGeneration:   a.sealState.Generation,
 		Sealed:           a.sealState.Sealed,
-		DataEpoch:        a.dataEpoch(),
+		DataEpoch:        a.currentDataKeyID(),
 		PendingSet:       a.sealState.Pending.GetId(),
 		CommittedSet:     a.sealState.Committed.GetId(),
 		SettingsRevision: a.settingsRevision,
@@ -234,9 +234,9 @@ func (a *applier) reject(c *fsmpb.Command, code fsmpb.Code, reason string) *fsmp
 			cur.Secrets = append(cur.Secrets, a.currentSecret(Token(o.Token)))
 		}
 	case *fsmpb.Command_PutPolicy:
-		a.currentPolicy(cur, op.PutPolicy.Token)
+		a.fillCurrentPolicy(cur, op.PutPolicy.Token)
 	case *fsmpb.Command_DeletePolicy:
-		a.currentPolicy(cur, op.DeletePolicy.Token)
+		a.fillCurrentPolicy(cur, op.DeletePolicy.Token)
 	case *fsmpb.Command_AnchorAudit:
 		if old, ok := a.auditAnchors.Get(&fsmpb.Anchor{Peer: op.AnchorAudit.Peer}); ok {
 			cur.AnchorCount = old.Count
@@ -256,7 +256,7 @@ func (a *applier) currentSecret(t Token) *fsmpb.CurrentSecret {
 	}
 }
 
-func (a *applier) currentPolicy(cur *fsmpb.Current, token []byte) {
+func (a *applier) fillCurrentPolicy(cur *fsmpb.Current, token []byte) {
 	if r, ok := a.policies.get(Token(token)); ok {
 		cur.PolicyBodyRevision = r.pb.Revision
 	}

@@ -19,13 +19,15 @@ func newChangeSet() changeSet {
 }
 
 // begin prepares for an entry with that many commands. Most commands change one secret.
-func (c *changeSet) begin(commands int) { c.commandCount, c.secrets.capacity = commands, commands }
+func (c *changeSet) begin(commandCount int) {
+	c.commandCount, c.secrets.capacity = commandCount, commandCount
+}
 
-func (c *changeSet) addEvent(a SecretEvent) {
+func (c *changeSet) addEvent(event SecretEvent) {
 	if c.events == nil {
 		c.events = make([]SecretEvent, 0, c.commandCount)
 	}
-	c.events = append(c.events, a)
+	c.events = append(c.events, event)
 }
 
 // takeDelta returns the collected changes and resets c for the next entry. After a restore it returns
@@ -50,7 +52,7 @@ type changeList[R any] struct {
 }
 
 // add records a change. old is nil for a new record, and n is nil for a removed one.
-func (l *changeList[R]) add(t Token, old, n *R) {
+func (l *changeList[R]) add(t Token, old, updated *R) {
 	at, seen := l.indexByToken[t]
 	if !seen {
 		if l.list == nil {
@@ -60,7 +62,7 @@ func (l *changeList[R]) add(t Token, old, n *R) {
 		l.indexByToken[t] = at
 		l.list = append(l.list, Change[R]{Token: t, Old: old})
 	}
-	l.list[at].New = n
+	l.list[at].New = updated
 }
 
 // take returns the list, without records that were both created and removed in this entry.

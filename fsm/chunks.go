@@ -13,11 +13,11 @@ import (
 // holds, and the current one, which the restore replaces.
 
 // BeginRestore returns the command that announces the secrets and policies of v.
-func (v *View) BeginRestore(id, request [16]byte) *fsmpb.BeginRestore {
+func (v *View) BeginRestore(restoreID, requestID [16]byte) *fsmpb.BeginRestore {
 	data := v.dataHash.bytes()
 	b := &fsmpb.BeginRestore{
-		Id:       id[:],
-		Request:  request[:],
+		Id:       restoreID[:],
+		Request:  requestID[:],
 		DataHash: data[:],
 		Secrets:  uint64(v.secrets.len()),
 		Policies: uint64(v.policies.len()),
@@ -33,9 +33,9 @@ func (v *View) BeginRestore(id, request [16]byte) *fsmpb.BeginRestore {
 // RestoreChunks returns the commands that copy the secrets and policies of v to the staging area.
 // Each has at most about size bytes, except when a single version is larger. The commands share
 // memory with v.
-func (v *View) RestoreChunks(id [16]byte, size int) iter.Seq[*fsmpb.RestoreChunk] {
+func (v *View) RestoreChunks(restoreID [16]byte, maxChunkBytes int) iter.Seq[*fsmpb.RestoreChunk] {
 	return func(yield func(*fsmpb.RestoreChunk) bool) {
-		c := &restoreChunker{restoreID: id, maxChunkBytes: size, yield: yield, wantsMore: true}
+		c := &restoreChunker{restoreID: restoreID, maxChunkBytes: maxChunkBytes, yield: yield, wantsMore: true}
 		v.secrets.scan(func(r *secretRecord) bool {
 			c.addSecret(&r.pb)
 			return c.wantsMore
@@ -127,7 +127,7 @@ func (v *View) StagedRestore() (s StagedRestore, ok bool) {
 	if v.stagedRestore == nil {
 		return s, false
 	}
-	a := v.stagedRestore.beginIndex
+	a := v.stagedRestore.beginCommand
 	return StagedRestore{
 		ID:              [16]byte(a.Id),
 		NextSequence:    v.stagedRestore.nextSequence,
@@ -154,40 +154,40 @@ type ChangeCounts struct{ Added, Removed, Changed uint64 }
 
 // DiffTo returns what replacing v by to would change. It compares revisions and times, not
 // ciphertexts. So a record that was only encrypted again counts as unchanged.
-func (v *View) DiffTo(to *View) Diff {
-	secrets, policies, newest := v.diff(to)
+func (v *View) DiffTo(target *View) Diff {
+	secrets, policies, newest := v.diff(target)
 	return Diff{Secrets: secrets.count(), Policies: policies.count(), NewestChangeTime: newest}
 }
 
-// ChangedTokens has the tokens of the records that ChangeCounts counts, in their order.
-type ChangedTokens struct{ Added, Removed, Changed []Token }
+// ChangedRecordKeys has the tokens of the records that ChangeCounts counts, in their order.
+type ChangedRecordKeys struct{ Added, Removed, Changed []Token }
 
-func (t ChangedTokens) count() ChangeCounts {
+func (t ChangedRecordKeys) count() ChangeCounts {
 	return ChangeCounts{Added: uint64(len(t.Added)), Removed: uint64(len(t.Removed)), Changed: uint64(len(t.Changed))}
 }
 
-// TokensChangedBy returns the records that DiffTo counts.
-func (v *View) TokensChangedBy(to *View) (secrets, policies ChangedTokens) {
-	secrets, policies, _ = v.diff(to)
+// RecordKeysChangedBy returns the records that DiffTo counts.
+func (v *View) RecordKeysChangedBy(target *View) (secrets, policies ChangedRecordKeys) {
+	secrets, policies, _ = v.diff(target)
 	return secrets, policies
 }
 
-func (v *View) diff(to *View) (secrets, policies ChangedTokens, newest int64) {
-	secrets = diffTrees(v.secrets, to.secrets, func(a, b *secretRecord) bool {
-		newest = max(newest, a.pb.Updated)
+func (v *View) diff(target *View) (secrets, policies ChangedRecordKeys, newestChangeTime int64) {
+	secrets = diffTrees(v.secrets, target.secrets, func(a, b *secretRecord) bool {
+		newestChangeTime = max(newestChangeTime, a.pb.Updated)
 		return b == nil || a.metadataHash == b.metadataHash
 	})
-	policies = diffTrees(v.policies, to.policies, func(a, b *policyRecord) bool {
-		newest = max(newest, a.pb.Updated)
+	policies = diffTrees(v.policies, target.policies, func(a, b *policyRecord) bool {
+		newestChangeTime = max(newestChangeTime, a.pb.Updated)
 		return b == nil || a.pb.Revision == b.pb.Revision && a.pb.Created == b.pb.Created &&
 			a.pb.Updated == b.pb.Updated
 	})
-	return secrets, policies, newest
+	return secrets, policies, newestChangeTime
 }
 
 // diffTrees walks two trees at once. It calls same for each record of the first tree, with the record
 // of the same token in the second tree or with nil.
-func diffTrees[R tokenRecord](from, to recordTree[R], same func(a, b R) bool) (c ChangedTokens) {
+func diffTrees[R keyedRecord](from, to recordTree[R], same func(a, b R) bool) (c ChangedRecordKeys) {
 	var none R
 	next, stop := iter.Pull(func(yield func(R) bool) { to.scan(yield) })
 	defer stop()

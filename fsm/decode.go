@@ -30,12 +30,12 @@ const (
 	MaxOperations          = 64                    // operations in one transaction
 	// maxChangedVersions bounds the versions that one command changes: the versions that it names, and the
 	// current version of each operation that names none.
-	maxChangedVersions = MaxVersions + MaxOperations
-	MaxResealRecords   = 1024    // values and policies in one Reseal
-	MaxWindowEntries   = 1 << 22 // entries; upper bound of the setting
-	maxWindowBytes     = 1 << 30
-	minWindowBytes     = 64 << 10 // large enough for any single entry
-	maxSmallCommand    = 256 << 10
+	maxChangedVersions   = MaxVersions + MaxOperations
+	MaxResealRecords     = 1024    // values and policies in one Reseal
+	MaxDedupEntries      = 1 << 22 // entries; upper bound of the setting
+	maxDedupWindowBytes  = 1 << 30
+	minDedupWindowBytes  = 64 << 10 // large enough for any single entry
+	maxSmallCommandBytes = 256 << 10
 )
 
 // scanResult is what scan finds out about a command before anything is allocated for it.
@@ -78,7 +78,7 @@ func scanCommand(b []byte) scanResult {
 				op, _ = protowire.ConsumeBytes(b[len(b)-len(rest)-n:])
 			}
 			bad := ""
-			limit = maxSmallCommand
+			limit = maxSmallCommandBytes
 			switch num {
 			case 17:
 				limit, bad = limit+MaxSecretValue, scanTransaction(op)
@@ -87,7 +87,7 @@ func scanCommand(b []byte) scanResult {
 			case 27:
 				limit, bad = limit+MaxSecretValue, scanReseal(op)
 			case 30:
-				limit, bad = limit+MaxSecretValue, scanChunk(op)
+				limit, bad = limit+MaxSecretValue, scanRestoreChunk(op)
 			}
 			if s.invalidReason == "" {
 				s.invalidReason = bad
@@ -227,7 +227,7 @@ func checkOp(c *fsmpb.Command) string {
 		if n := len(op.PutPolicy.Body); n == 0 || n > MaxPolicyBody {
 			return "policy body empty or too long"
 		}
-		return checkToken(op.PutPolicy.Token, hasUnknownFields(op.PutPolicy))
+		return checkLookupToken(op.PutPolicy.Token, hasUnknownFields(op.PutPolicy))
 	case *fsmpb.Command_PutQuota:
 		q := op.PutQuota
 		if hasUnknownFields(q) {
@@ -235,11 +235,11 @@ func checkOp(c *fsmpb.Command) string {
 		}
 		return checkQuota(q.Token, q.Name, q.MaxBytes, q.MaxSecrets)
 	case *fsmpb.Command_DeleteQuota:
-		return checkToken(op.DeleteQuota.Token, hasUnknownFields(op.DeleteQuota))
+		return checkLookupToken(op.DeleteQuota.Token, hasUnknownFields(op.DeleteQuota))
 	case *fsmpb.Command_AssignQuota:
 		return checkAssignQuota(op.AssignQuota)
 	case *fsmpb.Command_DeletePolicy:
-		return checkToken(op.DeletePolicy.Token, hasUnknownFields(op.DeletePolicy))
+		return checkLookupToken(op.DeletePolicy.Token, hasUnknownFields(op.DeletePolicy))
 	case *fsmpb.Command_Reseal:
 		return checkReseal(op.Reseal)
 	case *fsmpb.Command_RefuseWrite:
@@ -328,7 +328,7 @@ func checkClusterOp(c *fsmpb.Command) string {
 	case *fsmpb.Command_BeginRestore:
 		return checkBeginRestore(op.BeginRestore)
 	case *fsmpb.Command_RestoreChunk:
-		return checkChunk(op.RestoreChunk)
+		return checkRestoreChunk(op.RestoreChunk)
 	case *fsmpb.Command_CommitRestore:
 		return checkCommitRestore(op.CommitRestore)
 	case *fsmpb.Command_AbandonRestore:
@@ -372,7 +372,7 @@ func checkTransaction(t *fsmpb.Transaction) string {
 }
 
 func checkOperation(o *fsmpb.Operation) string {
-	if bad := checkToken(o.Token, hasUnknownFields(o)); bad != "" {
+	if bad := checkLookupToken(o.Token, hasUnknownFields(o)); bad != "" {
 		return bad
 	}
 	if o.Kind != fsmpb.Operation_PUT && (len(o.Value) > 0 || o.Version != 0) {
@@ -440,9 +440,9 @@ func checkSecretSettings(maxVersions uint32, deleteAfter uint64, custom []byte) 
 	return ""
 }
 
-func checkToken(token []byte, unknown bool) string {
+func checkLookupToken(token []byte, hasUnknown bool) string {
 	switch {
-	case unknown:
+	case hasUnknown:
 		return "unknown field"
 	case len(token) != len(Token{}):
 		return "token is not 32 bytes"
@@ -450,13 +450,13 @@ func checkToken(token []byte, unknown bool) string {
 	return ""
 }
 
-func checkAuditAnchor(peer, file string, head []byte, count, first uint64) string {
+func checkAuditAnchor(peer, file string, headHash []byte, count, first uint64) string {
 	switch {
 	case peer == "" || len(peer) > MaxPeerNameBytes:
 		return "peer name empty or too long"
 	case len(file) > MaxPeerNameBytes:
 		return "file name too long"
-	case len(head) != 32:
+	case len(headHash) != 32:
 		return "audit head is not 32 bytes"
 	case count == 0 || first > count:
 		return "audit counts do not fit"
@@ -602,7 +602,8 @@ func withDefaults(s *fsmpb.Settings) (*fsmpb.Settings, string) {
 		return nil, "too many versions to keep"
 	case r.SecretLimitBytes > MaxSecretValue:
 		return nil, "limit of a secret too high"
-	case r.WindowEntries > MaxWindowEntries || r.WindowBytes > maxWindowBytes || r.WindowBytes < minWindowBytes:
+	case r.WindowEntries > MaxDedupEntries || r.WindowBytes > maxDedupWindowBytes ||
+		r.WindowBytes < minDedupWindowBytes:
 		return nil, "write-id window too large or too small"
 	case r.StateLimitBytes > math.MaxInt64:
 		return nil, "limit of the state too high"

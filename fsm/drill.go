@@ -14,12 +14,12 @@ import (
 // Bounds of the records of drills and of the archive's settings. They decide results, and so belong
 // to the format level.
 const (
-	MaxRestoreDrills     = 16               // stored results
-	MaxDrillReason       = 512              // bytes of the reason of a failure
-	MaxDrillObject       = 256              // bytes of an object's name
-	MaxScheduleSeconds   = 10 * 365 * 86400 // longest time between two snapshots or drills
-	MaxRetention         = 100_000          // snapshots of one kind
-	restoreDrillOverhead = 256
+	MaxRestoreDrills        = 16               // stored results
+	MaxDrillReasonBytes     = 512              // bytes of the reason of a failure
+	MaxDrillObjectNameBytes = 256              // bytes of an object's name
+	MaxScheduleSeconds      = 10 * 365 * 86400 // longest time between two snapshots or drills
+	MaxRetention            = 100_000          // snapshots of one kind
+	restoreDrillOverhead    = 256
 )
 
 // recordRestoreDrill appends a result and drops the oldest if there are too many. It never drops the
@@ -33,7 +33,7 @@ func (a *applier) recordRestoreDrill(d *fsmpb.Drill, now int64) *fsmpb.Result {
 	list := append(slices.Clone(a.restoreDrills), n)
 	if len(list) > MaxRestoreDrills {
 		at := 0
-		if list[0] == LastGoodDrill(list) {
+		if list[0] == LastGoodRestoreDrill(list) {
 			at = 1
 		}
 		list = slices.Delete(list, at, at+1)
@@ -44,8 +44,8 @@ func (a *applier) recordRestoreDrill(d *fsmpb.Drill, now int64) *fsmpb.Result {
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
-// LastGoodDrill returns the newest successful drill of a list, or nil.
-func LastGoodDrill(list []*fsmpb.Drill) *fsmpb.Drill {
+// LastGoodRestoreDrill returns the newest successful drill of a list, or nil.
+func LastGoodRestoreDrill(list []*fsmpb.Drill) *fsmpb.Drill {
 	for _, d := range slices.Backward(list) {
 		if d.Reason == "" {
 			return d
@@ -68,7 +68,7 @@ func checkRestoreDrill(d *fsmpb.Drill) string {
 		return "id of a drill is not 16 bytes"
 	case d.Peer == "" || len(d.Peer) > MaxPeerNameBytes:
 		return "peer name empty or too long"
-	case len(d.Reason) > MaxDrillReason || len(d.Object) > MaxDrillObject:
+	case len(d.Reason) > MaxDrillReasonBytes || len(d.Object) > MaxDrillObjectNameBytes:
 		return "reason or object of a drill too long"
 	case d.Reason == "" && (d.Object == "" || len(d.DataHash) != 32), len(d.DataHash) != 0 && len(d.DataHash) != 32:
 		return "a drill that succeeded without an object or its hash"
@@ -120,9 +120,9 @@ func restoreDrillsSize(list []*fsmpb.Drill) (size uint64) {
 }
 
 // hashRestoreDrills hashes all drills. The hash of an empty list is zero.
-func (h *recordHasher) hashRestoreDrills(list []*fsmpb.Drill) (none setHash) {
+func (h *recordHasher) hashRestoreDrills(list []*fsmpb.Drill) (hash setHash) {
 	if len(list) == 0 {
-		return none
+		return hash
 	}
 	h.begin(kindRestoreDrills)
 	h.writeUint(uint64(len(list)))

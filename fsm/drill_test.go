@@ -56,7 +56,7 @@ func TestDrillsAreKept(t *testing.T) {
 				last.Time != int64(i) {
 				t.Fatal(len(list), last)
 			}
-			if fsm.LastGoodDrill(list) != good || good != nil && !slices.Contains(list, good) {
+			if fsm.LastGoodRestoreDrill(list) != good || good != nil && !slices.Contains(list, good) {
 				t.Fatal("the newest success is not there")
 			}
 			if !slices.IsSortedFunc(list, func(a, b *fsmpb.Drill) int { return int(a.Index) - int(b.Index) }) {
@@ -90,7 +90,7 @@ func TestNewestSuccessStays(t *testing.T) {
 		want(t, do(t, m, drill(byte(i+1), reason)), fsmpb.Code_OK)
 	}
 	list := m.View().RestoreDrills()
-	if good := fsm.LastGoodDrill(list); good == nil || good.Id[0] != 26 || len(list) != fsm.MaxRestoreDrills ||
+	if good := fsm.LastGoodRestoreDrill(list); good == nil || good.Id[0] != 26 || len(list) != fsm.MaxRestoreDrills ||
 		list[len(list)-1].Id[0] != 60 {
 		t.Fatal(good, len(list))
 	}
@@ -104,8 +104,8 @@ func TestDrillsAreChecked(t *testing.T) {
 	for name, change := range map[string]func(*fsmpb.Drill){
 		"no id":            func(d *fsmpb.Drill) { d.Id = nil },
 		"no peer":          func(d *fsmpb.Drill) { d.Peer = "" },
-		"long reason":      func(d *fsmpb.Drill) { d.Reason = strings.Repeat("x", fsm.MaxDrillReason+1) },
-		"long object":      func(d *fsmpb.Drill) { d.Object = strings.Repeat("x", fsm.MaxDrillObject+1) },
+		"long reason":      func(d *fsmpb.Drill) { d.Reason = strings.Repeat("x", fsm.MaxDrillReasonBytes+1) },
+		"long object":      func(d *fsmpb.Drill) { d.Object = strings.Repeat("x", fsm.MaxDrillObjectNameBytes+1) },
 		"success, no hash": func(d *fsmpb.Drill) { d.DataHash = nil },
 		"short hash":       func(d *fsmpb.Drill) { d.DataHash, d.Reason = []byte{1}, "x" },
 		"no object":        func(d *fsmpb.Drill) { d.Object = "" },

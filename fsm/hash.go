@@ -241,8 +241,8 @@ func (h *recordHasher) hashCounters(s *stateHeader) setHash {
 	h.writeUint(s.lastRevision)
 	h.writeUint(s.policyRevision)
 	h.writeUint(s.quotaRevision)
-	h.writeUint(s.windowFloor)
-	h.writeUint(s.refusalFloor)
+	h.writeUint(s.dedupResultFloor)
+	h.writeUint(s.dedupRefusalFloor)
 	h.writeUint(uint64(s.formatLevel))
 	if r := s.lastRestore; r != nil {
 		h.writeBytes(r.Id)

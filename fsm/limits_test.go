@@ -204,7 +204,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 			MaxVersions:      uint32(n(fsm.MaxVersions)),
 			StateLimitBytes:  uint64(n(1<<63 - 2)),
 			SecretLimitBytes: uint64(n(fsm.MaxSecretValue)),
-			WindowEntries:    uint64(n(fsm.MaxWindowEntries)),
+			WindowEntries:    uint64(n(fsm.MaxDedupEntries)),
 			WindowBytes:      uint64(n(1 << 30)),
 			Archive: &fsmpb.ArchiveCare{
 				SnapshotSeconds: seconds,
@@ -247,9 +247,9 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 		return c
 	},
 	"drill": func(n near, m *fsm.Machine) *fsmpb.Command {
-		c := drill(byte(m.View().Index()), string(n.bytes(fsm.MaxDrillReason)))
+		c := drill(byte(m.View().Index()), string(n.bytes(fsm.MaxDrillReasonBytes)))
 		c.GetRecordDrill().Drill.Object, c.GetRecordDrill().
-			Drill.Peer = string(n.bytes(fsm.MaxDrillObject)), string(n.bytes(fsm.MaxPeerNameBytes))
+			Drill.Peer = string(n.bytes(fsm.MaxDrillObjectNameBytes)), string(n.bytes(fsm.MaxPeerNameBytes))
 		return c
 	},
 	"recovery": func(_ near, m *fsm.Machine) *fsmpb.Command {
@@ -385,10 +385,10 @@ func TestLimitsAreUnchanged(t *testing.T) {
 		"peer": {fsm.MaxPeerNameBytes, 255}, "anchors": {fsm.MaxAuditAnchors, 1024}, "epochs": {fsm.MaxKeyEpochs, 64},
 		"value":      {fsm.MaxSecretValue, 16777216},
 		"operations": {fsm.MaxOperations, 64}, "resealed": {fsm.MaxResealRecords, 1024},
-		"window": {fsm.MaxWindowEntries, 4194304}, "quotas": {fsm.MaxQuotas, 1024},
+		"window": {fsm.MaxDedupEntries, 4194304}, "quotas": {fsm.MaxQuotas, 1024},
 		"assigned": {fsm.MaxAssignedSecrets, 4096}, "staged": {fsm.MaxChunkRecords, 8192},
-		"drills": {fsm.MaxRestoreDrills, 16}, "drill reason": {fsm.MaxDrillReason, 512},
-		"drill object": {fsm.MaxDrillObject, 256},
+		"drills": {fsm.MaxRestoreDrills, 16}, "drill reason": {fsm.MaxDrillReasonBytes, 512},
+		"drill object": {fsm.MaxDrillObjectNameBytes, 256},
 		"care seconds": {fsm.MaxScheduleSeconds, 315360000}, "retention": {fsm.MaxRetention, 100000},
 	} {
 		if l[0] != l[1] {

@@ -26,11 +26,11 @@ type recordLoader struct {
 	openSecretProto *fsmpb.Secret // message that began the open secret
 }
 
-func newLoader(h *recordHasher, k sharedSecrets) recordLoader {
+func newLoader(h *recordHasher, shared sharedSecrets) recordLoader {
 	return recordLoader{
 		secrets:       newTree[*secretRecord](),
 		policies:      newTree[*policyRecord](),
-		sharedSecrets: k,
+		sharedSecrets: shared,
 		hasher:        h,
 	}
 }
@@ -120,7 +120,7 @@ func (l *recordLoader) closeSecret(partial bool) string {
 		return ""
 	}
 	l.openSecret = nil
-	n.updateLiveRange()
+	n.updateLiveVersionRange()
 	if !partial && n.pb.Current != l.openSecretProto.Current {
 		return "versions and current version do not fit"
 	}

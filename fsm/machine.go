@@ -201,21 +201,21 @@ func (m *Machine) Apply(index, term uint64, commands [][]byte) (results [][]byte
 // stateHeader is the part of the state outside the trees. The values behind its pointers and slices
 // never change; a change replaces them.
 type stateHeader struct {
-	formatLevel      uint32
-	clusterID        []byte
-	incarnation      uint64
-	settings         *fsmpb.Settings
-	settingsRevision uint64
-	lastRevision     uint64 // last revision given to any record
-	policyRevision   uint64
-	quotaRevision    uint64
-	sealState        *fsmpb.SealState
-	windowFloor      uint64 // floor of the results; see trimDedupWindow
-	refusalFloor     uint64
-	dedupWindowBytes uint64
-	sizeBytes        uint64
-	restoreDrills    []*fsmpb.Drill  // drills of the archive, oldest first
-	lastRestore      *fsmpb.Restored // nil if no restore was committed
+	formatLevel       uint32
+	clusterID         []byte
+	incarnation       uint64
+	settings          *fsmpb.Settings
+	settingsRevision  uint64
+	lastRevision      uint64 // last revision given to any record
+	policyRevision    uint64
+	quotaRevision     uint64
+	sealState         *fsmpb.SealState
+	dedupResultFloor  uint64 // floor of the results; see trimDedupWindow
+	dedupRefusalFloor uint64
+	dedupWindowBytes  uint64
+	sizeBytes         uint64
+	restoreDrills     []*fsmpb.Drill  // drills of the archive, oldest first
+	lastRestore       *fsmpb.Restored // nil if no restore was committed
 }
 
 // state is the working copy of Apply, from which publish makes the next view.

@@ -36,16 +36,16 @@ func quotaSize(q *fsmpb.Quota) uint64 { return quotaOverhead + uint64(len(q.Toke
 func (v *View) Quotas() []*Quota { return v.quotas.Items() }
 
 // MaxQuotaUsage returns the highest used part of any limit: 1 for a quota that is full.
-func (v *View) MaxQuotaUsage() (part float64) {
+func (v *View) MaxQuotaUsage() (fraction float64) {
 	for _, q := range v.Quotas() {
 		if q.MaxBytes > 0 {
-			part = max(part, float64(q.UsedBytes)/float64(q.MaxBytes))
+			fraction = max(fraction, float64(q.UsedBytes)/float64(q.MaxBytes))
 		}
 		if q.MaxSecrets > 0 {
-			part = max(part, float64(q.UsedSecrets)/float64(q.MaxSecrets))
+			fraction = max(fraction, float64(q.UsedSecrets)/float64(q.MaxSecrets))
 		}
 	}
-	return part
+	return fraction
 }
 
 // quotaLimits returns the quotas without their use.
@@ -161,7 +161,7 @@ func (a *applier) renumberQuotas() {
 }
 
 // updateQuotaUsage updates the quotas for a secret that changes from old to n. Either may be nil.
-func (a *applier) updateQuotaUsage(old, n *secretRecord) {
+func (a *applier) updateQuotaUsage(old, updated *secretRecord) {
 	add := func(r *secretRecord, sign uint64) {
 		if r == nil {
 			return
@@ -172,7 +172,7 @@ func (a *applier) updateQuotaUsage(old, n *secretRecord) {
 		}
 	}
 	add(old, ^uint64(0)) // -1
-	add(n, 1)
+	add(updated, 1)
 }
 
 // firstOpOverQuota returns the number of the first operation that grows a quota beyond a limit, or 0. plans
@@ -284,9 +284,9 @@ func (s *state) recomputeQuotaUsage() {
 }
 
 // hashQuotas hashes all quotas, without their use. The hash of an empty list is zero.
-func (h *recordHasher) hashQuotas(quotas *btree.BTreeG[*Quota]) (none setHash) {
+func (h *recordHasher) hashQuotas(quotas *btree.BTreeG[*Quota]) (hash setHash) {
 	if quotas.Len() == 0 {
-		return none
+		return hash
 	}
 	h.begin(kindQuotas)
 	h.writeUint(uint64(quotas.Len()))

@@ -102,18 +102,18 @@ func metadataOf(s *fsmpb.Secret) *fsmpb.Secret {
 }
 
 // newSecretRecord starts a record with the head of s. The caller adds the versions with addVersion.
-func newSecretRecord(s *fsmpb.Secret, versions int) *secretRecord {
+func newSecretRecord(s *fsmpb.Secret, versionCapacity int) *secretRecord {
 	r := &secretRecord{token: Token(s.Token), sizeBytes: metadataSize(s)}
 	copyMetadata(&r.pb, s)
 	r.pb.Token = r.token[:]
-	r.pb.Versions = make([]*fsmpb.Version, 0, versions)
-	r.valueDigests = make([]valueDigest, 0, versions)
+	r.pb.Versions = make([]*fsmpb.Version, 0, versionCapacity)
+	r.valueDigests = make([]valueDigest, 0, versionCapacity)
 	return r
 }
 
 // cloneWithoutVersions starts the successor of r: the same secret, still without versions.
-func (r *secretRecord) cloneWithoutVersions(versions int) *secretRecord {
-	return newSecretRecord(&r.pb, versions)
+func (r *secretRecord) cloneWithoutVersions(versionCapacity int) *secretRecord {
+	return newSecretRecord(&r.pb, versionCapacity)
 }
 
 func (r *secretRecord) addVersion(v *fsmpb.Version, d valueDigest) {
@@ -122,8 +122,8 @@ func (r *secretRecord) addVersion(v *fsmpb.Version, d valueDigest) {
 	r.sizeBytes += versionSize(v)
 }
 
-// updateLiveRange recomputes current and oldest: the highest and the lowest live version.
-func (r *secretRecord) updateLiveRange() {
+// updateLiveVersionRange recomputes current and oldest: the highest and the lowest live version.
+func (r *secretRecord) updateLiveVersionRange() {
 	r.pb.Current, r.pb.Oldest = 0, 0
 	for _, v := range r.pb.Versions {
 		if v.Deleted == 0 {

@@ -19,7 +19,7 @@ import (
 // Restore wraps it.
 var ErrCorruptSnapshot = errors.New("corrupt state snapshot")
 
-func corruptError(why string) error { return fmt.Errorf("%w: %s", ErrCorruptSnapshot, why) }
+func corruptError(reason string) error { return fmt.Errorf("%w: %s", ErrCorruptSnapshot, reason) }
 
 // Restore replaces the whole state by a snapshot. r must hold the snapshot and nothing else.
 // Restore checks everything before it replaces anything, so after an error the machine is
@@ -100,7 +100,7 @@ func (r *snapshotRestorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 	}
 	r.index, r.term, r.formatLevel = h.Index, h.Term, h.Level
 	r.settingsRevision, r.lastRevision, r.policyRevision = h.SettingsRevision, h.Revision, h.PolicyRevision
-	r.windowFloor, r.refusalFloor, r.lastRestore = h.WindowFloor, h.RefusalFloor, h.Restored
+	r.dedupResultFloor, r.dedupRefusalFloor, r.lastRestore = h.WindowFloor, h.RefusalFloor, h.Restored
 	r.loader.maxRevision, r.loader.policyRevision = h.Revision, h.PolicyRevision
 	if max(h.WindowFloor, h.RefusalFloor) > h.Index || h.SettingsRevision > h.Revision ||
 		h.PolicyRevision > h.Revision {
@@ -128,7 +128,7 @@ func (r *snapshotRestorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 	if h.Seal.RecoveryIndex > h.Index {
 		return corruptError("bad record of recovery shares in the header")
 	}
-	if h.Restored != nil && (h.Restored.Index > h.Index || !isValidRestored(h.Restored)) {
+	if h.Restored != nil && (h.Restored.Index > h.Index || !isValidRestoreSummary(h.Restored)) {
 		return corruptError("bad last restore in the header")
 	}
 	r.sizeBytes = sealStateSize(h.Seal) + restoreDrillsSize(h.Drills)
@@ -201,16 +201,16 @@ func (r *snapshotRestorer) loadRecord(rec *fsmpb.SnapshotRecord) string {
 		r.recordCounts.Policies++
 		return r.loader.addPolicy(x.Policy)
 	case *fsmpb.SnapshotRecord_Anchor:
-		return r.loadAnchor(x.Anchor)
+		return r.loadAuditAnchor(x.Anchor)
 	case *fsmpb.SnapshotRecord_Window:
-		return r.loadWindowEntry(x.Window)
+		return r.loadDedupEntry(x.Window)
 	case *fsmpb.SnapshotRecord_Staging:
 		return r.loadStagingArea(x.Staging)
 	}
 	return ""
 }
 
-func (r *snapshotRestorer) loadAnchor(a *fsmpb.Anchor) string {
+func (r *snapshotRestorer) loadAuditAnchor(a *fsmpb.Anchor) string {
 	if hasUnknownFields(a) || a.Index == 0 || a.Index > r.index {
 		return "bad anchor"
 	}
@@ -227,7 +227,7 @@ func (r *snapshotRestorer) loadAnchor(a *fsmpb.Anchor) string {
 	return ""
 }
 
-func (r *snapshotRestorer) loadWindowEntry(w *fsmpb.WindowEntry) string {
+func (r *snapshotRestorer) loadDedupEntry(w *fsmpb.WindowEntry) string {
 	if hasUnknownFields(w) || len(w.Id) != 16 || len(w.Request) > 32 {
 		return "bad write-id result"
 	}
@@ -237,15 +237,15 @@ func (r *snapshotRestorer) loadWindowEntry(w *fsmpb.WindowEntry) string {
 	if bad := checkRefusal(w.Refusal); w.Refusal != nil && (bad != "" || w.Revision != 0 || len(w.Operations) > 0) {
 		return "a refusal with a result"
 	}
-	e := newWindowEntry(&fsmpb.WriteID{Id: w.Id, Index: w.Index, Request: w.Request}, w.Applied)
+	e := newDedupEntry(&fsmpb.WriteID{Id: w.Id, Index: w.Index, Request: w.Request}, w.Applied)
 	e.revision, e.refusal = w.Revision, w.Refusal
 	e.setResults(w.Operations)
 	if _, twice := r.dedupWindow.byID[e.writeID]; twice {
 		return "two results of one write id"
 	}
-	after, line := r.windowFloor, r.dedupWindow.entries
+	after, line := r.dedupResultFloor, r.dedupWindow.entries
 	if e.refusal != nil {
-		after, line = r.refusalFloor, r.dedupWindow.refusals
+		after, line = r.dedupRefusalFloor, r.dedupWindow.refusals
 	} else if len(r.dedupWindow.refusals) > 0 {
 		return "a result after the refusals"
 	}
@@ -255,9 +255,9 @@ func (r *snapshotRestorer) loadWindowEntry(w *fsmpb.WindowEntry) string {
 	if e.appliedIndex < after || e.appliedIndex > r.index || e.writeIDIndex >= e.appliedIndex {
 		return "write-id results out of order"
 	}
-	floors := [2]uint64{r.windowFloor, r.refusalFloor}
-	r.addToWindow(r.hasher, e)
-	if floors != [2]uint64{r.windowFloor, r.refusalFloor} {
+	floors := [2]uint64{r.dedupResultFloor, r.dedupRefusalFloor}
+	r.addToDedupWindow(r.hasher, e)
+	if floors != [2]uint64{r.dedupResultFloor, r.dedupRefusalFloor} {
 		return "more write-id results than the settings allow"
 	}
 	r.recordCounts.Window++
@@ -304,7 +304,7 @@ func (r *snapshotRestorer) closeLoader() string {
 		return ""
 	}
 	r.stagedRestore = &stagedRestore{
-		beginIndex:       r.stagingArea.Begun,
+		beginCommand:     r.stagingArea.Begun,
 		nextSequence:     r.stagingArea.Next,
 		hasPartialSecret: r.stagingArea.Partial,
 		recordLoader:     *l,
@@ -404,7 +404,7 @@ func (s *snapshotReader) readLength() (uint64, error) {
 		}
 		n |= uint64(b&0x7f) << shift
 		if b < 0x80 {
-			if n > maxSnapshotRecord {
+			if n > maxSnapshotRecordBytes {
 				break
 			}
 			return n, nil

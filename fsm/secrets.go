@@ -24,14 +24,14 @@ func failedPlan(code fsmpb.Code, reason string) opPlan {
 }
 
 // sizeChange returns the bytes that the plan adds to the state and the bytes that it removes.
-func (p *opPlan) sizeChange() (more, less uint64) {
+func (p *opPlan) sizeChange() (addedBytes, freedBytes uint64) {
 	if p.newRecord != nil {
-		more = p.newRecord.sizeBytes
+		addedBytes = p.newRecord.sizeBytes
 	}
 	if p.oldRecord != nil {
-		less = p.oldRecord.sizeBytes
+		freedBytes = p.oldRecord.sizeBytes
 	}
-	return more, less
+	return addedBytes, freedBytes
 }
 
 // applyTransaction applies all of its operations or none. They name different secrets, so it plans each
@@ -122,11 +122,11 @@ func (a *applier) planOperation(o *fsmpb.Operation) opPlan {
 	case fsmpb.Operation_PUT:
 		p = a.planPut(old, o)
 	case fsmpb.Operation_DELETE:
-		p = a.planVersions(old, o.Versions, deleteChange)
+		p = a.planVersionChange(old, o.Versions, deleteChange)
 	case fsmpb.Operation_UNDELETE:
-		p = a.planVersions(old, o.Versions, undeleteChange(o.Expires))
+		p = a.planVersionChange(old, o.Versions, undeleteChange(o.Expires))
 	case fsmpb.Operation_DESTROY:
-		p = a.planVersions(old, o.Versions, destroyChange)
+		p = a.planVersionChange(old, o.Versions, destroyChange)
 	case fsmpb.Operation_PURGE:
 		p = a.planPurge(old)
 	case fsmpb.Operation_CONFIGURE:
@@ -306,17 +306,17 @@ func nonZeroTime(now int64) int64 {
 	return now
 }
 
-// planVersions deletes, undeletes or destroys versions of a secret.
-func (a *applier) planVersions(old *secretRecord, numbers []uint64, c versionChange) opPlan {
-	if len(numbers) == 0 {
-		numbers = c.defaultVersions(&old.pb)
+// planVersionChange deletes, undeletes or destroys versions of a secret.
+func (a *applier) planVersionChange(old *secretRecord, versionNumbers []uint64, c versionChange) opPlan {
+	if len(versionNumbers) == 0 {
+		versionNumbers = c.defaultVersions(&old.pb)
 	}
-	for i, v := range numbers {
+	for i, v := range versionNumbers {
 		if v == 0 {
-			numbers[i] = old.pb.Current // 0 if there is none, which matches no version
+			versionNumbers[i] = old.pb.Current // 0 if there is none, which matches no version
 		}
 	}
-	slices.Sort(numbers)
+	slices.Sort(versionNumbers)
 
 	n := old.cloneWithoutVersions(len(old.pb.Versions))
 	n.pb.Updated = a.commandTime
@@ -324,7 +324,7 @@ func (a *applier) planVersions(old *secretRecord, numbers []uint64, c versionCha
 	r := &fsmpb.OperationResult{}
 	for i, v := range old.pb.Versions {
 		value := old.valueDigests[i]
-		if _, meant := slices.BinarySearch(numbers, v.Version); meant {
+		if _, meant := slices.BinarySearch(versionNumbers, v.Version); meant {
 			if changed := c.change(v, a.commandTime); changed != nil {
 				gain = gain.minus(a.hasher.hashVersion(old.token, v, value))
 				if changed.Destroyed {
@@ -344,6 +344,6 @@ func (a *applier) planVersions(old *secretRecord, numbers []uint64, c versionCha
 	default: // nothing changed, which is not an error
 		return opPlan{result: r}
 	}
-	n.updateLiveRange()
+	n.updateLiveVersionRange()
 	return opPlan{oldRecord: old, newRecord: n, hashDelta: gain, result: r}
 }

@@ -9,27 +9,27 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 )
 
-// ErrCannotSeed reports that no cluster can begin again from the state or from the given seal.
-var ErrCannotSeed = errors.New("this state cannot be used to start a new cluster")
+// ErrCannotStartCluster reports that no cluster can begin again from the state or from the given seal.
+var ErrCannotStartCluster = errors.New("the restored state cannot be used to start a new cluster")
 
-// PrepareSeed turns a state from an archive into one that a new cluster can begin from, and publishes it
+// PrepareForNewIncarnation turns a state from an archive into one that a new cluster can begin from, and publishes it
 // with a StateReplaced delta. Secrets and policies stay as they are, and so does their data hash.
 //
-// PrepareSeed removes what belongs to the previous cluster: a staged restore, the audit anchors, and the
+// PrepareForNewIncarnation removes what belongs to the previous cluster: a staged restore, the audit anchors, and the
 // results of write ids. So an id of the previous cluster is refused, not mistaken for a new one.
 //
 // The seal must have the newest keyring that exists, and incarnation is the one that this keyring
 // was encrypted for. The new seal is not sealed by an operator and has no pending share set. Only
-// the goroutine of Apply may call PrepareSeed.
-func (m *Machine) PrepareSeed(seal *fsmpb.SealState, incarnation uint64) error {
+// the goroutine of Apply may call PrepareForNewIncarnation.
+func (m *Machine) PrepareForNewIncarnation(seal *fsmpb.SealState, incarnation uint64) error {
 	s := m.state
 	if len(s.clusterID) == 0 || seal.GetCommitted() == nil || incarnation < s.incarnation {
 		return fmt.Errorf(
 			"%w: the cluster was never bootstrapped or initialized, or the keyring is older than the state",
-			ErrCannotSeed)
+			ErrCannotStartCluster)
 	}
 	if bad := checkSealState(seal); bad != "" {
-		return fmt.Errorf("%w: %s", ErrCannotSeed, bad)
+		return fmt.Errorf("%w: %s", ErrCannotStartCluster, bad)
 	}
 	renewed := proto.Clone(seal).(*fsmpb.SealState)
 	renewed.Sealed, renewed.Pending = false, nil
@@ -44,8 +44,8 @@ func (m *Machine) PrepareSeed(seal *fsmpb.SealState, incarnation uint64) error {
 		return true
 	})
 	s.auditAnchors, s.hashes.auditAnchorsHash = newAuditAnchors(), setHash{}
-	s.dedupWindow, s.hashes.dedupWindowHash, s.dedupWindowBytes, s.windowFloor, s.refusalFloor = newDedupWindow(),
-		setHash{}, 0, s.index, 0
+	s.dedupWindow, s.hashes.dedupWindowHash, s.dedupWindowBytes = newDedupWindow(), setHash{}, 0
+	s.dedupResultFloor, s.dedupRefusalFloor = s.index, 0
 	s.lastRestore = nil
 	s.clearStaging()
 	s.dirty.auditAnchorsChanged, s.dirty.sealStateChanged = true, true

@@ -25,7 +25,7 @@ func TestPrepareSeedKeepsDataAndDropsClusterState(t *testing.T) {
 	seal.Keyring, seal.Pending = []byte("another keyring"), seal.Committed
 	// Recovery shares were written after the restored state.
 	seal.RecoveryIndex, seal.RecoveryTime = before.Index()+100, 7
-	if err := m.PrepareSeed(seal, 44); err != nil {
+	if err := m.PrepareForNewIncarnation(seal, 44); err != nil {
 		t.Fatal(err)
 	}
 	v := m.View()
@@ -62,7 +62,8 @@ func mustID(v *fsm.View) []byte {
 
 func TestPrepareSeedRejectsUnusableSeal(t *testing.T) {
 	t.Parallel()
-	if err := fsm.New(fsm.Options{}).PrepareSeed(full(t).View().Seal(), 1); !errors.Is(err, fsm.ErrCannotSeed) {
+	if err := fsm.New(fsm.Options{}).PrepareForNewIncarnation(full(t).View().Seal(), 1); !errors.Is(err,
+		fsm.ErrCannotStartCluster) {
 		t.Errorf("an empty machine: %v", err)
 	}
 	m := full(t)
@@ -73,11 +74,11 @@ func TestPrepareSeedRejectsUnusableSeal(t *testing.T) {
 		"no share set": {Keyring: []byte("k")},
 		"no keyring":   {Committed: good.Committed, Epochs: good.Epochs},
 	} {
-		if err := m.PrepareSeed(seal, incarnation); !errors.Is(err, fsm.ErrCannotSeed) {
+		if err := m.PrepareForNewIncarnation(seal, incarnation); !errors.Is(err, fsm.ErrCannotStartCluster) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
-	if err := m.PrepareSeed(good, incarnation-1); !errors.Is(err, fsm.ErrCannotSeed) {
+	if err := m.PrepareForNewIncarnation(good, incarnation-1); !errors.Is(err, fsm.ErrCannotStartCluster) {
 		t.Errorf("a lower incarnation: %v", err)
 	}
 }

@@ -20,8 +20,8 @@ import (
 const (
 	snapshotMagic  = "spike-ha fsm\x00\x01\r\n"
 	snapshotFormat = 1
-	// maxSnapshotRecord bounds the length of a record before Restore has decoded it.
-	maxSnapshotRecord = MaxSecretValue + 64<<10
+	// maxSnapshotRecordBytes bounds the length of a record before Restore has decoded it.
+	maxSnapshotRecordBytes = MaxSecretValue + 64<<10
 )
 
 // WriteSnapshot writes the state of the view, including the write-id window. It starts at once, and
@@ -84,8 +84,8 @@ func (v *View) header() *fsmpb.SnapshotHeader {
 		Revision:         v.lastRevision,
 		PolicyRevision:   v.policyRevision,
 		Seal:             v.sealState,
-		WindowFloor:      v.windowFloor,
-		RefusalFloor:     v.refusalFloor,
+		WindowFloor:      v.dedupResultFloor,
+		RefusalFloor:     v.dedupRefusalFloor,
 		Restored:         v.lastRestore,
 		Drills:           v.restoreDrills,
 		Quotas:           v.quotaLimits(),

@@ -23,21 +23,21 @@ const MaxChunkRecords = 8192
 
 // stagedRestore holds the records that a restore has staged so far.
 type stagedRestore struct {
-	beginIndex       *fsmpb.BeginRestore // never changes
+	beginCommand     *fsmpb.BeginRestore // never changes
 	nextSequence     uint64              // sequence number of the expected chunk
 	hasPartialSecret bool                // the next chunk continues the last secret
 	recordLoader
 }
 
-func newStagedRestore(b *fsmpb.BeginRestore, h *recordHasher, k sharedSecrets) *stagedRestore {
-	s := &stagedRestore{beginIndex: b, nextSequence: 1, recordLoader: newLoader(h, k)}
+func newStagedRestore(b *fsmpb.BeginRestore, h *recordHasher, shared sharedSecrets) *stagedRestore {
+	s := &stagedRestore{beginCommand: b, nextSequence: 1, recordLoader: newLoader(h, shared)}
 	s.maxRevision, s.policyRevision = b.Revision, b.Revision
 	return s
 }
 
 func (s *stagedRestore) clone() *stagedRestore {
 	return &stagedRestore{
-		beginIndex:       s.beginIndex,
+		beginCommand:     s.beginCommand,
 		nextSequence:     s.nextSequence,
 		hasPartialSecret: s.hasPartialSecret,
 		recordLoader:     s.recordLoader.clone(),
@@ -47,15 +47,15 @@ func (s *stagedRestore) clone() *stagedRestore {
 // isComplete reports whether exactly the announced records are staged.
 func (s *stagedRestore) isComplete() bool {
 	data := s.dataHash.bytes()
-	return !s.hasPartialSecret && uint64(s.secrets.len()) == s.beginIndex.Secrets &&
-		s.versionCount == s.beginIndex.Versions &&
-		uint64(s.policies.len()) == s.beginIndex.Policies && bytes.Equal(data[:], s.beginIndex.DataHash)
+	return !s.hasPartialSecret && uint64(s.secrets.len()) == s.beginCommand.Secrets &&
+		s.versionCount == s.beginCommand.Versions &&
+		uint64(s.policies.len()) == s.beginCommand.Policies && bytes.Equal(data[:], s.beginCommand.DataHash)
 }
 
 func (s *stagedRestore) toProto() *fsmpb.StagingArea {
 	data := s.dataHash.bytes()
 	return &fsmpb.StagingArea{
-		Begun:    s.beginIndex,
+		Begun:    s.beginCommand,
 		Next:     s.nextSequence,
 		Partial:  s.hasPartialSecret,
 		Secrets:  uint64(s.secrets.len()),
@@ -65,12 +65,12 @@ func (s *stagedRestore) toProto() *fsmpb.StagingArea {
 	}
 }
 
-func (a *applier) isStaged(id []byte) bool {
-	return a.stagedRestore != nil && bytes.Equal(a.stagedRestore.beginIndex.Id, id)
+func (a *applier) isRestoreStaged(restoreID []byte) bool {
+	return a.stagedRestore != nil && bytes.Equal(a.stagedRestore.beginCommand.Id, restoreID)
 }
 
 func (a *applier) beginRestore(b *fsmpb.BeginRestore) *fsmpb.Result {
-	if !a.isStaged(b.Id) {
+	if !a.isRestoreStaged(b.Id) {
 		a.stagedRestore = newStagedRestore(b, a.hasher, sharedSecrets{a.secrets})
 		a.dirty.stagedRestoreChanged = true
 	}
@@ -80,7 +80,7 @@ func (a *applier) beginRestore(b *fsmpb.BeginRestore) *fsmpb.Result {
 // restoreChunk works on a copy. So a chunk that it refuses halfway changes nothing.
 func (a *applier) restoreChunk(c *fsmpb.RestoreChunk) *fsmpb.Result {
 	switch {
-	case !a.isStaged(c.Id):
+	case !a.isRestoreStaged(c.Id):
 		return failureResult(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
 	case c.Sequence < a.stagedRestore.nextSequence:
 		return &fsmpb.Result{Code: fsmpb.Code_OK}
@@ -121,8 +121,8 @@ func (s *stagedRestore) addChunk(c *fsmpb.RestoreChunk) string {
 			return bad
 		}
 	}
-	if uint64(s.secrets.len()) > s.beginIndex.Secrets || s.versionCount > s.beginIndex.Versions ||
-		uint64(s.policies.len()) > s.beginIndex.Policies {
+	if uint64(s.secrets.len()) > s.beginCommand.Secrets || s.versionCount > s.beginCommand.Versions ||
+		uint64(s.policies.len()) > s.beginCommand.Policies {
 		return "more records than were announced"
 	}
 	s.hasPartialSecret = c.Partial
@@ -136,9 +136,9 @@ func (s *stagedRestore) addChunk(c *fsmpb.RestoreChunk) string {
 func (a *applier) commitRestore(c *fsmpb.CommitRestore) *fsmpb.Result {
 	s := a.stagedRestore
 	switch {
-	case !a.isStaged(c.Id):
+	case !a.isRestoreStaged(c.Id):
 		return failureResult(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
-	case !s.isComplete() || !bytes.Equal(c.DataHash, s.beginIndex.DataHash):
+	case !s.isComplete() || !bytes.Equal(c.DataHash, s.beginCommand.DataHash):
 		return failureResult(fsmpb.Code_INVALID, "what is staged is not what was announced")
 	}
 	if why := a.keyringConflict(c.Keyring); why != "" {
@@ -159,10 +159,10 @@ func (a *applier) commitRestore(c *fsmpb.CommitRestore) *fsmpb.Result {
 	a.secrets, a.policies, a.hashes.dataHash, a.sizeBytes = s.secrets, s.policies, s.dataHash, size
 	a.dirty.secretsChanged, a.dirty.policiesChanged = true, true
 	// The revision is now above every revision in either state, so every earlier decision is stale.
-	a.lastRevision = max(a.lastRevision, s.beginIndex.Revision)
+	a.lastRevision = max(a.lastRevision, s.beginCommand.Revision)
 	a.policyRevision = a.nextRevision()
 	a.renumberQuotas()
-	a.lastRestore = &fsmpb.Restored{Id: c.Id, Request: s.beginIndex.Request, Index: a.index}
+	a.lastRestore = &fsmpb.Restored{Id: c.Id, Request: s.beginCommand.Request, Index: a.index}
 	a.clearStaging()
 	a.changes.stateReplaced = true
 	return a.updateSealState(func(s *fsmpb.SealState) {
@@ -171,7 +171,7 @@ func (a *applier) commitRestore(c *fsmpb.CommitRestore) *fsmpb.Result {
 }
 
 func (a *applier) abandonRestore(c *fsmpb.AbandonRestore) *fsmpb.Result {
-	if !a.isStaged(c.Id) {
+	if !a.isRestoreStaged(c.Id) {
 		return failureResult(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
 	}
 	a.clearStaging()
@@ -183,8 +183,8 @@ func (s *state) clearStaging() {
 	s.dirty.stagedRestoreChanged = true
 }
 
-// scanChunk counts the records of a chunk before anything is allocated for them.
-func scanChunk(b []byte) string {
+// scanRestoreChunk counts the records of a chunk before anything is allocated for them.
+func scanRestoreChunk(b []byte) string {
 	count := 0
 	for rest := b; len(rest) > 0; {
 		num, typ, n := protowire.ConsumeField(rest)
@@ -236,7 +236,7 @@ func checkBeginRestore(b *fsmpb.BeginRestore) string {
 	return ""
 }
 
-func checkChunk(c *fsmpb.RestoreChunk) string {
+func checkRestoreChunk(c *fsmpb.RestoreChunk) string {
 	switch {
 	case hasUnknownFields(c):
 		return "unknown field"
@@ -258,6 +258,6 @@ func checkCommitRestore(c *fsmpb.CommitRestore) string {
 	return checkReplaceKeyring(c.Keyring)
 }
 
-func isValidRestored(r *fsmpb.Restored) bool {
+func isValidRestoreSummary(r *fsmpb.Restored) bool {
 	return !hasUnknownFields(r) && isID(r.GetId()) && isID(r.GetRequest())
 }

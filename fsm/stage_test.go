@@ -295,7 +295,7 @@ func TestPrepareSeedDropsStagedRestore(t *testing.T) {
 	want(t, do(t, m, beginRestore(1, from.View())), fsmpb.Code_OK)
 	want(t, do(t, m, chunks(1, from.View(), 700)[0]), fsmpb.Code_OK)
 	_, incarnation := m.View().Cluster()
-	if err := m.PrepareSeed(m.View().Seal(), incarnation); err != nil {
+	if err := m.PrepareForNewIncarnation(m.View().Seal(), incarnation); err != nil {
 		t.Fatal(err)
 	}
 	if _, ok := m.View().StagedRestore(); ok {

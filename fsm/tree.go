@@ -24,15 +24,15 @@ import (
 // An item is the record and the first eight bytes of its token. Tokens are keyed hashes, so the
 // prefix nearly always decides a comparison, and a look-up reads only the record that it finds. The
 // nodes are small and cheap to copy: an entry of many random tokens copies about one leaf for each.
-type recordTree[R tokenRecord] struct{ bt *btree.BTreeG[treeItem[R]] }
+type recordTree[R keyedRecord] struct{ bt *btree.BTreeG[treeItem[R]] }
 
-// tokenRecord is a record that has a token.
-type tokenRecord interface {
+// keyedRecord is a record that has a token.
+type keyedRecord interface {
 	comparable
 	key() *Token
 }
 
-type treeItem[R tokenRecord] struct {
+type treeItem[R keyedRecord] struct {
 	tokenPrefix uint64
 	// The zero record sorts before all others with its prefix, so it marks where a look-up starts.
 	record R
@@ -42,7 +42,7 @@ type treeItem[R tokenRecord] struct {
 // an entry of 256 commands copies more of the inner nodes. Of 8, 16 and 32, this was the fastest.
 const btreeDegree = 32
 
-func newTree[R tokenRecord]() recordTree[R] {
+func newTree[R keyedRecord]() recordTree[R] {
 	return recordTree[R]{btree.NewBTreeGOptions(func(a, b treeItem[R]) bool {
 		if a.tokenPrefix != b.tokenPrefix {
 			return a.tokenPrefix < b.tokenPrefix

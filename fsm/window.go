@@ -21,12 +21,12 @@ type dedupEntry struct {
 	refusal          *fsmpb.Refusal // nil if the change was made
 }
 
-func newWindowEntry(w *fsmpb.WriteID, applied uint64) *dedupEntry {
+func newDedupEntry(w *fsmpb.WriteID, appliedIndex uint64) *dedupEntry {
 	e := &dedupEntry{
 		writeID:      [16]byte(w.Id),
 		writeIDIndex: w.Index,
 		requestLen:   uint8(len(w.Request)),
-		appliedIndex: applied,
+		appliedIndex: appliedIndex,
 	}
 	copy(e.request[:], w.Request)
 	return e
@@ -88,8 +88,8 @@ type dedupWindow struct {
 	byID map[[16]byte]*dedupEntry
 }
 
-// maxRefusals bounds the stored refusals to about 8 MiB.
-const maxRefusals = 1 << 15
+// maxDedupRefusals bounds the stored refusals to about 8 MiB.
+const maxDedupRefusals = 1 << 15
 
 func newDedupWindow() dedupWindow { return dedupWindow{byID: map[[16]byte]*dedupEntry{}} }
 
@@ -105,10 +105,10 @@ func clipEntries(entries []*dedupEntry) []*dedupEntry { return entries[:len(entr
 //   - nil, if no command with this id was applied.
 //
 // after is the index in the write id. No result of the id is older.
-func (v *View) ReplayedResult(id [16]byte, request []byte, after uint64) *fsmpb.Result {
+func (v *View) ReplayedResult(writeID [16]byte, request []byte, afterIndex uint64) *fsmpb.Result {
 	for _, entries := range [][]*dedupEntry{v.dedupRefusals, v.dedupResults} {
-		for i := len(entries) - 1; i >= 0 && entries[i].appliedIndex > after; i-- {
-			if e := entries[i]; e.writeID == id {
+		for i := len(entries) - 1; i >= 0 && entries[i].appliedIndex > afterIndex; i-- {
+			if e := entries[i]; e.writeID == writeID {
 				if !bytes.Equal(e.requestBytes(), request) {
 					return &fsmpb.Result{Code: fsmpb.Code_WRITE_ID_REUSED, Index: v.index}
 				}
@@ -116,7 +116,7 @@ func (v *View) ReplayedResult(id [16]byte, request []byte, after uint64) *fsmpb.
 			}
 		}
 	}
-	if after < v.dedupFloor() {
+	if afterIndex < v.dedupFloor() {
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED, Index: v.index}
 	}
 	return nil
@@ -124,10 +124,10 @@ func (v *View) ReplayedResult(id [16]byte, request []byte, after uint64) *fsmpb.
 
 // dedupFloor returns an index. The window may have dropped the results and refusals of write ids with a
 // lower index.
-func (s *stateHeader) dedupFloor() uint64 { return max(s.windowFloor, s.refusalFloor) }
+func (s *stateHeader) dedupFloor() uint64 { return max(s.dedupResultFloor, s.dedupRefusalFloor) }
 
-// addToWindow adds a result or a refusal to the window.
-func (s *state) addToWindow(h *recordHasher, e *dedupEntry) {
+// addToDedupWindow adds a result or a refusal to the window.
+func (s *state) addToDedupWindow(h *recordHasher, e *dedupEntry) {
 	w := &s.dedupWindow
 	w.byID[e.writeID] = e
 	s.hashes.dedupWindowHash = s.hashes.dedupWindowHash.plus(h.hashDedupEntry(e))
@@ -137,12 +137,12 @@ func (s *state) addToWindow(h *recordHasher, e *dedupEntry) {
 		s.trimDedupWindow(h)
 		return
 	}
-	if w.refusals = append(w.refusals, e); len(w.refusals) > maxRefusals {
+	if w.refusals = append(w.refusals, e); len(w.refusals) > maxDedupRefusals {
 		oldest := w.refusals[0]
 		w.refusals = w.refusals[1:]
 		delete(w.byID, oldest.writeID)
 		s.hashes.dedupWindowHash = s.hashes.dedupWindowHash.minus(h.hashDedupEntry(oldest))
-		s.refusalFloor = oldest.appliedIndex // see trimDedupWindow
+		s.dedupRefusalFloor = oldest.appliedIndex // see trimDedupWindow
 	}
 }
 
@@ -163,6 +163,6 @@ func (s *state) trimDedupWindow(h *recordHasher) {
 		delete(w.byID, e.writeID)
 		s.dedupWindowBytes -= e.size()
 		s.hashes.dedupWindowHash = s.hashes.dedupWindowHash.minus(h.hashDedupEntry(e))
-		s.windowFloor = e.appliedIndex
+		s.dedupResultFloor = e.appliedIndex
 	}
 }

@@ -124,7 +124,7 @@ func (s *Seal) WithArchivedKeys(st State) (*Seal, State, error) {
 		return nil, st, ErrStaleState
 	}
 	st.Keyring, st.Epochs = keyring, epochs
-	fresh, err := newKeySet(k.copyRoot(), st, s.cfg.maxEncryptions)
+	fresh, err := newKeySet(k.copyRootKey(), st, s.cfg.maxEncryptions)
 	if err != nil {
 		return nil, st, err
 	}

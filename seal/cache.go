@@ -11,8 +11,8 @@ type boundedCache[K comparable, V any] struct {
 	entries map[K]V
 }
 
-func newCache[K comparable, V any](most int) *boundedCache[K, V] {
-	return &boundedCache[K, V]{capacity: most, entries: make(map[K]V)}
+func newCache[K comparable, V any](capacity int) *boundedCache[K, V] {
+	return &boundedCache[K, V]{capacity: capacity, entries: make(map[K]V)}
 }
 
 func (c *boundedCache[K, V]) get(key K) (value V, ok bool) {

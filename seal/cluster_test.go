@@ -440,7 +440,7 @@ func TestCollector(t *testing.T) {
 				want = seal.ErrWrongShare
 			case 2:
 				index = rapid.SampledFrom([]int{0, -1, 7, 1 << 40}).Draw(t, "index")
-				want = seal.ErrShareIndex
+				want = seal.ErrInvalidShareIndex
 			case 3:
 				share = pending[i].Bytes
 				want = seal.ErrForeignShare

@@ -41,10 +41,10 @@ var (
 	ErrThrottled = errors.New("seal: the Keeper is rate limiting this identity; retry in a moment")
 
 	// Errors of shares that people enter.
-	ErrWrongShare     = errors.New("seal: the share does not match the given share index")
-	ErrDuplicateShare = errors.New("seal: the share with this index was already submitted")
-	ErrForeignShare   = errors.New("seal: this share belongs to another share set")
-	ErrShareIndex     = errors.New("seal: invalid share index")
+	ErrWrongShare        = errors.New("seal: the share does not match the given share index")
+	ErrDuplicateShare    = errors.New("seal: the share with this index was already submitted")
+	ErrForeignShare      = errors.New("seal: this share belongs to another share set")
+	ErrInvalidShareIndex = errors.New("seal: invalid share index")
 )
 
 // NotEnoughSharesError reports that too few good shares were found. Reports has the fault of each Keeper.
@@ -57,20 +57,20 @@ func (e *NotEnoughSharesError) Error() string {
 	return fmt.Sprintf("seal: %d of %d shares needed to unseal were found (%s); "+
 		"bring Keepers that have their shares back, or give recovery shares: "+
 		"'spikectl operator restore FILE --identity KEY'",
-		e.GoodShares, e.NeededShares, DescribeFaults(e.Reports))
+		e.GoodShares, e.NeededShares, DescribeKeeperFaults(e.Reports))
 }
 
-// PlacementError names the Keepers that did not take their share. Nothing was committed; the caller
+// SharePlacementError names the Keepers that did not take their share. Nothing was committed; the caller
 // may run the same again.
-type PlacementError struct{ Reports []KeeperReport }
+type SharePlacementError struct{ Reports []KeeperReport }
 
-func (e *PlacementError) Error() string {
+func (e *SharePlacementError) Error() string {
 	return fmt.Sprintf("seal: not every Keeper accepted its share (%s); nothing is committed: "+
-		"fix those Keepers and run the command again", DescribeFaults(e.Reports))
+		"fix those Keepers and run the command again", DescribeKeeperFaults(e.Reports))
 }
 
-// DescribeFaults lists the Keepers that are not good, grouped by fault.
-func DescribeFaults(reports []KeeperReport) string {
+// DescribeKeeperFaults lists the Keepers that are not good, grouped by fault.
+func DescribeKeeperFaults(reports []KeeperReport) string {
 	var faults []string
 	names := map[string][]string{}
 	for _, r := range reports {

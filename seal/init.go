@@ -38,12 +38,12 @@ type SplitOptions struct {
 // ErrAlreadyInitialized.
 //
 // Of two concurrent calls at most one commits, and the other gets ErrSuperseded. Further errors:
-// *PlacementError, ErrInvalidShareSet.
+// *SharePlacementError, ErrInvalidShareSet.
 func (s *Seal) Initialize(ctx context.Context, ledger Ledger, split SplitOptions) error {
 	ticket := s.lockGeneration()
 	st, err := ledger.State(ctx)
 	if err != nil {
-		return fmt.Errorf("seal: reading the state before initialization: %w", err)
+		return fmt.Errorf("seal: failed to read the cluster state before initialization: %w", err)
 	}
 	if st.Committed != nil {
 		s.ActivateShares(ctx, st, split.Keepers)
@@ -97,7 +97,7 @@ func (s *Seal) checkKeepersUnused(ctx context.Context, cluster ClusterRef, keepe
 		taken = taken || r.Health == HealthForeign
 	}
 	if taken {
-		return &PlacementError{Reports: reports}
+		return &SharePlacementError{Reports: reports}
 	}
 	return nil
 }
@@ -145,18 +145,18 @@ type shareSetProposal struct {
 
 // newShareSetProposal draws a root key and splits it. The caller destroys the parts; commitShareSet takes over the
 // root key.
-func newShareSetProposal(id [16]byte, cluster ClusterRef, how SplitOptions) (*shareSetProposal, error) {
+func newShareSetProposal(id [16]byte, cluster ClusterRef, split SplitOptions) (*shareSetProposal, error) {
 	p := &shareSetProposal{
 		rootKey:  newRootKey(),
-		shareSet: ShareSet{ID: id, Shares: how.ShareCount, Threshold: how.Threshold},
+		shareSet: ShareSet{ID: id, Shares: split.ShareCount, Threshold: split.Threshold},
 		cluster:  cluster,
-		keepers:  how.Keepers,
+		keepers:  split.Keepers,
 	}
 	var err error
-	if p.shares, err = splitRootKey(p.rootKey.Bytes(), id, how.ShareCount, how.Threshold); err == nil {
+	if p.shares, err = splitRootKey(p.rootKey.Bytes(), id, split.ShareCount, split.Threshold); err == nil {
 		for i, part := range p.shares {
 			p.shareSet.Fingerprints = append(p.shareSet.Fingerprints, shareFingerprint(id, i+1, part.Bytes()))
-			p.shareSet.Keepers = append(p.shareSet.Keepers, how.Keepers[i].Name())
+			p.shareSet.Keepers = append(p.shareSet.Keepers, split.Keepers[i].Name())
 		}
 		err = p.shareSet.Validate()
 	}
@@ -186,7 +186,7 @@ func (s *Seal) commitShareSet(
 	}()
 	failpoint.Hit(failpoint.BeforeShareSetBegin)
 	if err := ledger.BeginShareSet(ctx, p.shareSet, p.supersededSetID, p.sealGeneration); err != nil {
-		return nil, fmt.Errorf("seal: recording the share set in the Raft log: %w", err)
+		return nil, fmt.Errorf("seal: failed to record the root key's share set in the Raft log: %w", err)
 	}
 	failpoint.Hit(failpoint.AfterShareSetBegin)
 	if err := s.placeAllShares(ctx, p); err != nil {
@@ -237,7 +237,7 @@ func (s *Seal) commitShareSet(
 	if readErr == nil && now.Committed != nil && now.Committed.ID == p.shareSet.ID {
 		return k, nil
 	}
-	return k, fmt.Errorf("seal: committing the share set of the new root key: %w", errors.Join(err, readErr))
+	return k, fmt.Errorf("seal: failed to commit the share set of the new root key: %w", errors.Join(err, readErr))
 }
 
 // placeAllShares gives every Keeper its share and has each one prove it.
@@ -249,40 +249,40 @@ func (s *Seal) placeAllShares(ctx context.Context, p *shareSetProposal) error {
 	})
 	for _, r := range reports {
 		if r.Health != HealthGood {
-			return &PlacementError{Reports: reports}
+			return &SharePlacementError{Reports: reports}
 		}
 	}
 	return nil
 }
 
-func placeShare(ctx context.Context, k Keeper, slot ShareRef, share []byte) KeeperReport {
-	if err := k.PlaceShare(ctx, slot, share); err != nil {
-		return failureReport(k.Name(), slot.Index, err)
+func placeShare(ctx context.Context, k Keeper, ref ShareRef, share []byte) KeeperReport {
+	if err := k.PlaceShare(ctx, ref, share); err != nil {
+		return failureReport(k.Name(), ref.Index, err)
 	}
-	held, err := verifyHoldsShare(ctx, k, slot, share)
+	held, err := verifyHoldsShare(ctx, k, ref, share)
 	switch {
 	case err != nil:
-		return failureReport(k.Name(), slot.Index, err)
+		return failureReport(k.Name(), ref.Index, err)
 	case !held:
 		return KeeperReport{
 			Name:   k.Name(),
-			Index:  slot.Index,
+			Index:  ref.Index,
 			Health: HealthWrongShare,
 			Detail: "the Keeper cannot prove that it stored the share",
 		}
 	}
-	return KeeperReport{Name: k.Name(), Index: slot.Index, Health: HealthGood}
+	return KeeperReport{Name: k.Name(), Index: ref.Index, Health: HealthGood}
 }
 
 // verifyHoldsShare asks the Keeper to prove that it has the share, and reports whether the proof is right.
-func verifyHoldsShare(ctx context.Context, k Keeper, slot ShareRef, share []byte) (bool, error) {
+func verifyHoldsShare(ctx context.Context, k Keeper, ref ShareRef, share []byte) (bool, error) {
 	var nonce [32]byte
 	rand.Read(nonce[:])
-	proof, err := k.ProveShare(ctx, slot, nonce)
+	proof, err := k.ProveShare(ctx, ref, nonce)
 	if err != nil {
 		return false, err
 	}
-	want := Proof(share, slot, k.Name(), nonce)
+	want := ShareProof(share, ref, k.Name(), nonce)
 	return subtle.ConstantTimeCompare(proof[:], want[:]) == 1, nil
 }
 

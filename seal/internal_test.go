@@ -317,7 +317,7 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	token, oldKey, _ := s.Token("k", "n")
+	token, oldKey, _ := s.LookupToken("k", "n")
 
 	next := newKeyring(time.Now())
 	for i, r := range ring.Rings {
@@ -348,11 +348,11 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 	if id, err := s.CurrentEpochID(PurposeData); err != nil || !bytes.Equal(id, RecordEpoch(fresh)) {
 		t.Fatal(id, err)
 	}
-	newToken, newKey, _ := s.Token("k", "n")
+	newToken, newKey, _ := s.LookupToken("k", "n")
 	if newToken == token || bytes.Equal(newKey, oldKey) {
 		t.Fatal("the new path key is not used")
 	}
-	if back, err := s.TokenWithKey(oldKey, "k", "n"); err != nil || back != token {
+	if back, err := s.LookupTokenWithKey(oldKey, "k", "n"); err != nil || back != token {
 		t.Fatal("the old path key is lost", err)
 	}
 }
@@ -560,7 +560,7 @@ func TestPreviousKeysStayBriefly(t *testing.T) {
 	if _, err := s.Decrypt(PurposeData, AAD{}, old); err != nil {
 		t.Fatal(err)
 	}
-	second.releasePrevious()
+	second.releasePreviousKeys()
 	if _, err := s.Decrypt(PurposeData, AAD{}, old); !errors.Is(err, ErrDecrypt) || first.rootKey.Bytes() != nil {
 		t.Fatal("the previous keys are still there: ", err)
 	}

@@ -72,28 +72,29 @@ func currentEpochs(ring *sealpb.Keyring) []Epoch {
 	return out
 }
 
-func keyringContext(c ClusterRef, set [16]byte) [][]byte {
-	return [][]byte{c.ID[:], binary.BigEndian.AppendUint64(nil, c.Incarnation), set[:]}
+func keyringContext(c ClusterRef, shareSetID [16]byte) [][]byte {
+	return [][]byte{c.ID[:], binary.BigEndian.AppendUint64(nil, c.Incarnation), shareSetID[:]}
 }
 
-func keyringCipher(root []byte, c ClusterRef, set [16]byte) (cipher.AEAD, error) {
-	key, err := hkdf.Key(sha256.New, root, nil, kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(c, set)...),
+func keyringCipher(root []byte, c ClusterRef, shareSetID [16]byte) (cipher.AEAD, error) {
+	key, err := hkdf.Key(sha256.New, root, nil,
+		kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(c, shareSetID)...),
 		keySize)
 	if err != nil {
-		return nil, fmt.Errorf("seal: deriving the keyring key: %w", err)
+		return nil, fmt.Errorf("seal: failed to derive the key that encrypts the keyring: %w", err)
 	}
 	defer locked.Wipe(key)
 	return newGCM(key)
 }
 
 // sealKeyring encrypts a keyring for the ledger.
-func sealKeyring(root []byte, c ClusterRef, set [16]byte, ring *sealpb.Keyring) (sealed []byte, err error) {
-	erase.Do(func() { sealed, err = sealKeyringUnerased(root, c, set, ring) })
+func sealKeyring(root []byte, c ClusterRef, shareSetID [16]byte, ring *sealpb.Keyring) (sealed []byte, err error) {
+	erase.Do(func() { sealed, err = sealKeyringUnerased(root, c, shareSetID, ring) })
 	return slices.Clone(sealed), err
 }
 
-func sealKeyringUnerased(root []byte, c ClusterRef, set [16]byte, ring *sealpb.Keyring) ([]byte, error) {
-	aead, err := keyringCipher(root, c, set)
+func sealKeyringUnerased(root []byte, c ClusterRef, shareSetID [16]byte, ring *sealpb.Keyring) ([]byte, error) {
+	aead, err := keyringCipher(root, c, shareSetID)
 	if err != nil {
 		return nil, err
 	}
@@ -102,28 +103,28 @@ func sealKeyringUnerased(root []byte, c ClusterRef, set [16]byte, ring *sealpb.K
 		return nil, err
 	}
 	defer locked.Wipe(plain)
-	aad := kdfLabel("spike-ha/seal/1/keyring", keyringContext(c, set)...)
+	aad := kdfLabel("spike-ha/seal/1/keyring", keyringContext(c, shareSetID)...)
 	return aead.Seal([]byte{keyringFormat}, nil, plain, []byte(aad)), nil
 }
 
 // openKeyring decrypts the result of sealKeyring. Every error wraps ErrKeyringDecrypt.
-func openKeyring(root []byte, c ClusterRef, set [16]byte, sealed []byte) (ring *sealpb.Keyring, err error) {
-	erase.Do(func() { ring, err = openKeyringUnerased(root, c, set, sealed) })
+func openKeyring(root []byte, c ClusterRef, shareSetID [16]byte, sealed []byte) (ring *sealpb.Keyring, err error) {
+	erase.Do(func() { ring, err = openKeyringUnerased(root, c, shareSetID, sealed) })
 	return ring, err
 }
 
-func openKeyringUnerased(root []byte, c ClusterRef, set [16]byte, sealed []byte) (*sealpb.Keyring, error) {
+func openKeyringUnerased(root []byte, c ClusterRef, shareSetID [16]byte, sealed []byte) (*sealpb.Keyring, error) {
 	switch {
 	case len(sealed) < keyringOverhead || len(sealed) > maxKeyringBytes:
 		return nil, fmt.Errorf("%w: invalid keyring size of %d bytes", ErrKeyringDecrypt, len(sealed))
 	case sealed[0] != keyringFormat:
 		return nil, fmt.Errorf("%w: keyring format %d is unknown to this version", ErrKeyringDecrypt, sealed[0])
 	}
-	aead, err := keyringCipher(root, c, set)
+	aead, err := keyringCipher(root, c, shareSetID)
 	if err != nil {
 		return nil, err
 	}
-	aad := kdfLabel("spike-ha/seal/1/keyring", keyringContext(c, set)...)
+	aad := kdfLabel("spike-ha/seal/1/keyring", keyringContext(c, shareSetID)...)
 	plain, err := aead.Open(nil, nil, sealed[1:], []byte(aad))
 	if err != nil {
 		return nil, ErrKeyringDecrypt
@@ -138,7 +139,7 @@ func encodeKeyring(ring *sealpb.Keyring) ([]byte, error) {
 	}
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(ring)
 	if err != nil {
-		return nil, fmt.Errorf("seal: encoding the keyring: %w", err)
+		return nil, fmt.Errorf("seal: failed to encode the keyring: %w", err)
 	}
 	return b, nil
 }

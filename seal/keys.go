@@ -97,14 +97,14 @@ type epochCipher struct {
 
 // macUses is the use of the MACs of each purpose.
 var macUses = map[KeyPurpose]string{
-	PurposePath:      macUseToken,
-	PurposeAuditPath: useAuditPath,
+	PurposePath:      macUseLookupToken,
+	PurposeAuditPath: macUseAuditPath,
 	PurposeTokenMAC:  macUseFingerprint,
-	PurposeArchive:   useArchiveName,
+	PurposeArchive:   macUseArchiveName,
 }
 
 // newKeySet opens the keyring of st with root, and takes over root. The caller gets one reference.
-func newKeySet(root *locked.Buffer, st State, limit uint64) (*keySet, error) {
+func newKeySet(root *locked.Buffer, st State, maxEncryptionsPerKey uint64) (*keySet, error) {
 	ring, err := openKeyring(root.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
 	if err != nil {
 		root.Destroy()
@@ -117,7 +117,7 @@ func newKeySet(root *locked.Buffer, st State, limit uint64) (*keySet, error) {
 		keyringSum:         [32]byte(sha256Sum(st.Keyring)),
 		hasInheritedEpochs: len(ring.GetInheritedFrom()) > 0,
 		rootKey:            root,
-		maxEncryptions:     limit,
+		maxEncryptions:     maxEncryptionsPerKey,
 		epochs:             make(map[epochID]*keyEpoch),
 		currentEpochs:      make(map[KeyPurpose]*keyEpoch),
 		macs:               make(map[macKey]*macPool),
@@ -170,7 +170,7 @@ func (k *keySet) loadKeyring(ring *sealpb.Keyring) error {
 				derived, err := hkdf.Key(sha256.New, ep.key, nil,
 					kdfLabel("spike-ha/seal/1/mac-key", []byte(use), ep.id[:]), keySize)
 				if err != nil {
-					return fmt.Errorf("seal: deriving a MAC key: %w", err)
+					return fmt.Errorf("seal: failed to derive a MAC key: %w", err)
 				}
 				k.macs[macKey{ep.id, use}] = newMACPool(store(derived))
 				locked.Wipe(derived)
@@ -180,8 +180,8 @@ func (k *keySet) loadKeyring(ring *sealpb.Keyring) error {
 	return nil
 }
 
-// copyRoot returns a copy of the root key in a new buffer.
-func (k *keySet) copyRoot() *locked.Buffer {
+// copyRootKey returns a copy of the root key in a new buffer.
+func (k *keySet) copyRootKey() *locked.Buffer {
 	root := locked.New(len(k.rootKey.Bytes()))
 	// Copies through registers, which Do clears.
 	erase.Do(func() { copy(root.Bytes(), k.rootKey.Bytes()) })
@@ -206,7 +206,7 @@ func (k *keySet) release() {
 	if k.refCount.Add(-1) != 0 {
 		return
 	}
-	k.releasePrevious()
+	k.releasePreviousKeys()
 	k.rootKey.Destroy()
 	k.keyMemory.Destroy()
 	k.proofKeyCache.keys.Destroy()
@@ -215,8 +215,8 @@ func (k *keySet) release() {
 	erase.ScheduleGC() // ciphers, MACs and names are on the heap
 }
 
-// releasePrevious releases the previous keys.
-func (k *keySet) releasePrevious() {
+// releasePreviousKeys releases the previous keys.
+func (k *keySet) releasePreviousKeys() {
 	if p := k.previousKeys.Swap(nil); p != nil {
 		p.release()
 	}
@@ -229,7 +229,7 @@ func (e *keyEpoch) deriveCipher(process processID) (aead cipher.AEAD, err error)
 		key, err = hkdf.Key(sha256.New, e.key, nil,
 			kdfLabel("spike-ha/seal/1/record-key", []byte(e.purpose), e.id[:], process[:]), keySize)
 		if err != nil {
-			err = fmt.Errorf("seal: deriving a record key: %w", err)
+			err = fmt.Errorf("seal: failed to derive a record encryption key: %w", err)
 			return
 		}
 		aead, err = newGCM(key)

@@ -109,7 +109,7 @@ func (l *ledger) AbandonShareSet(_ context.Context, id [16]byte) error {
 }
 
 func (l *ledger) ReplaceKeyring(
-	_ context.Context, id [16]byte, was, keyring []byte, epochs []seal.Epoch, generation uint64,
+	_ context.Context, id [16]byte, oldKeyring, keyring []byte, epochs []seal.Epoch, generation uint64,
 ) error {
 	if err := run(l.beforeCommit); err != nil {
 		return err
@@ -122,7 +122,7 @@ func (l *ledger) ReplaceKeyring(
 	case l.state.Pending != nil:
 		l.mu.Unlock()
 		return seal.ErrShareSetPending
-	case l.state.Committed == nil || l.state.Committed.ID != id || !bytes.Equal(l.state.Keyring, was):
+	case l.state.Committed == nil || l.state.Committed.ID != id || !bytes.Equal(l.state.Keyring, oldKeyring):
 		l.mu.Unlock()
 		return seal.ErrSuperseded
 	}
@@ -216,7 +216,7 @@ func (k *memKeeper) share(ctx context.Context, s seal.ShareRef) ([]byte, error) 
 	return nil, seal.ErrNoShare
 }
 
-func (k *memKeeper) ActivateShare(ctx context.Context, c seal.ClusterRef, set [16]byte, _ uint64) error {
+func (k *memKeeper) ActivateShare(ctx context.Context, c seal.ClusterRef, shareSetID [16]byte, _ uint64) error {
 	if err := k.enter(ctx); err != nil {
 		return err
 	}
@@ -224,13 +224,13 @@ func (k *memKeeper) ActivateShare(ctx context.Context, c seal.ClusterRef, set [1
 	if k.settleErr != nil {
 		return k.settleErr
 	}
-	k.settled = append(k.settled, set)
+	k.settled = append(k.settled, shareSetID)
 	holds := false
 	for s := range k.shares {
-		holds = holds || s.Set == set && s.Cluster == c
+		holds = holds || s.Set == shareSetID && s.Cluster == c
 	}
 	for s := range k.shares {
-		if holds && s.Set != set {
+		if holds && s.Set != shareSetID {
 			delete(k.shares, s)
 		}
 	}
@@ -245,7 +245,7 @@ func (k *memKeeper) ProveShare(ctx context.Context, s seal.ShareRef, nonce [32]b
 	if err != nil {
 		return proof, err
 	}
-	return seal.Proof(share, s, k.name, nonce), nil
+	return seal.ShareProof(share, s, k.name, nonce), nil
 }
 
 func (k *memKeeper) ListShares(ctx context.Context) (slots []seal.ShareRef, err error) {

@@ -16,22 +16,22 @@ import (
 
 // Uses of the MAC keys. They are part of the key derivation.
 const (
-	macUseToken       = "token"
-	useAuditPath      = "audit-path"
+	macUseLookupToken = "token"
+	macUseAuditPath   = "audit-path"
 	macUseFingerprint = "fingerprint"
-	useArchiveName    = "archive-name"
+	macUseArchiveName = "archive-name"
 )
 
-// Token returns the name under which the state machine stores a record. It is a MAC of kind and
+// LookupToken returns the name under which the state machine stores a record. It is a MAC of kind and
 // name under the newest path key, so the state machine does not learn the name. keyID is the id of
 // that key. Tokens of different kinds never collide. Errors: ErrSealed, ErrTooLarge.
-func (s *Seal) Token(kind, name string) (token [32]byte, keyID []byte, err error) {
+func (s *Seal) LookupToken(kind, name string) (token [32]byte, keyID []byte, err error) {
 	return s.mac(PurposePath, nil, []byte(kind), []byte(name))
 }
 
-// TokenWithKey is Token under an older path key. Errors: as Token, and ErrNoKeyForPurpose if the keyring
+// LookupTokenWithKey is Token under an older path key. Errors: as Token, and ErrNoKeyForPurpose if the keyring
 // lacks that key.
-func (s *Seal) TokenWithKey(keyID []byte, kind, name string) (token [32]byte, err error) {
+func (s *Seal) LookupTokenWithKey(keyID []byte, kind, name string) (token [32]byte, err error) {
 	if len(keyID) != epochIDSize {
 		return token, fmt.Errorf("%w: the id of the path-hashing key has an invalid length of %d bytes",
 			ErrNoKeyForPurpose, len(keyID))

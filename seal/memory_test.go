@@ -184,7 +184,7 @@ func (c *childProcess) keep(from io.Reader, to io.Writer) {
 		case 'v':
 			var nonce [32]byte
 			io.ReadFull(from, nonce[:])
-			proof := seal.Proof(c.shares[set][index], seal.ShareRef{
+			proof := seal.ShareProof(c.shares[set][index], seal.ShareRef{
 				Cluster: newLedger().state.Cluster,
 				Set:     set,
 				Index:   index,
@@ -482,7 +482,7 @@ func useOnce(s *seal.Seal, i int) error {
 	if _, err := s.DecryptDetached(nonce[:], ciphertext); err != nil {
 		return err
 	}
-	if _, _, err := s.Token("secret", "a/path"); err != nil {
+	if _, _, err := s.LookupToken("secret", "a/path"); err != nil {
 		return err
 	}
 	if _, err := s.HashPath("a/path"); err != nil {

@@ -24,13 +24,13 @@ import (
 // Keeper's name. So a proof answers one question to one Keeper only.
 const macUseProof = "spike-ha/seal/1/share-proof"
 
-// Proof returns the answer to a challenge: HMAC-SHA-256 under HKDF-SHA-256(share) over nonce, slot
+// ShareProof returns the answer to a challenge: HMAC-SHA-256 under HKDF-SHA-256(share) over nonce, slot
 // and the Keeper's name.
-func Proof(share []byte, slot ShareRef, keeper string, nonce [32]byte) (proof [32]byte) {
+func ShareProof(share []byte, ref ShareRef, keeper string, nonce [32]byte) (proof [32]byte) {
 	erase.Do(func() {
 		key := proofKey(share)
 		defer locked.Wipe(key)
-		proof = computeProof(key, slot, keeper, nonce)
+		proof = computeProof(key, ref, keeper, nonce)
 	})
 	return proof
 }
@@ -43,12 +43,12 @@ func proofKey(share []byte) []byte {
 	return key
 }
 
-func computeProof(key []byte, slot ShareRef, keeper string, nonce [32]byte) (proof [32]byte) {
+func computeProof(key []byte, ref ShareRef, keeper string, nonce [32]byte) (proof [32]byte) {
 	h := hmac.New(sha256.New, key)
 	h.Write(
-		[]byte(kdfLabel(macUseProof, nonce[:], slot.Cluster.ID[:],
-			binary.BigEndian.AppendUint64(nil, slot.Cluster.Incarnation),
-			slot.Set[:], binary.BigEndian.AppendUint32(nil, uint32(slot.Index)), []byte(keeper))))
+		[]byte(kdfLabel(macUseProof, nonce[:], ref.Cluster.ID[:],
+			binary.BigEndian.AppendUint64(nil, ref.Cluster.Incarnation),
+			ref.Set[:], binary.BigEndian.AppendUint32(nil, uint32(ref.Index)), []byte(keeper))))
 	h.Sum(proof[:0])
 	return proof
 }
@@ -129,50 +129,51 @@ func (s *Seal) computeShares(st State) ([]*locked.Buffer, error) {
 }
 
 // challengeKeeper asks one Keeper to prove its share.
-func challengeKeeper(ctx context.Context, st State, a shareHolder, proofs []byte) KeeperReport {
-	if a.keeper == nil {
-		return noAddressReport(a)
+func challengeKeeper(ctx context.Context, st State, holder shareHolder, shareProofKeys []byte) KeeperReport {
+	if holder.keeper == nil {
+		return noAddressReport(holder)
 	}
 	var nonce [32]byte
 	rand.Read(nonce[:])
-	slot := ShareRef{st.Cluster, st.Committed.ID, a.shareIndex}
-	proof, err := a.keeper.ProveShare(ctx, slot, nonce)
+	slot := ShareRef{st.Cluster, st.Committed.ID, holder.shareIndex}
+	proof, err := holder.keeper.ProveShare(ctx, slot, nonce)
 	if err != nil {
-		return failureReport(a.name, a.shareIndex, err)
+		return failureReport(holder.name, holder.shareIndex, err)
 	}
 	var want [32]byte
 	erase.Do(func() {
-		want = computeProof(proofs[(a.shareIndex-1)*keySize:a.shareIndex*keySize], slot, a.name, nonce)
+		want = computeProof(shareProofKeys[(holder.shareIndex-1)*keySize:holder.shareIndex*keySize], slot, holder.name,
+			nonce)
 	})
 	if subtle.ConstantTimeCompare(proof[:], want[:]) != 1 {
 		return KeeperReport{
-			Name:   a.name,
-			Index:  a.shareIndex,
+			Name:   holder.name,
+			Index:  holder.shareIndex,
 			Health: HealthWrongShare,
 			Detail: "the Keeper's proof does not match its share",
 		}
 	}
-	return KeeperReport{Name: a.name, Index: a.shareIndex, Health: HealthGood}
+	return KeeperReport{Name: holder.name, Index: holder.shareIndex, Health: HealthGood}
 }
 
 // listKeeperShares asks one Keeper which shares it holds. A sealed process cannot learn more without fetching
 // the share.
-func listKeeperShares(ctx context.Context, st State, a shareHolder) KeeperReport {
-	if a.keeper == nil {
-		return noAddressReport(a)
+func listKeeperShares(ctx context.Context, st State, holder shareHolder) KeeperReport {
+	if holder.keeper == nil {
+		return noAddressReport(holder)
 	}
-	slots, err := a.keeper.ListShares(ctx)
+	slots, err := holder.keeper.ListShares(ctx)
 	if err != nil {
-		return failureReport(a.name, a.shareIndex, err)
+		return failureReport(holder.name, holder.shareIndex, err)
 	}
 	r := KeeperReport{
-		Name:   a.name,
-		Index:  a.shareIndex,
+		Name:   holder.name,
+		Index:  holder.shareIndex,
 		Health: HealthUnverified,
 		Detail: "the Keeper reports that it holds its share; only an unsealed peer can verify that",
 	}
 	switch {
-	case slices.Contains(slots, ShareRef{st.Cluster, st.Committed.ID, a.shareIndex}):
+	case slices.Contains(slots, ShareRef{st.Cluster, st.Committed.ID, holder.shareIndex}):
 	case len(slots) == 0:
 		r.Health, r.Detail = HealthEmpty, ErrNoShare.Error()
 	case slices.ContainsFunc(slots, func(s ShareRef) bool { return s.Cluster.ID != st.Cluster.ID }):
@@ -183,10 +184,10 @@ func listKeeperShares(ctx context.Context, st State, a shareHolder) KeeperReport
 	return r
 }
 
-func noAddressReport(a shareHolder) KeeperReport {
+func noAddressReport(holder shareHolder) KeeperReport {
 	return KeeperReport{
-		Name:   a.name,
-		Index:  a.shareIndex,
+		Name:   holder.name,
+		Index:  holder.shareIndex,
 		Health: HealthUnreachable,
 		Detail: "no address is configured for this Keeper",
 	}

@@ -87,8 +87,8 @@ func TestProofMatchesOneChallenge(t *testing.T) {
 		}
 		share, nonce, name := bytesOf(32,
 			"share"), [32]byte(bytesOf(32, "nonce")), rapid.StringMatching(`[a-z0-9-]{0,12}`).Draw(t, "name")
-		right := seal.Proof(share, slot, name, nonce)
-		if right != seal.Proof(share, slot, name, nonce) {
+		right := seal.ShareProof(share, slot, name, nonce)
+		if right != seal.ShareProof(share, slot, name, nonce) {
 			t.Fatal("two answers to one question")
 		}
 		if bytes.Equal(right[:], share) {
@@ -115,7 +115,7 @@ func TestProofMatchesOneChallenge(t *testing.T) {
 		} {
 			s, b, n, k := slot, share, nonce, name
 			other(&s, &b, &n, &k)
-			if seal.Proof(b, s, k, n) == right {
+			if seal.ShareProof(b, s, k, n) == right {
 				t.Fatalf("another %s has the same proof", what)
 			}
 		}
@@ -153,7 +153,7 @@ func TestLyingKeepers(t *testing.T) {
 		},
 		"in another's name": func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 			share, err := w.keepers[0].FetchShare(ctx, s)
-			return seal.Proof(share, s, "keeper-9", nonce), err
+			return seal.ShareProof(share, s, "keeper-9", nonce), err
 		},
 		"nothing":   func(context.Context, seal.ShareRef, [32]byte) ([32]byte, error) { return [32]byte{}, nil },
 		"the nonce": func(_ context.Context, _ seal.ShareRef, nonce [32]byte) ([32]byte, error) { return nonce, nil },
@@ -167,7 +167,7 @@ func TestLyingKeepers(t *testing.T) {
 			}
 		}
 		reports, err := w.first.InspectKeepers(t.Context(), st, ks)
-		if err != nil || reports[0].Health != seal.HealthWrongShare || seal.CountHealthy(reports) != 4 {
+		if err != nil || reports[0].Health != seal.HealthWrongShare || seal.CountHealthyKeepers(reports) != 4 {
 			t.Errorf("%s: %+v, %v", name, reports, err)
 		}
 	}

@@ -158,13 +158,13 @@ func appendField(b, f []byte) []byte {
 	return append(b, f...)
 }
 
-func checkSizes(a AAD, plaintext int) error {
-	if plaintext > MaxPlaintext {
+func checkSizes(a AAD, plaintextLen int) error {
+	if plaintextLen > MaxPlaintext {
 		return fmt.Errorf("%w: %d bytes of plaintext; at most %d fit into one encrypted record",
-			ErrTooLarge, plaintext, MaxPlaintext)
+			ErrTooLarge, plaintextLen, MaxPlaintext)
 	}
 	if len(a.Kind) > maxNameLen || len(a.Token) > maxNameLen {
-		return fmt.Errorf("%w: the record's kind or token in the associated data has more than %d bytes",
+		return fmt.Errorf("%w: cannot encrypt the record: its type name or lookup key exceeds %d bytes",
 			ErrTooLarge, maxNameLen)
 	}
 	return nil

@@ -52,8 +52,8 @@ func (s *Seal) RecoveryShares(st State) ([]RecoveryShare, error) {
 
 // ShareFingerprint returns the fingerprint of a share that the cluster stores. It identifies the
 // right share and reveals nothing about it.
-func ShareFingerprint(set [16]byte, index int, share []byte) [32]byte {
-	return shareFingerprint(set, index, share)
+func ShareFingerprint(shareSetID [16]byte, index int, share []byte) [32]byte {
+	return shareFingerprint(shareSetID, index, share)
 }
 
 // CollectProgress is the progress of a ShareCollector.
@@ -80,7 +80,7 @@ func NewShareCollector() *ShareCollector {
 }
 
 // Add stores a copy of a share. The CollectProgress is valid with every error except the first two.
-// Errors: ErrNotInitialized, ErrInvalidShareSet, ErrShareIndex, ErrWrongShare, ErrForeignShare (the share
+// Errors: ErrNotInitialized, ErrInvalidShareSet, ErrInvalidShareIndex, ErrWrongShare, ErrForeignShare (the share
 // is of the pending set), ErrDuplicateShare (the ShareCollector already has that index, and keeps it).
 func (c *ShareCollector) Add(st State, index int, share []byte) (CollectProgress, error) {
 	if st.Committed == nil {
@@ -98,8 +98,8 @@ func (c *ShareCollector) Add(st State, index int, share []byte) (CollectProgress
 	}
 	switch {
 	case index < 1 || index > set.Shares:
-		return c.progress(set), fmt.Errorf("%w: got %d, but the shares are numbered 1 to %d",
-			ErrShareIndex, index, set.Shares)
+		return c.progress(set), fmt.Errorf("%w: got share index %d, but the shares are numbered 1 to %d",
+			ErrInvalidShareIndex, index, set.Shares)
 	case !set.matchesShare(index, share):
 		return c.progress(set), rejectedShareError(st, index, share)
 	case c.shares[index] != nil:
@@ -122,7 +122,8 @@ func rejectedShareError(st State, index int, share []byte) error {
 		}
 	}
 	return fmt.Errorf(
-		"%w: index %d; check that the share was copied completely and belongs to this cluster's current share set",
+		"%w: index %d; check that the recovery share was copied completely and belongs to this cluster's current "+
+			"share set",
 		ErrWrongShare, index)
 }
 

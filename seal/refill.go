@@ -116,8 +116,8 @@ func (h KeeperHealth) NeedsRefill() bool {
 	return h == HealthEmpty || h == HealthWrongShare || h == HealthStale || h == HealthRefusing
 }
 
-// CountHealthy returns the number of good Keepers.
-func CountHealthy(reports []KeeperReport) (good int) {
+// CountHealthyKeepers returns the number of good Keepers.
+func CountHealthyKeepers(reports []KeeperReport) (good int) {
 	for _, r := range reports {
 		if r.Health == HealthGood {
 			good++
@@ -129,7 +129,7 @@ func CountHealthy(reports []KeeperReport) (good int) {
 // inspectKeepers calls look for all Keepers of the set concurrently. It returns their reports in the order
 // of the indexes.
 func (s *Seal) inspectKeepers(
-	ctx context.Context, st State, keepers []Keeper, look func(context.Context, shareHolder) KeeperReport,
+	ctx context.Context, st State, keepers []Keeper, inspect func(context.Context, shareHolder) KeeperReport,
 ) []KeeperReport {
 	shareholders, strangers := matchKeepers(st.Committed, keepers)
 	reports := make([]KeeperReport, len(shareholders))
@@ -137,6 +137,6 @@ func (s *Seal) inspectKeepers(
 	for i, a := range shareholders {
 		ask[i] = a.keeper
 	}
-	s.forEachKeeper(ctx, ask, func(ctx context.Context, i int, _ Keeper) { reports[i] = look(ctx, shareholders[i]) })
+	s.forEachKeeper(ctx, ask, func(ctx context.Context, i int, _ Keeper) { reports[i] = inspect(ctx, shareholders[i]) })
 	return append(reports, strangers...)
 }

@@ -220,7 +220,7 @@ func TestFaultsOfKeepersAreGrouped(t *testing.T) {
 	for i, want := range []string{
 		"no Keeper is at fault", "b is empty", "b is empty; c is wrong: why", "b, d are empty; c is wrong: why",
 	} {
-		if got := seal.DescribeFaults(reports[:i+1]); got != want {
+		if got := seal.DescribeKeeperFaults(reports[:i+1]); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}

@@ -35,13 +35,13 @@ type RekeyOptions struct {
 //
 // Errors: ErrNotInitialized, ErrOperatorSealed (also if an operator sealed during the rekey),
 // ErrSealed and ErrStaleState (this process does not have the keys of the committed set),
-// ErrInvalidShareSet, *PlacementError, ErrSuperseded (another rekey won), ErrRekeyRolledBack. Any other error
+// ErrInvalidShareSet, *SharePlacementError, ErrSuperseded (another rekey won), ErrRekeyRolledBack. Any other error
 // leaves the outcome unknown: repeat the call with the same id.
 func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 	ticket := s.lockGeneration()
 	st, err := ledger.State(ctx)
 	if err != nil {
-		return fmt.Errorf("seal: reading the state before a rekey: %w", err)
+		return fmt.Errorf("seal: failed to read the cluster state before a rekey: %w", err)
 	}
 	if err := checkUnsealable(st); err != nil {
 		return err
@@ -49,7 +49,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 	if err := r.validate(); err != nil {
 		return err
 	}
-	if isAttempt(st.Committed.ID, r.ID) {
+	if isRekeyAttempt(st.Committed.ID, r.ID) {
 		return s.finishRekey(ctx, st, r)
 	}
 	old, err := s.acquireKeys()
@@ -61,7 +61,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 		return ErrStaleState
 	}
 	cluster := ClusterRef{st.Cluster.ID, max(st.Cluster.Incarnation, r.Incarnation)}
-	p, err := newShareSetProposal(attemptID(r.ID), cluster, r.SplitOptions)
+	p, err := newShareSetProposal(newRekeyAttemptID(r.ID), cluster, r.SplitOptions)
 	if err != nil {
 		return err
 	}
@@ -73,7 +73,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 		now, err := ledger.State(ctx)
 		switch {
 		case err != nil:
-			return nil, fmt.Errorf("seal: reading the keyring for a rekey: %w", err)
+			return nil, fmt.Errorf("seal: failed to read the keyring for a rekey: %w", err)
 		case now.Committed == nil || now.Committed.ID != p.supersededSetID || now.Pending == nil ||
 			now.Pending.ID != p.shareSet.ID:
 			return nil, ErrSuperseded
@@ -127,7 +127,7 @@ func (s *Seal) rollBackRekey(
 	if err != nil {
 		now, readErr := ledger.State(ctx)
 		switch {
-		case readErr == nil && now.Committed != nil && isAttempt(now.Committed.ID, r.ID):
+		case readErr == nil && now.Committed != nil && isRekeyAttempt(now.Committed.ID, r.ID):
 			// The commit of this or another attempt reached the log after all.
 			return s.finishRekey(ctx, now, r)
 		case readErr == nil && errors.Is(err, ErrSuperseded): // the set can no longer be committed
@@ -137,7 +137,7 @@ func (s *Seal) rollBackRekey(
 			return cause
 		}
 	}
-	var placement *PlacementError
+	var placement *SharePlacementError
 	for _, definite := range []error{ErrSuperseded, ErrOperatorSealed, ErrKeyringDecrypt, ErrTooLarge} {
 		if errors.Is(cause, definite) {
 			return cause
@@ -153,10 +153,10 @@ func (s *Seal) rollBackRekey(
 // CancelPendingShareSet abandons the pending share set, if there is one, and returns its id. It needs no key. The
 // error is ErrSuperseded if the set was committed or replaced in the meantime. Any other error
 // leaves the outcome unknown.
-func CancelPendingShareSet(ctx context.Context, ledger Ledger) (set [16]byte, err error) {
+func CancelPendingShareSet(ctx context.Context, ledger Ledger) (shareSetID [16]byte, err error) {
 	st, err := ledger.State(ctx)
 	if err != nil || st.Pending == nil {
-		return set, err
+		return shareSetID, err
 	}
 	return st.Pending.ID, ledger.AbandonShareSet(ctx, st.Pending.ID)
 }
@@ -165,18 +165,20 @@ func CancelPendingShareSet(ctx context.Context, ledger Ledger) (set [16]byte, er
 // attempts shared an id, the commit of the first could be mistaken for that of the second. So the
 // id begins with a mark of the request, and ends with random bytes for the attempt.
 
-func attemptID(request [16]byte) [16]byte {
+func newRekeyAttemptID(requestID [16]byte) [16]byte {
 	id := newID()
-	copy(id[:], requestIDPrefix(request))
+	copy(id[:], requestIDPrefix(requestID))
 	return id
 }
 
 // IsRekeyCommitted reports whether the rekey with this id is the last one that was committed.
-func IsRekeyCommitted(st State, request [16]byte) bool {
-	return st.Committed != nil && isAttempt(st.Committed.ID, request)
+func IsRekeyCommitted(st State, requestID [16]byte) bool {
+	return st.Committed != nil && isRekeyAttempt(st.Committed.ID, requestID)
 }
 
-func isAttempt(set, request [16]byte) bool { return slices.Equal(set[:8], requestIDPrefix(request)) }
+func isRekeyAttempt(shareSetID, requestID [16]byte) bool {
+	return slices.Equal(shareSetID[:8], requestIDPrefix(requestID))
+}
 
 func requestIDPrefix(request [16]byte) []byte {
 	h := sha256.Sum256([]byte(kdfLabel("spike-ha/seal/1/rekey-request", request[:])))
@@ -196,10 +198,10 @@ func (s *Seal) HasInheritedKeys() bool {
 }
 
 // ShareSetInUse returns the id of the set whose root key is in use; ok is false while sealed.
-func (s *Seal) ShareSetInUse() (set [16]byte, ok bool) {
+func (s *Seal) ShareSetInUse() (shareSetID [16]byte, ok bool) {
 	k, err := s.acquireKeys()
 	if err != nil {
-		return set, false
+		return shareSetID, false
 	}
 	defer k.release()
 	return k.shareSet.ID, true

@@ -284,7 +284,7 @@ func TestRekeyRefuses(t *testing.T) {
 	refused("a Keeper twice", seal.ErrInvalidShareSet, strict, rekeying(1, keepers{ks[0], ks[1], ks[1]}, 3, 2))
 	refused("threshold 1, unasked", seal.ErrInvalidShareSet, strict, rekeying(1, ks, 3, 1))
 	refused("sealed", seal.ErrSealed, seal.New(seal.Config{Logger: quiet}), rekeying(1, ks, 3, 2))
-	var placement *seal.PlacementError
+	var placement *seal.SharePlacementError
 	ks[1].fault(faults{placeErr: errCrash})
 	if err := strict.Rekey(ctx, w.ledger, rekeying(1, ks, 3, 2)); !errors.As(err, &placement) ||
 		health(placement.Reports)["keeper-2"] != seal.HealthUnreachable {

@@ -82,8 +82,8 @@ func (s *Seal) ArchiveKeys(ctx context.Context, ledger Ledger, p KeyPurpose, ids
 	})
 }
 
-// errNoChange stops a change of the keyring that would change nothing.
-var errNoChange = errors.New("seal: the keyring needs no change, so nothing is written")
+// errKeyringUnchanged stops a change of the keyring that would change nothing.
+var errKeyringUnchanged = errors.New("seal: the keyring needs no change, so nothing is written")
 
 // PruneKeys permanently deletes the archived keys that were archived before a given time, and returns
 // their number. Data under them can never be decrypted again. So the caller must know that no
@@ -106,12 +106,12 @@ func (s *Seal) PruneKeys(ctx context.Context, ledger Ledger, before time.Time) (
 			}
 		}
 		if pruned == 0 {
-			return errNoChange
+			return errKeyringUnchanged
 		}
 		ring.Archived = kept
 		return nil
 	})
-	if errors.Is(err, errNoChange) {
+	if errors.Is(err, errKeyringUnchanged) {
 		return 0, nil
 	}
 	return pruned, err
@@ -134,7 +134,8 @@ const maxKeyringUpdateAttempts = 8
 
 // errConcurrentUpdate means that the ledger refused a keyring, because the state has changed since it was
 // read.
-var errConcurrentUpdate = errors.New("seal: the state changed during a change of the keyring")
+var errConcurrentUpdate = errors.New(
+	"seal: the keyring update conflicted with a concurrent change of the cluster state")
 
 // updateKeyring edits the keyring and replaces the one in the ledger. If another change comes first, it
 // edits that change's keyring. The leader changes the keyring by itself at any time, so even a
@@ -152,7 +153,7 @@ func (s *Seal) updateKeyring(ctx context.Context, ledger Ledger, edit func(State
 func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(State, *sealpb.Keyring) error) error {
 	st, err := ledger.State(ctx)
 	if err != nil {
-		return fmt.Errorf("seal: reading the state before a change of the keyring: %w", err)
+		return fmt.Errorf("seal: failed to read the cluster state before updating the keyring: %w", err)
 	}
 	if err := checkUnsealable(st); err != nil {
 		return err
@@ -204,7 +205,7 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(S
 	case errors.Is(err, ErrSuperseded), errors.Is(err, ErrShareSetPending), errors.Is(err, ErrOperatorSealed):
 		return errConcurrentUpdate // the next attempt finds a seal or a pending set that is still there
 	}
-	return fmt.Errorf("seal: replacing the keyring: %w", err) // readErr says nothing about the outcome
+	return fmt.Errorf("seal: failed to replace the keyring: %w", err) // readErr says nothing about the outcome
 }
 
 // Epochs lists the keys of the state's keyring by purpose: newest first, archived ones last.

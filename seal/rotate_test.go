@@ -46,7 +46,7 @@ func TestRotateAndArchive(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	token, _, _ := w.first.Token("k", "n")
+	token, _, _ := w.first.LookupToken("k", "n")
 	hashed, _ := other.HashPath("n")
 	if err := w.first.RotateKeys(ctx, w.ledger, seal.RotatablePurposes); err != nil {
 		t.Fatal(err)
@@ -67,7 +67,7 @@ func TestRotateAndArchive(t *testing.T) {
 			}
 		}
 	}
-	if again, _, _ := other.Token("k", "n"); again != token {
+	if again, _, _ := other.LookupToken("k", "n"); again != token {
 		t.Fatal("tokens changed")
 	}
 	if again, err := other.HashPath("n"); err != nil || again == hashed {

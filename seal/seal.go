@@ -95,7 +95,7 @@ func New(cfg Config) *Seal {
 		cfg.previousKeysTTL = defaultPreviousKeysTTL
 	}
 	locked.New(1).Destroy() // reports a refusal now, not with the first key
-	if _, err := locked.FirstFailure(); err != nil {
+	if _, err := locked.FirstMlockFailure(); err != nil {
 		cfg.Logger.Warn("the system refuses to lock memory: keys could reach swap; "+
 			"raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off", "error", err)
 	}
@@ -104,7 +104,7 @@ func New(cfg Config) *Seal {
 
 // MemoryLockError returns the first refusal of the system to lock key bytes in memory, and its time.
 // After a refusal, keys could reach swap. err is nil if there was none.
-func MemoryLockError() (since time.Time, err error) { return locked.FirstFailure() }
+func MemoryLockError() (since time.Time, err error) { return locked.FirstMlockFailure() }
 
 // IsSealed reports whether this process has no keys.
 func (s *Seal) IsSealed() bool { return s.keys.Load() == nil }
@@ -143,16 +143,16 @@ func (s *Seal) lockGeneration() uint64 {
 
 // installKeys makes k the keys in use, unless Lock was called since the ticket was taken. It takes over
 // k in either case. The previous keys stay in memory for a while.
-func (s *Seal) installKeys(k *keySet, ticket uint64) error {
-	return s.installKeysIf(k, ticket, func(*keySet) bool { return true })
+func (s *Seal) installKeys(k *keySet, lockGeneration uint64) error {
+	return s.installKeysIf(k, lockGeneration, func(*keySet) bool { return true })
 }
 
 // installKeysIf is install, but returns ErrStaleState if keys are in use that k may not replace.
-func (s *Seal) installKeysIf(k *keySet, ticket uint64, mayReplace func(inUse *keySet) bool) error {
+func (s *Seal) installKeysIf(k *keySet, lockGeneration uint64, mayReplace func(inUse *keySet) bool) error {
 	s.mu.Lock()
 	old := s.keys.Load()
 	var err error
-	if s.lockCount != ticket {
+	if s.lockCount != lockGeneration {
 		err = ErrSealed
 	} else if old != nil && !mayReplace(old) {
 		err = ErrStaleState
@@ -166,7 +166,7 @@ func (s *Seal) installKeysIf(k *keySet, ticket uint64, mayReplace func(inUse *ke
 	s.keys.Store(k)
 	s.mu.Unlock()
 	if old != nil {
-		time.AfterFunc(s.cfg.previousKeysTTL, k.releasePrevious)
+		time.AfterFunc(s.cfg.previousKeysTTL, k.releasePreviousKeys)
 	}
 	return nil
 }

@@ -38,8 +38,8 @@ func TestInitializeThenUnsealElsewhere(t *testing.T) {
 	if got, err := other.Decrypt(seal.PurposeData, aSecret, sealed); err != nil || string(got) != "hello" {
 		t.Fatalf("%q, %v", got, err)
 	}
-	one, id1, err1 := w.first.Token("secret", "a/b")
-	two, id2, err2 := other.Token("secret", "a/b")
+	one, id1, err1 := w.first.LookupToken("secret", "a/b")
+	two, id2, err2 := other.LookupToken("secret", "a/b")
 	if err1 != nil || err2 != nil || one != two || !bytes.Equal(id1, id2) {
 		t.Fatal("two processes disagree on a token", err1, err2)
 	}
@@ -65,7 +65,7 @@ func TestLockedProcessDoesNothing(t *testing.T) {
 	s.Lock()
 	_, e1 := s.Encrypt(seal.PurposeData, aSecret, nil)
 	_, e2 := s.Decrypt(seal.PurposeData, aSecret, sealed)
-	_, _, e3 := s.Token("secret", "x")
+	_, _, e3 := s.LookupToken("secret", "x")
 	_, e4 := s.CurrentEpochID(seal.PurposeData)
 	_, e5 := s.HashPath("x")
 	_, e6 := s.Fingerprint([]byte("x"))
@@ -202,9 +202,9 @@ func second(_ []byte, err error) error { return err }
 func TestMACsAreSeparate(t *testing.T) {
 	t.Parallel()
 	s := newWorld(t, 1, 1).first
-	a, id, _ := s.Token("secret", "x")
-	b, _, _ := s.Token("policy", "x")
-	c, _, _ := s.Token("secre", "tx")
+	a, id, _ := s.LookupToken("secret", "x")
+	b, _, _ := s.LookupToken("policy", "x")
+	c, _, _ := s.LookupToken("secre", "tx")
 	d, _ := s.Fingerprint([]byte("secret"), []byte("x"))
 	e, _ := s.Fingerprint([]byte("secretx"))
 	f, _ := s.Fingerprint([]byte("secret"), []byte("x"), nil)
@@ -215,10 +215,10 @@ func TestMACsAreSeparate(t *testing.T) {
 		}
 		seen[m] = i
 	}
-	if under, err := s.TokenWithKey(id, "secret", "x"); err != nil || under != a {
+	if under, err := s.LookupTokenWithKey(id, "secret", "x"); err != nil || under != a {
 		t.Errorf("TokenUnder: %v", err)
 	}
-	if _, err := s.TokenWithKey(make([]byte, 8), "secret", "x"); !errors.Is(err, seal.ErrNoKeyForPurpose) {
+	if _, err := s.LookupTokenWithKey(make([]byte, 8), "secret", "x"); !errors.Is(err, seal.ErrNoKeyForPurpose) {
 		t.Errorf("TokenUnder an unknown key: %v", err)
 	}
 	h1, _ := s.HashPath("a/b")
@@ -234,7 +234,7 @@ func TestLimits(t *testing.T) {
 	s := newWorld(t, 1, 1).first
 	long := string(make([]byte, 10_000))
 	_, e1 := s.Encrypt(seal.PurposeData, seal.AAD{Kind: long}, nil)
-	_, _, e2 := s.Token("k", long)
+	_, _, e2 := s.LookupToken("k", long)
 	_, e3 := s.HashPath(long)
 	_, e4 := s.Encrypt(seal.PurposeData, aSecret, make([]byte, seal.MaxPlaintext+1))
 	for i, err := range []error{e1, e2, e3, e4} {
@@ -341,7 +341,7 @@ func TestOperationsReleaseKeys(t *testing.T) {
 	forged.Committed = &set
 	sealed.Sealed = true
 	damaged.Keyring = bytes.Repeat([]byte{1}, 99)
-	_, id, err := s.Token("k", "n")
+	_, id, err := s.LookupToken("k", "n")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -361,10 +361,10 @@ func TestOperationsReleaseKeys(t *testing.T) {
 			_, _ = s.CurrentEpochID("none")
 		},
 		"RetiredEpochs": func(seal.State) { _, _ = s.RetiredEpochs(seal.PurposeData) },
-		"Token":         func(seal.State) { _, _, _ = s.Token("k", "n") },
+		"Token":         func(seal.State) { _, _, _ = s.LookupToken("k", "n") },
 		"TokenUnder": func(seal.State) {
-			_, _ = s.TokenWithKey(id, "k", "n")
-			_, _ = s.TokenWithKey(make([]byte, len(id)), "k", "n")
+			_, _ = s.LookupTokenWithKey(id, "k", "n")
+			_, _ = s.LookupTokenWithKey(make([]byte, len(id)), "k", "n")
 		},
 		"HashPaths": func(seal.State) {
 			_, _ = s.HashPath("a")
@@ -483,7 +483,7 @@ func BenchmarkEncryptDecrypt256(b *testing.B) {
 func BenchmarkToken(b *testing.B) {
 	s := newWorld(b, 1, 1).first
 	for b.Loop() {
-		if _, _, err := s.Token("secret", "tenants/acme/db/creds"); err != nil {
+		if _, _, err := s.LookupToken("secret", "tenants/acme/db/creds"); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -523,7 +523,7 @@ func TestNamesAtTheirLimits(t *testing.T) {
 		errs := map[string]error{}
 		_, errs["kind"] = s.Encrypt(seal.PurposeData, seal.AAD{Kind: name}, nil)
 		_, errs["token"] = s.Encrypt(seal.PurposeData, seal.AAD{Token: []byte(name)}, nil)
-		_, _, errs["Token"] = s.Token(name[:4096], name)
+		_, _, errs["Token"] = s.LookupToken(name[:4096], name)
 		_, errs["HashPath"] = s.HashPath(path)
 		_, errs["HashPaths"] = s.HashPaths(path)
 		for what, err := range errs {
@@ -542,7 +542,7 @@ func TestNamesAtTheirLimits(t *testing.T) {
 		t.Error("more than 64 MiB:", err)
 	}
 	for _, id := range [][]byte{nil, make([]byte, 7)} {
-		if _, err := s.TokenWithKey(id, "k", "n"); !errors.Is(err, seal.ErrNoKeyForPurpose) {
+		if _, err := s.LookupTokenWithKey(id, "k", "n"); !errors.Is(err, seal.ErrNoKeyForPurpose) {
 			t.Errorf("key id %x: %v", id, err)
 		}
 	}

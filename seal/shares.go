@@ -40,27 +40,28 @@ func newRootKey() (root *locked.Buffer) {
 		if err != nil {
 			panic("seal: a P-256 scalar always has a binary form: " + err.Error())
 		}
-		root = locked.Move(b)
+		root = locked.MoveToLockedMemory(b)
 	})
 	return root
 }
 
 // splitRootKey computes shares 1 … n. The result depends only on the arguments. So any unsealed peer can
 // give a Keeper the same share again.
-func splitRootKey(root []byte, set [16]byte, n, t int) (shares []*locked.Buffer, err error) {
-	erase.Do(func() { shares, err = splitRootKeyUnerased(root, set, n, t) })
+func splitRootKey(root []byte, shareSetID [16]byte, shareCount, threshold int) (shares []*locked.Buffer, err error) {
+	erase.Do(func() { shares, err = splitRootKeyUnerased(root, shareSetID, shareCount, threshold) })
 	return shares, err
 }
 
-func splitRootKeyUnerased(root []byte, set [16]byte, n, t int) ([]*locked.Buffer, error) {
-	coefficients := make([]group.Scalar, t)
+func splitRootKeyUnerased(root []byte, shareSetID [16]byte, shareCount, threshold int) ([]*locked.Buffer, error) {
+	coefficients := make([]group.Scalar, threshold)
 	coefficients[0] = group.P256.NewScalar()
 	if err := coefficients[0].UnmarshalBinary(root); err != nil {
 		return nil, fmt.Errorf("seal: the root key is not a P-256 scalar")
 	}
-	for i := 1; i < t; i++ {
+	for i := 1; i < threshold; i++ {
 		stream, err := hkdf.Key(sha256.New, root, nil,
-			kdfLabel("spike-ha/seal/1/share-coefficient", set[:], []byte{byte(t), byte(i)}), coefficientBytes)
+			kdfLabel("spike-ha/seal/1/share-coefficient", shareSetID[:], []byte{byte(threshold), byte(i)}),
+			coefficientBytes)
 		if err != nil {
 			return nil, fmt.Errorf("seal: deriving a share: %w", err)
 		}
@@ -68,13 +69,13 @@ func splitRootKeyUnerased(root []byte, set [16]byte, n, t int) ([]*locked.Buffer
 		locked.Wipe(stream)
 	}
 	p := polynomial.New(coefficients)
-	shares := make([]*locked.Buffer, n)
+	shares := make([]*locked.Buffer, shareCount)
 	for i := range shares {
 		b, err := p.Evaluate(group.P256.NewScalar().SetUint64(uint64(i + 1))).MarshalBinary()
 		if err != nil {
 			return nil, fmt.Errorf("seal: deriving a share: %w", err)
 		}
-		shares[i] = locked.Move(b)
+		shares[i] = locked.MoveToLockedMemory(b)
 	}
 	return shares, nil
 }
@@ -87,8 +88,8 @@ type indexedShare struct {
 
 // combineShares recovers the root key from exactly t points with different indexes. It checks the indexes,
 // because circl panics on equal ones. The threshold of circl is one lower than ours.
-func combineShares(points []indexedShare) (root *locked.Buffer, err error) {
-	erase.Do(func() { root, err = combineSharesUnerased(points) })
+func combineShares(shares []indexedShare) (root *locked.Buffer, err error) {
+	erase.Do(func() { root, err = combineSharesUnerased(shares) })
 	return root, err
 }
 
@@ -97,7 +98,7 @@ func combineSharesUnerased(points []indexedShare) (*locked.Buffer, error) {
 	shares := make([]secretsharing.Share, 0, len(points))
 	for _, p := range points {
 		if p.index < 1 || p.index > MaxShares || seen[p.index] {
-			return nil, fmt.Errorf("%w: index %d", ErrShareIndex, p.index)
+			return nil, fmt.Errorf("%w: index %d", ErrInvalidShareIndex, p.index)
 		}
 		seen[p.index] = true
 		value := group.P256.NewScalar()
@@ -114,22 +115,22 @@ func combineSharesUnerased(points []indexedShare) (*locked.Buffer, error) {
 	}
 	secret, err := secretsharing.Recover(uint(len(shares)-1), shares)
 	if err != nil {
-		return nil, fmt.Errorf("seal: recovering the root key: %w", err)
+		return nil, fmt.Errorf("seal: failed to recover the root key from its shares: %w", err)
 	}
 	b, err := secret.MarshalBinary()
 	if err != nil {
-		return nil, fmt.Errorf("seal: recovering the root key: %w", err)
+		return nil, fmt.Errorf("seal: failed to recover the root key from its shares: %w", err)
 	}
-	return locked.Move(b), nil
+	return locked.MoveToLockedMemory(b), nil
 }
 
 // shareFingerprint returns a hash that identifies a share. It reveals nothing, because a share is a
 // uniformly random scalar.
-func shareFingerprint(set [16]byte, index int, share []byte) (f [32]byte) {
+func shareFingerprint(shareSetID [16]byte, index int, share []byte) (f [32]byte) {
 	erase.Do(func() { // the state of a hash keeps the end of its input
 		h := sha256.New()
 		h.Write([]byte("spike-ha/seal/1/share-fingerprint\x00"))
-		h.Write(set[:])
+		h.Write(shareSetID[:])
 		h.Write(binary.BigEndian.AppendUint32(nil, uint32(index)))
 		h.Write(share)
 		h.Sum(f[:0])

@@ -57,7 +57,7 @@ var (
 // streamState has the common parts of both directions.
 type streamState struct {
 	seal *Seal
-	use  streamKind
+	kind streamKind
 	// lockGeneration is from the start of the stream. Lock ends the stream, even if the process is unsealed
 	// again.
 	lockGeneration  uint64
@@ -93,10 +93,10 @@ func (s *streamState) withChunkCipher(last bool, f func(aead cipher.AEAD, nonce 
 	id, process, salt := epochID(s.header[1:]), s.header[1+
 		epochIDSize:][:processIDSize], s.header[streamHeaderSize-saltSize:]
 	e := k.epochs[id]
-	if e == nil || e.purpose != s.use.purpose {
+	if e == nil || e.purpose != s.kind.purpose {
 		return ErrDecrypt
 	}
-	info := kdfLabel(s.use.kdfLabel, k.cluster.ID[:], id[:], process)
+	info := kdfLabel(s.kind.kdfLabel, k.cluster.ID[:], id[:], process)
 	var nonce [nonceSize]byte
 	binary.BigEndian.PutUint64(nonce[3:], s.nextChunkNumber)
 	if last {
@@ -133,9 +133,9 @@ func (s *Seal) EncryptStream(dst io.Writer) (io.WriteCloser, error) {
 	return s.encryptStream(cipherStream, dst, nil)
 }
 
-func (s *Seal) encryptStream(use streamKind, dst io.Writer, context []byte) (io.WriteCloser, error) {
+func (s *Seal) encryptStream(kind streamKind, dst io.Writer, context []byte) (io.WriteCloser, error) {
 	w := &streamWriter{
-		streamState: streamState{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context},
+		streamState: streamState{seal: s, kind: kind, lockGeneration: s.lockGeneration(), context: context},
 		dst:         dst,
 		buffer:      make([]byte, 0, StreamChunkSize+gcmTagSize),
 	}
@@ -144,9 +144,9 @@ func (s *Seal) encryptStream(use streamKind, dst io.Writer, context []byte) (io.
 		return nil, err
 	}
 	defer k.release()
-	header := append(w.header[:0], use.formatByte)
+	header := append(w.header[:0], kind.formatByte)
 	// Exists, because checkKeyring requires every purpose.
-	id, process := k.currentEpochs[use.purpose].id, k.encryptor.Load().processID
+	id, process := k.currentEpochs[kind.purpose].id, k.encryptor.Load().processID
 	header = append(append(header, id[:]...), process[:]...)
 	rand.Read(header[len(header):streamHeaderSize])
 	return w, nil
@@ -215,9 +215,9 @@ func (s *Seal) DecryptStream(src io.Reader) (io.Reader, error) {
 	return s.decryptStream(cipherStream, src, nil)
 }
 
-func (s *Seal) decryptStream(use streamKind, src io.Reader, context []byte) (io.Reader, error) {
+func (s *Seal) decryptStream(kind streamKind, src io.Reader, context []byte) (io.Reader, error) {
 	r := &streamReader{
-		streamState: streamState{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context},
+		streamState: streamState{seal: s, kind: kind, lockGeneration: s.lockGeneration(), context: context},
 		src:         src,
 	}
 	if s.IsSealed() {
@@ -262,7 +262,7 @@ func (r *streamReader) decryptNextChunk() {
 			r.err = eofAsDecryptError(err)
 			return
 		}
-		if r.header[0] != r.use.formatByte {
+		if r.header[0] != r.kind.formatByte {
 			r.err = ErrDecrypt
 			return
 		}

@@ -145,7 +145,9 @@ type Ledger interface {
 	// committed set setID. It fails with ErrShareSetPending while a set is pending. It fails with
 	// ErrSuperseded if setID is not committed or was is not the current keyring. So a caller that
 	// commits a set for an existing keyring must read that keyring after BeginShareSet.
-	ReplaceKeyring(ctx context.Context, setID [16]byte, was, keyring []byte, epochs []Epoch, generation uint64) error
+	ReplaceKeyring(
+		ctx context.Context, setID [16]byte, oldKeyring, keyring []byte, epochs []Epoch, generation uint64,
+	) error
 }
 
 // ShareRef identifies one share.
@@ -165,17 +167,17 @@ type Keeper interface {
 	// pending, PlaceShare replaces it. Errors: ErrOtherCluster (the Keeper serves another cluster),
 	// ErrStaleRequest (it knows a higher incarnation), ErrNotMember (it does not know this process as a
 	// member of the cluster, and has another share).
-	PlaceShare(ctx context.Context, slot ShareRef, share []byte) error
+	PlaceShare(ctx context.Context, ref ShareRef, share []byte) error
 	// FetchShare returns the share of exactly this slot, current or pending.
 	// Errors: ErrNoShare, ErrOtherShareSet, ErrOtherCluster, ErrStaleRequest, ErrNotMember.
-	FetchShare(ctx context.Context, slot ShareRef) ([]byte, error)
+	FetchShare(ctx context.Context, ref ShareRef) ([]byte, error)
 	// ActivateShare makes the set current and drops the previous current one. It may be repeated. asOf is
 	// the Index of a state in which the set is committed. A Keeper that was activated with a newer
 	// state refuses with ErrStaleRequest. Errors: as FetchShare.
-	ActivateShare(ctx context.Context, cluster ClusterRef, set [16]byte, asOf uint64) error
+	ActivateShare(ctx context.Context, cluster ClusterRef, shareSetID [16]byte, stateIndex uint64) error
 	// ProveShare answers a challenge with the share of exactly this slot, current or pending, without
-	// revealing the share. See Proof. Errors: as FetchShare.
-	ProveShare(ctx context.Context, slot ShareRef, nonce [32]byte) (proof [32]byte, err error)
+	// revealing the share. See ShareProof. Errors: as FetchShare.
+	ProveShare(ctx context.Context, ref ShareRef, nonce [32]byte) (proof [32]byte, err error)
 	// ListShares lists the slots of the Keeper's shares, without the shares.
 	ListShares(ctx context.Context) ([]ShareRef, error)
 }

@@ -24,11 +24,11 @@ func (s *Seal) Unseal(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 // UnsealCurrent is Unseal for a state that can change. current returns the state, or an error if
 // this process may have no keys. A call of Lock while current runs also makes the unsealing fail.
 func (s *Seal) UnsealCurrent(
-	ctx context.Context, current func(context.Context) (State, error), keepers []Keeper,
+	ctx context.Context, readState func(context.Context) (State, error), keepers []Keeper,
 ) ([]KeeperReport, error) {
 	ticket := s.lockGeneration()
 	began, _ := s.ShareSetInUse()
-	st, err := current(ctx)
+	st, err := readState(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -94,7 +94,7 @@ func (s *Seal) ReloadKeyring(st State) error {
 	default:
 		return ErrStaleState
 	}
-	fresh, err := newKeySet(k.copyRoot(), st, s.cfg.maxEncryptions)
+	fresh, err := newKeySet(k.copyRootKey(), st, s.cfg.maxEncryptions)
 	if err != nil {
 		return err
 	}
@@ -115,8 +115,8 @@ func (s *Seal) hasKeysFor(st State) bool {
 // unseal recovers the root key from a threshold of verified points, and starts to use its keys.
 // began is the share set that was in use when the unsealing began. The root key of any other set
 // came since, may be newer, and stays.
-func (s *Seal) unseal(st State, points []indexedShare, ticket uint64, began [16]byte) error {
-	root, err := combineShares(points)
+func (s *Seal) unseal(st State, shares []indexedShare, lockGeneration uint64, initialSetID [16]byte) error {
+	root, err := combineShares(shares)
 	if err != nil {
 		return err
 	}
@@ -128,8 +128,8 @@ func (s *Seal) unseal(st State, points []indexedShare, ticket uint64, began [16]
 	if err != nil {
 		return err
 	}
-	mayReplace := func(inUse *keySet) bool { return inUse.shareSet.ID == began || inUse.belongsTo(st) }
-	if err := s.installKeysIf(k, ticket, mayReplace); err != nil {
+	mayReplace := func(inUse *keySet) bool { return inUse.shareSet.ID == initialSetID || inUse.belongsTo(st) }
+	if err := s.installKeysIf(k, lockGeneration, mayReplace); err != nil {
 		return err
 	}
 	s.log.Info("unsealed", "cluster", st.Cluster.String(), "threshold", st.Committed.Threshold)
@@ -145,12 +145,12 @@ type shareHolder struct {
 
 // matchKeepers matches the set's shares with the Keepers by name. It reports the Keepers that have no
 // share.
-func matchKeepers(set *ShareSet, keepers []Keeper) (shares []shareHolder, strangers []KeeperReport) {
+func matchKeepers(set *ShareSet, keepers []Keeper) (holders []shareHolder, unmatched []KeeperReport) {
 	byName := make(map[string]Keeper, len(keepers))
 	for _, k := range keepers {
 		byName[k.Name()] = k
 		if !slices.Contains(set.Keepers, k.Name()) {
-			strangers = append(strangers, KeeperReport{
+			unmatched = append(unmatched, KeeperReport{
 				Name:   k.Name(),
 				Health: HealthForeign,
 				Detail: "no share of the current share set is assigned to this Keeper",
@@ -159,10 +159,10 @@ func matchKeepers(set *ShareSet, keepers []Keeper) (shares []shareHolder, strang
 	}
 	for i, name := range set.Keepers {
 		if name != "" {
-			shares = append(shares, shareHolder{i + 1, name, byName[name]})
+			holders = append(holders, shareHolder{i + 1, name, byName[name]})
 		}
 	}
-	return shares, strangers
+	return holders, unmatched
 }
 
 // collectShares asks all Keepers at once and returns as soon as it has a threshold of good shares.
@@ -236,24 +236,24 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 }
 
 // fetchShare asks one Keeper for its share, and accepts it only if it matches the fingerprint.
-func fetchShare(ctx context.Context, st State, a shareHolder) ([]byte, KeeperReport) {
-	if a.keeper == nil {
-		return nil, noAddressReport(a)
+func fetchShare(ctx context.Context, st State, holder shareHolder) ([]byte, KeeperReport) {
+	if holder.keeper == nil {
+		return nil, noAddressReport(holder)
 	}
-	share, err := a.keeper.FetchShare(ctx, ShareRef{st.Cluster, st.Committed.ID, a.shareIndex})
+	share, err := holder.keeper.FetchShare(ctx, ShareRef{st.Cluster, st.Committed.ID, holder.shareIndex})
 	if err != nil {
-		return nil, failureReport(a.name, a.shareIndex, err)
+		return nil, failureReport(holder.name, holder.shareIndex, err)
 	}
-	if !st.Committed.matchesShare(a.shareIndex, share) {
+	if !st.Committed.matchesShare(holder.shareIndex, share) {
 		locked.Wipe(share)
 		return nil, KeeperReport{
-			Name:   a.name,
-			Index:  a.shareIndex,
+			Name:   holder.name,
+			Index:  holder.shareIndex,
 			Health: HealthWrongShare,
 			Detail: "the Keeper's share does not match the fingerprint in the replicated state",
 		}
 	}
-	return share, KeeperReport{Name: a.name, Index: a.shareIndex, Health: HealthGood}
+	return share, KeeperReport{Name: holder.name, Index: holder.shareIndex, Health: HealthGood}
 }
 
 // failureReport turns the error of a Keeper into a report. A Keeper that refuses because it is asked too

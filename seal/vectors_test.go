@@ -53,7 +53,7 @@ func (v vector) cluster(t testing.TB) ClusterRef {
 // unsealed returns a Seal with the vector's root key and keyring.
 func (v vector) unsealed(t testing.TB) (*Seal, error) {
 	t.Helper()
-	root := locked.Move(unhex(t, v["root"]))
+	root := locked.MoveToLockedMemory(unhex(t, v["root"]))
 	st := State{
 		Cluster: v.cluster(t),
 		Keyring: unhex(t, v["keyring"]),
@@ -100,7 +100,7 @@ func (v vector) check(t *testing.T) {
 		return
 	case "proof":
 		slot := ShareRef{v.cluster(t), [16]byte(unhex(t, v["set"])), int(v.num(t, "index"))}
-		proof := Proof(unhex(t, v["share"]), slot, v["keeper"], [32]byte(unhex(t, v["nonce"])))
+		proof := ShareProof(unhex(t, v["share"]), slot, v["keeper"], [32]byte(unhex(t, v["nonce"])))
 		if got := hex.EncodeToString(proof[:]); got != v["proof"] {
 			t.Errorf("the proof is %s", got)
 		}
@@ -134,7 +134,7 @@ func (v vector) check(t *testing.T) {
 			t.Errorf("got %q, %v", got, err)
 		}
 	case "token":
-		token, id, err := s.Token(v["kind"], v["name"])
+		token, id, err := s.LookupToken(v["kind"], v["name"])
 		if err != nil || hex.EncodeToString(token[:]) != v["token"] || hex.EncodeToString(id) != v["key-id"] {
 			t.Errorf("got %x under %x, %v", token, id, err)
 		}
@@ -237,7 +237,7 @@ func writeVectors(t *testing.T) {
 
 	share, asked := bytes.Repeat([]byte{0x33}, 32), bytes.Repeat([]byte{0x44}, 32)
 	for _, c := range []ShareRef{{cluster, set, 1}, {cluster, set, 255}, {ClusterRef{cluster.ID, 4}, set, 1}} {
-		proof := Proof(share, c, "keeper-1", [32]byte(asked))
+		proof := ShareProof(share, c, "keeper-1", [32]byte(asked))
 		emit("vector", "proof", "about", fmt.Sprintf("of share %d in incarnation %d", c.Index, c.Cluster.Incarnation),
 			"expect", "ok", "share", h(share), "nonce", h(asked),
 			"cluster", h(c.Cluster.ID[:]), "incarnation", strconv.FormatUint(c.Cluster.Incarnation, 10),
@@ -350,7 +350,7 @@ func writeVectors(t *testing.T) {
 	with("vector", "wire", "about", "another key id", "expect", "ErrOpen", "nonce", h(nonce[:]),
 		"ciphertext", h(alter(ct, 0)))
 
-	token, id, _ := s.Token("secret", "tenants/acme/db")
+	token, id, _ := s.LookupToken("secret", "tenants/acme/db")
 	with("vector", "token", "about", "of a secret",
 		"expect", "ok", "kind", "secret", "name", "tenants/acme/db", "token", h(token[:]), "key-id", h(id))
 	hash, _ := s.HashPath("tenants/acme/db")

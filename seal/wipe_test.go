@@ -30,7 +30,7 @@ func TestSharesAreWipedAfterUnsealing(t *testing.T) {
 		t.Helper()
 		got := int64(0)
 		for range 2000 {
-			if got += watch.Wiped(); got >= want {
+			if got += watch.WipedCopies(); got >= want {
 				break
 			}
 			time.Sleep(time.Millisecond)
@@ -97,7 +97,7 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 			if err := c.do(w); err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
-			wiped[i] = watch.Wiped()
+			wiped[i] = watch.WipedCopies()
 			watch.Stop()
 		}
 		if wiped != c.wiped {
@@ -129,7 +129,7 @@ func TestDerivedKeysAreWiped(t *testing.T) {
 		noError(t, second(openStream(s, stream)))
 		inspect(t, s, w, seal.HealthGood)
 		s.Lock()
-		if got := watch.Wiped(); got != want {
+		if got := watch.WipedCopies(); got != want {
 			t.Errorf("%s: %d copies were wiped, want %d", name, got, want)
 		}
 		watch.Stop()
@@ -150,7 +150,7 @@ func TestFailedUnsealingWipesTheRootKey(t *testing.T) {
 		seal.ErrRootKeyMismatch: func() error { return s.UnsealWith(forged, c) },
 		seal.ErrSealed:          func() error { _, err := s.UnsealCurrent(t.Context(), locking, w.all()); return err },
 	} {
-		if err, wiped := unseal(), watch.Wiped(); !errors.Is(err, want) || wiped != 2 {
+		if err, wiped := unseal(), watch.WipedCopies(); !errors.Is(err, want) || wiped != 2 {
 			t.Errorf("%v, want %v; %d of 2 copies were wiped", err, want, wiped)
 		}
 	}
@@ -176,7 +176,7 @@ func TestFailedProposalsAreWiped(t *testing.T) {
 					watch = locked.NewWipeCounter(share)
 				}
 			}}}})
-			if wiped := watch.Wiped(); err == nil || wiped != 2 {
+			if wiped := watch.WipedCopies(); err == nil || wiped != 2 {
 				t.Errorf("%s fails at the %s: %v; %d copies were wiped", name, step, err, wiped)
 			}
 			watch.Stop()
@@ -197,7 +197,7 @@ func TestPreviousKeysExpireWithoutALock(t *testing.T) {
 		noError(t, opens(w.first))
 		time.Sleep(time.Hour)
 		synctest.Wait()
-		if err, wiped := opens(w.first), watch.Wiped(); !errors.Is(err, seal.ErrDecrypt) || wiped != 2 {
+		if err, wiped := opens(w.first), watch.WipedCopies(); !errors.Is(err, seal.ErrDecrypt) || wiped != 2 {
 			t.Errorf("%v; %d of 2 previous keyrings were wiped", err, wiped)
 		}
 	})

@@ -28,7 +28,7 @@ func TestCopiesOfKeyringsAreWiped(t *testing.T) {
 	defer watch.Stop()
 	wiped := func(what string, want int) {
 		t.Helper()
-		if got := int(watch.Wiped()); got != want {
+		if got := int(watch.WipedCopies()); got != want {
 			t.Errorf("%s: %d copies were wiped, want %d", what, got, want)
 		}
 	}
@@ -78,7 +78,7 @@ func TestKeyringsAtTheirLimits(t *testing.T) {
 				t.Fatal(err)
 			}
 			_, err = decodeKeyring(plain)
-			if wiped := watch.Wiped(); !errors.Is(err, want) || wiped != 1 {
+			if wiped := watch.WipedCopies(); !errors.Is(err, want) || wiped != 1 {
 				t.Errorf("%s, %d over: %v; %d copies were wiped", name, over, err, wiped)
 			}
 		}

@@ -87,15 +87,15 @@ const maxEntryBytes = 128 << 20
 // keyring then, because the archive must have it before the object. Errors: ErrExists (with the
 // item) if the archive has this state already, those of Bucket and of sealed.
 func (a *Archive) PutSnapshot(
-	ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error,
+	ctx context.Context, h Header, c Cipher, write func(io.Writer) error, afterEncrypt func(context.Context) error,
 ) (ObjectInfo, [32]byte, error) {
 	h.Kind = KindSnapshot
-	return a.putSpooled(ctx, h, c, write, sealed)
+	return a.putViaTempFile(ctx, h, c, write, afterEncrypt)
 }
 
-// putSpooled stores an object that may be large, through a temporary file.
-func (a *Archive) putSpooled(
-	ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error,
+// putViaTempFile stores an object that may be large, through a temporary file.
+func (a *Archive) putViaTempFile(
+	ctx context.Context, h Header, c Cipher, write func(io.Writer) error, afterEncrypt func(context.Context) error,
 ) (ObjectInfo, [32]byte, error) {
 	file, err := os.CreateTemp(a.spoolDir, "spike-ha-archive-*")
 	if err != nil {
@@ -121,8 +121,8 @@ func (a *Archive) putSpooled(
 	if err != nil {
 		return ObjectInfo{}, [32]byte{}, err
 	}
-	if sealed != nil {
-		if err := sealed(ctx); err != nil {
+	if afterEncrypt != nil {
+		if err := afterEncrypt(ctx); err != nil {
 			return ObjectInfo{}, [32]byte{}, err
 		}
 	}
@@ -147,7 +147,7 @@ func (a *Archive) putSpooled(
 // PutSegment stores the entries from index h.First to h.Last. entries must have all commands in
 // this range. Errors: as PutSnapshot.
 func (a *Archive) PutSegment(
-	ctx context.Context, h Header, c Cipher, entries []LogEntry, sealed func(context.Context) error,
+	ctx context.Context, h Header, c Cipher, entries []LogEntry, afterEncrypt func(context.Context) error,
 ) (ObjectInfo, error) {
 	h.Kind = KindSegment
 	var b bytes.Buffer
@@ -166,8 +166,8 @@ func (a *Archive) PutSegment(
 		}
 		return nil
 	})
-	if err == nil && sealed != nil {
-		err = sealed(ctx)
+	if err == nil && afterEncrypt != nil {
+		err = afterEncrypt(ctx)
 	}
 	if err != nil {
 		return ObjectInfo{}, err
@@ -237,7 +237,7 @@ func (a *Archive) putWithFreeName(
 	c Cipher,
 	size int64,
 	content io.ReadSeeker,
-	same func(ObjectInfo) (bool, error),
+	hasSameContent func(ObjectInfo) (bool, error),
 ) (ObjectInfo, error) {
 	for attempt := uint8(0); ; attempt++ {
 		item, err := h.objectInfo(body, attempt, c)
@@ -248,7 +248,7 @@ func (a *Archive) putWithFreeName(
 		if !errors.Is(err, ErrExists) {
 			return item, err
 		}
-		equal, failed := same(item)
+		equal, failed := hasSameContent(item)
 		switch {
 		case errors.Is(failed, ErrForbidden), failed == nil && equal:
 			// Credentials that may not read cannot compare. An outsider could not know the name.
@@ -258,7 +258,7 @@ func (a *Archive) putWithFreeName(
 			return item, failed // not known, so the caller tries again
 		case attempt+1 == maxNameAttempts:
 			return item, fmt.Errorf("%w: the name %s in the archive %s is taken, and so are the %d names before it",
-				ErrNamesTaken, item.Name, a, attempt)
+				ErrObjectNamesTaken, item.Name, a, attempt)
 		}
 		if _, err := content.Seek(0, io.SeekStart); err != nil {
 			return item, err
@@ -267,12 +267,12 @@ func (a *Archive) putWithFreeName(
 }
 
 func (a *Archive) createObject(
-	ctx context.Context, in Bucket, item ObjectInfo, size int64, content io.ReadSeeker,
+	ctx context.Context, bucket Bucket, item ObjectInfo, size int64, content io.ReadSeeker,
 ) (ObjectInfo, error) {
 	item.Size = size
 	failpoint.Hit(failpoint.BeforeArchiveUpload)
-	if err := in.Create(ctx, a.prefix+item.Name, size, content); err != nil {
-		return item, fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(in), err)
+	if err := bucket.Create(ctx, a.prefix+item.Name, size, content); err != nil {
+		return item, fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(bucket), err)
 	}
 	failpoint.Hit(failpoint.AfterArchiveUpload)
 	return item, nil
@@ -352,7 +352,7 @@ func (a *Archive) readCopy(
 
 // ReadSegment calls each for the entries of a segment, in order and once. Errors: as ReadSnapshot.
 func (a *Archive) ReadSegment(
-	ctx context.Context, item ObjectInfo, c Cipher, each func(LogEntry) error,
+	ctx context.Context, item ObjectInfo, c Cipher, onEntry func(LogEntry) error,
 ) (h Header, err error) {
 	next := uint64(0) // each has had all entries before this index
 	err = a.tryEachReplica(ctx, item, func(from Bucket) (again bool, err error) {
@@ -362,7 +362,7 @@ func (a *Archive) ReadSegment(
 				return nil
 			}
 			next = e.Index + 1
-			err := each(e)
+			err := onEntry(e)
 			again = err == nil
 			return err
 		})
@@ -372,7 +372,7 @@ func (a *Archive) ReadSegment(
 }
 
 func (a *Archive) readEntries(
-	ctx context.Context, from Bucket, item ObjectInfo, c Cipher, each func(LogEntry) error,
+	ctx context.Context, from Bucket, item ObjectInfo, c Cipher, onEntry func(LogEntry) error,
 ) (Header, error) {
 	h, raw, body, done, err := a.openObject(ctx, from, item)
 	if err != nil {
@@ -393,7 +393,7 @@ func (a *Archive) readEntries(
 			err = fmt.Errorf("%w: log entry %d is out of order in the archived segment", ErrFormat, pb.Index)
 		default:
 			at = pb.Index + 1
-			err = each(LogEntry{pb.Index, pb.Term, pb.Data})
+			err = onEntry(LogEntry{pb.Index, pb.Term, pb.Data})
 		}
 		if err != nil {
 			return h, fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(from), err)

@@ -12,10 +12,10 @@ import (
 // too. Errors: as PutSnapshot. ErrFormat also means that the peer's name cannot be part of an
 // object's name.
 func (a *Archive) PutAudit(
-	ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error,
+	ctx context.Context, h Header, c Cipher, write func(io.Writer) error, afterEncrypt func(context.Context) error,
 ) (ObjectInfo, error) {
 	h.Kind = KindAudit
-	item, _, err := a.putSpooled(ctx, h, c, write, sealed)
+	item, _, err := a.putViaTempFile(ctx, h, c, write, afterEncrypt)
 	return item, err
 }
 

@@ -117,7 +117,8 @@ func TestPutFailsWhenAllNamesAreTaken(t *testing.T) {
 		item, err := a.PutSegment(ctx, head(1, 1, 2), box(1), []snapshot.LogEntry{
 			{Index: 1 + n&1, Term: n & 2, Data: fmt.Append(nil, n/4)},
 		}, nil)
-		if n < 16 && (err != nil || uint64(item.Attempt) != n) || n == 16 && !errors.Is(err, snapshot.ErrNamesTaken) {
+		if n < 16 && (err != nil || uint64(item.Attempt) != n) ||
+			n == 16 && !errors.Is(err, snapshot.ErrObjectNamesTaken) {
 			t.Errorf("segment %d: %+v, %v", n, item, err)
 		}
 	}

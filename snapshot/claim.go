@@ -104,7 +104,7 @@ func (a *Archive) ClaimIncarnation(ctx context.Context, c IncarnationClaim) erro
 	claimed := 0
 	var failed error
 	for _, in := range copies {
-		switch there, err := a.claimIn(ctx, in, item, raw); {
+		switch there, err := a.storeClaimIfAbsent(ctx, in, item, raw); {
 		case err != nil && failed == nil:
 			failed = err
 		case err != nil:
@@ -120,16 +120,16 @@ func (a *Archive) ClaimIncarnation(ctx context.Context, c IncarnationClaim) erro
 	return nil
 }
 
-// claimIn stores a claim in one backend, unless there is one. It always returns the stored one, because
+// storeClaimIfAbsent stores a claim in one backend, unless there is one. It always returns the stored one, because
 // other peers will act on that.
-func (a *Archive) claimIn(
-	ctx context.Context, in Bucket, item ObjectInfo, raw []byte,
-) (there IncarnationClaim, err error) {
-	if _, err := a.createObject(ctx, in, item, int64(len(raw)), bytes.NewReader(raw)); err != nil &&
+func (a *Archive) storeClaimIfAbsent(
+	ctx context.Context, bucket Bucket, item ObjectInfo, raw []byte,
+) (storedClaim IncarnationClaim, err error) {
+	if _, err := a.createObject(ctx, bucket, item, int64(len(raw)), bytes.NewReader(raw)); err != nil &&
 		!errors.Is(err, ErrExists) {
-		return there, err
+		return storedClaim, err
 	}
-	return a.readClaim(ctx, in, item)
+	return a.readClaim(ctx, bucket, item)
 }
 
 // ReadClaim reads a claim, which is not authenticated. Of several backends, some may have the claim of

@@ -37,8 +37,8 @@ const forkExpiry = 7 * 24 * time.Hour
 //
 // The times are those in the headers, because a copy of an object has a new time in its backend. For
 // unknown objects, the backend's time counts too, because nothing protects their headers.
-func (a *Archive) CheckFork(ctx context.Context, ours, unknown []ObjectInfo) error {
-	newer, others, err := a.writePeriods(ctx, ours, unknown)
+func (a *Archive) CheckFork(ctx context.Context, authentic, unauthenticated []ObjectInfo) error {
+	newer, others, err := a.writePeriods(ctx, authentic, unauthenticated)
 	if err != nil {
 		return err
 	}
@@ -62,9 +62,11 @@ func (a *Archive) CheckFork(ctx context.Context, ours, unknown []ObjectInfo) err
 // liveIncarnations returns the older incarnations of a cluster that may still be in use. ours has its
 // authentic objects. An incarnation is superseded only if ours has its end, and the newest one has
 // written alone for forkExpiry since.
-func (a *Archive) liveIncarnations(ctx context.Context, cluster [16]byte, ours []ObjectInfo) (map[uint64]bool, error) {
-	inUse, newest := map[uint64]bool{}, NewestIncarnation(ours)
-	if !slices.ContainsFunc(ours, func(i ObjectInfo) bool { return i.Incarnation < newest }) {
+func (a *Archive) liveIncarnations(
+	ctx context.Context, cluster [16]byte, authentic []ObjectInfo,
+) (map[uint64]bool, error) {
+	inUse, newest := map[uint64]bool{}, NewestIncarnation(authentic)
+	if !slices.ContainsFunc(authentic, func(i ObjectInfo) bool { return i.Incarnation < newest }) {
 		return inUse, nil
 	}
 	all, err := a.List(ctx, cluster)
@@ -72,10 +74,10 @@ func (a *Archive) liveIncarnations(ctx context.Context, cluster [16]byte, ours [
 		return nil, err
 	}
 	known := map[string]bool{}
-	for _, i := range ours {
+	for _, i := range authentic {
 		known[i.Name] = true
 	}
-	newer, others, err := a.writePeriods(ctx, ours,
+	newer, others, err := a.writePeriods(ctx, authentic,
 		slices.DeleteFunc(all, func(i ObjectInfo) bool { return known[i.Name] }))
 	if err != nil {
 		return nil, err

@@ -32,8 +32,8 @@ var (
 	// ErrHeaderMismatch means that the cluster, incarnation, kind or range in the object's header does not
 	// match its name.
 	ErrHeaderMismatch = errors.New("snapshot: the object's header does not match its name")
-	// ErrNamesTaken means that other objects have all names under which the cluster could store one.
-	ErrNamesTaken = errors.New(
+	// ErrObjectNamesTaken means that other objects have all names under which the cluster could store one.
+	ErrObjectNamesTaken = errors.New(
 		"snapshot: foreign objects occupy all names for this object: find out what else writes to the bucket")
 	// ErrCorrupt means that the object does not decrypt. It was altered or damaged, or is under
 	// another key.

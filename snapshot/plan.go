@@ -106,17 +106,17 @@ func NewestIncarnation(list []ObjectInfo) (newest uint64) {
 // Keyrings returns the keyring objects of all incarnations, the newest first. The first one that
 // opens, and whose name is the cluster's, opens all objects, except those under keys that an operator
 // has pruned. Error: ErrNoKeyring.
-func Keyrings(list []ObjectInfo) (rings []ObjectInfo, err error) {
+func Keyrings(list []ObjectInfo) (keyrings []ObjectInfo, err error) {
 	for _, i := range list {
 		if i.Kind == KindKeyring {
-			rings = append(rings, i)
+			keyrings = append(keyrings, i)
 		}
 	}
-	if len(rings) == 0 {
+	if len(keyrings) == 0 {
 		return nil, ErrNoKeyring
 	}
-	slices.SortStableFunc(rings, func(x, y ObjectInfo) int { return -comparePosition(x, y) })
-	return rings, nil
+	slices.SortStableFunc(keyrings, func(x, y ObjectInfo) int { return -comparePosition(x, y) })
+	return keyrings, nil
 }
 
 // PlanRestore returns the plan for the state after index in an incarnation. It begins with the newest
@@ -200,7 +200,7 @@ func (a *Archive) IndexAt(ctx context.Context, list []ObjectInfo, incarnation ui
 	})
 	at, err := a.countCreatedUntil(ctx, objects, when)
 	if err == nil {
-		err = a.checkTimes(ctx, objects, at, when)
+		err = a.checkTimesReliable(ctx, objects, at, when)
 	}
 	switch {
 	case err != nil:
@@ -213,7 +213,7 @@ func (a *Archive) IndexAt(ctx context.Context, list []ObjectInfo, incarnation ui
 
 // countCreatedUntil returns the number of objects that were made until when. It searches by confirmed dates only,
 // and returns ErrUnreliableTimes if the state at that time depends on an object with another date.
-func (a *Archive) countCreatedUntil(ctx context.Context, objects []ObjectInfo, when time.Time) (int, error) {
+func (a *Archive) countCreatedUntil(ctx context.Context, objects []ObjectInfo, cutoff time.Time) (int, error) {
 	// objects[:low] are until when, objects[high:later] are unconfirmed, and objects[later:] are after when.
 	low, high, later := 0, len(objects), len(objects)
 	for low < high {
@@ -231,7 +231,7 @@ func (a *Archive) countCreatedUntil(ctx context.Context, objects []ObjectInfo, w
 		switch {
 		case at == high:
 			high = middle
-		case h.Created.After(when):
+		case h.Created.After(cutoff):
 			high, later = middle, at
 		default:
 			low = at + 1
@@ -247,24 +247,26 @@ func (a *Archive) countCreatedUntil(ctx context.Context, objects []ObjectInfo, w
 // maxStoreSkew is the largest difference between the clocks of a backend and a cluster that is ignored.
 const maxStoreSkew = time.Minute
 
-// checkTimes returns ErrUnreliableTimes unless objects[:at] can be those that were made until when.
-func (a *Archive) checkTimes(ctx context.Context, objects []ObjectInfo, at int, when time.Time) error {
-	early, late := when.Add(-maxStoreSkew), when.Add(maxStoreSkew)
-	for _, item := range objects[at:] {
+// checkTimesReliable returns ErrUnreliableTimes unless objects[:at] can be those that were made until when.
+func (a *Archive) checkTimesReliable(
+	ctx context.Context, objects []ObjectInfo, splitIndex int, cutoff time.Time,
+) error {
+	early, late := cutoff.Add(-maxStoreSkew), cutoff.Add(maxStoreSkew)
+	for _, item := range objects[splitIndex:] {
 		if !item.Modified.IsZero() && item.Modified.Before(early) {
 			return fmt.Errorf("%w (the archive backend had stored Raft index %d before the requested time)",
 				ErrUnreliableTimes, item.Last)
 		}
 	}
 	// A backend also has late times for objects that were copied into it. So only a header proves disorder.
-	first := slices.IndexFunc(objects[:at], func(i ObjectInfo) bool { return i.Modified.After(late) })
-	if first < 0 || objects[first].Last == objects[at-1].Last {
+	first := slices.IndexFunc(objects[:splitIndex], func(i ObjectInfo) bool { return i.Modified.After(late) })
+	if first < 0 || objects[first].Last == objects[splitIndex-1].Last {
 		return nil
 	}
 	h, err := a.ReadHeader(ctx, objects[first])
 	if err == nil && !h.Unconfirmed && h.Created.After(late) {
 		err = fmt.Errorf("%w (in the archive, Raft index %d is dated after index %d)",
-			ErrUnreliableTimes, h.Last, objects[at-1].Last)
+			ErrUnreliableTimes, h.Last, objects[splitIndex-1].Last)
 	}
 	return err
 }

@@ -158,37 +158,37 @@ func newInventory(items []ObjectInfo, verified map[string]bool) *objectInventory
 	return s
 }
 
-// canPrune reports whether objects of an incarnation may be deleted.
-func (s *objectInventory) canPrune(incarnation uint64) bool {
+// canPruneIncarnation reports whether objects of an incarnation may be deleted.
+func (s *objectInventory) canPruneIncarnation(incarnation uint64) bool {
 	return incarnation < s.lastVerified.Incarnation ||
 		incarnation == s.lastVerified.Incarnation && incarnation == s.newestIncarnation
 }
 
 // markRetained adds the names of the kept objects to stays.
-func (s *objectInventory) markRetained(policy Retention, stays map[string]bool) {
+func (s *objectInventory) markRetained(policy Retention, retainedNames map[string]bool) {
 	chosen := policy.selectSnapshots(s.snapshots)
 	oldest := map[uint64]ObjectInfo{} // oldest kept snapshot of each incarnation
 	for _, i := range s.snapshots {
-		if chosen[i.Name] || i == s.lastVerified || !s.canPrune(i.Incarnation) {
-			stays[i.Name] = true
+		if chosen[i.Name] || i == s.lastVerified || !s.canPruneIncarnation(i.Incarnation) {
+			retainedNames[i.Name] = true
 			if _, there := oldest[i.Incarnation]; !there {
 				oldest[i.Incarnation] = i
 			}
 		}
 	}
 	for _, i := range s.segments {
-		if from, there := oldest[i.Incarnation]; !s.canPrune(i.Incarnation) || there && i.Last > from.Last {
-			stays[i.Name] = true
+		if from, there := oldest[i.Incarnation]; !s.canPruneIncarnation(i.Incarnation) || there && i.Last > from.Last {
+			retainedNames[i.Name] = true
 		}
 	}
 	for _, from := range oldest {
-		s.retainGapSnapshots(from, stays)
+		s.retainGapSnapshots(from, retainedNames)
 	}
-	s.retainKeyrings(stays)
+	s.retainKeyrings(retainedNames)
 }
 
 // retainGapSnapshots keeps the snapshots that close a gap in the log, if the log continues after them.
-func (s *objectInventory) retainGapSnapshots(from ObjectInfo, stays map[string]bool) {
+func (s *objectInventory) retainGapSnapshots(from ObjectInfo, retainedNames map[string]bool) {
 	list := slices.DeleteFunc(slices.Clone(s.segments), func(i ObjectInfo) bool {
 		return i.Incarnation != from.Incarnation
 	})
@@ -198,15 +198,15 @@ func (s *objectInventory) retainGapSnapshots(from ObjectInfo, stays map[string]b
 			continue
 		}
 		if through = LastContiguousIndex(list, i); through > i.Last {
-			stays[i.Name] = true
+			retainedNames[i.Name] = true
 		}
 	}
 }
 
-func (s *objectInventory) retainKeyrings(stays map[string]bool) {
+func (s *objectInventory) retainKeyrings(retainedNames map[string]bool) {
 	var first ObjectInfo // oldest kept snapshot
 	for _, i := range s.snapshots {
-		if stays[i.Name] {
+		if retainedNames[i.Name] {
 			first = i
 			break
 		}
@@ -218,9 +218,9 @@ func (s *objectInventory) retainKeyrings(stays map[string]bool) {
 		}
 	}
 	for _, k := range s.keyrings {
-		if !s.canPrune(k.Incarnation) ||
+		if !s.canPruneIncarnation(k.Incarnation) ||
 			cmp.Or(cmp.Compare(k.Incarnation, inForce.Incarnation), cmp.Compare(k.Last, inForce.Last)) >= 0 {
-			stays[k.Name] = true
+			retainedNames[k.Name] = true
 		}
 	}
 }

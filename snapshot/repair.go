@@ -26,7 +26,7 @@ type ReplicaLag struct {
 // wanted is sorted by name. It must not have items that should be deleted: a backend may have missed
 // that, and RepairReplicas would copy them back to the others.
 func (a *Archive) RepairReplicas(
-	ctx context.Context, wanted []ObjectInfo, c Cipher, budget int64,
+	ctx context.Context, wanted []ObjectInfo, c Cipher, maxBytes int64,
 ) (lags []ReplicaLag, err error) {
 	if len(a.replicas()) == 1 || len(wanted) == 0 {
 		return nil, nil
@@ -61,9 +61,9 @@ func (a *Archive) RepairReplicas(
 				lacks = append(lacks, s)
 			}
 		}
-		if len(lacks) > 0 && budget > 0 && ctx.Err() == nil {
-			budget -= i.Size
-			lacks = a.copyTo(ctx, lacks, have, i, c)
+		if len(lacks) > 0 && maxBytes > 0 && ctx.Err() == nil {
+			maxBytes -= i.Size
+			lacks = a.copyToReplicas(ctx, lacks, have, i, c)
 		}
 		for _, s := range lacks {
 			s.lag.Objects++
@@ -86,42 +86,42 @@ type replicaInventory struct {
 	lag        ReplicaLag
 }
 
-// copyTo copies an object to the backends that lack it, and to those whose copy it finds altered. It
+// copyToReplicas copies an object to the backends that lack it, and to those whose copy it finds altered. It
 // returns those that still lack it.
-func (a *Archive) copyTo(
-	ctx context.Context, lacks, have []*replicaInventory, i ObjectInfo, c Cipher,
-) (left []*replicaInventory) {
+func (a *Archive) copyToReplicas(
+	ctx context.Context, missingFrom, holders []*replicaInventory, i ObjectInfo, c Cipher,
+) (stillMissing []*replicaInventory) {
 	file, err := os.CreateTemp(a.spoolDir, "spike-ha-archive-*")
 	if err != nil {
-		return lacks
+		return missingFrom
 	}
 	defer func() {
 		file.Close()
 		os.Remove(file.Name())
 	}()
 	size := int64(-1)
-	for _, s := range have {
+	for _, s := range holders {
 		if size, err = a.downloadVerified(ctx, s, i, c, file); err == nil {
 			break
 		}
 		size = -1
 		if isCorrupt(err) {
-			lacks = append(lacks, s)
+			missingFrom = append(missingFrom, s)
 		}
 	}
 	if size < 0 {
-		for _, s := range lacks {
+		for _, s := range missingFrom {
 			s.lag.Err = err
 		}
-		return lacks
+		return missingFrom
 	}
-	for _, s := range lacks {
+	for _, s := range missingFrom {
 		if err := a.replaceCopy(ctx, s, i, c, io.NewSectionReader(file, 0, size)); err != nil {
 			s.lag.Err = err
-			left = append(left, s)
+			stillMissing = append(stillMissing, s)
 		}
 	}
-	return left
+	return stillMissing
 }
 
 // replaceCopy stores an authentic copy of an object, in place of an altered one if there is one.

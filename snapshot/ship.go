@@ -226,12 +226,12 @@ func (s *Shipper) updateStatus(change func(*ShipperStatus)) {
 	change(&s.status)
 }
 
-func (s *Shipper) recordError(err error) (first bool) {
+func (s *Shipper) recordError(err error) (isFirstFailure bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	first = s.status.Error == ""
+	isFirstFailure = s.status.Error == ""
 	s.status.Error = err.Error()
-	return first
+	return isFirstFailure
 }
 
 // isScanDue reports whether it is time to scan the archive.
@@ -242,10 +242,10 @@ func (s *Shipper) isScanDue() bool {
 }
 
 // scheduleScan sets the time of the next scan.
-func (s *Shipper) scheduleScan(in time.Duration) {
+func (s *Shipper) scheduleScan(delay time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.nextScanAt = s.cfg.Now().Add(in)
+	s.nextScanAt = s.cfg.Now().Add(delay)
 }
 
 // findResumeIndex scans the archive and returns its end, from which shipping continues. So if the end was
@@ -256,7 +256,7 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	plan, findings, err := s.scanArchive(ctx, before.Snapshot)
 	if err == nil && plan.TargetIndex < known {
 		// A list may lag behind what was stored. A second one, a little later, would not.
-		if !wait.Sleep(ctx, listLag*s.cfg.ShipInterval) {
+		if !wait.Sleep(ctx, listDelayIntervals*s.cfg.ShipInterval) {
 			return 0, ctx.Err()
 		}
 		plan, findings, err = s.scanArchive(ctx, ObjectInfo{})
@@ -268,7 +268,7 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	if plan.TargetIndex < known {
 		cut = known
 		s.cfg.Logger.Error("the newest objects of the archive are missing; uploading them again as far as possible",
-			"shipped", known, "there", plan.TargetIndex)
+			"uploaded_index", known, "archived_index", plan.TargetIndex)
 	}
 	if findings.IsNonEmpty() {
 		s.cfg.Logger.Error("the archive has objects that this cluster did not store; they are ignored",
@@ -298,8 +298,8 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	return plan.TargetIndex, nil
 }
 
-// listLag is the time after which a list shows every object, in units of ShipperConfig.ShipInterval.
-const listLag = 5
+// listDelayIntervals is the time after which a list shows every object, in units of ShipperConfig.ShipInterval.
+const listDelayIntervals = 5
 
 // archivePosition is how far the archive goes.
 type archivePosition struct {
@@ -309,7 +309,9 @@ type archivePosition struct {
 
 // scanArchive lists the archive, from the snapshot that is known if there is one, and verifies its
 // objects.
-func (s *Shipper) scanArchive(ctx context.Context, from ObjectInfo) (at archivePosition, f TamperFindings, err error) {
+func (s *Shipper) scanArchive(
+	ctx context.Context, from ObjectInfo,
+) (position archivePosition, f TamperFindings, err error) {
 	var list []ObjectInfo
 	if from.Last > 0 {
 		list, err = s.cfg.Archive.listSince(ctx, s.cfg.Cluster, s.cfg.Incarnation, from.Last)
@@ -317,51 +319,51 @@ func (s *Shipper) scanArchive(ctx context.Context, from ObjectInfo) (at archiveP
 		list, err = s.cfg.Archive.List(ctx, s.cfg.Cluster)
 	}
 	if err != nil {
-		return at, f, err
+		return position, f, err
 	}
 	// In this order, so that a previous shipper cannot have stored anything later.
 	committed, err := s.cfg.Source.CommitIndex(ctx)
 	if err != nil {
-		return at, f, err
+		return position, f, err
 	}
 	ours, f, err := VerifyNames(list, s.cfg.Cipher, s.cfg.Incarnation, committed)
 	if err != nil {
-		return at, f, err
+		return position, f, err
 	}
-	at.RestorePlan, err = PlanRestore(ours, s.cfg.Incarnation, 0)
-	at.hasGap = errors.As(err, new(*GapError))
-	if errors.Is(err, ErrNoSnapshot) || at.hasGap {
+	position.RestorePlan, err = PlanRestore(ours, s.cfg.Incarnation, 0)
+	position.hasGap = errors.As(err, new(*GapError))
+	if errors.Is(err, ErrNoSnapshot) || position.hasGap {
 		err = nil
 	}
-	return at, f, err
+	return position, f, err
 }
 
 // shipEntries ships the entries that were committed after at. It returns the last shipped index.
-func (s *Shipper) shipEntries(ctx context.Context, at uint64) (uint64, error) {
+func (s *Shipper) shipEntries(ctx context.Context, shippedIndex uint64) (uint64, error) {
 	if err := s.shipKeyring(ctx); err != nil {
-		return at, err
+		return shippedIndex, err
 	}
 	for ctx.Err() == nil {
-		list, through, err := s.cfg.Source.Entries(at, s.cfg.SegmentBytes)
+		list, through, err := s.cfg.Source.Entries(shippedIndex, s.cfg.SegmentBytes)
 		if err != nil {
-			return at, err
+			return shippedIndex, err
 		}
-		if through == at {
-			return at, nil
+		if through == shippedIndex {
+			return shippedIndex, nil
 		}
-		h := s.header(ctx, Header{First: at + 1, Last: through})
+		h := s.header(ctx, Header{First: shippedIndex + 1, Last: through})
 		if len(list) > 0 {
 			h.Term = list[len(list)-1].Term
 		}
 		item, err := s.cfg.Archive.PutSegment(ctx, h, s.cfg.Cipher, list, s.shipKeyring)
 		if err != nil && !errors.Is(err, ErrExists) {
-			return at, err
+			return shippedIndex, err
 		}
 		s.rescanIfNameTaken(item)
-		at = through
-		s.updateStatus(func(st *ShipperStatus) { st.ShippedIndex = max(st.ShippedIndex, at) })
+		shippedIndex = through
+		s.updateStatus(func(st *ShipperStatus) { st.ShippedIndex = max(st.ShippedIndex, shippedIndex) })
 	}
-	return at, ctx.Err()
+	return shippedIndex, ctx.Err()
 }
 
 // rescanIfNameTaken scans the archive soon if another object had the name of an item.

@@ -169,9 +169,9 @@ func (t *Tarball) List(ctx context.Context, prefix, after string) iter.Seq2[Obje
 // When the size is known, Export calls begin once, which returns the writer for the archive. After
 // an error the written data is not a valid archive. Errors: those of SaveSnapshot, begin and the writer.
 func Export(
-	ctx context.Context, cfg ShipperConfig, spool string, begin func(size int64) (io.Writer, error),
+	ctx context.Context, cfg ShipperConfig, spoolDir string, begin func(size int64) (io.Writer, error),
 ) (ObjectInfo, error) {
-	cfg.Archive = New(&tarBucket{begin: begin, now: cfg.Now}, "", spool)
+	cfg.Archive = New(&tarBucket{begin: begin, now: cfg.Now}, "", spoolDir)
 	h, write := cfg.Source.State()
 	return NewShipper(cfg).putSnapshot(ctx, h, write)
 }

@@ -53,7 +53,7 @@ const AnyIndex = math.MaxUint64
 // Claims are always among ours, because nothing protects their names. Error: that of the Cipher.
 func VerifyNames(
 	list []ObjectInfo, c Cipher, incarnation, committed uint64,
-) (ours []ObjectInfo, f TamperFindings, err error) {
+) (authentic []ObjectInfo, f TamperFindings, err error) {
 	for _, i := range list {
 		named, err := i.hasValidTag(c)
 		switch {
@@ -67,13 +67,13 @@ func VerifyNames(
 			continue
 		}
 		// Objects of one content follow one another, the last attempt being the good one.
-		if n := len(ours) - 1; i.Attempt > 0 && n >= 0 && ours[n].nameWithoutTag() == i.nameWithoutTag() {
-			f.Altered = append(f.Altered, ours[n])
-			ours = ours[:n]
+		if n := len(authentic) - 1; i.Attempt > 0 && n >= 0 && authentic[n].nameWithoutTag() == i.nameWithoutTag() {
+			f.Altered = append(f.Altered, authentic[n])
+			authentic = authentic[:n]
 		}
-		ours = append(ours, i)
+		authentic = append(authentic, i)
 	}
-	return ours, f, nil
+	return authentic, f, nil
 }
 
 // maxSegmentSpan is more than the number of entries in nearly every segment.

@@ -110,9 +110,9 @@ func (h *handlers) adminRoutes() []api.Route {
 var errUnexpectedBody = secret.Invalid("request body", "must be empty on this route")
 
 // newRoute returns a route with the properties of kind. It rejects a query, and a body in a GET.
-func newRoute(method, path string, kind api.Route, handler api.Handler) api.Route {
-	kind.Methods, kind.Pattern = []string{method}, path
-	kind.Handler = func(x *api.Exchange) error {
+func newRoute(method, path string, defaults api.Route, handler api.Handler) api.Route {
+	defaults.Methods, defaults.Pattern = []string{method}, path
+	defaults.Handler = func(x *api.Exchange) error {
 		switch {
 		case x.HTTP.URL.RawQuery != "":
 			return secret.Invalid("query", "must be empty on this route; put the parameters into the JSON body")
@@ -121,11 +121,11 @@ func newRoute(method, path string, kind api.Route, handler api.Handler) api.Rout
 		}
 		return handler(x)
 	}
-	return kind
+	return defaults
 }
 
-func postRoute(path string, kind api.Route, handler api.Handler) api.Route {
-	return newRoute(http.MethodPost, path, kind, handler)
+func postRoute(path string, defaults api.Route, handler api.Handler) api.Route {
+	return newRoute(http.MethodPost, path, defaults, handler)
 }
 
 // jsonHandler returns the handler of an operation whose request and response are JSON objects.

@@ -66,13 +66,13 @@ func (h *handlers) routes() []api.Route {
 }
 
 // postRoute returns a route with the properties of kind. The path and the whole query must match exactly.
-func postRoute(path, query string, kind api.Route, handler api.Handler) api.Route {
-	kind.Methods, kind.Pattern = []string{http.MethodPost}, path+"?"+query
-	kind.Handler = func(x *api.Exchange) error {
+func postRoute(path, query string, defaults api.Route, handler api.Handler) api.Route {
+	defaults.Methods, defaults.Pattern = []string{http.MethodPost}, path+"?"+query
+	defaults.Handler = func(x *api.Exchange) error {
 		x.Request.SkipDeletedVersions = true
 		return handler(x)
 	}
-	return kind
+	return defaults
 }
 
 func rejectUnknownRoute(*api.Exchange) error { return secret.Invalid("", "unknown route") }

@@ -35,9 +35,9 @@ import (
 
 // addressBook has the addresses of peers that this process has learned.
 type addressBook struct {
-	mu                 sync.Mutex // guards the fields below
-	announcedAddresses map[string]string
-	lastWorking        map[string]string // address at which the peer was found last
+	mu                   sync.Mutex // guards the fields below
+	announcedAddresses   map[string]string
+	lastWorkingAddresses map[string]string // address at which the peer was found last
 }
 
 // recordAnnouncedAddress records the address that the member id has announced.
@@ -59,10 +59,10 @@ func (ms *Members) RecordAddress(id, address string) {
 	p := &ms.addressBook
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.lastWorking == nil {
-		p.lastWorking = map[string]string{}
+	if p.lastWorkingAddresses == nil {
+		p.lastWorkingAddresses = map[string]string{}
 	}
-	p.lastWorking[id] = address
+	p.lastWorkingAddresses[id] = address
 }
 
 // Addresses returns the addresses to try for the peer id, the likeliest first.
@@ -73,13 +73,13 @@ func (ms *Members) Addresses(id string) (list []string) {
 		}
 	}
 	ms.addressBook.mu.Lock()
-	worked, announced := ms.addressBook.lastWorking[id], ms.addressBook.announcedAddresses[id]
+	worked, announced := ms.addressBook.lastWorkingAddresses[id], ms.addressBook.announcedAddresses[id]
 	ms.addressBook.mu.Unlock()
 	if s, ok := findServer(ms.log.Configuration(), id); ok {
 		add(string(s.Address))
 	}
 	add(announced)
-	if s, ok := findServer(ms.currentView(), id); ok {
+	if s, ok := findServer(ms.effectiveMembers(), id); ok {
 		add(string(s.Address))
 	}
 	for _, configured := range [][]Peer{ms.cfg.Join, ms.cfg.Peers} {
@@ -89,7 +89,7 @@ func (ms *Members) Addresses(id string) (list []string) {
 			}
 		}
 	}
-	m := ms.clusterMarker.Load()
+	m := ms.dataDirMarker.Load()
 	for _, known := range [][]*peerpb.Member{m.GetPeers(), m.GetSuperseded()} {
 		for _, p := range known {
 			if p.GetId() == id {
@@ -117,7 +117,7 @@ func (ms *Members) probeAddress(ctx context.Context, id, address string) error {
 }
 
 // checkAddressChange checks a change of address. done reports that the member has this address already.
-func checkAddressChange(c raft.Configuration, s raft.Server, address string) (done bool, err error) {
+func checkAddressChange(c raft.Configuration, s raft.Server, address string) (alreadyApplied bool, err error) {
 	if err := validateAddress(address); err != nil {
 		return false, err
 	}
@@ -158,7 +158,7 @@ func (ms *Members) announceAddress(p *addressUpdate) {
 	defer func() { p.retryAt = time.Now().Add(p.retry.NextBackOff()) }()
 	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope(), Address: ms.cfg.Advertise}
 	for _, id := range ms.knownPeerIDs() {
-		_, _ = ms.sendAdmit(ctx, id, req)
+		_, _ = ms.requestAdmission(ctx, id, req)
 	}
 	err := ms.UpdateAddress(ctx, ms.cfg.ID, ms.cfg.Advertise)
 	if err == nil {
@@ -173,7 +173,7 @@ func (ms *Members) announceAddress(p *addressUpdate) {
 
 // knownPeerIDs returns the ids of the other members, and then those of the peers that the settings name.
 func (ms *Members) knownPeerIDs() []string {
-	return ms.otherIDs(slices.Concat(ms.currentView().Servers, ms.withoutFormerMembers(ms.cfg.Join),
+	return ms.otherIDs(slices.Concat(ms.effectiveMembers().Servers, ms.withoutFormerMembers(ms.cfg.Join),
 		ms.withoutFormerMembers(ms.cfg.Peers)))
 }
 

@@ -23,7 +23,7 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 	resp := &peerpb.AdmitResponse{
 		ClusterId:   id[:],
 		Incarnation: inc,
-		Succeeds:    replacedIncarnation(ms.clusterMarker.Load()),
+		Succeeds:    replacedIncarnation(ms.dataDirMarker.Load()),
 	}
 	ms.compareIncarnation(from, req.GetScope())
 	if !formed || !ms.isRaftRunning.Load() || ms.ctx.Err() != nil || ms.wasRemoved.Load() {
@@ -44,7 +44,7 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 		if leader == "" || leader == from || ms.IsMember(from) && from != req.GetId() {
 			return &peerpb.AdmitResponse{}, nil
 		}
-		resp, err := ms.sendAdmit(ctx, leader, req)
+		resp, err := ms.requestAdmission(ctx, leader, req)
 		if err != nil {
 			return &peerpb.AdmitResponse{}, nil
 		}

@@ -55,18 +55,18 @@ func (ms *Members) autoAddLearner(ctx context.Context, req *peerpb.AdmitRequest)
 // that autoAddPeers added and an operator removed stays out.
 func (ms *Members) autoAddPeers(ctx context.Context) (done bool, err error) {
 	failpoint.Hit(failpoint.BeforeColdStartAddsPeers)
-	for _, p := range ms.clusterMarker.Load().GetAwaited() {
+	for _, p := range ms.dataDirMarker.Load().GetAwaited() {
 		if _, member := ms.suffrage(p.GetId()); !member {
 			if failed := ms.cfg.AutoAddPeer(ctx, settingRestoreLatest, p.GetId(), p.GetAddress()); failed != nil {
 				err = errors.Join(err, fmt.Errorf("failed to add peer %s: %w", p.GetId(), failed))
 				continue
 			}
 		}
-		err = errors.Join(err, ms.updateMarker(func(m *peerpb.Marker) {
+		err = errors.Join(err, ms.updateDataDirMarker(func(m *peerpb.Marker) {
 			m.Awaited, m.Learning = withoutMember(m.Awaited, p), append(m.Learning, p)
 		}))
 	}
-	for _, p := range ms.clusterMarker.Load().GetLearning() {
+	for _, p := range ms.dataDirMarker.Load().GetLearning() {
 		setting := settingRestoreLatest
 		voter, member := ms.suffrage(p.GetId())
 		if p.GetId() == ms.cfg.ID {
@@ -82,22 +82,24 @@ func (ms *Members) autoAddPeers(ctx context.Context) (done bool, err error) {
 				continue
 			}
 		}
-		err = errors.Join(err, ms.updateMarker(func(m *peerpb.Marker) { m.Learning = withoutMember(m.Learning, p) }))
+		err = errors.Join(err, ms.updateDataDirMarker(func(m *peerpb.Marker) {
+			m.Learning = withoutMember(m.Learning, p)
+		}))
 	}
-	return !hasPendingAutoAdds(ms.clusterMarker.Load()), err
+	return !hasPendingAutoAdds(ms.dataDirMarker.Load()), err
 }
 
 func hasPendingAutoAdds(m *peerpb.Marker) bool {
 	return len(m.GetAwaited()) > 0 || len(m.GetLearning()) > 0
 }
 
-// updateMarker durably changes the lists of peers that this peer has to add or promote.
-func (ms *Members) updateMarker(change func(*peerpb.Marker)) error {
-	ms.stepMu.Lock()
-	defer ms.stepMu.Unlock()
-	m := proto.Clone(ms.clusterMarker.Load()).(*peerpb.Marker)
+// updateDataDirMarker durably changes the lists of peers that this peer has to add or promote.
+func (ms *Members) updateDataDirMarker(change func(*peerpb.Marker)) error {
+	ms.formationMu.Lock()
+	defer ms.formationMu.Unlock()
+	m := proto.Clone(ms.dataDirMarker.Load()).(*peerpb.Marker)
 	change(m)
-	return ms.setMarker(m, m.GetPhase())
+	return ms.saveDataDirMarker(m, m.GetPhase())
 }
 
 func withoutMember(list []*peerpb.Member, p *peerpb.Member) []*peerpb.Member {

@@ -66,18 +66,18 @@ type indexedConfiguration struct {
 	index uint64
 }
 
-func (ms *Members) addMember(ctx context.Context, now indexedConfiguration, id, address string) error {
-	if done, err := checkAddMember(now.Configuration, id, address); done || err != nil {
+func (ms *Members) addMember(ctx context.Context, current indexedConfiguration, id, address string) error {
+	if done, err := checkAddMember(current.Configuration, id, address); done || err != nil {
 		return err
 	}
 	if err := ms.checkNewPeerData(ctx, id, address); err != nil {
 		return err
 	}
 	ms.cfg.Logger.Info("adding a learner", "id", id, "address", address)
-	return ms.log.ChangeConfiguration(ctx, raft.AddNonvoter, newVoter(id, address), now.index)
+	return ms.log.ChangeConfiguration(ctx, raft.AddNonvoter, newVoter(id, address), current.index)
 }
 
-func (ms *Members) promote(ctx context.Context, now indexedConfiguration, member raft.Server) error {
+func (ms *Members) promote(ctx context.Context, current indexedConfiguration, member raft.Server) error {
 	if member.Suffrage == raft.Voter {
 		return nil
 	}
@@ -85,16 +85,16 @@ func (ms *Members) promote(ctx context.Context, now indexedConfiguration, member
 		return err
 	}
 	ms.cfg.Logger.Info("promoting a learner", "id", string(member.ID))
-	return ms.log.ChangeConfiguration(ctx, raft.AddVoter, member, now.index)
+	return ms.log.ChangeConfiguration(ctx, raft.AddVoter, member, current.index)
 }
 
 // updateMemberAddress records the new address of a member. The leader can do so only for itself, so it lets
 // another voter lead first: see addresses.go.
 func (ms *Members) updateMemberAddress(
-	ctx context.Context, now indexedConfiguration, member raft.Server, address string,
+	ctx context.Context, current indexedConfiguration, member raft.Server, address string,
 ) error {
 	id := string(member.ID)
-	done, err := checkAddressChange(now.Configuration, member, address)
+	done, err := checkAddressChange(current.Configuration, member, address)
 	if err == nil && !done {
 		err = ms.probeAddress(ctx, id, address)
 	}
@@ -105,9 +105,9 @@ func (ms *Members) updateMemberAddress(
 	case id == ms.cfg.ID:
 		ms.cfg.Logger.Info("updating this peer's address in the cluster configuration",
 			"from", member.Address, "to", address)
-		return ms.log.ChangeConfiguration(ctx, raft.AddVoter, newVoter(id, address), now.index)
+		return ms.log.ChangeConfiguration(ctx, raft.AddVoter, newVoter(id, address), current.index)
 	case member.Suffrage == raft.Voter:
-		if self, ok := findServer(now.Configuration, ms.cfg.ID); ok && ms.cfg.Advertise != "" &&
+		if self, ok := findServer(current.Configuration, ms.cfg.ID); ok && ms.cfg.Advertise != "" &&
 			string(self.Address) != ms.cfg.Advertise {
 			// Otherwise the moved peers could take leadership from each other before they use it.
 			return fmt.Errorf(
@@ -125,14 +125,14 @@ func (ms *Members) updateMemberAddress(
 
 // removeOrDemote removes a member from the configuration, or takes only its vote.
 func (ms *Members) removeOrDemote(
-	ctx context.Context, now indexedConfiguration, member raft.Server, how raft.ConfigurationChangeCommand,
+	ctx context.Context, current indexedConfiguration, member raft.Server, command raft.ConfigurationChangeCommand,
 ) error {
 	id, voter := string(member.ID), member.Suffrage == raft.Voter
-	if !voter && how == raft.DemoteVoter {
+	if !voter && command == raft.DemoteVoter {
 		return nil
 	}
 	if voter {
-		if err := ms.checkQuorumWithout(ctx, now.Configuration, id); err != nil {
+		if err := ms.checkQuorumWithout(ctx, current.Configuration, id); err != nil {
 			return err
 		}
 	}
@@ -142,15 +142,15 @@ func (ms *Members) removeOrDemote(
 		}
 		return errNotLeader
 	}
-	ms.cfg.Logger.Info("removing or demoting a member", "id", id, "removed", how == raft.RemoveServer)
-	return ms.log.ChangeConfiguration(ctx, how, member, now.index)
+	ms.cfg.Logger.Info("removing or demoting a member", "id", id, "removed", command == raft.RemoveServer)
+	return ms.log.ChangeConfiguration(ctx, command, member, current.index)
 }
 
 // MaxMembers is the largest number of members of a cluster.
 const MaxMembers = 100
 
 // checkAddMember checks an addition. done reports that the cluster has this learner already.
-func checkAddMember(c raft.Configuration, id, address string) (done bool, err error) {
+func checkAddMember(c raft.Configuration, id, address string) (alreadyMember bool, err error) {
 	if err := ValidateID(id); err != nil {
 		return false, fmt.Errorf("%w: %w", ErrInvalidChange, err)
 	}
@@ -165,7 +165,8 @@ func checkAddMember(c raft.Configuration, id, address string) (done bool, err er
 		case string(s.ID) == id && same && s.Suffrage != raft.Voter:
 			return true, nil
 		case string(s.ID) == id:
-			return false, fmt.Errorf("%w: %s at %s; if it lost its data or moved, remove it first",
+			return false, fmt.Errorf(
+				"%w: peer %s is already a member at %s; if it lost its data or moved, remove it first",
 				ErrMemberExists, id, s.Address)
 		case same:
 			return false, fmt.Errorf("%w: the member %s has the address %s already", ErrMemberExists, s.ID, address)

@@ -67,7 +67,7 @@ func TestJoinPromoteRemove(t *testing.T) {
 	if s := n4.Status(); s.State != cluster.StateForming || s.Formed {
 		t.Errorf("before it was added: %+v", s)
 	}
-	if _, err := os.Stat(filepath.Join(c.Dir, "n4", membership.MarkerFile)); !os.IsNotExist(err) {
+	if _, err := os.Stat(filepath.Join(c.Dir, "n4", membership.DataDirMarkerFile)); !os.IsNotExist(err) {
 		t.Errorf("a marker before it was added: %v", err)
 	}
 	must(t, f.AddLearner(clustertest.Context(t), "n4", address))
@@ -93,12 +93,12 @@ func TestJoinPromoteRemove(t *testing.T) {
 	c.Propose(n4, "by the learner")
 
 	// A learner cannot lead, but a voter can.
-	if err := f.RequestTransfer(clustertest.Context(t), "n4"); !errors.Is(err, cluster.ErrUnknownPeer) {
+	if err := f.RequestLeaderTransfer(clustertest.Context(t), "n4"); !errors.Is(err, cluster.ErrUnknownPeer) {
 		t.Errorf("leadership for a learner: %v", err)
 	}
 	promote(c, f, "n4")
 	must(t, f.Promote(clustertest.Context(t), "n4"))
-	must(t, f.RequestTransfer(clustertest.Context(t), "n4"))
+	must(t, f.RequestLeaderTransfer(clustertest.Context(t), "n4"))
 	eventually(t, "the new voter leads", func() bool { return isLeader(n4) })
 	c.Propose(f, "led by n4")
 
@@ -145,7 +145,7 @@ func makeLeader(c *clustertest.Cluster, id string) *cluster.Node {
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		_ = c.Leader().RequestTransfer(ctx, id)
+		_ = c.Leader().RequestLeaderTransfer(ctx, id)
 		return false
 	})
 	return c.Nodes[id]
@@ -547,16 +547,16 @@ func TestSlowIneligiblePeersCannotJoin(t *testing.T) {
 	// Now the peer has data of another incarnation of the same cluster.
 	c.Stop("foreign")
 	dir := filepath.Join(c.Dir, "foreign")
-	m, err := membership.ReadMarker(dir)
+	m, err := membership.ReadDataDirMarker(dir)
 	must(t, err)
 	id, inc, _ := l.Identity()
 	m.ClusterId = id[:]
-	must(t, membership.WriteMarker(dir, m))
+	must(t, membership.WriteDataDirMarker(dir, m))
 	c.Stop("n1")
-	m, err = membership.ReadMarker(filepath.Join(c.Dir, "n1"))
+	m, err = membership.ReadDataDirMarker(filepath.Join(c.Dir, "n1"))
 	must(t, err)
 	m.Incarnation = inc + 1
-	must(t, membership.WriteMarker(filepath.Join(c.Dir, "n1"), m))
+	must(t, membership.WriteDataDirMarker(filepath.Join(c.Dir, "n1"), m))
 	c.Start("n1", "foreign")
 	<-c.Nodes["foreign"].Done()
 	if err := c.Nodes["foreign"].Err(); !errors.Is(err, cluster.ErrSuperseded) {

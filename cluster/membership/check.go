@@ -20,9 +20,9 @@ func (ms *Members) runMembershipCheck() {
 	defer t.Stop()
 	stranger := false // this peer was told that it does not belong, and Problem has the reason
 	move := newAddressUpdate()
-	if ms.isUnverified.Load() {
-		ms.refreshView()
-		ms.isUnverified.Store(false)
+	if ms.memberListUnverified.Load() {
+		ms.refreshMemberView()
+		ms.memberListUnverified.Store(false)
 	}
 	for {
 		select {
@@ -35,8 +35,8 @@ func (ms *Members) runMembershipCheck() {
 		}
 		ms.tickSplitBrainAlarm()
 		answered := true
-		if ms.log.LeaderID() == "" || ms.learnedView.Load() != nil {
-			answered = ms.refreshView()
+		if ms.log.LeaderID() == "" || ms.viewFromPeers.Load() != nil {
+			answered = ms.refreshMemberView()
 		}
 		ms.mux.CloseNonMemberConns()
 		if ms.log.LeaderID() != "" {
@@ -53,11 +53,11 @@ func (ms *Members) runMembershipCheck() {
 			continue
 		}
 		ms.stableTicks.Store(max(ms.stableTicks.Load()-1, 0))
-		ids := ms.otherIDs(ms.currentView().Servers)
+		ids := ms.otherIDs(ms.effectiveMembers().Servers)
 		if !answered {
 			ids = ms.knownPeerIDs()
 		}
-		s, at, err := ms.queryStatus(ms.ctx, ids)
+		s, at, err := ms.queryMembershipStatus(ms.ctx, ids)
 		if err != nil || ms.log.LeaderID() != "" {
 			continue
 		}
@@ -72,7 +72,7 @@ func (ms *Members) runMembershipCheck() {
 		case peerpb.AdmitResponse_VERDICT_FOREIGN, peerpb.AdmitResponse_VERDICT_WRONG_ID,
 			peerpb.AdmitResponse_VERDICT_LEVEL:
 			stranger = true
-			ms.setProblem(ms.rejectionError(s, at))
+			ms.setProblem(ms.joinRejectionError(s, at))
 		}
 	}
 }

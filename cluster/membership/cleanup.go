@@ -24,7 +24,7 @@ func (ms *Members) runDeadMemberCleanup() {
 	t := time.NewTicker(every)
 	defer t.Stop()
 	gap := 4*every + 4*ms.cfg.ProbeTimeout
-	seen := contactTracker{maxGap: gap, minVoters: ms.cfg.MinVoters}
+	seen := contactTracker{maxUpdateGap: gap, minVoters: ms.cfg.MinVoters}
 	for {
 		select {
 		case <-ms.ctx.Done():
@@ -33,7 +33,7 @@ func (ms *Members) runDeadMemberCleanup() {
 		}
 		term := ms.log.LeaderTerm()
 		if term == 0 {
-			seen = contactTracker{maxGap: gap, minVoters: ms.cfg.MinVoters}
+			seen = contactTracker{maxUpdateGap: gap, minVoters: ms.cfg.MinVoters}
 			continue
 		}
 		conf := ms.log.Configuration()
@@ -55,19 +55,19 @@ func (ms *Members) runDeadMemberCleanup() {
 // contactTracker records when a leader last saw each other member, since it began to lead.
 type contactTracker struct {
 	// A longer pause between two updates means that this peer itself was stopped, so it starts again.
-	maxGap    time.Duration
-	minVoters int // number of voters that must stay
-	term      uint64
-	updatedAt time.Time
-	lastSeen  map[raft.ServerID]time.Time
+	maxUpdateGap time.Duration
+	minVoters    int // number of voters that must stay
+	term         uint64
+	updatedAt    time.Time
+	lastSeen     map[raft.ServerID]time.Time
 }
 
 // update records the members that are alive at now. Among the members that may be removed, it returns
 // the one that has been silent longest. A member that must stay does not protect the others.
 func (s *contactTracker) update(
 	conf raft.Configuration, self string, term uint64, alive map[string]bool, now time.Time,
-) (id string, silent time.Duration) {
-	anew := s.term != term || now.Sub(s.updatedAt) > s.maxGap
+) (id string, silentFor time.Duration) {
+	anew := s.term != term || now.Sub(s.updatedAt) > s.maxUpdateGap
 	last := make(map[raft.ServerID]time.Time)
 	for _, m := range conf.Servers {
 		if string(m.ID) == self {
@@ -78,16 +78,16 @@ func (s *contactTracker) update(
 			at = now
 		}
 		last[m.ID] = at
-		if d := now.Sub(at); d > silent && canRemove(conf, string(m.ID), s.minVoters) {
-			id, silent = string(m.ID), d
+		if d := now.Sub(at); d > silentFor && canRemoveMember(conf, string(m.ID), s.minVoters) {
+			id, silentFor = string(m.ID), d
 		}
 	}
 	s.term, s.updatedAt, s.lastSeen = term, now, last
-	return id, silent
+	return id, silentFor
 }
 
-// canRemove reports whether enough voters stay when the member id is removed.
-func canRemove(conf raft.Configuration, id string, least int) bool {
+// canRemoveMember reports whether enough voters stay when the member id is removed.
+func canRemoveMember(conf raft.Configuration, id string, minVoters int) bool {
 	voters := 0
 	for _, m := range conf.Servers {
 		if m.Suffrage == raft.Voter && string(m.ID) != id {
@@ -95,5 +95,5 @@ func canRemove(conf raft.Configuration, id string, least int) bool {
 		}
 	}
 	s, _ := findServer(conf, id)
-	return s.Suffrage != raft.Voter || voters >= least
+	return s.Suffrage != raft.Voter || voters >= minVoters
 }

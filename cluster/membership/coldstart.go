@@ -55,7 +55,7 @@ type RestoreSource interface {
 	// Read finds and checks the state to begin with. It sets all fields of SeedOptions except Dir, ID
 	// and Address. When begun is not nil, the state must belong to the cluster of that attempt, and
 	// the incarnation stays the same.
-	Read(ctx context.Context, begun *ColdStartAttempt) (SeedOptions, error)
+	Read(ctx context.Context, resumedAttempt *ColdStartAttempt) (SeedOptions, error)
 	// ClaimIncarnation returns nil when the incarnation belongs to this attempt and to no other. A repeated
 	// claim of the same attempt also succeeds.
 	ClaimIncarnation(context.Context, ColdStartAttempt) error
@@ -84,7 +84,7 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	var attempt ColdStartAttempt
 	var begun *ColdStartAttempt
 	if m != nil {
-		attempt, begun = attemptFromMarker(m), &attempt
+		attempt, begun = savedColdStartAttempt(m), &attempt
 	}
 	state, err := ms.cfg.RestoreSource.Read(ctx, begun)
 	if err != nil {
@@ -101,9 +101,9 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 		if _, err := rand.Read(m.Attempt); err != nil {
 			return err
 		}
-		ms.stepMu.Lock()
-		err := ms.setMarker(m, peerpb.Phase_PHASE_PREPARED)
-		ms.stepMu.Unlock()
+		ms.formationMu.Lock()
+		err := ms.saveDataDirMarker(m, peerpb.Phase_PHASE_PREPARED)
+		ms.formationMu.Unlock()
 		if err != nil {
 			return err
 		}
@@ -111,23 +111,23 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	if err := ms.checkAllPeersEmpty(ctx); err != nil { // checked again, because reading takes long
 		return err
 	}
-	attempt = attemptFromMarker(m)
+	attempt = savedColdStartAttempt(m)
 	if err := ms.cfg.RestoreSource.ClaimIncarnation(ctx, attempt); err != nil {
 		return err
 	}
 	failpoint.Hit(failpoint.AfterColdStartClaim)
-	ms.stepMu.Lock()
-	defer ms.stepMu.Unlock()
+	ms.formationMu.Lock()
+	defer ms.formationMu.Unlock()
 	if ms.ctx.Err() != nil {
 		return mux.ErrStopped
 	}
-	if err := ms.writeSeed(state); err != nil {
+	if err := ms.writeRestoredState(state); err != nil {
 		return fmt.Errorf("failed to write the restored state: %w", err)
 	}
 	others := slices.DeleteFunc(ms.initialPeers(), func(p *peerpb.Member) bool { return p.GetId() == ms.cfg.ID })
 	m = proto.Clone(m).(*peerpb.Marker)
 	m.Attempt, m.Awaited, m.Superseded = nil, others, others
-	if err := ms.setMarker(m, peerpb.Phase_PHASE_STARTED); err != nil {
+	if err := ms.saveDataDirMarker(m, peerpb.Phase_PHASE_STARTED); err != nil {
 		return err
 	}
 	failpoint.Hit(failpoint.AfterColdStartSeed)
@@ -136,7 +136,7 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	return ms.startRaft()
 }
 
-func attemptFromMarker(m *peerpb.Marker) ColdStartAttempt {
+func savedColdStartAttempt(m *peerpb.Marker) ColdStartAttempt {
 	a := ColdStartAttempt{Incarnation: m.GetIncarnation()}
 	copy(a.ClusterID[:], m.GetClusterId())
 	copy(a.Nonce[:], m.GetAttempt())
@@ -150,7 +150,7 @@ func attemptFromMarker(m *peerpb.Marker) ColdStartAttempt {
 // configuration.
 func (ms *Members) checkAllPeersEmpty(ctx context.Context) error {
 	var data, other error
-	err := ms.sendFormToAll(ctx,
+	err := ms.broadcastFormationRequest(ctx,
 		&peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT, ColdStart: true},
 		func(id string, r *peerpb.FormResponse) error {
 			switch {
@@ -187,17 +187,17 @@ func (ms *Members) checkAllPeersEmpty(ctx context.Context) error {
 	return nil
 }
 
-// writeSeed writes the state into the empty stores of this peer. The state is complete once the marker
-// says so. The caller holds stepMu.
-func (ms *Members) writeSeed(s SeedOptions) error {
-	if err := removePartialSeed(ms.cfg.Dir); err != nil {
+// writeRestoredState writes the state into the empty stores of this peer. The state is complete once the marker
+// says so. The caller holds formationMu.
+func (ms *Members) writeRestoredState(s SeedOptions) error {
+	if err := removePartialRestore(ms.cfg.Dir); err != nil {
 		return err
 	}
 	return s.writeState(ms.data, ms.cfg.ID, ms.cfg.Advertise)
 }
 
-// removePartialSeed removes snapshots of an interrupted attempt. No marker refers to them.
-func removePartialSeed(dir string) error {
+// removePartialRestore removes snapshots of an interrupted attempt. No marker refers to them.
+func removePartialRestore(dir string) error {
 	snapshots := filepath.Join(dir, "snapshots")
 	list, err := os.ReadDir(snapshots)
 	if errors.Is(err, os.ErrNotExist) {

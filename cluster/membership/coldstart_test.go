@@ -52,7 +52,9 @@ type fakeRestoreSource struct {
 	hold func(ctx context.Context, id string, promote bool) error
 }
 
-func (o fakeRestoreSource) Read(_ context.Context, begun *cluster.ColdStartAttempt) (cluster.SeedOptions, error) {
+func (o fakeRestoreSource) Read(
+	_ context.Context, resumedAttempt *cluster.ColdStartAttempt,
+) (cluster.SeedOptions, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.reads++
@@ -64,8 +66,8 @@ func (o fakeRestoreSource) Read(_ context.Context, begun *cluster.ColdStartAttem
 		StateIndex:  50,
 		StateTerm:   5,
 	}
-	if begun != nil {
-		s.Incarnation = begun.Incarnation
+	if resumedAttempt != nil {
+		s.Incarnation = resumedAttempt.Incarnation
 	}
 	var list [][]byte
 	for _, e := range o.entries {
@@ -163,7 +165,7 @@ func waitForAllVoters(c *clustertest.Cluster, v *fakeArchive) {
 // readMarker returns the marker on the disk of the peer id.
 func readMarker(c *clustertest.Cluster, id string) *peerpb.Marker {
 	c.T.Helper()
-	m, err := membership.ReadMarker(filepath.Join(c.Dir, id))
+	m, err := membership.ReadDataDirMarker(filepath.Join(c.Dir, id))
 	must(c.T, err)
 	return m
 }

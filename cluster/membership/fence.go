@@ -13,9 +13,9 @@ import (
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
-// runFencing tells the members from before a recovery, when they come back, that the cluster continues
+// runIncarnationCheck tells the members from before a recovery, when they come back, that the cluster continues
 // without them.
-func (ms *Members) runFencing() {
+func (ms *Members) runIncarnationCheck() {
 	t := time.NewTicker(max(2*ms.cfg.ElectionTimeout, 100*time.Millisecond))
 	defer t.Stop()
 	for {
@@ -28,12 +28,12 @@ func (ms *Members) runFencing() {
 			continue
 		}
 		conf := ms.log.Configuration()
-		for _, p := range ms.clusterMarker.Load().GetSuperseded() {
+		for _, p := range ms.dataDirMarker.Load().GetSuperseded() {
 			// The peer may have been added as a learner before its old data came back.
 			if s, back := findServer(conf, p.GetId()); back && s.Suffrage == raft.Voter {
 				continue
 			}
-			_, _ = ms.sendAdmit(ms.ctx, p.GetId(), &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope()})
+			_, _ = ms.requestAdmission(ms.ctx, p.GetId(), &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope()})
 		}
 	}
 }
@@ -50,7 +50,7 @@ func (ms *Members) runFencing() {
 //   - A peer that has just started cannot know which of the two clusters is the good one. It stops
 //     before it could give old answers, but keeps its data. An operator decides: see RecoverOptions.AllowSuperseded.
 func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
-	m := ms.clusterMarker.Load()
+	m := ms.dataDirMarker.Load()
 	if m.GetPhase() < peerpb.Phase_PHASE_STARTED || string(s.GetClusterId()) != string(m.GetClusterId()) ||
 		s.GetIncarnation() <= m.GetIncarnation() || s.GetSucceeds() < m.GetIncarnation() || !ms.isKnownVoter(from) {
 		return
@@ -58,9 +58,9 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	if rehearsal.IsIncarnation(s.GetIncarnation()) && !rehearsal.IsIncarnation(m.GetIncarnation()) {
 		return
 	}
-	ms.stepMu.Lock()
-	defer ms.stepMu.Unlock()
-	m = proto.Clone(ms.clusterMarker.Load()).(*peerpb.Marker)
+	ms.formationMu.Lock()
+	defer ms.formationMu.Unlock()
+	m = proto.Clone(ms.dataDirMarker.Load()).(*peerpb.Marker)
 	known := slices.Contains(m.GetApart(), s.GetIncarnation())
 	if known || ms.IsStable() {
 		ms.splitBrainTicks.Store(splitBrainAlarmTicks)
@@ -73,18 +73,22 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 				from, s.GetIncarnation(), m.GetIncarnation(), from, from))
 		if !known {
 			m.Apart = append(m.Apart, s.GetIncarnation())
-			if err := ms.setMarker(m, m.GetPhase()); err != nil {
-				ms.cfg.Logger.Error("failed to write the cluster marker file", "error", err)
+			if err := ms.saveDataDirMarker(m, m.GetPhase()); err != nil {
+				ms.cfg.Logger.Error(
+					"failed to write the cluster marker file, which records the data directory's cluster identity",
+					"error", err)
 			}
 		}
 		return
 	}
 	m.SupersededBy, m.Phase = s.GetIncarnation(), peerpb.Phase_PHASE_SUPERSEDED
 	// After a failure, the peer learns this again at its next start.
-	if err := WriteMarker(ms.cfg.Dir, m); err != nil {
-		ms.cfg.Logger.Error("failed to write the cluster marker file", "error", err)
+	if err := WriteDataDirMarker(ms.cfg.Dir, m); err != nil {
+		ms.cfg.Logger.Error(
+			"failed to write the cluster marker file, which records the data directory's cluster identity",
+			"error", err)
 	}
-	ms.clusterMarker.Store(m) // later writes of the marker keep this
+	ms.dataDirMarker.Store(m) // later writes of the marker keep this
 	ms.log.Fail(fmt.Errorf("%w (this peer has incarnation %d, the cluster has %d)",
 		ErrSuperseded, m.GetIncarnation(), s.GetIncarnation()))
 }
@@ -97,7 +101,7 @@ func (ms *Members) IsStable() bool {
 
 // isKnownVoter reports whether the peer id is a voter, as far as this peer knows.
 func (ms *Members) isKnownVoter(id string) bool {
-	s, ok := findServer(ms.currentView(), id)
+	s, ok := findServer(ms.effectiveMembers(), id)
 	return ok && s.Suffrage == raft.Voter
 }
 

@@ -29,26 +29,26 @@ import (
 // So when the first peer is ready, all peers have been prepared. A peer without a marker that meets
 // a ready peer has lost its data, and perhaps a vote. It never starts Raft.
 
-const formRetryInterval = 250 * time.Millisecond
+const formationRetryInterval = 250 * time.Millisecond
 
-// runFormation repeats formStep until the cluster has formed on all peers.
-func (ms *Members) runFormation() {
+// runClusterFormation repeats advanceFormation until the cluster has formed on all peers.
+func (ms *Members) runClusterFormation() {
 	// An attempt of a cold start costs more than other steps, so its retries slow down.
 	coldStartRetry := backoff.ExponentialBackOff{
-		InitialInterval: formRetryInterval,
-		MaxInterval:     16 * formRetryInterval,
+		InitialInterval: formationRetryInterval,
+		MaxInterval:     16 * formationRetryInterval,
 		Multiplier:      2,
 	}
 	for delay := time.Duration(0); wait.Sleep(ms.ctx, delay); {
 		if ms.wasRemoved.Load() { // until this peer is a member again
-			delay = 8 * formRetryInterval
+			delay = 8 * formationRetryInterval
 			continue
 		}
-		done, err := ms.formStep(ms.ctx)
-		delay = formRetryInterval
+		done, err := ms.advanceFormation(ms.ctx)
+		delay = formationRetryInterval
 		if ms.isRaftRunning.Load() {
 			// The cluster has formed here. Another peer is down, or does not know it yet.
-			delay = 8 * formRetryInterval
+			delay = 8 * formationRetryInterval
 			if errors.Is(err, mux.ErrNotReady) {
 				err = nil
 			}
@@ -62,9 +62,9 @@ func (ms *Members) runFormation() {
 	}
 }
 
-// formStep does the next possible steps. An error names the obstacle, and runFormation tries again.
-func (ms *Members) formStep(ctx context.Context) (done bool, err error) {
-	m := ms.clusterMarker.Load()
+// advanceFormation does the next possible steps. An error names the obstacle, and runClusterFormation tries again.
+func (ms *Members) advanceFormation(ctx context.Context) (done bool, err error) {
+	m := ms.dataDirMarker.Load()
 	switch {
 	case hasPendingAutoAdds(m) && ms.isRaftRunning.Load():
 		return ms.autoAddPeers(ctx)
@@ -75,15 +75,15 @@ func (ms *Members) formStep(ctx context.Context) (done bool, err error) {
 		}
 		return true, nil
 	case m == nil && len(ms.cfg.Join) > 0:
-		err := ms.joinStep(ctx)
-		return err == nil && ms.isRaftRunning.Load() && !hasPendingAutoAdds(ms.clusterMarker.Load()), err
+		err := ms.tryJoinCluster(ctx)
+		return err == nil && ms.isRaftRunning.Load() && !hasPendingAutoAdds(ms.dataDirMarker.Load()), err
 	case len(ms.cfg.Peers) == 0: // formed or prepared under another configuration
 		return ms.isRaftRunning.Load(), nil
 	}
-	done, err = ms.formWithPeers(ctx, m)
+	done, err = ms.formClusterWithPeers(ctx, m)
 	if m == nil && errors.Is(err, ErrVoterWiped) {
 		// The cluster has formed already, so this peer can only join.
-		switch joinErr := ms.joinStep(ctx); {
+		switch joinErr := ms.tryJoinCluster(ctx); {
 		case joinErr == nil:
 			return false, nil
 		case !errors.Is(joinErr, mux.ErrNotReady):
@@ -93,7 +93,7 @@ func (ms *Members) formStep(ctx context.Context) (done bool, err error) {
 	return done, err
 }
 
-func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bool, err error) {
+func (ms *Members) formClusterWithPeers(ctx context.Context, m *peerpb.Marker) (done bool, err error) {
 	if ms.cfg.Peers[0].ID != ms.cfg.ID {
 		if ms.isRaftRunning.Load() {
 			return true, nil
@@ -104,9 +104,9 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 		return false, ms.coldStart(ctx, m)
 	}
 	if m == nil {
-		if err := ms.sendFormToAll(ctx,
+		if err := ms.broadcastFormationRequest(ctx,
 			&peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT}, func(id string, r *peerpb.FormResponse) error {
-				return ms.checkCanPrepare(id, r, nil)
+				return ms.checkPeerCanFormCluster(id, r, nil)
 			}); err != nil {
 			return false, err
 		}
@@ -120,9 +120,9 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 		if _, err := rand.Read(m.ClusterId); err != nil {
 			return false, err
 		}
-		ms.stepMu.Lock()
-		err := ms.setMarker(m, peerpb.Phase_PHASE_PREPARED)
-		ms.stepMu.Unlock()
+		ms.formationMu.Lock()
+		err := ms.saveDataDirMarker(m, peerpb.Phase_PHASE_PREPARED)
+		ms.formationMu.Unlock()
 		if err != nil {
 			return false, err
 		}
@@ -138,8 +138,8 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 			ClusterId:   m.GetClusterId(),
 			Incarnation: m.GetIncarnation(),
 		}
-		if err := ms.sendFormToAll(ctx, req, func(id string, r *peerpb.FormResponse) error {
-			if err := ms.checkCanPrepare(id, r, m); err != nil {
+		if err := ms.broadcastFormationRequest(ctx, req, func(id string, r *peerpb.FormResponse) error {
+			if err := ms.checkPeerCanFormCluster(id, r, m); err != nil {
 				return err
 			}
 			if r.GetPhase() < peerpb.Phase_PHASE_PREPARED {
@@ -154,18 +154,18 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 		}
 	}
 	// This is needed after a restart too, because a ready coordinator may not have told all peers.
-	m = ms.clusterMarker.Load()
+	m = ms.dataDirMarker.Load()
 	req := &peerpb.FormRequest{
 		Step:        peerpb.FormRequest_STEP_READY,
 		ClusterId:   m.GetClusterId(),
 		Incarnation: m.GetIncarnation(),
 	}
-	err = ms.sendFormToAll(ctx, req, func(id string, r *peerpb.FormResponse) error {
+	err = ms.broadcastFormationRequest(ctx, req, func(id string, r *peerpb.FormResponse) error {
 		switch {
 		case r.GetVerdict() == peerpb.FormResponse_VERDICT_NOT_PREPARED:
 			return fmt.Errorf("peer %s: %w", id, ErrVoterWiped)
 		case r.GetVerdict() != peerpb.FormResponse_VERDICT_OK:
-			return ms.checkCanPrepare(id, r, m)
+			return ms.checkPeerCanFormCluster(id, r, m)
 		}
 		return nil
 	})
@@ -175,11 +175,11 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 // diagnoseFormationWait tells a peer that waits to be prepared why it waits. The peer cannot know by itself
 // whether the others wait too, or formed the cluster long ago.
 func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
-	if ms.clusterMarker.Load() != nil {
+	if ms.dataDirMarker.Load() != nil {
 		return nil // prepared already; the coordinator continues
 	}
 	var found error
-	_ = ms.sendFormToAll(ctx,
+	_ = ms.broadcastFormationRequest(ctx,
 		&peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT}, func(id string, r *peerpb.FormResponse) error {
 			switch {
 			case r.GetPhase() >= peerpb.Phase_PHASE_READY && ms.cfg.ColdStart:
@@ -199,7 +199,7 @@ func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
 			return nil
 		})
 	switch {
-	case ms.clusterMarker.Load() != nil: // prepared meanwhile: what the others hold is this peer's cluster
+	case ms.dataDirMarker.Load() != nil: // prepared meanwhile: what the others hold is this peer's cluster
 		return nil
 	case found != nil:
 		return found
@@ -210,9 +210,9 @@ func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
 	return fmt.Errorf("%w: waiting for %s to form the cluster", mux.ErrNotReady, ms.cfg.Peers[0].ID)
 }
 
-// checkCanPrepare returns nil when the peer that answered r may be prepared for m. m is nil while no
+// checkPeerCanFormCluster returns nil when the peer that answered r may be prepared for m. m is nil while no
 // identity has been drawn.
-func (ms *Members) checkCanPrepare(id string, r *peerpb.FormResponse, m *peerpb.Marker) error {
+func (ms *Members) checkPeerCanFormCluster(id string, r *peerpb.FormResponse, m *peerpb.Marker) error {
 	same := m != nil && string(r.GetClusterId()) == string(m.GetClusterId()) && r.GetIncarnation() == m.GetIncarnation()
 	switch {
 	case r.GetPhase() >= peerpb.Phase_PHASE_READY && !same && m == nil:
@@ -243,11 +243,11 @@ func (ms *Members) peerListMismatchError(id string, r *peerpb.FormResponse) erro
 		ErrPeerListMismatch, id, formatPeers(r.GetPeers()), formatPeers(ms.initialPeers()))
 }
 
-// sendFormToAll asks all other peers, and calls see for each answer. It returns the first error that
+// broadcastFormationRequest asks all other peers, and calls see for each answer. It returns the first error that
 // says more than ErrNotReady, such as "the cluster has formed already". If there is none, it returns
 // the first error.
-func (ms *Members) sendFormToAll(
-	ctx context.Context, req *peerpb.FormRequest, see func(id string, r *peerpb.FormResponse) error,
+func (ms *Members) broadcastFormationRequest(
+	ctx context.Context, req *peerpb.FormRequest, onResponse func(id string, r *peerpb.FormResponse) error,
 ) error {
 	req.Peers = ms.initialPeers()
 	var first error
@@ -255,9 +255,9 @@ func (ms *Members) sendFormToAll(
 		if p.ID == ms.cfg.ID || req.GetStep() == peerpb.FormRequest_STEP_READY && !ms.isStillVoter(p.ID) {
 			continue // it was removed since, or has to join
 		}
-		r, err := ms.sendForm(ctx, p.ID, req)
+		r, err := ms.sendFormationRequest(ctx, p.ID, req)
 		if err == nil {
-			err = see(p.ID, r)
+			err = onResponse(p.ID, r)
 		}
 		if err != nil && (first == nil || errors.Is(first, mux.ErrNotReady) && !errors.Is(err, mux.ErrNotReady)) {
 			first = err
@@ -266,7 +266,9 @@ func (ms *Members) sendFormToAll(
 	return first
 }
 
-func (ms *Members) sendForm(ctx context.Context, id string, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
+func (ms *Members) sendFormationRequest(
+	ctx context.Context, id string, req *peerpb.FormRequest,
+) (*peerpb.FormResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, ms.mux.DialTimeout+time.Second)
 	defer cancel()
 	conn, err := ms.mux.BulkConn(ctx, id)

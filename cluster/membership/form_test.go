@@ -203,7 +203,7 @@ func TestStartRefusesBadDirectories(t *testing.T) {
 	}
 	c.StopAll()
 	dir := filepath.Join(c.Dir, "n1")
-	marker, err := membership.ReadMarker(dir)
+	marker, err := membership.ReadDataDirMarker(dir)
 	must(t, err)
 
 	other := &peerpb.Marker{
@@ -213,33 +213,33 @@ func TestStartRefusesBadDirectories(t *testing.T) {
 		Self:        "n2",
 		Peers:       marker.Peers,
 	}
-	must(t, membership.WriteMarker(dir, other))
+	must(t, membership.WriteDataDirMarker(dir, other))
 	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrForeignData) {
 		t.Errorf("another peer's data: %v", err)
 	}
 
-	must(t, membership.WriteMarker(dir, marker))
-	b, err := os.ReadFile(filepath.Join(dir, membership.MarkerFile))
+	must(t, membership.WriteDataDirMarker(dir, marker))
+	b, err := os.ReadFile(filepath.Join(dir, membership.DataDirMarkerFile))
 	must(t, err)
 	b[11]++
 	b[11]++
-	must(t, durable.Replace(filepath.Join(dir, membership.MarkerFile), b))
+	must(t, durable.Replace(filepath.Join(dir, membership.DataDirMarkerFile), b))
 	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrNewerFormat) {
 		t.Errorf("newer marker: %v", err)
 	}
 
 	b[11], b[20] = 1, b[20]^1
-	must(t, durable.Replace(filepath.Join(dir, membership.MarkerFile), b))
+	must(t, durable.Replace(filepath.Join(dir, membership.DataDirMarkerFile), b))
 	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrCorruptMarker) {
 		t.Errorf("damaged marker: %v", err)
 	}
 
-	must(t, os.Remove(filepath.Join(dir, membership.MarkerFile)))
+	must(t, os.Remove(filepath.Join(dir, membership.DataDirMarkerFile)))
 	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrForeignData) {
 		t.Errorf("Raft data without a marker: %v", err)
 	}
 
-	must(t, membership.WriteMarker(dir, marker))
+	must(t, membership.WriteDataDirMarker(dir, marker))
 	must(t, os.Rename(filepath.Join(dir, storage.LogFile), filepath.Join(dir, "kept")))
 	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrRaftDataLost) {
 		t.Errorf("marker without Raft data: %v", err)

@@ -36,15 +36,17 @@ func (s membershipStatus) scope() *peerpb.Scope {
 	return &peerpb.Scope{ClusterId: s.clusterID, Incarnation: s.incarnation, Succeeds: s.replacedIncarnation}
 }
 
-// queryStatus asks the given peers, one after the other, until it gets an answer.
-func (ms *Members) queryStatus(ctx context.Context, ids []string) (s membershipStatus, at string, err error) {
+// queryMembershipStatus asks the given peers, one after the other, until it gets an answer.
+func (ms *Members) queryMembershipStatus(
+	ctx context.Context, ids []string,
+) (s membershipStatus, responderID string, err error) {
 	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope(), Address: ms.cfg.Advertise}
 	if ms.cfg.FormatLevels != nil {
 		req.Level, _ = ms.cfg.FormatLevels()
 	}
 	err = fmt.Errorf("%w: no other peer is known through which to join the cluster", mux.ErrNotReady)
 	for _, id := range ids {
-		resp, askErr := ms.sendAdmit(ctx, id, req)
+		resp, askErr := ms.requestAdmission(ctx, id, req)
 		if askErr == nil && resp.GetVerdict() != peerpb.AdmitResponse_VERDICT_UNKNOWN {
 			return membershipStatus{
 				resp.GetVerdict(), resp.GetClusterId(), resp.GetIncarnation(), resp.GetMembers(),
@@ -59,7 +61,9 @@ func (ms *Members) queryStatus(ctx context.Context, ids []string) (s membershipS
 	return membershipStatus{}, "", err
 }
 
-func (ms *Members) sendAdmit(ctx context.Context, id string, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
+func (ms *Members) requestAdmission(
+	ctx context.Context, id string, req *peerpb.AdmitRequest,
+) (*peerpb.AdmitResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, ms.mux.DialTimeout+time.Second)
 	defer cancel()
 	conn, err := ms.mux.BulkConn(ctx, id)
@@ -73,9 +77,9 @@ func (ms *Members) sendAdmit(ctx context.Context, id string, req *peerpb.AdmitRe
 	return resp, nil
 }
 
-// joinStep asks to join the cluster. An error names the obstacle.
-func (ms *Members) joinStep(ctx context.Context) error {
-	s, at, err := ms.queryStatus(ctx, ms.knownPeerIDs())
+// tryJoinCluster asks to join the cluster. An error names the obstacle.
+func (ms *Members) tryJoinCluster(ctx context.Context) error {
+	s, at, err := ms.queryMembershipStatus(ctx, ms.knownPeerIDs())
 	if err != nil {
 		return err
 	}
@@ -101,17 +105,17 @@ func (ms *Members) joinStep(ctx context.Context) error {
 			"cluster %x: %w: it joins after you run 'spikectl cluster join %s HOST:PORT' against a healthy peer",
 			s.clusterID, ErrNotAdmitted, ms.cfg.ID)
 	default:
-		return ms.rejectionError(s, at)
+		return ms.joinRejectionError(s, at)
 	}
 	if len(s.clusterID) != 16 || s.incarnation == 0 || len(s.members) == 0 {
 		return fmt.Errorf("%w: peer %s did not report its cluster id", mux.ErrNotReady, at)
 	}
-	ms.stepMu.Lock()
-	defer ms.stepMu.Unlock()
+	ms.formationMu.Lock()
+	defer ms.formationMu.Unlock()
 	if ms.ctx.Err() != nil {
 		return mux.ErrStopped
 	}
-	if ms.clusterMarker.Load() != nil {
+	if ms.dataDirMarker.Load() != nil {
 		return nil // prepared for forming, or admitted, in the meantime
 	}
 	m := &peerpb.Marker{
@@ -121,7 +125,7 @@ func (ms *Members) joinStep(ctx context.Context) error {
 	if ms.canAutoJoin(ms.cfg.ID) {
 		m.Learning = []*peerpb.Member{{Id: ms.cfg.ID, Address: ms.cfg.Advertise}}
 	}
-	if err := ms.setMarker(m, peerpb.Phase_PHASE_READY); err != nil {
+	if err := ms.saveDataDirMarker(m, peerpb.Phase_PHASE_READY); err != nil {
 		return err
 	}
 	ms.cfg.Logger.Info("this peer was admitted as a learner",
@@ -129,24 +133,24 @@ func (ms *Members) joinStep(ctx context.Context) error {
 	return ms.startRaft()
 }
 
-func (ms *Members) rejectionError(s membershipStatus, at string) error {
+func (ms *Members) joinRejectionError(s membershipStatus, responderID string) error {
 	switch s.verdict {
 	case peerpb.AdmitResponse_VERDICT_FOREIGN:
-		m := ms.clusterMarker.Load()
+		m := ms.dataDirMarker.Load()
 		if string(s.clusterID) != string(m.GetClusterId()) {
 			return fmt.Errorf("%w: peer %s holds data of cluster %x, this peer of %x; %w",
-				mux.ErrForeignData, at, s.clusterID, m.GetClusterId(), errKeepDataHint)
+				mux.ErrForeignData, responderID, s.clusterID, m.GetClusterId(), errKeepDataHint)
 		}
 		return fmt.Errorf(
 			"%w: peer %s belongs to cluster %x incarnation %d, this peer has the data of %x incarnation %d",
-			mux.ErrForeignData, at, s.clusterID, s.incarnation, m.GetClusterId(), m.GetIncarnation())
+			mux.ErrForeignData, responderID, s.clusterID, s.incarnation, m.GetClusterId(), m.GetIncarnation())
 	case peerpb.AdmitResponse_VERDICT_WRONG_ID:
 		return fmt.Errorf("%w: this peer is configured as %q, but its certificate has another id",
 			mux.ErrWrongPeer, ms.cfg.ID)
 	case peerpb.AdmitResponse_VERDICT_LEVEL:
 		return fmt.Errorf("%w (level %d)", ErrFormatLevelTooNew, s.formatLevel)
 	}
-	return fmt.Errorf("%w: peer %s: %v", mux.ErrNotReady, at, s.verdict)
+	return fmt.Errorf("%w: peer %s: %v", mux.ErrNotReady, responderID, s.verdict)
 }
 
 // initJoinedPeer makes the first term of a joining peer durable. From then on its log file counts as
@@ -157,5 +161,5 @@ func (ms *Members) initJoinedPeer(m *peerpb.Marker) error {
 			return fmt.Errorf("join: %w", err)
 		}
 	}
-	return ms.setMarker(m, peerpb.Phase_PHASE_STARTED)
+	return ms.saveDataDirMarker(m, peerpb.Phase_PHASE_STARTED)
 }

@@ -28,42 +28,43 @@ import (
 //	body      peerpb.Marker, deterministic protobuf
 //	32 bytes  SHA-256 of everything before
 const (
-	MarkerFile     = "marker" // name of the marker file in the data directory
-	markerMagic    = "SPIKEHA\x00"
-	markerFormat   = 1
-	maxMarkerBytes = 1 << 20
+	DataDirMarkerFile  = "marker" // name of the marker file in the data directory
+	markerFileMagic    = "SPIKEHA\x00"
+	markerFileFormat   = 1
+	maxMarkerFileBytes = 1 << 20
 )
 
-func encodeMarker(m *peerpb.Marker) ([]byte, error) {
+func encodeDataDirMarker(m *peerpb.Marker) ([]byte, error) {
 	body, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
 		return nil, err
 	}
-	b := append([]byte(markerMagic), make([]byte, 8)...)
-	binary.BigEndian.PutUint32(b[8:], markerFormat)
+	b := append([]byte(markerFileMagic), make([]byte, 8)...)
+	binary.BigEndian.PutUint32(b[8:], markerFileFormat)
 	binary.BigEndian.PutUint32(b[12:], uint32(len(body)))
 	b = append(b, body...)
 	sum := sha256.Sum256(b)
 	return append(b, sum[:]...), nil
 }
 
-func decodeMarker(b []byte) (*peerpb.Marker, error) {
-	if len(b) < 16 || string(b[:8]) != markerMagic {
+func decodeDataDirMarker(b []byte) (*peerpb.Marker, error) {
+	if len(b) < 16 || string(b[:8]) != markerFileMagic {
 		return nil, fmt.Errorf("%w: not a marker", ErrCorruptMarker)
 	}
 	// The format is checked first, because the rest of a newer format may look different.
-	if f := binary.BigEndian.Uint32(b[8:]); f > markerFormat {
-		return nil, fmt.Errorf("%w (marker format %d, this version knows %d)", storage.ErrNewerFormat, f, markerFormat)
+	if f := binary.BigEndian.Uint32(b[8:]); f > markerFileFormat {
+		return nil, fmt.Errorf("%w (the data directory's marker file has format %d, this version knows %d)",
+			storage.ErrNewerFormat, f, markerFileFormat)
 	} else if f == 0 {
 		return nil, fmt.Errorf("%w: format 0", ErrCorruptMarker)
 	}
 	n := binary.BigEndian.Uint32(b[12:])
-	if n > maxMarkerBytes || len(b) != 16+int(n)+sha256.Size {
+	if n > maxMarkerFileBytes || len(b) != 16+int(n)+sha256.Size {
 		return nil, fmt.Errorf("%w: wrong length", ErrCorruptMarker)
 	}
 	body, sum := b[:16+n], b[16+n:]
 	if want := sha256.Sum256(body); !bytes.Equal(want[:], sum) {
-		return nil, fmt.Errorf("%w: the marker file's checksum does not match", ErrCorruptMarker)
+		return nil, fmt.Errorf("%w: the checksum of the data directory's marker file does not match", ErrCorruptMarker)
 	}
 	m := new(peerpb.Marker)
 	if err := proto.Unmarshal(body[16:], m); err != nil {
@@ -76,9 +77,9 @@ func decodeMarker(b []byte) (*peerpb.Marker, error) {
 	return m, nil
 }
 
-// ReadMarker reads the marker of a data directory. It returns nil when there is none.
-func ReadMarker(dir string) (*peerpb.Marker, error) {
-	path := filepath.Join(dir, MarkerFile)
+// ReadDataDirMarker reads the marker of a data directory. It returns nil when there is none.
+func ReadDataDirMarker(dir string) (*peerpb.Marker, error) {
+	path := filepath.Join(dir, DataDirMarkerFile)
 	b, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -86,26 +87,26 @@ func ReadMarker(dir string) (*peerpb.Marker, error) {
 	if err != nil {
 		return nil, err
 	}
-	m, err := decodeMarker(b)
+	m, err := decodeDataDirMarker(b)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	return m, nil
 }
 
-// WriteMarker writes m durably.
-func WriteMarker(dir string, m *peerpb.Marker) error {
-	b, err := encodeMarker(m)
+// WriteDataDirMarker writes m durably.
+func WriteDataDirMarker(dir string, m *peerpb.Marker) error {
+	b, err := encodeDataDirMarker(m)
 	if err != nil {
 		return err
 	}
-	return durable.Replace(filepath.Join(dir, MarkerFile), b)
+	return durable.Replace(filepath.Join(dir, DataDirMarkerFile), b)
 }
 
 // Identity returns the cluster's id and incarnation, which are drawn when the cluster forms. ok is
 // true once they are final at this peer.
 func (ms *Members) Identity() (clusterID [16]byte, incarnation uint64, ok bool) {
-	m := ms.clusterMarker.Load()
+	m := ms.dataDirMarker.Load()
 	if m.GetPhase() < peerpb.Phase_PHASE_READY {
 		return clusterID, 0, false
 	}
@@ -120,7 +121,7 @@ func (ms *Members) Scope() *peerpb.Scope {
 	if !ok {
 		return nil
 	}
-	return &peerpb.Scope{ClusterId: id[:], Incarnation: inc, Succeeds: replacedIncarnation(ms.clusterMarker.Load())}
+	return &peerpb.Scope{ClusterId: id[:], Incarnation: inc, Succeeds: replacedIncarnation(ms.dataDirMarker.Load())}
 }
 
 // IsOwnCluster reports whether a call comes from this cluster and incarnation.
@@ -129,15 +130,16 @@ func (ms *Members) IsOwnCluster(s *peerpb.Scope) bool {
 	return ok && string(s.GetClusterId()) == string(id[:]) && s.GetIncarnation() == inc
 }
 
-// setMarker writes m durably, with the given phase. The caller holds stepMu, or the peer does not run
+// saveDataDirMarker writes m durably, with the given phase. The caller holds formationMu, or the peer does not run
 // yet.
-func (ms *Members) setMarker(m *peerpb.Marker, phase peerpb.Phase) error {
+func (ms *Members) saveDataDirMarker(m *peerpb.Marker, phase peerpb.Phase) error {
 	m = proto.Clone(m).(*peerpb.Marker)
 	m.Phase = phase
-	if err := WriteMarker(ms.cfg.Dir, m); err != nil {
-		return fmt.Errorf("failed to write the cluster marker file: %w", err)
+	if err := WriteDataDirMarker(ms.cfg.Dir, m); err != nil {
+		return fmt.Errorf(
+			"failed to write the cluster marker file, which records the data directory's cluster identity: %w", err)
 	}
-	ms.clusterMarker.Store(m)
+	ms.dataDirMarker.Store(m)
 	if h := ms.cfg.AfterMarker; h != nil {
 		return h(ms.ctx, phase)
 	}
@@ -156,7 +158,7 @@ func openData(ctx context.Context, dir string, m *peerpb.Marker, o storage.Optio
 	phase := m.GetPhase()
 	switch {
 	case err != nil:
-	case phase < peerpb.Phase_PHASE_READY && has && !isColdStartPending(m): // see writeSeed
+	case phase < peerpb.Phase_PHASE_READY && has && !isColdStartPending(m): // see writeRestoredState
 		err = fmt.Errorf("%w: %s has Raft data, but no cluster marker file", mux.ErrForeignData, dir)
 	case phase >= peerpb.Phase_PHASE_STARTED:
 		// The library also takes snapshots for state. But only the log file has the term and the

@@ -8,7 +8,7 @@ import (
 )
 
 func TestGoldenMarker(t *testing.T) {
-	marker, err := encodeMarker(&peerpb.Marker{
+	marker, err := encodeDataDirMarker(&peerpb.Marker{
 		Phase: peerpb.Phase_PHASE_READY, ClusterId: []byte("0123456789abcdef"), Incarnation: 3, Self: "n1",
 		Peers: []*peerpb.Member{{Id: "n1", Address: "a:1"}, {Id: "n2", Address: "b:2"}},
 	})
@@ -17,7 +17,7 @@ func TestGoldenMarker(t *testing.T) {
 }
 
 func FuzzMarker(f *testing.F) {
-	b, _ := encodeMarker(&peerpb.Marker{
+	b, _ := encodeDataDirMarker(&peerpb.Marker{
 		Phase:       1,
 		ClusterId:   make([]byte, 16),
 		Incarnation: 1,
@@ -26,7 +26,7 @@ func FuzzMarker(f *testing.F) {
 	})
 	f.Add(b)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if m, err := decodeMarker(b); (m == nil) != (err != nil) {
+		if m, err := decodeDataDirMarker(b); (m == nil) != (err != nil) {
 			t.Errorf("%v, %v", m, err)
 		}
 	})

@@ -83,7 +83,7 @@ type Log interface {
 	// ErrChangeInProgress when the newest configuration is no longer the one at index.
 	ChangeConfiguration(ctx context.Context, op raft.ConfigurationChangeCommand, server raft.Server, index uint64) error
 	// Transfer hands leadership to the peer to, or to any voter when to is "".
-	Transfer(ctx context.Context, to string) error
+	Transfer(ctx context.Context, targetID string) error
 	// Fail stops this peer. It must then be started again.
 	Fail(error)
 }
@@ -134,16 +134,16 @@ type Members struct {
 	mux    *mux.Mux        // set by Start
 	ctx    context.Context // ends when the peer begins to stop
 
-	stepMu        sync.Mutex // held during a step, which changes the marker and may start Raft
-	clusterMarker atomic.Pointer[peerpb.Marker]
+	formationMu   sync.Mutex // held during a step, which changes the marker and may start Raft
+	dataDirMarker atomic.Pointer[peerpb.Marker]
 
 	isRaftRunning atomic.Bool // true while Raft runs
 	changeMu      sync.Mutex  // held while this peer, as leader, changes the members
 	addressBook   addressBook
 
-	learnedView atomic.Pointer[memberView] // members that other peers reported, while this peer's log is older
+	viewFromPeers atomic.Pointer[memberView] // members that other peers reported, while this peer's log is older
 	// True from a start with earlier data until the other voters were asked for the members.
-	isUnverified atomic.Bool
+	memberListUnverified atomic.Bool
 	// True when the log has reached the position at which this peer joined.
 	caughtUp atomic.Bool
 
@@ -161,9 +161,9 @@ type Members struct {
 // The caller has locked the directory. opening bounds the call. ctx bounds everything that Members
 // does later.
 func Open(
-	opening, ctx context.Context, c Config, log Log, alarms *alarm.Set, o storage.Options,
+	openCtx, ctx context.Context, c Config, log Log, alarms *alarm.Set, o storage.Options,
 ) (*Members, *storage.Data, error) {
-	m, err := ReadMarker(c.Dir)
+	m, err := ReadDataDirMarker(c.Dir)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -178,12 +178,12 @@ func Open(
 	case peerpb.Phase_PHASE_SUPERSEDED:
 		return nil, nil, fmt.Errorf("%s: %w", c.Dir, ErrSuperseded)
 	}
-	data, err := openData(opening, c.Dir, m, o)
+	data, err := openData(openCtx, c.Dir, m, o)
 	if err != nil {
 		return nil, nil, err
 	}
 	ms := &Members{cfg: c, log: log, alarms: alarms, data: data, ctx: ctx}
-	ms.clusterMarker.Store(m)
+	ms.dataDirMarker.Store(m)
 	return ms, data, nil
 }
 
@@ -192,7 +192,7 @@ func Open(
 func (ms *Members) Start(p *mux.Mux) error {
 	ms.mux = p
 	if _, _, formed := ms.Identity(); formed {
-		ms.isUnverified.Store(true)
+		ms.memberListUnverified.Store(true)
 		return ms.startRaft()
 	}
 	return nil
@@ -201,7 +201,9 @@ func (ms *Members) Start(p *mux.Mux) error {
 // Run forms or joins the cluster, and looks after the members, until the peer stops.
 func (ms *Members) Run() {
 	var wg sync.WaitGroup
-	for _, loop := range []func(){ms.runFormation, ms.runMembershipCheck, ms.runFencing, ms.runDeadMemberCleanup} {
+	for _, loop := range []func(){
+		ms.runClusterFormation, ms.runMembershipCheck, ms.runIncarnationCheck, ms.runDeadMemberCleanup,
+	} {
 		wg.Go(loop)
 	}
 	wg.Wait()
@@ -210,8 +212,8 @@ func (ms *Members) Run() {
 // WaitIdle waits until no step is in progress. Once the peer stops, no new step begins, so Raft cannot
 // be started after WaitIdle.
 func (ms *Members) WaitIdle() {
-	ms.stepMu.Lock()
-	defer ms.stepMu.Unlock()
+	ms.formationMu.Lock()
+	defer ms.formationMu.Unlock()
 }
 
 // IsRemoved reports whether this peer knows that it is no longer a member.
@@ -237,7 +239,7 @@ func (ms *Members) setProblem(err error) {
 // startRaft runs Raft. It writes the first configuration before, unless the log has it already. Start
 // calls it, or a step does, and only once.
 func (ms *Members) startRaft() error {
-	if m := ms.clusterMarker.Load(); m.GetPhase() == peerpb.Phase_PHASE_READY {
+	if m := ms.dataDirMarker.Load(); m.GetPhase() == peerpb.Phase_PHASE_READY {
 		first := ms.bootstrap
 		if m.GetJoined() {
 			first = ms.initJoinedPeer

@@ -64,8 +64,8 @@ func (l *fakeLog) ChangeConfiguration(
 	return nil
 }
 
-func (l *fakeLog) Transfer(_ context.Context, to string) error {
-	l.changes = append(l.changes, "transfer "+to)
+func (l *fakeLog) Transfer(_ context.Context, targetID string) error {
+	l.changes = append(l.changes, "transfer "+targetID)
 	return nil
 }
 
@@ -216,11 +216,11 @@ func TestUnrelatedIncarnationsDoNotSupersede(t *testing.T) {
 	compareIncarnation("n1", own[:], rehearsal.IncarnationFor(incarnation), rehearsal.IncarnationFor(incarnation)-1)
 	compareIncarnation("n2", own[:], incarnation+1, incarnation) // not a member
 	compareIncarnation("n3", own[:], incarnation+1, incarnation) // a learner
-	if m, err := ReadMarker(dir); err != nil || m.GetPhase() != peerpb.Phase_PHASE_STARTED || log.failed != nil {
+	if m, err := ReadDataDirMarker(dir); err != nil || m.GetPhase() != peerpb.Phase_PHASE_STARTED || log.failed != nil {
 		t.Fatalf("%v, %v, %v", m, err, log.failed)
 	}
 	compareIncarnation("n1", own[:], incarnation+1, incarnation)
-	if m, err := ReadMarker(dir); err != nil || m.GetPhase() != peerpb.Phase_PHASE_SUPERSEDED ||
+	if m, err := ReadDataDirMarker(dir); err != nil || m.GetPhase() != peerpb.Phase_PHASE_SUPERSEDED ||
 		!errors.Is(log.failed, ErrSuperseded) {
 		t.Fatalf("%v, %v, %v", m, err, log.failed)
 	}

@@ -160,7 +160,7 @@ func TestPeerThatMissedARemovalRefusesTheRemovedPeer(t *testing.T) {
 	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.ElectionTimeout = time.Hour }
 	c.Start("n3")
 	for done := false; !done; {
-		done = c.Nodes["n3"].Membership().IsVerified()
+		done = c.Nodes["n3"].Membership().IsMemberListVerified()
 		for _, a := range attackers {
 			if a.isHeard("n3") {
 				t.Fatalf("the peer answers %s", a.id)

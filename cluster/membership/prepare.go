@@ -17,9 +17,9 @@ func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.F
 	if err != nil {
 		return nil, err
 	}
-	ms.stepMu.Lock()
-	defer ms.stepMu.Unlock()
-	verdict, err := ms.handleFormStep(from, req)
+	ms.formationMu.Lock()
+	defer ms.formationMu.Unlock()
+	verdict, err := ms.handleFormationRequest(from, req)
 	if err != nil {
 		// A running peer learns its own problems in runMembershipCheck, which also notices when they end.
 		if !ms.isRaftRunning.Load() {
@@ -30,7 +30,7 @@ func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.F
 			verdict = peerpb.FormResponse_VERDICT_FAILED
 		}
 	}
-	m := ms.clusterMarker.Load()
+	m := ms.dataDirMarker.Load()
 	return &peerpb.FormResponse{
 		ColdStart:   ms.cfg.ColdStart,
 		Verdict:     verdict,
@@ -41,14 +41,14 @@ func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.F
 	}, nil
 }
 
-func (ms *Members) handleFormStep(from string, req *peerpb.FormRequest) (peerpb.FormResponse_Verdict, error) {
+func (ms *Members) handleFormationRequest(from string, req *peerpb.FormRequest) (peerpb.FormResponse_Verdict, error) {
 	if req.GetStep() == peerpb.FormRequest_STEP_INSPECT {
 		return peerpb.FormResponse_VERDICT_OK, nil
 	}
 	if ms.ctx.Err() != nil {
 		return peerpb.FormResponse_VERDICT_FAILED, nil
 	}
-	m := ms.clusterMarker.Load()
+	m := ms.dataDirMarker.Load()
 	if m != nil &&
 		(string(m.GetClusterId()) != string(req.GetClusterId()) || m.GetIncarnation() != req.GetIncarnation()) {
 		return peerpb.FormResponse_VERDICT_FOREIGN, fmt.Errorf(
@@ -83,7 +83,7 @@ func (ms *Members) handleFormStep(from string, req *peerpb.FormRequest) (peerpb.
 		if m == nil {
 			return peerpb.FormResponse_VERDICT_NOT_PREPARED, nil
 		}
-		return peerpb.FormResponse_VERDICT_OK, ms.readyLocked()
+		return peerpb.FormResponse_VERDICT_OK, ms.becomeReadyLocked()
 	}
 	if m != nil {
 		return peerpb.FormResponse_VERDICT_OK, nil // prepared already
@@ -91,7 +91,7 @@ func (ms *Members) handleFormStep(from string, req *peerpb.FormRequest) (peerpb.
 	if len(req.GetClusterId()) != 16 || req.GetIncarnation() == 0 {
 		return peerpb.FormResponse_VERDICT_FAILED, nil
 	}
-	return peerpb.FormResponse_VERDICT_OK, ms.setMarker(&peerpb.Marker{
+	return peerpb.FormResponse_VERDICT_OK, ms.saveDataDirMarker(&peerpb.Marker{
 		ClusterId: req.GetClusterId(), Incarnation: req.GetIncarnation(), Self: ms.cfg.ID, Peers: ms.initialPeers(),
 	}, peerpb.Phase_PHASE_PREPARED)
 }
@@ -120,21 +120,21 @@ func (ms *Members) bootstrap(m *peerpb.Marker) error {
 			return fmt.Errorf("bootstrap: %w", err)
 		}
 	}
-	return ms.setMarker(m, peerpb.Phase_PHASE_STARTED)
+	return ms.saveDataDirMarker(m, peerpb.Phase_PHASE_STARTED)
 }
 
 func (ms *Members) becomeReady() error {
-	ms.stepMu.Lock()
-	defer ms.stepMu.Unlock()
-	return ms.readyLocked()
+	ms.formationMu.Lock()
+	defer ms.formationMu.Unlock()
+	return ms.becomeReadyLocked()
 }
 
-func (ms *Members) readyLocked() error {
+func (ms *Members) becomeReadyLocked() error {
 	if ms.ctx.Err() != nil {
 		return mux.ErrStopped
 	}
-	if ms.clusterMarker.Load().GetPhase() < peerpb.Phase_PHASE_READY {
-		if err := ms.setMarker(ms.clusterMarker.Load(), peerpb.Phase_PHASE_READY); err != nil {
+	if ms.dataDirMarker.Load().GetPhase() < peerpb.Phase_PHASE_READY {
+		if err := ms.saveDataDirMarker(ms.dataDirMarker.Load(), peerpb.Phase_PHASE_READY); err != nil {
 			return err
 		}
 	}

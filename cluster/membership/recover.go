@@ -30,7 +30,7 @@ import (
 //     entries, even for clients and write ids that remember one.
 //   - The cluster gets a higher incarnation, drawn at random. So two independent recoveries do not
 //     get the same one. Peers of different incarnations exchange neither Raft's messages nor calls.
-//   - The recovered peer keeps looking for the old members (runFencing), and tells them about the
+//   - The recovered peer keeps looking for the old members (runIncarnationCheck), and tells them about the
 //     recovery. An old member may also learn it when it asks for a leader. It records that in its
 //     marker, stops, and does not start again: see compareIncarnation.
 //
@@ -54,8 +54,8 @@ type DataDirReport struct {
 }
 
 // IsNewerThan reports whether r has entries that b lacks, by the rule of elections.
-func (r DataDirReport) IsNewerThan(b DataDirReport) bool {
-	return r.LastTerm > b.LastTerm || r.LastTerm == b.LastTerm && r.LastIndex > b.LastIndex
+func (r DataDirReport) IsNewerThan(other DataDirReport) bool {
+	return r.LastTerm > other.LastTerm || r.LastTerm == other.LastTerm && r.LastIndex > other.LastIndex
 }
 
 // RecoverOptions holds the parameters of Recover.
@@ -99,65 +99,65 @@ func InspectData(ctx context.Context, dir string) (DataDirReport, error) {
 //
 // Errors: ErrOtherPeerHasNewerData, ErrForeignData (a report of another cluster), ErrNothingToRecover,
 // ErrSuperseded and those of Start. Nothing was changed after these errors.
-func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incarnation uint64, err error) {
+func Recover(ctx context.Context, r RecoverOptions) (reportBefore DataDirReport, incarnation uint64, err error) {
 	if err := validateAddress(r.Address); err != nil {
-		return before, 0, err
+		return reportBefore, 0, err
 	}
 	p, err := openOfflineData(ctx, r.Dir, r.Logger)
 	if err != nil {
-		return before, 0, err
+		return reportBefore, 0, err
 	}
 	defer p.close()
-	m := p.clusterMarker
-	before, conf, err := p.report()
+	m := p.dataDirMarker
+	reportBefore, conf, err := p.report()
 	if err != nil {
-		return before, 0, err
+		return reportBefore, 0, err
 	}
-	if before.SupersededBy > 0 && !r.AllowSuperseded {
-		return before, 0, fmt.Errorf("%s: %w", r.Dir, ErrSuperseded)
+	if reportBefore.SupersededBy > 0 && !r.AllowSuperseded {
+		return reportBefore, 0, fmt.Errorf("%s: %w", r.Dir, ErrSuperseded)
 	}
-	if len(before.Members) == 0 {
-		return before, 0, fmt.Errorf("%s: %w: the peer was admitted, but has not received any data yet",
+	if len(reportBefore.Members) == 0 {
+		return reportBefore, 0, fmt.Errorf("%s: %w: the peer was admitted, but has not received any data yet",
 			r.Dir, ErrNothingToRecover)
 	}
-	if m.GetPhase() == peerpb.Phase_PHASE_STARTED && len(before.Members) == 1 &&
-		before.Members[0] == (Member{before.ID, r.Address, true}) {
-		return before, before.Incarnation, nil // recovered already
+	if m.GetPhase() == peerpb.Phase_PHASE_STARTED && len(reportBefore.Members) == 1 &&
+		reportBefore.Members[0] == (Member{reportBefore.ID, r.Address, true}) {
+		return reportBefore, reportBefore.Incarnation, nil // recovered already
 	}
-	if err := r.checkOtherSurvivors(before); err != nil {
-		return before, 0, err
+	if err := r.checkOtherSurvivors(reportBefore); err != nil {
+		return reportBefore, 0, err
 	}
 	plan := m.GetRecovery()
 	if plan == nil {
 		plan = &peerpb.Recovery{
 			Incarnation: max(m.GetIncarnation(), m.GetSupersededBy()) + 1 + rand.Uint64N(1<<20),
-			LastTerm:    before.LastTerm,
-			LastIndex:   before.LastIndex,
-			Index:       before.LastIndex + recoveryIndexGap,
+			LastTerm:    reportBefore.LastTerm,
+			LastIndex:   reportBefore.LastIndex,
+			Index:       reportBefore.LastIndex + recoveryIndexGap,
 		}
 	}
 	if r.DryRun {
-		return before, plan.GetIncarnation(), nil
+		return reportBefore, plan.GetIncarnation(), nil
 	}
-	return before, plan.GetIncarnation(), p.applyRecovery(r, plan, before, conf)
+	return reportBefore, plan.GetIncarnation(), p.applyRecovery(r, plan, reportBefore, conf)
 }
 
 // checkOtherSurvivors returns an error if another survivor must be recovered instead of the peer with the data before.
-func (r RecoverOptions) checkOtherSurvivors(before DataDirReport) error {
+func (r RecoverOptions) checkOtherSurvivors(ownReport DataDirReport) error {
 	for _, o := range r.OtherSurvivors {
 		switch {
-		case o.ID == before.ID:
+		case o.ID == ownReport.ID:
 			return fmt.Errorf("%w: the list of other survivors contains %s itself", ErrInvalidChange, o.ID)
-		case o.ClusterID != before.ClusterID:
+		case o.ClusterID != ownReport.ClusterID:
 			return fmt.Errorf("%w: peer %s belongs to cluster %x, this data to %x",
-				mux.ErrForeignData, o.ID, o.ClusterID, before.ClusterID)
-		case o.Incarnation > before.Incarnation:
+				mux.ErrForeignData, o.ID, o.ClusterID, ownReport.ClusterID)
+		case o.Incarnation > ownReport.Incarnation:
 			return fmt.Errorf("%w: peer %s has incarnation %d, this data has %d",
-				ErrSuperseded, o.ID, o.Incarnation, before.Incarnation)
-		case o.Incarnation == before.Incarnation && o.IsNewerThan(before) && !r.Force:
+				ErrSuperseded, o.ID, o.Incarnation, ownReport.Incarnation)
+		case o.Incarnation == ownReport.Incarnation && o.IsNewerThan(ownReport) && !r.Force:
 			return fmt.Errorf("%w: the log of %s has entry %d of term %d, but that of %s ends at %d of term %d",
 				ErrOtherPeerHasNewerData,
-				o.ID, o.LastIndex, o.LastTerm, before.ID, before.LastIndex, before.LastTerm)
+				o.ID, o.LastIndex, o.LastTerm, ownReport.ID, ownReport.LastIndex, ownReport.LastTerm)
 		}
 	}
 	return nil
@@ -165,15 +165,15 @@ func (r RecoverOptions) checkOtherSurvivors(before DataDirReport) error {
 
 // applyRecovery does the steps of plan. before and conf describe the data before the recovery.
 func (p *offlineData) applyRecovery(
-	r RecoverOptions, plan *peerpb.Recovery, before DataDirReport, conf raft.Configuration,
+	r RecoverOptions, plan *peerpb.Recovery, reportBefore DataDirReport, conf raft.Configuration,
 ) (err error) {
-	m := proto.Clone(p.clusterMarker).(*peerpb.Marker)
+	m := proto.Clone(p.dataDirMarker).(*peerpb.Marker)
 	m.Recovery = plan
 	m.Recovery.Address = r.Address
 	if m.GetPhase() != peerpb.Phase_PHASE_RECOVERING {
 		// Members of an earlier recovery that have not come back yet stay in the list.
 		for _, s := range conf.Servers {
-			if string(s.ID) != before.ID {
+			if string(s.ID) != reportBefore.ID {
 				m.Superseded = slices.DeleteFunc(m.Superseded, func(old *peerpb.Member) bool {
 					return old.GetId() == string(s.ID)
 				})
@@ -192,7 +192,9 @@ func (p *offlineData) applyRecovery(
 			err = fmt.Errorf("%s: %w", name, err)
 		}
 	}
-	step("mark the start of the recovery", func() error { return p.writeMarker(m, peerpb.Phase_PHASE_RECOVERING) })
+	step("mark the start of the recovery", func() error {
+		return p.saveDataDirMarker(m, peerpb.Phase_PHASE_RECOVERING)
+	})
 	step("write the recovery snapshot", func() error { return p.writeRecoverySnapshot(r, plan) })
 	step("delete the old log", func() error {
 		first, last, err := p.data.Log.IndexRange()
@@ -203,10 +205,10 @@ func (p *offlineData) applyRecovery(
 	})
 	done := proto.Clone(m).(*peerpb.Marker)
 	done.Incarnation, done.Joined, done.Recovery, done.Succeeds, done.Apart = plan.GetIncarnation(), false, nil,
-		max(before.Incarnation, m.GetSupersededBy()), nil
+		max(reportBefore.Incarnation, m.GetSupersededBy()), nil
 	done.SupersededBy = 0
-	done.Peers = []*peerpb.Member{{Id: before.ID, Address: r.Address}}
-	step("record the new incarnation", func() error { return p.writeMarker(done, peerpb.Phase_PHASE_STARTED) })
+	done.Peers = []*peerpb.Member{{Id: reportBefore.ID, Address: r.Address}}
+	step("record the new incarnation", func() error { return p.saveDataDirMarker(done, peerpb.Phase_PHASE_STARTED) })
 	return err
 }
 
@@ -214,7 +216,7 @@ func (p *offlineData) applyRecovery(
 type offlineData struct {
 	dir           string
 	dataDirLock   *os.File
-	clusterMarker *peerpb.Marker
+	dataDirMarker *peerpb.Marker
 	data          *storage.Data
 }
 
@@ -223,7 +225,7 @@ func openOfflineData(ctx context.Context, dir string, logger *slog.Logger) (*off
 	if _, err := os.Stat(dir); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrNothingToRecover, err)
 	}
-	m, err := ReadMarker(dir)
+	m, err := ReadDataDirMarker(dir)
 	switch {
 	case err != nil:
 		return nil, err
@@ -249,16 +251,16 @@ func (p *offlineData) close() {
 	_ = p.dataDirLock.Close()
 }
 
-func (p *offlineData) writeMarker(m *peerpb.Marker, phase peerpb.Phase) error {
+func (p *offlineData) saveDataDirMarker(m *peerpb.Marker, phase peerpb.Phase) error {
 	m = proto.Clone(m).(*peerpb.Marker)
 	m.Phase = phase
-	return WriteMarker(p.dir, m)
+	return WriteDataDirMarker(p.dir, m)
 }
 
 // report describes the opened data. After a crash during a recovery, it describes the data from
 // before the recovery.
 func (p *offlineData) report() (DataDirReport, raft.Configuration, error) {
-	m := p.clusterMarker
+	m := p.dataDirMarker
 	r := DataDirReport{
 		ID:           m.GetSelf(),
 		ClusterID:    [16]byte(m.GetClusterId()),
@@ -339,7 +341,7 @@ func (p *offlineData) writeRecoverySnapshot(r RecoverOptions, plan *peerpb.Recov
 	if err != nil {
 		return err
 	}
-	sink, err := createSeedSnapshot(p.data.Snapshots, p.clusterMarker.GetSelf(), plan.GetAddress(), plan.GetIndex(),
+	sink, err := createInitialSnapshot(p.data.Snapshots, p.dataDirMarker.GetSelf(), plan.GetAddress(), plan.GetIndex(),
 		plan.GetLastTerm())
 	if err != nil {
 		return err

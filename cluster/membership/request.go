@@ -63,8 +63,8 @@ func (ms *Members) Remove(ctx context.Context, id string) error {
 }
 
 // Transfer hands leadership to the peer to, or to any voter when to is "".
-func (ms *Members) Transfer(ctx context.Context, to string) error {
-	return ms.requestChange(ctx, peerpb.ChangeRequest_OP_TRANSFER, to, "")
+func (ms *Members) Transfer(ctx context.Context, targetID string) error {
+	return ms.requestChange(ctx, peerpb.ChangeRequest_OP_TRANSFER, targetID, "")
 }
 
 // UpdateAddress asks the leader to record the new address of the member id. A peer may move only itself.

@@ -87,7 +87,7 @@ func (s SeedOptions) write(ctx context.Context, dir string) error {
 	if err = errors.Join(err, ctx.Err(), data.Close()); err != nil {
 		return err
 	}
-	return WriteMarker(dir, &peerpb.Marker{
+	return WriteDataDirMarker(dir, &peerpb.Marker{
 		Phase:       peerpb.Phase_PHASE_STARTED,
 		ClusterId:   s.ClusterID[:],
 		Incarnation: s.Incarnation,
@@ -98,7 +98,7 @@ func (s SeedOptions) write(ctx context.Context, dir string) error {
 
 // writeState writes the state into the empty stores of a peer.
 func (s SeedOptions) writeState(data *storage.Data, id, address string) error {
-	sink, err := createSeedSnapshot(data.Snapshots, id, address, s.Index, s.Term)
+	sink, err := createInitialSnapshot(data.Snapshots, id, address, s.Index, s.Term)
 	if err != nil {
 		return err
 	}
@@ -109,8 +109,8 @@ func (s SeedOptions) writeState(data *storage.Data, id, address string) error {
 	return data.Log.Stable.SetTerm(s.Term)
 }
 
-// createSeedSnapshot begins a snapshot of a cluster with one member.
-func createSeedSnapshot(
+// createInitialSnapshot begins a snapshot of a cluster with one member.
+func createInitialSnapshot(
 	snapshots raft.SnapshotStore, id, address string, index, term uint64,
 ) (raft.SnapshotSink, error) {
 	conf := raft.Configuration{Servers: []raft.Server{newVoter(id, address)}}

@@ -32,8 +32,8 @@ type LogPosition struct{ Term, Index uint64 }
 
 // isAfter reports whether p is the end of a newer log than q, by the rule of Raft's elections
 // (section 5.4.1 of the Raft paper).
-func (p LogPosition) isAfter(q LogPosition) bool {
-	return p.Term > q.Term || p.Term == q.Term && p.Index > q.Index
+func (p LogPosition) isAfter(other LogPosition) bool {
+	return p.Term > other.Term || p.Term == other.Term && p.Index > other.Index
 }
 
 func (p LogPosition) toProto() *peerpb.Position {
@@ -50,29 +50,29 @@ type memberView struct {
 
 // IsMember reports whether the peer id counts as a member now.
 func (ms *Members) IsMember(id string) bool {
-	_, ok := findServer(ms.currentView(), id)
+	_, ok := findServer(ms.effectiveMembers(), id)
 	return ok
 }
 
-// IsVerified reports whether this peer has compared its members with the other voters since its start.
+// IsMemberListVerified reports whether this peer has compared its members with the other voters since its start.
 // It must exchange no message of Raft before.
-func (ms *Members) IsVerified() bool { return !ms.isUnverified.Load() }
+func (ms *Members) IsMemberListVerified() bool { return !ms.memberListUnverified.Load() }
 
-// currentView returns the peers that count as members now.
-func (ms *Members) currentView() raft.Configuration {
-	if v := ms.learnedView.Load(); v != nil {
+// effectiveMembers returns the peers that count as members now.
+func (ms *Members) effectiveMembers() raft.Configuration {
+	if v := ms.viewFromPeers.Load(); v != nil {
 		if v.position.isAfter(ms.log.LastPosition()) {
 			return v.Configuration
 		}
-		ms.learnedView.CompareAndSwap(v, nil)
+		ms.viewFromPeers.CompareAndSwap(v, nil)
 	}
-	return ms.localView()
+	return ms.locallyKnownMembers()
 }
 
-// localView returns the members by this peer's own data. A peer that joined replays old configurations, so
+// locallyKnownMembers returns the members by this peer's own data. A peer that joined replays old configurations, so
 // the list that it got at joining counts until it has caught up. A peer without data has only its settings.
-func (ms *Members) localView() raft.Configuration {
-	m := ms.clusterMarker.Load()
+func (ms *Members) locallyKnownMembers() raft.Configuration {
+	m := ms.dataDirMarker.Load()
 	if m.GetJoined() && !ms.caughtUp.Load() {
 		if positionFromProto(m.GetJoinedAt()).isAfter(ms.log.LastPosition()) {
 			return configurationFromProto(m.GetPeers())
@@ -92,7 +92,7 @@ func (ms *Members) localView() raft.Configuration {
 // withoutFormerMembers returns the peers of a setting, without those that this peer knows to have left. Settings
 // are seldom cleaned up after a removal.
 func (ms *Members) withoutFormerMembers(peers []Peer) (servers []raft.Server) {
-	m, known := ms.clusterMarker.Load(), ms.localView()
+	m, known := ms.dataDirMarker.Load(), ms.locallyKnownMembers()
 	once := configurationFromProto(slices.Concat(m.GetPeers(), m.GetSuperseded()))
 	for _, p := range peers {
 		_, is := findServer(known, p.ID)
@@ -103,37 +103,37 @@ func (ms *Members) withoutFormerMembers(peers []Peer) (servers []raft.Server) {
 	return servers
 }
 
-// refreshView asks other peers for their members, and reports whether one of them answered. It takes at
+// refreshMemberView asks other peers for their members, and reports whether one of them answered. It takes at
 // most two election timeouts.
-func (ms *Members) refreshView() (answered bool) {
-	known := ms.localView()
+func (ms *Members) refreshMemberView() (anyPeerAnswered bool) {
+	known := ms.locallyKnownMembers()
 	voters := slices.DeleteFunc(slices.Clone(known.Servers), func(s raft.Server) bool {
 		return s.Suffrage != raft.Voter
 	})
 	ids := ms.otherIDs(voters)
 	// The number of other voters that make a majority, with this peer if it votes.
 	need := len(voters)/2 + 1 - (len(voters) - len(ids))
-	answers := ms.fetchViews(ids)
+	answers := ms.fetchMemberViews(ids)
 	if len(answers) < max(need, 1) {
-		if named := ms.fetchViews(ms.otherIDs(ms.withoutFormerMembers(ms.cfg.Join))); len(named) > 0 {
+		if named := ms.fetchMemberViews(ms.otherIDs(ms.withoutFormerMembers(ms.cfg.Join))); len(named) > 0 {
 			answers, need = append(answers, named...), 0
 		}
 	}
 	// A peer that follows a new leader must not forget it because no other peer answers.
 	if len(answers) > 0 || ms.log.LeaderID() == "" {
-		ms.learnedView.Store(mergeViews(memberView{known, ms.log.LastPosition()}, answers, need))
+		ms.viewFromPeers.Store(mergeMemberViews(memberView{known, ms.log.LastPosition()}, answers, need))
 	}
 	return len(answers) > 0
 }
 
-// mergeViews returns the members on which all answers that are newer than own agree, or nil if none is newer.
+// mergeMemberViews returns the members on which all answers that are newer than own agree, or nil if none is newer.
 // With fewer than need such answers, the result has no member that own lacks.
-func mergeViews(own memberView, answers []memberView, need int) *memberView {
+func mergeMemberViews(own memberView, answers []memberView, answersNeeded int) *memberView {
 	newer := slices.DeleteFunc(answers, func(a memberView) bool { return !a.position.isAfter(own.position) })
 	if len(newer) == 0 {
 		return nil
 	}
-	if len(newer) < need {
+	if len(newer) < answersNeeded {
 		newer = append(newer, own)
 	}
 	merged := newer[0]
@@ -149,8 +149,8 @@ func mergeViews(own memberView, answers []memberView, need int) *memberView {
 	return &merged
 }
 
-// fetchViews asks the given peers at once, and returns the answers that come within an election timeout.
-func (ms *Members) fetchViews(ids []string) (answers []memberView) {
+// fetchMemberViews asks the given peers at once, and returns the answers that come within an election timeout.
+func (ms *Members) fetchMemberViews(ids []string) (answers []memberView) {
 	ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.ElectionTimeout)
 	defer cancel()
 	var mu sync.Mutex // guards answers
@@ -184,7 +184,7 @@ func (ms *Members) Members(_ context.Context, req *peerpb.MembersRequest) (*peer
 			ms.cfg.ID)
 	}
 	position := ms.log.LastPosition() // before the members, which are then not older
-	return &peerpb.MembersResponse{Members: membersToProto(ms.localView()), Position: position.toProto()}, nil
+	return &peerpb.MembersResponse{Members: membersToProto(ms.locallyKnownMembers()), Position: position.toProto()}, nil
 }
 
 func membersToProto(c raft.Configuration) (list []*peerpb.Member) {

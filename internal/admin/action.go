@@ -39,7 +39,7 @@ type actionSpec[Q any] struct {
 type wipeableRequest interface{ Wipe() }
 
 // writeAction returns an action that changes the cluster.
-func writeAction[Q, A any](a *Service, spec actionSpec[Q], do func(context.Context, Q) (A, error)) Action {
+func writeAction[Q, A any](a *Service, spec actionSpec[Q], handler func(context.Context, Q) (A, error)) Action {
 	return Action{
 		Route:  spec.route,
 		Method: http.MethodPost,
@@ -51,18 +51,18 @@ func writeAction[Q, A any](a *Service, spec actionSpec[Q], do func(context.Conte
 			if secret, ok := any(&q).(wipeableRequest); ok {
 				defer secret.Wipe()
 			}
-			return runAudited(ctx, a, r, spec, q, do)
+			return runAudited(ctx, a, r, spec, q, handler)
 		},
 	}
 }
 
 // writeActionNoResult returns a writeAction with an empty response.
-func writeActionNoResult[Q any](a *Service, spec actionSpec[Q], do func(context.Context, Q) error) Action {
-	return writeAction(a, spec, func(ctx context.Context, q Q) (struct{}, error) { return struct{}{}, do(ctx, q) })
+func writeActionNoResult[Q any](a *Service, spec actionSpec[Q], handler func(context.Context, Q) error) Action {
+	return writeAction(a, spec, func(ctx context.Context, q Q) (struct{}, error) { return struct{}{}, handler(ctx, q) })
 }
 
 // readAction returns an action that changes nothing.
-func readAction[A any](a *Service, spec actionSpec[struct{}], do func(context.Context) (A, error)) Action {
+func readAction[A any](a *Service, spec actionSpec[struct{}], handler func(context.Context) (A, error)) Action {
 	return Action{
 		Route:  spec.route,
 		Method: spec.httpMethod,
@@ -78,7 +78,7 @@ func readAction[A any](a *Service, spec actionSpec[struct{}], do func(context.Co
 				store.AdminOp{Op: spec.auditOp, Roles: spec.allowedRoles}); err != nil {
 				return nil, err
 			}
-			return do(ctx)
+			return handler(ctx)
 		},
 	}
 }
@@ -86,7 +86,7 @@ func readAction[A any](a *Service, spec actionSpec[struct{}], do func(context.Co
 // readActionWithBody returns a readAction that has a request body. Its record has the object of the request, and the
 // detail that describe returns.
 func readActionWithBody[Q, A any](
-	a *Service, spec actionSpec[Q], do func(context.Context, store.Request, Q) (A, error),
+	a *Service, spec actionSpec[Q], handler func(context.Context, store.Request, Q) (A, error),
 ) Action {
 	return Action{
 		Route:  spec.route,
@@ -110,7 +110,7 @@ func readActionWithBody[Q, A any](
 			if invalid != nil {
 				return nil, invalid
 			}
-			return do(ctx, r, q)
+			return handler(ctx, r, q)
 		},
 	}
 }
@@ -122,11 +122,11 @@ const minTimeout = 3 * time.Second
 // that leaves, and a timeout below minTimeout. Otherwise the caller could end the wait for the result,
 // and so keep the outcome out of the audit log. Without a leader there is no result to wait for, so the
 // caller learns in its own time that nothing was changed.
-func (a *Service) detachContext(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+func (a *Service) detachContext(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	if deadline, ok := ctx.Deadline(); ok {
-		limit = min(limit, max(time.Until(deadline), minTimeout))
+		timeout = min(timeout, max(time.Until(deadline), minTimeout))
 	}
-	detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), limit)
+	detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	stop := context.AfterFunc(ctx, func() {
 		if a.cfg.IsLeaderless != nil && a.cfg.IsLeaderless() {
 			cancel()
@@ -138,7 +138,12 @@ func (a *Service) detachContext(ctx context.Context, limit time.Duration) (conte
 // runAudited has the store authorize and record q, and then calls do. If the outcome cannot be
 // recorded, the caller gets an error and no answer.
 func runAudited[Q, A any](
-	ctx context.Context, a *Service, r store.Request, spec actionSpec[Q], q Q, do func(context.Context, Q) (A, error),
+	ctx context.Context,
+	a *Service,
+	r store.Request,
+	spec actionSpec[Q],
+	q Q,
+	handler func(context.Context, Q) (A, error),
 ) (answer A, err error) {
 	ctx, cancel := a.detachContext(ctx, cmp.Or(spec.timeout, defaultTimeout))
 	defer cancel()
@@ -149,7 +154,7 @@ func runAudited[Q, A any](
 	}
 	err = a.cfg.Store.RunAdminOp(r, &act, func() (err error) {
 		if invalid == nil {
-			answer, err = do(ctx, q)
+			answer, err = handler(ctx, q)
 			return err
 		}
 		return invalid

@@ -364,13 +364,13 @@ func searchAuditDetail(q types.AuditSearchRequest) (string, error) {
 	return detail, invalid
 }
 
-func jobAuditDetail(what string) func(types.JobRequest) (string, error) {
+func jobAuditDetail(jobName string) func(types.JobRequest) (string, error) {
 	return func(q types.JobRequest) (string, error) {
 		id, err := types.ParseID(q.ID)
 		if err != nil {
 			return "", err
 		}
-		return fmt.Sprintf("%s%x", what, id), nil
+		return fmt.Sprintf("%s%x", jobName, id), nil
 	}
 }
 

@@ -47,7 +47,7 @@ type KeyManager interface {
 	CancelRekey(context.Context) (types.CancelRekeyResponse, error)
 	// ListKeepers describes the ListKeepers. If prove is true, they prove their shares now; CodeSealed
 	// means that this peer cannot verify proofs.
-	ListKeepers(ctx context.Context, prove bool) (types.KeepersResponse, error)
+	ListKeepers(ctx context.Context, verifyShares bool) (types.KeepersResponse, error)
 }
 
 // Backup manages the archive. Save and RunRestoreDrill may outlast a request, so each request has an id. If
@@ -58,7 +58,7 @@ type Backup interface {
 	Schedule(context.Context) (types.SnapshotsResponse, error)
 	// Export writes the current state as a single-file archive. It calls begin once, when it knows
 	// the size.
-	Export(ctx context.Context, begin func(size int64) (io.Writer, error)) error
+	Export(ctx context.Context, openWriter func(size int64) (io.Writer, error)) error
 	// Restore plans a restore into the running cluster. With the code of a plan, it carries that
 	// plan out. It calls progress from one goroutine at a time; progress must be quick.
 	Restore(
@@ -86,7 +86,7 @@ type Members interface {
 type AuditSearcher interface {
 	// Search returns one page, with the paths of secrets if names is true. CodeSealed means that this
 	// peer has no keys to look for a path, or to decrypt one.
-	Search(ctx context.Context, q types.AuditSearchRequest, names bool) (types.AuditSearchResponse, error)
+	Search(ctx context.Context, q types.AuditSearchRequest, revealPaths bool) (types.AuditSearchResponse, error)
 }
 
 // Config has the store and the services of a Service.
@@ -142,9 +142,9 @@ func (a *Service) SubmitRecoveryShare(
 
 // Export writes the current state as a single-file archive, encrypted like every archive. It
 // records the intent before it sends the first byte.
-func (a *Service) Export(ctx context.Context, r store.Request, begin func(size int64) (io.Writer, error)) error {
+func (a *Service) Export(ctx context.Context, r store.Request, openWriter func(size int64) (io.Writer, error)) error {
 	return a.cfg.Store.RunAdminOp(r, &store.AdminOp{Op: "snapshot.export", Roles: superuserRoles}, func() error {
-		return a.cfg.Backup.Export(ctx, begin)
+		return a.cfg.Backup.Export(ctx, openWriter)
 	})
 }
 

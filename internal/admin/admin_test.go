@@ -198,8 +198,8 @@ func (c fakeKeyManager) CancelRekey(context.Context) (types.CancelRekeyResponse,
 	return types.CancelRekeyResponse{ShareSet: "a set"}, nil
 }
 
-func (c fakeKeyManager) ListKeepers(_ context.Context, prove bool) (types.KeepersResponse, error) {
-	c.w.recordCall("keepers %t", prove)
+func (c fakeKeyManager) ListKeepers(_ context.Context, verifyShares bool) (types.KeepersResponse, error) {
+	c.w.recordCall("keepers %t", verifyShares)
 	return types.KeepersResponse{}, nil
 }
 
@@ -220,9 +220,9 @@ func (b fakeBackup) Schedule(context.Context) (types.SnapshotsResponse, error) {
 	return types.SnapshotsResponse{}, nil
 }
 
-func (b fakeBackup) Export(_ context.Context, begin func(int64) (io.Writer, error)) error {
+func (b fakeBackup) Export(_ context.Context, openWriter func(int64) (io.Writer, error)) error {
 	b.w.recordCall("export")
-	w, err := begin(5)
+	w, err := openWriter(5)
 	if err == nil {
 		_, err = io.WriteString(w, "a tar")
 	}

@@ -84,9 +84,9 @@ type ArchivedFile struct {
 
 // ArchiveResult is the result of VerifyArchived for the copies of one peer's log.
 type ArchiveResult struct {
-	Report         VerifyReport
-	fileEnds       map[Anchor]string // points at which files end, with the names of their copies
-	latestFileEnds map[Anchor]string // these points of the newest incarnation
+	Report              VerifyReport
+	fileNameByEndAnchor map[Anchor]string // points at which files end, with the names of their copies
+	latestFileEnds      map[Anchor]string // these points of the newest incarnation
 }
 
 // VerifyArchived checks the copies of a peer's log. Each file must be valid, and the files must
@@ -96,16 +96,18 @@ type ArchiveResult struct {
 // The anchor, if not nil, belongs to the given incarnation. It proves that the newest copies are
 // complete only if they contain the anchored record. Otherwise only the log itself can show this
 // (VerifyLocal). The returned error concerns reading.
-func VerifyArchived(peer string, parts []ArchivedFile, incarnation uint64, anchor *Anchor) (*ArchiveResult, error) {
-	a := &ArchiveResult{fileEnds: map[Anchor]string{}}
-	parts = slices.SortedFunc(slices.Values(parts), func(x, y ArchivedFile) int {
+func VerifyArchived(
+	peer string, archivedFiles []ArchivedFile, incarnation uint64, anchor *Anchor,
+) (*ArchiveResult, error) {
+	a := &ArchiveResult{fileNameByEndAnchor: map[Anchor]string{}}
+	archivedFiles = slices.SortedFunc(slices.Values(archivedFiles), func(x, y ArchivedFile) int {
 		return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.FirstSeq, y.FirstSeq),
 			cmp.Compare(x.LastSeq, y.LastSeq))
 	})
 	var c *chainVerifier
-	for i, p := range parts {
-		if i == 0 || p.Incarnation != parts[i-1].Incarnation {
-			next := &chainVerifier{validStarts: a.fileEnds}
+	for i, p := range archivedFiles {
+		if i == 0 || p.Incarnation != archivedFiles[i-1].Incarnation {
+			next := &chainVerifier{validStartAnchors: a.fileNameByEndAnchor}
 			if c != nil {
 				next.report = c.report
 			}
@@ -149,7 +151,7 @@ func (a *ArchiveResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile
 		return err
 	}
 	if s.recordCount > 0 && len(s.findings) == 0 &&
-		(s.firstRecord.Seq != p.FirstSeq || s.lastAnchor.Count != p.LastSeq) || s.isTorn {
+		(s.firstRecord.Seq != p.FirstSeq || s.lastAnchor.Count != p.LastSeq) || s.hasTornTail {
 		bad(FindingAltered,
 			fmt.Sprintf("the file has complete records %d to %d, which does not match its name: "+
 				"it was altered before it was archived", s.firstRecord.Seq, s.lastAnchor.Count))
@@ -163,7 +165,7 @@ func (a *ArchiveResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile
 				anchor.Count))
 	}
 	c.addFile(p.Name, s)
-	a.fileEnds[s.lastAnchor], a.latestFileEnds[s.lastAnchor] = p.Name, p.Name
+	a.fileNameByEndAnchor[s.lastAnchor], a.latestFileEnds[s.lastAnchor] = p.Name, p.Name
 	return nil
 }
 
@@ -173,9 +175,9 @@ func (a *ArchiveResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile
 //
 // current reports whether the newest copies are of the cluster's current incarnation. If they are
 // older, the peer may have begun a new log, which need not contain the copied records.
-func (a *ArchiveResult) VerifyLocal(dir string, anchor *Anchor, current bool) (VerifyReport, error) {
-	v, err := verifyDir(dir, anchor, a.fileEnds)
-	if err != nil || !current {
+func (a *ArchiveResult) VerifyLocal(dir string, anchor *Anchor, isCurrentIncarnation bool) (VerifyReport, error) {
+	v, err := verifyDir(dir, anchor, a.fileNameByEndAnchor)
+	if err != nil || !isCurrentIncarnation {
 		return v.report, err
 	}
 	var lost Anchor // first copied point that is missing in the log

@@ -191,8 +191,8 @@ type recordFinder struct {
 	Query
 	ctx context.Context
 	// A matching line has caller, and one of paths or a matching name. So most lines need no decoding.
-	caller                     []byte
-	paths                      [][]byte
+	encodedCaller              []byte
+	encodedPaths               [][]byte
 	nameMatches                map[string]bool // results of hasMatchingName
 	reader                     *bufio.Reader
 	page                       Page
@@ -209,16 +209,17 @@ func newFinder(ctx context.Context, q Query) *recordFinder {
 	}
 	f.page.LastSeq = q.After
 	if q.Caller != "" {
-		f.caller = encodeField("caller", q.Caller)
+		f.encodedCaller = encodeField("caller", q.Caller)
 	}
 	for _, path := range q.Paths {
-		f.paths = append(f.paths, encodeField("path", path))
+		f.encodedPaths = append(f.encodedPaths, encodeField("path", path))
 	}
 	if q.Prefix != "" {
-		f.paths = append(f.paths, bytes.TrimSuffix(encodeField("path", q.Prefix), []byte(`"`)))
+		f.encodedPaths = append(f.encodedPaths, bytes.TrimSuffix(encodeField("path", q.Prefix), []byte(`"`)))
 	}
-	if len(f.paths) > 0 {
-		f.paths = append(f.paths, encodeField("phase", PhaseSeriesStart), encodeField("phase", PhaseSeriesEnd))
+	if len(f.encodedPaths) > 0 {
+		f.encodedPaths = append(f.encodedPaths, encodeField("phase", PhaseSeriesStart),
+			encodeField("phase", PhaseSeriesEnd))
 	}
 	return f
 }
@@ -288,12 +289,12 @@ func (f *recordFinder) matchLine(line []byte) {
 	if _, ok := parseSeq(line); !ok {
 		f.page.IsDamaged = true
 	}
-	if !bytes.Contains(line, f.caller) {
+	if !bytes.Contains(line, f.encodedCaller) {
 		return
 	}
 	named := f.hasMatchingName(line)
 	has := func(text []byte) bool { return bytes.Contains(line, text) }
-	if len(f.paths) > 0 && !named && !slices.ContainsFunc(f.paths, has) {
+	if len(f.encodedPaths) > 0 && !named && !slices.ContainsFunc(f.encodedPaths, has) {
 		return
 	}
 	var r Record
@@ -302,7 +303,8 @@ func (f *recordFinder) matchLine(line []byte) {
 		return
 	}
 	switch {
-	case len(f.paths) > 0 && !named && !r.IsSeries() && !slices.Contains(f.Paths, r.Path) && !f.MatchesPrefix(r.Path):
+	case len(f.encodedPaths) > 0 && !named && !r.IsSeries() && !slices.Contains(f.Paths, r.Path) &&
+		!f.MatchesPrefix(r.Path):
 	case f.Caller != "" && r.Caller != f.Caller:
 	case r.Time.Before(f.Since), !f.Until.IsZero() && r.Time.After(f.Until):
 	default:

@@ -26,51 +26,51 @@ type Gap struct {
 // than Find does for one page of q. anchored is a count that the log had reached before the call.
 //
 // checked is 0 at first, and then the result of the previous call. So each hole is returned once.
-func FindGaps(dir string, q Query, anchored, checked uint64) (holes []Gap, _ uint64, err error) {
+func FindGaps(dir string, q Query, anchoredCount, checkedSeq uint64) (gaps []Gap, _ uint64, err error) {
 	files, err := listFiles(dir)
-	if err != nil || checked == math.MaxUint64 {
-		return nil, checked, err
+	if err != nil || checkedSeq == math.MaxUint64 {
+		return nil, checkedSeq, err
 	}
 	start := 0
 	if len(files) > 0 {
 		if start, err = findStartFile(files, q); err != nil {
-			return nil, checked, err
+			return nil, checkedSeq, err
 		}
 	}
 	add := func(h Gap) {
 		if (h.Break || h.First <= h.Last) && q.Overlaps(h.From, h.Until) {
-			holes = append(holes, h)
+			gaps = append(gaps, h)
 		}
 	}
 	end := min(len(files), start+maxPageFiles+2)
 	for i := start; i < end; i++ {
-		if first := firstSeqFromName(files[i]); first > checked {
+		if first := firstSeqFromName(files[i]); first > checkedSeq {
 			h, err := findGapBefore(files[i], files[:i])
 			if err != nil {
-				return nil, checked, err
+				return nil, checkedSeq, err
 			}
 			add(h)
-			checked = first
+			checkedSeq = first
 		}
 	}
 	if end < len(files) {
-		return holes, checked, nil
+		return gaps, checkedSeq, nil
 	}
 	last, err := readLastRecord(files)
-	add(Gap{First: last.Seq + 1, Last: anchored, From: last.Time})
-	return holes, math.MaxUint64, err
+	add(Gap{First: last.Seq + 1, Last: anchoredCount, From: last.Time})
+	return gaps, math.MaxUint64, err
 }
 
 // findGapBefore returns what is absent between the earlier files and the file at path. If nothing is, its
 // First is above its Last.
-func findGapBefore(path string, earlier []string) (Gap, error) {
+func findGapBefore(path string, earlierFiles []string) (Gap, error) {
 	opening, err := readFirstRecord(path)
 	if err != nil {
 		return Gap{}, err
 	}
 	h := Gap{First: 1, Last: firstSeqFromName(path) - 1, Until: opening.Time, Break: opening.Op == OpChainBreak}
 	if !h.Break {
-		last, err := readLastRecord(earlier)
+		last, err := readLastRecord(earlierFiles)
 		h.First, h.From = last.Seq+1, last.Time
 		if opening.Seq > firstSeqFromName(path) { // the first lines of the file are gone
 			h.Last = opening.Seq - 1
@@ -78,15 +78,15 @@ func findGapBefore(path string, earlier []string) (Gap, error) {
 		return h, err
 	}
 	// The peer wrote on before it noticed the break, so the cut may be anywhere in the previous file.
-	if len(earlier) > 0 && !strings.HasPrefix(opening.Detail, newLogDetailPrefix) {
-		older, cut := earlier[:len(earlier)-1], earlier[len(earlier)-1]
+	if len(earlierFiles) > 0 && !strings.HasPrefix(opening.Detail, newLogDetailPrefix) {
+		older, cut := earlierFiles[:len(earlierFiles)-1], earlierFiles[len(earlierFiles)-1]
 		intact, err := readLastRecord(older) // a start writes a new first record into a file that was emptied
 		if err != nil {
 			return h, err
 		}
-		earlier, h.First, h.From = []string{cut}, firstSeqFromName(cut), intact.Time
+		earlierFiles, h.First, h.From = []string{cut}, firstSeqFromName(cut), intact.Time
 	}
-	for _, kept := range earlier {
+	for _, kept := range earlierFiles {
 		if first, last, err := RecordRange(kept); err == nil {
 			h.Kept = append(h.Kept, [2]uint64{first, last})
 		}

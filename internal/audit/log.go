@@ -52,7 +52,7 @@ type Log struct {
 	pendingChunks        []recordChunk // chained but unwritten records; the last chunk accepts more
 	pendingBytes         int           // bytes in chunks, and in the write in progress
 	fileSize             int64         // size of the current file after the chunks are written
-	anchoredCount        uint64        // count at the last anchor
+	anchoredRecordCount  uint64        // count at the last anchor
 	fatalErr             error         // permanent error: a failed fsync, or the log is closed
 	writeErr             error         // error of the last write; nil after a successful one
 	fileFirstSeq         uint64        // number of the current file's opening record
@@ -238,7 +238,7 @@ func rewriteFile(file *os.File, size int64) error {
 //
 // A full disk delays an outcome, but never drops it: its intent is on record already.
 func (l *Log) Append(r Record, durable bool) error {
-	err := l.append(r, durable)
+	err := l.appendRecord(r, durable)
 	if err != nil {
 		l.failedAppends.Add(1)
 	}
@@ -251,7 +251,7 @@ func (l *Log) FailureCount() uint64 { return l.failedAppends.Load() }
 // SyncCount returns the number of fsyncs that callers have waited for. Concurrent callers share one.
 func (l *Log) SyncCount() uint64 { return l.syncCount.Load() }
 
-func (l *Log) append(r Record, durable bool) error {
+func (l *Log) appendRecord(r Record, durable bool) error {
 	l.mu.Lock()
 	if err := l.fatalErr; err != nil {
 		l.mu.Unlock()
@@ -262,7 +262,7 @@ func (l *Log) append(r Record, durable bool) error {
 		if err := l.checkSpace(); err != nil {
 			return err
 		}
-		return l.append(r, durable)
+		return l.appendRecord(r, durable)
 	}
 	if l.pendingBytes > maxPendingBytes && r.Phase != PhaseOutcome {
 		l.mu.Unlock()
@@ -270,7 +270,7 @@ func (l *Log) append(r Record, durable bool) error {
 		if err := l.flush(false); err != nil {
 			return err
 		}
-		return l.append(r, durable)
+		return l.appendRecord(r, durable)
 	}
 	if l.fileSize >= l.cfg.MaxFileBytes {
 		l.rotate("")
@@ -279,7 +279,7 @@ func (l *Log) append(r Record, durable bool) error {
 		l.mu.Unlock()
 		return fmt.Errorf("audit: a record of the operation %s is longer than %d bytes", r.Op, maxLineBytes)
 	}
-	if l.chainHead.Count-l.anchoredCount >= RecordsPerAnchor {
+	if l.chainHead.Count-l.anchoredRecordCount >= RecordsPerAnchor {
 		l.requestAnchor()
 	}
 	l.mu.Unlock()
@@ -338,9 +338,9 @@ func (l *Log) rotate(breakDetail string) {
 }
 
 func (l *Log) flush(durable bool) error {
-	err := l.writeBatcher.do(l.write)
+	err := l.writeBatcher.runCoalesced(l.write)
 	if err == nil && durable {
-		err = l.syncBatcher.do(l.sync)
+		err = l.syncBatcher.runCoalesced(l.sync)
 	}
 	return err
 }
@@ -449,7 +449,7 @@ func (l *Log) Anchor() (Anchor, error) {
 		return Anchor{}, err
 	}
 	l.mu.Lock()
-	l.anchoredCount = max(l.anchoredCount, at.Count)
+	l.anchoredRecordCount = max(l.anchoredRecordCount, at.Count)
 	l.mu.Unlock()
 	return at, nil
 }
@@ -556,8 +556,8 @@ type coalescedCall struct {
 	err  error
 }
 
-// do returns after a run of f that began after the call of do.
-func (c *callCoalescer) do(f func() error) error {
+// runCoalesced returns after a run of f that began after the call of do.
+func (c *callCoalescer) runCoalesced(f func() error) error {
 	c.mu.Lock()
 	if r := c.nextCall; r != nil {
 		c.mu.Unlock()

@@ -39,14 +39,14 @@ func (t *Tail) UnreadRecords() uint64 {
 
 // Read calls use for each new line, with its newline. use must not keep the line. After an error of
 // use, the next call begins with the same line. Files that were moved away are skipped.
-func (t *Tail) Read(use func(line []byte) error) error {
+func (t *Tail) Read(handleLine func(line []byte) error) error {
 	for t.UnreadRecords() > 0 {
 		// Look for the next file first. If it exists, the current one is complete.
 		next, err := t.nextFile()
 		if err != nil {
 			return err
 		}
-		if err := t.readFile(use); err != nil || next == "" {
+		if err := t.readFile(handleLine); err != nil || next == "" {
 			return err
 		}
 		t.path, t.offset = next, 0
@@ -69,7 +69,7 @@ func (t *Tail) nextFile() (string, error) {
 	return "", err
 }
 
-func (t *Tail) readFile(use func(line []byte) error) error {
+func (t *Tail) readFile(handleLine func(line []byte) error) error {
 	file, err := os.Open(t.path)
 	if os.IsNotExist(err) {
 		return nil
@@ -83,7 +83,7 @@ func (t *Tail) readFile(use func(line []byte) error) error {
 		if !whole { // the log is writing this line
 			return false
 		}
-		if refused = use(append(line, '\n')); refused != nil {
+		if refused = handleLine(append(line, '\n')); refused != nil {
 			return false
 		}
 		t.offset += int64(len(line)) + 1

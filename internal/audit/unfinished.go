@@ -16,13 +16,13 @@ type UnfinishedWrite struct {
 // Bounds of the search for unfinished changes. A change stays unfinished while its peer has no quorum,
 // and such a peer records little. So the search goes back by a week, or by one full file.
 const (
-	lookBackTime  = 7 * 24 * time.Hour
-	lookBackBytes = DefaultFileBytes
+	unfinishedScanWindow = 7 * 24 * time.Hour
+	unfinishedScanBytes  = DefaultFileBytes
 )
 
 // FindUnfinishedWrites returns the changes that the first count records of the log in dir leave unfinished.
 // It reads only the last files. The log may be in use.
-func FindUnfinishedWrites(dir string, count uint64) ([]UnfinishedWrite, error) {
+func FindUnfinishedWrites(dir string, recordCount uint64) ([]UnfinishedWrite, error) {
 	files, err := listFiles(dir)
 	if err != nil || len(files) == 0 {
 		return nil, err
@@ -32,7 +32,7 @@ func FindUnfinishedWrites(dir string, count uint64) ([]UnfinishedWrite, error) {
 	if err != nil {
 		return nil, err
 	}
-	for size := int64(0); from > 0 && size < lookBackBytes; {
+	for size := int64(0); from > 0 && size < unfinishedScanBytes; {
 		from--
 		r, err := readFirstRecord(files[from])
 		if err != nil {
@@ -42,13 +42,13 @@ func FindUnfinishedWrites(dir string, count uint64) ([]UnfinishedWrite, error) {
 		if err != nil {
 			return nil, err
 		}
-		if size += info.Size(); last.Time.Sub(r.Time) > lookBackTime {
+		if size += info.Size(); last.Time.Sub(r.Time) > unfinishedScanWindow {
 			break
 		}
 	}
 	open := map[string]*UnfinishedWrite{}
 	for _, path := range files[from:] {
-		if err := trackUnfinished(path, count, open); err != nil {
+		if err := trackUnfinishedWrites(path, recordCount, open); err != nil {
 			return nil, err
 		}
 	}
@@ -60,8 +60,8 @@ func FindUnfinishedWrites(dir string, count uint64) ([]UnfinishedWrite, error) {
 	return found, nil
 }
 
-// trackUnfinished updates the unfinished changes, by request, with the records of one file.
-func trackUnfinished(path string, count uint64, open map[string]*UnfinishedWrite) error {
+// trackUnfinishedWrites updates the unfinished changes, by request, with the records of one file.
+func trackUnfinishedWrites(path string, recordCount uint64, byWriteID map[string]*UnfinishedWrite) error {
 	file, err := os.Open(path)
 	if err != nil {
 		return err
@@ -69,23 +69,23 @@ func trackUnfinished(path string, count uint64, open map[string]*UnfinishedWrite
 	defer file.Close()
 	return forEachLine(file, func(_ int, line []byte, whole bool) bool {
 		var r Record
-		if !whole || json.Unmarshal(line, &r) != nil || r.Seq > count {
+		if !whole || json.Unmarshal(line, &r) != nil || r.Seq > recordCount {
 			return false
 		}
 		// Changes without a write id have one object each. Those of the peer itself share request ids.
 		key := r.RequestID
-		if r.WriteID == "" && open[key] == nil {
+		if r.WriteID == "" && byWriteID[key] == nil {
 			key += " " + r.Op
 		}
-		u := open[key]
+		u := byWriteID[key]
 		switch {
 		case r.Phase == PhaseIntent && u != nil:
 			u.Intents = append(u.Intents, r)
 		case r.Phase == PhaseIntent:
-			open[key] = &UnfinishedWrite{Intents: []Record{r}}
+			byWriteID[key] = &UnfinishedWrite{Intents: []Record{r}}
 		case r.Phase == PhaseOutcome && u != nil:
 			if u.OutcomeCount++; u.OutcomeCount == len(u.Intents) {
-				delete(open, key)
+				delete(byWriteID, key)
 			}
 		}
 		return true

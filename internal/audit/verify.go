@@ -70,7 +70,7 @@ type verifyResult struct {
 }
 
 // verifyDir is Verify for a log that may continue one of the points in joints.
-func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verifyResult, err error) {
+func verifyDir(dir string, anchor *Anchor, archivedFileEnds map[Anchor]string) (v verifyResult, err error) {
 	files, err := listFiles(dir)
 	if err != nil {
 		return v, err
@@ -78,7 +78,7 @@ func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verifyRe
 	if len(files) == 0 {
 		return v, fmt.Errorf("the directory %s holds no audit files", dir)
 	}
-	c := chainVerifier{validStarts: joints}
+	c := chainVerifier{validStartAnchors: archivedFileEnds}
 	v.fileEnds = map[Anchor]bool{}
 	seen := false // the anchored record, even behind a gap
 	for _, path := range files {
@@ -91,7 +91,7 @@ func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verifyRe
 			c.addFinding(FindingForeign, name,
 				"the audit file's name does not match its first record: it was renamed or replaced")
 		}
-		if s.isTorn && path != files[len(files)-1] {
+		if s.hasTornTail && path != files[len(files)-1] {
 			c.addFinding(FindingAltered, name, "the last record is incomplete")
 		}
 		c.addFile(name, s)
@@ -122,11 +122,11 @@ func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verifyRe
 
 // chainVerifier checks that the files of a log continue one another.
 type chainVerifier struct {
-	report       VerifyReport
-	validStarts  map[Anchor]string // points, besides the beginning, that the first file may continue
-	headHashes   map[string]bool   // hashes of the last records of the files so far
-	previousFile *fileScan         // file with the highest record so far
-	hasGap       bool              // a record within the chain is missing or was altered
+	report            VerifyReport
+	validStartAnchors map[Anchor]string // points, besides the beginning, that the first file may continue
+	fileEndHashes     map[string]bool   // hashes of the last records of the files so far
+	previousFile      *fileScan         // file with the highest record so far
+	hasGap            bool              // a record within the chain is missing or was altered
 }
 
 func (c *chainVerifier) addFinding(kind, name, detail string) {
@@ -147,16 +147,16 @@ func (c *chainVerifier) addFile(name string, s *fileScan) {
 	if s.recordCount == 0 {
 		return
 	}
-	if c.headHashes == nil {
-		c.headHashes = map[string]bool{}
+	if c.fileEndHashes == nil {
+		c.fileEndHashes = map[string]bool{}
 	}
-	c.headHashes[hex.EncodeToString(s.lastAnchor.Head[:])] = true
+	c.fileEndHashes[hex.EncodeToString(s.lastAnchor.Head[:])] = true
 	if c.report.Records == 0 {
 		c.report.From, c.report.Peer = s.firstTime, s.peer
 	}
 	c.report.Records += s.recordCount
-	c.report.SeriesDenials += s.seriesDenials
-	c.report.OpenSeries = max(0, c.report.OpenSeries+s.openSeries)
+	c.report.SeriesDenials += s.denialsInSeries
+	c.report.OpenSeries = max(0, c.report.OpenSeries+s.openDenialSeries)
 	if c.previousFile == nil || s.lastAnchor.Count >= c.previousFile.lastAnchor.Count {
 		c.report.To, c.report.Count, c.report.Head = s.lastTime, s.lastAnchor.Count,
 			hex.EncodeToString(s.lastAnchor.Head[:])
@@ -167,19 +167,19 @@ func (c *chainVerifier) addFile(name string, s *fileScan) {
 // checkChainLink checks that a file continues the ones before it.
 func (c *chainVerifier) checkChainLink(name string, s *fileScan) {
 	first, joined, reach := s.firstRecord, false, uint64(0)
-	for at := range c.validStarts {
+	for at := range c.validStartAnchors {
 		joined = joined || hex.EncodeToString(at.Head[:]) == first.PrevHash &&
-			(at.Count+1 == first.Seq || s.breakDetail != "")
+			(at.Count+1 == first.Seq || s.chainBreakDetail != "")
 		if at.Count < first.Seq {
 			reach = max(reach, at.Count)
 		}
 	}
 	switch before := c.previousFile; {
-	case s.breakDetail != "":
-		c.addFinding(FindingChainBreak, name, "the hash chain was broken here: "+s.breakDetail)
+	case s.chainBreakDetail != "":
+		c.addFinding(FindingChainBreak, name, "the hash chain was broken here: "+s.chainBreakDetail)
 		// The break is recorded after the last record that was there. So it must not hide that more
 		// records are missing now.
-		if !joined && !c.headHashes[first.PrevHash] && (before == nil || !before.isUnreadable) {
+		if !joined && !c.fileEndHashes[first.PrevHash] && (before == nil || !before.isUnreadable) {
 			c.addFinding(FindingMissing, name,
 				"the record before the chain break has changed: more of the audit log was truncated or edited after "+
 					"the break")
@@ -212,9 +212,9 @@ func (c *chainVerifier) checkChainLink(name string, s *fileScan) {
 }
 
 // fileEndingAt returns the name of the copy that ends after so many records.
-func (c *chainVerifier) fileEndingAt(count uint64) (name string) {
-	for at, n := range c.validStarts {
-		if at.Count == count && n > name {
+func (c *chainVerifier) fileEndingAt(recordCount uint64) (name string) {
+	for at, n := range c.validStartAnchors {
+		if at.Count == recordCount && n > name {
 			name = n
 		}
 	}
@@ -222,9 +222,9 @@ func (c *chainVerifier) fileEndingAt(count uint64) (name string) {
 }
 
 // skipUnreadable takes the place of a file that exists but cannot be read.
-func (c *chainVerifier) skipUnreadable(last uint64) {
+func (c *chainVerifier) skipUnreadable(lastSeq uint64) {
 	c.report.Files++
-	c.previousFile = &fileScan{isUnreadable: true, lastAnchor: Anchor{Count: last}}
+	c.previousFile = &fileScan{isUnreadable: true, lastAnchor: Anchor{Count: lastSeq}}
 }
 
 // ParseAnchor parses "count:head".
@@ -245,12 +245,12 @@ type fileScan struct {
 	lastAnchor          Anchor
 	recordCount         uint64
 	validBytes          int64  // length up to the end of the last complete record
-	isTorn              bool   // an incomplete or damaged line follows
+	hasTornTail         bool   // an incomplete or damaged line follows
 	hasDataAfterTear    bool   // more data follows after that line
-	openSeries          int    // series that begin here, less those that end here
-	seriesDenials       uint64 // refusals in the series that end here
+	openDenialSeries    int    // series that begin here, less those that end here
+	denialsInSeries     uint64 // refusals in the series that end here
 	firstTime, lastTime time.Time
-	breakDetail         string
+	chainBreakDetail    string
 	findings            []IntegrityFinding
 	isUnreadable        bool // the file cannot be read; only last.Count is known, from its name
 	anchorMatch         anchorMatch
@@ -286,7 +286,7 @@ func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
 	s := &fileScan{}
 	err := forEachLine(from, func(n int, line []byte, whole bool) bool {
 		if !whole || bytes.IndexByte(line, 0) >= 0 {
-			s.isTorn, s.hasDataAfterTear = true, whole
+			s.hasTornTail, s.hasDataAfterTear = true, whole
 			return false
 		}
 		var r Record
@@ -302,10 +302,10 @@ func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
 		}
 		switch r.Phase {
 		case PhaseSeriesStart:
-			s.openSeries++
+			s.openDenialSeries++
 		case PhaseSeriesEnd:
-			s.openSeries--
-			s.seriesDenials += r.Count
+			s.openDenialSeries--
+			s.denialsInSeries += r.Count
 		}
 		s.lastAnchor = Anchor{r.Seq, sha256.Sum256(line)}
 		if anchor != nil && r.Seq == anchor.Count && s.anchorMatch != anchorFound {
@@ -324,32 +324,34 @@ func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
 
 // checkRecord checks that r opens the file, or continues the previous record. It passes each finding to bad, and
 // reports whether the scan can continue.
-func (s *fileScan) checkRecord(r Record, bad func(kind, detail string)) bool {
+func (s *fileScan) checkRecord(r Record, reportFinding func(kind, detail string)) bool {
 	if s.recordCount == 0 {
 		s.firstRecord, s.peer, s.firstTime = r, r.Peer, r.Time
 		if r.Op == OpChainBreak {
-			s.breakDetail = r.Detail
+			s.chainBreakDetail = r.Detail
 		}
 		if r.Op != OpFileStart && r.Op != OpChainBreak {
-			bad(FindingMissing, "the audit file does not begin with its opening record: its first lines were removed")
+			reportFinding(FindingMissing,
+				"the audit file does not begin with its opening record: its first lines were removed")
 		}
 		if r.Format > FormatVersion {
-			bad(FindingAltered, fmt.Sprintf("the file has format %d, newer than the %d this program knows",
+			reportFinding(FindingAltered, fmt.Sprintf("the file has format %d, newer than the %d this program knows",
 				r.Format, FormatVersion))
 			return false
 		}
 		return true
 	}
 	if r.Seq != s.lastAnchor.Count+1 {
-		bad(FindingMissing, fmt.Sprintf("record %d follows record %d: records are missing or out of order",
+		reportFinding(FindingMissing, fmt.Sprintf("record %d follows record %d: records are missing or out of order",
 			r.Seq, s.lastAnchor.Count))
 	}
 	if r.PrevHash != hex.EncodeToString(s.lastAnchor.Head[:]) {
-		bad(FindingAltered, fmt.Sprintf("record %d does not continue the chain: it or the record before it was edited",
-			r.Seq))
+		reportFinding(FindingAltered,
+			fmt.Sprintf("record %d does not continue the chain: it or the record before it was edited",
+				r.Seq))
 	}
 	if r.Peer != s.peer {
-		bad(FindingForeign, fmt.Sprintf("record %d belongs to peer %q", r.Seq, r.Peer))
+		reportFinding(FindingForeign, fmt.Sprintf("record %d belongs to peer %q", r.Seq, r.Peer))
 	}
 	return true
 }
@@ -371,7 +373,7 @@ func containsAnchor(dir string, anchor Anchor) (bool, error) {
 	return false, nil
 }
 
-func forEachLine(from io.Reader, visit func(n int, line []byte, whole bool) (more bool)) error {
+func forEachLine(from io.Reader, visit func(n int, line []byte, isComplete bool) (more bool)) error {
 	reader := bufio.NewReaderSize(from, maxLineBytes)
 	for n := 1; ; n++ {
 		line, err := reader.ReadSlice('\n')
@@ -396,7 +398,9 @@ func forEachLine(from io.Reader, visit func(n int, line []byte, whole bool) (mor
 
 const filePrefix, fileSuffix = "audit-", ".jsonl"
 
-func fileName(first uint64) string { return fmt.Sprintf("%s%020d%s", filePrefix, first, fileSuffix) }
+func fileName(firstSeq uint64) string {
+	return fmt.Sprintf("%s%020d%s", filePrefix, firstSeq, fileSuffix)
+}
 
 // listFiles returns the files of the log in order.
 func listFiles(dir string) ([]string, error) {

@@ -29,7 +29,7 @@ type ArchivedLog struct {
 // checks that each object is authentic, that each chain is complete, and that it matches the anchor
 // in the newest archived state. noState is the reason why that state could not be read; it does not
 // concern the logs. VerifyAudit changes nothing.
-func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []ArchivedLog, noState, err error) {
+func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []ArchivedLog, loadStateErr, err error) {
 	o, err := r.openKeyring(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -45,13 +45,14 @@ func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []Archiv
 	if err := a.loadArchivedKeys(); err != nil {
 		return nil, nil, err
 	}
-	plan, noState := snapshot.PlanRestore(list, 0, 0)
+	plan, loadStateErr := snapshot.PlanRestore(list, 0, 0)
 	var gap *snapshot.GapError
-	if errors.As(noState, &gap) {
-		plan, noState = snapshot.PlanRestore(list, 0, gap.HaveIndex)
+	if errors.As(loadStateErr, &gap) {
+		plan, loadStateErr = snapshot.PlanRestore(list, 0, gap.HaveIndex)
 	}
-	if noState == nil {
-		_, _, noState = r.Archive.Replay(ctx, plan, sealCipher{keys}, replayTarget{a.machine, r.Cluster}, r.Progress)
+	if loadStateErr == nil {
+		_, _, loadStateErr = r.Archive.Replay(ctx, plan, sealCipher{keys}, replayTarget{a.machine, r.Cluster},
+			r.Progress)
 	}
 	if ctx.Err() != nil {
 		return nil, nil, ctx.Err()
@@ -71,7 +72,7 @@ func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []Archiv
 			}
 		}
 		log.IsCurrent = slices.Max(log.Incarnations) >= newest
-		if anchor, ok := a.machine.View().AuditAnchor(name); ok && noState == nil {
+		if anchor, ok := a.machine.View().AuditAnchor(name); ok && loadStateErr == nil {
 			log.Anchor = &audit.Anchor{Count: anchor.Count, Head: [32]byte(anchor.Head)}
 		}
 		if log.ArchiveResult, err = audit.VerifyArchived(name, of, newest, log.Anchor); err != nil {
@@ -80,7 +81,7 @@ func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []Archiv
 		logs = append(logs, log)
 	}
 	slices.SortFunc(logs, func(x, y ArchivedLog) int { return cmp.Compare(x.Peer, y.Peer) })
-	return logs, noState, nil
+	return logs, loadStateErr, nil
 }
 
 func newArchivedAuditFile(

@@ -82,7 +82,7 @@ func (s *auditShipper) shipClosedFiles(ctx context.Context) error {
 		return errors.New("the cluster has not formed yet")
 	}
 	if s.archive == nil || s.incarnation != incarnation {
-		if err := s.loadArchived(ctx, id, incarnation); err != nil {
+		if err := s.loadArchivedRanges(ctx, id, incarnation); err != nil {
 			return err
 		}
 	}
@@ -120,8 +120,8 @@ func (s *auditShipper) shipClosedFiles(ctx context.Context) error {
 	return err
 }
 
-// loadArchived lists the objects that the archive already has.
-func (s *auditShipper) loadArchived(ctx context.Context, id [16]byte, incarnation uint64) error {
+// loadArchivedRanges lists the objects that the archive already has.
+func (s *auditShipper) loadArchivedRanges(ctx context.Context, id [16]byte, incarnation uint64) error {
 	archive, err := s.service.openArchive()
 	if err != nil {
 		return err

@@ -80,10 +80,10 @@ func laggingBackends(list []types.ArchiveBackend) []types.ArchiveBackend {
 }
 
 // isRepairDue reports whether the backends should be compared now.
-func (b *Service) isRepairDue(since time.Duration) bool {
+func (b *Service) isRepairDue(sinceLastRepair time.Duration) bool {
 	return len(SplitBackendURLs(b.cfg.ArchiveURL)) > 1 &&
-		(since >= backendRepairInterval ||
-			since >= backendRepairRetryInterval && len(laggingBackends(b.backends.status())) > 0)
+		(sinceLastRepair >= backendRepairInterval ||
+			sinceLastRepair >= backendRepairRetryInterval && len(laggingBackends(b.backends.status())) > 0)
 }
 
 // repairBackends compares the backends, and copies what some of them lack. It reports whether it could.

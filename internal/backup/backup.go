@@ -44,7 +44,7 @@ type Auditor interface {
 	Sealed() bool
 	// RunSystemOp runs act and records it as an action of this peer itself. The parameter by is the
 	// setting or the earlier request that caused it.
-	RunSystemOp(id, op, by, detail string, act func() error) error
+	RunSystemOp(requestID, op, triggeredBy, detail string, action func() error) error
 }
 
 // Log is the committed log on this peer.
@@ -130,7 +130,9 @@ func New(ctx context.Context, cfg Config) *Service {
 }
 
 // RegisterHandlers starts to answer the calls of other peers.
-func (b *Service) RegisterHandlers() { rpc.Handle(b.cfg.Transport, rpcSave, b.handleSave) }
+func (b *Service) RegisterHandlers() {
+	rpc.Handle(b.cfg.Transport, rpcSaveSnapshot, b.handleSaveSnapshot)
+}
 
 // Run runs the loops for the archive until the peer stops.
 func (b *Service) Run() {

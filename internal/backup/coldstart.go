@@ -30,14 +30,14 @@ type ColdStart struct {
 	KeyManager *keymanager.Manager
 	Peers      []cluster.Peer // peers that will form the cluster
 
-	// isProbed means that the backend was checked for its support of claims. Only the goroutine that
+	// conditionalWriteProbed means that the backend was checked for its support of claims. Only the goroutine that
 	// calls Read uses it.
-	isProbed        bool
-	claimSupportErr error // error if the backend does not support claims
+	conditionalWriteProbed bool
+	conditionalWriteErr    error // error if the backend does not support claims
 
-	mu              sync.Mutex   // guards what follows
-	candidateStates []seal.State // states whose shares would open the archive, while this peer waits for them
-	lastLogged      string       // text of the last logged step
+	mu                sync.Mutex   // guards what follows
+	candidateStates   []seal.State // states whose shares would open the archive, while this peer waits for them
+	lastLoggedMessage string       // text of the last logged step
 }
 
 const causeRestoreLatest = "setting restore-latest"
@@ -52,7 +52,7 @@ func coldStartErrorf(format string, a ...any) error {
 }
 
 // Read implements cluster.RestoreSource.
-func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (cluster.SeedOptions, error) {
+func (c *ColdStart) Read(ctx context.Context, earlierAttempt *cluster.ColdStartAttempt) (cluster.SeedOptions, error) {
 	var none cluster.SeedOptions
 	b := c.Backup
 	if err := c.KeyManager.CheckPeerNotSealed(); err != nil {
@@ -63,20 +63,20 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (
 		return none, coldStartErrorf("the archive %s cannot be used: %w", b.ArchiveName(), err)
 	}
 	r := ReadOptions{Archive: archive, Logger: b.log.With("part", "archive")}
-	if begun != nil {
-		r.Cluster = begun.ClusterID
+	if earlierAttempt != nil {
+		r.Cluster = earlierAttempt.ClusterID
 	}
 	list, err := c.listArchive(ctx, &r)
 	if err != nil {
 		return none, err
 	}
 	// A rehearsal claims nothing, so it competes with no other peers.
-	rehearses := b.cfg.Rehearsal || begun != nil && rehearsal.IsIncarnation(begun.Incarnation)
+	rehearses := b.cfg.Rehearsal || earlierAttempt != nil && rehearsal.IsIncarnation(earlierAttempt.Incarnation)
 	if !rehearses {
-		if err := c.checkClaimSupport(ctx, archive); err != nil {
+		if err := c.checkConditionalWrites(ctx, archive); err != nil {
 			return none, err
 		}
-		if err := c.checkNotClaimedByOthers(ctx, archive, list, begun); err != nil {
+		if err := c.checkIncarnationUnclaimed(ctx, archive, list, earlierAttempt); err != nil {
 			b.seal.Lock() // an earlier attempt may have left keys
 			return none, err
 		}
@@ -86,7 +86,7 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (
 		return none, coldStartErrorf("%w", err)
 	}
 	if !rehearses {
-		if err := c.checkCanStartIncarnation(ctx, archive, o.objects, begun); err != nil {
+		if err := c.checkCanStartIncarnation(ctx, archive, o.objects, earlierAttempt); err != nil {
 			b.seal.Lock()
 			return none, err
 		}
@@ -99,8 +99,8 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (
 	if rehearses {
 		begins.Incarnation = rehearsal.IncarnationFor(begins.Incarnation)
 	}
-	if err == nil && begun != nil {
-		begins.Incarnation = begun.Incarnation
+	if err == nil && earlierAttempt != nil {
+		begins.Incarnation = earlierAttempt.Incarnation
 	}
 	if err != nil {
 		b.seal.Lock()
@@ -161,7 +161,7 @@ func (c *ColdStart) logVerifiedState(report ArchiveReport) {
 			"age", b.now().Sub(report.NewestObjectTime).Round(time.Second), "secrets", report.Secrets,
 			"policies", report.Policies)
 		if report.IgnoredObjects != "" {
-			b.log.Warn("the archive has objects that the cluster did not store; they were ignored",
+			b.log.Warn("the archive has objects that the cluster did not store; they were ignored for the restore",
 				"objects", report.IgnoredObjects)
 		}
 	}
@@ -176,10 +176,13 @@ func latestModTime(list []snapshot.ObjectInfo) (t time.Time) {
 	return t
 }
 
-// checkNotClaimedByOthers returns an error if other peers have claimed the newest incarnation. It needs no
+// checkIncarnationUnclaimed returns an error if other peers have claimed the newest incarnation. It needs no
 // keys, so a peer that must not begin does not ask for them.
-func (c *ColdStart) checkNotClaimedByOthers(
-	ctx context.Context, archive *snapshot.Archive, list []snapshot.ObjectInfo, begun *cluster.ColdStartAttempt,
+func (c *ColdStart) checkIncarnationUnclaimed(
+	ctx context.Context,
+	archive *snapshot.Archive,
+	list []snapshot.ObjectInfo,
+	earlierAttempt *cluster.ColdStartAttempt,
 ) error {
 	var newest snapshot.ObjectInfo
 	for _, i := range list {
@@ -191,19 +194,23 @@ func (c *ColdStart) checkNotClaimedByOthers(
 		return nil
 	}
 	claim, err := archive.ReadClaim(ctx, newest)
-	if err != nil || slices.Equal(claim.Peers, c.peerList()) || begun != nil && begun.Nonce == claim.Nonce {
+	if err != nil || slices.Equal(claim.Peers, c.peerList()) ||
+		earlierAttempt != nil && earlierAttempt.Nonce == claim.Nonce {
 		return nil // checkCanStartIncarnation checks it again, with the keys
 	}
 	// Names above the claimed incarnation may be forged.
 	return c.checkCanStartIncarnation(ctx, archive,
 		slices.DeleteFunc(slices.Clone(list), func(i snapshot.ObjectInfo) bool {
 			return i.Incarnation > newest.Incarnation
-		}), begun)
+		}), earlierAttempt)
 }
 
 // checkCanStartIncarnation checks that a new incarnation may follow the last one in the archive.
 func (c *ColdStart) checkCanStartIncarnation(
-	ctx context.Context, archive *snapshot.Archive, list []snapshot.ObjectInfo, begun *cluster.ColdStartAttempt,
+	ctx context.Context,
+	archive *snapshot.Archive,
+	list []snapshot.ObjectInfo,
+	earlierAttempt *cluster.ColdStartAttempt,
 ) error {
 	id := list[0].Cluster
 	highest, last := snapshot.HighestIncarnation(list), snapshot.NewestIncarnation(list)
@@ -216,23 +223,25 @@ func (c *ColdStart) checkCanStartIncarnation(
 				highest, id, err, manualRestoreHint)
 		}
 	}
-	ours := claimed && begun != nil && begun.Incarnation == highest && begun.Nonce == claim.Nonce
+	ours := claimed && earlierAttempt != nil && earlierAttempt.Incarnation == highest &&
+		earlierAttempt.Nonce == claim.Nonce
 	switch {
 	case last == 0:
 		return coldStartErrorf("the archive %s has no snapshot: check its address; "+
 			"only for a new cluster, remove --restore-latest from all peers and configure a different archive",
 			c.Backup.ArchiveName())
-	case ours && last < highest, begun != nil && highest < begun.Incarnation:
+	case ours && last < highest, earlierAttempt != nil && highest < earlierAttempt.Incarnation:
 		return nil
 	case claimed && last < highest:
-		return alreadyClaimedError(&snapshot.AlreadyClaimedError{Claimant: claim})
-	case begun != nil:
+		return incarnationClaimedError(&snapshot.AlreadyClaimedError{Claimant: claim})
+	case earlierAttempt != nil:
 		others := "others"
 		if claimed {
 			others = fmt.Sprintf("%s of the peers %s", claim.Claimant, strings.Join(claim.Peers, ","))
 		}
 		return coldStartErrorf("this peer began to restore incarnation %d of cluster %x, but the archive has moved "+
-			"on to incarnation %d, which %s started: %s", begun.Incarnation, id, highest, others, abandonRestoreHint)
+			"on to incarnation %d, which %s started: %s", earlierAttempt.Incarnation, id, highest, others,
+			abandonRestoreHint)
 	case last < highest:
 		return coldStartErrorf("incarnation %d of cluster %x was started but has no snapshot in the archive, so it "+
 			"may still be running somewhere; %s", highest, id, manualRestoreHint)
@@ -244,25 +253,25 @@ func (c *ColdStart) checkCanStartIncarnation(
 	return nil
 }
 
-// checkClaimSupport checks once whether the backend supports exclusive claims, so that only one peer can begin an
+// checkConditionalWrites checks once whether the backend supports exclusive claims, so that only one peer can begin an
 // incarnation.
-func (c *ColdStart) checkClaimSupport(ctx context.Context, archive *snapshot.Archive) error {
-	if !c.isProbed {
+func (c *ColdStart) checkConditionalWrites(ctx context.Context, archive *snapshot.Archive) error {
+	if !c.conditionalWriteProbed {
 		err := archive.CheckClaimSupport(ctx)
 		if err != nil && !errors.Is(err, snapshot.ErrNoConditionalPut) {
 			return coldStartErrorf("failed to check whether the archive backend supports conditional writes: %w", err)
 		}
-		c.isProbed, c.claimSupportErr = true, err
+		c.conditionalWriteProbed, c.conditionalWriteErr = true, err
 	}
-	if c.claimSupportErr != nil {
-		return coldStartErrorf("%w; %s", c.claimSupportErr, manualRestoreHint)
+	if c.conditionalWriteErr != nil {
+		return coldStartErrorf("%w; %s", c.conditionalWriteErr, manualRestoreHint)
 	}
 	return nil
 }
 
 const abandonRestoreHint = "to abandon that restore, start this peer with another, empty --data-dir"
 
-func alreadyClaimedError(e *snapshot.AlreadyClaimedError) error {
+func incarnationClaimedError(e *snapshot.AlreadyClaimedError) error {
 	return coldStartErrorf("%w, and nothing was uploaded since. If those peers are running, they own the cluster; "+
 		"if they will never come back, remove the object v1/%x/%020d/claim from the archive (from each of its "+
 		"backends) and start this peer with another, empty --data-dir, or else %s",
@@ -345,21 +354,21 @@ func (c *ColdStart) Claim(ctx context.Context, a cluster.ColdStartAttempt) error
 	var other *snapshot.AlreadyClaimedError
 	if errors.As(err, &other) {
 		c.Backup.seal.Lock()
-		return alreadyClaimedError(other)
+		return incarnationClaimedError(other)
 	}
 	return coldStartErrorf("failed to claim incarnation %d in the archive, retrying: %w", a.Incarnation, err)
 }
 
 // runAudited runs act, and records it as caused by the setting restore-latest.
-func (c *ColdStart) runAudited(op, detail string, act func() error) error {
-	return c.Backup.auditor.RunSystemOp("restore-latest", op, causeRestoreLatest, detail, act)
+func (c *ColdStart) runAudited(op, detail string, action func() error) error {
+	return c.Backup.auditor.RunSystemOp("restore-latest", op, causeRestoreLatest, detail, action)
 }
 
 // shouldLog reports whether text differs from the last logged step, and remembers it.
 func (c *ColdStart) shouldLog(text string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	news := c.lastLogged != text
-	c.lastLogged = text
+	news := c.lastLoggedMessage != text
+	c.lastLoggedMessage = text
 	return news
 }

@@ -32,11 +32,11 @@ func (b *Service) RunRestoreDrill(ctx context.Context, q types.JobRequest) (type
 	case b.isRehearsal():
 		return types.DrillResponse{}, errRehearsalReadOnly
 	}
-	if d := b.findRecordedDrill(id); d != nil {
-		return toDrillResponse(d), nil
+	if d := b.findRecordedRestoreDrill(id); d != nil {
+		return toRestoreDrillResponse(d), nil
 	}
 	d, done, err := b.restoreDrillJob.startOrWait(ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) {
-		return b.runDrillJob(b.ctx, id)
+		return b.runRestoreDrillJob(b.ctx, id)
 	})
 	switch {
 	case err != nil:
@@ -44,10 +44,10 @@ func (b *Service) RunRestoreDrill(ctx context.Context, q types.JobRequest) (type
 	case !done:
 		return types.DrillResponse{ID: q.ID}, nil
 	}
-	return toDrillResponse(d), nil
+	return toRestoreDrillResponse(d), nil
 }
 
-func (b *Service) findRecordedDrill(id [16]byte) *fsmpb.Drill {
+func (b *Service) findRecordedRestoreDrill(id [16]byte) *fsmpb.Drill {
 	for _, d := range b.replica.View().RestoreDrills() {
 		if string(d.Id) == string(id[:]) {
 			return d
@@ -56,10 +56,10 @@ func (b *Service) findRecordedDrill(id [16]byte) *fsmpb.Drill {
 	return nil
 }
 
-// runDrillJob restores the newest archived state into memory, with copies of this peer's keys, and
+// runRestoreDrillJob restores the newest archived state into memory, with copies of this peer's keys, and
 // records the result. An error means that there is no record, because the cause was not the
 // archive. For example, this peer was sealed, stops, or lost its leadership.
-func (b *Service) runDrillJob(ctx context.Context, id [16]byte) (*fsmpb.Drill, error) {
+func (b *Service) runRestoreDrillJob(ctx context.Context, id [16]byte) (*fsmpb.Drill, error) {
 	began := b.now()
 	report, err := b.restoreInMemory(ctx)
 	var ours *secret.Error
@@ -106,20 +106,20 @@ func (b *Service) runDrillJob(ctx context.Context, id [16]byte) (*fsmpb.Drill, e
 		case err != nil:
 			return nil, replica.WrapUnavailable(err)
 		case result.Code == fsmpb.Code_SEALED:
-			return nil, errSealedDuringDrill
+			return nil, errSealedDuringRestoreDrill
 		case result.Code != fsmpb.Code_OK && result.Code != fsmpb.Code_CONFLICT:
 			return nil, fmt.Errorf("the state machine rejected the restore drill's result: %s %s",
 				result.Code, result.Reason)
 		}
 		d.Index, d.Time = result.Index, b.now().UnixNano()
-		if recorded := b.findRecordedDrill(id); recorded != nil {
+		if recorded := b.findRecordedRestoreDrill(id); recorded != nil {
 			d = recorded
 		}
 		return d, nil
 	}
 }
 
-var errSealedDuringDrill = &secret.Error{
+var errSealedDuringRestoreDrill = &secret.Error{
 	Code:    secret.CodeSealed,
 	Message: "this peer was sealed during the restore drill; no result was recorded",
 }
@@ -130,7 +130,7 @@ var errSealedDuringDrill = &secret.Error{
 func (b *Service) restoreInMemory(ctx context.Context) (report ArchiveReport, err error) {
 	id, incarnation, ok := b.cfg.Log.Identity()
 	if !ok {
-		return report, errNotFormed
+		return report, errClusterNotFormed
 	}
 	archive, err := b.openArchive()
 	if err != nil {
@@ -169,7 +169,7 @@ func (b *Service) restoreInMemory(ctx context.Context) (report ArchiveReport, er
 	defer cancel()
 	a := &archivedState{seal: keys, sealState: state, machine: fsm.New(fsm.Options{ShareWith: b.replica.View()})}
 	if err = a.replay(ctx, ReadOptions{Archive: archive, Cluster: id}, plan); keys.IsSealed() {
-		err = errSealedDuringDrill
+		err = errSealedDuringRestoreDrill
 	}
 	return a.report, err
 }
@@ -189,17 +189,17 @@ func keysUnavailableError(err error) error {
 // truncateReason shortens the text of an error to fit into the record.
 func truncateReason(err error) string {
 	text := strings.ToValidUTF8(err.Error(), "?")
-	if len(text) <= fsm.MaxDrillReason {
+	if len(text) <= fsm.MaxDrillReasonBytes {
 		return text
 	}
-	text = text[:fsm.MaxDrillReason-3]
+	text = text[:fsm.MaxDrillReasonBytes-3]
 	for !utf8.ValidString(text) {
 		text = text[:len(text)-1]
 	}
 	return text + "…"
 }
 
-func toDrillResponse(d *fsmpb.Drill) types.DrillResponse {
+func toRestoreDrillResponse(d *fsmpb.Drill) types.DrillResponse {
 	return types.DrillResponse{
 		Done:        true,
 		ID:          hex.EncodeToString(d.Id),
@@ -220,17 +220,17 @@ func toDrillResponse(d *fsmpb.Drill) types.DrillResponse {
 	}
 }
 
-// alarmDrillFailed is on while the last drill is a failed one.
-const alarmDrillFailed = "archive-drill-failed"
+// alarmRestoreDrillFailed is on while the last drill is a failed one.
+const alarmRestoreDrillFailed = "archive-drill-failed"
 
-// AddDrillStatus adds the last drill and the last successful one to a status.
-func AddDrillStatus(view *fsm.View, out *types.Status) {
+// AddRestoreDrillStatus adds the last drill and the last successful one to a status.
+func AddRestoreDrillStatus(view *fsm.View, out *types.Status) {
 	if d := LastRestoreDrill(view); d != nil {
-		answer := toDrillResponse(d)
+		answer := toRestoreDrillResponse(d)
 		out.LastDrill = &answer
 		if !answer.OK {
 			out.Alarms = append(out.Alarms, types.Alarm{
-				Kind:  alarmDrillFailed,
+				Kind:  alarmRestoreDrillFailed,
 				Since: answer.Time,
 				Detail: "the archive could not be restored in a drill on " + d.Peer + ": " + d.Reason +
 					"; find the cause, take a new snapshot ('spikectl snapshot save'), and run the drill again " +
@@ -238,8 +238,8 @@ func AddDrillStatus(view *fsm.View, out *types.Status) {
 			})
 		}
 	}
-	if d := fsm.LastGoodDrill(view.RestoreDrills()); d != nil {
-		answer := toDrillResponse(d)
+	if d := fsm.LastGoodRestoreDrill(view.RestoreDrills()); d != nil {
+		answer := toRestoreDrillResponse(d)
 		out.LastSuccessfulDrill = &answer
 	}
 }

@@ -25,10 +25,10 @@ const alarmClusterInArchive = "cluster-in-archive"
 type foreignClusterCache struct {
 	// mu guards the rest. It is held while the archive is read, so that concurrent requests read it
 	// once.
-	mu         sync.Mutex
-	fetchedAt  time.Time // time of the last reading
-	clusterIDs []string  // ids of the other clusters
-	err        error
+	mu              sync.Mutex
+	fetchedAt       time.Time // time of the last reading
+	otherClusterIDs []string  // ids of the other clusters
+	fetchErr        error
 }
 
 // foreignClusterCacheTTL is the greatest age of a list that the status shows.
@@ -47,12 +47,12 @@ func (b *Service) listForeignClusters(since time.Time) ([]string, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if !a.fetchedAt.IsZero() && !a.fetchedAt.Before(since) {
-		return a.clusterIDs, a.err
+		return a.otherClusterIDs, a.fetchErr
 	}
 	// Do not use the caller's context, because later callers use this result too.
 	ctx, cancel := context.WithTimeout(b.ctx, foreignClusterListTimeout)
 	defer cancel()
-	a.fetchedAt, a.clusterIDs, a.err = b.now(), nil, nil
+	a.fetchedAt, a.otherClusterIDs, a.fetchErr = b.now(), nil, nil
 	archive, err := b.openArchive()
 	if err == nil {
 		var all [][16]byte
@@ -60,12 +60,12 @@ func (b *Service) listForeignClusters(since time.Time) ([]string, error) {
 		own, _, _ := b.cfg.Log.Identity()
 		for _, id := range all {
 			if id != own {
-				a.clusterIDs = append(a.clusterIDs, hex.EncodeToString(id[:]))
+				a.otherClusterIDs = append(a.otherClusterIDs, hex.EncodeToString(id[:]))
 			}
 		}
 	}
-	a.err = err
-	return a.clusterIDs, a.err
+	a.fetchErr = err
+	return a.otherClusterIDs, a.fetchErr
 }
 
 // restoreInsteadHint returns instructions for restoring the archived clusters with peers that are still

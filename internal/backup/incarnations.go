@@ -80,7 +80,7 @@ func (b *Service) runSupersededCheck() {
 		if higher, err := b.findNewerIncarnation(ctx, archive); err == nil {
 			// The failed drill shows on all peers. Its record also reaches the archive, so that a
 			// restore can tell that this cluster was alive, even if no client writes.
-			recorded = higher != 0 && (recorded || b.runScheduledDrill(ctx))
+			recorded = higher != 0 && (recorded || b.runScheduledRestoreDrill(ctx))
 		}
 		cancel()
 	}

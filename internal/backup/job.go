@@ -20,9 +20,9 @@ type backgroundJob[R any] struct {
 // startOrWait starts work with start, unless work with this id was already started. It waits for the result
 // until ctx ends. finished is false if the work continues.
 func (e *backgroundJob[R]) startOrWait(
-	ctx context.Context, id [16]byte, start func(func()), work func() (R, error),
+	ctx context.Context, id [16]byte, spawn func(func()), work func() (R, error),
 ) (result R, finished bool, err error) {
-	done, err := e.startOnce(id, start, work)
+	done, err := e.startOnce(id, spawn, work)
 	if err != nil {
 		return result, false, err
 	}
@@ -40,7 +40,7 @@ func (e *backgroundJob[R]) startOrWait(
 }
 
 func (e *backgroundJob[R]) startOnce(
-	id [16]byte, start func(func()), work func() (R, error),
+	id [16]byte, spawn func(func()), work func() (R, error),
 ) (done chan struct{}, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -64,7 +64,7 @@ func (e *backgroundJob[R]) startOnce(
 	}
 	done = make(chan struct{})
 	e.id, e.done = id, done
-	start(func() {
+	spawn(func() {
 		result, err := work()
 		e.mu.Lock()
 		e.result, e.err = result, err

@@ -21,8 +21,8 @@ import (
 
 const (
 	maintenanceInterval = time.Second / 2
-	// defaultDrillInterval is the default time between two drills.
-	defaultDrillInterval = 24 * time.Hour
+	// defaultRestoreDrillInterval is the default time between two drills.
+	defaultRestoreDrillInterval = 24 * time.Hour
 	// failedDrillRetryInterval is the longest time before the next drill after a failed one.
 	failedDrillRetryInterval = time.Hour
 	// maintenanceStartDelay is the time for which a new leader leaves the archive alone.
@@ -35,7 +35,7 @@ const (
 // archiveSettings returns the settings of the archive, with the defaults filled in.
 func archiveSettings(view *fsm.View) (snapshots, drills time.Duration, keep snapshot.Retention) {
 	c := view.Settings().GetArchive()
-	snapshots, drills = time.Duration(c.GetSnapshotSeconds())*time.Second, defaultDrillInterval
+	snapshots, drills = time.Duration(c.GetSnapshotSeconds())*time.Second, defaultRestoreDrillInterval
 	if c != nil && c.DrillSeconds != nil {
 		drills = time.Duration(*c.DrillSeconds) * time.Second
 	}
@@ -60,9 +60,9 @@ func (b *Service) snapshotInterval() time.Duration {
 	return every
 }
 
-// nextDrillTime returns the time of the next drill, or zero if there is none. It depends only on the
+// nextRestoreDrillTime returns the time of the next drill, or zero if there is none. It depends only on the
 // state, so a new leader continues the schedule of the previous one.
-func nextDrillTime(view *fsm.View, now time.Time) time.Time {
+func nextRestoreDrillTime(view *fsm.View, now time.Time) time.Time {
 	_, every, _ := archiveSettings(view)
 	list := view.RestoreDrills()
 	switch {
@@ -82,11 +82,11 @@ func nextDrillTime(view *fsm.View, now time.Time) time.Time {
 	return at.Add(every)
 }
 
-// isDrillDue reports whether a drill should start now. failed is the time of the last drill that
+// isRestoreDrillDue reports whether a drill should start now. failed is the time of the last drill that
 // could not start.
-func isDrillDue(view *fsm.View, now, failed time.Time) bool {
-	at := nextDrillTime(view, now)
-	return !at.IsZero() && !now.Before(at) && now.Sub(failed).Abs() >= drillStartRetryInterval
+func isRestoreDrillDue(view *fsm.View, now, lastFailedAt time.Time) bool {
+	at := nextRestoreDrillTime(view, now)
+	return !at.IsZero() && !now.Before(at) && now.Sub(lastFailedAt).Abs() >= drillStartRetryInterval
 }
 
 // runDrillsAndRetention runs drills and applies retention while this peer leads and has keys.
@@ -110,8 +110,8 @@ func (b *Service) runDrillsAndRetention() {
 			continue
 		}
 		ctx, cancel := b.contextWhile(b.ctx, b.isUnsealedLeader)
-		if isDrillDue(view, now, failed) {
-			if !b.runScheduledDrill(ctx) {
+		if isRestoreDrillDue(view, now, failed) {
+			if !b.runScheduledRestoreDrill(ctx) {
 				failed = now
 			}
 		}
@@ -143,10 +143,10 @@ func LastRestoreDrill(view *fsm.View) *fsmpb.Drill {
 func (b *Service) isUnsealedLeader() bool { return b.replica.IsLeader() && !b.auditor.Sealed() }
 
 // contextWhile returns a context that ends soon after holds returns false.
-func (b *Service) contextWhile(ctx context.Context, holds func() bool) (context.Context, context.CancelFunc) {
+func (b *Service) contextWhile(ctx context.Context, condition func() bool) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
 	b.wg.Go(func() {
-		for wait.Sleep(ctx, time.Second/4) && holds() {
+		for wait.Sleep(ctx, time.Second/4) && condition() {
 		}
 		cancel()
 	})
@@ -156,15 +156,15 @@ func (b *Service) contextWhile(ctx context.Context, holds func() bool) (context.
 // maintenanceRequestID is the request id of these actions in the audit log.
 const maintenanceRequestID = "archive-care"
 
-// runScheduledDrill runs a drill and reports whether its outcome was recorded.
-func (b *Service) runScheduledDrill(ctx context.Context) bool {
+// runScheduledRestoreDrill runs a drill and reports whether its outcome was recorded.
+func (b *Service) runScheduledRestoreDrill(ctx context.Context) bool {
 	var id [16]byte
 	rand.Read(id[:])
 	err := b.auditor.RunSystemOp(maintenanceRequestID, "snapshot.drill", "setting archive drills",
 		"drill "+hex.EncodeToString(id[:]), func() error {
 			// The work ends with ctx, and so does this wait.
 			_, _, err := b.restoreDrillJob.startOrWait(b.ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) {
-				return b.runDrillJob(ctx, id)
+				return b.runRestoreDrillJob(ctx, id)
 			})
 			return err
 		})
@@ -266,12 +266,12 @@ func (b *Service) Schedule(ctx context.Context) (answer types.SnapshotsResponse,
 		},
 	}
 	for _, d := range slices.Backward(view.RestoreDrills()) {
-		answer.Drills = append(answer.Drills, toDrillResponse(d))
+		answer.Drills = append(answer.Drills, toRestoreDrillResponse(d))
 	}
 	if b.cfg.ArchiveURL == "" || b.isRehearsal() {
 		return answer, nil
 	}
-	if at := nextDrillTime(view, b.now()); !at.IsZero() {
+	if at := nextRestoreDrillTime(view, b.now()); !at.IsZero() {
 		answer.NextDrill = &at
 	}
 	leader, a := b.cfg.LeaderArchiveStatus()

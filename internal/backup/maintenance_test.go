@@ -22,7 +22,7 @@ func TestDrillDue(t *testing.T) {
 		{now.Add(-drillStartRetryInterval), true},
 		{now.Add(2 * drillStartRetryInterval), true},
 	} {
-		if got := isDrillDue(view, now, c.failed); got != c.due {
+		if got := isRestoreDrillDue(view, now, c.failed); got != c.due {
 			t.Errorf("failed %v ago: %t", now.Sub(c.failed), got)
 		}
 	}

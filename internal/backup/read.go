@@ -104,7 +104,7 @@ func (r ReadOptions) NewestSealState(ctx context.Context) (name string, st seal.
 }
 
 // listObjects lists the objects of the cluster, believed or not, and its keyrings with the newest first.
-func (r *ReadOptions) listObjects(ctx context.Context) (list, rings []snapshot.ObjectInfo, err error) {
+func (r *ReadOptions) listObjects(ctx context.Context) (list, keyrings []snapshot.ObjectInfo, err error) {
 	list, err = r.Archive.List(ctx, r.Cluster)
 	if err != nil {
 		return nil, nil, err
@@ -117,8 +117,8 @@ func (r *ReadOptions) listObjects(ctx context.Context) (list, rings []snapshot.O
 			return nil, nil, errMultipleClusters
 		}
 	}
-	if rings, err = snapshot.Keyrings(list); err != nil || r.Incarnation == 0 {
-		return list, rings, err
+	if keyrings, err = snapshot.Keyrings(list); err != nil || r.Incarnation == 0 {
+		return list, keyrings, err
 	}
 	// After a fork, the newest keyring lacks the keys that the other incarnation has made since. No key is
 	// open yet, so all objects of older incarnations are unknown.
@@ -126,7 +126,7 @@ func (r *ReadOptions) listObjects(ctx context.Context) (list, rings []snapshot.O
 	newer := slices.DeleteFunc(slices.Clone(list), func(i snapshot.ObjectInfo) bool { return i.Incarnation < last })
 	if err = r.Archive.CheckFork(ctx, newer, list); errors.As(err, new(*snapshot.ForkError)) {
 		var own, others []snapshot.ObjectInfo
-		for _, i := range rings {
+		for _, i := range keyrings {
 			if i.Incarnation == r.Incarnation {
 				own = append(own, i)
 			} else {
@@ -135,7 +135,7 @@ func (r *ReadOptions) listObjects(ctx context.Context) (list, rings []snapshot.O
 		}
 		return list, append(own, others...), nil
 	}
-	return list, rings, err
+	return list, keyrings, err
 }
 
 func (r *ReadOptions) readKeyring(
@@ -268,7 +268,7 @@ func (a *archivedState) toSeedOptions() (cluster.SeedOptions, error) {
 	index, term := view.Index(), view.Term()
 	state := proto.Clone(a.keyringHeader.Seal).(*fsmpb.SealState)
 	state.Keyring, state.Epochs = a.sealState.Keyring, replica.EpochsToProto(a.sealState.Epochs)
-	if err := a.machine.PrepareSeed(state, a.keyringHeader.Incarnation); err != nil {
+	if err := a.machine.PrepareForNewIncarnation(state, a.keyringHeader.Incarnation); err != nil {
 		return cluster.SeedOptions{}, err
 	}
 	return cluster.SeedOptions{
@@ -347,14 +347,14 @@ func (a *archivedState) replay(ctx context.Context, r ReadOptions, plan snapshot
 		view.Term(), view.FormatLevel()
 	a.report.Secrets, a.report.Policies = view.SecretCount(), view.PolicyCount()
 	a.report.DataHash, _ = view.StateHashes()
-	return a.decryptAll(ctx)
+	return a.decryptAllRecords(ctx)
 }
 
 // errUndecryptableRecord means that a record of the archive does not decrypt.
 var errUndecryptableRecord = errors.New("a record cannot be decrypted with the archive's keyring")
 
-// decryptAll decrypts every record of the state.
-func (a *archivedState) decryptAll(ctx context.Context) error {
+// decryptAllRecords decrypts every record of the state.
+func (a *archivedState) decryptAllRecords(ctx context.Context) error {
 	a.report.Versions = 0
 	k := replica.Keys{Seal: a.seal}
 	open := func(kind replica.Kind, token fsm.Token, version uint64, sealed []byte) error {

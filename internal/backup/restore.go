@@ -79,7 +79,7 @@ func (r *liveRestore) runConfirmed(ctx context.Context, q types.RestoreArchiveRe
 		r.plan = types.RestorePlan{Code: q.Confirm, Incarnation: incarnation, Index: index, RestoredAt: at}
 		return nil
 	}
-	if q, err = targetFromCode(q); err != nil {
+	if q, err = targetFromPlanCode(q); err != nil {
 		return err
 	}
 	before, _ := r.liveView.StagedRestore()
@@ -103,8 +103,8 @@ var errPlanOutdated = restoreConflictError("plan_outdated", "the restore plan co
 	"the cluster was sealed or restored since, the archive holds another snapshot, or the plan "+
 	"had another --path or --prefix; nothing was changed: request a new plan")
 
-// targetFromCode returns q with the state that its code names, unless q names a state itself.
-func targetFromCode(q types.RestoreArchiveRequest) (types.RestoreArchiveRequest, error) {
+// targetFromPlanCode returns q with the state that its code names, unless q names a state itself.
+func targetFromPlanCode(q types.RestoreArchiveRequest) (types.RestoreArchiveRequest, error) {
 	incarnation, index, err := parsePlanCode(q.Confirm)
 	if q.Index == 0 && q.Time.IsZero() {
 		q.Index = index
@@ -232,12 +232,12 @@ func (r *liveRestore) loadKeys(ctx context.Context) (*seal.Seal, seal.State, err
 }
 
 // initPlanFromArchive begins the plan with the archived state and the current one.
-func (r *liveRestore) initPlanFromArchive(stored time.Time) {
+func (r *liveRestore) initPlanFromArchive(storedAt time.Time) {
 	report := r.source.report
 	r.plan = types.RestorePlan{
 		Incarnation:   report.Incarnation,
 		Index:         report.Index,
-		Stored:        &stored,
+		Stored:        &storedAt,
 		Snapshot:      report.SnapshotName,
 		SnapshotIndex: report.Snapshot.Last,
 		Entries:       report.Entries,
@@ -259,7 +259,7 @@ func (r *liveRestore) planFullRestore(ctx context.Context, target types.RestoreA
 	view := r.source.machine.View()
 	d := r.liveView.DiffTo(view)
 	r.plan.SecretChanges, r.plan.PolicyChanges = types.RecordChanges(d.Secrets), types.RecordChanges(d.Policies)
-	secrets, policies := r.liveView.TokensChangedBy(view)
+	secrets, policies := r.liveView.RecordKeysChangedBy(view)
 	r.plan.SecretNames, r.plan.PolicyNames = r.recordNames(secrets, r.secretName), r.recordNames(policies, r.policyName)
 	if d.NewestChangeTime != 0 {
 		newest := time.Unix(0, d.NewestChangeTime).UTC()

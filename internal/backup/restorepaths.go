@@ -35,7 +35,7 @@ func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequ
 		return plan, secret.Invalid("only", "specify either a path or a prefix")
 	}
 	if q.Confirm != "" {
-		if q, err = targetFromCode(q); err != nil {
+		if q, err = targetFromPlanCode(q); err != nil {
 			return plan, err
 		}
 	}
@@ -78,7 +78,7 @@ type secretWrite struct {
 
 // selectSecrets returns the selected secrets whose archived value differs from the current one, and
 // describes them in the plan.
-func (r *liveRestore) selectSecrets(only types.Selection) (writes []secretWrite, err error) {
+func (r *liveRestore) selectSecrets(selection types.Selection) (writes []secretWrite, err error) {
 	p := &r.plan
 	var compared []string // current state of each selected secret
 	for archived := range r.source.machine.View().Secrets() {
@@ -86,7 +86,7 @@ func (r *liveRestore) selectSecrets(only types.Selection) (writes []secretWrite,
 		if err != nil {
 			return nil, err
 		}
-		if path != only.Path && (only.Prefix == "" || !strings.HasPrefix(path, only.Prefix)) {
+		if path != selection.Path && (selection.Prefix == "" || !strings.HasPrefix(path, selection.Prefix)) {
 			continue
 		}
 		// An older version must not take the place of a deleted one: it may be a revoked password.
@@ -116,8 +116,8 @@ func (r *liveRestore) selectSecrets(only types.Selection) (writes []secretWrite,
 				"choose an earlier state with --at", p.Index)}
 	}
 	slices.Sort(compared)
-	p.Only, p.Code = &only, confirmationCode(*p, r.sealState,
-		fmt.Sprintf("%q %q %q\n", only.Path, only.Prefix, compared))
+	p.Only, p.Code = &selection, confirmationCode(*p, r.sealState,
+		fmt.Sprintf("%q %q %q\n", selection.Path, selection.Prefix, compared))
 	names := &p.SecretNames
 	p.SecretChanges = types.RecordChanges{Added: uint64(len(names.Added)), Changed: uint64(len(names.Changed))}
 	names.Added, names.Changed = sortAndLimitNames(names.Added), sortAndLimitNames(names.Changed)
@@ -193,7 +193,7 @@ func partialRestoreError(written, total int, err error) error {
 // recordNames returns the sorted names of records. A record that does not decrypt has the name "?", so that
 // damage does not prevent the restore that repairs it.
 func (r *liveRestore) recordNames(
-	t fsm.ChangedTokens, name func(*fsm.View, fsm.Token) (string, error),
+	t fsm.ChangedRecordKeys, name func(*fsm.View, fsm.Token) (string, error),
 ) types.RecordNames {
 	list := func(in *fsm.View, tokens []fsm.Token) (names []string) {
 		for _, token := range tokens {
@@ -213,13 +213,13 @@ func (r *liveRestore) recordNames(
 	}
 }
 
-func (r *liveRestore) secretName(in *fsm.View, token fsm.Token) (string, error) {
-	s, _ := in.Secret(token)
+func (r *liveRestore) secretName(view *fsm.View, token fsm.Token) (string, error) {
+	s, _ := view.Secret(token)
 	return r.decryptPath(s)
 }
 
-func (r *liveRestore) policyName(in *fsm.View, token fsm.Token) (string, error) {
-	p, _ := in.Policy(token)
+func (r *liveRestore) policyName(view *fsm.View, token fsm.Token) (string, error) {
+	p, _ := view.Policy(token)
 	plain, err := r.decrypt(replica.KindPolicy, p.Token, 0, p.Body)
 	if err != nil {
 		return "", err

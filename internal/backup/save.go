@@ -14,7 +14,7 @@ import (
 
 // Snapshots on request of an operator, into the archive or into a file.
 
-const rpcSave = "backup.save"
+const rpcSaveSnapshot = "backup.save"
 
 // Save asks the leader, which ships the log, to make a snapshot.
 func (b *Service) Save(ctx context.Context, q types.JobRequest) (types.SnapshotResponse, error) {
@@ -24,7 +24,8 @@ func (b *Service) Save(ctx context.Context, q types.JobRequest) (types.SnapshotR
 	if b.isRehearsal() {
 		return types.SnapshotResponse{}, errRehearsalReadOnly
 	}
-	answer, err := rpc.Call[types.JobRequest, types.SnapshotResponse](ctx, b.cfg.Transport, rpc.ToLeader, rpcSave, q)
+	answer, err := rpc.Call[types.JobRequest, types.SnapshotResponse](ctx, b.cfg.Transport, rpc.ToLeader,
+		rpcSaveSnapshot, q)
 	// Asking again does no harm, so this error does not say that the outcome is unknown.
 	if errors.Is(err, rpc.ErrNoResponse) {
 		err = &secret.Error{
@@ -36,8 +37,10 @@ func (b *Service) Save(ctx context.Context, q types.JobRequest) (types.SnapshotR
 	return answer, err
 }
 
-// handleSave makes a snapshot on the peer that ships the log.
-func (b *Service) handleSave(ctx context.Context, q types.JobRequest) (answer types.SnapshotResponse, err error) {
+// handleSaveSnapshot makes a snapshot on the peer that ships the log.
+func (b *Service) handleSaveSnapshot(
+	ctx context.Context, q types.JobRequest,
+) (answer types.SnapshotResponse, err error) {
 	id, err := types.ParseID(q.ID)
 	if err != nil {
 		return answer, err
@@ -54,13 +57,13 @@ func (b *Service) handleSave(ctx context.Context, q types.JobRequest) (answer ty
 	item, done, err := b.snapshotJob.startOrWait(ctx, id, b.wg.Go,
 		func() (snapshot.ObjectInfo, error) { return s.SaveSnapshot(b.ctx) })
 	if err != nil {
-		return answer, saveError(err)
+		return answer, saveSnapshotError(err)
 	}
 	return types.SnapshotResponse{Done: done, Name: item.Name, Index: item.Last, Size: item.Size}, nil
 }
 
-// saveError returns the error that callers get if a snapshot could not be stored.
-func saveError(err error) error {
+// saveSnapshotError returns the error that callers get if a snapshot could not be stored.
+func saveSnapshotError(err error) error {
 	var known *secret.Error
 	switch {
 	case errors.As(err, &known):
@@ -85,7 +88,7 @@ func saveError(err error) error {
 
 // Export writes the current state as a single-file archive. It includes everything that was
 // acknowledged before the call.
-func (b *Service) Export(ctx context.Context, begin func(size int64) (io.Writer, error)) error {
+func (b *Service) Export(ctx context.Context, openWriter func(size int64) (io.Writer, error)) error {
 	if b.auditor.Sealed() {
 		return &secret.Error{
 			Code:    secret.CodeSealed,
@@ -94,7 +97,7 @@ func (b *Service) Export(ctx context.Context, begin func(size int64) (io.Writer,
 	}
 	id, incarnation, ok := b.cfg.Log.Identity()
 	if !ok {
-		return errNotFormed
+		return errClusterNotFormed
 	}
 	if _, err := b.replica.LinearizableView(ctx); err != nil {
 		return err
@@ -111,8 +114,8 @@ func (b *Service) Export(ctx context.Context, begin func(size int64) (io.Writer,
 		Now:         b.now,
 		IsTimeKnown: b.cfg.IsTimeKnown,
 	}
-	_, err := snapshot.Export(ctx, cfg, b.cfg.SpoolDir, begin)
+	_, err := snapshot.Export(ctx, cfg, b.cfg.SpoolDir, openWriter)
 	return err
 }
 
-var errNotFormed = &secret.Error{Code: secret.CodeUnavailable, Message: "the cluster has not formed yet"}
+var errClusterNotFormed = &secret.Error{Code: secret.CodeUnavailable, Message: "the cluster has not formed yet"}

@@ -143,7 +143,7 @@ func (b *Service) runShippedIndexTracker() {
 // knownShippedIndex returns an index up to which the archive of this incarnation was complete once.
 func (b *Service) knownShippedIndex(incarnation uint64) uint64 {
 	known := b.leaderShippedIndex.Load()
-	if d := fsm.LastGoodDrill(b.replica.View().RestoreDrills()); d != nil && d.Incarnation == incarnation {
+	if d := fsm.LastGoodRestoreDrill(b.replica.View().RestoreDrills()); d != nil && d.Incarnation == incarnation {
 		known = max(known, d.Last)
 	}
 	return known

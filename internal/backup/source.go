@@ -58,7 +58,7 @@ func (s shipperSource) CommitIndex(ctx context.Context) (uint64, error) {
 func (b *Service) listOwnObjects(ctx context.Context, archive *snapshot.Archive) ([]snapshot.ObjectInfo, error) {
 	id, incarnation, ok := b.cfg.Log.Identity()
 	if !ok {
-		return nil, errNotFormed
+		return nil, errClusterNotFormed
 	}
 	list, err := archive.List(ctx, id)
 	if err != nil {

@@ -43,7 +43,7 @@ func (r *liveRestore) execute(ctx context.Context) (err error) {
 		}
 	}()
 	opened, err := r.proposeWithRetry(ctx, &fsmpb.Command{
-		Basis: replica.SealBasis(r.sealState.Generation),
+		Basis: replica.SealPrecondition(r.sealState.Generation),
 		Op:    &fsmpb.Command_BeginRestore{BeginRestore: begin},
 	})
 	if err != nil {
@@ -200,7 +200,7 @@ func (r *liveRestore) commitStaged(ctx context.Context, begin *fsmpb.BeginRestor
 		replaces := sha256.Sum256(r.sealState.Keyring)
 		set := r.sealState.Committed.ID
 		result, err := r.proposeWithRetry(ctx, &fsmpb.Command{
-			Basis: replica.SealBasis(r.sealState.Generation),
+			Basis: replica.SealPrecondition(r.sealState.Generation),
 			Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
 				Id: r.attemptID[:], DataHash: begin.DataHash,
 				Keyring: &fsmpb.ReplaceKeyring{
@@ -249,7 +249,7 @@ func (r *liveRestore) reloadKeys(ctx context.Context) error {
 	}
 	r.source.seal.Lock()
 	r.source.seal, r.source.sealState = keys, state
-	return archiveError(r.source.decryptAll(ctx))
+	return archiveError(r.source.decryptAllRecords(ctx))
 }
 
 // proposeWithRetry sends a command of the restore until it gets an answer. Each of these commands may be

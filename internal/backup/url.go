@@ -35,12 +35,12 @@ func parseArchiveURL(text string) (dir string, bucket *url.URL, prefix string, e
 }
 
 // SplitBackendURLs returns the addresses of the backends of an archive. A comma in an address is written %2C.
-func SplitBackendURLs(where string) []string { return strings.Split(where, ",") }
+func SplitBackendURLs(archiveURL string) []string { return strings.Split(archiveURL, ",") }
 
 // BackendName returns the address of a backend for people. Of its options it keeps the endpoint, because
 // stores may have buckets of the same name.
-func BackendName(store string) string {
-	name, options, _ := strings.Cut(store, "?")
+func BackendName(backendURL string) string {
+	name, options, _ := strings.Cut(backendURL, "?")
 	if q, err := url.ParseQuery(options); err == nil && q.Has("endpoint") {
 		name += "?endpoint=" + q.Get("endpoint")
 	}
@@ -50,24 +50,26 @@ func BackendName(store string) string {
 // OpenArchive opens the archive at an address: file:///DIRECTORY, or s3://BUCKET/PREFIX?options (see
 // package s3), or several of them, joined by commas. Of these, a majority must work. OpenArchive stores large
 // objects temporarily in the directory spool.
-func OpenArchive(ctx context.Context, where, spool string) (*snapshot.Archive, error) {
-	return openGuardedArchive(ctx, where, spool, func() error { return nil })
+func OpenArchive(ctx context.Context, archiveURL, spoolDir string) (*snapshot.Archive, error) {
+	return openGuardedArchive(ctx, archiveURL, spoolDir, func() error { return nil })
 }
 
 // openGuardedArchive is OpenArchive for an archive that is written only while checkWritable returns nil.
-func openGuardedArchive(ctx context.Context, where, spool string, mayWrite func() error) (*snapshot.Archive, error) {
-	list, err := openBackends(ctx, where, mayWrite)
+func openGuardedArchive(
+	ctx context.Context, archiveURL, spoolDir string, mayWrite func() error,
+) (*snapshot.Archive, error) {
+	list, err := openBackends(ctx, archiveURL, mayWrite)
 	if err != nil {
 		return nil, err
 	}
 	if len(list) > 1 {
-		return snapshot.New(quorum.New(list, quorum.Majority(len(list))), "", spool), nil
+		return snapshot.New(quorum.New(list, quorum.Majority(len(list))), "", spoolDir), nil
 	}
-	return snapshot.New(list[0].Bucket, list[0].Prefix, spool), nil
+	return snapshot.New(list[0].Bucket, list[0].Prefix, spoolDir), nil
 }
 
-func openBackends(ctx context.Context, where string, mayWrite func() error) (list []quorum.Backend, err error) {
-	for _, one := range SplitBackendURLs(where) {
+func openBackends(ctx context.Context, archiveURL string, mayWrite func() error) (list []quorum.Backend, err error) {
+	for _, one := range SplitBackendURLs(archiveURL) {
 		dir, u, prefix, err := parseArchiveURL(one)
 		if err != nil {
 			return nil, err
@@ -89,12 +91,12 @@ func openBackends(ctx context.Context, where string, mayWrite func() error) (lis
 
 // ProbeBackend finds out what the backend of an archive supports, and what these credentials may do there.
 // It only works for buckets.
-func ProbeBackend(ctx context.Context, where string) (s3.Capabilities, error) {
-	if len(SplitBackendURLs(where)) > 1 {
+func ProbeBackend(ctx context.Context, backendURL string) (s3.Capabilities, error) {
+	if len(SplitBackendURLs(backendURL)) > 1 {
 		return s3.Capabilities{}, errors.New(
 			"only one archive backend can be probed at a time: specify a single address")
 	}
-	_, u, prefix, err := parseArchiveURL(where)
+	_, u, prefix, err := parseArchiveURL(backendURL)
 	if err == nil && u == nil {
 		err = errors.New("only s3:// backends can be probed; a directory works as an archive if it supports hard links")
 	}
@@ -123,8 +125,8 @@ func ValidateArchiveURL(text string) error {
 }
 
 // ValidateQuorum returns an error if an archive at this address cannot have this quorum.
-func ValidateQuorum(where string, writeQuorum int) error {
-	n := len(SplitBackendURLs(where))
+func ValidateQuorum(archiveURL string, writeQuorum int) error {
+	n := len(SplitBackendURLs(archiveURL))
 	switch least := quorum.Majority(n); {
 	case writeQuorum == 0:
 		return nil

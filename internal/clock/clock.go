@@ -70,13 +70,13 @@ type Clock struct {
 
 // syncRound is the result of asking the voters once. It is immutable.
 type syncRound struct {
-	startedAt   time.Time     // start of the round, with a monotonic reading
-	clusterTime time.Time     // time of the cluster at began; zero if this peer does not know it
-	uncertainty time.Duration // uncertainty of time
-	localSkew   time.Duration // lead of this machine's clock over time
-	isAgreed    bool          // whether a majority agreed in this round; otherwise time is carried forward
-	isSplit     bool          // whether a majority answered without agreeing
-	alarmSince  time.Time     // start of the alarm; zero if it is off
+	startedAt      time.Time     // start of the round, with a monotonic reading
+	clusterTime    time.Time     // time of the cluster at began; zero if this peer does not know it
+	uncertainty    time.Duration // uncertainty of time
+	localSkew      time.Duration // lead of this machine's clock over time
+	majorityAgreed bool          // whether a majority agreed in this round; otherwise time is carried forward
+	votersDisagree bool          // whether a majority answered without agreeing
+	alarmSince     time.Time     // start of the alarm; zero if it is off
 }
 
 // New returns a Clock. It follows this machine's clock until it knows the time of the cluster: see IsKnown.
@@ -87,12 +87,12 @@ func New(cfg Config) *Clock {
 }
 
 // RegisterHandlers starts to answer the other peers. Call it once, before Run and Agreed.
-func (c *Clock) RegisterHandlers(link rpc.Transport) {
-	c.transport = link
-	rpc.Handle(link, rpcReadWallClock, func(context.Context, struct{}) (time.Time, error) {
+func (c *Clock) RegisterHandlers(transport rpc.Transport) {
+	c.transport = transport
+	rpc.Handle(transport, rpcReadWallClock, func(context.Context, struct{}) (time.Time, error) {
 		return c.cfg.WallClock().UTC(), nil
 	})
-	rpc.Handle(link, rpcReadClusterTime, func(context.Context, struct{}) (time.Time, error) {
+	rpc.Handle(transport, rpcReadClusterTime, func(context.Context, struct{}) (time.Time, error) {
 		return c.clusterTimeOrZero(), nil
 	})
 }
@@ -140,8 +140,8 @@ func (c *Clock) Now() time.Time {
 // Agreed returns the time of the cluster if a majority has just confirmed it. Callers use it to set a
 // deadline or to act on one. It may wait for the voters, about two seconds at most. Error: ErrNoMajority.
 func (c *Clock) Agreed(ctx context.Context) (time.Time, error) {
-	if !c.isConfirmed() {
-		if c.syncWithVoters(ctx); !c.isConfirmed() {
+	if !c.hasRecentAgreement() {
+		if c.syncWithVoters(ctx); !c.hasRecentAgreement() {
 			return time.Time{}, ErrNoMajority
 		}
 	}
@@ -152,7 +152,7 @@ func (c *Clock) Agreed(ctx context.Context) (time.Time, error) {
 // another voter. Otherwise Now is only this machine's clock. Once true, it stays true. If a majority has not
 // answered yet, it may wait for the voters, about two seconds at most.
 func (c *Clock) IsKnown(ctx context.Context) bool {
-	if r := c.lastRound.Load(); r.clusterTime.IsZero() && !r.isSplit {
+	if r := c.lastRound.Load(); r.clusterTime.IsZero() && !r.votersDisagree {
 		c.syncWithVoters(ctx)
 	}
 	return !c.lastRound.Load().clusterTime.IsZero()
@@ -167,12 +167,12 @@ func (c *Clock) clusterTimeOrZero() time.Time {
 	return r.clusterTime.Add(time.Since(r.startedAt)).UTC()
 }
 
-// isConfirmed reports whether a majority has agreed recently, and this machine's clock has not jumped since.
+// hasRecentAgreement reports whether a majority has agreed recently, and this machine's clock has not jumped since.
 // After a jump either clock of this machine may be wrong: the monotonic one stops during a suspend.
-func (c *Clock) isConfirmed() bool {
+func (c *Clock) hasRecentAgreement() bool {
 	r := c.lastRound.Load()
 	_, isSteady := c.estimateClusterTime(r)
-	return r.isAgreed && isSteady && time.Since(r.startedAt) < maxRoundAge
+	return r.majorityAgreed && isSteady && time.Since(r.startedAt) < maxRoundAge
 }
 
 // estimateClusterTime returns the time of the cluster by round r. isSteady reports whether r has a time, and this
@@ -237,8 +237,8 @@ func (c *Clock) syncWithVoters(ctx context.Context) {
 		return
 	}
 	if agreed, ok := findMajorityTime(readings, quorum); ok {
-		r.clusterTime, r.uncertainty, r.isAgreed = agreed.time, agreed.uncertainty+minCorrection, true
-	} else if r.isSplit = len(readings) >= quorum; !previous.clusterTime.IsZero() {
+		r.clusterTime, r.uncertainty, r.majorityAgreed = agreed.time, agreed.uncertainty+minCorrection, true
+	} else if r.votersDisagree = len(readings) >= quorum; !previous.clusterTime.IsZero() {
 		r.clusterTime, r.uncertainty = previous.clusterTime.Add(r.startedAt.Sub(previous.startedAt)),
 			previous.uncertainty
 	} else if adopted, ok := findMajorityTime(carried, len(carried)/2+1); ok {
@@ -248,7 +248,7 @@ func (c *Clock) syncWithVoters(ctx context.Context) {
 	if !r.clusterTime.IsZero() {
 		r.localSkew = now.Sub(r.clusterTime.Add(time.Since(r.startedAt)))
 	}
-	switch isWrong := r.isSplit || r.localSkew.Abs() > SkewTolerance; {
+	switch isWrong := r.votersDisagree || r.localSkew.Abs() > SkewTolerance; {
 	case isWrong && previous.alarmSince.IsZero():
 		r.alarmSince = now.Add(-r.localSkew)
 		c.cfg.Logger.Error("clock skew detected between the peers", "detail", r.alarmDetail())
@@ -261,16 +261,18 @@ func (c *Clock) syncWithVoters(ctx context.Context) {
 }
 
 // readVoterClocks returns the times of the voters that answer call in time and have one, as they were at began.
-func (c *Clock) readVoterClocks(ctx context.Context, call string, voters []string, began time.Time) []clockReading {
+func (c *Clock) readVoterClocks(
+	ctx context.Context, rpcKind string, voters []string, startedAt time.Time,
+) []clockReading {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	readings := make([]clockReading, len(voters))
 	var wait sync.WaitGroup
 	for i, id := range voters {
 		wait.Go(func() {
-			sent := time.Since(began)
-			answer, err := c.readVoterClock(ctx, call, id)
-			if trip := time.Since(began) - sent; err == nil && !answer.IsZero() && trip <= readTimeout {
+			sent := time.Since(startedAt)
+			answer, err := c.readVoterClock(ctx, rpcKind, id)
+			if trip := time.Since(startedAt) - sent; err == nil && !answer.IsZero() && trip <= readTimeout {
 				readings[i] = clockReading{answer.Round(0).Add(-sent - trip/2), trip / 2}
 			}
 		})
@@ -279,11 +281,11 @@ func (c *Clock) readVoterClocks(ctx context.Context, call string, voters []strin
 	return slices.DeleteFunc(readings, func(r clockReading) bool { return r.time.IsZero() })
 }
 
-func (c *Clock) readVoterClock(ctx context.Context, call, id string) (time.Time, error) {
+func (c *Clock) readVoterClock(ctx context.Context, rpcKind, id string) (time.Time, error) {
 	switch {
 	case id != c.cfg.ID:
-		return rpc.Call[struct{}, time.Time](ctx, c.transport, id, call, struct{}{})
-	case call == rpcReadClusterTime:
+		return rpc.Call[struct{}, time.Time](ctx, c.transport, id, rpcKind, struct{}{})
+	case rpcKind == rpcReadClusterTime:
 		return c.clusterTimeOrZero(), nil
 	}
 	return c.cfg.WallClock(), nil
@@ -316,7 +318,7 @@ func (c *Clock) Alarms() []types.Alarm {
 
 // alarmDetail returns the reason for the alarm.
 func (r *syncRound) alarmDetail() string {
-	if r.isSplit {
+	if r.votersDisagree {
 		return "no majority of the voters agrees on the time, so versions do not expire, " +
 			"and versions with a deadline cannot be written: check the time service of each machine"
 	}

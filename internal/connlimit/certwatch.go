@@ -45,7 +45,7 @@ func (g *Listener) watchCert(state tls.ConnectionState, changed <-chan struct{},
 	g.scheduleExpiryCheck(l)
 	select {
 	case <-changed:
-		g.revalidate(l)
+		g.revalidateCert(l)
 	default:
 	}
 	return func() {
@@ -67,7 +67,7 @@ func (g *Listener) runCertRevalidation() {
 		}
 		g.certWatcher.mu.Unlock()
 		for _, l := range links {
-			g.revalidate(l)
+			g.revalidateCert(l)
 		}
 		select {
 		case <-changed:
@@ -84,16 +84,16 @@ func (g *Listener) scheduleExpiryCheck(l *watchedConn) {
 	defer t.mu.Unlock()
 	if t.conns[l] {
 		l.expiryTimer = time.AfterFunc(time.Until(l.expiresAt())+t.gracePeriod, func() {
-			if g.revalidate(l) {
+			if g.revalidateCert(l) {
 				g.scheduleExpiryCheck(l) // the clock was set back
 			}
 		})
 	}
 }
 
-// revalidate reports whether the other side of l is still trusted, and closes l if not.
-func (g *Listener) revalidate(l *watchedConn) bool {
-	err := g.certWatcher.check(l)
+// revalidateCert reports whether the other side of l is still trusted, and closes l if not.
+func (g *Listener) revalidateCert(l *watchedConn) bool {
+	err := g.certWatcher.checkCert(l)
 	if err == nil {
 		return true
 	}
@@ -102,7 +102,7 @@ func (g *Listener) revalidate(l *watchedConn) bool {
 	return false
 }
 
-func (t *certWatcher) check(l *watchedConn) error {
+func (t *certWatcher) checkCert(l *watchedConn) error {
 	switch now, end := time.Now(), l.expiresAt(); {
 	case !now.Before(end.Add(t.gracePeriod)):
 		return errCertExpired

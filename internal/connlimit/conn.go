@@ -12,20 +12,20 @@ import (
 // trackedConn is the TCP connection below an accepted connection.
 type trackedConn struct {
 	net.Conn
-	listener    *Listener
-	source      clientSource
-	sourceSlots chan struct{} // see handshakeQueue.cpuSlots; nil if the address is preferred
-	identity    string        // set before the connection has a slot
+	listener       *Listener
+	source         clientSource
+	sourceCPUSlots chan struct{} // see handshakeQueue.cpuSlots; nil if the address is preferred
+	identity       string        // set before the connection has a slot
 
 	// These fields belong to the goroutine of the handshake.
 	isHandshaking bool
 	cpuSlot       chan struct{} // element of cpuSlots that the handshake has; nil: none
 	receivedBytes int
 
-	lastActive   atomic.Int64 // time at which data was last received, or a request ended
-	isBusy       atomic.Bool  // whether a request is in progress
-	closed       atomic.Bool
-	isServerTurn atomic.Bool // whether the handshake waits for this process, and not for the client
+	lastActive         atomic.Int64 // time at which data was last received, or a request ended
+	isBusy             atomic.Bool  // whether a request is in progress
+	closed             atomic.Bool
+	isWaitingForServer atomic.Bool // whether the handshake waits for this process, and not for the client
 
 	// The mutex of the listener guards these fields.
 	isRemoved     bool
@@ -45,9 +45,9 @@ func (c *trackedConn) Read(b []byte) (int, error) {
 		return n, err
 	}
 	c.releaseCPU()
-	c.isServerTurn.Store(false)
+	c.isWaitingForServer.Store(false)
 	n, err := c.Conn.Read(b)
-	c.isServerTurn.Store(true)
+	c.isWaitingForServer.Store(true)
 	if c.receivedBytes += n; c.receivedBytes > maxHandshakeBytes {
 		return 0, errors.New("the TLS handshake exceeds the size limit")
 	}
@@ -72,8 +72,8 @@ func (c *trackedConn) Write(b []byte) (int, error) {
 // acquireCPU waits until the handshake may use the processor.
 func (c *trackedConn) acquireCPU() error {
 	slot := c.listener.cpuSlots[1]
-	if c.sourceSlots != nil {
-		c.sourceSlots <- struct{}{}
+	if c.sourceCPUSlots != nil {
+		c.sourceCPUSlots <- struct{}{}
 		slot = c.listener.cpuSlots[0]
 	}
 	slot <- struct{}{}
@@ -90,8 +90,8 @@ func (c *trackedConn) releaseCPU() {
 	}
 	<-c.cpuSlot
 	c.cpuSlot = nil
-	if c.sourceSlots != nil {
-		<-c.sourceSlots
+	if c.sourceCPUSlots != nil {
+		<-c.sourceCPUSlots
 	}
 }
 

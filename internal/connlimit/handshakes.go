@@ -75,7 +75,7 @@ func (u *pendingHandshakes) add(c *trackedConn) (dropped *trackedConn) {
 	u.lastSeq++
 	c.acceptOrder = u.lastSeq
 	if !u.knownSources[c.source] || q.Len() >= knownSourceAllowance {
-		c.sourceSlots = q.cpuSlots
+		c.sourceCPUSlots = q.cpuSlots
 	}
 	c.queueElement = q.PushBack(c)
 	u.pendingCount++
@@ -92,7 +92,7 @@ func (q *handshakeQueue) oldest() *trackedConn { return q.Front().Value.(*tracke
 // this machine, the clients are not at fault, and evictionCandidate returns the newest one.
 func (q *handshakeQueue) evictionCandidate() *trackedConn {
 	for e := q.Front(); e != nil; e = e.Next() {
-		if c := e.Value.(*trackedConn); !c.isServerTurn.Load() {
+		if c := e.Value.(*trackedConn); !c.isWaitingForServer.Load() {
 			return c
 		}
 	}
@@ -128,8 +128,8 @@ func (u *pendingHandshakes) remove(c *trackedConn) {
 	}
 }
 
-// markKnown remembers a source that is preferred from now on.
-func (u *pendingHandshakes) markKnown(s clientSource) {
+// markSourceKnown remembers a source that is preferred from now on.
+func (u *pendingHandshakes) markSourceKnown(s clientSource) {
 	if s.port != 0 || u.knownSources[s] {
 		return
 	}

@@ -74,12 +74,12 @@ type Listener struct {
 	rejectionLog rejectionLog
 	certWatcher  certWatcher
 
-	readyConns chan net.Conn
-	cpuSlots   [2]chan struct{} // slots for handshakes that use the processor: of others, of known addresses
-	done       chan struct{}
-	closeDone  func() // closes done
-	acceptOnce sync.Once
-	wg         sync.WaitGroup // goroutines of the listener; only added to under mu, while closed is false
+	readyConns    chan net.Conn
+	cpuSlots      [2]chan struct{} // slots for handshakes that use the processor: of others, of known addresses
+	done          chan struct{}
+	closeDoneChan func() // closes done
+	acceptOnce    sync.Once
+	wg            sync.WaitGroup // goroutines of the listener; only added to under mu, while closed is false
 
 	mu                   sync.Mutex // guards the fields below
 	closed               bool
@@ -112,7 +112,7 @@ func New(l net.Listener, c Config) *Listener {
 		slots:         connSlots{Limits: c.Limits, keyedByAddress: c.TLS == nil, byIdentity: map[string]connSet{}},
 		reservedSlots: connSlots{Limits: c.ReservedLimits, byIdentity: map[string]connSet{}},
 	}
-	g.closeDone = sync.OnceFunc(func() { close(g.done) })
+	g.closeDoneChan = sync.OnceFunc(func() { close(g.done) })
 	// Requests on open connections must not wait behind a flood of handshakes. So handshakes leave
 	// them a part of the processors.
 	for i := range g.cpuSlots {
@@ -151,7 +151,7 @@ func (g *Listener) spawn(f func()) bool {
 }
 
 func (g *Listener) runAccept() {
-	defer g.closeDone()
+	defer g.closeDoneChan()
 	retry := backoff.ExponentialBackOff{InitialInterval: 5 * time.Millisecond, MaxInterval: time.Second, Multiplier: 2}
 	for {
 		raw, err := g.inner.Accept()
@@ -234,7 +234,7 @@ func (g *Listener) assignSlot(c *trackedConn, reserved bool) bool {
 	c.slots = &g.slots
 	if reserved {
 		c.slots = &g.reservedSlots
-		g.pendingHandshakes.markKnown(c.source)
+		g.pendingHandshakes.markSourceKnown(c.source)
 	}
 	out, ok := c.slots.acquire(c)
 	g.mu.Unlock()
@@ -308,8 +308,8 @@ func unwrapConn(nc net.Conn) *trackedConn {
 }
 
 // RecordRejection counts a connection that the caller of Accept refuses, and logs it like all others.
-func (g *Listener) RecordRejection(who string, err error) {
-	g.rejectionLog.add(reasonIdentityDenied, who, err)
+func (g *Listener) RecordRejection(clientID string, err error) {
+	g.rejectionLog.add(reasonIdentityDenied, clientID, err)
 }
 
 // Close ends the port and all pending handshakes. Connections that Accept has returned stay
@@ -319,7 +319,7 @@ func (g *Listener) Close() error {
 	g.closed = true
 	unfinished := g.pendingHandshakes.all()
 	g.mu.Unlock()
-	g.closeDone()
+	g.closeDoneChan()
 	err := g.inner.Close()
 	for _, c := range unfinished {
 		_ = c.Close()

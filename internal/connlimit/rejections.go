@@ -47,15 +47,15 @@ type rejectionCount struct {
 }
 
 // add counts a refusal. client is an address or an identity, and err the cause, if there is one.
-func (r *rejectionLog) add(why rejectReason, client string, err error) {
+func (r *rejectionLog) add(reason rejectReason, client string, err error) {
 	r.mu.Lock()
 	if r.byReason == nil {
 		r.byReason = map[rejectReason]*rejectionCount{}
 	}
-	k := r.byReason[why]
+	k := r.byReason[reason]
 	if k == nil {
 		k = &rejectionCount{}
-		r.byReason[why] = k
+		r.byReason[reason] = k
 	}
 	k.total++
 	n, due := k.total-k.totalAtLastLog, k.loggedAt.IsZero() || time.Since(k.loggedAt) >= logInterval
@@ -63,15 +63,15 @@ func (r *rejectionLog) add(why rejectReason, client string, err error) {
 		k.totalAtLastLog, k.loggedAt = k.total, time.Now()
 	}
 	r.mu.Unlock()
-	if !due || why == reasonClientClosed {
+	if !due || reason == reasonClientClosed {
 		return
 	}
-	args := []any{"port", r.address, "reason", string(why), "count", n, "last", client}
+	args := []any{"port", r.address, "reason", string(reason), "count", n, "last", client}
 	if err != nil {
 		args = append(args, "error", err)
 	}
 	level := slog.LevelWarn
-	if why == reasonIdleEvicted { // harmless: clients connect again
+	if reason == reasonIdleEvicted { // harmless: clients connect again
 		level = slog.LevelInfo
 	}
 	r.log.Log(context.Background(), level, "connections were rejected or closed; the count is logged once a minute",

@@ -29,11 +29,11 @@ const (
 const recentActivityWindow = time.Second
 
 // activity returns the use of c. recent is the time since which a connection is fresh, in nanoseconds.
-func (c *trackedConn) activity(recent int64) connActivity {
+func (c *trackedConn) activity(recentSinceNanos int64) connActivity {
 	switch {
 	case c.isBusy.Load():
 		return activityBusy
-	case c.lastActive.Load() > recent:
+	case c.lastActive.Load() > recentSinceNanos:
 		return activityRecent
 	}
 	return activityIdle
@@ -49,26 +49,26 @@ func (c *trackedConn) activity(recent int64) connActivity {
 //
 // acquire returns the connection that made room, which the caller must close. It returns false if there is
 // none.
-func (p *connSlots) acquire(c *trackedConn) (out *trackedConn, ok bool) {
+func (p *connSlots) acquire(c *trackedConn) (evicted *trackedConn, ok bool) {
 	mine := p.byIdentity[c.identity]
 	recent := time.Now().Add(-recentActivityWindow).UnixNano() // one clock reading for thousands of connections
 	switch {
 	case p.keyedByAddress && p.openCount >= p.Total:
-		out = p.evictionCandidate(recent, 0, activityIdle, activityBusy, activityRecent)
+		evicted = p.evictionCandidate(recent, 0, activityIdle, activityBusy, activityRecent)
 	case len(mine) >= p.PerIdentity:
-		out = mine.leastRecentlyActive(recent, activityIdle, activityRecent)
+		evicted = mine.leastRecentlyActive(recent, activityIdle, activityRecent)
 	case p.openCount >= p.Total:
-		if out = p.evictionCandidate(recent, len(mine), activityIdle); out == nil {
-			out = p.evictionCandidate(recent, len(mine)+2, activityBusy)
+		if evicted = p.evictionCandidate(recent, len(mine), activityIdle); evicted == nil {
+			evicted = p.evictionCandidate(recent, len(mine)+2, activityBusy)
 		}
-		if out == nil {
-			out = p.evictionCandidate(recent, len(mine), activityRecent)
+		if evicted == nil {
+			evicted = p.evictionCandidate(recent, len(mine), activityRecent)
 		}
 	default:
 		ok = true
 	}
-	if out != nil {
-		p.release(out)
+	if evicted != nil {
+		p.release(evicted)
 		ok = true
 	}
 	if !ok {
@@ -80,27 +80,29 @@ func (p *connSlots) acquire(c *trackedConn) (out *trackedConn, ok bool) {
 	}
 	mine[c] = struct{}{}
 	p.openCount++
-	return out, true
+	return evicted, true
 }
 
 // evictionCandidate returns the connection of one of these uses that was least recently active. It belongs to the
 // identity with the most connections, among those that have such a one, and at least as many as least says.
-func (p *connSlots) evictionCandidate(recent int64, least int, of ...connActivity) (oldest *trackedConn) {
+func (p *connSlots) evictionCandidate(
+	recentSinceNanos int64, minConns int, activities ...connActivity,
+) (oldest *trackedConn) {
 	for _, h := range p.byIdentity {
-		if len(h) < least {
+		if len(h) < minConns {
 			continue
 		}
-		c := h.leastRecentlyActive(recent, of...)
-		if c != nil && (oldest == nil || len(h) > least || c.lastActive.Load() < oldest.lastActive.Load()) {
-			oldest, least = c, len(h)
+		c := h.leastRecentlyActive(recentSinceNanos, activities...)
+		if c != nil && (oldest == nil || len(h) > minConns || c.lastActive.Load() < oldest.lastActive.Load()) {
+			oldest, minConns = c, len(h)
 		}
 	}
 	return oldest
 }
 
-func (h connSet) leastRecentlyActive(recent int64, of ...connActivity) (oldest *trackedConn) {
+func (h connSet) leastRecentlyActive(recentSinceNanos int64, activities ...connActivity) (oldest *trackedConn) {
 	for c := range h {
-		if slices.Contains(of, c.activity(recent)) &&
+		if slices.Contains(activities, c.activity(recentSinceNanos)) &&
 			(oldest == nil || c.lastActive.Load() < oldest.lastActive.Load()) {
 			oldest = c
 		}

@@ -18,39 +18,44 @@ const Enabled = true
 // EnvVar is the environment variable that names the steps at which to die.
 const EnvVar = "SPIKE_FAILPOINT"
 
-var armed = struct {
+var armedFailpoints = struct {
 	sync.Mutex // guards left
 	left       map[Name]int
 	file       string     // path of the file that names a step, or ""
 	die        func(Name) // tests of this package replace die and freeze
 	freeze     func(Name)
-}{left: parse(os.Getenv(EnvVar)), file: parseFileName(os.Getenv(EnvVar)), die: kill, freeze: stop}
+}{
+	left:   parseHitCounts(os.Getenv(EnvVar)),
+	file:   parseFileName(os.Getenv(EnvVar)),
+	die:    killProcess,
+	freeze: freezeProcess,
+}
 
 // Hit kills the process when SPIKE_FAILPOINT names the step, and the step was reached as often as
 // requested. When the file names the step, Hit kills or freezes the process.
 func Hit(name Name) {
-	armed.Lock()
-	n, ok := armed.left[name]
+	armedFailpoints.Lock()
+	n, ok := armedFailpoints.left[name]
 	if ok {
-		armed.left[name] = n - 1
+		armedFailpoints.left[name] = n - 1
 	}
-	if armed.file != "" {
+	if armedFailpoints.file != "" {
 		// The file is removed first, so that the process survives after a restart.
-		if text, err := os.ReadFile(armed.file); err == nil {
+		if text, err := os.ReadFile(armedFailpoints.file); err == nil {
 			step, frozen := strings.CutPrefix(strings.TrimSpace(string(text)), FreezePrefix)
-			if step == string(name) && os.Remove(armed.file) == nil {
+			if step == string(name) && os.Remove(armedFailpoints.file) == nil {
 				if frozen {
-					armed.Unlock()
-					armed.freeze(name)
+					armedFailpoints.Unlock()
+					armedFailpoints.freeze(name)
 					return
 				}
 				n, ok = 1, true
 			}
 		}
 	}
-	armed.Unlock()
+	armedFailpoints.Unlock()
 	if ok && n == 1 {
-		armed.die(name)
+		armedFailpoints.die(name)
 	}
 }
 
@@ -63,22 +68,22 @@ func parseFileName(text string) string {
 	return file
 }
 
-// kill ends the process as a crash does, by a signal that cannot be handled.
-func kill(name Name) {
+// killProcess ends the process as a crash does, by a signal that cannot be handled.
+func killProcess(name Name) {
 	fmt.Fprintf(os.Stderr, "failpoint: killed at %s\n", name)
 	_ = syscall.Kill(os.Getpid(), syscall.SIGKILL)
 	select {} // waits for the signal
 }
 
-// stop stops the process as an outside SIGSTOP does. After SIGCONT, it returns.
-func stop(name Name) {
+// freezeProcess stops the process as an outside SIGSTOP does. After SIGCONT, it returns.
+func freezeProcess(name Name) {
 	fmt.Fprintf(os.Stderr, "failpoint: frozen at %s\n", name)
 	_ = syscall.Kill(os.Getpid(), syscall.SIGSTOP)
 }
 
-// parse reads the variable. It panics when a step is unknown. Otherwise the test would believe that
+// parseHitCounts reads the variable. It panics when a step is unknown. Otherwise the test would believe that
 // the program survived the step.
-func parse(text string) map[Name]int {
+func parseHitCounts(text string) map[Name]int {
 	left := map[Name]int{}
 	if text == "" || parseFileName(text) != "" {
 		return left

@@ -10,8 +10,8 @@ import (
 
 func TestDiesAtTheNamedHit(t *testing.T) {
 	var died []Name
-	armed.die = func(n Name) { died = append(died, n) }
-	armed.left = parse("seal.commit.before@2,keeper.place.after")
+	armedFailpoints.die = func(n Name) { died = append(died, n) }
+	armedFailpoints.left = parseHitCounts("seal.commit.before@2,keeper.place.after")
 	Hit(AfterShareSetCommit)
 	Hit(BeforeShareSetCommit)
 	if len(died) != 0 {
@@ -27,11 +27,11 @@ func TestDiesAtTheNamedHit(t *testing.T) {
 
 func TestFileTriggersKillOnce(t *testing.T) {
 	var died []Name
-	armed.die = func(n Name) { died = append(died, n) }
-	armed.file = filepath.Join(t.TempDir(), "armed")
-	defer func() { armed.file = "" }()
+	armedFailpoints.die = func(n Name) { died = append(died, n) }
+	armedFailpoints.file = filepath.Join(t.TempDir(), "armed")
+	defer func() { armedFailpoints.file = "" }()
 	Hit(BeforeShareSetCommit)
-	if err := os.WriteFile(armed.file, []byte(BeforeShareSetCommit), 0o600); err != nil {
+	if err := os.WriteFile(armedFailpoints.file, []byte(BeforeShareSetCommit), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	Hit(AfterShareSetCommit)
@@ -44,11 +44,11 @@ func TestFileTriggersKillOnce(t *testing.T) {
 
 func TestFileTriggersFreezeOnce(t *testing.T) {
 	var died, frozen []Name
-	armed.die = func(n Name) { died = append(died, n) }
-	armed.freeze = func(n Name) { frozen = append(frozen, n) }
-	armed.file = filepath.Join(t.TempDir(), "armed")
-	defer func() { armed.file = "" }()
-	if err := os.WriteFile(armed.file, []byte(FreezePrefix+BeforeShareSetCommit), 0o600); err != nil {
+	armedFailpoints.die = func(n Name) { died = append(died, n) }
+	armedFailpoints.freeze = func(n Name) { frozen = append(frozen, n) }
+	armedFailpoints.file = filepath.Join(t.TempDir(), "armed")
+	defer func() { armedFailpoints.file = "" }()
+	if err := os.WriteFile(armedFailpoints.file, []byte(FreezePrefix+BeforeShareSetCommit), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	Hit(AfterShareSetCommit)
@@ -67,7 +67,7 @@ func TestUnknownStepPanics(t *testing.T) {
 					t.Errorf("%q was taken", text)
 				}
 			}()
-			parse(text)
+			parseHitCounts(text)
 		}()
 	}
 }

@@ -49,24 +49,24 @@ var _ raft.WithPreVote = (*Transport)(nil) // without this, pre-vote would be si
 
 // New returns a transport over inner. The responder waits for grace before it answers for the main
 // loop. The second result of peek is false until Raft runs. The caller must then call Run.
-func New(inner *raft.NetworkTransport, grace time.Duration, peek func() (RaftState, bool)) *Transport {
+func New(inner *raft.NetworkTransport, grace time.Duration, raftState func() (RaftState, bool)) *Transport {
 	return &Transport{
 		NetworkTransport: inner,
 		toMainLoop:       make(chan raft.RPC),
 		done:             make(chan struct{}),
-		raftState:        peek,
+		raftState:        raftState,
 		gracePeriod:      grace,
 	}
 }
 
 // Run begins to carry messages from the connections to the main loop. take gets each message first,
 // one at a time. When take returns true, it handles the message itself.
-func (t *Transport) Run(take func(raft.RPC) bool) {
+func (t *Transport) Run(intercept func(raft.RPC) bool) {
 	t.wg.Go(func() {
 		for {
 			select {
 			case rpc := <-t.NetworkTransport.Consumer():
-				if !take(rpc) && !t.Deliver(rpc) {
+				if !intercept(rpc) && !t.Deliver(rpc) {
 					return
 				}
 			case <-t.done:

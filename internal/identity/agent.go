@@ -57,7 +57,7 @@ type agentWatcher struct {
 }
 
 func watchAgent(
-	ctx context.Context, socket string, own func(spiffeid.ID) bool, log *slog.Logger,
+	ctx context.Context, socket string, isOwnID func(spiffeid.ID) bool, log *slog.Logger,
 ) (*agentWatcher, error) {
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
@@ -77,7 +77,7 @@ func watchAgent(
 		return nil, err
 	}
 	a := &agentWatcher{
-		isOwnID: own,
+		isOwnID: isOwnID,
 		log:     log,
 		socket:  socket,
 		client:  client,

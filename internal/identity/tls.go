@@ -92,7 +92,8 @@ func (s *Source) newConnectionVerifier(authorize func(spiffeid.ID) error) func(t
 			return fmt.Errorf("identity: peer refused: its SPIFFE id is longer than %d bytes", maxIDBytes)
 		}
 		if authorize == nil {
-			return fmt.Errorf("identity: peer %s refused: no identity is authorized here", id)
+			return fmt.Errorf("identity: peer %s refused: no identity is authorized here, because the TLS "+
+				"configuration has no authorizer", id)
 		}
 		if err := authorize(id); err != nil {
 			return fmt.Errorf("identity: peer %s refused: %w", id, err)

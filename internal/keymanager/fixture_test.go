@@ -187,7 +187,7 @@ func (w *fixture) restartKeepers() {
 	}
 }
 
-func (p *testPeer) Roster() keeper.MemberList { return *p.world.roster.Load() }
+func (p *testPeer) MemberList() keeper.MemberList { return *p.world.roster.Load() }
 
 func (p *testPeer) LeaderKeyStatus() (keymanager.MemberKeyStatus, bool) {
 	return keymanager.MemberKeyStatus{}, false
@@ -255,11 +255,11 @@ func (d *fakeStore) Close() {
 }
 
 func (d *fakeStore) Sealed() bool { return !d.open.Load() }
-func (d *fakeStore) RunSystemOp(_, op, _, _ string, act func() error) error {
+func (d *fakeStore) RunSystemOp(_, op, _, _ string, action func() error) error {
 	if before := d.beforeArchiving.Load(); before != nil && op == "key.archive" {
 		(*before)()
 	}
-	return act()
+	return action()
 }
 
 // fakeLink delivers the calls of a peer to itself.
@@ -356,7 +356,7 @@ func (m *fakeKeeper) ProveShare(ctx context.Context, slot seal.ShareRef, nonce [
 	if err != nil {
 		return [32]byte{}, err
 	}
-	return seal.Proof(share, slot, m.name, nonce), nil
+	return seal.ShareProof(share, slot, m.name, nonce), nil
 }
 
 func (m *fakeKeeper) ListShares(context.Context) (slots []seal.ShareRef, err error) {

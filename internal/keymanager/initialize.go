@@ -48,7 +48,7 @@ func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 }
 
 func initializeError(err error) error {
-	var placement *seal.PlacementError
+	var placement *seal.SharePlacementError
 	isForeign := func(r seal.KeeperReport) bool { return r.Health == seal.HealthForeign }
 	switch {
 	case errors.Is(err, seal.ErrAlreadyInitialized):

@@ -43,12 +43,12 @@ type keeperMonitor struct {
 	now     func() time.Time
 	ctx     context.Context
 
-	mu              sync.Mutex // guards the rest
-	inFlight        *keeperHealthCheck
-	lastCheck       *keeperHealthCheck   // last finished check
-	lastContact     map[string]time.Time // time of the last answer of each Keeper
-	tooFewSince     time.Time            // time since which too few Keepers are good; zero if enough are
-	lastRefillCheck *keeperHealthCheck   // last check of the refilling loop
+	mu                 sync.Mutex // guards the rest
+	inFlight           *keeperHealthCheck
+	lastCheck          *keeperHealthCheck   // last finished check
+	lastContact        map[string]time.Time // time of the last answer of each Keeper
+	tooFewKeepersSince time.Time            // time since which too few Keepers are good; zero if enough are
+	lastRefillCheck    *keeperHealthCheck   // last check of the refilling loop
 }
 
 // keeperHealthCheck is one check of all Keepers. Its results are valid when done is closed.
@@ -80,7 +80,7 @@ type keeperStatus struct {
 // healthyCount returns the number of Keepers that have proved their share. If this peer lacked the root
 // key, it counts the Keepers that say that they hold it.
 func (l *keeperHealthCheck) healthyCount() int {
-	good := seal.CountHealthy(l.reports)
+	good := seal.CountHealthyKeepers(l.reports)
 	for _, r := range l.reports {
 		if r.Health == seal.HealthUnverified {
 			good++
@@ -98,12 +98,12 @@ func (k *keeperMonitor) sealKeepers() []seal.Keeper {
 	return list
 }
 
-// isCurrent reports whether l is of the current share set, and whether this peer still has the
+// isCheckCurrent reports whether l is of the current share set, and whether this peer still has the
 // root key that it had then.
-func (k *keeperMonitor) isCurrent(l *keeperHealthCheck) bool {
+func (k *keeperMonitor) isCheckCurrent(check *keeperHealthCheck) bool {
 	set := replica.SealState(k.replica.View()).Committed
 	inUse, _ := k.seal.ShareSetInUse()
-	return l.err == nil && set != nil && set.ID == l.shareSet.ID && inUse == l.shareSetInUse
+	return check.err == nil && set != nil && set.ID == check.shareSet.ID && inUse == check.shareSetInUse
 }
 
 // checkSince returns a check that began at or after since. It may be the last check, the one in
@@ -111,7 +111,7 @@ func (k *keeperMonitor) isCurrent(l *keeperHealthCheck) bool {
 func (k *keeperMonitor) checkSince(ctx context.Context, since time.Time) (*keeperHealthCheck, error) {
 	for {
 		k.mu.Lock()
-		if l := k.lastCheck; l != nil && !l.startedAt.Before(since) && k.isCurrent(l) {
+		if l := k.lastCheck; l != nil && !l.startedAt.Before(since) && k.isCheckCurrent(l) {
 			k.mu.Unlock()
 			return l, l.err
 		}
@@ -124,7 +124,7 @@ func (k *keeperMonitor) checkSince(ctx context.Context, since time.Time) (*keepe
 		k.mu.Unlock()
 		select {
 		case <-l.done:
-			if !l.startedAt.Before(since) && (l.err != nil || k.isCurrent(l)) {
+			if !l.startedAt.Before(since) && (l.err != nil || k.isCheckCurrent(l)) {
 				return l, l.err
 			}
 		case <-ctx.Done():
@@ -133,52 +133,52 @@ func (k *keeperMonitor) checkSince(ctx context.Context, since time.Time) (*keepe
 	}
 }
 
-func (k *keeperMonitor) runCheck(l *keeperHealthCheck) {
+func (k *keeperMonitor) runCheck(check *keeperHealthCheck) {
 	ctx, cancel := context.WithTimeout(k.ctx, healthCheckTimeout)
 	defer cancel()
 	st := replica.SealState(k.replica.View())
 	if st.Committed != nil {
-		l.shareSet = *st.Committed
+		check.shareSet = *st.Committed
 	}
-	l.shareSetInUse, _ = k.seal.ShareSetInUse()
-	l.reports, l.err = k.seal.InspectKeepers(ctx, st, k.sealKeepers())
+	check.shareSetInUse, _ = k.seal.ShareSetInUse()
+	check.reports, check.err = k.seal.InspectKeepers(ctx, st, k.sealKeepers())
 	if k.ctx.Err() != nil { // this peer stops, so no Keeper was asked
-		l.err = k.ctx.Err()
+		check.err = k.ctx.Err()
 	}
-	k.recordCheck(l)
+	k.recordCheck(check)
 }
 
 // recordCheck stores the results of a finished check. A refill counts as a check.
-func (k *keeperMonitor) recordCheck(l *keeperHealthCheck) {
+func (k *keeperMonitor) recordCheck(check *keeperHealthCheck) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	for _, r := range l.reports {
+	for _, r := range check.reports {
 		if r.Health != seal.HealthUnreachable && r.Health != seal.HealthUnknown {
 			k.lastContact[r.Name] = k.now()
 		}
 	}
-	if k.isCurrent(l) { // after a rekey, good Keepers refuse to prove the previous set
-		k.updateTooFewAlarm(l)
+	if k.isCheckCurrent(check) { // after a rekey, good Keepers refuse to prove the previous set
+		k.updateTooFewKeepersAlarm(check)
 	}
-	if k.lastCheck == nil || !l.startedAt.Before(k.lastCheck.startedAt) {
-		k.lastCheck = l
+	if k.lastCheck == nil || !check.startedAt.Before(k.lastCheck.startedAt) {
+		k.lastCheck = check
 	}
-	if k.inFlight == l {
+	if k.inFlight == check {
 		k.inFlight = nil
 	}
-	close(l.done)
+	close(check.done)
 }
 
-// updateTooFewAlarm logs when the alarm begins and ends. The caller holds the mutex.
-func (k *keeperMonitor) updateTooFewAlarm(l *keeperHealthCheck) {
-	switch few := l.healthyCount() <= l.shareSet.Threshold; {
-	case few && k.tooFewSince.IsZero():
-		k.tooFewSince = k.now()
-		k.log.Warn("alarm", "kind", alarmTooFewKeepers, "detail", describeTooFewKeepers(l))
-	case !few && !k.tooFewSince.IsZero():
-		k.tooFewSince = time.Time{}
+// updateTooFewKeepersAlarm logs when the alarm begins and ends. The caller holds the mutex.
+func (k *keeperMonitor) updateTooFewKeepersAlarm(check *keeperHealthCheck) {
+	switch few := check.healthyCount() <= check.shareSet.Threshold; {
+	case few && k.tooFewKeepersSince.IsZero():
+		k.tooFewKeepersSince = k.now()
+		k.log.Warn("alarm", "kind", alarmTooFewKeepers, "detail", describeTooFewKeepers(check))
+	case !few && !k.tooFewKeepersSince.IsZero():
+		k.tooFewKeepersSince = time.Time{}
 		k.log.Info("alarm cleared",
-			"kind", alarmTooFewKeepers, "good", l.healthyCount(), "threshold", l.shareSet.Threshold)
+			"kind", alarmTooFewKeepers, "good", check.healthyCount(), "threshold", check.shareSet.Threshold)
 	}
 }
 
@@ -187,17 +187,17 @@ func (k *keeperMonitor) updateTooFewAlarm(l *keeperHealthCheck) {
 const alarmTooFewKeepers = "keepers-few"
 
 // describeTooFewKeepers returns the text of the alarm for the current numbers.
-func describeTooFewKeepers(l *keeperHealthCheck) string {
-	good, t := l.healthyCount(), l.shareSet.Threshold
-	text := fmt.Sprintf("%d of %d Keepers are good and %d are needed: ", good, l.shareSet.Shares, t)
+func describeTooFewKeepers(check *keeperHealthCheck) string {
+	good, t := check.healthyCount(), check.shareSet.Threshold
+	text := fmt.Sprintf("%d of %d Keepers are good and %d are needed: ", good, check.shareSet.Shares, t)
 	switch {
-	case good < t && l.wasSealed(): // restarted Keepers are empty, and this peer cannot refill them
+	case good < t && check.wasSealed(): // restarted Keepers are empty, and this peer cannot refill them
 		text += "an unsealed peer refills empty Keepers; if no peer is unsealed, only recovery shares can unseal the " +
 			"cluster ('spikectl operator restore FILE --identity KEY')"
 	case good < t:
 		text += "a peer that restarts stays sealed; do not restart any peer, and bring the Keepers back " +
 			"('spikectl keeper list')"
-	case t == l.shareSet.Shares:
+	case t == check.shareSet.Shares:
 		text += "every share is needed, so restarted peers stay sealed if any Keeper is lost; " +
 			"to clear this alarm, use more shares than the threshold"
 	default:
@@ -208,17 +208,17 @@ func describeTooFewKeepers(l *keeperHealthCheck) string {
 }
 
 // alarms returns the alarms that result from a check.
-func (k *keeperMonitor) alarms(l *keeperHealthCheck) []types.Alarm {
+func (k *keeperMonitor) alarms(check *keeperHealthCheck) []types.Alarm {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if l.err != nil || l.healthyCount() > l.shareSet.Threshold {
+	if check.err != nil || check.healthyCount() > check.shareSet.Threshold {
 		return nil
 	}
-	since := k.tooFewSince
+	since := k.tooFewKeepersSince
 	if since.IsZero() { // the alarm has ended since
-		since = l.startedAt
+		since = check.startedAt
 	}
-	return []types.Alarm{{Kind: alarmTooFewKeepers, Detail: describeTooFewKeepers(l), Since: since}}
+	return []types.Alarm{{Kind: alarmTooFewKeepers, Detail: describeTooFewKeepers(check), Since: since}}
 }
 
 func (k *keeperMonitor) lastContactTime(name string) *time.Time {
@@ -231,7 +231,7 @@ func (k *keeperMonitor) lastContactTime(name string) *time.Time {
 }
 
 // status returns the result of a check for one Keeper.
-func (k *keeperMonitor) status(l *keeperHealthCheck, r seal.KeeperReport) types.KeeperStatus {
+func (k *keeperMonitor) status(check *keeperHealthCheck, r seal.KeeperReport) types.KeeperStatus {
 	status := types.KeeperStatus{
 		Name:        r.Name,
 		Index:       r.Index,
@@ -240,16 +240,16 @@ func (k *keeperMonitor) status(l *keeperHealthCheck, r seal.KeeperReport) types.
 		LastContact: k.lastContactTime(r.Name),
 	}
 	if r.Index > 0 {
-		status.ShareSet = hex.EncodeToString(l.shareSet.ID[:])
+		status.ShareSet = hex.EncodeToString(check.shareSet.ID[:])
 	}
 	return status
 }
 
 // setLastRefillCheck stores the last check of the refilling loop.
-func (k *keeperMonitor) setLastRefillCheck(l *keeperHealthCheck) {
+func (k *keeperMonitor) setLastRefillCheck(check *keeperHealthCheck) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.lastRefillCheck = l
+	k.lastRefillCheck = check
 }
 
 // KeeperNames returns the names of the Keepers that this peer knows.
@@ -296,12 +296,12 @@ func (c *Manager) KeeperStatus(ctx context.Context) ([]types.KeeperStatus, []typ
 // ListKeepers returns everything that this peer knows about the ListKeepers, and the status that each one
 // reports. If prove is true, the ListKeepers prove their shares now. Only an unsealed peer can verify
 // that.
-func (c *Manager) ListKeepers(ctx context.Context, prove bool) (answer types.KeepersResponse, err error) {
+func (c *Manager) ListKeepers(ctx context.Context, verifyShares bool) (answer types.KeepersResponse, err error) {
 	since := c.now()
-	if prove && c.seal.IsSealed() {
+	if verifyShares && c.seal.IsSealed() {
 		return answer, sealedCannotVerifyError()
 	}
-	if !prove {
+	if !verifyShares {
 		since = since.Add(-statusMaxAge)
 	}
 	l, err := c.keeperMonitor.checkSince(ctx, since)
@@ -313,9 +313,9 @@ func (c *Manager) ListKeepers(ctx context.Context, prove bool) (answer types.Kee
 		return answer, secret.Errorf(secret.CodeUnavailable, "timed out checking the Keepers")
 	case err != nil:
 		return answer, err
-	case prove && l.wasSealed():
+	case verifyShares && l.wasSealed():
 		return answer, sealedCannotVerifyError()
-	case prove && !l.canVerifyProofs():
+	case verifyShares && !l.canVerifyProofs():
 		return answer, secret.Errorf(secret.CodeUnavailable,
 			"this peer cannot verify the Keepers' shares until it has the root key of the last rekey; "+
 				"retry, or use another peer")
@@ -324,7 +324,7 @@ func (c *Manager) ListKeepers(ctx context.Context, prove bool) (answer types.Kee
 		ShareSet:  hex.EncodeToString(l.shareSet.ID[:]),
 		Shares:    l.shareSet.Shares,
 		Threshold: l.shareSet.Threshold,
-		Verified:  seal.CountHealthy(l.reports),
+		Verified:  seal.CountHealthyKeepers(l.reports),
 		Keepers:   make([]types.KeeperInfo, len(l.reports)),
 	}
 	if pending := replica.SealState(c.replica.View()).Pending; pending != nil {
@@ -343,21 +343,21 @@ func sealedCannotVerifyError() error {
 
 // fetchStatuses asks the Keepers that answered a check for their status. It asks once for each check,
 // so that many callers cause no more requests than one.
-func (k *keeperMonitor) fetchStatuses(l *keeperHealthCheck) []keeperStatus {
-	l.statusOnce.Do(func() {
+func (k *keeperMonitor) fetchStatuses(check *keeperHealthCheck) []keeperStatus {
+	check.statusOnce.Do(func() {
 		ctx, cancel := context.WithTimeout(k.ctx, healthCheckTimeout)
 		defer cancel()
-		l.statuses = make([]keeperStatus, len(l.reports))
+		check.statuses = make([]keeperStatus, len(check.reports))
 		var wg sync.WaitGroup
-		for i, r := range l.reports {
+		for i, r := range check.reports {
 			at := slices.IndexFunc(k.keepers, func(known Keeper) bool { return known.Name() == r.Name })
 			if at >= 0 && r.Health != seal.HealthUnreachable {
-				wg.Go(func() { l.statuses[i].status, l.statuses[i].err = k.keepers[at].Status(ctx) })
+				wg.Go(func() { check.statuses[i].status, check.statuses[i].err = k.keepers[at].Status(ctx) })
 			}
 		}
 		wg.Wait()
 	})
-	return l.statuses
+	return check.statuses
 }
 
 // toKeeperInfo joins what a Keeper has said with the result of its check.

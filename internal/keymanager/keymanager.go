@@ -46,7 +46,7 @@ type Store interface {
 	Sealed() bool
 	// RunSystemOp runs act and records it as an action of this peer itself. The parameter by is the
 	// setting or the earlier request that caused it.
-	RunSystemOp(id, op, by, detail string, act func() error) error
+	RunSystemOp(requestID, op, triggeredBy, detail string, action func() error) error
 }
 
 // MemberKeyStatus is a member's report about its keys.
@@ -68,8 +68,8 @@ type Members interface {
 	LeaderKeyStatus() (MemberKeyStatus, bool)
 	// OtherIDs returns the ids of the other members.
 	OtherIDs() []string
-	// Roster returns the members as this peer knows them, for the Keepers.
-	Roster() keeper.MemberList
+	// MemberList returns the members as this peer knows them, for the Keepers.
+	MemberList() keeper.MemberList
 }
 
 // Config has the settings of a Manager and the other parts of its peer.
@@ -112,10 +112,10 @@ type Manager struct {
 	now     func() time.Time
 	ctx     context.Context // ends when the peer stops
 
-	shareCollector *seal.ShareCollector // collected recovery shares
-	keeperMonitor  *keeperMonitor
-	rosterAlarm    rosterAlarm
-	wakeUnsealLoop chan struct{} // wakes the unsealing loop
+	shareCollector  *seal.ShareCollector // collected recovery shares
+	keeperMonitor   *keeperMonitor
+	memberListAlarm memberListAlarm
+	wakeUnsealLoop  chan struct{} // wakes the unsealing loop
 	// keyringMu orders the calls of seal.Follow: each view taken under it is newer than the previous
 	// one.
 	keyringMu sync.Mutex
@@ -155,7 +155,7 @@ func New(ctx context.Context, cfg Config) (*Manager, error) {
 		lastContact: make(map[string]time.Time),
 	}
 	c.removalNotices = &removalNotices{now: cfg.Now, expiryByRemovalID: make(map[string]time.Time)}
-	if err := c.loadSealMarker(); err != nil {
+	if err := c.loadPeerSealedFlag(); err != nil {
 		return nil, err
 	}
 	return c, nil
@@ -164,7 +164,7 @@ func New(ctx context.Context, cfg Config) (*Manager, error) {
 // RegisterHandlers starts to answer the calls of other peers.
 func (c *Manager) RegisterHandlers() {
 	rpc.Handle(c.cfg.Transport, rpcSeal, c.handleSeal)
-	rpc.Handle(c.cfg.Transport, rpcProve, c.handleProve)
+	rpc.Handle(c.cfg.Transport, rpcProveShares, c.handleProveShares)
 	rpc.Handle(c.cfg.Transport, rpcRemovalNotice, c.removalNotices.handleNotice)
 	rpc.Handle(c.cfg.Transport, rpcSubmitShare, c.handleSubmitShare)
 	rpc.Handle(c.cfg.Transport, rpcTriggerUnseal, func(context.Context, struct{}) (struct{}, error) {

@@ -25,7 +25,7 @@ func (c *Manager) RotateKeys(ctx context.Context, q types.RotateRequest) error {
 			list = append(list, seal.KeyPurpose(p))
 		}
 	}
-	ledger := pinnedLedger{c.ledger(), c.replica.View().Seal().GetCommitted().GetId()}
+	ledger := shareSetPinnedLedger{c.ledger(), c.replica.View().Seal().GetCommitted().GetId()}
 	if err := c.CheckKeyChangeAllowed(); err != nil {
 		return err
 	}

@@ -16,19 +16,23 @@ import (
 // recovery files, which people keep, outlast both. Every operation that takes keys from peers calls
 // checkSafeToDropKeys first.
 
-// reasonLastKeys is the reason of a refusal that only force overrides.
-const reasonLastKeys = "last_keys"
+// reasonLastUnsealedPeer is the reason of a refusal that only force overrides.
+const reasonLastUnsealedPeer = "last_keys"
 
 // checkSafeToDropKeys returns an error if the cluster could not be unsealed again after some peers have lost
 // their keys. These are the peers for which leaves returns true.
-func (c *Manager) checkSafeToDropKeys(ctx context.Context, st seal.State, leaves func(id string) bool) error {
-	lost := c.describeKeyLossRisk(ctx, st, leaves)
+func (c *Manager) checkSafeToDropKeys(ctx context.Context, st seal.State, willLoseKeys func(id string) bool) error {
+	lost := c.describeKeyLossRisk(ctx, st, willLoseKeys)
 	if lost == "" {
 		return nil
 	}
-	return &secret.Error{Code: secret.CodeConflict, Reason: reasonLastKeys, Message: "nothing was done: " + lost +
-		". Write recovery shares ('spikectl operator recover --recipients-file FILE'), or bring the Keepers back " +
-		"('spikectl keeper verify'). With --force, all secrets can be lost permanently"}
+	return &secret.Error{
+		Code:   secret.CodeConflict,
+		Reason: reasonLastUnsealedPeer,
+		Message: "nothing was done: " + lost +
+			". Write recovery shares ('spikectl operator recover --recipients-file FILE'), or bring the Keepers back " +
+			"('spikectl keeper verify'). With --force, all secrets can be lost permanently",
+	}
 }
 
 // CheckPromotable returns an error while a learner lacks the keys that other peers have. A vote makes it count
@@ -66,12 +70,13 @@ func (c *Manager) CheckPromotable(id string) error {
 //   - Another peer keeps its keys.
 //   - Recovery shares of the current share set were written.
 //   - Enough Keepers for the threshold prove their shares now.
-func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, leaves func(id string) bool) string {
+func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, willLoseKeys func(id string) bool) string {
 	// If sealed, every peer drops its keys anyway.
 	if st.Committed == nil || st.RecoveryWritten || st.Sealed {
 		return ""
 	}
-	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == st.Committed.ID && !c.IsLeaving() && !leaves(c.cfg.PeerID) {
+	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == st.Committed.ID && !c.IsLeaving() &&
+		!willLoseKeys(c.cfg.PeerID) {
 		// This peer keeps its keys. It asks no other, because one may be slow to answer.
 		return ""
 	}
@@ -80,18 +85,18 @@ func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, leaves
 	for _, h := range holders {
 		switch {
 		// This peer keeps its keys, and refills the Keepers.
-		case !leaves(h.ID) && h.ShareSet == set && h.ID != c.cfg.PeerID:
+		case !willLoseKeys(h.ID) && h.ShareSet == set && h.ID != c.cfg.PeerID:
 			return ""
 		// A peer that leaves may not report its share set, and a peer that is cut off may still
 		// have its keys.
-		case leaves(h.ID) && (h.ShareSet != "" || h.IsServing || h.IsUnreachable):
+		case willLoseKeys(h.ID) && (h.ShareSet != "" || h.IsServing || h.IsUnreachable):
 			drops = true
 		}
 	}
 	if !drops {
 		return ""
 	}
-	proven := c.collectProofs(ctx, holders, st.Committed.ID)
+	proven := c.collectShareProofs(ctx, holders, st.Committed.ID)
 	if proven.Good >= st.Committed.Threshold {
 		return ""
 	}
@@ -101,42 +106,45 @@ func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, leaves
 		st.Committed.Threshold, proven.Faults)
 }
 
-// proofSummary is the result of asking the Keepers to prove their shares.
-type proofSummary struct {
+// shareProofSummary is the result of asking the Keepers to prove their shares.
+type shareProofSummary struct {
 	Good   int    `json:"good"`
 	Faults string `json:"others"` // faults of the other Keepers
 }
 
-const rpcProve = "custody.prove"
+const rpcProveShares = "custody.prove"
 
-// collectProofs asks the Keepers to prove their shares of the set now. If this peer has no keys to verify
+// collectShareProofs asks the Keepers to prove their shares of the set now. If this peer has no keys to verify
 // the proofs, it asks one of the holders to do it.
-func (c *Manager) collectProofs(ctx context.Context, holders []MemberKeyStatus, set [16]byte) proofSummary {
-	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == set {
-		p, _ := c.handleProve(ctx, set)
+func (c *Manager) collectShareProofs(
+	ctx context.Context, holders []MemberKeyStatus, shareSetID [16]byte,
+) shareProofSummary {
+	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == shareSetID {
+		p, _ := c.handleProveShares(ctx, shareSetID)
 		return p
 	}
 	for _, h := range holders {
 		// A peer that leaves does not report its share set, but can still verify proofs.
-		hasKeys := h.ShareSet == hex.EncodeToString(set[:]) || h.ShareSet == "" && h.IsServing
+		hasKeys := h.ShareSet == hex.EncodeToString(shareSetID[:]) || h.ShareSet == "" && h.IsServing
 		if h.ID == c.cfg.PeerID || !hasKeys {
 			continue
 		}
-		if p, err := rpc.Call[[16]byte, proofSummary](ctx, c.cfg.Transport, h.ID, rpcProve, set); err == nil {
+		if p, err := rpc.Call[[16]byte, shareProofSummary](ctx, c.cfg.Transport, h.ID, rpcProveShares,
+			shareSetID); err == nil {
 			return p
 		}
 	}
-	return proofSummary{Faults: "no unsealed peer responded to verify the shares"}
+	return shareProofSummary{Faults: "no unsealed peer responded to verify the shares"}
 }
 
-func (c *Manager) handleProve(ctx context.Context, set [16]byte) (proofSummary, error) {
+func (c *Manager) handleProveShares(ctx context.Context, shareSetID [16]byte) (shareProofSummary, error) {
 	switch l, err := c.keeperMonitor.checkSince(ctx, c.now()); {
 	case err != nil:
-		return proofSummary{Faults: err.Error()}, nil
-	case !l.canVerifyProofs() || l.shareSet.ID != set:
-		return proofSummary{Faults: "the keys changed during the check"}, nil
+		return shareProofSummary{Faults: err.Error()}, nil
+	case !l.canVerifyProofs() || l.shareSet.ID != shareSetID:
+		return shareProofSummary{Faults: "the keys changed during the check"}, nil
 	default:
-		return proofSummary{seal.CountHealthy(l.reports), seal.DescribeFaults(l.reports)}, nil
+		return shareProofSummary{seal.CountHealthyKeepers(l.reports), seal.DescribeKeeperFaults(l.reports)}, nil
 	}
 }
 

@@ -24,14 +24,14 @@ func (l raftLedger) State(ctx context.Context) (seal.State, error) {
 	return replica.SealState(view), nil
 }
 
-// pinnedLedger is a ledger that refuses states in which another share set is committed. A rotation uses it,
+// shareSetPinnedLedger is a ledger that refuses states in which another share set is committed. A rotation uses it,
 // because its check of the members holds for one set alone.
-type pinnedLedger struct {
+type shareSetPinnedLedger struct {
 	raftLedger
 	shareSetID []byte
 }
 
-func (l pinnedLedger) State(ctx context.Context) (seal.State, error) {
+func (l shareSetPinnedLedger) State(ctx context.Context) (seal.State, error) {
 	st, err := l.raftLedger.State(ctx)
 	if err == nil && st.Committed != nil && !bytes.Equal(st.Committed.ID[:], l.shareSetID) {
 		return seal.State{}, seal.ErrStaleState
@@ -52,7 +52,7 @@ func (l raftLedger) BeginShareSet(
 		pb.Fingerprints = append(pb.Fingerprints, f[:])
 	}
 	return l.propose(ctx, &fsmpb.Command{
-		Basis: replica.SealBasis(generation),
+		Basis: replica.SealPrecondition(generation),
 		Op:    &fsmpb.Command_BeginShareSet{BeginShareSet: &fsmpb.BeginShareSet{Set: pb, Supersedes: supersedes[:]}},
 	})
 }
@@ -65,7 +65,7 @@ func (l raftLedger) CommitShareSet(ctx context.Context, c seal.ShareSetCommit, g
 		Incarnation: c.Incarnation,
 	}
 	return l.propose(ctx, &fsmpb.Command{
-		Basis: replica.SealBasis(generation),
+		Basis: replica.SealPrecondition(generation),
 		Op:    &fsmpb.Command_CommitShareSet{CommitShareSet: commit},
 	})
 }
@@ -77,9 +77,9 @@ func (l raftLedger) AbandonShareSet(ctx context.Context, setID [16]byte) error {
 }
 
 func (l raftLedger) ReplaceKeyring(
-	ctx context.Context, setID [16]byte, was, keyring []byte, epochs []seal.Epoch, generation uint64,
+	ctx context.Context, setID [16]byte, oldKeyring, keyring []byte, epochs []seal.Epoch, generation uint64,
 ) error {
-	old := sha256.Sum256(was)
+	old := sha256.Sum256(oldKeyring)
 	r := &fsmpb.ReplaceKeyring{
 		Committed: setID[:],
 		Replaces:  old[:],
@@ -87,7 +87,7 @@ func (l raftLedger) ReplaceKeyring(
 		Epochs:    replica.EpochsToProto(epochs),
 	}
 	result, err := l.ProposeCommand(ctx, &fsmpb.Command{
-		Basis: replica.SealBasis(generation),
+		Basis: replica.SealPrecondition(generation),
 		Op:    &fsmpb.Command_ReplaceKeyring{ReplaceKeyring: r},
 	})
 	switch {
@@ -117,5 +117,5 @@ func resultError(result *fsmpb.Result) error {
 	case fsmpb.Code_CONFLICT, fsmpb.Code_SUPERSEDED:
 		return seal.ErrSuperseded
 	}
-	return fmt.Errorf("the state machine rejected the command: %s %s", result.Code, result.Reason)
+	return fmt.Errorf("the state machine rejected the share set or keyring change: %s %s", result.Code, result.Reason)
 }

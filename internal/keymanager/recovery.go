@@ -40,7 +40,8 @@ func (c *Manager) readInitializedState(ctx context.Context) (seal.State, error) 
 	case err != nil:
 		err = replica.WrapUnavailable(err)
 	case st.Committed == nil:
-		err = secret.Errorf(secret.CodeUnavailable, "the cluster was never initialized; it has no shares to give")
+		err = secret.Errorf(secret.CodeUnavailable,
+			"the cluster was never initialized; it has no recovery shares to give")
 	}
 	return st, err
 }
@@ -274,7 +275,7 @@ func ShareError(err error) error {
 		}
 	case errors.Is(err, seal.ErrDuplicateShare):
 		return invalidShareError("share_given_already", "the share with this index was already submitted")
-	case errors.Is(err, seal.ErrShareIndex):
+	case errors.Is(err, seal.ErrInvalidShareIndex):
 		return invalidShareError("share_index_unknown", "no share has this index")
 	case errors.Is(err, seal.ErrForeignShare):
 		return invalidShareError("share_foreign", "the share belongs to another share set")

@@ -110,8 +110,8 @@ type reencryptBatch struct {
 }
 
 // addSecretPart adds a value of a secret, or with version 0 its custom metadata.
-func (b *reencryptBatch) addSecretPart(s *fsmpb.Secret, kind replica.Kind, version uint64, stale []byte) error {
-	sealed, err := b.reencrypt(kind, fsm.Token(s.Token), version, stale)
+func (b *reencryptBatch) addSecretPart(s *fsmpb.Secret, kind replica.Kind, version uint64, oldCiphertext []byte) error {
+	sealed, err := b.reencrypt(kind, fsm.Token(s.Token), version, oldCiphertext)
 	if sealed != nil {
 		b.resealOp.Versions = append(b.resealOp.Versions, &fsmpb.ResealedVersion{
 			Token:    s.Token,
@@ -133,9 +133,11 @@ func (b *reencryptBatch) addPolicy(p *fsmpb.Policy) error {
 }
 
 // reencrypt returns the ciphertext under the current key, or nil if the old one does not decrypt.
-func (b *reencryptBatch) reencrypt(kind replica.Kind, token fsm.Token, version uint64, stale []byte) ([]byte, error) {
+func (b *reencryptBatch) reencrypt(
+	kind replica.Kind, token fsm.Token, version uint64, oldCiphertext []byte,
+) ([]byte, error) {
 	b.staleCount++
-	if b.recordCount >= b.maxRecords || b.sizeBytes+len(stale) > maxBatchBytes && b.recordCount > 0 {
+	if b.recordCount >= b.maxRecords || b.sizeBytes+len(oldCiphertext) > maxBatchBytes && b.recordCount > 0 {
 		if err := b.flush(); err != nil {
 			return nil, err
 		}
@@ -148,7 +150,7 @@ func (b *reencryptBatch) reencrypt(kind replica.Kind, token fsm.Token, version u
 		}
 		b.resealOp, b.dataKeyEpoch = &fsmpb.Reseal{}, epoch
 	}
-	plain, err := k.Decrypt(kind, token, version, stale)
+	plain, err := k.Decrypt(kind, token, version, oldCiphertext)
 	if errors.Is(err, seal.ErrDecrypt) {
 		b.damagedCount++
 		return nil, nil
@@ -187,7 +189,7 @@ func (b *reencryptBatch) flush() error {
 	case err != nil:
 		return err
 	case result.Code != fsmpb.Code_OK:
-		return fmt.Errorf("the state machine rejected the command: %s", result.Code)
+		return fmt.Errorf("the state machine rejected a batch of re-encrypted records: %s", result.Code)
 	}
 	failpoint.Hit(failpoint.AfterReencryptCommit)
 	b.reencryptedCount += int(result.Resealed)

@@ -29,13 +29,13 @@ func (c *Manager) runKeeperRefill() {
 		set, hasKeys := c.seal.ShareSetInUse()
 		canRefill := hasKeys && !st.Sealed && st.Committed != nil && set == st.Committed.ID
 		if st.Committed == nil || !c.replica.IsLeader() && !(canRefill && c.isLeaderMissingKey(set)) {
-			c.updateRosterAlarm(nil) // another peer checks the Keepers
+			c.updateMemberListAlarm(nil) // another peer checks the Keepers
 			continue
 		}
 		l, err := c.keeperMonitor.checkSince(c.ctx, c.now())
 		if err == nil {
-			differences := c.compareRosters(l, st.Cluster.ID)
-			c.updateRosterAlarm(differences)
+			differences := c.compareKeeperMemberLists(l, st.Cluster.ID)
+			c.updateMemberListAlarm(differences)
 			if canRefill {
 				c.keeperMonitor.setLastRefillCheck(l)
 			}
@@ -46,7 +46,7 @@ func (c *Manager) runKeeperRefill() {
 				last = c.now()
 				err = c.refillKeepers()
 			case len(differences) > 0:
-				err = c.sendRosterToKeepers()
+				err = c.sendMemberListToKeepers()
 			}
 		}
 		if err != nil && c.ctx.Err() == nil {
@@ -55,8 +55,8 @@ func (c *Manager) runKeeperRefill() {
 	}
 }
 
-// sendRosterToKeepers sends the Keepers the current members, without a key.
-func (c *Manager) sendRosterToKeepers() error {
+// sendMemberListToKeepers sends the Keepers the current members, without a key.
+func (c *Manager) sendMemberListToKeepers() error {
 	ctx, cancel := c.stepContext()
 	defer cancel()
 	st, err := c.ledger().State(ctx)
@@ -98,7 +98,7 @@ func (c *Manager) refillKeepers() error {
 }
 
 // isLeaderMissingKey reports whether the leader does not have the root key of the share set.
-func (c *Manager) isLeaderMissingKey(set [16]byte) bool {
+func (c *Manager) isLeaderMissingKey(shareSetID [16]byte) bool {
 	leader, known := c.cfg.Members.LeaderKeyStatus()
-	return known && leader.ShareSet != hex.EncodeToString(set[:])
+	return known && leader.ShareSet != hex.EncodeToString(shareSetID[:])
 }

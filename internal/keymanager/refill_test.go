@@ -84,7 +84,7 @@ func TestPersistentRosterMismatchRaisesAlarm(t *testing.T) {
 	p.world.setMembers(5, "nexus-1")
 	p.eventually("the alarm names the Keeper and the stranger", func() bool {
 		a := p.Alarms()
-		return len(a) == 1 && a[0].Kind == keymanager.AlarmRosterMismatch &&
+		return len(a) == 1 && a[0].Kind == keymanager.AlarmMemberListMismatch &&
 			strings.Contains(a[0].Detail, k.name) && strings.Contains(a[0].Detail, "evil")
 	})
 	plant(keeper.MemberList{})

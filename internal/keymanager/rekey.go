@@ -141,7 +141,7 @@ func (c *Manager) checkPeersKnowKeepers(keepers []seal.Keeper, force bool) error
 }
 
 func rekeyError(err error) error {
-	var placement *seal.PlacementError
+	var placement *seal.SharePlacementError
 	conflict := func(reason, message string) error {
 		return &secret.Error{
 			Code:    secret.CodeConflict,

@@ -63,7 +63,7 @@ func (c *Manager) canUnsealWithoutPeers(ctx context.Context, st seal.State) bool
 	}
 	ctx, cancel := context.WithTimeout(ctx, removalNoticeTimeout)
 	defer cancel()
-	proven, _ := c.handleProve(ctx, st.Committed.ID)
+	proven, _ := c.handleProveShares(ctx, st.Committed.ID)
 	return proven.Good >= st.Committed.Threshold
 }
 

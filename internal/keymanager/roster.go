@@ -12,32 +12,32 @@ import (
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
-// AlarmRosterMismatch is on while a Keeper keeps another roster than the members of the cluster.
-const AlarmRosterMismatch = "keeper-roster"
+// AlarmMemberListMismatch is on while a Keeper keeps another roster than the members of the cluster.
+const AlarmMemberListMismatch = "keeper-roster"
 
-// rosterMismatchThreshold is the number of consecutive checks that must find the same difference before it is an
+// memberListMismatchThreshold is the number of consecutive checks that must find the same difference before it is an
 // alarm. The first check after a change of the members always finds one, and the refill after it ends that.
-const rosterMismatchThreshold = 3
+const memberListMismatchThreshold = 3
 
-// rosterAlarm has the state of AlarmRosterMismatch.
-type rosterAlarm struct {
+// memberListAlarm has the state of AlarmMemberListMismatch.
+type memberListAlarm struct {
 	mu             sync.Mutex     // guards the fields below
 	mismatchCounts map[string]int // number of consecutive checks that found a difference, by its description
 	detail         string         // empty while the alarm is off
 	raisedAt       time.Time
 }
 
-// compareRosters describes each share of the cluster whose roster differs from the members, at the
+// compareKeeperMemberLists describes each share of the cluster whose roster differs from the members, at the
 // Keepers that answered the check l.
-func (c *Manager) compareRosters(l *keeperHealthCheck, cluster [16]byte) (differences []string) {
-	members := slices.Sorted(slices.Values(c.cfg.Members.Roster().IDs))
-	for i, in := range c.keeperMonitor.fetchStatuses(l) {
+func (c *Manager) compareKeeperMemberLists(check *keeperHealthCheck, cluster [16]byte) (differences []string) {
+	members := slices.Sorted(slices.Values(c.cfg.Members.MemberList().IDs))
+	for i, in := range c.keeperMonitor.fetchStatuses(check) {
 		for _, held := range in.status.HeldShares {
 			listed := slices.Sorted(slices.Values(held.Members))
 			if held.Cluster.ID == cluster && len(members) > 0 && !slices.Equal(listed, members) {
 				differences = append(differences,
 					fmt.Sprintf("%s holds a share of set %x for %v, but the members are %v",
-						l.reports[i].Name, held.Set[:4], listed, members))
+						check.reports[i].Name, held.Set[:4], listed, members))
 				break
 			}
 		}
@@ -45,9 +45,9 @@ func (c *Manager) compareRosters(l *keeperHealthCheck, cluster [16]byte) (differ
 	return differences
 }
 
-// updateRosterAlarm raises or clears the alarm after a check.
-func (c *Manager) updateRosterAlarm(differences []string) {
-	a := &c.rosterAlarm
+// updateMemberListAlarm raises or clears the alarm after a check.
+func (c *Manager) updateMemberListAlarm(differences []string) {
+	a := &c.memberListAlarm
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	checks := make(map[string]int, len(differences))
@@ -56,7 +56,7 @@ func (c *Manager) updateRosterAlarm(differences []string) {
 	}
 	a.mismatchCounts = checks
 	lasting := slices.DeleteFunc(slices.Sorted(maps.Keys(checks)), func(d string) bool {
-		return checks[d] < rosterMismatchThreshold
+		return checks[d] < memberListMismatchThreshold
 	})
 	was := a.detail
 	if a.detail = ""; len(lasting) > 0 {
@@ -72,19 +72,19 @@ func (c *Manager) updateRosterAlarm(differences []string) {
 	switch {
 	case was == "" && a.detail != "":
 		a.raisedAt = c.now()
-		c.log.Warn("alarm", "kind", AlarmRosterMismatch, "detail", a.detail)
+		c.log.Warn("alarm", "kind", AlarmMemberListMismatch, "detail", a.detail)
 	case was != "" && a.detail == "":
-		c.log.Info("alarm cleared", "kind", AlarmRosterMismatch)
+		c.log.Info("alarm cleared", "kind", AlarmMemberListMismatch)
 	}
 }
 
 // Alarms returns the alarms of this peer, from memory.
 func (c *Manager) Alarms() []types.Alarm {
-	a := &c.rosterAlarm
+	a := &c.memberListAlarm
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.detail == "" {
 		return nil
 	}
-	return []types.Alarm{{Kind: AlarmRosterMismatch, Detail: a.detail, Since: a.raisedAt}}
+	return []types.Alarm{{Kind: AlarmMemberListMismatch, Detail: a.detail, Since: a.raisedAt}}
 }

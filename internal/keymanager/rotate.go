@@ -149,24 +149,24 @@ func (c *Manager) RotateInheritedKeys(w *InheritedKeyWait) error {
 	}
 	return c.store.RunSystemOp(rotationRequestID, "key.rotate", "rekey", strings.Join(names, " "),
 		func() error {
-			return replica.TranslateKeyringError(c.seal.RotateKeys(ctx, pinnedLedger{c.ledger(), set[:]},
+			return replica.TranslateKeyringError(c.seal.RotateKeys(ctx, shareSetPinnedLedger{c.ledger(), set[:]},
 				seal.RotatablePurposes))
 		})
 }
 
 // peersOnOldRootKey returns the serving peers that do not use the committed root key yet. ahead reports
 // whether a voter uses it, and so could lead. silent reports whether a member does not answer.
-func (c *Manager) peersOnOldRootKey() (list []string, ahead, silent bool) {
+func (c *Manager) peersOnOldRootKey() (peerIDs []string, voterHasNewKey, anyUnreachable bool) {
 	committed := hex.EncodeToString(c.replica.View().Seal().GetCommitted().GetId())
 	for _, h := range c.cfg.Members.KeyStatuses() {
 		switch {
 		case h.IsUnreachable:
-			silent = true
+			anyUnreachable = true
 		case h.IsServing && h.ShareSet != committed:
-			list = append(list, h.ID)
+			peerIDs = append(peerIDs, h.ID)
 		case h.IsServing && h.IsVoter:
-			ahead = true
+			voterHasNewKey = true
 		}
 	}
-	return list, ahead, silent
+	return peerIDs, voterHasNewKey, anyUnreachable
 }

@@ -109,7 +109,7 @@ func (p *testPeer) apply(command *fsmpb.Command) {
 // restore replaces all records by those of a previous view, as a restore into a running cluster does.
 func (p *testPeer) restore(previous *fsm.View) {
 	st := replica.SealState(p.world.log.machine.View())
-	id, basis := [16]byte{1}, replica.SealBasis(st.Generation)
+	id, basis := [16]byte{1}, replica.SealPrecondition(st.Generation)
 	begin := previous.BeginRestore(id, id)
 	p.apply(&fsmpb.Command{Basis: basis, Op: &fsmpb.Command_BeginRestore{BeginRestore: begin}})
 	for chunk := range previous.RestoreChunks(id, 1<<16) {

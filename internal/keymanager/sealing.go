@@ -21,8 +21,8 @@ import (
 // before it asks the Keepers. The seal of one peer is a file in its data directory. It holds until
 // an operator removes it, so that a crash does not unseal the peer.
 
-// sealMarkerFile is the file that marks a sealed peer.
-const sealMarkerFile = "sealed-by-operator"
+// peerSealedFileName is the file that marks a sealed peer.
+const peerSealedFileName = "sealed-by-operator"
 
 const rpcSeal = "custody.seal"
 
@@ -117,8 +117,8 @@ func (c *Manager) handleSeal(ctx context.Context, call sealRequest) (done struct
 			return done, err
 		}
 	}
-	if err := setMarkerFile(filepath.Join(c.cfg.DataDir, sealMarkerFile), on); err != nil {
-		c.log.Error("failed to update this peer's seal marker file", "error", err)
+	if err := setFileExists(filepath.Join(c.cfg.DataDir, peerSealedFileName), on); err != nil {
+		c.log.Error("failed to update the file that records an operator's seal of this peer", "error", err)
 		return done, secret.Errorf(secret.CodeUnavailable,
 			"the peer failed to save its seal state to disk; see its log")
 	}
@@ -131,22 +131,22 @@ func (c *Manager) handleSeal(ctx context.Context, call sealRequest) (done struct
 	return done, nil
 }
 
-// setMarkerFile durably creates or removes an empty file.
-func setMarkerFile(name string, there bool) error {
-	if there {
+// setFileExists durably creates or removes an empty file.
+func setFileExists(name string, exists bool) error {
+	if exists {
 		return durable.Replace(name, nil)
 	}
 	return durable.Remove(name)
 }
 
-// loadSealMarker checks at the start whether this peer was sealed. An unreadable mark is an error, so the
+// loadPeerSealedFlag checks at the start whether this peer was sealed. An unreadable mark is an error, so the
 // peer does not start.
-func (c *Manager) loadSealMarker() error {
-	switch _, err := os.Lstat(filepath.Join(c.cfg.DataDir, sealMarkerFile)); {
+func (c *Manager) loadPeerSealedFlag() error {
+	switch _, err := os.Lstat(filepath.Join(c.cfg.DataDir, peerSealedFileName)); {
 	case err == nil:
 		c.peerSealed.Store(true)
 	case !errors.Is(err, os.ErrNotExist):
-		return fmt.Errorf("failed to read this peer's seal marker file: %w", err)
+		return fmt.Errorf("failed to read the file that records an operator's seal of this peer: %w", err)
 	}
 	return nil
 }

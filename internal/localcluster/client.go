@@ -16,8 +16,8 @@ import (
 // NewClient returns a client for the peers at addresses. Its identity comes from a socket of the
 // development authority. The caller must call done at the end.
 func NewClient(
-	ctx context.Context, socket string, addresses []string, with ...func(*client.Config),
-) (_ *client.Client, done func(), err error) {
+	ctx context.Context, socket string, addresses []string, options ...func(*client.Config),
+) (_ *client.Client, closeClient func(), err error) {
 	source, err := identity.Open(ctx, identity.Options{
 		Socket:  socket,
 		Timeout: 30 * time.Second,
@@ -31,7 +31,7 @@ func NewClient(
 		AttemptTimeout: 5 * time.Second,
 		TLS:            source.ClientTLSConfig(authorizePeer),
 	}
-	for _, change := range with {
+	for _, change := range options {
 		change(&config)
 	}
 	cl, err := client.New(config)

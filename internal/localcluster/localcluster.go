@@ -91,9 +91,9 @@ func KeeperName(i int) string { return fmt.Sprintf("keeper-%d", i+1) }
 
 // CreateProcesses creates the processes, but does not start them. The Keepers listen at the given addresses,
 // and the peers use these Keepers. Before Start, the caller may change the fields of each process.
-func (c *Cluster) CreateProcesses(keepers []string, peers []Peer) error {
+func (c *Cluster) CreateProcesses(keeperAddresses []string, peers []Peer) error {
 	var urls []string
-	for i, address := range keepers {
+	for i, address := range keeperAddresses {
 		name := KeeperName(i)
 		child, err := c.newServerProcess("keeper", name, address, "--id", name, "--listen", address,
 			"--trust-root", TrustDomain, "--endpoint-socket")

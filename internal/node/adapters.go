@@ -56,7 +56,8 @@ func openIdentity(
 		},
 	})
 	if err != nil {
-		err = fmt.Errorf("peer %q must be /spike/nexus/%s of trust domain %s: %w",
+		err = fmt.Errorf(
+			"failed to get the SVID of peer %q, whose SPIFFE id must be /spike/nexus/%s of trust domain %s: %w",
 			cfg.ID, cfg.ID, strings.Join(s.trustDomains, " or "), err)
 	}
 	return s, err
@@ -69,11 +70,11 @@ func (s peerTLS) ServerTLS() *tls.Config {
 	}))
 }
 
-func (s peerTLS) ClientTLS(want string) *tls.Config {
+func (s peerTLS) ClientTLS(expectedPeerID string) *tls.Config {
 	return identity.RequireTLS13(s.identitySource.ClientTLSConfig(func(id spiffeid.ID) error {
 		name, err := s.peerName(id)
-		if err == nil && name != want {
-			err = fmt.Errorf("connected to peer %q, but expected %q", name, want)
+		if err == nil && name != expectedPeerID {
+			err = fmt.Errorf("connected to peer %q, but expected %q", name, expectedPeerID)
 		}
 		return err
 	}))
@@ -132,13 +133,13 @@ func (r clusterAdapter) Entries(after uint64, maxBytes int) ([]snapshot.LogEntry
 	return entries, through, err
 }
 
-func (r clusterAdapter) Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error) {
-	if to == rpc.ToLeader {
-		to = cluster.Leader
+func (r clusterAdapter) Call(ctx context.Context, peerID, kind string, payload []byte) ([]byte, error) {
+	if peerID == rpc.ToLeader {
+		peerID = cluster.Leader
 	}
-	answer, err := r.Node.Call(ctx, to, kind, payload)
+	answer, err := r.Node.Call(ctx, peerID, kind, payload)
 	if errors.Is(err, cluster.ErrUnknownPeer) {
-		return nil, translateMemberError(to, err)
+		return nil, translateMemberError(peerID, err)
 	}
 	return answer, translateClusterError(err)
 }

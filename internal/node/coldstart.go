@@ -21,11 +21,13 @@ func (o coldStartOrigin) waitStarted(ctx context.Context) error {
 	}
 }
 
-func (o coldStartOrigin) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (cluster.SeedOptions, error) {
+func (o coldStartOrigin) Read(
+	ctx context.Context, earlierAttempt *cluster.ColdStartAttempt,
+) (cluster.SeedOptions, error) {
 	if err := o.waitStarted(ctx); err != nil {
 		return cluster.SeedOptions{}, err
 	}
-	return o.node.coldStart.Read(ctx, begun)
+	return o.node.coldStart.Read(ctx, earlierAttempt)
 }
 
 func (o coldStartOrigin) ClaimIncarnation(ctx context.Context, a cluster.ColdStartAttempt) error {

@@ -209,7 +209,7 @@ func (c *Config) Validate() error {
 	if c.DataDir == "" {
 		return c.invalidf("data-dir", "a peer needs a directory of its own")
 	}
-	if err := cmp.Or(c.validateAudit(), c.validateInitial(), c.validateCluster(), c.validateKeys(),
+	if err := cmp.Or(c.validateAudit(), c.validateInitialSettings(), c.validateCluster(), c.validateKeys(),
 		c.validateArchive()); err != nil {
 		return err
 	}
@@ -238,12 +238,12 @@ func (c *Config) validateAudit() error {
 	return nil
 }
 
-func (c *Config) validateInitial() error {
+func (c *Config) validateInitialSettings() error {
 	if c.Initial.MaxVersions < 1 || c.Initial.MaxVersions > 1000 {
 		return c.invalidf("max-versions", "must be between 1 and 1000")
 	}
-	if c.Initial.RetryWindow < 1 || c.Initial.RetryWindow > fsm.MaxWindowEntries {
-		return c.invalidf("retry-window", "must be between 1 and %d", fsm.MaxWindowEntries)
+	if c.Initial.RetryWindow < 1 || c.Initial.RetryWindow > fsm.MaxDedupEntries {
+		return c.invalidf("retry-window", "must be between 1 and %d", fsm.MaxDedupEntries)
 	}
 	return nil
 }
@@ -364,7 +364,7 @@ func parsePeerList(text string) ([]cluster.Peer, error) {
 	for _, item := range strings.Split(text, ",") {
 		id, address, ok := strings.Cut(strings.TrimSpace(item), "=")
 		if !ok || id == "" || address == "" {
-			return nil, fmt.Errorf("%q is not ID=HOST:PORT", item)
+			return nil, fmt.Errorf("the peer entry %q is not ID=HOST:PORT", item)
 		}
 		list = append(list, cluster.Peer{ID: id, Address: address})
 	}

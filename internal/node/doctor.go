@@ -86,12 +86,12 @@ func (e *doctor) checkClock() {
 const maxClockSkew = 5 * time.Second
 
 // checkClockSkew compares this machine's clock with that of a Keeper.
-func (e *doctor) checkClockSkew(keeper string, there time.Time) {
+func (e *doctor) checkClockSkew(keeper string, keeperTime time.Time) {
 	now := time.Now
 	if e.cfg.Now != nil {
 		now = e.cfg.Now
 	}
-	ahead, which := now().Sub(there), "ahead of"
+	ahead, which := now().Sub(keeperTime), "ahead of"
 	if ahead < 0 {
 		which = "behind"
 	}
@@ -150,7 +150,7 @@ func (e *doctor) checkDisk() {
 }
 
 // createProbeFile creates a file in dir, or in the directory above it that exists: the peer creates the others.
-func createProbeFile(dir string) (file *os.File, at string, err error) {
+func createProbeFile(dir string) (file *os.File, existingDir string, err error) {
 	for _, err := os.Stat(dir); errors.Is(err, os.ErrNotExist) && dir != filepath.Dir(dir); _, err = os.Stat(dir) {
 		dir = filepath.Dir(dir)
 	}
@@ -304,31 +304,32 @@ func (e *doctor) checkArchive() {
 }
 
 // checkArchiveBackend examines one store of the archive.
-func (e *doctor) checkArchiveBackend(what, address string) {
+func (e *doctor) checkArchiveBackend(checkName, address string) {
 	if directory, ok := strings.CutPrefix(address, "file://"); ok {
 		file, at, err := createProbeFile(directory)
 		if err != nil {
-			e.addFinding(what, RatingBad, err.Error(), "let this user write to "+at+", or choose another --archive")
+			e.addFinding(checkName, RatingBad, err.Error(),
+				"let this user write to "+at+", or choose another --archive")
 			return
 		}
 		_ = file.Close()
 		_ = os.Remove(file.Name())
-		e.addFinding(what, RatingGood, "this user may write to "+at, "")
+		e.addFinding(checkName, RatingGood, "this user may write to "+at, "")
 		return
 	}
 	store, err := backup.ProbeBackend(e.ctx, address)
 	const probe = "'spikectl snapshot probe --archive URL' shows what the backend allows"
 	switch {
 	case err != nil:
-		e.addFinding(what, RatingBad, err.Error(), "check --archive and its credentials; "+probe)
+		e.addFinding(checkName, RatingBad, err.Error(), "check --archive and its credentials; "+probe)
 	case store.CanCreateObjects != s3.ProbeYes || store.CanListObjects != s3.ProbeYes:
-		e.addFinding(what, RatingBad, "these credentials may not both store and list objects",
+		e.addFinding(checkName, RatingBad, "these credentials may not both store and list objects",
 			"give them the rights in deploy/s3/writer.json; "+probe)
 	case store.ConditionalPut == s3.ProbeNo && !strings.Contains(address, "conditional=false"):
-		e.addFinding(what, RatingBad, "the backend does not support conditional writes",
+		e.addFinding(checkName, RatingBad, "the backend does not support conditional writes",
 			"add conditional=false to the address; "+probe)
 	default:
-		e.addFinding(what, RatingGood, "these credentials may store and list objects", "")
+		e.addFinding(checkName, RatingGood, "these credentials may store and list objects", "")
 	}
 }
 

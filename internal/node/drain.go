@@ -38,7 +38,7 @@ func (n *Node) SetDraining(on bool) {
 
 // DrainState returns whether this peer is being drained (leaving), and whether its grace period
 // is over (closed). A closed peer takes no new requests.
-func (n *Node) DrainState() (leaving, closed bool) {
+func (n *Node) DrainState() (draining, graceOver bool) {
 	since := n.drainingSince.Load()
 	return since != nil, since != nil && n.now().Sub(*since) >= n.cfg.API.DrainGrace
 }
@@ -135,7 +135,7 @@ func (n *Node) transferLeadership(ctx context.Context, list []types.PeerStatus) 
 			n.log.Info("leadership transferred", "to", p.ID)
 			return nil
 		}
-		n.log.Info("leadership transfer failed", "by", p.ID, "error", err)
+		n.log.Info("leadership transfer failed", "to", p.ID, "error", err)
 	}
 	if !n.replica.IsLeader() {
 		return nil

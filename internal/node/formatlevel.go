@@ -30,22 +30,22 @@ func (n *Node) runFormatUpgrade() {
 	}
 }
 
-// lowestSupportedLevel returns the lowest level that the members support, and whether all have reported
+// lowestSupportedFormatLevel returns the lowest level that the members support, and whether all have reported
 // theirs. If formed is set, members that are still forming do not count as having reported.
-func (n *Node) lowestSupportedLevel(formed bool) (lowest uint32, all bool) {
-	lowest, all = fsm.Level, true
+func (n *Node) lowestSupportedFormatLevel(requireFormed bool) (lowest uint32, allReported bool) {
+	lowest, allReported = fsm.Level, true
 	for _, p := range n.fetchPeerStatuses(n.cluster.Status().Members) {
-		if !p.Reachable || formed && p.State == string(cluster.StateForming) {
-			all = false
+		if !p.Reachable || requireFormed && p.State == string(cluster.StateForming) {
+			allReported = false
 			continue
 		}
 		lowest = min(lowest, max(p.FormatLevel, fsm.FirstFormatLevel)) // builds of the first level do not report it
 	}
-	return lowest, all
+	return lowest, allReported
 }
 
 func (n *Node) raiseFormatLevel(ctx context.Context) error {
-	lowest, all := n.lowestSupportedLevel(true)
+	lowest, all := n.lowestSupportedFormatLevel(true)
 	if view := n.replica.View(); !all || !view.IsBootstrapped() || lowest <= view.FormatLevel() {
 		return nil
 	}

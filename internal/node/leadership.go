@@ -45,7 +45,7 @@ func (n *Node) runOnLeadership() {
 		}
 		for tries := 0; n.replica.IsLeader() && !n.replica.View().IsBootstrapped(); tries++ {
 			ctx, cancel := n.stepContext()
-			err := n.bootstrapState(ctx, tries < maxBootstrapAttempts)
+			err := n.bootstrapClusterState(ctx, tries < maxBootstrapAttempts)
 			cancel()
 			if err == nil {
 				continue
@@ -58,7 +58,7 @@ func (n *Node) runOnLeadership() {
 	}
 }
 
-func (n *Node) bootstrapState(ctx context.Context, requireAllLevels bool) error {
+func (n *Node) bootstrapClusterState(ctx context.Context, requireAllLevels bool) error {
 	if view, err := n.replica.LinearizableView(ctx); err != nil || view.IsBootstrapped() {
 		return err
 	}
@@ -66,7 +66,7 @@ func (n *Node) bootstrapState(ctx context.Context, requireAllLevels bool) error 
 	if !ok {
 		return cluster.ErrNotReady
 	}
-	level, all := n.lowestSupportedLevel(false)
+	level, all := n.lowestSupportedFormatLevel(false)
 	switch {
 	case !all && requireAllLevels:
 		return errors.New("not every member has reported which data format level it supports")

@@ -152,12 +152,12 @@ func TestLongHintAboutADivergedPeer(t *testing.T) {
 	// A peer goes on after 30 s with a leader, and notes that in its marker. The test writes the
 	// note, so that it does not depend on time.
 	for i := range 2 {
-		m, err := membership.ReadMarker(raftDirOf(c, i))
+		m, err := membership.ReadDataDirMarker(raftDirOf(c, i))
 		if err != nil {
 			t.Fatal(err)
 		}
 		m.Apart = append(m.Apart, incarnation)
-		if err := membership.WriteMarker(raftDirOf(c, i), m); err != nil {
+		if err := membership.WriteDataDirMarker(raftDirOf(c, i), m); err != nil {
 			t.Fatal(err)
 		}
 		c.Start(i)

@@ -42,7 +42,7 @@ func (m adminMembers) Remove(ctx context.Context, q types.MemberRequest) error {
 
 func (m adminMembers) Transfer(ctx context.Context, q types.MemberRequest) error {
 	c := m.node.cluster
-	err := c.RequestTransfer(ctx, q.ID)
+	err := c.RequestLeaderTransfer(ctx, q.ID)
 	if errors.Is(err, cluster.ErrUnknownPeer) &&
 		slices.ContainsFunc(c.Status().Members, func(m cluster.Member) bool { return m.ID == q.ID }) {
 		return &secret.Error{Code: secret.CodeNotFound, Message: q.ID + " has no vote", Cause: err}
@@ -60,9 +60,10 @@ func (m adminMembers) Undrain(ctx context.Context, q types.MemberRequest) error 
 
 // removeDeadPeer removes a member that was silent for too long. In the audit log, the reason is the
 // setting dead-peer-after.
-func (n *Node) removeDeadPeer(ctx context.Context, id string, silent time.Duration) error {
+func (n *Node) removeDeadPeer(ctx context.Context, id string, unreachableFor time.Duration) error {
 	return n.runAutomaticMemberChange(ctx,
-		"dead-peer-after", "cluster.members.remove", "member "+id+", silent for "+silent.Round(time.Second).String(),
+		"dead-peer-after", "cluster.members.remove",
+		"member "+id+", silent for "+unreachableFor.Round(time.Second).String(),
 		func() error { return adminMembers{n}.Remove(ctx, types.MemberRequest{ID: id}) })
 }
 

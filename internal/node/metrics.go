@@ -71,7 +71,8 @@ func (m metricsCollector) collectCore(s metrics.Sink, status cluster.Status) {
 	}
 	alarms := slices.Concat(n.backup.Alarms(), n.stateChecker.Alarms(), n.keyManager.Alarms())
 	for _, kind := range []string{
-		statecheck.AlarmStateDiffers, keymanager.AlarmRosterMismatch, backup.AlarmForeignObjects, backup.AlarmTruncated,
+		statecheck.AlarmStateDiffers, keymanager.AlarmMemberListMismatch, backup.AlarmForeignObjects,
+		backup.AlarmTruncated,
 		backup.AlarmBackendLagging, backup.AlarmSuperseded,
 	} {
 		on := slices.ContainsFunc(alarms, func(a types.Alarm) bool { return a.Kind == kind })
@@ -234,7 +235,7 @@ func (m metricsCollector) collectRestoreDrills(s metrics.Sink) {
 	s.Gauge("spike_archive_drill_interval_seconds", "Interval between restore drills; 0 means disabled.",
 		every.Seconds())
 	verified := 0.0
-	if d := fsm.LastGoodDrill(view.RestoreDrills()); d != nil {
+	if d := fsm.LastGoodRestoreDrill(view.RestoreDrills()); d != nil {
 		verified = float64(d.Time) / 1e9
 	}
 	s.Gauge("spike_archive_drill_success_timestamp_seconds", "When the archive was last restored in a drill; 0: never.",

@@ -121,7 +121,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 		return nil, err
 	}
 	recorded := n.auditLog.RecordCount()
-	clients, err := newKeeperClients(cfg, n.trustDomains, n.identitySource, memberStatusSource{n}.Roster)
+	clients, err := newKeeperClients(cfg, n.trustDomains, n.identitySource, memberStatusSource{n}.MemberList)
 	if err != nil {
 		return nil, err
 	}
@@ -162,7 +162,7 @@ func (n *Node) registerHandlers() {
 }
 
 // startLoops starts the background work. auditRecords is the length of the audit log at the start of this process.
-func (n *Node) startLoops(auditRecords uint64) {
+func (n *Node) startLoops(auditRecordCount uint64) {
 	n.stateMachine.Observe(n.clock)
 	n.backgroundLoops.Go(func() { n.clock.Run(n.ctx) })
 	n.stateMachine.Observe(n.keyManager)
@@ -172,7 +172,7 @@ func (n *Node) startLoops(auditRecords uint64) {
 		n.backup.Run,
 		func() { n.auditAnchorService.Run(n.ctx) },
 		func() { n.stateChecker.Run(n.ctx) },
-		func() { n.outcomeTracker.Run(n.ctx, n.cfg.auditDir(), auditRecords) },
+		func() { n.outcomeTracker.Run(n.ctx, n.cfg.auditDir(), auditRecordCount) },
 		func() { n.store.RunExpiry(n.ctx, n.replica.IsLeader) },
 		func() { n.store.RunQuotaAssignment(n.ctx, n.replica.IsLeader) },
 		n.runOnLeadership,
@@ -240,20 +240,20 @@ func (n *Node) createServices() (err error) {
 	return nil
 }
 
-func (n *Node) newBackupService(link clusterAdapter, spool string) *backup.Service {
+func (n *Node) newBackupService(transport clusterAdapter, spoolDir string) *backup.Service {
 	return backup.New(n.ctx, backup.Config{
 		PeerID:                n.cfg.ID,
 		ArchiveURL:            n.cfg.Archive.URL,
 		Quorum:                n.cfg.Archive.Quorum,
-		SpoolDir:              spool,
+		SpoolDir:              spoolDir,
 		AuditDir:              n.cfg.auditDir(),
 		SnapshotInterval:      n.cfg.Archive.SnapshotInterval,
 		LogCompactionBytes:    n.cfg.Cluster.SnapshotBytes,
 		Replica:               n.replica,
-		Log:                   link,
+		Log:                   transport,
 		Seal:                  n.seal,
 		Auditor:               n.store,
-		Transport:             link,
+		Transport:             transport,
 		LeaderArchiveStatus:   n.leaderArchiveStatus,
 		AuditRotateInterval:   n.cfg.Audit.ArchiveInterval,
 		RotateAudit:           n.auditLog.Rotate,
@@ -265,7 +265,7 @@ func (n *Node) newBackupService(link clusterAdapter, spool string) *backup.Servi
 	})
 }
 
-func (n *Node) newKeyManager(link clusterAdapter, scheduler *timeslice.Scheduler) (*keymanager.Manager, error) {
+func (n *Node) newKeyManager(transport clusterAdapter, scheduler *timeslice.Scheduler) (*keymanager.Manager, error) {
 	return keymanager.New(n.ctx, keymanager.Config{
 		PeerID:               n.cfg.ID,
 		DataDir:              n.cfg.DataDir,
@@ -274,7 +274,7 @@ func (n *Node) newKeyManager(link clusterAdapter, scheduler *timeslice.Scheduler
 		Keepers:              n.keepers,
 		Store:                n.store,
 		Members:              memberStatusSource{n},
-		Transport:            link,
+		Transport:            transport,
 		Scheduler:            scheduler,
 		Incarnation:          n.incarnation,
 		CheckMayUnseal:       n.checkMayUnseal,
@@ -305,7 +305,7 @@ func (n *Node) incarnation() uint64 {
 
 // newKeeperClients returns a client for each Keeper in the settings.
 func newKeeperClients(
-	cfg Config, trusted secret.TrustDomains, source *identity.Source, roster func() keeper.MemberList,
+	cfg Config, trusted secret.TrustDomains, source *identity.Source, memberList func() keeper.MemberList,
 ) (clients []*keeper.Client, err error) {
 	addresses, err := cfg.parseKeepers()
 	if err != nil {
@@ -321,7 +321,7 @@ func newKeeperClients(
 			URL:          a.url,
 			TrustDomains: domains,
 			Source:       source,
-			Members:      roster,
+			Members:      memberList,
 		})
 		if err != nil {
 			return nil, err
@@ -331,7 +331,7 @@ func newKeeperClients(
 	return clients, nil
 }
 
-func (n *Node) startCluster(ctx context.Context, links cluster.Security) error {
+func (n *Node) startCluster(ctx context.Context, security cluster.Security) error {
 	list, join, err := n.cfg.parsePeers()
 	if err != nil {
 		return err
@@ -359,7 +359,7 @@ func (n *Node) startCluster(ctx context.Context, links cluster.Security) error {
 		RemoveDead:       n.removeDeadPeer,
 		OnMembersChanged: n.queueMembershipChange,
 		FormatLevels:     func() (knows, uses uint32) { return fsm.Level, n.stateMachine.View().FormatLevel() },
-		Security:         links,
+		Security:         security,
 		StateMachine:     stateMachineAdapter{n.stateMachine},
 		Logger:           n.log.With("part", "cluster"),
 		Timing: cluster.Timing{
@@ -393,7 +393,7 @@ func (n *Node) serveAPI() error {
 	n.apiServer = n.newAPIServer(shared)
 	config := n.identitySource.ServerTLSConfig(func(id spiffeid.ID) error {
 		if !domains[id.TrustDomain().Name()] {
-			return errors.New("its trust domain is not configured here as a trust domain of Nexus peers")
+			return errors.New("the client's SPIFFE id is in a trust domain that this peer is not configured to trust")
 		}
 		return nil
 	}, "h2", "http/1.1")
@@ -436,11 +436,11 @@ func (n *Node) newAPIServer(sharedNetworks []netip.Prefix) *api.Server {
 }
 
 // Addresses returns the addresses of the API and of the metrics.
-func (n *Node) Addresses() (api, metricsCollector string) {
+func (n *Node) Addresses() (api, metricsAddress string) {
 	if n.metricsServer != nil {
-		metricsCollector = n.metricsServer.Address()
+		metricsAddress = n.metricsServer.Address()
 	}
-	return n.apiAddress, metricsCollector
+	return n.apiAddress, metricsAddress
 }
 
 // Done returns a channel that is closed when the peer cannot continue. Err returns the cause.

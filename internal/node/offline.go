@@ -163,7 +163,7 @@ func Restore(ctx context.Context, r RestoreOptions) (report backup.ArchiveReport
 
 // runWithOfflineAudit runs do, which changes the data of a peer. It records the intent before, and the
 // outcome after, in the audit log in dir. do returns the details of the outcome.
-func runWithOfflineAudit(dir, peer string, record audit.Record, do func() (string, error)) (err error) {
+func runWithOfflineAudit(dir, peer string, record audit.Record, action func() (string, error)) (err error) {
 	log, err := audit.Open(audit.Config{Dir: dir, Peer: peer, MaxFileBytes: DefaultConfig().Audit.FileBytes})
 	if err != nil {
 		return err
@@ -173,7 +173,7 @@ func runWithOfflineAudit(dir, peer string, record audit.Record, do func() (strin
 	if err := log.Append(record, true); err != nil {
 		return err
 	}
-	detail, failed := do()
+	detail, failed := action()
 	record.Phase, record.Result, record.Detail = audit.PhaseOutcome, "ok", detail
 	if failed != nil {
 		record.Decision, record.Result = audit.DecisionRefuse, "interrupted"

@@ -46,7 +46,9 @@ func (n *Node) readinessText() string {
 	return "serving"
 }
 
-func evaluateReadiness(s cluster.Status, draining, sealed, unaudited, noIdentity bool, contact time.Duration) error {
+func evaluateReadiness(
+	s cluster.Status, draining, sealed, auditFailed, noIdentity bool, maxLeaderSilence time.Duration,
+) error {
 	member := s.State == cluster.StateLeader || s.State == cluster.StateFollower
 	switch {
 	case noIdentity: // clients refuse it
@@ -59,9 +61,9 @@ func evaluateReadiness(s cluster.Status, draining, sealed, unaudited, noIdentity
 		return errors.New("not ready: draining")
 	case sealed:
 		return errors.New("not ready: sealed")
-	case unaudited:
+	case auditFailed:
 		return errors.New("not ready: audit log failed")
-	case s.State == cluster.StateFollower && (s.LastContact < 0 || s.LastContact > contact):
+	case s.State == cluster.StateFollower && (s.LastContact < 0 || s.LastContact > maxLeaderSilence):
 		return errors.New("not ready: no recent contact with the leader")
 	case s.Lag > maxReadyLag:
 		return errors.New("not ready: lagging behind the leader")
@@ -69,11 +71,11 @@ func evaluateReadiness(s cluster.Status, draining, sealed, unaudited, noIdentity
 	return nil
 }
 
-// toleranceCheckInterval is the time between two observations. cachedValueTTL is the age up to which an observation
+// failureToleranceInterval is the time between two observations. cachedValueTTL is the age up to which an observation
 // is exported, because an observation may take some seconds.
 const (
-	toleranceCheckInterval = 5 * time.Second
-	cachedValueTTL         = 30 * time.Second
+	failureToleranceInterval = 5 * time.Second
+	cachedValueTTL           = 30 * time.Second
 )
 
 // cachedValue holds the latest observation. It is safe for concurrent use.
@@ -104,7 +106,7 @@ func (n *Node) runFailureToleranceMonitor() {
 		} else {
 			n.failureTolerance.set(time.Time{}, 0)
 		}
-		if !wait.Sleep(n.ctx, toleranceCheckInterval) {
+		if !wait.Sleep(n.ctx, failureToleranceInterval) {
 			return
 		}
 	}

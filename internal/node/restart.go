@@ -56,8 +56,8 @@ const minUptimeForSelfRestart = time.Minute
 // ShouldSelfRestart reports whether a program should restart itself after err instead of ending.
 // ran is its running time. Only a lack of progress in Raft is a reason, and only after
 // minUptimeForSelfRestart.
-func ShouldSelfRestart(err error, ran time.Duration) bool {
-	return errors.Is(err, cluster.ErrNoProgress) && ran >= minUptimeForSelfRestart
+func ShouldSelfRestart(err error, uptime time.Duration) bool {
+	return errors.Is(err, cluster.ErrNoProgress) && uptime >= minUptimeForSelfRestart
 }
 
 // Restart replaces this process by a new run of the program, with the same arguments and

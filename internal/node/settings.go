@@ -223,8 +223,8 @@ var Settings = settings.Table[Config]{
 }
 
 // loadConfig reads and checks the configuration.
-func loadConfig(line *cli.Context) (Config, error) {
-	config, err := Settings.Load(line)
+func loadConfig(cliContext *cli.Context) (Config, error) {
+	config, err := Settings.Load(cliContext)
 	if err != nil {
 		return config, err
 	}

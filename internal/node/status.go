@@ -100,7 +100,7 @@ func (n *Node) Status(ctx context.Context) types.Status {
 	}
 	wg.Wait()
 	out.Alarms = append(out.Alarms, lost...)
-	backup.AddDrillStatus(view, &out)
+	backup.AddRestoreDrillStatus(view, &out)
 	out.Alarms = append(out.Alarms, keymanager.RecoveryAlarm(st)...)
 	for i := range out.Peers {
 		if a, ok := view.AuditAnchor(out.Peers[i].ID); ok {
@@ -298,7 +298,7 @@ func (n *Node) memberIDs() (ids []string) {
 	return ids
 }
 
-func (s memberStatusSource) Roster() keeper.MemberList {
+func (s memberStatusSource) MemberList() keeper.MemberList {
 	status := s.node.cluster.Status()
 	if !status.Formed || status.CommitIndex == 0 {
 		return keeper.MemberList{}

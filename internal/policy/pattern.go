@@ -29,12 +29,12 @@ type matcher struct {
 
 // compilePattern checks p and prepares it for matching. Matching takes time linear in the length of
 // the name, for every pattern. Go's regexp package guarantees that.
-func compilePattern(subject string, p secret.Pattern) (matcher, error) {
+func compilePattern(fieldName string, p secret.Pattern) (matcher, error) {
 	if p.Text == "" || len(p.Text) > MaxPatternBytes {
-		return matcher{}, secret.Invalid(subject, "a pattern must be 1 to 500 bytes long")
+		return matcher{}, secret.Invalid(fieldName, "a pattern must be 1 to 500 bytes long")
 	}
 	if !secret.IsPrintable(p.Text) {
-		return matcher{}, secret.Invalid(subject, "a pattern must contain only printable characters")
+		return matcher{}, secret.Invalid(fieldName, "a pattern must contain only printable characters")
 	}
 	switch p.Kind {
 	case secret.Exact:
@@ -43,50 +43,50 @@ func compilePattern(subject string, p secret.Pattern) (matcher, error) {
 	case secret.Prefix:
 		text := strings.TrimSuffix(p.Text, "/")
 		if text == "" {
-			return matcher{}, secret.Invalid(subject, "a prefix of \"/\" matches nothing")
+			return matcher{}, secret.Invalid(fieldName, "a prefix of \"/\" matches nothing")
 		}
 		return matcher{text, func(s string) bool {
 			return strings.HasPrefix(s, text) && (len(s) == len(text) || s[len(text)] == '/')
 		}}, nil
 	case secret.Glob:
 		literal, _, _ := strings.Cut(p.Text, "*")
-		return newRegexpMatcher(subject, globToRegexp(p.Text), literal)
+		return newRegexpMatcher(fieldName, globToRegexp(p.Text), literal)
 	case secret.Regexp:
 		expression := p.Text
 		// Check the expression alone first. "a)|(b" is invalid, but valid between the parentheses
 		// added below, where it would escape the anchors.
-		if _, err := parseRegexp(subject, expression); err != nil {
+		if _, err := parseRegexp(fieldName, expression); err != nil {
 			return matcher{}, err
 		}
 		if !isAnchored(expression) {
 			expression = "^(" + expression + ")$"
 		}
-		return newRegexpMatcher(subject, expression, literalPrefix(expression))
+		return newRegexpMatcher(fieldName, expression, literalPrefix(expression))
 	}
-	return matcher{}, secret.Invalid(subject, "a pattern's kind must be one of exact, prefix, glob, regexp")
+	return matcher{}, secret.Invalid(fieldName, "a pattern's kind must be one of exact, prefix, glob, regexp")
 }
 
-func newRegexpMatcher(subject, expression, literal string) (matcher, error) {
+func newRegexpMatcher(fieldName, expression, literal string) (matcher, error) {
 	re, err := regexp.Compile(expression)
 	if err != nil {
-		return matcher{}, secret.Invalid(subject, "the pattern is not a valid regular expression")
+		return matcher{}, secret.Invalid(fieldName, "the pattern is not a valid regular expression")
 	}
 	return matcher{literal, re.MatchString}, nil
 }
 
 // parseRegexp does not return the parser's errors, because they contain the pattern, and patterns are
 // secret.
-func parseRegexp(subject, expression string) (*syntax.Regexp, error) {
+func parseRegexp(fieldName, expression string) (*syntax.Regexp, error) {
 	parsed, err := syntax.Parse(expression, syntax.Perl)
 	if err != nil {
-		return nil, secret.Invalid(subject, "the pattern is not a valid regular expression")
+		return nil, secret.Invalid(fieldName, "the pattern is not a valid regular expression")
 	}
 	return parsed, nil
 }
 
-// patternSteps returns the size of a pattern when compiled, without compiling it. Exact texts and
+// patternComplexity returns the size of a pattern when compiled, without compiling it. Exact texts and
 // prefixes need no expression, and cost nothing.
-func patternSteps(subject string, p secret.Pattern) (int, error) {
+func patternComplexity(fieldName string, p secret.Pattern) (int, error) {
 	expression := p.Text
 	switch {
 	case len(p.Text) > MaxPatternBytes, p.Kind != secret.Glob && p.Kind != secret.Regexp: // compile refuses wrong ones
@@ -94,32 +94,32 @@ func patternSteps(subject string, p secret.Pattern) (int, error) {
 	case p.Kind == secret.Glob:
 		expression = globToRegexp(p.Text)
 	}
-	parsed, err := parseRegexp(subject, expression)
+	parsed, err := parseRegexp(fieldName, expression)
 	if err != nil {
 		return 0, err
 	}
-	return regexpSteps(parsed), nil
+	return regexpComplexity(parsed), nil
 }
 
-// classBoundsPerStep is the number of bounds of a class's ranges that take as much memory as a step.
-const classBoundsPerStep = 16
+// charClassBoundsPerStep is the number of bounds of a class's ranges that take as much memory as a step.
+const charClassBoundsPerStep = 16
 
-// regexpSteps estimates the size of a compiled expression. It counts about one step for each
+// regexpComplexity estimates the size of a compiled expression. It counts about one step for each
 // character, class and choice, times its repetitions. It stops counting above MaxPatternSteps.
-func regexpSteps(re *syntax.Regexp) int {
+func regexpComplexity(re *syntax.Regexp) int {
 	n := 1
 	switch re.Op {
 	case syntax.OpLiteral:
 		n = len(re.Rune)
 	case syntax.OpCharClass: // a copy at each repetition, and \pL has 1300 bounds
-		n += len(re.Rune) / classBoundsPerStep
+		n += len(re.Rune) / charClassBoundsPerStep
 	case syntax.OpCapture:
 		n = 2 // one at each edge
 	case syntax.OpRepeat:
 		n = 0
 	}
 	for _, sub := range re.Sub {
-		n = min(n+regexpSteps(sub), MaxPatternSteps+1)
+		n = min(n+regexpComplexity(sub), MaxPatternSteps+1)
 	}
 	if re.Op == syntax.OpRepeat {
 		n *= max(re.Min, re.Max, 1)
@@ -217,22 +217,22 @@ var (
 // both sides. SPIKE itself matches substrings, so an unanchored pattern grants more than it
 // seems to. ParseSpikePattern refuses such a pattern with ReasonUnanchored, rather than silently anchor
 // it.
-func ParseSpikePattern(subject, text string, spiffe bool) (secret.Pattern, error) {
+func ParseSpikePattern(fieldName, text string, isSPIFFEID bool) (secret.Pattern, error) {
 	alphabet := spikePathAlphabet
-	if spiffe {
+	if isSPIFFEID {
 		alphabet = spikeSPIFFEIDAlphabet
 	}
 	if len(text) > MaxPatternBytes || !alphabet.MatchString(text) {
-		return secret.Pattern{}, secret.Invalid(subject,
+		return secret.Pattern{}, secret.Invalid(fieldName,
 			"the pattern is empty, too long or holds characters that SPIKE does not allow")
 	}
-	if _, err := parseRegexp(subject, text); err != nil {
+	if _, err := parseRegexp(fieldName, text); err != nil {
 		return secret.Pattern{}, err
 	}
 	if !isAnchored(text) {
 		return secret.Pattern{}, &secret.Error{
 			Code:    secret.CodeInvalid,
-			Subject: subject,
+			Subject: fieldName,
 			Message: "the pattern is not anchored: begin each alternative with ^ and end it with $",
 			Reason:  ReasonUnanchored,
 		}

@@ -26,11 +26,11 @@ type Compiled struct {
 // that is larger than MaxPatternSteps, and one that cannot match as meant. The peer that a writer asks calls it.
 // All others take the policy as it was accepted, because two releases of Go may count differently.
 func Validate(p secret.Policy) (size int, err error) {
-	spiffe, err := patternSteps("SPIFFE id pattern", p.SPIFFEID)
+	spiffe, err := patternComplexity("SPIFFE id pattern", p.SPIFFEID)
 	if err != nil {
 		return 0, err
 	}
-	path, err := patternSteps("path pattern", p.Path)
+	path, err := patternComplexity("path pattern", p.Path)
 	if err != nil {
 		return 0, err
 	}

@@ -23,10 +23,10 @@ func (c *Compiled) checkPatternsCanMatch() error {
 	matchesSystem := slices.ContainsFunc(secret.SystemPaths, matches)
 	mentionsSystem := strings.Contains(strings.ReplaceAll(c.Path.Text, `\`, ""), "spike/system")
 	switch {
-	case !canMatch(c.SPIFFEID, spiffeIDGrammar):
+	case !canMatchValidName(c.SPIFFEID, spiffeIDGrammar):
 		return secret.Invalid(ofID, "the pattern matches no SPIFFE id; an id is spiffe://DOMAIN/PATH, "+
 			"with a domain in lower case and no slash at the end")
-	case !canMatch(c.Path, pathGrammar):
+	case !canMatchValidName(c.Path, pathGrammar):
 		return secret.Invalid(ofPath, "the pattern matches no path; a path has no slash at its start or end, "+
 			`and no segment that is empty, "." or ".."`)
 	case c.hasReservedPrefix() && !matchesSystem:
@@ -39,25 +39,25 @@ func (c *Compiled) checkPatternsCanMatch() error {
 }
 
 // checkSyntaxFitsKind refuses a pattern with the syntax of another kind, which it would match literally.
-func checkSyntaxFitsKind(subject string, p secret.Pattern) error {
+func checkSyntaxFitsKind(fieldName string, p secret.Pattern) error {
 	switch {
 	case p.Kind == secret.Regexp:
 	case strings.TrimSpace(p.Text) != p.Text:
-		return secret.Invalid(subject, "the pattern begins or ends with a space; remove that, or use the kind regexp")
+		return secret.Invalid(fieldName, "the pattern begins or ends with a space; remove that, or use the kind regexp")
 	case strings.HasPrefix(p.Text, "^"):
-		return secret.Invalid(subject, "the pattern looks like a regular expression; use the kind regexp")
+		return secret.Invalid(fieldName, "the pattern looks like a regular expression; use the kind regexp")
 	case p.Kind != secret.Glob && strings.Contains(p.Text, "*"):
-		return secret.Invalid(subject,
+		return secret.Invalid(fieldName,
 			"* is not a wildcard in exact and prefix patterns; leave it out, or use the kind glob")
 	case p.Kind == secret.Glob && strings.ContainsAny(p.Text, "?[]{}"):
-		return secret.Invalid(subject, "the only wildcards of a glob are * and **; use the kind regexp")
+		return secret.Invalid(fieldName, "the only wildcards of a glob are * and **; use the kind regexp")
 	}
 	return nil
 }
 
 // A grammar is a finite automaton for valid names. It returns the state after r, or rejected. Names begin in
 // state 0, and may end in the state stateInSegment.
-type nameAutomaton func(state int, r rune) int
+type nameGrammar func(state int, r rune) int
 
 // States of the grammars. The states from 0 to len(scheme) count the bytes of a SPIFFE id's scheme.
 const (
@@ -106,9 +106,9 @@ func spiffeIDGrammar(state int, r rune) int {
 	return stateRejected
 }
 
-// canMatch reports whether p, which compiles, matches any name that g accepts. It searches the product of
+// canMatchValidName reports whether p, which compiles, matches any name that g accepts. It searches the product of
 // the two automata. It takes word boundaries as met, so in doubt it reports true.
-func canMatch(p secret.Pattern, g nameAutomaton) bool {
+func canMatchValidName(p secret.Pattern, grammar nameGrammar) bool {
 	parsed, err := syntax.Parse(FormatSpikePattern(p), syntax.Perl)
 	if err != nil {
 		return true
@@ -118,9 +118,9 @@ func canMatch(p secret.Pattern, g nameAutomaton) bool {
 		return true
 	}
 	type position struct {
-		programCounter uint32
-		automatonState int
-		isEnded        bool // "$" was passed
+		programCounter  uint32
+		automatonState  int
+		passedEndAnchor bool // "$" was passed
 	}
 	seen := map[position]bool{}
 	var search func(position) bool
@@ -130,25 +130,26 @@ func canMatch(p secret.Pattern, g nameAutomaton) bool {
 		}
 		seen[at] = true
 		inst := &program.Inst[at.programCounter]
-		next := position{inst.Out, at.automatonState, at.isEnded}
+		next := position{inst.Out, at.automatonState, at.passedEndAnchor}
 		switch inst.Op {
 		case syntax.InstMatch:
 			return at.automatonState == stateInSegment
 		case syntax.InstFail:
 			return false
 		case syntax.InstAlt, syntax.InstAltMatch:
-			return search(next) || search(position{inst.Arg, at.automatonState, at.isEnded})
+			return search(next) || search(position{inst.Arg, at.automatonState, at.passedEndAnchor})
 		case syntax.InstCapture, syntax.InstNop:
 			return search(next)
 		case syntax.InstEmptyWidth:
 			anchor := syntax.EmptyOp(inst.Arg)
-			next.isEnded = at.isEnded || anchor&syntax.EmptyEndText != 0
+			next.passedEndAnchor = at.passedEndAnchor || anchor&syntax.EmptyEndText != 0
 			return (anchor&syntax.EmptyBeginText == 0 || at.automatonState == 0) && search(next)
 		}
 		consumes := func(r rune) bool {
-			return inst.MatchRune(r) && search(position{inst.Out, g(at.automatonState, r), false})
+			return inst.MatchRune(r) && search(position{inst.Out, grammar(at.automatonState, r), false})
 		}
-		return !at.isEnded && (strings.ContainsFunc(sampleRunes, consumes) || slices.ContainsFunc(inst.Rune, consumes))
+		return !at.passedEndAnchor &&
+			(strings.ContainsFunc(sampleRunes, consumes) || slices.ContainsFunc(inst.Rune, consumes))
 	}
 	return search(position{programCounter: uint32(program.Start)})
 }

@@ -47,7 +47,7 @@ func (k Keys) Decrypt(kind Kind, token fsm.Token, version uint64, sealed []byte)
 }
 
 func (k Keys) Token(kind Kind, name string) (fsm.Token, []byte, error) {
-	token, id, err := k.Seal.Token(string(kind), name)
+	token, id, err := k.Seal.LookupToken(string(kind), name)
 	return token, id, TranslateSealError(err)
 }
 

@@ -52,6 +52,8 @@ func EpochsToProto(epochs []seal.Epoch) (list []*fsmpb.Epoch) {
 	return list
 }
 
-// SealBasis makes the state machine refuse a command if an operator sealed or unsealed the cluster
+// SealPrecondition makes the state machine refuse a command if an operator sealed or unsealed the cluster
 // since the given generation.
-func SealBasis(generation uint64) *fsmpb.Basis { return &fsmpb.Basis{SealGeneration: &generation} }
+func SealPrecondition(generation uint64) *fsmpb.Basis {
+	return &fsmpb.Basis{SealGeneration: &generation}
+}

@@ -26,7 +26,7 @@ func (s *Store) AuthorizeAdminRead(r Request, a AdminOp) error {
 
 // RunAdminOp runs do, which changes the cluster. It records the intent first and the outcome
 // afterwards. do may add details of the outcome to a.Detail.
-func (s *Store) RunAdminOp(r Request, a *AdminOp, do func() error) error {
+func (s *Store) RunAdminOp(r Request, a *AdminOp, action func() error) error {
 	err := s.authorizeAdminOp(r, *a, audit.PhaseIntent)
 	if !isAudited(err) || !slices.Contains(a.Roles, r.Caller.Role) {
 		return err
@@ -35,7 +35,7 @@ func (s *Store) RunAdminOp(r Request, a *AdminOp, do func() error) error {
 		err = r.checkNotPaused()
 	}
 	if err == nil {
-		err = do()
+		err = action()
 	}
 	return s.auditOutcome(r, audit.Record{Op: a.Op, Decision: audit.DecisionAllow, Detail: a.Detail}, err)
 }
@@ -58,13 +58,13 @@ func (s *Store) authorizeAdminOp(r Request, a AdminOp, phase string) error {
 
 // RunSystemOp runs act, which this peer does without a request, and records it. The reason, by,
 // is a setting or an earlier request. id is the request id in the audit log.
-func (s *Store) RunSystemOp(id, op, by, detail string, act func() error) error {
-	r := Request{ID: id, Caller: s.cfg.SelfIdentity}
+func (s *Store) RunSystemOp(requestID, op, triggeredBy, detail string, action func() error) error {
+	r := Request{ID: requestID, Caller: s.cfg.SelfIdentity}
 	a := audit.Record{
 		Op:        op,
 		Phase:     audit.PhaseIntent,
 		Decision:  audit.DecisionAllow,
-		GrantedBy: by,
+		GrantedBy: triggeredBy,
 		Detail:    detail,
 		Index:     s.Index(),
 	}
@@ -73,7 +73,7 @@ func (s *Store) RunSystemOp(id, op, by, detail string, act func() error) error {
 		return err
 	}
 	if err == nil {
-		err = act()
+		err = action()
 	}
 	return s.auditOutcome(r, a, err)
 }

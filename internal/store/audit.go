@@ -96,29 +96,29 @@ func accessDeniedError() *secret.Error {
 
 // rejectBeforeAuthorization records that an operation could not be decided, and returns why. The caller may have no
 // right to it.
-func (s *Store) rejectBeforeAuthorization(r Request, op, object string, why error) error {
+func (s *Store) rejectBeforeAuthorization(r Request, op, object string, cause error) error {
 	if err := s.auditDenial(r, audit.Record{
 		Op:       op,
 		Path:     object,
 		Decision: audit.DecisionRefuse,
-		Result:   string(secret.CodeOf(why)),
+		Result:   string(secret.CodeOf(cause)),
 	}); err != nil {
 		return err
 	}
-	return why
+	return cause
 }
 
 // rejectAfterAuthorization records that the request of an allowed caller is invalid, and returns why.
-func (s *Store) rejectAfterAuthorization(r Request, op, object string, why error) error {
+func (s *Store) rejectAfterAuthorization(r Request, op, object string, cause error) error {
 	a := audit.Record{
 		Op:       op,
 		Phase:    audit.PhaseDecision,
 		Path:     object,
 		Decision: audit.DecisionRefuse,
-		Result:   string(secret.CodeOf(why)),
+		Result:   string(secret.CodeOf(cause)),
 	}
 	if err := s.writeAudit(r, a, false); err != nil {
 		return err
 	}
-	return why
+	return cause
 }

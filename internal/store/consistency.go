@@ -28,9 +28,9 @@ const (
 // (8), and a MAC over these fields (32). It needs no term: within one incarnation, a committed
 // index always means the same entry.
 const (
-	indexTokenFormat = 1
-	tokenBodySize    = 1 + 16 + 8 + 8
-	indexTokenSize   = tokenBodySize + 32
+	indexTokenFormat   = 1
+	indexTokenBodySize = 1 + 16 + 8 + 8
+	indexTokenSize     = indexTokenBodySize + 32
 )
 
 // indexWaitTimeout is the longest wait for this peer to reach the index of a token.
@@ -50,10 +50,10 @@ func (s *Store) IndexToken(index uint64) string {
 	b := make([]byte, 0, indexTokenSize)
 	b = append(append(b, indexTokenFormat), id...)
 	b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, incarnation), index)
-	if len(b) != tokenBodySize {
+	if len(b) != indexTokenBodySize {
 		return ""
 	}
-	mac, err := s.tokenMAC(b)
+	mac, err := s.indexTokenMAC(b)
 	if err != nil {
 		return ""
 	}
@@ -71,32 +71,32 @@ func (s *Store) clusterIdentity(p *readState) (id []byte, incarnation uint64) {
 	return id, incarnation
 }
 
-func (s *Store) tokenMAC(body []byte) ([]byte, error) {
+func (s *Store) indexTokenMAC(body []byte) ([]byte, error) {
 	return s.cfg.Keys.Fingerprint([]byte("index token"), body)
 }
 
 // parseIndexToken returns the index of a token that this cluster made in its current incarnation.
 func (s *Store) parseIndexToken(p *readState, token string) (index uint64, err error) {
 	if len(token) != base64.RawURLEncoding.EncodedLen(indexTokenSize) {
-		return 0, foreignTokenError()
+		return 0, foreignIndexTokenError()
 	}
 	b, err := base64.RawURLEncoding.Strict().DecodeString(token)
 	if err != nil || len(b) != indexTokenSize { // the decoder skips line breaks
-		return 0, foreignTokenError()
+		return 0, foreignIndexTokenError()
 	}
-	mac, err := s.tokenMAC(b[:tokenBodySize])
+	mac, err := s.indexTokenMAC(b[:indexTokenBodySize])
 	if err != nil {
 		return 0, err
 	}
 	id, incarnation := s.clusterIdentity(p)
-	if !hmac.Equal(mac, b[tokenBodySize:]) || b[0] != indexTokenFormat || string(b[1:17]) != string(id) ||
+	if !hmac.Equal(mac, b[indexTokenBodySize:]) || b[0] != indexTokenFormat || string(b[1:17]) != string(id) ||
 		binary.BigEndian.Uint64(b[17:]) != incarnation {
-		return 0, foreignTokenError()
+		return 0, foreignIndexTokenError()
 	}
 	return binary.BigEndian.Uint64(b[25:]), nil
 }
 
-func foreignTokenError() error {
+func foreignIndexTokenError() error {
 	return secret.Errorf(secret.CodeForeignToken,
 		"the index token is from another cluster, or from before a recovery; read again without it")
 }
@@ -127,7 +127,7 @@ func (s *Store) stateForRead(ctx context.Context, r Request) (p *readState, fres
 	}
 	if !p.view.Settings().IndexReads {
 		e := secret.Invalid("Spike-Consistency",
-			"this cluster does not allow reads of level index; its setting index_reads is off")
+			"this cluster does not allow reads at the consistency level index; its setting index_reads is off")
 		e.Reason = "index_reads_off"
 		return nil, false, e
 	}

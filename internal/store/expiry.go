@@ -25,13 +25,13 @@ import (
 // expiryEntry is a live version with a time of deletion.
 type expiryEntry struct {
 	expiresAt int64 // Unix nanoseconds
-	token     fsm.Token
+	pathToken fsm.Token
 	version   uint64
 }
 
 func newExpiryIndex() *btree.BTreeG[expiryEntry] {
 	return btree.NewBTreeGOptions(func(a, b expiryEntry) bool {
-		return cmp.Or(cmp.Compare(a.expiresAt, b.expiresAt), bytes.Compare(a.token[:], b.token[:]),
+		return cmp.Or(cmp.Compare(a.expiresAt, b.expiresAt), bytes.Compare(a.pathToken[:], b.pathToken[:]),
 			cmp.Compare(a.version, b.version)) < 0
 	}, btree.Options{NoLocks: true})
 }
@@ -47,11 +47,11 @@ func expiryEntries(record *fsmpb.Secret) (list []expiryEntry) {
 }
 
 // updateExpiries follows one change of a secret.
-func (o *statePublisher) updateExpiries(old, now *fsmpb.Secret) {
+func (o *statePublisher) updateExpiries(old, updated *fsmpb.Secret) {
 	for _, e := range expiryEntries(old) {
 		o.nextReadState.expiries.Delete(e)
 	}
-	for _, e := range expiryEntries(now) {
+	for _, e := range expiryEntries(updated) {
 		o.nextReadState.expiries.Set(e)
 	}
 }
@@ -70,9 +70,9 @@ func (s *Store) expiryTime(ctx context.Context, seconds uint64) (int64, error) {
 }
 
 // RunExpiry deletes versions whose time has come, while this peer leads. It returns when ctx ends.
-func (s *Store) RunExpiry(ctx context.Context, leads func() bool) {
+func (s *Store) RunExpiry(ctx context.Context, isLeader func() bool) {
 	for wait.Sleep(ctx, time.Second) {
-		for more := true; more && leads(); {
+		for more := true; more && isLeader(); {
 			due := s.expiredVersions()
 			if more = len(due) > 0; !more {
 				break
@@ -93,10 +93,10 @@ func (s *Store) expiredVersions() map[fsm.Token][]uint64 {
 	}
 	due, count := map[fsm.Token][]uint64{}, 0
 	p.expiries.Scan(func(e expiryEntry) bool {
-		if e.expiresAt > now || count == maxVersionsPerRequest || len(due) == MaxOperations && due[e.token] == nil {
+		if e.expiresAt > now || count == maxVersionsPerRequest || len(due) == MaxOperations && due[e.pathToken] == nil {
 			return false
 		}
-		due[e.token] = append(due[e.token], e.version)
+		due[e.pathToken] = append(due[e.pathToken], e.version)
 		count++
 		return true
 	})
@@ -117,7 +117,7 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 	var id [12]byte
 	rand.Read(id[:])
 	r := Request{ID: hex.EncodeToString(id[:]), Caller: s.cfg.SelfIdentity}
-	c := writeOp{auditOp: "secret.expire", needsFreshView: true, fingerprint: fingerprintOf()}
+	c := writeOp{auditOp: "secret.expire", needsLinearizableRead: true, fingerprint: fingerprintOf()}
 	var tokens []fsm.Token
 	for token := range due {
 		tokens = append(tokens, token)

@@ -66,7 +66,7 @@ func FillFeed(n, path int) (kept, bytes int, whole bool) {
 // Indexes returns the content of the indexes of names and expiries, for comparisons.
 func Indexes(s *Store) []any {
 	p := s.currentReadState.Load()
-	return []any{p.sortedPaths.Items(), p.expiries.Items(), p.damagedCount}
+	return []any{p.sortedPaths.Items(), p.expiries.Items(), p.damagedRecordCount}
 }
 
 // NewRefusalLimiter returns a function that takes one refusal from a new budget.

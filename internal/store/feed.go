@@ -128,7 +128,7 @@ type watchWaiter struct {
 
 // addWaiter adds a waiter that has seen every change up to p. If something has changed since p, it
 // adds none and returns ok as false. The caller must then look again.
-func (s *Store) addWaiter(sc watchScope, may func(secret.Path) bool, p *readState) (w *watchWaiter, ok bool) {
+func (s *Store) addWaiter(scope watchScope, maySee func(secret.Path) bool, p *readState) (w *watchWaiter, ok bool) {
 	g := &s.watchers
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -140,21 +140,21 @@ func (s *Store) addWaiter(sc watchScope, may func(secret.Path) bool, p *readStat
 		return nil, false
 	}
 	for _, e := range now.eventFeed.eventsAfter(p.view.Index()) {
-		if sc.covers(e.Path) && may(e.Path) {
+		if scope.covers(e.Path) && maySee(e.Path) {
 			return nil, false
 		}
 	}
-	w = &watchWaiter{watchScope: sc, maySee: may, woken: make(chan struct{}), seenIndex: now.view.Index()}
+	w = &watchWaiter{watchScope: scope, maySee: maySee, woken: make(chan struct{}), seenIndex: now.view.Index()}
 	if g.waitersByScope == nil {
 		g.waitersByScope, g.prefixLengths = map[watchScope]map[*watchWaiter]struct{}{}, map[int]int{}
 	}
-	if g.waitersByScope[sc] == nil {
-		g.waitersByScope[sc] = map[*watchWaiter]struct{}{}
-		if sc.isPrefix {
-			g.prefixLengths[len(sc.pathOrPrefix)]++
+	if g.waitersByScope[scope] == nil {
+		g.waitersByScope[scope] = map[*watchWaiter]struct{}{}
+		if scope.isPrefix {
+			g.prefixLengths[len(scope.pathOrPrefix)]++
 		}
 	}
-	g.waitersByScope[sc][w] = struct{}{}
+	g.waitersByScope[scope][w] = struct{}{}
 	return w, true
 }
 

@@ -17,8 +17,8 @@ const (
 	MaxListLimit     = 10_000
 )
 
-// namesPerStep is the largest number of names in one step of a long list.
-const namesPerStep = 1000
+// namesPerTimeSlice is the largest number of names in one step of a long list.
+const namesPerTimeSlice = 1000
 
 // ListQuery selects the names that begin with Prefix and follow After, in the order of their bytes.
 type ListQuery struct {
@@ -148,22 +148,22 @@ func (q ListQuery) validate() error {
 //
 // The first step runs at once, and is enough for most lists. Later steps share time slices with
 // other long requests: see package timeslice.
-func (n *NameIterator) Next(ctx context.Context, use func(names []string)) (more bool, err error) {
+func (n *NameIterator) Next(ctx context.Context, handleNames func(names []string)) (more bool, err error) {
 	ctx, cancel := n.store.withTimeout(ctx)
 	defer cancel()
 	step := func() {
 		// One name more than may be returned tells whether others follow.
-		n.buf = n.walker.next(n.buf[:0], min(namesPerStep, n.remainingNames+1))
+		n.buf = n.walker.next(n.buf[:0], min(namesPerTimeSlice, n.remainingNames+1))
 		if len(n.buf) > n.remainingNames {
 			n.buf, n.HasMore = n.buf[:n.remainingNames], true
 		}
 		n.remainingNames -= len(n.buf)
 		if len(n.buf) > 0 {
-			use(n.buf)
+			handleNames(n.buf)
 		}
 	}
 	if n.buf == nil {
-		n.buf = make([]string, 0, min(namesPerStep, n.remainingNames+1))
+		n.buf = make([]string, 0, min(namesPerTimeSlice, n.remainingNames+1))
 		step()
 	} else if err := n.store.RunTimeSlice(ctx, n.request, step); err != nil {
 		return false, err

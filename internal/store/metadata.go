@@ -37,11 +37,11 @@ type VersionInfo struct {
 
 // Limits of custom metadata.
 const (
-	maxCustomKeys       = 64
-	maxCustomKeyBytes   = 128
-	maxCustomValueBytes = 512
+	maxCustomMetadataKeys = 64
+	maxCustomKeyBytes     = 128
+	maxCustomValueBytes   = 512
 	// bytes of the metadata as JSON; 1 KiB is left for encryption
-	maxCustomBytes = fsm.MaxCustomMetadataBytes - 1<<10
+	maxCustomMetadataBytes = fsm.MaxCustomMetadataBytes - 1<<10
 )
 
 // GetMetadata returns the metadata of a secret. In the SPIKE protocol, it returns CodeNotFound in the same
@@ -115,12 +115,12 @@ type MetadataChange struct {
 
 // PutMetadata changes the settings and the custom metadata of a secret, which need not have a value yet.
 // It changes no version. DeleteAfter holds for versions that are written or undeleted afterwards.
-func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want MetadataChange) (WriteResult, error) {
+func (s *Store) PutMetadata(ctx context.Context, r Request, path string, change MetadataChange) (WriteResult, error) {
 	var token fsm.Token
 	var keyID []byte
 	result, err := s.executeWrite(ctx, r, writeOp{
-		auditOp:        "secret.metadata.put",
-		needsFreshView: true,
+		auditOp:               "secret.metadata.put",
+		needsLinearizableRead: true,
 		accessChecks: []accessCheck{
 			{
 				auditOp:    "secret.metadata.put",
@@ -130,13 +130,13 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want Me
 			},
 		},
 		fingerprint: func() ([][]byte, error) {
-			request, err := json.Marshal(want)
+			request, err := json.Marshal(change)
 			return [][]byte{[]byte(path), request}, err
 		},
 		validate: func() error {
 			err := validateWritablePath(path)
 			if err == nil {
-				err = want.validate()
+				err = change.validate()
 			}
 			if err == nil {
 				token, keyID, err = s.cfg.Keys.Token(replica.KindValue, path)
@@ -145,7 +145,7 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want Me
 		},
 		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			record, _ := p.view.Secret(token)
-			o, err := s.buildConfigureOp(record, want)
+			o, err := s.buildConfigureOp(record, change)
 			if err != nil {
 				return nil, err
 			}
@@ -171,37 +171,37 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want Me
 
 // buildConfigureOp returns an operation with the settings of a secret after a change. record is nil for a new
 // secret. The custom metadata is not encrypted yet.
-func (s *Store) buildConfigureOp(record *fsmpb.Secret, want MetadataChange) (*fsmpb.Operation, error) {
+func (s *Store) buildConfigureOp(record *fsmpb.Secret, change MetadataChange) (*fsmpb.Operation, error) {
 	o := &fsmpb.Operation{
 		MaxVersions: record.GetMaxVersions(),
 		CasRequired: record.GetCasRequired(),
 		DeleteAfter: record.GetDeleteAfter(),
 	}
-	if want.MaxVersions != nil {
-		o.MaxVersions = *want.MaxVersions
+	if change.MaxVersions != nil {
+		o.MaxVersions = *change.MaxVersions
 	}
-	if want.CASRequired != nil {
-		o.CasRequired = *want.CASRequired
+	if change.CASRequired != nil {
+		o.CasRequired = *change.CASRequired
 	}
-	if want.DeleteAfter != nil {
-		o.DeleteAfter = uint64(*want.DeleteAfter / time.Second)
+	if change.DeleteAfter != nil {
+		o.DeleteAfter = uint64(*change.DeleteAfter / time.Second)
 	}
 	custom, err := s.decryptCustomMetadata(record)
 	if err != nil {
 		return nil, err
 	}
-	for key, value := range want.Custom {
+	for key, value := range change.Custom {
 		if delete(custom, key); value != nil {
 			custom[key] = *value
 		}
 	}
-	if len(custom) > maxCustomKeys {
+	if len(custom) > maxCustomMetadataKeys {
 		return nil, secret.Invalid("custom", "the metadata of a secret must have at most 64 keys")
 	}
 	if len(custom) > 0 {
 		o.Custom, err = secret.EncodeJSON(custom)
 	}
-	if len(o.Custom) > maxCustomBytes {
+	if len(o.Custom) > maxCustomMetadataBytes {
 		return nil, &secret.Error{
 			Code:    secret.CodeTooLarge,
 			Subject: "custom",

@@ -27,7 +27,7 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 			request, err := json.Marshal(p)
 			return [][]byte{[]byte(p.Name), request}, err
 		},
-		needsFreshView: true, // the creation time comes from the view
+		needsLinearizableRead: true, // the creation time comes from the view
 		validate: func() error {
 			var err error
 			if steps, err = policy.Validate(p); err != nil {
@@ -148,7 +148,9 @@ const maxSubjectBytes = 2048
 
 // EffectivePermissions returns what an identity may do with a path. Every caller may ask about itself. Only a caller
 // that may read policies may ask about others.
-func (s *Store) EffectivePermissions(ctx context.Context, r Request, who secret.Caller, path string) ([]Grant, error) {
+func (s *Store) EffectivePermissions(
+	ctx context.Context, r Request, subject secret.Caller, path string,
+) ([]Grant, error) {
 	const op = "policy.check"
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
@@ -166,13 +168,13 @@ func (s *Store) EffectivePermissions(ctx context.Context, r Request, who secret.
 		GrantedBy: reads.GrantedBy,
 		Index:     p.view.Index(),
 	}
-	if who.ID != r.Caller.ID {
-		a.Detail = "subject " + strings.ToValidUTF8(who.ID[:min(len(who.ID), maxSubjectBytes)], "")
+	if subject.ID != r.Caller.ID {
+		a.Detail = "subject " + strings.ToValidUTF8(subject.ID[:min(len(subject.ID), maxSubjectBytes)], "")
 	}
 	switch {
 	case reads.Allowed:
 		err = s.writeAudit(r, a, false)
-	case who.ID == r.Caller.ID: // this needs no right, so it must not fill the log
+	case subject.ID == r.Caller.ID: // this needs no right, so it must not fill the log
 		err = s.auditDenial(r, a)
 	default:
 		a.Decision = audit.DecisionDeny
@@ -186,7 +188,7 @@ func (s *Store) EffectivePermissions(ctx context.Context, r Request, who secret.
 	}
 	var rights []Grant
 	for _, want := range []secret.Permission{secret.Read, secret.Write, secret.List, secret.Execute, secret.Super} {
-		d := p.policies.Decide(who, want, pathForAuthorization(path))
+		d := p.policies.Decide(subject, want, pathForAuthorization(path))
 		if !d.Allowed {
 			continue
 		}
@@ -198,11 +200,11 @@ func (s *Store) EffectivePermissions(ctx context.Context, r Request, who secret.
 	return rights, nil
 }
 
-func policyRevision(at *readState, now *fsmpb.Current, token fsm.Token) uint64 {
-	if now != nil {
-		return now.PolicyBodyRevision
+func policyRevision(state *readState, conflictState *fsmpb.Current, token fsm.Token) uint64 {
+	if conflictState != nil {
+		return conflictState.PolicyBodyRevision
 	}
-	if record, ok := at.view.Policy(token); ok {
+	if record, ok := state.view.Policy(token); ok {
 		return record.Revision
 	}
 	return 0

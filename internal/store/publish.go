@@ -18,13 +18,13 @@ import (
 
 // readState is everything that readers can see at one index. It never changes.
 type readState struct {
-	view            *fsm.View
-	sortedPaths     *btree.BTreeG[pathEntry] // decrypted names, sorted
-	expiries        *btree.BTreeG[expiryEntry]
-	policies        *policy.Set
-	quotaIDByPrefix map[string]uint64 // prefix → id; never changes
-	eventFeed       eventFeed
-	damagedCount    int // see DamagedRecords
+	view               *fsm.View
+	sortedPaths        *btree.BTreeG[pathEntry] // decrypted names, sorted
+	expiries           *btree.BTreeG[expiryEntry]
+	policies           *policy.Set
+	quotaIDByPrefix    map[string]uint64 // prefix → id; never changes
+	eventFeed          eventFeed
+	damagedRecordCount int // see DamagedRecords
 }
 
 type pathEntry struct {
@@ -34,8 +34,8 @@ type pathEntry struct {
 
 func lessByPath(a, b pathEntry) bool { return a.path < b.path }
 
-// lookupToken returns the token of the secret at path, without computing it.
-func (p *readState) lookupToken(path string) (fsm.Token, bool) {
+// lookupPathToken returns the token of the secret at path, without computing it.
+func (p *readState) lookupPathToken(path string) (fsm.Token, bool) {
 	n, ok := p.sortedPaths.Get(pathEntry{path: secret.Path(path)})
 	return n.token, ok
 }
@@ -103,7 +103,7 @@ func (s *Store) Close() {
 // DamagedRecords returns how many current records this peer cannot decrypt.
 func (s *Store) DamagedRecords() int {
 	if p := s.currentReadState.Load(); p != nil {
-		return p.damagedCount
+		return p.damagedRecordCount
 	}
 	return 0
 }
@@ -142,7 +142,7 @@ func (o *statePublisher) Changed(d fsm.Delta) {
 func (o *statePublisher) snapshot() *readState {
 	p := o.nextReadState
 	p.sortedPaths, p.expiries = o.nextReadState.sortedPaths.Copy(), o.nextReadState.expiries.Copy()
-	p.damagedCount = len(o.damagedRecords) + len(p.view.Quotas()) - len(p.quotaIDByPrefix)
+	p.damagedRecordCount = len(o.damagedRecords) + len(p.view.Quotas()) - len(p.quotaIDByPrefix)
 	return &p
 }
 

@@ -61,7 +61,7 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 		accessChecks: []accessCheck{
 			{auditOp: "quota.put", objectName: q.Prefix, path: secret.SystemPolicies, permission: secret.Write},
 		},
-		needsFreshView: true,
+		needsLinearizableRead: true,
 		fingerprint: fingerprintOf(q.Prefix, strconv.FormatUint(q.MaxBytes, 10),
 			strconv.FormatUint(q.MaxSecrets, 10)),
 		validate: func() (err error) {
@@ -113,9 +113,9 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 }
 
 // RunQuotaAssignment calls AssignQuotas each second while this peer leads. It returns when ctx ends.
-func (s *Store) RunQuotaAssignment(ctx context.Context, leads func() bool) {
+func (s *Store) RunQuotaAssignment(ctx context.Context, isLeader func() bool) {
 	for wait.Sleep(ctx, time.Second) {
-		if s.Sealed() || !leads() {
+		if s.Sealed() || !isLeader() {
 			continue
 		}
 		if err := s.AssignQuotas(ctx); err != nil {
@@ -139,7 +139,7 @@ func (s *Store) AssignQuotas(ctx context.Context) error {
 		return nil
 	}
 	for prefix, id := range p.quotaIDByPrefix {
-		uncounted, err := s.findUnassignedSecrets(ctx, p, prefix, id)
+		uncounted, err := s.findSecretsNeedingQuota(ctx, p, prefix, id)
 		if err != nil {
 			return err
 		}
@@ -163,9 +163,9 @@ func (s *Store) AssignQuotas(ctx context.Context) error {
 	return nil
 }
 
-// findUnassignedSecrets returns the tokens of the secrets below a prefix that do not count to its quota. It looks
+// findSecretsNeedingQuota returns the tokens of the secrets below a prefix that do not count to its quota. It looks
 // at many secrets in time slices, alternating with other long requests.
-func (s *Store) findUnassignedSecrets(
+func (s *Store) findSecretsNeedingQuota(
 	ctx context.Context, p *readState, prefix string, id uint64,
 ) (tokens [][]byte, err error) {
 	from := secret.Path(prefix)
@@ -197,8 +197,8 @@ func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (Writ
 		accessChecks: []accessCheck{
 			{auditOp: "quota.delete", objectName: prefix, path: secret.SystemPolicies, permission: secret.Write},
 		},
-		needsFreshView: true,
-		fingerprint:    fingerprintOf(prefix),
+		needsLinearizableRead: true,
+		fingerprint:           fingerprintOf(prefix),
 		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			if _, ok := p.quotaIDByPrefix[prefix]; !ok {
 				return nil, secret.Errorf(secret.CodeNotFound, "there is no quota for this path")

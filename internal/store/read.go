@@ -34,17 +34,17 @@ func (s *Store) authorizeRead(
 	ctx context.Context,
 	r Request,
 	op, object string,
-	on secret.Path,
-	want secret.Permission,
-	look func(*readState) error,
+	policyPath secret.Path,
+	permission secret.Permission,
+	read func(*readState) error,
 ) (*readState, error) {
 	p, fresh, err := s.stateForRead(ctx, r)
 	for {
 		if err != nil {
 			return nil, s.rejectBeforeAuthorization(r, op, object, err)
 		}
-		d := p.policies.Decide(r.Caller, want, on)
-		if !fresh && (!d.Allowed || look != nil && secret.CodeOf(look(p)) == secret.CodeNotFound) {
+		d := p.policies.Decide(r.Caller, permission, policyPath)
+		if !fresh && (!d.Allowed || read != nil && secret.CodeOf(read(p)) == secret.CodeNotFound) {
 			fresh = true
 			p, err = s.linearizableState(ctx)
 			continue
@@ -105,7 +105,7 @@ func (s *Store) findSecret(p *readState, path string) (*fsmpb.Secret, error) {
 	if s.cfg.Keys.IsSealed() {
 		return nil, sealedError()
 	}
-	token, ok := p.lookupToken(path)
+	token, ok := p.lookupPathToken(path)
 	if !ok { // there is no such secret, or its name is damaged
 		var err error
 		if token, _, err = s.cfg.Keys.Token(replica.KindValue, path); err != nil {

@@ -115,9 +115,9 @@ func finalCopy(err *secret.Error) error {
 	return &final
 }
 
-// markFinal returns err as settled. It is for errors that depend on the request alone, so that
+// markErrorFinal returns err as settled. It is for errors that depend on the request alone, so that
 // every peer refuses every attempt.
-func markFinal(err error) error {
+func markErrorFinal(err error) error {
 	var refused *secret.Error
 	if errors.As(err, &refused) {
 		return finalCopy(refused)

@@ -59,9 +59,9 @@ type TransactionResult struct {
 // PutSecret writes the next version of a secret. If expect is not nil and the newest version is not
 // *expect (0: no version yet), it returns CodeConflict.
 func (s *Store) PutSecret(
-	ctx context.Context, r Request, path string, values secret.Values, expect *secret.Version,
+	ctx context.Context, r Request, path string, values secret.Values, expectedVersion *secret.Version,
 ) (WriteResult, error) {
-	return s.writeSecret(ctx, r, Op{Kind: OpPut, Path: path, Values: values, ExpectedVersion: expect})
+	return s.writeSecret(ctx, r, Op{Kind: OpPut, Path: path, Values: values, ExpectedVersion: expectedVersion})
 }
 
 // DeleteVersions soft-deletes versions. An empty list or version 0 means the current version.
@@ -100,9 +100,9 @@ func (s *Store) PurgeSecret(ctx context.Context, r Request, path string) (WriteR
 // operation carry its number.
 func (s *Store) Transact(ctx context.Context, r Request, ops []Op) (TransactionResult, error) {
 	const name = "secret.transact"
-	t := &transaction{store: s, ops: ops, isExplicit: true}
+	t := &transaction{store: s, ops: ops, isClientTransaction: true}
 	if err := t.checkLimits(); err != nil {
-		return TransactionResult{}, s.rejectBeforeAuthorization(r, name, "", markFinal(err))
+		return TransactionResult{}, s.rejectBeforeAuthorization(r, name, "", markErrorFinal(err))
 	}
 	return t.run(ctx, r, name)
 }

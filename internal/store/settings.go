@@ -85,18 +85,18 @@ func settingsFromProto(pb *fsmpb.Settings, index uint64) Settings {
 
 // PutSettings changes settings. Only superusers may, and no policy can grant it. Concurrent
 // changes of different settings all take effect.
-func (s *Store) PutSettings(ctx context.Context, r Request, want SettingsChange) (Settings, error) {
-	body, err := json.Marshal(want)
+func (s *Store) PutSettings(ctx context.Context, r Request, change SettingsChange) (Settings, error) {
+	body, err := json.Marshal(change)
 	if err != nil {
 		return Settings{}, err
 	}
 	var made *fsmpb.Settings
 	result, err := s.executeWrite(ctx, r, writeOp{
-		auditOp: "settings.put", fingerprint: fingerprintOf(string(body)), needsFreshView: true,
+		auditOp: "settings.put", fingerprint: fingerprintOf(string(body)), needsLinearizableRead: true,
 		accessChecks: []accessCheck{
-			{auditOp: "settings.put", requiredRole: secret.RoleSuperuser, auditDetail: want.auditDetail()},
+			{auditOp: "settings.put", requiredRole: secret.RoleSuperuser, auditDetail: change.auditDetail()},
 		},
-		validate: func() error { return want.validate() },
+		validate: func() error { return change.validate() },
 		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			old := p.view.Settings()
 			made = &fsmpb.Settings{
@@ -107,12 +107,12 @@ func (s *Store) PutSettings(ctx context.Context, r Request, want SettingsChange)
 				IndexReads:       old.IndexReads,
 				WindowEntries:    old.WindowEntries,
 				WindowBytes:      old.WindowBytes,
-				Archive:          want.mergeArchiveSettings(old.Archive),
+				Archive:          change.mergeArchiveSettings(old.Archive),
 			}
-			setIfNotNil(&made.MaxVersions, want.MaxVersions)
-			setIfNotNil(&made.StateLimitBytes, want.StateLimitBytes)
-			setIfNotNil(&made.WireRecovery, want.SpikeRecovery)
-			setIfNotNil(&made.IndexReads, want.IndexReads)
+			setIfNotNil(&made.MaxVersions, change.MaxVersions)
+			setIfNotNil(&made.StateLimitBytes, change.StateLimitBytes)
+			setIfNotNil(&made.WireRecovery, change.SpikeRecovery)
+			setIfNotNil(&made.IndexReads, change.IndexReads)
 			return &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{
 				ExpectedRevision: p.view.SettingsRevision(), Settings: made,
 			}}}, nil
@@ -176,9 +176,9 @@ func describeIfSet[T any](name string, value *T) []string {
 	return []string{fmt.Sprintf("%s=%v", name, *value)}
 }
 
-func setIfNotNil[T any](at *T, to *T) {
-	if to != nil {
-		*at = *to
+func setIfNotNil[T any](dst *T, src *T) {
+	if src != nil {
+		*dst = *src
 	}
 }
 
@@ -193,12 +193,12 @@ func (c SettingsChange) validate() error {
 	}
 	for _, seconds := range []*uint64{c.ArchiveSnapshotSeconds, c.ArchiveDrillSeconds} {
 		if seconds != nil && *seconds > fsm.MaxScheduleSeconds {
-			return secret.Invalid("archive", "snapshot and drill intervals must be at most ten years")
+			return secret.Invalid("archive", "snapshot and restore drill intervals must be at most ten years")
 		}
 	}
 	for _, count := range []*uint32{c.KeepHourly, c.KeepDaily, c.KeepWeekly, c.KeepMonthly, c.KeepMinimum} {
 		if count != nil && *count > fsm.MaxRetention {
-			return secret.Invalid("retention", "at most 100000 snapshots of a kind are kept")
+			return secret.Invalid("retention", "each snapshot retention count must be at most 100000")
 		}
 	}
 	return nil

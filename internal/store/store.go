@@ -208,16 +208,16 @@ type WriteID struct {
 
 // writeIDForLog returns the id that the client sent, or a random one, and the write id that the log gets for
 // it. That one is bound to the caller, so that the ids of two callers never collide.
-func (s *Store) writeIDForLog(r Request, published uint64) (sent [16]byte, id *fsmpb.WriteID) {
-	sent, index := r.WriteID.ID, r.WriteID.Index
-	if sent == ([16]byte{}) {
-		rand.Read(sent[:])
+func (s *Store) writeIDForLog(r Request, stateIndex uint64) (clientWriteID [16]byte, id *fsmpb.WriteID) {
+	clientWriteID, index := r.WriteID.ID, r.WriteID.Index
+	if clientWriteID == ([16]byte{}) {
+		rand.Read(clientWriteID[:])
 	}
-	if index == 0 || index > published {
-		index = published // an older index is always safe
+	if index == 0 || index > stateIndex {
+		index = stateIndex // an older index is always safe
 	}
-	sum := hashWithDomain("write id", []byte(r.Caller.ID), sent[:])
-	return sent, &fsmpb.WriteID{Id: sum[:16], Index: index}
+	sum := hashWithDomain("write id", []byte(r.Caller.ID), clientWriteID[:])
+	return clientWriteID, &fsmpb.WriteID{Id: sum[:16], Index: index}
 }
 
 // localState returns the newest read state of this peer, without asking another peer.

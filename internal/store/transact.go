@@ -16,12 +16,12 @@ type transaction struct {
 	store               *Store
 	skipDeletedVersions bool // see Request.SkipDeletedVersions
 	ops                 []Op
-	// isExplicit is set if the caller gave a list of operations. Errors then carry the operation's
+	// isClientTransaction is set if the caller gave a list of operations. Errors then carry the operation's
 	// number, and the total size of the values is limited.
-	isExplicit bool
-	plaintexts [][]byte // encoded values of the puts
-	pathTokens []fsm.Token
-	keyIDs     [][]byte
+	isClientTransaction bool
+	plaintexts          [][]byte // encoded values of the puts
+	pathTokens          []fsm.Token
+	keyIDs              [][]byte
 }
 
 var operationKinds = map[OpKind]fsmpb.Operation_Kind{
@@ -36,7 +36,7 @@ var operationKinds = map[OpKind]fsmpb.Operation_Kind{
 func (t *transaction) run(ctx context.Context, r Request, name string) (TransactionResult, error) {
 	defer t.wipe()
 	t.skipDeletedVersions = r.SkipDeletedVersions
-	c := writeOp{auditOp: name, isTransaction: t.isExplicit, fingerprint: t.encodeValues, validate: t.validate}
+	c := writeOp{auditOp: name, isTransaction: t.isClientTransaction, fingerprint: t.encodeValues, validate: t.validate}
 	c.buildCommand = func(p *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
 		return t.buildCommand(ctx, p, now)
 	}
@@ -101,10 +101,10 @@ func (t *transaction) encodeValues() (fingerprint [][]byte, err error) {
 	for i, o := range t.ops {
 		if o.Kind == OpPut {
 			if t.plaintexts[i], err = o.Values.Plaintext(); err != nil {
-				return nil, markFinal(t.wrapOpError(i, err))
+				return nil, markErrorFinal(t.wrapOpError(i, err))
 			}
-			if size += len(t.plaintexts[i]); t.isExplicit && size > MaxTransactionBytes {
-				return nil, markFinal(transactionTooLargeError(
+			if size += len(t.plaintexts[i]); t.isClientTransaction && size > MaxTransactionBytes {
+				return nil, markErrorFinal(transactionTooLargeError(
 					"the values of a transaction must not exceed 1 MiB in total"))
 			}
 		}
@@ -138,7 +138,7 @@ func (t *transaction) validate() error {
 		case named[o.Path]:
 			err = secret.Invalid("path", "a path may appear only once in a transaction")
 		case o.Kind != OpPut && o.Values != nil:
-			err = secret.Invalid("values", "only a put has values")
+			err = secret.Invalid("values", "only a put operation may have values")
 		case len(o.Versions) > maxVersionsPerRequest:
 			err = secret.Invalid("versions", "at most 1000 versions can be specified")
 		case o.Kind == OpDestroy && len(o.Versions) == 0:
@@ -158,13 +158,15 @@ func (t *transaction) validate() error {
 	return nil
 }
 
-func (t *transaction) buildCommand(ctx context.Context, p *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
+func (t *transaction) buildCommand(
+	ctx context.Context, state *readState, conflictState *fsmpb.Current,
+) (*fsmpb.Command, error) {
 	tx := &fsmpb.Transaction{Operations: make([]*fsmpb.Operation, len(t.ops))}
 	for i := range t.ops {
-		at := secretStateAt(p, t.pathTokens[i], t.keyIDs[i])
-		at.quotaID = p.quotaIDFor(t.ops[i].Path)
-		if now != nil && i < len(now.Secrets) {
-			c := now.Secrets[i]
+		at := secretStateAt(state, t.pathTokens[i], t.keyIDs[i])
+		at.quotaID = state.quotaIDFor(t.ops[i].Path)
+		if conflictState != nil && i < len(conflictState.Secrets) {
+			c := conflictState.Secrets[i]
 			at.revision, at.nextVersion, at.casRequired, at.deleteAfter = c.Revision, c.NextVersion, c.CasRequired,
 				c.DeleteAfter
 		}
@@ -178,24 +180,28 @@ func (t *transaction) buildCommand(ctx context.Context, p *readState, now *fsmpb
 }
 
 // buildOperation returns operation i, for the secret at.
-func (t *transaction) buildOperation(ctx context.Context, i int, at secretState) (*fsmpb.Operation, error) {
+func (t *transaction) buildOperation(ctx context.Context, i int, current secretState) (*fsmpb.Operation, error) {
 	o := t.ops[i]
-	if err := at.checkExpectedVersion(o.ExpectedVersion); err != nil {
+	if err := current.checkExpectedVersion(o.ExpectedVersion); err != nil {
 		return nil, err
 	}
-	operation := &fsmpb.Operation{Kind: operationKinds[o.Kind], Token: at.token[:], ExpectedRevision: at.revision}
+	operation := &fsmpb.Operation{
+		Kind:             operationKinds[o.Kind],
+		Token:            current.pathToken[:],
+		ExpectedRevision: current.revision,
+	}
 	var err error
 	if o.Kind != OpPut {
-		if at.revision == 0 {
+		if current.revision == 0 {
 			return nil, secretNotFoundError()
 		}
-		operation.Versions = t.resolveVersions(o, at)
+		operation.Versions = t.resolveVersions(o, current)
 		if o.Kind == opUndelete {
-			operation.Expires, err = t.store.expiryTime(ctx, at.deleteAfter)
+			operation.Expires, err = t.store.expiryTime(ctx, current.deleteAfter)
 		}
 		return operation, err
 	}
-	if at.casRequired && o.ExpectedVersion == nil {
+	if current.casRequired && o.ExpectedVersion == nil {
 		return nil, &secret.Error{
 			Code:    secret.CodeInvalid,
 			Subject: "expectedVersion",
@@ -203,25 +209,25 @@ func (t *transaction) buildOperation(ctx context.Context, i int, at secretState)
 			Message: "this secret requires check-and-set: specify its current version with the write",
 		}
 	}
-	operation.Version, operation.Quota = at.nextVersion, at.quotaID
-	if operation.Expires, err = t.store.expiryTime(ctx, at.deleteAfter); err != nil {
+	operation.Version, operation.Quota = current.nextVersion, current.quotaID
+	if operation.Expires, err = t.store.expiryTime(ctx, current.deleteAfter); err != nil {
 		return nil, err
 	}
-	if operation.Value, err = t.store.cfg.Keys.Encrypt(replica.KindValue, at.token, at.nextVersion,
+	if operation.Value, err = t.store.cfg.Keys.Encrypt(replica.KindValue, current.pathToken, current.nextVersion,
 		t.plaintexts[i]); err != nil {
 		return nil, err
 	}
-	if at.revision == 0 {
-		operation.PathKeyId = at.keyID
-		operation.Name, err = t.store.cfg.Keys.Encrypt(replica.KindName, at.token, 0, []byte(o.Path))
+	if current.revision == 0 {
+		operation.PathKeyId = current.keyID
+		operation.Name, err = t.store.cfg.Keys.Encrypt(replica.KindName, current.pathToken, 0, []byte(o.Path))
 	}
 	return operation, err
 }
 
 // resolveVersions returns the versions that an operation names. The state machine has SPIKE's rules for those
 // that it leaves open. Everywhere else they are the newest version.
-func (t *transaction) resolveVersions(o Op, at secretState) (numbers []uint64) {
-	newest := at.nextVersion - 1
+func (t *transaction) resolveVersions(o Op, current secretState) (numbers []uint64) {
+	newest := current.nextVersion - 1
 	for _, v := range o.Versions {
 		if v == 0 && !t.skipDeletedVersions {
 			v = secret.Version(newest)
@@ -236,7 +242,7 @@ func (t *transaction) resolveVersions(o Op, at secretState) (numbers []uint64) {
 
 // wrapOpError returns an error about operation i. It carries the number if the caller gave a list.
 func (t *transaction) wrapOpError(i int, err error) error {
-	if !t.isExplicit {
+	if !t.isClientTransaction {
 		return err
 	}
 	return WithOpIndex(i+1, err)
@@ -272,7 +278,7 @@ func validateWritablePath(path string) error {
 // secretState is the state of a secret that a change is decided on. It comes from the view or from a
 // rejection.
 type secretState struct {
-	token       fsm.Token
+	pathToken   fsm.Token
 	keyID       []byte
 	revision    uint64 // 0: the secret does not exist
 	nextVersion uint64 // number of the next version
@@ -283,7 +289,7 @@ type secretState struct {
 
 // secretStateAt returns the state of a secret in p.
 func secretStateAt(p *readState, token fsm.Token, keyID []byte) secretState {
-	t := secretState{token: token, keyID: keyID, nextVersion: 1}
+	t := secretState{pathToken: token, keyID: keyID, nextVersion: 1}
 	if record, ok := p.view.Secret(token); ok {
 		t.revision, t.nextVersion, t.casRequired, t.deleteAfter = record.Revision, fsm.NextVersion(record),
 			record.CasRequired, record.DeleteAfter

@@ -15,13 +15,13 @@ import (
 // Bounds of one call of Watch. A batch ends with the entry that reaches a bound, because the
 // events of an entry are never split.
 const (
-	MaxWatchWait   = 20 * time.Second
-	maxBatchEvents = 1000
-	maxBatchBytes  = 256 << 10
+	MaxWatchWait        = 20 * time.Second
+	maxWatchBatchEvents = 1000
+	maxWatchBatchBytes  = 256 << 10
 )
 
-// eventsPerStep is the number of events that a watch decides on without waiting for a time slice.
-const eventsPerStep = 16
+// eventsPerTimeSlice is the number of events that a watch decides on without waiting for a time slice.
+const eventsPerTimeSlice = 16
 
 // WatchQuery selects the changes of one secret (Path), or of all secrets whose paths begin with
 // Prefix. An empty Prefix selects all.
@@ -94,7 +94,7 @@ func (s *Store) Watch(ctx context.Context, r Request, q WatchQuery) (WatchBatch,
 		if cursor == 0 {
 			cursor = p.view.Index()
 		}
-		batch, err := s.collectBatch(ctx, r, p, sc, cursor, sees)
+		batch, err := s.collectWatchBatch(ctx, r, p, sc, cursor, sees)
 		if ctx.Err() != nil {
 			return WatchBatch{}, watchCanceledError(ctx)
 		}
@@ -104,7 +104,7 @@ func (s *Store) Watch(ctx context.Context, r Request, q WatchQuery) (WatchBatch,
 		if len(batch.Events) > 0 || last || batch.Index < p.view.Index() {
 			_, batch.Incarnation = s.clusterIdentity(p)
 			r.setResponseIndex(batch.Index)
-			if err := s.auditBatch(r, sc, by, batch, p); err != nil {
+			if err := s.auditWatchBatch(r, sc, by, batch, p); err != nil {
 				return WatchBatch{}, err
 			}
 			return batch, nil
@@ -141,7 +141,9 @@ func watchCanceledError(ctx context.Context) error {
 
 // authorizeWatch authorizes a watch. by is "" for a denial. sees reports whether the watch may show the
 // changes of a path. may is quick, and false only if sees is.
-func (p *readState) authorizeWatch(caller secret.Caller, q WatchQuery) (by string, may, sees func(secret.Path) bool) {
+func (p *readState) authorizeWatch(
+	caller secret.Caller, q WatchQuery,
+) (grantedBy string, maySee, canSee func(secret.Path) bool) {
 	all := func(secret.Path) bool { return true }
 	if q.Path != "" {
 		return p.policies.Decide(caller, secret.Read, pathForAuthorization(q.Path)).GrantedBy, all, all
@@ -195,21 +197,21 @@ func (s *Store) validateWatch(p *readState, q WatchQuery, cursor uint64) error {
 	return err
 }
 
-// collectBatch returns the changes in sc after an index that sees reports. It decides on many changes in
+// collectWatchBatch returns the changes in sc after an index that sees reports. It decides on many changes in
 // time slices. If that takes too long, the batch ends where it has come to.
-func (s *Store) collectBatch(
-	ctx context.Context, r Request, p *readState, sc watchScope, after uint64, sees func(secret.Path) bool,
+func (s *Store) collectWatchBatch(
+	ctx context.Context, r Request, p *readState, scope watchScope, afterIndex uint64, canSee func(secret.Path) bool,
 ) (WatchBatch, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	b, size, rest := WatchBatch{Index: p.view.Index()}, 0, p.eventFeed.eventsAfter(after)
+	b, size, rest := WatchBatch{Index: p.view.Index()}, 0, p.eventFeed.eventsAfter(afterIndex)
 	look := func() (more bool) {
-		for _, e := range rest[:min(len(rest), eventsPerStep)] {
+		for _, e := range rest[:min(len(rest), eventsPerTimeSlice)] {
 			if n := len(b.Events); n > 0 && e.Index > b.Events[n-1].Index &&
-				(n >= maxBatchEvents || size >= maxBatchBytes) {
+				(n >= maxWatchBatchEvents || size >= maxWatchBatchBytes) {
 				return false
 			}
-			if sc.covers(e.Path) && sees(e.Path) {
+			if scope.covers(e.Path) && canSee(e.Path) {
 				b.Events = append(b.Events, e)
 				size += e.size()
 			}
@@ -218,7 +220,7 @@ func (s *Store) collectBatch(
 		return len(rest) > 0
 	}
 	if look() {
-		if err := s.cfg.Scheduler.RunInSlices(ctx, r.Caller.ID, look); err != nil && rest[0].Index == after+1 {
+		if err := s.cfg.Scheduler.RunInSlices(ctx, r.Caller.ID, look); err != nil && rest[0].Index == afterIndex+1 {
 			return WatchBatch{}, err // not even one entry
 		}
 		if s.Sealed() {
@@ -232,10 +234,10 @@ func (s *Store) collectBatch(
 	return b, nil
 }
 
-// auditBatch records a batch. For an empty one, it records "no events" once. It repeats that
+// auditWatchBatch records a batch. For an empty one, it records "no events" once. It repeats that
 // record after idleWatchAuditInterval, or when the policies have changed.
-func (s *Store) auditBatch(r Request, sc watchScope, by string, b WatchBatch, p *readState) error {
-	detail, empty := "no events", idleWatchKey{r.Caller.ID, sc, p.view.PolicyRevision()}
+func (s *Store) auditWatchBatch(r Request, scope watchScope, grantedBy string, b WatchBatch, p *readState) error {
+	detail, empty := "no events", idleWatchKey{r.Caller.ID, scope, p.view.PolicyRevision()}
 	if n := len(b.Events); n > 0 {
 		detail = fmt.Sprintf("%d events of indexes %d to %d", n, b.Events[0].Index, b.Events[n-1].Index)
 	} else if s.idleWatches.wasAuditedRecently(empty, s.cfg.Now()) {
@@ -244,9 +246,9 @@ func (s *Store) auditBatch(r Request, sc watchScope, by string, b WatchBatch, p 
 	err := s.writeAudit(r, audit.Record{
 		Op:        "secret.watch",
 		Phase:     audit.PhaseDecision,
-		Path:      sc.pathOrPrefix,
+		Path:      scope.pathOrPrefix,
 		Decision:  audit.DecisionAllow,
-		GrantedBy: by,
+		GrantedBy: grantedBy,
 		Index:     p.view.Index(),
 		Detail:    detail,
 	}, false)

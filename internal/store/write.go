@@ -49,14 +49,14 @@ type writeOp struct {
 	fingerprint func() ([][]byte, error)
 	// isTransaction is set if the caller gave a list of acts. An error about one act then has its number.
 	isTransaction bool
-	// needsFreshView is set if build needs a new view after a rejection, because the rejection does not
+	// needsLinearizableRead is set if build needs a new view after a rejection, because the rejection does not
 	// carry enough.
-	needsFreshView bool
+	needsLinearizableRead bool
 	// validate checks the request, after the caller is known to be allowed.
 	validate func() error
 	// buildCommand makes the command on p. If now is not nil, it has newer values than p for the objects
 	// of the command. A *secret.Error from build is a negative answer.
-	buildCommand func(p *readState, now *fsmpb.Current) (*fsmpb.Command, error)
+	buildCommand func(state *readState, conflictState *fsmpb.Current) (*fsmpb.Command, error)
 }
 
 // fingerprintOf returns a fingerprint of the given parts.
@@ -124,7 +124,7 @@ func (w *writeAttempt) lockAndRun(ctx context.Context) (*fsmpb.Result, error) {
 	if w.state, err = s.localState(); err != nil { // newer than the view before the wait
 		return nil, err
 	}
-	w.isFresh = false
+	w.isStateLinearizable = false
 	if err := w.checkIdempotencyIndex(ctx); err != nil {
 		return nil, err
 	}
@@ -201,20 +201,20 @@ func (w *writeAttempt) checkIdempotencyIndex(ctx context.Context) error {
 
 // writeAttempt is one run of a change.
 type writeAttempt struct {
-	store         *Store
-	req           Request
-	op            writeOp
-	writeID       *fsmpb.WriteID
-	clientWriteID [16]byte // id that the client sent, or a random one; id has only its hash
-	state         *readState
-	isFresh       bool           // p was taken after a read-index round
-	conflictState *fsmpb.Current // values newer than p, from a rejection
+	store               *Store
+	req                 Request
+	op                  writeOp
+	writeID             *fsmpb.WriteID
+	clientWriteID       [16]byte // id that the client sent, or a random one; id has only its hash
+	state               *readState
+	isStateLinearizable bool           // p was taken after a read-index round
+	conflictState       *fsmpb.Current // values newer than p, from a rejection
 	// roles or policies that allowed each act, when the caller was last allowed all; nil before
-	grantedBy       []string
-	deniedCheck     int  // index of the act that the caller was denied
-	auditedIntents  int  // number of acts whose intent is in the audit log
-	outcomesAudited bool // their outcomes are in the audit log
-	mayHaveApplied  bool // an attempt may have taken effect
+	grantedBy          []string
+	deniedCheckIndex   int  // index of the act that the caller was denied
+	auditedIntentCount int  // number of acts whose intent is in the audit log
+	outcomesAudited    bool // their outcomes are in the audit log
+	mayHaveApplied     bool // an attempt may have taken effect
 }
 
 func (w *writeAttempt) run(ctx context.Context) (*fsmpb.Result, error) {
@@ -232,7 +232,7 @@ func (w *writeAttempt) run(ctx context.Context) (*fsmpb.Result, error) {
 			return result, w.auditSuccess(result)
 		case fsmpb.Code_CONFLICT:
 			w.conflictState = result.Current
-			if w.op.needsFreshView {
+			if w.op.needsLinearizableRead {
 				if err := w.refreshState(ctx); err != nil {
 					return nil, err
 				}
@@ -287,7 +287,8 @@ func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error)
 		}
 		command, err := w.op.buildCommand(w.state, w.conflictState)
 		var negative *secret.Error
-		if errors.As(err, &negative) && negative.Code != secret.CodeSealed && !w.isFresh && w.conflictState == nil {
+		if errors.As(err, &negative) && negative.Code != secret.CodeSealed && !w.isStateLinearizable &&
+			w.conflictState == nil {
 			if err := w.refreshState(ctx); err != nil {
 				return nil, err
 			}
@@ -328,10 +329,10 @@ func (w *writeAttempt) authorize(ctx context.Context) ([]string, error) {
 			}
 			by = append(by, why)
 		}
-		switch w.deniedCheck = len(by); {
+		switch w.deniedCheckIndex = len(by); {
 		case len(by) == len(w.op.accessChecks):
 			return by, nil
-		case w.isFresh:
+		case w.isStateLinearizable:
 			return nil, errDenied
 		}
 		if err := w.refreshState(ctx); err != nil {
@@ -343,10 +344,11 @@ func (w *writeAttempt) authorize(ctx context.Context) ([]string, error) {
 // auditIntent records the intent of each act, once. All records are in one chain, so the fsync of the
 // last makes all of them durable.
 func (w *writeAttempt) auditIntent() error {
-	for w.auditedIntents < len(w.op.accessChecks) {
-		err := w.store.writeAudit(w.req, w.intentRecord(w.auditedIntents), w.auditedIntents == len(w.op.accessChecks)-1)
+	for w.auditedIntentCount < len(w.op.accessChecks) {
+		err := w.store.writeAudit(w.req, w.intentRecord(w.auditedIntentCount),
+			w.auditedIntentCount == len(w.op.accessChecks)-1)
 		if isAudited(err) {
-			w.auditedIntents++
+			w.auditedIntentCount++
 		}
 		if err != nil {
 			return err
@@ -377,10 +379,10 @@ func (w *writeAttempt) intentRecord(i int) audit.Record {
 // outcomes until its disk accepts them.
 func (w *writeAttempt) auditOutcomes(durable bool, record func(act int) audit.Record) (err error) {
 	w.outcomesAudited = true
-	for i, a := range w.op.accessChecks[:w.auditedIntents] {
+	for i, a := range w.op.accessChecks[:w.auditedIntentCount] {
 		r := record(i)
 		r.Op, r.Path = a.auditOp, a.objectName
-		err = cmp.Or(err, w.store.writeAudit(w.req, r, durable && i == w.auditedIntents-1))
+		err = cmp.Or(err, w.store.writeAudit(w.req, r, durable && i == w.auditedIntentCount-1))
 	}
 	return err
 }
@@ -391,7 +393,7 @@ func (w *writeAttempt) trackUnknownOutcome() {
 		return
 	}
 	var u audit.UnfinishedWrite
-	for i := range w.auditedIntents {
+	for i := range w.auditedIntentCount {
 		u.Intents = append(u.Intents, w.store.withCallerAndHashedNames(w.req, w.intentRecord(i)))
 	}
 	w.store.cfg.OutcomeTracker.Track(u)
@@ -404,7 +406,7 @@ func (w *writeAttempt) refreshState(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	w.state, w.isFresh, w.conflictState = p, true, nil
+	w.state, w.isStateLinearizable, w.conflictState = p, true, nil
 	return nil
 }
 
@@ -460,7 +462,7 @@ func (w *writeAttempt) auditFailure(err error) error {
 	switch {
 	case w.outcomesAudited:
 		return nil
-	case w.auditedIntents > 0:
+	case w.auditedIntentCount > 0:
 		r := audit.Record{Phase: audit.PhaseOutcome, Decision: decision, Result: result}
 		if decision == audit.DecisionUnknown {
 			r.Phase = audit.PhasePending
@@ -470,7 +472,7 @@ func (w *writeAttempt) auditFailure(err error) error {
 	}
 	a, at := audit.Record{Op: w.op.auditOp, Decision: decision, Result: result}, -1
 	if errors.Is(err, errDenied) {
-		a.Decision, a.Result, a.Index, at = audit.DecisionDeny, "", w.state.view.Index(), w.deniedCheck
+		a.Decision, a.Result, a.Index, at = audit.DecisionDeny, "", w.state.view.Index(), w.deniedCheckIndex
 	} else if e := (*secret.Error)(nil); errors.As(err, &e) {
 		at = e.Operation - 1
 	}
@@ -490,7 +492,7 @@ func (w *writeAttempt) auditFailure(err error) error {
 // deniedError returns errDenied in the form that the caller sees.
 func (w *writeAttempt) deniedError() *secret.Error {
 	e := accessDeniedError()
-	if w.auditedIntents > 0 {
+	if w.auditedIntentCount > 0 {
 		e.Message = "this identity may not do that any more; a policy changed during the request"
 	}
 	e.Cause = errDenied

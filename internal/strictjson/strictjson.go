@@ -57,9 +57,9 @@ func Decode(body []byte, v any, nullable ...string) error {
 	return secret.Invalid("request body", "the JSON does not have the structure that this route expects")
 }
 
-// foldName maps all names that encoding/json takes for the same field to one name. These are the
+// foldFieldName maps all names that encoding/json takes for the same field to one name. These are the
 // names that are equal under Unicode's simple folding, such as "ſ" and "s".
-func foldName(name string) string {
+func foldFieldName(name string) string {
 	return strings.Map(func(r rune) rune {
 		for {
 			next := unicode.SimpleFold(r)
@@ -71,12 +71,12 @@ func foldName(name string) string {
 	}, name)
 }
 
-// valuesField is the field with the values of a secret. The type secret.Values checks them, because
+// secretValuesField is the field with the values of a secret. The type secret.Values checks them, because
 // their keys are the caller's and not names of fields.
-var valuesField = foldName("values")
+var secretValuesField = foldFieldName("values")
 
-// customField is the field with custom metadata. Its keys are the caller's too, and null removes one.
-var customField = foldName("custom")
+// customMetadataField is the field with custom metadata. Its keys are the caller's too, and null removes one.
+var customMetadataField = foldFieldName("custom")
 
 // checkLimits checks how much a body holds, before anything is allocated for it. It reads no further
 // than the top object, and leaves invalid JSON to checkStructure.
@@ -146,7 +146,7 @@ type structureChecker struct {
 
 // checkValue reads one value. field is its folded name, or "" if it is not the value of a field.
 func (c structureChecker) checkValue(field string, allowNull bool) error {
-	if field == valuesField && c.decoder.PeekKind() != 'n' {
+	if field == secretValuesField && c.decoder.PeekKind() != 'n' {
 		return c.decoder.SkipValue()
 	}
 	token, err := c.decoder.ReadToken()
@@ -158,7 +158,7 @@ func (c structureChecker) checkValue(field string, allowNull bool) error {
 	case c.decoder.StackDepth() > maxDepth:
 		return secret.Invalid("request body", "the JSON is nested too deeply")
 	case kind == '{':
-		err = c.checkMembers(field == customField && c.decoder.StackDepth() == 2)
+		err = c.checkMembers(field == customMetadataField && c.decoder.StackDepth() == 2)
 	case kind == '[':
 		for err == nil && c.decoder.PeekKind() != ']' {
 			err = c.checkValue("", false)
@@ -183,7 +183,7 @@ func (c structureChecker) checkMembers(isMap bool) error {
 		}
 		key, field := token.String(), ""
 		if !isMap {
-			key = foldName(key)
+			key = foldFieldName(key)
 			field = key
 		}
 		if seen[key] {

@@ -25,8 +25,8 @@ type Scheduler struct{ locks KeyedMutex }
 // requests gets no more slices than one with a single request.
 //
 // The error has the code CodeOverloaded. It means that ctx ended first, or that too many wait.
-func (t *Scheduler) RunSlice(ctx context.Context, who string, step func()) error {
-	for _, key := range []string{"one " + who, "all"} {
+func (t *Scheduler) RunSlice(ctx context.Context, callerID string, step func()) error {
+	for _, key := range []string{"one " + callerID, "all"} {
 		unlock, err := t.locks.Lock(ctx, key)
 		if err == nil {
 			defer unlock()
@@ -43,11 +43,11 @@ func (t *Scheduler) RunSlice(ctx context.Context, who string, step func()) error
 
 // RunInSlices calls some until it returns false. The calls are grouped into time slices, so each of them
 // should be much shorter than a slice.
-func (t *Scheduler) RunInSlices(ctx context.Context, who string, some func() (more bool)) error {
+func (t *Scheduler) RunInSlices(ctx context.Context, callerID string, step func() (more bool)) error {
 	for more := true; more; {
-		err := t.RunSlice(ctx, who, func() {
+		err := t.RunSlice(ctx, callerID, func() {
 			for begin := time.Now(); more && time.Since(begin) < SliceDuration; {
-				more = some()
+				more = step()
 			}
 		})
 		if err != nil {
@@ -69,8 +69,8 @@ type keyLock struct {
 	refCount  int
 }
 
-// maxWaiting is the largest number of requests that hold or wait for one lock.
-const maxWaiting = 1024
+// maxWaitersPerKey is the largest number of requests that hold or wait for one lock.
+const maxWaitersPerKey = 1024
 
 // Lock waits for the lock of one key. The caller must call unlock afterwards. An error means that
 // ctx ended first, or that too many wait.
@@ -85,7 +85,7 @@ func (l *KeyedMutex) Lock(ctx context.Context, name string) (unlock func(), err 
 		mine.semaphore <- struct{}{}
 		l.byKey[name] = mine
 	}
-	if mine.refCount >= maxWaiting {
+	if mine.refCount >= maxWaitersPerKey {
 		l.mu.Unlock()
 		return nil, context.DeadlineExceeded
 	}

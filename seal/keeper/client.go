@@ -103,7 +103,7 @@ func NewClient(o ClientOptions) (*Client, error) {
 		name:           o.Name,
 		baseURL:        "https://" + u.Host,
 		memberList:     roster,
-		limiterByRoute: newRouteLimiters(clientLimit),
+		limiterByRoute: newRouteLimiters(clientRateLimit),
 		httpClient: &http.Client{
 			Transport:     transport,
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
@@ -127,22 +127,22 @@ func (c *Client) Name() string { return c.name }
 func (c *Client) Close() { c.httpClient.CloseIdleConnections() }
 
 // PlaceShare implements seal.Keeper.
-func (c *Client) PlaceShare(ctx context.Context, slot seal.ShareRef, share []byte) error {
-	body := encodePlaceRequest(slot, share, c.memberList())
+func (c *Client) PlaceShare(ctx context.Context, ref seal.ShareRef, share []byte) error {
+	body := encodePlaceRequest(ref, share, c.memberList())
 	defer locked.Wipe(body)
-	return c.post(ctx, routePlace, body, nil)
+	return c.post(ctx, routePlaceShare, body, nil)
 }
 
 // FetchShare implements seal.Keeper. The caller must wipe the share.
-func (c *Client) FetchShare(ctx context.Context, slot seal.ShareRef) ([]byte, error) {
-	body, err := json.Marshal(shareRefToJSON(slot))
+func (c *Client) FetchShare(ctx context.Context, ref seal.ShareRef) ([]byte, error) {
+	body, err := json.Marshal(shareRefToJSON(ref))
 	if err != nil {
 		return nil, fmt.Errorf("keeper: %w", err)
 	}
 	var out struct {
 		Share []byte `json:"share"`
 	}
-	if err := c.post(ctx, routeFetch, body, &out); err != nil {
+	if err := c.post(ctx, routeFetchShare, body, &out); err != nil {
 		locked.Wipe(out.Share)
 		return nil, err
 	}
@@ -154,12 +154,14 @@ func (c *Client) FetchShare(ctx context.Context, slot seal.ShareRef) ([]byte, er
 }
 
 // ActivateShare implements seal.Keeper.
-func (c *Client) ActivateShare(ctx context.Context, cluster seal.ClusterRef, set [16]byte, asOf uint64) error {
-	w := shareRefToJSON(seal.ShareRef{Cluster: cluster, Set: set})
-	w.AsOf = asOf
+func (c *Client) ActivateShare(
+	ctx context.Context, cluster seal.ClusterRef, shareSetID [16]byte, stateIndex uint64,
+) error {
+	w := shareRefToJSON(seal.ShareRef{Cluster: cluster, Set: shareSetID})
+	w.AsOf = stateIndex
 	members := c.memberList()
 	w.Members = &members
-	return c.post(ctx, routeActivate, mustJSON(w), nil)
+	return c.post(ctx, routeActivateShare, mustJSON(w), nil)
 }
 
 // ListShares implements seal.Keeper.
@@ -182,10 +184,10 @@ func (c *Client) ListShares(ctx context.Context) ([]seal.ShareRef, error) {
 }
 
 // ProveShare implements seal.Keeper.
-func (c *Client) ProveShare(ctx context.Context, slot seal.ShareRef, nonce [32]byte) (proof [32]byte, err error) {
-	w := shareRefToJSON(slot)
+func (c *Client) ProveShare(ctx context.Context, ref seal.ShareRef, nonce [32]byte) (proof [32]byte, err error) {
+	w := shareRefToJSON(ref)
 	w.Nonce = nonce[:]
-	err = c.doWithRetry(ctx, routeProve, mustJSON(w), func(answer []byte) error {
+	err = c.doWithRetry(ctx, routeProveShare, mustJSON(w), func(answer []byte) error {
 		proof, err = parseProof(answer)
 		return err
 	})
@@ -251,9 +253,11 @@ func (c *Client) waitForRateLimit(ctx context.Context, route string) error {
 // A connection outlives the SVIDs with which it was made, and both sides have usually renewed
 // theirs by then. So ask repeats a request that met an ended SVID. Each connection can cause
 // that once.
-func (c *Client) doWithRetry(ctx context.Context, route string, body []byte, take func(answer []byte) error) error {
+func (c *Client) doWithRetry(
+	ctx context.Context, route string, body []byte, handleResponse func(answer []byte) error,
+) error {
 	for try := 0; ; try++ {
-		err := c.doOnce(ctx, route, body, take)
+		err := c.doOnce(ctx, route, body, handleResponse)
 		if !errors.Is(err, identity.ErrExpired) && !errors.Is(err, errOwnSVIDExpired) {
 			return err
 		}
@@ -264,7 +268,9 @@ func (c *Client) doWithRetry(ctx context.Context, route string, body []byte, tak
 	}
 }
 
-func (c *Client) doOnce(ctx context.Context, route string, body []byte, take func(answer []byte) error) error {
+func (c *Client) doOnce(
+	ctx context.Context, route string, body []byte, handleResponse func(answer []byte) error,
+) error {
 	if err := c.waitForRateLimit(ctx, route); err != nil {
 		return err
 	}
@@ -302,7 +308,7 @@ func (c *Client) doOnce(ctx context.Context, route string, body []byte, take fun
 		_ = json.Unmarshal(answer, &e)
 		return errorFromCode(resp.StatusCode, e.Err)
 	}
-	if err := take(answer); err != nil {
+	if err := handleResponse(answer); err != nil {
 		return fmt.Errorf("%w (%s)", err, c.name)
 	}
 	return nil

@@ -29,7 +29,7 @@ func (c *canned) Close() error                                    { c.closed = t
 func (c *canned) client() *Client {
 	return &Client{
 		baseURL:        "https://k",
-		limiterByRoute: newRouteLimiters(clientLimit),
+		limiterByRoute: newRouteLimiters(clientRateLimit),
 		httpClient:     &http.Client{Transport: c},
 	}
 }
@@ -117,7 +117,7 @@ func TestClientTakesNoShareFromAFaultyAnswer(t *testing.T) {
 		{answering(strings.Replace(good, "}", `,"share":1}`, 1)), errBadResponse.Error(), 1},
 	} {
 		share, err := c.keeper.client().FetchShare(t.Context(), someSlot)
-		if wiped := watch.Wiped(); share != nil || !strings.Contains(fmt.Sprint(err), c.why) || wiped != c.wiped {
+		if wiped := watch.WipedCopies(); share != nil || !strings.Contains(fmt.Sprint(err), c.why) || wiped != c.wiped {
 			t.Errorf("%s: %v; %d copies were wiped", c.why, err, wiped)
 		}
 	}

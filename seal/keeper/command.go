@@ -69,7 +69,8 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 		log.Info("Keeper stopped on request while waiting for its SVID")
 		return nil
 	case err != nil:
-		return fmt.Errorf("this Keeper must be %s: %w", path.Join(spiffePathPrefix, cmp.Or(c.ID, "<name>")), err)
+		return fmt.Errorf("this Keeper needs an SVID with the SPIFFE ID path %s: %w",
+			path.Join(spiffePathPrefix, cmp.Or(c.ID, "<name>")), err)
 	}
 	defer source.Close()
 	if source.IsDevelopment() && !c.Development {

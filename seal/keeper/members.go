@@ -23,8 +23,8 @@ type MemberList struct {
 // maxMembers bounds a roster. No cluster has more members.
 const maxMembers = 100
 
-// maxMemberID is the largest length of the id of a peer.
-const maxMemberID = 64
+// maxMemberIDLen is the largest length of the id of a peer.
+const maxMemberIDLen = 64
 
 func (r MemberList) isValid() bool {
 	if len(r.IDs) == 0 {
@@ -36,7 +36,7 @@ func (r MemberList) isValid() bool {
 // areValidIDs reports whether ids can be the members of a cluster. The empty id is that of /spike/nexus.
 func areValidIDs(ids []string) bool {
 	return len(ids) <= maxMembers && !slices.ContainsFunc(ids, func(id string) bool {
-		return len(id) > maxMemberID || id != "" && spiffeid.ValidatePathSegment(id) != nil
+		return len(id) > maxMemberIDLen || id != "" && spiffeid.ValidatePathSegment(id) != nil
 	})
 }
 

@@ -20,26 +20,26 @@ import (
 // Routes, all with POST. The first two are SPIKE's. The protocol says "settle" for ActivateShare, and "holds" for
 // ListShares.
 const (
-	routeContribute = "/v1/store/contribute"
-	routeShard      = "/v1/store/shard"
-	routePlace      = "/v1/keeper/place"
-	routeFetch      = "/v1/keeper/fetch"
-	routeActivate   = "/v1/keeper/settle"
-	routeListShares = "/v1/keeper/holds"
-	routeProve      = "/v1/keeper/prove"
-	routeStatus     = "/v1/keeper/status"
+	routeContribute    = "/v1/store/contribute"
+	routeShard         = "/v1/store/shard"
+	routePlaceShare    = "/v1/keeper/place"
+	routeFetchShare    = "/v1/keeper/fetch"
+	routeActivateShare = "/v1/keeper/settle"
+	routeListShares    = "/v1/keeper/holds"
+	routeProveShare    = "/v1/keeper/prove"
+	routeStatus        = "/v1/keeper/status"
 )
 
 // operationNames has a name for people for each route.
 var operationNames = map[string]string{
-	routeContribute: "contribute",
-	routeShard:      "shard",
-	routePlace:      "place",
-	routeFetch:      "fetch",
-	routeActivate:   "settle",
-	routeListShares: "holds",
-	routeProve:      "prove",
-	routeStatus:     "status",
+	routeContribute:    "contribute",
+	routeShard:         "shard",
+	routePlaceShare:    "place",
+	routeFetchShare:    "fetch",
+	routeActivateShare: "settle",
+	routeListShares:    "holds",
+	routeProveShare:    "prove",
+	routeStatus:        "status",
 }
 
 const (
@@ -52,15 +52,15 @@ const (
 
 // Codes in the "err" field of an answer. The first two are SPIKE's.
 const (
-	codeBadRequest   = "api_bad_request"
-	codeUnauthorized = "access_unauthorized"
-	codeNoShare      = "keeper_no_share"
-	codeOtherSet     = "keeper_other_set"
-	codeForeign      = "keeper_foreign_cluster"
-	codeStale        = "keeper_stale"
-	codeNotMember    = "keeper_not_a_member"
-	codeThrottled    = "keeper_too_many_requests"
-	codeSVIDExpired  = "keeper_svid_ended"
+	codeBadRequest    = "api_bad_request"
+	codeUnauthorized  = "access_unauthorized"
+	codeNoShare       = "keeper_no_share"
+	codeOtherShareSet = "keeper_other_set"
+	codeOtherCluster  = "keeper_foreign_cluster"
+	codeStaleRequest  = "keeper_stale"
+	codeNotMember     = "keeper_not_a_member"
+	codeThrottled     = "keeper_too_many_requests"
+	codeSVIDExpired   = "keeper_svid_ended"
 )
 
 // errBadResponse does not wrap its cause, which could quote a share.
@@ -104,35 +104,35 @@ func (w shareRefJSON) shareRef() (s seal.ShareRef, err error) {
 
 // Exact fields of each request on our routes. All must be present, and no others.
 var (
-	placeFields    = []string{"cluster", "incarnation", "set", "index", "share", "members"}
-	fetchFields    = placeFields[:4]
-	activateFields = []string{"cluster", "incarnation", "set", "as_of", "members"}
-	proveFields    = []string{"cluster", "incarnation", "set", "index", "nonce"}
+	placeRequestFields    = []string{"cluster", "incarnation", "set", "index", "share", "members"}
+	fetchRequestFields    = placeRequestFields[:4]
+	activateRequestFields = []string{"cluster", "incarnation", "set", "as_of", "members"}
+	proveRequestFields    = []string{"cluster", "incarnation", "set", "index", "nonce"}
 )
 
 // parseShareRequest parses a request on our routes strictly. payload is the share or the nonce, if the
 // request has one. The caller wipes it.
-func parseShareRequest(body []byte, fields []string) (slot seal.ShareRef, payload []byte, err error) {
-	erase.Do(func() { slot, payload, err = parseShareRequestUnerased(body, fields) })
-	return slot, payload, err
+func parseShareRequest(body []byte, fields []string) (ref seal.ShareRef, payload []byte, err error) {
+	erase.Do(func() { ref, payload, err = parseShareRequestUnerased(body, fields) })
+	return ref, payload, err
 }
 
-func parseShareRequestUnerased(body []byte, fields []string) (slot seal.ShareRef, payload []byte, err error) {
+func parseShareRequestUnerased(body []byte, fields []string) (ref seal.ShareRef, payload []byte, err error) {
 	keys, err := checkJSONObject(body)
 	if err != nil {
-		return slot, nil, err
+		return ref, nil, err
 	}
 	slices.Sort(keys)
 	if want := slices.Sorted(slices.Values(fields)); !slices.Equal(keys, want) {
-		return slot, nil, errBadRequest
+		return ref, nil, errBadRequest
 	}
 	var w shareRefJSON
 	if err := json.Unmarshal(body, &w); err != nil {
 		locked.Wipe(w.Share)
-		return slot, nil, errBadRequest
+		return ref, nil, errBadRequest
 	}
-	slot, err = w.shareRef()
-	if slices.Contains(fields, "index") && slot.Index == 0 {
+	ref, err = w.shareRef()
+	if slices.Contains(fields, "index") && ref.Index == 0 {
 		err = errBadRequest
 	}
 	payload = w.Share
@@ -148,37 +148,37 @@ func parseShareRequestUnerased(body []byte, fields []string) (slot seal.ShareRef
 		locked.Wipe(w.Share)
 		return seal.ShareRef{}, nil, err
 	}
-	return slot, payload, nil
+	return ref, payload, nil
 }
 
-// parsePlace parses a request to place a share. The caller wipes the share.
-func parsePlace(body []byte) (slot seal.ShareRef, share []byte, roster MemberList, err error) {
-	if slot, share, err = parseShareRequest(body, placeFields); err != nil {
-		return slot, nil, roster, err
+// parsePlaceShareRequest parses a request to place a share. The caller wipes the share.
+func parsePlaceShareRequest(body []byte) (ref seal.ShareRef, share []byte, members MemberList, err error) {
+	if ref, share, err = parseShareRequest(body, placeRequestFields); err != nil {
+		return ref, nil, members, err
 	}
-	if roster, err = parseMemberList(body); err != nil {
+	if members, err = parseMemberList(body); err != nil {
 		locked.Wipe(share)
-		return seal.ShareRef{}, nil, roster, err
+		return seal.ShareRef{}, nil, members, err
 	}
-	return slot, share, roster, nil
+	return ref, share, members, nil
 }
 
-// parseActivate parses a request to activate a set. asOf is the log index of the state that shows the
+// parseActivateRequest parses a request to activate a set. asOf is the log index of the state that shows the
 // set as committed; it is never 0.
-func parseActivate(body []byte) (slot seal.ShareRef, asOf uint64, roster MemberList, err error) {
-	if slot, _, err = parseShareRequest(body, activateFields); err != nil {
-		return slot, 0, roster, err
+func parseActivateRequest(body []byte) (ref seal.ShareRef, stateIndex uint64, members MemberList, err error) {
+	if ref, _, err = parseShareRequest(body, activateRequestFields); err != nil {
+		return ref, 0, members, err
 	}
 	var w struct {
 		AsOf uint64 `json:"as_of"`
 	}
 	if json.Unmarshal(body, &w) != nil || w.AsOf == 0 {
-		return seal.ShareRef{}, 0, roster, errBadRequest
+		return seal.ShareRef{}, 0, members, errBadRequest
 	}
-	if roster, err = parseMemberList(body); err != nil {
-		return seal.ShareRef{}, 0, roster, err
+	if members, err = parseMemberList(body); err != nil {
+		return seal.ShareRef{}, 0, members, err
 	}
-	return slot, w.AsOf, roster, nil
+	return ref, w.AsOf, members, nil
 }
 
 func parseMemberList(body []byte) (MemberList, error) {
@@ -191,8 +191,8 @@ func parseMemberList(body []byte) (MemberList, error) {
 	return *w.Members, nil
 }
 
-// parseEmpty accepts a JSON object. If strict is true, the object must be empty.
-func parseEmpty(body []byte, strict bool) error {
+// parseEmptyRequest accepts a JSON object. If strict is true, the object must be empty.
+func parseEmptyRequest(body []byte, strict bool) error {
 	keys, err := checkJSONObject(body)
 	if err == nil && strict && len(keys) > 0 {
 		return errBadRequest
@@ -240,7 +240,7 @@ func isValidShare(b []byte) bool {
 // checkJSONObject checks that body is one JSON object, not nested too deeply, without duplicate names in
 // any object. It returns the names at the top level. It compares names without case, as
 // encoding/json does. Otherwise two readers could understand "shard" and "Shard" differently.
-func checkJSONObject(body []byte) (top []string, err error) {
+func checkJSONObject(body []byte) (topLevelKeys []string, err error) {
 	d := json.NewDecoder(bytes.NewReader(body))
 	d.UseNumber()
 	type jsonLevel struct {
@@ -262,7 +262,7 @@ func checkJSONObject(body []byte) (top []string, err error) {
 			}
 			at.seenKeys[folded], at.expectsKey = true, false
 			if len(stack) == 1 {
-				top = append(top, name)
+				topLevelKeys = append(topLevelKeys, name)
 			}
 			continue
 		}
@@ -290,7 +290,7 @@ func checkJSONObject(body []byte) (top []string, err error) {
 	if _, err := d.Token(); err != io.EOF {
 		return nil, errBadRequest
 	}
-	return top, nil
+	return topLevelKeys, nil
 }
 
 // Answers that carry a share are built by hand, in one buffer that the caller wipes.
@@ -318,13 +318,13 @@ func appendFetchResponse(b []byte, share []byte) []byte {
 }
 
 // encodeListSharesResponse returns a list of slots, without shares.
-func encodeListSharesResponse(slots []HeldShare) []byte {
-	return mustJSON(map[string][]shareRefJSON{"slots": heldSharesToJSON(slots)})
+func encodeListSharesResponse(shares []HeldShare) []byte {
+	return mustJSON(map[string][]shareRefJSON{"slots": heldSharesToJSON(shares)})
 }
 
-func heldSharesToJSON(slots []HeldShare) []shareRefJSON {
-	list := make([]shareRefJSON, len(slots))
-	for i, h := range slots {
+func heldSharesToJSON(shares []HeldShare) []shareRefJSON {
+	list := make([]shareRefJSON, len(shares))
+	for i, h := range shares {
 		list[i] = shareRefToJSON(h.ShareRef)
 		list[i].Current = h.Current
 	}
@@ -379,11 +379,11 @@ func encodeStatusResponse(s Status) []byte {
 func parseStatus(b []byte) (Status, error) {
 	var w statusJSON
 	if err := json.Unmarshal(b, &w); err != nil || len(w.Slots) > maxHeldShares || len(w.Askers) > maxCallers ||
-		!isPrintable(w.Version) || !canEncode(w.Started) {
+		!isPrintable(w.Version) || !canEncodeTime(w.Started) {
 		return Status{}, errBadResponse
 	}
 	for _, a := range w.Askers {
-		if !isPrintable(a.Peer) || !isPrintable(a.Op) || !canEncode(a.Last) {
+		if !isPrintable(a.Peer) || !isPrintable(a.Op) || !canEncodeTime(a.Last) {
 			return Status{}, errBadResponse
 		}
 	}
@@ -399,9 +399,9 @@ func isPrintable(s string) bool {
 	return len(s) <= 256 && !strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' })
 }
 
-// canEncode reports whether Go can write t as JSON. Go parses some times that it cannot write, such
+// canEncodeTime reports whether Go can write t as JSON. Go parses some times that it cannot write, such
 // as those with the offset +24:00. A peer's list of Keepers would fail with such a time in it.
-func canEncode(t time.Time) bool {
+func canEncodeTime(t time.Time) bool {
 	_, err := t.MarshalJSON()
 	return err == nil
 }
@@ -433,17 +433,17 @@ func mustJSON(v any) []byte {
 }
 
 // encodePlaceRequest returns the body of a request that places a share.
-func encodePlaceRequest(slot seal.ShareRef, share []byte, roster MemberList) []byte {
+func encodePlaceRequest(ref seal.ShareRef, share []byte, roster MemberList) []byte {
 	members := mustJSON(roster)
 	b := make([]byte, 0, 512+len(members))
 	b = append(b, `{"cluster":"`...)
-	b = base64.StdEncoding.AppendEncode(b, slot.Cluster.ID[:])
+	b = base64.StdEncoding.AppendEncode(b, ref.Cluster.ID[:])
 	b = append(b, `","incarnation":`...)
-	b = strconv.AppendUint(b, slot.Cluster.Incarnation, 10)
+	b = strconv.AppendUint(b, ref.Cluster.Incarnation, 10)
 	b = append(b, `,"set":"`...)
-	b = base64.StdEncoding.AppendEncode(b, slot.Set[:])
+	b = base64.StdEncoding.AppendEncode(b, ref.Set[:])
 	b = append(b, `","index":`...)
-	b = strconv.AppendInt(b, int64(slot.Index), 10)
+	b = strconv.AppendInt(b, int64(ref.Index), 10)
 	b = append(b, `,"share":"`...)
 	b = base64.StdEncoding.AppendEncode(b, share)
 	b = append(b, `","members":`...)
@@ -456,11 +456,11 @@ func errorToCode(err error) (status int, code string) {
 	case errors.Is(err, seal.ErrNoShare):
 		return 404, codeNoShare
 	case errors.Is(err, seal.ErrOtherShareSet):
-		return 409, codeOtherSet
+		return 409, codeOtherShareSet
 	case errors.Is(err, seal.ErrOtherCluster):
-		return 409, codeForeign
+		return 409, codeOtherCluster
 	case errors.Is(err, seal.ErrStaleRequest):
-		return 409, codeStale
+		return 409, codeStaleRequest
 	case errors.Is(err, seal.ErrNotMember):
 		return 403, codeNotMember
 	case errors.Is(err, seal.ErrThrottled):
@@ -476,11 +476,11 @@ func errorFromCode(status int, code string) error {
 	switch code {
 	case codeNoShare:
 		return seal.ErrNoShare
-	case codeOtherSet:
+	case codeOtherShareSet:
 		return seal.ErrOtherShareSet
-	case codeForeign:
+	case codeOtherCluster:
 		return seal.ErrOtherCluster
-	case codeStale:
+	case codeStaleRequest:
 		return seal.ErrStaleRequest
 	case codeNotMember:
 		return seal.ErrNotMember

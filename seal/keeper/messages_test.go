@@ -32,7 +32,7 @@ func TestPlaceRequestRoundTrip(t *testing.T) {
 		s.Set[0] |= 1
 		share := rapid.SliceOfN(rapid.Byte(), 32, 32).Draw(t, "share")
 		share[31] |= 1
-		got, back, err := parseShareRequest(encodePlaceRequest(s, share, MemberList{}), placeFields)
+		got, back, err := parseShareRequest(encodePlaceRequest(s, share, MemberList{}), placeRequestFields)
 		if err != nil || got != s || !bytes.Equal(back, share) {
 			t.Fatal(got, back, err)
 		}
@@ -42,7 +42,7 @@ func TestPlaceRequestRoundTrip(t *testing.T) {
 func TestParseSlotIsStrict(t *testing.T) {
 	t.Parallel()
 	good := string(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}))
-	if _, _, err := parseShareRequest([]byte(good), placeFields); err != nil {
+	if _, _, err := parseShareRequest([]byte(good), placeRequestFields); err != nil {
 		t.Fatal(err)
 	}
 	change := func(old, new string) string {
@@ -78,12 +78,12 @@ func TestParseSlotIsStrict(t *testing.T) {
 		"a string":           `"cluster"`,
 		"unterminated":       good[:len(good)-1],
 	} {
-		if slot, share, err := parseShareRequest([]byte(body), placeFields); err == nil {
+		if slot, share, err := parseShareRequest([]byte(body), placeRequestFields); err == nil {
 			t.Errorf("%s: accepted as %+v %x", name, slot, share)
 		}
 	}
 	zero := string(encodePlaceRequest(someSlot, make([]byte, 32), MemberList{}))
-	if _, _, err := parseShareRequest([]byte(zero), placeFields); err == nil {
+	if _, _, err := parseShareRequest([]byte(zero), placeRequestFields); err == nil {
 		t.Error("a share of zeros was accepted")
 	}
 }
@@ -93,8 +93,8 @@ func TestParserErrorsQuoteNothing(t *testing.T) {
 	t.Parallel()
 	for _, body := range []string{`{"shard":"CANARY"}`, `{"shard":[CANARY]}`, `CANARY`, `{"share":CANARY}`} {
 		_, e1 := parseContribution([]byte(body))
-		_, _, e2 := parseShareRequest([]byte(body), placeFields)
-		e3 := parseEmpty([]byte(body), true)
+		_, _, e2 := parseShareRequest([]byte(body), placeRequestFields)
+		e3 := parseEmptyRequest([]byte(body), true)
 		for _, err := range []error{e1, e2, e3} {
 			if err != nil && strings.Contains(err.Error(), "CANARY") {
 				t.Errorf("%s: %v", body, err)
@@ -120,12 +120,12 @@ func TestShareStoreRemembersRetiredSets(t *testing.T) {
 		if err := v.placeShare("", s, bytes.Repeat([]byte{1}, 32), MemberList{}); err != nil {
 			t.Fatal(err)
 		}
-		if err := v.activate("", s.Cluster, s.Set, 0, MemberList{}); err != nil {
+		if err := v.activateShare("", s.Cluster, s.Set, 0, MemberList{}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if len(v.shares) != 1 || len(v.retired) != maxRetiredSets {
-		t.Errorf("%d shares, %d retired", len(v.shares), len(v.retired))
+	if len(v.shares) != 1 || len(v.retiredSetIDs) != maxRetiredSets {
+		t.Errorf("%d shares, %d retired", len(v.shares), len(v.retiredSetIDs))
 	}
 }
 
@@ -135,8 +135,8 @@ func FuzzRequests(f *testing.F) {
 	f.Add([]byte(`{"a":{"b":[1,{"c":null}]},"A":1}`))
 	f.Add([]byte(`{}`))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if slot, share, err := parseShareRequest(b, placeFields); err == nil {
-			again, back, err := parseShareRequest(encodePlaceRequest(slot, share, MemberList{}), placeFields)
+		if slot, share, err := parseShareRequest(b, placeRequestFields); err == nil {
+			again, back, err := parseShareRequest(encodePlaceRequest(slot, share, MemberList{}), placeRequestFields)
 			if err != nil || again != slot || !bytes.Equal(back, share) {
 				t.Fatal("what was accepted does not survive a round trip", err)
 			}
@@ -148,7 +148,7 @@ func FuzzRequests(f *testing.F) {
 				t.Fatal("a contribution does not survive a round trip", err)
 			}
 		}
-		if err := parseEmpty(b, false); err == nil && !json.Valid(b) {
+		if err := parseEmptyRequest(b, false); err == nil && !json.Valid(b) {
 			t.Fatal("accepted what is not JSON")
 		}
 	})
@@ -183,13 +183,13 @@ func FuzzProveRequest(f *testing.F) {
 	f.Add(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}))
 	f.Add([]byte(`{}`))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		slot, nonce, err := parseShareRequest(b, proveFields)
+		slot, nonce, err := parseShareRequest(b, proveRequestFields)
 		if err != nil {
 			return
 		}
 		w := shareRefToJSON(slot)
 		w.Nonce = nonce
-		again, back, err := parseShareRequest(mustJSON(w), proveFields)
+		again, back, err := parseShareRequest(mustJSON(w), proveRequestFields)
 		if err != nil || again != slot || !bytes.Equal(back, nonce) || len(nonce) != nonceSize {
 			t.Fatal("what was accepted does not survive a round trip", err)
 		}
@@ -240,16 +240,16 @@ func TestProveRequestIsStrict(t *testing.T) {
 	w := shareRefToJSON(someSlot)
 	for n, want := range map[int]bool{32: true, 31: false, 33: false, 0: false} {
 		w.Nonce = bytes.Repeat([]byte{1}, n)
-		if _, _, err := parseShareRequest(mustJSON(w), proveFields); (err == nil) != want {
+		if _, _, err := parseShareRequest(mustJSON(w), proveRequestFields); (err == nil) != want {
 			t.Errorf("a nonce of %d bytes: %v", n, err)
 		}
 	}
 	w.Nonce = bytes.Repeat([]byte{1}, 32)
 	w.Share = bytes.Repeat([]byte{1}, 32)
-	if _, _, err := parseShareRequest(mustJSON(w), proveFields); err == nil {
+	if _, _, err := parseShareRequest(mustJSON(w), proveRequestFields); err == nil {
 		t.Error("a share in a challenge was accepted")
 	}
-	if _, _, err := parseShareRequest(mustJSON(w), placeFields); err == nil {
+	if _, _, err := parseShareRequest(mustJSON(w), placeRequestFields); err == nil {
 		t.Error("a nonce beside a share was accepted")
 	}
 }
@@ -281,11 +281,11 @@ func TestSettleRequestIsStrict(t *testing.T) {
 			Index:       1,
 		}
 		change(&w)
-		if _, _, _, err := parseActivate(mustJSON(w)); (err == nil) != (name == "") {
+		if _, _, _, err := parseActivateRequest(mustJSON(w)); (err == nil) != (name == "") {
 			t.Errorf("%q: %v", name, err)
 		}
 	}
-	if _, _, _, err := parsePlace(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32),
+	if _, _, _, err := parsePlaceShareRequest(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32),
 		MemberList{Index: 1})); err == nil {
 		t.Error("a share with an impossible roster was accepted")
 	}
@@ -324,7 +324,7 @@ func TestRequestIsOneShallowObject(t *testing.T) {
 		`{"a":["b","b","b"]}`: true, `{"a":[],"a":1}`: false,
 		`{"a":1e999}`: true, `{}{}`: false, `[]`: false, `1`: false, `{`: false,
 	} {
-		if err := parseEmpty([]byte(body), false); (err == nil) != want {
+		if err := parseEmptyRequest([]byte(body), false); (err == nil) != want {
 			t.Errorf("%s: %v", body, err)
 		}
 	}

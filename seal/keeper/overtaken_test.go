@@ -74,7 +74,7 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 			}
 			after, _ := l.State(t.Context())
 			if reports, err := quick.InspectKeepers(t.Context(), after, keepers); err != nil ||
-				seal.CountHealthy(reports) != 2 {
+				seal.CountHealthyKeepers(reports) != 2 {
 				t.Fatalf("the new set lost shares: %+v, %v", reports, err)
 			}
 		})
@@ -87,9 +87,9 @@ type waiting struct {
 	may chan struct{}
 }
 
-func (k waiting) ProveShare(ctx context.Context, slot seal.ShareRef, nonce [32]byte) ([32]byte, error) {
+func (k waiting) ProveShare(ctx context.Context, ref seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 	<-k.may
-	return k.Client.ProveShare(ctx, slot, nonce)
+	return k.Client.ProveShare(ctx, ref, nonce)
 }
 
 // unsettled is a Keeper that ignores ActivateShare.

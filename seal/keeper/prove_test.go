@@ -34,7 +34,7 @@ func TestProve(t *testing.T) {
 	}
 	for set, b := range map[byte]byte{1: 7, 2: 8} { // one pending and one current set
 		got, err := c.ProveShare(t.Context(), slot(1, 1, set, 1), nonce)
-		if err != nil || got != seal.Proof(share(b), slot(1, 1, set, 1), "keeper-1", nonce) {
+		if err != nil || got != seal.ShareProof(share(b), slot(1, 1, set, 1), "keeper-1", nonce) {
 			t.Errorf("set %d: %x, %v", set, got, err)
 		}
 		if bytes.Contains(got[:], share(b)[:8]) {
@@ -168,7 +168,7 @@ func TestStaleStateDropsNoShare(t *testing.T) {
 		}
 	}
 	if reports, err := fresh.InspectKeepers(t.Context(), l.state, keepers); err != nil ||
-		seal.CountHealthy(reports) != 3 {
+		seal.CountHealthyKeepers(reports) != 3 {
 		t.Fatalf("%+v, %v", reports, err)
 	}
 }

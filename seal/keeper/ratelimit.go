@@ -19,22 +19,22 @@ type rateLimit struct {
 }
 
 var (
-	// requestLimit applies to all requests of one kind, successful or not.
-	requestLimit = rateLimit{100, 20}
-	// shareLimit applies to shares that the Keeper returns. A peer that unseals itself fetches one
+	// requestRateLimit applies to all requests of one kind, successful or not.
+	requestRateLimit = rateLimit{100, 20}
+	// shareRateLimit applies to shares that the Keeper returns. A peer that unseals itself fetches one
 	// share per attempt. After the first few, its attempts are 5 s apart. Five peers with one
 	// shared identity stay within the limit. An answer without a share does not count. So the peer
 	// that checks the Keepers still learns that one is empty, even if other peers with its identity
 	// ask often.
-	shareLimit = rateLimit{10, 1}
-	// clientLimit is the part of requestLimit that one Client uses. Requests in flight can be delayed,
+	shareRateLimit = rateLimit{10, 1}
+	// clientRateLimit is the part of requestRateLimit that one Client uses. Requests in flight can be delayed,
 	// and then arrive together with the next burst. So the burst is smaller by their number.
-	clientLimit = rateLimit{
-		requestLimit.burst/maxPeersPerIdentity - connectionsPerClient, requestLimit.rate / maxPeersPerIdentity,
+	clientRateLimit = rateLimit{
+		requestRateLimit.burst/maxPeersPerIdentity - connectionsPerClient, requestRateLimit.rate / maxPeersPerIdentity,
 	}
 )
 
-// maxPeersPerIdentity is the number of peers that can share one identity and stay within requestLimit.
+// maxPeersPerIdentity is the number of peers that can share one identity and stay within requestRateLimit.
 const maxPeersPerIdentity = 5
 
 func (p rateLimit) newLimiter() *rate.Limiter { return rate.NewLimiter(p.rate, p.burst) }
@@ -73,9 +73,9 @@ func newCallerLimiters(now func() time.Time) *callerLimiters {
 	return &callerLimiters{now: now, byCaller: make(map[callerKey]*callerState)}
 }
 
-// allowRequest counts a request and reports whether it is within requestLimit. first reports whether this
+// allowRequest counts a request and reports whether it is within requestRateLimit. first reports whether this
 // is the first refusal after a quiet time.
-func (a *callerLimiters) allowRequest(peer, route string) (ok, first bool) {
+func (a *callerLimiters) allowRequest(peer, route string) (ok, firstRefusal bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	now, e := a.now(), a.stateFor(peer, route)
@@ -84,9 +84,9 @@ func (a *callerLimiters) allowRequest(peer, route string) (ok, first bool) {
 	return e.record(e.requestLimiter.AllowN(now, 1))
 }
 
-// allowShare reports whether an admitted request may get the share that it asks for. first is as in
+// allowShareRequest reports whether an admitted request may get the share that it asks for. first is as in
 // admit.
-func (a *callerLimiters) allowShare(peer, route string) (ok, first bool) {
+func (a *callerLimiters) allowShareRequest(peer, route string) (ok, firstRefusal bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	now, e := a.now(), a.stateFor(peer, route)
@@ -94,13 +94,13 @@ func (a *callerLimiters) allowShare(peer, route string) (ok, first bool) {
 	return e.record(e.shareLimiter.AllowN(now, 1))
 }
 
-func (e *callerState) record(ok bool) (_, first bool) {
+func (e *callerState) record(ok bool) (_, firstRefusal bool) {
 	if !ok {
 		e.throttledCount++
-		first = e.lastThrottled.IsZero() || e.lastRequestAt.Sub(e.lastThrottled) > throttleLogInterval
+		firstRefusal = e.lastThrottled.IsZero() || e.lastRequestAt.Sub(e.lastThrottled) > throttleLogInterval
 		e.lastThrottled = e.lastRequestAt
 	}
-	return ok, first
+	return ok, firstRefusal
 }
 
 // stateFor returns the record of an identity and route, and creates it if needed. The caller holds mu.
@@ -109,7 +109,7 @@ func (a *callerLimiters) stateFor(peer, route string) *callerState {
 	e := a.byCaller[key]
 	if e == nil {
 		a.evictIfFull()
-		e = &callerState{requestLimiter: requestLimit.newLimiter(), shareLimiter: shareLimit.newLimiter()}
+		e = &callerState{requestLimiter: requestRateLimit.newLimiter(), shareLimiter: shareRateLimit.newLimiter()}
 		a.byCaller[key] = e
 	}
 	return e

@@ -21,8 +21,8 @@ func TestCallerRateLimits(t *testing.T) {
 	admitted := func(peer, route string, times int) (n int) {
 		for range times {
 			ok, _ := a.allowRequest(peer, route)
-			if ok && route == routeFetch {
-				ok, _ = a.allowShare(peer, route)
+			if ok && route == routeFetchShare {
+				ok, _ = a.allowShareRequest(peer, route)
 			}
 			if ok {
 				n++
@@ -30,25 +30,25 @@ func TestCallerRateLimits(t *testing.T) {
 		}
 		return n
 	}
-	if n := admitted("p1", routeFetch, 50); n != 10 {
+	if n := admitted("p1", routeFetchShare, 50); n != 10 {
 		t.Errorf("%d shares at once", n)
 	}
-	if n := admitted("p2", routeFetch, 3) + admitted("p1", routeProve, 50); n != 53 {
+	if n := admitted("p2", routeFetchShare, 3) + admitted("p1", routeProveShare, 50); n != 53 {
 		t.Errorf("%d of 53: another peer's requests, or other operations, count", n)
 	}
 	clock.at = clock.at.Add(3 * time.Second)
-	if n := admitted("p1", routeFetch, 50); n != 3 {
+	if n := admitted("p1", routeFetchShare, 50); n != 3 {
 		t.Errorf("%d shares after three seconds", n)
 	}
 	clock.at = clock.at.Add(time.Hour)
-	if n := admitted("p1", routeFetch, 50); n != 10 {
+	if n := admitted("p1", routeFetchShare, 50); n != 10 {
 		t.Errorf("%d shares at once after an hour", n)
 	}
-	if n := admitted("p3", routePlace, 500); n != 100 {
+	if n := admitted("p3", routePlaceShare, 500); n != 100 {
 		t.Errorf("%d placed at once", n)
 	}
 	clock.at = clock.at.Add(-time.Hour) // a clock that goes back adds no tokens
-	if n := admitted("p1", routeFetch, 50); n != 0 {
+	if n := admitted("p1", routeFetchShare, 50); n != 0 {
 		t.Errorf("%d shares from the past", n)
 	}
 	warned := 0
@@ -60,7 +60,7 @@ func TestCallerRateLimits(t *testing.T) {
 	if warned != 1 {
 		t.Errorf("%d of 100 refusals were worth a word", warned)
 	}
-	if n := admitted("p5", routeProve, 99); n != 99 {
+	if n := admitted("p5", routeProveShare, 99); n != 99 {
 		t.Errorf("%d proofs at once", n)
 	}
 }
@@ -77,8 +77,8 @@ func TestCallerLimitersAgainstAModel(t *testing.T) {
 		for range rapid.IntRange(1, 300).Draw(t, "steps") {
 			clock.at = clock.at.Add(time.Duration(rapid.IntRange(0, 2000).Draw(t, "ms")) * time.Millisecond)
 			asked++
-			a.allowRequest("p", routeFetch)
-			if ok, _ := a.allowShare("p", routeFetch); ok {
+			a.allowRequest("p", routeFetchShare)
+			if ok, _ := a.allowShareRequest("p", routeFetchShare); ok {
 				admitted++
 			}
 			if rapid.Bool().Draw(t, "other") {
@@ -111,12 +111,12 @@ func TestUnsealingIsWithinTheLimits(t *testing.T) {
 	clock := &fakeClock{time.Unix(1000, 0)}
 	a := newCallerLimiters(clock.now)
 	for range 5 {
-		a.allowShare("/spike/nexus", routeFetch) // all at the same time, as after a power failure
+		a.allowShareRequest("/spike/nexus", routeFetchShare) // all at the same time, as after a power failure
 	}
 	one := newCallerLimiters(clock.now)
 	pause := 100 * time.Millisecond
 	for i := range 100 {
-		if ok, _ := one.allowShare("/spike/nexus/nexus-1", routeFetch); !ok {
+		if ok, _ := one.allowShareRequest("/spike/nexus/nexus-1", routeFetchShare); !ok {
 			t.Fatalf("attempt %d was refused", i+1)
 		}
 		pause = min(pause*2, 5*time.Second)
@@ -124,7 +124,7 @@ func TestUnsealingIsWithinTheLimits(t *testing.T) {
 	}
 	for i := range 100 {
 		for range 5 {
-			if ok, _ := a.allowShare("/spike/nexus", routeFetch); !ok {
+			if ok, _ := a.allowShareRequest("/spike/nexus", routeFetchShare); !ok {
 				t.Fatalf("round %d of five was refused", i+1)
 			}
 		}
@@ -142,8 +142,8 @@ func TestRefusalsAreLoggedAgainAfterAQuietTime(t *testing.T) {
 	}{{0, true}, {throttleLogInterval, false}, {throttleLogInterval, false}, {throttleLogInterval + 1, true}} {
 		clock.at = clock.at.Add(c.pause)
 		var first bool
-		for range shareLimit.burst + 1 {
-			_, first = a.allowShare("p", routeFetch)
+		for range shareRateLimit.burst + 1 {
+			_, first = a.allowShareRequest("p", routeFetchShare)
 		}
 		if first != c.want {
 			t.Errorf("%d: logged %t", i, first)

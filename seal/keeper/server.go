@@ -152,7 +152,7 @@ func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.Sou
 	go func() { failed <- h.Serve(port) }()
 	select {
 	case err := <-failed:
-		return fmt.Errorf("keeper: serving on %s: %w", l.Addr(), err)
+		return fmt.Errorf("keeper: failed to serve HTTPS on %s: %w", l.Addr(), err)
 	case <-ctx.Done():
 	}
 	stop, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopTimeout)
@@ -165,7 +165,7 @@ func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.Sou
 }
 
 // identifyCaller returns the identity that a connection counts for. Peers have reserved places.
-func (s *Server) identifyCaller(state tls.ConnectionState) (who string, reserved bool, err error) {
+func (s *Server) identifyCaller(state tls.ConnectionState) (callerID string, useReservedSlot bool, err error) {
 	id, err := identity.PeerID(state)
 	return id.String(), s.opts.Trust.isNexus(id), err
 }
@@ -226,18 +226,18 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// allowShare returns nil if the identity may have a share now, or ErrThrottled.
-func (s *Server) allowShare(id spiffeid.ID, route string) error {
-	ok, first := s.callerLimiters.allowShare(id.String(), route)
+// allowShareRequest returns nil if the identity may have a share now, or ErrThrottled.
+func (s *Server) allowShareRequest(id spiffeid.ID, route string) error {
+	ok, firstRefusal := s.callerLimiters.allowShareRequest(id.String(), route)
 	if ok {
 		return nil
 	}
-	s.logThrottled(id, route, first)
+	s.logThrottled(id, route, firstRefusal)
 	return seal.ErrThrottled
 }
 
-func (s *Server) logThrottled(id spiffeid.ID, route string, first bool) {
-	if first {
+func (s *Server) logThrottled(id spiffeid.ID, route string, firstRefusal bool) {
+	if firstRefusal {
 		s.log.Warn("rate limit exceeded; rejecting requests from this identity until it slows down",
 			"peer", id.String(), "op", operationNames[route])
 	}
@@ -250,7 +250,7 @@ func readLimited(r io.Reader, limit int) ([]byte, error) {
 	n, err := io.ReadFull(r, b)
 	switch {
 	case err == nil:
-		return b, fmt.Errorf("keeper: the body exceeds %d bytes", limit)
+		return b, fmt.Errorf("keeper: the HTTP body exceeds %d bytes", limit)
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
 		return b[:n], nil
 	}
@@ -273,7 +273,7 @@ func (s *Server) handleContribute(w http.ResponseWriter, id spiffeid.ID, body []
 // handleShard handles SPIKE's route that returns the bare share.
 func (s *Server) handleShard(w http.ResponseWriter, id spiffeid.ID, body []byte) {
 	refuse := func(status int, code string) { writeResponse(w, status, []byte(`{"shard":null,"Err":"`+code+`"}`)) }
-	if parseEmpty(body, false) != nil {
+	if parseEmptyRequest(body, false) != nil {
 		refuse(http.StatusBadRequest, codeBadRequest)
 		return
 	}
@@ -285,7 +285,7 @@ func (s *Server) handleShard(w http.ResponseWriter, id spiffeid.ID, body []byte)
 	out := make([]byte, 0, 256)
 	var err error
 	if !s.shareStore.withContribution(peerName(id), func(share []byte) {
-		if err = s.allowShare(id, routeShard); err == nil {
+		if err = s.allowShareRequest(id, routeShard); err == nil {
 			out = appendShardResponse(out, share)
 		}
 	}) {
@@ -306,24 +306,24 @@ func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.I
 	out, peer := []byte("{}"), peerName(id)
 	var err error
 	switch route {
-	case routePlace:
+	case routePlaceShare:
 		var slot seal.ShareRef
 		var share []byte
 		var roster MemberList
-		if slot, share, roster, err = parsePlace(body); err == nil {
+		if slot, share, roster, err = parsePlaceShareRequest(body); err == nil {
 			failpoint.Hit(failpoint.BeforeKeeperStoresShare)
 			err = s.shareStore.placeShare(peer, slot, share, roster)
 			failpoint.Hit(failpoint.AfterKeeperStoresShare)
 			locked.Wipe(share)
 			s.logOperation("place", id, slot, err)
 		}
-	case routeFetch:
+	case routeFetchShare:
 		var slot seal.ShareRef
-		if slot, _, err = parseShareRequest(body, fetchFields); err == nil {
+		if slot, _, err = parseShareRequest(body, fetchRequestFields); err == nil {
 			out = make([]byte, 0, 128)
 			failpoint.Hit(failpoint.BeforeKeeperSendsShare)
 			err = s.shareStore.fetchShare(peer, slot, func(share []byte) error {
-				err := s.allowShare(id, routeFetch)
+				err := s.allowShareRequest(id, routeFetchShare)
 				if err == nil {
 					out = appendFetchResponse(out, share)
 				}
@@ -333,31 +333,31 @@ func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.I
 				s.logOperation("fetch", id, slot, err)
 			}
 		}
-	case routeActivate:
+	case routeActivateShare:
 		var slot seal.ShareRef
 		var asOf uint64
 		var roster MemberList
-		if slot, asOf, roster, err = parseActivate(body); err == nil {
+		if slot, asOf, roster, err = parseActivateRequest(body); err == nil {
 			failpoint.Hit(failpoint.BeforeKeeperDropsOldShare)
-			err = s.shareStore.activate(peer, slot.Cluster, slot.Set, asOf, roster)
+			err = s.shareStore.activateShare(peer, slot.Cluster, slot.Set, asOf, roster)
 			failpoint.Hit(failpoint.AfterKeeperDropsOldShare)
 			s.logOperation("settle", id, slot, err)
 		}
-	case routeProve:
+	case routeProveShare:
 		var slot seal.ShareRef
 		var nonce []byte
-		if slot, nonce, err = parseShareRequest(body, proveFields); err == nil {
+		if slot, nonce, err = parseShareRequest(body, proveRequestFields); err == nil {
 			var proof [32]byte
 			if proof, err = s.shareStore.proveShare(peer, slot, s.name, [32]byte(nonce)); err == nil {
 				out = encodeProofResponse(proof)
 			}
 		}
 	case routeListShares:
-		if err = parseEmpty(body, true); err == nil {
+		if err = parseEmptyRequest(body, true); err == nil {
 			out = encodeListSharesResponse(s.shareStore.list())
 		}
 	case routeStatus:
-		if err = parseEmpty(body, true); err == nil {
+		if err = parseEmptyRequest(body, true); err == nil {
 			out = encodeStatusResponse(Status{
 				version.Release, s.startedAt, s.shareStore.list(), s.callerLimiters.list(),
 			})
@@ -373,10 +373,10 @@ func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.I
 }
 
 // logOperation logs an operation, its client and the slot of the share, never the share.
-func (s *Server) logOperation(what string, id spiffeid.ID, slot seal.ShareRef, err error) {
+func (s *Server) logOperation(operation string, id spiffeid.ID, ref seal.ShareRef, err error) {
 	args := []any{
-		"op", what, "peer", id.String(), "cluster", slot.Cluster.String(), "set", fmt.Sprintf("%x", slot.Set),
-		"index", slot.Index,
+		"op", operation, "peer", id.String(), "cluster", ref.Cluster.String(), "set", fmt.Sprintf("%x", ref.Set),
+		"index", ref.Index,
 	}
 	if errors.Is(err, seal.ErrNotMember) {
 		var members []string

@@ -92,24 +92,33 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 		logged      string
 	}{
 		{
-			"a", routeFetch, fetch, 404, 0,
+			"a", routeFetchShare, fetch, 404, 0,
 			`WARN msg="the Keeper refused a share operation that a peer requested" op=fetch`,
 		},
-		{"a", routePlace, encodePlaceRequest(someSlot, canary, MemberList{Index: 1}), 400, 1, ""},
-		{"a", routePlace, place, 200, 1, `INFO msg="share operation" op=place peer=spiffe://spike.ist/spike/nexus/a`},
-		{"a", routePlace, place, 200, 1, "op=place"},
-		{"a", routePlace, encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}), 200, 1, "op=place"},
-		{"a", routePlace, place, 200, 1, "op=place"},
-		{"c", routePlace, edit(place, `"index":5`, `"index":6`), 403, 1, "index=6 members=a,b reason="},
-		{"a", routeActivate, edit(settle, `"as_of":1`, `"as_of":0`), 400, 0, ""},
-		{"a", routeActivate, edit(settle, `{}`, `null`), 400, 0, ""},
-		{"a", routeActivate, settle, 200, 0, "op=settle"},
-		{"b", routeFetch, fetch, 200, 0, fmt.Sprintf("cluster=%s set=%x index=5\n", someSlot.Cluster, someSlot.Set)},
-		{"b", routeFetch, edit(fetch, `:5`, `:6`), 409, 0, "another share set"},
-		{"b", routeFetch, edit(fetch, `:3`, `:2`), 409, 0, "higher incarnation"},
-		{"b", routeFetch, edit(fetch, `"AQ`, `"BQ`), 409, 0, "another cluster"},
-		{"a", routeFetch, empty, 400, 0, ""},
-		{"a", routeProve, empty, 400, 0, ""},
+		{"a", routePlaceShare, encodePlaceRequest(someSlot, canary, MemberList{Index: 1}), 400, 1, ""},
+		{
+			"a", routePlaceShare, place, 200, 1,
+			`INFO msg="share operation" op=place peer=spiffe://spike.ist/spike/nexus/a`,
+		},
+		{"a", routePlaceShare, place, 200, 1, "op=place"},
+		{
+			"a", routePlaceShare, encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}), 200, 1,
+			"op=place",
+		},
+		{"a", routePlaceShare, place, 200, 1, "op=place"},
+		{"c", routePlaceShare, edit(place, `"index":5`, `"index":6`), 403, 1, "index=6 members=a,b reason="},
+		{"a", routeActivateShare, edit(settle, `"as_of":1`, `"as_of":0`), 400, 0, ""},
+		{"a", routeActivateShare, edit(settle, `{}`, `null`), 400, 0, ""},
+		{"a", routeActivateShare, settle, 200, 0, "op=settle"},
+		{
+			"b", routeFetchShare, fetch, 200, 0,
+			fmt.Sprintf("cluster=%s set=%x index=5\n", someSlot.Cluster, someSlot.Set),
+		},
+		{"b", routeFetchShare, edit(fetch, `:5`, `:6`), 409, 0, "another share set"},
+		{"b", routeFetchShare, edit(fetch, `:3`, `:2`), 409, 0, "higher incarnation"},
+		{"b", routeFetchShare, edit(fetch, `"AQ`, `"BQ`), 409, 0, "another cluster"},
+		{"a", routeFetchShare, empty, 400, 0, ""},
+		{"a", routeProveShare, empty, 400, 0, ""},
 		{"a", routeStatus, fetch, 400, 0, ""},
 		{"a", routeContribute, edit(bare, "65]", "-1]"), 400, 1, ""},
 		{"a", routeContribute, edit(bare, "65]", "0]"), 200, 1, "contribute route"},
@@ -119,7 +128,7 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 		{"c", routeShard, empty, 400, 0, ""},
 	} {
 		k.logged.Reset()
-		status, wiped, log := k.post(c.peer, c.route, c.body).Code, watch.Wiped(), k.logged.String()
+		status, wiped, log := k.post(c.peer, c.route, c.body).Code, watch.WipedCopies(), k.logged.String()
 		if status != c.status || wiped != c.wiped || !strings.Contains(log, c.logged) ||
 			strings.Count(log, "\n") != min(1, len(c.logged)) {
 			t.Errorf("step %d: status %d, %d copies wiped, log %q", i, status, wiped, log)
@@ -130,7 +139,7 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 		t.Fatal(err)
 	}
 	l.Close()
-	if err, wiped := k.Serve(t.Context(), l, keylessSource()), watch.Wiped(); !errors.Is(err, net.ErrClosed) ||
+	if err, wiped := k.Serve(t.Context(), l, keylessSource()), watch.WipedCopies(); !errors.Is(err, net.ErrClosed) ||
 		wiped != 2 {
 		t.Errorf("after the listener failed: %v; %d of 2 shares were wiped", err, wiped)
 	}
@@ -183,15 +192,15 @@ func TestRolesHaveTheirOwnTrustDomains(t *testing.T) {
 func TestThrottlingIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	k := newOffline(t)
-	k.post("a", routePlace, encodePlaceRequest(someSlot, canary, MemberList{}))
+	k.post("a", routePlaceShare, encodePlaceRequest(someSlot, canary, MemberList{}))
 	k.shareStore.storeContribution(canary)
 	for route, c := range map[string]struct {
 		body  []byte
 		limit rateLimit
 	}{
-		routeFetch:      {mustJSON(shareRefToJSON(someSlot)), shareLimit},
-		routeShard:      {[]byte("{}"), shareLimit},
-		routeListShares: {[]byte("{}"), requestLimit},
+		routeFetchShare: {mustJSON(shareRefToJSON(someSlot)), shareRateLimit},
+		routeShard:      {[]byte("{}"), shareRateLimit},
+		routeListShares: {[]byte("{}"), requestRateLimit},
 	} {
 		for range c.limit.burst {
 			k.post("a", route, c.body)
@@ -200,7 +209,7 @@ func TestThrottlingIsLoggedOnce(t *testing.T) {
 		for range 3 {
 			w := k.post("a", route, c.body)
 			if w.Code != 429 || !strings.Contains(w.Body.String(), `"keeper_too_many_requests"`) ||
-				c.limit == requestLimit && w.Header().Get("Retry-After") != "1" {
+				c.limit == requestRateLimit && w.Header().Get("Retry-After") != "1" {
 				t.Errorf("%s: %d %s, %v", route, w.Code, w.Body, w.Header())
 			}
 		}
@@ -242,7 +251,7 @@ func TestMetricsShowSharesAndAlarms(t *testing.T) {
 		if _, ok := got["memory-not-locked"]; !ok {
 			t.Error("no alarm for memory")
 		}
-		k.post("a", routePlace, encodePlaceRequest(someSlot, canary, MemberList{}))
+		k.post("a", routePlaceShare, encodePlaceRequest(someSlot, canary, MemberList{}))
 	}
 }
 

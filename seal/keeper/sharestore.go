@@ -89,9 +89,9 @@ type shareStore struct {
 	clusterID   [16]byte // id of the served cluster; zero until the first share
 	incarnation uint64   // highest activated incarnation
 	// Highest log index with which the current share was activated; 0 if none was.
-	asOf             uint64
+	activatedAtIndex uint64
 	shares           []*storedShare // oldest first
-	retired          [][16]byte
+	retiredSetIDs    [][16]byte
 	contributedShare *locked.Buffer // SPIKE's bare contribution; our routes never read it
 }
 
@@ -101,11 +101,11 @@ func newShareStore(cluster [16]byte) *shareStore { return &shareStore{clusterID:
 
 // authorize checks the cluster and the set of a request, and the peer that sent it. It returns the share
 // of that set if there is one, also with ErrNotMember. The caller holds mu.
-func (v *shareStore) authorize(peer string, c seal.ClusterRef, set [16]byte) (*storedShare, error) {
-	switch h := v.findShare(c, set); {
+func (v *shareStore) authorize(peer string, c seal.ClusterRef, shareSetID [16]byte) (*storedShare, error) {
+	switch h := v.findShare(c, shareSetID); {
 	case v.clusterID != [16]byte{} && v.clusterID != c.ID:
 		return nil, seal.ErrOtherCluster
-	case c.Incarnation < v.incarnation, slices.Contains(v.retired, set):
+	case c.Incarnation < v.incarnation, slices.Contains(v.retiredSetIDs, shareSetID):
 		return nil, seal.ErrStaleRequest
 	case h != nil && h.isAllowed(peer), h == nil && v.isMember(peer):
 		return h, nil
@@ -139,9 +139,9 @@ func (v *shareStore) updateMembers(peer string, r MemberList) {
 	}
 }
 
-func (v *shareStore) findShare(c seal.ClusterRef, set [16]byte) *storedShare {
+func (v *shareStore) findShare(c seal.ClusterRef, shareSetID [16]byte) *storedShare {
 	for _, h := range v.shares {
-		if h.ref.Cluster == c && h.ref.Set == set {
+		if h.ref.Cluster == c && h.ref.Set == shareSetID {
 			return h
 		}
 	}
@@ -149,27 +149,27 @@ func (v *shareStore) findShare(c seal.ClusterRef, set [16]byte) *storedShare {
 }
 
 // placeShare stores a copy of the share.
-func (v *shareStore) placeShare(peer string, slot seal.ShareRef, share []byte, roster MemberList) error {
+func (v *shareStore) placeShare(peer string, ref seal.ShareRef, share []byte, members MemberList) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.isBlockedRehearsal(roster) {
+	if v.isBlockedRehearsal(members) {
 		return seal.ErrOtherCluster
 	}
-	h, err := v.authorize(peer, slot.Cluster, slot.Set)
-	if h != nil && h.ref == slot && subtle.ConstantTimeCompare(h.share.Bytes(), share) == 1 {
-		h.updateMembers(roster)
-		v.updateMembers(peer, roster)
+	h, err := v.authorize(peer, ref.Cluster, ref.Set)
+	if h != nil && h.ref == ref && subtle.ConstantTimeCompare(h.share.Bytes(), share) == 1 {
+		h.updateMembers(members)
+		v.updateMembers(peer, members)
 		return nil
 	}
 	if err != nil {
 		return err
 	}
-	v.updateMembers(peer, roster)
-	v.clusterID = slot.Cluster.ID
-	if len(roster.IDs) == 0 {
-		roster.IDs = []string{peer}
+	v.updateMembers(peer, members)
+	v.clusterID = ref.Cluster.ID
+	if len(members.IDs) == 0 {
+		members.IDs = []string{peer}
 	}
-	placed := storedShare{ref: slot, share: lockedCopy(share), allowedMembers: roster}
+	placed := storedShare{ref: ref, share: lockedCopy(share), allowedMembers: members}
 	if h != nil { // other bytes are another share: nothing of the previous roster stays
 		h.share.Destroy()
 		placed.isCurrent = h.isCurrent
@@ -211,14 +211,14 @@ func (v *shareStore) missingShareError() error {
 }
 
 // fetchShare passes the share to use, which must not keep it.
-func (v *shareStore) fetchShare(peer string, slot seal.ShareRef, use func(share []byte) error) error {
+func (v *shareStore) fetchShare(peer string, ref seal.ShareRef, use func(share []byte) error) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	h, err := v.authorize(peer, slot.Cluster, slot.Set)
+	h, err := v.authorize(peer, ref.Cluster, ref.Set)
 	if err != nil {
 		return err
 	}
-	if h == nil || h.ref.Index != slot.Index {
+	if h == nil || h.ref.Index != ref.Index {
 		return v.missingShareError()
 	}
 	return use(h.share.Bytes())
@@ -226,45 +226,47 @@ func (v *shareStore) fetchShare(peer string, slot seal.ShareRef, use func(share 
 
 // proveShare answers a challenge with the share, under the given Keeper's name.
 func (v *shareStore) proveShare(
-	peer string, slot seal.ShareRef, keeper string, nonce [32]byte,
+	peer string, ref seal.ShareRef, keeper string, nonce [32]byte,
 ) (proof [32]byte, err error) {
-	err = v.fetchShare(peer, slot, func(share []byte) error {
-		proof = seal.Proof(share, slot, keeper, nonce)
+	err = v.fetchShare(peer, ref, func(share []byte) error {
+		proof = seal.ShareProof(share, ref, keeper, nonce)
 		return nil
 	})
 	return proof, err
 }
 
-func (v *shareStore) activate(peer string, c seal.ClusterRef, set [16]byte, asOf uint64, roster MemberList) error {
+func (v *shareStore) activateShare(
+	peer string, c seal.ClusterRef, shareSetID [16]byte, stateIndex uint64, members MemberList,
+) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.isBlockedRehearsal(roster) {
+	if v.isBlockedRehearsal(members) {
 		return seal.ErrOtherCluster
 	}
-	h, err := v.authorize(peer, c, set)
+	h, err := v.authorize(peer, c, shareSetID)
 	switch {
 	case err != nil:
 		return err
 	case h == nil:
 		return v.missingShareError()
 	}
-	v.updateMembers(peer, roster) // a removal must arrive, whatever else is wrong
+	v.updateMembers(peer, members) // a removal must arrive, whatever else is wrong
 	if !h.isCurrent && !v.isMember(peer) {
 		return seal.ErrNotMember
 	}
 	if c.Incarnation > v.incarnation { // a higher incarnation has another log, with its own indexes
-		v.asOf = 0
+		v.activatedAtIndex = 0
 	}
-	if asOf < v.asOf && !h.isCurrent {
+	if stateIndex < v.activatedAtIndex && !h.isCurrent {
 		return seal.ErrStaleRequest
 	}
-	v.asOf = max(v.asOf, asOf)
+	v.activatedAtIndex = max(v.activatedAtIndex, stateIndex)
 	if h.isCurrent {
 		return nil
 	}
 	for i := len(v.shares) - 1; i >= 0; i-- {
 		if old := v.shares[i]; old.isCurrent || old.ref.Cluster.Incarnation < c.Incarnation {
-			v.retire(old.ref.Set)
+			v.retireShareSet(old.ref.Set)
 			v.dropShare(i)
 		}
 	}
@@ -272,11 +274,11 @@ func (v *shareStore) activate(peer string, c seal.ClusterRef, set [16]byte, asOf
 	return nil
 }
 
-func (v *shareStore) retire(set [16]byte) {
-	if len(v.retired) == maxRetiredSets {
-		v.retired = slices.Delete(v.retired, 0, 1)
+func (v *shareStore) retireShareSet(shareSetID [16]byte) {
+	if len(v.retiredSetIDs) == maxRetiredSets {
+		v.retiredSetIDs = slices.Delete(v.retiredSetIDs, 0, 1)
 	}
-	v.retired = append(v.retired, set)
+	v.retiredSetIDs = append(v.retiredSetIDs, shareSetID)
 }
 
 // list lists the slots of the stored shares.

@@ -28,7 +28,7 @@ func TestSettlingFollowsTheNewestState(t *testing.T) {
 		s := someSlot
 		s.Set[0], s.Cluster.Incarnation = c.set, c.incarnation
 		err := errors.Join(v.placeShare("", s, canary, MemberList{}),
-			v.activate("", s.Cluster, s.Set, c.asOf, MemberList{}))
+			v.activateShare("", s.Cluster, s.Set, c.asOf, MemberList{}))
 		if !errors.Is(err, c.want) ||
 			!slices.EqualFunc(v.list(), c.held, func(h HeldShare, set byte) bool { return h.Set[0] == set }) {
 			t.Errorf("step %d: %v, holds %v", i, err, v.list())

@@ -61,7 +61,7 @@ func TestCopiesOfSharesAreWiped(t *testing.T) {
 		}
 		got := int64(0)
 		for range 2000 { // the Keeper may finish after it has sent the answer
-			if got += watch.Wiped(); got >= request.want {
+			if got += watch.WipedCopies(); got >= request.want {
 				break
 			}
 			time.Sleep(time.Millisecond)

@@ -126,9 +126,9 @@ func parseHeader(text string) (h Header, rest string, err error) {
 
 // Write returns the recovery file of a share. h must describe the share, except for Fingerprint and
 // For, which Write sets.
-func Write(h Header, share []byte, to Recipient) ([]byte, error) {
+func Write(h Header, share []byte, recipient Recipient) ([]byte, error) {
 	h.Fingerprint = seal.ShareFingerprint(h.ShareSetID, h.ShareIndex, share)
-	h.Created, h.RecipientLabel = h.Created.UTC().Truncate(time.Second), to.label
+	h.Created, h.RecipientLabel = h.Created.UTC().Truncate(time.Second), recipient.label
 	if _, _, err := parseHeader(h.String()); err != nil || len(share) != shareSize {
 		return nil, fmt.Errorf("seal: cannot write a recovery file for share %d of %d: %w",
 			h.ShareIndex, h.ShareCount, ErrFormat)
@@ -136,17 +136,17 @@ func Write(h Header, share []byte, to Recipient) ([]byte, error) {
 	var out bytes.Buffer
 	out.WriteString(h.String() + "\n")
 	coat := armor.NewWriter(&out)
-	w, err := age.Encrypt(coat, to.recipient)
+	w, err := age.Encrypt(coat, recipient.recipient)
 	if err != nil {
-		return nil, fmt.Errorf("seal: encrypting a recovery share: %w", err)
+		return nil, fmt.Errorf("seal: failed to encrypt a recovery share: %w", err)
 	}
 	inside := fmt.Appendf(nil, "%ssecret: %x\n", h, share)
 	defer clear(inside)
 	if _, err := w.Write(inside); err != nil {
-		return nil, fmt.Errorf("seal: encrypting a recovery share: %w", err)
+		return nil, fmt.Errorf("seal: failed to encrypt a recovery share: %w", err)
 	}
 	if err := errors.Join(w.Close(), coat.Close()); err != nil {
-		return nil, fmt.Errorf("seal: encrypting a recovery share: %w", err)
+		return nil, fmt.Errorf("seal: failed to encrypt a recovery share: %w", err)
 	}
 	return out.Bytes(), nil
 }

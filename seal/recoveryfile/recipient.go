@@ -58,7 +58,7 @@ func NewPassphraseRecipient(passphrase string) (Recipient, error) {
 	return newScryptRecipient(passphrase, scryptWorkFactor)
 }
 
-func newScryptRecipient(passphrase string, work int) (Recipient, error) {
+func newScryptRecipient(passphrase string, workFactor int) (Recipient, error) {
 	if len(passphrase) < MinPassphraseLen {
 		return Recipient{}, fmt.Errorf("a passphrase needs at least %d characters, for example several random words",
 			MinPassphraseLen)
@@ -67,7 +67,7 @@ func newScryptRecipient(passphrase string, work int) (Recipient, error) {
 	if err != nil {
 		return Recipient{}, errors.New("invalid passphrase")
 	}
-	r.SetWorkFactor(work)
+	r.SetWorkFactor(workFactor)
 	return Recipient{r, "who knows the passphrase"}, nil
 }
 

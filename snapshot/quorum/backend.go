@@ -52,7 +52,7 @@ const maxStuckCalls = 16
 var errTooSlow = fmt.Errorf("%w: the backend timed out, or is much slower than the others", snapshot.ErrUnavailable)
 
 // health reports whether the last call failed, and whether other backends should be asked first.
-func (s *trackedBackend) health() (failed, rests bool) {
+func (s *trackedBackend) health() (failed, inCooldown bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return !s.cooldownUntil.IsZero(), s.stuckCalls > 0 || time.Now().Before(s.cooldownUntil)
@@ -118,9 +118,9 @@ func (s *trackedBackend) beginCall(parent context.Context) *backendCall {
 	return c
 }
 
-// wait runs act until it returns or the context ends. It does not wait for a backend that ignores the
+// runWithIdleTimeout runs act until it returns or the context ends. It does not wait for a backend that ignores the
 // end of its context.
-func (c *backendCall) wait(act func() error) error {
+func (c *backendCall) runWithIdleTimeout(operation func() error) error {
 	if err := c.parent.Err(); err != nil {
 		return fmt.Errorf("%w: %w", snapshot.ErrUnavailable, err)
 	}
@@ -131,7 +131,7 @@ func (c *backendCall) wait(act func() error) error {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		err = act()
+		err = operation()
 	}()
 	select {
 	case <-done:
@@ -180,17 +180,17 @@ func (c *backendCall) finish(err error) error {
 }
 
 // Create implements snapshot.Bucket.
-func (s *trackedBackend) Create(ctx context.Context, name string, size int64, of io.ReadSeeker) error {
-	shared := &sharedBody{source: of}
+func (s *trackedBackend) Create(ctx context.Context, name string, size int64, content io.ReadSeeker) error {
+	shared := &sharedBody{source: content}
 	defer shared.close()
 	return s.create(ctx, name, size, shared)
 }
 
-func (s *trackedBackend) create(ctx context.Context, name string, size int64, of *sharedBody) error {
+func (s *trackedBackend) create(ctx context.Context, name string, size int64, content *sharedBody) error {
 	c := s.beginCall(ctx)
 	defer c.cancel()
-	err := c.wait(func() error {
-		return s.Bucket.Create(c.ctx, s.path(name), size, io.NewSectionReader(progressReader{of, c}, 0, size))
+	err := c.runWithIdleTimeout(func() error {
+		return s.Bucket.Create(c.ctx, s.path(name), size, io.NewSectionReader(progressReader{content, c}, 0, size))
 	})
 	switch {
 	case err == nil:
@@ -208,13 +208,13 @@ type sharedBody struct {
 	source io.ReadSeeker
 }
 
-func (b *sharedBody) ReadAt(p []byte, at int64) (int, error) {
+func (b *sharedBody) ReadAt(p []byte, offset int64) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.source == nil {
 		return 0, errTooSlow
 	}
-	if _, err := b.source.Seek(at, io.SeekStart); err != nil {
+	if _, err := b.source.Seek(offset, io.SeekStart); err != nil {
 		return 0, err
 	}
 	n, err := io.ReadFull(b.source, p)
@@ -236,11 +236,11 @@ type progressReader struct {
 	call *backendCall
 }
 
-func (w progressReader) ReadAt(p []byte, at int64) (int, error) {
+func (w progressReader) ReadAt(p []byte, offset int64) (int, error) {
 	if w.call.ctx.Err() == nil {
 		w.call.idleTimer.Reset(idleTimeout)
 	}
-	return w.sharedBody.ReadAt(p, at)
+	return w.sharedBody.ReadAt(p, offset)
 }
 
 // Open implements snapshot.Bucket.
@@ -251,7 +251,7 @@ func (s *trackedBackend) Open(ctx context.Context, name string) (io.ReadCloser, 
 	}
 	c := s.beginCall(ctx)
 	result := make(chan opened, 1)
-	err := c.wait(func() error {
+	err := c.runWithIdleTimeout(func() error {
 		r, o, err := s.Bucket.Open(c.ctx, s.path(name))
 		result <- opened{r, o}
 		return err
@@ -291,14 +291,14 @@ func (r *idleTimeoutReader) Close() error {
 func (s *trackedBackend) Delete(ctx context.Context, name string) error {
 	c := s.beginCall(ctx)
 	defer c.cancel()
-	return c.wait(func() error { return s.Bucket.Delete(c.ctx, s.path(name)) })
+	return c.runWithIdleTimeout(func() error { return s.Bucket.Delete(c.ctx, s.path(name)) })
 }
 
 // checkExclusiveCreate is snapshot.ExclusiveCreator for the backend.
 func (s *trackedBackend) checkExclusiveCreate(ctx context.Context, prefix string) error {
 	c := s.beginCall(ctx)
 	defer c.cancel()
-	return c.wait(func() error {
+	return c.runWithIdleTimeout(func() error {
 		e, ok := s.Bucket.(snapshot.ExclusiveCreator)
 		if !ok {
 			return snapshot.ErrNoConditionalPut

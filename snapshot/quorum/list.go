@@ -22,12 +22,12 @@ func (b *Bucket) List(ctx context.Context, prefix, after string) iter.Seq2[snaps
 
 // backendListing is the list of one backend, while it is read.
 type backendListing struct {
-	backend    *trackedBackend
-	results    chan listResult
-	returned   chan struct{} // closed when the backend has returned
-	nextObject listResult    // next object of the list
-	hasHead    bool          // head is set
-	done       bool          // the list has ended
+	backend       *trackedBackend
+	results       chan listResult
+	listCallDone  chan struct{} // closed when the backend has returned
+	nextObject    listResult    // next object of the list
+	hasNextObject bool          // head is set
+	done          bool          // the list has ended
 }
 
 type listResult struct {
@@ -45,10 +45,10 @@ func mergeLists(
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		for _, s := range stores {
-			m.listings = append(m.listings, m.start(ctx, s, prefix, after))
+			m.listings = append(m.listings, m.startListing(ctx, s, prefix, after))
 		}
 		for {
-			if err := m.wait(ctx); err != nil {
+			if err := m.waitForProgress(ctx); err != nil {
 				yield(snapshot.Object{}, err)
 				return
 			}
@@ -67,17 +67,17 @@ type listMerger struct {
 	progress    chan struct{} // capacity 1; signals that a list has gone on
 }
 
-// start reads the list of a backend in the background, until ctx ends.
-func (m *listMerger) start(ctx context.Context, s *trackedBackend, prefix, after string) *backendListing {
-	l := &backendListing{backend: s, results: make(chan listResult, 1000), returned: make(chan struct{})}
+// startListing reads the list of a backend in the background, until ctx ends.
+func (m *listMerger) startListing(ctx context.Context, s *trackedBackend, prefix, after string) *backendListing {
+	l := &backendListing{backend: s, results: make(chan listResult, 1000), listCallDone: make(chan struct{})}
 	if s.hasTooManyStuckCalls() {
-		l.nextObject, l.hasHead = listResult{err: errTooSlow}, true
+		l.nextObject, l.hasNextObject = listResult{err: errTooSlow}, true
 		return l
 	}
 	go func() {
-		defer m.signal()
+		defer m.signalProgress()
 		defer close(l.results)
-		defer close(l.returned)
+		defer close(l.listCallDone)
 		for o, err := range s.list(ctx, prefix, after) {
 			if err == nil && o.Name <= after {
 				err = fmt.Errorf("%w: the backend's listing is not sorted", snapshot.ErrUnavailable)
@@ -85,7 +85,7 @@ func (m *listMerger) start(ctx context.Context, s *trackedBackend, prefix, after
 			after = o.Name
 			select {
 			case l.results <- listResult{o, err}:
-				m.signal()
+				m.signalProgress()
 			case <-ctx.Done():
 				return
 			}
@@ -94,18 +94,18 @@ func (m *listMerger) start(ctx context.Context, s *trackedBackend, prefix, after
 	return l
 }
 
-func (m *listMerger) signal() {
+func (m *listMerger) signalProgress() {
 	select {
 	case m.progress <- struct{}{}:
 	default:
 	}
 }
 
-// wait waits until the next object of each list is known. It gives up lists that fail or are late.
-func (m *listMerger) wait(ctx context.Context) error {
+// waitForProgress waits until the next object of each list is known. It gives up lists that fail or are late.
+func (m *listMerger) waitForProgress(ctx context.Context) error {
 	began := time.Now()
 	for {
-		waits := m.poll(ctx)
+		waits := m.pollListings(ctx)
 		limit := idleTimeout
 		if len(m.listings)-waits >= m.listsNeeded {
 			limit = stragglerGrace
@@ -124,11 +124,11 @@ func (m *listMerger) wait(ctx context.Context) error {
 		case <-ctx.Done():
 		case <-late.C:
 			m.listings = slices.DeleteFunc(m.listings, func(l *backendListing) bool {
-				if l.hasHead || l.done {
+				if l.hasNextObject || l.done {
 					return false
 				}
-				m.drop(l, errTooSlow)
-				l.backend.trackStuckCall(l.returned)
+				m.dropListing(l, errTooSlow)
+				l.backend.trackStuckCall(l.listCallDone)
 				return true
 			})
 		}
@@ -136,29 +136,29 @@ func (m *listMerger) wait(ctx context.Context) error {
 	}
 }
 
-// poll reads the next object of each list that has one ready, and removes the lists that failed. It returns
+// pollListings reads the next object of each list that has one ready, and removes the lists that failed. It returns
 // the number of lists that have to be waited for.
-func (m *listMerger) poll(ctx context.Context) (waits int) {
+func (m *listMerger) pollListings(ctx context.Context) (pendingLists int) {
 	m.listings = slices.DeleteFunc(m.listings, func(l *backendListing) bool {
-		if !l.hasHead && !l.done {
+		if !l.hasNextObject && !l.done {
 			select {
 			case o, ok := <-l.results:
-				if l.nextObject, l.hasHead, l.done = o, ok, !ok; l.done && ctx.Err() == nil {
+				if l.nextObject, l.hasNextObject, l.done = o, ok, !ok; l.done && ctx.Err() == nil {
 					l.backend.recordResult(nil)
 				}
 			default:
-				waits++
+				pendingLists++
 			}
 		}
-		if l.hasHead && l.nextObject.err != nil && ctx.Err() == nil {
-			m.drop(l, l.nextObject.err)
+		if l.hasNextObject && l.nextObject.err != nil && ctx.Err() == nil {
+			m.dropListing(l, l.nextObject.err)
 		}
-		return l.hasHead && l.nextObject.err != nil
+		return l.hasNextObject && l.nextObject.err != nil
 	})
-	return waits
+	return pendingLists
 }
 
-func (m *listMerger) drop(l *backendListing, err error) {
+func (m *listMerger) dropListing(l *backendListing, err error) {
 	l.backend.recordResult(err)
 	m.listErrors = joinErrors(m.listErrors, fmt.Errorf("%s: %w", l.backend, err))
 }
@@ -166,13 +166,13 @@ func (m *listMerger) drop(l *backendListing, err error) {
 // takeFirstObject removes the first object from all lists that have it. It returns false at the end.
 func (m *listMerger) takeFirstObject() (first snapshot.Object, ok bool) {
 	for _, l := range m.listings {
-		if l.hasHead && (!ok || l.nextObject.Name < first.Name) {
+		if l.hasNextObject && (!ok || l.nextObject.Name < first.Name) {
 			first, ok = l.nextObject.Object, true
 		}
 	}
 	for _, l := range m.listings {
-		if l.hasHead && l.nextObject.Name == first.Name {
-			l.hasHead = false
+		if l.hasNextObject && l.nextObject.Name == first.Name {
+			l.hasNextObject = false
 			if l.nextObject.Modified.Before(first.Modified) {
 				first.Modified = l.nextObject.Modified
 			}

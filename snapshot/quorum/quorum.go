@@ -70,19 +70,19 @@ func (b *Bucket) readQuorum() int { return len(b.backends) - b.quorum + 1 }
 
 // backendsByHealth returns the backends that should be asked first, and those that failed lately. A backend whose
 // cooldown is over is the last of the first, until it has worked once.
-func (b *Bucket) backendsByHealth() (ready, resting []*trackedBackend) {
+func (b *Bucket) backendsByHealth() (ready, coolingDown []*trackedBackend) {
 	var back []*trackedBackend
 	for _, s := range b.backends {
 		switch failed, rests := s.health(); {
 		case rests:
-			resting = append(resting, s)
+			coolingDown = append(coolingDown, s)
 		case failed:
 			back = append(back, s)
 		default:
 			ready = append(ready, s)
 		}
 	}
-	return append(ready, back...), resting
+	return append(ready, back...), coolingDown
 }
 
 // Replicas implements snapshot.ReplicatedBucket.
@@ -96,14 +96,14 @@ func (b *Bucket) Replicas() (list []snapshot.Replica) {
 
 // Create implements snapshot.Bucket. The first backend that answers decides which of several callers
 // succeeds. Only if a backend answers one caller and not another, both can.
-func (b *Bucket) Create(ctx context.Context, name string, size int64, of io.ReadSeeker) error {
+func (b *Bucket) Create(ctx context.Context, name string, size int64, content io.ReadSeeker) error {
 	if err := snapshot.CheckName(name); err != nil {
 		return err
 	}
-	if n, err := of.Seek(0, io.SeekEnd); err != nil || n != size {
+	if n, err := content.Seek(0, io.SeekEnd); err != nil || n != size {
 		return errors.Join(fmt.Errorf("snapshot: %s has %d bytes instead of %d", name, n, size), err)
 	}
-	shared := &sharedBody{source: of}
+	shared := &sharedBody{source: content}
 	defer shared.close()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -114,7 +114,7 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, of io.Read
 	for _, wave := range [][]*trackedBackend{ready, resting} {
 		for len(wave) > 0 && c.storedCopies == 0 {
 			began := time.Now()
-			c.record(c.send(wave[0]))
+			c.recordResult(c.send(wave[0]))
 			c.firstBackend, c.firstDuration = wave[0], time.Since(began)
 			wave = wave[1:]
 		}
@@ -143,7 +143,7 @@ type quorumWrite struct {
 	backendErrors  error           // errors of the others
 }
 
-func (c *quorumWrite) record(err error) {
+func (c *quorumWrite) recordResult(err error) {
 	switch exists := errors.Is(err, snapshot.ErrExists); {
 	case err == nil, exists:
 		c.alreadyExisted = c.alreadyExisted || exists && c.storedCopies == 0
@@ -178,7 +178,7 @@ func (c *quorumWrite) sendToAll(stores []*trackedBackend) {
 		}
 		select {
 		case a := <-answers:
-			c.record(a.err)
+			c.recordResult(a.err)
 			waits = slices.DeleteFunc(waits, func(s *trackedBackend) bool { return s == a.backend })
 		case <-late:
 			for _, s := range waits {

@@ -10,13 +10,13 @@ type dialFunc = func(ctx context.Context, network, address string) (net.Conn, er
 
 // withIdleTimeout ends a connection after a time without traffic in either direction. So no request
 // hangs, but a slow transfer may continue.
-func withIdleTimeout(next dialFunc, silence time.Duration) dialFunc {
+func withIdleTimeout(next dialFunc, timeout time.Duration) dialFunc {
 	return func(ctx context.Context, network, address string) (net.Conn, error) {
 		c, err := next(ctx, network, address)
 		if err != nil {
 			return nil, err
 		}
-		return idleTimeoutConn{c, silence}, nil
+		return idleTimeoutConn{c, timeout}, nil
 	}
 }
 

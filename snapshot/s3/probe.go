@@ -107,7 +107,7 @@ func (p *capabilityProbe) toResult(ctx context.Context, err error) (ProbeResult,
 // put tries to store content. taken reports whether the backend refused because the name exists.
 func (p *capabilityProbe) put(
 	ctx context.Context, name, content string, conditional bool,
-) (out *s3.PutObjectOutput, taken bool, err error) {
+) (out *s3.PutObjectOutput, alreadyExists bool, err error) {
 	in := &s3.PutObjectInput{
 		Bucket: &p.bucket.bucket,
 		Key:    aws.String(p.keyPrefix + name),

@@ -73,15 +73,15 @@ func (r *resumingReader) Read(p []byte) (int, error) {
 }
 
 // resume requests the rest of the object.
-func (r *resumingReader) resume(because error) error {
-	because = fmt.Errorf("%w: the response ended after %d of %d bytes",
-		r.bucket.translateError(r.ctx, because), r.offset, r.size)
+func (r *resumingReader) resume(cause error) error {
+	cause = fmt.Errorf("%w: the response ended after %d of %d bytes",
+		r.bucket.translateError(r.ctx, cause), r.offset, r.size)
 	r.consecutiveFailures++
 	if r.ctx.Err() != nil || r.etag == "" || r.consecutiveFailures >= r.bucket.retryPolicy.maxAttempts {
-		return because
+		return cause
 	}
 	if !wait.Sleep(r.ctx, r.backoff.NextBackOff()) {
-		return because
+		return cause
 	}
 	out, err := r.bucket.client.GetObject(r.ctx, &s3.GetObjectInput{
 		Bucket:  &r.bucket.bucket,
@@ -94,11 +94,11 @@ func (r *resumingReader) resume(because error) error {
 		if err = r.bucket.translateError(r.ctx, err); errors.Is(err, snapshot.ErrExists) {
 			err = snapshot.ErrNotFound
 		}
-		return fmt.Errorf("%w; failed to resume the download: %w", because, err)
+		return fmt.Errorf("%w; failed to resume the download: %w", cause, err)
 	}
 	if want := fmt.Sprintf("bytes %d-%d/%d", r.offset, r.size-1, r.size); aws.ToString(out.ContentRange) != want {
 		out.Body.Close()
-		return because
+		return cause
 	}
 	r.body.Close()
 	r.body = out.Body

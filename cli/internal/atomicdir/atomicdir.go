@@ -23,8 +23,8 @@ import (
 )
 
 const (
-	dataLink      = "..data"
-	versionPrefix = "..version-" // begins the names of versions and of temporary links
+	dataSymlinkName  = "..data"
+	versionDirPrefix = "..version-" // begins the names of versions and of temporary links
 )
 
 // retireDelay is how long the previous version stays, for readers that have just resolved ..data.
@@ -48,16 +48,16 @@ func (a Access) DirMode() fs.FileMode {
 // dir with access.DirMode. After an error, dir has all previous files or all new ones. Writers to one dir take turns.
 func Write(dir string, files map[string][]byte, access Access) error {
 	for name := range files {
-		if !filepath.IsLocal(name) || filepath.Base(name) != name || name == "." || name == dataLink ||
-			strings.HasPrefix(name, versionPrefix) {
+		if !filepath.IsLocal(name) || filepath.Base(name) != name || name == "." || name == dataSymlinkName ||
+			strings.HasPrefix(name, versionDirPrefix) {
 			return fmt.Errorf("%q is not a valid file name", name)
 		}
 		if info, err := os.Lstat(filepath.Join(dir, name)); err == nil && info.IsDir() {
 			return fmt.Errorf("%s is a directory; move it away, or choose another place", filepath.Join(dir, name))
 		}
 	}
-	if target, err := os.Readlink(filepath.Join(dir, dataLink)); err == nil &&
-		!strings.HasPrefix(target, versionPrefix) {
+	if target, err := os.Readlink(filepath.Join(dir, dataSymlinkName)); err == nil &&
+		!strings.HasPrefix(target, versionDirPrefix) {
 		return fmt.Errorf("another program, such as the kubelet, manages the files in %s; choose another directory",
 			dir)
 	}
@@ -75,7 +75,7 @@ func Write(dir string, files map[string][]byte, access Access) error {
 	}
 	defer lock.Close()
 	_ = syscall.Flock(int(lock.Fd()), syscall.LOCK_EX) // some network file systems cannot lock a directory
-	if err = errors.Join(publish(root, files, access), removeUnused(root)); err != nil {
+	if err = errors.Join(publishFiles(root, files, access), removeUnused(root)); err != nil {
 		return fmt.Errorf("failed to write the files in %s: %w", dir, err)
 	}
 	return nil
@@ -96,9 +96,9 @@ func makeDir(dir string, mode fs.FileMode) error {
 	return os.Chmod(dir, mode)
 }
 
-// publish writes a new version, and makes it the current one.
-func publish(root *os.Root, files map[string][]byte, access Access) error {
-	version := versionPrefix + rand.Text()
+// publishFiles writes a new version, and makes it the current one.
+func publishFiles(root *os.Root, files map[string][]byte, access Access) error {
+	version := versionDirPrefix + rand.Text()
 	if err := root.Mkdir(version, 0o700); err != nil {
 		return err
 	}
@@ -107,7 +107,7 @@ func publish(root *os.Root, files map[string][]byte, access Access) error {
 			return err
 		}
 		// The link of a new name leads nowhere until ..data changes.
-		if err := root.Symlink(filepath.Join(dataLink, name), name); err != nil && !errors.Is(err, fs.ErrExist) {
+		if err := root.Symlink(filepath.Join(dataSymlinkName, name), name); err != nil && !errors.Is(err, fs.ErrExist) {
 			return err
 		}
 	}
@@ -115,15 +115,15 @@ func publish(root *os.Root, files map[string][]byte, access Access) error {
 		durable.SyncDir(root.Name())); err != nil {
 		return err
 	}
-	_, noPrevious := root.Lstat(dataLink)
-	if err := replaceLink(root, dataLink, version); err != nil {
+	_, noPrevious := root.Lstat(dataSymlinkName)
+	if err := replaceLink(root, dataSymlinkName, version); err != nil {
 		return err
 	}
 	for name := range files {
 		if isFileLink(root, name) {
 			continue
 		}
-		if err := replaceLink(root, name, filepath.Join(dataLink, name)); err != nil {
+		if err := replaceLink(root, name, filepath.Join(dataSymlinkName, name)); err != nil {
 			return err
 		}
 	}
@@ -143,7 +143,7 @@ func writeFile(root *os.Root, name string, content []byte, access Access) error 
 }
 
 func replaceLink(root *os.Root, name, target string) error {
-	temporary := versionPrefix + rand.Text()
+	temporary := versionDirPrefix + rand.Text()
 	if err := root.Symlink(target, temporary); err != nil {
 		return err
 	}
@@ -153,12 +153,12 @@ func replaceLink(root *os.Root, name, target string) error {
 // isFileLink reports whether name is a link that this package has made for a file.
 func isFileLink(root *os.Root, name string) bool {
 	target, _ := root.Readlink(name)
-	return target == filepath.Join(dataLink, name)
+	return target == filepath.Join(dataSymlinkName, name)
 }
 
 // removeUnused removes all versions but the current one, and the links of files that it does not have.
 func removeUnused(root *os.Root) error {
-	current, err := root.Readlink(dataLink)
+	current, err := root.Readlink(dataSymlinkName)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
@@ -166,7 +166,7 @@ func removeUnused(root *os.Root) error {
 	for _, entry := range entries {
 		name := entry.Name()
 		_, missing := root.Stat(name)
-		if strings.HasPrefix(name, versionPrefix) && name != current ||
+		if strings.HasPrefix(name, versionDirPrefix) && name != current ||
 			errors.Is(missing, fs.ErrNotExist) && isFileLink(root, name) {
 			err = errors.Join(err, root.RemoveAll(name))
 		}

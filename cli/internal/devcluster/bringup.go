@@ -72,7 +72,7 @@ func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err erro
 		return err
 	})
 	if err != nil {
-		return status, withFormingReason(ctx, cl, err)
+		return status, explainStartupTimeout(ctx, cl, err)
 	}
 	switch {
 	case !all[0].Initialized && !anyPeer(all, func(h types.Health) bool { return h.Initialized }):
@@ -104,9 +104,9 @@ func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err erro
 	return status, nil
 }
 
-// withFormingReason adds a reason to the error of a cluster that ran out of time: the one given by a
+// explainStartupTimeout adds a reason to the error of a cluster that ran out of time: the one given by a
 // peer that is still forming.
-func withFormingReason(ctx context.Context, cl *client.Client, err error) error {
+func explainStartupTimeout(ctx context.Context, cl *client.Client, err error) error {
 	if !errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		return err
 	}
@@ -288,9 +288,9 @@ func fetchPeerHealth(ctx context.Context, cl *client.Client) (list []types.Healt
 	return list, nil
 }
 
-func anyPeer(list []types.Health, is func(types.Health) bool) bool {
+func anyPeer(list []types.Health, matches func(types.Health) bool) bool {
 	for _, h := range list {
-		if is(h) {
+		if matches(h) {
 			return true
 		}
 	}

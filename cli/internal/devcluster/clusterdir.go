@@ -19,11 +19,11 @@ var ErrAlreadyRunning = errors.New("a development cluster is already running in 
 
 // clusterDir is the directory of a cluster, locked by this process.
 type clusterDir struct {
-	dir        string // absolute
-	lock       *os.File
-	layout     Layout
-	isNew      bool           // the directory held no cluster before
-	portClaims []net.Listener // ports that mark the range of this cluster
+	dir                string // absolute
+	lock               *os.File
+	layout             Layout
+	isNew              bool           // the directory held no cluster before
+	rangeLockListeners []net.Listener // ports that mark the range of this cluster
 }
 
 // openClusterDir locks the directory for this process, and determines the cluster's layout.
@@ -160,20 +160,20 @@ func (h *clusterDir) choosePorts() error {
 // looks for free ports passes this range, even while its processes are down.
 func (h *clusterDir) claimPorts() error {
 	for i := range max(h.layout.Peers, h.layout.Keepers, len(devBackends)) {
-		l, err := net.Listen("tcp", h.layout.address(i+1, portClaim))
+		l, err := net.Listen("tcp", h.layout.address(i+1, rangeLockPortOffset))
 		if err != nil {
 			return err
 		}
-		h.portClaims = append(h.portClaims, l)
+		h.rangeLockListeners = append(h.rangeLockListeners, l)
 	}
 	return nil
 }
 
 func (h *clusterDir) releasePorts() {
-	for _, l := range h.portClaims {
+	for _, l := range h.rangeLockListeners {
 		l.Close()
 	}
-	h.portClaims = nil
+	h.rangeLockListeners = nil
 }
 
 // maxSocketDirLength is the longest path of a directory for sockets. It leaves room for the
@@ -262,7 +262,7 @@ const processListFile = "run.json"
 
 // stopOrphanedProcesses ends the processes that a crashed supervisor left. The kernel also ends them, but that
 // takes a moment.
-func (h *clusterDir) stopOrphanedProcesses(say func(string, ...any)) error {
+func (h *clusterDir) stopOrphanedProcesses(logf func(string, ...any)) error {
 	var r processList
 	raw, err := os.ReadFile(h.path(processListFile))
 	if err != nil || json.Unmarshal(raw, &r) != nil {
@@ -277,7 +277,7 @@ func (h *clusterDir) stopOrphanedProcesses(say func(string, ...any)) error {
 		return list
 	}
 	for _, p := range alive() {
-		say("%s (pid %d) was left by a supervisor that crashed; stopping it", p.Name, p.PID)
+		logf("%s (pid %d) was left by a supervisor that crashed; stopping it", p.Name, p.PID)
 		syscall.Kill(p.PID, syscall.SIGTERM)
 	}
 	deadline := time.Now().Add(process.StopTimeout)

@@ -73,15 +73,15 @@ const (
 	keeperPortOffset
 	peerPortOffset
 	metricsPortOffset
-	backendPortOffset // of store i
-	portS3            // of the gateway, with i = 1
-	portGatewayAdmin  // likewise
-	portClaim         // held by the supervisor: see claimPorts
-	portStep          = 10
+	backendPortOffset      // of store i
+	s3PortOffset           // of the gateway, with i = 1
+	gatewayAdminPortOffset // likewise
+	rangeLockPortOffset    // held by the supervisor: see claimPorts
+	portStep               = 10
 )
 
-func (s Layout) address(i, what int) string {
-	return net.JoinHostPort("127.0.0.1", strconv.Itoa(s.BasePort+portStep*(i-1)+what))
+func (s Layout) address(i, portOffset int) string {
+	return net.JoinHostPort("127.0.0.1", strconv.Itoa(s.BasePort+portStep*(i-1)+portOffset))
 }
 
 // APIURL returns the address of peer i's API. Peers are numbered from 1.
@@ -109,8 +109,8 @@ func (s Layout) ports() (list [][2]string) {
 		for i, store := range devBackends {
 			list = append(list, [2]string{s.address(i+1, backendPortOffset), "the store " + store.name})
 		}
-		list = append(list, [2]string{s.address(1, portS3), "the S3 port of the gateway"},
-			[2]string{s.address(1, portGatewayAdmin), "the control port of the gateway"})
+		list = append(list, [2]string{s.address(1, s3PortOffset), "the S3 port of the gateway"},
+			[2]string{s.address(1, gatewayAdminPortOffset), "the control port of the gateway"})
 	}
 	return list
 }

@@ -21,12 +21,12 @@ import (
 
 // The files of a cluster with objects, relative to its directory.
 const (
-	objectsDir      = "objects"
-	caCertFile      = objectsDir + "/authority.pem"
-	certificateFile = objectsDir + "/cert.pem" // shared by the stores and the gateway's S3 port
-	keyFile         = objectsDir + "/key.pem"
-	awsConfigFile   = objectsDir + "/aws-config"
-	registeredFile  = objectsDir + "/registered" // present once the gateway's secrets were created
+	objectsDir         = "objects"
+	caCertFile         = objectsDir + "/authority.pem"
+	certificateFile    = objectsDir + "/cert.pem" // shared by the stores and the gateway's S3 port
+	keyFile            = objectsDir + "/key.pem"
+	awsConfigFile      = objectsDir + "/aws-config"
+	secretsCreatedFile = objectsDir + "/registered" // present once the gateway's secrets were created
 )
 
 // AWSProfile is the name of the AWS profile in AWSConfigFile.

@@ -38,10 +38,10 @@ var devBackends = []struct{ name, provider, region, country string }{
 }
 
 // S3URL returns the address of the gateway's S3 port.
-func (s Layout) S3URL() string { return "https://" + s.address(1, portS3) }
+func (s Layout) S3URL() string { return "https://" + s.address(1, s3PortOffset) }
 
 // GatewayAdminURL returns the address of the gateway's control port.
-func (s Layout) GatewayAdminURL() string { return "https://" + s.address(1, portGatewayAdmin) }
+func (s Layout) GatewayAdminURL() string { return "https://" + s.address(1, gatewayAdminPortOffset) }
 
 // findProgram returns the path of a program in dir, or else in PATH.
 func findProgram(dir, name string) (string, error) {
@@ -84,11 +84,11 @@ func (s *Supervisor) planGateway() error {
 	if err != nil {
 		return err
 	}
-	address := s.layout.address(1, portS3)
+	address := s.layout.address(1, s3PortOffset)
 	s.gatewayProcesses = append(s.gatewayProcesses, s.localCluster.NewChild(gatewayProgram, gatewayName, address,
 		"--address", strings.Join(s.layout.APIURLs(), ","), "--trust-root", localcluster.TrustDomain,
 		"--endpoint-socket", socket, "--data-dir", s.dir.path(gatewayName),
-		"--listen", address, "--control-listen", s.layout.address(1, portGatewayAdmin),
+		"--listen", address, "--control-listen", s.layout.address(1, gatewayAdminPortOffset),
 		"--tls-cert", certificate, "--tls-key", key))
 	return nil
 }
@@ -163,7 +163,7 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 			return err
 		}
 	}
-	if _, err := os.Stat(s.dir.path(registeredFile)); err == nil {
+	if _, err := os.Stat(s.dir.path(secretsCreatedFile)); err == nil {
 		return nil
 	}
 	for path, fields := range secrets {
@@ -172,7 +172,7 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 			return err
 		}
 	}
-	return durable.Replace(s.dir.path(registeredFile), nil)
+	return durable.Replace(s.dir.path(secretsCreatedFile), nil)
 }
 
 // updateBackendSecret writes the current endpoint and authority into the secret of a store. It keeps the
@@ -205,7 +205,7 @@ func awaitPort(ctx context.Context, p process.Info) error {
 }
 
 // awaitGateway waits until the gateway listens on both ports, and has probed all stores.
-func awaitGateway(ctx context.Context, socket string, shape Layout, p process.Info) error {
+func awaitGateway(ctx context.Context, socket string, layout Layout, p process.Info) error {
 	if err := awaitPort(ctx, p); err != nil {
 		return err
 	}
@@ -218,7 +218,7 @@ func awaitGateway(ctx context.Context, socket string, shape Layout, p process.In
 		return err
 	}
 	defer source.Close()
-	cl := objects.NewClient([]string{shape.GatewayAdminURL()},
+	cl := objects.NewClient([]string{layout.GatewayAdminURL()},
 		source.ClientTLSConfig(identity.AuthorizeGateway(localcluster.TrustDomain)))
 	defer cl.Close()
 	return localcluster.Poll(ctx, func() error {

@@ -174,13 +174,13 @@ func (s *Supervisor) Client(ctx context.Context, path string, peers ...int) (_ *
 }
 
 func newClient(
-	ctx context.Context, socket string, shape Layout, peers ...int,
+	ctx context.Context, socket string, layout Layout, peers ...int,
 ) (_ *client.Client, done func(), err error) {
-	addresses := shape.APIURLs()
+	addresses := layout.APIURLs()
 	if len(peers) > 0 {
 		addresses = nil
 		for _, i := range peers {
-			addresses = append(addresses, shape.APIURL(i))
+			addresses = append(addresses, layout.APIURL(i))
 		}
 	}
 	return localcluster.NewClient(ctx, socket, addresses)
@@ -202,13 +202,13 @@ func (s *Supervisor) saveProcessList() {
 }
 
 // reportUnexpectedExit reports a process that ended without a request to this supervisor.
-func (s *Supervisor) reportUnexpectedExit(c *process.Child, how string) {
+func (s *Supervisor) reportUnexpectedExit(c *process.Child, exitReason string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.isClosing {
 		return
 	}
-	what := fmt.Sprintf("%s ended (%s); its log is %s", c.Name, how, c.LogFile)
+	what := fmt.Sprintf("%s ended (%s); its log is %s", c.Name, exitReason, c.LogFile)
 	if s.isStarting {
 		if s.startFailure == "" {
 			s.startFailure = what
@@ -233,7 +233,7 @@ func (s *Supervisor) StopRequested() <-chan struct{} { return s.stopRequested }
 // Close stops everything: the gateway, the stores, the peers, the Keepers, the authority. So the
 // peers can hand over leadership and finish their requests while the others still serve them.
 // Closing hurry stops the processes by force.
-func (s *Supervisor) Close(hurry <-chan struct{}) error {
+func (s *Supervisor) Close(killNow <-chan struct{}) error {
 	s.mu.Lock()
 	if s.isClosing {
 		s.mu.Unlock()
@@ -244,8 +244,8 @@ func (s *Supervisor) Close(hurry <-chan struct{}) error {
 	var errs []error
 	if s.localCluster != nil {
 		// The gateway needs the stores and the peers to save its catalog.
-		errs = append(errs, stopAll(s.gatewayProcesses, hurry), stopAll(s.backendProcesses, hurry))
-		errs = append(errs, stopAll(s.localCluster.Peers, hurry), stopAll(s.localCluster.Keepers, hurry))
+		errs = append(errs, stopAll(s.gatewayProcesses, killNow), stopAll(s.backendProcesses, killNow))
+		errs = append(errs, stopAll(s.localCluster.Peers, killNow), stopAll(s.localCluster.Keepers, killNow))
 	}
 	if s.controlListener != nil {
 		s.controlListener.Close()
@@ -261,12 +261,12 @@ func (s *Supervisor) Close(hurry <-chan struct{}) error {
 	return errors.Join(errs...)
 }
 
-func stopAll(children []*process.Child, hurry <-chan struct{}) error {
+func stopAll(children []*process.Child, killNow <-chan struct{}) error {
 	errs := make([]error, len(children))
 	var wait sync.WaitGroup
 	for i, c := range children {
 		wait.Go(func() {
-			if err := c.Stop(hurry); !errors.Is(err, process.ErrNotRunning) {
+			if err := c.Stop(killNow); !errors.Is(err, process.ErrNotRunning) {
 				errs[i] = err
 			}
 		})

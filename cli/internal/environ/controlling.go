@@ -5,10 +5,10 @@ import (
 	"strings"
 )
 
-// controllingNames are the variables that make a process load code, start another program, trust another
+// processControlNames are the variables that make a process load code, start another program, trust another
 // authority, or send its traffic elsewhere. "*" stands for any text. The list began with that of sudo (env_delete).
 // No such list is complete, because each program can have variables of its own.
-var controllingNames = []string{
+var processControlNames = []string{
 	// Loaders and the C library.
 	"LD_* DYLD_* _RLD* LDR_* LIBPATH SHLIB_PATH GLIBC_* GCONV_PATH GETCONF_DIR MALLOC_* LOCPATH NLSPATH",
 	"HOSTALIASES LOCALDOMAIN RES_OPTIONS RESOLV_* TZDIR TERMINFO* TERMCAP TERMPATH LANG LANGUAGE LC_*",
@@ -33,15 +33,15 @@ var controllingNames = []string{
 }
 
 var (
-	controllingRegexp = regexp.MustCompile("^(?:" +
-		strings.NewReplacer(" ", "|", "*", ".*").Replace(strings.Join(controllingNames, " ")) + ")$")
-	// harmlessRegexp matches the ordinary names within those families, such as GIT_TOKEN.
-	harmlessRegexp = regexp.MustCompile(`^NODE_ENV$|_(?:TOKEN|PASSWORD|SECRET|KEY|USER|USERNAME)$`)
+	processControlRegexp = regexp.MustCompile("^(?:" +
+		strings.NewReplacer(" ", "|", "*", ".*").Replace(strings.Join(processControlNames, " ")) + ")$")
+	// harmlessNameRegexp matches the ordinary names within those families, such as GIT_TOKEN.
+	harmlessNameRegexp = regexp.MustCompile(`^NODE_ENV$|_(?:TOKEN|PASSWORD|SECRET|KEY|USER|USERNAME)$`)
 )
 
 // ControlsProcess reports whether a variable is known to control how a process runs. It ignores case, because many
 // programs do.
 func ControlsProcess(name string) bool {
 	name = strings.ToUpper(name)
-	return controllingRegexp.MatchString(name) && !harmlessRegexp.MatchString(name)
+	return processControlRegexp.MatchString(name) && !harmlessNameRegexp.MatchString(name)
 }

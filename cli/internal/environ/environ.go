@@ -46,7 +46,7 @@ func (m *Mapping) Resolve(
 		// These errors name only the variable: what looks like PATH#KEY may be a password in an ordinary .env file.
 		values, err := read(r.Path)
 		if err != nil {
-			return nil, nil, fmt.Errorf("the secret for %s: %w", r.Name, err)
+			return nil, nil, fmt.Errorf("failed to read the secret for the variable %s: %w", r.Name, err)
 		}
 		value, ok := values[r.Key]
 		if !ok {
@@ -76,7 +76,7 @@ func (m *Mapping) expandImports(read func(string) (secret.Values, error)) (impor
 		}
 		for _, key := range slices.Sorted(maps.Keys(values)) {
 			r := Reference{Name: variableName(i.Prefix + key), Path: i.Path, Key: key}
-			switch objection := objectionTo(r.Name); {
+			switch objection := whyNameIsForbidden(r.Name); {
 			case objection != "" && m.isReferenced(r): // the caller has chosen its name
 			case m.imported != nil && !m.imported[r]:
 				ignored = append(ignored, r)
@@ -95,8 +95,8 @@ func (m *Mapping) isReferenced(r Reference) bool {
 	return slices.ContainsFunc(m.References, func(o Reference) bool { return o.Path == r.Path && o.Key == r.Key })
 }
 
-// objectionTo returns why a stored key may not choose this name, or "".
-func objectionTo(name string) string {
+// whyNameIsForbidden returns why a stored key may not choose this name, or "".
+func whyNameIsForbidden(name string) string {
 	if ControlsProcess(name) {
 		return "controls how programs run"
 	}

@@ -14,14 +14,14 @@ import (
 type Reference struct{ Name, Path, Key string }
 
 const (
-	quotedPattern = `"(?:[^"\\]|\\["\\])*"`
-	partPattern   = `(` + quotedPattern + `|[^"#][^#]*)`
+	quotedPattern    = `"(?:[^"\\]|\\["\\])*"`
+	pathOrKeyPattern = `(` + quotedPattern + `|[^"#][^#]*)`
 )
 
 var (
-	nameRegexp   = regexp.MustCompile(`^[^\s=]+$`)
-	targetRegexp = regexp.MustCompile(`^` + partPattern + `#` + partPattern + `$`)
-	prefixRegexp = regexp.MustCompile(`^[\w.-]*$`)
+	nameRegexp       = regexp.MustCompile(`^[^\s=]+$`)
+	pathAndKeyRegexp = regexp.MustCompile(`^` + pathOrKeyPattern + `#` + pathOrKeyPattern + `$`)
+	prefixRegexp     = regexp.MustCompile(`^[\w.-]*$`)
 	// quotedLineRegexp matches a line with quotes around the whole of PATH#KEY, as .env files often have.
 	quotedLineRegexp = regexp.MustCompile(`^([^=]*=)(?:"([^"\\]*)"|'([^']*)')$`)
 )
@@ -30,7 +30,7 @@ var (
 // double quotes, with \" and \\ as escapes. The error does not quote text, which may be a password by mistake.
 func ParseReference(text string) (Reference, error) {
 	name, target, _ := strings.Cut(text, "=")
-	parts := targetRegexp.FindStringSubmatch(target)
+	parts := pathAndKeyRegexp.FindStringSubmatch(target)
 	if parts == nil || !nameRegexp.MatchString(name) || !secret.IsPrintable(text) {
 		return Reference{}, errors.New(
 			`expected NAME=PATH#KEY; put a path or key that contains "#" in double quotes: NAME="a#b"#key`)

@@ -28,8 +28,8 @@ type Follower struct {
 	paths map[string]bool // the secrets that the last update has asked for
 }
 
-// Once runs update once, and returns its error.
-func (f *Follower) Once(ctx context.Context, update func(Reader) error) error {
+// UpdateOnce runs update once, and returns its error.
+func (f *Follower) UpdateOnce(ctx context.Context, update func(Reader) error) error {
 	ctx, cancel := context.WithTimeout(ctx, f.Timeout)
 	defer cancel()
 	f.paths = map[string]bool{}
@@ -47,8 +47,9 @@ func (f *Follower) Once(ctx context.Context, update func(Reader) error) error {
 	})
 }
 
-// Run runs update after each change, until ctx ends. The caller must have called Once. Run also updates when nothing
-// may have changed, and retries an update that fails. It reports each new error, and nil for the success after one.
+// Run runs update after each change, until ctx ends. The caller must have called UpdateOnce. Run also updates when
+// nothing may have changed, and retries an update that fails. It reports each new error, and nil for the success after
+// one.
 func (f *Follower) Run(ctx context.Context, update func(Reader) error, report func(error)) {
 	changed := make(chan struct{}, 1)
 	watches := map[string]context.CancelFunc{}
@@ -62,7 +63,7 @@ func (f *Follower) Run(ctx context.Context, update func(Reader) error, report fu
 		case <-ctx.Done():
 			return
 		}
-		err := f.Once(ctx, update)
+		err := f.UpdateOnce(ctx, update)
 		if ctx.Err() != nil {
 			return
 		}

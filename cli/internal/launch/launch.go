@@ -25,33 +25,33 @@ import (
 	"time"
 )
 
-// ignoredAtStart are the signals that the parent made this process ignore, as nohup does. Go tells that only about
-// these two, and only until the first signal.Notify.
-var ignoredAtStart = slices.DeleteFunc([]os.Signal{syscall.SIGHUP, syscall.SIGINT},
+// signalsIgnoredAtStart are the signals that the parent made this process ignore, as nohup does. Go tells that only
+// about these two, and only until the first signal.Notify.
+var signalsIgnoredAtStart = slices.DeleteFunc([]os.Signal{syscall.SIGHUP, syscall.SIGINT},
 	func(s os.Signal) bool { return !signal.Ignored(s) })
 
 // ResetSignals makes the signals that stop a program stop this process, as they did when it started. The caller
 // must call it before it prepares the start, so that no handler takes a signal that is meant for the program.
 func ResetSignals() {
 	signal.Reset(syscall.SIGINT, syscall.SIGTERM)
-	for _, s := range ignoredAtStart {
+	for _, s := range signalsIgnoredAtStart {
 		signal.Ignore(s)
 	}
 }
 
 // Exec replaces this process with the command. It adds variables to the environment. It returns only on failure.
 func Exec(command []string, variables map[string]string) error {
-	path, environment, err := prepare(command, variables)
+	path, environment, err := resolvePathAndEnv(command, variables)
 	if err != nil {
 		return err
 	}
-	return execute(path, command, func(path string, args []string) error {
+	return startWithShellFallback(path, command, func(path string, args []string) error {
 		return syscall.Exec(path, args, environment)
 	})
 }
 
-// execute calls start for a command. As execvp does, it gives a script without "#!" to the shell.
-func execute(path string, command []string, start func(path string, args []string) error) error {
+// startWithShellFallback calls start for a command. As execvp does, it gives a script without "#!" to the shell.
+func startWithShellFallback(path string, command []string, start func(path string, args []string) error) error {
 	err := start(path, command)
 	if err == syscall.ENOEXEC {
 		err = start("/bin/sh", append([]string{"sh", path}, command[1:]...))
@@ -62,8 +62,9 @@ func execute(path string, command []string, start func(path string, args []strin
 	return nil
 }
 
-// prepare returns the executable and the whole environment of a command. It fails if the kernel would refuse them.
-func prepare(command []string, variables map[string]string) (path string, environment []string, err error) {
+// resolvePathAndEnv returns the executable and the whole environment of a command. It fails if the kernel would refuse
+// them.
+func resolvePathAndEnv(command []string, variables map[string]string) (path string, environment []string, err error) {
 	if path, err = exec.LookPath(command[0]); err != nil {
 		return "", nil, err
 	}
@@ -100,7 +101,7 @@ func prepare(command []string, variables map[string]string) (path string, enviro
 func catchSignals(c chan<- os.Signal, except ...os.Signal) {
 	// These are about this process itself. Go uses SIGURG to preempt goroutines.
 	own := []os.Signal{syscall.SIGCHLD, syscall.SIGPIPE, syscall.SIGURG, syscall.SIGKILL, syscall.SIGSTOP}
-	for s := syscall.Signal(1); s <= lastSignal; s++ {
+	for s := syscall.Signal(1); s <= maxSignalNumber; s++ {
 		if !slices.Contains(own, os.Signal(s)) && !slices.Contains(except, os.Signal(s)) {
 			signal.Notify(c, s)
 		}

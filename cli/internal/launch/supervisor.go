@@ -13,8 +13,8 @@ import (
 const (
 	// supervisorName is the first argument of the supervisor. The second is the file descriptor of its requests.
 	supervisorName = "spike-supervisor"
-	// signalBuffer is the number of signals that can wait to be passed on.
-	signalBuffer = 256
+	// signalBufferSize is the number of signals that can wait to be passed on.
+	signalBufferSize = 256
 	// pollInterval is the time between looks at the processes that are being stopped.
 	pollInterval = 20 * time.Millisecond
 )
@@ -32,8 +32,8 @@ func init() {
 	}
 }
 
-// request asks the supervisor to send a signal, or to start the program.
-type request struct {
+// supervisorRequest asks the supervisor to send a signal, or to start the program.
+type supervisorRequest struct {
 	Signal      syscall.Signal // 0 for a start
 	Path        string
 	Environment []string
@@ -42,15 +42,15 @@ type request struct {
 // supervisor is the state of the supervisor's process. One goroutine owns it.
 type supervisor struct {
 	Program
-	pid    int      // of the program; 0 while it does not run
-	status int      // of the program's last end
-	next   *request // the start that is due
+	pid          int                // of the program; 0 while it does not run
+	exitStatus   int                // of the program's last end
+	pendingStart *supervisorRequest // the start that is due
 
 	wasInterrupted bool // SIGINT caused the program's last end
 
-	killAt    time.Time // when the processes that are being stopped get SIGKILL; zero if none are
-	holdUntil time.Time // no restart begins before, because the program may be ending on SIGINT or SIGQUIT
-	isEnding  bool      // the program was asked to end, or did so, and does not start again
+	killAt          time.Time // when the processes that are being stopped get SIGKILL; zero if none are
+	noRestartBefore time.Time // no restart begins before, because the program may be ending on SIGINT or SIGQUIT
+	isEnding        bool      // the program was asked to end, or did so, and does not start again
 }
 
 func supervise(descriptor string) (status int, err error) {
@@ -60,18 +60,18 @@ func supervise(descriptor string) (status int, err error) {
 	}
 	syscall.CloseOnExec(fd)
 	// The program gets the signals for the group by itself. The terminal stops this process together with it.
-	signals, children := make(chan os.Signal, signalBuffer), make(chan os.Signal, 1)
-	catchSignals(signals, append(ignoredAtStart, syscall.SIGTSTP, syscall.SIGTTIN, syscall.SIGTTOU)...)
+	signals, children := make(chan os.Signal, signalBufferSize), make(chan os.Signal, 1)
+	catchSignals(signals, append(signalsIgnoredAtStart, syscall.SIGTSTP, syscall.SIGTTIN, syscall.SIGTTOU)...)
 	signal.Notify(children, syscall.SIGCHLD, syscall.SIGPIPE)
 	adoptOrphans()
 	s, decoder := &supervisor{}, gob.NewDecoder(os.NewFile(uintptr(fd), "requests"))
 	if err := decoder.Decode(&s.Program); err != nil {
-		return 0, fmt.Errorf("the supervisor got no program: %w", err)
+		return 0, fmt.Errorf("the supervisor process failed to read which program to run: %w", err)
 	}
-	requests := make(chan request)
+	requests := make(chan supervisorRequest)
 	go func() {
 		defer close(requests)
-		for r := (request{}); decoder.Decode(&r) == nil; r = (request{}) {
+		for r := (supervisorRequest{}); decoder.Decode(&r) == nil; r = (supervisorRequest{}) {
 			requests <- r
 		}
 	}()
@@ -81,10 +81,12 @@ func supervise(descriptor string) (status int, err error) {
 	return status, err
 }
 
-func (s *supervisor) run(requests <-chan request, signals, children <-chan os.Signal) (status int, err error) {
+func (s *supervisor) run(
+	requests <-chan supervisorRequest, signals, children <-chan os.Signal,
+) (status int, err error) {
 	for {
 		var poll <-chan time.Time
-		if s.isStopping() || s.next != nil {
+		if s.isStopping() || s.pendingStart != nil {
 			poll = time.After(pollInterval)
 		}
 		select {
@@ -95,9 +97,9 @@ func (s *supervisor) run(requests <-chan request, signals, children <-chan os.Si
 				s.removeTempDir()
 				defer s.removeTempDir() // again, when no process can write there any more
 			case r.Signal == 0:
-				s.next = &r
+				s.pendingStart = &r
 			default:
-				s.deliver(r.Signal)
+				s.deliverSignal(r.Signal)
 			}
 		case received := <-signals:
 			if received != syscall.SIGTERM { // stop sends that one to the group, and so do scripts that end
@@ -106,9 +108,9 @@ func (s *supervisor) run(requests <-chan request, signals, children <-chan os.Si
 		case <-children:
 		case <-poll:
 		}
-		s.reap()
-		if isDone, err := s.advance(); isDone || err != nil {
-			return s.status, err
+		s.reapChildren()
+		if isDone, err := s.runDueSteps(); isDone || err != nil {
+			return s.exitStatus, err
 		}
 	}
 }
@@ -121,9 +123,9 @@ func (s *supervisor) removeTempDir() {
 
 func (s *supervisor) isStopping() bool { return !s.killAt.IsZero() }
 
-// deliver sends a signal to the program. Between two programs, only a signal to end has an effect. Another one
+// deliverSignal sends a signal to the program. Between two programs, only a signal to end has an effect. Another one
 // would kill the next program before it has set its handlers.
-func (s *supervisor) deliver(sig syscall.Signal) {
+func (s *supervisor) deliverSignal(sig syscall.Signal) {
 	s.noteSignal(sig)
 	if s.pid != 0 {
 		_ = syscall.Kill(s.pid, sig)
@@ -136,16 +138,16 @@ func (s *supervisor) noteSignal(sig syscall.Signal) {
 	switch {
 	case sig != syscall.SIGTERM && sig != syscall.SIGINT && sig != syscall.SIGQUIT:
 	case s.pid == 0 && !s.isEnding:
-		s.isEnding, s.status = true, 128+int(sig)
+		s.isEnding, s.exitStatus = true, 128+int(sig)
 	case sig == syscall.SIGTERM || s.isStopping():
 		s.isEnding = true
 	default:
-		s.holdUntil = time.Now().Add(s.StopTimeout)
+		s.noRestartBefore = time.Now().Add(s.StopTimeout)
 	}
 }
 
-// reap collects the children that have ended.
-func (s *supervisor) reap() {
+// reapChildren collects the children that have ended.
+func (s *supervisor) reapChildren() {
 	for {
 		var state syscall.WaitStatus
 		pid, _ := syscall.Wait4(-1, &state, syscall.WNOHANG, nil)
@@ -155,7 +157,7 @@ func (s *supervisor) reap() {
 		if pid != s.pid {
 			continue
 		}
-		s.pid, s.status = 0, exitStatusOf(state)
+		s.pid, s.exitStatus = 0, exitStatusOf(state)
 		s.wasInterrupted = state.Signaled() && state.Signal() == syscall.SIGINT
 		if !s.isStopping() {
 			s.isEnding = true
@@ -164,9 +166,9 @@ func (s *supervisor) reap() {
 	}
 }
 
-// advance takes the steps that are due: it stops the old processes, kills those that stay, and starts the program.
-func (s *supervisor) advance() (isDone bool, err error) {
-	if s.pid != 0 && s.next != nil && !s.isEnding && !s.isStopping() && time.Now().After(s.holdUntil) {
+// runDueSteps takes the steps that are due: it stops the old processes, kills those that stay, and starts the program.
+func (s *supervisor) runDueSteps() (isDone bool, err error) {
+	if s.pid != 0 && s.pendingStart != nil && !s.isEnding && !s.isStopping() && time.Now().After(s.noRestartBefore) {
 		s.stop()
 	}
 	if s.isStopping() {
@@ -181,16 +183,16 @@ func (s *supervisor) advance() (isDone bool, err error) {
 		}
 		s.killAt = time.Time{}
 	}
-	if s.pid != 0 || s.isEnding || s.next == nil {
+	if s.pid != 0 || s.isEnding || s.pendingStart == nil {
 		return s.pid == 0 && s.isEnding, nil
 	}
-	return false, s.start()
+	return false, s.startProgram()
 }
 
-func (s *supervisor) start() error {
-	next := s.next
-	s.next = nil
-	return execute(next.Path, s.Command, func(path string, args []string) (err error) {
+func (s *supervisor) startProgram() error {
+	next := s.pendingStart
+	s.pendingStart = nil
+	return startWithShellFallback(next.Path, s.Command, func(path string, args []string) (err error) {
 		s.pid, err = syscall.ForkExec(path, args,
 			&syscall.ProcAttr{Env: next.Environment, Files: []uintptr{0, 1, 2}, Sys: programAttributes()})
 		return err

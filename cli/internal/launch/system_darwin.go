@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-const lastSignal = 31
+const maxSignalNumber = 31
 
 func ownExecutable() (string, error) { return os.Executable() }
 

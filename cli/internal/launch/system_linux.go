@@ -12,13 +12,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-const lastSignal = 64
+const maxSignalNumber = 64
 
 // ownExecutable returns a name that still works when an upgrade has replaced the file.
 func ownExecutable() (string, error) { return "/proc/self/exe", nil }
 
 // environmentLimits returns the bytes that one variable, and all variables and arguments, may have: see execve(2).
-func environmentLimits() (each, total int) {
+func environmentLimits() (bytesPerVariable, totalBytes int) {
 	stack := unix.Rlimit{Cur: 8 << 20}
 	_ = unix.Getrlimit(unix.RLIMIT_STACK, &stack)
 	return 32 * os.Getpagesize(), int(max(min(stack.Cur/4, 6<<20), 128<<10))

@@ -13,9 +13,9 @@ import (
 type terminal struct {
 	fd      int              // -1 if there is no terminal; all calls fail then
 	signals chan<- os.Signal // the receiver of SIGTTOU
-	// isForProgram says that the program gets the foreground whenever the wrapper has it. In a pipeline, a pager may
-	// need it instead. There the program gets it only after it has tried to use the terminal.
-	isForProgram bool
+	// programGetsForeground says that the program gets the foreground whenever the wrapper has it. In a pipeline, a
+	// pager may need it instead. There the program gets it only after it has tried to use the terminal.
+	programGetsForeground bool
 }
 
 func openTerminal(signals chan<- os.Signal) *terminal {
@@ -26,7 +26,7 @@ func openTerminal(signals chan<- os.Signal) *terminal {
 	info, err := os.Stdout.Stat()
 	isPiped := err == nil && info.Mode()&(fs.ModeNamedPipe|fs.ModeSocket) != 0
 	// A script that starts a command with "&" keeps the terminal, and makes the command ignore SIGINT.
-	return &terminal{fd: fd, signals: signals, isForProgram: !isPiped && !signal.Ignored(syscall.SIGINT)}
+	return &terminal{fd: fd, signals: signals, programGetsForeground: !isPiped && !signal.Ignored(syscall.SIGINT)}
 }
 
 // isForeground reports whether the process group is in the foreground.
@@ -35,12 +35,12 @@ func (t *terminal) isForeground(group int) bool {
 	return err == nil && foreground == group && group != 0 // 0 is any group of another namespace
 }
 
-// pass moves the foreground from one process group to another, if the first has it.
-func (t *terminal) pass(from, to int) {
-	if !t.isForeground(from) {
+// moveForeground moves the foreground from one process group to another, if the first has it.
+func (t *terminal) moveForeground(fromGroup, toGroup int) {
+	if !t.isForeground(fromGroup) {
 		return
 	}
 	signal.Ignore(syscall.SIGTTOU) // otherwise the kernel refuses a caller in the background
-	_ = unix.IoctlSetPointerInt(t.fd, unix.TIOCSPGRP, to)
+	_ = unix.IoctlSetPointerInt(t.fd, unix.TIOCSPGRP, toGroup)
 	signal.Notify(t.signals, syscall.SIGTTOU)
 }

@@ -26,7 +26,7 @@ type Wrapper struct {
 	supervisor int // its process id, which is also the id of the program's process group
 	terminal   *terminal
 	signals    chan os.Signal
-	requests   chan request
+	requests   chan supervisorRequest
 
 	wasInterrupted bool // SIGINT ended the program
 	hadTerminal    bool // the program's group was in the foreground when the program ended
@@ -37,11 +37,11 @@ type Wrapper struct {
 func NewWrapper(p Program) (*Wrapper, error) {
 	w := &Wrapper{
 		command:  p.Command,
-		signals:  make(chan os.Signal, signalBuffer),
-		requests: make(chan request, signalBuffer),
+		signals:  make(chan os.Signal, signalBufferSize),
+		requests: make(chan supervisorRequest, signalBufferSize),
 	}
 	w.terminal = openTerminal(w.signals)
-	catchSignals(w.signals, ignoredAtStart...) // the supervisor and the program inherit what is ignored
+	catchSignals(w.signals, signalsIgnoredAtStart...) // the supervisor and the program inherit what is ignored
 	pipe, err := w.startSupervisor()
 	if err != nil {
 		return nil, fmt.Errorf("failed to start the supervisor of %s: %w", p.Command[0], err)
@@ -85,15 +85,15 @@ func (w *Wrapper) startSupervisor() (*os.File, error) {
 // Start starts the program, with variables added to the environment. If the program runs already, all its processes
 // are stopped first. If the kernel would refuse the start, Start fails and leaves the running program alone.
 func (w *Wrapper) Start(variables map[string]string) error {
-	path, environment, err := prepare(w.command, variables)
+	path, environment, err := resolvePathAndEnv(w.command, variables)
 	if err == nil {
-		w.requests <- request{Path: path, Environment: environment}
+		w.requests <- supervisorRequest{Path: path, Environment: environment}
 	}
 	return err
 }
 
 // Signal sends a signal to the program, but not to the processes that it has started.
-func (w *Wrapper) Signal(s syscall.Signal) { w.requests <- request{Signal: s} }
+func (w *Wrapper) Signal(s syscall.Signal) { w.requests <- supervisorRequest{Signal: s} }
 
 // Wait passes signals on until the program and all its processes have ended. It returns the program's exit status,
 // which is 128 and the number of the signal if one ended the program. As process 1, it also collects all orphans.
@@ -103,13 +103,13 @@ func (w *Wrapper) Wait() int {
 	for {
 		select {
 		case s := <-w.signals:
-			w.forward(s.(syscall.Signal))
+			w.forwardSignal(s.(syscall.Signal))
 		case state := <-states:
 			if state.Exited() || state.Signaled() {
 				_ = syscall.Kill(-w.supervisor, syscall.SIGKILL) // finds processes only if the supervisor was killed
 				w.wasInterrupted = state.Signaled() && state.Signal() == syscall.SIGINT
 				w.hadTerminal = w.terminal.isForeground(w.supervisor)
-				w.terminal.pass(w.supervisor, syscall.Getpgrp())
+				w.terminal.moveForeground(w.supervisor, syscall.Getpgrp())
 				return exitStatusOf(state)
 			}
 			w.handleStop(state.StopSignal())
@@ -155,14 +155,14 @@ func (w *Wrapper) runReaper(states chan<- syscall.WaitStatus) {
 // terminalSignals are the signals that a terminal sends to all processes in its foreground.
 var terminalSignals = []syscall.Signal{syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTSTP, syscall.SIGWINCH}
 
-func (w *Wrapper) forward(s syscall.Signal) {
+func (w *Wrapper) forwardSignal(s syscall.Signal) {
 	switch {
 	case s == syscall.SIGCONT:
 		w.resume()
 	case (s == syscall.SIGTTIN || s == syscall.SIGTTOU) && w.terminal.isForeground(w.supervisor):
 		// Another command of the pipeline, such as a pager, has tried to use the terminal, and was stopped for that.
-		w.terminal.isForProgram = false
-		w.terminal.pass(w.supervisor, syscall.Getpgrp())
+		w.terminal.programGetsForeground = false
+		w.terminal.moveForeground(w.supervisor, syscall.Getpgrp())
 		_ = syscall.Kill(0, syscall.SIGCONT)
 	case slices.Contains(terminalSignals, s) && w.terminal.isForeground(syscall.Getpgrp()):
 		_ = syscall.Kill(-w.supervisor, s)
@@ -177,7 +177,7 @@ func (w *Wrapper) handleStop(s syscall.Signal) {
 	case s != syscall.SIGTSTP && s != syscall.SIGTTIN && s != syscall.SIGTTOU:
 		return
 	case s != syscall.SIGTSTP && w.terminal.isForeground(syscall.Getpgrp()): // the program needs the terminal
-		w.terminal.isForProgram = true
+		w.terminal.programGetsForeground = true
 	default:
 		suspendGroup(s) // the shell waits for this process
 	}
@@ -191,7 +191,7 @@ func (w *Wrapper) resume() {
 }
 
 func (w *Wrapper) offerTerminal() {
-	if w.terminal.isForProgram {
-		w.terminal.pass(syscall.Getpgrp(), w.supervisor)
+	if w.terminal.programGetsForeground {
+		w.terminal.moveForeground(syscall.Getpgrp(), w.supervisor)
 	}
 }

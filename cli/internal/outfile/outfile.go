@@ -26,7 +26,7 @@ type File struct {
 
 // Open opens the output with this name. A regular file that exists keeps its content until Commit.
 func Open(name string) (*File, error) {
-	target, inPlace, err := resolve(name)
+	target, inPlace, err := resolveTarget(name)
 	if err != nil {
 		return nil, err
 	}
@@ -46,25 +46,26 @@ func Open(name string) (*File, error) {
 
 // IsStream reports whether name is written in place: a device, a pipe, or an open descriptor.
 func IsStream(name string) bool {
-	_, inPlace, _ := resolve(name)
+	_, inPlace, _ := resolveTarget(name)
 	return inPlace
 }
 
 // descriptorDirRegexp matches the directories with the open descriptors of a process.
 var descriptorDirRegexp = regexp.MustCompile(`^(/dev|/proc/\d+(/task/\d+)?)/fd$`)
 
-// maxLinks is the longest chain of symbolic links, as in Linux.
-const maxLinks = 40
+// maxSymlinks is the longest chain of symbolic links, as in Linux.
+const maxSymlinks = 40
 
-// resolve returns the regular file that name leads to, which need not exist. For everything else, inPlace is true.
-func resolve(name string) (target string, inPlace bool, err error) {
+// resolveTarget returns the regular file that name leads to, which need not exist. For everything else, inPlace is
+// true.
+func resolveTarget(name string) (target string, inPlace bool, err error) {
 	switch info, err := os.Stat(name); {
 	case err == nil && !info.Mode().IsRegular():
 		return "", true, nil
 	case err != nil && !errors.Is(err, fs.ErrNotExist): // also a link that the kernel refuses to follow
 		return "", false, err
 	}
-	for range maxLinks {
+	for range maxSymlinks {
 		dir, base := filepath.Split(name)
 		if dir, err = filepath.EvalSymlinks(cmp.Or(dir, ".")); err != nil {
 			return "", false, err
@@ -100,7 +101,8 @@ func (f *File) Commit() error {
 		return err
 	}
 	if err := durable.SyncDir(filepath.Dir(f.target)); err != nil {
-		return fmt.Errorf("%s is complete, but a power failure could still lose it: %w", f.target, err)
+		return fmt.Errorf("%s is complete, but syncing it to disk failed, so a power failure could still lose it: %w",
+			f.target, err)
 	}
 	return nil
 }

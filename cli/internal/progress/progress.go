@@ -20,8 +20,9 @@ const (
 	redrawInterval = 200 * time.Millisecond
 	eraseLine      = "\r\x1b[K"
 
-	withoutTotal = `{{string . "label"}} {{cycle . "|" "/" "-" "\\"}} {{etime . "%s" "%s"}}`
-	withTotal    = `{{string . "label"}} {{counters . }} {{bar . }} {{percent . "%.0f%%"}} {{etime . "%s" "%s"}}`
+	templateWithoutTotal = `{{string . "label"}} {{cycle . "|" "/" "-" "\\"}} {{etime . "%s" "%s"}}`
+	templateWithTotal    = `{{string . "label"}} {{counters . }} {{bar . }} {{percent . "%.0f%%"}} {{etime . ` +
+		`"%s" "%s"}}`
 )
 
 // Bar is the progress bar of one terminal. It is safe for concurrent use. A nil Bar shows nothing.
@@ -99,9 +100,9 @@ func (b *Bar) draw() {
 	if b.isMidLine {
 		return
 	}
-	template := withoutTotal
+	template := templateWithoutTotal
 	if b.bar.Total() > 0 {
-		template = withTotal
+		template = templateWithTotal
 	}
 	width := b.width() - 1 // a full line would wrap on some terminals
 	line := b.bar.SetTemplateString(template).SetWidth(width).String()

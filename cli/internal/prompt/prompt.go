@@ -19,9 +19,9 @@ import (
 	"golang.org/x/term"
 )
 
-// Errors of Hidden.
+// Errors of ReadHidden.
 var (
-	ErrCanceled     = errors.New("the input was canceled")
+	ErrCanceled     = errors.New("the user canceled the terminal prompt")
 	ErrControlKey   = errors.New("the input has a control key, such as an arrow, which this prompt does not support")
 	ErrSeveralLines = errors.New("the input has several lines, but this prompt accepts only one")
 )
@@ -34,12 +34,12 @@ const (
 	backspace = 0x7f
 )
 
-// pause is the silence after which a pasted text has ended. It is also the longest delay after ctx ends.
-const pause = 100 * time.Millisecond
+// pasteEndSilence is the silence after which a pasted text has ended. It is also the longest delay after ctx ends.
+const pasteEndSilence = 100 * time.Millisecond
 
-// Hidden writes question to out, and returns the line that the user types at the terminal in, without its end. It
+// ReadHidden writes question to out, and returns the line that the user types at the terminal in, without its end. It
 // returns ErrCanceled after Ctrl-C or Ctrl-D and when ctx ends, and ErrSeveralLines if more text follows at once.
-func Hidden(ctx context.Context, in *os.File, out io.Writer, question string) (string, error) {
+func ReadHidden(ctx context.Context, in *os.File, out io.Writer, question string) (string, error) {
 	fd := int(in.Fd())
 	state, err := term.MakeRaw(fd)
 	if err != nil {
@@ -50,7 +50,7 @@ func Hidden(ctx context.Context, in *os.File, out io.Writer, question string) (s
 	fmt.Fprintf(out, "%s: ", question)
 	var typed []byte
 	for ctx.Err() == nil {
-		more, err := readWithin(fd, pause)
+		more, err := readWithin(fd, pasteEndSilence)
 		if err != nil {
 			return "", err
 		}

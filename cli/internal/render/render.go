@@ -28,7 +28,7 @@ type Template struct{ parsed *template.Template }
 //	indent N TEXT     the text with N spaces before each line
 //	trim TEXT         the text without space around it
 func Parse(name, text string) (*Template, error) {
-	parsed, err := template.New(name).Option("missingkey=error").Funcs(functions(nil)).Parse(text)
+	parsed, err := template.New(name).Option("missingkey=error").Funcs(templateFuncs(nil)).Parse(text)
 	if err != nil {
 		return nil, err
 	}
@@ -38,8 +38,8 @@ func Parse(name, text string) (*Template, error) {
 // Render returns the filled template. The error wraps that of read.
 func (t *Template) Render(read func(path string) (secret.Values, error)) ([]byte, error) {
 	var out bytes.Buffer
-	if err := t.parsed.Funcs(functions(read)).Execute(&out, map[string]string{}); err != nil {
-		return nil, withoutValues(err)
+	if err := t.parsed.Funcs(templateFuncs(read)).Execute(&out, map[string]string{}); err != nil {
+		return nil, redactSecretValues(err)
 	}
 	return out.Bytes(), nil
 }
@@ -53,17 +53,17 @@ func (e functionError) Unwrap() error { return e.error }
 var safeDetailRegexp = regexp.MustCompile(
 	`^(?:map has no entry for key|wrong number of args|wrong type for value|can't evaluate field|template ")`)
 
-// withoutValues removes the details of an error unless they are known to be safe. Some quote a value, such as
+// redactSecretValues removes the details of an error unless they are known to be safe. Some quote a value, such as
 // "range can't iterate over VALUE".
-func withoutValues(err error) error {
+func redactSecretValues(err error) error {
 	place, detail, _ := strings.Cut(err.Error(), ">: ")
 	if errors.As(err, new(functionError)) || safeDetailRegexp.MatchString(detail) {
 		return err
 	}
-	return fmt.Errorf("%s>: the action cannot be applied to this value", place)
+	return fmt.Errorf("%s>: the template action cannot be applied to this value", place)
 }
 
-func functions(read func(string) (secret.Values, error)) template.FuncMap {
+func templateFuncs(read func(string) (secret.Values, error)) template.FuncMap {
 	secrets := func(path string) (map[string]string, error) {
 		values, err := read(path)
 		if err != nil {

@@ -14,13 +14,13 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-const opaqueType = "Opaque"
+const kubernetesOpaqueType = "Opaque"
 
 var errNoKubernetesSecret = errors.New("the file contains no Kubernetes Secret (kind: Secret); " +
 	"KEY=@FILE stores a whole file as one value")
 
-// member returns the value of a key of a mapping, or a zero node.
-func member(n *yaml.Node, key string) *yaml.Node {
+// yamlMappingValue returns the value of a key of a mapping, or a zero node.
+func yamlMappingValue(n *yaml.Node, key string) *yaml.Node {
 	for i := 0; n.Kind == yaml.MappingNode && i < len(n.Content); i += 2 {
 		if n.Content[i].Value == key {
 			return n.Content[i+1]
@@ -30,7 +30,7 @@ func member(n *yaml.Node, key string) *yaml.Node {
 }
 
 func isManifest(n *yaml.Node) bool {
-	return !member(n, "apiVersion").IsZero() && !member(n, "kind").IsZero()
+	return !yamlMappingValue(n, "apiVersion").IsZero() && !yamlMappingValue(n, "kind").IsZero()
 }
 
 // parseManifests reads the only Secret among the objects of a file. It skips objects of other kinds.
@@ -41,11 +41,11 @@ func parseManifests(documents []*yaml.Node) (File, error) {
 			return File{}, fmt.Errorf("the document in line %d is not a Kubernetes object", document.Line)
 		}
 		objects := []*yaml.Node{document}
-		if member(document, "kind").Value == "List" {
-			objects = member(document, "items").Content
+		if yamlMappingValue(document, "kind").Value == "List" {
+			objects = yamlMappingValue(document, "items").Content
 		}
 		for _, object := range objects {
-			if member(object, "kind").Value == "Secret" {
+			if yamlMappingValue(object, "kind").Value == "Secret" {
 				secrets = append(secrets, object)
 			}
 		}
@@ -69,13 +69,13 @@ func parseKubernetesSecret(n *yaml.Node) (File, error) {
 			return File{}, fmt.Errorf("a Kubernetes Secret has no field %q", field)
 		}
 	}
-	secretType, ok := parseKubernetesString(member(n, "type"))
+	secretType, ok := parseKubernetesString(yamlMappingValue(n, "type"))
 	if !ok {
 		return File{}, errors.New("the type of the Kubernetes Secret is not a string")
 	}
-	file := File{Values: secret.Values{}, KubernetesType: cmp.Or(secretType, opaqueType)}
+	file := File{Values: secret.Values{}, KubernetesType: cmp.Or(secretType, kubernetesOpaqueType)}
 	for _, field := range []string{"data", "stringData"} {
-		if err := readKubernetesData(file.Values, field, member(n, field)); err != nil {
+		if err := readKubernetesData(file.Values, field, yamlMappingValue(n, field)); err != nil {
 			return File{}, err
 		}
 	}
@@ -155,5 +155,5 @@ func impliedKubernetesType(values secret.Values) string {
 	case hasLogin:
 		return "kubernetes.io/dockerconfigjson"
 	}
-	return opaqueType
+	return kubernetesOpaqueType
 }

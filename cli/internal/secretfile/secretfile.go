@@ -75,7 +75,7 @@ func Parse(format string, content []byte) (file File, err error) {
 var (
 	// assignmentRegexp matches a file that begins with NAME=, after any comments.
 	assignmentRegexp = regexp.MustCompile(`^(?:\s|[#!][^\r\n]*[\r\n])*(?:export[ \t]+)?[^\s=:"'{#]+[ \t]*=`)
-	errUnknownFormat = errors.New("the content does not show its format: " +
+	errUnknownFormat = errors.New("cannot detect the file's format from its content: " +
 		"name it with --from-format, such as dotenv, docker-env or properties")
 )
 
@@ -147,16 +147,18 @@ func TrimLineEnd(input string) string {
 }
 
 // rejectBinary returns an error if a value is binary.
-func rejectBinary(values secret.Values, what string) error {
+func rejectBinary(values secret.Values, formatName string) error {
 	if keys := values.BinaryKeys(); len(keys) > 0 {
-		return fmt.Errorf("%q is binary, which %s cannot hold", keys[0], what)
+		return fmt.Errorf("%q is binary, which %s cannot hold", keys[0], formatName)
 	}
 	return nil
 }
 
 // encodeLines returns a file with one entry for each value, sorted by key. what names the format in errors.
-func encodeLines(values secret.Values, what string, encode func(key, text string) (string, error)) ([]byte, error) {
-	if err := rejectBinary(values, what); err != nil {
+func encodeLines(
+	values secret.Values, formatName string, encode func(key, text string) (string, error),
+) ([]byte, error) {
+	if err := rejectBinary(values, formatName); err != nil {
 		return nil, err
 	}
 	var file []byte

@@ -63,12 +63,12 @@ const (
 
 // aliasExpander replaces aliases and merge keys by what they stand for.
 type aliasExpander struct {
-	bytes int // estimated size of the result so far
+	expandedBytes int // estimated size of the result so far
 }
 
 // expand returns a copy of n without aliases and merge keys. The keys of each mapping are unique scalars.
 func (e *aliasExpander) expand(n *yaml.Node, depth int) (*yaml.Node, error) {
-	if e.bytes += 64 + len(n.Value); e.bytes > maxYAMLBytes || depth > maxYAMLDepth {
+	if e.expandedBytes += 64 + len(n.Value); e.expandedBytes > maxYAMLBytes || depth > maxYAMLDepth {
 		return nil, errors.New("the file is too large or nested too deeply, with its YAML aliases expanded")
 	}
 	switch {

@@ -12,9 +12,9 @@ import (
 type Kind string
 
 const (
-	// SnapshotLoop: this peer installs one snapshot after the other, and never follows the leader's
+	// SnapshotInstallLoop: this peer installs one snapshot after the other, and never follows the leader's
 	// log in between.
-	SnapshotLoop Kind = "snapshot-loop"
+	SnapshotInstallLoop Kind = "snapshot-loop"
 	// DiskStalls: a write to this peer's Raft log does not return. If this peer leads, it has
 	// stopped sending to its followers, so that another peer can lead.
 	DiskStalls Kind = "disk-stalls"
@@ -27,7 +27,7 @@ const (
 )
 
 // Kinds lists all kinds of alarms.
-var Kinds = []Kind{SnapshotLoop, DiskStalls, PeerBehind, PeerSplitBrain}
+var Kinds = []Kind{SnapshotInstallLoop, DiskStalls, PeerBehind, PeerSplitBrain}
 
 // Alarm is a lasting condition at this peer that needs an operator. It ends by itself when its
 // cause ends.

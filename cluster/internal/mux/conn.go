@@ -94,14 +94,14 @@ func (c *Conn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-func (p *Mux) trackConn(t *tls.Conn, id string, accepted bool) (*Conn, error) {
+func (p *Mux) trackConn(t *tls.Conn, id string, isInbound bool) (*Conn, error) {
 	protocol := t.ConnectionState().NegotiatedProtocol
 	c := &Conn{
 		Conn:              t,
 		peerID:            id,
 		mux:               p,
 		isRaft:            protocol == alpnRaft,
-		isRequestResponse: !accepted && protocol != alpnRPC,
+		isRequestResponse: !isInbound && protocol != alpnRPC,
 	}
 	age := p.MaxConnAge*4/5 + time.Duration(rand.Int64N(int64(p.MaxConnAge*2/5)+1)) // ± 20 %
 	p.mu.Lock()
@@ -120,7 +120,7 @@ func (p *Mux) trackConn(t *tls.Conn, id string, accepted bool) (*Conn, error) {
 			c.mu.Unlock()
 		})
 	}
-	if !accepted {
+	if !isInbound {
 		c.stopCertWatch = p.limiter.WatchCert(t.ConnectionState(), func() { _ = c.Close() })
 	}
 	p.conns[c] = struct{}{}

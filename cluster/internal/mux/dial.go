@@ -33,7 +33,7 @@ func (p *Mux) dial(ctx context.Context, id, alpn string) (*Conn, error) {
 		started++
 		inFlight++
 		go func() {
-			c, err := p.dialAndGreet(ctx, id, address, alpn)
+			c, err := p.dialAndSendHello(ctx, id, address, alpn)
 			results <- result{c, address, err}
 		}()
 	}
@@ -73,8 +73,8 @@ func (p *Mux) dial(ctx context.Context, id, alpn string) (*Conn, error) {
 	}
 }
 
-// dialAndGreet connects to the peer id at the address. On a connection for Raft, it also sends the hello.
-func (p *Mux) dialAndGreet(ctx context.Context, id, address, alpn string) (*Conn, error) {
+// dialAndSendHello connects to the peer id at the address. On a connection for Raft, it also sends the hello.
+func (p *Mux) dialAndSendHello(ctx context.Context, id, address, alpn string) (*Conn, error) {
 	c, err := p.dialAt(ctx, id, address, alpn)
 	if err != nil || alpn != alpnRaft {
 		return c, err
@@ -86,7 +86,7 @@ func (p *Mux) dialAndGreet(ctx context.Context, id, address, alpn string) (*Conn
 	}
 	if err != nil {
 		_ = c.Close()
-		return nil, fmt.Errorf("peer %s at %s: %w", id, address, err)
+		return nil, fmt.Errorf("failed to connect to peer %s at %s: %w", id, address, err)
 	}
 	return c, nil
 }
@@ -116,7 +116,7 @@ func (p *Mux) dialAt(ctx context.Context, id, address, alpn string) (*Conn, erro
 	t := tls.Client(conn, hardenTLS(p.Security.ClientTLS(id), alpn))
 	fail := func(err error) (*Conn, error) {
 		_ = conn.Close()
-		return nil, fmt.Errorf("peer %s at %s: %w", id, address, err)
+		return nil, fmt.Errorf("failed to connect to peer %s at %s: %w", id, address, err)
 	}
 	if err := t.HandshakeContext(ctx); err != nil {
 		// This id is not verified, so it may only select the error.
@@ -131,7 +131,8 @@ func (p *Mux) dialAt(ctx context.Context, id, address, alpn string) (*Conn, erro
 		return fail(fmt.Errorf("%w: %w", ErrWrongPeer, err))
 	}
 	if got != id {
-		return fail(fmt.Errorf("%w: its certificate is for %q, not for the peer that was dialed", ErrWrongPeer, got))
+		return fail(fmt.Errorf("%w: the server's certificate is for %q, not for the peer that was dialed",
+			ErrWrongPeer, got))
 	}
 	if state.NegotiatedProtocol != alpn {
 		return fail(fmt.Errorf("the peer does not support protocol %s", alpn))

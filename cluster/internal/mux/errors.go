@@ -18,10 +18,11 @@ var (
 	ErrNoLeader = errors.New("the cluster has no leader now; try again")
 	// ErrUnknownOutcome: the request was handed over, but its outcome is not known. It may take
 	// effect now, later or never.
-	ErrUnknownOutcome = errors.New("the outcome is unknown: it may or may not take effect; read before trying again")
+	ErrUnknownOutcome = errors.New(
+		"the outcome is unknown: the request may or may not take effect; read before trying again")
 	// ErrTooLarge: a request or its answer is larger than the limit, and a retry does not help. Only a
 	// request that is too large has certainly done nothing.
-	ErrTooLarge = errors.New("larger than the limit")
+	ErrTooLarge = errors.New("larger than the limit for messages between peers")
 	// ErrTransferTargetNotReady: the voter that should lead does not answer, or lacks entries of the log. The
 	// leader stays the same.
 	ErrTransferTargetNotReady = errors.New("leadership was not transferred: the target voter is unreachable or lagging")

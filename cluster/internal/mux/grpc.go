@@ -28,10 +28,10 @@ const MaxMessageBytes = 8 << 20
 // answers it when check permits. answer answers the queries of other peers.
 func (p *Mux) Serve(
 	service peerpb.PeerServer,
-	check grpc.UnaryServerInterceptor,
-	answer func(from string, q readindex.Query) readindex.Response,
+	interceptor grpc.UnaryServerInterceptor,
+	handleQuery func(from string, q readindex.Query) readindex.Response,
 ) {
-	p.handleQuery = answer
+	p.handleQuery = handleQuery
 	p.grpcServer = grpc.NewServer(
 		grpc.Creds(handshakeCredentials{}),
 		grpc.MaxRecvMsgSize(MaxMessageBytes),
@@ -40,7 +40,7 @@ func (p *Mux) Serve(
 		grpc.MaxHeaderListSize(16<<10),
 		grpc.ConnectionTimeout(helloTimeout),
 		grpc.WaitForHandlers(true),
-		grpc.UnaryInterceptor(check),
+		grpc.UnaryInterceptor(interceptor),
 		grpc.KeepaliveParams(keepalive.ServerParameters{
 			MaxConnectionAge:      p.MaxConnAge, // gRPC adds a random variation
 			MaxConnectionAgeGrace: time.Minute,

@@ -90,10 +90,11 @@ func (p *Mux) acceptHello(c *Conn) error {
 	switch {
 	case h.fromPeerID != c.peerID:
 		code, why = helloWrongSender,
-			fmt.Errorf("%w: its handshake claims the id %q, which differs from its certificate",
+			fmt.Errorf("%w: the remote peer's handshake claims the id %q, which differs from its certificate",
 				ErrWrongPeer, h.fromPeerID)
 	case h.toPeerID != p.ID:
-		code, why = helloWrongRecipient, fmt.Errorf("%w: its handshake is addressed to %q, not to this peer",
+		code, why = helloWrongRecipient, fmt.Errorf(
+			"%w: the remote peer's handshake is addressed to %q, not to this peer",
 			ErrWrongPeer, h.toPeerID)
 	case !ok || !p.directory.IsRaftRunning():
 		code, why = helloNotReady, ErrNotReady

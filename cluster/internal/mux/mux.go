@@ -149,7 +149,7 @@ func (l userTimeoutListener) Accept() (net.Conn, error) {
 
 // identifyPeer returns the peer that has opened a connection. It refuses unknown protocols, and Raft
 // from peers that are not members. Members have the reserved slots, so others cannot keep them out.
-func (p *Mux) identifyPeer(state tls.ConnectionState) (id string, reserved bool, err error) {
+func (p *Mux) identifyPeer(state tls.ConnectionState) (id string, useReservedSlot bool, err error) {
 	id, err = p.Security.PeerID(state)
 	if err != nil {
 		return "", false, fmt.Errorf("%w: %w", ErrWrongPeer, err)

@@ -23,7 +23,7 @@ import (
 )
 
 // ErrStopped: the state machine refused an entry or a snapshot, and the peer stops.
-var ErrStopped = errors.New("the state machine has stopped")
+var ErrStopped = errors.New("the Raft state machine has stopped after a fatal error and applies no more log entries")
 
 // ErrUnreadableSnapshot: the newest snapshot is intact, but the state machine cannot read it. The
 // other peers may have the same snapshot.
@@ -79,10 +79,10 @@ type applyWaiter struct {
 
 // New returns a Adapter for the empty state machine sm. fail must stop the peer. configured gets
 // each committed configuration from the library; it may be nil when the library does not run.
-func New(sm StateMachine, fail func(error), configured func(index uint64, c raft.Configuration)) *Adapter {
+func New(sm StateMachine, failPeer func(error), onConfiguration func(index uint64, c raft.Configuration)) *Adapter {
 	latency := metrics.NewLatencyHistogram("spike_raft_apply_seconds",
 		"Time that the state machine took to apply a Raft entry.")
-	return &Adapter{stateMachine: sm, failPeer: fail, onConfiguration: configured, applyLatency: latency}
+	return &Adapter{stateMachine: sm, failPeer: failPeer, onConfiguration: onConfiguration, applyLatency: latency}
 }
 
 // StoreConfiguration implements raft.ConfigurationStore.
@@ -111,7 +111,8 @@ func (m *Adapter) Apply(l *raft.Log) any {
 	}
 	commands, err := DecodeCommands(l.Data)
 	if err != nil {
-		return m.stop(fmt.Errorf("entry %d: %w; this peer cannot skip the entry and must stop", l.Index, err))
+		return m.stop(fmt.Errorf(
+			"failed to decode Raft log entry %d: %w; this peer cannot skip the entry and must stop", l.Index, err))
 	}
 	failpoint.Hit(failpoint.BeforeRaftApply)
 	m.applySeq.Add(1)

@@ -45,7 +45,7 @@ const maxRecentMessages = 256
 
 // shouldSuppress reports whether to drop msg, because it was logged for the same peer less than repeatInterval
 // ago. Otherwise, count is the number of messages that were dropped since then.
-func (s *slogSink) shouldSuppress(msg string, args []any) (out bool, count int) {
+func (s *slogSink) shouldSuppress(msg string, args []any) (suppress bool, suppressedCount int) {
 	key := ""
 	for i := 0; i+1 < len(args); i += 2 {
 		if args[i] == "peer" || args[i] == "target" {
@@ -64,13 +64,13 @@ func (s *slogSink) shouldSuppress(msg string, args []any) (out bool, count int) 
 		return true, 0
 	}
 	if last != nil {
-		count = last.suppressedCount
+		suppressedCount = last.suppressedCount
 	}
 	if len(s.recent) >= maxRecentMessages {
 		clear(s.recent)
 	}
 	s.recent[key] = &recentMessage{loggedAt: now}
-	return false, count
+	return false, suppressedCount
 }
 
 func (s *slogSink) Accept(_ string, level hclog.Level, msg string, args ...any) {

@@ -39,11 +39,11 @@ type Client struct {
 type connPool struct {
 	idleConns chan net.Conn
 
-	mu            sync.Mutex // guards the fields below
-	dialsInFlight int
-	nextFailure   *dialFailure // of the next dial that fails
-	lastDialErr   error        // of the last dial
-	redialAt      time.Time    // no dial before that time
+	mu              sync.Mutex // guards the fields below
+	dialsInFlight   int
+	nextDialFailure *dialFailure // of the next dial that fails
+	lastDialErr     error        // of the last dial
+	redialAt        time.Time    // no dial before that time
 }
 
 // dialFailure is a dial that failed. Its error is set before the channel is closed.
@@ -95,7 +95,7 @@ func (a *Client) Query(ctx context.Context, id string, q Query) (Response, error
 }
 
 // drainResponse reads the rest of an answer after its caller has left, and keeps the connection.
-func (a *Client) drainResponse(c net.Conn, l *connPool, missing int) {
+func (a *Client) drainResponse(c net.Conn, pool *connPool, missingBytes int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.ctx.Err() != nil {
@@ -105,39 +105,39 @@ func (a *Client) drainResponse(c net.Conn, l *connPool, missing int) {
 	a.wg.Go(func() {
 		_ = c.SetDeadline(time.Now().Add(lateResponseGrace))
 		stop := context.AfterFunc(a.ctx, func() { _ = c.Close() })
-		_, err := io.CopyN(io.Discard, c, int64(missing))
+		_, err := io.CopyN(io.Discard, c, int64(missingBytes))
 		if stop() && err == nil {
-			l.put(c)
+			pool.put(c)
 			return
 		}
 		_ = c.Close()
 	})
 }
 
-func (a *Client) poolFor(id string) *connPool {
+func (a *Client) poolFor(peerID string) *connPool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	l := a.pools[id]
+	l := a.pools[peerID]
 	if l == nil {
-		l = &connPool{idleConns: make(chan net.Conn, maxIdleConns), nextFailure: newDialFailure()}
-		a.pools[id] = l
+		l = &connPool{idleConns: make(chan net.Conn, maxIdleConns), nextDialFailure: newDialFailure()}
+		a.pools[peerID] = l
 	}
 	return l
 }
 
 // getConn returns a connection that carries no query.
-func (a *Client) getConn(ctx context.Context, id string, l *connPool) (net.Conn, error) {
+func (a *Client) getConn(ctx context.Context, id string, pool *connPool) (net.Conn, error) {
 	select {
-	case c := <-l.idleConns:
+	case c := <-pool.idleConns:
 		return c, nil
 	default:
 	}
-	failed, err := a.startDial(id, l)
+	failed, err := a.startDial(id, pool)
 	if err != nil {
 		return nil, err
 	}
 	select {
-	case c := <-l.idleConns:
+	case c := <-pool.idleConns:
 		return c, nil
 	case <-failed.done:
 		return nil, failed.err
@@ -148,37 +148,37 @@ func (a *Client) getConn(ctx context.Context, id string, l *connPool) (net.Conn,
 
 // startDial begins to dial, unless enough dials are under way. It returns the next failure of one of
 // them.
-func (a *Client) startDial(id string, l *connPool) (next *dialFailure, err error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.lastDialErr != nil && time.Now().Before(l.redialAt) {
-		return nil, l.lastDialErr
+func (a *Client) startDial(id string, pool *connPool) (nextFailure *dialFailure, err error) {
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
+	if pool.lastDialErr != nil && time.Now().Before(pool.redialAt) {
+		return nil, pool.lastDialErr
 	}
-	if l.dialsInFlight == maxConcurrentDials {
-		return l.nextFailure, nil
+	if pool.dialsInFlight == maxConcurrentDials {
+		return pool.nextDialFailure, nil
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.ctx.Err() != nil {
 		return nil, net.ErrClosed
 	}
-	l.dialsInFlight++
+	pool.dialsInFlight++
 	a.wg.Go(func() {
 		c, err := a.dial(a.ctx, id)
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		l.dialsInFlight--
-		l.lastDialErr = err
+		pool.mu.Lock()
+		defer pool.mu.Unlock()
+		pool.dialsInFlight--
+		pool.lastDialErr = err
 		if err == nil {
-			l.put(c)
+			pool.put(c)
 			return
 		}
-		l.redialAt = time.Now().Add(redialDelay)
-		l.nextFailure.err = err
-		close(l.nextFailure.done)
-		l.nextFailure = newDialFailure()
+		pool.redialAt = time.Now().Add(redialDelay)
+		pool.nextDialFailure.err = err
+		close(pool.nextDialFailure.done)
+		pool.nextDialFailure = newDialFailure()
 	})
-	return l.nextFailure, nil
+	return pool.nextDialFailure, nil
 }
 
 // put puts a connection aside for the next query.

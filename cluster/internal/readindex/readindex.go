@@ -142,14 +142,14 @@ func (e *lateResponseError) Unwrap() error { return e.error }
 const writeTimeout = time.Second
 
 // Serve answers the queries on a connection until one of the sides closes it.
-func Serve(c net.Conn, answer func(Query) Response) {
+func Serve(c net.Conn, handleQuery func(Query) Response) {
 	defer c.Close()
 	var b [querySize]byte
 	for {
 		if _, err := io.ReadFull(c, b[:]); err != nil {
 			return
 		}
-		a := answer(decodeQuery(b)).encode()
+		a := handleQuery(decodeQuery(b)).encode()
 		_ = c.SetWriteDeadline(time.Now().Add(writeTimeout))
 		if _, err := c.Write(a[:]); err != nil {
 			return

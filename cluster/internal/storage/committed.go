@@ -46,15 +46,15 @@ func (s *Log) RecordCommitted(index uint64) error {
 	if index <= s.commitIndex.Load() {
 		return nil
 	}
-	if err := s.Stable.setCommitted(index); err != nil {
+	if err := s.Stable.setCommitIndex(index); err != nil {
 		return fmt.Errorf("failed to persist the commit index: %w", err)
 	}
 	s.commitIndex.Store(index)
 	return nil
 }
 
-// readCommitted reads the recorded index when the log is opened.
-func (s *Log) readCommitted() error {
+// loadCommitIndex reads the recorded index when the log is opened.
+func (s *Log) loadCommitIndex() error {
 	index, err := s.Stable.commitIndex()
 	if err != nil && !errors.Is(err, raftboltdb.ErrKeyNotFound) {
 		return err

@@ -19,8 +19,8 @@ type SnapshotStats struct {
 }
 
 // Record counts one snapshot.
-func (c *SnapshotCounter) Record(took time.Duration, bytes int64) {
-	c.lastDurationNanos.Store(int64(took))
+func (c *SnapshotCounter) Record(duration time.Duration, bytes int64) {
+	c.lastDurationNanos.Store(int64(duration))
 	c.lastSizeBytes.Store(bytes)
 	c.count.Add(1)
 }

@@ -25,7 +25,7 @@ type Guard struct {
 }
 
 // Guard returns the stores for the library. fail must stop the peer.
-func (d *Data) Guard(fail func(error)) *Guard { return &Guard{failPeer: fail, data: d} }
+func (d *Data) Guard(failPeer func(error)) *Guard { return &Guard{failPeer: failPeer, data: d} }
 
 // SetRaft tells the guard that the library's goroutines run.
 func (g *Guard) SetRaft(r *raft.Raft) { g.raft.Store(r) }

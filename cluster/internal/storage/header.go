@@ -41,7 +41,7 @@ func ReadSnapshotHeader(r io.Reader) (index, term uint64, err error) {
 	}
 	switch f := binary.BigEndian.Uint32(h[8:]); {
 	case f > headerFormat:
-		return 0, 0, fmt.Errorf("%w (snapshot format %d)", ErrNewerFormat, f)
+		return 0, 0, fmt.Errorf("%w (the snapshot header has the unsupported format %d)", ErrNewerFormat, f)
 	case f != headerFormat:
 		return 0, 0, fmt.Errorf("%w: format %d", ErrCorruptSnapshot, f)
 	}

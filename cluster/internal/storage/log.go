@@ -74,8 +74,8 @@ func (s *Log) callBeforeStore() error {
 // write.
 func (s *Log) WriteSeq() uint64 { return s.writeSeq.Load() }
 
-// SinceSnapshot returns the total size and the number of the entries stored since the last snapshot.
-func (s *Log) SinceSnapshot() (bytes, entries int64) {
+// GrowthSinceSnapshot returns the total size and the number of the entries stored since the last snapshot.
+func (s *Log) GrowthSinceSnapshot() (bytes, entries int64) {
 	return s.bytesSinceSnapshot.Load(), s.entriesSinceSnapshot.Load()
 }
 
@@ -108,13 +108,13 @@ func (s *Log) RawStore() *raftboltdb.BoltStore { return s.bolt }
 func (s *Log) Close() error { return s.bolt.Close() }
 
 // OpenLog opens only the log, without the checks of Open.
-func OpenLog(dir string, limit int64) (*Log, error) {
+func OpenLog(dir string, snapshotThreshold int64) (*Log, error) {
 	path := filepath.Join(dir, LogFile)
 	if err := checkBoltPages(path); err != nil {
 		return nil, err
 	}
-	log := &Log{path: path, minSnapshotThreshold: limit, SnapshotDue: make(chan struct{}, 1)}
-	log.snapshotThreshold.Store(limit)
+	log := &Log{path: path, minSnapshotThreshold: snapshotThreshold, SnapshotDue: make(chan struct{}, 1)}
+	log.snapshotThreshold.Store(snapshotThreshold)
 	err := openWithRecover(path, func(string) (err error) {
 		log.bolt, err = raftboltdb.New(raftboltdb.Options{
 			Path: path,
@@ -131,7 +131,7 @@ func OpenLog(dir string, limit int64) (*Log, error) {
 		return nil, err
 	}
 	if log.Stable, err = openStable(log.bolt, path); err == nil {
-		err = log.readCommitted()
+		err = log.loadCommitIndex()
 	}
 	if err != nil {
 		return nil, errors.Join(err, log.bolt.Close())
@@ -251,7 +251,7 @@ func (s *Log) corruptError(index uint64, detail string) error {
 	return &CorruptLogError{File: s.path, Index: index, Detail: detail}
 }
 
-// dropDiverging drops entries that do not lead to the snapshot with the given index and term. The
+// dropDivergingEntries drops entries that do not lead to the snapshot with the given index and term. The
 // snapshot has the state of all committed entries up to its index.
 //
 //   - The log has another entry at that index. Then neither that entry nor any later one was
@@ -259,7 +259,7 @@ func (s *Log) corruptError(index uint64, detail string) error {
 //   - The log has no entry at that index. It ended before the snapshot, or a restore left a gap.
 //     The entries before the index may never have been committed, so they are dropped. Otherwise
 //     this peer could one day send them to followers as committed entries.
-func (s *Log) dropDiverging(index, term uint64) error {
+func (s *Log) dropDivergingEntries(index, term uint64) error {
 	var l raft.Log
 	err := s.GetLog(index, &l)
 	absent := errors.Is(err, raft.ErrLogNotFound)

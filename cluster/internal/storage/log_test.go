@@ -37,7 +37,7 @@ func TestDropDiverging(t *testing.T) {
 			for _, i := range c.before {
 				testkit.Must(t, store.StoreLog(&raft.Log{Index: i, Term: 1, Type: raft.LogCommand}))
 			}
-			testkit.Must(t, store.dropDiverging(c.index, c.term))
+			testkit.Must(t, store.dropDivergingEntries(c.index, c.term))
 			if first, last, err := store.IndexRange(); err != nil || first != c.first || last != c.last {
 				t.Errorf("from %d to %d is left (%v), want %d to %d", first, last, err, c.first, c.last)
 			}
@@ -115,7 +115,7 @@ func TestSnapshotThresholdGrowsWithState(t *testing.T) {
 			testkit.Must(t, s.StoreLog(&raft.Log{Index: index, Term: 1, Data: make([]byte, entry)}))
 		}
 		<-s.SnapshotDue
-		s.SubtractCompacted(s.SinceSnapshot())
+		s.SubtractCompacted(s.GrowthSinceSnapshot())
 		return entries
 	}
 	for _, c := range []struct {

@@ -113,11 +113,11 @@ func readBoltMeta(file []byte) (*boltPageChecker, uint64, error) {
 }
 
 // metaPageAt returns the meta page at an offset, or nil when it is not valid.
-func metaPageAt(file []byte, at uint64) []byte {
-	if at+pageHeaderSize+64 > uint64(len(file)) {
+func metaPageAt(file []byte, offset uint64) []byte {
+	if offset+pageHeaderSize+64 > uint64(len(file)) {
 		return nil
 	}
-	m := file[at+pageHeaderSize:]
+	m := file[offset+pageHeaderSize:]
 	sum := fnv.New64a()
 	sum.Write(m[:56])
 	if littleEndian.Uint32(m) != boltMagic || littleEndian.Uint32(m[4:]) != boltVersion ||
@@ -127,19 +127,19 @@ func metaPageAt(file []byte, at uint64) []byte {
 	return m
 }
 
-func (p *boltPageChecker) checkBucket(root uint64, nesting int) error {
+func (p *boltPageChecker) checkBucket(rootPageID uint64, nesting int) error {
 	if nesting > maxBucketNesting {
 		return errors.New("the bbolt buckets are nested too deeply in the Raft log file")
 	}
-	return p.checkTree(root, nil, nil, nesting, 0)
+	return p.checkTree(rootPageID, nil, nil, nesting, 0)
 }
 
 // checkTree checks the page id and all pages below it. All keys must be in [low, high).
-func (p *boltPageChecker) checkTree(id uint64, low, high []byte, nesting, depth int) error {
+func (p *boltPageChecker) checkTree(pageID uint64, lowKey, highKey []byte, nesting, depth int) error {
 	if depth > maxTreeDepth {
 		return errors.New("the bbolt pages form a loop in the Raft log file")
 	}
-	page, err := p.readPage(id)
+	page, err := p.readPage(pageID)
 	if err != nil {
 		return err
 	}
@@ -147,12 +147,12 @@ func (p *boltPageChecker) checkTree(id uint64, low, high []byte, nesting, depth 
 	leaf := littleEndian.Uint16(page[8:]) == boltLeafPageFlag
 	keys, values, err := parsePageElements(page, count, leaf)
 	if err != nil {
-		return fmt.Errorf("bbolt page %d of the Raft log file is corrupt: %w", id, err)
+		return fmt.Errorf("bbolt page %d of the Raft log file is corrupt: %w", pageID, err)
 	}
 	for i := range count {
-		if i > 0 && bytes.Compare(keys[i-1], keys[i]) >= 0 || bytes.Compare(keys[i], low) < 0 ||
-			high != nil && bytes.Compare(keys[i], high) >= 0 {
-			return fmt.Errorf("bbolt page %d of the Raft log file: its keys are out of order", id)
+		if i > 0 && bytes.Compare(keys[i-1], keys[i]) >= 0 || bytes.Compare(keys[i], lowKey) < 0 ||
+			highKey != nil && bytes.Compare(keys[i], highKey) >= 0 {
+			return fmt.Errorf("bbolt page %d of the Raft log file: its keys are out of order", pageID)
 		}
 	}
 	if leaf && nesting == 0 && depth == 0 && count > 0 &&
@@ -164,14 +164,14 @@ func (p *boltPageChecker) checkTree(id uint64, low, high []byte, nesting, depth 
 	for i := range count {
 		switch {
 		case !leaf:
-			next := high
+			next := highKey
 			if i+1 < count {
 				next = keys[i+1]
 			}
 			err = p.checkTree(littleEndian.Uint64(values[i]), keys[i], next, nesting, depth+1)
 		case littleEndian.Uint32(page[pageHeaderSize+i*boltElementSize:])&boltBucketFlag != 0:
 			if len(values[i]) < 16 {
-				return fmt.Errorf("bbolt page %d of the Raft log file: a bucket is truncated", id)
+				return fmt.Errorf("bbolt page %d of the Raft log file: a bucket is truncated", pageID)
 			}
 			if root := littleEndian.Uint64(values[i]); root != 0 {
 				err = p.checkBucket(root, nesting+1)
@@ -188,28 +188,28 @@ func (p *boltPageChecker) checkTree(id uint64, low, high []byte, nesting, depth 
 
 // readPage returns the page id with its overflow pages. It returns an error when another page has
 // referred to one of them already.
-func (p *boltPageChecker) readPage(id uint64) ([]byte, error) {
-	if id < 2 || id >= p.pageCount || (id+1)*p.pageSize > uint64(len(p.file)) {
-		return nil, fmt.Errorf("bbolt page %d is out of bounds of the Raft log file", id)
+func (p *boltPageChecker) readPage(pageID uint64) ([]byte, error) {
+	if pageID < 2 || pageID >= p.pageCount || (pageID+1)*p.pageSize > uint64(len(p.file)) {
+		return nil, fmt.Errorf("bbolt page %d is out of bounds of the Raft log file", pageID)
 	}
-	page := p.file[id*p.pageSize:]
+	page := p.file[pageID*p.pageSize:]
 	overflow := uint64(littleEndian.Uint32(page[12:]))
 	flags := littleEndian.Uint16(page[8:])
 	switch {
-	case littleEndian.Uint64(page) != id || flags != boltLeafPageFlag && flags != boltBranchPageFlag:
-		return nil, fmt.Errorf("bbolt page %d of the Raft log file has an invalid header", id)
-	case id+overflow >= p.pageCount || (id+overflow+1)*p.pageSize > uint64(len(p.file)):
-		return nil, fmt.Errorf("bbolt page %d is out of bounds of the Raft log file", id)
+	case littleEndian.Uint64(page) != pageID || flags != boltLeafPageFlag && flags != boltBranchPageFlag:
+		return nil, fmt.Errorf("bbolt page %d of the Raft log file has an invalid header", pageID)
+	case pageID+overflow >= p.pageCount || (pageID+overflow+1)*p.pageSize > uint64(len(p.file)):
+		return nil, fmt.Errorf("bbolt page %d is out of bounds of the Raft log file", pageID)
 	case flags == boltBranchPageFlag && littleEndian.Uint16(page[10:]) == 0:
-		return nil, fmt.Errorf("bbolt branch page %d of the Raft log file has no children", id)
+		return nil, fmt.Errorf("bbolt branch page %d of the Raft log file has no children", pageID)
 	case littleEndian.Uint16(page[10:]) == 0 && !isAllZero(page[pageHeaderSize:(overflow+1)*p.pageSize]):
-		return nil, fmt.Errorf("bbolt page %d of the Raft log file has lost its elements", id)
+		return nil, fmt.Errorf("bbolt page %d of the Raft log file has lost its elements", pageID)
 	}
 	for i := range overflow + 1 {
-		if p.seenPages[id+i] {
-			return nil, fmt.Errorf("bbolt page %d is referred to twice in the Raft log file", id+i)
+		if p.seenPages[pageID+i] {
+			return nil, fmt.Errorf("bbolt page %d is referred to twice in the Raft log file", pageID+i)
 		}
-		p.seenPages[id+i] = true
+		p.seenPages[pageID+i] = true
 	}
 	return page[:(overflow+1)*p.pageSize], nil
 }

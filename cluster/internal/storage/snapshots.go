@@ -190,7 +190,7 @@ func (s *SnapshotStore) verifyMeta(name string, meta *raft.SnapshotMeta) error {
 	case err != nil:
 		return s.corruptError(name, err)
 	case len(sum) > 0 && sum[0] > checksumFormat:
-		return fmt.Errorf("%s: %w (checksum of format %d)", dir, ErrNewerFormat, sum[0])
+		return fmt.Errorf("%s: %w (the snapshot checksum has the unsupported format %d)", dir, ErrNewerFormat, sum[0])
 	case !bytes.Equal(sum, want):
 		return s.corruptError(name, errors.New("the snapshot metadata does not match its checksum"))
 	}

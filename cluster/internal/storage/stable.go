@@ -12,16 +12,16 @@ import (
 
 // The library uses these names for term and vote.
 var (
-	keyTerm     = []byte("CurrentTerm")
-	keyVoteTerm = []byte("LastVoteTerm")
-	keyVoteCand = []byte("LastVoteCand")
+	keyTerm          = []byte("CurrentTerm")
+	keyVoteTerm      = []byte("LastVoteTerm")
+	keyVoteCandidate = []byte("LastVoteCand")
 )
 
 // The file uses these names. The vote is one record: see Stable.
 var (
-	keyVote      = []byte("Vote")
-	keyCommitted = []byte("Committed")
-	stableKeys   = [][]byte{keyTerm, keyVote, keyCommitted}
+	keyVote        = []byte("Vote")
+	keyCommitIndex = []byte("Committed")
+	stableKeys     = [][]byte{keyTerm, keyVote, keyCommitIndex}
 )
 
 // StableStore keeps term and vote, and how far the log is committed. It closes two gaps of the library:
@@ -88,15 +88,15 @@ func (s *StableStore) SetTerm(term uint64) error { return s.SetUint64(keyTerm, t
 
 // commitIndex returns the greatest index that was recorded as committed.
 func (s *StableStore) commitIndex() (uint64, error) {
-	b, err := s.readRecord(keyCommitted)
+	b, err := s.readRecord(keyCommitIndex)
 	if err != nil {
 		return 0, err
 	}
 	return binary.BigEndian.Uint64(b), nil
 }
 
-func (s *StableStore) setCommitted(index uint64) error {
-	return s.writeRecord(keyCommitted, binary.BigEndian.AppendUint64(nil, index))
+func (s *StableStore) setCommitIndex(index uint64) error {
+	return s.writeRecord(keyCommitIndex, binary.BigEndian.AppendUint64(nil, index))
 }
 
 // readRecord returns a record of the file. Each record begins with a uint64.
@@ -127,7 +127,7 @@ func (s *StableStore) writeRecord(key, value []byte) error {
 // Get returns the candidate of the last vote. The result is not nil when there was a vote, because
 // the library treats nil as no vote.
 func (s *StableStore) Get(key []byte) ([]byte, error) {
-	if !bytes.Equal(key, keyVoteCand) {
+	if !bytes.Equal(key, keyVoteCandidate) {
 		return nil, errUnknownKey(key)
 	}
 	vote, err := s.readRecord(keyVote)
@@ -151,7 +151,7 @@ func (s *StableStore) GetUint64(key []byte) (uint64, error) {
 
 // Set writes a vote: the candidate, with the term of the previous call of SetUint64.
 func (s *StableStore) Set(key, candidate []byte) error {
-	if !bytes.Equal(key, keyVoteCand) || s.voteTerm == nil {
+	if !bytes.Equal(key, keyVoteCandidate) || s.voteTerm == nil {
 		return errUnknownKey(key)
 	}
 	vote := append(s.voteTerm, candidate...)

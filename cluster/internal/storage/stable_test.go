@@ -24,7 +24,7 @@ func expectTermAndVote(t *testing.T, s raft.StableStore, term, voteTerm uint64, 
 	t.Helper()
 	gotTerm, err1 := s.GetUint64(keyTerm)
 	gotVoteTerm, err2 := s.GetUint64(keyVoteTerm)
-	gotVote, err3 := s.Get(keyVoteCand)
+	gotVote, err3 := s.Get(keyVoteCandidate)
 	if gotTerm != term || gotVoteTerm != voteTerm || string(gotVote) != vote || errors.Join(err1, err2, err3) != nil {
 		t.Errorf("term %d, vote in %d for %q (%v); want %d, %d, %q",
 			gotTerm, gotVoteTerm, gotVote, errors.Join(err1, err2, err3), term, voteTerm, vote)
@@ -35,7 +35,7 @@ func expectTermAndVote(t *testing.T, s raft.StableStore, term, voteTerm uint64, 
 func vote(t *testing.T, s raft.StableStore, term uint64, candidate []byte) {
 	t.Helper()
 	testkit.Must(t, s.SetUint64(keyVoteTerm, term))
-	testkit.Must(t, s.Set(keyVoteCand, candidate))
+	testkit.Must(t, s.Set(keyVoteCandidate, candidate))
 }
 
 // Term and vote are still there when the file is opened again. A flipped bit, or a record that is
@@ -56,7 +56,7 @@ func TestSlowTermAndVote(t *testing.T) {
 	s, err = openStable(bolt, path)
 	testkit.Must(t, err)
 	expectTermAndVote(t, s, 7, 6, "nexus-1")
-	testkit.Must(t, s.setCommitted(258))
+	testkit.Must(t, s.setCommitIndex(258))
 
 	for i, key := range stableKeys {
 		good, err := bolt.Get(key)
@@ -99,7 +99,7 @@ func TestVoteIsWrittenAtomically(t *testing.T) {
 	s, err = openStable(bolt, path)
 	testkit.Must(t, err)
 	expectTermAndVote(t, s, 6, 5, "nexus-1")
-	if err := s.Set(keyVoteCand, []byte("nexus-2")); err == nil {
+	if err := s.Set(keyVoteCandidate, []byte("nexus-2")); err == nil {
 		t.Error("a candidate without its term was taken for a vote")
 	}
 	expectTermAndVote(t, s, 6, 5, "nexus-1")
@@ -116,7 +116,7 @@ func TestVoteForEmptyCandidateIsStored(t *testing.T) {
 		vote(t, s, 3, none)
 		s, err = openStable(bolt, path)
 		testkit.Must(t, err)
-		if got, err := s.Get(keyVoteCand); err != nil || got == nil || len(got) != 0 {
+		if got, err := s.Get(keyVoteCandidate); err != nil || got == nil || len(got) != 0 {
 			t.Errorf("a vote for an empty name is read as %#v, %v", got, err)
 		}
 	}

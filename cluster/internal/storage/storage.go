@@ -49,7 +49,7 @@ func Open(ctx context.Context, dir string, o Options) (*Data, error) {
 	if err != nil {
 		return nil, err
 	}
-	index, term, err := snapshots.readNewest()
+	index, term, err := snapshots.newestIndexAndTerm()
 	if err != nil {
 		return nil, err
 	}
@@ -63,7 +63,7 @@ func Open(ctx context.Context, dir string, o Options) (*Data, error) {
 		return nil, err
 	}
 	log.beforeStore = o.BeforeStore
-	err = log.dropDiverging(index, term)
+	err = log.dropDivergingEntries(index, term)
 	if err == nil {
 		err = log.verifyEntries(ctx, index)
 	}
@@ -85,9 +85,9 @@ func (d *Data) HasState() (bool, error) {
 // Close closes the files. The caller must not use the data after that.
 func (d *Data) Close() error { return d.Log.Close() }
 
-// readNewest reads and checks the whole newest snapshot, and returns its index and term. The
+// newestIndexAndTerm reads and checks the whole newest snapshot, and returns its index and term. The
 // library would fall back to an older snapshot, but the log after that one has been compacted away.
-func (s *SnapshotStore) readNewest() (index, term uint64, err error) {
+func (s *SnapshotStore) newestIndexAndTerm() (index, term uint64, err error) {
 	entries, err := os.ReadDir(s.dir)
 	if err != nil {
 		return 0, 0, err

@@ -62,9 +62,9 @@ type snapshotInstaller struct {
 
 // installKey is equal for two requests for the same snapshot.
 type installKey struct {
-	leader                string
-	term, index, lastTerm uint64
-	size                  int64
+	leader                    string
+	term, lastIndex, lastTerm uint64
+	size                      int64
 }
 
 type snapshotInstall struct {
@@ -79,7 +79,7 @@ type snapshotInstall struct {
 
 // InstallStats returns the number of snapshots that Raft installed from a leader, and the number of
 // attempts that failed.
-func (t *Transport) InstallStats() (taken storage.SnapshotStats, failures uint64) {
+func (t *Transport) InstallStats() (installed storage.SnapshotStats, failures uint64) {
 	return t.installer.installedCount.Read(), t.installer.failureCount.Load()
 }
 
@@ -130,7 +130,7 @@ func (s *snapshotInstaller) handleRequest(rpc raft.RPC, req *raft.InstallSnapsho
 // snapshot.
 func (s *snapshotInstaller) run(
 	stream io.Reader, req *raft.InstallSnapshotRequest,
-) (resp raft.RPCResponse, joined bool) {
+) (resp raft.RPCResponse, joinedExisting bool) {
 	key := installKey{string(req.ID), req.Term, req.LastLogIndex, req.LastLogTerm, req.Size}
 	if resp, ok := s.respondIfApplied(key); ok {
 		return resp, true
@@ -141,7 +141,7 @@ func (s *snapshotInstaller) run(
 		return raft.RPCResponse{Error: err}, false
 	case same != nil:
 		_, _ = io.Copy(io.Discard, stream)
-		return s.waitFor(same), true
+		return s.waitForInstall(same), true
 	}
 	defer func() { _ = mine.spoolFile.Close() }()
 	n, err := io.Copy(mine.spoolFile, io.LimitReader(stream, req.Size))
@@ -151,7 +151,7 @@ func (s *snapshotInstaller) run(
 	if err == nil {
 		_, err = mine.spoolFile.Seek(0, io.SeekStart)
 	}
-	if s.acquire(mine, err) {
+	if s.acquireInstallTurn(mine, err) {
 		s.handToRaft(mine, req)
 	}
 	return mine.resp, false
@@ -165,7 +165,7 @@ func (s *snapshotInstaller) run(
 // the sender's newer term, or the sender of this peer's.
 func (s *snapshotInstaller) respondIfApplied(key installKey) (raft.RPCResponse, bool) {
 	r, ok := s.RaftState()
-	if !ok || r.AppliedIndex() < key.index || r.CurrentTerm() != key.term {
+	if !ok || r.AppliedIndex() < key.lastIndex || r.CurrentTerm() != key.term {
 		return raft.RPCResponse{}, false
 	}
 	return raft.RPCResponse{Response: &raft.InstallSnapshotResponse{
@@ -175,7 +175,7 @@ func (s *snapshotInstaller) respondIfApplied(key installKey) (raft.RPCResponse, 
 
 // createSpool creates the file for the snapshot key. When the same snapshot is in progress, it returns
 // that install as same instead. It replaces any other install that waits.
-func (s *snapshotInstaller) createSpool(key installKey) (mine, same *snapshotInstall, err error) {
+func (s *snapshotInstaller) createSpool(key installKey) (created, inProgress *snapshotInstall, err error) {
 	// The disk is the only limit, because a peer must accept any snapshot that another peer has.
 	if key.size < 0 || key.size > math.MaxInt64/4 {
 		return nil, nil, fmt.Errorf("%w: the leader announced an invalid snapshot size of %d bytes",
@@ -220,55 +220,56 @@ func (s *snapshotInstaller) createSpool(key installKey) (mine, same *snapshotIns
 	return s.pendingInstall, nil, nil
 }
 
-func checkDiskSpace(dir string, need int64) error {
+func checkDiskSpace(dir string, neededBytes int64) error {
 	var fs unix.Statfs_t
 	if err := unix.Statfs(dir, &fs); err != nil {
 		return err
 	}
-	if free := fs.Bavail * uint64(fs.Bsize); free < uint64(need) {
-		return fmt.Errorf("not enough disk space for a snapshot: %s has %d bytes free, %d are needed", dir, free, need)
+	if free := fs.Bavail * uint64(fs.Bsize); free < uint64(neededBytes) {
+		return fmt.Errorf("not enough disk space for a snapshot: %s has %d bytes free, %d are needed",
+			dir, free, neededBytes)
 	}
 	return nil
 }
 
-func (s *snapshotInstaller) waitFor(same *snapshotInstall) raft.RPCResponse {
+func (s *snapshotInstaller) waitForInstall(inProgress *snapshotInstall) raft.RPCResponse {
 	select {
-	case <-same.done:
-		return same.resp
+	case <-inProgress.done:
+		return inProgress.resp
 	case <-s.done:
 		return raft.RPCResponse{Error: mux.ErrStopped}
 	}
 }
 
-// acquire waits until Raft has no other install. It returns false when mine must not go to Raft,
+// acquireInstallTurn waits until Raft has no other install. It returns false when mine must not go to Raft,
 // because of err or because a newer install replaced it.
-func (s *snapshotInstaller) acquire(mine *snapshotInstall, err error) bool {
+func (s *snapshotInstaller) acquireInstallTurn(install *snapshotInstall, err error) bool {
 	for {
 		s.mu.Lock()
 		before := s.currentInstall
 		select {
-		case <-mine.superseded:
+		case <-install.superseded:
 			err = errSuperseded
 		default:
 		}
 		if err != nil {
-			if s.pendingInstall == mine {
+			if s.pendingInstall == install {
 				s.pendingInstall = nil
 			}
 			s.mu.Unlock()
-			mine.finish(raft.RPCResponse{Error: err})
+			install.finish(raft.RPCResponse{Error: err})
 			return false
 		}
-		mine.isSpooled = true
+		install.isSpooled = true
 		if before == nil {
-			s.currentInstall, s.pendingInstall = mine, nil
+			s.currentInstall, s.pendingInstall = install, nil
 			s.mu.Unlock()
 			return true
 		}
 		s.mu.Unlock()
 		select {
 		case <-before.done:
-		case <-mine.superseded:
+		case <-install.superseded:
 		case <-s.done:
 			err = mux.ErrStopped
 		}
@@ -276,16 +277,16 @@ func (s *snapshotInstaller) acquire(mine *snapshotInstall, err error) bool {
 }
 
 // handToRaft gives mine to the main loop, and waits for its answer.
-func (s *snapshotInstaller) handToRaft(mine *snapshotInstall, req *raft.InstallSnapshotRequest) {
-	resp, ok := s.respondIfApplied(mine.key)
-	if err := s.ValidateSnapshot(mine.key.index, mine.key.lastTerm); err != nil && !ok {
+func (s *snapshotInstaller) handToRaft(install *snapshotInstall, req *raft.InstallSnapshotRequest) {
+	resp, ok := s.respondIfApplied(install.key)
+	if err := s.ValidateSnapshot(install.key.lastIndex, install.key.lastTerm); err != nil && !ok {
 		resp, ok = raft.RPCResponse{Error: err}, true
 	}
 	if !ok {
 		answer := make(chan raft.RPCResponse, 1)
 		resp = raft.RPCResponse{Error: mux.ErrStopped}
 		select {
-		case s.toMainLoop <- raft.RPC{Command: req, Reader: mine.spoolFile, RespChan: answer}:
+		case s.toMainLoop <- raft.RPC{Command: req, Reader: install.spoolFile, RespChan: answer}:
 			s.mu.Lock()
 			s.isInstalling = true
 			s.mu.Unlock()
@@ -296,14 +297,14 @@ func (s *snapshotInstaller) handToRaft(mine *snapshotInstall, req *raft.InstallS
 		case <-s.done:
 		}
 		if r, is := resp.Response.(*raft.InstallSnapshotResponse); is && r.Success && resp.Error == nil {
-			s.installedCount.Record(time.Since(mine.startedAt), mine.key.size)
-			s.OnInstalled(mine.key.index, mine.key.lastTerm)
+			s.installedCount.Record(time.Since(install.startedAt), install.key.size)
+			s.OnInstalled(install.key.lastIndex, install.key.lastTerm)
 		}
 	}
 	s.mu.Lock()
 	s.currentInstall, s.isInstalling = nil, false
 	s.mu.Unlock()
-	mine.finish(resp)
+	install.finish(resp)
 }
 
 // recordAttempt counts one more snapshot without following the log in between. It raises an alarm after
@@ -318,7 +319,7 @@ func (s *snapshotInstaller) recordAttempt(err error) {
 	if err != nil {
 		why = "the last one failed: " + err.Error()
 	}
-	s.Alarms.Raise(alarm.SnapshotLoop,
+	s.Alarms.Raise(alarm.SnapshotInstallLoop,
 		fmt.Sprintf("this peer received %d snapshots in a row without catching up with the leader's log (%s): "+
 			"check this peer's disk and network; a larger snapshot threshold on all peers keeps more of the log",
 			s.consecutiveInstalls, why))
@@ -342,5 +343,5 @@ func (s *snapshotInstaller) clearAlarmIfCaughtUp(req *raft.AppendEntriesRequest)
 		return
 	}
 	s.consecutiveInstalls = 0
-	s.Alarms.Clear(alarm.SnapshotLoop)
+	s.Alarms.Clear(alarm.SnapshotInstallLoop)
 }

@@ -29,8 +29,8 @@ import (
 // concurrent use.
 type Transport struct {
 	*heartbeat.Transport
-	// Muted stops all messages to followers, so that another peer can lead.
-	Muted           atomic.Bool
+	// OutboundMuted stops all messages to followers, so that another peer can lead.
+	OutboundMuted   atomic.Bool
 	AcceptedAppends atomic.Uint64 // messages with entries that followers accepted
 	LeaderCommit    atomic.Uint64 // greatest index that a leader reported as committed
 
@@ -69,7 +69,7 @@ func New(inner *raft.NetworkTransport, o Options) *Transport {
 
 // interceptRPCs sees every message except heartbeats. It takes over the snapshots, and leaves other messages
 // to the main loop.
-func (t *Transport) interceptRPCs(rpc raft.RPC) (taken bool) {
+func (t *Transport) interceptRPCs(rpc raft.RPC) (handled bool) {
 	switch req := rpc.Command.(type) {
 	case *raft.InstallSnapshotRequest:
 		storeMax(&t.LeaderCommit, req.LastLogIndex)
@@ -86,7 +86,7 @@ func (t *Transport) interceptRPCs(rpc raft.RPC) (taken bool) {
 func (t *Transport) AppendEntries(
 	id raft.ServerID, target raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
 ) error {
-	if t.Muted.Load() {
+	if t.OutboundMuted.Load() {
 		return errMuted
 	}
 	// The library continues after the last entry that req has when this method returns.
@@ -212,7 +212,7 @@ func (t *Transport) TimeoutNow(
 const TransferTimeout = time.Second
 
 // storeMax increases v to the value to. It never decreases v.
-func storeMax(v *atomic.Uint64, to uint64) {
-	for old := v.Load(); to > old && !v.CompareAndSwap(old, to); old = v.Load() {
+func storeMax(v *atomic.Uint64, candidate uint64) {
+	for old := v.Load(); candidate > old && !v.CompareAndSwap(old, candidate); old = v.Load() {
 	}
 }

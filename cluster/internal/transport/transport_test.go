@@ -234,7 +234,7 @@ func TestAlarmForAnInstallLoop(t *testing.T) {
 		l.finish(<-l.got)
 		<-answer
 	}
-	if a := l.tr.installer.Alarms.List(); len(a) != 1 || a[0].Kind != alarm.SnapshotLoop {
+	if a := l.tr.installer.Alarms.List(); len(a) != 1 || a[0].Kind != alarm.SnapshotInstallLoop {
 		t.Errorf("alarms %v", a)
 	}
 	for _, req := range []*raft.AppendEntriesRequest{

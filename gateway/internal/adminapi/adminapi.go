@@ -117,11 +117,11 @@ func (s *Server) authenticate(state tls.ConnectionState) (secret.Caller, error) 
 }
 
 // withAuthorization authorizes a request, records the decision, and acts.
-func (s *Server) withAuthorization(op string, may func(secret.Caller) bool, act handlerFunc) http.HandlerFunc {
+func (s *Server) withAuthorization(op string, isAllowed func(secret.Caller) bool, handle handlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		caller, err := s.authenticate(*r.TLS)
-		if err == nil && !may(caller) {
-			err = secret.Errorf(secret.CodeDenied, "managing stores needs the role superuser or operator")
+		if err == nil && !isAllowed(caller) {
+			err = secret.Errorf(secret.CodeDenied, "managing S3 backend stores needs the role superuser or operator")
 		}
 		if failed := s.Auditor.Record(audit.Record{
 			Caller:    caller.ID,
@@ -137,7 +137,7 @@ func (s *Server) withAuthorization(op string, may func(secret.Caller) bool, act 
 		var response any
 		if err == nil {
 			r.Body = http.MaxBytesReader(w, r.Body, maxBodySize)
-			response, err = act(r, caller)
+			response, err = handle(r, caller)
 		}
 		writeResponse(w, response, err)
 	}

@@ -25,7 +25,7 @@ const (
 	RightNone  Right = iota // only what bucket policies allow
 	RightRead               // read and list objects
 	RightWrite              // create, replace and delete objects
-	RightOwn                // create, configure and delete buckets; delete versions; lift locks
+	RightOwner              // create, configure and delete buckets; delete versions; lift locks
 )
 
 // Grant is what an operator has given to an access key, or to workloads.
@@ -73,7 +73,7 @@ func (a Action) requiredRight() Right {
 	if a.IsRead() && !a.isPolicyAction() {
 		return RightRead
 	}
-	return RightOwn
+	return RightOwner
 }
 
 // Request is one action on a bucket or an object.
@@ -86,7 +86,7 @@ type Request struct {
 }
 
 // Authorize reports whether the caller may make a request. by names what has decided.
-func (c Caller) Authorize(r Request) (allowed bool, by string) {
+func (c Caller) Authorize(r Request) (allowed bool, decidedBy string) {
 	if c.Name() == "" {
 		return false, ""
 	}

@@ -13,14 +13,14 @@ func TestEachActionNeedsItsRight(t *testing.T) {
 		"ListBucket":                authz.RightRead,
 		"PutObject":                 authz.RightWrite,
 		"DeleteObject":              authz.RightWrite,
-		"DeleteObjectVersion":       authz.RightOwn,
-		"PutObjectLegalHold":        authz.RightOwn,
-		"BypassGovernanceRetention": authz.RightOwn,
-		"GetBucketPolicy":           authz.RightOwn,
-		"PutBucketVersioning":       authz.RightOwn,
-		"SomethingNew":              authz.RightOwn,
+		"DeleteObjectVersion":       authz.RightOwner,
+		"PutObjectLegalHold":        authz.RightOwner,
+		"BypassGovernanceRetention": authz.RightOwner,
+		"GetBucketPolicy":           authz.RightOwner,
+		"PutBucketVersioning":       authz.RightOwner,
+		"SomethingNew":              authz.RightOwner,
 	} {
-		for right := range authz.RightOwn + 1 {
+		for right := range authz.RightOwner + 1 {
 			for _, tenants := range [][2]string{{"a", "a"}, {"a", "b"}, {"", ""}} {
 				caller := authz.Caller{AccessKeyID: "k", Grant: authz.Grant{Tenant: tenants[0], Right: right}}
 				if got, _ := caller.Authorize(authz.Request{Action: action, OwnerTenant: tenants[1]}); got !=

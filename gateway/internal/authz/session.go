@@ -18,7 +18,7 @@ import (
 var (
 	ErrUnknownAccessKey = errors.New("unknown access key")
 	ErrInvalidToken     = errors.New("the session token is not valid")
-	ErrSessionExpired   = errors.New("the session has expired")
+	ErrSessionExpired   = errors.New("the session has expired for these temporary S3 credentials")
 )
 
 // SessionKey is the key from which all gateways derive temporary credentials, so none has to store them.
@@ -41,15 +41,15 @@ func (s SessionKey) derive(purpose, key, claims string) string {
 }
 
 // IssueCredentials returns the credentials of a new session.
-func (s SessionKey) IssueCredentials(spiffeID string, end time.Time) objects.Credentials {
+func (s SessionKey) IssueCredentials(spiffeID string, expiresAt time.Time) objects.Credentials {
 	key := "ASIA" + rand.Text()[:16] // as AWS names temporary keys
-	claims := tokenEncoding.EncodeToString(fmt.Appendf(nil, "%d %s", end.Unix(), spiffeID))
+	claims := tokenEncoding.EncodeToString(fmt.Appendf(nil, "%d %s", expiresAt.Unix(), spiffeID))
 	return objects.Credentials{
 		Version:         1,
 		AccessKeyID:     key,
 		SecretAccessKey: s.derive("secret", key, claims),
 		SessionToken:    claims + "." + s.derive("token", key, claims),
-		Expiration:      time.Unix(end.Unix(), 0).UTC(),
+		Expiration:      time.Unix(expiresAt.Unix(), 0).UTC(),
 	}
 }
 

@@ -67,7 +67,7 @@ func (s *Client) Probe(ctx context.Context) (capabilities []string, err error) {
 }
 
 // roundTripTestObject stores an object, reads a range of it, calls more, and deletes the object.
-func (s *Client) roundTripTestObject(ctx context.Context, more func(name string, data []byte)) (err error) {
+func (s *Client) roundTripTestObject(ctx context.Context, extraChecks func(name string, data []byte)) (err error) {
 	name, data := "probes/"+rand.Text(), []byte(rand.Text())
 	if err := s.Put(ctx, name, data, sha256.Sum256(data)); err != nil {
 		return fmt.Errorf("writing: %w", err)
@@ -84,7 +84,7 @@ func (s *Client) roundTripTestObject(ctx context.Context, more func(name string,
 	if err != nil {
 		return fmt.Errorf("reading a range: %w", err)
 	}
-	more(name, data)
+	extraChecks(name, data)
 	return nil
 }
 

@@ -12,9 +12,9 @@ import (
 )
 
 const (
-	// hedgeMargin is added to three times the usual delay of a store. After that time without a first
+	// hedgedReadMargin is added to three times the usual delay of a store. After that time without a first
 	// chunk, the next store is asked, too.
-	hedgeMargin = 50 * time.Millisecond
+	hedgedReadMargin = 50 * time.Millisecond
 	// firstChunkTimeout and nextChunkTimeout are the longest waits for the first chunk, and for each later one.
 	firstChunkTimeout = 20 * time.Second
 	nextChunkTimeout  = 2 * time.Second
@@ -108,7 +108,7 @@ func (r *objectReader) openStream() error {
 				"store", h.Name, "name", h.objectName, "error", err)
 		}
 	}
-	r.stream, err = openHedged(r.ctx, r.store.replicasOf(r.source.Folder, blob), want)
+	r.stream, err = openFastestReplica(r.ctx, r.store.replicasOf(r.source.Folder, blob), want)
 	return err
 }
 
@@ -167,9 +167,9 @@ type chunkStream struct {
 	plaintext      []byte        // last chunk that was read
 }
 
-// openHedged returns the stream of the first store that delivers a good chunk. It asks the next store when
+// openFastestReplica returns the stream of the first store that delivers a good chunk. It asks the next store when
 // one has failed or is late.
-func openHedged(ctx context.Context, holders []replica, want chunkRange) (winner *chunkStream, err error) {
+func openFastestReplica(ctx context.Context, holders []replica, want chunkRange) (winner *chunkStream, err error) {
 	results := make(chan *chunkStream, len(holders)) // nil for a failure
 	for asked, waiting := 0, 0; asked < len(holders) || waiting > 0; {
 		var late <-chan time.Time
@@ -183,7 +183,7 @@ func openHedged(ctx context.Context, holders []replica, want chunkRange) (winner
 			}()
 			go func() { results <- s.open(attempt) }()
 			asked, waiting, late = asked+1, waiting+
-				1, time.After(min(3*s.replica.Latency()+hedgeMargin, nextChunkTimeout))
+				1, time.After(min(3*s.replica.Latency()+hedgedReadMargin, nextChunkTimeout))
 		}
 		select {
 		case winner = <-results:

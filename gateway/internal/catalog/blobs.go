@@ -148,12 +148,12 @@ func (c *Catalog) RandomBlob(ctx context.Context) (Blob, error) {
 
 // validateCopies checks the copies of a blob before they are recorded. known are those on record already. It
 // returns the value for the column due, which is NULL unless the blob is short of copies.
-func (stores BackendMap) validateCopies(b Blob, known []Copy) (due any, err error) {
+func (stores BackendMap) validateCopies(b Blob, recorded []Copy) (repairDueAt any, err error) {
 	var places []placement.Location
 	for _, c := range b.Copies {
 		s, ok := stores[c.Backend]
 		if !ok || s.State == BackendRemoved ||
-			time.Since(c.Tag.Time()) > MaxUncommittedCopyAge && !slices.Contains(known, c) {
+			time.Since(c.Tag.Time()) > MaxUncommittedCopyAge && !slices.Contains(recorded, c) {
 			return nil, ErrTooFewCopies
 		}
 		places = append(places, s.Location)
@@ -207,9 +207,9 @@ func (tx *transaction) removeFromPlacement(b Blob) error {
 }
 
 // addBlobRefs changes the number of references to the blobs of segments, which are all different.
-func (tx *transaction) addBlobRefs(lock placement.RegionLock, segments []Segment, by int) error {
+func (tx *transaction) addBlobRefs(lock placement.RegionLock, segments []Segment, delta int) error {
 	for some := range slices.Chunk(segments, 200) {
-		args := []any{by, time.Now().UnixMilli()}
+		args := []any{delta, time.Now().UnixMilli()}
 		for _, s := range some {
 			args = append(args, s.Blob[:])
 		}

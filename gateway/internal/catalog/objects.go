@@ -75,8 +75,8 @@ type Retention struct {
 }
 
 // IsInEffect reports whether the retention holds now. bypass lifts one in the mode GOVERNANCE.
-func (r Retention) IsInEffect(bypass bool) bool {
-	return time.Now().Before(r.Until) && (!bypass || r.Mode != "GOVERNANCE")
+func (r Retention) IsInEffect(bypassGovernance bool) bool {
+	return time.Now().Before(r.Until) && (!bypassGovernance || r.Mode != "GOVERNANCE")
 }
 
 // Precondition decides within a change whether it may happen. It gets the version that the change
@@ -169,8 +169,8 @@ func (c *Catalog) Object(ctx context.Context, bucket int64, key, version string)
 // PutObject makes o the latest version of its key, and returns it with its id and time. blobs are the new
 // blobs of all its segments. If there are none, it shares the blobs of another object.
 func (c *Catalog) PutObject(
-	ctx context.Context, bucket int64, o Object, blobs []Blob, when Precondition,
-) (made Object, err error) {
+	ctx context.Context, bucket int64, o Object, blobs []Blob, precondition Precondition,
+) (stored Object, err error) {
 	err = c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) (err error) {
 		if len(blobs) > 0 {
 			err = tx.addBlobs(blobs)
@@ -178,20 +178,20 @@ func (c *Catalog) PutObject(
 			err = tx.addBlobRefs(b.Rule.Lock, o.Segments, 1)
 		}
 		if err == nil {
-			made, err = tx.insertLatestVersion(b, o, when)
+			stored, err = tx.insertLatestVersion(b, o, precondition)
 		}
 		return err
 	})
-	return made, err
+	return stored, err
 }
 
 // insertLatestVersion adds the latest version of a key. Its segments must have their references.
-func (tx *transaction) insertLatestVersion(b Bucket, o Object, when Precondition) (Object, error) {
+func (tx *transaction) insertLatestVersion(b Bucket, o Object, precondition Precondition) (Object, error) {
 	previous, err := tx.findVersion(b.ID, o.Key, "")
 	if err != nil {
 		return o, err
 	}
-	if err := when.check(previous); err != nil {
+	if err := precondition.check(previous); err != nil {
 		return o, err
 	}
 	if previous != nil {
@@ -233,8 +233,8 @@ func (tx *transaction) supersedeLatest(b Bucket, latest *Object) error {
 }
 
 // deleteVersion deletes a version. No other function does, so that no path forgets the locks.
-func (tx *transaction) deleteVersion(b Bucket, o *Object, bypass bool) error {
-	if o.Meta.LegalHold != nil && *o.Meta.LegalHold || o.Meta.Retention.IsInEffect(bypass) {
+func (tx *transaction) deleteVersion(b Bucket, o *Object, bypassGovernance bool) error {
+	if o.Meta.LegalHold != nil && *o.Meta.LegalHold || o.Meta.Retention.IsInEffect(bypassGovernance) {
 		return ErrObjectLocked
 	}
 	if err := tx.addBlobRefs(b.Rule.Lock, o.Segments, -1); err != nil {

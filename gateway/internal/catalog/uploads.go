@@ -95,7 +95,7 @@ func (c *Catalog) ListParts(ctx context.Context, u Upload, after, limit int) ([]
 	return c.reader(ctx).queryParts(u, after+1, maxParts, limit)
 }
 
-const fromPartRange = "FROM part WHERE upload = $1 AND number BETWEEN $2 AND $3"
+const fromPartRangeSQL = "FROM part WHERE upload = $1 AND number BETWEEN $2 AND $3"
 
 func (s querier) queryParts(u Upload, first, last, limit int) ([]Part, error) {
 	return queryAll(s, func(scan rowScanner) (p Part, err error) {
@@ -107,7 +107,7 @@ func (s querier) queryParts(u Upload, first, last, limit int) ([]Part, error) {
 		p.Modified = time.UnixMilli(modified)
 		p.Segments, err = unpackElements[Segment](packed)
 		return p, err
-	}, "SELECT number, size, etag, checksum, modified, segments "+fromPartRange+" ORDER BY number LIMIT $4",
+	}, "SELECT number, size, etag, checksum, modified, segments "+fromPartRangeSQL+" ORDER BY number LIMIT $4",
 		[]byte(u.ID), first, last, limit)
 }
 
@@ -123,13 +123,13 @@ func (tx *transaction) deleteParts(b Bucket, u Upload, first, last int) error {
 	if err := tx.addBlobRefs(b.Rule.Lock, segments, -1); err != nil {
 		return err
 	}
-	return tx.execLogged(b.Rule.Lock, "DELETE "+fromPartRange, []byte(u.ID), first, last)
+	return tx.execLogged(b.Rule.Lock, "DELETE "+fromPartRangeSQL, []byte(u.ID), first, last)
 }
 
 // CompleteUpload ends an upload with the object that assemble makes of its parts. It moves no byte. No part
 // changes while assemble runs.
 func (c *Catalog) CompleteUpload(
-	ctx context.Context, bucket int64, u Upload, assemble func([]Part) (Object, error), when Precondition,
+	ctx context.Context, bucket int64, u Upload, assemble func([]Part) (Object, error), precondition Precondition,
 ) (o Object, err error) {
 	err = c.updateUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error {
 		parts, err := tx.queryParts(u, 1, maxParts, maxParts)
@@ -142,7 +142,7 @@ func (c *Catalog) CompleteUpload(
 		if err := tx.addBlobRefs(b.Rule.Lock, o.Segments, 1); err != nil {
 			return err
 		}
-		if o, err = tx.insertLatestVersion(b, o, when); err != nil {
+		if o, err = tx.insertLatestVersion(b, o, precondition); err != nil {
 			return err
 		}
 		return tx.deleteUpload(b, u)

@@ -83,9 +83,9 @@ func (p backupPart) canAddCopies(members map[string]blob.Backend) bool {
 	return false
 }
 
-func readManifest(ctx context.Context, heads ManifestStore) (h manifest, err error) {
+func readManifest(ctx context.Context, manifests ManifestStore) (h manifest, err error) {
 	var text string
-	if text, h.version, err = heads.BackupManifest(ctx); err != nil || h.version == 0 {
+	if text, h.version, err = manifests.BackupManifest(ctx); err != nil || h.version == 0 {
 		return h, err
 	}
 	if json.Unmarshal([]byte(text), &h) != nil || h.Catalog == "" {
@@ -95,10 +95,10 @@ func readManifest(ctx context.Context, heads ManifestStore) (h manifest, err err
 	return h, nil
 }
 
-func (h manifest) write(ctx context.Context, heads ManifestStore) error {
+func (h manifest) write(ctx context.Context, manifests ManifestStore) error {
 	text, err := json.Marshal(h)
 	if err != nil {
 		return err
 	}
-	return heads.SetBackupManifest(ctx, string(text), h.version)
+	return manifests.SetBackupManifest(ctx, string(text), h.version)
 }

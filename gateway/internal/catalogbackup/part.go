@@ -93,11 +93,11 @@ func writePart(
 	stores *blob.Store,
 	dir string,
 	compress bool,
-	without []placement.RegionLock,
+	skippedLocks []placement.RegionLock,
 	produce statementProducer,
 ) (p backupPart, err error) {
 	p.Created, p.UnderReplicated = time.Now().UTC().Truncate(time.Second), map[placement.RegionLock]int{}
-	for _, lock := range without {
+	for _, lock := range skippedLocks {
 		p.UnderReplicated[lock] = 0
 	}
 	drafts := map[placement.RegionLock]tempFile{}
@@ -107,7 +107,7 @@ func writePart(
 		}
 	}()
 	p.Checkpoint, err = produce(func(s catalog.Statement) (err error) {
-		if slices.Contains(without, s.RegionLock) {
+		if slices.Contains(skippedLocks, s.RegionLock) {
 			return nil
 		}
 		if _, ok := drafts[s.RegionLock]; !ok {
@@ -181,7 +181,7 @@ func (p *backupPart) storeFile(
 
 // readStatements passes the statements of the part to apply, in their order, without those of some locks.
 func (p backupPart) readStatements(
-	ctx context.Context, stores *blob.Store, without []placement.RegionLock, apply func(catalog.Statement) error,
+	ctx context.Context, stores *blob.Store, skippedLocks []placement.RegionLock, apply func(catalog.Statement) error,
 ) error {
 	list, err := p.Files.open(ctx, stores)
 	if err != nil {
@@ -194,12 +194,12 @@ func (p backupPart) readStatements(
 	}
 	var decoders []*json.Decoder
 	for _, f := range files {
-		if slices.Contains(without, f.Lock) {
+		if slices.Contains(skippedLocks, f.Lock) {
 			continue
 		}
 		zipped, err := f.open(ctx, stores)
 		if err != nil {
-			return fmt.Errorf("catalog backup file for the region lock %s, in the stores %v: %w",
+			return fmt.Errorf("failed to read the catalog backup file for the region lock %s, in the stores %v: %w",
 				describeLockedBuckets(f.Lock), f.Segments[0].blob().BackendNames(), err)
 		}
 		defer zipped.Close()

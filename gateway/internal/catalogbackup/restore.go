@@ -46,7 +46,8 @@ func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock)
 		return err
 	}
 	for _, lock := range h.lastPart().missingRegionLocks() {
-		b.Log.Warn("some buckets were restored only up to the time when their stores failed", "region_lock", lock)
+		b.Log.Warn("some buckets were restored only up to the time when the S3 backend stores with their catalog "+
+			"backup failed", "region_lock", lock)
 	}
 	return b.Open(ctx)
 }

@@ -101,9 +101,9 @@ func sliceProducer(statements []catalog.Statement, end catalog.Checkpoint) state
 
 // appendPart stores a part with changes, and appends it to the manifest.
 func (b *Manager) appendPart(
-	ctx context.Context, h manifest, without []placement.RegionLock, changes statementProducer,
+	ctx context.Context, h manifest, skippedLocks []placement.RegionLock, changes statementProducer,
 ) error {
-	p, err := writePart(ctx, b.Blobs, b.TempDir, false, without, changes)
+	p, err := writePart(ctx, b.Blobs, b.TempDir, false, skippedLocks, changes)
 	if err != nil {
 		return err
 	}
@@ -124,7 +124,7 @@ func (b *Manager) writeFullDump(ctx context.Context) error {
 			return err
 		}
 		// Changes may have been saved meanwhile, and the backup must not lose them.
-		if err := b.catchUp(ctx, &next, current.lastPart().Number); err != nil {
+		if err := b.appendPartsThrough(ctx, &next, current.lastPart().Number); err != nil {
 			return err
 		}
 		next.version = current.version
@@ -135,9 +135,9 @@ func (b *Manager) writeFullDump(ctx context.Context) error {
 	return err
 }
 
-// catchUp adds parts to a manifest that is not written yet, until it has the change with a number.
-func (b *Manager) catchUp(ctx context.Context, h *manifest, number int64) error {
-	for h.lastPart().Number < number {
+// appendPartsThrough adds parts to a manifest that is not written yet, until it has the change with a number.
+func (b *Manager) appendPartsThrough(ctx context.Context, h *manifest, changeNumber int64) error {
+	for h.lastPart().Number < changeNumber {
 		statements, end, err := b.Catalog.ChangesAfter(ctx, h.lastPart().Number, fullPartSize)
 		if err != nil {
 			return err

@@ -36,13 +36,13 @@ func (s *Cache) parseBackend(name string, f map[string]string) (backend.Config, 
 	return c, c.Validate()
 }
 
-var notInBucketNames = regexp.MustCompile(`[^a-z0-9]`)
+var nonAlphanumericRegexp = regexp.MustCompile(`[^a-z0-9]`)
 
 // hashedBucketName returns a name for the bucket at a provider, which cannot be guessed without the key.
 func hashedBucketName(namespace []byte, store placement.Location) string {
 	// The first byte keeps this hash apart from those of names in the audit log.
 	hash := base32.StdEncoding.EncodeToString(authz.MAC(namespace, "\x00store "+store.Name))
-	company := notInBucketNames.ReplaceAllString(strings.ToLower(store.Provider), "")
+	company := nonAlphanumericRegexp.ReplaceAllString(strings.ToLower(store.Provider), "")
 	return strings.TrimSuffix(fmt.Sprintf("s3gw-%.32s-%.25s", strings.ToLower(hash), company), "-")
 }
 

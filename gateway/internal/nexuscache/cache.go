@@ -261,7 +261,8 @@ func (s *Cache) Alarms() (alarms []string) {
 func rejectUnknownFields(fields map[string]string, known ...string) error {
 	for name := range fields {
 		if !slices.Contains(known, name) {
-			return fmt.Errorf("unknown field; the allowed fields are %s", strings.Join(known, ", "))
+			return fmt.Errorf("the gateway secret has an unknown field; the allowed fields are %s",
+				strings.Join(known, ", "))
 		}
 	}
 	return nil

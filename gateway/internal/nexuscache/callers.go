@@ -30,17 +30,17 @@ var rightsByName = map[string]authz.Right{
 	"none":  authz.RightNone,
 	"read":  authz.RightRead,
 	"write": authz.RightWrite,
-	"own":   authz.RightOwn,
+	"own":   authz.RightOwner,
 }
 
 // parseGrant reads a grant from a secret that has one other field.
-func parseGrant(fields map[string]string, other string) (g authz.Grant, err error) {
-	if err := rejectUnknownFields(fields, other, "tenant", "right", "countries", "class"); err != nil {
+func parseGrant(fields map[string]string, extraField string) (g authz.Grant, err error) {
+	if err := rejectUnknownFields(fields, extraField, "tenant", "right", "countries", "class"); err != nil {
 		return g, err
 	}
 	right, ok := rightsByName[fields["right"]]
 	if g.Tenant, g.Right = fields["tenant"], right; g.Tenant == "" || !ok {
-		return g, errors.New("a grant needs a tenant and a right: none, read, write or own")
+		return g, errors.New("an S3 access grant needs a tenant and a right: none, read, write or own")
 	}
 	if g.PlacementRule.Lock, err = placement.ParseRegionLock(fields["countries"]); err != nil {
 		return g, err
@@ -107,7 +107,7 @@ func (s *cachedSecrets) grantOf(spiffeID string) authz.Grant {
 }
 
 // IssueCredentials returns temporary credentials for an identity.
-func (s *Cache) IssueCredentials(spiffeID string, end time.Time) (objects.Credentials, error) {
+func (s *Cache) IssueCredentials(spiffeID string, expiresAt time.Time) (objects.Credentials, error) {
 	if err := s.CheckFresh(); err != nil {
 		return objects.Credentials{}, err
 	}
@@ -118,5 +118,5 @@ func (s *Cache) IssueCredentials(spiffeID string, end time.Time) (objects.Creden
 			"the gateway has no session signing key; an operator can create one: "+
 				"openssl rand -hex 32 | spikectl secret put %ssessions key=-", s.secretPrefix)
 	}
-	return s.secrets.sessionKey.IssueCredentials(spiffeID, end), nil
+	return s.secrets.sessionKey.IssueCredentials(spiffeID, expiresAt), nil
 }

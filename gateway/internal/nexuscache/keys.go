@@ -40,8 +40,8 @@ func (s *Cache) deleteSecret(ctx context.Context, name string) error {
 	return nil
 }
 
-// getIrreplaceable returns a secret that nothing can replace. fields is nil if it never existed.
-func (s *Cache) getIrreplaceable(
+// getIrreplaceableSecret returns a secret that nothing can replace. fields is nil if it never existed.
+func (s *Cache) getIrreplaceableSecret(
 	ctx context.Context, name string,
 ) (fields map[string]string, version secret.Version, err error) {
 	fields, response, err := s.client.Get(ctx, s.secretPrefix+name, 0)
@@ -63,11 +63,11 @@ func (s *Cache) createKey(ctx context.Context, name string, key blob.Key) error 
 
 // ensureKey returns a key, and creates it if it never existed.
 func (s *Cache) ensureKey(ctx context.Context, name string) ([]byte, error) {
-	fields, _, err := s.getIrreplaceable(ctx, name)
+	fields, _, err := s.getIrreplaceableSecret(ctx, name)
 	if err == nil && fields == nil {
 		// After a conflict, another gateway was faster.
 		if err = s.createKey(ctx, name, blob.NewKey()); err == nil || secret.CodeOf(err) == secret.CodeConflict {
-			fields, _, err = s.getIrreplaceable(ctx, name)
+			fields, _, err = s.getIrreplaceableSecret(ctx, name)
 		}
 	}
 	if err != nil {
@@ -142,7 +142,7 @@ func (s *Cache) BucketKey(ctx context.Context, bucket string, id int64) (blob.Ke
 
 // BackupManifest implements catalogbackup.ManifestStore.
 func (s *Cache) BackupManifest(ctx context.Context) (text string, version secret.Version, err error) {
-	fields, version, err := s.getIrreplaceable(ctx, backupManifestSecret)
+	fields, version, err := s.getIrreplaceableSecret(ctx, backupManifestSecret)
 	return fields["head"], version, err
 }
 

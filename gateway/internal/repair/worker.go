@@ -113,7 +113,7 @@ func (w *Worker) repairBlob(ctx context.Context, budget *rate.Limiter, b catalog
 		err = w.Catalog.ReplaceCopies(ctx, b, copies, verified)
 	}
 	if err != nil && !errors.Is(err, catalog.ErrBlobChanged) { // then another worker was faster
-		return fmt.Errorf("blob %x with the placement rule %s, in the stores %v: %w",
+		return fmt.Errorf("failed to repair blob %x with the placement rule %s, in the stores %v: %w",
 			b.ID, b.Rule, b.BackendNames(), err)
 	}
 	return nil

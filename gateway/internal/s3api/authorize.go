@@ -49,8 +49,8 @@ func (signingKeyProvider) ResolveAccounts(principals []string) ([]string, error)
 
 // Keys for what is kept with a request.
 type (
-	auditedKey      struct{} // set once a decision is on record
-	cachedBucketKey struct{} // the *bucket that was read last
+	auditedContextKey struct{} // set once a decision is on record
+	cachedBucketKey   struct{} // the *bucket that was read last
 )
 
 // bucketWithPolicy is a bucket with its parsed policy.
@@ -167,7 +167,7 @@ func (c *authorizedRequest) authorize(action authz.Action) error {
 // auditDecision writes a decision to the audit log. Without a record there is no response.
 func (o *handler) auditDecision(request *fasthttp.RequestCtx, r audit.Record, allowed, durable bool) error {
 	r.RequestID, _ = request.UserValue(string(utils.ContextKeyRequestID)).(string)
-	request.SetUserValue(auditedKey{}, true)
+	request.SetUserValue(auditedContextKey{}, true)
 	if err := o.Auditor.Record(r, allowed, durable); err != nil {
 		o.Log.Error("failed to write the audit log; requests are refused", "error", err)
 		return errInternal

@@ -101,20 +101,20 @@ func assembleObject(
 
 // chooseParts returns the uploaded parts that a request names.
 func chooseParts(
-	named []types.CompletedPart, u catalog.Upload, uploaded []catalog.Part,
+	requested []types.CompletedPart, u catalog.Upload, uploaded []catalog.Part,
 ) (parts []catalog.Part, err error) {
-	for i, want := range named {
+	for i, want := range requested {
 		number := *want.PartNumber
 		at, found := slices.BinarySearchFunc(uploaded, int(number),
 			func(p catalog.Part, n int) int { return p.Number - n })
 		switch {
 		case number < 1:
 			return nil, s3err.GetInvalidArgumentErr(s3err.InvalidArgCompleteMpPartNumber, fmt.Sprint(number))
-		case i > 0 && number <= *named[i-1].PartNumber:
+		case i > 0 && number <= *requested[i-1].PartNumber:
 			return nil, s3err.GetAPIError(s3err.ErrInvalidPartOrder)
 		case !found || uploaded[at].ETag != unquoteETag(*want.ETag):
 			return nil, s3err.GetInvalidPartErr(u.ID, number, *want.ETag)
-		case i < len(named)-1 && uploaded[at].Size < backend.MinPartSize:
+		case i < len(requested)-1 && uploaded[at].Size < backend.MinPartSize:
 			return nil, s3err.GetEntityTooSmallErr(uploaded[at].Size, backend.MinPartSize)
 		}
 		if err := checkPartChecksum(checksumsOf(&want), u, uploaded[at]); err != nil {

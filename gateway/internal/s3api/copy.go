@@ -23,7 +23,9 @@ type copySource struct {
 }
 
 // openCopySource finds the source of a copy. The caller needs the right to read it.
-func (c *authorizedRequest) openCopySource(source *string, when backend.PreConditions) (o copySource, err error) {
+func (c *authorizedRequest) openCopySource(
+	source *string, preconditions backend.PreConditions,
+) (o copySource, err error) {
 	name, key, version, err := backend.ParseCopySource(aws.ToString(source))
 	if err != nil {
 		return o, err
@@ -38,7 +40,7 @@ func (c *authorizedRequest) openCopySource(source *string, when backend.PreCondi
 		both != c.bucket.Rule.Lock {
 		return o, accessDenied("The target bucket allows countries that the region lock of the source does not.")
 	}
-	if o.Object, err = o.request.objectIfPreconditionsMet(when); err != nil &&
+	if o.Object, err = o.request.objectIfPreconditionsMet(preconditions); err != nil &&
 		toS3Error(err).StatusCode() == http.StatusNotModified {
 		err = s3err.GetAPIError(s3err.ErrPreconditionFailed)
 	}

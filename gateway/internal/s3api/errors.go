@@ -25,15 +25,15 @@ func badRequest(code, message string) s3err.APIError {
 	return s3err.APIError{Code: code, Description: message, HTTPStatusCode: http.StatusBadRequest}
 }
 
-func accessDenied(why string) s3err.APIError {
-	return s3err.APIError{Code: "AccessDenied", Description: why, HTTPStatusCode: http.StatusForbidden}
+func accessDenied(message string) s3err.APIError {
+	return s3err.APIError{Code: "AccessDenied", Description: message, HTTPStatusCode: http.StatusForbidden}
 }
 
 // slowDown is the response after which all clients retry.
-func slowDown(why string) s3err.APIError {
+func slowDown(message string) s3err.APIError {
 	return s3err.APIError{
 		Code:           "SlowDown",
-		Description:    why + " Nothing was changed.",
+		Description:    message + " Nothing was changed.",
 		HTTPStatusCode: http.StatusServiceUnavailable,
 	}
 }

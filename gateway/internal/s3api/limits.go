@@ -39,7 +39,7 @@ func (s *Server) limitAndAudit(ctx fiber.Ctx) (err error) {
 	} else {
 		err = writeError(ctx, refusal)
 	}
-	if request.Response.StatusCode() == http.StatusForbidden && request.UserValue(auditedKey{}) == nil {
+	if request.Response.StatusCode() == http.StatusForbidden && request.UserValue(auditedContextKey{}) == nil {
 		if s.handler.auditDecision(request, audit.Record{
 			Op:     "s3:Authenticate",
 			Detail: request.RemoteIP().String(),

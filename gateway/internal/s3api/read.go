@@ -19,7 +19,7 @@ import (
 )
 
 // objectIfPreconditionsMet returns the version that the call is about, if it meets the conditions of a read.
-func (c *authorizedRequest) objectIfPreconditionsMet(when backend.PreConditions) (catalog.Object, error) {
+func (c *authorizedRequest) objectIfPreconditionsMet(preconditions backend.PreConditions) (catalog.Object, error) {
 	o, err := c.Catalog.Object(c.ctx, c.bucket.ID, c.objectKey, c.versionID)
 	if err != nil {
 		return o, err
@@ -34,10 +34,10 @@ func (c *authorizedRequest) objectIfPreconditionsMet(when backend.PreConditions)
 		return o, s3err.GetAPIError(s3err.ErrMethodNotAllowed)
 	}
 	// Clients know the time in whole seconds, and an equal time means "not modified".
-	if when.IfUnmodeSince != nil {
-		when.IfUnmodeSince = new(when.IfUnmodeSince.Add(time.Nanosecond))
+	if preconditions.IfUnmodeSince != nil {
+		preconditions.IfUnmodeSince = new(preconditions.IfUnmodeSince.Add(time.Nanosecond))
 	}
-	err = backend.EvaluatePreconditions(o.ETag, o.Modified.Truncate(time.Second), when)
+	err = backend.EvaluatePreconditions(o.ETag, o.Modified.Truncate(time.Second), preconditions)
 	if err != nil && toS3Error(err).StatusCode() == http.StatusNotModified {
 		headers.Set("ETag", *quoteETag(o.ETag))
 	}
@@ -59,9 +59,9 @@ func (c *authorizedRequest) openObject(o catalog.Object, offset, length int64) (
 }
 
 // requestedRange returns the bytes that a request asks for.
-func requestedRange(o catalog.Object, bytes string, part *int32) (offset, length int64, partial bool, err error) {
+func requestedRange(o catalog.Object, rangeHeader string, part *int32) (offset, length int64, partial bool, err error) {
 	if part == nil {
-		return backend.ParseObjectRange(o.Size, bytes)
+		return backend.ParseObjectRange(o.Size, rangeHeader)
 	}
 	if count := int32(max(o.Meta.PartCount, 1)); *part > count {
 		return 0, 0, false, s3err.GetInvalidPartNumberRangeErr(count, *part)

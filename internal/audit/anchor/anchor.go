@@ -31,7 +31,7 @@ type Service struct {
 	replica *replica.Replica
 	logger  *slog.Logger
 
-	acceptedCount, failedCount atomic.Uint64
+	acceptedAnchors, failedAnchors atomic.Uint64
 
 	mu           sync.Mutex  // held while the chain is compared
 	isReconciled atomic.Bool // the chain was compared with its anchor
@@ -53,8 +53,8 @@ func (a *Service) ChainMismatch() string {
 }
 
 // Counts returns the number of anchors that the cluster accepted, and of failed attempts.
-func (a *Service) Counts() (taken, failed uint64) {
-	return a.acceptedCount.Load(), a.failedCount.Load()
+func (a *Service) Counts() (accepted, failed uint64) {
+	return a.acceptedAnchors.Load(), a.failedAnchors.Load()
 }
 
 // IsReconciled reports whether this process has compared the chain with its anchor.
@@ -119,11 +119,11 @@ func (a *Service) Run(ctx context.Context) {
 		at, err := a.commitAnchor(stepCtx)
 		cancel()
 		if err != nil {
-			a.failedCount.Add(1)
+			a.failedAnchors.Add(1)
 			a.logger.Debug("failed to record the audit log's latest hash in the cluster; retrying", "error", err)
 			continue
 		}
-		a.acceptedCount.Add(1)
+		a.acceptedAnchors.Add(1)
 		done = at
 	}
 }

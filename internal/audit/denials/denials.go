@@ -72,7 +72,7 @@ func (d *Recorder) Record(r audit.Record) error {
 		if run == nil {
 			return d.log.Append(r, false)
 		}
-		switch how, err := d.add(of, run, r); {
+		switch how, err := d.addDenial(of, run, r); {
 		case err != nil:
 			return err
 		case how == needsOwnRecord:
@@ -83,48 +83,48 @@ func (d *Recorder) Record(r audit.Record) error {
 	}
 }
 
-// addResult says where a refusal is recorded.
-type addResult int
+// addDenialResult says where a refusal is recorded.
+type addDenialResult int
 
 const (
-	windowClosed    addResult = iota // the run is over: ask the next one
-	needsOwnRecord                   // it needs a record of its own
-	countedInSeries                  // a series covers it, whose opening record is written
+	windowClosed    addDenialResult = iota // the run is over: ask the next one
+	needsOwnRecord                         // it needs a record of its own
+	countedInSeries                        // a series covers it, whose opening record is written
 )
 
-// add adds a refusal to a run.
-func (d *Recorder) add(of windowKey, run *denialWindow, r audit.Record) (addResult, error) {
-	run.mu.Lock()
-	defer run.mu.Unlock()
-	if !run.isClosed && d.now().Sub(run.startedAt) >= WindowDuration {
-		if err := d.closeWindow(of, run); err != nil {
+// addDenial adds a refusal to a run.
+func (d *Recorder) addDenial(key windowKey, window *denialWindow, r audit.Record) (addDenialResult, error) {
+	window.mu.Lock()
+	defer window.mu.Unlock()
+	if !window.isClosed && d.now().Sub(window.startedAt) >= WindowDuration {
+		if err := d.closeWindow(key, window); err != nil {
 			return windowClosed, err
 		}
 	}
 	switch {
-	case run.isClosed:
+	case window.isClosed:
 		return windowClosed, nil
-	case run.seriesCount > 0:
-	case run.individualCount < MaxIndividualRecords:
-		run.individualCount++
+	case window.seriesCount > 0:
+	case window.individualCount < MaxIndividualRecords:
+		window.individualCount++
 		return needsOwnRecord, nil
 	default:
 		r.Phase = audit.PhaseSeriesStart
 		if err := d.log.Append(r, false); err != nil {
 			return windowClosed, err
 		}
-		run.firstRecord = r
-		run.timer = time.AfterFunc(WindowDuration, func() { d.expire(of, run) })
+		window.firstRecord = r
+		window.timer = time.AfterFunc(WindowDuration, func() { d.expireWindow(key, window) })
 	}
-	run.seriesCount++
+	window.seriesCount++
 	return countedInSeries, nil
 }
 
 // windowFor returns the current run of a subject, or nil if too many are followed.
-func (d *Recorder) windowFor(of windowKey) *denialWindow {
+func (d *Recorder) windowFor(key windowKey) *denialWindow {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if r := d.windows[of]; r != nil {
+	if r := d.windows[key]; r != nil {
 		return r
 	}
 	now := d.now()
@@ -144,40 +144,40 @@ func (d *Recorder) windowFor(of windowKey) *denialWindow {
 		}
 	}
 	r := &denialWindow{startedAt: now}
-	d.windows[of] = r
+	d.windows[key] = r
 	return r
 }
 
 // closeWindow ends a run, and records the count of its series. The caller holds run.mu. After an error the
 // run goes on, and its count is kept.
-func (d *Recorder) closeWindow(of windowKey, run *denialWindow) error {
-	if run.seriesCount > 0 {
-		o := run.firstRecord
+func (d *Recorder) closeWindow(key windowKey, window *denialWindow) error {
+	if window.seriesCount > 0 {
+		o := window.firstRecord
 		err := d.log.Append(audit.Record{
 			Op:        audit.OpSeriesEnd,
 			Phase:     audit.PhaseSeriesEnd,
 			RequestID: o.RequestID,
 			Caller:    o.Caller,
 			Decision:  o.Decision,
-			Count:     run.seriesCount,
+			Count:     window.seriesCount,
 		}, false)
 		if err != nil {
 			return err
 		}
-		run.timer.Stop()
+		window.timer.Stop()
 	}
-	run.isClosed = true
+	window.isClosed = true
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	delete(d.windows, of)
+	delete(d.windows, key)
 	return nil
 }
 
-func (d *Recorder) expire(of windowKey, run *denialWindow) {
-	run.mu.Lock()
-	defer run.mu.Unlock()
-	if !run.isClosed && d.closeWindow(of, run) != nil {
-		run.timer.Reset(WindowDuration)
+func (d *Recorder) expireWindow(key windowKey, window *denialWindow) {
+	window.mu.Lock()
+	defer window.mu.Unlock()
+	if !window.isClosed && d.closeWindow(key, window) != nil {
+		window.timer.Reset(WindowDuration)
 	}
 }
 

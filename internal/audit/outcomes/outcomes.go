@@ -107,8 +107,8 @@ func (t *Tracker) Track(u audit.UnfinishedWrite) {
 
 // Run records outcomes until ctx ends. It begins with the changes that earlier processes left
 // unfinished in the first count records of the log in dir.
-func (t *Tracker) Run(ctx context.Context, dir string, count uint64) {
-	found, err := audit.FindUnfinishedWrites(dir, count)
+func (t *Tracker) Run(ctx context.Context, auditDir string, recordCount uint64) {
+	found, err := audit.FindUnfinishedWrites(auditDir, recordCount)
 	if err != nil {
 		t.logger.Error(
 			"failed to scan the audit log for unfinished writes; outcomes from before this start may be missing",
@@ -136,7 +136,7 @@ func (t *Tracker) resolvePending(ctx context.Context) {
 	view, err := t.replica.LinearizableView(ctx)
 	var left []*pendingWrite
 	for _, c := range changes {
-		if err != nil || !t.resolve(ctx, view, c) {
+		if err != nil || !t.resolveOutcome(ctx, view, c) {
 			left = append(left, c)
 		}
 	}
@@ -145,8 +145,8 @@ func (t *Tracker) resolvePending(ctx context.Context) {
 	t.pendingWrites = append(left, t.pendingWrites...)
 }
 
-// resolve takes the next step for c. It reports whether all outcomes of c are on record.
-func (t *Tracker) resolve(ctx context.Context, view *fsm.View, c *pendingWrite) bool {
+// resolveOutcome takes the next step for c. It reports whether all outcomes of c are on record.
+func (t *Tracker) resolveOutcome(ctx context.Context, view *fsm.View, c *pendingWrite) bool {
 	result := c.finalResult(view)
 	if result == nil {
 		c.checkedIndex = max(c.checkedIndex, view.Index())
@@ -188,13 +188,13 @@ func (c *pendingWrite) finalResult(view *fsm.View) *fsmpb.Result {
 }
 
 // outcomeRecord returns what result says about one object of a change.
-func outcomeRecord(result *fsmpb.Result, object int) audit.Record {
+func outcomeRecord(result *fsmpb.Result, objectIndex int) audit.Record {
 	r := audit.Record{Phase: audit.PhaseOutcome, Index: result.Index, Detail: "found later"}
 	switch result.Code {
 	case fsmpb.Code_OK:
 		r.Decision, r.Result = audit.DecisionAllow, "ok"
-		if object < len(result.Operations) { // a policy has no versions
-			r.Version = result.Operations[object].Version
+		if objectIndex < len(result.Operations) { // a policy has no versions
+			r.Version = result.Operations[objectIndex].Version
 		}
 	case fsmpb.Code_REFUSED:
 		r.Decision, r.Result = audit.DecisionRefuse, result.Refusal.GetCode()

@@ -20,28 +20,28 @@ const (
 )
 
 // searchArchive returns the next page of the copies of a hole. The first page has the gaps.
-func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, from sourceCursor) sourcePage {
-	r, hole := sourcePage{nextCursor: from}, from.Hole
+func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, cursor sourceCursor) sourcePage {
+	r, hole := sourcePage{nextCursor: cursor}, cursor.Hole
 	all, err := s.cfg.Archive.ArchivedAuditFiles(ctx)
 	if err != nil {
-		r.IsLast, r.gaps = true, []types.AuditGap{unreadableGap(from, hole.First, hole.Last)}
-		if from.Object == "" {
-			r.gaps = append(r.gaps, findArchiveGaps(ctx, q, from, nil)...)
+		r.IsLast, r.gaps = true, []types.AuditGap{unreadableGap(cursor, hole.First, hole.Last)}
+		if cursor.Object == "" {
+			r.gaps = append(r.gaps, findArchiveGaps(ctx, q, cursor, nil)...)
 		}
 		return r
 	}
 	parts := slices.DeleteFunc(all, func(p audit.ArchivedFile) bool {
-		return p.Peer != from.Peer || p.Incarnation != from.Incarnation || p.LastSeq < hole.First ||
+		return p.Peer != cursor.Peer || p.Incarnation != cursor.Incarnation || p.LastSeq < hole.First ||
 			p.FirstSeq > hole.Last ||
-			p.Name < from.Object || slices.Contains(hole.Kept, [2]uint64{p.FirstSeq, p.LastSeq})
+			p.Name < cursor.Object || slices.Contains(hole.Kept, [2]uint64{p.FirstSeq, p.LastSeq})
 	})
-	if from.Object == "" {
-		r.gaps = findArchiveGaps(ctx, q, from, parts)
+	if cursor.Object == "" {
+		r.gaps = findArchiveGaps(ctx, q, cursor, parts)
 		parts = parts[countFilesBeforeRange(ctx, q, parts):]
 	}
 	began, wasLate := time.Now(), false
 	for i, p := range parts {
-		if p.Name != from.Object {
+		if p.Name != cursor.Object {
 			r.nextCursor.Object, r.nextCursor.After = p.Name, hole.First-1
 		}
 		if i > 0 && (len(r.Records) >= maxArchivePageRecords || time.Since(began) > maxArchivePageTime) {
@@ -51,15 +51,15 @@ func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, from source
 		page, err := scanArchivedFile(ctx, p, q)
 		switch {
 		case errors.Is(err, audit.ErrAltered), errors.Is(err, audit.ErrMissing):
-			r.gaps = append(r.gaps, unreadableGap(from, p.FirstSeq, p.LastSeq))
+			r.gaps = append(r.gaps, unreadableGap(cursor, p.FirstSeq, p.LastSeq))
 			continue
 		case err != nil && i > 0: // the next page tries again, with all of its time
 			return r
 		case err != nil:
-			r.IsLast, r.gaps = true, append(r.gaps, unreadableGap(from, p.FirstSeq, hole.Last))
+			r.IsLast, r.gaps = true, append(r.gaps, unreadableGap(cursor, p.FirstSeq, hole.Last))
 			return r
 		case page.IsDamaged:
-			r.gaps = append(r.gaps, unreadableGap(from, p.FirstSeq, p.LastSeq))
+			r.gaps = append(r.gaps, unreadableGap(cursor, p.FirstSeq, p.LastSeq))
 		}
 		r.Records, r.LastTime = append(r.Records, page.Records...), page.LastTime
 		r.objectNames = append(r.objectNames, slices.Repeat([]string{p.Name}, len(page.Records))...)
@@ -96,12 +96,12 @@ func lastRecordTime(ctx context.Context, p audit.ArchivedFile) time.Time {
 
 // countFilesBeforeRange returns the number of leading objects that end before the period of q. The times of the
 // store are only a hint, which the content of the last such object must confirm.
-func countFilesBeforeRange(ctx context.Context, q audit.Query, parts []audit.ArchivedFile) int {
-	n := slices.IndexFunc(parts, func(p audit.ArchivedFile) bool { return !q.IsBeforeRange(p.UploadedAt) })
+func countFilesBeforeRange(ctx context.Context, q audit.Query, archivedFiles []audit.ArchivedFile) int {
+	n := slices.IndexFunc(archivedFiles, func(p audit.ArchivedFile) bool { return !q.IsBeforeRange(p.UploadedAt) })
 	if n < 0 {
-		n = len(parts)
+		n = len(archivedFiles)
 	}
-	if n > 0 && q.IsBeforeRange(lastRecordTime(ctx, parts[n-1])) {
+	if n > 0 && q.IsBeforeRange(lastRecordTime(ctx, archivedFiles[n-1])) {
 		return n
 	}
 	return 0
@@ -109,13 +109,13 @@ func countFilesBeforeRange(ctx context.Context, q audit.Query, parts []audit.Arc
 
 // findArchiveGaps returns the parts of a hole that no object has, as far as they overlap the period of q.
 func findArchiveGaps(
-	ctx context.Context, q audit.Query, from sourceCursor, parts []audit.ArchivedFile,
+	ctx context.Context, q audit.Query, cursor sourceCursor, archivedFiles []audit.ArchivedFile,
 ) (list []types.AuditGap) {
-	hole := from.Hole
+	hole := cursor.Hole
 	next := hole.First // first record that no object so far has
 	var previous *audit.ArchivedFile
 	add := func(last uint64, until time.Time) {
-		gap := types.AuditGap{Peer: from.Peer, Reason: from.Reason, First: next, From: hole.From, Until: until}
+		gap := types.AuditGap{Peer: cursor.Peer, Reason: cursor.Reason, First: next, From: hole.From, Until: until}
 		if last >= next && last < math.MaxUint64 {
 			gap.Last = last
 		}
@@ -126,12 +126,12 @@ func findArchiveGaps(
 			list = append(list, gap)
 		}
 	}
-	for i, p := range parts {
+	for i, p := range archivedFiles {
 		if p.FirstSeq > next {
 			add(p.FirstSeq-1, cmp.Or(lastRecordTime(ctx, p), hole.Until))
 		}
 		if p.LastSeq >= next {
-			next, previous = p.LastSeq+1, &parts[i]
+			next, previous = p.LastSeq+1, &archivedFiles[i]
 		}
 	}
 	// After a break, records may be gone that neither the archive nor the anchor knows of.
@@ -142,17 +142,17 @@ func findArchiveGaps(
 }
 
 // unreadableGap returns the gap for records that the archive did not deliver.
-func unreadableGap(from sourceCursor, first, last uint64) types.AuditGap {
+func unreadableGap(cursor sourceCursor, first, last uint64) types.AuditGap {
 	if last == math.MaxUint64 {
 		last = 0
 	}
 	return types.AuditGap{
-		Peer:   from.Peer,
+		Peer:   cursor.Peer,
 		Reason: types.GapArchive,
 		First:  first,
 		Last:   last,
-		From:   from.Hole.From,
-		Until:  from.Hole.Until,
+		From:   cursor.Hole.From,
+		Until:  cursor.Hole.Until,
 	}
 }
 
@@ -175,13 +175,13 @@ func (s *Searcher) findEarlierIncarnations(ctx context.Context, q audit.Query, r
 		r.gaps = append(r.gaps, types.AuditGap{Reason: types.GapArchive})
 	}
 	for _, p := range parts {
-		n := len(r.newSources) - 1
+		n := len(r.newCursors) - 1
 		switch {
 		case p.Incarnation >= s.cfg.Incarnation():
-		case n >= 0 && r.newSources[n].Peer == p.Peer && r.newSources[n].Incarnation == p.Incarnation:
-			r.newSources[n].Hole.Last = max(r.newSources[n].Hole.Last, p.LastSeq)
+		case n >= 0 && r.newCursors[n].Peer == p.Peer && r.newCursors[n].Incarnation == p.Incarnation:
+			r.newCursors[n].Hole.Last = max(r.newCursors[n].Hole.Last, p.LastSeq)
 		default:
-			r.newSources = append(r.newSources, sourceCursor{
+			r.newCursors = append(r.newCursors, sourceCursor{
 				Peer:        p.Peer,
 				Incarnation: p.Incarnation,
 				Hole:        &audit.Gap{First: p.FirstSeq, Last: p.LastSeq},

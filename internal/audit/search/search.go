@@ -34,8 +34,8 @@ import (
 )
 
 const (
-	rpcFind     = "audit.find"
-	peerTimeout = 4 * time.Second // for the answer of one peer
+	rpcFindAuditRecords = "audit.find"
+	peerTimeout         = 4 * time.Second // for the answer of one peer
 	// maxSources bounds the sources that one request reads. Further ones wait for a later page.
 	maxSources = 32
 )
@@ -97,7 +97,7 @@ type sourcePage struct {
 	nextCursor  sourceCursor // where the source continues if all records are used
 	objectNames []string     // for each record of the archive, the name of its object
 	gaps        []types.AuditGap
-	newSources  []sourceCursor // parts of the archive that must be searched, too
+	newCursors  []sourceCursor // parts of the archive that must be searched, too
 }
 
 // findRequest is what one peer asks another.
@@ -116,32 +116,33 @@ type findResponse struct {
 
 // RegisterHandlers makes this peer answer the requests of others.
 func (s *Searcher) RegisterHandlers() {
-	rpc.Handle(s.cfg.Transport, rpcFind, func(ctx context.Context, q findRequest) (r findResponse, err error) {
-		if q.Prefix != "" {
-			// After a rotation this peer may use a key that the other one does not have yet. A sealed
-			// peer returns all encrypted names, and the other one selects among them.
-			hashes, _ := s.cfg.Keys.HashPaths(q.Prefix)
-			q.Paths = slices.Compact(slices.Sorted(slices.Values(append(q.Paths, hashes...))))
-			q.Decrypt = s.cfg.Keys.DecryptName
-		}
-		r.Unconfirmed = !s.cfg.IsReconciled()
-		anchor, _ := s.cfg.Replica.View().AuditAnchor(q.Peer)
-		late := s.cfg.Scheduler.RunSlice(ctx, "", func() {
-			r.Holes, r.Checked, err = audit.FindGaps(s.cfg.Dir, q.Query, anchor.GetCount(), q.Checked)
-			if err == nil && len(r.Holes) == 0 {
-				r.Page, err = audit.Find(ctx, s.cfg.Dir, q.Query)
+	rpc.Handle(s.cfg.Transport,
+		rpcFindAuditRecords, func(ctx context.Context, q findRequest) (r findResponse, err error) {
+			if q.Prefix != "" {
+				// After a rotation this peer may use a key that the other one does not have yet. A sealed
+				// peer returns all encrypted names, and the other one selects among them.
+				hashes, _ := s.cfg.Keys.HashPaths(q.Prefix)
+				q.Paths = slices.Compact(slices.Sorted(slices.Values(append(q.Paths, hashes...))))
+				q.Decrypt = s.cfg.Keys.DecryptName
 			}
+			r.Unconfirmed = !s.cfg.IsReconciled()
+			anchor, _ := s.cfg.Replica.View().AuditAnchor(q.Peer)
+			late := s.cfg.Scheduler.RunSlice(ctx, "", func() {
+				r.Holes, r.Checked, err = audit.FindGaps(s.cfg.Dir, q.Query, anchor.GetCount(), q.Checked)
+				if err == nil && len(r.Holes) == 0 {
+					r.Page, err = audit.Find(ctx, s.cfg.Dir, q.Query)
+				}
+			})
+			return r, cmp.Or(late, err)
 		})
-		return r, cmp.Or(late, err)
-	})
 }
 
 // Search returns the next page of the result of q. If names is true, the records have the paths of their
 // secrets. Errors: CodeSealed if that or q.Path needs keys, CodeInvalid for a wrong q.Next.
-func (s *Searcher) Search(ctx context.Context, q types.AuditSearchRequest, names bool) (
+func (s *Searcher) Search(ctx context.Context, q types.AuditSearchRequest, revealPaths bool) (
 	types.AuditSearchResponse, error,
 ) {
-	answer := types.AuditSearchResponse{Records: []types.AuditRecord{}, NamesHidden: !names}
+	answer := types.AuditSearchResponse{Records: []types.AuditRecord{}, NamesHidden: !revealPaths}
 	query := audit.Query{
 		Caller:  q.Identity,
 		Since:   q.Since,
@@ -149,14 +150,14 @@ func (s *Searcher) Search(ctx context.Context, q types.AuditSearchRequest, names
 		Prefix:  q.Path,
 		Decrypt: s.cfg.Keys.DecryptName,
 	}
-	if hashes, err := s.cfg.Keys.HashPaths(q.Path); err != nil && (names || q.Path != "") {
+	if hashes, err := s.cfg.Keys.HashPaths(q.Path); err != nil && (revealPaths || q.Path != "") {
 		return answer, err
 	} else if q.Path != "" {
 		query.Paths = hashes
 	}
 	var sources []sourceCursor
 	if q.Next == "" {
-		sources = s.initialSources(query)
+		sources = s.initialCursors(query)
 	} else if json.Unmarshal([]byte(q.Next), &sources) != nil {
 		return answer, secret.Invalid("next", "must be the page cursor from the previous response")
 	}
@@ -191,8 +192,8 @@ func (s *Searcher) Search(ctx context.Context, q types.AuditSearchRequest, names
 	return answer, nil
 }
 
-// initialSources returns the first sources of a search: the members, and the archived logs of former members.
-func (s *Searcher) initialSources(q audit.Query) (sources []sourceCursor) {
+// initialCursors returns the first sources of a search: the members, and the archived logs of former members.
+func (s *Searcher) initialCursors(q audit.Query) (sources []sourceCursor) {
 	members := s.cfg.MemberIDs()
 	for _, id := range slices.Sorted(slices.Values(members)) {
 		sources = append(sources, sourceCursor{Peer: id})
@@ -202,53 +203,53 @@ func (s *Searcher) initialSources(q audit.Query) (sources []sourceCursor) {
 		until := time.Unix(0, anchor.Time).Add(time.Minute).UTC()
 		if !slices.Contains(members, id) && q.Overlaps(time.Time{}, until) {
 			hole := audit.Gap{First: 1, Last: anchor.Count, Until: until, Break: true}
-			sources = append(sources, s.archiveSource(id, hole, types.GapRemoved))
+			sources = append(sources, s.newArchiveCursor(id, hole, types.GapRemoved))
 		}
 	}
 	return sources
 }
 
-// archiveSource returns the source that looks for a hole in the archive.
-func (s *Searcher) archiveSource(peer string, hole audit.Gap, reason string) sourceCursor {
-	return sourceCursor{Peer: peer, Incarnation: s.cfg.Incarnation(), Hole: &hole, Reason: reason}
+// newArchiveCursor returns the source that looks for a hole in the archive.
+func (s *Searcher) newArchiveCursor(peer string, gap audit.Gap, reason string) sourceCursor {
+	return sourceCursor{Peer: peer, Incarnation: s.cfg.Incarnation(), Hole: &gap, Reason: reason}
 }
 
 // searchPeer asks a peer for the next page of its directory.
-func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, from sourceCursor) sourcePage {
+func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, cursor sourceCursor) sourcePage {
 	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
-	q.After = from.After
+	q.After = cursor.After
 	page, err := findResponse{}, error(rpc.ErrNoResponse)
-	if slices.Contains(s.cfg.MemberIDs(), from.Peer) {
-		ask := findRequest{q, from.Peer, from.Checked}
-		page, err = rpc.Call[findRequest, findResponse](ctx, s.cfg.Transport, from.Peer, rpcFind, ask)
+	if slices.Contains(s.cfg.MemberIDs(), cursor.Peer) {
+		ask := findRequest{q, cursor.Peer, cursor.Checked}
+		page, err = rpc.Call[findRequest, findResponse](ctx, s.cfg.Transport, cursor.Peer, rpcFindAuditRecords, ask)
 	}
 	if err != nil {
-		rest := audit.Gap{First: from.After + 1, Last: math.MaxUint64, Break: true}
+		rest := audit.Gap{First: cursor.After + 1, Last: math.MaxUint64, Break: true}
 		return sourcePage{
 			Page:       audit.Page{IsLast: true},
-			newSources: []sourceCursor{s.archiveSource(from.Peer, rest, types.GapUnreachable)},
+			newCursors: []sourceCursor{s.newArchiveCursor(cursor.Peer, rest, types.GapUnreachable)},
 		}
 	}
 	r := sourcePage{
 		Page:       page.Page,
-		nextCursor: sourceCursor{Peer: from.Peer, After: max(from.After, page.LastSeq), Checked: page.Checked},
+		nextCursor: sourceCursor{Peer: cursor.Peer, After: max(cursor.After, page.LastSeq), Checked: page.Checked},
 	}
 	for _, hole := range page.Holes {
 		reason := types.GapMoved
 		if hole.Break {
 			reason = types.GapLost
 		}
-		r.newSources = append(r.newSources, s.archiveSource(from.Peer, hole, reason))
+		r.newCursors = append(r.newCursors, s.newArchiveCursor(cursor.Peer, hole, reason))
 	}
-	if page.Unconfirmed && from.Checked == 0 {
-		r.gaps = append(r.gaps, types.AuditGap{Peer: from.Peer, Reason: types.GapUnconfirmed})
+	if page.Unconfirmed && cursor.Checked == 0 {
+		r.gaps = append(r.gaps, types.AuditGap{Peer: cursor.Peer, Reason: types.GapUnconfirmed})
 	}
 	if page.IsDamaged {
 		r.gaps = append(r.gaps, types.AuditGap{
-			Peer:   from.Peer,
+			Peer:   cursor.Peer,
 			Reason: types.GapDamaged,
-			First:  from.After + 1,
+			First:  cursor.After + 1,
 			Last:   page.LastSeq,
 			Until:  page.LastTime,
 		})
@@ -262,7 +263,7 @@ func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, from sourceCur
 func mergePages(results []sourcePage) (records []audit.Record, next []sourceCursor) {
 	var reached []time.Time
 	for _, r := range results {
-		if len(r.newSources) > 0 { // a new source has reached no time yet
+		if len(r.newCursors) > 0 { // a new source has reached no time yet
 			reached = append(reached, time.Time{})
 		} else if !r.IsLast {
 			reached = append(reached, r.LastTime)
@@ -285,7 +286,7 @@ func mergePages(results []sourcePage) (records []audit.Record, next []sourceCurs
 		if !r.IsLast {
 			next = append(next, r.nextCursor)
 		}
-		records, next = append(records, r.Records...), append(next, r.newSources...)
+		records, next = append(records, r.Records...), append(next, r.newCursors...)
 	}
 	slices.SortStableFunc(records, func(a, b audit.Record) int {
 		return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.Peer, b.Peer), cmp.Compare(a.Seq, b.Seq))

@@ -22,7 +22,7 @@ func (t Table[C]) decodeFile(text []byte, config *C) error {
 	byLine := func(a, b string) int { return cmp.Compare(file[a].Line, file[b].Line) }
 	for _, name := range slices.SortedFunc(maps.Keys(file), byLine) {
 		value := file[name]
-		s, err := t.findInFile(name)
+		s, err := t.settingByFileKey(name)
 		if err == nil {
 			err = t.decodeValue(s, config, value)
 		}
@@ -33,8 +33,8 @@ func (t Table[C]) decodeFile(text []byte, config *C) error {
 	return nil
 }
 
-// findInFile returns the setting that has this name in the file. Its error suggests the most similar name.
-func (t Table[C]) findInFile(name string) (Setting[C], error) {
+// settingByFileKey returns the setting that has this name in the file. Its error suggests the most similar name.
+func (t Table[C]) settingByFileKey(name string) (Setting[C], error) {
 	suggestion, best := "", 0.0
 	for _, s := range t.Settings {
 		known := strings.ReplaceAll(s.Flag, "-", "_")

@@ -75,12 +75,12 @@ func (t Table[C]) Flags() []cli.Flag {
 
 // Load returns the configuration of a program whose flags came from Flags. It checks only the types of
 // the values.
-func (t Table[C]) Load(line *cli.Context) (C, error) {
+func (t Table[C]) Load(cliContext *cli.Context) (C, error) {
 	config := t.Defaults()
-	if line.NArg() > 0 {
-		return config, fmt.Errorf("unexpected argument %q; every setting is a flag", line.Args().First())
+	if cliContext.NArg() > 0 {
+		return config, fmt.Errorf("unexpected argument %q; every setting is a flag", cliContext.Args().First())
 	}
-	if file := line.String("config"); file != "" {
+	if file := cliContext.String("config"); file != "" {
 		text, err := os.ReadFile(file)
 		if err != nil {
 			return config, fmt.Errorf("failed to read the configuration file: %w", err)
@@ -90,16 +90,16 @@ func (t Table[C]) Load(line *cli.Context) (C, error) {
 		}
 	}
 	for _, s := range t.Settings {
-		if !line.IsSet(s.Flag) {
+		if !cliContext.IsSet(s.Flag) {
 			continue
 		}
 		switch field := s.Field(&config).(type) {
 		case *bool:
-			*field = line.Bool(s.Flag)
+			*field = cliContext.Bool(s.Flag)
 		case *[]string:
-			*field = splitList(strings.Join(line.StringSlice(s.Flag), ","))
+			*field = splitList(strings.Join(cliContext.StringSlice(s.Flag), ","))
 		default:
-			if err := t.parseValue(s, &config, line.String(s.Flag)); err != nil {
+			if err := t.parseValue(s, &config, cliContext.String(s.Flag)); err != nil {
 				return config, err
 			}
 		}

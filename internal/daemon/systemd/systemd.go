@@ -16,7 +16,7 @@ const statusInterval = 2 * time.Second
 // RunNotifier says that the process is up, and keeps its state and its watchdog up to date until ctx
 // ends. Then it says that the process stops. When alive returns an error, the watchdog hears
 // nothing, and systemd starts the process again. state returns a few words for "systemctl status".
-func RunNotifier(ctx context.Context, alive func() error, state func() string) {
+func RunNotifier(ctx context.Context, checkAlive func() error, statusText func() string) {
 	if up, err := daemon.SdNotify(false, daemon.SdNotifyReady); err != nil || !up {
 		return
 	}
@@ -27,11 +27,11 @@ func RunNotifier(ctx context.Context, alive func() error, state func() string) {
 	tick := time.NewTicker(every)
 	defer tick.Stop()
 	for shown := ""; ; {
-		if now := state(); now != shown {
+		if now := statusText(); now != shown {
 			shown = now
 			_, _ = daemon.SdNotify(false, "STATUS="+now)
 		}
-		if watchdog && alive() == nil {
+		if watchdog && checkAlive() == nil {
 			_, _ = daemon.SdNotify(false, daemon.SdNotifyWatchdog)
 		}
 		select {

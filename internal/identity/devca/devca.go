@@ -165,9 +165,9 @@ func (a *Authority) AddIdentity(path string) (socketURL string, err error) {
 
 // SetEntries changes what the process at the socket of path gets, as registration entries do at a
 // SPIRE agent: an SVID for each of these paths, in this order. Without any, it is refused.
-func (a *Authority) SetEntries(path string, paths ...string) error {
+func (a *Authority) SetEntries(path string, svidPaths ...string) error {
 	var ids []spiffeid.ID
-	for _, p := range paths {
+	for _, p := range svidPaths {
 		id, err := spiffeid.FromPath(a.trustDomain, p)
 		if err != nil {
 			return fmt.Errorf("devca: invalid SPIFFE identity path %q: %w", p, err)

@@ -63,7 +63,7 @@ type Child struct {
 	exited         chan struct{} // closed when cmd has ended
 	stateAfterExit State         // state after the next end; Died unless the end was requested
 	state          State
-	detail         string
+	stateDetail    string
 
 	startMu sync.RWMutex // held by KillAndRun, and for reading by Start
 }
@@ -72,7 +72,7 @@ type Child struct {
 func (c *Child) Info() Info {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	p := Info{Name: c.Name, State: c.state, Detail: c.detail, Address: c.Address, Log: c.LogFile}
+	p := Info{Name: c.Name, State: c.state, Detail: c.stateDetail, Address: c.Address, Log: c.LogFile}
 	if c.cmd != nil {
 		p.PID = c.cmd.Process.Pid
 	}
@@ -81,7 +81,7 @@ func (c *Child) Info() Info {
 
 // PID returns the process id, and the start time that StartTime returned at the start. ok is
 // false when the process does not run.
-func (c *Child) PID() (pid int, start string, ok bool) {
+func (c *Child) PID() (pid int, startTime string, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.cmd == nil {
@@ -103,7 +103,7 @@ func (c *Child) Start() error {
 	c.startMu.RLock()
 	defer c.startMu.RUnlock()
 	c.mu.Lock()
-	cmd, err := c.launch()
+	cmd, err := c.startCommand()
 	c.mu.Unlock()
 	if err != nil {
 		return err
@@ -113,8 +113,8 @@ func (c *Child) Start() error {
 	return nil
 }
 
-// launch starts the program. The caller holds mu.
-func (c *Child) launch() (*exec.Cmd, error) {
+// startCommand starts the program. The caller holds mu.
+func (c *Child) startCommand() (*exec.Cmd, error) {
 	if c.cmd != nil {
 		return nil, fmt.Errorf("%s is already running (pid %d)", c.Name, c.cmd.Process.Pid)
 	}
@@ -131,7 +131,7 @@ func (c *Child) launch() (*exec.Cmd, error) {
 		return nil, fmt.Errorf("failed to start %s: %w", c.Name, err)
 	}
 	c.cmd, c.startTime, c.exited = cmd, StartTime(cmd.Process.Pid), make(chan struct{})
-	c.stateAfterExit, c.state, c.detail = Died, Running, ""
+	c.stateAfterExit, c.state, c.stateDetail = Died, Running, ""
 	return cmd, nil
 }
 
@@ -148,7 +148,7 @@ func (c *Child) waitForExit(cmd *exec.Cmd) {
 		how = err.Error()
 	}
 	c.mu.Lock()
-	c.cmd, c.state, c.detail = nil, c.stateAfterExit, how
+	c.cmd, c.state, c.stateDetail = nil, c.stateAfterExit, how
 	unasked, ended := c.state == Died, c.exited
 	c.mu.Unlock()
 	c.notifyChange()
@@ -158,15 +158,15 @@ func (c *Child) waitForExit(cmd *exec.Cmd) {
 	close(ended)
 }
 
-// signalExit sends s to end the process, whose state is then as. It returns a channel that is closed when
+// signalToExit sends s to end the process, whose state is then as. It returns a channel that is closed when
 // the process has ended, or nil when it does not run.
-func (c *Child) signalExit(s syscall.Signal, as State) <-chan struct{} {
+func (c *Child) signalToExit(s syscall.Signal, stateAfterExit State) <-chan struct{} {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.cmd == nil {
 		return nil
 	}
-	c.stateAfterExit = as
+	c.stateAfterExit = stateAfterExit
 	// An error means that the process has just ended, and ended will be closed soon.
 	c.cmd.Process.Signal(s)
 	return c.exited
@@ -188,33 +188,33 @@ func (c *Child) sendSignal(s syscall.Signal) error {
 }
 
 // Stop asks the process to end. It kills the process after StopTimeout, or when hurry is closed.
-func (c *Child) Stop(hurry <-chan struct{}) error {
-	ended := c.signalExit(syscall.SIGTERM, Stopped)
+func (c *Child) Stop(killNow <-chan struct{}) error {
+	ended := c.signalToExit(syscall.SIGTERM, Stopped)
 	if ended == nil {
 		return fmt.Errorf("%s %w", c.Name, ErrNotRunning)
 	}
 	select {
 	case <-ended:
 		return nil
-	case <-hurry:
+	case <-killNow:
 	case <-time.After(StopTimeout):
 	}
-	c.signalExit(syscall.SIGKILL, Killed) // the process may have ended by now
+	c.signalToExit(syscall.SIGKILL, Killed) // the process may have ended by now
 	return c.awaitKill(ended)
 }
 
 // Kill ends the process at once.
 func (c *Child) Kill() error {
-	ended := c.signalExit(syscall.SIGKILL, Killed)
+	ended := c.signalToExit(syscall.SIGKILL, Killed)
 	if ended == nil {
 		return fmt.Errorf("%s %w", c.Name, ErrNotRunning)
 	}
 	return c.awaitKill(ended)
 }
 
-func (c *Child) awaitKill(ended <-chan struct{}) error {
+func (c *Child) awaitKill(exited <-chan struct{}) error {
 	select {
-	case <-ended:
+	case <-exited:
 		return nil
 	case <-time.After(StopTimeout):
 		return fmt.Errorf("%s did not exit after SIGKILL", c.Name)
@@ -222,13 +222,13 @@ func (c *Child) awaitKill(ended <-chan struct{}) error {
 }
 
 // KillAndRun kills the process if it runs, and then calls do. Start waits until do has returned.
-func (c *Child) KillAndRun(do func() error) error {
+func (c *Child) KillAndRun(afterKill func() error) error {
 	c.startMu.Lock()
 	defer c.startMu.Unlock()
 	if err := c.Kill(); err != nil && !errors.Is(err, ErrNotRunning) {
 		return err
 	}
-	return do()
+	return afterKill()
 }
 
 // LastLogLine returns the last line of the log. After an unexpected end, it usually has the reason.

@@ -16,8 +16,8 @@ type Spawner struct {
 }
 
 type spawnRequest struct {
-	do     func() error
-	result chan error
+	startProcess func() error
+	result       chan error
 }
 
 // NewSpawner returns a Spawner. The caller must close it.
@@ -28,7 +28,7 @@ func NewSpawner() *Spawner {
 		for {
 			select {
 			case r := <-s.requests:
-				r.result <- r.do()
+				r.result <- r.startProcess()
 			case <-s.done:
 				return // this also ends the thread
 			}
@@ -40,10 +40,10 @@ func NewSpawner() *Spawner {
 // Do runs do on the thread that starts children, and returns its result. Children that start later
 // inherit the changes that do made to the thread, such as its namespaces. These changes end with
 // the thread.
-func (s *Spawner) Do(do func() error) error {
+func (s *Spawner) Do(startProcess func() error) error {
 	answer := make(chan error, 1)
 	select {
-	case s.requests <- spawnRequest{do, answer}:
+	case s.requests <- spawnRequest{startProcess, answer}:
 		return <-answer
 	case <-s.done:
 		return errors.New("cannot start a process: the supervisor is shutting down")

@@ -18,8 +18,8 @@ var (
 	headerKeyPattern = regexp.MustCompile(`^s3:x-amz-[a-z0-9._-]+$`)
 )
 
-// CheckKey returns an error unless a condition may name this key. Case does not matter.
-func CheckKey(key string) error {
+// CheckConditionKey returns an error unless a condition may name this key. Case does not matter.
+func CheckConditionKey(key string) error {
 	lower := strings.ToLower(key)
 	if !slices.Contains(conditionKeys, lower) && !headerKeyPattern.MatchString(lower) {
 		return invalidErrorf("the condition key %q is unknown; docs/object-policies.md lists the known ones", key)
@@ -29,13 +29,13 @@ func CheckKey(key string) error {
 
 // condition is one operator applied to one key.
 type condition struct {
-	operator   string // the operator's name, without quantifier and IfExists
-	key        string // the key in lower case
-	values     []string
-	match      matchFunc
-	isNegated  bool
-	isForAll   bool // whether every value of the request must pass, and not only one
-	isIfExists bool // whether the operator ends in IfExists
+	operator          string // the operator's name, without quantifier and IfExists
+	key               string // the key in lower case
+	values            []string
+	match             matchFunc
+	isNegated         bool
+	hasForAllValues   bool // whether every value of the request must pass, and not only one
+	hasIfExistsSuffix bool // whether the operator ends in IfExists
 }
 
 func parseConditions(raw json.RawMessage) ([]condition, error) {
@@ -73,13 +73,13 @@ func parseConditions(raw json.RawMessage) ([]condition, error) {
 func parseOperator(name string) (c condition, compile operatorCompiler, err error) {
 	rest, isForAny := strings.CutPrefix(name, "ForAnyValue:")
 	if !isForAny {
-		rest, c.isForAll = strings.CutPrefix(name, "ForAllValues:")
+		rest, c.hasForAllValues = strings.CutPrefix(name, "ForAllValues:")
 	}
-	c.operator, c.isIfExists = strings.CutSuffix(rest, "IfExists")
+	c.operator, c.hasIfExistsSuffix = strings.CutSuffix(rest, "IfExists")
 	compile = conditionOperators[c.operator]
 	if opposite, ok := negatedOperators[c.operator]; ok {
 		// Without a quantifier, a negated operator means that no value matches.
-		compile, c.isNegated, c.isForAll = conditionOperators[opposite], true, !isForAny
+		compile, c.isNegated, c.hasForAllValues = conditionOperators[opposite], true, !isForAny
 	}
 	if compile == nil || c.operator == "Null" && name != "Null" {
 		return c, nil, invalidErrorf("the condition operator %q is unknown", name)
@@ -88,7 +88,7 @@ func parseOperator(name string) (c condition, compile operatorCompiler, err erro
 }
 
 func (c *condition) parseValues(key string, raw json.RawMessage, compile operatorCompiler) (err error) {
-	if err := CheckKey(key); err != nil {
+	if err := CheckConditionKey(key); err != nil {
 		return err
 	}
 	c.key = strings.ToLower(key)
@@ -113,7 +113,7 @@ func (c condition) isMet(values []string, effect Effect) bool {
 		values = []string{strconv.FormatBool(len(values) == 0)}
 	}
 	if len(values) == 0 {
-		return c.isIfExists || c.isForAll
+		return c.hasIfExistsSuffix || c.hasForAllValues
 	}
 	passed := 0
 	for _, value := range values {
@@ -125,5 +125,5 @@ func (c condition) isMet(values []string, effect Effect) bool {
 			passed++
 		}
 	}
-	return passed == len(values) || passed > 0 && !c.isForAll
+	return passed == len(values) || passed > 0 && !c.hasForAllValues
 }

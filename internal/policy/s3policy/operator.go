@@ -59,27 +59,27 @@ const compareLess, compareEqual, compareGreater = -1, 0, 1
 type valueParser[T any] func(string) (T, bool)
 
 func newComparisonOperator[W, V any](
-	asWanted valueParser[W], asValue valueParser[V], isMatch func(W, V) bool,
+	parsePolicyValue valueParser[W], parseRequestValue valueParser[V], isMatch func(W, V) bool,
 ) operatorCompiler {
 	return func(texts []string) (matchFunc, error) {
 		var wanted []W
 		for _, text := range texts {
-			w, ok := asWanted(text)
+			w, ok := parsePolicyValue(text)
 			if !ok {
 				return nil, invalidErrorf("the value %q does not have the form that the condition operator needs", text)
 			}
 			wanted = append(wanted, w)
 		}
 		return func(text string) (bool, bool) {
-			v, ok := asValue(text)
+			v, ok := parseRequestValue(text)
 			return ok && slices.ContainsFunc(wanted, func(w W) bool { return isMatch(w, v) }), ok
 		}, nil
 	}
 }
 
-func newOrderingOperator[T any](read valueParser[T], compare func(T, T) int, results ...int) operatorCompiler {
-	return newComparisonOperator(read, read, func(wanted, value T) bool {
-		return slices.Contains(results, compare(value, wanted))
+func newOrderingOperator[T any](parse valueParser[T], compare func(T, T) int, acceptedResults ...int) operatorCompiler {
+	return newComparisonOperator(parse, parse, func(wanted, value T) bool {
+		return slices.Contains(acceptedResults, compare(value, wanted))
 	})
 }
 

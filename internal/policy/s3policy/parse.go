@@ -161,10 +161,10 @@ func (o jsonObject) names() []string { return slices.Sorted(maps.Keys(o)) }
 
 // readObject splits valid JSON into its fields. If known names are given, it refuses others.
 // json.Unmarshal does not do: it ignores case, and keeps only the last of two equal names.
-func readObject(what string, raw json.RawMessage, known ...string) (jsonObject, error) {
+func readObject(fieldName string, raw json.RawMessage, allowedFields ...string) (jsonObject, error) {
 	decoder := json.NewDecoder(bytes.NewReader(raw))
 	if first, _ := decoder.Token(); first != json.Delim('{') {
-		return nil, invalidErrorf("%s must be a JSON object", what)
+		return nil, invalidErrorf("%s must be a JSON object", fieldName)
 	}
 	fields := jsonObject{}
 	for decoder.More() {
@@ -173,12 +173,12 @@ func readObject(what string, raw json.RawMessage, known ...string) (jsonObject, 
 		var value json.RawMessage
 		switch {
 		case err != nil || decoder.Decode(&value) != nil:
-			return nil, invalidErrorf("%s must be a JSON object", what)
-		case known != nil && !slices.Contains(known, name):
+			return nil, invalidErrorf("%s must be a JSON object", fieldName)
+		case allowedFields != nil && !slices.Contains(allowedFields, name):
 			return nil, invalidErrorf("%s has the unsupported field %q; use only %s",
-				what, name, strings.Join(known, ", "))
+				fieldName, name, strings.Join(allowedFields, ", "))
 		case fields[name] != nil:
-			return nil, invalidErrorf("%s has the field %q twice; merge them", what, name)
+			return nil, invalidErrorf("%s has the field %q twice; merge them", fieldName, name)
 		}
 		fields[name] = value
 	}
@@ -186,13 +186,13 @@ func readObject(what string, raw json.RawMessage, known ...string) (jsonObject, 
 }
 
 // readList returns the elements of a list. Any other value is a list of one.
-func readList(what string, raw json.RawMessage) ([]json.RawMessage, error) {
+func readList(fieldName string, raw json.RawMessage) ([]json.RawMessage, error) {
 	if len(raw) > 0 && raw[0] != '[' {
 		return []json.RawMessage{raw}, nil
 	}
 	var list []json.RawMessage
 	if json.Unmarshal(raw, &list) != nil || len(list) == 0 {
-		return nil, invalidErrorf("%s is missing or empty", what)
+		return nil, invalidErrorf("%s is missing or empty", fieldName)
 	}
 	return list, nil
 }
@@ -206,15 +206,15 @@ func readString(name string, fields jsonObject) (text string, err error) {
 }
 
 // readStrings reads a value or a list of values. Numbers and booleans become their text.
-func readStrings(what string, raw json.RawMessage) ([]string, error) {
-	list, err := readList(what, raw)
+func readStrings(fieldName string, raw json.RawMessage) ([]string, error) {
+	list, err := readList(fieldName, raw)
 	if err != nil {
 		return nil, err
 	}
 	texts := make([]string, len(list))
 	for i, element := range list {
 		if first := element[0]; first == '{' || first == '[' || first == 'n' {
-			return nil, invalidErrorf("%s must be a string or a list of strings", what)
+			return nil, invalidErrorf("%s must be a string or a list of strings", fieldName)
 		}
 		if json.Unmarshal(element, &texts[i]) != nil {
 			texts[i] = string(element)

@@ -42,7 +42,7 @@ func FromTemplate(kind, bucket, prefix string, principals ...string) ([]byte, er
 	template, ok := templateActions[kind]
 	switch {
 	case !ok:
-		return nil, invalidErrorf("%q is not one of read-only, upload-only, share", kind)
+		return nil, invalidErrorf("the policy template %q is not one of read-only, upload-only, share", kind)
 	case !bucketNamePattern.MatchString(bucket):
 		return nil, invalidErrorf("%q is not the name of a bucket", bucket)
 	case hasWildcard(prefix) || strings.HasPrefix(prefix, "/") || !utf8.ValidString(prefix):

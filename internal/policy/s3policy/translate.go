@@ -70,7 +70,8 @@ func (t *Translation) addStatement(name string, s statement) error {
 		}
 	}
 	if s.effect == Deny {
-		return invalidErrorf("Nexus has no Deny; allow only the paths that are needed")
+		return invalidErrorf("a Deny statement cannot be translated, because Nexus policies only allow; " +
+			"allow only the paths that are needed")
 	}
 	granted, idle, err := s.grantedPermissions()
 	if err != nil {
@@ -114,8 +115,8 @@ func (t *Translation) addStatement(name string, s statement) error {
 
 // grantedPermissions returns the rights that the statement's actions make up, and the actions that belong
 // to no right.
-func (s *statement) grantedPermissions() (granted secret.Permission, idle []string, err error) {
-	idle = slices.Clone(s.actions)
+func (s *statement) grantedPermissions() (granted secret.Permission, unmappedActions []string, err error) {
+	unmappedActions = slices.Clone(s.actions)
 	for _, r := range actionsByPermission {
 		missing := slices.DeleteFunc(slices.Clone(r.actions), s.hasAction)
 		isFitting := func(resource string) bool {
@@ -129,9 +130,11 @@ func (s *statement) grantedPermissions() (granted secret.Permission, idle []stri
 				r.right, strings.Join(missing, " and "))
 		}
 		granted |= r.right
-		idle = slices.DeleteFunc(idle, func(action string) bool { return matchesAnyAction(action, r.actions) })
+		unmappedActions = slices.DeleteFunc(unmappedActions, func(action string) bool {
+			return matchesAnyAction(action, r.actions)
+		})
 	}
-	return granted, idle, nil
+	return granted, unmappedActions, nil
 }
 
 // listablePrefixes returns the patterns of the keys that a statement lets its principals list. It
@@ -154,7 +157,8 @@ func (t *Translation) addPolicies(name string, ids []string, path string, grante
 	// Rights on the reserved paths would let a caller write policies, or list all secrets.
 	switch start := literalPrefix(path); {
 	case !strings.Contains(start, "/"):
-		return invalidErrorf("%q has a wildcard in its first segment; name each such segment", path)
+		return invalidErrorf(
+			"the resource path %q has a wildcard in its first segment (the bucket); list each bucket by name", path)
 	case secret.Path(start).IsReserved(), start != path && strings.HasPrefix(secret.ReservedPrefix, start):
 		return invalidErrorf("the resource %q reaches %s, which holds no secrets; narrow it",
 			path, secret.ReservedPrefix)
@@ -178,7 +182,8 @@ func (t *Translation) addPolicies(name string, ids []string, path string, grante
 				return err
 			}
 			if t.Policies = append(t.Policies, part); len(t.Policies) > maxTranslatedPolicies {
-				return invalidErrorf("the file needs more than %d policies; split it", maxTranslatedPolicies)
+				return invalidErrorf("the policy file translates to more than %d Nexus policies; split it",
+					maxTranslatedPolicies)
 			}
 		}
 	}

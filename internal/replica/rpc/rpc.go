@@ -18,7 +18,7 @@ import (
 type Transport interface {
 	// Call sends one call to a peer, without retries. An error means that no answer came. Its code
 	// is secret.CodeNotFound if there is no such member.
-	Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error)
+	Call(ctx context.Context, peerID, kind string, payload []byte) ([]byte, error)
 	// Handle makes h answer the calls of a kind.
 	Handle(kind string, h func(ctx context.Context, payload []byte) ([]byte, error))
 }
@@ -29,8 +29,8 @@ const ToLeader = "@leader"
 // ErrNoResponse means that no answer came. The peer may or may not have carried out the call.
 var ErrNoResponse = errors.New("the peer does not respond")
 
-// envelope is the answer to a call: an error, or a value.
-type envelope[A any] struct {
+// responseEnvelope is the answer to a call: an error, or a value.
+type responseEnvelope[A any] struct {
 	Code    secret.Code `json:"code,omitempty"`
 	Subject string      `json:"subject,omitempty"`
 	Message string      `json:"message,omitempty"`
@@ -40,14 +40,14 @@ type envelope[A any] struct {
 
 // Call sends q to a peer, and returns the answer of the function that Handle registered there for
 // kind.
-func Call[Q, A any](ctx context.Context, link Transport, to, kind string, q Q) (A, error) {
-	var a envelope[A]
-	payload, err := json.Marshal(q)
+func Call[Q, A any](ctx context.Context, transport Transport, peerID, kind string, request Q) (A, error) {
+	var a responseEnvelope[A]
+	payload, err := json.Marshal(request)
 	if err != nil {
 		return a.Result, err
 	}
 	defer clear(payload) // it may hold a share
-	raw, err := link.Call(ctx, to, kind, payload)
+	raw, err := transport.Call(ctx, peerID, kind, payload)
 	if err != nil {
 		return a.Result, fmt.Errorf("%w: %w", ErrNoResponse, err)
 	}
@@ -61,15 +61,15 @@ func Call[Q, A any](ctx context.Context, link Transport, to, kind string, q Q) (
 }
 
 // Handle makes do answer the calls of a kind.
-func Handle[Q, A any](link Transport, kind string, do func(context.Context, Q) (A, error)) {
-	link.Handle(kind, func(ctx context.Context, payload []byte) ([]byte, error) {
+func Handle[Q, A any](transport Transport, kind string, handler func(context.Context, Q) (A, error)) {
+	transport.Handle(kind, func(ctx context.Context, payload []byte) ([]byte, error) {
 		var q Q
 		if err := json.Unmarshal(payload, &q); err != nil {
 			return nil, errors.New("failed to decode the peer's request")
 		}
-		var a envelope[A]
+		var a responseEnvelope[A]
 		var err error
-		if a.Result, err = do(ctx, q); err != nil {
+		if a.Result, err = handler(ctx, q); err != nil {
 			var refused *secret.Error
 			if !errors.As(err, &refused) {
 				refused = &secret.Error{Code: secret.CodeUnavailable, Message: err.Error()}
@@ -83,18 +83,20 @@ func Handle[Q, A any](link Transport, kind string, do func(context.Context, Q) (
 // CallNoResult asks the peer id to carry out q. If the peer does not answer, the error is a conflict,
 // which clients do not retry automatically. Its message ends with otherwise, which says what to do
 // instead.
-func CallNoResult[Q any](ctx context.Context, link Transport, id, kind string, q Q, otherwise string) error {
-	_, err := Call[Q, struct{}](ctx, link, id, kind, q)
+func CallNoResult[Q any](
+	ctx context.Context, transport Transport, peerID, kind string, request Q, noResponseHint string,
+) error {
+	_, err := Call[Q, struct{}](ctx, transport, peerID, kind, request)
 	if refused := (*secret.Error)(nil); errors.As(err, &refused) && refused.Subject == "" &&
 		!errors.Is(err, ErrNoResponse) {
-		refused.Subject = id
+		refused.Subject = peerID
 	}
 	if errors.Is(err, ErrNoResponse) && secret.CodeOf(err) != secret.CodeNotFound {
 		return &secret.Error{
 			Code:    secret.CodeConflict,
-			Subject: id,
+			Subject: peerID,
 			Reason:  "does_not_answer",
-			Message: "the peer does not respond; " + otherwise,
+			Message: "the peer does not respond; " + noResponseHint,
 			Cause:   err,
 		}
 	}

@@ -171,7 +171,7 @@ func (n *Node) PutDamaged(ctx context.Context, path string, part replica.Kind) e
 		{Kind: fsmpb.Operation_PUT, Token: token[:], PathKeyId: keyID, Name: name, Version: 1, Value: value},
 	}}
 	result, err := n.parts.Replica.ProposeCommand(ctx, &fsmpb.Command{
-		Basis: replica.SealBasis(n.parts.Machine.View().Seal().Generation),
+		Basis: replica.SealPrecondition(n.parts.Machine.View().Seal().Generation),
 		Op:    &fsmpb.Command_Transaction{Transaction: tx},
 	})
 	if err == nil && result.Code != fsmpb.Code_OK {

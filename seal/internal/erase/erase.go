@@ -24,22 +24,22 @@ import (
 // zeroed. A sync.Pool keeps its objects for two of them.
 const gcCycles = 3
 
-// pendingRequests counts the calls of ScheduleGC that are not handled yet.
-var pendingRequests atomic.Int64
+// pendingGCRequests counts the calls of ScheduleGC that are not handled yet.
+var pendingGCRequests atomic.Int64
 
 // ScheduleGC starts a few garbage collections, which zero the unreachable objects that were allocated
 // inside Do. It does not wait for them.
 func ScheduleGC() {
-	if !Enabled || pendingRequests.Add(1) > 1 {
+	if !Enabled || pendingGCRequests.Add(1) > 1 {
 		return
 	}
 	go func() {
 		for n := int64(1); n > 0; {
-			n = pendingRequests.Load()
+			n = pendingGCRequests.Load()
 			for range gcCycles {
 				runtime.GC()
 			}
-			n = pendingRequests.Add(-n)
+			n = pendingGCRequests.Add(-n)
 		}
 	}()
 }

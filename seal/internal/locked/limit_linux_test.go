@@ -9,7 +9,7 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/locked"
 )
 
-// If the system refuses to lock memory, FirstFailure reports it, and the buffer still works.
+// If the system refuses to lock memory, FirstMlockFailure reports it, and the buffer still works.
 func TestRefusedLockDegrades(t *testing.T) {
 	done := make(chan struct{})
 	go func() {
@@ -46,7 +46,7 @@ func TestRefusedLockDegrades(t *testing.T) {
 		if string(b.Bytes()[:12]) != "still usable" {
 			t.Error("lost the bytes")
 		}
-		if since, err := locked.FirstFailure(); err == nil || since.IsZero() {
+		if since, err := locked.FirstMlockFailure(); err == nil || since.IsZero() {
 			t.Error("nobody is told")
 		}
 	}()

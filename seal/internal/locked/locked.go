@@ -2,7 +2,7 @@
 // this memory, and not to copy it to a forked process.
 //
 // It never fails and never panics. If the system refuses to lock memory (RLIMIT_MEMLOCK), the bytes
-// stay unlocked, and FirstFailure returns the reason. The usual choice, memguard, treats that refusal
+// stay unlocked, and FirstMlockFailure returns the reason. The usual choice, memguard, treats that refusal
 // as fatal and first wipes every buffer of the process. So a small limit would cause an outage.
 // This package uses memguard's system layer (memcall) directly.
 //
@@ -22,18 +22,18 @@ import (
 	"github.com/awnumar/memcall"
 )
 
-// lockFailure is a failure of the system to lock memory.
-type lockFailure struct {
+// mlockFailure is a failure of the system to lock memory.
+type mlockFailure struct {
 	at  time.Time
 	err error
 }
 
-// firstFailure is the first refusal, or nil.
-var firstFailure atomic.Pointer[lockFailure]
+// firstMlockFailure is the first refusal, or nil.
+var firstMlockFailure atomic.Pointer[mlockFailure]
 
-// FirstFailure returns the first refusal to lock memory and its time. err is nil if there was none.
-func FirstFailure() (since time.Time, err error) {
-	if r := firstFailure.Load(); r != nil {
+// FirstMlockFailure returns the first refusal to lock memory and its time. err is nil if there was none.
+func FirstMlockFailure() (since time.Time, err error) {
+	if r := firstMlockFailure.Load(); r != nil {
 		return r.at, r.err
 	}
 	return time.Time{}, nil
@@ -49,17 +49,17 @@ type Buffer struct {
 }
 
 // New returns a buffer of n zero bytes. n is at least 1.
-func New(n int) *Buffer {
+func New(size int) *Buffer {
 	page := os.Getpagesize()
-	inner := (n + page - 1) / page * page
+	inner := (size + page - 1) / page * page
 	region, err := memcall.Alloc(inner + 2*page)
 	if err != nil {
-		recordFailure(err)
-		return &Buffer{bytes: make([]byte, n)}
+		recordMlockFailure(err)
+		return &Buffer{bytes: make([]byte, size)}
 	}
-	b := &Buffer{mappedRegion: region, bytes: region[page+inner-n : page+inner : page+inner]}
+	b := &Buffer{mappedRegion: region, bytes: region[page+inner-size : page+inner : page+inner]}
 	if err := memcall.Lock(region[page : page+inner]); err != nil {
-		recordFailure(err)
+		recordMlockFailure(err)
 	} else {
 		b.isLocked = true
 	}
@@ -71,8 +71,8 @@ func New(n int) *Buffer {
 	return b
 }
 
-// Move copies secret into a new buffer and wipes the original.
-func Move(secret []byte) *Buffer {
+// MoveToLockedMemory copies secret into a new buffer and wipes the original.
+func MoveToLockedMemory(secret []byte) *Buffer {
 	b := New(len(secret))
 	copy(b.bytes, secret)
 	Wipe(secret)
@@ -106,17 +106,19 @@ func (b *Buffer) Destroy() {
 
 // Wipe overwrites b with zeros. The compiler does not remove this.
 func Wipe(b []byte) {
-	if w := activeWatch.Load(); w != nil {
-		w.count(b)
+	if w := activeWipeCounter.Load(); w != nil {
+		w.countIfSecret(b)
 	}
 	clear(b)
 	runtime.KeepAlive(b)
 }
 
-func recordFailure(err error) { firstFailure.CompareAndSwap(nil, &lockFailure{time.Now(), err}) }
+func recordMlockFailure(err error) {
+	firstMlockFailure.CompareAndSwap(nil, &mlockFailure{time.Now(), err})
+}
 
-// activeWatch counts the wiped copies of a secret for a test. It is nil in production.
-var activeWatch atomic.Pointer[WipeCounter]
+// activeWipeCounter counts the wiped copies of a secret for a test. It is nil in production.
+var activeWipeCounter atomic.Pointer[WipeCounter]
 
 // WipeCounter counts the copies of a secret that are wiped. It records nothing else about them.
 type WipeCounter struct {
@@ -126,20 +128,20 @@ type WipeCounter struct {
 
 // NewWipeCounter starts counting. It is for tests that made the secret themselves. Only one WipeCounter is
 // active at a time.
-func NewWipeCounter(forms ...[]byte) *WipeCounter {
-	w := &WipeCounter{secretEncodings: forms}
-	activeWatch.Store(w)
+func NewWipeCounter(secretEncodings ...[]byte) *WipeCounter {
+	w := &WipeCounter{secretEncodings: secretEncodings}
+	activeWipeCounter.Store(w)
 	return w
 }
 
-func (w *WipeCounter) count(b []byte) {
+func (w *WipeCounter) countIfSecret(b []byte) {
 	if slices.ContainsFunc(w.secretEncodings, func(form []byte) bool { return bytes.Contains(b, form) }) {
 		w.wipedCount.Add(1)
 	}
 }
 
-// Wiped returns the number of copies that were wiped since the previous call.
-func (w *WipeCounter) Wiped() int64 { return w.wipedCount.Swap(0) }
+// WipedCopies returns the number of copies that were wiped since the previous call.
+func (w *WipeCounter) WipedCopies() int64 { return w.wipedCount.Swap(0) }
 
 // Stop ends the counting.
-func (w *WipeCounter) Stop() { activeWatch.CompareAndSwap(w, nil) }
+func (w *WipeCounter) Stop() { activeWipeCounter.CompareAndSwap(w, nil) }

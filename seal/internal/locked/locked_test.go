@@ -28,7 +28,7 @@ func TestBuffer(t *testing.T) {
 
 func TestTakeWipesItsSource(t *testing.T) {
 	secret := []byte("0123456789")
-	b := locked.Move(secret)
+	b := locked.MoveToLockedMemory(secret)
 	defer b.Destroy()
 	if string(b.Bytes()) != "0123456789" || !bytes.Equal(secret, make([]byte, 10)) {
 		t.Fatalf("%q from %q", b.Bytes(), secret)
