@@ -27,7 +27,8 @@ type Config struct {
 	ControlListen            string // address for spikectl
 	MetricsListen            string // address for metrics and probes; none if empty
 
-	BufferMiB            int64    // MiB of buffers for uploads and repairs
+	BufferMiB            int64    // MiB of memory for uploads
+	SpoolMiB             int64    // MiB of temporary files in DataDir for slow uploads
 	RepairMiBPerSecond   int64    // MiB of blobs that are repaired in a second
 	DailyVerifySamples   int      // random blobs whose copies are verified in a day
 	RestoreCatalog       bool     // whether an empty catalog is filled from its backup
@@ -41,7 +42,7 @@ var settingsTable = settings.Table[Config]{
 		return Config{
 			TrustDomains: []string{"spike.ist"}, SecretPrefix: "objects", LogLevel: "info",
 			Listen: ":8443", Region: "us-east-1", ControlListen: ":8444",
-			BufferMiB: 192, RepairMiBPerSecond: 32, DailyVerifySamples: 100,
+			BufferMiB: 192, SpoolMiB: 4096, RepairMiBPerSecond: 32, DailyVerifySamples: 100,
 		}
 	},
 	Settings: []settings.Setting[Config]{
@@ -94,8 +95,13 @@ var settingsTable = settings.Table[Config]{
 		settings.MetricsListen("SPIKE_GATEWAY_METRICS_LISTEN", func(c *Config) any { return &c.MetricsListen }),
 		{
 			Flag: "memory", EnvVars: []string{"SPIKE_GATEWAY_MEMORY"},
-			Usage: "`MIB` of buffers for uploads and repairs",
+			Usage: "`MIB` of memory for uploads",
 			Field: func(c *Config) any { return &c.BufferMiB },
+		},
+		{
+			Flag: "spool", EnvVars: []string{"SPIKE_GATEWAY_SPOOL"},
+			Usage: "`MIB` of temporary files in --data-dir, for uploads that are slow or find no memory",
+			Field: func(c *Config) any { return &c.SpoolMiB },
 		},
 		{
 			Flag: "repair-budget", EnvVars: []string{"SPIKE_GATEWAY_REPAIR_BUDGET"},
@@ -153,6 +159,8 @@ func (c Config) validate() error {
 		return settingsTable.Invalidf(&c, "prefix", "must not be empty")
 	case c.BufferMiB < 32:
 		return settingsTable.Invalidf(&c, "memory", "must be at least 32")
+	case c.SpoolMiB < 32:
+		return settingsTable.Invalidf(&c, "spool", "must be at least 32")
 	case c.RepairMiBPerSecond < 1:
 		return settingsTable.Invalidf(&c, "repair-budget", "must be at least 1")
 	}

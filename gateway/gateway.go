@@ -25,6 +25,7 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/nexuscache"
 	"github.com/spike-ha/spike-ha/gateway/internal/repair"
 	"github.com/spike-ha/spike-ha/gateway/internal/s3api"
+	"github.com/spike-ha/spike-ha/gateway/internal/spool"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/daemon/logs"
 	"github.com/spike-ha/spike-ha/internal/durable"
@@ -42,6 +43,7 @@ type gateway struct {
 	secretCache    *nexuscache.Cache
 	auditor        *authz.Auditor
 	catalog        *catalog.Catalog
+	spool          *spool.Pool
 	blobs          *blob.Store
 	catalogBackup  *catalogbackup.Manager
 	backendManager *backendmanager.Manager
@@ -95,7 +97,8 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	defer g.catalog.Close()
-	g.blobs = blob.New(g.catalog.CopyTagOrigin(), c.BufferMiB<<20, g.log)
+	g.spool = spool.NewPool(spool.Config{MemoryBytes: c.BufferMiB << 20, DiskBytes: c.SpoolMiB << 20, Dir: c.DataDir})
+	g.blobs = blob.New(g.catalog.CopyTagOrigin(), g.spool, g.log)
 	defer g.blobs.Close()
 	g.catalogBackup = &catalogbackup.Manager{
 		Catalog:   g.catalog,

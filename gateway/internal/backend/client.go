@@ -137,17 +137,23 @@ func (s *Client) Config() Config { return s.config }
 // Close closes idle connections. Requests in flight go on.
 func (s *Client) Close() { s.transport.CloseIdleConnections() }
 
+// Body is the content of an object, such as a *bytes.Reader. Several stores can read one at the same time.
+type Body interface {
+	io.ReaderAt
+	Size() int64
+}
+
 // Put stores data, whose SHA-256 is sum.
-func (s *Client) Put(ctx context.Context, name string, data []byte, sum [32]byte) error {
+func (s *Client) Put(ctx context.Context, name string, data Body, sum [32]byte) error {
 	return s.recordFailure(ctx, s.put(ctx, &s3.PutObjectInput{Key: &name}, data, sum))
 }
 
-func (s *Client) put(ctx context.Context, in *s3.PutObjectInput, data []byte, sum [32]byte) error {
+func (s *Client) put(ctx context.Context, in *s3.PutObjectInput, data Body, sum [32]byte) error {
 	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
 	body := &revocableBody{data: data}
 	defer body.revoke()
-	size := int64(len(data))
+	size := data.Size()
 	in.Bucket, in.Body, in.ContentLength = &s.config.Bucket, io.NewSectionReader(body, 0, size), &size
 	_, err := s.s3.PutObject(ctx, in, s3.WithAPIOptions(withPayloadHash(hex.EncodeToString(sum[:]))))
 	return err
@@ -157,19 +163,19 @@ func (s *Client) put(ctx context.Context, in *s3.PutObjectInput, data []byte, su
 // buffer may hold another object, which this store must never see.
 type revocableBody struct {
 	mu   sync.Mutex // guards data
-	data []byte
+	data io.ReaderAt
 }
 
 func (l *revocableBody) ReadAt(p []byte, offset int64) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return bytes.NewReader(l.data).ReadAt(p, offset)
+	return l.data.ReadAt(p, offset)
 }
 
 func (l *revocableBody) revoke() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.data = nil
+	l.data = bytes.NewReader(nil)
 }
 
 // withPayloadHash tells the SDK the SHA-256 of a body, which it would otherwise compute for each store.

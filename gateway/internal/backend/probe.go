@@ -53,10 +53,12 @@ func (s *Client) Probe(ctx context.Context) (capabilities []string, err error) {
 			capabilities = append(capabilities, "lists")
 		}
 		again := &s3.PutObjectInput{Key: &name, IfNoneMatch: new("*")}
-		if httpStatusOf(s.put(ctx, again, data, sha256.Sum256(data))) == http.StatusPreconditionFailed {
+		if httpStatusOf(s.put(ctx, again, bytes.NewReader(data), sha256.Sum256(data))) ==
+			http.StatusPreconditionFailed {
 			capabilities = append(capabilities, "conditions")
 		}
-		if httpStatusOf(s.put(ctx, &s3.PutObjectInput{Key: &name}, data, [32]byte{})) == http.StatusBadRequest {
+		withWrongHash := s.put(ctx, &s3.PutObjectInput{Key: &name}, bytes.NewReader(data), [32]byte{})
+		if httpStatusOf(withWrongHash) == http.StatusBadRequest {
 			capabilities = append(capabilities, "checksums")
 		}
 	})
@@ -69,7 +71,7 @@ func (s *Client) Probe(ctx context.Context) (capabilities []string, err error) {
 // roundTripTestObject stores an object, reads a range of it, calls more, and deletes the object.
 func (s *Client) roundTripTestObject(ctx context.Context, extraChecks func(name string, data []byte)) (err error) {
 	name, data := "probes/"+rand.Text(), []byte(rand.Text())
-	if err := s.Put(ctx, name, data, sha256.Sum256(data)); err != nil {
+	if err := s.Put(ctx, name, bytes.NewReader(data), sha256.Sum256(data)); err != nil {
 		return fmt.Errorf("writing: %w", err)
 	}
 	defer func() {

@@ -99,17 +99,19 @@ func chunkNonce(chunk, size int) []byte {
 	return n
 }
 
-// encryptBlob fills blob with the ciphertext of the next size bytes of body.
-func encryptBlob(blob, key []byte, body io.Reader, size int) error {
-	aead := newGCM(key)
+// encryptBlob writes the ciphertext of the next size bytes of body, chunk by chunk.
+func encryptBlob(blob io.Writer, key []byte, body io.Reader, size int) error {
+	aead, chunk := newGCM(key), make([]byte, min(chunkSize, size)+gcmTagSize)
 	for i := range chunkCount(size) {
-		plain := blob[i*encryptedChunkSize:][:min(chunkSize, size-i*chunkSize)]
+		plain := chunk[:min(chunkSize, size-i*chunkSize)]
 		if _, err := io.ReadFull(body, plain); errors.Is(err, io.EOF) {
 			return io.ErrUnexpectedEOF
 		} else if err != nil {
 			return err
 		}
-		aead.Seal(plain[:0], chunkNonce(i, size), plain, nil)
+		if _, err := blob.Write(aead.Seal(plain[:0], chunkNonce(i, size), plain, nil)); err != nil {
+			return err
+		}
 	}
 	return nil
 }

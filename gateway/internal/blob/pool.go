@@ -2,74 +2,41 @@ package blob
 
 import (
 	"context"
-	"sync"
-	"time"
+	"math"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/spool"
 )
 
-// bufferTimeout is the longest wait for a buffer.
-const bufferTimeout = 20 * time.Second
+// repairMemory is the number of bytes for blobs that are being repaired. It is more than two of the largest blobs.
+const repairMemory = 2*SegmentSize + 1<<20
 
-// bufferPool lends buffers for whole blobs. One tenant gets three quarters of them at most, so that its slow
-// clients cannot stop the uploads of all others.
-type bufferPool struct {
-	slots chan struct{} // one element for each buffer in use
-
-	mu          sync.Mutex               // guards the next fields
-	freeBuffers [][]byte                 // buffers that were used before
-	tenantSlots map[string]chan struct{} // like slots, for each tenant
+// buffers keeps the memory of clients, of the backup and of repairs apart, so that none can stop another.
+type buffers struct {
+	uploads *spool.Pool
+	backups *spool.Pool // has no limit, because the backup writes few segments at a time
+	repairs *semaphore.Weighted
 }
 
-func newBufferPool(memory int64) *bufferPool {
-	n := max(memory/int64(encryptedSize(SegmentSize)), 2)
-	return &bufferPool{slots: make(chan struct{}, n), tenantSlots: map[string]chan struct{}{}}
+func newBuffers(uploads *spool.Pool) buffers {
+	return buffers{
+		uploads, spool.NewPool(spool.Config{MemoryBytes: math.MaxInt64}), semaphore.NewWeighted(repairMemory),
+	}
 }
 
-// acquire returns a buffer, and a function that gives it back. Error: ErrNoFreeBuffer.
-func (p *bufferPool) acquire(ctx context.Context, tenant string, size int) (buffer []byte, release func(), err error) {
-	if size <= encryptedChunkSize { // small blobs do not wait for large ones
-		return make([]byte, size), func() {}, nil
+// forWrite returns an empty buffer for one segment. The caller must close it.
+func (b buffers) forWrite(to WriteTarget) *spool.Buffer {
+	if to.Folder == ObjectsFolder {
+		return b.uploads.NewBuffer(to.Tenant)
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, bufferTimeout, ErrNoFreeBuffer)
-	defer cancel()
-	share := p.slotsOfTenant(tenant)
-	select {
-	case share <- struct{}{}:
-	case <-ctx.Done():
-		return nil, nil, context.Cause(ctx)
-	}
-	select {
-	case p.slots <- struct{}{}:
-	case <-ctx.Done():
-		<-share
-		return nil, nil, context.Cause(ctx)
-	}
-	whole := p.takeBuffer()
-	return whole[:size], func() {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.freeBuffers = append(p.freeBuffers, whole)
-		<-p.slots
-		<-share
-	}, nil
+	return b.backups.NewBuffer("")
 }
 
-func (p *bufferPool) slotsOfTenant(tenant string) chan struct{} {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.tenantSlots[tenant] == nil {
-		p.tenantSlots[tenant] = make(chan struct{}, cap(p.slots)*3/4)
+// forRepair waits for a buffer of size bytes. It also returns a function that gives the buffer back.
+func (b buffers) forRepair(ctx context.Context, size int) (buffer []byte, release func(), err error) {
+	if err := b.repairs.Acquire(ctx, int64(size)); err != nil {
+		return nil, nil, err
 	}
-	return p.tenantSlots[tenant]
-}
-
-func (p *bufferPool) takeBuffer() []byte {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	last := len(p.freeBuffers) - 1
-	if last < 0 {
-		return make([]byte, encryptedSize(SegmentSize))
-	}
-	buffer := p.freeBuffers[last]
-	p.freeBuffers = p.freeBuffers[:last]
-	return buffer
+	return make([]byte, size), func() { b.repairs.Release(int64(size)) }, nil
 }

@@ -1,6 +1,7 @@
 package blob
 
 import (
+	"bytes"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -18,7 +19,7 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 	if !s.CanSatisfy(b.Rule.WriteQuorumRule()) {
 		return nil, false, catalog.ErrTooFewBackends
 	}
-	data, release, err := s.bufferPool.acquire(ctx, "", b.Size)
+	data, release, err := s.buffers.forRepair(ctx, b.Size)
 	if err != nil {
 		return nil, false, err
 	}
@@ -42,13 +43,13 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 	if !loaded && !slices.ContainsFunc(holders, func(h replica) bool { return h.readAndVerify(ctx, b, data) == nil }) {
 		return nil, false, ErrNoGoodCopy
 	}
-	copies, err = s.replicate(ctx, ObjectsFolder, b, b.Rule, data)
+	copies, err = s.replicate(ctx, ObjectsFolder, b, b.Rule, bytes.NewReader(data))
 	// Fewer copies than the class asks for are still better than before, unless a drain loses one by that.
 	isDraining := slices.ContainsFunc(holders, func(h replica) bool { return !h.AcceptsCopies })
 	fewer, least := b.Rule, max(b.Rule.WriteQuorumRule().Class.Copies, len(b.Copies)+1)
 	for fewer.Class.Copies--; errors.Is(err, ErrTooFewCopies) && !isDraining &&
 		fewer.Class.Copies >= least; fewer.Class.Copies-- {
-		copies, err = s.replicate(ctx, ObjectsFolder, b, fewer, data)
+		copies, err = s.replicate(ctx, ObjectsFolder, b, fewer, bytes.NewReader(data))
 	}
 	return copies, verified, err
 }

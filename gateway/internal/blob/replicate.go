@@ -59,7 +59,7 @@ func chooseUploads(rule placement.Rule, transfers []*copyUpload, worst uploadSta
 // replicate sends a blob to active stores until its copies meet a rule, and returns these copies. Copies
 // that the blob has already count, and are never deleted.
 func (s *Store) replicate(
-	ctx context.Context, folder Folder, blob catalog.Blob, rule placement.Rule, data []byte,
+	ctx context.Context, folder Folder, blob catalog.Blob, rule placement.Rule, data backend.Body,
 ) ([]catalog.Copy, error) {
 	var transfers []*copyUpload
 	for _, store := range s.writableBackends() {
@@ -69,7 +69,7 @@ func (s *Store) replicate(
 		}
 		transfers = append(transfers, t)
 	}
-	kept, err := runHedgedUploads(ctx, rule, transfers, len(data), func(ctx context.Context, t *copyUpload) error {
+	kept, err := runHedgedUploads(ctx, rule, transfers, blob.Size, func(ctx context.Context, t *copyUpload) error {
 		return t.backend.Put(ctx, CopyName{folder, blob.ID, t.copy.Tag}.String(), data, blob.SHA256)
 	})
 	var copies, extra []catalog.Copy

@@ -1,7 +1,7 @@
 // Package blob keeps encrypted, immutable blobs in several S3 stores.
 //
 // A body is cut into segments. Each segment is encrypted once, and sent to all chosen stores from one
-// buffer of a fixed pool. A read streams from one store, and goes on at another if that one fails.
+// buffer. A read streams from one store, and goes on at another if that one fails.
 //
 // The package assumes nothing about the stores: one may be away, slow, or answer wrong bytes. It
 // guarantees:
@@ -26,13 +26,13 @@ import (
 
 	"github.com/spike-ha/spike-ha/gateway/internal/backend"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/spool"
 )
 
 // Errors of the methods.
 var (
 	ErrTooFewCopies = errors.New("too few stores accepted a copy of the blob to satisfy its storage class")
 	ErrNoGoodCopy   = errors.New("no store returned an intact copy of the blob")
-	ErrNoFreeBuffer = errors.New("all upload buffers are in use in the gateway; retry later")
 )
 
 // SegmentSize is the greatest number of plaintext bytes in a blob.
@@ -51,15 +51,15 @@ type Backend struct {
 type Store struct {
 	catalogOrigin  uint32
 	log            *slog.Logger
-	bufferPool     *bufferPool
+	buffers        buffers
 	backends       atomic.Pointer[map[string]Backend] // by name; a map is never changed
 	backgroundWork sync.WaitGroup                     // copies that are still sent or deleted in the background
 }
 
-// New returns a set without stores. origin is that of the catalog, and memory the number of bytes
-// for buffers.
-func New(origin uint32, memory int64, log *slog.Logger) *Store {
-	s := &Store{catalogOrigin: origin, log: log, bufferPool: newBufferPool(memory)}
+// New returns a set without stores. origin is that of the catalog, and uploads has the buffers for
+// objects.
+func New(origin uint32, uploads *spool.Pool, log *slog.Logger) *Store {
+	s := &Store{catalogOrigin: origin, log: log, buffers: newBuffers(uploads)}
 	s.SetBackends(nil)
 	return s
 }

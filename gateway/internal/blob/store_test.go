@@ -17,6 +17,7 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/spool"
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
 	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 )
@@ -148,22 +149,32 @@ func TestSlowBlobs(t *testing.T) {
 		}
 	})
 
-	t.Run("OneTenantLeavesBuffersToOthers", func(t *testing.T) {
-		slow := to
-		slow.Tenant = "slow"
+	t.Run("StalledUploadsUseOnlyWhatHasArrived", func(t *testing.T) {
 		var uploads sync.WaitGroup
 		defer uploads.Wait()
-		reading := make(chan struct{}, 8)
-		for range cap(reading) {
+		for range 100 { // they announce twenty times the memory
 			reader, writer := io.Pipe()
 			defer writer.Close()
-			uploads.Go(func() { r.Blobs.Write(t.Context(), slow, reader, 1<<20) })
-			uploads.Go(func() { writer.Write([]byte{0}); reading <- struct{}{} })
-		}
-		for range 3 {
-			<-reading
+			uploads.Go(func() {
+				reader.CloseWithError(testkit.ErrOf(r.Blobs.Write(t.Context(), to, reader, blob.SegmentSize)))
+			})
+			check(t, testkit.ErrOf(writer.Write(body[:100000])))
 		}
 		write(t)
+	})
+
+	t.Run("BackupsAndRepairsNeedNoMemoryOfClients", func(t *testing.T) {
+		full, backup := blob.New(r.Catalog.CopyTagOrigin(), spool.NewPool(spool.Config{}), r.Log), to
+		defer full.Close()
+		full.SetBackends(r.Blobs.Backends())
+		if _, err := full.Write(t.Context(), to, bytes.NewReader(body), int64(len(body))); !errors.Is(err,
+			spool.ErrFull) {
+			t.Errorf("an upload without memory: %v", err)
+		}
+		backup.Folder = blob.BackupsFolder
+		check(t, testkit.ErrOf(full.Write(t.Context(), backup, bytes.NewReader(body), int64(len(body)))))
+		_, _, err := full.Repair(t.Context(), write(t).Blobs[0])
+		check(t, err)
 	})
 
 	// The bytes were made by another implementation, from the description in cipher.go.

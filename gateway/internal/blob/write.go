@@ -29,7 +29,7 @@ type WriteResult struct {
 }
 
 // Write stores a body of size bytes. After an error it deletes what it has stored. An error of the
-// body is returned as it is.
+// body is returned as it is. It returns spool.ErrFull if the tenant has no room for a segment.
 func (s *Store) Write(ctx context.Context, to WriteTarget, body io.Reader, size int64) (c WriteResult, err error) {
 	body = &stickyErrorReader{r: body}
 	for left := size; left > 0 && err == nil; left -= SegmentSize {
@@ -50,16 +50,14 @@ func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader
 	if !s.CanSatisfy(to.Rule) {
 		return catalog.ErrTooFewBackends
 	}
-	data, release, err := s.bufferPool.acquire(ctx, to.Tenant, encryptedSize(size))
+	buffer, key, hash := s.buffers.forWrite(to), NewKey(), sha256.New()
+	defer buffer.Close()
+	err := encryptBlob(io.MultiWriter(buffer, hash), key[:], body, size)
 	if err != nil {
 		return err
 	}
-	defer release()
-	key := NewKey()
-	if err := encryptBlob(data, key[:], body, size); err != nil {
-		return err
-	}
-	blob := catalog.Blob{Size: len(data), SHA256: sha256.Sum256(data), Rule: to.Rule}
+	data := buffer.Reader()
+	blob := catalog.Blob{Size: encryptedSize(size), SHA256: [sha256.Size]byte(hash.Sum(nil)), Rule: to.Rule}
 	rand.Read(blob.ID[:])
 	if blob.Copies, err = s.replicate(ctx, to.Folder, blob, to.Rule.WriteQuorumRule(), data); err != nil {
 		return err

@@ -14,6 +14,7 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 	"github.com/spike-ha/spike-ha/gateway/internal/repair"
+	"github.com/spike-ha/spike-ha/gateway/internal/spool"
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
 )
 
@@ -38,7 +39,8 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 		check(t, err)
 	}
 	r.PutObjectInNewBucket(t, "used", "")
-	other := blob.New(r.Catalog.CopyTagOrigin()+1, 0, r.Log) // of another catalog, in the same bucket
+	// This one belongs to another catalog, in the same bucket.
+	other := blob.New(r.Catalog.CopyTagOrigin()+1, spool.NewPool(spool.Config{}), r.Log)
 	other.SetBackends(r.Blobs.Backends())
 	leave(other, blob.ObjectsFolder)
 	check(t, os.WriteFile(filepath.Join(store.Data, "blobs", r.Blobs.CopyNamePrefix(blob.ObjectsFolder), "foreign"),

@@ -12,6 +12,7 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/gateway/internal/nexuscache"
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/spool"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -59,7 +60,7 @@ var s3ErrorTable = []struct {
 		catalog.ErrTooFewBackends,
 		slowDown("Too few backend stores match the storage class and the region lock; an operator has to add one."),
 	},
-	{blob.ErrNoFreeBuffer, slowDown("Too many uploads are in progress.")},
+	{spool.ErrFull, slowDown("Too many uploads of this tenant are in progress.")},
 	{blob.ErrTooFewCopies, slowDown("Too few backend stores accepted a copy of the object.")},
 	{blob.ErrNoGoodCopy, slowDown("No backend store returned an intact copy of the object.")},
 	{blob.ErrBodyTooLong, s3err.GetAPIError(s3err.ErrContentLengthMismatch)},

@@ -17,6 +17,7 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/spool"
 	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 )
 
@@ -138,7 +139,7 @@ type Storage struct {
 func NewStorage(t testing.TB, names ...string) *Storage {
 	t.Helper()
 	r := &Storage{Catalog: NewCatalog(t), Backends: map[string]*Backend{}, Log: slog.New(slog.DiscardHandler)}
-	r.Blobs = blob.New(r.Catalog.CopyTagOrigin(), 40<<20, r.Log)
+	r.Blobs = blob.New(r.Catalog.CopyTagOrigin(), spool.NewPool(spool.Config{MemoryBytes: 40 << 20}), r.Log)
 	members := map[string]blob.Backend{}
 	for _, name := range names {
 		r.Backends[name] = StartBackend(t, name)
