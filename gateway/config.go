@@ -3,6 +3,8 @@ package gateway
 import (
 	"errors"
 	"io"
+	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/urfave/cli/v2"
@@ -21,11 +23,12 @@ type Config struct {
 	SecretPrefix   string   // beginning of the paths of the gateway's secrets
 	DataDir        string   // directory for the audit log, and for the catalog unless it is in PostgreSQL
 
-	Listen                   string // address for S3 clients
-	CertificateFile, KeyFile string // certificate and private key for S3 clients, in PEM
-	Region                   string // region that S3 clients sign for
-	ControlListen            string // address for spikectl
-	MetricsListen            string // address for metrics and probes; none if empty
+	Listen                   string   // address for S3 clients
+	CertificateFile, KeyFile string   // certificate and private key for S3 clients, in PEM
+	Region                   string   // region that S3 clients must sign for; any region if empty
+	Domains                  []string // host names for S3 clients; those of the certificate if empty
+	ControlListen            string   // address for spikectl
+	MetricsListen            string   // address for metrics and probes; none if empty
 
 	BufferMiB            int64    // MiB of memory for uploads
 	SpoolMiB             int64    // MiB of temporary files in DataDir for slow uploads
@@ -41,7 +44,7 @@ var settingsTable = settings.Table[Config]{
 	Defaults: func() Config {
 		return Config{
 			TrustDomains: []string{"spike.ist"}, SecretPrefix: "objects", LogLevel: "info",
-			Listen: ":8443", Region: "us-east-1", ControlListen: ":8444",
+			Listen: ":8443", ControlListen: ":8444",
 			BufferMiB: 192, SpoolMiB: 4096, RepairMiBPerSecond: 32, DailyVerifySamples: 100,
 		}
 	},
@@ -84,8 +87,15 @@ var settingsTable = settings.Table[Config]{
 		},
 		{
 			Flag: "region", EnvVars: []string{"SPIKE_GATEWAY_REGION"},
-			Usage: "`REGION` that S3 clients sign for",
-			Field: func(c *Config) any { return &c.Region },
+			Usage:   "the only `REGION` that S3 clients may sign for (default: any)",
+			Example: "us-east-1",
+			Field:   func(c *Config) any { return &c.Region },
+		},
+		{
+			Flag: "domain", EnvVars: []string{"SPIKE_GATEWAY_DOMAIN"},
+			Usage:   "host `NAMES` for S3 clients, which use NAME/BUCKET or BUCKET.NAME (default: those in --tls-cert)",
+			Example: "s3.example.org",
+			Field:   func(c *Config) any { return &c.Domains },
 		},
 		{
 			Flag: "control-listen", EnvVars: []string{"SPIKE_GATEWAY_CONTROL_LISTEN"},
@@ -151,12 +161,16 @@ func App(stderr io.Writer) *cli.App {
 	}
 }
 
+var hostNamePattern = regexp.MustCompile(`^[\w-]+(\.[\w-]+)*$`)
+
 func (c Config) validate() error {
 	switch {
 	case c.DataDir == "" || c.CertificateFile == "" || c.KeyFile == "":
 		return errors.New("--data-dir, --tls-cert and --tls-key are required")
 	case strings.Trim(c.SecretPrefix, "/") == "":
 		return settingsTable.Invalidf(&c, "prefix", "must not be empty")
+	case slices.ContainsFunc(c.Domains, func(name string) bool { return !hostNamePattern.MatchString(name) }):
+		return settingsTable.Invalidf(&c, "domain", "must be host names without a port, such as s3.example.org")
 	case c.BufferMiB < 32:
 		return settingsTable.Invalidf(&c, "memory", "must be at least 32")
 	case c.SpoolMiB < 32:

@@ -94,7 +94,7 @@ func TestConformance(t *testing.T) {
 	for _, id := range []string{"suite", "main", "alt", "tenant"} {
 		w.PutSecret("keys/"+id, "secret", gatewaytest.SecretOf(id), "tenant", id, "right", "own")
 	}
-	g := w.NewGateway().Start(t)
+	g := w.NewGateway("--region", "us-east-1").Start(t) // the suites expect that other regions are refused
 	t.Run("versitygw", func(t *testing.T) { runVersitygw(t, g) })
 	t.Run("s3-tests", func(t *testing.T) { runS3Tests(t, g) })
 	g.CreateBucket(t, "clients")

@@ -151,6 +151,8 @@ func (g *gateway) serve(ctx context.Context) error {
 		CertificateFile:    g.CertificateFile,
 		KeyFile:            g.KeyFile,
 		Region:             g.Region,
+		Domains:            g.Domains,
+		Spool:              g.spool,
 		Secrets:            g.secretCache,
 		Catalog:            g.catalog,
 		Blobs:              g.blobs,

@@ -50,7 +50,8 @@ func (h *clusterDir) prepareGatewayFiles(spikectl string) error {
 		}
 	}
 	// The profile names no socket, so that each caller keeps its own identity.
-	profile := fmt.Appendf(nil, "[profile %s]\nregion = us-east-1\n"+
+	// Without signature_version, boto3 and version 1 of the AWS CLI presign URLs with the obsolete version 2.
+	profile := fmt.Appendf(nil, "[profile %s]\nregion = us-east-1\ns3 =\n  signature_version = s3v4\n"+
 		"credential_process = '%s' object credentials\n", AWSProfile, strings.ReplaceAll(spikectl, "'", `'\''`))
 	if err := durable.Replace(h.path(awsConfigFile), profile); err != nil {
 		return err
@@ -94,7 +95,7 @@ func (h *clusterDir) createCertificates() error {
 		Subject:     pkix.Name{CommonName: "localhost"},
 		NotBefore:   from,
 		NotAfter:    until,
-		DNSNames:    []string{"localhost"},
+		DNSNames:    []string{"localhost", "s3.localhost", "*.s3.localhost"}, // OpenSSL refuses *.localhost
 		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
 		KeyUsage:    x509.KeyUsageDigitalSignature,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},

@@ -85,12 +85,27 @@ type Request struct {
 	ConditionValues func(key string) []string // values for the conditions of the policy
 }
 
+func (c Caller) isGranted(action Action, ownerTenant string) bool {
+	return c.Tenant != "" && c.Tenant == ownerTenant && c.Right >= action.requiredRight()
+}
+
+// CanBeAllowed reports whether the caller's grant or an Allow of a bucket's policy names an action. If not, Authorize
+// refuses that action for every object. policy may be nil.
+func (c Caller) CanBeAllowed(action Action, ownerTenant string, policy *s3policy.Policy) bool {
+	return c.isGranted(action, ownerTenant) || policy.HasAllowFor(s3policy.Request{
+		AccessKeyID: c.AccessKeyID,
+		SPIFFEID:    c.SPIFFEID,
+		Tenant:      c.Tenant,
+		Action:      "s3:" + string(action),
+	})
+}
+
 // Authorize reports whether the caller may make a request. by names what has decided.
 func (c Caller) Authorize(r Request) (allowed bool, decidedBy string) {
 	if c.Name() == "" {
 		return false, ""
 	}
-	granted := c.Tenant != "" && c.Tenant == r.OwnerTenant && c.Right >= r.Action.requiredRight()
+	granted := c.isGranted(r.Action, r.OwnerTenant)
 	if granted && r.Action.isPolicyAction() {
 		return true, "grant"
 	}
@@ -106,7 +121,7 @@ func (c Caller) Authorize(r Request) (allowed bool, decidedBy string) {
 		})
 	}
 	d := ask(r.Action)
-	if granted && d.Effect == s3policy.NoEffect {
+	if granted && d.Effect == s3policy.NoEffect && r.Action.baseAction() != r.Action {
 		d = ask(r.Action.baseAction()) // so that a grant is no way around a Deny
 	}
 	switch {

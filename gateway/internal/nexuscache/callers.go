@@ -71,9 +71,9 @@ func parseWorkload(fields map[string]string) (w workloadGrant, err error) {
 	return w, err
 }
 
-// LookupCaller returns the holder of an access key or a session, and the secret that it signs with. Errors:
-// ErrStale, and those of package authz.
-func (s *Cache) LookupCaller(key, token string) (c authz.Caller, secret string, err error) {
+// LookupCaller returns the holder of an access key or a session, and the secret that it signs with. A session
+// must not have expired before now. Errors: ErrStale, and those of package authz.
+func (s *Cache) LookupCaller(key, token string, now time.Time) (c authz.Caller, secret string, err error) {
 	if err := s.CheckFresh(); err != nil {
 		return c, "", err
 	}
@@ -86,7 +86,7 @@ func (s *Cache) LookupCaller(key, token string) (c authz.Caller, secret string, 
 		}
 		return authz.Caller{AccessKeyID: strings.Clone(key), Grant: k.grant}, k.secret, nil
 	}
-	if c.SPIFFEID, secret, err = s.secrets.sessionKey.VerifyToken(key, token, time.Now()); err == nil {
+	if c.SPIFFEID, secret, err = s.secrets.sessionKey.VerifyToken(key, token, now); err == nil {
 		c.Grant = s.secrets.grantOf(c.SPIFFEID)
 	}
 	return c, secret, err

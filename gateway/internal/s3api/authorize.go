@@ -28,7 +28,7 @@ type signingKeyProvider struct {
 
 // DeriveSigningKey implements auth.SigningKeyProvider. The library does not authorize admins.
 func (a signingKeyProvider) DeriveSigningKey(id, token, date, region, service string) ([]byte, auth.Account, error) {
-	_, secret, err := a.secrets.LookupCaller(id, token)
+	_, secret, err := a.secrets.LookupCaller(id, token, time.Now())
 	if err == authz.ErrUnknownAccessKey {
 		return nil, auth.Account{}, auth.ErrNoSuchUser
 	} else if err != nil {
@@ -38,7 +38,8 @@ func (a signingKeyProvider) DeriveSigningKey(id, token, date, region, service st
 	for _, scope := range []string{date, region, service, "aws4_request"} {
 		key = authz.MAC(key, scope)
 	}
-	return key, auth.Account{Access: id, SessionToken: token, Role: auth.RoleAdmin}, nil
+	id, token = strings.Clone(id), strings.Clone(token) // they point into the request, which is rewritten
+	return key, auth.Account{Access: id, SessionToken: token, Secret: secret, Role: auth.RoleAdmin}, nil
 }
 
 // ResolveAccounts returns the principals of a policy that are not valid. It does not say which exist,
@@ -66,6 +67,12 @@ type authorizedRequest struct {
 	caller               authz.Caller
 	bucket               *bucketWithPolicy
 	objectKey, versionID string // object that the request is about, if any
+
+	// What checkNotRevoked needs.
+	action          authz.Action // action of the operation itself
+	requestedBucket string       // name by which the request has found its bucket
+	policyReadAt    time.Time
+	revocation      error // refusal by the last decision that was made again
 }
 
 // lookupBucket returns a bucket. A request reads it only once.
@@ -88,13 +95,23 @@ func (o *handler) lookupBucket(ctx context.Context, name string) (b *bucketWithP
 
 // authenticate finds the caller that signed the request.
 func (o *handler) authenticate(ctx context.Context) (c *authorizedRequest, err error) {
-	account, _ := ctx.Value(string(utils.ContextKeyAccount)).(auth.Account)
-	if account.Access == "" {
-		return nil, errDenied
-	}
 	c = &authorizedRequest{handler: o, httpCtx: ctx.(*fasthttp.RequestCtx)}
-	c.caller, _, err = o.Secrets.LookupCaller(account.Access, account.SessionToken)
+	c.caller, err = o.currentCaller(c.httpCtx)
 	return c, err
+}
+
+// currentCaller returns the caller that signed a request, with the grant that it has now. The secret of the signature
+// must still be valid. A session may have expired since the request began.
+func (o *handler) currentCaller(r *fasthttp.RequestCtx) (authz.Caller, error) {
+	account, _ := r.UserValue(string(utils.ContextKeyAccount)).(auth.Account)
+	if account.Access == "" {
+		return authz.Caller{}, errDenied
+	}
+	caller, secret, err := o.Secrets.LookupCaller(account.Access, account.SessionToken, r.Time())
+	if err == nil && secret != account.Secret {
+		return authz.Caller{}, errDenied
+	}
+	return caller, err
 }
 
 // authorizeObject authenticates, authorizes and audits an operation on a bucket and its objects.
@@ -105,10 +122,15 @@ func (o *handler) authorizeObject(
 	if err != nil {
 		return nil, err
 	}
+	if len(key) > maxKeyLength { // before a policy has to match it
+		return nil, s3err.GetKeyTooLongErr(int64(len(key)), maxKeyLength)
+	}
 	if c.bucket, err = o.lookupBucket(ctx, name); err != nil {
 		return nil, err
 	}
-	c.objectKey, c.versionID = key, version
+	// The library's texts are valid only until it returns, and a download lasts longer.
+	c.requestedBucket, c.objectKey, c.versionID = strings.Clone(name), strings.Clone(key), strings.Clone(version)
+	c.action, c.policyReadAt = action, time.Now()
 	return c, c.authorize(action)
 }
 
@@ -123,8 +145,13 @@ func (o *handler) authorizeTenant(ctx context.Context, action authz.Action, name
 	if err != nil {
 		return nil, err
 	}
-	c.bucket = &bucketWithPolicy{Bucket: catalog.Bucket{Name: name, Tenant: c.caller.Tenant}}
+	c.bucket = c.bucketOfOwnTenant(name)
 	return c, c.authorize(action)
+}
+
+// bucketOfOwnTenant returns a bucket that the caller's tenant could have.
+func (c *authorizedRequest) bucketOfOwnTenant(name string) *bucketWithPolicy {
+	return &bucketWithPolicy{Bucket: catalog.Bucket{Name: name, Tenant: c.caller.Tenant}}
 }
 
 // versionedActions are the actions that have another name if the request names a version.

@@ -155,7 +155,7 @@ func TestAccess(t *testing.T) {
 			check(t, err)
 			defer conn.Close()
 			// Like many clients, this one sends the whole request before it reads.
-			head := strings.NewReader(c.target + " HTTP/1.1\r\nHost: x\r\n" + c.headers)
+			head := strings.NewReader(c.target + " HTTP/1.1\r\nHost: localhost\r\n" + c.headers)
 			if _, err := io.Copy(conn, io.MultiReader(head, io.LimitReader(testkit.Zeros{}, size))); err != nil {
 				t.Errorf("%s: %v", c.name, err)
 			} else if response, err := http.ReadResponse(bufio.NewReader(conn), nil); err != nil ||
@@ -169,7 +169,7 @@ func TestAccess(t *testing.T) {
 		conn, err := tls.Dial("tcp", g.S3Address(), &tls.Config{InsecureSkipVerify: true})
 		check(t, err)
 		defer conn.Close()
-		fmt.Fprintf(conn, "PUT /photos/a HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%s",
+		fmt.Fprintf(conn, "PUT /photos/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s",
 			65<<20, make([]byte, 1<<20))
 		check(t, testkit.ErrOf(io.Copy(io.Discard, conn.NetConn())))
 		check(t, testkit.ErrOf(io.CopyN(conn, testkit.Zeros{}, 64<<20)))
@@ -187,7 +187,7 @@ func TestAccess(t *testing.T) {
 			c, err := tls.Dial("tcp", g.S3Address(), &tls.Config{InsecureSkipVerify: true})
 			check(t, err)
 			defer c.Close()
-			fmt.Fprintf(c, "%s HTTP/1.1\r\nHost: x\r\nContent-Length: 4000000000\r\n\r\n%s",
+			fmt.Fprintf(c, "%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4000000000\r\n\r\n%s",
 				target, make([]byte, 10000))
 			check(t, c.CloseWrite())
 			response, err := http.ReadResponse(bufio.NewReader(c), nil)

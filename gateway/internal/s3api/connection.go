@@ -7,10 +7,12 @@ import (
 	"io"
 	"math"
 	"net"
+	"os"
 	"sync/atomic"
 	"time"
 
 	"github.com/spike-ha/spike-ha/internal/connlimit"
+	"github.com/valyala/fasthttp"
 )
 
 // A client's connection has three layers. At the bottom, limitedConn limits bytes and time. The limiter
@@ -24,27 +26,71 @@ func (l limitedListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &limitedConn{c, math.MaxInt64}, nil
+	return newLimitedConn(c), nil
 }
 
-// limitedConn fails when the client sends more than its allowance, or takes no bytes for a while.
+const (
+	// clientIdleTimeout is the longest wait for a client to send more bytes. It has four times as long to take bytes,
+	// because the kernel reports free room only in large steps.
+	clientIdleTimeout = 30 * time.Second
+	// minBytesPerSecond is the lowest rate at which a client may send or take a body.
+	minBytesPerSecond = 1 << 10
+)
+
+// pace demands minBytesPerSecond in one direction. Only the time in which the gateway waits for the client counts.
+type pace struct {
+	maxDelay time.Duration
+	delay    time.Duration // time by which the client is behind that rate; being fast earns no credit
+}
+
+// transfer reads or writes with a deadline at which the client is behind by maxDelay.
+func (p *pace) transfer(setDeadline func(time.Time) error, move func([]byte) (int, error), data []byte) (int, error) {
+	begin := time.Now()
+	_ = setDeadline(begin.Add(p.maxDelay - p.delay)) // if it fails, so does the transfer
+	n, err := move(data)
+	p.delay = max(p.delay+time.Since(begin)-time.Duration(n)*time.Second/minBytesPerSecond, 0)
+	return n, err
+}
+
+// limitedConn fails when the client sends more than its allowance, or is too slow.
 type limitedConn struct {
 	net.Conn
-	readBudget int64 // bytes that may still be read; owned by the goroutine that serves the connection
+	writePace pace // guarded by the TLS connection, which writes one record at a time
+
+	// The goroutine that serves the connection owns these fields.
+	readBudget      int64 // bytes that may still be read
+	bodyPace        *pace // nil between bodies, where the HTTP server sets the deadlines
+	hasBodyTimedOut bool
 }
 
-func (c *limitedConn) Read(p []byte) (int, error) {
+func newLimitedConn(c net.Conn) *limitedConn {
+	return &limitedConn{Conn: c, readBudget: math.MaxInt64, writePace: pace{maxDelay: 4 * clientIdleTimeout}}
+}
+
+func limitedConnOf(r *fasthttp.RequestCtx) *limitedConn {
+	return connlimit.UnderlyingConn(r.Conn()).(*limitedConn)
+}
+
+func (c *limitedConn) beginBody() {
+	c.bodyPace, c.hasBodyTimedOut = &pace{maxDelay: clientIdleTimeout}, false
+}
+func (c *limitedConn) endBody() { c.bodyPace = nil }
+
+func (c *limitedConn) Read(p []byte) (n int, err error) {
 	if c.readBudget <= 0 {
 		return 0, errors.New("the request body has too much framing overhead (chunk headers) for its payload")
 	}
-	n, err := c.Conn.Read(p)
+	if c.bodyPace == nil {
+		n, err = c.Conn.Read(p)
+	} else if n, err = c.bodyPace.transfer(c.SetReadDeadline, c.Conn.Read, p); errors.Is(err, os.ErrDeadlineExceeded) {
+		c.hasBodyTimedOut = true
+	}
 	c.readBudget -= int64(n)
 	return n, err
 }
 
 func (c *limitedConn) Write(p []byte) (int, error) {
-	_ = c.SetWriteDeadline(time.Now().Add(4 * clientIdleTimeout)) // if it fails, so does the write
-	return c.Conn.Write(p)
+	return c.writePace.transfer(c.SetWriteDeadline, c.Conn.Write, p)
 }
 
 // tlsListener adds TLS to the connections of a limiter.

@@ -20,6 +20,9 @@ var (
 	errDenied           = s3err.GetAPIError(s3err.ErrAccessDenied)
 	errInternal         = s3err.GetAPIError(s3err.ErrInternalError)
 	errNexusUnavailable = slowDown("The gateway cannot use its Nexus cluster.")
+	errRequestTimeout   = badRequest("RequestTimeout",
+		"The request arrived too slowly. Send at least 1 KiB a second, with no pause of 30 seconds. "+
+			"Nothing was changed.")
 )
 
 func badRequest(code, message string) s3err.APIError {

@@ -1,14 +1,13 @@
 package s3api
 
 import (
+	"context"
 	"net/http"
-	"net/url"
 	"slices"
-	"strings"
-	"time"
 
 	"github.com/gofiber/fiber/v3"
 	"github.com/valyala/fasthttp"
+	"github.com/versity/versitygw/s3api/middlewares"
 	"github.com/versity/versitygw/s3api/utils"
 	"github.com/versity/versitygw/s3err"
 
@@ -16,28 +15,32 @@ import (
 )
 
 const (
-	// clientIdleTimeout is the longest wait for a client to send or take more bytes.
-	clientIdleTimeout = 30 * time.Second
-
 	maxObjectSize   = 5 << 30  // one PUT or one part, as in S3
 	maxDocumentSize = 4 << 20  // XML or JSON; enough for 10,000 parts
-	maxFormSize     = 16 << 20 // a form has its signature inside, so it is read before the caller is known
-	// bodyMemoryBudget is for all documents at once, and another one for all forms. Bodies up to maxUnbudgetedBodySize
-	// do not count.
-	bodyMemoryBudget      = 64 << 20
-	maxUnbudgetedBodySize = 32 << 10
+	maxFormSize     = 16 << 20 // the gateway holds a form's whole file, because only its end shows its size
+
+	// chunkedContentLength is the content length of a body whose length is not announced.
+	chunkedContentLength = -1
 )
 
-// limitAndAudit surrounds the library. It applies the limits that the library lacks, and records the requests
-// that are refused before they reach an operation.
+// limitAndAudit surrounds the library's routes. It admits a request, and completes its response. It records the
+// requests that are refused before they reach an operation.
 func (s *Server) limitAndAudit(ctx fiber.Ctx) (err error) {
 	request := ctx.RequestCtx()
-	release, refusal := s.admitRequest(request)
+	conn := limitedConnOf(request)
+	conn.beginBody()
+	defer conn.endBody()
+	target, refusal := s.admitRequest(ctx)
 	if refusal == nil {
-		defer release()
-		err = ctx.Next()
-	} else {
-		err = writeError(ctx, refusal)
+		refusal = s.withDocument(request, target, func() { err = ctx.Next() })
+	}
+	if conn.hasBodyTimedOut {
+		request.SetConnectionClose()
+		refusal = errRequestTimeout
+	}
+	if refusal != nil {
+		s.handler.translateError(&refusal)
+		err = writeError(ctx, toS3Error(refusal))
 	}
 	if request.Response.StatusCode() == http.StatusForbidden && request.UserValue(auditedContextKey{}) == nil {
 		if s.handler.auditDecision(request, audit.Record{
@@ -47,6 +50,8 @@ func (s *Server) limitAndAudit(ctx fiber.Ctx) (err error) {
 			err = writeError(ctx, errInternal)
 		}
 	}
+	target.correctLocation(ctx)
+	s.addCORSHeaders(ctx, target)
 	status := request.Response.StatusCode()
 	if request.Request.Header.ContentLength() == chunkedContentLength && status >= http.StatusMultipleChoices {
 		request.SetConnectionClose() // the rest of the body must not pass for the next request
@@ -55,40 +60,85 @@ func (s *Server) limitAndAudit(ctx fiber.Ctx) (err error) {
 	return err
 }
 
-// chunkedContentLength is the content length of a body whose length is not announced.
-const chunkedContentLength = -1
-
 func writeError(ctx fiber.Ctx, refusal s3err.S3Error) error {
 	ctx.Response().Header.SetContentType(fiber.MIMEApplicationXML)
 	return ctx.Status(refusal.StatusCode()).Send(refusal.XMLBody(utils.EnsureRequestIDs(ctx)))
 }
 
-// admitRequest refuses what the library would misread, and reserves memory for a body that it reads as a whole.
-func (s *Server) admitRequest(r *fasthttp.RequestCtx) (release func(), refusal s3err.S3Error) {
-	path, _ := url.PathUnescape(string(r.URI().PathOriginal())) // the library refuses a wrong one
-	_, key, _ := strings.Cut(strings.Trim(path, "/"), "/")
-	target := "object"
-	if key == "" {
-		target = "bucket"
+// admitRequest checks all that comes before the body, and refuses what the library would misread. Afterwards the
+// request is in path style, and its URL has no signature.
+func (s *Server) admitRequest(ctx fiber.Ctx) (t requestTarget, err error) {
+	r := ctx.RequestCtx()
+	if middlewares.DecodeURL(ctx) != nil {
+		return t, s3err.GetAPIError(s3err.ErrInvalidURI)
 	}
-	if name := unknownQueryParam(r, target); name != "" {
-		return nil, s3err.GetNotImplementedErr(escapeKey(name), "")
+	if t, err = s.parseTarget(ctx); err != nil {
+		return t, err
 	}
-	isStreamed := r.IsPut() && key != "" && len(r.Request.Header.Peek("X-Amz-Copy-Source")) == 0 &&
+	if err := checkBodySize(r, t); err != nil {
+		return t, err
+	}
+	if !r.IsOptions() && !isForm(r, t) { // a preflight has the URL of another request, and a form has its own signature
+		if err := s.verifySignature(ctx, t); err != nil {
+			return t, err
+		}
+	}
+	ctx.Path(t.path())
+	kind := "object"
+	if t.key == "" {
+		kind = "bucket"
+	}
+	if name := unknownQueryParam(r, kind); name != "" {
+		return t, s3err.GetNotImplementedErr(escapeKey(name), "")
+	}
+	return t, nil
+}
+
+// isUpload reports whether the body of a request is the content of an object or a part.
+func isUpload(r *fasthttp.RequestCtx, t requestTarget) bool {
+	return r.IsPut() && t.key != "" && len(r.Request.Header.Peek("X-Amz-Copy-Source")) == 0 &&
 		!slices.ContainsFunc([]string{"tagging", "retention", "legal-hold", "acl"}, r.QueryArgs().Has)
-	size, limit, budget := int64(r.Request.Header.ContentLength()), int64(maxDocumentSize), s.documentBudget
-	if r.IsPost() && key == "" && !r.QueryArgs().Has("delete") {
-		limit, budget = maxFormSize, s.formBudget
+}
+
+// isForm reports whether a request is an upload by an HTML form.
+func isForm(r *fasthttp.RequestCtx, t requestTarget) bool {
+	return r.IsPost() && t.bucket != "" && t.key == "" && !r.QueryArgs().Has("delete")
+}
+
+// checkBodySize refuses a form or a document that is too large, or whose size is not announced.
+func checkBodySize(r *fasthttp.RequestCtx, t requestTarget) error {
+	size, limit := int64(r.Request.Header.ContentLength()), int64(maxDocumentSize)
+	if isForm(r, t) {
+		limit = maxFormSize
 	}
 	switch {
-	case size == chunkedContentLength && !isStreamed:
-		return nil, s3err.GetAPIError(s3err.ErrMissingContentLength)
-	case isStreamed || size <= maxUnbudgetedBodySize:
-		return func() {}, nil
+	case isUpload(r, t):
+	case size == chunkedContentLength:
+		return s3err.GetAPIError(s3err.ErrMissingContentLength)
 	case size > limit:
-		return nil, s3err.GetEntityTooLargeErr(size, limit)
-	case !budget.TryAcquire(size):
-		return nil, s3err.GetAPIError(s3err.ErrSlowDown)
+		return s3err.GetEntityTooLargeErr(size, limit)
 	}
-	return func() { budget.Release(size) }, nil
+	return nil
+}
+
+// addCORSHeaders gives a response the CORS headers of its bucket, unless the library has done that. Without them a
+// browser hides a refusal from its page.
+func (s *Server) addCORSHeaders(ctx fiber.Ctx, t requestTarget) {
+	if ctx.RequestCtx().IsOptions() || !utils.IsValidBucketName(t.bucket) ||
+		len(ctx.Response().Header.Peek("Access-Control-Allow-Origin")) > 0 {
+		return
+	}
+	bucket := func(fiber.Ctx) (string, error) { return t.bucket, nil }
+	_ = middlewares.ApplyBucketCORS(corsRulesReader{s.handler}, bucket, "")(ctx) // then no rule fits
+}
+
+// corsRulesReader reads CORS rules for a response. It never takes that for the operation GetBucketCors.
+type corsRulesReader struct{ *handler }
+
+func (o corsRulesReader) GetBucketCors(ctx context.Context, name string) ([]byte, error) {
+	b, err := o.lookupBucket(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	return []byte(b.CORS), failIf(nil, b.CORS == "", s3err.ErrNoSuchCORSConfiguration)
 }

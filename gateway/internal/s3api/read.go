@@ -50,12 +50,16 @@ func (c *authorizedRequest) openObject(o catalog.Object, offset, length int64) (
 	if err != nil {
 		return nil, err
 	}
-	return c.Blobs.Read(c.ctx, blob.ReadSource{
+	content, err := c.Blobs.Read(c.ctx, blob.ReadSource{
 		Folder:   blob.ObjectsFolder,
 		Index:    c.Catalog,
 		Key:      key,
 		Segments: o.Segments,
 	}, offset, length)
+	if err != nil {
+		return nil, err
+	}
+	return revocableReader{content, c}, nil
 }
 
 // requestedRange returns the bytes that a request asks for.

@@ -7,6 +7,8 @@
 // The package assumes that any client can reach its port. It guarantees:
 //
 //   - An operation gets its bucket only from an authorize method, which decides and records first.
+//   - No body beyond 32 KiB is read before its signature and a right of its caller were checked.
+//   - A transfer ends when its right is revoked, or when its client is too slow.
 //   - An object is visible after its whole body was checked, or never.
 //   - After SlowDown nothing has changed. After InternalError the change may have happened.
 //   - A refusal reaches a client that is still sending its body. The client has 30 s to end or to
@@ -18,6 +20,7 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -27,15 +30,16 @@ import (
 	"time"
 
 	"github.com/gofiber/fiber/v3"
+	"github.com/gofiber/fiber/v3/middleware/recover"
 	"github.com/valyala/fasthttp"
 	"github.com/versity/versitygw/backend"
 	"github.com/versity/versitygw/s3api"
 	"github.com/versity/versitygw/s3api/middlewares"
-	"golang.org/x/sync/semaphore"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/authz"
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/spool"
 	"github.com/spike-ha/spike-ha/internal/connlimit"
 	"github.com/spike-ha/spike-ha/internal/metrics"
 	"github.com/spike-ha/spike-ha/internal/wait"
@@ -43,7 +47,7 @@ import (
 
 // Secrets knows callers and the keys of buckets: see package nexuscache.
 type Secrets interface {
-	LookupCaller(key, token string) (c authz.Caller, secret string, err error)
+	LookupCaller(key, token string, now time.Time) (c authz.Caller, secret string, err error)
 	BucketKey(ctx context.Context, bucket string, id int64) (blob.Key, error)
 	CreateBucketKey(ctx context.Context, bucket string) (id int64, err error)
 	DeleteBucketKey(ctx context.Context, bucket string, id int64) error
@@ -51,13 +55,15 @@ type Secrets interface {
 
 // Config has the settings of a Server.
 type Config struct {
-	Listen             string // host:port
-	CertificateFile    string // certificate of the server, in PEM
-	KeyFile            string // its private key, in PEM
-	Region             string // region that clients must sign for
+	Listen             string   // host:port
+	CertificateFile    string   // certificate of the server, in PEM
+	KeyFile            string   // its private key, in PEM
+	Region             string   // region that clients must sign for; any region if empty
+	Domains            []string // host names of the gateway; those of the certificate if empty
 	Secrets            Secrets
 	Catalog            *catalog.Catalog
 	Blobs              *blob.Store
+	Spool              *spool.Pool                 // holds forms and documents while they arrive
 	FlushCatalogBackup func(context.Context) error // returns nil once the backup has all changes
 	Auditor            *authz.Auditor
 	Log                *slog.Logger
@@ -84,9 +90,13 @@ type Server struct {
 	cancelRequests context.CancelFunc // ends the work of all requests
 	httpServer     *fasthttp.Server
 	certificate    atomic.Pointer[tls.Certificate]
-	// Budgets of bytes for bodies that the library may hold in memory.
-	documentBudget, formBudget *semaphore.Weighted
-	responsesByStatusClass     [6]atomic.Uint64 // by the first digit of the status
+	domains        atomic.Pointer[[]string] // see domainsOf
+	library        *s3api.S3ApiRouter
+	// user that the library wants; its secret never leaves this process
+	root                   middlewares.RootUserConfig
+	signingKeys            signingKeyProvider
+	documentBudget         *spool.Budget    // memory of the documents that the library has parsed
+	responsesByStatusClass [6]atomic.Uint64 // by the first digit of the status
 }
 
 // Listen opens the port. The caller must call Close in the end.
@@ -94,18 +104,15 @@ func Listen(c Config) (*Server, error) {
 	o := &handler{Config: c}
 	s := &Server{
 		handler:        o,
-		documentBudget: semaphore.NewWeighted(bodyMemoryBudget),
-		formBudget:     semaphore.NewWeighted(bodyMemoryBudget),
+		root:           middlewares.RootUserConfig{Access: rand.Text(), Secret: rand.Text()},
+		signingKeys:    signingKeyProvider{secrets: c.Secrets},
+		documentBudget: spool.NewBudget(documentMemoryBudget),
 	}
 	if err := s.loadCertificate(); err != nil {
 		return nil, err
 	}
-	// The library wants a root user. Its secret never leaves this process.
-	root := middlewares.RootUserConfig{Access: rand.Text(), Secret: rand.Text()}
-	library, err := s3api.New(o, root, c.Region, signingKeyProvider{secrets: c.Secrets}, nil, nil, nil, nil,
-		s3api.WithQuiet(), s3api.WithKeepAlive(),
-		s3api.WithConcurrencyLimiter(2*maxConnections, 2*maxConnections), // the connection limiter's limit comes first
-		s3api.WithMiddleware("/", s.limitAndAudit))
+	library, err := s3api.New(o, s.root, defaultRegion, s.signingKeys, nil, nil, nil, nil, s3api.WithKeepAlive(),
+		s3api.WithConcurrencyLimiter(2*maxConnections, 2*maxConnections)) // the connection limiter's limit comes first
 	if err != nil {
 		return nil, err
 	}
@@ -118,9 +125,9 @@ func Listen(c Config) (*Server, error) {
 		Logger: c.Log,
 	})
 	o.ctx, s.cancelRequests = context.WithCancel(context.Background())
-	s.httpServer = httpServerOf(library)
+	s.httpServer = s.newHTTPServer(library)
 	s.httpServer.ReadTimeout, s.httpServer.IdleTimeout = clientIdleTimeout, 5*time.Minute
-	s.httpServer.DisablePreParseMultipartForm = true // it would read megabytes before guard sees the request
+	s.httpServer.DisablePreParseMultipartForm = true // it would read megabytes before limitAndAudit sees the request
 	s.httpServer.ConnState = func(c net.Conn, state fasthttp.ConnState) {
 		if state == fasthttp.StateIdle {
 			c.(*lingeringTLSConn).responseWritten.Store(false)
@@ -130,11 +137,26 @@ func Listen(c Config) (*Server, error) {
 	return s, nil
 }
 
-// httpServerOf returns the library's HTTP server. The library has no option for a listener or for time
-// limits, and without them silent connections would keep all clients out.
-func httpServerOf(library *s3api.S3ApiServer) *fasthttp.Server {
-	field := reflect.ValueOf(library).Elem().FieldByName("app")
-	app := reflect.NewAt(field.Type().Elem(), field.UnsafePointer()).Interface().(*fiber.App)
+// newHTTPServer returns a server with the library's routes. The library has no option for a listener, for time limits,
+// or for a step directly before its routes. So its router gets a new application, through a private field.
+func (s *Server) newHTTPServer(library *s3api.S3ApiServer) *fasthttp.Server {
+	s.library = library.Router
+	field := reflect.ValueOf(s.library).Elem().FieldByName("app")
+	routerApp := reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Interface().(**fiber.App)
+	config := (*routerApp).Config()
+	handleOtherError := config.ErrorHandler
+	config.ErrorHandler = func(ctx fiber.Ctx, err error) error {
+		if errors.Is(err, fiber.ErrRequestTimeout) { // in the head, or in the first bytes of the body
+			return writeError(ctx, errRequestTimeout)
+		}
+		return handleOtherError(ctx, err)
+	}
+	app := fiber.New(config)
+	app.Use(recover.New(), middlewares.DrainRequestBody(), middlewares.RequestIDs(),
+		middlewares.SetDefaultValues(s.root, defaultRegion), s.limitAndAudit)
+	app.Post("/:bucket", s.serveForm)
+	*routerApp = app
+	s.library.Init()
 	app.Handler() // prepares the routes
 	return app.Server()
 }
@@ -145,6 +167,7 @@ func (s *Server) loadCertificate() error {
 		return fmt.Errorf("failed to load --tls-cert and --tls-key: %w", err)
 	}
 	s.certificate.Store(&certificate)
+	s.domains.Store(new(domainsOf(s.handler.Domains, certificate.Leaf)))
 	return nil
 }
 

@@ -52,6 +52,9 @@ func (o *handler) authorizeUpload(
 
 // commitPart makes a body a part of an upload.
 func (c *authorizedRequest) commitPart(u catalog.Upload, number int32, s uncommittedBody) (catalog.Part, error) {
+	if err := c.checkNotRevoked(maxPolicyAgeAtCommit); err != nil {
+		return catalog.Part{}, c.discardIfFailed(s, err)
+	}
 	p := catalog.Part{
 		Number:   int(number),
 		Size:     s.size,

@@ -32,9 +32,6 @@ const (
 
 // parseObjectMeta reads what a request says about a new object. Tags and object locks need rights of their own.
 func (c *authorizedRequest) parseObjectMeta(user map[string]string, tagging *string) (m catalog.ObjectMeta, err error) {
-	if len(c.objectKey) > maxKeyLength {
-		return m, s3err.GetKeyTooLongErr(int64(len(c.objectKey)), maxKeyLength)
-	}
 	if err := c.rejectUnsupportedHeaders(); err != nil {
 		return m, err
 	}
@@ -161,6 +158,9 @@ func (c *authorizedRequest) discardIfFailed(s uncommittedBody, err error) error 
 
 // commitObject makes a body the latest version of the call's object.
 func (c *authorizedRequest) commitObject(s uncommittedBody, meta catalog.ObjectMeta) (catalog.Object, error) {
+	if err := c.checkNotRevoked(maxPolicyAgeAtCommit); err != nil {
+		return catalog.Object{}, c.discardIfFailed(s, err)
+	}
 	meta.Checksum = s.checksum
 	o := catalog.Object{Key: c.objectKey, Size: s.size, ETag: s.etag, Meta: meta, Segments: s.Segments}
 	o, err := c.Catalog.PutObject(c.ctx, c.bucket.ID, o, s.Blobs, c.writePrecondition())
@@ -215,7 +215,7 @@ func (o *handler) DeleteObject(ctx context.Context, in *s3.DeleteObjectInput) (_
 	if err != nil {
 		return nil, err
 	}
-	if c.objectKey == "" || len(c.objectKey) > maxKeyLength {
+	if c.objectKey == "" {
 		return nil, s3err.GetKeyTooLongErr(int64(len(c.objectKey)), maxKeyLength)
 	}
 	when := func(current *catalog.Object) error {

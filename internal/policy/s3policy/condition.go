@@ -106,7 +106,7 @@ func (c *condition) parseValues(key string, raw json.RawMessage, compile operato
 	return nil
 }
 
-// isMet reports whether the request's values meet the condition. A value of the wrong form counts
+// isMet reports whether the request's values meet the condition. A value of the wrong form or size counts
 // against the caller: it meets the condition of a Deny, and fails that of an Allow.
 func (c condition) isMet(values []string, effect Effect) bool {
 	if c.operator == "Null" {
@@ -117,6 +117,9 @@ func (c condition) isMet(values []string, effect Effect) bool {
 	}
 	passed := 0
 	for _, value := range values {
+		if len(value) > maxConditionValueSize {
+			return effect == Deny
+		}
 		isMatch, isReadable := c.match(value)
 		if !isReadable {
 			return effect == Deny

@@ -59,6 +59,10 @@ func Parse(text []byte) (*Policy, error) {
 		}
 		p.statements = append(p.statements, s)
 	}
+	if p.searchCost() > maxSearchCost {
+		return nil, invalidErrorf(`the policy takes too long to evaluate; use at most %d patterns with several "*", `+
+			`and avoid "?" between two "*"`, maxSearchCost)
+	}
 	return p, nil
 }
 

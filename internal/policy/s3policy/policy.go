@@ -6,8 +6,6 @@ package s3policy
 
 import (
 	"slices"
-	"strings"
-	"unicode/utf8"
 )
 
 // Effect is what a policy says about a request.
@@ -90,10 +88,17 @@ func (p *Policy) Decide(r Request) Decision {
 	return decision
 }
 
+// HasAllowFor reports whether an Allow names the caller and the action of r, for any resource and conditions. A nil
+// Policy has none.
+func (p *Policy) HasAllowFor(r Request) bool {
+	return p != nil && slices.ContainsFunc(p.statements, func(s statement) bool {
+		return s.effect == Allow && s.hasCaller(r) && s.hasAction(r.Action)
+	})
+}
+
 // appliesTo reports whether the statement applies to the request.
 func (s *statement) appliesTo(r Request, resource string) bool {
-	if !slices.ContainsFunc(s.principals, func(p principal) bool { return p.matchesCaller(r) }) ||
-		!s.hasAction(r.Action) || !s.hasResource(resource) {
+	if !s.hasCaller(r) || !s.hasAction(r.Action) || !s.hasResource(resource) {
 		return false
 	}
 	for _, c := range s.conditions {
@@ -108,36 +113,14 @@ func (s *statement) appliesTo(r Request, resource string) bool {
 	return true
 }
 
+func (s *statement) hasCaller(r Request) bool {
+	return slices.ContainsFunc(s.principals, func(p principal) bool { return p.matchesCaller(r) })
+}
+
 func (s *statement) hasAction(action string) bool {
 	return slices.ContainsFunc(s.actions, func(p string) bool { return matchesAction(p, action) })
 }
 
 func (s *statement) hasResource(resource string) bool {
 	return slices.ContainsFunc(s.resources, func(p string) bool { return matchesWildcard(p, resource) })
-}
-
-// matchesWildcard reports whether the whole text matches pattern. There "*" stands for any characters, "/"
-// included, and "?" for one. Only the latest "*" is retried, so the time is at most the product of
-// both lengths.
-func matchesWildcard(pattern, text string) bool {
-	var afterStar, retry string
-	hasStar := false
-	for text != "" {
-		_, width := utf8.DecodeRuneInString(text)
-		_, wanted := utf8.DecodeRuneInString(pattern)
-		switch next := pattern[:wanted]; {
-		case next == "*":
-			pattern = pattern[1:]
-			afterStar, retry, hasStar = pattern, text, true
-		case next == "?", next == text[:width]:
-			pattern, text = pattern[wanted:], text[width:]
-		case hasStar:
-			_, width = utf8.DecodeRuneInString(retry)
-			retry = retry[width:]
-			pattern, text = afterStar, retry
-		default:
-			return false
-		}
-	}
-	return strings.TrimLeft(pattern, "*") == ""
 }

@@ -4,8 +4,10 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
+	"unicode/utf8"
 
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -179,6 +181,48 @@ func TestManyWildcards(t *testing.T) {
 	if got := p.Decide(r); got.Effect != NoEffect {
 		t.Error(got)
 	}
+}
+
+func TestTheCostOfADecisionIsBounded(t *testing.T) {
+	searches := slices.Repeat([]string{statementText("Deny", "*", "s3:*", "b/*a*")}, maxSearchCost)
+	parse(t, searches...)
+	for name, rules := range map[string][]string{
+		"many searches": append(searches, searches[0]),
+		"a slow search": {statementText("Deny", "*", "s3:*", "b/*"+strings.Repeat("a?", 100)+"*")},
+	} {
+		if _, err := Parse([]byte(policyText(rules...))); err == nil || !strings.Contains(err.Error(), "too long") {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+	long := Request{Action: "s3:GetObject", Bucket: "b", Object: "k", ConditionValues: func(string) []string {
+		return []string{strings.Repeat("a", maxConditionValueSize+1)}
+	}}
+	for effect, want := range map[string]Effect{"Allow": NoEffect, "Deny": Deny} {
+		for _, pattern := range []string{`"a*"`, `"b*"`} {
+			p := parse(t, statementText(effect, "*", "s3:*", "b/*",
+				`,"Condition":{"StringLike":{"aws:UserAgent":`+pattern+`}}`))
+			if got := p.Decide(long); got.Effect != want {
+				t.Errorf("%s %s with a value that is too long: %v", effect, pattern, got)
+			}
+		}
+	}
+}
+
+func FuzzMatchesWildcard(f *testing.F) {
+	f.Add("a*?ü*b?", "axüüb日")
+	f.Add("*??", "ü")
+	f.Add("a*a", "a")
+	f.Add("*?b*?", "\xffb\xe6\x97")
+	f.Fuzz(func(t *testing.T, pattern, text string) {
+		model, err := regexp.Compile(
+			"(?s)^" + strings.NewReplacer(`\\`, `\\`, `\*`, ".*", `\?`, ".").Replace(regexp.QuoteMeta(pattern)) + "$")
+		if err != nil || strings.ContainsRune(pattern, utf8.RuneError) { // the model takes it for any invalid byte
+			return
+		}
+		if got := matchesWildcard(pattern, text); got != model.MatchString(text) {
+			t.Errorf("%q on %q: %t", pattern, text, got)
+		}
+	})
 }
 
 func FuzzParse(f *testing.F) {
