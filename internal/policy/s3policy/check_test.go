@@ -17,13 +17,13 @@ func TestCheckRejectsWhatTheGatewayRejects(t *testing.T) {
 		"stand alone":    strings.Replace(get(""), `"*"`, `["*","a"]`, 1),
 		"policy's bucket": policyText(statementText("Deny", "*", "s3:*", "b"),
 			statementText("Deny", "*", "s3:*", "bb")),
-		"capitals":            policyText(statementText("Deny", "*", "s3:getobject", "b/*")),
-		"needs a resource":    policyText(statementText("Deny", "*", "s3:Get*", "b")),
-		"needs the resource":  policyText(statementText("Deny", "*", "s3:ListBucket", "b/*")),
-		"has no s3:prefix":    get(conditionJSON("StringLike", "s3:prefix", "a")),
-		"has no s3:versionid": get(conditionJSON("StringLike", "s3:VersionId", "a")),
-		"only addresses":      get(conditionJSON("Null", "aws:SourceIp", "true")),
-		"does not accept":     get(conditionJSON("Null", "s3:x-amz-storage-class", "true")),
+		"capitals":                   policyText(statementText("Deny", "*", "s3:getobject", "b/*")),
+		"needs a resource":           policyText(statementText("Deny", "*", "s3:Get*", "b")),
+		"needs the resource":         policyText(statementText("Deny", "*", "s3:ListBucket", "b/*")),
+		"condition key s3:prefix":    get(conditionJSON("StringLike", "s3:prefix", "a")),
+		"condition key s3:versionid": get(conditionJSON("StringLike", "s3:VersionId", "a")),
+		"only addresses":             get(conditionJSON("Null", "aws:SourceIp", "true")),
+		"does not accept":            get(conditionJSON("Null", "s3:x-amz-storage-class", "true")),
 	} {
 		if _, err := Check([]byte(text), ""); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want %q", text, err, want)
