@@ -12,16 +12,24 @@ import (
 // repairMemory is the number of bytes for blobs that are being repaired. It is more than two of the largest blobs.
 const repairMemory = 2*SegmentSize + 1<<20
 
+// maxSendsFromDisk is the number of segments that go from files to the stores at once. Hundreds of slow uploads can end
+// together, and a store would refuse so many requests.
+const maxSendsFromDisk = 32
+
 // buffers keeps the memory of clients, of the backup and of repairs apart, so that none can stop another.
 type buffers struct {
-	uploads *spool.Pool
-	backups *spool.Pool // has no limit, because the backup writes few segments at a time
-	repairs *semaphore.Weighted
+	uploads       *spool.Pool
+	backups       *spool.Pool // has no limit, because the backup writes few segments at a time
+	repairs       *semaphore.Weighted
+	sendsFromDisk *semaphore.Weighted
 }
 
 func newBuffers(uploads *spool.Pool) buffers {
 	return buffers{
-		uploads, spool.NewPool(spool.Config{MemoryBytes: math.MaxInt64}), semaphore.NewWeighted(repairMemory),
+		uploads:       uploads,
+		backups:       spool.NewPool(spool.Config{MemoryBytes: math.MaxInt64}),
+		repairs:       semaphore.NewWeighted(repairMemory),
+		sendsFromDisk: semaphore.NewWeighted(maxSendsFromDisk),
 	}
 }
 
@@ -31,6 +39,14 @@ func (b buffers) forWrite(to WriteTarget) *spool.Buffer {
 		return b.uploads.NewBuffer(to.Tenant)
 	}
 	return b.backups.NewBuffer("")
+}
+
+// awaitTurn waits until a complete segment may be sent. One in memory never waits. The caller must call done.
+func (b buffers) awaitTurn(ctx context.Context, segment *spool.Buffer) (done func(), err error) {
+	if !segment.IsOnDisk() {
+		return func() {}, nil
+	}
+	return func() { b.sendsFromDisk.Release(1) }, b.sendsFromDisk.Acquire(ctx, 1)
 }
 
 // forRepair waits for a buffer of size bytes. It also returns a function that gives the buffer back.

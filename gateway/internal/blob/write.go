@@ -56,6 +56,11 @@ func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader
 	if err != nil {
 		return err
 	}
+	done, err := s.buffers.awaitTurn(ctx, buffer)
+	if err != nil {
+		return err
+	}
+	defer done()
 	data := buffer.Reader()
 	blob := catalog.Blob{Size: encryptedSize(size), SHA256: [sha256.Size]byte(hash.Sum(nil)), Rule: to.Rule}
 	rand.Read(blob.ID[:])

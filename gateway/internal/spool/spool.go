@@ -145,6 +145,9 @@ func (b *Buffer) Reader() *io.SectionReader {
 	return io.NewSectionReader(pageReader(b.pages), 0, b.size)
 }
 
+// IsOnDisk reports whether the content has moved to a file.
+func (b *Buffer) IsOnDisk() bool { return b.file != nil }
+
 // Close frees the memory and the file.
 func (b *Buffer) Close() {
 	b.releasePages()
