@@ -18,10 +18,12 @@ import (
 	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/gateway/internal/adminapi"
 	"github.com/spike-ha/spike-ha/gateway/internal/authz"
+	"github.com/spike-ha/spike-ha/gateway/internal/backend"
 	"github.com/spike-ha/spike-ha/gateway/internal/backendmanager"
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalogbackup"
+	"github.com/spike-ha/spike-ha/gateway/internal/lifecycle"
 	"github.com/spike-ha/spike-ha/gateway/internal/nexuscache"
 	"github.com/spike-ha/spike-ha/gateway/internal/repair"
 	"github.com/spike-ha/spike-ha/gateway/internal/s3api"
@@ -194,10 +196,11 @@ func (g *gateway) serve(ctx context.Context) error {
 		DailyVerifySamples: g.DailyVerifySamples,
 		Log:                g.log,
 	}
+	expiry := &lifecycle.Worker{Catalog: g.catalog, Auditor: g.auditor, StoreTimes: g.storeTimes, Log: g.log}
 
 	parts, running := errgroup.WithContext(ctx)
 	for _, run := range []func(context.Context){
-		g.secretCache.Run, g.backendManager.Run, work.Run, watch.runStatusRefresh,
+		g.secretCache.Run, g.backendManager.Run, work.Run, expiry.Run, watch.runStatusRefresh,
 	} {
 		parts.Go(func() error { run(running); return nil })
 	}
@@ -222,6 +225,17 @@ func (g *gateway) serve(ctx context.Context) error {
 		g.log.Error("the final catalog backup failed; do not delete the catalog", "error", err)
 	}
 	return nil
+}
+
+// storeTimes returns the times of the active stores.
+func (g *gateway) storeTimes(ctx context.Context) []time.Time {
+	var active []*backend.Client
+	for _, store := range g.blobs.Backends() {
+		if store.AcceptsCopies {
+			active = append(active, store.Client)
+		}
+	}
+	return backend.ReadClocks(ctx, active)
 }
 
 func (g *gateway) status(ctx context.Context) (objects.Status, error) {

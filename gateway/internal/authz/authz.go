@@ -83,6 +83,8 @@ type Request struct {
 	OwnerTenant     string                    // tenant of the bucket
 	Policy          *s3policy.Policy          // policy of the bucket; nil if it has none
 	ConditionValues func(key string) []string // values for the conditions of the policy
+
+	RestrictsPublicPolicy bool // whether a policy that allows all callers gives other tenants nothing
 }
 
 func (c Caller) isGranted(action Action, ownerTenant string) bool {
@@ -108,6 +110,10 @@ func (c Caller) Authorize(r Request) (allowed bool, decidedBy string) {
 	granted := c.isGranted(r.Action, r.OwnerTenant)
 	if granted && r.Action.isPolicyAction() {
 		return true, "grant"
+	}
+	if !granted && r.Action == "PutLifecycleConfiguration" || // its rules go on deleting after a policy has changed
+		r.RestrictsPublicPolicy && c.Tenant != r.OwnerTenant && r.Policy.IsPublic() {
+		return false, ""
 	}
 	ask := func(action Action) s3policy.Decision {
 		return r.Policy.Decide(s3policy.Request{

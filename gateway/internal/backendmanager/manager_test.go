@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/aws/aws-sdk-go-v2/service/s3"
+	s3types "github.com/aws/aws-sdk-go-v2/service/s3/types"
 
 	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
@@ -38,11 +39,15 @@ func TestBackendLifecycle(t *testing.T) {
 		defer g.ClearFaults()
 		g.SetFault(s3server.Rule{Fault: s3server.Full, Method: "PUT"}, "ch-1")
 		gatewaytest.WantCode(t, gatewaytest.Upload(owner, "photos", "three", body), "SlowDown")
-		gatewaytest.WantCode(t, gatewaytest.Upload(owner, "photos", "five", body, five), "SlowDown")
+		gatewaytest.WantCode(t, gatewaytest.Upload(owner, "photos", "five", body, five), "InvalidStorageClass")
 		gatewaytest.WantCode(t, testkit.ErrOf(gatewaytest.Download(owner, "photos", "three")), "NoSuchKey")
-		check(t, gatewaytest.Upload(owner, "photos", "two", body, func(in *s3.PutObjectInput) {
-			in.StorageClass = "ONEZONE_IA"
-		}))
+		check(t, testkit.ErrOf(owner.CreateBucket(t.Context(), &s3.CreateBucketInput{
+			Bucket: new("two-copies"),
+			CreateBucketConfiguration: &s3types.CreateBucketConfiguration{
+				Tags: []s3types.Tag{{Key: new("storage_class"), Value: new("ONEZONE_IA")}},
+			},
+		})))
+		check(t, gatewaytest.Upload(owner, "two-copies", "two", body))
 		gatewaytest.AwaitBackend(t, control, "ch-1", func(all objects.Status, s objects.Backend) bool {
 			return s.Health == "full" && len(all.Alarms) > 0
 		})

@@ -36,6 +36,21 @@ type BucketSettings struct {
 	CORS       string            `json:"cors,omitempty"`       // in S3's XML
 	Ownership  string            `json:"ownership,omitempty"`
 	Tags       map[string]string `json:"tags,omitempty"`
+
+	Lifecycle             string            `json:"lifecycle,omitempty"`      // in S3's XML
+	TransitionMinimumSize string            `json:"transitionSize,omitempty"` // a header that came with Lifecycle
+	Encryption            string            `json:"encryption,omitempty"`     // in S3's XML
+	PublicAccessBlock     PublicAccessBlock `json:"publicAccessBlock,omitzero"`
+}
+
+// PublicAccessBlock limits the policies that allow all callers. It is zero until the owner sets or deletes it.
+type PublicAccessBlock struct {
+	IsSet                 bool `json:"set,omitempty" xml:"-"`
+	IsDeleted             bool `json:"deleted,omitempty" xml:"-"`
+	BlockPublicACLs       bool `json:"blockACLs,omitempty" xml:"BlockPublicAcls"`
+	IgnorePublicACLs      bool `json:"ignoreACLs,omitempty" xml:"IgnorePublicAcls"`
+	BlockPublicPolicy     bool `json:"blockPolicy,omitempty"` // refuses a new public policy
+	RestrictPublicBuckets bool `json:"restrict,omitempty"`    // a public policy gives other tenants nothing
 }
 
 // States of versioning, as S3 names them.
@@ -93,7 +108,7 @@ func (c *Catalog) Bucket(ctx context.Context, name string) (Bucket, error) {
 
 // ListBuckets returns the buckets of a tenant, sorted by name.
 func (c *Catalog) ListBuckets(ctx context.Context, tenant string) ([]Bucket, error) {
-	list, err := queryAll(c.reader(ctx), scanBucket, selectBucketSQL+"WHERE tenant = $1", tenant)
+	list, err := queryAll(c.reader(ctx), scanBucket, selectBucketSQL+"WHERE tenant = $1 OR $1 = ''", tenant)
 	// Not in SQL, where the order of text depends on the database's language.
 	slices.SortFunc(list, func(a, b Bucket) int { return strings.Compare(a.Name, b.Name) })
 	return list, err

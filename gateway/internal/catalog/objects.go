@@ -47,6 +47,11 @@ type ObjectMeta struct {
 	LegalHold    *bool             `json:"hold,omitempty"`   // legal hold; nil if it was never set
 	UploadID     string            `json:"upload,omitempty"` // id of the upload that made the object
 	PartCount    int               `json:"parts,omitempty"`  // number of its parts
+
+	// PartChecksums are the checksums of all parts, one after the other, or none.
+	PartChecksums []byte `json:"partChecksums,omitempty"`
+	// UploadHeaders are the headers that began an upload, for the conditions of policies. An object has none.
+	UploadHeaders map[string]string `json:"uploadHeaders,omitempty"`
 }
 
 // Headers are returned with an object as they were sent.

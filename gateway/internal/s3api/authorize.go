@@ -4,13 +4,12 @@ import (
 	"context"
 	"net/http"
 	"slices"
-	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/valyala/fasthttp"
 	"github.com/versity/versitygw/auth"
-	"github.com/versity/versitygw/s3api/middlewares"
 	"github.com/versity/versitygw/s3api/utils"
 	"github.com/versity/versitygw/s3err"
 
@@ -73,6 +72,13 @@ type authorizedRequest struct {
 	requestedBucket string       // name by which the request has found its bucket
 	policyReadAt    time.Time
 	revocation      error // refusal by the last decision that was made again
+
+	// The policy and the operation see the same rows, because each is read once.
+	object func() (catalog.Object, error) // version that the request is about
+	upload func() (catalog.Upload, error) // upload that the request names
+
+	copiedTags   map[string]string // tags that a copy takes from its source
+	conditionErr error             // failure to find the value of a condition key
 }
 
 // lookupBucket returns a bucket. A request reads it only once.
@@ -131,6 +137,12 @@ func (o *handler) authorizeObject(
 	// The library's texts are valid only until it returns, and a download lasts longer.
 	c.requestedBucket, c.objectKey, c.versionID = strings.Clone(name), strings.Clone(key), strings.Clone(version)
 	c.action, c.policyReadAt = action, time.Now()
+	c.object = sync.OnceValues(func() (catalog.Object, error) {
+		return o.Catalog.Object(o.ctx, c.bucket.ID, c.objectKey, c.versionID)
+	})
+	c.upload = sync.OnceValues(func() (catalog.Upload, error) {
+		return o.Catalog.Upload(o.ctx, c.bucket.ID, c.objectKey, queryParam(ctx, "uploadId"))
+	})
 	return c, c.authorize(action)
 }
 
@@ -159,7 +171,8 @@ var versionedActions = []authz.Action{
 	"GetObject", "DeleteObject", "GetObjectAttributes", "GetObjectTagging", "PutObjectTagging", "DeleteObjectTagging",
 }
 
-// authorize decides whether the caller may do an action, and records the decision.
+// authorize decides whether the caller may do an action, and records the decision. It then refuses the parts of
+// the request that the operation would ignore.
 func (c *authorizedRequest) authorize(action authz.Action) error {
 	if c.versionID != "" && slices.Contains(versionedActions, action) {
 		action = authz.Action(strings.Replace(string(action), "Object", "ObjectVersion", 1))
@@ -171,7 +184,12 @@ func (c *authorizedRequest) authorize(action authz.Action) error {
 		OwnerTenant:     c.bucket.Tenant,
 		Policy:          c.bucket.policy,
 		ConditionValues: c.conditionValues,
+
+		RestrictsPublicPolicy: c.bucket.PublicAccessBlock.RestrictPublicBuckets,
 	})
+	if c.conditionErr != nil {
+		return c.conditionErr
+	}
 	r := audit.Record{
 		Caller:    c.caller.Name(),
 		Op:        "s3:" + string(action),
@@ -188,7 +206,7 @@ func (c *authorizedRequest) authorize(action authz.Action) error {
 		return errDenied
 	}
 	c.limiter.ConnState(c.httpCtx.Conn(), http.StateActive)
-	return nil
+	return checkRequestParts(c.httpCtx)
 }
 
 // auditDecision writes a decision to the audit log. Without a record there is no response.
@@ -205,48 +223,13 @@ func (o *handler) auditDecision(request *fasthttp.RequestCtx, r audit.Record, al
 // header returns a header of the request, by its name in lower case. For a form it returns the field
 // of that name, because the signature of a form covers no header.
 func (c *authorizedRequest) header(name string) string {
-	if form, ok := c.httpCtx.UserValue(string(utils.ContextKeyObjectPostResult)).(middlewares.PostObjectResult); ok {
+	if form := formOf(c.httpCtx); form != nil {
 		if name == "x-amz-acl" {
 			name = "acl"
 		}
-		return form.Fields[name]
+		return form[name]
 	}
 	return string(c.httpCtx.Request.Header.Peek(name))
-}
-
-// conditionValues returns the value of a key in the conditions of a policy.
-func (c *authorizedRequest) conditionValues(key string) []string {
-	var v string
-	switch name := strings.TrimPrefix(key, "s3:"); name {
-	case "aws:sourceip":
-		v = c.httpCtx.RemoteIP().String()
-	case "aws:securetransport":
-		v = "true"
-	case "aws:currenttime":
-		v = time.Now().UTC().Format(time.RFC3339)
-	case "aws:epochtime":
-		v = strconv.FormatInt(time.Now().Unix(), 10)
-	case "aws:useragent":
-		v = string(c.httpCtx.UserAgent())
-	case "aws:referer":
-		v = string(c.httpCtx.Referer())
-	case "aws:username", "aws:userid":
-		v = c.caller.Name()
-	case "aws:principalaccount":
-		v = c.caller.Tenant
-	case "versionid":
-		v = c.versionID
-	case "prefix", "delimiter", "max-keys":
-		if c.objectKey == "" && c.httpCtx.IsGet() && c.httpCtx.QueryArgs().Has(name) {
-			return []string{string(c.httpCtx.QueryArgs().Peek(name))}
-		}
-	default:
-		v = c.header(name)
-	}
-	if v == "" {
-		return nil
-	}
-	return []string{v}
 }
 
 // isSubresourceGet reports whether the client asks for a setting. The library also calls the same methods
@@ -256,30 +239,6 @@ func isSubresourceGet(ctx context.Context, setting string) bool {
 	return request.IsGet() && request.QueryArgs().Has(setting)
 }
 
-// unsupportedHeaders has the headers that would be ignored, each with the values that ask for nothing.
-var unsupportedHeaders = map[string][]string{
-	"x-amz-acl":                    {"private", "bucket-owner-full-control", "bucket-owner-read"},
-	"x-amz-grant-read":             nil,
-	"x-amz-grant-write":            nil,
-	"x-amz-grant-full-control":     nil,
-	"x-amz-grant-read-acp":         nil,
-	"x-amz-grant-write-acp":        nil,
-	"x-amz-write-offset-bytes":     nil,
-	"x-amz-rename-source":          nil,
-	"x-encrypted-key":              nil,
-	"x-amz-server-side-encryption": {"AES256"}, // every object is encrypted
-
-	"x-amz-server-side-encryption-aws-kms-key-id":     nil,
-	"x-amz-server-side-encryption-customer-algorithm": nil,
-	"x-amz-server-side-encryption-customer-key":       nil,
-}
-
-// rejectUnsupportedHeaders returns an error if the request asks for something that would be ignored.
-func (c *authorizedRequest) rejectUnsupportedHeaders() error {
-	for name, harmless := range unsupportedHeaders {
-		if value := c.header(name); value != "" && !slices.Contains(harmless, value) {
-			return s3err.GetNotImplementedErr(name, "")
-		}
-	}
-	return nil
+func queryParam(ctx context.Context, name string) string {
+	return string(ctx.(*fasthttp.RequestCtx).QueryArgs().Peek(name))
 }

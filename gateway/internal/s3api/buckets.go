@@ -3,13 +3,13 @@ package s3api
 import (
 	"context"
 	"errors"
-	"maps"
 	"strings"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/versity/versitygw/backend"
+	"github.com/versity/versitygw/s3api/utils"
 	"github.com/versity/versitygw/s3err"
 	"github.com/versity/versitygw/s3response"
 
@@ -37,8 +37,6 @@ func (o *handler) CreateBucket(ctx context.Context, in *s3.CreateBucketInput, _ 
 		return catalog.ErrBucketExists
 	case !errors.Is(err, catalog.ErrNoBucket):
 		return err
-	case !o.Blobs.CanSatisfy(b.Rule):
-		return catalog.ErrTooFewBackends
 	}
 	if b.ID, err = o.Secrets.CreateBucketKey(o.ctx, b.Name); err != nil {
 		return err
@@ -58,47 +56,26 @@ func (c *authorizedRequest) newBucket(in *s3.CreateBucketInput) (b catalog.Bucke
 	if b.Tags, err = backend.ParseCreateBucketTags(in.CreateBucketConfiguration.Tags); err != nil {
 		return b, err
 	}
-	if b.Rule, err = applyPlacementTags(c.caller.PlacementRule, b.Tags); err != nil {
+	if owner := c.header("x-amz-expected-bucket-owner"); owner != "" && owner != b.Tenant {
+		return b, errDenied
+	}
+	countries, class, err := takeRuleTags(b.Tags)
+	if err != nil {
 		return b, err
 	}
-	if b.Rule.Lock != c.caller.PlacementRule.Lock && !c.canUseRegionLock(b.Rule.Lock) {
-		return b, badRequest("InvalidTag",
-			"Each country of region_lock must have a store, and be one that the caller may use.")
-	}
-	if b.Rule.Lock != "" { // so that the owner can see it
-		tags := map[string]string{"region_lock": strings.ReplaceAll(string(b.Rule.Lock), ",", "+")}
-		maps.Copy(tags, b.Tags)
-		b.Tags = tags
-	}
-	return b, c.rejectUnsupportedHeaders()
-}
-
-// applyPlacementTags applies the tags region_lock and storage_class to a rule. A tag cannot have a comma, so
-// "+" separates the countries.
-func applyPlacementTags(rule placement.Rule, tags map[string]string) (_ placement.Rule, err error) {
-	if countries, ok := tags["region_lock"]; ok {
-		if rule.Lock, err = placement.ParseRegionLock(strings.ReplaceAll(countries, "+", ",")); err != nil {
-			return rule, badRequest("InvalidTag", "The tag region_lock takes codes of countries, such as DE+CH.")
+	var stores []placement.Location
+	for _, store := range c.Blobs.Backends() {
+		if store.AcceptsCopies {
+			stores = append(stores, store.Location)
 		}
 	}
-	if class, ok := tags["storage_class"]; ok {
-		rule.Class, err = placement.ClassByName(class)
+	switch b.Rule, err = c.caller.NewBucketRule(countries, class, stores); {
+	case errors.Is(err, authz.ErrInvalidRegionLock):
+		return b, badRequest("InvalidTag", err.Error())
+	case errors.Is(err, authz.ErrUnsatisfiableRule):
+		return b, badRequest("InvalidStorageClass", err.Error())
 	}
-	return rule, err
-}
-
-// canUseRegionLock reports whether each country of a lock has a store that the caller may use.
-func (c *authorizedRequest) canUseRegionLock(lock placement.RegionLock) bool {
-	usable := map[string]bool{}
-	for _, m := range c.Blobs.Backends() {
-		usable[m.Country] = c.caller.PlacementRule.AllowsLocation(m.Client.Location)
-	}
-	for country := range strings.SplitSeq(string(lock), ",") {
-		if !usable[country] {
-			return false
-		}
-	}
-	return true
+	return b, err
 }
 
 // deleteBucketKey deletes the key of a bucket that does not exist, once a restore would not bring it back.
@@ -125,6 +102,9 @@ func (o *handler) ListBuckets(
 	}
 	buckets, err := o.Catalog.ListBuckets(o.ctx, c.caller.Tenant)
 	r.Owner, r.Prefix = s3response.CanonicalUser(c.owner()), in.Prefix
+	if region := queryParam(ctx, "bucket-region"); region != "" && region != ctx.Value(string(utils.ContextKeyRegion)) {
+		return r, err
+	}
 	for _, b := range buckets {
 		if !strings.HasPrefix(b.Name, in.Prefix) || b.Name <= in.ContinuationToken {
 			continue
@@ -150,8 +130,12 @@ func (o *handler) HeadBucket(ctx context.Context, in *s3.HeadBucketInput) (_ *s3
 	if isSubresourceGet(ctx, "location") {
 		action = "GetBucketLocation"
 	}
-	_, err = o.authorizeBucket(ctx, action, *in.Bucket)
-	return &s3.HeadBucketOutput{}, err
+	c, err := o.authorizeBucket(ctx, action, *in.Bucket)
+	if err != nil {
+		return nil, err
+	}
+	c.setBucketRuleHeaders()
+	return &s3.HeadBucketOutput{}, nil
 }
 
 // DeleteBucket deletes an empty bucket, and its key.

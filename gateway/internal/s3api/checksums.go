@@ -1,9 +1,11 @@
 package s3api
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"reflect"
+	"slices"
 	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
@@ -42,6 +44,20 @@ func requestedChecksum(in any, algorithm types.ChecksumAlgorithm) catalog.Checks
 		return list[0] // the library refuses several
 	}
 	return catalog.Checksum{Algorithm: string(algorithm)}
+}
+
+// checksumOfPut adds the settings that the library drops to the checksum of a PutObject.
+func (c *authorizedRequest) checksumOfPut(sent catalog.Checksum) (catalog.Checksum, error) {
+	algorithm, kind := strings.ToUpper(c.header("x-amz-checksum-algorithm")), c.header("x-amz-checksum-type")
+	sent.Algorithm = cmp.Or(sent.Algorithm, algorithm)
+	if algorithm != "" && (algorithm != sent.Algorithm || !slices.Contains(checksumAlgorithms, algorithm)) {
+		return sent, badRequest("InvalidRequest",
+			"x-amz-checksum-algorithm is unknown, or is not that of the checksum.")
+	}
+	if kind != "" && !strings.EqualFold(kind, checksumTypeFullObject) {
+		return sent, badRequest("InvalidRequest", "An object without parts has the checksum type FULL_OBJECT.")
+	}
+	return sent, nil
 }
 
 // setChecksum puts a checksum into an output, given by its pointer.

@@ -23,7 +23,7 @@ func (o *handler) CompleteMultipartUpload(
 	ctx context.Context, in *s3.CompleteMultipartUploadInput,
 ) (r s3response.CompleteMultipartUploadResult, version string, err error) {
 	defer o.translateError(&err)
-	c, u, err := o.authorizeUpload(ctx, "PutObject", *in.Bucket, *in.Key, *in.UploadId)
+	c, u, err := o.authorizeUpload(ctx, "PutObject", *in.Bucket, *in.Key)
 	var object catalog.Object
 	if err == nil {
 		object, err = o.Catalog.CompleteUpload(o.ctx, c.bucket.ID,
@@ -37,6 +37,7 @@ func (o *handler) CompleteMultipartUpload(
 	if err != nil {
 		return r, "", err
 	}
+	c.setObjectHeaders(object)
 	r = s3response.CompleteMultipartUploadResult{
 		Bucket:       in.Bucket,
 		Key:          in.Key,
@@ -74,7 +75,10 @@ func assembleObject(
 		return o, err
 	}
 	o = catalog.Object{Key: u.Key, ETag: unquoteETag(etag), Meta: u.Meta}
-	o.Meta.UploadID, o.Meta.PartCount = u.ID, len(parts)
+	o.Meta.UploadID, o.Meta.PartCount, o.Meta.UploadHeaders = u.ID, len(parts), nil
+	if u.Meta.Checksum.Algorithm != "" {
+		o.Meta.PartChecksums = packPartChecksums(parts)
+	}
 	for i, p := range parts {
 		o.Size += p.Size
 		for _, s := range p.Segments {

@@ -3,11 +3,14 @@ package s3api
 import (
 	"cmp"
 	"context"
+	"maps"
 	"net/http"
+	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
+	"github.com/valyala/fasthttp"
 	"github.com/versity/versitygw/backend"
 	"github.com/versity/versitygw/s3err"
 	"github.com/versity/versitygw/s3response"
@@ -20,6 +23,13 @@ import (
 type copySource struct {
 	catalog.Object
 	request *authorizedRequest
+}
+
+// normalizeCopySource removes an encoded slash from the beginning of the source. The library removes only a plain one.
+func normalizeCopySource(h *fasthttp.RequestHeader) {
+	if source := string(h.Peek("X-Amz-Copy-Source")); len(source) > 3 && strings.EqualFold(source[:3], "%2F") {
+		h.Set("X-Amz-Copy-Source", source[3:])
+	}
 }
 
 // openCopySource finds the source of a copy. The caller needs the right to read it.
@@ -92,6 +102,9 @@ func (o *handler) CopyObject(
 	if err != nil {
 		return r, err
 	}
+	if source.Size > maxObjectSize {
+		return r, badRequest("InvalidRequest", "The source of a copy must not exceed 5 GiB. Copy it in parts.")
+	}
 	meta, err := c.metaOfCopy(in, source)
 	if err != nil {
 		return r, err
@@ -100,7 +113,7 @@ func (o *handler) CopyObject(
 	algorithm := cmp.Or(string(in.ChecksumAlgorithm), source.Meta.Checksum.Algorithm)
 	if source.request.bucket.Rule.Lock == c.bucket.Rule.Lock && source.Meta.StorageClass == meta.StorageClass &&
 		source.Meta.Checksum.Algorithm == algorithm {
-		meta.PartCount = source.Meta.PartCount
+		meta.PartCount, meta.PartChecksums = source.Meta.PartCount, source.Meta.PartChecksums
 		s, err = c.shareBlobs(source)
 	} else {
 		s, err = c.copyBytes(source, 0, source.Size, meta.StorageClass, algorithm)
@@ -130,15 +143,40 @@ func (c *authorizedRequest) metaOfCopy(in s3response.CopyObjectInput, source cop
 			source.Meta.StorageClass == meta.StorageClass {
 			return meta, s3err.GetAPIError(s3err.ErrInvalidCopyDest)
 		}
+		if changesHeaders(meta.Headers, source.Meta.Headers) {
+			return meta, badRequest("InvalidRequest",
+				"A copy gets other metadata only with x-amz-metadata-directive: REPLACE.")
+		}
 		source.Meta.WebsiteRedirect = meta.WebsiteRedirect
 		meta.Headers = source.Meta.Headers
 	}
 	if in.TaggingDirective != types.TaggingDirectiveReplace {
+		if len(meta.Tags) > 0 && !maps.Equal(meta.Tags, source.Meta.Tags) {
+			return meta, badRequest("InvalidRequest",
+				"A copy gets other tags only with x-amz-tagging-directive: REPLACE.")
+		}
 		if meta.Tags = source.Meta.Tags; len(meta.Tags) > 0 {
-			err = cmp.Or(source.request.authorize("GetObjectTagging"), c.authorize("PutObjectTagging"))
+			c.copiedTags = meta.Tags // a policy may forbid them
+			err = cmp.Or(source.request.authorize("GetObjectTagging"), c.authorize("PutObjectTagging"),
+				c.authorize("PutObject"))
 		}
 	}
 	return meta, err
+}
+
+// changesHeaders reports whether a copy asks for headers that its source does not have. The content type does not
+// count, because HTTP libraries send one unasked.
+func changesHeaders(wanted, source catalog.Headers) bool {
+	differs := func(wanted, source string) bool { return wanted != "" && wanted != source }
+	for name, value := range wanted.UserMetadata {
+		if differs(value, source.UserMetadata[name]) {
+			return true
+		}
+	}
+	return differs(wanted.ContentEncoding, source.ContentEncoding) ||
+		differs(wanted.CacheControl, source.CacheControl) ||
+		differs(wanted.ContentDisposition, source.ContentDisposition) || differs(wanted.Expires, source.Expires) ||
+		differs(wanted.ContentLanguage, source.ContentLanguage)
 }
 
 // UploadPartCopy stores a part that is a range of an object.
@@ -146,7 +184,7 @@ func (o *handler) UploadPartCopy(
 	ctx context.Context, in *s3.UploadPartCopyInput,
 ) (r s3response.CopyPartResult, err error) {
 	defer o.translateError(&err)
-	c, u, err := o.authorizeUpload(ctx, "PutObject", *in.Bucket, *in.Key, *in.UploadId)
+	c, u, err := o.authorizeUpload(ctx, "PutObject", *in.Bucket, *in.Key)
 	if err != nil {
 		return r, err
 	}

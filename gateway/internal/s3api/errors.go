@@ -19,6 +19,7 @@ import (
 var (
 	errDenied           = s3err.GetAPIError(s3err.ErrAccessDenied)
 	errInternal         = s3err.GetAPIError(s3err.ErrInternalError)
+	errMalformedXML     = s3err.GetAPIError(s3err.ErrMalformedXML)
 	errNexusUnavailable = slowDown("The gateway cannot use its Nexus cluster.")
 	errRequestTimeout   = badRequest("RequestTimeout",
 		"The request arrived too slowly. Send at least 1 KiB a second, with no pause of 30 seconds. "+
@@ -27,6 +28,10 @@ var (
 
 func badRequest(code, message string) s3err.APIError {
 	return s3err.APIError{Code: code, Description: message, HTTPStatusCode: http.StatusBadRequest}
+}
+
+func notFound(code, message string) s3err.APIError {
+	return s3err.APIError{Code: code, Description: message, HTTPStatusCode: http.StatusNotFound}
 }
 
 func accessDenied(message string) s3err.APIError {

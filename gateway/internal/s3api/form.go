@@ -14,7 +14,6 @@ import (
 	"github.com/versity/versitygw/s3api/controllers"
 	"github.com/versity/versitygw/s3api/middlewares"
 	"github.com/versity/versitygw/s3api/utils"
-	"github.com/versity/versitygw/s3err"
 )
 
 // maxFormFieldsSize is the number of bytes before a form's file. These have the signature, so the gateway reads them
@@ -30,6 +29,7 @@ func (s *Server) serveForm(ctx fiber.Ctx) error {
 	return controllers.ProcessHandlers(s.library.Ctrl.POSTObject, metrics.ActionPostObject, &controllers.Services{},
 		middlewares.BucketObjectNameValidator(),
 		s.verifyFormSignature,
+		expandFilename,
 		middlewares.AuthorizePublicBucketAccess(s.handler, metrics.ActionPostObject, auth.PutObjectAction,
 			auth.PermissionWrite, defaultRegion, false),
 		middlewares.ParseAcl(s.handler))(ctx)
@@ -66,6 +66,7 @@ func peekFormFields(r *fasthttp.RequestCtx) (map[string]string, error) {
 	}
 	switch {
 	case err == nil:
+		r.SetUserValue(formHeadKey{}, head)
 		return form.Fields, nil
 	case len(head) < size:
 		return nil, badRequest("MaxPostPreDataLengthExceededError",
@@ -84,13 +85,17 @@ func (c *authorizedRequest) readFormFile(rest io.Reader) (io.Reader, int64, erro
 	boundary := formBoundary(c.httpCtx)
 	form := io.MultiReader(strings.NewReader("--"+boundary+"\r\n\r\n"), rest,
 		strings.NewReader("\r\n--"+boundary+"--\r\n"))
-	file, err := multipart.NewReader(form, boundary).NextRawPart()
+	parts := multipart.NewReader(form, boundary)
+	file, err := parts.NextRawPart()
 	if err != nil {
-		return nil, 0, s3err.GetAPIError(s3err.ErrMalformedPOSTRequest)
+		return nil, 0, errMalformedForm
 	}
 	buffer := c.Spool.NewBuffer(c.bucket.Tenant)
 	c.httpCtx.SetUserValue(formFileKey{}, closeAfterRequest(buffer.Close))
 	if _, err := io.Copy(buffer, file); err != nil {
+		return nil, 0, err
+	}
+	if err := checkFieldsAfterFile(parts); err != nil {
 		return nil, 0, err
 	}
 	_, err = io.Copy(io.Discard, rest) // a form that is cut off is an error here

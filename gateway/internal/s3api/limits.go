@@ -84,14 +84,8 @@ func (s *Server) admitRequest(ctx fiber.Ctx) (t requestTarget, err error) {
 		}
 	}
 	ctx.Path(t.path())
-	kind := "object"
-	if t.key == "" {
-		kind = "bucket"
-	}
-	if name := unknownQueryParam(r, kind); name != "" {
-		return t, s3err.GetNotImplementedErr(escapeKey(name), "")
-	}
-	return t, nil
+	normalizeCopySource(&r.Request.Header)
+	return t, identifyOperation(r, t)
 }
 
 // isUpload reports whether the body of a request is the content of an object or a part.

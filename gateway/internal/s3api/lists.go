@@ -20,7 +20,7 @@ func escapeKey(key string) string { return keyEscapeReplacer.Replace(url.QueryEs
 
 // listEncoding returns how the client wants the keys in a list.
 func (c *authorizedRequest) listEncoding() types.EncodingType {
-	if string(c.httpCtx.QueryArgs().Peek("encoding-type")) == "url" {
+	if strings.EqualFold(queryParam(c.httpCtx, "encoding-type"), "url") {
 		return types.EncodingTypeUrl
 	}
 	return ""

@@ -29,7 +29,7 @@ func (c *authorizedRequest) updateObjectMeta(edit func(*catalog.ObjectMeta) erro
 
 // objectMeta returns the Meta of the version that the call is about.
 func (c *authorizedRequest) objectMeta() (catalog.ObjectMeta, error) {
-	o, err := c.Catalog.Object(c.ctx, c.bucket.ID, c.objectKey, c.versionID)
+	o, err := c.object()
 	return o.Meta, failIf(err, o.IsDeleteMarker, s3err.ErrMethodNotAllowed)
 }
 

@@ -12,15 +12,14 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 	"github.com/versity/versitygw/backend"
 	"github.com/versity/versitygw/s3err"
-	"github.com/versity/versitygw/s3response"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 )
 
-// objectIfPreconditionsMet returns the version that the call is about, if it meets the conditions of a read.
-func (c *authorizedRequest) objectIfPreconditionsMet(preconditions backend.PreConditions) (catalog.Object, error) {
-	o, err := c.Catalog.Object(c.ctx, c.bucket.ID, c.objectKey, c.versionID)
+// existingObject returns the version that the call is about, unless that is a delete marker.
+func (c *authorizedRequest) existingObject() (catalog.Object, error) {
+	o, err := c.object()
 	if err != nil {
 		return o, err
 	}
@@ -33,13 +32,24 @@ func (c *authorizedRequest) objectIfPreconditionsMet(preconditions backend.PreCo
 		headers.SetLastModified(o.Modified)
 		return o, s3err.GetAPIError(s3err.ErrMethodNotAllowed)
 	}
+	return o, nil
+}
+
+// objectIfPreconditionsMet is existingObject for a version that must meet the conditions of a read.
+func (c *authorizedRequest) objectIfPreconditionsMet(preconditions backend.PreConditions) (catalog.Object, error) {
+	o, err := c.existingObject()
+	if err != nil {
+		return o, err
+	}
+	preconditions.IfMatch = resolveETagList(preconditions.IfMatch, &o)
+	preconditions.IfNoneMatch = resolveETagList(preconditions.IfNoneMatch, &o)
 	// Clients know the time in whole seconds, and an equal time means "not modified".
 	if preconditions.IfUnmodeSince != nil {
 		preconditions.IfUnmodeSince = new(preconditions.IfUnmodeSince.Add(time.Nanosecond))
 	}
 	err = backend.EvaluatePreconditions(o.ETag, o.Modified.Truncate(time.Second), preconditions)
 	if err != nil && toS3Error(err).StatusCode() == http.StatusNotModified {
-		headers.Set("ETag", *quoteETag(o.ETag))
+		c.httpCtx.Response.Header.Set("ETag", *quoteETag(o.ETag))
 	}
 	return o, err
 }
@@ -96,7 +106,12 @@ func (o *handler) GetObject(ctx context.Context, in *s3.GetObjectInput) (_ *s3.G
 	if err != nil {
 		return nil, err
 	}
-	offset, length, partial, err := requestedRange(object, aws.ToString(in.Range), in.PartNumber)
+	byteRange := aws.ToString(in.Range)
+	if seen := c.header("if-range"); seen != "" && seen != *quoteETag(object.ETag) &&
+		seen != object.Modified.UTC().Format(http.TimeFormat) {
+		byteRange = "" // the client has the beginning of another object, so it needs all of this one
+	}
+	offset, length, partial, err := requestedRange(object, byteRange, in.PartNumber)
 	if err != nil {
 		return nil, err
 	}
@@ -107,7 +122,11 @@ func (o *handler) GetObject(ctx context.Context, in *s3.GetObjectInput) (_ *s3.G
 	if in.PartNumber != nil {
 		out.PartsCount = nilIfZero(int32(object.Meta.PartCount))
 	}
-	if in.ChecksumMode == types.ChecksumModeEnabled && length == object.Size {
+	switch {
+	case in.ChecksumMode != types.ChecksumModeEnabled:
+	case in.PartNumber != nil && len(object.Meta.PartChecksums) > 0:
+		setChecksum(out, partChecksum(object.Meta, int(*in.PartNumber)))
+	case length == object.Size:
 		setChecksum(out, object.Meta.Checksum)
 	}
 	if !c.httpCtx.IsHead() {
@@ -115,6 +134,7 @@ func (o *handler) GetObject(ctx context.Context, in *s3.GetObjectInput) (_ *s3.G
 			return nil, err
 		}
 	}
+	c.setObjectHeaders(object)
 	return out, nil
 }
 
@@ -133,7 +153,6 @@ func (c *authorizedRequest) newGetObjectOutput(o catalog.Object) *s3.GetObjectOu
 		ExpiresString:             &m.Expires,
 		WebsiteRedirectLocation:   &m.WebsiteRedirect,
 		Metadata:                  m.UserMetadata,
-		StorageClass:              types.StorageClass(m.StorageClass),
 		TagCount:                  nilIfZero(int32(len(m.Tags))),
 		ObjectLockMode:            types.ObjectLockMode(m.Retention.Mode),
 		ObjectLockRetainUntilDate: nilIfZero(m.Retention.Until),
@@ -174,7 +193,6 @@ func (o *handler) HeadObject(ctx context.Context, in *s3.HeadObjectInput) (*s3.H
 		ExpiresString:             g.ExpiresString,
 		WebsiteRedirectLocation:   g.WebsiteRedirectLocation,
 		Metadata:                  g.Metadata,
-		StorageClass:              g.StorageClass,
 		TagCount:                  g.TagCount,
 		ContentLength:             g.ContentLength,
 		ContentRange:              g.ContentRange,
@@ -186,29 +204,4 @@ func (o *handler) HeadObject(ctx context.Context, in *s3.HeadObjectInput) (*s3.H
 	setChecksum(out, requestedChecksum(g, ""))
 	out.ChecksumType = g.ChecksumType
 	return out, nil
-}
-
-// GetObjectAttributes describes an object.
-func (o *handler) GetObjectAttributes(
-	ctx context.Context, in *s3.GetObjectAttributesInput,
-) (r s3response.GetObjectAttributesResponse, err error) {
-	defer o.translateError(&err)
-	c, err := o.authorizeObject(ctx, "GetObjectAttributes", *in.Bucket, *in.Key, aws.ToString(in.VersionId))
-	if err != nil {
-		return r, err
-	}
-	object, err := c.objectIfPreconditionsMet(backend.PreConditions{})
-	if err != nil {
-		return r, err
-	}
-	r = s3response.GetObjectAttributesResponse{
-		ETag:         &object.ETag,
-		ObjectSize:   &object.Size,
-		LastModified: &object.Modified,
-		StorageClass: types.StorageClass(object.Meta.StorageClass),
-		VersionId:    nilIfZero(c.responseVersionID(object)),
-		Checksum:     &types.Checksum{},
-	}
-	setChecksum(r.Checksum, object.Meta.Checksum)
-	return r, nil
 }

@@ -24,7 +24,8 @@ func (c *authorizedRequest) checkNotRevoked(maxPolicyAge time.Duration) error {
 		c.httpCtx.RemoveUserValue(cachedBucketKey{})
 		// If the bucket or the catalog is gone, a commit fails by itself.
 		if b, err := c.lookupBucket(c.httpCtx, c.requestedBucket); err == nil && b.ID == c.bucket.ID {
-			hasChanged, c.bucket = hasChanged || b.Policy != c.bucket.Policy, b
+			hasChanged, c.bucket = hasChanged || b.Policy != c.bucket.Policy ||
+				b.PublicAccessBlock != c.bucket.PublicAccessBlock, b
 		}
 		c.policyReadAt = time.Now()
 	}

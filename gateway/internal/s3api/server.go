@@ -155,6 +155,7 @@ func (s *Server) newHTTPServer(library *s3api.S3ApiServer) *fasthttp.Server {
 	app.Use(recover.New(), middlewares.DrainRequestBody(), middlewares.RequestIDs(),
 		middlewares.SetDefaultValues(s.root, defaultRegion), s.limitAndAudit)
 	app.Post("/:bucket", s.serveForm)
+	app.Use("/:bucket", s.handler.serveOwnRoutes)
 	*routerApp = app
 	s.library.Init()
 	app.Handler() // prepares the routes

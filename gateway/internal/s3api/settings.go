@@ -6,13 +6,14 @@ import (
 
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
+	"github.com/gofiber/fiber/v3"
 	"github.com/versity/versitygw/auth"
+	"github.com/versity/versitygw/s3api/controllers"
 	"github.com/versity/versitygw/s3err"
 	"github.com/versity/versitygw/s3response"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/authz"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
-	"github.com/spike-ha/spike-ha/internal/policy/s3policy"
 )
 
 // maxCORSSize is the greatest size of a bucket's CORS rules, as in S3. Each request reads them.
@@ -90,16 +91,6 @@ func (o *handler) GetBucketPolicy(ctx context.Context, name string) ([]byte, err
 	return []byte(s.Policy), failIf(err, s.Policy == "", s3err.ErrNoSuchBucketPolicy)
 }
 
-func (o *handler) PutBucketPolicy(ctx context.Context, name string, policy []byte) error {
-	return o.updateBucketSettings(ctx, "PutBucketPolicy", name, func(b *catalog.Bucket) error {
-		if _, err := s3policy.Parse(policy); err != nil {
-			return badRequest("MalformedPolicy", err.Error())
-		}
-		b.Policy = string(policy)
-		return nil
-	})
-}
-
 func (o *handler) DeleteBucketPolicy(ctx context.Context, name string) error {
 	return o.updateBucketSettings(ctx, "DeleteBucketPolicy", name, func(b *catalog.Bucket) error {
 		b.Policy = ""
@@ -107,20 +98,19 @@ func (o *handler) DeleteBucketPolicy(ctx context.Context, name string) error {
 	})
 }
 
-func (o *handler) GetBucketTagging(ctx context.Context, name string) (map[string]string, error) {
-	s, err := o.bucketSettings(ctx, "GetBucketTagging", name)
-	return s.Tags, failIf(err, len(s.Tags) == 0, s3err.ErrBucketTaggingNotFound)
+func (o *handler) GetBucketTagging(ctx context.Context, name string) (_ map[string]string, err error) {
+	defer o.translateError(&err)
+	c, err := o.authorizeBucket(ctx, "GetBucketTagging", name)
+	if err != nil {
+		return nil, err
+	}
+	tags := visibleTags(c.bucket.Bucket)
+	return tags, failIf(nil, len(tags) == 0, s3err.ErrBucketTaggingNotFound)
 }
 
 func (o *handler) PutBucketTagging(ctx context.Context, name string, tags map[string]string) error {
 	return o.updateBucketSettings(ctx, "PutBucketTagging", name, func(b *catalog.Bucket) error {
-		if rule, err := applyPlacementTags(b.Rule, tags); err != nil || rule != b.Rule {
-			return badRequest("InvalidTag",
-				"The tags region_lock and storage_class are fixed when a bucket is created. This one has "+
-					b.Rule.String()+".")
-		}
-		b.Tags = tags
-		return nil
+		return replaceBucketTags(b, tags)
 	})
 }
 
@@ -170,6 +160,25 @@ func (o *handler) PutBucketOwnershipControls(ctx context.Context, name string, o
 
 func (o *handler) DeleteBucketOwnershipControls(ctx context.Context, name string) error {
 	return o.PutBucketOwnershipControls(ctx, name, "")
+}
+
+// GetBucketWebsite says that no bucket is a website.
+func (o *handler) GetBucketWebsite(ctx context.Context, name string) ([]byte, error) {
+	_, err := o.bucketSettings(ctx, "GetBucketWebsite", name)
+	return nil, failIf(err, true, s3err.ErrNoSuchWebsiteConfiguration)
+}
+
+func (o *handler) DeleteBucketWebsite(ctx context.Context, name string) error {
+	_, err := o.bucketSettings(ctx, "DeleteBucketWebsite", name)
+	return err
+}
+
+// getReplication says that no bucket is replicated to another one.
+func (o *handler) getReplication(ctx fiber.Ctx) (*controllers.Response, error) {
+	if _, err := o.authorizeRoute(ctx, "GetReplicationConfiguration"); err != nil {
+		return nil, err
+	}
+	return nil, notFound("ReplicationConfigurationNotFoundError", "The bucket has no replication rules.")
 }
 
 // nilIfZero returns nil for a zero value, which then is not in the response.

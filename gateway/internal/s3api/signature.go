@@ -91,11 +91,15 @@ func (s *Server) verifySignature(ctx fiber.Ctx, t requestTarget) error {
 	return err
 }
 
+// presignedDateKey is the key under which a request keeps the date of its presigned URL.
+type presignedDateKey struct{}
+
 func (s *Server) verifyPresignedURL(ctx fiber.Ctx, t requestTarget, region string) error {
 	r := ctx.RequestCtx()
 	if err := middlewares.VerifyPresignedV4Signature(s.root, s.signingKeys, region, false)(ctx); err != nil {
 		return err
 	}
+	r.SetUserValue(presignedDateKey{}, queryParam(r, "X-Amz-Date"))
 	if err := moveSignedParamsToHeaders(r); err != nil {
 		return err
 	}

@@ -31,6 +31,13 @@ func (o *handler) CreateMultipartUpload(
 		return r, err
 	}
 	meta.Checksum = catalog.Checksum{Algorithm: string(in.ChecksumAlgorithm), Type: string(in.ChecksumType)}
+	meta.UploadHeaders = map[string]string{}
+	for _, name := range uploadHeaders {
+		if value := c.header(name); value != "" {
+			meta.UploadHeaders[name] = value
+		}
+	}
+	c.setUploadHeaders(meta, time.Now())
 	r.Bucket, r.Key = *in.Bucket, *in.Key
 	r.UploadId, err = o.Catalog.CreateUpload(o.ctx, c.bucket.ID, c.objectKey, meta)
 	return r, err
@@ -38,15 +45,14 @@ func (o *handler) CreateMultipartUpload(
 
 // authorizeUpload is authorizeObject for an operation on an upload.
 func (o *handler) authorizeUpload(
-	ctx context.Context, action authz.Action, name, key, id string,
+	ctx context.Context, action authz.Action, name, key string,
 ) (c *authorizedRequest, u catalog.Upload, err error) {
 	if c, err = o.authorizeObject(ctx, action, name, key, ""); err != nil {
 		return nil, u, err
 	}
-	if err := c.rejectUnsupportedHeaders(); err != nil {
-		return nil, u, err
+	if u, err = c.upload(); err == nil {
+		c.setStorageHeaders(u.Meta)
 	}
-	u, err = o.Catalog.Upload(o.ctx, c.bucket.ID, key, id)
 	return c, u, err
 }
 
@@ -74,7 +80,7 @@ func checksumOfPart(u catalog.Upload, p catalog.Part) catalog.Checksum {
 // UploadPart stores a part.
 func (o *handler) UploadPart(ctx context.Context, in *s3.UploadPartInput) (_ *s3.UploadPartOutput, err error) {
 	defer o.translateError(&err)
-	c, u, err := o.authorizeUpload(ctx, "PutObject", *in.Bucket, *in.Key, *in.UploadId)
+	c, u, err := o.authorizeUpload(ctx, "PutObject", *in.Bucket, *in.Key)
 	if err != nil {
 		return nil, err
 	}
@@ -111,7 +117,7 @@ func (o *handler) UploadPart(ctx context.Context, in *s3.UploadPartInput) (_ *s3
 // AbortMultipartUpload ends an upload without an object.
 func (o *handler) AbortMultipartUpload(ctx context.Context, in *s3.AbortMultipartUploadInput) (err error) {
 	defer o.translateError(&err)
-	c, u, err := o.authorizeUpload(ctx, "AbortMultipartUpload", *in.Bucket, *in.Key, *in.UploadId)
+	c, u, err := o.authorizeUpload(ctx, "AbortMultipartUpload", *in.Bucket, *in.Key)
 	if err != nil {
 		return err
 	}
@@ -124,10 +130,11 @@ func (o *handler) AbortMultipartUpload(ctx context.Context, in *s3.AbortMultipar
 // ListParts lists the parts of an upload by page.
 func (o *handler) ListParts(ctx context.Context, in *s3.ListPartsInput) (r s3response.ListPartsResult, err error) {
 	defer o.translateError(&err)
-	c, u, err := o.authorizeUpload(ctx, "ListMultipartUploadParts", *in.Bucket, *in.Key, *in.UploadId)
+	c, u, err := o.authorizeUpload(ctx, "ListMultipartUploadParts", *in.Bucket, *in.Key)
 	if err != nil {
 		return r, err
 	}
+	c.setUploadHeaders(u.Meta, u.Created)
 	after, _ := strconv.Atoi(aws.ToString(in.PartNumberMarker)) // the library has checked it
 	limit, kind := int(*in.MaxParts), u.Meta.Checksum
 	parts, err := o.Catalog.ListParts(o.ctx, u, after, limit+1)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/md5"
 	"encoding/hex"
+	"encoding/xml"
 	"errors"
 	"io"
 	"slices"
@@ -14,6 +15,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
+	"github.com/valyala/fasthttp"
 	"github.com/versity/versitygw/backend"
 	"github.com/versity/versitygw/s3err"
 	"github.com/versity/versitygw/s3response"
@@ -32,9 +34,6 @@ const (
 
 // parseObjectMeta reads what a request says about a new object. Tags and object locks need rights of their own.
 func (c *authorizedRequest) parseObjectMeta(user map[string]string, tagging *string) (m catalog.ObjectMeta, err error) {
-	if err := c.rejectUnsupportedHeaders(); err != nil {
-		return m, err
-	}
 	isTransport := func(encoding string) bool { return strings.TrimSpace(encoding) == "aws-chunked" }
 	encodings := slices.DeleteFunc(strings.Split(c.header("content-encoding"), ","), isTransport)
 	m.Headers = catalog.Headers{
@@ -51,8 +50,7 @@ func (c *authorizedRequest) parseObjectMeta(user map[string]string, tagging *str
 		h.Expires+h.WebsiteRedirect) > 8<<10 { // only a form can be so long
 		return m, s3err.GetRequestHeaderSectionTooLargeErr(8 << 10)
 	}
-	m.StorageClass = cmp.Or(c.header("x-amz-storage-class"), c.bucket.Rule.Class.Name)
-	if _, err := placement.ClassByName(m.StorageClass); err != nil {
+	if m.StorageClass, err = c.chooseClass(); err != nil {
 		return m, err
 	}
 	if m.Tags, err = backend.ParseObjectTags(aws.ToString(tagging)); len(m.Tags) > 0 {
@@ -69,8 +67,11 @@ func (c *authorizedRequest) parseObjectLockHeaders(m *catalog.ObjectMeta) error 
 	if (mode != "" || hold == "ON") && c.bucket.ObjectLock == nil {
 		return s3err.GetAPIError(s3err.ErrMissingObjectLockConfigurationNoSpaces)
 	}
-	if mode != "" {
-		until, err := time.Parse(time.RFC3339, c.header("x-amz-object-lock-retain-until-date"))
+	if hold != "" && hold != "ON" && hold != "OFF" { // the library checks headers, but not the fields of a form
+		return s3err.GetInvalidArgumentErr(s3err.InvalidArgLegalHoldStatus, hold)
+	}
+	if date := c.header("x-amz-object-lock-retain-until-date"); mode != "" || date != "" {
+		until, err := time.Parse(time.RFC3339, date)
 		if err != nil || until.Before(time.Now()) || mode != "GOVERNANCE" && mode != "COMPLIANCE" {
 			return s3err.GetInvalidArgumentErr(s3err.InvalidArgObjectLockMode, mode)
 		}
@@ -93,17 +94,20 @@ func (c *authorizedRequest) writePrecondition() catalog.Precondition {
 		if current == nil {
 			return backend.EvaluateObjectPutPreconditions("", match, noneMatch, false)
 		}
-		return backend.EvaluateObjectPutPreconditions(current.ETag, resolveWildcardETag(match, current), noneMatch,
+		return backend.EvaluateObjectPutPreconditions(current.ETag, resolveETagList(match, current), noneMatch,
 			true)
 	}
 }
 
-// resolveWildcardETag returns the ETag that If-Match asks for, where "*" fits every object.
-func resolveWildcardETag(match *string, o *catalog.Object) *string {
-	if aws.ToString(match) == "*" {
-		return &o.ETag
+// resolveETagList returns the object's ETag if a condition names it, in a list or by "*". Otherwise it returns the
+// condition. The library compares only single ETags.
+func resolveETagList(condition *string, o *catalog.Object) *string {
+	for etag := range strings.SplitSeq(aws.ToString(condition), ",") {
+		if etag = strings.TrimSpace(etag); etag == "*" || etag != "" && unquoteETag(etag) == o.ETag {
+			return &o.ETag
+		}
 	}
-	return match
+	return condition
 }
 
 func quoteETag(etag string) *string  { return new(`"` + etag + `"`) }
@@ -164,6 +168,9 @@ func (c *authorizedRequest) commitObject(s uncommittedBody, meta catalog.ObjectM
 	meta.Checksum = s.checksum
 	o := catalog.Object{Key: c.objectKey, Size: s.size, ETag: s.etag, Meta: meta, Segments: s.Segments}
 	o, err := c.Catalog.PutObject(c.ctx, c.bucket.ID, o, s.Blobs, c.writePrecondition())
+	if err == nil {
+		c.setObjectHeaders(o)
+	}
 	return o, c.discardIfFailed(s, err)
 }
 
@@ -188,11 +195,18 @@ func (o *handler) PutObject(
 	if err != nil {
 		return r, err
 	}
+	if named := formOf(c.httpCtx)["bucket"]; named != "" && named != *in.Bucket {
+		return r, badRequest("InvalidArgument", "The form field bucket names another bucket than the URL.")
+	}
+	checksum, err := c.checksumOfPut(requestedChecksum(&in, in.ChecksumAlgorithm))
+	if err != nil {
+		return r, err
+	}
 	body, size, err := c.uploadBody(in.Body, *in.ContentLength)
 	if err != nil {
 		return r, err
 	}
-	s, err := c.storeBody(body, size, meta.StorageClass, requestedChecksum(&in, in.ChecksumAlgorithm))
+	s, err := c.storeBody(body, size, meta.StorageClass, checksum)
 	if err != nil {
 		return r, err
 	}
@@ -224,7 +238,7 @@ func (o *handler) DeleteObject(ctx context.Context, in *s3.DeleteObjectInput) (_
 		}
 		return backend.EvaluateObjectDeletePreconditions(current.ETag, current.Modified,
 			current.Size, backend.ObjectDeletePreconditions{
-				IfMatch:            resolveWildcardETag(backend.TrimEtag(in.IfMatch), current),
+				IfMatch:            resolveETagList(backend.TrimEtag(in.IfMatch), current),
 				IfMatchLastModTime: in.IfMatchLastModifiedTime,
 				IfMatchSize:        in.IfMatchSize,
 			})
@@ -244,7 +258,15 @@ func (o *handler) DeleteObject(ctx context.Context, in *s3.DeleteObjectInput) (_
 // DeleteObjects deletes several objects, and says for each whether it succeeded.
 func (o *handler) DeleteObjects(ctx context.Context, in *s3.DeleteObjectsInput) (r s3response.DeleteResult, err error) {
 	if len(in.Delete.Objects) > maxKeysPerDelete {
-		return r, s3err.GetAPIError(s3err.ErrMalformedXML)
+		return r, errMalformedXML
+	}
+	request := ctx.(*fasthttp.RequestCtx)
+	if err := checkRequestParts(request); err != nil { // so that it fails as a whole
+		return r, err
+	}
+	var options struct{ Quiet bool } // the library drops it
+	if xml.Unmarshal(request.Request.Body(), &options) != nil {
+		return r, errMalformedXML
 	}
 	for _, one := range in.Delete.Objects {
 		out, err := o.DeleteObject(ctx, &s3.DeleteObjectInput{
@@ -269,7 +291,9 @@ func (o *handler) DeleteObjects(ctx context.Context, in *s3.DeleteObjectsInput) 
 		if *out.DeleteMarker {
 			deleted.DeleteMarkerVersionId = out.VersionId
 		}
-		r.Deleted = append(r.Deleted, deleted)
+		if !options.Quiet {
+			r.Deleted = append(r.Deleted, deleted)
+		}
 	}
 	return r, nil
 }

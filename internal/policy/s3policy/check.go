@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// Check returns an error if the gateway would refuse text as the policy of bucket. It adds the
-// rules of the gateway's S3 front, versitygw, to those of Parse. If bucket is "", the first
+// Check returns an error if the gateway would refuse text as the policy of bucket. It adds
+// S3's rules about resources and actions to those of Parse. If bucket is "", the first
 // resource names it. The notes say what other stores would refuse or understand differently.
 func Check(text []byte, bucket string) (notes []string, err error) {
 	p, err := Parse(text)
@@ -81,15 +81,14 @@ func (c condition) check(actions []string) error {
 		fitting = []string{"s3:ListBucket", "s3:ListBucketVersions"}
 	case "s3:versionid":
 		fitting = []string{"s3:*ObjectVersion*"}
+	case "s3:x-amz-storage-class",
+		"s3:x-amz-server-side-encryption", "s3:x-amz-copy-source", "s3:x-amz-metadata-directive":
+		fitting = []string{"s3:PutObject"}
 	case "s3:x-amz-acl":
 		fitting = []string{"s3:PutObject", "s3:Put*Acl"}
 	case "aws:sourceip":
 		if _, err := conditionOperators["IpAddress"](c.values); err != nil {
 			return invalidErrorf("aws:SourceIp takes only addresses and networks")
-		}
-	default:
-		if c.key == "aws:principalaccount" || headerKeyPattern.MatchString(c.key) {
-			return invalidErrorf("the gateway does not accept the condition key %s", c.key)
 		}
 	}
 	for _, action := range actions {

@@ -23,7 +23,7 @@ func TestCheckRejectsWhatTheGatewayRejects(t *testing.T) {
 		"condition key s3:prefix":    get(conditionJSON("StringLike", "s3:prefix", "a")),
 		"condition key s3:versionid": get(conditionJSON("StringLike", "s3:VersionId", "a")),
 		"only addresses":             get(conditionJSON("Null", "aws:SourceIp", "true")),
-		"does not accept":            get(conditionJSON("Null", "s3:x-amz-storage-class", "true")),
+		"is unknown":                 get(conditionJSON("Null", "s3:x-amz-storageclass", "true")),
 	} {
 		if _, err := Check([]byte(text), ""); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want %q", text, err, want)
@@ -65,6 +65,21 @@ func TestMakeGrantsOnlyItsKindBelowItsPrefix(t *testing.T) {
 	for _, prefix := range []string{"a*", "/a", "${a}"} {
 		if _, err := FromTemplate("share", "photos", prefix, "laptop"); err == nil {
 			t.Errorf("the prefix %q was accepted", prefix)
+		}
+	}
+}
+
+func TestAPolicyIsPublicUnlessItNamesCallers(t *testing.T) {
+	for condition, want := range map[string]bool{
+		"": true,
+		conditionJSON("StringEquals", "aws:PrincipalAccount", "acme"):    false,
+		conditionJSON("StringNotEquals", "aws:PrincipalAccount", "acme"): true,
+		conditionJSON("IpAddress", "aws:SourceIp", "10.0.0.0/8"):         false,
+		conditionJSON("IpAddress", "aws:SourceIp", "0.0.0.0/0"):          true,
+		conditionJSON("StringEquals", "s3:ExistingObjectTag/Team", "a"):  true,
+	} {
+		if got := parse(t, statementText("Allow", "*", "s3:GetObject", "b/*", condition)).IsPublic(); got != want {
+			t.Errorf("%s: public is %v", condition, got)
 		}
 	}
 }

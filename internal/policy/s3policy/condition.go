@@ -11,17 +11,26 @@ import (
 // The condition keys that the gateway supplies, in lower case.
 var (
 	conditionKeys = []string{
-		"aws:currenttime", "aws:epochtime", "aws:principalaccount", "aws:referer",
+		"aws:currenttime", "aws:epochtime", "aws:principalaccount", "aws:referer", "aws:resourceaccount",
 		"aws:securetransport", "aws:sourceip", "aws:useragent", "aws:userid", "aws:username",
+		"s3:authtype", "s3:resourceaccount", "s3:signatureage", "s3:signatureversion", "s3:tlsversion",
 		"s3:delimiter", "s3:max-keys", "s3:prefix", "s3:versionid",
+		"s3:if-match", "s3:if-none-match", "s3:objectcreationoperation", "s3:requestobjecttagkeys",
+		"s3:object-lock-legal-hold", "s3:object-lock-mode", "s3:object-lock-remaining-retention-days",
+		"s3:object-lock-retain-until-date",
+		"s3:x-amz-acl", "s3:x-amz-content-sha256", "s3:x-amz-copy-source", "s3:x-amz-metadata-directive",
+		"s3:x-amz-grant-full-control", "s3:x-amz-grant-read", "s3:x-amz-grant-read-acp", "s3:x-amz-grant-write",
+		"s3:x-amz-grant-write-acp", "s3:x-amz-server-side-encryption", "s3:x-amz-server-side-encryption-aws-kms-key-id",
+		"s3:x-amz-server-side-encryption-customer-algorithm", "s3:x-amz-storage-class",
+		"s3:x-amz-website-redirect-location",
 	}
-	headerKeyPattern = regexp.MustCompile(`^s3:x-amz-[a-z0-9._-]+$`)
+	tagKeyPattern = regexp.MustCompile(`^s3:(existing|request)objecttag/.+$`)
 )
 
 // CheckConditionKey returns an error unless a condition may name this key. Case does not matter.
 func CheckConditionKey(key string) error {
 	lower := strings.ToLower(key)
-	if !slices.Contains(conditionKeys, lower) && !headerKeyPattern.MatchString(lower) {
+	if !slices.Contains(conditionKeys, lower) && !tagKeyPattern.MatchString(lower) {
 		return invalidErrorf("the condition key %q is unknown; docs/object-policies.md lists the known ones", key)
 	}
 	return nil
@@ -129,4 +138,19 @@ func (c condition) isMet(values []string, effect Effect) bool {
 		}
 	}
 	return passed == len(values) || passed > 0 && !c.hasForAllValues
+}
+
+// namesCallers reports whether only certain callers or networks can meet the condition.
+func (c condition) namesCallers() bool {
+	switch {
+	case c.isNegated || c.hasIfExistsSuffix || c.hasForAllValues:
+		return false
+	case c.operator == "IpAddress":
+		return c.key == "aws:sourceip" && !slices.ContainsFunc(c.values, func(value string) bool {
+			network, _ := parseNetwork(value) // Parse has checked it
+			return network.Bits() < 8
+		})
+	}
+	return c.operator == "StringEquals" &&
+		slices.Contains([]string{"aws:principalaccount", "aws:userid", "aws:username"}, c.key)
 }

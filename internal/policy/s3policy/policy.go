@@ -96,6 +96,15 @@ func (p *Policy) HasAllowFor(r Request) bool {
 	})
 }
 
+// IsPublic reports whether the policy allows something to the principal "*", without a condition that names callers or
+// networks. A nil Policy is not public.
+func (p *Policy) IsPublic() bool {
+	return p != nil && slices.ContainsFunc(p.statements, func(s statement) bool {
+		return s.effect == Allow && slices.Contains(s.principals, principal{everyCaller, "*"}) &&
+			!slices.ContainsFunc(s.conditions, condition.namesCallers)
+	})
+}
+
 // appliesTo reports whether the statement applies to the request.
 func (s *statement) appliesTo(r Request, resource string) bool {
 	if !s.hasCaller(r) || !s.hasAction(r.Action) || !s.hasResource(resource) {

@@ -91,7 +91,7 @@ func TestConditions(t *testing.T) {
 		{"NotIpAddress", `"10.0.0.0/8"`, "::1 -", "10.1.1.1", "10.1.1.1:80"},
 		{"ArnLike", `"arn:*:s3:::b*"`, "arn:aws:s3:::b:c", "arn:a:b:s3:::b", "b"},
 	} {
-		condition := fmt.Sprintf(`,"Condition":{%q:{"S3:X-Amz-A":%s}}`, c.operator, c.wanted)
+		condition := fmt.Sprintf(`,"Condition":{%q:{"S3:X-Amz-Acl":%s}}`, c.operator, c.wanted)
 		for _, effect := range []Effect{Allow, Deny} {
 			p := parse(t, statementText(effect.String(), "*", "s3:*", "b", condition))
 			wants := map[string]bool{c.met: true, c.unmet: false, c.malformed: effect == Deny}
@@ -99,7 +99,7 @@ func TestConditions(t *testing.T) {
 				for values := range strings.FieldsSeq(requests) {
 					r := Request{Action: "s3:ListBucket", Bucket: "b"}
 					if values != "-" {
-						keys := map[string][]string{"s3:x-amz-a": strings.Split(values, ",")}
+						keys := map[string][]string{"s3:x-amz-acl": strings.Split(values, ",")}
 						r.ConditionValues = func(key string) []string { return keys[key] }
 					}
 					if got := p.Decide(r).Effect == effect; got != want {
