@@ -105,10 +105,10 @@ func TestProgramReportsInvalidSettings(t *testing.T) {
 		args []string
 		want string
 	}{
-		"no Keeper's SVID": {[]string{"--endpoint-socket", socket("/workload/web")}, "must be /spike/keeper/<name>"},
+		"no Keeper's SVID": {[]string{"--endpoint-socket", socket("/workload/web")}, "ID path /spike/keeper/<name>"},
 		"another Keeper": {
 			[]string{"--endpoint-socket", good, "--id", "keeper-2"},
-			"must be /spike/keeper/keeper-2",
+			"ID path /spike/keeper/keeper-2",
 		},
 		"no agent": {
 			[]string{"--endpoint-socket", "unix:///no/such.sock", "--svid-timeout", "100ms"},
