@@ -79,6 +79,8 @@ func (h *handlers) applicationRoutes() []api.Route {
 		postRoute(types.RouteQuotaList, writeRoute, jsonHandler(h.listQuotas)),
 		postRoute(types.RouteCipherEncrypt, cipherRoute, h.encryptStream),
 		postRoute(types.RouteCipherDecrypt, cipherRoute, h.decryptStream),
+		postRoute(types.RouteKeyWrap, readRoute, keyWrapHandler(h.Store.WrapKey)),
+		postRoute(types.RouteKeyUnwrap, readRoute, keyWrapHandler(h.Store.UnwrapKey)),
 	}
 }
 

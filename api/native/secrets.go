@@ -211,3 +211,13 @@ func (h *handlers) watchSecrets(x *api.Exchange) error {
 	}
 	return respond(x, response, err)
 }
+
+// keyWrapHandler returns the handler of wrap or unwrap.
+func keyWrapHandler(convert func(context.Context, store.Request, string, []byte) ([]byte, error)) api.Handler {
+	return jsonHandler(func(
+		ctx context.Context, r store.Request, q types.KeyWrapRequest,
+	) (types.KeyWrapResponse, error) {
+		key, err := convert(ctx, r, q.Path, q.Key)
+		return types.KeyWrapResponse{Key: key}, err
+	})
+}

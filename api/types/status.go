@@ -19,6 +19,7 @@ type Health struct {
 	LeaderKnown bool   `json:"leaderKnown"`       // a leader exists, this peer or another
 	Removed     bool   `json:"removed,omitempty"` // this peer is no longer a member
 	Draining    bool   `json:"draining,omitempty"`
+	Rehearsal   bool   `json:"rehearsal,omitempty"` // the cluster only rehearses a restore
 	Version     string `json:"version"`
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/daemon/version"
 	"github.com/spike-ha/spike-ha/internal/keymanager"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/seal/keeper"
@@ -41,6 +42,7 @@ func (n *Node) Health() types.Health {
 		Peer:        n.cfg.ID,
 		Removed:     removed,
 		Draining:    draining,
+		Rehearsal:   rehearsal.IsIncarnation(status.Incarnation),
 		Formed:      status.Formed,
 		Synced:      n.replica.HasSynced(),
 		Initialized: view.Seal().Committed != nil,

@@ -19,6 +19,8 @@ const (
 	KindCustom Kind = "custom" // custom metadata of a secret
 	KindPolicy Kind = "policy" // body, name and token of a policy
 	KindQuota  Kind = "quota"  // prefix of a quota
+	// KindWrappedKey is a key of an application. The cluster does not store it.
+	KindWrappedKey Kind = "wrapped-key"
 )
 
 // Keys offers the operations of the seal, with errors that have the codes of package secret.
@@ -30,8 +32,11 @@ func recordAAD(kind Kind, token fsm.Token, version uint64) seal.AAD {
 
 // keyPurposeFor returns the purpose of the key that encrypts a kind of record.
 func keyPurposeFor(kind Kind) seal.KeyPurpose {
-	if kind == KindName || kind == KindQuota {
+	switch kind {
+	case KindName, KindQuota:
 		return seal.PurposePath
+	case KindWrappedKey:
+		return seal.PurposeCipher // these keys are never pruned
 	}
 	return seal.PurposeData
 }
@@ -43,6 +48,9 @@ func (k Keys) Encrypt(kind Kind, token fsm.Token, version uint64, plaintext []by
 
 func (k Keys) Decrypt(kind Kind, token fsm.Token, version uint64, sealed []byte) ([]byte, error) {
 	plain, err := k.Seal.Decrypt(keyPurposeFor(kind), recordAAD(kind, token, version), sealed)
+	if kind == KindWrappedKey && errors.Is(err, seal.ErrDecrypt) { // the caller's fault, not the cluster's
+		return nil, errDecryptFailed
+	}
 	return plain, TranslateSealError(err)
 }
 

@@ -2,7 +2,9 @@ package store
 
 import (
 	"context"
+	"crypto/sha256"
 
+	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -35,6 +37,39 @@ func (s *Store) Decrypt(ctx context.Context, r Request, nonce, ciphertext []byte
 		return nil, err
 	}
 	return s.cfg.Keys.DecryptMessage(nonce, ciphertext)
+}
+
+// maxWrappedKeyBytes is the size of the largest key that WrapKey takes.
+const maxWrappedKeyBytes = 4096
+
+// WrapKey encrypts an application's key for one path, without storing it. The caller needs "write" on that path.
+// No operation on secrets affects the result, and only UnwrapKey with the same path decrypts it.
+func (s *Store) WrapKey(ctx context.Context, r Request, path string, key []byte) ([]byte, error) {
+	if err := s.authorizeKeyWrapping(ctx, r, "cipher.wrap", path, secret.Write); err != nil {
+		return nil, err
+	}
+	if len(key) == 0 || len(key) > maxWrappedKeyBytes {
+		return nil, secret.Invalid("key", "must have 1 to 4096 bytes")
+	}
+	return s.cfg.Keys.Encrypt(replica.KindWrappedKey, sha256.Sum256([]byte(path)), 0, key)
+}
+
+// UnwrapKey reverses WrapKey. The caller needs "read" on the path. Error: CodeDecryptFailed.
+func (s *Store) UnwrapKey(ctx context.Context, r Request, path string, wrapped []byte) ([]byte, error) {
+	if err := s.authorizeKeyWrapping(ctx, r, "cipher.unwrap", path, secret.Read); err != nil {
+		return nil, err
+	}
+	return s.cfg.Keys.Decrypt(replica.KindWrappedKey, sha256.Sum256([]byte(path)), 0, wrapped)
+}
+
+func (s *Store) authorizeKeyWrapping(ctx context.Context, r Request, op, path string, need secret.Permission) error {
+	ctx, cancel := s.withTimeout(ctx)
+	defer cancel()
+	if _, err := s.authorizeRead(ctx, r, op, path, pathForAuthorization(path), need, nil); err != nil {
+		return err
+	}
+	_, err := secret.ParsePath(path)
+	return err
 }
 
 // VerifyBootstrap decrypts a ciphertext for the bootstrap job. The job compares the hash of the
