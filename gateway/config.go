@@ -6,6 +6,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/urfave/cli/v2"
 
@@ -30,12 +31,14 @@ type Config struct {
 	ControlListen            string   // address for spikectl
 	MetricsListen            string   // address for metrics and probes; none if empty
 
-	BufferMiB            int64    // MiB of memory for uploads
-	SpoolMiB             int64    // MiB of temporary files in DataDir for slow uploads
-	RepairMiBPerSecond   int64    // MiB of blobs that are repaired in a second
-	DailyVerifySamples   int      // random blobs whose copies are verified in a day
-	RestoreCatalog       bool     // whether an empty catalog is filled from its backup
-	AbandonedRegionLocks []string // region locks, such as CH+DE, whose buckets a restore leaves out
+	BufferMiB            int64         // MiB of memory for uploads
+	SpoolMiB             int64         // MiB of temporary files in DataDir for slow uploads
+	RepairMiBPerSecond   int64         // MiB of blobs that are repaired in a second
+	VerifyPeriod         time.Duration // time within which every copy is hashed
+	RestoreCatalog       bool          // whether an empty catalog is filled from its backup
+	AdoptCatalog         bool          // whether the gateway only makes its catalog the current one, and ends
+	IsRehearsal          bool          // whether it serves reads from a restored scratch catalog, and changes nothing
+	AbandonedRegionLocks []string      // region locks, such as CH+DE, whose buckets a restore leaves out
 	LogLevel             string
 }
 
@@ -45,7 +48,7 @@ var settingsTable = settings.Table[Config]{
 		return Config{
 			TrustDomains: []string{"spike.ist"}, SecretPrefix: "objects", LogLevel: "info",
 			Listen: ":8443", ControlListen: ":8444",
-			BufferMiB: 192, SpoolMiB: 4096, RepairMiBPerSecond: 32, DailyVerifySamples: 100,
+			BufferMiB: 192, SpoolMiB: 4096, RepairMiBPerSecond: 32, VerifyPeriod: 30 * 24 * time.Hour,
 		}
 	},
 	Settings: []settings.Setting[Config]{
@@ -115,24 +118,35 @@ var settingsTable = settings.Table[Config]{
 		},
 		{
 			Flag: "repair-budget", EnvVars: []string{"SPIKE_GATEWAY_REPAIR_BUDGET"},
-			Usage: "`MIB` of blobs to repair or move in a second",
+			Usage: "`MIB` of blobs to repair or move in a second; as many again may be hashed",
 			Field: func(c *Config) any { return &c.RepairMiBPerSecond },
 		},
 		{
-			Flag: "samples", EnvVars: []string{"SPIKE_GATEWAY_SAMPLES"},
-			Usage: "`NUMBER` of random blobs whose copies are verified in a day",
-			Field: func(c *Config) any { return &c.DailyVerifySamples },
+			Flag: "verify-period", EnvVars: []string{"SPIKE_GATEWAY_VERIFY_PERIOD"},
+			Usage: "`DURATION` within which every copy of every blob is read and hashed",
+			Field: func(c *Config) any { return &c.VerifyPeriod },
 		},
 		{
 			Flag: "restore",
-			Usage: "if the catalog is empty, rebuild it from its backup in the stores, and stop the gateways that " +
-				"use the previous catalog",
+			Usage: "if the catalog is empty, rebuild it from its backup in the stores; " +
+				"refused while another gateway runs",
 			Field: func(c *Config) any { return &c.RestoreCatalog },
+		},
+		{
+			Flag: "rehearsal",
+			Usage: "restore the backup into a scratch catalog and serve reads from it, without any effect on " +
+				"production",
+			Field: func(c *Config) any { return &c.IsRehearsal },
+		},
+		{
+			Flag:  "adopt",
+			Usage: "make this intact catalog the current one, and exit; refused while another gateway runs",
+			Field: func(c *Config) any { return &c.AdoptCatalog },
 		},
 		{
 			Flag: "abandon",
 			Usage: "with --restore: lose all buckets with this region `LOCK`, such as CH+DE, because their stores " +
-				"are lost",
+				"are lost; none means the buckets without a lock",
 			Example: "CH+DE",
 			Field:   func(c *Config) any { return &c.AbandonedRegionLocks },
 		},
@@ -177,6 +191,10 @@ func (c Config) validate() error {
 		return settingsTable.Invalidf(&c, "spool", "must be at least 32")
 	case c.RepairMiBPerSecond < 1:
 		return settingsTable.Invalidf(&c, "repair-budget", "must be at least 1")
+	case c.VerifyPeriod < time.Minute:
+		return settingsTable.Invalidf(&c, "verify-period", "must be at least 1m")
+	case c.AdoptCatalog && (c.RestoreCatalog || c.IsRehearsal):
+		return errors.New("--adopt keeps a catalog, and --restore and --rehearsal build a new one; use one of them")
 	}
 	_, err := c.parseAbandonedLocks()
 	return err
@@ -184,6 +202,10 @@ func (c Config) validate() error {
 
 func (c Config) parseAbandonedLocks() (locks []placement.RegionLock, err error) {
 	for _, countries := range c.AbandonedRegionLocks {
+		if countries == "none" {
+			locks = append(locks, "")
+			continue
+		}
 		lock, err := placement.ParseRegionLock(strings.ReplaceAll(countries, "+", ","))
 		if err != nil || lock == "" {
 			return nil, settingsTable.Invalidf(&c, "abandon", "must be the countries of one region lock")

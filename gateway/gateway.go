@@ -3,7 +3,6 @@ package gateway
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -25,6 +24,7 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/catalogbackup"
 	"github.com/spike-ha/spike-ha/gateway/internal/lifecycle"
 	"github.com/spike-ha/spike-ha/gateway/internal/nexuscache"
+	"github.com/spike-ha/spike-ha/gateway/internal/presence"
 	"github.com/spike-ha/spike-ha/gateway/internal/repair"
 	"github.com/spike-ha/spike-ha/gateway/internal/s3api"
 	"github.com/spike-ha/spike-ha/gateway/internal/spool"
@@ -49,6 +49,9 @@ type gateway struct {
 	blobs          *blob.Store
 	catalogBackup  *catalogbackup.Manager
 	backendManager *backendmanager.Manager
+	presence       *presence.Tracker
+	repairs        *repair.Worker
+	restoreLosses  []string // what a restore at this start could not bring back
 }
 
 // Run runs a gateway until ctx ends. It logs to stderr. The line "gateway ready" means that it serves.
@@ -77,6 +80,9 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	defer nexus.Close()
+	if err := g.detectRehearsal(ctx, nexus); err != nil {
+		return err
+	}
 	if g.secretCache, err = nexuscache.Open(ctx, nexus, c.SecretPrefix, g.log); err != nil {
 		return err
 	}
@@ -102,65 +108,61 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 	g.spool = spool.NewPool(spool.Config{MemoryBytes: c.BufferMiB << 20, DiskBytes: c.SpoolMiB << 20, Dir: c.DataDir})
 	g.blobs = blob.New(g.catalog.CopyTagOrigin(), g.spool, g.log)
 	defer g.blobs.Close()
-	g.catalogBackup = &catalogbackup.Manager{
-		Catalog:   g.catalog,
-		Blobs:     g.blobs,
-		Manifests: g.secretCache,
-		TempDir:   c.DataDir,
-		Log:       g.log,
-	}
-	g.backendManager = &backendmanager.Manager{
-		Secrets: g.secretCache,
-		Catalog: g.catalog,
-		Blobs:   g.blobs,
-		Backup:  g.catalogBackup,
-		Log:     g.log,
+	g.connectParts()
+	if g.AdoptCatalog {
+		return g.adoptCatalog(ctx)
 	}
 	return g.serve(ctx)
 }
 
-func (g *gateway) openCatalog(ctx context.Context) (*catalog.Catalog, error) {
-	switch url, err := g.secretCache.DatabaseURL(ctx); {
-	case err != nil:
-		return nil, err
-	case url != "":
-		return catalog.OpenPostgres(ctx, url)
+// connectParts makes the parts that work on the catalog and the blobs.
+func (g *gateway) connectParts() {
+	g.presence = &presence.Tracker{Registry: g.secretCache, Catalog: g.catalog, Log: g.log}
+	g.catalogBackup = &catalogbackup.Manager{
+		Catalog:                 g.catalog,
+		Blobs:                   g.blobs,
+		Manifests:               g.secretCache,
+		RequireNoRunningGateway: g.requireNoRunningGateway,
+		ScratchDir:              g.DataDir,
+		Log:                     g.log,
 	}
-	return catalog.OpenSQLite(ctx, filepath.Join(g.DataDir, "catalogue.db"))
-}
-
-// prepareCatalog makes sure that the catalog is the current one, and brings the stores into use.
-func (g *gateway) prepareCatalog(ctx context.Context) error {
-	if err := g.backendManager.Refresh(ctx); err != nil {
-		return err
+	g.repairs = &repair.Worker{
+		Catalog:      g.catalog,
+		Blobs:        g.blobs,
+		Backup:       g.catalogBackup,
+		RepairBudget: repair.NewBudget(g.RepairMiBPerSecond << 20),
+		VerifyBudget: repair.NewBudget(g.RepairMiBPerSecond << 20),
+		VerifyPeriod: g.VerifyPeriod,
+		Log:          g.log,
 	}
-	err := g.catalogBackup.Open(ctx)
-	if errors.Is(err, catalogbackup.ErrCatalogEmpty) && g.RestoreCatalog {
-		g.log.Info("restoring the catalog from its backup in the S3 backend stores")
-		abandoned, _ := g.parseAbandonedLocks() // Run has validated them
-		err = errors.Join(g.catalogBackup.Restore(ctx, abandoned), g.backendManager.Refresh(ctx))
+	if g.IsRehearsal {
+		g.repairs.Backup = untouchedBackup{g.catalogBackup}
 	}
-	if err == nil {
-		g.backendManager.ProbeNewBackends(ctx)
+	g.backendManager = &backendmanager.Manager{
+		Secrets:    g.secretCache,
+		Catalog:    g.catalog,
+		Blobs:      g.blobs,
+		Backup:     g.catalogBackup,
+		Log:        g.log,
+		IsReadOnly: g.IsRehearsal,
 	}
-	return err
 }
 
 // serve opens the ports before it prepares, so that a wrong setting cannot follow a restore.
 func (g *gateway) serve(ctx context.Context) error {
 	s3, err := s3api.Listen(s3api.Config{
-		Listen:             g.Listen,
-		CertificateFile:    g.CertificateFile,
-		KeyFile:            g.KeyFile,
-		Region:             g.Region,
-		Domains:            g.Domains,
-		Spool:              g.spool,
-		Secrets:            g.secretCache,
-		Catalog:            g.catalog,
-		Blobs:              g.blobs,
-		FlushCatalogBackup: g.catalogBackup.Save,
-		Auditor:            g.auditor,
-		Log:                g.log,
+		Listen:          g.Listen,
+		CertificateFile: g.CertificateFile,
+		KeyFile:         g.KeyFile,
+		Region:          g.Region,
+		Domains:         g.Domains,
+		Spool:           g.spool,
+		Secrets:         g.secretCache,
+		Catalog:         g.catalog,
+		Blobs:           g.blobs,
+		IsReadOnly:      g.IsRehearsal,
+		Auditor:         g.auditor,
+		Log:             g.log,
 	})
 	if err != nil {
 		return err
@@ -184,47 +186,38 @@ func (g *gateway) serve(ctx context.Context) error {
 		TrustDomains:     g.TrustDomains,
 		Backends:         g.backendManager,
 		Status:           g.status,
+		Verify:           g.repairs.Verify,
+		Catalog:          g.catalog,
+		IsReadOnly:       g.IsRehearsal,
+		LookupIdentity:   g.secretCache.LookupIdentity,
 		IssueCredentials: g.secretCache.IssueCredentials,
 		Auditor:          g.auditor,
 		Log:              g.log,
 	}
-	work := &repair.Worker{
-		Catalog:            g.catalog,
-		Blobs:              g.blobs,
-		Backup:             g.catalogBackup,
-		BytesPerSecond:     g.RepairMiBPerSecond << 20,
-		DailyVerifySamples: g.DailyVerifySamples,
-		Log:                g.log,
-	}
-	expiry := &lifecycle.Worker{Catalog: g.catalog, Auditor: g.auditor, StoreTimes: g.storeTimes, Log: g.log}
-
 	parts, running := errgroup.WithContext(ctx)
-	for _, run := range []func(context.Context){
-		g.secretCache.Run, g.backendManager.Run, work.Run, expiry.Run, watch.runStatusRefresh,
-	} {
+	loops := []func(context.Context){g.secretCache.Run, watch.runStatusRefresh}
+	if !g.IsRehearsal {
+		expiry := &lifecycle.Worker{Catalog: g.catalog, Auditor: g.auditor, StoreTimes: g.storeTimes, Log: g.log}
+		loops = append(loops, g.backendManager.Run, g.repairs.Run, expiry.Run, g.presence.Run)
+		parts.Go(func() error {
+			err := g.catalogBackup.Run(running)
+			if err != nil { // a change of this catalog would be lost, so none may be acknowledged any more
+				s3.Close()
+			}
+			return err
+		})
+	}
+	for _, run := range loops {
 		parts.Go(func() error { run(running); return nil })
 	}
-	parts.Go(func() error {
-		err := g.catalogBackup.Run(running)
-		if err != nil { // a change of this catalog would be lost, so none may be acknowledged any more
-			s3.Close()
-		}
-		return err
-	})
 	parts.Go(func() error { return operators.Serve(running, port) })
 	parts.Go(func() error { return s3.Serve(running) })
 	g.log.Info("gateway ready", "address", s3.Address(), "control", port.Addr().String(), "metrics", watch.address(),
 		"spiffe_id", g.identity.ID().String())
-	if err := parts.Wait(); err != nil {
-		return err
+	if err = parts.Wait(); !g.IsRehearsal {
+		g.finish(context.WithoutCancel(ctx), err == nil)
 	}
-	// All requests have ended, so the backup gets their last changes.
-	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), finalBackupTimeout)
-	defer cancel()
-	if err := g.catalogBackup.Save(last); err != nil {
-		g.log.Error("the final catalog backup failed; do not delete the catalog", "error", err)
-	}
-	return nil
+	return err
 }
 
 // storeTimes returns the times of the active stores.
@@ -238,8 +231,37 @@ func (g *gateway) storeTimes(ctx context.Context) []time.Time {
 	return backend.ReadClocks(ctx, active)
 }
 
-func (g *gateway) status(ctx context.Context) (objects.Status, error) {
-	s, err := g.backendManager.Status(ctx)
-	s.Alarms = slices.Concat(s.Alarms, g.catalogBackup.Alarms(), g.secretCache.Alarms())
+// finish runs after all requests have ended. It gives their last changes to the backup, if the catalog is current.
+func (g *gateway) finish(ctx context.Context, isCatalogCurrent bool) {
+	ctx, cancel := context.WithTimeout(ctx, finalBackupTimeout)
+	defer cancel()
+	defer g.presence.Unregister(ctx)
+	if !isCatalogCurrent {
+		return
+	}
+	if err := g.catalogBackup.Save(ctx); err != nil {
+		g.log.Error("the final catalog backup failed; do not delete the catalog", "error", err)
+	}
+}
+
+func (g *gateway) status(ctx context.Context) (s objects.Status, err error) {
+	if s, err = g.backendManager.Status(ctx); err != nil {
+		return s, err
+	}
+	for _, loss := range g.restoreLosses {
+		s.Alarms = append(s.Alarms, "the restore at this gateway's start was incomplete: "+loss)
+	}
+	s.Alarms = slices.Concat(s.Alarms, g.catalog.Alarms(), g.secretCache.Alarms())
+	if s.IsRehearsal = g.IsRehearsal; s.IsRehearsal {
+		return s, nil
+	}
+	backup, err := g.catalogBackup.Status(ctx)
+	if err != nil {
+		return s, err
+	}
+	var overdue []string
+	s.Compared, s.Hashed, overdue, err = g.repairs.PassStatus(ctx, time.Now())
+	s.IsBackupCurrent, s.BackupDrilled, s.Alarms = backup.IsCurrent, backup.Drilled, slices.Concat(s.Alarms,
+		backup.Alarms, overdue)
 	return s, err
 }

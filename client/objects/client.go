@@ -75,6 +75,18 @@ func (c *Client) Remove(ctx context.Context, r RemoveRequest) (Status, error) {
 	return call[Status](ctx, c, RouteRemove, r)
 }
 
+// Verify does one step of a verification. A step can be repeated.
+func (c *Client) Verify(ctx context.Context, r VerifyRequest) (VerifyStep, error) {
+	return call[VerifyStep](ctx, c, RouteVerify, r)
+}
+
+// checkCommandByChangeRoute has the routes that must not be repeated blindly, each with the command that shows its
+// effect.
+var checkCommandByChangeRoute = map[string]string{
+	RouteAdd: "spikectl object store status", RouteDrain: "spikectl object store status",
+	RouteRemove: "spikectl object store status", RouteBucketCreate: "spikectl object bucket list",
+}
+
 func call[A any](ctx context.Context, c *Client, route string, request any) (none A, err error) {
 	body, err := json.Marshal(request)
 	if err != nil {
@@ -115,9 +127,9 @@ func (c *Client) post(ctx context.Context, address, route string, body []byte, a
 	})
 	lost := func(cause error) *secret.Error {
 		e := secret.Errorf(secret.CodeUnavailable, "the gateway %s does not respond", address)
-		if isConnected.Load() && route != RouteCredentials && route != RouteStatus {
+		if command, isChange := checkCommandByChangeRoute[route]; isChange && isConnected.Load() {
 			e.Code = secret.CodeOutcomeUnknown
-			e.Message += "; the change may have been made: see 'spikectl object store status'"
+			e.Message += "; the change may have been made: see '" + command + "'"
 		}
 		e.Cause = cause
 		return e

@@ -6,13 +6,19 @@ package objects
 
 import "time"
 
-// The routes. Each takes a POST with a JSON body. All but RouteCredentials are for operators.
+// The routes. Each takes a POST with a JSON body. Those about stores are for operators.
 const (
 	RouteCredentials = "/v1/object/credentials"   // {} → Credentials
 	RouteStatus      = "/v1/object/status"        // {} → Status
 	RouteAdd         = "/v1/object/stores/add"    // AddRequest → Status
 	RouteDrain       = "/v1/object/stores/drain"  // DrainRequest → Status
 	RouteRemove      = "/v1/object/stores/remove" // RemoveRequest → Status
+	RouteVerify      = "/v1/object/stores/verify" // VerifyRequest → VerifyStep
+
+	RouteBucketCreate = "/v1/object/buckets/create" // CreateBucketRequest → Bucket
+	RouteBucketShow   = "/v1/object/buckets/show"   // BucketName → Bucket
+	RouteBucketList   = "/v1/object/buckets/list"   // ListBucketsRequest → BucketPage
+	RouteLocate       = "/v1/object/locate"         // LocateRequest → ObjectLocation
 )
 
 // Error is the body of each response whose status is not 200. Its message ends with the next step.
@@ -64,6 +70,12 @@ type RemoveRequest struct {
 type Status struct {
 	Backends       []Backend `json:"stores"` // sorted by name
 	PendingRepairs int64     `json:"due"`    // blobs that wait for a repair or a move
+	// Times at which the last passes over all blobs ended: one compares them with the stores' lists, one hashes them.
+	Compared        time.Time `json:"compared,omitzero"`
+	Hashed          time.Time `json:"hashed,omitzero"`
+	IsBackupCurrent bool      `json:"backupCurrent"`          // whether the catalog's backup has every change so far
+	BackupDrilled   time.Time `json:"backupDrilled,omitzero"` // time of its last drill, or of its beginning
+	IsRehearsal     bool      `json:"rehearsal,omitempty"`    // whether the gateway only rehearses a restore
 	// Alarms say what needs an operator, and what to do.
 	Alarms []string `json:"alarms,omitempty"`
 }
@@ -80,4 +92,31 @@ type Backend struct {
 	Capabilities []string `json:"capabilities,omitempty"`
 	Blobs        int64    `json:"blobs"` // copies that the store holds
 	Bytes        int64    `json:"bytes"`
+}
+
+// VerifyRequest asks for one step of a verification of all copies. Each step marks damaged blobs for repair.
+type VerifyRequest struct {
+	Deep   bool   `json:"deep,omitempty"`   // also read and hash every copy
+	Cursor string `json:"cursor,omitempty"` // that of the previous step; empty for the first
+}
+
+// VerifyStep is the result of one step. The results of all steps add up.
+type VerifyStep struct {
+	ComparedBlobs int64 `json:"compared"` // blobs that were compared with the stores' lists
+	HashedBlobs   int64 `json:"hashed"`   // blobs whose copies were read
+	// Numbers of copies by store: those that are missing or altered, and those that the catalog does not know.
+	Damaged     map[string]int64 `json:"damaged,omitempty"`
+	Unknown     map[string]int64 `json:"unknown,omitempty"`
+	Unreachable []string         `json:"unreachable,omitempty"` // stores that could not be checked
+	Lost        []LostObject     `json:"lost,omitempty"`
+	Cursor      string           `json:"cursor,omitempty"` // empty after the last step
+}
+
+// LostObject is a version of which some bytes are in no store any more.
+type LostObject struct {
+	Tenant  string `json:"tenant"`
+	Bucket  string `json:"bucket"`
+	Key     string `json:"key"`
+	Version string `json:"version"`
+	Size    int64  `json:"size"`
 }

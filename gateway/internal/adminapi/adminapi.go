@@ -3,7 +3,7 @@
 // It assumes that any client can reach the port. It guarantees:
 //
 //   - The caller is the verified identity of the connection.
-//   - Each decision is on record before the request's body is read.
+//   - Each decision is on record before it takes effect.
 //   - Credentials end no later than the SVID for which they were given.
 package adminapi
 
@@ -23,6 +23,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/gateway/internal/authz"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/connlimit"
 	"github.com/spike-ha/spike-ha/internal/identity"
@@ -48,6 +49,10 @@ type Server struct {
 	TrustDomains     []string // those of workloads and operators
 	Backends         BackendManager
 	Status           func(context.Context) (objects.Status, error)
+	Verify           func(context.Context, objects.VerifyRequest) (objects.VerifyStep, error)
+	Catalog          *catalog.Catalog
+	IsReadOnly       bool // whether every change is refused
+	LookupIdentity   func(spiffeID string) (authz.Caller, error)
 	IssueCredentials func(spiffeID string, end time.Time) (objects.Credentials, error)
 	Auditor          *authz.Auditor
 	Log              *slog.Logger
@@ -65,16 +70,6 @@ func isOperator(c secret.Caller) bool {
 
 // Serve serves until ctx ends.
 func (s *Server) Serve(ctx context.Context, l net.Listener) error {
-	mux := http.NewServeMux()
-	mux.Handle("POST "+objects.RouteCredentials,
-		s.withAuthorization("object.credentials", allowAnyCaller, s.handleCredentials))
-	mux.Handle("POST "+objects.RouteStatus, s.withAuthorization("store.status", isOperator, s.handleStatus))
-	mux.Handle("POST "+objects.RouteAdd,
-		s.withAuthorization("store.add", isOperator, backendChangeHandler(s, s.Backends.Add)))
-	mux.Handle("POST "+objects.RouteDrain,
-		s.withAuthorization("store.drain", isOperator, backendChangeHandler(s, s.Backends.Drain)))
-	mux.Handle("POST "+objects.RouteRemove,
-		s.withAuthorization("store.remove", isOperator, backendChangeHandler(s, s.Backends.Remove)))
 	port := connlimit.New(l, connlimit.Config{
 		TLS:            identity.RequireTLS13(s.Identity.ServerTLSConfig(s.checkTrustDomain)),
 		TrustChanged:   s.Identity.Changed,
@@ -87,7 +82,7 @@ func (s *Server) Serve(ctx context.Context, l net.Listener) error {
 		},
 	})
 	server := &http.Server{
-		Handler:        mux,
+		Handler:        s.routes(),
 		ConnState:      port.ConnState,
 		MaxHeaderBytes: 8 << 10,
 		ReadTimeout:    time.Minute,
@@ -99,6 +94,37 @@ func (s *Server) Serve(ctx context.Context, l net.Listener) error {
 		return err
 	}
 	return nil
+}
+
+func (s *Server) routes() *http.ServeMux {
+	mux := http.NewServeMux()
+	mount := func(route, op string, isAllowed func(secret.Caller) bool, handle handlerFunc) {
+		mux.Handle("POST "+route, s.withAuthorization(op, isAllowed, handle))
+	}
+	mount(objects.RouteCredentials, "object.credentials", allowAnyCaller, s.handleCredentials)
+	mount(objects.RouteStatus, "store.status", isOperator, s.handleStatus)
+	mount(objects.RouteAdd, "store.add", isOperator, s.unlessReadOnly(backendChangeHandler(s, s.Backends.Add)))
+	mount(objects.RouteDrain, "store.drain", isOperator, s.unlessReadOnly(backendChangeHandler(s, s.Backends.Drain)))
+	mount(objects.RouteRemove, "store.remove", isOperator, s.unlessReadOnly(backendChangeHandler(s, s.Backends.Remove)))
+	mount(objects.RouteVerify, "store.verify", isOperator, jsonHandler(
+		func(ctx context.Context, _ secret.Caller, r objects.VerifyRequest) (objects.VerifyStep, error) {
+			return s.Verify(ctx, r)
+		}))
+	// These decide again, once they know the bucket.
+	mount(objects.RouteBucketCreate, "bucket.create", allowAnyCaller, s.unlessReadOnly(jsonHandler(s.createBucket)))
+	mount(objects.RouteBucketShow, "bucket.show", allowAnyCaller, jsonHandler(s.showBucket))
+	mount(objects.RouteBucketList, "bucket.list", allowAnyCaller, jsonHandler(s.listBuckets))
+	mount(objects.RouteLocate, "object.locate", allowAnyCaller, jsonHandler(s.locateObject))
+	return mux
+}
+
+func (s *Server) unlessReadOnly(handle handlerFunc) handlerFunc {
+	return func(r *http.Request, caller secret.Caller) (any, error) {
+		if s.IsReadOnly {
+			return nil, secret.Errorf(secret.CodeDenied, "this gateway rehearses a restore, and accepts no changes")
+		}
+		return handle(r, caller)
+	}
 }
 
 func (s *Server) checkTrustDomain(id spiffeid.ID) error {
@@ -180,10 +206,12 @@ func (s *Server) handleStatus(r *http.Request, _ secret.Caller) (any, error) {
 	return s.Status(r.Context())
 }
 
-// backendChangeHandler returns the action for a change of the stores. It records what the operator asks for.
-func backendChangeHandler[T interface{ String() string }](s *Server, do func(context.Context, T) error) handlerFunc {
+// jsonHandler returns the handler that decodes a request for do.
+func jsonHandler[Request, Response any](
+	do func(context.Context, secret.Caller, Request) (Response, error),
+) handlerFunc {
 	return func(r *http.Request, caller secret.Caller) (any, error) {
-		var request T
+		var request Request
 		body, err := io.ReadAll(r.Body)
 		defer clear(body)
 		if err != nil {
@@ -192,16 +220,24 @@ func backendChangeHandler[T interface{ String() string }](s *Server, do func(con
 		if err := strictjson.Decode(body, &request); err != nil {
 			return nil, err
 		}
-		if err := s.Auditor.Record(audit.Record{
+		return do(r.Context(), caller, request)
+	}
+}
+
+// backendChangeHandler returns the action for a change of the stores. It records what the operator asks for.
+func backendChangeHandler[T interface{ String() string }](s *Server, do func(context.Context, T) error) handlerFunc {
+	return jsonHandler(func(ctx context.Context, caller secret.Caller, request T) (objects.Status, error) {
+		err := s.Auditor.Record(audit.Record{
 			Caller: caller.ID,
 			Op:     "store.change",
 			Detail: request.String(),
-		}, true, true); err != nil {
-			return nil, err
+		}, true, true)
+		if err == nil {
+			err = do(ctx, request)
 		}
-		if err := do(r.Context(), request); err != nil {
-			return nil, err
+		if err != nil {
+			return objects.Status{}, err
 		}
-		return s.handleStatus(r, caller)
-	}
+		return s.Status(ctx)
+	})
 }

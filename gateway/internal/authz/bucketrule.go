@@ -34,7 +34,7 @@ func (g Grant) NewBucketRule(countries, class string, stores []placement.Locatio
 			}
 		}
 	}
-	if _, ok := rule.ChooseBackends(stores); !ok {
+	if !rule.RelaxedFor(stores).IsPossibleAmong(stores) {
 		return rule, fmt.Errorf("%w (%s); choose another class or more countries, or have an operator add a store",
 			ErrUnsatisfiableRule, rule)
 	}

@@ -230,8 +230,14 @@ func (s *Client) Delete(ctx context.Context, name string) error {
 	return s.recordFailure(ctx, err)
 }
 
-// List returns the next names after one. At the end it returns none.
-func (s *Client) List(ctx context.Context, prefix, after string) (names []string, err error) {
+// ListEntry is an object in a store.
+type ListEntry struct {
+	Name string
+	Size int64
+}
+
+// List returns the next objects after a name. At the end it returns none.
+func (s *Client) List(ctx context.Context, prefix, after string) (entries []ListEntry, err error) {
 	limited, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
 	out, err := s.s3.ListObjectsV2(limited, &s3.ListObjectsV2Input{
@@ -244,8 +250,19 @@ func (s *Client) List(ctx context.Context, prefix, after string) (names []string
 	}
 	for _, o := range out.Contents {
 		if name := aws.ToString(o.Key); name > after {
-			names = append(names, name)
+			entries = append(entries, ListEntry{name, aws.ToInt64(o.Size)})
 		}
 	}
-	return names, nil
+	return entries, nil
+}
+
+// HasObjects reports whether the store lists an object below a prefix. A failure does not count against its health,
+// because a new store has no bucket yet.
+func (s *Client) HasObjects(ctx context.Context, prefix string) bool {
+	out, err := s.s3.ListObjectsV2(ctx, &s3.ListObjectsV2Input{
+		Bucket:  &s.config.Bucket,
+		Prefix:  &prefix,
+		MaxKeys: new(int32(1)),
+	})
+	return err == nil && len(out.Contents) > 0
 }

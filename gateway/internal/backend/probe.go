@@ -49,7 +49,7 @@ func (s *Client) Probe(ctx context.Context) (capabilities []string, err error) {
 	}
 	err = s.roundTripTestObject(ctx, func(name string, data []byte) {
 		capabilities = []string{"ranges"}
-		if names, _ := s.List(ctx, name, ""); slices.Contains(names, name) {
+		if listed, _ := s.List(ctx, name, ""); slices.Contains(listed, ListEntry{name, int64(len(data))}) {
 			capabilities = append(capabilities, "lists")
 		}
 		again := &s3.PutObjectInput{Key: &name, IfNoneMatch: new("*")}

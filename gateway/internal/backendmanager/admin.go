@@ -18,9 +18,15 @@ import (
 func (f *Manager) probeBackend(ctx context.Context, store *backend.Client) ([]string, error) {
 	config := store.Config()
 	for name, other := range f.Secrets.Backends() {
-		if name != config.Name && other.Endpoint == config.Endpoint && other.Bucket == config.Bucket {
+		if name != config.Name && isSameServer(other.Endpoint, config.Endpoint) && other.Bucket == config.Bucket {
 			return nil, secret.Errorf(secret.CodeConflict,
 				"store %s has the same endpoint and bucket, so both would fail together; use another bucket", name)
+		}
+		if name != config.Name && isSameServer(other.Endpoint, config.Endpoint) &&
+			!other.HasSameProvider(config.Location) {
+			return nil, secret.Errorf(secret.CodeConflict,
+				"store %s has the same endpoint, so both would fail together; declare its provider %s",
+				name, other.Provider)
 		}
 	}
 	capabilities, err := store.Probe(ctx)
@@ -29,6 +35,12 @@ func (f *Manager) probeBackend(ctx context.Context, store *backend.Client) ([]st
 			store.Name, store.Health(), err)
 	}
 	return capabilities, nil
+}
+
+// isSameServer reports whether two endpoints differ only in their spelling.
+func isSameServer(a, b string) bool {
+	normalize := func(endpoint string) string { return strings.TrimSuffix(strings.TrimRight(endpoint, "/"), ":443") }
+	return strings.EqualFold(normalize(a), normalize(b))
 }
 
 // Add probes a store, and makes it active. It can be repeated.
@@ -101,7 +113,9 @@ func (f *Manager) Drain(ctx context.Context, r objects.DrainRequest) error {
 func checkCanSpareBackend(u catalog.Usage, name string) error {
 	var unmet []string
 	for _, rule := range u.Rules {
-		if rule.AllowsLocation(u.Backends[name].Location) && !u.Backends.CanSatisfy(rule) {
+		// The rule as it applied with this store: its other stores may all be at one provider.
+		active, place := u.Backends.ActiveLocations(), u.Backends[name].Location
+		if rule.AllowsLocation(place) && !rule.RelaxedFor(append(active, place)).IsPossibleAmong(active) {
 			unmet = append(unmet, rule.String())
 		}
 	}

@@ -46,6 +46,8 @@ type Manager struct {
 	Blobs   *blob.Store
 	Backup  interface{ UsesBackend(store string) bool }
 	Log     *slog.Logger
+	// IsReadOnly keeps every store from taking copies. The caller must then use only Refresh and Status.
+	IsReadOnly bool
 
 	refreshMu sync.Mutex // held by Refresh, so that older states never replace newer ones
 
@@ -88,7 +90,7 @@ func (f *Manager) publishBackends() {
 		if m == nil || m.client.Config() != config {
 			m = &trackedBackend{client: backend.NewClient(config)}
 		}
-		active := f.backendRecords[name].State == catalog.BackendActive &&
+		active := !f.IsReadOnly && f.backendRecords[name].State == catalog.BackendActive &&
 			f.backendRecords.CheckLocationUnchanged(config.Location, config.Bucket) == nil
 		members[name], usable[name] = m, blob.Backend{Client: m.client, AcceptsCopies: active}
 	}

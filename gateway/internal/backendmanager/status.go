@@ -9,6 +9,7 @@ import (
 	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/gateway/internal/backend"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
 // adviceByHealth is the next step for each kind of trouble.
@@ -27,10 +28,11 @@ func (f *Manager) Status(ctx context.Context) (s objects.Status, err error) {
 	if err != nil {
 		return s, err
 	}
-	var failing int64
-	if s.PendingRepairs, failing, err = f.Catalog.RepairBacklog(ctx, u); err != nil {
+	failing, err := f.Catalog.CountFailingRepairs(ctx)
+	if err != nil {
 		return s, err
 	}
+	s.PendingRepairs, s.Alarms = describeBlobs(u)
 	if err := f.Refresh(ctx); err != nil { // so that this gateway uses each store that it calls active
 		return s, err
 	}
@@ -42,6 +44,9 @@ func (f *Manager) Status(ctx context.Context) (s objects.Status, err error) {
 		if !u.Backends.CanSatisfy(rule) {
 			s.Alarms = append(s.Alarms,
 				fmt.Sprintf("there are too few stores for %s; add one: spikectl object store add", rule))
+		} else if !rule.IsPossibleAmong(u.Backends.ActiveLocations()) {
+			s.Alarms = append(s.Alarms, fmt.Sprintf("one provider holds every copy for %s; "+
+				"add a store of another provider: spikectl object store add", rule))
 		}
 	}
 	f.mu.Lock()
@@ -57,6 +62,37 @@ func (f *Manager) Status(ctx context.Context) (s objects.Status, err error) {
 		}
 	}
 	return s, nil
+}
+
+// describeBlobs returns the number of blobs that need a repair, and alarms for those that are at risk.
+func describeBlobs(u catalog.Usage) (pending int64, alarms []string) {
+	var lost, damaged, atOneProvider int64
+	for _, p := range u.Placements {
+		if u.NeedsRepair(p) {
+			pending += p.Blobs
+		}
+		switch {
+		case p.State == catalog.BlobLost:
+			lost += p.Blobs
+		case p.State == catalog.BlobDamaged:
+			damaged += p.Blobs
+		case placement.CountProviders(u.Backends.LocationsOf(p.Backends)) < 2:
+			atOneProvider += p.Blobs
+		}
+	}
+	if lost > 0 {
+		alarms = append(alarms, fmt.Sprintf("%d blobs have no good copy in any store; "+
+			"to list the lost objects, run: spikectl object store verify", lost))
+	}
+	if damaged > 0 {
+		alarms = append(alarms,
+			fmt.Sprintf("%d blobs have a missing or altered copy, and wait for their repair", damaged))
+	}
+	if atOneProvider > 0 {
+		alarms = append(alarms, fmt.Sprintf("%d blobs would be lost with one provider; "+
+			"a repair copies them once a store of another provider takes them", atOneProvider))
+	}
+	return pending, alarms
 }
 
 // describeBackend describes one store. The caller holds f.mu.

@@ -35,9 +35,6 @@ func NewKey() (k Key) {
 	return k
 }
 
-// ID returns a positive number that names the key, and reveals nothing about it.
-func (k Key) ID() int64 { return int64(binary.BigEndian.Uint64(k.derive("id")) >> 1) }
-
 func (k Key) derive(purpose string) []byte {
 	return must(hkdf.Expand(sha256.New, k[:], "spike-gateway "+purpose, len(k)))
 }

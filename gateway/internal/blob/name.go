@@ -25,26 +25,30 @@ type CopyName struct {
 	Tag    catalog.CopyTag
 }
 
-// copyNameFormat follows the folder: origin, hour, blob, random part. So old copies are listed first.
-const copyNameFormat = "%08x/%08x/%x-%08x"
+// namePrefix begins the names of all copies of a blob. So a store lists them in the order of the catalog. The first
+// byte also names a directory, for stores that keep their objects in a file system.
+func (f Folder) namePrefix(id catalog.BlobID) string {
+	return fmt.Sprintf("%s/%x/%x", f, id[:1], id[:])
+}
+
+// MarkerAfter returns a name between those of a blob's copies, and those of the next blob.
+func (f Folder) MarkerAfter(id catalog.BlobID) string { return f.namePrefix(id) + "." }
+
+// copyTagFormat ends a name: origin, hour, random part.
+const copyTagFormat = "-%08x-%08x-%08x"
 
 func (n CopyName) String() string {
-	return fmt.Sprintf("%s/"+copyNameFormat, n.Folder, n.Tag.Origin, n.Tag.Hour, n.Blob[:], n.Tag.Random)
+	return n.Folder.namePrefix(n.Blob) + fmt.Sprintf(copyTagFormat, n.Tag.Origin, n.Tag.Hour, n.Tag.Random)
 }
 
 // ParseCopyName is the inverse of String. ok is false for every other text.
 func ParseCopyName(text string) (n CopyName, ok bool) {
 	folder, rest, _ := strings.Cut(text, "/")
-	var id []byte
-	_, err := fmt.Sscanf(rest, copyNameFormat, &n.Tag.Origin, &n.Tag.Hour, &id, &n.Tag.Random)
+	var directory, id []byte
+	_, err := fmt.Sscanf(rest, "%x/%x"+copyTagFormat, &directory, &id, &n.Tag.Origin, &n.Tag.Hour, &n.Tag.Random)
 	n.Folder = Folder(folder)
 	copy(n.Blob[:], id)
 	return n, err == nil && n.String() == text
-}
-
-// CopyNamePrefix begins the names of all copies in a folder that were made for this catalog.
-func (s *Store) CopyNamePrefix(folder Folder) string {
-	return fmt.Sprintf("%s/%08x/", folder, s.catalogOrigin)
 }
 
 func (s *Store) newCopyTag() catalog.CopyTag {

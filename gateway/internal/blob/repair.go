@@ -9,49 +9,111 @@ import (
 
 	"github.com/spike-ha/spike-ha/gateway/internal/backend"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
-// Repair reads the copies of a blob, and makes new ones until those in active stores meet its rule. It
-// needs no key, and deletes no copy that the blob had.
-//
-// An active store that does not answer may come back, so its copy still counts. verified is then false.
-func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Copy, verified bool, err error) {
-	if !s.CanSatisfy(b.Rule.WriteQuorumRule()) {
-		return nil, false, catalog.ErrTooFewBackends
+// CopyCheck says what the stores have of one blob. A copy whose store is not in use any more does not count.
+type CopyCheck struct {
+	Intact      int      // number of good copies
+	Damaged     []string // stores whose copy is missing or altered
+	Unreachable []string // stores that did not answer
+}
+
+// IsLost reports whether no store can still have a good copy.
+func (c CopyCheck) IsLost() bool { return c.Intact == 0 && len(c.Unreachable) == 0 }
+
+func (s *Store) recordCheck(c *CopyCheck, h replica, err error) {
+	switch {
+	case err == nil:
+		c.Intact++
+	case errors.Is(err, backend.ErrCorruptCopy):
+		s.log.Warn("a blob copy is missing or corrupt in an S3 backend store", "store", h.Name, "name", h.objectName)
+		c.Damaged = append(c.Damaged, h.Name)
+	default:
+		c.Unreachable = append(c.Unreachable, h.Name)
 	}
-	data, release, err := s.buffers.forRepair(ctx, b.Size)
-	if err != nil {
-		return nil, false, err
+}
+
+// CheckCopies asks each store for the last byte of its copy. With readAll it reads and hashes the whole copy.
+func (s *Store) CheckCopies(ctx context.Context, folder Folder, b catalog.Blob, readAll bool) (c CopyCheck, err error) {
+	read := func(h replica) error { return h.ReadFullAt(ctx, h.objectName, b.Size-1, make([]byte, 1)) }
+	if readAll {
+		data, release, err := s.buffers.forRepair(ctx, b.Size)
+		if err != nil {
+			return c, err
+		}
+		defer release()
+		read = func(h replica) error { return h.readAndVerify(ctx, b, data) }
 	}
-	defer release()
-	holders := s.replicasOf(ObjectsFolder, b)
-	b.Copies, verified = nil, true
-	loaded := false                              // whether data is the blob
-	for _, h := range slices.Backward(holders) { // the best store last, so that its bytes stay in data
-		if !h.AcceptsCopies {
+	for _, h := range s.replicasOf(folder, b) {
+		if h.Health() >= backend.HealthClockSkewed { // each attempt would wait for a timeout
+			c.Unreachable = append(c.Unreachable, h.Name)
 			continue
 		}
-		err := h.readAndVerify(ctx, b, data)
-		if err != nil && ctx.Err() == nil {
-			s.log.Warn("blob repair found no intact copy in an S3 backend store that should have one",
-				"store", h.Name, "name", h.objectName, "error", err)
-		}
-		if loaded = err == nil; !errors.Is(err, backend.ErrCorruptCopy) {
-			b.Copies, verified = append(b.Copies, h.copy), verified && loaded
-		}
+		s.recordCheck(&c, h, read(h))
 	}
-	if !loaded && !slices.ContainsFunc(holders, func(h replica) bool { return h.readAndVerify(ctx, b, data) == nil }) {
-		return nil, false, ErrNoGoodCopy
+	return c, ctx.Err()
+}
+
+// Repair reads the copies of a blob, and makes new ones until those in active stores meet its rule. It
+// needs no key, and deletes no copy that the blob had. An active store that does not answer may come back, so its
+// copy still counts.
+//
+// It returns the copies that the blob should have on record now, or nil if the record must stay as it is. It can
+// return both copies and an error, if they are too few.
+func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Copy, check CopyCheck, err error) {
+	data, release, err := s.buffers.forRepair(ctx, b.Size)
+	if err != nil {
+		return nil, CopyCheck{Unreachable: b.BackendNames()}, err
 	}
-	copies, err = s.replicate(ctx, ObjectsFolder, b, b.Rule, bytes.NewReader(data))
+	defer release()
+	recorded := b.Copies
+	holders := s.replicasOf(ObjectsFolder, b)
+	if b.Copies, check, err = s.loadIntactCopy(ctx, b, holders, data); err != nil {
+		return nil, check, err
+	}
+	rule, body := b.Rule.RelaxedFor(s.ActiveLocations()), bytes.NewReader(data)
+	copies, err = s.replicate(ctx, ObjectsFolder, b, rule, b.BackendNames(), body)
+	if slices.ContainsFunc(holders, func(h replica) bool { return !h.AcceptsCopies }) {
+		return copies, check, err
+	}
 	// Fewer copies than the class asks for are still better than before, unless a drain loses one by that.
-	isDraining := slices.ContainsFunc(holders, func(h replica) bool { return !h.AcceptsCopies })
-	fewer, least := b.Rule, max(b.Rule.WriteQuorumRule().Class.Copies, len(b.Copies)+1)
-	for fewer.Class.Copies--; errors.Is(err, ErrTooFewCopies) && !isDraining &&
-		fewer.Class.Copies >= least; fewer.Class.Copies-- {
-		copies, err = s.replicate(ctx, ObjectsFolder, b, fewer, bytes.NewReader(data))
+	for n := rule.Class.Copies - 1; errors.Is(err, ErrTooFewCopies) && n > len(b.Copies); n-- {
+		rule.Class = placement.StorageClass{Copies: n, SingleCountry: rule.Class.SingleCountry}
+		copies, err = s.replicate(ctx, ObjectsFolder, b, rule, b.BackendNames(), body)
 	}
-	return copies, verified, err
+	if err != nil && len(b.Copies) == len(recorded) {
+		copies = recorded
+	}
+	return copies, check, err
+}
+
+// loadIntactCopy checks the copies in active stores, and returns those that are not damaged. It fills data with the
+// blob, if need be from a store that is drained. Error: ErrNoGoodCopy.
+func (s *Store) loadIntactCopy(
+	ctx context.Context, b catalog.Blob, holders []replica, data []byte,
+) (remaining []catalog.Copy, check CopyCheck, err error) {
+	isLoaded := false
+	for _, h := range slices.Backward(holders) { // the best store last, so that its bytes stay in data
+		if h.AcceptsCopies {
+			err := h.readAndVerify(ctx, b, data)
+			s.recordCheck(&check, h, err)
+			if isLoaded = err == nil; !errors.Is(err, backend.ErrCorruptCopy) {
+				remaining = append(remaining, h.copy)
+			}
+		}
+	}
+	var second CopyCheck
+	for i := 0; !isLoaded && i < len(holders); i++ {
+		err := holders[i].readAndVerify(ctx, b, data)
+		s.recordCheck(&second, holders[i], err)
+		isLoaded = err == nil
+	}
+	if !isLoaded {
+		return nil, second, ErrNoGoodCopy
+	}
+	check.Intact = max(check.Intact, 1)
+	return remaining, check, nil
 }
 
 // readAndVerify fills data with the replica's copy, and checks it.

@@ -59,10 +59,10 @@ func chooseUploads(rule placement.Rule, transfers []*copyUpload, worst uploadSta
 // replicate sends a blob to active stores until its copies meet a rule, and returns these copies. Copies
 // that the blob has already count, and are never deleted.
 func (s *Store) replicate(
-	ctx context.Context, folder Folder, blob catalog.Blob, rule placement.Rule, data backend.Body,
+	ctx context.Context, folder Folder, blob catalog.Blob, rule placement.Rule, preferred []string, data backend.Body,
 ) ([]catalog.Copy, error) {
 	var transfers []*copyUpload
-	for _, store := range s.writableBackends() {
+	for _, store := range s.writableBackends(blob.PlacementSeed, preferred) {
 		t := &copyUpload{store, catalog.Copy{Backend: store.Name, Tag: s.newCopyTag()}, uploadNotStarted}
 		if i := slices.Index(blob.BackendNames(), store.Name); i >= 0 {
 			t.copy, t.state = blob.Copies[i], uploadUnneeded

@@ -18,7 +18,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -26,6 +25,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/gateway/internal/backend"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 	"github.com/spike-ha/spike-ha/gateway/internal/spool"
 )
 
@@ -73,16 +73,31 @@ func (s *Store) Backends() map[string]Backend { return *s.backends.Load() }
 // Close waits for copies that are still sent or deleted.
 func (s *Store) Close() { s.backgroundWork.Wait() }
 
-// writableBackends returns the active stores, the healthy ones first. Among equals the order is random, so
-// that they fill up evenly.
-func (s *Store) writableBackends() (stores []*backend.Client) {
+// ActiveLocations returns the locations of the stores that take new copies, whether or not they answer.
+func (s *Store) ActiveLocations() (places []placement.Location) {
 	for _, m := range s.Backends() {
 		if m.AcceptsCopies {
-			stores = append(stores, m.Client)
+			places = append(places, m.Client.Location)
 		}
 	}
-	rand.Shuffle(len(stores), func(i, j int) { stores[i], stores[j] = stores[j], stores[i] })
-	slices.SortStableFunc(stores, func(a, b *backend.Client) int { return cmp.Compare(a.Health(), b.Health()) })
+	return places
+}
+
+// writableBackends returns the active stores, in the order of preference for a blob. preferred are the stores that
+// have other blobs of the same object. They come first, as long as they answer.
+func (s *Store) writableBackends(seed uint64, preferred []string) (stores []*backend.Client) {
+	members, places := s.Backends(), s.ActiveLocations()
+	places = slices.DeleteFunc(places, func(p placement.Location) bool { return !members[p.Name].AcceptsCopies })
+	placement.SortByPreference(places, seed, func(p placement.Location) int {
+		health := members[p.Name].Health()
+		if health <= backend.HealthCorrupting && slices.Contains(preferred, p.Name) {
+			return -1
+		}
+		return int(health)
+	})
+	for _, p := range places {
+		stores = append(stores, members[p.Name].Client)
+	}
 	return stores
 }
 

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"testing/iotest"
@@ -130,9 +131,10 @@ func TestSlowBlobs(t *testing.T) {
 		r.Backends["de-1"].SetRules(s3server.Rule{Fault: s3server.Internal})
 		defer r.Backends["de-1"].SetRules()
 		was := c.Blobs[0].Copies
-		if now, verified, err := r.Blobs.Repair(t.Context(), c.Blobs[0]); err != nil || verified || now[0] == was[0] ||
+		if now, found, err := r.Blobs.Repair(t.Context(), c.Blobs[0]); err != nil || len(found.Unreachable) != 1 ||
+			now[0] == was[0] ||
 			!slices.Equal(now[1:], was[1:]) {
-			t.Errorf("%v became %v, %t, %v", was, now, verified, err)
+			t.Errorf("%v became %v, %+v, %v", was, now, found, err)
 		}
 	})
 
@@ -187,21 +189,53 @@ func TestSlowBlobs(t *testing.T) {
 			Tag:     catalog.CopyTag{Origin: 7, Hour: 8, Random: 9},
 		}
 		path := filepath.Join(r.Backends["de-1"].Data,
-			"blobs/objects/00000007/00000008/04050600000000000000000000000000-00000009")
+			"blobs/objects/04/04050600000000000000000000000000-00000007-00000008-00000009")
 		check(t, errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, golden[48:], 0o600)))
 		c := blob.WriteResult{
 			Blobs:    []catalog.Blob{{ID: id, Copies: []catalog.Copy{where}}},
 			Segments: []catalog.Segment{{Blob: id, Size: 65541, WrappedKey: [48]byte(golden)}},
 		}
-		if got, err := read(c, 0, 65541); err != nil || !bytes.Equal(got, bytes.Repeat([]byte("x"), 65541)) ||
-			to.Key.ID() != 2343635879614139731 {
-			t.Errorf("%d bytes, key %d, %v", len(got), to.Key.ID(), err)
+		if got, err := read(c, 0, 65541); err != nil || !bytes.Equal(got, bytes.Repeat([]byte("x"), 65541)) {
+			t.Errorf("%d bytes, %v", len(got), err)
 		}
 	})
 }
 
+func TestAnObjectHasOneSetOfStoresAtSeveralProviders(t *testing.T) {
+	r := testkit.NewStorage(t, "de-1.alpha", "de-2.alpha", "de-3.alpha", "ch-1", "ch-2")
+	write := func(seed uint64, size int64) (blob.WriteResult, error) {
+		to := blob.WriteTarget{Folder: blob.ObjectsFolder, PlacementSeed: seed}
+		to.Rule.Class = placement.StorageClasses[0]
+		return r.Blobs.Write(t.Context(), to, io.LimitReader(testkit.Zeros{}, size), size)
+	}
+	setsOf := func(blobs []catalog.Blob) map[string]bool {
+		sets := map[string]bool{}
+		for _, b := range blobs {
+			sets[strings.Join(b.BackendNames(), " ")] = true
+		}
+		return sets
+	}
+	var parts []catalog.Blob
+	for range 12 {
+		c, err := write(7, 1)
+		check(t, err)
+		parts = append(parts, c.Blobs...)
+	}
+	// A store that is late is replaced, so only most parts are sure to have one set.
+	for set := range setsOf(parts) {
+		check(t, testkit.Expect(strings.Contains(set, "ch-"), "one provider has all copies: %s", set))
+	}
+	check(t, testkit.Expect(len(setsOf(parts[:6])) == 1 || len(setsOf(parts[6:])) == 1, "%v", setsOf(parts)))
+
+	r.Backends["ch-1"].SetRules(s3server.Rule{Fault: s3server.Internal})
+	r.Backends["ch-2"].SetRules(s3server.Rule{Fault: s3server.Internal})
+	if c, err := write(0, 1); !errors.Is(err, blob.ErrTooFewCopies) {
+		t.Errorf("while only one provider answers: %v, %v", setsOf(c.Blobs), err)
+	}
+}
+
 func FuzzParseName(f *testing.F) {
-	f.Add("objects/00000007/00000008/04050600000000000000000000000000-00000009", uint32(1))
+	f.Add("objects/04/04050600000000000000000000000000-00000007-00000008-00000009", uint32(1))
 	f.Fuzz(func(t *testing.T, text string, number uint32) {
 		if name, ok := blob.ParseCopyName(text); ok && name.String() != text {
 			t.Errorf("%q became %q", text, name)

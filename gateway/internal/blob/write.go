@@ -1,11 +1,13 @@
 package blob
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
 	"errors"
 	"io"
+	mathrand "math/rand/v2"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
@@ -20,6 +22,8 @@ type WriteTarget struct {
 	Rule   placement.Rule
 	Key    Key
 	Tenant string // owner of the share of buffers that the write uses
+	// PlacementSeed decides which stores are preferred. All parts of an object must have the same one. Zero is random.
+	PlacementSeed uint64
 }
 
 // WriteResult is a body that was stored. It has one blob for each segment.
@@ -31,7 +35,7 @@ type WriteResult struct {
 // Write stores a body of size bytes. After an error it deletes what it has stored. An error of the
 // body is returned as it is. It returns spool.ErrFull if the tenant has no room for a segment.
 func (s *Store) Write(ctx context.Context, to WriteTarget, body io.Reader, size int64) (c WriteResult, err error) {
-	body = &stickyErrorReader{r: body}
+	body, to.PlacementSeed = &stickyErrorReader{r: body}, cmp.Or(to.PlacementSeed, mathrand.Uint64())
 	for left := size; left > 0 && err == nil; left -= SegmentSize {
 		err = s.writeSegment(ctx, to, body, int(min(left, SegmentSize)), &c)
 	}
@@ -47,7 +51,9 @@ func (s *Store) Write(ctx context.Context, to WriteTarget, body io.Reader, size 
 
 // writeSegment stores the next size bytes of body, and adds them to c.
 func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader, size int, c *WriteResult) error {
-	if !s.CanSatisfy(to.Rule) {
+	active := s.ActiveLocations()
+	rule := to.Rule.RelaxedFor(active)
+	if !rule.IsPossibleAmong(active) {
 		return catalog.ErrTooFewBackends
 	}
 	buffer, key, hash := s.buffers.forWrite(to), NewKey(), sha256.New()
@@ -64,7 +70,11 @@ func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader
 	data := buffer.Reader()
 	blob := catalog.Blob{Size: encryptedSize(size), SHA256: [sha256.Size]byte(hash.Sum(nil)), Rule: to.Rule}
 	rand.Read(blob.ID[:])
-	if blob.Copies, err = s.replicate(ctx, to.Folder, blob, to.Rule.WriteQuorumRule(), data); err != nil {
+	var preferred []string
+	if blob.PlacementSeed = to.PlacementSeed; len(c.Blobs) > 0 {
+		preferred = c.Blobs[len(c.Blobs)-1].BackendNames()
+	}
+	if blob.Copies, err = s.replicate(ctx, to.Folder, blob, rule.WriteQuorumRule(), preferred, data); err != nil {
 		return err
 	}
 	segment := catalog.Segment{Blob: blob.ID, Size: uint32(size)}
@@ -75,12 +85,8 @@ func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader
 
 // CanSatisfy reports whether the active stores are enough for a rule, if all of them answer.
 func (s *Store) CanSatisfy(rule placement.Rule) bool {
-	var places []placement.Location
-	for _, store := range s.writableBackends() {
-		places = append(places, store.Location)
-	}
-	_, ok := rule.ChooseBackends(places)
-	return ok
+	active := s.ActiveLocations()
+	return rule.RelaxedFor(active).IsPossibleAmong(active)
 }
 
 // stickyErrorReader repeats the first error of a reader. An error may come together with the last bytes, and

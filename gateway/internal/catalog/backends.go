@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -34,16 +35,58 @@ type BackendRecord struct {
 // BackendMap are all stores that ever passed a probe, by name.
 type BackendMap map[string]BackendRecord
 
-// CanSatisfy reports whether the active stores are enough for a rule.
-func (stores BackendMap) CanSatisfy(rule placement.Rule) bool {
-	var active []placement.Location
+type backendRow struct {
+	rowResidency
+	Name         string       `json:"name"`
+	Provider     string       `json:"provider"`
+	Region       string       `json:"region"`
+	Country      string       `json:"country"`
+	Bucket       string       `json:"bucket"`
+	State        BackendState `json:"state"`
+	Capabilities []string     `json:"capabilities,omitempty"`
+}
+
+func (*backendRow) tableName() string { return "store" }
+
+func (r *backendRow) columns() (key, others []any) { return []any{r.Name}, nil }
+
+func newBackendRow(s BackendRecord) *backendRow {
+	return &backendRow{rowResidency{}, s.Name, s.Provider, s.Region, s.Country, s.Bucket, s.State, s.Capabilities}
+}
+
+func newBackendMap(rows []*backendRow) BackendMap {
+	stores := BackendMap{}
+	for _, r := range rows {
+		place := placement.Location{Name: r.Name, Provider: r.Provider, Region: r.Region, Country: r.Country}
+		stores[r.Name] = BackendRecord{place, r.Bucket, r.State, r.Capabilities}
+	}
+	return stores
+}
+
+// ActiveLocations returns the locations of the stores that take new copies.
+func (stores BackendMap) ActiveLocations() (active []placement.Location) {
 	for _, s := range stores {
 		if s.State == BackendActive {
 			active = append(active, s.Location)
 		}
 	}
-	_, ok := rule.ChooseBackends(active)
-	return ok
+	return active
+}
+
+// LocationsOf returns the locations of the named stores, without those that were removed.
+func (stores BackendMap) LocationsOf(names []string) (places []placement.Location) {
+	for _, name := range names {
+		if s, ok := stores[name]; ok && s.State != BackendRemoved {
+			places = append(places, s.Location)
+		}
+	}
+	return places
+}
+
+// CanSatisfy reports whether the active stores are enough for a rule, if need be at one provider.
+func (stores BackendMap) CanSatisfy(rule placement.Rule) bool {
+	active := stores.ActiveLocations()
+	return rule.RelaxedFor(active).IsPossibleAmong(active)
 }
 
 // AreActive reports whether all named stores are active.
@@ -66,46 +109,67 @@ func (stores BackendMap) CheckLocationUnchanged(place placement.Location, bucket
 
 // Backends returns all stores, also removed ones.
 func (c *Catalog) Backends(ctx context.Context) (BackendMap, error) {
-	return c.reader(ctx).queryBackends()
-}
-
-func (s querier) queryBackends() (BackendMap, error) {
-	stores := BackendMap{}
-	return stores, s.forEachRow(func(scan rowScanner) error {
-		var one BackendRecord
-		var capabilities string
-		err := scan(&one.Name, &one.Provider, &one.Region, &one.Country, &one.Bucket, &one.State, &capabilities)
-		one.Capabilities = strings.Fields(capabilities)
-		stores[one.Name] = one
-		return err
-	}, "SELECT name, provider, region, country, bucket, state, capabilities FROM store")
+	var rows []*backendRow
+	err := c.db.Query(ctx, selectRows(c, &rows, nil, ""))
+	return newBackendMap(rows), err
 }
 
 // RegisterBackend records a store after its probe. A new store is active, and a known one keeps its state.
 func (c *Catalog) RegisterBackend(
 	ctx context.Context, place placement.Location, bucket string, capabilities []string,
 ) error {
-	return c.commitChange(ctx, func(tx *transaction) error {
-		stores, err := tx.queryBackends()
-		if err != nil {
-			return err
+	return c.commitBackends(ctx, func(tx *transaction, u Usage) error {
+		record := BackendRecord{place, bucket, BackendActive, capabilities}
+		if known, ok := u.Backends[place.Name]; ok {
+			record.State = known.State
 		}
-		if err := stores.CheckLocationUnchanged(place, bucket); err != nil {
-			return err
-		}
-		return tx.execLogged("",
-			"INSERT INTO store VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT (name) DO UPDATE SET capabilities = $7",
-			place.Name, place.Provider, place.Region, place.Country, bucket, string(BackendActive),
-			strings.Join(capabilities, " "))
+		tx.put(newBackendRow(record))
+		return u.Backends.CheckLocationUnchanged(place, bucket)
 	})
 }
 
-// PlacementGroup is the group of blobs that have the same rule and the same stores.
+// SetBackendState changes the state of a store, unless check returns an error. check sees the usage with the
+// new state, and no copy is recorded between the check and the commit.
+func (c *Catalog) SetBackendState(
+	ctx context.Context, name string, state BackendState, check func(was BackendState, after Usage) error,
+) error {
+	return c.commitBackends(ctx, func(tx *transaction, u Usage) error {
+		s, known := u.Backends[name]
+		if !known {
+			return secret.Errorf(secret.CodeNotFound,
+				"no store of this name is in use; see: spikectl object store status")
+		}
+		was := s.State
+		s.State = state
+		u.Backends[name] = s
+		tx.put(newBackendRow(s))
+		return check(was, u)
+	})
+}
+
+func (c *Catalog) commitBackends(ctx context.Context, change func(*transaction, Usage) error) error {
+	return c.commit(ctx, func(tx *transaction) error {
+		u, err := c.readUsage(func(queries ...sqldb.Statement) error {
+			return tx.read(append([]sqldb.Statement{c.dialect.Lock(backendsLockID)}, queries...)...)
+		})
+		if err != nil {
+			return err
+		}
+		return change(tx, u)
+	})
+}
+
+// PlacementGroup is the group of blobs that have the same rule, stores and state.
 type PlacementGroup struct {
-	id           int64
 	Rule         placement.Rule
 	Backends     []string
+	State        BlobState
 	Blobs, Bytes int64
+}
+
+// label names the group in the table counter.
+func (p PlacementGroup) label() string {
+	return strings.Join(append([]string{p.Rule.Class.Name, string(p.Rule.Lock), string(p.State)}, p.Backends...), " ")
 }
 
 // Usage says what the stores hold, and what they are needed for.
@@ -115,57 +179,39 @@ type Usage struct {
 	Rules      []placement.Rule // rules of all buckets and blobs
 }
 
-// Usage returns the current usage. Its cost does not depend on the number of blobs.
-func (c *Catalog) Usage(ctx context.Context) (Usage, error) { return c.reader(ctx).queryUsage() }
-
-func (s querier) queryUsage() (u Usage, err error) {
-	if u.Backends, err = s.queryBackends(); err != nil {
-		return u, err
-	}
-	u.Placements, err = queryAll(s, func(scan rowScanner) (p PlacementGroup, err error) {
-		var class, stores string
-		if err := scan(&p.id, &class, &p.Rule.Lock, &stores, &p.Blobs, &p.Bytes); err != nil {
-			return p, err
-		}
-		p.Backends = strings.Split(stores, ",")
-		p.Rule.Class, err = placement.ClassByName(class)
-		return p, err
-	}, "SELECT id, class, countries, stores, blobs, size FROM placement")
-	if err != nil {
-		return u, err
-	}
-	u.Rules, err = queryAll(s, func(scan rowScanner) (r placement.Rule, err error) {
-		var class string
-		if err := scan(&class, &r.Lock); err != nil {
-			return r, err
-		}
-		r.Class, err = placement.ClassByName(class)
-		return r, err
-	}, "SELECT class, countries FROM bucket UNION SELECT class, countries FROM placement ORDER BY 1, 2")
-	return u, err
+// NeedsRepair reports whether the blobs of a group have a damaged copy, or whether other stores would suit them better.
+func (u Usage) NeedsRepair(p PlacementGroup) bool {
+	return p.State != BlobIntact || !u.Backends.AreActive(p.Backends) ||
+		!p.Rule.RelaxedFor(u.Backends.ActiveLocations()).IsSatisfiedBy(u.Backends.LocationsOf(p.Backends))
 }
 
-// SetBackendState changes the state of a store, unless check returns an error. check sees the usage with the
-// new state, and nothing changes between the check and the commit.
-func (c *Catalog) SetBackendState(
-	ctx context.Context, name string, state BackendState, check func(was BackendState, after Usage) error,
-) error {
-	return c.commitChange(ctx, func(tx *transaction) error {
-		u, err := tx.queryUsage()
-		if err != nil {
-			return err
+// Usage returns the current usage. Its cost depends neither on the number of blobs nor on that of buckets.
+func (c *Catalog) Usage(ctx context.Context) (Usage, error) {
+	return c.readUsage(func(queries ...sqldb.Statement) error { return c.db.Query(ctx, queries...) })
+}
+
+func (c *Catalog) readUsage(read sqldb.Session) (u Usage, err error) {
+	groups := sqldb.Exec(`SELECT label, CAST(sum(items) AS bigint), CAST(sum(bytes) AS bigint) FROM counter
+		WHERE bucket = 0 GROUP BY label HAVING sum(items) > 0 ORDER BY label`)
+	groups.OnRow = func(scan sqldb.RowScanner) error {
+		var label string
+		var p PlacementGroup
+		err := scan(&label, &p.Blobs, &p.Bytes)
+		fields := strings.Split(label, " ")
+		if err != nil || len(fields) < 3 {
+			return c.requireIntact(false)
 		}
-		s, known := u.Backends[name]
-		if !known {
-			return secret.Errorf(secret.CodeNotFound,
-				"no store of this name is in use; see: spikectl object store status")
+		p.Rule = ruleFields{rowResidency{placement.RegionLock(fields[1])}, fields[0]}.rule()
+		if p.State, p.Backends = BlobState(fields[2]), fields[3:]; len(p.Backends) > 0 {
+			u.Placements = append(u.Placements, p)
 		}
-		was := s.State
-		s.State = state
-		u.Backends[name] = s
-		if err := check(was, u); err != nil {
-			return err
+		if !slices.Contains(u.Rules, p.Rule) {
+			u.Rules = append(u.Rules, p.Rule)
 		}
-		return tx.execLogged("", "UPDATE store SET state = $1 WHERE name = $2", string(state), name)
-	})
+		return nil
+	}
+	var backends []*backendRow
+	err = read(selectRows(c, &backends, nil, ""), groups)
+	u.Backends = newBackendMap(backends)
+	return u, err
 }

@@ -1,16 +1,18 @@
 package catalog
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
-	"crypto/sha256"
 	"encoding/binary"
 	"errors"
+	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
 )
 
 // Errors about blobs.
@@ -20,8 +22,6 @@ var (
 	// ErrTooFewCopies means that the copies of a new blob do not count any more. Their store was removed, or
 	// they are older than MaxUncommittedCopyAge.
 	ErrTooFewCopies = errors.New("catalog: a blob has too few copies for its placement rule")
-
-	errCorruptRow = errors.New("catalog: a database row is corrupt")
 )
 
 // MaxUncommittedCopyAge is the greatest age of a new copy. An older copy that the catalog does not know will
@@ -43,10 +43,7 @@ type CopyTag struct {
 func (t CopyTag) Time() time.Time { return time.Unix(int64(t.Hour)*3600, 0) }
 
 // CopyTagOrigin returns the CopyTagOrigin in the tags of this catalog's new copies.
-func (c *Catalog) CopyTagOrigin() uint32 {
-	sum := sha256.Sum256([]byte(c.id))
-	return binary.BigEndian.Uint32(sum[:])
-}
+func (c *Catalog) CopyTagOrigin() uint32 { return binary.BigEndian.Uint32(c.deriveKey("origin")) }
 
 // Copy is the copy of a blob in one store.
 type Copy struct {
@@ -61,7 +58,21 @@ type Blob struct {
 	SHA256 [32]byte // SHA-256 of these bytes
 	Rule   placement.Rule
 	Copies []Copy // sorted by store
+	// PlacementSeed is the same for all blobs of an object, so that they prefer the same stores.
+	PlacementSeed uint64
+	State         BlobState
 }
+
+// BlobState is what is known about the copies of a blob. Every state but BlobIntact asks for a repair.
+type BlobState string
+
+// The states.
+const (
+	BlobIntact     BlobState = ""
+	BlobIncomplete BlobState = "incomplete" // it has fewer copies than its rule asks for
+	BlobDamaged    BlobState = "damaged"    // one of its copies may be missing or altered
+	BlobLost       BlobState = "lost"       // all of its copies are missing or altered
+)
 
 // BackendNames returns the names of the stores that have a copy.
 func (b Blob) BackendNames() (names []string) {
@@ -69,21 +80,6 @@ func (b Blob) BackendNames() (names []string) {
 		names = append(names, c.Backend)
 	}
 	return names
-}
-
-// placementID is a hash, so that a write need not look its placement up.
-func (b Blob) placementID() int64 {
-	sum := sha256.Sum256(
-		[]byte(b.Rule.Class.Name + " " + string(b.Rule.Lock) + " " + strings.Join(b.BackendNames(), ",")))
-	return int64(binary.BigEndian.Uint64(sum[:]))
-}
-
-func (b Blob) packTags() []byte {
-	var tags []CopyTag
-	for _, c := range b.Copies {
-		tags = append(tags, c.Tag)
-	}
-	return packElements(tags)
 }
 
 // Segment is the piece of an object that one blob holds.
@@ -95,158 +91,210 @@ type Segment struct {
 }
 
 // packElements writes the fields of all elements one after the other.
-func packElements[T CopyTag | Segment](list []T) []byte {
+func packElements[T BlobID | Segment](list []T) []byte {
 	packed, _ := binary.Append([]byte{}, binary.BigEndian, list) // both types have a fixed size
 	return packed
 }
 
-func unpackElements[T CopyTag | Segment](packed []byte) ([]T, error) {
+func unpackElements[T BlobID | Segment](packed []byte) []T {
 	if len(packed) == 0 {
-		return nil, nil
+		return nil
 	}
 	list := make([]T, len(packed)/binary.Size(new(T)))
-	if n, err := binary.Decode(packed, binary.BigEndian, list); err != nil || n != len(packed) {
-		return nil, errCorruptRow
-	}
-	return list, nil
+	_, _ = binary.Decode(packed, binary.BigEndian, list) // the list fits the bytes
+	return list
 }
 
-const selectBlobSQL = "SELECT b.id, b.size, b.sum, b.tags, p.class, p.countries, p.stores FROM blob b JOIN " +
-	"placement p " +
-	"ON p.id = b.placement "
+type blobRow struct {
+	ruleFields
+	ID            []byte    `json:"id"`
+	Size          int       `json:"size,omitempty"`
+	SHA256        []byte    `json:"sha256,omitempty"`
+	Copies        []Copy    `json:"copies,omitempty"`
+	PlacementSeed uint64    `json:"seed,omitempty"`
+	State         BlobState `json:"state,omitempty"`
+	References    int       `json:"references,omitempty"` // versions, parts and releases that name it
+}
 
-func scanBlob(scan rowScanner) (b Blob, err error) {
-	var id, sum, packed []byte
-	var class, stores string
-	if err := scan(&id, &b.Size, &sum, &packed, &class, &b.Rule.Lock, &stores); err != nil {
-		return b, replaceErrNoRows(err, ErrBlobChanged)
+func (*blobRow) tableName() string { return "blob" }
+
+func (r *blobRow) columns() (key, others []any) {
+	var due any
+	if r.State != BlobIntact {
+		due = time.Now().UnixMilli()
 	}
-	names := strings.Split(stores, ",")
-	tags, err := unpackElements[CopyTag](packed)
-	if err != nil || len(id) != len(b.ID) || len(sum) != len(b.SHA256) || len(tags) != len(names) {
-		return b, errCorruptRow
-	}
-	b.ID, b.SHA256 = BlobID(id), [32]byte(sum)
-	for i, name := range names {
-		b.Copies = append(b.Copies, Copy{name, tags[i]})
-	}
-	b.Rule.Class, err = placement.ClassByName(class)
-	return b, err
+	group, _ := r.counter()
+	return []any{r.ID}, []any{hash64(group.label), due, 0}
+}
+
+func (r *blobRow) counter() (counterKey, Totals) {
+	b := r.blob()
+	group := PlacementGroup{Rule: b.Rule, Backends: b.BackendNames(), State: b.State}
+	return counterKey{label: group.label()}, Totals{1, int64(r.Size)}
+}
+
+func (r *blobRow) blob() Blob {
+	b := Blob{Size: r.Size, Rule: r.rule(), Copies: r.Copies, PlacementSeed: r.PlacementSeed, State: r.State}
+	copy(b.ID[:], r.ID)
+	copy(b.SHA256[:], r.SHA256)
+	return b
+}
+
+func (c *Catalog) selectBlob(into *[]*blobRow, id BlobID, suffix string) sqldb.Statement {
+	return selectRows(c, into, func(r *blobRow) bool { return bytes.Equal(r.ID, id[:]) }, "WHERE id = $1"+suffix, id[:])
 }
 
 // Blob returns a blob. Error: ErrBlobChanged.
 func (c *Catalog) Blob(ctx context.Context, id BlobID) (Blob, error) {
-	return scanBlob(c.reader(ctx).queryRow(selectBlobSQL+"WHERE b.id = $1", id[:]))
+	blobs, err := c.Blobs(ctx, []BlobID{id})
+	if err != nil || len(blobs) == 0 {
+		return Blob{}, cmp.Or(err, ErrBlobChanged)
+	}
+	return blobs[0], nil
 }
 
-// RandomBlob returns a random blob. Error: ErrBlobChanged, now and then even if there are some.
-func (c *Catalog) RandomBlob(ctx context.Context) (Blob, error) {
-	var id BlobID
-	rand.Read(id[:])
-	return scanBlob(c.reader(ctx).queryRow(selectBlobSQL+"WHERE b.id >= $1 ORDER BY b.id LIMIT 1", id[:]))
+// Blobs returns those of some blobs that exist, in the same order.
+func (c *Catalog) Blobs(ctx context.Context, ids []BlobID) ([]Blob, error) {
+	var found []*blobRow
+	for some := range slices.Chunk(ids, maxBlobsPerStep) {
+		queries := convertAll(some, func(id BlobID) sqldb.Statement { return c.selectBlob(&found, id, "") })
+		if err := c.db.Query(ctx, queries...); err != nil {
+			return nil, err
+		}
+	}
+	return convertAll(found, (*blobRow).blob), nil
 }
 
-// validateCopies checks the copies of a blob before they are recorded. known are those on record already. It
-// returns the value for the column due, which is NULL unless the blob is short of copies.
-func (stores BackendMap) validateCopies(b Blob, recorded []Copy) (repairDueAt any, err error) {
-	var places []placement.Location
+// ListBlobs returns the blobs after an id, in the order of their ids.
+func (c *Catalog) ListBlobs(ctx context.Context, after BlobID, limit int) ([]Blob, error) {
+	var found []*blobRow
+	previous := after[:]
+	err := c.db.Query(ctx, selectRows(c, &found, func(r *blobRow) bool {
+		isNext := bytes.Compare(r.ID, previous) > 0
+		previous = r.ID
+		return isNext
+	}, "WHERE id > $1 ORDER BY id LIMIT $2", after[:], limit))
+	return convertAll(found, (*blobRow).blob), err
+}
+
+func compareBlobIDs(a, b BlobID) int { return bytes.Compare(a[:], b[:]) }
+
+// BlobIDsOf returns the blobs of segments.
+func BlobIDsOf(segments []Segment) []BlobID {
+	return convertAll(segments, func(s Segment) BlobID { return s.Blob })
+}
+
+// lockBlobs reads and locks those of some different blobs that exist.
+func (tx *transaction) lockBlobs(ids []BlobID) (found []*blobRow, err error) {
+	if len(ids) == 0 {
+		return nil, nil
+	}
+	err = tx.read(convertAll(slices.SortedFunc(slices.Values(ids), compareBlobIDs), func(id BlobID) sqldb.Statement {
+		return tx.selectBlob(&found, id, tx.dialect.ForUpdate)
+	})...)
+	return found, err
+}
+
+// locateCopies returns the places of a blob's copies, before they are recorded. Error: ErrTooFewCopies.
+func (stores BackendMap) locateCopies(b Blob, recorded []Copy) (places []placement.Location, err error) {
 	for _, c := range b.Copies {
 		s, ok := stores[c.Backend]
-		if !ok || s.State == BackendRemoved ||
+		if !ok || s.State == BackendRemoved || !b.Rule.AllowsLocation(s.Location) ||
 			time.Since(c.Tag.Time()) > MaxUncommittedCopyAge && !slices.Contains(recorded, c) {
 			return nil, ErrTooFewCopies
 		}
 		places = append(places, s.Location)
 	}
-	switch {
-	case !b.Rule.WriteQuorumRule().IsSatisfiedBy(places):
-		return nil, ErrTooFewCopies
-	case !b.Rule.IsSatisfiedBy(places):
-		return time.Now().UnixMilli(), nil
-	}
-	return nil, nil
+	return places, nil
 }
 
 // addBlobs adds new blobs, each with one reference.
-func (tx *transaction) addBlobs(blobs []Blob) error {
-	stores, err := tx.queryBackends()
-	if err != nil {
-		return err
-	}
+func (tx keyTransaction) addBlobs(blobs []Blob) error {
 	for _, b := range blobs {
-		due, err := stores.validateCopies(b, nil)
-		if err != nil {
-			return err
+		places, err := tx.backends.locateCopies(b, nil)
+		rule := b.Rule.RelaxedFor(tx.backends.ActiveLocations())
+		if err != nil || !rule.WriteQuorumRule().IsSatisfiedBy(places) {
+			return ErrTooFewCopies
 		}
-		if err := tx.execLogged(b.Rule.Lock, "INSERT INTO blob VALUES ($1, $2, $3, $4, $5, 1, NULL, $6, 0)",
-			b.ID[:], b.Size, b.SHA256[:], b.placementID(), b.packTags(), due); err != nil {
-			return err
+		r := &blobRow{newRuleFields(b.Rule), b.ID[:], b.Size, b.SHA256[:], b.Copies, b.PlacementSeed, BlobIntact, 1}
+		if !rule.IsSatisfiedBy(places) {
+			r.State = BlobIncomplete
 		}
-		if err := tx.addToPlacement(b); err != nil {
-			return err
-		}
+		tx.put(r)
+		tx.counterDeltas.add(r, 1)
 	}
 	return nil
 }
 
-// addToPlacement adds a blob to the totals of its placement.
-func (tx *transaction) addToPlacement(b Blob) error {
-	return tx.execLogged(b.Rule.Lock, "INSERT INTO placement VALUES ($1, $2, $3, $4, 1, $5) ON CONFLICT (id) "+
-		"DO UPDATE SET blobs = placement.blobs + 1, size = placement.size + $5",
-		b.placementID(), b.Rule.Class.Name, string(b.Rule.Lock), strings.Join(b.BackendNames(), ","), b.Size)
+// shareBlobs adds a reference to the blobs of segments, which are all different. Error: ErrBlobChanged.
+func (tx keyTransaction) shareBlobs(segments []Segment) error {
+	found, err := tx.lockBlobs(BlobIDsOf(segments))
+	if err != nil || len(found) != len(segments) {
+		return cmp.Or(err, ErrBlobChanged)
+	}
+	for _, r := range found {
+		r.References++
+		tx.put(r)
+	}
+	return nil
 }
 
-// removeFromPlacement undoes addToPlacement.
-func (tx *transaction) removeFromPlacement(b Blob) error {
-	id := b.placementID()
-	if err := tx.execLogged(b.Rule.Lock, "UPDATE placement SET blobs = blobs - 1, size = size - $1 WHERE id = $2",
-		b.Size, id); err != nil {
+// maxBlobsPerStep bounds the blobs in one round trip, and in one release.
+const maxBlobsPerStep = 500
+
+// releaseRow holds references to blobs until RemoveUnusedBlobs ends them. So a deletion writes few rows, however large
+// its object is, and needs no locks on blobs.
+type releaseRow struct {
+	rowResidency
+	ID       []byte `json:"id"`
+	Released int64  `json:"released,omitempty"`
+	Blobs    []byte `json:"blobs,omitempty"`
+}
+
+func (*releaseRow) tableName() string { return "blob_release" }
+
+func (r *releaseRow) columns() (key, others []any) { return []any{r.ID}, []any{r.Released} }
+
+func (tx keyTransaction) releaseBlobs(segments []Segment) {
+	for ids := range slices.Chunk(BlobIDsOf(segments), maxBlobsPerStep) {
+		r := &releaseRow{tx.residency(), make([]byte, 16), time.Now().UnixMilli(), packElements(ids)}
+		rand.Read(r.ID)
+		tx.put(r)
+	}
+}
+
+// RemoveUnusedBlobs ends some of the references that were released before a time. It forgets the blobs that have none
+// left, and returns them. The caller may then delete their copies. hasMore is false if there was nothing to end.
+func (c *Catalog) RemoveUnusedBlobs(ctx context.Context, before time.Time) (removed []Blob, hasMore bool, err error) {
+	err = c.commit(ctx, func(tx *transaction) error {
+		var releases []*releaseRow
+		if err := tx.read(c.dialect.Lock(hash64("releases")), selectRows(c, &releases,
+			func(r *releaseRow) bool { return r.Released < before.UnixMilli() },
+			"WHERE released < $1 ORDER BY released LIMIT 200", before.UnixMilli())); err != nil {
+			return err
+		}
+		ended := map[BlobID]int{}
+		for i := 0; i < len(releases) && len(ended) < maxBlobsPerStep; i++ {
+			for _, id := range unpackElements[BlobID](releases[i].Blobs) {
+				ended[id]++
+			}
+			tx.delete(&releaseRow{rowResidency: releases[i].rowResidency, ID: releases[i].ID})
+		}
+		found, err := tx.lockBlobs(slices.Collect(maps.Keys(ended)))
+		for _, r := range found {
+			if r.References -= ended[r.blob().ID]; r.References > 0 {
+				tx.put(r)
+				continue
+			}
+			tx.delete(&blobRow{ruleFields: r.ruleFields, ID: r.ID})
+			tx.counterDeltas.add(r, -1)
+			removed = append(removed, r.blob())
+		}
+		hasMore = len(releases) > 0
 		return err
-	}
-	return tx.execLogged(b.Rule.Lock, "DELETE FROM placement WHERE id = $1 AND blobs = 0", id)
-}
-
-// addBlobRefs changes the number of references to the blobs of segments, which are all different.
-func (tx *transaction) addBlobRefs(lock placement.RegionLock, segments []Segment, delta int) error {
-	for some := range slices.Chunk(segments, 200) {
-		args := []any{delta, time.Now().UnixMilli()}
-		for _, s := range some {
-			args = append(args, s.Blob[:])
-		}
-		n, err := tx.execLoggedCount(lock,
-			"UPDATE blob SET refs = refs + $1, dropped = CASE WHEN refs + $1 = 0 THEN CAST($2 AS bigint) END "+
-				"WHERE id IN ("+sqlPlaceholders(3, len(some))+")", args...)
-		if err != nil {
-			return err
-		}
-		if int(n) != len(some) {
-			return ErrBlobChanged
-		}
-	}
-	return nil
-}
-
-// RemoveUnusedBlobs forgets blobs that nothing has used since a time, and returns them. The caller may then
-// delete their copies.
-func (c *Catalog) RemoveUnusedBlobs(ctx context.Context, before time.Time, limit int) (blobs []Blob, err error) {
-	err = c.commitChange(ctx, func(tx *transaction) (err error) {
-		blobs, err = queryAll(tx.querier, scanBlob, selectBlobSQL+"WHERE b.dropped < $1 ORDER BY b.dropped LIMIT $2",
-			before.UnixMilli(), limit)
-		if err != nil {
-			return err
-		}
-		for _, b := range blobs {
-			if err := tx.execLogged(b.Rule.Lock, "DELETE FROM blob WHERE id = $1", b.ID[:]); err != nil {
-				return err
-			}
-			if err := tx.removeFromPlacement(b); err != nil {
-				return err
-			}
-		}
-		return nil
 	})
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
-	return blobs, nil
+	return removed, hasMore, nil
 }

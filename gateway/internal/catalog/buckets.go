@@ -1,14 +1,17 @@
 package catalog
 
 import (
+	"cmp"
 	"context"
-	"encoding/json"
+	"crypto/rand"
 	"errors"
+	mathrand "math/rand/v2"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
 )
 
 // Errors about buckets.
@@ -16,13 +19,18 @@ var (
 	ErrNoBucket       = errors.New("catalog: there is no such bucket")
 	ErrBucketExists   = errors.New("catalog: the bucket exists already")
 	ErrBucketNotEmpty = errors.New("catalog: the bucket is not empty")
+	ErrTooManyBuckets = errors.New("catalog: the tenant has the greatest number of buckets")
 )
+
+// maxBucketsPerTenant is the limit of S3.
+const maxBucketsPerTenant = 10_000
 
 // Bucket describes a bucket. Only its BucketSettings ever change.
 type Bucket struct {
-	ID      int64 // random; a later bucket of the same name has another one
-	Name    string
+	ID      int64          // random; a later bucket of the same name has another one
+	Name    string         // unique within its tenant
 	Tenant  string         // owner
+	Key     [32]byte       // encrypts the keys of its blobs
 	Rule    placement.Rule // lock of all its objects, and their default class
 	Created time.Time
 	BucketSettings
@@ -66,95 +74,188 @@ type ObjectLockConfig struct {
 	Years int32  `json:"years,omitempty"`
 }
 
-// CreateBucket creates a bucket. Errors: ErrBucketExists, ErrTooFewBackends.
+type bucketRow struct {
+	ruleFields
+	ID       int64          `json:"id"`
+	Name     string         `json:"name,omitempty"`
+	Tenant   string         `json:"tenant,omitempty"`
+	Key      []byte         `json:"key,omitempty"`
+	Created  int64          `json:"created,omitempty"`
+	Settings BucketSettings `json:"settings,omitzero"`
+}
+
+func (*bucketRow) tableName() string { return "bucket" }
+
+func (r *bucketRow) columns() (key, others []any) { return []any{r.ID}, []any{r.Name, r.Tenant} }
+
+// counter counts the buckets of each rule, as a placement group without stores.
+func (r *bucketRow) counter() (counterKey, Totals) {
+	return counterKey{label: PlacementGroup{Rule: r.rule()}.label()}, Totals{Count: 1}
+}
+
+func (r *bucketRow) bucket() Bucket {
+	b := Bucket{
+		ID:             r.ID,
+		Name:           r.Name,
+		Tenant:         r.Tenant,
+		Rule:           r.rule(),
+		Created:        time.UnixMilli(r.Created),
+		BucketSettings: r.Settings,
+	}
+	copy(b.Key[:], r.Key)
+	return b
+}
+
+func bucketLockID(bucket int64) int64 { return hash64("bucket", bucket) }
+
+func (c *Catalog) selectBucket(into *[]*bucketRow, id int64) sqldb.Statement {
+	return selectRows(c, into, func(r *bucketRow) bool { return r.ID == id }, "WHERE id = $1", id)
+}
+
+func (c *Catalog) selectBucketByName(into *[]*bucketRow, tenant, name string) sqldb.Statement {
+	return selectRows(c, into, func(r *bucketRow) bool { return r.Tenant == tenant && r.Name == name },
+		"WHERE name = $1 AND tenant = $2", name, tenant)
+}
+
+// CreateBucket creates a bucket. It gets a random ID and Key, unless it has them. Errors: ErrBucketExists,
+// ErrTooManyBuckets, ErrTooFewBackends.
 func (c *Catalog) CreateBucket(ctx context.Context, b Bucket) error {
-	return c.commitChange(ctx, func(tx *transaction) error {
-		stores, err := tx.queryBackends()
-		if err != nil {
+	if b.Key == [32]byte{} {
+		rand.Read(b.Key[:])
+	}
+	r := &bucketRow{
+		newRuleFields(b.Rule), cmp.Or(b.ID, mathrand.Int64()|1), b.Name, b.Tenant, b.Key[:], b.Created.UnixMilli(),
+		b.BucketSettings,
+	}
+	return c.commit(ctx, func(tx *transaction) error {
+		var backends []*backendRow
+		var existing []*bucketRow
+		var count int
+		switch err := tx.read(
+			c.dialect.LockShared(backendsLockID),
+			c.dialect.Lock(hash64("tenant", b.Tenant)),
+			selectRows(c, &backends, nil, ""),
+			c.selectBucketByName(&existing, b.Tenant, b.Name),
+			sqldb.Exec("SELECT count(*) FROM bucket WHERE tenant = $1", b.Tenant).Into(&count),
+		); {
+		case err != nil:
 			return err
-		}
-		if !stores.CanSatisfy(b.Rule) {
+		case len(existing) > 0:
+			return ErrBucketExists
+		case count >= maxBucketsPerTenant:
+			return ErrTooManyBuckets
+		case !newBackendMap(backends).CanSatisfy(b.Rule):
 			return ErrTooFewBackends
 		}
-		n, err := tx.execLoggedCount(b.Rule.Lock,
-			"INSERT INTO bucket VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT (name) DO NOTHING",
-			b.ID, b.Name, b.Tenant, b.Rule.Class.Name, string(b.Rule.Lock), b.Created.UnixMilli(),
-			encodeJSON(b.BucketSettings))
-		if err == nil && n == 0 {
-			return ErrBucketExists
-		}
-		return err
+		tx.put(r)
+		tx.counterDeltas.add(r, 1)
+		return nil
 	})
 }
 
-const selectBucketSQL = "SELECT id, name, tenant, class, countries, created, settings FROM bucket "
-
-func scanBucket(scan rowScanner) (b Bucket, err error) {
-	var class string
-	var created int64
-	var settings []byte
-	if err := scan(&b.ID, &b.Name, &b.Tenant, &class, &b.Rule.Lock, &created, &settings); err != nil {
-		return b, replaceErrNoRows(err, ErrNoBucket)
+// Bucket returns a bucket of a tenant. Error: ErrNoBucket.
+func (c *Catalog) Bucket(ctx context.Context, tenant, name string) (Bucket, error) {
+	var found []*bucketRow
+	if err := c.db.Query(ctx, c.selectBucketByName(&found, tenant, name)); err != nil || len(found) == 0 {
+		return Bucket{}, cmp.Or(err, ErrNoBucket)
 	}
-	b.Created = time.UnixMilli(created)
-	b.Rule.Class, err = placement.ClassByName(class)
-	return b, errors.Join(err, json.Unmarshal(settings, &b.BucketSettings))
+	return found[0].bucket(), nil
 }
 
-// Bucket returns a bucket. Error: ErrNoBucket.
-func (c *Catalog) Bucket(ctx context.Context, name string) (Bucket, error) {
-	return scanBucket(c.reader(ctx).queryRow(selectBucketSQL+"WHERE name = $1", name))
+// BucketsNamed returns the buckets that have a name, in at most limit tenants.
+func (c *Catalog) BucketsNamed(ctx context.Context, name string, limit int) ([]Bucket, error) {
+	return c.queryBuckets(ctx, func(r *bucketRow) bool { return r.Name == name },
+		"WHERE name = $1 ORDER BY tenant LIMIT $2", name, limit)
 }
 
-// ListBuckets returns the buckets of a tenant, sorted by name.
+// ListBuckets returns the buckets of a tenant, or of all tenants if it is empty. They are sorted by tenant and name.
 func (c *Catalog) ListBuckets(ctx context.Context, tenant string) ([]Bucket, error) {
-	list, err := queryAll(c.reader(ctx), scanBucket, selectBucketSQL+"WHERE tenant = $1 OR $1 = ''", tenant)
-	// Not in SQL, where the order of text depends on the database's language.
-	slices.SortFunc(list, func(a, b Bucket) int { return strings.Compare(a.Name, b.Name) })
-	return list, err
+	if tenant == "" {
+		return c.queryBuckets(ctx, nil, "")
+	}
+	return c.queryBuckets(ctx, func(r *bucketRow) bool { return r.Tenant == tenant }, "WHERE tenant = $1", tenant)
 }
 
-// updateInBucket runs a change within a bucket, and gives it the current state of that bucket.
-func (c *Catalog) updateInBucket(ctx context.Context, bucket int64, f func(*transaction, Bucket) error) error {
-	return c.commitChange(ctx, func(tx *transaction) error {
-		b, err := scanBucket(tx.queryRow(selectBucketSQL+"WHERE id = $1", bucket))
-		if err != nil {
-			return err
+func (c *Catalog) queryBuckets(
+	ctx context.Context, isWanted func(*bucketRow) bool, condition string, args ...any,
+) ([]Bucket, error) {
+	var found []*bucketRow
+	if err := c.db.Query(ctx, selectRows(c, &found, isWanted, condition, args...)); err != nil {
+		return nil, err
+	}
+	// Not in SQL, where the order of text depends on the database's language.
+	slices.SortFunc(found, func(a, b *bucketRow) int {
+		return cmp.Or(strings.Compare(a.Tenant, b.Tenant), strings.Compare(a.Name, b.Name))
+	})
+	return convertAll(found, (*bucketRow).bucket), nil
+}
+
+// BucketUsage returns the number and the size of the versions in a bucket, without delete markers and uploads.
+func (c *Catalog) BucketUsage(ctx context.Context, bucket int64) (t Totals, err error) {
+	err = c.db.Query(ctx, sqldb.Exec(`SELECT CAST(coalesce(sum(items), 0) AS bigint),
+		CAST(coalesce(sum(bytes), 0) AS bigint) FROM counter WHERE bucket = $1`, bucket).Into(&t.Count, &t.Bytes))
+	return t, err
+}
+
+// commitBucket runs a change of a bucket, while none of its objects changes.
+func (c *Catalog) commitBucket(ctx context.Context, bucket int64, change func(*transaction, *bucketRow) error) error {
+	defer c.waitForTurn(bucketLockID(bucket))()
+	return c.commit(ctx, func(tx *transaction) error {
+		var found []*bucketRow
+		err := tx.read(c.dialect.Lock(bucketLockID(bucket)), c.selectBucket(&found, bucket))
+		if err != nil || len(found) == 0 {
+			return cmp.Or(err, ErrNoBucket)
 		}
-		return f(tx, b)
+		return change(tx, found[0])
 	})
 }
 
 // UpdateBucketSettings stores the BucketSettings that edit gives a bucket, unless edit returns an error.
 func (c *Catalog) UpdateBucketSettings(ctx context.Context, bucket int64, edit func(*Bucket) error) error {
-	return c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) error {
+	return c.commitBucket(ctx, bucket, func(tx *transaction, r *bucketRow) error {
+		b := r.bucket()
 		if err := edit(&b); err != nil {
 			return err
 		}
-		return tx.execLogged(b.Rule.Lock, "UPDATE bucket SET settings = $1 WHERE id = $2",
-			encodeJSON(b.BucketSettings), b.ID)
+		r.Settings = b.BucketSettings
+		tx.put(r)
+		return nil
 	})
 }
 
-// DeleteBucket deletes a bucket, and aborts its uploads. Error: ErrBucketNotEmpty.
+// DeleteBucket deletes a bucket. It aborts the bucket's uploads first, each in a transaction of its own. Error:
+// ErrBucketNotEmpty.
 func (c *Catalog) DeleteBucket(ctx context.Context, bucket int64) error {
-	return c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) error {
-		var used bool
-		if err := tx.queryRow("SELECT EXISTS (SELECT 1 FROM version WHERE bucket = $1)", b.ID)(&used); err != nil {
-			return err
-		}
-		if used {
-			return ErrBucketNotEmpty
-		}
-		uploads, err := queryAll(tx.querier, scanUpload, selectUploadSQL+"WHERE bucket = $1", b.ID)
-		if err != nil {
+	for {
+		var uploads []*uploadRow
+		err := c.commitBucket(ctx, bucket, func(tx *transaction, r *bucketRow) error {
+			hasVersion := 0
+			switch err := tx.read(
+				sqldb.Exec("SELECT 1 FROM version WHERE bucket = $1 LIMIT 1", bucket).Into(&hasVersion),
+				selectRows(c, &uploads, func(u *uploadRow) bool { return u.Bucket == bucket },
+					"WHERE bucket = $1 LIMIT 100", bucket),
+			); {
+			case err != nil:
+				return err
+			case hasVersion == 1:
+				return ErrBucketNotEmpty
+			case len(uploads) == 0:
+				tx.delete(&bucketRow{ruleFields: r.ruleFields, ID: bucket})
+				tx.counterDeltas.add(r, -1)
+				tx.writes = append(tx.writes, sqldb.Exec("DELETE FROM counter WHERE bucket = $1", bucket))
+			}
+			return nil
+		})
+		if err != nil || len(uploads) == 0 {
 			return err
 		}
 		for _, u := range uploads {
-			if err := tx.deleteUpload(b, u); err != nil {
+			// A row that cannot be found by its own key would be listed forever.
+			if err := c.AbortUpload(ctx, bucket, u.upload()); errors.Is(err, ErrNoUpload) {
+				return ErrBucketNotEmpty
+			} else if err != nil {
 				return err
 			}
 		}
-		return tx.execLogged(b.Rule.Lock, "DELETE FROM bucket WHERE id = $1", b.ID)
-	})
+	}
 }

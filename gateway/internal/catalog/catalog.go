@@ -5,133 +5,111 @@
 //
 // The package assumes that the database keeps what it has committed. It guarantees:
 //
-//   - Changes have one order, over all gateways. Each is complete or absent.
+//   - The changes of one key have one order, over all gateways. Changes of other keys do not wait for them.
 //   - A change is durable when its method returns nil. After ErrOutcomeUnknown it may have happened. After
 //     any other error it has not.
 //   - Conditions, object locks and the states of stores are checked in the transaction of a change.
-//   - A blob is released only after the last version and part that uses it is gone.
-//   - Dump and ChangesAfter rebuild the catalog, on either engine.
+//   - A blob is removed only after the last version and part that uses it is gone.
+//   - Every row that it acts on was written by a gateway. The database can still drop a row, or bring one back.
+//   - Dump and ReadChanges rebuild the catalog, on either engine.
 package catalog
 
 import (
 	"context"
-	"crypto/rand"
-	"database/sql"
-	_ "embed"
+	"crypto/cipher"
+	"crypto/sha256"
+	"embed"
+	"encoding/binary"
 	"errors"
 	"fmt"
-	"net/url"
+	"io/fs"
+	"sync"
+	"sync/atomic"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
-	"github.com/jackc/pgx/v5/stdlib"
-	_ "modernc.org/sqlite"
+	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
 )
 
 // Errors that every method can return.
 var (
-	ErrUnavailable    = errors.New("the catalog's database failed")
-	ErrOutcomeUnknown = errors.New("the catalog's database did not confirm the commit; the outcome is unknown")
+	ErrUnavailable    = sqldb.ErrUnavailable
+	ErrOutcomeUnknown = sqldb.ErrOutcomeUnknown
+	ErrCorruptRow     = errors.New("a row of the catalog was altered outside of the gateway")
 )
 
 // Catalog is an open catalog. It is safe for concurrent use.
 type Catalog struct {
-	id     string
-	readDB *sql.DB
-	// writeDB has one connection, because changes happen one at a time.
-	writeDB *sql.DB
+	db         sqldb.DB
+	dialect    sqldb.Dialect
+	keyWrapper KeyWrapper
+	key        []byte // the catalog's key; see key.go
+	rowCipher  cipher.AEAD
+	// lockQueues let the writers of one key wait without a connection, so that they leave the pool to others.
+	lockQueues    [1024]sync.Mutex
+	sawCorruptRow atomic.Bool
 }
 
-//go:embed schema.sql
-var schema string
-
-// schemaVersion is the version of schema.sql.
-const schemaVersion = 2
+//go:embed migrations
+var migrations embed.FS
 
 // OpenSQLite opens the catalog in a file, and creates it if there is none.
-func OpenSQLite(ctx context.Context, file string) (*Catalog, error) {
-	pragmas := url.Values{"_pragma": {"busy_timeout(10000)", "journal_mode(WAL)", "synchronous(FULL)"}}
-	source := "file:" + (&url.URL{Path: file}).EscapedPath() + "?" + pragmas.Encode()
-	reads, err := sql.Open("sqlite", source)
-	if err != nil {
-		return nil, err
-	}
-	writes, err := sql.Open("sqlite", source+"&_txlock=immediate")
-	if err != nil {
-		return nil, errors.Join(err, reads.Close())
-	}
-	return open(ctx, reads, writes)
+func OpenSQLite(ctx context.Context, file string, keys KeyWrapper) (*Catalog, error) {
+	return open(ctx, sqldb.OpenSQLite, file, keys)
 }
 
 // OpenPostgres opens the catalog in a database, and creates its tables if there are none.
-func OpenPostgres(ctx context.Context, address string) (*Catalog, error) {
-	config, err := pgx.ParseConfig(address)
-	if err != nil { // its text could repeat the password
-		return nil, errors.New("the database's URL is not valid, or names a file that cannot be read")
-	}
-	if config.ConnectTimeout == 0 {
-		config.ConnectTimeout = 5 * time.Second
-	}
-	// A standby would answer with stale rows.
-	config.ValidateConnect = pgconn.ValidateConnectTargetSessionAttrsReadWrite
-	reads := stdlib.OpenDB(*config.Copy())
-	// A gateway that freezes within a change must not keep the lock from the others.
-	config.RuntimeParams["idle_in_transaction_session_timeout"] = "5s"
-	return open(ctx, reads, stdlib.OpenDB(*config))
+func OpenPostgres(ctx context.Context, url string, keys KeyWrapper) (*Catalog, error) {
+	return open(ctx, sqldb.OpenPostgres, url, keys)
 }
 
-func open(ctx context.Context, reads, writes *sql.DB) (*Catalog, error) {
-	c := &Catalog{readDB: reads, writeDB: writes}
-	writes.SetMaxOpenConns(1)
-	reads.SetMaxOpenConns(8)
-	reads.SetMaxIdleConns(8)
-	var has int
-	identify := func() error { return c.reader(ctx).queryRow("SELECT format, id FROM catalogue")(&has, &c.id) }
-	err := identify()
+func open(
+	ctx context.Context, openDB func(context.Context, string, fs.FS) (sqldb.DB, error), address string, keys KeyWrapper,
+) (*Catalog, error) {
+	db, err := openDB(ctx, address, migrations)
 	if err != nil {
-		created := c.createSchema(ctx) // fails if another gateway was faster
-		if err = identify(); err != nil && created != nil {
-			err = created
-		}
+		return nil, fmt.Errorf("opening the catalog: %w", err)
 	}
-	if err == nil && has != schemaVersion {
-		err = fmt.Errorf(
-			"the database has schema version %d, but this gateway supports %d; use the gateway version that wrote it",
-			has, schemaVersion)
-	}
-	if err != nil {
+	c := &Catalog{db: db, dialect: db.Dialect(), keyWrapper: keys}
+	if err := c.loadKey(ctx); err != nil {
 		return nil, errors.Join(fmt.Errorf("opening the catalog: %w", err), c.Close())
 	}
 	return c, nil
 }
 
-func (c *Catalog) createSchema(ctx context.Context) error {
-	return c.transact(ctx, func(s querier) error {
-		if _, err := s.exec(schema); err != nil {
-			return err
-		}
-		_, err := s.exec("INSERT INTO catalogue VALUES ($1, $2, 0, '')", schemaVersion, rand.Text())
-		return err
-	})
+// ID names this catalog in this file or database. A restored catalog has another one, and so has a copied one.
+func (c *Catalog) ID() string {
+	return fmt.Sprintf("%.16x", c.deriveKey("id "+c.db.StorageID()))
 }
 
-// ID returns the random name of this catalog. A restored catalog has another one.
-func (c *Catalog) ID() string { return c.id }
-
 // Close closes the catalog.
-func (c *Catalog) Close() error { return errors.Join(c.readDB.Close(), c.writeDB.Close()) }
+func (c *Catalog) Close() error { return c.db.Close() }
+
+// Alarms says what an operator has to mend.
+func (c *Catalog) Alarms() []string {
+	if !c.sawCorruptRow.Load() {
+		return nil
+	}
+	return []string{ErrCorruptRow.Error() + ", and is not used; find out who can write to the database, " +
+		"then stop all gateways and start one with --restore and an empty catalog"}
+}
 
 // AcquireLease gives a task to holder for a time, unless another holder has it. Leases only save work: they
 // depend on clocks, so a task must stay correct when two gateways do it.
-func (c *Catalog) AcquireLease(ctx context.Context, task, holder string, d time.Duration) (ok bool, err error) {
-	now := time.Now()
-	err = c.transact(ctx, func(s querier) error {
-		n, err := s.exec(`INSERT INTO lease VALUES ($1, $2, $3) ON CONFLICT (name)
-			DO UPDATE SET holder = $2, ends = $3 WHERE lease.holder = $2 OR lease.ends < $4`,
-			task, holder, now.Add(d).UnixMilli(), now.UnixMilli())
-		ok = n > 0
-		return err
-	})
-	return ok && err == nil, err
+func (c *Catalog) AcquireLease(ctx context.Context, task, holder string, d time.Duration) (bool, error) {
+	now, granted := time.Now(), 0
+	err := c.write(ctx, sqldb.Exec(`INSERT INTO lease VALUES ($1, $2, $3) ON CONFLICT (name)
+		DO UPDATE SET holder = $2, ends = $3 WHERE lease.holder = $2 OR lease.ends < $4 RETURNING 1`,
+		task, holder, now.Add(d).UnixMilli(), now.UnixMilli()).Into(&granted))
+	return granted == 1 && err == nil, err
+}
+
+// write commits statements that stay out of the backup.
+func (c *Catalog) write(ctx context.Context, statements ...sqldb.Statement) error {
+	return c.db.Update(ctx, func(sqldb.Session) ([]sqldb.Statement, error) { return statements, nil })
+}
+
+// hash64 returns the id of a lock or of a placement group.
+func hash64(parts ...any) int64 {
+	sum := sha256.Sum256(fmt.Appendln(nil, parts...))
+	return int64(binary.BigEndian.Uint64(sum[:]) >> 1)
 }

@@ -1,9 +1,12 @@
 package catalog_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"math/rand/v2"
+	"os"
 	"path/filepath"
 	"reflect"
 	"slices"
@@ -15,6 +18,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
 )
 
@@ -23,45 +27,59 @@ var (
 	rule  = placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE"}
 )
 
-// engine makes a new database, and returns a function that opens its catalog.
-type engine func(testing.TB) func() (*catalog.Catalog, error)
+// database is a new database of one engine.
+type database struct {
+	address     string
+	openCatalog func(context.Context, string, catalog.KeyWrapper) (*catalog.Catalog, error)
+	openTables  func(context.Context, string, fs.FS) (sqldb.DB, error)
+}
+
+type engine func(testing.TB) database
 
 var engines = map[string]func(testing.TB) engine{
 	"SQLite": func(testing.TB) engine {
-		return func(t testing.TB) func() (*catalog.Catalog, error) {
-			file := filepath.Join(t.TempDir(), "c.db")
-			return func() (*catalog.Catalog, error) { return catalog.OpenSQLite(t.Context(), file) }
+		return func(t testing.TB) database {
+			return database{filepath.Join(t.TempDir(), "c.db"), catalog.OpenSQLite, sqldb.OpenSQLite}
 		}
 	},
 	"PostgreSQL": func(t testing.TB) engine {
 		server := testkit.StartPostgres(t)
-		return func(t testing.TB) func() (*catalog.Catalog, error) {
-			url := server.CreateDatabase(t)
-			return func() (*catalog.Catalog, error) { return catalog.OpenPostgres(t.Context(), url) }
+		return func(t testing.TB) database {
+			return database{server.CreateDatabase(t), catalog.OpenPostgres, sqldb.OpenPostgres}
 		}
 	},
 }
 
-func open(t testing.TB, database func() (*catalog.Catalog, error)) *catalog.Catalog {
+func open(t testing.TB, d database) *catalog.Catalog {
 	t.Helper()
-	c, err := database()
+	c, err := d.openCatalog(t.Context(), d.address, testkit.PlainKeys{})
 	check(t, err)
 	t.Cleanup(func() { c.Close() })
 	return c
 }
 
+// tables opens the database as somebody who has no key.
+func (d database) tables(t testing.TB) sqldb.DB {
+	t.Helper()
+	db, err := d.openTables(t.Context(), d.address, os.DirFS("."))
+	check(t, err)
+	t.Cleanup(func() { db.Close() })
+	return db
+}
+
 // fixture is a catalog with stores and one bucket.
 type fixture struct {
 	*catalog.Catalog
-	t      testing.TB
-	engine engine
-	second *catalog.Catalog // the same catalog, at another gateway
-	bucket int64
+	t        testing.TB
+	engine   engine
+	database database
+	second   *catalog.Catalog // the same catalog, at another gateway
+	bucket   int64
 }
 
 func newFixture(t testing.TB, e engine) fixture {
 	database := e(t)
-	f := fixture{Catalog: open(t, database), t: t, engine: e, second: open(t, database)}
+	f := fixture{Catalog: open(t, database), t: t, engine: e, database: database, second: open(t, database)}
 	for _, name := range []string{"ch-1", "ch-2", "de-1", "de-2", "us-1"} {
 		check(t, f.RegisterBackend(t.Context(), testkit.LocationOf(name), "blobs", nil))
 	}
@@ -125,9 +143,14 @@ func (f fixture) delete(key, version string) error {
 // wantUnusedBlobs fails the test unless exactly n blobs are unused.
 func (f fixture) wantUnusedBlobs(n int) {
 	f.t.Helper()
-	if blobs, err := f.RemoveUnusedBlobs(f.t.Context(), time.Now().Add(time.Hour), 1000); err != nil ||
-		len(blobs) != n {
-		f.t.Fatalf("%d blobs are released instead of %d, %v", len(blobs), n, err)
+	removed := 0
+	for hasMore := true; hasMore; {
+		blobs, more, err := f.RemoveUnusedBlobs(f.t.Context(), time.Now().Add(time.Hour))
+		check(f.t, err)
+		removed, hasMore = removed+len(blobs), more
+	}
+	if removed != n {
+		f.t.Fatalf("%d blobs are released instead of %d", removed, n)
 	}
 }
 
@@ -142,7 +165,16 @@ func wantError(t testing.TB, err, want error) {
 
 func TestCatalogOnSQLite(t *testing.T) { runSuite(t, engines["SQLite"](t)) }
 
-func TestInteropCatalogOnPostgreSQL(t *testing.T) { runSuite(t, engines["PostgreSQL"](t)) }
+func TestInteropCatalogOnPostgreSQL(t *testing.T) {
+	e := engines["PostgreSQL"](t)
+	runSuite(t, e)
+	t.Run("OtherKeysDoNotWait", func(t *testing.T) {
+		f := newFixture(t, e)
+		other := f
+		other.Catalog = f.second
+		check(t, errOf(f.put("a", func(*catalog.Object) error { return errOf(other.put("b", nil)) })))
+	})
+}
 
 // runSuite runs the cases that every engine must pass.
 func runSuite(t *testing.T, e engine) {
@@ -154,6 +186,10 @@ func runSuite(t *testing.T, e engine) {
 		"CopiesAreJudged": testCopiesAreValidated, "RepairsAreNotForgotten": testRepairsAreNotForgotten,
 		"ABackupFollows":  testReplayReproducesCatalog,
 		"LostChangesShow": testDivergenceIsDetected, "GoldenDump": testGoldenDump,
+		"PiecesMissNoLateCommit": testPiecesMissNoLateCommit, "ForgedRowsAreRefused": testForgedRowsAreRefused,
+		"RowsAreEncrypted": testRowsAreEncrypted, "TenantsHaveTheirOwnNames": testTenantsHaveTheirOwnNames,
+		"TheKeyOutlivesARestoreOfTheCluster": testTheKeyOutlivesARestoreOfTheCluster,
+		"ASecondProviderGetsItsCopies":       testASecondProviderGetsItsCopies,
 	}
 	for name, run := range suite {
 		t.Run(name, func(t *testing.T) { run(t, newFixture(t, e)) })
@@ -401,12 +437,48 @@ func testRepairsAreNotForgotten(t *testing.T, f fixture) {
 	check(t, f.ReplaceCopies(t.Context(), b, copiesIn("ch-2", "de-1", "de-2"), true))
 	wantError(t, f.ReplaceCopies(t.Context(), b, copiesIn("ch-2", "de-1", "de-2"), true), catalog.ErrBlobChanged)
 	claims(0)
-	check(t, f.MarkForRepair(t.Context(), b))
+	b, err := f.Blob(t.Context(), b.ID)
+	check(t, errors.Join(err, f.MarkForRepair(t.Context(), b)))
 	check(t, f.ReplaceCopies(t.Context(), claims(1)[0], copiesIn("ch-2", "de-1", "de-2"), false))
-	u, err := f.Usage(t.Context())
-	check(t, err)
-	if due, _, err := f.RepairBacklog(t.Context(), u); err != nil || due != 1 || len(u.Placements) != 1 ||
+	if u, err := f.Usage(t.Context()); err != nil || len(u.Placements) != 1 || !u.NeedsRepair(u.Placements[0]) ||
 		u.Placements[0].Bytes != 116 {
-		t.Fatalf("%d due, %+v, %v", due, u, err)
+		t.Fatalf("%+v, %v", u, err)
 	}
+}
+
+func testASecondProviderGetsItsCopies(t *testing.T, f fixture) {
+	alpha := []string{"de-3.alpha", "de-4.alpha", "de-5.alpha"}
+	for _, name := range alpha {
+		check(t, f.RegisterBackend(t.Context(), testkit.LocationOf(name), "blobs", nil))
+	}
+	put := func() error {
+		blobs, segments := content()
+		blobs[0].Copies = copiesIn(alpha...)
+		return errOf(f.PutObject(t.Context(), f.bucket, catalog.Object{Key: "k", Segments: segments}, blobs, nil))
+	}
+	wantError(t, put(), catalog.ErrTooFewCopies)
+	for _, name := range []string{"ch-1", "ch-2", "de-1", "de-2"} {
+		f.setState(name, catalog.BackendRemoved)
+	}
+	check(t, put())
+	for want := range 2 {
+		if blobs, err := f.ClaimRepairs(t.Context(), 10); err != nil || len(blobs) != want {
+			t.Fatalf("%d blobs are due instead of %d, %v", len(blobs), want, err)
+		}
+		f.setState("ch-1", catalog.BackendActive)
+	}
+}
+
+func testTenantsHaveTheirOwnNames(t *testing.T, f fixture) {
+	for _, tenant := range []string{"one", "two"} {
+		b := catalog.Bucket{Name: "photos", Tenant: tenant, Rule: rule}
+		check(t, f.CreateBucket(t.Context(), b))
+		wantError(t, f.second.CreateBucket(t.Context(), b), catalog.ErrBucketExists)
+	}
+	one, err := f.Bucket(t.Context(), "one", "photos")
+	check(t, err)
+	if two, err := f.Bucket(t.Context(), "two", "photos"); err != nil || one.ID == two.ID || one.Key == two.Key {
+		t.Fatalf("%+v and %+v, %v", one, two, err)
+	}
+	wantError(t, errOf(f.Bucket(t.Context(), "three", "photos")), catalog.ErrNoBucket)
 }

@@ -1,9 +1,16 @@
 package catalog
 
 import (
+	"bytes"
+	"cmp"
 	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
 	"math"
 	"strings"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
 )
 
 // ListQuery selects one page of a list. Keys are in the order of their bytes.
@@ -27,51 +34,37 @@ type Page[T any] struct {
 	Next     ListMarker // After of the next page; zero if this is the last one
 }
 
-func (o Object) listMarker() ListMarker { return ListMarker{o.Key, o.Version} }
-func (u Upload) listMarker() ListMarker { return ListMarker{u.Key, u.ID} }
-
 // ListObjects lists the latest versions that are not delete markers, without their segments.
 func (c *Catalog) ListObjects(ctx context.Context, bucket int64, q ListQuery) (Page[Object], error) {
-	q.After.ID = ""
-	return listPage(q, func(from ListMarker, limit int) ([]Object, error) {
-		if from.ID != "" {
-			from.Key += "\x00"
-		}
-		return queryAll(c.reader(ctx), scanObject, versionColumns+", NULL FROM version "+
-			"WHERE bucket = $1 AND key >= $2 AND latest = 1 AND marker = 0 ORDER BY key LIMIT $3", bucket,
-			[]byte(from.Key), limit)
-	})
+	return listPage(ctx, c, bucket, q, " AND visible = 1", math.MaxInt64, (*versionRow).object)
 }
 
 // ListVersions lists all versions, without their segments. The newest version of a key comes first.
-func (c *Catalog) ListVersions(ctx context.Context, bucket int64, q ListQuery) (Page[Object], error) {
-	s := c.reader(ctx)
-	return listPage(q, func(from ListMarker, limit int) (_ []Object, err error) {
-		age := int64(math.MinInt64)
-		if from.ID == NullVersionID { // if it was deleted meanwhile, its key is listed again
-			var o *Object
-			if o, err = s.findVersion(bucket, from.Key, NullVersionID); o != nil {
-				age = o.sortKey
-			}
-		} else if from.ID != "" {
-			age, err = versionSortKey(from.ID)
+func (c *Catalog) ListVersions(ctx context.Context, bucket int64, q ListQuery) (_ Page[Object], err error) {
+	afterPlace := int64(math.MaxInt64)
+	if q.After.ID == NullVersionID {
+		var r *versionRow
+		afterPlace = math.MinInt64 // if it was deleted meanwhile, its key is listed again
+		if r, err = c.findVersion(ctx, bucket, q.After.Key, NullVersionID); r != nil {
+			afterPlace = r.Place
 		}
-		if err != nil {
-			return nil, err
-		}
-		return queryAll(s, scanObject, versionColumns+", NULL FROM version "+
-			"WHERE bucket = $1 AND (key, age) > ($2, $3) ORDER BY key, age LIMIT $4", bucket, []byte(from.Key), age,
-			limit)
-	})
+	} else if q.After.ID != "" {
+		afterPlace, err = sequenceOf(q.After.ID)
+		afterPlace = -afterPlace
+	}
+	if err != nil {
+		return Page[Object]{}, err
+	}
+	return listPage(ctx, c, bucket, q, "", afterPlace, (*versionRow).object)
 }
 
 // ListUploads lists the uploads that are not complete. The oldest upload of a key comes first.
 func (c *Catalog) ListUploads(ctx context.Context, bucket int64, q ListQuery) (Page[Upload], error) {
-	return listPage(q, func(from ListMarker, limit int) ([]Upload, error) {
-		return queryAll(c.reader(ctx), scanUpload,
-			selectUploadSQL+"WHERE bucket = $1 AND (key, id) > ($2, $3) ORDER BY key, id LIMIT $4",
-			bucket, []byte(from.Key), []byte(from.ID), limit)
-	})
+	afterPlace := int64(math.MaxInt64)
+	if q.After.ID != "" {
+		afterPlace, _ = sequenceOf(q.After.ID) // with an id that is not valid, its key is listed again
+	}
+	return listPage(ctx, c, bucket, q, "", afterPlace, (*uploadRow).upload)
 }
 
 // commonPrefix returns the prefix under which a list shows a key, or "" if it shows the key itself.
@@ -83,63 +76,112 @@ func (q ListQuery) commonPrefix(key string) string {
 	return ""
 }
 
-// startMarker returns where the first fetch begins. ok is false if nothing can follow q.After.
-func (q ListQuery) startMarker() (from ListMarker, ok bool) {
-	switch common := q.commonPrefix(q.After.Key); {
-	case q.After.Key == "" || q.After.Key < q.Prefix:
-		return ListMarker{Key: q.Prefix}, true
-	case common != "":
-		return markerAfterPrefix(common)
-	case q.After.ID == "":
-		return ListMarker{Key: q.After.Key + "\x00"}, true
-	}
-	return q.After, true
+// afterAllKeys follows a prefix to make a bound above all keys with that prefix, which have at most 1,024 bytes.
+var afterAllKeys = strings.Repeat("\xff", 1025)
+
+// listedRow is a row of a table that can be listed.
+type listedRow[T any] interface {
+	rowPointer[T]
+	listPosition() (_ *keyPlace, id string)
 }
 
-// markerAfterPrefix returns the first key after all that begin with prefix. ok is false if there is none.
-func markerAfterPrefix(prefix string) (from ListMarker, ok bool) {
-	for i := len(prefix) - 1; i >= 0; i-- {
-		if prefix[i] != 0xff {
-			return ListMarker{Key: prefix[:i] + string([]byte{prefix[i] + 1})}, true
-		}
-	}
-	return from, false
-}
+func (r *versionRow) listPosition() (*keyPlace, string) { return &r.keyPlace, r.ID }
+func (r *uploadRow) listPosition() (*keyPlace, string)  { return &r.keyPlace, r.ID }
 
-// listPage makes a page. fetch returns the entries that follow from; without an ID, it begins with the
-// first entry of that key. The keys under a common prefix are skipped, not read.
-func listPage[T interface{ listMarker() ListMarker }](
-	q ListQuery, fetch func(from ListMarker, limit int) ([]T, error),
-) (page Page[T], err error) {
+// listPage makes a page with one query. It begins after the row of q.After.Key that has afterPlace.
+func listPage[Entry, T any, P listedRow[T]](
+	ctx context.Context,
+	c *Catalog,
+	bucket int64,
+	q ListQuery,
+	filterSQL string,
+	afterPlace int64,
+	toEntry func(P) Entry,
+) (page Page[Entry], err error) {
+	after := keyPlace{Key: []byte(q.After.Key), Place: afterPlace}
+	if q.After.Key == "" || q.After.Key < q.Prefix {
+		after = keyPlace{Key: []byte(q.Prefix), Place: math.MinInt64}
+	} else if common := q.commonPrefix(q.After.Key); common != "" {
+		after.Key = []byte(common + afterAllKeys)
+	}
+	query := sqldb.Exec(c.listSQL(P(new(T)).tableName(), filterSQL, q.Delimiter != ""),
+		bucket, after.Key, after.Place, []byte(q.Prefix+afterAllKeys), q.Limit+1)
+	if q.Delimiter != "" {
+		query.Args = append(query.Args, len(q.Prefix), []byte(q.Delimiter), []byte(q.Delimiter+afterAllKeys))
+	}
 	var last ListMarker
-	room, batch := q.Limit, 1
-	for from, more := q.startMarker(); more && q.Limit > 0; {
-		limit := min(batch, room+1)
-		if q.Prefix == "" && q.Delimiter == "" { // every row will be used
-			limit = room + 1
+	query.OnRow = func(scan sqldb.RowScanner) error {
+		r := P(new(T))
+		if err := c.scanRow(scan, r, false); err != nil {
+			return err
 		}
-		entries, err := fetch(from, limit)
-		if err != nil {
-			return page, err
+		at, id := r.listPosition()
+		key := string(at.Key)
+		isNext := cmp.Or(bytes.Compare(at.Key, after.Key), cmp.Compare(at.Place, after.Place)) > 0
+		switch after = *at; {
+		case !isNext || at.Bucket != bucket || !strings.HasPrefix(key, q.Prefix):
+			return c.requireIntact(false)
+		case len(page.Entries)+len(page.Prefixes) == q.Limit:
+			page.Next = last
+		case q.commonPrefix(key) != "":
+			last = ListMarker{Key: q.commonPrefix(key)}
+			page.Prefixes = append(page.Prefixes, last.Key)
+		default:
+			page.Entries, last = append(page.Entries, toEntry(r)), ListMarker{key, id}
 		}
-		more, batch = len(entries) == limit, limit*8
-		for _, entry := range entries {
-			at := entry.listMarker()
-			if !strings.HasPrefix(at.Key, q.Prefix) {
-				return page, nil
-			}
-			if room == 0 {
-				page.Next = last
-				return page, nil
-			}
-			room--
-			if common := q.commonPrefix(at.Key); common != "" {
-				page.Prefixes, last, batch = append(page.Prefixes, common), ListMarker{Key: common}, 1
-				from, more = markerAfterPrefix(common)
-				break
-			}
-			page.Entries, last, from = append(page.Entries, entry), at, at
-		}
+		return nil
 	}
-	return page, nil
+	err = c.db.Query(ctx, query)
+	return page, err
+}
+
+// listSQL returns the query of listPage. With a delimiter it is a skip scan: after the first key of a common prefix,
+// it seeks the end of that prefix in the index. So it reads one row for each entry of the page.
+//
+// The arguments are: $1 bucket; $2, $3 key and place after which to begin; $4 bound of the keys; $5 limit; $6 length of
+// the prefix; $7 delimiter; $8 delimiter and afterAllKeys.
+func (c *Catalog) listSQL(table, filterSQL string, hasDelimiter bool) string {
+	rowsAfter := func(columns, key, place string) string {
+		return fmt.Sprintf("SELECT %s FROM %s WHERE bucket = $1%s AND (key, place) > (%s, %s) AND key < $4 "+
+			"ORDER BY key, place LIMIT ", columns, table, filterSQL, key, place)
+	}
+	if !hasDelimiter {
+		return rowsAfter("sealed", "$2", "$3") + "$5"
+	}
+	const all = "key, place, sealed"
+	nextKey := func(position, concatenation string) string {
+		return fmt.Sprintf("CASE WHEN %s = 0 THEN step.key ELSE %s END", position,
+			fmt.Sprintf(concatenation, "substr(step.key, 1, $6 + "+position+" - 1)"))
+	}
+	next := "SELECT t.key, t.place, t.sealed FROM step, " + table + " t WHERE t.rowid = (" + rowsAfter("rowid",
+		nextKey("instr(substr(step.key, $6 + 1), $7)", "CAST(%s || $8 AS blob)"), "step.place") + "1) LIMIT $5"
+	if c.dialect.IsPostgres {
+		next = "SELECT t.* FROM step, LATERAL (" + rowsAfter(all,
+			nextKey("position($7 IN substr(step.key, $6 + 1))", "%s || $8"), "step.place") + "1) t"
+	}
+	return "WITH RECURSIVE step AS (SELECT * FROM (" + rowsAfter(all, "$2", "$3") + "1) t UNION ALL " + next +
+		") SELECT sealed FROM step LIMIT $5"
+}
+
+// BucketObject is a version, with the id of its bucket.
+type BucketObject struct {
+	Bucket int64
+	Object
+}
+
+// ScanVersions returns the next versions of all buckets, with their segments. cursor is empty at first. next is empty
+// after the last version.
+func (c *Catalog) ScanVersions(ctx context.Context, cursor []byte) (list []BucketObject, next []byte, err error) {
+	after := keyPlace{Key: []byte{}, Bucket: math.MinInt64}
+	if len(cursor) > 0 && json.Unmarshal(cursor, &after) != nil {
+		return nil, nil, errors.New("the cursor of the scan is not valid")
+	}
+	var rows []*versionRow
+	if err := c.db.Query(ctx, selectRows(c, &rows, nil,
+		"WHERE (bucket, key, place) > ($1, $2, $3) ORDER BY bucket, key, place LIMIT 200",
+		after.primaryKey()...)); err != nil || len(rows) == 0 {
+		return nil, nil, err
+	}
+	return convertAll(rows, func(r *versionRow) BucketObject { return BucketObject{r.Bucket, r.object()} }),
+		encodeJSON(rows[len(rows)-1].keyPlace), nil
 }

@@ -1,14 +1,18 @@
 package catalog
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
-	"encoding/json"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"regexp"
 	"strconv"
 	"time"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
 )
 
 // Errors about objects.
@@ -33,8 +37,6 @@ type Object struct {
 	Modified       time.Time
 	Meta           ObjectMeta
 	Segments       []Segment
-
-	sortKey int64
 }
 
 // ObjectMeta is what the client said about an object.
@@ -88,87 +90,152 @@ func (r Retention) IsInEffect(bypassGovernance bool) bool {
 // replaces or deletes, or nil if there is no object. A nil Precondition allows everything.
 type Precondition func(current *Object) error
 
-func (when Precondition) check(o *Object) error {
+func (when Precondition) check(r *versionRow) error {
 	switch {
 	case when == nil:
 		return nil
-	case o != nil && o.IsDeleteMarker:
+	case r == nil || r.IsMarker:
 		return when(nil)
 	}
-	return when(o)
+	return when(new(r.object()))
 }
 
-const (
-	versionColumns   = "SELECT key, age, id, latest, marker, size, etag, modified, meta"
-	selectVersionSQL = versionColumns + ", segments FROM version WHERE bucket = $1 AND key = $2 "
-	whereVersionSQL  = " WHERE bucket = $1 AND key = $2 AND age = $3"
-)
+// keyPlace is the primary key of a version or an upload.
+type keyPlace struct {
+	rowResidency
+	Bucket int64  `json:"bucket"`
+	Key    []byte `json:"key"`
+	Place  int64  `json:"place"` // order among the rows of this key
+}
 
-func scanObject(scan rowScanner) (o Object, err error) {
-	var meta, packed []byte
-	var modified int64
-	if err := scan(&o.Key, &o.sortKey, &o.Version, &o.IsLatest, &o.IsDeleteMarker, &o.Size, &o.ETag, &modified, &meta,
-		&packed); err != nil {
-		return o, replaceErrNoRows(err, ErrNoObject)
+func (k *keyPlace) primaryKey() []any { return []any{k.Bucket, k.Key, k.Place} }
+
+func (k *keyPlace) belongsTo(bucket int64, key string) bool {
+	return k.Bucket == bucket && string(k.Key) == key
+}
+
+type versionRow struct {
+	keyPlace
+	ID           string     `json:"id,omitempty"`
+	IsLatest     bool       `json:"latest,omitempty"`
+	IsMarker     bool       `json:"marker,omitempty"`
+	Size         int64      `json:"size,omitempty"`
+	ETag         string     `json:"etag,omitempty"`
+	Modified     int64      `json:"modified,omitempty"`
+	Meta         ObjectMeta `json:"meta,omitzero"`
+	SegmentsHash []byte     `json:"segmentsHash,omitempty"`
+
+	segments []byte // in a column of their own; nil in a list
+}
+
+func (*versionRow) tableName() string { return "version" }
+
+func (r *versionRow) columns() (key, others []any) {
+	return r.primaryKey(), []any{boolToInt(r.IsLatest && !r.IsMarker), boolToInt(r.ID == NullVersionID), r.segments}
+}
+
+func (r *versionRow) counter() (counterKey, Totals) {
+	return counterKey{bucket: r.Bucket}, Totals{boolToInt(!r.IsMarker), r.Size}
+}
+
+func hashSegments(packed []byte) []byte {
+	sum := sha256.Sum256(packed)
+	return sum[:]
+}
+
+func (r *versionRow) hasIntactSegments() bool {
+	return bytes.Equal(r.SegmentsHash, hashSegments(r.segments))
+}
+
+func (r *versionRow) object() Object {
+	return Object{
+		Key:            string(r.Key),
+		Version:        r.ID,
+		IsLatest:       r.IsLatest,
+		IsDeleteMarker: r.IsMarker,
+		Size:           r.Size,
+		ETag:           r.ETag,
+		Modified:       time.UnixMilli(r.Modified),
+		Meta:           r.Meta,
+		Segments:       unpackElements[Segment](r.segments),
 	}
-	o.Modified = time.UnixMilli(modified)
-	o.Segments, err = unpackElements[Segment](packed)
-	return o, errors.Join(err, json.Unmarshal(meta, &o.Meta))
 }
 
-var versionIDRegexp = regexp.MustCompile(`^[0-9A-Z]{26}$`)
+var sequenceIDRegexp = regexp.MustCompile(`^[0-9A-Z]{26}$`)
 
-// newID returns the id of a version or an upload. It begins with the number of the change. The rest is
-// random, because a restored catalog may use a number again.
-func (tx *transaction) newID() string { return fmt.Sprintf("%016X%.10s", tx.changeNumber, rand.Text()) }
+// newSequenceID returns the id of a version or an upload. It begins with a number that orders it within its key.
+func newSequenceID(sequence int64) string { return fmt.Sprintf("%016X%.10s", sequence, rand.Text()) }
 
-// versionSortKey returns the age that the version with an id has or had.
-func versionSortKey(id string) (int64, error) {
-	if !versionIDRegexp.MatchString(id) {
+// sequenceOf is the inverse of newSequenceID. Error: ErrInvalidVersionID.
+func sequenceOf(id string) (int64, error) {
+	if !sequenceIDRegexp.MatchString(id) {
 		return 0, ErrInvalidVersionID
 	}
-	number, _ := strconv.ParseInt(id[:16], 16, 64) // a foreign id finds no version
-	return -number, nil
+	sequence, _ := strconv.ParseInt(id[:16], 16, 64) // a foreign id finds no row
+	return sequence, nil
 }
 
-// findVersion returns a version, the latest one if id is empty, or nil if there is none.
-func (s querier) findVersion(bucket int64, key, id string) (*Object, error) {
-	var row rowScanner
+// selectVersion returns the query for a version, or for the latest one if id is empty. Error: ErrInvalidVersionID.
+func (c *Catalog) selectVersion(into *[]*versionRow, bucket int64, key, id string) (sqldb.Statement, error) {
+	const ofKey = "WHERE bucket = $1 AND key = $2 "
+	isOfKey := func(r *versionRow) bool { return r.belongsTo(bucket, key) }
 	switch id {
 	case "":
-		row = s.queryRow(selectVersionSQL+"ORDER BY age LIMIT 1", bucket, []byte(key))
+		return selectRows(c, into, isOfKey, ofKey+"ORDER BY place LIMIT 1", bucket, []byte(key)), nil
 	case NullVersionID:
-		row = s.queryRow(selectVersionSQL+"AND id = $3 LIMIT 1", bucket, []byte(key), id)
-	default:
-		age, err := versionSortKey(id)
-		if err != nil {
-			return nil, err
-		}
-		row = s.queryRow(selectVersionSQL+"AND age = $3 AND id = $4", bucket, []byte(key), age, id)
+		return selectRows(c, into, isOfKey, ofKey+"AND is_null = 1 LIMIT 1", bucket, []byte(key)), nil
 	}
-	o, err := scanObject(row)
-	if errors.Is(err, ErrNoObject) {
-		return nil, nil
-	}
-	return &o, err
+	sequence, err := sequenceOf(id)
+	return selectRows(c, into, isOfKey, ofKey+"AND place = $3", bucket, []byte(key), -sequence), err
 }
 
-func (s querier) queryObject(bucket int64, key, version string) (Object, error) {
-	switch o, err := s.findVersion(bucket, key, version); {
-	case err != nil:
-		return Object{}, err
-	case o != nil:
-		return *o, nil
-	case version != "":
-		return Object{}, ErrNoVersion
+// matchVersion returns the result of selectVersion, or nil.
+func matchVersion(found []*versionRow, id string) *versionRow {
+	if r := firstRow(found); r != nil && (id == "" || r.ID == id) {
+		return r
 	}
-	return Object{}, ErrNoObject
+	return nil
+}
+
+// missingVersionError returns the error for a version that does not exist.
+func missingVersionError(id string) error {
+	if id == "" {
+		return ErrNoObject
+	}
+	return ErrNoVersion
+}
+
+func (c *Catalog) findVersion(ctx context.Context, bucket int64, key, id string) (*versionRow, error) {
+	var found []*versionRow
+	query, err := c.selectVersion(&found, bucket, key, id)
+	if err == nil {
+		err = c.db.Query(ctx, query)
+	}
+	return matchVersion(found, id), err
 }
 
 // Object returns a version of an object, or the latest one. It may be a delete marker. Errors:
 // ErrNoObject, ErrNoVersion, ErrInvalidVersionID.
 func (c *Catalog) Object(ctx context.Context, bucket int64, key, version string) (Object, error) {
-	return c.reader(ctx).queryObject(bucket, key, version)
+	r, err := c.findVersion(ctx, bucket, key, version)
+	if err != nil || r == nil {
+		return Object{}, cmp.Or(err, missingVersionError(version))
+	}
+	return r.object(), nil
+}
+
+// commitVersion runs a change of a key. change gets the version with an id, or the latest one, or nil.
+func (c *Catalog) commitVersion(
+	ctx context.Context, bucket int64, key, id string, change func(keyTransaction, *versionRow) error,
+) error {
+	var found []*versionRow
+	query, err := c.selectVersion(&found, bucket, key, id)
+	if err != nil {
+		return err
+	}
+	return c.commitKey(ctx, bucket, key, []sqldb.Statement{query}, func(tx keyTransaction) error {
+		return change(tx, matchVersion(found, id))
+	})
 }
 
 // PutObject makes o the latest version of its key, and returns it with its id and time. blobs are the new
@@ -176,76 +243,80 @@ func (c *Catalog) Object(ctx context.Context, bucket int64, key, version string)
 func (c *Catalog) PutObject(
 	ctx context.Context, bucket int64, o Object, blobs []Blob, precondition Precondition,
 ) (stored Object, err error) {
-	err = c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) (err error) {
-		if len(blobs) > 0 {
-			err = tx.addBlobs(blobs)
-		} else {
-			err = tx.addBlobRefs(b.Rule.Lock, o.Segments, 1)
+	err = c.commitVersion(ctx, bucket, o.Key, "", func(tx keyTransaction, latest *versionRow) (err error) {
+		if stored, err = tx.insertLatestVersion(latest, o, precondition); err != nil {
+			return err
 		}
-		if err == nil {
-			stored, err = tx.insertLatestVersion(b, o, precondition)
+		if len(blobs) == 0 {
+			return tx.shareBlobs(o.Segments)
 		}
-		return err
+		return tx.addBlobs(blobs)
 	})
 	return stored, err
 }
 
-// insertLatestVersion adds the latest version of a key. Its segments must have their references.
-func (tx *transaction) insertLatestVersion(b Bucket, o Object, precondition Precondition) (Object, error) {
-	previous, err := tx.findVersion(b.ID, o.Key, "")
-	if err != nil {
+// insertLatestVersion adds a version after the latest one. Its segments must have their references.
+func (tx keyTransaction) insertLatestVersion(latest *versionRow, o Object, precondition Precondition) (Object, error) {
+	if err := precondition.check(latest); err != nil {
 		return o, err
 	}
-	if err := precondition.check(previous); err != nil {
-		return o, err
-	}
-	if previous != nil {
-		if err := tx.supersedeLatest(b, previous); err != nil {
+	now := time.Now()
+	sequence := now.UnixMicro()
+	if latest != nil {
+		sequence = max(sequence, 1-latest.Place) // the clocks of gateways differ
+		if err := tx.supersedeLatest(latest); err != nil {
 			return o, err
 		}
 	}
-	o.Version, o.IsLatest, o.sortKey, o.Modified = NullVersionID, true, -tx.changeNumber,
-		time.UnixMilli(time.Now().UnixMilli())
-	if b.Versioning == VersioningEnabled {
-		o.Version = tx.newID()
+	r := &versionRow{
+		keyPlace: keyPlace{tx.residency(), tx.bucket.ID, []byte(o.Key), -sequence},
+		ID:       NullVersionID,
+		IsLatest: true,
+		IsMarker: o.IsDeleteMarker,
+		Size:     o.Size,
+		ETag:     o.ETag,
+		Modified: now.UnixMilli(),
+		Meta:     o.Meta,
+		segments: packElements(o.Segments),
 	}
-	marker := 0
-	if o.IsDeleteMarker {
-		marker = 1
-	} else if l := b.ObjectLock; l != nil && l.Mode != "" && o.Meta.Retention.Mode == "" {
-		o.Meta.Retention = Retention{l.Mode, o.Modified.UTC().AddDate(int(l.Years), 0, int(l.Days))}
+	if r.SegmentsHash = hashSegments(r.segments); tx.bucket.Versioning == VersioningEnabled {
+		r.ID = newSequenceID(sequence)
 	}
-	return o, tx.execLogged(b.Rule.Lock, "INSERT INTO version VALUES ($1, $2, $3, $4, 1, $5, $6, $7, $8, $9, $10)",
-		b.ID, []byte(o.Key), o.sortKey, o.Version, marker, o.Size, o.ETag, o.Modified.UnixMilli(), encodeJSON(o.Meta),
-		packElements(o.Segments))
+	if l := tx.bucket.ObjectLock; l != nil && l.Mode != "" && !r.IsMarker && r.Meta.Retention.Mode == "" {
+		r.Meta.Retention = Retention{l.Mode, time.UnixMilli(r.Modified).UTC().AddDate(int(l.Years), 0, int(l.Days))}
+	}
+	tx.put(r)
+	tx.counterDeltas.add(r, 1)
+	return r.object(), nil
 }
 
 // supersedeLatest makes room for a version after the latest one.
-func (tx *transaction) supersedeLatest(b Bucket, latest *Object) error {
-	if b.Versioning != VersioningEnabled && latest.Version == NullVersionID {
-		return tx.deleteVersion(b, latest, false)
+func (tx keyTransaction) supersedeLatest(latest *versionRow) error {
+	isVersioned := tx.bucket.Versioning == VersioningEnabled
+	if !isVersioned && latest.ID == NullVersionID {
+		return tx.deleteVersion(latest, false)
 	}
-	err := tx.execLogged(b.Rule.Lock, "UPDATE version SET latest = 0"+whereVersionSQL, b.ID, []byte(latest.Key),
-		latest.sortKey)
-	if err != nil || b.Versioning == VersioningEnabled {
+	latest.IsLatest = false
+	if tx.put(latest); isVersioned {
+		return nil
+	}
+	var found []*versionRow
+	query, _ := tx.selectVersion(&found, latest.Bucket, string(latest.Key), NullVersionID) // this id is valid
+	if err := tx.read(query); err != nil || matchVersion(found, NullVersionID) == nil {
 		return err
 	}
-	null, err := tx.findVersion(b.ID, latest.Key, NullVersionID)
-	if err != nil || null == nil {
-		return err
-	}
-	return tx.deleteVersion(b, null, false)
+	return tx.deleteVersion(found[0], false)
 }
 
 // deleteVersion deletes a version. No other function does, so that no path forgets the locks.
-func (tx *transaction) deleteVersion(b Bucket, o *Object, bypassGovernance bool) error {
-	if o.Meta.LegalHold != nil && *o.Meta.LegalHold || o.Meta.Retention.IsInEffect(bypassGovernance) {
+func (tx keyTransaction) deleteVersion(r *versionRow, bypassGovernance bool) error {
+	if r.Meta.LegalHold != nil && *r.Meta.LegalHold || r.Meta.Retention.IsInEffect(bypassGovernance) {
 		return ErrObjectLocked
 	}
-	if err := tx.addBlobRefs(b.Rule.Lock, o.Segments, -1); err != nil {
-		return err
-	}
-	return tx.execLogged(b.Rule.Lock, "DELETE FROM version"+whereVersionSQL, b.ID, []byte(o.Key), o.sortKey)
+	tx.releaseBlobs(unpackElements[Segment](r.segments))
+	tx.delete(&versionRow{keyPlace: r.keyPlace})
+	tx.counterDeltas.add(r, -1)
+	return nil
 }
 
 // DeleteRequest says what to delete.
@@ -259,25 +330,26 @@ type DeleteRequest struct {
 // DeleteObject returns the version that it deleted, or the marker that it added. It returns the zero Object
 // if there was nothing to delete. Error: ErrObjectLocked.
 func (c *Catalog) DeleteObject(ctx context.Context, bucket int64, d DeleteRequest) (result Object, err error) {
-	err = c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) (err error) {
-		if d.Version == "" && b.Versioning != "" {
-			result, err = tx.insertLatestVersion(b, Object{Key: d.Key, IsDeleteMarker: true}, d.Precondition)
+	err = c.commitVersion(ctx, bucket, d.Key, d.Version, func(tx keyTransaction, r *versionRow) (err error) {
+		if d.Version == "" && tx.bucket.Versioning != "" {
+			result, err = tx.insertLatestVersion(r, Object{Key: d.Key, IsDeleteMarker: true}, d.Precondition)
 			return err
 		}
-		result = Object{}
-		o, err := tx.findVersion(b.ID, d.Key, d.Version)
-		if err != nil {
+		if err := d.Precondition.check(r); err != nil || r == nil {
 			return err
 		}
-		if err := d.Precondition.check(o); err != nil || o == nil {
+		result = r.object()
+		if err := tx.deleteVersion(r, d.BypassGovernance); err != nil || !r.IsLatest || tx.bucket.Versioning == "" {
 			return err
 		}
-		result = *o
-		if err := tx.deleteVersion(b, o, d.BypassGovernance); err != nil || !o.IsLatest || b.Versioning == "" {
-			return err
+		var previous []*versionRow
+		err = tx.read(selectRows(c, &previous, func(p *versionRow) bool { return p.belongsTo(bucket, d.Key) },
+			"WHERE bucket = $1 AND key = $2 AND place > $3 ORDER BY place LIMIT 1", bucket, r.Key, r.Place))
+		if err == nil && len(previous) > 0 {
+			previous[0].IsLatest = true
+			tx.put(previous[0])
 		}
-		return tx.execLogged(b.Rule.Lock, "UPDATE version SET latest = 1 WHERE bucket = $1 AND key = $2 "+
-			"AND age = (SELECT min(age) FROM version WHERE bucket = $1 AND key = $2)", b.ID, []byte(d.Key))
+		return err
 	})
 	return result, err
 }
@@ -286,15 +358,16 @@ func (c *Catalog) DeleteObject(ctx context.Context, bucket int64, d DeleteReques
 func (c *Catalog) UpdateObjectMeta(
 	ctx context.Context, bucket int64, key, version string, edit func(*Object) error,
 ) error {
-	return c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) error {
-		o, err := tx.queryObject(b.ID, key, version)
-		if err != nil {
-			return err
+	return c.commitVersion(ctx, bucket, key, version, func(tx keyTransaction, r *versionRow) error {
+		if r == nil {
+			return missingVersionError(version)
 		}
+		o := r.object()
 		if err := edit(&o); err != nil {
 			return err
 		}
-		return tx.execLogged(b.Rule.Lock, "UPDATE version SET meta = $4"+whereVersionSQL, b.ID, []byte(key), o.sortKey,
-			encodeJSON(o.Meta))
+		r.Meta = o.Meta
+		tx.put(r)
+		return nil
 	})
 }

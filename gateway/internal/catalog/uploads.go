@@ -1,10 +1,13 @@
 package catalog
 
 import (
+	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
+	"slices"
 	"time"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
 )
 
 // ErrNoUpload means that an upload does not exist, or has ended.
@@ -21,6 +24,9 @@ type Upload struct {
 	Created time.Time
 }
 
+// PlacementSeed returns the Blob.PlacementSeed of all parts, so that the whole object lies in one set of stores.
+func (u Upload) PlacementSeed() uint64 { return uint64(hash64(u.ID)) }
+
 // Part is one part of an upload.
 type Part struct {
 	Number   int
@@ -31,133 +37,159 @@ type Part struct {
 	Segments []Segment
 }
 
+type uploadRow struct {
+	keyPlace
+	ID      string     `json:"id,omitempty"`
+	Meta    ObjectMeta `json:"meta,omitzero"`
+	Created int64      `json:"created,omitempty"`
+}
+
+func (*uploadRow) tableName() string { return "upload" }
+
+func (r *uploadRow) columns() (key, others []any) { return r.primaryKey(), nil }
+
+func (r *uploadRow) upload() Upload {
+	return Upload{r.ID, string(r.Key), r.Meta, time.UnixMilli(r.Created)}
+}
+
+type partRow struct {
+	rowResidency
+	UploadID string `json:"upload"`
+	Number   int    `json:"number"`
+	Size     int64  `json:"size,omitempty"`
+	ETag     string `json:"etag,omitempty"`
+	Checksum string `json:"checksum,omitempty"`
+	Modified int64  `json:"modified,omitempty"`
+	Segments []byte `json:"segments,omitempty"`
+}
+
+func (*partRow) tableName() string { return "part" }
+
+func (r *partRow) columns() (key, others []any) { return []any{r.UploadID, r.Number}, nil }
+
+func (r *partRow) part() Part {
+	return Part{r.Number, r.Size, r.ETag, r.Checksum, time.UnixMilli(r.Modified), unpackElements[Segment](r.Segments)}
+}
+
 // CreateUpload begins an upload, and returns its id.
 func (c *Catalog) CreateUpload(ctx context.Context, bucket int64, key string, meta ObjectMeta) (id string, err error) {
-	err = c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) error {
-		id = tx.newID()
-		return tx.execLogged(b.Rule.Lock, "INSERT INTO upload VALUES ($1, $2, $3, $4, $5)",
-			b.ID, []byte(key), []byte(id), encodeJSON(meta), time.Now().UnixMilli())
+	var last int64
+	readLast := sqldb.Exec("SELECT place FROM upload WHERE bucket = $1 AND key = $2 ORDER BY place DESC LIMIT 1",
+		bucket, []byte(key)).Into(&last)
+	err = c.commitKey(ctx, bucket, key, []sqldb.Statement{readLast}, func(tx keyTransaction) error {
+		now := time.Now()
+		sequence := max(now.UnixMicro(), last+1)
+		id = newSequenceID(sequence)
+		tx.put(&uploadRow{keyPlace{tx.residency(), bucket, []byte(key), sequence}, id, meta, now.UnixMilli()})
+		return nil
 	})
 	return id, err
 }
 
-const (
-	selectUploadSQL = "SELECT id, key, meta, created FROM upload "
-	whereUploadSQL  = "WHERE bucket = $1 AND key = $2 AND id = $3"
-)
-
-func scanUpload(scan rowScanner) (u Upload, err error) {
-	var meta []byte
-	var created int64
-	if err := scan(&u.ID, &u.Key, &meta, &created); err != nil {
-		return u, replaceErrNoRows(err, ErrNoUpload)
-	}
-	u.Created = time.UnixMilli(created)
-	err = json.Unmarshal(meta, &u.Meta)
-	return u, err
-}
-
-func (s querier) queryUpload(bucket int64, key, id string) (Upload, error) {
-	return scanUpload(s.queryRow(selectUploadSQL+whereUploadSQL, bucket, []byte(key), []byte(id)))
+func (c *Catalog) selectUpload(into *[]*uploadRow, bucket int64, key, id string) sqldb.Statement {
+	sequence, _ := sequenceOf(id) // an id that is not valid finds no upload
+	return selectRows(c, into, func(r *uploadRow) bool { return r.belongsTo(bucket, key) },
+		"WHERE bucket = $1 AND key = $2 AND place = $3", bucket, []byte(key), sequence)
 }
 
 // Upload returns an upload. Error: ErrNoUpload.
 func (c *Catalog) Upload(ctx context.Context, bucket int64, key, id string) (Upload, error) {
-	return c.reader(ctx).queryUpload(bucket, key, id)
+	var found []*uploadRow
+	if err := c.db.Query(ctx, c.selectUpload(&found, bucket, key, id)); err != nil || len(found) == 0 ||
+		found[0].ID != id {
+		return Upload{}, cmp.Or(err, ErrNoUpload)
+	}
+	return found[0].upload(), nil
 }
 
-// updateUpload runs a change, unless the upload has ended meanwhile.
-func (c *Catalog) updateUpload(ctx context.Context, bucket int64, u Upload, f func(*transaction, Bucket) error) error {
-	return c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) error {
-		if _, err := tx.queryUpload(b.ID, u.Key, u.ID); err != nil {
-			return err
+// selectParts returns the query for the parts with numbers from first to last, in order.
+func (c *Catalog) selectParts(into *[]*partRow, u Upload, first, last, limit int) sqldb.Statement {
+	previous := first - 1
+	return selectRows(c, into, func(r *partRow) bool {
+		isNext := r.Number > previous && r.Number <= last
+		previous = r.Number
+		return isNext && r.UploadID == u.ID
+	}, "WHERE upload = $1 AND number BETWEEN $2 AND $3 ORDER BY number LIMIT $4", u.ID, first, last, limit)
+}
+
+// commitUpload runs a change, unless the upload has ended meanwhile.
+func (c *Catalog) commitUpload(
+	ctx context.Context, bucket int64, u Upload, reads []sqldb.Statement, change func(keyTransaction, *uploadRow) error,
+) error {
+	var found []*uploadRow
+	reads = append(reads, c.selectUpload(&found, bucket, u.Key, u.ID))
+	return c.commitKey(ctx, bucket, u.Key, reads, func(tx keyTransaction) error {
+		if len(found) == 0 || found[0].ID != u.ID {
+			return ErrNoUpload
 		}
-		return f(tx, b)
+		return change(tx, found[0])
 	})
 }
 
 // PutPart adds a part to an upload, or replaces it. blobs are the new blobs of all its segments.
 func (c *Catalog) PutPart(ctx context.Context, bucket int64, u Upload, p Part, blobs []Blob) error {
-	return c.updateUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error {
-		if err := tx.addBlobs(blobs); err != nil {
-			return err
+	var replaced []*partRow
+	reads := []sqldb.Statement{c.selectParts(&replaced, u, p.Number, p.Number, 1)}
+	return c.commitUpload(ctx, bucket, u, reads, func(tx keyTransaction, _ *uploadRow) error {
+		for _, r := range replaced {
+			tx.releaseBlobs(r.part().Segments)
 		}
-		if err := tx.deleteParts(b, u, p.Number, p.Number); err != nil {
-			return err
-		}
-		return tx.execLogged(b.Rule.Lock, "INSERT INTO part VALUES ($1, $2, $3, $4, $5, $6, $7)",
-			[]byte(u.ID), p.Number, p.Size, p.ETag, p.Checksum, p.Modified.UnixMilli(), packElements(p.Segments))
+		tx.put(&partRow{
+			tx.residency(), u.ID, p.Number, p.Size, p.ETag, p.Checksum, p.Modified.UnixMilli(),
+			packElements(p.Segments),
+		})
+		return tx.addBlobs(blobs)
 	})
 }
 
 // ListParts returns the parts of an upload after a number, in order.
 func (c *Catalog) ListParts(ctx context.Context, u Upload, after, limit int) ([]Part, error) {
-	return c.reader(ctx).queryParts(u, after+1, maxParts, limit)
+	var parts []*partRow
+	err := c.db.Query(ctx, c.selectParts(&parts, u, min(after, maxParts)+1, maxParts, limit))
+	return convertAll(parts, (*partRow).part), err
 }
 
-const fromPartRangeSQL = "FROM part WHERE upload = $1 AND number BETWEEN $2 AND $3"
-
-func (s querier) queryParts(u Upload, first, last, limit int) ([]Part, error) {
-	return queryAll(s, func(scan rowScanner) (p Part, err error) {
-		var packed []byte
-		var modified int64
-		if err := scan(&p.Number, &p.Size, &p.ETag, &p.Checksum, &modified, &packed); err != nil {
-			return p, err
-		}
-		p.Modified = time.UnixMilli(modified)
-		p.Segments, err = unpackElements[Segment](packed)
-		return p, err
-	}, "SELECT number, size, etag, checksum, modified, segments "+fromPartRangeSQL+" ORDER BY number LIMIT $4",
-		[]byte(u.ID), first, last, limit)
-}
-
-func (tx *transaction) deleteParts(b Bucket, u Upload, first, last int) error {
-	parts, err := tx.queryParts(u, first, last, maxParts)
-	if err != nil || len(parts) == 0 {
-		return err
-	}
-	var segments []Segment
-	for _, p := range parts {
-		segments = append(segments, p.Segments...)
-	}
-	if err := tx.addBlobRefs(b.Rule.Lock, segments, -1); err != nil {
-		return err
-	}
-	return tx.execLogged(b.Rule.Lock, "DELETE "+fromPartRangeSQL, []byte(u.ID), first, last)
-}
-
-// CompleteUpload ends an upload with the object that assemble makes of its parts. It moves no byte. No part
-// changes while assemble runs.
+// CompleteUpload ends an upload with the object that assemble makes of its parts. It moves no byte, and changes no
+// blob. No part changes while assemble runs.
 func (c *Catalog) CompleteUpload(
 	ctx context.Context, bucket int64, u Upload, assemble func([]Part) (Object, error), precondition Precondition,
 ) (o Object, err error) {
-	err = c.updateUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error {
-		parts, err := tx.queryParts(u, 1, maxParts, maxParts)
-		if err != nil {
+	var parts []*partRow
+	var latest []*versionRow
+	readLatest, _ := c.selectVersion(&latest, bucket, u.Key, "") // this id is valid
+	reads := []sqldb.Statement{c.selectParts(&parts, u, 1, maxParts, maxParts), readLatest}
+	err = c.commitUpload(ctx, bucket, u, reads, func(tx keyTransaction, r *uploadRow) (err error) {
+		if o, err = assemble(convertAll(parts, (*partRow).part)); err != nil {
 			return err
 		}
-		if o, err = assemble(parts); err != nil {
-			return err
-		}
-		if err := tx.addBlobRefs(b.Rule.Lock, o.Segments, 1); err != nil {
-			return err
-		}
-		if o, err = tx.insertLatestVersion(b, o, precondition); err != nil {
-			return err
-		}
-		return tx.deleteUpload(b, u)
+		tx.deleteUpload(r, parts, o.Segments)
+		o, err = tx.insertLatestVersion(firstRow(latest), o, precondition)
+		return err
 	})
 	return o, err
 }
 
 // AbortUpload ends an upload without an object.
 func (c *Catalog) AbortUpload(ctx context.Context, bucket int64, u Upload) error {
-	return c.updateUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error { return tx.deleteUpload(b, u) })
+	var parts []*partRow
+	reads := []sqldb.Statement{c.selectParts(&parts, u, 1, maxParts, maxParts)}
+	return c.commitUpload(ctx, bucket, u, reads, func(tx keyTransaction, r *uploadRow) error {
+		tx.deleteUpload(r, parts, nil)
+		return nil
+	})
 }
 
-func (tx *transaction) deleteUpload(b Bucket, u Upload) error {
-	if err := tx.deleteParts(b, u, 1, maxParts); err != nil {
-		return err
+// deleteUpload deletes an upload with its parts. It releases their blobs, except those that an object takes over.
+func (tx keyTransaction) deleteUpload(r *uploadRow, parts []*partRow, takenOver []Segment) {
+	isKept := map[BlobID]bool{}
+	for _, s := range takenOver {
+		isKept[s.Blob] = true
 	}
-	return tx.execLogged(b.Rule.Lock, "DELETE FROM upload "+whereUploadSQL, b.ID, []byte(u.Key), []byte(u.ID))
+	var segments []Segment
+	for _, p := range parts {
+		segments = append(segments, p.part().Segments...)
+		tx.delete(&partRow{rowResidency: p.rowResidency, UploadID: p.UploadID, Number: p.Number})
+	}
+	tx.releaseBlobs(slices.DeleteFunc(segments, func(s Segment) bool { return isKept[s.Blob] }))
+	tx.delete(&uploadRow{keyPlace: r.keyPlace})
 }

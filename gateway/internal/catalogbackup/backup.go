@@ -1,24 +1,25 @@
 // Package catalogbackup keeps a backup of the catalog in the stores, and restores the catalog from it.
 //
-// The backup is a dump and the changes since, in parts. The manifest lists the parts with their keys, and
-// names the catalog. It is a secret in the Nexus cluster, so no store can hide, exchange or bring
+// Each region lock has a stream of its own: two dumps and the changes since, in parts. The manifest lists the parts
+// with their keys, and names the catalog. It is a secret in the Nexus cluster, so no store can hide, exchange or bring
 // back a part.
 //
 // The package assumes that only gateways write the manifest. It guarantees:
 //
-//   - What was acknowledged some seconds ago survives the loss of the catalog, or there is an alarm.
+//   - What was acknowledged some seconds ago survives the loss of the catalog and one provider, or there is an alarm.
+//   - No part is replaced by one with fewer copies.
 //   - The rows of a bucket reach only stores that its lock allows.
-//   - A catalog that was replaced, or that has lost changes, never overwrites the backup.
+//   - A catalog that is empty, copied or replaced, or that has lost changes, never takes over by itself.
 //   - It deletes no part. So a cluster that was restored with an older manifest still finds them.
 package catalogbackup
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -33,14 +34,18 @@ import (
 var (
 	ErrCatalogEmpty = errors.New("objects already exist, but this catalog is empty. " +
 		"Start the gateway with the --data-dir or the database that has them. " +
-		"If that is lost, use --restore: it rebuilds this catalog from its backup in the stores, and stops the " +
-		"gateways that use the previous catalog")
-	ErrCatalogReplaced = errors.New("a restore has replaced this catalog with another one. " +
-		"This gateway lacks the changes since then, so it must not serve. " +
-		"Keep this catalog, and use the gateways of the new one")
+		"If that is lost, use --restore: it rebuilds this catalog from its backup in the stores")
+	ErrCatalogReplaced = errors.New(
+		"this catalog is not the current one: it is a copy, or a restore has replaced it. " +
+			"It may lack changes, so this gateway must not serve. Use the gateways of the current catalog. " +
+			"If this one was moved, or is the one to keep, stop all gateways and run this one once with --adopt")
 	ErrCatalogStale = errors.New("the catalog is older than its backup, perhaps after a restore from a copy or a " +
 		"failover to a lagging standby. " +
 		"Keep it, and start with --restore and an empty --data-dir or database")
+	ErrManifestMissing = errors.New("the Nexus cluster has no manifest of the catalog's backup, " +
+		"although gateways have used this catalog or these stores. " +
+		"Check --address and --prefix. If the manifest is lost, run the gateway with the intact catalog once with " +
+		"--adopt")
 )
 
 const (
@@ -48,6 +53,9 @@ const (
 	leaseDuration = 3 * time.Second // time after which another gateway takes over the work
 	// lagAlarmThreshold is the lag from which there is an alarm.
 	lagAlarmThreshold = 30 * time.Second
+	// copyCheckInterval is the time between two looks for missing copies, and between two attempts of a failing drill.
+	copyCheckInterval = 10 * time.Minute
+	drillInterval     = 24 * time.Hour
 )
 
 // Manager is the backup of one catalog. It is safe for concurrent use.
@@ -55,66 +63,116 @@ type Manager struct {
 	Catalog   *catalog.Catalog
 	Blobs     *blob.Store
 	Manifests ManifestStore
-	TempDir   string // where parts are put together
-	Log       *slog.Logger
+	// RequireNoRunningGateway returns an error if another gateway runs.
+	RequireNoRunningGateway func(context.Context) error
+	ScratchDir              string // where a drill restores the catalog
+	Log                     *slog.Logger
 
-	// Run owns the next two fields.
-	lastDumpErr    error     // result of the last dump
-	nextFullDumpAt time.Time // earliest time for the next one
+	shipMu, dumpMu sync.Mutex // held by ship and by dump, so that this gateway does not do their work twice
 
-	mu            sync.Mutex // guards the next fields
-	lastManifest  manifest   // last manifest that was read
-	laggingSince  time.Time  // time since which the backup lacks the change wanted; zero if it has it
-	awaitedChange int64
-	lastSaveErr   error // result of the last attempt to save
+	mu           sync.Mutex // guards the next fields
+	lastManifest manifest   // last manifest that was read; never changed
+	awaitedPiece int64
+	laggingSince time.Time        // time since which the backup lacks awaitedPiece; zero if it has it
+	failures     map[string]error // last error of each task that fails
 }
 
-// Open begins the backup if there is none. Errors: ErrCatalogEmpty, ErrCatalogReplaced, ErrCatalogStale.
+// Open checks that the catalog is the current one, and begins the backup of a new installation. Errors:
+// ErrCatalogEmpty, ErrCatalogReplaced, ErrCatalogStale, ErrManifestMissing.
 func (b *Manager) Open(ctx context.Context) error {
-	h, err := readManifest(ctx, b.Manifests)
-	if err == nil && h.version == 0 {
-		err = manifest{Catalog: b.Catalog.ID()}.write(ctx, b.Manifests)
+	m, err := readManifest(ctx, b.Manifests)
+	if err != nil {
+		return err
+	}
+	needed, err := b.Catalog.NeededPiece(ctx)
+	if err == nil && m.version == 0 && needed == 0 && !b.storesHaveBackup(ctx) {
+		err = newManifest(b.Catalog.ID()).write(ctx, b.Manifests)
 	}
 	if err != nil && secret.CodeOf(err) != secret.CodeConflict {
 		return err
 	}
-	if _, err = b.verifyManifest(ctx); isFatalError(err) {
-		if last, failed := b.Catalog.LastChangeNumber(ctx); failed == nil && last == 0 {
-			return ErrCatalogEmpty
-		}
+	if _, err = b.verifyManifest(ctx); isFatalError(err) && needed == 0 { // --restore can fill it
+		return ErrCatalogEmpty
 	}
 	return err
+}
+
+// storesHaveBackup reports whether a store that answers has a part of any backup.
+func (b *Manager) storesHaveBackup(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	stores := b.Blobs.Backends()
+	results := make(chan bool, len(stores))
+	for _, store := range stores {
+		go func() { results <- store.HasObjects(ctx, string(blob.BackupsFolder)+"/") }()
+	}
+	found := false
+	for range stores {
+		found = <-results || found
+	}
+	return found
 }
 
 func isFatalError(err error) bool {
 	return errors.Is(err, ErrCatalogReplaced) || errors.Is(err, ErrCatalogStale)
 }
 
-// verifyManifest reads the manifest, and checks that the catalog continues it.
+// verifyManifest reads the manifest, and checks that the catalog continues it. The caller may change the result.
 func (b *Manager) verifyManifest(ctx context.Context) (manifest, error) {
-	h, err := readManifest(ctx, b.Manifests)
+	m, err := b.readExistingManifest(ctx)
+	if last := b.knownManifest(); errors.Is(err, ErrManifestMissing) && last.text != "" {
+		b.Log.Warn("the manifest of the catalog's backup was purged in the Nexus cluster; writing it again")
+		_ = b.Manifests.SetBackupManifest(ctx, last.text, 0) // the next read shows the result
+		m, err = b.readExistingManifest(ctx)
+	}
 	if err != nil {
-		return h, err
+		return m, err
 	}
-	if h.version == 0 {
-		return h, errors.New(
-			"the secret with the manifest of the catalog backup is missing; restart the gateway to start a new backup")
+	if m.Catalog != b.Catalog.ID() {
+		return m, ErrCatalogReplaced
 	}
-	if h.Catalog != b.Catalog.ID() {
-		return h, ErrCatalogReplaced
-	}
-	if err = b.Catalog.VerifyCheckpoint(ctx, h.lastPart().Checkpoint); errors.Is(err, catalog.ErrDiverged) {
-		return h, ErrCatalogStale
+	if err = b.Catalog.VerifyCheckpoint(ctx, m.Checkpoint); errors.Is(err, catalog.ErrDiverged) {
+		return m, ErrCatalogStale
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.lastManifest = h
-	return h, err
+	b.lastManifest, _ = parseManifest(m.text) // a copy
+	return m, err
 }
 
-// Run saves changes until ctx ends. Of several gateways, one does that. Errors: ErrCatalogReplaced, ErrCatalogStale.
+func (b *Manager) knownManifest() manifest {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.lastManifest
+}
+
+// updateManifest stores what edit makes of the manifest, by compare-and-set.
+func (b *Manager) updateManifest(ctx context.Context, edit func(*manifest) error) error {
+	for {
+		m, err := b.verifyManifest(ctx)
+		if err == nil {
+			err = edit(&m)
+		}
+		if err == nil {
+			err = m.write(ctx, b.Manifests)
+		}
+		if secret.CodeOf(err) != secret.CodeConflict {
+			return err
+		}
+	}
+}
+
+// Run keeps the backup until ctx ends. Of several gateways, one does each task. Errors: ErrCatalogReplaced,
+// ErrCatalogStale.
 func (b *Manager) Run(ctx context.Context) error {
-	tick, holder := time.NewTicker(pollInterval), rand.Text()
+	var background sync.WaitGroup
+	defer background.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	holder := rand.Text()
+	background.Go(func() { b.runDumps(ctx, holder) })
+	background.Go(func() { b.runChecks(ctx, holder) })
+	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
 	for {
 		var err error
@@ -126,98 +184,122 @@ func (b *Manager) Run(ctx context.Context) error {
 				continue
 			}
 		case <-tick.C:
-			err = b.saveIfLeaseHolder(ctx, holder)
+			err = b.shipIfBehind(ctx, holder)
 		}
 		if isFatalError(err) {
 			return err
 		}
-		if ctx.Err() == nil {
-			b.recordSaveResult(err)
-		}
+		b.recordResult(ctx, "back up the catalog", err)
 	}
 }
 
-// saveIfLeaseHolder saves what is missing, unless another gateway has the lease.
-func (b *Manager) saveIfLeaseHolder(ctx context.Context, holder string) error {
-	last, err := b.Catalog.LastChangeNumber(ctx)
-	if err != nil || b.updateLag(last) {
+func (b *Manager) shipIfBehind(ctx context.Context, holder string) error {
+	needed, err := b.Catalog.NeededPiece(ctx)
+	if err != nil || b.updateLag(needed) {
 		return err
 	}
 	if _, err := b.verifyManifest(ctx); err != nil {
 		return err
 	}
-	if ok, err := b.Catalog.AcquireLease(ctx, "backup", holder, leaseDuration); !ok {
-		return err
-	}
-	defer b.startLeaseRenewal(ctx, holder)()
-	saved := b.Save(ctx)
-	h, err := b.verifyManifest(ctx)
-	switch begin := time.Now(); {
-	case err != nil:
-		return err
-	case !h.needsFullDump(b.Blobs):
-		b.lastDumpErr = nil
-	case begin.After(b.nextFullDumpAt):
-		// No change is saved during a dump, so dumps take a tenth of the time at most.
-		b.lastDumpErr = b.writeFullDump(ctx)
-		b.nextFullDumpAt = begin.Add(10 * time.Since(begin))
-	}
-	return cmp.Or(saved, b.lastDumpErr)
+	return b.withLease(ctx, "backup", holder, b.ship)
 }
 
-// startLeaseRenewal renews the lease until stop is called.
-func (b *Manager) startLeaseRenewal(ctx context.Context, holder string) (stop func()) {
+func (b *Manager) runDumps(ctx context.Context, holder string) {
+	for pause := pollInterval; wait.Sleep(ctx, pause); {
+		var err error
+		begin := time.Now()
+		if pause = pollInterval; b.knownManifest().needsDump(b.Blobs.Backends()) {
+			err = b.withLease(ctx, "dump", holder, b.dump)
+			pause = max(leaseDuration, 10*time.Since(begin)) // dumps take a tenth of the time at most
+		}
+		b.recordResult(ctx, "dump the catalog", err)
+	}
+}
+
+func (b *Manager) runChecks(ctx context.Context, holder string) {
+	for wait.Sleep(ctx, copyCheckInterval) {
+		b.recordResult(ctx, "check the catalog's backup",
+			b.withLease(ctx, "drill", holder, func(ctx context.Context) error {
+				if m := b.knownManifest(); m.DrillError != "" || time.Since(m.Drilled) > drillInterval {
+					return b.Drill(ctx)
+				}
+				_, err := b.CheckCopies(ctx, false)
+				return err
+			}))
+	}
+}
+
+// withLease does a task, unless another gateway has its lease.
+func (b *Manager) withLease(ctx context.Context, task, holder string, do func(context.Context) error) error {
+	if ok, err := b.Catalog.AcquireLease(ctx, task, holder, leaseDuration); !ok {
+		return err
+	}
 	working, stop := context.WithCancel(ctx)
+	defer stop()
 	go func() {
 		for wait.Sleep(working, pollInterval) {
-			_, _ = b.Catalog.AcquireLease(ctx, "backup", holder, leaseDuration) // without it, work is only done twice
+			_, _ = b.Catalog.AcquireLease(ctx, task, holder, leaseDuration) // without it, work is only done twice
 		}
 	}()
-	return stop
+	return do(ctx)
 }
 
-// updateLag notes the last change of the catalog, and reports whether there is nothing to do.
-func (b *Manager) updateLag(last int64) bool {
+// updateLag notes the piece that the backup needs, and reports whether there is nothing to do.
+func (b *Manager) updateLag(needed int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	saved := b.lastManifest.lastPart().Number
-	if saved >= b.awaitedChange {
-		b.awaitedChange, b.laggingSince = last, time.Now()
+	saved := b.lastManifest.savedPiece()
+	if saved >= b.awaitedPiece {
+		b.awaitedPiece, b.laggingSince = needed, time.Now()
 	}
-	if saved >= last {
+	if saved >= needed {
 		b.laggingSince = time.Time{}
 	}
-	return saved == last && b.lastSaveErr == nil && !b.lastManifest.needsFullDump(b.Blobs)
+	return saved == needed && len(b.failures) == 0
 }
 
-func (b *Manager) recordSaveResult(err error) {
+func (b *Manager) recordResult(ctx context.Context, task string, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if err != nil && b.lastSaveErr == nil {
-		b.Log.Error("failed to back up the catalog; retrying every second", "error", err)
-	} else if err == nil && b.lastSaveErr != nil {
-		b.Log.Info("the catalog backup is working again")
+	switch _, wasFailing := b.failures[task]; {
+	case ctx.Err() != nil:
+	case err != nil:
+		if !wasFailing {
+			b.Log.Error("failed to "+task+"; retrying", "error", err)
+		}
+		if b.failures == nil {
+			b.failures = map[string]error{}
+		}
+		b.failures[task] = err
+	case wasFailing:
+		b.Log.Info("the gateway can " + task + " again")
+		delete(b.failures, task)
 	}
-	b.lastSaveErr = err
 }
 
-// UsesBackend reports whether the backup has a copy in a store.
+// UsesBackend reports whether the current generation of the backup has a copy in a store.
 func (b *Manager) UsesBackend(store string) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return slices.ContainsFunc(b.lastManifest.Parts, func(p backupPart) bool {
-		return slices.Contains(p.Backends, store)
-	})
+	for _, s := range b.knownManifest().Streams {
+		for _, p := range s.currentGeneration() {
+			if p.usesBackend(func(name string) bool { return name == store }) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // ObsoleteBefore returns the time before which no manifest of the last day has a part.
 func (b *Manager) ObsoleteBefore() time.Time {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if len(b.lastManifest.Parts) == 0 {
-		return time.Time{}
+	oldest := time.Now()
+	for _, s := range b.knownManifest().Streams {
+		for _, p := range s.Parts {
+			if p.Created.Before(oldest) {
+				oldest = p.Created
+			}
+		}
 	}
-	return b.lastManifest.Parts[0].Created.Add(-fullDumpInterval - 25*time.Hour)
+	return oldest.Add(-dumpInterval - 2*time.Hour)
 }
 
 // Lag returns the age of the oldest change that the backup lacks.
@@ -230,29 +312,46 @@ func (b *Manager) Lag() time.Duration {
 	return time.Since(b.laggingSince)
 }
 
-// Alarms says what an operator has to mend.
-func (b *Manager) Alarms() (alarms []string) {
-	if lag := b.Lag(); lag > lagAlarmThreshold {
-		alarms = append(alarms,
-			fmt.Sprintf(
-				"the backup of the catalog lacks the changes of the last %s; a loss of the catalog would lose them",
-				lag.Round(time.Second)))
+// Status is the state of the backup.
+type Status struct {
+	IsCurrent bool      // whether it has every change so far
+	Drilled   time.Time // time of the last drill, or of the backup's beginning
+	Alarms    []string  // what an operator has to mend
+}
+
+// Status reads the manifest, and returns the state of the backup.
+func (b *Manager) Status(ctx context.Context) (s Status, err error) {
+	needed, err := b.Catalog.NeededPiece(ctx)
+	if err != nil {
+		return s, err
+	}
+	if _, err := b.verifyManifest(ctx); err != nil {
+		s.Alarms = append(s.Alarms, fmt.Sprintf("failed to read the manifest of the catalog's backup: %v", err))
+	}
+	m, stores := b.knownManifest(), storeView(b.Blobs.Backends())
+	s.IsCurrent, s.Drilled = m.savedPiece() >= needed, m.Drilled
+	if lag := b.Lag(); lag > lagAlarmThreshold && !s.IsCurrent {
+		s.Alarms = append(s.Alarms, fmt.Sprintf(
+			"the backup of the catalog lacks the changes of the last %s; a loss of the catalog would lose them",
+			lag.Round(time.Second)))
+	}
+	if m.DrillError != "" {
+		s.Alarms = append(s.Alarms,
+			"the last drill of the catalog's backup failed; keep the catalog safe: "+m.DrillError)
+	}
+	for _, lock := range slices.Sorted(maps.Keys(m.Streams)) {
+		if slices.ContainsFunc(m.Streams[lock].currentGeneration(), func(p part) bool {
+			return stores.weakness(p) >= firstOneProviderClass
+		}) {
+			s.Alarms = append(s.Alarms,
+				fmt.Sprintf("a part of the catalog's backup for %s is at one provider at most; "+
+					"bring their other stores back, or add a store of another provider", describeBuckets(lock)))
+		}
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.lastSaveErr != nil {
-		alarms = append(alarms, fmt.Sprintf("failed to back up the catalog; retrying: %v", b.lastSaveErr))
+	for _, task := range slices.Sorted(maps.Keys(b.failures)) {
+		s.Alarms = append(s.Alarms, fmt.Sprintf("failed to %s; retrying: %v", task, b.failures[task]))
 	}
-	for _, p := range b.lastManifest.Parts {
-		for lock, copies := range p.UnderReplicated {
-			if copies < 2 {
-				alarms = append(alarms,
-					fmt.Sprintf(
-						"a part of the backup for %s has %s; bring the stores of these buckets back, or add a store",
-						describeLockedBuckets(lock), [...]string{"no copy", "only one copy"}[copies]))
-			}
-		}
-	}
-	slices.Sort(alarms)
-	return slices.Compact(alarms)
+	return s, nil
 }

@@ -2,7 +2,12 @@ package catalogbackup
 
 import (
 	"context"
+	"crypto/rand"
+	"errors"
 	"fmt"
+	"io"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
@@ -10,44 +15,189 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Restore fills an empty catalog from the backup, and ends the gateways of the previous catalog.
-// It leaves out the buckets with the abandoned locks. After an error it can be repeated.
-func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock) error {
-	h, err := readManifest(ctx, b.Manifests)
-	if err != nil {
-		return err
+// RestoreReport says what a backup holds.
+type RestoreReport struct {
+	catalog.LoadResult
+	Losses []string // what is missing, as sentences for an operator
+}
+
+// RestoreFunc is Manager.Restore or Manager.Rehearse.
+type RestoreFunc func(ctx context.Context, abandoned []placement.RegionLock) (RestoreReport, error)
+
+// planRestore cuts a stream down to what can be read: it drops the parts from the first unreadable change on, and the
+// newest dumps as far as they are unreadable. It returns the first part that was lost, or nil.
+func (b *Manager) planRestore(ctx context.Context, s *stream) (lost *part) {
+	isReadable := func(p part) bool {
+		return p.File.read(ctx, b.Blobs, func(r io.Reader) error {
+			_, err := io.Copy(io.Discard, r)
+			return err
+		}) == nil
 	}
-	load := func(apply func(catalog.Statement) error) error {
-		for i, p := range h.Parts {
-			if err := p.readStatements(ctx, b.Blobs, abandoned, apply); err != nil {
-				return fmt.Errorf("restoring part %d of the catalog's backup: %w", i+1, err)
+	start := s.lastDumpBefore(len(s.Parts))
+	for ; !isReadable(s.Parts[start]); start = s.lastDumpBefore(start) {
+		if start == 0 {
+			lost, s.Parts = &s.Parts[0], nil
+			return lost
+		}
+	}
+	kept := slices.Clone(s.Parts[:start+1])
+	for _, p := range s.Parts[start+1:] {
+		if p.IsDump && !p.IsAfterGap && p.Through <= s.Through { // the changes lead past it
+			continue
+		}
+		if p.IsDump || !isReadable(p) {
+			lost = &p
+			break
+		}
+		kept = append(kept, p)
+	}
+	s.Parts = kept
+	return lost
+}
+
+// load fills a catalog with as much of the backup as can be read, and cuts the manifest down to that.
+func (b *Manager) load(
+	ctx context.Context, m *manifest, into *catalog.Catalog, abandoned []placement.RegionLock,
+) (report RestoreReport, err error) {
+	for _, lock := range slices.Sorted(maps.Keys(m.Streams)) {
+		s := m.Streams[lock]
+		if slices.Contains(abandoned, lock) {
+			report.Losses = append(report.Losses, describeBuckets(lock)+" were abandoned")
+			delete(m.Streams, lock)
+			continue
+		}
+		lost, reason := b.planRestore(ctx, s), "no store accepted them"
+		if lost != nil {
+			reason = fmt.Sprint("their backup cannot be read from the stores ", lost.BackendSets)
+		}
+		switch {
+		case ctx.Err() != nil:
+			return report, ctx.Err()
+		case lost != nil && !slices.ContainsFunc(s.Parts, func(p part) bool { return p.Size > 0 }):
+			return report, fmt.Errorf("%s cannot be restored, because %s; bring one of these stores back, or see "+
+				"--abandon if they are all lost", describeBuckets(lock), reason)
+		case lost != nil || s.Through < m.Checkpoint.Piece:
+			report.Losses = append(report.Losses, fmt.Sprintf("%s lack their changes after %s, because %s",
+				describeBuckets(lock), s.Parts[len(s.Parts)-1].Created.Format(time.RFC3339), reason))
+		}
+	}
+	report.LoadResult, err = into.Load(ctx, func(apply func(io.Reader) error) error {
+		for lock, s := range m.Streams {
+			for _, p := range s.currentGeneration() {
+				if err := p.File.read(ctx, b.Blobs, apply); err != nil {
+					return fmt.Errorf("loading the backup of %s: %w", describeBuckets(lock), err)
+				}
 			}
 		}
 		return nil
+	})
+	for _, name := range report.RenamedBuckets {
+		report.Losses = append(report.Losses, "a bucket whose name a later one has taken is now "+name)
 	}
-	// A backup that cannot be read must not end a catalog that may still be good.
-	if err := load(func(catalog.Statement) error { return nil }); err != nil {
-		return fmt.Errorf(
-			"%w; nothing was changed; bring one of these stores back, or see docs/gateway.md if they are all lost", err)
+	if report.BrokenObjects > 0 {
+		report.Losses = append(report.Losses, fmt.Sprintf(
+			"%d objects lack rows that the database had dropped; to list them, run: spikectl object store verify",
+			report.BrokenObjects))
 	}
-	for taken := false; !taken; taken = err == nil {
-		if h, err = readManifest(ctx, b.Manifests); err == nil {
-			h.Catalog = b.Catalog.ID()
-			if len(abandoned) > 0 && len(h.Parts) > 0 {
-				h.Parts[0].Created = time.Now().Add(-fullDumpInterval) // so that a dump without them follows
-			}
-			err = h.write(ctx, b.Manifests)
+	return report, err
+}
+
+// Rehearse fills the empty catalog from the backup. It writes neither to the manifest nor to a store.
+func (b *Manager) Rehearse(ctx context.Context, abandoned []placement.RegionLock) (RestoreReport, error) {
+	m, err := b.readExistingManifest(ctx)
+	if err != nil {
+		return RestoreReport{}, err
+	}
+	return b.load(ctx, &m, b.Catalog, abandoned)
+}
+
+func (b *Manager) readExistingManifest(ctx context.Context) (manifest, error) {
+	m, err := readManifest(ctx, b.Manifests)
+	if err == nil && m.version == 0 {
+		err = ErrManifestMissing
+	}
+	return m, err
+}
+
+// Restore fills the empty catalog from the backup, and makes it the current one. It leaves out the buckets with the
+// abandoned locks. It loads and checks first, and changes nothing else while a gateway runs. It can be repeated.
+func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock) (report RestoreReport, err error) {
+	m, err := b.readExistingManifest(ctx)
+	if err != nil {
+		return report, err
+	}
+	if report, err = b.load(ctx, &m, b.Catalog, abandoned); err != nil {
+		return report, fmt.Errorf("%w; nothing was changed", err)
+	}
+	m.Checkpoint = catalog.Checkpoint{Piece: m.Checkpoint.Piece + 1, Nonce: rand.Text()}
+	for _, s := range m.Streams {
+		s.Through, s.HasGap = m.Checkpoint.Piece, false
+		for i := range s.Parts {
+			s.Parts[i].Shipments = 0 // the new outbox does not have their changes
 		}
-		if err != nil && secret.CodeOf(err) != secret.CodeConflict {
+	}
+	if err := b.takeOver(ctx, m); err != nil {
+		return report, err
+	}
+	if err := b.Catalog.ContinueFrom(ctx, m.Checkpoint); err != nil {
+		return report, err
+	}
+	return report, b.Open(ctx)
+}
+
+// Adopt makes an intact catalog the current one again, and backs it up. The changes that only the backup has are
+// lost. It changes nothing while a gateway runs. It can be repeated.
+func (b *Manager) Adopt(ctx context.Context) error {
+	m, err := readManifest(ctx, b.Manifests)
+	if err != nil && !errors.Is(err, errBadManifest) {
+		return err
+	}
+	needed, err := b.Catalog.NeededPiece(ctx)
+	switch {
+	case err != nil:
+		return err
+	case needed == 0 && m.version > 0:
+		return ErrCatalogEmpty
+	case m.Streams == nil:
+		version := m.version
+		m = newManifest("")
+		m.version = version
+	}
+	// A piece that no other catalog has sets this one apart from its copies.
+	next := catalog.Checkpoint{Piece: max(needed, m.Checkpoint.Piece) + 1, Nonce: rand.Text()}
+	usage, err := b.Catalog.Usage(ctx)
+	if err != nil {
+		return err
+	}
+	locks := slices.AppendSeq([]placement.RegionLock{""}, maps.Keys(m.Streams))
+	for _, rule := range usage.Rules {
+		locks = append(locks, rule.Lock)
+	}
+	m.advance(next, locks)
+	if err := b.takeOver(ctx, m); err != nil {
+		return err
+	}
+	if err := b.Catalog.ContinueFrom(ctx, next); err != nil {
+		return err
+	}
+	return b.Save(ctx)
+}
+
+// takeOver writes a manifest that names this catalog, unless a gateway of another one lives.
+func (b *Manager) takeOver(ctx context.Context, m manifest) error {
+	if err := b.RequireNoRunningGateway(ctx); err != nil {
+		return err
+	}
+	if m.text != "" {
+		if err := b.Manifests.KeepReplacedManifest(ctx, m.text); err != nil {
 			return err
 		}
 	}
-	if err := b.Catalog.Restore(ctx, h.lastPart().Number, load); err != nil {
-		return err
+	m.Catalog = b.Catalog.ID()
+	err := m.write(ctx, b.Manifests)
+	if secret.CodeOf(err) == secret.CodeConflict {
+		return errors.New("a gateway has changed the catalog's backup meanwhile; nothing was changed; " +
+			"make sure that all gateways are stopped, and try again")
 	}
-	for _, lock := range h.lastPart().missingRegionLocks() {
-		b.Log.Warn("some buckets were restored only up to the time when the S3 backend stores with their catalog "+
-			"backup failed", "region_lock", lock)
-	}
-	return b.Open(ctx)
+	return err
 }

@@ -163,7 +163,7 @@ func isSameVersion(a, b catalog.Object) bool {
 
 // authorize makes sure that the bucket still has the rules of this scan, and records the deletion.
 func (s *bucketScan) authorize(ctx context.Context, action, key string, expiry Expiry) error {
-	switch b, err := s.Catalog.Bucket(ctx, s.bucket.Name); {
+	switch b, err := s.Catalog.Bucket(ctx, s.bucket.Tenant, s.bucket.Name); {
 	case err != nil:
 		return err
 	case b.ID != s.bucket.ID || b.Lifecycle != s.bucket.Lifecycle:

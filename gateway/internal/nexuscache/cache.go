@@ -6,10 +6,11 @@
 //	keys/ID          secret, tenant, right; countries, class
 //	workloads/NAME   spiffeid, tenant, right; countries, class
 //	database         url of PostgreSQL, if the catalog is there
-//	buckets/NAME/ID  key that encrypts the objects of a bucket
 //	sessions         key for temporary credentials
 //	namespace        key for hashed names
-//	catalog        manifest of the catalog's backup
+//	catalog          manifest of the catalog's backup
+//	catalog-replaced that manifest before the last restore or adoption
+//	gateways/NAME    host of a gateway that runs
 //
 // The package keeps them in memory only. It guarantees:
 //
@@ -33,7 +34,6 @@ import (
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/gateway/internal/authz"
 	"github.com/spike-ha/spike-ha/gateway/internal/backend"
-	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -57,8 +57,8 @@ type Cache struct {
 	log          *slog.Logger
 	nameHashKey  []byte
 	watcher      *client.Watcher // used by Run only; nil if a change may have been missed
-	// Both have capacity 1, and signal changes.
-	manifestChanged, backendsChanged chan struct{}
+	// These have capacity 1, and signal changes.
+	manifestChanged, backendsChanged, gatewaysChanged chan struct{}
 
 	mu          sync.RWMutex // guards the next fields
 	secrets     *cachedSecrets
@@ -70,7 +70,6 @@ type cachedSecrets struct {
 	backends            map[string]backend.Config
 	accessKeys          map[string]accessKey
 	workloadGrants      map[string]workloadGrant
-	bucketKeys          map[string]blob.Key
 	sessionKey          authz.SessionKey
 	invalidSecretErrors map[string]string // messages about secrets that are ignored
 }
@@ -84,6 +83,7 @@ func Open(ctx context.Context, c *client.Client, prefix string, log *slog.Logger
 		log:             log,
 		manifestChanged: make(chan struct{}, 1),
 		backendsChanged: make(chan struct{}, 1),
+		gatewaysChanged: make(chan struct{}, 1),
 	}
 	if s.nameHashKey, err = s.ensureKey(ctx, "namespace"); err != nil {
 		return nil, err
@@ -118,7 +118,6 @@ func (s *Cache) loadAll(ctx context.Context) error {
 		backends:            map[string]backend.Config{},
 		accessKeys:          map[string]accessKey{},
 		workloadGrants:      map[string]workloadGrant{},
-		bucketKeys:          map[string]blob.Key{},
 		invalidSecretErrors: map[string]string{},
 	}
 	for path, err := range s.client.Names(ctx, types.ListRequest{Prefix: s.secretPrefix}) {
@@ -133,14 +132,20 @@ func (s *Cache) loadAll(ctx context.Context) error {
 	defer s.mu.Unlock()
 	s.secrets, s.lastContact, s.watcher = fresh, begin, watcher
 	notify(s.backendsChanged)
+	notify(s.gatewaysChanged)
+	notify(s.manifestChanged)
 	return nil
 }
 
 // reloadSecret reads one secret into a cache.
 func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path string) error {
 	name := strings.TrimPrefix(path, s.secretPrefix)
-	if name == backupManifestSecret {
+	switch {
+	case name == backupManifestSecret:
 		notify(s.manifestChanged)
+		return nil
+	case strings.HasPrefix(name, gatewaysFolder):
+		notify(s.gatewaysChanged)
 		return nil
 	}
 	fields, err := s.getSecret(ctx, name)
@@ -163,8 +168,6 @@ func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path stri
 			invalid, _ := parseWorkload(fields)
 			into.workloadGrants[rest] = workloadGrant{idOrPrefix: invalid.idOrPrefix}
 		}
-	case kind == "buckets":
-		err = setOrDelete(into.bucketKeys, rest, fields, parseBucketKey)
 	case name == "sessions":
 		if into.sessionKey = nil; fields != nil {
 			into.sessionKey, err = parseKey(fields)

@@ -1,9 +1,8 @@
 package nexuscache_test
 
 import (
-	"strings"
+	"regexp"
 	"testing"
-	"time"
 
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 
@@ -28,34 +27,30 @@ func TestSecretsAreFollowed(t *testing.T) {
 	}
 
 	t.Run("RevokedKeysEnd", func(t *testing.T) {
-		g.CreateBucket(t, "copies")
-		check(t, testkit.ErrOf(owner.CopyObject(t.Context(), &s3.CopyObjectInput{
-			Bucket:     new("copies"),
-			Key:        new("a"),
-			CopySource: new("photos/private"),
-		})))
-		revoked := map[string]string{"keys/writer": "InvalidAccessKeyId"}
-		for path, err := range g.Operator.Names(t.Context(), types.ListRequest{Prefix: "objects/buckets/photos/"}) {
-			check(t, err)
-			revoked[strings.TrimPrefix(path, "objects/")] = "AccessDenied"
-		}
-		check(t, testkit.Expect(len(revoked) == 2, "%v", revoked))
-		for name, response := range revoked {
-			undo, begin := g.DeleteSecret(t, name), time.Now()
-			gatewaytest.AwaitCode(t, response, read(g.Client("writer"), "private"))
-			t.Logf("%s ended after %s", name, time.Since(begin))
-			g.WantObject(t, "copies", "a", body)
-			undo()
-			gatewaytest.AwaitCode(t, "", read(g.Client("writer"), "private"))
-		}
+		undo := g.DeleteSecret(t, "keys/writer")
+		gatewaytest.AwaitCode(t, "InvalidAccessKeyId", read(g.Client("writer"), "private"))
+		undo()
+		gatewaytest.AwaitCode(t, "", read(g.Client("writer"), "private"))
 	})
 
 	t.Run("AMissingKeyIsNeverReplaced", func(t *testing.T) {
 		check(t, g.Process.Stop(nil))
-		for _, name := range []string{"namespace", "catalogue"} {
+		for _, name := range []string{"namespace", "catalog"} {
 			undo := g.DeleteSecret(t, name)
 			g.WantStartFailure(t, "spikectl secret undelete objects/"+name)
 			undo()
 		}
+	})
+
+	t.Run("NoSecretHasTheKeysOfBuckets", func(t *testing.T) {
+		for path, err := range g.Operator.Names(t.Context(), types.ListRequest{Prefix: "objects/"}) {
+			if check(t, err); !regexp.MustCompile("^objects/(stores/|keys/|namespace)").MatchString(path) {
+				check(t, testkit.ErrOf(g.Operator.Purge(t.Context(), path)))
+			}
+		}
+		check(t, g.Operator.RotateKeys(t.Context()))
+		g.WantStartFailure(t, "--adopt")
+		g.RunOnce(t, "is now the current one", "--adopt")
+		g.Start(t).WantObject(t, "photos", "private", body)
 	})
 }

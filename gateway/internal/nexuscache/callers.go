@@ -92,6 +92,16 @@ func (s *Cache) LookupCaller(key, token string, now time.Time) (c authz.Caller, 
 	return c, secret, err
 }
 
+// LookupIdentity returns a caller that has proven a SPIFFE id, with its grant. Error: ErrStale.
+func (s *Cache) LookupIdentity(spiffeID string) (authz.Caller, error) {
+	if err := s.CheckFresh(); err != nil {
+		return authz.Caller{}, err
+	}
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return authz.Caller{SPIFFEID: spiffeID, Grant: s.secrets.grantOf(spiffeID)}, nil
+}
+
 // grantOf returns the grant with the longest pattern that covers an id. Among equals, the first name
 // decides.
 func (s *cachedSecrets) grantOf(spiffeID string) authz.Grant {

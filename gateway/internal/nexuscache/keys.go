@@ -11,13 +11,15 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// ErrBucketKeyRevoked means that the key of a bucket was deleted or replaced.
-var ErrBucketKeyRevoked = errors.New("the encryption key of the bucket is revoked")
-
 var errSecretDeleted = errors.New("was deleted")
 
-// backupManifestSecret is the secret with the manifest of the catalog's backup.
-const backupManifestSecret = "catalogue"
+// Names below the prefix.
+const (
+	backupManifestSecret   = "catalog"
+	replacedManifestSecret = "catalog-replaced"
+	gatewaysFolder         = "gateways/"
+	catalogKeyPath         = "catalog-key" // no secret: only the path for which the cluster wraps that key
+)
 
 func (s *Cache) deletedSecretError(name string) error {
 	return fmt.Errorf("%s%s %w, and the gateway needs it; bring it back: spikectl secret undelete %[1]s%[2]s",
@@ -88,12 +90,6 @@ func parseKey(fields map[string]string) ([]byte, error) {
 	return key, nil
 }
 
-func parseBucketKey(fields map[string]string) (k blob.Key, err error) {
-	key, err := parseKey(fields)
-	copy(k[:], key)
-	return k, err
-}
-
 // NameHashKey returns the key for hashed names.
 func (s *Cache) NameHashKey() []byte { return s.nameHashKey }
 
@@ -107,48 +103,30 @@ func (s *Cache) DatabaseURL(ctx context.Context) (string, error) {
 	return strings.TrimSpace(fields["url"]), err
 }
 
-func bucketKeyName(bucket string, id int64) string { return fmt.Sprintf("%s/%016x", bucket, id) }
-
-// CreateBucketKey makes the key for a new bucket. It returns the key's id, which the bucket takes as
-// its own. So no other key can ever pass for it.
-func (s *Cache) CreateBucketKey(ctx context.Context, bucket string) (id int64, err error) {
-	key := blob.NewKey()
-	return key.ID(), s.createKey(ctx, "buckets/"+bucketKeyName(bucket, key.ID()), key)
+// WrapKey implements catalog.KeyWrapper.
+func (s *Cache) WrapKey(ctx context.Context, key []byte) ([]byte, error) {
+	return s.client.WrapKey(ctx, s.secretPrefix+catalogKeyPath, key)
 }
 
-// DeleteBucketKey deletes the key of a bucket that does not exist. An operator can bring it back.
-func (s *Cache) DeleteBucketKey(ctx context.Context, bucket string, id int64) error {
-	return s.deleteSecret(ctx, "buckets/"+bucketKeyName(bucket, id))
-}
-
-// BucketKey returns the key of a bucket. Error: ErrBucketKeyRevoked.
-func (s *Cache) BucketKey(ctx context.Context, bucket string, id int64) (blob.Key, error) {
-	name := bucketKeyName(bucket, id)
-	s.mu.RLock()
-	key, ok := s.secrets.bucketKeys[name]
-	s.mu.RUnlock()
-	if !ok { // the watch may not have brought a new key yet
-		fields, err := s.getSecret(ctx, "buckets/"+name)
-		if err != nil {
-			return key, err
-		}
-		key, _ = parseBucketKey(fields) // the id decides
-	}
-	if key.ID() != id {
-		return blob.Key{}, ErrBucketKeyRevoked
-	}
-	return key, nil
+// UnwrapKey implements catalog.KeyWrapper.
+func (s *Cache) UnwrapKey(ctx context.Context, wrapped []byte) ([]byte, error) {
+	return s.client.UnwrapKey(ctx, s.secretPrefix+catalogKeyPath, wrapped)
 }
 
 // BackupManifest implements catalogbackup.ManifestStore.
 func (s *Cache) BackupManifest(ctx context.Context) (text string, version secret.Version, err error) {
 	fields, version, err := s.getIrreplaceableSecret(ctx, backupManifestSecret)
-	return fields["head"], version, err
+	return fields["manifest"], version, err
 }
 
 // SetBackupManifest implements catalogbackup.ManifestStore.
 func (s *Cache) SetBackupManifest(ctx context.Context, text string, version secret.Version) error {
-	return s.putSecret(ctx, backupManifestSecret, map[string]string{"head": text}, &version)
+	return s.putSecret(ctx, backupManifestSecret, map[string]string{"manifest": text}, &version)
+}
+
+// KeepReplacedManifest implements catalogbackup.ManifestStore.
+func (s *Cache) KeepReplacedManifest(ctx context.Context, text string) error {
+	return s.putSecret(ctx, replacedManifestSecret, map[string]string{"manifest": text}, nil)
 }
 
 // BackupManifestChanged implements catalogbackup.ManifestStore.

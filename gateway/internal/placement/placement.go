@@ -7,6 +7,8 @@
 package placement
 
 import (
+	"cmp"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"slices"
@@ -21,14 +23,35 @@ type Location struct {
 	Country  string // ISO 3166 code of two letters
 }
 
-// failureDomain is a place that fails as a whole.
-func (s Location) failureDomain() string { return s.Provider + "/" + s.Region }
+// company is the provider in one spelling.
+func (s Location) company() string { return strings.ToLower(strings.TrimSpace(s.Provider)) }
+
+// site is a place that fails as a whole.
+func (s Location) site() [2]string { return [2]string{s.company(), s.Region} }
+
+// countDistinct returns the number of different values that a property has among stores.
+func countDistinct[T comparable](stores []Location, property func(Location) T) (n int) {
+	for i, s := range stores {
+		value := property(s)
+		if !slices.ContainsFunc(stores[:i], func(earlier Location) bool { return property(earlier) == value }) {
+			n++
+		}
+	}
+	return n
+}
+
+// CountProviders returns the number of different providers of stores.
+func CountProviders(stores []Location) int { return countDistinct(stores, Location.company) }
+
+// HasSameProvider reports whether one company runs both stores.
+func (s Location) HasSameProvider(other Location) bool { return s.company() == other.company() }
 
 // StorageClass says how many copies an object has, and how they are spread.
 type StorageClass struct {
 	Name          string // name in S3's header x-amz-storage-class
 	Copies        int    // number of stores that hold the object
 	WriteQuorum   int    // copies that a write waits for, if fewer than Copies; a repair adds the others
+	MinProviders  int    // least number of different providers; but see Rule.RelaxedFor
 	MinRegions    int    // least number of different regions
 	MinSites      int    // least number of different pairs of provider and region
 	SingleCountry bool   // all copies lie in one country
@@ -36,9 +59,9 @@ type StorageClass struct {
 
 // StorageClasses are the classes that exist. The names are AWS's, because its clients refuse others.
 var StorageClasses = []StorageClass{
-	{Name: "STANDARD", Copies: 3, MinRegions: 2},
-	{Name: "ONEZONE_IA", Copies: 2, MinSites: 2, SingleCountry: true},
-	{Name: "STANDARD_IA", Copies: 5, WriteQuorum: 3, MinRegions: 2},
+	{Name: "STANDARD", Copies: 3, MinProviders: 2, MinRegions: 2},
+	{Name: "ONEZONE_IA", Copies: 2, MinProviders: 2, MinSites: 2, SingleCountry: true},
+	{Name: "STANDARD_IA", Copies: 5, WriteQuorum: 3, MinProviders: 2, MinRegions: 2},
 }
 
 // ErrUnknownClass means that no class has this name.
@@ -128,22 +151,66 @@ func (r Rule) AllowsLocation(s Location) bool {
 // IsSatisfiedBy reports whether copies in exactly these stores meet the rule. More copies than the class
 // asks for do no harm. A copy in a store that the lock forbids breaks the rule.
 func (r Rule) IsSatisfiedBy(stores []Location) bool {
-	names, regions, sites, countries := map[string]bool{}, map[string]bool{}, map[string]bool{}, map[string]bool{}
-	for _, s := range stores {
-		if !r.AllowsLocation(s) {
-			return false
-		}
-		names[s.Name], regions[s.Region], sites[s.failureDomain()], countries[s.Country] = true, true, true, true
+	if slices.ContainsFunc(stores, func(s Location) bool { return !r.AllowsLocation(s) }) {
+		return false
 	}
-	return len(names) >= max(r.Class.Copies, 1) && len(regions) >= r.Class.MinRegions &&
-		len(sites) >= r.Class.MinSites &&
-		(!r.Class.SingleCountry || len(countries) == 1 && !countries[""])
+	c := r.Class
+	return countDistinct(stores, func(s Location) string { return s.Name }) >= max(c.Copies, 1) &&
+		CountProviders(stores) >= c.MinProviders &&
+		countDistinct(stores, func(s Location) string { return s.Region }) >= c.MinRegions &&
+		countDistinct(stores, Location.site) >= c.MinSites &&
+		(!c.SingleCountry || countDistinct(stores, func(s Location) string { return s.Country }) == 1 &&
+			stores[0].Country != "")
+}
+
+// IsPossibleAmong reports whether some of the stores meet the rule.
+func (r Rule) IsPossibleAmong(stores []Location) bool {
+	_, ok := r.ChooseBackends(stores)
+	return ok
+}
+
+// RelaxedFor returns the rule that applies with these stores. If they cannot meet it at several providers, then one
+// provider may hold all copies. stores are all that take copies, whether or not they answer now.
+func (r Rule) RelaxedFor(stores []Location) Rule {
+	if r.Class.MinProviders > 1 && !r.IsPossibleAmong(stores) {
+		r.Class.MinProviders = 1
+	}
+	return r
+}
+
+// SortByPreference sorts stores for ChooseBackends. Those with less trouble come first. Among equals, each provider's
+// first store comes before any provider's second. The seed decides the rest, by rendezvous hashing (Thaler and
+// Ravishankar, 1998). So blobs with one seed get the same stores, and different seeds fill the stores evenly.
+func SortByPreference(stores []Location, seed uint64, trouble func(Location) int) {
+	type rank struct {
+		trouble, withinProvider int
+		hash                    [sha256.Size]byte
+	}
+	ranks := make(map[string]*rank, len(stores))
+	for _, s := range stores {
+		ranks[s.Name] = &rank{trouble: trouble(s), hash: sha256.Sum256(fmt.Append(nil, seed, "/", s.Name))}
+	}
+	compare := func(a, b Location) int {
+		x, y := ranks[a.Name], ranks[b.Name]
+		return cmp.Or(x.trouble-y.trouble, x.withinProvider-y.withinProvider, slices.Compare(x.hash[:], y.hash[:]))
+	}
+	slices.SortFunc(stores, compare)
+	seen := map[string]int{}
+	for _, s := range stores {
+		ranks[s.Name].withinProvider = seen[s.company()]
+		seen[s.company()]++
+	}
+	slices.SortFunc(stores, compare)
 }
 
 // ChooseBackends returns the stores for a new object, as indexes of candidates. The candidates are in order
 // of preference, and the choice has as many of the first ones as possible. ok is false if no choice
 // meets the rule.
 func (r Rule) ChooseBackends(candidates []Location) (chosen []int, ok bool) {
+	allowed := slices.DeleteFunc(slices.Clone(candidates), func(s Location) bool { return !r.AllowsLocation(s) })
+	if CountProviders(allowed) < r.Class.MinProviders { // saves a search through all choices
+		return nil, false
+	}
 	var stores []Location
 	var extend func(from int) bool
 	extend = func(from int) bool {

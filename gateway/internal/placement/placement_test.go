@@ -94,6 +94,7 @@ func TestClassesAreSpread(t *testing.T) {
 	}{
 		{"STANDARD", []placement.Location{a, b, c}, false}, // one region
 		{"STANDARD", []placement.Location{a, b, d}, true},
+		{"STANDARD", []placement.Location{a, b, at("e", " P", "south", "CH")}, false}, // one provider
 		{"STANDARD", []placement.Location{a, d}, false},
 		{"STANDARD", []placement.Location{a, d, d}, false}, // the same store twice
 		{"ONEZONE_IA", []placement.Location{a, b}, false},  // one site
@@ -108,6 +109,27 @@ func TestClassesAreSpread(t *testing.T) {
 			t.Errorf("%s in %v: enough is %v", tt.class, tt.stores, got)
 		}
 	}
+}
+
+func TestOneProviderHoldsAllCopiesOnlyIfNoOtherCan(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		rule, all, seed := rules.Draw(t, "rule"), candidates(t), rapid.Uint64().Draw(t, "seed")
+		shuffled := rapid.Permutation(all).Draw(t, "order")
+		for _, list := range [][]placement.Location{all, shuffled} {
+			placement.SortByPreference(list, seed, func(placement.Location) int { return 0 })
+		}
+		if !slices.Equal(all, shuffled) {
+			t.Fatalf("one seed prefers %v and %v", all, shuffled)
+		}
+		indexes, _ := rule.RelaxedFor(all).ChooseBackends(all)
+		var chosen []placement.Location
+		for _, i := range indexes {
+			chosen = append(chosen, all[i])
+		}
+		if placement.CountProviders(chosen) < 2 && rule.IsPossibleAmong(all) {
+			t.Fatalf("%v were chosen", chosen)
+		}
+	})
 }
 
 func TestParseLockRefusesWhatIsNoCountry(t *testing.T) {

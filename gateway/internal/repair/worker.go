@@ -1,8 +1,9 @@
-// Package repair repairs blobs, and deletes what nothing needs any more.
+// Package repair finds damaged blobs, repairs them, and deletes what nothing needs any more.
 //
 // Each gateway runs a worker, and all may work at once. The package assumes that their clocks differ
 // by hours at most. It guarantees:
 //
+//   - A missing copy is found within a day, and an altered one within VerifyPeriod, or there is an alarm.
 //   - A repair only adds copies, and stays within its budget.
 //   - A copy is deleted only after the catalog and its backup have both ceased to name it.
 //   - Objects in a store that were not made for this catalog are left alone by sweeps.
@@ -17,6 +18,7 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/time/rate"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
@@ -30,6 +32,9 @@ const (
 	repairBatchSize = 8
 	// minRateLimitedBytesPerBlob is what a small blob counts for in the budget. So the budget also limits requests.
 	minRateLimitedBytesPerBlob = 256 << 10
+	// unusedBlobRetention is how long unused blobs stay. Reads in flight still find them, and so does a catalog that
+	// is restored with an older manifest. It is well above catalog.MaxUncommittedCopyAge.
+	unusedBlobRetention = day
 )
 
 // Backup is the backup of the catalog.
@@ -38,17 +43,27 @@ type Backup interface {
 	Save(context.Context) error
 	// ObsoleteBefore returns the time before which parts of the backup are not needed.
 	ObsoleteBefore() time.Time
+	// CheckCopies returns the number of damaged copies of the backup, by store.
+	CheckCopies(ctx context.Context, readAll bool) (map[string]int64, error)
 }
 
 // Worker does the background work of one gateway.
 type Worker struct {
-	Catalog            *catalog.Catalog
-	Blobs              *blob.Store
-	Backup             Backup
-	BytesPerSecond     int64 // bytes of blobs that are repaired in a second
-	DailyVerifySamples int   // random blobs whose copies are verified in a day
-	Log                *slog.Logger
+	Catalog *catalog.Catalog
+	Blobs   *blob.Store
+	Backup  Backup
+	// Budgets for the bytes of blobs that are repaired, and of those that are hashed: see NewBudget.
+	RepairBudget, VerifyBudget *rate.Limiter
+	VerifyPeriod               time.Duration // time within which every copy is hashed
+	Log                        *slog.Logger
 }
+
+// NewBudget returns a budget for a Worker.
+func NewBudget(bytesPerSecond int64) *rate.Limiter {
+	return rate.NewLimiter(rate.Limit(bytesPerSecond), 2*blob.SegmentSize)
+}
+
+func budgetCost(b catalog.Blob) int { return max(b.Size, minRateLimitedBytesPerBlob) }
 
 // Run works until ctx ends.
 func (w *Worker) Run(ctx context.Context) {
@@ -63,24 +78,21 @@ func (w *Worker) Run(ctx context.Context) {
 			}
 		})
 	}
-	budget := rate.NewLimiter(rate.Limit(w.BytesPerSecond), 2*blob.SegmentSize)
-	repeat("repairing blobs", time.Second, func() error { return w.RepairAll(ctx, budget) })
+	holder := rand.Text()
+	repeat("repairing blobs", time.Second, func() error { return w.RepairAll(ctx) })
+	repeat("verifying blobs", passTickInterval, func() error { return w.AdvancePasses(ctx, holder, time.Now()) })
 	repeat("deleting unused blobs", time.Minute, func() error { return w.DeleteUnusedBlobs(ctx, time.Now()) })
-	repeat("deleting orphaned blob copies", time.Hour, func() error {
+	repeat("wrapping the catalog's key", time.Hour, func() error { return w.Catalog.RewrapKey(ctx, time.Now()) })
+	repeat("deleting obsolete parts of the catalog's backup", time.Hour, func() error {
 		if ok, err := w.Catalog.AcquireLease(ctx, "sweep", rand.Text(), day); !ok {
 			return err
 		}
-		return w.DeleteOrphanedCopies(ctx, time.Now())
+		return w.DeleteObsoleteBackups(ctx)
 	})
-	if w.DailyVerifySamples > 0 {
-		repeat("choosing a blob to verify", day/time.Duration(w.DailyVerifySamples), func() error {
-			return w.verifyRandomBlob(ctx)
-		})
-	}
 }
 
 // RepairAll repairs blobs until none is due, or until all repairs of a batch have failed.
-func (w *Worker) RepairAll(ctx context.Context, budget *rate.Limiter) error {
+func (w *Worker) RepairAll(ctx context.Context) error {
 	for {
 		due, err := w.Catalog.ClaimRepairs(ctx, repairBatchSize)
 		if err != nil || len(due) == 0 {
@@ -88,7 +100,7 @@ func (w *Worker) RepairAll(ctx context.Context, budget *rate.Limiter) error {
 		}
 		results := make(chan error)
 		for _, b := range due {
-			go func() { results <- w.repairBlob(ctx, budget, b) }()
+			go func() { results <- w.repairBlob(ctx, b) }()
 		}
 		repaired := 0
 		for range due {
@@ -104,28 +116,58 @@ func (w *Worker) RepairAll(ctx context.Context, budget *rate.Limiter) error {
 	}
 }
 
-func (w *Worker) repairBlob(ctx context.Context, budget *rate.Limiter, b catalog.Blob) error {
-	if err := budget.WaitN(ctx, max(b.Size, minRateLimitedBytesPerBlob)); err != nil {
+func (w *Worker) repairBlob(ctx context.Context, b catalog.Blob) error {
+	if err := w.RepairBudget.WaitN(ctx, budgetCost(b)); err != nil {
 		return err
 	}
-	copies, verified, err := w.Blobs.Repair(ctx, b)
-	if err == nil {
-		err = w.Catalog.ReplaceCopies(ctx, b, copies, verified)
+	copies, check, err := w.Blobs.Repair(ctx, b)
+	var recordErr error
+	switch {
+	case ctx.Err() != nil:
+	case copies != nil:
+		recordErr = w.Catalog.ReplaceCopies(ctx, b, copies, len(check.Unreachable) == 0)
+	case check.IsLost():
+		recordErr = w.Catalog.SetBlobState(ctx, b, catalog.BlobLost)
+	case len(check.Damaged) > 0 && (check.Intact > 0 || b.State != catalog.BlobLost):
+		recordErr = w.Catalog.SetBlobState(ctx, b, catalog.BlobDamaged)
 	}
-	if err != nil && !errors.Is(err, catalog.ErrBlobChanged) { // then another worker was faster
+	if err := errors.Join(err, ignoreBlobChanged(recordErr)); err != nil {
 		return fmt.Errorf("failed to repair blob %x with the placement rule %s, in the stores %v: %w",
 			b.ID, b.Rule, b.BackendNames(), err)
 	}
 	return nil
 }
 
-// verifyRandomBlob asks for the repair of a random blob, which verifies all its copies.
-func (w *Worker) verifyRandomBlob(ctx context.Context) error {
-	b, err := w.Catalog.RandomBlob(ctx)
+// ignoreBlobChanged drops the error which says that another worker was faster.
+func ignoreBlobChanged(err error) error {
 	if errors.Is(err, catalog.ErrBlobChanged) {
 		return nil
-	} else if err != nil {
-		return err
 	}
-	return w.Catalog.MarkForRepair(ctx, b)
+	return err
+}
+
+// DeleteUnusedBlobs deletes the blobs that nothing has used for a day.
+func (w *Worker) DeleteUnusedBlobs(ctx context.Context, now time.Time) error {
+	for {
+		unused, hasMore, err := w.Catalog.RemoveUnusedBlobs(ctx, now.Add(-unusedBlobRetention))
+		if err != nil || !hasMore {
+			return err
+		}
+		if err := w.Backup.Save(ctx); err != nil {
+			return err
+		}
+		var deletions errgroup.Group
+		deletions.SetLimit(repairBatchSize)
+		for _, b := range unused {
+			deletions.Go(func() error {
+				if ctx.Err() == nil {
+					w.Blobs.Delete(blob.ObjectsFolder, b)
+				}
+				return ctx.Err()
+			})
+		}
+		if err := deletions.Wait(); err != nil {
+			return err
+		}
+	}
 }

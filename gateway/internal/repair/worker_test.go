@@ -12,6 +12,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 	"github.com/spike-ha/spike-ha/gateway/internal/repair"
 	"github.com/spike-ha/spike-ha/gateway/internal/spool"
@@ -28,6 +29,8 @@ type fakeBackup struct {
 func (b fakeBackup) Save(context.Context) error { return b.err }
 func (b fakeBackup) ObsoleteBefore() time.Time  { return b.obsolete }
 
+func (fakeBackup) CheckCopies(context.Context, bool) (map[string]int64, error) { return nil, nil }
+
 func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 	r := testkit.NewStorage(t, "de-1", "de-2")
 	store, later := r.Backends["de-1"], time.Now().Add(26*time.Hour)
@@ -43,7 +46,7 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 	other := blob.New(r.Catalog.CopyTagOrigin()+1, spool.NewPool(spool.Config{}), r.Log)
 	other.SetBackends(r.Blobs.Backends())
 	leave(other, blob.ObjectsFolder)
-	check(t, os.WriteFile(filepath.Join(store.Data, "blobs", r.Blobs.CopyNamePrefix(blob.ObjectsFolder), "foreign"),
+	check(t, os.WriteFile(filepath.Join(store.Data, "blobs", "objects", "foreign"),
 		nil, 0o600))
 	needed := store.Files(t, blob.ObjectsFolder)
 	leave(r.Blobs, blob.ObjectsFolder)
@@ -61,7 +64,8 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 	} {
 		r.DeleteObjectAndBucket(t, r.PutObjectInNewBucket(t, "deleted", ""))
 		w := repair.Worker{Catalog: r.Catalog, Blobs: r.Blobs, Backup: step.backup, Log: r.Log}
-		err := errors.Join(w.DeleteOrphanedCopies(t.Context(), step.now), w.DeleteUnusedBlobs(t.Context(), step.now))
+		err := errors.Join(testkit.ErrOf(w.CompareNext(t.Context(), catalog.BlobID{}, step.now)),
+			w.DeleteObsoleteBackups(t.Context()), w.DeleteUnusedBlobs(t.Context(), step.now))
 		extra, backups := len(store.Files(t, blob.ObjectsFolder))-len(needed), len(store.Files(t, blob.BackupsFolder))
 		if !errors.Is(err, step.backup.err) || extra != step.extra || backups != step.backups {
 			t.Errorf("step %d: %d unneeded copies, %d pieces, %v", i, extra, backups, err)
@@ -84,8 +88,8 @@ func TestRepairsKeepToTheirBudget(t *testing.T) {
 	check(t, os.RemoveAll(filepath.Join(r.Backends["de-1"].Data, "blobs", "objects")))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour) // too short for the budget to grow
 	defer cancel()
-	w := repair.Worker{Catalog: r.Catalog, Blobs: r.Blobs, Log: r.Log}
-	err := w.RepairAll(ctx, rate.NewLimiter(1, 512<<10))
+	w := repair.Worker{Catalog: r.Catalog, Blobs: r.Blobs, RepairBudget: rate.NewLimiter(1, 512<<10), Log: r.Log}
+	err := w.RepairAll(ctx)
 	if n := len(r.Backends["de-1"].Files(t, blob.ObjectsFolder)); n != 2 {
 		t.Errorf("%d repairs with a budget for two, %v", n, err)
 	}

@@ -50,7 +50,7 @@ func (signingKeyProvider) ResolveAccounts(principals []string) ([]string, error)
 // Keys for what is kept with a request.
 type (
 	auditedContextKey struct{} // set once a decision is on record
-	cachedBucketKey   struct{} // the *bucket that was read last
+	cachedBucketKey   struct{} // the *bucketWithPolicy that was read last
 )
 
 // bucketWithPolicy is a bucket with its parsed policy.
@@ -66,6 +66,7 @@ type authorizedRequest struct {
 	caller               authz.Caller
 	bucket               *bucketWithPolicy
 	objectKey, versionID string // object that the request is about, if any
+	placementSeed        uint64 // that of the multipart upload which the request is about, if any
 
 	// What checkNotRevoked needs.
 	action          authz.Action // action of the operation itself
@@ -79,24 +80,6 @@ type authorizedRequest struct {
 
 	copiedTags   map[string]string // tags that a copy takes from its source
 	conditionErr error             // failure to find the value of a condition key
-}
-
-// lookupBucket returns a bucket. A request reads it only once.
-func (o *handler) lookupBucket(ctx context.Context, name string) (b *bucketWithPolicy, err error) {
-	if b, ok := ctx.Value(cachedBucketKey{}).(*bucketWithPolicy); ok && b.Name == name {
-		return b, nil
-	}
-	b = &bucketWithPolicy{}
-	if b.Bucket, err = o.Catalog.Bucket(o.ctx, name); err == catalog.ErrNoBucket {
-		return nil, s3err.GetBucketErr(s3err.ErrNoSuchBucket, name)
-	} else if err == nil && b.Policy != "" {
-		b.policy, err = s3policy.Parse([]byte(b.Policy))
-	}
-	if err != nil {
-		return nil, err
-	}
-	ctx.(*fasthttp.RequestCtx).SetUserValue(cachedBucketKey{}, b)
-	return b, nil
 }
 
 // authenticate finds the caller that signed the request.
@@ -176,6 +159,9 @@ var versionedActions = []authz.Action{
 func (c *authorizedRequest) authorize(action authz.Action) error {
 	if c.versionID != "" && slices.Contains(versionedActions, action) {
 		action = authz.Action(strings.Replace(string(action), "Object", "ObjectVersion", 1))
+	}
+	if c.IsReadOnly && !action.IsRead() {
+		return accessDenied("This gateway rehearses a restore, and accepts no changes.")
 	}
 	allowed, by := c.caller.Authorize(authz.Request{
 		Action:          action,

@@ -26,8 +26,9 @@ func TestAccess(t *testing.T) {
 	owner, stranger, bucket, body := g.Client("owner"), g.Client("stranger"), new("photos"), testkit.RandomBytes(100)
 	check(t, gatewaytest.Upload(owner, "photos", "private", body))
 	check(t, gatewaytest.Upload(owner, "photos", "shared/a", body))
+	const qualified = "photos--from--acme"
 	read := func(c *s3.Client, key string) func() error {
-		return func() error { return testkit.ErrOf(gatewaytest.Download(c, "photos", key)) }
+		return func() error { return testkit.ErrOf(gatewaytest.Download(c, qualified, key)) }
 	}
 	setPolicy := func(t *testing.T, statements string) {
 		check(t, testkit.ErrOf(owner.PutBucketPolicy(t.Context(), &s3.PutBucketPolicyInput{
@@ -46,7 +47,7 @@ func TestAccess(t *testing.T) {
 			testkit.ErrOf(stranger.CopyObject(t.Context(), &s3.CopyObjectInput{
 				Bucket:     new("loot"),
 				Key:        new("x"),
-				CopySource: new("photos/private"),
+				CopySource: new(qualified + "/private"),
 			})),
 			gatewaytest.Upload(g.Client("reader"), "photos", "private", nil),
 			testkit.ErrOf(g.Client("reader").DeleteObject(t.Context(),
@@ -66,6 +67,20 @@ func TestAccess(t *testing.T) {
 		}
 	})
 
+	t.Run("TenantsHaveTheirOwnNames", func(t *testing.T) {
+		gatewaytest.WantCode(t, testkit.ErrOf(gatewaytest.Download(stranger, "photos", "private")), "NoSuchBucket")
+		for name, want := range map[string]string{
+			"photos":    "",
+			qualified:   "InvalidBucketName",
+			"abc--from": "InvalidBucketName",
+		} {
+			gatewaytest.WantCode(t,
+				testkit.ErrOf(stranger.CreateBucket(t.Context(), &s3.CreateBucketInput{Bucket: &name})), want)
+		}
+		check(t, gatewaytest.Upload(stranger, "photos", "private", []byte("of the other tenant")))
+		g.WantObject(t, "photos", "private", body)
+	})
+
 	t.Run("DecisionsAreOnRecord", func(t *testing.T) {
 		files, _ := filepath.Glob(filepath.Join(g.DataDir, "audit", "*"))
 		var records string
@@ -82,7 +97,7 @@ func TestAccess(t *testing.T) {
 
 	t.Run("NoRouteIsOpenToOutsiders", func(t *testing.T) {
 		for _, method := range []string{"GET", "HEAD", "PUT", "POST", "DELETE", "PATCH"} {
-			for _, path := range []string{"/photos", "/photos/private"} {
+			for _, path := range []string{"/" + qualified, "/" + qualified + "/private"} {
 				for query := range strings.FieldsSeq("x-id=1 acl attributes cors delete legal-hold list-type=2 " +
 					"location object-lock ownershipControls policy policyStatus " +
 					"retention tagging uploads uploadId=1 uploadId=1&partNumber=1 versioning versions versionId=null " +
@@ -111,9 +126,10 @@ func TestAccess(t *testing.T) {
 		check(t, read(owner, "private")()) // although the policy does not name the owner
 		check(t,
 			testkit.ErrOf(stranger.ListObjectsV2(t.Context(),
-				&s3.ListObjectsV2Input{Bucket: bucket, Prefix: new("shared/")})))
+				&s3.ListObjectsV2Input{Bucket: new(qualified), Prefix: new("shared/")})))
 		gatewaytest.WantCode(t,
-			testkit.ErrOf(stranger.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: bucket})), "AccessDenied")
+			testkit.ErrOf(stranger.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: new(qualified)})),
+			"AccessDenied")
 		gatewaytest.WantCode(t, read(stranger, "private")(), "AccessDenied")
 		gatewaytest.WantCode(t, read(stranger, "shared/../private")(), "NoSuchKey")
 		gatewaytest.WantCode(t, read(g.Client("reader"), "private")(), "AccessDenied")

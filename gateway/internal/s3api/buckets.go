@@ -15,7 +15,6 @@ import (
 
 	"github.com/spike-ha/spike-ha/gateway/internal/authz"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
-	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
 // CreateBucket creates a bucket of the caller's tenant.
@@ -29,20 +28,12 @@ func (o *handler) CreateBucket(ctx context.Context, in *s3.CreateBucketInput, _ 
 	if err != nil {
 		return err
 	}
-	// The transaction checks this again. Checking first avoids an unused key in the Nexus cluster.
-	switch was, err := o.Catalog.Bucket(o.ctx, b.Name); {
-	case err == nil && was.Tenant == b.Tenant:
+	if !authz.IsOwnBucketName(b.Name) {
+		return badRequest("InvalidBucketName",
+			"A name with "+authz.TenantSeparator+" means the bucket of another tenant; choose a name without it.")
+	}
+	if err = o.Catalog.CreateBucket(o.ctx, b); errors.Is(err, catalog.ErrBucketExists) {
 		return s3err.GetBucketErr(s3err.ErrBucketAlreadyOwnedByYou, b.Name)
-	case err == nil:
-		return catalog.ErrBucketExists
-	case !errors.Is(err, catalog.ErrNoBucket):
-		return err
-	}
-	if b.ID, err = o.Secrets.CreateBucketKey(o.ctx, b.Name); err != nil {
-		return err
-	}
-	if err = o.Catalog.CreateBucket(o.ctx, b); err != nil && !errors.Is(err, catalog.ErrOutcomeUnknown) {
-		o.deleteBucketKey(b)
 	}
 	return err
 }
@@ -63,32 +54,13 @@ func (c *authorizedRequest) newBucket(in *s3.CreateBucketInput) (b catalog.Bucke
 	if err != nil {
 		return b, err
 	}
-	var stores []placement.Location
-	for _, store := range c.Blobs.Backends() {
-		if store.AcceptsCopies {
-			stores = append(stores, store.Location)
-		}
-	}
-	switch b.Rule, err = c.caller.NewBucketRule(countries, class, stores); {
+	switch b.Rule, err = c.caller.NewBucketRule(countries, class, c.Blobs.ActiveLocations()); {
 	case errors.Is(err, authz.ErrInvalidRegionLock):
 		return b, badRequest("InvalidTag", err.Error())
 	case errors.Is(err, authz.ErrUnsatisfiableRule):
 		return b, badRequest("InvalidStorageClass", err.Error())
 	}
 	return b, err
-}
-
-// deleteBucketKey deletes the key of a bucket that does not exist, once a restore would not bring it back.
-func (o *handler) deleteBucketKey(b catalog.Bucket) {
-	ctx, cancel := context.WithTimeout(o.ctx, 10*time.Second)
-	defer cancel()
-	err := o.FlushCatalogBackup(ctx)
-	if err == nil {
-		err = o.Secrets.DeleteBucketKey(ctx, b.Name, b.ID)
-	}
-	if err != nil {
-		o.Log.Warn("failed to delete an unused bucket key from the Nexus cluster", "error", err)
-	}
 }
 
 // ListBuckets returns the buckets of the caller's tenant.
@@ -145,10 +117,8 @@ func (o *handler) DeleteBucket(ctx context.Context, name string) (err error) {
 	if err != nil {
 		return err
 	}
-	switch err = o.Catalog.DeleteBucket(o.ctx, c.bucket.ID); {
-	case err == nil:
-		o.deleteBucketKey(c.bucket.Bucket)
-	case errors.Is(err, catalog.ErrBucketNotEmpty) && c.bucket.Versioning != "":
+	err = o.Catalog.DeleteBucket(o.ctx, c.bucket.ID)
+	if errors.Is(err, catalog.ErrBucketNotEmpty) && c.bucket.Versioning != "" {
 		return s3err.GetBucketErr(s3err.ErrVersionedBucketNotEmpty, name)
 	}
 	return err

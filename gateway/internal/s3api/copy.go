@@ -15,6 +15,7 @@ import (
 	"github.com/versity/versitygw/s3err"
 	"github.com/versity/versitygw/s3response"
 
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
@@ -71,16 +72,8 @@ func (c *authorizedRequest) copyBytes(
 
 // shareBlobs returns the blobs of an original as a body of the call's bucket. No byte moves.
 func (c *authorizedRequest) shareBlobs(o copySource) (s uncommittedBody, err error) {
-	from, err := o.request.bucketKey()
-	if err != nil {
-		return s, err
-	}
-	to, err := c.bucketKey()
-	if err != nil {
-		return s, err
-	}
 	s = uncommittedBody{size: o.Size, etag: o.ETag, checksum: o.Meta.Checksum}
-	s.Segments, err = from.Rewrap(o.Segments, to)
+	s.Segments, err = blob.Key(o.request.bucket.Key).Rewrap(o.Segments, c.bucket.Key)
 	return s, err
 }
 

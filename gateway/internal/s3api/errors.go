@@ -56,7 +56,7 @@ var s3ErrorTable = []struct {
 	{catalog.ErrUnavailable, slowDown("The gateway's catalog database is not responding.")},
 	{catalog.ErrNoBucket, s3err.GetAPIError(s3err.ErrNoSuchBucket)},
 	{catalog.ErrBucketNotEmpty, s3err.GetAPIError(s3err.ErrBucketNotEmpty)},
-	{catalog.ErrBucketExists, s3err.GetAPIError(s3err.ErrBucketAlreadyExists)},
+	{catalog.ErrTooManyBuckets, badRequest("TooManyBuckets", "A tenant can have 10,000 buckets; delete one first.")},
 	{catalog.ErrNoObject, s3err.GetAPIError(s3err.ErrNoSuchKey)},
 	{catalog.ErrNoVersion, s3err.GetAPIError(s3err.ErrNoSuchVersion)},
 	{catalog.ErrInvalidVersionID, s3err.GetInvalidArgumentErr(s3err.InvalidArgVersionId, "")},
@@ -81,10 +81,6 @@ var s3ErrorTable = []struct {
 	{authz.ErrInvalidToken, s3err.GetAPIError(s3err.ErrInvalidToken)},
 	{authz.ErrSessionExpired, badRequest("ExpiredToken", "The session has expired; get new credentials.")},
 	{nexuscache.ErrStale, errNexusUnavailable},
-	{
-		nexuscache.ErrBucketKeyRevoked,
-		accessDenied("The key of this bucket was deleted or replaced in the Nexus cluster."),
-	},
 }
 
 func toS3Error(err error) s3err.S3Error {
@@ -109,7 +105,7 @@ func (o *handler) translateError(err *error) {
 	}
 	response := toS3Error(*err)
 	if base := response.BaseError(); base == errInternal || base == errNexusUnavailable {
-		o.Log.Error("an S3 request failed", "error", *err)
+		o.Log.Error("the gateway failed to serve a client's S3 request", "error", *err)
 	}
 	*err = response
 }

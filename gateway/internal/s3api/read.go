@@ -56,14 +56,10 @@ func (c *authorizedRequest) objectIfPreconditionsMet(preconditions backend.PreCo
 
 // openObject returns some bytes of an object of the call's bucket.
 func (c *authorizedRequest) openObject(o catalog.Object, offset, length int64) (io.ReadCloser, error) {
-	key, err := c.bucketKey()
-	if err != nil {
-		return nil, err
-	}
 	content, err := c.Blobs.Read(c.ctx, blob.ReadSource{
 		Folder:   blob.ObjectsFolder,
 		Index:    c.Catalog,
-		Key:      key,
+		Key:      c.bucket.Key,
 		Segments: o.Segments,
 	}, offset, length)
 	if err != nil {

@@ -336,17 +336,17 @@ func (c rawClient) testPublicAccessBlock(t *testing.T) {
 	const share = `PUT /open?policy ` +
 		`{"Statement":[{"Effect":"Allow","Principal":"*","Action":"s3:ListBucket","Resource":"arn:aws:s3:::open"}]}`
 	c.want(t, 204, "owner", share)
-	c.want(t, 200, "stranger", "GET /open")
+	c.want(t, 200, "stranger", "GET /open--from--acme")
 	c.want(t, 200, "owner",
 		"PUT /open?publicAccessBlock <PublicAccessBlockConfiguration><BlockPublicPolicy>true</BlockPublicPolicy>"+
 			"<RestrictPublicBuckets>true</RestrictPublicBuckets></PublicAccessBlockConfiguration>")
 	_, text := c.want(t, 200, "owner", "GET /open?publicAccessBlock")
 	wantContains(t, text, "<BlockPublicAcls>false<", "<BlockPublicPolicy>true<")
-	c.want(t, 403, "stranger", "GET /open")
+	c.want(t, 403, "stranger", "GET /open--from--acme")
 	c.want(t, 403, "owner", share)
 	c.want(t, 204, "owner", "DELETE /open?publicAccessBlock")
 	c.want(t, 404, "owner", "GET /open?publicAccessBlock")
-	c.want(t, 200, "stranger", "GET /open")
+	c.want(t, 200, "stranger", "GET /open--from--acme")
 }
 
 func (c rawClient) testConditionKeys(t *testing.T) {

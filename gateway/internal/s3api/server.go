@@ -45,28 +45,25 @@ import (
 	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
-// Secrets knows callers and the keys of buckets: see package nexuscache.
+// Secrets knows callers: see package nexuscache.
 type Secrets interface {
 	LookupCaller(key, token string, now time.Time) (c authz.Caller, secret string, err error)
-	BucketKey(ctx context.Context, bucket string, id int64) (blob.Key, error)
-	CreateBucketKey(ctx context.Context, bucket string) (id int64, err error)
-	DeleteBucketKey(ctx context.Context, bucket string, id int64) error
 }
 
 // Config has the settings of a Server.
 type Config struct {
-	Listen             string   // host:port
-	CertificateFile    string   // certificate of the server, in PEM
-	KeyFile            string   // its private key, in PEM
-	Region             string   // region that clients must sign for; any region if empty
-	Domains            []string // host names of the gateway; those of the certificate if empty
-	Secrets            Secrets
-	Catalog            *catalog.Catalog
-	Blobs              *blob.Store
-	Spool              *spool.Pool                 // holds forms and documents while they arrive
-	FlushCatalogBackup func(context.Context) error // returns nil once the backup has all changes
-	Auditor            *authz.Auditor
-	Log                *slog.Logger
+	Listen          string   // host:port
+	CertificateFile string   // certificate of the server, in PEM
+	KeyFile         string   // its private key, in PEM
+	Region          string   // region that clients must sign for; any region if empty
+	Domains         []string // host names of the gateway; those of the certificate if empty
+	Secrets         Secrets
+	Catalog         *catalog.Catalog
+	Blobs           *blob.Store
+	Spool           *spool.Pool // holds forms and documents while they arrive
+	IsReadOnly      bool        // whether every change is refused
+	Auditor         *authz.Auditor
+	Log             *slog.Logger
 }
 
 const (

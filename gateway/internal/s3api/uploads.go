@@ -53,6 +53,7 @@ func (o *handler) authorizeUpload(
 	if u, err = c.upload(); err == nil {
 		c.setStorageHeaders(u.Meta)
 	}
+	c.placementSeed = u.PlacementSeed()
 	return c, u, err
 }
 

@@ -121,10 +121,6 @@ type uncommittedBody struct {
 	checksum catalog.Checksum
 }
 
-func (c *authorizedRequest) bucketKey() (blob.Key, error) {
-	return c.Secrets.BucketKey(c.ctx, c.bucket.Name, c.bucket.ID)
-}
-
 // storeBody sends a body to the stores, under the region lock of the call's bucket. The caller must then commit
 // it, and pass the result to discardIfFailed.
 func (c *authorizedRequest) storeBody(
@@ -137,9 +133,7 @@ func (c *authorizedRequest) storeBody(
 	if to.Rule.Class, err = placement.ClassByName(class); err != nil {
 		return s, err
 	}
-	if to.Key, err = c.bucketKey(); err != nil {
-		return s, err
-	}
+	to.Key, to.PlacementSeed = c.bucket.Key, c.placementSeed
 	want.Algorithm = cmp.Or(want.Algorithm, defaultChecksumAlgorithm)
 	checked, err := newChecksumReader(body, want)
 	if err != nil {

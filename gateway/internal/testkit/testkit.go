@@ -3,15 +3,18 @@ package testkit
 
 import (
 	"bytes"
+	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
 	"io/fs"
 	"log/slog"
+	mathrand "math/rand/v2"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/backend"
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
@@ -57,11 +60,12 @@ type Zeros struct{}
 // Read implements io.Reader.
 func (Zeros) Read(p []byte) (int, error) { clear(p); return len(p), nil }
 
-// LocationOf returns the location of a store whose name begins with its country, such as de-1.
+// LocationOf returns the location of a store whose name begins with its country, such as de-1. Each store has a
+// provider of its own, unless their names end alike after a dot, as de-1.alpha and ch-1.alpha do.
 func LocationOf(name string) placement.Location {
 	return placement.Location{
 		Name:     name,
-		Provider: "Provider " + name,
+		Provider: "Provider " + name[strings.IndexByte(name, '.')+1:],
 		Region:   "region-" + name,
 		Country:  strings.ToUpper(name[:2]),
 	}
@@ -118,10 +122,19 @@ func (s *Backend) Files(t testing.TB, folder blob.Folder) (paths []string) {
 	return paths
 }
 
+// PlainKeys is a catalog.KeyWrapper that does not encrypt.
+type PlainKeys struct{}
+
+// WrapKey implements catalog.KeyWrapper.
+func (PlainKeys) WrapKey(_ context.Context, key []byte) ([]byte, error) { return key, nil }
+
+// UnwrapKey implements catalog.KeyWrapper.
+func (PlainKeys) UnwrapKey(_ context.Context, wrapped []byte) ([]byte, error) { return wrapped, nil }
+
 // NewCatalog returns a new catalog in SQLite.
 func NewCatalog(t testing.TB) *catalog.Catalog {
 	t.Helper()
-	c, err := catalog.OpenSQLite(t.Context(), filepath.Join(t.TempDir(), "odd ?name#.db"))
+	c, err := catalog.OpenSQLite(t.Context(), filepath.Join(t.TempDir(), "odd ?name#.db"), PlainKeys{})
 	NoError(t, err)
 	t.Cleanup(func() { c.Close() })
 	return c
@@ -159,13 +172,15 @@ func (r *Storage) PutObjectInNewBucket(t testing.TB, bucket string, lock placeme
 		Key:    blob.NewKey(),
 		Rule:   placement.Rule{Class: placement.StorageClasses[1], Lock: lock},
 	}
-	NoError(t, r.Catalog.CreateBucket(t.Context(), catalog.Bucket{ID: to.Key.ID(), Name: bucket, Rule: to.Rule}))
+	id := mathrand.Int64()
+	NoError(t, r.Catalog.CreateBucket(t.Context(),
+		catalog.Bucket{ID: id, Name: bucket, Tenant: "acme", Key: to.Key, Rule: to.Rule, Created: time.Now()}))
 	c, err := r.Blobs.Write(t.Context(), to, bytes.NewReader(RandomBytes(100)), 100)
 	NoError(t, err)
-	_, err = r.Catalog.PutObject(t.Context(), to.Key.ID(), catalog.Object{Key: Canary, Segments: c.Segments}, c.Blobs,
+	_, err = r.Catalog.PutObject(t.Context(), id, catalog.Object{Key: Canary, Segments: c.Segments}, c.Blobs,
 		nil)
 	NoError(t, err)
-	return to.Key.ID()
+	return id
 }
 
 // DeleteObjectAndBucket deletes what PutObjectInNewBucket has made.

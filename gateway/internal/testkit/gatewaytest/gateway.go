@@ -117,6 +117,14 @@ func (g *Gateway) WantStartFailure(t testing.TB, message string) {
 	g.AwaitExit(t, message)
 }
 
+// RunOnce starts the gateway with more flags, and fails the test unless it exits with a message.
+func (g *Gateway) RunOnce(t testing.TB, message string, flags ...string) {
+	t.Helper()
+	defer func(usual []string) { g.Process.Args = usual }(g.Process.Args)
+	g.Process.Args = slices.Concat(flags, g.Process.Args)
+	g.WantStartFailure(t, message)
+}
+
 // S3Address returns the address for S3 clients.
 func (g *Gateway) S3Address() string { return (*g.ports.Load())[0] }
 

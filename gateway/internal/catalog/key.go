@@ -1,0 +1,116 @@
+package catalog
+
+import (
+	"context"
+	"crypto/hkdf"
+	"crypto/rand"
+	"crypto/sha256"
+	"fmt"
+	"time"
+
+	"golang.org/x/crypto/chacha20poly1305"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// Each catalog has a random key, which seals its rows and so the keys of its buckets. The Nexus cluster wraps that
+// key anew each day, which makes a rotation in the cluster take effect. Earlier wrappings stay for a month, because
+// a cluster that is restored from an archive lacks the newest keys.
+const (
+	rewrapInterval = 24 * time.Hour
+	keptWrappings  = 30
+)
+
+// KeyWrapper encrypts the catalog's key under a key that no ordinary command can destroy.
+type KeyWrapper interface {
+	WrapKey(ctx context.Context, key []byte) ([]byte, error)
+	// UnwrapKey fails with secret.CodeDecryptFailed if it does not have the key that wrapped.
+	UnwrapKey(ctx context.Context, wrapped []byte) ([]byte, error)
+}
+
+// loadKey unwraps the catalog's key. It creates one for a new catalog.
+func (c *Catalog) loadKey(ctx context.Context) error {
+	var wrappings [][]byte
+	read := sqldb.Exec("SELECT wrapped FROM catalog_key ORDER BY created DESC LIMIT $1", keptWrappings)
+	read.OnRow = func(scan sqldb.RowScanner) error {
+		wrappings = append(wrappings, nil)
+		return scan(&wrappings[len(wrappings)-1])
+	}
+	if err := c.db.Query(ctx, read); err != nil {
+		return err
+	}
+	if len(wrappings) == 0 {
+		c.key = make([]byte, chacha20poly1305.KeySize)
+		rand.Read(c.key)
+		// Another gateway may be faster, and then its key counts.
+		if err := c.storeWrapping(ctx, 0, time.Now()); err != nil {
+			return err
+		}
+		if err := c.db.Query(ctx, read); err != nil {
+			return err
+		}
+	}
+	err := ErrCorruptRow
+	for _, wrapped := range wrappings {
+		if c.key, err = c.keyWrapper.UnwrapKey(ctx, wrapped); secret.CodeOf(err) != secret.CodeDecryptFailed {
+			break
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("unwrapping the catalog's key, which needs the same Nexus cluster and --prefix as before: %w",
+			err)
+	}
+	c.rowCipher, err = chacha20poly1305.NewX(c.deriveKey("rows"))
+	return err
+}
+
+// RewrapKey wraps the catalog's key under the cluster's current key, unless that was done less than a day before now.
+func (c *Catalog) RewrapKey(ctx context.Context, now time.Time) error {
+	return c.storeWrapping(ctx, now.Add(-rewrapInterval).UnixMilli(), now)
+}
+
+// storeWrapping stores the wrapped key, unless there is a wrapping from after a time in Unix milliseconds.
+func (c *Catalog) storeWrapping(ctx context.Context, unlessAfter int64, now time.Time) error {
+	wrapped, err := c.keyWrapper.WrapKey(ctx, c.key)
+	if err != nil {
+		return fmt.Errorf("wrapping the catalog's key: %w", err)
+	}
+	return c.write(ctx, c.dialect.Lock(hash64("catalog key")),
+		sqldb.Exec(`INSERT INTO catalog_key SELECT CAST($1 AS bigint), $2
+			WHERE NOT EXISTS (SELECT 1 FROM catalog_key WHERE created > $3)`, now.UnixMilli(), wrapped, unlessAfter),
+		sqldb.Exec(`DELETE FROM catalog_key
+			WHERE created NOT IN (SELECT created FROM catalog_key ORDER BY created DESC LIMIT $1)`, keptWrappings))
+}
+
+func (c *Catalog) deriveKey(purpose string) []byte {
+	key, _ := hkdf.Expand(sha256.New, c.key, "spike-gateway catalog "+purpose, len(c.key)) // fails only for long keys
+	return key
+}
+
+// seal encrypts with XChaCha20-Poly1305, whose nonces are long enough to be random for any number of rows.
+func (c *Catalog) seal(purpose string, plaintext []byte) []byte {
+	nonce := make([]byte, chacha20poly1305.NonceSizeX,
+		chacha20poly1305.NonceSizeX+len(plaintext)+c.rowCipher.Overhead())
+	rand.Read(nonce)
+	return c.rowCipher.Seal(nonce, nonce, plaintext, []byte(purpose))
+}
+
+// unseal reverses seal. Error: ErrCorruptRow.
+func (c *Catalog) unseal(purpose string, sealed []byte) ([]byte, error) {
+	if len(sealed) < chacha20poly1305.NonceSizeX {
+		return nil, c.requireIntact(false)
+	}
+	nonce, ciphertext := sealed[:chacha20poly1305.NonceSizeX], sealed[chacha20poly1305.NonceSizeX:]
+	plaintext, err := c.rowCipher.Open(ciphertext[:0], nonce, ciphertext, []byte(purpose))
+	return plaintext, c.requireIntact(err == nil)
+}
+
+// requireIntact returns ErrCorruptRow and raises an alarm, unless a row is intact.
+func (c *Catalog) requireIntact(isIntact bool) error {
+	if isIntact {
+		return nil
+	}
+	c.sawCorruptRow.Store(true)
+	return ErrCorruptRow
+}

@@ -1,0 +1,215 @@
+package catalog
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
+)
+
+// A backup consists of row images: lines of JSON, each with a whole row or with its deletion.
+//
+// Each transaction writes its images to the outbox. ClosePiece then gives one number to all transactions that have
+// committed. So a piece never misses a transaction that commits late, as a cursor on a sequence would. The state after
+// each piece is one that the catalog has had.
+
+// Errors about backups.
+var (
+	ErrChangesTrimmed = errors.New("catalog: the requested changes were trimmed from the outbox; a dump is needed")
+	ErrDiverged       = errors.New(
+		"catalog: a previously committed change is missing; the database may have been rolled back")
+)
+
+// imageFormat is the version of rowImage, and of the rows in it. A new optional field does not change it.
+const imageFormat = 1
+
+type rowImage struct {
+	Format    int             `json:"format"`
+	Table     string          `json:"table"`
+	IsDeleted bool            `json:"deleted,omitempty"`
+	Row       json.RawMessage `json:"row"`
+	Segments  []byte          `json:"segments,omitempty"` // of a version
+}
+
+// appendImage appends the line for a row. encoded is the row's JSON form.
+func appendImage(lines []byte, r row, encoded []byte, isDeleted bool) []byte {
+	image := rowImage{Format: imageFormat, Table: r.tableName(), IsDeleted: isDeleted, Row: encoded}
+	if version, ok := r.(*versionRow); ok {
+		image.Segments = version.segments
+	}
+	return append(append(lines, encodeJSON(image)...), '\n')
+}
+
+func outboxPurpose(lock placement.RegionLock) string { return "outbox " + string(lock) }
+
+// Checkpoint is the state after one piece.
+type Checkpoint struct {
+	Piece int64  `json:"piece"`
+	Nonce string `json:"nonce,omitempty"`
+}
+
+// outboxState is what the tables piece and outbox say about their ends.
+type outboxState struct {
+	firstPiece    int64 // the outbox has all pieces after this one
+	last          Checkpoint
+	hasUnnumbered bool
+}
+
+func (s *outboxState) query() sqldb.Statement {
+	return sqldb.Exec(`SELECT (SELECT min(number) FROM piece), number, nonce,
+		EXISTS (SELECT 1 FROM outbox WHERE piece IS NULL) FROM piece ORDER BY number DESC LIMIT 1`).
+		Into(&s.firstPiece, &s.last.Piece, &s.last.Nonce, &s.hasUnnumbered)
+}
+
+func (s *outboxState) neededPiece() int64 { return s.last.Piece + boolToInt(s.hasUnnumbered) }
+
+// NeededPiece returns the piece that a backup must reach to have all changes so far. It is 0 for a catalog that was
+// never used.
+func (c *Catalog) NeededPiece(ctx context.Context) (int64, error) {
+	var s outboxState
+	err := c.db.Query(ctx, s.query())
+	return s.neededPiece(), err
+}
+
+var outboxLockID = hash64("outbox")
+
+// ClosePiece makes a piece of all changes that have none, and returns the last piece.
+func (c *Catalog) ClosePiece(ctx context.Context) (Checkpoint, error) {
+	var s outboxState
+	err := c.db.Update(ctx, func(read sqldb.Session) ([]sqldb.Statement, error) {
+		if err := read(c.dialect.Lock(outboxLockID), s.query()); err != nil || !s.hasUnnumbered {
+			return nil, err
+		}
+		s.last = Checkpoint{s.last.Piece + 1, rand.Text()}
+		return []sqldb.Statement{
+			sqldb.Exec("INSERT INTO piece VALUES ($1, $2)", s.last.Piece, s.last.Nonce),
+			sqldb.Exec("UPDATE outbox SET piece = $1 WHERE piece IS NULL", s.last.Piece),
+		}, nil
+	})
+	return s.last, err
+}
+
+// VerifyCheckpoint returns ErrDiverged if the catalog has not passed a checkpoint. That happens after a database
+// was brought back from an older copy, or failed over to a standby that lagged.
+func (c *Catalog) VerifyCheckpoint(ctx context.Context, p Checkpoint) error {
+	var s outboxState
+	nonce := "missing"
+	err := c.db.Query(ctx, sqldb.Exec("SELECT nonce FROM piece WHERE number = $1", p.Piece).Into(&nonce), s.query())
+	if err == nil && nonce != p.Nonce && p.Piece >= s.firstPiece {
+		return ErrDiverged
+	}
+	return err
+}
+
+// ContinueFrom makes a checkpoint the last piece, and forgets all earlier ones. It must be above every piece so far.
+func (c *Catalog) ContinueFrom(ctx context.Context, p Checkpoint) error {
+	return c.write(ctx, c.dialect.Lock(outboxLockID), sqldb.Exec("DELETE FROM piece WHERE number < $1", p.Piece),
+		sqldb.Exec("INSERT INTO piece VALUES ($1, $2)", p.Piece, p.Nonce))
+}
+
+// ChangedLocks returns the region locks that have changes in the pieces after a number. Error: ErrChangesTrimmed.
+func (c *Catalog) ChangedLocks(ctx context.Context, after int64) (locks []placement.RegionLock, err error) {
+	query := sqldb.Exec("SELECT DISTINCT region_lock FROM outbox WHERE piece > $1", after)
+	query.OnRow = func(scan sqldb.RowScanner) error {
+		var lock string
+		err := scan(&lock)
+		locks = append(locks, placement.RegionLock(lock))
+		return err
+	}
+	var s outboxState
+	if err := c.db.Query(ctx, query, s.query()); err != nil || after < s.firstPiece {
+		return nil, cmp.Or(err, ErrChangesTrimmed)
+	}
+	return locks, nil
+}
+
+// ReadChanges passes the images of one region lock to emit, from the pieces after one number through another. Errors:
+// ErrChangesTrimmed, and those of emit.
+func (c *Catalog) ReadChanges(
+	ctx context.Context, lock placement.RegionLock, after, through int64, emit func(images []byte) error,
+) error {
+	query := sqldb.Exec("SELECT sealed FROM outbox WHERE region_lock = $1 AND piece > $2 AND piece <= $3 "+
+		"ORDER BY piece, id", string(lock), after, through)
+	query.OnRow = func(scan sqldb.RowScanner) error {
+		var sealed []byte
+		if err := scan(&sealed); err != nil {
+			return c.requireIntact(false)
+		}
+		images, err := c.unseal(outboxPurpose(lock), sealed)
+		if err != nil {
+			return err
+		}
+		return emit(images)
+	}
+	return c.db.Snapshot(ctx, func(read sqldb.Session) error {
+		var s outboxState
+		if err := read(s.query()); err != nil || after < s.firstPiece {
+			return cmp.Or(err, ErrChangesTrimmed)
+		}
+		return read(query)
+	})
+}
+
+// TrimChanges deletes the changes of all pieces through a number.
+func (c *Catalog) TrimChanges(ctx context.Context, through int64) error {
+	err := c.write(ctx, sqldb.Exec("DELETE FROM piece WHERE number < $1", through),
+		sqldb.Exec("DELETE FROM lease WHERE ends < $1", time.Now().UnixMilli()))
+	for deleted := 1; deleted > 0 && err == nil; { // in steps, so that changes need not wait
+		deleted = 0
+		err = c.write(ctx, sqldb.Exec(
+			"DELETE FROM outbox WHERE id IN (SELECT id FROM outbox WHERE piece <= $1 LIMIT 1000) RETURNING 1",
+			through).Into(&deleted))
+	}
+	return err
+}
+
+// Dump passes images to emit that rebuild the state after one piece, and returns that piece. Changes go on meanwhile.
+func (c *Catalog) Dump(ctx context.Context, emit func(placement.RegionLock, []byte) error) (Checkpoint, error) {
+	var before outboxState
+	if err := c.db.Snapshot(ctx, func(read sqldb.Session) error {
+		err := read(before.query())
+		for _, name := range slices.Sorted(maps.Keys(sealedTables)) {
+			if err == nil {
+				err = read(c.forEachRow(name, func(r row) error {
+					return emit(r.regionLock(), appendImage(nil, r, encodeJSON(r), false))
+				}))
+			}
+		}
+		return err
+	}); err != nil {
+		return Checkpoint{}, err
+	}
+	// The snapshot lies between two pieces. Images can be applied twice, so the later pieces complete it.
+	end, err := c.ClosePiece(ctx)
+	if err != nil {
+		return end, err
+	}
+	locks, err := c.ChangedLocks(ctx, before.last.Piece)
+	for _, lock := range locks {
+		if err == nil {
+			err = c.ReadChanges(ctx, lock, before.last.Piece, end.Piece, func(images []byte) error {
+				return emit(lock, images)
+			})
+		}
+	}
+	return end, err
+}
+
+// forEachRow returns a query that calls visit for all rows of a table.
+func (c *Catalog) forEachRow(table string, visit func(row) error) sqldb.Statement {
+	sql, withSegments := selectAllSQL(table)
+	return sqldb.Statement{SQL: sql, OnRow: func(scan sqldb.RowScanner) error {
+		r := sealedTables[table].newRow()
+		if err := c.scanRow(scan, r, withSegments); err != nil {
+			return err
+		}
+		return visit(r)
+	}}
+}

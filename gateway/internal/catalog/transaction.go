@@ -1,0 +1,145 @@
+package catalog
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
+)
+
+// A transaction takes its locks in this order, so no two can wait for each other:
+//
+//  1. the stores: shared by all that record copies
+//  2. a bucket: shared by all that change its objects
+//  3. a key, with its versions, uploads and parts
+//  4. rows of blobs, in the order of their ids
+//  5. counters, in the order of their keys
+//
+// It writes to the outbox while it holds them. So the ids in the outbox have the order in which each row changed.
+
+var backendsLockID = hash64("stores")
+
+// transaction collects the writes of one change. They are sent together with the commit, so a read within the
+// transaction does not see them.
+type transaction struct {
+	*Catalog
+	read          sqldb.Session
+	writes        []sqldb.Statement
+	images        map[placement.RegionLock][]byte
+	counterDeltas counterTotals
+}
+
+// counterKey names a row of the table counter, without its shard.
+type counterKey struct {
+	bucket int64
+	label  string
+}
+
+// Totals are a number of items, with their size.
+type Totals struct{ Count, Bytes int64 }
+
+type counterTotals map[counterKey]Totals
+
+// countedRow is a row that a counter includes.
+type countedRow interface {
+	counter() (counterKey, Totals)
+}
+
+// add adds a row to the totals if sign is 1, and subtracts it if sign is -1.
+func (t counterTotals) add(r countedRow, sign int64) {
+	key, delta := r.counter()
+	t[key] = Totals{t[key].Count + sign*delta.Count, t[key].Bytes + sign*delta.Bytes}
+}
+
+func (t counterTotals) statements(shard int) (list []sqldb.Statement) {
+	for _, key := range slices.SortedFunc(maps.Keys(t), func(a, b counterKey) int {
+		return cmp.Or(cmp.Compare(a.bucket, b.bucket), strings.Compare(a.label, b.label))
+	}) {
+		if delta := t[key]; delta != (Totals{}) {
+			list = append(list, sqldb.Exec(`INSERT INTO counter VALUES ($1, $2, $3, $4, $5)
+				ON CONFLICT (bucket, label, shard)
+				DO UPDATE SET items = counter.items + $4, bytes = counter.bytes + $5`,
+				key.bucket, key.label, shard, delta.Count, delta.Bytes))
+		}
+	}
+	return list
+}
+
+// commit runs change in a transaction, which commits if change returns nil.
+func (c *Catalog) commit(ctx context.Context, change func(*transaction) error) error {
+	return c.db.Update(ctx, func(read sqldb.Session) ([]sqldb.Statement, error) {
+		tx := &transaction{
+			Catalog:       c,
+			read:          read,
+			images:        map[placement.RegionLock][]byte{},
+			counterDeltas: counterTotals{},
+		}
+		if err := change(tx); err != nil {
+			return nil, err
+		}
+		for lock, images := range tx.images {
+			tx.writes = append(tx.writes, sqldb.Exec("INSERT INTO outbox (region_lock, sealed) VALUES ($1, $2)",
+				string(lock), c.seal(outboxPurpose(lock), images)))
+		}
+		return append(tx.writes, tx.counterDeltas.statements(rand.IntN(c.dialect.ConcurrentWriters))...), nil
+	})
+}
+
+// put inserts or replaces a row.
+func (tx *transaction) put(r row) {
+	encoded := encodeJSON(r)
+	tx.writes = append(tx.writes, tx.upsertStatement(r, encoded))
+	tx.images[r.regionLock()] = appendImage(tx.images[r.regionLock()], r, encoded, false)
+}
+
+// delete deletes a row, of which only the primary key and the region lock must be set.
+func (tx *transaction) delete(r row) {
+	tx.writes = append(tx.writes, deleteStatement(r))
+	tx.images[r.regionLock()] = appendImage(tx.images[r.regionLock()], r, encodeJSON(r), true)
+}
+
+// waitForTurn waits until no other transaction of this gateway wants a lock. The caller must then call done.
+func (c *Catalog) waitForTurn(lockID int64) (done func()) {
+	queue := &c.lockQueues[lockID%int64(len(c.lockQueues))]
+	queue.Lock()
+	return queue.Unlock
+}
+
+// keyTransaction is a change of one key.
+type keyTransaction struct {
+	*transaction
+	bucket   Bucket
+	backends BackendMap
+}
+
+// commitKey runs a change of one key. reads run under its locks, before change and in the same round trip.
+func (c *Catalog) commitKey(
+	ctx context.Context, bucket int64, key string, reads []sqldb.Statement, change func(keyTransaction) error,
+) error {
+	keyLockID := hash64("key", bucket, key)
+	defer c.waitForTurn(keyLockID)()
+	return c.commit(ctx, func(tx *transaction) error {
+		var buckets []*bucketRow
+		var backends []*backendRow
+		if err := tx.read(append([]sqldb.Statement{
+			c.dialect.LockShared(backendsLockID),
+			c.dialect.LockShared(bucketLockID(bucket)),
+			c.dialect.Lock(keyLockID),
+			c.selectBucket(&buckets, bucket),
+			selectRows(c, &backends, nil, ""),
+		}, reads...)...); err != nil {
+			return err
+		}
+		if len(buckets) == 0 {
+			return ErrNoBucket
+		}
+		return change(keyTransaction{tx, buckets[0].bucket(), newBackendMap(backends)})
+	})
+}
+
+func (tx keyTransaction) residency() rowResidency { return rowResidency{tx.bucket.Rule.Lock} }

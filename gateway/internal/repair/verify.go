@@ -1,0 +1,223 @@
+package repair
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+)
+
+const (
+	// Numbers of blobs in one step of a pass.
+	listStepSize = 500
+	hashStepSize = 16
+	// maxListPagesPerStep bounds the work for a store that lists names without end.
+	maxListPagesPerStep = 1000
+)
+
+// Findings are the results of one step of a pass over all blobs.
+type Findings struct {
+	Blobs int // blobs that were checked
+	// Numbers of copies by store: those that are missing or altered, and those that the catalog does not know.
+	Damaged, Unknown map[string]int64
+	Unreachable      map[string]bool // stores that could not be checked
+	Next             catalog.BlobID  // where the next step begins; zero after the last one
+}
+
+// step collects findings from several goroutines.
+type step struct {
+	mu sync.Mutex // guards Findings
+	Findings
+}
+
+// beginStep returns the blobs of a step.
+func (w *Worker) beginStep(ctx context.Context, after catalog.BlobID, size int) (*step, []catalog.Blob, error) {
+	blobs, err := w.Catalog.ListBlobs(ctx, after, size)
+	s := &step{Findings: Findings{
+		Blobs: len(blobs), Damaged: map[string]int64{}, Unknown: map[string]int64{}, Unreachable: map[string]bool{},
+	}}
+	if len(blobs) == size {
+		s.Next = blobs[size-1].ID
+	}
+	return s, blobs, err
+}
+
+// HashNext reads and hashes all copies of the blobs after an id, within the budget. It marks damaged blobs for repair.
+func (w *Worker) HashNext(ctx context.Context, after catalog.BlobID) (Findings, error) {
+	s, blobs, err := w.beginStep(ctx, after, hashStepSize)
+	if err == nil {
+		err = w.checkBlobs(ctx, s, blobs, true)
+	}
+	return s.Findings, err
+}
+
+// CompareNext compares the blobs after an id with what the stores list, in both directions. It marks blobs that lack a
+// copy for repair. It deletes the copies of this catalog that nothing has needed for a day before now.
+//
+// Names of copies begin with their blob's id. So each step covers the same range of the catalog and of every store.
+func (w *Worker) CompareNext(ctx context.Context, after catalog.BlobID, now time.Time) (Findings, error) {
+	// The catalog is read first: each copy that it names was stored before, and so is in the lists.
+	s, blobs, err := w.beginStep(ctx, after, listStepSize)
+	if err != nil {
+		return s.Findings, err
+	}
+	suspects := map[catalog.BlobID]catalog.Blob{}
+	var stores errgroup.Group
+	for _, store := range w.Blobs.Backends() {
+		stores.Go(func() error {
+			listed, err := listRange(ctx, store, after, s.Next)
+			s.mu.Lock()
+			if err != nil {
+				s.Unreachable[store.Name] = true
+			} else {
+				s.Unknown[store.Name] = removeKnownCopies(listed, store.Name, blobs, suspects)
+			}
+			s.mu.Unlock()
+			return w.deleteOrphans(ctx, store, slices.Collect(maps.Keys(listed)), now.Add(-unusedBlobRetention))
+		})
+	}
+	err = errors.Join(stores.Wait(), w.checkBlobs(ctx, s, slices.Collect(maps.Values(suspects)), false))
+	return s.Findings, err
+}
+
+// listRange returns the sizes of a store's copies of the blobs after one id through another, or to the end if that is
+// zero.
+func listRange(
+	ctx context.Context, store blob.Backend, after, through catalog.BlobID,
+) (map[blob.CopyName]int64, error) {
+	listed := map[blob.CopyName]int64{}
+	marker, end := blob.ObjectsFolder.MarkerAfter(after), blob.ObjectsFolder.MarkerAfter(through)
+	for range maxListPagesPerStep {
+		entries, err := store.List(ctx, string(blob.ObjectsFolder)+"/", marker)
+		if err != nil {
+			return nil, err
+		}
+		for _, e := range entries {
+			name, ok := blob.ParseCopyName(e.Name)
+			if marker = max(marker, e.Name); ok && name.Folder == blob.ObjectsFolder &&
+				bytes.Compare(name.Blob[:], after[:]) > 0 && (through == catalog.BlobID{} || e.Name < end) {
+				listed[name] = e.Size
+			}
+		}
+		if len(entries) == 0 || through != (catalog.BlobID{}) && marker > end {
+			return listed, nil
+		}
+	}
+	return nil, errors.New("the store lists more names than it can have")
+}
+
+// removeKnownCopies removes the copies of blobs from a store's list, and returns how many remain. It adds the blobs
+// whose copy is not in the list to suspects.
+func removeKnownCopies(
+	listed map[blob.CopyName]int64, store string, blobs []catalog.Blob, suspects map[catalog.BlobID]catalog.Blob,
+) int64 {
+	for _, b := range blobs {
+		for _, c := range b.Copies {
+			name := blob.CopyName{Folder: blob.ObjectsFolder, Blob: b.ID, Tag: c.Tag}
+			if c.Backend == store && listed[name] != int64(b.Size) {
+				suspects[b.ID] = b
+			}
+			delete(listed, name) // also a copy of another store, in case two names lead to one bucket
+		}
+	}
+	return int64(len(listed))
+}
+
+// checkBlobs asks the stores for the copies of blobs, and records which blobs are damaged or lost.
+func (w *Worker) checkBlobs(ctx context.Context, s *step, blobs []catalog.Blob, readAll bool) error {
+	var checks errgroup.Group
+	checks.SetLimit(repairBatchSize)
+	for _, b := range blobs {
+		checks.Go(func() error {
+			if readAll {
+				if err := w.VerifyBudget.WaitN(ctx, budgetCost(b)); err != nil {
+					return err
+				}
+			}
+			check, err := w.Blobs.CheckCopies(ctx, blob.ObjectsFolder, b, readAll)
+			s.record(check)
+			if err != nil || len(check.Damaged) == 0 {
+				return err
+			}
+			state := catalog.BlobDamaged
+			if check.IsLost() {
+				state = catalog.BlobLost
+			}
+			return ignoreBlobChanged(w.Catalog.SetBlobState(ctx, b, state))
+		})
+	}
+	return checks.Wait()
+}
+
+func (s *step) record(check blob.CopyCheck) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, name := range check.Damaged {
+		s.Damaged[name]++
+	}
+	for _, name := range check.Unreachable {
+		s.Unreachable[name] = true
+	}
+}
+
+// deleteOrphans deletes those of some unneeded copies that were made for this catalog before a time.
+func (w *Worker) deleteOrphans(
+	ctx context.Context, store blob.Backend, unneeded []blob.CopyName, before time.Time,
+) error {
+	unneeded = slices.DeleteFunc(unneeded, func(name blob.CopyName) bool {
+		return name.Tag.Origin != w.Catalog.CopyTagOrigin() || !name.Tag.Time().Before(before)
+	})
+	// A store that is drained keeps its copies, because an earlier manifest of the backup names them.
+	if len(unneeded) == 0 || !store.AcceptsCopies {
+		return nil
+	}
+	if err := w.Backup.Save(ctx); err != nil {
+		w.Log.Warn("unneeded copies stay until the catalog's backup has caught up", "store", store.Name, "error", err)
+		return ctx.Err()
+	}
+	for _, name := range unneeded {
+		// A failure shows in the store's health, and must not end the checks of other stores.
+		if w.Blobs.Backends()[store.Name] != store || store.Delete(ctx, name.String()) != nil {
+			break
+		}
+	}
+	return ctx.Err()
+}
+
+// DeleteObsoleteBackups deletes the parts of the catalog's backup that no manifest of the last day names.
+func (w *Worker) DeleteObsoleteBackups(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, day/2) // a store could list names without end
+	defer cancel()
+	before := w.Backup.ObsoleteBefore()
+	var stores errgroup.Group
+	for _, store := range w.Blobs.Backends() {
+		stores.Go(func() error {
+			for marker := ""; store.AcceptsCopies; {
+				entries, err := store.List(ctx, string(blob.BackupsFolder)+"/", marker)
+				if err != nil || len(entries) == 0 {
+					return err
+				}
+				var names []blob.CopyName
+				for _, e := range entries {
+					marker = max(marker, e.Name)
+					if name, ok := blob.ParseCopyName(e.Name); ok && name.Folder == blob.BackupsFolder {
+						names = append(names, name)
+					}
+				}
+				if err := w.deleteOrphans(ctx, store, names, before); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	return stores.Wait()
+}

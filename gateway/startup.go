@@ -1,0 +1,127 @@
+package gateway
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalogbackup"
+)
+
+// These are the times for which a gateway waits for a sign of life from one that did not stop in order: at each start,
+// and before it takes the backup over.
+const (
+	startPresenceTimeout    = 3 * time.Second
+	takeoverPresenceTimeout = 10 * time.Second
+)
+
+// detectRehearsal makes this gateway a rehearsal if its cluster is one. Such a cluster has production's keys, and the
+// addresses of its stores and its database.
+func (g *gateway) detectRehearsal(ctx context.Context, nexus *client.Client) (err error) {
+	for peer := range g.NexusAddresses {
+		limited, cancel := context.WithTimeout(ctx, 5*time.Second)
+		health, failed := nexus.Health(limited, peer)
+		if cancel(); failed == nil && health.Formed {
+			if g.IsRehearsal = g.IsRehearsal || health.Rehearsal; g.IsRehearsal && g.AdoptCatalog {
+				return errors.New("the Nexus cluster is a rehearsal, so --adopt is refused; check --address")
+			}
+			return nil
+		}
+		err = errors.Join(err, failed)
+	}
+	return errors.Join(errors.New("no Nexus peer is ready; check --address, and see: spikectl status"), err)
+}
+
+func (g *gateway) openCatalog(ctx context.Context) (*catalog.Catalog, error) {
+	if g.IsRehearsal {
+		dir := filepath.Join(g.DataDir, "rehearsal")
+		if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700)); err != nil {
+			return nil, err
+		}
+		return catalog.OpenSQLite(ctx, filepath.Join(dir, "catalog.db"), &catalogbackup.MemoryKeyWrapper{})
+	}
+	switch url, err := g.secretCache.DatabaseURL(ctx); {
+	case err != nil:
+		return nil, err
+	case url != "":
+		return catalog.OpenPostgres(ctx, url, g.secretCache)
+	}
+	return catalog.OpenSQLite(ctx, filepath.Join(g.DataDir, "catalog.db"), g.secretCache)
+}
+
+// prepareCatalog makes sure that the catalog is the current one, and brings the stores into use.
+func (g *gateway) prepareCatalog(ctx context.Context) error {
+	if err := g.backendManager.Refresh(ctx); err != nil {
+		return err
+	}
+	if g.IsRehearsal {
+		return g.restoreCatalog(ctx, g.catalogBackup.Rehearse)
+	}
+	err := g.catalogBackup.Open(ctx)
+	if errors.Is(err, catalogbackup.ErrCatalogEmpty) && g.RestoreCatalog {
+		err = g.restoreCatalog(ctx, g.catalogBackup.Restore)
+	}
+	if err != nil {
+		return err
+	}
+	// The clone of a whole machine or database server has the id of its original.
+	switch other, err := g.presence.FindOther(ctx, startPresenceTimeout); {
+	case err != nil:
+		return err
+	case other != nil && other.UsesOtherCatalog:
+		return fmt.Errorf("this catalog is a copy of the one that the gateway on %q uses; "+
+			"several gateways must share one PostgreSQL database", other.Host)
+	}
+	if err := errors.Join(g.presence.Register(ctx), g.catalog.RewrapKey(ctx, time.Now())); err != nil {
+		return err
+	}
+	g.backendManager.ProbeNewBackends(ctx)
+	return nil
+}
+
+func (g *gateway) restoreCatalog(ctx context.Context, restore catalogbackup.RestoreFunc) error {
+	g.log.Info("restoring the catalog from its backup in the S3 backend stores", "rehearsal", g.IsRehearsal)
+	abandoned, _ := g.parseAbandonedLocks() // Run has validated them
+	report, err := restore(ctx, abandoned)
+	if err != nil {
+		return err
+	}
+	g.log.Info("the catalog is restored", "buckets", report.Buckets, "objects", report.Objects)
+	for _, loss := range report.Losses {
+		g.log.Error("the restore of the catalog is incomplete", "missing", loss)
+	}
+	g.restoreLosses = report.Losses
+	return g.backendManager.Refresh(ctx)
+}
+
+func (g *gateway) adoptCatalog(ctx context.Context) error {
+	if err := g.backendManager.Refresh(ctx); err != nil {
+		return err
+	}
+	if err := g.catalogBackup.Adopt(ctx); err != nil {
+		return err
+	}
+	g.log.Info("this catalog is now the current one; start the gateway without --adopt, " +
+		"then check its objects: spikectl object store verify")
+	return nil
+}
+
+func (g *gateway) requireNoRunningGateway(ctx context.Context) error {
+	other, err := g.presence.FindOther(ctx, takeoverPresenceTimeout)
+	if err != nil || other == nil {
+		return err
+	}
+	return fmt.Errorf("a gateway is running on %q, and its latest changes would be lost; nothing was changed; "+
+		"stop all gateways first, or use --rehearsal to try a restore beside them", other.Host)
+}
+
+// untouchedBackup is production's backup, as a rehearsal's verification sees it.
+type untouchedBackup struct{ *catalogbackup.Manager }
+
+// CheckCopies finds nothing, because the restore has just read the backup.
+func (untouchedBackup) CheckCopies(context.Context, bool) (map[string]int64, error) { return nil, nil }
