@@ -20,6 +20,8 @@ func objectCommand() *cli.Command {
 			Flags:  []cli.Flag{gatewayFlag()},
 			Action: printObjectCredentials,
 		},
+		objectBucketCommand(),
+		objectLocateCommand(),
 		objectStoreCommand(),
 		objectPolicyCommand(),
 	}}

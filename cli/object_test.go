@@ -93,6 +93,16 @@ func (f *fakeAdminAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			Expiration:      time.Now().Add(time.Hour),
 		})
 		return
+	case r.URL.Path == objects.RouteVerify && !strings.Contains(body, "cursor"):
+		out.Encode(objects.VerifyStep{ComparedBlobs: 5, Damaged: map[string]int64{"de-1": 2}, Cursor: "next"})
+		return
+	case r.URL.Path == objects.RouteVerify:
+		out.Encode(objects.VerifyStep{
+			ComparedBlobs: 1,
+			Damaged:       map[string]int64{"de-1": 1},
+			Lost:          []objects.LostObject{{Tenant: "dev", Bucket: "photos", Key: "a\nb", Version: "null"}},
+		})
+		return
 	case r.URL.Path == objects.RouteRemove && !strings.Contains(body, "force"):
 		w.WriteHeader(http.StatusConflict)
 		out.Encode(objects.Error{Code: "conflict", Message: "it has copies; drain it first"})

@@ -76,6 +76,7 @@ func objectStoreCommand() *cli.Command {
 				Action: showBackendStatus,
 				Flags:  []cli.Flag{gatewayFlag()},
 			},
+			verifyBackendsCommand(),
 		},
 	}
 }
@@ -222,6 +223,15 @@ func printBackends(w io.Writer, status objects.Status) {
 	printTable(w, rows...)
 	fmt.Fprintln(w, "\nProviders, regions and countries are as declared; the gateway cannot verify them.")
 	fmt.Fprintln(w, "Blobs due for a repair or a move:", status.PendingRepairs)
+	if status.IsRehearsal {
+		fmt.Fprintln(w,
+			"This gateway rehearses a restore: it serves reads from a scratch catalog, and changes nothing.")
+	} else if !status.BackupDrilled.IsZero() {
+		fmt.Fprintf(w, "All blobs compared with the stores' lists: %s. All copies hashed: %s.\n",
+			formatTime(status.Compared), formatTime(status.Hashed))
+		fmt.Fprintf(w, "Backup of the catalog: has every change: %s. Begun or last drilled: %s.\n",
+			formatYesNo(status.IsBackupCurrent), formatTime(status.BackupDrilled))
+	}
 	for _, alarm := range status.Alarms {
 		fmt.Fprintln(w, "ALARM:", alarm)
 	}
