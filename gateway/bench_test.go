@@ -37,15 +37,20 @@ func medians(n int, calls ...func()) (seconds []float64) {
 	return seconds
 }
 
-// BenchmarkGateway compares requests through the gateway, with three copies, to the same ones at one of
-// its stores. "rate" is the ratio of the rates. All processes share the machine.
-func BenchmarkGateway(b *testing.B) {
+func newEnvWithoutProxies(b *testing.B) *gatewaytest.Env {
 	w := gatewaytest.NewEnv(b, "de-2", "ch-1")
 	for name, s := range w.Backends {
 		direct := w.AddRequest(name)
 		direct.Endpoint = "https://" + s.Direct.Address
 		w.PutBackendSecret(direct)
 	}
+	return w
+}
+
+// BenchmarkGateway compares requests through the gateway, with three copies, to the same ones at one of
+// its stores. "rate" is the ratio of the rates. All processes share the machine.
+func BenchmarkGateway(b *testing.B) {
+	w := newEnvWithoutProxies(b)
 	g := w.NewGateway().Start(b)
 	g.CreateBucket(b, "blobs")
 	alone, through := w.Backends["de-1"].Direct.Client(b), g.Client("owner")
@@ -80,7 +85,7 @@ func BenchmarkMemory(b *testing.B) {
 		server := httptest.NewTLSServer(&forgetfulStore{})
 		b.Cleanup(server.Close)
 		r := w.AddRequest("de-1")
-		r.Name, r.Region, r.Endpoint = name, name, server.URL
+		r.Name, r.Provider, r.Region, r.Endpoint = name, name, name, server.URL
 		r.CACertificates = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))
 		w.PutBackendSecret(r)
 	}

@@ -225,10 +225,11 @@ func (h *history) runClient(stopped context.Context, id int, g *gatewaytest.Gate
 }
 
 // TestInteropHistory lets clients change a few objects through two gateways. Meanwhile stores die, freeze, lie
-// and fill up, gateways are killed and frozen, and the database crashes.
+// and fill up, gateways are killed and frozen, and the database crashes, and later fails over to its standby.
 func TestInteropHistory(t *testing.T) {
 	database, stores := testkit.StartPostgres(t), []string{"de-1", "de-2", "ch-1", "ch-2"}
 	w := gatewaytest.NewEnv(t, "de-2", "ch-1", "ch-2", "us-1")
+	database.StartStandby()
 	w.PutSecret("database", "url", database.CreateDatabase(t))
 	gateways := []*gatewaytest.Gateway{w.NewGateway().Start(t), w.NewGateway().Start(t)}
 	g := gateways[0]
@@ -263,9 +264,11 @@ func TestInteropHistory(t *testing.T) {
 		case 1, 6:
 			check(t, victim.Process.Kill())
 			victim.Start(t)
-		case 3, 8:
+		case 3:
 			database.Crash()
 			database.Start()
+		case 7:
+			database.FailOver()
 		case 5:
 			check(t, victim.Process.Freeze())
 			progress()

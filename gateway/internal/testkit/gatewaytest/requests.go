@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"slices"
+	"strings"
 	"testing"
 
 	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
@@ -86,3 +87,30 @@ func AwaitBackend(t *testing.T, c *objects.Client, name string, want func(object
 
 // UnsignedBody makes a client send its bodies without a signature.
 var UnsignedBody = s3.WithAPIOptions(v4.SwapComputePayloadSHA256ForUnsignedPayloadMiddleware)
+
+// Verify runs a whole verification, and returns the numbers of damaged copies by store, and the lost objects.
+func Verify(t testing.TB, c *objects.Client, deep bool) (damaged map[string]int64, lost []objects.LostObject) {
+	t.Helper()
+	damaged = map[string]int64{}
+	for request := (objects.VerifyRequest{Deep: deep}); ; {
+		step, err := c.Verify(t.Context(), request)
+		testkit.NoError(t, errors.Join(err, testkit.Expect(len(step.Unreachable) == 0, "not checked: %v", step.Unreachable)))
+		for store, n := range step.Damaged {
+			damaged[store] += n
+		}
+		if lost, request.Cursor = append(lost, step.Lost...), step.Cursor; step.Cursor == "" {
+			return damaged, lost
+		}
+	}
+}
+
+// AwaitNoAlarm waits until the status shows no alarm, and the backup has every change. It ignores the alarm about a
+// store that has lost copies, because that one lasts for minutes after their repair.
+func AwaitNoAlarm(t testing.TB, c *objects.Client) {
+	t.Helper()
+	nodetest.Eventually(t, "the status shows no alarm", func() error {
+		s, err := c.Status(t.Context())
+		s.Alarms = slices.DeleteFunc(s.Alarms, func(alarm string) bool { return strings.Contains(alarm, " is lying;") })
+		return testkit.Expect(err == nil && s.IsBackupCurrent && len(s.Alarms) == 0, "%+v, %v", s, err)
+	})
+}
