@@ -8,12 +8,10 @@
 package backend
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
@@ -21,13 +19,11 @@ import (
 	"net/http"
 	"net/url"
 	"regexp"
-	"sync"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
-	"github.com/aws/smithy-go/middleware"
 	_ "golang.org/x/crypto/x509roots/fallback" // for images, which have no certificates of authorities
 
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
@@ -56,11 +52,14 @@ type Config struct {
 	CACertsPEM                   string // certificates in PEM to trust instead of the system's; optional
 }
 
+func (c Config) signingRegion() string { return cmp.Or(c.SigningRegion, defaultRegion) }
+
 // Client is safe for concurrent use.
 type Client struct {
 	placement.Location
 	config    Config
 	s3        *s3.Client
+	signer *v4.Signer
 	transport *http.Transport
 	health    healthTracker
 }
@@ -103,13 +102,14 @@ func NewClient(c Config) *Client {
 		MaxResponseHeaderBytes: 64 << 10,
 		MaxIdleConnsPerHost:    64,
 		IdleConnTimeout:        15 * time.Second,
+		WriteBufferSize: writeBufferSize,
 		DisableCompression:     true,
 	}}
+	s.signer = v4.NewSigner(func(o *v4.SignerOptions) { o.DisableURIPathEscaping = true }) // as S3 expects it
 	s.s3 = s3.New(s3.Options{
-		BaseEndpoint: &c.Endpoint, Region: cmp.Or(c.SigningRegion, defaultRegion), UsePathStyle: true,
+		BaseEndpoint: &c.Endpoint, Region: c.signingRegion(), UsePathStyle: true,
 		HTTPClient:                   noRedirectClient{s.transport},
 		Retryer:                      aws.NopRetryer{}, // another store is asked instead
-		ContinueHeaderThresholdBytes: -1,
 		// The hash of a blob is in the signature and in the catalog.
 		RequestChecksumCalculation: aws.RequestChecksumCalculationWhenRequired,
 		ResponseChecksumValidation: aws.ResponseChecksumValidationWhenRequired,
@@ -136,59 +136,6 @@ func (s *Client) Config() Config { return s.config }
 
 // Close closes idle connections. Requests in flight go on.
 func (s *Client) Close() { s.transport.CloseIdleConnections() }
-
-// Body is the content of an object, such as a *bytes.Reader. Several stores can read one at the same time.
-type Body interface {
-	io.ReaderAt
-	Size() int64
-}
-
-// Put stores data, whose SHA-256 is sum.
-func (s *Client) Put(ctx context.Context, name string, data Body, sum [32]byte) error {
-	return s.recordFailure(ctx, s.put(ctx, &s3.PutObjectInput{Key: &name}, data, sum))
-}
-
-func (s *Client) put(ctx context.Context, in *s3.PutObjectInput, data Body, sum [32]byte) error {
-	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
-	defer cancel()
-	body := &revocableBody{data: data}
-	defer body.revoke()
-	size := data.Size()
-	in.Bucket, in.Body, in.ContentLength = &s.config.Bucket, io.NewSectionReader(body, 0, size), &size
-	_, err := s.s3.PutObject(ctx, in, s3.WithAPIOptions(withPayloadHash(hex.EncodeToString(sum[:]))))
-	return err
-}
-
-// revocableBody lends a buffer to net/http, which may read a body after its request has returned. By then the
-// buffer may hold another object, which this store must never see.
-type revocableBody struct {
-	mu   sync.Mutex // guards data
-	data io.ReaderAt
-}
-
-func (l *revocableBody) ReadAt(p []byte, offset int64) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.data.ReadAt(p, offset)
-}
-
-func (l *revocableBody) revoke() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.data = bytes.NewReader(nil)
-}
-
-// withPayloadHash tells the SDK the SHA-256 of a body, which it would otherwise compute for each store.
-func withPayloadHash(sum string) func(*middleware.Stack) error {
-	set := func(
-		ctx context.Context, in middleware.FinalizeInput, next middleware.FinalizeHandler,
-	) (middleware.FinalizeOutput, middleware.Metadata, error) {
-		return next.HandleFinalize(v4.SetPayloadHash(ctx, sum), in)
-	}
-	return func(stack *middleware.Stack) error {
-		return stack.Finalize.Add(middleware.FinalizeMiddlewareFunc("KnownHash", set), middleware.Before)
-	}
-}
 
 // GetRange returns length bytes from offset. The caller limits the time by ctx, and checks the bytes.
 // Error: ErrCorruptCopy.

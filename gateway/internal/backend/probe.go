@@ -52,12 +52,11 @@ func (s *Client) Probe(ctx context.Context) (capabilities []string, err error) {
 		if listed, _ := s.List(ctx, name, ""); slices.Contains(listed, ListEntry{name, int64(len(data))}) {
 			capabilities = append(capabilities, "lists")
 		}
-		again := &s3.PutObjectInput{Key: &name, IfNoneMatch: new("*")}
-		if httpStatusOf(s.put(ctx, again, bytes.NewReader(data), sha256.Sum256(data))) ==
-			http.StatusPreconditionFailed {
+		again := s.put(ctx, name, bytes.NewReader(data), sha256.Sum256(data), http.Header{"If-None-Match": {"*"}})
+		if httpStatusOf(again) == http.StatusPreconditionFailed {
 			capabilities = append(capabilities, "conditions")
 		}
-		withWrongHash := s.put(ctx, &s3.PutObjectInput{Key: &name}, bytes.NewReader(data), [32]byte{})
+		withWrongHash := s.put(ctx, name, bytes.NewReader(data), [32]byte{}, http.Header{})
 		if httpStatusOf(withWrongHash) == http.StatusBadRequest {
 			capabilities = append(capabilities, "checksums")
 		}
