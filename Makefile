@@ -136,7 +136,7 @@ costs: build ## fail if a request exceeds its allocations, system calls or CPU t
 bench-full: build ## also failovers, restores and a million secrets; SECRETS=n STEADY=10m
 	$(BENCH) -full -secrets $(or $(SECRETS),1000000) -steady $(or $(STEADY),1m)
 
-bench-gateway: ## the gateway against one S3 server, and catalogs of ten million objects
+bench-gateway: ## the gateway against one S3 server, rates of commits, and catalogs of a million objects
 	$(GO) -C gateway test -p 1 -run '^$$' -bench . -benchtime 1x -timeout 60m . ./internal/catalog
 
 bench-all: ## the benchmarks of all packages, with memory

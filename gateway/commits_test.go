@@ -87,7 +87,8 @@ func BenchmarkCommits(b *testing.B) {
 		check(b, fill.Wait())
 		list := func(delimiter string) func() {
 			return func() {
-				out, err := distant.ListObjectsV2(b.Context(), &s3.ListObjectsV2Input{Bucket: new("folders"), Delimiter: &delimiter})
+				out, err := distant.ListObjectsV2(b.Context(),
+					&s3.ListObjectsV2Input{Bucket: new("folders"), Delimiter: &delimiter})
 				check(b, err)
 				check(b, testkit.Expect(*out.KeyCount == 1000, "%d entries", *out.KeyCount))
 			}

@@ -68,7 +68,9 @@ func (h *randomHistory) uploadInParts(bucket, key string, body []byte) error {
 	}
 	return testkit.ErrOf(owner.CompleteMultipartUpload(ctx, &s3.CompleteMultipartUploadInput{
 		Bucket: &bucket, Key: &key, UploadId: u.UploadId,
-		MultipartUpload: &types.CompletedMultipartUpload{Parts: []types.CompletedPart{{PartNumber: new(int32(1)), ETag: part.ETag}}},
+		MultipartUpload: &types.CompletedMultipartUpload{
+			Parts: []types.CompletedPart{{PartNumber: new(int32(1)), ETag: part.ETag}},
+		},
 	}))
 }
 
@@ -102,7 +104,8 @@ func TestSlowNoProviderCanLoseAnObject(t *testing.T) {
 	for range 20 {
 		h.change()
 	}
-	if s, err := control().Status(t.Context()); !strings.Contains(strings.Join(s.Alarms, "\n"), "one provider holds every") {
+	if s, err := control().Status(t.Context()); !strings.Contains(strings.Join(s.Alarms, "\n"),
+		"one provider holds every") {
 		t.Errorf("no alarm says that one provider has all: %+v, %v", s, err)
 	}
 	for _, r := range []objects.AddRequest{w.AddRequest("de-1"), w.StartBackend("de-4.beta")} {

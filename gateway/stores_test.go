@@ -45,8 +45,11 @@ func startForeignStore(t *testing.T, name, program, port, args string) *foreignS
 	const access, secret = "gateway", "the-secret-of-the-store"
 	ip, dir := fmt.Sprintf("127.%d.%d.1", 1+rand.IntN(250), 1+rand.IntN(250)), t.TempDir()
 	server := &process.Child{
-		Name: name, Binary: cmp.Or(inPath, installed), Spawner: process.NewSpawner(), LogFile: filepath.Join(t.TempDir(), "log"),
-		Args: strings.Fields(strings.NewReplacer("IP", ip, "DIR", dir).Replace(args)),
+		Name:    name,
+		Binary:  cmp.Or(inPath, installed),
+		Spawner: process.NewSpawner(),
+		LogFile: filepath.Join(t.TempDir(), "log"),
+		Args:    strings.Fields(strings.NewReplacer("IP", ip, "DIR", dir).Replace(args)),
 		Env: []string{
 			"MINIO_ROOT_USER=" + access, "MINIO_ROOT_PASSWORD=" + secret, "MINIO_BROWSER=off", "MINIO_UPDATE=off",
 			"AWS_ACCESS_KEY_ID=" + access, "AWS_SECRET_ACCESS_KEY=" + secret, "HOME=" + t.TempDir(),
@@ -57,7 +60,9 @@ func startForeignStore(t *testing.T, name, program, port, args string) *foreignS
 
 	s, place := &foreignStore{}, testkit.LocationOf(name)
 	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: ip + ":" + port})
-	forward.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) { w.WriteHeader(http.StatusBadGateway) }
+	forward.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) {
+		w.WriteHeader(http.StatusBadGateway)
+	}
 	proxy := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if s.isDown.Load() {
 			panic(http.ErrAbortHandler)
@@ -76,7 +81,11 @@ func startForeignStore(t *testing.T, name, program, port, args string) *foreignS
 // wipe deletes the copies of all objects, and returns their number.
 func (s *foreignStore) wipe(t *testing.T, bucket string) (n int64) {
 	c := backend.NewClient(backend.Config{
-		Endpoint: s.Endpoint, Bucket: bucket, AccessKeyID: s.AccessKey, SecretAccessKey: s.SecretKey, CACertsPEM: s.CACertificates,
+		Endpoint:        s.Endpoint,
+		Bucket:          bucket,
+		AccessKeyID:     s.AccessKey,
+		SecretAccessKey: s.SecretKey,
+		CACertsPEM:      s.CACertificates,
 	})
 	defer c.Close()
 	for {
@@ -91,19 +100,23 @@ func (s *foreignStore) wipe(t *testing.T, bucket string) (n int64) {
 	}
 }
 
-// TestInteropThreeKindsOfStores spreads objects over versitygw, MinIO and SeaweedFS. Each case builds on those before it.
+// TestInteropThreeKindsOfStores spreads objects over versitygw, MinIO and SeaweedFS. Each case builds on those before
+// it.
 func TestInteropThreeKindsOfStores(t *testing.T) {
 	t.Parallel()
 	foreign := []*foreignStore{
 		startForeignStore(t, "ch-minio", "minio", "9000", "server --address IP:9000 DIR"),
-		startForeignStore(t, "de-seaweedfs", "weed", "8333", "server -s3 -ip=IP -ip.bind=IP -dir=DIR -master.peers=none "+
-			"-master.volumeSizeLimitMB=64 -volume.max=100 -volume.minFreeSpace=0 -s3.port.iceberg=0 "+
-			"-filer.localSocket=DIR/filer -s3.localSocket=DIR/s3"),
+		startForeignStore(t, "de-seaweedfs", "weed",
+			"8333", "server -s3 -ip=IP -ip.bind=IP -dir=DIR -master.peers=none "+
+				"-master.volumeSizeLimitMB=64 -volume.max=100 -volume.minFreeSpace=0 -s3.port.iceberg=0 "+
+				"-filer.localSocket=DIR/filer -s3.localSocket=DIR/s3"),
 	}
 	g := gatewaytest.NewEnv(t).NewGateway().Start(t)
 	control := g.AdminClient(nodetest.RolePath("operator"))
 	for _, s := range foreign {
-		nodetest.Eventually(t, s.Name+" passes its probe", func() error { return testkit.ErrOf(control.Add(t.Context(), s.AddRequest)) })
+		nodetest.Eventually(t, s.Name+" passes its probe", func() error {
+			return testkit.ErrOf(control.Add(t.Context(), s.AddRequest))
+		})
 	}
 	g.CreateBucket(t, "photos")
 	content := map[string][]byte{"large": testkit.RandomBytes(blob.SegmentSize + 12345)}

@@ -59,7 +59,7 @@ type Client struct {
 	placement.Location
 	config    Config
 	s3        *s3.Client
-	signer *v4.Signer
+	signer    *v4.Signer
 	transport *http.Transport
 	health    healthTracker
 }
@@ -102,14 +102,14 @@ func NewClient(c Config) *Client {
 		MaxResponseHeaderBytes: 64 << 10,
 		MaxIdleConnsPerHost:    64,
 		IdleConnTimeout:        15 * time.Second,
-		WriteBufferSize: writeBufferSize,
+		WriteBufferSize:        writeBufferSize,
 		DisableCompression:     true,
 	}}
 	s.signer = v4.NewSigner(func(o *v4.SignerOptions) { o.DisableURIPathEscaping = true }) // as S3 expects it
 	s.s3 = s3.New(s3.Options{
 		BaseEndpoint: &c.Endpoint, Region: c.signingRegion(), UsePathStyle: true,
-		HTTPClient:                   noRedirectClient{s.transport},
-		Retryer:                      aws.NopRetryer{}, // another store is asked instead
+		HTTPClient: noRedirectClient{s.transport},
+		Retryer:    aws.NopRetryer{}, // another store is asked instead
 		// The hash of a blob is in the signature and in the catalog.
 		RequestChecksumCalculation: aws.RequestChecksumCalculationWhenRequired,
 		ResponseChecksumValidation: aws.ResponseChecksumValidationWhenRequired,

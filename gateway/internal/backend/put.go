@@ -95,4 +95,3 @@ func (l *revocableBody) revoke() {
 	defer l.mu.Unlock()
 	l.data = bytes.NewReader(nil)
 }
-

@@ -45,7 +45,7 @@ func isSameServer(a, b string) bool {
 
 // Add probes a store, and makes it active. It can be repeated.
 func (f *Manager) Add(ctx context.Context, r objects.AddRequest) error {
-	config, err := f.Secrets.BackendConfigFor(r)
+	wanted, err := f.Secrets.BackendConfigFor(r)
 	if err != nil {
 		return secret.Invalid("store", err.Error())
 	}
@@ -53,6 +53,7 @@ func (f *Manager) Add(ctx context.Context, r objects.AddRequest) error {
 	if err != nil {
 		return err
 	}
+	config := withRecordedBucket(wanted, u.Backends)
 	if err := u.Backends.CheckLocationUnchanged(config.Location, config.Bucket); err != nil {
 		return err
 	}
@@ -75,7 +76,7 @@ func (f *Manager) Add(ctx context.Context, r objects.AddRequest) error {
 		func(catalog.BackendState, catalog.Usage) error { return nil }); err != nil {
 		return err
 	}
-	return f.awaitSecret(ctx, r.Name, config)
+	return f.awaitSecret(ctx, r.Name, wanted)
 }
 
 // awaitSecret gives the watch some time to bring a secret, so that the next status shows it.

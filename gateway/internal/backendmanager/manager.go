@@ -86,7 +86,7 @@ func (f *Manager) publishBackends() {
 	defer f.mu.Unlock()
 	members, usable := map[string]*trackedBackend{}, map[string]blob.Backend{}
 	for name, config := range f.Secrets.Backends() {
-		m := f.backends[name]
+		m, config := f.backends[name], withRecordedBucket(config, f.backendRecords)
 		if m == nil || m.client.Config() != config {
 			m = &trackedBackend{client: backend.NewClient(config)}
 		}
@@ -101,6 +101,15 @@ func (f *Manager) publishBackends() {
 		}
 	}
 	f.backends = members
+}
+
+// withRecordedBucket gives a store whose secret names no bucket the one that it has had so far. So the loss of the key
+// for hashed names loses no copy.
+func withRecordedBucket(config backend.Config, records catalog.BackendMap) backend.Config {
+	if record, ok := records[config.Name]; ok && config.CreateBucket {
+		config.Bucket = record.Bucket
+	}
+	return config
 }
 
 // ProbeNewBackends probes the stores that the catalog does not know yet, and waits for the results.

@@ -43,7 +43,7 @@ type CopyTag struct {
 func (t CopyTag) Time() time.Time { return time.Unix(int64(t.Hour)*3600, 0) }
 
 // CopyTagOrigin returns the CopyTagOrigin in the tags of this catalog's new copies.
-func (c *Catalog) CopyTagOrigin() uint32 { return binary.BigEndian.Uint32(c.deriveKey("origin")) }
+func (c *Catalog) CopyTagOrigin() uint32 { return c.copyTagOrigin }
 
 // Copy is the copy of a blob in one store.
 type Copy struct {

@@ -39,14 +39,16 @@ var (
 
 // Catalog is an open catalog. It is safe for concurrent use.
 type Catalog struct {
-	db         sqldb.DB
-	dialect    sqldb.Dialect
-	keyWrapper KeyWrapper
-	key        []byte // the catalog's key; see key.go
-	rowCipher  cipher.AEAD
+	db            sqldb.DB
+	dialect       sqldb.Dialect
+	keyWrapper    KeyWrapper
+	key           []byte // the catalog's key; see key.go
+	copyTagOrigin uint32
+	rowCipher     cipher.AEAD
 	// lockQueues let the writers of one key wait without a connection, so that they leave the pool to others.
-	lockQueues    [1024]sync.Mutex
-	sawCorruptRow atomic.Bool
+	lockQueues            [1024]sync.Mutex
+	largeTransactionQueue sync.Mutex
+	sawCorruptRow         atomic.Bool
 }
 
 //go:embed migrations

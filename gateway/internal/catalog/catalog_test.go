@@ -182,7 +182,8 @@ func runSuite(t *testing.T, e engine) {
 		"ObjectsAreReadBack": testObjectsAreReadBack, "OneOfManyCreates": testOneConcurrentCreateWins,
 		"BlobsOutliveTheirUses": testBlobsOutliveTheirReferences,
 		"VersionsFollowS3":      testVersionsFollowS3, "ListsAreComplete": testListsAreComplete,
-		"LocksHold": testObjectLocksHold, "UploadsEndAtOnce": testUploadsCompleteAtomically,
+		"AssemblyHoldsNoLock": testAssemblyHoldsNoLock,
+		"LocksHold":           testObjectLocksHold, "UploadsEndAtOnce": testUploadsCompleteAtomically,
 		"CopiesAreJudged": testCopiesAreValidated, "RepairsAreNotForgotten": testRepairsAreNotForgotten,
 		"ABackupFollows":  testReplayReproducesCatalog,
 		"LostChangesShow": testDivergenceIsDetected, "GoldenDump": testGoldenDump,
@@ -404,6 +405,22 @@ func testUploadsCompleteAtomically(t *testing.T, f fixture) {
 	check(t, f.delete("big", ""))
 	check(t, f.DeleteBucket(t.Context(), f.bucket))
 	f.wantUnusedBlobs(3)
+}
+
+// testAssemblyHoldsNoLock replaces a part while the upload is being completed.
+func testAssemblyHoldsNoLock(t *testing.T, f fixture) {
+	u, calls := f.upload(1, 2), 0
+	blobs, segments := content()
+	o, err := f.CompleteUpload(t.Context(), f.bucket, u, func(parts []catalog.Part) (catalog.Object, error) {
+		if calls++; calls == 1 {
+			check(t, f.PutPart(t.Context(), f.bucket, u, catalog.Part{Number: 1, Segments: segments}, blobs))
+		}
+		return assembleFirstTwoParts(parts)
+	}, nil)
+	if err != nil || o.Segments[0] != segments[0] {
+		t.Fatalf("%+v, %v", o, err)
+	}
+	f.wantUnusedBlobs(1)
 }
 
 func testCopiesAreValidated(t *testing.T, f fixture) {

@@ -5,6 +5,7 @@ import (
 	"crypto/hkdf"
 	"crypto/rand"
 	"crypto/sha256"
+	"encoding/binary"
 	"fmt"
 	"time"
 
@@ -61,6 +62,7 @@ func (c *Catalog) loadKey(ctx context.Context) error {
 		return fmt.Errorf("unwrapping the catalog's key, which needs the same Nexus cluster and --prefix as before: %w",
 			err)
 	}
+	c.copyTagOrigin = binary.BigEndian.Uint32(c.deriveKey("origin"))
 	c.rowCipher, err = chacha20poly1305.NewX(c.deriveKey("rows"))
 	return err
 }

@@ -177,7 +177,14 @@ func (c *Catalog) ScanVersions(ctx context.Context, cursor []byte) (list []Bucke
 		return nil, nil, errors.New("the cursor of the scan is not valid")
 	}
 	var rows []*versionRow
-	if err := c.db.Query(ctx, selectRows(c, &rows, nil,
+	previous := after
+	isNext := func(r *versionRow) bool {
+		order := cmp.Or(cmp.Compare(r.Bucket, previous.Bucket), bytes.Compare(r.Key, previous.Key),
+			cmp.Compare(r.Place, previous.Place))
+		previous = r.keyPlace
+		return order > 0
+	}
+	if err := c.db.Query(ctx, selectRows(c, &rows, isNext,
 		"WHERE (bucket, key, place) > ($1, $2, $3) ORDER BY bucket, key, place LIMIT 200",
 		after.primaryKey()...)); err != nil || len(rows) == 0 {
 		return nil, nil, err

@@ -224,9 +224,12 @@ func (c *Catalog) Object(ctx context.Context, bucket int64, key, version string)
 	return r.object(), nil
 }
 
-// commitVersion runs a change of a key. change gets the version with an id, or the latest one, or nil.
+// versionChange changes a key. It gets one of its versions, or nil if that does not exist.
+type versionChange func(keyTransaction, *versionRow) error
+
+// commitVersion runs a change of a key. change gets the version with an id, or the latest one.
 func (c *Catalog) commitVersion(
-	ctx context.Context, bucket int64, key, id string, change func(keyTransaction, *versionRow) error,
+	ctx context.Context, bucket int64, key, id string, change versionChange,
 ) error {
 	var found []*versionRow
 	query, err := c.selectVersion(&found, bucket, key, id)
@@ -243,6 +246,9 @@ func (c *Catalog) commitVersion(
 func (c *Catalog) PutObject(
 	ctx context.Context, bucket int64, o Object, blobs []Blob, precondition Precondition,
 ) (stored Object, err error) {
+	if len(blobs) == 0 { // unlike an upload, a copy costs its caller nothing
+		defer c.waitForTurnIfLarge(len(o.Segments))()
+	}
 	err = c.commitVersion(ctx, bucket, o.Key, "", func(tx keyTransaction, latest *versionRow) (err error) {
 		if stored, err = tx.insertLatestVersion(latest, o, precondition); err != nil {
 			return err

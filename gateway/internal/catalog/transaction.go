@@ -110,6 +110,17 @@ func (c *Catalog) waitForTurn(lockID int64) (done func()) {
 	return queue.Unlock
 }
 
+// waitForTurnIfLarge lets only one transaction with many rows run at a time. So a small one waits for one of them at
+// most. It comes before waitForTurn. The caller must then call done.
+func (c *Catalog) waitForTurnIfLarge(rows int) (done func()) {
+	const maxSmallRows = 64
+	if rows <= maxSmallRows {
+		return func() {}
+	}
+	c.largeTransactionQueue.Lock()
+	return c.largeTransactionQueue.Unlock
+}
+
 // keyTransaction is a change of one key.
 type keyTransaction struct {
 	*transaction

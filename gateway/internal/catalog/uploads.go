@@ -42,6 +42,8 @@ type uploadRow struct {
 	ID      string     `json:"id,omitempty"`
 	Meta    ObjectMeta `json:"meta,omitzero"`
 	Created int64      `json:"created,omitempty"`
+	// Revision counts the changes of its parts.
+	Revision int64 `json:"revision,omitempty"`
 }
 
 func (*uploadRow) tableName() string { return "upload" }
@@ -80,7 +82,7 @@ func (c *Catalog) CreateUpload(ctx context.Context, bucket int64, key string, me
 		now := time.Now()
 		sequence := max(now.UnixMicro(), last+1)
 		id = newSequenceID(sequence)
-		tx.put(&uploadRow{keyPlace{tx.residency(), bucket, []byte(key), sequence}, id, meta, now.UnixMilli()})
+		tx.put(&uploadRow{keyPlace{tx.residency(), bucket, []byte(key), sequence}, id, meta, now.UnixMilli(), 0})
 		return nil
 	})
 	return id, err
@@ -130,7 +132,9 @@ func (c *Catalog) commitUpload(
 func (c *Catalog) PutPart(ctx context.Context, bucket int64, u Upload, p Part, blobs []Blob) error {
 	var replaced []*partRow
 	reads := []sqldb.Statement{c.selectParts(&replaced, u, p.Number, p.Number, 1)}
-	return c.commitUpload(ctx, bucket, u, reads, func(tx keyTransaction, _ *uploadRow) error {
+	return c.commitUpload(ctx, bucket, u, reads, func(tx keyTransaction, upload *uploadRow) error {
+		upload.Revision++
+		tx.put(upload)
 		for _, r := range replaced {
 			tx.releaseBlobs(r.part().Segments)
 		}
@@ -150,33 +154,65 @@ func (c *Catalog) ListParts(ctx context.Context, u Upload, after, limit int) ([]
 }
 
 // CompleteUpload ends an upload with the object that assemble makes of its parts. It moves no byte, and changes no
-// blob. No part changes while assemble runs.
+// blob. If a part changes meanwhile, assemble is called again.
 func (c *Catalog) CompleteUpload(
 	ctx context.Context, bucket int64, u Upload, assemble func([]Part) (Object, error), precondition Precondition,
-) (o Object, err error) {
-	var parts []*partRow
-	var latest []*versionRow
-	readLatest, _ := c.selectVersion(&latest, bucket, u.Key, "") // this id is valid
-	reads := []sqldb.Statement{c.selectParts(&parts, u, 1, maxParts, maxParts), readLatest}
-	err = c.commitUpload(ctx, bucket, u, reads, func(tx keyTransaction, r *uploadRow) (err error) {
-		if o, err = assemble(convertAll(parts, (*partRow).part)); err != nil {
+) (stored Object, err error) {
+	err = c.endUpload(ctx, bucket, u, func(parts []Part) ([]Segment, versionChange, error) {
+		o, err := assemble(parts)
+		return o.Segments, func(tx keyTransaction, latest *versionRow) (err error) {
+			stored, err = tx.insertLatestVersion(latest, o, precondition)
 			return err
-		}
-		tx.deleteUpload(r, parts, o.Segments)
-		o, err = tx.insertLatestVersion(firstRow(latest), o, precondition)
-		return err
+		}, err
 	})
-	return o, err
+	return stored, err
 }
 
 // AbortUpload ends an upload without an object.
 func (c *Catalog) AbortUpload(ctx context.Context, bucket int64, u Upload) error {
-	var parts []*partRow
-	reads := []sqldb.Statement{c.selectParts(&parts, u, 1, maxParts, maxParts)}
-	return c.commitUpload(ctx, bucket, u, reads, func(tx keyTransaction, r *uploadRow) error {
-		tx.deleteUpload(r, parts, nil)
-		return nil
+	return c.endUpload(ctx, bucket, u, func([]Part) ([]Segment, versionChange, error) {
+		return nil, func(keyTransaction, *versionRow) error { return nil }, nil
 	})
+}
+
+// endUpload deletes an upload, and makes the change that plan returns for its parts. That change takes the kept
+// segments over. The parts are read before the transaction, because there can be thousands. Error: ErrBlobChanged, if
+// they keep changing.
+func (c *Catalog) endUpload(
+	ctx context.Context, bucket int64, u Upload, plan func([]Part) (kept []Segment, _ versionChange, _ error),
+) (err error) {
+	const maxAttempts = 10
+	err = ErrBlobChanged
+	for i := 0; i < maxAttempts && err == ErrBlobChanged; i++ {
+		var seen []*uploadRow
+		var parts []*partRow
+		if err := c.db.Query(ctx, c.selectUpload(&seen, bucket, u.Key, u.ID),
+			c.selectParts(&parts, u, 1, maxParts, maxParts)); err != nil || len(seen) == 0 || seen[0].ID != u.ID {
+			return cmp.Or(err, ErrNoUpload)
+		}
+		kept, change, refusal := plan(convertAll(parts, (*partRow).part))
+		if refusal != nil {
+			// Parts are missing if another request has ended the upload between the two queries.
+			_, err := c.Upload(ctx, bucket, u.Key, u.ID)
+			return cmp.Or(err, refusal)
+		}
+		var latest []*versionRow
+		readLatest, _ := c.selectVersion(&latest, bucket, u.Key, "") // this id is valid
+		done := c.waitForTurnIfLarge(len(parts))
+		err = c.commitUpload(ctx, bucket, u,
+			[]sqldb.Statement{readLatest}, func(tx keyTransaction, r *uploadRow) error {
+				if r.Revision != seen[0].Revision {
+					return ErrBlobChanged
+				}
+				if err := change(tx, firstRow(latest)); err != nil {
+					return err
+				}
+				tx.deleteUpload(r, parts, kept)
+				return nil
+			})
+		done()
+	}
+	return err
 }
 
 // deleteUpload deletes an upload with its parts. It releases their blobs, except those that an object takes over.

@@ -44,7 +44,7 @@ func TestSecretsAreFollowed(t *testing.T) {
 
 	t.Run("NoSecretHasTheKeysOfBuckets", func(t *testing.T) {
 		for path, err := range g.Operator.Names(t.Context(), types.ListRequest{Prefix: "objects/"}) {
-			if check(t, err); !regexp.MustCompile("^objects/(stores/|keys/|namespace)").MatchString(path) {
+			if check(t, err); !regexp.MustCompile("^objects/(stores|keys)/").MatchString(path) {
 				check(t, testkit.ErrOf(g.Operator.Purge(t.Context(), path)))
 			}
 		}

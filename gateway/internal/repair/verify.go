@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/spike-ha/spike-ha/gateway/internal/backend"
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 )
@@ -60,7 +61,7 @@ func (w *Worker) HashNext(ctx context.Context, after catalog.BlobID) (Findings, 
 }
 
 // CompareNext compares the blobs after an id with what the stores list, in both directions. It marks blobs that lack a
-// copy for repair. It deletes the copies of this catalog that nothing has needed for a day before now.
+// copy for repair. It deletes the copies of this catalog that it has found unneeded a day before now, too.
 //
 // Names of copies begin with their blob's id. So each step covers the same range of the catalog and of every store.
 func (w *Worker) CompareNext(ctx context.Context, after catalog.BlobID, now time.Time) (Findings, error) {
@@ -81,7 +82,11 @@ func (w *Worker) CompareNext(ctx context.Context, after catalog.BlobID, now time
 				s.Unknown[store.Name] = removeKnownCopies(listed, store.Name, blobs, suspects)
 			}
 			s.mu.Unlock()
-			return w.deleteOrphans(ctx, store, slices.Collect(maps.Keys(listed)), now.Add(-unusedBlobRetention))
+			maps.DeleteFunc(listed, func(name blob.CopyName, _ int64) bool {
+				return name.Tag.Origin != w.Catalog.CopyTagOrigin()
+			})
+			before := now.Add(-unusedBlobRetention)
+			return w.deleteOrphans(ctx, store, w.orphans.keepSeenBefore(store.Name, listed, before, now), before)
 		})
 	}
 	err = errors.Join(stores.Wait(), w.checkBlobs(ctx, s, slices.Collect(maps.Values(suspects)), false))
@@ -93,6 +98,9 @@ func (w *Worker) CompareNext(ctx context.Context, after catalog.BlobID, now time
 func listRange(
 	ctx context.Context, store blob.Backend, after, through catalog.BlobID,
 ) (map[blob.CopyName]int64, error) {
+	if store.Health() >= backend.HealthClockSkewed { // each attempt would wait for a timeout
+		return nil, errors.New("the store does not answer")
+	}
 	listed := map[blob.CopyName]int64{}
 	marker, end := blob.ObjectsFolder.MarkerAfter(after), blob.ObjectsFolder.MarkerAfter(through)
 	for range maxListPagesPerStep {
@@ -166,58 +174,4 @@ func (s *step) record(check blob.CopyCheck) {
 	for _, name := range check.Unreachable {
 		s.Unreachable[name] = true
 	}
-}
-
-// deleteOrphans deletes those of some unneeded copies that were made for this catalog before a time.
-func (w *Worker) deleteOrphans(
-	ctx context.Context, store blob.Backend, unneeded []blob.CopyName, before time.Time,
-) error {
-	unneeded = slices.DeleteFunc(unneeded, func(name blob.CopyName) bool {
-		return name.Tag.Origin != w.Catalog.CopyTagOrigin() || !name.Tag.Time().Before(before)
-	})
-	// A store that is drained keeps its copies, because an earlier manifest of the backup names them.
-	if len(unneeded) == 0 || !store.AcceptsCopies {
-		return nil
-	}
-	if err := w.Backup.Save(ctx); err != nil {
-		w.Log.Warn("unneeded copies stay until the catalog's backup has caught up", "store", store.Name, "error", err)
-		return ctx.Err()
-	}
-	for _, name := range unneeded {
-		// A failure shows in the store's health, and must not end the checks of other stores.
-		if w.Blobs.Backends()[store.Name] != store || store.Delete(ctx, name.String()) != nil {
-			break
-		}
-	}
-	return ctx.Err()
-}
-
-// DeleteObsoleteBackups deletes the parts of the catalog's backup that no manifest of the last day names.
-func (w *Worker) DeleteObsoleteBackups(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, day/2) // a store could list names without end
-	defer cancel()
-	before := w.Backup.ObsoleteBefore()
-	var stores errgroup.Group
-	for _, store := range w.Blobs.Backends() {
-		stores.Go(func() error {
-			for marker := ""; store.AcceptsCopies; {
-				entries, err := store.List(ctx, string(blob.BackupsFolder)+"/", marker)
-				if err != nil || len(entries) == 0 {
-					return err
-				}
-				var names []blob.CopyName
-				for _, e := range entries {
-					marker = max(marker, e.Name)
-					if name, ok := blob.ParseCopyName(e.Name); ok && name.Folder == blob.BackupsFolder {
-						names = append(names, name)
-					}
-				}
-				if err := w.deleteOrphans(ctx, store, names, before); err != nil {
-					return err
-				}
-			}
-			return nil
-		})
-	}
-	return stores.Wait()
 }

@@ -56,6 +56,8 @@ type Worker struct {
 	RepairBudget, VerifyBudget *rate.Limiter
 	VerifyPeriod               time.Duration // time within which every copy is hashed
 	Log                        *slog.Logger
+
+	orphans orphanTracker
 }
 
 // NewBudget returns a budget for a Worker.

@@ -52,6 +52,7 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 	leave(r.Blobs, blob.ObjectsFolder)
 	leave(r.Blobs, blob.BackupsFolder)
 
+	w := repair.Worker{Catalog: r.Catalog, Blobs: r.Blobs, Log: r.Log}
 	for i, step := range []struct {
 		backup         fakeBackup
 		now            time.Time
@@ -59,11 +60,11 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 	}{
 		{fakeBackup{}, time.Now(), 2, 1},                        // all are too young
 		{fakeBackup{errors.ErrUnsupported, later}, later, 3, 1}, // the catalog may not be the current one
-		{fakeBackup{}, later, 0, 1},
-		{fakeBackup{obsolete: later}, later, 0, 0},
+		{fakeBackup{}, later, 2, 1},                             // the copies of the forgotten blobs are found only now
+		{fakeBackup{obsolete: later}, later.Add(25 * time.Hour), 0, 0},
 	} {
 		r.DeleteObjectAndBucket(t, r.PutObjectInNewBucket(t, "deleted", ""))
-		w := repair.Worker{Catalog: r.Catalog, Blobs: r.Blobs, Backup: step.backup, Log: r.Log}
+		w.Backup = step.backup
 		err := errors.Join(testkit.ErrOf(w.CompareNext(t.Context(), catalog.BlobID{}, step.now)),
 			w.DeleteObsoleteBackups(t.Context()), w.DeleteUnusedBlobs(t.Context(), step.now))
 		extra, backups := len(store.Files(t, blob.ObjectsFolder))-len(needed), len(store.Files(t, blob.BackupsFolder))

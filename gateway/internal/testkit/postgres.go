@@ -74,7 +74,8 @@ func (p *Postgres) StartStandby() {
 	p.standby = newPostgres(p.t, p.bin)
 	p.standby.run("pg_basebackup", "-h", p.dir, "-U", "test", "--write-recovery-conf", "--checkpoint=fast", "--no-sync")
 	p.standby.Start()
-	NoError(p.t, errors.Join(p.exec("ALTER SYSTEM SET synchronous_standby_names = '*'"), p.exec("SELECT pg_reload_conf()")))
+	NoError(p.t, errors.Join(p.exec("ALTER SYSTEM SET synchronous_standby_names = '*'"),
+		p.exec("SELECT pg_reload_conf()")))
 	p.await("SELECT 1 / count(*) FROM pg_stat_replication WHERE sync_state = 'sync'")
 }
 

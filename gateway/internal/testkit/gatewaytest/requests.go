@@ -94,7 +94,8 @@ func Verify(t testing.TB, c *objects.Client, deep bool) (damaged map[string]int6
 	damaged = map[string]int64{}
 	for request := (objects.VerifyRequest{Deep: deep}); ; {
 		step, err := c.Verify(t.Context(), request)
-		testkit.NoError(t, errors.Join(err, testkit.Expect(len(step.Unreachable) == 0, "not checked: %v", step.Unreachable)))
+		testkit.NoError(t, errors.Join(err,
+			testkit.Expect(len(step.Unreachable) == 0, "not checked: %v", step.Unreachable)))
 		for store, n := range step.Damaged {
 			damaged[store] += n
 		}
