@@ -46,10 +46,10 @@ func contextWithConnInfo(ctx context.Context, c net.Conn) context.Context {
 	return ctx
 }
 
-// predatesPause reports whether this process was paused since the connection of r was opened. Then r may have been
-// sent before the pause. Its client may have given up since and had the response from another peer, so r must not be
-// carried out. A request on a newer connection is new, because clients send requests only after the handshake.
-func (s *Server) predatesPause(r *http.Request) bool {
+// predatesProcessFreeze reports whether this process was paused since the connection of r was opened. Then r may have
+// been sent before the pause. Its client may have given up since and had the response from another peer, so r must not
+// be carried out. A request on a newer connection is new, because clients send requests only after the handshake.
+func (s *Server) predatesProcessFreeze(r *http.Request) bool {
 	info, ok := r.Context().Value(connInfoKey{}).(connInfo)
 	return ok && info.pauseCountAtOpen != s.cfg.PauseDetector.Count()
 }

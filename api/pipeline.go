@@ -100,7 +100,7 @@ func (s *Server) checkState(x *Exchange) error {
 	switch {
 	case rejected&Removed != 0 && s.cfg.IsRemoved():
 		return errPeerRemoved
-	case rejected&Paused != 0 && s.predatesPause(x.HTTP):
+	case rejected&Paused != 0 && s.predatesProcessFreeze(x.HTTP):
 		x.closeConnection()
 		return store.ErrProcessPaused
 	case rejected&Draining != 0 && isClosed:
@@ -126,7 +126,7 @@ func (s *Server) beginRequest(x *Exchange) error {
 	r := x.HTTP
 	x.Request.Caller = x.principal.Caller
 	x.Request.ResponseIndex = new(uint64)
-	x.Request.PredatesPause = func() bool { return s.predatesPause(r) }
+	x.Request.PredatesPause = func() bool { return s.predatesProcessFreeze(r) }
 	return parseHeaders(r.Header, &x.Request)
 }
 

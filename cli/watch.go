@@ -54,7 +54,7 @@ func watchSecrets(c *cli.Context, dial clientDialer) error {
 	}
 	var w *client.Watcher
 	for {
-		var events []types.Event
+		var events []types.WatchEvent
 		if w == nil {
 			heard := startSlowResponseNoticeUntil(c, "")
 			w, err = cl.Watch(ctx, options)
@@ -78,7 +78,7 @@ func watchSecrets(c *cli.Context, dial clientDialer) error {
 }
 
 // printEvents prints one document for each change.
-func printEvents(c *cli.Context, events []types.Event) error {
+func printEvents(c *cli.Context, events []types.WatchEvent) error {
 	for _, e := range events {
 		switch c.String("format") {
 		case "json":

@@ -68,7 +68,7 @@ func TestWatch(t *testing.T) {
 		if format == "json" { // one line per change, also for later ones
 			last := put("w/b")
 			line, err = lines.ReadString('\n')
-			var e types.Event
+			var e types.WatchEvent
 			if err != nil || json.Unmarshal([]byte(line), &e) != nil || e.Path != "w/b" || e.Index != last.Index {
 				t.Errorf("%q, %v", line, err)
 			}

@@ -41,13 +41,13 @@ func decodeError(status int, body []byte) *secret.Error {
 			Settled:   native.Settled,
 		}
 	}
-	var wire struct{ Err, Reason string }
-	if json.Unmarshal(body, &wire) == nil {
-		if code, ok := spikeErrorCodes[wire.Err]; ok {
+	var spikeError struct{ Err, Reason string }
+	if json.Unmarshal(body, &spikeError) == nil {
+		if code, ok := spikeErrorCodes[spikeError.Err]; ok {
 			return &secret.Error{
 				Code:    code,
-				Message: "the peer responded with the error " + wire.Err,
-				Reason:  wire.Reason,
+				Message: "the peer responded with the error " + spikeError.Err,
+				Reason:  spikeError.Reason,
 			}
 		}
 	}

@@ -61,7 +61,7 @@ func (w *Watcher) advance(response types.WatchResponse) {
 //   - secret.CodeDenied: the right was revoked.
 //   - The error of ctx, if ctx ended.
 //   - The errors of other calls, if no peer answered within the Client's Timeout.
-func (w *Watcher) Next(ctx context.Context) ([]types.Event, error) {
+func (w *Watcher) Next(ctx context.Context) ([]types.WatchEvent, error) {
 	w.request.WaitSeconds = uint32(longPollTimeout / time.Second)
 	for {
 		response, err := w.poll(ctx)

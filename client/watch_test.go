@@ -43,7 +43,7 @@ func newFakePeers(t *testing.T, response ...func(http.ResponseWriter, types.Watc
 func batch(w http.ResponseWriter, index uint64, paths ...string) {
 	response := types.WatchResponse{Index: index, Incarnation: 7}
 	for _, p := range paths {
-		response.Events = append(response.Events, types.Event{Index: index, Kind: "put", Path: p})
+		response.Events = append(response.Events, types.WatchEvent{Index: index, Kind: "put", Path: p})
 	}
 	json.NewEncoder(w).Encode(response)
 }

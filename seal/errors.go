@@ -33,7 +33,7 @@ var (
 	ErrOtherCluster  = errors.New("seal: the Keeper holds a share of another cluster, possibly the last copy: " +
 		"leave it running. Restore that cluster, or give this one Keepers of its own (--keepers)")
 	ErrStaleRequest = errors.New(
-		"seal: the Keeper has seen a later share set, or a higher incarnation, of this cluster")
+		"seal: the Keeper refuses an outdated request, because the cluster was rekeyed or restored since")
 	ErrNotMember = errors.New("seal: the Keeper does not know this peer as a member of its cluster. " +
 		"A member that has the keys introduces new ones within seconds. " +
 		"When none is left, start this peer with the id of a former member, which the Keeper's log names, or give " +

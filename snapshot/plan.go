@@ -238,7 +238,7 @@ func (a *Archive) countCreatedUntil(ctx context.Context, objects []ObjectInfo, c
 		}
 	}
 	if later > low && (low == 0 || objects[later-1].Last > objects[low-1].Last) {
-		return 0, fmt.Errorf("%w (no majority of the voters confirmed the dates of indexes %d to %d)",
+		return 0, fmt.Errorf("%w (no majority of the peers confirmed the timestamps of log entries %d to %d)",
 			ErrUnreliableTimes, cmp.Or(objects[low].First, objects[low].Last), objects[later-1].Last)
 	}
 	return low, nil

@@ -196,12 +196,12 @@ func (h *handlers) watchSecrets(x *api.Exchange) error {
 		MaxWait:     time.Duration(q.WaitSeconds) * time.Second,
 	})
 	response := types.WatchResponse{
-		Events:      make([]types.Event, len(batch.Events)),
+		Events:      make([]types.WatchEvent, len(batch.Events)),
 		Index:       batch.Index,
 		Incarnation: batch.Incarnation,
 	}
 	for i, e := range batch.Events {
-		response.Events[i] = types.Event{
+		response.Events[i] = types.WatchEvent{
 			Index:    e.Index,
 			Time:     e.Time,
 			Kind:     string(e.Kind),

@@ -27,14 +27,14 @@ type WatchRequest struct {
 // splits an entry of the log, and keeps the order of the log. The next request continues after
 // Index, at any peer.
 type WatchResponse struct {
-	Events      []Event `json:"events"`
-	Index       uint64  `json:"index"`
-	Incarnation uint64  `json:"incarnation"`
+	Events      []WatchEvent `json:"events"`
+	Index       uint64       `json:"index"`
+	Incarnation uint64       `json:"incarnation"`
 }
 
-// Event is one change of a secret, without its values. Events with the same index took effect
+// WatchEvent is one change of a secret, without its values. Events with the same index took effect
 // together, in the order listed.
-type Event struct {
+type WatchEvent struct {
 	Index    uint64           `json:"index"`
 	Time     time.Time        `json:"time"` // by the clock of the peer that received the change
 	Kind     string           `json:"kind"` // "put", "deleted", "undeleted", "destroyed", "purged", "metadata"

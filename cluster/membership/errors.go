@@ -21,7 +21,7 @@ var (
 	// ErrMemberExists: a member already has this id or this address.
 	ErrMemberExists = errors.New("a member with this id or address already exists")
 	// ErrInvalidChange: the requested change is not possible.
-	ErrInvalidChange = errors.New("invalid membership change")
+	ErrInvalidChange = errors.New("invalid membership change of the Raft cluster")
 	// ErrAddressUnreachable: the peer was not found at the given address.
 	ErrAddressUnreachable = errors.New("the peer is unreachable at this address")
 

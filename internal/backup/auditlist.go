@@ -19,11 +19,11 @@ const auditListTimeout = 10 * time.Minute
 // long as it took.
 type auditListCache struct {
 	mu     sync.Mutex // guards latest
-	latest *auditListing
+	latest *auditLogListing
 }
 
-// auditListing is one listing. Its other fields are set before done is closed.
-type auditListing struct {
+// auditLogListing is one listing. Its other fields are set before done is closed.
+type auditLogListing struct {
 	done      chan struct{}
 	archive   *snapshot.Archive
 	objects   []snapshot.ObjectInfo
@@ -31,7 +31,7 @@ type auditListing struct {
 	expiresAt time.Time
 }
 
-func (l *auditListing) isExpired() bool {
+func (l *auditLogListing) isExpired() bool {
 	select {
 	case <-l.done:
 		return l.err != nil || time.Now().After(l.expiresAt)
@@ -50,7 +50,7 @@ func (b *Service) ArchivedAuditFiles(ctx context.Context) ([]audit.ArchivedFile,
 	b.auditListCache.mu.Lock()
 	l := b.auditListCache.latest
 	if l == nil || l.isExpired() {
-		l = &auditListing{done: make(chan struct{})}
+		l = &auditLogListing{done: make(chan struct{})}
 		b.auditListCache.latest = l
 		go func() { // ends with the peer, and changes nothing
 			defer close(l.done)

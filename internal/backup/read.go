@@ -446,9 +446,9 @@ func (s stateSnapshot) Write(w io.Writer) error { return s.view.WriteSnapshot(w)
 // the last archived one. It corresponds to recoveryGap in package cluster.
 const restoreIndexGap = 1 << 32
 
-// PrepareSeed reads and verifies the state that r describes, and returns the data that a separate
+// PrepareRestoredState reads and verifies the state that r describes, and returns the data that a separate
 // cluster begins with. It changes nothing.
-func (r ReadOptions) PrepareSeed(ctx context.Context) (ArchiveReport, cluster.SeedOptions, error) {
+func (r ReadOptions) PrepareRestoredState(ctx context.Context) (ArchiveReport, cluster.SeedOptions, error) {
 	a, err := r.loadState(ctx)
 	if err != nil {
 		return ArchiveReport{}, cluster.SeedOptions{}, err

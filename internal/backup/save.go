@@ -57,13 +57,13 @@ func (b *Service) handleSaveSnapshot(
 	item, done, err := b.snapshotJob.startOrWait(ctx, id, b.wg.Go,
 		func() (snapshot.ObjectInfo, error) { return s.SaveSnapshot(b.ctx) })
 	if err != nil {
-		return answer, saveSnapshotError(err)
+		return answer, wrapSnapshotSaveError(err)
 	}
 	return types.SnapshotResponse{Done: done, Name: item.Name, Index: item.Last, Size: item.Size}, nil
 }
 
-// saveSnapshotError returns the error that callers get if a snapshot could not be stored.
-func saveSnapshotError(err error) error {
+// wrapSnapshotSaveError returns the error that callers get if a snapshot could not be stored.
+func wrapSnapshotSaveError(err error) error {
 	var known *secret.Error
 	switch {
 	case errors.As(err, &known):

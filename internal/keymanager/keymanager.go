@@ -125,7 +125,7 @@ type Manager struct {
 	// leavingCount counts the reasons why this peer may soon lose its keys. While it is above 0, other
 	// peers do not count on them.
 	leavingCount   atomic.Int32
-	removalNotices *removalNotices // removals of this peer that are in flight
+	removalNotices *receivedPeerRemovalNotices // removals of this peer that are in flight
 
 	mu           sync.Mutex // guards reason
 	sealedReason string     // why this peer lacks the keys that it should have
@@ -154,7 +154,7 @@ func New(ctx context.Context, cfg Config) (*Manager, error) {
 		now:         cfg.Now,
 		lastContact: make(map[string]time.Time),
 	}
-	c.removalNotices = &removalNotices{now: cfg.Now, expiryByRemovalID: make(map[string]time.Time)}
+	c.removalNotices = &receivedPeerRemovalNotices{now: cfg.Now, expiryByRemovalID: make(map[string]time.Time)}
 	if err := c.loadPeerSealedFlag(); err != nil {
 		return nil, err
 	}

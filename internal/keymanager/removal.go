@@ -80,15 +80,15 @@ func (c *Manager) sendRemovalNotice(id string, n removalNotice) {
 	_, _ = rpc.Call[removalNotice, struct{}](ctx, c.cfg.Transport, id, rpcRemovalNotice, n)
 }
 
-// removalNotices holds the notices that this peer has received. It is safe for concurrent use.
-type removalNotices struct {
+// receivedPeerRemovalNotices holds the notices that this peer has received. It is safe for concurrent use.
+type receivedPeerRemovalNotices struct {
 	now func() time.Time
 
 	mu                sync.Mutex           // guards expiry
 	expiryByRemovalID map[string]time.Time // end of each notice, by the id of its removal
 }
 
-func (ns *removalNotices) handleNotice(_ context.Context, n removalNotice) (done struct{}, err error) {
+func (ns *receivedPeerRemovalNotices) handleNotice(_ context.Context, n removalNotice) (done struct{}, err error) {
 	ns.mu.Lock()
 	defer ns.mu.Unlock()
 	if n.Withdrawn {
@@ -100,7 +100,7 @@ func (ns *removalNotices) handleNotice(_ context.Context, n removalNotice) (done
 }
 
 // hasAny reports whether a notice is in force.
-func (ns *removalNotices) hasAny() bool {
+func (ns *receivedPeerRemovalNotices) hasAny() bool {
 	ns.mu.Lock()
 	defer ns.mu.Unlock()
 	maps.DeleteFunc(ns.expiryByRemovalID, func(_ string, end time.Time) bool { return ns.now().After(end) })

@@ -129,7 +129,7 @@ type RestoreOptions struct {
 // The peer starts sealed. 'spikectl operator restore' opens it with the shares of the archived
 // cluster. Other peers then join it.
 func Restore(ctx context.Context, r RestoreOptions) (report backup.ArchiveReport, incarnation uint64, err error) {
-	report, seeding, err := r.PrepareSeed(ctx)
+	report, seeding, err := r.PrepareRestoredState(ctx)
 	if err == nil && r.Confirm != nil {
 		err = r.Confirm(report)
 	}

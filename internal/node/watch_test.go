@@ -39,7 +39,7 @@ func TestRevocationEndsWatches(t *testing.T) {
 		from := nodetest.Put(t, su[0], "web/db", "before").Index
 		type result struct {
 			peer   int
-			events []types.Event
+			events []types.WatchEvent
 			err    error
 		}
 		results := make(chan result)
@@ -135,12 +135,12 @@ func TestSlowWatchOverRestarts(t *testing.T) {
 	<-done
 	hear(int(written.Load()))
 	// All peers that still have these changes report the same.
-	var told [][]types.Event
+	var told [][]types.WatchEvent
 	at := w.Index() - 20
 	for i := range 3 {
 		w, err := c.Client(nodetest.RolePath("superuser"), i).Watch(ctx,
 			client.WatchOptions{Prefix: "feed/", After: at})
-		var events []types.Event
+		var events []types.WatchEvent
 		if err == nil {
 			events, err = w.Next(ctx)
 		}

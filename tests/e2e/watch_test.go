@@ -52,7 +52,7 @@ func TestSlowWatchUnderKills(t *testing.T) {
 			written++
 		}
 		for n := written - 10; n < written; n++ {
-			var e types.Event
+			var e types.WatchEvent
 			if !lines.Scan() || json.Unmarshal(lines.Bytes(), &e) != nil || e.Path != fmt.Sprintf("feed/%d", n) ||
 				e.Kind != "put" || e.Index < heard {
 				t.Fatalf("heard %q, %v; want feed/%d", lines.Text(), lines.Err(), n)

@@ -85,7 +85,7 @@ func (s *Supervisor) handleControlRequest(r controlRequest) (socket string, err 
 	case "socket": // identity of a predefined role
 		return s.localCluster.Authority.AddIdentity(r.Name)
 	case "identity":
-		return s.AddIdentity(r.Name)
+		return s.ServeIdentity(r.Name)
 	case "start":
 		err = s.Start(r.Name)
 	case "stop":
@@ -177,8 +177,8 @@ func (r *ControlClient) IdentitySocket(path string) (string, Layout, error) {
 }
 
 // AddIdentity is like Socket, for an identity that is served again after each start.
-func (r *ControlClient) AddIdentity(path string) (string, error) {
-	a, err := r.call("identity", path)
+func (r *ControlClient) AddIdentity(spiffePath string) (string, error) {
+	a, err := r.call("identity", spiffePath)
 	return a.Socket, err
 }
 

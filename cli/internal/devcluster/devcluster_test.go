@@ -181,7 +181,7 @@ func TestClusterLifecycle(t *testing.T) {
 	if err != nil || values["k"] != "v" {
 		t.Errorf("%v, %v", values, err)
 	}
-	if again, err := s.AddIdentity("/workload/web"); err != nil || again != socket {
+	if again, err := s.ServeIdentity("/workload/web"); err != nil || again != socket {
 		t.Errorf("the identity came back at %s and was at %s: %v", again, socket, err)
 	}
 	if err := s.Close(nil); err != nil {

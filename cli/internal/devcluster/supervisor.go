@@ -147,19 +147,19 @@ func (s *Supervisor) Layout() Layout {
 	return s.layout
 }
 
-// AddIdentity serves an identity and returns the address of its socket. The identity is served
+// ServeIdentity serves an identity and returns the address of its socket. The identity is served
 // again after each start of the cluster.
-func (s *Supervisor) AddIdentity(path string) (string, error) {
-	socket, err := s.localCluster.Authority.AddIdentity(path)
+func (s *Supervisor) ServeIdentity(spiffePath string) (socket string, err error) {
+	socket, err = s.localCluster.Authority.AddIdentity(spiffePath)
 	if err != nil {
 		return "", err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if slices.Contains(s.layout.Identities, path) {
+	if slices.Contains(s.layout.Identities, spiffePath) {
 		return socket, nil
 	}
-	s.layout.Identities = append(s.layout.Identities, path)
+	s.layout.Identities = append(s.layout.Identities, spiffePath)
 	return socket, s.layout.save(s.dir.dir)
 }
 

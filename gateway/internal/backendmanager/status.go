@@ -140,6 +140,10 @@ func (f *Manager) backendAlarm(u catalog.Usage, name string) string {
 	if err := u.Backends.CheckLocationUnchanged(m.client.Location, m.client.Config().Bucket); err != nil {
 		return err.Error()
 	}
+	if bucket := m.client.Config().Bucket; f.Secrets.Backends()[name].Bucket != bucket {
+		return fmt.Sprintf("the secret of store %s no longer leads to its bucket, so a restore would not find it; "+
+			"add the store again with --bucket %s", name, bucket)
+	}
 	if health := m.client.Health(); health != backend.HealthGood {
 		return fmt.Sprintf("store %s is %s; %s", name, health, adviceByHealth[health])
 	}

@@ -2,6 +2,7 @@ package nexuscache_test
 
 import (
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/aws/aws-sdk-go-v2/service/s3"
@@ -9,6 +10,7 @@ import (
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit/gatewaytest"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
 func TestMain(m *testing.M) { gatewaytest.Main(m) }
@@ -52,5 +54,9 @@ func TestSecretsAreFollowed(t *testing.T) {
 		g.WantStartFailure(t, "--adopt")
 		g.RunOnce(t, "is now the current one", "--adopt")
 		g.Start(t).WantObject(t, "photos", "private", body)
+		if s, err := g.AdminClient(nodetest.RolePath("operator")).
+			Status(t.Context()); !strings.Contains(strings.Join(s.Alarms, " "), "--bucket") {
+			t.Errorf("no alarm says that the names of the stores' buckets are lost: %q, %v", s.Alarms, err)
+		}
 	})
 }

@@ -83,9 +83,9 @@ type Tracker struct {
 // pendingWrite is an unfinished change. Its fields belong to the goroutine that took it from the Tracker.
 type pendingWrite struct {
 	audit.UnfinishedWrite
-	writeID      *fsmpb.WriteID // nil if the intent has none
-	checkedIndex uint64         // index up to which the change has no result
-	checkCount   int            // number of views without a result
+	writeID              *fsmpb.WriteID // nil if the intent has none
+	searchedThroughIndex uint64         // index up to which the change has no result
+	checkCount           int            // number of views without a result
 }
 
 // New returns a Tracker that writes to log.
@@ -99,9 +99,9 @@ func (t *Tracker) Track(u audit.UnfinishedWrite) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.pendingWrites = append(t.pendingWrites, &pendingWrite{
-		UnfinishedWrite: u,
-		writeID:         id,
-		checkedIndex:    id.GetIndex(),
+		UnfinishedWrite:      u,
+		writeID:              id,
+		searchedThroughIndex: id.GetIndex(),
 	})
 }
 
@@ -149,7 +149,7 @@ func (t *Tracker) resolvePending(ctx context.Context) {
 func (t *Tracker) resolveOutcome(ctx context.Context, view *fsm.View, c *pendingWrite) bool {
 	result := c.finalResult(view)
 	if result == nil {
-		c.checkedIndex = max(c.checkedIndex, view.Index())
+		c.searchedThroughIndex = max(c.searchedThroughIndex, view.Index())
 		if c.checkCount++; c.checkCount >= checksBeforeRefusal && !view.Seal().Sealed && ctx.Err() == nil {
 			// The next check sees the result. After an error, it tries again.
 			refusal := &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
@@ -176,7 +176,7 @@ func (c *pendingWrite) finalResult(view *fsm.View) *fsmpb.Result {
 	if c.writeID == nil {
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED, Index: view.Index()}
 	}
-	result := view.ReplayedResult([16]byte(c.writeID.Id), c.writeID.Request, c.checkedIndex)
+	result := view.ReplayedResult([16]byte(c.writeID.Id), c.writeID.Request, c.searchedThroughIndex)
 	if result == nil && c.writeID.Index < view.DedupWindowFloor() { // never applied, and too old to be applied now
 		return &fsmpb.Result{
 			Code:    fsmpb.Code_REFUSED,
