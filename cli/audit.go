@@ -22,7 +22,8 @@ func auditCommand() *cli.Command {
 			Description: "Exit status 2 means that verification failed. Records that were written after\n" +
 				"the anchored point (the last second, or 1,024 records) could be rewritten without detection.\n" +
 				"--archive verifies the archived logs of all peers. With DIRECTORY, it also checks that the local " +
-				"log matches and continues the archived one.",
+				"log matches and continues the archived one.\n" +
+				"For the log of an S3 gateway, the anchor is fetched from the cluster without --cluster.",
 			Flags: append([]cli.Flag{
 				&cli.StringFlag{Name: "peer", Usage: "`NAME` of the peer that the audit log must belong to"},
 				&cli.StringFlag{
@@ -33,21 +34,32 @@ func auditCommand() *cli.Command {
 					Name:  "cluster",
 					Usage: "fetch the audit anchor (the expected end of the log) from the cluster",
 				},
+				&cli.StringFlag{
+					Name: "gateway-prefix", EnvVars: []string{"SPIKE_GATEWAY_PREFIX"}, Value: "objects",
+					Usage: "`PATH` prefix of the gateways' secrets, which hold the anchors of their logs",
+				},
 				&cli.StringFlag{Name: "archive", Usage: "`URL` of an archive, as for the snapshot commands"},
 				&cli.StringFlag{Name: "cluster-id", Usage: "`ID` of the cluster, when the archive holds several"},
 			}, shareFlags()...),
 			Action: verifyAudit,
 		},
 		{
-			Name:  "search",
-			Usage: "search the audit logs of all peers by secret path or caller identity (role auditor or superuser)",
+			Name: "search",
+			Usage: "search the audit logs of peers and gateways by path, identity or tenant (role auditor or " +
+				"superuser)",
 			Description: "Records that the peers no longer have are read from the archive. " +
 				"Superusers see the names of secrets, and so do\n" +
 				"auditors with the right list on spike/system/secret. With --format json each record is one line.\n" +
+				"With --gateway, the logs of all S3 gateways are searched, too.\n" +
 				"Exit status 2 means that a part of the period could not be searched.",
 			Flags: []cli.Flag{
-				&cli.StringFlag{Name: "path", Usage: "`PATH` of a secret, or of a folder above secrets"},
-				&cli.StringFlag{Name: "identity", Usage: "`SPIFFE-ID` of the caller"},
+				&cli.StringFlag{
+					Name:  "path",
+					Usage: "`PATH` of a secret, or of a folder above secrets, or s3://BUCKET/PREFIX",
+				},
+				&cli.StringFlag{Name: "identity", Usage: "`SPIFFE-ID` or access key id of the caller"},
+				&cli.StringFlag{Name: "tenant", Usage: "`TENANT` of the caller or of the bucket, at S3 gateways"},
+				gatewayFlag(),
 				&cli.StringFlag{
 					Name:  "since",
 					Usage: "start `TIME`, such as 2006-01-02T15:04:05Z, or an age, such as 24h or 7d",
@@ -89,15 +101,15 @@ func verifyAuditLog(
 	if report, err = verify(nil); err != nil {
 		return report, nil, err
 	}
-	if anchor, err = anchorFromFlags(c, report.Peer); err != nil {
-		return report, nil, err
-	}
-	if anchor != nil {
+	if isGatewayLog(report.Peer) {
+		report, anchor, err = verifyGatewayLog(c, c.Args().First(), report.Peer)
+	} else if anchor, err = anchorFromFlags(c, report.Peer); err == nil && anchor != nil {
 		// Read the log again. It may have grown since the first reading, and the anchor may be
 		// newer than that reading.
-		if report, err = verify(anchor); err != nil {
-			return report, nil, err
-		}
+		report, err = verify(anchor)
+	}
+	if err != nil {
+		return report, nil, err
 	}
 	if want := c.String("peer"); want != "" && want != report.Peer {
 		report.Findings = append(report.Findings, audit.IntegrityFinding{

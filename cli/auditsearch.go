@@ -2,6 +2,7 @@ package cli
 
 import (
 	"cmp"
+	"crypto/tls"
 	"encoding/json"
 	"fmt"
 	"strconv"
@@ -11,67 +12,147 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// searchAudit prints the records page by page, so that any number of them fits into memory.
+// auditSource is a stream of records in the order of time.
+type auditSource struct {
+	fetch  func(next string) (types.AuditSearchResponse, error)
+	page   types.AuditSearchResponse // its Records are those that were not printed yet
+	isDone bool                      // whether page is the last one
+	gaps   []types.AuditGap
+}
+
+// fill fetches pages until the source has a record, or has ended.
+func (s *auditSource) fill() (err error) {
+	for len(s.page.Records) == 0 && !s.isDone && err == nil {
+		s.page, err = s.fetch(s.page.Next)
+		s.gaps, s.isDone = append(s.gaps, s.page.Gaps...), s.page.Next == ""
+	}
+	return err
+}
+
+// searchAudit searches the peers, the gateways, or both: whichever can have matching records.
 func searchAudit(c *cli.Context, dial clientDialer) error {
-	if err := checkArgCount(c, 0, 0); err != nil {
-		return err
-	}
-	q := types.AuditSearchRequest{Path: c.String("path"), Identity: c.String("identity")}
-	now := time.Now()
-	var err error
-	switch {
-	case q.Path == "" && q.Identity == "":
-		return usageErrorf("specify --path, --identity, or both")
-	case c.String("since") == "":
-		return usageErrorf("--since is required, because searching entire audit logs can be slow")
-	}
-	if q.Since, err = parseTimeOrAge("since", c.String("since"), now); err != nil {
-		return err
-	}
-	if c.IsSet("until") {
-		if q.Until, err = parseTimeOrAge("until", c.String("until"), now); err != nil {
-			return err
-		}
-	}
-	cl, ctx, err := dial()
+	q, err := auditQueryFromFlags(c)
 	if err != nil {
 		return err
 	}
-	var gaps []types.AuditGap
-	hidden, found := false, false
-	for {
-		page, err := cl.SearchAudit(ctx, q)
+	addresses := splitCommaList(c.StringSlice("gateway"))
+	objectPath, isObject := strings.CutPrefix(q.Path, "s3://")
+	isSecret := q.Path != "" && !isObject
+	isAccessKey := len(addresses) > 0 && !isSecret && q.Identity != "" && !strings.Contains(q.Identity, "/")
+	forGateways := objects.AuditSearchRequest{
+		Tenant: c.String("tenant"), Identity: q.Identity, Since: q.Since, Until: q.Until,
+	}
+	forGateways.Bucket, forGateways.Prefix, _ = strings.Cut(objectPath, "/")
+	var sources []*auditSource
+	switch {
+	case isSecret && forGateways.Tenant != "", isObject && forGateways.Bucket == "":
+		return usageErrorf("to search for objects, specify --path s3://BUCKET or s3://BUCKET/PREFIX")
+	case !isObject && !isAccessKey && forGateways.Tenant == "":
+		cl, ctx, err := dial()
 		if err != nil {
-			return withRoleHint(err, "auditor or superuser")
+			return err
 		}
-		for _, r := range page.Records {
-			if err := printAuditRecord(c, r); err != nil {
-				return markLocalError(err)
-			}
-			found = found || strings.HasPrefix(r.Op, "secret.")
-			hidden = hidden || page.NamesHidden && q.Path == "" && r.Name == "" && strings.HasPrefix(r.Op, "secret.")
-		}
-		gaps = append(gaps, page.Gaps...)
-		if q.Next = page.Next; q.Next == "" {
-			break
+		sources = append(sources, &auditSource{fetch: func(next string) (types.AuditSearchResponse, error) {
+			q.Next = next
+			page, err := cl.SearchAudit(ctx, q)
+			return page, withRoleHint(err, "auditor or superuser")
+		}})
+		if isSecret || len(addresses) == 0 {
+			return printAuditSearch(c, sources)
 		}
 	}
-	if hidden {
+	return withGatewayTLS(c, addresses, func(config *tls.Config) error {
+		var gateways []*objects.Client
+		for _, address := range addresses {
+			gateway := objects.NewClient([]string{address}, config)
+			defer gateway.Close()
+			gateways = append(gateways, gateway)
+		}
+		logs, err := gatewayAuditSources(c, gateways, forGateways)
+		if err != nil {
+			return err
+		}
+		return printAuditSearch(c, append(sources, logs...))
+	})
+}
+
+func auditQueryFromFlags(c *cli.Context) (q types.AuditSearchRequest, err error) {
+	if err := checkArgCount(c, 0, 0); err != nil {
+		return q, err
+	}
+	q.Path, q.Identity = c.String("path"), c.String("identity")
+	now := time.Now()
+	switch {
+	case q.Path == "" && q.Identity == "" && c.String("tenant") == "":
+		return q, usageErrorf("specify --path, --identity or --tenant")
+	case c.String("since") == "":
+		return q, usageErrorf("--since is required, because searching entire audit logs can be slow")
+	}
+	if q.Since, err = parseTimeOrAge("since", c.String("since"), now); err == nil && c.IsSet("until") {
+		q.Until, err = parseTimeOrAge("until", c.String("until"), now)
+	}
+	return q, err
+}
+
+// earliestAuditSource returns the source with the earliest record, or nil after the last one.
+func earliestAuditSource(sources []*auditSource) (earliest *auditSource, err error) {
+	for _, s := range sources {
+		if err := s.fill(); err != nil {
+			return nil, err
+		}
+		if len(s.page.Records) > 0 &&
+			(earliest == nil || s.page.Records[0].Time.Before(earliest.page.Records[0].Time)) {
+			earliest = s
+		}
+	}
+	return earliest, nil
+}
+
+// printAuditSearch merges the sources page by page, so that any number of records fits into memory.
+func printAuditSearch(c *cli.Context, sources []*auditSource) error {
+	var hasHiddenSecrets, hasHiddenObjects, found bool
+	for {
+		s, err := earliestAuditSource(sources)
+		if err != nil {
+			return err
+		} else if s == nil {
+			break
+		}
+		r := s.page.Records[0]
+		if err := printAuditRecord(c, r); err != nil {
+			return markLocalError(err)
+		}
+		s.page.Records = s.page.Records[1:]
+		isSecret, isObject := strings.HasPrefix(r.Op, "secret."), strings.HasPrefix(r.Op, "s3:")
+		found = found || isSecret || isObject
+		hasHiddenSecrets = hasHiddenSecrets || s.page.NamesHidden && c.String("path") == "" && r.Name == "" && isSecret
+		hasHiddenObjects = hasHiddenObjects || s.page.NamesHidden && isObject
+	}
+	if hasHiddenSecrets {
 		fmt.Fprintln(c.App.ErrWriter, "names of secrets are not shown: this requires an unsealed peer, "+
 			"and the role superuser or the right list on spike/system/secret")
 	}
-	for _, g := range gaps {
-		fmt.Fprintln(c.App.ErrWriter, "NOT SEARCHED", formatAuditGap(g))
+	if hasHiddenObjects {
+		fmt.Fprintln(c.App.ErrWriter,
+			"names of objects are not shown: this requires the role superuser, or a grant to read in their tenant")
 	}
-	if !found && strings.HasSuffix(q.Path, "*") {
+	gaps := 0
+	for _, s := range sources {
+		for _, g := range s.gaps {
+			fmt.Fprintln(c.App.ErrWriter, "NOT SEARCHED", formatAuditGap(g))
+		}
+		gaps += len(s.gaps)
+	}
+	if !found && strings.HasSuffix(c.String("path"), "*") {
 		return usageErrorf("nothing was found, and --path does not accept patterns: " +
 			"specify a folder, such as tenants/acme/, to find all secrets below it")
 	}
-	return exitStatusForFindings(nil, len(gaps))
+	return exitStatusForFindings(nil, gaps)
 }
 
 // parseTimeOrAge reads a time, or how long before now it was.
@@ -114,6 +195,12 @@ func printAuditRecord(c *cli.Context, r types.AuditRecord) error {
 	if r.Name != "" {
 		parts = append(parts, quoteIfUnprintable(r.Name))
 	}
+	if r.Tenant != "" {
+		parts = append(parts, "tenant "+quoteIfUnprintable(r.Tenant))
+	}
+	if r.BucketTenant != "" && r.BucketTenant != r.Tenant {
+		parts = append(parts, "bucket of "+quoteIfUnprintable(r.BucketTenant))
+	}
 	if r.Version > 0 {
 		parts = append(parts, fmt.Sprintf("version %d", r.Version))
 	}
@@ -152,6 +239,9 @@ var auditGapMessages = map[string]string{
 		"search again when it is ready",
 	types.GapRestored: "the cluster was restored, so only the archived files of earlier audit logs were searched",
 	types.GapName:     "the name in this record could not be decrypted; search again",
+	types.GapUnarchived: "the newest records are only on the disk of this log's gateway; " +
+		"if it still exists, start it and add it to --gateway",
+	types.GapNoGateway: "the gateway did not respond, so records about objects may be missing; search again",
 }
 
 func formatAuditGap(g types.AuditGap) string {

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 
 	"github.com/urfave/cli/v2"
@@ -51,6 +52,18 @@ func printObjectCredentials(c *cli.Context) error {
 // withGatewayClient calls do with a client of the gateways, and a context that --timeout bounds.
 func withGatewayClient(c *cli.Context, action func(context.Context, *objects.Client) error) error {
 	progressBar(c).Start("waiting for the gateway")
+	addresses := splitCommaList(c.StringSlice("gateway"))
+	return withGatewayTLS(c, addresses, func(config *tls.Config) error {
+		gateway := objects.NewClient(addresses, config)
+		defer gateway.Close()
+		ctx, cancel := context.WithTimeout(c.Context, c.Duration("timeout"))
+		defer cancel()
+		return withGatewayHint(action(ctx, gateway))
+	})
+}
+
+// withGatewayTLS checks the flags and the addresses, and calls action with the TLS settings for gateways.
+func withGatewayTLS(c *cli.Context, addresses []string, action func(*tls.Config) error) error {
 	domains, err := trustDomains(c)
 	if err := errors.Join(err, checkOutputFormat(c)); err != nil {
 		return err
@@ -58,7 +71,6 @@ func withGatewayClient(c *cli.Context, action func(context.Context, *objects.Cli
 	if c.Duration("timeout") <= 0 {
 		return usageErrorf("--timeout %s must be a positive duration", c.Duration("timeout"))
 	}
-	addresses := splitCommaList(c.StringSlice("gateway"))
 	if len(addresses) == 0 {
 		return usageErrorf("no gateway address is configured: set SPIKE_GATEWAY_URLS or --gateway; " +
 			`after 'spikectl dev up --objects': eval "$(spikectl dev env)"`)
@@ -73,12 +85,7 @@ func withGatewayClient(c *cli.Context, action func(context.Context, *objects.Cli
 		return err
 	}
 	defer source.Close()
-	gateway := objects.NewClient(addresses,
-		identity.RequireTLS13(source.ClientTLSConfig(identity.AuthorizeGateway(domains...))))
-	defer gateway.Close()
-	ctx, cancel := context.WithTimeout(c.Context, c.Duration("timeout"))
-	defer cancel()
-	return withGatewayHint(action(ctx, gateway))
+	return action(identity.RequireTLS13(source.ClientTLSConfig(identity.AuthorizeGateway(domains...))))
 }
 
 // withGatewayHint replaces the usual hints, which are about Nexus. A gateway's own refusal needs none,

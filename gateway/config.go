@@ -35,6 +35,7 @@ type Config struct {
 	SpoolMiB             int64         // MiB of temporary files in DataDir for slow uploads
 	RepairMiBPerSecond   int64         // MiB of blobs that are repaired in a second
 	VerifyPeriod         time.Duration // time within which every copy is hashed
+	AuditArchiveInterval time.Duration // time between two uploads of new audit records
 	RestoreCatalog       bool          // whether an empty catalog is filled from its backup
 	AdoptCatalog         bool          // whether the gateway only makes its catalog the current one, and ends
 	IsRehearsal          bool          // whether it serves reads from a restored scratch catalog, and changes nothing
@@ -49,6 +50,7 @@ var settingsTable = settings.Table[Config]{
 			TrustDomains: []string{"spike.ist"}, SecretPrefix: "objects", LogLevel: "info",
 			Listen: ":8443", ControlListen: ":8444",
 			BufferMiB: 192, SpoolMiB: 4096, RepairMiBPerSecond: 32, VerifyPeriod: 30 * 24 * time.Hour,
+			AuditArchiveInterval: time.Minute,
 		}
 	},
 	Settings: []settings.Setting[Config]{
@@ -127,6 +129,11 @@ var settingsTable = settings.Table[Config]{
 			Field: func(c *Config) any { return &c.VerifyPeriod },
 		},
 		{
+			Flag: "audit-archive-every", EnvVars: []string{"SPIKE_GATEWAY_AUDIT_ARCHIVE_EVERY"},
+			Usage: "`DURATION` between two uploads of new audit records to the stores",
+			Field: func(c *Config) any { return &c.AuditArchiveInterval },
+		},
+		{
 			Flag: "restore",
 			Usage: "if the catalog is empty, rebuild it from its backup in the stores; " +
 				"refused while another gateway runs",
@@ -193,6 +200,8 @@ func (c Config) validate() error {
 		return settingsTable.Invalidf(&c, "repair-budget", "must be at least 1")
 	case c.VerifyPeriod < time.Minute:
 		return settingsTable.Invalidf(&c, "verify-period", "must be at least 1m")
+	case c.AuditArchiveInterval < time.Second:
+		return settingsTable.Invalidf(&c, "audit-archive-every", "must be at least 1s")
 	case c.AdoptCatalog && (c.RestoreCatalog || c.IsRehearsal):
 		return errors.New("--adopt keeps a catalog, and --restore and --rehearsal build a new one; use one of them")
 	}

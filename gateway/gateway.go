@@ -3,11 +3,11 @@ package gateway
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
 	"net"
-	"path/filepath"
 	"slices"
 	"time"
 
@@ -16,6 +16,7 @@ import (
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/gateway/internal/adminapi"
+	"github.com/spike-ha/spike-ha/gateway/internal/auditlog"
 	"github.com/spike-ha/spike-ha/gateway/internal/authz"
 	"github.com/spike-ha/spike-ha/gateway/internal/backend"
 	"github.com/spike-ha/spike-ha/gateway/internal/backendmanager"
@@ -28,7 +29,6 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/repair"
 	"github.com/spike-ha/spike-ha/gateway/internal/s3api"
 	"github.com/spike-ha/spike-ha/gateway/internal/spool"
-	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/daemon/logs"
 	"github.com/spike-ha/spike-ha/internal/durable"
 	"github.com/spike-ha/spike-ha/internal/identity"
@@ -43,6 +43,7 @@ type gateway struct {
 	log            *slog.Logger
 	identity       *identity.Source
 	secretCache    *nexuscache.Cache
+	auditLog       *auditlog.Log
 	auditor        *authz.Auditor
 	catalog        *catalog.Catalog
 	spool          *spool.Pool
@@ -90,16 +91,16 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	// The audit log locks the directory, so it comes before the catalog.
-	records, err := audit.Open(audit.Config{
-		Dir:  filepath.Join(c.DataDir, "audit"),
-		Peer: g.identity.ID().String(),
-		Now:  time.Now,
+	g.auditLog, err = auditlog.Open(auditlog.Config{
+		DataDir: c.DataDir, ArchiveInterval: c.AuditArchiveInterval, States: g.secretCache, Logger: g.log,
 	})
 	if err != nil {
 		return err
 	}
-	defer records.Close()
-	g.auditor = authz.NewAuditor(records, g.secretCache.NameHashKey())
+	defer g.auditLog.Close()
+	if g.auditor, err = authz.NewAuditor(g.auditLog, g.secretCache.NameHashKey()); err != nil {
+		return err
+	}
 	defer g.auditor.Close()
 	if g.catalog, err = g.openCatalog(ctx); err != nil {
 		return err
@@ -117,6 +118,7 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 
 // connectParts makes the parts that work on the catalog and the blobs.
 func (g *gateway) connectParts() {
+	g.auditLog.Catalog, g.auditLog.Blobs = g.catalog, g.blobs
 	g.presence = &presence.Tracker{Registry: g.secretCache, Catalog: g.catalog, Log: g.log}
 	g.catalogBackup = &catalogbackup.Manager{
 		Catalog:                 g.catalog,
@@ -192,13 +194,14 @@ func (g *gateway) serve(ctx context.Context) error {
 		LookupIdentity:   g.secretCache.LookupIdentity,
 		IssueCredentials: g.secretCache.IssueCredentials,
 		Auditor:          g.auditor,
+		AuditLog:         g.auditLog,
 		Log:              g.log,
 	}
 	parts, running := errgroup.WithContext(ctx)
 	loops := []func(context.Context){g.secretCache.Run, watch.runStatusRefresh}
 	if !g.IsRehearsal {
 		expiry := &lifecycle.Worker{Catalog: g.catalog, Auditor: g.auditor, StoreTimes: g.storeTimes, Log: g.log}
-		loops = append(loops, g.backendManager.Run, g.repairs.Run, expiry.Run, g.presence.Run)
+		loops = append(loops, g.backendManager.Run, g.repairs.Run, expiry.Run, g.presence.Run, g.auditLog.Run)
 		parts.Go(func() error {
 			err := g.catalogBackup.Run(running)
 			if err != nil { // a change of this catalog would be lost, so none may be acknowledged any more
@@ -231,8 +234,12 @@ func (g *gateway) storeTimes(ctx context.Context) []time.Time {
 	return backend.ReadClocks(ctx, active)
 }
 
-// finish runs after all requests have ended. It gives their last changes to the backup, if the catalog is current.
+// finish runs after all requests have ended. If the catalog is current, it archives the audit log, and then gives the
+// last changes to the backup.
 func (g *gateway) finish(ctx context.Context, isCatalogCurrent bool) {
+	if err := errors.Join(g.auditor.Close(), g.auditLog.Stop(ctx, isCatalogCurrent)); err != nil {
+		g.log.Error("failed to archive or anchor the end of the audit log; do not delete it", "error", err)
+	}
 	ctx, cancel := context.WithTimeout(ctx, finalBackupTimeout)
 	defer cancel()
 	defer g.presence.Unregister(ctx)
@@ -262,6 +269,6 @@ func (g *gateway) status(ctx context.Context) (s objects.Status, err error) {
 	var overdue []string
 	s.Compared, s.Hashed, overdue, err = g.repairs.PassStatus(ctx, time.Now())
 	s.IsBackupCurrent, s.BackupDrilled, s.Alarms = backup.IsCurrent, backup.Drilled, slices.Concat(s.Alarms,
-		backup.Alarms, overdue)
+		backup.Alarms, overdue, g.auditLog.Alarms(time.Now()))
 	return s, err
 }

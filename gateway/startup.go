@@ -77,6 +77,10 @@ func (g *gateway) prepareCatalog(ctx context.Context) error {
 		return fmt.Errorf("this catalog is a copy of the one that the gateway on %q uses; "+
 			"several gateways must share one PostgreSQL database", other.Host)
 	}
+	// Only now, so that the copy of a data directory, which was refused above, leaves the anchor alone.
+	if err := g.auditLog.Start(ctx); err != nil {
+		return err
+	}
 	if err := errors.Join(g.presence.Register(ctx), g.catalog.RewrapKey(ctx, time.Now())); err != nil {
 		return err
 	}

@@ -32,22 +32,24 @@ type AuditSearchResponse struct {
 // hashes, unless the peers write them in the clear. Name is the path of a secret, for callers that may
 // list all secrets.
 type AuditRecord struct {
-	Seq       uint64    `json:"seq"`
-	Time      time.Time `json:"time"`
-	Peer      string    `json:"peer"`
-	Request   string    `json:"request,omitempty"` // id of the request
-	Caller    string    `json:"caller,omitempty"`  // SPIFFE id
-	Op        string    `json:"op"`
-	Phase     string    `json:"phase,omitempty"`
-	Path      string    `json:"path,omitempty"`
-	Name      string    `json:"name,omitempty"`
-	Decision  string    `json:"decision,omitempty"`
-	AllowedBy string    `json:"by,omitempty"` // role or policy that allowed it
-	Result    string    `json:"result,omitempty"`
-	Version   uint64    `json:"version,omitempty"`
-	Index     uint64    `json:"index,omitempty"`
-	Detail    string    `json:"detail,omitempty"`
-	Count     uint64    `json:"count,omitempty"` // refused requests of a series, which have no record each
+	Seq          uint64    `json:"seq"`
+	Time         time.Time `json:"time"`
+	Peer         string    `json:"peer"`
+	Request      string    `json:"request,omitempty"` // id of the request
+	Caller       string    `json:"caller,omitempty"`  // SPIFFE id
+	Op           string    `json:"op"`
+	Phase        string    `json:"phase,omitempty"`
+	Path         string    `json:"path,omitempty"`
+	Name         string    `json:"name,omitempty"`
+	Tenant       string    `json:"tenant,omitempty"`       // at an S3 gateway: tenant of the caller
+	BucketTenant string    `json:"bucketTenant,omitempty"` // at an S3 gateway: tenant of the bucket
+	Decision     string    `json:"decision,omitempty"`
+	AllowedBy    string    `json:"by,omitempty"` // role or policy that allowed it
+	Result       string    `json:"result,omitempty"`
+	Version      uint64    `json:"version,omitempty"`
+	Index        uint64    `json:"index,omitempty"`
+	Detail       string    `json:"detail,omitempty"`
+	Count        uint64    `json:"count,omitempty"` // refused requests of a series, which have no record each
 }
 
 // AuditGap is a part of a peer's log that a search could not read.
@@ -73,4 +75,6 @@ const (
 	GapUnconfirmed = "unconfirmed" // the peer has not compared its log with the anchor yet
 	GapRestored    = "restored"    // the logs from before a restore are known only from the archive
 	GapName        = "name"        // the name in a record could not be decrypted
+	GapUnarchived  = "unarchived"  // only an S3 gateway that was not asked has these records
+	GapNoGateway   = "no-gateway"  // no S3 gateway has answered
 )

@@ -18,7 +18,7 @@ import (
 // ListClosedFiles lists the paths of the closed files in dir, oldest first. No Log writes to them any more.
 // All files before the last non-empty one are closed.
 func ListClosedFiles(dir string) ([]string, error) {
-	files, err := listFiles(dir)
+	files, err := ListFiles(dir)
 	if err != nil {
 		return nil, err
 	}

@@ -88,7 +88,7 @@ const maxClockSkew = time.Hour
 // Find returns the next records of the log in dir that match q. The log may be in use. Find does not
 // notice files that are absent: FindGaps does. The returned error concerns reading.
 func Find(ctx context.Context, dir string, q Query) (Page, error) {
-	files, err := listFiles(dir)
+	files, err := ListFiles(dir)
 	if err != nil || len(files) == 0 {
 		return Page{LastSeq: q.After, IsLast: true}, err
 	}
@@ -144,7 +144,7 @@ func findStartFile(files []string, q Query) (_ int, failed error) {
 		return q.IsBeforeRange(r.Time)
 	}
 	start := sort.Search(len(files)-1, func(i int) bool {
-		return firstSeqFromName(files[i+1]) > q.After+1 && !(isEarly(i+1) && isEarly(i))
+		return FirstSeqFromName(files[i+1]) > q.After+1 && !(isEarly(i+1) && isEarly(i))
 	})
 	return start, failed
 }
@@ -162,8 +162,8 @@ func startsAfterRange(files []string, q Query) (bool, error) {
 	return true, nil
 }
 
-// firstSeqFromName returns the number of the first record of a file, by its name. It is 0 for another name.
-func firstSeqFromName(path string) uint64 {
+// FirstSeqFromName returns the number of the first record of a file, by its name. It is 0 for another name.
+func FirstSeqFromName(path string) uint64 {
 	number := strings.TrimSuffix(strings.TrimPrefix(filepath.Base(path), filePrefix), fileSuffix)
 	n, _ := strconv.ParseUint(number, 10, 64)
 	return n

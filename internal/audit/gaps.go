@@ -27,7 +27,7 @@ type Gap struct {
 //
 // checked is 0 at first, and then the result of the previous call. So each hole is returned once.
 func FindGaps(dir string, q Query, anchoredCount, checkedSeq uint64) (gaps []Gap, _ uint64, err error) {
-	files, err := listFiles(dir)
+	files, err := ListFiles(dir)
 	if err != nil || checkedSeq == math.MaxUint64 {
 		return nil, checkedSeq, err
 	}
@@ -44,7 +44,7 @@ func FindGaps(dir string, q Query, anchoredCount, checkedSeq uint64) (gaps []Gap
 	}
 	end := min(len(files), start+maxPageFiles+2)
 	for i := start; i < end; i++ {
-		if first := firstSeqFromName(files[i]); first > checkedSeq {
+		if first := FirstSeqFromName(files[i]); first > checkedSeq {
 			h, err := findGapBefore(files[i], files[:i])
 			if err != nil {
 				return nil, checkedSeq, err
@@ -68,11 +68,11 @@ func findGapBefore(path string, earlierFiles []string) (Gap, error) {
 	if err != nil {
 		return Gap{}, err
 	}
-	h := Gap{First: 1, Last: firstSeqFromName(path) - 1, Until: opening.Time, Break: opening.Op == OpChainBreak}
+	h := Gap{First: 1, Last: FirstSeqFromName(path) - 1, Until: opening.Time, Break: opening.Op == OpChainBreak}
 	if !h.Break {
 		last, err := readLastRecord(earlierFiles)
 		h.First, h.From = last.Seq+1, last.Time
-		if opening.Seq > firstSeqFromName(path) { // the first lines of the file are gone
+		if opening.Seq > FirstSeqFromName(path) { // the first lines of the file are gone
 			h.Last = opening.Seq - 1
 		}
 		return h, err
@@ -84,7 +84,7 @@ func findGapBefore(path string, earlierFiles []string) (Gap, error) {
 		if err != nil {
 			return h, err
 		}
-		earlierFiles, h.First, h.From = []string{cut}, firstSeqFromName(cut), intact.Time
+		earlierFiles, h.First, h.From = []string{cut}, FirstSeqFromName(cut), intact.Time
 	}
 	for _, kept := range earlierFiles {
 		if first, last, err := RecordRange(kept); err == nil {

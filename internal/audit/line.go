@@ -17,6 +17,8 @@ func (r *Record) appendLine(b []byte) []byte {
 	b = appendField(b, `,"phase":`, r.Phase)
 	b = appendField(b, `,"path":`, r.Path)
 	b = appendField(b, `,"name":`, r.EncryptedPath)
+	b = appendField(b, `,"tenant":`, r.Tenant)
+	b = appendField(b, `,"bucketTenant":`, r.BucketTenant)
 	b = appendField(b, `,"decision":`, r.Decision)
 	b = appendField(b, `,"by":`, r.GrantedBy)
 	b = appendField(b, `,"result":`, r.Result)

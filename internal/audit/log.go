@@ -147,7 +147,7 @@ func lockDir(name string) (*os.File, error) {
 // without a record, which resume removes. The file before that one stays closed, because it may
 // have been copied already.
 func (l *Log) resumeChain() error {
-	files, err := listFiles(l.cfg.Dir)
+	files, err := ListFiles(l.cfg.Dir)
 	if err != nil {
 		return err
 	}

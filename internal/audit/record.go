@@ -53,6 +53,8 @@ type Record struct {
 	Path string `json:"path,omitempty"`
 	// EncryptedPath is the encrypted path of a secret, beside a hashed Path. A search decrypts it.
 	EncryptedPath string `json:"name,omitempty"`
+	Tenant        string `json:"tenant,omitempty"`       // at an S3 gateway: tenant of the caller
+	BucketTenant  string `json:"bucketTenant,omitempty"` // at an S3 gateway: tenant of the bucket
 	Decision      string `json:"decision,omitempty"`
 	GrantedBy     string `json:"by,omitempty"`      // role or hashed policy that allowed it
 	Result        string `json:"result,omitempty"`  // outcome: "ok" or an error code
@@ -78,3 +80,12 @@ type Anchor struct {
 
 // String returns "count:head", the form that commands read and print.
 func (a Anchor) String() string { return formatUint(a.Count) + ":" + hex.EncodeToString(a.Head[:]) }
+
+// MarshalText implements encoding.TextMarshaler, with the form of String.
+func (a Anchor) MarshalText() ([]byte, error) { return []byte(a.String()), nil }
+
+// UnmarshalText implements encoding.TextUnmarshaler.
+func (a *Anchor) UnmarshalText(text []byte) (err error) {
+	*a, err = ParseAnchor(string(text))
+	return err
+}

@@ -62,7 +62,7 @@ func (t *Tail) nextFile() (string, error) {
 	if filepath.Base(t.path) == newest {
 		return "", nil
 	}
-	files, err := listFiles(t.log.cfg.Dir)
+	files, err := ListFiles(t.log.cfg.Dir)
 	if i := slices.IndexFunc(files, func(path string) bool { return path > t.path }); i >= 0 {
 		return files[i], nil
 	}

@@ -23,7 +23,7 @@ const (
 // FindUnfinishedWrites returns the changes that the first count records of the log in dir leave unfinished.
 // It reads only the last files. The log may be in use.
 func FindUnfinishedWrites(dir string, recordCount uint64) ([]UnfinishedWrite, error) {
-	files, err := listFiles(dir)
+	files, err := ListFiles(dir)
 	if err != nil || len(files) == 0 {
 		return nil, err
 	}

@@ -63,6 +63,25 @@ func Verify(dir string, anchor *Anchor) (VerifyReport, error) {
 	return v.report, err
 }
 
+// VerifyRemaining is Verify for a log whose oldest files may have been deleted. It also returns the number of the first
+// record, so that the caller can decide whether the log may begin there.
+func VerifyRemaining(dir string, anchor *Anchor) (_ VerifyReport, firstSeq uint64, err error) {
+	files, err := ListFiles(dir)
+	var first Record
+	if err == nil && len(files) > 0 {
+		first, err = readFirstRecord(files[0])
+	}
+	if err != nil {
+		return VerifyReport{}, 0, err
+	}
+	starts := map[Anchor]string{}
+	if start, err := ParseAnchor(formatUint(first.Seq-1) + ":" + first.PrevHash); err == nil && first.Seq > 1 {
+		starts[start] = ""
+	}
+	v, err := verifyDir(dir, anchor, starts)
+	return v.report, v.firstSeq, err
+}
+
 type verifyResult struct {
 	report   VerifyReport
 	firstSeq uint64          // number of the first record
@@ -71,7 +90,7 @@ type verifyResult struct {
 
 // verifyDir is Verify for a log that may continue one of the points in joints.
 func verifyDir(dir string, anchor *Anchor, archivedFileEnds map[Anchor]string) (v verifyResult, err error) {
-	files, err := listFiles(dir)
+	files, err := ListFiles(dir)
 	if err != nil {
 		return v, err
 	}
@@ -360,7 +379,7 @@ func (s *fileScan) checkRecord(r Record, reportFinding func(kind, detail string)
 // must have the anchored record, and trusts no record behind a gap in it: a forger who rewrote the
 // middle of a log may have left its real end there. Gaps in older files are for Verify to find.
 func containsAnchor(dir string, anchor Anchor) (bool, error) {
-	files, err := listFiles(dir)
+	files, err := ListFiles(dir)
 	if err != nil {
 		return false, err
 	}
@@ -402,8 +421,8 @@ func fileName(firstSeq uint64) string {
 	return fmt.Sprintf("%s%020d%s", filePrefix, firstSeq, fileSuffix)
 }
 
-// listFiles returns the files of the log in order.
-func listFiles(dir string) ([]string, error) {
+// ListFiles returns the paths of the files of the log in dir, oldest first.
+func ListFiles(dir string) ([]string, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return nil, err

@@ -22,6 +22,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"github.com/spike-ha/spike-ha/client/objects"
+	"github.com/spike-ha/spike-ha/gateway/internal/auditlog"
 	"github.com/spike-ha/spike-ha/gateway/internal/authz"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/internal/audit"
@@ -55,13 +56,31 @@ type Server struct {
 	LookupIdentity   func(spiffeID string) (authz.Caller, error)
 	IssueCredentials func(spiffeID string, end time.Time) (objects.Credentials, error)
 	Auditor          *authz.Auditor
+	AuditLog         *auditlog.Log
 	Log              *slog.Logger
 }
 
 // handlerFunc answers one request that was allowed.
 type handlerFunc func(r *http.Request, caller secret.Caller) (any, error)
 
-func allowAnyCaller(secret.Caller) bool { return true }
+// callerCheck returns an error unless a caller may use a route.
+type callerCheck func(secret.Caller) error
+
+func allowAnyCaller(secret.Caller) error { return nil }
+
+func requireOperator(c secret.Caller) error {
+	if isOperator(c) {
+		return nil
+	}
+	return secret.Errorf(secret.CodeDenied, "managing S3 backend stores needs the role superuser or operator")
+}
+
+func requireAuditor(c secret.Caller) error {
+	if c.Role == secret.RoleSuperuser || c.Role == secret.RoleAuditor {
+		return nil
+	}
+	return secret.Errorf(secret.CodeDenied, "searching audit logs needs the role superuser or auditor")
+}
 
 // isOperator reports whether a caller has a role that may write the gateway's secrets anyway.
 func isOperator(c secret.Caller) bool {
@@ -98,18 +117,22 @@ func (s *Server) Serve(ctx context.Context, l net.Listener) error {
 
 func (s *Server) routes() *http.ServeMux {
 	mux := http.NewServeMux()
-	mount := func(route, op string, isAllowed func(secret.Caller) bool, handle handlerFunc) {
-		mux.Handle("POST "+route, s.withAuthorization(op, isAllowed, handle))
+	mount := func(route, op string, check callerCheck, handle handlerFunc) {
+		mux.Handle("POST "+route, s.withAuthorization(op, check, handle))
 	}
 	mount(objects.RouteCredentials, "object.credentials", allowAnyCaller, s.handleCredentials)
-	mount(objects.RouteStatus, "store.status", isOperator, s.handleStatus)
-	mount(objects.RouteAdd, "store.add", isOperator, s.unlessReadOnly(backendChangeHandler(s, s.Backends.Add)))
-	mount(objects.RouteDrain, "store.drain", isOperator, s.unlessReadOnly(backendChangeHandler(s, s.Backends.Drain)))
-	mount(objects.RouteRemove, "store.remove", isOperator, s.unlessReadOnly(backendChangeHandler(s, s.Backends.Remove)))
-	mount(objects.RouteVerify, "store.verify", isOperator, jsonHandler(
+	mount(objects.RouteStatus, "store.status", requireOperator, s.handleStatus)
+	mount(objects.RouteAdd, "store.add", requireOperator, s.unlessReadOnly(backendChangeHandler(s, s.Backends.Add)))
+	mount(objects.RouteDrain, "store.drain", requireOperator,
+		s.unlessReadOnly(backendChangeHandler(s, s.Backends.Drain)))
+	mount(objects.RouteRemove, "store.remove", requireOperator,
+		s.unlessReadOnly(backendChangeHandler(s, s.Backends.Remove)))
+	mount(objects.RouteVerify, "store.verify", requireOperator, jsonHandler(
 		func(ctx context.Context, _ secret.Caller, r objects.VerifyRequest) (objects.VerifyStep, error) {
 			return s.Verify(ctx, r)
 		}))
+	mount(objects.RouteAuditLogs, "audit.logs", requireAuditor, jsonHandler(s.listAuditLogs))
+	mount(objects.RouteAuditSearch, "audit.search", requireAuditor, jsonHandler(s.searchAuditLog))
 	// These decide again, once they know the bucket.
 	mount(objects.RouteBucketCreate, "bucket.create", allowAnyCaller, s.unlessReadOnly(jsonHandler(s.createBucket)))
 	mount(objects.RouteBucketShow, "bucket.show", allowAnyCaller, jsonHandler(s.showBucket))
@@ -143,15 +166,17 @@ func (s *Server) authenticate(state tls.ConnectionState) (secret.Caller, error) 
 }
 
 // withAuthorization authorizes a request, records the decision, and acts.
-func (s *Server) withAuthorization(op string, isAllowed func(secret.Caller) bool, handle handlerFunc) http.HandlerFunc {
+func (s *Server) withAuthorization(op string, check callerCheck, handle handlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		caller, err := s.authenticate(*r.TLS)
-		if err == nil && !isAllowed(caller) {
-			err = secret.Errorf(secret.CodeDenied, "managing S3 backend stores needs the role superuser or operator")
+		if err == nil {
+			err = check(caller)
 		}
+		holder, _ := s.LookupIdentity(caller.ID) // without the cluster it has no tenant
 		if failed := s.Auditor.Record(audit.Record{
 			Caller:    caller.ID,
 			Op:        op,
+			Tenant:    holder.Tenant,
 			GrantedBy: string(caller.Role),
 		}, err == nil, false); failed != nil {
 			s.Log.Error("failed to write the audit log; requests are refused", "error", failed)

@@ -51,7 +51,14 @@ func (s *Server) authorizeInTenant(
 			Action: action, Bucket: b.Name, Object: key, OwnerTenant: b.Tenant, Policy: policy,
 		})
 	}
-	record := audit.Record{Caller: identity.ID, Op: "s3:" + string(action), Path: b.Name + "/" + key, GrantedBy: by}
+	record := audit.Record{
+		Caller:       identity.ID,
+		Op:           "s3:" + string(action),
+		Path:         b.Name + "/" + key,
+		Tenant:       caller.Tenant,
+		BucketTenant: b.Tenant,
+		GrantedBy:    by,
+	}
 	switch err := s.Auditor.Record(record, isAllowed, !action.IsRead()); {
 	case err != nil:
 		return grant, b, err
@@ -136,7 +143,8 @@ func (s *Server) listBuckets(
 	}
 	buckets, err := s.Catalog.ListBuckets(ctx, scope.Tenant)
 	buckets = slices.DeleteFunc(buckets, func(b catalog.Bucket) bool {
-		return cmp.Or(cmp.Compare(b.Tenant, r.After.Tenant), cmp.Compare(b.Name, r.After.Bucket)) <= 0
+		return b.Tenant == "" || // the archive of the audit logs
+			cmp.Or(cmp.Compare(b.Tenant, r.After.Tenant), cmp.Compare(b.Name, r.After.Bucket)) <= 0
 	})
 	page.HasMore = len(buckets) > bucketsPerPage
 	for i := 0; i < min(len(buckets), bucketsPerPage) && err == nil; i++ {

@@ -1,7 +1,11 @@
 package authz
 
 import (
+	"crypto/aes"
+	"crypto/cipher"
+	"encoding/base64"
 	"encoding/hex"
+	"errors"
 	"time"
 
 	"github.com/spike-ha/spike-ha/internal/audit"
@@ -10,21 +14,31 @@ import (
 
 // Auditor writes decisions to the audit log. It is safe for concurrent use.
 type Auditor struct {
-	log     *audit.Log
-	denials *denials.Recorder
-	hashKey []byte
+	log        denials.Log
+	denials    *denials.Recorder
+	hashKey    []byte
+	nameCipher cipher.AEAD
 }
 
-// NewAuditor returns a recorder that hashes names with key.
-func NewAuditor(log *audit.Log, key []byte) *Auditor {
-	return &Auditor{log, denials.New(log, time.Now), key}
+// NewAuditor returns a recorder that hashes and encrypts names with key.
+func NewAuditor(log denials.Log, key []byte) (*Auditor, error) {
+	block, err := aes.NewCipher(MAC(key, "\x00audit names")) // no hash of a name, because it has no slash
+	if err != nil {
+		return nil, err
+	}
+	nameCipher, err := cipher.NewGCM(block)
+	return &Auditor{log, denials.New(log, time.Now), key, nameCipher}, err
 }
 
-// Record records a decision, with a keyed hash in place of its path. Repeated refusals of one caller
-// are counted. After an error the request must not be served.
+// Record records a decision. Its path, BUCKET/KEY, is replaced by a keyed hash and by a ciphertext. Repeated refusals
+// of one caller are counted. After an error the request must not be served.
 func (r *Auditor) Record(d audit.Record, allowed, durable bool) error {
 	if d.Path != "" {
-		d.Path = "hmac:" + hex.EncodeToString(MAC(r.hashKey, d.Path))
+		hash := MAC(r.hashKey, d.BucketTenant+"/"+d.Path)
+		// The hash is the nonce, as in SIV. Random nonces would limit the key to 2^32 records.
+		size := r.nameCipher.NonceSize()
+		sealed := r.nameCipher.Seal(hash[:size:size], hash[:size], []byte(d.Path), nil)
+		d.Path, d.EncryptedPath = "hmac:"+hex.EncodeToString(hash), base64.RawURLEncoding.EncodeToString(sealed)
 	}
 	d.Phase = audit.PhaseDecision
 	if !allowed {
@@ -33,6 +47,17 @@ func (r *Auditor) Record(d audit.Record, allowed, durable bool) error {
 	}
 	d.Decision = audit.DecisionAllow
 	return r.log.Append(d, durable)
+}
+
+// DecryptPath returns BUCKET/KEY from the EncryptedPath of a record.
+func (r *Auditor) DecryptPath(encrypted string) (string, error) {
+	sealed, err := base64.RawURLEncoding.DecodeString(encrypted)
+	size := r.nameCipher.NonceSize()
+	if err != nil || len(sealed) < size {
+		return "", errors.New("the name in an audit record is not valid")
+	}
+	path, err := r.nameCipher.Open(nil, sealed[:size], sealed[size:], nil)
+	return string(path), err
 }
 
 // Close records the counts of refusals. It does not close the log.

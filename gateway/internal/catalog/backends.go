@@ -205,8 +205,8 @@ func (c *Catalog) readUsage(read sqldb.Session) (u Usage, err error) {
 		if p.State, p.Backends = BlobState(fields[2]), fields[3:]; len(p.Backends) > 0 {
 			u.Placements = append(u.Placements, p)
 		}
-		if !slices.Contains(u.Rules, p.Rule) {
-			u.Rules = append(u.Rules, p.Rule)
+		if !slices.Contains(u.Rules, p.Rule.Required()) {
+			u.Rules = append(u.Rules, p.Rule.Required())
 		}
 		return nil
 	}

@@ -158,6 +158,9 @@ func newRuleFields(r placement.Rule) ruleFields {
 }
 
 func (f ruleFields) rule() placement.Rule {
+	if f.Class == placement.AuditClass.Name {
+		return placement.Rule{Class: placement.AuditClass, Lock: f.Lock}
+	}
 	class, _ := placement.ClassByName(f.Class) // a gateway has written the name, and no class is ever removed
 	return placement.Rule{Class: class, Lock: f.Lock}
 }

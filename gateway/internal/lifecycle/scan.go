@@ -170,9 +170,10 @@ func (s *bucketScan) authorize(ctx context.Context, action, key string, expiry E
 		return errRulesChanged
 	}
 	return s.Auditor.Record(audit.Record{
-		Caller:    "lifecycle",
-		Op:        action,
-		Path:      s.bucket.Name + "/" + key,
-		GrantedBy: "rule " + expiry.RuleID,
+		Caller:       "lifecycle",
+		Op:           action,
+		Path:         s.bucket.Name + "/" + key,
+		BucketTenant: s.bucket.Tenant,
+		GrantedBy:    "rule " + expiry.RuleID,
 	}, true, true)
 }

@@ -11,6 +11,7 @@
 //	catalog          manifest of the catalog's backup
 //	catalog-replaced that manifest before the last restore or adoption
 //	gateways/NAME    host of a gateway that runs
+//	audit/ID         anchor of a gateway's audit log, and how far it is archived
 //
 // The package keeps them in memory only. It guarantees:
 //
@@ -34,6 +35,7 @@ import (
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/gateway/internal/authz"
 	"github.com/spike-ha/spike-ha/gateway/internal/backend"
+	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -70,6 +72,7 @@ type cachedSecrets struct {
 	backends            map[string]backend.Config
 	accessKeys          map[string]accessKey
 	workloadGrants      map[string]workloadGrant
+	auditStates         map[string]audit.GatewayState
 	sessionKey          authz.SessionKey
 	invalidSecretErrors map[string]string // messages about secrets that are ignored
 }
@@ -118,6 +121,7 @@ func (s *Cache) loadAll(ctx context.Context) error {
 		backends:            map[string]backend.Config{},
 		accessKeys:          map[string]accessKey{},
 		workloadGrants:      map[string]workloadGrant{},
+		auditStates:         map[string]audit.GatewayState{},
 		invalidSecretErrors: map[string]string{},
 	}
 	for path, err := range s.client.Names(ctx, types.ListRequest{Prefix: s.secretPrefix}) {
@@ -168,6 +172,8 @@ func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path stri
 			invalid, _ := parseWorkload(fields)
 			into.workloadGrants[rest] = workloadGrant{idOrPrefix: invalid.idOrPrefix}
 		}
+	case kind+"/" == audit.GatewayStateFolder:
+		err = setOrDelete(into.auditStates, rest, fields, audit.ParseGatewayState)
 	case name == "sessions":
 		if into.sessionKey = nil; fields != nil {
 			into.sessionKey, err = parseKey(fields)

@@ -64,6 +64,10 @@ var StorageClasses = []StorageClass{
 	{Name: "STANDARD_IA", Copies: 5, WriteQuorum: 3, MinProviders: 2, MinRegions: 2},
 }
 
+// AuditClass is the class of archived audit logs, which no client can choose. It has fewer copies if there are fewer
+// stores: see Rule.RelaxedFor.
+var AuditClass = StorageClass{Name: "AUDIT", Copies: 3, WriteQuorum: 2, MinProviders: 2}
+
 // ErrUnknownClass means that no class has this name.
 var ErrUnknownClass = errors.New("there is no such storage class")
 
@@ -172,8 +176,21 @@ func (r Rule) IsPossibleAmong(stores []Location) bool {
 // RelaxedFor returns the rule that applies with these stores. If they cannot meet it at several providers, then one
 // provider may hold all copies. stores are all that take copies, whether or not they answer now.
 func (r Rule) RelaxedFor(stores []Location) Rule {
+	if r.Class == AuditClass {
+		allowed := slices.DeleteFunc(slices.Clone(stores), func(s Location) bool { return !r.AllowsLocation(s) })
+		r.Class.Copies = max(1, min(r.Class.Copies, len(allowed)))
+		r.Class.WriteQuorum = min(r.Class.WriteQuorum, r.Class.Copies)
+	}
 	if r.Class.MinProviders > 1 && !r.IsPossibleAmong(stores) {
 		r.Class.MinProviders = 1
+	}
+	return r
+}
+
+// Required returns what the stores must always be able to offer for the rule. For AuditClass that is one copy.
+func (r Rule) Required() Rule {
+	if r.Class == AuditClass {
+		r.Class = StorageClass{Name: AuditClass.Name, Copies: 1}
 	}
 	return r
 }

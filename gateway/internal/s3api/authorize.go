@@ -177,10 +177,12 @@ func (c *authorizedRequest) authorize(action authz.Action) error {
 		return c.conditionErr
 	}
 	r := audit.Record{
-		Caller:    c.caller.Name(),
-		Op:        "s3:" + string(action),
-		Path:      c.bucket.Name + "/" + c.objectKey,
-		GrantedBy: by[:min(len(by), 128)],
+		Caller:       c.caller.Name(),
+		Op:           "s3:" + string(action),
+		Path:         c.bucket.Name + "/" + c.objectKey,
+		Tenant:       c.caller.Tenant,
+		BucketTenant: c.bucket.Tenant,
+		GrantedBy:    by[:min(len(by), 128)],
 	}
 	if err := c.auditDecision(c.httpCtx, r, allowed, !action.IsRead()); err != nil {
 		return err

@@ -1,0 +1,296 @@
+package auditlog
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/internal/audit"
+)
+
+const (
+	// The archive's bucket has the empty tenant, which no grant and no request can name.
+	archiveTenant, archiveBucket = "", "audit-archive"
+	// summaryField is the field of an object's metadata that has its fileSummary.
+	summaryField = "audit-file"
+	// keptFiles is the number of archived files that stay on the disk, for log collectors and for a restored catalog.
+	keptFiles    = 16
+	listPageSize = 500
+)
+
+// fileSummary describes one file of a log.
+type fileSummary struct {
+	First     uint64       `json:"first"`
+	PrevHash  string       `json:"prev"` // hash of the record before First
+	Last      audit.Anchor `json:"last"`
+	From      time.Time    `json:"from"` // earliest and latest time of its records
+	Until     time.Time    `json:"until"`
+	IsDamaged bool         `json:"damaged,omitempty"` // whether a line does not continue the one before it
+}
+
+// parseLines returns the complete lines of a file with their records. A line that is no record has the zero Record.
+func parseLines(content []byte) iter.Seq2[[]byte, audit.Record] {
+	return func(yield func([]byte, audit.Record) bool) {
+		for line := range bytes.Lines(content[:bytes.LastIndexByte(content, '\n')+1]) {
+			// A file that was cut while it was open has zeros before its next record.
+			line = bytes.TrimSuffix(line[bytes.LastIndexByte(line, 0)+1:], []byte("\n"))
+			var r audit.Record
+			if json.Unmarshal(line, &r) != nil {
+				r = audit.Record{}
+			}
+			if !yield(line, r) {
+				return
+			}
+		}
+	}
+}
+
+// summarize checks the chain within a file. First is 0 if it has no record.
+func summarize(content []byte) (s fileSummary) {
+	for line, r := range parseLines(content) {
+		switch {
+		case r.Seq <= s.Last.Count:
+			s.IsDamaged = true
+			continue
+		case s.First == 0:
+			s.First, s.PrevHash, s.From = r.Seq, r.PrevHash, r.Time
+		case r.Seq != s.Last.Count+1 || r.PrevHash != hex.EncodeToString(s.Last.Head[:]):
+			s.IsDamaged = true
+		}
+		if s.Last = (audit.Anchor{Count: r.Seq, Head: sha256.Sum256(line)}); r.Time.After(s.Until) {
+			s.Until = r.Time
+		}
+		if r.Time.Before(s.From) {
+			s.From = r.Time
+		}
+	}
+	return s
+}
+
+// continues reports whether the file begins right after a point of the chain.
+func (s fileSummary) continues(a audit.Anchor) bool {
+	return s.First == a.Count+1 && s.PrevHash == hex.EncodeToString(a.Head[:])
+}
+
+// archivedFile is an object of the archive.
+type archivedFile struct {
+	fileSummary
+	key string
+}
+
+// keyPrefix begins the key of the archived file that begins with a record. The key ends with a hash of the content,
+// so that no file replaces another one.
+func keyPrefix(id string, first uint64) string { return fmt.Sprintf("%s/%020d-", id, first) }
+
+// listKeys lists the archive, which is empty before its first file.
+func (l *Log) listKeys(ctx context.Context, q catalog.ListQuery) (page catalog.Page[catalog.Object], err error) {
+	bucket, err := l.Catalog.Bucket(ctx, archiveTenant, archiveBucket)
+	if errors.Is(err, catalog.ErrNoBucket) {
+		return page, nil
+	} else if err != nil {
+		return page, err
+	}
+	q.Limit = listPageSize
+	return l.Catalog.ListObjects(ctx, bucket.ID, q)
+}
+
+// listArchive returns the archived files whose keys have a prefix, and follow a key.
+func (l *Log) listArchive(ctx context.Context, prefix, afterKey string) iter.Seq2[archivedFile, error] {
+	return func(yield func(archivedFile, error) bool) {
+		for q := (catalog.ListQuery{Prefix: prefix, After: catalog.ListMarker{Key: afterKey}}); ; {
+			page, err := l.listKeys(ctx, q)
+			if err != nil {
+				yield(archivedFile{}, err)
+				return
+			}
+			for _, o := range page.Entries {
+				f := archivedFile{key: o.Key}
+				if err := json.Unmarshal([]byte(o.Meta.UserMetadata[summaryField]), &f.fileSummary); !yield(f, err) {
+					return
+				}
+			}
+			if q.After.Key = page.Next.Key; q.After.Key == "" {
+				return
+			}
+		}
+	}
+}
+
+// catchUpWithArchive finds the files that were archived after the state was saved.
+func (l *Log) catchUpWithArchive(ctx context.Context) error {
+	for f, err := range l.listArchive(ctx, l.id+"/", keyPrefix(l.id, l.archivedCount()+1)) {
+		if err != nil {
+			return err
+		}
+		l.noteArchived(f.fileSummary)
+	}
+	return nil
+}
+
+func (l *Log) archivedCount() uint64 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.state.Archived.Count
+}
+
+// noteArchived moves the end of the archive, and notes a loss unless the file continues it.
+func (l *Log) noteArchived(f fileSummary) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if f.Last.Count <= l.state.Archived.Count {
+		return
+	}
+	if (f.IsDamaged || !f.continues(l.state.Archived)) && !l.isLossKnown(f.First) {
+		l.noteLoss()
+	}
+	l.state.Archived, l.state.ArchivedTime, l.state.ArchiveDue = f.Last, f.Until, time.Time{}
+}
+
+// Archive closes the current file if it has new records, and archives all closed files. Calls must not overlap.
+func (l *Log) Archive(ctx context.Context) error {
+	// The second check notes the size of the file that was closed.
+	if err := errors.Join(l.checkFiles(), l.records.Rotate(), l.checkFiles()); err != nil {
+		return err
+	}
+	return l.archiveFiles(ctx, audit.ListClosedFiles)
+}
+
+// archiveFiles archives the files that list returns, and deletes the older ones of them.
+func (l *Log) archiveFiles(ctx context.Context, list func(dir string) ([]string, error)) error {
+	paths, err := list(l.dir)
+	if err != nil {
+		return err
+	}
+	// The next start continues a file that has only its opening record.
+	paths = slices.DeleteFunc(paths, func(path string) bool {
+		return audit.FirstSeqFromName(path) >= l.records.RecordCount()
+	})
+	for i, path := range paths {
+		if err := l.archiveFile(ctx, path); err != nil {
+			return err
+		}
+		if i >= keptFiles {
+			if err := l.removeFile(paths[i-keptFiles]); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (l *Log) removeFile(path string) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	delete(l.closedSizes, path)
+	return os.Remove(path)
+}
+
+func (l *Log) archiveFile(ctx context.Context, path string) error {
+	first := audit.FirstSeqFromName(path)
+	if first <= l.archivedCount() { // a restored catalog may lack it all the same
+		page, err := l.listKeys(ctx, catalog.ListQuery{Prefix: keyPrefix(l.id, first)})
+		if err != nil || len(page.Entries) > 0 {
+			return err
+		}
+	}
+	content, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	summary := summarize(content)
+	if summary.First == 0 || summary.Last.Count > l.records.RecordCount() {
+		return nil // not written by this log; the next file shows the loss
+	}
+	hash := sha256.Sum256(content)
+	if err := l.putObject(ctx, keyPrefix(l.id, first)+hex.EncodeToString(hash[:8]), content, summary); err != nil {
+		return err
+	}
+	l.noteArchived(summary)
+	return nil
+}
+
+func (l *Log) putObject(ctx context.Context, key string, content []byte, summary fileSummary) error {
+	bucket, err := l.ensureBucket(ctx)
+	if err != nil {
+		return err
+	}
+	to := blob.WriteTarget{Folder: blob.ObjectsFolder, Rule: bucket.Rule, Key: bucket.Key}
+	if to.Rule.Lock, err = l.commonRegionLock(ctx); err != nil {
+		return err
+	}
+	text, err := json.Marshal(summary)
+	if err != nil {
+		return err
+	}
+	stored, err := l.Blobs.Write(ctx, to, bytes.NewReader(content), int64(len(content)))
+	if err != nil {
+		return err
+	}
+	o := catalog.Object{Key: key, Size: int64(len(content)), Segments: stored.Segments}
+	o.Meta.UserMetadata = map[string]string{summaryField: string(text)}
+	_, err = l.Catalog.PutObject(ctx, bucket.ID, o, stored.Blobs, nil) // after a failure, a sweep deletes the copies
+	return err
+}
+
+func (l *Log) ensureBucket(ctx context.Context) (catalog.Bucket, error) {
+	bucket, err := l.Catalog.Bucket(ctx, archiveTenant, archiveBucket)
+	if !errors.Is(err, catalog.ErrNoBucket) {
+		return bucket, err
+	}
+	err = l.Catalog.CreateBucket(ctx, catalog.Bucket{
+		Tenant:  archiveTenant,
+		Name:    archiveBucket,
+		Rule:    placement.Rule{Class: placement.AuditClass},
+		Created: time.Now(),
+	})
+	if err != nil && !errors.Is(err, catalog.ErrBucketExists) {
+		return bucket, err
+	}
+	return l.Catalog.Bucket(ctx, archiveTenant, archiveBucket)
+}
+
+// commonRegionLock returns the countries that every bucket allows, because a file has names from any bucket. It
+// returns no lock if fewer than two active stores are there.
+func (l *Log) commonRegionLock(ctx context.Context) (placement.RegionLock, error) {
+	buckets, err := l.Catalog.ListBuckets(ctx, "")
+	var locks []placement.RegionLock
+	for _, b := range buckets {
+		locks = append(locks, b.Rule.Lock)
+	}
+	common, _ := placement.IntersectLocks(locks...) // no lock if they have no country in common
+	if !l.Blobs.CanSatisfy(placement.Rule{Class: placement.StorageClass{Copies: 2}, Lock: common}) {
+		common = ""
+	}
+	return common, err
+}
+
+// readObject returns the content of an archived file. Its encryption authenticates it.
+func (l *Log) readObject(ctx context.Context, key string) ([]byte, error) {
+	bucket, err := l.Catalog.Bucket(ctx, archiveTenant, archiveBucket)
+	if err != nil {
+		return nil, err
+	}
+	o, err := l.Catalog.Object(ctx, bucket.ID, key, "")
+	if err != nil {
+		return nil, err
+	}
+	from := blob.ReadSource{Folder: blob.ObjectsFolder, Index: l.Catalog, Key: bucket.Key, Segments: o.Segments}
+	content, err := l.Blobs.Read(ctx, from, 0, o.Size)
+	if err != nil {
+		return nil, err
+	}
+	defer content.Close()
+	return io.ReadAll(content)
+}
