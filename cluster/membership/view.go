@@ -180,7 +180,8 @@ func (ms *Members) fetchMemberViews(ids []string) (answers []memberView) {
 // from what other peers have told it.
 func (ms *Members) Members(_ context.Context, req *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
 	if !ms.isRaftRunning.Load() || ms.wasRemoved.Load() || !ms.IsOwnCluster(req.GetScope()) {
-		return nil, status.Errorf(codes.FailedPrecondition, "peer %s does not run as a member of this cluster",
+		return nil, status.Errorf(codes.FailedPrecondition,
+			"peer %s has not joined, was removed, or is in another cluster",
 			ms.cfg.ID)
 	}
 	position := ms.log.LastPosition() // before the members, which are then not older

@@ -155,7 +155,7 @@ func (s *SnapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 		if newest, failed := s.newestName(); failed != nil {
 			err = failed
 		} else if newest != id {
-			err = fmt.Errorf("snapshot %s is not the newest any more, and cannot be read", id)
+			err = fmt.Errorf("the Raft snapshot %s was replaced by a newer one, and cannot be read any more", id)
 		}
 	}
 	return meta, rc, err

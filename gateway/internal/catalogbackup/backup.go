@@ -41,7 +41,7 @@ var (
 			"If this one was moved, or is the one to keep, stop all gateways and run this one once with --adopt")
 	ErrCatalogStale = errors.New("the catalog is older than its backup, perhaps after a restore from a copy or a " +
 		"failover to a lagging standby. " +
-		"Keep it, and start with --restore and an empty --data-dir or database")
+		"Set this catalog aside, and start with --restore and another, empty --data-dir or database")
 	ErrManifestMissing = errors.New("the Nexus cluster has no manifest of the catalog's backup, " +
 		"although gateways have used this catalog or these stores. " +
 		"Check --address and --prefix. If the manifest is lost, run the gateway with the intact catalog once with " +

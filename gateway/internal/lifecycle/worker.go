@@ -79,7 +79,8 @@ func (w *Worker) ApplyRules(ctx context.Context, now time.Time) error {
 		input := scanInput{b.Lifecycle, now.Truncate(day).Unix()}
 		if w.lastScans[b.ID] != input {
 			if failure := w.scanBucket(ctx, b, now); failure != nil {
-				err = errors.Join(err, fmt.Errorf("the bucket with the ID %d: %w", b.ID, failure))
+				err = errors.Join(err, fmt.Errorf("applying lifecycle rules in the bucket with the ID %d: %w",
+					b.ID, failure))
 				continue
 			}
 		}
