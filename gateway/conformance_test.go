@@ -129,16 +129,17 @@ func runVersitygw(t *testing.T, g *gatewaytest.Gateway) {
 			w.WriteHeader(http.StatusNotImplemented)
 			return
 		}
+		// The suite's users name the buckets of its root user, so they are in that tenant. Policies give them rights.
 		grant := map[string][2]string{
 			"admin":    {"suite", "own"},
-			"userplus": {user[1], "own"},
-			"user":     {user[1], "read"},
+			"userplus": {"suite", "none"},
+			"user":     {"suite", "none"},
 		}[user[3]]
 		g.PutSecret("keys/"+user[1], "secret", user[2], "tenant", grant[0], "right", grant[1])
 		c := g.ClientWith(aws.Credentials{AccessKeyID: user[1], SecretAccessKey: user[2]})
 		if len(user[2]) >= 16 {
-			gatewaytest.AwaitCode(t, "", func() error {
-				return testkit.ErrOf(c.ListBuckets(r.Context(), &s3.ListBucketsInput{}))
+			gatewaytest.AwaitCode(t, "NoSuchBucket", func() error {
+				return testkit.ErrOf(c.ListObjectsV2(r.Context(), &s3.ListObjectsV2Input{Bucket: new("missing")}))
 			})
 		}
 	}))
@@ -154,7 +155,8 @@ func runVersitygw(t *testing.T, g *gatewaytest.Gateway) {
 }
 
 // runS3Tests runs ceph/s3-tests, without the cases for Ceph's extensions and for whole features that the
-// gateway lacks. It also leaves out those that expect tags in one order, which the library does not keep.
+// gateway lacks. It also leaves out those that expect tags in one order, which the library does not keep, and one that
+// needs days to be seconds.
 func runS3Tests(t *testing.T, g *gatewaytest.Gateway) {
 	dir := os.Getenv("SPIKE_TEST_S3TESTS")
 	if dir == "" {
@@ -176,12 +178,15 @@ func runS3Tests(t *testing.T, g *gatewaytest.Gateway) {
 	}
 	file := filepath.Join(t.TempDir(), "s3tests.conf")
 	check(t, os.WriteFile(file, []byte(config), 0o600))
+	plugins, err := filepath.Abs("testdata")
+	check(t, err)
 	out := shell(t, g, "main",
 		dir, `AWS_MAX_ATTEMPTS=1 ${PYTHON:-python3} -m pytest -p no:cacheprovider -W ignore -v --tb=short \
-		s3tests/functional/test_s3.py \
-		-k 'not (_tags or obj_tagging or multipart_tagging)' \
-		-m 'not (fails_on_aws or lifecycle or encryption or bucket_encryption or sse_s3 or '\
-'bucket_logging or cloud_transition or cloud_restore)' || true`, "S3TEST_CONF="+file)
+		-p qualify_buckets s3tests/functional/test_s3.py \
+		-k 'not (_tags or obj_tagging or multipart_tagging or delete_marker_expiration)' \
+		-m 'not (fails_on_aws or lifecycle_transition or (encryption and not sse_s3) or '\
+'bucket_logging or cloud_transition or cloud_restore)' || true`,
+		"S3TEST_CONF="+file, "PYTHONPATH="+plugins, "PYTHONDONTWRITEBYTECODE=1")
 	compare(t, "s3-tests", out, `::(\S+) PASSED`)
 }
 

@@ -102,12 +102,16 @@ func identifyOperation(r *fasthttp.RequestCtx, t requestTarget) error {
 	}
 	op, seen := findOperation(r, t), map[string]bool{}
 	r.SetUserValue(operationKey{}, op)
+	canBeSignedForm := isForm(r, t) && len(r.Request.Header.Peek("X-Amz-Copy-Source")) == 0
+	if r.UserValue(string(utils.ContextKeyAuthenticated)) == nil && !canBeSignedForm {
+		return nil // every route refuses it, in S3's words
+	}
 	for key, value := range r.QueryArgs().All() {
 		var refusal error
 		name, lower := string(key), strings.ToLower(string(key))
 		switch {
 		case strings.HasPrefix(lower, "x-") && !isSettingHeader(lower): // S3 leaves these names to its users
-		case name == "versionId" && len(value) == 0: // the library would take the latest version
+		case name == "versionId" && len(value) == 0 && r.IsDelete(): // the library would delete the latest version
 			refusal = s3err.GetInvalidArgumentErr(s3err.InvalidArgVersionId, "")
 		default:
 			refusal = op.allowedParams.check("query parameter", name, string(value), seen)
@@ -169,11 +173,12 @@ func checkSetting(list allowList, kind, name, value string, seen map[string]bool
 	switch name {
 	case "if-match", "if-none-match", "x-amz-copy-source-if-match", "x-amz-copy-source-if-none-match":
 		isReadable = unquoteETag(value) != ""
-	case "x-amz-if-match-last-modified-time", "x-amz-if-match-initiated-time":
+	case "x-amz-if-match-last-modified-time":
 		if isReadable = isDate(value); isReadable && utils.ParsePreconditionDateHeader(value) == nil {
 			return s3err.GetAPIError(s3err.ErrPreconditionFailed) // the time is in the future
 		}
-	case "if-unmodified-since", "x-amz-copy-source-if-modified-since", "x-amz-copy-source-if-unmodified-since":
+	case "if-unmodified-since", "x-amz-if-match-initiated-time",
+		"x-amz-copy-source-if-modified-since", "x-amz-copy-source-if-unmodified-since":
 		isReadable = isDate(value)
 	case "x-amz-if-match-size", "x-amz-max-parts", "x-amz-part-number-marker":
 		_, err := strconv.ParseUint(value, 10, 63)

@@ -143,7 +143,8 @@ func (c *authorizedRequest) metaOfCopy(in s3response.CopyObjectInput, source cop
 		source.Meta.WebsiteRedirect = meta.WebsiteRedirect
 		meta.Headers = source.Meta.Headers
 	}
-	if in.TaggingDirective != types.TaggingDirectiveReplace {
+	if in.TaggingDirective != types.TaggingDirectiveReplace &&
+		(len(meta.Tags) == 0 || c.header("x-amz-tagging-directive") != "") { // tags without a directive replace
 		if len(meta.Tags) > 0 && !maps.Equal(meta.Tags, source.Meta.Tags) {
 			return meta, badRequest("InvalidRequest",
 				"A copy gets other tags only with x-amz-tagging-directive: REPLACE.")

@@ -101,7 +101,8 @@ var operations = map[string][]*operation{
 		{params: listParams + "marker max-keys", headers: listHeaders},
 	},
 	"PUT bucket": {
-		{selector: "acl", headers: "x-amz-acl=private " + checksumHeaders},
+		// see PutBucketAcl
+		{selector: "acl", headers: "x-amz-acl x-amz-grant-* " + checksumHeaders, hasOpaqueBody: true},
 		{selector: "cors", elements: `/CORSRule+ CORSRule/ID CORSRule/AllowedHeader+ CORSRule/AllowedMethod+
 			CORSRule/AllowedOrigin+ CORSRule/ExposeHeader+ CORSRule/MaxAgeSeconds`},
 		{selector: "object-lock", elements: `/ObjectLockEnabled /Rule Rule/DefaultRetention

@@ -182,8 +182,12 @@ func (o *handler) PutObjectAcl(ctx context.Context, in *s3.PutObjectAclInput) (e
 	return failIf(err, in.ACL == "", s3err.ErrMissingRequestBody)
 }
 
-// PutBucketAcl is PutObjectAcl for a bucket.
-func (o *handler) PutBucketAcl(ctx context.Context, name string, _ []byte) error {
-	_, err := o.bucketSettings(ctx, "PutBucketAcl", name)
+// PutBucketAcl accepts the list "private", which every bucket has. The library refuses any other part beside it.
+func (o *handler) PutBucketAcl(ctx context.Context, name string, _ []byte) (err error) {
+	defer o.translateError(&err)
+	c, err := o.authorizeBucket(ctx, "PutBucketAcl", name)
+	if err == nil && c.header("x-amz-acl") != "private" {
+		return notImplemented("operation", "PutBucketAcl", "is supported only with x-amz-acl: private")
+	}
 	return err
 }

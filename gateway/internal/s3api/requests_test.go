@@ -102,7 +102,10 @@ func (c rawClient) testNoPartIsIgnored(t *testing.T) {
 			{"PUT /photos/kept x", "If-Match", `""`},
 			{"PUT /photos/kept x", "x-amz-checksum-algorithm", "ROT13"},
 			{"PUT /photos/copy", "x-amz-copy-source", "photos/kept", "x-amz-meta-a", "b"},
-			{"PUT /photos/copy", "x-amz-copy-source", "photos/kept", "x-amz-tagging", "a=b"},
+			{
+				"PUT /photos/copy", "x-amz-copy-source", "photos/kept", "x-amz-tagging", "a=b",
+				"x-amz-tagging-directive", "COPY",
+			},
 			{"PUT /photos/copy", "x-amz-copy-source", "photos/kept", "x-amz-copy-source-if-unmodified-since", "noon"},
 			{"DELETE /photos/kept", "x-amz-if-match-size", "large"},
 			{"DELETE /photos/kept?versionId="},
@@ -126,6 +129,12 @@ func (c rawClient) testSmallParts(t *testing.T) {
 	c.want(t, 304, "reader", "GET /photos/small", "If-None-Match", `"other", `+put.Get("ETag"))
 	c.want(t, 200, "owner", "PUT /photos/copy", "x-amz-copy-source", "%2Fphotos%2Fsmall")
 	c.WantObject(t, "photos", "copy", []byte("0123"))
+	c.want(t, 200, "owner", "PUT /photos/copy", "x-amz-copy-source", "photos/small", "x-amz-tagging", "a=b")
+	_, tags := c.want(t, 200, "reader", "GET /photos/copy?tagging")
+	wantContains(t, tags, tagsXML("a", "b"))
+	c.want(t, 200, "owner", "PUT /with-lists", "x-amz-object-ownership", "BucketOwnerPreferred")
+	c.want(t, 200, "owner", "PUT /with-lists?acl", "x-amz-acl", "private")
+	c.want(t, 501, "owner", "PUT /with-lists?acl", "x-amz-acl", "public-read")
 	out, err := c.Client("owner").DeleteObjects(t.Context(), &s3.DeleteObjectsInput{
 		Bucket: new("photos"),
 		Delete: &types.Delete{
