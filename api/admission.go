@@ -30,24 +30,24 @@ const (
 // slot.
 var admissionClasses = [classCount]struct {
 	name   string
-	limits admissionLimits
+	limits concurrencyLimits
 }{
-	ClassDefault: {"requests", admissionLimits{
+	ClassDefault: {"requests", concurrencyLimits{
 		maxRunning:       256,
 		runningPerCaller: 64,
 		maxWaiting:       2048,
 		waitingPerCaller: 512,
 		maxWait:          2 * time.Second,
 	}},
-	ClassAdmin: {"operators", admissionLimits{
+	ClassAdmin: {"operators", concurrencyLimits{
 		maxRunning:       128,
 		runningPerCaller: 8,
 		maxWaiting:       64,
 		waitingPerCaller: 16,
 		maxWait:          2 * time.Second,
 	}},
-	ClassWatch:  {"watches", admissionLimits{maxRunning: 1024, runningPerCaller: 256}},
-	ClassStream: {"streams", admissionLimits{maxRunning: 64, runningPerCaller: 16}},
+	ClassWatch:  {"watches", concurrencyLimits{maxRunning: 1024, runningPerCaller: 256}},
+	ClassStream: {"streams", concurrencyLimits{maxRunning: 64, runningPerCaller: 16}},
 }
 
 // admit waits for a slot for x.
@@ -56,16 +56,16 @@ func (s *Server) admit(x *Exchange) error {
 	if class == ClassAdmin && !caller.Role.IsOperator() {
 		class = ClassDefault
 	}
-	a := s.admissions[class]
+	a := s.limiterByClass[class]
 	if !a.acquire(x.Context(), caller.ID) {
 		a.rejectedCount.Add(1)
 		return errOverloaded
 	}
-	x.slotAdmission = a
+	x.slotLimiter = a
 	return nil
 }
 
-// admission runs a bounded number of requests at once, and makes the others wait. Without
+// concurrencyLimiter runs a bounded number of requests at once, and makes the others wait. Without
 // bounds, a burst would overload the peer. One HTTP/2 connection carries many requests, and
 // each may hold a body and wait for a leader. A request has its slot for the work alone, not while
 // it waits for its client: see memoryBudget.
@@ -74,8 +74,8 @@ func (s *Server) admit(x *Exchange) error {
 // 970). So an identity cannot keep out the others, however many requests it sends. A request
 // waits for at most one request of each other queue, and then shares the peer with at most
 // limits.runningPerCaller of them.
-type admission struct {
-	limits admissionLimits
+type concurrencyLimiter struct {
+	limits concurrencyLimits
 
 	mu               sync.Mutex // guards the fields below, except rejected
 	runningCount     int
@@ -86,9 +86,9 @@ type admission struct {
 	rejectedCount atomic.Uint64 // number of requests refused so far, because too many ran or waited
 }
 
-// admissionLimits are the bounds for the requests of one peer. A request that would exceed the bounds on
+// concurrencyLimits are the bounds for the requests of one peer. A request that would exceed the bounds on
 // waiting is refused at once.
-type admissionLimits struct {
+type concurrencyLimits struct {
 	maxRunning, runningPerCaller int
 	maxWaiting, waitingPerCaller int
 	maxWait                      time.Duration // longest wait for a slot
@@ -104,14 +104,14 @@ type callerQueue struct {
 // slotWaiter is a waiting request. Its channel is closed when the request may run.
 type slotWaiter struct{ granted chan struct{} }
 
-func newAdmission(l admissionLimits) *admission {
-	return &admission{limits: l, callerQueues: map[string]*callerQueue{}}
+func newConcurrencyLimiter(l concurrencyLimits) *concurrencyLimiter {
+	return &concurrencyLimiter{limits: l, callerQueues: map[string]*callerQueue{}}
 }
 
 // acquire waits until a caller may run a request. It returns false if too many
 // requests wait, or if ctx ends first. After true, call release when the request
 // ends.
-func (a *admission) acquire(ctx context.Context, caller string) bool {
+func (a *concurrencyLimiter) acquire(ctx context.Context, caller string) bool {
 	w, ok := a.enqueue(caller)
 	if w == nil {
 		return ok
@@ -128,7 +128,7 @@ func (a *admission) acquire(ctx context.Context, caller string) bool {
 }
 
 // enqueue admits a request (true), makes it wait (a waiter) or refuses it (false).
-func (a *admission) enqueue(caller string) (*slotWaiter, bool) {
+func (a *concurrencyLimiter) enqueue(caller string) (*slotWaiter, bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	q := a.callerQueues[caller]
@@ -159,7 +159,7 @@ func (a *admission) enqueue(caller string) (*slotWaiter, bool) {
 }
 
 // cancelWait removes w from its queue. It returns false if w has just been granted.
-func (a *admission) cancelWait(caller string, w *slotWaiter) bool {
+func (a *concurrencyLimiter) cancelWait(caller string, w *slotWaiter) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	q := a.callerQueues[caller]
@@ -182,7 +182,7 @@ func (a *admission) cancelWait(caller string, w *slotWaiter) bool {
 
 // keepLateGrant decides whether a request uses a slot that was granted at the last moment. If ctx has
 // ended, the slot is returned.
-func (a *admission) keepLateGrant(ctx context.Context, caller string) bool {
+func (a *concurrencyLimiter) keepLateGrant(ctx context.Context, caller string) bool {
 	if ctx.Err() == nil {
 		return true
 	}
@@ -191,7 +191,7 @@ func (a *admission) keepLateGrant(ctx context.Context, caller string) bool {
 }
 
 // release ends a running request, and gives its slot to a waiting one.
-func (a *admission) release(caller string) {
+func (a *concurrencyLimiter) release(caller string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	q := a.callerQueues[caller]
@@ -203,7 +203,7 @@ func (a *admission) release(caller string) {
 
 // grantFreeSlots starts waiting requests, one from each queue in turn. Afterwards either no slot is
 // free, or each waiting queue runs as many requests as it may.
-func (a *admission) grantFreeSlots() {
+func (a *concurrencyLimiter) grantFreeSlots() {
 	for skipped := 0; a.runningCount < a.limits.maxRunning && skipped < len(a.backloggedQueues); {
 		q := a.backloggedQueues[0]
 		a.backloggedQueues = a.backloggedQueues[1:]
@@ -225,7 +225,7 @@ func (a *admission) grantFreeSlots() {
 	}
 }
 
-func (a *admission) removeFromBacklog(q *callerQueue) {
+func (a *concurrencyLimiter) removeFromBacklog(q *callerQueue) {
 	for i, other := range a.backloggedQueues {
 		if other == q {
 			a.backloggedQueues = append(a.backloggedQueues[:i], a.backloggedQueues[i+1:]...)
@@ -234,14 +234,14 @@ func (a *admission) removeFromBacklog(q *callerQueue) {
 	}
 }
 
-func (a *admission) deleteIfIdle(q *callerQueue) {
+func (a *concurrencyLimiter) deleteIfIdle(q *callerQueue) {
 	if q.runningCount == 0 && len(q.waiters) == 0 {
 		delete(a.callerQueues, q.caller)
 	}
 }
 
 // requestCounts returns the number of running and of waiting requests.
-func (a *admission) requestCounts() (running, waiting int) {
+func (a *concurrencyLimiter) requestCounts() (running, waiting int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.runningCount, a.waitingCount

@@ -5,21 +5,21 @@ import (
 	"sync"
 )
 
-// longRequests can end all watches and restores at once.
-type longRequests struct {
+// longRequestCanceler can end all watches and restores at once.
+type longRequestCanceler struct {
 	mu     sync.Mutex // guards the fields below
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 }
 
-func newLongRequests() *longRequests {
-	l := &longRequests{}
+func newLongRequestCanceler() *longRequestCanceler {
+	l := &longRequestCanceler{}
 	l.ctx, l.cancel = context.WithCancelCause(context.Background())
 	return l
 }
 
 // begin returns the context of one request. The caller must call done when the request ends.
-func (l *longRequests) begin(ctx context.Context) (_ context.Context, done func()) {
+func (l *longRequestCanceler) begin(ctx context.Context) (_ context.Context, done func()) {
 	l.mu.Lock()
 	all := l.ctx
 	l.mu.Unlock()
@@ -29,7 +29,7 @@ func (l *longRequests) begin(ctx context.Context) (_ context.Context, done func(
 }
 
 // close ends all requests, also later ones.
-func (l *longRequests) close() {
+func (l *longRequestCanceler) close() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.cancel(errDraining)
@@ -46,6 +46,6 @@ func (s *Server) EndWatches() {
 
 // WatchCount returns the number of running watches.
 func (s *Server) WatchCount() int {
-	running, _ := s.admissions[ClassWatch].requestCounts()
+	running, _ := s.limiterByClass[ClassWatch].requestCounts()
 	return running
 }

@@ -33,10 +33,10 @@ type Exchange struct {
 	w          http.ResponseWriter
 	sentStatus int // 0 until the header is sent
 
-	body          []byte
-	bodyErr       error
-	reservation   memoryReservation
-	slotAdmission *admission // in which the request holds a slot, or nil
+	body        []byte
+	bodyErr     error
+	reservation memoryReservation
+	slotLimiter *concurrencyLimiter // in which the request holds a slot, or nil
 }
 
 // Context returns the context of the request. It ends when the client leaves, or when its timeout is over.
@@ -178,7 +178,7 @@ func (x *Exchange) checkCredential() error {
 // releaseSlotBeforeWrite gives back the request's slot before a response of n bytes is sent, so that a client that
 // reads slowly holds none. The response counts against the memory budget until the client has read it.
 func (x *Exchange) releaseSlotBeforeWrite(n int) {
-	if x.slotAdmission == nil {
+	if x.slotLimiter == nil {
 		return
 	}
 	x.releaseSlot()
@@ -188,9 +188,9 @@ func (x *Exchange) releaseSlotBeforeWrite(n int) {
 }
 
 func (x *Exchange) releaseSlot() {
-	if x.slotAdmission != nil {
-		x.slotAdmission.release(x.principal.Caller.ID)
-		x.slotAdmission = nil
+	if x.slotLimiter != nil {
+		x.slotLimiter.release(x.principal.Caller.ID)
+		x.slotLimiter = nil
 	}
 }
 

@@ -16,14 +16,15 @@ var (
 // SetLimits replaces the limits on running and waiting requests, in all and of each identity.
 // Call it before Serve.
 func (s *Server) SetLimits(all, each, waiting, waitingPerCaller int) {
-	s.admissions[ClassDefault] = newAdmission(admissionLimits{all, each, waiting, waitingPerCaller, time.Minute})
+	s.limiterByClass[ClassDefault] = newConcurrencyLimiter(
+		concurrencyLimits{all, each, waiting, waitingPerCaller, time.Minute})
 }
 
 // Admission is an admission without a server.
-type Admission struct{ a *admission }
+type Admission struct{ a *concurrencyLimiter }
 
 func NewAdmission(all, each, waiting, waitingPerCaller int) Admission {
-	return Admission{newAdmission(admissionLimits{all, each, waiting, waitingPerCaller, time.Hour})}
+	return Admission{newConcurrencyLimiter(concurrencyLimits{all, each, waiting, waitingPerCaller, time.Hour})}
 }
 
 // Enqueue starts a request of the identity caller (true), makes it wait (a channel) or refuses it
@@ -67,18 +68,20 @@ func (l Admission) Queues() (callers, backlog int) {
 
 // SetWatchLimits replaces the limits on watches. Call it before Serve.
 func (s *Server) SetWatchLimits(all, each int) {
-	s.admissions[ClassWatch] = newAdmission(admissionLimits{maxRunning: all, runningPerCaller: each})
+	s.limiterByClass[ClassWatch] = newConcurrencyLimiter(concurrencyLimits{maxRunning: all, runningPerCaller: each})
 }
 
 // SetStreamDefaults replaces the limits on streams, and the longest times for a chunk and for
 // other requests. It affects the servers made until undo is called.
 func SetStreamDefaults(all, each int, timeout, others time.Duration) (undo func()) {
-	l, p, r, w := admissionClasses[ClassStream].limits, streamTimeout, readTimeout, writeTimeout
-	admissionClasses[ClassStream].limits, streamTimeout, readTimeout, writeTimeout = admissionLimits{
+	l, p, r, w := admissionClasses[ClassStream].limits, streamChunkTimeout, readTimeout, writeTimeout
+	admissionClasses[ClassStream].limits, streamChunkTimeout, readTimeout, writeTimeout = concurrencyLimits{
 		maxRunning:       all,
 		runningPerCaller: each,
 	}, timeout, others, others
-	return func() { admissionClasses[ClassStream].limits, streamTimeout, readTimeout, writeTimeout = l, p, r, w }
+	return func() {
+		admissionClasses[ClassStream].limits, streamChunkTimeout, readTimeout, writeTimeout = l, p, r, w
+	}
 }
 
 // SetTimeouts replaces the server's timeouts. Call it before Serve.
@@ -98,7 +101,7 @@ func (s *Server) BudgetLoad() (bytes int, evictions uint64) {
 
 // Waiting returns the number of requests of ClassDefault that wait for a slot.
 func (s *Server) Waiting() int {
-	_, waiting := s.admissions[ClassDefault].requestCounts()
+	_, waiting := s.limiterByClass[ClassDefault].requestCounts()
 	return waiting
 }
 

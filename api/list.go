@@ -10,8 +10,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// listPartBytes is the size from which on a part of a list is sent.
-const listPartBytes = 32 << 10
+// listFlushBytes is the size from which on a part of a list is sent.
+const listFlushBytes = 32 << 10
 
 // WriteList responds with a JSON object whose first field is a long list. batches yields the elements as JSON arrays
 // that are not empty. trailer, if not nil, returns a struct with the other fields, after the last batch.
@@ -30,7 +30,7 @@ func (x *Exchange) WriteList(field string, batches iter.Seq2[json.RawMessage, er
 	part.WriteString(`{"` + field + `":[`)
 	separator := ""
 	for batch, err := range batches {
-		if err == nil && part.Len() >= listPartBytes {
+		if err == nil && part.Len() >= listFlushBytes {
 			err = flush()
 		}
 		if err != nil {
@@ -59,8 +59,8 @@ func (x *Exchange) WriteList(field string, batches iter.Seq2[json.RawMessage, er
 	return flush()
 }
 
-// NameBatches returns the names of a list for WriteList. Each batch is encoded in the time slice that found it.
-func (x *Exchange) NameBatches(names *store.NameIterator) iter.Seq2[json.RawMessage, error] {
+// EncodePathBatches returns the names of a list for WriteList. Each batch is encoded in the time slice that found it.
+func (x *Exchange) EncodePathBatches(names *store.PathIterator) iter.Seq2[json.RawMessage, error] {
 	return func(yield func(json.RawMessage, error) bool) {
 		for more := true; more; {
 			var batch json.RawMessage

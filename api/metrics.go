@@ -63,7 +63,7 @@ func (s *Server) CollectMetrics(sink metrics.Sink) {
 	sink.Counter("spike_api_too_slow_total",
 		"API requests of slow clients that were canceled to free memory for others.",
 		s.memoryBudget.evictionCount.Load())
-	for class, a := range s.admissions {
+	for class, a := range s.limiterByClass {
 		running, waiting := a.requestCounts()
 		name := admissionClasses[class].name
 		sink.Gauge("spike_api_requests_running", "API requests in flight, by admission class.",

@@ -56,7 +56,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) handle(x *Exchange, methodErr error) error {
-	if err := s.checkState(x); err != nil {
+	if err := s.checkServableInPeerState(x); err != nil {
 		return err
 	}
 	principal, err := x.route.protocol.Authenticate(x.HTTP)
@@ -89,20 +89,20 @@ func (s *Server) handle(x *Exchange, methodErr error) error {
 	return x.route.Handler(x)
 }
 
-// checkState returns an error if the route is not served in the state of this peer. A sealed peer rejects later,
-// because the audit log records that with the caller.
-func (s *Server) checkState(x *Exchange) error {
+// checkServableInPeerState returns an error if the route is not served in the state of this peer. A sealed peer rejects
+// later, because the audit log records that with the caller.
+func (s *Server) checkServableInPeerState(x *Exchange) error {
 	isDraining, isClosed := s.cfg.DrainState()
 	if isDraining || certExpiresSoon(x.HTTP, time.Now()) {
 		x.closeConnection()
 	}
-	rejected := AnyState &^ x.route.AllowWhile
+	rejected := AnyPeerCondition &^ x.route.AllowWhile
 	switch {
 	case rejected&Removed != 0 && s.cfg.IsRemoved():
 		return errPeerRemoved
 	case rejected&Paused != 0 && s.predatesProcessFreeze(x.HTTP):
 		x.closeConnection()
-		return store.ErrProcessPaused
+		return store.ErrProcessWasFrozen
 	case rejected&Draining != 0 && isClosed:
 		return errDraining
 	}
@@ -114,7 +114,7 @@ func (s *Server) assignRequestID(x *Exchange) {
 	rand.Read(id[:])
 	x.Request.ID = hex.EncodeToString(id[:])
 	x.Header().Set(types.HeaderRequestID, x.Request.ID)
-	x.Header().Set(types.HeaderIndex, strconv.FormatUint(s.cfg.Store.Index(), 10))
+	x.Header().Set(types.HeaderIndex, strconv.FormatUint(s.cfg.Store.ReadStateIndex(), 10))
 }
 
 // beginRequest fills x.Request.
@@ -126,7 +126,7 @@ func (s *Server) beginRequest(x *Exchange) error {
 	r := x.HTTP
 	x.Request.Caller = x.principal.Caller
 	x.Request.ResponseIndex = new(uint64)
-	x.Request.PredatesPause = func() bool { return s.predatesProcessFreeze(r) }
+	x.Request.PredatesProcessFreeze = func() bool { return s.predatesProcessFreeze(r) }
 	return parseHeaders(r.Header, &x.Request)
 }
 

@@ -64,7 +64,7 @@ const (
 	Removed                    // the peer is no longer a member
 	Paused                     // the process was paused after the connection was opened
 
-	AnyState = Sealed | Draining | Removed | Paused
+	AnyPeerCondition = Sealed | Draining | Removed | Paused
 )
 
 // MethodError is the error for a request whose path has routes, but none for its method.

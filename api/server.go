@@ -31,10 +31,10 @@ type Config struct {
 	IsRemoved func() bool
 	// PauseDetector counts how often this process was paused. If it is nil, the server uses a new detector.
 	PauseDetector *freeze.Detector
-	// TrustChanged, if set, returns a channel that is closed when the trusted authorities change next.
-	TrustChanged func() <-chan struct{}
-	// SharedNetworks are networks in which one address stands for many clients.
-	SharedNetworks []netip.Prefix
+	// TrustBundleChanged, if set, returns a channel that is closed when the trusted authorities change next.
+	TrustBundleChanged func() <-chan struct{}
+	// MultiClientNetworks are networks in which one address stands for many clients.
+	MultiClientNetworks []netip.Prefix
 }
 
 // Server serves the mounted protocols on one listener.
@@ -44,12 +44,12 @@ type Server struct {
 	listener   atomic.Pointer[connlimit.Listener] // nil until Serve
 	router     router
 
-	connLimits    connlimit.Limits
-	admissions    [classCount]*admission
-	memoryBudget  *memoryBudget
-	longRequests  *longRequests
-	streamTimeout time.Duration
-	metrics       *requestMetrics
+	connLimits         connlimit.Limits
+	limiterByClass     [classCount]*concurrencyLimiter
+	memoryBudget       *memoryBudget
+	longRequests       *longRequestCanceler
+	streamChunkTimeout time.Duration
+	metrics            *requestMetrics
 }
 
 // Longest times for a client to send a request and to receive the response. Streams have their own limits.
@@ -77,16 +77,16 @@ func New(cfg Config) *Server {
 		cfg.IsRemoved = func() bool { return false }
 	}
 	s := &Server{
-		cfg:           cfg,
-		router:        router{byPattern: map[string][]*mountedRoute{}},
-		connLimits:    connLimits,
-		memoryBudget:  newMemoryBudget(totalBudgetBytes, budgetPerCaller),
-		longRequests:  newLongRequests(),
-		streamTimeout: streamTimeout,
-		metrics:       newRequestMetrics(),
+		cfg:                cfg,
+		router:             router{byPattern: map[string][]*mountedRoute{}},
+		connLimits:         connLimits,
+		memoryBudget:       newMemoryBudget(totalBudgetBytes, budgetPerCaller),
+		longRequests:       newLongRequestCanceler(),
+		streamChunkTimeout: streamChunkTimeout,
+		metrics:            newRequestMetrics(),
 	}
 	for class, c := range admissionClasses {
-		s.admissions[class] = newAdmission(c.limits)
+		s.limiterByClass[class] = newConcurrencyLimiter(c.limits)
 	}
 	s.httpServer = &http.Server{
 		Handler: s,
@@ -116,14 +116,14 @@ func (s *Server) Mount(p Protocol) {
 // Serve serves requests on listener until Shutdown. config must authenticate both sides.
 func (s *Server) Serve(listener net.Listener, config *tls.Config) error {
 	limited := connlimit.New(connInfoListener{listener, s.cfg.PauseDetector}, connlimit.Config{
-		TLS:              config,
-		Identify:         s.identifyConn,
-		Limits:           s.connLimits,
-		ReservedLimits:   reservedConnLimits,
-		HandshakeTimeout: s.httpServer.ReadHeaderTimeout,
-		SharedNetworks:   s.cfg.SharedNetworks,
-		TrustChanged:     s.cfg.TrustChanged,
-		Logger:           s.cfg.Logger,
+		TLS:                 config,
+		Identify:            s.identifyConn,
+		Limits:              s.connLimits,
+		ReservedLimits:      reservedConnLimits,
+		HandshakeTimeout:    s.httpServer.ReadHeaderTimeout,
+		MultiClientNetworks: s.cfg.MultiClientNetworks,
+		TrustBundleChanged:  s.cfg.TrustBundleChanged,
+		Logger:              s.cfg.Logger,
 	})
 	s.listener.Store(limited)
 	s.httpServer.TLSConfig, s.httpServer.ConnState = config, limited.ConnState

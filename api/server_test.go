@@ -87,10 +87,10 @@ func (a *testServer) hold(t *testing.T, config *tls.Config, route string) (relea
 	return release
 }
 
-type sealedKeys struct{ store.Keys }
+type sealedKeys struct{ store.Crypter }
 
-func (sealedKeys) IsSealed() bool                     { return true }
-func (sealedKeys) EncryptName(string) (string, error) { return "", nil }
+func (sealedKeys) IsSealed() bool                          { return true }
+func (sealedKeys) EncryptAuditPath(string) (string, error) { return "", nil }
 
 func (sealedKeys) HashPath(string) (string, error) {
 	return "", secret.Errorf(secret.CodeSealed, "no keys")
@@ -115,7 +115,7 @@ func newAuthority(t *testing.T, domain string) *devca.Authority {
 	return a
 }
 
-func source(t *testing.T, a *devca.Authority, path string) *identity.Source {
+func source(t *testing.T, a *devca.Authority, path string) *identity.SVIDSource {
 	t.Helper()
 	socket, err := a.AddIdentity(path)
 	if err != nil {
@@ -150,7 +150,7 @@ func newTestServerWithPauses(t *testing.T, pauses *freeze.Detector, prepare func
 		Store:         st,
 		KeyManager:    struct{ admin.KeyManager }{},
 		Backup:        struct{ admin.Backup }{},
-		Members:       struct{ admin.Members }{},
+		Members:       struct{ admin.MembershipChanger }{},
 		AuditSearcher: struct{ admin.AuditSearcher }{},
 	})
 	domains := secret.TrustDomains{Nexus: domain, Pilot: domain}

@@ -10,8 +10,9 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// streamTimeout is the longest time for a client to send or to receive one chunk. A client that stalls loses its slot.
-var streamTimeout = time.Minute
+// streamChunkTimeout is the longest time for a client to send or to receive one chunk. A client that stalls loses its
+// slot.
+var streamChunkTimeout = time.Minute
 
 const (
 	chunkBytes = 64 << 10
@@ -29,7 +30,7 @@ func (x *Exchange) Stream(work func(dst io.Writer, src io.Reader) error) error {
 	case x.HTTP.Header.Get("Content-Type") != MediaTypeBytes:
 		return secret.Invalid("Content-Type", "must be "+MediaTypeBytes+" on this route")
 	}
-	s := &duplexStream{exchange: x, controller: http.NewResponseController(x.w), timeout: x.server.streamTimeout}
+	s := &duplexStream{exchange: x, controller: http.NewResponseController(x.w), timeout: x.server.streamChunkTimeout}
 	_ = s.controller.EnableFullDuplex() // HTTP/2 is always full duplex, and returns an error here
 	err := work(s, s)
 	switch {

@@ -287,7 +287,7 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 			secretCommand(), policyCommand(), quotaCommand(), whoamiCommand(), canICommand(), runCommand(),
 			templateCommand(),
 			cipherCommand(), objectCommand(), statusCommand(), doctorCommand(), clusterCommand(), bootstrapCommand(),
-			keyCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(),
+			keyringCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(),
 			devCommand(), completionCommand(), versionCommand(),
 		},
 		Action: func(c *cli.Context) error {
@@ -324,7 +324,7 @@ func applyCommandDefaults(commands []*cli.Command, parent []string) {
 		}
 		refuseExtraArguments(c)
 		if len(c.Subcommands) == 0 {
-			addNameCompletion(c)
+			addPathOrPeerCompletion(c)
 			continue
 		}
 		applyCommandDefaults(c.Subcommands, path)
@@ -370,17 +370,17 @@ func connect(c *cli.Context) (*client.Client, context.Context, func(), error) {
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	heard := startSlowResponseNotice(c)
+	heard := startSlowResponseWarning(c)
 	return cl, ctx, func() { heard(); done() }, nil
 }
 
-// startSlowResponseNotice prints a note if no peer answers soon. The caller must call heard when one has
+// startSlowResponseWarning prints a note if no peer answers soon. The caller must call heard when one has
 // answered.
-func startSlowResponseNotice(c *cli.Context) (stopNotice func()) {
-	return startSlowResponseNoticeUntil(c, fmt.Sprintf(" for up to %s (--timeout)", c.Duration("timeout")))
+func startSlowResponseWarning(c *cli.Context) (stopNotice func()) {
+	return startSlowWarningUntil(c, fmt.Sprintf(" for up to %s (--timeout)", c.Duration("timeout")))
 }
 
-func startSlowResponseNoticeUntil(c *cli.Context, until string) (stopNotice func()) {
+func startSlowWarningUntil(c *cli.Context, until string) (stopNotice func()) {
 	printed := make(chan struct{})
 	note := time.AfterFunc(slowResponseDelay, func() {
 		defer close(printed)
@@ -451,7 +451,7 @@ func trustDomains(c *cli.Context) ([]string, error) {
 }
 
 // openIdentity returns the identity of this process. The caller must close it.
-func openIdentity(c *cli.Context) (*identity.Source, error) {
+func openIdentity(c *cli.Context) (*identity.SVIDSource, error) {
 	if err := checkAgentSocket(c.String("socket")); err != nil {
 		return nil, err
 	}

@@ -40,7 +40,7 @@ func auditCommand() *cli.Command {
 				},
 				&cli.StringFlag{Name: "archive", Usage: "`URL` of an archive, as for the snapshot commands"},
 				&cli.StringFlag{Name: "cluster-id", Usage: "`ID` of the cluster, when the archive holds several"},
-			}, shareFlags()...),
+			}, recoveryShareFlags()...),
 			Action: verifyAudit,
 		},
 		{
@@ -78,7 +78,7 @@ func verifyAudit(c *cli.Context) error {
 	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 1, 1)); err != nil {
 		return err
 	}
-	report, anchor, err := verifyAuditLog(c, func(anchor *audit.Anchor) (audit.VerifyReport, error) {
+	report, anchor, err := verifyAuditLog(c, func(anchor *audit.ChainAnchor) (audit.VerifyReport, error) {
 		return audit.Verify(c.Args().First(), anchor)
 	})
 	if err != nil {
@@ -88,22 +88,22 @@ func verifyAudit(c *cli.Context) error {
 		fmt.Fprintf(w, "peer %s: %d records in %s, %s to %s\n", report.Peer, report.Records,
 			pluralize(report.Files, "file"), formatTime(report.From), formatTime(report.To))
 		printDenialCounts(w, report)
-		printFindings(w, report.Findings)
-		printChainVerdict(w, report, anchor)
+		printAuditFindings(w, report.Findings)
+		printAuditChainVerdict(w, report, anchor)
 	})
 	return exitStatusForFindings(err, len(report.Findings))
 }
 
 // verifyAuditLog verifies a log in a directory, against the anchor that the flags select.
 func verifyAuditLog(
-	c *cli.Context, verify func(*audit.Anchor) (audit.VerifyReport, error),
-) (report audit.VerifyReport, anchor *audit.Anchor, err error) {
+	c *cli.Context, verify func(*audit.ChainAnchor) (audit.VerifyReport, error),
+) (report audit.VerifyReport, anchor *audit.ChainAnchor, err error) {
 	if report, err = verify(nil); err != nil {
 		return report, nil, err
 	}
 	if isGatewayLog(report.Peer) {
 		report, anchor, err = verifyGatewayLog(c, c.Args().First(), report.Peer)
-	} else if anchor, err = anchorFromFlags(c, report.Peer); err == nil && anchor != nil {
+	} else if anchor, err = auditAnchorFromFlags(c, report.Peer); err == nil && anchor != nil {
 		// Read the log again. It may have grown since the first reading, and the anchor may be
 		// newer than that reading.
 		report, err = verify(anchor)
@@ -129,7 +129,7 @@ func exitStatusForFindings(err error, found int) error {
 	return err
 }
 
-func printFindings(w io.Writer, list []audit.IntegrityFinding) {
+func printAuditFindings(w io.Writer, list []audit.IntegrityFinding) {
 	for _, f := range list {
 		place := ""
 		if f.File != "" {
@@ -155,7 +155,7 @@ func printDenialCounts(w io.Writer, report audit.VerifyReport) {
 	}
 }
 
-func printChainVerdict(w io.Writer, report audit.VerifyReport, anchor *audit.Anchor) {
+func printAuditChainVerdict(w io.Writer, report audit.VerifyReport, anchor *audit.ChainAnchor) {
 	switch {
 	case len(report.Findings) > 0:
 	case report.Anchored:
@@ -178,7 +178,7 @@ type archivedAuditLog struct {
 	Anchor         string              `json:"anchor,omitempty"` // anchor in the newest state of the archive
 	ArchivedReport *audit.VerifyReport `json:"archived"`         // files are objects; null: none archived
 	LocalReport    *audit.VerifyReport `json:"local,omitempty"`  // log in the directory
-	selectedAnchor *audit.Anchor       // anchor selected by the flags
+	selectedAnchor *audit.ChainAnchor  // anchor selected by the flags
 }
 
 func verifyAuditArchive(c *cli.Context) error {
@@ -196,7 +196,7 @@ func verifyAuditArchive(c *cli.Context) error {
 		}
 		peer = local.Peer
 	}
-	r, err := readOptionsFromFlags(c, "cluster-id")
+	r, err := archiveReadOptionsFromFlags(c, "cluster-id")
 	if err == nil {
 		err = addSharesAndProgress(c, &r)
 	}
@@ -222,7 +222,7 @@ func verifyAuditArchive(c *cli.Context) error {
 	switch {
 	case dir != "" && len(logs) == 0:
 		document.Peers = append(document.Peers, archivedAuditLog{Peer: peer, Incarnations: []uint64{}})
-		logs = append(logs, backup.ArchivedLog{ArchiveResult: new(audit.ArchiveResult)})
+		logs = append(logs, backup.AuditLogVerifyResult{ArchiveVerifyResult: new(audit.ArchiveVerifyResult)})
 	case len(logs) == 0:
 		what := "no audit log of any peer"
 		if peer != "" {
@@ -235,7 +235,7 @@ func verifyAuditArchive(c *cli.Context) error {
 	}
 	if dir != "" {
 		row := &document.Peers[0]
-		report, anchor, err := verifyAuditLog(c, func(anchor *audit.Anchor) (audit.VerifyReport, error) {
+		report, anchor, err := verifyAuditLog(c, func(anchor *audit.ChainAnchor) (audit.VerifyReport, error) {
 			if anchor == nil && logs[0].IsCurrent {
 				anchor = logs[0].Anchor
 			}
@@ -274,7 +274,7 @@ func (d auditArchiveReport) print(w io.Writer) {
 				r.Count, pluralize(r.Files, "object"), joinNumbers(p.Incarnations), formatTime(r.From),
 				formatTime(r.To))
 			printDenialCounts(w, *r)
-			printFindings(w, r.Findings)
+			printAuditFindings(w, r.Findings)
 			seen, _, _ := strings.Cut(p.Anchor, ":")
 			switch {
 			case len(r.Findings) > 0:
@@ -292,9 +292,9 @@ func (d auditArchiveReport) print(w io.Writer) {
 			fmt.Fprintf(w, "  local log: %d records to number %d in %s, %s to %s\n",
 				r.Records, r.Count, pluralize(r.Files, "file"), formatTime(r.From), formatTime(r.To))
 			printDenialCounts(w, *r)
-			printFindings(w, r.Findings)
+			printAuditFindings(w, r.Findings)
 			fmt.Fprint(w, "  ")
-			printChainVerdict(w, *r, p.selectedAnchor)
+			printAuditChainVerdict(w, *r, p.selectedAnchor)
 		}
 	}
 	if d.StateError != "" {
@@ -310,7 +310,7 @@ func joinNumbers(list []uint64) string {
 	return strings.Join(text, ", ")
 }
 
-func anchorFromFlags(c *cli.Context, peer string) (*audit.Anchor, error) {
+func auditAnchorFromFlags(c *cli.Context, peer string) (*audit.ChainAnchor, error) {
 	text := c.String("anchor")
 	if c.Bool("cluster") {
 		cl, ctx, done, err := connect(c)

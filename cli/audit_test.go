@@ -78,7 +78,7 @@ func TestAuditVerifyFindsForgeries(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			anchor, err := log.Anchor()
+			anchor, err := log.SyncAndGetAnchor()
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -70,7 +70,9 @@ func isGatewayLog(peer string) bool { return strings.HasPrefix(peer, objects.Aud
 
 // verifyGatewayLog verifies the log of a gateway, which deletes files once they are archived. Without --anchor it asks
 // the cluster. If that fails, it says so, unless --cluster makes it an error.
-func verifyGatewayLog(c *cli.Context, dir, name string) (report audit.VerifyReport, anchor *audit.Anchor, err error) {
+func verifyGatewayLog(
+	c *cli.Context, dir, name string,
+) (report audit.VerifyReport, anchor *audit.ChainAnchor, err error) {
 	var state *audit.GatewayState
 	if text := c.String("anchor"); text != "" {
 		given, err := audit.ParseAnchor(text)

@@ -61,9 +61,9 @@ func completionCommand() *cli.Command {
 // completionWordEnv has the word that a shell wants completed.
 const completionWordEnv = "SPIKE_COMPLETE"
 
-// addNameCompletion makes a command complete the names that it takes as its argument: paths of secrets or
+// addPathOrPeerCompletion makes a command complete the names that it takes as its argument: paths of secrets or
 // ids of peers. Without a cluster it completes nothing.
-func addNameCompletion(cmd *cli.Command) {
+func addPathOrPeerCompletion(cmd *cli.Command) {
 	names := map[string]func(context.Context, *client.Client) []string{
 		"PATH":     completeSecretPaths,
 		"[PATH":    completeSecretPaths,

@@ -9,8 +9,8 @@ import (
 	"github.com/spike-ha/spike-ha/cli/internal/follow"
 )
 
-// dialFollower connects a command that follows secrets. --timeout limits each of its updates.
-func dialFollower(c *cli.Context, dial clientDialer) (*follow.Follower, context.Context, error) {
+// dialSecretFollower connects a command that follows secrets. --timeout limits each of its updates.
+func dialSecretFollower(c *cli.Context, dial clientDialer) (*follow.Follower, context.Context, error) {
 	if c.Duration("timeout") <= 0 {
 		return nil, nil, usageErrorf("--timeout %s must be a positive duration", c.Duration("timeout"))
 	}

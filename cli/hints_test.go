@@ -56,7 +56,7 @@ func TestFormatKeeperMargin(t *testing.T) {
 		"2 below the threshold of 2":                                of(0, "empty", "empty", "empty"),
 		"2 report holding a share (unverified), the threshold is 2": of(0, "held", "held", "empty"),
 	} {
-		if got := formatKeeperMargin(a); got != want {
+		if got := formatKeeperTolerance(a); got != want {
 			t.Errorf("%q instead of %q", got, want)
 		}
 	}

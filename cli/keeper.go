@@ -55,7 +55,7 @@ func listKeepers(c *cli.Context, dial clientDialer) error {
 
 func printKeepers(w io.Writer, a types.KeepersResponse) {
 	fmt.Fprintf(w, "Share set %s: %d of %d shares unseal the cluster; %s\n",
-		shortID(a.ShareSet), a.Threshold, a.Shares, formatKeeperMargin(a))
+		shortID(a.ShareSet), a.Threshold, a.Shares, formatKeeperTolerance(a))
 	if a.PendingSet != "" {
 		fmt.Fprintf(w, "Pending   %s: rekey started, not committed\n", shortID(a.PendingSet))
 	}
@@ -122,11 +122,11 @@ func verifyKeepers(c *cli.Context, dial clientDialer) error {
 	}
 	err = printResult(c, response, func(w io.Writer) {
 		if len(keeperProblems(response)) == 0 {
-			fmt.Fprintf(w, "all %d Keepers are good: %s\n", response.Verified, formatKeeperMargin(response))
+			fmt.Fprintf(w, "all %d Keepers are good: %s\n", response.Verified, formatKeeperTolerance(response))
 			return
 		}
 		fmt.Fprintf(w, "%d of %d Keepers are good: %s\n",
-			response.Verified, response.Shares, formatKeeperMargin(response))
+			response.Verified, response.Shares, formatKeeperTolerance(response))
 	})
 	if err != nil {
 		return err
@@ -155,8 +155,8 @@ func keeperProblems(a types.KeepersResponse) (list []string) {
 	return list
 }
 
-// formatKeeperMargin says how many Keepers can be lost.
-func formatKeeperMargin(a types.KeepersResponse) string {
+// formatKeeperTolerance says how many Keepers can be lost.
+func formatKeeperTolerance(a types.KeepersResponse) string {
 	held := 0
 	for _, k := range a.Keepers {
 		if k.Health == "held" {

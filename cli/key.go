@@ -9,13 +9,13 @@ import (
 	"github.com/urfave/cli/v2"
 )
 
-func keyCommand() *cli.Command {
+func keyringCommand() *cli.Command {
 	return &cli.Command{Name: "key", Usage: "manage the encryption keys", Subcommands: []*cli.Command{
 		{
 			Name:        "status",
 			Usage:       "list the encryption keys, their record counts, and the progress of re-encryption",
 			Description: "Only the IDs of keys are shown. A retired data key is archived once no record uses it.",
-			Action:      withClient(keyStatus),
+			Action:      withClient(showKeyringStatus),
 		},
 		{
 			Name:  "rotate",
@@ -27,7 +27,7 @@ func keyCommand() *cli.Command {
 				DefaultText: "all of these",
 				Usage:       "`PURPOSE` to rotate: archive, audit-path, cipher or data; may be repeated",
 			}},
-			Action: withClient(rotateKeys),
+			Action: withClient(rotateKeyringKeys),
 		},
 		rekeyCommand(),
 		{
@@ -40,12 +40,12 @@ func keyCommand() *cli.Command {
 				Required: true,
 				Usage:    "`TIME` before which no archive is kept, as 2026-01-31T15:04:05Z",
 			}, yesFlag()},
-			Action: withClient(pruneKeys),
+			Action: withClient(pruneKeyringKeys),
 		},
 	}}
 }
 
-func rotateKeys(c *cli.Context, dial clientDialer) error {
+func rotateKeyringKeys(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -62,7 +62,7 @@ func rotateKeys(c *cli.Context, dial clientDialer) error {
 	})
 }
 
-func pruneKeys(c *cli.Context, dial clientDialer) error {
+func pruneKeyringKeys(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -88,7 +88,7 @@ func pruneKeys(c *cli.Context, dial clientDialer) error {
 	})
 }
 
-func keyStatus(c *cli.Context, dial clientDialer) error {
+func showKeyringStatus(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}

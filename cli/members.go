@@ -12,10 +12,10 @@ import (
 	"github.com/spike-ha/spike-ha/client"
 )
 
-// memberCommands returns the commands of 'spikectl cluster' for members.
-func memberCommands() []*cli.Command {
+// peerMembershipCommands returns the commands of 'spikectl cluster' for members.
+func peerMembershipCommands() []*cli.Command {
 	return []*cli.Command{
-		{Name: "members", Usage: "list the members", Action: withClient(listMembers)},
+		{Name: "members", Usage: "list the members", Action: withClient(listRaftMembers)},
 		{
 			Name:      "join",
 			Usage:     "add a peer to the cluster as a learner (non-voter)",
@@ -24,7 +24,7 @@ func memberCommands() []*cli.Command {
 				"present\npeers, before this or after; it comes up by itself. " +
 				"Then 'spikectl cluster promote ID' gives it a vote.\n" +
 				"A voter that lost its data must be removed first.",
-			Action: memberAction(2, 2,
+			Action: peerMembershipAction(2, 2,
 				"joins as a learner once it runs with --join; then 'spikectl cluster promote ID' makes it a voter",
 				func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 					return cl.AddMember(ctx, c.Args().Get(0), c.Args().Get(1))
@@ -34,7 +34,7 @@ func memberCommands() []*cli.Command {
 			Name:      "promote",
 			Usage:     "promote a learner that has caught up to a voter",
 			ArgsUsage: "ID",
-			Action: memberAction(1, 1,
+			Action: peerMembershipAction(1, 1,
 				"is now a voter", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 					return cl.PromoteMember(ctx, c.Args().First())
 				}, ""),
@@ -45,7 +45,7 @@ func memberCommands() []*cli.Command {
 			Usage:     "demote a voter to a learner",
 			ArgsUsage: "ID",
 			Flags:     []cli.Flag{yesFlag()},
-			Action: memberAction(1, 1,
+			Action: peerMembershipAction(1, 1,
 				"is now a learner", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 					return cl.DemoteMember(ctx, c.Args().First())
 				}, "Demote %s to a learner? 'spikectl cluster promote ID' reverses this"),
@@ -55,7 +55,7 @@ func memberCommands() []*cli.Command {
 			Usage:     "remove a member from the cluster",
 			ArgsUsage: "ID",
 			Flags:     []cli.Flag{forceFlag(), yesFlag()},
-			Action: memberAction(1, 1,
+			Action: peerMembershipAction(1, 1,
 				"is no longer a member; stop it. To add it again, first move raft/ out of its data directory, and "+
 					"leave audit/ there", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 					if c.Bool("force") {
@@ -64,7 +64,7 @@ func memberCommands() []*cli.Command {
 					return cl.RemoveMember(ctx, c.Args().First())
 				}, "Remove %s from the cluster? This cannot be undone"),
 		},
-		replaceCommand(),
+		replacePeerCommand(),
 		{
 			Name:      "drain",
 			Usage:     "prepare a peer for maintenance by moving its clients and leadership to other peers",
@@ -76,15 +76,16 @@ func memberCommands() []*cli.Command {
 				Name:  "undo",
 				Usage: "let the peer serve requests and become leader again",
 			}},
-			Action: drainMember,
+			Action: drainPeer,
 		},
 		{
 			Name:      "transfer",
 			Usage:     "transfer leadership to the given voter, or to any other voter",
 			ArgsUsage: "[ID]",
-			Action: memberAction(0, 1, "leads", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
-				return cl.TransferLeadership(ctx, c.Args().First())
-			}, ""),
+			Action: peerMembershipAction(0, 1,
+				"leads", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
+					return cl.TransferLeadership(ctx, c.Args().First())
+				}, ""),
 		},
 	}
 }
@@ -93,12 +94,12 @@ func yesFlag() cli.Flag {
 	return &cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "skip the confirmation prompt"}
 }
 
-func drainMember(c *cli.Context) error {
+func drainPeer(c *cli.Context) error {
 	done, change := "is drained: other peers handle its requests and leadership", (*client.Client).DrainMember
 	if c.Bool("undo") {
 		done, change = "serves again", (*client.Client).UndrainMember
 	}
-	return memberAction(1, 1, done, func(ctx context.Context, cl *client.Client, c *cli.Context) error {
+	return peerMembershipAction(1, 1, done, func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 		return change(cl, ctx, c.Args().First())
 	}, "")(c)
 }
@@ -112,9 +113,9 @@ func checkPeerAddress(address string) error {
 	return nil
 }
 
-// memberAction returns the action of a command that changes the members. It first runs the
+// peerMembershipAction returns the action of a command that changes the members. It first runs the
 // checks, and then asks the question, if there is one.
-func memberAction(
+func peerMembershipAction(
 	minArgs, maxArgs int,
 	doneMessage string,
 	change func(context.Context, *client.Client, *cli.Context) error,
@@ -162,7 +163,7 @@ func memberAction(
 	})
 }
 
-func listMembers(c *cli.Context, dial clientDialer) error {
+func listRaftMembers(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}

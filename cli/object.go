@@ -23,7 +23,7 @@ func objectCommand() *cli.Command {
 		},
 		objectBucketCommand(),
 		objectLocateCommand(),
-		objectStoreCommand(),
+		objectBackendCommand(),
 		objectPolicyCommand(),
 	}}
 }

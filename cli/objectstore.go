@@ -16,7 +16,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-func objectStoreCommand() *cli.Command {
+func objectBackendCommand() *cli.Command {
 	return &cli.Command{
 		Name:  "store",
 		Usage: "manage the S3 backends (stores) that hold the copies of objects",

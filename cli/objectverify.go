@@ -34,18 +34,18 @@ func verifyBackends(c *cli.Context) error {
 			if cancel(); err != nil {
 				return err
 			}
-			addVerifyStep(&total, step)
+			addVerifyStepToTotal(&total, step)
 			progressBar(c).Set("checking blobs", total.ComparedBlobs+total.HashedBlobs, 0)
 			if r.Cursor = step.Cursor; r.Cursor == "" {
 				break
 			}
 		}
-		err := printResult(c, total, func(w io.Writer) { printVerification(w, total) })
+		err := printResult(c, total, func(w io.Writer) { printBackendVerification(w, total) })
 		return exitStatusForFindings(err, len(total.Damaged)+len(total.Unreachable)+len(total.Lost))
 	})
 }
 
-func addVerifyStep(total *objects.VerifyStep, step objects.VerifyStep) {
+func addVerifyStepToTotal(total *objects.VerifyStep, step objects.VerifyStep) {
 	total.ComparedBlobs += step.ComparedBlobs
 	total.HashedBlobs += step.HashedBlobs
 	for store, n := range step.Damaged {
@@ -59,7 +59,7 @@ func addVerifyStep(total *objects.VerifyStep, step objects.VerifyStep) {
 	total.Lost = append(total.Lost, step.Lost...)
 }
 
-func printVerification(w io.Writer, v objects.VerifyStep) {
+func printBackendVerification(w io.Writer, v objects.VerifyStep) {
 	fmt.Fprintf(w, "Blobs compared with the stores' lists: %d. Read and hashed: %d.\n", v.ComparedBlobs, v.HashedBlobs)
 	for _, store := range slices.Sorted(maps.Keys(v.Damaged)) {
 		fmt.Fprintf(w, "DAMAGED: %s: copies missing or altered: %d; the gateway replaces those that it can\n",

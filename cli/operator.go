@@ -72,7 +72,7 @@ func operatorCommand() *cli.Command {
 					},
 					passphraseFileFlag("for a share that is encrypted with a passphrase"),
 				},
-				Action: withClient(restoreShare),
+				Action: withClient(submitRecoveryShare),
 			},
 		},
 	}
@@ -348,11 +348,11 @@ func exportEncryptedShares(
 	return names, set, nil
 }
 
-func restoreShare(c *cli.Context, dial clientDialer) error {
+func submitRecoveryShare(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 1); err != nil {
 		return err
 	}
-	request, err := readShare(c, cmp.Or(c.Args().First(), "-"), newPassphraseReader(c))
+	request, err := readRecoveryShare(c, cmp.Or(c.Args().First(), "-"), newPassphraseReader(c))
 	if err != nil {
 		return err
 	}
@@ -382,9 +382,11 @@ func restoreShare(c *cli.Context, dial clientDialer) error {
 	})
 }
 
-// readShare reads a recovery file, or a share in SPIKE's form. It reads the named file, or
+// readRecoveryShare reads a recovery file, or a share in SPIKE's form. It reads the named file, or
 // standard input. Its errors name the file, because users have several.
-func readShare(c *cli.Context, name string, passphrases *passphraseReader) (r types.SubmitShareRequest, err error) {
+func readRecoveryShare(
+	c *cli.Context, name string, passphrases *passphraseReader,
+) (r types.SubmitShareRequest, err error) {
 	defer func() {
 		if err != nil && name != "-" && !errors.As(err, new(*fs.PathError)) {
 			err = fmt.Errorf("%s: %w", name, err)

@@ -65,19 +65,19 @@ func parseOwnerID(flag, text string) (int, error) {
 
 // outputDir is a directory whose files a command replaces.
 type outputDir struct {
-	path    string
-	access  atomicdir.Access
-	written map[string][]byte // the files of the last successful update
+	path             string
+	access           atomicdir.Access
+	lastWrittenFiles map[string][]byte // the files of the last successful update
 }
 
 // update makes files the content of the directory, unless the last update did that.
 func (d *outputDir) update(files map[string][]byte) (isChanged bool, err error) {
-	if d.written != nil && maps.EqualFunc(files, d.written, bytes.Equal) {
+	if d.lastWrittenFiles != nil && maps.EqualFunc(files, d.lastWrittenFiles, bytes.Equal) {
 		return false, nil
 	}
 	if err := atomicdir.Write(d.path, files, d.access); err != nil {
 		return false, markLocalError(err)
 	}
-	d.written = files
+	d.lastWrittenFiles = files
 	return true, nil
 }

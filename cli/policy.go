@@ -337,8 +337,8 @@ func deletePolicy(c *cli.Context, dial clientDialer) error {
 	}
 	response, err := cl.DeletePolicy(ctx, c.Args().First())
 	if secret.CodeOf(err) == secret.CodeNotFound { // it may have been applied in S3's format
-		if parts, _ := listPolicyParts(ctx, cl, c.Args().First()); len(parts) > 0 {
-			response, err = deletePolicyParts(ctx, cl, parts)
+		if parts, _ := listAppliedPolicyNames(ctx, cl, c.Args().First()); len(parts) > 0 {
+			response, err = deleteAppliedPolicies(ctx, cl, parts)
 		}
 	}
 	if err != nil {

@@ -42,7 +42,7 @@ func applyS3Policy(c *cli.Context, dial clientDialer, text []byte) error {
 	if err != nil {
 		return err
 	}
-	previous, err := listPolicyParts(ctx, cl, name)
+	previous, err := listAppliedPolicyNames(ctx, cl, name)
 	if err != nil {
 		return err
 	}
@@ -64,7 +64,7 @@ func applyS3Policy(c *cli.Context, dial clientDialer, text []byte) error {
 		response.DeletedPolicies = slices.DeleteFunc(response.DeletedPolicies,
 			func(n string) bool { return n == p.Name })
 	}
-	if _, err := deletePolicyParts(ctx, cl, response.DeletedPolicies); err != nil {
+	if _, err := deleteAppliedPolicies(ctx, cl, response.DeletedPolicies); err != nil {
 		return incomplete(err)
 	}
 	if len(t.Policies) == 0 {
@@ -89,8 +89,8 @@ func translateS3Policy(text []byte, name string) (s3policy.Translation, error) {
 	return p.Translate(name)
 }
 
-// listPolicyParts returns the names of the policies that were applied under name, in either format.
-func listPolicyParts(ctx context.Context, cl *client.Client, name string) (parts []string, err error) {
+// listAppliedPolicyNames returns the names of the policies that were applied under name, in either format.
+func listAppliedPolicyNames(ctx context.Context, cl *client.Client, name string) (parts []string, err error) {
 	all, err := cl.ListPolicies(ctx)
 	for _, p := range all {
 		if p.Name == name || s3policy.IsTranslatedPolicyName(p.Name, name) {
@@ -100,7 +100,9 @@ func listPolicyParts(ctx context.Context, cl *client.Client, name string) (parts
 	return parts, err
 }
 
-func deletePolicyParts(ctx context.Context, cl *client.Client, parts []string) (last types.ChangeResponse, err error) {
+func deleteAppliedPolicies(
+	ctx context.Context, cl *client.Client, parts []string,
+) (last types.ChangeResponse, err error) {
 	for _, part := range parts {
 		if last, err = cl.DeletePolicy(ctx, part); err != nil && secret.CodeOf(err) != secret.CodeNotFound {
 			return last, err

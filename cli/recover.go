@@ -80,18 +80,18 @@ func offlineCommands() []*cli.Command {
 
 // dataDirReport is the document of 'cluster inspect', and the format of the files for --report.
 type dataDirReport struct {
-	ID          string          `json:"id"`
-	ClusterID   string          `json:"clusterId"`
-	Incarnation uint64          `json:"incarnation"`
-	LastTerm    uint64          `json:"lastTerm"`
-	LastIndex   uint64          `json:"lastIndex"`
-	Members     []dataDirMember `json:"members"`
-	Recovering  bool            `json:"recovering"`
+	ID          string              `json:"id"`
+	ClusterID   string              `json:"clusterId"`
+	Incarnation uint64              `json:"incarnation"`
+	LastTerm    uint64              `json:"lastTerm"`
+	LastIndex   uint64              `json:"lastIndex"`
+	Members     []dataDirRaftMember `json:"members"`
+	Recovering  bool                `json:"recovering"`
 	// SupersededBy is the incarnation of a recovered cluster that has stopped this peer.
 	SupersededBy uint64 `json:"supersededBy,omitempty"`
 }
 
-type dataDirMember struct {
+type dataDirRaftMember struct {
 	ID      string `json:"id"`
 	Address string `json:"address"`
 	Voter   bool   `json:"voter"`
@@ -100,11 +100,11 @@ type dataDirMember struct {
 func newDataDirReport(r cluster.DataDirReport) dataDirReport {
 	d := dataDirReport{
 		r.ID, hex.EncodeToString(r.ClusterID[:]), r.Incarnation, r.LastTerm, r.LastIndex,
-		[]dataDirMember{},
+		[]dataDirRaftMember{},
 		r.Recovering, r.SupersededBy,
 	}
 	for _, m := range r.Members {
-		d.Members = append(d.Members, dataDirMember(m))
+		d.Members = append(d.Members, dataDirRaftMember(m))
 	}
 	return d
 }

@@ -102,7 +102,7 @@ func rekey(c *cli.Context, dial clientDialer) error {
 		q.ID = types.NewID()
 	}
 	say("creating a new root key and distributing its shares to the Keepers …")
-	heard := startSlowResponseNotice(c)
+	heard := startSlowResponseWarning(c)
 	err = cl.Rekey(within, q)
 	heard()
 	if secret.CodeOf(err) == secret.CodeOutcomeUnknown {

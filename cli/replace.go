@@ -15,7 +15,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-func replaceCommand() *cli.Command {
+func replacePeerCommand() *cli.Command {
 	return &cli.Command{
 		Name:      "replace",
 		Usage:     "replace a running or failed peer with a new one",
@@ -33,20 +33,20 @@ An unreachable OLD is demoted first, so that it does not count toward the quorum
 host:port at which other peers reach NEW. Start NEW with --join, before or after this command.
 The command waits until NEW has caught up (--timeout, 10m by default). If it is interrupted, run it
 again with the same arguments; if OLD was already demoted, add --voter.`,
-		Action: withConnection(connectWithTimeout, replaceMember),
+		Action: withConnection(connectWithTimeout, replacePeer),
 	}
 }
 
-// replaceTimeout is the default time limit for a replacement, including the time to catch up.
-const replaceTimeout = 10 * time.Minute
+// peerReplacementTimeout is the default time limit for a replacement, including the time to catch up.
+const peerReplacementTimeout = 10 * time.Minute
 
-// replaceMember repeatedly reads the members and takes the next step. It needs no other state,
+// replacePeer repeatedly reads the members and takes the next step. It needs no other state,
 // because the members show the steps that are done, by this run or an earlier one.
-func replaceMember(c *cli.Context, dial clientDialer) error {
+func replacePeer(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 3, 3); err != nil {
 		return err
 	}
-	r := memberReplacement{
+	r := peerReplacement{
 		oldID:        c.Args().Get(0),
 		newID:        c.Args().Get(1),
 		address:      c.Args().Get(2),
@@ -68,7 +68,7 @@ func replaceMember(c *cli.Context, dial clientDialer) error {
 		return err
 	}
 	if !c.IsSet("timeout") {
-		if err := c.Set("timeout", replaceTimeout.String()); err != nil {
+		if err := c.Set("timeout", peerReplacementTimeout.String()); err != nil {
 			return err
 		}
 	}
@@ -91,11 +91,11 @@ func replaceMember(c *cli.Context, dial clientDialer) error {
 }
 
 // run takes one step after the other, until the replacement is complete.
-func (r *memberReplacement) run(ctx context.Context, c *cli.Context, cl *client.Client) error {
+func (r *peerReplacement) run(ctx context.Context, c *cli.Context, cl *client.Client) error {
 	said := ""
 	var late error // error to report when the time is up
 	for {
-		heard := startSlowResponseNotice(c)
+		heard := startSlowResponseWarning(c)
 		step, err := r.nextStep(ctx, cl)
 		heard()
 		if err != nil && ctx.Err() != nil && late != nil {
@@ -112,7 +112,7 @@ func (r *memberReplacement) run(ctx context.Context, c *cli.Context, cl *client.
 			fmt.Fprintln(c.App.ErrWriter, said)
 		}
 		attempt, cancel := context.WithTimeout(ctx, 15*time.Second)
-		heard = startSlowResponseNotice(c)
+		heard = startSlowResponseWarning(c)
 		err = step.do(attempt)
 		heard()
 		cancel()
@@ -138,8 +138,8 @@ func (r *memberReplacement) run(ctx context.Context, c *cli.Context, cl *client.
 	}
 }
 
-// memberReplacement describes the goal of a replacement.
-type memberReplacement struct {
+// peerReplacement describes the goal of a replacement.
+type peerReplacement struct {
 	oldID, newID, address string
 	wantVoter             bool // the new peer gets a vote; valid once known is set
 	voterDecided          bool // vote is decided; until then, the new peer inherits the vote of the old one
@@ -147,7 +147,7 @@ type memberReplacement struct {
 }
 
 // timeoutError returns the error for a replacement that ran out of time because of err.
-func (r memberReplacement) timeoutError(timeout time.Duration, err error, retryHint string) error {
+func (r peerReplacement) timeoutError(timeout time.Duration, err error, retryHint string) error {
 	if errors.Is(err, errNewPeerUnreachable) && !r.oldDemoted {
 		return hintedError{
 			secret.Errorf(secret.CodeUnavailable, "%s did not come up at %s in %s; it is a learner, %s is unchanged",
@@ -158,7 +158,7 @@ func (r memberReplacement) timeoutError(timeout time.Duration, err error, retryH
 	return hintedError{err, "the completed steps are kept; see 'spikectl status', then " + retryHint}
 }
 
-type replaceStep struct {
+type peerReplacementStep struct {
 	message string
 	do      func(context.Context) error // nil: the replacement is complete
 }
@@ -171,10 +171,10 @@ type replaceStep struct {
 // If the old peer does not answer, it loses its vote first. Otherwise the number of voters
 // would be even, with one of them down. The loss of the new peer alone could then cost the
 // majority.
-func (r *memberReplacement) nextStep(ctx context.Context, cl *client.Client) (replaceStep, error) {
+func (r *peerReplacement) nextStep(ctx context.Context, cl *client.Client) (peerReplacementStep, error) {
 	status, err := cl.Status(ctx)
 	if err != nil {
-		return replaceStep{}, err
+		return peerReplacementStep{}, err
 	}
 	var old, id *types.PeerStatus
 	for i, p := range status.Peers {
@@ -192,45 +192,50 @@ func (r *memberReplacement) nextStep(ctx context.Context, cl *client.Client) (re
 	}
 	switch {
 	case old == nil && id != nil && (id.Voter || !r.wantVoter):
-		return replaceStep{}, nil
+		return peerReplacementStep{}, nil
 	case old == nil:
-		return replaceStep{}, secret.Errorf(secret.CodeNotFound, "the cluster has no member %s", r.oldID)
+		return peerReplacementStep{}, secret.Errorf(secret.CodeNotFound, "the cluster has no member %s", r.oldID)
 	case id != nil && id.Address != r.address:
-		return replaceStep{}, secret.Errorf(secret.CodeConflict, "the peer %s is a member at %s, not at %s",
+		return peerReplacementStep{}, secret.Errorf(secret.CodeConflict, "the peer %s is a member at %s, not at %s",
 			r.newID, id.Address, r.address)
 	case id != nil && id.Voter && !r.wantVoter:
-		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a voter already in the Raft cluster", r.newID)
+		return peerReplacementStep{}, secret.Errorf(secret.CodeConflict, "%s is a voter already in the Raft cluster",
+			r.newID)
 	case id == nil:
-		return replaceStep{r.newID + " joins as a learner", func(ctx context.Context) error {
+		return peerReplacementStep{r.newID + " joins as a learner", func(ctx context.Context) error {
 			return cl.AddMember(ctx, r.newID, r.address)
 		}}, nil
 	case !id.Reachable:
-		return replaceStep{
+		return peerReplacementStep{
 			"waiting for " + r.newID + " to come up; start it with --join if it does not run",
 			func(context.Context) error { return errNewPeerUnreachable },
 		}, nil
 	case id.AppliedIndex+maxReplacementLag < r.highestCommitIndex(status):
-		return replaceStep{fmt.Sprintf("waiting for %s to catch up", r.newID), func(context.Context) error {
+		return peerReplacementStep{fmt.Sprintf("waiting for %s to catch up", r.newID), func(context.Context) error {
 			return errNewPeerLagging
 		}}, nil
 	case !id.Voter && r.wantVoter && old.Voter && !old.Reachable:
-		return replaceStep{r.oldID + " is not responding: demoting it to a learner", func(ctx context.Context) error {
-			r.oldDemoted = true
-			return cl.DemoteMember(ctx, r.oldID)
-		}}, nil
+		return peerReplacementStep{
+			r.oldID + " is not responding: demoting it to a learner", func(ctx context.Context) error {
+				r.oldDemoted = true
+				return cl.DemoteMember(ctx, r.oldID)
+			},
+		}, nil
 	case !id.Voter && r.wantVoter:
-		return replaceStep{r.newID + " becomes a voter once it has caught up", func(ctx context.Context) error {
+		return peerReplacementStep{r.newID + " becomes a voter once it has caught up", func(ctx context.Context) error {
 			return cl.PromoteMember(ctx, r.newID)
 		}}, nil
 	}
-	return replaceStep{r.oldID + " is removed", func(ctx context.Context) error { return r.removeOld(ctx, cl) }}, nil
+	return peerReplacementStep{r.oldID + " is removed", func(ctx context.Context) error {
+		return r.removeOld(ctx, cl)
+	}}, nil
 }
 
 // maxReplacementLag is the largest lag of the new peer, in commands, at which its promotion or the
 // removal of the old peer is tried. The leader checks again.
 const maxReplacementLag = 64
 
-func (r memberReplacement) highestCommitIndex(status types.Status) (index uint64) {
+func (r peerReplacement) highestCommitIndex(status types.Status) (index uint64) {
 	for _, p := range status.Peers {
 		if p.Reachable && p.ID != r.newID {
 			index = max(index, p.CommitIndex)
@@ -239,7 +244,7 @@ func (r memberReplacement) highestCommitIndex(status types.Status) (index uint64
 	return index
 }
 
-func (r memberReplacement) removeOld(ctx context.Context, cl *client.Client) error {
+func (r peerReplacement) removeOld(ctx context.Context, cl *client.Client) error {
 	err := cl.RemoveMember(ctx, r.oldID)
 	if secret.CodeOf(err) == secret.CodeNotFound { // already removed
 		return nil

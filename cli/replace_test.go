@@ -17,20 +17,20 @@ func TestReplaceInheritsTheVote(t *testing.T) {
 	for _, x := range []struct {
 		what       string
 		old, id    bool // votes of the old and the new peer
-		plan       memberReplacement
+		plan       peerReplacement
 		says       string
 		wantToVote bool
 	}{
-		{"a voter", true, false, memberReplacement{}, "becomes a voter", true},
-		{"a learner", false, false, memberReplacement{}, "is removed", false},
-		{"a voter, by a learner", true, false, memberReplacement{voterDecided: true}, "is removed", false},
+		{"a voter", true, false, peerReplacement{}, "becomes a voter", true},
+		{"a learner", false, false, peerReplacement{}, "is removed", false},
+		{"a voter, by a learner", true, false, peerReplacement{voterDecided: true}, "is removed", false},
 		{
 			"a learner, by a voter",
 			false, false,
-			memberReplacement{wantVoter: true, voterDecided: true},
+			peerReplacement{wantVoter: true, voterDecided: true},
 			"becomes a voter", true,
 		},
-		{"one that lost its vote to the new one", false, true, memberReplacement{}, "is removed", true},
+		{"one that lost its vote to the new one", false, true, peerReplacement{}, "is removed", true},
 	} {
 		server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			json.NewEncoder(w).Encode(types.Status{Peers: []types.PeerStatus{

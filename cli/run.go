@@ -75,7 +75,7 @@ func runProgram(c *cli.Context, dial clientDialer) error {
 	if err != nil {
 		return err
 	}
-	follower, ctx, err := dialFollower(c, dial)
+	follower, ctx, err := dialSecretFollower(c, dial)
 	if err != nil {
 		return err
 	}
@@ -118,15 +118,15 @@ func runProgram(c *cli.Context, dial clientDialer) error {
 // programRun is one "spikectl run".
 type programRun struct {
 	c            *cli.Context
-	mapping      environ.Mapping
+	mapping      environ.VariableMapping
 	fileImports  []environ.Import
 	reloadSignal syscall.Signal // 0 unless --on-change names a signal
 
-	wrapper   *launch.Wrapper
-	dir       outputDir           // without a path unless --files is set
-	variables map[string]string   // those of the last change that the program was told about
-	isStale   bool                // the files have changed since then
-	ignored   []environ.Reference // the added keys that the user was told about
+	wrapper           *launch.Wrapper
+	dir               outputDir                 // without a path unless --files is set
+	variables         map[string]string         // those of the last change that the program was told about
+	isStale           bool                      // the files have changed since then
+	reportedAddedKeys []environ.SecretReference // the added keys that the user was told about
 }
 
 func parseProgramRun(c *cli.Context) (*programRun, error) {
@@ -171,7 +171,7 @@ func parseProgramRun(c *cli.Context) (*programRun, error) {
 }
 
 // parseReferences returns the references of --env-file and --env.
-func parseReferences(c *cli.Context) (references []environ.Reference, err error) {
+func parseReferences(c *cli.Context) (references []environ.SecretReference, err error) {
 	for _, name := range c.StringSlice("env-file") {
 		content, err := os.ReadFile(name)
 		if err != nil {
@@ -200,12 +200,12 @@ func (r *programRun) resolve(read follow.Reader) (map[string]string, map[string]
 		return nil, nil, err
 	}
 	for _, i := range ignored {
-		if !slices.Contains(r.ignored, i) {
+		if !slices.Contains(r.reportedAddedKeys, i) {
 			fmt.Fprintf(r.c.App.ErrWriter, "%s: the new key %q is ignored until this command is started again\n",
 				i.Path, i.Key)
 		}
 	}
-	r.ignored = ignored
+	r.reportedAddedKeys = ignored
 	files := map[string][]byte{}
 	for _, i := range r.fileImports {
 		values, err := read(i.Path)

@@ -195,7 +195,7 @@ func putSecret(c *cli.Context, dial clientDialer) error {
 		return err
 	}
 	if isStdinTerminal(c) && !c.Bool("yes") {
-		if expect, err = confirmDroppedKeys(ctx, c, cl, input.Values, expect); err != nil {
+		if expect, err = confirmDroppedSecretKeys(ctx, c, cl, input.Values, expect); err != nil {
 			return err
 		}
 	}
@@ -215,9 +215,9 @@ func printWriteResult(c *cli.Context, response types.ChangeResponse) error {
 	})
 }
 
-// confirmDroppedKeys asks the user if the new version would lack keys of the current one. After a yes,
+// confirmDroppedSecretKeys asks the user if the new version would lack keys of the current one. After a yes,
 // that version must still be the current one. A user who may not read the secret is not asked.
-func confirmDroppedKeys(
+func confirmDroppedSecretKeys(
 	ctx context.Context, c *cli.Context, cl *client.Client, values secret.Values, expect *secret.Version,
 ) (*secret.Version, error) {
 	now, response, err := cl.Get(ctx, c.Args().First(), 0)

@@ -15,7 +15,7 @@ func clusterCommand() *cli.Command {
 	return &cli.Command{
 		Name:  "cluster",
 		Usage: "manage the cluster's members and settings (changes require the role superuser)",
-		Subcommands: append(append(memberCommands(), offlineCommands()...), []*cli.Command{
+		Subcommands: append(append(peerMembershipCommands(), offlineCommands()...), []*cli.Command{
 			{Name: "settings", Usage: "show or change cluster-wide settings", Subcommands: []*cli.Command{
 				{Name: "get", Usage: "show the settings", ArgsUsage: "", Action: withClient(getSettings)},
 				{

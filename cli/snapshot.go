@@ -30,7 +30,7 @@ func snapshotCommand() *cli.Command {
 		archiveFlag(true),
 		&cli.StringFlag{Name: "cluster", Usage: "`ID` of the cluster, when the archive holds several"},
 	}
-	reading := append(append(archive[:2:2], shareFlags()...),
+	reading := append(append(archive[:2:2], recoveryShareFlags()...),
 		incarnation,
 		&cli.StringFlag{
 			Name:  "at",
@@ -39,7 +39,7 @@ func snapshotCommand() *cli.Command {
 	)
 	restore := append(append(liveRestoreFlags(), archiveFlag(false)), reading[1:]...) // optional with --live
 	restore = append(restore, offlineRestoreFlags()...)
-	retention := append(reading[:len(reading)-2:len(reading)-2], pruneFlags()...)
+	retention := append(reading[:len(reading)-2:len(reading)-2], archivePruneFlags()...)
 	return &cli.Command{
 		Name:  "snapshot",
 		Usage: "manage backup archives; save, drill and schedule require a running cluster",
@@ -49,13 +49,13 @@ func snapshotCommand() *cli.Command {
 				Usage:     "show the details of a snapshot or log segment; no keys are needed",
 				ArgsUsage: "NAME|INDEX",
 				Flags:     append(archive[:2:2], incarnation),
-				Action:    showSnapshot,
+				Action:    showArchiveObject,
 			},
 			{
 				Name:   "list",
 				Usage:  "list the snapshots, and how far the archived log extends after each",
 				Flags:  archive,
-				Action: listSnapshots,
+				Action: listArchivedSnapshots,
 			},
 			{
 				Name:        "verify",
@@ -68,7 +68,7 @@ func snapshotCommand() *cli.Command {
 				Name:        "probe",
 				Usage:       "test which S3 features the archive's bucket supports, and what the credentials allow",
 				Flags:       archive[:1],
-				Action:      probeArchive,
+				Action:      probeArchiveCapabilities,
 				Description: "It creates a few small objects below probe/, and deletes them if it may.",
 			},
 			{
@@ -114,8 +114,8 @@ func offlineRestoreFlags() []cli.Flag {
 	}
 }
 
-// pruneFlags returns the flags that only 'snapshot prune' has.
-func pruneFlags() []cli.Flag {
+// archivePruneFlags returns the flags that only 'snapshot prune' has.
+func archivePruneFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.IntFlag{
 			Name:  "newest",
@@ -157,8 +157,8 @@ func archiveFlag(required bool) cli.Flag {
 	}
 }
 
-// shareFlags returns the flags for the recovery shares that open an archive.
-func shareFlags() []cli.Flag {
+// recoveryShareFlags returns the flags for the recovery shares that open an archive.
+func recoveryShareFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.StringSliceFlag{
 			Name:    "share",
@@ -174,17 +174,17 @@ func shareFlags() []cli.Flag {
 	}
 }
 
-// readOptionsFromArgs returns the archive and the cluster that the flags select.
-func readOptionsFromArgs(c *cli.Context) (r backup.ReadOptions, err error) {
+// archiveReadOptionsFromArgs returns the archive and the cluster that the flags select.
+func archiveReadOptionsFromArgs(c *cli.Context) (r backup.ArchiveReadOptions, err error) {
 	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return r, err
 	}
-	return readOptionsFromFlags(c, "cluster")
+	return archiveReadOptionsFromFlags(c, "cluster")
 }
 
-// readOptionsFromFlags is reading for a command that checks its arguments itself. flag is the name of the
+// archiveReadOptionsFromFlags is reading for a command that checks its arguments itself. flag is the name of the
 // flag with the cluster's id.
-func readOptionsFromFlags(c *cli.Context, flag string) (r backup.ReadOptions, err error) {
+func archiveReadOptionsFromFlags(c *cli.Context, flag string) (r backup.ArchiveReadOptions, err error) {
 	if r.Archive, err = openArchive(c); err != nil {
 		return r, usageErrorf("%v", err)
 	}
@@ -214,8 +214,8 @@ func openArchive(c *cli.Context) (*snapshot.Archive, error) {
 	return snapshot.New(file, "", ""), nil
 }
 
-// snapshotRow is one snapshot of 'snapshot list'.
-type snapshotRow struct {
+// archivedSnapshotRow is one snapshot of 'snapshot list'.
+type archivedSnapshotRow struct {
 	ClusterID   string    `json:"cluster"`
 	Incarnation uint64    `json:"incarnation"`
 	Index       uint64    `json:"index"`
@@ -225,8 +225,8 @@ type snapshotRow struct {
 	Name        string    `json:"name"`
 }
 
-func listSnapshots(c *cli.Context) error {
-	r, err := readOptionsFromArgs(c)
+func listArchivedSnapshots(c *cli.Context) error {
+	r, err := archiveReadOptionsFromArgs(c)
 	if err != nil {
 		return err
 	}
@@ -234,10 +234,10 @@ func listSnapshots(c *cli.Context) error {
 	if err != nil {
 		return markRemoteError(err)
 	}
-	rows := []snapshotRow{}
+	rows := []archivedSnapshotRow{}
 	for _, i := range list {
 		if i.Kind == snapshot.KindSnapshot {
-			rows = append(rows, snapshotRow{
+			rows = append(rows, archivedSnapshotRow{
 				hex.EncodeToString(i.Cluster[:]), i.Incarnation, i.Last, i.Modified, i.Size,
 				snapshot.LastContiguousIndex(list, i), i.Name,
 			})
@@ -255,11 +255,11 @@ func listSnapshots(c *cli.Context) error {
 	})
 }
 
-// readSharesFromFlags returns the decrypted recovery shares that the flags name.
-func readSharesFromFlags(c *cli.Context) (list []types.SubmitShareRequest, err error) {
+// recoverySharesFromFlags returns the decrypted recovery shares that the flags name.
+func recoverySharesFromFlags(c *cli.Context) (list []types.SubmitShareRequest, err error) {
 	passphrases := newPassphraseReader(c)
 	for _, name := range c.StringSlice("share") {
-		share, err := readShare(c, name, passphrases)
+		share, err := readRecoveryShare(c, name, passphrases)
 		if err != nil {
 			return nil, err
 		}
@@ -268,9 +268,9 @@ func readSharesFromFlags(c *cli.Context) (list []types.SubmitShareRequest, err e
 	return list, nil
 }
 
-// readOptionsWithShares is reading, together with the shares and the index of --at.
-func readOptionsWithShares(c *cli.Context) (r backup.ReadOptions, err error) {
-	if r, err = readOptionsFromArgs(c); err != nil {
+// archiveOptionsWithShares is reading, together with the shares and the index of --at.
+func archiveOptionsWithShares(c *cli.Context) (r backup.ArchiveReadOptions, err error) {
+	if r, err = archiveReadOptionsFromArgs(c); err != nil {
 		return r, err
 	}
 	if err := addSharesAndProgress(c, &r); err != nil {
@@ -282,16 +282,16 @@ func readOptionsWithShares(c *cli.Context) (r backup.ReadOptions, err error) {
 }
 
 // addSharesAndProgress adds the recovery shares, and a display of the progress.
-func addSharesAndProgress(c *cli.Context, r *backup.ReadOptions) (err error) {
-	if r.Shares, err = readSharesFromFlags(c); err != nil {
+func addSharesAndProgress(c *cli.Context, r *backup.ArchiveReadOptions) (err error) {
+	if r.RecoveryShares, err = recoverySharesFromFlags(c); err != nil {
 		return err
 	}
-	if len(r.Shares) == 0 {
+	if len(r.RecoveryShares) == 0 {
 		return usageErrorf("recovery shares are required to decrypt the archive: pass each with --share")
 	}
 	// Anybody who can add objects could make another cluster appear in the archive. The shares say which
 	// one is meant.
-	if id := r.Shares[0].Cluster; r.Cluster == [16]byte{} && len(id) == len(r.Cluster) {
+	if id := r.RecoveryShares[0].Cluster; r.Cluster == [16]byte{} && len(id) == len(r.Cluster) {
 		r.Cluster = [16]byte(id)
 	}
 	r.Progress = func(i snapshot.ObjectInfo) {
@@ -359,11 +359,11 @@ func (r archiveReport) print(w io.Writer) {
 func formatAge(t time.Time) string { return time.Since(t).Round(time.Second).String() }
 
 func verifyArchive(c *cli.Context) error {
-	r, err := readOptionsWithShares(c)
+	r, err := archiveOptionsWithShares(c)
 	if err != nil {
 		return err
 	}
-	report, err := backup.Verify(c.Context, r)
+	report, err := backup.VerifyArchivedState(c.Context, r)
 	if err != nil {
 		return markRemoteError(withArchiveHint(err))
 	}
@@ -372,7 +372,7 @@ func verifyArchive(c *cli.Context) error {
 }
 
 func restoreArchive(c *cli.Context) error {
-	r, err := readOptionsWithShares(c)
+	r, err := archiveOptionsWithShares(c)
 	if err != nil {
 		return err
 	}
@@ -383,13 +383,13 @@ func restoreArchive(c *cli.Context) error {
 	id := c.String("id")
 	var refused error
 	report, incarnation, err := node.Restore(c.Context, node.RestoreOptions{
-		ReadOptions: r,
-		DataDir:     dir,
-		AuditDir:    c.String("audit-dir"),
-		ID:          id,
-		Address:     c.String("peer-address"),
-		Operator:    localUserName(),
-		Rehearsal:   c.Bool("rehearsal"),
+		ArchiveReadOptions: r,
+		DataDir:            dir,
+		AuditDir:           c.String("audit-dir"),
+		ID:                 id,
+		Address:            c.String("peer-address"),
+		Operator:           localUserName(),
+		Rehearsal:          c.Bool("rehearsal"),
 		Confirm: func(found backup.ArchiveReport) error {
 			question := "Make " + id + " the first peer of a new cluster? If the original cluster is still running, " +
 				"there will be two, and both write to the archive; a test needs --rehearsal"
@@ -422,8 +422,8 @@ func restoreArchive(c *cli.Context) error {
 	})
 }
 
-// pruneReport is the document of 'snapshot prune'.
-type pruneReport struct {
+// archivePruneReport is the document of 'snapshot prune'.
+type archivePruneReport struct {
 	VerifiedSnapshot     string   `json:"verified"` // name of the verified snapshot
 	KeptCount            int      `json:"kept"`     // number of objects
 	ObjectsToDelete      []string `json:"drop"`     // names of the objects to delete
@@ -432,7 +432,7 @@ type pruneReport struct {
 }
 
 func pruneArchive(c *cli.Context) error {
-	r, err := readOptionsWithShares(c)
+	r, err := archiveOptionsWithShares(c)
 	if err != nil {
 		return err
 	}
@@ -443,7 +443,7 @@ func pruneArchive(c *cli.Context) error {
 		Weekly:  c.Int("weekly"),
 		Monthly: c.Int("monthly"),
 	}
-	verified, err := backup.Verify(c.Context, r)
+	verified, err := backup.VerifyArchivedState(c.Context, r)
 	if err != nil {
 		return markRemoteError(fmt.Errorf("nothing was deleted, because the objects to keep failed verification: %w",
 			withArchiveHint(err)))
@@ -453,7 +453,11 @@ func pruneArchive(c *cli.Context) error {
 	if err != nil {
 		return markRemoteError(err)
 	}
-	report := pruneReport{VerifiedSnapshot: verified.SnapshotName, KeptCount: len(keep), ObjectsToDelete: []string{}}
+	report := archivePruneReport{
+		VerifiedSnapshot: verified.SnapshotName,
+		KeptCount:        len(keep),
+		ObjectsToDelete:  []string{},
+	}
 	for _, i := range drop {
 		report.ObjectsToDelete = append(report.ObjectsToDelete, i.Name)
 	}
@@ -482,7 +486,7 @@ func pruneArchive(c *cli.Context) error {
 	})
 }
 
-func probeArchive(c *cli.Context) error {
+func probeArchiveCapabilities(c *cli.Context) error {
 	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return err
 	}
@@ -530,8 +534,8 @@ func probeArchive(c *cli.Context) error {
 // help here, because no Keeper is asked.
 func withArchiveHint(err error) error {
 	var few *seal.NotEnoughSharesError
-	var gap *snapshot.GapError
-	var fork *snapshot.ForkError
+	var gap *snapshot.LogGapError
+	var fork *snapshot.IncarnationForkError
 	switch {
 	case errors.As(err, &fork):
 		return hintedError{

@@ -177,7 +177,7 @@ func printRestorePlan(w io.Writer, p types.RestorePlan) {
 		p.LiveIndex, newest, pluralize(p.LiveSecrets, "secret"), pluralizeAs(p.LivePolicies, "policy", "policies"))
 	changes := func(what string, r types.RecordChanges, names types.RecordNames) {
 		fmt.Fprintf(w, "  %s: %d appear, %d vanish, %d change\n", what, r.Added, r.Removed, r.Changed)
-		printChangedNames(w, r, names)
+		printRestoreChanges(w, r, names)
 	}
 	changes("secrets", p.SecretChanges, p.SecretNames)
 	changes("policies", p.PolicyChanges, p.PolicyNames)
@@ -187,8 +187,8 @@ func printRestorePlan(w io.Writer, p types.RestorePlan) {
 	}
 }
 
-// printChangedNames lists the records that a restore removes, brings back and changes.
-func printChangedNames(w io.Writer, counts types.RecordChanges, names types.RecordNames) {
+// printRestoreChanges lists the records that a restore removes, brings back and changes.
+func printRestoreChanges(w io.Writer, counts types.RecordChanges, names types.RecordNames) {
 	list := func(verb string, names []string, total uint64) {
 		for _, name := range names {
 			fmt.Fprintf(w, "    %-8s  %s\n", verb, name)
@@ -207,7 +207,7 @@ func printPartialRestore(w, notes io.Writer, p types.RestorePlan) {
 	fmt.Fprintf(w, "values of index %d of incarnation %d, stored %s\n", p.Index, p.Incarnation, formatTime(*p.Stored))
 	fmt.Fprintf(w, "  secrets: %d return, %d change, %d have that value already, %d left out as deleted\n",
 		p.SecretChanges.Added, p.SecretChanges.Changed, p.Unchanged, p.Deleted)
-	printChangedNames(w, p.SecretChanges, p.SecretNames)
+	printRestoreChanges(w, p.SecretChanges, p.SecretNames)
 	if written := p.SecretChanges.Added + p.SecretChanges.Changed; p.RestoredAt != 0 {
 		fmt.Fprintf(notes, "restored: %s written\n", pluralize(int(written), "new version"))
 		return

@@ -26,7 +26,7 @@ func snapshotMaintenanceCommands() []*cli.Command {
 			Flags: []cli.Flag{
 				&cli.StringFlag{Name: "out", Usage: "`FILE.tar` to save into; - is standard output"}, timeout,
 			},
-			Action: withConnection(connectWithoutTimeout, saveSnapshot),
+			Action: withConnection(connectWithoutTimeout, saveSnapshotToArchive),
 		},
 		{
 			Name:  "drill",
@@ -57,7 +57,7 @@ func snapshotMaintenanceCommands() []*cli.Command {
 				&cli.UintFlag{Name: "keep-weekly", Usage: "`NUMBER` of weekly snapshots to keep"},
 				&cli.UintFlag{Name: "keep-monthly", Usage: "`NUMBER` of monthly snapshots to keep"},
 			},
-			Action: withClient(scheduleSnapshots),
+			Action: withClient(scheduleArchiveSnapshots),
 		},
 	}
 }
@@ -67,7 +67,7 @@ func contextWithWaitFlag(c *cli.Context, ctx context.Context) (context.Context, 
 	return context.WithTimeout(ctx, c.Duration("wait"))
 }
 
-func saveSnapshot(c *cli.Context, dial clientDialer) (err error) {
+func saveSnapshotToArchive(c *cli.Context, dial clientDialer) (err error) {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
@@ -193,7 +193,7 @@ func printRestoreDrill(w io.Writer, d types.DrillResponse) {
 	fmt.Fprintf(w, "  data hash %s\n", d.DataHash)
 }
 
-func scheduleSnapshots(c *cli.Context, dial clientDialer) error {
+func scheduleArchiveSnapshots(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}

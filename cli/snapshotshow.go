@@ -33,7 +33,7 @@ type archiveObjectInfo struct {
 	// SegmentChain describes how to restore a snapshot or segment, and which segments follow it.
 	SegmentChain *segmentChainInfo `json:"chain,omitempty"`
 	// Keyring is the keyring that opens the object. It is null if there is none.
-	Keyring *keyringInfo `json:"keyring"`
+	Keyring *archivedKeyringInfo `json:"keyring"`
 }
 
 type segmentChainInfo struct {
@@ -46,18 +46,18 @@ type segmentChainInfo struct {
 	Gap            string    `json:"gap,omitempty"`
 }
 
-type keyringInfo struct {
+type archivedKeyringInfo struct {
 	Name       string `json:"name"`
 	ShareSet   string `json:"shareSet"`
 	ShareCount int    `json:"shares"`
 	Threshold  int    `json:"threshold"`
 }
 
-func showSnapshot(c *cli.Context) error {
+func showArchiveObject(c *cli.Context) error {
 	if err := errors.Join(checkOutputFormat(c), checkArgCount(c, 1, 1)); err != nil {
 		return err
 	}
-	r, err := readOptionsFromFlags(c, "cluster")
+	r, err := archiveReadOptionsFromFlags(c, "cluster")
 	if err != nil {
 		return err
 	}
@@ -81,7 +81,7 @@ func showSnapshot(c *cli.Context) error {
 		FirstIndex:  h.First,
 		LastIndex:   h.Last,
 		Term:        h.Term,
-		FormatLevel: h.Level,
+		FormatLevel: h.FormatLevel,
 		Peer:        h.Peer,
 		Created:     h.Created,
 		Modified:    item.Modified,
@@ -91,7 +91,7 @@ func showSnapshot(c *cli.Context) error {
 		document.DataHash, document.StateHash = hex.EncodeToString(h.DataHash[:]), hex.EncodeToString(h.StateHash[:])
 	}
 	list = filterByCluster(list, item.Cluster)
-	if item.Kind == snapshot.KindSnapshot || item.Kind == snapshot.KindSegment {
+	if item.Kind == snapshot.KindSnapshot || item.Kind == snapshot.KindLogSegment {
 		chain := segmentChainOf(list, item)
 		last := h.Created
 		if at := lastSegmentOf(list, item, chain.LogEndIndex); at.Name != "" {
@@ -104,8 +104,9 @@ func showSnapshot(c *cli.Context) error {
 	}
 	r.Cluster = item.Cluster
 	if name, st, err := r.NewestSealState(c.Context); err == nil {
-		document.Keyring = &keyringInfo{
-			name, hex.EncodeToString(st.Committed.ID[:]), st.Committed.Shares, st.Committed.Threshold,
+		document.Keyring = &archivedKeyringInfo{
+			name, hex.EncodeToString(st.CommittedShareSet.ID[:]), st.CommittedShareSet.Shares,
+			st.CommittedShareSet.Threshold,
 		}
 	} else if !errors.Is(err, snapshot.ErrNoKeyring) {
 		return markRemoteError(withArchiveHint(err))
@@ -139,7 +140,7 @@ func findArchiveObject(
 		case incarnation != 0 && i.Incarnation != incarnation,
 			byIndex && incarnation == 0 && i.Incarnation < found.Incarnation:
 		case byIndex && i.Kind == snapshot.KindSnapshot && i.Last == index,
-			byIndex && i.Kind == snapshot.KindSegment && i.First <= index && index <= i.Last &&
+			byIndex && i.Kind == snapshot.KindLogSegment && i.First <= index && index <= i.Last &&
 				(found.Kind != snapshot.KindSnapshot || found.Incarnation < i.Incarnation):
 			found = i
 		case !byIndex && strings.HasSuffix(i.Name, "/"+nameOrIndex):
@@ -177,7 +178,7 @@ func segmentChainOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo) (chain
 	from.Kind = snapshot.KindSnapshot
 	rest := []snapshot.ObjectInfo{from}
 	for _, i := range list {
-		if i.Kind == snapshot.KindSegment {
+		if i.Kind == snapshot.KindLogSegment {
 			rest = append(rest, i)
 		}
 	}
@@ -196,7 +197,7 @@ func segmentChainOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo) (chain
 // item.
 func lastSegmentOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo, through uint64) (last snapshot.ObjectInfo) {
 	for _, i := range list {
-		if i.Kind == snapshot.KindSegment && i.Incarnation == item.Incarnation && i.Last == through &&
+		if i.Kind == snapshot.KindLogSegment && i.Incarnation == item.Incarnation && i.Last == through &&
 			through > item.Last {
 			last = i
 		}
@@ -208,7 +209,7 @@ func (d archiveObjectInfo) print(w io.Writer) {
 	fmt.Fprintln(w, d.Name)
 	rows := [][]string{{"  cluster", fmt.Sprintf("%s, incarnation %d", d.ClusterID, d.Incarnation)}}
 	switch {
-	case d.Kind == string(snapshot.KindAudit):
+	case d.Kind == string(snapshot.KindAuditFile):
 		rows = append(rows, []string{
 			"  audit log", fmt.Sprintf("of %s, records %d to %d", d.Peer, d.FirstIndex, d.LastIndex),
 		})

@@ -260,7 +260,7 @@ func printStatus(w io.Writer, s types.Status) {
 			auditState = "FAULT"
 		}
 		rows = append(rows, []string{
-			p.ID, state, formatYesNo(p.Sealed), strconv.FormatUint(p.Term, 10), formatLag(p, s.Leader != ""),
+			p.ID, state, formatYesNo(p.Sealed), strconv.FormatUint(p.Term, 10), formatReplicationLag(p, s.Leader != ""),
 			auditState, formatAlarmCount(p), formatExpiry(p.SVIDExpiry), p.Address,
 		})
 	}
@@ -278,9 +278,9 @@ func printStatus(w io.Writer, s types.Status) {
 // shows it. It is the default heartbeat.
 const staleContactSeconds = 0.5
 
-// formatLag says how far p is behind the leader. It adds the time since the last contact if that
+// formatReplicationLag says how far p is behind the leader. It adds the time since the last contact if that
 // is long.
-func formatLag(p types.PeerStatus, hasLeader bool) string {
+func formatReplicationLag(p types.PeerStatus, hasLeader bool) string {
 	text := strconv.FormatUint(p.Lag, 10)
 	if !hasLeader { // without a leader, the lag is unknown
 		text = "?"

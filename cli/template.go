@@ -49,7 +49,7 @@ func renderTemplates(c *cli.Context, dial clientDialer) error {
 	if err != nil {
 		return err
 	}
-	follower, ctx, err := dialFollower(c, dial)
+	follower, ctx, err := dialSecretFollower(c, dial)
 	if err != nil {
 		return err
 	}
@@ -78,7 +78,7 @@ var outageCodes = []secret.Code{secret.CodeUnavailable, secret.CodeSealed, secre
 // templateRun is one "spikectl template".
 type templateRun struct {
 	c           *cli.Context
-	names       []string                    // of the files, in the order of the flags
+	fileNames   []string                    // of the files, in the order of the flags
 	templates   map[string]*render.Template // by those names
 	dir         outputDir
 	isReloadDue bool // the files have changed since the reload command last succeeded
@@ -117,7 +117,7 @@ func parseTemplateRun(c *cli.Context) (*templateRun, error) {
 		if r.templates[name], err = render.Parse(file, string(text)); err != nil {
 			return nil, usageErrorf("%w", err)
 		}
-		r.names = append(r.names, name)
+		r.fileNames = append(r.fileNames, name)
 	}
 	return r, nil
 }
@@ -130,7 +130,7 @@ func isSameFile(a, b string) bool {
 
 func (r *templateRun) render(read follow.Reader) (files map[string][]byte, err error) {
 	files = map[string][]byte{}
-	for _, name := range r.names {
+	for _, name := range r.fileNames {
 		if files[name], err = r.templates[name].Render(read); err != nil {
 			return nil, err
 		}
@@ -143,7 +143,7 @@ func (r *templateRun) print(read follow.Reader) error {
 	if err != nil {
 		return err
 	}
-	for _, name := range r.names {
+	for _, name := range r.fileNames {
 		if _, err := r.c.App.Writer.Write(files[name]); err != nil {
 			return markLocalError(err)
 		}
@@ -162,7 +162,7 @@ func (r *templateRun) update(read follow.Reader) error {
 		return err
 	}
 	if isChanged {
-		fmt.Fprintf(r.c.App.ErrWriter, "written: %s in %s\n", strings.Join(r.names, ", "), r.dir.path)
+		fmt.Fprintf(r.c.App.ErrWriter, "written: %s in %s\n", strings.Join(r.fileNames, ", "), r.dir.path)
 		r.isReloadDue = r.c.NArg() > 0
 	}
 	if !r.isReloadDue {

@@ -101,7 +101,7 @@ func TestSeededPeerStartsWithGivenState(t *testing.T) {
 	t.Parallel()
 	c := clustertest.New(t, "n1", "n2", "n3")
 	dir := filepath.Join(c.Dir, "n1")
-	seed := cluster.SeedOptions{
+	seed := cluster.InitialState{
 		Dir:         dir,
 		ID:          "n1",
 		Address:     c.Address("n1"),
@@ -115,29 +115,30 @@ func TestSeededPeerStartsWithGivenState(t *testing.T) {
 	}
 	must(t, os.MkdirAll(dir+".seed", 0o700)) // left by an interrupted attempt
 	must(t, os.WriteFile(filepath.Join(dir+".seed", "junk"), nil, 0o600))
-	for what, bad := range map[string]func(*cluster.SeedOptions){
-		"address":     func(s *cluster.SeedOptions) { s.Address = "nowhere" },
-		"index":       func(s *cluster.SeedOptions) { s.Index = 11 },
-		"term":        func(s *cluster.SeedOptions) { s.Term = 3 },
-		"incarnation": func(s *cluster.SeedOptions) { s.Incarnation = 0 },
-		"id":          func(s *cluster.SeedOptions) { s.ID = "" },
+	for what, bad := range map[string]func(*cluster.InitialState){
+		"address":     func(s *cluster.InitialState) { s.Address = "nowhere" },
+		"index":       func(s *cluster.InitialState) { s.Index = 11 },
+		"term":        func(s *cluster.InitialState) { s.Term = 3 },
+		"incarnation": func(s *cluster.InitialState) { s.Incarnation = 0 },
+		"id":          func(s *cluster.InitialState) { s.ID = "" },
 	} {
 		wrong := seed
 		bad(&wrong)
-		if err := cluster.Seed(context.Background(), wrong); !errors.Is(err, cluster.ErrInvalidChange) {
+		if err := cluster.CreateDataDirFromState(context.Background(), wrong); !errors.Is(err,
+			cluster.ErrInvalidChange) {
 			t.Errorf("a wrong %s: %v", what, err)
 		}
 	}
 	failing := seed
 	failing.State = failingSnapshot{}
-	if err := cluster.Seed(context.Background(), failing); !errors.Is(err, errSnapshotFails) {
+	if err := cluster.CreateDataDirFromState(context.Background(), failing); !errors.Is(err, errSnapshotFails) {
 		t.Fatal(err)
 	}
 	if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
 		t.Fatal("a part of a data directory is there")
 	}
-	must(t, cluster.Seed(context.Background(), seed))
-	if err := cluster.Seed(context.Background(), seed); !errors.Is(err, cluster.ErrDirNotEmpty) {
+	must(t, cluster.CreateDataDirFromState(context.Background(), seed))
+	if err := cluster.CreateDataDirFromState(context.Background(), seed); !errors.Is(err, cluster.ErrDirNotEmpty) {
 		t.Fatalf("over data: %v", err)
 	}
 	c.Start("n1")

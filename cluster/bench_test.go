@@ -31,7 +31,7 @@ type discard struct{}
 func (discard) Apply(_, _ uint64, commands [][]byte) ([][]byte, error) {
 	return make([][]byte, len(commands)), nil
 }
-func (discard) Snapshot() (cluster.Snapshot, error) { return journal.Snapshot{}, nil }
+func (discard) Snapshot() (cluster.StateSnapshot, error) { return journal.Snapshot{}, nil }
 
 func (discard) Restore(io.Reader) error { return nil }
 

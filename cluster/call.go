@@ -56,7 +56,7 @@ func (n *Node) Call(ctx context.Context, peerID, kind string, payload []byte) ([
 			return nil, n.noLeaderError()
 		}
 	}
-	req := &peerpb.CallRequest{Kind: kind, Payload: payload, Scope: n.members.Scope()}
+	req := &peerpb.CallRequest{Kind: kind, Payload: payload, Scope: n.members.ClusterScope()}
 	var resp *peerpb.CallResponse
 	if peerID == n.cfg.ID {
 		resp = n.handleCall(ctx, peerID, req)

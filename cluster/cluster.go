@@ -19,9 +19,9 @@ import (
 
 // Types of other packages that callers use.
 type (
-	StateMachine = raftfsm.StateMachine
-	Snapshot     = raftfsm.Snapshot
-	Security     = mux.Security
+	StateMachine    = raftfsm.StateMachine
+	StateSnapshot   = raftfsm.StateSnapshot
+	PeerTLSProvider = mux.PeerTLSProvider
 )
 
 // CallHandler answers calls of one kind. from is the authenticated caller. The caller receives an error
@@ -86,8 +86,8 @@ type Config struct {
 
 	// With ColdStart, the peers begin with the state in RestoreSource instead of an empty cluster. All of
 	// them must be empty. A peer with data ignores it.
-	ColdStart     bool
-	RestoreSource RestoreSource // required with ColdStart
+	ColdStart         bool
+	ColdStartProvider ColdStartStateProvider // required with ColdStart
 
 	// AutoJoin is a pattern for ids, as of path.Match. A peer without data whose id matches it, at the
 	// peer itself and at the leader, needs no operator: it joins as a learner, and gets a vote once it
@@ -108,15 +108,15 @@ type Config struct {
 	MinVoters  int
 	RemoveDead func(ctx context.Context, id string, silent time.Duration) error
 
-	Security     Security
+	Security     PeerTLSProvider
 	StateMachine StateMachine
 	// Handlers answer the calls of other peers, by kind. Node.Handle adds more.
 	Handlers map[string]CallHandler
 	Logger   *slog.Logger // default: discard
 	Timing   Timing
 
-	SnapshotBytes   int64 // least size of new log entries after which a snapshot is taken; default 16 MiB
-	MaxCommandBytes int   // largest proposal; default 2 MiB, at most 6 MiB
+	SnapshotAfterLogBytes int64 // least size of new log entries after which a snapshot is taken; default 16 MiB
+	MaxCommandBytes       int   // largest proposal; default 2 MiB, at most 6 MiB
 
 	// OnMembersChanged, if set, gets each committed change of the members, whatever caused it, with its
 	// index in the log. It must not block. It misses the changes that arrive inside a snapshot, and
@@ -125,8 +125,8 @@ type Config struct {
 
 	// Dial replaces net.Dialer.DialContext, for hosts and tests with their own network.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
-	// AfterMarker is called when a marker is durable, for tests that crash there.
-	AfterMarker func(context.Context, peerpb.Phase) error
+	// AfterDataDirMarkerWrite is called when a marker is durable, for tests that crash there.
+	AfterDataDirMarkerWrite func(context.Context, peerpb.Phase) error
 
 	// disableHeartbeatResponder leaves all heartbeats to the main loop. A test uses it to show why the
 	// responder is needed.
@@ -135,9 +135,9 @@ type Config struct {
 	watchdogTicks chan time.Time
 	// rpcIdleTimeout is how long a Raft message may make no progress, for tests; default 10 s.
 	rpcIdleTimeout time.Duration
-	// beforeStore is called before entries, terms and votes are stored, for tests with slow or failing
+	// beforeRaftDiskWrite is called before entries, terms and votes are stored, for tests with slow or failing
 	// disks.
-	beforeStore func() error
+	beforeRaftDiskWrite func() error
 }
 
 const (
@@ -164,8 +164,8 @@ func (c *Config) applyDefaults() {
 	def(&c.Timing.StableAfter, 30*time.Second)
 	def(&c.Timing.RequestTimeout, 10*time.Second)
 	def(&c.Timing.MaxConnAge, 30*time.Minute)
-	if c.SnapshotBytes == 0 {
-		c.SnapshotBytes = 16 << 20
+	if c.SnapshotAfterLogBytes == 0 {
+		c.SnapshotAfterLogBytes = 16 << 20
 	}
 	if c.MaxCommandBytes == 0 {
 		c.MaxCommandBytes = 2 << 20
@@ -187,7 +187,7 @@ func (c *Config) applyDefaults() {
 func (c *Config) applyDefaultsAndValidate() error {
 	c.applyDefaults()
 	switch {
-	case c.ColdStart && (c.RestoreSource == nil || len(c.Peers) == 0):
+	case c.ColdStart && (c.ColdStartProvider == nil || len(c.Peers) == 0):
 		return errors.New("cluster: ColdStart needs RestoreSource and Peers")
 	case (c.ColdStart || c.AutoJoin != "") && c.AutoAddPeer == nil:
 		return errors.New("cluster: ColdStart and AutoJoin need AutoAddPeer")
@@ -195,7 +195,7 @@ func (c *Config) applyDefaultsAndValidate() error {
 		return errors.New("cluster: DeadAfter needs RemoveDead")
 	case c.Dir == "" || c.Listener == nil || c.Security == nil || c.StateMachine == nil:
 		return errors.New("cluster: Dir, Listener, Security and StateMachine are required")
-	case c.MaxCommandBytes > 6<<20 || c.MaxCommandBytes < 0 || c.SnapshotBytes < 0:
+	case c.MaxCommandBytes > 6<<20 || c.MaxCommandBytes < 0 || c.SnapshotAfterLogBytes < 0:
 		return errors.New("cluster: MaxCommandBytes or SnapshotBytes out of range")
 	case len(c.Peers) > membership.MaxMembers || len(c.Join) > membership.MaxMembers:
 		return fmt.Errorf("cluster: more than %d peers", membership.MaxMembers)
@@ -248,7 +248,7 @@ func (c *Config) normalizePeers() error {
 // When the cluster formed before, Start returns after the state was restored from the snapshot. The
 // rest of the log follows once a leader is known.
 //
-// Errors: ErrDirInUse, ErrForeignData, ErrNewerFormat, ErrCorruptMarker, *CorruptLogError,
+// Errors: ErrDirInUse, ErrForeignData, ErrNewerFormat, ErrCorruptDataDirMarker, *CorruptLogError,
 // ErrCorruptSnapshot, ErrRaftDataLost, or an error of the state machine. When Start fails, it closes
 // the listener.
 func Start(ctx context.Context, c Config) (_ *Node, err error) {

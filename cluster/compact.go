@@ -10,9 +10,9 @@ import (
 	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
-// runLogCompaction takes a snapshot each time that the log has grown by Config.SnapshotBytes, or by half the size of
-// the last snapshot if that was large. It keeps about as many older entries, for followers that lag a
-// little, but at most 16,384.
+// runLogCompaction takes a snapshot each time that the log has grown by Config.SnapshotAfterLogBytes, or by half the
+// size of the last snapshot if that was large. It keeps about as many older entries, for followers that lag a little,
+// but at most 16,384.
 func (n *Node) runLogCompaction() {
 	n.refreshSnapshotSize()
 	retry := backoff.ExponentialBackOff{InitialInterval: time.Second, MaxInterval: time.Minute, Multiplier: 2}
@@ -27,7 +27,7 @@ func (n *Node) runLogCompaction() {
 		if r == nil || !n.storageData.Log.IsSnapshotDue() {
 			continue
 		}
-		err := n.takeSnapshot(r)
+		err := n.takeRaftSnapshot(r)
 		if err == nil || n.ctx.Err() != nil {
 			retry.Reset()
 			continue
@@ -40,7 +40,7 @@ func (n *Node) runLogCompaction() {
 	}
 }
 
-func (n *Node) takeSnapshot(r *raft.Raft) error {
+func (n *Node) takeRaftSnapshot(r *raft.Raft) error {
 	size, count := n.storageData.Log.GrowthSinceSnapshot()
 	rc := r.ReloadableConfig()
 	rc.TrailingLogs = uint64(min(max(count, 64), 1<<14))

@@ -37,16 +37,16 @@ var (
 
 // Errors of Start, and of a peer that stopped by itself.
 var (
-	ErrDirInUse            = storage.ErrDirInUse
-	ErrNewerFormat         = storage.ErrNewerFormat
-	ErrCorruptSnapshot     = storage.ErrCorruptSnapshot
-	ErrUnreadableSnapshot  = raftfsm.ErrUnreadableSnapshot
-	ErrForeignData         = mux.ErrForeignData
-	ErrWrongPeer           = mux.ErrWrongPeer
-	ErrCorruptMarker       = membership.ErrCorruptMarker
-	ErrRaftDataLost        = membership.ErrRaftDataLost
-	ErrRecoveryInterrupted = membership.ErrRecoveryInterrupted
-	ErrSuperseded          = membership.ErrSuperseded
+	ErrDirInUse              = storage.ErrDirInUse
+	ErrNewerFormat           = storage.ErrNewerFormat
+	ErrCorruptSnapshot       = storage.ErrCorruptSnapshot
+	ErrUnreadableSnapshot    = raftfsm.ErrUnreadableSnapshot
+	ErrForeignData           = mux.ErrForeignData
+	ErrWrongPeer             = mux.ErrWrongPeer
+	ErrCorruptDataDirMarker  = membership.ErrCorruptDataDirMarker
+	ErrRaftDataLost          = membership.ErrRaftDataLost
+	ErrRecoveryInterrupted   = membership.ErrRecoveryInterrupted
+	ErrIncarnationSuperseded = membership.ErrIncarnationSuperseded
 
 	// ErrDiskHung: a write to the Raft log took longer than Timing.DiskTimeout.
 	ErrDiskHung = errors.New("a write to the Raft log is hanging; this peer is stopping so that another can lead: " +

@@ -20,25 +20,25 @@ const (
 	MaxCallBytes       = maxCallBytes
 )
 
-func (c *Config) SetBeforeStore(hook func() error)      { c.beforeStore = hook }
+func (c *Config) SetBeforeStore(hook func() error)      { c.beforeRaftDiskWrite = hook }
 func (c *Config) SetRPCIdleTimeout(d time.Duration)     { c.rpcIdleTimeout = d }
 func (c *Config) SetWatchdogTicks(ticks chan time.Time) { c.watchdogTicks = ticks }
 func (c *Config) DisableHeartbeatResponder()            { c.disableHeartbeatResponder = true }
 
-func (n *Node) Config() Config                  { return n.cfg }
-func (n *Node) Raft() *raft.Raft                { return n.raft.Load() }
-func (n *Node) Data() *storage.Data             { return n.storageData }
-func (n *Node) Mux() *mux.Mux                   { return n.mux }
-func (n *Node) Transport() *transport.Transport { return n.transport }
-func (n *Node) FSM() *raftfsm.Adapter           { return n.fsm }
-func (n *Node) MembershipLog() membership.Log   { return membershipAdapter{n} }
-func (n *Node) RaftHung() <-chan struct{}       { return n.raftHung }
-func (n *Node) WatchdogTicks() chan<- time.Time { return n.cfg.watchdogTicks }
-func (n *Node) IsLeader() bool                  { return n.isLeader() }
-func (n *Node) IsRaftRunning() bool             { return peerDirectory{n.members, n}.IsRaftRunning() }
-func (n *Node) TakeSnapshot() error             { return n.takeSnapshot(n.raft.Load()) }
-func (n *Node) CountTransferRejection()         { n.proposalQueue.transferRejections.Add(1) }
-func (n *Node) RoundTimeout() time.Duration     { return n.quorumRoundTimeout() }
+func (n *Node) Config() Config                     { return n.cfg }
+func (n *Node) Raft() *raft.Raft                   { return n.raft.Load() }
+func (n *Node) Data() *storage.RaftStores          { return n.storageData }
+func (n *Node) Mux() *mux.Mux                      { return n.mux }
+func (n *Node) Transport() *transport.Transport    { return n.transport }
+func (n *Node) FSM() *raftfsm.Adapter              { return n.fsm }
+func (n *Node) MembershipLog() membership.RaftNode { return membershipAdapter{n} }
+func (n *Node) RaftHung() <-chan struct{}          { return n.raftHung }
+func (n *Node) WatchdogTicks() chan<- time.Time    { return n.cfg.watchdogTicks }
+func (n *Node) IsLeader() bool                     { return n.isLeader() }
+func (n *Node) IsRaftRunning() bool                { return peerDirectory{n.members, n}.IsRaftRunning() }
+func (n *Node) TakeSnapshot() error                { return n.takeRaftSnapshot(n.raft.Load()) }
+func (n *Node) CountTransferRejection()            { n.proposalQueue.transferRejections.Add(1) }
+func (n *Node) RoundTimeout() time.Duration        { return n.quorumRoundTimeout() }
 
 // QueueSize returns the number of proposals in memory, and the number and size of those that wait.
 func (n *Node) QueueSize() (kept, queued, bytes int) {

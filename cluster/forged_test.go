@@ -101,7 +101,7 @@ func TestSlowForgedSnapshotIsNotInstalled(t *testing.T) {
 	c.Stop("n1")
 
 	data, err := storage.Open(context.Background(), filepath.Join(c.Dir, "n1"),
-		storage.Options{SnapshotBytes: 1 << 30, Logger: hclog.NewNullLogger()})
+		storage.Options{SnapshotAfterLogBytes: 1 << 30, Logger: hclog.NewNullLogger()})
 	must(t, err)
 	const index, term = 1 << 20, 50
 	var conf raft.Configuration

@@ -28,7 +28,7 @@ func behind(
 	t.Helper()
 	c = clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
-		cfg.SnapshotBytes = 64 << 10
+		cfg.SnapshotAfterLogBytes = 64 << 10
 		if tune != nil {
 			tune(id, cfg)
 		}
@@ -76,7 +76,7 @@ func TestSlowInstallKeepsTheLeader(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
 		clustertest.ManualElections(id, cfg)
-		cfg.SnapshotBytes = 64 << 10
+		cfg.SnapshotAfterLogBytes = 64 << 10
 		if id == "n3" && c.HasStopped.Load() {
 			withManualWatchdogTicks(id, cfg)
 			cfg.StateMachine.(*journal.FSM).HoldRestore(release)
@@ -212,7 +212,7 @@ func withTail(
 ) (c *clustertest.Cluster, l *cluster.Node, late string) {
 	t.Helper()
 	c = clustertest.New(t, "n1", "n2", "n3")
-	c.Configure = func(_ string, cfg *cluster.Config) { cfg.SnapshotBytes = 64 << 10 }
+	c.Configure = func(_ string, cfg *cluster.Config) { cfg.SnapshotAfterLogBytes = 64 << 10 }
 	c.StartAll()
 	l = c.Leader()
 	late = c.Follower().ID()

@@ -15,12 +15,12 @@ type (
 	// Member is a server in the latest configuration. Before the cluster forms, it is a configured
 	// peer.
 	Member = membership.Member
-	// RestoreSource is a source outside the cluster that has a state for a new cluster.
-	RestoreSource = membership.RestoreSource
+	// ColdStartStateProvider is a source outside the cluster that has a state for a new cluster.
+	ColdStartStateProvider = membership.ColdStartStateProvider
 	// ColdStartAttempt is one attempt of a set of peers to begin an incarnation.
 	ColdStartAttempt = membership.ColdStartAttempt
-	// SeedOptions describes the content of a new data directory.
-	SeedOptions = membership.SeedOptions
+	// InitialState describes the content of a new data directory.
+	InitialState = membership.InitialState
 	// DataDirReport describes the content of a peer's data directory.
 	DataDirReport = membership.DataDirReport
 	// RecoverOptions holds the parameters of Recover.
@@ -31,12 +31,15 @@ type (
 	QuorumError = membership.QuorumError
 )
 
-// Seed creates the data directory of a peer that is a cluster of its own: see membership.Seed.
-func Seed(ctx context.Context, s SeedOptions) error { return membership.Seed(ctx, s) }
+// CreateDataDirFromState creates the data directory of a peer that is a cluster of its own: see
+// membership.CreateDataDirFromState.
+func CreateDataDirFromState(ctx context.Context, s InitialState) error {
+	return membership.CreateDataDirFromState(ctx, s)
+}
 
-// InspectData describes the data directory of a stopped peer: see membership.InspectData.
-func InspectData(ctx context.Context, dir string) (DataDirReport, error) {
-	return membership.InspectData(ctx, dir)
+// InspectDataDir describes the data directory of a stopped peer: see membership.InspectDataDir.
+func InspectDataDir(ctx context.Context, dir string) (DataDirReport, error) {
+	return membership.InspectDataDir(ctx, dir)
 }
 
 // ReadIncarnation returns the incarnation of the data in dir, or 0 if there is none. The peer may run.
@@ -54,7 +57,7 @@ func Recover(ctx context.Context, r RecoverOptions) (reportBefore DataDirReport,
 func (n *Node) ID() string { return n.cfg.ID }
 
 // Membership returns this peer's view of the members, for the tests of package membership.
-func (n *Node) Membership() *membership.Members { return n.members }
+func (n *Node) Membership() *membership.Manager { return n.members }
 
 // Identity returns the cluster's id and incarnation, which are drawn when the cluster forms. ok is
 // true once they are final at this peer.

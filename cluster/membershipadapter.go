@@ -16,7 +16,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
-// membershipAdapter implements membership.Log: the log as package membership uses it.
+// membershipAdapter implements membership.RaftNode: the log as package membership uses it.
 type membershipAdapter struct{ node *Node }
 
 func (l membershipAdapter) Start() error     { return l.node.startRaft() }
@@ -103,7 +103,7 @@ func (l membershipAdapter) ConfigurationIndex() (index uint64, committed bool, e
 // membershipChangeTimeout bounds the time until the library accepts a change, not the time until the commit.
 const membershipChangeTimeout = 5 * time.Second
 
-// ChangeConfiguration implements membership.Log. An error other than ErrUnknownOutcome means that nothing was
+// ChangeConfiguration implements membership.RaftNode. An error other than ErrUnknownOutcome means that nothing was
 // changed.
 func (l membershipAdapter) ChangeConfiguration(
 	ctx context.Context, op raft.ConfigurationChangeCommand, s raft.Server, index uint64,
@@ -195,10 +195,10 @@ func (l membershipAdapter) CheckCaughtUp(ctx context.Context, id string) error {
 }
 
 // ReachableMembers asks all members at the same time. It waits for the slowest answer, up to
-// probeTimeout.
+// peerProbeTimeout.
 func (l membershipAdapter) ReachableMembers(ctx context.Context, members []raft.Server) map[string]bool {
 	n := l.node
-	ctx, cancel := context.WithTimeout(ctx, n.probeTimeout())
+	ctx, cancel := context.WithTimeout(ctx, n.peerProbeTimeout())
 	defer cancel()
 	alive := make(map[string]bool)
 	r := n.raft.Load()
@@ -225,12 +225,12 @@ func (l membershipAdapter) ReachableMembers(ctx context.Context, members []raft.
 	return alive
 }
 
-func (n *Node) probeTimeout() time.Duration { return n.dialTimeout() + n.quorumRoundTimeout() }
+func (n *Node) peerProbeTimeout() time.Duration { return n.dialTimeout() + n.quorumRoundTimeout() }
 
 // fetchAppliedIndex returns the index that a peer has applied. It fails when the peer is not in the given
 // term.
 func (n *Node) fetchAppliedIndex(ctx context.Context, term uint64, id string) (applied uint64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, n.probeTimeout())
+	ctx, cancel := context.WithTimeout(ctx, n.peerProbeTimeout())
 	defer cancel()
 	a, err := n.queryPeer(ctx, id, readindex.QueryTerm)
 	switch {

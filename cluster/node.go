@@ -26,8 +26,8 @@ type Node struct {
 	cfg Config
 
 	dataDirLock  *os.File
-	storageData  *storage.Data
-	storageGuard *storage.Guard // data with checks, for the Raft library
+	storageData  *storage.RaftStores
+	storageGuard *storage.FailStopGuard // data with checks, for the Raft library
 	// Index up to which an earlier run of this peer has seen the log committed. Constant after open.
 	commitIndexAtStart uint64
 
@@ -36,7 +36,7 @@ type Node struct {
 	fsm       *raftfsm.Adapter
 	raft      atomic.Pointer[raft.Raft] // nil until the cluster has formed
 
-	members        *membership.Members
+	members        *membership.Manager
 	proposalQueue  *proposalQueue // proposals that wait
 	readIndex      *readIndexer
 	leaderNotifier *leaderNotifier // tells which peer leads
@@ -77,29 +77,29 @@ func (n *Node) dialTimeout() time.Duration {
 func (n *Node) openStorage(ctx context.Context) (err error) {
 	c := n.cfg
 	n.members, n.storageData, err = membership.Open(ctx, n.ctx, membership.Config{
-		ID:              c.ID,
-		Dir:             c.Dir,
-		Advertise:       c.Advertise,
-		Peers:           c.Peers,
-		Join:            c.Join,
-		ColdStart:       c.ColdStart,
-		RestoreSource:   c.RestoreSource,
-		AutoJoin:        c.AutoJoin,
-		AutoAddPeer:     c.AutoAddPeer,
-		FormatLevels:    c.FormatLevels,
-		DeadAfter:       c.DeadAfter,
-		MinVoters:       c.MinVoters,
-		RemoveDead:      c.RemoveDead,
-		ElectionTimeout: c.Timing.ElectionTimeout,
-		StableAfter:     c.Timing.StableAfter,
-		RequestTimeout:  c.Timing.RequestTimeout,
-		ProbeTimeout:    n.probeTimeout(),
-		Logger:          n.log,
-		AfterMarker:     c.AfterMarker,
+		ID:                      c.ID,
+		Dir:                     c.Dir,
+		Advertise:               c.Advertise,
+		Peers:                   c.Peers,
+		Join:                    c.Join,
+		ColdStart:               c.ColdStart,
+		ColdStartProvider:       c.ColdStartProvider,
+		AutoJoin:                c.AutoJoin,
+		AutoAddPeer:             c.AutoAddPeer,
+		FormatLevels:            c.FormatLevels,
+		DeadAfter:               c.DeadAfter,
+		MinVoters:               c.MinVoters,
+		RemoveDead:              c.RemoveDead,
+		ElectionTimeout:         c.Timing.ElectionTimeout,
+		StableAfter:             c.Timing.StableAfter,
+		RequestTimeout:          c.Timing.RequestTimeout,
+		PeerProbeTimeout:        n.peerProbeTimeout(),
+		Logger:                  n.log,
+		AfterDataDirMarkerWrite: c.AfterDataDirMarkerWrite,
 	}, membershipAdapter{n}, n.alarms, storage.Options{
-		SnapshotBytes: c.SnapshotBytes,
-		BeforeStore:   c.beforeStore,
-		Logger:        raftlogger.New(n.log),
+		SnapshotAfterLogBytes: c.SnapshotAfterLogBytes,
+		BeforeWriteHook:       c.beforeRaftDiskWrite,
+		Logger:                raftlogger.New(n.log),
 	})
 	if err == nil {
 		n.storageGuard = n.storageData.Guard(n.fail)
@@ -115,7 +115,7 @@ func (n *Node) startTransport() error {
 		ID: n.cfg.ID, Listener: n.cfg.Listener, Security: n.cfg.Security, Logger: n.log, DialTCP: n.cfg.Dial,
 		DialTimeout: n.dialTimeout(), MaxConnAge: t.MaxConnAge, TCPUserTimeout: max(3*t.ElectionTimeout, time.Second),
 	}, peerDirectory{n.members, n})
-	s := n.mux.RaftStream()
+	s := n.mux.RaftStreamLayer()
 	grace := heartbeat.ResponderDelay
 	if n.cfg.disableHeartbeatResponder {
 		grace = math.MaxInt64
@@ -147,7 +147,7 @@ func (n *Node) startTransport() error {
 
 // peerDirectory gives the port the members of this peer's cluster, and tells it whether Raft runs.
 type peerDirectory struct {
-	*membership.Members
+	*membership.Manager
 	node *Node
 }
 

@@ -299,7 +299,7 @@ func TestIdleFollowerCatchesUpAtOnce(t *testing.T) {
 func TestSlowSnapshotsAndCatchingUp(t *testing.T) {
 	t.Parallel()
 	c := clustertest.New(t, "n1", "n2", "n3")
-	c.Configure = func(_ string, cfg *cluster.Config) { cfg.SnapshotBytes = 64 << 10 }
+	c.Configure = func(_ string, cfg *cluster.Config) { cfg.SnapshotAfterLogBytes = 64 << 10 }
 	c.StartAll()
 	l := c.Leader()
 	f := c.Follower()
@@ -448,10 +448,10 @@ func TestSlowCorruptEntryAtRunTimeStopsThePeer(t *testing.T) {
 		c.Propose(l, fmt.Sprint(i))
 	}
 	var e raft.Log
-	must(t, l.Data().Log.RawStore().GetLog(bad, &e))
+	must(t, l.Data().Log.RawBoltStore().GetLog(bad, &e))
 	e.Data = append([]byte(nil), e.Data...)
 	e.Data[len(e.Data)-1] ^= 1
-	must(t, l.Data().Log.RawStore().StoreLog(&e))
+	must(t, l.Data().Log.RawBoltStore().StoreLog(&e))
 	c.Start(f.ID()) // this peer needs the damaged entry
 	select {
 	case <-l.Done():

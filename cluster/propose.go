@@ -74,7 +74,7 @@ type proposal struct {
 
 const (
 	proposalQueued int32 = iota
-	proposalTaken
+	proposalDequeued
 	proposalWithdrawn
 	proposalAbandoned
 )

@@ -54,7 +54,7 @@ func TestForwardedProposalsAreChecked(t *testing.T) {
 			term := l.Status().Term
 			conn, err := f.Mux().ControlConn(l.ID())
 			must(t, err)
-			scope := f.Membership().Scope()
+			scope := f.Membership().ClusterScope()
 			if tc.scope != nil {
 				scope = tc.scope(scope)
 			}

@@ -94,7 +94,7 @@ func (q *proposalQueue) await(ctx context.Context, item *proposal) proposalResul
 			}
 			return proposalResult{err: fmt.Errorf("%w (not proposed: %w)", why, context.Cause(ctx))}
 		}
-		if item.state.CompareAndSwap(proposalTaken, proposalAbandoned) {
+		if item.state.CompareAndSwap(proposalDequeued, proposalAbandoned) {
 			select {
 			case out := <-item.result: // the answer came just in time
 				return out
@@ -119,8 +119,8 @@ func (q *proposalQueue) releaseWithdrawn(item *proposal) {
 	}
 }
 
-// takeBatch removes the next batch from the queue. It leaves out withdrawn items.
-func (q *proposalQueue) takeBatch() []*proposal {
+// dequeueBatch removes the next batch from the queue. It leaves out withdrawn items.
+func (q *proposalQueue) dequeueBatch() []*proposal {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	var batch []*proposal
@@ -130,7 +130,7 @@ func (q *proposalQueue) takeBatch() []*proposal {
 		if len(batch) > 0 && size+len(it.command) > maxBatchBytes {
 			break
 		}
-		if it.state.CompareAndSwap(proposalQueued, proposalTaken) {
+		if it.state.CompareAndSwap(proposalQueued, proposalDequeued) {
 			batch = append(batch, it)
 			size += len(it.command)
 		}
@@ -152,7 +152,7 @@ func (q *proposalQueue) requeue(batch []*proposal, cause error) {
 	for _, it := range batch {
 		if it.isForwarded {
 			it.respond(proposalResult{err: cause})
-		} else if it.state.CompareAndSwap(proposalTaken, proposalQueued) {
+		} else if it.state.CompareAndSwap(proposalDequeued, proposalQueued) {
 			back = append(back, it)
 			size += len(it.command)
 		}
@@ -181,7 +181,7 @@ func (q *proposalQueue) rejectForwarded() {
 		if !it.isForwarded {
 			return false
 		}
-		if it.state.CompareAndSwap(proposalQueued, proposalTaken) {
+		if it.state.CompareAndSwap(proposalQueued, proposalDequeued) {
 			q.queuedCount--
 			q.queuedBytes -= len(it.command)
 			it.respond(proposalResult{err: ErrNotReady})
@@ -234,7 +234,7 @@ func (q *proposalQueue) dispatchBatch() bool {
 	if !q.node.pendingFutures.tryAdd() {
 		return false
 	}
-	batch := q.takeBatch()
+	batch := q.dequeueBatch()
 	if !local {
 		batch = slices.DeleteFunc(batch, func(it *proposal) bool {
 			if it.isForwarded { // the item came after rejectForwarded
@@ -336,7 +336,7 @@ func (q *proposalQueue) forwardToLeader(leader string, batch []*proposal) error 
 	if err != nil {
 		return fmt.Errorf("%w: leader %s: %w", ErrNotReady, leader, err)
 	}
-	req := &peerpb.ProposeRequest{Scope: q.node.members.Scope(), Commands: make([][]byte, len(batch))}
+	req := &peerpb.ProposeRequest{Scope: q.node.members.ClusterScope(), Commands: make([][]byte, len(batch))}
 	for i, it := range batch {
 		req.Commands[i] = it.command
 	}
@@ -410,7 +410,7 @@ func (q *proposalQueue) failQueued() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for _, it := range q.proposals {
-		if it.state.CompareAndSwap(proposalQueued, proposalTaken) {
+		if it.state.CompareAndSwap(proposalQueued, proposalDequeued) {
 			it.respond(proposalResult{err: ErrStopped})
 		} // otherwise the item was withdrawn, and releaseWithdrawn only corrects the counters
 	}

@@ -65,7 +65,7 @@ func (m *queueModel) Take(t *rapid.T) {
 	}
 	// A large withdrawn item may end the batch early.
 	exact := len(m.q.proposals) == len(m.waiting)
-	batch := m.q.takeBatch()
+	batch := m.q.dequeueBatch()
 	if len(batch) > count || len(batch) < count && (exact || len(batch) == 0) ||
 		!slices.Equal(batch, m.waiting[:len(batch)]) {
 		t.Fatalf("the batch of %d is not the first %d proposals", len(batch), count)
@@ -158,7 +158,7 @@ func TestQueueLimitsTheNumberOfProposals(t *testing.T) {
 	if err := q.add(newProposal(nil, false)); !errors.Is(err, ErrOverloaded) {
 		t.Errorf("one too many: %v", err)
 	}
-	if got := len(q.takeBatch()); got != raftfsm.MaxCommands {
+	if got := len(q.dequeueBatch()); got != raftfsm.MaxCommands {
 		t.Errorf("a batch of %d", got)
 	}
 }

@@ -292,10 +292,10 @@ func (p fakePeer) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*pee
 }
 
 // cheapKeys omits the post-quantum key exchange, which is slow with the race detector.
-type cheapKeys struct{ Security }
+type cheapKeys struct{ PeerTLSProvider }
 
 func (k cheapKeys) ClientTLS(id string) *tls.Config {
-	c := k.Security.ClientTLS(id)
+	c := k.PeerTLSProvider.ClientTLS(id)
 	c.CurvePreferences = []tls.CurveID{tls.CurveP256}
 	return c
 }

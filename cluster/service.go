@@ -19,11 +19,11 @@ type peerService struct {
 // Package membership answers the next four calls.
 
 func (s peerService) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
-	return s.node.members.Form(ctx, req)
+	return s.node.members.HandleForm(ctx, req)
 }
 
 func (s peerService) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
-	return s.node.members.Admit(ctx, req)
+	return s.node.members.HandleAdmit(ctx, req)
 }
 
 func (s peerService) Members(ctx context.Context, req *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
@@ -31,7 +31,7 @@ func (s peerService) Members(ctx context.Context, req *peerpb.MembersRequest) (*
 }
 
 func (s peerService) Change(ctx context.Context, req *peerpb.ChangeRequest) (*peerpb.ChangeResponse, error) {
-	return s.node.members.Change(ctx, req)
+	return s.node.members.HandleChange(ctx, req)
 }
 
 func (s peerService) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*peerpb.ProposeResponse, error) {

@@ -78,7 +78,7 @@ func TestSlowDamagedSnapshotAtRunTimeStopsThePeer(t *testing.T) {
 			t.Parallel()
 			c := clustertest.New(t, "n1", "n2", "n3")
 			c.Configure = func(id string, cfg *cluster.Config) {
-				cfg.SnapshotBytes = 64 << 10
+				cfg.SnapshotAfterLogBytes = 64 << 10
 				clustertest.ManualElections(id, cfg) // only a leader opens its snapshots
 			}
 			c.StartAll()

@@ -46,10 +46,10 @@ func TestDamagedVoteAtRunTimeStopsThePeer(t *testing.T) {
 	c.StartAll()
 	f := c.Follower()
 	damage := func() { // in a transaction, so that a concurrent write of bbolt is not damaged
-		b, err := f.Data().Log.RawStore().Get([]byte("Vote"))
+		b, err := f.Data().Log.RawBoltStore().Get([]byte("Vote"))
 		if err == nil {
 			b[len(b)-1]++ // an exclusive or would repair the byte the second time
-			err = f.Data().Log.RawStore().Set([]byte("Vote"), b)
+			err = f.Data().Log.RawBoltStore().Set([]byte("Vote"), b)
 		}
 		// The peer has just stopped, or has not voted yet.
 		if err != nil && !errors.Is(err, bbolterrors.ErrDatabaseNotOpen) && !errors.Is(err, raftboltdb.ErrKeyNotFound) {

@@ -46,17 +46,17 @@ func encodeResult(r *fsmpb.Result) []byte {
 
 // applier applies the commands of one entry to the state.
 type applier struct {
-	*state
-	hasher        *recordHasher
-	changes       *changeSet
-	sharedSecrets sharedSecrets // see Options.ShareWith
-	commandTime   int64         // time of the current command
-	opPlans       []opPlan      // plans of the current transaction; the memory is reused
+	*workingState
+	hasher         *recordHasher
+	changes        *changeSet
+	secretInterner secretInterner // see Options.InternSecretsFrom
+	commandTime    int64          // time of the current command
+	opPlans        []opPlan       // plans of the current transaction; the memory is reused
 }
 
 // applyCommand applies one command and returns its result. The order of its checks is part of the format
 // level.
-func (a *applier) applyCommand(b []byte, s scanResult) *fsmpb.Result {
+func (a *applier) applyCommand(b []byte, s commandPrescan) *fsmpb.Result {
 	c, bad := decodeCommand(b, s)
 	if bad == "" && c.WriteId != nil && c.WriteId.Index >= a.index {
 		// Such an id would stay above the floor after the window dropped its result.
@@ -77,12 +77,12 @@ func (a *applier) applyCommand(b []byte, s scanResult) *fsmpb.Result {
 	}
 	if w := c.WriteId; w != nil {
 		if e, ok := a.dedupWindow.byID[[16]byte(w.Id)]; ok {
-			if !bytes.Equal(e.requestBytes(), w.Request) {
+			if !bytes.Equal(e.fingerprintBytes(), w.Request) {
 				return a.reject(c, fsmpb.Code_WRITE_ID_REUSED, "")
 			}
 			return e.result()
 		}
-		if w.Index < a.dedupFloor() {
+		if w.Index < a.dedupMinIndex() {
 			return a.reject(c, fsmpb.Code_WINDOW_EXPIRED, "")
 		}
 	}
@@ -155,11 +155,11 @@ func (a *applier) dispatchCommand(c *fsmpb.Command) *fsmpb.Result {
 	case *fsmpb.Command_AbandonShareSet:
 		return a.abandonShareSet(op.AbandonShareSet)
 	case *fsmpb.Command_SetSeal:
-		return a.setSeal(op.SetSeal)
+		return a.applyOperatorSeal(op.SetSeal)
 	case *fsmpb.Command_RecordRecovery:
-		return a.recordRecovery(op.RecordRecovery, now)
+		return a.markRecoverySharesWritten(op.RecordRecovery, now)
 	case *fsmpb.Command_AnchorAudit:
-		return a.anchorAudit(op.AnchorAudit, now)
+		return a.recordAuditChainHead(op.AnchorAudit, now)
 	case *fsmpb.Command_RaiseLevel:
 		return a.raiseFormatLevel(op.RaiseLevel)
 	case *fsmpb.Command_AbandonRestore:
@@ -180,7 +180,7 @@ func (a *applier) dispatchCommand(c *fsmpb.Command) *fsmpb.Result {
 	case *fsmpb.Command_ReplaceKeyring:
 		return a.replaceKeyring(op.ReplaceKeyring)
 	case *fsmpb.Command_Reseal:
-		return a.resealRecords(op.Reseal)
+		return a.applyReencryptedRecords(op.Reseal)
 	case *fsmpb.Command_PutQuota:
 		return a.putQuota(op.PutQuota)
 	case *fsmpb.Command_DeleteQuota:
@@ -221,7 +221,7 @@ func (a *applier) reject(c *fsmpb.Command, code fsmpb.Code, reason string) *fsmp
 		PendingSet:       a.sealState.Pending.GetId(),
 		CommittedSet:     a.sealState.Committed.GetId(),
 		SettingsRevision: a.settingsRevision,
-		WindowFloor:      a.dedupFloor(),
+		WindowFloor:      a.dedupMinIndex(),
 		ClusterId:        a.clusterID,
 		Incarnation:      a.incarnation,
 	}
@@ -231,7 +231,7 @@ func (a *applier) reject(c *fsmpb.Command, code fsmpb.Code, reason string) *fsmp
 	switch op := c.GetOp().(type) {
 	case *fsmpb.Command_Transaction:
 		for _, o := range op.Transaction.Operations {
-			cur.Secrets = append(cur.Secrets, a.currentSecret(Token(o.Token)))
+			cur.Secrets = append(cur.Secrets, a.currentSecret(LookupToken(o.Token)))
 		}
 	case *fsmpb.Command_PutPolicy:
 		a.fillCurrentPolicy(cur, op.PutPolicy.Token)
@@ -245,7 +245,7 @@ func (a *applier) reject(c *fsmpb.Command, code fsmpb.Code, reason string) *fsmp
 	return &fsmpb.Result{Code: code, Index: a.index, Reason: reason, Current: cur}
 }
 
-func (a *applier) currentSecret(t Token) *fsmpb.CurrentSecret {
+func (a *applier) currentSecret(t LookupToken) *fsmpb.CurrentSecret {
 	r, _ := a.secrets.get(t)
 	s := r.toProto()
 	return &fsmpb.CurrentSecret{
@@ -257,7 +257,7 @@ func (a *applier) currentSecret(t Token) *fsmpb.CurrentSecret {
 }
 
 func (a *applier) fillCurrentPolicy(cur *fsmpb.Current, token []byte) {
-	if r, ok := a.policies.get(Token(token)); ok {
+	if r, ok := a.policies.get(LookupToken(token)); ok {
 		cur.PolicyBodyRevision = r.pb.Revision
 	}
 }

@@ -36,7 +36,7 @@ func entryOfPuts(t testing.TB, index, first uint64, n int) [][]byte {
 	return entry
 }
 
-func numbered(n uint64) fsm.Token {
+func numbered(n uint64) fsm.LookupToken {
 	return sha256.Sum256(binary.BigEndian.AppendUint64(nil, n))
 }
 
@@ -170,7 +170,7 @@ func TestSlowMemoryPerSecretIsBounded(t *testing.T) {
 	runtime.GC()
 	runtime.ReadMemStats(&after)
 	live := float64(after.HeapAlloc-before.HeapAlloc) / (1 << 20)
-	accounted, _ := m.View().Size()
+	accounted, _ := m.View().SizeBytes()
 	t.Logf("%d secrets, %d results for retries: %.1f MiB live, %.1f MiB accounted for, %.1f MiB from the system",
 		m.View().SecretCount(), m.View().DedupWindowLen(), live, float64(accounted)/(1<<20), float64(after.Sys)/(1<<20))
 	if live > 100 {

@@ -31,9 +31,9 @@ func TestLastByteOfTheState(t *testing.T) {
 		resealPolicy("p", 3, "y"), finish,
 	} {
 		free := after(t, before...)
-		was, _ := free.View().Size()
+		was, _ := free.View().SizeBytes()
 		want(t, do(t, free, c), fsmpb.Code_OK)
-		size, _ := restarted(t, free).View().Size()
+		size, _ := restarted(t, free).View().SizeBytes()
 		for _, limit := range []uint64{size - 1, size} {
 			m := after(t, before...)
 			want(t, do(t, m, putSettings(1, &fsmpb.Settings{StateLimitBytes: limit})), fsmpb.Code_OK)
@@ -44,7 +44,7 @@ func TestLastByteOfTheState(t *testing.T) {
 			}
 		}
 	}
-	size, _ := from.Size()
+	size, _ := from.SizeBytes()
 	for limit, code := range map[uint64]fsmpb.Code{size: fsmpb.Code_OK, size - 1: fsmpb.Code_STATE_FULL} {
 		m := after(t, putSettings(1, &fsmpb.Settings{StateLimitBytes: limit}), beginRestore(1, from))
 		want(t, do(t, m, chunks(1, from, 1<<20)[0]), code)
@@ -54,7 +54,7 @@ func TestLastByteOfTheState(t *testing.T) {
 func TestLastByteOfAQuota(t *testing.T) {
 	t.Parallel()
 	a := in(2, put("a", 0, 1, "x"))
-	size, _ := after(t, a).View().Size()
+	size, _ := after(t, a).View().SizeBytes()
 	want(t, do(t, after(t, putQuota("q", 0, size-1, 0)), a), fsmpb.Code_QUOTA_FULL)
 	m := after(t, putQuota("q", 0, size, 0), a)
 	if part := m.View().MaxQuotaUsage(); part != 1 {
@@ -74,7 +74,7 @@ func TestSizeOfChunks(t *testing.T) {
 	t.Parallel()
 	secrets := after(t, put("a", 0, 1, "x"), put("b", 0, 1, "x"), put("c", 0, 1, "x"), put("d", 0, 1, "x"))
 	policies := after(t, putPolicy("a", 0, "x"), putPolicy("b", 0, "x"), putPolicy("c", 0, "x"), putPolicy("d", 0, "x"))
-	policy, _ := policies.View().Policy(fsm.Token(token("a")))
+	policy, _ := policies.View().Policy(fsm.LookupToken(token("a")))
 	for v, one := range map[*fsm.View]int{
 		secrets.View():  proto.Size(secret(secrets, "a")) + 8,
 		policies.View(): proto.Size(policy) + 8,

@@ -13,8 +13,8 @@ type changeSet struct {
 
 func newChangeSet() changeSet {
 	return changeSet{
-		secrets:  changeList[fsmpb.Secret]{indexByToken: map[Token]int{}},
-		policies: changeList[fsmpb.Policy]{indexByToken: map[Token]int{}},
+		secrets:  changeList[fsmpb.Secret]{indexByToken: map[LookupToken]int{}},
+		policies: changeList[fsmpb.Policy]{indexByToken: map[LookupToken]int{}},
 	}
 }
 
@@ -30,14 +30,14 @@ func (c *changeSet) addEvent(event SecretEvent) {
 	c.events = append(c.events, event)
 }
 
-// takeDelta returns the collected changes and resets c for the next entry. After a restore it returns
+// drainDelta returns the collected changes and resets c for the next entry. After a restore it returns
 // no lists, because they would begin in another state.
-func (c *changeSet) takeDelta() Delta {
+func (c *changeSet) drainDelta() Delta {
 	if c.stateReplaced {
 		*c = newChangeSet()
 		return Delta{StateReplaced: true}
 	}
-	d := Delta{Secrets: c.secrets.take(), Policies: c.policies.take(), Events: c.events}
+	d := Delta{Secrets: c.secrets.drain(), Policies: c.policies.drain(), Events: c.events}
 	c.events = nil
 	return d
 }
@@ -45,28 +45,28 @@ func (c *changeSet) takeDelta() Delta {
 // changeList holds each record once, with its first old and its last new value. The order is that
 // of the first changes.
 type changeList[R any] struct {
-	list []Change[R]
+	list []RecordChange[R]
 	// The index of each token in list; for look-ups only, because map order is random.
-	indexByToken map[Token]int
+	indexByToken map[LookupToken]int
 	capacity     int // expected number of changes
 }
 
 // add records a change. old is nil for a new record, and n is nil for a removed one.
-func (l *changeList[R]) add(t Token, old, updated *R) {
+func (l *changeList[R]) add(t LookupToken, old, updated *R) {
 	at, seen := l.indexByToken[t]
 	if !seen {
 		if l.list == nil {
-			l.list = make([]Change[R], 0, l.capacity)
+			l.list = make([]RecordChange[R], 0, l.capacity)
 		}
 		at = len(l.list)
 		l.indexByToken[t] = at
-		l.list = append(l.list, Change[R]{Token: t, Old: old})
+		l.list = append(l.list, RecordChange[R]{Token: t, Old: old})
 	}
 	l.list[at].New = updated
 }
 
-// take returns the list, without records that were both created and removed in this entry.
-func (l *changeList[R]) take() []Change[R] {
+// drain returns the list, without records that were both created and removed in this entry.
+func (l *changeList[R]) drain() []RecordChange[R] {
 	kept := l.list[:0:len(l.list)]
 	for _, c := range l.list {
 		if c.Old != nil || c.New != nil {

@@ -66,7 +66,7 @@ type restoreChunker struct {
 // ensureRoom adds a record's size to the current chunk. If the record does not fit, room first emits that
 // chunk and begins a new one.
 func (c *restoreChunker) ensureRoom(size, count int) {
-	if c.chunkRecords > 0 && (c.chunkBytes+size > c.maxChunkBytes || c.chunkRecords+count > MaxChunkRecords) {
+	if c.chunkRecords > 0 && (c.chunkBytes+size > c.maxChunkBytes || c.chunkRecords+count > MaxRestoreChunkRecords) {
 		c.emitChunk(false)
 	}
 	c.reserve(size, count)
@@ -119,7 +119,7 @@ type StagedRestore struct {
 	NextSequence    uint64 // sequence number of the chunk that the staging area expects
 	StagedRecords   uint64 // number of staged secrets and policies
 	ExpectedRecords uint64
-	StagedBytes     uint64 // size of the staged records, computed as in Size
+	StagedBytes     uint64 // size of the staged records, computed as in SizeBytes
 }
 
 // StagedRestore returns the progress of the staged restore; ok is false if there is none.
@@ -159,20 +159,20 @@ func (v *View) DiffTo(target *View) Diff {
 	return Diff{Secrets: secrets.count(), Policies: policies.count(), NewestChangeTime: newest}
 }
 
-// ChangedRecordKeys has the tokens of the records that ChangeCounts counts, in their order.
-type ChangedRecordKeys struct{ Added, Removed, Changed []Token }
+// ChangedLookupTokens has the tokens of the records that ChangeCounts counts, in their order.
+type ChangedLookupTokens struct{ Added, Removed, Changed []LookupToken }
 
-func (t ChangedRecordKeys) count() ChangeCounts {
+func (t ChangedLookupTokens) count() ChangeCounts {
 	return ChangeCounts{Added: uint64(len(t.Added)), Removed: uint64(len(t.Removed)), Changed: uint64(len(t.Changed))}
 }
 
-// RecordKeysChangedBy returns the records that DiffTo counts.
-func (v *View) RecordKeysChangedBy(target *View) (secrets, policies ChangedRecordKeys) {
+// ChangedTokensTo returns the records that DiffTo counts.
+func (v *View) ChangedTokensTo(target *View) (secrets, policies ChangedLookupTokens) {
 	secrets, policies, _ = v.diff(target)
 	return secrets, policies
 }
 
-func (v *View) diff(target *View) (secrets, policies ChangedRecordKeys, newestChangeTime int64) {
+func (v *View) diff(target *View) (secrets, policies ChangedLookupTokens, newestChangeTime int64) {
 	secrets = diffTrees(v.secrets, target.secrets, func(a, b *secretRecord) bool {
 		newestChangeTime = max(newestChangeTime, a.pb.Updated)
 		return b == nil || a.metadataHash == b.metadataHash
@@ -187,29 +187,29 @@ func (v *View) diff(target *View) (secrets, policies ChangedRecordKeys, newestCh
 
 // diffTrees walks two trees at once. It calls same for each record of the first tree, with the record
 // of the same token in the second tree or with nil.
-func diffTrees[R keyedRecord](from, to recordTree[R], same func(a, b R) bool) (c ChangedRecordKeys) {
+func diffTrees[R recordWithLookupToken](from, to recordTree[R], same func(a, b R) bool) (c ChangedLookupTokens) {
 	var none R
 	next, stop := iter.Pull(func(yield func(R) bool) { to.scan(yield) })
 	defer stop()
 	other, ok := next()
 	from.scan(func(r R) bool {
-		for ok && bytes.Compare(other.key()[:], r.key()[:]) < 0 {
-			c.Added = append(c.Added, *other.key())
+		for ok && bytes.Compare(other.lookupToken()[:], r.lookupToken()[:]) < 0 {
+			c.Added = append(c.Added, *other.lookupToken())
 			other, ok = next()
 		}
-		if !ok || *other.key() != *r.key() {
+		if !ok || *other.lookupToken() != *r.lookupToken() {
 			same(r, none)
-			c.Removed = append(c.Removed, *r.key())
+			c.Removed = append(c.Removed, *r.lookupToken())
 			return true
 		}
 		if !same(r, other) {
-			c.Changed = append(c.Changed, *r.key())
+			c.Changed = append(c.Changed, *r.lookupToken())
 		}
 		other, ok = next()
 		return true
 	})
 	for ; ok; other, ok = next() {
-		c.Added = append(c.Added, *other.key())
+		c.Added = append(c.Added, *other.lookupToken())
 	}
 	return c
 }

@@ -8,8 +8,8 @@ import (
 
 // putPolicy creates or replaces a policy.
 func (a *applier) putPolicy(p *fsmpb.PutPolicy, now int64) *fsmpb.Result {
-	old, exists := a.policies.get(Token(p.Token))
-	n := &policyRecord{token: Token(p.Token)}
+	old, exists := a.policies.get(LookupToken(p.Token))
+	n := &policyRecord{token: LookupToken(p.Token)}
 	n.pb.Token, n.pb.Body, n.pb.Steps, n.pb.Created, n.pb.Updated = n.token[:], p.Body, p.Steps, now, now
 	n.sizeBytes = policySize(&n.pb)
 	var was, revision uint64
@@ -38,7 +38,7 @@ func (a *applier) putPolicy(p *fsmpb.PutPolicy, now int64) *fsmpb.Result {
 
 // deletePolicy removes a policy.
 func (a *applier) deletePolicy(p *fsmpb.DeletePolicy) *fsmpb.Result {
-	old, ok := a.policies.get(Token(p.Token))
+	old, ok := a.policies.get(LookupToken(p.Token))
 	if !ok {
 		return failureResult(fsmpb.Code_NOT_FOUND, "")
 	}
@@ -159,8 +159,8 @@ func (a *applier) abandonShareSet(c *fsmpb.AbandonShareSet) *fsmpb.Result {
 	return a.updateSealState(func(s *fsmpb.SealState) { s.Pending = nil })
 }
 
-// setSeal seals or unseals the cluster by order of an operator.
-func (a *applier) setSeal(p *fsmpb.SetSeal) *fsmpb.Result {
+// applyOperatorSeal seals or unseals the cluster by order of an operator.
+func (a *applier) applyOperatorSeal(p *fsmpb.SetSeal) *fsmpb.Result {
 	if p.ExpectedGeneration != a.sealState.Generation {
 		return failureResult(fsmpb.Code_CONFLICT, "the seal changed")
 	}
@@ -170,17 +170,17 @@ func (a *applier) setSeal(p *fsmpb.SetSeal) *fsmpb.Result {
 	return a.updateSealState(func(s *fsmpb.SealState) { s.Sealed, s.Generation = p.Sealed, s.Generation+1 })
 }
 
-// recordRecovery records that people hold recovery shares of the committed set.
-func (a *applier) recordRecovery(p *fsmpb.RecordRecovery, now int64) *fsmpb.Result {
+// markRecoverySharesWritten records that people hold recovery shares of the committed set.
+func (a *applier) markRecoverySharesWritten(p *fsmpb.RecordRecovery, now int64) *fsmpb.Result {
 	if !bytes.Equal(p.Committed, a.sealState.Committed.GetId()) {
 		return failureResult(fsmpb.Code_SUPERSEDED, "")
 	}
 	return a.updateSealState(func(s *fsmpb.SealState) { s.RecoveryIndex, s.RecoveryTime = a.index, now })
 }
 
-// anchorAudit records the head of a peer's audit chain. It works while the cluster is sealed and
+// recordAuditChainHead records the head of a peer's audit chain. It works while the cluster is sealed and
 // when the state is full, because peers without anchors cannot audit, and so cannot answer.
-func (a *applier) anchorAudit(p *fsmpb.AnchorAudit, now int64) *fsmpb.Result {
+func (a *applier) recordAuditChainHead(p *fsmpb.AnchorAudit, now int64) *fsmpb.Result {
 	n := &fsmpb.Anchor{
 		Peer:       p.Peer,
 		Count:      p.Count,

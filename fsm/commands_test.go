@@ -90,7 +90,7 @@ func TestRejections(t *testing.T) {
 		}(), fsmpb.Code_WRITE_ID_REUSED},
 	} {
 		before, all := m.View().StateHashes()
-		size, _ := m.View().Size()
+		size, _ := m.View().SizeBytes()
 		window := m.View().DedupWindowLen()
 		if c.command.WriteId == nil {
 			c.command = with(99, 1, c.command) // must not enter the window
@@ -101,7 +101,7 @@ func TestRejections(t *testing.T) {
 		}
 		v := m.View()
 		data2, all2 := v.StateHashes()
-		size2, _ := v.Size()
+		size2, _ := v.SizeBytes()
 		if data2 != before || all2 != all || size2 != size || v.DedupWindowLen() != window {
 			t.Errorf("%s: something changed", c.name)
 		}
@@ -151,7 +151,7 @@ func TestCommandsAreRejectedBeforeBootstrap(t *testing.T) {
 	if s.MaxVersions != 10 || s.StateLimitBytes != 1<<30 || s.WindowEntries != 1<<18 || s.WindowBytes != 64<<20 {
 		t.Error("defaults:", s)
 	}
-	id, incarnation := m.View().Cluster()
+	id, incarnation := m.View().ClusterIdentity()
 	if !bytes.Equal(id, clusterID) || incarnation != 1 {
 		t.Error(id, incarnation)
 	}
@@ -232,7 +232,7 @@ func TestStateLimit(t *testing.T) {
 		want(t, do(t, m, c), fsmpb.Code_OK)
 	}
 	want(t, do(t, m, delPolicy("p", p)), fsmpb.Code_OK)
-	if size, limit := m.View().Size(); size > 800 || limit != 100 {
+	if size, limit := m.View().SizeBytes(); size > 800 || limit != 100 {
 		t.Fatal(size, limit)
 	}
 }
@@ -266,13 +266,14 @@ func TestUnknownLevelStopsTheWholeEntry(t *testing.T) {
 	t.Parallel()
 	m := founded(t, nil)
 	_, all := m.View().StateHashes()
-	newer := encode(t, &fsmpb.Command{Level: fsm.Level + 1, Op: put("b", 0, 1, "x").Op})
+	newer := encode(t, &fsmpb.Command{Level: fsm.SupportedFormatLevel + 1, Op: put("b", 0, 1, "x").Op})
 	// Field that this build does not know.
 	newer = protowire.AppendTag(newer, 200, protowire.BytesType)
 	newer = protowire.AppendBytes(newer, []byte("?"))
 	_, err := m.Apply(7, 1, [][]byte{encode(t, put("a", 0, 1, "x")), newer})
 	var unknown *fsm.UnknownLevelError
-	if !errors.As(err, &unknown) || unknown.FormatLevel != fsm.Level+1 || unknown.MaxKnownLevel != fsm.Level ||
+	if !errors.As(err, &unknown) || unknown.FormatLevel != fsm.SupportedFormatLevel+1 ||
+		unknown.MaxKnownLevel != fsm.SupportedFormatLevel ||
 		unknown.Index != 7 {
 		t.Fatal(err)
 	}
@@ -351,7 +352,9 @@ func TestMalformedCommandsAreInvalid(t *testing.T) {
 		"nested noise":       field(noOp, 17, []byte{0xff}),
 		"token":              secretWith(func(p *fsmpb.Operation) { p.Token = p.Token[:31] }),
 		"key id":             secretWith(func(p *fsmpb.Operation) { p.PathKeyId = make([]byte, fsm.MaxKeyIDBytes+1) }),
-		"name":               secretWith(func(p *fsmpb.Operation) { p.Name = make([]byte, fsm.MaxNameBytes+1) }),
+		"name": secretWith(func(p *fsmpb.Operation) {
+			p.Name = make([]byte, fsm.MaxEncryptedNameBytes+1)
+		}),
 		"no name": encode(t, transaction(&fsmpb.Operation{
 			Kind:    fsmpb.Operation_PUT,
 			Token:   token("new"),
@@ -423,7 +426,7 @@ func TestMalformedCommandsAreInvalid(t *testing.T) {
 		})),
 		"reseal nothing": encode(t, reseal()),
 		"reseal too much": encode(t,
-			reseal(slices.Repeat([]*fsmpb.ResealedVersion{resealed("a", a, 1, "x")}, fsm.MaxResealRecords+1)...)),
+			reseal(slices.Repeat([]*fsmpb.ResealedVersion{resealed("a", a, 1, "x")}, fsm.MaxReencryptRecords+1)...)),
 		"reseal nameless":    encode(t, reseal(&fsmpb.ResealedVersion{Revision: a, Version: 1, Value: []byte("x")})),
 		"reseal no value":    encode(t, reseal(resealed("a", a, 1, ""))),
 		"reseal any":         encode(t, reseal(resealed("a", 0, 1, "x"))),
@@ -440,7 +443,7 @@ func TestMalformedCommandsAreInvalid(t *testing.T) {
 		"secret limit": encode(t,
 			putSettings(m.View().SettingsRevision(), &fsmpb.Settings{SecretLimitBytes: 1 << 40})),
 		"quota name": encode(t, edited(putQuota("q", 0, 1, 1), func(c *fsmpb.Command) {
-			c.GetPutQuota().Name = make([]byte, fsm.MaxNameBytes+1)
+			c.GetPutQuota().Name = make([]byte, fsm.MaxEncryptedNameBytes+1)
 		})),
 		"no quota name": encode(t, edited(putQuota("q", 0, 1, 1), func(c *fsmpb.Command) {
 			c.GetPutQuota().Name = nil

@@ -16,7 +16,7 @@ import (
 // checks the same bounds. They decide results, and so belong to the format level.
 const (
 	MaxVersions            = 1000                  // versions of one secret, and version numbers in one command
-	MaxNameBytes           = 4<<10 + 256           // bytes of an encrypted name
+	MaxEncryptedNameBytes  = 4<<10 + 256           // bytes of an encrypted name
 	MaxKeyIDBytes          = 64                    // bytes of a key or epoch id
 	MaxCustomMetadataBytes = 64 << 10              // bytes of the encrypted custom metadata of a secret
 	MaxDeleteAfter         = 100 * 365 * 24 * 3600 // seconds from a put to the deletion of its version
@@ -31,34 +31,34 @@ const (
 	// maxChangedVersions bounds the versions that one command changes: the versions that it names, and the
 	// current version of each operation that names none.
 	maxChangedVersions   = MaxVersions + MaxOperations
-	MaxResealRecords     = 1024    // values and policies in one Reseal
+	MaxReencryptRecords  = 1024    // values and policies in one Reseal
 	MaxDedupEntries      = 1 << 22 // entries; upper bound of the setting
 	maxDedupWindowBytes  = 1 << 30
 	minDedupWindowBytes  = 64 << 10 // large enough for any single entry
 	maxSmallCommandBytes = 256 << 10
 )
 
-// scanResult is what scan finds out about a command before anything is allocated for it.
-type scanResult struct {
+// commandPrescan is what scan finds out about a command before anything is allocated for it.
+type commandPrescan struct {
 	formatLevel   uint32
 	invalidReason string // reason why the command is invalid; empty if decode may go on
 }
 
-// scanCommand reads the top level of a command. It finds the level of any well-formed command, whatever
+// prescanCommand reads the top level of a command. It finds the level of any well-formed command, whatever
 // else the command contains, because newer builds may add fields.
-func scanCommand(b []byte) scanResult {
-	var s scanResult
+func prescanCommand(b []byte) commandPrescan {
+	var s commandPrescan
 	var seen uint64
 	limit, ops, since := 0, 0, uint32(FirstFormatLevel) // since: level that introduced the operation
 	for rest := b; len(rest) > 0; {
 		num, typ, n := protowire.ConsumeTag(rest)
 		if n < 0 {
-			return scanResult{invalidReason: "not a command"}
+			return commandPrescan{invalidReason: "not a command"}
 		}
 		rest = rest[n:]
 		n = protowire.ConsumeFieldValue(num, typ, rest)
 		if n < 0 {
-			return scanResult{invalidReason: "not a command"}
+			return commandPrescan{invalidReason: "not a command"}
 		}
 		if num == 1 && typ == protowire.VarintType {
 			v, _ := protowire.ConsumeVarint(rest)
@@ -70,9 +70,9 @@ func scanCommand(b []byte) scanResult {
 		case num <= 2:
 			want = protowire.VarintType
 		case num <= 4:
-		case levelOfOperation(num) > 0:
+		case formatLevelOfOperation(num) > 0:
 			ops++
-			since = max(since, levelOfOperation(num))
+			since = max(since, formatLevelOfOperation(num))
 			var op []byte
 			if typ == protowire.BytesType {
 				op, _ = protowire.ConsumeBytes(b[len(b)-len(rest)-n:])
@@ -81,13 +81,13 @@ func scanCommand(b []byte) scanResult {
 			limit = maxSmallCommandBytes
 			switch num {
 			case 17:
-				limit, bad = limit+MaxSecretValue, scanTransaction(op)
+				limit, bad = limit+MaxSecretValue, prescanTransaction(op)
 			case 21, 26, 31:
 				limit += MaxKeyringBytes
 			case 27:
-				limit, bad = limit+MaxSecretValue, scanReseal(op)
+				limit, bad = limit+MaxSecretValue, prescanReseal(op)
 			case 30:
-				limit, bad = limit+MaxSecretValue, scanRestoreChunk(op)
+				limit, bad = limit+MaxSecretValue, prescanRestoreChunk(op)
 			}
 			if s.invalidReason == "" {
 				s.invalidReason = bad
@@ -117,8 +117,8 @@ func scanCommand(b []byte) scanResult {
 	return s
 }
 
-// levelOfOperation returns the level that introduced the operation with this field number, or 0.
-func levelOfOperation(num protowire.Number) uint32 {
+// formatLevelOfOperation returns the level that introduced the operation with this field number, or 0.
+func formatLevelOfOperation(num protowire.Number) uint32 {
 	switch {
 	case num >= 16 && num <= 38:
 		return FirstFormatLevel
@@ -126,9 +126,9 @@ func levelOfOperation(num protowire.Number) uint32 {
 	return 0
 }
 
-// scanTransaction counts the operations and the versions that they name, before anything is
+// prescanTransaction counts the operations and the versions that they name, before anything is
 // allocated for them.
-func scanTransaction(b []byte) string {
+func prescanTransaction(b []byte) string {
 	operations, versions := 0, 0 // versions in bytes
 	for rest := b; len(rest) > 0; operations++ {
 		num, typ, n := protowire.ConsumeField(rest)
@@ -162,15 +162,15 @@ func scanTransaction(b []byte) string {
 	return ""
 }
 
-// scanReseal counts the resealed records before anything is allocated for them.
-func scanReseal(b []byte) string {
+// prescanReseal counts the resealed records before anything is allocated for them.
+func prescanReseal(b []byte) string {
 	count := 0
 	for rest := b; len(rest) > 0; count++ {
 		num, typ, n := protowire.ConsumeField(rest)
 		if n < 0 || num < 1 || num > 2 || typ != protowire.BytesType {
 			return "not a reseal"
 		}
-		if count == MaxResealRecords {
+		if count == MaxReencryptRecords {
 			return "too much resealed at once"
 		}
 		rest = rest[n:]
@@ -183,7 +183,7 @@ func scanReseal(b []byte) string {
 
 // decodeCommand decodes a command and checks everything that does not depend on the state. The second
 // return value is the reason why the command is invalid, or empty.
-func decodeCommand(b []byte, s scanResult) (*fsmpb.Command, string) {
+func decodeCommand(b []byte, s commandPrescan) (*fsmpb.Command, string) {
 	if s.invalidReason != "" {
 		return nil, s.invalidReason
 	}
@@ -205,7 +205,7 @@ func decodeCommand(b []byte, s scanResult) (*fsmpb.Command, string) {
 	if c.Basis != nil && len(c.Basis.DataEpoch) > MaxKeyIDBytes {
 		return nil, "data epoch too long"
 	}
-	return c, checkOp(c)
+	return c, validateCommandOp(c)
 }
 
 // hasUnknownFields reports whether a message has fields that no level has. Such messages are refused. If
@@ -218,8 +218,8 @@ func hasUnknownFields[M interface {
 	return m != none && len(m.ProtoReflect().GetUnknown()) > 0
 }
 
-// checkOp returns the reason why the operation of c is invalid, or an empty string.
-func checkOp(c *fsmpb.Command) string {
+// validateCommandOp returns the reason why the operation of c is invalid, or an empty string.
+func validateCommandOp(c *fsmpb.Command) string {
 	switch op := c.Op.(type) {
 	case *fsmpb.Command_Transaction:
 		return checkTransaction(op.Transaction)
@@ -251,7 +251,7 @@ func checkOp(c *fsmpb.Command) string {
 	return checkSealOp(c)
 }
 
-// checkSealOp continues checkOp with the operations on share sets and the keyring.
+// checkSealOp continues validateCommandOp with the operations on share sets and the keyring.
 func checkSealOp(c *fsmpb.Command) string {
 	switch op := c.Op.(type) {
 	case *fsmpb.Command_BeginShareSet:
@@ -294,7 +294,7 @@ func checkSealOp(c *fsmpb.Command) string {
 	return checkClusterOp(c)
 }
 
-// checkClusterOp continues checkOp with the remaining operations.
+// checkClusterOp continues validateCommandOp with the remaining operations.
 func checkClusterOp(c *fsmpb.Command) string {
 	switch op := c.Op.(type) {
 	case *fsmpb.Command_RaiseLevel:
@@ -355,7 +355,7 @@ func checkTransaction(t *fsmpb.Transaction) string {
 	}
 	versions := 0
 	for i, o := range t.Operations {
-		if bad := checkOperation(o); bad != "" {
+		if bad := validateTransactionOp(o); bad != "" {
 			return bad
 		}
 		for _, other := range t.Operations[:i] {
@@ -371,7 +371,7 @@ func checkTransaction(t *fsmpb.Transaction) string {
 	return ""
 }
 
-func checkOperation(o *fsmpb.Operation) string {
+func validateTransactionOp(o *fsmpb.Operation) string {
 	if bad := checkLookupToken(o.Token, hasUnknownFields(o)); bad != "" {
 		return bad
 	}
@@ -414,7 +414,7 @@ func checkPutOrConfigure(o *fsmpb.Operation) string {
 		return "a put or configure of several versions"
 	case len(o.PathKeyId) > MaxKeyIDBytes:
 		return "path key id too long"
-	case len(o.Name) > MaxNameBytes:
+	case len(o.Name) > MaxEncryptedNameBytes:
 		return "name too long"
 	case o.Kind == fsmpb.Operation_CONFIGURE:
 		return checkSecretSettings(o.MaxVersions, o.DeleteAfter, o.Custom)
@@ -444,7 +444,7 @@ func checkLookupToken(token []byte, hasUnknown bool) string {
 	switch {
 	case hasUnknown:
 		return "unknown field"
-	case len(token) != len(Token{}):
+	case len(token) != len(LookupToken{}):
 		return "token is not 32 bytes"
 	}
 	return ""
@@ -524,7 +524,7 @@ func checkReseal(r *fsmpb.Reseal) string {
 		switch {
 		case hasUnknownFields(v):
 			return "unknown field"
-		case len(v.Token) != len(Token{}):
+		case len(v.Token) != len(LookupToken{}):
 			return "token is not 32 bytes"
 		case v.Revision == 0:
 			return "no revision"
@@ -538,7 +538,7 @@ func checkReseal(r *fsmpb.Reseal) string {
 		switch {
 		case hasUnknownFields(p):
 			return "unknown field"
-		case len(p.Token) != len(Token{}):
+		case len(p.Token) != len(LookupToken{}):
 			return "token is not 32 bytes"
 		case p.Revision == 0:
 			return "no revision"

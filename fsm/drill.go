@@ -14,12 +14,12 @@ import (
 // Bounds of the records of drills and of the archive's settings. They decide results, and so belong
 // to the format level.
 const (
-	MaxRestoreDrills        = 16               // stored results
-	MaxDrillReasonBytes     = 512              // bytes of the reason of a failure
-	MaxDrillObjectNameBytes = 256              // bytes of an object's name
-	MaxScheduleSeconds      = 10 * 365 * 86400 // longest time between two snapshots or drills
-	MaxRetention            = 100_000          // snapshots of one kind
-	restoreDrillOverhead    = 256
+	MaxRestoreDrills          = 16               // stored results
+	MaxDrillReasonBytes       = 512              // bytes of the reason of a failure
+	MaxDrillObjectNameBytes   = 256              // bytes of an object's name
+	MaxArchiveIntervalSeconds = 10 * 365 * 86400 // longest time between two snapshots or drills
+	MaxRetainedSnapshots      = 100_000          // snapshots of one kind
+	restoreDrillOverhead      = 256
 )
 
 // recordRestoreDrill appends a result and drops the oldest if there are too many. It never drops the
@@ -104,9 +104,9 @@ func checkArchiveSchedule(c *fsmpb.ArchiveCare) string {
 	switch {
 	case hasUnknownFields(c):
 		return "unknown field"
-	case c.GetSnapshotSeconds() > MaxScheduleSeconds || c.GetDrillSeconds() > MaxScheduleSeconds:
+	case c.GetSnapshotSeconds() > MaxArchiveIntervalSeconds || c.GetDrillSeconds() > MaxArchiveIntervalSeconds:
 		return "time between snapshots or drills too long"
-	case max(c.GetHourly(), c.GetDaily(), c.GetWeekly(), c.GetMonthly(), c.GetMinimum()) > MaxRetention:
+	case max(c.GetHourly(), c.GetDaily(), c.GetWeekly(), c.GetMonthly(), c.GetMinimum()) > MaxRetainedSnapshots:
 		return "too many snapshots to keep"
 	}
 	return ""
@@ -120,11 +120,11 @@ func restoreDrillsSize(list []*fsmpb.Drill) (size uint64) {
 }
 
 // hashRestoreDrills hashes all drills. The hash of an empty list is zero.
-func (h *recordHasher) hashRestoreDrills(list []*fsmpb.Drill) (hash setHash) {
+func (h *recordHasher) hashRestoreDrills(list []*fsmpb.Drill) (hash multisetHash) {
 	if len(list) == 0 {
 		return hash
 	}
-	h.begin(kindRestoreDrills)
+	h.begin(hashKindRestoreDrills)
 	h.writeUint(uint64(len(list)))
 	for _, d := range list {
 		h.writeBytes(d.Id)

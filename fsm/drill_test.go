@@ -41,7 +41,7 @@ func TestDrillsAreKept(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		m := founded(t, nil)
-		empty, _ := m.View().Size()
+		empty, _ := m.View().SizeBytes()
 		var good *fsmpb.Drill
 		for i := range rapid.IntRange(0, 3*fsm.MaxRestoreDrills).Draw(t, "drills") {
 			reason := rapid.SampledFrom([]string{"", "no", "no", "no"}).Draw(t, "reason")
@@ -63,7 +63,7 @@ func TestDrillsAreKept(t *testing.T) {
 				t.Fatal("out of order")
 			}
 		}
-		if size, _ := m.View().Size(); (size > empty) != (len(m.View().RestoreDrills()) > 0) {
+		if size, _ := m.View().SizeBytes(); (size > empty) != (len(m.View().RestoreDrills()) > 0) {
 			t.Fatal("its size is not counted")
 		}
 		twin := fsm.New(fsm.Options{})
@@ -71,8 +71,8 @@ func TestDrillsAreKept(t *testing.T) {
 			t.Fatal(err)
 		}
 		equal(t, m.View(), twin.View())
-		a, _ := m.View().Size()
-		if b, _ := twin.View().Size(); a != b {
+		a, _ := m.View().SizeBytes()
+		if b, _ := twin.View().SizeBytes(); a != b {
 			t.Fatal(a, b)
 		}
 	})
@@ -119,9 +119,9 @@ func TestDrillsAreChecked(t *testing.T) {
 		}
 	}
 	for _, care := range []*fsmpb.ArchiveCare{
-		{SnapshotSeconds: fsm.MaxScheduleSeconds + 1},
-		{DrillSeconds: proto.Uint64(fsm.MaxScheduleSeconds + 1)},
-		{Weekly: fsm.MaxRetention + 1},
+		{SnapshotSeconds: fsm.MaxArchiveIntervalSeconds + 1},
+		{DrillSeconds: proto.Uint64(fsm.MaxArchiveIntervalSeconds + 1)},
+		{Weekly: fsm.MaxRetainedSnapshots + 1},
 	} {
 		want(t, do(t, m, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{Archive: care})), fsmpb.Code_INVALID)
 	}

@@ -151,7 +151,8 @@ func (s *survey) scalar(
 		over(uint64(len(v)), 513, func(n uint64) any { return string(sized([]byte(v), n)) })
 	case []byte:
 		large := map[protoreflect.Name]uint64{"keyring": 1 << 20, "body": 64 << 10, "custom": 64 << 10}
-		over(uint64(len(v)), cmp.Or(large[f.Name()], fsm.MaxNameBytes)+1, func(n uint64) any { return sized(v, n) })
+		over(uint64(len(v)), cmp.Or(large[f.Name()], fsm.MaxEncryptedNameBytes)+1,
+			func(n uint64) any { return sized(v, n) })
 		also("zeros", make([]byte, len(v)))
 	}
 	s.note(name, answers...)

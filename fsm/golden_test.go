@@ -191,7 +191,7 @@ func story(t *testing.T) [][]step {
 }
 
 // newer is a level of a later build, which the golden machine knows.
-const newer = fsm.Level + 1
+const newer = fsm.SupportedFormatLevel + 1
 
 func level(n uint32, c *fsmpb.Command) *fsmpb.Command {
 	c.Level = n
@@ -304,7 +304,8 @@ func TestLevels(t *testing.T) {
 	present := founded(t, nil)
 	var unknown *fsm.UnknownLevelError
 	if _, err := present.Apply(present.View().Index()+1, 1,
-		[][]byte{encode(t, raise(newer))}); !errors.As(err, &unknown) || unknown.MaxKnownLevel != fsm.Level {
+		[][]byte{encode(t, raise(newer))}); !errors.As(err, &unknown) ||
+		unknown.MaxKnownLevel != fsm.SupportedFormatLevel {
 		t.Error(err)
 	}
 	if err := fsm.New(fsm.Options{}).Restore(bytes.NewReader(taken)); !errors.As(err, &unknown) {
@@ -314,7 +315,7 @@ func TestLevels(t *testing.T) {
 
 func stateLine(v *fsm.View) string {
 	data, all := v.StateHashes()
-	size, _ := v.Size()
+	size, _ := v.SizeBytes()
 	return fmt.Sprintf("%x %x %d", data, all, size)
 }
 

@@ -8,13 +8,13 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 )
 
-// setHash is a 256-bit number: the sum modulo 2^256 of the SHA-256 hashes of a multiset of records.
+// multisetHash is a 256-bit number: the sum modulo 2^256 of the SHA-256 hashes of a multiset of records.
 // Adding or removing a record is one addition or subtraction, and the order of changes leaves no
 // trace. Sums detect divergence, not forgery, because an adversary who chooses records can make two
 // multisets collide with less work than SHA-256 promises. Forged commands are stopped before Apply.
-type setHash [4]uint64 // least significant first
+type multisetHash [4]uint64 // least significant first
 
-func (s setHash) plus(t setHash) (r setHash) {
+func (s multisetHash) plus(t multisetHash) (r multisetHash) {
 	var c uint64
 	for i := range s {
 		r[i], c = bits.Add64(s[i], t[i], c)
@@ -22,7 +22,7 @@ func (s setHash) plus(t setHash) (r setHash) {
 	return r
 }
 
-func (s setHash) minus(t setHash) (r setHash) {
+func (s multisetHash) minus(t multisetHash) (r multisetHash) {
 	var b uint64
 	for i := range s {
 		r[i], b = bits.Sub64(s[i], t[i], b)
@@ -31,14 +31,14 @@ func (s setHash) minus(t setHash) (r setHash) {
 }
 
 // bytes returns the number big-endian.
-func (s setHash) bytes() (b [32]byte) {
+func (s multisetHash) bytes() (b [32]byte) {
 	for i, w := range s {
 		binary.BigEndian.PutUint64(b[24-8*i:], w)
 	}
 	return b
 }
 
-func setHashFromBytes(b [32]byte) (s setHash) {
+func multisetHashFromBytes(b [32]byte) (s multisetHash) {
 	for i := range s {
 		s[i] = binary.BigEndian.Uint64(b[24-8*i:])
 	}
@@ -48,11 +48,11 @@ func setHashFromBytes(b [32]byte) (s setHash) {
 // stateHashes are the parts of the state hashes. Data, anchors and window change with each record. Seal,
 // settings, drills, quotas and staging are computed again after each change.
 type stateHashes struct {
-	dataHash, auditAnchorsHash, dedupWindowHash, sealStateHash     setHash
-	settingsHash, restoreDrillsHash, quotasHash, stagedRestoreHash setHash
+	dataHash, auditAnchorsHash, dedupWindowHash, sealStateHash     multisetHash
+	settingsHash, restoreDrillsHash, quotasHash, stagedRestoreHash multisetHash
 }
 
-func (s *stateHashes) total(counters setHash) setHash {
+func (s *stateHashes) total(counters multisetHash) multisetHash {
 	return s.dataHash.plus(s.auditAnchorsHash).plus(s.dedupWindowHash).plus(s.sealStateHash).plus(s.settingsHash).
 		plus(s.restoreDrillsHash).plus(s.quotasHash).
 		plus(s.stagedRestoreHash).plus(counters)
@@ -61,17 +61,17 @@ func (s *stateHashes) total(counters setHash) setHash {
 // Kinds of hashed records. The golden log pins them and the rest of the encoding below. Changing
 // any of it needs a new format level.
 const (
-	kindSecret byte = iota + 1
-	kindVersion
-	kindPolicy
-	kindAuditAnchor
-	kindDedupWindow
-	kindSeal
-	kindSettings
-	kindCounters
-	kindStaging
-	kindRestoreDrills byte = 32
-	kindQuotas        byte = 33
+	hashKindSecret byte = iota + 1
+	hashKindVersion
+	hashKindPolicy
+	hashKindAuditAnchor
+	hashKindDedupWindow
+	hashKindSealState
+	hashKindSettings
+	hashKindCounters
+	hashKindStagedRestore
+	hashKindRestoreDrills byte = 32
+	hashKindQuotas        byte = 33
 )
 
 // recordHasher computes the hashes of records over an encoding of its own. It writes one byte for the
@@ -111,11 +111,11 @@ func (h *recordHasher) writeString(s string) {
 	h.buf = append(h.buf, s...)
 }
 
-func (h *recordHasher) end() setHash { return setHashFromBytes(sha256.Sum256(h.buf)) }
+func (h *recordHasher) end() multisetHash { return multisetHashFromBytes(sha256.Sum256(h.buf)) }
 
 // hashSecret hashes a secret without its versions.
-func (h *recordHasher) hashSecret(s *fsmpb.Secret) setHash {
-	h.begin(kindSecret)
+func (h *recordHasher) hashSecret(s *fsmpb.Secret) multisetHash {
+	h.begin(hashKindSecret)
 	h.writeBytes(s.Token)
 	h.writeBytes(s.PathKeyId)
 	h.writeBytes(s.Name)
@@ -135,8 +135,8 @@ func (h *recordHasher) hashSecret(s *fsmpb.Secret) setHash {
 
 // hashVersion hashes one version of a secret, with the digest of its value in place of the value. So a
 // change that keeps the value costs the same for values of any size.
-func (h *recordHasher) hashVersion(t Token, v *fsmpb.Version, value valueDigest) setHash {
-	h.begin(kindVersion)
+func (h *recordHasher) hashVersion(t LookupToken, v *fsmpb.Version, value valueDigest) multisetHash {
+	h.begin(hashKindVersion)
 	h.writeBytes(t[:])
 	h.writeUint(v.Version)
 	h.writeUint(uint64(v.Created))
@@ -147,8 +147,8 @@ func (h *recordHasher) hashVersion(t Token, v *fsmpb.Version, value valueDigest)
 	return h.end()
 }
 
-func (h *recordHasher) hashPolicy(p *fsmpb.Policy) setHash {
-	h.begin(kindPolicy)
+func (h *recordHasher) hashPolicy(p *fsmpb.Policy) multisetHash {
+	h.begin(hashKindPolicy)
 	h.writeBytes(p.Token)
 	h.writeUint(p.Revision)
 	h.writeUint(uint64(p.Created))
@@ -158,8 +158,8 @@ func (h *recordHasher) hashPolicy(p *fsmpb.Policy) setHash {
 	return h.end()
 }
 
-func (h *recordHasher) hashAuditAnchor(a *fsmpb.Anchor) setHash {
-	h.begin(kindAuditAnchor)
+func (h *recordHasher) hashAuditAnchor(a *fsmpb.Anchor) multisetHash {
+	h.begin(hashKindAuditAnchor)
 	h.writeString(a.Peer)
 	h.writeUint(a.Count)
 	h.writeBytes(a.Head)
@@ -170,11 +170,11 @@ func (h *recordHasher) hashAuditAnchor(a *fsmpb.Anchor) setHash {
 	return h.end()
 }
 
-func (h *recordHasher) hashDedupEntry(e *dedupEntry) setHash {
-	h.begin(kindDedupWindow)
+func (h *recordHasher) hashDedupEntry(e *dedupEntry) multisetHash {
+	h.begin(hashKindDedupWindow)
 	h.writeBytes(e.writeID[:])
 	h.writeUint(e.writeIDIndex)
-	h.writeBytes(e.requestBytes())
+	h.writeBytes(e.fingerprintBytes())
 	h.writeUint(e.appliedIndex)
 	h.writeUint(e.revision)
 	h.writeUint(uint64(len(e.operationResults)))
@@ -189,8 +189,8 @@ func (h *recordHasher) hashDedupEntry(e *dedupEntry) setHash {
 	return h.end()
 }
 
-func (h *recordHasher) hashSealState(s *fsmpb.SealState) setHash {
-	h.begin(kindSeal)
+func (h *recordHasher) hashSealState(s *fsmpb.SealState) multisetHash {
+	h.begin(hashKindSealState)
 	h.writeBool(s.Sealed)
 	h.writeUint(s.Generation)
 	for _, set := range []*fsmpb.ShareSet{s.Committed, s.Pending} {
@@ -218,8 +218,8 @@ func (h *recordHasher) hashSealState(s *fsmpb.SealState) setHash {
 	return h.end()
 }
 
-func (h *recordHasher) hashSettings(s *fsmpb.Settings) setHash {
-	h.begin(kindSettings)
+func (h *recordHasher) hashSettings(s *fsmpb.Settings) multisetHash {
+	h.begin(hashKindSettings)
 	h.writeUint(uint64(s.MaxVersions))
 	h.writeUint(s.StateLimitBytes)
 	h.writeUint(s.SecretLimitBytes)
@@ -233,16 +233,16 @@ func (h *recordHasher) hashSettings(s *fsmpb.Settings) setHash {
 	return h.end()
 }
 
-func (h *recordHasher) hashCounters(s *stateHeader) setHash {
-	h.begin(kindCounters)
+func (h *recordHasher) hashCounters(s *stateHeader) multisetHash {
+	h.begin(hashKindCounters)
 	h.writeBytes(s.clusterID)
 	h.writeUint(s.incarnation)
 	h.writeUint(s.settingsRevision)
 	h.writeUint(s.lastRevision)
 	h.writeUint(s.policyRevision)
 	h.writeUint(s.quotaRevision)
-	h.writeUint(s.dedupResultFloor)
-	h.writeUint(s.dedupRefusalFloor)
+	h.writeUint(s.dedupResultMinIndex)
+	h.writeUint(s.dedupRefusalMinIndex)
 	h.writeUint(uint64(s.formatLevel))
 	if r := s.lastRestore; r != nil {
 		h.writeBytes(r.Id)
@@ -253,8 +253,8 @@ func (h *recordHasher) hashCounters(s *stateHeader) setHash {
 }
 
 // hashStagedRestore hashes the staging area, with the data hash in place of its records.
-func (h *recordHasher) hashStagedRestore(s *fsmpb.StagingArea) setHash {
-	h.begin(kindStaging)
+func (h *recordHasher) hashStagedRestore(s *fsmpb.StagingArea) multisetHash {
+	h.begin(hashKindStagedRestore)
 	h.writeBytes(s.Begun.Id)
 	h.writeBytes(s.Begun.Request)
 	h.writeBytes(s.Begun.DataHash)

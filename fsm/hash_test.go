@@ -10,15 +10,15 @@ import (
 // order gives the sum of the remaining ones.
 func TestStateHashIgnoresOrder(t *testing.T) {
 	t.Parallel()
-	number := rapid.Custom(func(t *rapid.T) setHash {
+	number := rapid.Custom(func(t *rapid.T) multisetHash {
 		// Extreme limbs make carries propagate.
 		limb := rapid.OneOf(rapid.Uint64(), rapid.SampledFrom([]uint64{0, 1, 1<<64 - 1}))
-		return setHash{limb.Draw(t, "0"), limb.Draw(t, "1"), limb.Draw(t, "2"), limb.Draw(t, "3")}
+		return multisetHash{limb.Draw(t, "0"), limb.Draw(t, "1"), limb.Draw(t, "2"), limb.Draw(t, "3")}
 	})
 	rapid.Check(t, func(t *rapid.T) {
 		kept := rapid.SliceOfN(number, 0, 6).Draw(t, "kept")
 		gone := rapid.SliceOfN(number, 0, 6).Draw(t, "gone")
-		var straight, detour setHash
+		var straight, detour multisetHash
 		for _, k := range kept {
 			straight = straight.plus(k)
 		}
@@ -34,7 +34,7 @@ func TestStateHashIgnoresOrder(t *testing.T) {
 		if straight != detour {
 			t.Fatalf("%x, %x", straight.bytes(), detour.bytes())
 		}
-		if setHashFromBytes(straight.bytes()) != straight {
+		if multisetHashFromBytes(straight.bytes()) != straight {
 			t.Fatal("bytes do not give the sum back")
 		}
 	})

@@ -107,7 +107,7 @@ func TestSlowLargestValue(t *testing.T) {
 	settings := &fsmpb.Settings{SecretLimitBytes: fsm.MaxSecretValue}
 	m := founded(t, settings)
 	c := put("large", 0, 1, strings.Repeat("x", fsm.MaxSecretValue))
-	operation(c).Name = bytes.Repeat([]byte("n"), fsm.MaxNameBytes)
+	operation(c).Name = bytes.Repeat([]byte("n"), fsm.MaxEncryptedNameBytes)
 	operation(c).PathKeyId = bytes.Repeat([]byte("k"), fsm.MaxKeyIDBytes)
 	want(t, do(t, m, c), fsmpb.Code_OK)
 	from := readBack(t, m)
@@ -138,7 +138,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	"put": func(n near, m *fsm.Machine) *fsmpb.Command {
 		c := put(fmt.Sprint("new at ", m.View().Index()), 0, 1, "x")
 		p := operation(c)
-		p.Name, p.PathKeyId = n.bytes(fsm.MaxNameBytes), n.bytes(fsm.MaxKeyIDBytes)
+		p.Name, p.PathKeyId = n.bytes(fsm.MaxEncryptedNameBytes), n.bytes(fsm.MaxKeyIDBytes)
 		return c
 	},
 	"configure": func(n near, m *fsm.Machine) *fsmpb.Command {
@@ -170,7 +170,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 		return all(ops...)
 	},
 	"policy": func(n near, m *fsm.Machine) *fsmpb.Command {
-		p, _ := m.View().Policy(fsm.Token(token("p")))
+		p, _ := m.View().Policy(fsm.LookupToken(token("p")))
 		c := putPolicy("p", p.GetRevision(), "")
 		c.GetPutPolicy().Body = n.bytes(fsm.MaxPolicyBody)
 		return c
@@ -179,7 +179,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 		return purge("wide", secret(m, "wide").GetRevision())
 	},
 	"delete policy": func(_ near, m *fsm.Machine) *fsmpb.Command {
-		p, _ := m.View().Policy(fsm.Token(token("p")))
+		p, _ := m.View().Policy(fsm.LookupToken(token("p")))
 		return delPolicy("p", p.GetRevision())
 	},
 	"assign quota": func(n near, m *fsm.Machine) *fsmpb.Command {
@@ -195,11 +195,11 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	"quota": func(n near, m *fsm.Machine) *fsmpb.Command {
 		c := putQuota(fmt.Sprint("new at ", m.View().Index()), m.View().QuotaRevision(), uint64(n(1<<62)),
 			uint64(n(1<<62)))
-		c.GetPutQuota().Name = n.bytes(fsm.MaxNameBytes)
+		c.GetPutQuota().Name = n.bytes(fsm.MaxEncryptedNameBytes)
 		return c
 	},
 	"settings": func(n near, m *fsm.Machine) *fsmpb.Command {
-		seconds := uint64(n(fsm.MaxScheduleSeconds))
+		seconds := uint64(n(fsm.MaxArchiveIntervalSeconds))
 		return putSettings(m.View().SettingsRevision(), &fsmpb.Settings{
 			MaxVersions:      uint32(n(fsm.MaxVersions)),
 			StateLimitBytes:  uint64(n(1<<63 - 2)),
@@ -209,7 +209,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 			Archive: &fsmpb.ArchiveCare{
 				SnapshotSeconds: seconds,
 				DrillSeconds:    &seconds,
-				Hourly:          uint32(n(fsm.MaxRetention)),
+				Hourly:          uint32(n(fsm.MaxRetainedSnapshots)),
 			},
 		})
 	},
@@ -266,7 +266,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	},
 	"reseal": func(n near, m *fsm.Machine) *fsmpb.Command {
 		var list []*fsmpb.ResealedVersion
-		for _, v := range numbers(n(fsm.MaxResealRecords)) {
+		for _, v := range numbers(n(fsm.MaxReencryptRecords)) {
 			list = append(list, resealed("wide", secret(m, "wide").GetRevision(), v, "z"))
 		}
 		return reseal(list...)
@@ -290,7 +290,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 		one := &fsmpb.Secret{
 			Token:       fmt.Appendf(nil, "%032d", s.NextSequence),
 			PathKeyId:   n.bytes(fsm.MaxKeyIDBytes),
-			Name:        n.bytes(fsm.MaxNameBytes),
+			Name:        n.bytes(fsm.MaxEncryptedNameBytes),
 			Revision:    1,
 			Current:     uint64(len(versions)),
 			Oldest:      1,
@@ -378,18 +378,19 @@ func TestSlowWhatIsAppliedCanBeRestored(t *testing.T) {
 func TestLimitsAreUnchanged(t *testing.T) {
 	t.Parallel()
 	for name, l := range map[string][2]uint64{
-		"versions": {fsm.MaxVersions, 1000}, "name": {fsm.MaxNameBytes, 4352}, "key id": {fsm.MaxKeyIDBytes, 64},
+		"versions": {fsm.MaxVersions, 1000}, "name": {fsm.MaxEncryptedNameBytes, 4352},
+		"key id":          {fsm.MaxKeyIDBytes, 64},
 		"custom metadata": {fsm.MaxCustomMetadataBytes, 65536},
 		"delete after":    {fsm.MaxDeleteAfter, 3153600000}, "policy": {fsm.MaxPolicyBody, 65536},
 		"keyring": {fsm.MaxKeyringBytes, 1048576}, "shares": {fsm.MaxShares, 255},
 		"peer": {fsm.MaxPeerNameBytes, 255}, "anchors": {fsm.MaxAuditAnchors, 1024}, "epochs": {fsm.MaxKeyEpochs, 64},
 		"value":      {fsm.MaxSecretValue, 16777216},
-		"operations": {fsm.MaxOperations, 64}, "resealed": {fsm.MaxResealRecords, 1024},
+		"operations": {fsm.MaxOperations, 64}, "resealed": {fsm.MaxReencryptRecords, 1024},
 		"window": {fsm.MaxDedupEntries, 4194304}, "quotas": {fsm.MaxQuotas, 1024},
-		"assigned": {fsm.MaxAssignedSecrets, 4096}, "staged": {fsm.MaxChunkRecords, 8192},
+		"assigned": {fsm.MaxSecretsPerQuotaAssign, 4096}, "staged": {fsm.MaxRestoreChunkRecords, 8192},
 		"drills": {fsm.MaxRestoreDrills, 16}, "drill reason": {fsm.MaxDrillReasonBytes, 512},
 		"drill object": {fsm.MaxDrillObjectNameBytes, 256},
-		"care seconds": {fsm.MaxScheduleSeconds, 315360000}, "retention": {fsm.MaxRetention, 100000},
+		"care seconds": {fsm.MaxArchiveIntervalSeconds, 315360000}, "retention": {fsm.MaxRetainedSnapshots, 100000},
 	} {
 		if l[0] != l[1] {
 			t.Errorf("%s: %d, and was %d", name, l[0], l[1])

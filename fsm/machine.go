@@ -10,7 +10,7 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 )
 
-// Level is the newest format level of commands and snapshots that this build knows. The meaning of
+// SupportedFormatLevel is the newest format level of commands and snapshots that this build knows. The meaning of
 // a command depends on its level alone, never on the build.
 //
 // A cluster begins at the level of its Found command: the lowest that its first members know. When
@@ -19,8 +19,8 @@ import (
 //
 // FirstFormatLevel is the level of the first release. Until that release, formats change in place.
 const (
-	Level            = 1
-	FirstFormatLevel = 1
+	SupportedFormatLevel = 1
+	FirstFormatLevel     = 1
 )
 
 // UnknownLevelError reports an entry or a snapshot of a newer build. The peer must stop, because
@@ -55,9 +55,9 @@ type Options struct {
 	// MaxFormatLevel, if set, replaces the newest format level that the machine knows. With it a test can
 	// act as a newer build.
 	MaxFormatLevel uint32
-	// ShareWith, if set, is a similar state in this process. The machine shares equal secrets with it,
+	// InternSecretsFrom, if set, is a similar state in this process. The machine shares equal secrets with it,
 	// to save memory.
-	ShareWith *View
+	InternSecretsFrom *View
 }
 
 // Machine is the state machine. Apply and Restore belong to one goroutine;
@@ -69,11 +69,11 @@ type Machine struct {
 	mu        sync.Mutex
 	observers []*observer // the slice is replaced, never changed in place
 
-	maxFormatLevel uint32        // newest format level that the machine knows
-	sharedSecrets  sharedSecrets // secrets of Options.ShareWith
+	maxFormatLevel uint32         // newest format level that the machine knows
+	secretInterner secretInterner // secrets of Options.InternSecretsFrom
 
 	// The goroutine of Apply and Restore owns the rest.
-	state   *state
+	state   *workingState
 	hasher  recordHasher
 	changes changeSet
 }
@@ -81,13 +81,13 @@ type Machine struct {
 // New returns an empty machine. The caller then applies a Found command or restores a snapshot.
 func New(o Options) *Machine {
 	m := &Machine{
-		maxFormatLevel: max(o.MaxFormatLevel, Level),
-		state:          newState(),
+		maxFormatLevel: max(o.MaxFormatLevel, SupportedFormatLevel),
+		state:          newWorkingState(),
 		hasher:         newHasher(),
 		changes:        newChangeSet(),
 	}
-	if o.ShareWith != nil {
-		m.sharedSecrets = sharedSecrets{o.ShareWith.secrets}
+	if o.InternSecretsFrom != nil {
+		m.secretInterner = secretInterner{o.InternSecretsFrom.secrets}
 	}
 	m.view.Store(m.state.newView(&m.hasher))
 	return m
@@ -110,8 +110,8 @@ type Delta struct {
 	// StateReplaced means that a restore or snapshot replaced the whole state. Everything may differ, and
 	// the lists are empty.
 	StateReplaced bool
-	Secrets       []Change[fsmpb.Secret]
-	Policies      []Change[fsmpb.Policy]
+	Secrets       []RecordChange[fsmpb.Secret]
+	Policies      []RecordChange[fsmpb.Policy]
 	Events        []SecretEvent // each change of a secret separately, in the order of the commands
 	SealChanged   bool          // the state of the seal changed
 	QuotasChanged bool          // a quota was set or deleted
@@ -125,10 +125,10 @@ type SecretEvent struct {
 	UnixNanos int64         // time of the command, in Unix nanoseconds
 }
 
-// Change is one changed secret or policy. It is listed once per entry, even when the entry changed
+// RecordChange is one changed secret or policy. It is listed once per entry, even when the entry changed
 // it several times.
-type Change[R any] struct {
-	Token    Token
+type RecordChange[R any] struct {
+	Token    LookupToken
 	Old, New *R // record before and after the entry; nil if it did not exist
 }
 
@@ -178,21 +178,21 @@ func (m *Machine) Apply(index, term uint64, commands [][]byte) (results [][]byte
 	if index <= m.state.index {
 		return nil, &OutOfOrderError{Index: index, AppliedIndex: m.state.index}
 	}
-	shapes := make([]scanResult, len(commands))
+	shapes := make([]commandPrescan, len(commands))
 	for i, c := range commands {
-		shapes[i] = scanCommand(c)
+		shapes[i] = prescanCommand(c)
 		if l := shapes[i].formatLevel; l > m.maxFormatLevel {
 			return nil, &UnknownLevelError{Index: index, FormatLevel: l, MaxKnownLevel: m.maxFormatLevel}
 		}
 	}
 	m.state.index, m.state.term = index, term
 	m.changes.begin(len(commands))
-	a := applier{state: m.state, hasher: &m.hasher, changes: &m.changes, sharedSecrets: m.sharedSecrets}
+	a := applier{workingState: m.state, hasher: &m.hasher, changes: &m.changes, secretInterner: m.secretInterner}
 	results = make([][]byte, len(commands))
 	for i, c := range commands {
 		results[i] = encodeResult(a.applyCommand(c, shapes[i]))
 	}
-	d := m.changes.takeDelta()
+	d := m.changes.drainDelta()
 	d.SealChanged, d.QuotasChanged = m.state.dirty.sealStateChanged, m.state.dirty.quotaLimitsChanged
 	m.publish(m.state.newView(&m.hasher), d)
 	return results, nil
@@ -201,25 +201,25 @@ func (m *Machine) Apply(index, term uint64, commands [][]byte) (results [][]byte
 // stateHeader is the part of the state outside the trees. The values behind its pointers and slices
 // never change; a change replaces them.
 type stateHeader struct {
-	formatLevel       uint32
-	clusterID         []byte
-	incarnation       uint64
-	settings          *fsmpb.Settings
-	settingsRevision  uint64
-	lastRevision      uint64 // last revision given to any record
-	policyRevision    uint64
-	quotaRevision     uint64
-	sealState         *fsmpb.SealState
-	dedupResultFloor  uint64 // floor of the results; see trimDedupWindow
-	dedupRefusalFloor uint64
-	dedupWindowBytes  uint64
-	sizeBytes         uint64
-	restoreDrills     []*fsmpb.Drill  // drills of the archive, oldest first
-	lastRestore       *fsmpb.Restored // nil if no restore was committed
+	formatLevel          uint32
+	clusterID            []byte
+	incarnation          uint64
+	settings             *fsmpb.Settings
+	settingsRevision     uint64
+	lastRevision         uint64 // last revision given to any record
+	policyRevision       uint64
+	quotaRevision        uint64
+	sealState            *fsmpb.SealState
+	dedupResultMinIndex  uint64 // floor of the results; see trimDedupWindow
+	dedupRefusalMinIndex uint64
+	dedupWindowBytes     uint64
+	sizeBytes            uint64
+	restoreDrills        []*fsmpb.Drill  // drills of the archive, oldest first
+	lastRestore          *fsmpb.Restored // nil if no restore was committed
 }
 
-// state is the working copy of Apply, from which publish makes the next view.
-type state struct {
+// workingState is the working copy of Apply, from which publish makes the next view.
+type workingState struct {
 	index, term uint64
 	stateHeader
 	secrets       recordTree[*secretRecord]
@@ -240,8 +240,8 @@ type dirtyFlags struct {
 	sealStateChanged, settingsChanged, restoreDrillsChanged, stagedRestoreChanged           bool
 }
 
-func newState() *state {
-	s := &state{
+func newWorkingState() *workingState {
+	s := &workingState{
 		secrets:      newTree[*secretRecord](),
 		policies:     newTree[*policyRecord](),
 		auditAnchors: newAuditAnchors(),
@@ -265,17 +265,17 @@ func newState() *state {
 }
 
 // newView makes an immutable view of the state.
-func (s *state) newView(h *recordHasher) *View {
+func (s *workingState) newView(h *recordHasher) *View {
 	v := &View{index: s.index, term: s.term}
 	if s.lastView != nil {
 		v.secrets, v.policies, v.auditAnchors, v.quotas, v.stagedRestore = s.lastView.secrets, s.lastView.policies,
 			s.lastView.auditAnchors, s.lastView.quotas, s.lastView.stagedRestore
 	}
 	if s.dirty.secretsChanged {
-		v.secrets = s.secrets.snapshot()
+		v.secrets = s.secrets.copyOnWriteClone()
 	}
 	if s.dirty.policiesChanged {
-		v.policies = s.policies.snapshot()
+		v.policies = s.policies.copyOnWriteClone()
 	}
 	if s.dirty.auditAnchorsChanged {
 		v.auditAnchors = s.auditAnchors.Copy()
@@ -296,7 +296,7 @@ func (s *state) newView(h *recordHasher) *View {
 		s.hashes.restoreDrillsHash = h.hashRestoreDrills(s.restoreDrills)
 	}
 	if s.dirty.stagedRestoreChanged {
-		v.stagedRestore, s.hashes.stagedRestoreHash = nil, setHash{}
+		v.stagedRestore, s.hashes.stagedRestoreHash = nil, multisetHash{}
 		if s.stagedRestore != nil {
 			v.stagedRestore, s.hashes.stagedRestoreHash = s.stagedRestore.clone(),
 				h.hashStagedRestore(s.stagedRestore.toProto())

@@ -229,7 +229,7 @@ func (m *model) check(t *rapid.T, v *fsm.View) {
 		t.Fatal("secrets: ", v.SecretCount(), len(m.secrets))
 	}
 	for name, s := range m.secrets {
-		r, ok := v.Secret(fsm.Token(token(name)))
+		r, ok := v.Secret(fsm.LookupToken(token(name)))
 		if !ok {
 			t.Fatal("missing: ", name)
 		}
@@ -259,7 +259,7 @@ func TestSecretsAgainstAModel(t *testing.T) {
 		}
 		m, twin := founded(t, settings), founded(t, settings)
 		mod := &model{max: int(settings.MaxVersions), secrets: map[string]*modelSecret{}}
-		told := map[fsm.Token]*fsmpb.Secret{}
+		told := map[fsm.LookupToken]*fsmpb.Secret{}
 		_, stop := m.Observe(changed(func(d fsm.Delta) {
 			for _, c := range d.Secrets {
 				if told[c.Token] != c.Old {
@@ -374,7 +374,7 @@ func TestSecretsAgainstAModel(t *testing.T) {
 						}
 					}
 				case "policy":
-					p, _ := m.View().Policy(fsm.Token(token(name)))
+					p, _ := m.View().Policy(fsm.LookupToken(token(name)))
 					c = putPolicy(name, p.GetRevision(), fmt.Sprint("policy ", index))
 					c.GetPutPolicy().Steps = uint32(index)
 				case "anchor":
@@ -451,7 +451,7 @@ func TestSecretsAgainstAModel(t *testing.T) {
 				t.Fatal("deltas do not add up")
 			}
 			for s := range m.View().Secrets() {
-				if told[fsm.Token(s.Token)] != s {
+				if told[fsm.LookupToken(s.Token)] != s {
 					t.Fatal("deltas do not add up")
 				}
 			}

@@ -15,9 +15,9 @@ import (
 
 // Bounds of quotas. They decide results, and so belong to the format level.
 const (
-	MaxQuotas          = 1024
-	MaxAssignedSecrets = 4096 // secrets in one AssignQuota
-	quotaOverhead      = 256
+	MaxQuotas                = 1024
+	MaxSecretsPerQuotaAssign = 4096 // secrets in one AssignQuota
+	quotaOverhead            = 256
 )
 
 // Quota is a quota with its current use. It is immutable.
@@ -59,7 +59,7 @@ func (v *View) quotaLimits() (list []*fsmpb.Quota) {
 // QuotaRevision returns the revision of the last change of any quota. It never repeats.
 func (v *View) QuotaRevision() uint64 { return v.quotaRevision }
 
-func (s *state) quota(id uint64) (*Quota, bool) {
+func (s *workingState) quota(id uint64) (*Quota, bool) {
 	if id == 0 {
 		return nil, false
 	}
@@ -74,7 +74,7 @@ func (a *applier) putQuota(p *fsmpb.PutQuota) *fsmpb.Result {
 	}
 	n := &Quota{Quota: &fsmpb.Quota{Token: p.Token, Name: p.Name, MaxBytes: p.MaxBytes, MaxSecrets: p.MaxSecrets}}
 	var was uint64
-	if old, ok := a.quotaByToken(Token(p.Token)); ok {
+	if old, ok := a.quotaByToken(LookupToken(p.Token)); ok {
 		n.Id, n.UsedBytes, n.UsedSecrets, was = old.Id, old.UsedBytes, old.UsedSecrets, quotaSize(old.Quota)
 	} else if a.quotas.Len() >= MaxQuotas {
 		return failureResult(fsmpb.Code_TOO_LARGE, "there are too many quotas")
@@ -94,7 +94,7 @@ func (a *applier) putQuota(p *fsmpb.PutQuota) *fsmpb.Result {
 
 // deleteQuota removes a quota. Its secrets keep its id, which no other quota ever gets.
 func (a *applier) deleteQuota(p *fsmpb.DeleteQuota) *fsmpb.Result {
-	old, ok := a.quotaByToken(Token(p.Token))
+	old, ok := a.quotaByToken(LookupToken(p.Token))
 	if !ok {
 		return failureResult(fsmpb.Code_NOT_FOUND, "")
 	}
@@ -105,9 +105,9 @@ func (a *applier) deleteQuota(p *fsmpb.DeleteQuota) *fsmpb.Result {
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
-func (a *applier) quotaByToken(t Token) (found *Quota, ok bool) {
+func (a *applier) quotaByToken(t LookupToken) (found *Quota, ok bool) {
 	a.quotas.Scan(func(q *Quota) bool {
-		found, ok = q, Token(q.Token) == t
+		found, ok = q, LookupToken(q.Token) == t
 		return !ok
 	})
 	return found, ok
@@ -120,7 +120,7 @@ func (a *applier) assignQuota(p *fsmpb.AssignQuota) *fsmpb.Result {
 		return failureResult(fsmpb.Code_NOT_FOUND, "")
 	}
 	for _, token := range p.Tokens {
-		old, ok := a.secrets.get(Token(token))
+		old, ok := a.secrets.get(LookupToken(token))
 		if !ok || old.pb.Quota == p.Id {
 			continue
 		}
@@ -215,9 +215,9 @@ func (a *applier) firstOpOverQuota(plans []opPlan) (operation uint32) {
 
 func checkQuota(token, name []byte, maxBytes, maxSecrets uint64) string {
 	switch {
-	case len(token) != len(Token{}):
+	case len(token) != len(LookupToken{}):
 		return "token is not 32 bytes"
-	case len(name) == 0 || len(name) > MaxNameBytes:
+	case len(name) == 0 || len(name) > MaxEncryptedNameBytes:
 		return "name empty or too long"
 	case maxBytes == 0 && maxSecrets == 0:
 		return "a quota without a limit"
@@ -231,11 +231,11 @@ func checkAssignQuota(p *fsmpb.AssignQuota) string {
 	if hasUnknownFields(p) {
 		return "unknown field"
 	}
-	if p.Id == 0 || len(p.Tokens) == 0 || len(p.Tokens) > MaxAssignedSecrets {
+	if p.Id == 0 || len(p.Tokens) == 0 || len(p.Tokens) > MaxSecretsPerQuotaAssign {
 		return "no quota, or not 1 to 4096 secrets"
 	}
 	for _, t := range p.Tokens {
-		if len(t) != len(Token{}) {
+		if len(t) != len(LookupToken{}) {
 			return "token is not 32 bytes"
 		}
 	}
@@ -248,15 +248,15 @@ func (r *snapshotRestorer) loadQuotas(h *fsmpb.SnapshotHeader) string {
 	if len(h.Quotas) > MaxQuotas || h.QuotaRevision > h.Revision {
 		return "too many quotas, or a wrong revision"
 	}
-	tokens := map[Token]bool{}
+	tokens := map[LookupToken]bool{}
 	for _, q := range h.Quotas {
 		if bad := checkQuota(q.Token, q.Name, q.MaxBytes, q.MaxSecrets); bad != "" || hasUnknownFields(q) {
 			return "a bad quota: " + bad
 		}
-		if q.Id <= last || q.Id > h.QuotaRevision || tokens[Token(q.Token)] {
+		if q.Id <= last || q.Id > h.QuotaRevision || tokens[LookupToken(q.Token)] {
 			return "quotas out of order"
 		}
-		last, tokens[Token(q.Token)] = q.Id, true
+		last, tokens[LookupToken(q.Token)] = q.Id, true
 		r.quotas.Set(&Quota{Quota: q})
 		r.sizeBytes += quotaSize(q)
 	}
@@ -265,7 +265,7 @@ func (r *snapshotRestorer) loadQuotas(h *fsmpb.SnapshotHeader) string {
 }
 
 // recomputeQuotaUsage computes the use of all quotas from the secrets.
-func (s *state) recomputeQuotaUsage() {
+func (s *workingState) recomputeQuotaUsage() {
 	if s.quotas.Len() == 0 {
 		return
 	}
@@ -284,11 +284,11 @@ func (s *state) recomputeQuotaUsage() {
 }
 
 // hashQuotas hashes all quotas, without their use. The hash of an empty list is zero.
-func (h *recordHasher) hashQuotas(quotas *btree.BTreeG[*Quota]) (hash setHash) {
+func (h *recordHasher) hashQuotas(quotas *btree.BTreeG[*Quota]) (hash multisetHash) {
 	if quotas.Len() == 0 {
 		return hash
 	}
-	h.begin(kindQuotas)
+	h.begin(hashKindQuotas)
 	h.writeUint(uint64(quotas.Len()))
 	quotas.Scan(func(q *Quota) bool {
 		h.writeUint(q.Id)

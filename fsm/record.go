@@ -14,22 +14,22 @@ type valueDigest [sha256.Size]byte
 // in the tree.
 type secretRecord struct {
 	pb           fsmpb.Secret // pb.Token is token[:]
-	token        Token
+	token        LookupToken
 	valueDigests []valueDigest // one digest for each of pb.Versions
-	metadataHash setHash       // hash of pb without its versions
+	metadataHash multisetHash  // hash of pb without its versions
 	sizeBytes    uint64        // size by the formula below
 }
 
 // policyRecord is a policy with its hash and its size.
 type policyRecord struct {
 	pb        fsmpb.Policy
-	token     Token
-	hash      setHash
+	token     LookupToken
+	hash      multisetHash
 	sizeBytes uint64
 }
 
-func (r *secretRecord) key() *Token { return &r.token }
-func (r *policyRecord) key() *Token { return &r.token }
+func (r *secretRecord) lookupToken() *LookupToken { return &r.token }
+func (r *policyRecord) lookupToken() *LookupToken { return &r.token }
 
 // toProto returns the protobuf message of r, or nil if r is nil.
 func (r *secretRecord) toProto() *fsmpb.Secret {
@@ -103,7 +103,7 @@ func metadataOf(s *fsmpb.Secret) *fsmpb.Secret {
 
 // newSecretRecord starts a record with the head of s. The caller adds the versions with addVersion.
 func newSecretRecord(s *fsmpb.Secret, versionCapacity int) *secretRecord {
-	r := &secretRecord{token: Token(s.Token), sizeBytes: metadataSize(s)}
+	r := &secretRecord{token: LookupToken(s.Token), sizeBytes: metadataSize(s)}
 	copyMetadata(&r.pb, s)
 	r.pb.Token = r.token[:]
 	r.pb.Versions = make([]*fsmpb.Version, 0, versionCapacity)

@@ -28,13 +28,13 @@ func corruptError(reason string) error { return fmt.Errorf("%w: %s", ErrCorruptS
 // The error is ErrCorruptSnapshot, *UnknownLevelError, or an error of r. The index may go back,
 // because Raft decides which snapshot is installed. Only the goroutine of Apply may call Restore.
 func (m *Machine) Restore(r io.Reader) error {
-	s := newState()
-	beside := cmp.Or(m.sharedSecrets, sharedSecrets{m.state.secrets})
+	s := newWorkingState()
+	beside := cmp.Or(m.secretInterner, secretInterner{m.state.secrets})
 	in := &snapshotRestorer{
 		in:             newSnapshotReader(r),
-		state:          s,
+		workingState:   s,
 		hasher:         &m.hasher,
-		loader:         newLoader(&m.hasher, beside),
+		loader:         newRecordLoader(&m.hasher, beside),
 		maxFormatLevel: m.maxFormatLevel,
 	}
 	if err := in.run(); err != nil {
@@ -46,7 +46,7 @@ func (m *Machine) Restore(r io.Reader) error {
 }
 
 type snapshotRestorer struct {
-	*state
+	*workingState
 	in             *snapshotReader
 	hasher         *recordHasher
 	maxFormatLevel uint32             // newest format level; see Machine.maxFormatLevel
@@ -100,7 +100,7 @@ func (r *snapshotRestorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 	}
 	r.index, r.term, r.formatLevel = h.Index, h.Term, h.Level
 	r.settingsRevision, r.lastRevision, r.policyRevision = h.SettingsRevision, h.Revision, h.PolicyRevision
-	r.dedupResultFloor, r.dedupRefusalFloor, r.lastRestore = h.WindowFloor, h.RefusalFloor, h.Restored
+	r.dedupResultMinIndex, r.dedupRefusalMinIndex, r.lastRestore = h.WindowFloor, h.RefusalFloor, h.Restored
 	r.loader.maxRevision, r.loader.policyRevision = h.Revision, h.PolicyRevision
 	if max(h.WindowFloor, h.RefusalFloor) > h.Index || h.SettingsRevision > h.Revision ||
 		h.PolicyRevision > h.Revision {
@@ -184,7 +184,7 @@ func (r *snapshotRestorer) loadRecord(rec *fsmpb.SnapshotRecord) string {
 		return "records out of order"
 	}
 	r.currentSection = part
-	if bad := r.loader.closeSecret(false); bad != "" {
+	if bad := r.loader.finishSecret(false); bad != "" {
 		return bad
 	}
 	if len(r.clusterID) == 0 {
@@ -243,9 +243,9 @@ func (r *snapshotRestorer) loadDedupEntry(w *fsmpb.WindowEntry) string {
 	if _, twice := r.dedupWindow.byID[e.writeID]; twice {
 		return "two results of one write id"
 	}
-	after, line := r.dedupResultFloor, r.dedupWindow.entries
+	after, line := r.dedupResultMinIndex, r.dedupWindow.entries
 	if e.refusal != nil {
-		after, line = r.dedupRefusalFloor, r.dedupWindow.refusals
+		after, line = r.dedupRefusalMinIndex, r.dedupWindow.refusals
 	} else if len(r.dedupWindow.refusals) > 0 {
 		return "a result after the refusals"
 	}
@@ -255,9 +255,9 @@ func (r *snapshotRestorer) loadDedupEntry(w *fsmpb.WindowEntry) string {
 	if e.appliedIndex < after || e.appliedIndex > r.index || e.writeIDIndex >= e.appliedIndex {
 		return "write-id results out of order"
 	}
-	floors := [2]uint64{r.dedupResultFloor, r.dedupRefusalFloor}
+	floors := [2]uint64{r.dedupResultMinIndex, r.dedupRefusalMinIndex}
 	r.addToDedupWindow(r.hasher, e)
-	if floors != [2]uint64{r.dedupResultFloor, r.dedupRefusalFloor} {
+	if floors != [2]uint64{r.dedupResultMinIndex, r.dedupRefusalMinIndex} {
 		return "more write-id results than the settings allow"
 	}
 	r.recordCounts.Window++
@@ -290,7 +290,7 @@ func (r *snapshotRestorer) loadStagingArea(s *fsmpb.StagingArea) string {
 		return "bad staging area"
 	}
 	r.stagingArea, r.currentSection = s, 0
-	r.loader = newStagedRestore(s.Begun, r.hasher, sharedSecrets{r.secrets}).recordLoader
+	r.loader = newStagedRestore(s.Begun, r.hasher, secretInterner{r.secrets}).recordLoader
 	return ""
 }
 
@@ -319,7 +319,7 @@ func (r *snapshotRestorer) closeLoader() string {
 
 // verifyTrailer checks the loaded state against the counts and hashes of the trailer.
 func (r *snapshotRestorer) verifyTrailer(t *fsmpb.SnapshotTrailer, stream []byte) error {
-	if bad := r.loader.closeSecret(r.stagingArea.GetPartial()); bad != "" {
+	if bad := r.loader.finishSecret(r.stagingArea.GetPartial()); bad != "" {
 		return corruptError(bad)
 	}
 	if bad := r.closeLoader(); bad != "" {

@@ -31,10 +31,10 @@ func (a *applier) keyringConflict(r *fsmpb.ReplaceKeyring) string {
 	return ""
 }
 
-// resealRecords replaces the ciphertexts of records that did not change since the caller read them.
+// applyReencryptedRecords replaces the ciphertexts of records that did not change since the caller read them.
 // It skips the others, and the caller looks for them again. The revisions stay, so no writer has to
 // decide again. Replacing a ciphertext twice does no harm.
-func (a *applier) resealRecords(r *fsmpb.Reseal) *fsmpb.Result {
+func (a *applier) applyReencryptedRecords(r *fsmpb.Reseal) *fsmpb.Result {
 	result := &fsmpb.Result{Code: fsmpb.Code_OK}
 	for rest := r.Versions; len(rest) > 0; {
 		// Number of adjacent versions of one secret; together they cost one copy of its record.
@@ -42,17 +42,17 @@ func (a *applier) resealRecords(r *fsmpb.Reseal) *fsmpb.Result {
 		for n < len(rest) && bytes.Equal(rest[n].Token, rest[0].Token) && rest[n].Revision == rest[0].Revision {
 			n++
 		}
-		result.Resealed += a.resealSecret(rest[:n])
+		result.Resealed += a.applyReencryptedSecret(rest[:n])
 		rest = rest[n:]
 	}
 	for _, p := range r.Policies {
-		result.Resealed += a.resealPolicy(p)
+		result.Resealed += a.applyReencryptedPolicy(p)
 	}
 	return result
 }
 
-func (a *applier) resealSecret(list []*fsmpb.ResealedVersion) (resealed uint64) {
-	old, ok := a.secrets.get(Token(list[0].Token))
+func (a *applier) applyReencryptedSecret(list []*fsmpb.ResealedVersion) (resealed uint64) {
+	old, ok := a.secrets.get(LookupToken(list[0].Token))
 	if !ok || old.pb.Revision != list[0].Revision {
 		return 0
 	}
@@ -73,7 +73,7 @@ func (a *applier) resealSecret(list []*fsmpb.ResealedVersion) (resealed uint64) 
 		resealed++
 	}
 	n := newSecretRecord(head, len(values))
-	var gain setHash
+	var gain multisetHash
 	for i, v := range old.pb.Versions {
 		value := old.valueDigests[i]
 		if r := values[i]; r != nil {
@@ -104,8 +104,8 @@ func (a *applier) resealSecret(list []*fsmpb.ResealedVersion) (resealed uint64) 
 	return resealed
 }
 
-func (a *applier) resealPolicy(r *fsmpb.ResealedPolicy) (resealed uint64) {
-	old, ok := a.policies.get(Token(r.Token))
+func (a *applier) applyReencryptedPolicy(r *fsmpb.ResealedPolicy) (resealed uint64) {
+	old, ok := a.policies.get(LookupToken(r.Token))
 	if !ok || old.pb.Revision != r.Revision {
 		return 0
 	}

@@ -14,7 +14,7 @@ type opPlan struct {
 	// oldRecord is nil for a new secret, and n is nil for a purge. Both are nil when nothing changes,
 	// which is not an error.
 	oldRecord, newRecord *secretRecord
-	hashDelta            setHash // change of the data hash by the versions of n and old
+	hashDelta            multisetHash // change of the data hash by the versions of n and old
 	result               *fsmpb.OperationResult
 	failure              *fsmpb.Result // if set, no other field is
 }
@@ -90,7 +90,7 @@ func (a *applier) applyPlan(p *opPlan) {
 	if n := p.newRecord; n != nil {
 		n.pb.Revision = revision
 		n.metadataHash = a.hasher.hashSecret(&n.pb)
-		n = a.sharedSecrets.intern(n)
+		n = a.secretInterner.intern(n)
 		a.hashes.dataHash = a.hashes.dataHash.plus(n.metadataHash)
 		a.sizeBytes += n.sizeBytes
 		a.secrets.set(n)
@@ -110,7 +110,7 @@ func (a *applier) applyPlan(p *opPlan) {
 // planOperation makes the plan of one operation. It refuses the operation if the secret changed since the
 // proposer's decision.
 func (a *applier) planOperation(o *fsmpb.Operation) opPlan {
-	old, exists := a.secrets.get(Token(o.Token))
+	old, exists := a.secrets.get(LookupToken(o.Token))
 	switch {
 	case !exists && o.Kind != fsmpb.Operation_PUT && o.Kind != fsmpb.Operation_CONFIGURE:
 		return failedPlan(fsmpb.Code_NOT_FOUND, "")
@@ -154,7 +154,7 @@ func (a *applier) planPut(old *secretRecord, o *fsmpb.Operation) opPlan {
 	value := valueDigest(sha256.Sum256(o.Value))
 	p := opPlan{
 		oldRecord: old,
-		hashDelta: a.hasher.hashVersion(Token(o.Token), put, value),
+		hashDelta: a.hasher.hashVersion(LookupToken(o.Token), put, value),
 		result:    &fsmpb.OperationResult{Version: o.Version},
 	}
 	if old == nil {
@@ -227,15 +227,15 @@ func (a *applier) planConfigure(old *secretRecord, o *fsmpb.Operation) opPlan {
 
 // planPurge removes a secret with all its versions.
 func (a *applier) planPurge(old *secretRecord) opPlan {
-	var gain setHash
+	var gain multisetHash
 	for i, v := range old.pb.Versions {
 		gain = gain.minus(a.hasher.hashVersion(old.token, v, old.valueDigests[i]))
 	}
 	return opPlan{oldRecord: old, hashDelta: gain, result: &fsmpb.OperationResult{}}
 }
 
-// versionChange is the difference between delete, undelete and destroy.
-type versionChange struct {
+// versionTransition is the difference between delete, undelete and destroy.
+type versionTransition struct {
 	// defaultVersions chooses the versions when the operation names none.
 	defaultVersions func(*fsmpb.Secret) []uint64
 	// change returns the changed version, or nil if the version stays as it is.
@@ -246,7 +246,7 @@ type versionChange struct {
 
 // deleteChange hides versions. Deleting a version again updates its time. A destroyed version keeps its
 // times.
-var deleteChange = versionChange{
+var deleteChange = versionTransition{
 	defaultVersions: func(s *fsmpb.Secret) []uint64 { return []uint64{s.Current} },
 	change: func(v *fsmpb.Version, now int64) *fsmpb.Version {
 		if v.Destroyed {
@@ -259,8 +259,8 @@ var deleteChange = versionChange{
 // undeleteChange makes deleted versions live again. An operation without numbers applies to a wholly
 // deleted secret only. It restores the highest version that was not destroyed. expires is the new
 // time of deletion of these versions, or 0.
-func undeleteChange(expires int64) versionChange {
-	return versionChange{
+func undeleteChange(expires int64) versionTransition {
+	return versionTransition{
 		defaultVersions: func(s *fsmpb.Secret) []uint64 {
 			if s.Current != 0 {
 				return nil
@@ -284,7 +284,7 @@ func undeleteChange(expires int64) versionChange {
 
 // destroyChange removes values permanently. The number and the times stay. A live version also gets
 // the current time as its time of deletion.
-var destroyChange = versionChange{
+var destroyChange = versionTransition{
 	change: func(v *fsmpb.Version, now int64) *fsmpb.Version {
 		if v.Destroyed {
 			return nil
@@ -307,7 +307,7 @@ func nonZeroTime(now int64) int64 {
 }
 
 // planVersionChange deletes, undeletes or destroys versions of a secret.
-func (a *applier) planVersionChange(old *secretRecord, versionNumbers []uint64, c versionChange) opPlan {
+func (a *applier) planVersionChange(old *secretRecord, versionNumbers []uint64, c versionTransition) opPlan {
 	if len(versionNumbers) == 0 {
 		versionNumbers = c.defaultVersions(&old.pb)
 	}
@@ -320,7 +320,7 @@ func (a *applier) planVersionChange(old *secretRecord, versionNumbers []uint64, 
 
 	n := old.cloneWithoutVersions(len(old.pb.Versions))
 	n.pb.Updated = a.commandTime
-	var gain setHash
+	var gain multisetHash
 	r := &fsmpb.OperationResult{}
 	for i, v := range old.pb.Versions {
 		value := old.valueDigests[i]

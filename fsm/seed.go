@@ -43,11 +43,11 @@ func (m *Machine) PrepareForNewIncarnation(seal *fsmpb.SealState, incarnation ui
 		s.sizeBytes -= auditAnchorSize(a)
 		return true
 	})
-	s.auditAnchors, s.hashes.auditAnchorsHash = newAuditAnchors(), setHash{}
-	s.dedupWindow, s.hashes.dedupWindowHash, s.dedupWindowBytes = newDedupWindow(), setHash{}, 0
-	s.dedupResultFloor, s.dedupRefusalFloor = s.index, 0
+	s.auditAnchors, s.hashes.auditAnchorsHash = newAuditAnchors(), multisetHash{}
+	s.dedupWindow, s.hashes.dedupWindowHash, s.dedupWindowBytes = newDedupWindow(), multisetHash{}, 0
+	s.dedupResultMinIndex, s.dedupRefusalMinIndex = s.index, 0
 	s.lastRestore = nil
-	s.clearStaging()
+	s.clearStagedRestore()
 	s.dirty.auditAnchorsChanged, s.dirty.sealStateChanged = true, true
 	m.publish(s.newView(&m.hasher), Delta{StateReplaced: true, SealChanged: true})
 	return nil

@@ -37,7 +37,7 @@ func TestPrepareSeedKeepsDataAndDropsClusterState(t *testing.T) {
 		s.Generation <= before.Seal().Generation {
 		t.Errorf("%v", s)
 	}
-	if id, incarnation := v.Cluster(); incarnation != 44 || !bytes.Equal(id, mustID(before)) {
+	if id, incarnation := v.ClusterIdentity(); incarnation != 44 || !bytes.Equal(id, mustID(before)) {
 		t.Errorf("cluster %x, incarnation %d", id, incarnation)
 	}
 	if _, there := v.AuditAnchor("n1"); there {
@@ -56,7 +56,7 @@ func TestPrepareSeedKeepsDataAndDropsClusterState(t *testing.T) {
 }
 
 func mustID(v *fsm.View) []byte {
-	id, _ := v.Cluster()
+	id, _ := v.ClusterIdentity()
 	return id
 }
 
@@ -67,7 +67,7 @@ func TestPrepareSeedRejectsUnusableSeal(t *testing.T) {
 		t.Errorf("an empty machine: %v", err)
 	}
 	m := full(t)
-	_, incarnation := m.View().Cluster()
+	_, incarnation := m.View().ClusterIdentity()
 	good := m.View().Seal()
 	for what, seal := range map[string]*fsmpb.SealState{
 		"nothing":      nil,

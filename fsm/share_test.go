@@ -23,7 +23,7 @@ func TestEqualSecretsAreShared(t *testing.T) {
 		}
 		return m
 	}
-	beside := func(m *fsm.Machine) *fsm.Machine { return fsm.New(fsm.Options{ShareWith: m.View()}) }
+	beside := func(m *fsm.Machine) *fsm.Machine { return fsm.New(fsm.Options{InternSecretsFrom: m.View()}) }
 	from := with(settled(t), "then")
 	for name, build := range map[string]func(live *fsm.Machine) *fsm.Machine{
 		"leader's snapshot": func(live *fsm.Machine) *fsm.Machine { return load(live, from) },

@@ -91,7 +91,7 @@ func TestShareSetModel(t *testing.T) {
 				}
 				return shareID(n)
 			}
-			_, at := m.View().Cluster()
+			_, at := m.View().ClusterIdentity()
 			if !bytes.Equal(s.Pending.GetId(), of(pending)) || !bytes.Equal(s.Committed.GetId(), of(committed)) ||
 				at != incarnation ||
 				sha256.Sum256(s.Keyring) != sha256.Sum256([]byte(keyring)) || s.Sealed != sealed ||

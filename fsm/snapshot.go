@@ -37,7 +37,7 @@ func (v *View) WriteSnapshot(w io.Writer) error {
 func (v *View) writeSnapshot(out io.Writer) error {
 	w := &snapshotWriter{out: bufio.NewWriterSize(out, 64<<10), sha: sha256.New()}
 	w.write([]byte(snapshotMagic))
-	w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Header{Header: v.header()}})
+	w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Header{Header: v.snapshotHeader()}})
 
 	t := &fsmpb.SnapshotTrailer{
 		Anchors: uint64(v.auditAnchors.Len()),
@@ -53,7 +53,7 @@ func (v *View) writeSnapshot(out io.Writer) error {
 			break
 		}
 		w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Window{Window: &fsmpb.WindowEntry{
-			Id: e.writeID[:], Index: e.writeIDIndex, Request: e.requestBytes(), Applied: e.appliedIndex,
+			Id: e.writeID[:], Index: e.writeIDIndex, Request: e.fingerprintBytes(), Applied: e.appliedIndex,
 			Revision: e.revision, Operations: e.results(), Refusal: e.refusal,
 		}}})
 	}
@@ -71,7 +71,7 @@ func (v *View) writeSnapshot(out io.Writer) error {
 	return w.out.Flush()
 }
 
-func (v *View) header() *fsmpb.SnapshotHeader {
+func (v *View) snapshotHeader() *fsmpb.SnapshotHeader {
 	return &fsmpb.SnapshotHeader{
 		Format:           snapshotFormat,
 		Level:            v.formatLevel,
@@ -84,8 +84,8 @@ func (v *View) header() *fsmpb.SnapshotHeader {
 		Revision:         v.lastRevision,
 		PolicyRevision:   v.policyRevision,
 		Seal:             v.sealState,
-		WindowFloor:      v.dedupResultFloor,
-		RefusalFloor:     v.dedupRefusalFloor,
+		WindowFloor:      v.dedupResultMinIndex,
+		RefusalFloor:     v.dedupRefusalMinIndex,
 		Restored:         v.lastRestore,
 		Drills:           v.restoreDrills,
 		Quotas:           v.quotaLimits(),

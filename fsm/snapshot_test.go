@@ -231,10 +231,10 @@ func TestForgedSnapshot(t *testing.T) {
 		t.Error("unchanged:", err)
 	}
 	newer := assemble(t, good[:magicLen],
-		head(func(h *fsmpb.SnapshotHeader) { h.Level = fsm.Level + 1 })(records(t, good)))
+		head(func(h *fsmpb.SnapshotHeader) { h.Level = fsm.SupportedFormatLevel + 1 })(records(t, good)))
 	var unknown *fsm.UnknownLevelError
 	if err := fsm.New(fsm.Options{}).Restore(bytes.NewReader(newer)); !errors.As(err, &unknown) ||
-		unknown.FormatLevel != fsm.Level+1 {
+		unknown.FormatLevel != fsm.SupportedFormatLevel+1 {
 		t.Error(err)
 	}
 }

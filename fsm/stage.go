@@ -18,8 +18,8 @@ import (
 //
 // So every peer has the same state at the same index, even a peer that joins during the restore.
 
-// MaxChunkRecords bounds the records of one chunk, versions included.
-const MaxChunkRecords = 8192
+// MaxRestoreChunkRecords bounds the records of one chunk, versions included.
+const MaxRestoreChunkRecords = 8192
 
 // stagedRestore holds the records that a restore has staged so far.
 type stagedRestore struct {
@@ -29,8 +29,8 @@ type stagedRestore struct {
 	recordLoader
 }
 
-func newStagedRestore(b *fsmpb.BeginRestore, h *recordHasher, shared sharedSecrets) *stagedRestore {
-	s := &stagedRestore{beginCommand: b, nextSequence: 1, recordLoader: newLoader(h, shared)}
+func newStagedRestore(b *fsmpb.BeginRestore, h *recordHasher, shared secretInterner) *stagedRestore {
+	s := &stagedRestore{beginCommand: b, nextSequence: 1, recordLoader: newRecordLoader(h, shared)}
 	s.maxRevision, s.policyRevision = b.Revision, b.Revision
 	return s
 }
@@ -71,7 +71,7 @@ func (a *applier) isRestoreStaged(restoreID []byte) bool {
 
 func (a *applier) beginRestore(b *fsmpb.BeginRestore) *fsmpb.Result {
 	if !a.isRestoreStaged(b.Id) {
-		a.stagedRestore = newStagedRestore(b, a.hasher, sharedSecrets{a.secrets})
+		a.stagedRestore = newStagedRestore(b, a.hasher, secretInterner{a.secrets})
 		a.dirty.stagedRestoreChanged = true
 	}
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
@@ -112,7 +112,7 @@ func (s *stagedRestore) addChunk(c *fsmpb.RestoreChunk) string {
 				return bad
 			}
 		}
-		if bad := s.closeSecret(c.Partial && i == len(c.Secrets)-1); bad != "" {
+		if bad := s.finishSecret(c.Partial && i == len(c.Secrets)-1); bad != "" {
 			return bad
 		}
 	}
@@ -163,7 +163,7 @@ func (a *applier) commitRestore(c *fsmpb.CommitRestore) *fsmpb.Result {
 	a.policyRevision = a.nextRevision()
 	a.renumberQuotas()
 	a.lastRestore = &fsmpb.Restored{Id: c.Id, Request: s.beginCommand.Request, Index: a.index}
-	a.clearStaging()
+	a.clearStagedRestore()
 	a.changes.stateReplaced = true
 	return a.updateSealState(func(s *fsmpb.SealState) {
 		s.Keyring, s.Epochs, s.Generation = c.Keyring.Keyring, c.Keyring.Epochs, s.Generation+1
@@ -174,17 +174,17 @@ func (a *applier) abandonRestore(c *fsmpb.AbandonRestore) *fsmpb.Result {
 	if !a.isRestoreStaged(c.Id) {
 		return failureResult(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
 	}
-	a.clearStaging()
+	a.clearStagedRestore()
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
-func (s *state) clearStaging() {
+func (s *workingState) clearStagedRestore() {
 	s.stagedRestore = nil
 	s.dirty.stagedRestoreChanged = true
 }
 
-// scanRestoreChunk counts the records of a chunk before anything is allocated for them.
-func scanRestoreChunk(b []byte) string {
+// prescanRestoreChunk counts the records of a chunk before anything is allocated for them.
+func prescanRestoreChunk(b []byte) string {
 	count := 0
 	for rest := b; len(rest) > 0; {
 		num, typ, n := protowire.ConsumeField(rest)
@@ -208,7 +208,7 @@ func scanRestoreChunk(b []byte) string {
 				secret = secret[n:]
 			}
 		}
-		if count > MaxChunkRecords {
+		if count > MaxRestoreChunkRecords {
 			return "too many records in a chunk"
 		}
 		rest = rest[n:]

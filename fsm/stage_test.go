@@ -122,7 +122,7 @@ func TestRestoreInPlace(t *testing.T) {
 	for _, size := range []int{1, 300, 700, 1 << 20} {
 		m := settled(t)
 		before, was := m.View(), m.View().Seal()
-		window, anchor := before.DedupWindowLen(), before.DedupWindowFloor()
+		window, anchor := before.DedupWindowLen(), before.MinAcceptedWriteIDIndex()
 		want(t, do(t, m, beginRestore(1, from.View())), fsmpb.Code_OK)
 		list := chunks(1, from.View(), size)
 		for i, c := range list {
@@ -160,7 +160,7 @@ func TestRestoreInPlace(t *testing.T) {
 			len(told[0].Secrets)+len(told[0].Events)+len(told[0].Policies) != 0 {
 			t.Fatal(size, told)
 		}
-		if _, ok := v.StagedRestore(); ok || v.DedupWindowLen() != window || v.DedupWindowFloor() != anchor ||
+		if _, ok := v.StagedRestore(); ok || v.DedupWindowLen() != window || v.MinAcceptedWriteIDIndex() != anchor ||
 			string(v.Seal().Keyring) != "restored keyring" || v.Seal().Sealed ||
 			!proto.Equal(v.Seal().Committed, was.Committed) || v.LastRestore().GetIndex() != v.Index() {
 			t.Fatal(size, v.Seal(), v.LastRestore())
@@ -241,7 +241,7 @@ func TestRestoreInPlaceRefuses(t *testing.T) {
 	refused(changed(second, func(c *fsmpb.RestoreChunk) {
 		c.Partial, c.Policies = true, []*fsmpb.Policy{{}}
 	}), fsmpb.Code_INVALID, "whole")
-	many := make([]*fsmpb.Version, fsm.MaxChunkRecords)
+	many := make([]*fsmpb.Version, fsm.MaxRestoreChunkRecords)
 	for i := range many {
 		many[i] = &fsmpb.Version{}
 	}
@@ -294,7 +294,7 @@ func TestPrepareSeedDropsStagedRestore(t *testing.T) {
 	m, from := settled(t), archived(t)
 	want(t, do(t, m, beginRestore(1, from.View())), fsmpb.Code_OK)
 	want(t, do(t, m, chunks(1, from.View(), 700)[0]), fsmpb.Code_OK)
-	_, incarnation := m.View().Cluster()
+	_, incarnation := m.View().ClusterIdentity()
 	if err := m.PrepareForNewIncarnation(m.View().Seal(), incarnation); err != nil {
 		t.Fatal(err)
 	}
@@ -322,7 +322,7 @@ func TestRestoreModel(t *testing.T) {
 			case "purge":
 				return purge(name, s.GetRevision())
 			case "policy":
-				p, _ := m.View().Policy(fsm.Token(token(name)))
+				p, _ := m.View().Policy(fsm.LookupToken(token(name)))
 				return putPolicy(name, p.GetRevision(), rapid.StringN(1, 40, 40).Draw(t, "body"))
 			}
 			return at(rapid.Int64().Draw(t, "time"),
@@ -371,7 +371,7 @@ func TestRestoreModel(t *testing.T) {
 			t.Fatal("not the archived state")
 		}
 		for s := range from.View().Secrets() {
-			if got, ok := m.View().Secret(fsm.Token(s.Token)); !ok || !proto.Equal(got, s) {
+			if got, ok := m.View().Secret(fsm.LookupToken(s.Token)); !ok || !proto.Equal(got, s) {
 				t.Fatal(got, s)
 			}
 		}

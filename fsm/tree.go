@@ -24,15 +24,15 @@ import (
 // An item is the record and the first eight bytes of its token. Tokens are keyed hashes, so the
 // prefix nearly always decides a comparison, and a look-up reads only the record that it finds. The
 // nodes are small and cheap to copy: an entry of many random tokens copies about one leaf for each.
-type recordTree[R keyedRecord] struct{ bt *btree.BTreeG[treeItem[R]] }
+type recordTree[R recordWithLookupToken] struct{ bt *btree.BTreeG[treeItem[R]] }
 
-// keyedRecord is a record that has a token.
-type keyedRecord interface {
+// recordWithLookupToken is a record that has a token.
+type recordWithLookupToken interface {
 	comparable
-	key() *Token
+	lookupToken() *LookupToken
 }
 
-type treeItem[R keyedRecord] struct {
+type treeItem[R recordWithLookupToken] struct {
 	tokenPrefix uint64
 	// The zero record sorts before all others with its prefix, so it marks where a look-up starts.
 	record R
@@ -42,7 +42,7 @@ type treeItem[R keyedRecord] struct {
 // an entry of 256 commands copies more of the inner nodes. Of 8, 16 and 32, this was the fastest.
 const btreeDegree = 32
 
-func newTree[R keyedRecord]() recordTree[R] {
+func newTree[R recordWithLookupToken]() recordTree[R] {
 	return recordTree[R]{btree.NewBTreeGOptions(func(a, b treeItem[R]) bool {
 		if a.tokenPrefix != b.tokenPrefix {
 			return a.tokenPrefix < b.tokenPrefix
@@ -51,21 +51,21 @@ func newTree[R keyedRecord]() recordTree[R] {
 		if a.record == none || b.record == none {
 			return a.record == none && b.record != none
 		}
-		return bytes.Compare(a.record.key()[:], b.record.key()[:]) < 0
+		return bytes.Compare(a.record.lookupToken()[:], b.record.lookupToken()[:]) < 0
 	}, btree.Options{Degree: btreeDegree, NoLocks: true})}
 }
 
-func tokenPrefix(t *Token) uint64 { return binary.BigEndian.Uint64(t[:8]) }
+func tokenPrefix(t *LookupToken) uint64 { return binary.BigEndian.Uint64(t[:8]) }
 
 // get finds the record of a token. It searches by prefix, because a pivot with the whole token
 // would need an allocation.
-func (t recordTree[R]) get(k Token) (r R, ok bool) {
+func (t recordTree[R]) get(k LookupToken) (r R, ok bool) {
 	p := tokenPrefix(&k)
 	t.bt.Ascend(treeItem[R]{tokenPrefix: p}, func(i treeItem[R]) bool {
 		if i.tokenPrefix != p {
 			return false
 		}
-		if *i.record.key() == k {
+		if *i.record.lookupToken() == k {
 			r, ok = i.record, true
 		}
 		return !ok
@@ -73,10 +73,11 @@ func (t recordTree[R]) get(k Token) (r R, ok bool) {
 	return r, ok
 }
 
-func (t recordTree[R]) set(r R)                 { t.bt.Set(treeItem[R]{tokenPrefix(r.key()), r}) }
-func (t recordTree[R]) delete(r R)              { t.bt.Delete(treeItem[R]{tokenPrefix(r.key()), r}) }
-func (t recordTree[R]) len() int                { return t.bt.Len() }
-func (t recordTree[R]) snapshot() recordTree[R] { return recordTree[R]{t.bt.Copy()} }
+func (t recordTree[R]) set(r R) { t.bt.Set(treeItem[R]{tokenPrefix(r.lookupToken()), r}) }
+
+func (t recordTree[R]) delete(r R)                      { t.bt.Delete(treeItem[R]{tokenPrefix(r.lookupToken()), r}) }
+func (t recordTree[R]) len() int                        { return t.bt.Len() }
+func (t recordTree[R]) copyOnWriteClone() recordTree[R] { return recordTree[R]{t.bt.Copy()} }
 
 func (t recordTree[R]) scan(f func(R) bool) {
 	t.bt.Scan(func(i treeItem[R]) bool { return f(i.record) })

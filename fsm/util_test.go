@@ -250,7 +250,7 @@ func putSettings(expected uint64, s *fsmpb.Settings) *fsmpb.Command {
 }
 
 func secret(m *fsm.Machine, name string) *fsmpb.Secret {
-	s, _ := m.View().Secret(fsm.Token(token(name)))
+	s, _ := m.View().Secret(fsm.LookupToken(token(name)))
 	return s
 }
 
@@ -271,9 +271,9 @@ func equal(t tester, a, b *fsm.View) {
 	}
 	ad, aa := a.StateHashes()
 	bd, ba := b.StateHashes()
-	as, _ := a.Size()
-	bs, _ := b.Size()
-	if ad != bd || aa != ba || as != bs || a.DedupWindowFloor() != b.DedupWindowFloor() ||
+	as, _ := a.SizeBytes()
+	bs, _ := b.SizeBytes()
+	if ad != bd || aa != ba || as != bs || a.MinAcceptedWriteIDIndex() != b.MinAcceptedWriteIDIndex() ||
 		a.DedupWindowLen() != b.DedupWindowLen() {
 		t.Fatal(fmt.Sprintf("views at %d differ: data %v all %v size %v/%v window %d/%d",
 			a.Index(), ad == bd, aa == ba, as, bs, a.DedupWindowLen(), b.DedupWindowLen()))

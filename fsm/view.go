@@ -8,8 +8,8 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 )
 
-// Token identifies a secret or a policy: a keyed hash of its name, 32 bytes.
-type Token [32]byte
+// LookupToken identifies a secret or a policy: a keyed hash of its name, 32 bytes.
+type LookupToken [32]byte
 
 // View is the state after one Raft entry. It never changes. Its methods take no lock, and any
 // goroutine may call them. All callers share the returned records, and must not change them or the
@@ -24,8 +24,8 @@ type View struct {
 	dedupResults  []*dedupEntry  // results, oldest first; entries never change
 	dedupRefusals []*dedupEntry  // refusals, oldest first; entries never change
 	stagedRestore *stagedRestore // nil if no restore is staged
-	dataHash      setHash
-	stateHash     setHash
+	dataHash      multisetHash
+	stateHash     multisetHash
 }
 
 // Index returns the Raft index of the last applied entry, or 0 if there is none.
@@ -38,9 +38,9 @@ func (v *View) Term() uint64 { return v.term }
 // refused.
 func (v *View) IsBootstrapped() bool { return len(v.clusterID) != 0 }
 
-// Cluster returns the cluster's id of 16 bytes and its incarnation. Before founding they are nil
+// ClusterIdentity returns the cluster's id of 16 bytes and its incarnation. Before founding they are nil
 // and 0.
-func (v *View) Cluster() (id []byte, incarnation uint64) { return v.clusterID, v.incarnation }
+func (v *View) ClusterIdentity() (id []byte, incarnation uint64) { return v.clusterID, v.incarnation }
 
 // FormatLevel returns the cluster's format level. Commands must not use a newer one.
 func (v *View) FormatLevel() uint32 { return v.formatLevel }
@@ -52,7 +52,7 @@ func (v *View) Settings() *fsmpb.Settings { return v.settings }
 func (v *View) SettingsRevision() uint64 { return v.settingsRevision }
 
 // Secret returns the secret with this token.
-func (v *View) Secret(t Token) (*fsmpb.Secret, bool) {
+func (v *View) Secret(t LookupToken) (*fsmpb.Secret, bool) {
 	r, ok := v.secrets.get(t)
 	if !ok {
 		return nil, false
@@ -71,7 +71,7 @@ func (v *View) Secrets() iter.Seq[*fsmpb.Secret] {
 func (v *View) SecretCount() int { return v.secrets.len() }
 
 // Policy returns the policy with this token.
-func (v *View) Policy(t Token) (*fsmpb.Policy, bool) {
+func (v *View) Policy(t LookupToken) (*fsmpb.Policy, bool) {
 	r, ok := v.policies.get(t)
 	if !ok {
 		return nil, false
@@ -112,13 +112,13 @@ func (v *View) AuditAnchors() iter.Seq2[string, *fsmpb.Anchor] {
 // hashes detect divergence, not forgery.
 func (v *View) StateHashes() (data, all [32]byte) { return v.dataHash.bytes(), v.stateHash.bytes() }
 
-// Size returns the size of the state, computed by a formula, and its limit. Commands that would
+// SizeBytes returns the size of the state, computed by a formula, and its limit. Commands that would
 // grow the state above the limit are refused. The write-id window has its own bounds and does not
 // count.
-func (v *View) Size() (bytes, limit uint64) { return v.sizeBytes, v.settings.GetStateLimitBytes() }
+func (v *View) SizeBytes() (bytes, limit uint64) { return v.sizeBytes, v.settings.GetStateLimitBytes() }
 
-// DedupWindowFloor returns the index below which write ids are refused.
-func (v *View) DedupWindowFloor() uint64 { return v.dedupFloor() }
+// MinAcceptedWriteIDIndex returns the index below which write ids are refused.
+func (v *View) MinAcceptedWriteIDIndex() uint64 { return v.dedupMinIndex() }
 
 // DedupWindowLen returns the number of results that are stored for retries.
 func (v *View) DedupWindowLen() int { return len(v.dedupResults) }

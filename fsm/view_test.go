@@ -33,7 +33,7 @@ func TestReadersBesideApply(t *testing.T) {
 				v := m.View()
 				first, count := snapshot(t, v), 0
 				for s := range v.Secrets() {
-					got, ok := v.Secret(fsm.Token(s.Token))
+					got, ok := v.Secret(fsm.LookupToken(s.Token))
 					if !ok || got != s {
 						t.Error("a view lost a secret")
 					}
@@ -144,7 +144,7 @@ func TestDeltaListsEachRecordOnce(t *testing.T) {
 		encode(t, delPolicy("p", p)),
 		encode(t, putPolicy("p", 0, "again")),
 		encode(t, setSeal(true, 0)))
-	if len(got.Secrets) != 2 || got.Secrets[0].Token != fsm.Token(token("new")) || got.Secrets[0].Old != nil ||
+	if len(got.Secrets) != 2 || got.Secrets[0].Token != fsm.LookupToken(token("new")) || got.Secrets[0].Old != nil ||
 		got.Secrets[0].New != secret(m, "new") || got.Secrets[1].Old != oldA || got.Secrets[1].New != secret(m, "a") ||
 		got.Secrets[1].New.Current != 4 {
 		t.Fatal(got.Secrets)
@@ -191,11 +191,11 @@ func TestViewsRangeInTokenOrder(t *testing.T) {
 		want(t, do(t, m, c), fsmpb.Code_OK)
 	}
 	for i, k := range close {
-		if s, ok := m.View().Secret(fsm.Token(k)); !ok || string(s.Versions[0].Value) != fmt.Sprint("close ", i) {
+		if s, ok := m.View().Secret(fsm.LookupToken(k)); !ok || string(s.Versions[0].Value) != fmt.Sprint("close ", i) {
 			t.Fatal(i, s)
 		}
 	}
-	if _, ok := m.View().Secret(fsm.Token(append(bytes.Repeat([]byte{5}, 31), 9))); ok {
+	if _, ok := m.View().Secret(fsm.LookupToken(append(bytes.Repeat([]byte{5}, 31), 9))); ok {
 		t.Fatal("found what is not there")
 	}
 	var tokens, policies [][]byte

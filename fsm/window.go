@@ -9,12 +9,12 @@ import (
 // dedupEntry is the result of an applied command, or the refusal of a change. It is stored for
 // retries with the same write id. It is immutable.
 type dedupEntry struct {
-	writeID      [16]byte
-	request      [32]byte
-	requestLen   uint8
-	writeIDIndex uint64 // index in the write id
-	appliedIndex uint64 // Raft index of the result
-	revision     uint64
+	writeID            [16]byte
+	requestFingerprint [32]byte
+	fingerprintLen     uint8
+	writeIDIndex       uint64 // index in the write id
+	appliedIndex       uint64 // Raft index of the result
+	revision           uint64
 	// operationResults has, for each operation, the version that it wrote, the number of versions that it
 	// changed, and those versions. One flat list takes a fraction of the memory of messages.
 	operationResults []uint64
@@ -23,12 +23,12 @@ type dedupEntry struct {
 
 func newDedupEntry(w *fsmpb.WriteID, appliedIndex uint64) *dedupEntry {
 	e := &dedupEntry{
-		writeID:      [16]byte(w.Id),
-		writeIDIndex: w.Index,
-		requestLen:   uint8(len(w.Request)),
-		appliedIndex: appliedIndex,
+		writeID:        [16]byte(w.Id),
+		writeIDIndex:   w.Index,
+		fingerprintLen: uint8(len(w.Request)),
+		appliedIndex:   appliedIndex,
 	}
-	copy(e.request[:], w.Request)
+	copy(e.requestFingerprint[:], w.Request)
 	return e
 }
 
@@ -40,11 +40,11 @@ func checkRefusal(r *fsmpb.Refusal) string {
 	return ""
 }
 
-func (e *dedupEntry) requestBytes() []byte { return e.request[:e.requestLen] }
+func (e *dedupEntry) fingerprintBytes() []byte { return e.requestFingerprint[:e.fingerprintLen] }
 
 func (e *dedupEntry) size() uint64 {
 	// Refusals are limited by number, not by size.
-	return dedupEntryOverhead + uint64(e.requestLen) + 8*uint64(len(e.operationResults))
+	return dedupEntryOverhead + uint64(e.fingerprintLen) + 8*uint64(len(e.operationResults))
 }
 
 // setResults stores the results of a transaction's operations in e.
@@ -109,25 +109,27 @@ func (v *View) ReplayedResult(writeID [16]byte, request []byte, afterIndex uint6
 	for _, entries := range [][]*dedupEntry{v.dedupRefusals, v.dedupResults} {
 		for i := len(entries) - 1; i >= 0 && entries[i].appliedIndex > afterIndex; i-- {
 			if e := entries[i]; e.writeID == writeID {
-				if !bytes.Equal(e.requestBytes(), request) {
+				if !bytes.Equal(e.fingerprintBytes(), request) {
 					return &fsmpb.Result{Code: fsmpb.Code_WRITE_ID_REUSED, Index: v.index}
 				}
 				return e.result()
 			}
 		}
 	}
-	if afterIndex < v.dedupFloor() {
+	if afterIndex < v.dedupMinIndex() {
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED, Index: v.index}
 	}
 	return nil
 }
 
-// dedupFloor returns an index. The window may have dropped the results and refusals of write ids with a
+// dedupMinIndex returns an index. The window may have dropped the results and refusals of write ids with a
 // lower index.
-func (s *stateHeader) dedupFloor() uint64 { return max(s.dedupResultFloor, s.dedupRefusalFloor) }
+func (s *stateHeader) dedupMinIndex() uint64 {
+	return max(s.dedupResultMinIndex, s.dedupRefusalMinIndex)
+}
 
 // addToDedupWindow adds a result or a refusal to the window.
-func (s *state) addToDedupWindow(h *recordHasher, e *dedupEntry) {
+func (s *workingState) addToDedupWindow(h *recordHasher, e *dedupEntry) {
 	w := &s.dedupWindow
 	w.byID[e.writeID] = e
 	s.hashes.dedupWindowHash = s.hashes.dedupWindowHash.plus(h.hashDedupEntry(e))
@@ -142,7 +144,7 @@ func (s *state) addToDedupWindow(h *recordHasher, e *dedupEntry) {
 		w.refusals = w.refusals[1:]
 		delete(w.byID, oldest.writeID)
 		s.hashes.dedupWindowHash = s.hashes.dedupWindowHash.minus(h.hashDedupEntry(oldest))
-		s.dedupRefusalFloor = oldest.appliedIndex // see trimDedupWindow
+		s.dedupRefusalMinIndex = oldest.appliedIndex // see trimDedupWindow
 	}
 }
 
@@ -154,7 +156,7 @@ func (s *state) addToDedupWindow(h *recordHasher, e *dedupEntry) {
 //     a Raft index above i.
 //   - An id with i < r may have been applied and dropped, so it must be refused.
 //   - An id with i >= r can only have a result above r, and no such result was dropped.
-func (s *state) trimDedupWindow(h *recordHasher) {
+func (s *workingState) trimDedupWindow(h *recordHasher) {
 	w := &s.dedupWindow
 	for len(w.entries) > 0 &&
 		(uint64(len(w.entries)) > s.settings.WindowEntries || s.dedupWindowBytes > s.settings.WindowBytes) {
@@ -163,6 +165,6 @@ func (s *state) trimDedupWindow(h *recordHasher) {
 		delete(w.byID, e.writeID)
 		s.dedupWindowBytes -= e.size()
 		s.hashes.dedupWindowHash = s.hashes.dedupWindowHash.minus(h.hashDedupEntry(e))
-		s.dedupResultFloor = e.appliedIndex
+		s.dedupResultMinIndex = e.appliedIndex
 	}
 }

@@ -52,13 +52,13 @@ func TestWriteIDsBelowWindowFloorExpire(t *testing.T) {
 	m := founded(t, &fsmpb.Settings{WindowEntries: 2})
 	want(t, do(t, m, with(1, 1, putPolicy("a", 0, "x"))), fsmpb.Code_OK) // applied at index 2
 	want(t, do(t, m, with(2, 2, putPolicy("b", 0, "x"))), fsmpb.Code_OK) // applied at index 3
-	if m.View().DedupWindowFloor() != 0 {
-		t.Fatal(m.View().DedupWindowFloor())
+	if m.View().MinAcceptedWriteIDIndex() != 0 {
+		t.Fatal(m.View().MinAcceptedWriteIDIndex())
 	}
 	// Applied at index 4; drops id 1.
 	want(t, do(t, m, with(3, 2, putPolicy("c", 0, "x"))), fsmpb.Code_OK)
-	if v := m.View(); v.DedupWindowFloor() != 2 || v.DedupWindowLen() != 2 {
-		t.Fatal(v.DedupWindowFloor(), v.DedupWindowLen())
+	if v := m.View(); v.MinAcceptedWriteIDIndex() != 2 || v.DedupWindowLen() != 2 {
+		t.Fatal(v.MinAcceptedWriteIDIndex(), v.DedupWindowLen())
 	}
 	r := do(t, m, with(1, 1, putPolicy("a", 0, "x"))) // at index 5
 	want(t, r, fsmpb.Code_WINDOW_EXPIRED)
@@ -74,8 +74,8 @@ func TestWriteIDsBelowWindowFloorExpire(t *testing.T) {
 	want(t, do(t, m, with(5, 2, putPolicy("e", 0, "x"))), fsmpb.Code_WINDOW_EXPIRED)
 	// A smaller window drops results at once.
 	want(t, do(t, m, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{WindowEntries: 1})), fsmpb.Code_OK)
-	if v := m.View(); v.DedupWindowLen() != 1 || v.DedupWindowFloor() != 4 {
-		t.Fatal(v.DedupWindowLen(), v.DedupWindowFloor())
+	if v := m.View(); v.DedupWindowLen() != 1 || v.MinAcceptedWriteIDIndex() != 4 {
+		t.Fatal(v.DedupWindowLen(), v.MinAcceptedWriteIDIndex())
 	}
 }
 
@@ -88,8 +88,8 @@ func TestWindowIsBoundedInBytes(t *testing.T) {
 		c.WriteId = &fsmpb.WriteID{Id: id, Index: m.View().Index(), Request: bytes.Repeat([]byte{1}, 32)}
 		want(t, do(t, m, c), fsmpb.Code_OK)
 	}
-	if v := m.View(); v.DedupWindowLen() < 200 || v.DedupWindowLen() > 400 || v.DedupWindowFloor() == 0 {
-		t.Fatal(v.DedupWindowLen(), v.DedupWindowFloor())
+	if v := m.View(); v.DedupWindowLen() < 200 || v.DedupWindowLen() > 400 || v.MinAcceptedWriteIDIndex() == 0 {
+		t.Fatal(v.DedupWindowLen(), v.MinAcceptedWriteIDIndex())
 	}
 }
 

@@ -76,12 +76,13 @@ func TestWireFormOfCommands(t *testing.T) {
 	for over := range 2 {
 		either := func(reasons ...string) string { return reasons[over] }
 		many := func(n protowire.Number, limit int) []byte { return bytes.Repeat(nested(n), limit+over) }
-		refused(either("token is not 32 bytes", "too much resealed at once"), nested(27, many(1, fsm.MaxResealRecords)))
+		refused(either("token is not 32 bytes", "too much resealed at once"),
+			nested(27, many(1, fsm.MaxReencryptRecords)))
 		refused(either("token is not 32 bytes", "too many version numbers"),
 			nested(17, nested(1, nested(4, make([]byte, 11253+over)))))
 		for _, list := range [][]byte{
-			many(3, fsm.MaxChunkRecords), many(4, fsm.MaxChunkRecords),
-			nested(3, nested(1), many(10, fsm.MaxChunkRecords-1)),
+			many(3, fsm.MaxRestoreChunkRecords), many(4, fsm.MaxRestoreChunkRecords),
+			nested(3, nested(1), many(10, fsm.MaxRestoreChunkRecords-1)),
 		} {
 			refused(either("id of a restore not 16 bytes, or no sequence", "too many records in a chunk"),
 				nested(30, list))
@@ -190,8 +191,8 @@ func TestLevelOfACommandCannotBeHidden(t *testing.T) {
 	t.Parallel()
 	for _, b := range [][]byte{
 		varint(1, 1<<32+1),
-		slices.Concat(varint(1, fsm.Level+1), varint(1, 1)),
-		slices.Concat(unknownField, varint(1, fsm.Level+1)),
+		slices.Concat(varint(1, fsm.SupportedFormatLevel+1), varint(1, 1)),
+		slices.Concat(unknownField, varint(1, fsm.SupportedFormatLevel+1)),
 	} {
 		if _, err := founded(t, nil).Apply(2, 1, [][]byte{b}); !errors.As(err, new(*fsm.UnknownLevelError)) {
 			t.Errorf("%x: %v", b, err)

@@ -40,19 +40,19 @@ const finalBackupTimeout = 10 * time.Second
 // gateway has the parts of one gateway.
 type gateway struct {
 	Config
-	log            *slog.Logger
-	identity       *identity.Source
-	secretCache    *nexuscache.Cache
-	auditLog       *auditlog.Log
-	auditor        *authz.Auditor
-	catalog        *catalog.Catalog
-	spool          *spool.Pool
-	blobs          *blob.Store
-	catalogBackup  *catalogbackup.Manager
-	backendManager *backendmanager.Manager
-	presence       *presence.Tracker
-	repairs        *repair.Worker
-	restoreLosses  []string // what a restore at this start could not bring back
+	log                  *slog.Logger
+	identity             *identity.SVIDSource
+	secretCache          *nexuscache.Cache
+	auditLog             *auditlog.Log
+	auditor              *authz.Auditor
+	catalog              *catalog.Catalog
+	spool                *spool.Pool
+	blobs                *blob.Store
+	catalogBackup        *catalogbackup.Manager
+	backendManager       *backendmanager.Manager
+	presenceTracker      *presence.Tracker
+	repairs              *repair.Worker
+	catalogRestoreLosses []string // what a restore at this start could not bring back
 }
 
 // Run runs a gateway until ctx ends. It logs to stderr. The line "gateway ready" means that it serves.
@@ -98,7 +98,7 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	defer g.auditLog.Close()
-	if g.auditor, err = authz.NewAuditor(g.auditLog, g.secretCache.NameHashKey()); err != nil {
+	if g.auditor, err = authz.NewAuditor(g.auditLog, g.secretCache.NameHMACKey()); err != nil {
 		return err
 	}
 	defer g.auditor.Close()
@@ -109,17 +109,17 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 	g.spool = spool.NewPool(spool.Config{MemoryBytes: c.BufferMiB << 20, DiskBytes: c.SpoolMiB << 20, Dir: c.DataDir})
 	g.blobs = blob.New(g.catalog.CopyTagOrigin(), g.spool, g.log)
 	defer g.blobs.Close()
-	g.connectParts()
+	g.createServices()
 	if g.AdoptCatalog {
 		return g.adoptCatalog(ctx)
 	}
 	return g.serve(ctx)
 }
 
-// connectParts makes the parts that work on the catalog and the blobs.
-func (g *gateway) connectParts() {
+// createServices makes the parts that work on the catalog and the blobs.
+func (g *gateway) createServices() {
 	g.auditLog.Catalog, g.auditLog.Blobs = g.catalog, g.blobs
-	g.presence = &presence.Tracker{Registry: g.secretCache, Catalog: g.catalog, Log: g.log}
+	g.presenceTracker = &presence.Tracker{Registry: g.secretCache, Catalog: g.catalog, Log: g.log}
 	g.catalogBackup = &catalogbackup.Manager{
 		Catalog:                 g.catalog,
 		Blobs:                   g.blobs,
@@ -138,15 +138,15 @@ func (g *gateway) connectParts() {
 		Log:          g.log,
 	}
 	if g.IsRehearsal {
-		g.repairs.Backup = untouchedBackup{g.catalogBackup}
+		g.repairs.Backup = rehearsalBackup{g.catalogBackup}
 	}
 	g.backendManager = &backendmanager.Manager{
-		Secrets:    g.secretCache,
-		Catalog:    g.catalog,
-		Blobs:      g.blobs,
-		Backup:     g.catalogBackup,
-		Log:        g.log,
-		IsReadOnly: g.IsRehearsal,
+		Credentials: g.secretCache,
+		Catalog:     g.catalog,
+		Blobs:       g.blobs,
+		Backup:      g.catalogBackup,
+		Log:         g.log,
+		IsReadOnly:  g.IsRehearsal,
 	}
 }
 
@@ -180,7 +180,7 @@ func (g *gateway) serve(ctx context.Context) error {
 		return fmt.Errorf("--metrics-listen: %w", err)
 	}
 	defer watch.close()
-	if err := g.prepareCatalog(ctx); err != nil {
+	if err := g.ensureCatalogIsCurrent(ctx); err != nil {
 		return err
 	}
 	operators := &adminapi.Server{
@@ -200,8 +200,13 @@ func (g *gateway) serve(ctx context.Context) error {
 	parts, running := errgroup.WithContext(ctx)
 	loops := []func(context.Context){g.secretCache.Run, watch.runStatusRefresh}
 	if !g.IsRehearsal {
-		expiry := &lifecycle.Worker{Catalog: g.catalog, Auditor: g.auditor, StoreTimes: g.storeTimes, Log: g.log}
-		loops = append(loops, g.backendManager.Run, g.repairs.Run, expiry.Run, g.presence.Run, g.auditLog.Run)
+		expiry := &lifecycle.Worker{
+			Catalog:           g.catalog,
+			Auditor:           g.auditor,
+			ReadBackendClocks: g.readBackendClocks,
+			Log:               g.log,
+		}
+		loops = append(loops, g.backendManager.Run, g.repairs.Run, expiry.Run, g.presenceTracker.Run, g.auditLog.Run)
 		parts.Go(func() error {
 			err := g.catalogBackup.Run(running)
 			if err != nil { // a change of this catalog would be lost, so none may be acknowledged any more
@@ -223,8 +228,8 @@ func (g *gateway) serve(ctx context.Context) error {
 	return err
 }
 
-// storeTimes returns the times of the active stores.
-func (g *gateway) storeTimes(ctx context.Context) []time.Time {
+// readBackendClocks returns the times of the active stores.
+func (g *gateway) readBackendClocks(ctx context.Context) []time.Time {
 	var active []*backend.Client
 	for _, store := range g.blobs.Backends() {
 		if store.AcceptsCopies {
@@ -242,7 +247,7 @@ func (g *gateway) finish(ctx context.Context, isCatalogCurrent bool) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, finalBackupTimeout)
 	defer cancel()
-	defer g.presence.Unregister(ctx)
+	defer g.presenceTracker.Unregister(ctx)
 	if !isCatalogCurrent {
 		return
 	}
@@ -255,7 +260,7 @@ func (g *gateway) status(ctx context.Context) (s objects.Status, err error) {
 	if s, err = g.backendManager.Status(ctx); err != nil {
 		return s, err
 	}
-	for _, loss := range g.restoreLosses {
+	for _, loss := range g.catalogRestoreLosses {
 		s.Alarms = append(s.Alarms, "the restore at this gateway's start was incomplete: "+loss)
 	}
 	s.Alarms = slices.Concat(s.Alarms, g.catalog.Alarms(), g.secretCache.Alarms())
@@ -267,8 +272,8 @@ func (g *gateway) status(ctx context.Context) (s objects.Status, err error) {
 		return s, err
 	}
 	var overdue []string
-	s.Compared, s.Hashed, overdue, err = g.repairs.PassStatus(ctx, time.Now())
-	s.IsBackupCurrent, s.BackupDrilled, s.Alarms = backup.IsCurrent, backup.Drilled, slices.Concat(s.Alarms,
+	s.Compared, s.Hashed, overdue, err = g.repairs.VerifyPassStatus(ctx, time.Now())
+	s.IsBackupCurrent, s.BackupDrilled, s.Alarms = backup.IsCurrent, backup.LastRestoreDrill, slices.Concat(s.Alarms,
 		backup.Alarms, overdue, g.auditLog.Alarms(time.Now()))
 	return s, err
 }

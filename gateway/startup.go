@@ -54,13 +54,13 @@ func (g *gateway) openCatalog(ctx context.Context) (*catalog.Catalog, error) {
 	return catalog.OpenSQLite(ctx, filepath.Join(g.DataDir, "catalog.db"), g.secretCache)
 }
 
-// prepareCatalog makes sure that the catalog is the current one, and brings the stores into use.
-func (g *gateway) prepareCatalog(ctx context.Context) error {
+// ensureCatalogIsCurrent makes sure that the catalog is the current one, and brings the stores into use.
+func (g *gateway) ensureCatalogIsCurrent(ctx context.Context) error {
 	if err := g.backendManager.Refresh(ctx); err != nil {
 		return err
 	}
 	if g.IsRehearsal {
-		return g.restoreCatalog(ctx, g.catalogBackup.Rehearse)
+		return g.restoreCatalog(ctx, g.catalogBackup.RestoreForRehearsal)
 	}
 	err := g.catalogBackup.Open(ctx)
 	if errors.Is(err, catalogbackup.ErrCatalogEmpty) && g.RestoreCatalog {
@@ -70,7 +70,7 @@ func (g *gateway) prepareCatalog(ctx context.Context) error {
 		return err
 	}
 	// The clone of a whole machine or database server has the id of its original.
-	switch other, err := g.presence.FindOther(ctx, startPresenceTimeout); {
+	switch other, err := g.presenceTracker.FindRunningGateway(ctx, startPresenceTimeout); {
 	case err != nil:
 		return err
 	case other != nil && other.UsesOtherCatalog:
@@ -81,7 +81,7 @@ func (g *gateway) prepareCatalog(ctx context.Context) error {
 	if err := g.auditLog.Start(ctx); err != nil {
 		return err
 	}
-	if err := errors.Join(g.presence.Register(ctx), g.catalog.RewrapKey(ctx, time.Now())); err != nil {
+	if err := errors.Join(g.presenceTracker.Register(ctx), g.catalog.RewrapMasterKey(ctx, time.Now())); err != nil {
 		return err
 	}
 	g.backendManager.ProbeNewBackends(ctx)
@@ -99,7 +99,7 @@ func (g *gateway) restoreCatalog(ctx context.Context, restore catalogbackup.Rest
 	for _, loss := range report.Losses {
 		g.log.Error("the restore of the catalog is incomplete", "missing", loss)
 	}
-	g.restoreLosses = report.Losses
+	g.catalogRestoreLosses = report.Losses
 	return g.backendManager.Refresh(ctx)
 }
 
@@ -107,7 +107,7 @@ func (g *gateway) adoptCatalog(ctx context.Context) error {
 	if err := g.backendManager.Refresh(ctx); err != nil {
 		return err
 	}
-	if err := g.catalogBackup.Adopt(ctx); err != nil {
+	if err := g.catalogBackup.AdoptCatalog(ctx); err != nil {
 		return err
 	}
 	g.log.Info("this catalog is now the current one; start the gateway without --adopt, " +
@@ -116,7 +116,7 @@ func (g *gateway) adoptCatalog(ctx context.Context) error {
 }
 
 func (g *gateway) requireNoRunningGateway(ctx context.Context) error {
-	other, err := g.presence.FindOther(ctx, takeoverPresenceTimeout)
+	other, err := g.presenceTracker.FindRunningGateway(ctx, takeoverPresenceTimeout)
 	if err != nil || other == nil {
 		return err
 	}
@@ -124,8 +124,8 @@ func (g *gateway) requireNoRunningGateway(ctx context.Context) error {
 		"stop all gateways first, or use --rehearsal to try a restore beside them", other.Host)
 }
 
-// untouchedBackup is production's backup, as a rehearsal's verification sees it.
-type untouchedBackup struct{ *catalogbackup.Manager }
+// rehearsalBackup is production's backup, as a rehearsal's verification sees it.
+type rehearsalBackup struct{ *catalogbackup.Manager }
 
 // CheckCopies finds nothing, because the restore has just read the backup.
-func (untouchedBackup) CheckCopies(context.Context, bool) (map[string]int64, error) { return nil, nil }
+func (rehearsalBackup) CheckCopies(context.Context, bool) (map[string]int64, error) { return nil, nil }

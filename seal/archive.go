@@ -10,29 +10,29 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/sealpb"
 )
 
-// ArchiveStream is EncryptStream under the newest archive key, for data that goes into archives.
+// EncryptArchiveStream is EncryptStream under the newest archive key, for data that goes into archives.
 // The stream does not contain the context, so the reader must pass the same one.
-func (s *Seal) ArchiveStream(dst io.Writer, context []byte) (io.WriteCloser, error) {
+func (s *Seal) EncryptArchiveStream(dst io.Writer, context []byte) (io.WriteCloser, error) {
 	return s.encryptStream(archiveStream, dst, context)
 }
 
-// OpenArchive is DecryptStream for data written to an ArchiveStream with the same context. Any
+// DecryptArchiveStream is DecryptStream for data written to an EncryptArchiveStream with the same context. Any
 // process of the cluster may have written it, under any archive key that is still in the keyring.
-func (s *Seal) OpenArchive(src io.Reader, context []byte) (io.Reader, error) {
+func (s *Seal) DecryptArchiveStream(src io.Reader, context []byte) (io.Reader, error) {
 	return s.decryptStream(archiveStream, src, context)
 }
 
-// ArchiveTag returns a MAC of the name of an archived object, under the newest archive key. Without
+// ArchiveNameMAC returns a MAC of the name of an archived object, under the newest archive key. Without
 // the key, a writer to the archive cannot invent names. Errors: ErrSealed, ErrTooLarge.
-func (s *Seal) ArchiveTag(name string) (tag [32]byte, err error) {
+func (s *Seal) ArchiveNameMAC(name string) (tag [32]byte, err error) {
 	tag, _, err = s.mac(PurposeArchive, nil, []byte(name))
 	return tag, err
 }
 
-// IsArchiveTag reports whether tag is the beginning of what ArchiveTag has returned for the name, on
+// VerifyArchiveNameMAC reports whether tag is the beginning of what ArchiveNameMAC has returned for the name, on
 // any process of the cluster, under any archive key that is still in the keyring. Errors: as
-// ArchiveTag.
-func (s *Seal) IsArchiveTag(name string, tag []byte) (bool, error) {
+// ArchiveNameMAC.
+func (s *Seal) VerifyArchiveNameMAC(name string, tag []byte) (bool, error) {
 	k, err := s.acquireKeys()
 	if err != nil {
 		return false, err
@@ -46,15 +46,16 @@ func (s *Seal) IsArchiveTag(name string, tag []byte) (bool, error) {
 		if err != nil {
 			return false, err
 		}
-		if len(tag) >= minTagSize && len(tag) <= len(want) && subtle.ConstantTimeCompare(want[:len(tag)], tag) == 1 {
+		if len(tag) >= minArchiveNameMACSize && len(tag) <= len(want) &&
+			subtle.ConstantTimeCompare(want[:len(tag)], tag) == 1 {
 			return true, nil
 		}
 	}
 	return false, nil
 }
 
-// minTagSize is the length of the shortest tag that is accepted.
-const minTagSize = 12
+// minArchiveNameMACSize is the length of the shortest tag that is accepted.
+const minArchiveNameMACSize = 12
 
 // ReactivateArchivedKeys makes a keyring for a cluster that begins again from an archive. It is the keyring of
 // st, with the archived keys moved back among the keys that decrypt. The records of an older state
@@ -62,10 +63,10 @@ const minTagSize = 12
 // archives those keys again.
 //
 // The keys in use must be of st's share set. This process does not use the new keyring until ReloadKeyring
-// gets a state that has it. Errors: ErrNotInitialized, ErrSealed, ErrStaleState, ErrKeyringDecrypt,
+// gets a state that has it. Errors: ErrNotInitialized, ErrSealed, ErrStaleSealState, ErrKeyringDecrypt,
 // ErrTooLarge.
-func (s *Seal) ReactivateArchivedKeys(st State) (keyring []byte, epochs []Epoch, err error) {
-	if st.Committed == nil {
+func (s *Seal) ReactivateArchivedKeys(st State) (keyring []byte, epochs []KeyEpochRef, err error) {
+	if st.CommittedShareSet == nil {
 		return nil, nil, ErrNotInitialized
 	}
 	k, err := s.acquireKeys()
@@ -74,9 +75,9 @@ func (s *Seal) ReactivateArchivedKeys(st State) (keyring []byte, epochs []Epoch,
 	}
 	defer k.release()
 	if !k.belongsTo(st) {
-		return nil, nil, ErrStaleState
+		return nil, nil, ErrStaleSealState
 	}
-	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
+	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.Keyring)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -91,13 +92,13 @@ func (s *Seal) ReactivateArchivedKeys(st State) (keyring []byte, epochs []Epoch,
 	}
 	ring.Archived = nil
 	epochs = currentEpochs(ring)
-	if keyring, err = sealKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, ring); err != nil {
+	if keyring, err = sealKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, ring); err != nil {
 		return nil, nil, err
 	}
 	if len(keyring) > maxReplicatedKeyringBytes {
 		return nil, nil, ErrTooLarge
 	}
-	opened, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, keyring)
+	opened, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, keyring)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -110,7 +111,7 @@ func (s *Seal) ReactivateArchivedKeys(st State) (keyring []byte, epochs []Epoch,
 // s locks the new Seal too. The caller locks it when it has finished. The returned state is st with
 // the new keyring. Errors: as ReactivateArchivedKeys.
 func (s *Seal) WithArchivedKeys(st State) (*Seal, State, error) {
-	ticket := s.lockGeneration()
+	ticket := s.keyDropGeneration()
 	keyring, epochs, err := s.ReactivateArchivedKeys(st)
 	if err != nil {
 		return nil, st, err
@@ -121,10 +122,10 @@ func (s *Seal) WithArchivedKeys(st State) (*Seal, State, error) {
 	}
 	defer k.release()
 	if !k.belongsTo(st) {
-		return nil, st, ErrStaleState
+		return nil, st, ErrStaleSealState
 	}
 	st.Keyring, st.Epochs = keyring, epochs
-	fresh, err := newKeySet(k.copyRootKey(), st, s.cfg.maxEncryptions)
+	fresh, err := newUnsealedKeys(k.copyRootKey(), st, s.cfg.maxEncryptions)
 	if err != nil {
 		return nil, st, err
 	}
@@ -132,7 +133,7 @@ func (s *Seal) WithArchivedKeys(st State) (*Seal, State, error) {
 	r.keys.Store(fresh)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.lockCount != ticket {
+	if s.keyDropCount != ticket {
 		fresh.release()
 		return nil, st, ErrSealed
 	}

@@ -18,7 +18,7 @@ func TestArchiveStreams(t *testing.T) {
 	other := w.peer(t)
 	plain := random(3*seal.StreamChunkSize + 5)
 	var out bytes.Buffer
-	stream, err := w.first.ArchiveStream(&out, []byte("context"))
+	stream, err := w.first.EncryptArchiveStream(&out, []byte("context"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -35,7 +35,7 @@ func TestArchiveStreams(t *testing.T) {
 		t.Fatal(err)
 	}
 	open := func(context string, sealed []byte) ([]byte, error) {
-		r, err := other.OpenArchive(bytes.NewReader(sealed), []byte(context))
+		r, err := other.DecryptArchiveStream(bytes.NewReader(sealed), []byte(context))
 		if err != nil {
 			return nil, err
 		}
@@ -57,8 +57,8 @@ func TestArchiveStreams(t *testing.T) {
 	if _, err := open("", asArchive); !errors.Is(err, seal.ErrDecrypt) {
 		t.Errorf("a stream of the cipher API as an archive: %v", err)
 	}
-	w.first.Lock()
-	if _, err := w.first.OpenArchive(&out, nil); !errors.Is(err, seal.ErrSealed) {
+	w.first.DropKeys()
+	if _, err := w.first.DecryptArchiveStream(&out, nil); !errors.Is(err, seal.ErrSealed) {
 		t.Error(err)
 	}
 }
@@ -110,7 +110,7 @@ func TestReactivateArchivedKeys(t *testing.T) {
 	if len(with.Epochs) != len(st.Epochs) || bytes.Equal(with.Keyring, st.Keyring) {
 		t.Error("not the state with another keyring")
 	}
-	if other.Lock(); !reader.IsSealed() {
+	if other.DropKeys(); !reader.IsSealed() {
 		t.Error("a seal left the keys of a restore")
 	}
 	st.Keyring, st.Epochs = keyring, epochs
@@ -128,7 +128,7 @@ func TestReactivateArchivedKeys(t *testing.T) {
 	if retired, err := peer.RetiredEpochs(seal.PurposeData); err != nil || len(retired) != 3 {
 		t.Errorf("%d retired keys, %v", len(retired), err)
 	}
-	peer.Lock()
+	peer.DropKeys()
 	if _, _, err := peer.ReactivateArchivedKeys(st); !errors.Is(err, seal.ErrSealed) {
 		t.Error(err)
 	}
@@ -138,10 +138,10 @@ func TestReactivateArchivedKeys(t *testing.T) {
 func TestArchiveTagsFitOneName(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 1, 1)
-	old, err := w.first.ArchiveTag("a")
+	old, err := w.first.ArchiveNameMAC("a")
 	noError(t, err)
 	noError(t, rotate(w.first, w.ledger))
-	tag, err := w.first.ArchiveTag("a")
+	tag, err := w.first.ArchiveNameMAC("a")
 	if err != nil || tag == old {
 		t.Fatal("the new key is not used:", err)
 	}
@@ -161,7 +161,7 @@ func TestArchiveTagsFitOneName(t *testing.T) {
 		{"b", tag[:], false, nil},
 		{strings.Repeat("a", 8193), tag[:], false, seal.ErrTooLarge},
 	} {
-		if got, err := w.first.IsArchiveTag(c.name, c.tag); got != c.want || !errors.Is(err, c.err) {
+		if got, err := w.first.VerifyArchiveNameMAC(c.name, c.tag); got != c.want || !errors.Is(err, c.err) {
 			t.Errorf("%d: %t, %v", i, got, err)
 		}
 	}

@@ -50,15 +50,15 @@ func TestInitializeCrashesAnywhere(t *testing.T) {
 			if (err == nil) == first.IsSealed() {
 				t.Fatalf("error %v, sealed %v", err, first.IsSealed())
 			}
-			if err != nil && l.now().Committed != nil {
+			if err != nil && l.now().CommittedShareSet != nil {
 				t.Fatalf("committed, and yet: %v", err)
 			}
-			first.Lock() // the process dies
+			first.DropKeys() // the process dies
 
 			l.beforeBegin, l.afterBegin, l.beforeCommit, l.afterCommit = nil, nil, nil, nil
 			each(ks, func(k *memKeeper) { k.fault(faults{}) })
 			second := seal.New(seal.Config{Logger: quiet})
-			defer second.Lock()
+			defer second.DropKeys()
 			switch err := second.Initialize(t.Context(), l,
 				seal.SplitOptions{Keepers: ks.all(), ShareCount: 3, Threshold: 2}); {
 			case errors.Is(err, seal.ErrAlreadyInitialized):
@@ -66,16 +66,16 @@ func TestInitializeCrashesAnywhere(t *testing.T) {
 				t.Fatal(err)
 			}
 			st := l.now()
-			if st.Pending != nil || st.Committed == nil {
+			if st.PendingShareSet != nil || st.CommittedShareSet == nil {
 				t.Fatalf("state %+v", st)
 			}
 			each(ks, func(k *memKeeper) {
-				if len(k.settled) == 0 || k.settled[len(k.settled)-1] != st.Committed.ID {
+				if len(k.settled) == 0 || k.settled[len(k.settled)-1] != st.CommittedShareSet.ID {
 					t.Errorf("%s is not settled", k.name)
 				}
 			})
 			third := seal.New(seal.Config{Logger: quiet})
-			defer third.Lock()
+			defer third.DropKeys()
 			if reports, err := third.Unseal(t.Context(), st, ks.all()); err != nil {
 				t.Fatal(err, reports)
 			}
@@ -104,7 +104,7 @@ func TestInitializeUnknownCommit(t *testing.T) {
 	if _, err := s.Unseal(t.Context(), l.now(), ks.all()); err != nil {
 		t.Fatal(err)
 	}
-	s.Lock()
+	s.DropKeys()
 }
 
 // canceled is a ledger that fails after its context has ended.
@@ -137,7 +137,7 @@ func TestTwoInitializeAtOnce(t *testing.T) {
 			switch {
 			case err == nil:
 				won++
-			case !errors.Is(err, seal.ErrSuperseded) && !errors.Is(err, seal.ErrAlreadyInitialized):
+			case !errors.Is(err, seal.ErrKeyChangeSuperseded) && !errors.Is(err, seal.ErrAlreadyInitialized):
 				t.Fatal(err)
 			}
 			if (err == nil) == seals[i].IsSealed() {
@@ -152,7 +152,7 @@ func TestTwoInitializeAtOnce(t *testing.T) {
 			t.Fatal(err, reports)
 		}
 		for _, s := range append(seals[:], s) {
-			s.Lock()
+			s.DropKeys()
 		}
 	}
 }
@@ -164,7 +164,7 @@ func TestInitializeSupersededWhilePlacingShares(t *testing.T) {
 	t.Parallel()
 	l, ks := newLedger(), newKeepers(3)
 	winner, loser := seal.New(seal.Config{Logger: quiet}), seal.New(seal.Config{Logger: quiet})
-	defer winner.Lock()
+	defer winner.DropKeys()
 	split := seal.SplitOptions{Keepers: ks.all(), ShareCount: 3, Threshold: 2}
 	overtaken := split
 	overtaken.Keepers = ks.all()
@@ -173,7 +173,8 @@ func TestInitializeSupersededWhilePlacingShares(t *testing.T) {
 			t.Error(err)
 		}
 	}}
-	if err := loser.Initialize(t.Context(), l, overtaken); !errors.Is(err, seal.ErrSuperseded) || !loser.IsSealed() {
+	if err := loser.Initialize(t.Context(), l, overtaken); !errors.Is(err, seal.ErrKeyChangeSuperseded) ||
+		!loser.IsSealed() {
 		t.Fatalf("error %v, sealed %v", err, loser.IsSealed())
 	}
 }
@@ -212,7 +213,7 @@ func TestInitializeRefuses(t *testing.T) {
 		l := newLedger()
 		if err := s.Initialize(t.Context(), l,
 			seal.SplitOptions{Keepers: c.keepers, ShareCount: c.n, Threshold: c.t}); !errors.Is(err,
-			seal.ErrInvalidShareSet) || l.now().Pending != nil {
+			seal.ErrInvalidShareSet) || l.now().PendingShareSet != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -234,7 +235,7 @@ func TestUnsealAmongBadKeepers(t *testing.T) {
 	w.keepers[4].fault(faults{silent: true})
 	stranger := &memKeeper{name: "keeper-99", shares: map[seal.ShareRef][]byte{}}
 	s := seal.New(seal.Config{Logger: quiet, KeeperTimeout: 500 * time.Millisecond})
-	defer s.Lock()
+	defer s.DropKeys()
 
 	// With one good share, every Keeper is waited for, and the reports name each fault.
 	w.keepers[6].fault(faults{fetchErr: seal.ErrStaleRequest})
@@ -292,9 +293,9 @@ func TestUnsealRefuses(t *testing.T) {
 	st := w.now()
 	with := func(change func(*seal.State)) seal.State {
 		out := st
-		set := *st.Committed
+		set := *st.CommittedShareSet
 		set.Fingerprints, set.Keepers = slices.Clone(set.Fingerprints), slices.Clone(set.Keepers)
-		out.Committed, out.Keyring = &set, bytes.Clone(st.Keyring)
+		out.CommittedShareSet, out.Keyring = &set, bytes.Clone(st.Keyring)
 		change(&out)
 		return out
 	}
@@ -304,15 +305,15 @@ func TestUnsealRefuses(t *testing.T) {
 	}{
 		"not initialized": {seal.State{}, seal.ErrNotInitialized},
 		"operator sealed": {with(func(s *seal.State) { s.Sealed = true }), seal.ErrOperatorSealed},
-		"impossible set":  {with(func(s *seal.State) { s.Committed.Threshold = 9 }), seal.ErrInvalidShareSet},
+		"impossible set":  {with(func(s *seal.State) { s.CommittedShareSet.Threshold = 9 }), seal.ErrInvalidShareSet},
 		"altered keyring": {with(func(s *seal.State) { s.Keyring[50] ^= 1 }), seal.ErrKeyringDecrypt},
 		"foreign keyring": {
 			with(func(s *seal.State) { s.Keyring = foreign.now().Keyring }), seal.ErrKeyringDecrypt,
 		},
 		"no keyring":        {with(func(s *seal.State) { s.Keyring = nil }), seal.ErrKeyringDecrypt},
-		"lowered threshold": {with(func(s *seal.State) { s.Committed.Threshold = 1 }), seal.ErrRootKeyMismatch},
+		"lowered threshold": {with(func(s *seal.State) { s.CommittedShareSet.Threshold = 1 }), seal.ErrRootKeyMismatch},
 		"one false fingerprint": {
-			with(func(s *seal.State) { s.Committed.Fingerprints[2] = [32]byte{} }), seal.ErrRootKeyMismatch,
+			with(func(s *seal.State) { s.CommittedShareSet.Fingerprints[2] = [32]byte{} }), seal.ErrRootKeyMismatch,
 		},
 	} {
 		s := seal.New(seal.Config{Logger: quiet})
@@ -343,7 +344,7 @@ func TestInspectAndRefill(t *testing.T) {
 		make([]byte, 32)); err != nil {
 		t.Fatal(err)
 	}
-	wrong := seal.ShareRef{Cluster: st.Cluster, Set: st.Committed.ID, Index: 3}
+	wrong := seal.ShareRef{Cluster: st.Cluster, Set: st.CommittedShareSet.ID, Index: 3}
 	if err := w.keepers[2].PlaceShare(t.Context(), wrong, bytes.Repeat([]byte{7}, 32)); err != nil {
 		t.Fatal(err)
 	}
@@ -370,14 +371,14 @@ func TestInspectAndRefill(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i, r := range reports {
-		if r.Index != i+1 || r.Refilled != (i < 3) || (i < 3) != (r.Health == seal.HealthGood) {
+		if r.ShareIndex != i+1 || r.Refilled != (i < 3) || (i < 3) != (r.Health == seal.HealthGood) {
 			t.Errorf("%+v", r)
 		}
 	}
 	for i := range 3 {
 		got, err := w.keepers[i].FetchShare(t.Context(), seal.ShareRef{
 			Cluster: st.Cluster,
-			Set:     st.Committed.ID,
+			Set:     st.CommittedShareSet.ID,
 			Index:   i + 1,
 		})
 		if err != nil || !bytes.Equal(got, before[i].Bytes[:]) {
@@ -385,10 +386,10 @@ func TestInspectAndRefill(t *testing.T) {
 		}
 	}
 	other := newWorld(t, 3, 2).now()
-	if _, err := w.first.RefillKeepers(t.Context(), other, given); !errors.Is(err, seal.ErrStaleState) {
+	if _, err := w.first.RefillKeepers(t.Context(), other, given); !errors.Is(err, seal.ErrStaleSealState) {
 		t.Errorf("another set: %v", err)
 	}
-	if _, err := w.first.RecoveryShares(other); !errors.Is(err, seal.ErrStaleState) {
+	if _, err := w.first.RecoveryShares(other); !errors.Is(err, seal.ErrStaleSealState) {
 		t.Errorf("another set: %v", err)
 	}
 	if _, err := w.first.RecoveryShares(seal.State{}); !errors.Is(err, seal.ErrNotInitialized) {
@@ -417,15 +418,15 @@ func TestCollector(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	st.Pending = pendingWorld.now().Committed
+	st.PendingShareSet = pendingWorld.now().CommittedShareSet
 	rapid.Check(t, func(t *rapid.T) {
 		c := seal.NewShareCollector()
 		defer c.Close()
 		s := seal.New(seal.Config{Logger: quiet})
-		defer s.Lock()
+		defer s.DropKeys()
 		have := make(map[int]bool)
 		for len(have) < 4 {
-			if err := s.UnsealWith(st, c); err == nil || !s.IsSealed() {
+			if err := s.UnsealWithRecoveryShares(st, c); err == nil || !s.IsSealed() {
 				t.Fatal("unsealed with too few shares")
 			}
 			i := rapid.IntRange(0, 5).Draw(t, "share")
@@ -458,10 +459,10 @@ func TestCollector(t *testing.T) {
 				t.Fatalf("%d collected: %+v", len(have), p)
 			}
 		}
-		if err := s.UnsealWith(st, c); err != nil || s.IsSealed() {
+		if err := s.UnsealWithRecoveryShares(st, c); err != nil || s.IsSealed() {
 			t.Fatal(err)
 		}
-		if err := s.UnsealWith(st, c); err == nil {
+		if err := s.UnsealWithRecoveryShares(st, c); err == nil {
 			t.Fatal("the collector kept its shares")
 		}
 	})
@@ -481,8 +482,8 @@ func TestCollectorResetsForAnotherShareSet(t *testing.T) {
 		t.Fatal(err)
 	}
 	s := seal.New(seal.Config{Logger: quiet})
-	defer s.Lock()
-	if err := s.UnsealWith(other.now(), c); !errors.Is(err, seal.ErrForeignShare) {
+	defer s.DropKeys()
+	if err := s.UnsealWithRecoveryShares(other.now(), c); !errors.Is(err, seal.ErrForeignShare) {
 		t.Error(err)
 	}
 	if p, err := c.Add(other.now(), 2, theirs[1].Bytes[:]); err != nil || p.Collected != 1 {
@@ -493,10 +494,10 @@ func TestCollectorResetsForAnotherShareSet(t *testing.T) {
 	}
 	sealed := other.now()
 	sealed.Sealed = true
-	if err := s.UnsealWith(sealed, c); !errors.Is(err, seal.ErrOperatorSealed) {
+	if err := s.UnsealWithRecoveryShares(sealed, c); !errors.Is(err, seal.ErrOperatorSealed) {
 		t.Error(err)
 	}
-	if err := s.UnsealWith(other.now(), c); err != nil {
+	if err := s.UnsealWithRecoveryShares(other.now(), c); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -538,7 +539,8 @@ func TestCollectorNamesTheIndexOfAMisplacedShare(t *testing.T) {
 	}
 	c.Close()
 	var few *seal.NotEnoughSharesError
-	if err := w.first.UnsealWith(w.now(), c); !errors.As(err, &few) || few.GoodShares != 0 || few.NeededShares != 2 {
+	if err := w.first.UnsealWithRecoveryShares(w.now(), c); !errors.As(err, &few) || few.GoodShares != 0 ||
+		few.NeededShares != 2 {
 		t.Error("after Close:", err)
 	}
 }

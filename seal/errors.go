@@ -11,20 +11,20 @@ var (
 	ErrSealed         = errors.New("seal: this process is sealed")
 	ErrOperatorSealed = errors.New(
 		"seal: an operator sealed the cluster; run 'spikectl operator unseal' to unseal it")
-	ErrDecrypt            = errors.New("seal: decryption failed: wrong key, wrong record or modified ciphertext")
-	ErrTooLarge           = errors.New("seal: size limit exceeded for data to encrypt or decrypt")
-	ErrNoKeyForPurpose    = errors.New("seal: the keyring has no key for this purpose (data, path, archive or cipher)")
-	ErrAlreadyInitialized = errors.New("seal: the cluster is initialized already")
-	ErrNotInitialized     = errors.New("seal: the cluster is not initialized yet")
-	ErrSuperseded         = errors.New("seal: another initialization, rekey or rotation superseded this one")
-	ErrShareSetPending    = errors.New(
+	ErrDecrypt             = errors.New("seal: decryption failed: wrong key, wrong record or modified ciphertext")
+	ErrTooLarge            = errors.New("seal: size limit exceeded for data to encrypt or decrypt")
+	ErrNoKeyForPurpose     = errors.New("seal: the keyring has no key for this purpose (data, path, archive or cipher)")
+	ErrAlreadyInitialized  = errors.New("seal: the cluster is initialized already")
+	ErrNotInitialized      = errors.New("seal: the cluster is not initialized yet")
+	ErrKeyChangeSuperseded = errors.New("seal: another initialization, rekey or rotation superseded this one")
+	ErrShareSetPending     = errors.New(
 		"seal: a share set is pending: run its initialization or rekey again, or cancel it")
 	ErrRekeyRolledBack = errors.New(
 		"seal: the rekey failed and was rolled back; nothing changed, and it can be run again")
 	ErrInvalidShareSet = errors.New("seal: invalid share set (the Shamir shares of the root key)")
 	ErrKeyringDecrypt  = errors.New("seal: the keyring cannot be decrypted with this root key")
 	ErrRootKeyMismatch = errors.New("seal: the shares do not combine to the root key of this share set")
-	ErrStaleState      = errors.New(
+	ErrStaleSealState  = errors.New(
 		"seal: the keys in memory belong to a different share set than the cluster state; unseal again")
 
 	// Errors of Keepers.
@@ -34,7 +34,7 @@ var (
 		"leave it running. Restore that cluster, or give this one Keepers of its own (--keepers)")
 	ErrStaleRequest = errors.New(
 		"seal: the Keeper refuses an outdated request, because the cluster was rekeyed or restored since")
-	ErrNotMember = errors.New("seal: the Keeper does not know this peer as a member of its cluster. " +
+	ErrPeerNotAllowed = errors.New("seal: the Keeper does not know this peer as a member of its cluster. " +
 		"A member that has the keys introduces new ones within seconds. " +
 		"When none is left, start this peer with the id of a former member, which the Keeper's log names, or give " +
 		"recovery shares")

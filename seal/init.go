@@ -37,15 +37,15 @@ type SplitOptions struct {
 // replaces the pending set. After the commit, it finishes the activation and returns
 // ErrAlreadyInitialized.
 //
-// Of two concurrent calls at most one commits, and the other gets ErrSuperseded. Further errors:
+// Of two concurrent calls at most one commits, and the other gets ErrKeyChangeSuperseded. Further errors:
 // *SharePlacementError, ErrInvalidShareSet.
-func (s *Seal) Initialize(ctx context.Context, ledger Ledger, split SplitOptions) error {
-	ticket := s.lockGeneration()
+func (s *Seal) Initialize(ctx context.Context, ledger StateLog, split SplitOptions) error {
+	ticket := s.keyDropGeneration()
 	st, err := ledger.State(ctx)
 	if err != nil {
 		return fmt.Errorf("seal: failed to read the cluster state before initialization: %w", err)
 	}
-	if st.Committed != nil {
+	if st.CommittedShareSet != nil {
 		s.ActivateShares(ctx, st, split.Keepers)
 		return ErrAlreadyInitialized
 	}
@@ -62,7 +62,7 @@ func (s *Seal) Initialize(ctx context.Context, ledger Ledger, split SplitOptions
 	if err != nil {
 		return err
 	}
-	p.sealGeneration = st.Generation
+	p.sealGeneration = st.SealGeneration
 	defer destroyAll(p.shares)
 	k, err := s.commitShareSet(ctx, ledger, p, func(context.Context) (*sealpb.Keyring, error) {
 		return newKeyring(s.cfg.Now()), nil
@@ -74,7 +74,8 @@ func (s *Seal) Initialize(ctx context.Context, ledger Ledger, split SplitOptions
 	s.log.Info("initialized: the root key is split among the Keepers",
 		"cluster", st.Cluster.String(), "shares", split.ShareCount, "threshold", split.Threshold)
 	// Activation can take long. Keys that are in use came from the Keepers since, and are not older.
-	if err := s.installKeysIf(k, ticket, func(*keySet) bool { return false }); !errors.Is(err, ErrStaleState) {
+	if err := s.installKeysIf(k, ticket, func(*unsealedKeys) bool { return false }); !errors.Is(err,
+		ErrStaleSealState) {
 		return err
 	}
 	return nil
@@ -87,7 +88,7 @@ func (s *Seal) checkKeepersUnused(ctx context.Context, cluster ClusterRef, keepe
 	reports, taken := make([]KeeperReport, len(keepers)), false
 	s.forEachKeeper(ctx, keepers, func(ctx context.Context, i int, k Keeper) {
 		// A Keeper that does not answer is reported when it should take its share.
-		reports[i] = KeeperReport{Name: k.Name(), Index: i + 1, Health: HealthGood}
+		reports[i] = KeeperReport{Name: k.Name(), ShareIndex: i + 1, Health: HealthGood}
 		if slots, err := k.ListShares(ctx); err == nil &&
 			slices.ContainsFunc(slots, func(s ShareRef) bool { return s.Cluster.ID != cluster.ID }) {
 			reports[i].Health, reports[i].Detail = HealthForeign, ErrOtherCluster.Error()
@@ -172,8 +173,8 @@ func newShareSetProposal(id [16]byte, cluster ClusterRef, split SplitOptions) (*
 // result. It succeeds only when the set is certainly committed. Then it returns the keys of the
 // set, with a reference that the caller releases.
 func (s *Seal) commitShareSet(
-	ctx context.Context, ledger Ledger, p *shareSetProposal, keyring func(context.Context) (*sealpb.Keyring, error),
-) (k *keySet, err error) {
+	ctx context.Context, ledger StateLog, p *shareSetProposal, keyring func(context.Context) (*sealpb.Keyring, error),
+) (k *unsealedKeys, err error) {
 	defer func() {
 		switch {
 		case err == nil:
@@ -193,8 +194,8 @@ func (s *Seal) commitShareSet(
 		// A set that won meanwhile makes Keepers drop the share of this one. Then nothing is wrong with
 		// the Keepers, and something may be committed.
 		if now, readErr := ledger.State(ctx); readErr == nil &&
-			(now.Pending == nil || now.Pending.ID != p.shareSet.ID) {
-			return nil, ErrSuperseded
+			(now.PendingShareSet == nil || now.PendingShareSet.ID != p.shareSet.ID) {
+			return nil, ErrKeyChangeSuperseded
 		}
 		return nil, err
 	}
@@ -213,11 +214,11 @@ func (s *Seal) commitShareSet(
 	}
 	// Open the new keyring before the cluster depends on it. If it did not open, its entry in the
 	// log could not be undone.
-	if k, err = newKeySet(p.rootKey, State{
-		Cluster:    p.cluster,
-		Committed:  &p.shareSet,
-		Keyring:    sealed,
-		Generation: p.sealGeneration,
+	if k, err = newUnsealedKeys(p.rootKey, State{
+		Cluster:           p.cluster,
+		CommittedShareSet: &p.shareSet,
+		Keyring:           sealed,
+		SealGeneration:    p.sealGeneration,
 	}, s.cfg.maxEncryptions); err != nil {
 		return nil, err
 	}
@@ -234,7 +235,7 @@ func (s *Seal) commitShareSet(
 	}
 	// The commit may have reached the log although it returned an error. Only the state can tell.
 	now, readErr := ledger.State(ctx)
-	if readErr == nil && now.Committed != nil && now.Committed.ID == p.shareSet.ID {
+	if readErr == nil && now.CommittedShareSet != nil && now.CommittedShareSet.ID == p.shareSet.ID {
 		return k, nil
 	}
 	return k, fmt.Errorf("seal: failed to commit the share set of the new root key: %w", errors.Join(err, readErr))
@@ -265,13 +266,13 @@ func placeShare(ctx context.Context, k Keeper, ref ShareRef, share []byte) Keepe
 		return failureReport(k.Name(), ref.Index, err)
 	case !held:
 		return KeeperReport{
-			Name:   k.Name(),
-			Index:  ref.Index,
-			Health: HealthWrongShare,
-			Detail: "the Keeper cannot prove that it stored the share",
+			Name:       k.Name(),
+			ShareIndex: ref.Index,
+			Health:     HealthWrongShare,
+			Detail:     "the Keeper cannot prove that it stored the share",
 		}
 	}
-	return KeeperReport{Name: k.Name(), Index: ref.Index, Health: HealthGood}
+	return KeeperReport{Name: k.Name(), ShareIndex: ref.Index, Health: HealthGood}
 }
 
 // verifyHoldsShare asks the Keeper to prove that it has the share, and reports whether the proof is right.
@@ -288,7 +289,7 @@ func verifyHoldsShare(ctx context.Context, k Keeper, ref ShareRef, share []byte)
 
 // activateNewShareSet tells the Keepers that the new share set is committed. It first reads a state that
 // shows this.
-func (s *Seal) activateNewShareSet(ctx context.Context, ledger Ledger, p *shareSetProposal) {
+func (s *Seal) activateNewShareSet(ctx context.Context, ledger StateLog, p *shareSetProposal) {
 	// The Keepers must learn this even if the caller has stopped waiting.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*s.cfg.KeeperTimeout)
 	defer cancel()
@@ -296,7 +297,7 @@ func (s *Seal) activateNewShareSet(ctx context.Context, ledger Ledger, p *shareS
 	case err != nil:
 		s.log.Warn("failed to tell the Keepers that their shares are current; retrying at the next Keeper check",
 			"error", err)
-	case st.Committed != nil && st.Committed.ID == p.shareSet.ID:
+	case st.CommittedShareSet != nil && st.CommittedShareSet.ID == p.shareSet.ID:
 		s.ActivateShares(ctx, st, p.keepers)
 	}
 }
@@ -306,7 +307,7 @@ func (s *Seal) activateNewShareSet(ctx context.Context, ledger Ledger, p *shareS
 // too, and RefillKeepers activates again.
 func (s *Seal) ActivateShares(ctx context.Context, st State, keepers []Keeper) {
 	s.forEachKeeper(ctx, keepers, func(ctx context.Context, _ int, k Keeper) {
-		if err := k.ActivateShare(ctx, st.Cluster, st.Committed.ID, st.Index); err != nil {
+		if err := k.ActivateShare(ctx, st.Cluster, st.CommittedShareSet.ID, st.LogIndex); err != nil {
 			s.log.Warn("failed to tell a Keeper that its share is current; retrying at the next Keeper check",
 				"keeper", k.Name(), "error", err)
 		}

@@ -166,14 +166,18 @@ func unsealedFor(t testing.TB, c Config) *Seal {
 	if err != nil {
 		t.Fatal(err)
 	}
-	k, err := newKeySet(root, State{Cluster: cluster, Committed: &set, Keyring: ring}, s.cfg.maxEncryptions)
+	k, err := newUnsealedKeys(root, State{
+		Cluster:           cluster,
+		CommittedShareSet: &set,
+		Keyring:           ring,
+	}, s.cfg.maxEncryptions)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := s.installKeys(k, 0); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(s.Lock)
+	t.Cleanup(s.DropKeys)
 	return s
 }
 
@@ -187,7 +191,7 @@ func TestProcessIDIsReplacedAtEncryptionLimit(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		processes[string(b[1+epochIDSize:recordHeaderSize])]++
+		processes[string(b[1+epochIDSize:ciphertextHeaderSize])]++
 		blobs = append(blobs, b)
 	}
 	if len(processes) != 4 {
@@ -245,7 +249,7 @@ func TestHashCacheIsBounded(t *testing.T) {
 	for i := range maxCachedHashes + 50 {
 		hash(strconv.Itoa(i))
 	}
-	hash(strings.Repeat("x", maxCachedNameLen+1))
+	hash(strings.Repeat("x", maxCachedPathLen+1))
 	size := 0
 	for name := range k.pathHashCache.entries {
 		size += len(name)
@@ -272,7 +276,7 @@ func TestKeysAreWipedAfterTheLastUse(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.Lock()
+	s.DropKeys()
 	if bytes.Equal(k.rootKey.Bytes(), make([]byte, keySize)) {
 		t.Fatal("wiped under a user")
 	}
@@ -287,10 +291,10 @@ func TestKeysAreWipedAfterTheLastUse(t *testing.T) {
 func TestFollowsARotatedKeyring(t *testing.T) {
 	t.Parallel()
 	s := quietSeal(Config{})
-	defer s.Lock()
+	defer s.DropKeys()
 	root := newRootKey()
 	secret := bytes.Clone(root.Bytes())
-	st := State{Cluster: ClusterRef{ID: newID(), Incarnation: 1}, Committed: &ShareSet{
+	st := State{Cluster: ClusterRef{ID: newID(), Incarnation: 1}, CommittedShareSet: &ShareSet{
 		ID:           newID(),
 		Shares:       1,
 		Threshold:    1,
@@ -299,14 +303,14 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 	}}
 	ring := newKeyring(time.Now())
 	wrap := func() []byte {
-		sealed, err := sealKeyring(secret, st.Cluster, st.Committed.ID, ring)
+		sealed, err := sealKeyring(secret, st.Cluster, st.CommittedShareSet.ID, ring)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return sealed
 	}
 	st.Keyring = wrap()
-	k, err := newKeySet(root, st, maxEncryptions)
+	k, err := newUnsealedKeys(root, st, maxEncryptions)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -342,10 +346,10 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 		t.Fatal(got, err)
 	}
 	fresh, err := s.Encrypt(PurposeData, AAD{}, nil)
-	if err != nil || bytes.Equal(RecordEpoch(fresh), RecordEpoch(old)) {
+	if err != nil || bytes.Equal(CiphertextEpochID(fresh), CiphertextEpochID(old)) {
 		t.Fatal("the new epoch is not used", err)
 	}
-	if id, err := s.CurrentEpochID(PurposeData); err != nil || !bytes.Equal(id, RecordEpoch(fresh)) {
+	if id, err := s.CurrentEpochID(PurposeData); err != nil || !bytes.Equal(id, CiphertextEpochID(fresh)) {
 		t.Fatal(id, err)
 	}
 	newToken, newKey, _ := s.LookupToken("k", "n")
@@ -452,7 +456,7 @@ func FuzzRecord(f *testing.F) {
 		if _, err := s.DecryptDetached(n, b); err == nil && !(bytes.Equal(b, ct) && bytes.Equal(n, nonce[:])) {
 			t.Fatal("a forged wire ciphertext opened")
 		}
-		RecordEpoch(b)
+		CiphertextEpochID(b)
 	})
 }
 
@@ -533,16 +537,16 @@ func TestKeyringWithArchivedKeys(t *testing.T) {
 func TestPreviousKeysStayBriefly(t *testing.T) {
 	t.Parallel()
 	s := quietSeal(Config{previousKeysTTL: time.Hour})
-	defer s.Lock()
-	st := State{Cluster: ClusterRef{ID: newID(), Incarnation: 1}, Committed: &ShareSet{ID: newID()}}
-	make := func() *keySet {
+	defer s.DropKeys()
+	st := State{Cluster: ClusterRef{ID: newID(), Incarnation: 1}, CommittedShareSet: &ShareSet{ID: newID()}}
+	make := func() *unsealedKeys {
 		root := newRootKey()
-		sealed, err := sealKeyring(root.Bytes(), st.Cluster, st.Committed.ID, newKeyring(time.Now()))
+		sealed, err := sealKeyring(root.Bytes(), st.Cluster, st.CommittedShareSet.ID, newKeyring(time.Now()))
 		if err != nil {
 			t.Fatal(err)
 		}
 		st.Keyring = sealed
-		k, err := newKeySet(root, st, maxEncryptions)
+		k, err := newUnsealedKeys(root, st, maxEncryptions)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -565,7 +569,7 @@ func TestPreviousKeysStayBriefly(t *testing.T) {
 		t.Fatal("the previous keys are still there: ", err)
 	}
 	third := make()
-	s.Lock()
+	s.DropKeys()
 	if second.rootKey.Bytes() != nil || third.rootKey.Bytes() != nil {
 		t.Fatal("previous keys outlive a lock")
 	}

@@ -64,10 +64,10 @@ func wipeKeyring(ring *sealpb.Keyring) {
 	}
 }
 
-func currentEpochs(ring *sealpb.Keyring) []Epoch {
-	var out []Epoch
+func currentEpochs(ring *sealpb.Keyring) []KeyEpochRef {
+	var out []KeyEpochRef
 	for _, r := range ring.GetRings() {
-		out = append(out, Epoch{Purpose: KeyPurpose(r.GetPurpose()), ID: slices.Clone(r.GetEpochs()[0].GetId())})
+		out = append(out, KeyEpochRef{Purpose: KeyPurpose(r.GetPurpose()), ID: slices.Clone(r.GetEpochs()[0].GetId())})
 	}
 	return out
 }

@@ -23,9 +23,9 @@ const (
 	// maxCachedCiphers bounds the cache of derived keys for decryption. Each entry takes about 1 KiB.
 	// There is one for each combination of epoch and start of a peer.
 	maxCachedCiphers = 2048
-	// maxCachedHashes bounds the caches of HashPath and EncryptName, and maxCachedNameLen their names. So they take at
-	// most 32 MiB, whatever callers ask for.
-	maxCachedHashes, maxCachedNameLen = 1 << 14, 512
+	// maxCachedHashes bounds the caches of HashPath and EncryptAuditPath, and maxCachedPathLen their names. So they
+	// take at most 32 MiB, whatever callers ask for.
+	maxCachedHashes, maxCachedPathLen = 1 << 14, 512
 )
 
 type (
@@ -33,51 +33,51 @@ type (
 	processID [processIDSize]byte
 )
 
-// keyEpoch is one key of the keyring.
-type keyEpoch struct {
+// keyringKey is one key of the keyring.
+type keyringKey struct {
 	id      epochID
 	purpose KeyPurpose
 	key     []byte // points into keys.keyMemory
 }
 
-// keySet holds everything that is derived from one root key and one keyring. The keys in it are
+// unsealedKeys holds everything that is derived from one root key and one keyring. The keys in it are
 // immutable. It counts its references, and is wiped when the last one is released.
-type keySet struct {
+type unsealedKeys struct {
 	refCount atomic.Int64
 
 	cluster            ClusterRef
 	shareSet           ShareSet
-	keyringSum         [32]byte
+	keyringHash        [32]byte
 	hasInheritedEpochs bool // the epochs in use were made under a previous root key
 	// sealGeneration is that of the newest state that is known to have this keyring.
 	sealGeneration atomic.Uint64
 
 	rootKey        *locked.Buffer
-	keyMemory      *locked.Buffer           // all epoch keys and the MAC keys
-	epochs         map[epochID]*keyEpoch    // every epoch
-	currentEpochs  map[KeyPurpose]*keyEpoch // newest epoch of each purpose
-	macs           map[macKey]*macPool      // MACs of every epoch of the MAC purposes
-	maxEncryptions uint64                   // encryptions per process id
+	keyMemory      *locked.Buffer             // all epoch keys and the MAC keys
+	epochs         map[epochID]*keyringKey    // every epoch
+	currentEpochs  map[KeyPurpose]*keyringKey // newest epoch of each purpose
+	macs           map[macCacheKey]*macPool   // MACs of every epoch of the MAC purposes
+	maxEncryptions uint64                     // encryptions per process id
 	encryptor      atomic.Pointer[encryptor]
 	encryptorMu    sync.Mutex // held while a new writer is made
-	proofKeyCache  proofKeys
+	proofKeyCache  shareProofKeyCache
 
 	// previousKeys holds the previous keys for a while, then nil. Operations that began earlier may have
 	// records whose key is archived by now.
-	previousKeys atomic.Pointer[keySet]
+	previousKeys atomic.Pointer[unsealedKeys]
 
-	ciphers *boundedCache[cipherKey, cipher.AEAD] // derived keys that have opened something
+	ciphers *boundedCache[cipherCacheKey, cipher.AEAD] // derived keys that have opened something
 	// results of HashPath by name; both were allocated within erase.Do
-	pathHashCache *boundedCache[string, string]
-	nameCache     *boundedCache[string, string] // results of EncryptName by name, likewise
+	pathHashCache      *boundedCache[string, string]
+	encryptedPathCache *boundedCache[string, string] // results of EncryptAuditPath by name, likewise
 }
 
-type cipherKey struct {
+type cipherCacheKey struct {
 	epoch     epochID
 	processID processID
 }
 
-type macKey struct {
+type macCacheKey struct {
 	epoch epochID
 	use   string
 }
@@ -103,30 +103,30 @@ var macUses = map[KeyPurpose]string{
 	PurposeArchive:   macUseArchiveName,
 }
 
-// newKeySet opens the keyring of st with root, and takes over root. The caller gets one reference.
-func newKeySet(root *locked.Buffer, st State, maxEncryptionsPerKey uint64) (*keySet, error) {
-	ring, err := openKeyring(root.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
+// newUnsealedKeys opens the keyring of st with root, and takes over root. The caller gets one reference.
+func newUnsealedKeys(root *locked.Buffer, st State, maxEncryptionsPerKey uint64) (*unsealedKeys, error) {
+	ring, err := openKeyring(root.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.Keyring)
 	if err != nil {
 		root.Destroy()
 		return nil, err
 	}
 	defer wipeKeyring(ring)
-	k := &keySet{
+	k := &unsealedKeys{
 		cluster:            st.Cluster,
-		shareSet:           *st.Committed,
-		keyringSum:         [32]byte(sha256Sum(st.Keyring)),
+		shareSet:           *st.CommittedShareSet,
+		keyringHash:        [32]byte(sha256Sum(st.Keyring)),
 		hasInheritedEpochs: len(ring.GetInheritedFrom()) > 0,
 		rootKey:            root,
 		maxEncryptions:     maxEncryptionsPerKey,
-		epochs:             make(map[epochID]*keyEpoch),
-		currentEpochs:      make(map[KeyPurpose]*keyEpoch),
-		macs:               make(map[macKey]*macPool),
-		ciphers:            newCache[cipherKey, cipher.AEAD](maxCachedCiphers),
+		epochs:             make(map[epochID]*keyringKey),
+		currentEpochs:      make(map[KeyPurpose]*keyringKey),
+		macs:               make(map[macCacheKey]*macPool),
+		ciphers:            newCache[cipherCacheKey, cipher.AEAD](maxCachedCiphers),
 		pathHashCache:      newCache[string, string](maxCachedHashes),
-		nameCache:          newCache[string, string](maxCachedHashes),
+		encryptedPathCache: newCache[string, string](maxCachedHashes),
 	}
 	k.refCount.Store(1)
-	k.sealGeneration.Store(st.Generation)
+	k.sealGeneration.Store(st.SealGeneration)
 	erase.Do(func() { err = k.loadKeyring(ring) })
 	if err != nil {
 		k.release()
@@ -142,7 +142,7 @@ func newKeySet(root *locked.Buffer, st State, maxEncryptionsPerKey uint64) (*key
 }
 
 // loadKeyring copies the keyring into locked memory and derives the MAC keys.
-func (k *keySet) loadKeyring(ring *sealpb.Keyring) error {
+func (k *unsealedKeys) loadKeyring(ring *sealpb.Keyring) error {
 	size := 0
 	for _, r := range ring.GetRings() {
 		size += len(r.GetEpochs()) * keySize
@@ -161,7 +161,7 @@ func (k *keySet) loadKeyring(ring *sealpb.Keyring) error {
 	for _, r := range ring.GetRings() {
 		p := KeyPurpose(r.GetPurpose())
 		for i, e := range r.GetEpochs() {
-			ep := &keyEpoch{id: epochID(e.GetId()), purpose: p, key: store(e.GetKey())}
+			ep := &keyringKey{id: epochID(e.GetId()), purpose: p, key: store(e.GetKey())}
 			k.epochs[ep.id] = ep
 			if i == 0 {
 				k.currentEpochs[p] = ep
@@ -172,7 +172,7 @@ func (k *keySet) loadKeyring(ring *sealpb.Keyring) error {
 				if err != nil {
 					return fmt.Errorf("seal: failed to derive a MAC key: %w", err)
 				}
-				k.macs[macKey{ep.id, use}] = newMACPool(store(derived))
+				k.macs[macCacheKey{ep.id, use}] = newMACPool(store(derived))
 				locked.Wipe(derived)
 			}
 		}
@@ -181,7 +181,7 @@ func (k *keySet) loadKeyring(ring *sealpb.Keyring) error {
 }
 
 // copyRootKey returns a copy of the root key in a new buffer.
-func (k *keySet) copyRootKey() *locked.Buffer {
+func (k *unsealedKeys) copyRootKey() *locked.Buffer {
 	root := locked.New(len(k.rootKey.Bytes()))
 	// Copies through registers, which Do clears.
 	erase.Do(func() { copy(root.Bytes(), k.rootKey.Bytes()) })
@@ -189,7 +189,7 @@ func (k *keySet) copyRootKey() *locked.Buffer {
 }
 
 // retain adds a reference. It returns false if the last reference was already released.
-func (k *keySet) retain() bool {
+func (k *unsealedKeys) retain() bool {
 	for {
 		n := k.refCount.Load()
 		if n == 0 {
@@ -202,7 +202,7 @@ func (k *keySet) retain() bool {
 }
 
 // release gives a reference back. The last release wipes the keys.
-func (k *keySet) release() {
+func (k *unsealedKeys) release() {
 	if k.refCount.Add(-1) != 0 {
 		return
 	}
@@ -211,19 +211,19 @@ func (k *keySet) release() {
 	k.keyMemory.Destroy()
 	k.proofKeyCache.keys.Destroy()
 	k.encryptor.Store(nil)
-	k.macs, k.ciphers, k.pathHashCache, k.nameCache = nil, nil, nil, nil
+	k.macs, k.ciphers, k.pathHashCache, k.encryptedPathCache = nil, nil, nil, nil
 	erase.ScheduleGC() // ciphers, MACs and names are on the heap
 }
 
 // releasePreviousKeys releases the previous keys.
-func (k *keySet) releasePreviousKeys() {
+func (k *unsealedKeys) releasePreviousKeys() {
 	if p := k.previousKeys.Swap(nil); p != nil {
 		p.release()
 	}
 }
 
 // deriveCipher returns the cipher of one process under one epoch.
-func (e *keyEpoch) deriveCipher(process processID) (aead cipher.AEAD, err error) {
+func (e *keyringKey) deriveCipher(process processID) (aead cipher.AEAD, err error) {
 	erase.Do(func() {
 		var key []byte
 		key, err = hkdf.Key(sha256.New, e.key, nil,
@@ -238,7 +238,7 @@ func (e *keyEpoch) deriveCipher(process processID) (aead cipher.AEAD, err error)
 	return aead, err
 }
 
-func (k *keySet) newEncryptor() (*encryptor, error) {
+func (k *unsealedKeys) newEncryptor() (*encryptor, error) {
 	w := &encryptor{ciphers: make(map[KeyPurpose]*epochCipher, len(k.currentEpochs))}
 	rand.Read(w.processID[:])
 	for p, e := range k.currentEpochs {
@@ -253,7 +253,7 @@ func (k *keySet) newEncryptor() (*encryptor, error) {
 
 // nextEncryptor counts one encryption and returns the writer to encrypt with. It counts all uses of the
 // process id together, which is stricter than one count per subkey.
-func (k *keySet) nextEncryptor() (*encryptor, error) {
+func (k *unsealedKeys) nextEncryptor() (*encryptor, error) {
 	w := k.encryptor.Load()
 	if w.encryptionCount.Add(1) <= k.maxEncryptions {
 		return w, nil
@@ -274,7 +274,7 @@ func (k *keySet) nextEncryptor() (*encryptor, error) {
 
 // decrypt decrypts a record that the given process encrypted under an epoch of purpose p. It caches a
 // derived key only after a successful decryption. So invented process ids cannot evict useful keys.
-func (k *keySet) decrypt(p KeyPurpose, id epochID, process processID, sealed, aad []byte) ([]byte, error) {
+func (k *unsealedKeys) decrypt(p KeyPurpose, id epochID, process processID, sealed, aad []byte) ([]byte, error) {
 	e := k.epochs[id]
 	if e == nil {
 		if prior := k.previousKeys.Load(); prior != nil && prior.retain() {
@@ -285,7 +285,7 @@ func (k *keySet) decrypt(p KeyPurpose, id epochID, process processID, sealed, aa
 	if e == nil || e.purpose != p {
 		return nil, ErrDecrypt
 	}
-	at := cipherKey{id, process}
+	at := cipherCacheKey{id, process}
 	aead, cached := k.ciphers.get(at)
 	if !cached {
 		var err error
@@ -310,22 +310,22 @@ func (k *keySet) decrypt(p KeyPurpose, id epochID, process processID, sealed, aa
 }
 
 // belongsTo reports whether k has the keys of the state's committed set.
-func (k *keySet) belongsTo(st State) bool {
-	return st.Committed != nil && k.cluster == st.Cluster && k.shareSet.ID == st.Committed.ID
+func (k *unsealedKeys) belongsTo(st State) bool {
+	return st.CommittedShareSet != nil && k.cluster == st.Cluster && k.shareSet.ID == st.CommittedShareSet.ID
 }
 
 // hasAllRecordKeys reports whether k has all keys that the records of st may need. After a restore, they may
 // need keys that were archived.
-func (k *keySet) hasAllRecordKeys(st State) bool {
+func (k *unsealedKeys) hasAllRecordKeys(st State) bool {
 	for _, e := range st.Epochs {
 		if have := k.currentEpochs[e.Purpose]; have == nil || !bytes.Equal(have.id[:], e.ID) {
 			return false
 		}
 	}
-	return len(st.Epochs) > 0 && st.Generation <= k.sealGeneration.Load()
+	return len(st.Epochs) > 0 && st.SealGeneration <= k.sealGeneration.Load()
 }
 
 // isUpToDate reports whether k has the keyring of the state, so that nothing needs reloading.
-func (k *keySet) isUpToDate(st State) bool {
-	return k.belongsTo(st) && bytes.Equal(k.keyringSum[:], sha256Sum(st.Keyring))
+func (k *unsealedKeys) isUpToDate(st State) bool {
+	return k.belongsTo(st) && bytes.Equal(k.keyringHash[:], sha256Sum(st.Keyring))
 }

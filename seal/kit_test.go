@@ -55,18 +55,18 @@ func (l *ledger) BeginShareSet(_ context.Context, set seal.ShareSet, supersedes 
 	}
 	l.mu.Lock()
 	committed := [16]byte{}
-	if l.state.Committed != nil {
-		committed = l.state.Committed.ID
+	if l.state.CommittedShareSet != nil {
+		committed = l.state.CommittedShareSet.ID
 	}
 	switch {
-	case generation != l.state.Generation:
+	case generation != l.state.SealGeneration:
 		l.mu.Unlock()
 		return seal.ErrOperatorSealed
 	case committed != supersedes:
 		l.mu.Unlock()
-		return seal.ErrSuperseded
+		return seal.ErrKeyChangeSuperseded
 	}
-	l.state.Pending = &set
+	l.state.PendingShareSet = &set
 	l.mu.Unlock()
 	return run(l.afterBegin)
 }
@@ -77,17 +77,18 @@ func (l *ledger) CommitShareSet(_ context.Context, c seal.ShareSetCommit, genera
 	}
 	l.mu.Lock()
 	switch {
-	case generation != l.state.Generation:
+	case generation != l.state.SealGeneration:
 		l.mu.Unlock()
 		return seal.ErrOperatorSealed
-	case l.state.Pending == nil || l.state.Pending.ID != c.Set:
+	case l.state.PendingShareSet == nil || l.state.PendingShareSet.ID != c.Set:
 		l.mu.Unlock()
-		return seal.ErrSuperseded
+		return seal.ErrKeyChangeSuperseded
 	case len(c.Epochs) != 6 || c.Incarnation != 0 && c.Incarnation < l.state.Cluster.Incarnation:
 		l.mu.Unlock()
 		return fmt.Errorf("%d epochs, incarnation %d", len(c.Epochs), c.Incarnation)
 	}
-	l.state.Committed, l.state.Pending, l.state.Keyring = l.state.Pending, nil, slices.Clone(c.Keyring)
+	l.state.CommittedShareSet, l.state.PendingShareSet, l.state.Keyring = l.state.PendingShareSet, nil,
+		slices.Clone(c.Keyring)
 	l.state.Epochs = c.Epochs
 	l.state.Cluster.Incarnation = max(l.state.Cluster.Incarnation, c.Incarnation)
 	l.mu.Unlock()
@@ -99,32 +100,33 @@ func (l *ledger) AbandonShareSet(_ context.Context, id [16]byte) error {
 		return err
 	}
 	l.mu.Lock()
-	if l.state.Pending == nil || l.state.Pending.ID != id {
+	if l.state.PendingShareSet == nil || l.state.PendingShareSet.ID != id {
 		l.mu.Unlock()
-		return seal.ErrSuperseded
+		return seal.ErrKeyChangeSuperseded
 	}
-	l.state.Pending = nil
+	l.state.PendingShareSet = nil
 	l.mu.Unlock()
 	return run(l.afterAbandon)
 }
 
 func (l *ledger) ReplaceKeyring(
-	_ context.Context, id [16]byte, oldKeyring, keyring []byte, epochs []seal.Epoch, generation uint64,
+	_ context.Context, id [16]byte, oldKeyring, keyring []byte, epochs []seal.KeyEpochRef, generation uint64,
 ) error {
 	if err := run(l.beforeCommit); err != nil {
 		return err
 	}
 	l.mu.Lock()
 	switch {
-	case generation != l.state.Generation:
+	case generation != l.state.SealGeneration:
 		l.mu.Unlock()
 		return seal.ErrOperatorSealed
-	case l.state.Pending != nil:
+	case l.state.PendingShareSet != nil:
 		l.mu.Unlock()
 		return seal.ErrShareSetPending
-	case l.state.Committed == nil || l.state.Committed.ID != id || !bytes.Equal(l.state.Keyring, oldKeyring):
+	case l.state.CommittedShareSet == nil || l.state.CommittedShareSet.ID != id ||
+		!bytes.Equal(l.state.Keyring, oldKeyring):
 		l.mu.Unlock()
-		return seal.ErrSuperseded
+		return seal.ErrKeyChangeSuperseded
 	}
 	l.state.Keyring, l.state.Epochs = slices.Clone(keyring), epochs
 	l.mu.Unlock()
@@ -298,7 +300,7 @@ func newWorld(t testing.TB, n, threshold int) *world {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(w.first.Lock)
+	t.Cleanup(w.first.DropKeys)
 	return w
 }
 
@@ -320,7 +322,8 @@ func (w *world) retire(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := w.first.ArchiveKeys(t.Context(), w.ledger, seal.PurposeData, retired, w.now().Generation); err != nil {
+	if err := w.first.MarkKeysArchived(t.Context(), w.ledger, seal.PurposeData, retired,
+		w.now().SealGeneration); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -356,9 +359,9 @@ func (w *world) collected(t *testing.T) *seal.ShareCollector {
 
 // withSet returns st with a changed copy of its committed set.
 func withSet(st seal.State, change func(*seal.ShareSet)) seal.State {
-	set := *st.Committed
+	set := *st.CommittedShareSet
 	set.Fingerprints, set.Keepers = slices.Clone(set.Fingerprints), slices.Clone(set.Keepers)
 	change(&set)
-	st.Committed = &set
+	st.CommittedShareSet = &set
 	return st
 }

@@ -29,8 +29,8 @@ func (s *Seal) LookupToken(kind, name string) (token [32]byte, keyID []byte, err
 	return s.mac(PurposePath, nil, []byte(kind), []byte(name))
 }
 
-// LookupTokenWithKey is Token under an older path key. Errors: as Token, and ErrNoKeyForPurpose if the keyring
-// lacks that key.
+// LookupTokenWithKey is LookupToken under an older path key. Errors: as LookupToken, and ErrNoKeyForPurpose if the
+// keyring lacks that key.
 func (s *Seal) LookupTokenWithKey(keyID []byte, kind, name string) (token [32]byte, err error) {
 	if len(keyID) != epochIDSize {
 		return token, fmt.Errorf("%w: the id of the path-hashing key has an invalid length of %d bytes",
@@ -60,7 +60,7 @@ func (s *Seal) HashPath(path string) (hashed string, err error) {
 			name, hashed = strings.Clone(path), formatPathHash(id, h)
 		}
 	})
-	if err == nil && len(name) <= maxCachedNameLen {
+	if err == nil && len(name) <= maxCachedPathLen {
 		k.pathHashCache.put(name, hashed)
 	}
 	return hashed, err
@@ -111,19 +111,19 @@ func (s *Seal) mac(p KeyPurpose, id []byte, parts ...[]byte) (out [32]byte, keyI
 
 // mac computes HMAC-SHA-256 over the parts, each after its length. id is an epoch of p, or nil for
 // the newest.
-func (k *keySet) mac(p KeyPurpose, id []byte, parts ...[]byte) (out [32]byte, keyID []byte, err error) {
+func (k *unsealedKeys) mac(p KeyPurpose, id []byte, parts ...[]byte) (out [32]byte, keyID []byte, err error) {
 	size := 0
 	for _, part := range parts {
 		size += len(part)
 	}
-	if size > MaxPlaintext || (p != PurposeTokenMAC && size > 2*maxNameLen) {
+	if size > MaxPlaintext || (p != PurposeTokenMAC && size > 2*maxAADFieldLen) {
 		return out, nil, fmt.Errorf("%w: a name of %d bytes is too long to encrypt or hash", ErrTooLarge, size)
 	}
 	at := k.currentEpochs[p].id // exists, because checkKeyring requires every purpose
 	if id != nil {
 		at = epochID(id)
 	}
-	macs := k.macs[macKey{at, macUses[p]}]
+	macs := k.macs[macCacheKey{at, macUses[p]}]
 	if macs == nil {
 		return out, nil, fmt.Errorf("%w: the keyring holds no %s key %x", ErrNoKeyForPurpose, p, at)
 	}

@@ -49,7 +49,7 @@ type told struct {
 	Streams   [][]byte // some streams that it encrypted
 }
 
-// After Lock and the garbage collections that it starts, the memory of a process contains none of
+// After DropKeys and the garbage collections that it starts, the memory of a process contains none of
 // its keys, and none of the names that HashPath has seen.
 func TestNoKeyStaysInMemoryAfterLock(t *testing.T) {
 	t.Parallel()
@@ -224,7 +224,7 @@ func (c *childProcess) needles(t *testing.T) (told, *memscan.Needles) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i, st := range s.States {
-		seal.Needles(t, st, c.shares[st.Committed.ID], s.Processes, s.Streams, func(name string, key []byte) {
+		seal.Needles(t, st, c.shares[st.CommittedShareSet.ID], s.Processes, s.Streams, func(name string, key []byte) {
 			n.Add(rootNames[i]+name, key)
 			count++
 		})
@@ -323,7 +323,7 @@ func child(how string) error {
 	steps := []func() error{
 		func() error { return s.Initialize(ctx, l, seal.SplitOptions{Keepers: ks, ShareCount: 5, Threshold: 3}) },
 		func() error { return use(s, &out) },
-		func() error { s.Lock(); return nil },
+		func() error { s.DropKeys(); return nil },
 		func() error { _, err := s.Unseal(ctx, l.now(), ks); return err },
 		func() error { return use(s, &out) },
 		func() error { return rotate(s, l) },
@@ -343,7 +343,7 @@ func child(how string) error {
 			if err != nil {
 				return err
 			}
-			return s.ArchiveKeys(ctx, l, seal.PurposeData, ids[:1], l.now().Generation)
+			return s.MarkKeysArchived(ctx, l, seal.PurposeData, ids[:1], l.now().SealGeneration)
 		},
 		func() error { return s.ReloadKeyring(l.now()) },
 		func() error { _, err := s.Epochs(l.now()); return err },
@@ -372,7 +372,7 @@ func child(how string) error {
 		return err
 	}
 	fmt.Scanln(new(string))
-	s.Lock()
+	s.DropKeys()
 	if how == "leaking" {
 		for range 4 {
 			runtime.GC()
@@ -399,8 +399,8 @@ func restore(s *seal.Seal, l *ledger) error {
 	for i := range shares {
 		shares[i].Wipe()
 	}
-	s.Lock()
-	return s.UnsealWith(l.now(), c)
+	s.DropKeys()
+	return s.UnsealWithRecoveryShares(l.now(), c)
 }
 
 const hashedNames = 100

@@ -25,7 +25,7 @@ func Needles(
 	var points []indexedShare
 	for i, share := range shares {
 		add(fmt.Sprintf("share %d", i), share)
-		if len(points) < st.Committed.Threshold {
+		if len(points) < st.CommittedShareSet.Threshold {
 			points = append(points, indexedShare{i, share})
 		}
 	}
@@ -42,20 +42,20 @@ func Needles(
 	}
 	derived := func(name string, key []byte, info string, size int) { salted(name, key, nil, info, size) }
 	for i, share := range shares {
-		derived(fmt.Sprintf("proof key %d", i), share, kdfLabel(macUseProof), keySize)
+		derived(fmt.Sprintf("proof key %d", i), share, kdfLabel(macUseShareProof), keySize)
 	}
 	root, err := combineShares(points)
 	must(err)
 	defer root.Destroy()
 	add("root key", root.Bytes())
-	for i := 1; i < st.Committed.Threshold; i++ {
+	for i := 1; i < st.CommittedShareSet.Threshold; i++ {
 		derived(fmt.Sprintf("coefficient %d", i), root.Bytes(),
-			kdfLabel("spike-ha/seal/1/share-coefficient", st.Committed.ID[:],
-				[]byte{byte(st.Committed.Threshold), byte(i)}), coefficientBytes)
+			kdfLabel("spike-ha/seal/1/share-coefficient", st.CommittedShareSet.ID[:],
+				[]byte{byte(st.CommittedShareSet.Threshold), byte(i)}), coefficientBytes)
 	}
 	derived("keyring key", root.Bytes(),
-		kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(st.Cluster, st.Committed.ID)...), keySize)
-	ring, err := openKeyring(root.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
+		kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(st.Cluster, st.CommittedShareSet.ID)...), keySize)
+	ring, err := openKeyring(root.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.Keyring)
 	must(err)
 	for _, rings := range [][]*sealpb.Ring{ring.GetRings(), ring.GetArchived()} {
 		for _, r := range rings {

@@ -22,47 +22,47 @@ import (
 //
 // The nonce makes the proof fresh. The MAC also covers cluster, incarnation, set, index and the
 // Keeper's name. So a proof answers one question to one Keeper only.
-const macUseProof = "spike-ha/seal/1/share-proof"
+const macUseShareProof = "spike-ha/seal/1/share-proof"
 
 // ShareProof returns the answer to a challenge: HMAC-SHA-256 under HKDF-SHA-256(share) over nonce, slot
 // and the Keeper's name.
 func ShareProof(share []byte, ref ShareRef, keeper string, nonce [32]byte) (proof [32]byte) {
 	erase.Do(func() {
-		key := proofKey(share)
+		key := shareProofKey(share)
 		defer locked.Wipe(key)
-		proof = computeProof(key, ref, keeper, nonce)
+		proof = computeShareProof(key, ref, keeper, nonce)
 	})
 	return proof
 }
 
-func proofKey(share []byte) []byte {
-	key, err := hkdf.Key(sha256.New, share, nil, kdfLabel(macUseProof), keySize)
+func shareProofKey(share []byte) []byte {
+	key, err := hkdf.Key(sha256.New, share, nil, kdfLabel(macUseShareProof), keySize)
 	if err != nil {
 		panic("seal: a share always has a proof key: " + err.Error())
 	}
 	return key
 }
 
-func computeProof(key []byte, ref ShareRef, keeper string, nonce [32]byte) (proof [32]byte) {
+func computeShareProof(key []byte, ref ShareRef, keeper string, nonce [32]byte) (proof [32]byte) {
 	h := hmac.New(sha256.New, key)
 	h.Write(
-		[]byte(kdfLabel(macUseProof, nonce[:], ref.Cluster.ID[:],
+		[]byte(kdfLabel(macUseShareProof, nonce[:], ref.Cluster.ID[:],
 			binary.BigEndian.AppendUint64(nil, ref.Cluster.Incarnation),
 			ref.Set[:], binary.BigEndian.AppendUint32(nil, uint32(ref.Index)), []byte(keeper))))
 	h.Sum(proof[:0])
 	return proof
 }
 
-// proofKeys holds the proof keys of all shares of a set. They are computed on first use, so that
+// shareProofKeyCache holds the proof keys of all shares of a set. They are computed on first use, so that
 // the check of the Keepers every few seconds needs no share.
-type proofKeys struct {
+type shareProofKeyCache struct {
 	mu   sync.Mutex     // guards keys
 	keys *locked.Buffer // proof keys of shares 1 … n, one after the other; nil until first used
 }
 
 // shareProofKeys returns the proof keys of k's share set. They are valid while the caller holds its
 // reference to k.
-func (k *keySet) shareProofKeys() ([]byte, error) {
+func (k *unsealedKeys) shareProofKeys() ([]byte, error) {
 	k.proofKeyCache.mu.Lock()
 	defer k.proofKeyCache.mu.Unlock()
 	if k.proofKeyCache.keys == nil {
@@ -74,7 +74,7 @@ func (k *keySet) shareProofKeys() ([]byte, error) {
 		k.proofKeyCache.keys = locked.New(len(shares) * keySize)
 		erase.Do(func() {
 			for i, share := range shares {
-				key := proofKey(share.Bytes())
+				key := shareProofKey(share.Bytes())
 				copy(k.proofKeyCache.keys.Bytes()[i*keySize:], key)
 				locked.Wipe(key)
 			}
@@ -84,7 +84,7 @@ func (k *keySet) shareProofKeys() ([]byte, error) {
 }
 
 // computeShares computes all shares of the set that k's root key belongs to.
-func (k *keySet) computeShares() ([]*locked.Buffer, error) {
+func (k *unsealedKeys) computeShares() ([]*locked.Buffer, error) {
 	shares, err := splitRootKey(k.rootKey.Bytes(), k.shareSet.ID, k.shareSet.Shares, k.shareSet.Threshold)
 	if err != nil {
 		return nil, err
@@ -98,17 +98,17 @@ func (k *keySet) computeShares() ([]*locked.Buffer, error) {
 	return shares, nil
 }
 
-// acquireForShareSet returns the keys in use if they can verify the shares of the state's committed set. The
-// caller releases the reference. Errors: ErrSealed, ErrStaleState, ErrRootKeyMismatch.
-func (s *Seal) acquireForShareSet(st State) (*keySet, error) {
+// acquireKeysForShareSet returns the keys in use if they can verify the shares of the state's committed set. The
+// caller releases the reference. Errors: ErrSealed, ErrStaleSealState, ErrRootKeyMismatch.
+func (s *Seal) acquireKeysForShareSet(st State) (*unsealedKeys, error) {
 	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, err
 	}
 	switch {
 	case !k.belongsTo(st):
-		err = ErrStaleState
-	case !slices.Equal(k.shareSet.Fingerprints, st.Committed.Fingerprints):
+		err = ErrStaleSealState
+	case !slices.Equal(k.shareSet.Fingerprints, st.CommittedShareSet.Fingerprints):
 		err = ErrRootKeyMismatch // this id has fingerprints of another set, so the state was forged
 	default:
 		return k, nil
@@ -118,9 +118,9 @@ func (s *Seal) acquireForShareSet(st State) (*keySet, error) {
 }
 
 // computeShares computes all shares of the committed set. The root key of that set must be in use. Errors:
-// as acquireForShareSet.
+// as acquireKeysForShareSet.
 func (s *Seal) computeShares(st State) ([]*locked.Buffer, error) {
-	k, err := s.acquireForShareSet(st)
+	k, err := s.acquireKeysForShareSet(st)
 	if err != nil {
 		return nil, err
 	}
@@ -135,25 +135,26 @@ func challengeKeeper(ctx context.Context, st State, holder shareHolder, sharePro
 	}
 	var nonce [32]byte
 	rand.Read(nonce[:])
-	slot := ShareRef{st.Cluster, st.Committed.ID, holder.shareIndex}
+	slot := ShareRef{st.Cluster, st.CommittedShareSet.ID, holder.shareIndex}
 	proof, err := holder.keeper.ProveShare(ctx, slot, nonce)
 	if err != nil {
 		return failureReport(holder.name, holder.shareIndex, err)
 	}
 	var want [32]byte
 	erase.Do(func() {
-		want = computeProof(shareProofKeys[(holder.shareIndex-1)*keySize:holder.shareIndex*keySize], slot, holder.name,
+		want = computeShareProof(shareProofKeys[(holder.shareIndex-1)*keySize:holder.shareIndex*keySize], slot,
+			holder.name,
 			nonce)
 	})
 	if subtle.ConstantTimeCompare(proof[:], want[:]) != 1 {
 		return KeeperReport{
-			Name:   holder.name,
-			Index:  holder.shareIndex,
-			Health: HealthWrongShare,
-			Detail: "the Keeper's proof does not match its share",
+			Name:       holder.name,
+			ShareIndex: holder.shareIndex,
+			Health:     HealthWrongShare,
+			Detail:     "the Keeper's proof does not match its share",
 		}
 	}
-	return KeeperReport{Name: holder.name, Index: holder.shareIndex, Health: HealthGood}
+	return KeeperReport{Name: holder.name, ShareIndex: holder.shareIndex, Health: HealthGood}
 }
 
 // listKeeperShares asks one Keeper which shares it holds. A sealed process cannot learn more without fetching
@@ -167,13 +168,13 @@ func listKeeperShares(ctx context.Context, st State, holder shareHolder) KeeperR
 		return failureReport(holder.name, holder.shareIndex, err)
 	}
 	r := KeeperReport{
-		Name:   holder.name,
-		Index:  holder.shareIndex,
-		Health: HealthUnverified,
-		Detail: "the Keeper reports that it holds its share; only an unsealed peer can verify that",
+		Name:       holder.name,
+		ShareIndex: holder.shareIndex,
+		Health:     HealthUnverified,
+		Detail:     "the Keeper reports that it holds its share; only an unsealed peer can verify that",
 	}
 	switch {
-	case slices.Contains(slots, ShareRef{st.Cluster, st.Committed.ID, holder.shareIndex}):
+	case slices.Contains(slots, ShareRef{st.Cluster, st.CommittedShareSet.ID, holder.shareIndex}):
 	case len(slots) == 0:
 		r.Health, r.Detail = HealthEmpty, ErrNoShare.Error()
 	case slices.ContainsFunc(slots, func(s ShareRef) bool { return s.Cluster.ID != st.Cluster.ID }):
@@ -186,9 +187,9 @@ func listKeeperShares(ctx context.Context, st State, holder shareHolder) KeeperR
 
 func noAddressReport(holder shareHolder) KeeperReport {
 	return KeeperReport{
-		Name:   holder.name,
-		Index:  holder.shareIndex,
-		Health: HealthUnreachable,
-		Detail: "no address is configured for this Keeper",
+		Name:       holder.name,
+		ShareIndex: holder.shareIndex,
+		Health:     HealthUnreachable,
+		Detail:     "no address is configured for this Keeper",
 	}
 }

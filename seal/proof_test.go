@@ -249,10 +249,10 @@ func TestRefillRefusesABadShareSet(t *testing.T) {
 		k.restart()
 	}
 	st := w.now()
-	bad := *st.Committed
+	bad := *st.CommittedShareSet
 	bad.Threshold = 0
 	for want, set := range map[error]*seal.ShareSet{seal.ErrInvalidShareSet: &bad, seal.ErrNotInitialized: nil} {
-		st.Committed = set
+		st.CommittedShareSet = set
 		if _, err := w.first.RefillKeepers(t.Context(), st, w.all()); !errors.Is(err, want) {
 			t.Errorf("%v, want %v", err, want)
 		}
@@ -278,8 +278,8 @@ func TestRefillReportsWhatEachKeeperDid(t *testing.T) {
 		{faults{}, seal.KeeperReport{Health: seal.HealthGood}, 0},
 		{faults{settleErr: errCrash}, seal.KeeperReport{Health: seal.HealthGood}, 0},
 		{
-			faults{fetchErr: seal.ErrNotMember},
-			seal.KeeperReport{Health: seal.HealthRefusing, Detail: seal.ErrNotMember.Error()},
+			faults{fetchErr: seal.ErrPeerNotAllowed},
+			seal.KeeperReport{Health: seal.HealthRefusing, Detail: seal.ErrPeerNotAllowed.Error()},
 			1,
 		},
 		{
@@ -298,7 +298,7 @@ func TestRefillReportsWhatEachKeeperDid(t *testing.T) {
 	} {
 		k := w.keepers[0]
 		k.faults, k.placed = c.faults, 0
-		c.want.Name, c.want.Index = k.name, 1
+		c.want.Name, c.want.ShareIndex = k.name, 1
 		got, err := w.first.RefillKeepers(t.Context(), w.now(), w.all())
 		if !slices.Equal(got, []seal.KeeperReport{c.want}) || k.placed != c.placed {
 			t.Errorf("%d: %+v, %v; %d shares placed", i, got, err, k.placed)
@@ -310,7 +310,7 @@ func TestRefillReportsWhatEachKeeperDid(t *testing.T) {
 func TestSealedInspectionOfAbsentKeepers(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
-	w.first.Lock()
+	w.first.DropKeys()
 	w.keepers[1].fault(faults{silent: true})
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()

@@ -20,17 +20,17 @@ import (
 // The incarnation is not part of it, because records outlive a restore.
 
 const (
-	recordFormat     = 1
-	nonceSize        = 12
-	gcmTagSize       = 16
-	recordHeaderSize = 1 + epochIDSize + processIDSize
+	ciphertextFormat     = 1
+	nonceSize            = 12
+	gcmTagSize           = 16
+	ciphertextHeaderSize = 1 + epochIDSize + processIDSize
 
-	// RecordOverhead is the difference in length between a sealed record and its plaintext.
-	RecordOverhead = recordHeaderSize + nonceSize + gcmTagSize
+	// CiphertextOverhead is the difference in length between a sealed record and its plaintext.
+	CiphertextOverhead = ciphertextHeaderSize + nonceSize + gcmTagSize
 	// MaxPlaintext is the length of the longest plaintext that one call encrypts.
 	MaxPlaintext = 64 << 20
-	// maxNameLen bounds the length of kinds, tokens and names.
-	maxNameLen = 4096
+	// maxAADFieldLen bounds the length of kinds, tokens and names.
+	maxAADFieldLen = 4096
 )
 
 // cipherAPIKind separates the records of the cipher API from all others. They have no token or version.
@@ -55,8 +55,8 @@ func (s *Seal) Encrypt(p KeyPurpose, a AAD, plaintext []byte) ([]byte, error) {
 	if c == nil {
 		return nil, fmt.Errorf("%w: %q", ErrNoKeyForPurpose, p)
 	}
-	out := make([]byte, 0, len(plaintext)+RecordOverhead)
-	out = append(out, recordFormat)
+	out := make([]byte, 0, len(plaintext)+CiphertextOverhead)
+	out = append(out, ciphertextFormat)
 	out = append(out, c.epoch[:]...)
 	out = append(out, w.processID[:]...)
 	aad := encodeAAD(k.cluster.ID, a, c.epoch, w.processID)
@@ -73,18 +73,19 @@ func (s *Seal) Decrypt(p KeyPurpose, a AAD, sealed []byte) ([]byte, error) {
 		return nil, err
 	}
 	defer k.release()
-	if len(sealed) < RecordOverhead || len(sealed) > MaxPlaintext+RecordOverhead || sealed[0] != recordFormat ||
+	if len(sealed) < CiphertextOverhead || len(sealed) > MaxPlaintext+CiphertextOverhead ||
+		sealed[0] != ciphertextFormat ||
 		checkSizes(a, 0) != nil {
 		return nil, ErrDecrypt
 	}
-	id, process := epochID(sealed[1:1+epochIDSize]), processID(sealed[1+epochIDSize:recordHeaderSize])
-	return k.decrypt(p, id, process, sealed[recordHeaderSize:], encodeAAD(k.cluster.ID, a, id, process))
+	id, process := epochID(sealed[1:1+epochIDSize]), processID(sealed[1+epochIDSize:ciphertextHeaderSize])
+	return k.decrypt(p, id, process, sealed[ciphertextHeaderSize:], encodeAAD(k.cluster.ID, a, id, process))
 }
 
-// RecordEpoch returns the id of the epoch that a record is encrypted under, without decrypting it.
+// CiphertextEpochID returns the id of the epoch that a record is encrypted under, without decrypting it.
 // It returns nil if sealed is not a record. The result is a slice of sealed, to save an allocation.
-func RecordEpoch(sealed []byte) []byte {
-	if len(sealed) < RecordOverhead || sealed[0] != recordFormat {
+func CiphertextEpochID(sealed []byte) []byte {
+	if len(sealed) < CiphertextOverhead || sealed[0] != ciphertextFormat {
 		return nil
 	}
 	return sealed[1 : 1+epochIDSize : 1+epochIDSize]
@@ -112,14 +113,14 @@ func (s *Seal) EncryptDetached(plaintext []byte) (nonce [nonceSize]byte, ciphert
 		return nonce, nil, err
 	}
 	// format ‖ ids ‖ nonce ‖ rest → ids ‖ rest, in place.
-	copy(nonce[:], sealed[recordHeaderSize:])
-	copy(sealed[1+nonceSize:], sealed[1:recordHeaderSize])
+	copy(nonce[:], sealed[ciphertextHeaderSize:])
+	copy(sealed[1+nonceSize:], sealed[1:ciphertextHeaderSize])
 	return nonce, sealed[1+nonceSize:], nil
 }
 
 // DetachedOverhead is the difference in length between a ciphertext of EncryptDetached, without its nonce,
 // and the plaintext.
-const DetachedOverhead = RecordOverhead - 1 - nonceSize
+const DetachedOverhead = CiphertextOverhead - 1 - nonceSize
 
 // DecryptDetached decrypts a result of EncryptDetached. Errors: ErrSealed, ErrDecrypt.
 func (s *Seal) DecryptDetached(nonce, ciphertext []byte) ([]byte, error) {
@@ -131,22 +132,22 @@ func (s *Seal) DecryptDetached(nonce, ciphertext []byte) ([]byte, error) {
 		return nil, ErrDecrypt
 	}
 	sealed := make([]byte, 0, len(ciphertext)+1+nonceSize)
-	sealed = append(sealed, recordFormat)
-	sealed = append(sealed, ciphertext[:recordHeaderSize-1]...)
+	sealed = append(sealed, ciphertextFormat)
+	sealed = append(sealed, ciphertext[:ciphertextHeaderSize-1]...)
 	sealed = append(sealed, nonce...)
-	sealed = append(sealed, ciphertext[recordHeaderSize-1:]...)
+	sealed = append(sealed, ciphertext[ciphertextHeaderSize-1:]...)
 	return s.Decrypt(PurposeCipher, AAD{Kind: cipherAPIKind}, sealed)
 }
 
 // encodeAAD returns the AAD of a record. It contains every field after its length, so no two
 // records share an AAD.
 func encodeAAD(cluster [16]byte, a AAD, id epochID, process processID) []byte {
-	b := make([]byte, 0, 7*4+1+16+len(a.Kind)+len(a.Token)+8+epochIDSize+processIDSize)
-	b = appendField(b, []byte{recordFormat})
+	b := make([]byte, 0, 7*4+1+16+len(a.Kind)+len(a.LookupToken)+8+epochIDSize+processIDSize)
+	b = appendField(b, []byte{ciphertextFormat})
 	b = appendField(b, cluster[:])
 	b = binary.BigEndian.AppendUint32(b, uint32(len(a.Kind)))
 	b = append(b, a.Kind...)
-	b = appendField(b, a.Token)
+	b = appendField(b, a.LookupToken)
 	b = binary.BigEndian.AppendUint32(b, 8)
 	b = binary.BigEndian.AppendUint64(b, a.Version)
 	b = appendField(b, id[:])
@@ -163,9 +164,9 @@ func checkSizes(a AAD, plaintextLen int) error {
 		return fmt.Errorf("%w: %d bytes of plaintext; at most %d fit into one encrypted record",
 			ErrTooLarge, plaintextLen, MaxPlaintext)
 	}
-	if len(a.Kind) > maxNameLen || len(a.Token) > maxNameLen {
+	if len(a.Kind) > maxAADFieldLen || len(a.LookupToken) > maxAADFieldLen {
 		return fmt.Errorf("%w: cannot encrypt the record: its type name or lookup key exceeds %d bytes",
-			ErrTooLarge, maxNameLen)
+			ErrTooLarge, maxAADFieldLen)
 	}
 	return nil
 }

@@ -29,9 +29,9 @@ func (r RecoveryShare) GoString() string { return r.String() }
 
 // RecoveryShares returns all shares of the committed set. It and the shares for Keepers are the only key
 // material that leaves this package. The caller encrypts and wipes the shares. Errors:
-// ErrNotInitialized, ErrSealed, ErrStaleState.
+// ErrNotInitialized, ErrSealed, ErrStaleSealState.
 func (s *Seal) RecoveryShares(st State) ([]RecoveryShare, error) {
-	if st.Committed == nil {
+	if st.CommittedShareSet == nil {
 		return nil, ErrNotInitialized
 	}
 	shares, err := s.computeShares(st)
@@ -56,12 +56,12 @@ func ShareFingerprint(shareSetID [16]byte, index int, share []byte) [32]byte {
 	return shareFingerprint(shareSetID, index, share)
 }
 
-// CollectProgress is the progress of a ShareCollector.
-type CollectProgress struct {
+// ShareCollectionProgress is the progress of a ShareCollector.
+type ShareCollectionProgress struct {
 	Collected        int
 	Remaining        int
 	SubmittedIndexes []int // indexes of the collected shares, ascending
-	Ready            bool  // enough shares for UnsealWith
+	Ready            bool  // enough shares for UnsealWithRecoveryShares
 }
 
 // ShareCollector gathers recovery shares, one at a time, in locked memory. It checks each share
@@ -79,16 +79,16 @@ func NewShareCollector() *ShareCollector {
 	return &ShareCollector{shares: make(map[int]*locked.Buffer)}
 }
 
-// Add stores a copy of a share. The CollectProgress is valid with every error except the first two.
+// Add stores a copy of a share. The ShareCollectionProgress is valid with every error except the first two.
 // Errors: ErrNotInitialized, ErrInvalidShareSet, ErrInvalidShareIndex, ErrWrongShare, ErrForeignShare (the share
 // is of the pending set), ErrDuplicateShare (the ShareCollector already has that index, and keeps it).
-func (c *ShareCollector) Add(st State, index int, share []byte) (CollectProgress, error) {
-	if st.Committed == nil {
-		return CollectProgress{}, ErrNotInitialized
+func (c *ShareCollector) Add(st State, index int, share []byte) (ShareCollectionProgress, error) {
+	if st.CommittedShareSet == nil {
+		return ShareCollectionProgress{}, ErrNotInitialized
 	}
-	set := st.Committed
+	set := st.CommittedShareSet
 	if err := set.Validate(); err != nil {
-		return CollectProgress{}, err
+		return ShareCollectionProgress{}, err
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -113,11 +113,12 @@ func (c *ShareCollector) Add(st State, index int, share []byte) (CollectProgress
 
 // rejectedShareError returns the error for a refused share, as precisely as the state allows.
 func rejectedShareError(st State, index int, share []byte) error {
-	if st.Pending != nil && st.Pending.Validate() == nil && st.Pending.matchesShare(index, share) {
+	if st.PendingShareSet != nil && st.PendingShareSet.Validate() == nil &&
+		st.PendingShareSet.matchesShare(index, share) {
 		return fmt.Errorf("%w: the share belongs to the pending share set, which is not committed yet", ErrForeignShare)
 	}
-	for i := 1; i <= st.Committed.Shares; i++ {
-		if i != index && st.Committed.matchesShare(i, share) {
+	for i := 1; i <= st.CommittedShareSet.Shares; i++ {
+		if i != index && st.CommittedShareSet.matchesShare(i, share) {
 			return fmt.Errorf("%w: index %d was given, but this is share %d", ErrWrongShare, index, i)
 		}
 	}
@@ -127,9 +128,9 @@ func rejectedShareError(st State, index int, share []byte) error {
 		ErrWrongShare, index)
 }
 
-func (c *ShareCollector) progress(set *ShareSet) CollectProgress {
+func (c *ShareCollector) progress(set *ShareSet) ShareCollectionProgress {
 	n := len(c.shares)
-	return CollectProgress{
+	return ShareCollectionProgress{
 		Collected:        n,
 		Remaining:        max(set.Threshold-n, 0),
 		SubmittedIndexes: slices.Sorted(maps.Keys(c.shares)),
@@ -152,29 +153,29 @@ func (c *ShareCollector) wipe() {
 	c.shareSetID, c.cluster = [16]byte{}, ClusterRef{}
 }
 
-// UnsealWith unseals with collected shares instead of Keepers. After a success it empties the
+// UnsealWithRecoveryShares unseals with collected shares instead of Keepers. After a success it empties the
 // Collector. Errors: as Unseal, and ErrForeignShare if the shares are not of the state's committed
 // set.
-func (s *Seal) UnsealWith(st State, c *ShareCollector) error {
-	ticket := s.lockGeneration()
+func (s *Seal) UnsealWithRecoveryShares(st State, c *ShareCollector) error {
+	ticket := s.keyDropGeneration()
 	began, _ := s.ShareSetInUse()
 	if err := checkUnsealable(st); err != nil {
 		return err
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.shares) > 0 && (c.cluster != st.Cluster || c.shareSetID != st.Committed.ID) {
+	if len(c.shares) > 0 && (c.cluster != st.Cluster || c.shareSetID != st.CommittedShareSet.ID) {
 		return fmt.Errorf("%w: the share set changed while shares were collected; submit them again", ErrForeignShare)
 	}
-	if p := c.progress(st.Committed); !p.Ready {
-		return &NotEnoughSharesError{GoodShares: p.Collected, NeededShares: st.Committed.Threshold}
+	if p := c.progress(st.CommittedShareSet); !p.Ready {
+		return &NotEnoughSharesError{GoodShares: p.Collected, NeededShares: st.CommittedShareSet.Threshold}
 	}
 	points := make([]indexedShare, 0, len(c.shares))
 	for index, b := range c.shares {
 		points = append(points, indexedShare{index, b.Bytes()})
 	}
 	sort.Slice(points, func(i, j int) bool { return points[i].index < points[j].index })
-	if err := s.unseal(st, points[:st.Committed.Threshold], ticket, began); err != nil {
+	if err := s.unseal(st, points[:st.CommittedShareSet.Threshold], ticket, began); err != nil {
 		return err
 	}
 	c.wipe()

@@ -15,13 +15,13 @@ import (
 // only names the shares that it holds (HealthUnverified). Errors: ErrNotInitialized, ErrInvalidShareSet,
 // ErrRootKeyMismatch.
 func (s *Seal) InspectKeepers(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
-	if st.Committed == nil {
+	if st.CommittedShareSet == nil {
 		return nil, ErrNotInitialized
 	}
-	if err := st.Committed.Validate(); err != nil {
+	if err := st.CommittedShareSet.Validate(); err != nil {
 		return nil, err
 	}
-	k, err := s.acquireForShareSet(st)
+	k, err := s.acquireKeysForShareSet(st)
 	var proofs []byte
 	switch {
 	case err == nil:
@@ -29,7 +29,7 @@ func (s *Seal) InspectKeepers(ctx context.Context, st State, keepers []Keeper) (
 		if proofs, err = k.shareProofKeys(); err != nil {
 			return nil, err
 		}
-	case !errors.Is(err, ErrSealed) && !errors.Is(err, ErrStaleState):
+	case !errors.Is(err, ErrSealed) && !errors.Is(err, ErrStaleSealState):
 		return nil, err
 	}
 	return s.inspectKeepers(ctx, st, keepers, func(ctx context.Context, a shareHolder) KeeperReport {
@@ -50,16 +50,16 @@ func (s *Seal) InspectKeepers(ctx context.Context, st State, keepers []Keeper) (
 // that the rekey activated refuse.
 //
 // Refill may be repeated, and may run on two peers at once. st must be the newest state, read after
-// a read-index round. Errors: ErrNotInitialized, ErrInvalidShareSet, ErrSealed, ErrStaleState, ErrRootKeyMismatch. A
-// Keeper that cannot be refilled only appears in the reports.
+// a read-index round. Errors: ErrNotInitialized, ErrInvalidShareSet, ErrSealed, ErrStaleSealState, ErrRootKeyMismatch.
+// A Keeper that cannot be refilled only appears in the reports.
 func (s *Seal) RefillKeepers(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
-	if st.Committed == nil {
+	if st.CommittedShareSet == nil {
 		return nil, ErrNotInitialized
 	}
-	if err := st.Committed.Validate(); err != nil {
+	if err := st.CommittedShareSet.Validate(); err != nil {
 		return nil, err
 	}
-	k, err := s.acquireForShareSet(st)
+	k, err := s.acquireKeysForShareSet(st)
 	if err != nil {
 		return nil, err
 	}
@@ -92,7 +92,7 @@ func (s *Seal) RefillKeepers(ctx context.Context, st State, keepers []Keeper) ([
 			return r
 		}
 		before := r.Health
-		r = placeShare(ctx, a.keeper, ShareRef{st.Cluster, st.Committed.ID, a.shareIndex},
+		r = placeShare(ctx, a.keeper, ShareRef{st.Cluster, st.CommittedShareSet.ID, a.shareIndex},
 			parts[a.shareIndex-1].Bytes())
 		r.Refilled = r.Health == HealthGood
 		s.log.Info("sent a Keeper its missing share",
@@ -100,7 +100,7 @@ func (s *Seal) RefillKeepers(ctx context.Context, st State, keepers []Keeper) ([
 		return r
 	})
 	var good []Keeper
-	shareholders, _ := matchKeepers(st.Committed, keepers)
+	shareholders, _ := matchKeepers(st.CommittedShareSet, keepers)
 	for i, a := range shareholders {
 		if reports[i].Health == HealthGood {
 			good = append(good, a.keeper)
@@ -131,7 +131,7 @@ func CountHealthyKeepers(reports []KeeperReport) (good int) {
 func (s *Seal) inspectKeepers(
 	ctx context.Context, st State, keepers []Keeper, inspect func(context.Context, shareHolder) KeeperReport,
 ) []KeeperReport {
-	shareholders, strangers := matchKeepers(st.Committed, keepers)
+	shareholders, strangers := matchKeepers(st.CommittedShareSet, keepers)
 	reports := make([]KeeperReport, len(shareholders))
 	ask := make([]Keeper, len(shareholders))
 	for i, a := range shareholders {

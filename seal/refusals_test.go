@@ -28,11 +28,11 @@ func (l *unreadable) State(ctx context.Context) (seal.State, error) {
 // Whichever read of the ledger fails, an operation reports success exactly if it took effect.
 func TestEachReadOfTheLedgerMayFail(t *testing.T) {
 	t.Parallel()
-	for name, do := range map[string]func(*world, seal.Ledger) error{
-		"rotate": func(w *world, l seal.Ledger) error {
+	for name, do := range map[string]func(*world, seal.StateLog) error{
+		"rotate": func(w *world, l seal.StateLog) error {
 			return w.first.RotateKeys(t.Context(), l, seal.RotatablePurposes)
 		},
-		"rekey": func(w *world, l seal.Ledger) error {
+		"rekey": func(w *world, l seal.StateLog) error {
 			return w.first.Rekey(t.Context(), l, rekeying(1, w.keepers, 3, 2))
 		},
 	} {
@@ -46,7 +46,7 @@ func TestEachReadOfTheLedgerMayFail(t *testing.T) {
 				err := do(w, &unreadable{w.ledger, after})
 				changed := string(w.now().Keyring) != before
 				if changed != (err == nil) || err != nil && !strings.Contains(err.Error(), errUnreadable.Error()) ||
-					w.now().Pending != nil {
+					w.now().PendingShareSet != nil {
 					t.Errorf("%s, read %d, %v: changed %t, %v", name, after, lost, changed, err)
 				}
 				if seal.IsRekeyCommitted(w.now(), [16]byte{1}) != (changed && name == "rekey") {
@@ -78,9 +78,10 @@ func TestInitializeWithKeepersOfAnotherCluster(t *testing.T) {
 	w.keepers[2].restart()
 	err := seal.New(seal.Config{Logger: quiet}).Initialize(t.Context(), l,
 		seal.SplitOptions{Keepers: w.all(), ShareCount: 3, Threshold: 2})
-	if err == nil || !strings.Contains(err.Error(), "keeper-1, keeper-2 are foreign") || l.now().Pending != nil ||
+	if err == nil || !strings.Contains(err.Error(), "keeper-1, keeper-2 are foreign") ||
+		l.now().PendingShareSet != nil ||
 		len(w.keepers[2].shares) > 0 {
-		t.Errorf("%v; pending %v", err, l.now().Pending)
+		t.Errorf("%v; pending %v", err, l.now().PendingShareSet)
 	}
 	w.peer(t) // must succeed
 }
@@ -91,7 +92,7 @@ func TestThresholdOfOneNeedsConsent(t *testing.T) {
 	t.Parallel()
 	for n, want := range map[int]error{1: nil, 2: seal.ErrInvalidShareSet, 3: seal.ErrInvalidShareSet} {
 		s := seal.New(seal.Config{Logger: quiet})
-		defer s.Lock()
+		defer s.DropKeys()
 		err := s.Initialize(t.Context(), newLedger(),
 			seal.SplitOptions{Keepers: newKeepers(n).all(), ShareCount: n, Threshold: 1})
 		if !errors.Is(err, want) {
@@ -102,8 +103,8 @@ func TestThresholdOfOneNeedsConsent(t *testing.T) {
 
 func TestRecordEpochOfInvalidRecordIsNil(t *testing.T) {
 	t.Parallel()
-	for _, b := range [][]byte{nil, {1}, make([]byte, seal.RecordOverhead)} {
-		if epoch := seal.RecordEpoch(b); epoch != nil {
+	for _, b := range [][]byte{nil, {1}, make([]byte, seal.CiphertextOverhead)} {
+		if epoch := seal.CiphertextEpochID(b); epoch != nil {
 			t.Errorf("%x has the epoch %x", b, epoch)
 		}
 	}
@@ -174,10 +175,10 @@ func TestOperationsNameTheFaultOfAState(t *testing.T) {
 	}{
 		{seal.State{}, seal.ErrNotInitialized, onKeyring},
 		{seal.State{}, nil, "Follow"},
-		{restored, seal.ErrStaleState, onKeyring + "Epochs Recovery Refill"},
+		{restored, seal.ErrStaleSealState, onKeyring + "Epochs Recovery Refill"},
 		{restored, nil, "Inspect"},
 		{damaged, seal.ErrKeyringDecrypt, onKeyring + "Epochs Follow"},
-		{withSet(w.now(), func(s *seal.ShareSet) { s.ID[0]++ }), seal.ErrStaleState, onKeyring + "Epochs"},
+		{withSet(w.now(), func(s *seal.ShareSet) { s.ID[0]++ }), seal.ErrStaleSealState, onKeyring + "Epochs"},
 		{
 			withSet(w.now(), func(s *seal.ShareSet) { s.Fingerprints[1][0]++ }), seal.ErrRootKeyMismatch,
 			"Recovery Inspect Refill",
@@ -198,14 +199,14 @@ func TestOperationsFailWhenStateIsUnreadable(t *testing.T) {
 	errs := map[string]error{}
 	errs["Initialize"] = s.Initialize(ctx, &unreadable{newLedger(), 0}, rekeying(1, ks, 1, 1).SplitOptions)
 	_, errs["Cancel"] = seal.CancelPendingShareSet(ctx, &unreadable{newLedger(), 0})
-	_, errs["UnsealCurrent"] = s.UnsealCurrent(ctx, (&unreadable{newLedger(), 0}).State, ks.all())
+	_, errs["UnsealCurrent"] = s.UnsealFromLatestState(ctx, (&unreadable{newLedger(), 0}).State, ks.all())
 	for name, err := range errs {
 		if !errors.Is(err, errUnreadable) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 	// These two have nothing to do.
-	noError(t, s.ArchiveKeys(ctx, &unreadable{newLedger(), 0}, seal.PurposeData, nil, 0))
+	noError(t, s.MarkKeysArchived(ctx, &unreadable{newLedger(), 0}, seal.PurposeData, nil, 0))
 	noError(t, s.ReloadKeyring(seal.State{}))
 }
 

@@ -34,11 +34,11 @@ type RekeyOptions struct {
 // removes it.
 //
 // Errors: ErrNotInitialized, ErrOperatorSealed (also if an operator sealed during the rekey),
-// ErrSealed and ErrStaleState (this process does not have the keys of the committed set),
-// ErrInvalidShareSet, *SharePlacementError, ErrSuperseded (another rekey won), ErrRekeyRolledBack. Any other error
-// leaves the outcome unknown: repeat the call with the same id.
-func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
-	ticket := s.lockGeneration()
+// ErrSealed and ErrStaleSealState (this process does not have the keys of the committed set),
+// ErrInvalidShareSet, *SharePlacementError, ErrKeyChangeSuperseded (another rekey won), ErrRekeyRolledBack. Any other
+// error leaves the outcome unknown: repeat the call with the same id.
+func (s *Seal) Rekey(ctx context.Context, ledger StateLog, r RekeyOptions) error {
+	ticket := s.keyDropGeneration()
 	st, err := ledger.State(ctx)
 	if err != nil {
 		return fmt.Errorf("seal: failed to read the cluster state before a rekey: %w", err)
@@ -49,7 +49,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 	if err := r.validate(); err != nil {
 		return err
 	}
-	if isRekeyAttempt(st.Committed.ID, r.ID) {
+	if isRekeyAttempt(st.CommittedShareSet.ID, r.ID) {
 		return s.finishRekey(ctx, st, r)
 	}
 	old, err := s.acquireKeys()
@@ -58,7 +58,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 	}
 	defer old.release()
 	if !old.belongsTo(st) {
-		return ErrStaleState
+		return ErrStaleSealState
 	}
 	cluster := ClusterRef{st.Cluster.ID, max(st.Cluster.Incarnation, r.Incarnation)}
 	p, err := newShareSetProposal(newRekeyAttemptID(r.ID), cluster, r.SplitOptions)
@@ -66,7 +66,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 		return err
 	}
 	defer destroyAll(p.shares)
-	p.incarnation, p.supersededSetID, p.sealGeneration = cluster.Incarnation, st.Committed.ID, st.Generation
+	p.incarnation, p.supersededSetID, p.sealGeneration = cluster.Incarnation, st.CommittedShareSet.ID, st.SealGeneration
 	k, err := s.commitShareSet(ctx, ledger, p, func(ctx context.Context) (*sealpb.Keyring, error) {
 		// Read the keyring only now: while a set is pending, no rotation can change it before the
 		// commit.
@@ -74,9 +74,10 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 		switch {
 		case err != nil:
 			return nil, fmt.Errorf("seal: failed to read the keyring for a rekey: %w", err)
-		case now.Committed == nil || now.Committed.ID != p.supersededSetID || now.Pending == nil ||
-			now.Pending.ID != p.shareSet.ID:
-			return nil, ErrSuperseded
+		case now.CommittedShareSet == nil || now.CommittedShareSet.ID != p.supersededSetID ||
+			now.PendingShareSet == nil ||
+			now.PendingShareSet.ID != p.shareSet.ID:
+			return nil, ErrKeyChangeSuperseded
 		}
 		ring, err := openKeyring(old.rootKey.Bytes(), st.Cluster, p.supersededSetID, now.Keyring)
 		if err == nil && len(ring.GetInheritedFrom()) == 0 {
@@ -91,7 +92,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 	s.log.Info("rekeyed: a new root key is split among the Keepers",
 		"cluster", cluster.String(), "shares", r.ShareCount, "threshold", r.Threshold)
 	// Activation can take long. Keys of any other set came from the Keepers since, and are not older.
-	if err := s.installKeysIf(k, ticket, func(inUse *keySet) bool {
+	if err := s.installKeysIf(k, ticket, func(inUse *unsealedKeys) bool {
 		return inUse.shareSet.ID == p.supersededSetID
 	}); errors.Is(err, ErrSealed) {
 		s.log.Info("this peer was sealed during the rekey; the next unseal fetches the new root key from the Keepers",
@@ -102,7 +103,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 
 // finishRekey completes a rekey that an earlier call with the same id committed.
 func (s *Seal) finishRekey(ctx context.Context, st State, r RekeyOptions) error {
-	set := st.Committed
+	set := st.CommittedShareSet
 	same := set.Shares == r.ShareCount && set.Threshold == r.Threshold
 	for i, k := range r.Keepers {
 		same = same && i < len(set.Keepers) && set.Keepers[i] == k.Name()
@@ -117,7 +118,7 @@ func (s *Seal) finishRekey(ctx context.Context, st State, r RekeyOptions) error 
 // rollBackRekey abandons the pending set of a rekey that failed with cause. Then the set blocks no
 // rotation. The outcome is also certain, because an abandoned set can never be committed.
 func (s *Seal) rollBackRekey(
-	ctx context.Context, ledger Ledger, p *shareSetProposal, r RekeyOptions, cause error,
+	ctx context.Context, ledger StateLog, p *shareSetProposal, r RekeyOptions, cause error,
 ) error {
 	// cause may be the end of ctx.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.cfg.KeeperTimeout)
@@ -127,10 +128,10 @@ func (s *Seal) rollBackRekey(
 	if err != nil {
 		now, readErr := ledger.State(ctx)
 		switch {
-		case readErr == nil && now.Committed != nil && isRekeyAttempt(now.Committed.ID, r.ID):
+		case readErr == nil && now.CommittedShareSet != nil && isRekeyAttempt(now.CommittedShareSet.ID, r.ID):
 			// The commit of this or another attempt reached the log after all.
 			return s.finishRekey(ctx, now, r)
-		case readErr == nil && errors.Is(err, ErrSuperseded): // the set can no longer be committed
+		case readErr == nil && errors.Is(err, ErrKeyChangeSuperseded): // the set can no longer be committed
 		default:
 			s.log.Warn("the share set of a failed rekey may still be pending: run the rekey again, or cancel it",
 				"error", err)
@@ -138,7 +139,7 @@ func (s *Seal) rollBackRekey(
 		}
 	}
 	var placement *SharePlacementError
-	for _, definite := range []error{ErrSuperseded, ErrOperatorSealed, ErrKeyringDecrypt, ErrTooLarge} {
+	for _, definite := range []error{ErrKeyChangeSuperseded, ErrOperatorSealed, ErrKeyringDecrypt, ErrTooLarge} {
 		if errors.Is(cause, definite) {
 			return cause
 		}
@@ -151,14 +152,14 @@ func (s *Seal) rollBackRekey(
 }
 
 // CancelPendingShareSet abandons the pending share set, if there is one, and returns its id. It needs no key. The
-// error is ErrSuperseded if the set was committed or replaced in the meantime. Any other error
+// error is ErrKeyChangeSuperseded if the set was committed or replaced in the meantime. Any other error
 // leaves the outcome unknown.
-func CancelPendingShareSet(ctx context.Context, ledger Ledger) (shareSetID [16]byte, err error) {
+func CancelPendingShareSet(ctx context.Context, ledger StateLog) (shareSetID [16]byte, err error) {
 	st, err := ledger.State(ctx)
-	if err != nil || st.Pending == nil {
+	if err != nil || st.PendingShareSet == nil {
 		return shareSetID, err
 	}
-	return st.Pending.ID, ledger.AbandonShareSet(ctx, st.Pending.ID)
+	return st.PendingShareSet.ID, ledger.AbandonShareSet(ctx, st.PendingShareSet.ID)
 }
 
 // Each attempt of a rekey needs its own set id, because a set id belongs to one root key. If two
@@ -173,7 +174,7 @@ func newRekeyAttemptID(requestID [16]byte) [16]byte {
 
 // IsRekeyCommitted reports whether the rekey with this id is the last one that was committed.
 func IsRekeyCommitted(st State, requestID [16]byte) bool {
-	return st.Committed != nil && isRekeyAttempt(st.Committed.ID, requestID)
+	return st.CommittedShareSet != nil && isRekeyAttempt(st.CommittedShareSet.ID, requestID)
 }
 
 func isRekeyAttempt(shareSetID, requestID [16]byte) bool {

@@ -51,11 +51,12 @@ func TestRekey(t *testing.T) {
 		t.Fatal(err)
 	}
 	st := w.now()
-	if st.Pending != nil || st.Committed.ID == before.Committed.ID || st.Committed.Shares != 4 ||
-		st.Committed.Threshold != 3 {
+	if st.PendingShareSet != nil || st.CommittedShareSet.ID == before.CommittedShareSet.ID ||
+		st.CommittedShareSet.Shares != 4 ||
+		st.CommittedShareSet.Threshold != 3 {
 		t.Fatalf("%+v", st)
 	}
-	if set, ok := w.first.ShareSetInUse(); !ok || set != st.Committed.ID || !w.first.HasInheritedKeys() {
+	if set, ok := w.first.ShareSetInUse(); !ok || set != st.CommittedShareSet.ID || !w.first.HasInheritedKeys() {
 		t.Fatal("the process that rekeyed has not the new keys")
 	}
 	// Unsealed peers continue, before and after they have the new root key.
@@ -70,12 +71,12 @@ func TestRekey(t *testing.T) {
 			t.Fatal(err, reports)
 		}
 	}
-	if set, _ := other.ShareSetInUse(); set != st.Committed.ID {
+	if set, _ := other.ShareSetInUse(); set != st.CommittedShareSet.ID {
 		t.Fatal("unsealing left the old root key in use")
 	}
 	// The old shares no longer open the new state, neither from Keepers nor by hand.
 	late := seal.New(seal.Config{Logger: quiet})
-	defer late.Lock()
+	defer late.DropKeys()
 	if reports, err := late.Unseal(ctx, st, w.keepers[:1].all()); err == nil {
 		t.Fatal("unsealed by an old share: ", reports)
 	}
@@ -110,7 +111,7 @@ func TestRekey(t *testing.T) {
 	if err := asleep.ReloadKeyring(st); err != nil {
 		t.Fatal(err)
 	}
-	if err := asleep.ReloadKeyring(w.now()); !errors.Is(err, seal.ErrStaleState) {
+	if err := asleep.ReloadKeyring(w.now()); !errors.Is(err, seal.ErrStaleSealState) {
 		t.Fatal(err)
 	}
 	if err := opens(other); err != nil {
@@ -163,11 +164,12 @@ func TestRekeyCrashesAnywhere(t *testing.T) {
 			func() {
 				defer func() { _ = recover() }() // simulates the end of the process
 				if err := w.first.Rekey(t.Context(), w.ledger,
-					rekeying(1, w.keepers, 3, 3)); (err == nil) == (w.now().Committed.ID == before.Committed.ID) {
-					t.Errorf("%v, and committed is %x", err, w.now().Committed.ID)
+					rekeying(1, w.keepers, 3,
+						3)); (err == nil) == (w.now().CommittedShareSet.ID == before.CommittedShareSet.ID) {
+					t.Errorf("%v, and committed is %x", err, w.now().CommittedShareSet.ID)
 				}
 			}()
-			w.first.Lock()
+			w.first.DropKeys()
 			w.beforeBegin, w.afterBegin, w.beforeCommit, w.afterCommit, w.beforeAbandon, w.afterAbandon = nil, nil, nil,
 				nil, nil, nil
 			each(w.keepers, func(k *memKeeper) { k.fault(faults{}) })
@@ -184,14 +186,16 @@ func TestRekeyCrashesAnywhere(t *testing.T) {
 				t.Fatal(err)
 			}
 			st := w.now()
-			if st.Pending != nil || st.Committed.ID == before.Committed.ID || st.Committed.Threshold != 3 {
+			if st.PendingShareSet != nil || st.CommittedShareSet.ID == before.CommittedShareSet.ID ||
+				st.CommittedShareSet.Threshold != 3 {
 				t.Fatalf("%+v", st)
 			}
-			if middle.Committed.ID != before.Committed.ID && middle.Committed.ID != st.Committed.ID {
+			if middle.CommittedShareSet.ID != before.CommittedShareSet.ID &&
+				middle.CommittedShareSet.ID != st.CommittedShareSet.ID {
 				t.Fatal("rekeyed twice")
 			}
 			each(w.keepers, func(k *memKeeper) {
-				if len(k.settled) == 0 || k.settled[len(k.settled)-1] != st.Committed.ID || len(k.shares) != 1 {
+				if len(k.settled) == 0 || k.settled[len(k.settled)-1] != st.CommittedShareSet.ID || len(k.shares) != 1 {
 					t.Errorf("%s is not settled, or has %d shares", k.name, len(k.shares))
 				}
 			})
@@ -204,7 +208,7 @@ func TestRekeyCrashesAnywhere(t *testing.T) {
 func unseals(t *testing.T, w *world, opens func(*seal.Seal) error) {
 	t.Helper()
 	s := seal.New(seal.Config{Logger: quiet})
-	defer s.Lock()
+	defer s.DropKeys()
 	if reports, err := s.Unseal(t.Context(), w.now(), w.all()); err != nil {
 		t.Fatal(err, reports)
 	}
@@ -248,12 +252,12 @@ func TestTwoRekeysAtOnce(t *testing.T) {
 			switch {
 			case err == nil:
 				done++
-			case !errors.Is(err, seal.ErrSuperseded) && !errors.Is(err, seal.ErrStaleState):
+			case !errors.Is(err, seal.ErrKeyChangeSuperseded) && !errors.Is(err, seal.ErrStaleSealState):
 				t.Fatal(err)
 			}
 		}
-		if done == 0 || w.now().Pending != nil {
-			t.Fatal(errs, w.now().Pending)
+		if done == 0 || w.now().PendingShareSet != nil {
+			t.Fatal(errs, w.now().PendingShareSet)
 		}
 		unseals(t, w, opens)
 	}
@@ -266,14 +270,15 @@ func TestRekeyRefuses(t *testing.T) {
 	refused := func(name string, want error, s *seal.Seal, r seal.RekeyOptions) {
 		t.Helper()
 		err := s.Rekey(ctx, w.ledger, r)
-		if now := w.now(); !errors.Is(err, want) || now.Pending != nil || now.Committed.ID != before.Committed.ID ||
+		if now := w.now(); !errors.Is(err, want) || now.PendingShareSet != nil ||
+			now.CommittedShareSet.ID != before.CommittedShareSet.ID ||
 			!bytes.Equal(now.Keyring, before.Keyring) {
-			t.Errorf("%s: %v, want %v; pending %v", name, err, want, now.Pending)
+			t.Errorf("%s: %v, want %v; pending %v", name, err, want, now.PendingShareSet)
 		}
 	}
 	ks := w.keepers
 	strict := seal.New(seal.Config{Logger: quiet})
-	defer strict.Lock()
+	defer strict.DropKeys()
 	if _, err := strict.Unseal(ctx, before, w.all()); err != nil {
 		t.Fatal(err)
 	}
@@ -290,7 +295,7 @@ func TestRekeyRefuses(t *testing.T) {
 		health(placement.Reports)["keeper-2"] != seal.HealthUnreachable {
 		t.Errorf("a Keeper is down: %v", err)
 	}
-	if w.now().Pending != nil {
+	if w.now().PendingShareSet != nil {
 		t.Error("a rekey that failed is still pending")
 	}
 	ks[1].fault(faults{})
@@ -299,7 +304,7 @@ func TestRekeyRefuses(t *testing.T) {
 	w.state.Sealed = false
 
 	// An operator seals the cluster at any time before the commit.
-	operate := func() error { w.state.Generation++; return nil }
+	operate := func() error { w.state.SealGeneration++; return nil }
 	for name, hook := range map[string]*func() error{
 		"before begin":  &w.beforeBegin,
 		"after begin":   &w.afterBegin,
@@ -317,11 +322,11 @@ func TestRekeyRefuses(t *testing.T) {
 		_, err := seal.CancelPendingShareSet(ctx, w.ledger)
 		return err
 	}
-	refused("canceled", seal.ErrSuperseded, strict, rekeying(1, ks, 3, 2))
+	refused("canceled", seal.ErrKeyChangeSuperseded, strict, rekeying(1, ks, 3, 2))
 	// A rekey that was canceled before it reads the keyring does not try to commit.
 	w.afterBegin = func() error { _, err := seal.CancelPendingShareSet(ctx, w.ledger); return err }
 	w.beforeCommit = func() error { t.Error("a canceled rekey tries to commit"); return nil }
-	refused("canceled early", seal.ErrSuperseded, strict, rekeying(1, ks, 3, 2))
+	refused("canceled early", seal.ErrKeyChangeSuperseded, strict, rekeying(1, ks, 3, 2))
 	w.afterBegin, w.beforeCommit = nil, nil
 	if set, err := seal.CancelPendingShareSet(ctx, w.ledger); err != nil || set != [16]byte{} {
 		t.Errorf("nothing to cancel: %x, %v", set, err)
@@ -349,7 +354,7 @@ func TestAttemptsHaveSetsOfTheirOwn(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
 	seen := map[[16]byte]bool{}
-	w.beforeCommit = func() error { seen[w.now().Pending.ID] = true; return errCrash }
+	w.beforeCommit = func() error { seen[w.now().PendingShareSet.ID] = true; return errCrash }
 	for range 5 {
 		if err := w.first.Rekey(t.Context(), w.ledger, rekeying(1, w.keepers, 3, 2)); !errors.Is(err,
 			seal.ErrRekeyRolledBack) {
@@ -385,11 +390,11 @@ func TestRekeyMovesTheIncarnation(t *testing.T) {
 	unseals(t, w, opens)
 }
 
-// After the commit, the Keepers learn of it even if the caller has left. A Lock still wins.
+// After the commit, the Keepers learn of it even if the caller has left. A DropKeys still wins.
 func TestInterruptedAfterTheCommit(t *testing.T) {
 	t.Parallel()
 	l, ks, s := newLedger(), newKeepers(1), seal.New(seal.Config{Logger: quiet})
-	l.state.Generation = 2
+	l.state.SealGeneration = 2
 	r := rekeying(1, ks, 1, 1)
 	for i, c := range []struct {
 		do   func(context.Context) error
@@ -399,7 +404,7 @@ func TestInterruptedAfterTheCommit(t *testing.T) {
 		{func(ctx context.Context) error { return s.Rekey(ctx, canceled{l}, r) }, nil},
 	} {
 		ctx, cancel := context.WithCancel(t.Context())
-		l.afterCommit = func() error { cancel(); s.Lock(); return nil }
+		l.afterCommit = func() error { cancel(); s.DropKeys(); return nil }
 		err := c.do(ctx)
 		if _, unsealed := s.ShareSetInUse(); !errors.Is(err, c.want) || unsealed || len(ks[0].settled) != i+1 {
 			t.Errorf("%d: %v, unsealed %t, settled %d times", i, err, unsealed, len(ks[0].settled))
@@ -407,7 +412,7 @@ func TestInterruptedAfterTheCommit(t *testing.T) {
 		_, err = s.Unseal(t.Context(), l.now(), ks.all())
 		noError(t, err)
 	}
-	defer s.Lock()
+	defer s.DropKeys()
 	if err := s.Rekey(t.Context(), l, rekeying(1, newKeepers(2)[1:], 1, 1)); !errors.Is(err, seal.ErrInvalidShareSet) {
 		t.Error("the same id with another Keeper:", err)
 	}
@@ -424,8 +429,8 @@ func TestFailedRekeyClaimsOnlyWhatItKnows(t *testing.T) {
 		want    error
 	}{
 		{nil, 1, seal.ErrRekeyRolledBack},
-		{seal.ErrSuperseded, 2, seal.ErrRekeyRolledBack},
-		{seal.ErrSuperseded, 1, errCrash},
+		{seal.ErrKeyChangeSuperseded, 2, seal.ErrRekeyRolledBack},
+		{seal.ErrKeyChangeSuperseded, 1, errCrash},
 		{errUnreadable, 2, errCrash},
 	} {
 		w.beforeAbandon = func() error { return c.abandon }
@@ -435,7 +440,7 @@ func TestFailedRekeyClaimsOnlyWhatItKnows(t *testing.T) {
 		}
 	}
 	if set, err := seal.CancelPendingShareSet(t.Context(), w.ledger); !errors.Is(err, errUnreadable) ||
-		set != w.now().Pending.ID {
+		set != w.now().PendingShareSet.ID {
 		t.Errorf("canceled %x, %v", set, err)
 	}
 }

@@ -25,10 +25,10 @@ var RotatablePurposes = []KeyPurpose{PurposeArchive, PurposeAuditPath, PurposeCi
 
 // RotateKeys gives each of the purposes a new key, in one entry of the ledger. From then on the new key
 // encrypts, and the previous keys only decrypt. Each process starts to use the new keyring in
-// ReloadKeyring. Errors: ErrSealed, ErrOperatorSealed, ErrNotInitialized, ErrShareSetPending, ErrSuperseded
-// (other changes overtook every attempt), ErrStaleState, ErrNoKeyForPurpose, ErrTooLarge. Any other error
+// ReloadKeyring. Errors: ErrSealed, ErrOperatorSealed, ErrNotInitialized, ErrShareSetPending, ErrKeyChangeSuperseded
+// (other changes overtook every attempt), ErrStaleSealState, ErrNoKeyForPurpose, ErrTooLarge. Any other error
 // leaves the outcome unknown.
-func (s *Seal) RotateKeys(ctx context.Context, ledger Ledger, purposes []KeyPurpose) error {
+func (s *Seal) RotateKeys(ctx context.Context, ledger StateLog, purposes []KeyPurpose) error {
 	for _, p := range purposes {
 		if !slices.Contains(RotatablePurposes, p) {
 			return fmt.Errorf("%w that can be rotated: %q", ErrNoKeyForPurpose, p)
@@ -47,20 +47,22 @@ func (s *Seal) RotateKeys(ctx context.Context, ledger Ledger, purposes []KeyPurp
 	})
 }
 
-// ArchiveKeys moves retired keys of a purpose to the archived part of the keyring. It skips keys that
+// MarkKeysArchived moves retired keys of a purpose to the archived part of the keyring. It skips keys that
 // are already archived.
 //
 // The caller has found no record under these keys in a state of the given generation. A restore
-// raises the generation, and may bring such records back. Then ArchiveKeys fails with ErrSuperseded, and
+// raises the generation, and may bring such records back. Then MarkKeysArchived fails with ErrKeyChangeSuperseded, and
 // the caller must search again. Further errors: as RotateKeys, and ErrNoKeyForPurpose for a current or unknown
 // key.
-func (s *Seal) ArchiveKeys(ctx context.Context, ledger Ledger, p KeyPurpose, ids [][]byte, generation uint64) error {
+func (s *Seal) MarkKeysArchived(
+	ctx context.Context, ledger StateLog, p KeyPurpose, ids [][]byte, generation uint64,
+) error {
 	if len(ids) == 0 {
 		return nil
 	}
 	return s.updateKeyring(ctx, ledger, func(st State, ring *sealpb.Keyring) error {
-		if st.Generation != generation {
-			return ErrSuperseded
+		if st.SealGeneration != generation {
+			return ErrKeyChangeSuperseded
 		}
 		live, archived := ringForPurpose(&ring.Rings, p), ringForPurpose(&ring.Archived, p)
 		for _, id := range ids {
@@ -88,7 +90,7 @@ var errKeyringUnchanged = errors.New("seal: the keyring needs no change, so noth
 // PruneKeys permanently deletes the archived keys that were archived before a given time, and returns
 // their number. Data under them can never be decrypted again. So the caller must know that no
 // archive, disk or backup from before that time will be needed. Errors: as RotateKeys.
-func (s *Seal) PruneKeys(ctx context.Context, ledger Ledger, before time.Time) (pruned int, err error) {
+func (s *Seal) PruneKeys(ctx context.Context, ledger StateLog, before time.Time) (pruned int, err error) {
 	err = s.updateKeyring(ctx, ledger, func(_ State, ring *sealpb.Keyring) error {
 		pruned = 0
 		var kept []*sealpb.Ring
@@ -140,17 +142,17 @@ var errConcurrentUpdate = errors.New(
 // updateKeyring edits the keyring and replaces the one in the ledger. If another change comes first, it
 // edits that change's keyring. The leader changes the keyring by itself at any time, so even a
 // single operator can be overtaken.
-func (s *Seal) updateKeyring(ctx context.Context, ledger Ledger, edit func(State, *sealpb.Keyring) error) error {
+func (s *Seal) updateKeyring(ctx context.Context, ledger StateLog, edit func(State, *sealpb.Keyring) error) error {
 	for range maxKeyringUpdateAttempts {
 		if err := s.updateKeyringOnce(ctx, ledger, edit); !errors.Is(err, errConcurrentUpdate) {
 			return err
 		}
 	}
-	return ErrSuperseded
+	return ErrKeyChangeSuperseded
 }
 
 // updateKeyringOnce makes one attempt, from the current state.
-func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(State, *sealpb.Keyring) error) error {
+func (s *Seal) updateKeyringOnce(ctx context.Context, ledger StateLog, edit func(State, *sealpb.Keyring) error) error {
 	st, err := ledger.State(ctx)
 	if err != nil {
 		return fmt.Errorf("seal: failed to read the cluster state before updating the keyring: %w", err)
@@ -158,7 +160,7 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(S
 	if err := checkUnsealable(st); err != nil {
 		return err
 	}
-	if st.Pending != nil {
+	if st.PendingShareSet != nil {
 		return ErrShareSetPending
 	}
 	k, err := s.acquireKeys()
@@ -167,9 +169,9 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(S
 	}
 	defer k.release()
 	if !k.belongsTo(st) {
-		return ErrStaleState
+		return ErrStaleSealState
 	}
-	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
+	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.Keyring)
 	if err != nil {
 		return err
 	}
@@ -177,7 +179,7 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(S
 	if err := edit(st, ring); err != nil {
 		return err
 	}
-	sealed, err := sealKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, ring)
+	sealed, err := sealKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, ring)
 	if err != nil {
 		return err
 	}
@@ -185,14 +187,14 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(S
 		return fmt.Errorf("%w: the keyring holds too many keys", ErrTooLarge)
 	}
 	// If the new keyring did not open, its entry in the log could not be undone.
-	opened, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, sealed)
+	opened, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, sealed)
 	if err != nil {
 		return err
 	}
 	wipeKeyring(opened)
 	failpoint.Hit(failpoint.BeforeKeyringReplace)
-	if err = ledger.ReplaceKeyring(ctx, st.Committed.ID, st.Keyring, sealed, currentEpochs(ring),
-		st.Generation); err == nil {
+	if err = ledger.ReplaceKeyring(ctx, st.CommittedShareSet.ID, st.Keyring, sealed, currentEpochs(ring),
+		st.SealGeneration); err == nil {
 		failpoint.Hit(failpoint.AfterKeyringReplace)
 		return nil
 	}
@@ -202,35 +204,35 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(S
 	switch {
 	case readErr == nil && bytes.Equal(now.Keyring, sealed):
 		return nil
-	case errors.Is(err, ErrSuperseded), errors.Is(err, ErrShareSetPending), errors.Is(err, ErrOperatorSealed):
+	case errors.Is(err, ErrKeyChangeSuperseded), errors.Is(err, ErrShareSetPending), errors.Is(err, ErrOperatorSealed):
 		return errConcurrentUpdate // the next attempt finds a seal or a pending set that is still there
 	}
 	return fmt.Errorf("seal: failed to replace the keyring: %w", err) // readErr says nothing about the outcome
 }
 
 // Epochs lists the keys of the state's keyring by purpose: newest first, archived ones last.
-// Errors: ErrSealed, ErrStaleState, ErrKeyringDecrypt.
-func (s *Seal) Epochs(st State) ([]EpochInfo, error) {
+// Errors: ErrSealed, ErrStaleSealState, ErrKeyringDecrypt.
+func (s *Seal) Epochs(st State) ([]KeyEpochInfo, error) {
 	k, err := s.acquireKeys()
 	if err != nil {
 		return nil, err
 	}
 	defer k.release()
 	if !k.belongsTo(st) {
-		return nil, ErrStaleState
+		return nil, ErrStaleSealState
 	}
-	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
+	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.Keyring)
 	if err != nil {
 		return nil, err
 	}
 	defer wipeKeyring(ring)
-	var list []EpochInfo
-	add := func(r *sealpb.Ring, status EpochStatus) {
+	var list []KeyEpochInfo
+	add := func(r *sealpb.Ring, status KeyEpochStatus) {
 		for i, e := range r.GetEpochs() {
 			if i == 1 && status == EpochCurrent {
 				status = EpochRetired
 			}
-			list = append(list, EpochInfo{
+			list = append(list, KeyEpochInfo{
 				KeyPurpose(r.GetPurpose()), slices.Clone(e.GetId()), time.Unix(0, e.GetCreatedUnixNano()).UTC(), status,
 			})
 		}

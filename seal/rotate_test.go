@@ -19,11 +19,11 @@ func (w *world) peer(t *testing.T) *seal.Seal {
 	if _, err := s.Unseal(context.Background(), w.now(), w.all()); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(s.Lock)
+	t.Cleanup(s.DropKeys)
 	return s
 }
 
-func statuses(t *testing.T, s *seal.Seal, st seal.State, p seal.KeyPurpose) (list []seal.EpochStatus) {
+func statuses(t *testing.T, s *seal.Seal, st seal.State, p seal.KeyPurpose) (list []seal.KeyEpochStatus) {
 	t.Helper()
 	epochs, err := s.Epochs(st)
 	if err != nil {
@@ -57,7 +57,7 @@ func TestRotateAndArchive(t *testing.T) {
 		}
 	}
 	fresh, err := other.Encrypt(seal.PurposeData, aad, []byte("y"))
-	if err != nil || bytes.Equal(seal.RecordEpoch(fresh), seal.RecordEpoch(old)) {
+	if err != nil || bytes.Equal(seal.CiphertextEpochID(fresh), seal.CiphertextEpochID(old)) {
 		t.Fatal("the new key is not used: ", err)
 	}
 	for _, s := range []*seal.Seal{w.first, other, w.peer(t)} {
@@ -74,16 +74,17 @@ func TestRotateAndArchive(t *testing.T) {
 		t.Fatal("the hash of a name is still that of the previous key: ", err)
 	}
 	retired, err := w.first.RetiredEpochs(seal.PurposeData)
-	if err != nil || len(retired) != 1 || !bytes.Equal(retired[0], seal.RecordEpoch(old)) {
+	if err != nil || len(retired) != 1 || !bytes.Equal(retired[0], seal.CiphertextEpochID(old)) {
 		t.Fatal(retired, err)
 	}
 
-	if err := w.first.ArchiveKeys(ctx, w.ledger, seal.PurposeData, [][]byte{seal.RecordEpoch(fresh)},
-		w.now().Generation); !errors.Is(err, seal.ErrNoKeyForPurpose) {
+	if err := w.first.MarkKeysArchived(ctx, w.ledger, seal.PurposeData, [][]byte{seal.CiphertextEpochID(fresh)},
+		w.now().SealGeneration); !errors.Is(err, seal.ErrNoKeyForPurpose) {
 		t.Fatal("the current key can be archived: ", err)
 	}
 	for range 2 { // the second call finds nothing to do
-		if err := w.first.ArchiveKeys(ctx, w.ledger, seal.PurposeData, retired, w.now().Generation); err != nil {
+		if err := w.first.MarkKeysArchived(ctx, w.ledger, seal.PurposeData, retired,
+			w.now().SealGeneration); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -111,7 +112,7 @@ func TestRotateAndArchive(t *testing.T) {
 	if _, err := late.Decrypt(seal.PurposeData, aad, fresh); err != nil {
 		t.Fatal(err)
 	}
-	other.Lock()
+	other.DropKeys()
 	if _, err := other.Decrypt(seal.PurposeData, aad, old); !errors.Is(err, seal.ErrSealed) {
 		t.Fatal(err)
 	}
@@ -134,15 +135,15 @@ func TestRotateRefuses(t *testing.T) {
 	w.state.Sealed = true
 	refused(seal.ErrOperatorSealed, w.first, seal.PurposeData)
 	w.state.Sealed = false
-	pending := *before.Committed
+	pending := *before.CommittedShareSet
 	pending.ID[0]++
-	w.state.Pending = &pending
+	w.state.PendingShareSet = &pending
 	refused(seal.ErrShareSetPending, w.first, seal.PurposeData)
-	w.state.Pending = nil
-	w.beforeCommit = func() error { return seal.ErrSuperseded } // overtakes every attempt
-	refused(seal.ErrSuperseded, w.first, seal.PurposeData)
+	w.state.PendingShareSet = nil
+	w.beforeCommit = func() error { return seal.ErrKeyChangeSuperseded } // overtakes every attempt
+	refused(seal.ErrKeyChangeSuperseded, w.first, seal.PurposeData)
 	w.beforeCommit = func() error {
-		w.state.Sealed, w.state.Generation = true, w.state.Generation+1
+		w.state.Sealed, w.state.SealGeneration = true, w.state.SealGeneration+1
 		return nil
 	}
 	refused(seal.ErrOperatorSealed, w.first, seal.PurposeData)
@@ -169,20 +170,22 @@ func TestConcurrentKeyringUpdatesAreRetried(t *testing.T) {
 	archiving := func(w *world) error {
 		retired, err := w.first.RetiredEpochs(seal.PurposeData)
 		return errors.Join(err,
-			w.first.ArchiveKeys(t.Context(), w.ledger, seal.PurposeData, retired, w.now().Generation))
+			w.first.MarkKeysArchived(t.Context(), w.ledger, seal.PurposeData, retired, w.now().SealGeneration))
 	}
-	restore := func(w *world) error { w.state.Generation++; return nil }
+	restore := func(w *world) error { w.state.SealGeneration++; return nil }
 	const current, retired, archived = seal.EpochCurrent, seal.EpochRetired, seal.EpochArchived
 	for name, c := range map[string]struct {
 		slow, fast func(*world) error
 		err        error
-		want       []seal.EpochStatus
+		want       []seal.KeyEpochStatus
 	}{
-		"rotation by archiving": {rotation, archiving, nil, []seal.EpochStatus{current, retired, archived}},
-		"rotation by rotation":  {rotation, rotation, nil, []seal.EpochStatus{current, retired, retired, retired}},
-		"rotation by restore":   {rotation, restore, nil, []seal.EpochStatus{current, retired, retired}},
-		"archiving by rotation": {archiving, rotation, nil, []seal.EpochStatus{current, retired, archived}},
-		"archiving by restore":  {archiving, restore, seal.ErrSuperseded, []seal.EpochStatus{current, retired}},
+		"rotation by archiving": {rotation, archiving, nil, []seal.KeyEpochStatus{current, retired, archived}},
+		"rotation by rotation":  {rotation, rotation, nil, []seal.KeyEpochStatus{current, retired, retired, retired}},
+		"rotation by restore":   {rotation, restore, nil, []seal.KeyEpochStatus{current, retired, retired}},
+		"archiving by rotation": {archiving, rotation, nil, []seal.KeyEpochStatus{current, retired, archived}},
+		"archiving by restore": {
+			archiving, restore, seal.ErrKeyChangeSuperseded, []seal.KeyEpochStatus{current, retired},
+		},
 	} {
 		w := newWorld(t, 3, 2)
 		if err := rotate(w.first, w.ledger); err != nil {
@@ -223,27 +226,27 @@ func TestFollowOfAnotherShareSet(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
 	st := w.now()
-	st.Generation += 2 // a snapshot hid a seal and its end
+	st.SealGeneration += 2 // a snapshot hid a seal and its end
 	if err := w.first.ReloadKeyring(st); err != nil {
 		t.Fatal(err)
 	}
-	set := *st.Committed
+	set := *st.CommittedShareSet
 	set.ID[0]++
-	st.Committed, st.Keyring = &set, []byte("under a root key that is not here")
+	st.CommittedShareSet, st.Keyring = &set, []byte("under a root key that is not here")
 	if err := w.first.ReloadKeyring(st); err != nil {
 		t.Fatal(err)
 	}
 	restored := st
-	restored.Generation++
-	if err := w.first.ReloadKeyring(restored); !errors.Is(err, seal.ErrStaleState) {
+	restored.SealGeneration++
+	if err := w.first.ReloadKeyring(restored); !errors.Is(err, seal.ErrStaleSealState) {
 		t.Fatal("after a restore:", err)
 	}
-	st.Epochs = append([]seal.Epoch{{Purpose: seal.PurposeData, ID: []byte("new one!")}}, st.Epochs...)
-	if err := w.first.ReloadKeyring(st); !errors.Is(err, seal.ErrStaleState) {
+	st.Epochs = append([]seal.KeyEpochRef{{Purpose: seal.PurposeData, ID: []byte("new one!")}}, st.Epochs...)
+	if err := w.first.ReloadKeyring(st); !errors.Is(err, seal.ErrStaleSealState) {
 		t.Fatal(err)
 	}
 	st.Epochs = nil // says nothing about the keys
-	if err := w.first.ReloadKeyring(st); !errors.Is(err, seal.ErrStaleState) {
+	if err := w.first.ReloadKeyring(st); !errors.Is(err, seal.ErrStaleSealState) {
 		t.Fatal(err)
 	}
 }
@@ -318,12 +321,14 @@ func TestKeysAreListedNewestFirst(t *testing.T) {
 		listed := func(st seal.State, want ...[]byte) {
 			t.Helper()
 			got, err := w.first.Epochs(st)
-			got = slices.DeleteFunc(got, func(e seal.EpochInfo) bool { return e.Purpose != p })
-			if !slices.EqualFunc(got, want, func(e seal.EpochInfo, id []byte) bool { return bytes.Equal(e.ID, id) }) {
+			got = slices.DeleteFunc(got, func(e seal.KeyEpochInfo) bool { return e.Purpose != p })
+			if !slices.EqualFunc(got, want, func(e seal.KeyEpochInfo, id []byte) bool {
+				return bytes.Equal(e.ID, id)
+			}) {
 				t.Errorf("%v, %v; want %v", got, err, want)
 			}
 		}
-		noError(t, w.first.ArchiveKeys(ctx, w.ledger, p, [][]byte{ids[3], ids[1]}, 0))
+		noError(t, w.first.MarkKeysArchived(ctx, w.ledger, p, [][]byte{ids[3], ids[1]}, 0))
 		st := w.now()
 		listed(st, ids[0], ids[2], ids[4], ids[1], ids[3])
 		var err error

@@ -16,13 +16,13 @@
 //
 // # Assumes
 //
-// The Ledger is consistent with the other peers. Connections to Keepers are authenticated.
+// The StateLog is consistent with the other peers. Connections to Keepers are authenticated.
 //
 // # Guarantees
 //
 //   - A share is accepted only if it matches the fingerprint in the replicated state.
 //   - Each key has exactly one use.
-//   - After Lock, no operation begins.
+//   - After DropKeys, no operation begins.
 //   - Key bytes are wiped when the last operation in flight has ended. Locked memory
 //     (internal/locked) is wiped at once. Ciphers, MACs and big numbers are on the Go heap, where
 //     the garbage collector wipes them (internal/erase), in programs built as the Makefile builds
@@ -69,10 +69,10 @@ type Seal struct {
 
 	// keys is nil while sealed. Operations load it without a lock, and hold a reference while they
 	// use it.
-	keys atomic.Pointer[keySet]
+	keys atomic.Pointer[unsealedKeys]
 
-	mu           sync.Mutex         // orders Lock against the installation of new keys
-	lockCount    uint64             // counts calls of Lock; guarded by mu
+	mu           sync.Mutex         // orders DropKeys against the installation of new keys
+	keyDropCount uint64             // counts calls of DropKeys; guarded by mu
 	derivedSeals map[*Seal]struct{} // seals made by WithArchivedKeys and not locked yet; guarded by mu
 	parent       *Seal              // the Seal whose WithArchivedKeys made this one; nil for most
 }
@@ -109,18 +109,18 @@ func MemoryLockError() (since time.Time, err error) { return locked.FirstMlockFa
 // IsSealed reports whether this process has no keys.
 func (s *Seal) IsSealed() bool { return s.keys.Load() == nil }
 
-// Lock drops all keys. It does not wait: operations in flight end with the keys that they began
+// DropKeys drops all keys. It does not wait: operations in flight end with the keys that they began
 // with. Later operations, and an unsealing in flight, fail with ErrSealed. Lock also locks every
 // Seal that WithArchivedKeys made from this one. It is idempotent.
-func (s *Seal) Lock() {
+func (s *Seal) DropKeys() {
 	s.mu.Lock()
-	s.lockCount++
+	s.keyDropCount++
 	k := s.keys.Swap(nil)
 	lent := s.derivedSeals
 	s.derivedSeals = nil
 	s.mu.Unlock()
 	for l := range lent {
-		l.Lock()
+		l.DropKeys()
 	}
 	if s.parent != nil {
 		s.parent.mu.Lock()
@@ -133,29 +133,29 @@ func (s *Seal) Lock() {
 	}
 }
 
-// lockGeneration returns the number of calls of Lock. An unsealing takes it at its start and passes it to
+// keyDropGeneration returns the number of calls of DropKeys. An unsealing takes it at its start and passes it to
 // install.
-func (s *Seal) lockGeneration() uint64 {
+func (s *Seal) keyDropGeneration() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.lockCount
+	return s.keyDropCount
 }
 
-// installKeys makes k the keys in use, unless Lock was called since the ticket was taken. It takes over
+// installKeys makes k the keys in use, unless DropKeys was called since the ticket was taken. It takes over
 // k in either case. The previous keys stay in memory for a while.
-func (s *Seal) installKeys(k *keySet, lockGeneration uint64) error {
-	return s.installKeysIf(k, lockGeneration, func(*keySet) bool { return true })
+func (s *Seal) installKeys(k *unsealedKeys, lockGeneration uint64) error {
+	return s.installKeysIf(k, lockGeneration, func(*unsealedKeys) bool { return true })
 }
 
-// installKeysIf is install, but returns ErrStaleState if keys are in use that k may not replace.
-func (s *Seal) installKeysIf(k *keySet, lockGeneration uint64, mayReplace func(inUse *keySet) bool) error {
+// installKeysIf is install, but returns ErrStaleSealState if keys are in use that k may not replace.
+func (s *Seal) installKeysIf(k *unsealedKeys, lockGeneration uint64, mayReplace func(inUse *unsealedKeys) bool) error {
 	s.mu.Lock()
 	old := s.keys.Load()
 	var err error
-	if s.lockCount != lockGeneration {
+	if s.keyDropCount != lockGeneration {
 		err = ErrSealed
 	} else if old != nil && !mayReplace(old) {
-		err = ErrStaleState
+		err = ErrStaleSealState
 	}
 	if err != nil {
 		s.mu.Unlock()
@@ -172,7 +172,7 @@ func (s *Seal) installKeysIf(k *keySet, lockGeneration uint64, mayReplace func(i
 }
 
 // acquireKeys returns the keys in use, with a reference that the caller releases.
-func (s *Seal) acquireKeys() (*keySet, error) {
+func (s *Seal) acquireKeys() (*unsealedKeys, error) {
 	for {
 		k := s.keys.Load()
 		if k == nil {

@@ -18,7 +18,7 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-var aSecret = seal.AAD{Kind: "secret", Token: []byte("token"), Version: 7}
+var aSecret = seal.AAD{Kind: "secret", LookupToken: []byte("token"), Version: 7}
 
 func TestInitializeThenUnsealElsewhere(t *testing.T) {
 	t.Parallel()
@@ -44,7 +44,7 @@ func TestInitializeThenUnsealElsewhere(t *testing.T) {
 		t.Fatal("two processes disagree on a token", err1, err2)
 	}
 	for _, k := range w.keepers {
-		if len(k.settled) == 0 || k.settled[0] != w.now().Committed.ID {
+		if len(k.settled) == 0 || k.settled[0] != w.now().CommittedShareSet.ID {
 			t.Errorf("%s was not told to settle", k.name)
 		}
 	}
@@ -61,8 +61,8 @@ func TestLockedProcessDoesNothing(t *testing.T) {
 	sealed, _ := s.Encrypt(seal.PurposeData, aSecret, []byte("x"))
 	nonce, wire, _ := s.EncryptDetached([]byte("x"))
 	st := w.now()
-	s.Lock()
-	s.Lock()
+	s.DropKeys()
+	s.DropKeys()
 	_, e1 := s.Encrypt(seal.PurposeData, aSecret, nil)
 	_, e2 := s.Decrypt(seal.PurposeData, aSecret, sealed)
 	_, _, e3 := s.LookupToken("secret", "x")
@@ -77,8 +77,8 @@ func TestLockedProcessDoesNothing(t *testing.T) {
 	_, e12 := s.RetiredEpochs(seal.PurposeData)
 	_, e13 := s.Epochs(st)
 	_, e14 := s.HashPaths("x")
-	_, e15 := s.ArchiveTag("x")
-	_, e16 := s.IsArchiveTag("x", nil)
+	_, e15 := s.ArchiveNameMAC("x")
+	_, e16 := s.VerifyArchiveNameMAC("x", nil)
 	_, e17 := s.EncryptStream(io.Discard)
 	_, _, e18 := s.WithArchivedKeys(st)
 	e19 := s.RotateKeys(t.Context(), w.ledger, seal.RotatablePurposes)
@@ -107,16 +107,16 @@ func TestRecordsDecryptOnlyWithTheirAAD(t *testing.T) {
 	foreign := newWorld(t, 1, 1)
 	rapid.Check(t, func(t *rapid.T) {
 		a := seal.AAD{
-			Kind:    rapid.StringN(0, 20, 40).Draw(t, "kind"),
-			Token:   rapid.SliceOfN(rapid.Byte(), 0, 40).Draw(t, "token"),
-			Version: rapid.Uint64().Draw(t, "version"),
+			Kind:        rapid.StringN(0, 20, 40).Draw(t, "kind"),
+			LookupToken: rapid.SliceOfN(rapid.Byte(), 0, 40).Draw(t, "token"),
+			Version:     rapid.Uint64().Draw(t, "version"),
 		}
 		plain := rapid.SliceOfN(rapid.Byte(), 0, 300).Draw(t, "plain")
 		sealed, err := w.first.Encrypt(seal.PurposeData, a, plain)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(sealed) != len(plain)+seal.RecordOverhead {
+		if len(sealed) != len(plain)+seal.CiphertextOverhead {
 			t.Fatalf("overhead %d", len(sealed)-len(plain))
 		}
 		if got, err := w.first.Decrypt(seal.PurposeData, a, sealed); err != nil || !bytes.Equal(got, plain) {
@@ -137,10 +137,10 @@ func TestRecordsDecryptOnlyWithTheirAAD(t *testing.T) {
 		b.Kind += "x"
 		refused("other kind", w.first, seal.PurposeData, b, sealed)
 		b = a
-		b.Token = append(bytes.Clone(a.Token), 0)
+		b.LookupToken = append(bytes.Clone(a.LookupToken), 0)
 		refused("other token", w.first, seal.PurposeData, b, sealed)
-		if len(a.Token) > 0 { // the AAD separates kind and token
-			b = seal.AAD{Kind: a.Kind + string(a.Token[:1]), Token: a.Token[1:], Version: a.Version}
+		if len(a.LookupToken) > 0 { // the AAD separates kind and token
+			b = seal.AAD{Kind: a.Kind + string(a.LookupToken[:1]), LookupToken: a.LookupToken[1:], Version: a.Version}
 			refused("moved border", w.first, seal.PurposeData, b, sealed)
 		}
 		bit := rapid.IntRange(0, 8*len(sealed)-1).Draw(t, "bit")
@@ -281,7 +281,7 @@ func TestLockAmongOperations(t *testing.T) {
 		})
 	}
 	for range 30 {
-		s.Lock()
+		s.DropKeys()
 		if _, err := s.Unseal(t.Context(), w.now(), w.all()); err != nil {
 			t.Fatal(err)
 		}
@@ -290,7 +290,7 @@ func TestLockAmongOperations(t *testing.T) {
 	wg.Wait()
 }
 
-// A Lock during an unsealing must win.
+// A DropKeys during an unsealing must win.
 func TestLockCancelsUnsealInFlight(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 1, 1)
@@ -302,14 +302,14 @@ func TestLockCancelsUnsealInFlight(t *testing.T) {
 		done <- err
 	}()
 	<-gate.asked
-	s.Lock()
+	s.DropKeys()
 	close(gate.go_)
 	if err := <-done; !errors.Is(err, seal.ErrSealed) || !s.IsSealed() {
 		t.Fatalf("err %v, sealed %v", err, s.IsSealed())
 	}
 }
 
-// Every operation gives the keys back, also when it fails. Otherwise Lock would never wipe them.
+// Every operation gives the keys back, also when it fails. Otherwise DropKeys would never wipe them.
 func TestOperationsReleaseKeys(t *testing.T) {
 	t.Parallel()
 	ctx, w := t.Context(), newWorld(t, 3, 2)
@@ -335,10 +335,10 @@ func TestOperationsReleaseKeys(t *testing.T) {
 		}
 	}
 	foreign, forged, sealed, damaged := st, st, st, st
-	foreign.Committed = newWorld(t, 3, 2).now().Committed
-	set := *st.Committed
-	set.Fingerprints = foreign.Committed.Fingerprints
-	forged.Committed = &set
+	foreign.CommittedShareSet = newWorld(t, 3, 2).now().CommittedShareSet
+	set := *st.CommittedShareSet
+	set.Fingerprints = foreign.CommittedShareSet.Fingerprints
+	forged.CommittedShareSet = &set
 	sealed.Sealed = true
 	damaged.Keyring = bytes.Repeat([]byte{1}, 99)
 	_, id, err := s.LookupToken("k", "n")
@@ -373,9 +373,9 @@ func TestOperationsReleaseKeys(t *testing.T) {
 		},
 		"Fingerprint": func(seal.State) { _, _ = s.Fingerprint([]byte("a")) },
 		"ArchiveTag": func(seal.State) {
-			tag, _ := s.ArchiveTag("a")
-			_, _ = s.IsArchiveTag("a", tag[:])
-			_, _ = s.IsArchiveTag("b", tag[:])
+			tag, _ := s.ArchiveNameMAC("a")
+			_, _ = s.VerifyArchiveNameMAC("a", tag[:])
+			_, _ = s.VerifyArchiveNameMAC("b", tag[:])
 		},
 		"EncryptWire": func(seal.State) { _, _, _ = s.EncryptDetached(nil) },
 		"DecryptWire": func(seal.State) {
@@ -386,9 +386,9 @@ func TestOperationsReleaseKeys(t *testing.T) {
 			fill(s.EncryptStream(&stream))
 			drain(s.DecryptStream(bytes.NewReader(stream.Bytes())))
 			drain(s.DecryptStream(strings.NewReader("no stream")))
-			fill(s.ArchiveStream(&archive, nil))
-			drain(s.OpenArchive(bytes.NewReader(archive.Bytes()), nil))
-			drain(s.OpenArchive(bytes.NewReader(archive.Bytes()), []byte("another")))
+			fill(s.EncryptArchiveStream(&archive, nil))
+			drain(s.DecryptArchiveStream(bytes.NewReader(archive.Bytes()), nil))
+			drain(s.DecryptArchiveStream(bytes.NewReader(archive.Bytes()), []byte("another")))
 		},
 		"Recovery":      func(st seal.State) { _, _ = s.RecoveryShares(st) },
 		"Inspect":       func(st seal.State) { _, _ = s.InspectKeepers(ctx, st, w.all()) },
@@ -400,13 +400,14 @@ func TestOperationsReleaseKeys(t *testing.T) {
 		"ShareSetInUse": func(seal.State) { s.ShareSetInUse(); s.HasInheritedKeys() },
 		"Reinstated": func(st seal.State) {
 			if r, _, err := s.WithArchivedKeys(st); err == nil {
-				r.Lock()
+				r.DropKeys()
 			}
 		},
 		"Rotate": func(st seal.State) {
 			l := &ledger{state: st}
 			_ = s.RotateKeys(ctx, l, []seal.KeyPurpose{seal.PurposeCipher})
-			_ = s.ArchiveKeys(ctx, l, seal.PurposeData, [][]byte{seal.RecordEpoch(record)}, l.now().Generation)
+			_ = s.MarkKeysArchived(ctx, l, seal.PurposeData, [][]byte{seal.CiphertextEpochID(record)},
+				l.now().SealGeneration)
 			_, _ = s.PruneKeys(ctx, l, time.Now())
 		},
 	} {
@@ -442,13 +443,13 @@ func TestLockAlsoLocksChildSeals(t *testing.T) {
 			for range rand.IntN(40) {
 				_, _ = w.first.HashPath("n") // takes a little time
 			}
-			s.Lock()
+			s.DropKeys()
 		})
 		close(began)
 		reader, _, err := s.WithArchivedKeys(st)
 		wait.Wait()
 		if err == nil && !reader.IsSealed() {
-			reader.Lock()
+			reader.DropKeys()
 			t.Fatal("the keys for an archive outlived the lock")
 		}
 	}
@@ -509,7 +510,7 @@ func BenchmarkUnseal(b *testing.B) {
 				if _, err := s.Unseal(context.Background(), w.now(), w.all()); err != nil {
 					b.Fatal(err)
 				}
-				s.Lock()
+				s.DropKeys()
 			}
 		})
 	}
@@ -522,7 +523,7 @@ func TestNamesAtTheirLimits(t *testing.T) {
 		name, path := strings.Repeat("n", 4096+over), strings.Repeat("n", 8192+over)
 		errs := map[string]error{}
 		_, errs["kind"] = s.Encrypt(seal.PurposeData, seal.AAD{Kind: name}, nil)
-		_, errs["token"] = s.Encrypt(seal.PurposeData, seal.AAD{Token: []byte(name)}, nil)
+		_, errs["token"] = s.Encrypt(seal.PurposeData, seal.AAD{LookupToken: []byte(name)}, nil)
 		_, _, errs["Token"] = s.LookupToken(name[:4096], name)
 		_, errs["HashPath"] = s.HashPath(path)
 		_, errs["HashPaths"] = s.HashPaths(path)

@@ -42,32 +42,32 @@ const (
 	maxChunks = 1 << 32
 )
 
-// streamKind separates the uses of streams. A stream for one use does not open for another.
-type streamKind struct {
+// cipherStreamKind separates the uses of streams. A stream for one use does not open for another.
+type cipherStreamKind struct {
 	formatByte byte // first byte of the header; it differs from that of records
 	purpose    KeyPurpose
 	kdfLabel   string // label of the key derivation
 }
 
 var (
-	cipherStream  = streamKind{2, PurposeCipher, "spike-ha/seal/1/stream-key"}
-	archiveStream = streamKind{3, PurposeArchive, "spike-ha/seal/1/archive-stream-key"}
+	cipherStream  = cipherStreamKind{2, PurposeCipher, "spike-ha/seal/1/stream-key"}
+	archiveStream = cipherStreamKind{3, PurposeArchive, "spike-ha/seal/1/archive-stream-key"}
 )
 
-// streamState has the common parts of both directions.
-type streamState struct {
+// cipherStreamState has the common parts of both directions.
+type cipherStreamState struct {
 	seal *Seal
-	kind streamKind
-	// lockGeneration is from the start of the stream. Lock ends the stream, even if the process is unsealed
+	kind cipherStreamKind
+	// keyDropGeneration is from the start of the stream. Lock ends the stream, even if the process is unsealed
 	// again.
-	lockGeneration  uint64
-	header          [streamHeaderSize]byte
-	context         []byte // authenticated with the header
-	nextChunkNumber uint64 // number of the next chunk
+	keyDropGeneration uint64
+	header            [streamHeaderSize]byte
+	context           []byte // authenticated with the header
+	nextChunkNumber   uint64 // number of the next chunk
 }
 
 // aad returns the AAD of each chunk: the header, and the context if there is one.
-func (s *streamState) aad() []byte {
+func (s *cipherStreamState) aad() []byte {
 	if s.context == nil {
 		return s.header[:]
 	}
@@ -75,14 +75,14 @@ func (s *streamState) aad() []byte {
 }
 
 // withChunkCipher calls f with the cipher and the nonce of the next chunk; f must not keep them. It derives
-// the key again for each chunk. So a stream that waits for the network holds no key, and after Lock
+// the key again for each chunk. So a stream that waits for the network holds no key, and after DropKeys
 // there is none.
-func (s *streamState) withChunkCipher(last bool, f func(aead cipher.AEAD, nonce []byte) error) error {
+func (s *cipherStreamState) withChunkCipher(last bool, f func(aead cipher.AEAD, nonce []byte) error) error {
 	if s.nextChunkNumber >= maxChunks {
 		return fmt.Errorf("%w: an encrypted stream has at most %d bytes",
 			ErrTooLarge, uint64(maxChunks)*StreamChunkSize)
 	}
-	if s.seal.lockGeneration() != s.lockGeneration {
+	if s.seal.keyDropGeneration() != s.keyDropGeneration {
 		return ErrSealed
 	}
 	k, err := s.seal.acquireKeys()
@@ -127,17 +127,22 @@ func streamCipher(epochKey, salt []byte, info string) (cipher.AEAD, error) {
 
 // EncryptStream returns a writer that encrypts its input to dst under the newest cipher key. The
 // caller must call Close: without the last chunk the stream does not open to its end. Only one
-// goroutine may use the writer. The writer returns the errors of dst, ErrSealed after Lock, and
+// goroutine may use the writer. The writer returns the errors of dst, ErrSealed after DropKeys, and
 // ErrTooLarge. After an error the stream is lost. Error of EncryptStream: ErrSealed.
 func (s *Seal) EncryptStream(dst io.Writer) (io.WriteCloser, error) {
 	return s.encryptStream(cipherStream, dst, nil)
 }
 
-func (s *Seal) encryptStream(kind streamKind, dst io.Writer, context []byte) (io.WriteCloser, error) {
+func (s *Seal) encryptStream(kind cipherStreamKind, dst io.Writer, context []byte) (io.WriteCloser, error) {
 	w := &streamWriter{
-		streamState: streamState{seal: s, kind: kind, lockGeneration: s.lockGeneration(), context: context},
-		dst:         dst,
-		buffer:      make([]byte, 0, StreamChunkSize+gcmTagSize),
+		cipherStreamState: cipherStreamState{
+			seal:              s,
+			kind:              kind,
+			keyDropGeneration: s.keyDropGeneration(),
+			context:           context,
+		},
+		dst:    dst,
+		buffer: make([]byte, 0, StreamChunkSize+gcmTagSize),
 	}
 	k, err := s.acquireKeys()
 	if err != nil {
@@ -153,7 +158,7 @@ func (s *Seal) encryptStream(kind streamKind, dst io.Writer, context []byte) (io
 }
 
 type streamWriter struct {
-	streamState
+	cipherStreamState
 	dst    io.Writer
 	buffer []byte // plaintext of the next chunk, with room for its tag
 	err    error  // first error; the writer keeps it
@@ -210,15 +215,20 @@ func (w *streamWriter) flush(last bool) {
 // passes data on earlier must be able to report that it was cut.
 //
 // The reader reads src to its end. Only one goroutine may use it. It returns the errors of src,
-// ErrSealed after Lock, and ErrDecrypt for any fault of the bytes. Error of DecryptStream: ErrSealed.
+// ErrSealed after DropKeys, and ErrDecrypt for any fault of the bytes. Error of DecryptStream: ErrSealed.
 func (s *Seal) DecryptStream(src io.Reader) (io.Reader, error) {
 	return s.decryptStream(cipherStream, src, nil)
 }
 
-func (s *Seal) decryptStream(kind streamKind, src io.Reader, context []byte) (io.Reader, error) {
+func (s *Seal) decryptStream(kind cipherStreamKind, src io.Reader, context []byte) (io.Reader, error) {
 	r := &streamReader{
-		streamState: streamState{seal: s, kind: kind, lockGeneration: s.lockGeneration(), context: context},
-		src:         src,
+		cipherStreamState: cipherStreamState{
+			seal:              s,
+			kind:              kind,
+			keyDropGeneration: s.keyDropGeneration(),
+			context:           context,
+		},
+		src: src,
 	}
 	if s.IsSealed() {
 		return nil, ErrSealed
@@ -227,7 +237,7 @@ func (s *Seal) decryptStream(kind streamKind, src io.Reader, context []byte) (io
 }
 
 type streamReader struct {
-	streamState
+	cipherStreamState
 	src io.Reader
 	// buffer has room for a chunk and one more byte, which shows that the chunk is not the last. It
 	// is nil until the header is read.

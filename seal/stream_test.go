@@ -202,7 +202,7 @@ func TestStreamsOpenAfterARotationAndOnOtherPeers(t *testing.T) {
 	if _, err := peer.Unseal(t.Context(), w.now(), w.all()); err != nil {
 		t.Fatal(err)
 	}
-	defer peer.Lock()
+	defer peer.DropKeys()
 	fresh := sealStream(t, w.first, plain)
 	if bytes.Equal(fresh[1:9], old[1:9]) {
 		t.Error("a new stream is under the old key")
@@ -241,7 +241,7 @@ func TestLockEndsStreams(t *testing.T) {
 			if _, err := e.Write(random(seal.StreamChunkSize + 1)); err != nil {
 				t.Fatal(err)
 			}
-			w.first.Lock()
+			w.first.DropKeys()
 			if back {
 				if _, err := w.first.Unseal(t.Context(), w.now(), w.all()); err != nil {
 					t.Fatal(err)

@@ -79,40 +79,40 @@ func (s *ShareSet) Validate() error {
 
 // State is the replicated part of sealing, as one view of the state machine shows it.
 type State struct {
-	Index      uint64 // index of the last applied log entry; the higher, the newer
-	Cluster    ClusterRef
-	Committed  *ShareSet // nil before initialization
-	Pending    *ShareSet // set that is neither committed nor superseded; nil if there is none
-	Keyring    []byte    // encrypted under the root key of Committed; opaque
-	Sealed     bool      // an operator sealed the cluster
-	Generation uint64    // number of changes of Sealed, and of restores
-	// RecoveryWritten reports whether operators have recovery shares of Committed.
-	RecoveryWritten bool
-	Epochs          []Epoch // the current key of each purpose in Keyring
+	LogIndex          uint64 // index of the last applied log entry; the higher, the newer
+	Cluster           ClusterRef
+	CommittedShareSet *ShareSet // nil before initialization
+	PendingShareSet   *ShareSet // set that is neither committed nor superseded; nil if there is none
+	Keyring           []byte    // encrypted under the root key of CommittedShareSet; opaque
+	Sealed            bool      // an operator sealed the cluster
+	SealGeneration    uint64    // number of changes of Sealed, and of restores
+	// RecoverySharesWritten reports whether operators have recovery shares of CommittedShareSet.
+	RecoverySharesWritten bool
+	Epochs                []KeyEpochRef // the current key of each purpose in Keyring
 }
 
-// Epoch identifies the current key of a purpose.
-type Epoch struct {
+// KeyEpochRef identifies the current key of a purpose.
+type KeyEpochRef struct {
 	Purpose KeyPurpose
 	ID      []byte
 }
 
-// EpochInfo describes one key of the keyring, without the key.
-type EpochInfo struct {
+// KeyEpochInfo describes one key of the keyring, without the key.
+type KeyEpochInfo struct {
 	Purpose KeyPurpose
 	ID      []byte
 	Created time.Time // by the clock of the peer that made it
-	Status  EpochStatus
+	Status  KeyEpochStatus
 }
 
-// EpochStatus is the remaining use of a key.
-type EpochStatus string
+// KeyEpochStatus is the remaining use of a key.
+type KeyEpochStatus string
 
 // The statuses, in the order of a key's life.
 const (
-	EpochCurrent  EpochStatus = "current"  // encrypts and decrypts
-	EpochRetired  EpochStatus = "retired"  // decrypts
-	EpochArchived EpochStatus = "archived" // stays in the encrypted keyring, for older archives only
+	EpochCurrent  KeyEpochStatus = "current"  // encrypts and decrypts
+	EpochRetired  KeyEpochStatus = "retired"  // decrypts
+	EpochArchived KeyEpochStatus = "archived" // stays in the encrypted keyring, for older archives only
 )
 
 // ShareSetCommit is the data that turns a pending share set into the committed one.
@@ -120,33 +120,33 @@ type ShareSetCommit struct {
 	Set         [16]byte
 	Incarnation uint64 // incarnation that shares and keyring were made for; 0 if it stays
 	Keyring     []byte // encrypted under the root key of the set
-	Epochs      []Epoch
+	Epochs      []KeyEpochRef
 }
 
-// Ledger is the replicated part of initialization, rekey and rotation. Each call returns after its
+// StateLog is the replicated part of initialization, rekey and rotation. Each call returns after its
 // effect is acknowledged, that is, fsynced on a quorum. An error other than the named ones leaves
 // the outcome unknown. Then the caller reads State again.
-type Ledger interface {
+type StateLog interface {
 	// State reads the state after a read-index round, so it includes everything acknowledged before
 	// the call.
 	State(ctx context.Context) (State, error)
-	// BeginShareSet makes set the pending one and replaces any other. It fails with ErrSuperseded if the id
+	// BeginShareSet makes set the pending one and replaces any other. It fails with ErrKeyChangeSuperseded if the id
 	// of the committed set is not supersedes; zero means that none is committed. Begin, CommitShareSet and
 	// Replace fail with ErrOperatorSealed if generation is not that of the state. Then an operator
 	// has sealed, unsealed or restored the cluster since the caller read the state.
 	BeginShareSet(ctx context.Context, set ShareSet, supersedes [16]byte, generation uint64) error
 	// CommitShareSet makes the pending set the committed one, together with the keyring under its root key.
-	// It fails with ErrSuperseded if that set is not pending.
+	// It fails with ErrKeyChangeSuperseded if that set is not pending.
 	CommitShareSet(ctx context.Context, c ShareSetCommit, generation uint64) error
-	// AbandonShareSet drops the pending set, so that it can never be committed. It fails with ErrSuperseded
+	// AbandonShareSet drops the pending set, so that it can never be committed. It fails with ErrKeyChangeSuperseded
 	// if setID is not pending.
 	AbandonShareSet(ctx context.Context, setID [16]byte) error
 	// ReplaceKeyring replaces the keyring was by keyring, which is encrypted under the root key of the
 	// committed set setID. It fails with ErrShareSetPending while a set is pending. It fails with
-	// ErrSuperseded if setID is not committed or was is not the current keyring. So a caller that
+	// ErrKeyChangeSuperseded if setID is not committed or was is not the current keyring. So a caller that
 	// commits a set for an existing keyring must read that keyring after BeginShareSet.
 	ReplaceKeyring(
-		ctx context.Context, setID [16]byte, oldKeyring, keyring []byte, epochs []Epoch, generation uint64,
+		ctx context.Context, setID [16]byte, oldKeyring, keyring []byte, epochs []KeyEpochRef, generation uint64,
 	) error
 }
 
@@ -165,11 +165,11 @@ type Keeper interface {
 	Name() string
 	// PlaceShare stores a share as pending. If the Keeper already has a share of the set, current or
 	// pending, PlaceShare replaces it. Errors: ErrOtherCluster (the Keeper serves another cluster),
-	// ErrStaleRequest (it knows a higher incarnation), ErrNotMember (it does not know this process as a
+	// ErrStaleRequest (it knows a higher incarnation), ErrPeerNotAllowed (it does not know this process as a
 	// member of the cluster, and has another share).
 	PlaceShare(ctx context.Context, ref ShareRef, share []byte) error
 	// FetchShare returns the share of exactly this slot, current or pending.
-	// Errors: ErrNoShare, ErrOtherShareSet, ErrOtherCluster, ErrStaleRequest, ErrNotMember.
+	// Errors: ErrNoShare, ErrOtherShareSet, ErrOtherCluster, ErrStaleRequest, ErrPeerNotAllowed.
 	FetchShare(ctx context.Context, ref ShareRef) ([]byte, error)
 	// ActivateShare makes the set current and drops the previous current one. It may be repeated. asOf is
 	// the Index of a state in which the set is committed. A Keeper that was activated with a newer
@@ -200,16 +200,16 @@ const (
 
 // KeeperReport is the result of asking one Keeper. It holds no secret.
 type KeeperReport struct {
-	Name     string
-	Index    int // index of its share in the committed set; 0 if it has none
-	Health   KeeperHealth
-	Detail   string // for people; empty when good
-	Refilled bool   // its share was placed again; Health is the state after that
+	Name       string
+	ShareIndex int // index of its share in the committed set; 0 if it has none
+	Health     KeeperHealth
+	Detail     string // for people; empty when good
+	Refilled   bool   // its share was placed again; Health is the state after that
 }
 
 // AAD identifies a record. A ciphertext opens only as the record that it was made for.
 type AAD struct {
-	Kind    string // type of record, for example "secret"
-	Token   []byte // token of the record
-	Version uint64 // version of the record
+	Kind        string // type of record, for example "secret"
+	LookupToken []byte // token of the record
+	Version     uint64 // version of the record
 }

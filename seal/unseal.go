@@ -15,18 +15,18 @@ import (
 //
 // If the keys in use are already of the state's share set, Unseal asks no Keeper and returns no
 // reports. ReloadKeyring handles changes of the keyring. Errors: ErrNotInitialized, ErrOperatorSealed,
-// *NotEnoughSharesError, ErrRootKeyMismatch, ErrKeyringDecrypt, ErrSealed if Lock was called in the meantime, and
-// ErrStaleState if this process got the root key of another set in the meantime.
+// *NotEnoughSharesError, ErrRootKeyMismatch, ErrKeyringDecrypt, ErrSealed if DropKeys was called in the meantime, and
+// ErrStaleSealState if this process got the root key of another set in the meantime.
 func (s *Seal) Unseal(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
-	return s.UnsealCurrent(ctx, func(context.Context) (State, error) { return st, nil }, keepers)
+	return s.UnsealFromLatestState(ctx, func(context.Context) (State, error) { return st, nil }, keepers)
 }
 
-// UnsealCurrent is Unseal for a state that can change. current returns the state, or an error if
-// this process may have no keys. A call of Lock while current runs also makes the unsealing fail.
-func (s *Seal) UnsealCurrent(
+// UnsealFromLatestState is Unseal for a state that can change. current returns the state, or an error if
+// this process may have no keys. A call of DropKeys while current runs also makes the unsealing fail.
+func (s *Seal) UnsealFromLatestState(
 	ctx context.Context, readState func(context.Context) (State, error), keepers []Keeper,
 ) ([]KeeperReport, error) {
-	ticket := s.lockGeneration()
+	ticket := s.keyDropGeneration()
 	began, _ := s.ShareSetInUse()
 	st, err := readState(ctx)
 	if err != nil {
@@ -44,27 +44,27 @@ func (s *Seal) UnsealCurrent(
 			locked.Wipe(p.share)
 		}
 	}()
-	if len(points) < st.Committed.Threshold {
+	if len(points) < st.CommittedShareSet.Threshold {
 		if err := ctx.Err(); err != nil {
 			return reports, fmt.Errorf("seal: unsealing was canceled or timed out: %w", err)
 		}
 		return reports, &NotEnoughSharesError{
 			GoodShares:   len(points),
-			NeededShares: st.Committed.Threshold,
+			NeededShares: st.CommittedShareSet.Threshold,
 			Reports:      reports,
 		}
 	}
-	return reports, s.unseal(st, points[:st.Committed.Threshold], ticket, began)
+	return reports, s.unseal(st, points[:st.CommittedShareSet.Threshold], ticket, began)
 }
 
 func checkUnsealable(st State) error {
 	switch {
-	case st.Committed == nil:
+	case st.CommittedShareSet == nil:
 		return ErrNotInitialized
 	case st.Sealed:
 		return ErrOperatorSealed
 	}
-	return st.Committed.Validate()
+	return st.CommittedShareSet.Validate()
 }
 
 // ReloadKeyring starts to use the state's keyring, which it opens with the root key in memory. It sends no
@@ -72,10 +72,10 @@ func checkUnsealable(st State) error {
 // that is not in use yet. While sealed, ReloadKeyring does nothing. Only one call may run at a time, and
 // no state may be older than the previous one.
 //
-// ErrKeyringDecrypt and ErrStaleState mean that these keys cannot serve the state: the caller must call
-// Lock. ErrSealed means that Lock was called in the meantime.
+// ErrKeyringDecrypt and ErrStaleSealState mean that these keys cannot serve the state: the caller must call
+// Lock. ErrSealed means that DropKeys was called in the meantime.
 func (s *Seal) ReloadKeyring(st State) error {
-	ticket := s.lockGeneration()
+	ticket := s.keyDropGeneration()
 	k, err := s.acquireKeys()
 	if err != nil {
 		return nil
@@ -83,18 +83,18 @@ func (s *Seal) ReloadKeyring(st State) error {
 	defer k.release()
 	switch {
 	// Nil: this process initialized the cluster, and has not applied the commit yet.
-	case st.Committed == nil:
+	case st.CommittedShareSet == nil:
 		return nil
 	case k.isUpToDate(st):
-		k.sealGeneration.Store(st.Generation)
+		k.sealGeneration.Store(st.SealGeneration)
 		return nil
 	case k.belongsTo(st):
 	case k.hasAllRecordKeys(st): // the same keys under another root key
 		return nil
 	default:
-		return ErrStaleState
+		return ErrStaleSealState
 	}
-	fresh, err := newKeySet(k.copyRootKey(), st, s.cfg.maxEncryptions)
+	fresh, err := newUnsealedKeys(k.copyRootKey(), st, s.cfg.maxEncryptions)
 	if err != nil {
 		return err
 	}
@@ -120,19 +120,19 @@ func (s *Seal) unseal(st State, shares []indexedShare, lockGeneration uint64, in
 	if err != nil {
 		return err
 	}
-	if !st.Committed.matchesRootKey(root.Bytes()) {
+	if !st.CommittedShareSet.matchesRootKey(root.Bytes()) {
 		root.Destroy()
 		return ErrRootKeyMismatch
 	}
-	k, err := newKeySet(root, st, s.cfg.maxEncryptions)
+	k, err := newUnsealedKeys(root, st, s.cfg.maxEncryptions)
 	if err != nil {
 		return err
 	}
-	mayReplace := func(inUse *keySet) bool { return inUse.shareSet.ID == initialSetID || inUse.belongsTo(st) }
+	mayReplace := func(inUse *unsealedKeys) bool { return inUse.shareSet.ID == initialSetID || inUse.belongsTo(st) }
 	if err := s.installKeysIf(k, lockGeneration, mayReplace); err != nil {
 		return err
 	}
-	s.log.Info("unsealed", "cluster", st.Cluster.String(), "threshold", st.Committed.Threshold)
+	s.log.Info("unsealed", "cluster", st.Cluster.String(), "threshold", st.CommittedShareSet.Threshold)
 	return nil
 }
 
@@ -169,7 +169,7 @@ func matchKeepers(set *ShareSet, keepers []Keeper) (holders []shareHolder, unmat
 func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([]indexedShare, []KeeperReport) {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.KeeperTimeout)
 	defer cancel()
-	shares, strangers := matchKeepers(st.Committed, keepers)
+	shares, strangers := matchKeepers(st.CommittedShareSet, keepers)
 	type fetchResult struct {
 		holderPosition int
 		share          []byte
@@ -179,10 +179,10 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 	reports := make([]KeeperReport, len(shares))
 	for i, a := range shares {
 		reports[i] = KeeperReport{
-			Name:   a.name,
-			Index:  a.shareIndex,
-			Health: HealthUnknown,
-			Detail: "enough other Keepers responded first",
+			Name:       a.name,
+			ShareIndex: a.shareIndex,
+			Health:     HealthUnknown,
+			Detail:     "enough other Keepers responded first",
 		}
 		go func() {
 			share, report := fetchShare(ctx, st, a)
@@ -195,10 +195,10 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 		waiting--
 		reports[a.holderPosition] = a.report
 		if a.report.Health == HealthGood {
-			points = append(points, indexedShare{a.report.Index, a.share})
+			points = append(points, indexedShare{a.report.ShareIndex, a.share})
 		}
 	}
-	for waiting > 0 && len(points) < st.Committed.Threshold {
+	for waiting > 0 && len(points) < st.CommittedShareSet.Threshold {
 		select {
 		case a := <-answers:
 			take(a)
@@ -240,27 +240,27 @@ func fetchShare(ctx context.Context, st State, holder shareHolder) ([]byte, Keep
 	if holder.keeper == nil {
 		return nil, noAddressReport(holder)
 	}
-	share, err := holder.keeper.FetchShare(ctx, ShareRef{st.Cluster, st.Committed.ID, holder.shareIndex})
+	share, err := holder.keeper.FetchShare(ctx, ShareRef{st.Cluster, st.CommittedShareSet.ID, holder.shareIndex})
 	if err != nil {
 		return nil, failureReport(holder.name, holder.shareIndex, err)
 	}
-	if !st.Committed.matchesShare(holder.shareIndex, share) {
+	if !st.CommittedShareSet.matchesShare(holder.shareIndex, share) {
 		locked.Wipe(share)
 		return nil, KeeperReport{
-			Name:   holder.name,
-			Index:  holder.shareIndex,
-			Health: HealthWrongShare,
-			Detail: "the Keeper's share does not match the fingerprint in the replicated state",
+			Name:       holder.name,
+			ShareIndex: holder.shareIndex,
+			Health:     HealthWrongShare,
+			Detail:     "the Keeper's share does not match the fingerprint in the replicated state",
 		}
 	}
-	return share, KeeperReport{Name: holder.name, Index: holder.shareIndex, Health: HealthGood}
+	return share, KeeperReport{Name: holder.name, ShareIndex: holder.shareIndex, Health: HealthGood}
 }
 
 // failureReport turns the error of a Keeper into a report. A Keeper that refuses because it is asked too
 // often counts as unreachable. It may be good, and must not get its share again as if it were
 // empty.
 func failureReport(name string, index int, err error) KeeperReport {
-	r := KeeperReport{Name: name, Index: index, Health: HealthUnreachable, Detail: err.Error()}
+	r := KeeperReport{Name: name, ShareIndex: index, Health: HealthUnreachable, Detail: err.Error()}
 	switch {
 	case errors.Is(err, ErrNoShare):
 		r.Health = HealthEmpty
@@ -268,7 +268,7 @@ func failureReport(name string, index int, err error) KeeperReport {
 		r.Health = HealthStale
 	case errors.Is(err, ErrOtherCluster):
 		r.Health = HealthForeign
-	case errors.Is(err, ErrNotMember):
+	case errors.Is(err, ErrPeerNotAllowed):
 		r.Health = HealthRefusing
 	case errors.Is(err, context.DeadlineExceeded):
 		r.Detail = "the request to the Keeper timed out"

@@ -57,7 +57,7 @@ func (v vector) unsealed(t testing.TB) (*Seal, error) {
 	st := State{
 		Cluster: v.cluster(t),
 		Keyring: unhex(t, v["keyring"]),
-		Committed: &ShareSet{
+		CommittedShareSet: &ShareSet{
 			ID:           [16]byte(unhex(t, v["set"])),
 			Shares:       1,
 			Threshold:    1,
@@ -65,12 +65,12 @@ func (v vector) unsealed(t testing.TB) (*Seal, error) {
 			Keepers:      []string{"k"},
 		},
 	}
-	k, err := newKeySet(root, st, maxEncryptions)
+	k, err := newUnsealedKeys(root, st, maxEncryptions)
 	if err != nil {
 		return nil, err
 	}
 	s := quietSeal(Config{})
-	t.Cleanup(s.Lock)
+	t.Cleanup(s.DropKeys)
 	return s, s.installKeys(k, 0)
 }
 
@@ -153,7 +153,7 @@ func (v vector) check(t *testing.T) {
 }
 
 func (v vector) aad(t testing.TB) AAD {
-	return AAD{Kind: v["kind"], Token: unhex(t, v["token"]), Version: v.num(t, "version")}
+	return AAD{Kind: v["kind"], LookupToken: unhex(t, v["token"]), Version: v.num(t, "version")}
 }
 
 func TestVectors(t *testing.T) {
@@ -314,11 +314,11 @@ func writeVectors(t *testing.T) {
 		t.Fatal(err)
 	}
 	with := func(pairs ...string) { emit(append(pairs, base...)...) }
-	a := AAD{Kind: "secret", Token: []byte{1, 2, 3}, Version: 9}
+	a := AAD{Kind: "secret", LookupToken: []byte{1, 2, 3}, Version: 9}
 	record := func(about, expect string, p KeyPurpose, a AAD, plain string, blob []byte) {
 		pairs := []string{
 			"vector", "record", "about", about, "expect", expect, "purpose", string(p), "kind", a.Kind,
-			"token", h(a.Token), "version", strconv.FormatUint(a.Version, 10), "sealed", h(blob),
+			"token", h(a.LookupToken), "version", strconv.FormatUint(a.Version, 10), "sealed", h(blob),
 		}
 		if plain != "" {
 			pairs = append(pairs, "plain", plain)
@@ -331,9 +331,9 @@ func writeVectors(t *testing.T) {
 	}
 	record("opens", "ok", PurposeData, a, "attack at dawn", blob)
 	record("another purpose", "ErrOpen", PurposePath, a, "", blob)
-	record("another kind", "ErrOpen", PurposeData, AAD{"policy", a.Token, 9}, "", blob)
+	record("another kind", "ErrOpen", PurposeData, AAD{"policy", a.LookupToken, 9}, "", blob)
 	record("another token", "ErrOpen", PurposeData, AAD{a.Kind, []byte{1, 2, 4}, 9}, "", blob)
-	record("another version", "ErrOpen", PurposeData, AAD{a.Kind, a.Token, 8}, "", blob)
+	record("another version", "ErrOpen", PurposeData, AAD{a.Kind, a.LookupToken, 8}, "", blob)
 	record("an unknown format", "ErrOpen", PurposeData, a, "", append([]byte{2}, blob[1:]...))
 	record("an unknown epoch", "ErrOpen", PurposeData, a, "", alter(blob, 4))
 	record("another process", "ErrOpen", PurposeData, a, "", alter(blob, 20))

@@ -41,7 +41,7 @@ func TestSharesAreWipedAfterUnsealing(t *testing.T) {
 	}
 	late := &gatedKeeper{Keeper: w.keepers[2], asked: make(chan struct{}), go_: make(chan struct{})}
 	s := seal.New(seal.Config{Logger: quiet})
-	defer s.Lock()
+	defer s.DropKeys()
 	if _, err := s.Unseal(context.Background(), w.now(), []seal.Keeper{w.keepers[0], w.keepers[1], late}); err != nil {
 		t.Fatal(err)
 	}
@@ -70,7 +70,7 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 		"rekey": {[3]int64{0, 7, 0}, func(w *world) error {
 			return w.first.Rekey(ctx, w.ledger, rekeying(1, w.keepers, 3, 2))
 		}},
-		"lock": {[3]int64{1, 1, 0}, func(w *world) error { w.first.Lock(); return nil }},
+		"lock": {[3]int64{1, 1, 0}, func(w *world) error { w.first.DropKeys(); return nil }},
 		"recovery": {[3]int64{0, 0, 2}, func(w *world) error {
 			_, err := w.first.RecoveryShares(w.now())
 			return err
@@ -92,7 +92,11 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 		for i := range wiped {
 			w := newWorld(t, 3, 2)
 			root, path := w.first.RootAndPathKey()
-			share := w.keepers[0].shares[seal.ShareRef{Cluster: w.now().Cluster, Set: w.now().Committed.ID, Index: 1}]
+			share := w.keepers[0].shares[seal.ShareRef{
+				Cluster: w.now().Cluster,
+				Set:     w.now().CommittedShareSet.ID,
+				Index:   1,
+			}]
 			watch := locked.NewWipeCounter([][]byte{root, path, share[8:]}[i]) // a corrupt Keeper alters byte 7
 			if err := c.do(w); err != nil {
 				t.Errorf("%s: %v", name, err)
@@ -106,7 +110,7 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 	}
 }
 
-// Between unsealing and Lock, a process wipes each copy of a key that it derives.
+// Between unsealing and DropKeys, a process wipes each copy of a key that it derives.
 func TestDerivedKeysAreWiped(t *testing.T) {
 	w := newWorld(t, 2, 2)
 	st, stream := w.now(), sealStream(t, w.first, nil)
@@ -124,11 +128,11 @@ func TestDerivedKeysAreWiped(t *testing.T) {
 	} {
 		s, c := seal.New(seal.Config{Logger: quiet}), w.collected(t)
 		watch := locked.NewWipeCounter(keys[name])
-		noError(t, s.UnsealWith(st, c))
+		noError(t, s.UnsealWithRecoveryShares(st, c))
 		noError(t, second(s.Decrypt(seal.PurposeData, aSecret, record)))
 		noError(t, second(openStream(s, stream)))
 		inspect(t, s, w, seal.HealthGood)
-		s.Lock()
+		s.DropKeys()
 		if got := watch.WipedCopies(); got != want {
 			t.Errorf("%s: %d copies were wiped, want %d", name, got, want)
 		}
@@ -141,14 +145,17 @@ func TestFailedUnsealingWipesTheRootKey(t *testing.T) {
 	s, c, damaged := seal.New(seal.Config{Logger: quiet}), w.collected(t), w.now()
 	damaged.Keyring = nil
 	forged := withSet(w.now(), func(s *seal.ShareSet) { s.Fingerprints[2][0]++ })
-	locking := func(context.Context) (seal.State, error) { s.Lock(); return w.now(), nil }
+	locking := func(context.Context) (seal.State, error) { s.DropKeys(); return w.now(), nil }
 	root, _ := w.first.RootAndPathKey()
 	watch := locked.NewWipeCounter(root)
 	defer watch.Stop()
 	for want, unseal := range map[error]func() error{
-		seal.ErrKeyringDecrypt:  func() error { return s.UnsealWith(damaged, c) },
-		seal.ErrRootKeyMismatch: func() error { return s.UnsealWith(forged, c) },
-		seal.ErrSealed:          func() error { _, err := s.UnsealCurrent(t.Context(), locking, w.all()); return err },
+		seal.ErrKeyringDecrypt:  func() error { return s.UnsealWithRecoveryShares(damaged, c) },
+		seal.ErrRootKeyMismatch: func() error { return s.UnsealWithRecoveryShares(forged, c) },
+		seal.ErrSealed: func() error {
+			_, err := s.UnsealFromLatestState(t.Context(), locking, w.all())
+			return err
+		},
 	} {
 		if err, wiped := unseal(), watch.WipedCopies(); !errors.Is(err, want) || wiped != 2 {
 			t.Errorf("%v, want %v; %d of 2 copies were wiped", err, want, wiped)

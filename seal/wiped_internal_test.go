@@ -41,7 +41,11 @@ func TestCopiesOfKeyringsAreWiped(t *testing.T) {
 		t.Fatal(err)
 	}
 	wiped("open", 2)
-	k, err := newKeySet(root, State{Cluster: cluster, Keyring: sealed, Committed: &ShareSet{ID: set}}, maxEncryptions)
+	k, err := newUnsealedKeys(root, State{
+		Cluster:           cluster,
+		Keyring:           sealed,
+		CommittedShareSet: &ShareSet{ID: set},
+	}, maxEncryptions)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -113,7 +117,7 @@ func TestEndedStreamsKeepNoPlaintext(t *testing.T) {
 	if got, err := io.ReadAll(r); !bytes.Equal(got, plain) || bytes.Contains(r.(*streamReader).buffer, plain) {
 		t.Errorf("the reader keeps plaintext, or read %q: %v", got, err)
 	}
-	s.Lock()
+	s.DropKeys()
 	if err := broken.Close(); err == nil || sealed.Len() > 0 || bytes.Equal(broken.buffer[:len(plain)], plain) {
 		t.Error("the writer keeps or sends plaintext:", err)
 	}

@@ -31,11 +31,11 @@ type Cipher interface {
 	// Open returns a reader that decrypts r. It returns only authentic bytes. It returns ErrCorrupt
 	// at the first byte that is not authentic, or if the end is missing.
 	Open(r io.Reader, context []byte) io.Reader
-	// Tag returns a MAC of a name, of at least 15 bytes.
-	Tag(name string) ([]byte, error)
-	// IsTag reports whether mac is the beginning of what Tag has returned for the name, at any
+	// NameMAC returns a MAC of a name, of at least 15 bytes.
+	NameMAC(name string) ([]byte, error)
+	// VerifyNameMAC reports whether mac is the beginning of what NameMAC has returned for the name, at any
 	// writer of this cluster.
-	IsTag(name string, mac []byte) (bool, error)
+	VerifyNameMAC(name string, mac []byte) (bool, error)
 }
 
 // Archive is the part of a bucket below a prefix.
@@ -126,7 +126,7 @@ func (a *Archive) putViaTempFile(
 			return ObjectInfo{}, [32]byte{}, err
 		}
 	}
-	item, err := a.putWithFreeName(ctx, h, nil, c, size, file, func(item ObjectInfo) (bool, error) {
+	item, err := a.putWithUnusedName(ctx, h, nil, c, size, file, func(item ObjectInfo) (bool, error) {
 		var there hash.Hash
 		var head Header
 		err := a.readBody(ctx, item, c, func(h Header, r io.Reader) error {
@@ -149,7 +149,7 @@ func (a *Archive) putViaTempFile(
 func (a *Archive) PutSegment(
 	ctx context.Context, h Header, c Cipher, entries []LogEntry, afterEncrypt func(context.Context) error,
 ) (ObjectInfo, error) {
-	h.Kind = KindSegment
+	h.Kind = KindLogSegment
 	var b bytes.Buffer
 	err := writeEncrypted(&b, h, c, func(w io.Writer) error {
 		at := h.First
@@ -172,7 +172,7 @@ func (a *Archive) PutSegment(
 	if err != nil {
 		return ObjectInfo{}, err
 	}
-	return a.putWithFreeName(ctx, h, nil, c, int64(b.Len()),
+	return a.putWithUnusedName(ctx, h, nil, c, int64(b.Len()),
 		bytes.NewReader(b.Bytes()), func(item ObjectInfo) (bool, error) {
 			var there []LogEntry
 			_, err := a.ReadSegment(ctx, item, c, func(e LogEntry) error {
@@ -201,7 +201,7 @@ func (a *Archive) PutKeyring(ctx context.Context, h Header, c Cipher, sealState 
 		return ObjectInfo{}, err
 	}
 	raw = append(raw, body...)
-	return a.putWithFreeName(ctx, h, sealState, c, int64(len(raw)),
+	return a.putWithUnusedName(ctx, h, sealState, c, int64(len(raw)),
 		bytes.NewReader(raw), func(item ObjectInfo) (bool, error) {
 			_, there, err := a.ReadKeyring(ctx, item)
 			return bytes.Equal(there, sealState), err
@@ -227,10 +227,10 @@ func writeEncrypted(w io.Writer, h Header, c Cipher, write func(io.Writer) error
 	return body.Close()
 }
 
-// putWithFreeName creates the object with this header. When its name is taken, same compares the object that
+// putWithUnusedName creates the object with this header. When its name is taken, same compares the object that
 // has it. If that is not the cluster's, store tries the next name, so that nothing is lost. The
 // result is ErrExists (with the item) if the archive has the content already.
-func (a *Archive) putWithFreeName(
+func (a *Archive) putWithUnusedName(
 	ctx context.Context,
 	h Header,
 	body []byte,
@@ -438,7 +438,7 @@ func (a *Archive) readKeyring(
 	case len(b) > maxKeyringBytes || proto.Unmarshal(b, pb) != nil:
 		err = ErrFormat
 	case !bytes.Equal(pb.Sum, sha256Of(append(raw, pb.SealState...))) ||
-		h.baseName(pb.SealState) != item.nameWithoutTag():
+		h.baseName(pb.SealState) != item.nameWithoutMAC():
 		err = ErrCorrupt
 	}
 	if err != nil {

@@ -28,7 +28,7 @@ func head(incarnation, first, last uint64) snapshot.Header {
 		First:       first,
 		Last:        last,
 		Term:        3,
-		Level:       2,
+		FormatLevel: 2,
 		Peer:        "nexus-1",
 		Created:     time.Unix(1700000000, 0).UTC(),
 	}
@@ -133,13 +133,13 @@ func TestGaps(t *testing.T) {
 	if _, err := newestKeyring(list()); !errors.Is(err, snapshot.ErrNoKeyring) {
 		t.Errorf("no keyring: %v", err)
 	}
-	for index, want := range map[uint64]snapshot.GapError{
+	for index, want := range map[uint64]snapshot.LogGapError{
 		0:  {20, 25, 25},
 		22: {20, 25, 25},
 		28: {20, 28, 25},
 		40: {20, 40, 25},
 	} {
-		var gap *snapshot.GapError
+		var gap *snapshot.LogGapError
 		if _, err := snapshot.PlanRestore(list(), 1, index); !errors.As(err, &gap) || *gap != want {
 			t.Errorf("to %d: %v, want %+v", index, err, want)
 		}
@@ -183,14 +183,14 @@ func TestDamagedObjects(t *testing.T) {
 				}
 				return err
 			})
-		case snapshot.KindSegment:
+		case snapshot.KindLogSegment:
 			n := 0
 			_, err := a.ReadSegment(ctx, item, key, func(snapshot.LogEntry) error { n++; return nil })
 			if err == nil && n != len(entriesOf(11, 20)) {
 				t.Errorf("%d entries", n)
 			}
 			return err
-		case snapshot.KindAudit:
+		case snapshot.KindAuditFile:
 			got, err := readAudit(a, item, key)
 			if err == nil && got != "records 1 to 9" {
 				t.Errorf("read %q", got)
@@ -254,7 +254,7 @@ func TestNames(t *testing.T) {
 		must[snapshot.ObjectInfo](t)(a.PutKeyring(ctx, head(7, 0, 12), box(1), []byte("k"))),
 	} {
 		item.Size = 0
-		if again, ok := snapshot.ParseName(item.Name); !ok || again != item {
+		if again, ok := snapshot.ParseObjectName(item.Name); !ok || again != item {
 			t.Errorf("%+v, %+v", again, item)
 		}
 	}
@@ -291,7 +291,7 @@ func FuzzParseName(f *testing.F) {
 		"v1/c1050000000000000000000000000000/00000000000000000007/audit/nexus-1/00000000000000000021-00000000000000" +
 			"000030" + anyTag)
 	f.Fuzz(func(t *testing.T, name string) {
-		if item, ok := snapshot.ParseName(name); ok && item.Name != name {
+		if item, ok := snapshot.ParseObjectName(name); ok && item.Name != name {
 			t.Fatal(item)
 		}
 	})

@@ -26,14 +26,14 @@ func auditHead(incarnation uint64, peer string, first, last uint64) snapshot.Hea
 func putAudit(
 	a *snapshot.Archive, c snapshot.Cipher, incarnation uint64, peer string, first, last uint64,
 ) (snapshot.ObjectInfo, error) {
-	return a.PutAudit(ctx, auditHead(incarnation, peer, first, last), c, func(w io.Writer) error {
+	return a.PutAuditFile(ctx, auditHead(incarnation, peer, first, last), c, func(w io.Writer) error {
 		_, err := fmt.Fprintf(w, "records %d to %d", first, last)
 		return err
 	}, nil)
 }
 
 func readAudit(a *snapshot.Archive, item snapshot.ObjectInfo, c snapshot.Cipher) (got string, err error) {
-	err = a.ReadAudit(ctx, item, c, func(r io.Reader) error {
+	err = a.ReadAuditFile(ctx, item, c, func(r io.Reader) error {
 		b, err := io.ReadAll(r)
 		got = string(b)
 		return err
@@ -54,7 +54,7 @@ func TestAuditObjects(t *testing.T) {
 				must[snapshot.ObjectInfo](t)(putAudit(a, box(1), incarnation, peer, 10, 12)))
 		}
 	}
-	list := must[[]snapshot.ObjectInfo](t)(a.ListAudit(ctx, cluster, 7, "nexus-1"))
+	list := must[[]snapshot.ObjectInfo](t)(a.ListAuditFiles(ctx, cluster, 7, "nexus-1"))
 	names := untagged(list)
 	want := []string{
 		"v1/c1050000000000000000000000000000/00000000000000000007/audit/nexus-1/00000000000000000001-00000000000000" +
@@ -87,10 +87,10 @@ func TestAuditObjects(t *testing.T) {
 		if _, err := putAudit(a, box(1), 7, peer, 1, 9); !errors.Is(err, snapshot.ErrFormat) {
 			t.Errorf("a peer called %q: %v", peer, err)
 		}
-		if _, err := a.ListAudit(ctx, cluster, 7, peer); !errors.Is(err, snapshot.ErrFormat) {
+		if _, err := a.ListAuditFiles(ctx, cluster, 7, peer); !errors.Is(err, snapshot.ErrFormat) {
 			t.Errorf("a peer called %q: %v", peer, err)
 		}
-		if _, ok := snapshot.ParseName(strings.Replace(list[0].Name, "nexus-1", peer, 1)); ok {
+		if _, ok := snapshot.ParseObjectName(strings.Replace(list[0].Name, "nexus-1", peer, 1)); ok {
 			t.Errorf("an object of a peer called %q", peer)
 		}
 	}
@@ -104,7 +104,7 @@ func TestAuditObjects(t *testing.T) {
 	list = must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	_, drop := snapshot.SplitByRetention(list, snapshot.Retention{}, map[string]bool{newest.Name: true})
 	for _, i := range drop {
-		if i.Kind == snapshot.KindAudit {
+		if i.Kind == snapshot.KindAuditFile {
 			t.Errorf("retention would take %s", i.Name)
 		}
 	}

@@ -59,10 +59,10 @@ func TestSizesAtTheirLimits(t *testing.T) {
 		many.Peers, named.Peer = make([]string, 100+over), strings.Repeat("n", 64+over)
 		for name, err := range map[string]error{
 			"header":              errOf(a.ReadHeader(ctx, segment)),
-			"claim":               errOf(a.ReadClaim(ctx, claim)),
+			"claim":               errOf(a.ReadIncarnationClaim(ctx, claim)),
 			"peers":               a.ClaimIncarnation(ctx, many),
 			"name of a peer":      errOf(a.PutKeyring(ctx, named, box(1), nil)),
-			"name of an object":   snapshot.CheckName(strings.Repeat("n", 1024+over)),
+			"name of an object":   snapshot.ValidateObjectName(strings.Repeat("n", 1024+over)),
 			"segment of a prefix": errOf(snapshot.ParsePrefix(strings.Repeat("n", 128+over))),
 			"depth of a prefix":   errOf(snapshot.ParsePrefix(strings.Repeat("/n", 8+over))),
 			"dots as a prefix":    errOf(snapshot.ParsePrefix(strings.Repeat("..", over))),
@@ -117,7 +117,7 @@ func TestPutFailsWhenAllNamesAreTaken(t *testing.T) {
 		item, err := a.PutSegment(ctx, head(1, 1, 2), box(1), []snapshot.LogEntry{
 			{Index: 1 + n&1, Term: n & 2, Data: fmt.Append(nil, n/4)},
 		}, nil)
-		if n < 16 && (err != nil || uint64(item.Attempt) != n) ||
+		if n < 16 && (err != nil || uint64(item.NameAttempt) != n) ||
 			n == 16 && !errors.Is(err, snapshot.ErrObjectNamesTaken) {
 			t.Errorf("segment %d: %+v, %v", n, item, err)
 		}
@@ -137,7 +137,7 @@ func TestIndexAtATime(t *testing.T) {
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	for incarnation, indexes := range [][]uint64{{0, 10, 10, 20}, {0, 15, 15, 15}} {
 		for i, want := range indexes {
-			got, err := a.IndexAt(ctx, list, uint64(incarnation), began.Add(time.Duration(i-1)))
+			got, err := a.LogIndexAtTime(ctx, list, uint64(incarnation), began.Add(time.Duration(i-1)))
 			if got != want || errors.Is(err, snapshot.ErrNoSnapshot) != (want == 0) {
 				t.Errorf("incarnation %d after %d ns: %d, %v", incarnation, i-1, got, err)
 			}
@@ -161,7 +161,7 @@ func TestClustersOfAnArchive(t *testing.T) {
 		t.Error(got, err)
 	}
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, want[0]))
-	if kept, f, err := snapshot.VerifyNames(list, box(1), 1, 0); err != nil || len(kept) != 2 || f.IsNonEmpty() {
+	if kept, f, err := snapshot.VerifyObjectNames(list, box(1), 1, 0); err != nil || len(kept) != 2 || f.IsNonEmpty() {
 		t.Error("the claims of one cluster: ", kept, f, err)
 	}
 }
@@ -192,7 +192,7 @@ func TestNumbersOfANameAtTheirLimits(t *testing.T) {
 			largest: true, strings.Replace(largest, "615-", "616-", 1): false,
 			fmt.Sprintf("v1/%x/%020d/claim", cluster, 0): false,
 		} {
-			if _, ok := snapshot.ParseName(name); ok != want {
+			if _, ok := snapshot.ParseObjectName(name); ok != want {
 				t.Errorf("%s: %t", name, ok)
 			}
 		}

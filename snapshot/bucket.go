@@ -24,19 +24,19 @@ var (
 	// ErrForbidden means that the credentials do not allow the request.
 	ErrForbidden = errors.New(
 		"snapshot: the storage backend denied the request; check the credentials and their policy")
-	// ErrInvalidName means that no object can have that name.
-	ErrInvalidName = errors.New("snapshot: invalid object name")
+	// ErrInvalidObjectName means that no object can have that name.
+	ErrInvalidObjectName = errors.New("snapshot: invalid object name")
 )
 
-// maxNameLen is the limit of S3.
-const maxNameLen = 1024
+// maxObjectNameLen is the limit of S3.
+const maxObjectNameLen = 1024
 
 var objectNamePattern = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]*(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*$`)
 
-// CheckName returns an ErrInvalidName if no object in any bucket can have this name.
-func CheckName(name string) error {
-	if len(name) > maxNameLen || !objectNamePattern.MatchString(name) {
-		return fmt.Errorf("%w: %.100q", ErrInvalidName, name)
+// ValidateObjectName returns an ErrInvalidObjectName if no object in any bucket can have this name.
+func ValidateObjectName(name string) error {
+	if len(name) > maxObjectNameLen || !objectNamePattern.MatchString(name) {
+		return fmt.Errorf("%w: %.100q", ErrInvalidObjectName, name)
 	}
 	return nil
 }
@@ -49,7 +49,7 @@ type Object struct {
 }
 
 // Bucket stores immutable objects. A name consists of segments of letters, digits and .-_, joined
-// by slashes. No segment begins with a dot. Other names give ErrInvalidName.
+// by slashes. No segment begins with a dot. Other names give ErrInvalidObjectName.
 //
 // Implementations are safe for concurrent use and respect the context. They retry requests when the
 // store asks for it. They never leave a partial object under its name. Errors other than the named

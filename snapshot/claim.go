@@ -35,7 +35,7 @@ type ExclusiveCreator interface {
 }
 
 // CheckExclusiveCreate implements the interface CheckExclusiveCreate. A hard link can be created only once.
-func (d *Directory) CheckExclusiveCreate(context.Context, string) error { return nil }
+func (d *DirectoryBucket) CheckExclusiveCreate(context.Context, string) error { return nil }
 
 // IncarnationClaim is the content of a claim.
 type IncarnationClaim struct {
@@ -47,10 +47,10 @@ type IncarnationClaim struct {
 	ClaimedAt   time.Time
 }
 
-// AlreadyClaimedError reports that another peer has claimed the incarnation.
-type AlreadyClaimedError struct{ Claimant IncarnationClaim }
+// IncarnationClaimedError reports that another peer has claimed the incarnation.
+type IncarnationClaimedError struct{ Claimant IncarnationClaim }
 
-func (e *AlreadyClaimedError) Error() string {
+func (e *IncarnationClaimedError) Error() string {
 	return fmt.Sprintf("snapshot: incarnation %d was claimed by %s of the peers %s at %s",
 		e.Claimant.Incarnation, e.Claimant.Claimant, strings.Join(e.Claimant.Peers, ","),
 		e.Claimant.ClaimedAt.Format(time.RFC3339))
@@ -71,14 +71,20 @@ func (a *Archive) CheckClaimSupport(ctx context.Context) error {
 }
 
 // ClaimIncarnation claims an incarnation. It may be repeated after a crash or an unknown outcome: the peer
-// that knows the nonce in the archive has the claim. Errors: *AlreadyClaimedError, ErrFormat (the existing
+// that knows the nonce in the archive has the claim. Errors: *IncarnationClaimedError, ErrFormat (the existing
 // object is not a claim that this release can read), those of Bucket. After an error of Bucket the
 // outcome is unknown.
 //
 // With several backends, a majority must have this claim, and no backend that answers may have another.
 // So two peers never both succeed, even if one backend fails or lies. Perhaps neither does.
 func (a *Archive) ClaimIncarnation(ctx context.Context, c IncarnationClaim) error {
-	h := Header{Kind: KindClaim, Cluster: c.Cluster, Incarnation: c.Incarnation, Peer: c.Claimant, Created: c.ClaimedAt}
+	h := Header{
+		Kind:        KindIncarnationClaim,
+		Cluster:     c.Cluster,
+		Incarnation: c.Incarnation,
+		Peer:        c.Claimant,
+		Created:     c.ClaimedAt,
+	}
 	raw, err := h.encode()
 	if err != nil {
 		return err
@@ -96,7 +102,7 @@ func (a *Archive) ClaimIncarnation(ctx context.Context, c IncarnationClaim) erro
 		return fmt.Errorf("%w: an incarnation claim must not list %d peers; the list is too long",
 			ErrFormat, len(c.Peers))
 	}
-	item, _ := ParseName(prefixOf(c.Cluster, c.Incarnation) + string(KindClaim))
+	item, _ := ParseObjectName(clusterObjectPrefix(c.Cluster, c.Incarnation) + string(KindIncarnationClaim))
 	// Claimants that begin with different backends would block one another.
 	copies := slices.SortedStableFunc(slices.Values(a.replicas()), func(x, y Bucket) int {
 		return strings.Compare(x.String(), y.String())
@@ -109,7 +115,7 @@ func (a *Archive) ClaimIncarnation(ctx context.Context, c IncarnationClaim) erro
 			failed = err
 		case err != nil:
 		case there.Nonce != c.Nonce:
-			return &AlreadyClaimedError{there}
+			return &IncarnationClaimedError{there}
 		default:
 			claimed++
 		}
@@ -132,10 +138,10 @@ func (a *Archive) storeClaimIfAbsent(
 	return a.readClaim(ctx, bucket, item)
 }
 
-// ReadClaim reads a claim, which is not authenticated. Of several backends, some may have the claim of
-// a peer that did not succeed. So ReadClaim returns the claim that most stores have. Errors: ErrFormat,
+// ReadIncarnationClaim reads a claim, which is not authenticated. Of several backends, some may have the claim of
+// a peer that did not succeed. So ReadIncarnationClaim returns the claim that most stores have. Errors: ErrFormat,
 // ErrHeaderMismatch, ErrCorrupt, those of Bucket.
-func (a *Archive) ReadClaim(ctx context.Context, item ObjectInfo) (c IncarnationClaim, err error) {
+func (a *Archive) ReadIncarnationClaim(ctx context.Context, item ObjectInfo) (c IncarnationClaim, err error) {
 	most, votes := 0, map[[32]byte]int{}
 	for _, from := range a.replicas() {
 		there, failed := a.readClaim(ctx, from, item)
@@ -202,9 +208,11 @@ func HighestIncarnation(list []ObjectInfo) (highest uint64) {
 	return highest
 }
 
-// FindClaim returns the claim of an incarnation, if there is one.
-func FindClaim(list []ObjectInfo, incarnation uint64) (ObjectInfo, bool) {
-	at := slices.IndexFunc(list, func(i ObjectInfo) bool { return i.Kind == KindClaim && i.Incarnation == incarnation })
+// FindIncarnationClaim returns the claim of an incarnation, if there is one.
+func FindIncarnationClaim(list []ObjectInfo, incarnation uint64) (ObjectInfo, bool) {
+	at := slices.IndexFunc(list, func(i ObjectInfo) bool {
+		return i.Kind == KindIncarnationClaim && i.Incarnation == incarnation
+	})
 	if at < 0 {
 		return ObjectInfo{}, false
 	}

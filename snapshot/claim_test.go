@@ -37,7 +37,7 @@ func claimed(incarnation uint64, nonce byte) snapshot.IncarnationClaim {
 // repeated claim of the winner succeeds again.
 func TestClaims(t *testing.T) {
 	t.Parallel()
-	d, err := snapshot.NewDirectory(t.TempDir())
+	d, err := snapshot.NewDirectoryBucket(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -59,7 +59,7 @@ func TestClaims(t *testing.T) {
 		}
 	}
 	for i, err := range results {
-		var other *snapshot.AlreadyClaimedError
+		var other *snapshot.IncarnationClaimedError
 		if i != winner &&
 			(!errors.As(err, &other) || other.Claimant.Nonce != [32]byte{byte(winner)} ||
 				!strings.Contains(err.Error(), "nexus-1=a:1,nexus-2=b:1")) {
@@ -70,18 +70,18 @@ func TestClaims(t *testing.T) {
 		t.Errorf("again: %v", err)
 	}
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
-	item, ok := snapshot.FindClaim(list, 7)
+	item, ok := snapshot.FindIncarnationClaim(list, 7)
 	if !ok || snapshot.HighestIncarnation(list) != 7 || snapshot.NewestIncarnation(list) != 0 {
 		t.Errorf("%+v", list)
 	}
-	if _, ok := snapshot.FindClaim(list, 6); ok {
+	if _, ok := snapshot.FindIncarnationClaim(list, 6); ok {
 		t.Error("there is a claim of 6")
 	}
 	_, drop := snapshot.SplitByRetention(append(list, item), snapshot.Retention{}, nil)
 	if len(drop) != 0 {
 		t.Errorf("retention drops %+v", drop)
 	}
-	if _, err := a.IndexAt(ctx, list, 7, time.Now()); !errors.Is(err, snapshot.ErrNoSnapshot) {
+	if _, err := a.LogIndexAtTime(ctx, list, 7, time.Now()); !errors.Is(err, snapshot.ErrNoSnapshot) {
 		t.Errorf("a claim leads to an index: %v", err)
 	}
 }
@@ -113,7 +113,7 @@ func TestClaimThatFailed(t *testing.T) {
 		}
 		a := snapshot.New(m, "", "")
 		other := a.ClaimIncarnation(ctx, claimed(7, 2))
-		if taken := errors.As(other, new(*snapshot.AlreadyClaimedError)); taken != persists {
+		if taken := errors.As(other, new(*snapshot.IncarnationClaimedError)); taken != persists {
 			t.Errorf("persists: %t; another: %v", persists, other)
 		}
 		mine := a.ClaimIncarnation(ctx, claimed(7, 1))
@@ -184,7 +184,7 @@ func TestReadClaimOfTheMajority(t *testing.T) {
 	seen[0].Bucket = stores[0]
 	a := snapshot.New(quorum.New(seen, 2), "", "")
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, [16]byte{}))
-	if c, err := a.ReadClaim(ctx, list[0]); err != nil || c.Nonce != claimed(7, 2).Nonce {
+	if c, err := a.ReadIncarnationClaim(ctx, list[0]); err != nil || c.Nonce != claimed(7, 2).Nonce {
 		t.Errorf("%+v, %v", c, err)
 	}
 }
@@ -203,7 +203,7 @@ func TestDamagedClaims(t *testing.T) {
 		bad := append([]byte(nil), good...)
 		bad[i] ^= 1
 		m.objects[item.Name] = bad
-		if c, err := a.ReadClaim(ctx, item); err == nil {
+		if c, err := a.ReadIncarnationClaim(ctx, item); err == nil {
 			t.Fatalf("byte %d: %+v", i, c)
 		}
 		if err := a.ClaimIncarnation(ctx, claimed(7, 1)); err == nil {
@@ -236,7 +236,7 @@ func TestClaimsNeedConditionalPut(t *testing.T) {
 	if err := snapshot.New(newMemory(), "", "").CheckClaimSupport(ctx); !errors.Is(err, snapshot.ErrNoConditionalPut) {
 		t.Error(err)
 	}
-	d, err := snapshot.NewDirectory(t.TempDir())
+	d, err := snapshot.NewDirectoryBucket(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -270,7 +270,7 @@ func TestForgedClaims(t *testing.T) {
 		sum := sha256.Sum256(append(bytes.Clone(head), body...))
 		c.Sum = sum[:]
 		m.objects[item.Name] = append(bytes.Clone(head), must[[]byte](t)(proto.Marshal(c))...)
-		if got, err := a.ReadClaim(ctx, item); !errors.Is(err, snapshot.ErrFormat) {
+		if got, err := a.ReadIncarnationClaim(ctx, item); !errors.Is(err, snapshot.ErrFormat) {
 			t.Errorf("%s: %+v, %v", name, got, err)
 		}
 	}

@@ -14,36 +14,36 @@ import (
 	"strings"
 )
 
-// Directory is a Bucket in a local or mounted directory with hard links. Objects are files with
+// DirectoryBucket is a Bucket in a local or mounted directory with hard links. Objects are files with
 // mode 0600. Create writes and fsyncs a temporary file, and then links it to the object's name. So
 // each object appears complete.
-type Directory struct {
+type DirectoryBucket struct {
 	root  string
 	fsync func(*os.File) error // fsync; replaced in tests
 }
 
-// NewDirectory returns a Bucket in a directory, which need not exist yet.
-func NewDirectory(root string) (*Directory, error) {
+// NewDirectoryBucket returns a Bucket in a directory, which need not exist yet.
+func NewDirectoryBucket(root string) (*DirectoryBucket, error) {
 	root, err := filepath.Abs(root)
 	if err != nil {
 		return nil, err
 	}
-	return &Directory{root, (*os.File).Sync}, nil
+	return &DirectoryBucket{root, (*os.File).Sync}, nil
 }
 
 // String implements Bucket.
-func (d *Directory) String() string { return "file://" + d.root }
+func (d *DirectoryBucket) String() string { return "file://" + d.root }
 
 // pathOf returns the path of an object. Names that begin with a dot are reserved for temporary files.
-func (d *Directory) pathOf(name string) (string, error) {
-	if err := CheckName(name); err != nil {
+func (d *DirectoryBucket) pathOf(name string) (string, error) {
+	if err := ValidateObjectName(name); err != nil {
 		return "", err
 	}
 	return filepath.Join(d.root, filepath.FromSlash(name)), nil
 }
 
 // Create implements Bucket.
-func (d *Directory) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
+func (d *DirectoryBucket) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
 	place, err := d.pathOf(name)
 	if err != nil {
 		return err
@@ -97,7 +97,7 @@ func (c contextReader) Read(p []byte) (int, error) {
 	return c.r.Read(p)
 }
 
-func (d *Directory) syncDir(dir string) error {
+func (d *DirectoryBucket) syncDir(dir string) error {
 	f, err := os.Open(dir)
 	if err != nil {
 		return err
@@ -113,7 +113,7 @@ func wrapFSError(err error) error {
 }
 
 // Open implements Bucket.
-func (d *Directory) Open(_ context.Context, name string) (io.ReadCloser, Object, error) {
+func (d *DirectoryBucket) Open(_ context.Context, name string) (io.ReadCloser, Object, error) {
 	place, err := d.pathOf(name)
 	if err != nil {
 		return nil, Object{}, err
@@ -137,7 +137,7 @@ func (d *Directory) Open(_ context.Context, name string) (io.ReadCloser, Object,
 }
 
 // List implements Bucket.
-func (d *Directory) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
+func (d *DirectoryBucket) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
 		var names []string
 		from := path.Dir(prefix + "x") // directory that contains all names with the prefix
@@ -184,7 +184,7 @@ func (d *Directory) List(ctx context.Context, prefix, after string) iter.Seq2[Ob
 }
 
 // Delete implements Bucket.
-func (d *Directory) Delete(_ context.Context, name string) error {
+func (d *DirectoryBucket) Delete(_ context.Context, name string) error {
 	place, err := d.pathOf(name)
 	if err != nil {
 		return err

@@ -16,7 +16,7 @@ import (
 func TestDirectory(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "archive")
-	b, err := snapshot.NewDirectory(dir)
+	b, err := snapshot.NewDirectoryBucket(dir)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -50,7 +50,7 @@ func TestDirectory(t *testing.T) {
 func TestDirectoryIsDurable(t *testing.T) {
 	t.Parallel()
 	root := t.TempDir()
-	d, err := snapshot.NewDirectory(root)
+	d, err := snapshot.NewDirectoryBucket(root)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -91,7 +91,7 @@ func TestDirectoryIsDurable(t *testing.T) {
 // that, and changes nothing.
 func TestDirectoryHasOneWinner(t *testing.T) {
 	t.Parallel()
-	d, err := snapshot.NewDirectory(t.TempDir())
+	d, err := snapshot.NewDirectoryBucket(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,7 +120,7 @@ func TestUnwritableDirectoryFails(t *testing.T) {
 		"/proc": nil, // refuses new files, even from root
 		root:    func() error { return os.RemoveAll(root) },
 	} {
-		d, err := snapshot.NewDirectory(dir)
+		d, err := snapshot.NewDirectoryBucket(dir)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -8,4 +8,4 @@ const LookEvery = sampleInterval
 func (c *CommitTracker) Look() { c.sample() }
 
 // OnSync replaces fsync by f.
-func (d *Directory) OnSync(f func(*os.File) error) { d.fsync = f }
+func (d *DirectoryBucket) OnSync(f func(*os.File) error) { d.fsync = f }

@@ -130,9 +130,9 @@ func (c faultyCipher) Seal(w io.Writer, context []byte) (io.WriteCloser, error) 
 	return faultyWriter{c.f, body}, errors.Join(err, c.f.call("Seal"))
 }
 
-func (c faultyCipher) Tag(name string) ([]byte, error) { return tagOf(1, name), c.f.call("Tag") }
+func (c faultyCipher) NameMAC(name string) ([]byte, error) { return tagOf(1, name), c.f.call("Tag") }
 
-func (c faultyCipher) IsTag(name string, mac []byte) (bool, error) {
+func (c faultyCipher) VerifyNameMAC(name string, mac []byte) (bool, error) {
 	return bytes.HasPrefix(tagOf(1, name), mac), c.f.call("IsTag")
 }
 
@@ -162,7 +162,7 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 		},
 		"claim":    func() error { return a.ClaimIncarnation(ctx, claimed(2, 1)) },
 		"clusters": func() error { return errOf(a.ClusterIDs(ctx)) },
-		"index at": func() error { return errOf(a.IndexAt(ctx, list, 0, time.Unix(1700000000, 0))) },
+		"index at": func() error { return errOf(a.LogIndexAtTime(ctx, list, 0, time.Unix(1700000000, 0))) },
 		"replay": func() error {
 			_, _, err := a.Replay(ctx, snapshot.RestorePlan{Snapshot: list[0], Segments: list[1:2], TargetIndex: 12},
 				f.cipher(), new(sum), nil)
@@ -232,10 +232,10 @@ func TestShipperReportsEachFailure(t *testing.T) {
 // mirrored keeps each object in several backends.
 type mirrored struct {
 	snapshot.Bucket
-	copies []snapshot.Replica
+	copies []snapshot.BackendReplica
 }
 
-func (m mirrored) Replicas() []snapshot.Replica { return m.copies }
+func (m mirrored) Replicas() []snapshot.BackendReplica { return m.copies }
 
 // One backend has an altered copy, one a good copy, and one none. Each of them fails in turn.
 func TestRepairReportsEachFailure(t *testing.T) {
@@ -248,9 +248,9 @@ func TestRepairReportsEachFailure(t *testing.T) {
 			stores := []*faulty{{memory: newMemory()}, {memory: newMemory()}, {memory: newMemory()}}
 			stores[weak] = f
 			stores[0].objects[item.Name], stores[1].objects[item.Name] = good[:len(good)-1], good
-			a := snapshot.New(mirrored{m, []snapshot.Replica{stores[0], stores[1], stores[2]}}, "", spool)
-			lags := must[[]snapshot.ReplicaLag](t)(a.RepairReplicas(ctx, []snapshot.ObjectInfo{item}, box(1), 1))
-			reported := slices.ContainsFunc(lags, func(l snapshot.ReplicaLag) bool {
+			a := snapshot.New(mirrored{m, []snapshot.BackendReplica{stores[0], stores[1], stores[2]}}, "", spool)
+			lags := must[[]snapshot.BackendLag](t)(a.RepairReplicas(ctx, []snapshot.ObjectInfo{item}, box(1), 1))
+			reported := slices.ContainsFunc(lags, func(l snapshot.BackendLag) bool {
 				return errors.Is(l.Err, errStore)
 			})
 			unread := weak == 0 && (f.failed == "Open" || f.failed == "Read") // may not be known as altered
@@ -272,11 +272,11 @@ func TestRepairReportsEachFailure(t *testing.T) {
 
 func TestDirectoryReportsItsFailures(t *testing.T) {
 	t.Parallel()
-	var d *snapshot.Directory
+	var d *snapshot.DirectoryBucket
 	var root string
 	eachFailure(func(f *faulty) {
 		root = t.TempDir()
-		d = must[*snapshot.Directory](t)(snapshot.NewDirectory(root))
+		d = must[*snapshot.DirectoryBucket](t)(snapshot.NewDirectoryBucket(root))
 		d.OnSync(func(*os.File) error { return f.call("Sync") })
 		if err := d.Create(ctx, "a/b", 0, bytes.NewReader(nil)); (err != nil) != (f.failed != "") {
 			t.Errorf("with a failure of %q: %v", f.failed, err)

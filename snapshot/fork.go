@@ -9,15 +9,15 @@ import (
 	"time"
 )
 
-// ForkError reports that two incarnations of a cluster wrote to the archive side by side. Only an
+// IncarnationForkError reports that two incarnations of a cluster wrote to the archive side by side. Only an
 // operator knows which of them has the right data.
-type ForkError struct {
+type IncarnationForkError struct {
 	OlderIncarnation, NewerIncarnation uint64    // incarnations
 	OlderLastWrite                     time.Time // creation of the last object of OlderIncarnation
 	NewerFirstWrite                    time.Time // creation of the first object of NewerIncarnation
 }
 
-func (e *ForkError) Error() string {
+func (e *IncarnationForkError) Error() string {
 	return fmt.Sprintf("snapshot: two clusters wrote to the archive: incarnation %d still wrote at %s, "+
 		"after incarnation %d began at %s", e.OlderIncarnation, e.OlderLastWrite.UTC().Format(time.RFC3339),
 		e.NewerIncarnation, e.NewerFirstWrite.UTC().Format(time.RFC3339))
@@ -27,9 +27,9 @@ func (e *ForkError) Error() string {
 // longer counts. A running cluster writes at least the record of its daily drill.
 const forkExpiry = 7 * 24 * time.Hour
 
-// CheckFork returns a *ForkError if an older incarnation wrote after the newest one began. ours has the
-// objects of one cluster whose names are authentic, and unknown those whose names are not. Other
-// errors: those of Bucket.
+// CheckIncarnationFork returns a *IncarnationForkError if an older incarnation wrote after the newest one began. ours
+// has the objects of one cluster whose names are authentic, and unknown those whose names are not. Other errors: those
+// of Bucket.
 //
 // Unknown objects count if they continue an older incarnation, because that may have made keys that
 // the reader does not have. They never hide an authentic object, and never make an incarnation the
@@ -37,13 +37,13 @@ const forkExpiry = 7 * 24 * time.Hour
 //
 // The times are those in the headers, because a copy of an object has a new time in its backend. For
 // unknown objects, the backend's time counts too, because nothing protects their headers.
-func (a *Archive) CheckFork(ctx context.Context, authentic, unauthenticated []ObjectInfo) error {
+func (a *Archive) CheckIncarnationFork(ctx context.Context, authentic, unauthenticated []ObjectInfo) error {
 	newer, others, err := a.writePeriods(ctx, authentic, unauthenticated)
 	if err != nil {
 		return err
 	}
 	for _, older := range others {
-		fork := &ForkError{OlderIncarnation: older.incarnation, NewerIncarnation: newer.incarnation}
+		fork := &IncarnationForkError{OlderIncarnation: older.incarnation, NewerIncarnation: newer.incarnation}
 		switch {
 		case newer.hasOutlived(older):
 			continue
@@ -88,8 +88,8 @@ func (a *Archive) liveIncarnations(
 	return inUse, nil
 }
 
-// writePeriod is the period in which an incarnation wrote.
-type writePeriod struct {
+// incarnationWritePeriod is the period in which an incarnation wrote.
+type incarnationWritePeriod struct {
 	incarnation               uint64
 	firstCreated, lastCreated time.Time // by the clocks of its peers; zero if no header is readable
 	firstStored, lastStored   time.Time // by the backend's clock
@@ -98,7 +98,7 @@ type writePeriod struct {
 
 // hasOutlived reports whether p wrote for forkExpiry after older had ended. The clocks of the peers and of
 // the backend must agree on that.
-func (p writePeriod) hasOutlived(older writePeriod) bool {
+func (p incarnationWritePeriod) hasOutlived(older incarnationWritePeriod) bool {
 	return p.lastCreated.Sub(older.lastCreated) > forkExpiry && p.lastStored.Sub(older.lastStored) > forkExpiry
 }
 
@@ -106,9 +106,9 @@ func (p writePeriod) hasOutlived(older writePeriod) bool {
 // descending order. It reads nothing if there is no older one.
 func (a *Archive) writePeriods(
 	ctx context.Context, ours, unknown []ObjectInfo,
-) (newer writePeriod, others []writePeriod, err error) {
+) (newer incarnationWritePeriod, others []incarnationWritePeriod, err error) {
 	newest := NewestIncarnation(ours)
-	counts := func(i ObjectInfo) bool { return i.Kind != KindClaim && i.Kind != KindAudit }
+	counts := func(i ObjectInfo) bool { return i.Kind != KindIncarnationClaim && i.Kind != KindAuditFile }
 	authentic, tails := map[uint64][]ObjectInfo{}, map[uint64][]ObjectInfo{}
 	ends := map[uint64]uint64{} // last authentic index of each incarnation up to the newest
 	for _, i := range ours {
@@ -164,9 +164,9 @@ func pickPerKind(
 // headers of the objects in read. It skips those that are damaged or gone.
 func (a *Archive) writePeriodOf(
 	ctx context.Context, incarnation uint64, stored, read []ObjectInfo,
-) (writePeriod, error) {
+) (incarnationWritePeriod, error) {
 	byTime := func(x, y ObjectInfo) int { return x.Modified.Compare(y.Modified) }
-	period := writePeriod{
+	period := incarnationWritePeriod{
 		incarnation: incarnation,
 		firstStored: slices.MinFunc(stored, byTime).Modified,
 		lastStored:  slices.MaxFunc(stored, byTime).Modified,
@@ -193,13 +193,13 @@ func (a *Archive) writePeriodOf(
 // an authentic name, or 0. It lists no objects of the other incarnations. Errors: those of Bucket and
 // of the Cipher.
 func (a *Archive) HigherIncarnation(ctx context.Context, cluster [16]byte, above uint64, c Cipher) (uint64, error) {
-	after := fmt.Sprintf("%s%020d", prefixOf(cluster, 0), above+1)
-	for o, err := range a.bucket.List(ctx, a.prefix+prefixOf(cluster, 0), a.prefix+after) {
+	after := fmt.Sprintf("%s%020d", clusterObjectPrefix(cluster, 0), above+1)
+	for o, err := range a.bucket.List(ctx, a.prefix+clusterObjectPrefix(cluster, 0), a.prefix+after) {
 		if err != nil {
 			return 0, fmt.Errorf("listing %s: %w", a, err)
 		}
-		item, ok := ParseName(o.Name[len(a.prefix):])
-		if !ok || item.Kind == KindClaim || item.Incarnation <= above {
+		item, ok := ParseObjectName(o.Name[len(a.prefix):])
+		if !ok || item.Kind == KindIncarnationClaim || item.Incarnation <= above {
 			continue
 		}
 		switch named, err := item.hasValidTag(c); {

@@ -13,7 +13,7 @@ import (
 // namer names and stores objects without a key.
 type namer struct{ snapshot.Cipher }
 
-func (namer) Tag(string) ([]byte, error) { return make([]byte, 32), nil }
+func (namer) NameMAC(string) ([]byte, error) { return make([]byte, 32), nil }
 
 func (namer) Seal(w io.Writer, _ []byte) (io.WriteCloser, error) { return unencrypted{w}, nil }
 
@@ -38,7 +38,7 @@ func TestCheckFork(t *testing.T) {
 		"expired by only one clock": {writes: []write{{1, 0}, {2, 1}, {1, 2}, {2, 200}}, storedAtEnd: true, older: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			dir, err := snapshot.NewDirectory(t.TempDir())
+			dir, err := snapshot.NewDirectoryBucket(t.TempDir())
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -64,8 +64,8 @@ func TestCheckFork(t *testing.T) {
 				gone.Name = "gone"
 				list = append(list, item, gone)
 			}
-			fork := new(snapshot.ForkError)
-			if err := a.CheckFork(t.Context(), list, nil); err != nil && !errors.As(err, &fork) ||
+			fork := new(snapshot.IncarnationForkError)
+			if err := a.CheckIncarnationFork(t.Context(), list, nil); err != nil && !errors.As(err, &fork) ||
 				fork.OlderIncarnation != c.older {
 				t.Errorf("got %v, want a fork with incarnation %d", err, c.older)
 			}
@@ -101,7 +101,7 @@ func TestForkWithUnknownKeys(t *testing.T) {
 		"unknown, in the newest":  {writes: []write{{2, 101, 6, 6, true}, {3, 200, 7, 7, true}}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			dir, err := snapshot.NewDirectory(t.TempDir())
+			dir, err := snapshot.NewDirectoryBucket(t.TempDir())
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -116,7 +116,7 @@ func TestForkWithUnknownKeys(t *testing.T) {
 					Cluster:     [16]byte{1},
 					Incarnation: w.incarnation,
 					Last:        w.index,
-					Level:       1,
+					FormatLevel: 1,
 					Peer:        "a",
 					Created:     at(w.hour),
 				}
@@ -130,7 +130,8 @@ func TestForkWithUnknownKeys(t *testing.T) {
 					ours, verified[item.Name] = append(ours, item), true
 				}
 			}
-			if err := a.CheckFork(t.Context(), ours, unknown); errors.As(err, new(*snapshot.ForkError)) != c.fork {
+			if err := a.CheckIncarnationFork(t.Context(), ours,
+				unknown); errors.As(err, new(*snapshot.IncarnationForkError)) != c.fork {
 				t.Errorf("got %v, want a fork: %t", err, c.fork)
 			}
 			_, drop, err := a.SplitByRetention(t.Context(), ours, snapshot.Retention{Minimum: 1}, verified)

@@ -41,9 +41,9 @@ func (open) Open(r io.Reader, context []byte) io.Reader {
 	}}
 }
 
-func (open) Tag(name string) ([]byte, error) { return tagOf(0, name), nil }
+func (open) NameMAC(name string) ([]byte, error) { return tagOf(0, name), nil }
 
-func (open) IsTag(name string, mac []byte) (bool, error) {
+func (open) VerifyNameMAC(name string, mac []byte) (bool, error) {
 	return bytes.HasPrefix(tagOf(0, name), mac), nil
 }
 
@@ -51,7 +51,7 @@ func (open) IsTag(name string, mac []byte) (bool, error) {
 func writeGolden(t testing.TB, a *snapshot.Archive) {
 	t.Helper()
 	h := head(7, 0, 10)
-	h.DataHash, h.StateHash, h.Previous = [32]byte{1, 2, 3}, [32]byte{4, 5, 6}, [32]byte{7, 8, 9}
+	h.DataHash, h.StateHash, h.PreviousSnapshotHash = [32]byte{1, 2, 3}, [32]byte{4, 5, 6}, [32]byte{7, 8, 9}
 	_, _, err := a.PutSnapshot(ctx, h, open{}, func(w io.Writer) error {
 		_, err := io.WriteString(w, "the state")
 		return err
@@ -96,7 +96,8 @@ func TestGolden(t *testing.T) {
 		got := ""
 		switch item.Kind {
 		case snapshot.KindSnapshot:
-			want.DataHash, want.StateHash, want.Previous = [32]byte{1, 2, 3}, [32]byte{4, 5, 6}, [32]byte{7, 8, 9}
+			want.DataHash, want.StateHash, want.PreviousSnapshotHash = [32]byte{1, 2, 3}, [32]byte{4, 5, 6},
+				[32]byte{7, 8, 9}
 			err := a.ReadSnapshot(ctx, item, open{}, func(_ snapshot.Header, r io.Reader) error {
 				b, err := io.ReadAll(r)
 				got = string(b)
@@ -105,7 +106,7 @@ func TestGolden(t *testing.T) {
 			if err != nil || got != "the state" {
 				t.Errorf("%q, %v", got, err)
 			}
-		case snapshot.KindSegment:
+		case snapshot.KindLogSegment:
 			want.First = 11
 			var list []snapshot.LogEntry
 			_, err := a.ReadSegment(ctx, item, open{}, func(e snapshot.LogEntry) error {
@@ -117,13 +118,13 @@ func TestGolden(t *testing.T) {
 			}) {
 				t.Errorf("%v, %v", list, err)
 			}
-		case snapshot.KindClaim:
-			want.Last, want.Term, want.Level = 0, 0, 0
-			if c, err := a.ReadClaim(ctx, item); err != nil || !reflect.DeepEqual(c, claimed(7, 1)) {
+		case snapshot.KindIncarnationClaim:
+			want.Last, want.Term, want.FormatLevel = 0, 0, 0
+			if c, err := a.ReadIncarnationClaim(ctx, item); err != nil || !reflect.DeepEqual(c, claimed(7, 1)) {
 				t.Errorf("%+v, %v", c, err)
 			}
-		case snapshot.KindAudit:
-			want.First, want.Term, want.Level = 21, 0, 0
+		case snapshot.KindAuditFile:
+			want.First, want.Term, want.FormatLevel = 21, 0, 0
 			if got, err := readAudit(a, item, open{}); err != nil || got != "records 21 to 30" {
 				t.Errorf("%q, %v", got, err)
 			}
@@ -167,7 +168,7 @@ func FuzzObject(f *testing.F) {
 					_, err := io.Copy(io.Discard, r)
 					return err
 				})
-			case snapshot.KindSegment:
+			case snapshot.KindLogSegment:
 				last := uint64(0)
 				_, err = a.ReadSegment(ctx, item, open{}, func(e snapshot.LogEntry) error {
 					if e.Index <= last || e.Index < item.First || e.Index > item.Last {
@@ -176,9 +177,9 @@ func FuzzObject(f *testing.F) {
 					last = e.Index
 					return nil
 				})
-			case snapshot.KindClaim:
-				_, err = a.ReadClaim(ctx, item)
-			case snapshot.KindAudit:
+			case snapshot.KindIncarnationClaim:
+				_, err = a.ReadIncarnationClaim(ctx, item)
+			case snapshot.KindAuditFile:
 				_, err = readAudit(a, item, open{})
 			case snapshot.KindKeyring:
 				_, _, err = a.ReadKeyring(ctx, item)

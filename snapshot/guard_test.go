@@ -10,7 +10,7 @@ import (
 
 func TestGuardStopsEveryChange(t *testing.T) {
 	t.Parallel()
-	dir, err := snapshot.NewDirectory(t.TempDir())
+	dir, err := snapshot.NewDirectoryBucket(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -114,14 +114,14 @@ func itemOf(rest string) (snapshot.ObjectInfo, error) {
 	if rest != "claim" {
 		rest += anyTag
 	}
-	item, ok := snapshot.ParseName(fmt.Sprintf("v1/%x/%020d/%s", cluster, 1, rest))
+	item, ok := snapshot.ParseObjectName(fmt.Sprintf("v1/%x/%020d/%s", cluster, 1, rest))
 	if !ok {
 		return item, errors.New("no name of an object: " + rest)
 	}
 	return item, nil
 }
 
-// IndexAt returns an error if the backend does not answer.
+// LogIndexAtTime returns an error if the backend does not answer.
 func TestIndexAtNeedsTheStore(t *testing.T) {
 	t.Parallel()
 	m := newMemory()
@@ -130,7 +130,7 @@ func TestIndexAtNeedsTheStore(t *testing.T) {
 	putSegment(t, a, 1, 11, 20)
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	clear(m.objects)
-	if index, err := a.IndexAt(ctx, list, 0, time.Now()); !errors.Is(err, snapshot.ErrNotFound) {
+	if index, err := a.LogIndexAtTime(ctx, list, 0, time.Now()); !errors.Is(err, snapshot.ErrNotFound) {
 		t.Errorf("index %d, %v", index, err)
 	}
 }

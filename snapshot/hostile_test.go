@@ -25,7 +25,7 @@ func plant(m *memory, kind, name string, content []byte) {
 // ours returns the objects that a reader believes, and what it passes over.
 func ours(t *testing.T, a *snapshot.Archive, committed uint64) ([]snapshot.ObjectInfo, snapshot.TamperFindings) {
 	t.Helper()
-	list, findings, err := snapshot.VerifyNames(must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)), box(1), 1,
+	list, findings, err := snapshot.VerifyObjectNames(must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)), box(1), 1,
 		committed)
 	if err != nil {
 		t.Fatal(err)
@@ -143,7 +143,7 @@ func TestDeletedTailIsShippedAgain(t *testing.T) {
 			time.Sleep(2 * time.Second)
 			list, _ := ours(t, a, 11)
 			end := list[slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool {
-				return i.Kind == snapshot.KindSegment && i.Last == 11
+				return i.Kind == snapshot.KindLogSegment && i.Last == 11
 			})]
 			if err := m.Delete(ctx, end.Name); err != nil {
 				t.Fatal(err)

@@ -138,10 +138,10 @@ func (k box) Open(r io.Reader, context []byte) io.Reader {
 	}}
 }
 
-// Tag and IsTag make the names of a cluster that box encrypts for.
-func (k box) Tag(name string) ([]byte, error) { return tagOf(byte(k), name), nil }
+// NameMAC and VerifyNameMAC make the names of a cluster that box encrypts for.
+func (k box) NameMAC(name string) ([]byte, error) { return tagOf(byte(k), name), nil }
 
-func (k box) IsTag(name string, mac []byte) (bool, error) {
+func (k box) VerifyNameMAC(name string, mac []byte) (bool, error) {
 	return bytes.HasPrefix(tagOf(byte(k), name), mac), nil
 }
 
@@ -164,7 +164,7 @@ func untagged(list []snapshot.ObjectInfo) (names []string) {
 
 // newestKeyring returns the newest keyring in a list.
 func newestKeyring(list []snapshot.ObjectInfo) (snapshot.ObjectInfo, error) {
-	rings, err := snapshot.Keyrings(list)
+	rings, err := snapshot.KeyringsNewestFirst(list)
 	if err != nil {
 		return snapshot.ObjectInfo{}, err
 	}

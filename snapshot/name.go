@@ -18,7 +18,7 @@ const (
 	maxNameAttempts = 16
 )
 
-// ObjectInfo describes one object by its name. VerifyNames tells which names are those of the cluster, and
+// ObjectInfo describes one object by its name. VerifyObjectNames tells which names are those of the cluster, and
 // only the object itself can prove its content.
 type ObjectInfo struct {
 	Object
@@ -28,7 +28,7 @@ type ObjectInfo struct {
 	First, Last uint64
 	Term        uint64 // only for a snapshot
 	Peer        string // audit log: peer that wrote the log
-	Attempt     uint8  // number of earlier names whose objects were not that of the cluster
+	NameAttempt uint8  // number of earlier names whose objects were not that of the cluster
 }
 
 // peerNamePattern matches the names of peers that can have objects of their own. Other peers' names begin
@@ -39,9 +39,9 @@ var archiveNamePattern = regexp.MustCompile(`^v1/([0-9a-f]{32})/([0-9]{20})/(?:(
 	`(?:(snapshot)/([0-9]{20})-([0-9]{20})|(log)/([0-9]{20})-([0-9]{20})|(keyring)/([0-9]{20})-([0-9a-f]{8})|` +
 	`(audit)/([A-Za-z0-9_-][A-Za-z0-9._-]{0,63})/([0-9]{20})-([0-9]{20}))-([0-9a-f]{2})[0-9a-f]{30})$`)
 
-// ParseName parses the name of an object, without the bucket's prefix. It returns false for any
+// ParseObjectName parses the name of an object, without the bucket's prefix. It returns false for any
 // other name.
-func ParseName(name string) (e ObjectInfo, ok bool) {
+func ParseObjectName(name string) (e ObjectInfo, ok bool) {
 	m := archiveNamePattern.FindStringSubmatch(name)
 	if m == nil {
 		return e, false
@@ -61,27 +61,27 @@ func ParseName(name string) (e ObjectInfo, ok bool) {
 	e.Incarnation = number(m[2])
 	switch {
 	case m[3] != "":
-		e.Kind = KindClaim
+		e.Kind = KindIncarnationClaim
 		return e, ok && e.Incarnation > 0
 	case m[4] != "":
 		e.Kind, e.Last, e.Term = KindSnapshot, number(m[5]), number(m[6])
 	case m[7] != "":
-		e.Kind, e.First, e.Last = KindSegment, number(m[8]), number(m[9])
+		e.Kind, e.First, e.Last = KindLogSegment, number(m[8]), number(m[9])
 		ok = ok && e.First > 0 && e.First <= e.Last
 	case m[10] != "":
 		e.Kind, e.Last = KindKeyring, number(m[11])
 	default:
-		e.Kind, e.Peer, e.First, e.Last = KindAudit, m[14], number(m[15]), number(m[16])
+		e.Kind, e.Peer, e.First, e.Last = KindAuditFile, m[14], number(m[15]), number(m[16])
 		ok = ok && e.First > 0 && e.First <= e.Last
 	}
 	attempt, err := strconv.ParseUint(m[17], 16, 8)
-	e.Attempt = uint8(attempt)
+	e.NameAttempt = uint8(attempt)
 	ok = ok && err == nil && attempt < maxNameAttempts
 	return e, ok && e.Incarnation > 0
 }
 
-// prefixOf returns the prefix of the objects of a cluster, or of one incarnation if that is not 0.
-func prefixOf(cluster [16]byte, incarnation uint64) string {
+// clusterObjectPrefix returns the prefix of the objects of a cluster, or of one incarnation if that is not 0.
+func clusterObjectPrefix(cluster [16]byte, incarnation uint64) string {
 	if incarnation == 0 {
 		return fmt.Sprintf("v1/%x/", cluster)
 	}
@@ -90,13 +90,13 @@ func prefixOf(cluster [16]byte, incarnation uint64) string {
 
 // baseName returns the name of the object with this header, without its tag.
 func (h Header) baseName(body []byte) string {
-	place := prefixOf(h.Cluster, h.Incarnation) + string(h.Kind) + "/"
+	place := clusterObjectPrefix(h.Cluster, h.Incarnation) + string(h.Kind) + "/"
 	switch h.Kind {
 	case KindSnapshot:
 		return fmt.Sprintf("%s%020d-%020d", place, h.Last, h.Term)
-	case KindSegment:
+	case KindLogSegment:
 		return fmt.Sprintf("%s%020d-%020d", place, h.First, h.Last)
-	case KindAudit:
+	case KindAuditFile:
 		return fmt.Sprintf("%s%s/%020d-%020d", place, h.Peer, h.First, h.Last)
 	}
 	return fmt.Sprintf("%s%020d-%x", place, h.Last, sha256Of(body)[:4])
@@ -106,24 +106,24 @@ func (h Header) baseName(body []byte) string {
 // the Cipher, or ErrFormat.
 func (h Header) objectInfo(body []byte, attempt uint8, c Cipher) (ObjectInfo, error) {
 	name := fmt.Sprintf("%s-%02x", h.baseName(body), attempt)
-	mac, err := c.Tag(name)
+	mac, err := c.NameMAC(name)
 	if err != nil {
 		return ObjectInfo{}, err
 	}
 	name += hex.EncodeToString(mac[:macSize])
-	item, ok := ParseName(name)
+	item, ok := ParseObjectName(name)
 	if !ok {
 		return ObjectInfo{}, fmt.Errorf("%w: %s", ErrFormat, name)
 	}
 	return item, nil
 }
 
-// nameWithoutTag returns the name without its tag.
-func (e ObjectInfo) nameWithoutTag() string { return e.Name[:max(len(e.Name)-len("-")-2-2*macSize, 0)] }
+// nameWithoutMAC returns the name without its tag.
+func (e ObjectInfo) nameWithoutMAC() string { return e.Name[:max(len(e.Name)-len("-")-2-2*macSize, 0)] }
 
 // hasValidTag reports whether the cluster gave the object its name. A claim has any writer's.
 func (e ObjectInfo) hasValidTag(c Cipher) (bool, error) {
-	if e.Kind == KindClaim {
+	if e.Kind == KindIncarnationClaim {
 		return true, nil
 	}
 	signed := len(e.Name) - 2*macSize
@@ -131,7 +131,7 @@ func (e ObjectInfo) hasValidTag(c Cipher) (bool, error) {
 	if err != nil {
 		return false, nil
 	}
-	return c.IsTag(e.Name[:signed], mac)
+	return c.VerifyNameMAC(e.Name[:signed], mac)
 }
 
 // matchesName reports whether the header matches the name of the object.
@@ -141,11 +141,11 @@ func (h Header) matchesName(e ObjectInfo) bool {
 		if h.Term != e.Term {
 			return false
 		}
-	case KindSegment:
+	case KindLogSegment:
 		if h.First != e.First {
 			return false
 		}
-	case KindAudit:
+	case KindAuditFile:
 		if h.First != e.First || h.Peer != e.Peer {
 			return false
 		}

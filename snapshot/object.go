@@ -46,19 +46,19 @@ type Kind string
 
 // Kinds of objects.
 const (
-	KindSnapshot Kind = "snapshot"
-	KindSegment  Kind = "log"
-	KindKeyring  Kind = "keyring"
-	KindClaim    Kind = "claim"
-	KindAudit    Kind = "audit"
+	KindSnapshot         Kind = "snapshot"
+	KindLogSegment       Kind = "log"
+	KindKeyring          Kind = "keyring"
+	KindIncarnationClaim Kind = "claim"
+	KindAuditFile        Kind = "audit"
 )
 
 var objectKinds = map[Kind]archivepb.Kind{
-	KindSnapshot: archivepb.Kind_SNAPSHOT,
-	KindSegment:  archivepb.Kind_SEGMENT,
-	KindKeyring:  archivepb.Kind_KEYRING,
-	KindClaim:    archivepb.Kind_CLAIM,
-	KindAudit:    archivepb.Kind_AUDIT,
+	KindSnapshot:         archivepb.Kind_SNAPSHOT,
+	KindLogSegment:       archivepb.Kind_SEGMENT,
+	KindKeyring:          archivepb.Kind_KEYRING,
+	KindIncarnationClaim: archivepb.Kind_CLAIM,
+	KindAuditFile:        archivepb.Kind_AUDIT,
 }
 
 // Header describes the content of an object. Nothing in it is secret.
@@ -68,15 +68,15 @@ type Header struct {
 	Incarnation uint64
 	// First and Last are log indexes; for an audit log, they are numbers of records. Snapshots and
 	// keyrings have only Last.
-	First, Last         uint64
-	Term                uint64 // term of the last command
-	Level               uint32 // format level of the state
-	DataHash, StateHash [32]byte
-	Peer                string // peer that made the object; for an audit log, the peer that wrote the log
-	Created             time.Time
-	Previous            [32]byte // snapshot: SHA-256 of the previous snapshot's object; zero if unknown
-	// Unconfirmed means that the peer did not know the time of the cluster, so Created may be wrong.
-	Unconfirmed bool
+	First, Last          uint64
+	Term                 uint64 // term of the last command
+	FormatLevel          uint32 // format level of the state
+	DataHash, StateHash  [32]byte
+	Peer                 string // peer that made the object; for an audit log, the peer that wrote the log
+	Created              time.Time
+	PreviousSnapshotHash [32]byte // snapshot: SHA-256 of the previous snapshot's object; zero if unknown
+	// IsTimeUnconfirmed means that the peer did not know the time of the cluster, so Created may be wrong.
+	IsTimeUnconfirmed bool
 }
 
 func (h Header) encode() ([]byte, error) {
@@ -87,15 +87,15 @@ func (h Header) encode() ([]byte, error) {
 		First:       h.First,
 		Last:        h.Last,
 		Term:        h.Term,
-		Level:       h.Level,
+		Level:       h.FormatLevel,
 		Peer:        h.Peer,
 		Created:     h.Created.UnixNano(),
-		Unconfirmed: h.Unconfirmed,
+		Unconfirmed: h.IsTimeUnconfirmed,
 	}
 	if h.Kind == KindSnapshot {
 		pb.DataHash, pb.AllHash = h.DataHash[:], h.StateHash[:]
-		if h.Previous != [32]byte{} {
-			pb.Previous = h.Previous[:]
+		if h.PreviousSnapshotHash != [32]byte{} {
+			pb.Previous = h.PreviousSnapshotHash[:]
 		}
 	}
 	if err := checkHeader(pb); err != nil {
@@ -170,11 +170,11 @@ func readHeader(r io.Reader) (h Header, raw []byte, err error) {
 		First:       pb.First,
 		Last:        pb.Last,
 		Term:        pb.Term,
-		Level:       pb.Level,
+		FormatLevel: pb.Level,
 		Peer:        pb.Peer,
 		Created:     time.Unix(0, pb.Created).UTC(),
 	}
-	h.Unconfirmed = pb.Unconfirmed
+	h.IsTimeUnconfirmed = pb.Unconfirmed
 	for kind, number := range objectKinds {
 		if number == pb.Kind {
 			h.Kind = kind
@@ -183,7 +183,7 @@ func readHeader(r io.Reader) (h Header, raw []byte, err error) {
 	copy(h.Cluster[:], pb.ClusterId)
 	copy(h.DataHash[:], pb.DataHash)
 	copy(h.StateHash[:], pb.AllHash)
-	copy(h.Previous[:], pb.Previous)
+	copy(h.PreviousSnapshotHash[:], pb.Previous)
 	return h, append(raw, body...), nil
 }
 

@@ -20,13 +20,13 @@ var (
 	ErrUnreliableTimes = errors.New("snapshot: the times in the archive are not reliable; give an index instead")
 )
 
-// GapError reports that the log in the archive does not reach the requested index.
-type GapError struct {
+// LogGapError reports that the log in the archive does not reach the requested index.
+type LogGapError struct {
 	HaveIndex, WantIndex uint64
 	NextArchivedIndex    uint64 // first archived index after the gap; 0 if there is none
 }
 
-func (e *GapError) Error() string {
+func (e *LogGapError) Error() string {
 	if e.NextArchivedIndex == 0 {
 		return fmt.Sprintf("snapshot: the archive ends at index %d, and index %d was asked for",
 			e.HaveIndex, e.WantIndex)
@@ -37,11 +37,11 @@ func (e *GapError) Error() string {
 
 // List lists the objects of a cluster, or of all clusters if cluster is zero, in the order of their
 // names. It skips objects that do not belong to an archive. Anyone who can write to the bucket can
-// have made the names: see VerifyNames.
+// have made the names: see VerifyObjectNames.
 func (a *Archive) List(ctx context.Context, cluster [16]byte) ([]ObjectInfo, error) {
 	prefix := "v1/"
 	if cluster != [16]byte{} {
-		prefix = prefixOf(cluster, 0)
+		prefix = clusterObjectPrefix(cluster, 0)
 	}
 	return a.list(ctx, prefix, "")
 }
@@ -55,10 +55,10 @@ func (a *Archive) ClusterIDs(ctx context.Context) (list [][16]byte, err error) {
 			if err != nil {
 				return nil, fmt.Errorf("listing %s: %w", a, err)
 			}
-			if item, ok := ParseName(o.Name[len(a.prefix):]); ok {
+			if item, ok := ParseObjectName(o.Name[len(a.prefix):]); ok {
 				list, found = append(list, item.Cluster), true
 				// Sorts after all names with that prefix.
-				after = a.prefix + strings.TrimSuffix(prefixOf(item.Cluster, 0), "/") + "0"
+				after = a.prefix + strings.TrimSuffix(clusterObjectPrefix(item.Cluster, 0), "/") + "0"
 				break
 			}
 		}
@@ -77,7 +77,7 @@ func (a *Archive) list(ctx context.Context, prefix, after string) ([]ObjectInfo,
 		if err != nil {
 			return nil, fmt.Errorf("listing %s: %w", a, err)
 		}
-		if item, ok := ParseName(o.Name[len(a.prefix):]); ok {
+		if item, ok := ParseObjectName(o.Name[len(a.prefix):]); ok {
 			item.Size, item.Modified = o.Size, o.Modified
 			list = append(list, item)
 		}
@@ -103,10 +103,10 @@ func NewestIncarnation(list []ObjectInfo) (newest uint64) {
 	return newest
 }
 
-// Keyrings returns the keyring objects of all incarnations, the newest first. The first one that
+// KeyringsNewestFirst returns the keyring objects of all incarnations, the newest first. The first one that
 // opens, and whose name is the cluster's, opens all objects, except those under keys that an operator
 // has pruned. Error: ErrNoKeyring.
-func Keyrings(list []ObjectInfo) (keyrings []ObjectInfo, err error) {
+func KeyringsNewestFirst(list []ObjectInfo) (keyrings []ObjectInfo, err error) {
 	for _, i := range list {
 		if i.Kind == KindKeyring {
 			keyrings = append(keyrings, i)
@@ -121,7 +121,7 @@ func Keyrings(list []ObjectInfo) (keyrings []ObjectInfo, err error) {
 
 // PlanRestore returns the plan for the state after index in an incarnation. It begins with the newest
 // snapshot that is not later. An incarnation of 0 means the newest one. An index of 0 means the end
-// of the archive. Errors: ErrNoSnapshot, *GapError.
+// of the archive. Errors: ErrNoSnapshot, *LogGapError.
 func PlanRestore(list []ObjectInfo, incarnation, index uint64) (RestorePlan, error) {
 	if incarnation == 0 {
 		incarnation = NewestIncarnation(list)
@@ -139,7 +139,7 @@ func PlanRestore(list []ObjectInfo, incarnation, index uint64) (RestorePlan, err
 	plan.TargetIndex = plan.Snapshot.Last
 	var segments []ObjectInfo
 	for _, i := range list {
-		if i.Kind == KindSegment && i.Incarnation == incarnation && i.Last > plan.TargetIndex {
+		if i.Kind == KindLogSegment && i.Incarnation == incarnation && i.Last > plan.TargetIndex {
 			segments = append(segments, i)
 		}
 	}
@@ -155,7 +155,7 @@ func PlanRestore(list []ObjectInfo, incarnation, index uint64) (RestorePlan, err
 		case best.Last > plan.TargetIndex:
 			plan.Segments, plan.TargetIndex = append(plan.Segments, best), best.Last
 		case at < len(segments):
-			return plan, &GapError{
+			return plan, &LogGapError{
 				HaveIndex:         plan.TargetIndex,
 				WantIndex:         max(index, segments[at].First),
 				NextArchivedIndex: segments[at].First,
@@ -163,7 +163,7 @@ func PlanRestore(list []ObjectInfo, incarnation, index uint64) (RestorePlan, err
 		case index == 0:
 			return plan, nil
 		default:
-			return plan, &GapError{HaveIndex: plan.TargetIndex, WantIndex: index}
+			return plan, &LogGapError{HaveIndex: plan.TargetIndex, WantIndex: index}
 		}
 	}
 	plan.TargetIndex = index
@@ -174,7 +174,7 @@ func PlanRestore(list []ObjectInfo, incarnation, index uint64) (RestorePlan, err
 func LastContiguousIndex(list []ObjectInfo, s ObjectInfo) uint64 {
 	only := []ObjectInfo{s}
 	for _, i := range list {
-		if i.Kind == KindSegment {
+		if i.Kind == KindLogSegment {
 			only = append(only, i)
 		}
 	}
@@ -182,16 +182,18 @@ func LastContiguousIndex(list []ObjectInfo, s ObjectInfo) uint64 {
 	return plan.TargetIndex
 }
 
-// IndexAt returns the highest index of an incarnation that the archive had at the given time, by
+// LogIndexAtTime returns the highest index of an incarnation that the archive had at the given time, by
 // the time of the cluster. It checks the result against the times of the backend. An incarnation of 0
 // means the newest one. Errors: ErrNoSnapshot, ErrUnreliableTimes, those of Bucket.
-func (a *Archive) IndexAt(ctx context.Context, list []ObjectInfo, incarnation uint64, when time.Time) (uint64, error) {
+func (a *Archive) LogIndexAtTime(
+	ctx context.Context, list []ObjectInfo, incarnation uint64, when time.Time,
+) (uint64, error) {
 	if incarnation == 0 {
 		incarnation = NewestIncarnation(list)
 	}
 	var objects []ObjectInfo
 	for _, i := range list {
-		if (i.Kind == KindSnapshot || i.Kind == KindSegment) && i.Incarnation == incarnation {
+		if (i.Kind == KindSnapshot || i.Kind == KindLogSegment) && i.Incarnation == incarnation {
 			objects = append(objects, i)
 		}
 	}
@@ -224,7 +226,7 @@ func (a *Archive) countCreatedUntil(ctx context.Context, objects []ObjectInfo, c
 			if h, err = a.ReadHeader(ctx, objects[at]); err != nil {
 				return 0, err
 			}
-			if !h.Unconfirmed {
+			if !h.IsTimeUnconfirmed {
 				break
 			}
 		}
@@ -244,14 +246,14 @@ func (a *Archive) countCreatedUntil(ctx context.Context, objects []ObjectInfo, c
 	return low, nil
 }
 
-// maxStoreSkew is the largest difference between the clocks of a backend and a cluster that is ignored.
-const maxStoreSkew = time.Minute
+// maxBackendClockSkew is the largest difference between the clocks of a backend and a cluster that is ignored.
+const maxBackendClockSkew = time.Minute
 
 // checkTimesReliable returns ErrUnreliableTimes unless objects[:at] can be those that were made until when.
 func (a *Archive) checkTimesReliable(
 	ctx context.Context, objects []ObjectInfo, splitIndex int, cutoff time.Time,
 ) error {
-	early, late := cutoff.Add(-maxStoreSkew), cutoff.Add(maxStoreSkew)
+	early, late := cutoff.Add(-maxBackendClockSkew), cutoff.Add(maxBackendClockSkew)
 	for _, item := range objects[splitIndex:] {
 		if !item.Modified.IsZero() && item.Modified.Before(early) {
 			return fmt.Errorf("%w (the archive backend had stored Raft index %d before the requested time)",
@@ -264,7 +266,7 @@ func (a *Archive) checkTimesReliable(
 		return nil
 	}
 	h, err := a.ReadHeader(ctx, objects[first])
-	if err == nil && !h.Unconfirmed && h.Created.After(late) {
+	if err == nil && !h.IsTimeUnconfirmed && h.Created.After(late) {
 		err = fmt.Errorf("%w (in the archive, Raft index %d is dated after index %d)",
 			ErrUnreliableTimes, h.Last, objects[splitIndex-1].Last)
 	}
@@ -300,7 +302,7 @@ func (a *Archive) Replay(
 	at := plan.Snapshot.Last
 	for _, item := range plan.Segments {
 		if item.First > at+1 {
-			return h, entries, &GapError{HaveIndex: at, WantIndex: plan.TargetIndex, NextArchivedIndex: item.First}
+			return h, entries, &LogGapError{HaveIndex: at, WantIndex: plan.TargetIndex, NextArchivedIndex: item.First}
 		}
 		_, err := a.ReadSegment(ctx, item, c, func(e LogEntry) error {
 			if e.Index <= at || e.Index > plan.TargetIndex {

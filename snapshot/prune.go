@@ -52,7 +52,7 @@ func SplitByRetention(list []ObjectInfo, policy Retention, verified map[string]b
 	for _, i := range list {
 		// A claim keeps other peers from beginning its incarnation again. Audit logs are kept
 		// permanently.
-		if stays[i.Name] || i.Kind == KindClaim || i.Kind == KindAudit {
+		if stays[i.Name] || i.Kind == KindIncarnationClaim || i.Kind == KindAuditFile {
 			keep = append(keep, i)
 		} else {
 			drop = append(drop, i)
@@ -149,7 +149,7 @@ func newInventory(items []ObjectInfo, verified map[string]bool) *objectInventory
 			if verified[i.Name] {
 				s.lastVerified = i
 			}
-		case KindSegment:
+		case KindLogSegment:
 			s.segments = append(s.segments, i)
 		case KindKeyring:
 			s.keyrings = append(s.keyrings, i)
@@ -182,13 +182,13 @@ func (s *objectInventory) markRetained(policy Retention, retainedNames map[strin
 		}
 	}
 	for _, from := range oldest {
-		s.retainGapSnapshots(from, retainedNames)
+		s.retainLogGapSnapshots(from, retainedNames)
 	}
 	s.retainKeyrings(retainedNames)
 }
 
-// retainGapSnapshots keeps the snapshots that close a gap in the log, if the log continues after them.
-func (s *objectInventory) retainGapSnapshots(from ObjectInfo, retainedNames map[string]bool) {
+// retainLogGapSnapshots keeps the snapshots that close a gap in the log, if the log continues after them.
+func (s *objectInventory) retainLogGapSnapshots(from ObjectInfo, retainedNames map[string]bool) {
 	list := slices.DeleteFunc(slices.Clone(s.segments), func(i ObjectInfo) bool {
 		return i.Incarnation != from.Incarnation
 	})
@@ -269,7 +269,7 @@ const pruneWorkers = 8
 // time. It stops at the first error. Errors: those of Bucket.
 func (a *Archive) Prune(ctx context.Context, drop []ObjectInfo) (done PruneResult, err error) {
 	var mu sync.Mutex // guards done and err
-	for _, kind := range []Kind{KindSnapshot, KindSegment, KindKeyring} {
+	for _, kind := range []Kind{KindSnapshot, KindLogSegment, KindKeyring} {
 		var wg sync.WaitGroup
 		work := make(chan ObjectInfo)
 		for range pruneWorkers {

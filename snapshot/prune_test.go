@@ -21,12 +21,12 @@ func item(kind snapshot.Kind, incarnation, first, last uint64, at time.Time) sna
 	switch kind {
 	case snapshot.KindSnapshot:
 		name += fmt.Sprintf("%020d-%020d", last, 3)
-	case snapshot.KindSegment:
+	case snapshot.KindLogSegment:
 		name += fmt.Sprintf("%020d-%020d", first, last)
 	case snapshot.KindKeyring:
 		name += fmt.Sprintf("%020d-%08x", last, last)
 	}
-	i, ok := snapshot.ParseName(name + anyTag)
+	i, ok := snapshot.ParseObjectName(name + anyTag)
 	if !ok {
 		panic(name)
 	}
@@ -57,7 +57,7 @@ func drawArchive(t *rapid.T, incarnations uint64) (list []snapshot.ObjectInfo) {
 			default:
 				first := index + 1 - min(index-gap, rapid.Uint64Range(0, 3).Draw(t, "overlap"))
 				index += rapid.Uint64Range(1, 5).Draw(t, "entries")
-				list = append(list, item(snapshot.KindSegment, incarnation, first, index, at))
+				list = append(list, item(snapshot.KindLogSegment, incarnation, first, index, at))
 			}
 		}
 	}
@@ -97,7 +97,7 @@ func has(list []snapshot.ObjectInfo) map[string]bool {
 // reached returns the result of the plan for an index, and whether the log leads there.
 func reached(list []snapshot.ObjectInfo, incarnation, index uint64) (how string, byLog bool) {
 	plan, err := snapshot.PlanRestore(list, incarnation, index)
-	var gap *snapshot.GapError
+	var gap *snapshot.LogGapError
 	switch {
 	case errors.As(err, &gap):
 		return "gap", true
@@ -252,7 +252,7 @@ func TestRetainCounts(t *testing.T) {
 		{snapshot.Retention{Monthly: 9}, []string{"01-31T23:30", "02-28T23:30", "03-31T23:30", "04-11T00:00"}},
 	} {
 		// With a complete log, and without one.
-		for _, log := range [][]snapshot.ObjectInfo{nil, {item(snapshot.KindSegment, 1, 1, 100*48, start)}} {
+		for _, log := range [][]snapshot.ObjectInfo{nil, {item(snapshot.KindLogSegment, 1, 1, 100*48, start)}} {
 			list = append(slices.Clone(log), snapshots...)
 			if got := when(tc.policy); !slices.Equal(got, tc.want) {
 				t.Errorf("%+v keeps %d: %.200q, want %q", tc.policy, len(got), fmt.Sprint(got), tc.want)
@@ -337,7 +337,7 @@ func TestPruneReportsBytesAndSortsRetainedObjects(t *testing.T) {
 	var at time.Time
 	drop := []snapshot.ObjectInfo{
 		item(snapshot.KindKeyring, 1, 0, 9, at), item(snapshot.KindSnapshot, 1, 0, 9, at),
-		item(snapshot.KindSegment, 1, 1, 2, at), item(snapshot.KindSegment, 1, 3, 4, at),
+		item(snapshot.KindLogSegment, 1, 1, 2, at), item(snapshot.KindLogSegment, 1, 3, 4, at),
 	}
 	done, err := snapshot.New(&stubborn{memory: newMemory(), retains: "9-"}, "", "").Prune(ctx, drop)
 	if err != nil || done.DeletedBytes != 20 || !slices.Equal(done.RetentionLocked, drop[:2]) {
@@ -349,7 +349,7 @@ func TestPreviousIncarnationGoesAfterADrill(t *testing.T) {
 	t.Parallel()
 	var at time.Time
 	list := []snapshot.ObjectInfo{
-		item(snapshot.KindSnapshot, 1, 0, 1, at), item(snapshot.KindSegment, 1, 2, 9, at),
+		item(snapshot.KindSnapshot, 1, 0, 1, at), item(snapshot.KindLogSegment, 1, 2, 9, at),
 		item(snapshot.KindKeyring, 1, 0, 1, at), item(snapshot.KindKeyring, 2, 0, 9, at),
 		item(snapshot.KindSnapshot, 2, 0, 9, at),
 	}

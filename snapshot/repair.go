@@ -10,8 +10,8 @@ import (
 	"strings"
 )
 
-// ReplicaLag describes what one backend of several lacks.
-type ReplicaLag struct {
+// BackendLag describes what one backend of several lacks.
+type BackendLag struct {
 	Store   string // address of the backend, for people
 	Objects int
 	Bytes   int64
@@ -27,14 +27,14 @@ type ReplicaLag struct {
 // that, and RepairReplicas would copy them back to the others.
 func (a *Archive) RepairReplicas(
 	ctx context.Context, wanted []ObjectInfo, c Cipher, maxBytes int64,
-) (lags []ReplicaLag, err error) {
+) (lags []BackendLag, err error) {
 	if len(a.replicas()) == 1 || len(wanted) == 0 {
 		return nil, nil
 	}
-	var stores []*replicaInventory
+	var stores []*backendInventory
 	for _, b := range a.replicas() {
-		s := &replicaInventory{Bucket: b, hasObject: make([]bool, len(wanted)), lag: ReplicaLag{Store: b.String()}}
-		for o, err := range b.List(ctx, a.prefix+prefixOf(wanted[0].Cluster, 0), "") {
+		s := &backendInventory{Bucket: b, hasObject: make([]bool, len(wanted)), lag: BackendLag{Store: b.String()}}
+		for o, err := range b.List(ctx, a.prefix+clusterObjectPrefix(wanted[0].Cluster, 0), "") {
 			if err != nil {
 				s.listFailed, s.lag.Err = true, err
 				break
@@ -49,10 +49,10 @@ func (a *Archive) RepairReplicas(
 		stores = append(stores, s)
 	}
 	for at, i := range wanted {
-		if i.Kind == KindClaim {
+		if i.Kind == KindIncarnationClaim {
 			continue
 		}
-		var have, lacks []*replicaInventory
+		var have, lacks []*backendInventory
 		for _, s := range stores {
 			switch {
 			case s.hasObject[at]:
@@ -78,19 +78,19 @@ func (a *Archive) RepairReplicas(
 	return lags, ctx.Err()
 }
 
-// replicaInventory is a backend, and what RepairReplicas knows of it.
-type replicaInventory struct {
+// backendInventory is a backend, and what RepairReplicas knows of it.
+type backendInventory struct {
 	Bucket
 	hasObject  []bool // for each wanted item, whether the list has it
 	listFailed bool   // the list could not be read to its end
-	lag        ReplicaLag
+	lag        BackendLag
 }
 
 // copyToReplicas copies an object to the backends that lack it, and to those whose copy it finds altered. It
 // returns those that still lack it.
 func (a *Archive) copyToReplicas(
-	ctx context.Context, missingFrom, holders []*replicaInventory, i ObjectInfo, c Cipher,
-) (stillMissing []*replicaInventory) {
+	ctx context.Context, missingFrom, holders []*backendInventory, i ObjectInfo, c Cipher,
+) (stillMissing []*backendInventory) {
 	file, err := os.CreateTemp(a.spoolDir, "spike-ha-archive-*")
 	if err != nil {
 		return missingFrom
@@ -180,7 +180,7 @@ func (a *Archive) verifyObject(ctx context.Context, from Bucket, i ObjectInfo, c
 	switch i.Kind {
 	case KindKeyring:
 		_, _, err = a.readKeyring(ctx, from, i)
-	case KindSegment:
+	case KindLogSegment:
 		_, err = a.readEntries(ctx, from, i, c, func(LogEntry) error { return nil })
 	default:
 		err = a.readCopy(ctx, from, i, c, func(_ Header, r io.Reader) error {

@@ -12,11 +12,11 @@ import (
 type ReplicatedBucket interface {
 	Bucket
 	// Replicas returns the backends, in the order in which to read from them.
-	Replicas() []Replica
+	Replicas() []BackendReplica
 }
 
-// Replica is one of several backends.
-type Replica interface {
+// BackendReplica is one of several backends.
+type BackendReplica interface {
 	Bucket
 	// MarkCorrupt reports that an object in this backend is not authentic, and a copy elsewhere is. The
 	// backend's List leaves it out from now on, until Create has stored it again.
@@ -47,7 +47,7 @@ func (a *Archive) tryEachReplica(
 	ctx context.Context, item ObjectInfo, read func(from Bucket) (again bool, err error),
 ) error {
 	var failed error
-	altered := map[Replica]error{}
+	altered := map[BackendReplica]error{}
 	for _, from := range a.replicas() {
 		again, err := read(from)
 		if err == nil {
@@ -58,7 +58,7 @@ func (a *Archive) tryEachReplica(
 		if err == nil || !again || ctx.Err() != nil {
 			return err
 		}
-		if c, ok := from.(Replica); ok && isCorrupt(err) {
+		if c, ok := from.(BackendReplica); ok && isCorrupt(err) {
 			altered[c] = err
 		}
 		if failed == nil || errors.Is(failed, ErrNotFound) || errors.Is(err, ErrUnavailable) {

@@ -46,14 +46,14 @@ func readAll(ctx context.Context, a *snapshot.Archive, i snapshot.ObjectInfo) (e
 	switch i.Kind {
 	case snapshot.KindSnapshot:
 		return a.ReadSnapshot(ctx, i, box(1), func(_ snapshot.Header, r io.Reader) error { return discard(r) })
-	case snapshot.KindSegment:
+	case snapshot.KindLogSegment:
 		_, err = a.ReadSegment(ctx, i, box(1), func(snapshot.LogEntry) error { return nil })
 	case snapshot.KindKeyring:
 		_, _, err = a.ReadKeyring(ctx, i)
-	case snapshot.KindAudit:
-		return a.ReadAudit(ctx, i, box(1), discard)
-	case snapshot.KindClaim:
-		_, err = a.ReadClaim(ctx, i)
+	case snapshot.KindAuditFile:
+		return a.ReadAuditFile(ctx, i, box(1), discard)
+	case snapshot.KindIncarnationClaim:
+		_, err = a.ReadIncarnationClaim(ctx, i)
 	}
 	return err
 }
@@ -81,7 +81,7 @@ func TestRefusedEntry(t *testing.T) {
 	t.Parallel()
 	_, a, list := threeStores(t)
 	refused := errors.New("refused")
-	at := slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindSegment })
+	at := slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindLogSegment })
 	calls := 0
 	_, err := a.ReadSegment(t.Context(), list[at], box(1), func(snapshot.LogEntry) error { calls++; return refused })
 	if !errors.Is(err, refused) || calls != 1 {
@@ -94,7 +94,7 @@ func TestRefusedEntry(t *testing.T) {
 func TestRepair(t *testing.T) {
 	t.Parallel()
 	stores, a, list := threeStores(t)
-	list = slices.DeleteFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindClaim })
+	list = slices.DeleteFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindIncarnationClaim })
 	unwanted, wanted := list[0], list[1:]
 	good := stores[1].objects
 	clear(stores[2].objects)
@@ -151,7 +151,7 @@ func (forgetful) Create(context.Context, string, int64, io.ReadSeeker) error { r
 func TestRepairDetectsBackendThatLosesObjects(t *testing.T) {
 	t.Parallel()
 	stores, _, list := threeStores(t)
-	list = slices.DeleteFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindClaim })
+	list = slices.DeleteFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindIncarnationClaim })
 	several := func(third snapshot.Bucket) *snapshot.Archive {
 		return snapshot.New(quorum.New([]quorum.Backend{
 			{Bucket: stores[0], Prefix: "p", Name: "0"},
@@ -216,7 +216,7 @@ func TestErrorsOfTwoCopies(t *testing.T) {
 		{snapshot.ErrHeaderMismatch, nil, nil, true},
 	} {
 		first, second := &unreadable{memory: m, err: c.first}, &unreadable{memory: m, err: c.second}
-		_, err := snapshot.New(mirrored{m, []snapshot.Replica{first, second}}, "p", "").ReadHeader(ctx, item)
+		_, err := snapshot.New(mirrored{m, []snapshot.BackendReplica{first, second}}, "p", "").ReadHeader(ctx, item)
 		if !errors.Is(err, c.want) || (first.distrusted == "p/"+item.Name) != c.distrusts {
 			t.Errorf("%v, then %v: %v, distrusted %q", c.first, c.second, err, first.distrusted)
 		}
@@ -226,7 +226,7 @@ func TestErrorsOfTwoCopies(t *testing.T) {
 func TestEntriesComeOnceWhenACopyBreaksOff(t *testing.T) {
 	t.Parallel()
 	cut, whole := &faulty{memory: newMemory()}, &faulty{memory: newMemory()}
-	a := snapshot.New(mirrored{whole, []snapshot.Replica{cut, whole}}, "", "")
+	a := snapshot.New(mirrored{whole, []snapshot.BackendReplica{cut, whole}}, "", "")
 	item := must[snapshot.ObjectInfo](t)(a.PutSegment(ctx, head(1, 1, 3), open{}, entriesOf(1, 3), nil))
 	cut.objects[item.Name] = whole.objects[item.Name][:item.Size-1]
 	var s sum
@@ -260,7 +260,7 @@ func TestRepairReportsWhatIsLeft(t *testing.T) {
 		"no spool":       {ctx, spool + "/none", 2 * size, 2},
 	} {
 		empty := &faulty{memory: newMemory()}
-		a := snapshot.New(mirrored{full, []snapshot.Replica{full, empty}}, "", c.spool)
+		a := snapshot.New(mirrored{full, []snapshot.BackendReplica{full, empty}}, "", c.spool)
 		lags, err := a.RepairReplicas(c.ctx, list, box(1), c.budget)
 		if !errors.Is(err, c.ctx.Err()) || len(empty.objects) != 2-c.left ||
 			len(lags) != 1 || lags[0].Objects != c.left || lags[0].Bytes != int64(c.left)*size {

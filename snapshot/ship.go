@@ -280,7 +280,7 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 		}
 		st.Findings, st.TruncatedIndex = findings, cut
 	})
-	if plan.Snapshot.Name == "" || plan.hasGap {
+	if plan.Snapshot.Name == "" || plan.hasLogGap {
 		last, err := s.shipSnapshot(ctx)
 		if err != nil {
 			return 0, err
@@ -304,7 +304,7 @@ const listDelayIntervals = 5
 // archivePosition is how far the archive goes.
 type archivePosition struct {
 	RestorePlan
-	hasGap bool // the log continues after a gap
+	hasLogGap bool // the log continues after a gap
 }
 
 // scanArchive lists the archive, from the snapshot that is known if there is one, and verifies its
@@ -326,13 +326,13 @@ func (s *Shipper) scanArchive(
 	if err != nil {
 		return position, f, err
 	}
-	ours, f, err := VerifyNames(list, s.cfg.Cipher, s.cfg.Incarnation, committed)
+	ours, f, err := VerifyObjectNames(list, s.cfg.Cipher, s.cfg.Incarnation, committed)
 	if err != nil {
 		return position, f, err
 	}
 	position.RestorePlan, err = PlanRestore(ours, s.cfg.Incarnation, 0)
-	position.hasGap = errors.As(err, new(*GapError))
-	if errors.Is(err, ErrNoSnapshot) || position.hasGap {
+	position.hasLogGap = errors.As(err, new(*LogGapError))
+	if errors.Is(err, ErrNoSnapshot) || position.hasLogGap {
 		err = nil
 	}
 	return position, f, err
@@ -368,13 +368,13 @@ func (s *Shipper) shipEntries(ctx context.Context, shippedIndex uint64) (uint64,
 
 // rescanIfNameTaken scans the archive soon if another object had the name of an item.
 func (s *Shipper) rescanIfNameTaken(item ObjectInfo) {
-	if item.Attempt > 0 {
+	if item.NameAttempt > 0 {
 		s.scheduleScan(0)
 	}
 }
 
 func (s *Shipper) header(ctx context.Context, h Header) Header {
-	h.Unconfirmed = s.cfg.IsTimeKnown != nil && !s.cfg.IsTimeKnown(ctx) // before Now is read
+	h.IsTimeUnconfirmed = s.cfg.IsTimeKnown != nil && !s.cfg.IsTimeKnown(ctx) // before Now is read
 	h.Cluster, h.Incarnation, h.Peer, h.Created = s.cfg.Cluster, s.cfg.Incarnation, s.cfg.Peer, s.cfg.Now()
 	return h
 }
@@ -457,7 +457,7 @@ func (s *Shipper) SaveSnapshot(ctx context.Context) (ObjectInfo, error) {
 
 // putSnapshot stores a state in the archive, and notes it in the status.
 func (s *Shipper) putSnapshot(ctx context.Context, h Header, write func(io.Writer) error) (ObjectInfo, error) {
-	if h.Level == 0 {
+	if h.FormatLevel == 0 {
 		return ObjectInfo{}, fmt.Errorf("snapshot: there is no state to archive yet")
 	}
 	item, _, err := s.cfg.Archive.PutSnapshot(ctx, s.header(ctx, h), s.cfg.Cipher, write, s.shipKeyring)

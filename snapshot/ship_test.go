@@ -56,7 +56,7 @@ func (l *log) State() (snapshot.Header, func(io.Writer) error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	last := l.last
-	return snapshot.Header{Last: last, Term: 3, Level: 2}, func(w io.Writer) error {
+	return snapshot.Header{Last: last, Term: 3, FormatLevel: 2}, func(w io.Writer) error {
 		_, err := io.WriteString(w, wantState("empty", 1, last))
 		return err
 	}
@@ -235,7 +235,7 @@ func TestGapIsClosedAtOnce(t *testing.T) {
 		}
 		ship()
 		list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
-		at := slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindSegment })
+		at := slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindLogSegment })
 		if err := store.Delete(ctx, list[at].Name); err != nil {
 			t.Fatal(err)
 		}
@@ -336,7 +336,7 @@ type keyringFirst struct {
 }
 
 func (k *keyringFirst) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
-	if item, ok := snapshot.ParseName(name); ok && item.Kind != snapshot.KindKeyring {
+	if item, ok := snapshot.ParseObjectName(name); ok && item.Kind != snapshot.KindKeyring {
 		if len(names(k.t, k.memory)) == 0 {
 			k.t.Errorf("%s came before the keyring", name)
 		}
@@ -349,7 +349,7 @@ func names(t testing.TB, m *memory) (list []string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if item, ok := snapshot.ParseName(o.Name); ok && item.Kind == snapshot.KindKeyring {
+		if item, ok := snapshot.ParseObjectName(o.Name); ok && item.Kind == snapshot.KindKeyring {
 			list = append(list, o.Name)
 		}
 	}

@@ -88,7 +88,7 @@ func ReadTar(file io.ReaderAt, size int64, name string) (*Tarball, error) {
 		if err != nil {
 			return nil, err
 		}
-		_, ours := ParseName(h.Name)
+		_, ours := ParseObjectName(h.Name)
 		switch {
 		case !ours || h.Typeflag != tar.TypeReg || len(h.PAXRecords) > 0 || h.Linkname != "":
 			return nil, bad(fmt.Sprintf("%.100q is not an object of an archive", h.Name))
@@ -131,7 +131,7 @@ func (t *Tarball) Delete(context.Context, string) error { return errReadOnly }
 
 // Open implements Bucket.
 func (t *Tarball) Open(ctx context.Context, name string) (io.ReadCloser, Object, error) {
-	if err := CheckName(name); err != nil {
+	if err := ValidateObjectName(name); err != nil {
 		return nil, Object{}, err
 	}
 	at, there := slices.BinarySearchFunc(t.entries, name, func(m tarEntry, name string) int {
@@ -181,10 +181,10 @@ type tarBucket struct {
 	Bucket           // nil, because the bucket is write-only
 	begin            func(size int64) (io.Writer, error)
 	now              func() time.Time
-	bufferedKeyrings []tarPart // keyrings, held in memory until the size of the file is known
+	bufferedKeyrings []tarFile // keyrings, held in memory until the size of the file is known
 }
 
-type tarPart struct {
+type tarFile struct {
 	name string
 	size int64
 	body io.Reader
@@ -193,16 +193,16 @@ type tarPart struct {
 func (t *tarBucket) String() string { return "a single file" }
 
 func (t *tarBucket) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
-	if item, _ := ParseName(name); item.Kind == KindKeyring {
+	if item, _ := ParseObjectName(name); item.Kind == KindKeyring {
 		b, err := io.ReadAll(body)
-		t.bufferedKeyrings = append(t.bufferedKeyrings, tarPart{name, size, bytes.NewReader(b)})
+		t.bufferedKeyrings = append(t.bufferedKeyrings, tarFile{name, size, bytes.NewReader(b)})
 		return err
 	}
 	if size > maxTarEntryBytes {
 		return fmt.Errorf("%w: %d bytes exceed the limit of a single-file archive; use a directory or bucket",
 			ErrFormat, size)
 	}
-	parts := append(t.bufferedKeyrings, tarPart{name, size, body})
+	parts := append(t.bufferedKeyrings, tarFile{name, size, body})
 	total := int64(1024) // end of a tar file
 	for _, p := range parts {
 		total += 512 + (p.size+511)/512*512

@@ -77,7 +77,7 @@ func TestSingleFile(t *testing.T) {
 	if _, _, err := file.Open(t.Context(), "v1/x"); !errors.Is(err, snapshot.ErrNotFound) {
 		t.Error(err)
 	}
-	if _, _, err := file.Open(t.Context(), "../x"); !errors.Is(err, snapshot.ErrInvalidName) {
+	if _, _, err := file.Open(t.Context(), "../x"); !errors.Is(err, snapshot.ErrInvalidObjectName) {
 		t.Error(err)
 	}
 }
@@ -237,7 +237,7 @@ func FuzzTar(f *testing.F) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if _, ok := snapshot.ParseName(o.Name); !ok {
+			if _, ok := snapshot.ParseObjectName(o.Name); !ok {
 				t.Fatal("listed:", o.Name)
 			}
 			r, again, err := file.Open(t.Context(), o.Name)

@@ -46,7 +46,7 @@ func TestIndexAtRefusesWrongTimes(t *testing.T) {
 		"before a jump backward": {[]int{1, 2, -9, -8, 5}, right, 1, 0},
 	} {
 		a, list := dated(t, c.made, c.stored)
-		got, err := a.IndexAt(ctx, list, 0, hour(c.when).Add(30*time.Minute))
+		got, err := a.LogIndexAtTime(ctx, list, 0, hour(c.when).Add(30*time.Minute))
 		if got != c.want || errors.Is(err, snapshot.ErrUnreliableTimes) != (c.want == 0) {
 			t.Errorf("%s: index %d, %v", name, got, err)
 		}
@@ -89,7 +89,7 @@ func TestIndexAtRefusesUnconfirmedTimes(t *testing.T) {
 			list[i].Modified = hour(99)
 		}
 		for index := range count + 1 {
-			got, err := a.IndexAt(ctx, list, 0, hour(index).Add(time.Minute))
+			got, err := a.LogIndexAtTime(ctx, list, 0, hour(index).Add(time.Minute))
 			isCertain := isKnown(index) && isKnown(index+1)
 			if errors.Is(err, snapshot.ErrUnreliableTimes) == isCertain || isCertain && got != uint64(index) {
 				t.Errorf("unconfirmed %05b, after index %d: index %d, %v", unknown, index, got, err)

@@ -43,15 +43,15 @@ func (f TamperFindings) String() (text string) {
 	return text
 }
 
-// AnyIndex, as the committed index of VerifyNames, means that the cluster cannot be asked.
-const AnyIndex = math.MaxUint64
+// UnknownCommitIndex, as the committed index of VerifyObjectNames, means that the cluster cannot be asked.
+const UnknownCommitIndex = math.MaxUint64
 
-// VerifyNames divides the objects of a cluster into those that its peers stored and the others. Every
+// VerifyObjectNames divides the objects of a cluster into those that its peers stored and the others. Every
 // reader with keys calls it before it believes an index in a name. list is sorted by name. committed
 // is an index that the given incarnation had reached when the list was made, or a later one.
 //
 // Claims are always among ours, because nothing protects their names. Error: that of the Cipher.
-func VerifyNames(
+func VerifyObjectNames(
 	list []ObjectInfo, c Cipher, incarnation, committed uint64,
 ) (authentic []ObjectInfo, f TamperFindings, err error) {
 	for _, i := range list {
@@ -62,12 +62,12 @@ func VerifyNames(
 		case !named:
 			f.Forged = append(f.Forged, i)
 			continue
-		case i.Incarnation == incarnation && i.Last > committed && i.Kind != KindAudit:
+		case i.Incarnation == incarnation && i.Last > committed && i.Kind != KindAuditFile:
 			f.Uncommitted = append(f.Uncommitted, i)
 			continue
 		}
 		// Objects of one content follow one another, the last attempt being the good one.
-		if n := len(authentic) - 1; i.Attempt > 0 && n >= 0 && authentic[n].nameWithoutTag() == i.nameWithoutTag() {
+		if n := len(authentic) - 1; i.NameAttempt > 0 && n >= 0 && authentic[n].nameWithoutMAC() == i.nameWithoutMAC() {
 			f.Altered = append(f.Altered, authentic[n])
 			authentic = authentic[:n]
 		}
@@ -84,8 +84,8 @@ const maxSegmentSpan = 1 << 14
 func (a *Archive) listSince(
 	ctx context.Context, cluster [16]byte, incarnation, index uint64,
 ) (list []ObjectInfo, err error) {
-	for _, kind := range []Kind{KindKeyring, KindSegment, KindSnapshot} { // in the order of their names
-		place := prefixOf(cluster, incarnation) + string(kind) + "/"
+	for _, kind := range []Kind{KindKeyring, KindLogSegment, KindSnapshot} { // in the order of their names
+		place := clusterObjectPrefix(cluster, incarnation) + string(kind) + "/"
 		part, err := a.list(ctx, place, fmt.Sprintf("%s%020d", place, index-min(index, maxSegmentSpan)))
 		if err != nil {
 			return nil, err

@@ -45,7 +45,7 @@ func settingsResponse(s store.Settings) types.Settings {
 // exportSnapshot responds with a single-file archive.
 func (h *handlers) exportSnapshot(x *api.Exchange) error {
 	return x.Stream(func(dst io.Writer, _ io.Reader) error {
-		return h.Admin.Export(x.Context(), x.Request, func(size int64) (io.Writer, error) {
+		return h.Admin.ExportSnapshot(x.Context(), x.Request, func(size int64) (io.Writer, error) {
 			if body, err := x.Body(); err != nil || len(body) > 0 {
 				return nil, errUnexpectedBody
 			}

@@ -53,7 +53,7 @@ var (
 	}
 	// Operators reach a peer that is closed to applications, and can always ask for its state.
 	adminRoute  = api.Route{MetricLabel: "native_sys", AllowWhile: api.Sealed | api.Draining, Class: api.ClassAdmin}
-	statusRoute = api.Route{MetricLabel: "native_sys", AllowWhile: api.AnyState, Class: api.ClassAdmin}
+	statusRoute = api.Route{MetricLabel: "native_sys", AllowWhile: api.AnyPeerCondition, Class: api.ClassAdmin}
 )
 
 func (h *handlers) applicationRoutes() []api.Route {
@@ -92,7 +92,7 @@ func (h *handlers) adminRoutes() []api.Route {
 			Handler:     h.getHealth,
 			Class:       api.ClassAdmin,
 			MetricLabel: "native_health",
-			AllowWhile:  api.AnyState,
+			AllowWhile:  api.AnyPeerCondition,
 		},
 		newRoute(http.MethodGet, types.RouteSettings, adminRoute, h.getSettings),
 		postRoute(types.RouteSettingsPut, adminRoute, jsonHandler(h.putSettings)),

@@ -45,12 +45,12 @@ func (h *handlers) listPolicies(x *api.Exchange) error {
 	return x.WriteList("policies", h.policyBatches(x, policies), nil)
 }
 
-// policiesPerSlice is the number of policies that are encoded in one time slice.
-const policiesPerSlice = 100
+// policiesPerTimeSlice is the number of policies that are encoded in one time slice.
+const policiesPerTimeSlice = 100
 
 func (h *handlers) policyBatches(x *api.Exchange, policies []secret.Policy) iter.Seq2[json.RawMessage, error] {
 	return func(yield func(json.RawMessage, error) bool) {
-		for chunk := range slices.Chunk(policies, policiesPerSlice) {
+		for chunk := range slices.Chunk(policies, policiesPerTimeSlice) {
 			var batch json.RawMessage
 			err := h.Store.RunTimeSlice(x.Context(), x.Request, func() { batch = encodePolicies(chunk) })
 			if !yield(batch, err) {

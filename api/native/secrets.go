@@ -172,7 +172,7 @@ func (h *handlers) listSecrets(x *api.Exchange) error {
 		Index uint64 `json:"index"`
 		More  bool   `json:"more,omitempty"`
 	}
-	return x.WriteList("keys", x.NameBatches(names), func() any { return trailer{names.Index, names.HasMore} })
+	return x.WriteList("keys", x.EncodePathBatches(names), func() any { return trailer{names.Index, names.HasMore} })
 }
 
 // watchSecrets is a long poll. It responds with the next changes, or with none when the wait is over. It keeps nothing

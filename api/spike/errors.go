@@ -25,8 +25,8 @@ type responsePointer[Resp any] interface {
 
 // protocolError is an error as SPIKE's clients get it.
 type protocolError struct {
-	status int
-	name   string
+	status    int
+	spikeCode string
 }
 
 var (
@@ -51,9 +51,9 @@ var errorByCode = map[secret.Code]protocolError{
 	secret.CodeExpired:        notReady,
 	secret.CodeFull:           notReady,
 	// Only clients that send SPIKE HA's own headers get these codes, so they have the native statuses.
-	secret.CodeCompacted:     {http.StatusGone, badRequest.name},
-	secret.CodeForeignToken:  {http.StatusPreconditionFailed, badRequest.name},
-	secret.CodeIndexRequired: {http.StatusPreconditionRequired, badRequest.name},
+	secret.CodeCompacted:     {http.StatusGone, badRequest.spikeCode},
+	secret.CodeForeignToken:  {http.StatusPreconditionFailed, badRequest.spikeCode},
+	secret.CodeIndexRequired: {http.StatusPreconditionRequired, badRequest.spikeCode},
 }
 
 // writeError sends err in an empty response.
@@ -63,6 +63,6 @@ func writeError(x *api.Exchange, response errorSetter, err error) {
 	if !ok {
 		mapped = internalError
 	}
-	response.setError(mapped.name, e.Reason)
+	response.setError(mapped.spikeCode, e.Reason)
 	x.WriteJSON(mapped.status, response)
 }

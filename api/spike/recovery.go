@@ -43,7 +43,9 @@ func (h *handlers) verifyBootstrap(
 	return verifyBootstrapResponse{Hash: hex.EncodeToString(sum[:])}, err
 }
 
-func (h *handlers) exportShares(ctx context.Context, r store.Request, _ struct{}) (exportSharesResponse, error) {
+func (h *handlers) exportRecoveryShares(
+	ctx context.Context, r store.Request, _ struct{},
+) (exportSharesResponse, error) {
 	shares, err := h.Admin.RecoveryShares(ctx, r)
 	if err != nil {
 		return exportSharesResponse{}, err
@@ -56,7 +58,7 @@ func (h *handlers) exportShares(ctx context.Context, r store.Request, _ struct{}
 	return response, nil
 }
 
-func (h *handlers) submitShare(
+func (h *handlers) submitRecoveryShare(
 	ctx context.Context, r store.Request, q submitShareRequest,
 ) (submitShareResponse, error) {
 	defer clear(q.Shard)

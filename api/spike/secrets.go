@@ -126,7 +126,7 @@ func (h *handlers) getMetadata(ctx context.Context, r store.Request, q getSecret
 
 // listSecrets responds with all names at once.
 func (h *handlers) listSecrets(x *api.Exchange) error {
-	err := h.writeAllNames(x)
+	err := h.writeAllSecretPaths(x)
 	if err != nil && !x.IsHeaderSent() {
 		writeError(x, &listSecretsResponse{}, err)
 		return nil
@@ -134,7 +134,7 @@ func (h *handlers) listSecrets(x *api.Exchange) error {
 	return err
 }
 
-func (h *handlers) writeAllNames(x *api.Exchange) error {
+func (h *handlers) writeAllSecretPaths(x *api.Exchange) error {
 	if err := x.Decode(&struct{}{}, nullableFields...); err != nil {
 		return err
 	}
@@ -142,7 +142,7 @@ func (h *handlers) writeAllNames(x *api.Exchange) error {
 	if err != nil {
 		return err
 	}
-	return x.WriteList("keys", x.NameBatches(names), nil)
+	return x.WriteList("keys", x.EncodePathBatches(names), nil)
 }
 
 // parseVersion maps a negative version, which SPIKE's clients never send, to one that cannot exist.

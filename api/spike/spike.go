@@ -36,12 +36,12 @@ func New(cfg Config) api.Protocol {
 
 // Kinds of routes. Like SPIKE, a sealed peer rejects all but recovery before it looks at the request.
 var (
-	readRoute     = api.Route{MetricLabel: "spike_read"}
-	writeRoute    = api.Route{MetricLabel: "spike_write"}
-	policyRoute   = api.Route{MetricLabel: "spike_policy"}
-	cipherRoute   = api.Route{MetricLabel: "spike_cipher"}
-	verifyRoute   = api.Route{MetricLabel: "spike_operator"}
-	recoveryRoute = api.Route{MetricLabel: "spike_operator", AllowWhile: api.Sealed}
+	readRoute            = api.Route{MetricLabel: "spike_read"}
+	writeRoute           = api.Route{MetricLabel: "spike_write"}
+	policyRoute          = api.Route{MetricLabel: "spike_policy"}
+	cipherRoute          = api.Route{MetricLabel: "spike_cipher"}
+	verifyBootstrapRoute = api.Route{MetricLabel: "spike_operator"}
+	recoveryRoute        = api.Route{MetricLabel: "spike_operator", AllowWhile: api.Sealed}
 )
 
 func (h *handlers) routes() []api.Route {
@@ -58,9 +58,9 @@ func (h *handlers) routes() []api.Route {
 		postRoute(types.SpikeRoutePolicy, "action=delete", policyRoute, jsonHandler(h.deletePolicy)),
 		postRoute(types.SpikeRouteEncrypt, "", cipherRoute, byContentType(jsonHandler(h.encryptJSON), h.encryptBytes)),
 		postRoute(types.SpikeRouteDecrypt, "", cipherRoute, byContentType(jsonHandler(h.decryptJSON), h.decryptBytes)),
-		postRoute(types.SpikeRouteVerify, "", verifyRoute, jsonHandler(h.verifyBootstrap)),
-		postRoute(types.SpikeRouteRecover, "", recoveryRoute, jsonHandler(h.exportShares)),
-		postRoute(types.SpikeRouteRestore, "", recoveryRoute, jsonHandler(h.submitShare)),
+		postRoute(types.SpikeRouteVerify, "", verifyBootstrapRoute, jsonHandler(h.verifyBootstrap)),
+		postRoute(types.SpikeRouteRecover, "", recoveryRoute, jsonHandler(h.exportRecoveryShares)),
+		postRoute(types.SpikeRouteRestore, "", recoveryRoute, jsonHandler(h.submitRecoveryShare)),
 		{Pattern: "*", MetricLabel: "other", Handler: rejectUnknownRoute},
 	}
 }

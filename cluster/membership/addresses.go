@@ -23,7 +23,7 @@ import (
 // each a little later than the likelier one before it. Names are resolved at each dial.
 //
 // A peer whose address differs from the one in the log announces its address to all peers that it
-// can find (Admit). Those peers can then find it too. So all peers may move at the same time when
+// can find (HandleAdmit). Those peers can then find it too. So all peers may move at the same time when
 // their lists of each other are right. A peer with an unknown address is found as long as it finds
 // one other peer.
 //
@@ -41,7 +41,7 @@ type addressBook struct {
 }
 
 // recordAnnouncedAddress records the address that the member id has announced.
-func (ms *Members) recordAnnouncedAddress(id, address string) {
+func (ms *Manager) recordAnnouncedAddress(id, address string) {
 	if address == "" || id == ms.cfg.ID || validateAddress(address) != nil || !ms.IsMember(id) {
 		return
 	}
@@ -55,7 +55,7 @@ func (ms *Members) recordAnnouncedAddress(id, address string) {
 }
 
 // RecordAddress records the address at which the peer id was found.
-func (ms *Members) RecordAddress(id, address string) {
+func (ms *Manager) RecordAddress(id, address string) {
 	p := &ms.addressBook
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -66,7 +66,7 @@ func (ms *Members) RecordAddress(id, address string) {
 }
 
 // Addresses returns the addresses to try for the peer id, the likeliest first.
-func (ms *Members) Addresses(id string) (list []string) {
+func (ms *Manager) Addresses(id string) (list []string) {
 	add := func(address string) {
 		if address != "" && !slices.Contains(list, address) {
 			list = append(list, address)
@@ -103,8 +103,8 @@ func (ms *Members) Addresses(id string) (list []string) {
 	return list
 }
 
-// probeAddress returns nil when the peer id answers at the address, and belongs to this cluster.
-func (ms *Members) probeAddress(ctx context.Context, id, address string) error {
+// checkPeerAtAddress returns nil when the peer id answers at the address, and belongs to this cluster.
+func (ms *Manager) checkPeerAtAddress(ctx context.Context, id, address string) error {
 	err := ms.mux.ProbeAddress(ctx, id, address)
 	var dns *net.DNSError
 	switch {
@@ -147,7 +147,7 @@ func newAddressUpdate() *addressUpdate {
 }
 
 // announceAddress tells the other peers this peer's address when the log has another one.
-func (ms *Members) announceAddress(p *addressUpdate) {
+func (ms *Manager) announceAddress(p *addressUpdate) {
 	s, member := findServer(ms.log.Configuration(), ms.cfg.ID)
 	if !member || ms.cfg.Advertise == "" || string(s.Address) == ms.cfg.Advertise ||
 		ms.log.LeaderTerm() == 0 && time.Now().Before(p.retryAt) {
@@ -156,7 +156,7 @@ func (ms *Members) announceAddress(p *addressUpdate) {
 	ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.RequestTimeout)
 	defer cancel()
 	defer func() { p.retryAt = time.Now().Add(p.retry.NextBackOff()) }()
-	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope(), Address: ms.cfg.Advertise}
+	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.ClusterScope(), Address: ms.cfg.Advertise}
 	for _, id := range ms.knownPeerIDs() {
 		_, _ = ms.requestAdmission(ctx, id, req)
 	}
@@ -172,13 +172,13 @@ func (ms *Members) announceAddress(p *addressUpdate) {
 }
 
 // knownPeerIDs returns the ids of the other members, and then those of the peers that the settings name.
-func (ms *Members) knownPeerIDs() []string {
+func (ms *Manager) knownPeerIDs() []string {
 	return ms.otherIDs(slices.Concat(ms.effectiveMembers().Servers, ms.withoutFormerMembers(ms.cfg.Join),
 		ms.withoutFormerMembers(ms.cfg.Peers)))
 }
 
 // otherIDs returns the ids of the servers, each once, without this peer's own.
-func (ms *Members) otherIDs(servers []raft.Server) (ids []string) {
+func (ms *Manager) otherIDs(servers []raft.Server) (ids []string) {
 	for _, s := range servers {
 		if id := string(s.ID); id != ms.cfg.ID && !slices.Contains(ids, id) {
 			ids = append(ids, id)

@@ -12,9 +12,9 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
 )
 
-// Admit answers whether a peer is a member, and whether it votes. A member may ask on behalf of
+// HandleAdmit answers whether a peer is a member, and whether it votes. A member may ask on behalf of
 // another peer.
-func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
+func (ms *Manager) HandleAdmit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
 	from, err := mux.CallerID(ctx)
 	if err != nil {
 		return nil, err
@@ -25,7 +25,7 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 		Incarnation: inc,
 		Succeeds:    replacedIncarnation(ms.dataDirMarker.Load()),
 	}
-	ms.compareIncarnation(from, req.GetScope())
+	ms.handlePeerIncarnation(from, req.GetScope())
 	if !formed || !ms.isRaftRunning.Load() || ms.ctx.Err() != nil || ms.wasRemoved.Load() {
 		return &peerpb.AdmitResponse{}, nil
 	}
@@ -84,9 +84,9 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 }
 
 // RequireMember refuses the calls of peers that are not members. Two calls are open to all peers:
-// Admit, and the inspection step of Form. A peer that forms a cluster may meet a peer that has
+// Admit, and the inspection step of HandleForm. A peer that forms a cluster may meet a peer that has
 // formed one.
-func (ms *Members) RequireMember(
+func (ms *Manager) RequireMember(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
 ) (any, error) {
 	form, isForm := req.(*peerpb.FormRequest)

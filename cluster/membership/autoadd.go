@@ -30,14 +30,14 @@ const (
 )
 
 // canAutoJoin reports whether the peer id may join without an operator.
-func (ms *Members) canAutoJoin(id string) bool {
+func (ms *Manager) canAutoJoin(id string) bool {
 	fits, _ := path.Match(ms.cfg.AutoJoin, id)
 	return fits
 }
 
 // autoAddLearner adds the peer that asks with req as a learner, if the peer is empty and may join alone.
 // After an error, the peer asks again.
-func (ms *Members) autoAddLearner(ctx context.Context, req *peerpb.AdmitRequest) {
+func (ms *Manager) autoAddLearner(ctx context.Context, req *peerpb.AdmitRequest) {
 	if req.GetScope() != nil || !ms.canAutoJoin(req.GetId()) {
 		return
 	}
@@ -53,7 +53,7 @@ func (ms *Members) autoAddLearner(ctx context.Context, req *peerpb.AdmitRequest)
 // autoAddPeers adds the awaited peers as learners, and promotes the peers that are to be promoted. A peer
 // with a vote leaves the list. After an interruption autoAddPeers continues, whichever peer leads. A peer
 // that autoAddPeers added and an operator removed stays out.
-func (ms *Members) autoAddPeers(ctx context.Context) (done bool, err error) {
+func (ms *Manager) autoAddPeers(ctx context.Context) (done bool, err error) {
 	failpoint.Hit(failpoint.BeforeColdStartAddsPeers)
 	for _, p := range ms.dataDirMarker.Load().GetAwaited() {
 		if _, member := ms.suffrage(p.GetId()); !member {
@@ -94,7 +94,7 @@ func hasPendingAutoAdds(m *peerpb.Marker) bool {
 }
 
 // updateDataDirMarker durably changes the lists of peers that this peer has to add or promote.
-func (ms *Members) updateDataDirMarker(change func(*peerpb.Marker)) error {
+func (ms *Manager) updateDataDirMarker(change func(*peerpb.Marker)) error {
 	ms.formationMu.Lock()
 	defer ms.formationMu.Unlock()
 	m := proto.Clone(ms.dataDirMarker.Load()).(*peerpb.Marker)
@@ -108,7 +108,7 @@ func withoutMember(list []*peerpb.Member, p *peerpb.Member) []*peerpb.Member {
 
 // suffrage reports whether the peer id is a member, and whether it votes, in the configuration that
 // this peer knows.
-func (ms *Members) suffrage(id string) (voter, member bool) {
+func (ms *Manager) suffrage(id string) (voter, member bool) {
 	s, ok := findServer(ms.log.Configuration(), id)
 	return ok && s.Suffrage == raft.Voter, ok
 }

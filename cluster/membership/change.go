@@ -17,7 +17,7 @@ import (
 // when another change was made in between.
 
 // applyChange makes the requested change, or returns the reason why it does not.
-func (ms *Members) applyChange(ctx context.Context, op peerpb.ChangeRequest_Op, id, address string) error {
+func (ms *Manager) applyChange(ctx context.Context, op peerpb.ChangeRequest_Op, id, address string) error {
 	if ms.log.LeaderTerm() == 0 {
 		return errNotLeader
 	}
@@ -66,7 +66,7 @@ type indexedConfiguration struct {
 	index uint64
 }
 
-func (ms *Members) addMember(ctx context.Context, current indexedConfiguration, id, address string) error {
+func (ms *Manager) addMember(ctx context.Context, current indexedConfiguration, id, address string) error {
 	if done, err := checkAddMember(current.Configuration, id, address); done || err != nil {
 		return err
 	}
@@ -77,7 +77,7 @@ func (ms *Members) addMember(ctx context.Context, current indexedConfiguration, 
 	return ms.log.ChangeConfiguration(ctx, raft.AddNonvoter, newVoter(id, address), current.index)
 }
 
-func (ms *Members) promote(ctx context.Context, current indexedConfiguration, member raft.Server) error {
+func (ms *Manager) promote(ctx context.Context, current indexedConfiguration, member raft.Server) error {
 	if member.Suffrage == raft.Voter {
 		return nil
 	}
@@ -90,13 +90,13 @@ func (ms *Members) promote(ctx context.Context, current indexedConfiguration, me
 
 // updateMemberAddress records the new address of a member. The leader can do so only for itself, so it lets
 // another voter lead first: see addresses.go.
-func (ms *Members) updateMemberAddress(
+func (ms *Manager) updateMemberAddress(
 	ctx context.Context, current indexedConfiguration, member raft.Server, address string,
 ) error {
 	id := string(member.ID)
 	done, err := checkAddressChange(current.Configuration, member, address)
 	if err == nil && !done {
-		err = ms.probeAddress(ctx, id, address)
+		err = ms.checkPeerAtAddress(ctx, id, address)
 	}
 	if done || err != nil {
 		return err
@@ -124,7 +124,7 @@ func (ms *Members) updateMemberAddress(
 }
 
 // removeOrDemote removes a member from the configuration, or takes only its vote.
-func (ms *Members) removeOrDemote(
+func (ms *Manager) removeOrDemote(
 	ctx context.Context, current indexedConfiguration, member raft.Server, command raft.ConfigurationChangeCommand,
 ) error {
 	id, voter := string(member.ID), member.Suffrage == raft.Voter
@@ -178,7 +178,7 @@ func checkAddMember(c raft.Configuration, id, address string) (alreadyMember boo
 // checkNewPeerData asks the peer that is to be added which data it has. It refuses a peer with the data of
 // another cluster, or of another recovery of this cluster. That data would be useless here, and the
 // operator may need it. A peer that does not answer may start later.
-func (ms *Members) checkNewPeerData(ctx context.Context, id, address string) error {
+func (ms *Manager) checkNewPeerData(ctx context.Context, id, address string) error {
 	ctx, cancel := context.WithTimeout(ctx, ms.mux.DialTimeout)
 	defer cancel()
 	conn, err := ms.mux.ControlConnAt(id, address)
@@ -187,7 +187,7 @@ func (ms *Members) checkNewPeerData(ctx context.Context, id, address string) err
 	}
 	defer func() { _ = conn.Close() }()
 	held, err := peerpb.NewPeerClient(conn).Form(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT})
-	own := ms.Scope()
+	own := ms.ClusterScope()
 	if err != nil || held.GetPhase() < peerpb.Phase_PHASE_READY ||
 		string(held.GetClusterId()) == string(own.GetClusterId()) && held.GetIncarnation() == own.GetIncarnation() {
 		return nil
@@ -201,7 +201,7 @@ func (ms *Members) checkNewPeerData(ctx context.Context, id, address string) err
 }
 
 // checkQuorumWithout returns nil when a majority of the voters other than id is alive.
-func (ms *Members) checkQuorumWithout(ctx context.Context, conf raft.Configuration, id string) error {
+func (ms *Manager) checkQuorumWithout(ctx context.Context, conf raft.Configuration, id string) error {
 	left := slices.DeleteFunc(slices.Clone(conf.Servers), func(s raft.Server) bool {
 		return s.Suffrage != raft.Voter || string(s.ID) == id
 	})

@@ -45,7 +45,7 @@ func TestJoinPromoteRemove(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
 		clustertest.SteadyTiming(id, cfg)
-		cfg.SnapshotBytes = 64 << 10
+		cfg.SnapshotAfterLogBytes = 64 << 10
 	}
 	c.StartAll()
 	l, f := c.Leader(), c.Follower()
@@ -164,7 +164,7 @@ func TestJoiningSurvivesACrashAtEachStep(t *testing.T) {
 			reached := make(chan struct{})
 			var once sync.Once
 			c.Configure = func(_ string, cfg *cluster.Config) {
-				cfg.AfterMarker = func(ctx context.Context, p peerpb.Phase) error {
+				cfg.AfterDataDirMarkerWrite = func(ctx context.Context, p peerpb.Phase) error {
 					if p != phase {
 						return nil
 					}
@@ -559,7 +559,7 @@ func TestSlowIneligiblePeersCannotJoin(t *testing.T) {
 	must(t, membership.WriteDataDirMarker(filepath.Join(c.Dir, "n1"), m))
 	c.Start("n1", "foreign")
 	<-c.Nodes["foreign"].Done()
-	if err := c.Nodes["foreign"].Err(); !errors.Is(err, cluster.ErrSuperseded) {
+	if err := c.Nodes["foreign"].Err(); !errors.Is(err, cluster.ErrIncarnationSuperseded) {
 		t.Errorf("another incarnation: %v", err)
 	}
 	if c.Journals["foreign"].Has("a") {

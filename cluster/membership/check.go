@@ -9,19 +9,19 @@ import (
 // membershipCheckInterval returns how often a peer checks whether it still belongs to the cluster. A peer with
 // data but without a leader asks the other peers, as a joining peer does. The members cannot tell
 // it that it was removed, because they exchange Raft's messages only with members.
-func (ms *Members) membershipCheckInterval() time.Duration {
+func (ms *Manager) membershipCheckInterval() time.Duration {
 	return max(2*ms.cfg.ElectionTimeout, 100*time.Millisecond)
 }
 
 // runMembershipCheck finds out why this peer runs Raft but hears no leader. The peer may have been removed, or
 // may hold the data of another cluster.
-func (ms *Members) runMembershipCheck() {
+func (ms *Manager) runMembershipCheck() {
 	t := time.NewTicker(ms.membershipCheckInterval())
 	defer t.Stop()
 	stranger := false // this peer was told that it does not belong, and Problem has the reason
 	move := newAddressUpdate()
 	if ms.memberListUnverified.Load() {
-		ms.refreshMemberView()
+		ms.refreshReportedMembers()
 		ms.memberListUnverified.Store(false)
 	}
 	for {
@@ -35,8 +35,8 @@ func (ms *Members) runMembershipCheck() {
 		}
 		ms.tickSplitBrainAlarm()
 		answered := true
-		if ms.log.LeaderID() == "" || ms.viewFromPeers.Load() != nil {
-			answered = ms.refreshMemberView()
+		if ms.log.LeaderID() == "" || ms.peerReportedMembers.Load() != nil {
+			answered = ms.refreshReportedMembers()
 		}
 		ms.mux.CloseNonMemberConns()
 		if ms.log.LeaderID() != "" {
@@ -61,7 +61,7 @@ func (ms *Members) runMembershipCheck() {
 		if err != nil || ms.log.LeaderID() != "" {
 			continue
 		}
-		ms.compareIncarnation(at, s.scope())
+		ms.handlePeerIncarnation(at, s.scope())
 		switch s.verdict {
 		case peerpb.AdmitResponse_VERDICT_NO_MEMBER:
 			if ms.wasRemoved.CompareAndSwap(false, true) {

@@ -16,15 +16,15 @@ import (
 // voters. It uses Remove, which asks whether a majority of the remaining voters is alive.
 
 // runDeadMemberCleanup checks the members until this peer stops.
-func (ms *Members) runDeadMemberCleanup() {
+func (ms *Manager) runDeadMemberCleanup() {
 	if ms.cfg.DeadAfter <= 0 {
 		return
 	}
 	every := min(max(ms.cfg.DeadAfter/20, 50*time.Millisecond), 10*time.Second)
 	t := time.NewTicker(every)
 	defer t.Stop()
-	gap := 4*every + 4*ms.cfg.ProbeTimeout
-	seen := contactTracker{maxUpdateGap: gap, minVoters: ms.cfg.MinVoters}
+	gap := 4*every + 4*ms.cfg.PeerProbeTimeout
+	seen := contactTracker{maxUpdateInterval: gap, minVoters: ms.cfg.MinVoters}
 	for {
 		select {
 		case <-ms.ctx.Done():
@@ -33,7 +33,7 @@ func (ms *Members) runDeadMemberCleanup() {
 		}
 		term := ms.log.LeaderTerm()
 		if term == 0 {
-			seen = contactTracker{maxUpdateGap: gap, minVoters: ms.cfg.MinVoters}
+			seen = contactTracker{maxUpdateInterval: gap, minVoters: ms.cfg.MinVoters}
 			continue
 		}
 		conf := ms.log.Configuration()
@@ -55,11 +55,11 @@ func (ms *Members) runDeadMemberCleanup() {
 // contactTracker records when a leader last saw each other member, since it began to lead.
 type contactTracker struct {
 	// A longer pause between two updates means that this peer itself was stopped, so it starts again.
-	maxUpdateGap time.Duration
-	minVoters    int // number of voters that must stay
-	term         uint64
-	updatedAt    time.Time
-	lastSeen     map[raft.ServerID]time.Time
+	maxUpdateInterval time.Duration
+	minVoters         int // number of voters that must stay
+	term              uint64
+	updatedAt         time.Time
+	lastSeen          map[raft.ServerID]time.Time
 }
 
 // update records the members that are alive at now. Among the members that may be removed, it returns
@@ -67,7 +67,7 @@ type contactTracker struct {
 func (s *contactTracker) update(
 	conf raft.Configuration, self string, term uint64, alive map[string]bool, now time.Time,
 ) (id string, silentFor time.Duration) {
-	anew := s.term != term || now.Sub(s.updatedAt) > s.maxUpdateGap
+	anew := s.term != term || now.Sub(s.updatedAt) > s.maxUpdateInterval
 	last := make(map[raft.ServerID]time.Time)
 	for _, m := range conf.Servers {
 		if string(m.ID) == self {

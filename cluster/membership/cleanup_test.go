@@ -31,7 +31,7 @@ func TestLastContactFindsDeadMember(t *testing.T) {
 		}
 		return m
 	}
-	s := contactTracker{maxUpdateGap: time.Hour}
+	s := contactTracker{maxUpdateInterval: time.Hour}
 	for i, step := range []struct {
 		term   uint64
 		alive  map[string]bool
@@ -56,7 +56,7 @@ func TestLastContactFindsDeadMember(t *testing.T) {
 		}
 	}
 	// With least 3, n3 must stay. The leader may remove n4, although it was heard later.
-	s = contactTracker{maxUpdateGap: time.Hour, minVoters: 3}
+	s = contactTracker{maxUpdateInterval: time.Hour, minVoters: 3}
 	s.update(conf, "n1", 1, alive("n2", "n4"), at(0))
 	s.update(conf, "n1", 1, alive("n2", "n4"), at(10))
 	if id, silent := s.update(conf, "n1", 1, alive("n2"), at(20)); id != "n4" || silent != 10*time.Minute {

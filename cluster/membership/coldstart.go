@@ -49,13 +49,13 @@ type ColdStartAttempt struct {
 	Peers []Peer
 }
 
-// RestoreSource is a source outside the cluster that has a state for a new cluster. One goroutine calls its
+// ColdStartStateProvider is a source outside the cluster that has a state for a new cluster. One goroutine calls its
 // methods. After an error, it calls them again a little later.
-type RestoreSource interface {
-	// Read finds and checks the state to begin with. It sets all fields of SeedOptions except Dir, ID
-	// and Address. When begun is not nil, the state must belong to the cluster of that attempt, and
+type ColdStartStateProvider interface {
+	// LoadInitialState finds and checks the state to begin with. It sets all fields of InitialState except Dir, ID
+	// and Address. When resumedAttempt is not nil, the state must belong to the cluster of that attempt, and
 	// the incarnation stays the same.
-	Read(ctx context.Context, resumedAttempt *ColdStartAttempt) (SeedOptions, error)
+	LoadInitialState(ctx context.Context, resumedAttempt *ColdStartAttempt) (InitialState, error)
 	// ClaimIncarnation returns nil when the incarnation belongs to this attempt and to no other. A repeated
 	// claim of the same attempt also succeeds.
 	ClaimIncarnation(context.Context, ColdStartAttempt) error
@@ -67,7 +67,7 @@ func isColdStartPending(m *peerpb.Marker) bool {
 }
 
 // coldStart does the next possible steps on the coordinator. Raft runs when it returns nil.
-func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
+func (ms *Manager) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	switch {
 	case !ms.cfg.ColdStart:
 		return fmt.Errorf("%w: this peer began to restore incarnation %d of cluster %x; "+
@@ -86,7 +86,7 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	if m != nil {
 		attempt, begun = savedColdStartAttempt(m), &attempt
 	}
-	state, err := ms.cfg.RestoreSource.Read(ctx, begun)
+	state, err := ms.cfg.ColdStartProvider.LoadInitialState(ctx, begun)
 	if err != nil {
 		return err
 	}
@@ -112,7 +112,7 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 		return err
 	}
 	attempt = savedColdStartAttempt(m)
-	if err := ms.cfg.RestoreSource.ClaimIncarnation(ctx, attempt); err != nil {
+	if err := ms.cfg.ColdStartProvider.ClaimIncarnation(ctx, attempt); err != nil {
 		return err
 	}
 	failpoint.Hit(failpoint.AfterColdStartClaim)
@@ -130,7 +130,7 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	if err := ms.saveDataDirMarker(m, peerpb.Phase_PHASE_STARTED); err != nil {
 		return err
 	}
-	failpoint.Hit(failpoint.AfterColdStartSeed)
+	failpoint.Hit(failpoint.AfterColdStartStateWrite)
 	ms.cfg.Logger.Warn("starting the cluster from the state in the archive",
 		"cluster", fmt.Sprintf("%x", m.GetClusterId()), "incarnation", m.GetIncarnation(), "index", state.StateIndex)
 	return ms.startRaft()
@@ -148,7 +148,7 @@ func savedColdStartAttempt(m *peerpb.Marker) ColdStartAttempt {
 
 // checkAllPeersEmpty returns nil when each other peer answers that it is empty and has the same
 // configuration.
-func (ms *Members) checkAllPeersEmpty(ctx context.Context) error {
+func (ms *Manager) checkAllPeersEmpty(ctx context.Context) error {
 	var data, other error
 	err := ms.broadcastFormationRequest(ctx,
 		&peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT, ColdStart: true},
@@ -189,11 +189,11 @@ func (ms *Members) checkAllPeersEmpty(ctx context.Context) error {
 
 // writeRestoredState writes the state into the empty stores of this peer. The state is complete once the marker
 // says so. The caller holds formationMu.
-func (ms *Members) writeRestoredState(s SeedOptions) error {
+func (ms *Manager) writeRestoredState(s InitialState) error {
 	if err := removePartialRestore(ms.cfg.Dir); err != nil {
 		return err
 	}
-	return s.writeState(ms.data, ms.cfg.ID, ms.cfg.Advertise)
+	return s.writeToRaftStores(ms.raftStores, ms.cfg.ID, ms.cfg.Advertise)
 }
 
 // removePartialRestore removes snapshots of an interrupted attempt. No marker refers to them.

@@ -44,21 +44,21 @@ var archivedClusterID = [16]byte{1, 2, 3}
 
 var errClaimed = errors.New("another peer claimed it")
 
-// fakeRestoreSource is the RestoreSource of one peer. It reads from the vault.
-type fakeRestoreSource struct {
+// fakeStateProvider is the RestoreSource of one peer. It reads from the vault.
+type fakeStateProvider struct {
 	*fakeArchive
 	node func() *cluster.Node // nil until the peer was started
 	// Called before a peer is added or promoted.
 	hold func(ctx context.Context, id string, promote bool) error
 }
 
-func (o fakeRestoreSource) Read(
+func (o fakeStateProvider) LoadInitialState(
 	_ context.Context, resumedAttempt *cluster.ColdStartAttempt,
-) (cluster.SeedOptions, error) {
+) (cluster.InitialState, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.reads++
-	s := cluster.SeedOptions{
+	s := cluster.InitialState{
 		ClusterID:   o.id,
 		Incarnation: o.next,
 		Index:       1 << 20,
@@ -77,7 +77,7 @@ func (o fakeRestoreSource) Read(
 	return s, nil
 }
 
-func (o fakeRestoreSource) ClaimIncarnation(_ context.Context, a cluster.ColdStartAttempt) error {
+func (o fakeStateProvider) ClaimIncarnation(_ context.Context, a cluster.ColdStartAttempt) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.refuse != nil {
@@ -93,7 +93,7 @@ func (o fakeRestoreSource) ClaimIncarnation(_ context.Context, a cluster.ColdSta
 	return nil
 }
 
-func (o fakeRestoreSource) takeIn(ctx context.Context, _, id, address string) error {
+func (o fakeStateProvider) takeIn(ctx context.Context, _, id, address string) error {
 	if o.hold != nil {
 		if err := o.hold(ctx, id, address == ""); err != nil {
 			return err
@@ -115,15 +115,15 @@ func takeIn(n *cluster.Node, ctx context.Context, id, address string) error {
 
 // configureColdStart configures the peers to begin with the state in v.
 func configureColdStart(
-	c *clustertest.Cluster, v *fakeArchive, more func(id string, cfg *cluster.Config, o *fakeRestoreSource),
+	c *clustertest.Cluster, v *fakeArchive, more func(id string, cfg *cluster.Config, o *fakeStateProvider),
 ) {
 	c.Configure = func(id string, cfg *cluster.Config) {
-		o := fakeRestoreSource{fakeArchive: v, node: func() *cluster.Node { return c.StartedNode(id) }}
+		o := fakeStateProvider{fakeArchive: v, node: func() *cluster.Node { return c.StartedNode(id) }}
 		cfg.ColdStart = true
 		if more != nil {
 			more(id, cfg, &o)
 		}
-		cfg.RestoreSource, cfg.AutoAddPeer = o, o.takeIn
+		cfg.ColdStartProvider, cfg.AutoAddPeer = o, o.takeIn
 	}
 }
 
@@ -188,10 +188,10 @@ func problem(t *testing.T, n *cluster.Node, is error, words string) {
 func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 	t.Parallel()
 	errCrash := errors.New("crashed")
-	for step, crash := range map[string]func(reached func(), cfg *cluster.Config, o *fakeRestoreSource){
-		"none": func(reached func(), _ *cluster.Config, _ *fakeRestoreSource) { reached() },
-		"attempt": func(reached func(), cfg *cluster.Config, _ *fakeRestoreSource) {
-			cfg.AfterMarker = func(ctx context.Context, p peerpb.Phase) error {
+	for step, crash := range map[string]func(reached func(), cfg *cluster.Config, o *fakeStateProvider){
+		"none": func(reached func(), _ *cluster.Config, _ *fakeStateProvider) { reached() },
+		"attempt": func(reached func(), cfg *cluster.Config, _ *fakeStateProvider) {
+			cfg.AfterDataDirMarkerWrite = func(ctx context.Context, p peerpb.Phase) error {
 				if p == peerpb.Phase_PHASE_PREPARED {
 					reached()
 					<-ctx.Done()
@@ -200,16 +200,16 @@ func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 			}
 		},
 		// the claim fails for the peer, but was stored
-		"claimed": func(reached func(), cfg *cluster.Config, o *fakeRestoreSource) {
+		"claimed": func(reached func(), cfg *cluster.Config, o *fakeStateProvider) {
 			o.fakeArchive.claimed = func(cluster.ColdStartAttempt) error { reached(); return errCrash }
 		},
 		// the claim fails, and was not stored
-		"refused": func(reached func(), cfg *cluster.Config, o *fakeRestoreSource) {
+		"refused": func(reached func(), cfg *cluster.Config, o *fakeStateProvider) {
 			o.fakeArchive.refuse = errCrash
 			time.AfterFunc(time.Millisecond, reached)
 		},
-		"seeding": func(reached func(), cfg *cluster.Config, o *fakeRestoreSource) {
-			cfg.AfterMarker = func(ctx context.Context, p peerpb.Phase) error {
+		"seeding": func(reached func(), cfg *cluster.Config, o *fakeStateProvider) {
+			cfg.AfterDataDirMarkerWrite = func(ctx context.Context, p peerpb.Phase) error {
 				if p == peerpb.Phase_PHASE_STARTED {
 					reached()
 					<-ctx.Done()
@@ -218,10 +218,10 @@ func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 				return nil
 			}
 		},
-		"learner": func(reached func(), cfg *cluster.Config, o *fakeRestoreSource) {
+		"learner": func(reached func(), cfg *cluster.Config, o *fakeStateProvider) {
 			o.hold = func(ctx context.Context, id string, promote bool) error { reached(); return errCrash }
 		},
-		"vote": func(reached func(), cfg *cluster.Config, o *fakeRestoreSource) {
+		"vote": func(reached func(), cfg *cluster.Config, o *fakeStateProvider) {
 			o.hold = func(ctx context.Context, id string, promote bool) error {
 				if id == "n3" && promote {
 					reached()
@@ -236,7 +236,7 @@ func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 			c, v := clustertest.New(t, "n1", "n2", "n3"), newFakeArchive("a", "b")
 			reached := make(chan struct{})
 			var once sync.Once
-			configureColdStart(c, v, func(id string, cfg *cluster.Config, o *fakeRestoreSource) {
+			configureColdStart(c, v, func(id string, cfg *cluster.Config, o *fakeStateProvider) {
 				if id == "n1" {
 					crash(func() { once.Do(func() { close(reached) }) }, cfg, o)
 				}
@@ -279,7 +279,7 @@ func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 func TestSlowColdStartDiscardsPartialSeed(t *testing.T) {
 	t.Parallel()
 	c, v := clustertest.New(t, "n1", "n2"), newFakeArchive("a")
-	configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeRestoreSource) {
+	configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeStateProvider) {
 		o.fakeArchive.refuse = errors.New("not now")
 	})
 	c.StartAll()
@@ -368,7 +368,7 @@ func TestSlowColdStartRejectsUnsafeConditions(t *testing.T) {
 	t.Run("lists differ", func(t *testing.T) {
 		t.Parallel()
 		c, v := clustertest.New(t, "n1", "n2", "n3"), newFakeArchive("a")
-		configureColdStart(c, v, func(id string, cfg *cluster.Config, _ *fakeRestoreSource) {
+		configureColdStart(c, v, func(id string, cfg *cluster.Config, _ *fakeStateProvider) {
 			if id == "n3" {
 				cfg.Peers = append(append([]cluster.Peer(nil), cfg.Peers...),
 					cluster.Peer{ID: "n4", Address: "127.0.0.1:1"})
@@ -382,7 +382,7 @@ func TestSlowColdStartRejectsUnsafeConditions(t *testing.T) {
 		t.Run(without+" without the setting", func(t *testing.T) {
 			t.Parallel()
 			c, v := clustertest.New(t, "n1", "n2", "n3"), newFakeArchive("a")
-			configureColdStart(c, v, func(id string, cfg *cluster.Config, _ *fakeRestoreSource) {
+			configureColdStart(c, v, func(id string, cfg *cluster.Config, _ *fakeStateProvider) {
 				cfg.ColdStart = id != without
 			})
 			c.StartAll()
@@ -398,7 +398,7 @@ func TestSlowColdStartRejectsUnsafeConditions(t *testing.T) {
 	t.Run("the setting is removed on the way", func(t *testing.T) {
 		t.Parallel()
 		c, v := clustertest.New(t, "n1", "n2"), newFakeArchive("a")
-		configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeRestoreSource) {
+		configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeStateProvider) {
 			o.fakeArchive.refuse = errors.New("not now")
 		})
 		c.StartAll()
@@ -437,7 +437,7 @@ func TestColdStartFencesOldPeers(t *testing.T) {
 			v.id = was
 			added := make(chan struct{})
 			var once sync.Once
-			configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeRestoreSource) {
+			configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeStateProvider) {
 				o.hold = func(_ context.Context, _ string, promote bool) error {
 					if promote == taken {
 						once.Do(func() { close(added) })
@@ -455,10 +455,12 @@ func TestColdStartFencesOldPeers(t *testing.T) {
 			}
 			c.Start("n2", "n3")
 			for _, id := range []string{"n2", "n3"} {
-				eventually(t, id+" ends", func() bool { return errors.Is(c.Nodes[id].Err(), cluster.ErrSuperseded) })
+				eventually(t, id+" ends", func() bool {
+					return errors.Is(c.Nodes[id].Err(), cluster.ErrIncarnationSuperseded)
+				})
 				<-c.Nodes[id].Done()
 				delete(c.Nodes, id)
-				if err := c.TryStart(id); !errors.Is(err, cluster.ErrSuperseded) {
+				if err := c.TryStart(id); !errors.Is(err, cluster.ErrIncarnationSuperseded) {
 					t.Errorf("%s starts again: %v", id, err)
 				}
 			}
@@ -472,7 +474,7 @@ func TestSlowColdStartAddsEachPeerOnce(t *testing.T) {
 	c, v := clustertest.New(t, "n1", "n2", "n3"), newFakeArchive("a")
 	var mu sync.Mutex
 	hold := errors.New("not yet")
-	configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeRestoreSource) {
+	configureColdStart(c, v, func(_ string, _ *cluster.Config, o *fakeStateProvider) {
 		o.hold = func(_ context.Context, id string, promote bool) error {
 			mu.Lock()
 			defer mu.Unlock()

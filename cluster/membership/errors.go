@@ -54,16 +54,16 @@ var (
 
 // Errors of a data directory.
 var (
-	// ErrCorruptMarker: the marker file is damaged.
-	ErrCorruptMarker = errors.New("the cluster marker of this peer is damaged: " + storage.RejoinHint)
+	// ErrCorruptDataDirMarker: the marker file is damaged.
+	ErrCorruptDataDirMarker = errors.New("the cluster marker of this peer is damaged: " + storage.RejoinHint)
 	// ErrRaftDataLost: the marker says that this peer has run Raft, but its Raft data is gone. Without
 	// that data it could vote twice in a term, so it must not start.
 	ErrRaftDataLost = errors.New("the Raft data of this peer is missing: " + storage.RejoinHint)
 	// ErrRecoveryInterrupted: a recovery of this data was interrupted.
 	ErrRecoveryInterrupted = errors.New(
 		"the recovery of this peer was interrupted; run the same 'spikectl cluster recover' again")
-	// ErrSuperseded: an operator recovered the cluster without this peer.
-	ErrSuperseded = errors.New(
+	// ErrIncarnationSuperseded: an operator recovered the cluster without this peer.
+	ErrIncarnationSuperseded = errors.New(
 		"the cluster was recovered from another peer, and this peer's data predates that recovery: " +
 			storage.RejoinHint +
 			". If that recovery was a mistake: docs/recovery.md, 'If the recovery was a mistake'")

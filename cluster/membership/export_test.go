@@ -5,7 +5,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
-const RecoveryIndexGap = recoveryIndexGap
+const RecoveryIndexGap = recoveryLogIndexJump
 
-func (ms *Members) Mux() *mux.Mux       { return ms.mux }
-func (ms *Members) Data() *storage.Data { return ms.data }
+func (ms *Manager) Mux() *mux.Mux             { return ms.mux }
+func (ms *Manager) Data() *storage.RaftStores { return ms.raftStores }

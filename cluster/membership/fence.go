@@ -15,7 +15,7 @@ import (
 
 // runIncarnationCheck tells the members from before a recovery, when they come back, that the cluster continues
 // without them.
-func (ms *Members) runIncarnationCheck() {
+func (ms *Manager) runIncarnationCheck() {
 	t := time.NewTicker(max(2*ms.cfg.ElectionTimeout, 100*time.Millisecond))
 	defer t.Stop()
 	for {
@@ -33,12 +33,12 @@ func (ms *Members) runIncarnationCheck() {
 			if s, back := findServer(conf, p.GetId()); back && s.Suffrage == raft.Voter {
 				continue
 			}
-			_, _ = ms.requestAdmission(ms.ctx, p.GetId(), &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope()})
+			_, _ = ms.requestAdmission(ms.ctx, p.GetId(), &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.ClusterScope()})
 		}
 	}
 }
 
-// compareIncarnation handles the incarnation that the peer from has named. When that incarnation replaced this
+// handlePeerIncarnation handles the incarnation that the peer from has named. When that incarnation replaced this
 // peer's own, this peer must never serve its data again. But an operator's mistake at one peer must
 // not end a good cluster:
 //
@@ -49,7 +49,7 @@ func (ms *Members) runIncarnationCheck() {
 //     durably, and raises an alarm.
 //   - A peer that has just started cannot know which of the two clusters is the good one. It stops
 //     before it could give old answers, but keeps its data. An operator decides: see RecoverOptions.AllowSuperseded.
-func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
+func (ms *Manager) handlePeerIncarnation(from string, s *peerpb.Scope) {
 	m := ms.dataDirMarker.Load()
 	if m.GetPhase() < peerpb.Phase_PHASE_STARTED || string(s.GetClusterId()) != string(m.GetClusterId()) ||
 		s.GetIncarnation() <= m.GetIncarnation() || s.GetSucceeds() < m.GetIncarnation() || !ms.isKnownVoter(from) {
@@ -62,7 +62,7 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	defer ms.formationMu.Unlock()
 	m = proto.Clone(ms.dataDirMarker.Load()).(*peerpb.Marker)
 	known := slices.Contains(m.GetApart(), s.GetIncarnation())
-	if known || ms.IsStable() {
+	if known || ms.HasHadStableLeader() {
 		ms.splitBrainTicks.Store(splitBrainAlarmTicks)
 		ms.alarms.Raise(alarm.PeerSplitBrain,
 			fmt.Sprintf("%s was recovered into a cluster of its own (incarnation %d) while this one (incarnation %d) "+
@@ -90,17 +90,17 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	}
 	ms.dataDirMarker.Store(m) // later writes of the marker keep this
 	ms.log.Fail(fmt.Errorf("%w (this peer has incarnation %d, the cluster has %d)",
-		ErrSuperseded, m.GetIncarnation(), s.GetIncarnation()))
+		ErrIncarnationSuperseded, m.GetIncarnation(), s.GetIncarnation()))
 }
 
-// IsStable reports whether this peer has had a leader for at least Timing.StableAfter. From then on it
+// HasHadStableLeader reports whether this peer has had a leader for at least Timing.StableAfter. From then on it
 // continues even if another peer is recovered into a cluster of its own.
-func (ms *Members) IsStable() bool {
+func (ms *Manager) HasHadStableLeader() bool {
 	return time.Duration(ms.stableTicks.Load())*ms.membershipCheckInterval() >= ms.cfg.StableAfter
 }
 
 // isKnownVoter reports whether the peer id is a voter, as far as this peer knows.
-func (ms *Members) isKnownVoter(id string) bool {
+func (ms *Manager) isKnownVoter(id string) bool {
 	s, ok := findServer(ms.effectiveMembers(), id)
 	return ok && s.Suffrage == raft.Voter
 }
@@ -110,7 +110,7 @@ func (ms *Members) isKnownVoter(id string) bool {
 const splitBrainAlarmTicks = 10
 
 // tickSplitBrainAlarm counts one tick, and clears the alarm when that peer has been silent for splitBrainAlarmTicks.
-func (ms *Members) tickSplitBrainAlarm() {
+func (ms *Manager) tickSplitBrainAlarm() {
 	if left := ms.splitBrainTicks.Load(); left > 0 && ms.splitBrainTicks.CompareAndSwap(left, left-1) && left == 1 {
 		ms.alarms.Clear(alarm.PeerSplitBrain)
 	}

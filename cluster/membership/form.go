@@ -32,7 +32,7 @@ import (
 const formationRetryInterval = 250 * time.Millisecond
 
 // runClusterFormation repeats advanceFormation until the cluster has formed on all peers.
-func (ms *Members) runClusterFormation() {
+func (ms *Manager) runClusterFormation() {
 	// An attempt of a cold start costs more than other steps, so its retries slow down.
 	coldStartRetry := backoff.ExponentialBackOff{
 		InitialInterval: formationRetryInterval,
@@ -63,7 +63,7 @@ func (ms *Members) runClusterFormation() {
 }
 
 // advanceFormation does the next possible steps. An error names the obstacle, and runClusterFormation tries again.
-func (ms *Members) advanceFormation(ctx context.Context) (done bool, err error) {
+func (ms *Manager) advanceFormation(ctx context.Context) (done bool, err error) {
 	m := ms.dataDirMarker.Load()
 	switch {
 	case hasPendingAutoAdds(m) && ms.isRaftRunning.Load():
@@ -93,7 +93,7 @@ func (ms *Members) advanceFormation(ctx context.Context) (done bool, err error) 
 	return done, err
 }
 
-func (ms *Members) formClusterWithPeers(ctx context.Context, m *peerpb.Marker) (done bool, err error) {
+func (ms *Manager) formClusterWithPeers(ctx context.Context, m *peerpb.Marker) (done bool, err error) {
 	if ms.cfg.Peers[0].ID != ms.cfg.ID {
 		if ms.isRaftRunning.Load() {
 			return true, nil
@@ -174,7 +174,7 @@ func (ms *Members) formClusterWithPeers(ctx context.Context, m *peerpb.Marker) (
 
 // diagnoseFormationWait tells a peer that waits to be prepared why it waits. The peer cannot know by itself
 // whether the others wait too, or formed the cluster long ago.
-func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
+func (ms *Manager) diagnoseFormationWait(ctx context.Context) error {
 	if ms.dataDirMarker.Load() != nil {
 		return nil // prepared already; the coordinator continues
 	}
@@ -212,7 +212,7 @@ func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
 
 // checkPeerCanFormCluster returns nil when the peer that answered r may be prepared for m. m is nil while no
 // identity has been drawn.
-func (ms *Members) checkPeerCanFormCluster(id string, r *peerpb.FormResponse, m *peerpb.Marker) error {
+func (ms *Manager) checkPeerCanFormCluster(id string, r *peerpb.FormResponse, m *peerpb.Marker) error {
 	same := m != nil && string(r.GetClusterId()) == string(m.GetClusterId()) && r.GetIncarnation() == m.GetIncarnation()
 	switch {
 	case r.GetPhase() >= peerpb.Phase_PHASE_READY && !same && m == nil:
@@ -238,7 +238,7 @@ func alreadyFormedError(id string, r *peerpb.FormResponse) error {
 		id, r.GetClusterId(), ErrVoterWiped, mux.ErrForeignData)
 }
 
-func (ms *Members) peerListMismatchError(id string, r *peerpb.FormResponse) error {
+func (ms *Manager) peerListMismatchError(id string, r *peerpb.FormResponse) error {
 	return fmt.Errorf("%w: peer %s is configured with the peers %s, this peer with %s",
 		ErrPeerListMismatch, id, formatPeers(r.GetPeers()), formatPeers(ms.initialPeers()))
 }
@@ -246,7 +246,7 @@ func (ms *Members) peerListMismatchError(id string, r *peerpb.FormResponse) erro
 // broadcastFormationRequest asks all other peers, and calls see for each answer. It returns the first error that
 // says more than ErrNotReady, such as "the cluster has formed already". If there is none, it returns
 // the first error.
-func (ms *Members) broadcastFormationRequest(
+func (ms *Manager) broadcastFormationRequest(
 	ctx context.Context, req *peerpb.FormRequest, onResponse func(id string, r *peerpb.FormResponse) error,
 ) error {
 	req.Peers = ms.initialPeers()
@@ -266,7 +266,7 @@ func (ms *Members) broadcastFormationRequest(
 	return first
 }
 
-func (ms *Members) sendFormationRequest(
+func (ms *Manager) sendFormationRequest(
 	ctx context.Context, id string, req *peerpb.FormRequest,
 ) (*peerpb.FormResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, ms.mux.DialTimeout+time.Second)
@@ -284,7 +284,7 @@ func (ms *Members) sendFormationRequest(
 
 // isStillVoter reports whether the peer id is still a voter. All peers were voters when the cluster
 // formed.
-func (ms *Members) isStillVoter(id string) bool {
+func (ms *Manager) isStillVoter(id string) bool {
 	if !ms.isRaftRunning.Load() {
 		return true
 	}
@@ -292,7 +292,7 @@ func (ms *Members) isStillVoter(id string) bool {
 	return ok && s.Suffrage == raft.Voter
 }
 
-func (ms *Members) initialPeers() []*peerpb.Member {
+func (ms *Manager) initialPeers() []*peerpb.Member {
 	out := make([]*peerpb.Member, len(ms.cfg.Peers))
 	for i, p := range ms.cfg.Peers {
 		out[i] = &peerpb.Member{Id: p.ID, Address: p.Address}

@@ -30,7 +30,7 @@ func TestFormingSurvivesACrashAtEachStep(t *testing.T) {
 				reached := make(chan struct{})
 				c.Configure = func(at string, cfg *cluster.Config) {
 					if at == id {
-						cfg.AfterMarker = func(ctx context.Context, p peerpb.Phase) error {
+						cfg.AfterDataDirMarkerWrite = func(ctx context.Context, p peerpb.Phase) error {
 							if p != phase {
 								return nil
 							}
@@ -230,7 +230,7 @@ func TestStartRefusesBadDirectories(t *testing.T) {
 
 	b[11], b[20] = 1, b[20]^1
 	must(t, durable.Replace(filepath.Join(dir, membership.DataDirMarkerFile), b))
-	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrCorruptMarker) {
+	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrCorruptDataDirMarker) {
 		t.Errorf("damaged marker: %v", err)
 	}
 

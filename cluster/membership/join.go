@@ -21,8 +21,8 @@ import (
 // An empty peer that is a voter has lost its data, and perhaps a vote. It stays out until an
 // operator removes it and adds it again.
 
-// membershipStatus is the leader's answer about a peer's membership.
-type membershipStatus struct {
+// admissionAnswer is the leader's answer about a peer's membership.
+type admissionAnswer struct {
 	verdict             peerpb.AdmitResponse_Verdict
 	clusterID           []byte
 	incarnation         uint64
@@ -32,15 +32,15 @@ type membershipStatus struct {
 	logPosition         *peerpb.Position
 }
 
-func (s membershipStatus) scope() *peerpb.Scope {
+func (s admissionAnswer) scope() *peerpb.Scope {
 	return &peerpb.Scope{ClusterId: s.clusterID, Incarnation: s.incarnation, Succeeds: s.replacedIncarnation}
 }
 
 // queryMembershipStatus asks the given peers, one after the other, until it gets an answer.
-func (ms *Members) queryMembershipStatus(
+func (ms *Manager) queryMembershipStatus(
 	ctx context.Context, ids []string,
-) (s membershipStatus, responderID string, err error) {
-	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope(), Address: ms.cfg.Advertise}
+) (s admissionAnswer, responderID string, err error) {
+	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.ClusterScope(), Address: ms.cfg.Advertise}
 	if ms.cfg.FormatLevels != nil {
 		req.Level, _ = ms.cfg.FormatLevels()
 	}
@@ -48,7 +48,7 @@ func (ms *Members) queryMembershipStatus(
 	for _, id := range ids {
 		resp, askErr := ms.requestAdmission(ctx, id, req)
 		if askErr == nil && resp.GetVerdict() != peerpb.AdmitResponse_VERDICT_UNKNOWN {
-			return membershipStatus{
+			return admissionAnswer{
 				resp.GetVerdict(), resp.GetClusterId(), resp.GetIncarnation(), resp.GetMembers(),
 				resp.GetLevel(), resp.GetSucceeds(), resp.GetPosition(),
 			}, id, nil
@@ -58,10 +58,10 @@ func (ms *Members) queryMembershipStatus(
 		}
 		err = askErr
 	}
-	return membershipStatus{}, "", err
+	return admissionAnswer{}, "", err
 }
 
-func (ms *Members) requestAdmission(
+func (ms *Manager) requestAdmission(
 	ctx context.Context, id string, req *peerpb.AdmitRequest,
 ) (*peerpb.AdmitResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, ms.mux.DialTimeout+time.Second)
@@ -78,7 +78,7 @@ func (ms *Members) requestAdmission(
 }
 
 // tryJoinCluster asks to join the cluster. An error names the obstacle.
-func (ms *Members) tryJoinCluster(ctx context.Context) error {
+func (ms *Manager) tryJoinCluster(ctx context.Context) error {
 	s, at, err := ms.queryMembershipStatus(ctx, ms.knownPeerIDs())
 	if err != nil {
 		return err
@@ -133,7 +133,7 @@ func (ms *Members) tryJoinCluster(ctx context.Context) error {
 	return ms.startRaft()
 }
 
-func (ms *Members) joinRejectionError(s membershipStatus, responderID string) error {
+func (ms *Manager) joinRejectionError(s admissionAnswer, responderID string) error {
 	switch s.verdict {
 	case peerpb.AdmitResponse_VERDICT_FOREIGN:
 		m := ms.dataDirMarker.Load()
@@ -155,9 +155,9 @@ func (ms *Members) joinRejectionError(s membershipStatus, responderID string) er
 
 // initJoinedPeer makes the first term of a joining peer durable. From then on its log file counts as
 // data, and a loss of the file is noticed.
-func (ms *Members) initJoinedPeer(m *peerpb.Marker) error {
-	if term, err := ms.data.Log.Stable.Term(); err != nil || term == 0 {
-		if err := ms.data.Log.Stable.SetTerm(1); err != nil {
+func (ms *Manager) initJoinedPeer(m *peerpb.Marker) error {
+	if term, err := ms.raftStores.Log.Stable.Term(); err != nil || term == 0 {
+		if err := ms.raftStores.Log.Stable.SetTerm(1); err != nil {
 			return fmt.Errorf("join: %w", err)
 		}
 	}

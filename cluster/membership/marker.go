@@ -49,30 +49,31 @@ func encodeDataDirMarker(m *peerpb.Marker) ([]byte, error) {
 
 func decodeDataDirMarker(b []byte) (*peerpb.Marker, error) {
 	if len(b) < 16 || string(b[:8]) != markerFileMagic {
-		return nil, fmt.Errorf("%w: not a marker", ErrCorruptMarker)
+		return nil, fmt.Errorf("%w: not a marker", ErrCorruptDataDirMarker)
 	}
 	// The format is checked first, because the rest of a newer format may look different.
 	if f := binary.BigEndian.Uint32(b[8:]); f > markerFileFormat {
 		return nil, fmt.Errorf("%w (the data directory's marker file has format %d, this version knows %d)",
 			storage.ErrNewerFormat, f, markerFileFormat)
 	} else if f == 0 {
-		return nil, fmt.Errorf("%w: format 0", ErrCorruptMarker)
+		return nil, fmt.Errorf("%w: format 0", ErrCorruptDataDirMarker)
 	}
 	n := binary.BigEndian.Uint32(b[12:])
 	if n > maxMarkerFileBytes || len(b) != 16+int(n)+sha256.Size {
-		return nil, fmt.Errorf("%w: wrong length", ErrCorruptMarker)
+		return nil, fmt.Errorf("%w: wrong length", ErrCorruptDataDirMarker)
 	}
 	body, sum := b[:16+n], b[16+n:]
 	if want := sha256.Sum256(body); !bytes.Equal(want[:], sum) {
-		return nil, fmt.Errorf("%w: the checksum of the data directory's marker file does not match", ErrCorruptMarker)
+		return nil, fmt.Errorf("%w: the checksum of the data directory's marker file does not match",
+			ErrCorruptDataDirMarker)
 	}
 	m := new(peerpb.Marker)
 	if err := proto.Unmarshal(body[16:], m); err != nil {
-		return nil, fmt.Errorf("%w: %v", ErrCorruptMarker, err)
+		return nil, fmt.Errorf("%w: %v", ErrCorruptDataDirMarker, err)
 	}
 	if len(m.GetClusterId()) != 16 || m.GetIncarnation() == 0 || m.GetSelf() == "" || len(m.GetPeers()) == 0 ||
 		m.GetPhase() < peerpb.Phase_PHASE_PREPARED || m.GetPhase() > peerpb.Phase_PHASE_SUPERSEDED {
-		return nil, fmt.Errorf("%w: incomplete", ErrCorruptMarker)
+		return nil, fmt.Errorf("%w: incomplete", ErrCorruptDataDirMarker)
 	}
 	return m, nil
 }
@@ -105,7 +106,7 @@ func WriteDataDirMarker(dir string, m *peerpb.Marker) error {
 
 // Identity returns the cluster's id and incarnation, which are drawn when the cluster forms. ok is
 // true once they are final at this peer.
-func (ms *Members) Identity() (clusterID [16]byte, incarnation uint64, ok bool) {
+func (ms *Manager) Identity() (clusterID [16]byte, incarnation uint64, ok bool) {
 	m := ms.dataDirMarker.Load()
 	if m.GetPhase() < peerpb.Phase_PHASE_READY {
 		return clusterID, 0, false
@@ -114,9 +115,9 @@ func (ms *Members) Identity() (clusterID [16]byte, incarnation uint64, ok bool) 
 	return clusterID, m.GetIncarnation(), true
 }
 
-// Scope returns the cluster and incarnation that this peer names in its calls. It is nil before the
+// ClusterScope returns the cluster and incarnation that this peer names in its calls. It is nil before the
 // peer has a cluster.
-func (ms *Members) Scope() *peerpb.Scope {
+func (ms *Manager) ClusterScope() *peerpb.Scope {
 	id, inc, ok := ms.Identity()
 	if !ok {
 		return nil
@@ -125,14 +126,14 @@ func (ms *Members) Scope() *peerpb.Scope {
 }
 
 // IsOwnCluster reports whether a call comes from this cluster and incarnation.
-func (ms *Members) IsOwnCluster(s *peerpb.Scope) bool {
+func (ms *Manager) IsOwnCluster(s *peerpb.Scope) bool {
 	id, inc, ok := ms.Identity()
 	return ok && string(s.GetClusterId()) == string(id[:]) && s.GetIncarnation() == inc
 }
 
 // saveDataDirMarker writes m durably, with the given phase. The caller holds formationMu, or the peer does not run
 // yet.
-func (ms *Members) saveDataDirMarker(m *peerpb.Marker, phase peerpb.Phase) error {
+func (ms *Manager) saveDataDirMarker(m *peerpb.Marker, phase peerpb.Phase) error {
 	m = proto.Clone(m).(*peerpb.Marker)
 	m.Phase = phase
 	if err := WriteDataDirMarker(ms.cfg.Dir, m); err != nil {
@@ -140,21 +141,21 @@ func (ms *Members) saveDataDirMarker(m *peerpb.Marker, phase peerpb.Phase) error
 			"failed to write the cluster marker file, which records the data directory's cluster identity: %w", err)
 	}
 	ms.dataDirMarker.Store(m)
-	if h := ms.cfg.AfterMarker; h != nil {
+	if h := ms.cfg.AfterDataDirMarkerWrite; h != nil {
 		return h(ms.ctx, phase)
 	}
 	return nil
 }
 
-// openData opens the log and the snapshots, and checks them against the marker m. m is nil when
+// openRaftStores opens the log and the snapshots, and checks them against the marker m. m is nil when
 // there is no marker.
-func openData(ctx context.Context, dir string, m *peerpb.Marker, o storage.Options) (*storage.Data, error) {
+func openRaftStores(ctx context.Context, dir string, m *peerpb.Marker, o storage.Options) (*storage.RaftStores, error) {
 	o.IsNewPeer = m == nil
 	data, err := storage.Open(ctx, dir, o)
 	if err != nil {
 		return nil, err
 	}
-	has, err := data.HasState()
+	has, err := data.HasRaftState()
 	phase := m.GetPhase()
 	switch {
 	case err != nil:

@@ -1,11 +1,11 @@
 // Package membership manages the members of the cluster, as one peer sees them. It forms the
 // cluster once, lets later peers join, and changes members on the leader. It finds out when this
 // peer was removed, or was left behind by a recovery. For stopped peers, it creates data from a
-// given state (Seed), and turns the only survivor into a cluster of its own (Recover).
+// given state (CreateDataDirFromState), and turns the only survivor into a cluster of its own (Recover).
 //
 // # Assumptions
 //
-// The log replicates configurations, and commits a change when a majority has it (Log). The port
+// The log replicates configurations, and commits a change when a majority has it (RaftNode). The port
 // proves the id of each caller. No other process uses the data directory.
 //
 // # Guarantees
@@ -55,9 +55,9 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
-// Log is the part of this peer's replicated log that its membership needs. Any goroutine may call
+// RaftNode is the part of this peer's replicated log that its membership needs. Any goroutine may call
 // its methods. mux.ErrNotReady and mux.ErrNoLeader mean that nothing was done.
-type Log interface {
+type RaftNode interface {
 	// Start runs Raft on the data of this peer. It is called once.
 	Start() error
 	// LeaderID returns the id of the leader that this peer knows, or "".
@@ -105,34 +105,34 @@ type Config struct {
 	ID, Dir, Advertise string
 	Peers, Join        []Peer // sorted by id
 
-	ColdStart     bool
-	RestoreSource RestoreSource
-	AutoJoin      string
-	AutoAddPeer   func(ctx context.Context, setting, id, address string) error
-	FormatLevels  func() (knows, uses uint32)
+	ColdStart         bool
+	ColdStartProvider ColdStartStateProvider
+	AutoJoin          string
+	AutoAddPeer       func(ctx context.Context, setting, id, address string) error
+	FormatLevels      func() (knows, uses uint32)
 
 	DeadAfter  time.Duration
 	MinVoters  int
 	RemoveDead func(ctx context.Context, id string, silent time.Duration) error
 
-	ElectionTimeout time.Duration // Raft's election timeout
-	StableAfter     time.Duration // time with a leader after which no recovery elsewhere ends this peer
-	RequestTimeout  time.Duration // limit for a call whose context has no deadline
-	ProbeTimeout    time.Duration // longest time that Log.ReachableMembers takes
+	ElectionTimeout  time.Duration // Raft's election timeout
+	StableAfter      time.Duration // time with a leader after which no recovery elsewhere ends this peer
+	RequestTimeout   time.Duration // limit for a call whose context has no deadline
+	PeerProbeTimeout time.Duration // longest time that RaftNode.ReachableMembers takes
 
 	Logger *slog.Logger
 	// Called when a marker is durable, for tests that crash there.
-	AfterMarker func(context.Context, peerpb.Phase) error
+	AfterDataDirMarkerWrite func(context.Context, peerpb.Phase) error
 }
 
-// Members is the membership as one peer sees it. Any goroutine may call its methods.
-type Members struct {
-	cfg    Config
-	log    Log
-	alarms *alarm.Set
-	data   *storage.Data
-	mux    *mux.Mux        // set by Start
-	ctx    context.Context // ends when the peer begins to stop
+// Manager is the membership as one peer sees it. Any goroutine may call its methods.
+type Manager struct {
+	cfg        Config
+	log        RaftNode
+	alarms     *alarm.Set
+	raftStores *storage.RaftStores
+	mux        *mux.Mux        // set by Start
+	ctx        context.Context // ends when the peer begins to stop
 
 	formationMu   sync.Mutex // held during a step, which changes the marker and may start Raft
 	dataDirMarker atomic.Pointer[peerpb.Marker]
@@ -141,7 +141,8 @@ type Members struct {
 	changeMu      sync.Mutex  // held while this peer, as leader, changes the members
 	addressBook   addressBook
 
-	viewFromPeers atomic.Pointer[memberView] // members that other peers reported, while this peer's log is older
+	// members that other peers reported, while this peer's log is older
+	peerReportedMembers atomic.Pointer[reportedMemberList]
 	// True from a start with earlier data until the other voters were asked for the members.
 	memberListUnverified atomic.Bool
 	// True when the log has reached the position at which this peer joined.
@@ -150,7 +151,7 @@ type Members struct {
 	wasRemoved atomic.Bool // the leader answered that this peer is not a member
 	// Ticks of runMembershipCheck that found a leader, minus those that found none. Bounded.
 	stableTicks atomic.Int64
-	// ticks of runMembershipCheck until the alarm PeerSplitBrain ends, see compareIncarnation
+	// ticks of runMembershipCheck until the alarm PeerSplitBrain ends, see handlePeerIncarnation
 	splitBrainTicks atomic.Int64
 
 	mu              sync.Mutex // guards problem
@@ -161,8 +162,8 @@ type Members struct {
 // The caller has locked the directory. opening bounds the call. ctx bounds everything that Members
 // does later.
 func Open(
-	openCtx, ctx context.Context, c Config, log Log, alarms *alarm.Set, o storage.Options,
-) (*Members, *storage.Data, error) {
+	openCtx, ctx context.Context, c Config, log RaftNode, alarms *alarm.Set, o storage.Options,
+) (*Manager, *storage.RaftStores, error) {
 	m, err := ReadDataDirMarker(c.Dir)
 	if err != nil {
 		return nil, nil, err
@@ -176,20 +177,20 @@ func Open(
 	case peerpb.Phase_PHASE_RECOVERING:
 		return nil, nil, fmt.Errorf("%s: %w", c.Dir, ErrRecoveryInterrupted)
 	case peerpb.Phase_PHASE_SUPERSEDED:
-		return nil, nil, fmt.Errorf("%s: %w", c.Dir, ErrSuperseded)
+		return nil, nil, fmt.Errorf("%s: %w", c.Dir, ErrIncarnationSuperseded)
 	}
-	data, err := openData(openCtx, c.Dir, m, o)
+	data, err := openRaftStores(openCtx, c.Dir, m, o)
 	if err != nil {
 		return nil, nil, err
 	}
-	ms := &Members{cfg: c, log: log, alarms: alarms, data: data, ctx: ctx}
+	ms := &Manager{cfg: c, log: log, alarms: alarms, raftStores: data, ctx: ctx}
 	ms.dataDirMarker.Store(m)
 	return ms, data, nil
 }
 
 // Start sets the port through which this peer reaches the others. It runs Raft when the cluster has
 // formed before.
-func (ms *Members) Start(p *mux.Mux) error {
+func (ms *Manager) Start(p *mux.Mux) error {
 	ms.mux = p
 	if _, _, formed := ms.Identity(); formed {
 		ms.memberListUnverified.Store(true)
@@ -199,7 +200,7 @@ func (ms *Members) Start(p *mux.Mux) error {
 }
 
 // Run forms or joins the cluster, and looks after the members, until the peer stops.
-func (ms *Members) Run() {
+func (ms *Manager) Run() {
 	var wg sync.WaitGroup
 	for _, loop := range []func(){
 		ms.runClusterFormation, ms.runMembershipCheck, ms.runIncarnationCheck, ms.runDeadMemberCleanup,
@@ -211,22 +212,22 @@ func (ms *Members) Run() {
 
 // WaitIdle waits until no step is in progress. Once the peer stops, no new step begins, so Raft cannot
 // be started after WaitIdle.
-func (ms *Members) WaitIdle() {
+func (ms *Manager) WaitIdle() {
 	ms.formationMu.Lock()
 	defer ms.formationMu.Unlock()
 }
 
 // IsRemoved reports whether this peer knows that it is no longer a member.
-func (ms *Members) IsRemoved() bool { return ms.wasRemoved.Load() }
+func (ms *Manager) IsRemoved() bool { return ms.wasRemoved.Load() }
 
 // Problem returns the reason why forming or joining is blocked, or ErrRemoved.
-func (ms *Members) Problem() error {
+func (ms *Manager) Problem() error {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	return ms.blockingProblem
 }
 
-func (ms *Members) setProblem(err error) {
+func (ms *Manager) setProblem(err error) {
 	ms.mu.Lock()
 	was := ms.blockingProblem
 	ms.blockingProblem = err
@@ -238,9 +239,9 @@ func (ms *Members) setProblem(err error) {
 
 // startRaft runs Raft. It writes the first configuration before, unless the log has it already. Start
 // calls it, or a step does, and only once.
-func (ms *Members) startRaft() error {
+func (ms *Manager) startRaft() error {
 	if m := ms.dataDirMarker.Load(); m.GetPhase() == peerpb.Phase_PHASE_READY {
-		first := ms.bootstrap
+		first := ms.bootstrapRaftConfig
 		if m.GetJoined() {
 			first = ms.initJoinedPeer
 		}

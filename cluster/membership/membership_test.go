@@ -79,7 +79,7 @@ func TestSeedIsDurable(t *testing.T) {
 	const snapshot = "n1.seed/snapshots/*.tmp"
 	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		return func() error {
-			return Seed(t.Context(), SeedOptions{
+			return CreateDataDirFromState(t.Context(), InitialState{
 				Dir:         filepath.Join(dir, "n1"),
 				ID:          "n1",
 				Address:     "n1:1",
@@ -97,10 +97,10 @@ func TestSeedIsDurable(t *testing.T) {
 }
 
 // newTestMember opens the membership of n1 on seeded data, with the given log.
-func newTestMember(t *testing.T, log Log) (ms *Members, dir string) {
+func newTestMember(t *testing.T, log RaftNode) (ms *Manager, dir string) {
 	t.Helper()
 	dir = filepath.Join(t.TempDir(), "n1")
-	testkit.Must(t, Seed(t.Context(), SeedOptions{
+	testkit.Must(t, CreateDataDirFromState(t.Context(), InitialState{
 		Dir:         dir,
 		ID:          "n1",
 		Address:     "n1:1",
@@ -119,7 +119,7 @@ func newTestMember(t *testing.T, log Log) (ms *Members, dir string) {
 		StableAfter:     time.Hour,
 		RequestTimeout:  5 * time.Second,
 	},
-		log, alarm.NewSet(quiet), storage.Options{SnapshotBytes: 1 << 20, Logger: hclog.NewNullLogger()})
+		log, alarm.NewSet(quiet), storage.Options{SnapshotAfterLogBytes: 1 << 20, Logger: hclog.NewNullLogger()})
 	testkit.Must(t, err)
 	t.Cleanup(func() { testkit.Must(t, data.Close()) })
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
@@ -206,7 +206,7 @@ func TestUnrelatedIncarnationsDoNotSupersede(t *testing.T) {
 	foreign := own
 	foreign[0]++
 	compareIncarnation := func(from string, cluster []byte, incarnation, succeeds uint64) {
-		ms.compareIncarnation(from, &peerpb.Scope{ClusterId: cluster, Incarnation: incarnation, Succeeds: succeeds})
+		ms.handlePeerIncarnation(from, &peerpb.Scope{ClusterId: cluster, Incarnation: incarnation, Succeeds: succeeds})
 	}
 	compareIncarnation("n1", foreign[:], incarnation+1, incarnation)
 	compareIncarnation("n1", nil, incarnation+1, incarnation)
@@ -221,7 +221,7 @@ func TestUnrelatedIncarnationsDoNotSupersede(t *testing.T) {
 	}
 	compareIncarnation("n1", own[:], incarnation+1, incarnation)
 	if m, err := ReadDataDirMarker(dir); err != nil || m.GetPhase() != peerpb.Phase_PHASE_SUPERSEDED ||
-		!errors.Is(log.failed, ErrSuperseded) {
+		!errors.Is(log.failed, ErrIncarnationSuperseded) {
 		t.Fatalf("%v, %v, %v", m, err, log.failed)
 	}
 }

@@ -63,7 +63,7 @@ func newAttacker(c *clustertest.Cluster, id, address string) *attacker {
 	}, func(string, readindex.Query) readindex.Response {
 		return readindex.Response{Rejection: readindex.NotReady}
 	})
-	a.transport = raft.NewNetworkTransport(p.RaftStream(), 1, time.Minute, io.Discard)
+	a.transport = raft.NewNetworkTransport(p.RaftStreamLayer(), 1, time.Minute, io.Discard)
 	c.T.Cleanup(func() {
 		_ = a.transport.Close()
 		p.Close()

@@ -11,8 +11,8 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
 )
 
-// Form answers the calls of a peer that forms the cluster.
-func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
+// HandleForm answers the calls of a peer that forms the cluster.
+func (ms *Manager) HandleForm(ctx context.Context, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
 	from, err := mux.CallerID(ctx)
 	if err != nil {
 		return nil, err
@@ -41,7 +41,7 @@ func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.F
 	}, nil
 }
 
-func (ms *Members) handleFormationRequest(from string, req *peerpb.FormRequest) (peerpb.FormResponse_Verdict, error) {
+func (ms *Manager) handleFormationRequest(from string, req *peerpb.FormRequest) (peerpb.FormResponse_Verdict, error) {
 	if req.GetStep() == peerpb.FormRequest_STEP_INSPECT {
 		return peerpb.FormResponse_VERDICT_OK, nil
 	}
@@ -96,17 +96,17 @@ func (ms *Members) handleFormationRequest(from string, req *peerpb.FormRequest) 
 	}, peerpb.Phase_PHASE_PREPARED)
 }
 
-// bootstrap writes the configuration that all peers agreed on, and records that in the marker.
+// bootstrapRaftConfig writes the configuration that all peers agreed on, and records that in the marker.
 //
 // Raft has not run before. But a crashed attempt may have left a first term without an entry, which
 // the library would take for state. So bootstrap resets the term.
-func (ms *Members) bootstrap(m *peerpb.Marker) error {
-	last, err := ms.data.Log.LastIndex()
+func (ms *Manager) bootstrapRaftConfig(m *peerpb.Marker) error {
+	last, err := ms.raftStores.Log.LastIndex()
 	if err != nil {
 		return err
 	}
 	if last == 0 {
-		if err := ms.data.Log.Stable.SetTerm(0); err != nil {
+		if err := ms.raftStores.Log.Stable.SetTerm(0); err != nil {
 			return fmt.Errorf("bootstrap: %w", err)
 		}
 		var c raft.Configuration
@@ -115,7 +115,8 @@ func (ms *Members) bootstrap(m *peerpb.Marker) error {
 		}
 		conf := raft.DefaultConfig()
 		conf.LocalID = raft.ServerID(ms.cfg.ID)
-		if err := raft.BootstrapCluster(conf, ms.data.Cache, ms.data.Log.Stable, ms.data.Snapshots, unusedTransport(),
+		if err := raft.BootstrapCluster(conf, ms.raftStores.Cache, ms.raftStores.Log.Stable, ms.raftStores.Snapshots,
+			unusedTransport(),
 			c); err != nil {
 			return fmt.Errorf("bootstrap: %w", err)
 		}
@@ -123,13 +124,13 @@ func (ms *Members) bootstrap(m *peerpb.Marker) error {
 	return ms.saveDataDirMarker(m, peerpb.Phase_PHASE_STARTED)
 }
 
-func (ms *Members) becomeReady() error {
+func (ms *Manager) becomeReady() error {
 	ms.formationMu.Lock()
 	defer ms.formationMu.Unlock()
 	return ms.becomeReadyLocked()
 }
 
-func (ms *Members) becomeReadyLocked() error {
+func (ms *Manager) becomeReadyLocked() error {
 	if ms.ctx.Err() != nil {
 		return mux.ErrStopped
 	}

@@ -26,20 +26,20 @@ import (
 // snapshot with a configuration that has only this peer. Entries that only the lost peers had are
 // lost too. Three measures keep them from coming back:
 //
-//   - The snapshot's index is recoveryIndexGap above every previous index. So no index ever means two
+//   - The snapshot's index is recoveryLogIndexJump above every previous index. So no index ever means two
 //     entries, even for clients and write ids that remember one.
 //   - The cluster gets a higher incarnation, drawn at random. So two independent recoveries do not
 //     get the same one. Peers of different incarnations exchange neither Raft's messages nor calls.
 //   - The recovered peer keeps looking for the old members (runIncarnationCheck), and tells them about the
 //     recovery. An old member may also learn it when it asks for a leader. It records that in its
-//     marker, stops, and does not start again: see compareIncarnation.
+//     marker, stops, and does not start again: see handlePeerIncarnation.
 //
 // The library's RecoverCluster is not used. It puts the snapshot at the last index. It also deletes
 // the entries without a durable mark that a recovery has begun.
 
-// recoveryIndexGap is larger than the number of entries that the lost peers can have committed beyond
+// recoveryLogIndexJump is larger than the number of entries that the lost peers can have committed beyond
 // this peer's log.
-const recoveryIndexGap = 1 << 32
+const recoveryLogIndexJump = 1 << 32
 
 // DataDirReport describes the content of a stopped peer's data directory. A running peer without a leader
 // can also report on its data.
@@ -78,11 +78,11 @@ type RecoverOptions struct {
 	AfterStep func(string) error // called after each step, for tests that crash there
 }
 
-// InspectData describes the data directory of a stopped peer. It checks the data as a start does.
+// InspectDataDir describes the data directory of a stopped peer. It checks the data as a start does.
 // Like a start, it removes unfinished snapshots, and log entries that contradict the newest
 // snapshot. Its errors are those of Start.
-func InspectData(ctx context.Context, dir string) (DataDirReport, error) {
-	p, err := openOfflineData(ctx, dir, nil)
+func InspectDataDir(ctx context.Context, dir string) (DataDirReport, error) {
+	p, err := openOfflineDataDir(ctx, dir, nil)
 	if err != nil {
 		return DataDirReport{}, err
 	}
@@ -98,12 +98,12 @@ func InspectData(ctx context.Context, dir string) (DataDirReport, error) {
 // after success changes nothing.
 //
 // Errors: ErrOtherPeerHasNewerData, ErrForeignData (a report of another cluster), ErrNothingToRecover,
-// ErrSuperseded and those of Start. Nothing was changed after these errors.
+// ErrIncarnationSuperseded and those of Start. Nothing was changed after these errors.
 func Recover(ctx context.Context, r RecoverOptions) (reportBefore DataDirReport, incarnation uint64, err error) {
 	if err := validateAddress(r.Address); err != nil {
 		return reportBefore, 0, err
 	}
-	p, err := openOfflineData(ctx, r.Dir, r.Logger)
+	p, err := openOfflineDataDir(ctx, r.Dir, r.Logger)
 	if err != nil {
 		return reportBefore, 0, err
 	}
@@ -114,7 +114,7 @@ func Recover(ctx context.Context, r RecoverOptions) (reportBefore DataDirReport,
 		return reportBefore, 0, err
 	}
 	if reportBefore.SupersededBy > 0 && !r.AllowSuperseded {
-		return reportBefore, 0, fmt.Errorf("%s: %w", r.Dir, ErrSuperseded)
+		return reportBefore, 0, fmt.Errorf("%s: %w", r.Dir, ErrIncarnationSuperseded)
 	}
 	if len(reportBefore.Members) == 0 {
 		return reportBefore, 0, fmt.Errorf("%s: %w: the peer was admitted, but has not received any data yet",
@@ -133,7 +133,7 @@ func Recover(ctx context.Context, r RecoverOptions) (reportBefore DataDirReport,
 			Incarnation: max(m.GetIncarnation(), m.GetSupersededBy()) + 1 + rand.Uint64N(1<<20),
 			LastTerm:    reportBefore.LastTerm,
 			LastIndex:   reportBefore.LastIndex,
-			Index:       reportBefore.LastIndex + recoveryIndexGap,
+			Index:       reportBefore.LastIndex + recoveryLogIndexJump,
 		}
 	}
 	if r.DryRun {
@@ -153,7 +153,7 @@ func (r RecoverOptions) checkOtherSurvivors(ownReport DataDirReport) error {
 				mux.ErrForeignData, o.ID, o.ClusterID, ownReport.ClusterID)
 		case o.Incarnation > ownReport.Incarnation:
 			return fmt.Errorf("%w: peer %s has incarnation %d, this data has %d",
-				ErrSuperseded, o.ID, o.Incarnation, ownReport.Incarnation)
+				ErrIncarnationSuperseded, o.ID, o.Incarnation, ownReport.Incarnation)
 		case o.Incarnation == ownReport.Incarnation && o.IsNewerThan(ownReport) && !r.Force:
 			return fmt.Errorf("%w: the log of %s has entry %d of term %d, but that of %s ends at %d of term %d",
 				ErrOtherPeerHasNewerData,
@@ -164,7 +164,7 @@ func (r RecoverOptions) checkOtherSurvivors(ownReport DataDirReport) error {
 }
 
 // applyRecovery does the steps of plan. before and conf describe the data before the recovery.
-func (p *offlineData) applyRecovery(
+func (p *offlineDataDir) applyRecovery(
 	r RecoverOptions, plan *peerpb.Recovery, reportBefore DataDirReport, conf raft.Configuration,
 ) (err error) {
 	m := proto.Clone(p.dataDirMarker).(*peerpb.Marker)
@@ -197,11 +197,11 @@ func (p *offlineData) applyRecovery(
 	})
 	step("write the recovery snapshot", func() error { return p.writeRecoverySnapshot(r, plan) })
 	step("delete the old log", func() error {
-		first, last, err := p.data.Log.IndexRange()
+		first, last, err := p.raftStores.Log.IndexRange()
 		if err != nil || first == 0 {
 			return err
 		}
-		return p.data.Log.DeleteRange(first, last)
+		return p.raftStores.Log.DeleteRange(first, last)
 	})
 	done := proto.Clone(m).(*peerpb.Marker)
 	done.Incarnation, done.Joined, done.Recovery, done.Succeeds, done.Apart = plan.GetIncarnation(), false, nil,
@@ -212,16 +212,16 @@ func (p *offlineData) applyRecovery(
 	return err
 }
 
-// offlineData holds the open data of a peer that does not run.
-type offlineData struct {
+// offlineDataDir holds the open data of a peer that does not run.
+type offlineDataDir struct {
 	dir           string
 	dataDirLock   *os.File
 	dataDirMarker *peerpb.Marker
-	data          *storage.Data
+	raftStores    *storage.RaftStores
 }
 
-// openOfflineData opens and checks the data of a peer that does not run.
-func openOfflineData(ctx context.Context, dir string, logger *slog.Logger) (*offlineData, error) {
+// openOfflineDataDir opens and checks the data of a peer that does not run.
+func openOfflineDataDir(ctx context.Context, dir string, logger *slog.Logger) (*offlineDataDir, error) {
 	if _, err := os.Stat(dir); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrNothingToRecover, err)
 	}
@@ -239,19 +239,22 @@ func openOfflineData(ctx context.Context, dir string, logger *slog.Logger) (*off
 	if err != nil {
 		return nil, err
 	}
-	data, err := openData(ctx, dir, m, storage.Options{SnapshotBytes: 1 << 62, Logger: raftlogger.New(logger)})
+	data, err := openRaftStores(ctx, dir, m, storage.Options{
+		SnapshotAfterLogBytes: 1 << 62,
+		Logger:                raftlogger.New(logger),
+	})
 	if err != nil {
 		return nil, errors.Join(err, lock.Close())
 	}
-	return &offlineData{dir, lock, m, data}, nil
+	return &offlineDataDir{dir, lock, m, data}, nil
 }
 
-func (p *offlineData) close() {
-	_ = p.data.Close() // each change is already durable
+func (p *offlineDataDir) close() {
+	_ = p.raftStores.Close() // each change is already durable
 	_ = p.dataDirLock.Close()
 }
 
-func (p *offlineData) saveDataDirMarker(m *peerpb.Marker, phase peerpb.Phase) error {
+func (p *offlineDataDir) saveDataDirMarker(m *peerpb.Marker, phase peerpb.Phase) error {
 	m = proto.Clone(m).(*peerpb.Marker)
 	m.Phase = phase
 	return WriteDataDirMarker(p.dir, m)
@@ -259,7 +262,7 @@ func (p *offlineData) saveDataDirMarker(m *peerpb.Marker, phase peerpb.Phase) er
 
 // report describes the opened data. After a crash during a recovery, it describes the data from
 // before the recovery.
-func (p *offlineData) report() (DataDirReport, raft.Configuration, error) {
+func (p *offlineDataDir) report() (DataDirReport, raft.Configuration, error) {
 	m := p.dataDirMarker
 	r := DataDirReport{
 		ID:           m.GetSelf(),
@@ -268,7 +271,7 @@ func (p *offlineData) report() (DataDirReport, raft.Configuration, error) {
 		SupersededBy: m.GetSupersededBy(),
 	}
 	var conf raft.Configuration
-	list, err := p.data.Snapshots.List()
+	list, err := p.raftStores.Snapshots.List()
 	if err != nil {
 		return r, conf, err
 	}
@@ -277,13 +280,13 @@ func (p *offlineData) report() (DataDirReport, raft.Configuration, error) {
 		after, conf = list[0].Index, list[0].Configuration
 		r.LastTerm, r.LastIndex = list[0].Term, list[0].Index
 	}
-	last, err := p.data.Log.LastIndex()
+	last, err := p.raftStores.Log.LastIndex()
 	if err != nil {
 		return r, conf, err
 	}
 	for i := after + 1; i <= last; i++ {
 		var l raft.Log
-		if err := p.data.Cache.GetLog(i, &l); err != nil {
+		if err := p.raftStores.Cache.GetLog(i, &l); err != nil {
 			return r, conf, err
 		}
 		r.LastTerm, r.LastIndex = l.Term, l.Index
@@ -302,8 +305,8 @@ func (p *offlineData) report() (DataDirReport, raft.Configuration, error) {
 
 // writeRecoverySnapshot writes the snapshot from which a recovered peer starts, unless an earlier attempt has done
 // so.
-func (p *offlineData) writeRecoverySnapshot(r RecoverOptions, plan *peerpb.Recovery) error {
-	list, err := p.data.Snapshots.List()
+func (p *offlineDataDir) writeRecoverySnapshot(r RecoverOptions, plan *peerpb.Recovery) error {
+	list, err := p.raftStores.Snapshots.List()
 	if err != nil {
 		return err
 	}
@@ -314,7 +317,7 @@ func (p *offlineData) writeRecoverySnapshot(r RecoverOptions, plan *peerpb.Recov
 	sm := raftfsm.New(r.StateMachine, func(err error) { failed = errors.Join(failed, err) }, nil)
 	after := uint64(0)
 	if len(list) > 0 {
-		_, rc, err := p.data.Snapshots.Open(list[0].ID)
+		_, rc, err := p.raftStores.Snapshots.Open(list[0].ID)
 		if err != nil {
 			return err
 		}
@@ -327,7 +330,7 @@ func (p *offlineData) writeRecoverySnapshot(r RecoverOptions, plan *peerpb.Recov
 	}
 	for i := after + 1; i <= plan.GetLastIndex(); i++ {
 		var l raft.Log
-		if err := p.data.Cache.GetLog(i, &l); err != nil {
+		if err := p.raftStores.Cache.GetLog(i, &l); err != nil {
 			return err
 		}
 		if l.Type == raft.LogCommand {
@@ -341,7 +344,8 @@ func (p *offlineData) writeRecoverySnapshot(r RecoverOptions, plan *peerpb.Recov
 	if err != nil {
 		return err
 	}
-	sink, err := createInitialSnapshot(p.data.Snapshots, p.dataDirMarker.GetSelf(), plan.GetAddress(), plan.GetIndex(),
+	sink, err := createInitialSnapshot(p.raftStores.Snapshots, p.dataDirMarker.GetSelf(), plan.GetAddress(),
+		plan.GetIndex(),
 		plan.GetLastTerm())
 	if err != nil {
 		return err

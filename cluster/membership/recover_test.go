@@ -44,7 +44,7 @@ func TestRecoverAfterLosingTheMajority(t *testing.T) {
 	for _, id := range []string{"n1", "n2", "n3"} {
 		c.Stop(id)
 	}
-	report, err := cluster.InspectData(context.Background(), filepath.Join(c.Dir, "n1"))
+	report, err := cluster.InspectDataDir(context.Background(), filepath.Join(c.Dir, "n1"))
 	must(t, err)
 	if report.ID != "n1" || report.ClusterID != old || report.Incarnation != 1 || len(report.Members) != 3 ||
 		report.LastIndex == 0 {
@@ -54,7 +54,7 @@ func TestRecoverAfterLosingTheMajority(t *testing.T) {
 	dry.DryRun = true
 	_, _, err = cluster.Recover(context.Background(), dry)
 	must(t, err)
-	if again, err := cluster.InspectData(context.Background(), dry.Dir); err != nil || again.Incarnation != 1 ||
+	if again, err := cluster.InspectDataDir(context.Background(), dry.Dir); err != nil || again.Incarnation != 1 ||
 		again.Recovering || again.LastIndex != report.LastIndex {
 		t.Fatalf("a dry run changed something: %+v, %v", again, err)
 	}
@@ -90,15 +90,15 @@ func TestRecoverAfterLosingTheMajority(t *testing.T) {
 				return false
 			}
 		})
-		if !errors.Is(n.Err(), cluster.ErrSuperseded) {
+		if !errors.Is(n.Err(), cluster.ErrIncarnationSuperseded) {
 			t.Errorf("%s ended with %v", id, n.Err())
 		}
 		delete(c.Nodes, id)
-		if err := c.TryStart(id); !errors.Is(err, cluster.ErrSuperseded) {
+		if err := c.TryStart(id); !errors.Is(err, cluster.ErrIncarnationSuperseded) {
 			t.Errorf("%s started again: %v", id, err)
 		}
 		if _, _, err := cluster.Recover(context.Background(), recoverOptions(c, id)); !errors.Is(err,
-			cluster.ErrSuperseded) {
+			cluster.ErrIncarnationSuperseded) {
 			t.Errorf("%s recovered: %v", id, err)
 		}
 	}
@@ -153,7 +153,7 @@ func TestRecoverySurvivesACrashAtEachStep(t *testing.T) {
 			t.Parallel()
 			c := clustertest.New(t, "n1", "n2", "n3")
 			// The limit is small, so that there is a snapshot at the beginning.
-			c.Configure = func(_ string, cfg *cluster.Config) { cfg.SnapshotBytes = 200 }
+			c.Configure = func(_ string, cfg *cluster.Config) { cfg.SnapshotAfterLogBytes = 200 }
 			c.StartAll()
 			for _, s := range []string{"a", "b", "c", "d"} {
 				c.Propose(c.Leader(), s)
@@ -178,7 +178,7 @@ func TestRecoverySurvivesACrashAtEachStep(t *testing.T) {
 				if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrRecoveryInterrupted) {
 					t.Fatalf("started: %v", err)
 				}
-				if s, err := cluster.InspectData(context.Background(), r.Dir); err != nil || !s.Recovering ||
+				if s, err := cluster.InspectDataDir(context.Background(), r.Dir); err != nil || !s.Recovering ||
 					s.LastIndex > membership.RecoveryIndexGap {
 					t.Fatalf("%+v, %v", s, err)
 				}
@@ -213,7 +213,7 @@ func TestRecoveryRejectsPeerWithOlderData(t *testing.T) {
 	c.WaitInSync()
 	c.Stop("n1")
 	c.Stop("n2")
-	newest, err := cluster.InspectData(context.Background(), filepath.Join(c.Dir, "n1"))
+	newest, err := cluster.InspectDataDir(context.Background(), filepath.Join(c.Dir, "n1"))
 	must(t, err)
 	foreign, superseded := newest, newest
 	foreign.ClusterID[0]++
@@ -225,7 +225,7 @@ func TestRecoveryRejectsPeerWithOlderData(t *testing.T) {
 	}{
 		{newest, cluster.ErrOtherPeerHasNewerData},
 		{foreign, cluster.ErrForeignData},
-		{superseded, cluster.ErrSuperseded},
+		{superseded, cluster.ErrIncarnationSuperseded},
 		{cluster.DataDirReport{ID: "n3"}, cluster.ErrInvalidChange},
 	} {
 		r.OtherSurvivors = []cluster.DataDirReport{refused.report}
@@ -238,7 +238,7 @@ func TestRecoveryRejectsPeerWithOlderData(t *testing.T) {
 	if _, _, err := cluster.Recover(context.Background(), empty); !errors.Is(err, cluster.ErrNothingToRecover) {
 		t.Error(err)
 	}
-	if s, err := cluster.InspectData(context.Background(), r.Dir); err != nil || s.Recovering || s.Incarnation != 1 {
+	if s, err := cluster.InspectDataDir(context.Background(), r.Dir); err != nil || s.Recovering || s.Incarnation != 1 {
 		t.Errorf("refused, and changed: %+v, %v", s, err)
 	}
 	r.OtherSurvivors, r.Force = []cluster.DataDirReport{newest}, true
@@ -282,7 +282,7 @@ func TestSlowRecoveryOfRemovedPeerFencesNoMember(t *testing.T) {
 		conn, err := n3.Membership().Mux().BulkConn(clustertest.Context(t), "n1")
 		if err == nil {
 			_, err = peerpb.NewPeerClient(conn).Admit(clustertest.Context(t),
-				&peerpb.AdmitRequest{Id: "n3", Scope: n3.Membership().Scope()})
+				&peerpb.AdmitRequest{Id: "n3", Scope: n3.Membership().ClusterScope()})
 		}
 		return err == nil || n1.Err() != nil
 	})
@@ -318,7 +318,9 @@ func TestRepeatedRecoveriesFenceAllOldMembers(t *testing.T) {
 	c.Propose(c.Leader(), "b")
 	c.Start("n2", "n3") // a majority of the old cluster
 	for _, id := range []string{"n2", "n3"} {
-		eventually(t, id+" is told", func() bool { return errors.Is(c.Nodes[id].Err(), cluster.ErrSuperseded) })
+		eventually(t, id+" is told", func() bool {
+			return errors.Is(c.Nodes[id].Err(), cluster.ErrIncarnationSuperseded)
+		})
 		c.Stop(id)
 	}
 }
@@ -338,11 +340,13 @@ func TestRecoveryInsteadOfAMistakenOne(t *testing.T) {
 	must(t, err)
 	c.Start("n1", "n2", "n3")
 	for _, id := range []string{"n2", "n3"} {
-		eventually(t, id+" is told", func() bool { return errors.Is(c.Nodes[id].Err(), cluster.ErrSuperseded) })
+		eventually(t, id+" is told", func() bool {
+			return errors.Is(c.Nodes[id].Err(), cluster.ErrIncarnationSuperseded)
+		})
 		c.Stop(id)
 	}
 	c.Stop("n1")
-	if report, err := cluster.InspectData(context.Background(), filepath.Join(c.Dir, "n2")); err != nil ||
+	if report, err := cluster.InspectDataDir(context.Background(), filepath.Join(c.Dir, "n2")); err != nil ||
 		report.SupersededBy != mistake {
 		t.Errorf("%+v, %v", report, err)
 	}
@@ -374,7 +378,7 @@ func TestNothingToRecoverFromAnEmptyLearner(t *testing.T) {
 	must(t, c.Nodes["n1"].AddLearner(clustertest.Context(t), "n2", c.NewAddress("n2")))
 	started := make(chan struct{})
 	c.Configure = func(_ string, cfg *cluster.Config) {
-		cfg.AfterMarker = func(ctx context.Context, p peerpb.Phase) error {
+		cfg.AfterDataDirMarkerWrite = func(ctx context.Context, p peerpb.Phase) error {
 			if p == peerpb.Phase_PHASE_STARTED {
 				close(started)
 				<-ctx.Done()
@@ -404,7 +408,7 @@ func TestLastTermIsOfTheLastEntry(t *testing.T) {
 	// Recover leaves a snapshot and an empty log.
 	_, _, err := cluster.Recover(context.Background(), recoverOptions(c, "n1"))
 	must(t, err)
-	want, err := cluster.InspectData(context.Background(), filepath.Join(c.Dir, "n1"))
+	want, err := cluster.InspectDataDir(context.Background(), filepath.Join(c.Dir, "n1"))
 	must(t, err)
 	c.Configure = func(_ string, cfg *cluster.Config) {
 		cfg.Timing.HeartbeatTimeout, cfg.Timing.ElectionTimeout = time.Hour, time.Hour
@@ -456,7 +460,7 @@ func TestTwoRecoveredSurvivors(t *testing.T) {
 		conn, err := o.Membership().Mux().BulkConn(clustertest.Context(t), good)
 		must(t, err)
 		resp, err := peerpb.NewPeerClient(conn).Admit(clustertest.Context(t),
-			&peerpb.AdmitRequest{Id: other, Scope: o.Membership().Scope()})
+			&peerpb.AdmitRequest{Id: other, Scope: o.Membership().ClusterScope()})
 		if err != nil || resp.GetVerdict() != peerpb.AdmitResponse_VERDICT_FOREIGN {
 			t.Fatalf("%v, %v", resp, err)
 		}
@@ -477,14 +481,16 @@ func TestRecoveryFencesRunningOldPeer(t *testing.T) {
 	c.Propose(c.Leader(), "a")
 	c.WaitInSync()
 	n := c.Nodes["n3"]
-	eventually(t, "a settled cluster", func() bool { return n.Membership().IsStable() })
+	eventually(t, "a settled cluster", func() bool { return n.Membership().HasHadStableLeader() })
 	c.Stop("n1")
 	c.Stop("n2")
-	eventually(t, "a peer that has long had no leader", func() bool { return !n.Membership().IsStable() })
+	eventually(t, "a peer that has long had no leader", func() bool { return !n.Membership().HasHadStableLeader() })
 	_, _, err := cluster.Recover(context.Background(), recoverOptions(c, "n1"))
 	must(t, err)
 	c.Start("n1")
-	eventually(t, "the end of the peer that ran on", func() bool { return errors.Is(n.Err(), cluster.ErrSuperseded) })
+	eventually(t, "the end of the peer that ran on", func() bool {
+		return errors.Is(n.Err(), cluster.ErrIncarnationSuperseded)
+	})
 }
 
 // A voter that was down is recovered by mistake, while the other two serve. They continue, even
@@ -499,7 +505,7 @@ func TestSlowMistakenRecoveryDoesNotFenceMajority(t *testing.T) {
 	c.Stop("n3")
 	c.Propose(c.Leader(), "b")
 	eventually(t, "a settled cluster", func() bool {
-		return c.Nodes["n1"].Membership().IsStable() && c.Nodes["n2"].Membership().IsStable()
+		return c.Nodes["n1"].Membership().HasHadStableLeader() && c.Nodes["n2"].Membership().HasHadStableLeader()
 	})
 	_, _, err := cluster.Recover(context.Background(), recoverOptions(c, "n3"))
 	must(t, err)

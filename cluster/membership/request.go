@@ -36,7 +36,7 @@ func validateAddress(address string) error {
 // cluster.Node explains the errors.
 
 // AddLearner makes the peer id, which answers at address, a member without a vote.
-func (ms *Members) AddLearner(ctx context.Context, id, address string) error {
+func (ms *Manager) AddLearner(ctx context.Context, id, address string) error {
 	if err := ValidateID(id); err != nil {
 		return fmt.Errorf("%w: %w", ErrInvalidChange, err)
 	}
@@ -47,33 +47,33 @@ func (ms *Members) AddLearner(ctx context.Context, id, address string) error {
 }
 
 // Promote gives a learner a vote. It returns *NotCaughtUpError when the learner lags.
-func (ms *Members) Promote(ctx context.Context, id string) error {
+func (ms *Manager) Promote(ctx context.Context, id string) error {
 	return ms.requestChange(ctx, peerpb.ChangeRequest_OP_PROMOTE, id, "")
 }
 
 // Demote turns a voter into a learner. It returns *QuorumError when that would put the quorum at
 // risk.
-func (ms *Members) Demote(ctx context.Context, id string) error {
+func (ms *Manager) Demote(ctx context.Context, id string) error {
 	return ms.requestChange(ctx, peerpb.ChangeRequest_OP_DEMOTE, id, "")
 }
 
 // Remove takes a member out of the cluster. For a voter, the conditions of Demote apply.
-func (ms *Members) Remove(ctx context.Context, id string) error {
+func (ms *Manager) Remove(ctx context.Context, id string) error {
 	return ms.requestChange(ctx, peerpb.ChangeRequest_OP_REMOVE, id, "")
 }
 
 // Transfer hands leadership to the peer to, or to any voter when to is "".
-func (ms *Members) Transfer(ctx context.Context, targetID string) error {
+func (ms *Manager) Transfer(ctx context.Context, targetID string) error {
 	return ms.requestChange(ctx, peerpb.ChangeRequest_OP_TRANSFER, targetID, "")
 }
 
 // UpdateAddress asks the leader to record the new address of the member id. A peer may move only itself.
-func (ms *Members) UpdateAddress(ctx context.Context, id, address string) error {
+func (ms *Manager) UpdateAddress(ctx context.Context, id, address string) error {
 	return ms.requestChangeOnce(ctx, peerpb.ChangeRequest_OP_MOVE, id, address)
 }
 
 // requestChange sends a change to the leader. When the leader changes, it asks the next one.
-func (ms *Members) requestChange(ctx context.Context, op peerpb.ChangeRequest_Op, id, address string) error {
+func (ms *Manager) requestChange(ctx context.Context, op peerpb.ChangeRequest_Op, id, address string) error {
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, ms.cfg.RequestTimeout)
@@ -104,7 +104,7 @@ func (ms *Members) requestChange(ctx context.Context, op peerpb.ChangeRequest_Op
 	}
 }
 
-func (ms *Members) requestChangeOnce(ctx context.Context, op peerpb.ChangeRequest_Op, id, address string) error {
+func (ms *Manager) requestChangeOnce(ctx context.Context, op peerpb.ChangeRequest_Op, id, address string) error {
 	if ms.log.LeaderTerm() > 0 {
 		return ms.applyChange(ctx, op, id, address)
 	}
@@ -117,15 +117,15 @@ func (ms *Members) requestChangeOnce(ctx context.Context, op peerpb.ChangeReques
 		return errNotLeader
 	}
 	resp, err := peerpb.NewPeerClient(conn).Change(ctx,
-		&peerpb.ChangeRequest{Scope: ms.Scope(), Op: op, Id: id, Address: address})
+		&peerpb.ChangeRequest{Scope: ms.ClusterScope(), Op: op, Id: id, Address: address})
 	if err != nil {
 		return fmt.Errorf("%w: the request to leader %s failed: %w", mux.ErrUnknownOutcome, leader, err)
 	}
 	return decodeChangeResult(id, resp)
 }
 
-// Change answers a peer that forwards a change to the leader.
-func (ms *Members) Change(ctx context.Context, req *peerpb.ChangeRequest) (*peerpb.ChangeResponse, error) {
+// HandleChange answers a peer that forwards a change to the leader.
+func (ms *Manager) HandleChange(ctx context.Context, req *peerpb.ChangeRequest) (*peerpb.ChangeResponse, error) {
 	if !ms.IsOwnCluster(req.GetScope()) {
 		return &peerpb.ChangeResponse{Verdict: peerpb.ChangeResponse_VERDICT_FOREIGN}, nil
 	}

@@ -17,8 +17,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
-// SeedOptions describes the content of a new data directory.
-type SeedOptions struct {
+// InitialState describes the content of a new data directory.
+type InitialState struct {
 	Dir         string // data directory; must not exist, or must be empty
 	ID, Address string // id and address of the peer
 	ClusterID   [16]byte
@@ -29,14 +29,14 @@ type SeedOptions struct {
 	Index, Term uint64
 	// StateIndex and StateTerm belong to the last command that is included in State.
 	StateIndex, StateTerm uint64
-	State                 raftfsm.Snapshot
+	State                 raftfsm.StateSnapshot
 	Logger                *slog.Logger // default: discard
 }
 
-// Seed creates the data directory of a peer that is a cluster of its own, from a state that came
+// CreateDataDirFromState creates the data directory of a peer that is a cluster of its own, from a state that came
 // from elsewhere. Other peers can join it. The directory appears complete or not at all. Errors:
 // ErrDirNotEmpty, ErrInvalidChange (the address or the indexes are not valid).
-func Seed(ctx context.Context, s SeedOptions) error {
+func CreateDataDirFromState(ctx context.Context, s InitialState) error {
 	if err := validateAddress(s.Address); err != nil {
 		return err
 	}
@@ -60,7 +60,7 @@ func Seed(ctx context.Context, s SeedOptions) error {
 	if err := durable.MkdirAll(staging); err != nil {
 		return err
 	}
-	err := s.write(ctx, staging)
+	err := s.writeDataDir(ctx, staging)
 	if err == nil {
 		err = durable.SyncDir(staging)
 	}
@@ -74,16 +74,16 @@ func Seed(ctx context.Context, s SeedOptions) error {
 	return fmt.Errorf("failed to create the data directory of peer %s: %w", s.ID, err)
 }
 
-func (s SeedOptions) write(ctx context.Context, dir string) error {
+func (s InitialState) writeDataDir(ctx context.Context, dir string) error {
 	data, err := storage.Open(ctx, dir, storage.Options{
-		IsNewPeer:     true,
-		SnapshotBytes: 1 << 62,
-		Logger:        raftlogger.New(s.Logger),
+		IsNewPeer:             true,
+		SnapshotAfterLogBytes: 1 << 62,
+		Logger:                raftlogger.New(s.Logger),
 	})
 	if err != nil {
 		return err
 	}
-	err = s.writeState(data, s.ID, s.Address)
+	err = s.writeToRaftStores(data, s.ID, s.Address)
 	if err = errors.Join(err, ctx.Err(), data.Close()); err != nil {
 		return err
 	}
@@ -96,8 +96,8 @@ func (s SeedOptions) write(ctx context.Context, dir string) error {
 	})
 }
 
-// writeState writes the state into the empty stores of a peer.
-func (s SeedOptions) writeState(data *storage.Data, id, address string) error {
+// writeToRaftStores writes the state into the empty stores of a peer.
+func (s InitialState) writeToRaftStores(data *storage.RaftStores, id, address string) error {
 	sink, err := createInitialSnapshot(data.Snapshots, id, address, s.Index, s.Term)
 	if err != nil {
 		return err

@@ -42,36 +42,36 @@ func (p LogPosition) toProto() *peerpb.Position {
 
 func positionFromProto(p *peerpb.Position) LogPosition { return LogPosition{p.GetTerm(), p.GetIndex()} }
 
-// memberView is a list of members, and the end of the log that has them.
-type memberView struct {
+// reportedMemberList is a list of members, and the end of the log that has them.
+type reportedMemberList struct {
 	raft.Configuration
-	position LogPosition
+	logPosition LogPosition
 }
 
 // IsMember reports whether the peer id counts as a member now.
-func (ms *Members) IsMember(id string) bool {
+func (ms *Manager) IsMember(id string) bool {
 	_, ok := findServer(ms.effectiveMembers(), id)
 	return ok
 }
 
 // IsMemberListVerified reports whether this peer has compared its members with the other voters since its start.
 // It must exchange no message of Raft before.
-func (ms *Members) IsMemberListVerified() bool { return !ms.memberListUnverified.Load() }
+func (ms *Manager) IsMemberListVerified() bool { return !ms.memberListUnverified.Load() }
 
 // effectiveMembers returns the peers that count as members now.
-func (ms *Members) effectiveMembers() raft.Configuration {
-	if v := ms.viewFromPeers.Load(); v != nil {
-		if v.position.isAfter(ms.log.LastPosition()) {
+func (ms *Manager) effectiveMembers() raft.Configuration {
+	if v := ms.peerReportedMembers.Load(); v != nil {
+		if v.logPosition.isAfter(ms.log.LastPosition()) {
 			return v.Configuration
 		}
-		ms.viewFromPeers.CompareAndSwap(v, nil)
+		ms.peerReportedMembers.CompareAndSwap(v, nil)
 	}
 	return ms.locallyKnownMembers()
 }
 
 // locallyKnownMembers returns the members by this peer's own data. A peer that joined replays old configurations, so
 // the list that it got at joining counts until it has caught up. A peer without data has only its settings.
-func (ms *Members) locallyKnownMembers() raft.Configuration {
+func (ms *Manager) locallyKnownMembers() raft.Configuration {
 	m := ms.dataDirMarker.Load()
 	if m.GetJoined() && !ms.caughtUp.Load() {
 		if positionFromProto(m.GetJoinedAt()).isAfter(ms.log.LastPosition()) {
@@ -91,7 +91,7 @@ func (ms *Members) locallyKnownMembers() raft.Configuration {
 
 // withoutFormerMembers returns the peers of a setting, without those that this peer knows to have left. Settings
 // are seldom cleaned up after a removal.
-func (ms *Members) withoutFormerMembers(peers []Peer) (servers []raft.Server) {
+func (ms *Manager) withoutFormerMembers(peers []Peer) (servers []raft.Server) {
 	m, known := ms.dataDirMarker.Load(), ms.locallyKnownMembers()
 	once := configurationFromProto(slices.Concat(m.GetPeers(), m.GetSuperseded()))
 	for _, p := range peers {
@@ -103,9 +103,9 @@ func (ms *Members) withoutFormerMembers(peers []Peer) (servers []raft.Server) {
 	return servers
 }
 
-// refreshMemberView asks other peers for their members, and reports whether one of them answered. It takes at
+// refreshReportedMembers asks other peers for their members, and reports whether one of them answered. It takes at
 // most two election timeouts.
-func (ms *Members) refreshMemberView() (anyPeerAnswered bool) {
+func (ms *Manager) refreshReportedMembers() (anyPeerAnswered bool) {
 	known := ms.locallyKnownMembers()
 	voters := slices.DeleteFunc(slices.Clone(known.Servers), func(s raft.Server) bool {
 		return s.Suffrage != raft.Voter
@@ -113,23 +113,26 @@ func (ms *Members) refreshMemberView() (anyPeerAnswered bool) {
 	ids := ms.otherIDs(voters)
 	// The number of other voters that make a majority, with this peer if it votes.
 	need := len(voters)/2 + 1 - (len(voters) - len(ids))
-	answers := ms.fetchMemberViews(ids)
+	answers := ms.fetchReportedMembers(ids)
 	if len(answers) < max(need, 1) {
-		if named := ms.fetchMemberViews(ms.otherIDs(ms.withoutFormerMembers(ms.cfg.Join))); len(named) > 0 {
+		if named := ms.fetchReportedMembers(ms.otherIDs(ms.withoutFormerMembers(ms.cfg.Join))); len(named) > 0 {
 			answers, need = append(answers, named...), 0
 		}
 	}
 	// A peer that follows a new leader must not forget it because no other peer answers.
 	if len(answers) > 0 || ms.log.LeaderID() == "" {
-		ms.viewFromPeers.Store(mergeMemberViews(memberView{known, ms.log.LastPosition()}, answers, need))
+		ms.peerReportedMembers.Store(mergeReportedMembers(reportedMemberList{known, ms.log.LastPosition()}, answers,
+			need))
 	}
 	return len(answers) > 0
 }
 
-// mergeMemberViews returns the members on which all answers that are newer than own agree, or nil if none is newer.
+// mergeReportedMembers returns the members on which all answers that are newer than own agree, or nil if none is newer.
 // With fewer than need such answers, the result has no member that own lacks.
-func mergeMemberViews(own memberView, answers []memberView, answersNeeded int) *memberView {
-	newer := slices.DeleteFunc(answers, func(a memberView) bool { return !a.position.isAfter(own.position) })
+func mergeReportedMembers(own reportedMemberList, answers []reportedMemberList, answersNeeded int) *reportedMemberList {
+	newer := slices.DeleteFunc(answers, func(a reportedMemberList) bool {
+		return !a.logPosition.isAfter(own.logPosition)
+	})
 	if len(newer) == 0 {
 		return nil
 	}
@@ -142,15 +145,15 @@ func mergeMemberViews(own memberView, answers []memberView, answersNeeded int) *
 			_, listed := findServer(a.Configuration, string(s.ID))
 			return !listed
 		})
-		if a.position.isAfter(merged.position) {
-			merged.position = a.position
+		if a.logPosition.isAfter(merged.logPosition) {
+			merged.logPosition = a.logPosition
 		}
 	}
 	return &merged
 }
 
-// fetchMemberViews asks the given peers at once, and returns the answers that come within an election timeout.
-func (ms *Members) fetchMemberViews(ids []string) (answers []memberView) {
+// fetchReportedMembers asks the given peers at once, and returns the answers that come within an election timeout.
+func (ms *Manager) fetchReportedMembers(ids []string) (answers []reportedMemberList) {
 	ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.ElectionTimeout)
 	defer cancel()
 	var mu sync.Mutex // guards answers
@@ -161,13 +164,13 @@ func (ms *Members) fetchMemberViews(ids []string) (answers []memberView) {
 			if err != nil {
 				return
 			}
-			resp, err := peerpb.NewPeerClient(conn).Members(ctx, &peerpb.MembersRequest{Scope: ms.Scope()})
+			resp, err := peerpb.NewPeerClient(conn).Members(ctx, &peerpb.MembersRequest{Scope: ms.ClusterScope()})
 			if err != nil || len(resp.GetMembers()) > MaxMembers {
 				return
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			answers = append(answers, memberView{
+			answers = append(answers, reportedMemberList{
 				configurationFromProto(resp.GetMembers()), positionFromProto(resp.GetPosition()),
 			})
 		})
@@ -178,7 +181,7 @@ func (ms *Members) fetchMemberViews(ids []string) (answers []memberView) {
 
 // Members answers a member that asks for the members. The answer comes from this peer's own data, never
 // from what other peers have told it.
-func (ms *Members) Members(_ context.Context, req *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
+func (ms *Manager) Members(_ context.Context, req *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
 	if !ms.isRaftRunning.Load() || ms.wasRemoved.Load() || !ms.IsOwnCluster(req.GetScope()) {
 		return nil, status.Errorf(codes.FailedPrecondition,
 			"peer %s has not joined, was removed, or is in another cluster",

@@ -29,28 +29,29 @@ var (
 )
 
 const (
-	// jobWaitTimeout is the time for which one request waits for work that may take longer.
-	jobWaitTimeout = 20 * time.Second
+	// archiveJobWaitTimeout is the time for which one request waits for work that may take longer.
+	archiveJobWaitTimeout = 20 * time.Second
 	// rekeyTimeout bounds a rekey, which waits for Keepers twice.
 	rekeyTimeout = 25 * time.Second
-	// searchTimeout is less than a client waits for an answer.
-	searchTimeout = 6 * time.Second
+	// auditSearchTimeout is less than a client waits for an answer.
+	auditSearchTimeout = 6 * time.Second
 	// restoreTimeout bounds a request with a recovery share. The last share also refills the
 	// Keepers. SPIKE's SDK waits 10 s for the answer to begin.
 	restoreTimeout = 8 * time.Second
 )
 
-var restoreShareSpec = actionSpec[types.SubmitShareRequest]{
+var submitShareActionSpec = actionSpec[types.SubmitShareRequest]{
 	route:        types.RouteRestore,
 	auditOp:      "operator.restore",
 	allowedRoles: []secret.Role{secret.RoleRestore},
 	timeout:      restoreTimeout,
-	auditDetail:  shareAuditDetail,
+	auditDetail:  submitShareAuditDetail,
 }
 
 // Actions returns the table of all actions whose requests and responses are JSON.
 func (a *Service) Actions() []Action {
-	return slices.Concat(a.clusterActions(), a.sealActions(), a.keyActions(), a.snapshotActions(), a.memberActions())
+	return slices.Concat(a.clusterActions(), a.sealActions(), a.keyringActions(), a.archiveActions(),
+		a.membershipActions())
 }
 
 func (a *Service) clusterActions() []Action {
@@ -71,7 +72,7 @@ func (a *Service) clusterActions() []Action {
 			route:        types.RouteAuditSearch,
 			auditOp:      "audit.search",
 			allowedRoles: auditorRoles,
-			timeout:      searchTimeout,
+			timeout:      auditSearchTimeout,
 			auditDetail:  searchAuditDetail,
 			auditObject:  func(q types.AuditSearchRequest) string { return q.Path },
 		}, a.searchAudit),
@@ -92,8 +93,8 @@ func (a *Service) sealActions() []Action {
 			auditOp:      "operator.recover.written",
 			allowedRoles: recoveryRoles,
 			auditDetail:  recoveryWrittenAuditDetail,
-		}, keys.MarkRecoveryWritten),
-		writeAction(a, restoreShareSpec, keys.SubmitRecoveryShare),
+		}, keys.MarkRecoverySharesWritten),
+		writeAction(a, submitShareActionSpec, keys.SubmitRecoveryShare),
 		writeActionNoResult(a, actionSpec[types.SealRequest]{
 			route:        types.RouteSeal,
 			auditOp:      "operator.seal",
@@ -109,7 +110,7 @@ func (a *Service) sealActions() []Action {
 	}
 }
 
-func (a *Service) keyActions() []Action {
+func (a *Service) keyringActions() []Action {
 	keys := a.cfg.KeyManager
 	return []Action{
 		readAction(a, actionSpec[struct{}]{
@@ -122,13 +123,13 @@ func (a *Service) keyActions() []Action {
 			route:        types.RouteKeyRotate,
 			auditOp:      "key.rotate",
 			allowedRoles: superuserRoles,
-			auditDetail:  rotateAuditDetail,
+			auditDetail:  rotateKeysAuditDetail,
 		}, keys.RotateKeys),
 		writeAction(a, actionSpec[types.PruneKeysRequest]{
 			route:        types.RouteKeyPrune,
 			auditOp:      "key.prune",
 			allowedRoles: superuserRoles,
-			auditDetail:  pruneAuditDetail,
+			auditDetail:  pruneKeysAuditDetail,
 		}, keys.PruneKeys),
 		writeActionNoResult(a, actionSpec[types.RekeyRequest]{
 			route:        types.RouteKeyRekey,
@@ -157,7 +158,7 @@ func (a *Service) keyActions() []Action {
 	}
 }
 
-func (a *Service) snapshotActions() []Action {
+func (a *Service) archiveActions() []Action {
 	backup := a.cfg.Backup
 	return []Action{
 		readAction(a, actionSpec[struct{}]{
@@ -165,25 +166,25 @@ func (a *Service) snapshotActions() []Action {
 			httpMethod:   http.MethodGet,
 			auditOp:      "snapshot.schedule",
 			allowedRoles: readerRoles,
-		}, backup.Schedule),
+		}, backup.ScheduleStatus),
 		writeAction(a, actionSpec[types.JobRequest]{
 			route:        types.RouteSnapshotSave,
 			auditOp:      "snapshot.save",
 			allowedRoles: superuserRoles,
-			timeout:      jobWaitTimeout,
-			auditDetail:  jobAuditDetail("snapshot "),
-		}, backup.Save),
+			timeout:      archiveJobWaitTimeout,
+			auditDetail:  archiveJobAuditDetail("snapshot "),
+		}, backup.SaveSnapshot),
 		writeAction(a, actionSpec[types.JobRequest]{
 			route:        types.RouteSnapshotDrill,
 			auditOp:      "snapshot.drill",
 			allowedRoles: superuserRoles,
-			timeout:      jobWaitTimeout,
-			auditDetail:  jobAuditDetail("drill "),
+			timeout:      archiveJobWaitTimeout,
+			auditDetail:  archiveJobAuditDetail("drill "),
 		}, backup.RunRestoreDrill),
 	}
 }
 
-func (a *Service) memberActions() []Action {
+func (a *Service) membershipActions() []Action {
 	members := a.cfg.Members
 	return []Action{
 		writeActionNoResult(a, actionSpec[types.AddMemberRequest]{
@@ -224,14 +225,14 @@ func memberActionSpec(route, change string) actionSpec[types.MemberRequest] {
 
 // Bounds of values in requests. The audit log may repeat values within these bounds.
 const (
-	maxMemberIDBytes     = 64
-	maxKeyPurposes       = 16 // there are six
-	maxPurposeBytes      = 16
-	maxRecipients        = 255 // a share set has at most as many shares
-	maxKeepers           = 255
-	maxKeeperNameBytes   = 255
-	maxAuditedNamesBytes = 1024 // bytes of Keepers' names in a record
-	maxSPIFFEIDBytes     = 2048 // bytes of a SPIFFE id, by its specification
+	maxPeerIDBytes            = 64
+	maxKeyPurposes            = 16 // there are six
+	maxPurposeBytes           = 16
+	maxRecoveryRecipients     = 255 // a share set has at most as many shares
+	maxKeepers                = 255
+	maxKeeperNameBytes        = 255
+	maxAuditedKeeperNameBytes = 1024 // bytes of Keepers' names in a record
+	maxSPIFFEIDBytes          = 2048 // bytes of a SPIFFE id, by its specification
 )
 
 func initAuditDetail(q types.InitRequest) (string, error) {
@@ -255,7 +256,7 @@ func recoverAuditDetail(q types.RecoverRequest) (string, error) {
 	if q.OneHolder {
 		detail += ", one holder allowed"
 	}
-	if len(q.Recipients) == 0 || len(q.Recipients) > maxRecipients {
+	if len(q.Recipients) == 0 || len(q.Recipients) > maxRecoveryRecipients {
 		return detail, secret.Invalid("recipients",
 			"specify one recipient per share, or fewer recipients that each get several shares")
 	}
@@ -270,7 +271,7 @@ func recoveryWrittenAuditDetail(q types.RecoveryWrittenRequest) (string, error) 
 	return fmt.Sprintf("share set %x", set), nil
 }
 
-func shareAuditDetail(q types.SubmitShareRequest) (string, error) {
+func submitShareAuditDetail(q types.SubmitShareRequest) (string, error) {
 	isID := func(b []byte) bool { return len(b) == 0 || len(b) == 16 }
 	if len(q.Share) != 32 || !isID(q.Cluster) || !isID(q.Set) {
 		return "", &secret.Error{
@@ -284,7 +285,7 @@ func shareAuditDetail(q types.SubmitShareRequest) (string, error) {
 }
 
 func sealAuditDetail(q types.SealRequest) (string, error) {
-	if len(q.Peer) > maxMemberIDBytes {
+	if len(q.Peer) > maxPeerIDBytes {
 		return appendForcedDetail("", q.Force), secret.Invalid("peer", "the peer id is too long")
 	}
 	detail := ""
@@ -305,7 +306,7 @@ func appendForcedDetail(detail string, force bool) string {
 	return detail + ", forced"
 }
 
-func rotateAuditDetail(q types.RotateRequest) (string, error) {
+func rotateKeysAuditDetail(q types.RotateRequest) (string, error) {
 	tooLong := func(p string) bool { return len(p) > maxPurposeBytes }
 	if len(q.Purposes) > maxKeyPurposes || slices.ContainsFunc(q.Purposes, tooLong) {
 		return "", secret.Invalid("purposes", "too many key purposes, or one is too long")
@@ -313,7 +314,7 @@ func rotateAuditDetail(q types.RotateRequest) (string, error) {
 	return strings.Join(q.Purposes, " "), nil
 }
 
-func pruneAuditDetail(q types.PruneKeysRequest) (string, error) {
+func pruneKeysAuditDetail(q types.PruneKeysRequest) (string, error) {
 	detail := "archived before " + q.Before.UTC().Format(time.RFC3339)
 	if q.Before.After(time.Now()) {
 		return detail, secret.Invalid("before", "the time must not be in the future")
@@ -338,7 +339,7 @@ func rekeyAuditDetail(q types.RekeyRequest) (string, error) {
 	case slices.ContainsFunc(q.Keepers, wrong):
 		return detail, secret.Invalid("keepers", "a Keeper name is empty or too long")
 	}
-	if names := strings.Join(q.Keepers, " "); names != "" && len(names) <= maxAuditedNamesBytes {
+	if names := strings.Join(q.Keepers, " "); names != "" && len(names) <= maxAuditedKeeperNameBytes {
 		detail += ", Keepers " + names
 	}
 	return detail, nil
@@ -364,7 +365,7 @@ func searchAuditDetail(q types.AuditSearchRequest) (string, error) {
 	return detail, invalid
 }
 
-func jobAuditDetail(jobName string) func(types.JobRequest) (string, error) {
+func archiveJobAuditDetail(jobName string) func(types.JobRequest) (string, error) {
 	return func(q types.JobRequest) (string, error) {
 		id, err := types.ParseID(q.ID)
 		if err != nil {
@@ -386,7 +387,7 @@ func addMemberAuditDetail(q types.AddMemberRequest) (string, error) {
 }
 
 func memberAuditDetail(q types.MemberRequest) (string, error) {
-	if len(q.ID) > maxMemberIDBytes {
+	if len(q.ID) > maxPeerIDBytes {
 		return appendForcedDetail("", q.Force), secret.Invalid("id", "the peer id is too long")
 	}
 	detail := ""

@@ -31,9 +31,9 @@ type KeyManager interface {
 	RecoveryShares(context.Context) ([]seal.RecoveryShare, error)
 	// RecoveryFiles returns all shares of the root key, encrypted to the recipients in turn.
 	RecoveryFiles(context.Context, types.RecoverRequest) (types.RecoverResponse, error)
-	// MarkRecoveryWritten records that recovery files were written. CodeConflict means that they are of
+	// MarkRecoverySharesWritten records that recovery files were written. CodeConflict means that they are of
 	// another share set.
-	MarkRecoveryWritten(context.Context, types.RecoveryWrittenRequest) error
+	MarkRecoverySharesWritten(context.Context, types.RecoveryWrittenRequest) error
 	// SubmitRecoveryShare accepts one recovery share. CodeInvalid means that the share is wrong; the shares
 	// given before still count.
 	SubmitRecoveryShare(context.Context, types.SubmitShareRequest) (types.SubmitShareResponse, error)
@@ -53,12 +53,12 @@ type KeyManager interface {
 // Backup manages the archive. Save and RunRestoreDrill may outlast a request, so each request has an id. If
 // the answer is not Done, the work continues, and the caller asks again with the same id.
 type Backup interface {
-	Save(context.Context, types.JobRequest) (types.SnapshotResponse, error)
+	SaveSnapshot(context.Context, types.JobRequest) (types.SnapshotResponse, error)
 	RunRestoreDrill(context.Context, types.JobRequest) (types.DrillResponse, error)
-	Schedule(context.Context) (types.SnapshotsResponse, error)
-	// Export writes the current state as a single-file archive. It calls begin once, when it knows
+	ScheduleStatus(context.Context) (types.SnapshotsResponse, error)
+	// ExportSnapshot writes the current state as a single-file archive. It calls begin once, when it knows
 	// the size.
-	Export(ctx context.Context, openWriter func(size int64) (io.Writer, error)) error
+	ExportSnapshot(ctx context.Context, openWriter func(size int64) (io.Writer, error)) error
 	// Restore plans a restore into the running cluster. With the code of a plan, it carries that
 	// plan out. It calls progress from one goroutine at a time; progress must be quick.
 	Restore(
@@ -70,9 +70,9 @@ type Backup interface {
 		progress func(types.RestoreProgress)) (types.RestorePlan, error)
 }
 
-// Members changes the membership of the cluster. CodeConflict means that the cluster refuses the
+// MembershipChanger changes the membership of the cluster. CodeConflict means that the cluster refuses the
 // change in its current state, and CodeNotFound that there is no such member.
-type Members interface {
+type MembershipChanger interface {
 	Add(context.Context, types.AddMemberRequest) error
 	Promote(context.Context, types.MemberRequest) error
 	Demote(context.Context, types.MemberRequest) error
@@ -94,7 +94,7 @@ type Config struct {
 	Store         *store.Store
 	KeyManager    KeyManager
 	Backup        Backup
-	Members       Members
+	Members       MembershipChanger
 	AuditSearcher AuditSearcher
 	Status        func(context.Context) types.Status
 	// IsLeaderless, if set, reports whether this peer knows no leader now.
@@ -137,19 +137,21 @@ func (a *Service) searchAudit(ctx context.Context, r store.Request, q types.Audi
 func (a *Service) SubmitRecoveryShare(
 	ctx context.Context, r store.Request, q types.SubmitShareRequest,
 ) (types.SubmitShareResponse, error) {
-	return runAudited(ctx, a, r, restoreShareSpec, q, a.cfg.KeyManager.SubmitRecoveryShare)
+	return runAudited(ctx, a, r, submitShareActionSpec, q, a.cfg.KeyManager.SubmitRecoveryShare)
 }
 
-// Export writes the current state as a single-file archive, encrypted like every archive. It
+// ExportSnapshot writes the current state as a single-file archive, encrypted like every archive. It
 // records the intent before it sends the first byte.
-func (a *Service) Export(ctx context.Context, r store.Request, openWriter func(size int64) (io.Writer, error)) error {
+func (a *Service) ExportSnapshot(
+	ctx context.Context, r store.Request, openWriter func(size int64) (io.Writer, error),
+) error {
 	return a.cfg.Store.RunAdminOp(r, &store.AdminOp{Op: "snapshot.export", Roles: superuserRoles}, func() error {
-		return a.cfg.Backup.Export(ctx, openWriter)
+		return a.cfg.Backup.ExportSnapshot(ctx, openWriter)
 	})
 }
 
-// maxPlanCodeBytes bounds the code of a plan; codes are shorter.
-const maxPlanCodeBytes = 80
+// maxRestorePlanCodeBytes bounds the code of a plan; codes are shorter.
+const maxRestorePlanCodeBytes = 80
 
 // RestoreArchive plans a restore of the archive into the running cluster. With the code of a plan,
 // it carries that plan out.
@@ -172,11 +174,11 @@ func (a *Service) RestoreArchive(
 		return restore(ctx, q, progress)
 	}
 	act := store.AdminOp{Op: "snapshot.restore", Roles: superuserRoles, Object: object, Detail: "plan " + q.Confirm}
-	if len(q.Confirm) > maxPlanCodeBytes {
+	if len(q.Confirm) > maxRestorePlanCodeBytes {
 		act.Detail = "plan that cannot be"
 	}
 	err = a.cfg.Store.RunAdminOp(r, &act, func() error {
-		if len(q.Confirm) > maxPlanCodeBytes {
+		if len(q.Confirm) > maxRestorePlanCodeBytes {
 			return secret.Invalid("confirm", "not a valid restore plan code")
 		}
 		plan, err = restore(ctx, q, progress)

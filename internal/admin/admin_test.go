@@ -43,7 +43,7 @@ func newFixture() *fixture {
 	w := new(fixture)
 	secrets := store.New(store.Config{
 		Machine:  fsm.New(fsm.Options{}),
-		Keys:     replica.Keys{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})},
+		Keys:     replica.Crypter{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})},
 		AuditLog: &w.log,
 		Logger:   slog.New(slog.DiscardHandler),
 	})
@@ -156,7 +156,7 @@ func (c fakeKeyManager) RecoveryFiles(_ context.Context, q types.RecoverRequest)
 	return types.RecoverResponse{Files: []types.RecoveryFile{{Share: 1}}}, nil
 }
 
-func (c fakeKeyManager) MarkRecoveryWritten(_ context.Context, q types.RecoveryWrittenRequest) error {
+func (c fakeKeyManager) MarkRecoverySharesWritten(_ context.Context, q types.RecoveryWrittenRequest) error {
 	c.w.recordCall("written %s", q.ShareSet)
 	return nil
 }
@@ -205,7 +205,7 @@ func (c fakeKeyManager) ListKeepers(_ context.Context, verifyShares bool) (types
 
 type fakeBackup struct{ w *fixture }
 
-func (b fakeBackup) Save(context.Context, types.JobRequest) (types.SnapshotResponse, error) {
+func (b fakeBackup) SaveSnapshot(context.Context, types.JobRequest) (types.SnapshotResponse, error) {
 	b.w.recordCall("save")
 	return types.SnapshotResponse{Done: true}, nil
 }
@@ -215,12 +215,12 @@ func (b fakeBackup) RunRestoreDrill(context.Context, types.JobRequest) (types.Dr
 	return types.DrillResponse{Done: true}, nil
 }
 
-func (b fakeBackup) Schedule(context.Context) (types.SnapshotsResponse, error) {
+func (b fakeBackup) ScheduleStatus(context.Context) (types.SnapshotsResponse, error) {
 	b.w.recordCall("schedule")
 	return types.SnapshotsResponse{}, nil
 }
 
-func (b fakeBackup) Export(_ context.Context, openWriter func(int64) (io.Writer, error)) error {
+func (b fakeBackup) ExportSnapshot(_ context.Context, openWriter func(int64) (io.Writer, error)) error {
 	b.w.recordCall("export")
 	w, err := openWriter(5)
 	if err == nil {
@@ -569,7 +569,7 @@ func TestNonJSONActionsAreAuthorizedAndAudited(t *testing.T) {
 			return err
 		}, []string{"operator.restore intent allow", "operator.restore outcome allow ok"}},
 		"export": {secret.RoleSuperuser, func(r store.Request) error {
-			return w.Export(ctx, r, begin)
+			return w.ExportSnapshot(ctx, r, begin)
 		}, []string{"snapshot.export intent allow", "snapshot.export outcome allow ok"}},
 		"plan": {secret.RoleSuperuser, func(r store.Request) error {
 			_, err := w.RestoreArchive(ctx, r, types.RestoreArchiveRequest{}, nil)
@@ -599,7 +599,7 @@ func TestNonJSONActionsAreAuthorizedAndAudited(t *testing.T) {
 		t.Errorf("the archive went out as %q", out.String())
 	}
 	w.log.fail = func(audit.Record) error { return errors.New("no space left on device") }
-	if err := w.Export(ctx, requestAs(secret.RoleSuperuser), begin); err == nil || out.Len() != 5 {
+	if err := w.ExportSnapshot(ctx, requestAs(secret.RoleSuperuser), begin); err == nil || out.Len() != 5 {
 		t.Error("an archive was given out without a record:", err)
 	}
 	w.log.fail = nil

@@ -36,9 +36,9 @@ func ListClosedFiles(dir string) ([]string, error) {
 	return nil, nil
 }
 
-// RecordRange returns the numbers of the first and the last record of a closed file. They come from its
+// SeqRangeOfFile returns the numbers of the first and the last record of a closed file. They come from its
 // name and its last line.
-func RecordRange(path string) (first, last uint64, err error) {
+func SeqRangeOfFile(path string) (first, last uint64, err error) {
 	unknown := func(why any) (uint64, uint64, error) {
 		return 0, 0, fmt.Errorf("%s: cannot determine which records this audit file contains: %v; "+
 			"run 'spikectl audit verify DIRECTORY' for details", filepath.Base(path), why)
@@ -82,11 +82,11 @@ type ArchivedFile struct {
 	Read func(read func(io.Reader) error) error
 }
 
-// ArchiveResult is the result of VerifyArchived for the copies of one peer's log.
-type ArchiveResult struct {
+// ArchiveVerifyResult is the result of VerifyArchived for the copies of one peer's log.
+type ArchiveVerifyResult struct {
 	Report              VerifyReport
-	fileNameByEndAnchor map[Anchor]string // points at which files end, with the names of their copies
-	latestFileEnds      map[Anchor]string // these points of the newest incarnation
+	fileNameByEndAnchor map[ChainAnchor]string // points at which files end, with the names of their copies
+	latestFileEnds      map[ChainAnchor]string // these points of the newest incarnation
 }
 
 // VerifyArchived checks the copies of a peer's log. Each file must be valid, and the files must
@@ -97,9 +97,9 @@ type ArchiveResult struct {
 // complete only if they contain the anchored record. Otherwise only the log itself can show this
 // (VerifyLocal). The returned error concerns reading.
 func VerifyArchived(
-	peer string, archivedFiles []ArchivedFile, incarnation uint64, anchor *Anchor,
-) (*ArchiveResult, error) {
-	a := &ArchiveResult{fileNameByEndAnchor: map[Anchor]string{}}
+	peer string, archivedFiles []ArchivedFile, incarnation uint64, anchor *ChainAnchor,
+) (*ArchiveVerifyResult, error) {
+	a := &ArchiveVerifyResult{fileNameByEndAnchor: map[ChainAnchor]string{}}
 	archivedFiles = slices.SortedFunc(slices.Values(archivedFiles), func(x, y ArchivedFile) int {
 		return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.FirstSeq, y.FirstSeq),
 			cmp.Compare(x.LastSeq, y.LastSeq))
@@ -111,9 +111,9 @@ func VerifyArchived(
 			if c != nil {
 				next.report = c.report
 			}
-			c, a.latestFileEnds = next, map[Anchor]string{}
+			c, a.latestFileEnds = next, map[ChainAnchor]string{}
 		}
-		var of *Anchor
+		var of *ChainAnchor
 		if p.Incarnation == incarnation {
 			of = anchor
 		}
@@ -128,8 +128,8 @@ func VerifyArchived(
 	return a, nil
 }
 
-func (a *ArchiveResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile, anchor *Anchor) error {
-	var s *fileScan
+func (a *ArchiveVerifyResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile, anchor *ChainAnchor) error {
+	var s *fileScanResult
 	err := p.Read(func(r io.Reader) (err error) {
 		s, err = scanLines(p.Name, r, anchor)
 		if err == nil {
@@ -175,12 +175,14 @@ func (a *ArchiveResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile
 //
 // current reports whether the newest copies are of the cluster's current incarnation. If they are
 // older, the peer may have begun a new log, which need not contain the copied records.
-func (a *ArchiveResult) VerifyLocal(dir string, anchor *Anchor, isCurrentIncarnation bool) (VerifyReport, error) {
+func (a *ArchiveVerifyResult) VerifyLocal(
+	dir string, anchor *ChainAnchor, isCurrentIncarnation bool,
+) (VerifyReport, error) {
 	v, err := verifyDir(dir, anchor, a.fileNameByEndAnchor)
 	if err != nil || !isCurrentIncarnation {
 		return v.report, err
 	}
-	var lost Anchor // first copied point that is missing in the log
+	var lost ChainAnchor // first copied point that is missing in the log
 	reaches := uint64(0)
 	for at := range a.latestFileEnds {
 		reaches = max(reaches, at.Count)

@@ -27,7 +27,7 @@ func archivedCopies(t *testing.T, dir string, incarnation uint64) (parts []audit
 		if err != nil {
 			t.Fatal(err)
 		}
-		first, last, err := audit.RecordRange(path)
+		first, last, err := audit.SeqRangeOfFile(path)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -42,7 +42,7 @@ func archivedCopies(t *testing.T, dir string, incarnation uint64) (parts []audit
 	return parts
 }
 
-func verifyArchived(t *testing.T, parts []audit.ArchivedFile) *audit.ArchiveResult {
+func verifyArchived(t *testing.T, parts []audit.ArchivedFile) *audit.ArchiveVerifyResult {
 	t.Helper()
 	a, err := audit.VerifyArchived("nexus-1", parts, 1, nil)
 	if err != nil {
@@ -172,7 +172,7 @@ func TestRecordRangeRejectsRenamedFile(t *testing.T) {
 	if err := os.Rename(logFiles(t, dir)[0], changed); err != nil {
 		t.Fatal(err)
 	}
-	if first, last, err := audit.RecordRange(changed); err == nil {
+	if first, last, err := audit.SeqRangeOfFile(changed); err == nil {
 		t.Errorf("records %d to %d", first, last)
 	}
 }
@@ -209,7 +209,7 @@ func TestClosedFilesStayClosed(t *testing.T) {
 	if now, err := os.ReadFile(path); err != nil || !bytes.Equal(now, before) {
 		t.Errorf("the closed file has grown, %v", err)
 	}
-	if first, last, err := audit.RecordRange(path); err != nil || first != 1 || last != count {
+	if first, last, err := audit.SeqRangeOfFile(path); err != nil || first != 1 || last != count {
 		t.Errorf("%d to %d, %v", first, last, err)
 	}
 	wantFinding(t, "the log", verify(t, dir, nil), "")
@@ -317,7 +317,7 @@ func TestLocalLogIsComparedFromItsFirstRecord(t *testing.T) {
 func TestRecordRangeEndsAtOrAfterFirstSeq(t *testing.T) {
 	t.Parallel()
 	for first, want := range map[uint64]uint64{5: 5, 6: 0} {
-		_, last, err := audit.RecordRange(writeLogFile(t, t.TempDir(), first, chainedLines(audit.Record{Seq: 5})))
+		_, last, err := audit.SeqRangeOfFile(writeLogFile(t, t.TempDir(), first, chainedLines(audit.Record{Seq: 5})))
 		if last != want || (err != nil) != (want == 0) {
 			t.Errorf("records %d to %d, %v", first, last, err)
 		}

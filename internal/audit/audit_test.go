@@ -37,16 +37,16 @@ func appendRecords(t *testing.T, log *audit.Log, n int) {
 	}
 }
 
-func takeAnchor(t *testing.T, log *audit.Log) audit.Anchor {
+func takeAnchor(t *testing.T, log *audit.Log) audit.ChainAnchor {
 	t.Helper()
-	anchor, err := log.Anchor()
+	anchor, err := log.SyncAndGetAnchor()
 	if err != nil {
 		t.Fatal(err)
 	}
 	return anchor
 }
 
-func verify(t *testing.T, dir string, anchor *audit.Anchor) audit.VerifyReport {
+func verify(t *testing.T, dir string, anchor *audit.ChainAnchor) audit.VerifyReport {
 	t.Helper()
 	report, err := audit.Verify(dir, anchor)
 	if err != nil {
@@ -247,7 +247,7 @@ func TestHoleInTheTail(t *testing.T) {
 			t.Errorf("of 2000 records there are %d", kept)
 		}
 		appendRecords(t, log, 5)
-		if ok, err := log.Reconcile(anchor); err != nil || !ok {
+		if ok, err := log.ReconcileWithAnchor(anchor); err != nil || !ok {
 			t.Errorf("what was durable is said to be lost: %v", err)
 		}
 		log.Close()
@@ -284,7 +284,7 @@ func TestAnchorBehindAHoleDoesNotCount(t *testing.T) {
 	}
 	log = openLog(t, dir, 0)
 	defer log.Close()
-	if ok, err := log.Reconcile(anchor); err != nil || ok {
+	if ok, err := log.ReconcileWithAnchor(anchor); err != nil || ok {
 		t.Errorf("the peer goes on as if nothing were missing: %v", err)
 	}
 }
@@ -314,7 +314,7 @@ func TestAnchorBehindAGapDoesNotCount(t *testing.T) {
 		t.Errorf("a log without a record passes: %+v", report)
 	}
 	log = openLog(t, dir, 2000)
-	if ok, err := log.Reconcile(anchor); err != nil || ok {
+	if ok, err := log.ReconcileWithAnchor(anchor); err != nil || ok {
 		t.Errorf("the peer goes on as if nothing were missing: %v", err)
 	}
 }
@@ -327,7 +327,7 @@ func TestTruncationBeforeChainBreakIsDetected(t *testing.T) {
 	appendRecords(t, log, 10)
 	anchor := takeAnchor(t, log)
 	anchor.Count, anchor.Head[0] = anchor.Count+5, anchor.Head[0]+1 // of records that are gone
-	if ok, err := log.Reconcile(anchor); ok || err != nil {
+	if ok, err := log.ReconcileWithAnchor(anchor); ok || err != nil {
 		t.Fatal(ok, err)
 	}
 	appendRecords(t, log, 5)
@@ -408,13 +408,13 @@ func TestReconcile(t *testing.T) {
 	appendRecords(t, log, 10)
 	anchor := takeAnchor(t, log)
 	appendRecords(t, log, 3)
-	if ok, err := log.Reconcile(anchor); !ok || err != nil {
+	if ok, err := log.ReconcileWithAnchor(anchor); !ok || err != nil {
 		t.Fatal(ok, err)
 	}
 	log.Close()
 	editFile(t, logFiles(t, dir)[0], func(b []byte) []byte { return b[:bytes.IndexByte(b, '\n')+1] })
 	log = openLog(t, dir, 0)
-	if ok, err := log.Reconcile(anchor); ok || err != nil {
+	if ok, err := log.ReconcileWithAnchor(anchor); ok || err != nil {
 		t.Fatal(ok, err)
 	}
 	appendRecords(t, log, 1)
@@ -437,7 +437,7 @@ func TestReconcileNewLog(t *testing.T) {
 	dir := t.TempDir()
 	log = openLog(t, dir, 0)
 	appendRecords(t, log, 2)
-	if ok, err := log.Reconcile(anchor); ok || err != nil || !log.IsNew() {
+	if ok, err := log.ReconcileWithAnchor(anchor); ok || err != nil || !log.IsNew() {
 		t.Fatal(ok, err, log.IsNew())
 	}
 	report := verify(t, dir, nil)

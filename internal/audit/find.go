@@ -86,7 +86,7 @@ const (
 const maxClockSkew = time.Hour
 
 // Find returns the next records of the log in dir that match q. The log may be in use. Find does not
-// notice files that are absent: FindGaps does. The returned error concerns reading.
+// notice files that are absent: FindMissingRanges does. The returned error concerns reading.
 func Find(ctx context.Context, dir string, q Query) (Page, error) {
 	files, err := ListFiles(dir)
 	if err != nil || len(files) == 0 {
@@ -193,7 +193,7 @@ type recordFinder struct {
 	// A matching line has caller, and one of paths or a matching name. So most lines need no decoding.
 	encodedCaller              []byte
 	encodedPaths               [][]byte
-	nameMatches                map[string]bool // results of hasMatchingName
+	encryptedPathMatches       map[string]bool // results of hasMatchingEncryptedPath
 	reader                     *bufio.Reader
 	page                       Page
 	matchedBytes, scannedBytes int // bytes that matched, and that were searched
@@ -202,10 +202,10 @@ type recordFinder struct {
 
 func newFinder(ctx context.Context, q Query) *recordFinder {
 	f := &recordFinder{
-		Query:       q,
-		ctx:         ctx,
-		nameMatches: map[string]bool{},
-		reader:      bufio.NewReaderSize(nil, maxLineBytes),
+		Query:                q,
+		ctx:                  ctx,
+		encryptedPathMatches: map[string]bool{},
+		reader:               bufio.NewReaderSize(nil, maxLineBytes),
 	}
 	f.page.LastSeq = q.After
 	if q.Caller != "" {
@@ -292,7 +292,7 @@ func (f *recordFinder) matchLine(line []byte) {
 	if !bytes.Contains(line, f.encodedCaller) {
 		return
 	}
-	named := f.hasMatchingName(line)
+	named := f.hasMatchingEncryptedPath(line)
 	has := func(text []byte) bool { return bytes.Contains(line, text) }
 	if len(f.encodedPaths) > 0 && !named && !slices.ContainsFunc(f.encodedPaths, has) {
 		return
@@ -313,8 +313,8 @@ func (f *recordFinder) matchLine(line []byte) {
 	}
 }
 
-// hasMatchingName reports whether line has an encrypted name that matches the prefix.
-func (f *recordFinder) hasMatchingName(line []byte) bool {
+// hasMatchingEncryptedPath reports whether line has an encrypted name that matches the prefix.
+func (f *recordFinder) hasMatchingEncryptedPath(line []byte) bool {
 	if f.Prefix == "" {
 		return false
 	}
@@ -323,11 +323,11 @@ func (f *recordFinder) hasMatchingName(line []byte) bool {
 		return ok
 	}
 	name, _, _ = bytes.Cut(name, []byte(`"`))
-	matches, known := f.nameMatches[string(name)]
+	matches, known := f.encryptedPathMatches[string(name)]
 	if !known {
 		path, err := f.Decrypt(string(name))
 		matches = err != nil || f.MatchesPrefix(path)
-		f.nameMatches[string(name)] = matches
+		f.encryptedPathMatches[string(name)] = matches
 	}
 	return matches
 }

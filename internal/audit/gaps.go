@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// Gap is a part of a log that its directory does not have.
-type Gap struct {
+// MissingRecordRange is a part of a log that its directory does not have.
+type MissingRecordRange struct {
 	First, Last uint64 // numbers of the records
 	// From and Until bound their times. A zero time leaves that end open.
 	From, Until time.Time
@@ -22,11 +22,13 @@ type Gap struct {
 	Kept [][2]uint64
 }
 
-// FindGaps returns the holes of the log in dir that overlap the period of q. It examines more files
+// FindMissingRanges returns the holes of the log in dir that overlap the period of q. It examines more files
 // than Find does for one page of q. anchored is a count that the log had reached before the call.
 //
 // checked is 0 at first, and then the result of the previous call. So each hole is returned once.
-func FindGaps(dir string, q Query, anchoredCount, checkedSeq uint64) (gaps []Gap, _ uint64, err error) {
+func FindMissingRanges(
+	dir string, q Query, anchoredCount, checkedSeq uint64,
+) (gaps []MissingRecordRange, _ uint64, err error) {
 	files, err := ListFiles(dir)
 	if err != nil || checkedSeq == math.MaxUint64 {
 		return nil, checkedSeq, err
@@ -37,7 +39,7 @@ func FindGaps(dir string, q Query, anchoredCount, checkedSeq uint64) (gaps []Gap
 			return nil, checkedSeq, err
 		}
 	}
-	add := func(h Gap) {
+	add := func(h MissingRecordRange) {
 		if (h.Break || h.First <= h.Last) && q.Overlaps(h.From, h.Until) {
 			gaps = append(gaps, h)
 		}
@@ -45,7 +47,7 @@ func FindGaps(dir string, q Query, anchoredCount, checkedSeq uint64) (gaps []Gap
 	end := min(len(files), start+maxPageFiles+2)
 	for i := start; i < end; i++ {
 		if first := FirstSeqFromName(files[i]); first > checkedSeq {
-			h, err := findGapBefore(files[i], files[:i])
+			h, err := findMissingRangeBefore(files[i], files[:i])
 			if err != nil {
 				return nil, checkedSeq, err
 			}
@@ -57,18 +59,23 @@ func FindGaps(dir string, q Query, anchoredCount, checkedSeq uint64) (gaps []Gap
 		return gaps, checkedSeq, nil
 	}
 	last, err := readLastRecord(files)
-	add(Gap{First: last.Seq + 1, Last: anchoredCount, From: last.Time})
+	add(MissingRecordRange{First: last.Seq + 1, Last: anchoredCount, From: last.Time})
 	return gaps, math.MaxUint64, err
 }
 
-// findGapBefore returns what is absent between the earlier files and the file at path. If nothing is, its
+// findMissingRangeBefore returns what is absent between the earlier files and the file at path. If nothing is, its
 // First is above its Last.
-func findGapBefore(path string, earlierFiles []string) (Gap, error) {
+func findMissingRangeBefore(path string, earlierFiles []string) (MissingRecordRange, error) {
 	opening, err := readFirstRecord(path)
 	if err != nil {
-		return Gap{}, err
+		return MissingRecordRange{}, err
 	}
-	h := Gap{First: 1, Last: FirstSeqFromName(path) - 1, Until: opening.Time, Break: opening.Op == OpChainBreak}
+	h := MissingRecordRange{
+		First: 1,
+		Last:  FirstSeqFromName(path) - 1,
+		Until: opening.Time,
+		Break: opening.Op == OpChainBreak,
+	}
 	if !h.Break {
 		last, err := readLastRecord(earlierFiles)
 		h.First, h.From = last.Seq+1, last.Time
@@ -87,7 +94,7 @@ func findGapBefore(path string, earlierFiles []string) (Gap, error) {
 		earlierFiles, h.First, h.From = []string{cut}, FirstSeqFromName(cut), intact.Time
 	}
 	for _, kept := range earlierFiles {
-		if first, last, err := RecordRange(kept); err == nil {
+		if first, last, err := SeqRangeOfFile(kept); err == nil {
 			h.Kept = append(h.Kept, [2]uint64{first, last})
 		}
 	}

@@ -11,14 +11,14 @@ const GatewayStateFolder = "audit/"
 
 // GatewayState is what the cluster knows about the log of an S3 gateway.
 type GatewayState struct {
-	Location string    `json:"location"` // host and directory of the log
-	IsOpen   bool      `json:"open"`     // whether its gateway runs, or has not stopped in order
-	Anchor   Anchor    `json:"anchor"`
-	Updated  time.Time `json:"updated"`
+	Location string      `json:"location"` // host and directory of the log
+	IsOpen   bool        `json:"open"`     // whether its gateway runs, or has not stopped in order
+	Anchor   ChainAnchor `json:"anchor"`
+	Updated  time.Time   `json:"updated"`
 
-	Archived     Anchor    `json:"archived"`              // last record in the archive
-	ArchivedTime time.Time `json:"archivedTime,omitzero"` // time of that record
-	ArchiveDue   time.Time `json:"archiveDue,omitzero"`   // time by which the next records should be there
+	Archived     ChainAnchor `json:"archived"`              // last record in the archive
+	ArchivedTime time.Time   `json:"archivedTime,omitzero"` // time of that record
+	ArchiveDue   time.Time   `json:"archiveDue,omitzero"`   // time by which the next records should be there
 
 	Losses []GatewayLoss `json:"losses,omitempty"` // oldest first
 }

@@ -47,7 +47,7 @@ type Log struct {
 	anchorDue chan struct{} // holds a token if RecordsPerAnchor records were added since the last anchor
 
 	mu                   sync.Mutex    // guards the next fields
-	chainHead            Anchor        // count and hash of the last chained record
+	chainHead            ChainAnchor   // count and hash of the last chained record
 	isNew                bool          // Open found no record
 	pendingChunks        []recordChunk // chained but unwritten records; the last chunk accepts more
 	pendingBytes         int           // bytes in chunks, and in the write in progress
@@ -179,7 +179,7 @@ func (l *Log) resumeChain() error {
 func (l *Log) IsNew() bool { return l.isNew }
 
 // reopen opens a file for appending if its chain is valid.
-func (l *Log) reopen(path string, scan *fileScan) error {
+func (l *Log) reopen(path string, scan *fileScanResult) error {
 	if scan.peer != "" && scan.peer != l.cfg.Peer {
 		return fmt.Errorf("%s belongs to peer %q, not to %q: %w", path, scan.peer, l.cfg.Peer, ErrWrongPeer)
 	}
@@ -205,7 +205,7 @@ func (l *Log) reopen(path string, scan *fileScan) error {
 }
 
 // saveTornTail copies the data after a hole to a separate file. If the hole did not come from a power
-// loss, which Reconcile finds out, an operator will need these records.
+// loss, which ReconcileWithAnchor finds out, an operator will need these records.
 func saveTornTail(file *os.File, from int64) (err error) {
 	aside, err := os.OpenFile(fmt.Sprintf("%s.torn-at-%d", file.Name(), from), os.O_CREATE|os.O_TRUNC|os.O_WRONLY,
 		0o600)
@@ -259,7 +259,7 @@ func (l *Log) appendRecord(r Record, durable bool) error {
 	}
 	if l.bytesUntilSpaceCheck <= 0 && l.cfg.ReservedBytes != nil && r.Phase != PhaseOutcome {
 		l.mu.Unlock()
-		if err := l.checkSpace(); err != nil {
+		if err := l.checkDiskSpace(); err != nil {
 			return err
 		}
 		return l.appendRecord(r, durable)
@@ -316,7 +316,7 @@ func (l *Log) appendToChain(r Record) bool {
 		open.bytes = open.bytes[:before]
 		return false
 	}
-	l.chainHead = Anchor{r.Seq, sha256.Sum256(open.bytes[before:])}
+	l.chainHead = ChainAnchor{r.Seq, sha256.Sum256(open.bytes[before:])}
 	open.bytes = append(open.bytes, '\n')
 	l.pendingBytes += len(open.bytes) - before
 	l.fileSize += int64(len(open.bytes) - before)
@@ -440,13 +440,13 @@ func (l *Log) markSyncFailed(err error) error {
 	return l.fatalErr
 }
 
-// Anchor calls fsync for everything that was appended before the call, and returns that point.
-func (l *Log) Anchor() (Anchor, error) {
+// SyncAndGetAnchor calls fsync for everything that was appended before the call, and returns that point.
+func (l *Log) SyncAndGetAnchor() (ChainAnchor, error) {
 	l.mu.Lock()
 	at := l.chainHead
 	l.mu.Unlock()
 	if err := l.flush(true); err != nil {
-		return Anchor{}, err
+		return ChainAnchor{}, err
 	}
 	l.mu.Lock()
 	l.anchoredRecordCount = max(l.anchoredRecordCount, at.Count)
@@ -493,11 +493,11 @@ func (l *Log) SyncFailed() <-chan struct{} { return l.syncFailed }
 // newLogDetailPrefix begins the detail of a break after which nothing of the previous log is left.
 const newLogDetailPrefix = "begun anew"
 
-// Reconcile compares the log with the anchor that the cluster has for it. If the log does not
+// ReconcileWithAnchor compares the log with the anchor that the cluster has for it. If the log does not
 // contain that point, it was cut, replaced or lost. Then ok is false, and a new file begins with an
 // OpChainBreak record that describes the break. Its count continues after the anchor. Verify reports the
 // break from then on.
-func (l *Log) Reconcile(anchor Anchor) (ok bool, err error) {
+func (l *Log) ReconcileWithAnchor(anchor ChainAnchor) (ok bool, err error) {
 	if anchor.Count == 0 {
 		return true, nil
 	}

@@ -57,7 +57,7 @@ func TestRefusedRecordsAreCounted(t *testing.T) {
 	if log.FailureCount() != 3 || log.Err() == nil {
 		t.Errorf("%d failures; %v", log.FailureCount(), log.Err())
 	}
-	if _, err := log.Anchor(); err == nil {
+	if _, err := log.SyncAndGetAnchor(); err == nil {
 		t.Error("a closed log gave an anchor")
 	}
 	for path, want := range map[string]os.FileMode{dir: 0o700, logFiles(t, dir)[0]: 0o600} {
@@ -73,13 +73,13 @@ func TestRefusedRecordsAreCounted(t *testing.T) {
 func TestReconcileWithEachRecord(t *testing.T) {
 	t.Parallel()
 	log := openLog(t, t.TempDir(), 600)
-	anchors := []audit.Anchor{takeAnchor(t, log)}
+	anchors := []audit.ChainAnchor{takeAnchor(t, log)}
 	for range 10 {
 		appendRecords(t, log, 1)
 		anchors = append(anchors, takeAnchor(t, log))
 	}
 	for _, a := range anchors {
-		if ok, err := log.Reconcile(a); !ok || err != nil {
+		if ok, err := log.ReconcileWithAnchor(a); !ok || err != nil {
 			t.Errorf("%s: %t, %v", a, ok, err)
 		}
 	}
@@ -91,7 +91,7 @@ func TestReconcileWithoutAnAnchor(t *testing.T) {
 	dir := t.TempDir()
 	log := openLog(t, dir, 0)
 	appendRecords(t, log, 3)
-	if ok, err := log.Reconcile(audit.Anchor{}); !ok || err != nil || log.RecordCount() != 4 {
+	if ok, err := log.ReconcileWithAnchor(audit.ChainAnchor{}); !ok || err != nil || log.RecordCount() != 4 {
 		t.Error(ok, err, log.RecordCount())
 	}
 	// An anchor is compared only with files that can be read.
@@ -102,7 +102,7 @@ func TestReconcileWithoutAnAnchor(t *testing.T) {
 	if err := os.Symlink("none", filepath.Join(dir, "audit-00000000000000000001.jsonl")); err != nil {
 		t.Fatal(err)
 	}
-	if ok, err := log.Reconcile(anchor); ok || !errors.Is(err, os.ErrNotExist) || log.RecordCount() != 4 {
+	if ok, err := log.ReconcileWithAnchor(anchor); ok || !errors.Is(err, os.ErrNotExist) || log.RecordCount() != 4 {
 		t.Error(ok, err, log.RecordCount())
 	}
 }
@@ -176,13 +176,13 @@ func TestReconcileWithoutTheAnchoredFile(t *testing.T) {
 	dir := t.TempDir()
 	writeLogFile(t, dir, 5, chainedLines(audit.Record{Seq: 5}))
 	log := openLog(t, dir, 0)
-	if ok, err := log.Reconcile(audit.Anchor{Count: 1}); ok || err != nil || log.RecordCount() != 6 {
+	if ok, err := log.ReconcileWithAnchor(audit.ChainAnchor{Count: 1}); ok || err != nil || log.RecordCount() != 6 {
 		t.Error("without the file:", ok, err, log.RecordCount())
 	}
 	if err := os.RemoveAll(dir); err != nil {
 		t.Fatal(err)
 	}
-	if ok, err := log.Reconcile(audit.Anchor{Count: 1}); ok || err == nil || log.RecordCount() != 6 {
+	if ok, err := log.ReconcileWithAnchor(audit.ChainAnchor{Count: 1}); ok || err == nil || log.RecordCount() != 6 {
 		t.Error("without the directory:", ok, err, log.RecordCount())
 	}
 }

@@ -72,20 +72,22 @@ type Record struct {
 // IsSeries reports whether r opens or ends a series.
 func (r *Record) IsSeries() bool { return r.Phase == PhaseSeriesStart || r.Phase == PhaseSeriesEnd }
 
-// Anchor is a point of a chain: the number of records, and the hash of the last one.
-type Anchor struct {
+// ChainAnchor is a point of a chain: the number of records, and the hash of the last one.
+type ChainAnchor struct {
 	Count uint64
 	Head  [sha256.Size]byte
 }
 
 // String returns "count:head", the form that commands read and print.
-func (a Anchor) String() string { return formatUint(a.Count) + ":" + hex.EncodeToString(a.Head[:]) }
+func (a ChainAnchor) String() string {
+	return formatUint(a.Count) + ":" + hex.EncodeToString(a.Head[:])
+}
 
 // MarshalText implements encoding.TextMarshaler, with the form of String.
-func (a Anchor) MarshalText() ([]byte, error) { return []byte(a.String()), nil }
+func (a ChainAnchor) MarshalText() ([]byte, error) { return []byte(a.String()), nil }
 
 // UnmarshalText implements encoding.TextUnmarshaler.
-func (a *Anchor) UnmarshalText(text []byte) (err error) {
+func (a *ChainAnchor) UnmarshalText(text []byte) (err error) {
 	*a, err = ParseAnchor(string(text))
 	return err
 }

@@ -6,12 +6,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// spaceCheckBytes is the largest number of bytes that the log writes between two checks of the free space.
-const spaceCheckBytes = 256 << 10
+// diskSpaceCheckBytes is the largest number of bytes that the log writes between two checks of the free space.
+const diskSpaceCheckBytes = 256 << 10
 
-// checkSpace compares the free space with Config.ReservedBytes, and notes how much may be written.
-func (l *Log) checkSpace() (err error) {
-	reserve, room := l.cfg.ReservedBytes(), int64(spaceCheckBytes)
+// checkDiskSpace compares the free space with Config.ReservedBytes, and notes how much may be written.
+func (l *Log) checkDiskSpace() (err error) {
+	reserve, room := l.cfg.ReservedBytes(), int64(diskSpaceCheckBytes)
 	// A file system that reports no sizes has no reserve. If it is broken, the write fails.
 	var fs unix.Statfs_t
 	if reserve > 0 && unix.Statfs(l.cfg.Dir, &fs) == nil && fs.Blocks > 0 {
@@ -37,6 +37,6 @@ func (l *Log) RetryWrites() {
 		_ = l.flush(false)
 	}
 	if noRoom {
-		_ = l.checkSpace()
+		_ = l.checkDiskSpace()
 	}
 }

@@ -157,8 +157,8 @@ func openTempLog(t *testing.T, fileBytes int64) *Log {
 func TestFailedFsyncEndsTheLog(t *testing.T) {
 	t.Parallel()
 	for name, do := range map[string]func(*Log) error{
-		"Anchor":    func(l *Log) error { _, err := l.Anchor(); return err },
-		"Reconcile": func(l *Log) error { _, err := l.Reconcile(Anchor{Count: 1}); return err },
+		"Anchor":    func(l *Log) error { _, err := l.SyncAndGetAnchor(); return err },
+		"Reconcile": func(l *Log) error { _, err := l.ReconcileWithAnchor(ChainAnchor{Count: 1}); return err },
 		"Close":     (*Log).Close,
 	} {
 		l := openTempLog(t, 0)

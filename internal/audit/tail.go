@@ -9,21 +9,21 @@ import (
 	"sync/atomic"
 )
 
-// Tail reads the records of a log as they are written. It reads the files, so a slow reader costs the
+// TailReader reads the records of a log as they are written. It reads the files, so a slow reader costs the
 // log neither time nor memory. Only UnreadRecords is safe for concurrent use.
-type Tail struct {
+type TailReader struct {
 	log     *Log
 	path    string
 	offset  int64         // of the next line in the file
 	lastSeq atomic.Uint64 // number of the last record that was passed on
 }
 
-// Tail returns a Tail that begins after the records that the log has now.
-func (l *Log) Tail() (*Tail, error) {
+// NewTailReader returns a NewTailReader that begins after the records that the log has now.
+func (l *Log) NewTailReader() (*TailReader, error) {
 	if err := l.flush(false); err != nil {
 		return nil, err
 	}
-	t := &Tail{log: l}
+	t := &TailReader{log: l}
 	t.lastSeq.Store(l.RecordCount())
 	l.writeBatcher.runMu.Lock()
 	defer l.writeBatcher.runMu.Unlock()
@@ -32,14 +32,14 @@ func (l *Log) Tail() (*Tail, error) {
 }
 
 // UnreadRecords returns the number of records that Read has not passed on yet.
-func (t *Tail) UnreadRecords() uint64 {
+func (t *TailReader) UnreadRecords() uint64 {
 	read := t.lastSeq.Load()
 	return max(t.log.RecordCount(), read) - read
 }
 
 // Read calls use for each new line, with its newline. use must not keep the line. After an error of
 // use, the next call begins with the same line. Files that were moved away are skipped.
-func (t *Tail) Read(handleLine func(line []byte) error) error {
+func (t *TailReader) Read(handleLine func(line []byte) error) error {
 	for t.UnreadRecords() > 0 {
 		// Look for the next file first. If it exists, the current one is complete.
 		next, err := t.nextFile()
@@ -55,7 +55,7 @@ func (t *Tail) Read(handleLine func(line []byte) error) error {
 }
 
 // nextFile returns the path of the file after the current one, or "".
-func (t *Tail) nextFile() (string, error) {
+func (t *TailReader) nextFile() (string, error) {
 	t.log.mu.Lock()
 	newest := fileName(t.log.fileFirstSeq)
 	t.log.mu.Unlock()
@@ -69,7 +69,7 @@ func (t *Tail) nextFile() (string, error) {
 	return "", err
 }
 
-func (t *Tail) readFile(handleLine func(line []byte) error) error {
+func (t *TailReader) readFile(handleLine func(line []byte) error) error {
 	file, err := os.Open(t.path)
 	if os.IsNotExist(err) {
 		return nil

@@ -116,7 +116,7 @@ func TestUnreadableLogIsAnError(t *testing.T) {
 		_, errs["FindUnfinished"] = audit.FindUnfinishedWrites(dir, 1)
 		_, errs["Find"] = audit.Find(t.Context(), dir, audit.Query{})
 		_, errs["Closed"] = audit.ListClosedFiles(dir)
-		_, _, errs["Span"] = audit.RecordRange(filepath.Join(dir, name))
+		_, _, errs["Span"] = audit.SeqRangeOfFile(filepath.Join(dir, name))
 		for reader, err := range errs {
 			if !errors.Is(err, os.ErrNotExist) {
 				t.Errorf("%s of %s: %v", reader, dir, err)

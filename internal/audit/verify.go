@@ -58,14 +58,14 @@ type VerifyReport struct {
 // Verify checks the chain of all files in dir. If anchor is not nil, it also checks that the log
 // contains the anchored point. The returned error concerns reading; faults of the log are in the
 // findings.
-func Verify(dir string, anchor *Anchor) (VerifyReport, error) {
+func Verify(dir string, anchor *ChainAnchor) (VerifyReport, error) {
 	v, err := verifyDir(dir, anchor, nil)
 	return v.report, err
 }
 
 // VerifyRemaining is Verify for a log whose oldest files may have been deleted. It also returns the number of the first
 // record, so that the caller can decide whether the log may begin there.
-func VerifyRemaining(dir string, anchor *Anchor) (_ VerifyReport, firstSeq uint64, err error) {
+func VerifyRemaining(dir string, anchor *ChainAnchor) (_ VerifyReport, firstSeq uint64, err error) {
 	files, err := ListFiles(dir)
 	var first Record
 	if err == nil && len(files) > 0 {
@@ -74,7 +74,7 @@ func VerifyRemaining(dir string, anchor *Anchor) (_ VerifyReport, firstSeq uint6
 	if err != nil {
 		return VerifyReport{}, 0, err
 	}
-	starts := map[Anchor]string{}
+	starts := map[ChainAnchor]string{}
 	if start, err := ParseAnchor(formatUint(first.Seq-1) + ":" + first.PrevHash); err == nil && first.Seq > 1 {
 		starts[start] = ""
 	}
@@ -84,12 +84,12 @@ func VerifyRemaining(dir string, anchor *Anchor) (_ VerifyReport, firstSeq uint6
 
 type verifyResult struct {
 	report   VerifyReport
-	firstSeq uint64          // number of the first record
-	fileEnds map[Anchor]bool // points at which files end
+	firstSeq uint64               // number of the first record
+	fileEnds map[ChainAnchor]bool // points at which files end
 }
 
 // verifyDir is Verify for a log that may continue one of the points in joints.
-func verifyDir(dir string, anchor *Anchor, archivedFileEnds map[Anchor]string) (v verifyResult, err error) {
+func verifyDir(dir string, anchor *ChainAnchor, archivedFileEnds map[ChainAnchor]string) (v verifyResult, err error) {
 	files, err := ListFiles(dir)
 	if err != nil {
 		return v, err
@@ -98,7 +98,7 @@ func verifyDir(dir string, anchor *Anchor, archivedFileEnds map[Anchor]string) (
 		return v, fmt.Errorf("the directory %s holds no audit files", dir)
 	}
 	c := chainVerifier{validStartAnchors: archivedFileEnds}
-	v.fileEnds = map[Anchor]bool{}
+	v.fileEnds = map[ChainAnchor]bool{}
 	seen := false // the anchored record, even behind a gap
 	for _, path := range files {
 		name := filepath.Base(path)
@@ -142,18 +142,18 @@ func verifyDir(dir string, anchor *Anchor, archivedFileEnds map[Anchor]string) (
 // chainVerifier checks that the files of a log continue one another.
 type chainVerifier struct {
 	report            VerifyReport
-	validStartAnchors map[Anchor]string // points, besides the beginning, that the first file may continue
-	fileEndHashes     map[string]bool   // hashes of the last records of the files so far
-	previousFile      *fileScan         // file with the highest record so far
-	hasGap            bool              // a record within the chain is missing or was altered
+	validStartAnchors map[ChainAnchor]string // points, besides the beginning, that the first file may continue
+	fileEndHashes     map[string]bool        // hashes of the last records of the files so far
+	previousFile      *fileScanResult        // file with the highest record so far
+	hasMissingRecords bool                   // a record within the chain is missing or was altered
 }
 
 func (c *chainVerifier) addFinding(kind, name, detail string) {
 	c.report.Findings = append(c.report.Findings, IntegrityFinding{kind, name, 1, detail})
-	c.hasGap = c.hasGap || kind != FindingChainBreak && c.previousFile != nil
+	c.hasMissingRecords = c.hasMissingRecords || kind != FindingChainBreak && c.previousFile != nil
 }
 
-func (c *chainVerifier) addFile(name string, s *fileScan) {
+func (c *chainVerifier) addFile(name string, s *fileScanResult) {
 	c.report.Files++
 	if s.recordCount > 0 {
 		c.checkChainLink(name, s)
@@ -161,8 +161,9 @@ func (c *chainVerifier) addFile(name string, s *fileScan) {
 		c.addFinding(FindingMissing, name, "the file has no records")
 	}
 	c.report.Findings = append(c.report.Findings, s.findings...)
-	c.report.Anchored = c.report.Anchored || s.anchorMatch == anchorFound && !s.hasGapBeforeAnchor && !c.hasGap
-	c.hasGap = c.hasGap || len(s.findings) > 0
+	c.report.Anchored = c.report.Anchored ||
+		s.anchorMatch == anchorFound && !s.hasGapBeforeAnchor && !c.hasMissingRecords
+	c.hasMissingRecords = c.hasMissingRecords || len(s.findings) > 0
 	if s.recordCount == 0 {
 		return
 	}
@@ -184,7 +185,7 @@ func (c *chainVerifier) addFile(name string, s *fileScan) {
 }
 
 // checkChainLink checks that a file continues the ones before it.
-func (c *chainVerifier) checkChainLink(name string, s *fileScan) {
+func (c *chainVerifier) checkChainLink(name string, s *fileScanResult) {
 	first, joined, reach := s.firstRecord, false, uint64(0)
 	for at := range c.validStartAnchors {
 		joined = joined || hex.EncodeToString(at.Head[:]) == first.PrevHash &&
@@ -243,25 +244,25 @@ func (c *chainVerifier) fileEndingAt(recordCount uint64) (name string) {
 // skipUnreadable takes the place of a file that exists but cannot be read.
 func (c *chainVerifier) skipUnreadable(lastSeq uint64) {
 	c.report.Files++
-	c.previousFile = &fileScan{isUnreadable: true, lastAnchor: Anchor{Count: lastSeq}}
+	c.previousFile = &fileScanResult{isUnreadable: true, lastAnchor: ChainAnchor{Count: lastSeq}}
 }
 
 // ParseAnchor parses "count:head".
-func ParseAnchor(s string) (Anchor, error) {
+func ParseAnchor(s string) (ChainAnchor, error) {
 	count, head, _ := strings.Cut(s, ":")
 	n, err := strconv.ParseUint(count, 10, 64)
 	raw, err2 := hex.DecodeString(head)
 	if err != nil || err2 != nil || len(raw) != sha256.Size {
-		return Anchor{}, errors.New("an audit anchor must be COUNT:HEAD, a number and 64 hexadecimal digits")
+		return ChainAnchor{}, errors.New("an audit anchor must be COUNT:HEAD, a number and 64 hexadecimal digits")
 	}
-	return Anchor{n, [sha256.Size]byte(raw)}, nil
+	return ChainAnchor{n, [sha256.Size]byte(raw)}, nil
 }
 
-// fileScan is the result of reading one file.
-type fileScan struct {
+// fileScanResult is the result of reading one file.
+type fileScanResult struct {
 	peer                string
 	firstRecord         Record
-	lastAnchor          Anchor
+	lastAnchor          ChainAnchor
 	recordCount         uint64
 	validBytes          int64  // length up to the end of the last complete record
 	hasTornTail         bool   // an incomplete or damaged line follows
@@ -286,7 +287,7 @@ const (
 )
 
 // scanFile is scanLines for a file of a log.
-func scanFile(path string, anchor *Anchor) (*fileScan, error) {
+func scanFile(path string, anchor *ChainAnchor) (*fileScanResult, error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return nil, err
@@ -301,8 +302,8 @@ func scanFile(path string, anchor *Anchor) (*fileScan, error) {
 //
 // This tolerates no more than a log that was cut at that place, which the anchor reveals. If anchor
 // is not nil, the scan looks for its record, and so finds it only where it can read the chain.
-func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
-	s := &fileScan{}
+func scanLines(name string, from io.Reader, anchor *ChainAnchor) (*fileScanResult, error) {
+	s := &fileScanResult{}
 	err := forEachLine(from, func(n int, line []byte, whole bool) bool {
 		if !whole || bytes.IndexByte(line, 0) >= 0 {
 			s.hasTornTail, s.hasDataAfterTear = true, whole
@@ -326,7 +327,7 @@ func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
 			s.openDenialSeries--
 			s.denialsInSeries += r.Count
 		}
-		s.lastAnchor = Anchor{r.Seq, sha256.Sum256(line)}
+		s.lastAnchor = ChainAnchor{r.Seq, sha256.Sum256(line)}
 		if anchor != nil && r.Seq == anchor.Count && s.anchorMatch != anchorFound {
 			s.anchorMatch, s.hasGapBeforeAnchor = anchorMismatch, len(s.findings) > 0
 			if s.lastAnchor == *anchor {
@@ -343,7 +344,7 @@ func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
 
 // checkRecord checks that r opens the file, or continues the previous record. It passes each finding to bad, and
 // reports whether the scan can continue.
-func (s *fileScan) checkRecord(r Record, reportFinding func(kind, detail string)) bool {
+func (s *fileScanResult) checkRecord(r Record, reportFinding func(kind, detail string)) bool {
 	if s.recordCount == 0 {
 		s.firstRecord, s.peer, s.firstTime = r, r.Peer, r.Time
 		if r.Op == OpChainBreak {
@@ -378,7 +379,7 @@ func (s *fileScan) checkRecord(r Record, reportFinding func(kind, detail string)
 // containsAnchor reports whether the chain of the log leads to the anchor. It reads only the file that
 // must have the anchored record, and trusts no record behind a gap in it: a forger who rewrote the
 // middle of a log may have left its real end there. Gaps in older files are for Verify to find.
-func containsAnchor(dir string, anchor Anchor) (bool, error) {
+func containsAnchor(dir string, anchor ChainAnchor) (bool, error) {
 	files, err := ListFiles(dir)
 	if err != nil {
 		return false, err

@@ -82,7 +82,7 @@ func TestVerifyNamesMissingRecords(t *testing.T) {
 	log.Close()
 	list := logFiles(t, dir)
 	for _, at := range []int{0, 1} {
-		first, last, err := audit.RecordRange(list[at])
+		first, last, err := audit.SeqRangeOfFile(list[at])
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -201,12 +201,12 @@ func TestVerifyModifiedFiles(t *testing.T) {
 		editFile(t, path, func(b []byte) []byte { return append(b, `{"seq`...) })
 		wantFinding(t, path, verify(t, dir, nil),
 			map[bool]string{true: "", false: audit.FindingAltered}[i == len(list)-1])
-		if first, last, err := audit.RecordRange(path); err == nil {
+		if first, last, err := audit.SeqRangeOfFile(path); err == nil {
 			t.Errorf("a torn file has records %d to %d", first, last)
 		}
 		editFile(t, path, func(b []byte) []byte { return bytes.TrimSuffix(b, []byte(`{"seq`)) })
 		editFile(t, path, func(b []byte) []byte { return bytes.TrimSuffix(b, []byte("\n")) })
-		if first, last, err := audit.RecordRange(path); err == nil {
+		if first, last, err := audit.SeqRangeOfFile(path); err == nil {
 			t.Errorf("a file without its last byte has records %d to %d", first, last)
 		}
 		editFile(t, path, func(b []byte) []byte { return append(b, '\n') })
@@ -261,12 +261,12 @@ func TestVerifyForeignFiles(t *testing.T) {
 // chainedLines returns the text of a file with these records. Their numbers continue from the first.
 func chainedLines(records ...audit.Record) string {
 	var text []byte
-	var at audit.Anchor
+	var at audit.ChainAnchor
 	for _, r := range records {
 		r.Seq, r.Op = cmp.Or(r.Seq, at.Count+1), cmp.Or(r.Op, audit.OpFileStart)
 		r.Peer, r.PrevHash = "nexus-1", cmp.Or(r.PrevHash, fmt.Sprintf("%x", at.Head))
 		line, _ := json.Marshal(r)
-		at = audit.Anchor{Count: r.Seq, Head: sha256.Sum256(line)}
+		at = audit.ChainAnchor{Count: r.Seq, Head: sha256.Sum256(line)}
 		text = append(append(text, line...), '\n')
 	}
 	return string(text)
@@ -305,7 +305,7 @@ func TestFindingsHaveTheirKindAndLine(t *testing.T) {
 	} {
 		dir, got := t.TempDir(), ""
 		path := writeLogFile(t, dir, 1, c.text)
-		for _, f := range verify(t, dir, &audit.Anchor{Count: c.anchored}).Findings {
+		for _, f := range verify(t, dir, &audit.ChainAnchor{Count: c.anchored}).Findings {
 			if got += fmt.Sprintf("%s:%d ", f.Kind, f.Line); f.File != filepath.Base(path) {
 				t.Errorf("%s: %+v", name, f)
 			}

@@ -14,7 +14,7 @@ const AbandonedRestoreTimeout = 5 * time.Minute
 // runAbandonedRestoreCleanup clears the staging area if the peer that ran the restore has died. Only the leader does
 // so.
 func (b *Service) runAbandonedRestoreCleanup() {
-	var s StagingProgress
+	var s StagedRestoreProgress
 	for wait.Sleep(b.ctx, stepTimeout) {
 		if err := b.ClearAbandonedRestore(&s, time.Now()); err != nil {
 			b.log.Info("failed to discard the staged data of an abandoned restore; retrying", "reason", err)
@@ -22,15 +22,15 @@ func (b *Service) runAbandonedRestoreCleanup() {
 	}
 }
 
-// StagingProgress is a staging area as it was last seen, and the time since which it has not changed.
-type StagingProgress struct {
+// StagedRestoreProgress is a staging area as it was last seen, and the time since which it has not changed.
+type StagedRestoreProgress struct {
 	lastSeen       fsm.StagedRestore
 	unchangedSince time.Time
 }
 
 // ClearAbandonedRestore clears the staging area on the leader if it has not changed for AbandonedRestoreTimeout.
 // Otherwise it updates s.
-func (b *Service) ClearAbandonedRestore(s *StagingProgress, now time.Time) error {
+func (b *Service) ClearAbandonedRestore(s *StagedRestoreProgress, now time.Time) error {
 	staged, ok := b.replica.View().StagedRestore()
 	if !ok || !b.replica.IsLeader() || staged != s.lastSeen || s.unchangedSince.IsZero() {
 		s.lastSeen, s.unchangedSince = staged, now

@@ -96,11 +96,11 @@ func TestRestoreFromArchive(t *testing.T) {
 	}
 
 	restoring := node.RestoreOptions{
-		ReadOptions: backup.ReadOptions{Archive: a, Shares: shares[:1]},
-		DataDir:     c.DataDir(0),
-		ID:          "nexus-1",
-		Address:     c.PeerAddress(0),
-		Operator:    "a test",
+		ArchiveReadOptions: backup.ArchiveReadOptions{Archive: a, RecoveryShares: shares[:1]},
+		DataDir:            c.DataDir(0),
+		ID:                 "nexus-1",
+		Address:            c.PeerAddress(0),
+		Operator:           "a test",
 	}
 	if _, _, err := node.Restore(ctx, restoring); err == nil {
 		t.Fatal("restored with too few shares")
@@ -108,15 +108,15 @@ func TestRestoreFromArchive(t *testing.T) {
 	wrong := shares[1]
 	wrong.Share = bytes.Clone(wrong.Share)
 	wrong.Share[0] ^= 1
-	restoring.Shares = []types.SubmitShareRequest{shares[0], wrong}
+	restoring.RecoveryShares = []types.SubmitShareRequest{shares[0], wrong}
 	if _, _, err := node.Restore(ctx, restoring); nodetest.ErrorReason(err) != "share_wrong" {
 		t.Fatalf("a wrong share: %v", err)
 	}
 	if _, err := os.Stat(filepath.Join(c.DataDir(0), "raft")); !errors.Is(err, os.ErrNotExist) {
 		t.Fatal("something was installed")
 	}
-	restoring.Shares = shares[1:]
-	report, err := backup.Verify(ctx, restoring.ReadOptions)
+	restoring.RecoveryShares = shares[1:]
+	report, err := backup.VerifyArchivedState(ctx, restoring.ArchiveReadOptions)
 	if err != nil || report.Secrets != 29 || report.DataHash != before {
 		t.Fatalf("%+v, %v", report, err)
 	}

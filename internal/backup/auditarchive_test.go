@@ -25,7 +25,7 @@ import (
 func newAuditShippingCluster(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
 	return nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive.URL, cfg.Archive.SnapshotInterval, cfg.Audit.FileBytes, cfg.Audit.ClearPaths = "file://"+
+		cfg.Archive.URL, cfg.Archive.SnapshotInterval, cfg.Audit.FileBytes, cfg.Audit.PlaintextPaths = "file://"+
 			dir, 2*time.Second, 4<<10, true
 	}})
 }
@@ -38,7 +38,7 @@ func archivedAuditNames(t *testing.T, a *snapshot.Archive, i int) (names []strin
 		t.Fatal(err)
 	}
 	for _, o := range list {
-		if o.Kind == snapshot.KindAudit && o.Peer == fmt.Sprintf("nexus-%d", i+1) {
+		if o.Kind == snapshot.KindAuditFile && o.Peer == fmt.Sprintf("nexus-%d", i+1) {
 			names = append(names, o.Name)
 		}
 	}
@@ -61,14 +61,14 @@ func waitAuditShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive, pe
 
 func verifyAudit(
 	t *testing.T, a *snapshot.Archive, shares []types.SubmitShareRequest,
-) (map[string]backup.ArchivedLog, []audit.IntegrityFinding) {
+) (map[string]backup.AuditLogVerifyResult, []audit.IntegrityFinding) {
 	t.Helper()
-	logs, noState, err := backup.VerifyAudit(ctx, backup.ReadOptions{Archive: a, Shares: shares}, "")
+	logs, noState, err := backup.VerifyAudit(ctx, backup.ArchiveReadOptions{Archive: a, RecoveryShares: shares}, "")
 	if err != nil || noState != nil {
 		t.Fatal(err, noState)
 	}
 	var findings []audit.IntegrityFinding
-	byPeer := map[string]backup.ArchivedLog{}
+	byPeer := map[string]backup.AuditLogVerifyResult{}
 	for _, l := range logs {
 		byPeer[l.Peer] = l
 		findings = append(findings, l.Report.Findings...)
@@ -86,7 +86,7 @@ func TestAuditArchive(t *testing.T) {
 	nodetest.FillAuditLogs(t, c, 0, 1, 2)
 	shares := nodetest.ExportRecoveryShares(t, c)
 	waitAuditShipped(t, c, a, 0, 1, 2)
-	var logs map[string]backup.ArchivedLog
+	var logs map[string]backup.AuditLogVerifyResult
 	nodetest.Eventually(t, "the archive has anchors of all", func() error {
 		var findings []audit.IntegrityFinding
 		logs, findings = verifyAudit(t, a, shares)

@@ -19,11 +19,11 @@ const auditListTimeout = 10 * time.Minute
 // long as it took.
 type auditListCache struct {
 	mu     sync.Mutex // guards latest
-	latest *auditLogListing
+	latest *archivedAuditFileList
 }
 
-// auditLogListing is one listing. Its other fields are set before done is closed.
-type auditLogListing struct {
+// archivedAuditFileList is one listing. Its other fields are set before done is closed.
+type archivedAuditFileList struct {
 	done      chan struct{}
 	archive   *snapshot.Archive
 	objects   []snapshot.ObjectInfo
@@ -31,7 +31,7 @@ type auditLogListing struct {
 	expiresAt time.Time
 }
 
-func (l *auditLogListing) isExpired() bool {
+func (l *archivedAuditFileList) isExpired() bool {
 	select {
 	case <-l.done:
 		return l.err != nil || time.Now().After(l.expiresAt)
@@ -50,7 +50,7 @@ func (b *Service) ArchivedAuditFiles(ctx context.Context) ([]audit.ArchivedFile,
 	b.auditListCache.mu.Lock()
 	l := b.auditListCache.latest
 	if l == nil || l.isExpired() {
-		l = &auditLogListing{done: make(chan struct{})}
+		l = &archivedAuditFileList{done: make(chan struct{})}
 		b.auditListCache.latest = l
 		go func() { // ends with the peer, and changes nothing
 			defer close(l.done)
@@ -67,7 +67,8 @@ func (b *Service) ArchivedAuditFiles(ctx context.Context) ([]audit.ArchivedFile,
 	}
 	var parts []audit.ArchivedFile
 	for _, item := range l.objects {
-		parts = append(parts, newArchivedAuditFile(ctx, ReadOptions{Archive: l.archive}, sealCipher{b.seal}, item))
+		parts = append(parts, newArchivedAuditFile(ctx, ArchiveReadOptions{Archive: l.archive}, sealCipher{b.seal},
+			item))
 	}
 	return parts, l.err
 }
@@ -87,7 +88,7 @@ func (b *Service) listAuditObjects() (*snapshot.Archive, []snapshot.ObjectInfo, 
 	if err != nil {
 		return nil, nil, err
 	}
-	list = slices.DeleteFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind != snapshot.KindAudit })
-	ours, _, err := snapshot.VerifyNames(list, sealCipher{b.seal}, incarnation, snapshot.AnyIndex)
+	list = slices.DeleteFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind != snapshot.KindAuditFile })
+	ours, _, err := snapshot.VerifyObjectNames(list, sealCipher{b.seal}, incarnation, snapshot.UnknownCommitIndex)
 	return archive, ours, err
 }

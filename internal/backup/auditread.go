@@ -13,29 +13,31 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// ArchivedLog is the result of checking one peer's audit log in an archive.
-type ArchivedLog struct {
-	*audit.ArchiveResult
+// AuditLogVerifyResult is the result of checking one peer's audit log in an archive.
+type AuditLogVerifyResult struct {
+	*audit.ArchiveVerifyResult
 	Peer         string
 	Incarnations []uint64 // incarnations that have a part of the log
 	// IsCurrent reports whether the newest part of the log is of the newest incarnation in the
 	// archive.
 	IsCurrent bool
 	// Anchor is the point of the log that the newest state in the archive confirms, or nil.
-	Anchor *audit.Anchor
+	Anchor *audit.ChainAnchor
 }
 
 // VerifyAudit checks the audit logs in an archive, or only that of one peer if peer is set. It
 // checks that each object is authentic, that each chain is complete, and that it matches the anchor
 // in the newest archived state. noState is the reason why that state could not be read; it does not
 // concern the logs. VerifyAudit changes nothing.
-func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []ArchivedLog, loadStateErr, err error) {
+func VerifyAudit(
+	ctx context.Context, r ArchiveReadOptions, peer string,
+) (logs []AuditLogVerifyResult, loadStateErr, err error) {
 	o, err := r.openKeyring(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
 	keys, list := o.keys, o.objects
-	defer keys.Lock()
+	defer keys.DropKeys()
 	a := &archivedState{
 		seal:          keys,
 		machine:       fsm.New(fsm.Options{}),
@@ -46,7 +48,7 @@ func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []Archiv
 		return nil, nil, err
 	}
 	plan, loadStateErr := snapshot.PlanRestore(list, 0, 0)
-	var gap *snapshot.GapError
+	var gap *snapshot.LogGapError
 	if errors.As(loadStateErr, &gap) {
 		plan, loadStateErr = snapshot.PlanRestore(list, 0, gap.HaveIndex)
 	}
@@ -60,12 +62,12 @@ func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []Archiv
 	newest := snapshot.NewestIncarnation(list)
 	parts := map[string][]audit.ArchivedFile{}
 	for _, i := range list {
-		if i.Kind == snapshot.KindAudit && (peer == "" || peer == i.Peer) {
+		if i.Kind == snapshot.KindAuditFile && (peer == "" || peer == i.Peer) {
 			parts[i.Peer] = append(parts[i.Peer], newArchivedAuditFile(ctx, r, sealCipher{keys}, i))
 		}
 	}
 	for name, of := range parts {
-		log := ArchivedLog{Peer: name}
+		log := AuditLogVerifyResult{Peer: name}
 		for _, p := range of { // sorted by name
 			if !slices.Contains(log.Incarnations, p.Incarnation) {
 				log.Incarnations = append(log.Incarnations, p.Incarnation)
@@ -73,19 +75,19 @@ func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []Archiv
 		}
 		log.IsCurrent = slices.Max(log.Incarnations) >= newest
 		if anchor, ok := a.machine.View().AuditAnchor(name); ok && loadStateErr == nil {
-			log.Anchor = &audit.Anchor{Count: anchor.Count, Head: [32]byte(anchor.Head)}
+			log.Anchor = &audit.ChainAnchor{Count: anchor.Count, Head: [32]byte(anchor.Head)}
 		}
-		if log.ArchiveResult, err = audit.VerifyArchived(name, of, newest, log.Anchor); err != nil {
+		if log.ArchiveVerifyResult, err = audit.VerifyArchived(name, of, newest, log.Anchor); err != nil {
 			return nil, nil, err
 		}
 		logs = append(logs, log)
 	}
-	slices.SortFunc(logs, func(x, y ArchivedLog) int { return cmp.Compare(x.Peer, y.Peer) })
+	slices.SortFunc(logs, func(x, y AuditLogVerifyResult) int { return cmp.Compare(x.Peer, y.Peer) })
 	return logs, loadStateErr, nil
 }
 
 func newArchivedAuditFile(
-	ctx context.Context, r ReadOptions, c snapshot.Cipher, i snapshot.ObjectInfo,
+	ctx context.Context, r ArchiveReadOptions, c snapshot.Cipher, i snapshot.ObjectInfo,
 ) audit.ArchivedFile {
 	p := audit.ArchivedFile{
 		Name:        i.Name,
@@ -99,7 +101,7 @@ func newArchivedAuditFile(
 		if r.Progress != nil {
 			r.Progress(i)
 		}
-		err := r.Archive.ReadAudit(ctx, i, c, read)
+		err := r.Archive.ReadAuditFile(ctx, i, c, read)
 		switch {
 		case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat),
 			errors.Is(err, snapshot.ErrHeaderMismatch):

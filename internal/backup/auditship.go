@@ -126,11 +126,12 @@ func (s *auditShipper) loadArchivedRanges(ctx context.Context, id [16]byte, inca
 	if err != nil {
 		return err
 	}
-	list, err := archive.ListAudit(ctx, id, incarnation, s.service.cfg.PeerID)
+	list, err := archive.ListAuditFiles(ctx, id, incarnation, s.service.cfg.PeerID)
 	if err != nil {
 		return err
 	}
-	ours, _, err := snapshot.VerifyNames(list, sealCipher{s.service.seal}, incarnation, snapshot.AnyIndex)
+	ours, _, err := snapshot.VerifyObjectNames(list, sealCipher{s.service.seal}, incarnation,
+		snapshot.UnknownCommitIndex)
 	if err != nil {
 		return err
 	}
@@ -144,12 +145,12 @@ func (s *auditShipper) loadArchivedRanges(ctx context.Context, id [16]byte, inca
 
 // shipFile ships one file, unless the archive already has it.
 func (s *auditShipper) shipFile(ctx context.Context, h snapshot.Header, path string) (err error) {
-	if h.First, h.Last, err = audit.RecordRange(path); err != nil {
+	if h.First, h.Last, err = audit.SeqRangeOfFile(path); err != nil {
 		return err
 	}
 	records := recordRange{h.First, h.Last}
 	if !s.archivedRanges[records] {
-		_, err = s.archive.PutAudit(ctx, h, sealCipher{s.service.seal}, func(w io.Writer) error {
+		_, err = s.archive.PutAuditFile(ctx, h, sealCipher{s.service.seal}, func(w io.Writer) error {
 			file, err := os.Open(path)
 			if err != nil {
 				return err

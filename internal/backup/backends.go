@@ -25,37 +25,37 @@ const (
 	maxRepairBytes = 1 << 30
 )
 
-// backendSet has the backends of an archive with more than one. All parts of a peer share the bucket, so
+// archiveBackendGroup has the backends of an archive with more than one. All parts of a peer share the bucket, so
 // that each knows at once which backend does not answer.
-type backendSet struct {
+type archiveBackendGroup struct {
 	mu         sync.Mutex // guards the rest
 	bucket     *quorum.Bucket
 	comparedAt time.Time              // start of the last comparison, by the system's clock
 	lastResult []types.ArchiveBackend // its result: all backends
 }
 
-// openBackendSet returns the backends of the archive as one bucket.
-func (b *Service) openBackendSet() (*quorum.Bucket, error) {
-	s := &b.backends
+// openArchiveBackends returns the backends of the archive as one bucket.
+func (b *Service) openArchiveBackends() (*quorum.Bucket, error) {
+	s := &b.archiveBackends
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.bucket != nil {
 		return s.bucket, nil
 	}
-	list, err := openBackends(b.ctx, b.cfg.ArchiveURL, b.checkWritable)
+	list, err := openBackends(b.ctx, b.cfg.ArchiveURL, b.checkArchiveWritable)
 	if err != nil {
 		return nil, err
 	}
 	for _, one := range list {
 		s.lastResult = append(s.lastResult, types.ArchiveBackend{Name: one.Name})
 	}
-	s.bucket = quorum.New(list, cmp.Or(b.cfg.Quorum, quorum.Majority(len(list))))
+	s.bucket = quorum.New(list, cmp.Or(b.cfg.BackendWriteQuorum, quorum.Majority(len(list))))
 	return s.bucket, nil
 }
 
 // status returns what is known of each backend. A backend lags if it lacked something at the last
 // comparison, or has failed since then.
-func (s *backendSet) status() []types.ArchiveBackend {
+func (s *archiveBackendGroup) status() []types.ArchiveBackend {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.bucket == nil {
@@ -83,7 +83,7 @@ func laggingBackends(list []types.ArchiveBackend) []types.ArchiveBackend {
 func (b *Service) isRepairDue(sinceLastRepair time.Duration) bool {
 	return len(SplitBackendURLs(b.cfg.ArchiveURL)) > 1 &&
 		(sinceLastRepair >= backendRepairInterval ||
-			sinceLastRepair >= backendRepairRetryInterval && len(laggingBackends(b.backends.status())) > 0)
+			sinceLastRepair >= backendRepairRetryInterval && len(laggingBackends(b.archiveBackends.status())) > 0)
 }
 
 // repairBackends compares the backends, and copies what some of them lack. It reports whether it could.
@@ -93,9 +93,9 @@ func (b *Service) repairBackends(ctx context.Context) bool {
 	if err == nil {
 		var wanted []snapshot.ObjectInfo
 		if wanted, _, err = b.planRetention(ctx, archive, b.replica.View()); err == nil {
-			var lags []snapshot.ReplicaLag
+			var lags []snapshot.BackendLag
 			if lags, err = archive.RepairReplicas(ctx, wanted, sealCipher{b.seal}, maxRepairBytes); err == nil {
-				b.backends.recordComparison(lags, began, b.now())
+				b.archiveBackends.recordComparison(lags, began, b.now())
 				if len(lags) == 0 { // tells an operator who replaces a backend when the next one may go
 					b.log.Info("every archive backend has all objects; none lags behind", "archive", b.ArchiveName())
 				}
@@ -110,14 +110,14 @@ func (b *Service) repairBackends(ctx context.Context) bool {
 
 // recordComparison replaces the result of the last comparison. A backend that lagged before has done so since
 // then.
-func (s *backendSet) recordComparison(lags []snapshot.ReplicaLag, began, now time.Time) {
+func (s *archiveBackendGroup) recordComparison(lags []snapshot.BackendLag, began, now time.Time) {
 	before := s.status()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.comparedAt = began
 	for i, old := range before {
 		s.lastResult[i] = types.ArchiveBackend{Name: old.Name}
-		at := slices.IndexFunc(lags, func(l snapshot.ReplicaLag) bool { return l.Store == old.Name })
+		at := slices.IndexFunc(lags, func(l snapshot.BackendLag) bool { return l.Store == old.Name })
 		if at < 0 {
 			continue
 		}

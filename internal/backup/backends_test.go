@@ -133,9 +133,9 @@ func TestSlowMultipleArchiveBackends(t *testing.T) {
 				t.Fatalf("%s, %v", v, err)
 			}
 			waitShipped(t, c, a)
-			report, err := backup.Verify(ctx, backup.ReadOptions{
-				Archive: a,
-				Shares:  nodetest.ExportRecoveryShares(t, c),
+			report, err := backup.VerifyArchivedState(ctx, backup.ArchiveReadOptions{
+				Archive:        a,
+				RecoveryShares: nodetest.ExportRecoveryShares(t, c),
 			})
 			if data := dataHash(t, c, 0); err != nil || report.DataHash != data {
 				t.Fatalf("%+v, %v", report, err)

@@ -6,7 +6,7 @@
 // ships its own audit log. When an operator asks for it, any peer can drill, export, or restore an
 // archived state into the running cluster.
 //
-// ColdStart begins a cluster from the archive after all peers have lost their disks. ReadOptions opens
+// ColdStart begins a cluster from the archive after all peers have lost their disks. ArchiveReadOptions opens
 // an archive with recovery shares, without a cluster.
 //
 // The package assumes that the object store may fail, and may lose, alter or add objects. It
@@ -47,8 +47,8 @@ type Auditor interface {
 	RunSystemOp(requestID, op, triggeredBy, detail string, action func() error) error
 }
 
-// Log is the committed log on this peer.
-type Log interface {
+// CommittedRaftLog is the committed log on this peer.
+type CommittedRaftLog interface {
 	// Identity returns the cluster's id and the incarnation of this peer's data. ok is false until
 	// the cluster has formed.
 	Identity() (id [16]byte, incarnation uint64, ok bool)
@@ -60,11 +60,11 @@ type Log interface {
 
 // Config has the settings of a Service and the other parts of its peer.
 type Config struct {
-	PeerID     string // id of this peer
-	ArchiveURL string // address of the archive, or of its backends; empty if there is none
-	Quorum     int    // number of backends that must have what is archived; 0 means a majority
-	SpoolDir   string // directory for encrypted temporary files
-	AuditDir   string
+	PeerID             string // id of this peer
+	ArchiveURL         string // address of the archive, or of its backends; empty if there is none
+	BackendWriteQuorum int    // number of backends that must have what is archived; 0 means a majority
+	SpoolDir           string // directory for encrypted temporary files
+	AuditDir           string
 	// RotateAudit closes the current audit file if it has records. It is called once in AuditRotateInterval.
 	RotateAudit         func() error
 	AuditRotateInterval time.Duration
@@ -75,7 +75,7 @@ type Config struct {
 	// LogCompactionBytes is the size at which the log is compacted.
 	LogCompactionBytes int64
 	Replica            *replica.Replica
-	Log                Log
+	Log                CommittedRaftLog
 	Seal               *seal.Seal
 	Auditor            Auditor
 	Transport          rpc.Transport
@@ -110,7 +110,7 @@ type Service struct {
 	auditStatus     atomic.Pointer[types.AuditArchiveStatus]
 	restoreMu       sync.Mutex          // held while this peer plans or carries out a restore into the cluster
 	foreignClusters foreignClusterCache // other clusters in the archive
-	backends        backendSet          // the backends of the archive, if it has more than one
+	archiveBackends archiveBackendGroup // the backends of the archive, if it has more than one
 
 	newerIncarnation atomic.Pointer[supersedingIncarnation] // nil unless the last check found a higher incarnation
 	auditListCache   auditListCache                         // archived audit files, for searches
@@ -180,9 +180,9 @@ func (b *Service) openArchive() (*snapshot.Archive, error) {
 		return nil, err
 	}
 	if len(SplitBackendURLs(b.cfg.ArchiveURL)) == 1 {
-		return openGuardedArchive(b.ctx, b.cfg.ArchiveURL, b.cfg.SpoolDir, b.checkWritable)
+		return openGuardedArchive(b.ctx, b.cfg.ArchiveURL, b.cfg.SpoolDir, b.checkArchiveWritable)
 	}
-	bucket, err := b.openBackendSet()
+	bucket, err := b.openArchiveBackends()
 	if err != nil {
 		return nil, err
 	}

@@ -15,21 +15,21 @@ func NewCipher(keys *seal.Seal) snapshot.Cipher { return sealCipher{keys} }
 type sealCipher struct{ keys *seal.Seal }
 
 func (c sealCipher) Seal(w io.Writer, context []byte) (io.WriteCloser, error) {
-	return c.keys.ArchiveStream(w, context)
+	return c.keys.EncryptArchiveStream(w, context)
 }
 
 func (c sealCipher) Open(r io.Reader, context []byte) io.Reader {
-	plain, err := c.keys.OpenArchive(r, context)
+	plain, err := c.keys.DecryptArchiveStream(r, context)
 	return &decryptingReader{plain, err}
 }
 
-func (c sealCipher) Tag(name string) ([]byte, error) {
-	tag, err := c.keys.ArchiveTag(name)
+func (c sealCipher) NameMAC(name string) ([]byte, error) {
+	tag, err := c.keys.ArchiveNameMAC(name)
 	return tag[:], err
 }
 
-func (c sealCipher) IsTag(name string, mac []byte) (bool, error) {
-	return c.keys.IsArchiveTag(name, mac)
+func (c sealCipher) VerifyNameMAC(name string, mac []byte) (bool, error) {
+	return c.keys.VerifyArchiveNameMAC(name, mac)
 }
 
 // decryptingReader replaces seal.ErrDecrypt by snapshot.ErrCorrupt.

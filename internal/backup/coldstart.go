@@ -20,7 +20,7 @@ import (
 )
 
 // ColdStart begins a cluster from the archive after all of its peers have lost their disks. It
-// implements cluster.RestoreSource. The file coldstart.go of package membership describes the steps
+// implements cluster.ColdStartStateProvider. The file coldstart.go of package membership describes the steps
 // of each peer.
 //
 // The keys come from the Keepers, or from shares that people give to this peer while it waits. They
@@ -35,9 +35,9 @@ type ColdStart struct {
 	conditionalWriteProbed bool
 	conditionalWriteErr    error // error if the backend does not support claims
 
-	mu                sync.Mutex   // guards what follows
-	candidateStates   []seal.State // states whose shares would open the archive, while this peer waits for them
-	lastLoggedMessage string       // text of the last logged step
+	mu                  sync.Mutex   // guards what follows
+	candidateSealStates []seal.State // states whose shares would open the archive, while this peer waits for them
+	lastLoggedMessage   string       // text of the last logged step
 }
 
 const causeRestoreLatest = "setting restore-latest"
@@ -51,9 +51,11 @@ func coldStartErrorf(format string, a ...any) error {
 	return fmt.Errorf("%w: %w", cluster.ErrColdStart, fmt.Errorf(format, a...))
 }
 
-// Read implements cluster.RestoreSource.
-func (c *ColdStart) Read(ctx context.Context, earlierAttempt *cluster.ColdStartAttempt) (cluster.SeedOptions, error) {
-	var none cluster.SeedOptions
+// LoadInitialState implements cluster.ColdStartStateProvider.
+func (c *ColdStart) LoadInitialState(
+	ctx context.Context, earlierAttempt *cluster.ColdStartAttempt,
+) (cluster.InitialState, error) {
+	var none cluster.InitialState
 	b := c.Backup
 	if err := c.KeyManager.CheckPeerNotSealed(); err != nil {
 		return none, coldStartErrorf("%w", err)
@@ -62,7 +64,7 @@ func (c *ColdStart) Read(ctx context.Context, earlierAttempt *cluster.ColdStartA
 	if err != nil {
 		return none, coldStartErrorf("the archive %s cannot be used: %w", b.ArchiveName(), err)
 	}
-	r := ReadOptions{Archive: archive, Logger: b.log.With("part", "archive")}
+	r := ArchiveReadOptions{Archive: archive, Logger: b.log.With("part", "archive")}
 	if earlierAttempt != nil {
 		r.Cluster = earlierAttempt.ClusterID
 	}
@@ -77,7 +79,7 @@ func (c *ColdStart) Read(ctx context.Context, earlierAttempt *cluster.ColdStartA
 			return none, err
 		}
 		if err := c.checkIncarnationUnclaimed(ctx, archive, list, earlierAttempt); err != nil {
-			b.seal.Lock() // an earlier attempt may have left keys
+			b.seal.DropKeys() // an earlier attempt may have left keys
 			return none, err
 		}
 	}
@@ -87,7 +89,7 @@ func (c *ColdStart) Read(ctx context.Context, earlierAttempt *cluster.ColdStartA
 	}
 	if !rehearses {
 		if err := c.checkCanStartIncarnation(ctx, archive, o.objects, earlierAttempt); err != nil {
-			b.seal.Lock()
+			b.seal.DropKeys()
 			return none, err
 		}
 	}
@@ -95,7 +97,7 @@ func (c *ColdStart) Read(ctx context.Context, earlierAttempt *cluster.ColdStartA
 	if err != nil {
 		return none, err
 	}
-	begins, err := a.toSeedOptions()
+	begins, err := a.toInitialState()
 	if rehearses {
 		begins.Incarnation = rehearsal.IncarnationFor(begins.Incarnation)
 	}
@@ -103,7 +105,7 @@ func (c *ColdStart) Read(ctx context.Context, earlierAttempt *cluster.ColdStartA
 		begins.Incarnation = earlierAttempt.Incarnation
 	}
 	if err != nil {
-		b.seal.Lock()
+		b.seal.DropKeys()
 		return none, coldStartErrorf("%w", err)
 	}
 	c.logVerifiedState(a.report)
@@ -111,7 +113,7 @@ func (c *ColdStart) Read(ctx context.Context, earlierAttempt *cluster.ColdStartA
 }
 
 // listArchive lists the archived cluster's objects, and sets r.Cluster.
-func (c *ColdStart) listArchive(ctx context.Context, r *ReadOptions) ([]snapshot.ObjectInfo, error) {
+func (c *ColdStart) listArchive(ctx context.Context, r *ArchiveReadOptions) ([]snapshot.ObjectInfo, error) {
 	b := c.Backup
 	list, _, err := r.listObjects(ctx)
 	switch {
@@ -127,7 +129,9 @@ func (c *ColdStart) listArchive(ctx context.Context, r *ReadOptions) ([]snapshot
 }
 
 // loadNewestState reads and verifies the newest state in the archive.
-func (c *ColdStart) loadNewestState(ctx context.Context, r ReadOptions, o unsealedArchive) (*archivedState, error) {
+func (c *ColdStart) loadNewestState(
+	ctx context.Context, r ArchiveReadOptions, o unsealedArchive,
+) (*archivedState, error) {
 	b := c.Backup
 	if c.shouldLog(fmt.Sprintf("reading %x", o.sealState.Cluster.ID)) {
 		b.log.Warn("no peer has data; reading and verifying the newest state in the archive",
@@ -138,9 +142,9 @@ func (c *ColdStart) loadNewestState(ctx context.Context, r ReadOptions, o unseal
 		// If the backend is only unavailable, keep the keys. Otherwise people would have to give
 		// their shares again.
 		if !errors.Is(err, snapshot.ErrUnavailable) {
-			b.seal.Lock()
+			b.seal.DropKeys()
 		}
-		if errors.As(err, new(*snapshot.ForkError)) {
+		if errors.As(err, new(*snapshot.IncarnationForkError)) {
 			return nil, coldStartErrorf("%w; %s, with --incarnation of the cluster that the applications used",
 				err, manualRestoreHint)
 		}
@@ -186,14 +190,14 @@ func (c *ColdStart) checkIncarnationUnclaimed(
 ) error {
 	var newest snapshot.ObjectInfo
 	for _, i := range list {
-		if i.Kind == snapshot.KindClaim && i.Incarnation > newest.Incarnation {
+		if i.Kind == snapshot.KindIncarnationClaim && i.Incarnation > newest.Incarnation {
 			newest = i
 		}
 	}
 	if newest.Name == "" {
 		return nil
 	}
-	claim, err := archive.ReadClaim(ctx, newest)
+	claim, err := archive.ReadIncarnationClaim(ctx, newest)
 	if err != nil || slices.Equal(claim.Peers, c.peerList()) ||
 		earlierAttempt != nil && earlierAttempt.Nonce == claim.Nonce {
 		return nil // checkCanStartIncarnation checks it again, with the keys
@@ -214,11 +218,11 @@ func (c *ColdStart) checkCanStartIncarnation(
 ) error {
 	id := list[0].Cluster
 	highest, last := snapshot.HighestIncarnation(list), snapshot.NewestIncarnation(list)
-	item, claimed := snapshot.FindClaim(list, highest)
+	item, claimed := snapshot.FindIncarnationClaim(list, highest)
 	var claim snapshot.IncarnationClaim
 	if claimed {
 		var err error
-		if claim, err = archive.ReadClaim(ctx, item); err != nil {
+		if claim, err = archive.ReadIncarnationClaim(ctx, item); err != nil {
 			return coldStartErrorf("incarnation %d of cluster %x was claimed, and the claim cannot be read: %w; %s",
 				highest, id, err, manualRestoreHint)
 		}
@@ -233,7 +237,7 @@ func (c *ColdStart) checkCanStartIncarnation(
 	case ours && last < highest, earlierAttempt != nil && highest < earlierAttempt.Incarnation:
 		return nil
 	case claimed && last < highest:
-		return incarnationClaimedError(&snapshot.AlreadyClaimedError{Claimant: claim})
+		return incarnationClaimedError(&snapshot.IncarnationClaimedError{Claimant: claim})
 	case earlierAttempt != nil:
 		others := "others"
 		if claimed {
@@ -271,7 +275,7 @@ func (c *ColdStart) checkConditionalWrites(ctx context.Context, archive *snapsho
 
 const abandonRestoreHint = "to abandon that restore, start this peer with another, empty --data-dir"
 
-func incarnationClaimedError(e *snapshot.AlreadyClaimedError) error {
+func incarnationClaimedError(e *snapshot.IncarnationClaimedError) error {
 	return coldStartErrorf("%w, and nothing was uploaded since. If those peers are running, they own the cluster; "+
 		"if they will never come back, remove the object v1/%x/%020d/claim from the archive (from each of its "+
 		"backends) and start this peer with another, empty --data-dir, or else %s",
@@ -290,7 +294,7 @@ func formatPeers(peers []cluster.Peer) (list []string) {
 
 // obtainArchiveKeys gets the keys for the archive: from this peer's memory, from the Keepers, or from the
 // given shares.
-func (c *ColdStart) obtainArchiveKeys(ctx context.Context, r *ReadOptions) (unsealedArchive, error) {
+func (c *ColdStart) obtainArchiveKeys(ctx context.Context, r *ArchiveReadOptions) (unsealedArchive, error) {
 	var tried []seal.State
 	o, err := r.openNewestKeyring(ctx, c.Backup.seal, func(st seal.State) error {
 		tried = append(tried, st)
@@ -303,14 +307,14 @@ func (c *ColdStart) obtainArchiveKeys(ctx context.Context, r *ReadOptions) (unse
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.candidateStates = tried
+	c.candidateSealStates = tried
 	return o, err
 }
 
-// SubmitShare accepts a recovery share while this peer waits for the keys for the archive.
-func (c *ColdStart) SubmitShare(share types.SubmitShareRequest) (types.SubmitShareResponse, error) {
+// SubmitRecoveryShare accepts a recovery share while this peer waits for the keys for the archive.
+func (c *ColdStart) SubmitRecoveryShare(share types.SubmitShareRequest) (types.SubmitShareResponse, error) {
 	c.mu.Lock()
-	waits := c.candidateStates
+	waits := c.candidateSealStates
 	c.mu.Unlock()
 	if len(waits) == 0 {
 		first := slices.MinFunc(c.Peers, func(a, b cluster.Peer) int { return strings.Compare(a.ID, b.ID) })
@@ -321,15 +325,15 @@ func (c *ColdStart) SubmitShare(share types.SubmitShareRequest) (types.SubmitSha
 	// A writer to the archive can add keyrings of other share sets. The share tells which one is
 	// meant.
 	fits := func(st seal.State) bool {
-		set := st.Committed
+		set := st.CommittedShareSet
 		return share.Index >= 1 && share.Index <= len(set.Fingerprints) &&
 			set.Fingerprints[share.Index-1] == seal.ShareFingerprint(set.ID, share.Index, share.Share)
 	}
-	return c.KeyManager.CollectShare(waits[max(slices.IndexFunc(waits, fits), 0)], share)
+	return c.KeyManager.CollectColdStartShare(waits[max(slices.IndexFunc(waits, fits), 0)], share)
 }
 
-// Claim implements cluster.RestoreSource.
-func (c *ColdStart) Claim(ctx context.Context, a cluster.ColdStartAttempt) error {
+// ClaimIncarnation implements cluster.ColdStartStateProvider.
+func (c *ColdStart) ClaimIncarnation(ctx context.Context, a cluster.ColdStartAttempt) error {
 	if rehearsal.IsIncarnation(a.Incarnation) {
 		detail := fmt.Sprintf("cluster %x, incarnation %d, a rehearsal", a.ClusterID, a.Incarnation)
 		return c.runAudited("cluster.restore", detail, func() error { return nil })
@@ -351,9 +355,9 @@ func (c *ColdStart) Claim(ctx context.Context, a cluster.ColdStartAttempt) error
 	if err == nil {
 		return nil
 	}
-	var other *snapshot.AlreadyClaimedError
+	var other *snapshot.IncarnationClaimedError
 	if errors.As(err, &other) {
-		c.Backup.seal.Lock()
+		c.Backup.seal.DropKeys()
 		return incarnationClaimedError(other)
 	}
 	return coldStartErrorf("failed to claim incarnation %d in the archive, retrying: %w", a.Incarnation, err)

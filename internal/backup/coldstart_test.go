@@ -373,7 +373,7 @@ func TestSlowColdStartTooLate(t *testing.T) {
 		Incarnation: 2,
 		Last:        1 << 33,
 		Term:        9,
-		Level:       1,
+		FormatLevel: 1,
 		Peer:        "nexus-9",
 		Created:     time.Now(),
 	}

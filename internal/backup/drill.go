@@ -144,7 +144,7 @@ func (b *Service) restoreInMemory(ctx context.Context) (report ArchiveReport, er
 		return report, err
 	}
 	plan, err := snapshot.PlanRestore(list, incarnation, 0)
-	if errors.As(err, new(*snapshot.GapError)) {
+	if errors.As(err, new(*snapshot.LogGapError)) {
 		// Segments that arrive during a listing may leave a gap in it: the list misses one and has the
 		// next. So list again.
 		if list, err = b.listOwnObjects(ctx, archive); err == nil {
@@ -163,12 +163,16 @@ func (b *Service) restoreInMemory(ctx context.Context) (report ArchiveReport, er
 	if err != nil {
 		return report, keysUnavailableError(err)
 	}
-	defer keys.Lock()
+	defer keys.DropKeys()
 	// The copies are locked together with this peer's keys.
 	ctx, cancel := b.contextWhile(ctx, func() bool { return !keys.IsSealed() })
 	defer cancel()
-	a := &archivedState{seal: keys, sealState: state, machine: fsm.New(fsm.Options{ShareWith: b.replica.View()})}
-	if err = a.replay(ctx, ReadOptions{Archive: archive, Cluster: id}, plan); keys.IsSealed() {
+	a := &archivedState{
+		seal:      keys,
+		sealState: state,
+		machine:   fsm.New(fsm.Options{InternSecretsFrom: b.replica.View()}),
+	}
+	if err = a.replay(ctx, ArchiveReadOptions{Archive: archive, Cluster: id}, plan); keys.IsSealed() {
 		err = errSealedDuringRestoreDrill
 	}
 	return a.report, err

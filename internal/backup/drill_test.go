@@ -46,7 +46,7 @@ func newestSnapshot(t *testing.T, a *snapshot.Archive) snapshot.ObjectInfo {
 		t.Fatal(err)
 	}
 	plan, err := snapshot.PlanRestore(list, 0, 0)
-	if err != nil && !errors.As(err, new(*snapshot.GapError)) {
+	if err != nil && !errors.As(err, new(*snapshot.LogGapError)) {
 		t.Fatal(err)
 	}
 	return plan.Snapshot
@@ -214,11 +214,11 @@ func TestSlowSingleFileArchive(t *testing.T) {
 	defer file.Close()
 	a := snapshot.New(file, "", "")
 	restoring := node.RestoreOptions{
-		ReadOptions: backup.ReadOptions{Archive: a, Shares: nodetest.ExportRecoveryShares(t, c)},
-		DataDir:     filepath.Join(c.Dir, "other"),
-		ID:          "nexus-1",
-		Address:     c.PeerAddress(0),
-		Operator:    "a test",
+		ArchiveReadOptions: backup.ArchiveReadOptions{Archive: a, RecoveryShares: nodetest.ExportRecoveryShares(t, c)},
+		DataDir:            filepath.Join(c.Dir, "other"),
+		ID:                 "nexus-1",
+		Address:            c.PeerAddress(0),
+		Operator:           "a test",
 	}
 	report, incarnation, err := node.Restore(ctx, restoring)
 	if err != nil || report.DataHash != before || report.Secrets != 30 || incarnation <= 1 {
@@ -234,7 +234,7 @@ func TestSlowSingleFileArchive(t *testing.T) {
 	c.Configure(0, func(cfg *node.Config) { cfg.DataDir = restoring.DataDir })
 	c.Start(0)
 	restore := c.Client(nodetest.RolePath("restore"))
-	for _, s := range restoring.Shares {
+	for _, s := range restoring.RecoveryShares {
 		nodetest.Eventually(t, "the share is taken", func() error {
 			_, err := restore.Restore(ctx, s)
 			if r := nodetest.ErrorReason(err); r == "share_given_already" || r == "not_sealed" {

@@ -14,7 +14,7 @@ import (
 // archiveError returns the error that callers get for a fault of an archive, or of reading it.
 func archiveError(err error) error {
 	var known *secret.Error
-	var gap *snapshot.GapError
+	var gap *snapshot.LogGapError
 	conflict := func(reason, message string) error {
 		return &secret.Error{
 			Code:    secret.CodeConflict,
@@ -31,7 +31,7 @@ func archiveError(err error) error {
 		return conflict("archive_nothing", err.Error())
 	case errors.Is(err, snapshot.ErrUnreliableTimes):
 		return conflict("archive_times", err.Error())
-	case errors.As(err, new(*snapshot.ForkError)):
+	case errors.As(err, new(*snapshot.IncarnationForkError)):
 		return conflict("archive_fork", err.Error()+"; choose one with --incarnation")
 	case errors.As(err, &gap):
 		return conflict("archive_gap", err.Error())

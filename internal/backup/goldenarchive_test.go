@@ -52,7 +52,11 @@ func TestGoldenArchive(t *testing.T) {
 	}
 	a := nodetest.OpenArchive(t, absolute)
 	for _, s := range want.States {
-		report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: want.Shares, Index: s.Index})
+		report, err := backup.VerifyArchivedState(ctx, backup.ArchiveReadOptions{
+			Archive:        a,
+			RecoveryShares: want.Shares,
+			Index:          s.Index,
+		})
 		if err != nil {
 			t.Errorf("index %d: %v", s.Index, err)
 			continue
@@ -108,7 +112,11 @@ func writeGoldenArchive(t *testing.T, dir string) {
 	note()
 	want.Shares = nodetest.ExportRecoveryShares(t, c)[:2]
 	for i, s := range want.States {
-		report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: want.Shares, Index: s.Index})
+		report, err := backup.VerifyArchivedState(ctx, backup.ArchiveReadOptions{
+			Archive:        a,
+			RecoveryShares: want.Shares,
+			Index:          s.Index,
+		})
 		must(err)
 		want.States[i] = goldenState{
 			s.Index, report.Secrets, report.Versions, report.Policies, fmt.Sprintf("%x", report.DataHash),

@@ -26,9 +26,9 @@ func (nopWriteCloser) Close() error { return nil }
 func (forgingCipher) Seal(w io.Writer, _ []byte) (io.WriteCloser, error) {
 	return nopWriteCloser{w}, nil
 }
-func (forgingCipher) Open(r io.Reader, _ []byte) io.Reader { return r }
-func (forgingCipher) IsTag(string, []byte) (bool, error)   { return true, nil }
-func (forgingCipher) Tag(string) ([]byte, error) {
+func (forgingCipher) Open(r io.Reader, _ []byte) io.Reader       { return r }
+func (forgingCipher) VerifyNameMAC(string, []byte) (bool, error) { return true, nil }
+func (forgingCipher) NameMAC(string) ([]byte, error) {
 	b := make([]byte, 32)
 	_, err := rand.Read(b)
 	return b, err
@@ -55,7 +55,7 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	rings, err := snapshot.Keyrings(list)
+	rings, err := snapshot.KeyringsNewestFirst(list)
 	if err != nil || len(rings) < 2 {
 		t.Fatalf("%d keyrings, %v", len(rings), err)
 	}
@@ -69,7 +69,7 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 		Incarnation: rings[0].Incarnation,
 		Last:        1 << 60,
 		Term:        99,
-		Level:       1,
+		FormatLevel: 1,
 		Peer:        "nexus-1",
 		Created:     time.Now(),
 	}
@@ -117,9 +117,9 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 		}
 		return errors.New("no peer ships")
 	})
-	report, err := backup.Verify(ctx, backup.ReadOptions{
-		Archive: a,
-		Shares:  []types.SubmitShareRequest{shares[0], shares[1]},
+	report, err := backup.VerifyArchivedState(ctx, backup.ArchiveReadOptions{
+		Archive:        a,
+		RecoveryShares: []types.SubmitShareRequest{shares[0], shares[1]},
 	})
 	if err != nil || report.Secrets != 5 || !strings.Contains(report.IgnoredObjects, "52 with") ||
 		time.Since(report.NewestObjectTime) > time.Hour {

@@ -29,8 +29,8 @@ func (b *Service) isRehearsal() bool {
 	return b.cfg.Rehearsal || rehearsal.IsIncarnation(incarnation)
 }
 
-// checkWritable guards every backend that this peer opens.
-func (b *Service) checkWritable() error {
+// checkArchiveWritable guards every backend that this peer opens.
+func (b *Service) checkArchiveWritable() error {
 	if b.isRehearsal() {
 		return errRehearsalReadOnly
 	}
@@ -113,18 +113,18 @@ func (b *Service) checkSoleWriter(ctx context.Context, archive *snapshot.Archive
 	return b.checkArchiveFork(ctx, archive)
 }
 
-// checkArchiveFork returns a *snapshot.ForkError if two incarnations wrote to the archive side by side.
+// checkArchiveFork returns a *snapshot.IncarnationForkError if two incarnations wrote to the archive side by side.
 func (b *Service) checkArchiveFork(ctx context.Context, archive *snapshot.Archive) error {
 	id, _, _ := b.cfg.Log.Identity()
 	list, err := archive.List(ctx, id)
 	if err != nil {
 		return err
 	}
-	ours, findings, err := snapshot.VerifyNames(list, sealCipher{b.seal}, 0, snapshot.AnyIndex)
+	ours, findings, err := snapshot.VerifyObjectNames(list, sealCipher{b.seal}, 0, snapshot.UnknownCommitIndex)
 	if err != nil {
 		return err
 	}
-	return archive.CheckFork(ctx, ours, findings.Forged)
+	return archive.CheckIncarnationFork(ctx, ours, findings.Forged)
 }
 
 func (b *Service) supersededAlarm(a *types.ArchiveStatus) types.Alarm {

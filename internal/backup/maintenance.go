@@ -239,9 +239,9 @@ func (b *Service) pruneArchive(ctx context.Context, view *fsm.View, result *type
 		})
 }
 
-// Schedule returns the settings of the archive, the last results and the next steps. It uses the status
+// ScheduleStatus returns the settings of the archive, the last results and the next steps. It uses the status
 // of the leader, which ships the log.
-func (b *Service) Schedule(ctx context.Context) (answer types.SnapshotsResponse, err error) {
+func (b *Service) ScheduleStatus(ctx context.Context) (answer types.SnapshotsResponse, err error) {
 	view, err := b.replica.LinearizableView(ctx)
 	if err != nil {
 		return answer, err

@@ -22,19 +22,19 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// ReadOptions describes the state to read from an archive, and has the shares that open it.
-type ReadOptions struct {
+// ArchiveReadOptions describes the state to read from an archive, and has the shares that open it.
+type ArchiveReadOptions struct {
 	Archive     *snapshot.Archive
 	Cluster     [16]byte // zero means the only cluster in the archive
-	Incarnation uint64   // 0 means the newest; a *snapshot.ForkError then means that it must be named
+	Incarnation uint64   // 0 means the newest; a *snapshot.IncarnationForkError then means that it must be named
 	Index       uint64   // 0 means the newest in the archive
 	// Time, if set, overrides Index: the state that the archive had then, by the clocks of the peers.
 	Time time.Time
-	// Shares open the newest keyring that is the cluster's. They must reach the threshold of its share
+	// RecoveryShares open the newest keyring that is the cluster's. They must reach the threshold of its share
 	// set.
-	Shares   []types.SubmitShareRequest
-	Progress func(snapshot.ObjectInfo)
-	Logger   *slog.Logger
+	RecoveryShares []types.SubmitShareRequest
+	Progress       func(snapshot.ObjectInfo)
+	Logger         *slog.Logger
 }
 
 // ArchiveReport describes a state that was read from an archive.
@@ -83,7 +83,7 @@ var errMultipleClusters = errors.New("the archive holds more than one cluster: s
 
 // NewestSealState returns the state of the seal whose cluster and share set the shares must be of. It is that
 // of the newest keyring that can be read, and not authenticated.
-func (r ReadOptions) NewestSealState(ctx context.Context) (name string, st seal.State, err error) {
+func (r ArchiveReadOptions) NewestSealState(ctx context.Context) (name string, st seal.State, err error) {
 	_, rings, err := r.listObjects(ctx)
 	if err != nil {
 		return "", st, err
@@ -104,7 +104,7 @@ func (r ReadOptions) NewestSealState(ctx context.Context) (name string, st seal.
 }
 
 // listObjects lists the objects of the cluster, believed or not, and its keyrings with the newest first.
-func (r *ReadOptions) listObjects(ctx context.Context) (list, keyrings []snapshot.ObjectInfo, err error) {
+func (r *ArchiveReadOptions) listObjects(ctx context.Context) (list, keyrings []snapshot.ObjectInfo, err error) {
 	list, err = r.Archive.List(ctx, r.Cluster)
 	if err != nil {
 		return nil, nil, err
@@ -117,14 +117,14 @@ func (r *ReadOptions) listObjects(ctx context.Context) (list, keyrings []snapsho
 			return nil, nil, errMultipleClusters
 		}
 	}
-	if keyrings, err = snapshot.Keyrings(list); err != nil || r.Incarnation == 0 {
+	if keyrings, err = snapshot.KeyringsNewestFirst(list); err != nil || r.Incarnation == 0 {
 		return list, keyrings, err
 	}
 	// After a fork, the newest keyring lacks the keys that the other incarnation has made since. No key is
 	// open yet, so all objects of older incarnations are unknown.
 	last := snapshot.NewestIncarnation(list)
 	newer := slices.DeleteFunc(slices.Clone(list), func(i snapshot.ObjectInfo) bool { return i.Incarnation < last })
-	if err = r.Archive.CheckFork(ctx, newer, list); errors.As(err, new(*snapshot.ForkError)) {
+	if err = r.Archive.CheckIncarnationFork(ctx, newer, list); errors.As(err, new(*snapshot.IncarnationForkError)) {
 		var own, others []snapshot.ObjectInfo
 		for _, i := range keyrings {
 			if i.Incarnation == r.Incarnation {
@@ -138,7 +138,7 @@ func (r *ReadOptions) listObjects(ctx context.Context) (list, keyrings []snapsho
 	return list, keyrings, err
 }
 
-func (r *ReadOptions) readKeyring(
+func (r *ArchiveReadOptions) readKeyring(
 	ctx context.Context, item snapshot.ObjectInfo,
 ) (st seal.State, pb *fsmpb.SnapshotHeader, err error) {
 	_, b, err := r.Archive.ReadKeyring(ctx, item)
@@ -161,7 +161,7 @@ func canSkipKeyring(err error) bool {
 // openNewestKeyring opens the newest keyring that is the cluster's, with keys that open gets for its state. A
 // writer to the archive can add keyrings: invented ones, or old ones under a new name. They do not
 // open, or their names are not the cluster's, and the next one is tried.
-func (r *ReadOptions) openNewestKeyring(
+func (r *ArchiveReadOptions) openNewestKeyring(
 	ctx context.Context, keys *seal.Seal, open func(seal.State) error,
 ) (o unsealedArchive, err error) {
 	list, rings, err := r.listObjects(ctx)
@@ -182,8 +182,8 @@ func (r *ReadOptions) openNewestKeyring(
 		}
 		if err == nil {
 			o = unsealedArchive{keys: keys, sealState: st, keyringHeader: pb}
-			if o.objects, o.findings, err = snapshot.VerifyNames(list, sealCipher{keys}, 0,
-				snapshot.AnyIndex); err == nil && slices.Contains(o.objects, item) {
+			if o.objects, o.findings, err = snapshot.VerifyObjectNames(list, sealCipher{keys}, 0,
+				snapshot.UnknownCommitIndex); err == nil && slices.Contains(o.objects, item) {
 				return o, nil
 			}
 			err = errors.Join(err, fmt.Errorf("%s: %w", item.Name, snapshot.ErrHeaderMismatch))
@@ -196,7 +196,7 @@ func (r *ReadOptions) openNewestKeyring(
 			first = err
 		}
 	}
-	keys.Lock()
+	keys.DropKeys()
 	return o, first
 }
 
@@ -207,20 +207,20 @@ func isForeignShareError(err error) bool {
 
 // loadState reads the archive as r describes, and checks that each record decrypts. The caller locks the
 // seal.
-func (r ReadOptions) loadState(ctx context.Context) (*archivedState, error) {
+func (r ArchiveReadOptions) loadState(ctx context.Context) (*archivedState, error) {
 	o, err := r.openKeyring(ctx)
 	if err != nil {
 		return nil, err
 	}
 	a, err := r.loadStateWithKeys(ctx, o)
 	if err != nil {
-		o.keys.Lock()
+		o.keys.DropKeys()
 	}
 	return a, err
 }
 
 // openKeyring opens the newest keyring with the shares. The caller locks the seal.
-func (r *ReadOptions) openKeyring(ctx context.Context) (unsealedArchive, error) {
+func (r *ArchiveReadOptions) openKeyring(ctx context.Context) (unsealedArchive, error) {
 	if r.Logger == nil {
 		r.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -228,22 +228,22 @@ func (r *ReadOptions) openKeyring(ctx context.Context) (unsealedArchive, error) 
 	return r.openNewestKeyring(ctx, keys, func(st seal.State) error {
 		collector := seal.NewShareCollector()
 		defer collector.Close()
-		for _, share := range r.Shares {
+		for _, share := range r.RecoveryShares {
 			if err := keymanager.ValidateShare(st, share); err != nil {
 				return err
 			}
 			if _, err := collector.Add(st, share.Index, share.Share); err != nil {
-				return keymanager.ShareError(err)
+				return keymanager.TranslateShareError(err)
 			}
 		}
-		return keys.UnsealWith(st, collector)
+		return keys.UnsealWithRecoveryShares(st, collector)
 	})
 }
 
 // loadStateWithKeys is open with the given keys.
-func (r ReadOptions) loadStateWithKeys(ctx context.Context, o unsealedArchive) (*archivedState, error) {
+func (r ArchiveReadOptions) loadStateWithKeys(ctx context.Context, o unsealedArchive) (*archivedState, error) {
 	if r.Incarnation == 0 {
-		if err := r.Archive.CheckFork(ctx, o.objects, o.findings.Forged); err != nil {
+		if err := r.Archive.CheckIncarnationFork(ctx, o.objects, o.findings.Forged); err != nil {
 			return nil, err
 		}
 	}
@@ -253,7 +253,7 @@ func (r ReadOptions) loadStateWithKeys(ctx context.Context, o unsealedArchive) (
 		sealState:     o.sealState,
 		keyringHeader: o.keyringHeader,
 	}
-	if err := a.read(ctx, r, o.objects); err != nil {
+	if err := a.loadFromArchive(ctx, r, o.objects); err != nil {
 		return nil, err
 	}
 	a.report.NewestObjectTime, a.report.Objects, a.report.IgnoredObjects = latestModTime(o.objects), o.objects,
@@ -261,20 +261,20 @@ func (r ReadOptions) loadStateWithKeys(ctx context.Context, o unsealedArchive) (
 	return a, nil
 }
 
-// toSeedOptions turns the archived state into one that a cluster can begin with. The new incarnation is
+// toInitialState turns the archived state into one that a cluster can begin with. The new incarnation is
 // above all in the archive.
-func (a *archivedState) toSeedOptions() (cluster.SeedOptions, error) {
+func (a *archivedState) toInitialState() (cluster.InitialState, error) {
 	view := a.machine.View()
 	index, term := view.Index(), view.Term()
 	state := proto.Clone(a.keyringHeader.Seal).(*fsmpb.SealState)
 	state.Keyring, state.Epochs = a.sealState.Keyring, replica.EpochsToProto(a.sealState.Epochs)
 	if err := a.machine.PrepareForNewIncarnation(state, a.keyringHeader.Incarnation); err != nil {
-		return cluster.SeedOptions{}, err
+		return cluster.InitialState{}, err
 	}
-	return cluster.SeedOptions{
+	return cluster.InitialState{
 		ClusterID:   a.report.Cluster,
 		Incarnation: max(a.highestIncarnation, a.keyringHeader.Incarnation) + 1,
-		Index:       a.report.Index + restoreIndexGap,
+		Index:       a.report.Index + restoreLogIndexJump,
 		Term:        term + 1,
 		StateIndex:  index,
 		StateTerm:   term,
@@ -282,13 +282,13 @@ func (a *archivedState) toSeedOptions() (cluster.SeedOptions, error) {
 	}, nil
 }
 
-func (a *archivedState) read(ctx context.Context, r ReadOptions, list []snapshot.ObjectInfo) error {
+func (a *archivedState) loadFromArchive(ctx context.Context, r ArchiveReadOptions, list []snapshot.ObjectInfo) error {
 	if err := a.loadArchivedKeys(); err != nil {
 		return err
 	}
 	if !r.Time.IsZero() {
 		var err error
-		if r.Index, err = r.Archive.IndexAt(ctx, list, r.Incarnation, r.Time); err != nil {
+		if r.Index, err = r.Archive.LogIndexAtTime(ctx, list, r.Incarnation, r.Time); err != nil {
 			return err
 		}
 	}
@@ -336,7 +336,7 @@ func reportFromPlan(cluster [16]byte, plan snapshot.RestorePlan) ArchiveReport {
 }
 
 // replay reads the objects of the plan, and decrypts every record of the resulting state.
-func (a *archivedState) replay(ctx context.Context, r ReadOptions, plan snapshot.RestorePlan) error {
+func (a *archivedState) replay(ctx context.Context, r ArchiveReadOptions, plan snapshot.RestorePlan) error {
 	a.report = reportFromPlan(r.Cluster, plan)
 	h, entries, err := r.Archive.Replay(ctx, plan, sealCipher{a.seal}, replayTarget{a.machine, r.Cluster}, r.Progress)
 	if err != nil {
@@ -356,8 +356,8 @@ var errUndecryptableRecord = errors.New("a record cannot be decrypted with the a
 // decryptAllRecords decrypts every record of the state.
 func (a *archivedState) decryptAllRecords(ctx context.Context) error {
 	a.report.Versions = 0
-	k := replica.Keys{Seal: a.seal}
-	open := func(kind replica.Kind, token fsm.Token, version uint64, sealed []byte) error {
+	k := replica.Crypter{Seal: a.seal}
+	open := func(kind replica.RecordKind, token fsm.LookupToken, version uint64, sealed []byte) error {
 		plain, err := k.Decrypt(kind, token, version, sealed)
 		clear(plain)
 		switch {
@@ -371,12 +371,12 @@ func (a *archivedState) decryptAllRecords(ctx context.Context) error {
 	}
 	view := a.machine.View()
 	for s := range view.Secrets() {
-		token := fsm.Token(s.Token)
-		if err := open(replica.KindName, token, 0, s.Name); err != nil {
+		token := fsm.LookupToken(s.Token)
+		if err := open(replica.KindSecretPath, token, 0, s.Name); err != nil {
 			return err
 		}
 		if len(s.Custom) > 0 {
-			if err := open(replica.KindCustom, token, 0, s.Custom); err != nil {
+			if err := open(replica.KindCustomMetadata, token, 0, s.Custom); err != nil {
 				return err
 			}
 		}
@@ -385,28 +385,28 @@ func (a *archivedState) decryptAllRecords(ctx context.Context) error {
 				continue
 			}
 			a.report.Versions++
-			if err := open(replica.KindValue, token, v.Version, v.Value); err != nil {
+			if err := open(replica.KindSecretValue, token, v.Version, v.Value); err != nil {
 				return err
 			}
 		}
 	}
 	for p := range view.Policies() {
-		if err := open(replica.KindPolicy, fsm.Token(p.Token), 0, p.Body); err != nil {
+		if err := open(replica.KindPolicy, fsm.LookupToken(p.Token), 0, p.Body); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// Verify reads the state that r describes. It checks that each object is authentic, that the log
+// VerifyArchivedState reads the state that r describes. It checks that each object is authentic, that the log
 // has no gap, that the hashes match those of the peer that wrote them, and that each record
 // decrypts. It changes nothing.
-func Verify(ctx context.Context, r ReadOptions) (ArchiveReport, error) {
+func VerifyArchivedState(ctx context.Context, r ArchiveReadOptions) (ArchiveReport, error) {
 	a, err := r.loadState(ctx)
 	if err != nil {
 		return ArchiveReport{}, err
 	}
-	a.seal.Lock()
+	a.seal.DropKeys()
 	return a.report, nil
 }
 
@@ -421,7 +421,7 @@ func (m replayTarget) Restore(h snapshot.Header, r io.Reader) error {
 		return err
 	}
 	view := m.View()
-	id, _ := view.Cluster()
+	id, _ := view.ClusterIdentity()
 	data, all := view.StateHashes()
 	if view.Index() != h.Last || data != h.DataHash || all != h.StateHash || [16]byte(id) != m.clusterID {
 		return fmt.Errorf("%w: the snapshot's content does not match its header", snapshot.ErrHeaderMismatch)
@@ -442,18 +442,18 @@ type stateSnapshot struct{ view *fsm.View }
 
 func (s stateSnapshot) Write(w io.Writer) error { return s.view.WriteSnapshot(w) }
 
-// restoreIndexGap is more than the number of entries that the previous cluster can have committed after
+// restoreLogIndexJump is more than the number of entries that the previous cluster can have committed after
 // the last archived one. It corresponds to recoveryGap in package cluster.
-const restoreIndexGap = 1 << 32
+const restoreLogIndexJump = 1 << 32
 
-// PrepareRestoredState reads and verifies the state that r describes, and returns the data that a separate
+// LoadInitialState reads and verifies the state that r describes, and returns the data that a separate
 // cluster begins with. It changes nothing.
-func (r ReadOptions) PrepareRestoredState(ctx context.Context) (ArchiveReport, cluster.SeedOptions, error) {
+func (r ArchiveReadOptions) LoadInitialState(ctx context.Context) (ArchiveReport, cluster.InitialState, error) {
 	a, err := r.loadState(ctx)
 	if err != nil {
-		return ArchiveReport{}, cluster.SeedOptions{}, err
+		return ArchiveReport{}, cluster.InitialState{}, err
 	}
-	defer a.seal.Lock()
-	seeding, err := a.toSeedOptions()
+	defer a.seal.DropKeys()
+	seeding, err := a.toInitialState()
 	return a.report, seeding, err
 }

@@ -46,12 +46,12 @@ func restoredPeer(t *testing.T, dir string, shares []types.SubmitShareRequest, r
 	t.Helper()
 	c := emptyPeer(t, dir)
 	_, _, err := node.Restore(ctx, node.RestoreOptions{
-		ReadOptions: backup.ReadOptions{Archive: nodetest.OpenArchive(t, dir), Shares: shares},
-		DataDir:     c.DataDir(0),
-		ID:          "nexus-1",
-		Address:     c.PeerAddress(0),
-		Operator:    "a test",
-		Rehearsal:   rehearse,
+		ArchiveReadOptions: backup.ArchiveReadOptions{Archive: nodetest.OpenArchive(t, dir), RecoveryShares: shares},
+		DataDir:            c.DataDir(0),
+		ID:                 "nexus-1",
+		Address:            c.PeerAddress(0),
+		Operator:           "a test",
+		Rehearsal:          rehearse,
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -228,12 +228,12 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 	stray.Stop(0)
 	production.Stop(0)
 
-	reading := backup.ReadOptions{Archive: nodetest.OpenArchive(t, dir), Shares: shares}
-	if _, err := backup.Verify(ctx, reading); !errors.As(err, new(*snapshot.ForkError)) {
+	reading := backup.ArchiveReadOptions{Archive: nodetest.OpenArchive(t, dir), RecoveryShares: shares}
+	if _, err := backup.VerifyArchivedState(ctx, reading); !errors.As(err, new(*snapshot.IncarnationForkError)) {
 		t.Errorf("a reader chose: %v", err)
 	}
 	reading.Incarnation = 1
-	if report, err := backup.Verify(ctx, reading); err != nil || report.Secrets != 2 {
+	if report, err := backup.VerifyArchivedState(ctx, reading); err != nil || report.Secrets != 2 {
 		t.Errorf("%+v, %v", report, err)
 	}
 	if err := os.RemoveAll(production.DataDir(0)); err != nil {
@@ -255,14 +255,14 @@ func TestForkAfterRotation(t *testing.T) {
 	nodetest.Put(t, super, "a", "before")
 	shares := nodetest.ExportRecoveryShares(t, production)
 	saveIndex(t, super)
-	reading := backup.ReadOptions{Archive: archive, Shares: shares}
+	reading := backup.ArchiveReadOptions{Archive: archive, RecoveryShares: shares}
 	stray := emptyPeer(t, dir)
 	_, incarnation, err := node.Restore(ctx, node.RestoreOptions{
-		ReadOptions: reading,
-		DataDir:     stray.DataDir(0),
-		ID:          "nexus-1",
-		Address:     stray.PeerAddress(0),
-		Operator:    "a test",
+		ArchiveReadOptions: reading,
+		DataDir:            stray.DataDir(0),
+		ID:                 "nexus-1",
+		Address:            stray.PeerAddress(0),
+		Operator:           "a test",
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -279,15 +279,15 @@ func TestForkAfterRotation(t *testing.T) {
 	if d := runDrill(t, straySuper); !strings.Contains(d.Reason, "two clusters wrote") {
 		t.Errorf("the drill of the stray cluster: %+v", d)
 	}
-	if _, err := backup.Verify(ctx, reading); !errors.As(err, new(*snapshot.ForkError)) {
+	if _, err := backup.VerifyArchivedState(ctx, reading); !errors.As(err, new(*snapshot.IncarnationForkError)) {
 		t.Errorf("a reader chose: %v", err)
 	}
 	reading.Incarnation = 1
-	if report, err := backup.Verify(ctx, reading); err != nil || report.Secrets != 2 {
+	if report, err := backup.VerifyArchivedState(ctx, reading); err != nil || report.Secrets != 2 {
 		t.Errorf("production: %+v, %v", report, err)
 	}
 	reading.Incarnation = incarnation
-	report, err := backup.Verify(ctx, reading)
+	report, err := backup.VerifyArchivedState(ctx, reading)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -37,7 +37,7 @@ type liveRestore struct {
 	service          *Service
 	reportProgress   func(types.RestoreProgress)
 	archive          *snapshot.Archive
-	source           *archivedState
+	archivedState    *archivedState
 	liveView         *fsm.View  // current state, which the restore would replace
 	sealState        seal.State // state of the seal as last read, with the generation of live
 	plan             types.RestorePlan
@@ -79,7 +79,7 @@ func (r *liveRestore) runConfirmed(ctx context.Context, q types.RestoreArchiveRe
 		r.plan = types.RestorePlan{Code: q.Confirm, Incarnation: incarnation, Index: index, RestoredAt: at}
 		return nil
 	}
-	if q, err = targetFromPlanCode(q); err != nil {
+	if q, err = restorePointFromPlanCode(q); err != nil {
 		return err
 	}
 	before, _ := r.liveView.StagedRestore()
@@ -103,8 +103,8 @@ var errPlanOutdated = restoreConflictError("plan_outdated", "the restore plan co
 	"the cluster was sealed or restored since, the archive holds another snapshot, or the plan "+
 	"had another --path or --prefix; nothing was changed: request a new plan")
 
-// targetFromPlanCode returns q with the state that its code names, unless q names a state itself.
-func targetFromPlanCode(q types.RestoreArchiveRequest) (types.RestoreArchiveRequest, error) {
+// restorePointFromPlanCode returns q with the state that its code names, unless q names a state itself.
+func restorePointFromPlanCode(q types.RestoreArchiveRequest) (types.RestoreArchiveRequest, error) {
 	incarnation, index, err := parsePlanCode(q.Confirm)
 	if q.Index == 0 && q.Time.IsZero() {
 		q.Index = index
@@ -139,7 +139,7 @@ func (b *Service) newRestore(
 	switch {
 	case r.sealState.Sealed:
 		return nil, nil, replica.TranslateSealError(seal.ErrOperatorSealed)
-	case r.sealState.Pending != nil:
+	case r.sealState.PendingShareSet != nil:
 		return nil, nil, replica.TranslateKeyringError(seal.ErrShareSetPending)
 	}
 	rand.Read(r.attemptID[:])
@@ -147,15 +147,15 @@ func (b *Service) newRestore(
 		return nil, nil, archiveError(err)
 	}
 	return r, func() {
-		if r.source != nil {
-			r.source.seal.Lock()
+		if r.archivedState != nil {
+			r.archivedState.seal.DropKeys()
 		}
 		b.restoreMu.Unlock()
 	}, nil
 }
 
-// readTarget reads the target from the archive, verifies it, and describes it in the plan.
-func (r *liveRestore) readTarget(ctx context.Context, target types.RestoreArchiveRequest) error {
+// loadRestorePoint reads the target from the archive, verifies it, and describes it in the plan.
+func (r *liveRestore) loadRestorePoint(ctx context.Context, target types.RestoreArchiveRequest) error {
 	id := r.sealState.Cluster.ID
 	list, err := r.service.listOwnObjects(ctx, r.archive)
 	if err != nil {
@@ -171,9 +171,13 @@ func (r *liveRestore) readTarget(ctx context.Context, target types.RestoreArchiv
 	if err != nil {
 		return err
 	}
-	r.source = &archivedState{seal: keys, sealState: state, machine: fsm.New(fsm.Options{ShareWith: r.liveView})}
+	r.archivedState = &archivedState{
+		seal:      keys,
+		sealState: state,
+		machine:   fsm.New(fsm.Options{InternSecretsFrom: r.liveView}),
+	}
 	if !target.Time.IsZero() {
-		at, err := r.archive.IndexAt(ctx, list, target.Incarnation, target.Time)
+		at, err := r.archive.LogIndexAtTime(ctx, list, target.Incarnation, target.Time)
 		if err != nil {
 			return archiveError(err)
 		}
@@ -189,10 +193,14 @@ func (r *liveRestore) readTarget(ctx context.Context, target types.RestoreArchiv
 	total := uint64(len(way.Segments) + 1)
 	read := uint64(0)
 	r.reportProgress(types.RestoreProgress{Step: "reading", Total: total})
-	err = r.source.replay(ctx, ReadOptions{Archive: r.archive, Cluster: id, Progress: func(snapshot.ObjectInfo) {
-		read++
-		r.reportProgress(types.RestoreProgress{Step: "reading", Done: read, Total: total})
-	}}, way)
+	err = r.archivedState.replay(ctx, ArchiveReadOptions{
+		Archive: r.archive,
+		Cluster: id,
+		Progress: func(snapshot.ObjectInfo) {
+			read++
+			r.reportProgress(types.RestoreProgress{Step: "reading", Done: read, Total: total})
+		},
+	}, way)
 	if err != nil {
 		return archiveError(err)
 	}
@@ -225,7 +233,7 @@ func (r *liveRestore) loadKeys(ctx context.Context) (*seal.Seal, seal.State, err
 	if err != nil {
 		return nil, st, replica.WrapUnavailable(err)
 	}
-	st.Generation = r.sealState.Generation
+	st.SealGeneration = r.sealState.SealGeneration
 	r.sealState = st
 	keys, state, err := r.service.seal.WithArchivedKeys(st)
 	return keys, state, replica.TranslateKeyringError(err)
@@ -233,7 +241,7 @@ func (r *liveRestore) loadKeys(ctx context.Context) (*seal.Seal, seal.State, err
 
 // initPlanFromArchive begins the plan with the archived state and the current one.
 func (r *liveRestore) initPlanFromArchive(storedAt time.Time) {
-	report := r.source.report
+	report := r.archivedState.report
 	r.plan = types.RestorePlan{
 		Incarnation:   report.Incarnation,
 		Index:         report.Index,
@@ -253,21 +261,22 @@ func (r *liveRestore) initPlanFromArchive(storedAt time.Time) {
 
 // planFullRestore reads the target, and plans to put it in the place of the whole current state.
 func (r *liveRestore) planFullRestore(ctx context.Context, target types.RestoreArchiveRequest) error {
-	if err := r.readTarget(ctx, target); err != nil {
+	if err := r.loadRestorePoint(ctx, target); err != nil {
 		return err
 	}
-	view := r.source.machine.View()
+	view := r.archivedState.machine.View()
 	d := r.liveView.DiffTo(view)
 	r.plan.SecretChanges, r.plan.PolicyChanges = types.RecordChanges(d.Secrets), types.RecordChanges(d.Policies)
-	secrets, policies := r.liveView.RecordKeysChangedBy(view)
-	r.plan.SecretNames, r.plan.PolicyNames = r.recordNames(secrets, r.secretName), r.recordNames(policies, r.policyName)
+	secrets, policies := r.liveView.ChangedTokensTo(view)
+	r.plan.SecretNames, r.plan.PolicyNames = r.decryptRecordNames(secrets,
+		r.decryptSecretName), r.decryptRecordNames(policies, r.decryptPolicyName)
 	if d.NewestChangeTime != 0 {
 		newest := time.Unix(0, d.NewestChangeTime).UTC()
 		r.plan.NewestChange = &newest
 	}
 	r.plan.Code = confirmationCode(r.plan, r.sealState, "")
-	size, _ := view.Size()
-	if _, limit := r.liveView.Size(); size > limit {
+	size, _ := view.SizeBytes()
+	if _, limit := r.liveView.SizeBytes(); size > limit {
 		return &secret.Error{
 			Code: secret.CodeFull,
 			Message: fmt.Sprintf("the archived state (%d bytes) exceeds this cluster's state limit (%d bytes): "+
@@ -284,7 +293,7 @@ func (r *liveRestore) planFullRestore(ctx context.Context, target types.RestoreA
 func confirmationCode(p types.RestorePlan, st seal.State, selection string) string {
 	h := sha256.New()
 	fmt.Fprintf(h, "spike-ha restore 1\n%x %d %d\n%d %d %s\n%s %d %d %d\n",
-		st.Cluster.ID, st.Cluster.Incarnation, st.Generation,
+		st.Cluster.ID, st.Cluster.Incarnation, st.SealGeneration,
 		p.Incarnation, p.Index, p.Snapshot, p.DataHash, p.Secrets, p.Versions, p.Policies)
 	h.Write([]byte(selection))
 	return fmt.Sprintf("%d-%d-%x", p.Incarnation, p.Index, h.Sum(nil)[:10])

@@ -35,7 +35,7 @@ func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequ
 		return plan, secret.Invalid("only", "specify either a path or a prefix")
 	}
 	if q.Confirm != "" {
-		if q, err = targetFromPlanCode(q); err != nil {
+		if q, err = restorePointFromPlanCode(q); err != nil {
 			return plan, err
 		}
 	}
@@ -44,7 +44,7 @@ func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequ
 		return plan, err
 	}
 	defer done()
-	if err := r.readTarget(ctx, q); err != nil {
+	if err := r.loadRestorePoint(ctx, q); err != nil {
 		return plan, err
 	}
 	writes, err := r.selectSecrets(*q.Only)
@@ -81,7 +81,7 @@ type secretWrite struct {
 func (r *liveRestore) selectSecrets(selection types.Selection) (writes []secretWrite, err error) {
 	p := &r.plan
 	var compared []string // current state of each selected secret
-	for archived := range r.source.machine.View().Secrets() {
+	for archived := range r.archivedState.machine.View().Secrets() {
 		path, err := r.decryptPath(archived)
 		if err != nil {
 			return nil, err
@@ -94,7 +94,7 @@ func (r *liveRestore) selectSecrets(selection types.Selection) (writes []secretW
 			p.Deleted++
 			continue
 		}
-		current, _ := r.liveView.Secret(fsm.Token(archived.Token))
+		current, _ := r.liveView.Secret(fsm.LookupToken(archived.Token))
 		expect, newest := secret.Version(fsm.NextVersion(current)-1), newestVersion(current)
 		// The time tells a version from one with the same number before a purge.
 		compared = append(compared,
@@ -133,19 +133,19 @@ func newestVersion(s *fsmpb.Secret) *fsmpb.Version {
 	return nil
 }
 
-func (r *liveRestore) decrypt(kind replica.Kind, token []byte, version uint64, sealed []byte) ([]byte, error) {
-	return replica.Keys{Seal: r.source.seal}.Decrypt(kind, fsm.Token(token), version, sealed)
+func (r *liveRestore) decrypt(kind replica.RecordKind, token []byte, version uint64, sealed []byte) ([]byte, error) {
+	return replica.Crypter{Seal: r.archivedState.seal}.Decrypt(kind, fsm.LookupToken(token), version, sealed)
 }
 
 func (r *liveRestore) decryptPath(s *fsmpb.Secret) (string, error) {
-	path, err := r.decrypt(replica.KindName, s.Token, 0, s.Name)
+	path, err := r.decrypt(replica.KindSecretPath, s.Token, 0, s.Name)
 	return string(path), err
 }
 
 // decryptValue decrypts the newest version of a secret, which must not be deleted. The caller clears it.
 func (r *liveRestore) decryptValue(s *fsmpb.Secret) ([]byte, error) {
 	v := newestVersion(s)
-	return r.decrypt(replica.KindValue, s.Token, v.Version, v.Value)
+	return r.decrypt(replica.KindSecretValue, s.Token, v.Version, v.Value)
 }
 
 // hasSameValue reports whether the newest versions of two secrets decrypt to the same value.
@@ -190,12 +190,12 @@ func partialRestoreError(written, total int, err error) error {
 	return e
 }
 
-// recordNames returns the sorted names of records. A record that does not decrypt has the name "?", so that
+// decryptRecordNames returns the sorted names of records. A record that does not decrypt has the name "?", so that
 // damage does not prevent the restore that repairs it.
-func (r *liveRestore) recordNames(
-	t fsm.ChangedRecordKeys, name func(*fsm.View, fsm.Token) (string, error),
+func (r *liveRestore) decryptRecordNames(
+	t fsm.ChangedLookupTokens, name func(*fsm.View, fsm.LookupToken) (string, error),
 ) types.RecordNames {
-	list := func(in *fsm.View, tokens []fsm.Token) (names []string) {
+	list := func(in *fsm.View, tokens []fsm.LookupToken) (names []string) {
 		for _, token := range tokens {
 			text, err := name(in, token)
 			if err != nil {
@@ -205,7 +205,7 @@ func (r *liveRestore) recordNames(
 		}
 		return sortAndLimitNames(names)
 	}
-	archived := r.source.machine.View()
+	archived := r.archivedState.machine.View()
 	return types.RecordNames{
 		Added:   list(archived, t.Added),
 		Removed: list(r.liveView, t.Removed),
@@ -213,12 +213,12 @@ func (r *liveRestore) recordNames(
 	}
 }
 
-func (r *liveRestore) secretName(view *fsm.View, token fsm.Token) (string, error) {
+func (r *liveRestore) decryptSecretName(view *fsm.View, token fsm.LookupToken) (string, error) {
 	s, _ := view.Secret(token)
 	return r.decryptPath(s)
 }
 
-func (r *liveRestore) policyName(view *fsm.View, token fsm.Token) (string, error) {
+func (r *liveRestore) decryptPolicyName(view *fsm.View, token fsm.LookupToken) (string, error) {
 	p, _ := view.Policy(token)
 	plain, err := r.decrypt(replica.KindPolicy, p.Token, 0, p.Body)
 	if err != nil {

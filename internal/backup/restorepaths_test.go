@@ -143,9 +143,9 @@ func TestRekeySaysWhatOpensTheArchive(t *testing.T) {
 	saveIndex(t, super)
 	// On a slow machine the command may stop waiting. It must never claim too much.
 	if out := clitest.Run(t, c, "key", "rekey"); !strings.Contains(out, "only the older recovery shares") {
-		_, err := backup.Verify(ctx, backup.ReadOptions{
-			Archive: nodetest.OpenArchive(t, dir),
-			Shares:  nodetest.ExportRecoveryShares(t, c),
+		_, err := backup.VerifyArchivedState(ctx, backup.ArchiveReadOptions{
+			Archive:        nodetest.OpenArchive(t, dir),
+			RecoveryShares: nodetest.ExportRecoveryShares(t, c),
 		})
 		if err != nil || !strings.Contains(out, "the new shares open it") {
 			t.Errorf("%v: %s", err, out)

@@ -239,7 +239,8 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 		index uint64
 		data  [32]byte
 	}{{then, data}, {middle, [32]byte{}}, {done.RestoredAt, data}, {0, [32]byte{}}} {
-		report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: shares, Index: at.index})
+		report, err := backup.VerifyArchivedState(ctx,
+			backup.ArchiveReadOptions{Archive: a, RecoveryShares: shares, Index: at.index})
 		if err != nil || at.data != [32]byte{} && report.DataHash != at.data || report.Secrets != largeSecretCount+2 {
 			t.Errorf("back to index %d: %+v, %v", at.index, report, err)
 		}
@@ -318,8 +319,8 @@ func TestLongRestoreLiveAfterRotations(t *testing.T) {
 	nodetest.WaitEqualHashes(t, c, 0, 1, 2)
 	shares := nodetest.ExportRecoveryShares(t, c)
 	for _, index := range []uint64{then, done.RestoredAt, 0} {
-		if report, err := backup.Verify(ctx,
-			backup.ReadOptions{Archive: a, Shares: shares, Index: index}); err != nil ||
+		if report, err := backup.VerifyArchivedState(ctx,
+			backup.ArchiveReadOptions{Archive: a, RecoveryShares: shares, Index: index}); err != nil ||
 			report.Secrets != largeSecretCount {
 			t.Errorf("back to index %d: %+v, %v", index, report, err)
 		}
@@ -489,7 +490,7 @@ func corruptSegment(t *testing.T, a *snapshot.Archive, dir string, index uint64)
 		t.Fatal(err)
 	}
 	for _, i := range list {
-		if i.Kind == snapshot.KindSegment && i.First <= index && index <= i.Last {
+		if i.Kind == snapshot.KindLogSegment && i.First <= index && index <= i.Last {
 			name := filepath.Join(dir, i.Name)
 			b, err := os.ReadFile(name)
 			if err == nil {

@@ -16,8 +16,8 @@ import (
 
 const rpcSaveSnapshot = "backup.save"
 
-// Save asks the leader, which ships the log, to make a snapshot.
-func (b *Service) Save(ctx context.Context, q types.JobRequest) (types.SnapshotResponse, error) {
+// SaveSnapshot asks the leader, which ships the log, to make a snapshot.
+func (b *Service) SaveSnapshot(ctx context.Context, q types.JobRequest) (types.SnapshotResponse, error) {
 	if b.cfg.ArchiveURL == "" {
 		return types.SnapshotResponse{}, errNoArchive
 	}
@@ -86,9 +86,9 @@ func wrapSnapshotSaveError(err error) error {
 	}
 }
 
-// Export writes the current state as a single-file archive. It includes everything that was
+// ExportSnapshot writes the current state as a single-file archive. It includes everything that was
 // acknowledged before the call.
-func (b *Service) Export(ctx context.Context, openWriter func(size int64) (io.Writer, error)) error {
+func (b *Service) ExportSnapshot(ctx context.Context, openWriter func(size int64) (io.Writer, error)) error {
 	if b.auditor.Sealed() {
 		return &secret.Error{
 			Code:    secret.CodeSealed,

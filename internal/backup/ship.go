@@ -79,7 +79,7 @@ func (b *Service) Status() *types.ArchiveStatus {
 		IgnoredObjects:  st.Findings.String(),
 		TruncatedIndex:  st.TruncatedIndex,
 		AnomalyTime:     st.AnomalyTime,
-		Backends:        b.backends.status(),
+		Backends:        b.archiveBackends.status(),
 		SupersededBy:    higher,
 	}
 }

@@ -23,14 +23,14 @@ func (s shipperSource) Entries(after uint64, maxBytes int) ([]snapshot.LogEntry,
 
 func (s shipperSource) State() (snapshot.Header, func(io.Writer) error) {
 	view := s.service.replica.View()
-	return stateHeader(view), view.WriteSnapshot
+	return archiveHeaderForView(view), view.WriteSnapshot
 }
 
-func stateHeader(view *fsm.View) (h snapshot.Header) {
+func archiveHeaderForView(view *fsm.View) (h snapshot.Header) {
 	if !view.IsBootstrapped() {
 		return h
 	}
-	h.Last, h.Term, h.Level = view.Index(), view.Term(), view.FormatLevel()
+	h.Last, h.Term, h.FormatLevel = view.Index(), view.Term(), view.FormatLevel()
 	h.DataHash, h.StateHash = view.StateHashes()
 	return h
 }
@@ -68,14 +68,14 @@ func (b *Service) listOwnObjects(ctx context.Context, archive *snapshot.Archive)
 	if err != nil {
 		return nil, replica.WrapUnavailable(err)
 	}
-	ours, _, err := snapshot.VerifyNames(list, sealCipher{b.seal}, incarnation, committed)
+	ours, _, err := snapshot.VerifyObjectNames(list, sealCipher{b.seal}, incarnation, committed)
 	return ours, err
 }
 
 // encodeSealState returns the body of a keyring object: the data that opens the keyring when shares are
 // added.
 func encodeSealState(view *fsm.View) []byte {
-	id, incarnation := view.Cluster()
+	id, incarnation := view.ClusterIdentity()
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(&fsmpb.SnapshotHeader{
 		Level:       view.FormatLevel(),
 		ClusterId:   id,
@@ -93,13 +93,13 @@ func encodeSealState(view *fsm.View) []byte {
 func decodeSealState(b []byte) (st seal.State, pb *fsmpb.SnapshotHeader, err error) {
 	pb = new(fsmpb.SnapshotHeader)
 	if err := proto.Unmarshal(b, pb); err != nil || len(pb.ClusterId) != 16 || pb.Seal.GetCommitted() == nil ||
-		pb.Level > fsm.Level {
+		pb.Level > fsm.SupportedFormatLevel {
 		return st, nil, fmt.Errorf("%w: invalid seal state in the archived keyring", snapshot.ErrFormat)
 	}
 	st = replica.SealStateFromProto(pb.Seal, pb.ClusterId, pb.Incarnation)
-	if err := st.Committed.Validate(); err != nil {
+	if err := st.CommittedShareSet.Validate(); err != nil {
 		return st, nil, fmt.Errorf("%w: %w", snapshot.ErrFormat, err)
 	}
-	st.Sealed, st.Pending = false, nil
+	st.Sealed, st.PendingShareSet = false, nil
 	return st, pb, nil
 }

@@ -22,12 +22,12 @@ import (
 // and then replace the current ones.
 
 const (
-	// stageChunkBytes is the size of a chunk. With its frame it still fits into one entry.
-	stageChunkBytes = 250 << 10
+	// restoreChunkBytes is the size of a chunk. With its frame it still fits into one entry.
+	restoreChunkBytes = 250 << 10
 	// maxCommitAttempts bounds the attempts to commit. An attempt fails if the keyring has changed.
 	maxCommitAttempts = 5
-	// stageTimeout is the time for which the log may accept nothing.
-	stageTimeout = 30 * time.Second
+	// restoreStagingTimeout is the time for which the log may accept nothing.
+	restoreStagingTimeout = 30 * time.Second
 	// shipTimeout is the time for which the archive may accept nothing while a restore waits for
 	// it.
 	shipTimeout = 20 * time.Second
@@ -35,7 +35,7 @@ const (
 
 // execute stages the archived records and then replaces the current ones.
 func (r *liveRestore) execute(ctx context.Context) (err error) {
-	view := r.source.machine.View()
+	view := r.archivedState.machine.View()
 	begin := view.BeginRestore(r.attemptID, [16]byte(r.confirmationHash))
 	defer func() {
 		if err != nil {
@@ -43,7 +43,7 @@ func (r *liveRestore) execute(ctx context.Context) (err error) {
 		}
 	}()
 	opened, err := r.proposeWithRetry(ctx, &fsmpb.Command{
-		Basis: replica.SealPrecondition(r.sealState.Generation),
+		Basis: replica.SealPrecondition(r.sealState.SealGeneration),
 		Op:    &fsmpb.Command_BeginRestore{BeginRestore: begin},
 	})
 	if err != nil {
@@ -63,7 +63,7 @@ func (r *liveRestore) execute(ctx context.Context) (err error) {
 	failpoint.Hit(failpoint.BeforeLiveRestoreCommit)
 	// From here on the restore continues even if the caller leaves, because its outcome must become
 	// known.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*stageTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*restoreStagingTimeout)
 	defer cancel()
 	r.commitSent = true
 	return r.commitStaged(ctx, begin)
@@ -134,7 +134,7 @@ func (r *liveRestore) checkCommitted(ctx context.Context) (bool, error) {
 func (r *liveRestore) stageRecords(ctx context.Context, view *fsm.View, begin *fsmpb.BeginRestore) error {
 	step := types.RestoreProgress{Step: "staging", Total: begin.Secrets + begin.Policies}
 	r.reportProgress(step)
-	for c := range view.RestoreChunks(r.attemptID, stageChunkBytes) {
+	for c := range view.RestoreChunks(r.attemptID, restoreChunkBytes) {
 		if err := cmp.Or(r.throttleForShipper(ctx), context.Cause(ctx)); err != nil {
 			return err
 		}
@@ -154,7 +154,7 @@ func (r *liveRestore) stageRecords(ctx context.Context, view *fsm.View, begin *f
 // compacted before it is shipped, the archive would miss a part. Then the state that the restore
 // replaces could not be restored.
 func (r *liveRestore) throttleForShipper(ctx context.Context) error {
-	if r.bytesSinceCheckpoint += stageChunkBytes; r.bytesSinceCheckpoint < int(r.service.cfg.LogCompactionBytes)*3/8 {
+	if r.bytesSinceCheckpoint += restoreChunkBytes; r.bytesSinceCheckpoint < int(r.service.cfg.LogCompactionBytes)*3/8 {
 		return nil
 	}
 	mark := r.checkpointIndex
@@ -198,16 +198,16 @@ func (r *liveRestore) commitStaged(ctx context.Context, begin *fsmpb.BeginRestor
 			return err
 		}
 		replaces := sha256.Sum256(r.sealState.Keyring)
-		set := r.sealState.Committed.ID
+		set := r.sealState.CommittedShareSet.ID
 		result, err := r.proposeWithRetry(ctx, &fsmpb.Command{
-			Basis: replica.SealPrecondition(r.sealState.Generation),
+			Basis: replica.SealPrecondition(r.sealState.SealGeneration),
 			Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
 				Id: r.attemptID[:], DataHash: begin.DataHash,
 				Keyring: &fsmpb.ReplaceKeyring{
 					Committed: set[:],
 					Replaces:  replaces[:],
-					Keyring:   r.source.sealState.Keyring,
-					Epochs:    replica.EpochsToProto(r.source.sealState.Epochs),
+					Keyring:   r.archivedState.sealState.Keyring,
+					Epochs:    replica.EpochsToProto(r.archivedState.sealState.Epochs),
 				},
 			}},
 		})
@@ -247,9 +247,9 @@ func (r *liveRestore) reloadKeys(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	r.source.seal.Lock()
-	r.source.seal, r.source.sealState = keys, state
-	return archiveError(r.source.decryptAllRecords(ctx))
+	r.archivedState.seal.DropKeys()
+	r.archivedState.seal, r.archivedState.sealState = keys, state
+	return archiveError(r.archivedState.decryptAllRecords(ctx))
 }
 
 // proposeWithRetry sends a command of the restore until it gets an answer. Each of these commands may be
@@ -268,7 +268,7 @@ func (r *liveRestore) proposeWithRetry(ctx context.Context, command *fsmpb.Comma
 		code := secret.CodeOf(err)
 		unknown = unknown || code == secret.CodeOutcomeUnknown
 		if code == secret.CodeTooLarge || r.service.ctx.Err() != nil || ctx.Err() != nil ||
-			time.Since(began) > stageTimeout {
+			time.Since(began) > restoreStagingTimeout {
 			if commits && unknown {
 				return nil, &secret.Error{
 					Code: secret.CodeOutcomeUnknown,

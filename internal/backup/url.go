@@ -54,7 +54,7 @@ func OpenArchive(ctx context.Context, archiveURL, spoolDir string) (*snapshot.Ar
 	return openGuardedArchive(ctx, archiveURL, spoolDir, func() error { return nil })
 }
 
-// openGuardedArchive is OpenArchive for an archive that is written only while checkWritable returns nil.
+// openGuardedArchive is OpenArchive for an archive that is written only while checkArchiveWritable returns nil.
 func openGuardedArchive(
 	ctx context.Context, archiveURL, spoolDir string, mayWrite func() error,
 ) (*snapshot.Archive, error) {
@@ -78,7 +78,7 @@ func openBackends(ctx context.Context, archiveURL string, mayWrite func() error)
 		if u != nil {
 			s.Bucket, err = s3.Open(ctx, u)
 		} else {
-			s.Bucket, err = snapshot.NewDirectory(dir)
+			s.Bucket, err = snapshot.NewDirectoryBucket(dir)
 		}
 		if err != nil {
 			return nil, err
@@ -107,7 +107,7 @@ func ProbeBackend(ctx context.Context, backendURL string) (s3.Capabilities, erro
 	if err != nil {
 		return s3.Capabilities{}, err
 	}
-	return bucket.Probe(ctx, prefix)
+	return bucket.ProbeCapabilities(ctx, prefix)
 }
 
 // ValidateArchiveURL returns an error if text cannot be the address of an archive.

@@ -35,7 +35,7 @@ func (g *Listener) WatchCert(state tls.ConnectionState, close func()) (stop func
 // watchCert does the same. If changed is closed, trust has changed since the handshake.
 func (g *Listener) watchCert(state tls.ConnectionState, changed <-chan struct{}, close func()) (stop func()) {
 	t := &g.certWatcher
-	if g.cfg.TrustChanged != nil {
+	if g.cfg.TrustBundleChanged != nil {
 		t.startOnce.Do(func() { g.spawn(g.runCertRevalidation) })
 	}
 	l := &watchedConn{state: state, close: close}
@@ -59,7 +59,7 @@ func (g *Listener) watchCert(state tls.ConnectionState, changed <-chan struct{},
 // runCertRevalidation checks all connections after each change.
 func (g *Listener) runCertRevalidation() {
 	for {
-		changed := g.trustChanged() // before the check, so that no change is missed
+		changed := g.trustBundleChanged() // before the check, so that no change is missed
 		g.certWatcher.mu.Lock()
 		links := make([]*watchedConn, 0, len(g.certWatcher.conns))
 		for l := range g.certWatcher.conns {

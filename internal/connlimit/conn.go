@@ -13,8 +13,8 @@ import (
 type trackedConn struct {
 	net.Conn
 	listener       *Listener
-	source         clientSource
-	sourceCPUSlots chan struct{} // see handshakeQueue.cpuSlots; nil if the address is preferred
+	origin         clientOrigin
+	originCPUSlots chan struct{} // see handshakeQueue.cpuSlots; nil if the address is preferred
 	identity       string        // set before the connection has a slot
 
 	// These fields belong to the goroutine of the handshake.
@@ -72,8 +72,8 @@ func (c *trackedConn) Write(b []byte) (int, error) {
 // acquireCPU waits until the handshake may use the processor.
 func (c *trackedConn) acquireCPU() error {
 	slot := c.listener.cpuSlots[1]
-	if c.sourceCPUSlots != nil {
-		c.sourceCPUSlots <- struct{}{}
+	if c.originCPUSlots != nil {
+		c.originCPUSlots <- struct{}{}
 		slot = c.listener.cpuSlots[0]
 	}
 	slot <- struct{}{}
@@ -90,8 +90,8 @@ func (c *trackedConn) releaseCPU() {
 	}
 	<-c.cpuSlot
 	c.cpuSlot = nil
-	if c.sourceCPUSlots != nil {
-		<-c.sourceCPUSlots
+	if c.originCPUSlots != nil {
+		<-c.originCPUSlots
 	}
 }
 

@@ -12,12 +12,12 @@ func TestHandshakesShareCPUFairlyByAddress(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g := &Listener{
-			pendingHandshakes: pendingHandshakes{maxPending: 1024, queueBySource: map[clientSource]*handshakeQueue{}},
+			pendingHandshakes: pendingHandshakes{maxPending: 1024, queueByOrigin: map[clientOrigin]*handshakeQueue{}},
 		}
 		g.cpuSlots[0] = make(chan struct{}, 1)
 		computes := make(chan *trackedConn)
 		arrive := func(network string) *trackedConn {
-			c := &trackedConn{listener: g, source: clientSource{network: netip.MustParsePrefix(network)}}
+			c := &trackedConn{listener: g, origin: clientOrigin{network: netip.MustParsePrefix(network)}}
 			g.pendingHandshakes.add(c)
 			go func() {
 				if err := c.acquireCPU(); err != nil {

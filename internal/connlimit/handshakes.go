@@ -7,36 +7,36 @@ import (
 )
 
 const (
-	// maxKnownSources is the number of known addresses that a listener remembers.
-	maxKnownSources = 1024
-	// knownSourceAllowance is the number of pending handshakes that a known address may have before they count.
+	// maxKnownOrigins is the number of known addresses that a listener remembers.
+	maxKnownOrigins = 1024
+	// knownOriginAllowance is the number of pending handshakes that a known address may have before they count.
 	// It is small, because an attacker may be at the same address.
-	knownSourceAllowance = 16
+	knownOriginAllowance = 16
 )
 
-// clientSource is what the limits of an address apply to: an IPv4 address, or the network of an IPv6
+// clientOrigin is what the limits of an address apply to: an IPv4 address, or the network of an IPv6
 // address. Addresses that many clients share have one source for each connection.
-type clientSource struct {
+type clientOrigin struct {
 	network netip.Prefix
 	port    uint16 // of the client, if the address is shared; otherwise 0
 }
 
-func (s clientSource) String() string {
+func (s clientOrigin) String() string {
 	if s.network.IsSingleIP() {
 		return s.network.Addr().String()
 	}
 	return s.network.String()
 }
 
-func (g *Listener) sourceOf(c net.Conn) clientSource {
+func (g *Listener) originOf(c net.Conn) clientOrigin {
 	at, err := netip.ParseAddrPort(c.RemoteAddr().String())
 	if err != nil {
-		return clientSource{} // not TCP
+		return clientOrigin{} // not TCP
 	}
 	address := at.Addr().Unmap()
-	for _, shared := range g.cfg.SharedNetworks {
+	for _, shared := range g.cfg.MultiClientNetworks {
 		if shared.Contains(address) {
-			return clientSource{netip.PrefixFrom(address, address.BitLen()), at.Port()}
+			return clientOrigin{netip.PrefixFrom(address, address.BitLen()), at.Port()}
 		}
 	}
 	bits := address.BitLen()
@@ -44,7 +44,7 @@ func (g *Listener) sourceOf(c net.Conn) clientSource {
 		bits = 64 // one host can use all addresses of its network
 	}
 	network, _ := address.Prefix(bits)
-	return clientSource{network: network}
+	return clientOrigin{network: network}
 }
 
 // pendingHandshakes holds the connections whose handshake is not complete. The mutex of the listener guards
@@ -53,8 +53,8 @@ type pendingHandshakes struct {
 	maxPending    int
 	pendingCount  int
 	lastSeq       uint64 // number of handshakes so far
-	queueBySource map[clientSource]*handshakeQueue
-	knownSources  map[clientSource]bool // sources at which an identity with reserved slots was
+	queueByOrigin map[clientOrigin]*handshakeQueue
+	knownOrigins  map[clientOrigin]bool // sources at which an identity with reserved slots was
 }
 
 // handshakeQueue holds the handshakes of one source, the oldest first.
@@ -67,15 +67,15 @@ type handshakeQueue struct {
 
 // add adds c. It returns the connection that must be closed, if there are too many.
 func (u *pendingHandshakes) add(c *trackedConn) (dropped *trackedConn) {
-	q := u.queueBySource[c.source]
+	q := u.queueByOrigin[c.origin]
 	if q == nil {
 		q = &handshakeQueue{cpuSlots: make(chan struct{}, cap(c.listener.cpuSlots[0]))}
-		u.queueBySource[c.source] = q
+		u.queueByOrigin[c.origin] = q
 	}
 	u.lastSeq++
 	c.acceptOrder = u.lastSeq
-	if !u.knownSources[c.source] || q.Len() >= knownSourceAllowance {
-		c.sourceCPUSlots = q.cpuSlots
+	if !u.knownOrigins[c.origin] || q.Len() >= knownOriginAllowance {
+		c.originCPUSlots = q.cpuSlots
 	}
 	c.queueElement = q.PushBack(c)
 	u.pendingCount++
@@ -103,10 +103,10 @@ func (q *handshakeQueue) evictionCandidate() *trackedConn {
 // oldest handshake.
 func (u *pendingHandshakes) longestQueue() (longest *handshakeQueue) {
 	most := 0
-	for from, q := range u.queueBySource {
+	for from, q := range u.queueByOrigin {
 		n := q.Len()
-		if u.knownSources[from] {
-			n -= knownSourceAllowance
+		if u.knownOrigins[from] {
+			n -= knownOriginAllowance
 		}
 		if longest == nil || n > most || n == most && q.oldest().acceptOrder < longest.oldest().acceptOrder {
 			longest, most = q, n
@@ -119,31 +119,31 @@ func (u *pendingHandshakes) remove(c *trackedConn) {
 	if c.queueElement == nil {
 		return
 	}
-	q := u.queueBySource[c.source]
+	q := u.queueByOrigin[c.origin]
 	q.Remove(c.queueElement)
 	c.queueElement = nil
 	u.pendingCount--
 	if q.Len() == 0 {
-		delete(u.queueBySource, c.source)
+		delete(u.queueByOrigin, c.origin)
 	}
 }
 
-// markSourceKnown remembers a source that is preferred from now on.
-func (u *pendingHandshakes) markSourceKnown(s clientSource) {
-	if s.port != 0 || u.knownSources[s] {
+// markOriginKnown remembers a source that is preferred from now on.
+func (u *pendingHandshakes) markOriginKnown(s clientOrigin) {
+	if s.port != 0 || u.knownOrigins[s] {
 		return
 	}
-	for other := range u.knownSources {
-		if len(u.knownSources) < maxKnownSources {
+	for other := range u.knownOrigins {
+		if len(u.knownOrigins) < maxKnownOrigins {
 			break
 		}
-		delete(u.knownSources, other)
+		delete(u.knownOrigins, other)
 	}
-	u.knownSources[s] = true
+	u.knownOrigins[s] = true
 }
 
 func (u *pendingHandshakes) all() (list []*trackedConn) {
-	for _, q := range u.queueBySource {
+	for _, q := range u.queueByOrigin {
 		for e := q.Front(); e != nil; e = e.Next() {
 			list = append(list, e.Value.(*trackedConn))
 		}

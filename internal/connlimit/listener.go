@@ -52,11 +52,11 @@ type Config struct {
 	MaxPendingHandshakes int
 	// HandshakeTimeout is the longest time for a handshake. 0 means DefaultHandshakeTimeout.
 	HandshakeTimeout time.Duration
-	// SharedNetworks are networks in which one address stands for many clients, such as those of load
+	// MultiClientNetworks are networks in which one address stands for many clients, such as those of load
 	// balancers. The limits of a single address do not apply there.
-	SharedNetworks []netip.Prefix
-	// TrustChanged, if set, returns a channel that is closed when trust changes next.
-	TrustChanged func() <-chan struct{}
+	MultiClientNetworks []netip.Prefix
+	// TrustBundleChanged, if set, returns a channel that is closed when trust changes next.
+	TrustBundleChanged func() <-chan struct{}
 	// CertGrace is the time for which a connection may outlive its certificate, so that running requests
 	// can end. 0 means DefaultCertGrace.
 	CertGrace time.Duration
@@ -106,8 +106,8 @@ func New(l net.Listener, c Config) *Listener {
 		done:         make(chan struct{}),
 		pendingHandshakes: pendingHandshakes{
 			maxPending:    c.MaxPendingHandshakes,
-			queueBySource: map[clientSource]*handshakeQueue{},
-			knownSources:  map[clientSource]bool{},
+			queueByOrigin: map[clientOrigin]*handshakeQueue{},
+			knownOrigins:  map[clientOrigin]bool{},
 		},
 		slots:         connSlots{Limits: c.Limits, keyedByAddress: c.TLS == nil, byIdentity: map[string]connSet{}},
 		reservedSlots: connSlots{Limits: c.ReservedLimits, byIdentity: map[string]connSet{}},
@@ -174,7 +174,7 @@ func (g *Listener) runAccept() {
 
 // beginHandshake begins the handshake of a new connection, and drops another one if there are too many.
 func (g *Listener) beginHandshake(raw net.Conn) {
-	c := &trackedConn{Conn: raw, listener: g, source: g.sourceOf(raw)}
+	c := &trackedConn{Conn: raw, listener: g, origin: g.originOf(raw)}
 	g.mu.Lock()
 	if g.closed {
 		g.mu.Unlock()
@@ -185,26 +185,26 @@ func (g *Listener) beginHandshake(raw net.Conn) {
 	g.wg.Go(func() { g.serveConn(c) })
 	g.mu.Unlock()
 	if dropped != nil {
-		g.rejectionLog.add(reasonTooManyHandshakes, dropped.source.String(), nil)
+		g.rejectionLog.add(reasonTooManyHandshakes, dropped.origin.String(), nil)
 		_ = dropped.Close()
 	}
 }
 
 // serveConn completes the handshake of c, gives it a slot and hands it out.
 func (g *Listener) serveConn(c *trackedConn) {
-	changed := g.trustChanged() // before the certificate is verified, so that no change is missed
+	changed := g.trustBundleChanged() // before the certificate is verified, so that no change is missed
 	out, state, err := g.handshake(c)
 	if err != nil {
 		if !c.closed.Load() { // otherwise the listener has dropped it, and counted that
-			g.rejectionLog.add(c.handshakeFailureReason(err), c.source.String(), err)
+			g.rejectionLog.add(c.handshakeFailureReason(err), c.origin.String(), err)
 		}
 		_ = c.Close()
 		return
 	}
 	reserved := false
-	if c.identity = c.source.String(); g.cfg.TLS != nil {
+	if c.identity = c.origin.String(); g.cfg.TLS != nil {
 		if c.identity, reserved, err = g.cfg.Identify(state); err != nil {
-			g.rejectionLog.add(reasonIdentityDenied, c.source.String(), err)
+			g.rejectionLog.add(reasonIdentityDenied, c.origin.String(), err)
 			_ = c.Close()
 			return
 		}
@@ -234,7 +234,7 @@ func (g *Listener) assignSlot(c *trackedConn, reserved bool) bool {
 	c.slots = &g.slots
 	if reserved {
 		c.slots = &g.reservedSlots
-		g.pendingHandshakes.markSourceKnown(c.source)
+		g.pendingHandshakes.markOriginKnown(c.origin)
 	}
 	out, ok := c.slots.acquire(c)
 	g.mu.Unlock()
@@ -271,12 +271,12 @@ func (g *Listener) handshake(c *trackedConn) (net.Conn, tls.ConnectionState, err
 	return t, t.ConnectionState(), nil
 }
 
-// trustChanged returns the channel that is closed when trust changes next.
-func (g *Listener) trustChanged() <-chan struct{} {
-	if g.cfg.TrustChanged == nil {
+// trustBundleChanged returns the channel that is closed when trust changes next.
+func (g *Listener) trustBundleChanged() <-chan struct{} {
+	if g.cfg.TrustBundleChanged == nil {
 		return nil
 	}
-	return g.cfg.TrustChanged()
+	return g.cfg.TrustBundleChanged()
 }
 
 // ConnState tells the listener which connections carry a request. Use it as the ConnState of an

@@ -79,12 +79,12 @@ func open(t *testing.T, c connlimit.Config) *port {
 	p := &port{t: t, authority: a, bundle: x509bundle.NewSet(a.Bundle()), log: &lines{}}
 	changed := make(chan struct{})
 	p.changed.Store(&changed)
-	c.TLS = identity.NewSource(svid, p.bundle).ServerTLSConfig(anyone)
+	c.TLS = identity.NewSVIDSource(svid, p.bundle).ServerTLSConfig(anyone)
 	c.Identify = func(state tls.ConnectionState) (string, bool, error) {
 		id, err := identity.PeerID(state)
 		return id.Path(), id.Path() == "/operator", err
 	}
-	c.TrustChanged = func() <-chan struct{} { return *p.changed.Load() }
+	c.TrustBundleChanged = func() <-chan struct{} { return *p.changed.Load() }
 	c.Logger = slog.New(slog.NewTextHandler(p.log, nil))
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -123,7 +123,7 @@ func (p *port) shake(c net.Conn, path string, life time.Duration) *tls.Conn {
 	if err != nil {
 		p.t.Fatal(err)
 	}
-	conn := tls.Client(c, identity.NewSource(svid, x509bundle.NewSet(p.authority.Bundle())).ClientTLSConfig(anyone))
+	conn := tls.Client(c, identity.NewSVIDSource(svid, x509bundle.NewSet(p.authority.Bundle())).ClientTLSConfig(anyone))
 	ctx, cancel := context.WithTimeout(p.t.Context(), timeout)
 	defer cancel()
 	if err := conn.HandshakeContext(ctx); err != nil {
@@ -177,7 +177,7 @@ func TestPendingHandshakesAreLimited(t *testing.T) {
 	p := open(t, connlimit.Config{
 		MaxPendingHandshakes: 8,
 		Limits:               connlimit.Limits{Total: 8, PerIdentity: 8},
-		SharedNetworks:       []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")},
+		MultiClientNetworks:  []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")},
 	})
 	var silent []net.Conn
 	for range 40 {

@@ -101,7 +101,7 @@ const (
 // Steps of a cluster that begins from its archive.
 const (
 	AfterColdStartClaim      Name = "cluster.cold.claimed" // the incarnation is claimed; no state is here
-	AfterColdStartSeed       Name = "cluster.cold.seeded"  // the state is here, and Raft has not run
+	AfterColdStartStateWrite Name = "cluster.cold.seeded"  // the state is here, and Raft has not run
 	BeforeColdStartAddsPeers Name = "cluster.cold.takein"  // Raft runs, and some peers are not members
 )
 
@@ -119,5 +119,5 @@ var All = []Name{
 	BeforeRaftLogWrite, AfterRaftLogWrite, BeforeRaftVoteWrite, AfterRaftVoteWrite, BeforeRaftApply, AfterRaftApply,
 	BeforeRaftSnapshotWrite, AfterRaftSnapshotWrite, BeforeRaftSnapshotRestore, AfterRaftSnapshotRestore,
 	AfterReadIndexConfirmed, AfterReadIndexApplied, BeforeArchiveUpload, AfterArchiveUpload,
-	AfterColdStartClaim, AfterColdStartSeed, BeforeColdStartAddsPeers,
+	AfterColdStartClaim, AfterColdStartStateWrite, BeforeColdStartAddsPeers,
 }

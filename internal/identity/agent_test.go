@@ -52,7 +52,7 @@ func sendError(code codes.Code) func(*agentWatcher) {
 func TestProblemsOfTheAgentAreReported(t *testing.T) {
 	t.Parallel()
 	a, log := newUnconnectedWatcher()
-	s := &Source{svids: a, bundles: a, agentWatcher: a}
+	s := &SVIDSource{svids: a, bundles: a, agentWatcher: a}
 	for i, step := range []struct {
 		event       func(*agentWatcher)
 		isValid     bool

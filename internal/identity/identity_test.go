@@ -41,7 +41,7 @@ func newAuthority(t *testing.T, domain string, ttl time.Duration) *devca.Authori
 	return a
 }
 
-func openSource(t *testing.T, a *devca.Authority, path string) *identity.Source {
+func openSource(t *testing.T, a *devca.Authority, path string) *identity.SVIDSource {
 	t.Helper()
 	socket, err := a.AddIdentity(path)
 	if err != nil {
@@ -143,12 +143,12 @@ func TestHandshakeRejectsUntrustedPeers(t *testing.T) {
 	server := openSource(t, a, "/spike/nexus/nexus-1")
 	deny := func(id spiffeid.ID) error { return errors.New("not you") }
 
-	offline := func(a *devca.Authority, path string, ttl time.Duration) *identity.Source {
+	offline := func(a *devca.Authority, path string, ttl time.Duration) *identity.SVIDSource {
 		svid, err := a.IssueSVID(path, ttl)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return identity.NewSource(svid, x509bundle.NewSet(a.Bundle()))
+		return identity.NewSVIDSource(svid, x509bundle.NewSet(a.Bundle()))
 	}
 	long := func(bytes int) *tls.Config {
 		return offline(a, "/"+strings.Repeat("x", bytes-len("spiffe://spike.ist/")), time.Hour).

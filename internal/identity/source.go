@@ -59,24 +59,24 @@ type Options struct {
 	Logger *slog.Logger
 }
 
-// Source is the identity of this process: its SVID and the trust bundles. Both are kept current
+// SVIDSource is the identity of this process: its SVID and the trust bundles. Both are kept current
 // in the background. All methods are safe for concurrent use.
-type Source struct {
+type SVIDSource struct {
 	svids        x509svid.Source
 	bundles      x509bundle.Source
-	agentWatcher *agentWatcher // nil for a Source made by NewSource
+	agentWatcher *agentWatcher // nil for a SVIDSource made by NewSVIDSource
 }
 
-// NewSource returns a Source that reads from the given go-spiffe sources, which must renew
+// NewSVIDSource returns a SVIDSource that reads from the given go-spiffe sources, which must renew
 // themselves. Most programs use Open instead.
-func NewSource(svids x509svid.Source, bundles x509bundle.Source) *Source {
-	return &Source{svids: svids, bundles: bundles}
+func NewSVIDSource(svids x509svid.Source, bundles x509bundle.Source) *SVIDSource {
+	return &SVIDSource{svids: svids, bundles: bundles}
 }
 
 // Open connects to the Workload API and waits for an SVID, for at most Options.Timeout. Its
 // error names the socket, the last problem there, and the next step. The error wraps
 // ErrUnavailable, or the error of ctx if ctx ended first.
-func Open(ctx context.Context, o Options) (*Source, error) {
+func Open(ctx context.Context, o Options) (*SVIDSource, error) {
 	addr, origin := resolveSocketAddress(o.Socket)
 	if err := workloadapi.ValidateAddress(addr); err != nil {
 		return nil, fmt.Errorf("identity: %s is %q: %w; write it as unix:///absolute/path", origin, addr, err)
@@ -93,7 +93,7 @@ func Open(ctx context.Context, o Options) (*Source, error) {
 		return nil, fmt.Errorf("identity: %w: %w", ErrUnavailable, err)
 	}
 	if err = follower.waitForFirstSVID(wait, o.FailFast); err == nil {
-		return &Source{svids: follower, bundles: follower, agentWatcher: follower}, nil
+		return &SVIDSource{svids: follower, bundles: follower, agentWatcher: follower}, nil
 	}
 	defer follower.close()
 	if ctx.Err() != nil {
@@ -142,7 +142,7 @@ func socketHint(addr string) string {
 }
 
 // ID returns the SPIFFE id of the current SVID, or the zero ID after Close.
-func (s *Source) ID() spiffeid.ID {
+func (s *SVIDSource) ID() spiffeid.ID {
 	v, err := s.svids.GetX509SVID()
 	if err != nil {
 		return spiffeid.ID{}
@@ -151,7 +151,7 @@ func (s *Source) ID() spiffeid.ID {
 }
 
 // Expiry returns the end of the current SVID's validity, or the zero time after Close.
-func (s *Source) Expiry() time.Time {
+func (s *SVIDSource) Expiry() time.Time {
 	v, err := s.svids.GetX509SVID()
 	if err != nil || len(v.Certificates) == 0 {
 		return time.Time{}
@@ -164,16 +164,16 @@ const DevelopmentAuthority = "SPIKE HA development authority"
 
 // IsDevelopment reports whether the current SVID comes from the development authority, which gives
 // every program the identity that it asks for.
-func (s *Source) IsDevelopment() bool {
+func (s *SVIDSource) IsDevelopment() bool {
 	v, err := s.svids.GetX509SVID()
 	return err == nil && len(v.Certificates) > 0 &&
 		slices.Contains(v.Certificates[0].Issuer.Organization, DevelopmentAuthority)
 }
 
 // Changed returns a channel that is closed when the SVID, a bundle or the result of Check changes
-// next. Call it before reading them, so that no change is missed. The channel is nil for a Source
-// made by NewSource.
-func (s *Source) Changed() <-chan struct{} {
+// next. Call it before reading them, so that no change is missed. The channel is nil for a SVIDSource
+// made by NewSVIDSource.
+func (s *SVIDSource) Changed() <-chan struct{} {
 	if s.agentWatcher == nil {
 		return nil
 	}
@@ -183,7 +183,7 @@ func (s *Source) Changed() <-chan struct{} {
 // Check returns an error if this process has no right to its identity any more: its SVID has ended,
 // or the agent's last answer had no SVID with the id of this process. It returns nil while the
 // agent is away and the SVID holds.
-func (s *Source) Check(now time.Time) error {
+func (s *SVIDSource) Check(now time.Time) error {
 	if s.agentWatcher == nil {
 		return nil
 	}
@@ -199,7 +199,7 @@ func (s *Source) Check(now time.Time) error {
 
 // Close ends the connection to the Workload API. Later handshakes fail; existing connections
 // stay.
-func (s *Source) Close() error {
+func (s *SVIDSource) Close() error {
 	if s.agentWatcher == nil {
 		return nil
 	}

@@ -39,7 +39,7 @@ func TestClosedSourceVerifiesNothing(t *testing.T) {
 func TestSourceWithoutAnAgent(t *testing.T) {
 	t.Parallel()
 	for _, chain := range [][]*x509.Certificate{nil, {{}}} {
-		s := identity.NewSource(&x509svid.SVID{Certificates: chain}, nil)
+		s := identity.NewSVIDSource(&x509svid.SVID{Certificates: chain}, nil)
 		if s.IsDevelopment() || !s.Expiry().IsZero() || s.Changed() != nil || s.Check(time.Now()) != nil ||
 			s.Close() != nil {
 			t.Errorf("wrong answers with %d certificates", len(chain))

@@ -29,7 +29,7 @@ var (
 // off.
 //
 // The listener also accepts TLS 1.2, which existing SPIKE applications may use; see RequireTLS13.
-func (s *Source) ServerTLSConfig(authorize func(spiffeid.ID) error, alpn ...string) *tls.Config {
+func (s *SVIDSource) ServerTLSConfig(authorize func(spiffeid.ID) error, alpn ...string) *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS12,
 		NextProtos:             alpn,
@@ -43,7 +43,7 @@ func (s *Source) ServerTLSConfig(authorize func(spiffeid.ID) error, alpn ...stri
 // ClientTLSConfig returns the configuration of a client that presents this process's SVID. It connects
 // only to servers for which authorize returns nil. Host names are not checked: the SPIFFE id is
 // the server's whole identity.
-func (s *Source) ClientTLSConfig(authorize func(spiffeid.ID) error, alpn ...string) *tls.Config {
+func (s *SVIDSource) ClientTLSConfig(authorize func(spiffeid.ID) error, alpn ...string) *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS12,
 		NextProtos:             alpn,
@@ -82,7 +82,7 @@ const maxIDBytes = 2048
 
 // newConnectionVerifier returns a function that checks the peer's chain. It is for VerifyConnection, which
 // would also run on a resumed session, unlike VerifyPeerCertificate.
-func (s *Source) newConnectionVerifier(authorize func(spiffeid.ID) error) func(tls.ConnectionState) error {
+func (s *SVIDSource) newConnectionVerifier(authorize func(spiffeid.ID) error) func(tls.ConnectionState) error {
 	return func(cs tls.ConnectionState) error {
 		id, _, err := x509svid.Verify(cs.PeerCertificates, s.bundles)
 		if err != nil {

@@ -34,8 +34,8 @@ type testPeer struct {
 	store     *fakeStore
 	scheduler timeslice.Scheduler
 	dir       string
-	members   atomic.Pointer[[]keymanager.MemberKeyStatus] // reports of the other members, set by the test
-	halt      func()                                       // ends the loops, and leaves the keys
+	members   atomic.Pointer[[]keymanager.PeerKeyStatus] // reports of the other members, set by the test
+	halt      func()                                     // ends the loops, and leaves the keys
 	stop      func()
 	// afterReport, if set, runs once, after the members have reported.
 	afterReport atomic.Pointer[func()]
@@ -47,10 +47,10 @@ type testPeer struct {
 type fixture struct {
 	log      *fakeLog
 	keepers  []*fakeKeeper
-	roster   atomic.Pointer[keeper.MemberList] // current members, set by the test
-	ahead    atomic.Int64                      // nanoseconds by which the test has advanced the clock
-	noRefill atomic.Bool                       // the Keepers take no shares
-	frozen   atomic.Pointer[time.Time]         // if set, the time that the clock always shows
+	roster   atomic.Pointer[keeper.PeerAllowlist] // current members, set by the test
+	ahead    atomic.Int64                         // nanoseconds by which the test has advanced the clock
+	noRefill atomic.Bool                          // the Keepers take no shares
+	frozen   atomic.Pointer[time.Time]            // if set, the time that the clock always shows
 }
 
 func (w *fixture) now() time.Time {
@@ -62,7 +62,7 @@ func (w *fixture) now() time.Time {
 
 func newFixture(t *testing.T) *fixture {
 	w := &fixture{log: &fakeLog{machine: fsm.New(fsm.Options{})}}
-	w.roster.Store(&keeper.MemberList{})
+	w.roster.Store(&keeper.PeerAllowlist{})
 	for _, name := range []string{"keeper-1", "keeper-2", "keeper-3"} {
 		w.keepers = append(w.keepers, &fakeKeeper{world: w, name: name, shares: map[seal.ShareRef][]byte{}})
 	}
@@ -103,7 +103,7 @@ func (w *fixture) start(t *testing.T, dir string) *testPeer {
 		Seal:                 p.seal,
 		Keepers:              keepers,
 		Store:                p.store,
-		Members:              p,
+		Peers:                p,
 		Transport:            fakeLink{},
 		Scheduler:            &p.scheduler,
 		Incarnation:          func() uint64 { return 1 },
@@ -124,7 +124,7 @@ func (w *fixture) start(t *testing.T, dir string) *testPeer {
 	p.halt = func() { cancel(); <-done }
 	p.stop = sync.OnceFunc(func() {
 		p.halt()
-		p.seal.Lock()
+		p.seal.DropKeys()
 		p.WipeCollectedShares()
 	})
 	t.Cleanup(p.stop)
@@ -161,12 +161,12 @@ func (p *testPeer) eventually(what string, is func() bool) {
 	}
 }
 
-// KeyStatuses implements keymanager.Members. It returns this peer and the members that the test sets.
-func (p *testPeer) KeyStatuses() []keymanager.MemberKeyStatus {
+// KeyStatuses implements keymanager.PeerDirectory. It returns this peer and the members that the test sets.
+func (p *testPeer) KeyStatuses() []keymanager.PeerKeyStatus {
 	if after := p.afterReport.Swap(nil); after != nil {
 		defer (*after)()
 	}
-	self := keymanager.MemberKeyStatus{
+	self := keymanager.PeerKeyStatus{
 		ID:        "nexus-1",
 		IsVoter:   true,
 		IsServing: !p.store.Sealed(),
@@ -175,10 +175,10 @@ func (p *testPeer) KeyStatuses() []keymanager.MemberKeyStatus {
 	if set, ok := p.seal.ShareSetInUse(); ok {
 		self.ShareSet = hex.EncodeToString(set[:])
 	}
-	return append([]keymanager.MemberKeyStatus{self}, *p.members.Load()...)
+	return append([]keymanager.PeerKeyStatus{self}, *p.members.Load()...)
 }
 
-func (p *testPeer) setMembers(others ...keymanager.MemberKeyStatus) { p.members.Store(&others) }
+func (p *testPeer) setMembers(others ...keymanager.PeerKeyStatus) { p.members.Store(&others) }
 
 // restartKeepers restarts every Keeper, so that all lose their shares.
 func (w *fixture) restartKeepers() {
@@ -187,12 +187,12 @@ func (w *fixture) restartKeepers() {
 	}
 }
 
-func (p *testPeer) MemberList() keeper.MemberList { return *p.world.roster.Load() }
+func (p *testPeer) PeerAllowlist() keeper.PeerAllowlist { return *p.world.roster.Load() }
 
-func (p *testPeer) LeaderKeyStatus() (keymanager.MemberKeyStatus, bool) {
-	return keymanager.MemberKeyStatus{}, false
+func (p *testPeer) LeaderKeyStatus() (keymanager.PeerKeyStatus, bool) {
+	return keymanager.PeerKeyStatus{}, false
 }
-func (p *testPeer) OtherIDs() []string { return nil }
+func (p *testPeer) OtherPeerIDs() []string { return nil }
 
 // fakeLog applies each command at once.
 type fakeLog struct {
@@ -288,9 +288,9 @@ type fakeKeeper struct {
 
 	mu     sync.Mutex // guards the fields below
 	shares map[seal.ShareRef][]byte
-	roster keeper.MemberList
+	roster keeper.PeerAllowlist
 	// onSettle, if set, replaces the next call of ActivateShare. The Keeper learns the roster that it returns.
-	onSettle func() (keeper.MemberList, error)
+	onSettle func() (keeper.PeerAllowlist, error)
 }
 
 var errDown = errors.New("it does not answer")
@@ -337,7 +337,7 @@ func (m *fakeKeeper) ActivateShare(_ context.Context, _ seal.ClusterRef, set [16
 		m.roster, err = instead()
 		return err
 	}
-	if r := *m.world.roster.Load(); r.Index > m.roster.Index {
+	if r := *m.world.roster.Load(); r.LogIndex > m.roster.LogIndex {
 		m.roster = r
 	}
 	for slot := range m.shares {
@@ -374,7 +374,7 @@ func (m *fakeKeeper) Status(context.Context) (keeper.Status, error) {
 	defer m.mu.Unlock()
 	status := keeper.Status{Version: "test"}
 	for slot := range m.shares {
-		status.HeldShares = append(status.HeldShares, keeper.HeldShare{ShareRef: slot, Members: m.roster.IDs})
+		status.HeldShares = append(status.HeldShares, keeper.HeldShare{ShareRef: slot, AllowedPeerIDs: m.roster.IDs})
 	}
 	return status, nil
 }

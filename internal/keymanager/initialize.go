@@ -16,7 +16,7 @@ func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 	if !c.replica.View().IsBootstrapped() {
 		return secret.Errorf(secret.CodeUnavailable, "the cluster is still forming: all peers must be running")
 	}
-	keepers := c.keeperMonitor.sealKeepers()
+	keepers := c.keeperMonitor.asSealKeepers()
 	if q.Shares == 0 {
 		q.Shares = len(keepers)
 	}
@@ -31,7 +31,7 @@ func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 			return err
 		}
 	}
-	err := c.seal.Initialize(ctx, c.ledger(), seal.SplitOptions{
+	err := c.seal.Initialize(ctx, c.sealStateLog(), seal.SplitOptions{
 		Keepers:          keepers,
 		ShareCount:       q.Shares,
 		Threshold:        q.Threshold,
@@ -57,7 +57,7 @@ func initializeError(err error) error {
 			Message: "the cluster already has a root key; nothing was changed",
 			Cause:   err,
 		}
-	case errors.Is(err, seal.ErrSuperseded):
+	case errors.Is(err, seal.ErrKeyChangeSuperseded):
 		return &secret.Error{
 			Code:    secret.CodeConflict,
 			Message: "another initialization finished first; see 'spikectl status'",

@@ -190,7 +190,7 @@ func TestKeepersServeMembersOnly(t *testing.T) {
 	if err != nil || len(held) != 1 {
 		t.Fatal(held, err)
 	}
-	if _, err := joining.FetchShare(ctx, held[0]); !errors.Is(err, seal.ErrNotMember) {
+	if _, err := joining.FetchShare(ctx, held[0]); !errors.Is(err, seal.ErrPeerNotAllowed) {
 		t.Errorf("a peer got a share before it was a member: %v", err)
 	}
 	su := c.Client(nodetest.RolePath("superuser"), 0)
@@ -206,7 +206,7 @@ func TestKeepersServeMembersOnly(t *testing.T) {
 	nodetest.Eventually(t, "it is removed", func() error { return su.RemoveMember(ctx, id) })
 	nodetest.Eventually(t, "Keepers refuse it", func() error {
 		share, err := joining.FetchShare(ctx, held[0])
-		if !errors.Is(err, seal.ErrNotMember) {
+		if !errors.Is(err, seal.ErrPeerNotAllowed) {
 			return fmt.Errorf("%d bytes, %w", len(share), err)
 		}
 		return nil
@@ -235,7 +235,7 @@ func TestRemovalReachesTheKeepersOfASealedCluster(t *testing.T) {
 	awaitProof(nil)
 	clitest.Run(t, c, "operator", "seal", "--yes")
 	nodetest.Eventually(t, "it is removed", func() error { return su.RemoveMember(ctx, "intruder") })
-	awaitProof(seal.ErrNotMember)
+	awaitProof(seal.ErrPeerNotAllowed)
 }
 
 // A recovery is undone after the recovered peer has told all Keepers its members. The peer that was
@@ -275,7 +275,7 @@ func TestSlowUndoneRecoveryGetsItsKeys(t *testing.T) {
 	}
 	c.Start(0)
 	nodetest.Eventually(t, "the peer that was left out stops", func() error {
-		if err := c.Node(0).Err(); !errors.Is(err, cluster.ErrSuperseded) {
+		if err := c.Node(0).Err(); !errors.Is(err, cluster.ErrIncarnationSuperseded) {
 			return fmt.Errorf("its error is %v", err)
 		}
 		return nil

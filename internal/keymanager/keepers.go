@@ -89,8 +89,8 @@ func (l *keeperHealthCheck) healthyCount() int {
 	return good
 }
 
-// sealKeepers returns the Keepers in the type that package seal needs.
-func (k *keeperMonitor) sealKeepers() []seal.Keeper {
+// asSealKeepers returns the Keepers in the type that package seal needs.
+func (k *keeperMonitor) asSealKeepers() []seal.Keeper {
 	list := make([]seal.Keeper, len(k.keepers))
 	for i := range k.keepers {
 		list[i] = k.keepers[i]
@@ -101,14 +101,14 @@ func (k *keeperMonitor) sealKeepers() []seal.Keeper {
 // isCheckCurrent reports whether l is of the current share set, and whether this peer still has the
 // root key that it had then.
 func (k *keeperMonitor) isCheckCurrent(check *keeperHealthCheck) bool {
-	set := replica.SealState(k.replica.View()).Committed
+	set := replica.SealState(k.replica.View()).CommittedShareSet
 	inUse, _ := k.seal.ShareSetInUse()
 	return check.err == nil && set != nil && set.ID == check.shareSet.ID && inUse == check.shareSetInUse
 }
 
-// checkSince returns a check that began at or after since. It may be the last check, the one in
+// healthCheckNoOlderThan returns a check that began at or after since. It may be the last check, the one in
 // progress, or a new one. A check that a rekey or a seal has overtaken is repeated.
-func (k *keeperMonitor) checkSince(ctx context.Context, since time.Time) (*keeperHealthCheck, error) {
+func (k *keeperMonitor) healthCheckNoOlderThan(ctx context.Context, since time.Time) (*keeperHealthCheck, error) {
 	for {
 		k.mu.Lock()
 		if l := k.lastCheck; l != nil && !l.startedAt.Before(since) && k.isCheckCurrent(l) {
@@ -137,11 +137,11 @@ func (k *keeperMonitor) runCheck(check *keeperHealthCheck) {
 	ctx, cancel := context.WithTimeout(k.ctx, healthCheckTimeout)
 	defer cancel()
 	st := replica.SealState(k.replica.View())
-	if st.Committed != nil {
-		check.shareSet = *st.Committed
+	if st.CommittedShareSet != nil {
+		check.shareSet = *st.CommittedShareSet
 	}
 	check.shareSetInUse, _ = k.seal.ShareSetInUse()
-	check.reports, check.err = k.seal.InspectKeepers(ctx, st, k.sealKeepers())
+	check.reports, check.err = k.seal.InspectKeepers(ctx, st, k.asSealKeepers())
 	if k.ctx.Err() != nil { // this peer stops, so no Keeper was asked
 		check.err = k.ctx.Err()
 	}
@@ -234,12 +234,12 @@ func (k *keeperMonitor) lastContactTime(name string) *time.Time {
 func (k *keeperMonitor) status(check *keeperHealthCheck, r seal.KeeperReport) types.KeeperStatus {
 	status := types.KeeperStatus{
 		Name:        r.Name,
-		Index:       r.Index,
+		Index:       r.ShareIndex,
 		Health:      string(r.Health),
 		Detail:      r.Detail,
 		LastContact: k.lastContactTime(r.Name),
 	}
-	if r.Index > 0 {
+	if r.ShareIndex > 0 {
 		status.ShareSet = hex.EncodeToString(check.shareSet.ID[:])
 	}
 	return status
@@ -275,7 +275,7 @@ func (c *Manager) RecentKeeperReports() ([]seal.KeeperReport, bool) {
 // the cluster.
 func (c *Manager) KeeperStatus(ctx context.Context) ([]types.KeeperStatus, []types.Alarm) {
 	list := []types.KeeperStatus{}
-	l, err := c.keeperMonitor.checkSince(ctx, c.now().Add(-statusMaxAge))
+	l, err := c.keeperMonitor.healthCheckNoOlderThan(ctx, c.now().Add(-statusMaxAge))
 	if err != nil {
 		for _, name := range c.KeeperNames() {
 			list = append(list, types.KeeperStatus{
@@ -304,7 +304,7 @@ func (c *Manager) ListKeepers(ctx context.Context, verifyShares bool) (answer ty
 	if !verifyShares {
 		since = since.Add(-statusMaxAge)
 	}
-	l, err := c.keeperMonitor.checkSince(ctx, since)
+	l, err := c.keeperMonitor.healthCheckNoOlderThan(ctx, since)
 	switch {
 	case errors.Is(err, seal.ErrNotInitialized):
 		return answer, secret.Errorf(secret.CodeUnavailable,
@@ -327,7 +327,7 @@ func (c *Manager) ListKeepers(ctx context.Context, verifyShares bool) (answer ty
 		Verified:  seal.CountHealthyKeepers(l.reports),
 		Keepers:   make([]types.KeeperInfo, len(l.reports)),
 	}
-	if pending := replica.SealState(c.replica.View()).Pending; pending != nil {
+	if pending := replica.SealState(c.replica.View()).PendingShareSet; pending != nil {
 		answer.PendingSet = hex.EncodeToString(pending.ID[:])
 	}
 	for i, in := range c.keeperMonitor.fetchStatuses(l) {

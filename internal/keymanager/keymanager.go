@@ -49,8 +49,8 @@ type Store interface {
 	RunSystemOp(requestID, op, triggeredBy, detail string, action func() error) error
 }
 
-// MemberKeyStatus is a member's report about its keys.
-type MemberKeyStatus struct {
+// PeerKeyStatus is a member's report about its keys.
+type PeerKeyStatus struct {
 	ID            string
 	IsUnreachable bool // the member does not answer
 	IsForming     bool // the member belongs to no formed cluster yet
@@ -60,16 +60,16 @@ type MemberKeyStatus struct {
 	Keepers       []string // names of the Keepers that it knows
 }
 
-// Members reports the state of the members.
-type Members interface {
+// PeerDirectory reports the state of the members.
+type PeerDirectory interface {
 	// KeyStatuses asks every member, including this peer.
-	KeyStatuses() []MemberKeyStatus
+	KeyStatuses() []PeerKeyStatus
 	// LeaderKeyStatus asks the leader. It returns false if no leader is known.
-	LeaderKeyStatus() (MemberKeyStatus, bool)
-	// OtherIDs returns the ids of the other members.
-	OtherIDs() []string
-	// MemberList returns the members as this peer knows them, for the Keepers.
-	MemberList() keeper.MemberList
+	LeaderKeyStatus() (PeerKeyStatus, bool)
+	// OtherPeerIDs returns the ids of the other members.
+	OtherPeerIDs() []string
+	// PeerAllowlist returns the members as this peer knows them, for the Keepers.
+	PeerAllowlist() keeper.PeerAllowlist
 }
 
 // Config has the settings of a Manager and the other parts of its peer.
@@ -80,7 +80,7 @@ type Config struct {
 	Seal      *seal.Seal
 	Keepers   []Keeper
 	Store     Store
-	Members   Members
+	Peers     PeerDirectory
 	Transport rpc.Transport
 	Scheduler *timeslice.Scheduler // of all long requests at this peer
 	// Incarnation returns the incarnation of the peer's data.
@@ -112,20 +112,20 @@ type Manager struct {
 	now     func() time.Time
 	ctx     context.Context // ends when the peer stops
 
-	shareCollector  *seal.ShareCollector // collected recovery shares
-	keeperMonitor   *keeperMonitor
-	memberListAlarm memberListAlarm
-	wakeUnsealLoop  chan struct{} // wakes the unsealing loop
+	shareCollector     *seal.ShareCollector // collected recovery shares
+	keeperMonitor      *keeperMonitor
+	peerAllowlistAlarm peerAllowlistAlarm
+	wakeUnsealLoop     chan struct{} // wakes the unsealing loop
 	// keyringMu orders the calls of seal.Follow: each view taken under it is newer than the previous
 	// one.
 	keyringMu sync.Mutex
 
 	peerSealMu sync.Mutex  // held while an operator seals or unseals this peer
 	peerSealed atomic.Bool // an operator sealed this peer, not the cluster
-	// leavingCount counts the reasons why this peer may soon lose its keys. While it is above 0, other
+	// leavingReasonCount counts the reasons why this peer may soon lose its keys. While it is above 0, other
 	// peers do not count on them.
-	leavingCount   atomic.Int32
-	removalNotices *receivedPeerRemovalNotices // removals of this peer that are in flight
+	leavingReasonCount  atomic.Int32
+	pendingSelfRemovals *pendingSelfRemovals // removals of this peer that are in flight
 
 	mu           sync.Mutex // guards reason
 	sealedReason string     // why this peer lacks the keys that it should have
@@ -154,7 +154,7 @@ func New(ctx context.Context, cfg Config) (*Manager, error) {
 		now:         cfg.Now,
 		lastContact: make(map[string]time.Time),
 	}
-	c.removalNotices = &receivedPeerRemovalNotices{now: cfg.Now, expiryByRemovalID: make(map[string]time.Time)}
+	c.pendingSelfRemovals = &pendingSelfRemovals{now: cfg.Now, expiryByRemovalID: make(map[string]time.Time)}
 	if err := c.loadPeerSealedFlag(); err != nil {
 		return nil, err
 	}
@@ -165,7 +165,7 @@ func New(ctx context.Context, cfg Config) (*Manager, error) {
 func (c *Manager) RegisterHandlers() {
 	rpc.Handle(c.cfg.Transport, rpcSeal, c.handleSeal)
 	rpc.Handle(c.cfg.Transport, rpcProveShares, c.handleProveShares)
-	rpc.Handle(c.cfg.Transport, rpcRemovalNotice, c.removalNotices.handleNotice)
+	rpc.Handle(c.cfg.Transport, rpcAnnouncePeerRemoval, c.pendingSelfRemovals.handleAnnouncement)
 	rpc.Handle(c.cfg.Transport, rpcSubmitShare, c.handleSubmitShare)
 	rpc.Handle(c.cfg.Transport, rpcTriggerUnseal, func(context.Context, struct{}) (struct{}, error) {
 		c.TriggerUnseal()
@@ -212,14 +212,14 @@ func (c *Manager) TriggerUnseal() {
 }
 
 // MarkLeaving announces that this peer stops, so that other peers do not count on its keys.
-func (c *Manager) MarkLeaving() { c.leavingCount.Add(1) }
+func (c *Manager) MarkLeaving() { c.leavingReasonCount.Add(1) }
 
 // IsLeaving reports whether this peer may soon lose its keys.
 //
 // A notice counts only while the peer serves. Otherwise its report would show no sign of its keys,
 // and the check of the removal would find nothing to lose.
 func (c *Manager) IsLeaving() bool {
-	return c.leavingCount.Load() > 0 || c.removalNotices.hasAny() && !c.store.Sealed()
+	return c.leavingReasonCount.Load() > 0 || c.pendingSelfRemovals.hasAny() && !c.store.Sealed()
 }
 
 // WipeCollectedShares wipes the collected recovery shares. In a running cluster, only the leader collects

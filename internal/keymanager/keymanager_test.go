@@ -131,7 +131,7 @@ func TestRecoverySharesOfAPeerThatIsBehind(t *testing.T) {
 	other := p.world.start(t, t.TempDir())
 	other.eventually("it serves", func() bool { return !other.store.Sealed() })
 	other.halt()
-	p.setMembers(keymanager.MemberKeyStatus{
+	p.setMembers(keymanager.PeerKeyStatus{
 		ID:        "nexus-2",
 		IsServing: true,
 		ShareSet:  "previous",
@@ -175,13 +175,13 @@ func TestLastCopyOfKeysIsProtected(t *testing.T) {
 	}{
 		"nothing is left": {func(*testPeer, string) {}, false},
 		"another peer has keys": {func(p *testPeer, set string) {
-			p.setMembers(keymanager.MemberKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: set})
+			p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: set})
 		}, true},
 		"it has others": {func(p *testPeer, set string) {
-			p.setMembers(keymanager.MemberKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: "other"})
+			p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: "other"})
 		}, false},
 		"people have shares": {func(p *testPeer, set string) {
-			if err := p.MarkRecoveryWritten(ctx, types.RecoveryWrittenRequest{ShareSet: set}); err != nil {
+			if err := p.MarkRecoverySharesWritten(ctx, types.RecoveryWrittenRequest{ShareSet: set}); err != nil {
 				p.t.Fatal(err)
 			}
 		}, true},
@@ -216,19 +216,19 @@ func TestLearnersNeedKeysForAVote(t *testing.T) {
 	set := keys.ShareSet.ID
 	p.stop() // so only the other members can have keys
 	for name, c := range map[string]struct {
-		learner, other keymanager.MemberKeyStatus
+		learner, other keymanager.PeerKeyStatus
 		allowed        bool
 	}{
-		"it has none": {keymanager.MemberKeyStatus{}, keymanager.MemberKeyStatus{ShareSet: set}, false},
+		"it has none": {keymanager.PeerKeyStatus{}, keymanager.PeerKeyStatus{ShareSet: set}, false},
 		"it has the last ones": {
-			keymanager.MemberKeyStatus{ShareSet: "other"}, keymanager.MemberKeyStatus{ShareSet: set}, false,
+			keymanager.PeerKeyStatus{ShareSet: "other"}, keymanager.PeerKeyStatus{ShareSet: set}, false,
 		},
 		"it has them": {
-			keymanager.MemberKeyStatus{ShareSet: set}, keymanager.MemberKeyStatus{ShareSet: set}, true,
+			keymanager.PeerKeyStatus{ShareSet: set}, keymanager.PeerKeyStatus{ShareSet: set}, true,
 		},
-		"nobody has any": {keymanager.MemberKeyStatus{}, keymanager.MemberKeyStatus{}, true},
+		"nobody has any": {keymanager.PeerKeyStatus{}, keymanager.PeerKeyStatus{}, true},
 		"it has a vote already": {
-			keymanager.MemberKeyStatus{IsVoter: true}, keymanager.MemberKeyStatus{ShareSet: set}, true,
+			keymanager.PeerKeyStatus{IsVoter: true}, keymanager.PeerKeyStatus{ShareSet: set}, true,
 		},
 	} {
 		c.learner.ID, c.other.ID = "nexus-2", "nexus-3"
@@ -312,11 +312,11 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 		},
 		"share_index_unknown": func() error { return give(func(r *types.SubmitShareRequest) { r.Index = 9 }) },
 		"keeper_unknown": func() error {
-			p.setMembers(keymanager.MemberKeyStatus{ID: "nexus-1", Keepers: []string{"keeper-1"}})
+			p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-1", Keepers: []string{"keeper-1"}})
 			return rekey(types.RekeyRequest{Force: true})
 		},
 		"superseded": func() error {
-			return p.MarkRecoveryWritten(ctx, types.RecoveryWrittenRequest{ShareSet: strings.Repeat("0a", 16)})
+			return p.MarkRecoverySharesWritten(ctx, types.RecoveryWrittenRequest{ShareSet: strings.Repeat("0a", 16)})
 		},
 	} {
 		if err := do(); errorReason(err) != want {

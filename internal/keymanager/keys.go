@@ -25,7 +25,7 @@ func (c *Manager) RotateKeys(ctx context.Context, q types.RotateRequest) error {
 			list = append(list, seal.KeyPurpose(p))
 		}
 	}
-	ledger := shareSetPinnedLedger{c.ledger(), c.replica.View().Seal().GetCommitted().GetId()}
+	ledger := shareSetPinnedLog{c.sealStateLog(), c.replica.View().Seal().GetCommitted().GetId()}
 	if err := c.CheckKeyChangeAllowed(); err != nil {
 		return err
 	}
@@ -52,14 +52,14 @@ func (c *Manager) CheckKeyChangeAllowed() error {
 
 // PruneKeys permanently deletes archived keys.
 func (c *Manager) PruneKeys(ctx context.Context, q types.PruneKeysRequest) (types.PruneKeysResponse, error) {
-	pruned, err := c.seal.PruneKeys(ctx, c.ledger(), q.Before)
+	pruned, err := c.seal.PruneKeys(ctx, c.sealStateLog(), q.Before)
 	return types.PruneKeysResponse{Pruned: pruned}, replica.TranslateKeyringError(err)
 }
 
 // KeyStatus describes the keys, and counts the records under each one. It reads the headers of the
 // ciphertexts and decrypts nothing.
 func (c *Manager) KeyStatus(ctx context.Context) (types.KeysResponse, error) {
-	if _, err := c.ledger().State(ctx); err != nil {
+	if _, err := c.sealStateLog().State(ctx); err != nil {
 		return types.KeysResponse{}, replica.WrapUnavailable(err)
 	}
 	view := c.replica.View()
@@ -69,7 +69,7 @@ func (c *Manager) KeyStatus(ctx context.Context) (types.KeysResponse, error) {
 	}
 	uses := make([]int, len(epochs))
 	count := func(sealed []byte) {
-		id := seal.RecordEpoch(sealed)
+		id := seal.CiphertextEpochID(sealed)
 		for i := range epochs {
 			if bytes.Equal(epochs[i].ID, id) {
 				uses[i]++

@@ -40,11 +40,11 @@ func (c *Manager) checkSafeToDropKeys(ctx context.Context, st seal.State, willLo
 // give their shares only to peers that they know as members.
 func (c *Manager) CheckPromotable(id string) error {
 	st := replica.SealState(c.replica.View())
-	if st.Committed == nil || st.Sealed {
+	if st.CommittedShareSet == nil || st.Sealed {
 		return nil
 	}
-	set, others, lacks := hex.EncodeToString(st.Committed.ID[:]), false, false
-	for _, h := range c.cfg.Members.KeyStatuses() {
+	set, others, lacks := hex.EncodeToString(st.CommittedShareSet.ID[:]), false, false
+	for _, h := range c.cfg.Peers.KeyStatuses() {
 		if h.ID == id {
 			lacks = h.ShareSet != set && !h.IsVoter && !h.IsUnreachable
 		} else {
@@ -72,16 +72,16 @@ func (c *Manager) CheckPromotable(id string) error {
 //   - Enough Keepers for the threshold prove their shares now.
 func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, willLoseKeys func(id string) bool) string {
 	// If sealed, every peer drops its keys anyway.
-	if st.Committed == nil || st.RecoveryWritten || st.Sealed {
+	if st.CommittedShareSet == nil || st.RecoverySharesWritten || st.Sealed {
 		return ""
 	}
-	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == st.Committed.ID && !c.IsLeaving() &&
+	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == st.CommittedShareSet.ID && !c.IsLeaving() &&
 		!willLoseKeys(c.cfg.PeerID) {
 		// This peer keeps its keys. It asks no other, because one may be slow to answer.
 		return ""
 	}
-	set, drops := hex.EncodeToString(st.Committed.ID[:]), false
-	holders := c.cfg.Members.KeyStatuses()
+	set, drops := hex.EncodeToString(st.CommittedShareSet.ID[:]), false
+	holders := c.cfg.Peers.KeyStatuses()
 	for _, h := range holders {
 		switch {
 		// This peer keeps its keys, and refills the Keepers.
@@ -96,14 +96,14 @@ func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, willLo
 	if !drops {
 		return ""
 	}
-	proven := c.collectShareProofs(ctx, holders, st.Committed.ID)
-	if proven.Good >= st.Committed.Threshold {
+	proven := c.collectShareProofs(ctx, holders, st.CommittedShareSet.ID)
+	if proven.Good >= st.CommittedShareSet.Threshold {
 		return ""
 	}
 	return fmt.Sprintf("no peer would stay unsealed, and the cluster could not be unsealed again: "+
 		"%d of %d Keepers prove their shares now and %d are needed (%s), "+
-		"and no recovery shares of the current share set were written", proven.Good, st.Committed.Shares,
-		st.Committed.Threshold, proven.Faults)
+		"and no recovery shares of the current share set were written", proven.Good, st.CommittedShareSet.Shares,
+		st.CommittedShareSet.Threshold, proven.Faults)
 }
 
 // shareProofSummary is the result of asking the Keepers to prove their shares.
@@ -117,7 +117,7 @@ const rpcProveShares = "custody.prove"
 // collectShareProofs asks the Keepers to prove their shares of the set now. If this peer has no keys to verify
 // the proofs, it asks one of the holders to do it.
 func (c *Manager) collectShareProofs(
-	ctx context.Context, holders []MemberKeyStatus, shareSetID [16]byte,
+	ctx context.Context, holders []PeerKeyStatus, shareSetID [16]byte,
 ) shareProofSummary {
 	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == shareSetID {
 		p, _ := c.handleProveShares(ctx, shareSetID)
@@ -138,7 +138,7 @@ func (c *Manager) collectShareProofs(
 }
 
 func (c *Manager) handleProveShares(ctx context.Context, shareSetID [16]byte) (shareProofSummary, error) {
-	switch l, err := c.keeperMonitor.checkSince(ctx, c.now()); {
+	switch l, err := c.keeperMonitor.healthCheckNoOlderThan(ctx, c.now()); {
 	case err != nil:
 		return shareProofSummary{Faults: err.Error()}, nil
 	case !l.canVerifyProofs() || l.shareSet.ID != shareSetID:
@@ -163,12 +163,12 @@ func (c *Manager) WarnIfLastUnsealed(ctx context.Context) {
 	}
 }
 
-// AlarmRecoveryMissing is on while no recovery shares of the current share set were written.
-const AlarmRecoveryMissing = "recovery-missing"
+// AlarmNoRecoveryShares is on while no recovery shares of the current share set were written.
+const AlarmNoRecoveryShares = "recovery-missing"
 
-// RecoveryAlarm returns this alarm if the state requires it.
-func RecoveryAlarm(st seal.State) []types.Alarm {
-	if st.Committed == nil || st.RecoveryWritten {
+// MissingRecoverySharesAlarm returns this alarm if the state requires it.
+func MissingRecoverySharesAlarm(st seal.State) []types.Alarm {
+	if st.CommittedShareSet == nil || st.RecoverySharesWritten {
 		return nil
 	}
 	detail := "no recovery shares of the current share set were written: " +
@@ -179,5 +179,5 @@ func RecoveryAlarm(st seal.State) []types.Alarm {
 	} else {
 		detail += "write them now: 'spikectl operator recover --recipients-file FILE'"
 	}
-	return []types.Alarm{{Kind: AlarmRecoveryMissing, Detail: detail}}
+	return []types.Alarm{{Kind: AlarmNoRecoveryShares, Detail: detail}}
 }

@@ -11,12 +11,12 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-// raftLedger implements seal.Ledger with the replicated log.
-type raftLedger struct{ *replica.Replica }
+// raftSealStateLog implements seal.StateLog with the replicated log.
+type raftSealStateLog struct{ *replica.Replica }
 
-func (c *Manager) ledger() raftLedger { return raftLedger{c.replica} }
+func (c *Manager) sealStateLog() raftSealStateLog { return raftSealStateLog{c.replica} }
 
-func (l raftLedger) State(ctx context.Context) (seal.State, error) {
+func (l raftSealStateLog) State(ctx context.Context) (seal.State, error) {
 	view, err := l.LinearizableView(ctx)
 	if err != nil {
 		return seal.State{}, err
@@ -24,22 +24,22 @@ func (l raftLedger) State(ctx context.Context) (seal.State, error) {
 	return replica.SealState(view), nil
 }
 
-// shareSetPinnedLedger is a ledger that refuses states in which another share set is committed. A rotation uses it,
+// shareSetPinnedLog is a ledger that refuses states in which another share set is committed. A rotation uses it,
 // because its check of the members holds for one set alone.
-type shareSetPinnedLedger struct {
-	raftLedger
+type shareSetPinnedLog struct {
+	raftSealStateLog
 	shareSetID []byte
 }
 
-func (l shareSetPinnedLedger) State(ctx context.Context) (seal.State, error) {
-	st, err := l.raftLedger.State(ctx)
-	if err == nil && st.Committed != nil && !bytes.Equal(st.Committed.ID[:], l.shareSetID) {
-		return seal.State{}, seal.ErrStaleState
+func (l shareSetPinnedLog) State(ctx context.Context) (seal.State, error) {
+	st, err := l.raftSealStateLog.State(ctx)
+	if err == nil && st.CommittedShareSet != nil && !bytes.Equal(st.CommittedShareSet.ID[:], l.shareSetID) {
+		return seal.State{}, seal.ErrStaleSealState
 	}
 	return st, err
 }
 
-func (l raftLedger) BeginShareSet(
+func (l raftSealStateLog) BeginShareSet(
 	ctx context.Context, set seal.ShareSet, supersedes [16]byte, generation uint64,
 ) error {
 	pb := &fsmpb.ShareSet{
@@ -57,7 +57,7 @@ func (l raftLedger) BeginShareSet(
 	})
 }
 
-func (l raftLedger) CommitShareSet(ctx context.Context, c seal.ShareSetCommit, generation uint64) error {
+func (l raftSealStateLog) CommitShareSet(ctx context.Context, c seal.ShareSetCommit, generation uint64) error {
 	commit := &fsmpb.CommitShareSet{
 		Id:          c.Set[:],
 		Keyring:     c.Keyring,
@@ -70,14 +70,14 @@ func (l raftLedger) CommitShareSet(ctx context.Context, c seal.ShareSetCommit, g
 	})
 }
 
-func (l raftLedger) AbandonShareSet(ctx context.Context, setID [16]byte) error {
+func (l raftSealStateLog) AbandonShareSet(ctx context.Context, setID [16]byte) error {
 	return l.propose(ctx, &fsmpb.Command{
 		Op: &fsmpb.Command_AbandonShareSet{AbandonShareSet: &fsmpb.AbandonShareSet{Id: setID[:]}},
 	})
 }
 
-func (l raftLedger) ReplaceKeyring(
-	ctx context.Context, setID [16]byte, oldKeyring, keyring []byte, epochs []seal.Epoch, generation uint64,
+func (l raftSealStateLog) ReplaceKeyring(
+	ctx context.Context, setID [16]byte, oldKeyring, keyring []byte, epochs []seal.KeyEpochRef, generation uint64,
 ) error {
 	old := sha256.Sum256(oldKeyring)
 	r := &fsmpb.ReplaceKeyring{
@@ -99,7 +99,7 @@ func (l raftLedger) ReplaceKeyring(
 	return resultError(result)
 }
 
-func (l raftLedger) propose(ctx context.Context, command *fsmpb.Command) error {
+func (l raftSealStateLog) propose(ctx context.Context, command *fsmpb.Command) error {
 	result, err := l.ProposeCommand(ctx, command)
 	if err != nil {
 		return err
@@ -115,7 +115,7 @@ func resultError(result *fsmpb.Result) error {
 	case fsmpb.Code_SEALED, fsmpb.Code_BASIS_MOVED:
 		return seal.ErrOperatorSealed
 	case fsmpb.Code_CONFLICT, fsmpb.Code_SUPERSEDED:
-		return seal.ErrSuperseded
+		return seal.ErrKeyChangeSuperseded
 	}
 	return fmt.Errorf("the state machine rejected the share set or keyring change: %s %s", result.Code, result.Reason)
 }

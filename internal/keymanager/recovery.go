@@ -21,7 +21,7 @@ import (
 
 // RecoveryShares returns the shares unencrypted, if the settings of the cluster allow it.
 func (c *Manager) RecoveryShares(ctx context.Context) ([]seal.RecoveryShare, error) {
-	st, err := c.readInitializedState(ctx)
+	st, err := c.readInitializedSealState(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -33,13 +33,13 @@ func (c *Manager) RecoveryShares(ctx context.Context) ([]seal.RecoveryShare, err
 	return shares, replica.TranslateKeyringError(err)
 }
 
-// readInitializedState returns the newest state, or an error if the cluster has no shares yet.
-func (c *Manager) readInitializedState(ctx context.Context) (seal.State, error) {
-	st, err := c.ledger().State(ctx)
+// readInitializedSealState returns the newest state, or an error if the cluster has no shares yet.
+func (c *Manager) readInitializedSealState(ctx context.Context) (seal.State, error) {
+	st, err := c.sealStateLog().State(ctx)
 	switch {
 	case err != nil:
 		err = replica.WrapUnavailable(err)
-	case st.Committed == nil:
+	case st.CommittedShareSet == nil:
 		err = secret.Errorf(secret.CodeUnavailable,
 			"the cluster was never initialized; it has no recovery shares to give")
 	}
@@ -55,29 +55,29 @@ func (c *Manager) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 			return answer, secret.Invalid("recipients", fmt.Sprintf("number %d: %v", i+1, err))
 		}
 	}
-	st, err := c.readInitializedState(ctx)
+	st, err := c.readInitializedSealState(ctx)
 	if err != nil {
 		return answer, err
 	}
 	held := make(map[string]int)
-	for i := range st.Committed.Shares {
+	for i := range st.CommittedShareSet.Shares {
 		held[recipients[i%len(recipients)]]++
 	}
 	for _, n := range held {
-		if n >= st.Committed.Threshold && st.Committed.Threshold > 1 && !q.OneHolder {
+		if n >= st.CommittedShareSet.Threshold && st.CommittedShareSet.Threshold > 1 && !q.OneHolder {
 			return answer, &secret.Error{
 				Code:    secret.CodeInvalid,
 				Subject: "recipients",
 				Reason:  "one_holder",
 				Message: fmt.Sprintf("one recipient would hold %d of %d shares, and %d are enough for the root key; "+
-					"add more recipients, or allow one holder (--one-holder)", n, st.Committed.Shares,
-					st.Committed.Threshold),
+					"add more recipients, or allow one holder (--one-holder)", n, st.CommittedShareSet.Shares,
+					st.CommittedShareSet.Threshold),
 			}
 		}
 	}
-	if len(recipients) > st.Committed.Shares {
+	if len(recipients) > st.CommittedShareSet.Shares {
 		return answer, secret.Invalid("recipients",
-			fmt.Sprintf("there are more recipients than the %d shares", st.Committed.Shares))
+			fmt.Sprintf("there are more recipients than the %d shares", st.CommittedShareSet.Shares))
 	}
 	shares, err := c.seal.RecoveryShares(st)
 	if err != nil {
@@ -87,10 +87,10 @@ func (c *Manager) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 	for i := range shares {
 		h := recoveryfile.Header{
 			Cluster:    st.Cluster,
-			ShareSetID: st.Committed.ID,
+			ShareSetID: st.CommittedShareSet.ID,
 			ShareIndex: shares[i].Index,
-			ShareCount: st.Committed.Shares,
-			Threshold:  st.Committed.Threshold,
+			ShareCount: st.CommittedShareSet.Shares,
+			Threshold:  st.CommittedShareSet.Threshold,
 			Created:    c.now(),
 		}
 		recipient := to[i%len(to)]
@@ -114,10 +114,10 @@ func (c *Manager) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 	return answer, nil
 }
 
-// MarkRecoveryWritten records that recovery shares of the set were written. The caller had the shares,
+// MarkRecoverySharesWritten records that recovery shares of the set were written. The caller had the shares,
 // and knows only that each one is on a disk, encrypted. The cluster cannot know whether people keep
 // the files.
-func (c *Manager) MarkRecoveryWritten(ctx context.Context, q types.RecoveryWrittenRequest) error {
+func (c *Manager) MarkRecoverySharesWritten(ctx context.Context, q types.RecoveryWrittenRequest) error {
 	set, err := types.ParseID(q.ShareSet)
 	if err != nil {
 		return err
@@ -148,7 +148,7 @@ const rpcSubmitShare = "custody.share"
 func (c *Manager) SubmitRecoveryShare(
 	ctx context.Context, share types.SubmitShareRequest,
 ) (types.SubmitShareResponse, error) {
-	st, err := c.ledger().State(ctx)
+	st, err := c.sealStateLog().State(ctx)
 	if err != nil {
 		return types.SubmitShareResponse{}, replica.WrapUnavailable(err)
 	}
@@ -158,7 +158,7 @@ func (c *Manager) SubmitRecoveryShare(
 	check := seal.NewShareCollector()
 	defer check.Close()
 	if _, err := check.Add(st, share.Index, share.Share); err != nil {
-		return types.SubmitShareResponse{}, ShareError(err)
+		return types.SubmitShareResponse{}, TranslateShareError(err)
 	}
 	return rpc.Call[types.SubmitShareRequest, types.SubmitShareResponse](ctx, c.cfg.Transport, rpc.ToLeader,
 		rpcSubmitShare, share)
@@ -167,8 +167,8 @@ func (c *Manager) SubmitRecoveryShare(
 // ValidateShare returns an error if this share cannot be used with the given state.
 func ValidateShare(st seal.State, share types.SubmitShareRequest) error {
 	switch {
-	case st.Committed == nil:
-		return ShareError(seal.ErrNotInitialized)
+	case st.CommittedShareSet == nil:
+		return TranslateShareError(seal.ErrNotInitialized)
 	case st.Sealed:
 		return invalidShareError("operator_sealed",
 			"an operator sealed the cluster; 'spikectl operator unseal' first, then give the shares if the Keepers "+
@@ -176,22 +176,24 @@ func ValidateShare(st seal.State, share types.SubmitShareRequest) error {
 	case len(share.Cluster) > 0 && !bytes.Equal(share.Cluster, st.Cluster.ID[:]):
 		return invalidShareError("share_foreign_cluster",
 			fmt.Sprintf("the share belongs to cluster %x, but this is cluster %x", share.Cluster, st.Cluster.ID))
-	case len(share.Set) > 0 && !bytes.Equal(share.Set, st.Committed.ID[:]):
+	case len(share.Set) > 0 && !bytes.Equal(share.Set, st.CommittedShareSet.ID[:]):
 		return invalidShareError("share_foreign",
 			fmt.Sprintf("the share belongs to share set %x, but the current one is %x: "+
-				"a rekey replaced that set, or has not finished", share.Set, st.Committed.ID))
+				"a rekey replaced that set, or has not finished", share.Set, st.CommittedShareSet.ID))
 	}
 	return nil
 }
 
-// CollectShare stores a share for UnsealFromArchive, before there is a cluster.
-func (c *Manager) CollectShare(st seal.State, share types.SubmitShareRequest) (types.SubmitShareResponse, error) {
+// CollectColdStartShare stores a share for UnsealFromArchive, before there is a cluster.
+func (c *Manager) CollectColdStartShare(
+	st seal.State, share types.SubmitShareRequest,
+) (types.SubmitShareResponse, error) {
 	if err := ValidateShare(st, share); err != nil {
 		return types.SubmitShareResponse{}, err
 	}
 	p, err := c.shareCollector.Add(st, share.Index, share.Share)
 	if err != nil {
-		return types.SubmitShareResponse{}, ShareError(err)
+		return types.SubmitShareResponse{}, TranslateShareError(err)
 	}
 	return types.SubmitShareResponse{Collected: p.Collected, Remaining: p.Remaining, Submitted: p.SubmittedIndexes}, nil
 }
@@ -202,7 +204,7 @@ func (c *Manager) handleSubmitShare(
 	ctx context.Context, share types.SubmitShareRequest,
 ) (answer types.SubmitShareResponse, err error) {
 	defer share.Wipe()
-	st, err := c.ledger().State(ctx)
+	st, err := c.sealStateLog().State(ctx)
 	if err != nil {
 		return answer, replica.WrapUnavailable(err)
 	}
@@ -214,7 +216,7 @@ func (c *Manager) handleSubmitShare(
 			"an operator sealed the leader, which collects the shares: run 'spikectl operator unseal --peer "+
 				c.cfg.PeerID+"', or move leadership with 'spikectl cluster transfer'")
 	}
-	if answer, err = c.CollectShare(st, share); err != nil {
+	if answer, err = c.CollectColdStartShare(st, share); err != nil {
 		return answer, err
 	}
 	// The seal or the leader changed in the meantime. This share may have come after the others
@@ -229,7 +231,7 @@ func (c *Manager) handleSubmitShare(
 		return answer, nil
 	}
 	failpoint.Hit(failpoint.AfterRecoverySharesCollected)
-	if err := c.seal.UnsealWith(st, c.shareCollector); err != nil {
+	if err := c.seal.UnsealWithRecoveryShares(st, c.shareCollector); err != nil {
 		return answer, replica.TranslateSealError(err)
 	}
 	failpoint.Hit(failpoint.AfterRecoveryUnseal)
@@ -237,7 +239,7 @@ func (c *Manager) handleSubmitShare(
 	if err := c.startServing(ctx); err != nil {
 		return answer, err
 	}
-	if _, err := c.seal.RefillKeepers(ctx, st, c.keeperMonitor.sealKeepers()); err != nil {
+	if _, err := c.seal.RefillKeepers(ctx, st, c.keeperMonitor.asSealKeepers()); err != nil {
 		c.log.Warn("failed to give all Keepers their shares after the restore; retrying", "error", err)
 	}
 	c.triggerUnsealOnPeers()
@@ -250,7 +252,7 @@ const rpcTriggerUnseal = "custody.wake"
 // triggerUnsealOnPeers makes the other peers try at once to get their keys. Otherwise they try within
 // maxUnsealBackoff.
 func (c *Manager) triggerUnsealOnPeers() {
-	for _, id := range c.cfg.Members.OtherIDs() {
+	for _, id := range c.cfg.Peers.OtherPeerIDs() {
 		go func() {
 			ctx, cancel := c.stepContext()
 			defer cancel()
@@ -265,8 +267,8 @@ func invalidShareError(reason, message string) error {
 	return &secret.Error{Code: secret.CodeInvalid, Subject: "share", Message: message, Reason: reason}
 }
 
-// ShareError returns the error that callers get for an error of package seal about a share.
-func ShareError(err error) error {
+// TranslateShareError returns the error that callers get for an error of package seal about a share.
+func TranslateShareError(err error) error {
 	switch {
 	case errors.Is(err, seal.ErrNotInitialized):
 		return &secret.Error{

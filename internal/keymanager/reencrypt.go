@@ -23,7 +23,7 @@ const (
 	// about targetBatchTime. Then no client's write waits long behind it.
 	targetBatchTime = 10 * time.Millisecond
 	minBatchRecords = 64
-	maxBatchRecords = fsm.MaxResealRecords
+	maxBatchRecords = fsm.MaxReencryptRecords
 	maxBatchBytes   = 256 << 10
 )
 
@@ -39,20 +39,20 @@ func (c *Manager) reencryptStaleRecords() error {
 		return err
 	}
 	stale := func(sealed []byte) bool {
-		epoch := seal.RecordEpoch(sealed)
+		epoch := seal.CiphertextEpochID(sealed)
 		return slices.ContainsFunc(retired, func(id []byte) bool { return bytes.Equal(id, epoch) })
 	}
 	view := c.replica.View() // read after the keys, so it includes the entry that retired them
 	b := reencryptBatch{manager: c, sealGeneration: view.Seal().Generation, maxRecords: 2 * minBatchRecords}
 	for s := range view.Secrets() {
 		if stale(s.Custom) {
-			if err := b.addSecretPart(s, replica.KindCustom, 0, s.Custom); err != nil {
+			if err := b.addSecretCiphertext(s, replica.KindCustomMetadata, 0, s.Custom); err != nil {
 				return err
 			}
 		}
 		for _, v := range s.Versions {
 			if stale(v.Value) {
-				if err := b.addSecretPart(s, replica.KindValue, v.Version, v.Value); err != nil {
+				if err := b.addSecretCiphertext(s, replica.KindSecretValue, v.Version, v.Value); err != nil {
 					return err
 				}
 			}
@@ -88,7 +88,8 @@ func (c *Manager) reencryptStaleRecords() error {
 	failpoint.Hit(failpoint.BeforeRetiredKeysArchive)
 	return c.store.RunSystemOp(rotationRequestID, "key.archive", "key rotation",
 		"data "+strings.Join(ids, " "), func() error {
-			return replica.TranslateKeyringError(c.seal.ArchiveKeys(ctx, c.ledger(), seal.PurposeData, retired,
+			return replica.TranslateKeyringError(c.seal.MarkKeysArchived(ctx, c.sealStateLog(), seal.PurposeData,
+				retired,
 				b.sealGeneration))
 		})
 }
@@ -100,7 +101,7 @@ type reencryptBatch struct {
 	// changes it, because it may bring other records with the same revisions.
 	sealGeneration   uint64
 	dataKeyEpoch     []byte // data key of the ciphertexts in op, or an older one
-	resealOp         *fsmpb.Reseal
+	reencryptOp      *fsmpb.Reseal
 	maxRecords       int // current limit of records in the batch
 	recordCount      int
 	sizeBytes        int
@@ -109,11 +110,13 @@ type reencryptBatch struct {
 	damagedCount     int // damaged records in all batches, which keep their key from being archived
 }
 
-// addSecretPart adds a value of a secret, or with version 0 its custom metadata.
-func (b *reencryptBatch) addSecretPart(s *fsmpb.Secret, kind replica.Kind, version uint64, oldCiphertext []byte) error {
-	sealed, err := b.reencrypt(kind, fsm.Token(s.Token), version, oldCiphertext)
+// addSecretCiphertext adds a value of a secret, or with version 0 its custom metadata.
+func (b *reencryptBatch) addSecretCiphertext(
+	s *fsmpb.Secret, kind replica.RecordKind, version uint64, oldCiphertext []byte,
+) error {
+	sealed, err := b.reencrypt(kind, fsm.LookupToken(s.Token), version, oldCiphertext)
 	if sealed != nil {
-		b.resealOp.Versions = append(b.resealOp.Versions, &fsmpb.ResealedVersion{
+		b.reencryptOp.Versions = append(b.reencryptOp.Versions, &fsmpb.ResealedVersion{
 			Token:    s.Token,
 			Revision: s.Revision,
 			Version:  version,
@@ -124,9 +127,9 @@ func (b *reencryptBatch) addSecretPart(s *fsmpb.Secret, kind replica.Kind, versi
 }
 
 func (b *reencryptBatch) addPolicy(p *fsmpb.Policy) error {
-	sealed, err := b.reencrypt(replica.KindPolicy, fsm.Token(p.Token), 0, p.Body)
+	sealed, err := b.reencrypt(replica.KindPolicy, fsm.LookupToken(p.Token), 0, p.Body)
 	if sealed != nil {
-		b.resealOp.Policies = append(b.resealOp.Policies,
+		b.reencryptOp.Policies = append(b.reencryptOp.Policies,
 			&fsmpb.ResealedPolicy{Token: p.Token, Revision: p.Revision, Body: sealed})
 	}
 	return err
@@ -134,7 +137,7 @@ func (b *reencryptBatch) addPolicy(p *fsmpb.Policy) error {
 
 // reencrypt returns the ciphertext under the current key, or nil if the old one does not decrypt.
 func (b *reencryptBatch) reencrypt(
-	kind replica.Kind, token fsm.Token, version uint64, oldCiphertext []byte,
+	kind replica.RecordKind, token fsm.LookupToken, version uint64, oldCiphertext []byte,
 ) ([]byte, error) {
 	b.staleCount++
 	if b.recordCount >= b.maxRecords || b.sizeBytes+len(oldCiphertext) > maxBatchBytes && b.recordCount > 0 {
@@ -142,13 +145,13 @@ func (b *reencryptBatch) reencrypt(
 			return nil, err
 		}
 	}
-	k := replica.Keys{Seal: b.manager.seal}
-	if b.resealOp == nil {
-		epoch, err := k.DataEpoch() // read before anything is encrypted, as for any write
+	k := replica.Crypter{Seal: b.manager.seal}
+	if b.reencryptOp == nil {
+		epoch, err := k.CurrentDataKeyID() // read before anything is encrypted, as for any write
 		if err != nil {
 			return nil, err
 		}
-		b.resealOp, b.dataKeyEpoch = &fsmpb.Reseal{}, epoch
+		b.reencryptOp, b.dataKeyEpoch = &fsmpb.Reseal{}, epoch
 	}
 	plain, err := k.Decrypt(kind, token, version, oldCiphertext)
 	if errors.Is(err, seal.ErrDecrypt) {
@@ -183,7 +186,7 @@ func (b *reencryptBatch) flush() error {
 	failpoint.Hit(failpoint.BeforeReencryptCommit)
 	result, err := b.manager.replica.ProposeCommand(ctx, &fsmpb.Command{
 		Basis: &fsmpb.Basis{DataEpoch: b.dataKeyEpoch, SealGeneration: &b.sealGeneration},
-		Op:    &fsmpb.Command_Reseal{Reseal: b.resealOp},
+		Op:    &fsmpb.Command_Reseal{Reseal: b.reencryptOp},
 	})
 	switch {
 	case err != nil:
@@ -193,7 +196,7 @@ func (b *reencryptBatch) flush() error {
 	}
 	failpoint.Hit(failpoint.AfterReencryptCommit)
 	b.reencryptedCount += int(result.Resealed)
-	b.resealOp, b.recordCount, b.sizeBytes = nil, 0, 0
+	b.reencryptOp, b.recordCount, b.sizeBytes = nil, 0, 0
 	took := time.Since(began)
 	switch {
 	case took < targetBatchTime:

@@ -27,15 +27,15 @@ func (c *Manager) runKeeperRefill() {
 	for wait.Sleep(c.ctx, keeperCheckInterval) {
 		st := replica.SealState(c.replica.View())
 		set, hasKeys := c.seal.ShareSetInUse()
-		canRefill := hasKeys && !st.Sealed && st.Committed != nil && set == st.Committed.ID
-		if st.Committed == nil || !c.replica.IsLeader() && !(canRefill && c.isLeaderMissingKey(set)) {
-			c.updateMemberListAlarm(nil) // another peer checks the Keepers
+		canRefill := hasKeys && !st.Sealed && st.CommittedShareSet != nil && set == st.CommittedShareSet.ID
+		if st.CommittedShareSet == nil || !c.replica.IsLeader() && !(canRefill && c.isLeaderMissingKey(set)) {
+			c.updateAllowlistAlarm(nil) // another peer checks the Keepers
 			continue
 		}
-		l, err := c.keeperMonitor.checkSince(c.ctx, c.now())
+		l, err := c.keeperMonitor.healthCheckNoOlderThan(c.ctx, c.now())
 		if err == nil {
-			differences := c.compareKeeperMemberLists(l, st.Cluster.ID)
-			c.updateMemberListAlarm(differences)
+			differences := c.compareKeeperAllowlists(l, st.Cluster.ID)
+			c.updateAllowlistAlarm(differences)
 			if canRefill {
 				c.keeperMonitor.setLastRefillCheck(l)
 			}
@@ -46,7 +46,7 @@ func (c *Manager) runKeeperRefill() {
 				last = c.now()
 				err = c.refillKeepers()
 			case len(differences) > 0:
-				err = c.sendMemberListToKeepers()
+				err = c.sendAllowlistToKeepers()
 			}
 		}
 		if err != nil && c.ctx.Err() == nil {
@@ -55,13 +55,13 @@ func (c *Manager) runKeeperRefill() {
 	}
 }
 
-// sendMemberListToKeepers sends the Keepers the current members, without a key.
-func (c *Manager) sendMemberListToKeepers() error {
+// sendAllowlistToKeepers sends the Keepers the current members, without a key.
+func (c *Manager) sendAllowlistToKeepers() error {
 	ctx, cancel := c.stepContext()
 	defer cancel()
-	st, err := c.ledger().State(ctx)
+	st, err := c.sealStateLog().State(ctx)
 	if err == nil {
-		c.seal.ActivateShares(ctx, st, c.keeperMonitor.sealKeepers())
+		c.seal.ActivateShares(ctx, st, c.keeperMonitor.asSealKeepers())
 	}
 	return err
 }
@@ -71,20 +71,20 @@ func (c *Manager) sendMemberListToKeepers() error {
 func (c *Manager) refillKeepers() error {
 	ctx, cancel := c.stepContext()
 	defer cancel()
-	st, err := c.ledger().State(ctx)
+	st, err := c.sealStateLog().State(ctx)
 	if err != nil {
 		return err
 	}
-	if st.Committed == nil || st.Sealed {
+	if st.CommittedShareSet == nil || st.Sealed {
 		return nil
 	}
 	l := &keeperHealthCheck{
 		startedAt:     c.now(),
 		done:          make(chan struct{}),
-		shareSet:      *st.Committed,
-		shareSetInUse: st.Committed.ID,
+		shareSet:      *st.CommittedShareSet,
+		shareSetInUse: st.CommittedShareSet.ID,
 	}
-	if l.reports, l.err = c.seal.RefillKeepers(ctx, st, c.keeperMonitor.sealKeepers()); l.err != nil {
+	if l.reports, l.err = c.seal.RefillKeepers(ctx, st, c.keeperMonitor.asSealKeepers()); l.err != nil {
 		return l.err
 	}
 	c.keeperMonitor.recordCheck(l)
@@ -99,6 +99,6 @@ func (c *Manager) refillKeepers() error {
 
 // isLeaderMissingKey reports whether the leader does not have the root key of the share set.
 func (c *Manager) isLeaderMissingKey(shareSetID [16]byte) bool {
-	leader, known := c.cfg.Members.LeaderKeyStatus()
+	leader, known := c.cfg.Peers.LeaderKeyStatus()
 	return known && leader.ShareSet != hex.EncodeToString(shareSetID[:])
 }

@@ -12,7 +12,7 @@ import (
 
 // setMembers changes the members of the cluster. index is the commit index.
 func (w *fixture) setMembers(index uint64, ids ...string) {
-	w.roster.Store(&keeper.MemberList{IDs: ids, Incarnation: 1, Index: index})
+	w.roster.Store(&keeper.PeerAllowlist{IDs: ids, Incarnation: 1, LogIndex: index})
 }
 
 // awaitMembers waits until the Keeper has these members.
@@ -25,7 +25,7 @@ func (p *testPeer) awaitMembers(k *fakeKeeper, ids ...string) {
 	})
 }
 
-func (m *fakeKeeper) replaceSettle(instead func() (keeper.MemberList, error)) {
+func (m *fakeKeeper) replaceSettle(instead func() (keeper.PeerAllowlist, error)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.onSettle = instead
@@ -49,7 +49,7 @@ func TestKeepersLearnMissedMembers(t *testing.T) {
 		t.Parallel()
 		p := newUnsealedPeer(t)
 		k := p.world.keepers[0]
-		k.replaceSettle(func() (keeper.MemberList, error) { return keeper.MemberList{}, errDown })
+		k.replaceSettle(func() (keeper.PeerAllowlist, error) { return keeper.PeerAllowlist{}, errDown })
 		p.world.setMembers(5, "nexus-1")
 		p.awaitMembers(k, "nexus-1")
 	})
@@ -58,11 +58,11 @@ func TestKeepersLearnMissedMembers(t *testing.T) {
 		p := newUnsealedPeer(t)
 		k, late := p.world.keepers[0], p.world.keepers[1]
 		// The second Keeper needs a second refill. So the first refill has ended when it knows the members.
-		late.replaceSettle(func() (keeper.MemberList, error) { return keeper.MemberList{}, errDown })
+		late.replaceSettle(func() (keeper.PeerAllowlist, error) { return keeper.PeerAllowlist{}, errDown })
 		p.world.setMembers(5, "nexus-1")
 		p.awaitMembers(late, "nexus-1")
 		var ignored atomic.Bool
-		k.replaceSettle(func() (keeper.MemberList, error) { ignored.Store(true); return k.roster, nil })
+		k.replaceSettle(func() (keeper.PeerAllowlist, error) { ignored.Store(true); return k.roster, nil })
 		p.world.setMembers(5, "nexus-1", "nexus-2")
 		p.eventually("the Keeper has ignored the change", ignored.Load)
 		p.world.setMembers(6, "nexus-1", "nexus-2")
@@ -75,18 +75,18 @@ func TestPersistentRosterMismatchRaisesAlarm(t *testing.T) {
 	t.Parallel()
 	p := newUnsealedPeer(t)
 	k := p.world.keepers[0]
-	plant := func(r keeper.MemberList) {
+	plant := func(r keeper.PeerAllowlist) {
 		k.mu.Lock()
 		defer k.mu.Unlock()
 		k.roster = r
 	}
-	plant(keeper.MemberList{IDs: []string{"nexus-1", "evil"}, Incarnation: 1, Index: 1 << 62})
+	plant(keeper.PeerAllowlist{IDs: []string{"nexus-1", "evil"}, Incarnation: 1, LogIndex: 1 << 62})
 	p.world.setMembers(5, "nexus-1")
 	p.eventually("the alarm names the Keeper and the stranger", func() bool {
 		a := p.Alarms()
-		return len(a) == 1 && a[0].Kind == keymanager.AlarmMemberListMismatch &&
+		return len(a) == 1 && a[0].Kind == keymanager.AlarmAllowlistMismatch &&
 			strings.Contains(a[0].Detail, k.name) && strings.Contains(a[0].Detail, "evil")
 	})
-	plant(keeper.MemberList{})
+	plant(keeper.PeerAllowlist{})
 	p.eventually("the alarm is over", func() bool { return len(p.Alarms()) == 0 })
 }

@@ -30,7 +30,7 @@ func (c *Manager) Rekey(ctx context.Context, r types.RekeyRequest) error {
 	if r.Threshold == 0 {
 		r.Threshold = r.Shares/2 + 1
 	}
-	st, err := c.ledger().State(ctx)
+	st, err := c.sealStateLog().State(ctx)
 	if err != nil {
 		return replica.WrapUnavailable(err)
 	}
@@ -40,14 +40,14 @@ func (c *Manager) Rekey(ctx context.Context, r types.RekeyRequest) error {
 	switch {
 	case st.Sealed:
 		return rekeyError(seal.ErrOperatorSealed)
-	case st.Committed == nil:
+	case st.CommittedShareSet == nil:
 		return rekeyError(seal.ErrNotInitialized)
 	case !again:
 		if err := c.checkPeersKnowKeepers(keepers, r.Force); err != nil {
 			return err
 		}
 	}
-	err = c.seal.Rekey(ctx, c.ledger(), seal.RekeyOptions{
+	err = c.seal.Rekey(ctx, c.sealStateLog(), seal.RekeyOptions{
 		ID:          id,
 		Incarnation: c.cfg.Incarnation(),
 		SplitOptions: seal.SplitOptions{
@@ -66,7 +66,7 @@ func (c *Manager) Rekey(ctx context.Context, r types.RekeyRequest) error {
 	}
 	if again {
 		if _, err := c.seal.RefillKeepers(ctx, replica.SealState(c.replica.View()),
-			c.keeperMonitor.sealKeepers()); err != nil {
+			c.keeperMonitor.asSealKeepers()); err != nil {
 			c.log.Info("failed to give the Keepers their shares after the rekey; retrying", "reason", err)
 		}
 	}
@@ -76,9 +76,9 @@ func (c *Manager) Rekey(ctx context.Context, r types.RekeyRequest) error {
 
 // CancelRekey abandons a pending share set.
 func (c *Manager) CancelRekey(ctx context.Context) (answer types.CancelRekeyResponse, err error) {
-	set, err := seal.CancelPendingShareSet(ctx, c.ledger())
+	set, err := seal.CancelPendingShareSet(ctx, c.sealStateLog())
 	switch {
-	case errors.Is(err, seal.ErrSuperseded):
+	case errors.Is(err, seal.ErrKeyChangeSuperseded):
 		return answer, &secret.Error{
 			Code:    secret.CodeConflict,
 			Subject: "share set",
@@ -97,7 +97,7 @@ func (c *Manager) CancelRekey(ctx context.Context) (answer types.CancelRekeyResp
 // keepersByName returns the Keepers with these names, in this order. Without names it returns all
 // Keepers.
 func (c *Manager) keepersByName(names []string) ([]seal.Keeper, error) {
-	known := c.keeperMonitor.sealKeepers()
+	known := c.keeperMonitor.asSealKeepers()
 	if len(names) == 0 {
 		return known, nil
 	}
@@ -120,7 +120,7 @@ func (c *Manager) checkPeersKnowKeepers(keepers []seal.Keeper, force bool) error
 	conflict := func(reason, message string) error {
 		return &secret.Error{Code: secret.CodeConflict, Subject: "keepers", Message: message, Reason: reason}
 	}
-	for _, p := range c.cfg.Members.KeyStatuses() {
+	for _, p := range c.cfg.Peers.KeyStatuses() {
 		if p.IsUnreachable || p.IsForming {
 			if !force {
 				return conflict("peer_unreachable",
@@ -165,7 +165,7 @@ func rekeyError(err error) error {
 		return conflict("sealed_by_operator",
 			"an operator sealed the cluster, or restored it just now; nothing was changed: "+
 				"unseal it if it is sealed, and retry")
-	case errors.Is(err, seal.ErrSuperseded):
+	case errors.Is(err, seal.ErrKeyChangeSuperseded):
 		return conflict("superseded", "this rekey was canceled, or another one came first; see 'spikectl key status'")
 	case errors.Is(err, seal.ErrRekeyRolledBack):
 		return &secret.Error{Code: secret.CodeUnavailable, Message: err.Error(), Cause: err}

@@ -21,12 +21,13 @@ func TestUnsealDuringRekeyKeepsNewKey(t *testing.T) {
 	for _, k := range p.world.keepers {
 		previous = append(previous, k.frozenCopy())
 	}
-	_, err := p.seal.UnsealCurrent(ctx, func(context.Context) (seal.State, error) {
+	_, err := p.seal.UnsealFromLatestState(ctx, func(context.Context) (seal.State, error) {
 		read := state()
 		return read, p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true})
 	}, previous)
-	if inUse, _ := p.seal.ShareSetInUse(); inUse != state().Committed.ID || !errors.Is(err, seal.ErrStaleState) {
-		t.Errorf("the peer uses set %x instead of %x: %v", inUse, state().Committed.ID, err)
+	if inUse, _ := p.seal.ShareSetInUse(); inUse != state().CommittedShareSet.ID ||
+		!errors.Is(err, seal.ErrStaleSealState) {
+		t.Errorf("the peer uses set %x instead of %x: %v", inUse, state().CommittedShareSet.ID, err)
 	}
 }
 
@@ -64,8 +65,8 @@ func TestLateEndOfAShareSetKeepsTheNewerKey(t *testing.T) {
 				p.world.restartKeepers()
 			}))
 			err := c.first(p)
-			if inUse, _ := p.seal.ShareSetInUse(); inUse != state().Committed.ID || err != nil {
-				t.Errorf("the peer uses set %x instead of %x: %v", inUse, state().Committed.ID, err)
+			if inUse, _ := p.seal.ShareSetInUse(); inUse != state().CommittedShareSet.ID || err != nil {
+				t.Errorf("the peer uses set %x instead of %x: %v", inUse, state().CommittedShareSet.ID, err)
 			}
 		})
 	}

@@ -24,83 +24,85 @@ import (
 // answer gets no notice, but no check counts on a silent member either.
 
 const (
-	rpcRemovalNotice = "custody.notice"
-	// removalNoticeTimeout bounds each wait that a notice adds to a removal.
-	removalNoticeTimeout = time.Second
-	// removalTimeout bounds a removal after its notice.
-	removalTimeout = 10 * time.Second
-	// removalNoticeTTL is the time after which a notice expires, because its sender may have crashed.
-	removalNoticeTTL = 2 * removalTimeout
+	rpcAnnouncePeerRemoval = "custody.notice"
+	// removalAnnounceTimeout bounds each wait that a notice adds to a removal.
+	removalAnnounceTimeout = time.Second
+	// peerRemovalTimeout bounds a removal after its notice.
+	peerRemovalTimeout = 10 * time.Second
+	// removalAnnouncementTTL is the time after which a notice expires, because its sender may have crashed.
+	removalAnnouncementTTL = 2 * peerRemovalTimeout
 )
 
-// RemoveMemberSafely calls remove, which takes the member id out of the cluster. It refuses if the cluster could
+// RemovePeerSafely calls remove, which takes the member id out of the cluster. It refuses if the cluster could
 // not be unsealed again without the keys of that member.
-func (c *Manager) RemoveMemberSafely(ctx context.Context, id string, remove func(context.Context) error) error {
-	st, err := c.ledger().State(ctx)
+func (c *Manager) RemovePeerSafely(ctx context.Context, id string, remove func(context.Context) error) error {
+	st, err := c.sealStateLog().State(ctx)
 	if err != nil {
 		return replica.WrapUnavailable(err)
 	}
 	if c.canUnsealWithoutPeers(ctx, st) {
 		return remove(ctx)
 	}
-	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
+	ctx, cancel := context.WithTimeout(ctx, peerRemovalTimeout)
 	defer cancel()
 	removal := rand.Text()
-	c.sendRemovalNotice(id, removalNotice{RemovalID: removal})
+	c.announceRemovalToPeer(id, peerRemovalAnnouncement{RemovalID: removal})
 	if err = c.checkSafeToDropKeys(ctx, st, func(member string) bool { return member == id }); err == nil {
 		err = remove(ctx)
 	}
 	if err != nil && secret.CodeOf(err) != secret.CodeOutcomeUnknown {
-		c.sendRemovalNotice(id, removalNotice{RemovalID: removal, Withdrawn: true})
+		c.announceRemovalToPeer(id, peerRemovalAnnouncement{RemovalID: removal, Withdrawn: true})
 	}
 	return err
 }
 
 // canUnsealWithoutPeers reports whether this peer can tell at once that the cluster needs the keys of no peer.
 func (c *Manager) canUnsealWithoutPeers(ctx context.Context, st seal.State) bool {
-	if st.Committed == nil || st.RecoveryWritten || st.Sealed {
+	if st.CommittedShareSet == nil || st.RecoverySharesWritten || st.Sealed {
 		return true
 	}
-	ctx, cancel := context.WithTimeout(ctx, removalNoticeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, removalAnnounceTimeout)
 	defer cancel()
-	proven, _ := c.handleProveShares(ctx, st.Committed.ID)
-	return proven.Good >= st.Committed.Threshold
+	proven, _ := c.handleProveShares(ctx, st.CommittedShareSet.ID)
+	return proven.Good >= st.CommittedShareSet.Threshold
 }
 
-// removalNotice tells a member that it is about to be removed.
-type removalNotice struct {
+// peerRemovalAnnouncement tells a member that it is about to be removed.
+type peerRemovalAnnouncement struct {
 	RemovalID string `json:"removal"`             // random id of the removal
 	Withdrawn bool   `json:"withdrawn,omitempty"` // the removal was refused
 }
 
-// sendRemovalNotice ignores errors, because a dead member must be removable.
-func (c *Manager) sendRemovalNotice(id string, n removalNotice) {
-	ctx, cancel := context.WithTimeout(c.ctx, removalNoticeTimeout)
+// announceRemovalToPeer ignores errors, because a dead member must be removable.
+func (c *Manager) announceRemovalToPeer(id string, n peerRemovalAnnouncement) {
+	ctx, cancel := context.WithTimeout(c.ctx, removalAnnounceTimeout)
 	defer cancel()
-	_, _ = rpc.Call[removalNotice, struct{}](ctx, c.cfg.Transport, id, rpcRemovalNotice, n)
+	_, _ = rpc.Call[peerRemovalAnnouncement, struct{}](ctx, c.cfg.Transport, id, rpcAnnouncePeerRemoval, n)
 }
 
-// receivedPeerRemovalNotices holds the notices that this peer has received. It is safe for concurrent use.
-type receivedPeerRemovalNotices struct {
+// pendingSelfRemovals holds the notices that this peer has received. It is safe for concurrent use.
+type pendingSelfRemovals struct {
 	now func() time.Time
 
 	mu                sync.Mutex           // guards expiry
 	expiryByRemovalID map[string]time.Time // end of each notice, by the id of its removal
 }
 
-func (ns *receivedPeerRemovalNotices) handleNotice(_ context.Context, n removalNotice) (done struct{}, err error) {
+func (ns *pendingSelfRemovals) handleAnnouncement(
+	_ context.Context, n peerRemovalAnnouncement,
+) (done struct{}, err error) {
 	ns.mu.Lock()
 	defer ns.mu.Unlock()
 	if n.Withdrawn {
 		delete(ns.expiryByRemovalID, n.RemovalID)
 	} else {
-		ns.expiryByRemovalID[n.RemovalID] = ns.now().Add(removalNoticeTTL)
+		ns.expiryByRemovalID[n.RemovalID] = ns.now().Add(removalAnnouncementTTL)
 	}
 	return done, nil
 }
 
 // hasAny reports whether a notice is in force.
-func (ns *receivedPeerRemovalNotices) hasAny() bool {
+func (ns *pendingSelfRemovals) hasAny() bool {
 	ns.mu.Lock()
 	defer ns.mu.Unlock()
 	maps.DeleteFunc(ns.expiryByRemovalID, func(_ string, end time.Time) bool { return ns.now().After(end) })

@@ -18,21 +18,21 @@ func TestTwoRemovalsAtOnce(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.setMembers(keymanager.MemberKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: keys.ShareSet.ID})
+	p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: keys.ShareSet.ID})
 	for _, k := range p.world.keepers {
 		k.down.Store(true)
 	}
 	second := func(when string, allowed bool) {
 		t.Helper()
 		removed := false
-		err := p.RemoveMemberSafely(ctx, "nexus-2", func(context.Context) error { removed = true; return nil })
+		err := p.RemovePeerSafely(ctx, "nexus-2", func(context.Context) error { removed = true; return nil })
 		if removed != allowed || !allowed && errorReason(err) != "last_keys" {
 			t.Errorf("%s: removed %t, %v", when, removed, err)
 		}
 	}
 	first := func(outcome error) {
 		t.Helper()
-		err := p.RemoveMemberSafely(ctx, "nexus-1", func(context.Context) error {
+		err := p.RemovePeerSafely(ctx, "nexus-1", func(context.Context) error {
 			second("during the first removal", false)
 			return outcome
 		})

@@ -12,28 +12,28 @@ import (
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
-// AlarmMemberListMismatch is on while a Keeper keeps another roster than the members of the cluster.
-const AlarmMemberListMismatch = "keeper-roster"
+// AlarmAllowlistMismatch is on while a Keeper keeps another roster than the members of the cluster.
+const AlarmAllowlistMismatch = "keeper-roster"
 
-// memberListMismatchThreshold is the number of consecutive checks that must find the same difference before it is an
+// allowlistMismatchThreshold is the number of consecutive checks that must find the same difference before it is an
 // alarm. The first check after a change of the members always finds one, and the refill after it ends that.
-const memberListMismatchThreshold = 3
+const allowlistMismatchThreshold = 3
 
-// memberListAlarm has the state of AlarmMemberListMismatch.
-type memberListAlarm struct {
+// peerAllowlistAlarm has the state of AlarmAllowlistMismatch.
+type peerAllowlistAlarm struct {
 	mu             sync.Mutex     // guards the fields below
 	mismatchCounts map[string]int // number of consecutive checks that found a difference, by its description
 	detail         string         // empty while the alarm is off
 	raisedAt       time.Time
 }
 
-// compareKeeperMemberLists describes each share of the cluster whose roster differs from the members, at the
+// compareKeeperAllowlists describes each share of the cluster whose roster differs from the members, at the
 // Keepers that answered the check l.
-func (c *Manager) compareKeeperMemberLists(check *keeperHealthCheck, cluster [16]byte) (differences []string) {
-	members := slices.Sorted(slices.Values(c.cfg.Members.MemberList().IDs))
+func (c *Manager) compareKeeperAllowlists(check *keeperHealthCheck, cluster [16]byte) (differences []string) {
+	members := slices.Sorted(slices.Values(c.cfg.Peers.PeerAllowlist().IDs))
 	for i, in := range c.keeperMonitor.fetchStatuses(check) {
 		for _, held := range in.status.HeldShares {
-			listed := slices.Sorted(slices.Values(held.Members))
+			listed := slices.Sorted(slices.Values(held.AllowedPeerIDs))
 			if held.Cluster.ID == cluster && len(members) > 0 && !slices.Equal(listed, members) {
 				differences = append(differences,
 					fmt.Sprintf("%s holds a share of set %x for %v, but the members are %v",
@@ -45,9 +45,9 @@ func (c *Manager) compareKeeperMemberLists(check *keeperHealthCheck, cluster [16
 	return differences
 }
 
-// updateMemberListAlarm raises or clears the alarm after a check.
-func (c *Manager) updateMemberListAlarm(differences []string) {
-	a := &c.memberListAlarm
+// updateAllowlistAlarm raises or clears the alarm after a check.
+func (c *Manager) updateAllowlistAlarm(differences []string) {
+	a := &c.peerAllowlistAlarm
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	checks := make(map[string]int, len(differences))
@@ -56,7 +56,7 @@ func (c *Manager) updateMemberListAlarm(differences []string) {
 	}
 	a.mismatchCounts = checks
 	lasting := slices.DeleteFunc(slices.Sorted(maps.Keys(checks)), func(d string) bool {
-		return checks[d] < memberListMismatchThreshold
+		return checks[d] < allowlistMismatchThreshold
 	})
 	was := a.detail
 	if a.detail = ""; len(lasting) > 0 {
@@ -72,19 +72,19 @@ func (c *Manager) updateMemberListAlarm(differences []string) {
 	switch {
 	case was == "" && a.detail != "":
 		a.raisedAt = c.now()
-		c.log.Warn("alarm", "kind", AlarmMemberListMismatch, "detail", a.detail)
+		c.log.Warn("alarm", "kind", AlarmAllowlistMismatch, "detail", a.detail)
 	case was != "" && a.detail == "":
-		c.log.Info("alarm cleared", "kind", AlarmMemberListMismatch)
+		c.log.Info("alarm cleared", "kind", AlarmAllowlistMismatch)
 	}
 }
 
 // Alarms returns the alarms of this peer, from memory.
 func (c *Manager) Alarms() []types.Alarm {
-	a := &c.memberListAlarm
+	a := &c.peerAllowlistAlarm
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.detail == "" {
 		return nil
 	}
-	return []types.Alarm{{Kind: AlarmMemberListMismatch, Detail: a.detail, Since: a.raisedAt}}
+	return []types.Alarm{{Kind: AlarmAllowlistMismatch, Detail: a.detail, Since: a.raisedAt}}
 }

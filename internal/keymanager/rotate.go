@@ -149,7 +149,7 @@ func (c *Manager) RotateInheritedKeys(w *InheritedKeyWait) error {
 	}
 	return c.store.RunSystemOp(rotationRequestID, "key.rotate", "rekey", strings.Join(names, " "),
 		func() error {
-			return replica.TranslateKeyringError(c.seal.RotateKeys(ctx, shareSetPinnedLedger{c.ledger(), set[:]},
+			return replica.TranslateKeyringError(c.seal.RotateKeys(ctx, shareSetPinnedLog{c.sealStateLog(), set[:]},
 				seal.RotatablePurposes))
 		})
 }
@@ -158,7 +158,7 @@ func (c *Manager) RotateInheritedKeys(w *InheritedKeyWait) error {
 // whether a voter uses it, and so could lead. silent reports whether a member does not answer.
 func (c *Manager) peersOnOldRootKey() (peerIDs []string, voterHasNewKey, anyUnreachable bool) {
 	committed := hex.EncodeToString(c.replica.View().Seal().GetCommitted().GetId())
-	for _, h := range c.cfg.Members.KeyStatuses() {
+	for _, h := range c.cfg.Peers.KeyStatuses() {
 		switch {
 		case h.IsUnreachable:
 			anyUnreachable = true

@@ -22,8 +22,8 @@ import (
 func TestKeyOfRestoredRecordIsNotArchived(t *testing.T) {
 	t.Parallel()
 	p := newUnsealedPeer(t)
-	token := fsm.Token{1}
-	body, err := replica.Keys{Seal: p.seal}.Encrypt(replica.KindPolicy, token, 0, []byte("policy"))
+	token := fsm.LookupToken{1}
+	body, err := replica.Crypter{Seal: p.seal}.Encrypt(replica.KindPolicy, token, 0, []byte("policy"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -37,14 +37,14 @@ func TestKeyOfRestoredRecordIsNotArchived(t *testing.T) {
 	}
 	p.eventually("the previous key is archived", func() bool {
 		epochs, _ := p.seal.Epochs(replica.SealState(p.world.log.machine.View()))
-		return slices.ContainsFunc(epochs, func(e seal.EpochInfo) bool { return e.Status == seal.EpochArchived })
+		return slices.ContainsFunc(epochs, func(e seal.KeyEpochInfo) bool { return e.Status == seal.EpochArchived })
 	})
 
 	p.stop()
 	again := p.world.start(t, p.dir)
 	again.eventually("it serves", func() bool { return !again.store.Sealed() })
 	body = slices.Collect(p.world.log.machine.View().Policies())[0].Body
-	if _, err := (replica.Keys{Seal: again.seal}).Decrypt(replica.KindPolicy, token, 0, body); err != nil {
+	if _, err := (replica.Crypter{Seal: again.seal}).Decrypt(replica.KindPolicy, token, 0, body); err != nil {
 		t.Errorf("after a restart, the restored record does not decrypt: %v", err)
 	}
 }
@@ -71,7 +71,7 @@ func TestRotationWaitsForUnreachableMember(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		p := newUnsealedPeer(t)
-		report := func(h keymanager.MemberKeyStatus, lasts time.Duration, wantRotated bool) {
+		report := func(h keymanager.PeerKeyStatus, lasts time.Duration, wantRotated bool) {
 			t.Helper()
 			p.setMembers(h)
 			time.Sleep(lasts) // on the test's own clock
@@ -79,8 +79,8 @@ func TestRotationWaitsForUnreachableMember(t *testing.T) {
 				t.Fatalf("after %s of %+v, rotated: %t", lasts, h, rotated)
 			}
 		}
-		silent, late := keymanager.MemberKeyStatus{ID: "nexus-2", IsUnreachable: true},
-			keymanager.MemberKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: "previous"}
+		silent, late := keymanager.PeerKeyStatus{ID: "nexus-2", IsUnreachable: true},
+			keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: "previous"}
 		rekey := func() {
 			p.setMembers(silent)
 			if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
@@ -109,7 +109,7 @@ func (p *testPeer) apply(command *fsmpb.Command) {
 // restore replaces all records by those of a previous view, as a restore into a running cluster does.
 func (p *testPeer) restore(previous *fsm.View) {
 	st := replica.SealState(p.world.log.machine.View())
-	id, basis := [16]byte{1}, replica.SealPrecondition(st.Generation)
+	id, basis := [16]byte{1}, replica.SealPrecondition(st.SealGeneration)
 	begin := previous.BeginRestore(id, id)
 	p.apply(&fsmpb.Command{Basis: basis, Op: &fsmpb.Command_BeginRestore{BeginRestore: begin}})
 	for chunk := range previous.RestoreChunks(id, 1<<16) {
@@ -123,7 +123,7 @@ func (p *testPeer) restore(previous *fsm.View) {
 	p.apply(&fsmpb.Command{Basis: basis, Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
 		Id: id[:], DataHash: begin.DataHash,
 		Keyring: &fsmpb.ReplaceKeyring{
-			Committed: st.Committed.ID[:],
+			Committed: st.CommittedShareSet.ID[:],
 			Replaces:  replaces[:],
 			Keyring:   keyring,
 			Epochs:    replica.EpochsToProto(epochs),

@@ -55,11 +55,11 @@ func (c *Manager) SetSealed(ctx context.Context, sealed bool, q types.SealReques
 			"its seal state is probably unchanged; stop the process to be sure that it has no keys")
 	}
 	for {
-		st, err := c.ledger().State(ctx)
+		st, err := c.sealStateLog().State(ctx)
 		switch {
 		case err != nil:
 			return replica.WrapUnavailable(err)
-		case st.Committed == nil:
+		case st.CommittedShareSet == nil:
 			return &secret.Error{
 				Code:    secret.CodeConflict,
 				Message: "the cluster was never initialized: it has no keys to seal",
@@ -72,12 +72,12 @@ func (c *Manager) SetSealed(ctx context.Context, sealed bool, q types.SealReques
 		if sealed {
 			before, after = failpoint.BeforeSealCommit, failpoint.AfterSealCommit
 		}
-		set := &fsmpb.SetSeal{Sealed: sealed, ExpectedGeneration: st.Generation}
+		set := &fsmpb.SetSeal{Sealed: sealed, ExpectedGeneration: st.SealGeneration}
 		if sealed && !q.Force {
 			if err := c.checkSafeToDropKeys(ctx, st, func(string) bool { return true }); err != nil {
 				return err
 			}
-			set.Committed = st.Committed.ID[:]
+			set.Committed = st.CommittedShareSet.ID[:]
 		}
 		failpoint.Hit(before)
 		result, err := c.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: set}})
@@ -107,9 +107,9 @@ func (c *Manager) handleSeal(ctx context.Context, call sealRequest) (done struct
 		return done, nil
 	}
 	if on && !call.Force {
-		c.leavingCount.Add(1)
-		defer c.leavingCount.Add(-1)
-		st, err := c.ledger().State(ctx)
+		c.leavingReasonCount.Add(1)
+		defer c.leavingReasonCount.Add(-1)
+		st, err := c.sealStateLog().State(ctx)
 		if err != nil { // the peer may be cut off, so use the state that it has
 			st = replica.SealState(c.replica.View())
 		}

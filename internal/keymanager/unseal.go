@@ -18,7 +18,7 @@ import (
 // In this order, the shares cannot bring the keys back, and the keys cannot open the store again.
 func (c *Manager) dropKeys() {
 	c.shareCollector.Close()
-	c.seal.Lock()
+	c.seal.DropKeys()
 	c.store.Close()
 }
 
@@ -84,19 +84,20 @@ func (c *Manager) recordUnsealResult(err error) {
 func (c *Manager) unseal() error {
 	ctx, cancel := c.stepContext()
 	defer cancel()
-	if _, err := c.seal.UnsealCurrent(ctx, c.readStateForUnseal, c.keeperMonitor.sealKeepers()); err != nil {
+	if _, err := c.seal.UnsealFromLatestState(ctx, c.readSealStateForUnseal,
+		c.keeperMonitor.asSealKeepers()); err != nil {
 		return err
 	}
 	return c.startServing(ctx)
 }
 
-// readStateForUnseal returns the current state if this peer may have keys. If it may not, it drops them.
-func (c *Manager) readStateForUnseal(ctx context.Context) (seal.State, error) {
+// readSealStateForUnseal returns the current state if this peer may have keys. If it may not, it drops them.
+func (c *Manager) readSealStateForUnseal(ctx context.Context) (seal.State, error) {
 	if err := cmp.Or(c.cfg.CheckMayUnseal(), c.CheckPeerNotSealed()); err != nil {
 		c.dropKeys()
 		return seal.State{}, err
 	}
-	st, err := c.ledger().State(ctx)
+	st, err := c.sealStateLog().State(ctx)
 	if err == nil && st.Sealed {
 		c.dropKeys()
 		return st, seal.ErrOperatorSealed
@@ -130,9 +131,9 @@ func (c *Manager) startServing(ctx context.Context) error {
 }
 
 // UnsealFromArchive opens a keyring from an archive, before there is a cluster. It uses the shares that
-// CollectShare stored, or else the shares of the Keepers.
+// CollectColdStartShare stored, or else the shares of the Keepers.
 func (c *Manager) UnsealFromArchive(ctx context.Context, st seal.State) error {
-	err := c.seal.UnsealWith(st, c.shareCollector)
+	err := c.seal.UnsealWithRecoveryShares(st, c.shareCollector)
 	var few *seal.NotEnoughSharesError
 	if !errors.As(err, &few) && !errors.Is(err, seal.ErrForeignShare) {
 		return err
@@ -141,11 +142,11 @@ func (c *Manager) UnsealFromArchive(ctx context.Context, st seal.State) error {
 	if few != nil {
 		given = few.GoodShares
 	}
-	if _, err = c.seal.Unseal(ctx, st, c.keeperMonitor.sealKeepers()); errors.As(err, &few) {
+	if _, err = c.seal.Unseal(ctx, st, c.keeperMonitor.asSealKeepers()); errors.As(err, &few) {
 		return fmt.Errorf("the Keepers do not have enough shares to open the archive (%w): "+
 			"bring them back, or give %d recovery shares to this peer, %s, with "+
 			"'spikectl operator restore FILE --identity KEY' (%d given)",
-			err, st.Committed.Threshold, c.cfg.PeerID, given)
+			err, st.CommittedShareSet.Threshold, c.cfg.PeerID, given)
 	}
 	return err
 }

@@ -23,16 +23,18 @@ import (
 // stateMachineAdapter adapts the state machine to the interface of the cluster.
 type stateMachineAdapter struct{ *fsm.Machine }
 
-func (m stateMachineAdapter) Snapshot() (cluster.Snapshot, error) { return viewSnapshot{m.View()}, nil }
+func (m stateMachineAdapter) Snapshot() (cluster.StateSnapshot, error) {
+	return raftStateSnapshot{m.View()}, nil
+}
 
-type viewSnapshot struct{ view *fsm.View }
+type raftStateSnapshot struct{ view *fsm.View }
 
-func (s viewSnapshot) Write(w io.Writer) error { return s.view.WriteSnapshot(w) }
+func (s raftStateSnapshot) Write(w io.Writer) error { return s.view.WriteSnapshot(w) }
 
 // peerTLS authenticates the connections between peers. The id of a peer is the last segment of
 // its SPIFFE id, /spike/nexus/<id>.
 type peerTLS struct {
-	identitySource *identity.Source
+	identitySource *identity.SVIDSource
 	trustDomains   []string
 }
 

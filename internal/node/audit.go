@@ -26,7 +26,7 @@ func (n *Node) openAudit() (err error) {
 	if err != nil {
 		return err
 	}
-	tail, err := n.auditLog.Tail()
+	tail, err := n.auditLog.NewTailReader()
 	if err == nil {
 		n.auditForwarder = forward.Start(tail, output, n.log)
 	}
@@ -46,6 +46,6 @@ func (n *Node) auditReserveBytes() int64 {
 		raftStat.Dev != auditStat.Dev || unix.Statfs(n.cfg.auditDir(), &fs) != nil {
 		return 0
 	}
-	state, _ := n.stateMachine.View().Size()
+	state, _ := n.stateMachine.View().SizeBytes()
 	return min(raftLogReserveBytes+2*int64(state), int64(fs.Blocks)*int64(fs.Bsize)/4)
 }

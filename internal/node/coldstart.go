@@ -8,11 +8,11 @@ import (
 	"github.com/spike-ha/spike-ha/internal/keymanager"
 )
 
-// coldStartOrigin starts the cold start for the cluster. The cluster may call it before the services of
+// coldStartStateProvider starts the cold start for the cluster. The cluster may call it before the services of
 // this peer exist, so each call waits for them.
-type coldStartOrigin struct{ node *Node }
+type coldStartStateProvider struct{ node *Node }
 
-func (o coldStartOrigin) waitStarted(ctx context.Context) error {
+func (o coldStartStateProvider) waitStarted(ctx context.Context) error {
 	select {
 	case <-o.node.started:
 		return nil
@@ -21,20 +21,20 @@ func (o coldStartOrigin) waitStarted(ctx context.Context) error {
 	}
 }
 
-func (o coldStartOrigin) Read(
+func (o coldStartStateProvider) LoadInitialState(
 	ctx context.Context, earlierAttempt *cluster.ColdStartAttempt,
-) (cluster.SeedOptions, error) {
+) (cluster.InitialState, error) {
 	if err := o.waitStarted(ctx); err != nil {
-		return cluster.SeedOptions{}, err
+		return cluster.InitialState{}, err
 	}
-	return o.node.coldStart.Read(ctx, earlierAttempt)
+	return o.node.coldStart.LoadInitialState(ctx, earlierAttempt)
 }
 
-func (o coldStartOrigin) ClaimIncarnation(ctx context.Context, a cluster.ColdStartAttempt) error {
+func (o coldStartStateProvider) ClaimIncarnation(ctx context.Context, a cluster.ColdStartAttempt) error {
 	if err := o.waitStarted(ctx); err != nil {
 		return err
 	}
-	return o.node.coldStart.Claim(ctx, a)
+	return o.node.coldStart.ClaimIncarnation(ctx, a)
 }
 
 // adminKeyManager is the key manager for operators. Until a cold start has formed the cluster, recovery shares
@@ -48,7 +48,7 @@ func (k adminKeyManager) SubmitRecoveryShare(
 	ctx context.Context, share types.SubmitShareRequest,
 ) (types.SubmitShareResponse, error) {
 	if _, _, formed := k.node.cluster.Identity(); !formed && k.node.cfg.Archive.RestoreLatest {
-		return k.node.coldStart.SubmitShare(share)
+		return k.node.coldStart.SubmitRecoveryShare(share)
 	}
 	return k.Manager.SubmitRecoveryShare(ctx, share)
 }

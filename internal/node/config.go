@@ -45,7 +45,7 @@ type Config struct {
 	API      APIConfig
 	Cluster  ClusterConfig
 	Identity IdentityConfig
-	Keys     KeysConfig
+	Keys     KeyManagerConfig
 	Audit    AuditConfig
 	Archive  ArchiveConfig
 	Initial  InitialSettings
@@ -63,10 +63,10 @@ type APIConfig struct {
 	Listen string
 	// Listener, if not nil, replaces Listen. It is for programs that run several peers in one process.
 	Listener net.Listener
-	// SharedAddresses are the networks of load balancers that pass TLS through to Listen, and of
+	// MultiClientNetworks are the networks of load balancers that pass TLS through to Listen, and of
 	// other addresses that stand for many clients, comma-separated. There, the limits for the
 	// handshakes of one address do not apply.
-	SharedAddresses string
+	MultiClientNetworks string
 	// DrainGrace is the time for which a drained peer still serves while its readiness already
 	// fails. It must be longer than load balancers need to notice.
 	DrainGrace time.Duration
@@ -117,8 +117,8 @@ type IdentityConfig struct {
 	SVIDTimeout time.Duration
 }
 
-// KeysConfig holds the settings of the key manager.
-type KeysConfig struct {
+// KeyManagerConfig holds the settings of the key manager.
+type KeyManagerConfig struct {
 	// Keepers are the Keepers as name=https://host:port, comma-separated. URLs without a name, as
 	// in SPIKE, are named keeper-1, keeper-2, … in order.
 	Keepers string
@@ -133,9 +133,9 @@ type KeysConfig struct {
 type AuditConfig struct {
 	// Dir is the directory of the audit log. The default is audit in Config.DataDir.
 	Dir string
-	// ClearPaths writes paths into audit records in plaintext. Paths are names of secrets, so
+	// PlaintextPaths writes paths into audit records in plaintext. Paths are names of secrets, so
 	// the default is a keyed hash.
-	ClearPaths bool
+	PlaintextPaths bool
 	// FileBytes is the size at which an audit file is closed.
 	FileBytes int64
 	// ReserveBytes is the space that the audit log leaves free on its disk, for Raft. With 0, the peer
@@ -194,7 +194,7 @@ func DefaultConfig() Config {
 			SnapshotBytes: 16 << 20,
 		},
 		Identity: IdentityConfig{TrustRoot: "spike.ist", SVIDTimeout: 30 * time.Second},
-		Keys:     KeysConfig{RefillInterval: 5 * time.Minute},
+		Keys:     KeyManagerConfig{RefillInterval: 5 * time.Minute},
 		Audit:    AuditConfig{FileBytes: 64 << 20, ArchiveInterval: 45 * time.Second},
 		Archive:  ArchiveConfig{SnapshotInterval: time.Hour},
 		Initial:  InitialSettings{MaxVersions: 10, StateLimit: 1 << 30, RetryWindow: 1 << 18},
@@ -209,14 +209,14 @@ func (c *Config) Validate() error {
 	if c.DataDir == "" {
 		return c.invalidf("data-dir", "a peer needs a directory of its own")
 	}
-	if err := cmp.Or(c.validateAudit(), c.validateInitialSettings(), c.validateCluster(), c.validateKeys(),
+	if err := cmp.Or(c.validateAudit(), c.validateInitialSettings(), c.validateCluster(), c.validateKeyManager(),
 		c.validateArchive()); err != nil {
 		return err
 	}
 	if _, err := logs.New(io.Discard, c.LogLevel); err != nil {
 		return c.invalidf("log-level", "%w", err)
 	}
-	if _, err := c.parseSharedAddresses(); err != nil {
+	if _, err := c.parseMultiClientNetworks(); err != nil {
 		return err
 	}
 	_, err := c.TrustDomains()
@@ -272,7 +272,7 @@ func (c *Config) validateCluster() error {
 	return nil
 }
 
-func (c *Config) validateKeys() error {
+func (c *Config) validateKeyManager() error {
 	if c.Keys.MaxAge != 0 && c.Keys.MaxAge < time.Hour {
 		return c.invalidf("key-max-age", "must be at least 1h, because each rotation re-encrypts all records")
 	}
@@ -317,9 +317,9 @@ func (c *Config) auditDir() string {
 	return filepath.Join(c.DataDir, "audit")
 }
 
-// parseSharedAddresses returns the networks in API.SharedAddresses.
-func (c *Config) parseSharedAddresses() (list []netip.Prefix, err error) {
-	for item := range strings.SplitSeq(c.API.SharedAddresses, ",") {
+// parseMultiClientNetworks returns the networks in API.SharedAddresses.
+func (c *Config) parseMultiClientNetworks() (list []netip.Prefix, err error) {
+	for item := range strings.SplitSeq(c.API.MultiClientNetworks, ",") {
 		if item = strings.TrimSpace(item); item == "" {
 			continue
 		}

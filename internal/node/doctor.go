@@ -110,7 +110,7 @@ const (
 // checkDisk measures how long the disk takes to make a page durable. Each change waits for several such
 // writes.
 func (e *doctor) checkDisk() {
-	file, dir, err := createProbeFile(e.cfg.DataDir)
+	file, dir, err := createDiskTestFile(e.cfg.DataDir)
 	if err != nil {
 		e.addFinding("data directory",
 			RatingBad, err.Error(), "let this user write to "+dir+", or choose another --data-dir")
@@ -149,8 +149,8 @@ func (e *doctor) checkDisk() {
 	}
 }
 
-// createProbeFile creates a file in dir, or in the directory above it that exists: the peer creates the others.
-func createProbeFile(dir string) (file *os.File, existingDir string, err error) {
+// createDiskTestFile creates a file in dir, or in the directory above it that exists: the peer creates the others.
+func createDiskTestFile(dir string) (file *os.File, existingDir string, err error) {
 	for _, err := os.Stat(dir); errors.Is(err, os.ErrNotExist) && dir != filepath.Dir(dir); _, err = os.Stat(dir) {
 		dir = filepath.Dir(dir)
 	}
@@ -268,7 +268,7 @@ func (e *doctor) checkKeepers() {
 		cancel()
 		k.Close()
 		switch {
-		case errors.Is(err, seal.ErrNotMember):
+		case errors.Is(err, seal.ErrPeerNotAllowed):
 			e.addFinding("Keeper "+k.Name(), RatingGood, "the Keeper responds, but does not know this peer yet", "")
 		case err != nil:
 			e.addFinding("Keeper "+k.Name(), RatingWarning, err.Error(),
@@ -306,7 +306,7 @@ func (e *doctor) checkArchive() {
 // checkArchiveBackend examines one store of the archive.
 func (e *doctor) checkArchiveBackend(checkName, address string) {
 	if directory, ok := strings.CutPrefix(address, "file://"); ok {
-		file, at, err := createProbeFile(directory)
+		file, at, err := createDiskTestFile(directory)
 		if err != nil {
 			e.addFinding(checkName, RatingBad, err.Error(),
 				"let this user write to "+at+", or choose another --archive")

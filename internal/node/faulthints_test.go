@@ -106,7 +106,7 @@ func TestLongHintAboutIgnoredConditions(t *testing.T) {
 func TestLongHintAboutADamagedRecord(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
-	for _, part := range []replica.Kind{replica.KindName, replica.KindValue} {
+	for _, part := range []replica.RecordKind{replica.KindSecretPath, replica.KindSecretValue} {
 		nodetest.Eventually(t, "a damaged record", func() error {
 			return c.Node(0).PutDamaged(ctx, "bad/"+string(part), part)
 		})

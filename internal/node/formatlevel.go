@@ -19,7 +19,7 @@ const formatUpgradeInterval = 5 * time.Second
 // member is upgraded, and never falls.
 func (n *Node) runFormatUpgrade() {
 	for wait.Sleep(n.ctx, formatUpgradeInterval) {
-		if !n.replica.IsLeader() || n.replica.View().FormatLevel() >= fsm.Level {
+		if !n.replica.IsLeader() || n.replica.View().FormatLevel() >= fsm.SupportedFormatLevel {
 			continue
 		}
 		ctx, cancel := n.stepContext()
@@ -33,7 +33,7 @@ func (n *Node) runFormatUpgrade() {
 // lowestSupportedFormatLevel returns the lowest level that the members support, and whether all have reported
 // theirs. If formed is set, members that are still forming do not count as having reported.
 func (n *Node) lowestSupportedFormatLevel(requireFormed bool) (lowest uint32, allReported bool) {
-	lowest, allReported = fsm.Level, true
+	lowest, allReported = fsm.SupportedFormatLevel, true
 	for _, p := range n.fetchPeerStatuses(n.cluster.Status().Members) {
 		if !p.Reachable || requireFormed && p.State == string(cluster.StateForming) {
 			allReported = false

@@ -87,7 +87,7 @@ func TestNewClusterHasTheNewestLevel(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	su := c.Client(nodetest.RolePath("superuser"))
-	if status, err := su.Status(ctx); err != nil || status.FormatLevel != fsm.Level {
+	if status, err := su.Status(ctx); err != nil || status.FormatLevel != fsm.SupportedFormatLevel {
 		t.Error(status.FormatLevel, err)
 	}
 	if err := su.RotateKeys(ctx); err != nil {

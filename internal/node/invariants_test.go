@@ -368,7 +368,7 @@ func TestEveryDecisionIsAudited(t *testing.T) {
 			t.Errorf("no record %q in\n%s", want, all)
 		}
 	}
-	var anchor audit.Anchor
+	var anchor audit.ChainAnchor
 	nodetest.Eventually(t, "an anchor", func() error {
 		for _, p := range c.Node(0).Status(ctx).Peers {
 			if p.ID == "nexus-2" && p.AuditAnchor != "" {
@@ -412,7 +412,7 @@ func TestSealedPeerDetectsTruncatedAuditLog(t *testing.T) {
 	for range 10 {
 		nodetest.Get(t, su, "a/b")
 	}
-	anchored := func() (a audit.Anchor) {
+	anchored := func() (a audit.ChainAnchor) {
 		p := c.Node(c.WaitLeader()).Status(ctx).Peers[peer]
 		if p.AuditAnchor != "" {
 			a, _ = audit.ParseAnchor(p.AuditAnchor)

@@ -12,35 +12,35 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// adminMembers changes the membership through the leader. It implements admin.Members.
-type adminMembers struct{ node *Node }
+// membershipChanger changes the membership through the leader. It implements admin.MembershipChanger.
+type membershipChanger struct{ node *Node }
 
-func (m adminMembers) Add(ctx context.Context, q types.AddMemberRequest) error {
+func (m membershipChanger) Add(ctx context.Context, q types.AddMemberRequest) error {
 	return translateMemberError(q.ID, m.node.cluster.AddLearner(ctx, q.ID, q.Address))
 }
 
-func (m adminMembers) Promote(ctx context.Context, q types.MemberRequest) error {
+func (m membershipChanger) Promote(ctx context.Context, q types.MemberRequest) error {
 	if err := m.node.keyManager.CheckPromotable(q.ID); err != nil {
 		return err
 	}
 	return translateMemberError(q.ID, m.node.cluster.Promote(ctx, q.ID))
 }
 
-func (m adminMembers) Demote(ctx context.Context, q types.MemberRequest) error {
+func (m membershipChanger) Demote(ctx context.Context, q types.MemberRequest) error {
 	return translateMemberError(q.ID, m.node.cluster.Demote(ctx, q.ID))
 }
 
 // Remove removes a member. Without Force it refuses to remove the last peer with keys, because
 // a removed peer drops them.
-func (m adminMembers) Remove(ctx context.Context, q types.MemberRequest) error {
+func (m membershipChanger) Remove(ctx context.Context, q types.MemberRequest) error {
 	remove := func(ctx context.Context) error { return translateMemberError(q.ID, m.node.cluster.Remove(ctx, q.ID)) }
 	if q.Force {
 		return remove(ctx)
 	}
-	return m.node.keyManager.RemoveMemberSafely(ctx, q.ID, remove)
+	return m.node.keyManager.RemovePeerSafely(ctx, q.ID, remove)
 }
 
-func (m adminMembers) Transfer(ctx context.Context, q types.MemberRequest) error {
+func (m membershipChanger) Transfer(ctx context.Context, q types.MemberRequest) error {
 	c := m.node.cluster
 	err := c.RequestLeaderTransfer(ctx, q.ID)
 	if errors.Is(err, cluster.ErrUnknownPeer) &&
@@ -50,11 +50,11 @@ func (m adminMembers) Transfer(ctx context.Context, q types.MemberRequest) error
 	return translateMemberError(q.ID, err)
 }
 
-func (m adminMembers) Drain(ctx context.Context, q types.MemberRequest) error {
+func (m membershipChanger) Drain(ctx context.Context, q types.MemberRequest) error {
 	return m.node.drainPeer(ctx, q.ID, true)
 }
 
-func (m adminMembers) Undrain(ctx context.Context, q types.MemberRequest) error {
+func (m membershipChanger) Undrain(ctx context.Context, q types.MemberRequest) error {
 	return m.node.drainPeer(ctx, q.ID, false)
 }
 
@@ -64,18 +64,18 @@ func (n *Node) removeDeadPeer(ctx context.Context, id string, unreachableFor tim
 	return n.runAutomaticMemberChange(ctx,
 		"dead-peer-after", "cluster.members.remove",
 		"member "+id+", silent for "+unreachableFor.Round(time.Second).String(),
-		func() error { return adminMembers{n}.Remove(ctx, types.MemberRequest{ID: id}) })
+		func() error { return membershipChanger{n}.Remove(ctx, types.MemberRequest{ID: id}) })
 }
 
 // autoAddPeer adds a learner, or promotes it if address is empty, because of a setting.
 func (n *Node) autoAddPeer(ctx context.Context, setting, id, address string) error {
 	if address == "" {
 		return n.runAutomaticMemberChange(ctx, setting, "cluster.members.promote", "member "+id, func() error {
-			return adminMembers{n}.Promote(ctx, types.MemberRequest{ID: id})
+			return membershipChanger{n}.Promote(ctx, types.MemberRequest{ID: id})
 		})
 	}
 	return n.runAutomaticMemberChange(ctx, setting, "cluster.members.add", "member "+id, func() error {
-		return adminMembers{n}.Add(ctx, types.AddMemberRequest{ID: id, Address: address})
+		return membershipChanger{n}.Add(ctx, types.AddMemberRequest{ID: id, Address: address})
 	})
 }
 

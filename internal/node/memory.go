@@ -45,7 +45,7 @@ func describeMemoryShortage(memory, stateLimit uint64) (problem, advice string) 
 // memoryAlarms compares this peer's memory with the state limit that the cluster has now.
 func (n *Node) memoryAlarms() []types.Alarm {
 	view := n.replica.View()
-	_, stateLimit := view.Size()
+	_, stateLimit := view.SizeBytes()
 	problem, advice := describeMemoryShortage(n.cfg.MemoryLimit, stateLimit)
 	if problem == "" || view.Index() == 0 { // before the first entry, the limit is only a default
 		return nil

@@ -71,7 +71,7 @@ func (m metricsCollector) collectCore(s metrics.Sink, status cluster.Status) {
 	}
 	alarms := slices.Concat(n.backup.Alarms(), n.stateChecker.Alarms(), n.keyManager.Alarms())
 	for _, kind := range []string{
-		statecheck.AlarmStateDiffers, keymanager.AlarmMemberListMismatch, backup.AlarmForeignObjects,
+		statecheck.AlarmStateDiffers, keymanager.AlarmAllowlistMismatch, backup.AlarmForeignObjects,
 		backup.AlarmTruncated,
 		backup.AlarmBackendLagging, backup.AlarmSuperseded,
 	} {
@@ -84,8 +84,9 @@ func (m metricsCollector) collectCore(s metrics.Sink, status cluster.Status) {
 	s.BoolGauge("spike_alarm", alarmHelp, fault != nil, "kind", alarmMemoryNotLocked)
 	s.BoolGauge("spike_alarm", alarmHelp, n.hasUnsafeIdentity(), "kind", alarmDevelopmentAuthority)
 	s.BoolGauge("spike_alarm", alarmHelp, n.identitySource.Check(n.now()) != nil, "kind", alarmIdentityLost)
-	s.BoolGauge("spike_alarm", alarmHelp, len(keymanager.RecoveryAlarm(replica.SealState(n.replica.View()))) > 0,
-		"kind", keymanager.AlarmRecoveryMissing)
+	s.BoolGauge("spike_alarm", alarmHelp,
+		len(keymanager.MissingRecoverySharesAlarm(replica.SealState(n.replica.View()))) > 0,
+		"kind", keymanager.AlarmNoRecoveryShares)
 }
 
 func (m metricsCollector) collectRaft(s metrics.Sink, status cluster.Status) {
@@ -139,7 +140,7 @@ func (m metricsCollector) collectRaft(s metrics.Sink, status cluster.Status) {
 
 func (m metricsCollector) collectState(s metrics.Sink) {
 	view := m.node.replica.View()
-	size, limit := view.Size()
+	size, limit := view.SizeBytes()
 	s.Gauge("spike_state_secrets", "Number of secrets.", float64(view.SecretCount()))
 	s.Gauge("spike_state_policies", "Number of policies.", float64(view.PolicyCount()))
 	s.Gauge("spike_state_bytes", "Bytes of replicated state.", float64(size))
@@ -148,7 +149,8 @@ func (m metricsCollector) collectState(s metrics.Sink) {
 	s.Gauge("spike_state_quota_fullest_ratio", "Used fraction of the fullest quota; 1 means full.",
 		view.MaxQuotaUsage())
 	s.Gauge("spike_state_level", "Format level in use by the cluster.", float64(view.FormatLevel()))
-	s.Gauge("spike_state_level_known", "Highest data format level that this peer supports.", float64(fsm.Level))
+	s.Gauge("spike_state_level_known", "Highest data format level that this peer supports.",
+		float64(fsm.SupportedFormatLevel))
 	s.Gauge("spike_state_damaged_records", "Records that this peer cannot decrypt and does not serve.",
 		float64(m.node.store.DamagedRecords()))
 }
@@ -192,7 +194,7 @@ func (m metricsCollector) collectKeepers(s metrics.Sink) {
 	}
 	s.Gauge("spike_keepers_good", "Keepers that hold their share; exported by the peer that checks the Keepers.",
 		float64(good))
-	if set := replica.SealState(m.node.replica.View()).Committed; set != nil {
+	if set := replica.SealState(m.node.replica.View()).CommittedShareSet; set != nil {
 		s.Gauge("spike_keepers_threshold", "Shares needed to reconstruct the root key.", float64(set.Threshold))
 	}
 }

@@ -59,7 +59,7 @@ type Node struct {
 	now          func() time.Time // clock of this machine
 	clock        *clock.Clock     // time of the cluster
 
-	identitySource     *identity.Source
+	identitySource     *identity.SVIDSource
 	keepers            []keymanager.Keeper
 	auditLog           *audit.Log
 	stateMachine       *fsm.Machine
@@ -121,7 +121,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 		return nil, err
 	}
 	recorded := n.auditLog.RecordCount()
-	clients, err := newKeeperClients(cfg, n.trustDomains, n.identitySource, memberStatusSource{n}.MemberList)
+	clients, err := newKeeperClients(cfg, n.trustDomains, n.identitySource, peerStatusProvider{n}.PeerAllowlist)
 	if err != nil {
 		return nil, err
 	}
@@ -196,7 +196,7 @@ func (n *Node) createServices() (err error) {
 	n.store = store.New(store.Config{
 		Machine:             n.stateMachine,
 		Log:                 link,
-		Keys:                replica.Keys{Seal: n.seal},
+		Keys:                replica.Crypter{Seal: n.seal},
 		AuditLog:            n.auditLog,
 		SelfIdentity:        secret.Caller{ID: n.identitySource.ID().String(), Role: secret.RoleNexus},
 		Clock:               n.clock,
@@ -204,13 +204,13 @@ func (n *Node) createServices() (err error) {
 		Incarnation:         n.incarnation,
 		Logger:              n.log.With("part", "store"),
 		Scheduler:           scheduler,
-		AuditPlaintextPaths: n.cfg.Audit.ClearPaths,
+		AuditPlaintextPaths: n.cfg.Audit.PlaintextPaths,
 	})
 	n.auditAnchorService = anchor.New(n.cfg.ID, n.auditLog, n.replica, n.log)
 	n.stateChecker = statecheck.New(statecheck.Config{
 		Machine:        n.stateMachine,
 		Transport:      link,
-		OtherMemberIDs: memberStatusSource{n}.OtherIDs,
+		OtherMemberIDs: peerStatusProvider{n}.OtherPeerIDs,
 		Now:            n.now,
 		Logger:         n.log,
 	})
@@ -221,15 +221,15 @@ func (n *Node) createServices() (err error) {
 	}
 	n.backup = n.newBackupService(link, spool)
 	n.auditSearch = search.New(search.Config{
-		Dir:          n.cfg.auditDir(),
-		Transport:    link,
-		MemberIDs:    n.memberIDs,
-		Replica:      n.replica,
-		Keys:         replica.Keys{Seal: n.seal},
-		Archive:      n.backup,
-		Incarnation:  n.incarnation,
-		IsReconciled: n.auditAnchorService.IsReconciled,
-		Scheduler:    new(timeslice.Scheduler),
+		Dir:                n.cfg.auditDir(),
+		Transport:          link,
+		PeerIDs:            n.memberIDs,
+		Replica:            n.replica,
+		Keys:               replica.Crypter{Seal: n.seal},
+		Archive:            n.backup,
+		Incarnation:        n.incarnation,
+		IsAnchorReconciled: n.auditAnchorService.IsReconciled,
+		Scheduler:          new(timeslice.Scheduler),
 	})
 	n.keyManager, err = n.newKeyManager(link, scheduler)
 	if err != nil {
@@ -244,7 +244,7 @@ func (n *Node) newBackupService(transport clusterAdapter, spoolDir string) *back
 	return backup.New(n.ctx, backup.Config{
 		PeerID:                n.cfg.ID,
 		ArchiveURL:            n.cfg.Archive.URL,
-		Quorum:                n.cfg.Archive.Quorum,
+		BackendWriteQuorum:    n.cfg.Archive.Quorum,
 		SpoolDir:              spoolDir,
 		AuditDir:              n.cfg.auditDir(),
 		SnapshotInterval:      n.cfg.Archive.SnapshotInterval,
@@ -273,7 +273,7 @@ func (n *Node) newKeyManager(transport clusterAdapter, scheduler *timeslice.Sche
 		Seal:                 n.seal,
 		Keepers:              n.keepers,
 		Store:                n.store,
-		Members:              memberStatusSource{n},
+		Peers:                peerStatusProvider{n},
 		Transport:            transport,
 		Scheduler:            scheduler,
 		Incarnation:          n.incarnation,
@@ -305,7 +305,7 @@ func (n *Node) incarnation() uint64 {
 
 // newKeeperClients returns a client for each Keeper in the settings.
 func newKeeperClients(
-	cfg Config, trusted secret.TrustDomains, source *identity.Source, memberList func() keeper.MemberList,
+	cfg Config, trusted secret.TrustDomains, source *identity.SVIDSource, memberList func() keeper.PeerAllowlist,
 ) (clients []*keeper.Client, err error) {
 	addresses, err := cfg.parseKeepers()
 	if err != nil {
@@ -317,11 +317,11 @@ func newKeeperClients(
 	}
 	for _, a := range addresses {
 		k, err := keeper.NewClient(keeper.ClientOptions{
-			Name:         a.name,
-			URL:          a.url,
-			TrustDomains: domains,
-			Source:       source,
-			Members:      memberList,
+			Name:          a.name,
+			URL:           a.url,
+			TrustDomains:  domains,
+			Identity:      source,
+			PeerAllowlist: memberList,
 		})
 		if err != nil {
 			return nil, err
@@ -331,7 +331,7 @@ func newKeeperClients(
 	return clients, nil
 }
 
-func (n *Node) startCluster(ctx context.Context, security cluster.Security) error {
+func (n *Node) startCluster(ctx context.Context, security cluster.PeerTLSProvider) error {
 	list, join, err := n.cfg.parsePeers()
 	if err != nil {
 		return err
@@ -344,31 +344,33 @@ func (n *Node) startCluster(ctx context.Context, security cluster.Security) erro
 	}
 	n.memberChanges = make(chan membershipChange, 1024)
 	n.cluster, err = cluster.Start(ctx, cluster.Config{
-		ID:               n.cfg.ID,
-		Dir:              raftDir(n.cfg.DataDir),
-		Listener:         listener,
-		Peers:            list,
-		Join:             join,
-		Advertise:        n.cfg.Cluster.Advertise,
-		ColdStart:        n.cfg.Archive.RestoreLatest && len(list) > 0,
-		RestoreSource:    coldStartOrigin{n},
-		AutoJoin:         n.cfg.Cluster.AutoJoin,
-		AutoAddPeer:      n.autoAddPeer,
-		DeadAfter:        n.cfg.Cluster.DeadPeerAfter,
-		MinVoters:        n.cfg.Cluster.MinVoters,
-		RemoveDead:       n.removeDeadPeer,
-		OnMembersChanged: n.queueMembershipChange,
-		FormatLevels:     func() (knows, uses uint32) { return fsm.Level, n.stateMachine.View().FormatLevel() },
-		Security:         security,
-		StateMachine:     stateMachineAdapter{n.stateMachine},
-		Logger:           n.log.With("part", "cluster"),
+		ID:                n.cfg.ID,
+		Dir:               raftDir(n.cfg.DataDir),
+		Listener:          listener,
+		Peers:             list,
+		Join:              join,
+		Advertise:         n.cfg.Cluster.Advertise,
+		ColdStart:         n.cfg.Archive.RestoreLatest && len(list) > 0,
+		ColdStartProvider: coldStartStateProvider{n},
+		AutoJoin:          n.cfg.Cluster.AutoJoin,
+		AutoAddPeer:       n.autoAddPeer,
+		DeadAfter:         n.cfg.Cluster.DeadPeerAfter,
+		MinVoters:         n.cfg.Cluster.MinVoters,
+		RemoveDead:        n.removeDeadPeer,
+		OnMembersChanged:  n.queueMembershipChange,
+		FormatLevels: func() (knows, uses uint32) {
+			return fsm.SupportedFormatLevel, n.stateMachine.View().FormatLevel()
+		},
+		Security:     security,
+		StateMachine: stateMachineAdapter{n.stateMachine},
+		Logger:       n.log.With("part", "cluster"),
 		Timing: cluster.Timing{
 			HeartbeatTimeout: n.cfg.Cluster.Heartbeat,
 			ElectionTimeout:  n.cfg.Cluster.Heartbeat,
 			// A third of an SVID's life, so that connections are replaced before a certificate ends.
 			MaxConnAge: min(max(time.Until(n.identitySource.Expiry())/3, time.Second), 30*time.Minute),
 		},
-		SnapshotBytes: n.cfg.Cluster.SnapshotBytes,
+		SnapshotAfterLogBytes: n.cfg.Cluster.SnapshotBytes,
 	})
 	return err
 }
@@ -386,7 +388,7 @@ func (n *Node) serveAPI() error {
 		}
 	}
 	n.apiAddress = listener.Addr().String()
-	shared, err := n.cfg.parseSharedAddresses()
+	shared, err := n.cfg.parseMultiClientNetworks()
 	if err != nil {
 		return err
 	}
@@ -411,19 +413,19 @@ func (n *Node) newAPIServer(sharedNetworks []netip.Prefix) *api.Server {
 		Store:         n.store,
 		KeyManager:    adminKeyManager{n.keyManager, n},
 		Backup:        n.backup,
-		Members:       adminMembers{n},
+		Members:       membershipChanger{n},
 		AuditSearcher: n.auditSearch,
 		Status:        n.Status,
 		IsLeaderless:  func() bool { return n.cluster.Status().Leader == "" },
 	})
 	server := api.New(api.Config{
-		Store:          n.store,
-		TrustDomains:   n.trustDomains,
-		Logger:         n.log.With("part", "api"),
-		DrainState:     n.DrainState,
-		IsRemoved:      n.cluster.IsRemoved,
-		TrustChanged:   n.identitySource.Changed,
-		SharedNetworks: sharedNetworks,
+		Store:               n.store,
+		TrustDomains:        n.trustDomains,
+		Logger:              n.log.With("part", "api"),
+		DrainState:          n.DrainState,
+		IsRemoved:           n.cluster.IsRemoved,
+		TrustBundleChanged:  n.identitySource.Changed,
+		MultiClientNetworks: sharedNetworks,
 	})
 	server.Mount(native.New(native.Config{
 		Store:        n.store,
@@ -503,7 +505,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		n.store.Close()
 	}
 	if n.seal != nil {
-		n.seal.Lock()
+		n.seal.DropKeys()
 	}
 	if n.keyManager != nil {
 		n.keyManager.WipeCollectedShares()

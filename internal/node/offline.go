@@ -37,7 +37,7 @@ type RecoverOptions struct {
 
 // InspectDataDir returns a report on a stopped peer's data directory.
 func InspectDataDir(ctx context.Context, dataDir string) (cluster.DataDirReport, error) {
-	return cluster.InspectData(ctx, raftDir(dataDir))
+	return cluster.InspectDataDir(ctx, raftDir(dataDir))
 }
 
 // Recover turns the stopped peer into a cluster of its own: see cluster.Recover.
@@ -111,7 +111,7 @@ func existingAuditDir(dataDir, auditDir string) (string, error) {
 
 // RestoreOptions holds the arguments of Restore.
 type RestoreOptions struct {
-	backup.ReadOptions
+	backup.ArchiveReadOptions
 	DataDir, AuditDir string // as in Config; DataDir may hold only the audit log
 	ID, Address       string // id of the peer, and its host:port for other peers
 	Operator          string // name of the operator for the audit log
@@ -129,7 +129,7 @@ type RestoreOptions struct {
 // The peer starts sealed. 'spikectl operator restore' opens it with the shares of the archived
 // cluster. Other peers then join it.
 func Restore(ctx context.Context, r RestoreOptions) (report backup.ArchiveReport, incarnation uint64, err error) {
-	report, seeding, err := r.PrepareRestoredState(ctx)
+	report, seeding, err := r.LoadInitialState(ctx)
 	if err == nil && r.Confirm != nil {
 		err = r.Confirm(report)
 	}
@@ -156,7 +156,7 @@ func Restore(ctx context.Context, r RestoreOptions) (report backup.ArchiveReport
 	}
 	auditDir := (&Config{DataDir: r.DataDir, Audit: AuditConfig{Dir: r.AuditDir}}).auditDir()
 	err = runWithOfflineAudit(auditDir, r.ID, record, func() (string, error) {
-		return detail, cluster.Seed(ctx, seeding)
+		return detail, cluster.CreateDataDirFromState(ctx, seeding)
 	})
 	return report, incarnation, errors.Join(err, chownToDirOwner(r.DataDir), chownToDirOwner(auditDir))
 }

@@ -19,7 +19,7 @@ func TestPeerPortIsForPeers(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	address := c.Node(0).Status(t.Context()).Peers[0].Address
-	elsewhere := func(domain string) *identity.Source {
+	elsewhere := func(domain string) *identity.SVIDSource {
 		a, err := devca.Serve(t.Context(), devca.Options{
 			Dir:         filepath.Join(t.TempDir(), "id"),
 			TrustDomain: domain,
@@ -41,7 +41,7 @@ func TestPeerPortIsForPeers(t *testing.T) {
 		return s
 	}
 	// talks reports whether the port sends any data to source, apart from its alert.
-	talks := func(source *identity.Source, protocol string) bool {
+	talks := func(source *identity.SVIDSource, protocol string) bool {
 		config := source.ClientTLSConfig(nodetest.AllowAnyID)
 		config.VerifyPeerCertificate, config.InsecureSkipVerify = nil, true // the certificate does not matter
 		config.MinVersion, config.NextProtos = tls.VersionTLS13, []string{protocol}
@@ -58,7 +58,7 @@ func TestPeerPortIsForPeers(t *testing.T) {
 		return n > 0 && err == nil
 	}
 	before := c.Node(0).Status(t.Context()).Peers[0]
-	for what, source := range map[string]*identity.Source{
+	for what, source := range map[string]*identity.SVIDSource{
 		"an application":              c.IdentitySource("/workload/web"),
 		"a superuser":                 c.IdentitySource(nodetest.RolePath("superuser")),
 		"the bootstrap":               c.IdentitySource("/spike/bootstrap"),

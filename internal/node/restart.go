@@ -37,9 +37,9 @@ func ExitStatus(err error) int {
 		return ExitBadData
 	}
 	for _, data := range []error{
-		cluster.ErrForeignData, cluster.ErrNewerFormat, cluster.ErrCorruptMarker, cluster.ErrCorruptSnapshot,
+		cluster.ErrForeignData, cluster.ErrNewerFormat, cluster.ErrCorruptDataDirMarker, cluster.ErrCorruptSnapshot,
 		cluster.ErrUnreadableSnapshot,
-		cluster.ErrRaftDataLost, cluster.ErrRecoveryInterrupted, cluster.ErrSuperseded, audit.ErrDamaged,
+		cluster.ErrRaftDataLost, cluster.ErrRecoveryInterrupted, cluster.ErrIncarnationSuperseded, audit.ErrDamaged,
 		audit.ErrWrongPeer,
 	} {
 		if errors.Is(err, data) {

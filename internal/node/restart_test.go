@@ -32,7 +32,7 @@ func TestExitStatus(t *testing.T) {
 		{cluster.ErrCorruptSnapshot, node.ExitBadData, false},
 		{cluster.ErrUnreadableSnapshot, node.ExitBadData, false},
 		{cluster.ErrForeignData, node.ExitBadData, false},
-		{cluster.ErrSuperseded, node.ExitBadData, false},
+		{cluster.ErrIncarnationSuperseded, node.ExitBadData, false},
 		{audit.ErrDamaged, node.ExitBadData, false},
 		{audit.ErrWrongPeer, node.ExitBadData, false},
 		{fmt.Errorf("%w: EIO", audit.ErrNotDurable), node.ExitRestart, false},

@@ -35,7 +35,7 @@ var Settings = settings.Table[Config]{
 			Usage: "networks whose addresses stand for many clients, such as load balancers that pass TLS through: " +
 				"10.0.0.0/24,…",
 			Example: "10.0.0.0/24",
-			Field:   func(c *Config) any { return &c.API.SharedAddresses },
+			Field:   func(c *Config) any { return &c.API.MultiClientNetworks },
 		},
 		{
 			Flag: "peer-listen", EnvVars: []string{"SPIKE_NEXUS_PEER_LISTEN"},
@@ -88,7 +88,7 @@ var Settings = settings.Table[Config]{
 		{
 			Flag: "audit-clear-paths", EnvVars: []string{"SPIKE_NEXUS_AUDIT_CLEAR_PATHS"},
 			Usage: "write paths into audit records unhashed",
-			Field: func(c *Config) any { return &c.Audit.ClearPaths },
+			Field: func(c *Config) any { return &c.Audit.PlaintextPaths },
 		},
 		{
 			Flag: "audit-file-bytes", EnvVars: []string{"SPIKE_NEXUS_AUDIT_FILE_BYTES"},

@@ -84,7 +84,7 @@ func TestConfigurationFile(t *testing.T) { // not parallel: the cli package writ
 	}
 	cfg, err := read("# a peer\nid: b\ndata_dir: /data\naudit_clear_paths: yes\nstate_limit: 1_000_000\nkey_max_age: "+
 		"48h\narchive:\n", "--id", "c")
-	if err != nil || cfg.ID != "c" || cfg.DataDir != "/data" || !cfg.Audit.ClearPaths ||
+	if err != nil || cfg.ID != "c" || cfg.DataDir != "/data" || !cfg.Audit.PlaintextPaths ||
 		cfg.Initial.StateLimit != 1000000 || cfg.Keys.MaxAge != 48*time.Hour || cfg.Archive.URL != "" {
 		t.Errorf("%v, %+v", err, cfg)
 	}

@@ -69,7 +69,7 @@ func (n *Node) Status(ctx context.Context) types.Status {
 	}
 	view := n.replica.View()
 	st := replica.SealState(view)
-	size, limit := view.Size()
+	size, limit := view.SizeBytes()
 	out := types.Status{
 		RespondingPeer: n.cfg.ID,
 		Stale:          outdated != nil,
@@ -77,7 +77,7 @@ func (n *Node) Status(ctx context.Context) types.Status {
 		Leader:         status.Leader,
 		Term:           status.Term,
 		FormatLevel:    view.FormatLevel(),
-		Initialized:    st.Committed != nil,
+		Initialized:    st.CommittedShareSet != nil,
 		Sealed:         st.Sealed,
 		Secrets:        view.SecretCount(),
 		Policies:       view.PolicyCount(),
@@ -90,23 +90,24 @@ func (n *Node) Status(ctx context.Context) types.Status {
 	if status.Formed {
 		out.ClusterID = hex.EncodeToString(status.ClusterID[:])
 	}
-	if st.Committed != nil {
-		out.Shares, out.Threshold = st.Committed.Shares, st.Committed.Threshold
+	if st.CommittedShareSet != nil {
+		out.Shares, out.Threshold = st.CommittedShareSet.Shares, st.CommittedShareSet.Threshold
 	}
 	var wg sync.WaitGroup
 	wg.Go(func() { out.Peers = n.fetchPeerStatuses(status.Members) })
 	wg.Go(func() { out.Keepers, out.Alarms = n.keyManager.KeeperStatus(asked) })
 	var lost []types.Alarm
-	if st.Committed == nil && (status.Formed || !n.cfg.Archive.RestoreLatest) { // otherwise it restores the archive
+	// otherwise it restores the archive
+	if st.CommittedShareSet == nil && (status.Formed || !n.cfg.Archive.RestoreLatest) {
 		wg.Go(func() { lost = n.backup.ForeignClusterAlarms() })
 	}
 	wg.Wait()
 	out.Alarms = append(out.Alarms, lost...)
 	backup.AddRestoreDrillStatus(view, &out)
-	out.Alarms = append(out.Alarms, keymanager.RecoveryAlarm(st)...)
+	out.Alarms = append(out.Alarms, keymanager.MissingRecoverySharesAlarm(st)...)
 	for i := range out.Peers {
 		if a, ok := view.AuditAnchor(out.Peers[i].ID); ok {
-			out.Peers[i].AuditAnchor = audit.Anchor{Count: a.Count, Head: [32]byte(a.Head)}.String()
+			out.Peers[i].AuditAnchor = audit.ChainAnchor{Count: a.Count, Head: [32]byte(a.Head)}.String()
 		}
 	}
 	correctPeerLag(out)
@@ -245,7 +246,7 @@ func (n *Node) localStatus() types.PeerStatus {
 		AuditFault:     fault,
 		SVIDExpiry:     n.identitySource.Expiry(),
 		Version:        version.Release,
-		FormatLevel:    fsm.Level,
+		FormatLevel:    fsm.SupportedFormatLevel,
 		DamagedRecords: n.store.DamagedRecords(),
 		ShareSet:       inUse,
 		Keepers:        n.keyManager.KeeperNames(),
@@ -259,26 +260,26 @@ func (n *Node) hasUnsafeIdentity() bool {
 	return !n.cfg.Development && n.identitySource.IsDevelopment()
 }
 
-// memberStatusSource returns the state of the other peers to the services. It implements keymanager.Members.
-type memberStatusSource struct{ node *Node }
+// peerStatusProvider returns the state of the other peers to the services. It implements keymanager.PeerDirectory.
+type peerStatusProvider struct{ node *Node }
 
-func (s memberStatusSource) KeyStatuses() []keymanager.MemberKeyStatus {
-	var list []keymanager.MemberKeyStatus
+func (s peerStatusProvider) KeyStatuses() []keymanager.PeerKeyStatus {
+	var list []keymanager.PeerKeyStatus
 	for _, p := range s.node.fetchPeerStatuses(s.node.cluster.Status().Members) {
-		list = append(list, toMemberKeyStatus(p))
+		list = append(list, toPeerKeyStatus(p))
 	}
 	return list
 }
 
-func (s memberStatusSource) LeaderKeyStatus() (keymanager.MemberKeyStatus, bool) {
+func (s peerStatusProvider) LeaderKeyStatus() (keymanager.PeerKeyStatus, bool) {
 	leader := s.node.cluster.Status().Leader
 	if leader == "" {
-		return keymanager.MemberKeyStatus{}, false
+		return keymanager.PeerKeyStatus{}, false
 	}
-	return toMemberKeyStatus(s.node.fetchPeerStatus(leader)), true
+	return toPeerKeyStatus(s.node.fetchPeerStatus(leader)), true
 }
 
-func (s memberStatusSource) OtherIDs() []string {
+func (s peerStatusProvider) OtherPeerIDs() []string {
 	return slices.DeleteFunc(s.node.memberIDs(), func(id string) bool { return id == s.node.cfg.ID })
 }
 
@@ -300,20 +301,20 @@ func (n *Node) memberIDs() (ids []string) {
 	return ids
 }
 
-func (s memberStatusSource) MemberList() keeper.MemberList {
+func (s peerStatusProvider) PeerAllowlist() keeper.PeerAllowlist {
 	status := s.node.cluster.Status()
 	if !status.Formed || status.CommitIndex == 0 {
-		return keeper.MemberList{}
+		return keeper.PeerAllowlist{}
 	}
-	r := keeper.MemberList{Incarnation: status.Incarnation, Index: status.CommitIndex}
+	r := keeper.PeerAllowlist{Incarnation: status.Incarnation, LogIndex: status.CommitIndex}
 	for _, m := range status.Members {
 		r.IDs = append(r.IDs, m.ID)
 	}
 	return r
 }
 
-func toMemberKeyStatus(p types.PeerStatus) keymanager.MemberKeyStatus {
-	return keymanager.MemberKeyStatus{
+func toPeerKeyStatus(p types.PeerStatus) keymanager.PeerKeyStatus {
+	return keymanager.PeerKeyStatus{
 		ID:            p.ID,
 		IsUnreachable: !p.Reachable,
 		IsForming:     p.State == string(cluster.StateForming),

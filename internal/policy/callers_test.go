@@ -15,7 +15,7 @@ func TestCallerCacheIsBounded(t *testing.T) {
 		s.Decide(secret.Caller{ID: fmt.Sprint("spiffe://example.org/caller/", i)}, secret.Read, "a")
 	}
 	kept := 0
-	s.rulesByCaller.Range(func(any, any) bool {
+	s.policiesByCaller.Range(func(any, any) bool {
 		kept++
 		return true
 	})
@@ -27,7 +27,7 @@ func TestCallerCacheIsBounded(t *testing.T) {
 func TestRulesOfACallerAreSelectedOnce(t *testing.T) {
 	t.Parallel()
 	s := NewSet()
-	if first := s.rulesFor("a"); s.rulesFor("b") == first || s.rulesFor("a") != first {
+	if first := s.policiesFor("a"); s.policiesFor("b") == first || s.policiesFor("a") != first {
 		t.Error("the set does not keep one selection for each caller")
 	}
 }

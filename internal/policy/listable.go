@@ -20,7 +20,7 @@ func (s *Set) ListableRanges(caller secret.Caller) ListableRanges {
 	if !isSubjectToPolicies(caller.Role) {
 		return nil
 	}
-	return s.rulesFor(caller.ID).listableRanges()
+	return s.policiesFor(caller.ID).listableRanges()
 }
 
 // Next returns the first name in l that is not less than from. ok is false if there is none. So a
@@ -45,7 +45,7 @@ func (l ListableRanges) Has(path secret.Path) bool {
 }
 
 // computeListableRanges returns the spans of the policies that grant the right "list".
-func (r *callerRules) computeListableRanges() ListableRanges {
+func (r *callerPolicies) computeListableRanges() ListableRanges {
 	var all []pathRange
 	for _, list := range r.byPathPrefix {
 		for _, p := range list {

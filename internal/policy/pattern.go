@@ -58,7 +58,7 @@ func compilePattern(fieldName string, p secret.Pattern) (matcher, error) {
 		if _, err := parseRegexp(fieldName, expression); err != nil {
 			return matcher{}, err
 		}
-		if !isAnchored(expression) {
+		if !isRegexpAnchored(expression) {
 			expression = "^(" + expression + ")$"
 		}
 		return newRegexpMatcher(fieldName, expression, literalPrefix(expression))
@@ -149,22 +149,23 @@ func globToRegexp(glob string) string {
 	return b.String()
 }
 
-// isAnchored reports whether the expression matches only whole names. Then each alternative
+// isRegexpAnchored reports whether the expression matches only whole names. Then each alternative
 // begins and ends with a text anchor. With the multi-line flag, "^" and "$" are line anchors
 // and do not count.
-func isAnchored(expression string) bool {
+func isRegexpAnchored(expression string) bool {
 	parsed, err := syntax.Parse(expression, syntax.Perl)
-	return err == nil && hasAnchorAtEdge(parsed, syntax.OpBeginText) && hasAnchorAtEdge(parsed, syntax.OpEndText)
+	return err == nil && hasRegexpAnchorAtEdge(parsed, syntax.OpBeginText) &&
+		hasRegexpAnchorAtEdge(parsed, syntax.OpEndText)
 }
 
-// hasAnchorAtEdge reports whether every match of re has the anchor at its edge. The edge is the first
+// hasRegexpAnchorAtEdge reports whether every match of re has the anchor at its edge. The edge is the first
 // element for OpBeginText, and the last for OpEndText.
-func hasAnchorAtEdge(re *syntax.Regexp, anchor syntax.Op) bool {
+func hasRegexpAnchorAtEdge(re *syntax.Regexp, anchor syntax.Op) bool {
 	switch re.Op {
 	case anchor:
 		return true
 	case syntax.OpCapture:
-		return hasAnchorAtEdge(re.Sub[0], anchor)
+		return hasRegexpAnchorAtEdge(re.Sub[0], anchor)
 	case syntax.OpConcat:
 		if len(re.Sub) == 0 {
 			return false
@@ -173,10 +174,10 @@ func hasAnchorAtEdge(re *syntax.Regexp, anchor syntax.Op) bool {
 		if anchor == syntax.OpEndText {
 			edge = re.Sub[len(re.Sub)-1]
 		}
-		return hasAnchorAtEdge(edge, anchor)
+		return hasRegexpAnchorAtEdge(edge, anchor)
 	case syntax.OpAlternate:
 		for _, sub := range re.Sub {
-			if !hasAnchorAtEdge(sub, anchor) {
+			if !hasRegexpAnchorAtEdge(sub, anchor) {
 				return false
 			}
 		}
@@ -229,7 +230,7 @@ func ParseSpikePattern(fieldName, text string, isSPIFFEID bool) (secret.Pattern,
 	if _, err := parseRegexp(fieldName, text); err != nil {
 		return secret.Pattern{}, err
 	}
-	if !isAnchored(text) {
+	if !isRegexpAnchored(text) {
 		return secret.Pattern{}, &secret.Error{
 			Code:    secret.CodeInvalid,
 			Subject: fieldName,
@@ -250,7 +251,7 @@ func FormatSpikePattern(p secret.Pattern) string {
 	case secret.Glob:
 		return globToRegexp(p.Text)
 	}
-	if isAnchored(p.Text) {
+	if isRegexpAnchored(p.Text) {
 		return p.Text
 	}
 	return "^(" + p.Text + ")$"

@@ -79,10 +79,10 @@ func (c *Compiled) hasReservedPrefix() bool {
 // Set is an immutable collection of policies. It selects the rules of a caller once and keeps
 // them. So a decision costs the same with ten policies as with thousands.
 type Set struct {
-	byName        map[string]*Compiled
-	rulesByCaller sync.Map // caller id → *rules; at most maxCachedCallers entries
-	mu            sync.Mutex
-	cachedCallers int // guarded by mu
+	byName           map[string]*Compiled
+	policiesByCaller sync.Map // caller id → *rules; at most maxCachedCallers entries
+	mu               sync.Mutex
+	cachedCallers    int // guarded by mu
 
 	sortOnce       sync.Once
 	sortedPolicies []secret.Policy // see List
@@ -92,8 +92,8 @@ type Set struct {
 // identities, and a stranger with many must not fill the memory.
 const maxCachedCallers = 4096
 
-// callerRules are the policies of one caller, indexed by the literal with which their paths begin.
-type callerRules struct {
+// callerPolicies are the policies of one caller, indexed by the literal with which their paths begin.
+type callerPolicies struct {
 	byPathPrefix   map[string][]*Compiled
 	prefixLengths  []int                 // distinct lengths of the literals, ascending
 	listableRanges func() ListableRanges // see Set.ListableRanges
@@ -154,7 +154,7 @@ func (s *Set) Decide(caller secret.Caller, wanted secret.Permission, path secret
 	if !isSubjectToPolicies(caller.Role) {
 		return Decision{}
 	}
-	r := s.rulesFor(caller.ID)
+	r := s.policiesFor(caller.ID)
 	for _, n := range r.prefixLengths {
 		if n > len(path) {
 			break
@@ -193,11 +193,11 @@ func RoleGrants(role secret.Role, path secret.Path) bool {
 	return false
 }
 
-func (s *Set) rulesFor(id string) *callerRules {
-	if r, ok := s.rulesByCaller.Load(id); ok {
-		return r.(*callerRules)
+func (s *Set) policiesFor(id string) *callerPolicies {
+	if r, ok := s.policiesByCaller.Load(id); ok {
+		return r.(*callerPolicies)
 	}
-	r := &callerRules{byPathPrefix: map[string][]*Compiled{}}
+	r := &callerPolicies{byPathPrefix: map[string][]*Compiled{}}
 	for _, p := range s.byName {
 		if p.spiffeIDMatcher.match(id) {
 			r.byPathPrefix[p.pathMatcher.literalPrefix] = append(r.byPathPrefix[p.pathMatcher.literalPrefix], p)
@@ -217,7 +217,7 @@ func (s *Set) rulesFor(id string) *callerRules {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.cachedCallers < maxCachedCallers {
-		if _, dup := s.rulesByCaller.LoadOrStore(id, r); !dup {
+		if _, dup := s.policiesByCaller.LoadOrStore(id, r); !dup {
 			s.cachedCallers++
 		}
 	}

@@ -23,10 +23,10 @@ func (c *Compiled) checkPatternsCanMatch() error {
 	matchesSystem := slices.ContainsFunc(secret.SystemPaths, matches)
 	mentionsSystem := strings.Contains(strings.ReplaceAll(c.Path.Text, `\`, ""), "spike/system")
 	switch {
-	case !canMatchValidName(c.SPIFFEID, spiffeIDGrammar):
+	case !canMatchValidPathOrID(c.SPIFFEID, spiffeIDGrammar):
 		return secret.Invalid(ofID, "the pattern matches no SPIFFE id; an id is spiffe://DOMAIN/PATH, "+
 			"with a domain in lower case and no slash at the end")
-	case !canMatchValidName(c.Path, pathGrammar):
+	case !canMatchValidPathOrID(c.Path, pathGrammar):
 		return secret.Invalid(ofPath, "the pattern matches no path; a path has no slash at its start or end, "+
 			`and no segment that is empty, "." or ".."`)
 	case c.hasReservedPrefix() && !matchesSystem:
@@ -57,7 +57,7 @@ func checkSyntaxFitsKind(fieldName string, p secret.Pattern) error {
 
 // A grammar is a finite automaton for valid names. It returns the state after r, or rejected. Names begin in
 // state 0, and may end in the state stateInSegment.
-type nameGrammar func(state int, r rune) int
+type pathOrIDAutomaton func(state int, r rune) int
 
 // States of the grammars. The states from 0 to len(scheme) count the bytes of a SPIFFE id's scheme.
 const (
@@ -106,9 +106,9 @@ func spiffeIDGrammar(state int, r rune) int {
 	return stateRejected
 }
 
-// canMatchValidName reports whether p, which compiles, matches any name that g accepts. It searches the product of
+// canMatchValidPathOrID reports whether p, which compiles, matches any name that g accepts. It searches the product of
 // the two automata. It takes word boundaries as met, so in doubt it reports true.
-func canMatchValidName(p secret.Pattern, grammar nameGrammar) bool {
+func canMatchValidPathOrID(p secret.Pattern, grammar pathOrIDAutomaton) bool {
 	parsed, err := syntax.Parse(FormatSpikePattern(p), syntax.Perl)
 	if err != nil {
 		return true

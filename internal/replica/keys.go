@@ -9,31 +9,31 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Kind is the type of a record, for its ciphertexts and tokens.
-type Kind string
+// RecordKind is the type of a record, for its ciphertexts and tokens.
+type RecordKind string
 
 // Kinds of records.
 const (
-	KindValue  Kind = "value"  // value of a secret's version; also the kind of secrets' tokens
-	KindName   Kind = "name"   // name of a secret
-	KindCustom Kind = "custom" // custom metadata of a secret
-	KindPolicy Kind = "policy" // body, name and token of a policy
-	KindQuota  Kind = "quota"  // prefix of a quota
+	KindSecretValue    RecordKind = "value"  // value of a secret's version; also the kind of secrets' tokens
+	KindSecretPath     RecordKind = "name"   // name of a secret
+	KindCustomMetadata RecordKind = "custom" // custom metadata of a secret
+	KindPolicy         RecordKind = "policy" // body, name and token of a policy
+	KindQuota          RecordKind = "quota"  // prefix of a quota
 	// KindWrappedKey is a key of an application. The cluster does not store it.
-	KindWrappedKey Kind = "wrapped-key"
+	KindWrappedKey RecordKind = "wrapped-key"
 )
 
-// Keys offers the operations of the seal, with errors that have the codes of package secret.
-type Keys struct{ *seal.Seal }
+// Crypter offers the operations of the seal, with errors that have the codes of package secret.
+type Crypter struct{ *seal.Seal }
 
-func recordAAD(kind Kind, token fsm.Token, version uint64) seal.AAD {
-	return seal.AAD{Kind: string(kind), Token: token[:], Version: version}
+func recordAAD(kind RecordKind, token fsm.LookupToken, version uint64) seal.AAD {
+	return seal.AAD{Kind: string(kind), LookupToken: token[:], Version: version}
 }
 
 // keyPurposeFor returns the purpose of the key that encrypts a kind of record.
-func keyPurposeFor(kind Kind) seal.KeyPurpose {
+func keyPurposeFor(kind RecordKind) seal.KeyPurpose {
 	switch kind {
-	case KindName, KindQuota:
+	case KindSecretPath, KindQuota:
 		return seal.PurposePath
 	case KindWrappedKey:
 		return seal.PurposeCipher // these keys are never pruned
@@ -41,12 +41,12 @@ func keyPurposeFor(kind Kind) seal.KeyPurpose {
 	return seal.PurposeData
 }
 
-func (k Keys) Encrypt(kind Kind, token fsm.Token, version uint64, plaintext []byte) ([]byte, error) {
+func (k Crypter) Encrypt(kind RecordKind, token fsm.LookupToken, version uint64, plaintext []byte) ([]byte, error) {
 	sealed, err := k.Seal.Encrypt(keyPurposeFor(kind), recordAAD(kind, token, version), plaintext)
 	return sealed, TranslateSealError(err)
 }
 
-func (k Keys) Decrypt(kind Kind, token fsm.Token, version uint64, sealed []byte) ([]byte, error) {
+func (k Crypter) Decrypt(kind RecordKind, token fsm.LookupToken, version uint64, sealed []byte) ([]byte, error) {
 	plain, err := k.Seal.Decrypt(keyPurposeFor(kind), recordAAD(kind, token, version), sealed)
 	if kind == KindWrappedKey && errors.Is(err, seal.ErrDecrypt) { // the caller's fault, not the cluster's
 		return nil, errDecryptFailed
@@ -54,38 +54,38 @@ func (k Keys) Decrypt(kind Kind, token fsm.Token, version uint64, sealed []byte)
 	return plain, TranslateSealError(err)
 }
 
-func (k Keys) Token(kind Kind, name string) (fsm.Token, []byte, error) {
+func (k Crypter) LookupTokenFor(kind RecordKind, name string) (fsm.LookupToken, []byte, error) {
 	token, id, err := k.Seal.LookupToken(string(kind), name)
 	return token, id, TranslateSealError(err)
 }
 
-func (k Keys) DataEpoch() ([]byte, error) {
+func (k Crypter) CurrentDataKeyID() ([]byte, error) {
 	epoch, err := k.Seal.CurrentEpochID(seal.PurposeData)
 	return epoch, TranslateSealError(err)
 }
 
-func (k Keys) HashPath(path string) (string, error) {
+func (k Crypter) HashPath(path string) (string, error) {
 	hashed, err := k.Seal.HashPath(path)
 	return hashed, TranslateSealError(err)
 }
 
 // HashPaths returns every text that stands for a path in audit records.
-func (k Keys) HashPaths(path string) ([]string, error) {
+func (k Crypter) HashPaths(path string) ([]string, error) {
 	hashes, err := k.Seal.HashPaths(path)
 	return hashes, TranslateSealError(err)
 }
 
-func (k Keys) Fingerprint(parts ...[]byte) ([]byte, error) {
+func (k Crypter) Fingerprint(parts ...[]byte) ([]byte, error) {
 	print, err := k.Seal.Fingerprint(parts...)
 	return print[:], TranslateSealError(err)
 }
 
-func (k Keys) EncryptMessage(plaintext []byte) ([]byte, []byte, error) {
+func (k Crypter) EncryptMessage(plaintext []byte) ([]byte, []byte, error) {
 	nonce, ciphertext, err := k.Seal.EncryptDetached(plaintext)
 	return nonce[:], ciphertext, TranslateSealError(err)
 }
 
-func (k Keys) DecryptMessage(nonce, ciphertext []byte) ([]byte, error) {
+func (k Crypter) DecryptMessage(nonce, ciphertext []byte) ([]byte, error) {
 	plain, err := k.Seal.DecryptDetached(nonce, ciphertext)
 	if errors.Is(err, seal.ErrDecrypt) || errors.Is(err, seal.ErrTooLarge) {
 		return nil, errDecryptFailed
@@ -120,12 +120,12 @@ func TranslateSealError(err error) error {
 	}
 }
 
-func (k Keys) EncryptStream(dst io.Writer) (io.WriteCloser, error) {
+func (k Crypter) EncryptStream(dst io.Writer) (io.WriteCloser, error) {
 	w, err := k.Seal.EncryptStream(dst)
 	return encryptingWriter{w}, translateStreamError(err)
 }
 
-func (k Keys) DecryptStream(src io.Reader) (io.Reader, error) {
+func (k Crypter) DecryptStream(src io.Reader) (io.Reader, error) {
 	r, err := k.Seal.DecryptStream(src)
 	return decryptingReader{r}, translateStreamError(err)
 }
@@ -181,9 +181,9 @@ func TranslateKeyringError(err error) error {
 		return conflict("share_set_pending",
 			"a share set is pending; let the initialization or rekey finish, run it again, or cancel it: "+
 				"'spikectl key rekey --cancel'")
-	case errors.Is(err, seal.ErrSuperseded):
+	case errors.Is(err, seal.ErrKeyChangeSuperseded):
 		return conflict("keyring_moved", "the keyring was changed concurrently, so this change was not applied; retry")
-	case errors.Is(err, seal.ErrStaleState):
+	case errors.Is(err, seal.ErrStaleSealState):
 		return &secret.Error{
 			Code:    secret.CodeUnavailable,
 			Message: "this peer is switching to the new root key; retry, or use another peer",

@@ -23,10 +23,10 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Log is the replicated log. Its errors are *secret.Error. CodeUnavailable and CodeOverloaded mean
+// RaftLog is the replicated log. Its errors are *secret.Error. CodeUnavailable and CodeOverloaded mean
 // that the command was certainly not proposed. CodeOutcomeUnknown means that it may or may not take
 // effect. All calls end with their context.
-type Log interface {
+type RaftLog interface {
 	// Propose returns the state machine's result when the command is durable on a quorum and the
 	// leader has applied it.
 	Propose(ctx context.Context, command []byte) (result []byte, err error)
@@ -39,7 +39,7 @@ type Log interface {
 
 // Replica is this peer's copy of the state. It is safe for concurrent use.
 type Replica struct {
-	Log
+	RaftLog
 	stateMachine *fsm.Machine
 	now          func() time.Time
 	hasSynced    atomic.Bool
@@ -47,8 +47,8 @@ type Replica struct {
 
 // New returns a Replica for a log and its state machine. now is the clock for the times of
 // commands.
-func New(log Log, machine *fsm.Machine, now func() time.Time) *Replica {
-	return &Replica{Log: log, stateMachine: machine, now: now}
+func New(log RaftLog, machine *fsm.Machine, now func() time.Time) *Replica {
+	return &Replica{RaftLog: log, stateMachine: machine, now: now}
 }
 
 // View returns the newest state that this peer has applied.

@@ -8,26 +8,26 @@ import (
 
 // SealState returns the part of a view that package seal needs.
 func SealState(view *fsm.View) seal.State {
-	id, incarnation := view.Cluster()
+	id, incarnation := view.ClusterIdentity()
 	st := SealStateFromProto(view.Seal(), id, incarnation)
-	st.Index = view.Index()
+	st.LogIndex = view.Index()
 	return st
 }
 
 // SealStateFromProto is SealState for a state of the seal from another source, such as an archive.
 func SealStateFromProto(pb *fsmpb.SealState, id []byte, incarnation uint64) seal.State {
 	st := seal.State{
-		Keyring:         pb.Keyring,
-		Sealed:          pb.Sealed,
-		Generation:      pb.Generation,
-		Committed:       shareSetFromProto(pb.Committed),
-		Pending:         shareSetFromProto(pb.Pending),
-		RecoveryWritten: pb.RecoveryIndex != 0,
+		Keyring:               pb.Keyring,
+		Sealed:                pb.Sealed,
+		SealGeneration:        pb.Generation,
+		CommittedShareSet:     shareSetFromProto(pb.Committed),
+		PendingShareSet:       shareSetFromProto(pb.Pending),
+		RecoverySharesWritten: pb.RecoveryIndex != 0,
 	}
 	copy(st.Cluster.ID[:], id)
 	st.Cluster.Incarnation = incarnation
 	for _, e := range pb.Epochs {
-		st.Epochs = append(st.Epochs, seal.Epoch{Purpose: seal.KeyPurpose(e.Purpose), ID: e.Id})
+		st.Epochs = append(st.Epochs, seal.KeyEpochRef{Purpose: seal.KeyPurpose(e.Purpose), ID: e.Id})
 	}
 	return st
 }
@@ -45,7 +45,7 @@ func shareSetFromProto(pb *fsmpb.ShareSet) *seal.ShareSet {
 }
 
 // EpochsToProto converts the current keys to the form in commands.
-func EpochsToProto(epochs []seal.Epoch) (list []*fsmpb.Epoch) {
+func EpochsToProto(epochs []seal.KeyEpochRef) (list []*fsmpb.Epoch) {
 	for _, e := range epochs {
 		list = append(list, &fsmpb.Epoch{Purpose: string(e.Purpose), Id: e.ID})
 	}

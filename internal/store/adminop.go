@@ -32,7 +32,7 @@ func (s *Store) RunAdminOp(r Request, a *AdminOp, action func() error) error {
 		return err
 	}
 	if err == nil {
-		err = r.checkNotPaused()
+		err = r.checkNotBeforeFreeze()
 	}
 	if err == nil {
 		err = action()
@@ -51,7 +51,7 @@ func (s *Store) authorizeAdminOp(r Request, a AdminOp, phase string) error {
 		Decision:  audit.DecisionAllow,
 		GrantedBy: "role " + string(r.Caller.Role),
 		Detail:    a.Detail,
-		Index:     s.Index(),
+		Index:     s.ReadStateIndex(),
 	}
 	return s.writeAudit(r, record, phase == audit.PhaseIntent)
 }
@@ -66,7 +66,7 @@ func (s *Store) RunSystemOp(requestID, op, triggeredBy, detail string, action fu
 		Decision:  audit.DecisionAllow,
 		GrantedBy: triggeredBy,
 		Detail:    detail,
-		Index:     s.Index(),
+		Index:     s.ReadStateIndex(),
 	}
 	err := s.writeAudit(r, a, true)
 	if !isAudited(err) {
@@ -93,7 +93,7 @@ func (s *Store) AuditCommittedChange(op, detail string, index uint64) error {
 
 // auditOutcome records the outcome of a change whose intent was recorded.
 func (s *Store) auditOutcome(r Request, outcome audit.Record, err error) error {
-	outcome.Phase, outcome.Result, outcome.GrantedBy, outcome.Index = audit.PhaseOutcome, "ok", "", s.Index()
+	outcome.Phase, outcome.Result, outcome.GrantedBy, outcome.Index = audit.PhaseOutcome, "ok", "", s.ReadStateIndex()
 	if err != nil {
 		outcome.Decision, outcome.Result = auditResultOf(err)
 	}

@@ -26,12 +26,12 @@ func (s *Store) auditDenial(r Request, a audit.Record) error {
 func (s *Store) withCallerAndHashedNames(r Request, a audit.Record) audit.Record {
 	a.RequestID, a.Caller = r.ID, r.Caller.ID
 	path := a.Path
-	a.Path = s.hashName(path)
+	a.Path = s.hashNameForAudit(path)
 	if a.Path != path && len(path) <= secret.MaxPathBytes && strings.HasPrefix(a.Op, "secret.") {
-		a.EncryptedPath, _ = s.cfg.Keys.EncryptName(path) // empty while sealed, like the hash
+		a.EncryptedPath, _ = s.cfg.Keys.EncryptAuditPath(path) // empty while sealed, like the hash
 	}
 	if name, ok := strings.CutPrefix(a.GrantedBy, "policy "); ok {
-		a.GrantedBy = "policy " + s.hashName(name)
+		a.GrantedBy = "policy " + s.hashNameForAudit(name)
 	}
 	return a
 }
@@ -63,7 +63,7 @@ func auditResultOf(err error) (decision, result string) {
 	return audit.DecisionRefuse, string(code)
 }
 
-func (s *Store) hashName(name string) string {
+func (s *Store) hashNameForAudit(name string) string {
 	// A text that is too long for a name is always hashed, so that callers cannot choose the size
 	// of a record.
 	if name == "" || s.cfg.AuditPlaintextPaths && len(name) <= secret.MaxPathBytes && !s.cfg.Keys.IsSealed() {

@@ -65,8 +65,8 @@ func TestWaitingWatchKeepsUp(t *testing.T) {
 	index := store.WaitDuring(w.Store, "a", func() {
 		wantCode(t, errOf(w.PutSecret(ctx, su, "b", values("1"), nil)), "")
 	})
-	if index != w.Index() {
-		t.Errorf("the watch is at %d of %d", index, w.Index())
+	if index != w.ReadStateIndex() {
+		t.Errorf("the watch is at %d of %d", index, w.ReadStateIndex())
 	}
 }
 

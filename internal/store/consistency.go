@@ -64,7 +64,7 @@ func (s *Store) IndexToken(index uint64) string {
 // may lose entries that tokens refer to, so the recovered cluster has a new incarnation. The
 // replicated state does not know it; Config.Incarnation does.
 func (s *Store) clusterIdentity(p *readState) (id []byte, incarnation uint64) {
-	id, incarnation = p.view.Cluster()
+	id, incarnation = p.view.ClusterIdentity()
 	if s.cfg.Incarnation != nil {
 		incarnation = s.cfg.Incarnation()
 	}

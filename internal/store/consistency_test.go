@@ -248,7 +248,7 @@ func TestStalePeerRefusesNothing(t *testing.T) {
 			return errOf(b.PutMetadata(ctx, r, "a", custom("k", "v")))
 		},
 		func(b *laggingPeer, r store.Request) error {
-			r.WriteID = store.WriteID{ID: [16]byte{1}, Index: b.w.Index(), IsIdempotencyKey: true}
+			r.WriteID = store.WriteID{ID: [16]byte{1}, Index: b.w.ReadStateIndex(), IsIdempotencyKey: true}
 			return errOf(b.PutSecret(ctx, r, "b", values("1"), nil))
 		},
 	} {
@@ -275,7 +275,7 @@ func TestPositiveAnswersAtAnIndexNeedNoQuorum(t *testing.T) {
 	r := atIndex(su, w.IndexToken(0))
 	wantCode(t, errors.Join(errOf(w.GetMetadata(ctx, r, "a", 0)), errOf(w.GetPolicy(ctx, r, "p")),
 		errOf(w.List(ctx, r, store.ListQuery{})), errOf(w.ListPolicies(ctx, r))), "")
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index(), IsIdempotencyKey: true}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex(), IsIdempotencyKey: true}
 	wantCode(t, errOf(w.PurgeSecret(ctx, r, "a")), "")
 	w.Close() // a sealed peer asks no other either
 	wantCode(t, errOf(w.ListPolicies(ctx, su)), secret.CodeSealed)
@@ -286,7 +286,7 @@ func TestRecoveryEndsTokensAndWatches(t *testing.T) {
 	w := newPopulatedFixture(t)
 	w.indexReads(true)
 	s := w.newPeerStore(func(c *store.Config) { c.Incarnation = func() uint64 { return 2 } })
-	if s.IndexToken(0) != s.IndexToken(s.Index()) {
+	if s.IndexToken(0) != s.IndexToken(s.ReadStateIndex()) {
 		t.Error("the token of index 0 is not that of the newest publication")
 	}
 	wantCode(t, errOf(s.GetSecret(ctx, atIndex(su, s.IndexToken(0)), "a", 0)), "")
@@ -294,7 +294,7 @@ func TestRecoveryEndsTokensAndWatches(t *testing.T) {
 	for code, r := range map[secret.Code]store.Request{secret.CodeCompacted: su, secret.CodeDenied: web} {
 		r.ResponseIndex = new(uint64)
 		if _, err := s.Watch(ctx, r, store.WatchQuery{Incarnation: 1}); secret.CodeOf(err) != code ||
-			*r.ResponseIndex != s.Index() {
+			*r.ResponseIndex != s.ReadStateIndex() {
 			t.Errorf("at index %d: %v", *r.ResponseIndex, err)
 		}
 	}

@@ -25,7 +25,7 @@ import (
 // expiryEntry is a live version with a time of deletion.
 type expiryEntry struct {
 	expiresAt int64 // Unix nanoseconds
-	pathToken fsm.Token
+	pathToken fsm.LookupToken
 	version   uint64
 }
 
@@ -40,14 +40,14 @@ func newExpiryIndex() *btree.BTreeG[expiryEntry] {
 func expiryEntries(record *fsmpb.Secret) (list []expiryEntry) {
 	for _, v := range record.GetVersions() {
 		if v.Expires != 0 {
-			list = append(list, expiryEntry{v.Expires, fsm.Token(record.Token), v.Version})
+			list = append(list, expiryEntry{v.Expires, fsm.LookupToken(record.Token), v.Version})
 		}
 	}
 	return list
 }
 
 // updateExpiries follows one change of a secret.
-func (o *statePublisher) updateExpiries(old, updated *fsmpb.Secret) {
+func (o *readStatePublisher) updateExpiries(old, updated *fsmpb.Secret) {
 	for _, e := range expiryEntries(old) {
 		o.nextReadState.expiries.Delete(e)
 	}
@@ -86,12 +86,12 @@ func (s *Store) RunExpiry(ctx context.Context, isLeader func() bool) {
 }
 
 // expiredVersions returns the expired versions of some secrets, at most as many as fit into a transaction.
-func (s *Store) expiredVersions() map[fsm.Token][]uint64 {
+func (s *Store) expiredVersions() map[fsm.LookupToken][]uint64 {
 	p, now := s.currentReadState.Load(), s.cfg.Clock.Now().UnixNano()
 	if p == nil {
 		return nil
 	}
-	due, count := map[fsm.Token][]uint64{}, 0
+	due, count := map[fsm.LookupToken][]uint64{}, 0
 	p.expiries.Scan(func(e expiryEntry) bool {
 		if e.expiresAt > now || count == maxVersionsPerRequest || len(due) == MaxOperations && due[e.pathToken] == nil {
 			return false
@@ -105,7 +105,7 @@ func (s *Store) expiredVersions() map[fsm.Token][]uint64 {
 
 // deleteExpired deletes versions on behalf of this peer. If one of the secrets changes meanwhile, it
 // looks again which of them are still due.
-func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) error {
+func (s *Store) deleteExpired(ctx context.Context, due map[fsm.LookupToken][]uint64) error {
 	p, err := s.localState()
 	if err != nil {
 		return err
@@ -118,11 +118,11 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 	rand.Read(id[:])
 	r := Request{ID: hex.EncodeToString(id[:]), Caller: s.cfg.SelfIdentity}
 	c := writeOp{auditOp: "secret.expire", needsLinearizableRead: true, fingerprint: fingerprintOf()}
-	var tokens []fsm.Token
+	var tokens []fsm.LookupToken
 	for token := range due {
 		tokens = append(tokens, token)
 	}
-	slices.SortFunc(tokens, func(a, b fsm.Token) int { return bytes.Compare(a[:], b[:]) })
+	slices.SortFunc(tokens, func(a, b fsm.LookupToken) int { return bytes.Compare(a[:], b[:]) })
 	for _, token := range tokens {
 		record, _ := p.view.Secret(token)
 		path, _ := s.decryptPath(record) // a version whose name cannot be decrypted expires, too

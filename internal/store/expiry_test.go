@@ -65,7 +65,7 @@ func TestExpiryIsPunctualAndAudited(t *testing.T) {
 		path, _ := w.keys.HashPath("a")
 		previous := ""
 		for _, want := range []string{"deleted a [3 4]", "deleted a [1 2]"} {
-			n, from := w.audit.len(), w.Index()
+			n, from := w.audit.len(), w.ReadStateIndex()
 			<-time.After(time.Second)
 			synctest.Wait()
 			w.wantRecords(n, "secret.expire intent allow", "secret.expire outcome allow ok")

@@ -82,9 +82,10 @@ func (f *eventFeed) eventsAfter(index uint64) []Event {
 
 // eventsFromDelta returns the events of one entry. It omits secrets whose names cannot be decrypted.
 // Lists omit them too.
-func (o *statePublisher) eventsFromDelta(d fsm.Delta) (entry []Event) {
+func (o *readStatePublisher) eventsFromDelta(d fsm.Delta) (entry []Event) {
 	for _, a := range d.Events {
-		plain, err := o.store.cfg.Keys.Decrypt(replica.KindName, fsm.Token(a.Secret.Token), 0, a.Secret.Name)
+		plain, err := o.store.cfg.Keys.Decrypt(replica.KindSecretPath, fsm.LookupToken(a.Secret.Token), 0,
+			a.Secret.Name)
 		if err != nil {
 			continue
 		}

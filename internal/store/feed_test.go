@@ -88,7 +88,7 @@ func TestWatchReportsEveryEventKind(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	const canary = "canary-value-91c2"
-	from := w.Index()
+	from := w.ReadStateIndex()
 	w.put("a/b", canary)
 	w.put("a/b", canary)
 	var last uint64
@@ -139,11 +139,11 @@ func TestWatchReportsEveryEventKind(t *testing.T) {
 		{Prefix: "a/b/"}: 0,
 	} {
 		q.AfterIndex = from
-		if got := w.watch(su, q); len(got.Events) != want || got.Index != w.Index() {
+		if got := w.watch(su, q); len(got.Events) != want || got.Index != w.ReadStateIndex() {
 			t.Errorf("%+v: %q", q, describeEvents(got))
 		}
 	}
-	if got := w.watch(su, store.WatchQuery{}); len(got.Events) != 0 || got.Index != w.Index() {
+	if got := w.watch(su, store.WatchQuery{}); len(got.Events) != 0 || got.Index != w.ReadStateIndex() {
 		t.Errorf("from now on: %+v", got)
 	}
 }
@@ -162,7 +162,7 @@ func TestWatchWaits(t *testing.T) {
 		{su, store.WatchQuery{}},
 		{web, store.WatchQuery{}},
 	} {
-		from, q := w.Index(), c.q
+		from, q := w.ReadStateIndex(), c.q
 		q.AfterIndex = from
 		result := w.startWatch(c.r, q)
 		reads := w.log.rounds()
@@ -188,7 +188,7 @@ func TestWatchWaits(t *testing.T) {
 	}
 	// The feed may have dropped the events that the watch waited through, because they were not
 	// relevant to it.
-	result := w.startWatch(su, store.WatchQuery{Path: "quiet", AfterIndex: w.Index()})
+	result := w.startWatch(su, store.WatchQuery{Path: "quiet", AfterIndex: w.ReadStateIndex()})
 	long := strings.Repeat("f", 500)
 	w.flood(long, store.FeedBytes/len(long))
 	index := w.put("quiet", "x")
@@ -196,7 +196,7 @@ func TestWatchWaits(t *testing.T) {
 		t.Errorf("after a flood: %+v, %v", describeEvents(b), err)
 	}
 	b := w.watch(su, store.WatchQuery{Path: "quiet", MaxWait: time.Millisecond})
-	if len(b.Events) != 0 || b.Index != w.Index() {
+	if len(b.Events) != 0 || b.Index != w.ReadStateIndex() {
 		t.Errorf("at the end of the wait: %+v", b)
 	}
 }
@@ -208,7 +208,7 @@ func TestWatchShowsWhatIsGranted(t *testing.T) {
 	w.allow("p", "a", secret.Read|secret.List)
 	for i := range 50 {
 		path := fmt.Sprint("granted/", i)
-		result := w.startWatch(web, store.WatchQuery{AfterIndex: w.Index()})
+		result := w.startWatch(web, store.WatchQuery{AfterIndex: w.ReadStateIndex()})
 		w.allow("q", path, secret.Read|secret.List)
 		w.put(path, "x")
 		if b, err := result(); err != nil || !reflect.DeepEqual(describeEvents(b), []string{"put " + path + " [1]"}) {
@@ -235,7 +235,7 @@ func TestWatchIsTimeSliced(t *testing.T) {
 	w := newFixture(t)
 	var long timeslice.Scheduler
 	s := w.newPeerStore(func(c *store.Config) { c.Scheduler, c.OperationTimeout = &long, 10*time.Millisecond })
-	from := w.Index()
+	from := w.ReadStateIndex()
 	write := func(secrets int) {
 		var ops []store.Op
 		for i := range secrets {
@@ -248,7 +248,7 @@ func TestWatchIsTimeSliced(t *testing.T) {
 	for range 40 {
 		write(3)
 	}
-	last := w.Index()
+	last := w.ReadStateIndex()
 	write(64)
 	var seen []string
 	err := long.RunSlice(ctx, "another", func() {
@@ -283,7 +283,7 @@ func (w *fixture) flood(path string, n int) {
 	const each = 1024
 	for ; n > 0; n -= each + 1 {
 		w.put(path, "x")
-		token, _, _ := w.keys.Token(replica.KindValue, path)
+		token, _, _ := w.keys.LookupTokenFor(replica.KindSecretValue, path)
 		record, _ := w.machine.View().Secret(token)
 		var commands [][]byte
 		for i := range uint64(each) {
@@ -315,10 +315,10 @@ func (w *fixture) flood(path string, n int) {
 func TestWatchFailsAfterFeedCompaction(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
-	from := w.Index()
+	from := w.ReadStateIndex()
 	w.put("a/b", "x")
 	w.flood("flood", store.FeedEvents/2)
-	kept := w.Index()
+	kept := w.ReadStateIndex()
 	if b := w.watch(su, store.WatchQuery{AfterIndex: from}); len(b.Events) < 1000 {
 		t.Fatal("nothing was to be forgotten yet")
 	}
@@ -327,7 +327,7 @@ func TestWatchFailsAfterFeedCompaction(t *testing.T) {
 	wantCode(t, err, secret.CodeCompacted)
 	// A batch consists of whole entries, and the next one begins where it ends.
 	count, at, entries := 0, kept, map[uint64]bool{}
-	for at < w.Index() {
+	for at < w.ReadStateIndex() {
 		b := w.watch(su, store.WatchQuery{AfterIndex: at})
 		count += len(b.Events)
 		seen := map[uint64]bool{}
@@ -362,9 +362,9 @@ func TestWatchRefuses(t *testing.T) {
 		q    store.WatchQuery
 		code secret.Code
 	}{
-		{su, store.WatchQuery{AfterIndex: w.Index() + 1}, secret.CodeInvalid},
-		{su, store.WatchQuery{Prefix: "a", AfterIndex: w.Index() + 1, Incarnation: 9}, secret.CodeCompacted},
-		{su, store.WatchQuery{Prefix: "a", AfterIndex: w.Index(), Incarnation: 1}, ""},
+		{su, store.WatchQuery{AfterIndex: w.ReadStateIndex() + 1}, secret.CodeInvalid},
+		{su, store.WatchQuery{Prefix: "a", AfterIndex: w.ReadStateIndex() + 1, Incarnation: 9}, secret.CodeCompacted},
+		{su, store.WatchQuery{Prefix: "a", AfterIndex: w.ReadStateIndex(), Incarnation: 1}, ""},
 		{su, store.WatchQuery{AfterIndex: 1}, secret.CodeCompacted},
 		{su, store.WatchQuery{Path: "a", Prefix: "b"}, secret.CodeInvalid},
 		{su, store.WatchQuery{Path: "../a"}, secret.CodeInvalid},
@@ -374,7 +374,7 @@ func TestWatchRefuses(t *testing.T) {
 		{web, store.WatchQuery{Path: "a/../b"}, secret.CodeInvalid},
 		{web, store.WatchQuery{Path: "a/b"}, ""},
 		{web, store.WatchQuery{Path: "b/../a"}, secret.CodeDenied},
-		{web, store.WatchQuery{Path: "b", AfterIndex: w.Index() + 1}, secret.CodeDenied},
+		{web, store.WatchQuery{Path: "b", AfterIndex: w.ReadStateIndex() + 1}, secret.CodeDenied},
 		{web, store.WatchQuery{Path: long}, secret.CodeDenied},
 	} {
 		before := w.audit.len()
@@ -392,7 +392,7 @@ func TestWatchRefuses(t *testing.T) {
 func TestWatchShowsWhatIsAllowed(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
-	from := w.Index()
+	from := w.ReadStateIndex()
 	_, err := w.Watch(ctx, web, store.WatchQuery{Prefix: "a"})
 	wantCode(t, err, secret.CodeDenied)
 	w.allow("both", "a/both", secret.Read|secret.List)
@@ -425,7 +425,7 @@ func TestWatchEndsWithARevocation(t *testing.T) {
 	w := newFixture(t)
 	for _, q := range []store.WatchQuery{{Path: "a/b"}, {Prefix: "a/"}} {
 		w.allow("p", "a", secret.Read|secret.List)
-		q.AfterIndex = w.Index()
+		q.AfterIndex = w.ReadStateIndex()
 		result := w.startWatch(web, q)
 		if _, err := w.DeletePolicy(ctx, su, "p"); err != nil {
 			t.Fatal(err)
@@ -435,7 +435,7 @@ func TestWatchEndsWithARevocation(t *testing.T) {
 
 		// The revocation comes between the event and the batch, during the read-index round.
 		w.allow("p", "a", secret.Read|secret.List)
-		q.AfterIndex = w.Index()
+		q.AfterIndex = w.ReadStateIndex()
 		result = w.startWatch(web, q)
 		var once sync.Once
 		w.log.hook(func() {
@@ -481,8 +481,8 @@ func TestWatchMissesNothingBeforeItWaits(t *testing.T) {
 		w := newFixture(t)
 		w.put("a/b", "x")
 		waits, index := store.WaitAfter(w.Store, "a/b", func() { tc.happens(w) })
-		if waits != tc.waits || waits && index != w.Index() {
-			t.Errorf("%s: it waits: %t, from index %d of %d on", name, waits, index, w.Index())
+		if waits != tc.waits || waits && index != w.ReadStateIndex() {
+			t.Errorf("%s: it waits: %t, from index %d of %d on", name, waits, index, w.ReadStateIndex())
 		}
 	}
 }
@@ -506,9 +506,9 @@ func TestWatchEndsWhenSealed(t *testing.T) {
 	}
 	_, err = w.Watch(ctx, su, store.WatchQuery{AfterIndex: from})
 	wantCode(t, err, secret.CodeCompacted)
-	w.watch(su, store.WatchQuery{AfterIndex: w.Index()})
+	w.watch(su, store.WatchQuery{AfterIndex: w.ReadStateIndex()})
 
-	result = w.startWatch(su, store.WatchQuery{AfterIndex: w.Index()})
+	result = w.startWatch(su, store.WatchQuery{AfterIndex: w.ReadStateIndex()})
 	w.log.must(t, &fsmpb.Command{
 		Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: true, ExpectedGeneration: 2}},
 	})
@@ -537,7 +537,7 @@ func TestWatchOverASnapshot(t *testing.T) {
 	}
 	_, err = result()
 	wantCode(t, err, secret.CodeCompacted)
-	w.watch(su, store.WatchQuery{AfterIndex: w.Index()})
+	w.watch(su, store.WatchQuery{AfterIndex: w.ReadStateIndex()})
 }
 
 // If the context ends with a cause, the watch returns that cause.
@@ -569,7 +569,7 @@ func TestWatchIsAudited(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	w.allow("p", "a", secret.Read|secret.List)
-	q := store.WatchQuery{Path: "a/b", AfterIndex: w.Index()}
+	q := store.WatchQuery{Path: "a/b", AfterIndex: w.ReadStateIndex()}
 	before := w.audit.len()
 	for range 5 {
 		w.watch(web, q)
@@ -610,7 +610,7 @@ func TestWatchProperty(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		w := newFixture(t)
 		peers := []*store.Store{w.Store, w.newPeerStore()}
-		from := w.Index()
+		from := w.ReadStateIndex()
 		at := from
 		q := store.WatchQuery{Prefix: rapid.SampledFrom([]string{"", "a", "a/", "b/"}).Draw(r, "prefix")}
 		var want, got []string
@@ -715,7 +715,7 @@ func TestWatchHidesWhatAWildcardDoesNotMatch(t *testing.T) {
 	w, p := newPopulatedFixture(t), policyNamed("list")
 	p.Permissions, p.Path = secret.List, secret.Pattern{Kind: secret.Glob, Text: "*/db"}
 	wantCode(t, errOf(w.PutPolicy(ctx, su, p)), "")
-	q := store.WatchQuery{AfterIndex: w.Index()}
+	q := store.WatchQuery{AfterIndex: w.ReadStateIndex()}
 	for _, path := range []string{"web/db", "web/key", "other/db"} {
 		w.put(path, "1")
 	}

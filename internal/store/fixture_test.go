@@ -231,11 +231,13 @@ func (k *fakeKeys) check() error {
 	return nil
 }
 
-func label(kind replica.Kind, token fsm.Token, version uint64) []byte {
+func label(kind replica.RecordKind, token fsm.LookupToken, version uint64) []byte {
 	return fmt.Appendf(nil, "%s|%x|%d|", kind, token, version)
 }
 
-func (k *fakeKeys) Encrypt(kind replica.Kind, token fsm.Token, version uint64, plaintext []byte) ([]byte, error) {
+func (k *fakeKeys) Encrypt(
+	kind replica.RecordKind, token fsm.LookupToken, version uint64, plaintext []byte,
+) ([]byte, error) {
 	if hook := k.during; hook != nil {
 		k.during = nil
 		hook()
@@ -243,7 +245,9 @@ func (k *fakeKeys) Encrypt(kind replica.Kind, token fsm.Token, version uint64, p
 	return append(label(kind, token, version), plaintext...), k.check()
 }
 
-func (k *fakeKeys) Decrypt(kind replica.Kind, token fsm.Token, version uint64, sealed []byte) ([]byte, error) {
+func (k *fakeKeys) Decrypt(
+	kind replica.RecordKind, token fsm.LookupToken, version uint64, sealed []byte,
+) ([]byte, error) {
 	plain, ok := bytes.CutPrefix(sealed, label(kind, token, version))
 	if !ok || k.lost != "" && strings.Contains(string(plain), k.lost) {
 		return nil, secret.Errorf(secret.CodeInternal, "it does not open")
@@ -251,11 +255,11 @@ func (k *fakeKeys) Decrypt(kind replica.Kind, token fsm.Token, version uint64, s
 	return plain, k.check()
 }
 
-func (k *fakeKeys) Token(kind replica.Kind, name string) (fsm.Token, []byte, error) {
+func (k *fakeKeys) LookupTokenFor(kind replica.RecordKind, name string) (fsm.LookupToken, []byte, error) {
 	return sha256.Sum256([]byte(string(kind) + name)), []byte("path-1"), k.check()
 }
 
-func (k *fakeKeys) DataEpoch() ([]byte, error) {
+func (k *fakeKeys) CurrentDataKeyID() ([]byte, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.epoch == "" {
@@ -268,7 +272,7 @@ func (k *fakeKeys) HashPath(path string) (string, error) {
 	return fmt.Sprintf("hmac:%x", sha256.Sum256([]byte(path)))[:16], k.check()
 }
 
-func (k *fakeKeys) EncryptName(path string) (string, error) {
+func (k *fakeKeys) EncryptAuditPath(path string) (string, error) {
 	if err := k.check(); err != nil {
 		return "", err
 	}
@@ -391,7 +395,7 @@ func list(s *store.Store, r store.Request, q store.ListQuery) (page, error) {
 	return collectPage(names, err)
 }
 
-func collectPage(names *store.NameIterator, err error) (p page, _ error) {
+func collectPage(names *store.PathIterator, err error) (p page, _ error) {
 	for more := err == nil; more && err == nil; {
 		more, err = names.Next(ctx, func(keys []string) { p.keys = append(p.keys, keys...) })
 	}

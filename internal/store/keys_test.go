@@ -40,8 +40,10 @@ type plaintextCapturingKeys struct {
 	buffers [][]byte
 }
 
-func (k *plaintextCapturingKeys) Encrypt(kind replica.Kind, token fsm.Token, version uint64, b []byte) ([]byte, error) {
-	if kind == replica.KindValue {
+func (k *plaintextCapturingKeys) Encrypt(
+	kind replica.RecordKind, token fsm.LookupToken, version uint64, b []byte,
+) ([]byte, error) {
+	if kind == replica.KindSecretValue {
 		k.buffers = append(k.buffers, b)
 	}
 	return k.fakeKeys.Encrypt(kind, token, version, b)
@@ -67,7 +69,7 @@ func TestNewSecretNamesTheKeyOfItsPath(t *testing.T) {
 	w := newPopulatedFixture(t)
 	wantCode(t, errOf(w.PutMetadata(ctx, su, "b", store.MetadataChange{})), "")
 	for _, path := range []string{"a", "b"} {
-		token, id, _ := w.keys.Token(replica.KindValue, path)
+		token, id, _ := w.keys.LookupTokenFor(replica.KindSecretValue, path)
 		if record, _ := w.machine.View().Secret(token); !slices.Equal(record.GetPathKeyId(), id) {
 			t.Errorf("%s: %v", path, record)
 		}

@@ -17,8 +17,8 @@ const (
 	MaxListLimit     = 10_000
 )
 
-// namesPerTimeSlice is the largest number of names in one step of a long list.
-const namesPerTimeSlice = 1000
+// pathsPerTimeSlice is the largest number of names in one step of a long list.
+const pathsPerTimeSlice = 1000
 
 // ListQuery selects the names that begin with Prefix and follow After, in the order of their bytes.
 type ListQuery struct {
@@ -32,8 +32,8 @@ type ListQuery struct {
 	After string
 }
 
-// NameIterator are the names of a list, ascending, as one view has them.
-type NameIterator struct {
+// PathIterator are the names of a list, ascending, as one view has them.
+type PathIterator struct {
 	Index uint64 // index of the view
 	// HasMore reports whether other names follow that the caller may list. It is known after the last
 	// call of Next.
@@ -42,7 +42,7 @@ type NameIterator struct {
 	store          *Store
 	request        Request
 	walker         pathWalker
-	remainingNames int      // names that may still be returned
+	remainingPaths int      // names that may still be returned
 	buf            []string // reused by Next; nil before its first step
 }
 
@@ -52,7 +52,7 @@ type NameIterator struct {
 //
 // The cost of a list grows with its names. Only patterns with early wildcards, such as "*/db", make
 // it look at other names too.
-func (s *Store) List(ctx context.Context, r Request, q ListQuery) (*NameIterator, error) {
+func (s *Store) List(ctx context.Context, r Request, q ListQuery) (*PathIterator, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
 	p, fresh, err := s.stateForRead(ctx, r)
@@ -95,24 +95,24 @@ func (s *Store) List(ctx context.Context, r Request, q ListQuery) (*NameIterator
 	if q.After != "" && q.After >= q.Prefix {
 		w.skipPast(q.After)
 	}
-	return &NameIterator{Index: p.view.Index(), store: s, request: r, walker: w, remainingNames: q.Limit}, nil
+	return &PathIterator{Index: p.view.Index(), store: s, request: r, walker: w, remainingPaths: q.Limit}, nil
 }
 
 // ListAll returns the names of all secrets, even of those whose versions are all deleted. It
 // implements SPIKE's list. The caller needs the right "list" on SystemSecrets.
-func (s *Store) ListAll(ctx context.Context, r Request) (*NameIterator, error) {
+func (s *Store) ListAll(ctx context.Context, r Request) (*PathIterator, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
 	p, err := s.authorizeRead(ctx, r, "secret.list", "", secret.SystemSecrets, secret.List, nil)
 	if err != nil {
 		return nil, err
 	}
-	return &NameIterator{
+	return &PathIterator{
 		Index:          p.view.Index(),
 		store:          s,
 		request:        r,
 		walker:         pathWalker{readState: p, canListAll: true},
-		remainingNames: math.MaxInt - 1,
+		remainingPaths: math.MaxInt - 1,
 	}, nil
 }
 
@@ -148,22 +148,22 @@ func (q ListQuery) validate() error {
 //
 // The first step runs at once, and is enough for most lists. Later steps share time slices with
 // other long requests: see package timeslice.
-func (n *NameIterator) Next(ctx context.Context, handleNames func(names []string)) (more bool, err error) {
+func (n *PathIterator) Next(ctx context.Context, handleNames func(names []string)) (more bool, err error) {
 	ctx, cancel := n.store.withTimeout(ctx)
 	defer cancel()
 	step := func() {
 		// One name more than may be returned tells whether others follow.
-		n.buf = n.walker.next(n.buf[:0], min(namesPerTimeSlice, n.remainingNames+1))
-		if len(n.buf) > n.remainingNames {
-			n.buf, n.HasMore = n.buf[:n.remainingNames], true
+		n.buf = n.walker.next(n.buf[:0], min(pathsPerTimeSlice, n.remainingPaths+1))
+		if len(n.buf) > n.remainingPaths {
+			n.buf, n.HasMore = n.buf[:n.remainingPaths], true
 		}
-		n.remainingNames -= len(n.buf)
+		n.remainingPaths -= len(n.buf)
 		if len(n.buf) > 0 {
 			handleNames(n.buf)
 		}
 	}
 	if n.buf == nil {
-		n.buf = make([]string, 0, min(namesPerTimeSlice, n.remainingNames+1))
+		n.buf = make([]string, 0, min(pathsPerTimeSlice, n.remainingPaths+1))
 		step()
 	} else if err := n.store.RunTimeSlice(ctx, n.request, step); err != nil {
 		return false, err

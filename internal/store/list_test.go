@@ -269,7 +269,7 @@ func TestListsComeInParts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
-		q := store.WatchQuery{AfterIndex: w.Index()}
+		q := store.WatchQuery{AfterIndex: w.ReadStateIndex()}
 		var ops []store.Op
 		for i := range 1001 {
 			ops = append(ops, putOp(fmt.Sprint(i), ""))
@@ -280,8 +280,8 @@ func TestListsComeInParts(t *testing.T) {
 		if p, err := list(w.Store, su, store.ListQuery{}); err != nil || len(p.keys) != 1000 || !p.more {
 			t.Error(len(p.keys), p.more, err)
 		}
-		if b := w.watch(su, q); len(b.Events) != 1000 || b.Index != w.Index()-1 {
-			t.Errorf("%d events up to index %d of %d", len(b.Events), b.Index, w.Index())
+		if b := w.watch(su, q); len(b.Events) != 1000 || b.Index != w.ReadStateIndex()-1 {
+			t.Errorf("%d events up to index %d of %d", len(b.Events), b.Index, w.ReadStateIndex())
 		}
 		names, err := w.ListAll(ctx, su)
 		wantCode(t, err, "")

@@ -98,7 +98,7 @@ func (s *Store) decryptCustomMetadata(record *fsmpb.Secret) (map[string]string, 
 	if len(record.GetCustom()) == 0 {
 		return custom, nil
 	}
-	plain, err := s.cfg.Keys.Decrypt(replica.KindCustom, fsm.Token(record.Token), 0, record.Custom)
+	plain, err := s.cfg.Keys.Decrypt(replica.KindCustomMetadata, fsm.LookupToken(record.Token), 0, record.Custom)
 	if err == nil {
 		err = json.Unmarshal(plain, &custom)
 	}
@@ -116,7 +116,7 @@ type MetadataChange struct {
 // PutMetadata changes the settings and the custom metadata of a secret, which need not have a value yet.
 // It changes no version. DeleteAfter holds for versions that are written or undeleted afterwards.
 func (s *Store) PutMetadata(ctx context.Context, r Request, path string, change MetadataChange) (WriteResult, error) {
-	var token fsm.Token
+	var token fsm.LookupToken
 	var keyID []byte
 	result, err := s.executeWrite(ctx, r, writeOp{
 		auditOp:               "secret.metadata.put",
@@ -139,7 +139,7 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, change 
 				err = change.validate()
 			}
 			if err == nil {
-				token, keyID, err = s.cfg.Keys.Token(replica.KindValue, path)
+				token, keyID, err = s.cfg.Keys.LookupTokenFor(replica.KindSecretValue, path)
 			}
 			return err
 		},
@@ -153,10 +153,10 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, change 
 				p.quotaIDFor(path)
 			if record == nil {
 				o.PathKeyId = keyID
-				o.Name, err = s.cfg.Keys.Encrypt(replica.KindName, token, 0, []byte(path))
+				o.Name, err = s.cfg.Keys.Encrypt(replica.KindSecretPath, token, 0, []byte(path))
 			}
 			if err == nil && len(o.Custom) > 0 {
-				o.Custom, err = s.cfg.Keys.Encrypt(replica.KindCustom, token, 0, o.Custom)
+				o.Custom, err = s.cfg.Keys.Encrypt(replica.KindCustomMetadata, token, 0, o.Custom)
 			}
 			return &fsmpb.Command{
 				Op: &fsmpb.Command_Transaction{Transaction: &fsmpb.Transaction{Operations: []*fsmpb.Operation{o}}},

@@ -134,7 +134,7 @@ func TestLargestCustomMetadata(t *testing.T) {
 func TestExpiry(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
-	from := w.Index()
+	from := w.ReadStateIndex()
 	for _, path := range []string{"soon", "later", "never"} {
 		after := map[string]time.Duration{"soon": time.Second, "later": time.Hour}[path]
 		if _, err := w.PutMetadata(ctx, su, path, store.MetadataChange{DeleteAfter: &after}); err != nil {
@@ -192,7 +192,7 @@ func TestMetadataTellsTheHistoryOfASecret(t *testing.T) {
 		MaxVersions: 3,
 		DeleteAfter: time.Minute,
 		Custom:      map[string]string{"k": "v"},
-		Index:       w.Index(),
+		Index:       w.ReadStateIndex(),
 		Versions: []store.VersionInfo{
 			{Version: 1, Created: at(2), Deleted: at(3), Destroyed: true},
 			{Version: 2, Created: at(6), Expires: at(66)},

@@ -144,9 +144,10 @@ func TestEachOperationNeedsItsPermission(t *testing.T) {
 			wantCode(t, errOf(w.PutPolicy(ctx, su, p)), "")
 		}
 		grant((secret.Read | secret.Write | secret.List | secret.Execute) &^ o.want)
-		n, index := w.audit.len(), w.Index()
+		n, index := w.audit.len(), w.ReadStateIndex()
 		err := o.do()
-		if a := w.audit.last(); secret.CodeOf(err) != secret.CodeDenied || w.Index() != index || a.Path != o.object ||
+		if a := w.audit.last(); secret.CodeOf(err) != secret.CodeDenied || w.ReadStateIndex() != index ||
+			a.Path != o.object ||
 			o.on != "" && a.Index != index {
 			t.Errorf("%s without its permission: %v, %+v", o.op, err, a)
 		}
@@ -163,7 +164,7 @@ func TestEachOperationNeedsItsPermission(t *testing.T) {
 			w.wantRecords(n, o.op+" decision allow")
 		}
 		if a := w.audit.last(); a.Path != o.object || a.Caller != r.Caller.ID || a.RequestID != r.ID ||
-			a.Index != w.Index() || *r.ResponseIndex != a.Index ||
+			a.Index != w.ReadStateIndex() || *r.ResponseIndex != a.Index ||
 			w.audit.records[n].GrantedBy == "" || w.audit.durable[n] != (o.want == secret.Write) {
 			t.Errorf("%s at index %d: %+v", o.op, *r.ResponseIndex, w.audit.records[n:])
 		}
@@ -188,7 +189,7 @@ func TestNoOperationWhileSealed(t *testing.T) {
 	wantCode(t, s.AssignQuotas(ctx), secret.CodeSealed)
 	wantCode(t, s.RunTimeSlice(ctx, su, func() {}), secret.CodeSealed)
 	w.keys.sealed = true
-	if s.Index() != 0 || s.IndexToken(1) != "" || w.IndexToken(1) != "" {
+	if s.ReadStateIndex() != 0 || s.IndexToken(1) != "" || w.IndexToken(1) != "" {
 		t.Error("a peer without keys has an index or a token")
 	}
 }
@@ -214,23 +215,27 @@ func (f *faultInjector) call(name string, err error) error {
 	return err
 }
 
-func (f *faultInjector) Encrypt(kind replica.Kind, token fsm.Token, version uint64, b []byte) ([]byte, error) {
+func (f *faultInjector) Encrypt(
+	kind replica.RecordKind, token fsm.LookupToken, version uint64, b []byte,
+) ([]byte, error) {
 	b, err := f.fakeKeys.Encrypt(kind, token, version, b)
 	return b, f.call("Encrypt", err)
 }
 
-func (f *faultInjector) Decrypt(kind replica.Kind, token fsm.Token, version uint64, b []byte) ([]byte, error) {
+func (f *faultInjector) Decrypt(
+	kind replica.RecordKind, token fsm.LookupToken, version uint64, b []byte,
+) ([]byte, error) {
 	b, err := f.fakeKeys.Decrypt(kind, token, version, b)
 	return b, f.call("Decrypt", err)
 }
 
-func (f *faultInjector) Token(kind replica.Kind, name string) (fsm.Token, []byte, error) {
-	token, id, err := f.fakeKeys.Token(kind, name)
+func (f *faultInjector) LookupTokenFor(kind replica.RecordKind, name string) (fsm.LookupToken, []byte, error) {
+	token, id, err := f.fakeKeys.LookupTokenFor(kind, name)
 	return token, id, f.call("Token", err)
 }
 
-func (f *faultInjector) DataEpoch() ([]byte, error) {
-	b, err := f.fakeKeys.DataEpoch()
+func (f *faultInjector) CurrentDataKeyID() ([]byte, error) {
+	b, err := f.fakeKeys.CurrentDataKeyID()
 	return b, f.call("DataEpoch", err)
 }
 
@@ -248,7 +253,7 @@ func (f *faultInjector) DecryptStream(io.Reader) (io.Reader, error) {
 }
 
 func (f *faultInjector) WaitRead(context.Context) (uint64, error) {
-	return f.w.Index(), f.call("WaitRead", nil)
+	return f.w.ReadStateIndex(), f.call("WaitRead", nil)
 }
 
 func (f *faultInjector) Propose(ctx context.Context, command []byte) ([]byte, error) {
@@ -275,15 +280,15 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 		for i := range operations(nil, r) {
 			w := newPopulatedFixture(t)
 			s, f := w.newFaultyStore()
-			o, index := operations(s, r)[i], w.Index()
-			for n := 1; w.Index() == index; n++ {
+			o, index := operations(s, r)[i], w.ReadStateIndex()
+			for n := 1; w.ReadStateIndex() == index; n++ {
 				f.left, f.failed = n, ""
 				err := o.do()
 				if f.failed == "" {
 					break
 				}
 				if !errors.Is(err, errDisk) ||
-					(w.Index() != index) != (secret.CodeOf(err) == secret.CodeOutcomeUnknown) {
+					(w.ReadStateIndex() != index) != (secret.CodeOf(err) == secret.CodeOutcomeUnknown) {
 					t.Errorf("%s by %s, with a failure of call %d (%s): %v", o.op, r.Caller.ID, n, f.failed, err)
 				}
 				if a := w.audit.last(); o.want == secret.Write && f.failed != "Append" &&
@@ -351,7 +356,7 @@ func TestAdminOpsAreAudited(t *testing.T) {
 			wantCode(t, run(func() error { ran = true; return c.result }), c.code)
 			w.wantRecords(n, c.records...)
 			if a := w.audit.last(); ran == (c.lost == 1) || slices.Contains(w.audit.durable[n:], false) ||
-				a.Detail != "detail" || a.Index != w.Index() {
+				a.Detail != "detail" || a.Index != w.ReadStateIndex() {
 				t.Errorf("%+v: ran %v, durable %v, %+v", c, ran, w.audit.durable[n:], a)
 			}
 		}

@@ -16,7 +16,7 @@ import (
 
 // PutPolicy creates or replaces a policy. A replaced policy keeps its creation time.
 func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (WriteResult, error) {
-	var token fsm.Token
+	var token fsm.LookupToken
 	var steps int
 	result, err := s.executeWrite(ctx, r, writeOp{
 		auditOp: "policy.put",
@@ -33,7 +33,7 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 			if steps, err = policy.Validate(p); err != nil {
 				return err
 			}
-			token, _, err = s.cfg.Keys.Token(replica.KindPolicy, p.Name)
+			token, _, err = s.cfg.Keys.LookupTokenFor(replica.KindPolicy, p.Name)
 			return err
 		},
 		buildCommand: func(at *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
@@ -72,7 +72,7 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 
 // DeletePolicy removes a policy. It returns CodeNotFound if there is no policy of this name.
 func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (WriteResult, error) {
-	var token fsm.Token
+	var token fsm.LookupToken
 	result, err := s.executeWrite(ctx, r, writeOp{
 		auditOp: "policy.delete",
 		accessChecks: []accessCheck{
@@ -82,7 +82,7 @@ func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (Write
 		validate: func() error {
 			_, err := secret.ParseName("policy name", name)
 			if err == nil {
-				token, _, err = s.cfg.Keys.Token(replica.KindPolicy, name)
+				token, _, err = s.cfg.Keys.LookupTokenFor(replica.KindPolicy, name)
 			}
 			return err
 		},
@@ -200,7 +200,7 @@ func (s *Store) EffectivePermissions(
 	return rights, nil
 }
 
-func policyRevision(state *readState, conflictState *fsmpb.Current, token fsm.Token) uint64 {
+func policyRevision(state *readState, conflictState *fsmpb.Current, token fsm.LookupToken) uint64 {
 	if conflictState != nil {
 		return conflictState.PolicyBodyRevision
 	}

@@ -29,26 +29,26 @@ type readState struct {
 
 type pathEntry struct {
 	path  secret.Path
-	token fsm.Token
+	token fsm.LookupToken
 }
 
 func lessByPath(a, b pathEntry) bool { return a.path < b.path }
 
 // lookupPathToken returns the token of the secret at path, without computing it.
-func (p *readState) lookupPathToken(path string) (fsm.Token, bool) {
+func (p *readState) lookupPathToken(path string) (fsm.LookupToken, bool) {
 	n, ok := p.sortedPaths.Get(pathEntry{path: secret.Path(path)})
 	return n.token, ok
 }
 
-// statePublisher derives read states from the deltas of the state machine. Its fields belong to the
+// readStatePublisher derives read states from the deltas of the state machine. Its fields belong to the
 // goroutine that builds the read states: first that of Open, then the apply goroutine.
-type statePublisher struct {
-	store         *Store
-	ready         chan struct{} // closed when the first read state is complete
-	nextReadState readState
-	stop          func()
+type readStatePublisher struct {
+	store           *Store
+	firstStateReady chan struct{} // closed when the first read state is complete
+	nextReadState   readState
+	stop            func()
 
-	damagedRecords map[fsm.Token]struct{} // current records that this peer cannot decrypt or understand
+	damagedRecords map[fsm.LookupToken]struct{} // current records that this peer cannot decrypt or understand
 }
 
 // Open opens the store once this process has the keys. It derives the first read state from
@@ -62,10 +62,10 @@ func (s *Store) Open() error {
 	if s.publisher != nil {
 		return nil
 	}
-	o := &statePublisher{store: s, ready: make(chan struct{})}
+	o := &readStatePublisher{store: s, firstStateReady: make(chan struct{})}
 	view, stop := s.cfg.Machine.Observe(o)
 	o.stop = stop
-	defer close(o.ready)
+	defer close(o.firstStateReady)
 	o.rebuildReadState(view)
 	// Check the seal only after the records were read. Code that removes the keys calls Close next.
 	// So either this check sees that the keys are gone, or that call of Close shuts the store
@@ -75,7 +75,7 @@ func (s *Store) Open() error {
 		return sealedError()
 	}
 	s.publisher = o
-	s.currentReadState.Store(o.snapshot())
+	s.currentReadState.Store(o.freezeReadState())
 	s.stateChanged.broadcast()
 	s.watchers.notifyAll()
 	s.watchers.notify(view.Index(), nil)
@@ -109,8 +109,8 @@ func (s *Store) DamagedRecords() int {
 }
 
 // Changed publishes the state after one entry.
-func (o *statePublisher) Changed(d fsm.Delta) {
-	<-o.ready
+func (o *readStatePublisher) Changed(d fsm.Delta) {
+	<-o.firstStateReady
 	var events []Event
 	if d.StateReplaced {
 		o.rebuildReadState(d.View)
@@ -130,7 +130,7 @@ func (o *statePublisher) Changed(d fsm.Delta) {
 		o.store.watchers.notifyAll()
 		o.stop()
 	default:
-		o.store.currentReadState.Store(o.snapshot())
+		o.store.currentReadState.Store(o.freezeReadState())
 		if d.StateReplaced || len(d.Policies) > 0 {
 			o.store.watchers.notifyAll()
 		}
@@ -138,8 +138,8 @@ func (o *statePublisher) Changed(d fsm.Delta) {
 	}
 }
 
-// snapshot returns an immutable copy of the read state under construction.
-func (o *statePublisher) snapshot() *readState {
+// freezeReadState returns an immutable copy of the read state under construction.
+func (o *readStatePublisher) freezeReadState() *readState {
 	p := o.nextReadState
 	p.sortedPaths, p.expiries = o.nextReadState.sortedPaths.Copy(), o.nextReadState.expiries.Copy()
 	p.damagedRecordCount = len(o.damagedRecords) + len(p.view.Quotas()) - len(p.quotaIDByPrefix)
@@ -147,7 +147,7 @@ func (o *statePublisher) snapshot() *readState {
 }
 
 // rebuildReadState derives the next read state from a state that may differ in everything.
-func (o *statePublisher) rebuildReadState(view *fsm.View) {
+func (o *readStatePublisher) rebuildReadState(view *fsm.View) {
 	if !o.updateIndexes(view) {
 		o.buildIndexes(view)
 	}
@@ -158,15 +158,15 @@ func (o *statePublisher) rebuildReadState(view *fsm.View) {
 		if p := o.compilePolicy(record); p != nil {
 			compiled = append(compiled, p)
 		} else {
-			o.damagedRecords[fsm.Token(record.Token)] = struct{}{}
+			o.damagedRecords[fsm.LookupToken(record.Token)] = struct{}{}
 		}
 	}
 	o.nextReadState.policies = policy.NewSet(compiled...)
 }
 
 // buildIndexes makes new indexes of names and expiries. It decrypts every name.
-func (o *statePublisher) buildIndexes(view *fsm.View) {
-	o.damagedRecords = map[fsm.Token]struct{}{}
+func (o *readStatePublisher) buildIndexes(view *fsm.View) {
+	o.damagedRecords = map[fsm.LookupToken]struct{}{}
 	o.nextReadState.sortedPaths, o.nextReadState.expiries = btree.NewBTreeGOptions(lessByPath,
 		btree.Options{NoLocks: true}), newExpiryIndex()
 	for record := range view.Secrets() {
@@ -177,13 +177,13 @@ func (o *statePublisher) buildIndexes(view *fsm.View) {
 
 // updateIndexes changes the indexes of the previous view into those of view. It decrypts only the
 // names that differ, because requests wait meanwhile. If it returns false, the indexes are unusable.
-func (o *statePublisher) updateIndexes(view *fsm.View) bool {
+func (o *readStatePublisher) updateIndexes(view *fsm.View) bool {
 	previous := o.nextReadState.view
 	if previous == nil || len(o.damagedRecords) > 0 {
 		return false
 	}
 	for old := range previous.Secrets() {
-		now, _ := view.Secret(fsm.Token(old.Token))
+		now, _ := view.Secret(fsm.LookupToken(old.Token))
 		if now == old {
 			continue
 		}
@@ -197,7 +197,7 @@ func (o *statePublisher) updateIndexes(view *fsm.View) bool {
 		}
 	}
 	for now := range view.Secrets() {
-		old, _ := previous.Secret(fsm.Token(now.Token))
+		old, _ := previous.Secret(fsm.LookupToken(now.Token))
 		if now == old {
 			continue
 		}
@@ -209,7 +209,7 @@ func (o *statePublisher) updateIndexes(view *fsm.View) bool {
 	return true
 }
 
-func (o *statePublisher) applyDelta(d fsm.Delta) {
+func (o *readStatePublisher) applyDelta(d fsm.Delta) {
 	o.nextReadState.view = d.View
 	if d.QuotasChanged {
 		o.nextReadState.quotaIDByPrefix = o.decryptQuotas(d.View)
@@ -223,7 +223,7 @@ func (o *statePublisher) applyDelta(d fsm.Delta) {
 			if path, ok := o.store.decryptPath(c.Old); ok {
 				o.nextReadState.sortedPaths.Delete(pathEntry{path: path})
 			}
-			delete(o.damagedRecords, fsm.Token(c.Old.Token))
+			delete(o.damagedRecords, fsm.LookupToken(c.Old.Token))
 		}
 	}
 	if len(d.Policies) == 0 {
@@ -234,13 +234,13 @@ func (o *statePublisher) applyDelta(d fsm.Delta) {
 	for _, c := range d.Policies {
 		if c.New != nil {
 			if p := o.compilePolicy(c.New); p != nil {
-				delete(o.damagedRecords, fsm.Token(c.New.Token))
+				delete(o.damagedRecords, fsm.LookupToken(c.New.Token))
 				put = append(put, p)
 				continue
 			}
-			o.damagedRecords[fsm.Token(c.New.Token)] = struct{}{}
+			o.damagedRecords[fsm.LookupToken(c.New.Token)] = struct{}{}
 		} else {
-			delete(o.damagedRecords, fsm.Token(c.Old.Token))
+			delete(o.damagedRecords, fsm.LookupToken(c.Old.Token))
 		}
 		if c.Old != nil { // deleted, or replaced by a policy that cannot be read and so grants nothing
 			if p := o.compilePolicy(c.Old); p != nil {
@@ -252,11 +252,11 @@ func (o *statePublisher) applyDelta(d fsm.Delta) {
 }
 
 // indexPath adds the decrypted name of a secret to the index.
-func (o *statePublisher) indexPath(record *fsmpb.Secret) {
+func (o *readStatePublisher) indexPath(record *fsmpb.Secret) {
 	if path, ok := o.store.decryptPath(record); ok {
-		o.nextReadState.sortedPaths.Set(pathEntry{path, fsm.Token(record.Token)})
+		o.nextReadState.sortedPaths.Set(pathEntry{path, fsm.LookupToken(record.Token)})
 	} else {
-		o.damagedRecords[fsm.Token(record.Token)] = struct{}{}
+		o.damagedRecords[fsm.LookupToken(record.Token)] = struct{}{}
 	}
 }
 
@@ -265,15 +265,15 @@ func (s *Store) decryptPath(record *fsmpb.Secret) (path secret.Path, ok bool) {
 	if record == nil {
 		return "", false
 	}
-	plain, err := s.cfg.Keys.Decrypt(replica.KindName, fsm.Token(record.Token), 0, record.Name)
+	plain, err := s.cfg.Keys.Decrypt(replica.KindSecretPath, fsm.LookupToken(record.Token), 0, record.Name)
 	if err != nil {
 		return "", false
 	}
 	return secret.Path(plain), true
 }
 
-func (o *statePublisher) compilePolicy(record *fsmpb.Policy) *policy.Compiled {
-	plain, err := o.store.cfg.Keys.Decrypt(replica.KindPolicy, fsm.Token(record.Token), 0, record.Body)
+func (o *readStatePublisher) compilePolicy(record *fsmpb.Policy) *policy.Compiled {
+	plain, err := o.store.cfg.Keys.Decrypt(replica.KindPolicy, fsm.LookupToken(record.Token), 0, record.Body)
 	if err == nil {
 		var body policyBody
 		if json.Unmarshal(plain, &body) == nil {

@@ -32,10 +32,10 @@ func isWithinPrefix(path, prefix string) bool {
 }
 
 // decryptQuotas decrypts the prefixes of all quotas. It leaves out those that do not open.
-func (o *statePublisher) decryptQuotas(view *fsm.View) map[string]uint64 {
+func (o *readStatePublisher) decryptQuotas(view *fsm.View) map[string]uint64 {
 	found := map[string]uint64{}
 	for _, q := range view.Quotas() {
-		if prefix, err := o.store.cfg.Keys.Decrypt(replica.KindQuota, fsm.Token(q.Token), 0, q.Name); err == nil {
+		if prefix, err := o.store.cfg.Keys.Decrypt(replica.KindQuota, fsm.LookupToken(q.Token), 0, q.Name); err == nil {
 			found[string(prefix)] = q.Id
 		}
 	}
@@ -55,7 +55,7 @@ func (p *readState) quotaIDFor(path string) uint64 {
 // PutQuota limits the size and the number of the secrets at prefix and below it. It replaces the
 // limits of that prefix. The caller needs the right to write policies.
 func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, error) {
-	var token fsm.Token
+	var token fsm.LookupToken
 	result, err := s.executeWrite(ctx, r, writeOp{
 		auditOp: "quota.put",
 		accessChecks: []accessCheck{
@@ -74,7 +74,7 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 			if q.MaxBytes > 1<<62 || q.MaxSecrets > 1<<62 {
 				return secret.Invalid("quota", "a quota limit must not exceed 2^62")
 			}
-			token, _, err = s.cfg.Keys.Token(replica.KindQuota, q.Prefix)
+			token, _, err = s.cfg.Keys.LookupTokenFor(replica.KindQuota, q.Prefix)
 			return err
 		},
 		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
@@ -143,7 +143,7 @@ func (s *Store) AssignQuotas(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		for tokens := range slices.Chunk(uncounted, fsm.MaxAssignedSecrets) {
+		for tokens := range slices.Chunk(uncounted, fsm.MaxSecretsPerQuotaAssign) {
 			encoded, err := fsm.Encode(&fsmpb.Command{
 				Op: &fsmpb.Command_AssignQuota{AssignQuota: &fsmpb.AssignQuota{Id: id, Tokens: tokens}},
 			})
@@ -203,7 +203,7 @@ func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (Writ
 			if _, ok := p.quotaIDByPrefix[prefix]; !ok {
 				return nil, secret.Errorf(secret.CodeNotFound, "there is no quota for this path")
 			}
-			token, _, err := s.cfg.Keys.Token(replica.KindQuota, prefix)
+			token, _, err := s.cfg.Keys.LookupTokenFor(replica.KindQuota, prefix)
 			return &fsmpb.Command{Op: &fsmpb.Command_DeleteQuota{DeleteQuota: &fsmpb.DeleteQuota{Token: token[:]}}}, err
 		},
 	})

@@ -87,7 +87,7 @@ func (s *Store) GetSecret(ctx context.Context, r Request, path string, version s
 	if err != nil {
 		return SecretValue{}, err
 	}
-	plain, err := s.cfg.Keys.Decrypt(replica.KindValue, fsm.Token(record.Token), v.Version, v.Value)
+	plain, err := s.cfg.Keys.Decrypt(replica.KindSecretValue, fsm.LookupToken(record.Token), v.Version, v.Value)
 	if err != nil {
 		return SecretValue{}, err
 	}
@@ -108,7 +108,7 @@ func (s *Store) findSecret(p *readState, path string) (*fsmpb.Secret, error) {
 	token, ok := p.lookupPathToken(path)
 	if !ok { // there is no such secret, or its name is damaged
 		var err error
-		if token, _, err = s.cfg.Keys.Token(replica.KindValue, path); err != nil {
+		if token, _, err = s.cfg.Keys.LookupTokenFor(replica.KindSecretValue, path); err != nil {
 			return nil, err
 		}
 	}

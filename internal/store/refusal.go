@@ -97,12 +97,12 @@ func (w *writeAttempt) mayHaveOtherAttempt() bool {
 // client, or nil. For a denied caller it does not search the window, because a stranger's
 // requests must stay cheap.
 func (w *writeAttempt) earlierResult(denied bool) *fsmpb.Result {
-	switch view := w.state.view; {
+	switch view := w.readState.view; {
 	case w.req.WriteID.ID == [16]byte{}:
 		return nil
 	case !denied:
 		return view.ReplayedResult([16]byte(w.writeID.Id), w.writeID.Request, w.writeID.Index)
-	case w.writeID.Index < view.DedupWindowFloor():
+	case w.writeID.Index < view.MinAcceptedWriteIDIndex():
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED}
 	}
 	return nil

@@ -119,7 +119,7 @@ func TestRefusedWriteIsNeverApplied(t *testing.T) {
 				c.before(w)
 			}
 			first := c.by
-			first.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+			first.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
 			retry := first
 			retry.WriteID.IsRetry = true
 			err := c.ask(w.Store, retry)
@@ -135,7 +135,7 @@ func TestRefusedWriteIsNeverApplied(t *testing.T) {
 				t.Fatal("what was refused was made later")
 			}
 			fresh := c.by // the same change with another id is a different request
-			fresh.WriteID = store.WriteID{ID: [16]byte{2}, Index: w.Index()}
+			fresh.WriteID = store.WriteID{ID: [16]byte{2}, Index: w.ReadStateIndex()}
 			if err := c.ask(w.Store, fresh); err != nil {
 				t.Fatal("it could not have been made at all: ", err)
 			}
@@ -189,7 +189,7 @@ func TestExpiredWriteIDIsNeverReportedAsRefused(t *testing.T) {
 				c.before(w)
 			}
 			r := c.by
-			r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index(), IsRetry: retry}
+			r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex(), IsRetry: retry}
 			for range 2 { // the second pushes the first out of the window
 				if _, err := w.PutSecret(ctx, su, "other", values("x"), nil); err != nil {
 					t.Fatal(err)
@@ -214,7 +214,7 @@ func TestAppliedWriteIsNeverRefused(t *testing.T) {
 	w.allow("web", "a/", secret.Write)
 	w.PutSecret(ctx, su, "a/b", values("x"), nil)
 	r := web
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
 	made, err := w.PurgeSecret(ctx, r, "a/b")
 	if err != nil {
 		t.Fatal(err)
@@ -240,7 +240,7 @@ func TestRefusalsHaveABudget(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	ask := func(r store.Request, i int) error {
-		r.WriteID = store.WriteID{ID: [16]byte{1, byte(i), byte(i >> 8)}, Index: w.Index(), IsRetry: true}
+		r.WriteID = store.WriteID{ID: [16]byte{1, byte(i), byte(i >> 8)}, Index: w.ReadStateIndex(), IsRetry: true}
 		_, err := w.PurgeSecret(ctx, r, "a/b")
 		return err
 	}
@@ -266,7 +266,7 @@ func TestOutdatedRequestsChangeNothing(t *testing.T) {
 	w.PutSecret(ctx, su, "a/b", values("x"), nil)
 	still := false
 	r := su
-	r.PredatesPause = func() bool { return still }
+	r.PredatesProcessFreeze = func() bool { return still }
 	w.log.before = func(*fsmpb.Command) { // other peers continue in the meantime
 		still = true
 		w.newPeerStore().PurgeSecret(ctx, su, "a/b")
@@ -302,13 +302,13 @@ func TestBudgetOfRefusalsRecoversWithTime(t *testing.T) {
 func TestRecordedRefusalKeepsItsFacts(t *testing.T) {
 	t.Parallel()
 	w, r := newPopulatedFixture(t), su
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index(), IsIdempotencyKey: true}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex(), IsIdempotencyKey: true}
 	for _, text := range []string{"newest version is 2, not 7", "an earlier attempt"} {
 		_, err := w.Transact(ctx, r, []store.Op{opBuilder{putOp("a", "3")}.at(7)})
 		wantCode(t, err, secret.CodeConflict)
 		if e := err.(*secret.Error); !e.Settled || e.Current != 2 || e.Operation != 1 ||
-			!strings.Contains(e.Message, text) || w.Index() != r.WriteID.Index+1 {
-			t.Errorf("%#v at index %d", e, w.Index())
+			!strings.Contains(e.Message, text) || w.ReadStateIndex() != r.WriteID.Index+1 {
+			t.Errorf("%#v at index %d", e, w.ReadStateIndex())
 		}
 	}
 }
@@ -317,7 +317,7 @@ func TestRecordedRefusalKeepsItsFacts(t *testing.T) {
 func TestErrorsThatAreNotFinal(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
-	index := w.Index()
+	index := w.ReadStateIndex()
 	for i, c := range []struct {
 		r     store.Request
 		index uint64
@@ -325,7 +325,7 @@ func TestErrorsThatAreNotFinal(t *testing.T) {
 	}{{su, 0, secret.CodeIndexRequired}, {su, index + 1, secret.CodeInvalid}, {web, 0, secret.CodeDenied}} {
 		c.r.WriteID = store.WriteID{ID: [16]byte{1}, Index: c.index, IsIdempotencyKey: true}
 		if _, err := w.PurgeSecret(ctx, c.r, "a"); secret.CodeOf(err) != c.code || isSettled(err) ||
-			w.Index() != index {
+			w.ReadStateIndex() != index {
 			t.Errorf("request %d: %v", i, err)
 		}
 	}
@@ -343,7 +343,7 @@ func TestErrorsThatAreNotFinal(t *testing.T) {
 func TestRetryOfAppliedWriteIsUnknownIfAuditFails(t *testing.T) {
 	t.Parallel()
 	w, r := newPopulatedFixture(t), su
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
 	wantCode(t, errOf(w.PurgeSecret(ctx, r, "a")), "")
 	for _, phase := range []string{audit.PhaseIntent, audit.PhaseOutcome} {
 		w.audit.fail = func(a audit.Record) error { return map[string]error{phase: errDisk}[a.Phase] }
@@ -354,7 +354,7 @@ func TestRetryOfAppliedWriteIsUnknownIfAuditFails(t *testing.T) {
 func TestWriteIDNamesAPublishedIndex(t *testing.T) {
 	t.Parallel()
 	w, r := newFixture(t), su
-	now := w.Index()
+	now := w.ReadStateIndex()
 	w.log.fail = func() (bool, error) { return false, errDisk }
 	for sent, want := range map[uint64]uint64{0: now, 1: 1, now + 1: now} {
 		var got uint64

@@ -36,7 +36,7 @@ func TestRequestsAtTheirLimits(t *testing.T) {
 			keys[fmt.Sprint(i)] = ptr("")
 		}
 		o32, o64, step := uint32(over), uint64(over), time.Duration(over)
-		kept, apart := ptr(fsm.MaxRetention+o32), ptr(fsm.MaxScheduleSeconds+o64)
+		kept, apart := ptr(fsm.MaxRetainedSnapshots+o32), ptr(fsm.MaxArchiveIntervalSeconds+o64)
 		for i, err := range []error{
 			errOf(w.PutMetadata(ctx, su, "b", metadata{Custom: keys})),
 			describe(custom(strings.Repeat("k", 128+over), "")),
@@ -70,7 +70,7 @@ func TestRequestsAtTheirLimits(t *testing.T) {
 		if err != nil || over == 0 && got != (store.Settings{
 			MaxVersions:            1000,
 			StateLimitBytes:        math.MaxInt64,
-			Index:                  w.Index(),
+			Index:                  w.ReadStateIndex(),
 			ArchiveSnapshotSeconds: *apart,
 			ArchiveDrillSeconds:    *apart,
 			Retention:              all,
@@ -217,7 +217,7 @@ func TestWriteIDCoversEachPartOfARequest(t *testing.T) {
 			return errOf(w.PutSettings(ctx, r, store.SettingsChange{IndexReads: ptr(n == 0)}))
 		},
 	} {
-		r.WriteID = store.WriteID{ID: [16]byte{1, byte(i)}, Index: w.Index()}
+		r.WriteID = store.WriteID{ID: [16]byte{1, byte(i)}, Index: w.ReadStateIndex()}
 		if same, other := errors.Join(do(0), do(0)), do(1); same != nil || secret.CodeOf(other) != secret.CodeInvalid {
 			t.Errorf("request %d: the same one: %v, another: %v", i, same, other)
 		}

@@ -192,12 +192,12 @@ func (c SettingsChange) validate() error {
 		return secret.Invalid("state_limit_bytes", "must be at least 1048576")
 	}
 	for _, seconds := range []*uint64{c.ArchiveSnapshotSeconds, c.ArchiveDrillSeconds} {
-		if seconds != nil && *seconds > fsm.MaxScheduleSeconds {
+		if seconds != nil && *seconds > fsm.MaxArchiveIntervalSeconds {
 			return secret.Invalid("archive", "snapshot and restore drill intervals must be at most ten years")
 		}
 	}
 	for _, count := range []*uint32{c.KeepHourly, c.KeepDaily, c.KeepWeekly, c.KeepMonthly, c.KeepMinimum} {
-		if count != nil && *count > fsm.MaxRetention {
+		if count != nil && *count > fsm.MaxRetainedSnapshots {
 			return secret.Invalid("retention", "each snapshot retention count must be at most 100000")
 		}
 	}

@@ -18,10 +18,10 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Log is the replicated log. Its errors are *secret.Error. CodeUnavailable and CodeOverloaded
+// RaftLog is the replicated log. Its errors are *secret.Error. CodeUnavailable and CodeOverloaded
 // mean that the command was certainly not proposed. CodeOutcomeUnknown means that it may or may not
 // take effect. All calls return when their context ends.
-type Log interface {
+type RaftLog interface {
 	// Propose returns the state machine's result, once the command is durable on a quorum and
 	// applied by the leader.
 	Propose(ctx context.Context, command []byte) (result []byte, err error)
@@ -30,18 +30,18 @@ type Log interface {
 	WaitRead(ctx context.Context) (index uint64, err error)
 }
 
-// Keys does the cryptography of an unsealed process. While sealed, every method except Sealed
+// Crypter does the cryptography of an unsealed process. While sealed, every method except Sealed
 // returns a *secret.Error with CodeSealed. A ciphertext or token of one kind is never valid as
 // another kind.
-type Keys interface {
+type Crypter interface {
 	IsSealed() bool
-	Encrypt(kind replica.Kind, token fsm.Token, version uint64, plaintext []byte) ([]byte, error)
-	Decrypt(kind replica.Kind, token fsm.Token, version uint64, sealed []byte) ([]byte, error)
-	Token(kind replica.Kind, name string) (token fsm.Token, keyID []byte, err error)
-	DataEpoch() ([]byte, error)                  // id of the epoch that Encrypt uses
-	HashPath(path string) (string, error)        // for audit records
-	EncryptName(path string) (string, error)     // for audit records
-	Fingerprint(parts ...[]byte) ([]byte, error) // keyed hash, at most 32 bytes
+	Encrypt(kind replica.RecordKind, token fsm.LookupToken, version uint64, plaintext []byte) ([]byte, error)
+	Decrypt(kind replica.RecordKind, token fsm.LookupToken, version uint64, sealed []byte) ([]byte, error)
+	LookupTokenFor(kind replica.RecordKind, name string) (token fsm.LookupToken, keyID []byte, err error)
+	CurrentDataKeyID() ([]byte, error)            // id of the epoch that Encrypt uses
+	HashPath(path string) (string, error)         // for audit records
+	EncryptAuditPath(path string) (string, error) // for audit records
+	Fingerprint(parts ...[]byte) ([]byte, error)  // keyed hash, at most 32 bytes
 	EncryptMessage(plaintext []byte) (nonce, ciphertext []byte, err error)
 	DecryptMessage(nonce, ciphertext []byte) ([]byte, error) // CodeDecryptFailed if decryption fails
 	// Streams of any length. Errors of dst and src are returned unchanged. CodeSealed and
@@ -78,8 +78,8 @@ type OutcomeTracker interface {
 // Config holds the collaborators and the options of a Store.
 type Config struct {
 	Machine  *fsm.Machine
-	Log      Log
-	Keys     Keys
+	Log      RaftLog
+	Keys     Crypter
 	AuditLog AuditLog
 	// OutcomeTracker gets the changes whose outcome is unknown. If it is nil, their intents stay unfinished.
 	OutcomeTracker OutcomeTracker
@@ -117,8 +117,8 @@ type Store struct {
 	watchers    watchRegistry
 	idleWatches idleWatchCache
 
-	mu        sync.Mutex      // guards live, and each change of public
-	publisher *statePublisher // observer that publishes; nil while sealed
+	mu        sync.Mutex          // guards live, and each change of public
+	publisher *readStatePublisher // observer that publishes; nil while sealed
 }
 
 // New returns a sealed store. Call Open once this process has the keys.
@@ -158,22 +158,22 @@ type Request struct {
 	// ResponseIndex, if not nil, receives the Raft index of the answer. It stays 0 if the answer rests on
 	// the newest read state, or on none.
 	ResponseIndex *uint64
-	// PredatesPause, if not nil, reports whether this process was frozen since the request may have been
+	// PredatesProcessFreeze, if not nil, reports whether this process was frozen since the request may have been
 	// sent. The caller may have had an answer from another peer in the meantime.
-	PredatesPause func() bool
+	PredatesProcessFreeze func() bool
 }
 
-// checkNotPaused returns an error if the request may be older than a freeze of this process. Such a
+// checkNotBeforeFreeze returns an error if the request may be older than a freeze of this process. Such a
 // request must not change anything.
-func (r Request) checkNotPaused() error {
-	if r.PredatesPause != nil && r.PredatesPause() {
-		return ErrProcessPaused
+func (r Request) checkNotBeforeFreeze() error {
+	if r.PredatesProcessFreeze != nil && r.PredatesProcessFreeze() {
+		return ErrProcessWasFrozen
 	}
 	return nil
 }
 
-// ErrProcessPaused refuses a request that was sent before or while this process was frozen.
-var ErrProcessPaused = &secret.Error{
+// ErrProcessWasFrozen refuses a request that was sent before or while this process was frozen.
+var ErrProcessWasFrozen = &secret.Error{
 	Code:    secret.CodeUnavailable,
 	Reason:  "stood_still",
 	Message: "request rejected: this process was paused after the connection was opened; nothing was changed, retry",
@@ -243,8 +243,8 @@ func (s *Store) linearizableState(ctx context.Context) (*readState, error) {
 	return s.localState()
 }
 
-// Index returns the index of the current read state, or 0 while sealed.
-func (s *Store) Index() uint64 {
+// ReadStateIndex returns the index of the current read state, or 0 while sealed.
+func (s *Store) ReadStateIndex() uint64 {
 	if p := s.currentReadState.Load(); p != nil {
 		return p.view.Index()
 	}

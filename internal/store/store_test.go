@@ -175,7 +175,7 @@ func TestWriteIDs(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	r := su
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
 	first, err := w.PutSecret(ctx, r, "a/b", values("x"), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -203,7 +203,7 @@ func TestEqualWritesLookDifferent(t *testing.T) {
 	for i := range byte(6) {
 		r := su
 		if i > 2 {
-			r.WriteID = store.WriteID{ID: [16]byte{i}, Index: w.Index()}
+			r.WriteID = store.WriteID{ID: [16]byte{i}, Index: w.ReadStateIndex()}
 		}
 		w.log.before = func(c *fsmpb.Command) {
 			seen[string(c.WriteId.Request)] = true
@@ -236,7 +236,7 @@ func TestIdempotencyKeys(t *testing.T) {
 	_, err = w.GetSecret(ctx, r, "a/b", 0) // reads need no index, and nothing was written
 	wantCode(t, err, secret.CodeNotFound)
 	late := r
-	r.WriteID.Index = w.Index()
+	r.WriteID.Index = w.ReadStateIndex()
 	first, err := w.PutSecret(ctx, r, "a/b", values("x"), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -254,7 +254,7 @@ func TestIdempotencyKeys(t *testing.T) {
 	wantCode(t, err, secret.CodeOutcomeUnknown)
 	_, err = w.PutSecret(ctx, late, "a/b", values("x"), nil)
 	wantCode(t, err, secret.CodeIndexRequired)
-	late.WriteID.Index = w.Index() + 1000
+	late.WriteID.Index = w.ReadStateIndex() + 1000
 	_, err = w.PutSecret(ctx, late, "a/b", values("x"), nil)
 	wantCode(t, err, secret.CodeInvalid)
 	if m, err := w.GetMetadata(ctx, su, "a/b", 0); err != nil || m.Current != 1 {
@@ -501,7 +501,7 @@ func TestAnsweredRetryIsAudited(t *testing.T) {
 	w := newFixture(t)
 	zero := secret.Version(0)
 	r := su
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
 	first, err := w.PutSecret(ctx, r, "a/b", values("x"), &zero)
 	if err != nil {
 		t.Fatal(err)

@@ -18,7 +18,7 @@ const streamReauthorizeInterval = time.Second
 // authorized again each second, and as soon as this peer sees a change of the policies. So a
 // revocation ends it.
 func (s *Store) EncryptStream(ctx context.Context, r Request, dst io.Writer) (io.WriteCloser, error) {
-	granted, err := s.authorizeStream(ctx, r, "cipher.encrypt")
+	granted, err := s.authorizeCipherStream(ctx, r, "cipher.encrypt")
 	if err != nil {
 		return nil, err
 	}
@@ -29,7 +29,7 @@ func (s *Store) EncryptStream(ctx context.Context, r Request, dst io.Writer) (io
 // DecryptStream reverses EncryptStream, on any peer. The reader returns only authentic data.
 // The data is complete if the reader ends with io.EOF.
 func (s *Store) DecryptStream(ctx context.Context, r Request, src io.Reader) (io.Reader, error) {
-	granted, err := s.authorizeStream(ctx, r, "cipher.decrypt")
+	granted, err := s.authorizeCipherStream(ctx, r, "cipher.decrypt")
 	if err != nil {
 		return nil, err
 	}
@@ -37,8 +37,8 @@ func (s *Store) DecryptStream(ctx context.Context, r Request, src io.Reader) (io
 	return authorizedReader{granted, reader}, err
 }
 
-// streamAuthorization is an authorization that is renewed from time to time. It belongs to one goroutine.
-type streamAuthorization struct {
+// cipherStreamAuthorization is an authorization that is renewed from time to time. It belongs to one goroutine.
+type cipherStreamAuthorization struct {
 	store          *Store
 	ctx            context.Context
 	request        Request
@@ -47,18 +47,18 @@ type streamAuthorization struct {
 	authorizedAt   time.Time
 }
 
-func (s *Store) authorizeStream(ctx context.Context, r Request, op string) (*streamAuthorization, error) {
+func (s *Store) authorizeCipherStream(ctx context.Context, r Request, op string) (*cipherStreamAuthorization, error) {
 	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
 	p, err := s.authorizeRead(bounded, r, op, "", secret.SystemCipher, secret.Execute, nil)
 	if err != nil {
 		return nil, err
 	}
-	return &streamAuthorization{s, ctx, r, op, p.view.PolicyRevision(), s.cfg.Now()}, nil
+	return &cipherStreamAuthorization{s, ctx, r, op, p.view.PolicyRevision(), s.cfg.Now()}, nil
 }
 
 // reauthorize authorizes the stream again if that is due. Only a denial is recorded again.
-func (g *streamAuthorization) reauthorize() error {
+func (g *cipherStreamAuthorization) reauthorize() error {
 	if err := g.ctx.Err(); err != nil {
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "the stream was canceled", Cause: err}
 	}
@@ -80,7 +80,7 @@ func (g *streamAuthorization) reauthorize() error {
 }
 
 type authorizedWriter struct {
-	*streamAuthorization
+	*cipherStreamAuthorization
 	io.WriteCloser
 }
 
@@ -99,7 +99,7 @@ func (w authorizedWriter) Close() error {
 }
 
 type authorizedReader struct {
-	*streamAuthorization
+	*cipherStreamAuthorization
 	io.Reader
 }
 

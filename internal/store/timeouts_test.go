@@ -55,7 +55,7 @@ func TestReadWaitsForItsIndex(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := newFixture(t)
 			w.indexReads(true)
-			r, began, done := atIndex(su, w.IndexToken(w.Index()+2)), time.Now(), make(chan error)
+			r, began, done := atIndex(su, w.IndexToken(w.ReadStateIndex()+2)), time.Now(), make(chan error)
 			for range 2 {
 				go func() { done <- errOf(w.GetSecret(ctx, r, "a", 0)) }()
 			}
@@ -99,7 +99,7 @@ func TestProposalWaitsForALeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for frozen, code := range map[bool]secret.Code{false: "", true: secret.CodeUnavailable} {
 			w, r := newFixture(t), su
-			r.PredatesPause = func() bool { return frozen && w.log.fail == nil }
+			r.PredatesProcessFreeze = func() bool { return frozen && w.log.fail == nil }
 			w.log.fail = func() (bool, error) {
 				w.log.fail = nil
 				return false, secret.Errorf(secret.CodeUnavailable, "no leader")

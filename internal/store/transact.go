@@ -20,7 +20,7 @@ type transaction struct {
 	// number, and the total size of the values is limited.
 	isClientTransaction bool
 	plaintexts          [][]byte // encoded values of the puts
-	pathTokens          []fsm.Token
+	pathTokens          []fsm.LookupToken
 	keyIDs              [][]byte
 }
 
@@ -130,7 +130,7 @@ func (t *transaction) wipe() {
 // them.
 func (t *transaction) validate() error {
 	named := map[string]bool{}
-	t.pathTokens, t.keyIDs = make([]fsm.Token, len(t.ops)), make([][]byte, len(t.ops))
+	t.pathTokens, t.keyIDs = make([]fsm.LookupToken, len(t.ops)), make([][]byte, len(t.ops))
 	for i, o := range t.ops {
 		err := validateWritablePath(o.Path)
 		switch {
@@ -148,7 +148,7 @@ func (t *transaction) validate() error {
 			err = secret.Invalid("versions", "only delete and destroy take versions")
 		}
 		if err == nil {
-			t.pathTokens[i], t.keyIDs[i], err = t.store.cfg.Keys.Token(replica.KindValue, o.Path)
+			t.pathTokens[i], t.keyIDs[i], err = t.store.cfg.Keys.LookupTokenFor(replica.KindSecretValue, o.Path)
 		}
 		if err != nil {
 			return t.wrapOpError(i, err)
@@ -163,7 +163,7 @@ func (t *transaction) buildCommand(
 ) (*fsmpb.Command, error) {
 	tx := &fsmpb.Transaction{Operations: make([]*fsmpb.Operation, len(t.ops))}
 	for i := range t.ops {
-		at := secretStateAt(state, t.pathTokens[i], t.keyIDs[i])
+		at := secretWriteStateAt(state, t.pathTokens[i], t.keyIDs[i])
 		at.quotaID = state.quotaIDFor(t.ops[i].Path)
 		if conflictState != nil && i < len(conflictState.Secrets) {
 			c := conflictState.Secrets[i]
@@ -180,7 +180,7 @@ func (t *transaction) buildCommand(
 }
 
 // buildOperation returns operation i, for the secret at.
-func (t *transaction) buildOperation(ctx context.Context, i int, current secretState) (*fsmpb.Operation, error) {
+func (t *transaction) buildOperation(ctx context.Context, i int, current secretWriteState) (*fsmpb.Operation, error) {
 	o := t.ops[i]
 	if err := current.checkExpectedVersion(o.ExpectedVersion); err != nil {
 		return nil, err
@@ -213,20 +213,20 @@ func (t *transaction) buildOperation(ctx context.Context, i int, current secretS
 	if operation.Expires, err = t.store.expiryTime(ctx, current.deleteAfter); err != nil {
 		return nil, err
 	}
-	if operation.Value, err = t.store.cfg.Keys.Encrypt(replica.KindValue, current.pathToken, current.nextVersion,
+	if operation.Value, err = t.store.cfg.Keys.Encrypt(replica.KindSecretValue, current.pathToken, current.nextVersion,
 		t.plaintexts[i]); err != nil {
 		return nil, err
 	}
 	if current.revision == 0 {
 		operation.PathKeyId = current.keyID
-		operation.Name, err = t.store.cfg.Keys.Encrypt(replica.KindName, current.pathToken, 0, []byte(o.Path))
+		operation.Name, err = t.store.cfg.Keys.Encrypt(replica.KindSecretPath, current.pathToken, 0, []byte(o.Path))
 	}
 	return operation, err
 }
 
 // resolveVersions returns the versions that an operation names. The state machine has SPIKE's rules for those
 // that it leaves open. Everywhere else they are the newest version.
-func (t *transaction) resolveVersions(o Op, current secretState) (numbers []uint64) {
+func (t *transaction) resolveVersions(o Op, current secretWriteState) (numbers []uint64) {
 	newest := current.nextVersion - 1
 	for _, v := range o.Versions {
 		if v == 0 && !t.skipDeletedVersions {
@@ -275,10 +275,10 @@ func validateWritablePath(path string) error {
 	return nil
 }
 
-// secretState is the state of a secret that a change is decided on. It comes from the view or from a
+// secretWriteState is the state of a secret that a change is decided on. It comes from the view or from a
 // rejection.
-type secretState struct {
-	pathToken   fsm.Token
+type secretWriteState struct {
+	pathToken   fsm.LookupToken
 	keyID       []byte
 	revision    uint64 // 0: the secret does not exist
 	nextVersion uint64 // number of the next version
@@ -287,9 +287,9 @@ type secretState struct {
 	quotaID     uint64 // id of the quota that the secret counts to; 0: none
 }
 
-// secretStateAt returns the state of a secret in p.
-func secretStateAt(p *readState, token fsm.Token, keyID []byte) secretState {
-	t := secretState{pathToken: token, keyID: keyID, nextVersion: 1}
+// secretWriteStateAt returns the state of a secret in p.
+func secretWriteStateAt(p *readState, token fsm.LookupToken, keyID []byte) secretWriteState {
+	t := secretWriteState{pathToken: token, keyID: keyID, nextVersion: 1}
 	if record, ok := p.view.Secret(token); ok {
 		t.revision, t.nextVersion, t.casRequired, t.deleteAfter = record.Revision, fsm.NextVersion(record),
 			record.CasRequired, record.DeleteAfter
@@ -298,7 +298,7 @@ func secretStateAt(p *readState, token fsm.Token, keyID []byte) secretState {
 }
 
 // checkExpectedVersion returns an error if version is not nil and not the newest version.
-func (t secretState) checkExpectedVersion(version *secret.Version) error {
+func (t secretWriteState) checkExpectedVersion(version *secret.Version) error {
 	newest := secret.Version(t.nextVersion - 1)
 	if version == nil || *version == newest {
 		return nil

@@ -206,7 +206,7 @@ func TestTransactionRetries(t *testing.T) {
 	w := newFixture(t)
 	w.PutSecret(ctx, su, "a/2", values("x"), nil)
 	r := su
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
 	ops := []store.Op{opBuilder{putOp("a/1", "x")}.at(0), {Kind: store.OpPurge, Path: "a/2"}}
 	tries := 0
 	w.log.fail = func() (bool, error) {

@@ -96,7 +96,7 @@ func (s *Store) executeWrite(ctx context.Context, r Request, c writeOp) (*fsmpb.
 func (w *writeAttempt) lockAndRun(ctx context.Context) (*fsmpb.Result, error) {
 	s := w.store
 	var err error
-	if w.state, err = s.localState(); err != nil {
+	if w.readState, err = s.localState(); err != nil {
 		return nil, err
 	}
 	if w.grantedBy, err = w.authorize(ctx); err != nil {
@@ -121,7 +121,7 @@ func (w *writeAttempt) lockAndRun(ctx context.Context) (*fsmpb.Result, error) {
 	ctx, cancel := detachWithDeadline(ctx)
 	defer cancel()
 
-	if w.state, err = s.localState(); err != nil { // newer than the view before the wait
+	if w.readState, err = s.localState(); err != nil { // newer than the view before the wait
 		return nil, err
 	}
 	w.isStateLinearizable = false
@@ -150,10 +150,10 @@ func (w *writeAttempt) assignWriteID() error {
 	if w.writeID != nil {
 		return nil
 	}
-	if id := w.req.WriteID; id.IsIdempotencyKey && (id.Index == 0 || id.Index > w.state.view.Index()) {
+	if id := w.req.WriteID; id.IsIdempotencyKey && (id.Index == 0 || id.Index > w.readState.view.Index()) {
 		return errInvalidIdempotencyIndex
 	}
-	w.clientWriteID, w.writeID = w.store.writeIDForLog(w.req, w.state.view.Index())
+	w.clientWriteID, w.writeID = w.store.writeIDForLog(w.req, w.readState.view.Index())
 	return nil
 }
 
@@ -188,11 +188,11 @@ func (w *writeAttempt) checkIdempotencyIndex(ctx context.Context) error {
 		return secret.Errorf(secret.CodeIndexRequired,
 			"an idempotency key needs a Spike-Index from before its first attempt: "+
 				"for a first attempt, use the Spike-Index of this response, and send the same one with every retry")
-	case id.Index > w.state.view.Index(): // this peer may only be behind
+	case id.Index > w.readState.view.Index(): // this peer may only be behind
 		if err := w.refreshState(ctx); err != nil {
 			return err
 		}
-		if id.Index > w.state.view.Index() {
+		if id.Index > w.readState.view.Index() {
 			return secret.Invalid("Spike-Index", "this cluster has never returned this index")
 		}
 	}
@@ -206,7 +206,7 @@ type writeAttempt struct {
 	op                  writeOp
 	writeID             *fsmpb.WriteID
 	clientWriteID       [16]byte // id that the client sent, or a random one; id has only its hash
-	state               *readState
+	readState           *readState
 	isStateLinearizable bool           // p was taken after a read-index round
 	conflictState       *fsmpb.Current // values newer than p, from a rejection
 	// roles or policies that allowed each act, when the caller was last allowed all; nil before
@@ -265,7 +265,7 @@ func (w *writeAttempt) auditSuccess(result *fsmpb.Result) error {
 func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error) {
 	s := w.store
 	for {
-		if err := w.req.checkNotPaused(); err != nil {
+		if err := w.req.checkNotBeforeFreeze(); err != nil {
 			return nil, err
 		}
 		by, err := w.authorize(ctx)
@@ -281,11 +281,11 @@ func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error)
 		// Take the epoch before anything is encrypted, because a rotation may happen at any moment.
 		// Otherwise a value encrypted under an older key than the command names would be accepted
 		// unnoticed.
-		epoch, err := s.cfg.Keys.DataEpoch()
+		epoch, err := s.cfg.Keys.CurrentDataKeyID()
 		if err != nil {
 			return nil, err
 		}
-		command, err := w.op.buildCommand(w.state, w.conflictState)
+		command, err := w.op.buildCommand(w.readState, w.conflictState)
 		var negative *secret.Error
 		if errors.As(err, &negative) && negative.Code != secret.CodeSealed && !w.isStateLinearizable &&
 			w.conflictState == nil {
@@ -303,10 +303,10 @@ func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error)
 		command.TimeUnixNano = s.cfg.Clock.Now().UnixNano()
 		command.WriteId = w.writeID
 		command.Basis = &fsmpb.Basis{
-			PolicyRevision: proto.Uint64(w.state.view.PolicyRevision()),
-			SealGeneration: proto.Uint64(w.state.view.Seal().Generation),
+			PolicyRevision: proto.Uint64(w.readState.view.PolicyRevision()),
+			SealGeneration: proto.Uint64(w.readState.view.Seal().Generation),
 			DataEpoch:      epoch,
-			QuotaRevision:  proto.Uint64(w.state.view.QuotaRevision()),
+			QuotaRevision:  proto.Uint64(w.readState.view.QuotaRevision()),
 		}
 		if command.GetPutPolicy() != nil && policy.RoleGrants(w.req.Caller.Role, secret.SystemPolicies) {
 			// No other policy had a part in this decision. With their revision, writers at the leader
@@ -323,7 +323,7 @@ func (w *writeAttempt) authorize(ctx context.Context) ([]string, error) {
 	for {
 		by := make([]string, 0, len(w.op.accessChecks))
 		for _, a := range w.op.accessChecks {
-			why := a.grantedBy(w.state, w.req.Caller)
+			why := a.grantedBy(w.readState, w.req.Caller)
 			if why == "" {
 				break
 			}
@@ -367,7 +367,7 @@ func (w *writeAttempt) intentRecord(i int) audit.Record {
 		Phase:     audit.PhaseIntent,
 		Decision:  audit.DecisionAllow,
 		GrantedBy: w.grantedBy[i],
-		Index:     w.state.view.Index(),
+		Index:     w.readState.view.Index(),
 	}
 	if i == 0 {
 		r.WriteID = outcomes.EncodeWriteID(w.writeID)
@@ -406,7 +406,7 @@ func (w *writeAttempt) refreshState(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	w.state, w.isStateLinearizable, w.conflictState = p, true, nil
+	w.readState, w.isStateLinearizable, w.conflictState = p, true, nil
 	return nil
 }
 
@@ -419,7 +419,7 @@ func (w *writeAttempt) propose(ctx context.Context, command *fsmpb.Command) (*fs
 		return nil, err
 	}
 	for {
-		if err := w.req.checkNotPaused(); err != nil {
+		if err := w.req.checkNotBeforeFreeze(); err != nil {
 			return nil, err
 		}
 		answer, err := w.store.cfg.Log.Propose(ctx, encoded)
@@ -472,7 +472,7 @@ func (w *writeAttempt) auditFailure(err error) error {
 	}
 	a, at := audit.Record{Op: w.op.auditOp, Decision: decision, Result: result}, -1
 	if errors.Is(err, errDenied) {
-		a.Decision, a.Result, a.Index, at = audit.DecisionDeny, "", w.state.view.Index(), w.deniedCheckIndex
+		a.Decision, a.Result, a.Index, at = audit.DecisionDeny, "", w.readState.view.Index(), w.deniedCheckIndex
 	} else if e := (*secret.Error)(nil); errors.As(err, &e) {
 		at = e.Operation - 1
 	}

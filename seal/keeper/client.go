@@ -30,11 +30,11 @@ type ClientOptions struct {
 	URL string
 	// TrustDomains are the trust domains that the Keeper may belong to.
 	TrustDomains []spiffeid.TrustDomain
-	// Source is the identity of this process.
-	Source *identity.Source
-	// Members returns the members of the cluster, for the Keeper. If it is nil, the Keeper gives
+	// Identity is the identity of this process.
+	Identity *identity.SVIDSource
+	// PeerAllowlist returns the members of the cluster, for the Keeper. If it is nil, the Keeper gives
 	// the shares that this client places to this identity only.
-	Members func() MemberList
+	PeerAllowlist func() PeerAllowlist
 }
 
 // Client reaches one Keeper. It implements seal.Keeper.
@@ -46,7 +46,7 @@ type Client struct {
 	name           string
 	baseURL        string
 	httpClient     *http.Client
-	memberList     func() MemberList
+	peerAllowlist  func() PeerAllowlist
 	limiterByRoute map[string]*rate.Limiter // one for each route
 }
 
@@ -73,7 +73,7 @@ func NewClient(o ClientOptions) (*Client, error) {
 		return nil, fmt.Errorf("keeper: invalid Keeper name %q: must be a valid SPIFFE ID path segment: %w",
 			o.Name, err)
 	}
-	if o.Source == nil || len(o.TrustDomains) == 0 {
+	if o.Identity == nil || len(o.TrustDomains) == 0 {
 		return nil, errors.New("keeper: a client needs an identity and a trust domain")
 	}
 	domains := slices.Clone(o.TrustDomains)
@@ -84,25 +84,25 @@ func NewClient(o ClientOptions) (*Client, error) {
 		return nil
 	}
 	transport := &http.Transport{
-		TLSClientConfig:     identity.RequireTLS13(o.Source.ClientTLSConfig(authorize, "http/1.1")),
+		TLSClientConfig:     identity.RequireTLS13(o.Identity.ClientTLSConfig(authorize, "http/1.1")),
 		DialContext:         (&net.Dialer{Timeout: 5 * time.Second}).DialContext,
 		TLSHandshakeTimeout: 5 * time.Second,
 		IdleConnTimeout:     30 * time.Second, // short, so that connections soon use a rotated SVID
 		MaxConnsPerHost:     connectionsPerClient,
 		DisableCompression:  true,
 	}
-	roster := func() MemberList {
-		if o.Members != nil {
-			if r := o.Members(); r.isValid() {
+	roster := func() PeerAllowlist {
+		if o.PeerAllowlist != nil {
+			if r := o.PeerAllowlist(); r.isValid() {
 				return r
 			}
 		}
-		return MemberList{}
+		return PeerAllowlist{}
 	}
 	return &Client{
 		name:           o.Name,
 		baseURL:        "https://" + u.Host,
-		memberList:     roster,
+		peerAllowlist:  roster,
 		limiterByRoute: newRouteLimiters(clientRateLimit),
 		httpClient: &http.Client{
 			Transport:     transport,
@@ -128,7 +128,7 @@ func (c *Client) Close() { c.httpClient.CloseIdleConnections() }
 
 // PlaceShare implements seal.Keeper.
 func (c *Client) PlaceShare(ctx context.Context, ref seal.ShareRef, share []byte) error {
-	body := encodePlaceRequest(ref, share, c.memberList())
+	body := encodePlaceRequest(ref, share, c.peerAllowlist())
 	defer locked.Wipe(body)
 	return c.post(ctx, routePlaceShare, body, nil)
 }
@@ -159,8 +159,8 @@ func (c *Client) ActivateShare(
 ) error {
 	w := shareRefToJSON(seal.ShareRef{Cluster: cluster, Set: shareSetID})
 	w.AsOf = stateIndex
-	members := c.memberList()
-	w.Members = &members
+	members := c.peerAllowlist()
+	w.PeerAllowlist = &members
 	return c.post(ctx, routeActivateShare, mustJSON(w), nil)
 }
 
@@ -188,7 +188,7 @@ func (c *Client) ProveShare(ctx context.Context, ref seal.ShareRef, nonce [32]by
 	w := shareRefToJSON(ref)
 	w.Nonce = nonce[:]
 	err = c.doWithRetry(ctx, routeProveShare, mustJSON(w), func(answer []byte) error {
-		proof, err = parseProof(answer)
+		proof, err = parseShareProof(answer)
 		return err
 	})
 	return proof, err

@@ -48,7 +48,12 @@ func Unlimited(c *Client) *Client {
 
 func TestClientUsesNoProxy(t *testing.T) {
 	t.Parallel()
-	c, err := NewClient(ClientOptions{Name: "k", URL: "https://k:1", TrustDomains: ourDomains, Source: keylessSource()})
+	c, err := NewClient(ClientOptions{
+		Name:         "k",
+		URL:          "https://k:1",
+		TrustDomains: ourDomains,
+		Identity:     keylessSource(),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -132,7 +137,7 @@ func TestAddressIsOnlyHostAndPort(t *testing.T) {
 			Name:         "k",
 			URL:          address,
 			TrustDomains: ourDomains,
-			Source:       keylessSource(),
+			Identity:     keylessSource(),
 		}); (err == nil) != want {
 			t.Errorf("%s: %v", address, err)
 		}

@@ -48,13 +48,13 @@ func authority(t testing.TB, domain string) *devca.Authority {
 }
 
 // issued returns an identity without a socket. Its SVID is from the authority and lives for ttl.
-func issued(t testing.TB, a *devca.Authority, path string, ttl time.Duration) *identity.Source {
+func issued(t testing.TB, a *devca.Authority, path string, ttl time.Duration) *identity.SVIDSource {
 	t.Helper()
 	svid, err := a.IssueSVID(path, ttl)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return identity.NewSource(svid, x509bundle.NewSet(a.Bundle()))
+	return identity.NewSVIDSource(svid, x509bundle.NewSet(a.Bundle()))
 }
 
 type running struct {
@@ -72,7 +72,7 @@ func serve(t testing.TB, a *devca.Authority, name string, o keeper.ServerOptions
 	return serveOn(t, l, issued(t, a, "/spike/keeper/"+name, time.Hour), o)
 }
 
-func serveOn(t testing.TB, l net.Listener, source *identity.Source, o keeper.ServerOptions) *running {
+func serveOn(t testing.TB, l net.Listener, source *identity.SVIDSource, o keeper.ServerOptions) *running {
 	t.Helper()
 	o.Logger = quiet
 	if o.Trust.Nexus == nil {
@@ -97,14 +97,14 @@ func serveOn(t testing.TB, l net.Listener, source *identity.Source, o keeper.Ser
 	return r
 }
 
-func client(t testing.TB, r *running, name string, source *identity.Source) *keeper.Client {
+func client(t testing.TB, r *running, name string, source *identity.SVIDSource) *keeper.Client {
 	t.Helper()
 	c, err := keeper.NewClient(keeper.ClientOptions{
-		Name:         name,
-		URL:          r.url,
-		TrustDomains: trust.Nexus,
-		Source:       source,
-		Members:      func() keeper.MemberList { return allPeers },
+		Name:          name,
+		URL:           r.url,
+		TrustDomains:  trust.Nexus,
+		Identity:      source,
+		PeerAllowlist: func() keeper.PeerAllowlist { return allPeers },
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -114,7 +114,7 @@ func client(t testing.TB, r *running, name string, source *identity.Source) *kee
 }
 
 // raw sends a POST request as SPIKE's programs do.
-func raw(t testing.TB, r *running, source *identity.Source, path, body string) (int, string, http.Header, error) {
+func raw(t testing.TB, r *running, source *identity.SVIDSource, path, body string) (int, string, http.Header, error) {
 	t.Helper()
 	tr := &http.Transport{TLSClientConfig: source.ClientTLSConfig(func(spiffeid.ID) error { return nil })}
 	defer tr.CloseIdleConnections()
@@ -245,7 +245,7 @@ func TestSpikeRoutesAreCompatible(t *testing.T) {
 	zeros := strings.Repeat("0,", 31) + "0"
 	steps := []struct {
 		name   string
-		who    *identity.Source
+		who    *identity.SVIDSource
 		path   string
 		body   string
 		status int
@@ -318,7 +318,7 @@ func TestOnlyNexusAndBootstrapAreAuthorized(t *testing.T) {
 			t.Errorf("%s: %v", path, err)
 		}
 	}
-	for name, source := range map[string]*identity.Source{
+	for name, source := range map[string]*identity.SVIDSource{
 		"longer segment":       issued(t, a, "/spike/nexus-evil", time.Hour),
 		"deeper":               issued(t, a, "/spike/nexus/a/b", time.Hour),
 		"prefixed":             issued(t, a, "/x/spike/nexus", time.Hour),
@@ -361,12 +361,12 @@ func TestClientRejectsWrongKeeper(t *testing.T) {
 		}
 	}
 	for name, o := range map[string]keeper.ClientOptions{
-		"http":      {Name: "k", URL: "http://127.0.0.1:1", Source: nexus, TrustDomains: trust.Nexus},
-		"path":      {Name: "k", URL: "https://127.0.0.1:1/x", Source: nexus, TrustDomains: trust.Nexus},
-		"bad name":  {Name: "k/../x", URL: "https://127.0.0.1:1", Source: nexus, TrustDomains: trust.Nexus},
-		"no name":   {URL: "https://127.0.0.1:1", Source: nexus, TrustDomains: trust.Nexus},
+		"http":      {Name: "k", URL: "http://127.0.0.1:1", Identity: nexus, TrustDomains: trust.Nexus},
+		"path":      {Name: "k", URL: "https://127.0.0.1:1/x", Identity: nexus, TrustDomains: trust.Nexus},
+		"bad name":  {Name: "k/../x", URL: "https://127.0.0.1:1", Identity: nexus, TrustDomains: trust.Nexus},
+		"no name":   {URL: "https://127.0.0.1:1", Identity: nexus, TrustDomains: trust.Nexus},
 		"no source": {Name: "k", URL: "https://127.0.0.1:1", TrustDomains: trust.Nexus},
-		"no domain": {Name: "k", URL: "https://127.0.0.1:1", Source: nexus},
+		"no domain": {Name: "k", URL: "https://127.0.0.1:1", Identity: nexus},
 	} {
 		if _, err := keeper.NewClient(o); err == nil {
 			t.Errorf("%s: accepted", name)
@@ -374,7 +374,7 @@ func TestClientRejectsWrongKeeper(t *testing.T) {
 	}
 }
 
-func serveAs(t testing.TB, source *identity.Source) *running {
+func serveAs(t testing.TB, source *identity.SVIDSource) *running {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -421,11 +421,11 @@ func TestClientOutlivesSVIDs(t *testing.T) {
 			t.Parallel()
 			a := authority(t, "spike.ist")
 			renewing := &renewing{authority: a, path: path}
-			sources := map[string]*identity.Source{
+			sources := map[string]*identity.SVIDSource{
 				"/spike/nexus/n":  issued(t, a, "/spike/nexus/n", time.Hour),
 				"/spike/keeper/k": issued(t, a, "/spike/keeper/k", time.Hour),
 			}
-			sources[path] = identity.NewSource(renewing, x509bundle.NewSet(a.Bundle()))
+			sources[path] = identity.NewSVIDSource(renewing, x509bundle.NewSet(a.Bundle()))
 			c := client(t, serveAs(t, sources["/spike/keeper/k"]), "k", sources["/spike/nexus/n"])
 			if _, err := c.ListShares(t.Context()); err != nil {
 				t.Fatal(err)
@@ -456,7 +456,7 @@ func (r *renewing) GetX509SVID() (*x509svid.SVID, error) {
 func TestRequestsSurviveSVIDRotation(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
-	open := func(path string) *identity.Source {
+	open := func(path string) *identity.SVIDSource {
 		socket, err := a.AddIdentity(path)
 		if err != nil {
 			t.Fatal(err)
@@ -474,7 +474,7 @@ func TestRequestsSurviveSVIDRotation(t *testing.T) {
 	if err := c.PlaceShare(t.Context(), slot(1, 1, 1, 1), share(1)); err != nil {
 		t.Fatal(err)
 	}
-	for _, s := range []*identity.Source{nexus, keep} {
+	for _, s := range []*identity.SVIDSource{nexus, keep} {
 		before := s.Expiry()
 		for deadline := time.Now().Add(10 * time.Second); s.Expiry().Equal(before); {
 			changed := s.Changed()
@@ -537,7 +537,7 @@ func TestClusterOverRealKeepers(t *testing.T) {
 	}
 	l := &ledger{state: seal.State{Cluster: seal.ClusterRef{ID: [16]byte{1}, Incarnation: 1}}}
 	first := seal.New(seal.Config{Logger: quiet})
-	defer first.Lock()
+	defer first.DropKeys()
 	if err := first.Initialize(t.Context(), l,
 		seal.SplitOptions{Keepers: keepers, ShareCount: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
@@ -550,7 +550,7 @@ func TestClusterOverRealKeepers(t *testing.T) {
 	addr := strings.TrimPrefix(servers[1].url, "https://")
 	servers[1].stop() // the Keeper loses its share
 	second := seal.New(seal.Config{Logger: quiet})
-	defer second.Lock()
+	defer second.DropKeys()
 	reports, err := second.Unseal(t.Context(), l.state, keepers)
 	if err != nil {
 		t.Fatal(err, reports)
@@ -578,7 +578,7 @@ func TestClusterOverRealKeepers(t *testing.T) {
 		t.Fatal(reports, err)
 	}
 	third := seal.New(seal.Config{Logger: quiet})
-	defer third.Lock()
+	defer third.DropKeys()
 	if _, err := third.Unseal(t.Context(), l.state, keepers[1:]); err != nil {
 		t.Fatal(err)
 	}
@@ -602,7 +602,7 @@ func TestTwoInitializationsAtOnce(t *testing.T) {
 				s := seal.New(seal.Config{Logger: quiet})
 				errs[i] = s.Initialize(context.Background(), l,
 					seal.SplitOptions{Keepers: keepers, ShareCount: 3, Threshold: 3})
-				s.Lock()
+				s.DropKeys()
 			})
 		}
 		wg.Wait()
@@ -614,13 +614,13 @@ func TestTwoInitializationsAtOnce(t *testing.T) {
 		if reports, err := s.Unseal(t.Context(), st, keepers); err != nil {
 			t.Fatal(err, reports)
 		}
-		s.Lock()
+		s.DropKeys()
 	}
 }
 
 // ledger has the part of the replicated state that these tests need.
 type ledger struct {
-	seal.Ledger // nil; these tests do not call its other methods
+	seal.StateLog // nil; these tests do not call its other methods
 
 	mu    sync.Mutex
 	state seal.State
@@ -635,30 +635,31 @@ func (l *ledger) State(context.Context) (seal.State, error) {
 func (l *ledger) BeginShareSet(_ context.Context, set seal.ShareSet, supersedes [16]byte, _ uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.state.Committed != nil && l.state.Committed.ID != supersedes ||
-		l.state.Committed == nil && supersedes != [16]byte{} {
-		return seal.ErrSuperseded
+	if l.state.CommittedShareSet != nil && l.state.CommittedShareSet.ID != supersedes ||
+		l.state.CommittedShareSet == nil && supersedes != [16]byte{} {
+		return seal.ErrKeyChangeSuperseded
 	}
-	l.state.Pending = &set
-	l.state.Index++
+	l.state.PendingShareSet = &set
+	l.state.LogIndex++
 	return nil
 }
 
 func (l *ledger) CommitShareSet(_ context.Context, c seal.ShareSetCommit, _ uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.state.Pending == nil || l.state.Pending.ID != c.Set {
-		return seal.ErrSuperseded
+	if l.state.PendingShareSet == nil || l.state.PendingShareSet.ID != c.Set {
+		return seal.ErrKeyChangeSuperseded
 	}
-	l.state.Committed, l.state.Pending, l.state.Keyring, l.state.Epochs = l.state.Pending, nil, c.Keyring, c.Epochs
+	l.state.CommittedShareSet, l.state.PendingShareSet, l.state.Keyring, l.state.Epochs = l.state.PendingShareSet, nil,
+		c.Keyring, c.Epochs
 	l.state.Cluster.Incarnation = max(l.state.Cluster.Incarnation, c.Incarnation)
-	l.state.Index++
+	l.state.LogIndex++
 	return nil
 }
 
 // allPeers is the roster of tests that are not about members.
-var allPeers = keeper.MemberList{
+var allPeers = keeper.PeerAllowlist{
 	IDs:         []string{"", "n", "first", "nexus-1", "nexus-2", "greedy", "decent"},
 	Incarnation: 1,
-	Index:       1,
+	LogIndex:    1,
 }

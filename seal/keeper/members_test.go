@@ -20,7 +20,7 @@ func TestMembersOnly(t *testing.T) {
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
 	peer := func(id string, index uint64, members ...string) *keeper.Client {
 		t.Helper()
-		return newMemberClient(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: 1, Index: index})
+		return newMemberClient(t, a, r.url, id, keeper.PeerAllowlist{IDs: members, Incarnation: 1, LogIndex: index})
 	}
 	may := func(what string, err error) {
 		t.Helper()
@@ -30,7 +30,7 @@ func TestMembersOnly(t *testing.T) {
 	}
 	mayNot := func(what string, err error) {
 		t.Helper()
-		if !errors.Is(err, seal.ErrNotMember) {
+		if !errors.Is(err, seal.ErrPeerNotAllowed) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
@@ -69,14 +69,14 @@ func TestMembersOnly(t *testing.T) {
 }
 
 // newMemberClient returns a client of a Keeper for a peer that knows these members.
-func newMemberClient(t *testing.T, a *devca.Authority, url, id string, roster keeper.MemberList) *keeper.Client {
+func newMemberClient(t *testing.T, a *devca.Authority, url, id string, roster keeper.PeerAllowlist) *keeper.Client {
 	t.Helper()
 	c, err := keeper.NewClient(keeper.ClientOptions{
-		Name:         "keeper-1",
-		URL:          url,
-		TrustDomains: trust.Nexus,
-		Source:       issued(t, a, "/spike/nexus/"+id, time.Hour),
-		Members:      func() keeper.MemberList { return roster },
+		Name:          "keeper-1",
+		URL:           url,
+		TrustDomains:  trust.Nexus,
+		Identity:      issued(t, a, "/spike/nexus/"+id, time.Hour),
+		PeerAllowlist: func() keeper.PeerAllowlist { return roster },
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -94,22 +94,26 @@ func TestMembersThatARecoveryLeftOut(t *testing.T) {
 	ctx, at := t.Context(), slot(1, 1, 1, 1)
 	settle := func(id string, incarnation, index uint64, members ...string) {
 		t.Helper()
-		c := newMemberClient(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: incarnation, Index: index})
+		c := newMemberClient(t, a, r.url, id, keeper.PeerAllowlist{
+			IDs:         members,
+			Incarnation: incarnation,
+			LogIndex:    index,
+		})
 		if err := c.ActivateShare(ctx, at.Cluster, at.Set, index); err != nil {
 			t.Fatal(err)
 		}
 	}
 	fetch := func(id string, at seal.ShareRef, want error) {
 		t.Helper()
-		c := newMemberClient(t, a, r.url, id, keeper.MemberList{})
+		c := newMemberClient(t, a, r.url, id, keeper.PeerAllowlist{})
 		if _, err := c.FetchShare(ctx, at); !errors.Is(err, want) {
 			t.Errorf("%s: %v, not %v", id, err, want)
 		}
 	}
-	one := newMemberClient(t, a, r.url, "n1", keeper.MemberList{
+	one := newMemberClient(t, a, r.url, "n1", keeper.PeerAllowlist{
 		IDs:         []string{"n1", "n2", "n3", "n4"},
 		Incarnation: 1,
-		Index:       5,
+		LogIndex:    5,
 	})
 	if err := one.PlaceShare(ctx, at, share(7)); err != nil {
 		t.Fatal(err)
@@ -117,20 +121,20 @@ func TestMembersThatARecoveryLeftOut(t *testing.T) {
 	settle("n1", 1, 6, "n1", "n2", "n3") // n4 is removed
 	settle("n3", 70, 3, "n3")            // and n3 recovered alone
 	fetch("n1", at, nil)
-	fetch("n4", at, seal.ErrNotMember)
+	fetch("n4", at, seal.ErrPeerNotAllowed)
 	settle("n3", 70, 4, "n3", "n2")
 	settle("n3", 70, 5, "n3")
-	fetch("n2", at, seal.ErrNotMember)
+	fetch("n2", at, seal.ErrPeerNotAllowed)
 
 	settle("n1", 90, 2, "n1") // the cluster goes on from n1, and not from n3
 	fetch("n1", at, nil)
 	fetch("n3", at, nil)
 	later := slot(1, 90, 2, 1)
-	two := newMemberClient(t, a, r.url, "n1", keeper.MemberList{IDs: []string{"n1"}, Incarnation: 90, Index: 8})
+	two := newMemberClient(t, a, r.url, "n1", keeper.PeerAllowlist{IDs: []string{"n1"}, Incarnation: 90, LogIndex: 8})
 	if err := two.PlaceShare(ctx, later, share(8)); err != nil {
 		t.Fatal(err)
 	}
-	fetch("n3", later, seal.ErrNotMember)
+	fetch("n3", later, seal.ErrPeerNotAllowed)
 }
 
 // A stranger writes to a Keeper that has just restarted, with a roster that names itself and can never be
@@ -152,7 +156,8 @@ func TestPlantedRosterOpensNoOtherShare(t *testing.T) {
 			a, ctx := authority(t, "spike.ist"), t.Context()
 			r := serve(t, a, "keeper-1", keeper.ServerOptions{})
 			peer := func(id string, index uint64, members ...string) *keeper.Client {
-				return newMemberClient(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: 1, Index: index})
+				return newMemberClient(t, a, r.url, id,
+					keeper.PeerAllowlist{IDs: members, Incarnation: 1, LogIndex: index})
 			}
 			stranger := peer("evil", 1<<62, "n1", "n2", "evil")
 			plant := func() error {
@@ -167,7 +172,7 @@ func TestPlantedRosterOpensNoOtherShare(t *testing.T) {
 			}
 			_ = plant() // whatever the Keeper answers, it must give nothing away
 			_ = stranger.ActivateShare(ctx, real.Cluster, real.Set, 1<<62)
-			if _, err := stranger.FetchShare(ctx, real); !errors.Is(err, seal.ErrNotMember) {
+			if _, err := stranger.FetchShare(ctx, real); !errors.Is(err, seal.ErrPeerNotAllowed) {
 				t.Errorf("the stranger fetches the real share: %v", err)
 			}
 			removed := peer("n2", 5, "n1", "n2")
@@ -176,7 +181,7 @@ func TestPlantedRosterOpensNoOtherShare(t *testing.T) {
 			}
 			// stale beside a planted current share
 			_ = peer("n1", 6, "n1").ActivateShare(ctx, real.Cluster, real.Set, 6)
-			if _, err := removed.FetchShare(ctx, real); !errors.Is(err, seal.ErrNotMember) {
+			if _, err := removed.FetchShare(ctx, real); !errors.Is(err, seal.ErrPeerNotAllowed) {
 				t.Errorf("a removed member fetches the real share: %v", err)
 			}
 		})
@@ -188,11 +193,12 @@ func TestShareWithoutRoster(t *testing.T) {
 	t.Parallel()
 	a, ctx, at := authority(t, "spike.ist"), t.Context(), slot(1, 1, 1, 1)
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
-	if err := newMemberClient(t, a, r.url, "n1", keeper.MemberList{}).PlaceShare(ctx, at, share(7)); err != nil {
+	if err := newMemberClient(t, a, r.url, "n1", keeper.PeerAllowlist{}).PlaceShare(ctx, at, share(7)); err != nil {
 		t.Fatal(err)
 	}
-	for id, want := range map[string]error{"n1": nil, "n2": seal.ErrNotMember} {
-		if _, err := newMemberClient(t, a, r.url, id, keeper.MemberList{}).FetchShare(ctx, at); !errors.Is(err, want) {
+	for id, want := range map[string]error{"n1": nil, "n2": seal.ErrPeerNotAllowed} {
+		if _, err := newMemberClient(t, a, r.url, id, keeper.PeerAllowlist{}).FetchShare(ctx, at); !errors.Is(err,
+			want) {
 			t.Errorf("%s: %v, not %v", id, err, want)
 		}
 	}
@@ -205,13 +211,13 @@ func TestRehearsalCannotUseProductionKeeper(t *testing.T) {
 	a := authority(t, "spike.ist")
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
 	ctx, at := t.Context(), slot(1, 1, 1, 1)
-	test := newMemberClient(t, a, r.url, "n1", keeper.MemberList{
+	test := newMemberClient(t, a, r.url, "n1", keeper.PeerAllowlist{
 		IDs:         []string{"n1"},
 		Incarnation: rehearsal.IncarnationFor(2),
-		Index:       9,
+		LogIndex:    9,
 	})
 	production := newMemberClient(t, a, r.url,
-		"n2", keeper.MemberList{IDs: []string{"n1", "n2"}, Incarnation: 1, Index: 5})
+		"n2", keeper.PeerAllowlist{IDs: []string{"n1", "n2"}, Incarnation: 1, LogIndex: 5})
 	// The rehearsal is first at a Keeper that has restarted.
 	if err := errors.Join(test.PlaceShare(ctx, at, share(7)), production.PlaceShare(ctx, at, share(7))); err != nil {
 		t.Fatal(err)

@@ -52,15 +52,15 @@ const (
 
 // Codes in the "err" field of an answer. The first two are SPIKE's.
 const (
-	codeBadRequest    = "api_bad_request"
-	codeUnauthorized  = "access_unauthorized"
-	codeNoShare       = "keeper_no_share"
-	codeOtherShareSet = "keeper_other_set"
-	codeOtherCluster  = "keeper_foreign_cluster"
-	codeStaleRequest  = "keeper_stale"
-	codeNotMember     = "keeper_not_a_member"
-	codeThrottled     = "keeper_too_many_requests"
-	codeSVIDExpired   = "keeper_svid_ended"
+	codeBadRequest     = "api_bad_request"
+	codeUnauthorized   = "access_unauthorized"
+	codeNoShare        = "keeper_no_share"
+	codeOtherShareSet  = "keeper_other_set"
+	codeOtherCluster   = "keeper_foreign_cluster"
+	codeStaleRequest   = "keeper_stale"
+	codePeerNotAllowed = "keeper_not_a_member"
+	codeThrottled      = "keeper_too_many_requests"
+	codeSVIDExpired    = "keeper_svid_ended"
 )
 
 // errBadResponse does not wrap its cause, which could quote a share.
@@ -74,17 +74,22 @@ type shareRefJSON struct {
 	Cluster     []byte `json:"cluster"`
 	Incarnation uint64 `json:"incarnation"`
 	Set         []byte `json:"set"`
-	Index       int    `json:"index,omitempty"`
+	ShareIndex  int    `json:"index,omitempty"`
 	Share       []byte `json:"share,omitempty"`
 	Nonce       []byte `json:"nonce,omitempty"`
 	AsOf        uint64 `json:"as_of,omitempty"`
 	Current     bool   `json:"current,omitempty"`
-	// Members of the cluster; in requests that change what the Keeper holds, and in a status.
-	Members *MemberList `json:"members,omitempty"`
+	// PeerAllowlist of the cluster; in requests that change what the Keeper holds, and in a status.
+	PeerAllowlist *PeerAllowlist `json:"members,omitempty"`
 }
 
 func shareRefToJSON(s seal.ShareRef) shareRefJSON {
-	return shareRefJSON{Cluster: s.Cluster.ID[:], Incarnation: s.Cluster.Incarnation, Set: s.Set[:], Index: s.Index}
+	return shareRefJSON{
+		Cluster:     s.Cluster.ID[:],
+		Incarnation: s.Cluster.Incarnation,
+		Set:         s.Set[:],
+		ShareIndex:  s.Index,
+	}
 }
 
 func (w shareRefJSON) shareRef() (s seal.ShareRef, err error) {
@@ -94,7 +99,7 @@ func (w shareRefJSON) shareRef() (s seal.ShareRef, err error) {
 	s = seal.ShareRef{
 		Cluster: seal.ClusterRef{ID: [16]byte(w.Cluster), Incarnation: w.Incarnation},
 		Set:     [16]byte(w.Set),
-		Index:   w.Index,
+		Index:   w.ShareIndex,
 	}
 	if s.Cluster.ID == [16]byte{} || s.Set == [16]byte{} || s.Index < 0 || s.Index > seal.MaxShares {
 		return s, errBadRequest
@@ -152,11 +157,11 @@ func parseShareRequestUnerased(body []byte, fields []string) (ref seal.ShareRef,
 }
 
 // parsePlaceShareRequest parses a request to place a share. The caller wipes the share.
-func parsePlaceShareRequest(body []byte) (ref seal.ShareRef, share []byte, members MemberList, err error) {
+func parsePlaceShareRequest(body []byte) (ref seal.ShareRef, share []byte, members PeerAllowlist, err error) {
 	if ref, share, err = parseShareRequest(body, placeRequestFields); err != nil {
 		return ref, nil, members, err
 	}
-	if members, err = parseMemberList(body); err != nil {
+	if members, err = parsePeerAllowlist(body); err != nil {
 		locked.Wipe(share)
 		return seal.ShareRef{}, nil, members, err
 	}
@@ -165,7 +170,7 @@ func parsePlaceShareRequest(body []byte) (ref seal.ShareRef, share []byte, membe
 
 // parseActivateRequest parses a request to activate a set. asOf is the log index of the state that shows the
 // set as committed; it is never 0.
-func parseActivateRequest(body []byte) (ref seal.ShareRef, stateIndex uint64, members MemberList, err error) {
+func parseActivateRequest(body []byte) (ref seal.ShareRef, stateIndex uint64, members PeerAllowlist, err error) {
 	if ref, _, err = parseShareRequest(body, activateRequestFields); err != nil {
 		return ref, 0, members, err
 	}
@@ -175,18 +180,18 @@ func parseActivateRequest(body []byte) (ref seal.ShareRef, stateIndex uint64, me
 	if json.Unmarshal(body, &w) != nil || w.AsOf == 0 {
 		return seal.ShareRef{}, 0, members, errBadRequest
 	}
-	if members, err = parseMemberList(body); err != nil {
+	if members, err = parsePeerAllowlist(body); err != nil {
 		return seal.ShareRef{}, 0, members, err
 	}
 	return ref, w.AsOf, members, nil
 }
 
-func parseMemberList(body []byte) (MemberList, error) {
+func parsePeerAllowlist(body []byte) (PeerAllowlist, error) {
 	var w struct {
-		Members *MemberList `json:"members"`
+		Members *PeerAllowlist `json:"members"`
 	}
 	if json.Unmarshal(body, &w) != nil || w.Members == nil || !w.Members.isValid() {
-		return MemberList{}, errBadRequest
+		return PeerAllowlist{}, errBadRequest
 	}
 	return *w.Members, nil
 }
@@ -200,14 +205,14 @@ func parseEmptyRequest(body []byte, strict bool) error {
 	return err
 }
 
-// parseContribution parses SPIKE's {"shard":[32 numbers]}. It ignores other fields, as SPIKE's
+// parseSpikeShare parses SPIKE's {"shard":[32 numbers]}. It ignores other fields, as SPIKE's
 // servers do.
-func parseContribution(body []byte) (share []byte, err error) {
-	erase.Do(func() { share, err = parseContributionUnerased(body) })
+func parseSpikeShare(body []byte) (share []byte, err error) {
+	erase.Do(func() { share, err = parseSpikeShareUnerased(body) })
 	return share, err
 }
 
-func parseContributionUnerased(body []byte) ([]byte, error) {
+func parseSpikeShareUnerased(body []byte) ([]byte, error) {
 	if _, err := checkJSONObject(body); err != nil {
 		return nil, err
 	}
@@ -339,11 +344,11 @@ func heldSharesFromJSON(list []shareRefJSON) ([]HeldShare, error) {
 			return nil, err
 		}
 		slots[i] = HeldShare{ShareRef: slot, Current: w.Current}
-		if w.Members != nil {
-			if !areValidIDs(w.Members.IDs) {
+		if w.PeerAllowlist != nil {
+			if !areValidPeerIDs(w.PeerAllowlist.IDs) {
 				return nil, errBadResponse
 			}
-			slots[i].Members = w.Members.IDs
+			slots[i].AllowedPeerIDs = w.PeerAllowlist.IDs
 		}
 	}
 	return slots, nil
@@ -358,17 +363,17 @@ type Status struct {
 }
 
 type statusJSON struct {
-	Version string         `json:"version"`
-	Started time.Time      `json:"started"`
-	Slots   []shareRefJSON `json:"slots"`
-	Askers  []CallerStats  `json:"askers"`
+	Version    string         `json:"version"`
+	Started    time.Time      `json:"started"`
+	HeldShares []shareRefJSON `json:"slots"`
+	Callers    []CallerStats  `json:"askers"`
 }
 
 func encodeStatusResponse(s Status) []byte {
 	slots := heldSharesToJSON(s.HeldShares)
 	for i, h := range s.HeldShares {
-		if len(h.Members) > 0 {
-			slots[i].Members = &MemberList{IDs: h.Members}
+		if len(h.AllowedPeerIDs) > 0 {
+			slots[i].PeerAllowlist = &PeerAllowlist{IDs: h.AllowedPeerIDs}
 		}
 	}
 	return mustJSON(statusJSON{s.Version, s.Started, slots, s.Callers})
@@ -378,20 +383,20 @@ func encodeStatusResponse(s Status) []byte {
 // Keeper may lie, the status is bounded and printable on a terminal, and no right depends on it.
 func parseStatus(b []byte) (Status, error) {
 	var w statusJSON
-	if err := json.Unmarshal(b, &w); err != nil || len(w.Slots) > maxHeldShares || len(w.Askers) > maxCallers ||
+	if err := json.Unmarshal(b, &w); err != nil || len(w.HeldShares) > maxHeldShares || len(w.Callers) > maxCallers ||
 		!isPrintable(w.Version) || !canEncodeTime(w.Started) {
 		return Status{}, errBadResponse
 	}
-	for _, a := range w.Askers {
+	for _, a := range w.Callers {
 		if !isPrintable(a.Peer) || !isPrintable(a.Op) || !canEncodeTime(a.Last) {
 			return Status{}, errBadResponse
 		}
 	}
-	slots, err := heldSharesFromJSON(w.Slots)
+	slots, err := heldSharesFromJSON(w.HeldShares)
 	if err != nil {
 		return Status{}, errBadResponse
 	}
-	return Status{w.Version, w.Started, slots, w.Askers}, nil
+	return Status{w.Version, w.Started, slots, w.Callers}, nil
 }
 
 // isPrintable reports whether s is short and has only visible ASCII characters.
@@ -414,7 +419,7 @@ func encodeProofResponse(proof [32]byte) []byte {
 	return mustJSON(map[string][]byte{"proof": proof[:]})
 }
 
-func parseProof(b []byte) (proof [32]byte, err error) {
+func parseShareProof(b []byte) (proof [32]byte, err error) {
 	var w struct {
 		Proof []byte `json:"proof"`
 	}
@@ -433,7 +438,7 @@ func mustJSON(v any) []byte {
 }
 
 // encodePlaceRequest returns the body of a request that places a share.
-func encodePlaceRequest(ref seal.ShareRef, share []byte, roster MemberList) []byte {
+func encodePlaceRequest(ref seal.ShareRef, share []byte, roster PeerAllowlist) []byte {
 	members := mustJSON(roster)
 	b := make([]byte, 0, 512+len(members))
 	b = append(b, `{"cluster":"`...)
@@ -461,8 +466,8 @@ func errorToCode(err error) (status int, code string) {
 		return 409, codeOtherCluster
 	case errors.Is(err, seal.ErrStaleRequest):
 		return 409, codeStaleRequest
-	case errors.Is(err, seal.ErrNotMember):
-		return 403, codeNotMember
+	case errors.Is(err, seal.ErrPeerNotAllowed):
+		return 403, codePeerNotAllowed
 	case errors.Is(err, seal.ErrThrottled):
 		return 429, codeThrottled
 	}
@@ -482,8 +487,8 @@ func errorFromCode(status int, code string) error {
 		return seal.ErrOtherCluster
 	case codeStaleRequest:
 		return seal.ErrStaleRequest
-	case codeNotMember:
-		return seal.ErrNotMember
+	case codePeerNotAllowed:
+		return seal.ErrPeerNotAllowed
 	case codeThrottled:
 		return seal.ErrThrottled
 	case codeSVIDExpired:

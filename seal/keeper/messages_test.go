@@ -32,7 +32,7 @@ func TestPlaceRequestRoundTrip(t *testing.T) {
 		s.Set[0] |= 1
 		share := rapid.SliceOfN(rapid.Byte(), 32, 32).Draw(t, "share")
 		share[31] |= 1
-		got, back, err := parseShareRequest(encodePlaceRequest(s, share, MemberList{}), placeRequestFields)
+		got, back, err := parseShareRequest(encodePlaceRequest(s, share, PeerAllowlist{}), placeRequestFields)
 		if err != nil || got != s || !bytes.Equal(back, share) {
 			t.Fatal(got, back, err)
 		}
@@ -41,7 +41,7 @@ func TestPlaceRequestRoundTrip(t *testing.T) {
 
 func TestParseSlotIsStrict(t *testing.T) {
 	t.Parallel()
-	good := string(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}))
+	good := string(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), PeerAllowlist{}))
 	if _, _, err := parseShareRequest([]byte(good), placeRequestFields); err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +82,7 @@ func TestParseSlotIsStrict(t *testing.T) {
 			t.Errorf("%s: accepted as %+v %x", name, slot, share)
 		}
 	}
-	zero := string(encodePlaceRequest(someSlot, make([]byte, 32), MemberList{}))
+	zero := string(encodePlaceRequest(someSlot, make([]byte, 32), PeerAllowlist{}))
 	if _, _, err := parseShareRequest([]byte(zero), placeRequestFields); err == nil {
 		t.Error("a share of zeros was accepted")
 	}
@@ -92,7 +92,7 @@ func TestParseSlotIsStrict(t *testing.T) {
 func TestParserErrorsQuoteNothing(t *testing.T) {
 	t.Parallel()
 	for _, body := range []string{`{"shard":"CANARY"}`, `{"shard":[CANARY]}`, `CANARY`, `{"share":CANARY}`} {
-		_, e1 := parseContribution([]byte(body))
+		_, e1 := parseSpikeShare([]byte(body))
 		_, _, e2 := parseShareRequest([]byte(body), placeRequestFields)
 		e3 := parseEmptyRequest([]byte(body), true)
 		for _, err := range []error{e1, e2, e3} {
@@ -106,43 +106,43 @@ func TestParserErrorsQuoteNothing(t *testing.T) {
 func TestShareStoreRemembersRetiredSets(t *testing.T) {
 	t.Parallel()
 	v := newShareStore([16]byte{})
-	if err := v.placeShare("", someSlot, bytes.Repeat([]byte{1}, 32), MemberList{}); err != nil {
+	if err := v.placeShare("", someSlot, bytes.Repeat([]byte{1}, 32), PeerAllowlist{}); err != nil {
 		t.Fatal(err)
 	}
-	v.storeContribution(bytes.Repeat([]byte{2}, 32))
+	v.storeSpikeShare(bytes.Repeat([]byte{2}, 32))
 	v.wipe()
-	if len(v.list()) != 0 || v.withContribution("", func([]byte) {}) {
+	if len(v.list()) != 0 || v.withSpikeShare("", func([]byte) {}) {
 		t.Error("a share survived the wipe")
 	}
-	for i := range 3 * maxRetiredSets { // one set after another, as with many rekeys
+	for i := range 3 * maxRetiredShareSets { // one set after another, as with many rekeys
 		s := someSlot
 		s.Set = [16]byte{1, byte(i), byte(i >> 8)}
-		if err := v.placeShare("", s, bytes.Repeat([]byte{1}, 32), MemberList{}); err != nil {
+		if err := v.placeShare("", s, bytes.Repeat([]byte{1}, 32), PeerAllowlist{}); err != nil {
 			t.Fatal(err)
 		}
-		if err := v.activateShare("", s.Cluster, s.Set, 0, MemberList{}); err != nil {
+		if err := v.activateShare("", s.Cluster, s.Set, 0, PeerAllowlist{}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if len(v.shares) != 1 || len(v.retiredSetIDs) != maxRetiredSets {
-		t.Errorf("%d shares, %d retired", len(v.shares), len(v.retiredSetIDs))
+	if len(v.shares) != 1 || len(v.retiredShareSetIDs) != maxRetiredShareSets {
+		t.Errorf("%d shares, %d retired", len(v.shares), len(v.retiredShareSetIDs))
 	}
 }
 
 func FuzzRequests(f *testing.F) {
-	f.Add(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}))
+	f.Add(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), PeerAllowlist{}))
 	f.Add([]byte(`{"shard":[1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16,17,18,19,20,21,22,23,24,25,26,27,28,29,30,31,32]}`))
 	f.Add([]byte(`{"a":{"b":[1,{"c":null}]},"A":1}`))
 	f.Add([]byte(`{}`))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if slot, share, err := parseShareRequest(b, placeRequestFields); err == nil {
-			again, back, err := parseShareRequest(encodePlaceRequest(slot, share, MemberList{}), placeRequestFields)
+			again, back, err := parseShareRequest(encodePlaceRequest(slot, share, PeerAllowlist{}), placeRequestFields)
 			if err != nil || again != slot || !bytes.Equal(back, share) {
 				t.Fatal("what was accepted does not survive a round trip", err)
 			}
 		}
-		if share, err := parseContribution(b); err == nil {
-			back, err := parseContribution(bytes.Replace(appendShardResponse(nil, share), []byte(`"Err":""`),
+		if share, err := parseSpikeShare(b); err == nil {
+			back, err := parseSpikeShare(bytes.Replace(appendShardResponse(nil, share), []byte(`"Err":""`),
 				[]byte(`"x":""`), 1))
 			if err != nil || !bytes.Equal(back, share) {
 				t.Fatal("a contribution does not survive a round trip", err)
@@ -180,7 +180,7 @@ func FuzzProveRequest(f *testing.F) {
 	w := shareRefToJSON(someSlot)
 	w.Nonce = bytes.Repeat([]byte{9}, nonceSize)
 	f.Add(mustJSON(w))
-	f.Add(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}))
+	f.Add(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), PeerAllowlist{}))
 	f.Add([]byte(`{}`))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		slot, nonce, err := parseShareRequest(b, proveRequestFields)
@@ -212,8 +212,8 @@ func FuzzAnswers(f *testing.F) {
 	f.Add([]byte(`{"askers":[{"last":"2000-01-01T00:00:00+24:00"}]}`))
 	f.Add([]byte("{\"version\":\"\\u001b[2J\"}"))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if proof, err := parseProof(b); err == nil {
-			if again, err := parseProof(encodeProofResponse(proof)); err != nil || again != proof {
+		if proof, err := parseShareProof(b); err == nil {
+			if again, err := parseShareProof(encodeProofResponse(proof)); err != nil || again != proof {
 				t.Fatal("a proof does not survive a round trip", err)
 			}
 		}
@@ -265,20 +265,20 @@ func TestSettleRequestIsStrict(t *testing.T) {
 		"zero set":               func(w *shareRefJSON) { clear(w.Set) },
 		"incarnation 0":          func(w *shareRefJSON) { w.Incarnation = 0 },
 		"no log index":           func(w *shareRefJSON) { w.AsOf = 0 },
-		"no roster":              func(w *shareRefJSON) { w.Members = nil },
-		"only an incarnation":    func(w *shareRefJSON) { w.Members = &MemberList{Incarnation: 1} },
-		"only an index":          func(w *shareRefJSON) { w.Members = &MemberList{Index: 1} },
-		"members, incarnation 0": func(w *shareRefJSON) { w.Members.Incarnation = 0 },
-		"members, index 0":       func(w *shareRefJSON) { w.Members.Index = 0 },
-		"too many members":       func(w *shareRefJSON) { w.Members.IDs = append(w.Members.IDs, "n") },
-		"long id":                func(w *shareRefJSON) { w.Members.IDs[0] += "n" },
-		"id with a slash":        func(w *shareRefJSON) { w.Members.IDs[0] = "a/b" },
+		"no roster":              func(w *shareRefJSON) { w.PeerAllowlist = nil },
+		"only an incarnation":    func(w *shareRefJSON) { w.PeerAllowlist = &PeerAllowlist{Incarnation: 1} },
+		"only an index":          func(w *shareRefJSON) { w.PeerAllowlist = &PeerAllowlist{LogIndex: 1} },
+		"members, incarnation 0": func(w *shareRefJSON) { w.PeerAllowlist.Incarnation = 0 },
+		"members, index 0":       func(w *shareRefJSON) { w.PeerAllowlist.LogIndex = 0 },
+		"too many members":       func(w *shareRefJSON) { w.PeerAllowlist.IDs = append(w.PeerAllowlist.IDs, "n") },
+		"long id":                func(w *shareRefJSON) { w.PeerAllowlist.IDs[0] += "n" },
+		"id with a slash":        func(w *shareRefJSON) { w.PeerAllowlist.IDs[0] = "a/b" },
 	} {
 		w := shareRefToJSON(seal.ShareRef{Cluster: someSlot.Cluster, Set: someSlot.Set})
-		w.AsOf, w.Members = 1, &MemberList{
-			IDs:         slices.Repeat([]string{strings.Repeat("n", 64)}, maxMembers),
+		w.AsOf, w.PeerAllowlist = 1, &PeerAllowlist{
+			IDs:         slices.Repeat([]string{strings.Repeat("n", 64)}, maxAllowlistPeers),
 			Incarnation: 1,
-			Index:       1,
+			LogIndex:    1,
 		}
 		change(&w)
 		if _, _, _, err := parseActivateRequest(mustJSON(w)); (err == nil) != (name == "") {
@@ -286,7 +286,7 @@ func TestSettleRequestIsStrict(t *testing.T) {
 		}
 	}
 	if _, _, _, err := parsePlaceShareRequest(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32),
-		MemberList{Index: 1})); err == nil {
+		PeerAllowlist{LogIndex: 1})); err == nil {
 		t.Error("a share with an impossible roster was accepted")
 	}
 }
@@ -298,7 +298,7 @@ func TestStatusIsBoundedAndPrintable(t *testing.T) {
 		"long version":        func(s *Status) { s.Version += "x" },
 		"too many slots":      func(s *Status) { s.HeldShares = append(s.HeldShares, s.HeldShares[0]) },
 		"too many askers":     func(s *Status) { s.Callers = make([]CallerStats, maxCallers+1) },
-		"control in a member": func(s *Status) { s.HeldShares[0].Members = []string{"\x1b"} },
+		"control in a member": func(s *Status) { s.HeldShares[0].AllowedPeerIDs = []string{"\x1b"} },
 		"impossible slot":     func(s *Status) { s.HeldShares[0].Index++ },
 		"space in a peer":     func(s *Status) { s.Callers = []CallerStats{{Peer: " "}} },
 		"control in an op":    func(s *Status) { s.Callers = []CallerStats{{Op: "\x7f"}} },

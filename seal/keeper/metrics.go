@@ -15,7 +15,7 @@ func checkAlive() error { return nil }
 // metricsCollector exports the state of a Keeper to Prometheus.
 type metricsCollector struct {
 	server         *Server
-	identitySource *identity.Source
+	identitySource *identity.SVIDSource
 	isProduction   bool // the development authority is an alarm
 }
 

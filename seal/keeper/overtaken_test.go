@@ -30,8 +30,8 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 			}
 			l := &ledger{state: seal.State{Cluster: seal.ClusterRef{ID: [16]byte{1}, Incarnation: 1}}}
 			slow, quick := seal.New(seal.Config{Logger: quiet}), seal.New(seal.Config{Logger: quiet})
-			defer slow.Lock()
-			defer quick.Lock()
+			defer slow.DropKeys()
+			defer quick.DropKeys()
 			if err := slow.Initialize(t.Context(), l,
 				seal.SplitOptions{Keepers: keepers, ShareCount: 3, Threshold: 2}); err != nil {
 				t.Fatal(err)

@@ -147,17 +147,17 @@ func TestStaleStateDropsNoShare(t *testing.T) {
 	}
 	l := &ledger{state: seal.State{Cluster: seal.ClusterRef{ID: [16]byte{1}, Incarnation: 1}}}
 	old := seal.New(seal.Config{Logger: quiet})
-	defer old.Lock()
+	defer old.DropKeys()
 	if err := old.Initialize(t.Context(), l,
 		seal.SplitOptions{Keepers: keepers, ShareCount: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
 	}
 	before := l.state
 	// Another set replaces it. The first Keeper has restarted in between.
-	l.state = seal.State{Cluster: before.Cluster, Index: before.Index}
+	l.state = seal.State{Cluster: before.Cluster, LogIndex: before.LogIndex}
 	keepers[0] = client(t, serve(t, a, "k1", keeper.ServerOptions{}), "k1", nexus)
 	fresh := seal.New(seal.Config{Logger: quiet})
-	defer fresh.Lock()
+	defer fresh.DropKeys()
 	if err := fresh.Initialize(t.Context(), l,
 		seal.SplitOptions{Keepers: keepers, ShareCount: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
@@ -183,7 +183,7 @@ func BenchmarkUnseal(b *testing.B) {
 	for _, name := range names {
 		servers = append(servers, serve(b, a, name, keeper.ServerOptions{}))
 	}
-	connect := func(source *identity.Source) (keepers []seal.Keeper) {
+	connect := func(source *identity.SVIDSource) (keepers []seal.Keeper) {
 		for i, name := range names {
 			keepers = append(keepers, client(b, servers[i], name, source))
 		}
@@ -197,15 +197,15 @@ func BenchmarkUnseal(b *testing.B) {
 	}); err != nil {
 		b.Fatal(err)
 	}
-	s.Lock()
-	var sources []*identity.Source // enough identities to stay within the limits of the Keepers
+	s.DropKeys()
+	var sources []*identity.SVIDSource // enough identities to stay within the limits of the Keepers
 	for range 64 {
 		sources = append(sources,
 			issued(b, a, "/spike/nexus/n"+string(rune('a'+len(sources)%26))+string(rune('a'+len(sources)/26)),
 				time.Hour))
 	}
 	at := 0
-	next := func() *identity.Source { at++; return sources[at%len(sources)] }
+	next := func() *identity.SVIDSource { at++; return sources[at%len(sources)] }
 	b.Run("cold", func(b *testing.B) {
 		for b.Loop() {
 			b.StopTimer()
@@ -215,7 +215,7 @@ func BenchmarkUnseal(b *testing.B) {
 				b.Fatal(err)
 			}
 			b.StopTimer()
-			s.Lock()
+			s.DropKeys()
 			for _, k := range keepers {
 				k.(*keeper.Client).Close()
 			}

@@ -21,12 +21,12 @@ type rateLimit struct {
 var (
 	// requestRateLimit applies to all requests of one kind, successful or not.
 	requestRateLimit = rateLimit{100, 20}
-	// shareRateLimit applies to shares that the Keeper returns. A peer that unseals itself fetches one
+	// shareFetchRateLimit applies to shares that the Keeper returns. A peer that unseals itself fetches one
 	// share per attempt. After the first few, its attempts are 5 s apart. Five peers with one
 	// shared identity stay within the limit. An answer without a share does not count. So the peer
 	// that checks the Keepers still learns that one is empty, even if other peers with its identity
 	// ask often.
-	shareRateLimit = rateLimit{10, 1}
+	shareFetchRateLimit = rateLimit{10, 1}
 	// clientRateLimit is the part of requestRateLimit that one Client uses. Requests in flight can be delayed,
 	// and then arrive together with the next burst. So the burst is smaller by their number.
 	clientRateLimit = rateLimit{
@@ -109,7 +109,7 @@ func (a *callerLimiters) stateFor(peer, route string) *callerState {
 	e := a.byCaller[key]
 	if e == nil {
 		a.evictIfFull()
-		e = &callerState{requestLimiter: requestRateLimit.newLimiter(), shareLimiter: shareRateLimit.newLimiter()}
+		e = &callerState{requestLimiter: requestRateLimit.newLimiter(), shareLimiter: shareFetchRateLimit.newLimiter()}
 		a.byCaller[key] = e
 	}
 	return e

@@ -142,7 +142,7 @@ func TestRefusalsAreLoggedAgainAfterAQuietTime(t *testing.T) {
 	}{{0, true}, {throttleLogInterval, false}, {throttleLogInterval, false}, {throttleLogInterval + 1, true}} {
 		clock.at = clock.at.Add(c.pause)
 		var first bool
-		for range shareRateLimit.burst + 1 {
+		for range shareFetchRateLimit.burst + 1 {
 			_, first = a.allowShareRequest("p", routeFetchShare)
 		}
 		if first != c.want {

@@ -119,18 +119,18 @@ const (
 // Serve answers requests on l until ctx ends. Then it waits for requests in flight, for at most
 // five seconds, wipes the shares and returns nil. It closes l. The Keeper's name is the one in
 // source's SVID.
-func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.Source) error {
+func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.SVIDSource) error {
 	s.name = strings.TrimPrefix(source.ID().Path(), "/spike/keeper/")
 	config, n := source.ServerTLSConfig(s.opts.Trust.authorize, "http/1.1"), s.opts.MaxConnections
 	// Peers have places of their own, so that Bootstrap cannot keep a peer from its share.
 	port := connlimit.New(l, connlimit.Config{
-		TLS:              config,
-		Identify:         s.identifyCaller,
-		ReservedLimits:   connlimit.Limits{Total: n, PerIdentity: max(1, n/4)},
-		Limits:           connlimit.Limits{Total: max(1, n/8), PerIdentity: max(1, n/16)},
-		HandshakeTimeout: headerTimeout,
-		TrustChanged:     source.Changed,
-		Logger:           s.log,
+		TLS:                config,
+		Identify:           s.identifyCaller,
+		ReservedLimits:     connlimit.Limits{Total: n, PerIdentity: max(1, n/4)},
+		Limits:             connlimit.Limits{Total: max(1, n/8), PerIdentity: max(1, n/16)},
+		HandshakeTimeout:   headerTimeout,
+		TrustBundleChanged: source.Changed,
+		Logger:             s.log,
 	})
 	s.listener.Store(port)
 	h := &http.Server{
@@ -259,12 +259,12 @@ func readLimited(r io.Reader, limit int) ([]byte, error) {
 
 // handleContribute handles SPIKE's route for a bare share.
 func (s *Server) handleContribute(w http.ResponseWriter, id spiffeid.ID, body []byte) {
-	share, err := parseContribution(body)
+	share, err := parseSpikeShare(body)
 	if err != nil {
 		writeError(w, http.StatusBadRequest, codeBadRequest)
 		return
 	}
-	s.shareStore.storeContribution(share)
+	s.shareStore.storeSpikeShare(share)
 	locked.Wipe(share)
 	s.log.Info("stored a share from SPIKE's contribute route; unsealing does not use it", "peer", id.String())
 	writeResponse(w, http.StatusOK, []byte("{}"))
@@ -284,7 +284,7 @@ func (s *Server) handleShard(w http.ResponseWriter, id spiffeid.ID, body []byte)
 	}
 	out := make([]byte, 0, 256)
 	var err error
-	if !s.shareStore.withContribution(peerName(id), func(share []byte) {
+	if !s.shareStore.withSpikeShare(peerName(id), func(share []byte) {
 		if err = s.allowShareRequest(id, routeShard); err == nil {
 			out = appendShardResponse(out, share)
 		}
@@ -309,7 +309,7 @@ func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.I
 	case routePlaceShare:
 		var slot seal.ShareRef
 		var share []byte
-		var roster MemberList
+		var roster PeerAllowlist
 		if slot, share, roster, err = parsePlaceShareRequest(body); err == nil {
 			failpoint.Hit(failpoint.BeforeKeeperStoresShare)
 			err = s.shareStore.placeShare(peer, slot, share, roster)
@@ -336,7 +336,7 @@ func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.I
 	case routeActivateShare:
 		var slot seal.ShareRef
 		var asOf uint64
-		var roster MemberList
+		var roster PeerAllowlist
 		if slot, asOf, roster, err = parseActivateRequest(body); err == nil {
 			failpoint.Hit(failpoint.BeforeKeeperDropsOldShare)
 			err = s.shareStore.activateShare(peer, slot.Cluster, slot.Set, asOf, roster)
@@ -378,10 +378,10 @@ func (s *Server) logOperation(operation string, id spiffeid.ID, ref seal.ShareRe
 		"op", operation, "peer", id.String(), "cluster", ref.Cluster.String(), "set", fmt.Sprintf("%x", ref.Set),
 		"index", ref.Index,
 	}
-	if errors.Is(err, seal.ErrNotMember) {
+	if errors.Is(err, seal.ErrPeerNotAllowed) {
 		var members []string
 		for _, h := range s.shareStore.list() {
-			members = append(members, h.Members...)
+			members = append(members, h.AllowedPeerIDs...)
 		}
 		slices.Sort(members)
 		args = append(args, "members", strings.Join(slices.Compact(members), ","))

@@ -37,10 +37,10 @@ func handshake(path string) *tls.ConnectionState {
 }
 
 // keylessSource returns a development identity that cannot make a handshake.
-func keylessSource() *identity.Source {
+func keylessSource() *identity.SVIDSource {
 	chain := handshake("/spike/keeper/k").PeerCertificates
 	chain[0].Issuer.Organization = []string{identity.DevelopmentAuthority}
-	return identity.NewSource(&x509svid.SVID{
+	return identity.NewSVIDSource(&x509svid.SVID{
 		ID:           spiffeid.RequireFromURI(chain[0].URIs[0]),
 		Certificates: chain,
 	}, x509bundle.NewSet())
@@ -81,7 +81,7 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 	watch := locked.NewWipeCounter(canary[:31], bare)
 	defer watch.Stop()
 	fetch, empty := mustJSON(shareRefToJSON(someSlot)), []byte("{}")
-	place := encodePlaceRequest(someSlot, canary, MemberList{IDs: []string{"a", "b"}, Incarnation: 1, Index: 1})
+	place := encodePlaceRequest(someSlot, canary, PeerAllowlist{IDs: []string{"a", "b"}, Incarnation: 1, LogIndex: 1})
 	edit := func(b []byte, old, with string) []byte { return bytes.Replace(b, []byte(old), []byte(with), 1) }
 	settle := edit(fetch, `"index":5`, `"as_of":1,"members":{}`)
 	for i, c := range []struct {
@@ -95,14 +95,14 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 			"a", routeFetchShare, fetch, 404, 0,
 			`WARN msg="the Keeper refused a share operation that a peer requested" op=fetch`,
 		},
-		{"a", routePlaceShare, encodePlaceRequest(someSlot, canary, MemberList{Index: 1}), 400, 1, ""},
+		{"a", routePlaceShare, encodePlaceRequest(someSlot, canary, PeerAllowlist{LogIndex: 1}), 400, 1, ""},
 		{
 			"a", routePlaceShare, place, 200, 1,
 			`INFO msg="share operation" op=place peer=spiffe://spike.ist/spike/nexus/a`,
 		},
 		{"a", routePlaceShare, place, 200, 1, "op=place"},
 		{
-			"a", routePlaceShare, encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}), 200, 1,
+			"a", routePlaceShare, encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), PeerAllowlist{}), 200, 1,
 			"op=place",
 		},
 		{"a", routePlaceShare, place, 200, 1, "op=place"},
@@ -192,14 +192,14 @@ func TestRolesHaveTheirOwnTrustDomains(t *testing.T) {
 func TestThrottlingIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	k := newOffline(t)
-	k.post("a", routePlaceShare, encodePlaceRequest(someSlot, canary, MemberList{}))
-	k.shareStore.storeContribution(canary)
+	k.post("a", routePlaceShare, encodePlaceRequest(someSlot, canary, PeerAllowlist{}))
+	k.shareStore.storeSpikeShare(canary)
 	for route, c := range map[string]struct {
 		body  []byte
 		limit rateLimit
 	}{
-		routeFetchShare: {mustJSON(shareRefToJSON(someSlot)), shareRateLimit},
-		routeShard:      {[]byte("{}"), shareRateLimit},
+		routeFetchShare: {mustJSON(shareRefToJSON(someSlot)), shareFetchRateLimit},
+		routeShard:      {[]byte("{}"), shareFetchRateLimit},
 		routeListShares: {[]byte("{}"), requestRateLimit},
 	} {
 		for range c.limit.burst {
@@ -251,7 +251,7 @@ func TestMetricsShowSharesAndAlarms(t *testing.T) {
 		if _, ok := got["memory-not-locked"]; !ok {
 			t.Error("no alarm for memory")
 		}
-		k.post("a", routePlaceShare, encodePlaceRequest(someSlot, canary, MemberList{}))
+		k.post("a", routePlaceShare, encodePlaceRequest(someSlot, canary, PeerAllowlist{}))
 	}
 }
 

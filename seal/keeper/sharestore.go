@@ -30,9 +30,9 @@ const (
 	// Then the loser may place its share after the winner has checked its own. That share must not
 	// evict the winner's.
 	maxPendingShares = 8
-	// maxRetiredSets bounds the remembered ids of dropped sets. They stop a peer with a stale view from
+	// maxRetiredShareSets bounds the remembered ids of dropped sets. They stop a peer with a stale view from
 	// bringing a set back.
-	maxRetiredSets = 64
+	maxRetiredShareSets = 64
 )
 
 // storedShare is a stored share.
@@ -40,8 +40,8 @@ type storedShare struct {
 	ref            seal.ShareRef
 	isCurrent      bool // the share is activated; at most one is
 	share          *locked.Buffer
-	allowedMembers MemberList // peers that may have this share
-	formerMembers  []string   // members that a recovery left out while this share was here
+	allowedMembers PeerAllowlist // peers that may have this share
+	formerMembers  []string      // members that a recovery left out while this share was here
 }
 
 // isAllowed reports whether the peer may have this share.
@@ -50,7 +50,7 @@ func (h *storedShare) isAllowed(peer string) bool {
 }
 
 // updateMembers replaces the roster by a newer one.
-func (h *storedShare) updateMembers(r MemberList) {
+func (h *storedShare) updateMembers(r PeerAllowlist) {
 	if !r.isNewerThan(h.allowedMembers) {
 		return
 	}
@@ -58,7 +58,7 @@ func (h *storedShare) updateMembers(r MemberList) {
 	h.formerMembers = slices.DeleteFunc(h.formerMembers, func(id string) bool { return slices.Contains(gone, id) })
 	if r.Incarnation > h.allowedMembers.Incarnation {
 		h.formerMembers = append(h.formerMembers, gone...)
-		h.formerMembers = h.formerMembers[max(0, len(h.formerMembers)-maxMembers):]
+		h.formerMembers = h.formerMembers[max(0, len(h.formerMembers)-maxAllowlistPeers):]
 	}
 	h.allowedMembers = r
 }
@@ -80,7 +80,7 @@ func (h *storedShare) updateMembers(r MemberList) {
 //   - Members that a recovery left out may still have the share that they could have before. That
 //     recovery may have been a mistake, and their data the good one. A rekey ends that, and so does
 //     taking them in and removing them.
-//   - Only a member can add another set: see isMember.
+//   - Only a member can add another set: see isAllowedPeer.
 //   - A rehearsal changes nothing while a share of the real cluster is here.
 //
 // It is safe for concurrent use.
@@ -89,10 +89,10 @@ type shareStore struct {
 	clusterID   [16]byte // id of the served cluster; zero until the first share
 	incarnation uint64   // highest activated incarnation
 	// Highest log index with which the current share was activated; 0 if none was.
-	activatedAtIndex uint64
-	shares           []*storedShare // oldest first
-	retiredSetIDs    [][16]byte
-	contributedShare *locked.Buffer // SPIKE's bare contribution; our routes never read it
+	activatedAtIndex   uint64
+	shares             []*storedShare // oldest first
+	retiredShareSetIDs [][16]byte
+	spikeBareShare     *locked.Buffer // SPIKE's bare contribution; our routes never read it
 }
 
 // newShareStore returns an empty shareStore for one cluster. A zero id means the first cluster that places a
@@ -100,23 +100,23 @@ type shareStore struct {
 func newShareStore(cluster [16]byte) *shareStore { return &shareStore{clusterID: cluster} }
 
 // authorize checks the cluster and the set of a request, and the peer that sent it. It returns the share
-// of that set if there is one, also with ErrNotMember. The caller holds mu.
+// of that set if there is one, also with ErrPeerNotAllowed. The caller holds mu.
 func (v *shareStore) authorize(peer string, c seal.ClusterRef, shareSetID [16]byte) (*storedShare, error) {
 	switch h := v.findShare(c, shareSetID); {
 	case v.clusterID != [16]byte{} && v.clusterID != c.ID:
 		return nil, seal.ErrOtherCluster
-	case c.Incarnation < v.incarnation, slices.Contains(v.retiredSetIDs, shareSetID):
+	case c.Incarnation < v.incarnation, slices.Contains(v.retiredShareSetIDs, shareSetID):
 		return nil, seal.ErrStaleRequest
-	case h != nil && h.isAllowed(peer), h == nil && v.isMember(peer):
+	case h != nil && h.isAllowed(peer), h == nil && v.isAllowedPeer(peer):
 		return h, nil
 	default:
-		return h, seal.ErrNotMember
+		return h, seal.ErrPeerNotAllowed
 	}
 }
 
-// isMember reports whether the peer is in the roster of the current share. While no share is activated,
+// isAllowedPeer reports whether the peer is in the roster of the current share. While no share is activated,
 // it must be in the rosters of all shares. The caller holds mu.
-func (v *shareStore) isMember(peer string) bool {
+func (v *shareStore) isAllowedPeer(peer string) bool {
 	if i := slices.IndexFunc(v.shares, func(h *storedShare) bool { return h.isCurrent }); i >= 0 {
 		return v.shares[i].allowedMembers.contains(peer)
 	}
@@ -125,13 +125,13 @@ func (v *shareStore) isMember(peer string) bool {
 
 // isBlockedRehearsal reports whether r is the roster of a rehearsal, and this Keeper serves a real cluster. The
 // caller holds mu.
-func (v *shareStore) isBlockedRehearsal(r MemberList) bool {
+func (v *shareStore) isBlockedRehearsal(r PeerAllowlist) bool {
 	return r.isRehearsal() &&
 		slices.ContainsFunc(v.shares, func(h *storedShare) bool { return h.allowedMembers.isProduction() })
 }
 
 // updateMembers gives a newer roster to the shares that its sender may have. The caller holds mu.
-func (v *shareStore) updateMembers(peer string, r MemberList) {
+func (v *shareStore) updateMembers(peer string, r PeerAllowlist) {
 	for _, h := range v.shares {
 		if h.isAllowed(peer) {
 			h.updateMembers(r)
@@ -149,7 +149,7 @@ func (v *shareStore) findShare(c seal.ClusterRef, shareSetID [16]byte) *storedSh
 }
 
 // placeShare stores a copy of the share.
-func (v *shareStore) placeShare(peer string, ref seal.ShareRef, share []byte, members MemberList) error {
+func (v *shareStore) placeShare(peer string, ref seal.ShareRef, share []byte, members PeerAllowlist) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.isBlockedRehearsal(members) {
@@ -236,7 +236,7 @@ func (v *shareStore) proveShare(
 }
 
 func (v *shareStore) activateShare(
-	peer string, c seal.ClusterRef, shareSetID [16]byte, stateIndex uint64, members MemberList,
+	peer string, c seal.ClusterRef, shareSetID [16]byte, stateIndex uint64, members PeerAllowlist,
 ) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -251,8 +251,8 @@ func (v *shareStore) activateShare(
 		return v.missingShareError()
 	}
 	v.updateMembers(peer, members) // a removal must arrive, whatever else is wrong
-	if !h.isCurrent && !v.isMember(peer) {
-		return seal.ErrNotMember
+	if !h.isCurrent && !v.isAllowedPeer(peer) {
+		return seal.ErrPeerNotAllowed
 	}
 	if c.Incarnation > v.incarnation { // a higher incarnation has another log, with its own indexes
 		v.activatedAtIndex = 0
@@ -275,10 +275,10 @@ func (v *shareStore) activateShare(
 }
 
 func (v *shareStore) retireShareSet(shareSetID [16]byte) {
-	if len(v.retiredSetIDs) == maxRetiredSets {
-		v.retiredSetIDs = slices.Delete(v.retiredSetIDs, 0, 1)
+	if len(v.retiredShareSetIDs) == maxRetiredShareSets {
+		v.retiredShareSetIDs = slices.Delete(v.retiredShareSetIDs, 0, 1)
 	}
-	v.retiredSetIDs = append(v.retiredSetIDs, shareSetID)
+	v.retiredShareSetIDs = append(v.retiredShareSetIDs, shareSetID)
 }
 
 // list lists the slots of the stored shares.
@@ -287,7 +287,7 @@ func (v *shareStore) list() []HeldShare {
 	defer v.mu.Unlock()
 	out := make([]HeldShare, len(v.shares))
 	for i, h := range v.shares {
-		out[i] = HeldShare{ShareRef: h.ref, Current: h.isCurrent, Members: h.allowedMembers.IDs}
+		out[i] = HeldShare{ShareRef: h.ref, Current: h.isCurrent, AllowedPeerIDs: h.allowedMembers.IDs}
 	}
 	return out
 }
@@ -295,8 +295,8 @@ func (v *shareStore) list() []HeldShare {
 // HeldShare describes a share that a Keeper has, without its bytes.
 type HeldShare struct {
 	seal.ShareRef
-	Current bool     // the share is activated
-	Members []string // ids of the peers in the share's roster; must not be changed
+	Current        bool     // the share is activated
+	AllowedPeerIDs []string // ids of the peers in the share's roster; must not be changed
 }
 
 // String returns a readable form.
@@ -304,23 +304,23 @@ func (h HeldShare) String() string {
 	return fmt.Sprintf("share %d of set %x of cluster %s (current: %v)", h.Index, h.Set, h.Cluster, h.Current)
 }
 
-// storeContribution stores SPIKE's bare share, which has no cluster and no index.
-func (v *shareStore) storeContribution(share []byte) {
+// storeSpikeShare stores SPIKE's bare share, which has no cluster and no index.
+func (v *shareStore) storeSpikeShare(share []byte) {
 	buffer := lockedCopy(share)
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.contributedShare.Destroy()
-	v.contributedShare = buffer
+	v.spikeBareShare.Destroy()
+	v.spikeBareShare = buffer
 }
 
-// withContribution passes the bare share to use. It returns false if the peer may have none.
-func (v *shareStore) withContribution(peer string, use func(share []byte)) bool {
+// withSpikeShare passes the bare share to use. It returns false if the peer may have none.
+func (v *shareStore) withSpikeShare(peer string, use func(share []byte)) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.contributedShare == nil || !v.isMember(peer) {
+	if v.spikeBareShare == nil || !v.isAllowedPeer(peer) {
 		return false
 	}
-	use(v.contributedShare.Bytes())
+	use(v.spikeBareShare.Bytes())
 	return true
 }
 
@@ -331,6 +331,6 @@ func (v *shareStore) wipe() {
 	for len(v.shares) > 0 {
 		v.dropShare(0)
 	}
-	v.contributedShare.Destroy()
-	v.contributedShare = nil
+	v.spikeBareShare.Destroy()
+	v.spikeBareShare = nil
 }

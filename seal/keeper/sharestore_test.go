@@ -27,8 +27,8 @@ func TestSettlingFollowsTheNewestState(t *testing.T) {
 	} {
 		s := someSlot
 		s.Set[0], s.Cluster.Incarnation = c.set, c.incarnation
-		err := errors.Join(v.placeShare("", s, canary, MemberList{}),
-			v.activateShare("", s.Cluster, s.Set, c.asOf, MemberList{}))
+		err := errors.Join(v.placeShare("", s, canary, PeerAllowlist{}),
+			v.activateShare("", s.Cluster, s.Set, c.asOf, PeerAllowlist{}))
 		if !errors.Is(err, c.want) ||
 			!slices.EqualFunc(v.list(), c.held, func(h HeldShare, set byte) bool { return h.Set[0] == set }) {
 			t.Errorf("step %d: %v, holds %v", i, err, v.list())
@@ -38,7 +38,9 @@ func TestSettlingFollowsTheNewestState(t *testing.T) {
 
 func TestOnlyALaterRosterIsNewer(t *testing.T) {
 	t.Parallel()
-	ascending := []MemberList{{}, {Incarnation: 1, Index: 8}, {Incarnation: 1, Index: 9}, {Incarnation: 2, Index: 1}}
+	ascending := []PeerAllowlist{
+		{}, {Incarnation: 1, LogIndex: 8}, {Incarnation: 1, LogIndex: 9}, {Incarnation: 2, LogIndex: 1},
+	}
 	for i, a := range ascending {
 		for j, b := range ascending {
 			if got := a.isNewerThan(b); got != (i > j) {
@@ -52,13 +54,13 @@ func TestOnlyTheLatestLeftOutMembersAreRemembered(t *testing.T) {
 	t.Parallel()
 	v := newShareStore([16]byte{})
 	defer v.wipe()
-	if err := v.placeShare("", someSlot, canary, MemberList{}); err != nil {
+	if err := v.placeShare("", someSlot, canary, PeerAllowlist{}); err != nil {
 		t.Fatal(err)
 	}
-	for i := range uint64(maxMembers + 2) {
-		v.shares[0].updateMembers(MemberList{IDs: []string{fmt.Sprint(i)}, Incarnation: i + 1, Index: 1})
+	for i := range uint64(maxAllowlistPeers + 2) {
+		v.shares[0].updateMembers(PeerAllowlist{IDs: []string{fmt.Sprint(i)}, Incarnation: i + 1, LogIndex: 1})
 	}
-	for peer, want := range map[string]error{"0": seal.ErrNotMember, "1": nil} {
+	for peer, want := range map[string]error{"0": seal.ErrPeerNotAllowed, "1": nil} {
 		if _, err := v.proveShare(peer, someSlot, "k", [32]byte{}); !errors.Is(err, want) {
 			t.Errorf("%s: %v", peer, err)
 		}

@@ -130,7 +130,7 @@ func checkInvalidRequests(t *testing.T, b snapshot.Bucket) {
 			"opened":  openErr,
 			"deleted": b.Delete(ctx, bad),
 		} {
-			if !errors.Is(err, snapshot.ErrInvalidName) {
+			if !errors.Is(err, snapshot.ErrInvalidObjectName) {
 				t.Errorf("%.20q is %s: %v", bad, what, err)
 			}
 		}

@@ -32,7 +32,7 @@ func (s Backend) path(name string) string {
 }
 
 // trackedBackend is a Backend that is given up when it makes no progress, and that remembers its failures. It
-// implements snapshot.Replica.
+// implements snapshot.BackendReplica.
 type trackedBackend struct {
 	Backend
 
@@ -96,7 +96,7 @@ func (s *trackedBackend) recordFailure(err error) {
 	s.latestFault = BackendFault{Backend: s.String(), FirstFailedAt: first, LastFailedAt: now, Err: err}
 }
 
-// MarkCorrupt implements snapshot.Replica.
+// MarkCorrupt implements snapshot.BackendReplica.
 func (s *trackedBackend) MarkCorrupt(name string, err error) {
 	s.corruptObjects.Store(name, true)
 	s.recordFailure(err)
@@ -181,12 +181,12 @@ func (c *backendCall) finish(err error) error {
 
 // Create implements snapshot.Bucket.
 func (s *trackedBackend) Create(ctx context.Context, name string, size int64, content io.ReadSeeker) error {
-	shared := &sharedBody{source: content}
+	shared := &revocableBody{source: content}
 	defer shared.close()
 	return s.create(ctx, name, size, shared)
 }
 
-func (s *trackedBackend) create(ctx context.Context, name string, size int64, content *sharedBody) error {
+func (s *trackedBackend) create(ctx context.Context, name string, size int64, content *revocableBody) error {
 	c := s.beginCall(ctx)
 	defer c.cancel()
 	err := c.runWithIdleTimeout(func() error {
@@ -201,14 +201,14 @@ func (s *trackedBackend) create(ctx context.Context, name string, size int64, co
 	return err
 }
 
-// sharedBody is read by several backends at once, until it is closed. So no backend reads it after the call of
+// revocableBody is read by several backends at once, until it is closed. So no backend reads it after the call of
 // Create for which it was given.
-type sharedBody struct {
+type revocableBody struct {
 	mu     sync.Mutex // guards of; held while it is read
 	source io.ReadSeeker
 }
 
-func (b *sharedBody) ReadAt(p []byte, offset int64) (int, error) {
+func (b *revocableBody) ReadAt(p []byte, offset int64) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.source == nil {
@@ -224,7 +224,7 @@ func (b *sharedBody) ReadAt(p []byte, offset int64) (int, error) {
 	return n, err
 }
 
-func (b *sharedBody) close() {
+func (b *revocableBody) close() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.source = nil
@@ -232,7 +232,7 @@ func (b *sharedBody) close() {
 
 // progressReader is a body whose readers make progress in a call.
 type progressReader struct {
-	*sharedBody
+	*revocableBody
 	call *backendCall
 }
 
@@ -240,7 +240,7 @@ func (w progressReader) ReadAt(p []byte, offset int64) (int, error) {
 	if w.call.ctx.Err() == nil {
 		w.call.idleTimer.Reset(idleTimeout)
 	}
-	return w.sharedBody.ReadAt(p, offset)
+	return w.revocableBody.ReadAt(p, offset)
 }
 
 // Open implements snapshot.Bucket.

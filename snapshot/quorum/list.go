@@ -20,8 +20,8 @@ func (b *Bucket) List(ctx context.Context, prefix, after string) iter.Seq2[snaps
 	return mergeLists(ctx, ready, b.readQuorum(), prefix, after)
 }
 
-// backendListing is the list of one backend, while it is read.
-type backendListing struct {
+// backendListIterator is the list of one backend, while it is read.
+type backendListIterator struct {
 	backend       *trackedBackend
 	results       chan listResult
 	listCallDone  chan struct{} // closed when the backend has returned
@@ -62,14 +62,14 @@ func mergeLists(
 
 type listMerger struct {
 	listsNeeded int
-	listings    []*backendListing
+	listings    []*backendListIterator
 	listErrors  error         // errors of the lists that broke off
 	progress    chan struct{} // capacity 1; signals that a list has gone on
 }
 
 // startListing reads the list of a backend in the background, until ctx ends.
-func (m *listMerger) startListing(ctx context.Context, s *trackedBackend, prefix, after string) *backendListing {
-	l := &backendListing{backend: s, results: make(chan listResult, 1000), listCallDone: make(chan struct{})}
+func (m *listMerger) startListing(ctx context.Context, s *trackedBackend, prefix, after string) *backendListIterator {
+	l := &backendListIterator{backend: s, results: make(chan listResult, 1000), listCallDone: make(chan struct{})}
 	if s.hasTooManyStuckCalls() {
 		l.nextObject, l.hasNextObject = listResult{err: errTooSlow}, true
 		return l
@@ -123,7 +123,7 @@ func (m *listMerger) waitForProgress(ctx context.Context) error {
 		case <-m.progress:
 		case <-ctx.Done():
 		case <-late.C:
-			m.listings = slices.DeleteFunc(m.listings, func(l *backendListing) bool {
+			m.listings = slices.DeleteFunc(m.listings, func(l *backendListIterator) bool {
 				if l.hasNextObject || l.done {
 					return false
 				}
@@ -139,7 +139,7 @@ func (m *listMerger) waitForProgress(ctx context.Context) error {
 // pollListings reads the next object of each list that has one ready, and removes the lists that failed. It returns
 // the number of lists that have to be waited for.
 func (m *listMerger) pollListings(ctx context.Context) (pendingLists int) {
-	m.listings = slices.DeleteFunc(m.listings, func(l *backendListing) bool {
+	m.listings = slices.DeleteFunc(m.listings, func(l *backendListIterator) bool {
 		if !l.hasNextObject && !l.done {
 			select {
 			case o, ok := <-l.results:
@@ -158,7 +158,7 @@ func (m *listMerger) pollListings(ctx context.Context) (pendingLists int) {
 	return pendingLists
 }
 
-func (m *listMerger) dropListing(l *backendListing, err error) {
+func (m *listMerger) dropListing(l *backendListIterator, err error) {
 	l.backend.recordResult(err)
 	m.listErrors = joinErrors(m.listErrors, fmt.Errorf("%s: %w", l.backend, err))
 }

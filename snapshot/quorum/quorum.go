@@ -86,7 +86,7 @@ func (b *Bucket) backendsByHealth() (ready, coolingDown []*trackedBackend) {
 }
 
 // Replicas implements snapshot.ReplicatedBucket.
-func (b *Bucket) Replicas() (list []snapshot.Replica) {
+func (b *Bucket) Replicas() (list []snapshot.BackendReplica) {
 	ready, resting := b.backendsByHealth()
 	for _, s := range slices.Concat(ready, resting) {
 		list = append(list, s)
@@ -97,13 +97,13 @@ func (b *Bucket) Replicas() (list []snapshot.Replica) {
 // Create implements snapshot.Bucket. The first backend that answers decides which of several callers
 // succeeds. Only if a backend answers one caller and not another, both can.
 func (b *Bucket) Create(ctx context.Context, name string, size int64, content io.ReadSeeker) error {
-	if err := snapshot.CheckName(name); err != nil {
+	if err := snapshot.ValidateObjectName(name); err != nil {
 		return err
 	}
 	if n, err := content.Seek(0, io.SeekEnd); err != nil || n != size {
 		return errors.Join(fmt.Errorf("snapshot: %s has %d bytes instead of %d", name, n, size), err)
 	}
-	shared := &sharedBody{source: content}
+	shared := &revocableBody{source: content}
 	defer shared.close()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -200,7 +200,7 @@ func joinErrors(before, err error) error {
 // Open implements snapshot.Bucket. An Archive reads from the Replicas instead, because it can go on
 // with another one.
 func (b *Bucket) Open(ctx context.Context, name string) (io.ReadCloser, snapshot.Object, error) {
-	if err := snapshot.CheckName(name); err != nil {
+	if err := snapshot.ValidateObjectName(name); err != nil {
 		return nil, snapshot.Object{}, err
 	}
 	missing := 0
@@ -225,7 +225,7 @@ func (b *Bucket) Open(ctx context.Context, name string) (io.ReadCloser, snapshot
 // Delete implements snapshot.Bucket. A backend that is down keeps the object, so List still shows it
 // afterwards, and a later Delete removes it.
 func (b *Bucket) Delete(ctx context.Context, name string) error {
-	if err := snapshot.CheckName(name); err != nil {
+	if err := snapshot.ValidateObjectName(name); err != nil {
 		return err
 	}
 	asked, _ := b.backendsByHealth()

@@ -70,7 +70,7 @@ func hangs(ctx context.Context) error {
 func directories(t *testing.T, n int) (list []quorum.Backend) {
 	t.Helper()
 	for i := range n {
-		d, err := snapshot.NewDirectory(t.TempDir())
+		d, err := snapshot.NewDirectoryBucket(t.TempDir())
 		if err != nil {
 			t.Fatal(err)
 		}

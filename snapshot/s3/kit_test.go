@@ -47,13 +47,13 @@ func (box) Seal(w io.Writer, context []byte) (io.WriteCloser, error) {
 	return &boxWriter{out: w, aad: context}, nil
 }
 
-func (box) Tag(name string) ([]byte, error) {
+func (box) NameMAC(name string) ([]byte, error) {
 	sum := sha256.Sum256([]byte(name))
 	return sum[:], nil
 }
 
-func (b box) IsTag(name string, mac []byte) (bool, error) {
-	want, err := b.Tag(name)
+func (b box) VerifyNameMAC(name string, mac []byte) (bool, error) {
+	want, err := b.NameMAC(name)
 	return bytes.HasPrefix(want, mac), err
 }
 
@@ -114,7 +114,7 @@ func state(last uint64) (b []byte) {
 
 func (s *source) State() (snapshot.Header, func(io.Writer) error) {
 	last := s.at()
-	return snapshot.Header{Last: last, Term: 3, Level: 2}, func(w io.Writer) error {
+	return snapshot.Header{Last: last, Term: 3, FormatLevel: 2}, func(w io.Writer) error {
 		_, err := w.Write(state(last))
 		return err
 	}

@@ -110,7 +110,7 @@ func TestSlowLeastPrivilege(t *testing.T) {
 		Created:     time.Now(),
 	}
 	for _, want := range []error{nil, snapshot.ErrExists} {
-		_, err := as("writer").PutAudit(t.Context(), records, box{}, func(w io.Writer) error {
+		_, err := as("writer").PutAuditFile(t.Context(), records, box{}, func(w io.Writer) error {
 			_, err := io.WriteString(w, "records")
 			return err
 		}, nil)
@@ -118,7 +118,7 @@ func TestSlowLeastPrivilege(t *testing.T) {
 			t.Errorf("%v, want %v", err, want)
 		}
 	}
-	if logs, err := as("writer").ListAudit(t.Context(), cluster, 1, "nexus-2"); err != nil || len(logs) != 1 ||
+	if logs, err := as("writer").ListAuditFiles(t.Context(), cluster, 1, "nexus-2"); err != nil || len(logs) != 1 ||
 		logs[0].First != 1 || logs[0].Last != 9 {
 		t.Errorf("%+v, %v", logs, err)
 	}
@@ -213,7 +213,7 @@ func TestSlowLeastPrivilege(t *testing.T) {
 			ObjectLock:       s3.ProbeForbidden,
 		},
 	} {
-		got, err := open(t, users[name].URL("archive")).Probe(t.Context(), "some/where")
+		got, err := open(t, users[name].URL("archive")).ProbeCapabilities(t.Context(), "some/where")
 		if left := len(got.LeftoverObjects); err != nil || left != map[string]int{"writer": 2}[name] {
 			t.Errorf("%s: %d objects are left, %v", name, left, err)
 		}

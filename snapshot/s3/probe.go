@@ -18,26 +18,26 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// ProbeResult is the result of a probe for one capability.
-type ProbeResult string
+// CapabilityResult is the result of a probe for one capability.
+type CapabilityResult string
 
 // Possible results.
 const (
-	ProbeYes       ProbeResult = "yes"
-	ProbeNo        ProbeResult = "no"
-	ProbeForbidden ProbeResult = "not allowed" // not with these credentials
-	ProbeUnknown   ProbeResult = "unknown"
+	ProbeYes       CapabilityResult = "yes"
+	ProbeNo        CapabilityResult = "no"
+	ProbeForbidden CapabilityResult = "not allowed" // not with these credentials
+	ProbeUnknown   CapabilityResult = "unknown"
 )
 
 // Capabilities describes the features of a backend, and the rights of the credentials.
 type Capabilities struct {
-	CanCreateObjects, CanReadObjects, CanListObjects, CanDeleteObjects ProbeResult
+	CanCreateObjects, CanReadObjects, CanListObjects, CanDeleteObjects CapabilityResult
 	// the backend can refuse a second PUT of a name
-	ConditionalPut ProbeResult
-	ConsistentList ProbeResult // a list shows new objects at once
-	Versioning     ProbeResult
+	ConditionalPut CapabilityResult
+	ConsistentList CapabilityResult // a list shows new objects at once
+	Versioning     CapabilityResult
 	// new objects are locked by default
-	ObjectLock   ProbeResult
+	ObjectLock   CapabilityResult
 	LockMode     string        // COMPLIANCE or GOVERNANCE
 	LockDuration time.Duration // a year counts as 365 days
 	// difference of the backend's clock from this machine's
@@ -49,11 +49,11 @@ type Capabilities struct {
 // concurrentPuts is the number of concurrent attempts to create one name.
 const concurrentPuts = 4
 
-// Probe finds out the capabilities by trying. It stores a few small objects with new names below
+// ProbeCapabilities finds out the capabilities by trying. It stores a few small objects with new names below
 // prefix probe/, and reads, lists and deletes them. Missing rights are results, not errors. Without
 // the right to delete, the objects stay there, where no archive reads them. Errors: ErrUnavailable,
 // and ErrForbidden if there is no such bucket or the credentials are unknown.
-func (b *Bucket) Probe(ctx context.Context, prefix string) (c Capabilities, err error) {
+func (b *Bucket) ProbeCapabilities(ctx context.Context, prefix string) (c Capabilities, err error) {
 	if prefix != "" && !strings.HasSuffix(prefix, "/") {
 		prefix += "/"
 	}
@@ -93,7 +93,7 @@ type capabilityProbe struct {
 
 // toResult converts the error of a request into a result. It returns the error if that says nothing
 // about the capability.
-func (p *capabilityProbe) toResult(ctx context.Context, err error) (ProbeResult, error) {
+func (p *capabilityProbe) toResult(ctx context.Context, err error) (CapabilityResult, error) {
 	switch err := p.bucket.translateError(ctx, err); {
 	case err == nil:
 		return ProbeYes, nil
@@ -274,7 +274,7 @@ const maxClockSkew = time.Minute
 // String returns a report for people, with advice.
 func (c Capabilities) String() string {
 	var b strings.Builder
-	line := func(what string, a ProbeResult, advice string) {
+	line := func(what string, a CapabilityResult, advice string) {
 		if advice != "" {
 			advice = "  " + advice
 		}
@@ -322,7 +322,7 @@ func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error 
 		return fmt.Errorf("%w; the bucket's address has conditional=false, which turns off conditional PUTs",
 			snapshot.ErrNoConditionalPut)
 	}
-	c, err := b.Probe(ctx, prefix)
+	c, err := b.ProbeCapabilities(ctx, prefix)
 	switch {
 	case c.ConditionalPut == ProbeYes:
 		return nil

@@ -42,7 +42,7 @@ func TestSlowProbe(t *testing.T) {
 		if err := put(t.Context(), b, "p/other", "x"); err != nil {
 			t.Fatal(err)
 		}
-		got, err := b.Probe(t.Context(), "p")
+		got, err := b.ProbeCapabilities(t.Context(), "p")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -54,7 +54,7 @@ func TestSlowProbe(t *testing.T) {
 	t.Run("locked", func(t *testing.T) {
 		t.Parallel()
 		b := open(t, s.LockedBucket(t, "locked", 30))
-		got, err := b.Probe(t.Context(), "")
+		got, err := b.ProbeCapabilities(t.Context(), "")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -70,7 +70,7 @@ func TestSlowProbe(t *testing.T) {
 		b := open(t, s.Bucket(t, "ignorant"))
 		p := s.Proxy(t, 1)
 		p.IgnoreConditions(t)
-		got, err := open(t, p.URL("ignorant")).Probe(t.Context(), "p")
+		got, err := open(t, p.URL("ignorant")).ProbeCapabilities(t.Context(), "p")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -100,7 +100,7 @@ func TestSlowProbe(t *testing.T) {
 		s.Bucket(t, "unknowing")
 		p := s.Proxy(t, 1, s3server.Rule{Fault: s3server.NotImplemented, Header: "If-None-Match"})
 		b := open(t, p.URL("unknowing"))
-		got, err := b.Probe(t.Context(), "p")
+		got, err := b.ProbeCapabilities(t.Context(), "p")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -118,17 +118,19 @@ func TestSlowProbe(t *testing.T) {
 		t.Parallel()
 		s.Bucket(t, "down")
 		p := s.Proxy(t, 1, s3server.Rule{Fault: s3server.SlowDown})
-		if _, err := quick(t, p.URL("down")).Probe(t.Context(), "p"); !errors.Is(err, snapshot.ErrUnavailable) {
+		if _, err := quick(t, p.URL("down")).ProbeCapabilities(t.Context(), "p"); !errors.Is(err,
+			snapshot.ErrUnavailable) {
 			t.Error(err)
 		}
 	})
 	t.Run("nobody", func(t *testing.T) {
 		t.Parallel()
-		if got, err := open(t, s.WithCredentials(t, s.Access, "wrong").URL("nowhere")).Probe(t.Context(),
+		if got, err := open(t, s.WithCredentials(t, s.Access, "wrong").URL("nowhere")).ProbeCapabilities(t.Context(),
 			"p"); !errors.Is(err, snapshot.ErrForbidden) {
 			t.Errorf("%v\n%v", err, got)
 		}
-		if got, err := open(t, s.URL("nowhere")).Probe(t.Context(), "p"); !errors.Is(err, snapshot.ErrForbidden) ||
+		if got, err := open(t, s.URL("nowhere")).ProbeCapabilities(t.Context(),
+			"p"); !errors.Is(err, snapshot.ErrForbidden) ||
 			!strings.Contains(err.Error(), "no bucket") {
 			t.Errorf("%v\n%v", err, got)
 		}
@@ -143,7 +145,7 @@ func TestSlowProbe(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		got, err := b.Probe(t.Context(), "p")
+		got, err := b.ProbeCapabilities(t.Context(), "p")
 		if err != nil {
 			t.Fatal(err)
 		}

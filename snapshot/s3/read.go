@@ -18,7 +18,7 @@ import (
 // Open implements snapshot.Bucket. If the connection breaks, the reader continues from the same
 // position, as long as the object is unchanged in the backend.
 func (b *Bucket) Open(ctx context.Context, name string) (io.ReadCloser, snapshot.Object, error) {
-	if err := snapshot.CheckName(name); err != nil {
+	if err := snapshot.ValidateObjectName(name); err != nil {
 		return nil, snapshot.Object{}, err
 	}
 	out, err := b.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &b.bucket, Key: &name})

@@ -223,7 +223,7 @@ func (b *Bucket) String() string { return b.url }
 
 // Create implements snapshot.Bucket.
 func (b *Bucket) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
-	if err := snapshot.CheckName(name); err != nil {
+	if err := snapshot.ValidateObjectName(name); err != nil {
 		return err
 	}
 	if size > MaxObjectBytes {
@@ -297,7 +297,7 @@ func (b *Bucket) List(ctx context.Context, prefix, after string) iter.Seq2[snaps
 
 // Delete implements snapshot.Bucket.
 func (b *Bucket) Delete(ctx context.Context, name string) error {
-	if err := snapshot.CheckName(name); err != nil {
+	if err := snapshot.ValidateObjectName(name); err != nil {
 		return err
 	}
 	_, deleteErr := b.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &b.bucket, Key: &name})

@@ -104,7 +104,7 @@ func TestSlowLyingStore(t *testing.T) {
 					_, err := io.Copy(io.Discard, r)
 					return err
 				})
-			case snapshot.KindSegment:
+			case snapshot.KindLogSegment:
 				_, err = lying.ReadSegment(t.Context(), i, box{}, func(snapshot.LogEntry) error { return nil })
 			case snapshot.KindKeyring:
 				_, _, err = lying.ReadKeyring(t.Context(), i)

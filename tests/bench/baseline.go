@@ -28,7 +28,7 @@ const echoSocketEnv = "SPIKE_BENCH_ECHO"
 
 func allowAnyID(spiffeid.ID) error { return nil }
 
-func openIdentity(ctx context.Context, socket string) (*identity.Source, error) {
+func openIdentity(ctx context.Context, socket string) (*identity.SVIDSource, error) {
 	return identity.Open(ctx, identity.Options{
 		Socket:  socket,
 		Timeout: 30 * time.Second,

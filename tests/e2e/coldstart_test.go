@@ -44,7 +44,7 @@ func TestSlowColdStart(t *testing.T) {
 	// For all later starts.
 	c.must(os.WriteFile(config, []byte(settings+"restore_latest: true\n"), 0o600))
 	for _, step := range []failpoint.Name{
-		"", failpoint.AfterColdStartClaim, failpoint.AfterColdStartSeed, failpoint.BeforeColdStartAddsPeers,
+		"", failpoint.AfterColdStartClaim, failpoint.AfterColdStartStateWrite, failpoint.BeforeColdStartAddsPeers,
 	} {
 		// An older client would get one error about an unknown outcome.
 		super := c.client(harness.SuperuserPath)

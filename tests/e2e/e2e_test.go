@@ -149,10 +149,14 @@ func TestSlowWrongShare(t *testing.T) {
 	liar, err := keeper.NewClient(keeper.ClientOptions{
 		Name:         keeperName(0),
 		URL:          addresses[keeperName(0)],
-		Source:       c.source("spike/nexus/" + peerName(0)), // only members may place shares
+		Identity:     c.source("spike/nexus/" + peerName(0)), // only members may place shares
 		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("spike.ist")},
-		Members: func() keeper.MemberList {
-			return keeper.MemberList{IDs: []string{peerName(0), peerName(1), peerName(2)}, Incarnation: 1, Index: 1}
+		PeerAllowlist: func() keeper.PeerAllowlist {
+			return keeper.PeerAllowlist{
+				IDs:         []string{peerName(0), peerName(1), peerName(2)},
+				Incarnation: 1,
+				LogIndex:    1,
+			}
 		},
 	})
 	if err != nil {

@@ -270,7 +270,7 @@ func flood(c *faultCluster, peer int) *floodLoad {
 
 // newHTTP2Client is like web, with many requests on each connection. It makes few connections, because hundreds of
 // handshakes at once can take longer than a peer waits.
-func newHTTP2Client(as *identity.Source) *http.Client {
+func newHTTP2Client(as *identity.SVIDSource) *http.Client {
 	config := as.ClientTLSConfig(func(spiffeid.ID) error { return nil }, "h2")
 	return &http.Client{
 		Timeout:   timeout,

@@ -139,7 +139,7 @@ func peerName(i int) string   { return fmt.Sprintf("nexus-%d", i+1) }
 func keeperName(i int) string { return fmt.Sprintf("keeper-%d", i+1) }
 
 // source returns the identity with a SPIFFE path.
-func (c *cluster) source(path string) *identity.Source {
+func (c *cluster) source(path string) *identity.SVIDSource {
 	c.t.Helper()
 	socket := strings.TrimSpace(c.ctl("dev", "identity", "add", path, "--dir", c.dir))
 	s, err := identity.Open(ctx, identity.Options{Socket: socket, Timeout: timeout})

@@ -28,7 +28,7 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 	old, err := c.Authority.IssueSVID(harness.SuperuserPath, time.Hour)
 	c.must(err)
 	oldBundle := c.Authority.Bundle()
-	if err := readOnce(newHTTPClient(identity.NewSource(old, oldBundle)), c.APIs(0)[0]); err != nil {
+	if err := readOnce(newHTTPClient(identity.NewSVIDSource(old, oldBundle)), c.APIs(0)[0]); err != nil {
 		t.Fatal(err)
 	}
 	term := settled(c, operator)
@@ -36,7 +36,7 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 	done := make(chan struct{})
 	var wg sync.WaitGroup
 	var asking sync.RWMutex // held for reading during a request
-	var sources []*identity.Source
+	var sources []*identity.SVIDSource
 	for i := range c.Peers() {
 		source, err := c.Source(ctx, harness.SuperuserPath)
 		c.must(err)
@@ -102,19 +102,19 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 	if now := settled(c, operator); now != term {
 		t.Errorf("the term was %d and is %d: a leader was lost", term, now)
 	}
-	if err := readOnce(newHTTPClient(identity.NewSource(old, c.Authority.Bundle())), c.APIs(0)[0]); err == nil {
+	if err := readOnce(newHTTPClient(identity.NewSVIDSource(old, c.Authority.Bundle())), c.APIs(0)[0]); err == nil {
 		t.Error("an SVID of the old authority was admitted")
 	}
-	if err := readOnce(newHTTPClient(identity.NewSource(next, oldBundle)), c.APIs(0)[0]); err == nil {
+	if err := readOnce(newHTTPClient(identity.NewSVIDSource(next, oldBundle)), c.APIs(0)[0]); err == nil {
 		t.Error("a peer shows an SVID of the old authority")
 	}
-	if err := readOnce(newHTTPClient(identity.NewSource(next, c.Authority.Bundle())), c.APIs(0)[0]); err != nil {
+	if err := readOnce(newHTTPClient(identity.NewSVIDSource(next, c.Authority.Bundle())), c.APIs(0)[0]); err != nil {
 		t.Errorf("with an SVID of the new authority: %v", err)
 	}
 }
 
 // newHTTPClient returns an HTTP client that keeps its connections.
-func newHTTPClient(as *identity.Source) *http.Client {
+func newHTTPClient(as *identity.SVIDSource) *http.Client {
 	return &http.Client{
 		Timeout:   timeout,
 		Transport: &http.Transport{TLSClientConfig: as.ClientTLSConfig(func(spiffeid.ID) error { return nil })},

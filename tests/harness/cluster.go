@@ -416,7 +416,7 @@ func (c *Cluster) pids() map[int]int {
 }
 
 // Source returns the identity with a SPIFFE path.
-func (c *Cluster) Source(ctx context.Context, path string) (*identity.Source, error) {
+func (c *Cluster) Source(ctx context.Context, path string) (*identity.SVIDSource, error) {
 	socket, err := c.Authority.AddIdentity(path)
 	if err != nil {
 		return nil, err

@@ -173,7 +173,7 @@ func TestInteropUpgrade(t *testing.T) {
 	u.keepers("all Keepers are new", 2)
 	u.eventually("the level rises", func() error {
 		s, err := operator.Status(t.Context())
-		if err == nil && s.FormatLevel != fsm.Level {
+		if err == nil && s.FormatLevel != fsm.SupportedFormatLevel {
 			err = fmt.Errorf("it is %d", s.FormatLevel)
 		}
 		return err
@@ -183,7 +183,7 @@ func TestInteropUpgrade(t *testing.T) {
 
 	p := c.Peer(0)
 	u.restart(p, before)
-	if begun.FormatLevel == fsm.Level { // a return to the previous version is still possible
+	if begun.FormatLevel == fsm.SupportedFormatLevel { // a return to the previous version is still possible
 		u.eventually("all serve", func() error { return serves(operator) })
 		return
 	}

@@ -217,7 +217,7 @@ func (s *Supervisor) saveRecoveryShare(f types.RecoveryFile, key age.Identity) e
 	return err
 }
 
-func (s *Supervisor) readShares() (list []share.Share, err error) {
+func (s *Supervisor) readRecoveryShares() (list []share.Share, err error) {
 	files, err := share.ListFiles(s.dir.path("recovery"))
 	if err != nil {
 		return nil, err
@@ -246,7 +246,7 @@ func (s *Supervisor) readShares() (list []share.Share, err error) {
 // unsealWithShares submits the shares until the cluster is open. The leader collects them, so after a
 // change of leader all are submitted again.
 func (s *Supervisor) unsealWithShares(ctx context.Context, operator *client.Client) error {
-	shares, err := s.readShares()
+	shares, err := s.readRecoveryShares()
 	if err != nil {
 		return err
 	}

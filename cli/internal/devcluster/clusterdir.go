@@ -19,11 +19,11 @@ var ErrAlreadyRunning = errors.New("a development cluster is already running in 
 
 // clusterDir is the directory of a cluster, locked by this process.
 type clusterDir struct {
-	dir                string // absolute
-	lock               *os.File
-	layout             Layout
-	isNew              bool           // the directory held no cluster before
-	rangeLockListeners []net.Listener // ports that mark the range of this cluster
+	dir                   string // absolute
+	lock                  *os.File
+	layout                Layout
+	isNew                 bool           // the directory held no cluster before
+	portRangeReservations []net.Listener // ports that mark the range of this cluster
 }
 
 // openClusterDir locks the directory for this process, and determines the cluster's layout.
@@ -68,7 +68,7 @@ func (h *clusterDir) path(parts ...string) string {
 }
 
 func (h *clusterDir) close() {
-	h.releasePorts()
+	h.releasePortRange()
 	h.lock.Close()
 }
 
@@ -138,7 +138,7 @@ func (h *clusterDir) choosePorts() error {
 		if s.BasePort < 1024 || s.BasePort+portStep*maxProcesses > 65535 {
 			return errors.New("--base-port must be between 1024 and 65400, or 0 to find free ports")
 		}
-		_ = h.claimPorts() // the user chose this range, and the cluster works without a claim
+		_ = h.reservePortRange() // the user chose this range, and the cluster works without a claim
 		return s.checkPorts()
 	}
 	// Use ports below the usual range for outgoing connections. A port from that range could be
@@ -146,34 +146,34 @@ func (h *clusterDir) choosePorts() error {
 	var err error
 	for range 50 {
 		s.BasePort = 20000 + portStep*rand.IntN(1100)
-		if err = h.claimPorts(); err == nil {
+		if err = h.reservePortRange(); err == nil {
 			if err = s.checkPorts(); err == nil {
 				return nil
 			}
 		}
-		h.releasePorts()
+		h.releasePortRange()
 	}
 	return fmt.Errorf("no free range of ports was found: %w", err)
 }
 
-// claimPorts holds a spare port in each group of ten that the cluster uses. So another cluster that
+// reservePortRange holds a spare port in each group of ten that the cluster uses. So another cluster that
 // looks for free ports passes this range, even while its processes are down.
-func (h *clusterDir) claimPorts() error {
+func (h *clusterDir) reservePortRange() error {
 	for i := range max(h.layout.Peers, h.layout.Keepers, len(devBackends)) {
-		l, err := net.Listen("tcp", h.layout.address(i+1, rangeLockPortOffset))
+		l, err := net.Listen("tcp", h.layout.address(i+1, reservationPortOffset))
 		if err != nil {
 			return err
 		}
-		h.rangeLockListeners = append(h.rangeLockListeners, l)
+		h.portRangeReservations = append(h.portRangeReservations, l)
 	}
 	return nil
 }
 
-func (h *clusterDir) releasePorts() {
-	for _, l := range h.rangeLockListeners {
+func (h *clusterDir) releasePortRange() {
+	for _, l := range h.portRangeReservations {
 		l.Close()
 	}
-	h.rangeLockListeners = nil
+	h.portRangeReservations = nil
 }
 
 // maxSocketDirLength is the longest path of a directory for sockets. It leaves room for the

@@ -76,7 +76,7 @@ const (
 	backendPortOffset      // of store i
 	s3PortOffset           // of the gateway, with i = 1
 	gatewayAdminPortOffset // likewise
-	rangeLockPortOffset    // held by the supervisor: see claimPorts
+	reservationPortOffset  // held by the supervisor: see reservePortRange
 	portStep               = 10
 )
 

@@ -21,12 +21,12 @@ import (
 
 // The files of a cluster with objects, relative to its directory.
 const (
-	objectsDir         = "objects"
-	caCertFile         = objectsDir + "/authority.pem"
-	certificateFile    = objectsDir + "/cert.pem" // shared by the stores and the gateway's S3 port
-	keyFile            = objectsDir + "/key.pem"
-	awsConfigFile      = objectsDir + "/aws-config"
-	secretsCreatedFile = objectsDir + "/registered" // present once the gateway's secrets were created
+	objectsDir             = "objects"
+	caCertFile             = objectsDir + "/authority.pem"
+	certificateFile        = objectsDir + "/cert.pem" // shared by the stores and the gateway's S3 port
+	tlsKeyFile             = objectsDir + "/key.pem"
+	awsConfigFile          = objectsDir + "/aws-config"
+	secretsCreatedFlagFile = objectsDir + "/registered" // present once the gateway's secrets were created
 )
 
 // AWSProfile is the name of the AWS profile in AWSConfigFile.
@@ -62,8 +62,8 @@ func (h *clusterDir) prepareGatewayFiles(spikectl string) error {
 	return h.createCertificates()
 }
 
-// ensureBackendKey returns the secret key of a store, and creates it at the first call.
-func (h *clusterDir) ensureBackendKey(store string) (string, error) {
+// ensureBackendSecretKey returns the secret key of a store, and creates it at the first call.
+func (h *clusterDir) ensureBackendSecretKey(store string) (string, error) {
 	name := h.path(objectsDir, store+".key")
 	key, err := os.ReadFile(name)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -109,7 +109,7 @@ func (h *clusterDir) createCertificates() error {
 	write := func(name, kind string, der []byte) error {
 		return durable.Replace(h.path(name), pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}))
 	}
-	err := errors.Join(write(keyFile, "PRIVATE KEY", keyDER), write(certificateFile, "CERTIFICATE", leafDER))
+	err := errors.Join(write(tlsKeyFile, "PRIVATE KEY", keyDER), write(certificateFile, "CERTIFICATE", leafDER))
 	if err != nil {
 		return err
 	}

@@ -67,9 +67,9 @@ func (s *Supervisor) planGateway() error {
 	if err := s.dir.prepareGatewayFiles(filepath.Join(s.options.BinDir, "spikectl")); err != nil {
 		return err
 	}
-	certificate, key := s.dir.path(certificateFile), s.dir.path(keyFile)
+	certificate, key := s.dir.path(certificateFile), s.dir.path(tlsKeyFile)
 	for i, store := range devBackends {
-		password, err := s.dir.ensureBackendKey(store.name)
+		password, err := s.dir.ensureBackendSecretKey(store.name)
 		if err != nil {
 			return err
 		}
@@ -145,7 +145,7 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 		"spiffeid": "exact:" + spiffeIDPrefix + SPIFFEPathForRole("superuser"), "tenant": "dev", "right": "own",
 	}}
 	for i, store := range devBackends {
-		password, err := s.dir.ensureBackendKey(store.name)
+		password, err := s.dir.ensureBackendSecretKey(store.name)
 		if err != nil {
 			return err
 		}
@@ -163,7 +163,7 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 			return err
 		}
 	}
-	if _, err := os.Stat(s.dir.path(secretsCreatedFile)); err == nil {
+	if _, err := os.Stat(s.dir.path(secretsCreatedFlagFile)); err == nil {
 		return nil
 	}
 	for path, fields := range secrets {
@@ -172,7 +172,7 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 			return err
 		}
 	}
-	return durable.Replace(s.dir.path(secretsCreatedFile), nil)
+	return durable.Replace(s.dir.path(secretsCreatedFlagFile), nil)
 }
 
 // updateBackendSecret writes the current endpoint and authority into the secret of a store. It keeps the

@@ -5,10 +5,10 @@ import (
 	"strings"
 )
 
-// processControlNames are the variables that make a process load code, start another program, trust another
+// processControlVariables are the variables that make a process load code, start another program, trust another
 // authority, or send its traffic elsewhere. "*" stands for any text. The list began with that of sudo (env_delete).
 // No such list is complete, because each program can have variables of its own.
-var processControlNames = []string{
+var processControlVariables = []string{
 	// Loaders and the C library.
 	"LD_* DYLD_* _RLD* LDR_* LIBPATH SHLIB_PATH GLIBC_* GCONV_PATH GETCONF_DIR MALLOC_* LOCPATH NLSPATH",
 	"HOSTALIASES LOCALDOMAIN RES_OPTIONS RESOLV_* TZDIR TERMINFO* TERMCAP TERMPATH LANG LANGUAGE LC_*",
@@ -34,14 +34,14 @@ var processControlNames = []string{
 
 var (
 	processControlRegexp = regexp.MustCompile("^(?:" +
-		strings.NewReplacer(" ", "|", "*", ".*").Replace(strings.Join(processControlNames, " ")) + ")$")
-	// harmlessNameRegexp matches the ordinary names within those families, such as GIT_TOKEN.
-	harmlessNameRegexp = regexp.MustCompile(`^NODE_ENV$|_(?:TOKEN|PASSWORD|SECRET|KEY|USER|USERNAME)$`)
+		strings.NewReplacer(" ", "|", "*", ".*").Replace(strings.Join(processControlVariables, " ")) + ")$")
+	// harmlessVariableRegexp matches the ordinary names within those families, such as GIT_TOKEN.
+	harmlessVariableRegexp = regexp.MustCompile(`^NODE_ENV$|_(?:TOKEN|PASSWORD|SECRET|KEY|USER|USERNAME)$`)
 )
 
 // ControlsProcess reports whether a variable is known to control how a process runs. It ignores case, because many
 // programs do.
 func ControlsProcess(name string) bool {
 	name = strings.ToUpper(name)
-	return processControlRegexp.MatchString(name) && !harmlessNameRegexp.MatchString(name)
+	return processControlRegexp.MatchString(name) && !harmlessVariableRegexp.MatchString(name)
 }

@@ -15,51 +15,51 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Mapping is the variables of one program, over all its restarts. It is not safe for concurrent use.
-type Mapping struct {
-	References []Reference
+// VariableMapping is the variables of one program, over all its restarts. It is not safe for concurrent use.
+type VariableMapping struct {
+	References []SecretReference
 	Imports    []Import
 
-	imported map[Reference]bool // the keys that the imports had at the first successful Resolve; nil before
+	imported map[SecretReference]bool // the keys that the imports had at the first successful Resolve; nil before
 }
 
 // Resolve reads the secrets, and returns the variables by their names. The first successful call fixes the names.
 // Later calls leave out keys that were added since then, and return them as ignored.
 //
 // It fails if a referenced key is missing, if two values get one name, or if a value has a NUL byte. The first
-// call also fails if an imported name is inherited or controls processes, unless a Reference names that key.
-func (m *Mapping) Resolve(
+// call also fails if an imported name is inherited or controls processes, unless a SecretReference names that key.
+func (m *VariableMapping) Resolve(
 	read func(path string) (secret.Values, error),
-) (variables map[string]string, ignored []Reference, err error) {
+) (variables map[string]string, ignored []SecretReference, err error) {
 	imported, ignored, err := m.expandImports(read)
 	if err != nil {
 		return nil, nil, err
 	}
 	variables = map[string]string{}
-	sources := map[string]Reference{}
+	sources := map[string]SecretReference{}
 	for _, r := range slices.Concat(m.References, imported) {
-		if other, taken := sources[r.Name]; taken && other != r {
+		if other, taken := sources[r.VariableName]; taken && other != r {
 			return nil, nil, fmt.Errorf("two values would both be named %s; use --secret PREFIX=PATH or "+
-				"--env NAME=PATH#KEY to tell them apart", r.Name)
+				"--env NAME=PATH#KEY to tell them apart", r.VariableName)
 		}
-		sources[r.Name] = r
+		sources[r.VariableName] = r
 		// These errors name only the variable: what looks like PATH#KEY may be a password in an ordinary .env file.
 		values, err := read(r.Path)
 		if err != nil {
-			return nil, nil, fmt.Errorf("failed to read the secret for the variable %s: %w", r.Name, err)
+			return nil, nil, fmt.Errorf("failed to read the secret for the variable %s: %w", r.VariableName, err)
 		}
 		value, ok := values[r.Key]
 		if !ok {
-			return nil, nil, secret.Errorf(secret.CodeNotFound, "the secret for %s has no such key", r.Name)
+			return nil, nil, secret.Errorf(secret.CodeNotFound, "the secret for %s has no such key", r.VariableName)
 		}
 		if bytes.IndexByte(value.Bytes(), 0) >= 0 {
 			return nil, nil, fmt.Errorf("the value for %s contains a NUL byte, which an environment variable "+
-				"cannot hold; use --files", r.Name)
+				"cannot hold; use --files", r.VariableName)
 		}
-		variables[r.Name] = string(value.Bytes())
+		variables[r.VariableName] = string(value.Bytes())
 	}
 	if m.imported == nil {
-		m.imported = map[Reference]bool{}
+		m.imported = map[SecretReference]bool{}
 		for _, r := range imported {
 			m.imported[r] = true
 		}
@@ -67,22 +67,24 @@ func (m *Mapping) Resolve(
 	return variables, ignored, nil
 }
 
-// expandImports returns a Reference for each key of the imports.
-func (m *Mapping) expandImports(read func(string) (secret.Values, error)) (imported, ignored []Reference, err error) {
+// expandImports returns a SecretReference for each key of the imports.
+func (m *VariableMapping) expandImports(
+	read func(string) (secret.Values, error),
+) (imported, ignored []SecretReference, err error) {
 	for _, i := range m.Imports {
 		values, err := read(i.Path)
 		if err != nil {
 			return nil, nil, fmt.Errorf("%s: %w", i.Path, err)
 		}
 		for _, key := range slices.Sorted(maps.Keys(values)) {
-			r := Reference{Name: variableName(i.Prefix + key), Path: i.Path, Key: key}
-			switch objection := whyNameIsForbidden(r.Name); {
+			r := SecretReference{VariableName: variableName(i.Prefix + key), Path: i.Path, Key: key}
+			switch objection := whyVariableIsForbidden(r.VariableName); {
 			case objection != "" && m.isReferenced(r): // the caller has chosen its name
 			case m.imported != nil && !m.imported[r]:
 				ignored = append(ignored, r)
 			case objection != "":
 				return nil, nil, fmt.Errorf("%s: the key %q would set %s, which %s; use --secret PREFIX=PATH, or "+
-					"choose its name with --env NAME=PATH#KEY", r.Path, key, r.Name, objection)
+					"choose its name with --env NAME=PATH#KEY", r.Path, key, r.VariableName, objection)
 			default:
 				imported = append(imported, r)
 			}
@@ -91,12 +93,12 @@ func (m *Mapping) expandImports(read func(string) (secret.Values, error)) (impor
 	return imported, ignored, nil
 }
 
-func (m *Mapping) isReferenced(r Reference) bool {
-	return slices.ContainsFunc(m.References, func(o Reference) bool { return o.Path == r.Path && o.Key == r.Key })
+func (m *VariableMapping) isReferenced(r SecretReference) bool {
+	return slices.ContainsFunc(m.References, func(o SecretReference) bool { return o.Path == r.Path && o.Key == r.Key })
 }
 
-// whyNameIsForbidden returns why a stored key may not choose this name, or "".
-func whyNameIsForbidden(name string) string {
+// whyVariableIsForbidden returns why a stored key may not choose this name, or "".
+func whyVariableIsForbidden(name string) string {
 	if ControlsProcess(name) {
 		return "controls how programs run"
 	}

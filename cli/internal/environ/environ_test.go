@@ -20,8 +20,8 @@ func holding(keys ...string) func(string) (secret.Values, error) {
 	return func(string) (secret.Values, error) { return values, nil }
 }
 
-func importing(prefix string) *environ.Mapping {
-	return &environ.Mapping{Imports: []environ.Import{{Prefix: prefix, Path: "p"}}}
+func importing(prefix string) *environ.VariableMapping {
+	return &environ.VariableMapping{Imports: []environ.Import{{Prefix: prefix, Path: "p"}}}
 }
 
 func TestStoredKeysCannotControlAProcess(t *testing.T) {
@@ -34,7 +34,7 @@ func TestStoredKeysCannotControlAProcess(t *testing.T) {
 			t.Errorf("%s was imported", key)
 		}
 		m := importing("")
-		m.References = []environ.Reference{{Name: key, Path: "p", Key: key}}
+		m.References = []environ.SecretReference{{VariableName: key, Path: "p", Key: key}}
 		if got, _, err := m.Resolve(holding(key)); !maps.Equal(got, map[string]string{key: key}) {
 			t.Errorf("%s by reference: %v, %v", key, got, err)
 		}
@@ -69,11 +69,11 @@ func TestRestartsAddNoNames(t *testing.T) {
 func TestParseFile(t *testing.T) {
 	t.Parallel()
 	got, err := environ.ParseFile("\ufeff# c\r\n\r\nexport a.b=p=1,2#k\r\n B=\"p#k\" \nC='p#k'\nD=\"p#\"#\"k \"")
-	want := []environ.Reference{
-		{Name: "a.b", Path: "p=1,2", Key: "k"},
-		{Name: "B", Path: "p", Key: "k"},
-		{Name: "C", Path: "p", Key: "k"},
-		{Name: "D", Path: "p#", Key: "k "},
+	want := []environ.SecretReference{
+		{VariableName: "a.b", Path: "p=1,2", Key: "k"},
+		{VariableName: "B", Path: "p", Key: "k"},
+		{VariableName: "C", Path: "p", Key: "k"},
+		{VariableName: "D", Path: "p#", Key: "k "},
 	}
 	if err != nil || !slices.Equal(got, want) {
 		t.Errorf("%q, %v", got, err)
@@ -97,7 +97,7 @@ func FuzzReferences(f *testing.F) {
 		if _, err := secret.ParseKey(key); err != nil || pathErr != nil {
 			return
 		}
-		want := environ.Reference{Name: "n", Path: path, Key: key}
+		want := environ.SecretReference{VariableName: "n", Path: path, Key: key}
 		got, err := environ.ParseFile("n=" + strconv.Quote(path) + "#" + strconv.Quote(key))
 		if err != nil || got[0] != want {
 			t.Errorf("in quotes: %q, %v", got, err)

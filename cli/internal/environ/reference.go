@@ -10,8 +10,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Reference gives the variable Name the value of one key of a secret.
-type Reference struct{ Name, Path, Key string }
+// SecretReference gives the variable VariableName the value of one key of a secret.
+type SecretReference struct{ VariableName, Path, Key string }
 
 const (
 	quotedPattern    = `"(?:[^"\\]|\\["\\])*"`
@@ -28,19 +28,19 @@ var (
 
 // ParseReference parses NAME=PATH#KEY. A path or key that contains "#", or begins with a double quote, is written in
 // double quotes, with \" and \\ as escapes. The error does not quote text, which may be a password by mistake.
-func ParseReference(text string) (Reference, error) {
+func ParseReference(text string) (SecretReference, error) {
 	name, target, _ := strings.Cut(text, "=")
 	parts := pathAndKeyRegexp.FindStringSubmatch(target)
 	if parts == nil || !nameRegexp.MatchString(name) || !secret.IsPrintable(text) {
-		return Reference{}, errors.New(
+		return SecretReference{}, errors.New(
 			`expected NAME=PATH#KEY; put a path or key that contains "#" in double quotes: NAME="a#b"#key`)
 	}
-	r := Reference{Name: name, Path: unquote(parts[1]), Key: unquote(parts[2])}
+	r := SecretReference{VariableName: name, Path: unquote(parts[1]), Key: unquote(parts[2])}
 	if _, err := secret.ParsePath(r.Path); err != nil {
-		return Reference{}, err
+		return SecretReference{}, err
 	}
 	if _, err := secret.ParseKey(r.Key); err != nil {
-		return Reference{}, err
+		return SecretReference{}, err
 	}
 	return r, nil
 }
@@ -54,8 +54,8 @@ func unquote(part string) string {
 
 // ParseFile parses a file with one reference on each line. As in .env files, there may be blank lines, lines of
 // comments, "export " before the name, and quotes around PATH#KEY. Space around a line is ignored.
-func ParseFile(content string) ([]Reference, error) {
-	var references []Reference
+func ParseFile(content string) ([]SecretReference, error) {
+	var references []SecretReference
 	for i, line := range strings.Split(strings.TrimPrefix(content, "\ufeff"), "\n") {
 		if line = strings.TrimSpace(line); line == "" || line[0] == '#' {
 			continue

@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	// supervisorName is the first argument of the supervisor. The second is the file descriptor of its requests.
-	supervisorName = "spike-supervisor"
+	// supervisorArgv0 is the first argument of the supervisor. The second is the file descriptor of its requests.
+	supervisorArgv0 = "spike-supervisor"
 	// signalBufferSize is the number of signals that can wait to be passed on.
 	signalBufferSize = 256
 	// pollInterval is the time between looks at the processes that are being stopped.
@@ -22,7 +22,7 @@ const (
 // Each executable with this package can be the supervisor, whatever its main function does. During initialization
 // the goroutine stays on the main thread, whose end is what triggers the program's parent-death signal.
 func init() {
-	if len(os.Args) == 2 && os.Args[0] == supervisorName {
+	if len(os.Args) == 2 && os.Args[0] == supervisorArgv0 {
 		status, err := supervise(os.Args[1])
 		if err != nil {
 			fmt.Fprintln(os.Stderr, "Error:", err)

@@ -77,7 +77,7 @@ func (w *Wrapper) startSupervisor() (*os.File, error) {
 		return nil, err
 	}
 	defer syscall.Close(inherited)
-	w.supervisor, err = syscall.ForkExec(executable, []string{supervisorName, strconv.Itoa(inherited)},
+	w.supervisor, err = syscall.ForkExec(executable, []string{supervisorArgv0, strconv.Itoa(inherited)},
 		&syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: &syscall.SysProcAttr{Setpgid: true}})
 	return writer, err
 }

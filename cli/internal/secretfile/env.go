@@ -17,8 +17,8 @@ import (
 const dotenvComment = `#[^\n\x{2028}\x{2029}]*`
 
 var (
-	dotenvBlankRegexp = regexp.MustCompile(`^[ \t]*(?:` + dotenvComment + `)?\n`)
-	dotenvNameRegexp  = regexp.MustCompile(`^[ \t]*(?:export[ \t]+)?([\w.-]+)[ \t]*=[ \t]*`)
+	dotenvBlankRegexp    = regexp.MustCompile(`^[ \t]*(?:` + dotenvComment + `)?\n`)
+	dotenvVariableRegexp = regexp.MustCompile(`^[ \t]*(?:export[ \t]+)?([\w.-]+)[ \t]*=[ \t]*`)
 	// dotenvQuotedRegexp allows the escapes \n and \r, which are all that npm's dotenv knows.
 	dotenvQuotedRegexp = regexp.MustCompile(
 		`^(?:'([^']*)'|"((?:[^"$\\]|\\[nr])*)")[ \t]*(?:` + dotenvComment + `)?\n`)
@@ -44,7 +44,7 @@ func parseDotenv(content []byte) (secret.Values, error) {
 			rest = rest[len(blank):]
 			continue
 		}
-		name := dotenvNameRegexp.FindStringSubmatch(rest)
+		name := dotenvVariableRegexp.FindStringSubmatch(rest)
 		if name == nil || name[1] == "export" && !strings.Contains(name[0], "export=") {
 			return nil, errNotAssignment(1 + strings.Count(whole[:len(whole)-len(rest)], "\n"))
 		}
@@ -78,7 +78,7 @@ func errNotAssignment(line int) error {
 	return fmt.Errorf("line %d is not in the form NAME=VALUE", line)
 }
 
-var dockerNameRegexp = regexp.MustCompile(`^[A-Za-z_][\w.-]*$`)
+var dockerVariableRegexp = regexp.MustCompile(`^[A-Za-z_][\w.-]*$`)
 
 // parseDockerEnv reads a file as "docker run --env-file" and "kubectl create secret --from-env-file" do.
 func parseDockerEnv(content []byte) (secret.Values, error) {
@@ -93,7 +93,7 @@ func parseDockerEnv(content []byte) (secret.Values, error) {
 			continue
 		}
 		name, text, ok := strings.Cut(line, "=")
-		if !ok || !dockerNameRegexp.MatchString(name) {
+		if !ok || !dockerVariableRegexp.MatchString(name) {
 			return nil, errNotAssignment(i + 1)
 		}
 		values[name] = secret.Text(text)
@@ -102,7 +102,7 @@ func parseDockerEnv(content []byte) (secret.Values, error) {
 }
 
 var (
-	shellNameRegexp = regexp.MustCompile(`^[A-Za-z_]\w*$`)
+	shellVariableRegexp = regexp.MustCompile(`^[A-Za-z_]\w*$`)
 	// bareValueRegexp matches values that need no quotes. The shell expands a tilde only at the start
 	// and after a colon.
 	bareValueRegexp = regexp.MustCompile(`^(?:[\pL\pN_./@%+,!^*?\[\]{}-]~*|[:=])*$`)
@@ -117,7 +117,7 @@ func EncodeEnv(values secret.Values) ([]byte, error) {
 				"the quotes: use --as dotenv for libraries, Compose and the shell, "+
 				"or --as docker-env for docker run and kubectl", key)
 		}
-		if !shellNameRegexp.MatchString(key) {
+		if !shellVariableRegexp.MatchString(key) {
 			return "", errVariableName(key)
 		}
 		return encodeDockerVariable(key, text)
@@ -128,7 +128,7 @@ func EncodeEnv(values secret.Values) ([]byte, error) {
 func EncodeDotenv(values secret.Values) ([]byte, error) {
 	return encodeLines(values, "an .env file", func(key, text string) (string, error) {
 		switch {
-		case !shellNameRegexp.MatchString(key):
+		case !shellVariableRegexp.MatchString(key):
 			return "", errVariableName(key)
 		case bareValueRegexp.MatchString(text):
 			return key + "=" + text, nil
@@ -150,7 +150,7 @@ func EncodeDockerEnv(values secret.Values) ([]byte, error) {
 func encodeDockerVariable(key, text string) (string, error) {
 	line := key + "=" + text
 	switch {
-	case !dockerNameRegexp.MatchString(key):
+	case !dockerVariableRegexp.MatchString(key):
 		return "", errVariableName(key)
 	case strings.ContainsAny(text, "\r\n\x00"), len(line) >= bufio.MaxScanTokenSize:
 		return "", fmt.Errorf("the value of %q is not one line of less than 64 KiB, as Docker and kubectl need it", key)

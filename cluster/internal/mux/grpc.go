@@ -70,21 +70,21 @@ func (p *Mux) Query(ctx context.Context, id string, q readindex.Query) (readinde
 // messages that may be large, so that they do not delay a query. Safe for concurrent use.
 type grpcClients struct {
 	mu     sync.Mutex // guards the fields below
-	conns  map[clientKey]*grpc.ClientConn
+	conns  map[grpcClientCacheKey]*grpc.ClientConn
 	closed bool
 }
 
-type clientKey struct {
+type grpcClientCacheKey struct {
 	peerID string
 	isBulk bool
 }
 
 // ControlConn returns the connection for short queries to the peer id. It dials at the first call.
 func (p *Mux) ControlConn(id string) (*grpc.ClientConn, error) {
-	return p.grpcClient(clientKey{peerID: id})
+	return p.grpcClient(grpcClientCacheKey{peerID: id})
 }
 
-func (p *Mux) grpcClient(key clientKey) (*grpc.ClientConn, error) {
+func (p *Mux) grpcClient(key grpcClientCacheKey) (*grpc.ClientConn, error) {
 	p.grpcClients.mu.Lock()
 	defer p.grpcClients.mu.Unlock()
 	if p.grpcClients.closed {
@@ -140,7 +140,7 @@ func (p *Mux) newGRPCClient(id string, dial func(context.Context) (*Conn, error)
 // BulkConn returns the connection for large messages, once it is established. An error means that
 // nothing was sent.
 func (p *Mux) BulkConn(ctx context.Context, id string) (*grpc.ClientConn, error) {
-	c, err := p.grpcClient(clientKey{id, true})
+	c, err := p.grpcClient(grpcClientCacheKey{id, true})
 	if err != nil {
 		return nil, err
 	}

@@ -4,7 +4,7 @@
 // ALPN decides whether the connection carries Raft, gRPC calls or the short queries of package readindex.
 // Raft's connections also begin with a hello that has the cluster's identity.
 //
-// The package assumes that Security proves ids, and that the Directory knows the members and their
+// The package assumes that Security proves ids, and that the MemberDirectory knows the members and their
 // addresses. It guarantees that a connection leads to the requested peer, and that it ends when that
 // peer is no longer trusted. A connection for Raft carries bytes only while the other side is a
 // member. Each call and each query is checked by its receiver. An address is only a place to look for a peer, and a
@@ -45,9 +45,9 @@ const (
 // connLimits are the limits for accepted connections. A peer needs about five.
 var connLimits = connlimit.Limits{Total: 512, PerIdentity: 64}
 
-// Security provides the mutual TLS of the peer port. The port clones the configurations, and sets
+// PeerTLSProvider provides the mutual TLS of the peer port. The port clones the configurations, and sets
 // their protocols, tickets and minimum version. They must not use GetConfigForClient.
-type Security interface {
+type PeerTLSProvider interface {
 	// ServerTLS returns a configuration that accepts only peers of the trusted domain, and requires
 	// their certificates.
 	ServerTLS() *tls.Config
@@ -59,9 +59,9 @@ type Security interface {
 	Changed() <-chan struct{}
 }
 
-// Directory knows this peer's cluster and its members. Many goroutines call its methods. They must
+// MemberDirectory knows this peer's cluster and its members. Many goroutines call its methods. They must
 // not wait for the port.
-type Directory interface {
+type MemberDirectory interface {
 	// Identity returns the id and the incarnation of this peer's cluster. ok is true once they are
 	// final.
 	Identity() (cluster [16]byte, incarnation uint64, ok bool)
@@ -79,7 +79,7 @@ type Directory interface {
 type Config struct {
 	ID       string       // id of this peer
 	Listener net.Listener // the port closes it
-	Security Security
+	Security PeerTLSProvider
 	Logger   *slog.Logger
 	DialTCP  func(ctx context.Context, network, address string) (net.Conn, error)
 
@@ -92,7 +92,7 @@ type Config struct {
 // Mux accepts and dials the connections of one peer. Safe for concurrent use.
 type Mux struct {
 	Config
-	directory Directory
+	directory MemberDirectory
 	dialCtx   context.Context // ends Raft's dials
 
 	raftListener, rpcListener *chanListener
@@ -110,11 +110,11 @@ type Mux struct {
 }
 
 // New returns a port that dials. It accepts nothing before Serve. Raft's dials end with ctx.
-func New(ctx context.Context, c Config, d Directory) *Mux {
+func New(ctx context.Context, c Config, d MemberDirectory) *Mux {
 	p := &Mux{
 		Config: c, directory: d, dialCtx: ctx,
 		raftListener: newChanListener(c.ID), rpcListener: newChanListener(c.ID),
-		grpcClients: grpcClients{conns: make(map[clientKey]*grpc.ClientConn)},
+		grpcClients: grpcClients{conns: make(map[grpcClientCacheKey]*grpc.ClientConn)},
 		conns:       make(map[*Conn]struct{}),
 	}
 	p.queryClient = readindex.NewClient(func(ctx context.Context, id string) (net.Conn, error) {
@@ -123,12 +123,12 @@ func New(ctx context.Context, c Config, d Directory) *Mux {
 		return asConn(p.dial(ctx, id, alpnReadIndex))
 	})
 	p.limiter = connlimit.New(userTimeoutListener{c.Listener, c.TCPUserTimeout}, connlimit.Config{
-		TLS:            hardenTLS(c.Security.ServerTLS(), alpnRaft, alpnRPC, alpnReadIndex),
-		Identify:       p.identifyPeer,
-		Limits:         connLimits,
-		ReservedLimits: connLimits,
-		TrustChanged:   c.Security.Changed,
-		Logger:         c.Logger,
+		TLS:                hardenTLS(c.Security.ServerTLS(), alpnRaft, alpnRPC, alpnReadIndex),
+		Identify:           p.identifyPeer,
+		Limits:             connLimits,
+		ReservedLimits:     connLimits,
+		TrustBundleChanged: c.Security.Changed,
+		Logger:             c.Logger,
 	})
 	return p
 }

@@ -21,7 +21,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/testkit"
 )
 
-// fakeDirectory is the Directory of a cluster whose members have fixed addresses.
+// fakeDirectory is the MemberDirectory of a cluster whose members have fixed addresses.
 type fakeDirectory map[string]string
 
 var clusterID = [16]byte([]byte("0123456789abcdef"))
@@ -38,7 +38,7 @@ func (b fakeDirectory) Addresses(id string) (list []string) {
 func (fakeDirectory) RecordAddress(string, string) {}
 
 // open starts the port of a peer, and records its address.
-func (b fakeDirectory) open(t *testing.T, id string, s Security) *Mux {
+func (b fakeDirectory) open(t *testing.T, id string, s PeerTLSProvider) *Mux {
 	t.Helper()
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	testkit.Must(t, err)

@@ -42,14 +42,14 @@ type StateMachine interface {
 	Apply(index, term uint64, commands [][]byte) ([][]byte, error)
 	// Snapshot captures the current state in O(1). The goroutine of Apply calls it. Another
 	// goroutine writes the result while Apply continues.
-	Snapshot() (Snapshot, error)
+	Snapshot() (StateSnapshot, error)
 	// Restore replaces the whole state, or returns an error and changes nothing. An error stops the
 	// peer.
 	Restore(io.Reader) error
 }
 
-// Snapshot is a captured state that can be written.
-type Snapshot interface {
+// StateSnapshot is a captured state that can be written.
+type StateSnapshot interface {
 	Write(io.Writer) error
 }
 
@@ -217,7 +217,7 @@ func (m *Adapter) Restore(rc io.ReadCloser) error {
 
 // fsmSnapshot is a state with the index and term of its last command.
 type fsmSnapshot struct {
-	state       Snapshot
+	state       StateSnapshot
 	index, term uint64
 }
 
@@ -227,7 +227,7 @@ func (s fsmSnapshot) Persist(sink raft.SnapshotSink) error {
 func (fsmSnapshot) Release() {}
 
 // WriteSnapshot writes a snapshot of state to sink. index and term belong to the last command in state.
-func WriteSnapshot(sink raft.SnapshotSink, state Snapshot, index, term uint64) error {
+func WriteSnapshot(sink raft.SnapshotSink, state StateSnapshot, index, term uint64) error {
 	failpoint.Hit(failpoint.BeforeRaftSnapshotWrite)
 	w := bufio.NewWriterSize(sink, 256<<10)
 	_, err := w.Write(storage.EncodeSnapshotHeader(index, term))

@@ -75,7 +75,7 @@ func (s *Log) checkCommitConflict(index, term, committed uint64) error {
 
 // commitIndex returns the greatest index that is known to be committed, by the library or from an
 // earlier run.
-func (g *Guard) commitIndex() uint64 {
+func (g *FailStopGuard) commitIndex() uint64 {
 	index := g.data.Log.CommitIndex()
 	if r := g.raft.Load(); r != nil {
 		index = max(index, r.CommitIndex())
@@ -86,7 +86,7 @@ func (g *Guard) commitIndex() uint64 {
 // checkDeletable returns an CommitConflictError when the library is about to delete committed entries at the end
 // of the log. At the front, it deletes only what a snapshot covers, and never the newest entry. An empty
 // log has nothing to delete, although the library may try: see cluster.Node.checkLogAfterSnapshot.
-func (g *Guard) checkDeletable(lo, hi uint64) error {
+func (g *FailStopGuard) checkDeletable(lo, hi uint64) error {
 	last, err := g.data.Log.LastIndex()
 	committed := g.commitIndex()
 	if err != nil || last == 0 || hi < last || lo > committed {
@@ -97,7 +97,7 @@ func (g *Guard) checkDeletable(lo, hi uint64) error {
 
 // ValidateSnapshot returns an CommitConflictError when a leader's snapshot contradicts a committed entry. index
 // and term are those of the last entry that the snapshot covers. The caller must not install it.
-func (g *Guard) ValidateSnapshot(index, term uint64) error {
+func (g *FailStopGuard) ValidateSnapshot(index, term uint64) error {
 	err := g.data.Log.checkCommitConflict(index, term, g.commitIndex())
 	var found *CommitConflictError
 	if errors.As(err, &found) {
@@ -108,7 +108,7 @@ func (g *Guard) ValidateSnapshot(index, term uint64) error {
 
 // recordConflict completes e. It first records what is committed, so that a restarted peer does not
 // delete it either.
-func (g *Guard) recordConflict(e *CommitConflictError) error {
+func (g *FailStopGuard) recordConflict(e *CommitConflictError) error {
 	if r := g.raft.Load(); r != nil {
 		_, id := r.LeaderWithID()
 		e.Leader = string(id)

@@ -13,35 +13,39 @@ import (
 	"github.com/spike-ha/spike-ha/internal/failpoint"
 )
 
-// Guard gives the stores to the Raft library, and stops the peer when the disk fails or returns
+// FailStopGuard gives the stores to the Raft library, and stops the peer when the disk fails or returns
 // damaged data. The library would panic, or continue as a leader that cannot write.
 //
 // Guard also ends the goroutine that called the store. Its deferred functions refuse the request
 // that it was about to answer. So nothing is acknowledged after the disk has failed.
-type Guard struct {
+type FailStopGuard struct {
 	raft     atomic.Pointer[raft.Raft] // nil until SetRaft; before that, errors are returned to the caller
 	failPeer func(error)               // stops the peer
-	data     *Data
+	data     *RaftStores
 }
 
 // Guard returns the stores for the library. fail must stop the peer.
-func (d *Data) Guard(failPeer func(error)) *Guard { return &Guard{failPeer: failPeer, data: d} }
+func (d *RaftStores) Guard(failPeer func(error)) *FailStopGuard {
+	return &FailStopGuard{failPeer: failPeer, data: d}
+}
 
 // SetRaft tells the guard that the library's goroutines run.
-func (g *Guard) SetRaft(r *raft.Raft) { g.raft.Store(r) }
+func (g *FailStopGuard) SetRaft(r *raft.Raft) { g.raft.Store(r) }
 
 // Log returns the log for the library.
-func (g *Guard) Log() raft.LogStore { return guardedLog{g.data.Cache, g} }
+func (g *FailStopGuard) Log() raft.LogStore { return guardedLog{g.data.Cache, g} }
 
 // Stable returns term and vote for the library.
-func (g *Guard) Stable() raft.StableStore { return guardedStable{g.data.Log.Stable, g} }
+func (g *FailStopGuard) Stable() raft.StableStore { return guardedStable{g.data.Log.Stable, g} }
 
 // Snapshots returns the snapshots for the library, and for all other users while the peer runs. It
 // stops the peer when the newest snapshot is damaged.
-func (g *Guard) Snapshots() raft.SnapshotStore { return guardedSnapshots{g.data.Snapshots, g.failPeer} }
+func (g *FailStopGuard) Snapshots() raft.SnapshotStore {
+	return guardedSnapshots{g.data.Snapshots, g.failPeer}
+}
 
 // abort stops the peer and ends the calling goroutine. It does nothing before SetRaft.
-func (g *Guard) abort(err error) {
+func (g *FailStopGuard) abort(err error) {
 	if g.raft.Load() != nil {
 		g.failPeer(err)
 		runtime.Goexit()
@@ -50,7 +54,7 @@ func (g *Guard) abort(err error) {
 
 type guardedLog struct {
 	*raft.LogCache
-	guard *Guard
+	guard *FailStopGuard
 }
 
 func (s guardedLog) GetLog(index uint64, l *raft.Log) error {
@@ -87,7 +91,7 @@ func (s guardedLog) DeleteRange(lo, hi uint64) error {
 
 type guardedStable struct {
 	*StableStore
-	guard *Guard
+	guard *FailStopGuard
 }
 
 func (s guardedStable) Get(k []byte) ([]byte, error) {
@@ -121,7 +125,7 @@ func (s guardedStable) SetUint64(k []byte, v uint64) error {
 func (s guardedStable) write(store func() error) error {
 	defer s.guard.data.Log.trackWrite()()
 	failpoint.Hit(failpoint.BeforeRaftVoteWrite)
-	err := s.guard.data.Log.callBeforeStore()
+	err := s.guard.data.Log.callBeforeWriteHook()
 	if err == nil {
 		err = store()
 	}

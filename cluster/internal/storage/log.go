@@ -43,7 +43,7 @@ type Log struct {
 
 	bytesSinceSnapshot   atomic.Int64 // total size of the entries stored since the last snapshot
 	entriesSinceSnapshot atomic.Int64 // number of these entries
-	minSnapshotThreshold int64        // Options.SnapshotBytes
+	minSnapshotThreshold int64        // Options.SnapshotAfterLogBytes
 	snapshotThreshold    atomic.Int64 // value of bytes at which SnapshotDue receives a value
 
 	// Number of times that a write of the main loop began or ended. Odd during a write.
@@ -52,7 +52,7 @@ type Log struct {
 	commitMu    sync.Mutex    // held while committed is written to the disk
 	commitIndex atomic.Uint64 // greatest index that is recorded as committed
 
-	beforeStore func() error // see Options.BeforeStore
+	beforeWriteHook func() error // see Options.BeforeWriteHook
 }
 
 // trackWrite records that the library's main loop waits for the disk. The wait ends when the caller calls
@@ -62,12 +62,12 @@ func (s *Log) trackWrite() (done func()) {
 	return func() { s.writeSeq.Add(1) }
 }
 
-// callBeforeStore calls Options.BeforeStore.
-func (s *Log) callBeforeStore() error {
-	if s.beforeStore == nil {
+// callBeforeWriteHook calls Options.BeforeWriteHook.
+func (s *Log) callBeforeWriteHook() error {
+	if s.beforeWriteHook == nil {
 		return nil
 	}
-	return s.beforeStore()
+	return s.beforeWriteHook()
 }
 
 // WriteSeq returns how many times a write of the main loop began or ended. The number is odd during a
@@ -101,8 +101,8 @@ func (s *Log) SetSnapshotSize(size int64) {
 // IsSnapshotDue reports whether the next snapshot is due.
 func (s *Log) IsSnapshotDue() bool { return s.bytesSinceSnapshot.Load() >= s.snapshotThreshold.Load() }
 
-// RawStore returns the log without checksums, for tests that damage it.
-func (s *Log) RawStore() *raftboltdb.BoltStore { return s.bolt }
+// RawBoltStore returns the log without checksums, for tests that damage it.
+func (s *Log) RawBoltStore() *raftboltdb.BoltStore { return s.bolt }
 
 // Close closes the file, which also holds term and vote.
 func (s *Log) Close() error { return s.bolt.Close() }
@@ -208,7 +208,7 @@ func (s *Log) StoreLogs(logs []*raft.Log) error {
 		size += int64(len(l.Data))
 	}
 	defer s.trackWrite()()
-	if err := s.callBeforeStore(); err != nil {
+	if err := s.callBeforeWriteHook(); err != nil {
 		return err
 	}
 	if err := s.bolt.StoreLogs(stored); err != nil {

@@ -62,7 +62,10 @@ func TestCommittedEntriesStay(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			data, err := Open(t.Context(), t.TempDir(), Options{SnapshotBytes: 1 << 20, Logger: hclog.NewNullLogger()})
+			data, err := Open(t.Context(), t.TempDir(), Options{
+				SnapshotAfterLogBytes: 1 << 20,
+				Logger:                hclog.NewNullLogger(),
+			})
 			testkit.Must(t, err)
 			defer data.Close()
 			for i := range c.entries {

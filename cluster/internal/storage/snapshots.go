@@ -73,7 +73,7 @@ func (s *SnapshotStore) Create(
 // snapshots does not matter, because the newest one has their content.
 func (s *SnapshotStore) List() ([]*raft.SnapshotMeta, error) {
 	for {
-		name, err := s.newestName()
+		name, err := s.newestSnapshotID()
 		if err != nil || name == "" {
 			return nil, err
 		}
@@ -81,7 +81,7 @@ func (s *SnapshotStore) List() ([]*raft.SnapshotMeta, error) {
 		if err == nil {
 			return []*raft.SnapshotMeta{meta}, nil
 		}
-		if after, failed := s.newestName(); failed != nil {
+		if after, failed := s.newestSnapshotID(); failed != nil {
 			return nil, failed
 		} else if after == name {
 			return nil, err
@@ -89,9 +89,9 @@ func (s *SnapshotStore) List() ([]*raft.SnapshotMeta, error) {
 	}
 }
 
-// newestName returns the name of the newest complete snapshot, or "" when there is none. It compares
+// newestSnapshotID returns the name of the newest complete snapshot, or "" when there is none. It compares
 // the names of the directories, which do not depend on the content of the files.
-func (s *SnapshotStore) newestName() (name string, err error) {
+func (s *SnapshotStore) newestSnapshotID() (name string, err error) {
 	entries, err := os.ReadDir(s.dir)
 	if err != nil {
 		return "", err
@@ -152,7 +152,7 @@ func (s *SnapshotStore) readMeta(name string) (*raft.SnapshotMeta, error) {
 func (s *SnapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	meta, rc, err := s.open(id)
 	if errors.Is(err, ErrCorruptSnapshot) {
-		if newest, failed := s.newestName(); failed != nil {
+		if newest, failed := s.newestSnapshotID(); failed != nil {
 			err = failed
 		} else if newest != id {
 			err = fmt.Errorf("the Raft snapshot %s was replaced by a newer one, and cannot be read any more", id)

@@ -67,7 +67,7 @@ func stableChecksum(key, value []byte) []byte {
 func openStable(bolt *raftboltdb.BoltStore, path string) (*StableStore, error) {
 	s := &StableStore{bolt: bolt, path: path}
 	for _, key := range stableKeys {
-		if _, err := s.readRecord(key); err != nil && !errors.Is(err, raftboltdb.ErrKeyNotFound) {
+		if _, err := s.readCheckedValue(key); err != nil && !errors.Is(err, raftboltdb.ErrKeyNotFound) {
 			return nil, err
 		}
 	}
@@ -88,7 +88,7 @@ func (s *StableStore) SetTerm(term uint64) error { return s.SetUint64(keyTerm, t
 
 // commitIndex returns the greatest index that was recorded as committed.
 func (s *StableStore) commitIndex() (uint64, error) {
-	b, err := s.readRecord(keyCommitIndex)
+	b, err := s.readCheckedValue(keyCommitIndex)
 	if err != nil {
 		return 0, err
 	}
@@ -96,11 +96,11 @@ func (s *StableStore) commitIndex() (uint64, error) {
 }
 
 func (s *StableStore) setCommitIndex(index uint64) error {
-	return s.writeRecord(keyCommitIndex, binary.BigEndian.AppendUint64(nil, index))
+	return s.writeCheckedValue(keyCommitIndex, binary.BigEndian.AppendUint64(nil, index))
 }
 
-// readRecord returns a record of the file. Each record begins with a uint64.
-func (s *StableStore) readRecord(key []byte) ([]byte, error) {
+// readCheckedValue returns a record of the file. Each record begins with a uint64.
+func (s *StableStore) readCheckedValue(key []byte) ([]byte, error) {
 	b, err := s.bolt.Get(key)
 	if err != nil {
 		return nil, err
@@ -120,7 +120,7 @@ func (s *StableStore) readRecord(key []byte) ([]byte, error) {
 	return b[:end], nil
 }
 
-func (s *StableStore) writeRecord(key, value []byte) error {
+func (s *StableStore) writeCheckedValue(key, value []byte) error {
 	return s.bolt.Set(key, append(bytes.Clone(value), stableChecksum(key, value)...))
 }
 
@@ -128,9 +128,9 @@ func (s *StableStore) writeRecord(key, value []byte) error {
 // the library treats nil as no vote.
 func (s *StableStore) Get(key []byte) ([]byte, error) {
 	if !bytes.Equal(key, keyVoteCandidate) {
-		return nil, errUnknownKey(key)
+		return nil, errUnknownStableKey(key)
 	}
-	vote, err := s.readRecord(keyVote)
+	vote, err := s.readCheckedValue(keyVote)
 	if err != nil {
 		return nil, err
 	}
@@ -142,7 +142,7 @@ func (s *StableStore) GetUint64(key []byte) (uint64, error) {
 	if bytes.Equal(key, keyVoteTerm) {
 		key = keyVote
 	}
-	b, err := s.readRecord(key)
+	b, err := s.readCheckedValue(key)
 	if err != nil {
 		return 0, err
 	}
@@ -152,11 +152,11 @@ func (s *StableStore) GetUint64(key []byte) (uint64, error) {
 // Set writes a vote: the candidate, with the term of the previous call of SetUint64.
 func (s *StableStore) Set(key, candidate []byte) error {
 	if !bytes.Equal(key, keyVoteCandidate) || s.voteTerm == nil {
-		return errUnknownKey(key)
+		return errUnknownStableKey(key)
 	}
 	vote := append(s.voteTerm, candidate...)
 	s.voteTerm = nil
-	return s.writeRecord(keyVote, vote)
+	return s.writeCheckedValue(keyVote, vote)
 }
 
 // SetUint64 writes the current term. It only remembers the term of a vote, which Set writes.
@@ -167,13 +167,13 @@ func (s *StableStore) SetUint64(key []byte, u uint64) error {
 		s.voteTerm = b
 		return nil
 	case bytes.Equal(key, keyTerm):
-		return s.writeRecord(keyTerm, b)
+		return s.writeCheckedValue(keyTerm, b)
 	}
-	return errUnknownKey(key)
+	return errUnknownStableKey(key)
 }
 
-// errUnknownKey returns the error for a key or an order of calls that this version does not know. A
+// errUnknownStableKey returns the error for a key or an order of calls that this version does not know. A
 // newer version of the library may cause it.
-func errUnknownKey(key []byte) error {
+func errUnknownStableKey(key []byte) error {
 	return fmt.Errorf("the Raft library used the stable store key %q in an unsupported way", key)
 }

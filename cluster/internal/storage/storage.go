@@ -21,8 +21,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Data is the open data directory of one peer.
-type Data struct {
+// RaftStores is the open data directory of one peer.
+type RaftStores struct {
 	Log       *Log
 	Cache     *raft.LogCache // the log, with its newest entries in memory
 	Snapshots *SnapshotStore
@@ -33,18 +33,18 @@ type Options struct {
 	// IsNewPeer says that the peer has never promised anything based on this data. Open then replaces a
 	// log file that a crash left without content.
 	IsNewPeer bool
-	// SnapshotBytes is the least total size of new entries after which Log.SnapshotDue receives a value: see
+	// SnapshotAfterLogBytes is the least total size of new entries after which Log.SnapshotDue receives a value: see
 	// Log.SetSnapshotSize.
-	SnapshotBytes int64
-	// BeforeStore is called before entries, terms and votes are stored, for tests with slow or failing
+	SnapshotAfterLogBytes int64
+	// BeforeWriteHook is called before entries, terms and votes are stored, for tests with slow or failing
 	// disks.
-	BeforeStore func() error
-	Logger      hclog.Logger
+	BeforeWriteHook func() error
+	Logger          hclog.Logger
 }
 
 // Open opens the data in dir. It checks the newest snapshot and every entry of the log. It removes
 // incomplete snapshots that a crash left, and entries that contradict the newest snapshot.
-func Open(ctx context.Context, dir string, o Options) (*Data, error) {
+func Open(ctx context.Context, dir string, o Options) (*RaftStores, error) {
 	snapshots, err := openSnapshots(dir, o.Logger)
 	if err != nil {
 		return nil, err
@@ -58,11 +58,11 @@ func Open(ctx context.Context, dir string, o Options) (*Data, error) {
 			return nil, err
 		}
 	}
-	log, err := OpenLog(dir, o.SnapshotBytes)
+	log, err := OpenLog(dir, o.SnapshotAfterLogBytes)
 	if err != nil {
 		return nil, err
 	}
-	log.beforeStore = o.BeforeStore
+	log.beforeWriteHook = o.BeforeWriteHook
 	err = log.dropDivergingEntries(index, term)
 	if err == nil {
 		err = log.verifyEntries(ctx, index)
@@ -74,16 +74,16 @@ func Open(ctx context.Context, dir string, o Options) (*Data, error) {
 	if err != nil {
 		return nil, errors.Join(err, log.Close())
 	}
-	return &Data{log, cache, snapshots}, nil
+	return &RaftStores{log, cache, snapshots}, nil
 }
 
-// HasState reports whether the data has an entry, a snapshot or a term.
-func (d *Data) HasState() (bool, error) {
+// HasRaftState reports whether the data has an entry, a snapshot or a term.
+func (d *RaftStores) HasRaftState() (bool, error) {
 	return raft.HasExistingState(d.Log, d.Log.Stable, d.Snapshots)
 }
 
 // Close closes the files. The caller must not use the data after that.
-func (d *Data) Close() error { return d.Log.Close() }
+func (d *RaftStores) Close() error { return d.Log.Close() }
 
 // newestIndexAndTerm reads and checks the whole newest snapshot, and returns its index and term. The
 // library would fall back to an older snapshot, but the log after that one has been compacted away.

@@ -27,7 +27,7 @@ const (
 )
 
 var (
-	errSuperseded        = errors.New("the leader has sent a newer snapshot meanwhile, so this one is not installed")
+	errInstallSuperseded = errors.New("the leader has sent a newer snapshot meanwhile, so this one is not installed")
 	errSnapshotTruncated = errors.New("the snapshot stream ended early while it was received from the leader")
 )
 
@@ -60,15 +60,15 @@ type snapshotInstaller struct {
 	consecutiveInstalls int              // snapshots installed or failed since this peer last followed the log
 }
 
-// installKey is equal for two requests for the same snapshot.
-type installKey struct {
+// snapshotInstallID is equal for two requests for the same snapshot.
+type snapshotInstallID struct {
 	leader                    string
 	term, lastIndex, lastTerm uint64
 	size                      int64
 }
 
 type snapshotInstall struct {
-	key        installKey
+	id         snapshotInstallID
 	startedAt  time.Time
 	spoolFile  *os.File
 	isSpooled  bool          // the whole snapshot is in file; guarded by installs.mu
@@ -112,7 +112,7 @@ func (s *snapshotInstaller) handleRequest(rpc raft.RPC, req *raft.InstallSnapsho
 				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax},
 			}
 		}
-		if !errors.Is(resp.Error, errSuperseded) && !errors.Is(resp.Error, mux.ErrStopped) && !joined {
+		if !errors.Is(resp.Error, errInstallSuperseded) && !errors.Is(resp.Error, mux.ErrStopped) && !joined {
 			if resp.Error != nil {
 				s.failureCount.Add(1)
 			}
@@ -131,7 +131,7 @@ func (s *snapshotInstaller) handleRequest(rpc raft.RPC, req *raft.InstallSnapsho
 func (s *snapshotInstaller) run(
 	stream io.Reader, req *raft.InstallSnapshotRequest,
 ) (resp raft.RPCResponse, joinedExisting bool) {
-	key := installKey{string(req.ID), req.Term, req.LastLogIndex, req.LastLogTerm, req.Size}
+	key := snapshotInstallID{string(req.ID), req.Term, req.LastLogIndex, req.LastLogTerm, req.Size}
 	if resp, ok := s.respondIfApplied(key); ok {
 		return resp, true
 	}
@@ -163,7 +163,7 @@ func (s *snapshotInstaller) run(
 //
 // The sender must be in this peer's term, which is read last. Otherwise the main loop must learn of
 // the sender's newer term, or the sender of this peer's.
-func (s *snapshotInstaller) respondIfApplied(key installKey) (raft.RPCResponse, bool) {
+func (s *snapshotInstaller) respondIfApplied(key snapshotInstallID) (raft.RPCResponse, bool) {
 	r, ok := s.RaftState()
 	if !ok || r.AppliedIndex() < key.lastIndex || r.CurrentTerm() != key.term {
 		return raft.RPCResponse{}, false
@@ -175,7 +175,7 @@ func (s *snapshotInstaller) respondIfApplied(key installKey) (raft.RPCResponse, 
 
 // createSpool creates the file for the snapshot key. When the same snapshot is in progress, it returns
 // that install as same instead. It replaces any other install that waits.
-func (s *snapshotInstaller) createSpool(key installKey) (created, inProgress *snapshotInstall, err error) {
+func (s *snapshotInstaller) createSpool(key snapshotInstallID) (created, inProgress *snapshotInstall, err error) {
 	// The disk is the only limit, because a peer must accept any snapshot that another peer has.
 	if key.size < 0 || key.size > math.MaxInt64/4 {
 		return nil, nil, fmt.Errorf("%w: the leader announced an invalid snapshot size of %d bytes",
@@ -183,14 +183,14 @@ func (s *snapshotInstaller) createSpool(key installKey) (created, inProgress *sn
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.currentInstall != nil && s.currentInstall.key == key {
+	if s.currentInstall != nil && s.currentInstall.id == key {
 		return nil, s.currentInstall, nil
 	}
-	if s.pendingInstall != nil && s.pendingInstall.key == key && s.pendingInstall.isSpooled {
+	if s.pendingInstall != nil && s.pendingInstall.id == key && s.pendingInstall.isSpooled {
 		return nil, s.pendingInstall, nil
 	}
-	if s.pendingInstall != nil && s.pendingInstall.key.term > key.term {
-		return nil, nil, errSuperseded
+	if s.pendingInstall != nil && s.pendingInstall.id.term > key.term {
+		return nil, nil, errInstallSuperseded
 	}
 	if s.pendingInstall != nil {
 		close(s.pendingInstall.superseded)
@@ -211,7 +211,7 @@ func (s *snapshotInstaller) createSpool(key installKey) (created, inProgress *sn
 		return nil, nil, err
 	}
 	s.pendingInstall = &snapshotInstall{
-		key:        key,
+		id:         key,
 		startedAt:  time.Now(),
 		spoolFile:  f,
 		superseded: make(chan struct{}),
@@ -249,7 +249,7 @@ func (s *snapshotInstaller) acquireInstallTurn(install *snapshotInstall, err err
 		before := s.currentInstall
 		select {
 		case <-install.superseded:
-			err = errSuperseded
+			err = errInstallSuperseded
 		default:
 		}
 		if err != nil {
@@ -278,8 +278,8 @@ func (s *snapshotInstaller) acquireInstallTurn(install *snapshotInstall, err err
 
 // handToRaft gives mine to the main loop, and waits for its answer.
 func (s *snapshotInstaller) handToRaft(install *snapshotInstall, req *raft.InstallSnapshotRequest) {
-	resp, ok := s.respondIfApplied(install.key)
-	if err := s.ValidateSnapshot(install.key.lastIndex, install.key.lastTerm); err != nil && !ok {
+	resp, ok := s.respondIfApplied(install.id)
+	if err := s.ValidateSnapshot(install.id.lastIndex, install.id.lastTerm); err != nil && !ok {
 		resp, ok = raft.RPCResponse{Error: err}, true
 	}
 	if !ok {
@@ -297,8 +297,8 @@ func (s *snapshotInstaller) handToRaft(install *snapshotInstall, req *raft.Insta
 		case <-s.done:
 		}
 		if r, is := resp.Response.(*raft.InstallSnapshotResponse); is && r.Success && resp.Error == nil {
-			s.installedCount.Record(time.Since(install.startedAt), install.key.size)
-			s.OnInstalled(install.key.lastIndex, install.key.lastTerm)
+			s.installedCount.Record(time.Since(install.startedAt), install.id.size)
+			s.OnInstalled(install.id.lastIndex, install.id.lastTerm)
 		}
 	}
 	s.mu.Lock()

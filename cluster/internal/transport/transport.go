@@ -34,10 +34,10 @@ type Transport struct {
 	AcceptedAppends atomic.Uint64 // messages with entries that followers accepted
 	LeaderCommit    atomic.Uint64 // greatest index that a leader reported as committed
 
-	wg            sync.WaitGroup // running probes; none begins after Close
-	mu            sync.Mutex     // guards closed and probe
-	closed        bool
-	probeInFlight chan struct{} // result of the probe in flight, or nil
+	wg                sync.WaitGroup // running probes; none begins after Close
+	mu                sync.Mutex     // guards closed and probe
+	closed            bool
+	mainLoopProbeDone chan struct{} // result of the probe in flight, or nil
 
 	installer     *snapshotInstaller
 	followerStats sync.Map // raft.ServerID → *FollowerStats
@@ -148,11 +148,11 @@ func (t *Transport) FollowerStats(id raft.ServerID) *FollowerStats {
 func (t *Transport) ProbeMainLoop() <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.probeInFlight != nil {
-		return t.probeInFlight
+	if t.mainLoopProbeDone != nil {
+		return t.mainLoopProbeDone
 	}
 	alive, answer := make(chan struct{}), make(chan raft.RPCResponse, 1)
-	if t.probeInFlight = alive; t.closed {
+	if t.mainLoopProbeDone = alive; t.closed {
 		return alive
 	}
 	t.wg.Go(func() {
@@ -168,7 +168,7 @@ func (t *Transport) ProbeMainLoop() <-chan struct{} {
 		case <-answer:
 			t.mu.Lock()
 			defer t.mu.Unlock()
-			t.probeInFlight = nil
+			t.mainLoopProbeDone = nil
 			close(alive)
 		case <-t.Done():
 		}

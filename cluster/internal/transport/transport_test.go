@@ -208,7 +208,7 @@ func TestNewestInstallWins(t *testing.T) {
 		t.Errorf("a superseded stream: %+v", r)
 	}
 	newest := l.sendNow([]byte("newest"), 103)
-	if r := <-waits; !errors.Is(r.Error, errSuperseded) && !errors.Is(r.Error, os.ErrClosed) {
+	if r := <-waits; !errors.Is(r.Error, errInstallSuperseded) && !errors.Is(r.Error, os.ErrClosed) {
 		t.Errorf("superseded while it waited: %+v", r)
 	}
 	l.finish(inRaft)

@@ -46,7 +46,7 @@ type BackendManager interface {
 
 // Server is the control port.
 type Server struct {
-	Identity         *identity.Source
+	Identity         *identity.SVIDSource
 	TrustDomains     []string // those of workloads and operators
 	Backends         BackendManager
 	Status           func(context.Context) (objects.Status, error)
@@ -90,11 +90,11 @@ func isOperator(c secret.Caller) bool {
 // Serve serves until ctx ends.
 func (s *Server) Serve(ctx context.Context, l net.Listener) error {
 	port := connlimit.New(l, connlimit.Config{
-		TLS:            identity.RequireTLS13(s.Identity.ServerTLSConfig(s.checkTrustDomain)),
-		TrustChanged:   s.Identity.Changed,
-		Logger:         s.Log,
-		Limits:         connlimit.Limits{Total: 1024, PerIdentity: 64},
-		ReservedLimits: connlimit.Limits{Total: 64, PerIdentity: 32},
+		TLS:                identity.RequireTLS13(s.Identity.ServerTLSConfig(s.checkTrustDomain)),
+		TrustBundleChanged: s.Identity.Changed,
+		Logger:             s.Log,
+		Limits:             connlimit.Limits{Total: 1024, PerIdentity: 64},
+		ReservedLimits:     connlimit.Limits{Total: 64, PerIdentity: 32},
 		Identify: func(state tls.ConnectionState) (string, bool, error) {
 			c, err := s.authenticate(state)
 			return c.ID, isOperator(c), err

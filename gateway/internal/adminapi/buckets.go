@@ -91,7 +91,7 @@ func (s *Server) createBucket(
 	if err != nil {
 		return none, err
 	}
-	if b.Rule, err = grant.NewBucketRule(r.Countries, r.Class, stores.ActiveLocations()); err != nil {
+	if b.PlacementRule, err = grant.NewPlacementRule(r.Countries, r.Class, stores.ActiveLocations()); err != nil {
 		return none, secret.Errorf(secret.CodeInvalid, "%v", err)
 	}
 	b.Created = time.Now()
@@ -109,9 +109,9 @@ func (s *Server) createBucket(
 func describeBucket(b catalog.Bucket, usage catalog.Totals) objects.Bucket {
 	return objects.Bucket{
 		BucketName: objects.BucketName{Tenant: b.Tenant, Bucket: b.Name},
-		Countries:  string(b.Rule.Lock),
-		Class:      b.Rule.Class.Name,
-		Copies:     b.Rule.Class.Copies,
+		Countries:  string(b.PlacementRule.Lock),
+		Class:      b.PlacementRule.Class.Name,
+		Copies:     b.PlacementRule.Class.Copies,
 		Versioning: b.Versioning,
 		Created:    b.Created.UTC().Truncate(time.Second),
 		Objects:    usage.Count,
@@ -179,7 +179,7 @@ func (s *Server) locateObject(
 		Version:   o.Version,
 		Size:      o.Size,
 		Class:     o.Meta.StorageClass,
-		Countries: string(b.Rule.Lock),
+		Countries: string(b.PlacementRule.Lock),
 		Blobs:     len(o.Segments),
 		LostBlobs: len(o.Segments) - len(blobs),
 	}

@@ -32,12 +32,12 @@ const (
 
 // fileSummary describes one file of a log.
 type fileSummary struct {
-	First     uint64       `json:"first"`
-	PrevHash  string       `json:"prev"` // hash of the record before First
-	Last      audit.Anchor `json:"last"`
-	From      time.Time    `json:"from"` // earliest and latest time of its records
-	Until     time.Time    `json:"until"`
-	IsDamaged bool         `json:"damaged,omitempty"` // whether a line does not continue the one before it
+	First     uint64            `json:"first"`
+	PrevHash  string            `json:"prev"` // hash of the record before First
+	Last      audit.ChainAnchor `json:"last"`
+	From      time.Time         `json:"from"` // earliest and latest time of its records
+	Until     time.Time         `json:"until"`
+	IsDamaged bool              `json:"damaged,omitempty"` // whether a line does not continue the one before it
 }
 
 // parseLines returns the complete lines of a file with their records. A line that is no record has the zero Record.
@@ -69,7 +69,7 @@ func summarize(content []byte) (s fileSummary) {
 		case r.Seq != s.Last.Count+1 || r.PrevHash != hex.EncodeToString(s.Last.Head[:]):
 			s.IsDamaged = true
 		}
-		if s.Last = (audit.Anchor{Count: r.Seq, Head: sha256.Sum256(line)}); r.Time.After(s.Until) {
+		if s.Last = (audit.ChainAnchor{Count: r.Seq, Head: sha256.Sum256(line)}); r.Time.After(s.Until) {
 			s.Until = r.Time
 		}
 		if r.Time.Before(s.From) {
@@ -80,7 +80,7 @@ func summarize(content []byte) (s fileSummary) {
 }
 
 // continues reports whether the file begins right after a point of the chain.
-func (s fileSummary) continues(a audit.Anchor) bool {
+func (s fileSummary) continues(a audit.ChainAnchor) bool {
 	return s.First == a.Count+1 && s.PrevHash == hex.EncodeToString(a.Head[:])
 }
 
@@ -109,7 +109,7 @@ func (l *Log) listKeys(ctx context.Context, q catalog.ListQuery) (page catalog.P
 // listArchive returns the archived files whose keys have a prefix, and follow a key.
 func (l *Log) listArchive(ctx context.Context, prefix, afterKey string) iter.Seq2[archivedFile, error] {
 	return func(yield func(archivedFile, error) bool) {
-		for q := (catalog.ListQuery{Prefix: prefix, After: catalog.ListMarker{Key: afterKey}}); ; {
+		for q := (catalog.ListQuery{Prefix: prefix, After: catalog.ListPosition{Key: afterKey}}); ; {
 			page, err := l.listKeys(ctx, q)
 			if err != nil {
 				yield(archivedFile{}, err)
@@ -226,8 +226,12 @@ func (l *Log) putObject(ctx context.Context, key string, content []byte, summary
 	if err != nil {
 		return err
 	}
-	to := blob.WriteTarget{Folder: blob.ObjectsFolder, Rule: bucket.Rule, Key: bucket.Key}
-	if to.Rule.Lock, err = l.commonRegionLock(ctx); err != nil {
+	to := blob.WriteTarget{
+		Folder:        blob.ObjectsFolder,
+		PlacementRule: bucket.PlacementRule,
+		WrappingKey:   bucket.BlobWrappingKey,
+	}
+	if to.PlacementRule.Lock, err = l.commonRegionLock(ctx); err != nil {
 		return err
 	}
 	text, err := json.Marshal(summary)
@@ -250,10 +254,10 @@ func (l *Log) ensureBucket(ctx context.Context) (catalog.Bucket, error) {
 		return bucket, err
 	}
 	err = l.Catalog.CreateBucket(ctx, catalog.Bucket{
-		Tenant:  archiveTenant,
-		Name:    archiveBucket,
-		Rule:    placement.Rule{Class: placement.AuditClass},
-		Created: time.Now(),
+		Tenant:        archiveTenant,
+		Name:          archiveBucket,
+		PlacementRule: placement.Rule{Class: placement.AuditClass},
+		Created:       time.Now(),
 	})
 	if err != nil && !errors.Is(err, catalog.ErrBucketExists) {
 		return bucket, err
@@ -267,9 +271,9 @@ func (l *Log) commonRegionLock(ctx context.Context) (placement.RegionLock, error
 	buckets, err := l.Catalog.ListBuckets(ctx, "")
 	var locks []placement.RegionLock
 	for _, b := range buckets {
-		locks = append(locks, b.Rule.Lock)
+		locks = append(locks, b.PlacementRule.Lock)
 	}
-	common, _ := placement.IntersectLocks(locks...) // no lock if they have no country in common
+	common, _ := placement.IntersectRegionLocks(locks...) // no lock if they have no country in common
 	if !l.Blobs.CanSatisfy(placement.Rule{Class: placement.StorageClass{Copies: 2}, Lock: common}) {
 		common = ""
 	}
@@ -286,7 +290,12 @@ func (l *Log) readObject(ctx context.Context, key string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	from := blob.ReadSource{Folder: blob.ObjectsFolder, Index: l.Catalog, Key: bucket.Key, Segments: o.Segments}
+	from := blob.StoredBody{
+		Folder:       blob.ObjectsFolder,
+		BlobMetadata: l.Catalog,
+		WrappingKey:  bucket.BlobWrappingKey,
+		Segments:     o.Segments,
+	}
 	content, err := l.Blobs.Read(ctx, from, 0, o.Size)
 	if err != nil {
 		return nil, err

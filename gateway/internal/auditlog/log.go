@@ -148,7 +148,7 @@ func (l *Log) reconcile() error {
 		anchor = l.state.Archived
 	}
 	if anchor.Count >= first {
-		hasAnchor, err := l.records.Reconcile(anchor)
+		hasAnchor, err := l.records.ReconcileWithAnchor(anchor)
 		if isIntact = isIntact && hasAnchor; err != nil {
 			return err
 		}
@@ -190,11 +190,11 @@ func (l *Log) checkFiles() error {
 	if l.startedAt.IsZero() {
 		return nil
 	}
-	head, err := l.records.Anchor()
+	head, err := l.records.SyncAndGetAnchor()
 	if err := errors.Join(err, durable.MkdirAll(l.dir)); err != nil {
 		return err
 	}
-	if hasHead, err := l.records.Reconcile(head); err != nil {
+	if hasHead, err := l.records.ReconcileWithAnchor(head); err != nil {
 		return err
 	} else if !hasHead {
 		l.noteLoss()
@@ -246,7 +246,7 @@ func (l *Log) Run(ctx context.Context) {
 func (l *Log) anchor(ctx context.Context) (err error) {
 	head := l.savedState.Anchor
 	if l.records.RecordCount() != head.Count {
-		if head, err = l.records.Anchor(); err != nil {
+		if head, err = l.records.SyncAndGetAnchor(); err != nil {
 			return err
 		}
 	}
@@ -254,7 +254,7 @@ func (l *Log) anchor(ctx context.Context) (err error) {
 }
 
 // saveState writes the state with an anchor, if it has changed. Calls must not overlap.
-func (l *Log) saveState(ctx context.Context, anchor audit.Anchor) error {
+func (l *Log) saveState(ctx context.Context, anchor audit.ChainAnchor) error {
 	l.mu.Lock()
 	if l.state.Anchor = anchor; l.state.HasUnarchivedRecords() && l.state.ArchiveDue.IsZero() {
 		l.state.ArchiveDue = time.Now().UTC().Add(l.config.ArchiveInterval + archiveGracePeriod)
@@ -276,7 +276,7 @@ func (l *Log) saveState(ctx context.Context, anchor audit.Anchor) error {
 // Stop closes the log and anchors it. With canArchive it also archives all of it. Run must have returned.
 func (l *Log) Stop(ctx context.Context, canArchive bool) error {
 	err := l.checkFiles()
-	anchor, anchorErr := l.records.Anchor()
+	anchor, anchorErr := l.records.SyncAndGetAnchor()
 	if anchorErr != nil {
 		anchor = l.savedState.Anchor
 	}

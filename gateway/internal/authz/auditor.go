@@ -14,10 +14,10 @@ import (
 
 // Auditor writes decisions to the audit log. It is safe for concurrent use.
 type Auditor struct {
-	log        denials.Log
-	denials    *denials.Recorder
-	hashKey    []byte
-	nameCipher cipher.AEAD
+	log         denials.Log
+	denials     *denials.Recorder
+	nameHMACKey []byte
+	nameCipher  cipher.AEAD
 }
 
 // NewAuditor returns a recorder that hashes and encrypts names with key.
@@ -34,7 +34,7 @@ func NewAuditor(log denials.Log, key []byte) (*Auditor, error) {
 // of one caller are counted. After an error the request must not be served.
 func (r *Auditor) Record(d audit.Record, allowed, durable bool) error {
 	if d.Path != "" {
-		hash := MAC(r.hashKey, d.BucketTenant+"/"+d.Path)
+		hash := MAC(r.nameHMACKey, d.BucketTenant+"/"+d.Path)
 		// The hash is the nonce, as in SIV. Random nonces would limit the key to 2^32 records.
 		size := r.nameCipher.NonceSize()
 		sealed := r.nameCipher.Seal(hash[:size:size], hash[:size], []byte(d.Path), nil)

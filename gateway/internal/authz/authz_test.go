@@ -37,23 +37,24 @@ func FuzzSession(f *testing.F) {
 	f.Add("spiffe://a/b", uint(0), byte(1))
 	f.Add("spiffe://a/b", uint(25), byte(4))
 	f.Fuzz(func(t *testing.T, id string, at uint, flip byte) {
-		sessions, now := authz.SessionKey("key"), time.Unix(1e9, 0)
+		sessions, now := authz.SessionMasterKey("key"), time.Unix(1e9, 0)
 		c := sessions.IssueCredentials(id, now.Add(time.Second))
-		if got, secret, err := sessions.VerifyToken(c.AccessKeyID, c.SessionToken, now); err != nil || got != id ||
+		if got, secret, err := sessions.VerifySessionToken(c.AccessKeyID, c.SessionToken, now); err != nil ||
+			got != id ||
 			secret != c.SecretAccessKey {
 			t.Fatalf("%q, %v", got, err)
 		}
-		fails := func(s authz.SessionKey, key, token string, now time.Time, want error) {
-			if _, _, err := s.VerifyToken(key, token, now); err != want {
+		fails := func(s authz.SessionMasterKey, key, token string, now time.Time, want error) {
+			if _, _, err := s.VerifySessionToken(key, token, now); err != want {
 				t.Fatalf("%q %q: %v instead of %v", key, token, err, want)
 			}
 		}
 		fails(sessions, c.AccessKeyID, c.SessionToken, c.Expiration, authz.ErrSessionExpired)
-		fails(authz.SessionKey("other"), c.AccessKeyID, c.SessionToken, now, authz.ErrInvalidToken)
-		forged := authz.SessionKey(nil).IssueCredentials(id, c.Expiration)
-		fails(nil, forged.AccessKeyID, forged.SessionToken, now, authz.ErrInvalidToken)
+		fails(authz.SessionMasterKey("other"), c.AccessKeyID, c.SessionToken, now, authz.ErrInvalidSessionToken)
+		forged := authz.SessionMasterKey(nil).IssueCredentials(id, c.Expiration)
+		fails(nil, forged.AccessKeyID, forged.SessionToken, now, authz.ErrInvalidSessionToken)
 		both := []byte(c.AccessKeyID + c.SessionToken)
 		both[at%uint(len(both))] ^= max(flip, 1)
-		fails(sessions, string(both[:20]), string(both[20:]), now, authz.ErrInvalidToken)
+		fails(sessions, string(both[:20]), string(both[20:]), now, authz.ErrInvalidSessionToken)
 	})
 }

@@ -9,24 +9,26 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
-// Errors of NewBucketRule. They are wrapped in messages that the caller may see.
+// Errors of NewPlacementRule. They are wrapped in messages that the caller may see.
 var (
-	ErrInvalidRegionLock = errors.New("the region lock cannot be used")
-	ErrUnsatisfiableRule = errors.New("too few stores match the storage class and the region lock")
+	ErrInvalidRegionLock      = errors.New("the region lock cannot be used")
+	ErrUnsatisfiablePlacement = errors.New("too few stores match the storage class and the region lock")
 )
 
-// NewBucketRule returns the placement rule of a bucket that the holder of the grant creates. countries has codes
+// NewPlacementRule returns the placement rule of a bucket that the holder of the grant creates. countries has codes
 // such as "DE,CH" or "DE+CH", and class names a storage class. If one is empty, the grant's applies. stores are
 // the stores that take new copies.
 //
-// Errors: ErrInvalidRegionLock, ErrUnsatisfiableRule, placement.ErrUnknownClass.
-func (g Grant) NewBucketRule(countries, class string, stores []placement.Location) (rule placement.Rule, err error) {
-	if rule, err = OverrideRule(g.PlacementRule, countries, class); err != nil {
+// Errors: ErrInvalidRegionLock, ErrUnsatisfiablePlacement, placement.ErrUnknownClass.
+func (g Grant) NewPlacementRule(
+	countries, class string, stores []placement.BackendLocation,
+) (rule placement.Rule, err error) {
+	if rule, err = OverridePlacementRule(g.PlacementRule, countries, class); err != nil {
 		return rule, err
 	}
 	if rule.Lock != g.PlacementRule.Lock {
 		for country := range strings.SplitSeq(string(rule.Lock), ",") {
-			if !slices.ContainsFunc(stores, func(s placement.Location) bool {
+			if !slices.ContainsFunc(stores, func(s placement.BackendLocation) bool {
 				return s.Country == country && g.PlacementRule.AllowsLocation(s)
 			}) {
 				return rule, fmt.Errorf("%w: %s has no store that the caller's grant allows",
@@ -36,14 +38,14 @@ func (g Grant) NewBucketRule(countries, class string, stores []placement.Locatio
 	}
 	if !rule.RelaxedFor(stores).IsPossibleAmong(stores) {
 		return rule, fmt.Errorf("%w (%s); choose another class or more countries, or have an operator add a store",
-			ErrUnsatisfiableRule, rule)
+			ErrUnsatisfiablePlacement, rule)
 	}
 	return rule, nil
 }
 
-// OverrideRule returns a rule with other countries and another class, as far as these are not empty. It checks only
-// their spelling. Errors: ErrInvalidRegionLock, placement.ErrUnknownClass.
-func OverrideRule(rule placement.Rule, countries, class string) (_ placement.Rule, err error) {
+// OverridePlacementRule returns a rule with other countries and another class, as far as these are not empty. It checks
+// only their spelling. Errors: ErrInvalidRegionLock, placement.ErrUnknownClass.
+func OverridePlacementRule(rule placement.Rule, countries, class string) (_ placement.Rule, err error) {
 	if countries != "" {
 		if rule.Lock, err = placement.ParseRegionLock(strings.ReplaceAll(countries, "+", ",")); err != nil {
 			return rule, fmt.Errorf("%w: it takes two-letter codes of countries, such as DE+CH", ErrInvalidRegionLock)

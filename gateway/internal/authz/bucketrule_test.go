@@ -9,10 +9,10 @@ import (
 )
 
 func TestANewBucketStaysWithinItsGrantAndItsStores(t *testing.T) {
-	var stores []placement.Location
+	var stores []placement.BackendLocation
 	for i, country := range []string{"DE", "DE", "CH", "US"} {
 		name := string(rune('a' + i))
-		stores = append(stores, placement.Location{Name: name, Provider: name, Region: name, Country: country})
+		stores = append(stores, placement.BackendLocation{Name: name, Provider: name, Region: name, Country: country})
 	}
 	grant := authz.Grant{PlacementRule: placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE,FR"}}
 	for _, c := range []struct {
@@ -25,10 +25,10 @@ func TestANewBucketStaysWithinItsGrantAndItsStores(t *testing.T) {
 		{"DE,US", "", "", authz.ErrInvalidRegionLock},
 		{"DE,FR", "", "", authz.ErrInvalidRegionLock},
 		{"Germany", "", "", authz.ErrInvalidRegionLock},
-		{"DE", "", "", authz.ErrUnsatisfiableRule},
+		{"DE", "", "", authz.ErrUnsatisfiablePlacement},
 		{"", "GLACIER", "", placement.ErrUnknownClass},
 	} {
-		rule, err := grant.NewBucketRule(c.countries, c.class, stores)
+		rule, err := grant.NewPlacementRule(c.countries, c.class, stores)
 		if !errors.Is(err, c.err) || err == nil && rule.String() != c.want {
 			t.Errorf("%q, %q: %v, %v", c.countries, c.class, rule, err)
 		}

@@ -16,18 +16,18 @@ import (
 
 // Errors about credentials.
 var (
-	ErrUnknownAccessKey = errors.New("unknown access key")
-	ErrInvalidToken     = errors.New("the session token is not valid")
-	ErrSessionExpired   = errors.New("the session has expired for these temporary S3 credentials")
+	ErrUnknownAccessKey    = errors.New("unknown access key")
+	ErrInvalidSessionToken = errors.New("the session token is not valid")
+	ErrSessionExpired      = errors.New("the session has expired for these temporary S3 credentials")
 )
 
-// SessionKey is the key from which all gateways derive temporary credentials, so none has to store them.
+// SessionMasterKey is the key from which all gateways derive temporary credentials, so none has to store them.
 //
 // A token has the SPIFFE id and the end of its session, and a MAC of both with the access key's id.
 // The secret is another MAC of the same. A token alone is therefore worth nothing.
-type SessionKey []byte
+type SessionMasterKey []byte
 
-var tokenEncoding = base64.RawURLEncoding
+var sessionTokenEncoding = base64.RawURLEncoding
 
 // MAC returns the HMAC-SHA-256 of a text.
 func MAC(key []byte, text string) []byte {
@@ -36,14 +36,14 @@ func MAC(key []byte, text string) []byte {
 	return mac.Sum(nil)
 }
 
-func (s SessionKey) derive(purpose, key, claims string) string {
-	return tokenEncoding.EncodeToString(MAC(s, fmt.Sprintf("%s %q %q", purpose, key, claims)))
+func (s SessionMasterKey) derive(purpose, key, claims string) string {
+	return sessionTokenEncoding.EncodeToString(MAC(s, fmt.Sprintf("%s %q %q", purpose, key, claims)))
 }
 
 // IssueCredentials returns the credentials of a new session.
-func (s SessionKey) IssueCredentials(spiffeID string, expiresAt time.Time) objects.Credentials {
+func (s SessionMasterKey) IssueCredentials(spiffeID string, expiresAt time.Time) objects.Credentials {
 	key := "ASIA" + rand.Text()[:16] // as AWS names temporary keys
-	claims := tokenEncoding.EncodeToString(fmt.Appendf(nil, "%d %s", expiresAt.Unix(), spiffeID))
+	claims := sessionTokenEncoding.EncodeToString(fmt.Appendf(nil, "%d %s", expiresAt.Unix(), spiffeID))
 	return objects.Credentials{
 		Version:         1,
 		AccessKeyID:     key,
@@ -53,13 +53,14 @@ func (s SessionKey) IssueCredentials(spiffeID string, expiresAt time.Time) objec
 	}
 }
 
-// VerifyToken returns the identity and the secret of a session. Errors: ErrInvalidToken, ErrSessionExpired.
-func (s SessionKey) VerifyToken(key, token string, now time.Time) (spiffeID, secret string, err error) {
+// VerifySessionToken returns the identity and the secret of a session. Errors: ErrInvalidSessionToken,
+// ErrSessionExpired.
+func (s SessionMasterKey) VerifySessionToken(key, token string, now time.Time) (spiffeID, secret string, err error) {
 	claims, mac, _ := strings.Cut(token, ".")
 	if len(s) == 0 || !hmac.Equal([]byte(mac), []byte(s.derive("token", key, claims))) {
-		return "", "", ErrInvalidToken
+		return "", "", ErrInvalidSessionToken
 	}
-	text, _ := tokenEncoding.DecodeString(claims) // IssueCredentials has written it
+	text, _ := sessionTokenEncoding.DecodeString(claims) // IssueCredentials has written it
 	seconds, spiffeID, _ := strings.Cut(string(text), " ")
 	if end, _ := strconv.ParseInt(seconds, 10, 64); now.Unix() >= end {
 		return "", "", ErrSessionExpired

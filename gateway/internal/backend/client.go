@@ -43,7 +43,7 @@ const (
 
 // Config describes a bucket in an S3 store, and the credentials for it.
 type Config struct {
-	placement.Location
+	placement.BackendLocation
 	Endpoint                     string // https://host or https://host:port
 	Bucket                       string
 	CreateBucket                 bool   // whether a probe creates the bucket
@@ -56,7 +56,7 @@ func (c Config) signingRegion() string { return cmp.Or(c.SigningRegion, defaultR
 
 // Client is safe for concurrent use.
 type Client struct {
-	placement.Location
+	placement.BackendLocation
 	config    Config
 	s3        *s3.Client
 	signer    *v4.Signer
@@ -93,7 +93,7 @@ func NewClient(c Config) *Client {
 		roots = x509.NewCertPool()
 		roots.AppendCertsFromPEM([]byte(c.CACertsPEM))
 	}
-	s := &Client{Location: c.Location, config: c, transport: &http.Transport{
+	s := &Client{BackendLocation: c.BackendLocation, config: c, transport: &http.Transport{
 		Proxy:                  http.ProxyFromEnvironment,
 		TLSClientConfig:        &tls.Config{RootCAs: roots},
 		DialContext:            (&net.Dialer{Timeout: 5 * time.Second}).DialContext,

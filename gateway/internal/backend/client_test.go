@@ -25,11 +25,11 @@ func TestFailuresMapToHealth(t *testing.T) {
 	} {
 		store := backend.NewClient(server.Config)
 		server.SetRules(s3server.Rule{Fault: fault})
-		if _, err := store.Probe(t.Context()); err == nil || store.Health() != want {
+		if _, err := store.ProbeCapabilities(t.Context()); err == nil || store.Health() != want {
 			t.Errorf("%s: %s instead of %s, %v", fault, store.Health(), want, err)
 		}
 		server.SetRules()
-		if _, err := store.Probe(t.Context()); err != nil ||
+		if _, err := store.ProbeCapabilities(t.Context()); err != nil ||
 			(store.Health() == backend.HealthGood) == (want == backend.HealthCorrupting) {
 			t.Errorf("after %s: %s, %v", fault, store.Health(), err)
 		}
@@ -51,7 +51,7 @@ func TestRedirectsAreNotFollowed(t *testing.T) {
 		CreateBucket:    true,
 		CACertsPEM:      string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: home.Certificate().Raw})),
 	})
-	if _, err := store.Probe(t.Context()); err == nil || store.CheckHealth(t.Context()) == nil {
+	if _, err := store.ProbeCapabilities(t.Context()); err == nil || store.CheckHealth(t.Context()) == nil {
 		t.Error("the store has passed")
 	}
 }

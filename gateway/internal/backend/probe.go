@@ -37,9 +37,9 @@ func (s *Client) CheckHealth(ctx context.Context) error {
 	return nil
 }
 
-// Probe tries a store before its first use. It fails unless the store writes, reads a range and
+// ProbeCapabilities tries a store before its first use. It fails unless the store writes, reads a range and
 // deletes. It returns what else the store can do.
-func (s *Client) Probe(ctx context.Context) (capabilities []string, err error) {
+func (s *Client) ProbeCapabilities(ctx context.Context) (capabilities []string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	if s.config.CreateBucket {

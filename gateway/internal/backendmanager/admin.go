@@ -17,19 +17,19 @@ import (
 // probeBackend tries a store, and returns its capabilities.
 func (f *Manager) probeBackend(ctx context.Context, store *backend.Client) ([]string, error) {
 	config := store.Config()
-	for name, other := range f.Secrets.Backends() {
+	for name, other := range f.Credentials.Backends() {
 		if name != config.Name && isSameServer(other.Endpoint, config.Endpoint) && other.Bucket == config.Bucket {
 			return nil, secret.Errorf(secret.CodeConflict,
 				"store %s has the same endpoint and bucket, so both would fail together; use another bucket", name)
 		}
 		if name != config.Name && isSameServer(other.Endpoint, config.Endpoint) &&
-			!other.HasSameProvider(config.Location) {
+			!other.HasSameProvider(config.BackendLocation) {
 			return nil, secret.Errorf(secret.CodeConflict,
 				"store %s has the same endpoint, so both would fail together; declare its provider %s",
 				name, other.Provider)
 		}
 	}
-	capabilities, err := store.Probe(ctx)
+	capabilities, err := store.ProbeCapabilities(ctx)
 	if err != nil {
 		return nil, secret.Errorf(secret.CodeInvalid, "store %s failed its probe (%s), and is not used: %.600v",
 			store.Name, store.Health(), err)
@@ -45,7 +45,7 @@ func isSameServer(a, b string) bool {
 
 // Add probes a store, and makes it active. It can be repeated.
 func (f *Manager) Add(ctx context.Context, r objects.AddRequest) error {
-	wanted, err := f.Secrets.BackendConfigFor(r)
+	wanted, err := f.Credentials.BackendConfigFor(r)
 	if err != nil {
 		return secret.Invalid("store", err.Error())
 	}
@@ -53,8 +53,8 @@ func (f *Manager) Add(ctx context.Context, r objects.AddRequest) error {
 	if err != nil {
 		return err
 	}
-	config := withRecordedBucket(wanted, u.Backends)
-	if err := u.Backends.CheckLocationUnchanged(config.Location, config.Bucket); err != nil {
+	config := withCatalogBucketName(wanted, u.Backends)
+	if err := u.Backends.CheckLocationUnchanged(config.BackendLocation, config.Bucket); err != nil {
 		return err
 	}
 	// The copies of a store are in its bucket. A new, empty one would hide a wrong endpoint.
@@ -66,24 +66,24 @@ func (f *Manager) Add(ctx context.Context, r objects.AddRequest) error {
 	if err != nil {
 		return err
 	}
-	if err := f.Secrets.PutBackend(ctx, r); err != nil {
+	if err := f.Credentials.PutBackend(ctx, r); err != nil {
 		return err
 	}
-	if err := f.Catalog.RegisterBackend(ctx, config.Location, config.Bucket, capabilities); err != nil {
+	if err := f.Catalog.RegisterBackend(ctx, config.BackendLocation, config.Bucket, capabilities); err != nil {
 		return err
 	}
 	if err := f.Catalog.SetBackendState(ctx, r.Name, catalog.BackendActive,
 		func(catalog.BackendState, catalog.Usage) error { return nil }); err != nil {
 		return err
 	}
-	return f.awaitSecret(ctx, r.Name, wanted)
+	return f.awaitBackendSecret(ctx, r.Name, wanted)
 }
 
-// awaitSecret gives the watch some time to bring a secret, so that the next status shows it.
-func (f *Manager) awaitSecret(ctx context.Context, name string, want backend.Config) error {
+// awaitBackendSecret gives the watch some time to bring a secret, so that the next status shows it.
+func (f *Manager) awaitBackendSecret(ctx context.Context, name string, want backend.Config) error {
 	waitCtx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
-	for f.Secrets.Backends()[name] != want && wait.Sleep(waitCtx, 10*time.Millisecond) {
+	for f.Credentials.Backends()[name] != want && wait.Sleep(waitCtx, 10*time.Millisecond) {
 	}
 	return f.Refresh(ctx)
 }
@@ -113,9 +113,9 @@ func (f *Manager) Drain(ctx context.Context, r objects.DrainRequest) error {
 // checkCanSpareBackend returns an error if the active stores cannot stand in for one.
 func checkCanSpareBackend(u catalog.Usage, name string) error {
 	var unmet []string
-	for _, rule := range u.Rules {
+	for _, rule := range u.PlacementRules {
 		// The rule as it applied with this store: its other stores may all be at one provider.
-		active, place := u.Backends.ActiveLocations(), u.Backends[name].Location
+		active, place := u.Backends.ActiveLocations(), u.Backends[name].BackendLocation
 		if rule.AllowsLocation(place) && !rule.RelaxedFor(append(active, place)).IsPossibleAmong(active) {
 			unmet = append(unmet, rule.String())
 		}
@@ -147,14 +147,14 @@ func (f *Manager) Remove(ctx context.Context, r objects.RemoveRequest) error {
 			}
 			return checkCanSpareBackend(after, r.Name)
 		})
-	_, hasSecret := f.Secrets.Backends()[r.Name]
+	_, hasSecret := f.Credentials.Backends()[r.Name]
 	if isProbing := hasSecret && secret.CodeOf(err) == secret.CodeNotFound; err != nil && !isProbing {
 		return err
 	}
-	if err := f.Secrets.DeleteBackend(ctx, r.Name); err != nil {
+	if err := f.Credentials.DeleteBackend(ctx, r.Name); err != nil {
 		return err
 	}
-	return f.awaitSecret(ctx, r.Name, backend.Config{})
+	return f.awaitBackendSecret(ctx, r.Name, backend.Config{})
 }
 
 // backendUsage are the copies in one store.

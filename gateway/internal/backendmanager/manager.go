@@ -41,19 +41,19 @@ type CredentialStore interface {
 
 // Manager is safe for concurrent use.
 type Manager struct {
-	Secrets CredentialStore
-	Catalog *catalog.Catalog
-	Blobs   *blob.Store
-	Backup  interface{ UsesBackend(store string) bool }
-	Log     *slog.Logger
+	Credentials CredentialStore
+	Catalog     *catalog.Catalog
+	Blobs       *blob.Store
+	Backup      interface{ UsesBackend(store string) bool }
+	Log         *slog.Logger
 	// IsReadOnly keeps every store from taking copies. The caller must then use only Refresh and Status.
 	IsReadOnly bool
 
 	refreshMu sync.Mutex // held by Refresh, so that older states never replace newer ones
 
-	mu             sync.Mutex // guards the next fields, and those of the members
-	backendRecords catalog.BackendMap
-	backends       map[string]*trackedBackend
+	mu              sync.Mutex // guards the next fields, and those of the members
+	catalogBackends catalog.BackendMap
+	backends        map[string]*trackedBackend
 }
 
 // trackedBackend is a store that has a secret.
@@ -74,7 +74,7 @@ func (f *Manager) Refresh(ctx context.Context) error {
 		return err
 	}
 	f.mu.Lock()
-	f.backendRecords = states
+	f.catalogBackends = states
 	f.mu.Unlock()
 	f.publishBackends()
 	return nil
@@ -85,13 +85,13 @@ func (f *Manager) publishBackends() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	members, usable := map[string]*trackedBackend{}, map[string]blob.Backend{}
-	for name, config := range f.Secrets.Backends() {
-		m, config := f.backends[name], withRecordedBucket(config, f.backendRecords)
+	for name, config := range f.Credentials.Backends() {
+		m, config := f.backends[name], withCatalogBucketName(config, f.catalogBackends)
 		if m == nil || m.client.Config() != config {
 			m = &trackedBackend{client: backend.NewClient(config)}
 		}
-		active := !f.IsReadOnly && f.backendRecords[name].State == catalog.BackendActive &&
-			f.backendRecords.CheckLocationUnchanged(config.Location, config.Bucket) == nil
+		active := !f.IsReadOnly && f.catalogBackends[name].State == catalog.BackendActive &&
+			f.catalogBackends.CheckLocationUnchanged(config.BackendLocation, config.Bucket) == nil
 		members[name], usable[name] = m, blob.Backend{Client: m.client, AcceptsCopies: active}
 	}
 	f.Blobs.SetBackends(usable)
@@ -103,9 +103,9 @@ func (f *Manager) publishBackends() {
 	f.backends = members
 }
 
-// withRecordedBucket gives a store whose secret names no bucket the one that it has had so far. So the loss of the key
-// for hashed names loses no copy.
-func withRecordedBucket(config backend.Config, records catalog.BackendMap) backend.Config {
+// withCatalogBucketName gives a store whose secret names no bucket the one that it has had so far. So the loss of the
+// key for hashed names loses no copy.
+func withCatalogBucketName(config backend.Config, records catalog.BackendMap) backend.Config {
 	if record, ok := records[config.Name]; ok && config.CreateBucket {
 		config.Bucket = record.Bucket
 	}
@@ -133,7 +133,7 @@ func (f *Manager) Run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-f.Secrets.BackendsChanged():
+		case <-f.Credentials.BackendsChanged():
 			f.publishBackends()
 		}
 	}
@@ -144,7 +144,7 @@ func (f *Manager) startHealthChecks(ctx context.Context, work *sync.WaitGroup, o
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for name, m := range f.backends {
-		state, known := f.backendRecords[name]
+		state, known := f.catalogBackends[name]
 		health, interval := m.client.Health(), unhealthyCheckInterval
 		if known && (health == backend.HealthGood || health == backend.HealthCorrupting && m.lastErr == nil) {
 			interval = healthyCheckInterval
@@ -184,7 +184,7 @@ func (f *Manager) probeAndRegister(ctx context.Context, store *backend.Client) e
 	if err != nil {
 		return err
 	}
-	if err := f.Catalog.RegisterBackend(ctx, store.Location, store.Config().Bucket, capabilities); err != nil {
+	if err := f.Catalog.RegisterBackend(ctx, store.BackendLocation, store.Config().Bucket, capabilities); err != nil {
 		return err
 	}
 	return f.Refresh(ctx)

@@ -32,7 +32,7 @@ func (f *Manager) Status(ctx context.Context) (s objects.Status, err error) {
 	if err != nil {
 		return s, err
 	}
-	s.PendingRepairs, s.Alarms = describeBlobs(u)
+	s.PendingRepairs, s.Alarms = summarizeBlobRepairs(u)
 	if err := f.Refresh(ctx); err != nil { // so that this gateway uses each store that it calls active
 		return s, err
 	}
@@ -40,7 +40,7 @@ func (f *Manager) Status(ctx context.Context) (s objects.Status, err error) {
 		s.Alarms = append(s.Alarms,
 			fmt.Sprintf("the repair of %d blobs keeps failing, and is retried; the gateway's log says why", failing))
 	}
-	for _, rule := range u.Rules {
+	for _, rule := range u.PlacementRules {
 		if !u.Backends.CanSatisfy(rule) {
 			s.Alarms = append(s.Alarms,
 				fmt.Sprintf("there are too few stores for %s; add one: spikectl object store add", rule))
@@ -64,8 +64,8 @@ func (f *Manager) Status(ctx context.Context) (s objects.Status, err error) {
 	return s, nil
 }
 
-// describeBlobs returns the number of blobs that need a repair, and alarms for those that are at risk.
-func describeBlobs(u catalog.Usage) (pending int64, alarms []string) {
+// summarizeBlobRepairs returns the number of blobs that need a repair, and alarms for those that are at risk.
+func summarizeBlobRepairs(u catalog.Usage) (pending int64, alarms []string) {
 	var lost, damaged, atOneProvider int64
 	for _, p := range u.Placements {
 		if u.NeedsRepair(p) {
@@ -103,7 +103,11 @@ func (f *Manager) describeBackend(u catalog.Usage, name string) objects.Backend 
 		health = m.client.Health()
 	}
 	if !known {
-		record = catalog.BackendRecord{Location: m.client.Location, Bucket: m.client.Config().Bucket, State: "probing"}
+		record = catalog.BackendRecord{
+			BackendLocation: m.client.BackendLocation,
+			Bucket:          m.client.Config().Bucket,
+			State:           "probing",
+		}
 	}
 	if record.State == catalog.BackendDraining && held.blobCount == 0 && !f.Backup.UsesBackend(name) {
 		record.State = "drained"
@@ -137,10 +141,10 @@ func (f *Manager) backendAlarm(u catalog.Usage, name string) string {
 		return fmt.Sprintf("store %s has no valid secret, so its copies cannot be read; add it again, or drain it",
 			name)
 	}
-	if err := u.Backends.CheckLocationUnchanged(m.client.Location, m.client.Config().Bucket); err != nil {
+	if err := u.Backends.CheckLocationUnchanged(m.client.BackendLocation, m.client.Config().Bucket); err != nil {
 		return err.Error()
 	}
-	if bucket := m.client.Config().Bucket; f.Secrets.Backends()[name].Bucket != bucket {
+	if bucket := m.client.Config().Bucket; f.Credentials.Backends()[name].Bucket != bucket {
 		return fmt.Sprintf("the secret of store %s no longer leads to its bucket, so a restore would not find it; "+
 			"add the store again with --bucket %s", name, bucket)
 	}

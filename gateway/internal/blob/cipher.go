@@ -23,42 +23,44 @@ const (
 	encryptedChunkSize = chunkSize + gcmTagSize
 )
 
-// ErrWrongKey means that a key is not the one that a segment was encrypted for.
-var ErrWrongKey = errors.New("the bucket key cannot decrypt a segment of the object")
+// ErrWrongEncryptionKey means that a key is not the one that a segment was encrypted for.
+var ErrWrongEncryptionKey = errors.New("the bucket key cannot decrypt a segment of the object")
 
-// Key encrypts the keys of blobs. Each bucket has one.
-type Key [32]byte
+// KeyEncryptionKey encrypts the keys of blobs. Each bucket has one.
+type KeyEncryptionKey [32]byte
 
-// NewKey returns a random key.
-func NewKey() (k Key) {
+// NewKeyEncryptionKey returns a random key.
+func NewKeyEncryptionKey() (k KeyEncryptionKey) {
 	rand.Read(k[:])
 	return k
 }
 
-func (k Key) derive(purpose string) []byte {
+func (k KeyEncryptionKey) derive(purpose string) []byte {
 	return must(hkdf.Expand(sha256.New, k[:], "spike-gateway "+purpose, len(k)))
 }
 
 // wrappingCipher returns the cipher for the key of one blob. It seals nothing else, so its nonce is fixed.
-func (k Key) wrappingCipher(id catalog.BlobID) cipher.AEAD {
+func (k KeyEncryptionKey) wrappingCipher(id catalog.BlobID) cipher.AEAD {
 	return newGCM(k.derive("blob " + string(id[:])))
 }
 
-func (k Key) wrap(s *catalog.Segment, blobKey []byte) {
+func (k KeyEncryptionKey) wrap(s *catalog.Segment, blobKey []byte) {
 	k.wrappingCipher(s.Blob).Seal(s.WrappedKey[:0], make([]byte, 12), blobKey, nil)
 }
 
-func (k Key) unwrap(s catalog.Segment) ([]byte, error) {
+func (k KeyEncryptionKey) unwrap(s catalog.Segment) ([]byte, error) {
 	blobKey, err := k.wrappingCipher(s.Blob).Open(nil, make([]byte, 12), s.WrappedKey[:], nil)
 	if err != nil {
-		return nil, ErrWrongKey
+		return nil, ErrWrongEncryptionKey
 	}
 	return blobKey, nil
 }
 
 // Rewrap returns segments for the same blobs, under another key. So two buckets can share blobs, and
 // neither depends on the key of the other.
-func (k Key) Rewrap(segments []catalog.Segment, to Key) (result []catalog.Segment, err error) {
+func (k KeyEncryptionKey) Rewrap(
+	segments []catalog.Segment, to KeyEncryptionKey,
+) (result []catalog.Segment, err error) {
 	for _, s := range segments {
 		blobKey, err := k.unwrap(s)
 		if err != nil {

@@ -18,8 +18,8 @@ const (
 	BackupsFolder Folder = "backups" // blobs of the catalog's own backup
 )
 
-// CopyName is the name of a copy in a store.
-type CopyName struct {
+// CopyObjectName is the name of a copy in a store.
+type CopyObjectName struct {
 	Folder Folder
 	Blob   catalog.BlobID
 	Tag    catalog.CopyTag
@@ -31,18 +31,18 @@ func (f Folder) namePrefix(id catalog.BlobID) string {
 	return fmt.Sprintf("%s/%x/%x", f, id[:1], id[:])
 }
 
-// MarkerAfter returns a name between those of a blob's copies, and those of the next blob.
-func (f Folder) MarkerAfter(id catalog.BlobID) string { return f.namePrefix(id) + "." }
+// ListStartAfter returns a name between those of a blob's copies, and those of the next blob.
+func (f Folder) ListStartAfter(id catalog.BlobID) string { return f.namePrefix(id) + "." }
 
 // copyTagFormat ends a name: origin, hour, random part.
 const copyTagFormat = "-%08x-%08x-%08x"
 
-func (n CopyName) String() string {
+func (n CopyObjectName) String() string {
 	return n.Folder.namePrefix(n.Blob) + fmt.Sprintf(copyTagFormat, n.Tag.Origin, n.Tag.Hour, n.Tag.Random)
 }
 
-// ParseCopyName is the inverse of String. ok is false for every other text.
-func ParseCopyName(text string) (n CopyName, ok bool) {
+// ParseCopyObjectName is the inverse of String. ok is false for every other text.
+func ParseCopyObjectName(text string) (n CopyObjectName, ok bool) {
 	folder, rest, _ := strings.Cut(text, "/")
 	var directory, id []byte
 	_, err := fmt.Sscanf(rest, "%x/%x"+copyTagFormat, &directory, &id, &n.Tag.Origin, &n.Tag.Hour, &n.Tag.Random)
@@ -52,5 +52,5 @@ func ParseCopyName(text string) (n CopyName, ok bool) {
 }
 
 func (s *Store) newCopyTag() catalog.CopyTag {
-	return catalog.CopyTag{Origin: s.catalogOrigin, Hour: uint32(time.Now().Unix() / 3600), Random: rand.Uint32()}
+	return catalog.CopyTag{Origin: s.copyTagOrigin, Hour: uint32(time.Now().Unix() / 3600), Random: rand.Uint32()}
 }

@@ -16,16 +16,16 @@ const repairMemory = 2*SegmentSize + 1<<20
 // together, and a store would refuse so many requests.
 const maxSendsFromDisk = 32
 
-// buffers keeps the memory of clients, of the backup and of repairs apart, so that none can stop another.
-type buffers struct {
+// bufferPools keeps the memory of clients, of the backup and of repairs apart, so that none can stop another.
+type bufferPools struct {
 	uploads       *spool.Pool
 	backups       *spool.Pool // has no limit, because the backup writes few segments at a time
 	repairs       *semaphore.Weighted
 	sendsFromDisk *semaphore.Weighted
 }
 
-func newBuffers(uploads *spool.Pool) buffers {
-	return buffers{
+func newBufferPools(uploads *spool.Pool) bufferPools {
+	return bufferPools{
 		uploads:       uploads,
 		backups:       spool.NewPool(spool.Config{MemoryBytes: math.MaxInt64}),
 		repairs:       semaphore.NewWeighted(repairMemory),
@@ -34,7 +34,7 @@ func newBuffers(uploads *spool.Pool) buffers {
 }
 
 // forWrite returns an empty buffer for one segment. The caller must close it.
-func (b buffers) forWrite(to WriteTarget) *spool.Buffer {
+func (b bufferPools) forWrite(to WriteTarget) *spool.Buffer {
 	if to.Folder == ObjectsFolder {
 		return b.uploads.NewBuffer(to.Tenant)
 	}
@@ -42,7 +42,7 @@ func (b buffers) forWrite(to WriteTarget) *spool.Buffer {
 }
 
 // awaitTurn waits until a complete segment may be sent. One in memory never waits. The caller must call done.
-func (b buffers) awaitTurn(ctx context.Context, segment *spool.Buffer) (done func(), err error) {
+func (b bufferPools) awaitTurn(ctx context.Context, segment *spool.Buffer) (done func(), err error) {
 	if !segment.IsOnDisk() {
 		return func() {}, nil
 	}
@@ -50,7 +50,7 @@ func (b buffers) awaitTurn(ctx context.Context, segment *spool.Buffer) (done fun
 }
 
 // forRepair waits for a buffer of size bytes. It also returns a function that gives the buffer back.
-func (b buffers) forRepair(ctx context.Context, size int) (buffer []byte, release func(), err error) {
+func (b bufferPools) forRepair(ctx context.Context, size int) (buffer []byte, release func(), err error) {
 	if err := b.repairs.Acquire(ctx, int64(size)); err != nil {
 		return nil, nil, err
 	}

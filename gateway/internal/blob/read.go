@@ -23,24 +23,24 @@ const (
 	chunkTimeBudget = 100 * time.Millisecond
 )
 
-// Index describes blobs, and takes note of damaged ones.
-type Index interface {
+// MetadataLookup describes blobs, and takes note of damaged ones.
+type MetadataLookup interface {
 	Blob(context.Context, catalog.BlobID) (catalog.Blob, error)
 	MarkForRepair(context.Context, catalog.Blob) error
 }
 
-// ReadSource describes a stored body.
-type ReadSource struct {
-	Folder   Folder
-	Index    Index
-	Key      Key
-	Segments []catalog.Segment
+// StoredBody describes a stored body.
+type StoredBody struct {
+	Folder       Folder
+	BlobMetadata MetadataLookup
+	WrappingKey  KeyEncryptionKey
+	Segments     []catalog.Segment
 }
 
 // Read returns length bytes of a body from offset. It fetches the first chunk before it returns, so
 // that most errors come before the first byte. The caller must close the reader.
-func (s *Store) Read(ctx context.Context, from ReadSource, offset, length int64) (io.ReadCloser, error) {
-	r := &objectReader{store: s, ctx: ctx, source: from, offset: offset, remainingBytes: length}
+func (s *Store) Read(ctx context.Context, from StoredBody, offset, length int64) (io.ReadCloser, error) {
+	r := &objectReader{store: s, ctx: ctx, storedBody: from, offset: offset, remainingBytes: length}
 	if length > 0 {
 		if err := r.readNextChunk(); err != nil {
 			return nil, err
@@ -52,48 +52,48 @@ func (s *Store) Read(ctx context.Context, from ReadSource, offset, length int64)
 type objectReader struct {
 	store             *Store
 	ctx               context.Context
-	source            ReadSource   // its Segments begin with the current one
-	offset            int64        // position in these segments of the byte after buffered
-	remainingBytes    int64        // bytes to return after buffered
-	bufferedPlaintext []byte       // authenticated plaintext that was not returned yet
-	stream            *chunkStream // nil between two stores or segments
+	storedBody        StoredBody          // its Segments begin with the current one
+	offset            int64               // position in these segments of the byte after buffered
+	remainingBytes    int64               // bytes to return after buffered
+	bufferedPlaintext []byte              // authenticated plaintext that was not returned yet
+	chunkReader       *replicaChunkReader // nil between two stores or segments
 }
 
 // readNextChunk puts the next chunk into r.ready.
 func (r *objectReader) readNextChunk() error {
-	if r.stream != nil && r.stream.readNextChunk() != nil {
+	if r.chunkReader != nil && r.chunkReader.readNextChunk() != nil {
 		r.Close() // at the end of a segment, or after a failure: open goes on from here
 	}
-	if r.stream == nil {
-		if err := r.openStream(); err != nil {
+	if r.chunkReader == nil {
+		if err := r.openChunkReader(); err != nil {
 			return err
 		}
 	}
-	r.bufferedPlaintext = r.stream.plaintext[r.offset%chunkSize:]
+	r.bufferedPlaintext = r.chunkReader.plaintext[r.offset%chunkSize:]
 	r.bufferedPlaintext = r.bufferedPlaintext[:min(int64(len(r.bufferedPlaintext)), r.remainingBytes)]
 	r.offset, r.remainingBytes = r.offset+
 		int64(len(r.bufferedPlaintext)), r.remainingBytes-int64(len(r.bufferedPlaintext))
 	return nil
 }
 
-// openStream opens a stream whose first chunk has the byte at r.offset.
-func (r *objectReader) openStream() error {
-	segments := r.source.Segments
+// openChunkReader opens a stream whose first chunk has the byte at r.offset.
+func (r *objectReader) openChunkReader() error {
+	segments := r.storedBody.Segments
 	for len(segments) > 0 && r.offset >= int64(segments[0].Size) {
 		r.offset, segments = r.offset-int64(segments[0].Size), segments[1:]
 	}
-	if r.source.Segments = segments; len(segments) == 0 {
+	if r.storedBody.Segments = segments; len(segments) == 0 {
 		return io.ErrUnexpectedEOF
 	}
-	key, err := r.source.Key.unwrap(segments[0])
+	key, err := r.storedBody.WrappingKey.unwrap(segments[0])
 	if err != nil {
 		return err
 	}
-	blob, err := r.source.Index.Blob(r.ctx, segments[0].Blob)
+	blob, err := r.storedBody.BlobMetadata.Blob(r.ctx, segments[0].Blob)
 	if err != nil {
 		return err
 	}
-	size, index := int64(segments[0].Size), r.source.Index
+	size, index := int64(segments[0].Size), r.storedBody.BlobMetadata
 	want := chunkRange{
 		aead:          newGCM(key),
 		plaintextSize: int(size),
@@ -108,7 +108,7 @@ func (r *objectReader) openStream() error {
 				"store", h.Name, "name", h.objectName, "error", err)
 		}
 	}
-	r.stream, err = openFastestReplica(r.ctx, r.store.replicasOf(r.source.Folder, blob), want)
+	r.chunkReader, err = openFastestReplica(r.ctx, r.store.replicasOf(r.storedBody.Folder, blob), want)
 	return err
 }
 
@@ -142,9 +142,9 @@ func (r *objectReader) WriteTo(w io.Writer) (total int64, err error) {
 
 // Close implements io.Closer.
 func (r *objectReader) Close() error {
-	if r.stream != nil {
-		r.stream.close()
-		r.stream = nil
+	if r.chunkReader != nil {
+		r.chunkReader.close()
+		r.chunkReader = nil
 	}
 	return nil
 }
@@ -157,8 +157,8 @@ type chunkRange struct {
 	onDamaged           func(replica) // called for a copy that is missing or altered
 }
 
-// chunkStream reads a span from one store.
-type chunkStream struct {
+// replicaChunkReader reads a span from one store.
+type replicaChunkReader struct {
 	chunkRange
 	replica        replica
 	cancel         context.CancelFunc
@@ -169,13 +169,15 @@ type chunkStream struct {
 
 // openFastestReplica returns the stream of the first store that delivers a good chunk. It asks the next store when
 // one has failed or is late.
-func openFastestReplica(ctx context.Context, holders []replica, want chunkRange) (winner *chunkStream, err error) {
-	results := make(chan *chunkStream, len(holders)) // nil for a failure
+func openFastestReplica(
+	ctx context.Context, holders []replica, want chunkRange,
+) (winner *replicaChunkReader, err error) {
+	results := make(chan *replicaChunkReader, len(holders)) // nil for a failure
 	for asked, waiting := 0, 0; asked < len(holders) || waiting > 0; {
 		var late <-chan time.Time
 		if asked < len(holders) {
 			attempt, cancel := context.WithCancel(ctx)
-			s := &chunkStream{chunkRange: want, replica: holders[asked], cancel: cancel}
+			s := &replicaChunkReader{chunkRange: want, replica: holders[asked], cancel: cancel}
 			defer func() {
 				if s != winner {
 					cancel() // also frees its connection
@@ -197,7 +199,7 @@ func openFastestReplica(ctx context.Context, holders []replica, want chunkRange)
 }
 
 // open asks the store, and reads the first chunk. It returns nil after a failure.
-func (s *chunkStream) open(ctx context.Context) *chunkStream {
+func (s *replicaChunkReader) open(ctx context.Context) *replicaChunkReader {
 	defer s.startTimeout(firstChunkTimeout).Stop()
 	from, to := s.nextChunk*encryptedChunkSize, min(s.endChunk*encryptedChunkSize, encryptedSize(s.plaintextSize))
 	body, err := s.replica.GetRange(ctx, s.replica.objectName, from, to-from)
@@ -216,7 +218,7 @@ func (s *chunkStream) open(ctx context.Context) *chunkStream {
 }
 
 // startTimeout ends the stream after a time, unless the timer is stopped.
-func (s *chunkStream) startTimeout(limit time.Duration) *time.Timer {
+func (s *replicaChunkReader) startTimeout(limit time.Duration) *time.Timer {
 	return time.AfterFunc(limit, func() {
 		s.replica.ReportHealth(backend.HealthSlow)
 		s.cancel()
@@ -224,7 +226,7 @@ func (s *chunkStream) startTimeout(limit time.Duration) *time.Timer {
 }
 
 // readNextChunk reads the next chunk into s.plain. It returns io.EOF after the last one.
-func (s *chunkStream) readNextChunk() error {
+func (s *replicaChunkReader) readNextChunk() error {
 	if s.nextChunk == s.endChunk {
 		return io.EOF
 	}
@@ -235,7 +237,7 @@ func (s *chunkStream) readNextChunk() error {
 	return err
 }
 
-func (s *chunkStream) readChunk() (err error) {
+func (s *replicaChunkReader) readChunk() (err error) {
 	sealed := s.plaintext[:min(chunkSize, s.plaintextSize-s.nextChunk*chunkSize)+gcmTagSize]
 	if _, err := io.ReadFull(s.body, sealed); err != nil {
 		return err
@@ -249,7 +251,7 @@ func (s *chunkStream) readChunk() (err error) {
 	return nil
 }
 
-func (s *chunkStream) close() {
+func (s *replicaChunkReader) close() {
 	s.body.Close()
 	s.cancel()
 }

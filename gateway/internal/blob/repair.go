@@ -12,17 +12,17 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
-// CopyCheck says what the stores have of one blob. A copy whose store is not in use any more does not count.
-type CopyCheck struct {
+// CopyCheckResult says what the stores have of one blob. A copy whose store is not in use any more does not count.
+type CopyCheckResult struct {
 	Intact      int      // number of good copies
 	Damaged     []string // stores whose copy is missing or altered
 	Unreachable []string // stores that did not answer
 }
 
 // IsLost reports whether no store can still have a good copy.
-func (c CopyCheck) IsLost() bool { return c.Intact == 0 && len(c.Unreachable) == 0 }
+func (c CopyCheckResult) IsLost() bool { return c.Intact == 0 && len(c.Unreachable) == 0 }
 
-func (s *Store) recordCheck(c *CopyCheck, h replica, err error) {
+func (s *Store) recordCopyCheck(c *CopyCheckResult, h replica, err error) {
 	switch {
 	case err == nil:
 		c.Intact++
@@ -35,7 +35,9 @@ func (s *Store) recordCheck(c *CopyCheck, h replica, err error) {
 }
 
 // CheckCopies asks each store for the last byte of its copy. With readAll it reads and hashes the whole copy.
-func (s *Store) CheckCopies(ctx context.Context, folder Folder, b catalog.Blob, readAll bool) (c CopyCheck, err error) {
+func (s *Store) CheckCopies(
+	ctx context.Context, folder Folder, b catalog.Blob, readAll bool,
+) (c CopyCheckResult, err error) {
 	read := func(h replica) error { return h.ReadFullAt(ctx, h.objectName, b.Size-1, make([]byte, 1)) }
 	if readAll {
 		data, release, err := s.buffers.forRepair(ctx, b.Size)
@@ -50,7 +52,7 @@ func (s *Store) CheckCopies(ctx context.Context, folder Folder, b catalog.Blob, 
 			c.Unreachable = append(c.Unreachable, h.Name)
 			continue
 		}
-		s.recordCheck(&c, h, read(h))
+		s.recordCopyCheck(&c, h, read(h))
 	}
 	return c, ctx.Err()
 }
@@ -61,10 +63,10 @@ func (s *Store) CheckCopies(ctx context.Context, folder Folder, b catalog.Blob, 
 //
 // It returns the copies that the blob should have on record now, or nil if the record must stay as it is. It can
 // return both copies and an error, if they are too few.
-func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Copy, check CopyCheck, err error) {
+func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Copy, check CopyCheckResult, err error) {
 	data, release, err := s.buffers.forRepair(ctx, b.Size)
 	if err != nil {
-		return nil, CopyCheck{Unreachable: b.BackendNames()}, err
+		return nil, CopyCheckResult{Unreachable: b.BackendNames()}, err
 	}
 	defer release()
 	recorded := b.Copies
@@ -72,7 +74,7 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 	if b.Copies, check, err = s.loadIntactCopy(ctx, b, holders, data); err != nil {
 		return nil, check, err
 	}
-	rule, body := b.Rule.RelaxedFor(s.ActiveLocations()), bytes.NewReader(data)
+	rule, body := b.PlacementRule.RelaxedFor(s.ActiveLocations()), bytes.NewReader(data)
 	copies, err = s.replicate(ctx, ObjectsFolder, b, rule, b.BackendNames(), body)
 	if slices.ContainsFunc(holders, func(h replica) bool { return !h.AcceptsCopies }) {
 		return copies, check, err
@@ -92,21 +94,21 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 // blob, if need be from a store that is drained. Error: ErrNoGoodCopy.
 func (s *Store) loadIntactCopy(
 	ctx context.Context, b catalog.Blob, holders []replica, data []byte,
-) (remaining []catalog.Copy, check CopyCheck, err error) {
+) (remaining []catalog.Copy, check CopyCheckResult, err error) {
 	isLoaded := false
 	for _, h := range slices.Backward(holders) { // the best store last, so that its bytes stay in data
 		if h.AcceptsCopies {
 			err := h.readAndVerify(ctx, b, data)
-			s.recordCheck(&check, h, err)
+			s.recordCopyCheck(&check, h, err)
 			if isLoaded = err == nil; !errors.Is(err, backend.ErrCorruptCopy) {
 				remaining = append(remaining, h.copy)
 			}
 		}
 	}
-	var second CopyCheck
+	var second CopyCheckResult
 	for i := 0; !isLoaded && i < len(holders); i++ {
 		err := holders[i].readAndVerify(ctx, b, data)
-		s.recordCheck(&second, holders[i], err)
+		s.recordCopyCheck(&second, holders[i], err)
 		isLoaded = err == nil
 	}
 	if !isLoaded {

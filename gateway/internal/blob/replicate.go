@@ -43,10 +43,10 @@ type copyUpload struct {
 // none if there is no such choice.
 func chooseUploads(rule placement.Rule, transfers []*copyUpload, worst uploadState) (chosen []*copyUpload) {
 	slices.SortStableFunc(transfers, func(a, b *copyUpload) int { return int(a.state - b.state) })
-	var places []placement.Location
+	var places []placement.BackendLocation
 	for _, t := range transfers {
 		if t.state <= worst {
-			places = append(places, t.backend.Location)
+			places = append(places, t.backend.BackendLocation)
 		}
 	}
 	indexes, _ := rule.ChooseBackends(places)
@@ -70,7 +70,7 @@ func (s *Store) replicate(
 		transfers = append(transfers, t)
 	}
 	kept, err := runHedgedUploads(ctx, rule, transfers, blob.Size, func(ctx context.Context, t *copyUpload) error {
-		return t.backend.Put(ctx, CopyName{folder, blob.ID, t.copy.Tag}.String(), data, blob.SHA256)
+		return t.backend.Put(ctx, CopyObjectName{folder, blob.ID, t.copy.Tag}.String(), data, blob.SHA256)
 	})
 	var copies, extra []catalog.Copy
 	for _, t := range transfers {

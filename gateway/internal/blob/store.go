@@ -49,9 +49,9 @@ type Backend struct {
 
 // Store is safe for concurrent use.
 type Store struct {
-	catalogOrigin  uint32
+	copyTagOrigin  uint32
 	log            *slog.Logger
-	buffers        buffers
+	buffers        bufferPools
 	backends       atomic.Pointer[map[string]Backend] // by name; a map is never changed
 	backgroundWork sync.WaitGroup                     // copies that are still sent or deleted in the background
 }
@@ -59,7 +59,7 @@ type Store struct {
 // New returns a set without stores. origin is that of the catalog, and uploads has the buffers for
 // objects.
 func New(origin uint32, uploads *spool.Pool, log *slog.Logger) *Store {
-	s := &Store{catalogOrigin: origin, log: log, buffers: newBuffers(uploads)}
+	s := &Store{copyTagOrigin: origin, log: log, buffers: newBufferPools(uploads)}
 	s.SetBackends(nil)
 	return s
 }
@@ -74,10 +74,10 @@ func (s *Store) Backends() map[string]Backend { return *s.backends.Load() }
 func (s *Store) Close() { s.backgroundWork.Wait() }
 
 // ActiveLocations returns the locations of the stores that take new copies, whether or not they answer.
-func (s *Store) ActiveLocations() (places []placement.Location) {
+func (s *Store) ActiveLocations() (places []placement.BackendLocation) {
 	for _, m := range s.Backends() {
 		if m.AcceptsCopies {
-			places = append(places, m.Client.Location)
+			places = append(places, m.Client.BackendLocation)
 		}
 	}
 	return places
@@ -87,8 +87,8 @@ func (s *Store) ActiveLocations() (places []placement.Location) {
 // have other blobs of the same object. They come first, as long as they answer.
 func (s *Store) writableBackends(seed uint64, preferred []string) (stores []*backend.Client) {
 	members, places := s.Backends(), s.ActiveLocations()
-	places = slices.DeleteFunc(places, func(p placement.Location) bool { return !members[p.Name].AcceptsCopies })
-	placement.SortByPreference(places, seed, func(p placement.Location) int {
+	places = slices.DeleteFunc(places, func(p placement.BackendLocation) bool { return !members[p.Name].AcceptsCopies })
+	placement.SortByPreference(places, seed, func(p placement.BackendLocation) int {
 		health := members[p.Name].Health()
 		if health <= backend.HealthCorrupting && slices.Contains(preferred, p.Name) {
 			return -1
@@ -113,7 +113,7 @@ func (s *Store) replicasOf(folder Folder, b catalog.Blob) (list []replica) {
 	members := s.Backends()
 	for _, c := range b.Copies {
 		if m, ok := members[c.Backend]; ok {
-			list = append(list, replica{m, c, CopyName{folder, b.ID, c.Tag}.String()})
+			list = append(list, replica{m, c, CopyObjectName{folder, b.ID, c.Tag}.String()})
 		}
 	}
 	slices.SortFunc(list, func(a, b replica) int {

@@ -34,9 +34,9 @@ func (fakeIndex) MarkForRepair(context.Context, catalog.Blob) error            {
 func TestSlowBlobs(t *testing.T) {
 	r, body := testkit.NewStorage(t, "de-1", "de-2", "ch-1", "us-1"), testkit.RandomBytes(5<<16+7)
 	to := blob.WriteTarget{
-		Folder: blob.ObjectsFolder,
-		Key:    blob.NewKey(),
-		Rule:   placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE"},
+		Folder:        blob.ObjectsFolder,
+		WrappingKey:   blob.NewKeyEncryptionKey(),
+		PlacementRule: placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE"},
 	}
 	write := func(t *testing.T) blob.WriteResult {
 		c, err := r.Blobs.Write(t.Context(), to, bytes.NewReader(body), int64(len(body)))
@@ -44,11 +44,11 @@ func TestSlowBlobs(t *testing.T) {
 		return c
 	}
 	read := func(c blob.WriteResult, from, end int) ([]byte, error) {
-		reader, err := r.Blobs.Read(t.Context(), blob.ReadSource{
-			Folder:   to.Folder,
-			Index:    fakeIndex{c.Blobs[0]},
-			Key:      to.Key,
-			Segments: c.Segments,
+		reader, err := r.Blobs.Read(t.Context(), blob.StoredBody{
+			Folder:       to.Folder,
+			BlobMetadata: fakeIndex{c.Blobs[0]},
+			WrappingKey:  to.WrappingKey,
+			Segments:     c.Segments,
 		}, int64(from), int64(end-from))
 		if err != nil {
 			return nil, err
@@ -59,7 +59,7 @@ func TestSlowBlobs(t *testing.T) {
 	file := func(c blob.WriteResult, i int) string {
 		one := c.Blobs[0].Copies[i]
 		return filepath.Join(r.Backends[one.Backend].Data,
-			"blobs", blob.CopyName{Folder: to.Folder, Blob: c.Blobs[0].ID, Tag: one.Tag}.String())
+			"blobs", blob.CopyObjectName{Folder: to.Folder, Blob: c.Blobs[0].ID, Tag: one.Tag}.String())
 	}
 	edit := func(path string, change func([]byte) []byte) {
 		data, err := os.ReadFile(path)
@@ -183,7 +183,7 @@ func TestSlowBlobs(t *testing.T) {
 	t.Run("GoldenBlob", func(t *testing.T) {
 		golden, err := os.ReadFile("testdata/blob") // the encrypted key, then the blob
 		check(t, err)
-		to.Key = blob.Key{1, 2, 3}
+		to.WrappingKey = blob.KeyEncryptionKey{1, 2, 3}
 		id, where := catalog.BlobID{4, 5, 6}, catalog.Copy{
 			Backend: "de-1",
 			Tag:     catalog.CopyTag{Origin: 7, Hour: 8, Random: 9},
@@ -205,7 +205,7 @@ func TestAnObjectHasOneSetOfStoresAtSeveralProviders(t *testing.T) {
 	r := testkit.NewStorage(t, "de-1.alpha", "de-2.alpha", "de-3.alpha", "ch-1", "ch-2")
 	write := func(seed uint64, size int64) (blob.WriteResult, error) {
 		to := blob.WriteTarget{Folder: blob.ObjectsFolder, PlacementSeed: seed}
-		to.Rule.Class = placement.StorageClasses[0]
+		to.PlacementRule.Class = placement.StorageClasses[0]
 		return r.Blobs.Write(t.Context(), to, io.LimitReader(testkit.Zeros{}, size), size)
 	}
 	setsOf := func(blobs []catalog.Blob) map[string]bool {
@@ -237,15 +237,15 @@ func TestAnObjectHasOneSetOfStoresAtSeveralProviders(t *testing.T) {
 func FuzzParseName(f *testing.F) {
 	f.Add("objects/04/04050600000000000000000000000000-00000007-00000008-00000009", uint32(1))
 	f.Fuzz(func(t *testing.T, text string, number uint32) {
-		if name, ok := blob.ParseCopyName(text); ok && name.String() != text {
+		if name, ok := blob.ParseCopyObjectName(text); ok && name.String() != text {
 			t.Errorf("%q became %q", text, name)
 		}
-		want := blob.CopyName{
+		want := blob.CopyObjectName{
 			Folder: blob.BackupsFolder,
 			Tag:    catalog.CopyTag{Origin: number, Hour: ^number, Random: number * 7},
 		}
 		copy(want.Blob[:], text)
-		if got, ok := blob.ParseCopyName(want.String()); !ok || got != want {
+		if got, ok := blob.ParseCopyObjectName(want.String()); !ok || got != want {
 			t.Errorf("%q became %q", want, got)
 		}
 	})

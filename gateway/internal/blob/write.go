@@ -18,10 +18,10 @@ var ErrBodyTooLong = errors.New("the request body is longer than its declared le
 
 // WriteTarget says where and how a body is stored.
 type WriteTarget struct {
-	Folder Folder
-	Rule   placement.Rule
-	Key    Key
-	Tenant string // owner of the share of buffers that the write uses
+	Folder        Folder
+	PlacementRule placement.Rule
+	WrappingKey   KeyEncryptionKey
+	Tenant        string // owner of the share of buffers that the write uses
 	// PlacementSeed decides which stores are preferred. All parts of an object must have the same one. Zero is random.
 	PlacementSeed uint64
 }
@@ -52,11 +52,11 @@ func (s *Store) Write(ctx context.Context, to WriteTarget, body io.Reader, size 
 // writeSegment stores the next size bytes of body, and adds them to c.
 func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader, size int, c *WriteResult) error {
 	active := s.ActiveLocations()
-	rule := to.Rule.RelaxedFor(active)
+	rule := to.PlacementRule.RelaxedFor(active)
 	if !rule.IsPossibleAmong(active) {
 		return catalog.ErrTooFewBackends
 	}
-	buffer, key, hash := s.buffers.forWrite(to), NewKey(), sha256.New()
+	buffer, key, hash := s.buffers.forWrite(to), NewKeyEncryptionKey(), sha256.New()
 	defer buffer.Close()
 	err := encryptBlob(io.MultiWriter(buffer, hash), key[:], body, size)
 	if err != nil {
@@ -68,7 +68,11 @@ func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader
 	}
 	defer done()
 	data := buffer.Reader()
-	blob := catalog.Blob{Size: encryptedSize(size), SHA256: [sha256.Size]byte(hash.Sum(nil)), Rule: to.Rule}
+	blob := catalog.Blob{
+		Size:          encryptedSize(size),
+		SHA256:        [sha256.Size]byte(hash.Sum(nil)),
+		PlacementRule: to.PlacementRule,
+	}
 	rand.Read(blob.ID[:])
 	var preferred []string
 	if blob.PlacementSeed = to.PlacementSeed; len(c.Blobs) > 0 {
@@ -78,7 +82,7 @@ func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader
 		return err
 	}
 	segment := catalog.Segment{Blob: blob.ID, Size: uint32(size)}
-	to.Key.wrap(&segment, key[:])
+	to.WrappingKey.wrap(&segment, key[:])
 	c.Blobs, c.Segments = append(c.Blobs, blob), append(c.Segments, segment)
 	return nil
 }

@@ -26,7 +26,7 @@ const (
 
 // BackendRecord is a store that has passed its probe. Its location and bucket never change.
 type BackendRecord struct {
-	placement.Location
+	placement.BackendLocation
 	Bucket       string
 	State        BackendState
 	Capabilities []string
@@ -57,27 +57,27 @@ func newBackendRow(s BackendRecord) *backendRow {
 func newBackendMap(rows []*backendRow) BackendMap {
 	stores := BackendMap{}
 	for _, r := range rows {
-		place := placement.Location{Name: r.Name, Provider: r.Provider, Region: r.Region, Country: r.Country}
+		place := placement.BackendLocation{Name: r.Name, Provider: r.Provider, Region: r.Region, Country: r.Country}
 		stores[r.Name] = BackendRecord{place, r.Bucket, r.State, r.Capabilities}
 	}
 	return stores
 }
 
 // ActiveLocations returns the locations of the stores that take new copies.
-func (stores BackendMap) ActiveLocations() (active []placement.Location) {
+func (stores BackendMap) ActiveLocations() (active []placement.BackendLocation) {
 	for _, s := range stores {
 		if s.State == BackendActive {
-			active = append(active, s.Location)
+			active = append(active, s.BackendLocation)
 		}
 	}
 	return active
 }
 
 // LocationsOf returns the locations of the named stores, without those that were removed.
-func (stores BackendMap) LocationsOf(names []string) (places []placement.Location) {
+func (stores BackendMap) LocationsOf(names []string) (places []placement.BackendLocation) {
 	for _, name := range names {
 		if s, ok := stores[name]; ok && s.State != BackendRemoved {
-			places = append(places, s.Location)
+			places = append(places, s.BackendLocation)
 		}
 	}
 	return places
@@ -96,9 +96,9 @@ func (stores BackendMap) AreActive(names []string) bool {
 
 // CheckLocationUnchanged returns an error if a store is registered with another location or bucket. Its blobs would be
 // lost, or lie in a country that their lock forbids.
-func (stores BackendMap) CheckLocationUnchanged(place placement.Location, bucket string) error {
+func (stores BackendMap) CheckLocationUnchanged(place placement.BackendLocation, bucket string) error {
 	was, known := stores[place.Name]
-	if known && (was.Location != place || was.Bucket != bucket) {
+	if known && (was.BackendLocation != place || was.Bucket != bucket) {
 		return secret.Errorf(secret.CodeConflict,
 			"store %s is registered with provider %s, region %s, country %s and bucket %s; "+
 				"keep these values, or add the new location under another name", was.Name, was.Provider, was.Region,
@@ -116,7 +116,7 @@ func (c *Catalog) Backends(ctx context.Context) (BackendMap, error) {
 
 // RegisterBackend records a store after its probe. A new store is active, and a known one keeps its state.
 func (c *Catalog) RegisterBackend(
-	ctx context.Context, place placement.Location, bucket string, capabilities []string,
+	ctx context.Context, place placement.BackendLocation, bucket string, capabilities []string,
 ) error {
 	return c.commitBackends(ctx, func(tx *transaction, u Usage) error {
 		record := BackendRecord{place, bucket, BackendActive, capabilities}
@@ -174,9 +174,9 @@ func (p PlacementGroup) label() string {
 
 // Usage says what the stores hold, and what they are needed for.
 type Usage struct {
-	Backends   BackendMap
-	Placements []PlacementGroup
-	Rules      []placement.Rule // rules of all buckets and blobs
+	Backends       BackendMap
+	Placements     []PlacementGroup
+	PlacementRules []placement.Rule // rules of all buckets and blobs
 }
 
 // NeedsRepair reports whether the blobs of a group have a damaged copy, or whether other stores would suit them better.
@@ -199,14 +199,14 @@ func (c *Catalog) readUsage(read sqldb.Session) (u Usage, err error) {
 		err := scan(&label, &p.Blobs, &p.Bytes)
 		fields := strings.Split(label, " ")
 		if err != nil || len(fields) < 3 {
-			return c.requireIntact(false)
+			return c.requireIntactRow(false)
 		}
-		p.Rule = ruleFields{rowResidency{placement.RegionLock(fields[1])}, fields[0]}.rule()
+		p.Rule = placementRuleFields{rowResidency{placement.RegionLock(fields[1])}, fields[0]}.rule()
 		if p.State, p.Backends = BlobState(fields[2]), fields[3:]; len(p.Backends) > 0 {
 			u.Placements = append(u.Placements, p)
 		}
-		if !slices.Contains(u.Rules, p.Rule.Required()) {
-			u.Rules = append(u.Rules, p.Rule.Required())
+		if !slices.Contains(u.PlacementRules, p.Rule.Required()) {
+			u.PlacementRules = append(u.PlacementRules, p.Rule.Required())
 		}
 		return nil
 	}

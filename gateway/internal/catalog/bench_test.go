@@ -36,7 +36,7 @@ func fill(b *testing.B, e engine, n int) fixture {
 		}
 		return nil
 	})))
-	check(b, f.ContinueFrom(b.Context(), at))
+	check(b, f.ResetOutboxTo(b.Context(), at))
 	return f
 }
 
@@ -62,7 +62,7 @@ func BenchmarkGrowth(b *testing.B) {
 			})
 			measure("page", 200, func(f fixture, key string) error {
 				return errOf(f.ListObjects(b.Context(), f.bucket,
-					catalog.ListQuery{After: catalog.ListMarker{Key: key}, Limit: 1000}))
+					catalog.ListQuery{After: catalog.ListPosition{Key: key}, Limit: 1000}))
 			})
 			measure("prefixes", 10, func(f fixture, _ string) error {
 				return errOf(f.ListObjects(b.Context(), f.bucket, catalog.ListQuery{Delimiter: "/", Limit: 100}))

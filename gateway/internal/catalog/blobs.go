@@ -53,11 +53,11 @@ type Copy struct {
 
 // Blob describes an encrypted piece of content.
 type Blob struct {
-	ID     BlobID
-	Size   int      // bytes in each store
-	SHA256 [32]byte // SHA-256 of these bytes
-	Rule   placement.Rule
-	Copies []Copy // sorted by store
+	ID            BlobID
+	Size          int      // bytes in each store
+	SHA256        [32]byte // SHA-256 of these bytes
+	PlacementRule placement.Rule
+	Copies        []Copy // sorted by store
 	// PlacementSeed is the same for all blobs of an object, so that they prefer the same stores.
 	PlacementSeed uint64
 	State         BlobState
@@ -106,7 +106,7 @@ func unpackElements[T BlobID | Segment](packed []byte) []T {
 }
 
 type blobRow struct {
-	ruleFields
+	placementRuleFields
 	ID            []byte    `json:"id"`
 	Size          int       `json:"size,omitempty"`
 	SHA256        []byte    `json:"sha256,omitempty"`
@@ -127,14 +127,14 @@ func (r *blobRow) columns() (key, others []any) {
 	return []any{r.ID}, []any{hash64(group.label), due, 0}
 }
 
-func (r *blobRow) counter() (counterKey, Totals) {
+func (r *blobRow) counter() (usageCounterID, Totals) {
 	b := r.blob()
-	group := PlacementGroup{Rule: b.Rule, Backends: b.BackendNames(), State: b.State}
-	return counterKey{label: group.label()}, Totals{1, int64(r.Size)}
+	group := PlacementGroup{Rule: b.PlacementRule, Backends: b.BackendNames(), State: b.State}
+	return usageCounterID{label: group.label()}, Totals{1, int64(r.Size)}
 }
 
 func (r *blobRow) blob() Blob {
-	b := Blob{Size: r.Size, Rule: r.rule(), Copies: r.Copies, PlacementSeed: r.PlacementSeed, State: r.State}
+	b := Blob{Size: r.Size, PlacementRule: r.rule(), Copies: r.Copies, PlacementSeed: r.PlacementSeed, State: r.State}
 	copy(b.ID[:], r.ID)
 	copy(b.SHA256[:], r.SHA256)
 	return b
@@ -196,27 +196,30 @@ func (tx *transaction) lockBlobs(ids []BlobID) (found []*blobRow, err error) {
 }
 
 // locateCopies returns the places of a blob's copies, before they are recorded. Error: ErrTooFewCopies.
-func (stores BackendMap) locateCopies(b Blob, recorded []Copy) (places []placement.Location, err error) {
+func (stores BackendMap) locateCopies(b Blob, recorded []Copy) (places []placement.BackendLocation, err error) {
 	for _, c := range b.Copies {
 		s, ok := stores[c.Backend]
-		if !ok || s.State == BackendRemoved || !b.Rule.AllowsLocation(s.Location) ||
+		if !ok || s.State == BackendRemoved || !b.PlacementRule.AllowsLocation(s.BackendLocation) ||
 			time.Since(c.Tag.Time()) > MaxUncommittedCopyAge && !slices.Contains(recorded, c) {
 			return nil, ErrTooFewCopies
 		}
-		places = append(places, s.Location)
+		places = append(places, s.BackendLocation)
 	}
 	return places, nil
 }
 
 // addBlobs adds new blobs, each with one reference.
-func (tx keyTransaction) addBlobs(blobs []Blob) error {
+func (tx objectKeyTransaction) addBlobs(blobs []Blob) error {
 	for _, b := range blobs {
 		places, err := tx.backends.locateCopies(b, nil)
-		rule := b.Rule.RelaxedFor(tx.backends.ActiveLocations())
+		rule := b.PlacementRule.RelaxedFor(tx.backends.ActiveLocations())
 		if err != nil || !rule.WriteQuorumRule().IsSatisfiedBy(places) {
 			return ErrTooFewCopies
 		}
-		r := &blobRow{newRuleFields(b.Rule), b.ID[:], b.Size, b.SHA256[:], b.Copies, b.PlacementSeed, BlobIntact, 1}
+		r := &blobRow{
+			newPlacementRuleFields(b.PlacementRule), b.ID[:], b.Size, b.SHA256[:], b.Copies, b.PlacementSeed,
+			BlobIntact, 1,
+		}
 		if !rule.IsSatisfiedBy(places) {
 			r.State = BlobIncomplete
 		}
@@ -226,8 +229,8 @@ func (tx keyTransaction) addBlobs(blobs []Blob) error {
 	return nil
 }
 
-// shareBlobs adds a reference to the blobs of segments, which are all different. Error: ErrBlobChanged.
-func (tx keyTransaction) shareBlobs(segments []Segment) error {
+// addBlobReferences adds a reference to the blobs of segments, which are all different. Error: ErrBlobChanged.
+func (tx objectKeyTransaction) addBlobReferences(segments []Segment) error {
 	found, err := tx.lockBlobs(BlobIDsOf(segments))
 	if err != nil || len(found) != len(segments) {
 		return cmp.Or(err, ErrBlobChanged)
@@ -242,22 +245,22 @@ func (tx keyTransaction) shareBlobs(segments []Segment) error {
 // maxBlobsPerStep bounds the blobs in one round trip, and in one release.
 const maxBlobsPerStep = 500
 
-// releaseRow holds references to blobs until RemoveUnusedBlobs ends them. So a deletion writes few rows, however large
-// its object is, and needs no locks on blobs.
-type releaseRow struct {
+// blobReleaseRow holds references to blobs until RemoveUnusedBlobs ends them. So a deletion writes few rows, however
+// large its object is, and needs no locks on blobs.
+type blobReleaseRow struct {
 	rowResidency
 	ID       []byte `json:"id"`
 	Released int64  `json:"released,omitempty"`
 	Blobs    []byte `json:"blobs,omitempty"`
 }
 
-func (*releaseRow) tableName() string { return "blob_release" }
+func (*blobReleaseRow) tableName() string { return "blob_release" }
 
-func (r *releaseRow) columns() (key, others []any) { return []any{r.ID}, []any{r.Released} }
+func (r *blobReleaseRow) columns() (key, others []any) { return []any{r.ID}, []any{r.Released} }
 
-func (tx keyTransaction) releaseBlobs(segments []Segment) {
+func (tx objectKeyTransaction) releaseBlobReferences(segments []Segment) {
 	for ids := range slices.Chunk(BlobIDsOf(segments), maxBlobsPerStep) {
-		r := &releaseRow{tx.residency(), make([]byte, 16), time.Now().UnixMilli(), packElements(ids)}
+		r := &blobReleaseRow{tx.residency(), make([]byte, 16), time.Now().UnixMilli(), packElements(ids)}
 		rand.Read(r.ID)
 		tx.put(r)
 	}
@@ -267,9 +270,9 @@ func (tx keyTransaction) releaseBlobs(segments []Segment) {
 // left, and returns them. The caller may then delete their copies. hasMore is false if there was nothing to end.
 func (c *Catalog) RemoveUnusedBlobs(ctx context.Context, before time.Time) (removed []Blob, hasMore bool, err error) {
 	err = c.commit(ctx, func(tx *transaction) error {
-		var releases []*releaseRow
+		var releases []*blobReleaseRow
 		if err := tx.read(c.dialect.Lock(hash64("releases")), selectRows(c, &releases,
-			func(r *releaseRow) bool { return r.Released < before.UnixMilli() },
+			func(r *blobReleaseRow) bool { return r.Released < before.UnixMilli() },
 			"WHERE released < $1 ORDER BY released LIMIT 200", before.UnixMilli())); err != nil {
 			return err
 		}
@@ -278,7 +281,7 @@ func (c *Catalog) RemoveUnusedBlobs(ctx context.Context, before time.Time) (remo
 			for _, id := range unpackElements[BlobID](releases[i].Blobs) {
 				ended[id]++
 			}
-			tx.delete(&releaseRow{rowResidency: releases[i].rowResidency, ID: releases[i].ID})
+			tx.delete(&blobReleaseRow{rowResidency: releases[i].rowResidency, ID: releases[i].ID})
 		}
 		found, err := tx.lockBlobs(slices.Collect(maps.Keys(ended)))
 		for _, r := range found {
@@ -286,7 +289,7 @@ func (c *Catalog) RemoveUnusedBlobs(ctx context.Context, before time.Time) (remo
 				tx.put(r)
 				continue
 			}
-			tx.delete(&blobRow{ruleFields: r.ruleFields, ID: r.ID})
+			tx.delete(&blobRow{placementRuleFields: r.placementRuleFields, ID: r.ID})
 			tx.counterDeltas.add(r, -1)
 			removed = append(removed, r.blob())
 		}

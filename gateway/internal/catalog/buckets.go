@@ -27,12 +27,12 @@ const maxBucketsPerTenant = 10_000
 
 // Bucket describes a bucket. Only its BucketSettings ever change.
 type Bucket struct {
-	ID      int64          // random; a later bucket of the same name has another one
-	Name    string         // unique within its tenant
-	Tenant  string         // owner
-	Key     [32]byte       // encrypts the keys of its blobs
-	Rule    placement.Rule // lock of all its objects, and their default class
-	Created time.Time
+	ID              int64          // random; a later bucket of the same name has another one
+	Name            string         // unique within its tenant
+	Tenant          string         // owner
+	BlobWrappingKey [32]byte       // encrypts the keys of its blobs
+	PlacementRule   placement.Rule // lock of all its objects, and their default class
+	Created         time.Time
 	BucketSettings
 }
 
@@ -75,13 +75,13 @@ type ObjectLockConfig struct {
 }
 
 type bucketRow struct {
-	ruleFields
-	ID       int64          `json:"id"`
-	Name     string         `json:"name,omitempty"`
-	Tenant   string         `json:"tenant,omitempty"`
-	Key      []byte         `json:"key,omitempty"`
-	Created  int64          `json:"created,omitempty"`
-	Settings BucketSettings `json:"settings,omitzero"`
+	placementRuleFields
+	ID              int64          `json:"id"`
+	Name            string         `json:"name,omitempty"`
+	Tenant          string         `json:"tenant,omitempty"`
+	BlobWrappingKey []byte         `json:"key,omitempty"`
+	Created         int64          `json:"created,omitempty"`
+	Settings        BucketSettings `json:"settings,omitzero"`
 }
 
 func (*bucketRow) tableName() string { return "bucket" }
@@ -89,8 +89,8 @@ func (*bucketRow) tableName() string { return "bucket" }
 func (r *bucketRow) columns() (key, others []any) { return []any{r.ID}, []any{r.Name, r.Tenant} }
 
 // counter counts the buckets of each rule, as a placement group without stores.
-func (r *bucketRow) counter() (counterKey, Totals) {
-	return counterKey{label: PlacementGroup{Rule: r.rule()}.label()}, Totals{Count: 1}
+func (r *bucketRow) counter() (usageCounterID, Totals) {
+	return usageCounterID{label: PlacementGroup{Rule: r.rule()}.label()}, Totals{Count: 1}
 }
 
 func (r *bucketRow) bucket() Bucket {
@@ -98,11 +98,11 @@ func (r *bucketRow) bucket() Bucket {
 		ID:             r.ID,
 		Name:           r.Name,
 		Tenant:         r.Tenant,
-		Rule:           r.rule(),
+		PlacementRule:  r.rule(),
 		Created:        time.UnixMilli(r.Created),
 		BucketSettings: r.Settings,
 	}
-	copy(b.Key[:], r.Key)
+	copy(b.BlobWrappingKey[:], r.BlobWrappingKey)
 	return b
 }
 
@@ -120,11 +120,12 @@ func (c *Catalog) selectBucketByName(into *[]*bucketRow, tenant, name string) sq
 // CreateBucket creates a bucket. It gets a random ID and Key, unless it has them. Errors: ErrBucketExists,
 // ErrTooManyBuckets, ErrTooFewBackends.
 func (c *Catalog) CreateBucket(ctx context.Context, b Bucket) error {
-	if b.Key == [32]byte{} {
-		rand.Read(b.Key[:])
+	if b.BlobWrappingKey == [32]byte{} {
+		rand.Read(b.BlobWrappingKey[:])
 	}
 	r := &bucketRow{
-		newRuleFields(b.Rule), cmp.Or(b.ID, mathrand.Int64()|1), b.Name, b.Tenant, b.Key[:], b.Created.UnixMilli(),
+		newPlacementRuleFields(b.PlacementRule), cmp.Or(b.ID, mathrand.Int64()|1), b.Name, b.Tenant,
+		b.BlobWrappingKey[:], b.Created.UnixMilli(),
 		b.BucketSettings,
 	}
 	return c.commit(ctx, func(tx *transaction) error {
@@ -144,7 +145,7 @@ func (c *Catalog) CreateBucket(ctx context.Context, b Bucket) error {
 			return ErrBucketExists
 		case count >= maxBucketsPerTenant:
 			return ErrTooManyBuckets
-		case !newBackendMap(backends).CanSatisfy(b.Rule):
+		case !newBackendMap(backends).CanSatisfy(b.PlacementRule):
 			return ErrTooFewBackends
 		}
 		tx.put(r)
@@ -240,7 +241,7 @@ func (c *Catalog) DeleteBucket(ctx context.Context, bucket int64) error {
 			case hasVersion == 1:
 				return ErrBucketNotEmpty
 			case len(uploads) == 0:
-				tx.delete(&bucketRow{ruleFields: r.ruleFields, ID: bucket})
+				tx.delete(&bucketRow{placementRuleFields: r.placementRuleFields, ID: bucket})
 				tx.counterDeltas.add(r, -1)
 				tx.writes = append(tx.writes, sqldb.Exec("DELETE FROM counter WHERE bucket = $1", bucket))
 			}

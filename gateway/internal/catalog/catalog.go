@@ -42,7 +42,7 @@ type Catalog struct {
 	db            sqldb.DB
 	dialect       sqldb.Dialect
 	keyWrapper    KeyWrapper
-	key           []byte // the catalog's key; see key.go
+	masterKey     []byte // the catalog's key; see key.go
 	copyTagOrigin uint32
 	rowCipher     cipher.AEAD
 	// lockQueues let the writers of one key wait without a connection, so that they leave the pool to others.
@@ -72,7 +72,7 @@ func open(
 		return nil, fmt.Errorf("opening the catalog: %w", err)
 	}
 	c := &Catalog{db: db, dialect: db.Dialect(), keyWrapper: keys}
-	if err := c.loadKey(ctx); err != nil {
+	if err := c.loadMasterKey(ctx); err != nil {
 		return nil, errors.Join(fmt.Errorf("opening the catalog: %w", err), c.Close())
 	}
 	return c, nil
@@ -80,7 +80,7 @@ func open(
 
 // ID names this catalog in this file or database. A restored catalog has another one, and so has a copied one.
 func (c *Catalog) ID() string {
-	return fmt.Sprintf("%.16x", c.deriveKey("id "+c.db.StorageID()))
+	return fmt.Sprintf("%.16x", c.deriveSubkey("id "+c.db.StorageID()))
 }
 
 // Close closes the catalog.

@@ -89,10 +89,10 @@ func newFixture(t testing.TB, e engine) fixture {
 func (f fixture) inNewBucket() fixture {
 	f.bucket = rand.Int64()
 	check(f.t, f.CreateBucket(f.t.Context(), catalog.Bucket{
-		ID:     f.bucket,
-		Name:   fmt.Sprint("b", f.bucket),
-		Tenant: "acme",
-		Rule:   rule,
+		ID:            f.bucket,
+		Name:          fmt.Sprint("b", f.bucket),
+		Tenant:        "acme",
+		PlacementRule: rule,
 	}))
 	return f
 }
@@ -122,11 +122,11 @@ func copiesIn(stores ...string) (copies []catalog.Copy) {
 // content returns a new blob, and the segment that uses it.
 func content() ([]catalog.Blob, []catalog.Segment) {
 	b := catalog.Blob{
-		ID:     catalog.BlobID(testkit.RandomBytes(64)[48:]),
-		Size:   116,
-		SHA256: [32]byte{1},
-		Rule:   rule,
-		Copies: copiesIn("ch-1", "de-1", "de-2"),
+		ID:            catalog.BlobID(testkit.RandomBytes(64)[48:]),
+		Size:          116,
+		SHA256:        [32]byte{1},
+		PlacementRule: rule,
+		Copies:        copiesIn("ch-1", "de-1", "de-2"),
 	}
 	return []catalog.Blob{b}, []catalog.Segment{{Blob: b.ID, Size: 100, WrappedKey: [48]byte{2}}}
 }
@@ -329,7 +329,7 @@ func testListsAreComplete(t *testing.T, f fixture) {
 		q := catalog.ListQuery{
 			Prefix:    draw("", "a", "a/", "/", "x"),
 			Delimiter: draw("", "/", "b/", "\xff"),
-			After:     catalog.ListMarker{Key: draw("", "", "a", "a/a", "z")},
+			After:     catalog.ListPosition{Key: draw("", "", "a", "a/a", "z")},
 			Limit:     rapid.IntRange(1, 12).Draw(r, "limit"),
 		}
 		var want, got []string
@@ -383,12 +383,13 @@ func (f fixture) upload(numbers ...int) catalog.Upload {
 	u := catalog.Upload{ID: id, Key: "big"}
 	for _, number := range numbers {
 		blobs, segments := content()
-		check(f.t, f.PutPart(f.t.Context(), f.bucket, u, catalog.Part{Number: number, Segments: segments}, blobs))
+		check(f.t, f.PutPart(f.t.Context(), f.bucket, u, catalog.UploadedPart{Number: number, Segments: segments},
+			blobs))
 	}
 	return u
 }
 
-func assembleFirstTwoParts(parts []catalog.Part) (catalog.Object, error) {
+func assembleFirstTwoParts(parts []catalog.UploadedPart) (catalog.Object, error) {
 	return catalog.Object{Key: "big", Segments: append(parts[0].Segments, parts[1].Segments...)}, nil
 }
 
@@ -397,7 +398,7 @@ func testUploadsCompleteAtomically(t *testing.T, f fixture) {
 	f.wantUnusedBlobs(1)
 	check(t, errOf(f.CompleteUpload(t.Context(), f.bucket, u, assembleFirstTwoParts, nil)))
 	f.wantUnusedBlobs(1)
-	wantError(t, f.PutPart(t.Context(), f.bucket, u, catalog.Part{Number: 1}, nil), catalog.ErrNoUpload)
+	wantError(t, f.PutPart(t.Context(), f.bucket, u, catalog.UploadedPart{Number: 1}, nil), catalog.ErrNoUpload)
 	if page, err := f.ListUploads(t.Context(), f.bucket, catalog.ListQuery{Limit: 9}); err != nil ||
 		len(page.Entries) != 1 || page.Entries[0].ID != other.ID {
 		t.Fatalf("%+v, %v", page, err)
@@ -411,9 +412,9 @@ func testUploadsCompleteAtomically(t *testing.T, f fixture) {
 func testAssemblyHoldsNoLock(t *testing.T, f fixture) {
 	u, calls := f.upload(1, 2), 0
 	blobs, segments := content()
-	o, err := f.CompleteUpload(t.Context(), f.bucket, u, func(parts []catalog.Part) (catalog.Object, error) {
+	o, err := f.CompleteUpload(t.Context(), f.bucket, u, func(parts []catalog.UploadedPart) (catalog.Object, error) {
 		if calls++; calls == 1 {
-			check(t, f.PutPart(t.Context(), f.bucket, u, catalog.Part{Number: 1, Segments: segments}, blobs))
+			check(t, f.PutPart(t.Context(), f.bucket, u, catalog.UploadedPart{Number: 1, Segments: segments}, blobs))
 		}
 		return assembleFirstTwoParts(parts)
 	}, nil)
@@ -441,7 +442,7 @@ func testCopiesAreValidated(t *testing.T, f fixture) {
 func testRepairsAreNotForgotten(t *testing.T, f fixture) {
 	claims := func(n int) []catalog.Blob {
 		t.Helper()
-		blobs, err := f.second.ClaimRepairs(t.Context(), 10)
+		blobs, err := f.second.LeaseBlobsForRepair(t.Context(), 10)
 		if err != nil || len(blobs) != n {
 			t.Fatalf("%d blobs are due instead of %d, %v", len(blobs), n, err)
 		}
@@ -479,7 +480,7 @@ func testASecondProviderGetsItsCopies(t *testing.T, f fixture) {
 	}
 	check(t, put())
 	for want := range 2 {
-		if blobs, err := f.ClaimRepairs(t.Context(), 10); err != nil || len(blobs) != want {
+		if blobs, err := f.LeaseBlobsForRepair(t.Context(), 10); err != nil || len(blobs) != want {
 			t.Fatalf("%d blobs are due instead of %d, %v", len(blobs), want, err)
 		}
 		f.setState("ch-1", catalog.BackendActive)
@@ -488,13 +489,14 @@ func testASecondProviderGetsItsCopies(t *testing.T, f fixture) {
 
 func testTenantsHaveTheirOwnNames(t *testing.T, f fixture) {
 	for _, tenant := range []string{"one", "two"} {
-		b := catalog.Bucket{Name: "photos", Tenant: tenant, Rule: rule}
+		b := catalog.Bucket{Name: "photos", Tenant: tenant, PlacementRule: rule}
 		check(t, f.CreateBucket(t.Context(), b))
 		wantError(t, f.second.CreateBucket(t.Context(), b), catalog.ErrBucketExists)
 	}
 	one, err := f.Bucket(t.Context(), "one", "photos")
 	check(t, err)
-	if two, err := f.Bucket(t.Context(), "two", "photos"); err != nil || one.ID == two.ID || one.Key == two.Key {
+	if two, err := f.Bucket(t.Context(), "two", "photos"); err != nil || one.ID == two.ID ||
+		one.BlobWrappingKey == two.BlobWrappingKey {
 		t.Fatalf("%+v and %+v, %v", one, two, err)
 	}
 	wantError(t, errOf(f.Bucket(t.Context(), "three", "photos")), catalog.ErrNoBucket)

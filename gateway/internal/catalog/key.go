@@ -19,8 +19,8 @@ import (
 // key anew each day, which makes a rotation in the cluster take effect. Earlier wrappings stay for a month, because
 // a cluster that is restored from an archive lacks the newest keys.
 const (
-	rewrapInterval = 24 * time.Hour
-	keptWrappings  = 30
+	rewrapInterval        = 24 * time.Hour
+	keptWrappedMasterKeys = 30
 )
 
 // KeyWrapper encrypts the catalog's key under a key that no ordinary command can destroy.
@@ -30,10 +30,10 @@ type KeyWrapper interface {
 	UnwrapKey(ctx context.Context, wrapped []byte) ([]byte, error)
 }
 
-// loadKey unwraps the catalog's key. It creates one for a new catalog.
-func (c *Catalog) loadKey(ctx context.Context) error {
+// loadMasterKey unwraps the catalog's key. It creates one for a new catalog.
+func (c *Catalog) loadMasterKey(ctx context.Context) error {
 	var wrappings [][]byte
-	read := sqldb.Exec("SELECT wrapped FROM catalog_key ORDER BY created DESC LIMIT $1", keptWrappings)
+	read := sqldb.Exec("SELECT wrapped FROM catalog_key ORDER BY created DESC LIMIT $1", keptWrappedMasterKeys)
 	read.OnRow = func(scan sqldb.RowScanner) error {
 		wrappings = append(wrappings, nil)
 		return scan(&wrappings[len(wrappings)-1])
@@ -42,10 +42,10 @@ func (c *Catalog) loadKey(ctx context.Context) error {
 		return err
 	}
 	if len(wrappings) == 0 {
-		c.key = make([]byte, chacha20poly1305.KeySize)
-		rand.Read(c.key)
+		c.masterKey = make([]byte, chacha20poly1305.KeySize)
+		rand.Read(c.masterKey)
 		// Another gateway may be faster, and then its key counts.
-		if err := c.storeWrapping(ctx, 0, time.Now()); err != nil {
+		if err := c.saveWrappedMasterKey(ctx, 0, time.Now()); err != nil {
 			return err
 		}
 		if err := c.db.Query(ctx, read); err != nil {
@@ -54,7 +54,7 @@ func (c *Catalog) loadKey(ctx context.Context) error {
 	}
 	err := ErrCorruptRow
 	for _, wrapped := range wrappings {
-		if c.key, err = c.keyWrapper.UnwrapKey(ctx, wrapped); secret.CodeOf(err) != secret.CodeDecryptFailed {
+		if c.masterKey, err = c.keyWrapper.UnwrapKey(ctx, wrapped); secret.CodeOf(err) != secret.CodeDecryptFailed {
 			break
 		}
 	}
@@ -62,19 +62,20 @@ func (c *Catalog) loadKey(ctx context.Context) error {
 		return fmt.Errorf("unwrapping the catalog's key, which needs the same Nexus cluster and --prefix as before: %w",
 			err)
 	}
-	c.copyTagOrigin = binary.BigEndian.Uint32(c.deriveKey("origin"))
-	c.rowCipher, err = chacha20poly1305.NewX(c.deriveKey("rows"))
+	c.copyTagOrigin = binary.BigEndian.Uint32(c.deriveSubkey("origin"))
+	c.rowCipher, err = chacha20poly1305.NewX(c.deriveSubkey("rows"))
 	return err
 }
 
-// RewrapKey wraps the catalog's key under the cluster's current key, unless that was done less than a day before now.
-func (c *Catalog) RewrapKey(ctx context.Context, now time.Time) error {
-	return c.storeWrapping(ctx, now.Add(-rewrapInterval).UnixMilli(), now)
+// RewrapMasterKey wraps the catalog's key under the cluster's current key, unless that was done less than a day before
+// now.
+func (c *Catalog) RewrapMasterKey(ctx context.Context, now time.Time) error {
+	return c.saveWrappedMasterKey(ctx, now.Add(-rewrapInterval).UnixMilli(), now)
 }
 
-// storeWrapping stores the wrapped key, unless there is a wrapping from after a time in Unix milliseconds.
-func (c *Catalog) storeWrapping(ctx context.Context, unlessAfter int64, now time.Time) error {
-	wrapped, err := c.keyWrapper.WrapKey(ctx, c.key)
+// saveWrappedMasterKey stores the wrapped key, unless there is a wrapping from after a time in Unix milliseconds.
+func (c *Catalog) saveWrappedMasterKey(ctx context.Context, unlessAfter int64, now time.Time) error {
+	wrapped, err := c.keyWrapper.WrapKey(ctx, c.masterKey)
 	if err != nil {
 		return fmt.Errorf("wrapping the catalog's key: %w", err)
 	}
@@ -82,34 +83,36 @@ func (c *Catalog) storeWrapping(ctx context.Context, unlessAfter int64, now time
 		sqldb.Exec(`INSERT INTO catalog_key SELECT CAST($1 AS bigint), $2
 			WHERE NOT EXISTS (SELECT 1 FROM catalog_key WHERE created > $3)`, now.UnixMilli(), wrapped, unlessAfter),
 		sqldb.Exec(`DELETE FROM catalog_key
-			WHERE created NOT IN (SELECT created FROM catalog_key ORDER BY created DESC LIMIT $1)`, keptWrappings))
+			WHERE created NOT IN (SELECT created FROM catalog_key ORDER BY created DESC LIMIT $1)`,
+			keptWrappedMasterKeys))
 }
 
-func (c *Catalog) deriveKey(purpose string) []byte {
-	key, _ := hkdf.Expand(sha256.New, c.key, "spike-gateway catalog "+purpose, len(c.key)) // fails only for long keys
+func (c *Catalog) deriveSubkey(purpose string) []byte {
+	// fails only for long keys
+	key, _ := hkdf.Expand(sha256.New, c.masterKey, "spike-gateway catalog "+purpose, len(c.masterKey))
 	return key
 }
 
-// seal encrypts with XChaCha20-Poly1305, whose nonces are long enough to be random for any number of rows.
-func (c *Catalog) seal(purpose string, plaintext []byte) []byte {
+// encrypt encrypts with XChaCha20-Poly1305, whose nonces are long enough to be random for any number of rows.
+func (c *Catalog) encrypt(purpose string, plaintext []byte) []byte {
 	nonce := make([]byte, chacha20poly1305.NonceSizeX,
 		chacha20poly1305.NonceSizeX+len(plaintext)+c.rowCipher.Overhead())
 	rand.Read(nonce)
 	return c.rowCipher.Seal(nonce, nonce, plaintext, []byte(purpose))
 }
 
-// unseal reverses seal. Error: ErrCorruptRow.
-func (c *Catalog) unseal(purpose string, sealed []byte) ([]byte, error) {
+// decrypt reverses seal. Error: ErrCorruptRow.
+func (c *Catalog) decrypt(purpose string, sealed []byte) ([]byte, error) {
 	if len(sealed) < chacha20poly1305.NonceSizeX {
-		return nil, c.requireIntact(false)
+		return nil, c.requireIntactRow(false)
 	}
 	nonce, ciphertext := sealed[:chacha20poly1305.NonceSizeX], sealed[chacha20poly1305.NonceSizeX:]
 	plaintext, err := c.rowCipher.Open(ciphertext[:0], nonce, ciphertext, []byte(purpose))
-	return plaintext, c.requireIntact(err == nil)
+	return plaintext, c.requireIntactRow(err == nil)
 }
 
-// requireIntact returns ErrCorruptRow and raises an alarm, unless a row is intact.
-func (c *Catalog) requireIntact(isIntact bool) error {
+// requireIntactRow returns ErrCorruptRow and raises an alarm, unless a row is intact.
+func (c *Catalog) requireIntactRow(isIntact bool) error {
 	if isIntact {
 		return nil
 	}

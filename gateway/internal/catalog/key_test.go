@@ -53,14 +53,14 @@ func testForgedRowsAreRefused(t *testing.T, f fixture) {
 	// The counters are not authenticated, so they must not decide where a blob may go.
 	exec("UPDATE counter SET label = replace(label, 'CH,DE', 'US')")
 	exec("UPDATE blob SET due = 1 WHERE id = $1", blobOf("f"))
-	if due, err := f.ClaimRepairs(t.Context(), 10); err != nil || len(due) != 1 || due[0].Rule != rule {
+	if due, err := f.LeaseBlobsForRepair(t.Context(), 10); err != nil || len(due) != 1 || due[0].PlacementRule != rule {
 		t.Errorf("%+v, %v", due, err)
 	}
 
 	exec("UPDATE outbox SET region_lock = 'US' WHERE region_lock = 'CH,DE'")
-	end, err := f.ClosePiece(t.Context())
+	end, err := f.CloseChangeBatch(t.Context())
 	check(t, err)
-	wantError(t, f.ReadChanges(t.Context(), "US", 0, end.Piece, nil), catalog.ErrCorruptRow)
+	wantError(t, f.ReadChanges(t.Context(), "US", 0, end.ChangeBatch, nil), catalog.ErrCorruptRow)
 	exec("UPDATE store SET sealed = (SELECT sealed FROM bucket WHERE id = $1) WHERE name = 'us-1'", f.bucket)
 	wantError(t, errOf(f.Backends(t.Context())), catalog.ErrCorruptRow)
 	wantError(t, errOf(f.Dump(t.Context(), func(placement.RegionLock, []byte) error { return nil })),
@@ -115,7 +115,7 @@ func testTheKeyOutlivesARestoreOfTheCluster(t *testing.T, f fixture) {
 	}
 	keys.newest = 1
 	for day := 1; day <= 30; day++ {
-		check(t, c.RewrapKey(t.Context(), time.Now().Add(time.Duration(day)*25*time.Hour)))
+		check(t, c.RewrapMasterKey(t.Context(), time.Now().Add(time.Duration(day)*25*time.Hour)))
 		if day == 1 && (!opensWith(rotatingKeys{0, 0}) || !opensWith(rotatingKeys{1, 1})) {
 			t.Error("a day after a rotation, the old and the new key must open the catalog")
 		}

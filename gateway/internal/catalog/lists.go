@@ -17,12 +17,12 @@ import (
 type ListQuery struct {
 	Prefix    string
 	Delimiter string
-	After     ListMarker
+	After     ListPosition
 	Limit     int
 }
 
-// ListMarker is a position in a list.
-type ListMarker struct {
+// ListPosition is a position in a list.
+type ListPosition struct {
 	Key string // a key, or a common prefix
 	ID  string // a version or an upload of that key; empty for the position after all of them
 }
@@ -30,8 +30,8 @@ type ListMarker struct {
 // Page is a part of a list. Its cost depends on its own size, not on that of the bucket.
 type Page[T any] struct {
 	Entries  []T
-	Prefixes []string   // common prefixes, which end with the delimiter
-	Next     ListMarker // After of the next page; zero if this is the last one
+	Prefixes []string     // common prefixes, which end with the delimiter
+	Next     ListPosition // After of the next page; zero if this is the last one
 }
 
 // ListObjects lists the latest versions that are not delete markers, without their segments.
@@ -46,7 +46,7 @@ func (c *Catalog) ListVersions(ctx context.Context, bucket int64, q ListQuery) (
 		var r *versionRow
 		afterPlace = math.MinInt64 // if it was deleted meanwhile, its key is listed again
 		if r, err = c.findVersion(ctx, bucket, q.After.Key, NullVersionID); r != nil {
-			afterPlace = r.Place
+			afterPlace = r.OrderWithinKey
 		}
 	} else if q.After.ID != "" {
 		afterPlace, err = sequenceOf(q.After.ID)
@@ -76,17 +76,18 @@ func (q ListQuery) commonPrefix(key string) string {
 	return ""
 }
 
-// afterAllKeys follows a prefix to make a bound above all keys with that prefix, which have at most 1,024 bytes.
-var afterAllKeys = strings.Repeat("\xff", 1025)
+// objectKeyUpperBound follows a prefix to make a bound above all keys with that prefix, which have at most 1,024 bytes.
+var objectKeyUpperBound = strings.Repeat("\xff", 1025)
 
 // listedRow is a row of a table that can be listed.
 type listedRow[T any] interface {
 	rowPointer[T]
-	listPosition() (_ *keyPlace, id string)
+	listPosition() (_ *objectKeyPosition, id string)
 }
 
-func (r *versionRow) listPosition() (*keyPlace, string) { return &r.keyPlace, r.ID }
-func (r *uploadRow) listPosition() (*keyPlace, string)  { return &r.keyPlace, r.ID }
+func (r *versionRow) listPosition() (*objectKeyPosition, string) { return &r.objectKeyPosition, r.ID }
+
+func (r *uploadRow) listPosition() (*objectKeyPosition, string) { return &r.objectKeyPosition, r.ID }
 
 // listPage makes a page with one query. It begins after the row of q.After.Key that has afterPlace.
 func listPage[Entry, T any, P listedRow[T]](
@@ -98,18 +99,18 @@ func listPage[Entry, T any, P listedRow[T]](
 	afterPlace int64,
 	toEntry func(P) Entry,
 ) (page Page[Entry], err error) {
-	after := keyPlace{Key: []byte(q.After.Key), Place: afterPlace}
+	after := objectKeyPosition{Key: []byte(q.After.Key), OrderWithinKey: afterPlace}
 	if q.After.Key == "" || q.After.Key < q.Prefix {
-		after = keyPlace{Key: []byte(q.Prefix), Place: math.MinInt64}
+		after = objectKeyPosition{Key: []byte(q.Prefix), OrderWithinKey: math.MinInt64}
 	} else if common := q.commonPrefix(q.After.Key); common != "" {
-		after.Key = []byte(common + afterAllKeys)
+		after.Key = []byte(common + objectKeyUpperBound)
 	}
 	query := sqldb.Exec(c.listSQL(P(new(T)).tableName(), filterSQL, q.Delimiter != ""),
-		bucket, after.Key, after.Place, []byte(q.Prefix+afterAllKeys), q.Limit+1)
+		bucket, after.Key, after.OrderWithinKey, []byte(q.Prefix+objectKeyUpperBound), q.Limit+1)
 	if q.Delimiter != "" {
-		query.Args = append(query.Args, len(q.Prefix), []byte(q.Delimiter), []byte(q.Delimiter+afterAllKeys))
+		query.Args = append(query.Args, len(q.Prefix), []byte(q.Delimiter), []byte(q.Delimiter+objectKeyUpperBound))
 	}
-	var last ListMarker
+	var last ListPosition
 	query.OnRow = func(scan sqldb.RowScanner) error {
 		r := P(new(T))
 		if err := c.scanRow(scan, r, false); err != nil {
@@ -117,17 +118,17 @@ func listPage[Entry, T any, P listedRow[T]](
 		}
 		at, id := r.listPosition()
 		key := string(at.Key)
-		isNext := cmp.Or(bytes.Compare(at.Key, after.Key), cmp.Compare(at.Place, after.Place)) > 0
+		isNext := cmp.Or(bytes.Compare(at.Key, after.Key), cmp.Compare(at.OrderWithinKey, after.OrderWithinKey)) > 0
 		switch after = *at; {
 		case !isNext || at.Bucket != bucket || !strings.HasPrefix(key, q.Prefix):
-			return c.requireIntact(false)
+			return c.requireIntactRow(false)
 		case len(page.Entries)+len(page.Prefixes) == q.Limit:
 			page.Next = last
 		case q.commonPrefix(key) != "":
-			last = ListMarker{Key: q.commonPrefix(key)}
+			last = ListPosition{Key: q.commonPrefix(key)}
 			page.Prefixes = append(page.Prefixes, last.Key)
 		default:
-			page.Entries, last = append(page.Entries, toEntry(r)), ListMarker{key, id}
+			page.Entries, last = append(page.Entries, toEntry(r)), ListPosition{key, id}
 		}
 		return nil
 	}
@@ -139,7 +140,7 @@ func listPage[Entry, T any, P listedRow[T]](
 // it seeks the end of that prefix in the index. So it reads one row for each entry of the page.
 //
 // The arguments are: $1 bucket; $2, $3 key and place after which to begin; $4 bound of the keys; $5 limit; $6 length of
-// the prefix; $7 delimiter; $8 delimiter and afterAllKeys.
+// the prefix; $7 delimiter; $8 delimiter and objectKeyUpperBound.
 func (c *Catalog) listSQL(table, filterSQL string, hasDelimiter bool) string {
 	rowsAfter := func(columns, key, place string) string {
 		return fmt.Sprintf("SELECT %s FROM %s WHERE bucket = $1%s AND (key, place) > (%s, %s) AND key < $4 "+
@@ -172,7 +173,7 @@ type BucketObject struct {
 // ScanVersions returns the next versions of all buckets, with their segments. cursor is empty at first. next is empty
 // after the last version.
 func (c *Catalog) ScanVersions(ctx context.Context, cursor []byte) (list []BucketObject, next []byte, err error) {
-	after := keyPlace{Key: []byte{}, Bucket: math.MinInt64}
+	after := objectKeyPosition{Key: []byte{}, Bucket: math.MinInt64}
 	if len(cursor) > 0 && json.Unmarshal(cursor, &after) != nil {
 		return nil, nil, errors.New("the cursor of the scan is not valid")
 	}
@@ -180,8 +181,8 @@ func (c *Catalog) ScanVersions(ctx context.Context, cursor []byte) (list []Bucke
 	previous := after
 	isNext := func(r *versionRow) bool {
 		order := cmp.Or(cmp.Compare(r.Bucket, previous.Bucket), bytes.Compare(r.Key, previous.Key),
-			cmp.Compare(r.Place, previous.Place))
-		previous = r.keyPlace
+			cmp.Compare(r.OrderWithinKey, previous.OrderWithinKey))
+		previous = r.objectKeyPosition
 		return order > 0
 	}
 	if err := c.db.Query(ctx, selectRows(c, &rows, isNext,
@@ -190,5 +191,5 @@ func (c *Catalog) ScanVersions(ctx context.Context, cursor []byte) (list []Bucke
 		return nil, nil, err
 	}
 	return convertAll(rows, func(r *versionRow) BucketObject { return BucketObject{r.Bucket, r.object()} }),
-		encodeJSON(rows[len(rows)-1].keyPlace), nil
+		encodeJSON(rows[len(rows)-1].objectKeyPosition), nil
 }

@@ -30,21 +30,21 @@ type LoadResult struct {
 	RenamedBuckets []string
 }
 
-// loader applies images to a catalog.
-type loader struct {
+// backupLoader applies images to a catalog.
+type backupLoader struct {
 	*Catalog
-	name    string // random; another load takes the catalog over by writing its own
+	ownerID string // random; another load takes the catalog over by writing its own
 	batch   []sqldb.Statement
 	buckets map[int64]*bucketRow // written last, because their names are unique only in the end
 }
 
 // Load replaces the content of a catalog that was never used, and checks its objects. readBackup
-// passes images to apply, in their order within each region lock. The catalog counts as unused until ContinueFrom, so
+// passes images to apply, in their order within each region lock. The catalog counts as unused until ResetOutboxTo, so
 // a load can be repeated. Error: ErrInUse.
 func (c *Catalog) Load(
 	ctx context.Context, readBackup func(apply func(images io.Reader) error) error,
 ) (result LoadResult, err error) {
-	l := &loader{Catalog: c, name: rand.Text(), buckets: map[int64]*bucketRow{}}
+	l := &backupLoader{Catalog: c, ownerID: rand.Text(), buckets: map[int64]*bucketRow{}}
 	if err := l.begin(ctx); err != nil {
 		return result, err
 	}
@@ -62,39 +62,39 @@ func (c *Catalog) Load(
 	return result, err
 }
 
-// commitIfUnused commits writes, unless the catalog is in use. Without takeOver, it also fails after another load
-// began.
-func (l *loader) commitIfUnused(ctx context.Context, takeOver bool, writes []sqldb.Statement) error {
+// commitIfCatalogUnused commits writes, unless the catalog is in use. Without takeOverManifest, it also fails after
+// another load began.
+func (l *backupLoader) commitIfCatalogUnused(ctx context.Context, takeOver bool, writes []sqldb.Statement) error {
 	return l.db.Update(ctx, func(read sqldb.Session) ([]sqldb.Statement, error) {
-		var s outboxState
+		var s outboxBounds
 		var holder string
 		err := read(l.dialect.Lock(outboxLockID), s.query(),
 			sqldb.Exec("SELECT holder FROM lease WHERE name = 'load'").Into(&holder))
-		if err != nil || s.neededPiece() > 0 || holder != l.name && !takeOver {
+		if err != nil || s.batchCoveringAllChanges() > 0 || holder != l.ownerID && !takeOver {
 			return nil, cmp.Or(err, ErrInUse)
 		}
 		return writes, nil
 	})
 }
 
-func (l *loader) begin(ctx context.Context) error {
+func (l *backupLoader) begin(ctx context.Context) error {
 	writes := []sqldb.Statement{
 		sqldb.Exec("DELETE FROM counter"),
-		sqldb.Exec("INSERT INTO lease VALUES ('load', $1, 0) ON CONFLICT (name) DO UPDATE SET holder = $1", l.name),
+		sqldb.Exec("INSERT INTO lease VALUES ('load', $1, 0) ON CONFLICT (name) DO UPDATE SET holder = $1", l.ownerID),
 	}
-	for table := range sealedTables {
+	for table := range backedUpTables {
 		writes = append(writes, sqldb.Exec("DELETE FROM "+table))
 	}
-	return l.commitIfUnused(ctx, true, writes)
+	return l.commitIfCatalogUnused(ctx, true, writes)
 }
 
-func (l *loader) flush(ctx context.Context) error {
+func (l *backupLoader) flush(ctx context.Context) error {
 	batch := l.batch
 	l.batch = nil
-	return l.commitIfUnused(ctx, false, batch)
+	return l.commitIfCatalogUnused(ctx, false, batch)
 }
 
-func (l *loader) applyAll(ctx context.Context, images io.Reader) error {
+func (l *backupLoader) applyAll(ctx context.Context, images io.Reader) error {
 	for lines := bufio.NewReader(images); ; {
 		line, err := lines.ReadBytes('\n')
 		if len(line) == 0 && err == io.EOF {
@@ -112,8 +112,8 @@ func (l *loader) applyAll(ctx context.Context, images io.Reader) error {
 	}
 }
 
-func (l *loader) apply(line []byte) error {
-	r, isDeleted, err := parseImage(line)
+func (l *backupLoader) apply(line []byte) error {
+	r, isDeleted, err := parseRowImage(line)
 	switch bucket, isBucket := r.(*bucketRow); {
 	case err != nil:
 		return err
@@ -129,15 +129,15 @@ func (l *loader) apply(line []byte) error {
 	return nil
 }
 
-// parseImage is the inverse of appendImage.
-func parseImage(line []byte) (r row, isDeleted bool, err error) {
+// parseRowImage is the inverse of appendRowImage.
+func parseRowImage(line []byte) (r row, isDeleted bool, err error) {
 	errCorrupt := errors.New("a row in the catalog's backup is corrupt") // the parser's error could quote a key
 	var image rowImage
 	if json.Unmarshal(line, &image) != nil {
 		return nil, false, errCorrupt
 	}
-	table, ok := sealedTables[image.Table]
-	if !ok || image.Format != imageFormat {
+	table, ok := backedUpTables[image.Table]
+	if !ok || image.Format != rowImageFormat {
 		return nil, false, fmt.Errorf("the catalog's backup has rows of the table %.40q in format %d, "+
 			"which this gateway does not know; restore with a newer gateway", image.Table, image.Format)
 	}
@@ -153,7 +153,7 @@ func parseImage(line []byte) (r row, isDeleted bool, err error) {
 }
 
 // putBuckets adds the buckets to the batch. Of those with one name, the newest keeps it.
-func (l *loader) putBuckets() (renamed []string) {
+func (l *backupLoader) putBuckets() (renamed []string) {
 	isTaken := map[[2]string]bool{}
 	for _, b := range slices.SortedFunc(maps.Values(l.buckets), func(a, b *bucketRow) int {
 		return cmp.Or(cmp.Compare(b.Created, a.Created), cmp.Compare(a.ID, b.ID))
@@ -168,13 +168,13 @@ func (l *loader) putBuckets() (renamed []string) {
 	return renamed
 }
 
-func (l *loader) rebuildCounters(ctx context.Context) error {
+func (l *backupLoader) rebuildCounters(ctx context.Context) error {
 	totals := counterTotals{}
 	count := func(r row) error {
 		totals.add(r.(countedRow), 1)
 		return nil
 	}
-	if err := l.db.Snapshot(ctx, func(read sqldb.Session) error {
+	if err := l.db.ReadInSnapshot(ctx, func(read sqldb.Session) error {
 		return read(l.forEachRow("bucket", count), l.forEachRow("version", count), l.forEachRow("blob", count))
 	}); err != nil {
 		return err
@@ -184,13 +184,13 @@ func (l *loader) rebuildCounters(ctx context.Context) error {
 }
 
 // checkVersions counts the objects, and those that lack their bucket or a blob.
-func (l *loader) checkVersions(ctx context.Context, result *LoadResult) (err error) {
+func (l *backupLoader) checkVersions(ctx context.Context, result *LoadResult) (err error) {
 	for cursor := []byte(nil); ; {
 		var versions []BucketObject
 		if versions, cursor, err = l.ScanVersions(ctx, cursor); err != nil || len(versions) == 0 {
 			return err
 		}
-		isUnreadable, err := l.FindUnreadable(ctx, versions, func(Blob) bool { return false })
+		isUnreadable, err := l.FindUnreadableVersions(ctx, versions, func(Blob) bool { return false })
 		if err != nil {
 			return err
 		}

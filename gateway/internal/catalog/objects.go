@@ -94,36 +94,36 @@ func (when Precondition) check(r *versionRow) error {
 	switch {
 	case when == nil:
 		return nil
-	case r == nil || r.IsMarker:
+	case r == nil || r.IsDeleteMarker:
 		return when(nil)
 	}
 	return when(new(r.object()))
 }
 
-// keyPlace is the primary key of a version or an upload.
-type keyPlace struct {
+// objectKeyPosition is the primary key of a version or an upload.
+type objectKeyPosition struct {
 	rowResidency
-	Bucket int64  `json:"bucket"`
-	Key    []byte `json:"key"`
-	Place  int64  `json:"place"` // order among the rows of this key
+	Bucket         int64  `json:"bucket"`
+	Key            []byte `json:"key"`
+	OrderWithinKey int64  `json:"place"` // order among the rows of this key
 }
 
-func (k *keyPlace) primaryKey() []any { return []any{k.Bucket, k.Key, k.Place} }
+func (k *objectKeyPosition) primaryKey() []any { return []any{k.Bucket, k.Key, k.OrderWithinKey} }
 
-func (k *keyPlace) belongsTo(bucket int64, key string) bool {
+func (k *objectKeyPosition) belongsTo(bucket int64, key string) bool {
 	return k.Bucket == bucket && string(k.Key) == key
 }
 
 type versionRow struct {
-	keyPlace
-	ID           string     `json:"id,omitempty"`
-	IsLatest     bool       `json:"latest,omitempty"`
-	IsMarker     bool       `json:"marker,omitempty"`
-	Size         int64      `json:"size,omitempty"`
-	ETag         string     `json:"etag,omitempty"`
-	Modified     int64      `json:"modified,omitempty"`
-	Meta         ObjectMeta `json:"meta,omitzero"`
-	SegmentsHash []byte     `json:"segmentsHash,omitempty"`
+	objectKeyPosition
+	ID             string     `json:"id,omitempty"`
+	IsLatest       bool       `json:"latest,omitempty"`
+	IsDeleteMarker bool       `json:"marker,omitempty"`
+	Size           int64      `json:"size,omitempty"`
+	ETag           string     `json:"etag,omitempty"`
+	Modified       int64      `json:"modified,omitempty"`
+	Meta           ObjectMeta `json:"meta,omitzero"`
+	SegmentsHash   []byte     `json:"segmentsHash,omitempty"`
 
 	segments []byte // in a column of their own; nil in a list
 }
@@ -131,11 +131,13 @@ type versionRow struct {
 func (*versionRow) tableName() string { return "version" }
 
 func (r *versionRow) columns() (key, others []any) {
-	return r.primaryKey(), []any{boolToInt(r.IsLatest && !r.IsMarker), boolToInt(r.ID == NullVersionID), r.segments}
+	return r.primaryKey(), []any{
+		boolToInt(r.IsLatest && !r.IsDeleteMarker), boolToInt(r.ID == NullVersionID), r.segments,
+	}
 }
 
-func (r *versionRow) counter() (counterKey, Totals) {
-	return counterKey{bucket: r.Bucket}, Totals{boolToInt(!r.IsMarker), r.Size}
+func (r *versionRow) counter() (usageCounterID, Totals) {
+	return usageCounterID{bucket: r.Bucket}, Totals{boolToInt(!r.IsDeleteMarker), r.Size}
 }
 
 func hashSegments(packed []byte) []byte {
@@ -152,7 +154,7 @@ func (r *versionRow) object() Object {
 		Key:            string(r.Key),
 		Version:        r.ID,
 		IsLatest:       r.IsLatest,
-		IsDeleteMarker: r.IsMarker,
+		IsDeleteMarker: r.IsDeleteMarker,
 		Size:           r.Size,
 		ETag:           r.ETag,
 		Modified:       time.UnixMilli(r.Modified),
@@ -225,7 +227,7 @@ func (c *Catalog) Object(ctx context.Context, bucket int64, key, version string)
 }
 
 // versionChange changes a key. It gets one of its versions, or nil if that does not exist.
-type versionChange func(keyTransaction, *versionRow) error
+type versionChange func(objectKeyTransaction, *versionRow) error
 
 // commitVersion runs a change of a key. change gets the version with an id, or the latest one.
 func (c *Catalog) commitVersion(
@@ -236,7 +238,7 @@ func (c *Catalog) commitVersion(
 	if err != nil {
 		return err
 	}
-	return c.commitKey(ctx, bucket, key, []sqldb.Statement{query}, func(tx keyTransaction) error {
+	return c.commitObjectKeyChange(ctx, bucket, key, []sqldb.Statement{query}, func(tx objectKeyTransaction) error {
 		return change(tx, matchVersion(found, id))
 	})
 }
@@ -249,12 +251,12 @@ func (c *Catalog) PutObject(
 	if len(blobs) == 0 { // unlike an upload, a copy costs its caller nothing
 		defer c.waitForTurnIfLarge(len(o.Segments))()
 	}
-	err = c.commitVersion(ctx, bucket, o.Key, "", func(tx keyTransaction, latest *versionRow) (err error) {
+	err = c.commitVersion(ctx, bucket, o.Key, "", func(tx objectKeyTransaction, latest *versionRow) (err error) {
 		if stored, err = tx.insertLatestVersion(latest, o, precondition); err != nil {
 			return err
 		}
 		if len(blobs) == 0 {
-			return tx.shareBlobs(o.Segments)
+			return tx.addBlobReferences(o.Segments)
 		}
 		return tx.addBlobs(blobs)
 	})
@@ -262,33 +264,35 @@ func (c *Catalog) PutObject(
 }
 
 // insertLatestVersion adds a version after the latest one. Its segments must have their references.
-func (tx keyTransaction) insertLatestVersion(latest *versionRow, o Object, precondition Precondition) (Object, error) {
+func (tx objectKeyTransaction) insertLatestVersion(
+	latest *versionRow, o Object, precondition Precondition,
+) (Object, error) {
 	if err := precondition.check(latest); err != nil {
 		return o, err
 	}
 	now := time.Now()
 	sequence := now.UnixMicro()
 	if latest != nil {
-		sequence = max(sequence, 1-latest.Place) // the clocks of gateways differ
+		sequence = max(sequence, 1-latest.OrderWithinKey) // the clocks of gateways differ
 		if err := tx.supersedeLatest(latest); err != nil {
 			return o, err
 		}
 	}
 	r := &versionRow{
-		keyPlace: keyPlace{tx.residency(), tx.bucket.ID, []byte(o.Key), -sequence},
-		ID:       NullVersionID,
-		IsLatest: true,
-		IsMarker: o.IsDeleteMarker,
-		Size:     o.Size,
-		ETag:     o.ETag,
-		Modified: now.UnixMilli(),
-		Meta:     o.Meta,
-		segments: packElements(o.Segments),
+		objectKeyPosition: objectKeyPosition{tx.residency(), tx.bucket.ID, []byte(o.Key), -sequence},
+		ID:                NullVersionID,
+		IsLatest:          true,
+		IsDeleteMarker:    o.IsDeleteMarker,
+		Size:              o.Size,
+		ETag:              o.ETag,
+		Modified:          now.UnixMilli(),
+		Meta:              o.Meta,
+		segments:          packElements(o.Segments),
 	}
 	if r.SegmentsHash = hashSegments(r.segments); tx.bucket.Versioning == VersioningEnabled {
 		r.ID = newSequenceID(sequence)
 	}
-	if l := tx.bucket.ObjectLock; l != nil && l.Mode != "" && !r.IsMarker && r.Meta.Retention.Mode == "" {
+	if l := tx.bucket.ObjectLock; l != nil && l.Mode != "" && !r.IsDeleteMarker && r.Meta.Retention.Mode == "" {
 		r.Meta.Retention = Retention{l.Mode, time.UnixMilli(r.Modified).UTC().AddDate(int(l.Years), 0, int(l.Days))}
 	}
 	tx.put(r)
@@ -297,7 +301,7 @@ func (tx keyTransaction) insertLatestVersion(latest *versionRow, o Object, preco
 }
 
 // supersedeLatest makes room for a version after the latest one.
-func (tx keyTransaction) supersedeLatest(latest *versionRow) error {
+func (tx objectKeyTransaction) supersedeLatest(latest *versionRow) error {
 	isVersioned := tx.bucket.Versioning == VersioningEnabled
 	if !isVersioned && latest.ID == NullVersionID {
 		return tx.deleteVersion(latest, false)
@@ -315,12 +319,12 @@ func (tx keyTransaction) supersedeLatest(latest *versionRow) error {
 }
 
 // deleteVersion deletes a version. No other function does, so that no path forgets the locks.
-func (tx keyTransaction) deleteVersion(r *versionRow, bypassGovernance bool) error {
+func (tx objectKeyTransaction) deleteVersion(r *versionRow, bypassGovernance bool) error {
 	if r.Meta.LegalHold != nil && *r.Meta.LegalHold || r.Meta.Retention.IsInEffect(bypassGovernance) {
 		return ErrObjectLocked
 	}
-	tx.releaseBlobs(unpackElements[Segment](r.segments))
-	tx.delete(&versionRow{keyPlace: r.keyPlace})
+	tx.releaseBlobReferences(unpackElements[Segment](r.segments))
+	tx.delete(&versionRow{objectKeyPosition: r.objectKeyPosition})
 	tx.counterDeltas.add(r, -1)
 	return nil
 }
@@ -336,7 +340,7 @@ type DeleteRequest struct {
 // DeleteObject returns the version that it deleted, or the marker that it added. It returns the zero Object
 // if there was nothing to delete. Error: ErrObjectLocked.
 func (c *Catalog) DeleteObject(ctx context.Context, bucket int64, d DeleteRequest) (result Object, err error) {
-	err = c.commitVersion(ctx, bucket, d.Key, d.Version, func(tx keyTransaction, r *versionRow) (err error) {
+	err = c.commitVersion(ctx, bucket, d.Key, d.Version, func(tx objectKeyTransaction, r *versionRow) (err error) {
 		if d.Version == "" && tx.bucket.Versioning != "" {
 			result, err = tx.insertLatestVersion(r, Object{Key: d.Key, IsDeleteMarker: true}, d.Precondition)
 			return err
@@ -350,7 +354,7 @@ func (c *Catalog) DeleteObject(ctx context.Context, bucket int64, d DeleteReques
 		}
 		var previous []*versionRow
 		err = tx.read(selectRows(c, &previous, func(p *versionRow) bool { return p.belongsTo(bucket, d.Key) },
-			"WHERE bucket = $1 AND key = $2 AND place > $3 ORDER BY place LIMIT 1", bucket, r.Key, r.Place))
+			"WHERE bucket = $1 AND key = $2 AND place > $3 ORDER BY place LIMIT 1", bucket, r.Key, r.OrderWithinKey))
 		if err == nil && len(previous) > 0 {
 			previous[0].IsLatest = true
 			tx.put(previous[0])
@@ -364,7 +368,7 @@ func (c *Catalog) DeleteObject(ctx context.Context, bucket int64, d DeleteReques
 func (c *Catalog) UpdateObjectMeta(
 	ctx context.Context, bucket int64, key, version string, edit func(*Object) error,
 ) error {
-	return c.commitVersion(ctx, bucket, key, version, func(tx keyTransaction, r *versionRow) error {
+	return c.commitVersion(ctx, bucket, key, version, func(tx objectKeyTransaction, r *versionRow) error {
 		if r == nil {
 			return missingVersionError(version)
 		}

@@ -16,9 +16,9 @@ import (
 
 // A backup consists of row images: lines of JSON, each with a whole row or with its deletion.
 //
-// Each transaction writes its images to the outbox. ClosePiece then gives one number to all transactions that have
-// committed. So a piece never misses a transaction that commits late, as a cursor on a sequence would. The state after
-// each piece is one that the catalog has had.
+// Each transaction writes its images to the outbox. CloseChangeBatch then gives one number to all transactions that
+// have committed. So a piece never misses a transaction that commits late, as a cursor on a sequence would. The state
+// after each piece is one that the catalog has had.
 
 // Errors about backups.
 var (
@@ -27,8 +27,8 @@ var (
 		"catalog: a previously committed change is missing; the database may have been rolled back")
 )
 
-// imageFormat is the version of rowImage, and of the rows in it. A new optional field does not change it.
-const imageFormat = 1
+// rowImageFormat is the version of rowImage, and of the rows in it. A new optional field does not change it.
+const rowImageFormat = 1
 
 type rowImage struct {
 	Format    int             `json:"format"`
@@ -38,9 +38,9 @@ type rowImage struct {
 	Segments  []byte          `json:"segments,omitempty"` // of a version
 }
 
-// appendImage appends the line for a row. encoded is the row's JSON form.
-func appendImage(lines []byte, r row, encoded []byte, isDeleted bool) []byte {
-	image := rowImage{Format: imageFormat, Table: r.tableName(), IsDeleted: isDeleted, Row: encoded}
+// appendRowImage appends the line for a row. encoded is the row's JSON form.
+func appendRowImage(lines []byte, r row, encoded []byte, isDeleted bool) []byte {
+	image := rowImage{Format: rowImageFormat, Table: r.tableName(), IsDeleted: isDeleted, Row: encoded}
 	if version, ok := r.(*versionRow); ok {
 		image.Segments = version.segments
 	}
@@ -49,73 +49,76 @@ func appendImage(lines []byte, r row, encoded []byte, isDeleted bool) []byte {
 
 func outboxPurpose(lock placement.RegionLock) string { return "outbox " + string(lock) }
 
-// Checkpoint is the state after one piece.
-type Checkpoint struct {
-	Piece int64  `json:"piece"`
-	Nonce string `json:"nonce,omitempty"`
+// OutboxCheckpoint is the state after one piece.
+type OutboxCheckpoint struct {
+	ChangeBatch int64  `json:"piece"`
+	Nonce       string `json:"nonce,omitempty"`
 }
 
-// outboxState is what the tables piece and outbox say about their ends.
-type outboxState struct {
-	firstPiece    int64 // the outbox has all pieces after this one
-	last          Checkpoint
-	hasUnnumbered bool
+// outboxBounds is what the tables piece and outbox say about their ends.
+type outboxBounds struct {
+	trimmedThroughBatch int64 // the outbox has all pieces after this one
+	lastCheckpoint      OutboxCheckpoint
+	hasUnbatchedChanges bool
 }
 
-func (s *outboxState) query() sqldb.Statement {
+func (s *outboxBounds) query() sqldb.Statement {
 	return sqldb.Exec(`SELECT (SELECT min(number) FROM piece), number, nonce,
 		EXISTS (SELECT 1 FROM outbox WHERE piece IS NULL) FROM piece ORDER BY number DESC LIMIT 1`).
-		Into(&s.firstPiece, &s.last.Piece, &s.last.Nonce, &s.hasUnnumbered)
+		Into(&s.trimmedThroughBatch, &s.lastCheckpoint.ChangeBatch, &s.lastCheckpoint.Nonce, &s.hasUnbatchedChanges)
 }
 
-func (s *outboxState) neededPiece() int64 { return s.last.Piece + boolToInt(s.hasUnnumbered) }
+func (s *outboxBounds) batchCoveringAllChanges() int64 {
+	return s.lastCheckpoint.ChangeBatch + boolToInt(s.hasUnbatchedChanges)
+}
 
-// NeededPiece returns the piece that a backup must reach to have all changes so far. It is 0 for a catalog that was
-// never used.
-func (c *Catalog) NeededPiece(ctx context.Context) (int64, error) {
-	var s outboxState
+// BatchCoveringAllChanges returns the piece that a backup must reach to have all changes so far. It is 0 for a catalog
+// that was never used.
+func (c *Catalog) BatchCoveringAllChanges(ctx context.Context) (int64, error) {
+	var s outboxBounds
 	err := c.db.Query(ctx, s.query())
-	return s.neededPiece(), err
+	return s.batchCoveringAllChanges(), err
 }
 
 var outboxLockID = hash64("outbox")
 
-// ClosePiece makes a piece of all changes that have none, and returns the last piece.
-func (c *Catalog) ClosePiece(ctx context.Context) (Checkpoint, error) {
-	var s outboxState
+// CloseChangeBatch makes a piece of all changes that have none, and returns the last piece.
+func (c *Catalog) CloseChangeBatch(ctx context.Context) (OutboxCheckpoint, error) {
+	var s outboxBounds
 	err := c.db.Update(ctx, func(read sqldb.Session) ([]sqldb.Statement, error) {
-		if err := read(c.dialect.Lock(outboxLockID), s.query()); err != nil || !s.hasUnnumbered {
+		if err := read(c.dialect.Lock(outboxLockID), s.query()); err != nil || !s.hasUnbatchedChanges {
 			return nil, err
 		}
-		s.last = Checkpoint{s.last.Piece + 1, rand.Text()}
+		s.lastCheckpoint = OutboxCheckpoint{s.lastCheckpoint.ChangeBatch + 1, rand.Text()}
 		return []sqldb.Statement{
-			sqldb.Exec("INSERT INTO piece VALUES ($1, $2)", s.last.Piece, s.last.Nonce),
-			sqldb.Exec("UPDATE outbox SET piece = $1 WHERE piece IS NULL", s.last.Piece),
+			sqldb.Exec("INSERT INTO piece VALUES ($1, $2)", s.lastCheckpoint.ChangeBatch, s.lastCheckpoint.Nonce),
+			sqldb.Exec("UPDATE outbox SET piece = $1 WHERE piece IS NULL", s.lastCheckpoint.ChangeBatch),
 		}, nil
 	})
-	return s.last, err
+	return s.lastCheckpoint, err
 }
 
 // VerifyCheckpoint returns ErrDiverged if the catalog has not passed a checkpoint. That happens after a database
 // was brought back from an older copy, or failed over to a standby that lagged.
-func (c *Catalog) VerifyCheckpoint(ctx context.Context, p Checkpoint) error {
-	var s outboxState
+func (c *Catalog) VerifyCheckpoint(ctx context.Context, p OutboxCheckpoint) error {
+	var s outboxBounds
 	nonce := "missing"
-	err := c.db.Query(ctx, sqldb.Exec("SELECT nonce FROM piece WHERE number = $1", p.Piece).Into(&nonce), s.query())
-	if err == nil && nonce != p.Nonce && p.Piece >= s.firstPiece {
+	err := c.db.Query(ctx, sqldb.Exec("SELECT nonce FROM piece WHERE number = $1", p.ChangeBatch).Into(&nonce),
+		s.query())
+	if err == nil && nonce != p.Nonce && p.ChangeBatch >= s.trimmedThroughBatch {
 		return ErrDiverged
 	}
 	return err
 }
 
-// ContinueFrom makes a checkpoint the last piece, and forgets all earlier ones. It must be above every piece so far.
-func (c *Catalog) ContinueFrom(ctx context.Context, p Checkpoint) error {
-	return c.write(ctx, c.dialect.Lock(outboxLockID), sqldb.Exec("DELETE FROM piece WHERE number < $1", p.Piece),
-		sqldb.Exec("INSERT INTO piece VALUES ($1, $2)", p.Piece, p.Nonce))
+// ResetOutboxTo makes a checkpoint the last piece, and forgets all earlier ones. It must be above every piece so far.
+func (c *Catalog) ResetOutboxTo(ctx context.Context, p OutboxCheckpoint) error {
+	return c.write(ctx, c.dialect.Lock(outboxLockID), sqldb.Exec("DELETE FROM piece WHERE number < $1", p.ChangeBatch),
+		sqldb.Exec("INSERT INTO piece VALUES ($1, $2)", p.ChangeBatch, p.Nonce))
 }
 
-// ChangedLocks returns the region locks that have changes in the pieces after a number. Error: ErrChangesTrimmed.
-func (c *Catalog) ChangedLocks(ctx context.Context, after int64) (locks []placement.RegionLock, err error) {
+// ChangedRegionLocks returns the region locks that have changes in the pieces after a number. Error: ErrChangesTrimmed.
+func (c *Catalog) ChangedRegionLocks(ctx context.Context, after int64) (locks []placement.RegionLock, err error) {
 	query := sqldb.Exec("SELECT DISTINCT region_lock FROM outbox WHERE piece > $1", after)
 	query.OnRow = func(scan sqldb.RowScanner) error {
 		var lock string
@@ -123,8 +126,8 @@ func (c *Catalog) ChangedLocks(ctx context.Context, after int64) (locks []placem
 		locks = append(locks, placement.RegionLock(lock))
 		return err
 	}
-	var s outboxState
-	if err := c.db.Query(ctx, query, s.query()); err != nil || after < s.firstPiece {
+	var s outboxBounds
+	if err := c.db.Query(ctx, query, s.query()); err != nil || after < s.trimmedThroughBatch {
 		return nil, cmp.Or(err, ErrChangesTrimmed)
 	}
 	return locks, nil
@@ -140,17 +143,17 @@ func (c *Catalog) ReadChanges(
 	query.OnRow = func(scan sqldb.RowScanner) error {
 		var sealed []byte
 		if err := scan(&sealed); err != nil {
-			return c.requireIntact(false)
+			return c.requireIntactRow(false)
 		}
-		images, err := c.unseal(outboxPurpose(lock), sealed)
+		images, err := c.decrypt(outboxPurpose(lock), sealed)
 		if err != nil {
 			return err
 		}
 		return emit(images)
 	}
-	return c.db.Snapshot(ctx, func(read sqldb.Session) error {
-		var s outboxState
-		if err := read(s.query()); err != nil || after < s.firstPiece {
+	return c.db.ReadInSnapshot(ctx, func(read sqldb.Session) error {
+		var s outboxBounds
+		if err := read(s.query()); err != nil || after < s.trimmedThroughBatch {
 			return cmp.Or(err, ErrChangesTrimmed)
 		}
 		return read(query)
@@ -171,32 +174,33 @@ func (c *Catalog) TrimChanges(ctx context.Context, through int64) error {
 }
 
 // Dump passes images to emit that rebuild the state after one piece, and returns that piece. Changes go on meanwhile.
-func (c *Catalog) Dump(ctx context.Context, emit func(placement.RegionLock, []byte) error) (Checkpoint, error) {
-	var before outboxState
-	if err := c.db.Snapshot(ctx, func(read sqldb.Session) error {
+func (c *Catalog) Dump(ctx context.Context, emit func(placement.RegionLock, []byte) error) (OutboxCheckpoint, error) {
+	var before outboxBounds
+	if err := c.db.ReadInSnapshot(ctx, func(read sqldb.Session) error {
 		err := read(before.query())
-		for _, name := range slices.Sorted(maps.Keys(sealedTables)) {
+		for _, name := range slices.Sorted(maps.Keys(backedUpTables)) {
 			if err == nil {
 				err = read(c.forEachRow(name, func(r row) error {
-					return emit(r.regionLock(), appendImage(nil, r, encodeJSON(r), false))
+					return emit(r.regionLock(), appendRowImage(nil, r, encodeJSON(r), false))
 				}))
 			}
 		}
 		return err
 	}); err != nil {
-		return Checkpoint{}, err
+		return OutboxCheckpoint{}, err
 	}
 	// The snapshot lies between two pieces. Images can be applied twice, so the later pieces complete it.
-	end, err := c.ClosePiece(ctx)
+	end, err := c.CloseChangeBatch(ctx)
 	if err != nil {
 		return end, err
 	}
-	locks, err := c.ChangedLocks(ctx, before.last.Piece)
+	locks, err := c.ChangedRegionLocks(ctx, before.lastCheckpoint.ChangeBatch)
 	for _, lock := range locks {
 		if err == nil {
-			err = c.ReadChanges(ctx, lock, before.last.Piece, end.Piece, func(images []byte) error {
-				return emit(lock, images)
-			})
+			err = c.ReadChanges(ctx, lock, before.lastCheckpoint.ChangeBatch,
+				end.ChangeBatch, func(images []byte) error {
+					return emit(lock, images)
+				})
 		}
 	}
 	return end, err
@@ -206,7 +210,7 @@ func (c *Catalog) Dump(ctx context.Context, emit func(placement.RegionLock, []by
 func (c *Catalog) forEachRow(table string, visit func(row) error) sqldb.Statement {
 	sql, withSegments := selectAllSQL(table)
 	return sqldb.Statement{SQL: sql, OnRow: func(scan sqldb.RowScanner) error {
-		r := sealedTables[table].newRow()
+		r := backedUpTables[table].newRow()
 		if err := c.scanRow(scan, r, withSegments); err != nil {
 			return err
 		}

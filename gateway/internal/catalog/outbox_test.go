@@ -20,7 +20,7 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
 )
 
-func dump(t testing.TB, c *catalog.Catalog) (images []byte, at catalog.Checkpoint) {
+func dump(t testing.TB, c *catalog.Catalog) (images []byte, at catalog.OutboxCheckpoint) {
 	at, err := c.Dump(t.Context(), func(lock placement.RegionLock, lines []byte) error {
 		images = append(images, lines...)
 		return testkit.Expect(lock == rule.Lock || !bytes.Contains(lines, []byte(`"lock"`)),
@@ -32,16 +32,18 @@ func dump(t testing.TB, c *catalog.Catalog) (images []byte, at catalog.Checkpoin
 
 // rows returns the images of all rows, sorted.
 func rows(t testing.TB, c *catalog.Catalog) []string {
-	check(t, errOf(c.ClosePiece(t.Context()))) // so that no change follows the rows
+	check(t, errOf(c.CloseChangeBatch(t.Context()))) // so that no change follows the rows
 	images, _ := dump(t, c)
 	return slices.Sorted(strings.Lines(string(images)))
 }
 
 // changesAfter closes a piece, and returns the images of the bucket's lock since a checkpoint.
-func changesAfter(t testing.TB, c *catalog.Catalog, after catalog.Checkpoint) (images []byte, end catalog.Checkpoint) {
-	end, err := c.ClosePiece(t.Context())
+func changesAfter(
+	t testing.TB, c *catalog.Catalog, after catalog.OutboxCheckpoint,
+) (images []byte, end catalog.OutboxCheckpoint) {
+	end, err := c.CloseChangeBatch(t.Context())
 	check(t, err)
-	check(t, c.ReadChanges(t.Context(), rule.Lock, after.Piece, end.Piece, func(lines []byte) error {
+	check(t, c.ReadChanges(t.Context(), rule.Lock, after.ChangeBatch, end.ChangeBatch, func(lines []byte) error {
 		images = append(images, lines...)
 		return nil
 	}))
@@ -102,14 +104,15 @@ func testReplayReproducesCatalog(t *testing.T, f fixture) {
 	}
 	rapid.Check(t, changeRandomly)
 	images, at := dump(t, f.Catalog)
-	check(t, f.TrimChanges(t.Context(), at.Piece))
-	wantError(t, f.ReadChanges(t.Context(), rule.Lock, at.Piece-1, at.Piece, nil), catalog.ErrChangesTrimmed)
+	check(t, f.TrimChanges(t.Context(), at.ChangeBatch))
+	wantError(t, f.ReadChanges(t.Context(), rule.Lock, at.ChangeBatch-1, at.ChangeBatch, nil),
+		catalog.ErrChangesTrimmed)
 	rapid.Check(t, changeRandomly)
 	changes, at := changesAfter(t, f.Catalog, at)
 	for _, restored := range []*catalog.Catalog{open(t, f.engine(t)), testkit.NewCatalog(t)} {
 		wantError(t, errOf(load(t, restored, images, errors.ErrUnsupported)), errors.ErrUnsupported)
 		f.wantRestored(restored, slices.Concat(images, changes))
-		check(t, restored.ContinueFrom(t.Context(), at))
+		check(t, restored.ResetOutboxTo(t.Context(), at))
 		wantError(t, errOf(load(t, restored, nil, nil)), catalog.ErrInUse)
 	}
 }
@@ -155,7 +158,7 @@ func testDivergenceIsDetected(t *testing.T, f fixture) {
 	check(t, f.VerifyCheckpoint(t.Context(), at))
 	for range 3 { // also after it has made as many other pieces
 		wantError(t, lagging.VerifyCheckpoint(t.Context(), at), catalog.ErrDiverged)
-		check(t, errors.Join(errOf(lagging.put("other", nil)), errOf(lagging.ClosePiece(t.Context()))))
+		check(t, errors.Join(errOf(lagging.put("other", nil)), errOf(lagging.CloseChangeBatch(t.Context()))))
 	}
 }
 
@@ -171,7 +174,8 @@ func testGoldenDump(t *testing.T, f fixture) {
 	check(t, err)
 	blob, err := c.Blob(t.Context(), o.Segments[0].Blob)
 	check(t, err)
-	if b.Rule != rule || b.ObjectLock.Days != 1 || b.Key[31] != 31 || !o.Meta.Retention.IsInEffect(true) ||
+	if b.PlacementRule != rule || b.ObjectLock.Days != 1 || b.BlobWrappingKey[31] != 31 ||
+		!o.Meta.Retention.IsInEffect(true) ||
 		o.Segments[0].Size != 100 || o.Segments[0].Part != 2 ||
 		blob.Copies[1] != (catalog.Copy{Backend: "de-1", Tag: catalog.CopyTag{Origin: 4, Hour: 5, Random: 6}}) ||
 		!slices.Equal(rows(t, c), slices.Sorted(strings.Lines(string(golden)))) {

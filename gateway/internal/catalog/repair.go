@@ -80,8 +80,8 @@ func (c *Catalog) ReplaceCopies(ctx context.Context, from Blob, copies []Copy, a
 	})
 }
 
-// ClaimRepairs returns blobs that need a repair. They are not returned again for a while, at any gateway.
-func (c *Catalog) ClaimRepairs(ctx context.Context, limit int) (claimed []Blob, err error) {
+// LeaseBlobsForRepair returns blobs that need a repair. They are not returned again for a while, at any gateway.
+func (c *Catalog) LeaseBlobsForRepair(ctx context.Context, limit int) (claimed []Blob, err error) {
 	u, err := c.Usage(ctx)
 	if err != nil {
 		return nil, err
@@ -121,15 +121,15 @@ func (c *Catalog) CountFailingRepairs(ctx context.Context) (n int64, err error) 
 	return n, err
 }
 
-// ScanProgress is how far a repeated pass over all blobs has come.
-type ScanProgress struct {
+// BlobScanProgress is how far a repeated pass over all blobs has come.
+type BlobScanProgress struct {
 	LastBlob BlobID    // last one that the current pass has checked
 	Started  time.Time // beginning of the current or the last pass; zero before the first
 	Finished time.Time // end of the last complete pass; zero if there was none
 }
 
-// ScanProgress returns the progress of the pass with a name.
-func (c *Catalog) ScanProgress(ctx context.Context, name string) (p ScanProgress, err error) {
+// BlobScanProgress returns the progress of the pass with a name.
+func (c *Catalog) BlobScanProgress(ctx context.Context, name string) (p BlobScanProgress, err error) {
 	var last []byte
 	var started, finished int64
 	err = c.db.Query(ctx,
@@ -144,15 +144,17 @@ func (c *Catalog) ScanProgress(ctx context.Context, name string) (p ScanProgress
 	return p, err
 }
 
-// SaveScanProgress stores the progress of the pass with a name.
-func (c *Catalog) SaveScanProgress(ctx context.Context, name string, p ScanProgress) error {
+// SaveBlobScanProgress stores the progress of the pass with a name.
+func (c *Catalog) SaveBlobScanProgress(ctx context.Context, name string, p BlobScanProgress) error {
 	return c.write(ctx, sqldb.Exec(`INSERT INTO scan VALUES ($1, $2, $3, $4)
 		ON CONFLICT (name) DO UPDATE SET last_blob = $2, started = $3, finished = $4`,
 		name, p.LastBlob[:], p.Started.UnixMilli(), p.Finished.UnixMilli()))
 }
 
-// FindUnreadable reports for each version whether one of its blobs does not exist, or is lost.
-func (c *Catalog) FindUnreadable(ctx context.Context, versions []BucketObject, isLost func(Blob) bool) ([]bool, error) {
+// FindUnreadableVersions reports for each version whether one of its blobs does not exist, or is lost.
+func (c *Catalog) FindUnreadableVersions(
+	ctx context.Context, versions []BucketObject, isLost func(Blob) bool,
+) ([]bool, error) {
 	var ids []BlobID
 	for _, v := range versions {
 		ids = append(ids, BlobIDsOf(v.Segments)...)

@@ -20,25 +20,25 @@ type row interface {
 
 // rowResidency is part of each row.
 type rowResidency struct {
-	Lock placement.RegionLock `json:"lock,omitempty"` // countries that may hold the row's backup
+	RegionLock placement.RegionLock `json:"lock,omitempty"` // countries that may hold the row's backup
 }
 
-func (r rowResidency) regionLock() placement.RegionLock { return r.Lock }
+func (r rowResidency) regionLock() placement.RegionLock { return r.RegionLock }
 
-// sealedTable describes a table that is in the backup.
-type sealedTable struct {
+// backedUpTable describes a table that is in the backup.
+type backedUpTable struct {
 	newRow               func() row
 	upsertSQL, deleteSQL string
 }
 
-var sealedTables = map[string]sealedTable{
-	"store":        newSealedTable[backendRow]("name", ""),
-	"bucket":       newSealedTable[bucketRow]("id", "name tenant"),
-	"version":      newSealedTable[versionRow]("bucket key place", "visible is_null segments"),
-	"upload":       newSealedTable[uploadRow]("bucket key place", ""),
-	"part":         newSealedTable[partRow]("upload number", ""),
-	"blob":         newSealedTable[blobRow]("id", "placement due attempts"),
-	"blob_release": newSealedTable[releaseRow]("id", "released"),
+var backedUpTables = map[string]backedUpTable{
+	"store":        newBackedUpTable[backendRow]("name", ""),
+	"bucket":       newBackedUpTable[bucketRow]("id", "name tenant"),
+	"version":      newBackedUpTable[versionRow]("bucket key place", "visible is_null segments"),
+	"upload":       newBackedUpTable[uploadRow]("bucket key place", ""),
+	"part":         newBackedUpTable[partRow]("upload number", ""),
+	"blob":         newBackedUpTable[blobRow]("id", "placement due attempts"),
+	"blob_release": newBackedUpTable[blobReleaseRow]("id", "released"),
 }
 
 // rowPointer is the pointer to a type of row.
@@ -47,7 +47,7 @@ type rowPointer[T any] interface {
 	row
 }
 
-func newSealedTable[T any, P rowPointer[T]](keyColumns, otherColumns string) sealedTable {
+func newBackedUpTable[T any, P rowPointer[T]](keyColumns, otherColumns string) backedUpTable {
 	name, key := P(new(T)).tableName(), strings.Fields(keyColumns)
 	all := strings.Fields(keyColumns + " " + otherColumns + " sealed")
 	var placeholders, assignments []string
@@ -55,7 +55,7 @@ func newSealedTable[T any, P rowPointer[T]](keyColumns, otherColumns string) sea
 		placeholders = append(placeholders, fmt.Sprint("$", i+1))
 		assignments = append(assignments, fmt.Sprint(column, " = $", i+1))
 	}
-	return sealedTable{
+	return backedUpTable{
 		newRow: func() row { return P(new(T)) },
 		upsertSQL: fmt.Sprintf("INSERT INTO %s (%s) VALUES (%s) ON CONFLICT (%s) DO UPDATE SET %s", name,
 			strings.Join(all, ", "), strings.Join(placeholders, ", "), strings.Join(key, ", "),
@@ -67,13 +67,13 @@ func newSealedTable[T any, P rowPointer[T]](keyColumns, otherColumns string) sea
 // upsertStatement returns the statement that stores a row. encoded is its JSON form.
 func (c *Catalog) upsertStatement(r row, encoded []byte) sqldb.Statement {
 	key, others := r.columns()
-	return sqldb.Exec(sealedTables[r.tableName()].upsertSQL,
-		append(append(key, others...), c.seal(r.tableName(), encoded))...)
+	return sqldb.Exec(backedUpTables[r.tableName()].upsertSQL,
+		append(append(key, others...), c.encrypt(r.tableName(), encoded))...)
 }
 
 func deleteStatement(r row) sqldb.Statement {
 	key, _ := r.columns()
-	return sqldb.Exec(sealedTables[r.tableName()].deleteSQL, key...)
+	return sqldb.Exec(backedUpTables[r.tableName()].deleteSQL, key...)
 }
 
 // scanRow reads the columns "sealed", and "segments" if the query has it. Error: ErrCorruptRow.
@@ -85,13 +85,13 @@ func (c *Catalog) scanRow(scan sqldb.RowScanner, into row, withSegments bool) er
 		columns = append(columns, &version.segments)
 	}
 	if err := scan(columns...); err != nil {
-		return c.requireIntact(false)
+		return c.requireIntactRow(false)
 	}
-	encoded, err := c.unseal(into.tableName(), sealed)
+	encoded, err := c.decrypt(into.tableName(), sealed)
 	if err != nil {
 		return err
 	}
-	return c.requireIntact(json.Unmarshal(encoded, into) == nil && (!withSegments || version.hasIntactSegments()))
+	return c.requireIntactRow(json.Unmarshal(encoded, into) == nil && (!withSegments || version.hasIntactSegments()))
 }
 
 // selectAllSQL begins a query for whole rows of a table.
@@ -114,7 +114,7 @@ func selectRows[T any, P rowPointer[T]](
 			return err
 		}
 		*list = append(*list, r)
-		return c.requireIntact(isWanted == nil || isWanted(r))
+		return c.requireIntactRow(isWanted == nil || isWanted(r))
 	}}
 }
 
@@ -147,20 +147,20 @@ func boolToInt(b bool) int64 {
 	return 0
 }
 
-// ruleFields is a rule in a row.
-type ruleFields struct {
+// placementRuleFields is a rule in a row.
+type placementRuleFields struct {
 	rowResidency
 	Class string `json:"class,omitempty"`
 }
 
-func newRuleFields(r placement.Rule) ruleFields {
-	return ruleFields{rowResidency{r.Lock}, r.Class.Name}
+func newPlacementRuleFields(r placement.Rule) placementRuleFields {
+	return placementRuleFields{rowResidency{r.Lock}, r.Class.Name}
 }
 
-func (f ruleFields) rule() placement.Rule {
+func (f placementRuleFields) rule() placement.Rule {
 	if f.Class == placement.AuditClass.Name {
-		return placement.Rule{Class: placement.AuditClass, Lock: f.Lock}
+		return placement.Rule{Class: placement.AuditClass, Lock: f.RegionLock}
 	}
 	class, _ := placement.ClassByName(f.Class) // a gateway has written the name, and no class is ever removed
-	return placement.Rule{Class: class, Lock: f.Lock}
+	return placement.Rule{Class: class, Lock: f.RegionLock}
 }

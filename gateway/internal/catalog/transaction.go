@@ -28,14 +28,14 @@ var backendsLockID = hash64("stores")
 // transaction does not see them.
 type transaction struct {
 	*Catalog
-	read          sqldb.Session
-	writes        []sqldb.Statement
-	images        map[placement.RegionLock][]byte
-	counterDeltas counterTotals
+	read                  sqldb.Session
+	writes                []sqldb.Statement
+	rowImagesByRegionLock map[placement.RegionLock][]byte
+	counterDeltas         counterTotals
 }
 
-// counterKey names a row of the table counter, without its shard.
-type counterKey struct {
+// usageCounterID names a row of the table counter, without its shard.
+type usageCounterID struct {
 	bucket int64
 	label  string
 }
@@ -43,11 +43,11 @@ type counterKey struct {
 // Totals are a number of items, with their size.
 type Totals struct{ Count, Bytes int64 }
 
-type counterTotals map[counterKey]Totals
+type counterTotals map[usageCounterID]Totals
 
 // countedRow is a row that a counter includes.
 type countedRow interface {
-	counter() (counterKey, Totals)
+	counter() (usageCounterID, Totals)
 }
 
 // add adds a row to the totals if sign is 1, and subtracts it if sign is -1.
@@ -57,7 +57,7 @@ func (t counterTotals) add(r countedRow, sign int64) {
 }
 
 func (t counterTotals) statements(shard int) (list []sqldb.Statement) {
-	for _, key := range slices.SortedFunc(maps.Keys(t), func(a, b counterKey) int {
+	for _, key := range slices.SortedFunc(maps.Keys(t), func(a, b usageCounterID) int {
 		return cmp.Or(cmp.Compare(a.bucket, b.bucket), strings.Compare(a.label, b.label))
 	}) {
 		if delta := t[key]; delta != (Totals{}) {
@@ -74,17 +74,17 @@ func (t counterTotals) statements(shard int) (list []sqldb.Statement) {
 func (c *Catalog) commit(ctx context.Context, change func(*transaction) error) error {
 	return c.db.Update(ctx, func(read sqldb.Session) ([]sqldb.Statement, error) {
 		tx := &transaction{
-			Catalog:       c,
-			read:          read,
-			images:        map[placement.RegionLock][]byte{},
-			counterDeltas: counterTotals{},
+			Catalog:               c,
+			read:                  read,
+			rowImagesByRegionLock: map[placement.RegionLock][]byte{},
+			counterDeltas:         counterTotals{},
 		}
 		if err := change(tx); err != nil {
 			return nil, err
 		}
-		for lock, images := range tx.images {
+		for lock, images := range tx.rowImagesByRegionLock {
 			tx.writes = append(tx.writes, sqldb.Exec("INSERT INTO outbox (region_lock, sealed) VALUES ($1, $2)",
-				string(lock), c.seal(outboxPurpose(lock), images)))
+				string(lock), c.encrypt(outboxPurpose(lock), images)))
 		}
 		return append(tx.writes, tx.counterDeltas.statements(rand.IntN(c.dialect.ConcurrentWriters))...), nil
 	})
@@ -94,13 +94,15 @@ func (c *Catalog) commit(ctx context.Context, change func(*transaction) error) e
 func (tx *transaction) put(r row) {
 	encoded := encodeJSON(r)
 	tx.writes = append(tx.writes, tx.upsertStatement(r, encoded))
-	tx.images[r.regionLock()] = appendImage(tx.images[r.regionLock()], r, encoded, false)
+	tx.rowImagesByRegionLock[r.regionLock()] = appendRowImage(tx.rowImagesByRegionLock[r.regionLock()], r, encoded,
+		false)
 }
 
 // delete deletes a row, of which only the primary key and the region lock must be set.
 func (tx *transaction) delete(r row) {
 	tx.writes = append(tx.writes, deleteStatement(r))
-	tx.images[r.regionLock()] = appendImage(tx.images[r.regionLock()], r, encodeJSON(r), true)
+	tx.rowImagesByRegionLock[r.regionLock()] = appendRowImage(tx.rowImagesByRegionLock[r.regionLock()], r,
+		encodeJSON(r), true)
 }
 
 // waitForTurn waits until no other transaction of this gateway wants a lock. The caller must then call done.
@@ -121,16 +123,16 @@ func (c *Catalog) waitForTurnIfLarge(rows int) (done func()) {
 	return c.largeTransactionQueue.Unlock
 }
 
-// keyTransaction is a change of one key.
-type keyTransaction struct {
+// objectKeyTransaction is a change of one key.
+type objectKeyTransaction struct {
 	*transaction
 	bucket   Bucket
 	backends BackendMap
 }
 
-// commitKey runs a change of one key. reads run under its locks, before change and in the same round trip.
-func (c *Catalog) commitKey(
-	ctx context.Context, bucket int64, key string, reads []sqldb.Statement, change func(keyTransaction) error,
+// commitObjectKeyChange runs a change of one key. reads run under its locks, before change and in the same round trip.
+func (c *Catalog) commitObjectKeyChange(
+	ctx context.Context, bucket int64, key string, reads []sqldb.Statement, change func(objectKeyTransaction) error,
 ) error {
 	keyLockID := hash64("key", bucket, key)
 	defer c.waitForTurn(keyLockID)()
@@ -149,8 +151,10 @@ func (c *Catalog) commitKey(
 		if len(buckets) == 0 {
 			return ErrNoBucket
 		}
-		return change(keyTransaction{tx, buckets[0].bucket(), newBackendMap(backends)})
+		return change(objectKeyTransaction{tx, buckets[0].bucket(), newBackendMap(backends)})
 	})
 }
 
-func (tx keyTransaction) residency() rowResidency { return rowResidency{tx.bucket.Rule.Lock} }
+func (tx objectKeyTransaction) residency() rowResidency {
+	return rowResidency{tx.bucket.PlacementRule.Lock}
+}

@@ -27,8 +27,8 @@ type Upload struct {
 // PlacementSeed returns the Blob.PlacementSeed of all parts, so that the whole object lies in one set of stores.
 func (u Upload) PlacementSeed() uint64 { return uint64(hash64(u.ID)) }
 
-// Part is one part of an upload.
-type Part struct {
+// UploadedPart is one part of an upload.
+type UploadedPart struct {
 	Number   int
 	Size     int64
 	ETag     string // without quotes
@@ -38,7 +38,7 @@ type Part struct {
 }
 
 type uploadRow struct {
-	keyPlace
+	objectKeyPosition
 	ID      string     `json:"id,omitempty"`
 	Meta    ObjectMeta `json:"meta,omitzero"`
 	Created int64      `json:"created,omitempty"`
@@ -69,8 +69,10 @@ func (*partRow) tableName() string { return "part" }
 
 func (r *partRow) columns() (key, others []any) { return []any{r.UploadID, r.Number}, nil }
 
-func (r *partRow) part() Part {
-	return Part{r.Number, r.Size, r.ETag, r.Checksum, time.UnixMilli(r.Modified), unpackElements[Segment](r.Segments)}
+func (r *partRow) part() UploadedPart {
+	return UploadedPart{
+		r.Number, r.Size, r.ETag, r.Checksum, time.UnixMilli(r.Modified), unpackElements[Segment](r.Segments),
+	}
 }
 
 // CreateUpload begins an upload, and returns its id.
@@ -78,11 +80,13 @@ func (c *Catalog) CreateUpload(ctx context.Context, bucket int64, key string, me
 	var last int64
 	readLast := sqldb.Exec("SELECT place FROM upload WHERE bucket = $1 AND key = $2 ORDER BY place DESC LIMIT 1",
 		bucket, []byte(key)).Into(&last)
-	err = c.commitKey(ctx, bucket, key, []sqldb.Statement{readLast}, func(tx keyTransaction) error {
+	err = c.commitObjectKeyChange(ctx, bucket, key, []sqldb.Statement{readLast}, func(tx objectKeyTransaction) error {
 		now := time.Now()
 		sequence := max(now.UnixMicro(), last+1)
 		id = newSequenceID(sequence)
-		tx.put(&uploadRow{keyPlace{tx.residency(), bucket, []byte(key), sequence}, id, meta, now.UnixMilli(), 0})
+		tx.put(&uploadRow{
+			objectKeyPosition{tx.residency(), bucket, []byte(key), sequence}, id, meta, now.UnixMilli(), 0,
+		})
 		return nil
 	})
 	return id, err
@@ -116,11 +120,15 @@ func (c *Catalog) selectParts(into *[]*partRow, u Upload, first, last, limit int
 
 // commitUpload runs a change, unless the upload has ended meanwhile.
 func (c *Catalog) commitUpload(
-	ctx context.Context, bucket int64, u Upload, reads []sqldb.Statement, change func(keyTransaction, *uploadRow) error,
+	ctx context.Context,
+	bucket int64,
+	u Upload,
+	reads []sqldb.Statement,
+	change func(objectKeyTransaction, *uploadRow) error,
 ) error {
 	var found []*uploadRow
 	reads = append(reads, c.selectUpload(&found, bucket, u.Key, u.ID))
-	return c.commitKey(ctx, bucket, u.Key, reads, func(tx keyTransaction) error {
+	return c.commitObjectKeyChange(ctx, bucket, u.Key, reads, func(tx objectKeyTransaction) error {
 		if len(found) == 0 || found[0].ID != u.ID {
 			return ErrNoUpload
 		}
@@ -129,14 +137,14 @@ func (c *Catalog) commitUpload(
 }
 
 // PutPart adds a part to an upload, or replaces it. blobs are the new blobs of all its segments.
-func (c *Catalog) PutPart(ctx context.Context, bucket int64, u Upload, p Part, blobs []Blob) error {
+func (c *Catalog) PutPart(ctx context.Context, bucket int64, u Upload, p UploadedPart, blobs []Blob) error {
 	var replaced []*partRow
 	reads := []sqldb.Statement{c.selectParts(&replaced, u, p.Number, p.Number, 1)}
-	return c.commitUpload(ctx, bucket, u, reads, func(tx keyTransaction, upload *uploadRow) error {
+	return c.commitUpload(ctx, bucket, u, reads, func(tx objectKeyTransaction, upload *uploadRow) error {
 		upload.Revision++
 		tx.put(upload)
 		for _, r := range replaced {
-			tx.releaseBlobs(r.part().Segments)
+			tx.releaseBlobReferences(r.part().Segments)
 		}
 		tx.put(&partRow{
 			tx.residency(), u.ID, p.Number, p.Size, p.ETag, p.Checksum, p.Modified.UnixMilli(),
@@ -147,7 +155,7 @@ func (c *Catalog) PutPart(ctx context.Context, bucket int64, u Upload, p Part, b
 }
 
 // ListParts returns the parts of an upload after a number, in order.
-func (c *Catalog) ListParts(ctx context.Context, u Upload, after, limit int) ([]Part, error) {
+func (c *Catalog) ListParts(ctx context.Context, u Upload, after, limit int) ([]UploadedPart, error) {
 	var parts []*partRow
 	err := c.db.Query(ctx, c.selectParts(&parts, u, min(after, maxParts)+1, maxParts, limit))
 	return convertAll(parts, (*partRow).part), err
@@ -156,11 +164,15 @@ func (c *Catalog) ListParts(ctx context.Context, u Upload, after, limit int) ([]
 // CompleteUpload ends an upload with the object that assemble makes of its parts. It moves no byte, and changes no
 // blob. If a part changes meanwhile, assemble is called again.
 func (c *Catalog) CompleteUpload(
-	ctx context.Context, bucket int64, u Upload, assemble func([]Part) (Object, error), precondition Precondition,
+	ctx context.Context,
+	bucket int64,
+	u Upload,
+	assemble func([]UploadedPart) (Object, error),
+	precondition Precondition,
 ) (stored Object, err error) {
-	err = c.endUpload(ctx, bucket, u, func(parts []Part) ([]Segment, versionChange, error) {
+	err = c.endUpload(ctx, bucket, u, func(parts []UploadedPart) ([]Segment, versionChange, error) {
 		o, err := assemble(parts)
-		return o.Segments, func(tx keyTransaction, latest *versionRow) (err error) {
+		return o.Segments, func(tx objectKeyTransaction, latest *versionRow) (err error) {
 			stored, err = tx.insertLatestVersion(latest, o, precondition)
 			return err
 		}, err
@@ -170,8 +182,8 @@ func (c *Catalog) CompleteUpload(
 
 // AbortUpload ends an upload without an object.
 func (c *Catalog) AbortUpload(ctx context.Context, bucket int64, u Upload) error {
-	return c.endUpload(ctx, bucket, u, func([]Part) ([]Segment, versionChange, error) {
-		return nil, func(keyTransaction, *versionRow) error { return nil }, nil
+	return c.endUpload(ctx, bucket, u, func([]UploadedPart) ([]Segment, versionChange, error) {
+		return nil, func(objectKeyTransaction, *versionRow) error { return nil }, nil
 	})
 }
 
@@ -179,7 +191,7 @@ func (c *Catalog) AbortUpload(ctx context.Context, bucket int64, u Upload) error
 // segments over. The parts are read before the transaction, because there can be thousands. Error: ErrBlobChanged, if
 // they keep changing.
 func (c *Catalog) endUpload(
-	ctx context.Context, bucket int64, u Upload, plan func([]Part) (kept []Segment, _ versionChange, _ error),
+	ctx context.Context, bucket int64, u Upload, plan func([]UploadedPart) (kept []Segment, _ versionChange, _ error),
 ) (err error) {
 	const maxAttempts = 10
 	err = ErrBlobChanged
@@ -200,7 +212,7 @@ func (c *Catalog) endUpload(
 		readLatest, _ := c.selectVersion(&latest, bucket, u.Key, "") // this id is valid
 		done := c.waitForTurnIfLarge(len(parts))
 		err = c.commitUpload(ctx, bucket, u,
-			[]sqldb.Statement{readLatest}, func(tx keyTransaction, r *uploadRow) error {
+			[]sqldb.Statement{readLatest}, func(tx objectKeyTransaction, r *uploadRow) error {
 				if r.Revision != seen[0].Revision {
 					return ErrBlobChanged
 				}
@@ -216,7 +228,7 @@ func (c *Catalog) endUpload(
 }
 
 // deleteUpload deletes an upload with its parts. It releases their blobs, except those that an object takes over.
-func (tx keyTransaction) deleteUpload(r *uploadRow, parts []*partRow, takenOver []Segment) {
+func (tx objectKeyTransaction) deleteUpload(r *uploadRow, parts []*partRow, takenOver []Segment) {
 	isKept := map[BlobID]bool{}
 	for _, s := range takenOver {
 		isKept[s.Blob] = true
@@ -226,6 +238,6 @@ func (tx keyTransaction) deleteUpload(r *uploadRow, parts []*partRow, takenOver 
 		segments = append(segments, p.part().Segments...)
 		tx.delete(&partRow{rowResidency: p.rowResidency, UploadID: p.UploadID, Number: p.Number})
 	}
-	tx.releaseBlobs(slices.DeleteFunc(segments, func(s Segment) bool { return isKept[s.Blob] }))
-	tx.delete(&uploadRow{keyPlace: r.keyPlace})
+	tx.releaseBlobReferences(slices.DeleteFunc(segments, func(s Segment) bool { return isKept[s.Blob] }))
+	tx.delete(&uploadRow{objectKeyPosition: r.objectKeyPosition})
 }

@@ -54,8 +54,8 @@ const (
 	// lagAlarmThreshold is the lag from which there is an alarm.
 	lagAlarmThreshold = 30 * time.Second
 	// copyCheckInterval is the time between two looks for missing copies, and between two attempts of a failing drill.
-	copyCheckInterval = 10 * time.Minute
-	drillInterval     = 24 * time.Hour
+	copyCheckInterval    = 10 * time.Minute
+	restoreDrillInterval = 24 * time.Hour
 )
 
 // Manager is the backup of one catalog. It is safe for concurrent use.
@@ -70,11 +70,11 @@ type Manager struct {
 
 	shipMu, dumpMu sync.Mutex // held by ship and by dump, so that this gateway does not do their work twice
 
-	mu           sync.Mutex // guards the next fields
-	lastManifest manifest   // last manifest that was read; never changed
-	awaitedPiece int64
-	laggingSince time.Time        // time since which the backup lacks awaitedPiece; zero if it has it
-	failures     map[string]error // last error of each task that fails
+	mu                 sync.Mutex // guards the next fields
+	lastManifest       manifest   // last manifest that was read; never changed
+	awaitedChangeBatch int64
+	laggingSince       time.Time        // time since which the backup lacks awaitedChangeBatch; zero if it has it
+	failures           map[string]error // last error of each task that fails
 }
 
 // Open checks that the catalog is the current one, and begins the backup of a new installation. Errors:
@@ -84,8 +84,8 @@ func (b *Manager) Open(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	needed, err := b.Catalog.NeededPiece(ctx)
-	if err == nil && m.version == 0 && needed == 0 && !b.storesHaveBackup(ctx) {
+	needed, err := b.Catalog.BatchCoveringAllChanges(ctx)
+	if err == nil && m.version == 0 && needed == 0 && !b.backendsHaveBackup(ctx) {
 		err = newManifest(b.Catalog.ID()).write(ctx, b.Manifests)
 	}
 	if err != nil && secret.CodeOf(err) != secret.CodeConflict {
@@ -97,8 +97,8 @@ func (b *Manager) Open(ctx context.Context) error {
 	return err
 }
 
-// storesHaveBackup reports whether a store that answers has a part of any backup.
-func (b *Manager) storesHaveBackup(ctx context.Context) bool {
+// backendsHaveBackup reports whether a store that answers has a part of any backup.
+func (b *Manager) backendsHaveBackup(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	stores := b.Blobs.Backends()
@@ -194,14 +194,14 @@ func (b *Manager) Run(ctx context.Context) error {
 }
 
 func (b *Manager) shipIfBehind(ctx context.Context, holder string) error {
-	needed, err := b.Catalog.NeededPiece(ctx)
+	needed, err := b.Catalog.BatchCoveringAllChanges(ctx)
 	if err != nil || b.updateLag(needed) {
 		return err
 	}
 	if _, err := b.verifyManifest(ctx); err != nil {
 		return err
 	}
-	return b.withLease(ctx, "backup", holder, b.ship)
+	return b.withLease(ctx, "backup", holder, b.shipChanges)
 }
 
 func (b *Manager) runDumps(ctx context.Context, holder string) {
@@ -209,7 +209,7 @@ func (b *Manager) runDumps(ctx context.Context, holder string) {
 		var err error
 		begin := time.Now()
 		if pause = pollInterval; b.knownManifest().needsDump(b.Blobs.Backends()) {
-			err = b.withLease(ctx, "dump", holder, b.dump)
+			err = b.withLease(ctx, "dump", holder, b.uploadFullDump)
 			pause = max(leaseDuration, 10*time.Since(begin)) // dumps take a tenth of the time at most
 		}
 		b.recordResult(ctx, "dump the catalog", err)
@@ -220,8 +220,9 @@ func (b *Manager) runChecks(ctx context.Context, holder string) {
 	for wait.Sleep(ctx, copyCheckInterval) {
 		b.recordResult(ctx, "check the catalog's backup",
 			b.withLease(ctx, "drill", holder, func(ctx context.Context) error {
-				if m := b.knownManifest(); m.DrillError != "" || time.Since(m.Drilled) > drillInterval {
-					return b.Drill(ctx)
+				if m := b.knownManifest(); m.RestoreDrillError != "" ||
+					time.Since(m.LastRestoreDrill) > restoreDrillInterval {
+					return b.RunRestoreDrill(ctx)
 				}
 				_, err := b.CheckCopies(ctx, false)
 				return err
@@ -248,9 +249,9 @@ func (b *Manager) withLease(ctx context.Context, task, holder string, do func(co
 func (b *Manager) updateLag(needed int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	saved := b.lastManifest.savedPiece()
-	if saved >= b.awaitedPiece {
-		b.awaitedPiece, b.laggingSince = needed, time.Now()
+	saved := b.lastManifest.lastBackedUpBatch()
+	if saved >= b.awaitedChangeBatch {
+		b.awaitedChangeBatch, b.laggingSince = needed, time.Now()
 	}
 	if saved >= needed {
 		b.laggingSince = time.Time{}
@@ -279,8 +280,8 @@ func (b *Manager) recordResult(ctx context.Context, task string, err error) {
 
 // UsesBackend reports whether the current generation of the backup has a copy in a store.
 func (b *Manager) UsesBackend(store string) bool {
-	for _, s := range b.knownManifest().Streams {
-		for _, p := range s.currentGeneration() {
+	for _, s := range b.knownManifest().ChainsByRegionLock {
+		for _, p := range s.partsSinceLastDump() {
 			if p.usesBackend(func(name string) bool { return name == store }) {
 				return true
 			}
@@ -292,7 +293,7 @@ func (b *Manager) UsesBackend(store string) bool {
 // ObsoleteBefore returns the time before which no manifest of the last day has a part.
 func (b *Manager) ObsoleteBefore() time.Time {
 	oldest := time.Now()
-	for _, s := range b.knownManifest().Streams {
+	for _, s := range b.knownManifest().ChainsByRegionLock {
 		for _, p := range s.Parts {
 			if p.Created.Before(oldest) {
 				oldest = p.Created
@@ -314,38 +315,38 @@ func (b *Manager) Lag() time.Duration {
 
 // Status is the state of the backup.
 type Status struct {
-	IsCurrent bool      // whether it has every change so far
-	Drilled   time.Time // time of the last drill, or of the backup's beginning
-	Alarms    []string  // what an operator has to mend
+	IsCurrent        bool      // whether it has every change so far
+	LastRestoreDrill time.Time // time of the last drill, or of the backup's beginning
+	Alarms           []string  // what an operator has to mend
 }
 
 // Status reads the manifest, and returns the state of the backup.
 func (b *Manager) Status(ctx context.Context) (s Status, err error) {
-	needed, err := b.Catalog.NeededPiece(ctx)
+	needed, err := b.Catalog.BatchCoveringAllChanges(ctx)
 	if err != nil {
 		return s, err
 	}
 	if _, err := b.verifyManifest(ctx); err != nil {
 		s.Alarms = append(s.Alarms, fmt.Sprintf("failed to read the manifest of the catalog's backup: %v", err))
 	}
-	m, stores := b.knownManifest(), storeView(b.Blobs.Backends())
-	s.IsCurrent, s.Drilled = m.savedPiece() >= needed, m.Drilled
+	m, stores := b.knownManifest(), backendsByName(b.Blobs.Backends())
+	s.IsCurrent, s.LastRestoreDrill = m.lastBackedUpBatch() >= needed, m.LastRestoreDrill
 	if lag := b.Lag(); lag > lagAlarmThreshold && !s.IsCurrent {
 		s.Alarms = append(s.Alarms, fmt.Sprintf(
 			"the backup of the catalog lacks the changes of the last %s; a loss of the catalog would lose them",
 			lag.Round(time.Second)))
 	}
-	if m.DrillError != "" {
+	if m.RestoreDrillError != "" {
 		s.Alarms = append(s.Alarms,
-			"the last drill of the catalog's backup failed; keep the catalog safe: "+m.DrillError)
+			"the last drill of the catalog's backup failed; keep the catalog safe: "+m.RestoreDrillError)
 	}
-	for _, lock := range slices.Sorted(maps.Keys(m.Streams)) {
-		if slices.ContainsFunc(m.Streams[lock].currentGeneration(), func(p part) bool {
-			return stores.weakness(p) >= firstOneProviderClass
+	for _, lock := range slices.Sorted(maps.Keys(m.ChainsByRegionLock)) {
+		if slices.ContainsFunc(m.ChainsByRegionLock[lock].partsSinceLastDump(), func(p backupPart) bool {
+			return stores.redundancyShortfall(p) >= firstOneProviderClass
 		}) {
 			s.Alarms = append(s.Alarms,
 				fmt.Sprintf("a part of the catalog's backup for %s is at one provider at most; "+
-					"bring their other stores back, or add a store of another provider", describeBuckets(lock)))
+					"bring their other stores back, or add a store of another provider", describeRegionLockScope(lock)))
 		}
 	}
 	b.mu.Lock()

@@ -121,12 +121,13 @@ func (f *fixture) wantHealing() {
 	if len(f.alarms()) == 0 || !f.manifest().needsDump(f.Storage.Blobs.Backends()) {
 		f.t.Fatalf("no dump is due, or there is no alarm: %q", f.alarms())
 	}
-	if check(f.t, f.dump(f.t.Context())); len(f.alarms()) > 0 || f.manifest().needsDump(f.Storage.Blobs.Backends()) {
+	if check(f.t, f.uploadFullDump(f.t.Context())); len(f.alarms()) > 0 ||
+		f.manifest().needsDump(f.Storage.Blobs.Backends()) {
 		f.t.Fatalf("after a dump: %q", f.alarms())
 	}
 }
 
-func (f *fixture) deleteCopies(p part) {
+func (f *fixture) deleteCopies(p backupPart) {
 	f.Storage.Blobs.Delete(blob.BackupsFolder, p.File.Segments[0].blob())
 }
 
@@ -137,7 +138,7 @@ func TestEachManifestRestoresItsState(t *testing.T) {
 		moving := f.PutObjectInNewBucket(t, "moving", []placement.RegionLock{"DE", "US"}[i%2])
 		check(t, f.Save(t.Context()))
 		if i == 3 {
-			check(t, f.dump(t.Context()))
+			check(t, f.uploadFullDump(t.Context()))
 		}
 		earlier[moving] = *f.manifests
 		f.DeleteObjectAndBucket(t, moving)
@@ -147,8 +148,8 @@ func TestEachManifestRestoresItsState(t *testing.T) {
 			t.Errorf("%+v", report)
 		}
 	}
-	for lock, s := range f.manifest().Streams {
-		check(t, testkit.Expect(len(s.currentGeneration()) <= 4, "the parts are not merged: %+v", s))
+	for lock, s := range f.manifest().ChainsByRegionLock {
+		check(t, testkit.Expect(len(s.partsSinceLastDump()) <= 4, "the parts are not merged: %+v", s))
 		for _, p := range s.Parts {
 			check(t, p.File.read(t.Context(), f.Storage.Blobs, func(r io.Reader) error {
 				images, err := io.ReadAll(r)
@@ -176,10 +177,10 @@ func TestNoPartIsReplacedByAWeakerOne(t *testing.T) {
 	for i := range 20 {
 		f.touch(buckets[0])
 		if check(t, f.Save(t.Context())); i%8 == 7 {
-			check(t, f.dump(t.Context()))
+			check(t, f.uploadFullDump(t.Context()))
 		}
 	}
-	check(t, f.dump(t.Context()))
+	check(t, f.uploadFullDump(t.Context()))
 	f.setOutage("de-1")
 	if report := f.wantRestored(*f.manifests, buckets...); len(report.Losses) != 1 ||
 		!strings.Contains(report.Losses[0], "[de-1]") {
@@ -194,21 +195,21 @@ func TestThePreviousGenerationStandsInForALostDump(t *testing.T) {
 	var buckets []int64
 	for range 3 {
 		buckets = append(buckets, f.put(""))
-		check(t, f.dump(t.Context()))
+		check(t, f.uploadFullDump(t.Context()))
 	}
 	buckets = append(buckets, f.put(""))
-	s := f.manifest().Streams[""]
+	s := f.manifest().ChainsByRegionLock[""]
 	check(t, testkit.Expect(len(s.Parts) == 4, "two generations have %d parts", len(s.Parts)))
-	f.deleteCopies(s.currentGeneration()[0])
+	f.deleteCopies(s.partsSinceLastDump()[0])
 	if report := f.wantRestored(*f.manifests, buckets...); len(report.Losses) > 0 {
 		t.Errorf("%+v", report)
 	}
-	check(t, f.Drill(t.Context()))
+	check(t, f.RunRestoreDrill(t.Context()))
 	f.wantHealing()
 
 	f.put("")
-	f.deleteCopies(f.manifest().Streams[""].currentGeneration()[1])
-	if f.Drill(t.Context()) == nil || !strings.Contains(strings.Join(f.alarms(), " "), "drill") {
+	f.deleteCopies(f.manifest().ChainsByRegionLock[""].partsSinceLastDump()[1])
+	if f.RunRestoreDrill(t.Context()) == nil || !strings.Contains(strings.Join(f.alarms(), " "), "drill") {
 		t.Errorf("a drill passes without the last changes: %q", f.alarms())
 	}
 }
@@ -247,7 +248,7 @@ func TestOnlyTheCurrentCatalogSaves(t *testing.T) {
 	}
 	other := f.managerOf(testkit.NewCatalog(t), f.manifests)
 	wantError(other.Open(t.Context()), ErrCatalogEmpty)
-	wantError(other.Adopt(t.Context()), ErrCatalogEmpty)
+	wantError(other.AdoptCatalog(t.Context()), ErrCatalogEmpty)
 
 	// A restore beside a running gateway, and one that a gateway overtakes, change nothing.
 	other.RequireNoRunningGateway = func(context.Context) error { return errors.ErrUnsupported }
@@ -262,7 +263,7 @@ func TestOnlyTheCurrentCatalogSaves(t *testing.T) {
 
 	// A cluster that is restored has an earlier manifest, whose next changes may be gone.
 	earlier, second := f.manifests.text, f.put("DE")
-	check(t, f.dump(t.Context()))
+	check(t, f.uploadFullDump(t.Context()))
 	f.manifests.text = earlier
 	check(t, f.Save(t.Context()))
 	f.wantRestored(*f.manifests, first, second)
@@ -271,19 +272,19 @@ func TestOnlyTheCurrentCatalogSaves(t *testing.T) {
 	check(t, testkit.ErrOf(other.Restore(t.Context(), nil)))
 	unsaved := f.PutObjectInNewBucket(t, "unsaved", "")
 	wantError(f.Save(t.Context()), ErrCatalogReplaced)
-	check(t, f.Adopt(t.Context()))
+	check(t, f.AdoptCatalog(t.Context()))
 	wantError(other.Save(t.Context()), ErrCatalogReplaced)
 	f.wantRestored(*f.manifests, first, second, unsaved)
 
 	ahead := f.manifest()
-	ahead.Checkpoint.Piece++
+	ahead.Checkpoint.ChangeBatch++
 	check(t, ahead.write(t.Context(), f.manifests))
 	wantError(f.Save(t.Context()), ErrCatalogStale)
 }
 
 func TestALargePartKeepsTheManifestSmall(t *testing.T) {
 	f := newFixture(t, "de-1")
-	images, w := testkit.RandomBytes(maxInlineSegments*segmentSize+1), f.newPartWriter("", classesByStrength)
+	images, w := testkit.RandomBytes(maxInlineSegments*segmentSize+1), f.newBackupPartWriter("", classesByStrength)
 	p, err := w.finish(t.Context(), w.write(t.Context(), images))
 	check(t, errors.Join(err, testkit.Expect(len(p.File.Segments) == 1, "%d segments", len(p.File.Segments))))
 	check(t, p.File.read(t.Context(), f.Storage.Blobs, func(r io.Reader) error {
@@ -299,7 +300,7 @@ func TestGoldenManifest(t *testing.T) {
 	m, err := parseManifest(string(want))
 	check(t, err)
 	if got, err := json.MarshalIndent(m, "", "\t"); err != nil || string(got)+"\n" != string(want) ||
-		m.savedPiece() != 7 {
+		m.lastBackedUpBatch() != 7 {
 		t.Errorf("%s\n%v", got, err)
 	}
 }
@@ -311,7 +312,7 @@ func FuzzParseManifest(f *testing.F) {
 	f.Fuzz(func(_ *testing.T, text string) {
 		if m, err := parseManifest(text); err == nil {
 			m.needsDump(nil)
-			m.advance(catalog.Checkpoint{Piece: 9}, []placement.RegionLock{"US"})
+			m.advanceCheckpoint(catalog.OutboxCheckpoint{ChangeBatch: 9}, []placement.RegionLock{"US"})
 		}
 	})
 }

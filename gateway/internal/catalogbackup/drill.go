@@ -22,9 +22,9 @@ func (b *Manager) CheckCopies(ctx context.Context, readAll bool) (damagedCopies 
 	}
 	damagedCopies = map[string]int64{}
 	damagedByPart := map[string][]string{} // stores, by the key of the part's file
-	for _, s := range m.Streams {
-		for _, p := range s.currentGeneration() {
-			chain, _ := p.File.resolve(ctx, b.Blobs) // the check of an index that cannot be read shows why
+	for _, s := range m.ChainsByRegionLock {
+		for _, p := range s.partsSinceLastDump() {
+			chain, _ := p.File.followIndirection(ctx, b.Blobs) // the check of an index that cannot be read shows why
 			for _, f := range chain {
 				for _, segment := range f.Segments {
 					check, err := b.Blobs.CheckCopies(ctx, blob.BackupsFolder, segment.blob(), readAll)
@@ -34,17 +34,18 @@ func (b *Manager) CheckCopies(ctx context.Context, readAll bool) (damagedCopies 
 					for _, name := range check.Damaged {
 						damagedCopies[name]++
 					}
-					damagedByPart[string(p.File.Key)] = append(damagedByPart[string(p.File.Key)], check.Damaged...)
+					damagedByPart[string(p.File.WrappingKey)] = append(damagedByPart[string(p.File.WrappingKey)],
+						check.Damaged...)
 				}
 			}
 		}
 	}
 	return damagedCopies, b.updateManifest(ctx, func(m *manifest) error {
-		for _, s := range m.Streams {
+		for _, s := range m.ChainsByRegionLock {
 			for _, p := range s.Parts {
 				for i, names := range p.BackendSets {
 					p.BackendSets[i] = slices.DeleteFunc(names, func(name string) bool {
-						return slices.Contains(damagedByPart[string(p.File.Key)], name)
+						return slices.Contains(damagedByPart[string(p.File.WrappingKey)], name)
 					})
 				}
 			}
@@ -53,15 +54,16 @@ func (b *Manager) CheckCopies(ctx context.Context, readAll bool) (damagedCopies 
 	})
 }
 
-// Drill hashes all copies of the backup, restores it into a scratch file, and records the result in the manifest.
-func (b *Manager) Drill(ctx context.Context) error {
+// RunRestoreDrill hashes all copies of the backup, restores it into a scratch file, and records the result in the
+// manifest.
+func (b *Manager) RunRestoreDrill(ctx context.Context) error {
 	_, err := b.CheckCopies(ctx, true)
 	if err == nil {
 		err = b.restoreToScratch(ctx)
 	}
 	return errors.Join(err, b.updateManifest(ctx, func(m *manifest) error {
-		if m.Drilled, m.DrillError = wholeSecondNow(), ""; err != nil {
-			m.DrillError = err.Error()
+		if m.LastRestoreDrill, m.RestoreDrillError = wholeSecondNow(), ""; err != nil {
+			m.RestoreDrillError = err.Error()
 		}
 		return nil
 	}))

@@ -21,15 +21,15 @@ const (
 	maxInlineSegments = 2
 )
 
-// file has all that is needed to read stored bytes without a catalog. It is secret. The bytes are not compressed,
+// storedFile has all that is needed to read stored bytes without a catalog. It is secret. The bytes are not compressed,
 // because their size would then tell a store how alike keys and names are.
-type file struct {
-	Key      []byte    `json:"key"`
-	Segments []segment `json:"segments"`
-	IsIndex  bool      `json:"index,omitempty"` // whether the bytes are another file, in JSON
+type storedFile struct {
+	WrappingKey []byte          `json:"key"`
+	Segments    []storedSegment `json:"segments"`
+	IsIndirect  bool            `json:"index,omitempty"` // whether the bytes are another file, in JSON
 }
 
-type segment struct {
+type storedSegment struct {
 	Blob       []byte         `json:"blob"`
 	Size       uint32         `json:"size"`
 	WrappedKey []byte         `json:"key"`
@@ -38,15 +38,15 @@ type segment struct {
 	Copies     []catalog.Copy `json:"copies"`
 }
 
-func (s segment) blob() catalog.Blob {
+func (s storedSegment) blob() catalog.Blob {
 	b := catalog.Blob{Size: s.StoredSize, Copies: s.Copies}
 	copy(b.ID[:], s.Blob)
 	copy(b.SHA256[:], s.SHA256)
 	return b
 }
 
-// Blob implements blob.Index.
-func (f file) Blob(_ context.Context, id catalog.BlobID) (catalog.Blob, error) {
+// Blob implements blob.MetadataLookup.
+func (f storedFile) Blob(_ context.Context, id catalog.BlobID) (catalog.Blob, error) {
 	for _, s := range f.Segments {
 		if bytes.Equal(s.Blob, id[:]) {
 			return s.blob(), nil
@@ -55,13 +55,14 @@ func (f file) Blob(_ context.Context, id catalog.BlobID) (catalog.Blob, error) {
 	return catalog.Blob{}, catalog.ErrBlobChanged
 }
 
-// MarkForRepair implements blob.Index. A part is not repaired: CheckCopies finds the damage, and a dump follows.
-func (file) MarkForRepair(context.Context, catalog.Blob) error { return nil }
+// MarkForRepair implements blob.MetadataLookup. A part is not repaired: CheckCopies finds the damage, and a dump
+// follows.
+func (storedFile) MarkForRepair(context.Context, catalog.Blob) error { return nil }
 
 // readSegments passes the bytes of the file's own segments to use.
-func (f file) readSegments(ctx context.Context, stores *blob.Store, use func(io.Reader) error) error {
-	from, size := blob.ReadSource{Folder: blob.BackupsFolder, Index: f}, int64(0)
-	copy(from.Key[:], f.Key)
+func (f storedFile) readSegments(ctx context.Context, stores *blob.Store, use func(io.Reader) error) error {
+	from, size := blob.StoredBody{Folder: blob.BackupsFolder, BlobMetadata: f}, int64(0)
+	copy(from.WrappingKey[:], f.WrappingKey)
 	for _, s := range f.Segments {
 		one := catalog.Segment{Blob: s.blob().ID, Size: s.Size}
 		copy(one.WrappedKey[:], s.WrappedKey)
@@ -75,73 +76,82 @@ func (f file) readSegments(ctx context.Context, stores *blob.Store, use func(io.
 	return use(content)
 }
 
-// resolve returns the file, and the files that it is the index of. The last one has the content.
-func (f file) resolve(ctx context.Context, stores *blob.Store) (chain []file, err error) {
-	for chain = []file{f}; f.IsIndex && err == nil; chain = append(chain, f) {
+// followIndirection returns the file, and the files that it is the index of. The last one has the content.
+func (f storedFile) followIndirection(ctx context.Context, stores *blob.Store) (chain []storedFile, err error) {
+	for chain = []storedFile{f}; f.IsIndirect && err == nil; chain = append(chain, f) {
 		index := f
-		f = file{}
+		f = storedFile{}
 		err = index.readSegments(ctx, stores, func(r io.Reader) error { return json.NewDecoder(r).Decode(&f) })
 	}
 	return chain, err
 }
 
 // read passes the content of the file to use.
-func (f file) read(ctx context.Context, stores *blob.Store, use func(io.Reader) error) error {
-	chain, err := f.resolve(ctx, stores)
+func (f storedFile) read(ctx context.Context, stores *blob.Store, use func(io.Reader) error) error {
+	chain, err := f.followIndirection(ctx, stores)
 	if err != nil {
 		return err
 	}
 	return chain[len(chain)-1].readSegments(ctx, stores, use)
 }
 
-// partWriter stores the images of one part. After an error it ignores what follows, and finish returns that error.
-type partWriter struct {
-	stores  *blob.Store
-	target  blob.WriteTarget
-	classes []placement.StorageClass // tried in turn for each segment
-	part    part
-	pending []byte
-	written []catalog.Blob
-	err     error
+// backupPartWriter stores the images of one part. After an error it ignores what follows, and finish returns that
+// error.
+type backupPartWriter struct {
+	blobStore           *blob.Store
+	target              blob.WriteTarget
+	storageClassesToTry []placement.StorageClass // tried in turn for each segment
+	part                backupPart
+	pending             []byte
+	written             []catalog.Blob
+	err                 error
 }
 
-func (b *Manager) newPartWriter(lock placement.RegionLock, classes []placement.StorageClass) *partWriter {
+func (b *Manager) newBackupPartWriter(lock placement.RegionLock, classes []placement.StorageClass) *backupPartWriter {
 	target := blob.WriteTarget{
-		Folder: blob.BackupsFolder, Rule: placement.Rule{Lock: lock}, Key: blob.NewKey(), PlacementSeed: rand.Uint64(),
+		Folder:        blob.BackupsFolder,
+		PlacementRule: placement.Rule{Lock: lock},
+		WrappingKey:   blob.NewKeyEncryptionKey(),
+		PlacementSeed: rand.Uint64(),
 	}
-	return &partWriter{stores: b.Blobs, target: target, classes: classes, part: part{Created: wholeSecondNow()}}
+	return &backupPartWriter{
+		blobStore:           b.Blobs,
+		target:              target,
+		storageClassesToTry: classes,
+		part:                backupPart{Created: wholeSecondNow()},
+	}
 }
 
-func (w *partWriter) write(ctx context.Context, images []byte) error {
+func (w *backupPartWriter) write(ctx context.Context, images []byte) error {
 	if w.err == nil {
 		w.pending = append(w.pending, images...)
 		w.part.Size += int64(len(images))
-		w.storePending(ctx, segmentSize)
+		w.uploadPending(ctx, segmentSize)
 	}
 	return w.err
 }
 
-// storePending stores segments, as long as at least minSize bytes are pending.
-func (w *partWriter) storePending(ctx context.Context, minSize int) {
+// uploadPending stores segments, as long as at least minSize bytes are pending.
+func (w *backupPartWriter) uploadPending(ctx context.Context, minSize int) {
 	for w.err == nil && len(w.pending) >= minSize {
 		size := min(len(w.pending), segmentSize)
-		w.err = w.storeSegment(ctx, w.pending[:size])
+		w.err = w.uploadSegment(ctx, w.pending[:size])
 		w.pending = w.pending[size:]
 	}
 }
 
-func (w *partWriter) storeSegment(ctx context.Context, data []byte) error {
-	for _, w.target.Rule.Class = range w.classes {
-		stored, err := w.stores.Write(ctx, w.target, bytes.NewReader(data), int64(len(data)))
+func (w *backupPartWriter) uploadSegment(ctx context.Context, data []byte) error {
+	for _, w.target.PlacementRule.Class = range w.storageClassesToTry {
+		stored, err := w.blobStore.Write(ctx, w.target, bytes.NewReader(data), int64(len(data)))
 		if errors.Is(err, blob.ErrTooFewCopies) || errors.Is(err, catalog.ErrTooFewBackends) {
 			continue
 		} else if err != nil {
 			return err
 		}
 		s, b := stored.Segments[0], stored.Blobs[0]
-		w.written, w.part.File.Key = append(w.written, b), w.target.Key[:]
+		w.written, w.part.File.WrappingKey = append(w.written, b), w.target.WrappingKey[:]
 		w.part.File.Segments = append(w.part.File.Segments,
-			segment{b.ID[:], s.Size, s.WrappedKey[:], b.Size, b.SHA256[:], b.Copies})
+			storedSegment{b.ID[:], s.Size, s.WrappedKey[:], b.Size, b.SHA256[:], b.Copies})
 		if names := b.BackendNames(); !slices.ContainsFunc(w.part.BackendSets, func(set []string) bool {
 			return slices.Equal(set, names)
 		}) {
@@ -153,16 +163,17 @@ func (w *partWriter) storeSegment(ctx context.Context, data []byte) error {
 }
 
 // finish returns the part. If cause or a write has failed, it deletes what was stored, and returns that error.
-func (w *partWriter) finish(ctx context.Context, cause error) (part, error) {
+func (w *backupPartWriter) finish(ctx context.Context, cause error) (backupPart, error) {
 	if w.err == nil {
 		w.err = cause
 	}
-	for w.storePending(ctx, 1); w.err == nil && len(w.part.File.Segments) > maxInlineSegments; w.storePending(ctx, 1) {
+	for w.uploadPending(ctx, 1); w.err == nil &&
+		len(w.part.File.Segments) > maxInlineSegments; w.uploadPending(ctx, 1) {
 		w.pending, w.err = json.Marshal(w.part.File)
-		w.part.File = file{IsIndex: true}
+		w.part.File = storedFile{IsIndirect: true}
 	}
 	if w.err != nil {
-		w.stores.DeleteAsync(blob.BackupsFolder, w.written)
+		w.blobStore.DeleteAsync(blob.BackupsFolder, w.written)
 	}
 	return w.part, w.err
 }

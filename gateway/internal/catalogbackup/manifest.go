@@ -32,48 +32,53 @@ var errBadManifest = errors.New("the secret with the manifest of the catalog's b
 
 // manifest describes the backup.
 type manifest struct {
-	Format     int                              `json:"format"`
-	Catalog    string                           `json:"catalog"`    // id of the only catalog that may be used
-	Checkpoint catalog.Checkpoint               `json:"checkpoint"` // last piece that a gateway began to store
-	Streams    map[placement.RegionLock]*stream `json:"streams"`
-	Drilled    time.Time                        `json:"drilled"`              // time of the last drill
-	DrillError string                           `json:"drillError,omitempty"` // empty if it has passed
+	Format int `json:"format"`
+	// id of the only catalog that may be used
+	Catalog string `json:"catalog"`
+	// last piece that a gateway began to store
+	Checkpoint         catalog.OutboxCheckpoint                    `json:"checkpoint"`
+	ChainsByRegionLock map[placement.RegionLock]*regionBackupChain `json:"streams"`
+	// time of the last drill
+	LastRestoreDrill time.Time `json:"drilled"`
+	// empty if it has passed
+	RestoreDrillError string `json:"drillError,omitempty"`
 
 	version secret.Version
 	text    string // as it was read
 }
 
-// stream is the backup of the rows of one region lock. Streams are independent, so none holds up another.
-type stream struct {
-	Through int64 `json:"through"`       // last piece whose changes it has
-	HasGap  bool  `json:"gap,omitempty"` // whether the next changes are gone, so that only a dump can continue it
+// regionBackupChain is the backup of the rows of one region lock. Streams are independent, so none holds up another.
+type regionBackupChain struct {
+	LastChangeBatch int64 `json:"through"` // last piece whose changes it has
+	// whether the next changes are gone, so that only a dump can continue it
+	HasLostChanges bool `json:"gap,omitempty"`
 	// Parts begin with a dump, and are sorted by their last piece. A dump with the changes after it is a generation.
 	// The changes also lead from one generation into the next, so a restore can do without the newest dump.
-	Parts []part `json:"parts"`
+	Parts []backupPart `json:"parts"`
 }
 
-// part is a dump, or the changes of some pieces.
-type part struct {
-	IsDump     bool  `json:"dump,omitempty"`
-	IsAfterGap bool  `json:"afterGap,omitempty"` // whether the parts before this dump do not lead to it
-	After      int64 `json:"after,omitempty"`    // piece before its first change
-	Through    int64 `json:"through"`            // last piece
+// backupPart is a dump, or the changes of some pieces.
+type backupPart struct {
+	IsDump             bool  `json:"dump,omitempty"`
+	FollowsLostChanges bool  `json:"afterGap,omitempty"` // whether the parts before this dump do not lead to it
+	AfterChangeBatch   int64 `json:"after,omitempty"`    // piece before its first change
+	ThroughChangeBatch int64 `json:"through"`            // last piece
 	// number of parts that were merged into it; 0 if it must stay apart
-	Shipments int       `json:"shipments,omitempty"`
-	Created   time.Time `json:"created"`        // time before its first copy was made
-	Size      int64     `json:"size,omitempty"` // bytes of its images
+	MergedPartCount int       `json:"shipments,omitempty"`
+	Created         time.Time `json:"created"`        // time before its first copy was made
+	Size            int64     `json:"size,omitempty"` // bytes of its images
 	// BackendSets has each different set of stores that hold a segment. A store whose copy was found damaged is left
 	// out.
 	BackendSets [][]string `json:"stores,omitempty"`
-	File        file       `json:"file,omitzero"`
+	File        storedFile `json:"file,omitzero"`
 }
 
 func newManifest(catalogID string) manifest {
 	return manifest{
-		Format:  manifestFormat,
-		Catalog: catalogID,
-		Streams: map[placement.RegionLock]*stream{},
-		Drilled: wholeSecondNow(),
+		Format:             manifestFormat,
+		Catalog:            catalogID,
+		ChainsByRegionLock: map[placement.RegionLock]*regionBackupChain{},
+		LastRestoreDrill:   wholeSecondNow(),
 	}
 }
 
@@ -91,10 +96,11 @@ func readManifest(ctx context.Context, manifests ManifestStore) (manifest, error
 }
 
 func parseManifest(text string) (m manifest, err error) {
-	if json.Unmarshal([]byte(text), &m) != nil || m.Format != manifestFormat || m.Catalog == "" || m.Streams == nil {
+	if json.Unmarshal([]byte(text), &m) != nil || m.Format != manifestFormat || m.Catalog == "" ||
+		m.ChainsByRegionLock == nil {
 		return manifest{}, errBadManifest
 	}
-	for _, s := range m.Streams {
+	for _, s := range m.ChainsByRegionLock {
 		if s == nil || len(s.Parts) == 0 || !s.Parts[0].IsDump {
 			return manifest{}, errBadManifest
 		}
@@ -112,66 +118,68 @@ func (m manifest) write(ctx context.Context, manifests ManifestStore) error {
 	return manifests.SetBackupManifest(ctx, string(text), m.version)
 }
 
-// savedPiece returns the last piece that all streams have.
-func (m manifest) savedPiece() int64 {
-	piece := m.Checkpoint.Piece
-	for _, s := range m.Streams {
-		piece = min(piece, s.Through)
+// lastBackedUpBatch returns the last piece that all streams have.
+func (m manifest) lastBackedUpBatch() int64 {
+	piece := m.Checkpoint.ChangeBatch
+	for _, s := range m.ChainsByRegionLock {
+		piece = min(piece, s.LastChangeBatch)
 	}
 	return piece
 }
 
-// advance moves the checkpoint. The streams of the changed locks stay behind, until they get their changes.
-func (m *manifest) advance(to catalog.Checkpoint, changed []placement.RegionLock) {
+// advanceCheckpoint moves the checkpoint. The streams of the changed locks stay behind, until they get their changes.
+func (m *manifest) advanceCheckpoint(to catalog.OutboxCheckpoint, changed []placement.RegionLock) {
 	for _, lock := range changed {
-		if m.Streams[lock] == nil { // it had no rows so far
-			at := m.Checkpoint.Piece
-			m.Streams[lock] = &stream{
-				Through: at,
-				Parts:   []part{{IsDump: true, Through: at, Created: wholeSecondNow()}},
+		if m.ChainsByRegionLock[lock] == nil { // it had no rows so far
+			at := m.Checkpoint.ChangeBatch
+			m.ChainsByRegionLock[lock] = &regionBackupChain{
+				LastChangeBatch: at,
+				Parts:           []backupPart{{IsDump: true, ThroughChangeBatch: at, Created: wholeSecondNow()}},
 			}
 		}
 	}
-	for lock, s := range m.Streams {
-		if s.Through == m.Checkpoint.Piece && !slices.Contains(changed, lock) {
-			s.Through = to.Piece
+	for lock, s := range m.ChainsByRegionLock {
+		if s.LastChangeBatch == m.Checkpoint.ChangeBatch && !slices.Contains(changed, lock) {
+			s.LastChangeBatch = to.ChangeBatch
 		}
 	}
 	m.Checkpoint = to
 }
 
 // lastDumpBefore returns the index of the last dump before an index, or -1.
-func (s *stream) lastDumpBefore(end int) int {
+func (s *regionBackupChain) lastDumpBefore(end int) int {
 	for end--; end >= 0 && !s.Parts[end].IsDump; end-- {
 	}
 	return end
 }
 
-// currentGeneration returns the last dump, and the changes after it.
-func (s *stream) currentGeneration() []part { return s.Parts[s.lastDumpBefore(len(s.Parts)):] }
+// partsSinceLastDump returns the last dump, and the changes after it.
+func (s *regionBackupChain) partsSinceLastDump() []backupPart {
+	return s.Parts[s.lastDumpBefore(len(s.Parts)):]
+}
 
 // insert adds a part in its place. A dump follows the changes of its last piece.
-func (s *stream) insert(p part) {
-	isDump := func(p part) int { return map[bool]int{true: 1}[p.IsDump] }
+func (s *regionBackupChain) insert(p backupPart) {
+	isDump := func(p backupPart) int { return map[bool]int{true: 1}[p.IsDump] }
 	s.Parts = append(s.Parts, p)
-	slices.SortStableFunc(s.Parts, func(a, b part) int {
-		return cmp.Or(cmp.Compare(a.Through, b.Through), isDump(a)-isDump(b))
+	slices.SortStableFunc(s.Parts, func(a, b backupPart) int {
+		return cmp.Or(cmp.Compare(a.ThroughChangeBatch, b.ThroughChangeBatch), isDump(a)-isDump(b))
 	})
 }
 
 // addDump begins a new generation. It drops those before the previous one, unless they have more copies.
-func (s *stream) addDump(dump part, stores storeView) {
+func (s *regionBackupChain) addDump(dump backupPart, stores backendsByName) {
 	previous := s.lastDumpBefore(len(s.Parts))
-	switch replacing := min(stores.weakness(dump), stores.weakness(s.Parts[previous])); {
-	case !slices.ContainsFunc(s.Parts[:previous], func(p part) bool {
-		return p.Size > 0 && stores.weakness(p) < replacing
+	switch replacing := min(stores.redundancyShortfall(dump), stores.redundancyShortfall(s.Parts[previous])); {
+	case !slices.ContainsFunc(s.Parts[:previous], func(p backupPart) bool {
+		return p.Size > 0 && stores.redundancyShortfall(p) < replacing
 	}):
 		s.Parts = s.Parts[previous:]
-	case !s.Parts[previous].IsAfterGap && stores.weakness(dump) == replacing:
+	case !s.Parts[previous].FollowsLostChanges && stores.redundancyShortfall(dump) == replacing:
 		s.Parts = slices.Delete(s.Parts, previous, previous+1)
 	}
-	if s.HasGap && s.Through < dump.Through {
-		s.HasGap, s.Through, dump.IsAfterGap = false, dump.Through, true
+	if s.HasLostChanges && s.LastChangeBatch < dump.ThroughChangeBatch {
+		s.HasLostChanges, s.LastChangeBatch, dump.FollowsLostChanges = false, dump.ThroughChangeBatch, true
 	}
 	s.insert(dump)
 }

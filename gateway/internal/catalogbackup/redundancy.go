@@ -17,10 +17,10 @@ var classesByStrength = []placement.StorageClass{
 // firstOneProviderClass is the least weakness of a part that the loss of one provider would destroy.
 const firstOneProviderClass = 2
 
-// storeView is the stores at one moment, by name.
-type storeView map[string]blob.Backend
+// backendsByName is the stores at one moment, by name.
+type backendsByName map[string]blob.Backend
 
-func weaknessAmong(places []placement.Location, lock placement.RegionLock) int {
+func redundancyShortfallAmong(places []placement.BackendLocation, lock placement.RegionLock) int {
 	for i, class := range classesByStrength {
 		if (placement.Rule{Class: class, Lock: lock}).IsPossibleAmong(places) {
 			return i
@@ -29,31 +29,33 @@ func weaknessAmong(places []placement.Location, lock placement.RegionLock) int {
 	return len(classesByStrength)
 }
 
-// weakness returns the weakness of a part. Only copies in active stores count, whether or not these answer now.
-func (v storeView) weakness(p part) (worst int) {
+// redundancyShortfall returns the weakness of a part. Only copies in active stores count, whether or not these answer
+// now.
+func (v backendsByName) redundancyShortfall(p backupPart) (worst int) {
 	for _, names := range p.BackendSets {
-		var places []placement.Location
+		var places []placement.BackendLocation
 		for _, name := range names {
 			if v[name].AcceptsCopies {
-				places = append(places, v[name].Client.Location)
+				places = append(places, v[name].Client.BackendLocation)
 			}
 		}
-		worst = max(worst, weaknessAmong(places, ""))
+		worst = max(worst, redundancyShortfallAmong(places, ""))
 	}
 	return worst
 }
 
-// bestWeakness returns the weakness that a new part would have now. It is len(classesByStrength) if no store answers.
-func (v storeView) bestWeakness(lock placement.RegionLock) int {
-	var places []placement.Location
+// minRedundancyShortfall returns the weakness that a new part would have now. It is len(classesByStrength) if no store
+// answers.
+func (v backendsByName) minRedundancyShortfall(lock placement.RegionLock) int {
+	var places []placement.BackendLocation
 	for _, store := range v {
 		if store.AcceptsCopies && store.Health() <= backend.HealthCorrupting {
-			places = append(places, store.Client.Location)
+			places = append(places, store.Client.BackendLocation)
 		}
 	}
-	return weaknessAmong(places, lock)
+	return redundancyShortfallAmong(places, lock)
 }
 
-func (p part) usesBackend(isWanted func(name string) bool) bool {
+func (p backupPart) usesBackend(isWanted func(name string) bool) bool {
 	return slices.ContainsFunc(p.BackendSets, func(names []string) bool { return slices.ContainsFunc(names, isWanted) })
 }

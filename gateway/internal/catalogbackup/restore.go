@@ -21,13 +21,13 @@ type RestoreReport struct {
 	Losses []string // what is missing, as sentences for an operator
 }
 
-// RestoreFunc is Manager.Restore or Manager.Rehearse.
+// RestoreFunc is Manager.Restore or Manager.RestoreForRehearsal.
 type RestoreFunc func(ctx context.Context, abandoned []placement.RegionLock) (RestoreReport, error)
 
 // planRestore cuts a stream down to what can be read: it drops the parts from the first unreadable change on, and the
 // newest dumps as far as they are unreadable. It returns the first part that was lost, or nil.
-func (b *Manager) planRestore(ctx context.Context, s *stream) (lost *part) {
-	isReadable := func(p part) bool {
+func (b *Manager) planRestore(ctx context.Context, s *regionBackupChain) (lost *backupPart) {
+	isReadable := func(p backupPart) bool {
 		return p.File.read(ctx, b.Blobs, func(r io.Reader) error {
 			_, err := io.Copy(io.Discard, r)
 			return err
@@ -42,7 +42,7 @@ func (b *Manager) planRestore(ctx context.Context, s *stream) (lost *part) {
 	}
 	kept := slices.Clone(s.Parts[:start+1])
 	for _, p := range s.Parts[start+1:] {
-		if p.IsDump && !p.IsAfterGap && p.Through <= s.Through { // the changes lead past it
+		if p.IsDump && !p.FollowsLostChanges && p.ThroughChangeBatch <= s.LastChangeBatch { // the changes lead past it
 			continue
 		}
 		if p.IsDump || !isReadable(p) {
@@ -59,11 +59,11 @@ func (b *Manager) planRestore(ctx context.Context, s *stream) (lost *part) {
 func (b *Manager) load(
 	ctx context.Context, m *manifest, into *catalog.Catalog, abandoned []placement.RegionLock,
 ) (report RestoreReport, err error) {
-	for _, lock := range slices.Sorted(maps.Keys(m.Streams)) {
-		s := m.Streams[lock]
+	for _, lock := range slices.Sorted(maps.Keys(m.ChainsByRegionLock)) {
+		s := m.ChainsByRegionLock[lock]
 		if slices.Contains(abandoned, lock) {
-			report.Losses = append(report.Losses, describeBuckets(lock)+" were abandoned")
-			delete(m.Streams, lock)
+			report.Losses = append(report.Losses, describeRegionLockScope(lock)+" were abandoned")
+			delete(m.ChainsByRegionLock, lock)
 			continue
 		}
 		lost, reason := b.planRestore(ctx, s), "no store accepted them"
@@ -73,19 +73,19 @@ func (b *Manager) load(
 		switch {
 		case ctx.Err() != nil:
 			return report, ctx.Err()
-		case lost != nil && !slices.ContainsFunc(s.Parts, func(p part) bool { return p.Size > 0 }):
+		case lost != nil && !slices.ContainsFunc(s.Parts, func(p backupPart) bool { return p.Size > 0 }):
 			return report, fmt.Errorf("%s cannot be restored, because %s; bring one of these stores back, or see "+
-				"--abandon if they are all lost", describeBuckets(lock), reason)
-		case lost != nil || s.Through < m.Checkpoint.Piece:
+				"--abandon if they are all lost", describeRegionLockScope(lock), reason)
+		case lost != nil || s.LastChangeBatch < m.Checkpoint.ChangeBatch:
 			report.Losses = append(report.Losses, fmt.Sprintf("%s lack their changes after %s, because %s",
-				describeBuckets(lock), s.Parts[len(s.Parts)-1].Created.Format(time.RFC3339), reason))
+				describeRegionLockScope(lock), s.Parts[len(s.Parts)-1].Created.Format(time.RFC3339), reason))
 		}
 	}
 	report.LoadResult, err = into.Load(ctx, func(apply func(io.Reader) error) error {
-		for lock, s := range m.Streams {
-			for _, p := range s.currentGeneration() {
+		for lock, s := range m.ChainsByRegionLock {
+			for _, p := range s.partsSinceLastDump() {
 				if err := p.File.read(ctx, b.Blobs, apply); err != nil {
-					return fmt.Errorf("loading the backup of %s: %w", describeBuckets(lock), err)
+					return fmt.Errorf("loading the backup of %s: %w", describeRegionLockScope(lock), err)
 				}
 			}
 		}
@@ -102,8 +102,8 @@ func (b *Manager) load(
 	return report, err
 }
 
-// Rehearse fills the empty catalog from the backup. It writes neither to the manifest nor to a store.
-func (b *Manager) Rehearse(ctx context.Context, abandoned []placement.RegionLock) (RestoreReport, error) {
+// RestoreForRehearsal fills the empty catalog from the backup. It writes neither to the manifest nor to a store.
+func (b *Manager) RestoreForRehearsal(ctx context.Context, abandoned []placement.RegionLock) (RestoreReport, error) {
 	m, err := b.readExistingManifest(ctx)
 	if err != nil {
 		return RestoreReport{}, err
@@ -129,62 +129,62 @@ func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock)
 	if report, err = b.load(ctx, &m, b.Catalog, abandoned); err != nil {
 		return report, fmt.Errorf("%w; nothing was changed", err)
 	}
-	m.Checkpoint = catalog.Checkpoint{Piece: m.Checkpoint.Piece + 1, Nonce: rand.Text()}
-	for _, s := range m.Streams {
-		s.Through, s.HasGap = m.Checkpoint.Piece, false
+	m.Checkpoint = catalog.OutboxCheckpoint{ChangeBatch: m.Checkpoint.ChangeBatch + 1, Nonce: rand.Text()}
+	for _, s := range m.ChainsByRegionLock {
+		s.LastChangeBatch, s.HasLostChanges = m.Checkpoint.ChangeBatch, false
 		for i := range s.Parts {
-			s.Parts[i].Shipments = 0 // the new outbox does not have their changes
+			s.Parts[i].MergedPartCount = 0 // the new outbox does not have their changes
 		}
 	}
-	if err := b.takeOver(ctx, m); err != nil {
+	if err := b.takeOverManifest(ctx, m); err != nil {
 		return report, err
 	}
-	if err := b.Catalog.ContinueFrom(ctx, m.Checkpoint); err != nil {
+	if err := b.Catalog.ResetOutboxTo(ctx, m.Checkpoint); err != nil {
 		return report, err
 	}
 	return report, b.Open(ctx)
 }
 
-// Adopt makes an intact catalog the current one again, and backs it up. The changes that only the backup has are
+// AdoptCatalog makes an intact catalog the current one again, and backs it up. The changes that only the backup has are
 // lost. It changes nothing while a gateway runs. It can be repeated.
-func (b *Manager) Adopt(ctx context.Context) error {
+func (b *Manager) AdoptCatalog(ctx context.Context) error {
 	m, err := readManifest(ctx, b.Manifests)
 	if err != nil && !errors.Is(err, errBadManifest) {
 		return err
 	}
-	needed, err := b.Catalog.NeededPiece(ctx)
+	needed, err := b.Catalog.BatchCoveringAllChanges(ctx)
 	switch {
 	case err != nil:
 		return err
 	case needed == 0 && m.version > 0:
 		return ErrCatalogEmpty
-	case m.Streams == nil:
+	case m.ChainsByRegionLock == nil:
 		version := m.version
 		m = newManifest("")
 		m.version = version
 	}
 	// A piece that no other catalog has sets this one apart from its copies.
-	next := catalog.Checkpoint{Piece: max(needed, m.Checkpoint.Piece) + 1, Nonce: rand.Text()}
+	next := catalog.OutboxCheckpoint{ChangeBatch: max(needed, m.Checkpoint.ChangeBatch) + 1, Nonce: rand.Text()}
 	usage, err := b.Catalog.Usage(ctx)
 	if err != nil {
 		return err
 	}
-	locks := slices.AppendSeq([]placement.RegionLock{""}, maps.Keys(m.Streams))
-	for _, rule := range usage.Rules {
+	locks := slices.AppendSeq([]placement.RegionLock{""}, maps.Keys(m.ChainsByRegionLock))
+	for _, rule := range usage.PlacementRules {
 		locks = append(locks, rule.Lock)
 	}
-	m.advance(next, locks)
-	if err := b.takeOver(ctx, m); err != nil {
+	m.advanceCheckpoint(next, locks)
+	if err := b.takeOverManifest(ctx, m); err != nil {
 		return err
 	}
-	if err := b.Catalog.ContinueFrom(ctx, next); err != nil {
+	if err := b.Catalog.ResetOutboxTo(ctx, next); err != nil {
 		return err
 	}
 	return b.Save(ctx)
 }
 
-// takeOver writes a manifest that names this catalog, unless a gateway of another one lives.
-func (b *Manager) takeOver(ctx context.Context, m manifest) error {
+// takeOverManifest writes a manifest that names this catalog, unless a gateway of another one lives.
+func (b *Manager) takeOverManifest(ctx context.Context, m manifest) error {
 	if err := b.RequireNoRunningGateway(ctx); err != nil {
 		return err
 	}

@@ -59,7 +59,7 @@ func (c *Configuration) CurrentExpiry(o catalog.Object) Expiry {
 			return midnightAfter(o.Modified, *e.Days)
 		case e.Date != nil:
 			return e.Date.UTC()
-		case o.IsDeleteMarker && r.removesExpiredMarkers():
+		case o.IsDeleteMarker && r.expiresDeleteMarkers():
 			return o.Modified.UTC().Truncate(day)
 		}
 		return never

@@ -51,7 +51,7 @@ func newFixture(t *testing.T, versioning, rules string) *fixture {
 		ID:             f.bucket,
 		Name:           "logs",
 		Tenant:         "acme",
-		Rule:           placement.Rule{Class: placement.StorageClasses[1]},
+		PlacementRule:  placement.Rule{Class: placement.StorageClasses[1]},
 		BucketSettings: catalog.BucketSettings{Versioning: versioning, Lifecycle: rules},
 	}))
 	return f
@@ -88,7 +88,7 @@ func (f *fixture) delete(key, version string) error {
 // applyAfter lets the worker run some days from now, with stores that agree about the time.
 func (f *fixture) applyAfter(days time.Duration) error {
 	now := time.Now().Add(days * day)
-	f.StoreTimes = func(context.Context) []time.Time { return []time.Time{now, now, {}} }
+	f.ReadBackendClocks = func(context.Context) []time.Time { return []time.Time{now, now, {}} }
 	return f.ApplyRules(f.t.Context(), now)
 }
 
@@ -224,7 +224,7 @@ func TestOneWrongClockDeletesNothing(t *testing.T) {
 	defer store.Close()
 	wrong := time.Now().Add(11 * day)
 	askStore := func(ctx context.Context) []time.Time { return backend.ReadClocks(ctx, []*backend.Client{store}) }
-	for _, f.StoreTimes = range []func(context.Context) []time.Time{
+	for _, f.ReadBackendClocks = range []func(context.Context) []time.Time{
 		func(context.Context) []time.Time { return nil },
 		func(context.Context) []time.Time { return []time.Time{wrong, {}, time.Now()} },
 		askStore,

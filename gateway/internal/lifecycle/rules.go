@@ -140,7 +140,7 @@ func (r *rule) shapeProblem() string {
 		len(f.Tags)+countTrue(f.Prefix != nil, f.ObjectSizeGreaterThan != nil, f.ObjectSizeLessThan != nil,
 			f.And != nil) > 1:
 		return "has several conditions in its Filter; put them into And"
-	case e != nil && countTrue(e.Date != nil, e.Days != nil, r.removesExpiredMarkers()) > 1:
+	case e != nil && countTrue(e.Date != nil, e.Days != nil, r.expiresDeleteMarkers()) > 1:
 		return "may have only one of Date, Days and ExpiredObjectDeleteMarker"
 	case e != nil && *e == expiration{}:
 		return "has an empty Expiration"
@@ -163,7 +163,7 @@ func (r *rule) filterProblem() string {
 		return "has limits that no object size meets"
 	case r.AbortIncompleteMultipartUpload != nil && (len(c.Tags) > 0 || above != nil || below != nil):
 		return "can select uploads only by a prefix"
-	case r.removesExpiredMarkers() && len(c.Tags) > 0:
+	case r.expiresDeleteMarkers() && len(c.Tags) > 0:
 		return "cannot select delete markers by tags"
 	}
 	return ""
@@ -196,7 +196,7 @@ func (r *rule) conditions() conditions {
 	return r.Filter.conditions
 }
 
-func (r *rule) removesExpiredMarkers() bool {
+func (r *rule) expiresDeleteMarkers() bool {
 	return r.Expiration != nil && r.Expiration.ExpiredObjectDeleteMarker != nil &&
 		*r.Expiration.ExpiredObjectDeleteMarker
 }

@@ -38,7 +38,7 @@ func (w *Worker) scanBucket(ctx context.Context, b catalog.Bucket, now time.Time
 	err = visitAll(ctx, b.ID, w.Catalog.ListUploads, s.visitUpload)
 	if err == nil && rules.expiresVersions() {
 		if err = visitAll(ctx, b.ID, w.Catalog.ListVersions, s.visitVersion); err == nil {
-			err = s.finishKey(ctx)
+			err = s.finishObjectKey(ctx)
 		}
 	}
 	if errors.Is(err, errRulesChanged) || errors.Is(err, catalog.ErrNoBucket) {
@@ -85,7 +85,7 @@ func (s *bucketScan) visitUpload(ctx context.Context, u catalog.Upload) error {
 // visitVersion gets the versions of a key from the newest to the oldest. A list may begin a key again.
 func (s *bucketScan) visitVersion(ctx context.Context, o catalog.Object) error {
 	if o.Key != s.latest.Key {
-		if err := s.finishKey(ctx); err != nil {
+		if err := s.finishObjectKey(ctx); err != nil {
 			return err
 		}
 	}
@@ -110,8 +110,8 @@ func (s *bucketScan) visitVersion(ctx context.Context, o catalog.Object) error {
 	return err
 }
 
-// finishKey expires the latest version of the present key, after its other versions were seen.
-func (s *bucketScan) finishKey(ctx context.Context) (err error) {
+// finishObjectKey expires the latest version of the present key, after its other versions were seen.
+func (s *bucketScan) finishObjectKey(ctx context.Context) (err error) {
 	o := s.latest
 	s.latest = catalog.Object{}
 	switch {

@@ -34,16 +34,16 @@ type Auditor interface {
 type Worker struct {
 	Catalog *catalog.Catalog
 	Auditor Auditor
-	// StoreTimes asks each store for its time. A store that does not answer has the zero time.
-	StoreTimes func(context.Context) []time.Time
-	Log        *slog.Logger
+	// ReadBackendClocks asks each store for its time. A store that does not answer has the zero time.
+	ReadBackendClocks func(context.Context) []time.Time
+	Log               *slog.Logger
 
 	leaseHolder string
-	lastScans   map[int64]scanInput // by the ID of the bucket
+	lastScans   map[int64]rescanTrigger // by the ID of the bucket
 }
 
-// scanInput is what makes another scan of a bucket necessary. Everything expires at a midnight.
-type scanInput struct {
+// rescanTrigger is what makes another scan of a bucket necessary. Everything expires at a midnight.
+type rescanTrigger struct {
 	rules string
 	day   int64 // its beginning, in seconds since 1970
 }
@@ -65,7 +65,7 @@ func (w *Worker) ApplyRules(ctx context.Context, now time.Time) error {
 	if err != nil || len(buckets) == 0 {
 		return err
 	}
-	if !isConfirmedByMajority(now, w.StoreTimes(ctx)) { // before the lease, which also depends on the clock
+	if !isConfirmedByMajority(now, w.ReadBackendClocks(ctx)) { // before the lease, which also depends on the clock
 		return ErrClockUnconfirmed
 	}
 	if w.leaseHolder == "" {
@@ -74,9 +74,9 @@ func (w *Worker) ApplyRules(ctx context.Context, now time.Time) error {
 	if ok, err := w.Catalog.AcquireLease(ctx, "lifecycle", w.leaseHolder, leaseDuration); !ok {
 		return err
 	}
-	scans := map[int64]scanInput{}
+	scans := map[int64]rescanTrigger{}
 	for _, b := range buckets {
-		input := scanInput{b.Lifecycle, now.Truncate(day).Unix()}
+		input := rescanTrigger{b.Lifecycle, now.Truncate(day).Unix()}
 		if w.lastScans[b.ID] != input {
 			if failure := w.scanBucket(ctx, b, now); failure != nil {
 				err = errors.Join(err, fmt.Errorf("applying lifecycle rules in the bucket with the ID %d: %w",

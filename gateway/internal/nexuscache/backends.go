@@ -16,7 +16,7 @@ import (
 
 func (s *Cache) parseBackend(name string, f map[string]string) (backend.Config, error) {
 	c := backend.Config{
-		Location: placement.Location{
+		BackendLocation: placement.BackendLocation{
 			Name:     name,
 			Provider: f["provider"],
 			Region:   f["region"],
@@ -26,7 +26,7 @@ func (s *Cache) parseBackend(name string, f map[string]string) (backend.Config, 
 		AccessKeyID: f["access"], SecretAccessKey: f["secret"], CACertsPEM: f["authorities"],
 	}
 	if c.Bucket == "" {
-		c.Bucket, c.CreateBucket = hashedBucketName(s.nameHashKey, c.Location), true
+		c.Bucket, c.CreateBucket = hashedBucketName(s.nameHMACKey, c.BackendLocation), true
 	}
 	if err := rejectUnknownFields(f,
 		"endpoint", "bucket", "access", "secret", "provider", "region", "country", "signing-region",
@@ -39,7 +39,7 @@ func (s *Cache) parseBackend(name string, f map[string]string) (backend.Config, 
 var nonAlphanumericRegexp = regexp.MustCompile(`[^a-z0-9]`)
 
 // hashedBucketName returns a name for the bucket at a provider, which cannot be guessed without the key.
-func hashedBucketName(namespace []byte, store placement.Location) string {
+func hashedBucketName(namespace []byte, store placement.BackendLocation) string {
 	// The first byte keeps this hash apart from those of names in the audit log.
 	hash := base32.StdEncoding.EncodeToString(authz.MAC(namespace, "\x00store "+store.Name))
 	company := nonAlphanumericRegexp.ReplaceAllString(strings.ToLower(store.Provider), "")

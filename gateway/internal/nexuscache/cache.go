@@ -57,7 +57,7 @@ type Cache struct {
 	client       *client.Client
 	secretPrefix string
 	log          *slog.Logger
-	nameHashKey  []byte
+	nameHMACKey  []byte
 	watcher      *client.Watcher // used by Run only; nil if a change may have been missed
 	// These have capacity 1, and signal changes.
 	manifestChanged, backendsChanged, gatewaysChanged chan struct{}
@@ -73,7 +73,7 @@ type cachedSecrets struct {
 	accessKeys          map[string]accessKey
 	workloadGrants      map[string]workloadGrant
 	auditStates         map[string]audit.GatewayState
-	sessionKey          authz.SessionKey
+	sessionKey          authz.SessionMasterKey
 	invalidSecretErrors map[string]string // messages about secrets that are ignored
 }
 
@@ -88,11 +88,11 @@ func Open(ctx context.Context, c *client.Client, prefix string, log *slog.Logger
 		backendsChanged: make(chan struct{}, 1),
 		gatewaysChanged: make(chan struct{}, 1),
 	}
-	if s.nameHashKey, err = s.ensureKey(ctx, "namespace"); err != nil {
+	if s.nameHMACKey, err = s.ensureKeySecret(ctx, "namespace"); err != nil {
 		return nil, err
 	}
 	// An operator may have deleted this one on purpose, to end all sessions.
-	if _, err := s.ensureKey(ctx, "sessions"); err != nil && !errors.Is(err, errSecretDeleted) {
+	if _, err := s.ensureKeySecret(ctx, "sessions"); err != nil && !errors.Is(err, errSecretDeleted) {
 		return nil, err
 	}
 	return s, s.loadAll(ctx)
@@ -176,7 +176,7 @@ func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path stri
 		err = setOrDelete(into.auditStates, rest, fields, audit.ParseGatewayState)
 	case name == "sessions":
 		if into.sessionKey = nil; fields != nil {
-			into.sessionKey, err = parseKey(fields)
+			into.sessionKey, err = parseKeySecret(fields)
 		}
 	}
 	if delete(into.invalidSecretErrors, path); err != nil {

@@ -86,7 +86,7 @@ func (s *Cache) LookupCaller(key, token string, now time.Time) (c authz.Caller, 
 		}
 		return authz.Caller{AccessKeyID: strings.Clone(key), Grant: k.grant}, k.secret, nil
 	}
-	if c.SPIFFEID, secret, err = s.secrets.sessionKey.VerifyToken(key, token, now); err == nil {
+	if c.SPIFFEID, secret, err = s.secrets.sessionKey.VerifySessionToken(key, token, now); err == nil {
 		c.Grant = s.secrets.grantOf(c.SPIFFEID)
 	}
 	return c, secret, err

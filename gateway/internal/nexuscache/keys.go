@@ -59,39 +59,40 @@ func (s *Cache) getIrreplaceableSecret(
 	return nil, 0, nil
 }
 
-func (s *Cache) createKey(ctx context.Context, name string, key blob.Key) error {
+func (s *Cache) createKeySecret(ctx context.Context, name string, key blob.KeyEncryptionKey) error {
 	return s.putSecret(ctx, name, map[string]string{"key": hex.EncodeToString(key[:])}, new(secret.Version(0)))
 }
 
-// ensureKey returns a key, and creates it if it never existed.
-func (s *Cache) ensureKey(ctx context.Context, name string) ([]byte, error) {
+// ensureKeySecret returns a key, and creates it if it never existed.
+func (s *Cache) ensureKeySecret(ctx context.Context, name string) ([]byte, error) {
 	fields, _, err := s.getIrreplaceableSecret(ctx, name)
 	if err == nil && fields == nil {
 		// After a conflict, another gateway was faster.
-		if err = s.createKey(ctx, name, blob.NewKey()); err == nil || secret.CodeOf(err) == secret.CodeConflict {
+		if err = s.createKeySecret(ctx, name, blob.NewKeyEncryptionKey()); err == nil ||
+			secret.CodeOf(err) == secret.CodeConflict {
 			fields, _, err = s.getIrreplaceableSecret(ctx, name)
 		}
 	}
 	if err != nil {
 		return nil, err
 	}
-	key, err := parseKey(fields)
+	key, err := parseKeySecret(fields)
 	if err != nil {
 		return nil, fmt.Errorf("%s%s: %w", s.secretPrefix, name, err)
 	}
 	return key, nil
 }
 
-func parseKey(fields map[string]string) ([]byte, error) {
+func parseKeySecret(fields map[string]string) ([]byte, error) {
 	key, err := hex.DecodeString(strings.TrimSpace(fields["key"]))
-	if err != nil || len(key) != len(blob.Key{}) {
+	if err != nil || len(key) != len(blob.KeyEncryptionKey{}) {
 		return nil, errors.New("the field key must be 64 hexadecimal digits (a 256-bit key)")
 	}
 	return key, nil
 }
 
-// NameHashKey returns the key for hashed names.
-func (s *Cache) NameHashKey() []byte { return s.nameHashKey }
+// NameHMACKey returns the key for hashed names.
+func (s *Cache) NameHMACKey() []byte { return s.nameHMACKey }
 
 // DatabaseURL returns the URL of PostgreSQL, or "" if the catalog is in a file.
 func (s *Cache) DatabaseURL(ctx context.Context) (string, error) {

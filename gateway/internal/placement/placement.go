@@ -15,8 +15,8 @@ import (
 	"strings"
 )
 
-// Location is a place for copies, as its operator described it.
-type Location struct {
+// BackendLocation is a place for copies, as its operator described it.
+type BackendLocation struct {
 	Name     string // unique, and never given to another store
 	Provider string // company that runs the store
 	Region   string // the provider's name of the region
@@ -24,16 +24,16 @@ type Location struct {
 }
 
 // company is the provider in one spelling.
-func (s Location) company() string { return strings.ToLower(strings.TrimSpace(s.Provider)) }
+func (s BackendLocation) company() string { return strings.ToLower(strings.TrimSpace(s.Provider)) }
 
 // site is a place that fails as a whole.
-func (s Location) site() [2]string { return [2]string{s.company(), s.Region} }
+func (s BackendLocation) site() [2]string { return [2]string{s.company(), s.Region} }
 
 // countDistinct returns the number of different values that a property has among stores.
-func countDistinct[T comparable](stores []Location, property func(Location) T) (n int) {
+func countDistinct[T comparable](stores []BackendLocation, property func(BackendLocation) T) (n int) {
 	for i, s := range stores {
 		value := property(s)
-		if !slices.ContainsFunc(stores[:i], func(earlier Location) bool { return property(earlier) == value }) {
+		if !slices.ContainsFunc(stores[:i], func(earlier BackendLocation) bool { return property(earlier) == value }) {
 			n++
 		}
 	}
@@ -41,10 +41,14 @@ func countDistinct[T comparable](stores []Location, property func(Location) T) (
 }
 
 // CountProviders returns the number of different providers of stores.
-func CountProviders(stores []Location) int { return countDistinct(stores, Location.company) }
+func CountProviders(stores []BackendLocation) int {
+	return countDistinct(stores, BackendLocation.company)
+}
 
 // HasSameProvider reports whether one company runs both stores.
-func (s Location) HasSameProvider(other Location) bool { return s.company() == other.company() }
+func (s BackendLocation) HasSameProvider(other BackendLocation) bool {
+	return s.company() == other.company()
+}
 
 // StorageClass says how many copies an object has, and how they are spread.
 type StorageClass struct {
@@ -106,8 +110,8 @@ func ParseRegionLock(text string) (RegionLock, error) {
 // ErrNoCommonCountry means that locks have no country in common.
 var ErrNoCommonCountry = errors.New("the region locks have no country in common, so no store may hold the data")
 
-// IntersectLocks returns the lock that allows what all given locks allow. Error: ErrNoCommonCountry.
-func IntersectLocks(locks ...RegionLock) (common RegionLock, err error) {
+// IntersectRegionLocks returns the lock that allows what all given locks allow. Error: ErrNoCommonCountry.
+func IntersectRegionLocks(locks ...RegionLock) (common RegionLock, err error) {
 	for _, lock := range locks {
 		switch {
 		case common == "":
@@ -148,36 +152,36 @@ func (r Rule) String() string {
 }
 
 // AllowsLocation reports whether the store may hold a copy. This is the only definition of residency.
-func (r Rule) AllowsLocation(s Location) bool {
+func (r Rule) AllowsLocation(s BackendLocation) bool {
 	return r.Lock == "" || s.Country != "" && slices.Contains(strings.Split(string(r.Lock), ","), s.Country)
 }
 
 // IsSatisfiedBy reports whether copies in exactly these stores meet the rule. More copies than the class
 // asks for do no harm. A copy in a store that the lock forbids breaks the rule.
-func (r Rule) IsSatisfiedBy(stores []Location) bool {
-	if slices.ContainsFunc(stores, func(s Location) bool { return !r.AllowsLocation(s) }) {
+func (r Rule) IsSatisfiedBy(stores []BackendLocation) bool {
+	if slices.ContainsFunc(stores, func(s BackendLocation) bool { return !r.AllowsLocation(s) }) {
 		return false
 	}
 	c := r.Class
-	return countDistinct(stores, func(s Location) string { return s.Name }) >= max(c.Copies, 1) &&
+	return countDistinct(stores, func(s BackendLocation) string { return s.Name }) >= max(c.Copies, 1) &&
 		CountProviders(stores) >= c.MinProviders &&
-		countDistinct(stores, func(s Location) string { return s.Region }) >= c.MinRegions &&
-		countDistinct(stores, Location.site) >= c.MinSites &&
-		(!c.SingleCountry || countDistinct(stores, func(s Location) string { return s.Country }) == 1 &&
+		countDistinct(stores, func(s BackendLocation) string { return s.Region }) >= c.MinRegions &&
+		countDistinct(stores, BackendLocation.site) >= c.MinSites &&
+		(!c.SingleCountry || countDistinct(stores, func(s BackendLocation) string { return s.Country }) == 1 &&
 			stores[0].Country != "")
 }
 
 // IsPossibleAmong reports whether some of the stores meet the rule.
-func (r Rule) IsPossibleAmong(stores []Location) bool {
+func (r Rule) IsPossibleAmong(stores []BackendLocation) bool {
 	_, ok := r.ChooseBackends(stores)
 	return ok
 }
 
 // RelaxedFor returns the rule that applies with these stores. If they cannot meet it at several providers, then one
 // provider may hold all copies. stores are all that take copies, whether or not they answer now.
-func (r Rule) RelaxedFor(stores []Location) Rule {
+func (r Rule) RelaxedFor(stores []BackendLocation) Rule {
 	if r.Class == AuditClass {
-		allowed := slices.DeleteFunc(slices.Clone(stores), func(s Location) bool { return !r.AllowsLocation(s) })
+		allowed := slices.DeleteFunc(slices.Clone(stores), func(s BackendLocation) bool { return !r.AllowsLocation(s) })
 		r.Class.Copies = max(1, min(r.Class.Copies, len(allowed)))
 		r.Class.WriteQuorum = min(r.Class.WriteQuorum, r.Class.Copies)
 	}
@@ -198,7 +202,7 @@ func (r Rule) Required() Rule {
 // SortByPreference sorts stores for ChooseBackends. Those with less trouble come first. Among equals, each provider's
 // first store comes before any provider's second. The seed decides the rest, by rendezvous hashing (Thaler and
 // Ravishankar, 1998). So blobs with one seed get the same stores, and different seeds fill the stores evenly.
-func SortByPreference(stores []Location, seed uint64, trouble func(Location) int) {
+func SortByPreference(stores []BackendLocation, seed uint64, trouble func(BackendLocation) int) {
 	type rank struct {
 		trouble, withinProvider int
 		hash                    [sha256.Size]byte
@@ -207,7 +211,7 @@ func SortByPreference(stores []Location, seed uint64, trouble func(Location) int
 	for _, s := range stores {
 		ranks[s.Name] = &rank{trouble: trouble(s), hash: sha256.Sum256(fmt.Append(nil, seed, "/", s.Name))}
 	}
-	compare := func(a, b Location) int {
+	compare := func(a, b BackendLocation) int {
 		x, y := ranks[a.Name], ranks[b.Name]
 		return cmp.Or(x.trouble-y.trouble, x.withinProvider-y.withinProvider, slices.Compare(x.hash[:], y.hash[:]))
 	}
@@ -223,12 +227,12 @@ func SortByPreference(stores []Location, seed uint64, trouble func(Location) int
 // ChooseBackends returns the stores for a new object, as indexes of candidates. The candidates are in order
 // of preference, and the choice has as many of the first ones as possible. ok is false if no choice
 // meets the rule.
-func (r Rule) ChooseBackends(candidates []Location) (chosen []int, ok bool) {
-	allowed := slices.DeleteFunc(slices.Clone(candidates), func(s Location) bool { return !r.AllowsLocation(s) })
+func (r Rule) ChooseBackends(candidates []BackendLocation) (chosen []int, ok bool) {
+	allowed := slices.DeleteFunc(slices.Clone(candidates), func(s BackendLocation) bool { return !r.AllowsLocation(s) })
 	if CountProviders(allowed) < r.Class.MinProviders { // saves a search through all choices
 		return nil, false
 	}
-	var stores []Location
+	var stores []BackendLocation
 	var extend func(from int) bool
 	extend = func(from int) bool {
 		if len(stores) == max(r.Class.Copies, 1) {

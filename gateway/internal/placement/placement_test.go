@@ -11,8 +11,8 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
-var stores = rapid.Custom(func(t *rapid.T) placement.Location {
-	return placement.Location{
+var stores = rapid.Custom(func(t *rapid.T) placement.BackendLocation {
+	return placement.BackendLocation{
 		Name:     rapid.StringMatching(`[a-h]`).Draw(t, "name"),
 		Provider: rapid.SampledFrom([]string{"p", "q", "r"}).Draw(t, "provider"),
 		Region:   rapid.SampledFrom([]string{"north", "south", "west"}).Draw(t, "region"),
@@ -28,8 +28,8 @@ var rules = rapid.Custom(func(t *rapid.T) placement.Rule {
 	return placement.Rule{Class: rapid.SampledFrom(placement.StorageClasses).Draw(t, "class"), Lock: lock}
 })
 
-func candidates(t *rapid.T) []placement.Location {
-	return rapid.SliceOfNDistinct(stores, 0, 8, func(s placement.Location) string { return s.Name }).Draw(t,
+func candidates(t *rapid.T) []placement.BackendLocation {
+	return rapid.SliceOfNDistinct(stores, 0, 8, func(s placement.BackendLocation) string { return s.Name }).Draw(t,
 		"candidates")
 }
 
@@ -41,7 +41,7 @@ func TestChooseFindsAChoiceIfThereIsOne(t *testing.T) {
 			if bits.OnesCount(uint(set)) != rule.Class.Copies {
 				continue
 			}
-			var some []placement.Location
+			var some []placement.BackendLocation
 			for i, s := range all {
 				if set>>i&1 == 1 {
 					some = append(some, s)
@@ -53,7 +53,7 @@ func TestChooseFindsAChoiceIfThereIsOne(t *testing.T) {
 		if ok != possible {
 			t.Fatalf("a choice exists: %v, found: %v", possible, chosen)
 		}
-		var some []placement.Location
+		var some []placement.BackendLocation
 		for _, i := range chosen {
 			some = append(some, all[i])
 		}
@@ -66,7 +66,7 @@ func TestChooseFindsAChoiceIfThereIsOne(t *testing.T) {
 func TestNoStoreOutsideTheLockIsChosenOrAccepted(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rule, all := rules.Draw(t, "rule"), candidates(t)
-		outside := func(s placement.Location) bool {
+		outside := func(s placement.BackendLocation) bool {
 			return rule.Lock != "" && (s.Country == "" || !strings.Contains(string(rule.Lock), s.Country))
 		}
 		chosen, _ := rule.ChooseBackends(all)
@@ -82,24 +82,24 @@ func TestNoStoreOutsideTheLockIsChosenOrAccepted(t *testing.T) {
 }
 
 func TestClassesAreSpread(t *testing.T) {
-	at := func(name, provider, region, country string) placement.Location {
-		return placement.Location{Name: name, Provider: provider, Region: region, Country: country}
+	at := func(name, provider, region, country string) placement.BackendLocation {
+		return placement.BackendLocation{Name: name, Provider: provider, Region: region, Country: country}
 	}
 	a, b, c, d := at("a", "p", "north", "DE"), at("b", "p", "north", "DE"), at("c", "q", "north", "DE"), at("d",
 		"q", "south", "CH")
 	for _, tt := range []struct {
 		class  string
-		stores []placement.Location
+		stores []placement.BackendLocation
 		enough bool
 	}{
-		{"STANDARD", []placement.Location{a, b, c}, false}, // one region
-		{"STANDARD", []placement.Location{a, b, d}, true},
-		{"STANDARD", []placement.Location{a, b, at("e", " P", "south", "CH")}, false}, // one provider
-		{"STANDARD", []placement.Location{a, d}, false},
-		{"STANDARD", []placement.Location{a, d, d}, false}, // the same store twice
-		{"ONEZONE_IA", []placement.Location{a, b}, false},  // one site
-		{"ONEZONE_IA", []placement.Location{a, c}, true},
-		{"ONEZONE_IA", []placement.Location{a, d}, false}, // two countries
+		{"STANDARD", []placement.BackendLocation{a, b, c}, false}, // one region
+		{"STANDARD", []placement.BackendLocation{a, b, d}, true},
+		{"STANDARD", []placement.BackendLocation{a, b, at("e", " P", "south", "CH")}, false}, // one provider
+		{"STANDARD", []placement.BackendLocation{a, d}, false},
+		{"STANDARD", []placement.BackendLocation{a, d, d}, false}, // the same store twice
+		{"ONEZONE_IA", []placement.BackendLocation{a, b}, false},  // one site
+		{"ONEZONE_IA", []placement.BackendLocation{a, c}, true},
+		{"ONEZONE_IA", []placement.BackendLocation{a, d}, false}, // two countries
 	} {
 		class, err := placement.ClassByName(tt.class)
 		if err != nil {
@@ -115,14 +115,14 @@ func TestOneProviderHoldsAllCopiesOnlyIfNoOtherCan(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rule, all, seed := rules.Draw(t, "rule"), candidates(t), rapid.Uint64().Draw(t, "seed")
 		shuffled := rapid.Permutation(all).Draw(t, "order")
-		for _, list := range [][]placement.Location{all, shuffled} {
-			placement.SortByPreference(list, seed, func(placement.Location) int { return 0 })
+		for _, list := range [][]placement.BackendLocation{all, shuffled} {
+			placement.SortByPreference(list, seed, func(placement.BackendLocation) int { return 0 })
 		}
 		if !slices.Equal(all, shuffled) {
 			t.Fatalf("one seed prefers %v and %v", all, shuffled)
 		}
 		indexes, _ := rule.RelaxedFor(all).ChooseBackends(all)
-		var chosen []placement.Location
+		var chosen []placement.BackendLocation
 		for _, i := range indexes {
 			chosen = append(chosen, all[i])
 		}
@@ -151,7 +151,7 @@ func TestCommonAllowsWhatAllLocksAllow(t *testing.T) {
 		for _, rule := range all {
 			locks, want = append(locks, rule.Lock), want && rule.AllowsLocation(store)
 		}
-		common, err := placement.IntersectLocks(locks...)
+		common, err := placement.IntersectRegionLocks(locks...)
 		if got := err == nil && (placement.Rule{Lock: common}).AllowsLocation(store); got != want {
 			t.Fatalf("%q together allow %s: %v, %v", locks, store.Country, got, err)
 		}

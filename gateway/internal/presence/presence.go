@@ -22,9 +22,9 @@ import (
 const (
 	// catalogTimeout is the longest wait for the catalog, so that a database that hangs delays no entry.
 	catalogTimeout = 2 * time.Second
-	// unprovenPrefix begins the name of an entry that could not be put into the catalog.
-	unprovenPrefix = "unproven-"
-	leaseDuration  = 24 * time.Hour
+	// notInCatalogEntryPrefix begins the name of an entry that could not be put into the catalog.
+	notInCatalogEntryPrefix = "unproven-"
+	leaseDuration           = 24 * time.Hour
 )
 
 // Registry keeps the entries of running gateways.
@@ -44,7 +44,7 @@ type Tracker struct {
 	Catalog  *catalog.Catalog
 	Log      *slog.Logger
 
-	entryName string // empty before Register
+	registryEntryName string // empty before Register
 }
 
 // Gateway is another gateway that runs.
@@ -53,9 +53,9 @@ type Gateway struct {
 	UsesOtherCatalog bool // false if it uses the same database, or could not reach its own
 }
 
-// FindOther returns a gateway that is running, or nil. It waits for timeout only if one has ended without a word.
-// It must be called before Register.
-func (t *Tracker) FindOther(ctx context.Context, timeout time.Duration) (*Gateway, error) {
+// FindRunningGateway returns a gateway that is running, or nil. It waits for timeout only if one has ended without a
+// word. It must be called before Register.
+func (t *Tracker) FindRunningGateway(ctx context.Context, timeout time.Duration) (*Gateway, error) {
 	before, err := t.Registry.RunningGateways(ctx)
 	if err != nil || len(before) == 0 {
 		return nil, err
@@ -73,7 +73,7 @@ func (t *Tracker) FindOther(ctx context.Context, timeout time.Duration) (*Gatewa
 		}
 		for name, host := range entries {
 			isUnknown, err := t.Catalog.AcquireLease(ctx, name, "", 0)
-			return &Gateway{host, isUnknown && !strings.HasPrefix(name, unprovenPrefix)}, err
+			return &Gateway{host, isUnknown && !strings.HasPrefix(name, notInCatalogEntryPrefix)}, err
 		}
 	}
 	return nil, ctx.Err()
@@ -82,17 +82,17 @@ func (t *Tracker) FindOther(ctx context.Context, timeout time.Duration) (*Gatewa
 // Register makes the entry of this gateway, unless it exists.
 func (t *Tracker) Register(ctx context.Context) error {
 	entries, err := t.Registry.RunningGateways(ctx)
-	if _, exists := entries[t.entryName]; err != nil || exists {
+	if _, exists := entries[t.registryEntryName]; err != nil || exists {
 		return err
 	}
-	t.entryName = rand.Text()
+	t.registryEntryName = rand.Text()
 	limited, cancel := context.WithTimeout(ctx, catalogTimeout)
 	defer cancel()
-	if ok, _ := t.Catalog.AcquireLease(limited, t.entryName, t.entryName, leaseDuration); !ok {
-		t.entryName = unprovenPrefix + t.entryName
+	if ok, _ := t.Catalog.AcquireLease(limited, t.registryEntryName, t.registryEntryName, leaseDuration); !ok {
+		t.registryEntryName = notInCatalogEntryPrefix + t.registryEntryName
 	}
 	host, _ := os.Hostname() // only for messages
-	return t.Registry.RegisterGateway(ctx, t.entryName, host)
+	return t.Registry.RegisterGateway(ctx, t.registryEntryName, host)
 }
 
 // Run makes a new entry whenever another gateway has removed it, until ctx ends.
@@ -110,7 +110,7 @@ func (t *Tracker) Run(ctx context.Context) {
 
 // Unregister removes the entry of this gateway, so that the next one need not wait.
 func (t *Tracker) Unregister(ctx context.Context) {
-	if err := t.Registry.UnregisterGateway(ctx, t.entryName); err != nil {
+	if err := t.Registry.UnregisterGateway(ctx, t.registryEntryName); err != nil {
 		t.Log.Warn("failed to unregister this gateway in the Nexus cluster; the next start takes longer", "error", err)
 	}
 }

@@ -50,16 +50,18 @@ func TestOnlyARunningGatewayIsFound(t *testing.T) {
 	loop.Go(func() { running.Run(ctx) })
 
 	sibling := &presence.Tracker{Registry: registry, Catalog: running.Catalog}
-	if found, err := sibling.FindOther(t.Context(), time.Minute); err != nil || found == nil || found.UsesOtherCatalog {
+	if found, err := sibling.FindRunningGateway(t.Context(), time.Minute); err != nil || found == nil ||
+		found.UsesOtherCatalog {
 		t.Errorf("with the same database: %+v, %v", found, err)
 	}
 	clone := &presence.Tracker{Registry: registry, Catalog: testkit.NewCatalog(t)}
-	if found, err := clone.FindOther(t.Context(), time.Minute); err != nil || found == nil || !found.UsesOtherCatalog {
+	if found, err := clone.FindRunningGateway(t.Context(), time.Minute); err != nil || found == nil ||
+		!found.UsesOtherCatalog {
 		t.Errorf("with another database: %+v, %v", found, err)
 	}
 	crash()
 	loop.Wait()
-	if found, err := clone.FindOther(t.Context(), 100*time.Millisecond); err != nil || found != nil {
+	if found, err := clone.FindRunningGateway(t.Context(), 100*time.Millisecond); err != nil || found != nil {
 		t.Errorf("after a crash: %+v, %v", found, err)
 	}
 }

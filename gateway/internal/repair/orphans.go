@@ -24,14 +24,14 @@ type orphanTracker struct {
 }
 
 type storedCopy struct {
-	store string
-	name  blob.CopyName
+	backendName string
+	objectName  blob.CopyObjectName
 }
 
-// keepSeenBefore notes the orphans of a store, and returns those that it had noted before a time.
-func (t *orphanTracker) keepSeenBefore(
-	store string, orphans map[blob.CopyName]int64, before, now time.Time,
-) (old []blob.CopyName) {
+// trackAndReturnOlder notes the orphans of a store, and returns those that it had noted before a time.
+func (t *orphanTracker) trackAndReturnOlder(
+	store string, orphans map[blob.CopyObjectName]int64, before, now time.Time,
+) (old []blob.CopyObjectName) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.firstSeen == nil {
@@ -54,9 +54,9 @@ func (t *orphanTracker) keepSeenBefore(
 
 // deleteOrphans deletes those of some unneeded copies that were made for this catalog before a time.
 func (w *Worker) deleteOrphans(
-	ctx context.Context, store blob.Backend, unneeded []blob.CopyName, before time.Time,
+	ctx context.Context, store blob.Backend, unneeded []blob.CopyObjectName, before time.Time,
 ) error {
-	unneeded = slices.DeleteFunc(unneeded, func(name blob.CopyName) bool {
+	unneeded = slices.DeleteFunc(unneeded, func(name blob.CopyObjectName) bool {
 		return name.Tag.Origin != w.Catalog.CopyTagOrigin() || !name.Tag.Time().Before(before)
 	})
 	// A store that is drained keeps its copies, because an earlier manifest of the backup names them.
@@ -89,10 +89,10 @@ func (w *Worker) DeleteObsoleteBackups(ctx context.Context) error {
 				if err != nil || len(entries) == 0 {
 					return err
 				}
-				var names []blob.CopyName
+				var names []blob.CopyObjectName
 				for _, e := range entries {
 					marker = max(marker, e.Name)
-					if name, ok := blob.ParseCopyName(e.Name); ok && name.Folder == blob.BackupsFolder {
+					if name, ok := blob.ParseCopyObjectName(e.Name); ok && name.Folder == blob.BackupsFolder {
 						names = append(names, name)
 					}
 				}

@@ -15,10 +15,10 @@ import (
 
 // An operator's verification has these stages. A cursor is a stage and a position, so any gateway can continue it.
 const (
-	stageCompare = "compare"
-	stageHash    = "hash"
-	stageBackup  = "backup"
-	stageObjects = "objects"
+	verifyStageCompare = "compare"
+	verifyStageHash    = "hash"
+	verifyStageBackup  = "backup"
+	verifyStageObjects = "objects"
 )
 
 // Verify does one step of an operator's verification.
@@ -30,22 +30,23 @@ func (w *Worker) Verify(ctx context.Context, r objects.VerifyRequest) (step obje
 	}
 	var after catalog.BlobID
 	copy(after[:], position)
-	var found Findings
+	var found VerifyStepFindings
 	next := func(stage string, position []byte) string {
 		return stage + ":" + base64.RawURLEncoding.EncodeToString(position)
 	}
 	switch stage {
-	case "", stageCompare:
-		stage, step.Cursor = stageCompare, map[bool]string{true: stageHash, false: stageBackup}[r.Deep]
-		found, err = w.CompareNext(ctx, after, time.Now())
+	case "", verifyStageCompare:
+		stage, step.Cursor = verifyStageCompare,
+			map[bool]string{true: verifyStageHash, false: verifyStageBackup}[r.Deep]
+		found, err = w.CompareNextBlobs(ctx, after, time.Now())
 		step.ComparedBlobs = int64(found.Blobs)
-	case stageHash:
-		found, err = w.HashNext(ctx, after)
-		step.Cursor, step.HashedBlobs = stageBackup, int64(found.Blobs)
-	case stageBackup:
+	case verifyStageHash:
+		found, err = w.HashNextBlobs(ctx, after)
+		step.Cursor, step.HashedBlobs = verifyStageBackup, int64(found.Blobs)
+	case verifyStageBackup:
 		found.Damaged, err = w.Backup.CheckCopies(ctx, r.Deep)
-		step.Cursor = stageObjects
-	case stageObjects:
+		step.Cursor = verifyStageObjects
+	case verifyStageObjects:
 		if step.Lost, position, err = w.findLostObjects(ctx, position); position != nil {
 			step.Cursor = next(stage, position)
 		}
@@ -68,7 +69,7 @@ func (w *Worker) findLostObjects(
 	if err != nil {
 		return nil, nil, err
 	}
-	isLost, err := w.Catalog.FindUnreadable(ctx, versions, func(b catalog.Blob) bool {
+	isLost, err := w.Catalog.FindUnreadableVersions(ctx, versions, func(b catalog.Blob) bool {
 		return b.State == catalog.BlobLost
 	})
 	if err != nil || !slices.Contains(isLost, true) {

@@ -18,12 +18,12 @@ const (
 
 	passTickInterval = 15 * time.Second
 	// compareStepInterval is the time between two steps of a comparison, unless that would take more than a day.
-	compareStepInterval = 30 * time.Second
-	passShareOfPeriod   = 0.8
+	compareStepInterval  = 30 * time.Second
+	passFractionOfPeriod = 0.8
 )
 
-// AdvancePasses does the steps of both passes that are due at a time, unless another gateway has their leases.
-func (w *Worker) AdvancePasses(ctx context.Context, holder string, now time.Time) error {
+// AdvanceVerifyPasses does the steps of both passes that are due at a time, unless another gateway has their leases.
+func (w *Worker) AdvanceVerifyPasses(ctx context.Context, holder string, now time.Time) error {
 	usage, err := w.Catalog.Usage(ctx)
 	if err != nil {
 		return err
@@ -33,22 +33,22 @@ func (w *Worker) AdvancePasses(ctx context.Context, holder string, now time.Time
 		blobs += p.Blobs
 	}
 	period := time.Duration(min(blobs/listStepSize+1, int64(day/compareStepInterval))) * compareStepInterval
-	compare := func(ctx context.Context, after catalog.BlobID) (Findings, error) {
-		return w.CompareNext(ctx, after, now)
+	compare := func(ctx context.Context, after catalog.BlobID) (VerifyStepFindings, error) {
+		return w.CompareNextBlobs(ctx, after, now)
 	}
-	if err := w.advancePass(ctx, comparePass, holder, now, period, compare); err != nil {
+	if err := w.advanceVerifyPass(ctx, comparePass, holder, now, period, compare); err != nil {
 		return err
 	}
-	return w.advancePass(ctx, hashPass, holder, now, w.VerifyPeriod, w.HashNext)
+	return w.advanceVerifyPass(ctx, hashPass, holder, now, w.VerifyPeriod, w.HashNextBlobs)
 }
 
-func (w *Worker) advancePass(
+func (w *Worker) advanceVerifyPass(
 	ctx context.Context, name, holder string, now time.Time, period time.Duration,
-	nextStep func(context.Context, catalog.BlobID) (Findings, error),
+	nextStep func(context.Context, catalog.BlobID) (VerifyStepFindings, error),
 ) error {
 	// One pass that is far behind must leave time for the other.
 	for begin := time.Now(); time.Since(begin) < passTickInterval; {
-		p, err := w.Catalog.ScanProgress(ctx, name)
+		p, err := w.Catalog.BlobScanProgress(ctx, name)
 		if err != nil {
 			return err
 		}
@@ -67,7 +67,7 @@ func (w *Worker) advancePass(
 		if p.LastBlob = found.Next; found.Next == (catalog.BlobID{}) {
 			p.Finished = now
 		}
-		if err := w.Catalog.SaveScanProgress(ctx, name, p); err != nil {
+		if err := w.Catalog.SaveBlobScanProgress(ctx, name, p); err != nil {
 			return err
 		}
 	}
@@ -75,26 +75,26 @@ func (w *Worker) advancePass(
 }
 
 // isBehind reports whether a pass is under way, and has covered a smaller share of the ids than of its time.
-func isBehind(p catalog.ScanProgress, now time.Time, period time.Duration) bool {
+func isBehind(p catalog.BlobScanProgress, now time.Time, period time.Duration) bool {
 	return p.LastBlob != catalog.BlobID{} &&
-		shareOfIDs(p.LastBlob) <= float64(now.Sub(p.Started))/(passShareOfPeriod*float64(period))
+		fractionOfIDsBelow(p.LastBlob) <= float64(now.Sub(p.Started))/(passFractionOfPeriod*float64(period))
 }
 
-// shareOfIDs returns the share of all ids that are below one, from 0 to 1.
-func shareOfIDs(id catalog.BlobID) float64 {
+// fractionOfIDsBelow returns the share of all ids that are below one, from 0 to 1.
+func fractionOfIDsBelow(id catalog.BlobID) float64 {
 	return float64(binary.BigEndian.Uint64(id[:])) / math.MaxUint64
 }
 
-// PassStatus returns the times at which the last complete passes ended, and alarms for those that are overdue.
-func (w *Worker) PassStatus(
+// VerifyPassStatus returns the times at which the last complete passes ended, and alarms for those that are overdue.
+func (w *Worker) VerifyPassStatus(
 	ctx context.Context, now time.Time,
 ) (compared, hashed time.Time, alarms []string, err error) {
-	compare, err := w.Catalog.ScanProgress(ctx, comparePass)
+	compare, err := w.Catalog.BlobScanProgress(ctx, comparePass)
 	if err != nil {
 		return compared, hashed, nil, err
 	}
-	hash, err := w.Catalog.ScanProgress(ctx, hashPass)
-	isOverdue := func(p catalog.ScanProgress, period time.Duration) bool {
+	hash, err := w.Catalog.BlobScanProgress(ctx, hashPass)
+	isOverdue := func(p catalog.BlobScanProgress, period time.Duration) bool {
 		return p.LastBlob != catalog.BlobID{} && now.Sub(p.Started) > period || !p.Started.IsZero() &&
 			now.Sub(p.Started) > period+day
 	}
@@ -104,7 +104,7 @@ func (w *Worker) PassStatus(
 	}
 	if isOverdue(hash, w.VerifyPeriod) {
 		alarms = append(alarms, fmt.Sprintf("only %.0f%% of the blobs were hashed within --verify-period; "+
-			"raise it or --repair-budget, and see the gateway's log", 100*shareOfIDs(hash.LastBlob)))
+			"raise it or --repair-budget, and see the gateway's log", 100*fractionOfIDsBelow(hash.LastBlob)))
 	}
 	return compare.Finished, hash.Finished, alarms, err
 }

@@ -24,8 +24,8 @@ const (
 	maxListPagesPerStep = 1000
 )
 
-// Findings are the results of one step of a pass over all blobs.
-type Findings struct {
+// VerifyStepFindings are the results of one step of a pass over all blobs.
+type VerifyStepFindings struct {
 	Blobs int // blobs that were checked
 	// Numbers of copies by store: those that are missing or altered, and those that the catalog does not know.
 	Damaged, Unknown map[string]int64
@@ -33,16 +33,18 @@ type Findings struct {
 	Next             catalog.BlobID  // where the next step begins; zero after the last one
 }
 
-// step collects findings from several goroutines.
-type step struct {
-	mu sync.Mutex // guards Findings
-	Findings
+// findingsCollector collects findings from several goroutines.
+type findingsCollector struct {
+	mu sync.Mutex // guards VerifyStepFindings
+	VerifyStepFindings
 }
 
-// beginStep returns the blobs of a step.
-func (w *Worker) beginStep(ctx context.Context, after catalog.BlobID, size int) (*step, []catalog.Blob, error) {
+// beginVerifyStep returns the blobs of a step.
+func (w *Worker) beginVerifyStep(
+	ctx context.Context, after catalog.BlobID, size int,
+) (*findingsCollector, []catalog.Blob, error) {
 	blobs, err := w.Catalog.ListBlobs(ctx, after, size)
-	s := &step{Findings: Findings{
+	s := &findingsCollector{VerifyStepFindings: VerifyStepFindings{
 		Blobs: len(blobs), Damaged: map[string]int64{}, Unknown: map[string]int64{}, Unreachable: map[string]bool{},
 	}}
 	if len(blobs) == size {
@@ -51,30 +53,33 @@ func (w *Worker) beginStep(ctx context.Context, after catalog.BlobID, size int) 
 	return s, blobs, err
 }
 
-// HashNext reads and hashes all copies of the blobs after an id, within the budget. It marks damaged blobs for repair.
-func (w *Worker) HashNext(ctx context.Context, after catalog.BlobID) (Findings, error) {
-	s, blobs, err := w.beginStep(ctx, after, hashStepSize)
+// HashNextBlobs reads and hashes all copies of the blobs after an id, within the budget. It marks damaged blobs for
+// repair.
+func (w *Worker) HashNextBlobs(ctx context.Context, after catalog.BlobID) (VerifyStepFindings, error) {
+	s, blobs, err := w.beginVerifyStep(ctx, after, hashStepSize)
 	if err == nil {
 		err = w.checkBlobs(ctx, s, blobs, true)
 	}
-	return s.Findings, err
+	return s.VerifyStepFindings, err
 }
 
-// CompareNext compares the blobs after an id with what the stores list, in both directions. It marks blobs that lack a
-// copy for repair. It deletes the copies of this catalog that it has found unneeded a day before now, too.
+// CompareNextBlobs compares the blobs after an id with what the stores list, in both directions. It marks blobs that
+// lack a copy for repair. It deletes the copies of this catalog that it has found unneeded a day before now, too.
 //
 // Names of copies begin with their blob's id. So each step covers the same range of the catalog and of every store.
-func (w *Worker) CompareNext(ctx context.Context, after catalog.BlobID, now time.Time) (Findings, error) {
+func (w *Worker) CompareNextBlobs(
+	ctx context.Context, after catalog.BlobID, now time.Time,
+) (VerifyStepFindings, error) {
 	// The catalog is read first: each copy that it names was stored before, and so is in the lists.
-	s, blobs, err := w.beginStep(ctx, after, listStepSize)
+	s, blobs, err := w.beginVerifyStep(ctx, after, listStepSize)
 	if err != nil {
-		return s.Findings, err
+		return s.VerifyStepFindings, err
 	}
 	suspects := map[catalog.BlobID]catalog.Blob{}
 	var stores errgroup.Group
 	for _, store := range w.Blobs.Backends() {
 		stores.Go(func() error {
-			listed, err := listRange(ctx, store, after, s.Next)
+			listed, err := listCopySizesInRange(ctx, store, after, s.Next)
 			s.mu.Lock()
 			if err != nil {
 				s.Unreachable[store.Name] = true
@@ -82,34 +87,34 @@ func (w *Worker) CompareNext(ctx context.Context, after catalog.BlobID, now time
 				s.Unknown[store.Name] = removeKnownCopies(listed, store.Name, blobs, suspects)
 			}
 			s.mu.Unlock()
-			maps.DeleteFunc(listed, func(name blob.CopyName, _ int64) bool {
+			maps.DeleteFunc(listed, func(name blob.CopyObjectName, _ int64) bool {
 				return name.Tag.Origin != w.Catalog.CopyTagOrigin()
 			})
 			before := now.Add(-unusedBlobRetention)
-			return w.deleteOrphans(ctx, store, w.orphans.keepSeenBefore(store.Name, listed, before, now), before)
+			return w.deleteOrphans(ctx, store, w.orphans.trackAndReturnOlder(store.Name, listed, before, now), before)
 		})
 	}
 	err = errors.Join(stores.Wait(), w.checkBlobs(ctx, s, slices.Collect(maps.Values(suspects)), false))
-	return s.Findings, err
+	return s.VerifyStepFindings, err
 }
 
-// listRange returns the sizes of a store's copies of the blobs after one id through another, or to the end if that is
-// zero.
-func listRange(
+// listCopySizesInRange returns the sizes of a store's copies of the blobs after one id through another, or to the end
+// if that is zero.
+func listCopySizesInRange(
 	ctx context.Context, store blob.Backend, after, through catalog.BlobID,
-) (map[blob.CopyName]int64, error) {
+) (map[blob.CopyObjectName]int64, error) {
 	if store.Health() >= backend.HealthClockSkewed { // each attempt would wait for a timeout
 		return nil, errors.New("the store does not answer")
 	}
-	listed := map[blob.CopyName]int64{}
-	marker, end := blob.ObjectsFolder.MarkerAfter(after), blob.ObjectsFolder.MarkerAfter(through)
+	listed := map[blob.CopyObjectName]int64{}
+	marker, end := blob.ObjectsFolder.ListStartAfter(after), blob.ObjectsFolder.ListStartAfter(through)
 	for range maxListPagesPerStep {
 		entries, err := store.List(ctx, string(blob.ObjectsFolder)+"/", marker)
 		if err != nil {
 			return nil, err
 		}
 		for _, e := range entries {
-			name, ok := blob.ParseCopyName(e.Name)
+			name, ok := blob.ParseCopyObjectName(e.Name)
 			if marker = max(marker, e.Name); ok && name.Folder == blob.ObjectsFolder &&
 				bytes.Compare(name.Blob[:], after[:]) > 0 && (through == catalog.BlobID{} || e.Name < end) {
 				listed[name] = e.Size
@@ -125,11 +130,11 @@ func listRange(
 // removeKnownCopies removes the copies of blobs from a store's list, and returns how many remain. It adds the blobs
 // whose copy is not in the list to suspects.
 func removeKnownCopies(
-	listed map[blob.CopyName]int64, store string, blobs []catalog.Blob, suspects map[catalog.BlobID]catalog.Blob,
+	listed map[blob.CopyObjectName]int64, store string, blobs []catalog.Blob, suspects map[catalog.BlobID]catalog.Blob,
 ) int64 {
 	for _, b := range blobs {
 		for _, c := range b.Copies {
-			name := blob.CopyName{Folder: blob.ObjectsFolder, Blob: b.ID, Tag: c.Tag}
+			name := blob.CopyObjectName{Folder: blob.ObjectsFolder, Blob: b.ID, Tag: c.Tag}
 			if c.Backend == store && listed[name] != int64(b.Size) {
 				suspects[b.ID] = b
 			}
@@ -140,7 +145,7 @@ func removeKnownCopies(
 }
 
 // checkBlobs asks the stores for the copies of blobs, and records which blobs are damaged or lost.
-func (w *Worker) checkBlobs(ctx context.Context, s *step, blobs []catalog.Blob, readAll bool) error {
+func (w *Worker) checkBlobs(ctx context.Context, s *findingsCollector, blobs []catalog.Blob, readAll bool) error {
 	var checks errgroup.Group
 	checks.SetLimit(repairBatchSize)
 	for _, b := range blobs {
@@ -165,7 +170,7 @@ func (w *Worker) checkBlobs(ctx context.Context, s *step, blobs []catalog.Blob, 
 	return checks.Wait()
 }
 
-func (s *step) record(check blob.CopyCheck) {
+func (s *findingsCollector) record(check blob.CopyCheckResult) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, name := range check.Damaged {

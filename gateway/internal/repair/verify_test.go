@@ -28,7 +28,7 @@ func TestDamageIsFoundWithoutARead(t *testing.T) {
 	blobs, err := r.Catalog.ListBlobs(t.Context(), catalog.BlobID{}, 100)
 	check(t, err)
 	path := func(b catalog.Blob, i int) string {
-		name := blob.CopyName{Folder: blob.ObjectsFolder, Blob: b.ID, Tag: b.Copies[i].Tag}
+		name := blob.CopyObjectName{Folder: blob.ObjectsFolder, Blob: b.ID, Tag: b.Copies[i].Tag}
 		return filepath.Join(r.Backends[b.Copies[i].Backend].Data, "blobs", name.String())
 	}
 	wantStates := func(t *testing.T, want map[int]catalog.BlobState) {
@@ -43,12 +43,13 @@ func TestDamageIsFoundWithoutARead(t *testing.T) {
 		os.WriteFile(path(blobs[39], 0), make([]byte, blobs[39].Size), 0o600)))
 
 	t.Run("ListsShowMissingCopiesAtOnce", func(t *testing.T) {
-		check(t, w.AdvancePasses(t.Context(), "test", now))
+		check(t, w.AdvanceVerifyPasses(t.Context(), "test", now))
 		wantStates(t, map[int]catalog.BlobState{37: catalog.BlobDamaged, 38: catalog.BlobDamaged})
 	})
 
 	t.Run("AnOverduePassIsAnAlarm", func(t *testing.T) {
-		if _, _, alarms, err := w.PassStatus(t.Context(), now.Add(101*time.Hour)); err != nil || len(alarms) == 0 {
+		if _, _, alarms, err := w.VerifyPassStatus(t.Context(), now.Add(101*time.Hour)); err != nil ||
+			len(alarms) == 0 {
 			t.Errorf("%q, %v", alarms, err)
 		}
 	})
@@ -56,9 +57,9 @@ func TestDamageIsFoundWithoutARead(t *testing.T) {
 	t.Run("EveryCopyIsHashedWithinThePeriod", func(t *testing.T) {
 		later := now.Add(99 * time.Hour)
 		for range 3 { // each call does at least one step
-			check(t, w.AdvancePasses(t.Context(), "test", later))
+			check(t, w.AdvanceVerifyPasses(t.Context(), "test", later))
 		}
-		if _, hashed, alarms, err := w.PassStatus(t.Context(), later); err != nil || hashed.IsZero() ||
+		if _, hashed, alarms, err := w.VerifyPassStatus(t.Context(), later); err != nil || hashed.IsZero() ||
 			len(alarms) > 0 {
 			t.Errorf("%v, %q, %v", hashed, alarms, err)
 		}

@@ -82,9 +82,9 @@ func (w *Worker) Run(ctx context.Context) {
 	}
 	holder := rand.Text()
 	repeat("repairing blobs", time.Second, func() error { return w.RepairAll(ctx) })
-	repeat("verifying blobs", passTickInterval, func() error { return w.AdvancePasses(ctx, holder, time.Now()) })
+	repeat("verifying blobs", passTickInterval, func() error { return w.AdvanceVerifyPasses(ctx, holder, time.Now()) })
 	repeat("deleting unused blobs", time.Minute, func() error { return w.DeleteUnusedBlobs(ctx, time.Now()) })
-	repeat("wrapping the catalog's key", time.Hour, func() error { return w.Catalog.RewrapKey(ctx, time.Now()) })
+	repeat("wrapping the catalog's key", time.Hour, func() error { return w.Catalog.RewrapMasterKey(ctx, time.Now()) })
 	repeat("deleting obsolete parts of the catalog's backup", time.Hour, func() error {
 		if ok, err := w.Catalog.AcquireLease(ctx, "sweep", rand.Text(), day); !ok {
 			return err
@@ -96,7 +96,7 @@ func (w *Worker) Run(ctx context.Context) {
 // RepairAll repairs blobs until none is due, or until all repairs of a batch have failed.
 func (w *Worker) RepairAll(ctx context.Context) error {
 	for {
-		due, err := w.Catalog.ClaimRepairs(ctx, repairBatchSize)
+		due, err := w.Catalog.LeaseBlobsForRepair(ctx, repairBatchSize)
 		if err != nil || len(due) == 0 {
 			return err
 		}
@@ -135,7 +135,7 @@ func (w *Worker) repairBlob(ctx context.Context, b catalog.Blob) error {
 	}
 	if err := errors.Join(err, ignoreBlobChanged(recordErr)); err != nil {
 		return fmt.Errorf("failed to repair blob %x with the placement rule %s, in the stores %v: %w",
-			b.ID, b.Rule, b.BackendNames(), err)
+			b.ID, b.PlacementRule, b.BackendNames(), err)
 	}
 	return nil
 }

@@ -36,8 +36,8 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 	store, later := r.Backends["de-1"], time.Now().Add(26*time.Hour)
 	leave := func(stores *blob.Store, folder blob.Folder) {
 		_, err := stores.Write(t.Context(), blob.WriteTarget{
-			Folder: folder,
-			Rule:   placement.Rule{Class: placement.StorageClasses[1]},
+			Folder:        folder,
+			PlacementRule: placement.Rule{Class: placement.StorageClasses[1]},
 		}, bytes.NewReader([]byte{1}), 1)
 		check(t, err)
 	}
@@ -65,7 +65,7 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 	} {
 		r.DeleteObjectAndBucket(t, r.PutObjectInNewBucket(t, "deleted", ""))
 		w.Backup = step.backup
-		err := errors.Join(testkit.ErrOf(w.CompareNext(t.Context(), catalog.BlobID{}, step.now)),
+		err := errors.Join(testkit.ErrOf(w.CompareNextBlobs(t.Context(), catalog.BlobID{}, step.now)),
 			w.DeleteObsoleteBackups(t.Context()), w.DeleteUnusedBlobs(t.Context(), step.now))
 		extra, backups := len(store.Files(t, blob.ObjectsFolder))-len(needed), len(store.Files(t, blob.BackupsFolder))
 		if !errors.Is(err, step.backup.err) || extra != step.extra || backups != step.backups {

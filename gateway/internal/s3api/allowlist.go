@@ -20,9 +20,9 @@ import (
 
 // allowList names the parts of a request that are honored. In its text, spaces separate the names. "name*" stands
 // for all names with that prefix, "name+" may be repeated, and "name=a|b" has only these values, in any case.
-type allowList map[string]allowedPart
+type allowList map[string]allowListEntry
 
-type allowedPart struct {
+type allowListEntry struct {
 	values       []string // nil if the operation checks the value
 	isRepeatable bool
 }
@@ -30,7 +30,7 @@ type allowedPart struct {
 func newAllowList(text string) allowList {
 	list := allowList{}
 	for entry := range strings.FieldsSeq(text) {
-		var part allowedPart
+		var part allowListEntry
 		name, values, hasValues := strings.Cut(entry, "=")
 		if hasValues {
 			part.values = strings.Split(values, "|")
@@ -41,7 +41,7 @@ func newAllowList(text string) allowList {
 	return list
 }
 
-func (l allowList) find(name string) (allowedPart, bool) {
+func (l allowList) find(name string) (allowListEntry, bool) {
 	if part, ok := l[name]; ok {
 		return part, true
 	}
@@ -50,7 +50,7 @@ func (l allowList) find(name string) (allowedPart, bool) {
 			return part, true
 		}
 	}
-	return allowedPart{}, false
+	return allowListEntry{}, false
 }
 
 // check returns a refusal unless the list allows a part. kind is its kind for messages, and seen collects the names.
@@ -63,32 +63,32 @@ func (l allowList) check(kind, name, value string, seen map[string]bool) error {
 		!slices.ContainsFunc(part.values, func(v string) bool { return strings.EqualFold(v, value) }):
 		return notImplemented(kind, name, fmt.Sprintf("is supported only with the values %q", part.values))
 	case seen[name] && !part.isRepeatable:
-		return badRequest("InvalidArgument", describePart(kind, name)+" is repeated.")
+		return badRequest("InvalidArgument", describeRequestItem(kind, name)+" is repeated.")
 	}
 	seen[name] = true
 	return nil
 }
 
-func describePart(kind, name string) string {
-	return "The " + kind + " " + escapeKey(name[:min(len(name), 100)])
+func describeRequestItem(kind, name string) string {
+	return "The " + kind + " " + escapeObjectKey(name[:min(len(name), 100)])
 }
 
 func notImplemented(kind, name, problem string) s3err.APIError {
 	return s3err.APIError{
 		Code:           "NotImplemented",
-		Description:    describePart(kind, name) + " " + problem + ".",
+		Description:    describeRequestItem(kind, name) + " " + problem + ".",
 		HTTPStatusCode: http.StatusNotImplemented,
 	}
 }
 
 // Keys for what is kept with a request.
 type (
-	operationKey    struct{} // its *operation
-	partsCheckedKey struct{} // set once checkRequestParts has passed
+	operationContextKey        struct{} // its *operation
+	allowListCheckedContextKey struct{} // set once checkRequestAllowList has passed
 )
 
 func operationOf(r *fasthttp.RequestCtx) *operation {
-	if op, ok := r.UserValue(operationKey{}).(*operation); ok {
+	if op, ok := r.UserValue(operationContextKey{}).(*operation); ok {
 		return op
 	}
 	return unknownOperation
@@ -101,8 +101,8 @@ func identifyOperation(r *fasthttp.RequestCtx, t requestTarget) error {
 		return nil
 	}
 	op, seen := findOperation(r, t), map[string]bool{}
-	r.SetUserValue(operationKey{}, op)
-	canBeSignedForm := isForm(r, t) && len(r.Request.Header.Peek("X-Amz-Copy-Source")) == 0
+	r.SetUserValue(operationContextKey{}, op)
+	canBeSignedForm := isPostFormUpload(r, t) && len(r.Request.Header.Peek("X-Amz-Copy-Source")) == 0
 	if r.UserValue(string(utils.ContextKeyAuthenticated)) == nil && !canBeSignedForm {
 		return nil // every route refuses it, in S3's words
 	}
@@ -137,22 +137,22 @@ func isSettingHeader(name string) bool {
 	})
 }
 
-// checkRequestParts refuses the headers, form fields and XML elements that the request's operation would ignore.
-func checkRequestParts(r *fasthttp.RequestCtx) error {
-	if r.UserValue(partsCheckedKey{}) != nil {
+// checkRequestAllowList refuses the headers, form fields and XML elements that the request's operation would ignore.
+func checkRequestAllowList(r *fasthttp.RequestCtx) error {
+	if r.UserValue(allowListCheckedContextKey{}) != nil {
 		return nil
 	}
 	op, seen := operationOf(r), map[string]bool{}
 	for key, value := range r.Request.Header.All() {
 		if name := strings.ToLower(string(key)); len(value) > 0 && isSettingHeader(name) {
-			if err := checkSetting(op.allowedHeaders, "header", name, string(value), seen); err != nil {
+			if err := checkAllowedValue(op.allowedHeaders, "header", name, string(value), seen); err != nil {
 				return err
 			}
 		}
 	}
-	for name, value := range formOf(r) {
+	for name, value := range postFormFieldsOf(r) {
 		if value != "" {
-			if err := checkSetting(formFields, "form field", name, value, map[string]bool{}); err != nil {
+			if err := checkAllowedValue(formFields, "form field", name, value, map[string]bool{}); err != nil {
 				return err
 			}
 		}
@@ -160,12 +160,12 @@ func checkRequestParts(r *fasthttp.RequestCtx) error {
 	if err := checkBody(r, op); err != nil {
 		return err
 	}
-	r.SetUserValue(partsCheckedKey{}, true)
+	r.SetUserValue(allowListCheckedContextKey{}, true)
 	return nil
 }
 
-// checkSetting is allowList.check, and also refuses the values that the library would treat as absent.
-func checkSetting(list allowList, kind, name, value string, seen map[string]bool) error {
+// checkAllowedValue is allowList.check, and also refuses the values that the library would treat as absent.
+func checkAllowedValue(list allowList, kind, name, value string, seen map[string]bool) error {
 	if refusal := list.check(kind, name, value, seen); refusal != nil {
 		return refusal
 	}
@@ -185,7 +185,7 @@ func checkSetting(list allowList, kind, name, value string, seen map[string]bool
 		isReadable = err == nil
 	}
 	if !isReadable {
-		return badRequest("InvalidArgument", describePart(kind, name)+" has a value of the wrong form.")
+		return badRequest("InvalidArgument", describeRequestItem(kind, name)+" has a value of the wrong form.")
 	}
 	return nil
 }
@@ -238,7 +238,7 @@ func checkElements(document []byte, list allowList) error {
 			}
 			open = append(open, element{name: name, seenChildren: map[string]bool{}})
 		case xml.CharData:
-			if text := bytes.TrimSpace(token); last >= 0 && len(open[last].text) < maxKeyLength {
+			if text := bytes.TrimSpace(token); last >= 0 && len(open[last].text) < maxObjectKeyLength {
 				open[last].text += string(text)
 			}
 		case xml.EndElement:

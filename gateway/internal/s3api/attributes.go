@@ -20,7 +20,7 @@ import (
 const maxPartChecksumsSize = 4 << 10
 
 // packPartChecksums returns ObjectMeta.PartChecksums, or nil if they are too many to keep.
-func packPartChecksums(parts []catalog.Part) (packed []byte) {
+func packPartChecksums(parts []catalog.UploadedPart) (packed []byte) {
 	for _, p := range parts {
 		var err error
 		if packed, err = base64.StdEncoding.AppendDecode(packed, []byte(p.Checksum)); err != nil ||
@@ -101,7 +101,8 @@ func (c *authorizedRequest) listObjectParts(o catalog.Object) (*objectParts, err
 	}
 	page := &objectParts{PartsCount: o.Meta.PartCount}
 	page.MaxParts = int(limit)
-	page.PartNumberMarker, _ = strconv.Atoi(c.header("x-amz-part-number-marker")) // absent, or checked by checkSetting
+	// absent, or checked by checkAllowedValue
+	page.PartNumberMarker, _ = strconv.Atoi(c.header("x-amz-part-number-marker"))
 	sizes := map[int]int64{}
 	for _, s := range o.Segments {
 		sizes[int(s.Part)] += int64(s.Size)

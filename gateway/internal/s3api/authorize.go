@@ -22,7 +22,7 @@ import (
 // signingKeyProvider gives the library what it checks signatures with.
 type signingKeyProvider struct {
 	auth.IAMServiceSingle // refuses to manage users
-	secrets               Secrets
+	secrets               CallerLookup
 }
 
 // DeriveSigningKey implements auth.SigningKeyProvider. The library does not authorize admins.
@@ -49,8 +49,8 @@ func (signingKeyProvider) ResolveAccounts(principals []string) ([]string, error)
 
 // Keys for what is kept with a request.
 type (
-	auditedContextKey struct{} // set once a decision is on record
-	cachedBucketKey   struct{} // the *bucketWithPolicy that was read last
+	auditedContextKey      struct{} // set once a decision is on record
+	cachedBucketContextKey struct{} // the *bucketWithPolicy that was read last
 )
 
 // bucketWithPolicy is a bucket with its parsed policy.
@@ -72,7 +72,7 @@ type authorizedRequest struct {
 	action          authz.Action // action of the operation itself
 	requestedBucket string       // name by which the request has found its bucket
 	policyReadAt    time.Time
-	revocation      error // refusal by the last decision that was made again
+	revocationErr   error // refusal by the last decision that was made again
 
 	// The policy and the operation see the same rows, because each is read once.
 	object func() (catalog.Object, error) // version that the request is about
@@ -111,8 +111,8 @@ func (o *handler) authorizeObject(
 	if err != nil {
 		return nil, err
 	}
-	if len(key) > maxKeyLength { // before a policy has to match it
-		return nil, s3err.GetKeyTooLongErr(int64(len(key)), maxKeyLength)
+	if len(key) > maxObjectKeyLength { // before a policy has to match it
+		return nil, s3err.GetKeyTooLongErr(int64(len(key)), maxObjectKeyLength)
 	}
 	if c.bucket, err = o.lookupBucket(ctx, name); err != nil {
 		return nil, err
@@ -194,7 +194,7 @@ func (c *authorizedRequest) authorize(action authz.Action) error {
 		return errDenied
 	}
 	c.limiter.ConnState(c.httpCtx.Conn(), http.StateActive)
-	return checkRequestParts(c.httpCtx)
+	return checkRequestAllowList(c.httpCtx)
 }
 
 // auditDecision writes a decision to the audit log. Without a record there is no response.
@@ -211,7 +211,7 @@ func (o *handler) auditDecision(request *fasthttp.RequestCtx, r audit.Record, al
 // header returns a header of the request, by its name in lower case. For a form it returns the field
 // of that name, because the signature of a form covers no header.
 func (c *authorizedRequest) header(name string) string {
-	if form := formOf(c.httpCtx); form != nil {
+	if form := postFormFieldsOf(c.httpCtx); form != nil {
 		if name == "x-amz-acl" {
 			name = "acl"
 		}

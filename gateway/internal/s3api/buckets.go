@@ -50,14 +50,14 @@ func (c *authorizedRequest) newBucket(in *s3.CreateBucketInput) (b catalog.Bucke
 	if owner := c.header("x-amz-expected-bucket-owner"); owner != "" && owner != b.Tenant {
 		return b, errDenied
 	}
-	countries, class, err := takeRuleTags(b.Tags)
+	countries, class, err := extractPlacementTags(b.Tags)
 	if err != nil {
 		return b, err
 	}
-	switch b.Rule, err = c.caller.NewBucketRule(countries, class, c.Blobs.ActiveLocations()); {
+	switch b.PlacementRule, err = c.caller.NewPlacementRule(countries, class, c.Blobs.ActiveLocations()); {
 	case errors.Is(err, authz.ErrInvalidRegionLock):
 		return b, badRequest("InvalidTag", err.Error())
-	case errors.Is(err, authz.ErrUnsatisfiableRule):
+	case errors.Is(err, authz.ErrUnsatisfiablePlacement):
 		return b, badRequest("InvalidStorageClass", err.Error())
 	}
 	return b, err
@@ -106,7 +106,7 @@ func (o *handler) HeadBucket(ctx context.Context, in *s3.HeadBucketInput) (_ *s3
 	if err != nil {
 		return nil, err
 	}
-	c.setBucketRuleHeaders()
+	c.setPlacementHeaders()
 	return &s3.HeadBucketOutput{}, nil
 }
 

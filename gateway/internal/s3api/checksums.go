@@ -78,7 +78,7 @@ func newChecksumReader(body io.Reader, want catalog.Checksum) (*utils.HashReader
 }
 
 // combinePartChecksums returns the checksum of an object from those of its parts.
-func combinePartChecksums(kind catalog.Checksum, parts []catalog.Part) (value string, err error) {
+func combinePartChecksums(kind catalog.Checksum, parts []catalog.UploadedPart) (value string, err error) {
 	if kind.Type == checksumTypeFullObject {
 		value = parts[0].Checksum
 		for _, p := range parts[1:] {

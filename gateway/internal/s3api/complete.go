@@ -27,7 +27,7 @@ func (o *handler) CompleteMultipartUpload(
 	var object catalog.Object
 	if err == nil {
 		object, err = o.Catalog.CompleteUpload(o.ctx, c.bucket.ID,
-			u, func(parts []catalog.Part) (catalog.Object, error) {
+			u, func(parts []catalog.UploadedPart) (catalog.Object, error) {
 				return assembleObject(in, u, parts)
 			}, c.writePrecondition())
 	}
@@ -61,7 +61,7 @@ func (c *authorizedRequest) findCompletedUpload(in *s3.CompleteMultipartUploadIn
 
 // assembleObject makes an object of the parts that a request names.
 func assembleObject(
-	in *s3.CompleteMultipartUploadInput, u catalog.Upload, uploaded []catalog.Part,
+	in *s3.CompleteMultipartUploadInput, u catalog.Upload, uploaded []catalog.UploadedPart,
 ) (o catalog.Object, err error) {
 	etag, err := backend.ComputeMultipartETagFromPartETags(in.MultipartUpload.Parts) // also refuses missing fields
 	if err != nil {
@@ -70,7 +70,7 @@ func assembleObject(
 	if kind := u.Meta.Checksum.Type; in.ChecksumType != "" && string(in.ChecksumType) != kind {
 		return o, s3err.GetChecksumTypeMismatchOnMpErr(types.ChecksumType(cmp.Or(kind, "null")))
 	}
-	parts, err := chooseParts(in.MultipartUpload.Parts, u, uploaded)
+	parts, err := selectRequestedParts(in.MultipartUpload.Parts, u, uploaded)
 	if err != nil {
 		return o, err
 	}
@@ -103,14 +103,14 @@ func assembleObject(
 	return o, nil
 }
 
-// chooseParts returns the uploaded parts that a request names.
-func chooseParts(
-	requested []types.CompletedPart, u catalog.Upload, uploaded []catalog.Part,
-) (parts []catalog.Part, err error) {
+// selectRequestedParts returns the uploaded parts that a request names.
+func selectRequestedParts(
+	requested []types.CompletedPart, u catalog.Upload, uploaded []catalog.UploadedPart,
+) (parts []catalog.UploadedPart, err error) {
 	for i, want := range requested {
 		number := *want.PartNumber
 		at, found := slices.BinarySearchFunc(uploaded, int(number),
-			func(p catalog.Part, n int) int { return p.Number - n })
+			func(p catalog.UploadedPart, n int) int { return p.Number - n })
 		switch {
 		case number < 1:
 			return nil, s3err.GetInvalidArgumentErr(s3err.InvalidArgCompleteMpPartNumber, fmt.Sprint(number))
@@ -130,7 +130,7 @@ func chooseParts(
 }
 
 // checkPartChecksum compares the checksums that a request names for a part with the one that the part has.
-func checkPartChecksum(sent []catalog.Checksum, u catalog.Upload, p catalog.Part) error {
+func checkPartChecksum(sent []catalog.Checksum, u catalog.Upload, p catalog.UploadedPart) error {
 	switch has := checksumOfPart(u, p); {
 	case len(sent) == 0 && u.Meta.Checksum.Type == checksumTypeComposite:
 		return badRequest("InvalidRequest",

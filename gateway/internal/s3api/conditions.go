@@ -34,14 +34,14 @@ func (c *authorizedRequest) conditionValues(key string) []string {
 		}
 		return nil
 	}
-	if value := cmp.Or(c.callerCondition(key), c.settingCondition(key)); value != "" {
+	if value := cmp.Or(c.callerConditionValue(key), c.requestConditionValue(key)); value != "" {
 		return []string{value}
 	}
 	return nil
 }
 
-// callerCondition returns the value of a key about the caller and its connection, or "".
-func (c *authorizedRequest) callerCondition(key string) string {
+// callerConditionValue returns the value of a key about the caller and its connection, or "".
+func (c *authorizedRequest) callerConditionValue(key string) string {
 	switch key {
 	case "aws:sourceip":
 		return c.httpCtx.RemoteIP().String()
@@ -64,10 +64,10 @@ func (c *authorizedRequest) callerCondition(key string) string {
 	case "s3:signatureversion":
 		return "AWS4-HMAC-SHA256"
 	case "s3:authtype":
-		authType, _ := c.signature()
+		authType, _ := c.authTypeAndDate()
 		return authType
 	case "s3:signatureage":
-		_, date := c.signature()
+		_, date := c.authTypeAndDate()
 		signed, _ := time.Parse("20060102T150405Z", date) // the library has checked it
 		return strconv.FormatInt(time.Since(signed).Milliseconds(), 10)
 	case "s3:tlsversion":
@@ -78,10 +78,10 @@ func (c *authorizedRequest) callerCondition(key string) string {
 	return ""
 }
 
-// signature returns where the request has its signature, in S3's words, and the date of that signature.
-func (c *authorizedRequest) signature() (authType, date string) {
-	switch presigned, isPresigned := c.httpCtx.UserValue(presignedDateKey{}).(string); {
-	case formOf(c.httpCtx) != nil:
+// authTypeAndDate returns where the request has its signature, in S3's words, and the date of that signature.
+func (c *authorizedRequest) authTypeAndDate() (authType, date string) {
+	switch presigned, isPresigned := c.httpCtx.UserValue(presignedDateContextKey{}).(string); {
+	case postFormFieldsOf(c.httpCtx) != nil:
 		return "POST", c.header("x-amz-date")
 	case isPresigned:
 		return "REST-QUERY-STRING", presigned
@@ -89,9 +89,9 @@ func (c *authorizedRequest) signature() (authType, date string) {
 	return "REST-HEADER", cmp.Or(c.header("x-amz-date"), c.header("date"))
 }
 
-// settingCondition returns the value of a key about what the request asks for, or "". Each value has one spelling, so
-// that no other spelling escapes a Deny.
-func (c *authorizedRequest) settingCondition(key string) string {
+// requestConditionValue returns the value of a key about what the request asks for, or "". Each value has one spelling,
+// so that no other spelling escapes a Deny.
+func (c *authorizedRequest) requestConditionValue(key string) string {
 	switch name := strings.TrimPrefix(key, "s3:"); name {
 	case "versionid":
 		return c.versionID
@@ -101,11 +101,11 @@ func (c *authorizedRequest) settingCondition(key string) string {
 		args := c.httpCtx.QueryArgs()
 		return strconv.FormatBool(!args.Has("uploads") && !args.Has("partNumber"))
 	case "x-amz-storage-class":
-		return requestedClass(c.settingHeader)
+		return requestedStorageClass(c.headerOrUploadHeader)
 	case "x-amz-acl":
-		return strings.ToLower(c.settingHeader(name))
+		return strings.ToLower(c.headerOrUploadHeader(name))
 	case "x-amz-server-side-encryption":
-		if value := c.settingHeader(name); !strings.EqualFold(value, encryptionAlgorithm) {
+		if value := c.headerOrUploadHeader(name); !strings.EqualFold(value, encryptionAlgorithm) {
 			return value
 		}
 		return encryptionAlgorithm
@@ -121,7 +121,7 @@ func (c *authorizedRequest) settingCondition(key string) string {
 		}
 	default:
 		if strings.HasPrefix(name, "x-amz-") {
-			return c.settingHeader(name)
+			return c.headerOrUploadHeader(name)
 		}
 	}
 	return ""
@@ -130,7 +130,7 @@ func (c *authorizedRequest) settingCondition(key string) string {
 // objectLockSetting returns a setting from the body of PutObjectRetention or PutObjectLegalHold, or from a header.
 func (c *authorizedRequest) objectLockSetting(name string) string {
 	if selector := operationOf(c.httpCtx).selector; selector != "retention" && selector != "legal-hold" {
-		return c.settingHeader("x-amz-" + name)
+		return c.headerOrUploadHeader("x-amz-" + name)
 	}
 	var body struct{ Mode, RetainUntilDate, Status string }
 	if xml.Unmarshal(c.httpCtx.Request.Body(), &body) != nil {
@@ -150,9 +150,9 @@ var uploadHeaders = []string{
 	"x-amz-object-lock-mode", "x-amz-object-lock-retain-until-date", "x-amz-object-lock-legal-hold",
 }
 
-// settingHeader is header, except that the later requests of an upload have the uploadHeaders of its first one.
+// headerOrUploadHeader is header, except that the later requests of an upload have the uploadHeaders of its first one.
 // Otherwise a policy that demands one of them would refuse every part.
-func (c *authorizedRequest) settingHeader(name string) string {
+func (c *authorizedRequest) headerOrUploadHeader(name string) string {
 	if operationOf(c.httpCtx).selector != "uploadId" || !slices.Contains(uploadHeaders, name) {
 		return c.header(name)
 	}
@@ -176,7 +176,7 @@ func (c *authorizedRequest) existingTags() map[string]string {
 
 // requestedTags returns the tags that the request gives to an object. The operation refuses those that are malformed.
 func (c *authorizedRequest) requestedTags() (tags map[string]string) {
-	switch form := formOf(c.httpCtx); {
+	switch form := postFormFieldsOf(c.httpCtx); {
 	case c.copiedTags != nil:
 		return c.copiedTags
 	case form != nil:
@@ -185,7 +185,7 @@ func (c *authorizedRequest) requestedTags() (tags map[string]string) {
 	case operationOf(c.httpCtx).selector == "tagging":
 		tags, _ = utils.ParseTagging(c.httpCtx.Request.Body(), utils.TagLimitObject)
 	default:
-		tags, _ = backend.ParseObjectTags(c.settingHeader("x-amz-tagging"))
+		tags, _ = backend.ParseObjectTags(c.headerOrUploadHeader("x-amz-tagging"))
 	}
 	return tags
 }

@@ -47,8 +47,9 @@ func (c *authorizedRequest) openCopySource(
 	if owner := c.header("x-amz-source-expected-bucket-owner"); owner != "" && owner != o.request.bucket.Tenant {
 		return o, errDenied
 	}
-	if both, err := placement.IntersectLocks(o.request.bucket.Rule.Lock, c.bucket.Rule.Lock); err != nil ||
-		both != c.bucket.Rule.Lock {
+	if both, err := placement.IntersectRegionLocks(o.request.bucket.PlacementRule.Lock,
+		c.bucket.PlacementRule.Lock); err != nil ||
+		both != c.bucket.PlacementRule.Lock {
 		return o, accessDenied("The target bucket allows countries that the region lock of the source does not.")
 	}
 	if o.Object, err = o.request.objectIfPreconditionsMet(preconditions); err != nil &&
@@ -67,13 +68,14 @@ func (c *authorizedRequest) copyBytes(
 		return uncommittedBody{}, err
 	}
 	defer body.Close()
-	return c.storeBody(body, length, class, catalog.Checksum{Algorithm: algorithm})
+	return c.writeBodyToBackends(body, length, class, catalog.Checksum{Algorithm: algorithm})
 }
 
-// shareBlobs returns the blobs of an original as a body of the call's bucket. No byte moves.
-func (c *authorizedRequest) shareBlobs(o copySource) (s uncommittedBody, err error) {
+// reuseSourceBlobs returns the blobs of an original as a body of the call's bucket. No byte moves.
+func (c *authorizedRequest) reuseSourceBlobs(o copySource) (s uncommittedBody, err error) {
 	s = uncommittedBody{size: o.Size, etag: o.ETag, checksum: o.Meta.Checksum}
-	s.Segments, err = blob.Key(o.request.bucket.Key).Rewrap(o.Segments, c.bucket.Key)
+	s.Segments, err = blob.KeyEncryptionKey(o.request.bucket.BlobWrappingKey).Rewrap(o.Segments,
+		c.bucket.BlobWrappingKey)
 	return s, err
 }
 
@@ -104,10 +106,11 @@ func (o *handler) CopyObject(
 	}
 	var s uncommittedBody
 	algorithm := cmp.Or(string(in.ChecksumAlgorithm), source.Meta.Checksum.Algorithm)
-	if source.request.bucket.Rule.Lock == c.bucket.Rule.Lock && source.Meta.StorageClass == meta.StorageClass &&
+	if source.request.bucket.PlacementRule.Lock == c.bucket.PlacementRule.Lock &&
+		source.Meta.StorageClass == meta.StorageClass &&
 		source.Meta.Checksum.Algorithm == algorithm {
 		meta.PartCount, meta.PartChecksums = source.Meta.PartCount, source.Meta.PartChecksums
-		s, err = c.shareBlobs(source)
+		s, err = c.reuseSourceBlobs(source)
 	} else {
 		s, err = c.copyBytes(source, 0, source.Size, meta.StorageClass, algorithm)
 	}

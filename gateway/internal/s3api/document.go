@@ -22,8 +22,8 @@ import (
 const (
 	// maxSmallDocumentSize is the number of bytes that the HTTP server reads with the head of every request.
 	maxSmallDocumentSize = 8 << 10
-	// documentMemoryBudget is the number of bytes for larger documents while their operations run.
-	documentMemoryBudget = 128 << 20
+	// xmlBodyMemoryBudget is the number of bytes for larger documents while their operations run.
+	xmlBodyMemoryBudget = 128 << 20
 	// bytesPerElement is an estimate of the memory for one parsed element.
 	bytesPerElement = 256
 
@@ -35,15 +35,15 @@ const (
 var errDocumentTooComplex = badRequest("MalformedXML",
 	"The XML document has too many elements, or a tag or a text in it is too long.")
 
-// withDocument calls serve, unless the request has a large document that must be refused. It reads such a document
+// withXMLBody calls serve, unless the request has a large document that must be refused. It reads such a document
 // only for a caller with a fitting right, and keeps it within the shares of that caller's tenant.
-func (s *Server) withDocument(r *fasthttp.RequestCtx, t requestTarget, serve func()) error {
+func (s *Server) withXMLBody(r *fasthttp.RequestCtx, t requestTarget, serve func()) error {
 	size := int64(r.Request.Header.ContentLength())
-	if size <= maxSmallDocumentSize || isUpload(r, t) || isForm(r, t) {
+	if size <= maxSmallDocumentSize || isUpload(r, t) || isPostFormUpload(r, t) {
 		serve()
 		return nil
 	}
-	tenant, err := s.handler.authorizeDocument(r, t)
+	tenant, err := s.handler.authorizeXMLBody(r, t)
 	if err != nil {
 		return err
 	}
@@ -58,17 +58,17 @@ func (s *Server) withDocument(r *fasthttp.RequestCtx, t requestTarget, serve fun
 	} else if arrived.Reader().Size() != size {
 		return io.ErrUnexpectedEOF
 	}
-	r.RemoveUserValue(cachedBucketKey{}) // the policy may have changed meanwhile
+	r.RemoveUserValue(cachedBucketContextKey{}) // the policy may have changed meanwhile
 	return s.withParseBudget(r, tenant, arrived.Reader(), serve)
 }
 
 // withParseBudget gives the request a document that has arrived, and calls serve.
 func (s *Server) withParseBudget(r *fasthttp.RequestCtx, tenant string, arrived *io.SectionReader, serve func()) error {
 	errBusy := slowDown("Too many large requests of this tenant are in progress.")
-	if !s.documentBudget.TryAcquire(tenant, arrived.Size()) {
+	if !s.xmlBodyBudget.TryAcquire(tenant, arrived.Size()) {
 		return errBusy
 	}
-	defer s.documentBudget.Release(tenant, arrived.Size())
+	defer s.xmlBodyBudget.Release(tenant, arrived.Size())
 	document := make([]byte, arrived.Size())
 	if _, err := io.ReadFull(arrived, document); err != nil {
 		return err
@@ -83,18 +83,18 @@ func (s *Server) withParseBudget(r *fasthttp.RequestCtx, tenant string, arrived 
 			return err
 		}
 	}
-	if !s.documentBudget.TryAcquire(tenant, int64(elements)*bytesPerElement) {
+	if !s.xmlBodyBudget.TryAcquire(tenant, int64(elements)*bytesPerElement) {
 		return errBusy
 	}
-	defer s.documentBudget.Release(tenant, int64(elements)*bytesPerElement)
+	defer s.xmlBodyBudget.Release(tenant, int64(elements)*bytesPerElement)
 	r.Request.SetBodyRaw(document)
 	defer r.Request.ResetBody()
 	serve()
 	return nil
 }
 
-// documentActions are the actions of the operations that can need a large document, by their subresource.
-var documentActions = map[string][]authz.Action{
+// xmlBodyActions are the actions of the operations that can need a large document, by their subresource.
+var xmlBodyActions = map[string][]authz.Action{
 	"delete":    {"DeleteObject", "DeleteObjectVersion"},
 	"uploadId":  {"PutObject"},
 	"tagging":   {"PutObjectTagging", "PutObjectVersionTagging", "PutBucketTagging"},
@@ -103,17 +103,17 @@ var documentActions = map[string][]authz.Action{
 	"lifecycle": {"PutLifecycleConfiguration"},
 }
 
-// authorizeDocument returns the caller's tenant, unless the operation would be denied whatever its document says. The
-// operation decides and records again. For any operation that is not in documentActions, the caller must be an owner.
-func (o *handler) authorizeDocument(r *fasthttp.RequestCtx, t requestTarget) (tenant string, err error) {
+// authorizeXMLBody returns the caller's tenant, unless the operation would be denied whatever its document says. The
+// operation decides and records again. For any operation that is not in xmlBodyActions, the caller must be an owner.
+func (o *handler) authorizeXMLBody(r *fasthttp.RequestCtx, t requestTarget) (tenant string, err error) {
 	c, err := o.authenticate(r)
 	if err != nil {
 		return "", err
 	}
 	var actions []authz.Action
-	for _, name := range slices.Sorted(maps.Keys(documentActions)) {
+	for _, name := range slices.Sorted(maps.Keys(xmlBodyActions)) {
 		if r.QueryArgs().Has(name) {
-			actions = append(actions, documentActions[name]...)
+			actions = append(actions, xmlBodyActions[name]...)
 		}
 	}
 	if len(actions) == 0 {
@@ -132,7 +132,7 @@ func (o *handler) authorizeDocument(r *fasthttp.RequestCtx, t requestTarget) (te
 // countXMLElements returns the number of elements in a document, in little memory. It counts up to a syntax error,
 // which the library reports. Error: errDocumentTooComplex.
 func countXMLElements(document []byte, maxEntries int) (elements int, err error) {
-	source := &tokenLimitReader{Reader: bytes.NewReader(document)}
+	source := &xmlTokenLimitReader{Reader: bytes.NewReader(document)}
 	decoder := xml.NewDecoder(source)
 	for depth, entries := 0, 0; entries <= maxEntries && elements <= maxXMLElements; source.tokenSize = 0 {
 		token, err := decoder.RawToken()
@@ -153,13 +153,13 @@ func countXMLElements(document []byte, maxEntries int) (elements int, err error)
 	return 0, errDocumentTooComplex
 }
 
-// tokenLimitReader fails when a decoder has read too many bytes for one token.
-type tokenLimitReader struct {
+// xmlTokenLimitReader fails when a decoder has read too many bytes for one token.
+type xmlTokenLimitReader struct {
 	*bytes.Reader
 	tokenSize int
 }
 
-func (r *tokenLimitReader) ReadByte() (byte, error) {
+func (r *xmlTokenLimitReader) ReadByte() (byte, error) {
 	if r.tokenSize++; r.tokenSize > maxXMLTokenSize {
 		return 0, errors.New("an XML token is too long")
 	}

@@ -78,7 +78,7 @@ var s3ErrorTable = []struct {
 		badRequest("InvalidStorageClass", "The storage classes here are STANDARD, STANDARD_IA and ONEZONE_IA."),
 	},
 	{authz.ErrUnknownAccessKey, errDenied},
-	{authz.ErrInvalidToken, s3err.GetAPIError(s3err.ErrInvalidToken)},
+	{authz.ErrInvalidSessionToken, s3err.GetAPIError(s3err.ErrInvalidToken)},
 	{authz.ErrSessionExpired, badRequest("ExpiredToken", "The session has expired; get new credentials.")},
 	{nexuscache.ErrStale, errNexusUnavailable},
 }

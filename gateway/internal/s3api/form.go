@@ -20,13 +20,15 @@ import (
 // for any client. S3 allows 20 KB.
 const maxFormFieldsSize = 32 << 10
 
-// serveForm replaces the library's route for forms. It limits the fields, and takes the region from their signature.
-func (s *Server) serveForm(ctx fiber.Ctx) error {
+// servePostFormUpload replaces the library's route for forms. It limits the fields, and takes the region from their
+// signature.
+func (s *Server) servePostFormUpload(ctx fiber.Ctx) error {
 	if ctx.RequestCtx().QueryArgs().Has("delete") ||
 		ctx.RequestCtx().QueryArgs().Has("uploadId") && ctx.Get("X-Amz-Copy-Source") != "" {
 		return ctx.Next() // the library has other routes for these
 	}
-	return controllers.ProcessHandlers(s.library.Ctrl.POSTObject, metrics.ActionPostObject, &controllers.Services{},
+	return controllers.ProcessHandlers(s.versityRouter.Ctrl.POSTObject, metrics.ActionPostObject,
+		&controllers.Services{},
 		middlewares.BucketObjectNameValidator(),
 		s.verifyFormSignature,
 		expandFilename,
@@ -43,7 +45,7 @@ func (s *Server) verifyFormSignature(ctx fiber.Ctx) error {
 	if fields["awsaccesskeyid"] != "" {
 		return errSignatureVersion2
 	}
-	return middlewares.AuthorizePostObject(s.root, s.signingKeys,
+	return middlewares.AuthorizePostObject(s.placeholderRootUser, s.signingKeys,
 		s.useSigningRegion(ctx, fields["x-amz-credential"]))(ctx)
 }
 
@@ -66,7 +68,7 @@ func peekFormFields(r *fasthttp.RequestCtx) (map[string]string, error) {
 	}
 	switch {
 	case err == nil:
-		r.SetUserValue(formHeadKey{}, head)
+		r.SetUserValue(formPrefixContextKey{}, head)
 		return form.Fields, nil
 	case len(head) < size:
 		return nil, badRequest("MaxPostPreDataLengthExceededError",
@@ -91,7 +93,7 @@ func (c *authorizedRequest) readFormFile(rest io.Reader) (io.Reader, int64, erro
 		return nil, 0, errMalformedForm
 	}
 	buffer := c.Spool.NewBuffer(c.bucket.Tenant)
-	c.httpCtx.SetUserValue(formFileKey{}, closeAfterRequest(buffer.Close))
+	c.httpCtx.SetUserValue(formFileContextKey{}, closeAfterRequest(buffer.Close))
 	if _, err := io.Copy(buffer, file); err != nil {
 		return nil, 0, err
 	}
@@ -102,8 +104,8 @@ func (c *authorizedRequest) readFormFile(rest io.Reader) (io.Reader, int64, erro
 	return buffer.Reader(), buffer.Reader().Size(), err
 }
 
-// formFileKey is the key under which a request keeps the buffer of its file.
-type formFileKey struct{}
+// formFileContextKey is the key under which a request keeps the buffer of its file.
+type formFileContextKey struct{}
 
 // closeAfterRequest is a value of a request. The HTTP server closes such values when the request has ended.
 type closeAfterRequest func()

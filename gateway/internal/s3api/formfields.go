@@ -23,11 +23,11 @@ const (
 
 var errMalformedForm = s3err.GetAPIError(s3err.ErrMalformedPOSTRequest)
 
-// formHeadKey is the key under which a request keeps the beginning of its form, up to the file or further.
-type formHeadKey struct{}
+// formPrefixContextKey is the key under which a request keeps the beginning of its form, up to the file or further.
+type formPrefixContextKey struct{}
 
-// formOf returns the fields of an upload by a form, with their names in lower case. Other requests have none.
-func formOf(r *fasthttp.RequestCtx) map[string]string {
+// postFormFieldsOf returns the fields of an upload by a form, with their names in lower case. Other requests have none.
+func postFormFieldsOf(r *fasthttp.RequestCtx) map[string]string {
 	form, _ := r.UserValue(string(utils.ContextKeyObjectPostResult)).(middlewares.PostObjectResult)
 	return form.Fields
 }
@@ -35,8 +35,8 @@ func formOf(r *fasthttp.RequestCtx) map[string]string {
 // expandFilename puts the name of a form's file into its fields. As in S3, the form's policy sees the result.
 func expandFilename(ctx fiber.Ctx) error {
 	r := ctx.RequestCtx()
-	fields := formOf(r)
-	head, _ := r.UserValue(formHeadKey{}).([]byte)
+	fields := postFormFieldsOf(r)
+	head, _ := r.UserValue(formPrefixContextKey{}).([]byte)
 	filename, err := findFilename(multipart.NewReader(bytes.NewReader(head), formBoundary(r)))
 	if err != nil {
 		return err
@@ -74,7 +74,7 @@ func findFilename(parts *multipart.Reader) (string, error) {
 			return path[strings.LastIndexAny(path, `/\`)+1:], nil
 		}
 		if allowed, _ := formFields.find(name); seen[name] && !allowed.isRepeatable {
-			return "", badRequest("InvalidArgument", describePart("form field", name)+" is repeated.")
+			return "", badRequest("InvalidArgument", describeRequestItem("form field", name)+" is repeated.")
 		}
 		seen[name] = true
 	}
@@ -96,7 +96,7 @@ func checkFieldsAfterFile(parts *multipart.Reader) error {
 		if _, isField := formFields.find(name); isFile || isSettingHeader(name) ||
 			isField && !strings.HasPrefix(name, "x-ignore-") {
 			return badRequest("InvalidArgument",
-				describePart("form field", name)+" follows the file, which must come last.")
+				describeRequestItem("form field", name)+" follows the file, which must come last.")
 		}
 	}
 }

@@ -76,7 +76,8 @@ func (c *authorizedRequest) setObjectHeaders(o catalog.Object) {
 	c.setStorageHeaders(o.Meta)
 	if expiry := c.lifecycleRules().CurrentExpiry(o); o.IsLatest && expiry.RuleID != "" {
 		c.httpCtx.Response.Header.Set("x-amz-expiration",
-			fmt.Sprintf(`expiry-date="%s", rule-id="%s"`, expiry.Time.Format(http.TimeFormat), escapeRuleID(expiry)))
+			fmt.Sprintf(`expiry-date="%s", rule-id="%s"`,
+				expiry.Time.Format(http.TimeFormat), escapeLifecycleRuleID(expiry)))
 	}
 }
 
@@ -86,10 +87,10 @@ func (c *authorizedRequest) setUploadHeaders(meta catalog.ObjectMeta, created ti
 	if expiry := c.lifecycleRules().
 		UploadExpiry(catalog.Upload{Key: c.objectKey, Created: created}); expiry.RuleID != "" {
 		c.httpCtx.Response.Header.Set("x-amz-abort-date", expiry.Time.Format(http.TimeFormat))
-		c.httpCtx.Response.Header.Set("x-amz-abort-rule-id", escapeRuleID(expiry))
+		c.httpCtx.Response.Header.Set("x-amz-abort-rule-id", escapeLifecycleRuleID(expiry))
 	}
 }
 
-func escapeRuleID(e lifecycle.Expiry) string {
-	return strings.ReplaceAll(escapeKey(e.RuleID), "/", "%2F")
+func escapeLifecycleRuleID(e lifecycle.Expiry) string {
+	return strings.ReplaceAll(escapeObjectKey(e.RuleID), "/", "%2F")
 }

@@ -17,7 +17,7 @@ import (
 const (
 	maxObjectSize   = 5 << 30  // one PUT or one part, as in S3
 	maxDocumentSize = 4 << 20  // XML or JSON; enough for 10,000 parts
-	maxFormSize     = 16 << 20 // the gateway holds a form's whole file, because only its end shows its size
+	maxPostFormSize = 16 << 20 // the gateway holds a form's whole file, because only its end shows its size
 
 	// chunkedContentLength is the content length of a body whose length is not announced.
 	chunkedContentLength = -1
@@ -32,7 +32,7 @@ func (s *Server) limitAndAudit(ctx fiber.Ctx) (err error) {
 	defer conn.endBody()
 	target, refusal := s.admitRequest(ctx)
 	if refusal == nil {
-		refusal = s.withDocument(request, target, func() { err = ctx.Next() })
+		refusal = s.withXMLBody(request, target, func() { err = ctx.Next() })
 	}
 	if conn.hasBodyTimedOut {
 		request.SetConnectionClose()
@@ -78,7 +78,8 @@ func (s *Server) admitRequest(ctx fiber.Ctx) (t requestTarget, err error) {
 	if err := checkBodySize(r, t); err != nil {
 		return t, err
 	}
-	if !r.IsOptions() && !isForm(r, t) { // a preflight has the URL of another request, and a form has its own signature
+	// a preflight has the URL of another request, and a form has its own signature
+	if !r.IsOptions() && !isPostFormUpload(r, t) {
 		if err := s.verifySignature(ctx, t); err != nil {
 			return t, err
 		}
@@ -94,16 +95,16 @@ func isUpload(r *fasthttp.RequestCtx, t requestTarget) bool {
 		!slices.ContainsFunc([]string{"tagging", "retention", "legal-hold", "acl"}, r.QueryArgs().Has)
 }
 
-// isForm reports whether a request is an upload by an HTML form.
-func isForm(r *fasthttp.RequestCtx, t requestTarget) bool {
+// isPostFormUpload reports whether a request is an upload by an HTML form.
+func isPostFormUpload(r *fasthttp.RequestCtx, t requestTarget) bool {
 	return r.IsPost() && t.bucket != "" && t.key == "" && !r.QueryArgs().Has("delete")
 }
 
 // checkBodySize refuses a form or a document that is too large, or whose size is not announced.
 func checkBodySize(r *fasthttp.RequestCtx, t requestTarget) error {
 	size, limit := int64(r.Request.Header.ContentLength()), int64(maxDocumentSize)
-	if isForm(r, t) {
-		limit = maxFormSize
+	if isPostFormUpload(r, t) {
+		limit = maxPostFormSize
 	}
 	switch {
 	case isUpload(r, t):

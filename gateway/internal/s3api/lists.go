@@ -13,10 +13,10 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 )
 
-var keyEscapeReplacer = strings.NewReplacer("%2F", "/", "+", "%20")
+var objectKeyEscaper = strings.NewReplacer("%2F", "/", "+", "%20")
 
-// escapeKey returns a key in a form that XML can carry, whatever its bytes are.
-func escapeKey(key string) string { return keyEscapeReplacer.Replace(url.QueryEscape(key)) }
+// escapeObjectKey returns a key in a form that XML can carry, whatever its bytes are.
+func escapeObjectKey(key string) string { return objectKeyEscaper.Replace(url.QueryEscape(key)) }
 
 // listEncoding returns how the client wants the keys in a list.
 func (c *authorizedRequest) listEncoding() types.EncodingType {
@@ -26,23 +26,23 @@ func (c *authorizedRequest) listEncoding() types.EncodingType {
 	return ""
 }
 
-func (c *authorizedRequest) encodeKey(key string) string {
+func (c *authorizedRequest) encodeObjectKey(key string) string {
 	if c.listEncoding() != "" {
-		return escapeKey(key)
+		return escapeObjectKey(key)
 	}
 	return key
 }
 
 func (c *authorizedRequest) commonPrefixes(prefixes []string) (list []types.CommonPrefix) {
 	for _, prefix := range prefixes {
-		list = append(list, types.CommonPrefix{Prefix: new(c.encodeKey(prefix))})
+		list = append(list, types.CommonPrefix{Prefix: new(c.encodeObjectKey(prefix))})
 	}
 	return list
 }
 
 func (c *authorizedRequest) listEntry(o catalog.Object) s3response.Object {
 	return s3response.Object{
-		Key:               new(c.encodeKey(o.Key)),
+		Key:               new(c.encodeObjectKey(o.Key)),
 		ETag:              quoteETag(o.ETag),
 		Size:              &o.Size,
 		LastModified:      new(o.Modified.UTC()),
@@ -70,17 +70,17 @@ func (o *handler) ListObjectsV2(
 		Prefix:    *in.Prefix,
 		Delimiter: *in.Delimiter,
 		Limit:     int(*in.MaxKeys),
-		After:     catalog.ListMarker{Key: max(after, *in.StartAfter)},
+		After:     catalog.ListPosition{Key: max(after, *in.StartAfter)},
 	})
 	r = s3response.ListObjectsV2Result{
 		Name:                  in.Bucket,
 		MaxKeys:               in.MaxKeys,
 		EncodingType:          c.listEncoding(),
-		Prefix:                nilIfZero(c.encodeKey(*in.Prefix)),
-		Delimiter:             nilIfZero(c.encodeKey(*in.Delimiter)),
-		StartAfter:            nilIfZero(c.encodeKey(*in.StartAfter)),
+		Prefix:                nilIfZero(c.encodeObjectKey(*in.Prefix)),
+		Delimiter:             nilIfZero(c.encodeObjectKey(*in.Delimiter)),
+		StartAfter:            nilIfZero(c.encodeObjectKey(*in.StartAfter)),
 		ContinuationToken:     nilIfZero(*in.ContinuationToken),
-		NextContinuationToken: nilIfZero(escapeKey(page.Next.Key)),
+		NextContinuationToken: nilIfZero(escapeObjectKey(page.Next.Key)),
 		IsTruncated:           new(page.Next.Key != ""),
 		KeyCount:              new(int32(len(page.Entries) + len(page.Prefixes))),
 		CommonPrefixes:        c.commonPrefixes(page.Prefixes),
@@ -108,16 +108,16 @@ func (o *handler) ListObjects(
 		Prefix:    *in.Prefix,
 		Delimiter: *in.Delimiter,
 		Limit:     int(*in.MaxKeys),
-		After:     catalog.ListMarker{Key: *in.Marker},
+		After:     catalog.ListPosition{Key: *in.Marker},
 	})
 	r = s3response.ListObjectsResult{
 		Name:           in.Bucket,
 		MaxKeys:        in.MaxKeys,
 		EncodingType:   c.listEncoding(),
 		Prefix:         nilIfZero(*in.Prefix),
-		Delimiter:      nilIfZero(c.encodeKey(*in.Delimiter)),
-		Marker:         nilIfZero(c.encodeKey(*in.Marker)),
-		NextMarker:     nilIfZero(c.encodeKey(page.Next.Key)),
+		Delimiter:      nilIfZero(c.encodeObjectKey(*in.Delimiter)),
+		Marker:         nilIfZero(c.encodeObjectKey(*in.Marker)),
+		NextMarker:     nilIfZero(c.encodeObjectKey(page.Next.Key)),
 		IsTruncated:    new(page.Next.Key != ""),
 		CommonPrefixes: c.commonPrefixes(page.Prefixes),
 	}
@@ -140,17 +140,17 @@ func (o *handler) ListObjectVersions(
 		Prefix:    *in.Prefix,
 		Delimiter: *in.Delimiter,
 		Limit:     int(*in.MaxKeys),
-		After:     catalog.ListMarker{Key: *in.KeyMarker, ID: *in.VersionIdMarker},
+		After:     catalog.ListPosition{Key: *in.KeyMarker, ID: *in.VersionIdMarker},
 	})
 	r = s3response.ListVersionsResult{
 		Name:                in.Bucket,
 		MaxKeys:             in.MaxKeys,
 		EncodingType:        c.listEncoding(),
-		Prefix:              new(c.encodeKey(*in.Prefix)),
-		Delimiter:           nilIfZero(c.encodeKey(*in.Delimiter)),
-		KeyMarker:           new(c.encodeKey(*in.KeyMarker)),
+		Prefix:              new(c.encodeObjectKey(*in.Prefix)),
+		Delimiter:           nilIfZero(c.encodeObjectKey(*in.Delimiter)),
+		KeyMarker:           new(c.encodeObjectKey(*in.KeyMarker)),
 		VersionIdMarker:     in.VersionIdMarker,
-		NextKeyMarker:       nilIfZero(c.encodeKey(page.Next.Key)),
+		NextKeyMarker:       nilIfZero(c.encodeObjectKey(page.Next.Key)),
 		NextVersionIdMarker: nilIfZero(page.Next.ID),
 		IsTruncated:         new(page.Next.Key != ""),
 		CommonPrefixes:      c.commonPrefixes(page.Prefixes),
@@ -196,26 +196,26 @@ func (o *handler) ListMultipartUploads(
 		Prefix:    *in.Prefix,
 		Delimiter: *in.Delimiter,
 		Limit:     int(*in.MaxUploads),
-		After:     catalog.ListMarker{Key: *in.KeyMarker, ID: *in.UploadIdMarker},
+		After:     catalog.ListPosition{Key: *in.KeyMarker, ID: *in.UploadIdMarker},
 	})
 	r = s3response.ListMultipartUploadsResult{
 		Bucket:             *in.Bucket,
 		MaxUploads:         int(*in.MaxUploads),
 		EncodingType:       string(c.listEncoding()),
-		Prefix:             c.encodeKey(*in.Prefix),
-		Delimiter:          c.encodeKey(*in.Delimiter),
-		KeyMarker:          c.encodeKey(*in.KeyMarker),
+		Prefix:             c.encodeObjectKey(*in.Prefix),
+		Delimiter:          c.encodeObjectKey(*in.Delimiter),
+		KeyMarker:          c.encodeObjectKey(*in.KeyMarker),
 		UploadIDMarker:     *in.UploadIdMarker,
-		NextKeyMarker:      c.encodeKey(page.Next.Key),
+		NextKeyMarker:      c.encodeObjectKey(page.Next.Key),
 		NextUploadIDMarker: page.Next.ID,
 		IsTruncated:        page.Next.Key != "",
 	}
 	for _, prefix := range page.Prefixes {
-		r.CommonPrefixes = append(r.CommonPrefixes, s3response.CommonPrefix{Prefix: c.encodeKey(prefix)})
+		r.CommonPrefixes = append(r.CommonPrefixes, s3response.CommonPrefix{Prefix: c.encodeObjectKey(prefix)})
 	}
 	for _, u := range page.Entries {
 		r.Uploads = append(r.Uploads, s3response.Upload{
-			Key:               c.encodeKey(u.Key),
+			Key:               c.encodeObjectKey(u.Key),
 			UploadID:          u.ID,
 			Initiated:         u.Created,
 			Owner:             c.owner(),

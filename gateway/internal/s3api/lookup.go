@@ -25,7 +25,8 @@ func (o *handler) lookupBucket(ctx context.Context, name string) (b *bucketWithP
 		return o.bucketForCORS(r, name)
 	}
 	tenant, ownName := caller.ResolveBucketName(name)
-	if b, ok := r.UserValue(cachedBucketKey{}).(*bucketWithPolicy); ok && b.Tenant == tenant && b.Name == ownName {
+	if b, ok := r.UserValue(cachedBucketContextKey{}).(*bucketWithPolicy); ok && b.Tenant == tenant &&
+		b.Name == ownName {
 		return b, nil
 	}
 	if tenant == "" {
@@ -41,7 +42,7 @@ func (o *handler) lookupBucket(ctx context.Context, name string) (b *bucketWithP
 	if err != nil {
 		return nil, err
 	}
-	r.SetUserValue(cachedBucketKey{}, b)
+	r.SetUserValue(cachedBucketContextKey{}, b)
 	return b, nil
 }
 

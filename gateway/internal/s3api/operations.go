@@ -38,9 +38,9 @@ const (
 	protectionHeaders = "x-amz-acl" + privateACLs +
 		"x-amz-server-side-encryption=AES256 x-amz-server-side-encryption-bucket-key-enabled "
 
-	checksumHeaders  = "x-amz-checksum-* x-amz-sdk-checksum-algorithm "
-	streamHeaders    = checksumHeaders + "x-amz-decoded-content-length x-amz-trailer "
-	newObjectHeaders = protectionHeaders + `x-amz-meta-*+ x-amz-storage-class x-redundancy-class
+	checksumHeaders      = "x-amz-checksum-* x-amz-sdk-checksum-algorithm "
+	chunkedUploadHeaders = checksumHeaders + "x-amz-decoded-content-length x-amz-trailer "
+	newObjectHeaders     = protectionHeaders + `x-amz-meta-*+ x-amz-storage-class x-redundancy-class
 		x-amz-website-redirect-location x-amz-object-lock-mode x-amz-object-lock-retain-until-date
 		x-amz-object-lock-legal-hold `
 	writeConditionHeaders = "if-match if-none-match "
@@ -182,11 +182,19 @@ var operations = map[string][]*operation{
 			params:   "partNumber",
 			headers:  protectionHeaders + copySourceHeaders + "x-amz-copy-source-range",
 		},
-		{selector: "uploadId", params: "partNumber", headers: protectionHeaders + streamHeaders, hasOpaqueBody: true},
+		{
+			selector:      "uploadId",
+			params:        "partNumber",
+			headers:       protectionHeaders + chunkedUploadHeaders,
+			hasOpaqueBody: true,
+		},
 		{selector: "partNumber"}, // the library refuses it
 		{isCopy: true, headers: newObjectHeaders + writeConditionHeaders + copySourceHeaders +
 			"x-amz-tagging x-amz-tagging-directive x-amz-metadata-directive x-amz-checksum-algorithm"},
-		{headers: newObjectHeaders + writeConditionHeaders + streamHeaders + "x-amz-tagging", hasOpaqueBody: true},
+		{
+			headers:       newObjectHeaders + writeConditionHeaders + chunkedUploadHeaders + "x-amz-tagging",
+			hasOpaqueBody: true,
+		},
 	},
 	"DELETE object": {
 		{selector: "tagging", params: "versionId"},

@@ -56,11 +56,11 @@ func (c *authorizedRequest) objectIfPreconditionsMet(preconditions backend.PreCo
 
 // openObject returns some bytes of an object of the call's bucket.
 func (c *authorizedRequest) openObject(o catalog.Object, offset, length int64) (io.ReadCloser, error) {
-	content, err := c.Blobs.Read(c.ctx, blob.ReadSource{
-		Folder:   blob.ObjectsFolder,
-		Index:    c.Catalog,
-		Key:      c.bucket.Key,
-		Segments: o.Segments,
+	content, err := c.Blobs.Read(c.ctx, blob.StoredBody{
+		Folder:       blob.ObjectsFolder,
+		BlobMetadata: c.Catalog,
+		WrappingKey:  c.bucket.BlobWrappingKey,
+		Segments:     o.Segments,
 	}, offset, length)
 	if err != nil {
 		return nil, err

@@ -21,7 +21,7 @@ func (c *authorizedRequest) checkNotRevoked(maxPolicyAge time.Duration) error {
 	}
 	hasChanged := caller != c.caller
 	if time.Since(c.policyReadAt) > maxPolicyAge {
-		c.httpCtx.RemoveUserValue(cachedBucketKey{})
+		c.httpCtx.RemoveUserValue(cachedBucketContextKey{})
 		// If the bucket or the catalog is gone, a commit fails by itself.
 		if b, err := c.lookupBucket(c.httpCtx, c.requestedBucket); err == nil && b.ID == c.bucket.ID {
 			hasChanged, c.bucket = hasChanged || b.Policy != c.bucket.Policy ||
@@ -30,9 +30,9 @@ func (c *authorizedRequest) checkNotRevoked(maxPolicyAge time.Duration) error {
 		c.policyReadAt = time.Now()
 	}
 	if c.caller = caller; hasChanged {
-		c.revocation = c.authorize(c.action)
+		c.revocationErr = c.authorize(c.action)
 	}
-	return c.revocation
+	return c.revocationErr
 }
 
 // revocableReader is the content of an upload or a download. It fails once its request has lost its right.

@@ -45,8 +45,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
-// Secrets knows callers: see package nexuscache.
-type Secrets interface {
+// CallerLookup knows callers: see package nexuscache.
+type CallerLookup interface {
 	LookupCaller(key, token string, now time.Time) (c authz.Caller, secret string, err error)
 }
 
@@ -57,7 +57,7 @@ type Config struct {
 	KeyFile         string   // its private key, in PEM
 	Region          string   // region that clients must sign for; any region if empty
 	Domains         []string // host names of the gateway; those of the certificate if empty
-	Secrets         Secrets
+	Secrets         CallerLookup
 	Catalog         *catalog.Catalog
 	Blobs           *blob.Store
 	Spool           *spool.Pool // holds forms and documents while they arrive
@@ -88,11 +88,11 @@ type Server struct {
 	httpServer     *fasthttp.Server
 	certificate    atomic.Pointer[tls.Certificate]
 	domains        atomic.Pointer[[]string] // see domainsOf
-	library        *s3api.S3ApiRouter
+	versityRouter  *s3api.S3ApiRouter
 	// user that the library wants; its secret never leaves this process
-	root                   middlewares.RootUserConfig
+	placeholderRootUser    middlewares.RootUserConfig
 	signingKeys            signingKeyProvider
-	documentBudget         *spool.Budget    // memory of the documents that the library has parsed
+	xmlBodyBudget          *spool.Budget    // memory of the documents that the library has parsed
 	responsesByStatusClass [6]atomic.Uint64 // by the first digit of the status
 }
 
@@ -100,15 +100,16 @@ type Server struct {
 func Listen(c Config) (*Server, error) {
 	o := &handler{Config: c}
 	s := &Server{
-		handler:        o,
-		root:           middlewares.RootUserConfig{Access: rand.Text(), Secret: rand.Text()},
-		signingKeys:    signingKeyProvider{secrets: c.Secrets},
-		documentBudget: spool.NewBudget(documentMemoryBudget),
+		handler:             o,
+		placeholderRootUser: middlewares.RootUserConfig{Access: rand.Text(), Secret: rand.Text()},
+		signingKeys:         signingKeyProvider{secrets: c.Secrets},
+		xmlBodyBudget:       spool.NewBudget(xmlBodyMemoryBudget),
 	}
 	if err := s.loadCertificate(); err != nil {
 		return nil, err
 	}
-	library, err := s3api.New(o, s.root, defaultRegion, s.signingKeys, nil, nil, nil, nil, s3api.WithKeepAlive(),
+	library, err := s3api.New(o, s.placeholderRootUser, defaultRegion, s.signingKeys, nil, nil, nil, nil,
+		s3api.WithKeepAlive(),
 		s3api.WithConcurrencyLimiter(2*maxConnections, 2*maxConnections)) // the connection limiter's limit comes first
 	if err != nil {
 		return nil, err
@@ -137,8 +138,8 @@ func Listen(c Config) (*Server, error) {
 // newHTTPServer returns a server with the library's routes. The library has no option for a listener, for time limits,
 // or for a step directly before its routes. So its router gets a new application, through a private field.
 func (s *Server) newHTTPServer(library *s3api.S3ApiServer) *fasthttp.Server {
-	s.library = library.Router
-	field := reflect.ValueOf(s.library).Elem().FieldByName("app")
+	s.versityRouter = library.Router
+	field := reflect.ValueOf(s.versityRouter).Elem().FieldByName("app")
 	routerApp := reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Interface().(**fiber.App)
 	config := (*routerApp).Config()
 	handleOtherError := config.ErrorHandler
@@ -150,11 +151,11 @@ func (s *Server) newHTTPServer(library *s3api.S3ApiServer) *fasthttp.Server {
 	}
 	app := fiber.New(config)
 	app.Use(recover.New(), middlewares.DrainRequestBody(), middlewares.RequestIDs(),
-		middlewares.SetDefaultValues(s.root, defaultRegion), s.limitAndAudit)
-	app.Post("/:bucket", s.serveForm)
+		middlewares.SetDefaultValues(s.placeholderRootUser, defaultRegion), s.limitAndAudit)
+	app.Post("/:bucket", s.servePostFormUpload)
 	app.Use("/:bucket", s.handler.serveOwnRoutes)
 	*routerApp = app
-	s.library.Init()
+	s.versityRouter.Init()
 	app.Handler() // prepares the routes
 	return app.Server()
 }

@@ -81,7 +81,7 @@ func (s *Server) verifySignature(ctx fiber.Ctx, t requestTarget) error {
 	}
 	isStreamed := isUpload(r, t) || r.Request.Header.ContentLength() > maxSmallDocumentSize
 	needsPayloadHash := !r.IsHead() && (t.key != "" || !isSubresourceGet(r, "acl")) // as in the library's routes
-	err := middlewares.VerifyV4Signature(s.root, s.signingKeys, region, isStreamed, needsPayloadHash,
+	err := middlewares.VerifyV4Signature(s.placeholderRootUser, s.signingKeys, region, isStreamed, needsPayloadHash,
 		t.bucket == "")(ctx)
 	if err == nil {
 		utils.ContextKeyAuthenticated.Set(ctx, true)
@@ -91,15 +91,16 @@ func (s *Server) verifySignature(ctx fiber.Ctx, t requestTarget) error {
 	return err
 }
 
-// presignedDateKey is the key under which a request keeps the date of its presigned URL.
-type presignedDateKey struct{}
+// presignedDateContextKey is the key under which a request keeps the date of its presigned URL.
+type presignedDateContextKey struct{}
 
 func (s *Server) verifyPresignedURL(ctx fiber.Ctx, t requestTarget, region string) error {
 	r := ctx.RequestCtx()
-	if err := middlewares.VerifyPresignedV4Signature(s.root, s.signingKeys, region, false)(ctx); err != nil {
+	if err := middlewares.VerifyPresignedV4Signature(s.placeholderRootUser, s.signingKeys, region,
+		false)(ctx); err != nil {
 		return err
 	}
-	r.SetUserValue(presignedDateKey{}, queryParam(r, "X-Amz-Date"))
+	r.SetUserValue(presignedDateContextKey{}, queryParam(r, "X-Amz-Date"))
 	if err := moveSignedParamsToHeaders(r); err != nil {
 		return err
 	}
@@ -134,7 +135,8 @@ func moveSignedParamsToHeaders(r *fasthttp.RequestCtx) error {
 		case !headerNamePattern.MatchString(name) || strings.ContainsFunc(value, unicode.IsControl) || isRepeated ||
 			slices.ContainsFunc(sent, func(other []byte) bool { return string(other) != value }):
 			return badRequest("InvalidArgument",
-				"The URL parameter "+escapeKey(name)+" is not a valid header, or the request has another value for it.")
+				"The URL parameter "+escapeObjectKey(name)+
+					" is not a valid header, or the request has another value for it.")
 		case len(sent) == 0:
 			headers[name] = value
 		}

@@ -11,22 +11,22 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
-// defaultClass is the class that some clients name although their user has not chosen one.
-const defaultClass = "STANDARD"
+// defaultStorageClass is the class that some clients name although their user has not chosen one.
+const defaultStorageClass = "STANDARD"
 
 // redundancyClasses are the further names of classes in the header X-Redundancy-Class.
 var redundancyClasses = map[string]string{"StandardClass": "STANDARD", "RegionalClass": "ONEZONE_IA"}
 
-// requestedClass returns the name of the class that the headers ask for, or "".
-func requestedClass(header func(name string) string) string {
+// requestedStorageClass returns the name of the class that the headers ask for, or "".
+func requestedStorageClass(header func(name string) string) string {
 	name := header("x-redundancy-class")
 	return cmp.Or(redundancyClasses[name], name, header("x-amz-storage-class"))
 }
 
-// chooseClass returns the class of a new object. The bucket's class is a minimum.
-func (c *authorizedRequest) chooseClass() (string, error) {
-	rule, name := c.bucket.Rule, requestedClass(c.header)
-	if other := c.header("x-amz-storage-class"); other != "" && other != defaultClass && other != name {
+// chooseStorageClass returns the class of a new object. The bucket's class is a minimum.
+func (c *authorizedRequest) chooseStorageClass() (string, error) {
+	rule, name := c.bucket.PlacementRule, requestedStorageClass(c.header)
+	if other := c.header("x-amz-storage-class"); other != "" && other != defaultStorageClass && other != name {
 		return "", badRequest("InvalidStorageClass",
 			"X-Redundancy-Class and x-amz-storage-class name different classes.")
 	}
@@ -36,7 +36,7 @@ func (c *authorizedRequest) chooseClass() (string, error) {
 		return rule.Class.Name, err
 	case c.Blobs.CanSatisfy(stronger):
 		return wanted.Name, nil
-	case name == defaultClass && c.header("x-redundancy-class") == "":
+	case name == defaultStorageClass && c.header("x-redundancy-class") == "":
 		return rule.Class.Name, nil
 	default:
 		return "", badRequest("InvalidStorageClass", "Too few stores match "+stronger.String()+
@@ -50,10 +50,10 @@ func (c *authorizedRequest) setStorageHeaders(m catalog.ObjectMeta) {
 	c.httpCtx.Response.Header.Set("x-amz-server-side-encryption", encryptionAlgorithm)
 }
 
-// setBucketRuleHeaders tells the client the bucket's class and region lock.
-func (c *authorizedRequest) setBucketRuleHeaders() {
-	c.httpCtx.Response.Header.Set("X-Redundancy-Class", c.bucket.Rule.Class.Name)
-	c.httpCtx.Response.Header.Set("X-Region-Lock", cmp.Or(string(c.bucket.Rule.Lock), "none"))
+// setPlacementHeaders tells the client the bucket's class and region lock.
+func (c *authorizedRequest) setPlacementHeaders() {
+	c.httpCtx.Response.Header.Set("X-Redundancy-Class", c.bucket.PlacementRule.Class.Name)
+	c.httpCtx.Response.Header.Set("X-Region-Lock", cmp.Or(string(c.bucket.PlacementRule.Lock), "none"))
 }
 
 // The tags that choose the rule of a new bucket.
@@ -64,14 +64,14 @@ const (
 	systemTagPrefix = "aws:"
 )
 
-// takeRuleTags returns the countries and the class that the tags of a bucket name. It deletes the system's tags from
-// the map, which clients send back. It refuses a tag that looks like a mistyped one, because the bucket would have no
-// lock.
-func takeRuleTags(tags map[string]string) (countries, class string, err error) {
+// extractPlacementTags returns the countries and the class that the tags of a bucket name. It deletes the system's tags
+// from the map, which clients send back. It refuses a tag that looks like a mistyped one, because the bucket would have
+// no lock.
+func extractPlacementTags(tags map[string]string) (countries, class string, err error) {
 	for key, value := range tags {
 		switch name := strings.TrimPrefix(key, systemTagPrefix); {
 		case name != regionLockTag && name != storageClassTag:
-			if resemblesRuleTag(key) {
+			if resemblesPlacementTag(key) {
 				return "", "", badRequest("InvalidTag",
 					"The tag "+key+" has no effect. Write region_lock or storage_class.")
 			}
@@ -88,7 +88,7 @@ func takeRuleTags(tags map[string]string) (countries, class string, err error) {
 	return countries, class, nil
 }
 
-func resemblesRuleTag(key string) bool {
+func resemblesPlacementTag(key string) bool {
 	letters := strings.Map(func(r rune) rune {
 		if !unicode.IsLetter(r) {
 			return -1
@@ -118,13 +118,15 @@ func differsByOneTypo(a, b string) bool {
 func replaceBucketTags(b *catalog.Bucket, wanted map[string]string) error {
 	tags := map[string]string{}
 	maps.Copy(tags, wanted)
-	countries, class, err := takeRuleTags(tags)
+	countries, class, err := extractPlacementTags(tags)
 	if err != nil {
 		return err
 	}
-	if rule, err := authz.OverrideRule(b.Rule, countries, class); err != nil || rule != b.Rule {
+	if rule, err := authz.OverridePlacementRule(b.PlacementRule, countries, class); err != nil ||
+		rule != b.PlacementRule {
 		return badRequest("InvalidTag",
-			"The tags region_lock and storage_class are fixed when a bucket is created. This one has "+b.Rule.String()+
+			"The tags region_lock and storage_class are fixed when a bucket is created. This one has "+
+				b.PlacementRule.String()+
 				".")
 	}
 	for _, name := range []string{regionLockTag, storageClassTag} {
@@ -140,11 +142,12 @@ func replaceBucketTags(b *catalog.Bucket, wanted map[string]string) error {
 func visibleTags(b catalog.Bucket) map[string]string {
 	tags := map[string]string{}
 	maps.Copy(tags, b.Tags)
-	if b.Rule.Lock != "" && tags[regionLockTag] == "" { // a tag cannot have a comma
-		tags[systemTagPrefix+regionLockTag] = strings.ReplaceAll(string(b.Rule.Lock), ",", "+")
+	if b.PlacementRule.Lock != "" && tags[regionLockTag] == "" { // a tag cannot have a comma
+		tags[systemTagPrefix+regionLockTag] = strings.ReplaceAll(string(b.PlacementRule.Lock), ",", "+")
 	}
-	if (b.Rule.Lock != "" || b.Rule.Class.Name != defaultClass) && tags[storageClassTag] == "" {
-		tags[systemTagPrefix+storageClassTag] = b.Rule.Class.Name
+	if (b.PlacementRule.Lock != "" || b.PlacementRule.Class.Name != defaultStorageClass) &&
+		tags[storageClassTag] == "" {
+		tags[systemTagPrefix+storageClassTag] = b.PlacementRule.Class.Name
 	}
 	return tags
 }

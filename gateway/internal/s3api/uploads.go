@@ -58,11 +58,13 @@ func (o *handler) authorizeUpload(
 }
 
 // commitPart makes a body a part of an upload.
-func (c *authorizedRequest) commitPart(u catalog.Upload, number int32, s uncommittedBody) (catalog.Part, error) {
+func (c *authorizedRequest) commitPart(
+	u catalog.Upload, number int32, s uncommittedBody,
+) (catalog.UploadedPart, error) {
 	if err := c.checkNotRevoked(maxPolicyAgeAtCommit); err != nil {
-		return catalog.Part{}, c.discardIfFailed(s, err)
+		return catalog.UploadedPart{}, c.discardIfFailed(s, err)
 	}
-	p := catalog.Part{
+	p := catalog.UploadedPart{
 		Number:   int(number),
 		Size:     s.size,
 		ETag:     s.etag,
@@ -74,7 +76,7 @@ func (c *authorizedRequest) commitPart(u catalog.Upload, number int32, s uncommi
 }
 
 // checksumOfPart returns what answers show of a part's checksum: nothing, unless the upload named one.
-func checksumOfPart(u catalog.Upload, p catalog.Part) catalog.Checksum {
+func checksumOfPart(u catalog.Upload, p catalog.UploadedPart) catalog.Checksum {
 	return catalog.Checksum{Algorithm: u.Meta.Checksum.Algorithm, Value: p.Checksum}
 }
 
@@ -103,7 +105,7 @@ func (o *handler) UploadPart(ctx context.Context, in *s3.UploadPartInput) (_ *s3
 		}
 		body = own
 	}
-	s, err := c.storeBody(body, size, u.Meta.StorageClass, kept)
+	s, err := c.writeBodyToBackends(body, size, u.Meta.StorageClass, kept)
 	if err != nil {
 		return nil, err
 	}

@@ -27,9 +27,9 @@ import (
 
 // Limits, as in S3.
 const (
-	maxKeyLength     = 1024
-	maxTags          = 10
-	maxKeysPerDelete = 1000
+	maxObjectKeyLength = 1024
+	maxTags            = 10
+	maxKeysPerDelete   = 1000
 )
 
 // parseObjectMeta reads what a request says about a new object. Tags and object locks need rights of their own.
@@ -50,7 +50,7 @@ func (c *authorizedRequest) parseObjectMeta(user map[string]string, tagging *str
 		h.Expires+h.WebsiteRedirect) > 8<<10 { // only a form can be so long
 		return m, s3err.GetRequestHeaderSectionTooLargeErr(8 << 10)
 	}
-	if m.StorageClass, err = c.chooseClass(); err != nil {
+	if m.StorageClass, err = c.chooseStorageClass(); err != nil {
 		return m, err
 	}
 	if m.Tags, err = backend.ParseObjectTags(aws.ToString(tagging)); len(m.Tags) > 0 {
@@ -121,19 +121,19 @@ type uncommittedBody struct {
 	checksum catalog.Checksum
 }
 
-// storeBody sends a body to the stores, under the region lock of the call's bucket. The caller must then commit
-// it, and pass the result to discardIfFailed.
-func (c *authorizedRequest) storeBody(
+// writeBodyToBackends sends a body to the stores, under the region lock of the call's bucket. The caller must then
+// commit it, and pass the result to discardIfFailed.
+func (c *authorizedRequest) writeBodyToBackends(
 	body io.Reader, size int64, class string, want catalog.Checksum,
 ) (s uncommittedBody, err error) {
 	if size < 0 || size > maxObjectSize {
 		return s, s3err.GetEntityTooLargeErr(size, maxObjectSize)
 	}
-	to := blob.WriteTarget{Folder: blob.ObjectsFolder, Rule: c.bucket.Rule, Tenant: c.bucket.Tenant}
-	if to.Rule.Class, err = placement.ClassByName(class); err != nil {
+	to := blob.WriteTarget{Folder: blob.ObjectsFolder, PlacementRule: c.bucket.PlacementRule, Tenant: c.bucket.Tenant}
+	if to.PlacementRule.Class, err = placement.ClassByName(class); err != nil {
 		return s, err
 	}
-	to.Key, to.PlacementSeed = c.bucket.Key, c.placementSeed
+	to.WrappingKey, to.PlacementSeed = c.bucket.BlobWrappingKey, c.placementSeed
 	want.Algorithm = cmp.Or(want.Algorithm, defaultChecksumAlgorithm)
 	checked, err := newChecksumReader(body, want)
 	if err != nil {
@@ -189,7 +189,7 @@ func (o *handler) PutObject(
 	if err != nil {
 		return r, err
 	}
-	if named := formOf(c.httpCtx)["bucket"]; named != "" && named != *in.Bucket {
+	if named := postFormFieldsOf(c.httpCtx)["bucket"]; named != "" && named != *in.Bucket {
 		return r, badRequest("InvalidArgument", "The form field bucket names another bucket than the URL.")
 	}
 	checksum, err := c.checksumOfPut(requestedChecksum(&in, in.ChecksumAlgorithm))
@@ -200,7 +200,7 @@ func (o *handler) PutObject(
 	if err != nil {
 		return r, err
 	}
-	s, err := c.storeBody(body, size, meta.StorageClass, checksum)
+	s, err := c.writeBodyToBackends(body, size, meta.StorageClass, checksum)
 	if err != nil {
 		return r, err
 	}
@@ -224,7 +224,7 @@ func (o *handler) DeleteObject(ctx context.Context, in *s3.DeleteObjectInput) (_
 		return nil, err
 	}
 	if c.objectKey == "" {
-		return nil, s3err.GetKeyTooLongErr(int64(len(c.objectKey)), maxKeyLength)
+		return nil, s3err.GetKeyTooLongErr(int64(len(c.objectKey)), maxObjectKeyLength)
 	}
 	when := func(current *catalog.Object) error {
 		if current == nil {
@@ -255,7 +255,7 @@ func (o *handler) DeleteObjects(ctx context.Context, in *s3.DeleteObjectsInput) 
 		return r, errMalformedXML
 	}
 	request := ctx.(*fasthttp.RequestCtx)
-	if err := checkRequestParts(request); err != nil { // so that it fails as a whole
+	if err := checkRequestAllowList(request); err != nil { // so that it fails as a whole
 		return r, err
 	}
 	var options struct{ Quiet bool } // the library drops it

@@ -119,7 +119,7 @@ func (d *postgres) Update(ctx context.Context, prepare func(Session) ([]Statemen
 	})
 }
 
-func (d *postgres) Snapshot(ctx context.Context, read func(Session) error) error {
+func (d *postgres) ReadInSnapshot(ctx context.Context, read func(Session) error) error {
 	return d.inTransaction(ctx, []Statement{
 		Exec("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"),
 		Exec("SET LOCAL idle_in_transaction_session_timeout = 0"),

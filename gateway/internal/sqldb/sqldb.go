@@ -68,8 +68,8 @@ type DB interface {
 	// Update runs a transaction. prepare takes locks and reads. It must not write: it returns the statements that do,
 	// and these are sent together with the commit.
 	Update(ctx context.Context, prepare func(Session) ([]Statement, error)) error
-	// Snapshot gives read a session that sees one state of the database, for as long as ctx lasts.
-	Snapshot(ctx context.Context, read func(Session) error) error
+	// ReadInSnapshot gives read a session that sees one state of the database, for as long as ctx lasts.
+	ReadInSnapshot(ctx context.Context, read func(Session) error) error
 	Dialect() Dialect
 	// StorageID names the file or the tables. It survives restarts and failovers. A copied file has another one, and
 	// so has a database that was loaded from a dump.

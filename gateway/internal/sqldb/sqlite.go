@@ -81,7 +81,7 @@ func (d *sqlite) Query(ctx context.Context, statements ...Statement) error {
 	return d.readers.run(statements...)
 }
 
-func (d *sqlite) Snapshot(ctx context.Context, read func(Session) error) error {
+func (d *sqlite) ReadInSnapshot(ctx context.Context, read func(Session) error) error {
 	tx, err := d.readers.db.BeginTx(ctx, &sql.TxOptions{ReadOnly: true})
 	if err != nil {
 		return wrapUnavailable(err)

@@ -62,8 +62,8 @@ func (Zeros) Read(p []byte) (int, error) { clear(p); return len(p), nil }
 
 // LocationOf returns the location of a store whose name begins with its country, such as de-1. Each store has a
 // provider of its own, unless their names end alike after a dot, as de-1.alpha and ch-1.alpha do.
-func LocationOf(name string) placement.Location {
-	return placement.Location{
+func LocationOf(name string) placement.BackendLocation {
+	return placement.BackendLocation{
 		Name:     name,
 		Provider: "Provider " + name[strings.IndexByte(name, '.')+1:],
 		Region:   "region-" + name,
@@ -89,7 +89,7 @@ func StartBackend(t testing.TB, name string) *Backend {
 	authority, err := os.ReadFile(s.CA)
 	NoError(t, err)
 	s.Config = backend.Config{
-		Location:        LocationOf(name),
+		BackendLocation: LocationOf(name),
 		Endpoint:        "https://" + s.Address,
 		Bucket:          "blobs",
 		AccessKeyID:     s.Access,
@@ -168,13 +168,20 @@ func NewStorage(t testing.TB, names ...string) *Storage {
 func (r *Storage) PutObjectInNewBucket(t testing.TB, bucket string, lock placement.RegionLock) int64 {
 	t.Helper()
 	to := blob.WriteTarget{
-		Folder: blob.ObjectsFolder,
-		Key:    blob.NewKey(),
-		Rule:   placement.Rule{Class: placement.StorageClasses[1], Lock: lock},
+		Folder:        blob.ObjectsFolder,
+		WrappingKey:   blob.NewKeyEncryptionKey(),
+		PlacementRule: placement.Rule{Class: placement.StorageClasses[1], Lock: lock},
 	}
 	id := mathrand.Int64()
 	NoError(t, r.Catalog.CreateBucket(t.Context(),
-		catalog.Bucket{ID: id, Name: bucket, Tenant: "acme", Key: to.Key, Rule: to.Rule, Created: time.Now()}))
+		catalog.Bucket{
+			ID:              id,
+			Name:            bucket,
+			Tenant:          "acme",
+			BlobWrappingKey: to.WrappingKey,
+			PlacementRule:   to.PlacementRule,
+			Created:         time.Now(),
+		}))
 	c, err := r.Blobs.Write(t.Context(), to, bytes.NewReader(RandomBytes(100)), 100)
 	NoError(t, err)
 	_, err = r.Catalog.PutObject(t.Context(), id, catalog.Object{Key: Canary, Segments: c.Segments}, c.Blobs,

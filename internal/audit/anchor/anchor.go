@@ -76,7 +76,8 @@ func (a *Service) Reconcile(ctx context.Context) error {
 	good, count := true, uint64(0)
 	if anchor, ok := view.AuditAnchor(a.peer); ok {
 		count = anchor.Count
-		if good, err = a.log.Reconcile(audit.Anchor{Count: anchor.Count, Head: [32]byte(anchor.Head)}); err != nil {
+		if good, err = a.log.ReconcileWithAnchor(
+			audit.ChainAnchor{Count: anchor.Count, Head: [32]byte(anchor.Head)}); err != nil {
 			return err
 		}
 	}
@@ -133,7 +134,7 @@ func (a *Service) commitAnchor(ctx context.Context) (uint64, error) {
 	if err := a.Reconcile(ctx); err != nil {
 		return 0, err
 	}
-	at, err := a.log.Anchor()
+	at, err := a.log.SyncAndGetAnchor()
 	if err != nil {
 		return 0, err
 	}

@@ -58,13 +58,13 @@ func (stdoutWriter) Close() error { return nil }
 
 // Forwarder copies the records of one log. It is safe for concurrent use.
 type Forwarder struct {
-	tail *audit.Tail
+	tail *audit.TailReader
 	stop context.CancelFunc
 	done chan struct{}
 }
 
 // Start copies the records of tail to output until Close. It retries after errors, and logs the first.
-func Start(tail *audit.Tail, output Output, logger *slog.Logger) *Forwarder {
+func Start(tail *audit.TailReader, output Output, logger *slog.Logger) *Forwarder {
 	ctx, stop := context.WithCancel(context.Background())
 	f := &Forwarder{tail: tail, stop: stop, done: make(chan struct{})}
 	go f.run(ctx, output, logger)

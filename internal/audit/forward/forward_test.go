@@ -22,7 +22,7 @@ func startForwarder(t *testing.T, output forward.Output, records int) (*audit.Lo
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { log.Close() })
-	tail, err := log.Tail()
+	tail, err := log.NewTailReader()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -60,9 +60,9 @@ func decodeWriteID(text string) (*fsmpb.WriteID, error) {
 const (
 	checkInterval = time.Second
 	checkTimeout  = 5 * time.Second
-	// checksBeforeRefusal is the number of checks without a result before the write id is refused. Until then
+	// checksBeforeWriteIDRefusal is the number of checks without a result before the write id is refused. Until then
 	// the client can complete the change by a retry.
-	checksBeforeRefusal = 60
+	checksBeforeWriteIDRefusal = 60
 )
 
 // Log is the audit log.
@@ -150,7 +150,7 @@ func (t *Tracker) resolveOutcome(ctx context.Context, view *fsm.View, c *pending
 	result := c.finalResult(view)
 	if result == nil {
 		c.searchedThroughIndex = max(c.searchedThroughIndex, view.Index())
-		if c.checkCount++; c.checkCount >= checksBeforeRefusal && !view.Seal().Sealed && ctx.Err() == nil {
+		if c.checkCount++; c.checkCount >= checksBeforeWriteIDRefusal && !view.Seal().Sealed && ctx.Err() == nil {
 			// The next check sees the result. After an error, it tries again.
 			refusal := &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
 			_, _ = t.replica.ProposeCommand(ctx, &fsmpb.Command{
@@ -177,7 +177,8 @@ func (c *pendingWrite) finalResult(view *fsm.View) *fsmpb.Result {
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED, Index: view.Index()}
 	}
 	result := view.ReplayedResult([16]byte(c.writeID.Id), c.writeID.Request, c.searchedThroughIndex)
-	if result == nil && c.writeID.Index < view.DedupWindowFloor() { // never applied, and too old to be applied now
+	// never applied, and too old to be applied now
+	if result == nil && c.writeID.Index < view.MinAcceptedWriteIDIndex() {
 		return &fsmpb.Result{
 			Code:    fsmpb.Code_REFUSED,
 			Index:   view.Index(),

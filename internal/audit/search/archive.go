@@ -20,8 +20,8 @@ const (
 )
 
 // searchArchive returns the next page of the copies of a hole. The first page has the gaps.
-func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, cursor sourceCursor) sourcePage {
-	r, hole := sourcePage{nextCursor: cursor}, cursor.Hole
+func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, cursor auditLogCursor) auditLogPage {
+	r, hole := auditLogPage{nextCursor: cursor}, cursor.Hole
 	all, err := s.cfg.Archive.ArchivedAuditFiles(ctx)
 	if err != nil {
 		r.IsLast, r.gaps = true, []types.AuditGap{unreadableGap(cursor, hole.First, hole.Last)}
@@ -62,7 +62,7 @@ func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, cursor sour
 			r.gaps = append(r.gaps, unreadableGap(cursor, p.FirstSeq, p.LastSeq))
 		}
 		r.Records, r.LastTime = append(r.Records, page.Records...), page.LastTime
-		r.objectNames = append(r.objectNames, slices.Repeat([]string{p.Name}, len(page.Records))...)
+		r.archiveObjectNames = append(r.archiveObjectNames, slices.Repeat([]string{p.Name}, len(page.Records))...)
 		if !page.IsLast && page.LastSeq > q.After {
 			r.nextCursor.After = page.LastSeq
 			return r
@@ -109,7 +109,7 @@ func countFilesBeforeRange(ctx context.Context, q audit.Query, archivedFiles []a
 
 // findArchiveGaps returns the parts of a hole that no object has, as far as they overlap the period of q.
 func findArchiveGaps(
-	ctx context.Context, q audit.Query, cursor sourceCursor, archivedFiles []audit.ArchivedFile,
+	ctx context.Context, q audit.Query, cursor auditLogCursor, archivedFiles []audit.ArchivedFile,
 ) (list []types.AuditGap) {
 	hole := cursor.Hole
 	next := hole.First // first record that no object so far has
@@ -142,7 +142,7 @@ func findArchiveGaps(
 }
 
 // unreadableGap returns the gap for records that the archive did not deliver.
-func unreadableGap(cursor sourceCursor, first, last uint64) types.AuditGap {
+func unreadableGap(cursor auditLogCursor, first, last uint64) types.AuditGap {
 	if last == math.MaxUint64 {
 		last = 0
 	}
@@ -159,7 +159,9 @@ func unreadableGap(cursor sourceCursor, first, last uint64) types.AuditGap {
 // findEarlierIncarnations returns the sources for the logs from before a restore or a recovery. results are
 // the first pages of the members. If no member's log reaches back to the period of q, that is a gap: the
 // state no longer says which peers there were, nor where their logs ended.
-func (s *Searcher) findEarlierIncarnations(ctx context.Context, q audit.Query, results []sourcePage) (r sourcePage) {
+func (s *Searcher) findEarlierIncarnations(
+	ctx context.Context, q audit.Query, results []auditLogPage,
+) (r auditLogPage) {
 	r.IsLast = true
 	var began time.Time
 	for _, peer := range results {
@@ -181,10 +183,10 @@ func (s *Searcher) findEarlierIncarnations(ctx context.Context, q audit.Query, r
 		case n >= 0 && r.newCursors[n].Peer == p.Peer && r.newCursors[n].Incarnation == p.Incarnation:
 			r.newCursors[n].Hole.Last = max(r.newCursors[n].Hole.Last, p.LastSeq)
 		default:
-			r.newCursors = append(r.newCursors, sourceCursor{
+			r.newCursors = append(r.newCursors, auditLogCursor{
 				Peer:        p.Peer,
 				Incarnation: p.Incarnation,
-				Hole:        &audit.Gap{First: p.FirstSeq, Last: p.LastSeq},
+				Hole:        &audit.MissingRecordRange{First: p.FirstSeq, Last: p.LastSeq},
 				Reason:      types.GapMoved,
 			})
 		}

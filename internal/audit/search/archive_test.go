@@ -29,7 +29,7 @@ type fakeKeys struct {
 
 func (k fakeKeys) HashPaths(string) ([]string, error) { return k.hashes, nil }
 
-func (k fakeKeys) DecryptName(name string) (string, error) {
+func (k fakeKeys) DecryptAuditPath(name string) (string, error) {
 	if k.sealed {
 		return "", errors.New("sealed")
 	}
@@ -111,7 +111,7 @@ func newFixture(t *testing.T) *fixture {
 	for i, path := range s.files[:3] {
 		content, err := os.ReadFile(path)
 		s.must(err)
-		first, last, err := audit.RecordRange(path)
+		first, last, err := audit.SeqRangeOfFile(path)
 		s.must(err)
 		s.archive.parts = append(s.archive.parts, audit.ArchivedFile{
 			Name:        filepath.Base(path),
@@ -124,15 +124,15 @@ func newFixture(t *testing.T) *fixture {
 		})
 	}
 	cfg := search.Config{
-		Dir:          s.dir,
-		Transport:    fakeLink{s.net, "a"},
-		MemberIDs:    func() []string { return []string{"a"} },
-		Replica:      replica.New(nil, fsm.New(fsm.Options{}), time.Now),
-		Keys:         fakeKeys{sealed: true},
-		Archive:      &s.archive,
-		Incarnation:  func() uint64 { return s.incarnation },
-		IsReconciled: func() bool { return !s.unconfirmed },
-		Scheduler:    new(timeslice.Scheduler),
+		Dir:                s.dir,
+		Transport:          fakeLink{s.net, "a"},
+		PeerIDs:            func() []string { return []string{"a"} },
+		Replica:            replica.New(nil, fsm.New(fsm.Options{}), time.Now),
+		Keys:               fakeKeys{sealed: true},
+		Archive:            &s.archive,
+		Incarnation:        func() uint64 { return s.incarnation },
+		IsAnchorReconciled: func() bool { return !s.unconfirmed },
+		Scheduler:          new(timeslice.Scheduler),
 	}
 	search.New(cfg).RegisterHandlers()
 	cfg.Keys = fakeKeys{}
@@ -156,20 +156,20 @@ func (s *fixture) open() {
 
 // restartWithout restarts the peer at hour 5 without some files.
 func (s *fixture) restartWithout(files []string, reconcile bool) {
-	anchor, err := s.log.Anchor()
+	anchor, err := s.log.SyncAndGetAnchor()
 	s.must(errors.Join(err, s.log.Close()))
 	s.remove(files...)
 	s.now = hour(5)
 	s.open()
 	if reconcile {
-		_, err = s.log.Reconcile(anchor)
+		_, err = s.log.ReconcileWithAnchor(anchor)
 		s.must(err)
 	}
 }
 
 // emptyOpenFile does what logrotate's copytruncate does. The peer writes on at hour 5.
 func (s *fixture) emptyOpenFile() {
-	_, err := s.log.Anchor()
+	_, err := s.log.SyncAndGetAnchor()
 	s.must(errors.Join(err, os.Truncate(s.files[3], 0)))
 	s.now = hour(5)
 	s.must(s.log.Append(audit.Record{Op: "secret.get", Caller: "other"}, true))

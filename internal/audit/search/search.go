@@ -36,16 +36,16 @@ import (
 const (
 	rpcFindAuditRecords = "audit.find"
 	peerTimeout         = 4 * time.Second // for the answer of one peer
-	// maxSources bounds the sources that one request reads. Further ones wait for a later page.
-	maxSources = 32
+	// maxLogsPerRequest bounds the sources that one request reads. Further ones wait for a later page.
+	maxLogsPerRequest = 32
 )
 
-// Keys reads the names in audit records. Both methods fail while this peer is sealed.
-type Keys interface {
+// PathCrypter reads the names in audit records. Both methods fail while this peer is sealed.
+type PathCrypter interface {
 	// HashPaths returns all hashes that stand for a path.
 	HashPaths(path string) ([]string, error)
-	// DecryptName returns the path of an audit.Record.EncryptedPath.
-	DecryptName(name string) (string, error)
+	// DecryptAuditPath returns the path of an audit.Record.EncryptedPath.
+	DecryptAuditPath(name string) (string, error)
 }
 
 // Archive has the copies of closed audit files.
@@ -59,13 +59,13 @@ type Archive interface {
 type Config struct {
 	Dir         string // audit log of this peer
 	Transport   rpc.Transport
-	MemberIDs   func() []string // ids of all members, this peer included
+	PeerIDs     func() []string // ids of all members, this peer included
 	Replica     *replica.Replica
-	Keys        Keys
+	Keys        PathCrypter
 	Archive     Archive
 	Incarnation func() uint64
-	// IsReconciled reports whether this peer has compared its log with the anchor since it started.
-	IsReconciled func() bool
+	// IsAnchorReconciled reports whether this peer has compared its log with the anchor since it started.
+	IsAnchorReconciled func() bool
 	// Scheduler gives time slices to searches in the log of this peer. Only searches use it: other requests
 	// would wait for the disk, too.
 	Scheduler *timeslice.Scheduler
@@ -77,27 +77,27 @@ type Searcher struct{ cfg Config }
 // New returns a Searcher.
 func New(cfg Config) *Searcher { return &Searcher{cfg} }
 
-// sourceCursor is a directory, or a part of the archive, with the place at which its search continues. The
+// auditLogCursor is a directory, or a part of the archive, with the place at which its search continues. The
 // cursor of a search is the list of its unfinished sources.
-type sourceCursor struct {
+type auditLogCursor struct {
 	Peer    string
 	After   uint64 `json:",omitempty"` // last searched record
-	Checked uint64 `json:",omitempty"` // see audit.FindGaps
+	Checked uint64 `json:",omitempty"` // see audit.FindMissingRanges
 
 	// The next fields are set for a part of the archive.
-	Incarnation uint64     `json:",omitempty"`
-	Hole        *audit.Gap `json:",omitempty"` // records to look for
-	Reason      string     `json:",omitempty"` // of the gap, if the archive lacks them
-	Object      string     `json:",omitempty"` // name of the object that After belongs to
+	Incarnation uint64                    `json:",omitempty"`
+	Hole        *audit.MissingRecordRange `json:",omitempty"` // records to look for
+	Reason      string                    `json:",omitempty"` // of the gap, if the archive lacks them
+	Object      string                    `json:",omitempty"` // name of the object that After belongs to
 }
 
-// sourcePage is one page of one source.
-type sourcePage struct {
+// auditLogPage is one page of one source.
+type auditLogPage struct {
 	audit.Page
-	nextCursor  sourceCursor // where the source continues if all records are used
-	objectNames []string     // for each record of the archive, the name of its object
-	gaps        []types.AuditGap
-	newCursors  []sourceCursor // parts of the archive that must be searched, too
+	nextCursor         auditLogCursor // where the source continues if all records are used
+	archiveObjectNames []string       // for each record of the archive, the name of its object
+	gaps               []types.AuditGap
+	newCursors         []auditLogCursor // parts of the archive that must be searched, too
 }
 
 // findRequest is what one peer asks another.
@@ -109,7 +109,7 @@ type findRequest struct {
 
 type findResponse struct {
 	audit.Page
-	Holes       []audit.Gap
+	Holes       []audit.MissingRecordRange
 	Checked     uint64
 	Unconfirmed bool // the log was not compared with its anchor yet
 }
@@ -123,12 +123,12 @@ func (s *Searcher) RegisterHandlers() {
 				// peer returns all encrypted names, and the other one selects among them.
 				hashes, _ := s.cfg.Keys.HashPaths(q.Prefix)
 				q.Paths = slices.Compact(slices.Sorted(slices.Values(append(q.Paths, hashes...))))
-				q.Decrypt = s.cfg.Keys.DecryptName
+				q.Decrypt = s.cfg.Keys.DecryptAuditPath
 			}
-			r.Unconfirmed = !s.cfg.IsReconciled()
+			r.Unconfirmed = !s.cfg.IsAnchorReconciled()
 			anchor, _ := s.cfg.Replica.View().AuditAnchor(q.Peer)
 			late := s.cfg.Scheduler.RunSlice(ctx, "", func() {
-				r.Holes, r.Checked, err = audit.FindGaps(s.cfg.Dir, q.Query, anchor.GetCount(), q.Checked)
+				r.Holes, r.Checked, err = audit.FindMissingRanges(s.cfg.Dir, q.Query, anchor.GetCount(), q.Checked)
 				if err == nil && len(r.Holes) == 0 {
 					r.Page, err = audit.Find(ctx, s.cfg.Dir, q.Query)
 				}
@@ -148,21 +148,21 @@ func (s *Searcher) Search(ctx context.Context, q types.AuditSearchRequest, revea
 		Since:   q.Since,
 		Until:   q.Until,
 		Prefix:  q.Path,
-		Decrypt: s.cfg.Keys.DecryptName,
+		Decrypt: s.cfg.Keys.DecryptAuditPath,
 	}
 	if hashes, err := s.cfg.Keys.HashPaths(q.Path); err != nil && (revealPaths || q.Path != "") {
 		return answer, err
 	} else if q.Path != "" {
 		query.Paths = hashes
 	}
-	var sources []sourceCursor
+	var sources []auditLogCursor
 	if q.Next == "" {
 		sources = s.initialCursors(query)
 	} else if json.Unmarshal([]byte(q.Next), &sources) != nil {
 		return answer, secret.Invalid("next", "must be the page cursor from the previous response")
 	}
-	active := min(len(sources), maxSources)
-	results := make([]sourcePage, active)
+	active := min(len(sources), maxLogsPerRequest)
+	results := make([]auditLogPage, active)
 	var wg sync.WaitGroup
 	for i, from := range sources[:active] {
 		wg.Go(func() {
@@ -193,16 +193,16 @@ func (s *Searcher) Search(ctx context.Context, q types.AuditSearchRequest, revea
 }
 
 // initialCursors returns the first sources of a search: the members, and the archived logs of former members.
-func (s *Searcher) initialCursors(q audit.Query) (sources []sourceCursor) {
-	members := s.cfg.MemberIDs()
+func (s *Searcher) initialCursors(q audit.Query) (sources []auditLogCursor) {
+	members := s.cfg.PeerIDs()
 	for _, id := range slices.Sorted(slices.Values(members)) {
-		sources = append(sources, sourceCursor{Peer: id})
+		sources = append(sources, auditLogCursor{Peer: id})
 	}
 	for id, anchor := range s.cfg.Replica.View().AuditAnchors() {
 		// A peer goes on answering for a moment after its last anchor.
 		until := time.Unix(0, anchor.Time).Add(time.Minute).UTC()
 		if !slices.Contains(members, id) && q.Overlaps(time.Time{}, until) {
-			hole := audit.Gap{First: 1, Last: anchor.Count, Until: until, Break: true}
+			hole := audit.MissingRecordRange{First: 1, Last: anchor.Count, Until: until, Break: true}
 			sources = append(sources, s.newArchiveCursor(id, hole, types.GapRemoved))
 		}
 	}
@@ -210,30 +210,30 @@ func (s *Searcher) initialCursors(q audit.Query) (sources []sourceCursor) {
 }
 
 // newArchiveCursor returns the source that looks for a hole in the archive.
-func (s *Searcher) newArchiveCursor(peer string, gap audit.Gap, reason string) sourceCursor {
-	return sourceCursor{Peer: peer, Incarnation: s.cfg.Incarnation(), Hole: &gap, Reason: reason}
+func (s *Searcher) newArchiveCursor(peer string, gap audit.MissingRecordRange, reason string) auditLogCursor {
+	return auditLogCursor{Peer: peer, Incarnation: s.cfg.Incarnation(), Hole: &gap, Reason: reason}
 }
 
 // searchPeer asks a peer for the next page of its directory.
-func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, cursor sourceCursor) sourcePage {
+func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, cursor auditLogCursor) auditLogPage {
 	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
 	q.After = cursor.After
 	page, err := findResponse{}, error(rpc.ErrNoResponse)
-	if slices.Contains(s.cfg.MemberIDs(), cursor.Peer) {
+	if slices.Contains(s.cfg.PeerIDs(), cursor.Peer) {
 		ask := findRequest{q, cursor.Peer, cursor.Checked}
 		page, err = rpc.Call[findRequest, findResponse](ctx, s.cfg.Transport, cursor.Peer, rpcFindAuditRecords, ask)
 	}
 	if err != nil {
-		rest := audit.Gap{First: cursor.After + 1, Last: math.MaxUint64, Break: true}
-		return sourcePage{
+		rest := audit.MissingRecordRange{First: cursor.After + 1, Last: math.MaxUint64, Break: true}
+		return auditLogPage{
 			Page:       audit.Page{IsLast: true},
-			newCursors: []sourceCursor{s.newArchiveCursor(cursor.Peer, rest, types.GapUnreachable)},
+			newCursors: []auditLogCursor{s.newArchiveCursor(cursor.Peer, rest, types.GapUnreachable)},
 		}
 	}
-	r := sourcePage{
+	r := auditLogPage{
 		Page:       page.Page,
-		nextCursor: sourceCursor{Peer: cursor.Peer, After: max(cursor.After, page.LastSeq), Checked: page.Checked},
+		nextCursor: auditLogCursor{Peer: cursor.Peer, After: max(cursor.After, page.LastSeq), Checked: page.Checked},
 	}
 	for _, hole := range page.Holes {
 		reason := types.GapMoved
@@ -260,7 +260,7 @@ func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, cursor sourceC
 // mergePages returns the records in the order of time, and the sources of the next page. One source may have
 // come further than another. So mergePages keeps only the records up to the earliest time that an unfinished
 // source has reached. The next page begins with the others.
-func mergePages(results []sourcePage) (records []audit.Record, next []sourceCursor) {
+func mergePages(results []auditLogPage) (records []audit.Record, next []auditLogCursor) {
 	var reached []time.Time
 	for _, r := range results {
 		if len(r.newCursors) > 0 { // a new source has reached no time yet
@@ -278,8 +278,8 @@ func mergePages(results []sourcePage) (records []audit.Record, next []sourceCurs
 		// The source that is complete until then keeps all of its records, even if its clock went back,
 		// so that every page comes further.
 		if at := slices.IndexFunc(r.Records, isLater); at >= 0 && (r.IsLast || !r.LastTime.Equal(complete)) {
-			if r.nextCursor.After, r.IsLast = r.Records[at].Seq-1, false; r.objectNames != nil {
-				r.nextCursor.Object = r.objectNames[at]
+			if r.nextCursor.After, r.IsLast = r.Records[at].Seq-1, false; r.archiveObjectNames != nil {
+				r.nextCursor.Object = r.archiveObjectNames[at]
 			}
 			r.Records = r.Records[:at]
 		}

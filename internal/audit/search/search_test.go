@@ -82,15 +82,15 @@ func TestSearch(t *testing.T) {
 			want++
 		}
 		s := search.New(search.Config{
-			Dir:          dir,
-			Transport:    fakeLink{net, id},
-			MemberIDs:    func() []string { return members },
-			Replica:      replica.New(nil, fsm.New(fsm.Options{}), time.Now),
-			Scheduler:    &searches,
-			Keys:         fakeKeys{hashes: []string{"old", "new of " + id}},
-			Archive:      new(fakeArchive),
-			Incarnation:  func() uint64 { return 1 },
-			IsReconciled: func() bool { return true },
+			Dir:                dir,
+			Transport:          fakeLink{net, id},
+			PeerIDs:            func() []string { return members },
+			Replica:            replica.New(nil, fsm.New(fsm.Options{}), time.Now),
+			Scheduler:          &searches,
+			Keys:               fakeKeys{hashes: []string{"old", "new of " + id}},
+			Archive:            new(fakeArchive),
+			Incarnation:        func() uint64 { return 1 },
+			IsAnchorReconciled: func() bool { return true },
 		})
 		s.RegisterHandlers()
 		if asked == nil {

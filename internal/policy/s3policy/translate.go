@@ -34,7 +34,7 @@ type Translation struct {
 
 var translatedNameSuffix = regexp.MustCompile(`^-s3-[0-9a-f]{16}$`)
 
-// IsTranslatedPolicyName reports whether policyName is a name that Translate(name) gives to its policies.
+// IsTranslatedPolicyName reports whether decryptPolicyName is a name that Translate(name) gives to its policies.
 func IsTranslatedPolicyName(policyName, name string) bool {
 	suffix, ok := strings.CutPrefix(policyName, name)
 	return ok && translatedNameSuffix.MatchString(suffix)

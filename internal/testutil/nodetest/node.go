@@ -114,7 +114,7 @@ func (n *Node) Staged() (fsm.StagedRestore, bool) { return n.parts.Machine.View(
 
 // ClearAbandonedRestore makes this peer check the staging area, as if at these times.
 func (n *Node) ClearAbandonedRestore(times ...time.Time) error {
-	var s backup.StagingProgress
+	var s backup.StagedRestoreProgress
 	for _, now := range times {
 		if err := n.parts.Backup.ClearAbandonedRestore(&s, now); err != nil {
 			return err
@@ -154,16 +154,16 @@ func (n *Node) SubmitShareDirectly(ctx context.Context, share types.SubmitShareR
 }
 
 // PutDamaged creates a secret with a flipped bit in the ciphertext of its name or of its value.
-func (n *Node) PutDamaged(ctx context.Context, path string, part replica.Kind) error {
-	keys := replica.Keys{Seal: n.parts.Seal}
-	token, keyID, tokenErr := keys.Token(replica.KindValue, path)
-	name, nameErr := keys.Encrypt(replica.KindName, token, 0, []byte(path))
-	value, valueErr := keys.Encrypt(replica.KindValue, token, 1, []byte("{}"))
+func (n *Node) PutDamaged(ctx context.Context, path string, part replica.RecordKind) error {
+	keys := replica.Crypter{Seal: n.parts.Seal}
+	token, keyID, tokenErr := keys.LookupTokenFor(replica.KindSecretValue, path)
+	name, nameErr := keys.Encrypt(replica.KindSecretPath, token, 0, []byte(path))
+	value, valueErr := keys.Encrypt(replica.KindSecretValue, token, 1, []byte("{}"))
 	if err := errors.Join(tokenErr, nameErr, valueErr); err != nil {
 		return err
 	}
 	damaged := value
-	if part == replica.KindName {
+	if part == replica.KindSecretPath {
 		damaged = name
 	}
 	damaged[len(damaged)-1] ^= 1

@@ -53,7 +53,7 @@ type Cluster struct {
 	peers   []*testPeer
 	keepers []*testKeeper
 	mu      sync.Mutex
-	sources []*identity.Source
+	sources []*identity.SVIDSource
 }
 
 type testPeer struct {
@@ -366,7 +366,7 @@ func (c *Cluster) KeeperClient(i int, path string) *keeper.Client {
 	k, err := keeper.NewClient(keeper.ClientOptions{
 		Name:         c.keepers[i].name,
 		URL:          "https://" + c.keepers[i].address,
-		Source:       c.IdentitySource(path),
+		Identity:     c.IdentitySource(path),
 		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(TrustDomain)},
 	})
 	if err != nil {
@@ -387,7 +387,7 @@ func (c *Cluster) WorkloadSocket(path string) string {
 }
 
 // IdentitySource opens an identity.
-func (c *Cluster) IdentitySource(path string) *identity.Source {
+func (c *Cluster) IdentitySource(path string) *identity.SVIDSource {
 	c.T.Helper()
 	s, err := identity.Open(context.Background(), identity.Options{Socket: c.WorkloadSocket(path), Timeout: Timeout})
 	if err != nil {

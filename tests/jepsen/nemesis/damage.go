@@ -139,7 +139,7 @@ func inspect(ctx context.Context, raft string) (cluster.DataDirReport, error) {
 	if err := os.CopyFS(dir, os.DirFS(raft)); err != nil {
 		return cluster.DataDirReport{}, err
 	}
-	return cluster.InspectData(ctx, dir)
+	return cluster.InspectDataDir(ctx, dir)
 }
 
 // damageFile flips bits in a file, clears a part of it, or cuts it off. It returns a description of the

@@ -56,7 +56,7 @@ func (d *prober) probe() {
 // call done at the end, even after an error.
 func (t *Target) newProbers(ctx context.Context) (list []*prober, done func(), err error) {
 	const path, application = "flood/honest", "/workload/honest"
-	var sources []*identity.Source
+	var sources []*identity.SVIDSource
 	done = func() {
 		for _, s := range sources {
 			s.Close()

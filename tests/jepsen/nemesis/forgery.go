@@ -58,9 +58,9 @@ func (plaintextWriter) Close() error { return nil }
 func (keylessCipher) Seal(w io.Writer, _ []byte) (io.WriteCloser, error) {
 	return plaintextWriter{w}, nil
 }
-func (keylessCipher) Open(r io.Reader, _ []byte) io.Reader { return r }
-func (keylessCipher) IsTag(string, []byte) (bool, error)   { return true, nil }
-func (keylessCipher) Tag(string) ([]byte, error) {
+func (keylessCipher) Open(r io.Reader, _ []byte) io.Reader       { return r }
+func (keylessCipher) VerifyNameMAC(string, []byte) (bool, error) { return true, nil }
+func (keylessCipher) NameMAC(string) ([]byte, error) {
 	b := make([]byte, 32)
 	_, err := rand.Read(b)
 	return b, err
@@ -93,19 +93,19 @@ func plantForgedObjects(ctx context.Context, archive *snapshot.Archive) error {
 	if err != nil {
 		return err
 	}
-	rings, err := snapshot.Keyrings(list)
+	rings, err := snapshot.KeyringsNewestFirst(list)
 	if err != nil {
 		return err
 	}
 	var h snapshot.Header
 	for _, i := range list {
-		if i.Kind == snapshot.KindSegment && i.Last > h.Last && i.Last < 1<<40 {
+		if i.Kind == snapshot.KindLogSegment && i.Last > h.Last && i.Last < 1<<40 {
 			h = snapshot.Header{
 				Cluster:     i.Cluster,
 				Incarnation: i.Incarnation,
 				Last:        i.Last,
 				Term:        1 << 20,
-				Level:       1,
+				FormatLevel: 1,
 				Peer:        "nexus-1",
 				Created:     time.Now(),
 			}

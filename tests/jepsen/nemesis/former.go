@@ -84,7 +84,7 @@ func attackAsFormerMember(ctx context.Context, t *Target) (Fault, error) {
 type formerMember struct {
 	t         *Target
 	id        string
-	source    *identity.Source
+	source    *identity.SVIDSource
 	cluster   seal.ClusterRef
 	transport *raft.NetworkTransport
 	done      chan struct{} // closed with the transport

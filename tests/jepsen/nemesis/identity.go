@@ -141,7 +141,7 @@ func listOnce(ctx context.Context, api string, svid *x509svid.SVID, bundle *x509
 // transportWithSVID returns a transport that connects with the given SVID, and keeps its connections.
 func transportWithSVID(svid *x509svid.SVID, bundle *x509bundle.Bundle) *http.Transport {
 	return &http.Transport{
-		TLSClientConfig: identity.NewSource(svid, bundle).ClientTLSConfig(func(spiffeid.ID) error { return nil }),
+		TLSClientConfig: identity.NewSVIDSource(svid, bundle).ClientTLSConfig(func(spiffeid.ID) error { return nil }),
 	}
 }
 

@@ -215,12 +215,12 @@ func injectSharesWrong(ctx context.Context, t *Target) (Fault, error) {
 
 // keeperClient returns a client of Keeper i. Its roster names all peers, and has rank as its
 // incarnation and its index. The caller must close it.
-func (t *Target) keeperClient(i int, source *identity.Source, rank uint64) (*keeper.Client, error) {
+func (t *Target) keeperClient(i int, source *identity.SVIDSource, rank uint64) (*keeper.Client, error) {
 	return keeper.NewClient(keeper.ClientOptions{
-		Name: harness.KeeperName(i), URL: t.Keeper(i).Address, Source: source,
+		Name: harness.KeeperName(i), URL: t.Keeper(i).Address, Identity: source,
 		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(harness.TrustDomain)},
-		Members: func() keeper.MemberList {
-			return keeper.MemberList{IDs: peerNames(t.peers()), Incarnation: rank, Index: rank}
+		PeerAllowlist: func() keeper.PeerAllowlist {
+			return keeper.PeerAllowlist{IDs: peerNames(t.peers()), Incarnation: rank, LogIndex: rank}
 		},
 	})
 }

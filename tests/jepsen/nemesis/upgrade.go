@@ -80,7 +80,7 @@ func upgrade(ctx context.Context, t *Target) (Fault, error) {
 	}
 	return fault, harness.Poll(ctx, func() error {
 		s, err := t.Operator.Status(ctx)
-		if err == nil && s.FormatLevel != fsm.Level {
+		if err == nil && s.FormatLevel != fsm.SupportedFormatLevel {
 			err = fmt.Errorf("all are upgraded, and the format level is %d", s.FormatLevel)
 		}
 		return err

@@ -50,7 +50,7 @@ func (j *FSM) Apply(index, term uint64, commands [][]byte) ([][]byte, error) {
 	return out, nil
 }
 
-func (j *FSM) Snapshot() (raftfsm.Snapshot, error) {
+func (j *FSM) Snapshot() (raftfsm.StateSnapshot, error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return Snapshot{slices.Clip(j.entries), j.index}, nil
