@@ -58,7 +58,7 @@ func open(t testing.TB, d database) *catalog.Catalog {
 	return c
 }
 
-// tables opens the database as somebody who has no key.
+// tables opens the database as an attacker who has no key.
 func (d database) tables(t testing.TB) sqldb.DB {
 	t.Helper()
 	db, err := d.openTables(t.Context(), d.address, os.DirFS("."))

@@ -14,7 +14,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// testForgedRowsAreRefused changes the tables as somebody who can write to the database, and has no key.
+// testForgedRowsAreRefused changes the tables as an attacker who can write to the database, and has no key.
 func testForgedRowsAreRefused(t *testing.T, f fixture) {
 	tables, other := f.database.tables(t), f.inNewBucket()
 	exec := func(sql string, args ...any) {
