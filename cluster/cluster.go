@@ -190,9 +190,9 @@ func (c *Config) applyDefaultsAndValidate() error {
 	case c.ColdStart && (c.ColdStartProvider == nil || len(c.Peers) == 0):
 		return errors.New("cluster: ColdStart needs RestoreSource and Peers")
 	case (c.ColdStart || c.AutoJoin != "") && c.AutoAddPeer == nil:
-		return errors.New("cluster: ColdStart and AutoJoin need AutoAddPeer")
+		return errors.New("invalid cluster configuration: ColdStart or AutoJoin is set, but the callback AutoAddPeer is nil")
 	case c.DeadAfter > 0 && c.RemoveDead == nil:
-		return errors.New("cluster: DeadAfter needs RemoveDead")
+		return errors.New("invalid cluster configuration: DeadAfter is set, but the callback RemoveDead is nil")
 	case c.Dir == "" || c.Listener == nil || c.Security == nil || c.StateMachine == nil:
 		return errors.New("cluster: Dir, Listener, Security and StateMachine are required")
 	case c.MaxCommandBytes > 6<<20 || c.MaxCommandBytes < 0 || c.SnapshotAfterLogBytes < 0:

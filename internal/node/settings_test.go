@@ -93,7 +93,7 @@ func TestConfigurationFile(t *testing.T) { // not parallel: the cli package writ
 	}
 	for text, want := range map[string]string{
 		"id: b\ndata-dir: /data\n": `line 2: unknown setting "data-dir"; did you mean "data_dir"?`,
-		"id: b\nheartbeat: soon\n": `line 2: --heartbeat (SPIKE_NEXUS_HEARTBEAT): "soon": must be a duration; ` +
+		"id: b\nheartbeat: soon\n": `line 2: --heartbeat (SPIKE_NEXUS_HEARTBEAT): "soon": the value must be a duration; ` +
 			`for example: --heartbeat 500ms`,
 		"peers: [a=1:1, b=1:1]\n": "line 1: --peers",
 		"id: b\nid: c\n":          `"id" already defined`,

@@ -250,10 +250,10 @@ func parsePageElement(page []byte, i int, leaf bool) (key, value []byte, start u
 			uint64(littleEndian.Uint32(e[12:]))
 	}
 	if at+position+keySize+valueSize > uint64(len(page)) {
-		return nil, nil, 0, errors.New("a key/value element extends beyond the end of its bbolt page")
+		return nil, nil, 0, errors.New("a stored entry is longer than the page that holds it")
 	}
 	if keySize == 0 {
-		return nil, nil, 0, errors.New("an element has no key in this bbolt page")
+		return nil, nil, 0, errors.New("a stored entry has an empty lookup key")
 	}
 	key = e[position : position+keySize]
 	if !leaf {

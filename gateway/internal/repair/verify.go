@@ -104,7 +104,7 @@ func listCopySizesInRange(
 	ctx context.Context, store blob.Backend, after, through catalog.BlobID,
 ) (map[blob.CopyObjectName]int64, error) {
 	if store.Health() >= backend.HealthClockSkewed { // each attempt would wait for a timeout
-		return nil, errors.New("the store does not answer")
+		return nil, errors.New("the S3 store is down or its clock is wrong, so its copies were not listed")
 	}
 	listed := map[blob.CopyObjectName]int64{}
 	marker, end := blob.ObjectsFolder.ListStartAfter(after), blob.ObjectsFolder.ListStartAfter(through)

@@ -189,7 +189,7 @@ func (t Table[C]) parseValue(s Setting[C], config *C, value string) (err error) 
 		*field, err = time.ParseDuration(value)
 	}
 	if err != nil {
-		return t.invalidValueError(s, value, errors.New("must be "+kind))
+		return t.invalidValueError(s, value, errors.New("the value must be "+kind))
 	}
 	return nil
 }

@@ -82,7 +82,7 @@ func TestFlagOverridesEnvironmentOverridesFileOverridesDefault(t *testing.T) {
 func TestErrorsNameTheSettingAndAnExample(t *testing.T) {
 	for text, want := range map[string]string{
 		"name: a\nmax-count: 2\n": `line 2: unknown setting "max-count"; did you mean "max_count"?`,
-		"max_count: many\n": `--max-count (SPIKE_TEST_COUNT): "many": must be a whole number; for example: ` +
+		"max_count: many\n": `--max-count (SPIKE_TEST_COUNT): "many": the value must be a whole number; for example: ` +
 			`--max-count 1`,
 		"interval: 5\n":     "must be a duration",
 		"domains: [a, b]\n": "separate list items by commas",
