@@ -33,21 +33,21 @@ var admissionClasses = [classCount]struct {
 	limits concurrencyLimits
 }{
 	ClassDefault: {"requests", concurrencyLimits{
-		maxRunning:       256,
-		runningPerCaller: 64,
-		maxWaiting:       2048,
-		waitingPerCaller: 512,
-		maxWait:          2 * time.Second,
+		maxRunning:          256,
+		maxRunningPerCaller: 64,
+		maxWaiting:          2048,
+		maxWaitingPerCaller: 512,
+		maxWait:             2 * time.Second,
 	}},
 	ClassAdmin: {"operators", concurrencyLimits{
-		maxRunning:       128,
-		runningPerCaller: 8,
-		maxWaiting:       64,
-		waitingPerCaller: 16,
-		maxWait:          2 * time.Second,
+		maxRunning:          128,
+		maxRunningPerCaller: 8,
+		maxWaiting:          64,
+		maxWaitingPerCaller: 16,
+		maxWait:             2 * time.Second,
 	}},
-	ClassWatch:  {"watches", concurrencyLimits{maxRunning: 1024, runningPerCaller: 256}},
-	ClassStream: {"streams", concurrencyLimits{maxRunning: 64, runningPerCaller: 16}},
+	ClassWatch:  {"watches", concurrencyLimits{maxRunning: 1024, maxRunningPerCaller: 256}},
+	ClassStream: {"streams", concurrencyLimits{maxRunning: 64, maxRunningPerCaller: 16}},
 }
 
 // admit waits for a slot for x.
@@ -61,7 +61,7 @@ func (s *Server) admit(x *Exchange) error {
 		a.rejectedCount.Add(1)
 		return errOverloaded
 	}
-	x.slotLimiter = a
+	x.heldSlotLimiter = a
 	return nil
 }
 
@@ -89,9 +89,9 @@ type concurrencyLimiter struct {
 // concurrencyLimits are the bounds for the requests of one peer. A request that would exceed the bounds on
 // waiting is refused at once.
 type concurrencyLimits struct {
-	maxRunning, runningPerCaller int
-	maxWaiting, waitingPerCaller int
-	maxWait                      time.Duration // longest wait for a slot
+	maxRunning, maxRunningPerCaller int
+	maxWaiting, maxWaitingPerCaller int
+	maxWait                         time.Duration // longest wait for a slot
 }
 
 // callerQueue holds the requests of one identity.
@@ -124,7 +124,7 @@ func (a *concurrencyLimiter) acquire(ctx context.Context, caller string) bool {
 	case <-timer.C:
 	case <-ctx.Done():
 	}
-	return !a.cancelWait(caller, w) && a.keepLateGrant(ctx, caller)
+	return !a.cancelWait(caller, w) && a.keepSlotUnlessCanceled(ctx, caller)
 }
 
 // enqueue admits a request (true), makes it wait (a waiter) or refuses it (false).
@@ -136,13 +136,13 @@ func (a *concurrencyLimiter) enqueue(caller string) (*slotWaiter, bool) {
 		q = &callerQueue{caller: caller}
 	}
 	switch {
-	case a.runningCount < a.limits.maxRunning && q.runningCount < a.limits.runningPerCaller:
+	case a.runningCount < a.limits.maxRunning && q.runningCount < a.limits.maxRunningPerCaller:
 		// If this identity has waiting requests, it already runs as many as it may: see grant.
 		a.callerQueues[caller] = q
 		a.runningCount++
 		q.runningCount++
 		return nil, true
-	case len(q.waiters) >= a.limits.waitingPerCaller:
+	case len(q.waiters) >= a.limits.maxWaitingPerCaller:
 		return nil, false
 	case a.waitingCount >= a.limits.maxWaiting && len(q.waiters) >= a.limits.maxWaiting/(len(a.backloggedQueues)+1):
 		// A few identities may fill the queue, but then others still get their part.
@@ -180,9 +180,9 @@ func (a *concurrencyLimiter) cancelWait(caller string, w *slotWaiter) bool {
 	return false
 }
 
-// keepLateGrant decides whether a request uses a slot that was granted at the last moment. If ctx has
+// keepSlotUnlessCanceled decides whether a request uses a slot that was granted at the last moment. If ctx has
 // ended, the slot is returned.
-func (a *concurrencyLimiter) keepLateGrant(ctx context.Context, caller string) bool {
+func (a *concurrencyLimiter) keepSlotUnlessCanceled(ctx context.Context, caller string) bool {
 	if ctx.Err() == nil {
 		return true
 	}
@@ -207,7 +207,7 @@ func (a *concurrencyLimiter) grantFreeSlots() {
 	for skipped := 0; a.runningCount < a.limits.maxRunning && skipped < len(a.backloggedQueues); {
 		q := a.backloggedQueues[0]
 		a.backloggedQueues = a.backloggedQueues[1:]
-		if q.runningCount >= a.limits.runningPerCaller {
+		if q.runningCount >= a.limits.maxRunningPerCaller {
 			a.backloggedQueues = append(a.backloggedQueues, q)
 			skipped++
 			continue

@@ -32,25 +32,25 @@ type memoryBudget struct {
 
 // callerUsage is the memory of one identity.
 type callerUsage struct {
-	caller              string
-	reservedBytes       int
-	reservationCount    int
-	waitingReservations []*memoryReservation // the oldest first
+	caller                string
+	reservedBytes         int
+	reservationCount      int
+	evictableReservations []*memoryReservation // the oldest first
 }
 
 // memoryReservation is the body and the response of one request. The mutex of the memoryBudget guards it.
 type memoryReservation struct {
-	callerUsage   *callerUsage // nil before register
-	reservedBytes int
-	interruptWait func() // ends the wait
-	isEvicted     bool   // the request was evicted to make room for others
+	callerUsage         *callerUsage // nil before register
+	reservedBytes       int
+	interruptClientWait func() // ends the wait
+	isEvicted           bool   // the request was evicted to make room for others
 }
 
-// reservationOverhead is what a waiting request needs apart from its body: a goroutine and buffers.
-const reservationOverhead = 32 << 10
+// requestOverheadBytes is what a waiting request needs apart from its body: a goroutine and buffers.
+const requestOverheadBytes = 32 << 10
 
-// budgetPerCaller is enough for 64 requests with the largest body. One identity may run as many at once.
-const budgetPerCaller, totalBudgetBytes = 80 << 20, 256 << 20
+// perCallerBudgetBytes is enough for 64 requests with the largest body. One identity may run as many at once.
+const perCallerBudgetBytes, totalBudgetBytes = 80 << 20, 256 << 20
 
 var errEvicted = errors.New("request canceled: its client is too slow, and other requests need the memory")
 
@@ -71,14 +71,14 @@ func (b *memoryBudget) register(r *memoryReservation, caller string) {
 	*r = memoryReservation{callerUsage: u}
 }
 
-// startWait notes that r waits for its client from now on, and returns at once. To make room, b calls interrupt
+// startClientWait notes that r waits for its client from now on, and returns at once. To make room, b calls interrupt
 // with the mutex locked, so interrupt must not call b.
-func (b *memoryBudget) startWait(r *memoryReservation, interrupt func()) {
+func (b *memoryBudget) startClientWait(r *memoryReservation, interrupt func()) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	r.interruptWait = interrupt
-	r.callerUsage.waitingReservations = append(r.callerUsage.waitingReservations, r)
-	b.grow(r, reservationOverhead)
+	r.interruptClientWait = interrupt
+	r.callerUsage.evictableReservations = append(r.callerUsage.evictableReservations, r)
+	b.grow(r, requestOverheadBytes)
 }
 
 // reserve counts n more bytes before they are allocated. It returns false if the request was evicted.
@@ -91,14 +91,14 @@ func (b *memoryBudget) reserve(r *memoryReservation, n int) bool {
 	return !r.isEvicted
 }
 
-// endWait notes that r no longer waits. From then on, r is not evicted to make room. endWait returns false if
-// it was evicted before.
-func (b *memoryBudget) endWait(r *memoryReservation) bool {
+// endClientWait notes that r no longer waits. From then on, r is not evicted to make room. endClientWait returns false
+// if it was evicted before.
+func (b *memoryBudget) endClientWait(r *memoryReservation) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if !r.isEvicted {
 		b.removeWaiting(r)
-		b.grow(r, -reservationOverhead)
+		b.grow(r, -requestOverheadBytes)
 	}
 	return !r.isEvicted
 }
@@ -121,20 +121,20 @@ func (b *memoryBudget) grow(r *memoryReservation, n int) {
 	r.reservedBytes += n
 	r.callerUsage.reservedBytes += n
 	b.reservedBytes += n
-	for r.callerUsage.reservedBytes > b.maxBytesPerCaller && len(r.callerUsage.waitingReservations) > 0 {
-		b.evict(r.callerUsage.waitingReservations[0])
+	for r.callerUsage.reservedBytes > b.maxBytesPerCaller && len(r.callerUsage.evictableReservations) > 0 {
+		b.evict(r.callerUsage.evictableReservations[0])
 	}
 	for b.reservedBytes > b.maxTotalBytes {
 		var largest *callerUsage
 		for _, u := range b.usageByCaller {
-			if len(u.waitingReservations) > 0 && (largest == nil || u.reservedBytes > largest.reservedBytes) {
+			if len(u.evictableReservations) > 0 && (largest == nil || u.reservedBytes > largest.reservedBytes) {
 				largest = u
 			}
 		}
 		if largest == nil {
 			return
 		}
-		b.evict(largest.waitingReservations[0])
+		b.evict(largest.evictableReservations[0])
 	}
 }
 
@@ -145,12 +145,12 @@ func (b *memoryBudget) evict(r *memoryReservation) {
 	b.reservedBytes -= r.reservedBytes
 	r.reservedBytes = 0
 	b.evictionCount.Add(1)
-	r.interruptWait()
+	r.interruptClientWait()
 }
 
 func (b *memoryBudget) removeWaiting(r *memoryReservation) {
-	if i := slices.Index(r.callerUsage.waitingReservations, r); i >= 0 {
-		r.callerUsage.waitingReservations = slices.Delete(r.callerUsage.waitingReservations, i, i+1)
+	if i := slices.Index(r.callerUsage.evictableReservations, r); i >= 0 {
+		r.callerUsage.evictableReservations = slices.Delete(r.callerUsage.evictableReservations, i, i+1)
 	}
 }
 
@@ -206,10 +206,10 @@ func (s *Server) readBody(x *Exchange) error {
 		return nil
 	}
 	control := http.NewResponseController(x.w)
-	s.memoryBudget.startWait(&x.reservation, func() { _ = control.SetReadDeadline(time.Now()) })
+	s.memoryBudget.startClientWait(&x.reservation, func() { _ = control.SetReadDeadline(time.Now()) })
 	body, err := s.memoryBudget.readAll(&x.reservation, http.MaxBytesReader(x.w, r.Body, limit), r.ContentLength, limit)
 	x.body = body
-	if !s.memoryBudget.endWait(&x.reservation) {
+	if !s.memoryBudget.endClientWait(&x.reservation) {
 		x.closeConnection()
 		return errOverloaded
 	}

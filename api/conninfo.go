@@ -12,8 +12,8 @@ import (
 
 // connInfo holds when a connection was opened, and how often this process had been paused until then.
 type connInfo struct {
-	openedAt         time.Time
-	pauseCountAtOpen uint64
+	openedAt          time.Time
+	freezeCountAtOpen uint64
 }
 
 // connInfoKey is the context key of a request's connInfo.
@@ -28,7 +28,7 @@ type connWithInfo struct {
 // may send a request before the server has completed the handshake.
 type connInfoListener struct {
 	net.Listener
-	pauseDetector *freeze.Detector
+	freezeDetector *freeze.ProcessFreezeDetector
 }
 
 func (l connInfoListener) Accept() (net.Conn, error) {
@@ -36,7 +36,7 @@ func (l connInfoListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &connWithInfo{c, connInfo{openedAt: time.Now(), pauseCountAtOpen: l.pauseDetector.Count()}}, nil
+	return &connWithInfo{c, connInfo{openedAt: time.Now(), freezeCountAtOpen: l.freezeDetector.FreezeCount()}}, nil
 }
 
 func contextWithConnInfo(ctx context.Context, c net.Conn) context.Context {
@@ -51,7 +51,7 @@ func contextWithConnInfo(ctx context.Context, c net.Conn) context.Context {
 // be carried out. A request on a newer connection is new, because clients send requests only after the handshake.
 func (s *Server) predatesProcessFreeze(r *http.Request) bool {
 	info, ok := r.Context().Value(connInfoKey{}).(connInfo)
-	return ok && info.pauseCountAtOpen != s.cfg.PauseDetector.Count()
+	return ok && info.freezeCountAtOpen != s.cfg.FreezeDetector.FreezeCount()
 }
 
 // certExpiresSoon reports whether the client certificate of r expires soon. The response then asks the client to

@@ -52,7 +52,7 @@ func TestRequestsFromBeforeAPauseAreRejected(t *testing.T) {
 		if reason, closes := ask(old, path); reason == "stood_still" || closes {
 			t.Fatalf("%s: before anything happened: %q, connection closed %t", path, reason, closes)
 		}
-		slept.Add(int64(freeze.Threshold) + 1)
+		slept.Add(int64(freeze.MaxTickGap) + 1)
 		if reason, closes := ask(old, path); reason != "stood_still" || !closes {
 			t.Errorf("%s: after a pause: %q, connection closed %t", path, reason, closes)
 		}

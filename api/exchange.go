@@ -33,10 +33,10 @@ type Exchange struct {
 	w          http.ResponseWriter
 	sentStatus int // 0 until the header is sent
 
-	body        []byte
-	bodyErr     error
-	reservation memoryReservation
-	slotLimiter *concurrencyLimiter // in which the request holds a slot, or nil
+	body            []byte
+	bodyErr         error
+	reservation     memoryReservation
+	heldSlotLimiter *concurrencyLimiter // in which the request holds a slot, or nil
 }
 
 // Context returns the context of the request. It ends when the client leaves, or when its timeout is over.
@@ -84,7 +84,7 @@ func (x *Exchange) WriteHeader(status int) {
 		return
 	}
 	x.sentStatus = status
-	if index := x.Request.ResponseIndex; index != nil {
+	if index := x.Request.ResponseRaftIndexOut; index != nil {
 		if token := x.server.cfg.Store.IndexToken(*index); token != "" {
 			x.Header().Set(types.HeaderIndexToken, token)
 		}
@@ -178,19 +178,19 @@ func (x *Exchange) checkCredential() error {
 // releaseSlotBeforeWrite gives back the request's slot before a response of n bytes is sent, so that a client that
 // reads slowly holds none. The response counts against the memory budget until the client has read it.
 func (x *Exchange) releaseSlotBeforeWrite(n int) {
-	if x.slotLimiter == nil {
+	if x.heldSlotLimiter == nil {
 		return
 	}
 	x.releaseSlot()
 	control := http.NewResponseController(x.w)
-	x.server.memoryBudget.startWait(&x.reservation, func() { _ = control.SetWriteDeadline(time.Now()) })
+	x.server.memoryBudget.startClientWait(&x.reservation, func() { _ = control.SetWriteDeadline(time.Now()) })
 	x.server.memoryBudget.reserve(&x.reservation, n)
 }
 
 func (x *Exchange) releaseSlot() {
-	if x.slotLimiter != nil {
-		x.slotLimiter.release(x.principal.Caller.ID)
-		x.slotLimiter = nil
+	if x.heldSlotLimiter != nil {
+		x.heldSlotLimiter.release(x.principal.Caller.ID)
+		x.heldSlotLimiter = nil
 	}
 }
 

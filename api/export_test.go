@@ -56,7 +56,7 @@ func (l Admission) CancelWait(caller string, granted <-chan struct{}) bool {
 
 // KeepLateGrant is called by a request that was granted its slot just as it gave up.
 func (l Admission) KeepLateGrant(ctx context.Context, caller string) bool {
-	return l.a.keepLateGrant(ctx, caller)
+	return l.a.keepSlotUnlessCanceled(ctx, caller)
 }
 
 // Queues returns the number of known identities, and the number of those with waiting requests.
@@ -68,7 +68,7 @@ func (l Admission) Queues() (callers, backlog int) {
 
 // SetWatchLimits replaces the limits on watches. Call it before Serve.
 func (s *Server) SetWatchLimits(all, each int) {
-	s.limiterByClass[ClassWatch] = newConcurrencyLimiter(concurrencyLimits{maxRunning: all, runningPerCaller: each})
+	s.limiterByClass[ClassWatch] = newConcurrencyLimiter(concurrencyLimits{maxRunning: all, maxRunningPerCaller: each})
 }
 
 // SetStreamDefaults replaces the limits on streams, and the longest times for a chunk and for
@@ -76,8 +76,8 @@ func (s *Server) SetWatchLimits(all, each int) {
 func SetStreamDefaults(all, each int, timeout, others time.Duration) (undo func()) {
 	l, p, r, w := admissionClasses[ClassStream].limits, streamChunkTimeout, readTimeout, writeTimeout
 	admissionClasses[ClassStream].limits, streamChunkTimeout, readTimeout, writeTimeout = concurrencyLimits{
-		maxRunning:       all,
-		runningPerCaller: each,
+		maxRunning:          all,
+		maxRunningPerCaller: each,
 	}, timeout, others, others
 	return func() {
 		admissionClasses[ClassStream].limits, streamChunkTimeout, readTimeout, writeTimeout = l, p, r, w
@@ -106,10 +106,10 @@ func (s *Server) Waiting() int {
 }
 
 // ReservationOverhead is the memory that one waiting request counts for, apart from its body.
-const ReservationOverhead = reservationOverhead
+const ReservationOverhead = requestOverheadBytes
 
 // SetConnections replaces the limits on open connections, in all and of each identity. Call it before
 // Serve.
 func (s *Server) SetConnections(all, each int) {
-	s.connLimits = connlimit.Limits{Total: all, PerIdentity: each}
+	s.connLimits = connlimit.Limits{MaxConns: all, MaxConnsPerIdentity: each}
 }

@@ -42,7 +42,7 @@ func parseConsistency(h http.Header) (store.Consistency, string, error) {
 			return 0, "", secret.Invalid(types.HeaderIndexToken,
 				"is required for reads of level index; use the token of an earlier response")
 		}
-		return store.AtIndex, token, nil
+		return store.AtLeastIndexToken, token, nil
 	}
 	return 0, "", secret.Invalid(types.HeaderConsistency, "must be linearizable or index")
 }
@@ -75,7 +75,7 @@ func parseIdempotencyKey(key string, index []string) (store.WriteID, error) {
 		return w, nil
 	}
 	var err error
-	if w.Index, err = strconv.ParseUint(index[0], 10, 64); err != nil || len(index) > 1 {
+	if w.IndexBeforeFirstAttempt, err = strconv.ParseUint(index[0], 10, 64); err != nil || len(index) > 1 {
 		return store.WriteID{}, secret.Invalid(types.HeaderIndex, "must be an index from an earlier response")
 	}
 	return w, nil
@@ -87,16 +87,16 @@ func parseWriteID(header string) (store.WriteID, error) {
 	}
 	id, index, _ := strings.Cut(header, ".")
 	var w store.WriteID
-	index, w.IsRetry = strings.CutSuffix(index, types.WriteIDRetry)
+	index, w.IsRetry = strings.CutSuffix(index, types.WriteIDRetrySuffix)
 	n, err := hex.Decode(w.ID[:], []byte(id[:min(len(id), 2*len(w.ID))]))
 	if err != nil || n != len(w.ID) || len(id) != 2*len(w.ID) || w.ID == ([16]byte{}) {
 		return store.WriteID{}, secret.Invalid(types.HeaderWriteID, "must be 32 hexadecimal digits, a dot and an index")
 	}
-	if w.Index, err = strconv.ParseUint(index, 10, 64); err != nil {
+	if w.IndexBeforeFirstAttempt, err = strconv.ParseUint(index, 10, 64); err != nil {
 		return store.WriteID{}, secret.Invalid(types.HeaderWriteID, "must be 32 hexadecimal digits, a dot and an index")
 	}
 	// This peer's own index would admit a retry whose result is already forgotten.
-	if w.IsRetry && w.Index == 0 {
+	if w.IsRetry && w.IndexBeforeFirstAttempt == 0 {
 		return store.WriteID{}, secret.Invalid(types.HeaderWriteID,
 			"a retry needs an index from a response before the first attempt of the write")
 	}

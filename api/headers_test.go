@@ -34,10 +34,10 @@ func FuzzParseWriteID(f *testing.F) {
 			return
 		}
 		id, index, _ := strings.Cut(s, ".")
-		index, retry := strings.CutSuffix(index, types.WriteIDRetry)
-		if w.ID == ([16]byte{}) || w.IsRetry != retry || retry && w.Index == 0 ||
+		index, retry := strings.CutSuffix(index, types.WriteIDRetrySuffix)
+		if w.ID == ([16]byte{}) || w.IsRetry != retry || retry && w.IndexBeforeFirstAttempt == 0 ||
 			fmt.Sprintf("%x", w.ID) != strings.ToLower(id) ||
-			fmt.Sprint(w.Index) != strings.TrimLeft(index[:len(index)-1], "0")+index[len(index)-1:] {
+			fmt.Sprint(w.IndexBeforeFirstAttempt) != strings.TrimLeft(index[:len(index)-1], "0")+index[len(index)-1:] {
 			t.Fatalf("%q was read as %+v", s, w)
 		}
 	})

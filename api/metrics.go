@@ -10,9 +10,9 @@ import (
 	"github.com/spike-ha/spike-ha/internal/metrics"
 )
 
-// statusLabels has the values of the label "code". Other statuses count as "other", because a client can choose the
-// status of a health check. So do requests without a whole response.
-var statusLabels = func() map[int]string {
+// metricLabelByStatus has the values of the label "code". Other statuses count as "other", because a client can choose
+// the status of a health check. So do requests without a whole response.
+var metricLabelByStatus = func() map[int]string {
 	labels := map[int]string{}
 	for _, status := range []int{
 		200, 400, 401, 403, 404, 405, 409, 410, 412, 413, 428, 429, 473, 474, 500, 501, 503, 504, 507, 530,
@@ -46,7 +46,7 @@ func newRequestMetrics() *requestMetrics {
 func (m *requestMetrics) addRoute(route string) { m.durations.WithLabelValues(route) }
 
 func (m *requestMetrics) observe(route string, status int, duration time.Duration) {
-	code, ok := statusLabels[status]
+	code, ok := metricLabelByStatus[status]
 	if !ok {
 		code = "other"
 	}
@@ -77,5 +77,5 @@ func (s *Server) CollectMetrics(sink metrics.Sink) {
 	if listener := s.listener.Load(); listener != nil {
 		connections = listener.Stats()
 	}
-	sink.Connections("api", connections)
+	sink.ConnStats("api", connections)
 }

@@ -77,11 +77,11 @@ func (s *Server) handle(x *Exchange, methodErr error) error {
 	}
 	defer cancel()
 	x.HTTP = x.HTTP.WithContext(ctx)
-	if err := s.beginRequest(x); err != nil {
+	if err := s.fillStoreRequest(x); err != nil {
 		return err
 	}
 	if x.route.AllowWhile&Sealed == 0 && s.cfg.Store.Sealed() {
-		return s.cfg.Store.RejectSealed(x.Request)
+		return s.cfg.Store.AuditSealedRefusal(x.Request)
 	}
 	if methodErr != nil {
 		return methodErr
@@ -98,9 +98,9 @@ func (s *Server) checkServableInPeerState(x *Exchange) error {
 	}
 	rejected := AnyPeerCondition &^ x.route.AllowWhile
 	switch {
-	case rejected&Removed != 0 && s.cfg.IsRemoved():
+	case rejected&Removed != 0 && s.cfg.IsPeerRemoved():
 		return errPeerRemoved
-	case rejected&Paused != 0 && s.predatesProcessFreeze(x.HTTP):
+	case rejected&FrozenSinceConnect != 0 && s.predatesProcessFreeze(x.HTTP):
 		x.closeConnection()
 		return store.ErrProcessWasFrozen
 	case rejected&Draining != 0 && isClosed:
@@ -117,15 +117,15 @@ func (s *Server) assignRequestID(x *Exchange) {
 	x.Header().Set(types.HeaderIndex, strconv.FormatUint(s.cfg.Store.ReadStateIndex(), 10))
 }
 
-// beginRequest fills x.Request.
-func (s *Server) beginRequest(x *Exchange) error {
+// fillStoreRequest fills x.Request.
+func (s *Server) fillStoreRequest(x *Exchange) error {
 	s.assignRequestID(x)
 	if err := x.checkCredential(); err != nil {
 		return err
 	}
 	r := x.HTTP
 	x.Request.Caller = x.principal.Caller
-	x.Request.ResponseIndex = new(uint64)
+	x.Request.ResponseRaftIndexOut = new(uint64)
 	x.Request.PredatesProcessFreeze = func() bool { return s.predatesProcessFreeze(r) }
 	return parseHeaders(r.Header, &x.Request)
 }

@@ -29,7 +29,7 @@ type Principal struct {
 
 // Route has everything that the pipeline knows about one operation.
 type Route struct {
-	// Methods are the accepted HTTP methods. Other methods get a *MethodError. Empty means all.
+	// Methods are the accepted HTTP methods. Other methods get a *MethodNotAllowedError. Empty means all.
 	Methods []string
 	// Pattern is an escaped path, in which:
 	//
@@ -59,22 +59,26 @@ type State uint8
 
 // The states in which a request is rejected, unless its route allows them.
 const (
-	Sealed   State = 1 << iota // the peer has no keys
-	Draining                   // a drain has closed the peer to applications
-	Removed                    // the peer is no longer a member
-	Paused                     // the process was paused after the connection was opened
+	Sealed             State = 1 << iota // the peer has no keys
+	Draining                             // a drain has closed the peer to applications
+	Removed                              // the peer is no longer a member
+	FrozenSinceConnect                   // the process was paused after the connection was opened
 
-	AnyPeerCondition = Sealed | Draining | Removed | Paused
+	AnyPeerCondition = Sealed | Draining | Removed | FrozenSinceConnect
 )
 
-// MethodError is the error for a request whose path has routes, but none for its method.
-type MethodError struct{ Allowed []string }
+// MethodNotAllowedError is the error for a request whose path has routes, but none for its method.
+type MethodNotAllowedError struct{ Allowed []string }
 
 // Error implements error.
-func (e *MethodError) Error() string { return "the method must be " + strings.Join(e.Allowed, " or ") }
+func (e *MethodNotAllowedError) Error() string {
+	return "the method must be " + strings.Join(e.Allowed, " or ")
+}
 
 // Unwrap returns the same error with the code secret.CodeInvalid.
-func (e *MethodError) Unwrap() error { return secret.Errorf(secret.CodeInvalid, "%s", e.Error()) }
+func (e *MethodNotAllowedError) Unwrap() error {
+	return secret.Errorf(secret.CodeInvalid, "%s", e.Error())
+}
 
 // mountedRoute is a route with its protocol.
 type mountedRoute struct {
@@ -84,8 +88,8 @@ type mountedRoute struct {
 
 // router is the route table. It is not changed while the server runs.
 type router struct {
-	byPattern      map[string][]*mountedRoute // routes of one pattern differ in their methods
-	wildcardRoutes []string                   // patterns with parameters, in the order of mounting
+	byPattern        map[string][]*mountedRoute // routes of one pattern differ in their methods
+	wildcardPatterns []string                   // patterns with parameters, in the order of mounting
 }
 
 // add panics if two routes would match the same requests.
@@ -97,7 +101,7 @@ func (t *router) add(route *mountedRoute) {
 		}
 	}
 	if len(others) == 0 && strings.Contains(route.Pattern, "{") {
-		t.wildcardRoutes = append(t.wildcardRoutes, route.Pattern)
+		t.wildcardPatterns = append(t.wildcardPatterns, route.Pattern)
 	}
 	t.byPattern[route.Pattern] = append(others, route)
 }
@@ -107,7 +111,7 @@ func (r *Route) acceptsMethod(method string) bool {
 }
 
 // match returns the route of r, or nil. If only the method differs, it returns a route of the same pattern and a
-// *MethodError.
+// *MethodNotAllowedError.
 func (t *router) match(r *http.Request) (*mountedRoute, error) {
 	routes := t.lookup(r)
 	if len(routes) == 0 {
@@ -120,7 +124,7 @@ func (t *router) match(r *http.Request) (*mountedRoute, error) {
 		}
 		allowed = append(allowed, route.Methods...)
 	}
-	return routes[0], &MethodError{Allowed: allowed}
+	return routes[0], &MethodNotAllowedError{Allowed: allowed}
 }
 
 func (t *router) lookup(r *http.Request) []*mountedRoute {
@@ -131,7 +135,7 @@ func (t *router) lookup(r *http.Request) []*mountedRoute {
 	if routes := t.byPattern[path]; routes != nil {
 		return routes
 	}
-	for _, pattern := range t.wildcardRoutes {
+	for _, pattern := range t.wildcardPatterns {
 		if parameters, ok := matchPattern(pattern, path, r.URL.RawQuery); ok {
 			for name, value := range parameters {
 				r.SetPathValue(name, value)

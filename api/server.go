@@ -27,14 +27,14 @@ type Config struct {
 	// DrainState, if set, reports the progress of a drain. With isDraining, the server still responds, but closes each
 	// connection after its response. With isClosed, it is in the state Draining.
 	DrainState func() (isDraining, isClosed bool)
-	// IsRemoved, if set, reports whether this peer is no longer a member.
-	IsRemoved func() bool
-	// PauseDetector counts how often this process was paused. If it is nil, the server uses a new detector.
-	PauseDetector *freeze.Detector
+	// IsPeerRemoved, if set, reports whether this peer is no longer a member.
+	IsPeerRemoved func() bool
+	// FreezeDetector counts how often this process was paused. If it is nil, the server uses a new detector.
+	FreezeDetector *freeze.ProcessFreezeDetector
 	// TrustBundleChanged, if set, returns a channel that is closed when the trusted authorities change next.
 	TrustBundleChanged func() <-chan struct{}
-	// MultiClientNetworks are networks in which one address stands for many clients.
-	MultiClientNetworks []netip.Prefix
+	// SharedAddressNetworks are networks in which one address stands for many clients.
+	SharedAddressNetworks []netip.Prefix
 }
 
 // Server serves the mounted protocols on one listener.
@@ -61,26 +61,26 @@ const idleTimeout = 2 * time.Minute
 // Limits for open connections. SPIKE's SDK opens one per call and leaves it idle for 30 s, so an identity that has no
 // slot left loses its longest idle connection. Operators have reserved slots.
 var (
-	connLimits         = connlimit.Limits{Total: 3072, PerIdentity: 1024}
-	reservedConnLimits = connlimit.Limits{Total: 1024, PerIdentity: 1024}
+	connLimits             = connlimit.Limits{MaxConns: 3072, MaxConnsPerIdentity: 1024}
+	reservedSlotConnLimits = connlimit.Limits{MaxConns: 1024, MaxConnsPerIdentity: 1024}
 )
 
 // New returns a server without routes.
 func New(cfg Config) *Server {
-	if cfg.PauseDetector == nil {
-		cfg.PauseDetector = freeze.New(nil)
+	if cfg.FreezeDetector == nil {
+		cfg.FreezeDetector = freeze.New(nil)
 	}
 	if cfg.DrainState == nil {
 		cfg.DrainState = func() (bool, bool) { return false, false }
 	}
-	if cfg.IsRemoved == nil {
-		cfg.IsRemoved = func() bool { return false }
+	if cfg.IsPeerRemoved == nil {
+		cfg.IsPeerRemoved = func() bool { return false }
 	}
 	s := &Server{
 		cfg:                cfg,
 		router:             router{byPattern: map[string][]*mountedRoute{}},
 		connLimits:         connLimits,
-		memoryBudget:       newMemoryBudget(totalBudgetBytes, budgetPerCaller),
+		memoryBudget:       newMemoryBudget(totalBudgetBytes, perCallerBudgetBytes),
 		longRequests:       newLongRequestCanceler(),
 		streamChunkTimeout: streamChunkTimeout,
 		metrics:            newRequestMetrics(),
@@ -115,13 +115,13 @@ func (s *Server) Mount(p Protocol) {
 
 // Serve serves requests on listener until Shutdown. config must authenticate both sides.
 func (s *Server) Serve(listener net.Listener, config *tls.Config) error {
-	limited := connlimit.New(connInfoListener{listener, s.cfg.PauseDetector}, connlimit.Config{
+	limited := connlimit.New(connInfoListener{listener, s.cfg.FreezeDetector}, connlimit.Config{
 		TLS:                 config,
-		Identify:            s.identifyConn,
-		Limits:              s.connLimits,
-		ReservedLimits:      reservedConnLimits,
+		IdentifyClient:      s.identifyConn,
+		ConnLimits:          s.connLimits,
+		ReservedConnLimits:  reservedSlotConnLimits,
 		HandshakeTimeout:    s.httpServer.ReadHeaderTimeout,
-		MultiClientNetworks: s.cfg.MultiClientNetworks,
+		MultiClientNetworks: s.cfg.SharedAddressNetworks,
 		TrustBundleChanged:  s.cfg.TrustBundleChanged,
 		Logger:              s.cfg.Logger,
 	})
@@ -129,7 +129,7 @@ func (s *Server) Serve(listener net.Listener, config *tls.Config) error {
 	s.httpServer.TLSConfig, s.httpServer.ConnState = config, limited.ConnState
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	go s.cfg.PauseDetector.Run(ctx)
+	go s.cfg.FreezeDetector.Run(ctx)
 	if err := s.httpServer.Serve(limited); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}

@@ -104,7 +104,7 @@ func newAuthority(t *testing.T, domain string) *devca.Authority {
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	a, err := devca.Serve(context.Background(), devca.Options{
-		Dir:         filepath.Join(dir, "id"),
+		SocketDir:   filepath.Join(dir, "id"),
 		TrustDomain: domain,
 		Logger:      slog.New(slog.DiscardHandler),
 	})
@@ -121,7 +121,10 @@ func source(t *testing.T, a *devca.Authority, path string) *identity.SVIDSource 
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, err := identity.Open(context.Background(), identity.Options{Socket: socket, Timeout: nodetest.Timeout})
+	s, err := identity.Open(context.Background(), identity.Options{
+		WorkloadAPISocket: socket,
+		FirstSVIDTimeout:  nodetest.Timeout,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -135,30 +138,32 @@ func newTestServer(t *testing.T, prepare func(*api.Server)) *testServer {
 }
 
 // newTestServerWithPauses is newTestServer with a given counter of freezes.
-func newTestServerWithPauses(t *testing.T, pauses *freeze.Detector, prepare func(*api.Server)) *testServer {
+func newTestServerWithPauses(
+	t *testing.T, pauses *freeze.ProcessFreezeDetector, prepare func(*api.Server),
+) *testServer {
 	t.Helper()
 	authority := newAuthority(t, nodetest.TrustDomain)
 	domain := []string{nodetest.TrustDomain}
 	records := &blockingAuditLog{held: make(chan struct{})}
 	st := store.New(store.Config{
 		Machine:  fsm.New(fsm.Options{}),
-		Keys:     sealedKeys{},
+		Crypter:  sealedKeys{},
 		AuditLog: records,
 		Logger:   slog.New(slog.DiscardHandler),
 	})
 	operators := admin.New(admin.Config{
-		Store:         st,
-		KeyManager:    struct{ admin.KeyManager }{},
-		Backup:        struct{ admin.Backup }{},
-		Members:       struct{ admin.MembershipChanger }{},
-		AuditSearcher: struct{ admin.AuditSearcher }{},
+		Store:             st,
+		KeyManager:        struct{ admin.KeyManager }{},
+		Backup:            struct{ admin.Backup }{},
+		MembershipChanger: struct{ admin.MembershipChanger }{},
+		AuditSearcher:     struct{ admin.AuditSearcher }{},
 	})
 	domains := secret.TrustDomains{Nexus: domain, Pilot: domain}
 	server := api.New(api.Config{
-		Store:         st,
-		TrustDomains:  domains,
-		Logger:        slog.New(slog.DiscardHandler),
-		PauseDetector: pauses,
+		Store:          st,
+		TrustDomains:   domains,
+		Logger:         slog.New(slog.DiscardHandler),
+		FreezeDetector: pauses,
 	})
 	health := func() types.Health {
 		return types.Health{

@@ -15,10 +15,10 @@ import (
 var streamChunkTimeout = time.Minute
 
 const (
-	chunkBytes = 64 << 10
+	streamChunkBytes = 64 << 10
 	// Limits for reading the rest of a request body after an error.
-	maxDiscardBytes = 8 << 20
-	discardTimeout  = 5 * time.Second
+	maxDiscardedBodyBytes = 8 << 20
+	bodyDiscardTimeout    = 5 * time.Second
 )
 
 // Stream runs work, which reads the request body from src and writes the response to dst, both as MediaTypeBytes and
@@ -30,7 +30,11 @@ func (x *Exchange) Stream(work func(dst io.Writer, src io.Reader) error) error {
 	case x.HTTP.Header.Get("Content-Type") != MediaTypeBytes:
 		return secret.Invalid("Content-Type", "must be "+MediaTypeBytes+" on this route")
 	}
-	s := &duplexStream{exchange: x, controller: http.NewResponseController(x.w), timeout: x.server.streamChunkTimeout}
+	s := &duplexStream{
+		exchange:     x,
+		controller:   http.NewResponseController(x.w),
+		chunkTimeout: x.server.streamChunkTimeout,
+	}
 	_ = s.controller.EnableFullDuplex() // HTTP/2 is always full duplex, and returns an error here
 	err := work(s, s)
 	switch {
@@ -41,32 +45,32 @@ func (x *Exchange) Stream(work func(dst io.Writer, src io.Reader) error) error {
 		return err
 	case s.readErr != nil:
 		return errBodyIncomplete
-	case !s.isReading:
+	case !s.hasStartedReading:
 		return err
 	}
 	// Closing the connection while the client still sends would reset it, and the error might be lost. So send the
 	// error now, and read some of the rest.
 	x.writeError(err)
 	_ = s.controller.Flush()
-	_ = s.controller.SetReadDeadline(time.Now().Add(min(s.timeout, discardTimeout)))
-	_, _ = io.CopyN(io.Discard, x.HTTP.Body, maxDiscardBytes)
+	_ = s.controller.SetReadDeadline(time.Now().Add(min(s.chunkTimeout, bodyDiscardTimeout)))
+	_, _ = io.CopyN(io.Discard, x.HTTP.Body, maxDiscardedBodyBytes)
 	return nil
 }
 
 // duplexStream is a request whose response is sent while its body is still being received.
 type duplexStream struct {
-	exchange   *Exchange
-	controller *http.ResponseController
-	timeout    time.Duration
+	exchange     *Exchange
+	controller   *http.ResponseController
+	chunkTimeout time.Duration
 
 	bytesUntilNewDeadline int   // bytes that may be read before the deadline is renewed
-	isReading             bool  // reading of the body has begun
+	hasStartedReading     bool  // reading of the body has begun
 	readErr               error // error while reading the body
 }
 
 // Write sends a part of the response.
 func (s *duplexStream) Write(p []byte) (int, error) {
-	_ = s.controller.SetWriteDeadline(time.Now().Add(s.timeout))
+	_ = s.controller.SetWriteDeadline(time.Now().Add(s.chunkTimeout))
 	s.writeHeader()
 	s.bytesUntilNewDeadline = 0
 	return s.exchange.Write(p)
@@ -85,10 +89,10 @@ func (s *duplexStream) Read(p []byte) (int, error) {
 		if err := s.exchange.checkCredential(); err != nil {
 			return 0, err
 		}
-		_ = s.controller.SetReadDeadline(time.Now().Add(s.timeout))
-		s.bytesUntilNewDeadline = chunkBytes
+		_ = s.controller.SetReadDeadline(time.Now().Add(s.chunkTimeout))
+		s.bytesUntilNewDeadline = streamChunkBytes
 	}
-	s.isReading = true
+	s.hasStartedReading = true
 	n, err := s.exchange.HTTP.Body.Read(p)
 	s.bytesUntilNewDeadline -= n
 	switch {
@@ -100,11 +104,11 @@ func (s *duplexStream) Read(p []byte) (int, error) {
 	return n, err
 }
 
-var chunkPool = sync.Pool{New: func() any { return new([chunkBytes]byte) }}
+var chunkPool = sync.Pool{New: func() any { return new([streamChunkBytes]byte) }}
 
 // CopyAndWipe is like io.Copy, but overwrites its buffer afterwards.
 func CopyAndWipe(dst io.Writer, src io.Reader) error {
-	buffer := chunkPool.Get().(*[chunkBytes]byte)
+	buffer := chunkPool.Get().(*[streamChunkBytes]byte)
 	defer func() {
 		clear(buffer[:])
 		chunkPool.Put(buffer)

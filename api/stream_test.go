@@ -269,7 +269,7 @@ func TestStreamsEndWithTheirRight(t *testing.T) {
 	if _, err := su.PutPolicy(ctx, types.Policy{
 		Name:        "cipher",
 		SPIFFEID:    exactly("spiffe://" + nodetest.TrustDomain + transcript.Callers["web"]),
-		Path:        exactly(string(secret.SystemCipher)),
+		Path:        exactly(string(secret.SystemCipherPath)),
 		Permissions: []string{"execute"},
 	}); err != nil {
 		t.Fatal(err)

@@ -46,14 +46,14 @@ import (
 // Exit statuses.
 const (
 	ExitOK           = 0
-	ExitLocal        = 1 // usage error, or a local failure
-	ExitRemote       = 2 // the cluster refused or failed
+	ExitLocalError   = 1 // usage error, or a local failure
+	ExitRemoteError  = 2 // the cluster refused or failed
 	ExitWatchExpired = 3 // the cluster no longer keeps the changes that a watch was to continue from
 )
 
-// parserMu is held while the library parses a command line. The library writes to its help flag
+// cliParserMu is held while the library parses a command line. The library writes to its help flag
 // and help command, which all command lines of the process share.
-var parserMu sync.Mutex
+var cliParserMu sync.Mutex
 
 // runBeforeEachAction makes each command call do before its action.
 func runBeforeEachAction(commands []*cli.Command, hook func()) {
@@ -75,9 +75,9 @@ func Main(ctx context.Context, args []string, in io.Reader, out, errOut io.Write
 		args = []string{"version"}
 	}
 	out, errOut, bar := attachProgressBar(escapeIfTerminal(out), escapeIfTerminal(errOut))
-	stdout := &checkedWriter{w: out}
-	parserMu.Lock()
-	parsed := sync.OnceFunc(parserMu.Unlock)
+	stdout := &stickyErrorWriter{w: out}
+	cliParserMu.Lock()
+	parsed := sync.OnceFunc(cliParserMu.Unlock)
 	defer parsed()
 	app := newApp(in, stdout, errOut)
 	runBeforeEachAction(app.Commands, parsed)
@@ -101,16 +101,16 @@ func Main(ctx context.Context, args []string, in io.Reader, out, errOut io.Write
 	if errors.As(err, &remote) && remote.Code == secret.CodeUnavailable && remote.Cause != nil {
 		fmt.Fprintln(errOut, "Cause:", unwrapURLError(remote.Cause))
 	}
-	if hint := hintFor(err); hint != "" {
+	if hint := hintForError(err); hint != "" {
 		fmt.Fprintln(errOut, "Hint:", hint)
 	}
-	if secret.CodeOf(err) == secret.CodeCompacted {
+	if secret.CodeOf(err) == secret.CodeWatchIndexCompacted {
 		return ExitWatchExpired
 	}
 	if (remote != nil || errors.Is(err, errRemote)) && !errors.Is(err, errLocal) {
-		return ExitRemote
+		return ExitRemoteError
 	}
-	return ExitLocal
+	return ExitLocalError
 }
 
 // runApp runs a command line, or prints the help that it asks for.
@@ -163,7 +163,7 @@ type localError struct{ error }
 
 func (e localError) Unwrap() []error { return []error{e.error, errLocal} }
 
-// hintedError is an error with its own hint, which overrides that of hintFor.
+// hintedError is an error with its own hint, which overrides that of hintForError.
 type hintedError struct {
 	error
 	hint string
@@ -189,7 +189,7 @@ func withRoleHint(err error, role string) error {
 	}
 }
 
-func hintFor(err error) string {
+func hintForError(err error) string {
 	var own hintedError
 	if errors.As(err, &own) {
 		return own.hint
@@ -214,14 +214,14 @@ func hintFor(err error) string {
 		}
 		return "see 'spikectl status', which works without a leader; to elect a leader, a majority of the peers " +
 			"must be up"
-	case secret.CodeCompacted:
+	case secret.CodeWatchIndexCompacted:
 		return "start over: list or read what you need with --format json, then watch --after the \"index\" of that " +
 			"response"
 	case secret.CodeDenied:
 		return "check which identity you use (SPIFFE_ENDPOINT_SOCKET) and the policies ('spikectl policy list')"
 	}
 	if e := (*secret.Error)(nil); errors.As(err, &e) && e.Reason == secret.ReasonDeleted {
-		return deletedVersionHint(e.Readable)
+		return deletedVersionHint(e.ReadableVersions)
 	}
 	switch {
 	case errors.Is(err, cluster.ErrDirInUse):
@@ -308,11 +308,11 @@ func applyCommandDefaults(commands []*cli.Command, parent []string) {
 	for _, c := range commands {
 		path := append(slices.Clone(parent), c.Name)
 		c.OnUsageError, c.HideHelpCommand = onUsageError, true // "help" may be an argument
-		if alias, ok := aliases[c.Name]; ok {
+		if alias, ok := aliasByCommand[c.Name]; ok {
 			c.Aliases = append(c.Aliases, alias)
 		}
-		if label, ok := waitLabels[strings.Join(path, " ")]; ok {
-			c.Action = withWaitLabel(label, c.Action)
+		if label, ok := progressLabelByCommand[strings.Join(path, " ")]; ok {
+			c.Action = withProgressBar(label, c.Action)
 		}
 		for _, f := range c.Flags {
 			switch f := f.(type) {
@@ -340,8 +340,8 @@ func applyCommandDefaults(commands []*cli.Command, parent []string) {
 	}
 }
 
-// aliases are the second names of commands, in every group.
-var aliases = map[string]string{"list": "ls", "delete": "rm", "remove": "rm"}
+// aliasByCommand are the second names of commands, in every group.
+var aliasByCommand = map[string]string{"list": "ls", "delete": "rm", "remove": "rm"}
 
 // unknownCommandError returns the error for an unknown command, with the most similar one there is.
 func unknownCommandError(commands []*cli.Command, name, group string) error {
@@ -377,12 +377,12 @@ func connect(c *cli.Context) (*client.Client, context.Context, func(), error) {
 // startSlowResponseWarning prints a note if no peer answers soon. The caller must call heard when one has
 // answered.
 func startSlowResponseWarning(c *cli.Context) (stopNotice func()) {
-	return startSlowWarningUntil(c, fmt.Sprintf(" for up to %s (--timeout)", c.Duration("timeout")))
+	return startSlowWarningWithSuffix(c, fmt.Sprintf(" for up to %s (--timeout)", c.Duration("timeout")))
 }
 
-func startSlowWarningUntil(c *cli.Context, until string) (stopNotice func()) {
+func startSlowWarningWithSuffix(c *cli.Context, until string) (stopNotice func()) {
 	printed := make(chan struct{})
-	note := time.AfterFunc(slowResponseDelay, func() {
+	note := time.AfterFunc(slowResponseWarningDelay, func() {
 		defer close(printed)
 		fmt.Fprintf(c.App.ErrWriter, "no response from the peers yet; retrying%s\n", until)
 	})
@@ -457,10 +457,10 @@ func openIdentity(c *cli.Context) (*identity.SVIDSource, error) {
 	}
 	own := func(id spiffeid.ID) bool { return c.String("spiffe-id") == "" || c.String("spiffe-id") == id.String() }
 	return identity.Open(c.Context, identity.Options{
-		Socket:   c.String("socket"),
-		Timeout:  min(10*time.Second, c.Duration("timeout")),
-		IsOwnID:  own,
-		FailFast: true,
+		WorkloadAPISocket:  c.String("socket"),
+		FirstSVIDTimeout:   min(10*time.Second, c.Duration("timeout")),
+		IsOwnID:            own,
+		FailIfUnregistered: true,
 	})
 }
 
@@ -477,9 +477,9 @@ func isUntrustedPeerError(err error) bool {
 		errors.As(err, new(x509.UnknownAuthorityError))
 }
 
-// slowResponseDelay is the wait before a note about missing answers. It is longer than an election, and
+// slowResponseWarningDelay is the wait before a note about missing answers. It is longer than an election, and
 // short enough that users do not assume a hang.
-const slowResponseDelay = 4 * time.Second
+const slowResponseWarningDelay = 4 * time.Second
 
 // splitCommaList splits the items at commas and removes blank ones.
 func splitCommaList(given []string) (list []string) {

@@ -85,8 +85,8 @@ func verifyAudit(c *cli.Context) error {
 		return err
 	}
 	err = printResult(c, report, func(w io.Writer) {
-		fmt.Fprintf(w, "peer %s: %d records in %s, %s to %s\n", report.Peer, report.Records,
-			pluralize(report.Files, "file"), formatTime(report.From), formatTime(report.To))
+		fmt.Fprintf(w, "peer %s: %d records in %s, %s to %s\n", report.Peer, report.VerifiedRecordCount,
+			pluralize(report.FileCount, "file"), formatTime(report.FirstRecordTime), formatTime(report.LastRecordTime))
 		printDenialCounts(w, report)
 		printAuditFindings(w, report.Findings)
 		printAuditChainVerdict(w, report, anchor)
@@ -124,7 +124,7 @@ func verifyAuditLog(
 // exitStatusForFindings returns the exit status of a command that has found this many problems.
 func exitStatusForFindings(err error, found int) error {
 	if err == nil && found > 0 {
-		return exitStatusError(ExitRemote)
+		return exitStatusError(ExitRemoteError)
 	}
 	return err
 }
@@ -145,21 +145,21 @@ func printAuditFindings(w io.Writer, list []audit.IntegrityFinding) {
 
 // printDenialCounts prints what a report says about refusals that have no record each.
 func printDenialCounts(w io.Writer, report audit.VerifyReport) {
-	if report.SeriesDenials > 0 {
+	if report.DenialsInSeries > 0 {
 		fmt.Fprintf(w, "%d repeated denials were counted instead of being recorded individually\n",
-			report.SeriesDenials)
+			report.DenialsInSeries)
 	}
-	if report.OpenSeries > 0 {
+	if report.OpenDenialSeries > 0 {
 		fmt.Fprintf(w, "%s of repeated denials without a final count: still open, or the peer crashed\n",
-			pluralizeAs(report.OpenSeries, "series", "series"))
+			pluralizeAs(report.OpenDenialSeries, "series", "series"))
 	}
 }
 
 func printAuditChainVerdict(w io.Writer, report audit.VerifyReport, anchor *audit.ChainAnchor) {
 	switch {
 	case len(report.Findings) > 0:
-	case report.Anchored:
-		fmt.Fprintf(w, "the hash chain is intact and contains the anchored point, record %d\n", anchor.Count)
+	case report.ChainReachesAnchor:
+		fmt.Fprintf(w, "the hash chain is intact and contains the anchored point, record %d\n", anchor.RecordCount)
 	default:
 		fmt.Fprintln(w, "the hash chain is intact; truncation cannot be detected without an anchor (use --cluster)")
 	}
@@ -168,17 +168,17 @@ func printAuditChainVerdict(w io.Writer, report audit.VerifyReport, anchor *audi
 // auditArchiveReport is the document of 'audit verify --archive'.
 type auditArchiveReport struct {
 	Peers []archivedAuditLog `json:"peers"`
-	// StateError is the reason why the newest state of the archive, with its anchors, could not be read.
-	StateError string `json:"state,omitempty"`
+	// StateReadError is the reason why the newest state of the archive, with its anchors, could not be read.
+	StateReadError string `json:"state,omitempty"`
 }
 
 type archivedAuditLog struct {
-	Peer           string              `json:"peer"`
-	Incarnations   []uint64            `json:"incarnations"`     // incarnations that have parts of the log
-	Anchor         string              `json:"anchor,omitempty"` // anchor in the newest state of the archive
-	ArchivedReport *audit.VerifyReport `json:"archived"`         // files are objects; null: none archived
-	LocalReport    *audit.VerifyReport `json:"local,omitempty"`  // log in the directory
-	selectedAnchor *audit.ChainAnchor  // anchor selected by the flags
+	Peer              string              `json:"peer"`
+	Incarnations      []uint64            `json:"incarnations"`     // incarnations that have parts of the log
+	NewestChainAnchor string              `json:"anchor,omitempty"` // anchor in the newest state of the archive
+	ArchivedReport    *audit.VerifyReport `json:"archived"`         // files are objects; null: none archived
+	LocalReport       *audit.VerifyReport `json:"local,omitempty"`  // log in the directory
+	selectedAnchor    *audit.ChainAnchor  // anchor selected by the flags
 }
 
 func verifyAuditArchive(c *cli.Context) error {
@@ -209,13 +209,13 @@ func verifyAuditArchive(c *cli.Context) error {
 	}
 	document := auditArchiveReport{Peers: []archivedAuditLog{}}
 	if noState != nil {
-		document.StateError = noState.Error()
+		document.StateReadError = noState.Error()
 	}
 	for _, l := range logs {
 		l.Report.Findings = append([]audit.IntegrityFinding{}, l.Report.Findings...)
 		row := archivedAuditLog{Peer: l.Peer, Incarnations: l.Incarnations, ArchivedReport: &l.Report}
 		if l.Anchor != nil {
-			row.Anchor = l.Anchor.String()
+			row.NewestChainAnchor = l.Anchor.String()
 		}
 		document.Peers = append(document.Peers, row)
 	}
@@ -236,10 +236,10 @@ func verifyAuditArchive(c *cli.Context) error {
 	if dir != "" {
 		row := &document.Peers[0]
 		report, anchor, err := verifyAuditLog(c, func(anchor *audit.ChainAnchor) (audit.VerifyReport, error) {
-			if anchor == nil && logs[0].IsCurrent {
+			if anchor == nil && logs[0].ReachesNewestIncarnation {
 				anchor = logs[0].Anchor
 			}
-			return logs[0].VerifyLocal(dir, anchor, logs[0].IsCurrent)
+			return logs[0].VerifyLocalLog(dir, anchor, logs[0].ReachesNewestIncarnation)
 		})
 		if err != nil {
 			return err
@@ -270,15 +270,16 @@ func (d auditArchiveReport) print(w io.Writer) {
 		if r := p.ArchivedReport; r == nil {
 			fmt.Fprintf(w, "peer %s: no audit records in the archive\n", p.Peer)
 		} else {
-			fmt.Fprintf(w, "peer %s: %d records to number %d in %s of incarnation %s, %s to %s\n", p.Peer, r.Records,
-				r.Count, pluralize(r.Files, "object"), joinNumbers(p.Incarnations), formatTime(r.From),
-				formatTime(r.To))
+			fmt.Fprintf(w, "peer %s: %d records to number %d in %s of incarnation %s, %s to %s\n",
+				p.Peer, r.VerifiedRecordCount,
+				r.LastSeq, pluralize(r.FileCount, "object"), joinNumbers(p.Incarnations), formatTime(r.FirstRecordTime),
+				formatTime(r.LastRecordTime))
 			printDenialCounts(w, *r)
 			printAuditFindings(w, r.Findings)
-			seen, _, _ := strings.Cut(p.Anchor, ":")
+			seen, _, _ := strings.Cut(p.NewestChainAnchor, ":")
 			switch {
 			case len(r.Findings) > 0:
-			case r.Anchored:
+			case r.ChainReachesAnchor:
 				fmt.Fprintf(w, "  the archived hash chain is intact and contains the anchored point, record %s\n", seen)
 			case seen != "":
 				fmt.Fprintf(w, "  the archived hash chain is intact, but ends before the anchored point, record %s; "+
@@ -290,15 +291,16 @@ func (d auditArchiveReport) print(w io.Writer) {
 		}
 		if r := p.LocalReport; r != nil {
 			fmt.Fprintf(w, "  local log: %d records to number %d in %s, %s to %s\n",
-				r.Records, r.Count, pluralize(r.Files, "file"), formatTime(r.From), formatTime(r.To))
+				r.VerifiedRecordCount, r.LastSeq, pluralize(r.FileCount, "file"), formatTime(r.FirstRecordTime),
+				formatTime(r.LastRecordTime))
 			printDenialCounts(w, *r)
 			printAuditFindings(w, r.Findings)
 			fmt.Fprint(w, "  ")
 			printAuditChainVerdict(w, *r, p.selectedAnchor)
 		}
 	}
-	if d.StateError != "" {
-		fmt.Fprintf(w, "failed to read the audit anchors from the archive's newest state: %s\n", d.StateError)
+	if d.StateReadError != "" {
+		fmt.Fprintf(w, "failed to read the audit anchors from the archive's newest state: %s\n", d.StateReadError)
 	}
 }
 

@@ -65,7 +65,7 @@ func TestAuditVerifyFindsForgeries(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
-			log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"})
+			log, err := audit.Open(audit.Config{Dir: dir, PeerID: "nexus-1"})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -104,7 +104,7 @@ func TestAuditVerifyFindsForgeries(t *testing.T) {
 			if err := os.WriteFile(path, forge(lines[:len(lines)-1]), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			if out := verify(cli.ExitRemote); !strings.Contains(out, "FOUND") {
+			if out := verify(cli.ExitRemoteError); !strings.Contains(out, "FOUND") {
 				t.Error(out)
 			}
 		})

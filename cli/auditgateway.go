@@ -33,11 +33,11 @@ func gatewayAuditSources(
 			fmt.Fprintln(c.App.ErrWriter, err)
 			continue
 		}
-		names, responding, owners[logs.Own] = append(names, logs.All...), gateway, gateway
+		names, responding, owners[logs.RespondingGatewayLog] = append(names, logs.All...), gateway, gateway
 	}
 	if responding == nil {
 		return []*auditSource{{fetch: func(string) (types.AuditSearchResponse, error) {
-			return unsearchedGatewayLog("all gateways", q.Since), nil
+			return gapForUnsearchedGatewayLog("all gateways", q.Since), nil
 		}}}, nil
 	}
 	slices.Sort(names)
@@ -53,7 +53,7 @@ func gatewayAuditSources(
 			page, err := gateway.SearchAudit(ctx, request)
 			if secret.CodeOf(err) == secret.CodeUnavailable && c.Context.Err() == nil {
 				fmt.Fprintln(c.App.ErrWriter, err)
-				return unsearchedGatewayLog(name, q.Since), nil
+				return gapForUnsearchedGatewayLog(name, q.Since), nil
 			}
 			return page, withGatewayHint(err)
 		}})
@@ -61,7 +61,7 @@ func gatewayAuditSources(
 	return sources, nil
 }
 
-func unsearchedGatewayLog(name string, since time.Time) types.AuditSearchResponse {
+func gapForUnsearchedGatewayLog(name string, since time.Time) types.AuditSearchResponse {
 	return types.AuditSearchResponse{Gaps: []types.AuditGap{{Peer: name, Reason: types.GapNoGateway, From: since}}}
 }
 
@@ -79,7 +79,7 @@ func verifyGatewayLog(
 		if anchor = &given; err != nil {
 			return report, nil, err
 		}
-	} else if fetched, err := fetchGatewayState(c, name); err == nil {
+	} else if fetched, err := fetchGatewayAuditState(c, name); err == nil {
 		state, anchor = &fetched, &fetched.Anchor
 	} else if c.Bool("cluster") {
 		return report, nil, err
@@ -87,13 +87,14 @@ func verifyGatewayLog(
 		fmt.Fprintf(c.App.ErrWriter, "NOT CHECKED: whether the end of this log was cut off; "+
 			"failed to read its anchor from the cluster: %v\n", err)
 	}
-	report, first, err := audit.VerifyRemaining(dir, anchor)
+	report, first, err := audit.VerifyRemainingFiles(dir, anchor)
 	switch {
 	case err != nil:
-	case state != nil && first > state.Archived.Count+1:
+	case state != nil && first > state.ArchivedAnchor.RecordCount+1:
 		report.Findings = append(report.Findings, audit.IntegrityFinding{
-			Kind:   audit.FindingMissing,
-			Detail: fmt.Sprintf("records %d to %d are missing, and are not archived", state.Archived.Count+1, first-1),
+			Kind: audit.FindingMissing,
+			Detail: fmt.Sprintf("records %d to %d are missing, and are not archived",
+				state.ArchivedAnchor.RecordCount+1, first-1),
 		})
 	case first > 1:
 		fmt.Fprintf(c.App.ErrWriter, "records before %d were not checked: a gateway deletes archived files\n", first)
@@ -101,7 +102,7 @@ func verifyGatewayLog(
 	return report, anchor, err
 }
 
-func fetchGatewayState(c *cli.Context, name string) (audit.GatewayState, error) {
+func fetchGatewayAuditState(c *cli.Context, name string) (audit.GatewayState, error) {
 	cl, ctx, done, err := connect(c)
 	if err != nil {
 		return audit.GatewayState{}, err

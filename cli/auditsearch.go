@@ -19,17 +19,17 @@ import (
 
 // auditSource is a stream of records in the order of time.
 type auditSource struct {
-	fetch  func(next string) (types.AuditSearchResponse, error)
-	page   types.AuditSearchResponse // its Records are those that were not printed yet
-	isDone bool                      // whether page is the last one
-	gaps   []types.AuditGap
+	fetch      func(next string) (types.AuditSearchResponse, error)
+	page       types.AuditSearchResponse // its Records are those that were not printed yet
+	isLastPage bool                      // whether page is the last one
+	gaps       []types.AuditGap
 }
 
-// fill fetches pages until the source has a record, or has ended.
-func (s *auditSource) fill() (err error) {
-	for len(s.page.Records) == 0 && !s.isDone && err == nil {
+// fetchUntilRecord fetches pages until the source has a record, or has ended.
+func (s *auditSource) fetchUntilRecord() (err error) {
+	for len(s.page.Records) == 0 && !s.isLastPage && err == nil {
 		s.page, err = s.fetch(s.page.Next)
-		s.gaps, s.isDone = append(s.gaps, s.page.Gaps...), s.page.Next == ""
+		s.gaps, s.isLastPage = append(s.gaps, s.page.Gaps...), s.page.Next == ""
 	}
 	return err
 }
@@ -102,7 +102,7 @@ func auditQueryFromFlags(c *cli.Context) (q types.AuditSearchRequest, err error)
 // earliestAuditSource returns the source with the earliest record, or nil after the last one.
 func earliestAuditSource(sources []*auditSource) (earliest *auditSource, err error) {
 	for _, s := range sources {
-		if err := s.fill(); err != nil {
+		if err := s.fetchUntilRecord(); err != nil {
 			return nil, err
 		}
 		if len(s.page.Records) > 0 &&
@@ -188,7 +188,7 @@ func printAuditRecord(c *cli.Context, r types.AuditRecord) error {
 		return printYAML(c.App.Writer, r)
 	}
 	did := r.Op
-	if r.Phase == audit.PhaseIntent || r.Phase == audit.PhasePending || r.Phase == audit.PhaseOutcome {
+	if r.Phase == audit.PhaseIntent || r.Phase == audit.PhaseOutcomePending || r.Phase == audit.PhaseOutcome {
 		did += " " + r.Phase
 	}
 	parts := []string{formatTime(r.Time), r.Peer, r.Caller, did, strings.TrimSpace(r.Decision + " " + r.Result)}
@@ -205,10 +205,10 @@ func printAuditRecord(c *cli.Context, r types.AuditRecord) error {
 		parts = append(parts, fmt.Sprintf("version %d", r.Version))
 	}
 	switch r.Phase {
-	case audit.PhaseSeriesStart:
+	case audit.PhaseDenialSeriesStart:
 		parts = append(parts, "further denials of this kind, for any path, are only counted")
-	case audit.PhaseSeriesEnd:
-		parts = append(parts, fmt.Sprintf("%d requests, since the record of request %s", r.Count, r.Request))
+	case audit.PhaseDenialSeriesEnd:
+		parts = append(parts, fmt.Sprintf("%d requests, since the record of request %s", r.DenialCount, r.Request))
 	}
 	if r.Detail != "" {
 		parts = append(parts, quoteIfUnprintable(r.Detail))
@@ -228,17 +228,19 @@ func quoteIfUnprintable(text string) string {
 
 // auditGapMessages has the text for each reason of a gap.
 var auditGapMessages = map[string]string{
-	types.GapUnreachable: "the peer is not responding; search again when it is back",
-	types.GapRemoved:     "the peer is no longer a member, and these records exist only in its data directory",
-	types.GapMoved: "the audit files are in neither the peer's directory nor the archive; " +
+	types.GapPeerUnreachable: "the peer is not responding; search again when it is back",
+	types.GapPeerRemoved:     "the peer is no longer a member, and these records exist only in its data directory",
+	types.GapFilesMoved: "the audit files are in neither the peer's directory nor the archive; " +
 		"put them back and search again",
-	types.GapLost:    "the peer's audit log was truncated or lost, and its last records are not in the archive",
-	types.GapDamaged: "the audit log is damaged; 'spikectl audit verify DIRECTORY' shows where",
-	types.GapArchive: "failed to read the archive; search again on an unsealed peer",
-	types.GapUnconfirmed: "the peer has not yet checked its audit log against the cluster's anchor; " +
+	types.GapLost: "the peer's audit log was truncated or lost, and its last records are not in the " +
+		"archive",
+	types.GapDamaged:           "the audit log is damaged; 'spikectl audit verify DIRECTORY' shows where",
+	types.GapArchiveUnreadable: "failed to read the archive; search again on an unsealed peer",
+	types.GapAnchorUnconfirmed: "the peer has not yet checked its audit log against the cluster's anchor; " +
 		"search again when it is ready",
-	types.GapRestored: "the cluster was restored, so only the archived files of earlier audit logs were searched",
-	types.GapName:     "the name in this record could not be decrypted; search again",
+	types.GapBeforeRestore: "the cluster was restored, so only the archived files of earlier audit logs were " +
+		"searched",
+	types.GapNameUndecryptable: "the name in this record could not be decrypted; search again",
 	types.GapUnarchived: "the newest records are only on the disk of this log's gateway; " +
 		"if it still exists, start it and add it to --gateway",
 	types.GapNoGateway: "the gateway did not respond, so records about objects may be missing; search again",

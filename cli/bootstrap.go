@@ -45,10 +45,10 @@ func bootstrapCommand() *cli.Command {
 				return err
 			}
 			if err := cl.Init(ctx, types.InitRequest{
-				Shares:           c.Int("shares"),
-				Threshold:        c.Int("threshold"),
-				AllowSingleShare: c.Bool("allow-single-share"),
-				NewCluster:       c.Bool("new-cluster"),
+				Shares:                     c.Int("shares"),
+				Threshold:                  c.Int("threshold"),
+				AllowSingleShare:           c.Bool("allow-single-share"),
+				AllowArchiveOfOtherCluster: c.Bool("new-cluster"),
 			}); err != nil {
 				return withRoleHint(err, "bootstrap")
 			}

@@ -15,10 +15,10 @@ import (
 
 // Format of SPIKE's cipher streams. Files use it too.
 const (
-	cipherVersion   = 1
-	streamVersion   = 2 // first byte of the output of --stream
-	cipherNonceSize = 12
-	maxCipherInput  = 65536
+	cipherVersion       = 1
+	cipherStreamVersion = 2 // first byte of the output of --stream
+	cipherNonceSize     = 12
+	maxCipherInputBytes = 65536
 )
 
 func cipherCommand() *cli.Command {
@@ -49,7 +49,7 @@ func cipherCommand() *cli.Command {
 }
 
 func encrypt(c *cli.Context, dial clientDialer) error {
-	plain, err := readCipherInput(c, maxCipherInput)
+	plain, err := readCipherInput(c, maxCipherInputBytes)
 	if err != nil {
 		return err
 	}
@@ -84,7 +84,7 @@ func encrypt(c *cli.Context, dial clientDialer) error {
 }
 
 func decrypt(c *cli.Context, dial clientDialer) error {
-	input, err := readCipherInput(c, 2*maxCipherInput) // base64 and the overhead of encryption make it longer
+	input, err := readCipherInput(c, 2*maxCipherInputBytes) // base64 and the overhead of encryption make it longer
 	if err != nil {
 		return err
 	}
@@ -92,7 +92,7 @@ func decrypt(c *cli.Context, dial clientDialer) error {
 	if decoded, err := base64.StdEncoding.DecodeString(string(bytes.TrimSpace(input))); err == nil {
 		framed = decoded
 	}
-	if len(framed) > 0 && framed[0] == streamVersion {
+	if len(framed) > 0 && framed[0] == cipherStreamVersion {
 		return usageErrorf("the input was encrypted as a stream: add --stream")
 	}
 	if len(framed) < 1+cipherNonceSize || framed[0] != cipherVersion {

@@ -167,7 +167,7 @@ func TestCluster(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	// other issues the same role in the same domain, but the cluster does not trust it.
 	other, err := devca.Serve(t.Context(), devca.Options{
-		Dir:         filepath.Join(c.Dir, "elsewhere"),
+		SocketDir:   filepath.Join(c.Dir, "elsewhere"),
 		TrustDomain: nodetest.TrustDomain,
 		Logger:      slog.New(slog.DiscardHandler),
 	})
@@ -217,7 +217,7 @@ func TestSlowArchive(t *testing.T) {
 			address := "file://" + filepath.Join(env.WorkDir, "archive")
 			c := nodetest.NewBootstrapped(env.T().(testing.TB), nodetest.Options{
 				Peers:     1,
-				Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL, cfg.Audit.FileBytes = address, 2<<10 },
+				Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL, cfg.Audit.MaxFileBytes = address, 2<<10 },
 			})
 			setClusterEnv(env, c)
 			env.Setenv("ARCHIVE", address)

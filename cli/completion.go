@@ -21,7 +21,7 @@ var (
 	//go:embed completion.zsh
 	zshCompletionScript string
 	//go:embed completion.fish
-	completionFish string
+	fishCompletionScript string
 )
 
 // CompletionScript returns the script that completes command lines of spikectl in bash, zsh or fish.
@@ -32,7 +32,7 @@ func CompletionScript(shell string) (string, error) {
 	case "zsh":
 		return zshCompletionScript, nil
 	case "fish":
-		return completionFish, nil
+		return fishCompletionScript, nil
 	}
 	return "", usageErrorf("completion is available for bash, zsh and fish, not for %q", shell)
 }

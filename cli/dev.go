@@ -169,8 +169,8 @@ func devStatus(c *cli.Context) error {
 			if p.PID != 0 {
 				pid = strconv.Itoa(p.PID)
 			}
-			if p.State == process.Died {
-				state = formatProcessExit(p.Detail)
+			if p.State == process.ExitedUnexpectedly {
+				state = formatProcessExit(p.ExitDetail)
 			}
 			rows = append(rows, []string{p.Name, pid, state, p.Address})
 		}
@@ -189,7 +189,7 @@ func formatProcessExit(exitReason string) string {
 	if exitReason == "exit status 0" {
 		return "ended (" + exitReason + ")"
 	}
-	return string(process.Died) + " (" + exitReason + ")"
+	return string(process.ExitedUnexpectedly) + " (" + exitReason + ")"
 }
 
 func devEnv(c *cli.Context) error {
@@ -255,7 +255,7 @@ func devAddIdentity(c *cli.Context) error {
 		return err
 	}
 	if dir := c.String("write"); dir != "" {
-		return writeIdentity(c, socket, dir)
+		return writeIdentityPEMFiles(c, socket, dir)
 	}
 	id := "spiffe://" + localcluster.TrustDomain + path
 	return printResult(c, map[string]string{"spiffeId": id, "socket": socket}, func(w io.Writer) {
@@ -264,9 +264,9 @@ func devAddIdentity(c *cli.Context) error {
 	})
 }
 
-// writeIdentity writes the identity of a socket into PEM files with the same names as those of
+// writeIdentityPEMFiles writes the identity of a socket into PEM files with the same names as those of
 // spiffe-helper.
-func writeIdentity(c *cli.Context, socket, dir string) error {
+func writeIdentityPEMFiles(c *cli.Context, socket, dir string) error {
 	x509, err := workloadapi.FetchX509Context(c.Context, workloadapi.WithAddr(socket))
 	if err != nil {
 		return err
@@ -317,7 +317,7 @@ func identitySPIFFEPath(s string) (string, error) {
 	return path, nil
 }
 
-var devResultMessages = map[string]string{"start": "runs", "stop": "is stopped", "kill": "is killed"}
+var devResultMessageByOp = map[string]string{"start": "runs", "stop": "is stopped", "kill": "is killed"}
 
 func devProcessAction(op string) cli.ActionFunc {
 	return func(c *cli.Context) error {
@@ -349,7 +349,7 @@ func devProcessAction(op string) cli.ActionFunc {
 				if p.PID != 0 {
 					pid = fmt.Sprintf(" (pid %d)", p.PID)
 				}
-				fmt.Fprintf(c.App.ErrWriter, "%s %s%s%s\n", p.Name, devResultMessages[op], pid, serves)
+				fmt.Fprintf(c.App.ErrWriter, "%s %s%s%s\n", p.Name, devResultMessageByOp[op], pid, serves)
 			})
 			if err != nil {
 				return err

@@ -19,7 +19,8 @@ func runDevDemo(c *cli.Context, o devcluster.Options) (err error) {
 		return usageErrorf("the demo requires at least 3 peers, because it kills the leader")
 	}
 	if !c.IsSet("base-port") {
-		o.BasePort, o.TemporaryPorts = devcluster.FreePorts, true // allows another cluster to run at the same time
+		// allows another cluster to run at the same time
+		o.BasePort, o.IsBasePortTemporary = devcluster.PickFreePorts, true
 	}
 	if !c.IsSet("dir") {
 		var scratch string

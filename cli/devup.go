@@ -58,7 +58,7 @@ func devOptions(c *cli.Context, logf func(string, ...any)) (o devcluster.Options
 	}
 	o = devcluster.Options{
 		Dir:         c.String("dir"),
-		BasePort:    devcluster.KeepPorts,
+		BasePort:    devcluster.KeepRecordedPorts,
 		BinDir:      filepath.Dir(self),
 		WithGateway: c.Bool("objects"),
 		Logf:        logf,
@@ -252,7 +252,7 @@ func superviseDevCluster(c *cli.Context) error {
 		defer mu.Unlock()
 		fmt.Fprintln(starter, supervisorFailedPrefix+strconv.Quote(err.Error()))
 		fmt.Fprintln(log, err)
-		return exitStatusError(ExitLocal)
+		return exitStatusError(ExitLocalError)
 	}
 	o, err := devOptions(c, say)
 	if err != nil {

@@ -29,9 +29,9 @@ func runDoctor(c *cli.Context) error {
 	if err := checkOutputFormat(c); err != nil {
 		return err
 	}
-	parserMu.Lock()
+	cliParserMu.Lock()
 	cfg, err := node.ParseArguments(c.Context, c.Args().Slice())
-	parserMu.Unlock()
+	cliParserMu.Unlock()
 	if err != nil {
 		return usageErrorf("invalid nexus settings: %w", err)
 	}
@@ -40,7 +40,7 @@ func runDoctor(c *cli.Context) error {
 		return err
 	}
 	if slices.ContainsFunc(found, func(f node.DoctorFinding) bool { return f.Rating == node.RatingBad }) {
-		return exitStatusError(ExitRemote)
+		return exitStatusError(ExitRemoteError)
 	}
 	return nil
 }
@@ -53,12 +53,12 @@ func printDoctorFindings(w io.Writer, found []node.DoctorFinding) {
 		if rating != node.RatingGood {
 			rating = strings.ToUpper(rating)
 		}
-		rows = append(rows, []string{f.Check, rating, f.Detail})
+		rows = append(rows, []string{f.CheckName, rating, f.Detail})
 	}
 	printTable(w, rows...)
 	for _, f := range found {
 		if f.Rating != node.RatingGood {
-			fmt.Fprintf(w, "\n%s: %s\n", f.Check, f.Advice)
+			fmt.Fprintf(w, "\n%s: %s\n", f.CheckName, f.Advice)
 		}
 	}
 }

@@ -117,7 +117,8 @@ func TestSlowEveryCommandFailsOnAFullDevice(t *testing.T) {
 		var device fullDevice
 		var errOut bytes.Buffer
 		status := Main(ctx, args, strings.NewReader("input"), &device, &errOut)
-		if device.writes > 0 && (status != ExitLocal || !strings.Contains(errOut.String(), syscall.ENOSPC.Error())) {
+		if device.writes > 0 &&
+			(status != ExitLocalError || !strings.Contains(errOut.String(), syscall.ENOSPC.Error())) {
 			t.Errorf("%s, as %s: exit status %d: %s", line, format, status, &errOut)
 		}
 		return device.writes > 0, errOut.String()
@@ -141,7 +142,7 @@ func refusal(t *testing.T, words string, more ...string) string {
 	t.Helper()
 	var out bytes.Buffer
 	args := slices.Concat([]string{"--socket", "unix:/nowhere"}, strings.Fields(words), more)
-	if status := Main(t.Context(), args, strings.NewReader(""), &out, &out); status != ExitLocal {
+	if status := Main(t.Context(), args, strings.NewReader(""), &out, &out); status != ExitLocalError {
 		t.Errorf("%s %q: exit status %d: %s", words, more, status, &out)
 	}
 	return out.String()

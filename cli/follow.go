@@ -15,11 +15,13 @@ func dialSecretFollower(c *cli.Context, dial clientDialer) (*follow.Follower, co
 		return nil, nil, usageErrorf("--timeout %s must be a positive duration", c.Duration("timeout"))
 	}
 	cl, ctx, err := dial()
-	return &follow.Follower{Client: cl, Timeout: c.Duration("timeout")}, ctx, err
+	return &follow.Follower{Client: cl, UpdateTimeout: c.Duration("timeout")}, ctx, err
 }
 
 // runFirstUpdate runs the update that the user waits for.
-func runFirstUpdate(ctx context.Context, c *cli.Context, f *follow.Follower, update func(follow.Reader) error) error {
+func runFirstUpdate(
+	ctx context.Context, c *cli.Context, f *follow.Follower, update func(follow.SecretReader) error,
+) error {
 	progressBar(c).Start("waiting for the cluster")
 	defer progressBar(c).Stop()
 	return f.UpdateOnce(ctx, update)

@@ -37,12 +37,12 @@ var commandGroups = []struct {
 }
 
 //go:embed examples.txt
-var examplesFile string
+var examplesText string
 
 // examplesOf returns the example lines of the command with this path, such as "secret put".
 func examplesOf(commands []*cli.Command, path []string) (lines []string) {
 	matches := false
-	for line := range strings.Lines(examplesFile) {
+	for line := range strings.Lines(examplesText) {
 		if !strings.HasPrefix(line, " ") {
 			words, isExample := strings.CutPrefix(line, "spikectl ")
 			found, _ := resolveCommand(commands, strings.Fields(words))

@@ -83,7 +83,7 @@ func TestEveryCommandHasAnExampleWithItsOwnFlags(t *testing.T) {
 			}
 		}
 	})
-	for path := range waitLabels {
+	for path := range progressLabelByCommand {
 		if found, _ := resolveCommand(app.Commands, strings.Fields(path)); strings.Join(found, " ") != path {
 			t.Errorf("there is a progress label for %q, which is no command", path)
 		}

@@ -83,8 +83,9 @@ func looksLikeBase64(text string) bool {
 		strings.ContainsAny(text, "0123456789") && (isMixed || len(text) >= 24)
 }
 
-// contentRegexp matches what users pass by mistake in place of the name of a file: a document, a key, or a share.
-var contentRegexp = regexp.MustCompile(`[\n{]|^spike:|AGE-SECRET-KEY-`)
+// fileContentAsNameRegexp matches what users pass by mistake in place of the name of a file: a document, a key, or a
+// share.
+var fileContentAsNameRegexp = regexp.MustCompile(`[\n{]|^spike:|AGE-SECRET-KEY-`)
 
 // withoutFileName removes the name from the error of a file, because that name may be a secret.
 func withoutFileName(err error) error {

@@ -39,7 +39,7 @@ func TestLongHintAfterLostGatewayResponse(t *testing.T) {
 	c := nodetest.New(t, nodetest.Options{Peers: 1, Keepers: 1})
 	control := &fakeAdminAPI{stores: []objects.Backend{{Name: "ch-1", State: "active", Blobs: 9}}}
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == objects.RouteDrain {
+		if r.URL.Path == objects.RouteBackendDrain {
 			control.ServeHTTP(httptest.NewRecorder(), r)
 			panic(http.ErrAbortHandler)
 		}
@@ -48,7 +48,7 @@ func TestLongHintAfterLostGatewayResponse(t *testing.T) {
 	defer server.Close()
 	listener := nodetest.Listen(t, "127.0.0.1:0")
 	go server.Serve(tls.NewListener(listener,
-		c.IdentitySource(identity.GatewayPath).ServerTLSConfig(nodetest.AllowAnyID)))
+		c.IdentitySource(identity.GatewaySPIFFEPath).ServerTLSConfig(nodetest.AllowAnyID)))
 	run := func(want int, pattern string, args ...string) string {
 		t.Helper()
 		var out strings.Builder
@@ -59,6 +59,6 @@ func TestLongHintAfterLostGatewayResponse(t *testing.T) {
 		}
 		return out.String()
 	}
-	hint := run(cli.ExitRemote, "the change may have been made", "object", "store", "drain", "ch-1")
+	hint := run(cli.ExitRemoteError, "the change may have been made", "object", "store", "drain", "ch-1")
 	run(cli.ExitOK, "ch-1 +draining", argsFromHint(t, hint)...)
 }

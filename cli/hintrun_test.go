@@ -193,9 +193,9 @@ func cmdConfigure(ts *testscript.TestScript, _ bool, args []string) {
 			case "archive":
 				cfg.Archive.URL = args[1]
 			case "auto-join":
-				cfg.Cluster.AutoJoin = args[1]
+				cfg.Cluster.AutoJoinIDPattern = args[1]
 			case "restore-latest":
-				cfg.Archive.RestoreLatest = args[1] == "true"
+				cfg.Archive.RestoreLatestIfEmpty = args[1] == "true"
 			default:
 				ts.Fatalf("unknown setting %q", args[0])
 			}
@@ -246,7 +246,7 @@ func runStateScripts(t *testing.T, dir string) {
 		RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
 			c := nodetest.New(env.T().(testing.TB), nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-				cfg.API.DrainGrace = 0
+				cfg.API.DrainGracePeriod = 0
 			}})
 			setClusterEnv(env, c)
 			env.Values["cluster"] = c
@@ -335,7 +335,7 @@ func TestConcurrentCommandLinesParseSafely(t *testing.T) {
 			var out bytes.Buffer
 			status := cli.Main(t.Context(), []string{"doctor", "--", "--no-such-flag"}, strings.NewReader(""), &out,
 				&out)
-			if status != cli.ExitLocal || !strings.Contains(out.String(), "invalid nexus settings") {
+			if status != cli.ExitLocalError || !strings.Contains(out.String(), "invalid nexus settings") {
 				t.Errorf("status %d: %s", status, &out)
 			}
 		})

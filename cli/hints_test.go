@@ -34,7 +34,7 @@ func TestHints(t *testing.T) {
 			`eval "$(spikectl dev env --role superuser)"`,
 		},
 	} {
-		if got := hintFor(x.err); !strings.Contains(got, x.want) {
+		if got := hintForError(x.err); !strings.Contains(got, x.want) {
 			t.Errorf("%v: %q", x.err, got)
 		}
 	}
@@ -44,7 +44,7 @@ func TestHints(t *testing.T) {
 func TestFormatKeeperMargin(t *testing.T) {
 	t.Parallel()
 	of := func(good int, health ...string) (a types.KeepersResponse) {
-		a.Verified, a.Threshold = good, 2
+		a.VerifiedKeepers, a.Threshold = good, 2
 		for _, h := range health {
 			a.Keepers = append(a.Keepers, types.KeeperInfo{KeeperStatus: types.KeeperStatus{Health: h}})
 		}

@@ -26,7 +26,7 @@ func openInput(c *cli.Context, name string) (io.ReadCloser, error) {
 	switch {
 	case err == nil:
 		return file, nil
-	case contentRegexp.MatchString(name):
+	case fileContentAsNameRegexp.MatchString(name):
 		return nil, usageErrorf("the name of a file is expected, not its content: %w", withoutFileName(err))
 	}
 	return nil, err

@@ -56,8 +56,8 @@ func listKeepers(c *cli.Context, dial clientDialer) error {
 func printKeepers(w io.Writer, a types.KeepersResponse) {
 	fmt.Fprintf(w, "Share set %s: %d of %d shares unseal the cluster; %s\n",
 		shortID(a.ShareSet), a.Threshold, a.Shares, formatKeeperTolerance(a))
-	if a.PendingSet != "" {
-		fmt.Fprintf(w, "Pending   %s: rekey started, not committed\n", shortID(a.PendingSet))
+	if a.PendingShareSet != "" {
+		fmt.Fprintf(w, "Pending   %s: rekey started, not committed\n", shortID(a.PendingShareSet))
 	}
 	rows := [][]string{{"KEEPER", "SHARE", "SET", "STATE", "LAST CONTACT", "STARTED", "VERSION"}}
 	for _, k := range a.Keepers {
@@ -122,11 +122,11 @@ func verifyKeepers(c *cli.Context, dial clientDialer) error {
 	}
 	err = printResult(c, response, func(w io.Writer) {
 		if len(keeperProblems(response)) == 0 {
-			fmt.Fprintf(w, "all %d Keepers are good: %s\n", response.Verified, formatKeeperTolerance(response))
+			fmt.Fprintf(w, "all %d Keepers are good: %s\n", response.VerifiedKeepers, formatKeeperTolerance(response))
 			return
 		}
 		fmt.Fprintf(w, "%d of %d Keepers are good: %s\n",
-			response.Verified, response.Shares, formatKeeperTolerance(response))
+			response.VerifiedKeepers, response.Shares, formatKeeperTolerance(response))
 	})
 	if err != nil {
 		return err
@@ -135,7 +135,7 @@ func verifyKeepers(c *cli.Context, dial clientDialer) error {
 		for _, fault := range wrong {
 			fmt.Fprintln(c.App.ErrWriter, fault)
 		}
-		return exitStatusError(ExitRemote)
+		return exitStatusError(ExitRemoteError)
 	}
 	return nil
 }
@@ -163,7 +163,7 @@ func formatKeeperTolerance(a types.KeepersResponse) string {
 			held++
 		}
 	}
-	switch more := a.Verified - a.Threshold; {
+	switch more := a.VerifiedKeepers - a.Threshold; {
 	case held > 0: // the asked peer is sealed, and cannot check shares
 		return fmt.Sprintf("%d report holding a share (unverified), the threshold is %d", held, a.Threshold)
 	case more > 0:

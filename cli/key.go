@@ -115,17 +115,18 @@ func showKeyringStatus(c *cli.Context, dial clientDialer) error {
 		if keys.ShareSet != nil {
 			fmt.Fprintf(w, "\nshare set: %s\n", describeShareSet(keys.ShareSet))
 		}
-		if keys.Inherited {
+		if keys.HasKeysFromOldRoot {
 			fmt.Fprintln(w,
 				"after the rekey: keys made under the previous root key are rotated once every peer uses the new one")
 		}
-		if keys.Pending != nil {
+		if keys.PendingShareSet != nil {
 			fmt.Fprintf(w, "pending: %s\n  a rekey is in progress or was interrupted; "+
 				"no keys are rotated until it is run again or canceled: 'spikectl key rekey --cancel'\n",
-				describeShareSet(keys.Pending))
+				describeShareSet(keys.PendingShareSet))
 		}
-		if keys.Stale > 0 {
-			fmt.Fprintf(w, "\nre-encrypting: %d of %s left\n", keys.Stale, pluralize(keys.Records, "record"))
+		if keys.RecordsToReencrypt > 0 {
+			fmt.Fprintf(w, "\nre-encrypting: %d of %s left\n",
+				keys.RecordsToReencrypt, pluralize(keys.Records, "record"))
 		}
 	})
 }

@@ -67,7 +67,7 @@ func runFakeGateway() {
 		})
 	}
 	go http.ListenAndServeTLS(flagValue("listen"), flagValue("tls-cert"), flagValue("tls-key"), nil)
-	source := orExit(identity.Open(ctx, identity.Options{Socket: flagValue("endpoint-socket")}))
+	source := orExit(identity.Open(ctx, identity.Options{WorkloadAPISocket: flagValue("endpoint-socket")}))
 	config := source.ServerTLSConfig(func(spiffeid.ID) error { return nil })
 	log.Fatal(http.Serve(orExit(tls.Listen("tcp", flagValue("control-listen"), config)), control))
 }
@@ -93,21 +93,27 @@ func (f *fakeAdminAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			Expiration:      time.Now().Add(time.Hour),
 		})
 		return
-	case r.URL.Path == objects.RouteVerify && !strings.Contains(body, "cursor"):
-		out.Encode(objects.VerifyStep{ComparedBlobs: 5, Damaged: map[string]int64{"de-1": 2}, Cursor: "next"})
-		return
-	case r.URL.Path == objects.RouteVerify:
-		out.Encode(objects.VerifyStep{
-			ComparedBlobs: 1,
-			Damaged:       map[string]int64{"de-1": 1},
-			Lost:          []objects.LostObject{{Tenant: "dev", Bucket: "photos", Key: "a\nb", Version: "null"}},
+	case r.URL.Path == objects.RouteBackendVerify && !strings.Contains(body, "cursor"):
+		out.Encode(objects.VerifyStepResult{
+			ComparedBlobs:          5,
+			DamagedCopiesByBackend: map[string]int64{"de-1": 2},
+			Cursor:                 "next",
 		})
 		return
-	case r.URL.Path == objects.RouteRemove && !strings.Contains(body, "force"):
+	case r.URL.Path == objects.RouteBackendVerify:
+		out.Encode(objects.VerifyStepResult{
+			ComparedBlobs:          1,
+			DamagedCopiesByBackend: map[string]int64{"de-1": 1},
+			Lost: []objects.LostObject{
+				{Tenant: "dev", Bucket: "photos", Key: "a\nb", Version: "null"},
+			},
+		})
+		return
+	case r.URL.Path == objects.RouteBackendRemove && !strings.Contains(body, "force"):
 		w.WriteHeader(http.StatusConflict)
 		out.Encode(objects.Error{Code: "conflict", Message: "it has copies; drain it first"})
 		return
-	case r.URL.Path == objects.RouteDrain && body == `{"name":"ch-1"}`:
+	case r.URL.Path == objects.RouteBackendDrain && body == `{"name":"ch-1"}`:
 		f.stores[0].State = "draining"
 	}
 	out.Encode(objects.Status{Backends: f.stores, PendingRepairs: 7, Alarms: []string{"add a store"}})

@@ -98,7 +98,7 @@ func checkObjectPolicy(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	notes, err := s3policy.Check(text, c.String("bucket"))
+	notes, err := s3policy.CheckBucketPolicy(text, c.String("bucket"))
 	if err != nil {
 		return markLocalError(err)
 	}
@@ -138,11 +138,11 @@ func explainObjectPolicy(c *cli.Context) error {
 		return values[key]
 	}
 	d := p.Decide(r)
-	return printResult(c, policyExplanation{d.Effect.String(), d.Statement, absent}, func(w io.Writer) {
+	return printResult(c, policyExplanation{d.Effect.String(), d.StatementName, absent}, func(w io.Writer) {
 		if d.Effect == s3policy.NoEffect {
 			fmt.Fprintln(w, "None: no statement applies, so the caller's own rights decide")
 		} else {
-			fmt.Fprintf(w, "%s: statement %s\n", d.Effect, d.Statement)
+			fmt.Fprintf(w, "%s: statement %s\n", d.Effect, d.StatementName)
 		}
 		for _, key := range absent {
 			fmt.Fprintf(w, "Note: %s was treated as absent; set this condition key with --value\n", key)
@@ -160,7 +160,7 @@ func s3RequestFromFlags(c *cli.Context) (r s3policy.Request, values conditionVal
 	}
 	r.Tenant, r.Action = cmp.Or(r.Tenant, c.String("tenant")), c.String("action")
 	resource := strings.TrimPrefix(strings.TrimPrefix(c.String("resource"), "arn:aws:s3:::"), "s3://")
-	r.Bucket, r.Object, _ = strings.Cut(resource, "/")
+	r.Bucket, r.ObjectKey, _ = strings.Cut(resource, "/")
 	now := time.Now().UTC()
 	values = conditionValues{
 		"aws:securetransport": {"true"},

@@ -226,11 +226,11 @@ func printBackends(w io.Writer, status objects.Status) {
 	if status.IsRehearsal {
 		fmt.Fprintln(w,
 			"This gateway rehearses a restore: it serves reads from a scratch catalog, and changes nothing.")
-	} else if !status.BackupDrilled.IsZero() {
+	} else if !status.LastBackupDrill.IsZero() {
 		fmt.Fprintf(w, "All blobs compared with the stores' lists: %s. All copies hashed: %s.\n",
-			formatTime(status.Compared), formatTime(status.Hashed))
+			formatTime(status.LastListComparison), formatTime(status.LastHashPass))
 		fmt.Fprintf(w, "Backup of the catalog: has every change: %s. Begun or last drilled: %s.\n",
-			formatYesNo(status.IsBackupCurrent), formatTime(status.BackupDrilled))
+			formatYesNo(status.IsBackupCurrent), formatTime(status.LastBackupDrill))
 	}
 	for _, alarm := range status.Alarms {
 		fmt.Fprintln(w, "ALARM:", alarm)

@@ -27,8 +27,8 @@ func verifyBackendsCommand() *cli.Command {
 // verifyBackends adds the steps of a verification up. It may take days, so --timeout bounds only each step.
 func verifyBackends(c *cli.Context) error {
 	return withGatewayClient(c, func(_ context.Context, gateway *objects.Client) error {
-		total := objects.VerifyStep{Damaged: map[string]int64{}, Unknown: map[string]int64{}}
-		for r := (objects.VerifyRequest{Deep: c.Bool("deep")}); ; {
+		total := objects.VerifyStepResult{DamagedCopiesByBackend: map[string]int64{}, Unknown: map[string]int64{}}
+		for r := (objects.VerifyRequest{HashCopies: c.Bool("deep")}); ; {
 			ctx, cancel := context.WithTimeout(c.Context, c.Duration("timeout"))
 			step, err := gateway.Verify(ctx, r)
 			if cancel(); err != nil {
@@ -41,31 +41,33 @@ func verifyBackends(c *cli.Context) error {
 			}
 		}
 		err := printResult(c, total, func(w io.Writer) { printBackendVerification(w, total) })
-		return exitStatusForFindings(err, len(total.Damaged)+len(total.Unreachable)+len(total.Lost))
+		return exitStatusForFindings(err,
+			len(total.DamagedCopiesByBackend)+len(total.UnreachableBackends)+len(total.Lost))
 	})
 }
 
-func addVerifyStepToTotal(total *objects.VerifyStep, step objects.VerifyStep) {
+func addVerifyStepToTotal(total *objects.VerifyStepResult, step objects.VerifyStepResult) {
 	total.ComparedBlobs += step.ComparedBlobs
 	total.HashedBlobs += step.HashedBlobs
-	for store, n := range step.Damaged {
-		total.Damaged[store] += n
+	for store, n := range step.DamagedCopiesByBackend {
+		total.DamagedCopiesByBackend[store] += n
 	}
 	for store, n := range step.Unknown {
 		total.Unknown[store] += n
 	}
 	maps.DeleteFunc(total.Unknown, func(_ string, n int64) bool { return n == 0 })
-	total.Unreachable = slices.Compact(slices.Sorted(slices.Values(append(total.Unreachable, step.Unreachable...))))
+	total.UnreachableBackends = slices.Compact(
+		slices.Sorted(slices.Values(append(total.UnreachableBackends, step.UnreachableBackends...))))
 	total.Lost = append(total.Lost, step.Lost...)
 }
 
-func printBackendVerification(w io.Writer, v objects.VerifyStep) {
+func printBackendVerification(w io.Writer, v objects.VerifyStepResult) {
 	fmt.Fprintf(w, "Blobs compared with the stores' lists: %d. Read and hashed: %d.\n", v.ComparedBlobs, v.HashedBlobs)
-	for _, store := range slices.Sorted(maps.Keys(v.Damaged)) {
+	for _, store := range slices.Sorted(maps.Keys(v.DamagedCopiesByBackend)) {
 		fmt.Fprintf(w, "DAMAGED: %s: copies missing or altered: %d; the gateway replaces those that it can\n",
-			store, v.Damaged[store])
+			store, v.DamagedCopiesByBackend[store])
 	}
-	for _, store := range v.Unreachable {
+	for _, store := range v.UnreachableBackends {
 		fmt.Fprintf(w, "NOT CHECKED: %s does not answer\n", store)
 	}
 	for _, store := range slices.Sorted(maps.Keys(v.Unknown)) {

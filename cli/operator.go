@@ -138,7 +138,7 @@ func generateRecoveryKey(c *cli.Context) error {
 	text := fmt.Sprintf("# created: %s\n# public key: %s\n%s\n",
 		time.Now().UTC().Format(time.RFC3339), recipient, identity)
 	var err error
-	if isOutStdout(c) || outfile.IsStream(c.String("out")) {
+	if isOutStdout(c) || outfile.IsWrittenInPlace(c.String("out")) {
 		err = writeOutput(c, []byte(text))
 	} else {
 		err = durable.Create(c.String("out"), []byte(text))
@@ -215,7 +215,7 @@ func exportRecoveryShares(c *cli.Context, dial clientDialer) error {
 		return err
 	}
 	// Only now is each file complete and on disk, and can be opened by its person.
-	if err := cl.RecoveryWritten(ctx, set); err != nil {
+	if err := cl.ConfirmRecoverySharesWritten(ctx, set); err != nil {
 		return hintedError{
 			fmt.Errorf("the recovery files were written, but the cluster failed to record the export: %w", err),
 			"keep the files; the alarm 'recovery-missing' stays active until " +
@@ -288,14 +288,14 @@ func exportPlaintextShares(ctx context.Context, cl *client.Client, dir string) (
 func exportEncryptedShares(
 	ctx context.Context, c *cli.Context, cl *client.Client, dir string, recipients []string,
 ) (names []string, set string, err error) {
-	request := types.RecoverRequest{Recipients: recipients, OneHolder: c.Bool("one-holder")}
+	request := types.RecoverRequest{Recipients: recipients, AllowSingleHolder: c.Bool("one-holder")}
 	again := func(f *recoveryfile.File, content []byte) ([]byte, error) { return content, nil }
 	if c.Bool("passphrase") {
 		key, err := age.GenerateHybridIdentity()
 		if err != nil {
 			return nil, "", err
 		}
-		request = types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true}
+		request = types.RecoverRequest{Recipients: []string{key.Recipient().String()}, AllowSingleHolder: true}
 		ask := newPassphraseReader(c)
 		shares := map[string]int{} // number of shares per passphrase
 		again = func(f *recoveryfile.File, _ []byte) ([]byte, error) {
@@ -313,12 +313,12 @@ func exportEncryptedShares(
 					"the root key; give each share its own, or allow one holder (--one-holder)",
 					f.ShareIndex, shares[passphrase], f.ShareCount, f.Threshold)
 			}
-			secret, err := f.Open(key)
+			secret, err := f.DecryptShare(key)
 			if err != nil {
 				return nil, err
 			}
 			defer clear(secret)
-			return recoveryfile.Write(f.Header, secret, to)
+			return recoveryfile.Encode(f.Header, secret, to)
 		}
 	}
 	files, err := cl.Recover(ctx, request)
@@ -410,7 +410,7 @@ func readRecoveryShare(
 		plain, err := share.Parse(text)
 		return types.SubmitShareRequest{Index: plain.ID, Share: plain.Shard[:]}, err
 	}
-	raw, err := io.ReadAll(io.LimitReader(in, recoveryfile.MaxSize+1))
+	raw, err := io.ReadAll(io.LimitReader(in, recoveryfile.MaxFileBytes+1))
 	if err != nil {
 		return r, err
 	}
@@ -426,7 +426,7 @@ func readRecoveryShare(
 		return r, err
 	}
 	r = types.SubmitShareRequest{Index: file.ShareIndex, Cluster: file.Cluster.ID[:], Set: file.ShareSetID[:]}
-	r.Share, err = file.Open(identities...)
+	r.Share, err = file.DecryptShare(identities...)
 	if errors.Is(err, recoveryfile.ErrWrongIdentity) {
 		err = fmt.Errorf("%w; the share is encrypted to %s", err, file.RecipientLabel)
 	}

@@ -10,14 +10,14 @@ import (
 	"github.com/spike-ha/spike-ha/cli/internal/outfile"
 )
 
-// checkedWriter is the standard output of all commands. It keeps the first error, so that Main reports it also where
-// a command ignores it. Nothing is written after an error, so the output has no holes.
-type checkedWriter struct {
+// stickyErrorWriter is the standard output of all commands. It keeps the first error, so that Main reports it also
+// where a command ignores it. Nothing is written after an error, so the output has no holes.
+type stickyErrorWriter struct {
 	w   io.Writer
 	err error
 }
 
-func (w *checkedWriter) Write(p []byte) (n int, err error) {
+func (w *stickyErrorWriter) Write(p []byte) (n int, err error) {
 	if w.err == nil {
 		n, w.err = w.w.Write(p)
 	}
@@ -27,7 +27,7 @@ func (w *checkedWriter) Write(p []byte) (n int, err error) {
 // underlyingFile returns the file that w writes to, or nil.
 func underlyingFile(w io.Writer) *os.File {
 	switch w := w.(type) {
-	case *checkedWriter:
+	case *stickyErrorWriter:
 		return underlyingFile(w.w)
 	case terminalWriter:
 		return w.file

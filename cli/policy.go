@@ -194,8 +194,8 @@ func readPolicyFile(c *cli.Context) ([]byte, error) {
 	return text, nil
 }
 
-// quotedValueRegexp matches the parts of the YAML library's errors that repeat a value or name a Go type.
-var quotedValueRegexp = regexp.MustCompile("(?s) `.*?`| in type cli.policyFile")
+// yamlErrorDetailRegexp matches the parts of the YAML library's errors that repeat a value or name a Go type.
+var yamlErrorDetailRegexp = regexp.MustCompile("(?s) `.*?`| in type cli.policyFile")
 
 // policiesFromYAML returns the policies of all documents of a file. It checks several policies as the cluster does, so
 // that a mistake in a later one does not leave the file half applied.
@@ -207,7 +207,7 @@ func policiesFromYAML(text []byte) (policies []types.Policy, err error) {
 		if err := decoder.Decode(&f); errors.Is(err, io.EOF) {
 			break
 		} else if err != nil {
-			return nil, usageErrorf("invalid policy file: %s", quotedValueRegexp.ReplaceAllString(err.Error(), ""))
+			return nil, usageErrorf("invalid policy file: %s", yamlErrorDetailRegexp.ReplaceAllString(err.Error(), ""))
 		}
 		if f == nil { // an empty document
 			continue

@@ -49,7 +49,7 @@ func applyS3Policy(c *cli.Context, dial clientDialer, text []byte) error {
 	incomplete := func(err error) error {
 		return fmt.Errorf("%w; parts of both the old and the new policy may be in force: run the command again", err)
 	}
-	response := s3PolicyApplyResult{Policies: []types.Policy{}, DeletedPolicies: previous, Notes: t.Notes}
+	response := s3PolicyApplyResult{Policies: []types.Policy{}, DeletedPolicies: previous, Notes: t.IgnoredPartNotes}
 	for _, part := range t.Policies {
 		p := types.Policy{
 			Name:        part.Name,
@@ -86,7 +86,7 @@ func translateS3Policy(text []byte, name string) (s3policy.Translation, error) {
 	if err != nil {
 		return s3policy.Translation{}, err
 	}
-	return p.Translate(name)
+	return p.TranslateToSecretPolicies(name)
 }
 
 // listAppliedPolicyNames returns the names of the policies that were applied under name, in either format.

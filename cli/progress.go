@@ -6,9 +6,9 @@ import (
 	"github.com/spike-ha/spike-ha/cli/internal/progress"
 )
 
-// waitLabels are the commands that show a progress bar from their start, with its label. All other commands that end by
-// themselves show one from the moment in which they connect: see connectWithTimeout and withGatewayClient.
-var waitLabels = map[string]string{
+// progressLabelByCommand are the commands that show a progress bar from their start, with its label. All other commands
+// that end by themselves show one from the moment in which they connect: see connectWithTimeout and withGatewayClient.
+var progressLabelByCommand = map[string]string{
 	"audit search":     "searching the audit logs",
 	"audit verify":     "verifying the audit log",
 	"cluster inspect":  "reading the data directory",
@@ -34,8 +34,8 @@ func progressBar(c *cli.Context) *progress.Bar {
 	return terminal.bar
 }
 
-// withWaitLabel starts the progress bar before an action.
-func withWaitLabel(label string, action cli.ActionFunc) cli.ActionFunc {
+// withProgressBar starts the progress bar before an action.
+func withProgressBar(label string, action cli.ActionFunc) cli.ActionFunc {
 	return func(c *cli.Context) error {
 		progressBar(c).Start(label)
 		return action(c)

@@ -21,9 +21,9 @@ func TestValueIsTypedWithoutEcho(t *testing.T) {
 		status int
 	}{
 		{long + "\r", cli.ExitOK},
-		{"hunter2\rhunter2\r", cli.ExitLocal},
-		{"hunter2\x03", cli.ExitLocal},
-		{"\r", cli.ExitLocal},
+		{"hunter2\rhunter2\r", cli.ExitLocalError},
+		{"hunter2\x03", cli.ExitLocalError},
+		{"\r", cli.ExitLocalError},
 	} {
 		screen, terminal := openTerminal(t)
 		status := make(chan int, 1)

@@ -87,8 +87,8 @@ type dataDirReport struct {
 	LastIndex   uint64              `json:"lastIndex"`
 	Members     []dataDirRaftMember `json:"members"`
 	Recovering  bool                `json:"recovering"`
-	// SupersededBy is the incarnation of a recovered cluster that has stopped this peer.
-	SupersededBy uint64 `json:"supersededBy,omitempty"`
+	// SupersededByIncarnation is the incarnation of a recovered cluster that has stopped this peer.
+	SupersededByIncarnation uint64 `json:"supersededBy,omitempty"`
 }
 
 type dataDirRaftMember struct {
@@ -101,7 +101,7 @@ func newDataDirReport(r cluster.DataDirReport) dataDirReport {
 	d := dataDirReport{
 		r.ID, hex.EncodeToString(r.ClusterID[:]), r.Incarnation, r.LastTerm, r.LastIndex,
 		[]dataDirRaftMember{},
-		r.Recovering, r.SupersededBy,
+		r.Recovering, r.SupersededByIncarnation,
 	}
 	for _, m := range r.Members {
 		d.Members = append(d.Members, dataDirRaftMember(m))
@@ -152,9 +152,9 @@ func printDataDirReport(w io.Writer, d dataDirReport) {
 	if d.Recovering {
 		fmt.Fprintln(w, "Recovery  was interrupted: run 'spikectl cluster recover' again")
 	}
-	if d.SupersededBy > 0 {
+	if d.SupersededByIncarnation > 0 {
 		fmt.Fprintf(w, "Recovery  of another peer has stopped this one (incarnation %d). If that was a mistake: "+
-			"'spikectl cluster recover --mistaken-recovery'\n", d.SupersededBy)
+			"'spikectl cluster recover --mistaken-recovery'\n", d.SupersededByIncarnation)
 	}
 	rows := [][]string{{"MEMBER", "VOTE", "ADDRESS"}}
 	for _, m := range d.Members {
@@ -178,7 +178,7 @@ func recoverFromDataDir(c *cli.Context) error {
 		Force:           c.Bool("force"),
 		AllowSuperseded: c.Bool("mistaken-recovery"),
 		DryRun:          c.Bool("dry-run"),
-		Operator:        localUserName(),
+		OperatorName:    localUserName(),
 		Logger:          slog.New(slog.DiscardHandler),
 	}
 	var ids []string
@@ -189,22 +189,22 @@ func recoverFromDataDir(c *cli.Context) error {
 		}
 		ids = append(ids, id)
 		if id == here.ID {
-			r.Address = address
+			r.AdvertiseAddress = address
 		}
 	}
-	if r.Address == "" {
+	if r.AdvertiseAddress == "" {
 		return usageErrorf("--peers must list all survivors, this one (%s) included: %s=HOST:PORT,…", here.ID, here.ID)
 	}
-	if r.OtherReports, err = collectSurvivorReports(c, here, ids); err != nil {
+	if r.OtherSurvivorReports, err = collectSurvivorReports(c, here, ids); err != nil {
 		return err
 	}
-	before, incarnation, err := node.Recover(c.Context, node.RecoverOptions{
-		DataDir:         r.DataDir,
-		Address:         r.Address,
-		OtherReports:    r.OtherReports,
-		Force:           r.Force,
-		AllowSuperseded: r.AllowSuperseded,
-		DryRun:          true,
+	before, incarnation, err := node.RecoverAsSolePeer(c.Context, node.RecoverOptions{
+		DataDir:              r.DataDir,
+		AdvertiseAddress:     r.AdvertiseAddress,
+		OtherSurvivorReports: r.OtherSurvivorReports,
+		Force:                r.Force,
+		AllowSuperseded:      r.AllowSuperseded,
+		DryRun:               true,
 	})
 	if err != nil {
 		return markLocalError(err)
@@ -216,7 +216,7 @@ func recoverFromDataDir(c *cli.Context) error {
 		if err := confirmIrreversible(c, fmt.Sprintf("Recover the cluster from %s alone?", here.ID)); err != nil {
 			return err
 		}
-		if before, incarnation, err = node.Recover(c.Context, r); err != nil {
+		if before, incarnation, err = node.RecoverAsSolePeer(c.Context, r); err != nil {
 			return err
 		}
 	}
@@ -255,7 +255,7 @@ func printRecoveryPlan(w io.Writer, r node.RecoverOptions, before cluster.DataDi
 			strings.Join(lost, ", "))
 	}
 	if r.Force {
-		for _, line := range describeForcedLosses(before, r.OtherReports, ids) {
+		for _, line := range describeForcedLosses(before, r.OtherSurvivorReports, ids) {
 			fmt.Fprintln(w, line)
 		}
 	}

@@ -129,17 +129,17 @@ func rekey(c *cli.Context, dial clientDialer) error {
 		"rekeyed":  true,
 		"id":       q.ID,
 		"shareSet": keys.ShareSet,
-		"stale":    keys.Stale,
+		"stale":    keys.RecordsToReencrypt,
 	}, func(io.Writer) {})
 }
 
-// archivedKeyringTimeout bounds the wait for the archive after a rekey. A healthy archive needs about a second.
-const archivedKeyringTimeout = 10 * time.Second
+// keyringArchivalTimeout bounds the wait for the archive after a rekey. A healthy archive needs about a second.
+const keyringArchivalTimeout = 10 * time.Second
 
 // awaitArchivedKeyring waits until the archive has the log up to a committed rekey, and so its keyring.
 // It returns a text that says which recovery shares open the archive, or "" if there is no archive.
 func awaitArchivedKeyring(ctx context.Context, cl *client.Client) string {
-	ctx, cancel := context.WithTimeout(ctx, archivedKeyringTimeout)
+	ctx, cancel := context.WithTimeout(ctx, keyringArchivalTimeout)
 	defer cancel()
 	var rekeyed uint64 // an index at or after the commit of the rekey; 0 while unknown
 	for failing := false; !failing; failing = failing || !wait.Sleep(ctx, 200*time.Millisecond) {
@@ -157,7 +157,7 @@ func awaitArchivedKeyring(ctx context.Context, cl *client.Client) string {
 			}
 		}
 		for _, p := range status.Peers {
-			if a := p.Archive; a != nil && a.Active {
+			if a := p.Archive; a != nil && a.IsShipping {
 				if a.ShippedIndex >= rekeyed {
 					return "the archive has the new keyring, so the new shares open it. " +
 						"The older shares still open what was archived before, and copies of it"
@@ -203,13 +203,14 @@ func awaitReencryption(
 		}
 		now := ""
 		switch {
-		case keys.Inherited:
+		case keys.HasKeysFromOldRoot:
 			if peers, err = countPeersOnShareSet(ctx, cl, keys.ShareSet); err != nil {
 				return keys, err
 			}
 			now = fmt.Sprintf("%s with the new root key; then the previous keys are rotated", pluralize(peers, "peer"))
-		case keys.Stale > 0:
-			now = fmt.Sprintf("re-encrypting: %d of %s left", keys.Stale, pluralize(keys.Records, "record"))
+		case keys.RecordsToReencrypt > 0:
+			now = fmt.Sprintf("re-encrypting: %d of %s left",
+				keys.RecordsToReencrypt, pluralize(keys.Records, "record"))
 		default:
 			logf("done: every record is encrypted under keys of the new root key")
 			return keys, nil

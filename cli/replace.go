@@ -47,16 +47,16 @@ func replacePeer(c *cli.Context, dial clientDialer) error {
 		return err
 	}
 	r := peerReplacement{
-		oldID:        c.Args().Get(0),
-		newID:        c.Args().Get(1),
-		address:      c.Args().Get(2),
-		wantVoter:    c.Bool("voter"),
-		voterDecided: c.Bool("voter") || c.Bool("learner"),
+		oldID:              c.Args().Get(0),
+		newID:              c.Args().Get(1),
+		newAddress:         c.Args().Get(2),
+		wantVoter:          c.Bool("voter"),
+		isWantVoterDecided: c.Bool("voter") || c.Bool("learner"),
 	}
 	if c.Bool("voter") && c.Bool("learner") {
 		return usageErrorf("--voter cannot be combined with --learner")
 	}
-	if err := checkPeerAddress(r.address); err != nil {
+	if err := checkPeerAddress(r.newAddress); err != nil {
 		return err
 	}
 	if r.oldID == r.newID {
@@ -140,10 +140,10 @@ func (r *peerReplacement) run(ctx context.Context, c *cli.Context, cl *client.Cl
 
 // peerReplacement describes the goal of a replacement.
 type peerReplacement struct {
-	oldID, newID, address string
-	wantVoter             bool // the new peer gets a vote; valid once known is set
-	voterDecided          bool // vote is decided; until then, the new peer inherits the vote of the old one
-	oldDemoted            bool // this run has taken the old peer's vote
+	oldID, newID, newAddress string
+	wantVoter                bool // the new peer gets a vote; valid once known is set
+	isWantVoterDecided       bool // vote is decided; until then, the new peer inherits the vote of the old one
+	oldDemoted               bool // this run has taken the old peer's vote
 }
 
 // timeoutError returns the error for a replacement that ran out of time because of err.
@@ -151,7 +151,7 @@ func (r peerReplacement) timeoutError(timeout time.Duration, err error, retryHin
 	if errors.Is(err, errNewPeerUnreachable) && !r.oldDemoted {
 		return hintedError{
 			secret.Errorf(secret.CodeUnavailable, "%s did not come up at %s in %s; it is a learner, %s is unchanged",
-				r.newID, r.address, timeout, r.oldID),
+				r.newID, r.newAddress, timeout, r.oldID),
 			fmt.Sprintf("start %s with --join, then %s", r.newID, retryHint),
 		}
 	}
@@ -185,32 +185,32 @@ func (r *peerReplacement) nextStep(ctx context.Context, cl *client.Client) (peer
 			id = &status.Peers[i]
 		}
 	}
-	if !r.voterDecided && old != nil {
-		r.wantVoter, r.voterDecided = old.Voter || id != nil && id.Voter, true
-	} else if !r.voterDecided && id != nil { // the old peer is removed last, so it is already gone
-		r.wantVoter, r.voterDecided = id.Voter, true
+	if !r.isWantVoterDecided && old != nil {
+		r.wantVoter, r.isWantVoterDecided = old.Voter || id != nil && id.Voter, true
+	} else if !r.isWantVoterDecided && id != nil { // the old peer is removed last, so it is already gone
+		r.wantVoter, r.isWantVoterDecided = id.Voter, true
 	}
 	switch {
 	case old == nil && id != nil && (id.Voter || !r.wantVoter):
 		return peerReplacementStep{}, nil
 	case old == nil:
 		return peerReplacementStep{}, secret.Errorf(secret.CodeNotFound, "the cluster has no member %s", r.oldID)
-	case id != nil && id.Address != r.address:
+	case id != nil && id.Address != r.newAddress:
 		return peerReplacementStep{}, secret.Errorf(secret.CodeConflict, "the peer %s is a member at %s, not at %s",
-			r.newID, id.Address, r.address)
+			r.newID, id.Address, r.newAddress)
 	case id != nil && id.Voter && !r.wantVoter:
 		return peerReplacementStep{}, secret.Errorf(secret.CodeConflict, "%s is a voter already in the Raft cluster",
 			r.newID)
 	case id == nil:
 		return peerReplacementStep{r.newID + " joins as a learner", func(ctx context.Context) error {
-			return cl.AddMember(ctx, r.newID, r.address)
+			return cl.AddMember(ctx, r.newID, r.newAddress)
 		}}, nil
 	case !id.Reachable:
 		return peerReplacementStep{
 			"waiting for " + r.newID + " to come up; start it with --join if it does not run",
 			func(context.Context) error { return errNewPeerUnreachable },
 		}, nil
-	case id.AppliedIndex+maxReplacementLag < r.highestCommitIndex(status):
+	case id.AppliedIndex+maxNewPeerLagCommands < r.highestCommitIndex(status):
 		return peerReplacementStep{fmt.Sprintf("waiting for %s to catch up", r.newID), func(context.Context) error {
 			return errNewPeerLagging
 		}}, nil
@@ -231,9 +231,9 @@ func (r *peerReplacement) nextStep(ctx context.Context, cl *client.Client) (peer
 	}}, nil
 }
 
-// maxReplacementLag is the largest lag of the new peer, in commands, at which its promotion or the
+// maxNewPeerLagCommands is the largest lag of the new peer, in commands, at which its promotion or the
 // removal of the old peer is tried. The leader checks again.
-const maxReplacementLag = 64
+const maxNewPeerLagCommands = 64
 
 func (r peerReplacement) highestCommitIndex(status types.Status) (index uint64) {
 	for _, p := range status.Peers {

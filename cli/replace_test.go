@@ -23,11 +23,11 @@ func TestReplaceInheritsTheVote(t *testing.T) {
 	}{
 		{"a voter", true, false, peerReplacement{}, "becomes a voter", true},
 		{"a learner", false, false, peerReplacement{}, "is removed", false},
-		{"a voter, by a learner", true, false, peerReplacement{voterDecided: true}, "is removed", false},
+		{"a voter, by a learner", true, false, peerReplacement{isWantVoterDecided: true}, "is removed", false},
 		{
 			"a learner, by a voter",
 			false, false,
-			peerReplacement{wantVoter: true, voterDecided: true},
+			peerReplacement{wantVoter: true, isWantVoterDecided: true},
 			"becomes a voter", true,
 		},
 		{"one that lost its vote to the new one", false, true, peerReplacement{}, "is removed", true},
@@ -48,7 +48,7 @@ func TestReplaceInheritsTheVote(t *testing.T) {
 		}
 		defer cl.Close()
 		r := x.plan
-		r.oldID, r.newID, r.address = "old", "new", "b:1"
+		r.oldID, r.newID, r.newAddress = "old", "new", "b:1"
 		step, err := r.nextStep(t.Context(), cl)
 		if err != nil || !strings.Contains(step.message, x.says) || r.wantVoter != x.wantToVote {
 			t.Errorf("%s: %q, vote %t, %v", x.what, step.message, r.wantVoter, err)

@@ -102,7 +102,7 @@ func runCanI(c *cli.Context, dial clientDialer) error {
 		}
 	})
 	if err == nil && !allowed {
-		return exitStatusError(ExitRemote)
+		return exitStatusError(ExitRemoteError)
 	}
 	return err
 }

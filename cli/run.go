@@ -86,8 +86,8 @@ func runProgram(c *cli.Context, dial clientDialer) error {
 	}()
 	var variables map[string]string
 	var files map[string][]byte
-	err = runFirstUpdate(ctx, c, follower, func(read follow.Reader) (err error) {
-		variables, files, err = r.resolve(read)
+	err = runFirstUpdate(ctx, c, follower, func(read follow.SecretReader) (err error) {
+		variables, files, err = r.resolveVariablesAndFiles(read)
 		return err
 	})
 	if err != nil {
@@ -98,10 +98,10 @@ func runProgram(c *cli.Context, dial clientDialer) error {
 		return markLocalError(launch.Exec(c.Args().Slice(), variables))
 	}
 	if c.Bool("files") {
-		if r.dir.path, err = makeTmpfsDir(r.dir.access.DirMode()); err != nil {
+		if r.secretFilesDir.path, err = makeTmpfsDir(r.secretFilesDir.access.DirMode()); err != nil {
 			return markLocalError(err)
 		}
-		defer os.RemoveAll(r.dir.path)
+		defer os.RemoveAll(r.secretFilesDir.path)
 	}
 	if err := r.start(variables, files); err != nil {
 		return markLocalError(err)
@@ -122,11 +122,11 @@ type programRun struct {
 	fileImports  []environ.Import
 	reloadSignal syscall.Signal // 0 unless --on-change names a signal
 
-	wrapper           *launch.Wrapper
-	dir               outputDir                 // without a path unless --files is set
-	variables         map[string]string         // those of the last change that the program was told about
-	isStale           bool                      // the files have changed since then
-	reportedAddedKeys []environ.SecretReference // the added keys that the user was told about
+	wrapper                   *launch.Wrapper
+	secretFilesDir            outputDir                 // without a path unless --files is set
+	variables                 map[string]string         // those of the last change that the program was told about
+	hasUnannouncedFileChanges bool                      // the files have changed since then
+	reportedAddedKeys         []environ.SecretReference // the added keys that the user was told about
 }
 
 func parseProgramRun(c *cli.Context) (*programRun, error) {
@@ -148,7 +148,7 @@ func parseProgramRun(c *cli.Context) (*programRun, error) {
 		}
 	}
 	var err error
-	if r.dir.access, err = parseFileAccess(c, "files"); err != nil {
+	if r.secretFilesDir.access, err = parseFileAccess(c, "files"); err != nil {
 		return nil, err
 	}
 	if r.mapping.References, err = parseReferences(c); err != nil {
@@ -193,8 +193,8 @@ func parseReferences(c *cli.Context) (references []environ.SecretReference, err 
 	return references, nil
 }
 
-// resolve returns the variables and the files that the program should have now.
-func (r *programRun) resolve(read follow.Reader) (map[string]string, map[string][]byte, error) {
+// resolveVariablesAndFiles returns the variables and the files that the program should have now.
+func (r *programRun) resolveVariablesAndFiles(read follow.SecretReader) (map[string]string, map[string][]byte, error) {
 	variables, ignored, err := r.mapping.Resolve(read)
 	if err != nil {
 		return nil, nil, err
@@ -213,10 +213,11 @@ func (r *programRun) resolve(read follow.Reader) (map[string]string, map[string]
 			return nil, nil, fmt.Errorf("%s: %w", i.Path, err)
 		}
 		for key, value := range values {
-			if _, twice := files[i.Prefix+key]; twice {
-				return nil, nil, usageErrorf("two files would both be named %s; use --secret PREFIX=PATH", i.Prefix+key)
+			if _, twice := files[i.VariablePrefix+key]; twice {
+				return nil, nil, usageErrorf("two files would both be named %s; use --secret PREFIX=PATH",
+					i.VariablePrefix+key)
 			}
-			files[i.Prefix+key] = value.Bytes()
+			files[i.VariablePrefix+key] = value.Bytes()
 		}
 	}
 	return variables, files, nil
@@ -227,13 +228,13 @@ func (r *programRun) start(variables map[string]string, files map[string][]byte)
 	r.wrapper, err = launch.NewWrapper(launch.Program{
 		Command:     r.c.Args().Slice(),
 		StopTimeout: r.c.Duration("stop-timeout"),
-		TempDir:     r.dir.path,
+		TempDir:     r.secretFilesDir.path,
 	})
 	if err != nil {
 		return err
 	}
 	if err = r.writeFiles(variables, files); err == nil {
-		r.variables, r.isStale, err = variables, false, r.wrapper.Start(variables)
+		r.variables, r.hasUnannouncedFileChanges, err = variables, false, r.wrapper.Start(variables)
 	}
 	if err != nil {
 		r.wrapper.Cancel()
@@ -243,12 +244,12 @@ func (r *programRun) start(variables map[string]string, files map[string][]byte)
 
 // writeFiles writes the files of --files, and adds their directory to variables.
 func (r *programRun) writeFiles(variables map[string]string, files map[string][]byte) error {
-	if r.dir.path == "" {
+	if r.secretFilesDir.path == "" {
 		return nil
 	}
-	variables["SPIKE_FILES"] = r.dir.path
-	isChanged, err := r.dir.update(files)
-	r.isStale = r.isStale || isChanged
+	variables["SPIKE_FILES"] = r.secretFilesDir.path
+	isChanged, err := r.secretFilesDir.update(files)
+	r.hasUnannouncedFileChanges = r.hasUnannouncedFileChanges || isChanged
 	return err
 }
 
@@ -264,20 +265,20 @@ func (r *programRun) startFollowing(ctx context.Context, follower *follow.Follow
 }
 
 // update reads the secrets again, and does what --on-change says if they differ.
-func (r *programRun) update(read follow.Reader) error {
-	variables, files, err := r.resolve(read)
+func (r *programRun) update(read follow.SecretReader) error {
+	variables, files, err := r.resolveVariablesAndFiles(read)
 	if err == nil {
 		err = r.writeFiles(variables, files)
 	}
 	switch {
-	case err != nil || !r.isStale && maps.Equal(variables, r.variables):
+	case err != nil || !r.hasUnannouncedFileChanges && maps.Equal(variables, r.variables):
 	case r.reloadSignal != 0:
 		r.wrapper.Signal(r.reloadSignal)
 	case r.c.String("on-change") == "restart":
 		err = r.wrapper.Start(variables)
 	}
 	if err == nil {
-		r.variables, r.isStale = variables, false
+		r.variables, r.hasUnannouncedFileChanges = variables, false
 	}
 	return err
 }

@@ -61,8 +61,8 @@ func peerFlag(what string) cli.Flag {
 	return &cli.StringFlag{Name: "peer", Usage: "`ID`: " + what}
 }
 
-// sealTimeout is the longest time to wait until all peers have followed the change.
-const sealTimeout = 10 * time.Second
+// sealPropagationTimeout is the longest time to wait until all peers have followed the change.
+const sealPropagationTimeout = 10 * time.Second
 
 // sealResult is the result of a change of the seal.
 type sealResult struct {
@@ -108,10 +108,10 @@ func sealAction(wantSealed bool) func(*cli.Context, clientDialer) error {
 	}
 }
 
-// awaitSealState waits until all affected peers are in the requested state, or until sealTimeout
+// awaitSealState waits until all affected peers are in the requested state, or until sealPropagationTimeout
 // is over.
 func awaitSealState(ctx context.Context, cl *client.Client, wantSealed bool, peer string) sealResult {
-	ctx, cancel := context.WithTimeout(ctx, sealTimeout)
+	ctx, cancel := context.WithTimeout(ctx, sealPropagationTimeout)
 	defer cancel()
 	result := sealResult{WantSealed: wantSealed, Peer: peer, PeersDone: []string{}, PeersNotDone: []string{}}
 	for {

@@ -307,7 +307,7 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 				return nil, usageErrorf("only one key can be read from standard input")
 			}
 			stdinUsed = true
-			read, err := readLimited(stdin)
+			read, err := readValueWithSizeLimit(stdin)
 			if err != nil {
 				return nil, usageErrorf("standard input: %w", err)
 			}
@@ -339,7 +339,7 @@ func readValueFile(key, name string) (text string, err error) {
 	file, err := os.Open(name)
 	if err == nil {
 		defer file.Close()
-		text, err = readLimited(file)
+		text, err = readValueWithSizeLimit(file)
 	}
 	if err != nil {
 		return "", hintedError{
@@ -350,7 +350,7 @@ func readValueFile(key, name string) (text string, err error) {
 	return text, nil
 }
 
-func readLimited(r io.Reader) (string, error) {
+func readValueWithSizeLimit(r io.Reader) (string, error) {
 	b, err := io.ReadAll(io.LimitReader(r, maxValueFileSize+1))
 	if err == nil && len(b) > maxValueFileSize {
 		err = fmt.Errorf("the input is larger than %s", formatBytes(maxValueFileSize))

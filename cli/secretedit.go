@@ -128,10 +128,10 @@ func (f wholeSecretFormat) decode(content []byte) (secret.Values, error) {
 		return nil, errors.New("the file has no values; a secret needs at least one key")
 	}
 	binary := slices.DeleteFunc(f.values.BinaryKeys(), func(key string) bool { return values[key] == secret.Value{} })
-	if values.SetBinary(binary) != nil {
+	if values.MarkBinary(binary) != nil {
 		return nil, fmt.Errorf("the binary values %q must stay in base64", binary)
 	}
-	_, err = values.Plaintext() // checks the keys
+	_, err = values.EncodePlaintext() // checks the keys
 	return values, err
 }
 

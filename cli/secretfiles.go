@@ -88,7 +88,7 @@ func valuesFromArgs(c *cli.Context) (input secretfile.File, err error) {
 		return input, err
 	}
 	defer file.Close()
-	content, err := readLimited(file)
+	content, err := readValueWithSizeLimit(file)
 	if err != nil {
 		return input, usageErrorf("%s: %w", from, err)
 	}
@@ -188,7 +188,7 @@ func checkVariableNames(c *cli.Context, values secret.Values) error {
 		return nil
 	}
 	for _, key := range slices.Sorted(maps.Keys(values)) {
-		if environ.ControlsProcess(key) && !slices.Contains(c.StringSlice("allow-variable"), key) {
+		if environ.IsProcessControlVariable(key) && !slices.Contains(c.StringSlice("allow-variable"), key) {
 			return usageErrorf("the key %q names a variable that controls how programs run; "+
 				"if you trust the writers of this secret with that, add --allow-variable NAME", key)
 		}

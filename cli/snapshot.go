@@ -119,7 +119,7 @@ func archivePruneFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.IntFlag{
 			Name:  "newest",
-			Value: snapshot.DefaultRetention.Minimum,
+			Value: snapshot.DefaultRetention.MinNewestSnapshots,
 			Usage: "`NUMBER` of newest snapshots to keep regardless of age",
 		},
 		&cli.IntFlag{
@@ -193,7 +193,7 @@ func archiveReadOptionsFromFlags(c *cli.Context, flag string) (r backup.ArchiveR
 		if err != nil || len(b) != 16 {
 			return r, usageErrorf("--%s: %q is not a cluster ID; expected 32 hexadecimal digits", flag, id)
 		}
-		r.Cluster = [16]byte(b)
+		r.ClusterID = [16]byte(b)
 	}
 	return r, nil
 }
@@ -230,7 +230,7 @@ func listArchivedSnapshots(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	list, err := r.Archive.List(c.Context, r.Cluster)
+	list, err := r.Archive.List(c.Context, r.ClusterID)
 	if err != nil {
 		return markRemoteError(err)
 	}
@@ -238,7 +238,7 @@ func listArchivedSnapshots(c *cli.Context) error {
 	for _, i := range list {
 		if i.Kind == snapshot.KindSnapshot {
 			rows = append(rows, archivedSnapshotRow{
-				hex.EncodeToString(i.Cluster[:]), i.Incarnation, i.Last, i.Modified, i.Size,
+				hex.EncodeToString(i.ClusterID[:]), i.Incarnation, i.LastIndex, i.Modified, i.Size,
 				snapshot.LastContiguousIndex(list, i), i.Name,
 			})
 		}
@@ -277,7 +277,7 @@ func archiveOptionsWithShares(c *cli.Context) (r backup.ArchiveReadOptions, err 
 		return r, err
 	}
 	r.Incarnation = c.Uint64("incarnation")
-	r.Index, r.Time, err = parseAtFlag(c)
+	r.TargetIndex, r.Time, err = parseAtFlag(c)
 	return r, err
 }
 
@@ -291,11 +291,11 @@ func addSharesAndProgress(c *cli.Context, r *backup.ArchiveReadOptions) (err err
 	}
 	// Anybody who can add objects could make another cluster appear in the archive. The shares say which
 	// one is meant.
-	if id := r.RecoveryShares[0].Cluster; r.Cluster == [16]byte{} && len(id) == len(r.Cluster) {
-		r.Cluster = [16]byte(id)
+	if id := r.RecoveryShares[0].Cluster; r.ClusterID == [16]byte{} && len(id) == len(r.ClusterID) {
+		r.ClusterID = [16]byte(id)
 	}
-	r.Progress = func(i snapshot.ObjectInfo) {
-		progressBar(c).Set(fmt.Sprintf("reading the archive, at index %d", i.Last), 0, 0)
+	r.OnObjectRead = func(i snapshot.ObjectInfo) {
+		progressBar(c).Set(fmt.Sprintf("reading the archive, at index %d", i.LastIndex), 0, 0)
 	}
 	return nil
 }
@@ -314,8 +314,8 @@ type archiveReport struct {
 	PolicyCount      int       `json:"policies"`
 	DataHash         string    `json:"dataHash"`
 	NewestObjectTime time.Time `json:"newest"` // time at which the newest object of the cluster was stored
-	// IgnoredObjects describes the objects that the cluster did not store.
-	IgnoredObjects string `json:"ignored,omitempty"`
+	// ForeignObjects describes the objects that the cluster did not store.
+	ForeignObjects string `json:"ignored,omitempty"`
 	// RestoredIncarnation is the new incarnation after a restore.
 	RestoredIncarnation uint64 `json:"restored,omitempty"`
 	// IsRehearsal reports whether the restored cluster is a rehearsal.
@@ -324,19 +324,19 @@ type archiveReport struct {
 
 func newArchiveReport(r backup.ArchiveReport) archiveReport {
 	return archiveReport{
-		ClusterID:        hex.EncodeToString(r.Cluster[:]),
+		ClusterID:        hex.EncodeToString(r.ClusterID[:]),
 		Incarnation:      r.Incarnation,
-		SnapshotIndex:    r.Snapshot.Last,
-		SnapshotTime:     r.Snapshot.Created,
-		Peer:             r.Snapshot.Peer,
+		SnapshotIndex:    r.SnapshotHeader.LastIndex,
+		SnapshotTime:     r.SnapshotHeader.Created,
+		Peer:             r.SnapshotHeader.WriterPeerID,
 		Index:            r.Index,
-		EntryCount:       r.Entries,
-		SecretCount:      r.Secrets,
-		VersionCount:     r.Versions,
-		PolicyCount:      r.Policies,
+		EntryCount:       r.ReplayedEntryCount,
+		SecretCount:      r.SecretCount,
+		VersionCount:     r.SecretVersionCount,
+		PolicyCount:      r.PolicyCount,
 		DataHash:         hex.EncodeToString(r.DataHash[:]),
 		NewestObjectTime: r.NewestObjectTime,
-		IgnoredObjects:   r.IgnoredObjects,
+		ForeignObjects:   r.IgnoredObjectsSummary,
 	}
 }
 
@@ -350,9 +350,9 @@ func (r archiveReport) print(w io.Writer) {
 	fmt.Fprintf(w, "  data hash %s\n", r.DataHash)
 	fmt.Fprintf(w, "  newest object %s old; if the cluster wrote later, the end of the archive is missing\n",
 		formatAge(r.NewestObjectTime))
-	if r.IgnoredObjects != "" {
+	if r.ForeignObjects != "" {
 		fmt.Fprintf(w, "  ignored: %s. After a rekey, only the new shares open what was stored since\n",
-			r.IgnoredObjects)
+			r.ForeignObjects)
 	}
 }
 
@@ -382,14 +382,14 @@ func restoreArchive(c *cli.Context) error {
 	}
 	id := c.String("id")
 	var refused error
-	report, incarnation, err := node.Restore(c.Context, node.RestoreOptions{
+	report, incarnation, err := node.RestoreDataDir(c.Context, node.RestoreOptions{
 		ArchiveReadOptions: r,
 		DataDir:            dir,
 		AuditDir:           c.String("audit-dir"),
 		ID:                 id,
-		Address:            c.String("peer-address"),
-		Operator:           localUserName(),
-		Rehearsal:          c.Bool("rehearsal"),
+		AdvertiseAddress:   c.String("peer-address"),
+		OperatorName:       localUserName(),
+		IsRehearsal:        c.Bool("rehearsal"),
 		Confirm: func(found backup.ArchiveReport) error {
 			question := "Make " + id + " the first peer of a new cluster? If the original cluster is still running, " +
 				"there will be two, and both write to the archive; a test needs --rehearsal"
@@ -437,18 +437,18 @@ func pruneArchive(c *cli.Context) error {
 		return err
 	}
 	policy := snapshot.Retention{
-		Minimum: c.Int("newest"),
-		Hourly:  c.Int("hourly"),
-		Daily:   c.Int("daily"),
-		Weekly:  c.Int("weekly"),
-		Monthly: c.Int("monthly"),
+		MinNewestSnapshots: c.Int("newest"),
+		Hourly:             c.Int("hourly"),
+		Daily:              c.Int("daily"),
+		Weekly:             c.Int("weekly"),
+		Monthly:            c.Int("monthly"),
 	}
 	verified, err := backup.VerifyArchivedState(c.Context, r)
 	if err != nil {
 		return markRemoteError(fmt.Errorf("nothing was deleted, because the objects to keep failed verification: %w",
 			withArchiveHint(err)))
 	}
-	list := verified.Objects
+	list := verified.ClusterObjects
 	keep, drop, err := r.Archive.SplitByRetention(c.Context, list, policy, map[string]bool{verified.SnapshotName: true})
 	if err != nil {
 		return markRemoteError(err)
@@ -470,7 +470,7 @@ func pruneArchive(c *cli.Context) error {
 		if err != nil {
 			return markRemoteError(err)
 		}
-		report.DeletedCount, report.RetentionLockedCount = done.DeletedCount, len(done.RetentionLocked)
+		report.DeletedCount, report.RetentionLockedCount = done.DeletedCount, len(done.RetentionLockedObjects)
 	}
 	return printResult(c, report, func(w io.Writer) {
 		fmt.Fprintf(w, "verified: %s\n", report.VerifiedSnapshot)
@@ -504,7 +504,7 @@ func probeArchiveCapabilities(c *cli.Context) error {
 		"versioning":        found.Versioning,
 		"objectLock":        found.ObjectLock,
 		"clockSeconds":      found.ClockSkew.Seconds(),
-		"left":              append([]string{}, found.LeftoverObjects...),
+		"left":              append([]string{}, found.UndeletedProbeObjects...),
 	}
 	return printResult(c, document, func(w io.Writer) {
 		rows := [][]string{
@@ -524,7 +524,7 @@ func probeArchiveCapabilities(c *cli.Context) error {
 				"add conditional=false to the bucket's URL, so that each object is checked for existence before it "+
 					"is written")
 		}
-		for _, name := range found.LeftoverObjects {
+		for _, name := range found.UndeletedProbeObjects {
 			fmt.Fprintf(c.App.ErrWriter, "probe object left in the bucket: %s\n", name)
 		}
 	})
@@ -554,7 +554,7 @@ func withArchiveHint(err error) error {
 	case errors.As(err, &gap):
 		return hintedError{
 			err, fmt.Sprintf("'--at %d' stops before the gap in the log; "+
-				"'spikectl snapshot list --archive URL' shows the snapshots after the gap", gap.HaveIndex),
+				"'spikectl snapshot list --archive URL' shows the snapshots after the gap", gap.LastContiguousIndex),
 		}
 	case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat),
 		errors.Is(err, snapshot.ErrHeaderMismatch):

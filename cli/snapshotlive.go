@@ -105,7 +105,7 @@ func restoreLive(c *cli.Context, dial clientDialer) error {
 		return err
 	}
 	if c.IsSet("path") || c.IsSet("prefix") {
-		q.Only = &types.Selection{Path: c.String("path"), Prefix: c.String("prefix")}
+		q.Only = &types.SecretSelection{Path: c.String("path"), Prefix: c.String("prefix")}
 		if c.IsSet("path") && c.IsSet("prefix") {
 			return usageErrorf("specify either --path or --prefix")
 		}
@@ -124,13 +124,13 @@ func restoreLive(c *cli.Context, dial clientDialer) error {
 			return
 		}
 		printRestorePlan(w, plan)
-		if plan.RestoredAt == 0 {
+		if plan.RestoredAtIndex == 0 {
 			fmt.Fprintf(c.App.ErrWriter,
 				"nothing was changed. To restore: 'spikectl snapshot restore --live --confirm %s'\n", plan.Code)
 		} else {
 			fmt.Fprintf(c.App.ErrWriter,
 				"restored at index %d; records under older keys are now being re-encrypted ('spikectl key status')\n",
-				plan.RestoredAt)
+				plan.RestoredAtIndex)
 		}
 	})
 }
@@ -161,8 +161,8 @@ func printRestorePlan(w io.Writer, p types.RestorePlan) {
 		return
 	}
 	stored := ""
-	if p.Stored != nil {
-		stored = ", stored " + formatTime(*p.Stored)
+	if p.ArchivedAt != nil {
+		stored = ", stored " + formatTime(*p.ArchivedAt)
 	}
 	fmt.Fprintf(w, "back to index %d of incarnation %d%s\n", p.Index, p.Incarnation, stored)
 	fmt.Fprintf(w, "  from %s and %s after it\n", p.Snapshot, pluralizeAs(p.Entries, "entry", "entries"))
@@ -170,8 +170,8 @@ func printRestorePlan(w io.Writer, p types.RestorePlan) {
 		pluralize(p.Secrets, "secret"), pluralize(p.Versions, "version"), pluralizeAs(p.Policies, "policy", "policies"))
 	fmt.Fprintf(w, "  data hash %s\n", p.DataHash)
 	newest := ""
-	if p.NewestChange != nil {
-		newest = ", the newest change of " + formatTime(*p.NewestChange)
+	if p.NewestLiveChange != nil {
+		newest = ", the newest change of " + formatTime(*p.NewestLiveChange)
 	}
 	fmt.Fprintf(w, "replaces the state at index %d%s: %s, %s\n",
 		p.LiveIndex, newest, pluralize(p.LiveSecrets, "secret"), pluralizeAs(p.LivePolicies, "policy", "policies"))
@@ -181,7 +181,7 @@ func printRestorePlan(w io.Writer, p types.RestorePlan) {
 	}
 	changes("secrets", p.SecretChanges, p.SecretNames)
 	changes("policies", p.PolicyChanges, p.PolicyNames)
-	if p.RestoredAt == 0 {
+	if p.RestoredAtIndex == 0 {
 		fmt.Fprintf(w, "all changes after index %d are rolled back; they remain in the archive\n", p.Index)
 		fmt.Fprintf(w, "code %s\n", p.Code)
 	}
@@ -204,11 +204,12 @@ func printRestoreChanges(w io.Writer, counts types.RecordChanges, names types.Re
 
 // printPartialRestore prints the plan or the result of a restore of selected secrets.
 func printPartialRestore(w, notes io.Writer, p types.RestorePlan) {
-	fmt.Fprintf(w, "values of index %d of incarnation %d, stored %s\n", p.Index, p.Incarnation, formatTime(*p.Stored))
+	fmt.Fprintf(w, "values of index %d of incarnation %d, stored %s\n",
+		p.Index, p.Incarnation, formatTime(*p.ArchivedAt))
 	fmt.Fprintf(w, "  secrets: %d return, %d change, %d have that value already, %d left out as deleted\n",
-		p.SecretChanges.Added, p.SecretChanges.Changed, p.Unchanged, p.Deleted)
+		p.SecretChanges.Added, p.SecretChanges.Changed, p.UnchangedSecrets, p.Deleted)
 	printRestoreChanges(w, p.SecretChanges, p.SecretNames)
-	if written := p.SecretChanges.Added + p.SecretChanges.Changed; p.RestoredAt != 0 {
+	if written := p.SecretChanges.Added + p.SecretChanges.Changed; p.RestoredAtIndex != 0 {
 		fmt.Fprintf(notes, "restored: %s written\n", pluralize(int(written), "new version"))
 		return
 	}

@@ -182,12 +182,12 @@ func runRestoreDrill(c *cli.Context, dial clientDialer) error {
 
 func printRestoreDrill(w io.Writer, d types.DrillResponse) {
 	if !d.OK {
-		fmt.Fprintf(w, "FAILED on %s after %.1f s: %s\n", d.Peer, d.Seconds, d.Reason)
+		fmt.Fprintf(w, "FAILED on %s after %.1f s: %s\n", d.Peer, d.DurationSeconds, d.Reason)
 		return
 	}
-	fmt.Fprintf(w, "restored on %s in %.1f s: the state at index %d\n", d.Peer, d.Seconds, d.Index)
+	fmt.Fprintf(w, "restored on %s in %.1f s: the state at index %d\n", d.Peer, d.DurationSeconds, d.Index)
 	fmt.Fprintf(w, "  snapshot of index %d and %s after it\n",
-		d.Snapshot, pluralizeAs(int(d.Entries), "entry", "entries"))
+		d.SnapshotIndex, pluralizeAs(int(d.ReplayedEntries), "entry", "entries"))
 	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n", pluralize(int(d.Secrets), "secret"),
 		pluralize(int(d.Versions), "version"), pluralizeAs(int(d.Policies), "policy", "policies"))
 	fmt.Fprintf(w, "  data hash %s\n", d.DataHash)
@@ -261,18 +261,18 @@ func printSchedule(w io.Writer, a types.SnapshotsResponse) {
 		}
 		return formatTime(*t)
 	}
-	snapshots := every(a.SnapshotSeconds)
-	if a.SnapshotSetting == 0 {
+	snapshots := every(a.SnapshotIntervalSeconds)
+	if a.SnapshotIntervalSetting == 0 {
 		snapshots += " (--archive-snapshot-every of the peers)"
 	}
 	last := "none is known"
 	if a.LastSnapshot != nil {
 		last = fmt.Sprintf("%s, index %d", formatTime(*a.LastSnapshot), a.SnapshotIndex)
 	}
-	fmt.Fprintf(w, "Archive    %s, shipped by %s\n", orDash(a.Archive), orDash(a.Shipper))
+	fmt.Fprintf(w, "Archive    %s, shipped by %s\n", orDash(a.Archive), orDash(a.ShippingPeer))
 	fmt.Fprintf(w, "Snapshots  %s; last %s; next %s\n", snapshots, last, when(a.NextSnapshot))
 	fmt.Fprintf(w, "Drills     %s; last %s; next %s\n",
-		every(a.DrillSeconds), formatLastRestoreDrill(a.Drills), when(a.NextDrill))
+		every(a.DrillIntervalSeconds), formatLastRestoreDrill(a.Drills), when(a.NextDrill))
 	fmt.Fprintf(w, "Retention  %s\n", formatRetention(a.Retention))
 	if a.LastPrune != nil {
 		fmt.Fprintf(w, "Pruned     %s\n", formatPruneResult(*a.LastPrune))
@@ -289,7 +289,7 @@ func printSchedule(w io.Writer, a types.SnapshotsResponse) {
 		}
 		rows = append(rows, []string{
 			formatTime(d.Time), d.Peer, result, fmt.Sprint(d.Index), fmt.Sprint(d.Secrets),
-			fmt.Sprintf("%.1f", d.Seconds),
+			fmt.Sprintf("%.1f", d.DurationSeconds),
 		})
 	}
 	printTable(w, rows...)
@@ -315,11 +315,11 @@ func formatRetention(r types.Retention) string {
 
 func formatPruneResult(p types.PruneResult) string {
 	text := fmt.Sprintf("%s: %s deleted, %d kept", formatTime(p.Time), pluralize(p.Deleted, "object"), p.Kept)
-	if p.Retained > 0 {
-		text += fmt.Sprintf(", %d more kept by the store's retention", p.Retained)
+	if p.RetentionLocked > 0 {
+		text += fmt.Sprintf(", %d more kept by the store's retention", p.RetentionLocked)
 	}
 	switch {
-	case p.Forbidden:
+	case p.DeleteForbidden:
 		text += "; the storage backend does not allow the peers to delete: " +
 			"prune with another identity ('spikectl snapshot prune --archive URL')"
 	case p.Error != "":

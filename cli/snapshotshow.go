@@ -37,13 +37,13 @@ type archiveObjectInfo struct {
 }
 
 type segmentChainInfo struct {
-	BaseSnapshot   string    `json:"snapshot"`    // snapshot from which a restore starts
-	SegmentsBefore int       `json:"before"`      // segments from the snapshot up to this object
-	SegmentsAfter  int       `json:"after"`       // number of segments after this object
-	LogEndIndex    uint64    `json:"through"`     // index of the end of the last segment
-	ThroughTime    time.Time `json:"throughTime"` // time when the last segment was made
-	BytesAfter     int64     `json:"bytes"`       // size of the segments after this object
-	Gap            string    `json:"gap,omitempty"`
+	BaseSnapshot    string    `json:"snapshot"`    // snapshot from which a restore starts
+	SegmentsBefore  int       `json:"before"`      // segments from the snapshot up to this object
+	SegmentsAfter   int       `json:"after"`       // number of segments after this object
+	LogEndIndex     uint64    `json:"through"`     // index of the end of the last segment
+	LastSegmentTime time.Time `json:"throughTime"` // time when the last segment was made
+	BytesAfter      int64     `json:"bytes"`       // size of the segments after this object
+	Gap             string    `json:"gap,omitempty"`
 }
 
 type archivedKeyringInfo struct {
@@ -61,7 +61,7 @@ func showArchiveObject(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	list, err := r.Archive.List(c.Context, r.Cluster)
+	list, err := r.Archive.List(c.Context, r.ClusterID)
 	if err != nil {
 		return markRemoteError(err)
 	}
@@ -76,36 +76,37 @@ func showArchiveObject(c *cli.Context) error {
 	document := archiveObjectInfo{
 		Name:        item.Name,
 		Kind:        string(item.Kind),
-		ClusterID:   hex.EncodeToString(h.Cluster[:]),
+		ClusterID:   hex.EncodeToString(h.ClusterID[:]),
 		Incarnation: h.Incarnation,
-		FirstIndex:  h.First,
-		LastIndex:   h.Last,
+		FirstIndex:  h.FirstIndex,
+		LastIndex:   h.LastIndex,
 		Term:        h.Term,
 		FormatLevel: h.FormatLevel,
-		Peer:        h.Peer,
+		Peer:        h.WriterPeerID,
 		Created:     h.Created,
 		Modified:    item.Modified,
 		SizeBytes:   item.Size,
 	}
 	if item.Kind == snapshot.KindSnapshot {
-		document.DataHash, document.StateHash = hex.EncodeToString(h.DataHash[:]), hex.EncodeToString(h.StateHash[:])
+		document.DataHash, document.StateHash = hex.EncodeToString(h.SecretsAndPoliciesHash[:]),
+			hex.EncodeToString(h.StateHash[:])
 	}
-	list = filterByCluster(list, item.Cluster)
+	list = filterByCluster(list, item.ClusterID)
 	if item.Kind == snapshot.KindSnapshot || item.Kind == snapshot.KindLogSegment {
 		chain := segmentChainOf(list, item)
 		last := h.Created
-		if at := lastSegmentOf(list, item, chain.LogEndIndex); at.Name != "" {
+		if at := lastLogSegmentAfterSnapshot(list, item, chain.LogEndIndex); at.Name != "" {
 			if head, err := r.Archive.ReadHeader(c.Context, at); err == nil {
 				last = head.Created
 			}
 		}
-		chain.ThroughTime = last
+		chain.LastSegmentTime = last
 		document.SegmentChain = &chain
 	}
-	r.Cluster = item.Cluster
+	r.ClusterID = item.ClusterID
 	if name, st, err := r.NewestSealState(c.Context); err == nil {
 		document.Keyring = &archivedKeyringInfo{
-			name, hex.EncodeToString(st.CommittedShareSet.ID[:]), st.CommittedShareSet.Shares,
+			name, hex.EncodeToString(st.CommittedShareSet.ID[:]), st.CommittedShareSet.ShareCount,
 			st.CommittedShareSet.Threshold,
 		}
 	} else if !errors.Is(err, snapshot.ErrNoKeyring) {
@@ -116,7 +117,7 @@ func showArchiveObject(c *cli.Context) error {
 
 func filterByCluster(list []snapshot.ObjectInfo, cluster [16]byte) (only []snapshot.ObjectInfo) {
 	for _, i := range list {
-		if i.Cluster == cluster {
+		if i.ClusterID == cluster {
 			only = append(only, i)
 		}
 	}
@@ -132,15 +133,15 @@ func findArchiveObject(
 	byIndex := err == nil
 	clusters := map[[16]byte]bool{}
 	for _, i := range list {
-		clusters[i.Cluster] = true
+		clusters[i.ClusterID] = true
 		if i.Name == nameOrIndex {
 			return i, nil
 		}
 		switch {
 		case incarnation != 0 && i.Incarnation != incarnation,
 			byIndex && incarnation == 0 && i.Incarnation < found.Incarnation:
-		case byIndex && i.Kind == snapshot.KindSnapshot && i.Last == index,
-			byIndex && i.Kind == snapshot.KindLogSegment && i.First <= index && index <= i.Last &&
+		case byIndex && i.Kind == snapshot.KindSnapshot && i.LastIndex == index,
+			byIndex && i.Kind == snapshot.KindLogSegment && i.FirstIndex <= index && index <= i.LastIndex &&
 				(found.Kind != snapshot.KindSnapshot || found.Incarnation < i.Incarnation):
 			found = i
 		case !byIndex && strings.HasSuffix(i.Name, "/"+nameOrIndex):
@@ -165,9 +166,9 @@ func findArchiveObject(
 
 // segmentChainOf returns the chain that leads to an object and continues after it.
 func segmentChainOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo) (chain segmentChainInfo) {
-	plan, err := snapshot.PlanRestore(list, item.Incarnation, item.Last)
+	plan, err := snapshot.PlanRestore(list, item.Incarnation, item.LastIndex)
 	if item.Kind == snapshot.KindSnapshot {
-		plan = snapshot.RestorePlan{Snapshot: item, TargetIndex: item.Last}
+		plan = snapshot.RestorePlan{Snapshot: item, TargetIndex: item.LastIndex}
 	}
 	chain.BaseSnapshot, chain.SegmentsBefore = plan.Snapshot.Name, len(plan.Segments)
 	if err != nil {
@@ -193,12 +194,14 @@ func segmentChainOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo) (chain
 	return chain
 }
 
-// lastSegmentOf returns the last segment of a chain. It returns an empty item if no segment follows
+// lastLogSegmentAfterSnapshot returns the last segment of a chain. It returns an empty item if no segment follows
 // item.
-func lastSegmentOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo, through uint64) (last snapshot.ObjectInfo) {
+func lastLogSegmentAfterSnapshot(
+	list []snapshot.ObjectInfo, item snapshot.ObjectInfo, through uint64,
+) (last snapshot.ObjectInfo) {
 	for _, i := range list {
-		if i.Kind == snapshot.KindLogSegment && i.Incarnation == item.Incarnation && i.Last == through &&
-			through > item.Last {
+		if i.Kind == snapshot.KindLogSegment && i.Incarnation == item.Incarnation && i.LastIndex == through &&
+			through > item.LastIndex {
 			last = i
 		}
 	}
@@ -241,7 +244,7 @@ func (d archiveObjectInfo) print(w io.Writer) {
 			"  goes on",
 			fmt.Sprintf("with %s (%s) to index %d, %s",
 				pluralize(c.SegmentsAfter, "segment"), formatBytes(uint64(c.BytesAfter)), c.LogEndIndex,
-				formatTime(c.ThroughTime)),
+				formatTime(c.LastSegmentTime)),
 		})
 		if c.Gap != "" {
 			rows = append(rows, []string{"  GAP", c.Gap})

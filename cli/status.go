@@ -70,7 +70,7 @@ func showStatus(c *cli.Context, dial clientDialer) error {
 		return err
 	}
 	if !isServing(status) || c.IsSet("wait") && len(nonServingPeers(status)) > 0 {
-		return exitStatusError(ExitRemote)
+		return exitStatusError(ExitRemoteError)
 	}
 	return nil
 }
@@ -144,7 +144,7 @@ func formatArchiveStatus(peers []types.PeerStatus) (text string) {
 		case a == nil:
 		case a.Rehearsal:
 			return "REHEARSAL: this cluster never writes to it"
-		case !a.Active:
+		case !a.IsShipping:
 			if text == "" {
 				text = "not being written; the leader starts archiving once it is unsealed"
 			}
@@ -153,9 +153,9 @@ func formatArchiveStatus(peers []types.PeerStatus) (text string) {
 			if a.LagSeconds > 0 {
 				text = fmt.Sprintf("lacks the last %.1f s", a.LagSeconds)
 			}
-			if a.SupersededBy != 0 {
+			if a.SupersededByIncarnation != 0 {
 				text = fmt.Sprintf("SUPERSEDED: incarnation %d wrote to the archive; of this incarnation it %s",
-					a.SupersededBy, text)
+					a.SupersededByIncarnation, text)
 			}
 			if a.SnapshotIndex > 0 {
 				text += ", newest snapshot " + formatTime(a.SnapshotTime)
@@ -201,7 +201,7 @@ func formatRestoreDrillStatus(s types.Status) string {
 		text += "; LAST DRILL FAILED: " + s.LastDrill.Reason
 	}
 	for _, p := range s.Peers {
-		if p.Archive != nil && p.Archive.LastPrune != nil && p.Archive.LastPrune.Forbidden {
+		if p.Archive != nil && p.Archive.LastPrune != nil && p.Archive.LastPrune.DeleteForbidden {
 			text += "; the storage backend does not allow the peers to delete, so something else must delete old " +
 				"snapshots"
 		}
@@ -223,10 +223,11 @@ func printStatus(w io.Writer, s types.Status) {
 	}
 	quotas := ""
 	if s.Quotas > 0 {
-		quotas = fmt.Sprintf(", %s, the fullest at %.0f %%", pluralize(s.Quotas, "quota"), 100*s.FullestQuota)
+		quotas = fmt.Sprintf(", %s, the fullest at %.0f %%", pluralize(s.Quotas, "quota"), 100*s.FullestQuotaFraction)
 	}
 	fmt.Fprintf(w, "State     %s%s, %s, %s of %s%s\n", known, pluralize(s.Secrets, "secret"),
-		pluralizeAs(s.Policies, "policy", "policies"), formatBytes(s.StateBytes), formatBytes(s.StateLimit), quotas)
+		pluralizeAs(s.Policies, "policy", "policies"), formatBytes(s.StateBytes), formatBytes(s.StateLimitBytes),
+		quotas)
 	fmt.Fprintf(w, "Keepers   %s, threshold %d\n", formatKeeperHealth(s.Keepers), s.Threshold)
 	if text := formatArchiveStatus(s.Peers); text != "" {
 		if !rehearsal.IsIncarnation(s.Incarnation) { // its drills are those of the cluster that it was restored from
@@ -249,7 +250,7 @@ func printStatus(w io.Writer, s types.Status) {
 			rows = append(rows, []string{p.ID, "unreachable", "-", "-", "-", "-", "-", "-", p.Address})
 			continue
 		}
-		state, auditState := formatPeerState(p.State, p.Draining), strconv.FormatUint(p.AuditCount, 10)
+		state, auditState := formatPeerState(p.State, p.Draining), strconv.FormatUint(p.AuditRecordCount, 10)
 		if !p.Voter {
 			state = formatPeerState("learner", p.Draining)
 			if p.State != "follower" {
@@ -274,9 +275,9 @@ func printStatus(w io.Writer, s types.Status) {
 	printProblems(w, s)
 }
 
-// staleContactSeconds is the time since the last contact with the leader, in seconds, above which the table
+// staleLeaderContactSeconds is the time since the last contact with the leader, in seconds, above which the table
 // shows it. It is the default heartbeat.
-const staleContactSeconds = 0.5
+const staleLeaderContactSeconds = 0.5
 
 // formatReplicationLag says how far p is behind the leader. It adds the time since the last contact if that
 // is long.
@@ -286,10 +287,10 @@ func formatReplicationLag(p types.PeerStatus, hasLeader bool) string {
 		text = "?"
 	}
 	switch {
-	case p.LastContact < 0:
+	case p.SecondsSinceLeaderContact < 0:
 		return text + ", never"
-	case p.LastContact > staleContactSeconds:
-		return fmt.Sprintf("%s, %.1fs", text, p.LastContact)
+	case p.SecondsSinceLeaderContact > staleLeaderContactSeconds:
+		return fmt.Sprintf("%s, %.1fs", text, p.SecondsSinceLeaderContact)
 	}
 	return text
 }

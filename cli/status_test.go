@@ -150,8 +150,8 @@ func TestPrintStatusOfSeveralStores(t *testing.T) {
 	text := renderStatus(types.Status{
 		Peers: []types.PeerStatus{
 			{ID: "a", Archive: &types.ArchiveStatus{
-				Active:   true,
-				Backends: []types.ArchiveBackend{{Name: "s3://good"}, {Name: "s3://bad", LaggingSince: since}},
+				IsShipping: true,
+				Backends:   []types.ArchiveBackend{{Name: "s3://good"}, {Name: "s3://bad", LaggingSince: since}},
 			}},
 		},
 	})
@@ -182,7 +182,7 @@ func TestPrintStatusPage(t *testing.T) {
 		Secrets:          100000,
 		Policies:         1,
 		StateBytes:       300 << 20,
-		StateLimit:       1 << 30,
+		StateLimitBytes:  1 << 30,
 		Keepers: []types.KeeperStatus{
 			{Name: "keeper-1", Index: 1, Health: "good"},
 			{Name: "keeper-2", Index: 2, Health: "good"},
@@ -196,16 +196,16 @@ func TestPrintStatusPage(t *testing.T) {
 	s.Alarms = []types.Alarm{{Kind: "keepers-few", Detail: "2 of 3 Keepers are good and 2 are needed", Since: expiry}}
 	for i, p := range []types.PeerStatus{
 		{State: "leader"},
-		{State: "follower", Draining: true, Lag: 12345, LastContact: 12.34},
-		{State: "follower", Sealed: true, Reason: "0 of 2 shares were found", LastContact: 0.1},
+		{State: "follower", Draining: true, Lag: 12345, SecondsSinceLeaderContact: 12.34},
+		{State: "follower", Sealed: true, Reason: "0 of 2 shares were found", SecondsSinceLeaderContact: 0.1},
 		{
-			State:       "candidate",
-			LastContact: -1,
-			Alarms:      []types.Alarm{{Kind: "disk-stalls", Detail: "look at the disk", Since: expiry}},
-			Version:     "v1.3.0",
+			State:                     "candidate",
+			SecondsSinceLeaderContact: -1,
+			Alarms:                    []types.Alarm{{Kind: "disk-stalls", Detail: "look at the disk", Since: expiry}},
+			Version:                   "v1.3.0",
 		},
 	} {
-		p.ID, p.Address, p.Voter, p.Reachable, p.Term, p.AuditCount, p.SVIDExpiry = fmt.Sprint("nexus-",
+		p.ID, p.Address, p.Voter, p.Reachable, p.Term, p.AuditRecordCount, p.SVIDExpiry = fmt.Sprint("nexus-",
 			i+1), fmt.Sprintf("10.20.30.4%d:8555", i), i != 2, true, 1234, 123456, expiry
 		if p.Version == "" {
 			p.Version = "v1.2.0"

@@ -89,7 +89,7 @@ func TestWatchStatus(t *testing.T) {
 		{"status", "--watch", "--interval", "0s"}, {"status", "--interval", "1s"}, {"status", "--watch", "more"},
 	} {
 		if status := Main(context.Background(), append(common[:len(common):len(common)], args...),
-			strings.NewReader(""), io.Discard, io.Discard); status != ExitLocal {
+			strings.NewReader(""), io.Discard, io.Discard); status != ExitLocalError {
 			t.Errorf("%v: exit status %d", args, status)
 		}
 	}

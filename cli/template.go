@@ -77,11 +77,11 @@ var outageCodes = []secret.Code{secret.CodeUnavailable, secret.CodeSealed, secre
 
 // templateRun is one "spikectl template".
 type templateRun struct {
-	c           *cli.Context
-	fileNames   []string                    // of the files, in the order of the flags
-	templates   map[string]*render.Template // by those names
-	dir         outputDir
-	isReloadDue bool // the files have changed since the reload command last succeeded
+	c                  *cli.Context
+	fileNames          []string                    // of the files, in the order of the flags
+	templateByFileName map[string]*render.Template // by those names
+	dir                outputDir
+	isReloadDue        bool // the files have changed since the reload command last succeeded
 }
 
 func parseTemplateRun(c *cli.Context) (*templateRun, error) {
@@ -100,7 +100,7 @@ func parseTemplateRun(c *cli.Context) (*templateRun, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &templateRun{c: c, templates: map[string]*render.Template{}}
+	r := &templateRun{c: c, templateByFileName: map[string]*render.Template{}}
 	r.dir = outputDir{path: c.String("to"), access: access}
 	for _, file := range c.StringSlice("template") {
 		text, err := os.ReadFile(file)
@@ -108,13 +108,13 @@ func parseTemplateRun(c *cli.Context) (*templateRun, error) {
 			return nil, usageErrorf("--template: %w", err)
 		}
 		name := strings.TrimSuffix(filepath.Base(file), ".tmpl")
-		if r.templates[name] != nil {
+		if r.templateByFileName[name] != nil {
 			return nil, usageErrorf("two templates would both write %s; rename one", name)
 		}
 		if isSameFile(file, filepath.Join(r.dir.path, name)) {
 			return nil, usageErrorf("the template %s would be replaced by its result; add .tmpl to its name", file)
 		}
-		if r.templates[name], err = render.Parse(file, string(text)); err != nil {
+		if r.templateByFileName[name], err = render.Parse(file, string(text)); err != nil {
 			return nil, usageErrorf("%w", err)
 		}
 		r.fileNames = append(r.fileNames, name)
@@ -128,17 +128,17 @@ func isSameFile(a, b string) bool {
 	return os.SameFile(first, second)
 }
 
-func (r *templateRun) render(read follow.Reader) (files map[string][]byte, err error) {
+func (r *templateRun) render(read follow.SecretReader) (files map[string][]byte, err error) {
 	files = map[string][]byte{}
 	for _, name := range r.fileNames {
-		if files[name], err = r.templates[name].Render(read); err != nil {
+		if files[name], err = r.templateByFileName[name].Render(read); err != nil {
 			return nil, err
 		}
 	}
 	return files, nil
 }
 
-func (r *templateRun) print(read follow.Reader) error {
+func (r *templateRun) print(read follow.SecretReader) error {
 	files, err := r.render(read)
 	if err != nil {
 		return err
@@ -152,7 +152,7 @@ func (r *templateRun) print(read follow.Reader) error {
 }
 
 // update writes the files if they have changed, and runs the reload command until it has succeeded for them.
-func (r *templateRun) update(read follow.Reader) error {
+func (r *templateRun) update(read follow.SecretReader) error {
 	files, err := r.render(read)
 	if err != nil {
 		return err

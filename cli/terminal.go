@@ -53,7 +53,7 @@ func attachProgressBar(out, errOut io.Writer) (_, _ io.Writer, bar *progress.Bar
 
 // asTerminal returns the terminal that w writes to, if it is one.
 func asTerminal(w io.Writer) (terminalWriter, bool) {
-	if checked, ok := w.(*checkedWriter); ok {
+	if checked, ok := w.(*stickyErrorWriter); ok {
 		w = checked.w
 	}
 	t, ok := w.(terminalWriter)

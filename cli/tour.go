@@ -127,7 +127,7 @@ func (t *demoTour) killLeader(ctx context.Context) (s tourStep, err error) {
 	if err != nil {
 		return s, err
 	}
-	if err := t.cluster.Kill(peerName(leader)); err != nil {
+	if err := t.cluster.KillProcess(peerName(leader)); err != nil {
 		return s, err
 	}
 	begin := time.Now()
@@ -164,7 +164,7 @@ func (t *demoTour) restartOldLeader(ctx context.Context) (s tourStep, err error)
 		}
 	}
 	begin := time.Now()
-	if err := t.cluster.Start(name); err != nil {
+	if err := t.cluster.StartProcess(name); err != nil {
 		return s, err
 	}
 	status, err := t.awaitConvergence(ctx)
@@ -185,7 +185,7 @@ func (t *demoTour) restartOldLeader(ctx context.Context) (s tourStep, err error)
 func (t *demoTour) killAndRestartAll(ctx context.Context) (s tourStep, err error) {
 	var wait sync.WaitGroup
 	for i := range t.peerClients {
-		wait.Go(func() { t.cluster.Kill(peerName(i)) }) // the result is checked below
+		wait.Go(func() { t.cluster.KillProcess(peerName(i)) }) // the result is checked below
 	}
 	wait.Wait()
 	for i := range t.peerClients {
@@ -195,7 +195,7 @@ func (t *demoTour) killAndRestartAll(ctx context.Context) (s tourStep, err error
 	}
 	begin := time.Now()
 	for i := range t.peerClients {
-		if err := t.cluster.Start(peerName(i)); err != nil {
+		if err := t.cluster.StartProcess(peerName(i)); err != nil {
 			return s, err
 		}
 	}
@@ -230,7 +230,7 @@ func (t *demoTour) processInfo(name string) process.Info {
 
 // awaitLeader waits for a leader and returns its number.
 func (t *demoTour) awaitLeader(ctx context.Context) (leader int, err error) {
-	err = localcluster.Poll(ctx, func() error {
+	err = localcluster.RetryUntilSuccess(ctx, func() error {
 		status, err := t.operatorClient.Status(ctx)
 		if err != nil {
 			return err
@@ -279,7 +279,7 @@ func (t *demoTour) readVersion(ctx context.Context, i, version int, want string)
 
 // awaitConvergence waits until all peers are up, unsealed, and have the same state.
 func (t *demoTour) awaitConvergence(ctx context.Context) (status types.Status, err error) {
-	err = localcluster.Poll(ctx, func() (err error) {
+	err = localcluster.RetryUntilSuccess(ctx, func() (err error) {
 		if status, err = t.cluster.AwaitServing(ctx, t.operatorClient); err != nil {
 			return err
 		}

@@ -95,7 +95,7 @@ func readTransaction(c *cli.Context, name string) (request types.TransactRequest
 	if name == "-" {
 		what = "standard input"
 	}
-	text, err := readLimited(in)
+	text, err := readValueWithSizeLimit(in)
 	if err != nil {
 		return request, usageErrorf("%s: %w", what, err)
 	}

@@ -56,7 +56,7 @@ func watchSecrets(c *cli.Context, dial clientDialer) error {
 	for {
 		var events []types.WatchEvent
 		if w == nil {
-			heard := startSlowWarningUntil(c, "")
+			heard := startSlowWarningWithSuffix(c, "")
 			w, err = cl.Watch(ctx, options)
 			if heard(); err == nil {
 				fmt.Fprintf(c.App.ErrWriter, "watching from index %d on\n", w.Index())

@@ -89,8 +89,8 @@ func TestWatch(t *testing.T) {
 	}{
 		{ExitWatchExpired, "start over", []string{"w/", "--after", "1"}},
 		{ExitWatchExpired, "start over", []string{"w/", "--after", "0"}},
-		{ExitRemote, "use an index from one of its responses", []string{"w/", "--after", "1000000"}},
-		{ExitLocal, "too many arguments", []string{"a", "b"}},
+		{ExitRemoteError, "use an index from one of its responses", []string{"w/", "--after", "1000000"}},
+		{ExitLocalError, "too many arguments", []string{"a", "b"}},
 	} {
 		if status, said := run(context.Background(), io.Discard,
 			append([]string{"secret", "watch"}, x.args...)...); status != x.status || !strings.Contains(said, x.said) ||

@@ -35,8 +35,8 @@ func (c *Client) DrillArchive(ctx context.Context) (response types.DrillResponse
 	return response, err
 }
 
-// jobAttemptTimeout is the longest time for one attempt of SaveSnapshot or DrillArchive.
-const jobAttemptTimeout = 25 * time.Second
+// archiveJobAttemptTimeout is the longest time for one attempt of SaveSnapshot or DrillArchive.
+const archiveJobAttemptTimeout = 25 * time.Second
 
 // ExportSnapshot returns the current state as a single-file archive of size bytes. The file is
 // complete if it ends with io.EOF. The caller must close it.

@@ -67,9 +67,9 @@ type Client struct {
 	// preferredPeer is the peer to ask first: the last one that answered, or the next if that one no
 	// longer serves.
 	preferredPeer atomic.Uint32
-	// highestIndex is the highest index in any response. Write ids contain it.
-	highestIndex atomic.Uint64
-	session      session
+	// highestSeenIndex is the highest index in any response. Write ids contain it.
+	highestSeenIndex atomic.Uint64
+	session          session
 	// identity is the connection to the Workload API that Dial has opened, or nil.
 	identity io.Closer
 }
@@ -89,7 +89,7 @@ func New(cfg Config) (*Client, error) {
 	}
 	c := &Client{cfg: cfg, peers: peers}
 	c.http = &http.Client{
-		Transport: httpproxy.Configure(&http.Transport{
+		Transport: httpproxy.ConfigureFromEnvironment(&http.Transport{
 			TLSClientConfig:     cfg.TLS,
 			TLSHandshakeTimeout: 5 * time.Second,
 			MaxIdleConnsPerHost: 64,
@@ -167,8 +167,8 @@ func postWrite[A any](ctx context.Context, c *Client, route string, request any)
 	}
 	ctx, cancel := c.withDefaultTimeout(ctx)
 	defer cancel()
-	if c.highestIndex.Load() == 0 { // a retry needs an index that was received before the first attempt
-		if err := c.fetchIndex(ctx); err != nil {
+	if c.highestSeenIndex.Load() == 0 { // a retry needs an index that was received before the first attempt
+		if err := c.fetchIndexForWriteIDs(ctx); err != nil {
 			return response, err
 		}
 	}
@@ -179,7 +179,7 @@ func postWrite[A any](ctx context.Context, c *Client, route string, request any)
 func (c *Client) newWriteID() string {
 	var id [16]byte
 	rand.Read(id[:])
-	return hex.EncodeToString(id[:]) + "." + strconv.FormatUint(c.highestIndex.Load(), 10)
+	return hex.EncodeToString(id[:]) + "." + strconv.FormatUint(c.highestSeenIndex.Load(), 10)
 }
 
 func (c *Client) withDefaultTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
@@ -189,12 +189,12 @@ func (c *Client) withDefaultTimeout(ctx context.Context) (context.Context, conte
 	return context.WithTimeout(ctx, c.cfg.Timeout)
 }
 
-// fetchIndex asks the peers until one has returned a published index.
-func (c *Client) fetchIndex(ctx context.Context) error {
+// fetchIndexForWriteIDs asks the peers until one has returned a published index.
+func (c *Client) fetchIndexForWriteIDs(ctx context.Context) error {
 	for try, retries := 0, c.newRetrier(); ; try++ {
 		peer := c.peers[try%len(c.peers)]
 		_, _, err := c.attempt(ctx, peer, http.MethodGet, types.RouteHealth, nil, "")
-		if c.highestIndex.Load() > 0 {
+		if c.highestSeenIndex.Load() > 0 {
 			return nil
 		}
 		if err == nil {
@@ -268,7 +268,7 @@ type callState struct {
 
 func (s *callState) writeIDHeader() string {
 	if s.maybeApplied && s.writeID != "" {
-		return s.writeID + types.WriteIDRetry
+		return s.writeID + types.WriteIDRetrySuffix
 	}
 	return s.writeID
 }
@@ -280,23 +280,23 @@ func (s *callState) decode(body []byte, response any) error {
 		return nil
 	case s.isWrite: // the change was probably made
 		s.maybeApplied = true
-		return outcomeUnknownError(undecodableError())
+		return outcomeUnknownError(undecodableResponseError())
 	}
-	return undecodableError()
+	return undecodableResponseError()
 }
 
 // finalError takes the error of an attempt. It returns the error of the whole call, or nil if a retry may succeed.
 func (s *callState) finalError(err error) error {
 	switch secret.CodeOf(err) {
 	case secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded:
-	case secret.CodeForeignToken: // the cluster was restored, and the token is from before
+	case secret.CodeForeignIndexToken: // the cluster was restored, and the token is from before
 		s.client.session.reset()
 	case secret.CodeOutcomeUnknown:
 		s.maybeApplied = s.maybeApplied || s.isWrite
 		if isWriteIDExpired(err) {
 			return outcomeUnknownError(err)
 		}
-	case secret.CodeExpired: // the cluster applied many writes since the last call
+	case secret.CodeWriteIDExpired: // the cluster applied many writes since the last call
 		if s.maybeApplied {
 			return outcomeUnknownError(err)
 		}
@@ -319,9 +319,9 @@ func (s *callState) finalError(err error) error {
 // status of a cluster with a dead peer takes a second.
 const minAttemptTimeout = 2 * time.Second
 
-// minRemainingTime is the least remaining time for another attempt. An attempt that ends without an
+// minTimeLeftForRetry is the least remaining time for another attempt. An attempt that ends without an
 // answer would put the outcome in doubt again.
-const minRemainingTime = 500 * time.Millisecond
+const minTimeLeftForRetry = 500 * time.Millisecond
 
 // retrier paces the attempts of one call. It does not wait before every peer was tried once. Then the waits grow from
 // about 25 ms to about 400 ms.
@@ -345,15 +345,15 @@ func (r *retrier) wait(ctx context.Context) bool {
 	if r.untriedPeers--; r.untriedPeers <= 0 {
 		delay = r.backoff.NextBackOff()
 	}
-	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < delay+minRemainingTime {
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < delay+minTimeLeftForRetry {
 		return false
 	}
 	return wait.Sleep(ctx, delay) && ctx.Err() == nil
 }
 
-// serverTimeout returns how long a peer may work on a request before deadline. The rest is for its
+// serverSideTimeout returns how long a peer may work on a request before deadline. The rest is for its
 // answer to arrive.
-func serverTimeout(deadline time.Time) time.Duration {
+func serverSideTimeout(deadline time.Time) time.Duration {
 	left := time.Until(deadline)
 	return max(left-min(left/4, time.Second), time.Millisecond)
 }
@@ -371,7 +371,7 @@ func (c *Client) attempt(
 	case types.RouteKeyRekey:
 		limit = max(limit, rekeyAttemptTimeout)
 	case types.RouteSnapshotSave, types.RouteSnapshotDrill:
-		limit = max(limit, jobAttemptTimeout)
+		limit = max(limit, archiveJobAttemptTimeout)
 	}
 	return c.attemptWithTimeout(ctx, limit, peer, method, route, body, writeID)
 }
@@ -404,7 +404,7 @@ func (c *Client) roundTrip(
 	if method == http.MethodPost {
 		request.Header.Set("Content-Type", "application/json")
 		if deadline, ok := ctx.Deadline(); ok && route != types.RouteSecretWatch { // a watch carries its own wait
-			request.Header.Set(types.HeaderTimeout, strconv.FormatInt(serverTimeout(deadline).Milliseconds(), 10))
+			request.Header.Set(types.HeaderTimeout, strconv.FormatInt(serverSideTimeout(deadline).Milliseconds(), 10))
 		}
 	}
 	if writeID != "" {
@@ -431,8 +431,8 @@ func (c *Client) roundTrip(
 		return 0, nil, transportError(peer, err)
 	}
 	if index, err := strconv.ParseUint(response.Header.Get(types.HeaderIndex), 10, 64); err == nil {
-		for seen := c.highestIndex.Load(); index > seen &&
-			!c.highestIndex.CompareAndSwap(seen, index); seen = c.highestIndex.Load() {
+		for seen := c.highestSeenIndex.Load(); index > seen &&
+			!c.highestSeenIndex.CompareAndSwap(seen, index); seen = c.highestSeenIndex.Load() {
 		}
 	}
 	if c.cfg.IndexReads && method == http.MethodPost && response.StatusCode != http.StatusServiceUnavailable {

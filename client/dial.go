@@ -35,7 +35,7 @@ func Dial(ctx context.Context, o Options) (*Client, error) {
 	if _, err := parseAddresses(addresses); err != nil { // before the wait
 		return nil, err
 	}
-	source, err := identity.Open(ctx, identity.Options{Socket: o.Socket})
+	source, err := identity.Open(ctx, identity.Options{WorkloadAPISocket: o.Socket})
 	if err != nil {
 		return nil, err
 	}

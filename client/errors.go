@@ -32,13 +32,13 @@ func decodeError(status int, body []byte) *secret.Error {
 	var native types.ErrorResponse
 	if json.Unmarshal(body, &native) == nil && native.Code != "" {
 		return &secret.Error{
-			Code:      native.Code,
-			Message:   native.Message,
-			Reason:    native.Reason,
-			Current:   native.CurrentVersion,
-			Readable:  native.ReadableVersions,
-			Operation: native.Operation,
-			Settled:   native.Settled,
+			Code:                  native.Code,
+			Message:               native.Message,
+			Reason:                native.Reason,
+			Current:               native.CurrentVersion,
+			ReadableVersions:      native.ReadableVersions,
+			FailedOperationNumber: native.FailedOperation,
+			IsFinalRefusal:        native.NeverTakesEffect,
 		}
 	}
 	var spikeError struct{ Err, Reason string }
@@ -92,17 +92,17 @@ func outcomeUnknownError(cause error) error {
 // isDefiniteRejection reports whether a refusal holds for all attempts of a change.
 func isDefiniteRejection(err error) bool {
 	var e *secret.Error
-	return errors.As(err, &e) && e.Settled
+	return errors.As(err, &e) && e.IsFinalRefusal
 }
 
 // isWriteIDExpired reports whether the cluster has forgotten the write id. Then no retry can find out
 // whether the change was made.
 func isWriteIDExpired(err error) bool {
 	var e *secret.Error
-	return errors.As(err, &e) && e.Reason == secret.ReasonExpired
+	return errors.As(err, &e) && e.Reason == secret.ReasonWriteIDExpired
 }
 
-func undecodableError() error {
+func undecodableResponseError() error {
 	return secret.Errorf(secret.CodeInternal,
 		"cannot decode the peer's response; check that client and peers run compatible versions")
 }

@@ -53,7 +53,7 @@ func (c *Client) removeMember(ctx context.Context, request types.MemberRequest) 
 // TransferLeadership makes the voter id the leader. If id is empty, any voter may become
 // leader.
 func (c *Client) TransferLeadership(ctx context.Context, id string) error {
-	_, err := c.postIdempotent(ctx, types.RouteMemberTransfer, types.MemberRequest{ID: id})
+	_, err := c.postIdempotent(ctx, types.RouteLeadershipTransfer, types.MemberRequest{ID: id})
 	return err
 }
 

@@ -20,7 +20,7 @@ import (
 func TestARefusalSaysNothingOfAnEarlierAttempt(t *testing.T) {
 	t.Parallel()
 	for _, again := range []secret.Code{
-		secret.CodeDenied, secret.CodeInvalid, secret.CodeConflict, secret.CodeNotFound, secret.CodeFull,
+		secret.CodeDenied, secret.CodeInvalid, secret.CodeConflict, secret.CodeNotFound, secret.CodeStateFull,
 	} {
 		for _, test := range []struct{ lost, settled bool }{{false, false}, {true, false}, {true, true}} {
 			var asked atomic.Int32
@@ -31,14 +31,15 @@ func TestARefusalSaysNothingOfAnEarlierAttempt(t *testing.T) {
 					return
 				}
 				first := asked.Add(1) == 1
-				if marked := strings.HasSuffix(r.Header.Get(types.HeaderWriteID), types.WriteIDRetry); marked == first {
+				if marked := strings.HasSuffix(r.Header.Get(types.HeaderWriteID),
+					types.WriteIDRetrySuffix); marked == first {
 					t.Errorf("attempt %d: marked as a retry: %t", asked.Load(), marked)
 				}
 				if first && test.lost {
 					panic(http.ErrAbortHandler)
 				}
 				w.WriteHeader(http.StatusForbidden)
-				_ = json.NewEncoder(w).Encode(types.ErrorResponse{Code: again, Settled: test.settled})
+				_ = json.NewEncoder(w).Encode(types.ErrorResponse{Code: again, NeverTakesEffect: test.settled})
 			}))
 			defer server.Close()
 			cl, err := client.New(client.Config{
@@ -108,11 +109,11 @@ func TestExpiredWriteID(t *testing.T) {
 				w.WriteHeader(http.StatusGatewayTimeout)
 				_ = json.NewEncoder(w).Encode(types.ErrorResponse{
 					Code:   secret.CodeOutcomeUnknown,
-					Reason: secret.ReasonExpired,
+					Reason: secret.ReasonWriteIDExpired,
 				})
 			case strings.HasSuffix(id, ".7"):
 				w.WriteHeader(http.StatusGatewayTimeout)
-				_ = json.NewEncoder(w).Encode(types.ErrorResponse{Code: secret.CodeExpired})
+				_ = json.NewEncoder(w).Encode(types.ErrorResponse{Code: secret.CodeWriteIDExpired})
 			default:
 				_, _ = w.Write([]byte(`{"version":1}`))
 			}

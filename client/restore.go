@@ -123,7 +123,7 @@ func (c *Client) attemptRestore(
 		watchdog.Reset(stallTimeout)
 		var line types.RestoreProgress
 		if err := json.Unmarshal(lines.Bytes(), &line); err != nil {
-			return plan, true, undecodableError()
+			return plan, true, undecodableResponseError()
 		}
 		switch {
 		case line.Plan != nil:

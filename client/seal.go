@@ -45,15 +45,15 @@ func (c *Client) Unseal(ctx context.Context, peer string) error {
 
 // Recover returns all shares of the root key, each encrypted to one of the recipients.
 func (c *Client) Recover(ctx context.Context, r types.RecoverRequest) ([]types.RecoveryFile, error) {
-	response, err := postRead[types.RecoverResponse](ctx, c, types.RouteRecover, r)
+	response, err := postRead[types.RecoverResponse](ctx, c, types.RouteExportRecoveryShares, r)
 	return response.Files, err
 }
 
-// RecoveryWritten reports to the cluster that the files of all shares of a set are on disk.
+// ConfirmRecoverySharesWritten reports to the cluster that the files of all shares of a set are on disk.
 // shareSetFromProto is the set's id in hex. The files contain it. CodeConflict means that the set is no
 // longer current, so its files are useless.
-func (c *Client) RecoveryWritten(ctx context.Context, shareSet string) error {
-	_, err := c.postIdempotent(ctx, types.RouteRecoverWritten, types.RecoveryWrittenRequest{ShareSet: shareSet})
+func (c *Client) ConfirmRecoverySharesWritten(ctx context.Context, shareSet string) error {
+	_, err := c.postIdempotent(ctx, types.RouteRecoverySharesWritten, types.RecoveryWrittenRequest{ShareSet: shareSet})
 	return err
 }
 
@@ -61,5 +61,5 @@ func (c *Client) RecoveryWritten(ctx context.Context, shareSet string) error {
 // Reason. Shares submitted earlier still count. If a response is lost, the share is submitted
 // again, and may be refused as a duplicate.
 func (c *Client) Restore(ctx context.Context, r types.SubmitShareRequest) (types.SubmitShareResponse, error) {
-	return postRead[types.SubmitShareResponse](ctx, c, types.RouteRestore, r)
+	return postRead[types.SubmitShareResponse](ctx, c, types.RouteSubmitRecoveryShare, r)
 }

@@ -58,7 +58,7 @@ func (c *Client) GetValues(
 	}
 	values, err := secret.ParseValues(response.Values, response.Binary)
 	if err != nil {
-		return nil, response, undecodableError()
+		return nil, response, undecodableResponseError()
 	}
 	return values, response, nil
 }

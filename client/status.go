@@ -46,7 +46,7 @@ func (c *Client) StatusOf(ctx context.Context, peer int) (status types.Status, e
 	case code != http.StatusOK:
 		return status, c.responseError(code, body)
 	case json.Unmarshal(body, &status) != nil:
-		return status, undecodableError()
+		return status, undecodableResponseError()
 	}
 	return status, nil
 }
@@ -61,7 +61,7 @@ func (c *Client) Health(ctx context.Context, peer int) (types.Health, error) {
 	case code == http.StatusForbidden: // other statuses describe the health
 		return health, c.responseError(code, body)
 	case json.Unmarshal(body, &health) != nil:
-		return health, undecodableError()
+		return health, undecodableResponseError()
 	}
 	return health, nil
 }

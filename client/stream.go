@@ -62,7 +62,7 @@ func (c *Client) openStreamWithSize(ctx context.Context, route string, body io.R
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
-		if s.bodyStarted.Load() || ctx.Err() != nil || !retries.wait(retryCtx) {
+		if s.requestBodyStarted.Load() || ctx.Err() != nil || !retries.wait(retryCtx) {
 			return nil, 0, unavailableError(last)
 		}
 	}
@@ -70,16 +70,16 @@ func (c *Client) openStreamWithSize(ctx context.Context, route string, body io.R
 
 // stream is one attempt at one peer.
 type stream struct {
-	body           io.Reader
-	peer           string
-	cancel         context.CancelCauseFunc
-	stopWatchdog   func() // ends the goroutine of watch
-	response       io.ReadCloser
-	size           int64        // size of the response; -1: unknown
-	bodyStarted    atomic.Bool  // reading of body has begun, so no other attempt is possible
-	readingBody    atomic.Int32 // 1 while waiting for body, which is not the peer's fault
-	waitingForPeer atomic.Int32 // 1 while waiting for the peer
-	progress       atomic.Int64 // counts the pieces sent to the peer and the bytes received
+	body               io.Reader
+	peer               string
+	cancel             context.CancelCauseFunc
+	stopWatchdog       func() // ends the goroutine of watch
+	response           io.ReadCloser
+	size               int64        // size of the response; -1: unknown
+	requestBodyStarted atomic.Bool  // reading of body has begun, so no other attempt is possible
+	readingRequestBody atomic.Int32 // 1 while waiting for body, which is not the peer's fault
+	waitingForPeer     atomic.Int32 // 1 while waiting for the peer
+	progress           atomic.Int64 // counts the pieces sent to the peer and the bytes received
 }
 
 var errStalled = errors.New("the transfer timed out without progress")
@@ -139,7 +139,7 @@ func (s *stream) startWatchdog() (stop func()) {
 			case <-tick.C:
 			}
 			now := s.progress.Load()
-			if now == before && s.readingBody.Load() == 0 && s.waitingForPeer.Load() > 0 {
+			if now == before && s.readingRequestBody.Load() == 0 && s.waitingForPeer.Load() > 0 {
 				s.cancel(errStalled)
 				return
 			}
@@ -183,10 +183,10 @@ func (s *stream) release() {
 type requestBody stream
 
 func (s *requestBody) Read(p []byte) (int, error) {
-	s.bodyStarted.Store(true)
-	s.readingBody.Add(1)
+	s.requestBodyStarted.Store(true)
+	s.readingRequestBody.Add(1)
 	n, err := s.body.Read(p)
-	s.readingBody.Add(-1)
+	s.readingRequestBody.Add(-1)
 	s.progress.Add(1)
 	return n, err
 }

@@ -56,7 +56,7 @@ func (w *Watcher) advance(response types.WatchResponse) {
 //
 // Errors:
 //
-//   - secret.CodeCompacted: no peer still has the changes after the index. List or read again, then
+//   - secret.CodeWatchIndexCompacted: no peer still has the changes after the index. List or read again, then
 //     begin a watch from the index of that response.
 //   - secret.CodeDenied: the right was revoked.
 //   - The error of ctx, if ctx ended.
@@ -85,7 +85,7 @@ func (w *Watcher) poll(ctx context.Context) (response types.WatchResponse, err e
 	timeout, cancel := context.WithTimeout(ctx, c.cfg.Timeout+longPollTimeout)
 	defer cancel()
 	compacted := map[int]bool{} // peers that no longer have the changes after the index
-	var peerErr error           // last error of a peer; CodeCompacted has priority
+	var peerErr error           // last error of a peer; CodeWatchIndexCompacted has priority
 	for try, retries := 0, c.newRetrier(); ; try++ {
 		at := (int(c.preferredPeer.Load()) + try) % len(c.peers)
 		status, got, err := c.attemptWithTimeout(timeout,
@@ -96,18 +96,18 @@ func (w *Watcher) poll(ctx context.Context) (response types.WatchResponse, err e
 				c.preferredPeer.Store(uint32(at))
 			}
 			if json.Unmarshal(got, &response) != nil || response.Index < w.request.After {
-				return response, undecodableError()
+				return response, undecodableResponseError()
 			}
 			return response, nil
 		}
 		if err == nil {
 			err = c.responseError(status, got)
-			if secret.CodeOf(peerErr) != secret.CodeCompacted {
+			if secret.CodeOf(peerErr) != secret.CodeWatchIndexCompacted {
 				peerErr = err
 			}
 		}
 		switch secret.CodeOf(err) {
-		case secret.CodeCompacted: // other peers may have got their keys earlier
+		case secret.CodeWatchIndexCompacted: // other peers may have got their keys earlier
 			if compacted[at] = true; len(compacted) == len(c.peers) {
 				return response, err
 			}

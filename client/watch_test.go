@@ -59,7 +59,7 @@ func TestWatchResumes(t *testing.T) {
 				batch(w, 10)
 				return
 			}
-			writeError(w, http.StatusGone, secret.CodeCompacted)
+			writeError(w, http.StatusGone, secret.CodeWatchIndexCompacted)
 		},
 		func(w http.ResponseWriter, request types.WatchRequest) {
 			switch {
@@ -86,21 +86,21 @@ func TestWatchResumes(t *testing.T) {
 	}
 }
 
-// If no peer has the changes, the error is CodeCompacted. A denial is returned at once. If the
+// If no peer has the changes, the error is CodeWatchIndexCompacted. A denial is returned at once. If the
 // context ends, so does the wait.
 func TestWatchGivesUp(t *testing.T) {
 	t.Parallel()
 	var asked atomic.Int32
 	forgotten := func(w http.ResponseWriter, _ types.WatchRequest) {
 		asked.Add(1)
-		writeError(w, http.StatusGone, secret.CodeCompacted)
+		writeError(w, http.StatusGone, secret.CodeWatchIndexCompacted)
 	}
 	next := func(ctx context.Context, cl *client.Client) error {
 		_, err := cl.Watch(ctx, client.WatchOptions{Path: "x", After: 3}) // as Next would
 		return err
 	}
 	if err := next(context.Background(),
-		newFakePeers(t, forgotten, forgotten, forgotten)); secret.CodeOf(err) != secret.CodeCompacted ||
+		newFakePeers(t, forgotten, forgotten, forgotten)); secret.CodeOf(err) != secret.CodeWatchIndexCompacted ||
 		asked.Load() != 3 {
 		t.Errorf("%v after %d", err, asked.Load())
 	}

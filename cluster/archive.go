@@ -36,14 +36,14 @@ func (n *Node) Entries(afterIndex uint64, maxBytes int) (entries []Entry, throug
 	if last <= afterIndex {
 		return nil, afterIndex, nil
 	}
-	if first, err := n.storageData.Log.FirstIndex(); err != nil {
+	if first, err := n.raftStores.Log.FirstIndex(); err != nil {
 		return nil, afterIndex, err
 	} else if first == 0 || afterIndex+1 < first {
 		return nil, afterIndex, ErrCompacted
 	}
 	for size := 0; throughIndex < last && size < maxBytes; {
 		var l raft.Log
-		switch err := n.storageData.Cache.GetLog(throughIndex+1, &l); {
+		switch err := n.raftStores.Cache.GetLog(throughIndex+1, &l); {
 		case errors.Is(err, raft.ErrLogNotFound):
 			return nil, afterIndex, ErrCompacted
 		case err != nil:

@@ -102,23 +102,23 @@ func TestSeededPeerStartsWithGivenState(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2", "n3")
 	dir := filepath.Join(c.Dir, "n1")
 	seed := cluster.InitialState{
-		Dir:         dir,
-		ID:          "n1",
-		Address:     c.Address("n1"),
-		ClusterID:   [16]byte{1, 2},
-		Incarnation: 9,
-		Index:       5000,
-		Term:        70,
-		StateIndex:  12,
-		StateTerm:   4,
-		State:       journal.Snapshot{Entries: [][]byte{[]byte("a"), []byte("b")}, Index: 12},
+		Dir:           dir,
+		ID:            "n1",
+		Address:       c.Address("n1"),
+		ClusterID:     [16]byte{1, 2},
+		Incarnation:   9,
+		LogStartIndex: 5000,
+		LogStartTerm:  70,
+		StateIndex:    12,
+		StateTerm:     4,
+		State:         journal.Snapshot{Entries: [][]byte{[]byte("a"), []byte("b")}, Index: 12},
 	}
 	must(t, os.MkdirAll(dir+".seed", 0o700)) // left by an interrupted attempt
 	must(t, os.WriteFile(filepath.Join(dir+".seed", "junk"), nil, 0o600))
 	for what, bad := range map[string]func(*cluster.InitialState){
 		"address":     func(s *cluster.InitialState) { s.Address = "nowhere" },
-		"index":       func(s *cluster.InitialState) { s.Index = 11 },
-		"term":        func(s *cluster.InitialState) { s.Term = 3 },
+		"index":       func(s *cluster.InitialState) { s.LogStartIndex = 11 },
+		"term":        func(s *cluster.InitialState) { s.LogStartTerm = 3 },
 		"incarnation": func(s *cluster.InitialState) { s.Incarnation = 0 },
 		"id":          func(s *cluster.InitialState) { s.ID = "" },
 	} {

@@ -39,14 +39,14 @@ func (h *handlerRegistry) get(kind string) CallHandler {
 // (Timing.RequestTimeout when it has no deadline), and the handler receives it.
 //
 // Errors: *RemoteError when the handler returned an error, ErrNoHandler, ErrUnknownPeer,
-// ErrNoLeader, ErrTooLarge, ErrForeignData, ErrStopped. ErrNotReady means that nothing was sent.
+// ErrNoLeader, ErrMessageTooLarge, ErrForeignData, ErrStopped. ErrNotReady means that nothing was sent.
 // ErrUnknownOutcome means that no answer came back.
 func (n *Node) Call(ctx context.Context, peerID, kind string, payload []byte) ([]byte, error) {
 	ctx, cancel := n.withDefaultTimeout(ctx)
 	defer cancel()
 	if len(payload) > maxCallBytes || len(kind) > maxCallKindLen {
 		return nil, fmt.Errorf("%w: the payload of a call between peers must be at most %d bytes",
-			ErrTooLarge, maxCallBytes)
+			ErrMessageTooLarge, maxCallBytes)
 	}
 	if n.ctx.Err() != nil {
 		return nil, ErrStopped
@@ -75,7 +75,7 @@ func (n *Node) Call(ctx context.Context, peerID, kind string, payload []byte) ([
 	case peerpb.CallResponse_STATUS_UNKNOWN_KIND:
 		return nil, fmt.Errorf("peer %s cannot serve the RPC %q: %w", peerID, kind, ErrNoHandler)
 	case peerpb.CallResponse_STATUS_TOO_LARGE:
-		return nil, fmt.Errorf("the response of peer %s to the RPC %q is %w", peerID, kind, ErrTooLarge)
+		return nil, fmt.Errorf("the response of peer %s to the RPC %q is %w", peerID, kind, ErrMessageTooLarge)
 	case peerpb.CallResponse_STATUS_FOREIGN:
 		return nil, fmt.Errorf("peer %s rejected the RPC %q: %w", peerID, kind, ErrForeignData)
 	default:

@@ -43,20 +43,20 @@ type Timing struct {
 	// CommitTimeout is how long an idle follower waits before it learns the commit index. A read there does not
 	// wait: see reads.broadcastCommitIndex. A leader sends messages at this rate when nothing happens. Default: 50 ms.
 	CommitTimeout time.Duration
-	// DiskStall is how long a leader may take for one write to its log before another peer may take
-	// over. At most DiskTimeout. Default: 2 s.
-	DiskStall time.Duration
-	// DiskTimeout is how long a peer may take for one write to its log before it stops. Default: 10 s.
-	DiskTimeout time.Duration
-	// ProgressTimeout is how long Raft may make no progress, although it could, before the peer stops. The
+	// LeaderDiskStallTimeout is how long a leader may take for one write to its log before another peer may take
+	// over. At most FatalDiskWriteTimeout. Default: 2 s.
+	LeaderDiskStallTimeout time.Duration
+	// FatalDiskWriteTimeout is how long a peer may take for one write to its log before it stops. Default: 10 s.
+	FatalDiskWriteTimeout time.Duration
+	// RaftProgressTimeout is how long Raft may make no progress, although it could, before the peer stops. The
 	// peer must then be started again: see watchdog. Default: 30 s.
-	ProgressTimeout time.Duration
-	// FollowerLagAlarm is how long a follower may answer, but lack committed entries, before the leader
+	RaftProgressTimeout time.Duration
+	// FollowerLagAlarmDelay is how long a follower may answer, but lack committed entries, before the leader
 	// raises an alarm. Default: 30 s.
-	FollowerLagAlarm time.Duration
-	// StableAfter is how long a peer must have had a leader before a cluster that was recovered
+	FollowerLagAlarmDelay time.Duration
+	// StableLeaderAfter is how long a peer must have had a leader before a cluster that was recovered
 	// elsewhere can no longer end it. Default: 30 s.
-	StableAfter time.Duration
+	StableLeaderAfter time.Duration
 	// RequestTimeout limits a call whose context has no deadline. Default: 10 s.
 	RequestTimeout time.Duration
 	// MaxConnAge is roughly how long a connection is used before a new one replaces it, so that
@@ -69,51 +69,51 @@ type Config struct {
 	ID       string       // stable name; equals the id in this peer's certificate
 	Dir      string       // data directory, used by this peer only; created when missing
 	Listener net.Listener // the peer port; the node closes it
-	// Advertise is the address at which other peers reach this one. The default is this peer's
-	// address in Peers. When the cluster has another address, the peer asks the leader to change
+	// AdvertiseAddress is the address at which other peers reach this one. The default is this peer's
+	// address in InitialVoters. When the cluster has another address, the peer asks the leader to change
 	// it. Without any value, the cluster keeps the address that it has.
-	Advertise string
+	AdvertiseAddress string
 
-	// Peers are the voters of the first start, this peer included. The list is identical on all
+	// InitialVoters are the voters of the first start, this peer included. The list is identical on all
 	// peers. After the cluster has formed, only the addresses matter.
-	Peers []Peer
+	InitialVoters []Peer
 
-	// Join lists members of a formed cluster, not necessarily all of them. A peer without data that
+	// JoinPeers lists members of a formed cluster, not necessarily all of them. A peer without data that
 	// has this list does not form a cluster. It waits until an operator adds it (AddLearner), and
 	// joins as a learner. Later the list only gives addresses to try first. Peers may be empty when
 	// Join is set.
-	Join []Peer
+	JoinPeers []Peer
 
 	// With ColdStart, the peers begin with the state in RestoreSource instead of an empty cluster. All of
 	// them must be empty. A peer with data ignores it.
 	ColdStart         bool
 	ColdStartProvider ColdStartStateProvider // required with ColdStart
 
-	// AutoJoin is a pattern for ids, as of path.Match. A peer without data whose id matches it, at the
+	// AutoJoinIDPattern is a pattern for ids, as of path.Match. A peer without data whose id matches it, at the
 	// peer itself and at the leader, needs no operator: it joins as a learner, and gets a vote once it
-	// has caught up. It needs Advertise.
-	AutoJoin string
+	// has caught up. It needs AdvertiseAddress.
+	AutoJoinIDPattern string
 	// AutoAddPeer changes the members because of a setting. It calls AddLearner, or Promote if address is
-	// "". It is required with ColdStart and AutoJoin, and to finish a cold start that has begun.
+	// "". It is required with ColdStart and AutoJoinIDPattern, and to finish a cold start that has begun.
 	AutoAddPeer func(ctx context.Context, setting, id, address string) error
 
 	// FormatLevels returns the newest format level that the state machine knows, and the level in use.
 	// The leader does not admit a peer that knows less than the leader uses. Optional.
 	FormatLevels func() (knows, uses uint32)
 
-	// DeadAfter is how long a member may be silent before the leader calls RemoveDead for it. RemoveDead calls
-	// Remove, refuses, or fails. With 0, the default, no member is removed. A voter stays when
-	// fewer than MinVoters voters (default 3) would be left.
-	DeadAfter  time.Duration
-	MinVoters  int
-	RemoveDead func(ctx context.Context, id string, silent time.Duration) error
+	// DeadMemberTimeout is how long a member may be silent before the leader calls RemoveDeadMember for it.
+	// RemoveDeadMember calls Remove, refuses, or fails. With 0, the default, no member is removed. A voter stays when
+	// fewer than MinVotersAfterCleanup voters (default 3) would be left.
+	DeadMemberTimeout     time.Duration
+	MinVotersAfterCleanup int
+	RemoveDeadMember      func(ctx context.Context, id string, silent time.Duration) error
 
-	Security     PeerTLSProvider
+	TLSProvider  PeerTLSProvider
 	StateMachine StateMachine
-	// Handlers answer the calls of other peers, by kind. Node.Handle adds more.
-	Handlers map[string]CallHandler
-	Logger   *slog.Logger // default: discard
-	Timing   Timing
+	// CallHandlerByKind answer the calls of other peers, by kind. Node.Handle adds more.
+	CallHandlerByKind map[string]CallHandler
+	Logger            *slog.Logger // default: discard
+	Timing            Timing
 
 	SnapshotAfterLogBytes int64 // least size of new log entries after which a snapshot is taken; default 16 MiB
 	MaxCommandBytes       int   // largest proposal; default 2 MiB, at most 6 MiB
@@ -141,10 +141,10 @@ type Config struct {
 }
 
 const (
-	maxCallBytes       = 4 << 20 // limit for the payload of a Call, and for its answer
-	maxQueuedProposals = 8192    // proposals that may wait in one peer
-	maxQueuedBytes     = 64 << 20
-	maxCallKindLen     = 64
+	maxCallBytes           = 4 << 20 // limit for the payload of a Call, and for its answer
+	maxQueuedProposals     = 8192    // proposals that may wait in one peer
+	maxQueuedProposalBytes = 64 << 20
+	maxCallKindLen         = 64
 )
 
 func (c *Config) applyDefaults() {
@@ -157,11 +157,11 @@ func (c *Config) applyDefaults() {
 	def(&c.Timing.ElectionTimeout, max(500*time.Millisecond, c.Timing.HeartbeatTimeout))
 	def(&c.Timing.LeaderLeaseTimeout, c.Timing.HeartbeatTimeout)
 	def(&c.Timing.CommitTimeout, 50*time.Millisecond)
-	def(&c.Timing.DiskTimeout, 10*time.Second)
-	def(&c.Timing.DiskStall, min(2*time.Second, c.Timing.DiskTimeout))
-	def(&c.Timing.ProgressTimeout, 30*time.Second)
-	def(&c.Timing.FollowerLagAlarm, 30*time.Second)
-	def(&c.Timing.StableAfter, 30*time.Second)
+	def(&c.Timing.FatalDiskWriteTimeout, 10*time.Second)
+	def(&c.Timing.LeaderDiskStallTimeout, min(2*time.Second, c.Timing.FatalDiskWriteTimeout))
+	def(&c.Timing.RaftProgressTimeout, 30*time.Second)
+	def(&c.Timing.FollowerLagAlarmDelay, 30*time.Second)
+	def(&c.Timing.StableLeaderAfter, 30*time.Second)
 	def(&c.Timing.RequestTimeout, 10*time.Second)
 	def(&c.Timing.MaxConnAge, 30*time.Minute)
 	if c.SnapshotAfterLogBytes == 0 {
@@ -179,33 +179,34 @@ func (c *Config) applyDefaults() {
 	if c.Dial == nil {
 		c.Dial = new(net.Dialer).DialContext
 	}
-	if c.MinVoters <= 0 {
-		c.MinVoters = 3
+	if c.MinVotersAfterCleanup <= 0 {
+		c.MinVotersAfterCleanup = 3
 	}
 }
 
 func (c *Config) applyDefaultsAndValidate() error {
 	c.applyDefaults()
 	switch {
-	case c.ColdStart && (c.ColdStartProvider == nil || len(c.Peers) == 0):
+	case c.ColdStart && (c.ColdStartProvider == nil || len(c.InitialVoters) == 0):
 		return errors.New("cluster: ColdStart needs RestoreSource and Peers")
-	case (c.ColdStart || c.AutoJoin != "") && c.AutoAddPeer == nil:
-		return errors.New("invalid cluster configuration: ColdStart or AutoJoin is set, but the callback AutoAddPeer is nil")
-	case c.DeadAfter > 0 && c.RemoveDead == nil:
+	case (c.ColdStart || c.AutoJoinIDPattern != "") && c.AutoAddPeer == nil:
+		return errors.New(
+			"invalid cluster configuration: ColdStart or AutoJoin is set, but the callback AutoAddPeer is nil")
+	case c.DeadMemberTimeout > 0 && c.RemoveDeadMember == nil:
 		return errors.New("invalid cluster configuration: DeadAfter is set, but the callback RemoveDead is nil")
-	case c.Dir == "" || c.Listener == nil || c.Security == nil || c.StateMachine == nil:
+	case c.Dir == "" || c.Listener == nil || c.TLSProvider == nil || c.StateMachine == nil:
 		return errors.New("cluster: Dir, Listener, Security and StateMachine are required")
 	case c.MaxCommandBytes > 6<<20 || c.MaxCommandBytes < 0 || c.SnapshotAfterLogBytes < 0:
 		return errors.New("cluster: MaxCommandBytes or SnapshotBytes out of range")
-	case len(c.Peers) > membership.MaxMembers || len(c.Join) > membership.MaxMembers:
+	case len(c.InitialVoters) > membership.MaxMembers || len(c.JoinPeers) > membership.MaxMembers:
 		return fmt.Errorf("cluster: more than %d peers", membership.MaxMembers)
 	}
 	return c.normalizePeers()
 }
 
-// normalizePeers checks Peers and Join, sorts Peers, and sets the default of Advertise.
+// normalizePeers checks InitialVoters and JoinPeers, sorts InitialVoters, and sets the default of AdvertiseAddress.
 func (c *Config) normalizePeers() error {
-	peers := append([]Peer(nil), c.Peers...)
+	peers := append([]Peer(nil), c.InitialVoters...)
 	sort.Slice(peers, func(i, j int) bool { return peers[i].ID < peers[j].ID })
 	self := false
 	addresses := make(map[string]bool)
@@ -219,15 +220,15 @@ func (c *Config) normalizePeers() error {
 		addresses[p.Address] = true
 		if p.ID == c.ID {
 			self = true
-			if c.Advertise == "" {
-				c.Advertise = p.Address
+			if c.AdvertiseAddress == "" {
+				c.AdvertiseAddress = p.Address
 			}
 		}
 	}
 	if err := membership.ValidateID(c.ID); err != nil {
 		return err
 	}
-	for _, p := range c.Join {
+	for _, p := range c.JoinPeers {
 		if err := membership.ValidateID(p.ID); err != nil {
 			return err
 		}
@@ -235,10 +236,10 @@ func (c *Config) normalizePeers() error {
 			return fmt.Errorf("cluster: join target %q must be another peer and must have an address", p.ID)
 		}
 	}
-	if !self && (len(c.Join) == 0 || len(c.Peers) > 0) {
+	if !self && (len(c.JoinPeers) == 0 || len(c.InitialVoters) > 0) {
 		return fmt.Errorf("cluster: this peer, %q, is not in its own list of peers", c.ID)
 	}
-	c.Peers = peers
+	c.InitialVoters = peers
 	return nil
 }
 

@@ -81,17 +81,17 @@ func TestConfigIsChecked(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2")
 	for name, spoil := range map[string]func(*cluster.Config){
 		"not in its list": func(c *cluster.Config) { c.ID = "n9" },
-		"an id twice":     func(c *cluster.Config) { c.Peers = append(c.Peers, c.Peers[0]) },
+		"an id twice":     func(c *cluster.Config) { c.InitialVoters = append(c.InitialVoters, c.InitialVoters[0]) },
 		"an address twice": func(c *cluster.Config) {
-			c.Peers = append(c.Peers, cluster.Peer{ID: "n3", Address: c.Peers[0].Address})
+			c.InitialVoters = append(c.InitialVoters, cluster.Peer{ID: "n3", Address: c.InitialVoters[0].Address})
 		},
 		"an id with slash": func(c *cluster.Config) {
-			c.Peers = append(c.Peers, cluster.Peer{ID: "a/b", Address: "x:1"})
+			c.InitialVoters = append(c.InitialVoters, cluster.Peer{ID: "a/b", Address: "x:1"})
 		},
 		"no directory": func(c *cluster.Config) { c.Dir = "" },
 	} {
 		cfg := c.Config("n1")
-		cfg.Peers = append([]cluster.Peer(nil), cfg.Peers...)
+		cfg.InitialVoters = append([]cluster.Peer(nil), cfg.InitialVoters...)
 		spoil(&cfg)
 		if n, err := cluster.Start(context.Background(), cfg); err == nil {
 			t.Errorf("%s: accepted", name)

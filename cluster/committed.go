@@ -30,7 +30,7 @@ func (n *Node) runPersistCommitIndex() {
 
 func (n *Node) persistCommitIndex() {
 	if r := n.raft.Load(); r != nil {
-		if err := n.storageData.Log.RecordCommitted(r.CommitIndex()); err != nil {
+		if err := n.raftStores.Log.RecordCommitted(r.CommitIndex()); err != nil {
 			n.fail(err)
 		}
 	}

@@ -20,11 +20,11 @@ func (n *Node) runLogCompaction() {
 		select {
 		case <-n.ctx.Done():
 			return
-		case <-n.storageData.Log.SnapshotDue:
+		case <-n.raftStores.Log.SnapshotDue:
 		}
 		r := n.raft.Load()
 		// Entries that were stored while the last snapshot was written have filled SnapshotDue again.
-		if r == nil || !n.storageData.Log.IsSnapshotDue() {
+		if r == nil || !n.raftStores.Log.IsSnapshotDue() {
 			continue
 		}
 		err := n.takeRaftSnapshot(r)
@@ -41,7 +41,7 @@ func (n *Node) runLogCompaction() {
 }
 
 func (n *Node) takeRaftSnapshot(r *raft.Raft) error {
-	size, count := n.storageData.Log.GrowthSinceSnapshot()
+	size, count := n.raftStores.Log.GrowthSinceSnapshot()
 	rc := r.ReloadableConfig()
 	rc.TrailingLogs = uint64(min(max(count, 64), 1<<14))
 	if err := r.ReloadConfig(rc); err != nil {
@@ -56,7 +56,7 @@ func (n *Node) takeRaftSnapshot(r *raft.Raft) error {
 		n.snapshotFailures.Add(1)
 		return err
 	}
-	n.storageData.Log.SubtractCompacted(size, count)
+	n.raftStores.Log.SubtractSnapshottedGrowth(size, count)
 	return nil
 }
 
@@ -64,7 +64,7 @@ func (n *Node) takeRaftSnapshot(r *raft.Raft) error {
 func (n *Node) refreshSnapshotSize() (size int64) {
 	if list, err := n.storageGuard.Snapshots().List(); err == nil && len(list) > 0 {
 		size = list[0].Size
-		n.storageData.Log.SetSnapshotSize(size)
+		n.raftStores.Log.SetSnapshotSize(size)
 	}
 	return size
 }

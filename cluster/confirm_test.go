@@ -13,7 +13,7 @@ import (
 )
 
 // read starts a read at n1. The outcome has the read index.
-func (s *scriptedNode) read() <-chan proposalResult {
+func (s *scriptedNode) read() <-chan proposalResultOrError {
 	return started(func() (ProposalResult, error) {
 		index, err := s.WaitRead(s.t.Context())
 		if applied := s.AppliedIndex(); err == nil && applied < index {
@@ -24,14 +24,14 @@ func (s *scriptedNode) read() <-chan proposalResult {
 }
 
 // round starts one round of the leader. Unlike a read, it is not retried.
-func (s *scriptedNode) round() <-chan proposalResult {
+func (s *scriptedNode) round() <-chan proposalResultOrError {
 	return started(func() (ProposalResult, error) {
 		index, err := s.readIndex.quorumChecks.joinNextBatch(s.t.Context())
 		return ProposalResult{Index: index}, err
 	})
 }
 
-func (s *scriptedNode) wantIndex(read <-chan proposalResult, want uint64) {
+func (s *scriptedNode) wantIndex(read <-chan proposalResultOrError, want uint64) {
 	s.t.Helper()
 	if got := <-read; got.err != nil || got.result.Index != want {
 		s.t.Fatalf("the read index is %d (%v), want %d", got.result.Index, got.err, want)

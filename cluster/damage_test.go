@@ -58,12 +58,12 @@ func TestInterruptedFirstStartIsResumed(t *testing.T) {
 	}))
 	must(t, os.WriteFile(filepath.Join(other, storage.LogFile), left["zeros"], 0o600))
 	cfg := cluster.Config{
-		ID:           "n9",
-		Dir:          other,
-		Listener:     clustertest.Listen(t, "127.0.0.1:0"),
-		Peers:        []cluster.Peer{{ID: "n9", Address: "a:1"}},
-		Security:     c.CA.Identity(t, "n9"),
-		StateMachine: &journal.FSM{},
+		ID:            "n9",
+		Dir:           other,
+		Listener:      clustertest.Listen(t, "127.0.0.1:0"),
+		InitialVoters: []cluster.Peer{{ID: "n9", Address: "a:1"}},
+		TLSProvider:   c.CA.Identity(t, "n9"),
+		StateMachine:  &journal.FSM{},
 	}
 	var corrupt *cluster.CorruptLogError
 	if _, err := cluster.Start(context.Background(), cfg); !errors.As(err, &corrupt) {

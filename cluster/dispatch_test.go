@@ -14,7 +14,7 @@ import (
 )
 
 // propose starts a proposal at n1. The proposer does not give up, so the queue has to answer.
-func (s *scriptedNode) propose(command string) <-chan proposalResult {
+func (s *scriptedNode) propose(command string) <-chan proposalResultOrError {
 	return started(func() (ProposalResult, error) {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 		defer cancel()
@@ -27,13 +27,15 @@ func (s *scriptedNode) propose(command string) <-chan proposalResult {
 }
 
 // wantOutcome checks that a proposal ends with want, and with no error that means something else.
-func (s *scriptedNode) wantOutcome(proposal <-chan proposalResult, want error) ProposalResult {
+func (s *scriptedNode) wantOutcome(proposal <-chan proposalResultOrError, want error) ProposalResult {
 	s.t.Helper()
 	got := <-proposal
 	if !errors.Is(got.err, want) {
 		s.t.Fatalf("the proposal ends with %v, want %v", got.err, want)
 	}
-	for _, other := range []error{ErrNoLeader, ErrNotReady, ErrOverloaded, ErrTooLarge, ErrStopped, ErrUnknownOutcome} {
+	for _, other := range []error{
+		ErrNoLeader, ErrNotReady, ErrOverloaded, ErrMessageTooLarge, ErrStopped, ErrUnknownOutcome,
+	} {
 		if other != want && errors.Is(got.err, other) {
 			s.t.Fatalf("the proposal ends with %v, want only %v", got.err, want)
 		}
@@ -81,7 +83,7 @@ func TestQueueAtTheLeader(t *testing.T) {
 	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		s.lead()
 		first, release := s.lastIndex()+1, s.holdFollowers()
-		var proposals []<-chan proposalResult
+		var proposals []<-chan proposalResultOrError
 		for i := range maxBatchesInFlight + 3 {
 			proposals = append(proposals, s.propose(fmt.Sprint("c", i)))
 		}
@@ -140,7 +142,7 @@ func TestQueueDuringATransfer(t *testing.T) {
 		pass(0)
 		proposal := s.propose("during")
 		pass(100 * time.Millisecond)
-		if refusals, outcomes := s.proposalQueue.transferRejections.Load(),
+		if refusals, outcomes := s.proposalQueue.leaderTransferRejections.Load(),
 			s.proposalQueue.completedBatches.Load(); refusals < 2 ||
 			outcomes != 1 {
 			t.Errorf("the watchdog sees %d refusals and %d other outcomes", refusals, outcomes)
@@ -177,7 +179,7 @@ func TestQueueReturnsLeadersResults(t *testing.T) {
 			t.Error("the follower did not pause after the leader refused a whole batch")
 		}
 		s.wantOutcome(overloaded, ErrOverloaded)
-		s.wantOutcome(large, ErrTooLarge)
+		s.wantOutcome(large, ErrMessageTooLarge)
 		s.wantOutcome(unknown, ErrUnknownOutcome)
 		s.wantOutcome(newer, ErrUnknownOutcome)
 		s.wantOutcome(refused, nil)
@@ -230,7 +232,7 @@ func TestQueueAbandonsFrozenLeader(t *testing.T) {
 			return peerpb.Outcome_OUTCOME_APPLIED
 		})
 		s.follow("n2")
-		var sent []<-chan proposalResult
+		var sent []<-chan proposalResultOrError
 		for range maxBatchesInFlight {
 			sent = append(sent, s.propose("sent"))
 		}

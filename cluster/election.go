@@ -19,7 +19,7 @@ func (w *watchdog) adjustElectionTimeout(r *raft.Raft) {
 		w.lastTermWithLeader = term
 	}
 	t := w.node.cfg.Timing
-	slower := time.Duration(1) << min((term-w.lastTermWithLeader)/2, maxTimeoutDoublings)
+	slower := time.Duration(1) << min((term-w.lastTermWithLeader)/2, maxElectionTimeoutDoublings)
 	conf := r.ReloadableConfig()
 	if conf.ElectionTimeout == slower*t.ElectionTimeout {
 		return
@@ -34,5 +34,5 @@ func (w *watchdog) adjustElectionTimeout(r *raft.Raft) {
 	}
 }
 
-// maxTimeoutDoublings limits the timeouts to eight times the configured ones.
-const maxTimeoutDoublings = 3
+// maxElectionTimeoutDoublings limits the timeouts to eight times the configured ones.
+const maxElectionTimeoutDoublings = 3

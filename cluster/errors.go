@@ -21,9 +21,9 @@ var (
 	ErrNotReady = mux.ErrNotReady
 	// ErrOverloaded: the queue of proposals is full. The proposal was certainly not proposed.
 	ErrOverloaded = errors.New("too many writes are queued; slow down and retry")
-	// ErrTooLarge: a size limit was exceeded, and a retry does not help. The proposal was certainly
+	// ErrMessageTooLarge: a size limit was exceeded, and a retry does not help. The proposal was certainly
 	// not proposed.
-	ErrTooLarge = mux.ErrTooLarge
+	ErrMessageTooLarge = mux.ErrMessageTooLarge
 	// ErrUnknownOutcome: the proposal was handed over, but its outcome is not known. It may be
 	// applied now, later or never.
 	ErrUnknownOutcome = mux.ErrUnknownOutcome
@@ -48,7 +48,7 @@ var (
 	ErrRecoveryInterrupted   = membership.ErrRecoveryInterrupted
 	ErrIncarnationSuperseded = membership.ErrIncarnationSuperseded
 
-	// ErrDiskHung: a write to the Raft log took longer than Timing.DiskTimeout.
+	// ErrDiskHung: a write to the Raft log took longer than Timing.FatalDiskWriteTimeout.
 	ErrDiskHung = errors.New("a write to the Raft log is hanging; this peer is stopping so that another can lead: " +
 		"check the disk, then restart the peer")
 	// ErrNoProgress: Raft on this peer makes no progress although it could. The peer must be
@@ -72,7 +72,7 @@ var (
 	ErrVoterWiped          = membership.ErrVoterWiped
 	ErrPeerListMismatch    = membership.ErrPeerListMismatch
 	ErrRemoved             = membership.ErrRemoved
-	ErrColdStart           = membership.ErrColdStart
+	ErrColdStartPending    = membership.ErrColdStartPending
 	ErrRestoreFlagMismatch = membership.ErrRestoreFlagMismatch
 
 	ErrOtherPeerHasNewerData = membership.ErrOtherPeerHasNewerData

@@ -27,7 +27,7 @@ func (c *Config) DisableHeartbeatResponder()            { c.disableHeartbeatResp
 
 func (n *Node) Config() Config                     { return n.cfg }
 func (n *Node) Raft() *raft.Raft                   { return n.raft.Load() }
-func (n *Node) Data() *storage.RaftStores          { return n.storageData }
+func (n *Node) Data() *storage.RaftStores          { return n.raftStores }
 func (n *Node) Mux() *mux.Mux                      { return n.mux }
 func (n *Node) Transport() *transport.Transport    { return n.transport }
 func (n *Node) FSM() *raftfsm.Adapter              { return n.fsm }
@@ -37,7 +37,7 @@ func (n *Node) WatchdogTicks() chan<- time.Time    { return n.cfg.watchdogTicks 
 func (n *Node) IsLeader() bool                     { return n.isLeader() }
 func (n *Node) IsRaftRunning() bool                { return peerDirectory{n.members, n}.IsRaftRunning() }
 func (n *Node) TakeSnapshot() error                { return n.takeRaftSnapshot(n.raft.Load()) }
-func (n *Node) CountTransferRejection()            { n.proposalQueue.transferRejections.Add(1) }
+func (n *Node) CountTransferRejection()            { n.proposalQueue.leaderTransferRejections.Add(1) }
 func (n *Node) RoundTimeout() time.Duration        { return n.quorumRoundTimeout() }
 
 // QueueSize returns the number of proposals in memory, and the number and size of those that wait.

@@ -121,7 +121,7 @@ func TestSlowForgedSnapshotIsNotInstalled(t *testing.T) {
 
 	c.Start("n1")
 	eventually(t, "the snapshot to be refused", func() bool {
-		return c.Nodes["n2"].Stats().InstallFailures > 0 && c.Nodes["n3"].Stats().InstallFailures > 0
+		return c.Nodes["n2"].Stats().SnapshotInstallFailures > 0 && c.Nodes["n3"].Stats().SnapshotInstallFailures > 0
 	})
 	c.Stop("n1")
 	c.Propose(c.Leader(), "after")

@@ -20,7 +20,7 @@ func elect(c *clustertest.Cluster, id string) *cluster.Node {
 	for _, n := range c.Nodes {
 		eventually(c.T, "Raft started", n.IsRaftRunning)
 	}
-	c.Nodes[id].Transport().Deliver(raft.RPC{
+	c.Nodes[id].Transport().DeliverToMainLoop(raft.RPC{
 		Command:  &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}},
 		RespChan: make(chan raft.RPCResponse, 1),
 	})

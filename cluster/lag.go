@@ -12,7 +12,7 @@ import (
 )
 
 // lagTracker finds followers that cannot keep up. Such a follower answers this leader, but has lacked
-// entries for longer than Timing.FollowerLagAlarm that were committed before that time.
+// entries for longer than Timing.FollowerLagAlarmDelay that were committed before that time.
 //
 // The cluster can serve without these followers, but each of them counts as a voter. When another
 // voter fails, writes wait until the follower has caught up. Only the watchdog's goroutine uses
@@ -22,9 +22,9 @@ type lagTracker struct {
 }
 
 type followerProgress struct {
-	targetIndex       uint64 // commit index when ticks was 0
-	ticksBehind       int
-	heartbeatsAtStart uint64 // heartbeats that the follower had answered when ticks was 0
+	catchUpTargetIndex   uint64 // commit index when ticks was 0
+	ticksBehind          int
+	heartbeatsAtLagStart uint64 // heartbeats that the follower had answered when ticks was 0
 }
 
 // update counts one tick. It returns the followers that have been behind for more than bound ticks.
@@ -41,10 +41,10 @@ func (l *lagTracker) update(
 			continue
 		}
 		c, f := statsOf(s.ID), l.followers[s.ID]
-		if f == nil || c.MatchIndex.Load() >= f.targetIndex {
-			f = &followerProgress{targetIndex: commit, heartbeatsAtStart: c.Heartbeats.Load()}
+		if f == nil || c.MatchIndex.Load() >= f.catchUpTargetIndex {
+			f = &followerProgress{catchUpTargetIndex: commit, heartbeatsAtLagStart: c.HeartbeatResponses.Load()}
 		}
-		if f.ticksBehind++; f.ticksBehind > maxTicksBehind && c.Heartbeats.Load() > f.heartbeatsAtStart {
+		if f.ticksBehind++; f.ticksBehind > maxTicksBehind && c.HeartbeatResponses.Load() > f.heartbeatsAtLagStart {
 			laggingIDs = append(laggingIDs, string(s.ID))
 		}
 		now[s.ID] = f
@@ -63,7 +63,7 @@ func (w *watchdog) checkFollowerLag(r *raft.Raft) {
 		return
 	}
 	behind := w.lagTracker.update(r.GetConfiguration().Configuration(), n.cfg.ID, r.CommitIndex(),
-		w.toTicks(n.cfg.Timing.FollowerLagAlarm), n.transport.FollowerStats)
+		w.toTicks(n.cfg.Timing.FollowerLagAlarmDelay), n.transport.FollowerStats)
 	if len(behind) == 0 {
 		n.alarms.Clear(alarm.PeerBehind)
 		return
@@ -72,5 +72,5 @@ func (w *watchdog) checkFollowerLag(r *raft.Raft) {
 		fmt.Sprintf("follower %s is lagging: it responds, but still lacks entries that were committed %v ago. "+
 			"If another peer fails now, writes may block. "+
 			"Check its network and disk; until it has caught up, reduce the write load and do not stop another peer",
-			strings.Join(behind, ", "), n.cfg.Timing.FollowerLagAlarm))
+			strings.Join(behind, ", "), n.cfg.Timing.FollowerLagAlarmDelay))
 }

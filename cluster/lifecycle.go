@@ -127,8 +127,8 @@ func (n *Node) stopComponents() {
 		n.mu.Unlock()
 		n.proposalQueue.close()
 		n.pendingFutures.drain(2 * n.cfg.Timing.LeaderLeaseTimeout)
-		ended := make(chan struct{}) // closed when Raft's goroutines have ended
-		n.members.WaitIdle()         // the membership may be about to start Raft
+		ended := make(chan struct{})     // closed when Raft's goroutines have ended
+		n.members.WaitForFormationStep() // the membership may be about to start Raft
 		r := n.raft.Load()
 		if r != nil {
 			go func() {
@@ -177,8 +177,8 @@ func (n *Node) closeResources() {
 	if n.mux != nil {
 		n.mux.Close()
 	}
-	if n.storageData != nil {
-		if err := n.storageData.Close(); err != nil {
+	if n.raftStores != nil {
+		if err := n.raftStores.Close(); err != nil {
 			n.log.Error("failed to close the Raft log", "error", err)
 		}
 	}

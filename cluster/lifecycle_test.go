@@ -13,7 +13,7 @@ func TestCheckAliveFailsWhenWatchdogStops(t *testing.T) {
 	t.Parallel()
 	n := &Node{
 		lifecycle:     newLifecycle(testkit.Logger("")),
-		cfg:           Config{Timing: Timing{DiskTimeout: time.Second}},
+		cfg:           Config{Timing: Timing{FatalDiskWriteTimeout: time.Second}},
 		watchdogStats: watchdogStats{startedAt: time.Now().Add(-time.Minute)},
 	}
 	if err := n.CheckAlive(); err != nil {

@@ -83,7 +83,7 @@ func membersFromConfiguration(c raft.Configuration) (list []Member) {
 func (n *Node) IsRemoved() bool { return n.members.IsRemoved() }
 
 // AddLearner makes the peer id, which answers at address, a member without a vote. The peer itself
-// may start before or after this call; see Config.Join. Adding it again is not an error.
+// may start before or after this call; see Config.JoinPeers. Adding it again is not an error.
 //
 // AddLearner, Promote, Demote, Remove and Transfer may be called at any peer, and the leader makes
 // the change. ctx bounds them (Timing.RequestTimeout when it has no deadline).

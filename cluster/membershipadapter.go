@@ -78,7 +78,7 @@ func (l membershipAdapter) ConfigurationIndex() (index uint64, committed bool, e
 	n, r := l.node, l.node.raft.Load()
 	for i := r.LastIndex(); i > 0; i-- {
 		var e raft.Log
-		err := n.storageData.Cache.GetLog(i, &e)
+		err := n.raftStores.Cache.GetLog(i, &e)
 		if errors.Is(err, raft.ErrLogNotFound) {
 			break
 		}
@@ -148,9 +148,9 @@ func (l membershipAdapter) ChangeConfiguration(
 	}
 }
 
-// maxPromoteLag is how many entries a learner may lack when it becomes a voter. An election may have
+// maxPromotionLagEntries is how many entries a learner may lack when it becomes a voter. An election may have
 // to wait until the new voter has them.
-const maxPromoteLag = 64
+const maxPromotionLagEntries = 64
 
 // CheckCaughtUp checks twice that the learner is near the commit index. At the second check, the learner
 // must have applied everything that was committed at the first check. Without this, an empty
@@ -162,13 +162,18 @@ func (l membershipAdapter) CheckCaughtUp(ctx context.Context, id string) error {
 		return err
 	}
 	behind := func(applied, commit uint64) error {
-		return &membership.NotCaughtUpError{ID: id, AppliedIndex: applied, CommitIndex: commit, MaxLag: maxPromoteLag}
+		return &membership.NotCaughtUpError{
+			ID:           id,
+			AppliedIndex: applied,
+			CommitIndex:  commit,
+			MaxLag:       maxPromotionLagEntries,
+		}
 	}
 	applied, err := n.fetchAppliedIndex(ctx, r.CurrentTerm(), id)
 	if err != nil {
 		return fmt.Errorf("%w: %w", behind(0, first), err)
 	}
-	if applied+maxPromoteLag < first {
+	if applied+maxPromotionLagEntries < first {
 		return behind(applied, first)
 	}
 	deadline := time.Now().Add(max(n.cfg.Timing.HeartbeatTimeout, 100*time.Millisecond))
@@ -181,7 +186,7 @@ func (l membershipAdapter) CheckCaughtUp(ctx context.Context, id string) error {
 		if applied, err = n.fetchAppliedIndex(ctx, r.CurrentTerm(), id); err != nil {
 			return fmt.Errorf("%w: %w", behind(applied, commit), err)
 		}
-		if applied >= first && applied+maxPromoteLag >= commit {
+		if applied >= first && applied+maxPromotionLagEntries >= commit {
 			return nil
 		}
 		if time.Now().After(deadline) {

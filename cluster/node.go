@@ -26,7 +26,7 @@ type Node struct {
 	cfg Config
 
 	dataDirLock  *os.File
-	storageData  *storage.RaftStores
+	raftStores   *storage.RaftStores
 	storageGuard *storage.FailStopGuard // data with checks, for the Raft library
 	// Index up to which an earlier run of this peer has seen the log committed. Constant after open.
 	commitIndexAtStart uint64
@@ -42,12 +42,12 @@ type Node struct {
 	leaderNotifier *leaderNotifier // tells which peer leads
 	callHandlers   handlerRegistry
 
-	pendingFutures    futureTracker // requests that the library still has to answer
-	transfersInFlight atomic.Int32  // transfers of leadership that were requested and are in flight
-	alarms            *alarm.Set
-	watchdogStats     watchdogStats
-	snapshotsTaken    storage.SnapshotCounter // snapshots that this peer took
-	snapshotFailures  atomic.Uint64           // snapshots that failed
+	pendingFutures          futureTracker // requests that the library still has to answer
+	leaderTransfersInFlight atomic.Int32  // transfers of leadership that were requested and are in flight
+	alarms                  *alarm.Set
+	watchdogStats           watchdogStats
+	snapshotsTaken          storage.SnapshotCounter // snapshots that this peer took
+	snapshotFailures        atomic.Uint64           // snapshots that failed
 }
 
 func newNode(c Config) *Node {
@@ -55,7 +55,7 @@ func newNode(c Config) *Node {
 		cfg:           c,
 		lifecycle:     newLifecycle(c.Logger.With("peer", c.ID)),
 		watchdogStats: watchdogStats{startedAt: time.Now()},
-		callHandlers:  handlerRegistry{byKind: maps.Clone(c.Handlers)},
+		callHandlers:  handlerRegistry{byKind: maps.Clone(c.CallHandlerByKind)},
 	}
 	n.stop = n.stopComponents
 	n.pendingFutures.lifecycle = n.lifecycle
@@ -76,22 +76,22 @@ func (n *Node) dialTimeout() time.Duration {
 // openStorage opens and checks the data of this peer.
 func (n *Node) openStorage(ctx context.Context) (err error) {
 	c := n.cfg
-	n.members, n.storageData, err = membership.Open(ctx, n.ctx, membership.Config{
+	n.members, n.raftStores, err = membership.Open(ctx, n.ctx, membership.Config{
 		ID:                      c.ID,
 		Dir:                     c.Dir,
-		Advertise:               c.Advertise,
-		Peers:                   c.Peers,
-		Join:                    c.Join,
+		AdvertiseAddress:        c.AdvertiseAddress,
+		InitialVoters:           c.InitialVoters,
+		JoinPeers:               c.JoinPeers,
 		ColdStart:               c.ColdStart,
 		ColdStartProvider:       c.ColdStartProvider,
-		AutoJoin:                c.AutoJoin,
+		AutoJoinIDPattern:       c.AutoJoinIDPattern,
 		AutoAddPeer:             c.AutoAddPeer,
 		FormatLevels:            c.FormatLevels,
-		DeadAfter:               c.DeadAfter,
-		MinVoters:               c.MinVoters,
-		RemoveDead:              c.RemoveDead,
+		DeadMemberTimeout:       c.DeadMemberTimeout,
+		MinVotersAfterCleanup:   c.MinVotersAfterCleanup,
+		RemoveDeadMember:        c.RemoveDeadMember,
 		ElectionTimeout:         c.Timing.ElectionTimeout,
-		StableAfter:             c.Timing.StableAfter,
+		StableLeaderAfter:       c.Timing.StableLeaderAfter,
 		RequestTimeout:          c.Timing.RequestTimeout,
 		PeerProbeTimeout:        n.peerProbeTimeout(),
 		Logger:                  n.log,
@@ -102,8 +102,8 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 		Logger:                raftlogger.New(n.log),
 	})
 	if err == nil {
-		n.storageGuard = n.storageData.Guard(n.fail)
-		n.commitIndexAtStart = max(n.storageData.Log.CommitIndex(), 1) // the first entry forms the cluster
+		n.storageGuard = n.raftStores.Guard(n.fail)
+		n.commitIndexAtStart = max(n.raftStores.Log.CommitIndex(), 1) // the first entry forms the cluster
 	}
 	return err
 }
@@ -112,11 +112,11 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 func (n *Node) startTransport() error {
 	t := n.cfg.Timing
 	n.mux = mux.New(n.ctx, mux.Config{
-		ID: n.cfg.ID, Listener: n.cfg.Listener, Security: n.cfg.Security, Logger: n.log, DialTCP: n.cfg.Dial,
+		ID: n.cfg.ID, Listener: n.cfg.Listener, TLSProvider: n.cfg.TLSProvider, Logger: n.log, DialTCP: n.cfg.Dial,
 		DialTimeout: n.dialTimeout(), MaxConnAge: t.MaxConnAge, TCPUserTimeout: max(3*t.ElectionTimeout, time.Second),
 	}, peerDirectory{n.members, n})
 	s := n.mux.RaftStreamLayer()
-	grace := heartbeat.ResponderDelay
+	grace := heartbeat.DefaultRaftLoopReplyTimeout
 	if n.cfg.disableHeartbeatResponder {
 		grace = math.MaxInt64
 	}
@@ -129,14 +129,14 @@ func (n *Node) startTransport() error {
 		Timeout:                 n.cfg.rpcIdleTimeout,
 		MsgpackUseNewTimeFormat: true,
 	}), transport.Options{
-		HeartbeatGrace:   grace,
-		Dir:              n.cfg.Dir,
-		AddGoroutine:     n.tryAddGoroutine,
-		GoroutineDone:    n.wg.Done,
-		ValidateSnapshot: n.validateSnapshot,
-		OnInstalled:      n.checkLogAfterSnapshot,
-		Log:              n.log,
-		Alarms:           n.alarms,
+		HeartbeatBypassDuration: grace,
+		SnapshotSpoolDir:        n.cfg.Dir,
+		TryAddGoroutine:         n.tryAddGoroutine,
+		GoroutineDone:           n.wg.Done,
+		ValidateSnapshot:        n.validateSnapshot,
+		OnInstalled:             n.checkLogAgainstSnapshot,
+		Log:                     n.log,
+		Alarms:                  n.alarms,
 		RaftState: func() (heartbeat.RaftState, bool) {
 			r := n.raft.Load()
 			return r, r != nil

@@ -444,7 +444,7 @@ func TestSlowCorruptEntryAtRunTimeStopsThePeer(t *testing.T) {
 	l, f := c.Leader(), c.Follower()
 	c.Stop(f.ID())
 	bad := c.Propose(l, "bad").Index
-	for i := range storage.CacheSize + 10 {
+	for i := range storage.LogCacheEntries + 10 {
 		c.Propose(l, fmt.Sprint(i))
 	}
 	var e raft.Log
@@ -546,7 +546,7 @@ func TestHangingDiskStopsThePeer(t *testing.T) {
 		_, err := l.Propose(clustertest.Context(t), []byte("during"))
 		proposed <- err
 	}()
-	eventually(t, "the write to begin", func() bool { return l.Data().Log.WriteSeq()%2 == 1 })
+	eventually(t, "the write to begin", func() bool { return l.Data().Log.WriteBeginEndCount()%2 == 1 })
 	eventually(t, "the watchdog to stop the peer", func() bool { return !tick(l) })
 	if err := <-proposed; !errors.Is(err, cluster.ErrUnknownOutcome) {
 		t.Errorf("the proposer was told: %v", err)
@@ -642,7 +642,8 @@ func TestOverloadIsRefusedEarly(t *testing.T) {
 	cancel()
 	wg.Wait()
 	close(hold)
-	if over.Load() < 1000 || unknown.Load() > cluster.MaxBatchesInFlight*raftfsm.MaxCommands || unknown.Load() == 0 {
+	if over.Load() < 1000 || unknown.Load() > cluster.MaxBatchesInFlight*raftfsm.MaxCommandsPerEntry ||
+		unknown.Load() == 0 {
 		t.Errorf("%d refused, %d unknown, %d never proposed", over.Load(), unknown.Load(), never.Load())
 	}
 	sm.HoldApply(nil)
@@ -650,7 +651,7 @@ func TestOverloadIsRefusedEarly(t *testing.T) {
 	if got := len(c.Journals["n1"].All()); got > int(unknown.Load())+1 {
 		t.Errorf("%d applied, %d unknown: some were told that they were not proposed", got, unknown.Load())
 	}
-	if _, err := n.Propose(context.Background(), make([]byte, 3<<20)); !errors.Is(err, cluster.ErrTooLarge) {
+	if _, err := n.Propose(context.Background(), make([]byte, 3<<20)); !errors.Is(err, cluster.ErrMessageTooLarge) {
 		t.Errorf("too large: %v", err)
 	}
 }
@@ -660,7 +661,7 @@ func TestCallReachesPeerHandlers(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
 		clustertest.SteadyTiming(id, cfg)
-		cfg.Handlers = map[string]cluster.CallHandler{
+		cfg.CallHandlerByKind = map[string]cluster.CallHandler{
 			"who": func(_ context.Context, from string, p []byte) ([]byte, error) {
 				return []byte(id + "<" + from + ":" + string(p)), nil
 			},
@@ -695,10 +696,10 @@ func TestCallReachesPeerHandlers(t *testing.T) {
 		t.Errorf("unknown peer: %v", err)
 	}
 	if _, err := f.Call(ctx, cluster.Leader, "who", make([]byte, cluster.MaxCallBytes+1)); !errors.Is(err,
-		cluster.ErrTooLarge) {
+		cluster.ErrMessageTooLarge) {
 		t.Errorf("too large: %v", err)
 	}
-	if _, err := f.Call(ctx, cluster.Leader, "huge", nil); !errors.Is(err, cluster.ErrTooLarge) {
+	if _, err := f.Call(ctx, cluster.Leader, "huge", nil); !errors.Is(err, cluster.ErrMessageTooLarge) {
 		t.Errorf("answer too large: %v", err)
 	}
 	l.Handle("later", func(context.Context, string, []byte) ([]byte, error) { return nil, nil })

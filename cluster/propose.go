@@ -22,12 +22,12 @@ type ProposalResult struct {
 // Propose waits for a leader until ctx ends (Timing.RequestTimeout when ctx has no deadline). The caller
 // must not change command after it calls Propose: it may still be in flight after an error.
 //
-// Errors: ErrNoLeader, ErrNotReady, ErrOverloaded, ErrTooLarge and ErrStopped mean that the command
+// Errors: ErrNoLeader, ErrNotReady, ErrOverloaded, ErrMessageTooLarge and ErrStopped mean that the command
 // was certainly not proposed. ErrUnknownOutcome means that it may be applied now, later or never.
 func (n *Node) Propose(ctx context.Context, command []byte) (ProposalResult, error) {
 	if len(command) > n.cfg.MaxCommandBytes {
 		return ProposalResult{}, fmt.Errorf("%w: the Raft command has %d bytes, but at most %d are allowed",
-			ErrTooLarge, len(command), n.cfg.MaxCommandBytes)
+			ErrMessageTooLarge, len(command), n.cfg.MaxCommandBytes)
 	}
 	if n.members.IsRemoved() {
 		return ProposalResult{}, n.noLeaderError()
@@ -69,23 +69,23 @@ type proposal struct {
 	command     []byte
 	isForwarded bool // came from a follower, and so is never forwarded again
 	state       atomic.Int32
-	result      chan proposalResult // capacity 1
+	result      chan proposalResultOrError // capacity 1
 }
 
 const (
 	proposalQueued int32 = iota
 	proposalDequeued
-	proposalWithdrawn
-	proposalAbandoned
+	proposalCanceledInQueue
+	proposalCanceledInFlight
 )
 
-type proposalResult struct {
+type proposalResultOrError struct {
 	result ProposalResult
 	err    error
 }
 
 func newProposal(command []byte, isForwarded bool) *proposal {
-	return &proposal{command: command, isForwarded: isForwarded, result: make(chan proposalResult, 1)}
+	return &proposal{command: command, isForwarded: isForwarded, result: make(chan proposalResultOrError, 1)}
 }
 
 // proposalStats counts the answers that proposers at this peer got. Safe for concurrent use.

@@ -18,7 +18,7 @@ func TestForwardedProposalsAreChecked(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2", "n3")
 	c.StartAll()
 	c.Propose(c.Follower(), "before")
-	many := make([][]byte, raftfsm.MaxCommands+1)
+	many := make([][]byte, raftfsm.MaxCommandsPerEntry+1)
 	for i := range many {
 		many[i] = []byte("many")
 	}
@@ -92,12 +92,12 @@ func TestCanceledProposalsLeaveTheQueue(t *testing.T) {
 	n := c.Nodes["n1"]
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	for range 4 * raftfsm.MaxCommands {
+	for range 4 * raftfsm.MaxCommandsPerEntry {
 		if _, err := n.Propose(ctx, []byte("given up")); !errors.Is(err, cluster.ErrNoLeader) {
 			t.Fatal(err)
 		}
 	}
-	if kept, queued, bytes := n.QueueSize(); kept > 2*raftfsm.MaxCommands || queued != 0 || bytes != 0 {
+	if kept, queued, bytes := n.QueueSize(); kept > 2*raftfsm.MaxCommandsPerEntry || queued != 0 || bytes != 0 {
 		t.Errorf("%d proposals are kept; %d wait, with %d bytes", kept, queued, bytes)
 	}
 }

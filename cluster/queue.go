@@ -24,12 +24,12 @@ type proposalQueue struct {
 	wake       chan struct{} // capacity 1: there are new items
 	batchSlots chan struct{} // capacity maxBatchesInFlight: one element for each batch in flight
 
-	transferRejections atomic.Uint64 // batches refused because leadership was being transferred
-	completedBatches   atomic.Uint64 // batches that ended otherwise
-	stats              proposalStats
+	leaderTransferRejections atomic.Uint64 // batches refused because leadership was being transferred
+	completedBatches         atomic.Uint64 // batches that ended otherwise
+	stats                    proposalStats
 
 	mu          sync.Mutex  // guards the fields below
-	proposals   []*proposal // queued items, and some withdrawn ones: see releaseWithdrawn
+	proposals   []*proposal // queued items, and some withdrawn ones: see releaseCanceled
 	queuedCount int         // number of queued items
 	queuedBytes int         // total size of their commands
 	closed      bool
@@ -62,7 +62,7 @@ func (q *proposalQueue) add(items ...*proposal) error {
 	if q.closed {
 		return ErrStopped
 	}
-	if q.queuedCount+len(items) > maxQueuedProposals || q.queuedBytes+size > maxQueuedBytes {
+	if q.queuedCount+len(items) > maxQueuedProposals || q.queuedBytes+size > maxQueuedProposalBytes {
 		return ErrOverloaded
 	}
 	q.proposals = append(q.proposals, items...)
@@ -79,42 +79,42 @@ func (q *proposalQueue) signal() {
 	}
 }
 
-func (q *proposalQueue) await(ctx context.Context, item *proposal) proposalResult {
+func (q *proposalQueue) await(ctx context.Context, item *proposal) proposalResultOrError {
 	select {
 	case out := <-item.result:
 		return out
 	case <-ctx.Done():
 	}
 	for { // requeue may move the item from taken back to queued, so both attempts can fail at first
-		if item.state.CompareAndSwap(proposalQueued, proposalWithdrawn) {
-			q.releaseWithdrawn(item)
+		if item.state.CompareAndSwap(proposalQueued, proposalCanceledInQueue) {
+			q.releaseCanceled(item)
 			why := ErrNotReady
 			if q.node.leaderID() == "" {
 				why = ErrNoLeader
 			}
-			return proposalResult{err: fmt.Errorf("%w (not proposed: %w)", why, context.Cause(ctx))}
+			return proposalResultOrError{err: fmt.Errorf("%w (not proposed: %w)", why, context.Cause(ctx))}
 		}
-		if item.state.CompareAndSwap(proposalDequeued, proposalAbandoned) {
+		if item.state.CompareAndSwap(proposalDequeued, proposalCanceledInFlight) {
 			select {
 			case out := <-item.result: // the answer came just in time
 				return out
 			default:
-				return proposalResult{err: fmt.Errorf("%w (%w)", ErrUnknownOutcome, context.Cause(ctx))}
+				return proposalResultOrError{err: fmt.Errorf("%w (%w)", ErrUnknownOutcome, context.Cause(ctx))}
 			}
 		}
 	}
 }
 
-// releaseWithdrawn frees the slot of a withdrawn proposal in the queue. From time to time it also frees the
+// releaseCanceled frees the slot of a withdrawn proposal in the queue. From time to time it also frees the
 // memory.
-func (q *proposalQueue) releaseWithdrawn(item *proposal) {
+func (q *proposalQueue) releaseCanceled(item *proposal) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.queuedCount--
 	q.queuedBytes -= len(item.command)
-	if len(q.proposals) > 2*q.queuedCount+raftfsm.MaxCommands {
+	if len(q.proposals) > 2*q.queuedCount+raftfsm.MaxCommandsPerEntry {
 		q.proposals = slices.DeleteFunc(q.proposals, func(item *proposal) bool {
-			return item.state.Load() == proposalWithdrawn
+			return item.state.Load() == proposalCanceledInQueue
 		})
 	}
 }
@@ -125,7 +125,7 @@ func (q *proposalQueue) dequeueBatch() []*proposal {
 	defer q.mu.Unlock()
 	var batch []*proposal
 	size, i := 0, 0
-	for ; i < len(q.proposals) && len(batch) < raftfsm.MaxCommands; i++ {
+	for ; i < len(q.proposals) && len(batch) < raftfsm.MaxCommandsPerEntry; i++ {
 		it := q.proposals[i]
 		if len(batch) > 0 && size+len(it.command) > maxBatchBytes {
 			break
@@ -151,7 +151,7 @@ func (q *proposalQueue) requeue(batch []*proposal, cause error) {
 	size := 0
 	for _, it := range batch {
 		if it.isForwarded {
-			it.respond(proposalResult{err: cause})
+			it.respond(proposalResultOrError{err: cause})
 		} else if it.state.CompareAndSwap(proposalDequeued, proposalQueued) {
 			back = append(back, it)
 			size += len(it.command)
@@ -161,7 +161,7 @@ func (q *proposalQueue) requeue(batch []*proposal, cause error) {
 	defer q.mu.Unlock()
 	if q.closed {
 		for _, it := range back {
-			it.respond(proposalResult{err: ErrStopped})
+			it.respond(proposalResultOrError{err: ErrStopped})
 		}
 		return
 	}
@@ -171,7 +171,7 @@ func (q *proposalQueue) requeue(batch []*proposal, cause error) {
 	q.signal()
 }
 
-func (it *proposal) respond(o proposalResult) { it.result <- o }
+func (it *proposal) respond(o proposalResultOrError) { it.result <- o }
 
 // rejectForwarded refuses the items of other peers when this peer does not lead.
 func (q *proposalQueue) rejectForwarded() {
@@ -184,7 +184,7 @@ func (q *proposalQueue) rejectForwarded() {
 		if it.state.CompareAndSwap(proposalQueued, proposalDequeued) {
 			q.queuedCount--
 			q.queuedBytes -= len(it.command)
-			it.respond(proposalResult{err: ErrNotReady})
+			it.respond(proposalResultOrError{err: ErrNotReady})
 		}
 		return true
 	})
@@ -238,7 +238,7 @@ func (q *proposalQueue) dispatchBatch() bool {
 	if !local {
 		batch = slices.DeleteFunc(batch, func(it *proposal) bool {
 			if it.isForwarded { // the item came after rejectForwarded
-				it.respond(proposalResult{err: ErrNotReady})
+				it.respond(proposalResultOrError{err: ErrNotReady})
 			}
 			return it.isForwarded
 		})
@@ -287,7 +287,7 @@ func (q *proposalQueue) proposeBatch(r *raft.Raft, batch []*proposal) error {
 	f := r.ApplyLog(raft.Log{Data: raftfsm.EncodeCommands(commands)}, 10*time.Second)
 	err := q.node.pendingFutures.await(f)
 	if errors.Is(err, raft.ErrLeadershipTransferInProgress) {
-		q.transferRejections.Add(1)
+		q.leaderTransferRejections.Add(1)
 	} else {
 		q.completedBatches.Add(1)
 	}
@@ -302,11 +302,11 @@ func (q *proposalQueue) proposeBatch(r *raft.Raft, batch []*proposal) error {
 	}
 	for i, it := range batch {
 		if err != nil {
-			it.respond(proposalResult{err: fmt.Errorf("%w: %w", ErrUnknownOutcome, err)})
+			it.respond(proposalResultOrError{err: fmt.Errorf("%w: %w", ErrUnknownOutcome, err)})
 			continue
 		}
-		it.respond(proposalResult{
-			result: ProposalResult{Index: f.Index(), Term: applied.Term, Data: applied.Results[i]},
+		it.respond(proposalResultOrError{
+			result: ProposalResult{Index: f.Index(), Term: applied.Term, Data: applied.CommandResults[i]},
 		})
 	}
 	return nil
@@ -346,7 +346,7 @@ func (q *proposalQueue) forwardToLeader(leader string, batch []*proposal) error 
 	}
 	if err != nil {
 		for _, it := range batch {
-			it.respond(proposalResult{
+			it.respond(proposalResultOrError{
 				err: fmt.Errorf("%w: forwarding the proposal to leader %s failed: %w", ErrUnknownOutcome, leader, err),
 			})
 		}
@@ -356,17 +356,17 @@ func (q *proposalQueue) forwardToLeader(leader string, batch []*proposal) error 
 	for i, it := range batch {
 		switch a := resp.GetResults()[i]; a.GetOutcome() {
 		case peerpb.Outcome_OUTCOME_APPLIED:
-			it.respond(proposalResult{
+			it.respond(proposalResultOrError{
 				result: ProposalResult{Index: a.GetIndex(), Term: a.GetTerm(), Data: a.GetData()},
 			})
 		case peerpb.Outcome_OUTCOME_NOT_PROPOSED:
 			back = append(back, it)
 		case peerpb.Outcome_OUTCOME_OVERLOADED:
-			it.respond(proposalResult{err: fmt.Errorf("leader %s: %w", leader, ErrOverloaded)})
+			it.respond(proposalResultOrError{err: fmt.Errorf("leader %s: %w", leader, ErrOverloaded)})
 		case peerpb.Outcome_OUTCOME_TOO_LARGE:
-			it.respond(proposalResult{err: fmt.Errorf("leader %s: %w", leader, ErrTooLarge)})
+			it.respond(proposalResultOrError{err: fmt.Errorf("leader %s: %w", leader, ErrMessageTooLarge)})
 		default:
-			it.respond(proposalResult{
+			it.respond(proposalResultOrError{
 				err: fmt.Errorf("%w: leader %s does not know the result of the forwarded proposal",
 					ErrUnknownOutcome, leader),
 			})
@@ -411,8 +411,8 @@ func (q *proposalQueue) failQueued() {
 	defer q.mu.Unlock()
 	for _, it := range q.proposals {
 		if it.state.CompareAndSwap(proposalQueued, proposalDequeued) {
-			it.respond(proposalResult{err: ErrStopped})
-		} // otherwise the item was withdrawn, and releaseWithdrawn only corrects the counters
+			it.respond(proposalResultOrError{err: ErrStopped})
+		} // otherwise the item was withdrawn, and releaseCanceled only corrects the counters
 	}
 	q.proposals, q.queuedCount, q.queuedBytes = nil, 0, 0
 }

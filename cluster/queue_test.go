@@ -48,7 +48,7 @@ func (m *queueModel) Add(t *rapid.T) {
 	switch {
 	case m.closed:
 		want = ErrStopped
-	case commandBytes(m.waiting)+commandBytes(items) > maxQueuedBytes:
+	case commandBytes(m.waiting)+commandBytes(items) > maxQueuedProposalBytes:
 		want = ErrOverloaded
 	default:
 		m.waiting = append(m.waiting, items...)
@@ -141,7 +141,7 @@ func (m *queueModel) Check(t *rapid.T) {
 // Proposals leave in order. A refused one is never sent, and its place is free again.
 func TestQueueAgainstAModel(t *testing.T) {
 	t.Parallel()
-	command := make([]byte, maxQueuedBytes/4)
+	command := make([]byte, maxQueuedProposalBytes/4)
 	rapid.Check(t, func(t *rapid.T) {
 		t.Repeat(rapid.StateMachineActions(&queueModel{q: newProposalQueue(&Node{}), command: command}))
 	})
@@ -158,7 +158,7 @@ func TestQueueLimitsTheNumberOfProposals(t *testing.T) {
 	if err := q.add(newProposal(nil, false)); !errors.Is(err, ErrOverloaded) {
 		t.Errorf("one too many: %v", err)
 	}
-	if got := len(q.dequeueBatch()); got != raftfsm.MaxCommands {
+	if got := len(q.dequeueBatch()); got != raftfsm.MaxCommandsPerEntry {
 		t.Errorf("a batch of %d", got)
 	}
 }

@@ -75,24 +75,24 @@ func (n *Node) runLeadershipObserver() {
 	}
 }
 
-// checkLogAfterSnapshot is called after a snapshot was installed. It checks whether the log still has entries
+// checkLogAgainstSnapshot is called after a snapshot was installed. It checks whether the log still has entries
 // that contradict the snapshot.
 //
 // The library would keep such entries, refuse all entries after the snapshot, and receive the
 // snapshot again forever (hashicorp/raft#697). A start drops them, so the peer stops. When the log
-// ended before the snapshot, checkLogAfterSnapshot drops them at once: see dropDivergingEntries.
-func (n *Node) checkLogAfterSnapshot(index, term uint64) {
+// ended before the snapshot, checkLogAgainstSnapshot drops them at once: see dropDivergingEntries.
+func (n *Node) checkLogAgainstSnapshot(index, term uint64) {
 	var l raft.Log
-	err := n.storageData.Log.GetLog(index, &l)
+	err := n.raftStores.Log.GetLog(index, &l)
 	switch {
 	case err == nil && l.Term != term:
 		n.fail(fmt.Errorf("%w: this peer's Raft log contradicts the leader's snapshot at index %d",
 			ErrNoProgress, index))
 	case errors.Is(err, raft.ErrLogNotFound):
-		first, last, err := n.storageData.Log.IndexRange()
+		first, last, err := n.raftStores.Log.IndexRange()
 		if last = min(last, index); err == nil && first > 0 && first <= last {
 			// The library will not append any of these indexes again.
-			err = n.storageData.Cache.DeleteRange(first, last)
+			err = n.raftStores.Cache.DeleteRange(first, last)
 		}
 		if err != nil {
 			n.fail(fmt.Errorf("failed to truncate the Raft log: %w", err))

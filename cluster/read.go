@@ -83,18 +83,18 @@ type readIndexer struct {
 	leaderQueries *readIndexBatcher
 	quorumChecks  *readIndexBatcher
 
-	committedTerm   atomic.Uint64 // latest term in which this peer, as leader, has committed an entry
-	isLeaderDistant atomic.Bool   // the last query was slow, although the leader was alive
+	lastTermWithOwnCommit  atomic.Uint64 // latest term in which this peer, as leader, has committed an entry
+	wasLastLeaderQuerySlow atomic.Bool   // the last query was slow, although the leader was alive
 
 	slowVoters slowVoterSet // voters
 
 	queryLatency  prometheus.Histogram // time until the leader answered
 	failedQueries atomic.Uint64        // queries to the leader that failed
 
-	mu                sync.Mutex // guards the rest
-	lastCommandCache  struct{ commit, lastCommandIndex uint64 }
-	isBarrierInFlight bool   // a barrier is in flight
-	wantedCommitIndex uint64 // greatest committed index that a follower has waited for
+	mu                    sync.Mutex // guards the rest
+	lastCommandCache      struct{ commit, lastCommandIndex uint64 }
+	isBarrierInFlight     bool   // a barrier is in flight
+	maxAwaitedCommitIndex uint64 // greatest committed index that a follower has waited for
 }
 
 func newReadIndexer(n *Node) *readIndexer {
@@ -115,7 +115,7 @@ func (r *readIndexer) fetchReadIndex(ctx context.Context) (uint64, error) {
 		r.failedQueries.Add(1)
 	}
 	half := begun.Add(r.node.quorumRoundTimeout() / 2)
-	r.isLeaderDistant.Store(time.Now().After(half) && (err == nil || r.hasLeaderContactSince(half)))
+	r.wasLastLeaderQuerySlow.Store(time.Now().After(half) && (err == nil || r.hasLeaderContactSince(half)))
 	return index, err
 }
 
@@ -129,7 +129,7 @@ func (r *readIndexer) hasLeaderContactSince(since time.Time) bool {
 // does not hold up reads. A distant leader gets three round trips: the query's own, the round in
 // flight, and the next one.
 func (r *readIndexer) queryTimeout() time.Duration {
-	if r.isLeaderDistant.Load() {
+	if r.wasLastLeaderQuerySlow.Load() {
 		return 3 * r.node.quorumRoundTimeout()
 	}
 	return r.node.quorumRoundTimeout()
@@ -206,27 +206,27 @@ func (r *readIndexer) confirmLeadership(ctx context.Context) (uint64, error) {
 // All entries after the leader's first entry of its term are of that term too. So the log is read
 // once in a term.
 func (r *readIndexer) commitIndexInTerm(term uint64, commitIndex func() uint64) (uint64, error) {
-	// Load committedTerm before the commit index, because rounds overlap. Another round's check does not
+	// Load lastTermWithOwnCommit before the commit index, because rounds overlap. Another round's check does not
 	// cover a commit index that was taken before that check.
-	isReady := r.committedTerm.Load() == term
+	isReady := r.lastTermWithOwnCommit.Load() == term
 	commit := commitIndex()
 	if isReady {
 		return commit, nil
 	}
 	var l raft.Log
-	err := r.node.storageData.Cache.GetLog(commit, &l)
+	err := r.node.raftStores.Cache.GetLog(commit, &l)
 	if err != nil && !errors.Is(err, raft.ErrLogNotFound) {
 		r.node.fail(err)
 	}
 	if err != nil || l.Term != term {
 		return 0, fmt.Errorf("%w: the leader has not committed in its term %d yet", ErrNotReady, term)
 	}
-	r.committedTerm.Store(term)
+	r.lastTermWithOwnCommit.Store(term)
 	return commit, nil
 }
 
-// hedgeDelay is the time after which a round asks the voters that it has spared.
-const hedgeDelay = 5 * time.Millisecond
+// voterPollHedgeDelay is the time after which a round asks the voters that it has spared.
+const voterPollHedgeDelay = 5 * time.Millisecond
 
 // pollVoters asks the voters for their term. It returns nil once a majority is in term. This peer counts
 // when it is a voter.
@@ -259,7 +259,7 @@ func (r *readIndexer) pollVoters(ctx context.Context, ra *raft.Raft, term uint64
 		}
 	}
 	next(votes.votesNeeded - votes.yesVotes)
-	late := time.NewTimer(hedgeDelay)
+	late := time.NewTimer(voterPollHedgeDelay)
 	defer late.Stop()
 	for !votes.hasQuorum() {
 		if votes.isQuorumImpossible() {
@@ -314,7 +314,7 @@ func (r *readIndexer) lastCommandIndex(commit uint64) (uint64, error) {
 			break
 		}
 		var l raft.Log
-		err := r.node.storageData.Cache.GetLog(i, &l)
+		err := r.node.raftStores.Cache.GetLog(i, &l)
 		if errors.Is(err, raft.ErrLogNotFound) {
 			return r.node.fsm.AppliedIndex(), nil
 		}
@@ -342,7 +342,7 @@ func (r *readIndexer) lastCommandIndex(commit uint64) (uint64, error) {
 func (r *readIndexer) broadcastCommitIndex(index uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.wantedCommitIndex = max(r.wantedCommitIndex, index)
+	r.maxAwaitedCommitIndex = max(r.maxAwaitedCommitIndex, index)
 	ra := r.node.raft.Load()
 	if ra == nil || r.isBarrierInFlight || ra.LastIndex() > ra.CommitIndex() || !r.node.pendingFutures.tryAdd() {
 		return
@@ -354,7 +354,7 @@ func (r *readIndexer) broadcastCommitIndex(index uint64) {
 		_ = r.node.pendingFutures.await(ra.Barrier(time.Second))
 		r.mu.Lock()
 		r.isBarrierInFlight = false
-		wanted := r.wantedCommitIndex
+		wanted := r.maxAwaitedCommitIndex
 		r.mu.Unlock()
 		if wanted > told {
 			r.broadcastCommitIndex(wanted)

@@ -21,7 +21,7 @@ func peerWithLog(t *testing.T, log raft.LogStore) *Node {
 	t.Cleanup(n.cancel)
 	cache, err := raft.NewLogCache(1, log)
 	must(t, err)
-	n.storageData, n.fsm, n.readIndex = &storage.RaftStores{Cache: cache}, raftfsm.New(&journal.FSM{}, n.fail,
+	n.raftStores, n.fsm, n.readIndex = &storage.RaftStores{Cache: cache}, raftfsm.New(&journal.FSM{}, n.fail,
 		nil), newReadIndexer(n)
 	return n
 }

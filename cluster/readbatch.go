@@ -14,7 +14,7 @@ import (
 type readIndexBatcher struct {
 	node           *Node
 	fetchReadIndex func(context.Context) (uint64, error)
-	slots          chan struct{}
+	inFlightSlots  chan struct{}
 
 	mu        sync.Mutex      // guards next
 	nextBatch *readIndexBatch // the next run, which has not begun
@@ -27,7 +27,7 @@ type readIndexBatch struct {
 }
 
 func newReadIndexBatcher(n *Node, fetchReadIndex func(context.Context) (uint64, error)) *readIndexBatcher {
-	return &readIndexBatcher{node: n, fetchReadIndex: fetchReadIndex, slots: make(chan struct{}, 2)}
+	return &readIndexBatcher{node: n, fetchReadIndex: fetchReadIndex, inFlightSlots: make(chan struct{}, 2)}
 }
 
 // joinNextBatch joins the next run, or starts it. A run continues when its callers give up, but ends with the
@@ -57,8 +57,8 @@ func (g *readIndexBatcher) run(ctx context.Context, r *readIndexBatch) {
 	defer g.node.wg.Done()
 	defer close(r.done)
 	select {
-	case g.slots <- struct{}{}:
-		defer func() { <-g.slots }()
+	case g.inFlightSlots <- struct{}{}:
+		defer func() { <-g.inFlightSlots }()
 	case <-ctx.Done():
 		r.err = ErrStopped
 	}

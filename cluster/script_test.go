@@ -80,13 +80,13 @@ func (s *scriptedNode) start(ids []string) {
 	}
 	self := Peer{ID: "n1", Address: "n1"}
 	c := Config{
-		ID:           self.ID,
-		Dir:          t.TempDir(),
-		Peers:        []Peer{self},
-		StateMachine: s.journal,
-		Logger:       testkit.Logger(self.ID),
-		Listener:     listeners[self.ID],
-		Security:     ca.Identity(t, self.ID),
+		ID:            self.ID,
+		Dir:           t.TempDir(),
+		InitialVoters: []Peer{self},
+		StateMachine:  s.journal,
+		Logger:        testkit.Logger(self.ID),
+		Listener:      listeners[self.ID],
+		TLSProvider:   ca.Identity(t, self.ID),
 	}
 	must(t, c.applyDefaultsAndValidate())
 	must(t, membership.WriteDataDirMarker(c.Dir, &peerpb.Marker{
@@ -110,7 +110,7 @@ func (s *scriptedNode) start(ids []string) {
 		p := mux.New(s.ctx, mux.Config{
 			ID:          id,
 			Listener:    listeners[id],
-			Security:    cheapKeys{ca.Identity(t, id)},
+			TLSProvider: cheapKeys{ca.Identity(t, id)},
 			Logger:      s.log,
 			DialTCP:     dial,
 			DialTimeout: s.dialTimeout(),
@@ -157,7 +157,7 @@ func (s *scriptedNode) term() uint64 { return s.raft.Load().CurrentTerm() }
 func (s *scriptedNode) readLogFrom(log raft.LogStore) {
 	cache, err := raft.NewLogCache(1, log)
 	must(s.t, err)
-	s.storageData.Cache = cache
+	s.raftStores.Cache = cache
 }
 
 // receive gives n1 a message of Raft, and waits until n1 has done all that follows from it.
@@ -224,11 +224,11 @@ func pass(d time.Duration) {
 }
 
 // started calls f in the background, and returns when f has ended or waits.
-func started(f func() (ProposalResult, error)) <-chan proposalResult {
-	out := make(chan proposalResult, 1)
+func started(f func() (ProposalResult, error)) <-chan proposalResultOrError {
+	out := make(chan proposalResultOrError, 1)
 	go func() {
 		result, err := f()
-		out <- proposalResult{result, err}
+		out <- proposalResultOrError{result, err}
 	}()
 	synctest.Wait()
 	return out

@@ -45,7 +45,7 @@ func (s peerService) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*
 	if !s.node.members.IsOwnCluster(req.GetScope()) || !s.node.isLeader() {
 		return all(peerpb.Outcome_OUTCOME_NOT_PROPOSED)
 	}
-	if len(req.GetCommands()) > raftfsm.MaxCommands {
+	if len(req.GetCommands()) > raftfsm.MaxCommandsPerEntry {
 		return all(peerpb.Outcome_OUTCOME_TOO_LARGE)
 	}
 	items := make([]*proposal, len(req.GetCommands()))

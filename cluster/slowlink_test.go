@@ -22,7 +22,7 @@ func TestFollowerOnANarrowLink(t *testing.T) {
 	c.Configure = func(id string, cfg *cluster.Config) {
 		clustertest.PreferFirstPeer(id, cfg)
 		cfg.SetRPCIdleTimeout(400 * time.Millisecond)
-		cfg.Timing.FollowerLagAlarm = 250 * time.Millisecond
+		cfg.Timing.FollowerLagAlarmDelay = 250 * time.Millisecond
 	}
 	c.StartAll()
 	l := c.Nodes["n1"]

@@ -13,10 +13,10 @@ import (
 type Stats struct {
 	Elections     uint64 // elections in which this peer was a candidate
 	LeaderChanges uint64 // times that this peer learned of a leader, a new or the same one
-	DiskStalls    uint64 // writes to the log that took longer than Timing.DiskStall
+	DiskStalls    uint64 // writes to the log that took longer than Timing.LeaderDiskStallTimeout
 
-	ProposalsApplied, ProposalsRefused, ProposalsUnknown uint64 // proposals made at this peer, by outcome
-	ProposedBytes                                        uint64 // total size of their commands
+	ProposalsApplied, ProposalsRefused, ProposalsOutcomeUnknown uint64 // proposals made at this peer, by outcome
+	ProposedBytes                                               uint64 // total size of their commands
 	// read-index rounds that this peer asked for and that failed
 	ReadIndexFailures uint64
 
@@ -27,7 +27,7 @@ type Stats struct {
 	SnapshotFailures                   uint64 // failed attempts to take a snapshot
 	// Failed attempts to install a leader's snapshot. An attempt that a newer one replaced does not
 	// count.
-	InstallFailures uint64
+	SnapshotInstallFailures uint64
 }
 
 // SnapshotStats are the counters for one kind of snapshot.
@@ -38,19 +38,19 @@ func (n *Node) Stats() Stats {
 	said := &n.proposalQueue.stats
 	installed, installFailures := n.transport.InstallStats()
 	return Stats{
-		Elections:          n.leaderNotifier.electionCount.Load(),
-		LeaderChanges:      n.leaderNotifier.leaderChanges.Load(),
-		DiskStalls:         n.watchdogStats.diskStalls.Load(),
-		ProposalsApplied:   said.appliedCount.Load(),
-		ProposalsRefused:   said.refusedCount.Load(),
-		ProposalsUnknown:   said.unknownOutcomeCount.Load(),
-		ProposedBytes:      said.commandBytes.Load(),
-		ReadIndexFailures:  n.readIndex.failedQueries.Load(),
-		SnapshotsTaken:     n.snapshotsTaken.Read(),
-		SnapshotsInstalled: installed,
-		SnapshotFailures:   n.snapshotFailures.Load(),
-		InstallFailures:    installFailures,
-		Connections:        n.mux.ConnStats(),
+		Elections:               n.leaderNotifier.electionCount.Load(),
+		LeaderChanges:           n.leaderNotifier.leaderChanges.Load(),
+		DiskStalls:              n.watchdogStats.diskStalls.Load(),
+		ProposalsApplied:        said.appliedCount.Load(),
+		ProposalsRefused:        said.refusedCount.Load(),
+		ProposalsOutcomeUnknown: said.unknownOutcomeCount.Load(),
+		ProposedBytes:           said.commandBytes.Load(),
+		ReadIndexFailures:       n.readIndex.failedQueries.Load(),
+		SnapshotsTaken:          n.snapshotsTaken.Read(),
+		SnapshotsInstalled:      installed,
+		SnapshotFailures:        n.snapshotFailures.Load(),
+		SnapshotInstallFailures: installFailures,
+		Connections:             n.mux.ConnStats(),
 	}
 }
 
@@ -66,7 +66,7 @@ func (n *Node) CheckAlive() error {
 	if err := n.Err(); err != nil {
 		return err
 	}
-	if since := n.watchdogStats.sinceLastTick(); n.isRunning.Load() && since > n.cfg.Timing.DiskTimeout {
+	if since := n.watchdogStats.sinceLastTick(); n.isRunning.Load() && since > n.cfg.Timing.FatalDiskWriteTimeout {
 		return ErrNoProgress
 	}
 	return nil

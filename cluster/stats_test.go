@@ -43,7 +43,7 @@ func TestStatsCountProposalsAndElections(t *testing.T) {
 		c.Propose(f, "abc")
 	}
 	if _, err := f.Propose(context.Background(), make([]byte, f.Config().MaxCommandBytes+1)); !errors.Is(err,
-		cluster.ErrTooLarge) {
+		cluster.ErrMessageTooLarge) {
 		t.Errorf("too large: %v", err)
 	}
 	if _, err := f.WaitRead(context.Background()); err != nil {
@@ -51,7 +51,7 @@ func TestStatsCountProposalsAndElections(t *testing.T) {
 	}
 	s := f.Stats()
 	if s.ProposalsApplied-before.ProposalsApplied != 3 || s.ProposedBytes-before.ProposedBytes != 9 ||
-		s.ProposalsRefused != 0 || s.ProposalsUnknown != 0 {
+		s.ProposalsRefused != 0 || s.ProposalsOutcomeUnknown != 0 {
 		t.Errorf("proposals: %+v, before %+v", s, before)
 	}
 	const proposals, rounds, entries = "spike_raft_proposal_seconds", "spike_raft_read_round_seconds", "spike_raft_" +
@@ -99,11 +99,11 @@ func TestStatusReportsLag(t *testing.T) {
 	var s cluster.Status
 	eventually(t, "told of what is committed, and no lag", func() bool {
 		s = f.Status()
-		heard := f.Transport().LeaderCommit.Load()
-		return s.Lag == 0 && heard > 0 && heard >= s.CommitIndex && s.AppliedIndex > 0
+		heard := f.Transport().LeaderCommitIndex.Load()
+		return s.UnappliedEntries == 0 && heard > 0 && heard >= s.CommitIndex && s.AppliedIndex > 0
 	})
-	f.Transport().LeaderCommit.Store(s.CommitIndex + 7)
-	if got := f.Status().Lag; got != 7 {
+	f.Transport().LeaderCommitIndex.Store(s.CommitIndex + 7)
+	if got := f.Status().UnappliedEntries; got != 7 {
 		t.Errorf("7 entries away: %d", got)
 	}
 }

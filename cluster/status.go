@@ -33,19 +33,19 @@ type Status struct {
 	LastTerm    uint64 // term of that entry
 	CommitIndex uint64
 	// Greatest index of a command at or below CommitIndex; AppliedIndex will reach it.
-	CommitCommand uint64
-	AppliedIndex  uint64 // greatest index of a command that was applied, see Node.Applied
-	SnapshotIndex uint64
+	LastCommittedCommandIndex uint64
+	AppliedIndex              uint64 // greatest index of a command that was applied, see Node.Applied
+	SnapshotIndex             uint64
 	// Entries that a leader reported as committed, and that this peer has not applied.
-	Lag     uint64
-	Alarms  []Alarm // alarms that are raised now, sorted by kind
-	Members []Member
+	UnappliedEntries uint64
+	Alarms           []Alarm // alarms that are raised now, sorted by kind
+	Members          []Member
 	// Time since this peer heard from the leader; 0 on the leader, -1 when it never did.
-	LastContact time.Duration
-	ClusterID   [16]byte
-	Incarnation uint64
-	Formed      bool
-	Problem     error // reason why the peer does not form, join or run; or ErrRemoved
+	SinceLeaderContact time.Duration
+	ClusterID          [16]byte
+	Incarnation        uint64
+	Formed             bool
+	Problem            error // reason why the peer does not form, join or run; or ErrRemoved
 }
 
 // Alarm is a lasting condition at this peer that needs an operator.
@@ -60,19 +60,19 @@ var AlarmKinds = alarm.Kinds
 // Status returns the current status without waiting for Raft or the disk.
 func (n *Node) Status() Status {
 	s := Status{
-		ID:           n.cfg.ID,
-		State:        StateForming,
-		LastContact:  -1,
-		AppliedIndex: n.AppliedIndex(),
-		Alarms:       n.alarms.List(),
+		ID:                 n.cfg.ID,
+		State:              StateForming,
+		SinceLeaderContact: -1,
+		AppliedIndex:       n.AppliedIndex(),
+		Alarms:             n.alarms.List(),
 	}
 	s.ClusterID, s.Incarnation, s.Formed = n.Identity()
 	if s.Problem = n.Err(); s.Problem == nil {
-		s.Problem = n.members.Problem()
+		s.Problem = n.members.BlockingProblem()
 	}
 	r := n.raft.Load()
 	if r == nil {
-		for _, p := range n.cfg.Peers {
+		for _, p := range n.cfg.InitialVoters {
 			s.Members = append(s.Members, Member{ID: p.ID, Address: p.Address, Voter: true})
 		}
 		if n.ctx.Err() != nil {
@@ -98,18 +98,18 @@ func (n *Node) Status() Status {
 	stats := r.Stats()
 	s.SnapshotIndex, _ = strconv.ParseUint(stats["last_snapshot_index"], 10, 64)
 	s.LastTerm = lastPositionFromStats(stats).Term
-	s.CommitCommand = s.CommitIndex
+	s.LastCommittedCommandIndex = s.CommitIndex
 	if s.State != StateStopped {
 		if command, err := n.readIndex.lastCommandIndex(s.CommitIndex); err == nil {
-			s.CommitCommand = command
+			s.LastCommittedCommandIndex = command
 		}
 	}
-	s.Lag = subtractOrZero(n.transport.LeaderCommit.Load(), max(s.CommitIndex, s.SnapshotIndex)) +
-		subtractOrZero(s.CommitCommand, s.AppliedIndex)
+	s.UnappliedEntries = subtractOrZero(n.transport.LeaderCommitIndex.Load(), max(s.CommitIndex, s.SnapshotIndex)) +
+		subtractOrZero(s.LastCommittedCommandIndex, s.AppliedIndex)
 	if state == raft.Leader {
-		s.LastContact = 0
+		s.SinceLeaderContact = 0
 	} else if t := r.LastContact(); !t.IsZero() {
-		s.LastContact = time.Since(t)
+		s.SinceLeaderContact = time.Since(t)
 	}
 	s.Members = membersFromConfiguration(r.GetConfiguration().Configuration())
 	return s

@@ -45,11 +45,11 @@ func (n *Node) TransferLeadership(ctx context.Context, targetID string) error {
 	if !n.pendingFutures.tryAdd() {
 		return ErrStopped
 	}
-	n.transfersInFlight.Add(1)
+	n.leaderTransfersInFlight.Add(1)
 	done := make(chan error, 1)
 	go func() {
 		defer n.pendingFutures.wg.Done()
-		defer n.transfersInFlight.Add(-1)
+		defer n.leaderTransfersInFlight.Add(-1)
 		done <- n.pendingFutures.await(r.LeadershipTransferToServer(next.ID, next.Address))
 	}()
 	select {
@@ -70,7 +70,7 @@ func (n *Node) TransferLeadership(ctx context.Context, targetID string) error {
 // that is down, or that it does not contact yet after it was down. Meanwhile it would refuse all
 // proposals (hashicorp/raft#696).
 func (n *Node) pickTransferTarget(ctx context.Context, r *raft.Raft, candidates []raft.Server) (raft.Server, error) {
-	ctx, cancel := context.WithTimeout(ctx, transport.TransferTimeout)
+	ctx, cancel := context.WithTimeout(ctx, transport.LeaderTransferTimeout)
 	defer cancel()
 	term, last := r.CurrentTerm(), r.LastIndex()
 	found := make(chan raft.Server, len(candidates))

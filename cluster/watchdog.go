@@ -12,12 +12,12 @@ import (
 
 // watchdog observes Raft from outside. It acts when Raft hangs and does not recover by itself.
 //
-// A leader whose disk hangs in one write for Timing.DiskStall falls silent. Its main loop waits for the
+// A leader whose disk hangs in one write for Timing.LeaderDiskStallTimeout falls silent. Its main loop waits for the
 // disk, but its heartbeats would continue, and no other peer would take over (hashicorp/raft#503,
 // #612). When the write ends, the main loop finds that it heard from no peer, and steps down.
 //
-// A peer whose disk hangs for Timing.DiskTimeout stops with ErrDiskHung. A peer whose Raft makes no
-// progress for Timing.ProgressTimeout, although it could, stops with ErrNoProgress and must be started
+// A peer whose disk hangs for Timing.FatalDiskWriteTimeout stops with ErrDiskHung. A peer whose Raft makes no
+// progress for Timing.RaftProgressTimeout, although it could, stops with ErrNoProgress and must be started
 // again. These conditions count as no progress:
 //
 //   - The main loop takes no message. Time for disk writes and for installing a snapshot does not
@@ -37,13 +37,13 @@ type watchdog struct {
 	node         *Node
 	tickInterval time.Duration
 
-	diskStall                              stallCounter
-	applyStall                             stallCounter
-	commitStall                            stallCounter
-	mainLoopStallTicks, transferStallTicks int // in ticks
-	mainLoopProbeDone                      <-chan struct{}
-	lagTracker                             lagTracker
-	lastTermWithLeader                     uint64 // newest term in which this peer knew a leader
+	diskStall                                    stallCounter
+	applyStall                                   stallCounter
+	commitStall                                  stallCounter
+	mainLoopStallTicks, leaderTransferStallTicks int // in ticks
+	mainLoopProbeDone                            <-chan struct{}
+	lagTracker                                   lagTracker
+	lastTermWithLeader                           uint64 // newest term in which this peer knew a leader
 
 	lastTransferRejections, lastCompletedBatches uint64 // counters of the queue at the previous tick
 	lastResponseCounts                           map[raft.ServerID]uint64
@@ -51,18 +51,18 @@ type watchdog struct {
 
 // stallCounter counts ticks during which a value stayed the same.
 type stallCounter struct {
-	lastValue    [4]uint64
-	stalledTicks int
+	lastProgressValues [4]uint64
+	stalledTicks       int
 }
 
-// observeTick counts one tick. It returns for how many ticks waiting has been true with the same values.
-func (s *stallCounter) observeTick(waiting bool, values ...uint64) int {
+// countTicksWithoutProgress counts one tick. It returns for how many ticks waiting has been true with the same values.
+func (s *stallCounter) countTicksWithoutProgress(waiting bool, values ...uint64) int {
 	var now [4]uint64
 	copy(now[:], values)
-	if s.stalledTicks++; !waiting || now != s.lastValue {
+	if s.stalledTicks++; !waiting || now != s.lastProgressValues {
 		s.stalledTicks = 0
 	}
-	s.lastValue = now
+	s.lastProgressValues = now
 	return s.stalledTicks
 }
 
@@ -72,7 +72,7 @@ type watchdogStats struct {
 	startedAt     time.Time
 	lastTickNanos atomic.Int64 // nanoseconds from started to the last tick
 
-	diskStalls atomic.Uint64 // writes to the log that took longer than Timing.DiskStall
+	diskStalls atomic.Uint64 // writes to the log that took longer than Timing.LeaderDiskStallTimeout
 }
 
 func (p *watchdogStats) recordTick() { p.lastTickNanos.Store(int64(time.Since(p.startedAt))) }
@@ -84,8 +84,9 @@ func (p *watchdogStats) sinceLastTick() time.Duration {
 func (n *Node) runWatchdog() {
 	t := n.cfg.Timing
 	w := &watchdog{
-		node:               n,
-		tickInterval:       max(min(t.DiskTimeout, t.DiskStall, t.ProgressTimeout)/8, time.Millisecond),
+		node: n,
+		tickInterval: max(min(t.FatalDiskWriteTimeout, t.LeaderDiskStallTimeout, t.RaftProgressTimeout)/8,
+			time.Millisecond),
 		lastResponseCounts: make(map[raft.ServerID]uint64),
 	}
 	ticker := time.NewTicker(w.tickInterval)
@@ -122,18 +123,18 @@ func (w *watchdog) toTicks(d time.Duration) int {
 
 func (w *watchdog) checkDisk() error {
 	n := w.node
-	writes := n.storageData.Log.WriteSeq()
-	ticks := w.diskStall.observeTick(writes%2 == 1, writes)
+	writes := n.raftStores.Log.WriteBeginEndCount()
+	ticks := w.diskStall.countTicksWithoutProgress(writes%2 == 1, writes)
 	switch {
-	case ticks >= w.toTicks(n.cfg.Timing.DiskTimeout):
+	case ticks >= w.toTicks(n.cfg.Timing.FatalDiskWriteTimeout):
 		return ErrDiskHung
-	case ticks >= w.toTicks(n.cfg.Timing.DiskStall):
+	case ticks >= w.toTicks(n.cfg.Timing.LeaderDiskStallTimeout):
 		if !n.transport.OutboundMuted.Swap(true) {
 			n.watchdogStats.diskStalls.Add(1)
 			n.alarms.Raise(alarm.DiskStalls,
 				fmt.Sprintf("a write to the Raft log takes longer than %v: check this peer's disk. "+
 					"If it was the leader, another peer takes over; it stops if the write takes %v",
-					n.cfg.Timing.DiskStall, n.cfg.Timing.DiskTimeout))
+					n.cfg.Timing.LeaderDiskStallTimeout, n.cfg.Timing.FatalDiskWriteTimeout))
 		}
 	default:
 		if n.transport.OutboundMuted.Swap(false) {
@@ -145,8 +146,8 @@ func (w *watchdog) checkDisk() error {
 
 func (w *watchdog) checkProgress(r *raft.Raft) error {
 	n := w.node
-	bound := w.toTicks(n.cfg.Timing.ProgressTimeout)
-	installing := n.transport.IsInstalling()
+	bound := w.toTicks(n.cfg.Timing.RaftProgressTimeout)
+	installing := n.transport.IsInstallingSnapshot()
 
 	if w.mainLoopProbeDone == nil {
 		w.mainLoopProbeDone = n.transport.ProbeMainLoop()
@@ -162,27 +163,29 @@ func (w *watchdog) checkProgress(r *raft.Raft) error {
 		}
 	}
 
-	calls, applied, commit := n.fsm.ApplySeq(), r.AppliedIndex(), r.CommitIndex()
-	if w.applyStall.observeTick(calls%2 == 1 || applied < commit && !installing, calls, applied, commit) >= bound {
+	calls, applied, commit := n.fsm.ApplyBeginEndCount(), r.AppliedIndex(), r.CommitIndex()
+	if w.applyStall.countTicksWithoutProgress(calls%2 == 1 ||
+		applied < commit && !installing, calls, applied, commit) >= bound {
 		return fmt.Errorf("%w: the state machine is stuck at index %d, the commit index is %d",
 			ErrNoProgress, n.AppliedIndex(), commit)
 	}
 
 	leads := r.State() == raft.Leader
-	refusals, outcomes := n.proposalQueue.transferRejections.Load(), n.proposalQueue.completedBatches.Load()
+	refusals, outcomes := n.proposalQueue.leaderTransferRejections.Load(), n.proposalQueue.completedBatches.Load()
 	switch {
-	case !leads || outcomes != w.lastCompletedBatches || n.transfersInFlight.Load() > 0:
-		w.transferStallTicks = 0
+	case !leads || outcomes != w.lastCompletedBatches || n.leaderTransfersInFlight.Load() > 0:
+		w.leaderTransferStallTicks = 0
 	case refusals != w.lastTransferRejections:
-		w.transferStallTicks++
+		w.leaderTransferStallTicks++
 	}
 	w.lastTransferRejections, w.lastCompletedBatches = refusals, outcomes
-	if w.transferStallTicks >= min(bound, w.toTicks(max(10*n.cfg.Timing.ElectionTimeout, 5*time.Second))) {
+	if w.leaderTransferStallTicks >= min(bound, w.toTicks(max(10*n.cfg.Timing.ElectionTimeout, 5*time.Second))) {
 		return fmt.Errorf("%w: a leadership transfer never finished, and the leader rejects proposals", ErrNoProgress)
 	}
 
 	waits := w.hasQuorumResponded(r) && leads && r.LastIndex() > commit
-	if w.commitStall.observeTick(waits, commit, r.CurrentTerm(), n.transport.AcceptedAppends.Load()) >= bound {
+	if w.commitStall.countTicksWithoutProgress(waits, commit, r.CurrentTerm(),
+		n.transport.AcceptedAppends.Load()) >= bound {
 		return fmt.Errorf("%w: Raft log entry %d was not committed, although a majority of the voters responds",
 			ErrNoProgress, commit+1)
 	}
@@ -194,7 +197,7 @@ func (w *watchdog) checkProgress(r *raft.Raft) error {
 func (w *watchdog) hasQuorumResponded(r *raft.Raft) bool {
 	votes := newVoteTally(r.GetConfiguration().Configuration(), w.node.cfg.ID)
 	for id := range votes.pendingVoters {
-		now := w.node.transport.FollowerStats(raft.ServerID(id)).Responses.Load()
+		now := w.node.transport.FollowerStats(raft.ServerID(id)).MainLoopResponses.Load()
 		votes.countAnswer(id, now != w.lastResponseCounts[raft.ServerID(id)])
 		w.lastResponseCounts[raft.ServerID(id)] = now
 	}

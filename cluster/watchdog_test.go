@@ -21,7 +21,8 @@ import (
 // withManualWatchdogTicks stops the time of the watchdog: it counts only the ticks that the test gives it. Each of its
 // bounds is 8 ticks.
 func withManualWatchdogTicks(_ string, cfg *cluster.Config) {
-	cfg.Timing.ProgressTimeout, cfg.Timing.DiskStall, cfg.Timing.DiskTimeout = time.Second, time.Second, time.Second
+	cfg.Timing.RaftProgressTimeout, cfg.Timing.LeaderDiskStallTimeout, cfg.Timing.FatalDiskWriteTimeout = time.Second,
+		time.Second, time.Second
 	cfg.SetWatchdogTicks(make(chan time.Time))
 }
 
@@ -77,7 +78,7 @@ func TestLeaderWhoseDiskHangsIsReplaced(t *testing.T) {
 	var hung atomic.Pointer[string]
 	release := make(chan struct{})
 	c.Configure = func(id string, cfg *cluster.Config) {
-		cfg.Timing.DiskStall, cfg.Timing.DiskTimeout = 500*time.Millisecond, time.Hour
+		cfg.Timing.LeaderDiskStallTimeout, cfg.Timing.FatalDiskWriteTimeout = 500*time.Millisecond, time.Hour
 		cfg.SetBeforeStore(func() error {
 			if at := hung.Load(); at != nil && *at == id {
 				<-release
@@ -167,7 +168,7 @@ func TestStuckStateMachineStopsThePeer(t *testing.T) {
 	sm.HoldApply(hold)
 	c.Propose(l, "stuck")
 	delete(c.Nodes, f.ID())
-	eventually(t, "the entry", func() bool { return f.FSM().ApplySeq()%2 == 1 })
+	eventually(t, "the entry", func() bool { return f.FSM().ApplyBeginEndCount()%2 == 1 })
 	// The peer f accepts the snapshot, and cannot restore it. This is no reason to wait longer. It
 	// cannot ask whether the others hold what the snapshot covers.
 	for _, p := range c.Peers {
@@ -176,7 +177,7 @@ func TestStuckStateMachineStopsThePeer(t *testing.T) {
 		}
 	}
 	offerSnapshot(l, f)
-	eventually(t, "an install", f.Transport().IsInstalling)
+	eventually(t, "an install", f.Transport().IsInstallingSnapshot)
 	stopsWithoutProgress(t, f, "the state machine is stuck", tick)
 	c.Propose(c.Leader(), "after")
 	// The data is intact, so a new process could use it. In this test, the old Node locks the
@@ -272,7 +273,7 @@ func TestSlowLeaderThatCommitsNothing(t *testing.T) {
 	delete(c.Nodes, "n1")
 	stopsWithoutProgress(t, l, "was not committed", func(n *cluster.Node) bool {
 		// As if the followers' main loops answered, and the library did not count the answers.
-		n.Transport().FollowerStats("n2").Responses.Add(1)
+		n.Transport().FollowerStats("n2").MainLoopResponses.Add(1)
 		return tickAfterLoop(n)
 	})
 }

@@ -16,9 +16,9 @@ func RequiredFormatLevel(c *fsmpb.Command) uint32 {
 	return FirstFormatLevel
 }
 
-// Encode marshals a command for proposing. It replaces a level of 0 by that of RequiredFormatLevel. The only
+// EncodeCommand marshals a command for proposing. It replaces a level of 0 by that of RequiredFormatLevel. The only
 // possible error is a string that is not UTF-8.
-func Encode(c *fsmpb.Command) ([]byte, error) {
+func EncodeCommand(c *fsmpb.Command) ([]byte, error) {
 	if c.Level == 0 {
 		c.Level = RequiredFormatLevel(c)
 	}
@@ -76,7 +76,7 @@ func (a *applier) applyCommand(b []byte, s commandPrescan) *fsmpb.Result {
 		}
 	}
 	if w := c.WriteId; w != nil {
-		if e, ok := a.dedupWindow.byID[[16]byte(w.Id)]; ok {
+		if e, ok := a.dedupWindow.byWriteID[[16]byte(w.Id)]; ok {
 			if !bytes.Equal(e.fingerprintBytes(), w.Request) {
 				return a.reject(c, fsmpb.Code_WRITE_ID_REUSED, "")
 			}
@@ -108,7 +108,7 @@ func (a *applier) applyCommand(b []byte, s commandPrescan) *fsmpb.Result {
 	if w := c.WriteId; w != nil {
 		e := newDedupEntry(w, a.index)
 		e.revision = r.Revision
-		e.setResults(r.Operations)
+		e.packOpResults(r.Operations)
 		a.addToDedupWindow(a.hasher, e)
 	}
 	return r
@@ -192,7 +192,7 @@ func (a *applier) dispatchCommand(c *fsmpb.Command) *fsmpb.Result {
 	case *fsmpb.Command_BeginRestore:
 		return a.beginRestore(op.BeginRestore)
 	case *fsmpb.Command_RestoreChunk:
-		return a.restoreChunk(op.RestoreChunk)
+		return a.stageRestoreChunk(op.RestoreChunk)
 	case *fsmpb.Command_CommitRestore:
 		return a.commitRestore(op.CommitRestore)
 	}

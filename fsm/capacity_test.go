@@ -57,7 +57,7 @@ func TestLastByteOfAQuota(t *testing.T) {
 	size, _ := after(t, a).View().SizeBytes()
 	want(t, do(t, after(t, putQuota("q", 0, size-1, 0)), a), fsmpb.Code_QUOTA_FULL)
 	m := after(t, putQuota("q", 0, size, 0), a)
-	if part := m.View().MaxQuotaUsage(); part != 1 {
+	if part := m.View().FullestQuotaFraction(); part != 1 {
 		t.Error(part)
 	}
 	if r := do(t, m, all(del("a", 3), put("c", 0, 1, "x"),
@@ -117,7 +117,7 @@ func TestSnapshotsBeyondTheLimits(t *testing.T) {
 		},
 		"too many versions": func(_ *fsmpb.SnapshotHeader, r *recs) {
 			*r = (*r)[:2]
-			for _, n := range numbers(fsm.MaxVersions + 1) {
+			for _, n := range numbers(fsm.MaxVersionsPerSecret + 1) {
 				v := &fsmpb.Version{Version: n, Value: []byte("x")}
 				*r = append(*r, &fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Version{Version: v}})
 			}

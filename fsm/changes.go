@@ -20,7 +20,7 @@ func newChangeSet() changeSet {
 
 // begin prepares for an entry with that many commands. Most commands change one secret.
 func (c *changeSet) begin(commandCount int) {
-	c.commandCount, c.secrets.capacity = commandCount, commandCount
+	c.commandCount, c.secrets.expectedChanges = commandCount, commandCount
 }
 
 func (c *changeSet) addEvent(event SecretEvent) {
@@ -47,8 +47,8 @@ func (c *changeSet) drainDelta() Delta {
 type changeList[R any] struct {
 	list []RecordChange[R]
 	// The index of each token in list; for look-ups only, because map order is random.
-	indexByToken map[LookupToken]int
-	capacity     int // expected number of changes
+	indexByToken    map[LookupToken]int
+	expectedChanges int // expected number of changes
 }
 
 // add records a change. old is nil for a new record, and n is nil for a removed one.
@@ -56,7 +56,7 @@ func (l *changeList[R]) add(t LookupToken, old, updated *R) {
 	at, seen := l.indexByToken[t]
 	if !seen {
 		if l.list == nil {
-			l.list = make([]RecordChange[R], 0, l.capacity)
+			l.list = make([]RecordChange[R], 0, l.expectedChanges)
 		}
 		at = len(l.list)
 		l.indexByToken[t] = at

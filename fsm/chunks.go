@@ -12,8 +12,8 @@ import (
 // This file has what a restore needs from two states: the archived one, which another machine
 // holds, and the current one, which the restore replaces.
 
-// BeginRestore returns the command that announces the secrets and policies of v.
-func (v *View) BeginRestore(restoreID, requestID [16]byte) *fsmpb.BeginRestore {
+// BeginRestoreCommand returns the command that announces the secrets and policies of v.
+func (v *View) BeginRestoreCommand(restoreID, requestID [16]byte) *fsmpb.BeginRestore {
 	data := v.dataHash.bytes()
 	b := &fsmpb.BeginRestore{
 		Id:       restoreID[:],
@@ -35,15 +35,15 @@ func (v *View) BeginRestore(restoreID, requestID [16]byte) *fsmpb.BeginRestore {
 // memory with v.
 func (v *View) RestoreChunks(restoreID [16]byte, maxChunkBytes int) iter.Seq[*fsmpb.RestoreChunk] {
 	return func(yield func(*fsmpb.RestoreChunk) bool) {
-		c := &restoreChunker{restoreID: restoreID, maxChunkBytes: maxChunkBytes, yield: yield, wantsMore: true}
+		c := &restoreChunker{restoreID: restoreID, maxChunkBytes: maxChunkBytes, yield: yield, consumerWantsMore: true}
 		v.secrets.scan(func(r *secretRecord) bool {
 			c.addSecret(&r.pb)
-			return c.wantsMore
+			return c.consumerWantsMore
 		})
 		v.policies.scan(func(r *policyRecord) bool {
 			c.ensureRoom(proto.Size(&r.pb)+recordFramingBytes, 1)
 			c.chunk.Policies = append(c.chunk.Policies, &r.pb)
-			return c.wantsMore
+			return c.consumerWantsMore
 		})
 		c.emitChunk(false)
 	}
@@ -53,14 +53,14 @@ func (v *View) RestoreChunks(restoreID [16]byte, maxChunkBytes int) iter.Seq[*fs
 const recordFramingBytes = 8
 
 type restoreChunker struct {
-	restoreID     [16]byte
-	maxChunkBytes int
-	yield         func(*fsmpb.RestoreChunk) bool
-	wantsMore     bool // the caller wants more chunks
-	sequence      uint64
-	chunk         *fsmpb.RestoreChunk // nil if the next record begins a new chunk
-	chunkBytes    int                 // bytes in chunk
-	chunkRecords  int                 // records in chunk
+	restoreID         [16]byte
+	maxChunkBytes     int
+	yield             func(*fsmpb.RestoreChunk) bool
+	consumerWantsMore bool // the caller wants more chunks
+	sequence          uint64
+	chunk             *fsmpb.RestoreChunk // nil if the next record begins a new chunk
+	chunkBytes        int                 // bytes in chunk
+	chunkRecords      int                 // records in chunk
 }
 
 // ensureRoom adds a record's size to the current chunk. If the record does not fit, room first emits that
@@ -69,10 +69,10 @@ func (c *restoreChunker) ensureRoom(size, count int) {
 	if c.chunkRecords > 0 && (c.chunkBytes+size > c.maxChunkBytes || c.chunkRecords+count > MaxRestoreChunkRecords) {
 		c.emitChunk(false)
 	}
-	c.reserve(size, count)
+	c.reserveInCurrentChunk(size, count)
 }
 
-func (c *restoreChunker) reserve(size, count int) {
+func (c *restoreChunker) reserveInCurrentChunk(size, count int) {
 	if c.chunk == nil {
 		c.sequence++
 		c.chunk = &fsmpb.RestoreChunk{Id: c.restoreID[:], Sequence: c.sequence}
@@ -82,9 +82,9 @@ func (c *restoreChunker) reserve(size, count int) {
 }
 
 func (c *restoreChunker) emitChunk(partial bool) {
-	if c.chunk != nil && c.wantsMore {
+	if c.chunk != nil && c.consumerWantsMore {
 		c.chunk.Partial = partial
-		c.wantsMore = c.yield(c.chunk)
+		c.consumerWantsMore = c.yield(c.chunk)
 	}
 	c.chunk, c.chunkBytes, c.chunkRecords = nil, 0, 0
 }
@@ -97,15 +97,16 @@ func (c *restoreChunker) addSecret(s *fsmpb.Secret) {
 		return
 	}
 	c.emitChunk(false)
-	for rest, unsent := s.Versions, true; unsent && c.wantsMore; unsent = len(rest) > 0 { // once without versions
+	// once without versions
+	for rest, unsent := s.Versions, true; unsent && c.consumerWantsMore; unsent = len(rest) > 0 {
 		part := metadataOf(s)
-		c.reserve(proto.Size(part)+recordFramingBytes, 1)
+		c.reserveInCurrentChunk(proto.Size(part)+recordFramingBytes, 1)
 		for n := 0; len(rest) > 0; n++ {
 			size := proto.Size(rest[0]) + recordFramingBytes
 			if n > 0 && c.chunkBytes+size > c.maxChunkBytes {
 				break
 			}
-			c.reserve(size, 1)
+			c.reserveInCurrentChunk(size, 1)
 			part.Versions, rest = append(part.Versions, rest[0]), rest[1:]
 		}
 		c.chunk.Secrets = []*fsmpb.Secret{part}

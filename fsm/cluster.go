@@ -77,7 +77,7 @@ func (a *applier) putSettings(p *fsmpb.PutSettings) *fsmpb.Result {
 }
 
 func (a *applier) applySettings(s *fsmpb.Settings) *fsmpb.Result {
-	settings, bad := withDefaults(s)
+	settings, bad := settingsWithDefaults(s)
 	if bad != "" {
 		return failureResult(fsmpb.Code_INVALID, bad) // unreachable: decode refuses such commands
 	}
@@ -119,7 +119,7 @@ func (a *applier) updateSealState(change func(*fsmpb.SealState)) *fsmpb.Result {
 // the committed set.
 func (a *applier) beginShareSet(b *fsmpb.BeginShareSet) *fsmpb.Result {
 	var supersedes []byte
-	if isID(b.Supersedes) {
+	if isValidID(b.Supersedes) {
 		supersedes = b.Supersedes
 	}
 	committed := a.sealState.Committed.GetId()

@@ -15,27 +15,27 @@ import (
 // Bounds on the size of a command, and so on the records that it can leave in the state. Restore
 // checks the same bounds. They decide results, and so belong to the format level.
 const (
-	MaxVersions            = 1000                  // versions of one secret, and version numbers in one command
-	MaxEncryptedNameBytes  = 4<<10 + 256           // bytes of an encrypted name
-	MaxKeyIDBytes          = 64                    // bytes of a key or epoch id
-	MaxCustomMetadataBytes = 64 << 10              // bytes of the encrypted custom metadata of a secret
-	MaxDeleteAfter         = 100 * 365 * 24 * 3600 // seconds from a put to the deletion of its version
-	MaxPolicyBody          = 64 << 10              // bytes of an encrypted policy
-	MaxKeyringBytes        = 1 << 20               // bytes of an encrypted keyring
-	MaxShares              = 255                   // in a share set
-	MaxPeerNameBytes       = 255                   // bytes of the name of a peer, Keeper or file
-	MaxAuditAnchors        = 1024                  // peers that have ever anchored
-	MaxKeyEpochs           = 64                    // purposes in a keyring
-	MaxSecretValue         = 16 << 20              // bytes; upper bound of the setting
-	MaxOperations          = 64                    // operations in one transaction
-	// maxChangedVersions bounds the versions that one command changes: the versions that it names, and the
+	MaxVersionsPerSecret    = 1000                  // versions of one secret, and version numbers in one command
+	MaxEncryptedNameBytes   = 4<<10 + 256           // bytes of an encrypted name
+	MaxKeyIDBytes           = 64                    // bytes of a key or epoch id
+	MaxCustomMetadataBytes  = 64 << 10              // bytes of the encrypted custom metadata of a secret
+	MaxDeleteAfterSeconds   = 100 * 365 * 24 * 3600 // seconds from a put to the deletion of its version
+	MaxEncryptedPolicyBytes = 64 << 10              // bytes of an encrypted policy
+	MaxKeyringBytes         = 1 << 20               // bytes of an encrypted keyring
+	MaxShares               = 255                   // in a share set
+	MaxPeerNameBytes        = 255                   // bytes of the name of a peer, Keeper or file
+	MaxAuditAnchors         = 1024                  // peers that have ever anchored
+	MaxKeyEpochs            = 64                    // purposes in a keyring
+	MaxSecretValueBytes     = 16 << 20              // bytes; upper bound of the setting
+	MaxOpsPerTransaction    = 64                    // operations in one transaction
+	// maxChangedVersionsPerCommand bounds the versions that one command changes: the versions that it names, and the
 	// current version of each operation that names none.
-	maxChangedVersions   = MaxVersions + MaxOperations
-	MaxReencryptRecords  = 1024    // values and policies in one Reseal
-	MaxDedupEntries      = 1 << 22 // entries; upper bound of the setting
-	maxDedupWindowBytes  = 1 << 30
-	minDedupWindowBytes  = 64 << 10 // large enough for any single entry
-	maxSmallCommandBytes = 256 << 10
+	maxChangedVersionsPerCommand = MaxVersionsPerSecret + MaxOpsPerTransaction
+	MaxRecordsPerReseal          = 1024    // values and policies in one Reseal
+	MaxDedupEntries              = 1 << 22 // entries; upper bound of the setting
+	maxDedupWindowBytes          = 1 << 30
+	minDedupWindowBytes          = 64 << 10 // large enough for any single entry
+	maxSmallCommandBytes         = 256 << 10
 )
 
 // commandPrescan is what scan finds out about a command before anything is allocated for it.
@@ -81,13 +81,13 @@ func prescanCommand(b []byte) commandPrescan {
 			limit = maxSmallCommandBytes
 			switch num {
 			case 17:
-				limit, bad = limit+MaxSecretValue, prescanTransaction(op)
+				limit, bad = limit+MaxSecretValueBytes, prescanTransaction(op)
 			case 21, 26, 31:
 				limit += MaxKeyringBytes
 			case 27:
-				limit, bad = limit+MaxSecretValue, prescanReseal(op)
+				limit, bad = limit+MaxSecretValueBytes, prescanReseal(op)
 			case 30:
-				limit, bad = limit+MaxSecretValue, prescanRestoreChunk(op)
+				limit, bad = limit+MaxSecretValueBytes, prescanRestoreChunk(op)
 			}
 			if s.invalidReason == "" {
 				s.invalidReason = bad
@@ -135,7 +135,7 @@ func prescanTransaction(b []byte) string {
 		if n < 0 || num != 1 || typ != protowire.BytesType {
 			return "not a transaction"
 		}
-		if operations == MaxOperations {
+		if operations == MaxOpsPerTransaction {
 			return "too many operations"
 		}
 		_, _, tag := protowire.ConsumeTag(rest)
@@ -156,7 +156,7 @@ func prescanTransaction(b []byte) string {
 	case operations == 0:
 		return "no operations"
 	// One tag per number, or one tag and length per list.
-	case versions > MaxVersions*(1+binary.MaxVarintLen64)+MaxOperations*4:
+	case versions > MaxVersionsPerSecret*(1+binary.MaxVarintLen64)+MaxOpsPerTransaction*4:
 		return "too many version numbers"
 	}
 	return ""
@@ -170,7 +170,7 @@ func prescanReseal(b []byte) string {
 		if n < 0 || num < 1 || num > 2 || typ != protowire.BytesType {
 			return "not a reseal"
 		}
-		if count == MaxReencryptRecords {
+		if count == MaxRecordsPerReseal {
 			return "too much resealed at once"
 		}
 		rest = rest[n:]
@@ -224,7 +224,7 @@ func validateCommandOp(c *fsmpb.Command) string {
 	case *fsmpb.Command_Transaction:
 		return checkTransaction(op.Transaction)
 	case *fsmpb.Command_PutPolicy:
-		if n := len(op.PutPolicy.Body); n == 0 || n > MaxPolicyBody {
+		if n := len(op.PutPolicy.Body); n == 0 || n > MaxEncryptedPolicyBytes {
 			return "policy body empty or too long"
 		}
 		return checkLookupToken(op.PutPolicy.Token, hasUnknownFields(op.PutPolicy))
@@ -268,7 +268,7 @@ func checkSealOp(c *fsmpb.Command) string {
 		if hasUnknownFields(op.AbandonShareSet) {
 			return "unknown field"
 		}
-		if !isID(op.AbandonShareSet.Id) {
+		if !isValidID(op.AbandonShareSet.Id) {
 			return "share set id not 16 bytes"
 		}
 		return ""
@@ -286,7 +286,7 @@ func checkSealOp(c *fsmpb.Command) string {
 		if hasUnknownFields(op.RecordRecovery) {
 			return "unknown field"
 		}
-		if !isID(op.RecordRecovery.Committed) {
+		if !isValidID(op.RecordRecovery.Committed) {
 			return "share set id not 16 bytes"
 		}
 		return ""
@@ -309,16 +309,16 @@ func checkClusterOp(c *fsmpb.Command) string {
 		if hasUnknownFields(op.Found) {
 			return "unknown field"
 		}
-		if !isID(op.Found.ClusterId) || op.Found.Incarnation == 0 {
+		if !isValidID(op.Found.ClusterId) || op.Found.Incarnation == 0 {
 			return "cluster id not 16 bytes, or no incarnation"
 		}
-		_, bad := withDefaults(op.Found.Settings)
+		_, bad := settingsWithDefaults(op.Found.Settings)
 		return bad
 	case *fsmpb.Command_PutSettings:
 		if hasUnknownFields(op.PutSettings) {
 			return "unknown field"
 		}
-		_, bad := withDefaults(op.PutSettings.Settings)
+		_, bad := settingsWithDefaults(op.PutSettings.Settings)
 		return bad
 	case *fsmpb.Command_RecordDrill:
 		if hasUnknownFields(op.RecordDrill) {
@@ -335,7 +335,7 @@ func checkClusterOp(c *fsmpb.Command) string {
 		if hasUnknownFields(op.AbandonRestore) {
 			return "unknown field"
 		}
-		if !isID(op.AbandonRestore.Id) {
+		if !isValidID(op.AbandonRestore.Id) {
 			return "id of a restore not 16 bytes"
 		}
 		return ""
@@ -365,7 +365,7 @@ func checkTransaction(t *fsmpb.Transaction) string {
 		}
 		versions += len(o.Versions)
 	}
-	if versions > MaxVersions {
+	if versions > MaxVersionsPerSecret {
 		return "too many version numbers"
 	}
 	return ""
@@ -430,9 +430,9 @@ func checkPutOrConfigure(o *fsmpb.Operation) string {
 // limits.
 func checkSecretSettings(maxVersions uint32, deleteAfter uint64, custom []byte) string {
 	switch {
-	case maxVersions > MaxVersions:
+	case maxVersions > MaxVersionsPerSecret:
 		return "too many versions to keep"
-	case deleteAfter > MaxDeleteAfter:
+	case deleteAfter > MaxDeleteAfterSeconds:
 		return "versions are deleted too late"
 	case len(custom) > MaxCustomMetadataBytes:
 		return "custom metadata too long"
@@ -470,7 +470,7 @@ func checkShareSet(s *fsmpb.ShareSet) string {
 		return "no share set"
 	case hasUnknownFields(s):
 		return "unknown field"
-	case !isID(s.Id):
+	case !isValidID(s.Id):
 		return "share set id not 16 bytes"
 	case s.Shares == 0 || s.Shares > MaxShares || s.Threshold == 0 || s.Threshold > s.Shares:
 		return "shares and threshold do not fit"
@@ -494,7 +494,7 @@ func checkCommitShareSet(c *fsmpb.CommitShareSet) string {
 	switch {
 	case hasUnknownFields(c):
 		return "unknown field"
-	case !isID(c.Id):
+	case !isValidID(c.Id):
 		return "share set id not 16 bytes"
 	case len(c.Keyring) == 0 || len(c.Keyring) > MaxKeyringBytes:
 		return "keyring empty or too long"
@@ -506,7 +506,7 @@ func checkReplaceKeyring(r *fsmpb.ReplaceKeyring) string {
 	switch {
 	case hasUnknownFields(r):
 		return "unknown field"
-	case !isID(r.Committed):
+	case !isValidID(r.Committed):
 		return "share set id not 16 bytes"
 	case len(r.Replaces) != 32:
 		return "hash of the keyring is not 32 bytes"
@@ -530,7 +530,7 @@ func checkReseal(r *fsmpb.Reseal) string {
 			return "no revision"
 		case v.Version == 0 && len(v.Value) > MaxCustomMetadataBytes:
 			return "custom metadata too long"
-		case len(v.Value) == 0 || len(v.Value) > MaxSecretValue:
+		case len(v.Value) == 0 || len(v.Value) > MaxSecretValueBytes:
 			return "value empty or too long"
 		}
 	}
@@ -542,7 +542,7 @@ func checkReseal(r *fsmpb.Reseal) string {
 			return "token is not 32 bytes"
 		case p.Revision == 0:
 			return "no revision"
-		case len(p.Body) == 0 || len(p.Body) > MaxPolicyBody:
+		case len(p.Body) == 0 || len(p.Body) > MaxEncryptedPolicyBytes:
 			return "policy body empty or too long"
 		}
 	}
@@ -569,12 +569,12 @@ func checkKeyEpochs(epochs []*fsmpb.Epoch) string {
 	return ""
 }
 
-// isID reports whether b is an identifier: 16 bytes, not all zero.
-func isID(b []byte) bool { return len(b) == 16 && [16]byte(b) != [16]byte{} }
+// isValidID reports whether b is an identifier: 16 bytes, not all zero.
+func isValidID(b []byte) bool { return len(b) == 16 && [16]byte(b) != [16]byte{} }
 
-// withDefaults returns the settings with each zero number replaced by the default of the level. The
+// settingsWithDefaults returns the settings with each zero number replaced by the default of the level. The
 // second return value is the reason why the settings are invalid, or empty.
-func withDefaults(s *fsmpb.Settings) (*fsmpb.Settings, string) {
+func settingsWithDefaults(s *fsmpb.Settings) (*fsmpb.Settings, string) {
 	if hasUnknownFields(s) {
 		return nil, "unknown field"
 	}
@@ -598,9 +598,9 @@ func withDefaults(s *fsmpb.Settings) (*fsmpb.Settings, string) {
 		return nil, bad
 	}
 	switch {
-	case r.MaxVersions > MaxVersions:
+	case r.MaxVersions > MaxVersionsPerSecret:
 		return nil, "too many versions to keep"
-	case r.SecretLimitBytes > MaxSecretValue:
+	case r.SecretLimitBytes > MaxSecretValueBytes:
 		return nil, "limit of a secret too high"
 	case r.WindowEntries > MaxDedupEntries || r.WindowBytes > maxDedupWindowBytes ||
 		r.WindowBytes < minDedupWindowBytes:

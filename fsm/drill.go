@@ -14,12 +14,12 @@ import (
 // Bounds of the records of drills and of the archive's settings. They decide results, and so belong
 // to the format level.
 const (
-	MaxRestoreDrills          = 16               // stored results
+	MaxStoredRestoreDrills    = 16               // stored results
 	MaxDrillReasonBytes       = 512              // bytes of the reason of a failure
 	MaxDrillObjectNameBytes   = 256              // bytes of an object's name
 	MaxArchiveIntervalSeconds = 10 * 365 * 86400 // longest time between two snapshots or drills
 	MaxRetainedSnapshots      = 100_000          // snapshots of one kind
-	restoreDrillOverhead      = 256
+	restoreDrillOverheadBytes = 256
 )
 
 // recordRestoreDrill appends a result and drops the oldest if there are too many. It never drops the
@@ -31,7 +31,7 @@ func (a *applier) recordRestoreDrill(d *fsmpb.Drill, now int64) *fsmpb.Result {
 	n := proto.Clone(d).(*fsmpb.Drill)
 	n.Index, n.Time = a.index, now
 	list := append(slices.Clone(a.restoreDrills), n)
-	if len(list) > MaxRestoreDrills {
+	if len(list) > MaxStoredRestoreDrills {
 		at := 0
 		if list[0] == LastGoodRestoreDrill(list) {
 			at = 1
@@ -64,7 +64,7 @@ func checkRestoreDrill(d *fsmpb.Drill) string {
 		return "no drill"
 	case hasUnknownFields(d):
 		return "unknown field"
-	case !isID(d.Id):
+	case !isValidID(d.Id):
 		return "id of a drill is not 16 bytes"
 	case d.Peer == "" || len(d.Peer) > MaxPeerNameBytes:
 		return "peer name empty or too long"
@@ -82,7 +82,7 @@ func checkRestoreDrill(d *fsmpb.Drill) string {
 
 // checkRestoreDrills checks the drills in the header of a snapshot.
 func checkRestoreDrills(h *fsmpb.SnapshotHeader) string {
-	if len(h.Drills) > MaxRestoreDrills {
+	if len(h.Drills) > MaxStoredRestoreDrills {
 		return "too many drills"
 	}
 	last := uint64(0)
@@ -114,7 +114,7 @@ func checkArchiveSchedule(c *fsmpb.ArchiveCare) string {
 
 func restoreDrillsSize(list []*fsmpb.Drill) (size uint64) {
 	for _, d := range list {
-		size += restoreDrillOverhead + uint64(len(d.Id)+len(d.Peer)+len(d.Reason)+len(d.Object)+len(d.DataHash))
+		size += restoreDrillOverheadBytes + uint64(len(d.Id)+len(d.Peer)+len(d.Reason)+len(d.Object)+len(d.DataHash))
 	}
 	return size
 }

@@ -43,7 +43,7 @@ func TestDrillsAreKept(t *testing.T) {
 		m := founded(t, nil)
 		empty, _ := m.View().SizeBytes()
 		var good *fsmpb.Drill
-		for i := range rapid.IntRange(0, 3*fsm.MaxRestoreDrills).Draw(t, "drills") {
+		for i := range rapid.IntRange(0, 3*fsm.MaxStoredRestoreDrills).Draw(t, "drills") {
 			reason := rapid.SampledFrom([]string{"", "no", "no", "no"}).Draw(t, "reason")
 			want(t, do(t, m, at(int64(i), drill(byte(i+1), reason))), fsmpb.Code_OK)
 			list := m.View().RestoreDrills()
@@ -51,7 +51,7 @@ func TestDrillsAreKept(t *testing.T) {
 			if reason == "" {
 				good = last
 			}
-			if len(list) != min(i+1, fsm.MaxRestoreDrills) || last.Id[0] != byte(i+1) ||
+			if len(list) != min(i+1, fsm.MaxStoredRestoreDrills) || last.Id[0] != byte(i+1) ||
 				last.Index != m.View().Index() ||
 				last.Time != int64(i) {
 				t.Fatal(len(list), last)
@@ -90,7 +90,8 @@ func TestNewestSuccessStays(t *testing.T) {
 		want(t, do(t, m, drill(byte(i+1), reason)), fsmpb.Code_OK)
 	}
 	list := m.View().RestoreDrills()
-	if good := fsm.LastGoodRestoreDrill(list); good == nil || good.Id[0] != 26 || len(list) != fsm.MaxRestoreDrills ||
+	if good := fsm.LastGoodRestoreDrill(list); good == nil || good.Id[0] != 26 ||
+		len(list) != fsm.MaxStoredRestoreDrills ||
 		list[len(list)-1].Id[0] != 60 {
 		t.Fatal(good, len(list))
 	}

@@ -177,8 +177,8 @@ func (h *recordHasher) hashDedupEntry(e *dedupEntry) multisetHash {
 	h.writeBytes(e.fingerprintBytes())
 	h.writeUint(e.appliedIndex)
 	h.writeUint(e.revision)
-	h.writeUint(uint64(len(e.operationResults)))
-	for _, n := range e.operationResults {
+	h.writeUint(uint64(len(e.packedOpResults)))
+	for _, n := range e.packedOpResults {
 		h.writeUint(n)
 	}
 	if r := e.refusal; r != nil {

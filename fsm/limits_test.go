@@ -18,7 +18,7 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 )
 
-// crowded is the snapshot of a state with a secret of fsm.MaxVersions versions, a deleted secret,
+// crowded is the snapshot of a state with a secret of fsm.MaxVersionsPerSecret versions, a deleted secret,
 // and further ones for transactions.
 var crowded = sync.OnceValue(func() []byte {
 	t := panics{}
@@ -27,13 +27,13 @@ var crowded = sync.OnceValue(func() []byte {
 	want(t, do(t, m, commit(1)), fsmpb.Code_OK)
 	entry := [][]byte{
 		encode(t, put("deleted", 0, 1, "x")), encode(t, del("deleted", 2)),
-		encode(t, configure("wide", 0, &fsmpb.Operation{MaxVersions: fsm.MaxVersions})),
+		encode(t, configure("wide", 0, &fsmpb.Operation{MaxVersions: fsm.MaxVersionsPerSecret})),
 	}
 	revision := uint64(len(entry)) + 1 // the first revision is that of the settings
-	for i := range fsm.MaxOperations - 1 {
+	for i := range fsm.MaxOpsPerTransaction - 1 {
 		entry = append(entry, encode(t, put(fmt.Sprint("s", i), 0, 1, "x")))
 	}
-	for v := range uint64(fsm.MaxVersions) {
+	for v := range uint64(fsm.MaxVersionsPerSecret) {
 		entry = append(entry, encode(t, put("wide", revision, v+1, "x")))
 		revision = uint64(len(entry)) + 1
 	}
@@ -95,7 +95,7 @@ func TestTransactionAtItsLimits(t *testing.T) {
 	for _, o := range r.Operations {
 		changed += len(o.Versions)
 	}
-	if changed != fsm.MaxVersions+fsm.MaxOperations-1 {
+	if changed != fsm.MaxVersionsPerSecret+fsm.MaxOpsPerTransaction-1 {
 		t.Fatal(changed, " versions changed")
 	}
 	readBack(t, m)
@@ -104,9 +104,9 @@ func TestTransactionAtItsLimits(t *testing.T) {
 // A value of the largest size passes through the log, a snapshot, and a restore in place.
 func TestSlowLargestValue(t *testing.T) {
 	t.Parallel()
-	settings := &fsmpb.Settings{SecretLimitBytes: fsm.MaxSecretValue}
+	settings := &fsmpb.Settings{SecretLimitBytes: fsm.MaxSecretValueBytes}
 	m := founded(t, settings)
-	c := put("large", 0, 1, strings.Repeat("x", fsm.MaxSecretValue))
+	c := put("large", 0, 1, strings.Repeat("x", fsm.MaxSecretValueBytes))
 	operation(c).Name = bytes.Repeat([]byte("n"), fsm.MaxEncryptedNameBytes)
 	operation(c).PathKeyId = bytes.Repeat([]byte("k"), fsm.MaxKeyIDBytes)
 	want(t, do(t, m, c), fsmpb.Code_OK)
@@ -143,8 +143,8 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	},
 	"configure": func(n near, m *fsm.Machine) *fsmpb.Command {
 		return configure("wide", secret(m, "wide").GetRevision(), &fsmpb.Operation{
-			MaxVersions: uint32(n(fsm.MaxVersions)),
-			DeleteAfter: uint64(n(fsm.MaxDeleteAfter)),
+			MaxVersions: uint32(n(fsm.MaxVersionsPerSecret)),
+			DeleteAfter: uint64(n(fsm.MaxDeleteAfterSeconds)),
 			Custom:      n.bytes(fsm.MaxCustomMetadataBytes),
 		})
 	},
@@ -153,17 +153,17 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 		return put("wide", s.GetRevision(), fsm.NextVersion(s), "y")
 	},
 	"delete": func(n near, m *fsm.Machine) *fsmpb.Command {
-		return del("wide", secret(m, "wide").GetRevision(), numbers(n(fsm.MaxVersions))...)
+		return del("wide", secret(m, "wide").GetRevision(), numbers(n(fsm.MaxVersionsPerSecret))...)
 	},
 	"undelete": func(n near, m *fsm.Machine) *fsmpb.Command {
-		return undel("deleted", secret(m, "deleted").GetRevision(), numbers(n(fsm.MaxVersions))...)
+		return undel("deleted", secret(m, "deleted").GetRevision(), numbers(n(fsm.MaxVersionsPerSecret))...)
 	},
 	"destroy": func(n near, m *fsm.Machine) *fsmpb.Command {
-		return destroy("wide", secret(m, "wide").GetRevision(), numbers(n(fsm.MaxVersions))...)
+		return destroy("wide", secret(m, "wide").GetRevision(), numbers(n(fsm.MaxVersionsPerSecret))...)
 	},
 	"transaction": func(n near, m *fsm.Machine) *fsmpb.Command {
-		ops := []*fsmpb.Command{del("wide", secret(m, "wide").GetRevision(), numbers(n(fsm.MaxVersions))...)}
-		for i := range n(fsm.MaxOperations) - 1 {
+		ops := []*fsmpb.Command{del("wide", secret(m, "wide").GetRevision(), numbers(n(fsm.MaxVersionsPerSecret))...)}
+		for i := range n(fsm.MaxOpsPerTransaction) - 1 {
 			name := fmt.Sprint("s", i)
 			ops = append(ops, del(name, secret(m, name).GetRevision()))
 		}
@@ -172,7 +172,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	"policy": func(n near, m *fsm.Machine) *fsmpb.Command {
 		p, _ := m.View().Policy(fsm.LookupToken(token("p")))
 		c := putPolicy("p", p.GetRevision(), "")
-		c.GetPutPolicy().Body = n.bytes(fsm.MaxPolicyBody)
+		c.GetPutPolicy().Body = n.bytes(fsm.MaxEncryptedPolicyBytes)
 		return c
 	},
 	"purge": func(_ near, m *fsm.Machine) *fsmpb.Command {
@@ -201,9 +201,9 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	"settings": func(n near, m *fsm.Machine) *fsmpb.Command {
 		seconds := uint64(n(fsm.MaxArchiveIntervalSeconds))
 		return putSettings(m.View().SettingsRevision(), &fsmpb.Settings{
-			MaxVersions:      uint32(n(fsm.MaxVersions)),
+			MaxVersions:      uint32(n(fsm.MaxVersionsPerSecret)),
 			StateLimitBytes:  uint64(n(1<<63 - 2)),
-			SecretLimitBytes: uint64(n(fsm.MaxSecretValue)),
+			SecretLimitBytes: uint64(n(fsm.MaxSecretValueBytes)),
 			WindowEntries:    uint64(n(fsm.MaxDedupEntries)),
 			WindowBytes:      uint64(n(1 << 30)),
 			Archive: &fsmpb.ArchiveCare{
@@ -261,12 +261,12 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	},
 	"refusal": func(n near, _ *fsm.Machine) *fsmpb.Command {
 		return &fsmpb.Command{Op: &fsmpb.Command_RefuseWrite{RefuseWrite: &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{
-			Code: string(n.bytes(32)), Current: uint64(n(1<<63 - 2)), Operation: uint32(n(fsm.MaxOperations)),
+			Code: string(n.bytes(32)), Current: uint64(n(1<<63 - 2)), Operation: uint32(n(fsm.MaxOpsPerTransaction)),
 		}}}}
 	},
 	"reseal": func(n near, m *fsm.Machine) *fsmpb.Command {
 		var list []*fsmpb.ResealedVersion
-		for _, v := range numbers(n(fsm.MaxReencryptRecords)) {
+		for _, v := range numbers(n(fsm.MaxRecordsPerReseal)) {
 			list = append(list, resealed("wide", secret(m, "wide").GetRevision(), v, "z"))
 		}
 		return reseal(list...)
@@ -286,7 +286,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 				Revision: most,
 			}}}
 		}
-		versions := numbers(n(fsm.MaxVersions))
+		versions := numbers(n(fsm.MaxVersionsPerSecret))
 		one := &fsmpb.Secret{
 			Token:       fmt.Appendf(nil, "%032d", s.NextSequence),
 			PathKeyId:   n.bytes(fsm.MaxKeyIDBytes),
@@ -294,7 +294,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 			Revision:    1,
 			Current:     uint64(len(versions)),
 			Oldest:      1,
-			MaxVersions: fsm.MaxVersions,
+			MaxVersions: fsm.MaxVersionsPerSecret,
 		}
 		for _, v := range versions {
 			one.Versions = append(one.Versions, &fsmpb.Version{Version: v, Value: []byte("x")})
@@ -378,17 +378,17 @@ func TestSlowWhatIsAppliedCanBeRestored(t *testing.T) {
 func TestLimitsAreUnchanged(t *testing.T) {
 	t.Parallel()
 	for name, l := range map[string][2]uint64{
-		"versions": {fsm.MaxVersions, 1000}, "name": {fsm.MaxEncryptedNameBytes, 4352},
+		"versions": {fsm.MaxVersionsPerSecret, 1000}, "name": {fsm.MaxEncryptedNameBytes, 4352},
 		"key id":          {fsm.MaxKeyIDBytes, 64},
 		"custom metadata": {fsm.MaxCustomMetadataBytes, 65536},
-		"delete after":    {fsm.MaxDeleteAfter, 3153600000}, "policy": {fsm.MaxPolicyBody, 65536},
+		"delete after":    {fsm.MaxDeleteAfterSeconds, 3153600000}, "policy": {fsm.MaxEncryptedPolicyBytes, 65536},
 		"keyring": {fsm.MaxKeyringBytes, 1048576}, "shares": {fsm.MaxShares, 255},
 		"peer": {fsm.MaxPeerNameBytes, 255}, "anchors": {fsm.MaxAuditAnchors, 1024}, "epochs": {fsm.MaxKeyEpochs, 64},
-		"value":      {fsm.MaxSecretValue, 16777216},
-		"operations": {fsm.MaxOperations, 64}, "resealed": {fsm.MaxReencryptRecords, 1024},
+		"value":      {fsm.MaxSecretValueBytes, 16777216},
+		"operations": {fsm.MaxOpsPerTransaction, 64}, "resealed": {fsm.MaxRecordsPerReseal, 1024},
 		"window": {fsm.MaxDedupEntries, 4194304}, "quotas": {fsm.MaxQuotas, 1024},
 		"assigned": {fsm.MaxSecretsPerQuotaAssign, 4096}, "staged": {fsm.MaxRestoreChunkRecords, 8192},
-		"drills": {fsm.MaxRestoreDrills, 16}, "drill reason": {fsm.MaxDrillReasonBytes, 512},
+		"drills": {fsm.MaxStoredRestoreDrills, 16}, "drill reason": {fsm.MaxDrillReasonBytes, 512},
 		"drill object": {fsm.MaxDrillObjectNameBytes, 256},
 		"care seconds": {fsm.MaxArchiveIntervalSeconds, 315360000}, "retention": {fsm.MaxRetainedSnapshots, 100000},
 	} {
@@ -468,9 +468,9 @@ func TestUnknownFieldsAreRefused(t *testing.T) {
 
 func TestLargestResealedValue(t *testing.T) {
 	t.Parallel()
-	value, v := make([]byte, fsm.MaxSecretValue+1), resealed("absent", 1, 1, "")
+	value, v := make([]byte, fsm.MaxSecretValueBytes+1), resealed("absent", 1, 1, "")
 	for over := range 2 {
-		v.Value = value[:fsm.MaxSecretValue+over]
+		v.Value = value[:fsm.MaxSecretValueBytes+over]
 		if r := do(t, founded(t, nil), reseal(v)); (r.Code == fsmpb.Code_INVALID) != (over > 0) {
 			t.Error(over, r)
 		}

@@ -18,7 +18,7 @@ type recordLoader struct {
 	dataHash                multisetHash
 	sizeBytes, versionCount uint64
 	maxRevision             uint64 // upper bound of all revisions
-	policyRevision          uint64 // upper bound of the revisions of policies
+	maxPolicyRevision       uint64 // upper bound of the revisions of policies
 
 	secretInterner        secretInterner
 	hasher                *recordHasher
@@ -93,13 +93,13 @@ func (l *recordLoader) addVersion(v *fsmpb.Version) string {
 	switch {
 	case hasUnknownFields(v) || v.Version == 0:
 		return "bad version"
-	case n >= MaxVersions: // a lower limit of the secret drops none before the next put
+	case n >= MaxVersionsPerSecret: // a lower limit of the secret drops none before the next put
 		return "too many versions"
 	case n > 0 && l.secretInProgress.pb.Versions[n-1].Version != v.Version-1:
 		return "versions out of order"
 	case v.Expires < 0 || v.Expires != 0 && v.Deleted != 0:
 		return "a deleted version that expires"
-	case len(v.Value) > MaxSecretValue || v.Destroyed != (len(v.Value) == 0) || v.Destroyed && v.Deleted == 0:
+	case len(v.Value) > MaxSecretValueBytes || v.Destroyed != (len(v.Value) == 0) || v.Destroyed && v.Deleted == 0:
 		return "value and times of a version do not fit"
 	}
 	var value valueDigest
@@ -137,8 +137,9 @@ func (l *recordLoader) finishSecret(partial bool) string {
 }
 
 func (l *recordLoader) addPolicy(p *fsmpb.Policy) string {
-	if hasUnknownFields(p) || len(p.Token) != len(LookupToken{}) || len(p.Body) == 0 || len(p.Body) > MaxPolicyBody ||
-		p.Revision == 0 || p.Revision > l.policyRevision {
+	if hasUnknownFields(p) || len(p.Token) != len(LookupToken{}) || len(p.Body) == 0 ||
+		len(p.Body) > MaxEncryptedPolicyBytes ||
+		p.Revision == 0 || p.Revision > l.maxPolicyRevision {
 		return "bad policy"
 	}
 	if last, ok := l.policies.last(); ok && bytes.Compare(last.token[:], p.Token) >= 0 {

@@ -109,12 +109,12 @@ type Delta struct {
 	View *View // state after the entry
 	// StateReplaced means that a restore or snapshot replaced the whole state. Everything may differ, and
 	// the lists are empty.
-	StateReplaced bool
-	Secrets       []RecordChange[fsmpb.Secret]
-	Policies      []RecordChange[fsmpb.Policy]
-	Events        []SecretEvent // each change of a secret separately, in the order of the commands
-	SealChanged   bool          // the state of the seal changed
-	QuotasChanged bool          // a quota was set or deleted
+	StateReplaced      bool
+	Secrets            []RecordChange[fsmpb.Secret]
+	Policies           []RecordChange[fsmpb.Policy]
+	Events             []SecretEvent // each change of a secret separately, in the order of the commands
+	SealStateChanged   bool          // the state of the seal changed
+	QuotaLimitsChanged bool          // a quota was set or deleted
 }
 
 // SecretEvent is one change of one secret. Equal entries give equal events on all peers.
@@ -193,7 +193,7 @@ func (m *Machine) Apply(index, term uint64, commands [][]byte) (results [][]byte
 		results[i] = encodeResult(a.applyCommand(c, shapes[i]))
 	}
 	d := m.changes.drainDelta()
-	d.SealChanged, d.QuotasChanged = m.state.dirty.sealStateChanged, m.state.dirty.quotaLimitsChanged
+	d.SealStateChanged, d.QuotaLimitsChanged = m.state.dirty.sealStateChanged, m.state.dirty.quotaLimitsChanged
 	m.publish(m.state.newView(&m.hasher), d)
 	return results, nil
 }
@@ -212,7 +212,7 @@ type stateHeader struct {
 	sealState            *fsmpb.SealState
 	dedupResultMinIndex  uint64 // floor of the results; see trimDedupWindow
 	dedupRefusalMinIndex uint64
-	dedupWindowBytes     uint64
+	dedupWindowUsedBytes uint64
 	sizeBytes            uint64
 	restoreDrills        []*fsmpb.Drill  // drills of the archive, oldest first
 	lastRestore          *fsmpb.Restored // nil if no restore was committed
@@ -236,8 +236,8 @@ type workingState struct {
 // dirtyFlags marks the parts that changed since the last view. limits is for the quotas themselves, and
 // quotas also for their use.
 type dirtyFlags struct {
-	secretsChanged, policiesChanged, auditAnchorsChanged, quotasChanged, quotaLimitsChanged bool
-	sealStateChanged, settingsChanged, restoreDrillsChanged, stagedRestoreChanged           bool
+	secretsChanged, policiesChanged, auditAnchorsChanged, quotaLimitsOrUsageChanged, quotaLimitsChanged bool
+	sealStateChanged, settingsChanged, restoreDrillsChanged, stagedRestoreChanged                       bool
 }
 
 func newWorkingState() *workingState {
@@ -248,14 +248,14 @@ func newWorkingState() *workingState {
 		quotas:       newQuotas(),
 		dedupWindow:  newDedupWindow(),
 		dirty: dirtyFlags{
-			secretsChanged:       true,
-			policiesChanged:      true,
-			auditAnchorsChanged:  true,
-			quotasChanged:        true,
-			quotaLimitsChanged:   true,
-			sealStateChanged:     true,
-			settingsChanged:      true,
-			restoreDrillsChanged: true,
+			secretsChanged:            true,
+			policiesChanged:           true,
+			auditAnchorsChanged:       true,
+			quotaLimitsOrUsageChanged: true,
+			quotaLimitsChanged:        true,
+			sealStateChanged:          true,
+			settingsChanged:           true,
+			restoreDrillsChanged:      true,
 		},
 	}
 	s.formatLevel = FirstFormatLevel
@@ -280,7 +280,7 @@ func (s *workingState) newView(h *recordHasher) *View {
 	if s.dirty.auditAnchorsChanged {
 		v.auditAnchors = s.auditAnchors.Copy()
 	}
-	if s.dirty.quotasChanged {
+	if s.dirty.quotaLimitsOrUsageChanged {
 		v.quotas = s.quotas.Copy()
 	}
 	if s.dirty.quotaLimitsChanged {

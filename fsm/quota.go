@@ -17,7 +17,7 @@ import (
 const (
 	MaxQuotas                = 1024
 	MaxSecretsPerQuotaAssign = 4096 // secrets in one AssignQuota
-	quotaOverhead            = 256
+	quotaOverheadBytes       = 256
 )
 
 // Quota is a quota with its current use. It is immutable.
@@ -30,13 +30,13 @@ func newQuotas() *btree.BTreeG[*Quota] {
 	return btree.NewBTreeGOptions(func(a, b *Quota) bool { return a.Id < b.Id }, btree.Options{NoLocks: true})
 }
 
-func quotaSize(q *fsmpb.Quota) uint64 { return quotaOverhead + uint64(len(q.Token)+len(q.Name)) }
+func quotaSize(q *fsmpb.Quota) uint64 { return quotaOverheadBytes + uint64(len(q.Token)+len(q.Name)) }
 
 // Quotas returns all quotas, in the order in which they were first set.
 func (v *View) Quotas() []*Quota { return v.quotas.Items() }
 
-// MaxQuotaUsage returns the highest used part of any limit: 1 for a quota that is full.
-func (v *View) MaxQuotaUsage() (fraction float64) {
+// FullestQuotaFraction returns the highest used part of any limit: 1 for a quota that is full.
+func (v *View) FullestQuotaFraction() (fraction float64) {
 	for _, q := range v.Quotas() {
 		if q.MaxBytes > 0 {
 			fraction = max(fraction, float64(q.UsedBytes)/float64(q.MaxBytes))
@@ -88,7 +88,7 @@ func (a *applier) putQuota(p *fsmpb.PutQuota) *fsmpb.Result {
 	}
 	a.sizeBytes += quotaSize(n.Quota) - was
 	a.quotas.Set(n)
-	a.dirty.quotasChanged, a.dirty.quotaLimitsChanged = true, true
+	a.dirty.quotaLimitsOrUsageChanged, a.dirty.quotaLimitsChanged = true, true
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
@@ -101,7 +101,7 @@ func (a *applier) deleteQuota(p *fsmpb.DeleteQuota) *fsmpb.Result {
 	a.quotaRevision = a.nextRevision()
 	a.sizeBytes -= quotaSize(old.Quota)
 	a.quotas.Delete(old)
-	a.dirty.quotasChanged, a.dirty.quotaLimitsChanged = true, true
+	a.dirty.quotaLimitsOrUsageChanged, a.dirty.quotaLimitsChanged = true, true
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
@@ -157,7 +157,7 @@ func (a *applier) renumberQuotas() {
 			},
 		})
 	}
-	a.dirty.quotasChanged, a.dirty.quotaLimitsChanged = true, true
+	a.dirty.quotaLimitsOrUsageChanged, a.dirty.quotaLimitsChanged = true, true
 }
 
 // updateQuotaUsage updates the quotas for a secret that changes from old to n. Either may be nil.
@@ -168,7 +168,7 @@ func (a *applier) updateQuotaUsage(old, updated *secretRecord) {
 		}
 		if q, ok := a.quota(r.pb.Quota); ok {
 			a.quotas.Set(&Quota{q.Quota, q.UsedBytes + sign*r.sizeBytes, q.UsedSecrets + sign})
-			a.dirty.quotasChanged = true
+			a.dirty.quotaLimitsOrUsageChanged = true
 		}
 	}
 	add(old, ^uint64(0)) // -1
@@ -280,7 +280,7 @@ func (s *workingState) recomputeQuotaUsage() {
 	for _, q := range s.quotas.Items() {
 		s.quotas.Set(&Quota{q.Quota, used[q.Id].UsedBytes, used[q.Id].UsedSecrets})
 	}
-	s.dirty.quotasChanged = true
+	s.dirty.quotaLimitsOrUsageChanged = true
 }
 
 // hashQuotas hashes all quotas, without their use. The hash of an empty list is zero.

@@ -64,8 +64,8 @@ func TestQuota(t *testing.T) {
 	for _, name := range []string{"a", "b"} {
 		want(t, do(t, m, in(id, put(name, 0, 1, "x"))), fsmpb.Code_OK)
 	}
-	if _, size, n := use(t, m); n != 3 || size == 0 || m.View().MaxQuotaUsage() != 1 {
-		t.Fatal(size, n, m.View().MaxQuotaUsage())
+	if _, size, n := use(t, m); n != 3 || size == 0 || m.View().FullestQuotaFraction() != 1 {
+		t.Fatal(size, n, m.View().FullestQuotaFraction())
 	}
 	_, before := m.View().StateHashes()
 	want(t, do(t, m, in(id, put("c", 0, 1, "x"))), fsmpb.Code_QUOTA_FULL)

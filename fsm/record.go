@@ -49,26 +49,26 @@ func (r *policyRecord) toProto() *fsmpb.Policy {
 // Bytes that count for each record in addition to its variable parts. Together they are about the
 // memory that the record takes. They decide STATE_FULL, and so belong to the format level.
 const (
-	secretOverhead      = 384
-	versionOverhead     = 160
-	policyOverhead      = 256
-	patternStepBytes    = 192 // a step of a policy's patterns, on a peer with keys (policy.BenchmarkWorstPolicy)
-	auditAnchorOverhead = 256
-	dedupEntryOverhead  = 192
+	secretOverheadBytes       = 384
+	versionOverheadBytes      = 160
+	policyOverheadBytes       = 256
+	bytesPerPolicyPatternStep = 192 // a step of a policy's patterns, on a peer with keys (policy.BenchmarkWorstPolicy)
+	auditAnchorOverheadBytes  = 256
+	dedupEntryOverheadBytes   = 192
 )
 
 func metadataSize(s *fsmpb.Secret) uint64 {
-	return secretOverhead + uint64(len(s.PathKeyId)+len(s.Name)+len(s.Custom))
+	return secretOverheadBytes + uint64(len(s.PathKeyId)+len(s.Name)+len(s.Custom))
 }
 
-func versionSize(v *fsmpb.Version) uint64 { return versionOverhead + uint64(len(v.Value)) }
+func versionSize(v *fsmpb.Version) uint64 { return versionOverheadBytes + uint64(len(v.Value)) }
 
 func policySize(p *fsmpb.Policy) uint64 {
-	return policyOverhead + uint64(len(p.Body)) + patternStepBytes*uint64(p.Steps)
+	return policyOverheadBytes + uint64(len(p.Body)) + bytesPerPolicyPatternStep*uint64(p.Steps)
 }
 
 func auditAnchorSize(a *fsmpb.Anchor) uint64 {
-	return auditAnchorOverhead + uint64(len(a.Peer)+len(a.Head)+len(a.File))
+	return auditAnchorOverheadBytes + uint64(len(a.Peer)+len(a.Head)+len(a.File))
 }
 
 func sealStateSize(s *fsmpb.SealState) uint64 {

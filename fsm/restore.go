@@ -41,7 +41,7 @@ func (m *Machine) Restore(r io.Reader) error {
 		return fmt.Errorf("failed to restore the state snapshot: %w", err)
 	}
 	m.state = s
-	m.publish(s.newView(&m.hasher), Delta{StateReplaced: true, SealChanged: true})
+	m.publish(s.newView(&m.hasher), Delta{StateReplaced: true, SealStateChanged: true})
 	return nil
 }
 
@@ -101,7 +101,7 @@ func (r *snapshotRestorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 	r.index, r.term, r.formatLevel = h.Index, h.Term, h.Level
 	r.settingsRevision, r.lastRevision, r.policyRevision = h.SettingsRevision, h.Revision, h.PolicyRevision
 	r.dedupResultMinIndex, r.dedupRefusalMinIndex, r.lastRestore = h.WindowFloor, h.RefusalFloor, h.Restored
-	r.loader.maxRevision, r.loader.policyRevision = h.Revision, h.PolicyRevision
+	r.loader.maxRevision, r.loader.maxPolicyRevision = h.Revision, h.PolicyRevision
 	if max(h.WindowFloor, h.RefusalFloor) > h.Index || h.SettingsRevision > h.Revision ||
 		h.PolicyRevision > h.Revision {
 		return corruptError("inconsistent counters in the header")
@@ -115,8 +115,9 @@ func (r *snapshotRestorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 		}
 		return nil
 	}
-	settings, bad := withDefaults(h.Settings)
-	if !isID(h.ClusterId) || h.Incarnation == 0 || h.Revision == 0 || bad != "" || !proto.Equal(settings, h.Settings) {
+	settings, bad := settingsWithDefaults(h.Settings)
+	if !isValidID(h.ClusterId) || h.Incarnation == 0 || h.Revision == 0 || bad != "" ||
+		!proto.Equal(settings, h.Settings) {
 		return corruptError("bad identity or settings in the header")
 	}
 	if bad := checkSealState(h.Seal); bad != "" {
@@ -239,8 +240,8 @@ func (r *snapshotRestorer) loadDedupEntry(w *fsmpb.WindowEntry) string {
 	}
 	e := newDedupEntry(&fsmpb.WriteID{Id: w.Id, Index: w.Index, Request: w.Request}, w.Applied)
 	e.revision, e.refusal = w.Revision, w.Refusal
-	e.setResults(w.Operations)
-	if _, twice := r.dedupWindow.byID[e.writeID]; twice {
+	e.packOpResults(w.Operations)
+	if _, twice := r.dedupWindow.byWriteID[e.writeID]; twice {
 		return "two results of one write id"
 	}
 	after, line := r.dedupResultMinIndex, r.dedupWindow.entries
@@ -272,7 +273,7 @@ func checkOperationResults(results []*fsmpb.OperationResult) string {
 		}
 		versions += len(o.Versions)
 	}
-	if len(results) > MaxOperations || versions > maxChangedVersions {
+	if len(results) > MaxOpsPerTransaction || versions > maxChangedVersionsPerCommand {
 		return "a write-id result of too many operations"
 	}
 	return ""
@@ -280,7 +281,7 @@ func checkOperationResults(results []*fsmpb.OperationResult) string {
 
 // loadStagingArea begins the staging area. Its secrets and policies follow.
 func (r *snapshotRestorer) loadStagingArea(s *fsmpb.StagingArea) string {
-	if bad := r.closeLoader(); bad != "" {
+	if bad := r.installLoadedRecords(); bad != "" {
 		return bad
 	}
 	if bad := checkBeginRestore(s.Begun); bad != "" {
@@ -294,8 +295,8 @@ func (r *snapshotRestorer) loadStagingArea(s *fsmpb.StagingArea) string {
 	return ""
 }
 
-// closeLoader moves the loaded records into the state, or into its staging area.
-func (r *snapshotRestorer) closeLoader() string {
+// installLoadedRecords moves the loaded records into the state, or into its staging area.
+func (r *snapshotRestorer) installLoadedRecords() string {
 	l := &r.loader
 	if r.stagingArea == nil {
 		r.secrets, r.policies, r.hashes.dataHash = l.secrets, l.policies, l.dataHash
@@ -322,7 +323,7 @@ func (r *snapshotRestorer) verifyTrailer(t *fsmpb.SnapshotTrailer, stream []byte
 	if bad := r.loader.finishSecret(r.stagingArea.GetPartial()); bad != "" {
 		return corruptError(bad)
 	}
-	if bad := r.closeLoader(); bad != "" {
+	if bad := r.installLoadedRecords(); bad != "" {
 		return corruptError(bad)
 	}
 	r.hashes.sealStateHash, r.hashes.settingsHash, r.hashes.restoreDrillsHash = r.hasher.hashSealState(r.sealState),

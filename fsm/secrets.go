@@ -122,11 +122,11 @@ func (a *applier) planOperation(o *fsmpb.Operation) opPlan {
 	case fsmpb.Operation_PUT:
 		p = a.planPut(old, o)
 	case fsmpb.Operation_DELETE:
-		p = a.planVersionChange(old, o.Versions, deleteChange)
+		p = a.planVersionChange(old, o.Versions, deleteTransition)
 	case fsmpb.Operation_UNDELETE:
-		p = a.planVersionChange(old, o.Versions, undeleteChange(o.Expires))
+		p = a.planVersionChange(old, o.Versions, undeleteTransition(o.Expires))
 	case fsmpb.Operation_DESTROY:
-		p = a.planVersionChange(old, o.Versions, destroyChange)
+		p = a.planVersionChange(old, o.Versions, destroyTransition)
 	case fsmpb.Operation_PURGE:
 		p = a.planPurge(old)
 	case fsmpb.Operation_CONFIGURE:
@@ -240,13 +240,13 @@ type versionTransition struct {
 	defaultVersions func(*fsmpb.Secret) []uint64
 	// change returns the changed version, or nil if the version stays as it is.
 	change func(v *fsmpb.Version, now int64) *fsmpb.Version
-	// mustChange makes an operation that changes nothing NOT_FOUND instead of OK.
-	mustChange bool
+	// failIfUnchanged makes an operation that changes nothing NOT_FOUND instead of OK.
+	failIfUnchanged bool
 }
 
-// deleteChange hides versions. Deleting a version again updates its time. A destroyed version keeps its
+// deleteTransition hides versions. Deleting a version again updates its time. A destroyed version keeps its
 // times.
-var deleteChange = versionTransition{
+var deleteTransition = versionTransition{
 	defaultVersions: func(s *fsmpb.Secret) []uint64 { return []uint64{s.Current} },
 	change: func(v *fsmpb.Version, now int64) *fsmpb.Version {
 		if v.Destroyed {
@@ -256,10 +256,10 @@ var deleteChange = versionTransition{
 	},
 }
 
-// undeleteChange makes deleted versions live again. An operation without numbers applies to a wholly
+// undeleteTransition makes deleted versions live again. An operation without numbers applies to a wholly
 // deleted secret only. It restores the highest version that was not destroyed. expires is the new
 // time of deletion of these versions, or 0.
-func undeleteChange(expires int64) versionTransition {
+func undeleteTransition(expires int64) versionTransition {
 	return versionTransition{
 		defaultVersions: func(s *fsmpb.Secret) []uint64 {
 			if s.Current != 0 {
@@ -278,13 +278,13 @@ func undeleteChange(expires int64) versionTransition {
 			}
 			return &fsmpb.Version{Version: v.Version, Created: v.Created, Expires: expires, Value: v.Value}
 		},
-		mustChange: true,
+		failIfUnchanged: true,
 	}
 }
 
-// destroyChange removes values permanently. The number and the times stay. A live version also gets
+// destroyTransition removes values permanently. The number and the times stay. A live version also gets
 // the current time as its time of deletion.
-var destroyChange = versionTransition{
+var destroyTransition = versionTransition{
 	change: func(v *fsmpb.Version, now int64) *fsmpb.Version {
 		if v.Destroyed {
 			return nil
@@ -339,7 +339,7 @@ func (a *applier) planVersionChange(old *secretRecord, versionNumbers []uint64, 
 	}
 	switch {
 	case len(r.Versions) > 0:
-	case c.mustChange:
+	case c.failIfUnchanged:
 		return failedPlan(fsmpb.Code_NOT_FOUND, "nothing to undelete")
 	default: // nothing changed, which is not an error
 		return opPlan{result: r}

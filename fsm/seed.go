@@ -44,11 +44,11 @@ func (m *Machine) PrepareForNewIncarnation(seal *fsmpb.SealState, incarnation ui
 		return true
 	})
 	s.auditAnchors, s.hashes.auditAnchorsHash = newAuditAnchors(), multisetHash{}
-	s.dedupWindow, s.hashes.dedupWindowHash, s.dedupWindowBytes = newDedupWindow(), multisetHash{}, 0
+	s.dedupWindow, s.hashes.dedupWindowHash, s.dedupWindowUsedBytes = newDedupWindow(), multisetHash{}, 0
 	s.dedupResultMinIndex, s.dedupRefusalMinIndex = s.index, 0
 	s.lastRestore = nil
 	s.clearStagedRestore()
 	s.dirty.auditAnchorsChanged, s.dirty.sealStateChanged = true, true
-	m.publish(s.newView(&m.hasher), Delta{StateReplaced: true, SealChanged: true})
+	m.publish(s.newView(&m.hasher), Delta{StateReplaced: true, SealStateChanged: true})
 	return nil
 }

@@ -21,7 +21,7 @@ const (
 	snapshotMagic  = "spike-ha fsm\x00\x01\r\n"
 	snapshotFormat = 1
 	// maxSnapshotRecordBytes bounds the length of a record before Restore has decoded it.
-	maxSnapshotRecordBytes = MaxSecretValue + 64<<10
+	maxSnapshotRecordBytes = MaxSecretValueBytes + 64<<10
 )
 
 // WriteSnapshot writes the state of the view, including the write-id window. It starts at once, and
@@ -54,7 +54,7 @@ func (v *View) writeSnapshot(out io.Writer) error {
 		}
 		w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Window{Window: &fsmpb.WindowEntry{
 			Id: e.writeID[:], Index: e.writeIDIndex, Request: e.fingerprintBytes(), Applied: e.appliedIndex,
-			Revision: e.revision, Operations: e.results(), Refusal: e.refusal,
+			Revision: e.revision, Operations: e.unpackOpResults(), Refusal: e.refusal,
 		}}})
 	}
 

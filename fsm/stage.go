@@ -31,7 +31,7 @@ type stagedRestore struct {
 
 func newStagedRestore(b *fsmpb.BeginRestore, h *recordHasher, shared secretInterner) *stagedRestore {
 	s := &stagedRestore{beginCommand: b, nextSequence: 1, recordLoader: newRecordLoader(h, shared)}
-	s.maxRevision, s.policyRevision = b.Revision, b.Revision
+	s.maxRevision, s.maxPolicyRevision = b.Revision, b.Revision
 	return s
 }
 
@@ -77,8 +77,8 @@ func (a *applier) beginRestore(b *fsmpb.BeginRestore) *fsmpb.Result {
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
-// restoreChunk works on a copy. So a chunk that it refuses halfway changes nothing.
-func (a *applier) restoreChunk(c *fsmpb.RestoreChunk) *fsmpb.Result {
+// stageRestoreChunk works on a copy. So a chunk that it refuses halfway changes nothing.
+func (a *applier) stageRestoreChunk(c *fsmpb.RestoreChunk) *fsmpb.Result {
 	switch {
 	case !a.isRestoreStaged(c.Id):
 		return failureResult(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
@@ -225,7 +225,7 @@ func checkBeginRestore(b *fsmpb.BeginRestore) string {
 		return "no restore"
 	case hasUnknownFields(b):
 		return "unknown field"
-	case !isID(b.Id) || !isID(b.Request):
+	case !isValidID(b.Id) || !isValidID(b.Request):
 		return "id or request of a restore not 16 bytes"
 	case len(b.DataHash) != 32:
 		return "data hash is not 32 bytes"
@@ -240,7 +240,7 @@ func checkRestoreChunk(c *fsmpb.RestoreChunk) string {
 	switch {
 	case hasUnknownFields(c):
 		return "unknown field"
-	case !isID(c.Id) || c.Sequence == 0:
+	case !isValidID(c.Id) || c.Sequence == 0:
 		return "id of a restore not 16 bytes, or no sequence"
 	}
 	return "" // staging.addChunk checks the records against the staged ones
@@ -250,7 +250,7 @@ func checkCommitRestore(c *fsmpb.CommitRestore) string {
 	switch {
 	case hasUnknownFields(c):
 		return "unknown field"
-	case !isID(c.Id) || len(c.DataHash) != 32:
+	case !isValidID(c.Id) || len(c.DataHash) != 32:
 		return "id of a restore not 16 bytes, or data hash not 32"
 	case c.Keyring == nil:
 		return "no keyring"
@@ -259,5 +259,5 @@ func checkCommitRestore(c *fsmpb.CommitRestore) string {
 }
 
 func isValidRestoreSummary(r *fsmpb.Restored) bool {
-	return !hasUnknownFields(r) && isID(r.GetId()) && isID(r.GetRequest())
+	return !hasUnknownFields(r) && isValidID(r.GetId()) && isValidID(r.GetRequest())
 }

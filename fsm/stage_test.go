@@ -21,7 +21,7 @@ func restoreID(n byte) [16]byte { return [16]byte(bytes.Repeat([]byte{n}, 16)) }
 
 func beginRestore(n byte, of *fsm.View) *fsmpb.Command {
 	return &fsmpb.Command{
-		Op: &fsmpb.Command_BeginRestore{BeginRestore: of.BeginRestore(restoreID(n), restoreID(n+100))},
+		Op: &fsmpb.Command_BeginRestore{BeginRestore: of.BeginRestoreCommand(restoreID(n), restoreID(n+100))},
 	}
 }
 
@@ -156,7 +156,7 @@ func TestRestoreInPlace(t *testing.T) {
 		if first(v.StateHashes()) != first(from.View().StateHashes()) || v.SecretCount() != 8 || v.PolicyCount() != 4 {
 			t.Fatal(size, "not the archived state")
 		}
-		if len(told) != 1 || !told[0].StateReplaced || !told[0].SealChanged ||
+		if len(told) != 1 || !told[0].StateReplaced || !told[0].SealStateChanged ||
 			len(told[0].Secrets)+len(told[0].Events)+len(told[0].Policies) != 0 {
 			t.Fatal(size, told)
 		}

@@ -71,7 +71,7 @@ func TestTransactionIsReplayed(t *testing.T) {
 		if again.Replayed = false; !proto.Equal(again, first) {
 			t.Fatal(again, first)
 		}
-		if r := x.View().ReplayedResult([16]byte(c.WriteId.Id), c.WriteId.Request, 1); r == nil ||
+		if r := x.View().ResultForRetry([16]byte(c.WriteId.Id), c.WriteId.Request, 1); r == nil ||
 			len(r.Operations) != 3 {
 			t.Fatal(r)
 		}
@@ -90,8 +90,8 @@ func TestMalformedTransactions(t *testing.T) {
 		}
 		return all(list...)
 	}
-	want(t, do(t, m, many(fsm.MaxOperations)), fsmpb.Code_OK)
-	numbers := make([]uint64, fsm.MaxVersions/2+1)
+	want(t, do(t, m, many(fsm.MaxOpsPerTransaction)), fsmpb.Code_OK)
+	numbers := make([]uint64, fsm.MaxVersionsPerSecret/2+1)
 	raw := func(transaction ...byte) []byte {
 		b := protowire.AppendVarint(protowire.AppendTag(nil, 1, protowire.VarintType), 1)
 		return protowire.AppendBytes(protowire.AppendTag(b, 17, protowire.BytesType), transaction)
@@ -99,7 +99,7 @@ func TestMalformedTransactions(t *testing.T) {
 	first, second := encode(t, all(put("x", 0, 1, "x"))), encode(t, all(purge("x", 1)))
 	for name, b := range map[string][]byte{
 		"none":            encode(t, all()),
-		"too many":        encode(t, many(fsm.MaxOperations+1)),
+		"too many":        encode(t, many(fsm.MaxOpsPerTransaction+1)),
 		"one twice":       encode(t, all(put("y", 0, 1, "y"), purge("y", 1))),
 		"no versions":     encode(t, all(destroy("y", 1))),
 		"many numbers":    encode(t, all(del("y", 1, numbers...), del("z", 1, numbers...))),
@@ -107,7 +107,7 @@ func TestMalformedTransactions(t *testing.T) {
 		"empty operation": raw(0x0a, 0x00),
 		"unknown":         raw(0x0a, 0x02, 0x2a, 0x00),
 		"cut":             raw(0x0a, 0x05, 0x0a),
-		"too long":        encode(t, all(put("y", 0, 1, strings.Repeat("x", fsm.MaxSecretValue+256<<10)))),
+		"too long":        encode(t, all(put("y", 0, 1, strings.Repeat("x", fsm.MaxSecretValueBytes+256<<10)))),
 		"given twice":     append(bytes.Clone(first), second[2:]...),
 		"empty value":     encode(t, all(put("y", 0, 1, ""))),
 	} {

@@ -24,7 +24,7 @@ func token(name string) []byte {
 
 func encode(t tester, c *fsmpb.Command) []byte {
 	t.Helper()
-	b, err := fsm.Encode(c)
+	b, err := fsm.EncodeCommand(c)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -153,7 +153,7 @@ func TestDeltaListsEachRecordOnce(t *testing.T) {
 		string(got.Policies[0].New.Body) != "again" {
 		t.Fatal(got.Policies)
 	}
-	if !got.SealChanged || got.StateReplaced || got.View != m.View() {
+	if !got.SealStateChanged || got.StateReplaced || got.View != m.View() {
 		t.Fatal(got)
 	}
 	// All events are there, in order.

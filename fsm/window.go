@@ -15,10 +15,10 @@ type dedupEntry struct {
 	writeIDIndex       uint64 // index in the write id
 	appliedIndex       uint64 // Raft index of the result
 	revision           uint64
-	// operationResults has, for each operation, the version that it wrote, the number of versions that it
+	// packedOpResults has, for each operation, the version that it wrote, the number of versions that it
 	// changed, and those versions. One flat list takes a fraction of the memory of messages.
-	operationResults []uint64
-	refusal          *fsmpb.Refusal // nil if the change was made
+	packedOpResults []uint64
+	refusal         *fsmpb.Refusal // nil if the change was made
 }
 
 func newDedupEntry(w *fsmpb.WriteID, appliedIndex uint64) *dedupEntry {
@@ -34,7 +34,7 @@ func newDedupEntry(w *fsmpb.WriteID, appliedIndex uint64) *dedupEntry {
 
 // checkRefusal returns the reason why a refusal is invalid, or an empty string.
 func checkRefusal(r *fsmpb.Refusal) string {
-	if hasUnknownFields(r) || r.GetCode() == "" || len(r.Code) > 32 || r.Operation > MaxOperations {
+	if hasUnknownFields(r) || r.GetCode() == "" || len(r.Code) > 32 || r.Operation > MaxOpsPerTransaction {
 		return "bad refusal"
 	}
 	return ""
@@ -44,19 +44,19 @@ func (e *dedupEntry) fingerprintBytes() []byte { return e.requestFingerprint[:e.
 
 func (e *dedupEntry) size() uint64 {
 	// Refusals are limited by number, not by size.
-	return dedupEntryOverhead + uint64(e.fingerprintLen) + 8*uint64(len(e.operationResults))
+	return dedupEntryOverheadBytes + uint64(e.fingerprintLen) + 8*uint64(len(e.packedOpResults))
 }
 
-// setResults stores the results of a transaction's operations in e.
-func (e *dedupEntry) setResults(results []*fsmpb.OperationResult) {
+// packOpResults stores the results of a transaction's operations in e.
+func (e *dedupEntry) packOpResults(results []*fsmpb.OperationResult) {
 	for _, r := range results {
-		e.operationResults = append(append(e.operationResults, r.Version, uint64(len(r.Versions))), r.Versions...)
+		e.packedOpResults = append(append(e.packedOpResults, r.Version, uint64(len(r.Versions))), r.Versions...)
 	}
 }
 
-// results returns the results that keep stored.
-func (e *dedupEntry) results() (results []*fsmpb.OperationResult) {
-	for rest := e.operationResults; len(rest) > 0; {
+// unpackOpResults returns the results that keep stored.
+func (e *dedupEntry) unpackOpResults() (results []*fsmpb.OperationResult) {
+	for rest := e.packedOpResults; len(rest) > 0; {
 		end := 2 + rest[1]
 		results = append(results, &fsmpb.OperationResult{Version: rest[0], Versions: rest[2:end]})
 		rest = rest[end:]
@@ -73,7 +73,7 @@ func (e *dedupEntry) result() *fsmpb.Result {
 		Index:      e.appliedIndex,
 		Replayed:   true,
 		Revision:   e.revision,
-		Operations: e.results(),
+		Operations: e.unpackOpResults(),
 	}
 }
 
@@ -85,17 +85,17 @@ type dedupWindow struct {
 	entries  []*dedupEntry // results
 	refusals []*dedupEntry
 	// The entries of both queues; for look-ups only, because map order is random.
-	byID map[[16]byte]*dedupEntry
+	byWriteID map[[16]byte]*dedupEntry
 }
 
 // maxDedupRefusals bounds the stored refusals to about 8 MiB.
 const maxDedupRefusals = 1 << 15
 
-func newDedupWindow() dedupWindow { return dedupWindow{byID: map[[16]byte]*dedupEntry{}} }
+func newDedupWindow() dedupWindow { return dedupWindow{byWriteID: map[[16]byte]*dedupEntry{}} }
 
 func clipEntries(entries []*dedupEntry) []*dedupEntry { return entries[:len(entries):len(entries)] }
 
-// ReplayedResult returns the answer that the window gives to a retry of a write id. It lets a writer detect
+// ResultForRetry returns the answer that the window gives to a retry of a write id. It lets a writer detect
 // its own earlier change without proposing again, for example when that change now causes a
 // conflict.
 //
@@ -105,7 +105,7 @@ func clipEntries(entries []*dedupEntry) []*dedupEntry { return entries[:len(entr
 //   - nil, if no command with this id was applied.
 //
 // after is the index in the write id. No result of the id is older.
-func (v *View) ReplayedResult(writeID [16]byte, request []byte, afterIndex uint64) *fsmpb.Result {
+func (v *View) ResultForRetry(writeID [16]byte, request []byte, afterIndex uint64) *fsmpb.Result {
 	for _, entries := range [][]*dedupEntry{v.dedupRefusals, v.dedupResults} {
 		for i := len(entries) - 1; i >= 0 && entries[i].appliedIndex > afterIndex; i-- {
 			if e := entries[i]; e.writeID == writeID {
@@ -131,18 +131,18 @@ func (s *stateHeader) dedupMinIndex() uint64 {
 // addToDedupWindow adds a result or a refusal to the window.
 func (s *workingState) addToDedupWindow(h *recordHasher, e *dedupEntry) {
 	w := &s.dedupWindow
-	w.byID[e.writeID] = e
+	w.byWriteID[e.writeID] = e
 	s.hashes.dedupWindowHash = s.hashes.dedupWindowHash.plus(h.hashDedupEntry(e))
 	if e.refusal == nil {
 		w.entries = append(w.entries, e)
-		s.dedupWindowBytes += e.size()
+		s.dedupWindowUsedBytes += e.size()
 		s.trimDedupWindow(h)
 		return
 	}
 	if w.refusals = append(w.refusals, e); len(w.refusals) > maxDedupRefusals {
 		oldest := w.refusals[0]
 		w.refusals = w.refusals[1:]
-		delete(w.byID, oldest.writeID)
+		delete(w.byWriteID, oldest.writeID)
 		s.hashes.dedupWindowHash = s.hashes.dedupWindowHash.minus(h.hashDedupEntry(oldest))
 		s.dedupRefusalMinIndex = oldest.appliedIndex // see trimDedupWindow
 	}
@@ -159,11 +159,11 @@ func (s *workingState) addToDedupWindow(h *recordHasher, e *dedupEntry) {
 func (s *workingState) trimDedupWindow(h *recordHasher) {
 	w := &s.dedupWindow
 	for len(w.entries) > 0 &&
-		(uint64(len(w.entries)) > s.settings.WindowEntries || s.dedupWindowBytes > s.settings.WindowBytes) {
+		(uint64(len(w.entries)) > s.settings.WindowEntries || s.dedupWindowUsedBytes > s.settings.WindowBytes) {
 		e := w.entries[0]
 		w.entries = w.entries[1:]
-		delete(w.byID, e.writeID)
-		s.dedupWindowBytes -= e.size()
+		delete(w.byWriteID, e.writeID)
+		s.dedupWindowUsedBytes -= e.size()
 		s.hashes.dedupWindowHash = s.hashes.dedupWindowHash.minus(h.hashDedupEntry(e))
 		s.dedupResultMinIndex = e.appliedIndex
 	}

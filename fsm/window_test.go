@@ -129,27 +129,27 @@ func TestReplay(t *testing.T) {
 	id := [16]byte(c.WriteId.Id)
 	first := do(t, m, c)
 	after := m.View()
-	if before.ReplayedResult(id, c.WriteId.Request, before.Index()) != nil {
+	if before.ResultForRetry(id, c.WriteId.Request, before.Index()) != nil {
 		t.Fatal("a view answers with what came after it")
 	}
-	if r := after.ReplayedResult(id, c.WriteId.Request, before.Index()); !proto.Equal(r, do(t, m, c)) ||
+	if r := after.ResultForRetry(id, c.WriteId.Request, before.Index()); !proto.Equal(r, do(t, m, c)) ||
 		r.Index != first.Index {
 		t.Fatal(r)
 	}
-	want(t, after.ReplayedResult(id, []byte("another request"), before.Index()), fsmpb.Code_WRITE_ID_REUSED)
-	if r := after.ReplayedResult([16]byte{9}, c.WriteId.Request, 0); r != nil {
+	want(t, after.ResultForRetry(id, []byte("another request"), before.Index()), fsmpb.Code_WRITE_ID_REUSED)
+	if r := after.ResultForRetry([16]byte{9}, c.WriteId.Request, 0); r != nil {
 		t.Fatal(r)
 	}
 	// Results at or before the index of a write id belong to other writes.
-	if r := after.ReplayedResult(id, c.WriteId.Request, first.Index); r != nil {
+	if r := after.ResultForRetry(id, c.WriteId.Request, first.Index); r != nil {
 		t.Fatal(r)
 	}
 	restored := fsm.New(fsm.Options{})
 	if err := restored.Restore(bytes.NewReader(snapshot(t, after))); err != nil {
 		t.Fatal(err)
 	}
-	if r := restored.View().ReplayedResult(id, c.WriteId.Request, before.Index()); !proto.Equal(r,
-		after.ReplayedResult(id, c.WriteId.Request, before.Index())) {
+	if r := restored.View().ResultForRetry(id, c.WriteId.Request, before.Index()); !proto.Equal(r,
+		after.ResultForRetry(id, c.WriteId.Request, before.Index())) {
 		t.Fatal(r)
 	}
 }
@@ -167,7 +167,7 @@ func TestRefusedIsNeverApplied(t *testing.T) {
 		!proto.Equal(again.Refusal, refused.Refusal) || again.Refusal.Current != 2 {
 		t.Fatal(refused, again)
 	}
-	if r := m.View().ReplayedResult([16]byte(late.WriteId.Id), late.WriteId.Request, 1); !proto.Equal(r, again) {
+	if r := m.View().ResultForRetry([16]byte(late.WriteId.Id), late.WriteId.Request, 1); !proto.Equal(r, again) {
 		t.Fatal(r)
 	}
 	made := do(t, m, with(2, 1, put("b", 0, 1, "one")))
@@ -216,10 +216,10 @@ func TestReplayAtTheFloor(t *testing.T) {
 	t.Parallel()
 	v := after(t, putSettings(1, &fsmpb.Settings{WindowEntries: 1}), with(1, 2, anchor("n", 1)),
 		with(2, 2, anchor("n", 2))).View()
-	if r := v.ReplayedResult(restoreID(1), []byte{1}, 2); r.GetCode() != fsmpb.Code_WINDOW_EXPIRED {
+	if r := v.ResultForRetry(restoreID(1), []byte{1}, 2); r.GetCode() != fsmpb.Code_WINDOW_EXPIRED {
 		t.Error("below the floor:", r)
 	}
-	if r := v.ReplayedResult(restoreID(3), []byte{3}, 3); r != nil {
+	if r := v.ResultForRetry(restoreID(3), []byte{3}, 3); r != nil {
 		t.Error("at the floor:", r)
 	}
 }

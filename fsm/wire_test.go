@@ -77,7 +77,7 @@ func TestWireFormOfCommands(t *testing.T) {
 		either := func(reasons ...string) string { return reasons[over] }
 		many := func(n protowire.Number, limit int) []byte { return bytes.Repeat(nested(n), limit+over) }
 		refused(either("token is not 32 bytes", "too much resealed at once"),
-			nested(27, many(1, fsm.MaxReencryptRecords)))
+			nested(27, many(1, fsm.MaxRecordsPerReseal)))
 		refused(either("token is not 32 bytes", "too many version numbers"),
 			nested(17, nested(1, nested(4, make([]byte, 11253+over)))))
 		for _, list := range [][]byte{
@@ -93,7 +93,7 @@ func TestWireFormOfCommands(t *testing.T) {
 // Each kind of command has its own greatest length.
 func TestLengthOfCommands(t *testing.T) {
 	t.Parallel()
-	const small, keys, values = 256 << 10, 256<<10 + fsm.MaxKeyringBytes, 256<<10 + fsm.MaxSecretValue
+	const small, keys, values = 256 << 10, 256<<10 + fsm.MaxKeyringBytes, 256<<10 + fsm.MaxSecretValueBytes
 	m, b := founded(t, nil), make([]byte, values+1)
 	for _, c := range []struct {
 		op, inner protowire.Number
@@ -124,7 +124,7 @@ func TestLengthOfCommands(t *testing.T) {
 func TestWireFormOfSnapshots(t *testing.T) {
 	t.Parallel()
 	good := snapshot(t, after(t).View())
-	const longest = fsm.MaxSecretValue + 64<<10
+	const longest = fsm.MaxSecretValueBytes + 64<<10
 	for _, c := range []struct {
 		rest []byte
 		why  string

@@ -18,23 +18,23 @@ import (
 // Config has all settings of a gateway. settingsTable has their flags and defaults. What is secret comes from
 // the Nexus cluster: see package nexuscache.
 type Config struct {
-	NexusAddresses []string // API addresses of the Nexus peers
-	TrustDomains   []string // trust domains of Nexus peers, operators and workloads
-	EndpointSocket string   // address of the SPIFFE Workload API
-	SecretPrefix   string   // beginning of the paths of the gateway's secrets
-	DataDir        string   // directory for the audit log, and for the catalog unless it is in PostgreSQL
+	NexusAddresses    []string // API addresses of the Nexus peers
+	TrustDomains      []string // trust domains of Nexus peers, operators and workloads
+	WorkloadAPISocket string   // address of the SPIFFE Workload API
+	SecretPathPrefix  string   // beginning of the paths of the gateway's secrets
+	DataDir           string   // directory for the audit log, and for the catalog unless it is in PostgreSQL
 
-	Listen                   string   // address for S3 clients
+	S3Listen                 string   // address for S3 clients
 	CertificateFile, KeyFile string   // certificate and private key for S3 clients, in PEM
 	Region                   string   // region that S3 clients must sign for; any region if empty
-	Domains                  []string // host names for S3 clients; those of the certificate if empty
-	ControlListen            string   // address for spikectl
+	S3HostNames              []string // host names for S3 clients; those of the certificate if empty
+	AdminListen              string   // address for spikectl
 	MetricsListen            string   // address for metrics and probes; none if empty
 
-	BufferMiB            int64         // MiB of memory for uploads
-	SpoolMiB             int64         // MiB of temporary files in DataDir for slow uploads
+	UploadMemoryMiB      int64         // MiB of memory for uploads
+	UploadSpoolMiB       int64         // MiB of temporary files in DataDir for slow uploads
 	RepairMiBPerSecond   int64         // MiB of blobs that are repaired in a second
-	VerifyPeriod         time.Duration // time within which every copy is hashed
+	CopyHashPeriod       time.Duration // time within which every copy is hashed
 	AuditArchiveInterval time.Duration // time between two uploads of new audit records
 	RestoreCatalog       bool          // whether an empty catalog is filled from its backup
 	AdoptCatalog         bool          // whether the gateway only makes its catalog the current one, and ends
@@ -44,118 +44,119 @@ type Config struct {
 }
 
 var settingsTable = settings.Table[Config]{
-	ConfigEnv: "SPIKE_GATEWAY_CONFIG",
+	ConfigFileEnvVar: "SPIKE_GATEWAY_CONFIG",
 	Defaults: func() Config {
 		return Config{
-			TrustDomains: []string{"spike.ist"}, SecretPrefix: "objects", LogLevel: "info",
-			Listen: ":8443", ControlListen: ":8444",
-			BufferMiB: 192, SpoolMiB: 4096, RepairMiBPerSecond: 32, VerifyPeriod: 30 * 24 * time.Hour,
+			TrustDomains: []string{"spike.ist"}, SecretPathPrefix: "objects", LogLevel: "info",
+			S3Listen: ":8443", AdminListen: ":8444",
+			UploadMemoryMiB: 192, UploadSpoolMiB: 4096, RepairMiBPerSecond: 32, CopyHashPeriod: 30 * 24 * time.Hour,
 			AuditArchiveInterval: time.Minute,
 		}
 	},
 	Settings: []settings.Setting[Config]{
 		{
-			Flag: "address", EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"},
-			Usage:   "API `ADDRESSES` of Nexus peers",
-			Example: "https://a.example.org:8553",
-			Field:   func(c *Config) any { return &c.NexusAddresses },
+			FlagName: "address", EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"},
+			Usage:        "API `ADDRESSES` of Nexus peers",
+			Example:      "https://a.example.org:8553",
+			FieldPointer: func(c *Config) any { return &c.NexusAddresses },
 		},
 		settings.TrustDomains(func(c *Config) any { return &c.TrustDomains }),
-		settings.EndpointSocket(func(c *Config) any { return &c.EndpointSocket }),
+		settings.WorkloadAPISocket(func(c *Config) any { return &c.WorkloadAPISocket }),
 		{
-			Flag: "prefix", EnvVars: []string{"SPIKE_GATEWAY_PREFIX"},
-			Usage: "`PATH` prefix of the gateway's secrets",
-			Field: func(c *Config) any { return &c.SecretPrefix },
+			FlagName: "prefix", EnvVars: []string{"SPIKE_GATEWAY_PREFIX"},
+			Usage:        "`PATH` prefix of the gateway's secrets",
+			FieldPointer: func(c *Config) any { return &c.SecretPathPrefix },
 		},
 		{
-			Flag: "data-dir", EnvVars: []string{"SPIKE_GATEWAY_DATA_DIR"},
-			Usage:   "`DIRECTORY` for the audit log, and for the catalog unless it is in PostgreSQL",
-			Example: "/var/lib/spike-gateway",
-			Field:   func(c *Config) any { return &c.DataDir },
+			FlagName: "data-dir", EnvVars: []string{"SPIKE_GATEWAY_DATA_DIR"},
+			Usage:        "`DIRECTORY` for the audit log, and for the catalog unless it is in PostgreSQL",
+			Example:      "/var/lib/spike-gateway",
+			FieldPointer: func(c *Config) any { return &c.DataDir },
 		},
 		{
-			Flag: "listen", EnvVars: []string{"SPIKE_GATEWAY_LISTEN"},
-			Usage: "`ADDRESS` for S3 clients",
-			Field: func(c *Config) any { return &c.Listen },
+			FlagName: "listen", EnvVars: []string{"SPIKE_GATEWAY_LISTEN"},
+			Usage:        "`ADDRESS` for S3 clients",
+			FieldPointer: func(c *Config) any { return &c.S3Listen },
 		},
 		{
-			Flag: "tls-cert", EnvVars: []string{"SPIKE_GATEWAY_TLS_CERT"},
-			Usage:   "`FILE` with the certificate for S3 clients; read again every minute",
-			Example: "/etc/spike/s3.crt",
-			Field:   func(c *Config) any { return &c.CertificateFile },
+			FlagName: "tls-cert", EnvVars: []string{"SPIKE_GATEWAY_TLS_CERT"},
+			Usage:        "`FILE` with the certificate for S3 clients; read again every minute",
+			Example:      "/etc/spike/s3.crt",
+			FieldPointer: func(c *Config) any { return &c.CertificateFile },
 		},
 		{
-			Flag: "tls-key", EnvVars: []string{"SPIKE_GATEWAY_TLS_KEY"},
-			Usage:   "`FILE` with the private key for --tls-cert",
-			Example: "/etc/spike/s3.key",
-			Field:   func(c *Config) any { return &c.KeyFile },
+			FlagName: "tls-key", EnvVars: []string{"SPIKE_GATEWAY_TLS_KEY"},
+			Usage:        "`FILE` with the private key for --tls-cert",
+			Example:      "/etc/spike/s3.key",
+			FieldPointer: func(c *Config) any { return &c.KeyFile },
 		},
 		{
-			Flag: "region", EnvVars: []string{"SPIKE_GATEWAY_REGION"},
-			Usage:   "the only `REGION` that S3 clients may sign for (default: any)",
-			Example: "us-east-1",
-			Field:   func(c *Config) any { return &c.Region },
+			FlagName: "region", EnvVars: []string{"SPIKE_GATEWAY_REGION"},
+			Usage:        "the only `REGION` that S3 clients may sign for (default: any)",
+			Example:      "us-east-1",
+			FieldPointer: func(c *Config) any { return &c.Region },
 		},
 		{
-			Flag: "domain", EnvVars: []string{"SPIKE_GATEWAY_DOMAIN"},
-			Usage:   "host `NAMES` for S3 clients, which use NAME/BUCKET or BUCKET.NAME (default: those in --tls-cert)",
-			Example: "s3.example.org",
-			Field:   func(c *Config) any { return &c.Domains },
+			FlagName: "domain", EnvVars: []string{"SPIKE_GATEWAY_DOMAIN"},
+			Usage: "host `NAMES` for S3 clients, which use NAME/BUCKET or BUCKET.NAME (default: " +
+				"those in --tls-cert)",
+			Example:      "s3.example.org",
+			FieldPointer: func(c *Config) any { return &c.S3HostNames },
 		},
 		{
-			Flag: "control-listen", EnvVars: []string{"SPIKE_GATEWAY_CONTROL_LISTEN"},
-			Usage: "`ADDRESS` for spikectl object, with mutual TLS",
-			Field: func(c *Config) any { return &c.ControlListen },
+			FlagName: "control-listen", EnvVars: []string{"SPIKE_GATEWAY_CONTROL_LISTEN"},
+			Usage:        "`ADDRESS` for spikectl object, with mutual TLS",
+			FieldPointer: func(c *Config) any { return &c.AdminListen },
 		},
-		settings.MetricsListen("SPIKE_GATEWAY_METRICS_LISTEN", func(c *Config) any { return &c.MetricsListen }),
+		settings.MetricsListenAddress("SPIKE_GATEWAY_METRICS_LISTEN", func(c *Config) any { return &c.MetricsListen }),
 		{
-			Flag: "memory", EnvVars: []string{"SPIKE_GATEWAY_MEMORY"},
-			Usage: "`MIB` of memory for uploads",
-			Field: func(c *Config) any { return &c.BufferMiB },
-		},
-		{
-			Flag: "spool", EnvVars: []string{"SPIKE_GATEWAY_SPOOL"},
-			Usage: "`MIB` of temporary files in --data-dir, for uploads that are slow or find no memory",
-			Field: func(c *Config) any { return &c.SpoolMiB },
+			FlagName: "memory", EnvVars: []string{"SPIKE_GATEWAY_MEMORY"},
+			Usage:        "`MIB` of memory for uploads",
+			FieldPointer: func(c *Config) any { return &c.UploadMemoryMiB },
 		},
 		{
-			Flag: "repair-budget", EnvVars: []string{"SPIKE_GATEWAY_REPAIR_BUDGET"},
-			Usage: "`MIB` of blobs to repair or move in a second; as many again may be hashed",
-			Field: func(c *Config) any { return &c.RepairMiBPerSecond },
+			FlagName: "spool", EnvVars: []string{"SPIKE_GATEWAY_SPOOL"},
+			Usage:        "`MIB` of temporary files in --data-dir, for uploads that are slow or find no memory",
+			FieldPointer: func(c *Config) any { return &c.UploadSpoolMiB },
 		},
 		{
-			Flag: "verify-period", EnvVars: []string{"SPIKE_GATEWAY_VERIFY_PERIOD"},
-			Usage: "`DURATION` within which every copy of every blob is read and hashed",
-			Field: func(c *Config) any { return &c.VerifyPeriod },
+			FlagName: "repair-budget", EnvVars: []string{"SPIKE_GATEWAY_REPAIR_BUDGET"},
+			Usage:        "`MIB` of blobs to repair or move in a second; as many again may be hashed",
+			FieldPointer: func(c *Config) any { return &c.RepairMiBPerSecond },
 		},
 		{
-			Flag: "audit-archive-every", EnvVars: []string{"SPIKE_GATEWAY_AUDIT_ARCHIVE_EVERY"},
-			Usage: "`DURATION` between two uploads of new audit records to the stores",
-			Field: func(c *Config) any { return &c.AuditArchiveInterval },
+			FlagName: "verify-period", EnvVars: []string{"SPIKE_GATEWAY_VERIFY_PERIOD"},
+			Usage:        "`DURATION` within which every copy of every blob is read and hashed",
+			FieldPointer: func(c *Config) any { return &c.CopyHashPeriod },
 		},
 		{
-			Flag: "restore",
+			FlagName: "audit-archive-every", EnvVars: []string{"SPIKE_GATEWAY_AUDIT_ARCHIVE_EVERY"},
+			Usage:        "`DURATION` between two uploads of new audit records to the stores",
+			FieldPointer: func(c *Config) any { return &c.AuditArchiveInterval },
+		},
+		{
+			FlagName: "restore",
 			Usage: "if the catalog is empty, rebuild it from its backup in the stores; " +
 				"refused while another gateway runs",
-			Field: func(c *Config) any { return &c.RestoreCatalog },
+			FieldPointer: func(c *Config) any { return &c.RestoreCatalog },
 		},
 		{
-			Flag: "rehearsal",
+			FlagName: "rehearsal",
 			Usage: "restore the backup into a scratch catalog and serve reads from it, without any effect on " +
 				"production",
-			Field: func(c *Config) any { return &c.IsRehearsal },
+			FieldPointer: func(c *Config) any { return &c.IsRehearsal },
 		},
 		{
-			Flag:  "adopt",
-			Usage: "make this intact catalog the current one, and exit; refused while another gateway runs",
-			Field: func(c *Config) any { return &c.AdoptCatalog },
+			FlagName:     "adopt",
+			Usage:        "make this intact catalog the current one, and exit; refused while another gateway runs",
+			FieldPointer: func(c *Config) any { return &c.AdoptCatalog },
 		},
 		{
-			Flag: "abandon",
+			FlagName: "abandon",
 			Usage: "with --restore: lose all buckets with this region `LOCK`, such as CH+DE, because their stores " +
 				"are lost; none means the buckets without a lock",
-			Example: "CH+DE",
-			Field:   func(c *Config) any { return &c.AbandonedRegionLocks },
+			Example:      "CH+DE",
+			FieldPointer: func(c *Config) any { return &c.AbandonedRegionLocks },
 		},
 		settings.LogLevel(func(c *Config) any { return &c.LogLevel }),
 	},
@@ -188,17 +189,17 @@ func (c Config) validate() error {
 	switch {
 	case c.DataDir == "" || c.CertificateFile == "" || c.KeyFile == "":
 		return errors.New("--data-dir, --tls-cert and --tls-key are required")
-	case strings.Trim(c.SecretPrefix, "/") == "":
+	case strings.Trim(c.SecretPathPrefix, "/") == "":
 		return settingsTable.Invalidf(&c, "prefix", "must not be empty")
-	case slices.ContainsFunc(c.Domains, func(name string) bool { return !hostNamePattern.MatchString(name) }):
+	case slices.ContainsFunc(c.S3HostNames, func(name string) bool { return !hostNamePattern.MatchString(name) }):
 		return settingsTable.Invalidf(&c, "domain", "must be host names without a port, such as s3.example.org")
-	case c.BufferMiB < 32:
+	case c.UploadMemoryMiB < 32:
 		return settingsTable.Invalidf(&c, "memory", "must be at least 32")
-	case c.SpoolMiB < 32:
+	case c.UploadSpoolMiB < 32:
 		return settingsTable.Invalidf(&c, "spool", "must be at least 32")
 	case c.RepairMiBPerSecond < 1:
 		return settingsTable.Invalidf(&c, "repair-budget", "must be at least 1")
-	case c.VerifyPeriod < time.Minute:
+	case c.CopyHashPeriod < time.Minute:
 		return settingsTable.Invalidf(&c, "verify-period", "must be at least 1m")
 	case c.AuditArchiveInterval < time.Second:
 		return settingsTable.Invalidf(&c, "audit-archive-every", "must be at least 1s")

@@ -50,8 +50,8 @@ type gateway struct {
 	blobs                *blob.Store
 	catalogBackup        *catalogbackup.Manager
 	backendManager       *backendmanager.Manager
-	presenceTracker      *presence.Tracker
-	repairs              *repair.Worker
+	presenceTracker      *presence.GatewayTracker
+	repairWorker         *repair.Worker
 	catalogRestoreLosses []string // what a restore at this start could not bring back
 }
 
@@ -65,7 +65,8 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return settingsTable.Invalidf(&c, "log-level", "%w", err)
 	}
 	isGateway := identity.AuthorizeGateway(c.TrustDomains...)
-	if g.identity, err = identity.Open(ctx, identity.Options{Socket: c.EndpointSocket, Logger: g.log}); err != nil {
+	if g.identity, err = identity.Open(ctx,
+		identity.Options{WorkloadAPISocket: c.WorkloadAPISocket, Logger: g.log}); err != nil {
 		return err
 	}
 	defer g.identity.Close()
@@ -84,7 +85,7 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 	if err := g.detectRehearsal(ctx, nexus); err != nil {
 		return err
 	}
-	if g.secretCache, err = nexuscache.Open(ctx, nexus, c.SecretPrefix, g.log); err != nil {
+	if g.secretCache, err = nexuscache.Open(ctx, nexus, c.SecretPathPrefix, g.log); err != nil {
 		return err
 	}
 	if err := durable.MkdirAll(c.DataDir); err != nil {
@@ -106,7 +107,11 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	defer g.catalog.Close()
-	g.spool = spool.NewPool(spool.Config{MemoryBytes: c.BufferMiB << 20, DiskBytes: c.SpoolMiB << 20, Dir: c.DataDir})
+	g.spool = spool.NewPool(spool.Config{
+		MaxMemoryBytes: c.UploadMemoryMiB << 20,
+		MaxDiskBytes:   c.UploadSpoolMiB << 20,
+		Dir:            c.DataDir,
+	})
 	g.blobs = blob.New(g.catalog.CopyTagOrigin(), g.spool, g.log)
 	defer g.blobs.Close()
 	g.createServices()
@@ -119,7 +124,7 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 // createServices makes the parts that work on the catalog and the blobs.
 func (g *gateway) createServices() {
 	g.auditLog.Catalog, g.auditLog.Blobs = g.catalog, g.blobs
-	g.presenceTracker = &presence.Tracker{Registry: g.secretCache, Catalog: g.catalog, Log: g.log}
+	g.presenceTracker = &presence.GatewayTracker{Registry: g.secretCache, Catalog: g.catalog, Log: g.log}
 	g.catalogBackup = &catalogbackup.Manager{
 		Catalog:                 g.catalog,
 		Blobs:                   g.blobs,
@@ -128,38 +133,38 @@ func (g *gateway) createServices() {
 		ScratchDir:              g.DataDir,
 		Log:                     g.log,
 	}
-	g.repairs = &repair.Worker{
-		Catalog:      g.catalog,
-		Blobs:        g.blobs,
-		Backup:       g.catalogBackup,
-		RepairBudget: repair.NewBudget(g.RepairMiBPerSecond << 20),
-		VerifyBudget: repair.NewBudget(g.RepairMiBPerSecond << 20),
-		VerifyPeriod: g.VerifyPeriod,
-		Log:          g.log,
+	g.repairWorker = &repair.Worker{
+		Catalog:           g.catalog,
+		Blobs:             g.blobs,
+		CatalogBackup:     g.catalogBackup,
+		RepairByteLimiter: repair.NewByteLimiter(g.RepairMiBPerSecond << 20),
+		VerifyByteLimiter: repair.NewByteLimiter(g.RepairMiBPerSecond << 20),
+		HashPassPeriod:    g.CopyHashPeriod,
+		Log:               g.log,
 	}
 	if g.IsRehearsal {
-		g.repairs.Backup = rehearsalBackup{g.catalogBackup}
+		g.repairWorker.CatalogBackup = rehearsalBackup{g.catalogBackup}
 	}
 	g.backendManager = &backendmanager.Manager{
-		Credentials: g.secretCache,
-		Catalog:     g.catalog,
-		Blobs:       g.blobs,
-		Backup:      g.catalogBackup,
-		Log:         g.log,
-		IsReadOnly:  g.IsRehearsal,
+		Credentials:   g.secretCache,
+		Catalog:       g.catalog,
+		Blobs:         g.blobs,
+		CatalogBackup: g.catalogBackup,
+		Log:           g.log,
+		IsReadOnly:    g.IsRehearsal,
 	}
 }
 
 // serve opens the ports before it prepares, so that a wrong setting cannot follow a restore.
 func (g *gateway) serve(ctx context.Context) error {
 	s3, err := s3api.Listen(s3api.Config{
-		Listen:          g.Listen,
+		ListenAddress:   g.S3Listen,
 		CertificateFile: g.CertificateFile,
 		KeyFile:         g.KeyFile,
 		Region:          g.Region,
-		Domains:         g.Domains,
+		HostNames:       g.S3HostNames,
 		Spool:           g.spool,
-		Secrets:         g.secretCache,
+		Callers:         g.secretCache,
 		Catalog:         g.catalog,
 		Blobs:           g.blobs,
 		IsReadOnly:      g.IsRehearsal,
@@ -170,7 +175,7 @@ func (g *gateway) serve(ctx context.Context) error {
 		return err
 	}
 	defer s3.Close()
-	port, err := net.Listen("tcp", g.ControlListen)
+	port, err := net.Listen("tcp", g.AdminListen)
 	if err != nil {
 		return fmt.Errorf("--control-listen: %w", err)
 	}
@@ -188,10 +193,10 @@ func (g *gateway) serve(ctx context.Context) error {
 		TrustDomains:     g.TrustDomains,
 		Backends:         g.backendManager,
 		Status:           g.status,
-		Verify:           g.repairs.Verify,
+		VerifyBackends:   g.repairWorker.Verify,
 		Catalog:          g.catalog,
 		IsReadOnly:       g.IsRehearsal,
-		LookupIdentity:   g.secretCache.LookupIdentity,
+		LookupCaller:     g.secretCache.LookupIdentity,
 		IssueCredentials: g.secretCache.IssueCredentials,
 		Auditor:          g.auditor,
 		AuditLog:         g.auditLog,
@@ -206,7 +211,8 @@ func (g *gateway) serve(ctx context.Context) error {
 			ReadBackendClocks: g.readBackendClocks,
 			Log:               g.log,
 		}
-		loops = append(loops, g.backendManager.Run, g.repairs.Run, expiry.Run, g.presenceTracker.Run, g.auditLog.Run)
+		loops = append(loops, g.backendManager.Run, g.repairWorker.Run, expiry.Run, g.presenceTracker.KeepRegistered,
+			g.auditLog.Run)
 		parts.Go(func() error {
 			err := g.catalogBackup.Run(running)
 			if err != nil { // a change of this catalog would be lost, so none may be acknowledged any more
@@ -223,7 +229,7 @@ func (g *gateway) serve(ctx context.Context) error {
 	g.log.Info("gateway ready", "address", s3.Address(), "control", port.Addr().String(), "metrics", watch.address(),
 		"spiffe_id", g.identity.ID().String())
 	if err = parts.Wait(); !g.IsRehearsal {
-		g.finish(context.WithoutCancel(ctx), err == nil)
+		g.finishAuditAndBackup(context.WithoutCancel(ctx), err == nil)
 	}
 	return err
 }
@@ -239,9 +245,9 @@ func (g *gateway) readBackendClocks(ctx context.Context) []time.Time {
 	return backend.ReadClocks(ctx, active)
 }
 
-// finish runs after all requests have ended. If the catalog is current, it archives the audit log, and then gives the
-// last changes to the backup.
-func (g *gateway) finish(ctx context.Context, isCatalogCurrent bool) {
+// finishAuditAndBackup runs after all requests have ended. If the catalog is current, it archives the audit log, and
+// then gives the last changes to the backup.
+func (g *gateway) finishAuditAndBackup(ctx context.Context, isCatalogCurrent bool) {
 	if err := errors.Join(g.auditor.Close(), g.auditLog.Stop(ctx, isCatalogCurrent)); err != nil {
 		g.log.Error("failed to archive or anchor the end of the audit log; do not delete it", "error", err)
 	}
@@ -272,8 +278,8 @@ func (g *gateway) status(ctx context.Context) (s objects.Status, err error) {
 		return s, err
 	}
 	var overdue []string
-	s.Compared, s.Hashed, overdue, err = g.repairs.VerifyPassStatus(ctx, time.Now())
-	s.IsBackupCurrent, s.BackupDrilled, s.Alarms = backup.IsCurrent, backup.LastRestoreDrill, slices.Concat(s.Alarms,
+	s.LastListComparison, s.LastHashPass, overdue, err = g.repairWorker.VerifyPassStatus(ctx, time.Now())
+	s.IsBackupCurrent, s.LastBackupDrill, s.Alarms = backup.IsCurrent, backup.LastRestoreDrill, slices.Concat(s.Alarms,
 		backup.Alarms, overdue, g.auditLog.Alarms(time.Now()))
 	return s, err
 }

@@ -29,10 +29,10 @@ func (g *gateway) listenForMetrics(s3 *s3api.Server) (m *metricsServer, err erro
 		return m, nil
 	}
 	m.server, err = metrics.Listen(g.MetricsListen, metrics.Config{
-		Live:    func() error { return nil },
-		Ready:   m.checkReady,
-		Collect: m.collect,
-		Logger:  g.log,
+		CheckLiveness:  func() error { return nil },
+		CheckReadiness: m.checkReady,
+		Collect:        m.collect,
+		Logger:         g.log,
 	})
 	if err == nil {
 		go m.server.Serve()

@@ -16,8 +16,8 @@ import (
 // These are the times for which a gateway waits for a sign of life from one that did not stop in order: at each start,
 // and before it takes the backup over.
 const (
-	startPresenceTimeout    = 3 * time.Second
-	takeoverPresenceTimeout = 10 * time.Second
+	findGatewayAtStartTimeout    = 3 * time.Second
+	findGatewayAtTakeoverTimeout = 10 * time.Second
 )
 
 // detectRehearsal makes this gateway a rehearsal if its cluster is one. Such a cluster has production's keys, and the
@@ -56,7 +56,7 @@ func (g *gateway) openCatalog(ctx context.Context) (*catalog.Catalog, error) {
 
 // ensureCatalogIsCurrent makes sure that the catalog is the current one, and brings the stores into use.
 func (g *gateway) ensureCatalogIsCurrent(ctx context.Context) error {
-	if err := g.backendManager.Refresh(ctx); err != nil {
+	if err := g.backendManager.RefreshStates(ctx); err != nil {
 		return err
 	}
 	if g.IsRehearsal {
@@ -70,7 +70,7 @@ func (g *gateway) ensureCatalogIsCurrent(ctx context.Context) error {
 		return err
 	}
 	// The clone of a whole machine or database server has the id of its original.
-	switch other, err := g.presenceTracker.FindRunningGateway(ctx, startPresenceTimeout); {
+	switch other, err := g.presenceTracker.FindRunningGateway(ctx, findGatewayAtStartTimeout); {
 	case err != nil:
 		return err
 	case other != nil && other.UsesOtherCatalog:
@@ -100,11 +100,11 @@ func (g *gateway) restoreCatalog(ctx context.Context, restore catalogbackup.Rest
 		g.log.Error("the restore of the catalog is incomplete", "missing", loss)
 	}
 	g.catalogRestoreLosses = report.Losses
-	return g.backendManager.Refresh(ctx)
+	return g.backendManager.RefreshStates(ctx)
 }
 
 func (g *gateway) adoptCatalog(ctx context.Context) error {
-	if err := g.backendManager.Refresh(ctx); err != nil {
+	if err := g.backendManager.RefreshStates(ctx); err != nil {
 		return err
 	}
 	if err := g.catalogBackup.AdoptCatalog(ctx); err != nil {
@@ -116,7 +116,7 @@ func (g *gateway) adoptCatalog(ctx context.Context) error {
 }
 
 func (g *gateway) requireNoRunningGateway(ctx context.Context) error {
-	other, err := g.presenceTracker.FindRunningGateway(ctx, takeoverPresenceTimeout)
+	other, err := g.presenceTracker.FindRunningGateway(ctx, findGatewayAtTakeoverTimeout)
 	if err != nil || other == nil {
 		return err
 	}

@@ -13,13 +13,13 @@ import (
 // EncryptArchiveStream is EncryptStream under the newest archive key, for data that goes into archives.
 // The stream does not contain the context, so the reader must pass the same one.
 func (s *Seal) EncryptArchiveStream(dst io.Writer, context []byte) (io.WriteCloser, error) {
-	return s.encryptStream(archiveStream, dst, context)
+	return s.encryptStream(archiveStreamKind, dst, context)
 }
 
 // DecryptArchiveStream is DecryptStream for data written to an EncryptArchiveStream with the same context. Any
 // process of the cluster may have written it, under any archive key that is still in the keyring.
 func (s *Seal) DecryptArchiveStream(src io.Reader, context []byte) (io.Reader, error) {
-	return s.decryptStream(archiveStream, src, context)
+	return s.decryptStream(archiveStreamKind, src, context)
 }
 
 // ArchiveNameMAC returns a MAC of the name of an archived object, under the newest archive key. Without
@@ -38,7 +38,7 @@ func (s *Seal) VerifyArchiveNameMAC(name string, tag []byte) (bool, error) {
 		return false, err
 	}
 	defer k.release()
-	for id, e := range k.epochs {
+	for id, e := range k.keysByEpochID {
 		if e.purpose != PurposeArchive {
 			continue
 		}
@@ -77,7 +77,7 @@ func (s *Seal) ReactivateArchivedKeys(st State) (keyring []byte, epochs []KeyEpo
 	if !k.belongsTo(st) {
 		return nil, nil, ErrStaleSealState
 	}
-	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.Keyring)
+	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.EncryptedKeyring)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -124,8 +124,8 @@ func (s *Seal) WithArchivedKeys(st State) (*Seal, State, error) {
 	if !k.belongsTo(st) {
 		return nil, st, ErrStaleSealState
 	}
-	st.Keyring, st.Epochs = keyring, epochs
-	fresh, err := newUnsealedKeys(k.copyRootKey(), st, s.cfg.maxEncryptions)
+	st.EncryptedKeyring, st.CurrentEpochs = keyring, epochs
+	fresh, err := newUnsealedKeys(k.copyRootKey(), st, s.cfg.maxEncryptionsPerProcessID)
 	if err != nil {
 		return nil, st, err
 	}
@@ -137,9 +137,9 @@ func (s *Seal) WithArchivedKeys(st State) (*Seal, State, error) {
 		fresh.release()
 		return nil, st, ErrSealed
 	}
-	if s.derivedSeals == nil {
-		s.derivedSeals = make(map[*Seal]struct{})
+	if s.archivedKeySeals == nil {
+		s.archivedKeySeals = make(map[*Seal]struct{})
 	}
-	s.derivedSeals[r] = struct{}{}
+	s.archivedKeySeals[r] = struct{}{}
 	return r, st, nil
 }

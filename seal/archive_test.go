@@ -67,7 +67,7 @@ func TestArchiveStreams(t *testing.T) {
 func TestReactivateArchivedKeys(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
-	aad := seal.AAD{Kind: "value", Version: 1}
+	aad := seal.AAD{RecordKind: "value", Version: 1}
 	var records [][]byte
 	for range 3 {
 		record, err := w.first.Encrypt(seal.PurposeData, aad, []byte("x"))
@@ -107,13 +107,13 @@ func TestReactivateArchivedKeys(t *testing.T) {
 			t.Error("an archived key is live:", err)
 		}
 	}
-	if len(with.Epochs) != len(st.Epochs) || bytes.Equal(with.Keyring, st.Keyring) {
+	if len(with.CurrentEpochs) != len(st.CurrentEpochs) || bytes.Equal(with.EncryptedKeyring, st.EncryptedKeyring) {
 		t.Error("not the state with another keyring")
 	}
 	if other.DropKeys(); !reader.IsSealed() {
 		t.Error("a seal left the keys of a restore")
 	}
-	st.Keyring, st.Epochs = keyring, epochs
+	st.EncryptedKeyring, st.CurrentEpochs = keyring, epochs
 	if err := peer.ReloadKeyring(st); err != nil {
 		t.Fatal(err)
 	}

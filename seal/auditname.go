@@ -8,7 +8,7 @@ import (
 )
 
 // auditPathAAD separates the names in audit records from all other ciphertexts.
-var auditPathAAD = AAD{Kind: "audit-name"}
+var auditPathAAD = AAD{RecordKind: "audit-name"}
 
 // EncryptAuditPath returns a path as an audit record keeps it: encrypted under the audit-path key, in
 // base64url. Equal paths may have equal results. Errors: ErrSealed, ErrTooLarge.

@@ -234,7 +234,7 @@ func TestUnsealAmongBadKeepers(t *testing.T) {
 	w.keepers[3].fault(faults{fetchErr: fmt.Errorf("wrapped: %w", seal.ErrOtherCluster)})
 	w.keepers[4].fault(faults{silent: true})
 	stranger := &memKeeper{name: "keeper-99", shares: map[seal.ShareRef][]byte{}}
-	s := seal.New(seal.Config{Logger: quiet, KeeperTimeout: 500 * time.Millisecond})
+	s := seal.New(seal.Config{Logger: quiet, KeeperCallTimeout: 500 * time.Millisecond})
 	defer s.DropKeys()
 
 	// With one good share, every Keeper is waited for, and the reports name each fault.
@@ -246,13 +246,13 @@ func TestUnsealAmongBadKeepers(t *testing.T) {
 	}
 	want := map[string]seal.KeeperHealth{
 		"keeper-1":  seal.HealthWrongShare,
-		"keeper-2":  seal.HealthEmpty,
-		"keeper-3":  seal.HealthStale,
-		"keeper-4":  seal.HealthForeign,
+		"keeper-2":  seal.HealthNoShare,
+		"keeper-3":  seal.HealthStaleShare,
+		"keeper-4":  seal.HealthForeignKeeper,
 		"keeper-5":  seal.HealthUnreachable,
 		"keeper-6":  seal.HealthGood,
-		"keeper-7":  seal.HealthStale,
-		"keeper-99": seal.HealthForeign,
+		"keeper-7":  seal.HealthStaleShare,
+		"keeper-99": seal.HealthForeignKeeper,
 	}
 	if got := health(reports); fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Fatalf("got %v\nwant %v", got, want)
@@ -279,7 +279,7 @@ func TestUnsealDespiteAKeeperThatHangs(t *testing.T) {
 	w := newWorld(t, 2, 2)
 	hang := &gatedKeeper{Keeper: w.keepers[0], asked: make(chan struct{}), go_: make(chan struct{})}
 	defer close(hang.go_)
-	s := seal.New(seal.Config{Logger: quiet, KeeperTimeout: 100 * time.Millisecond})
+	s := seal.New(seal.Config{Logger: quiet, KeeperCallTimeout: 100 * time.Millisecond})
 	reports, err := s.Unseal(t.Context(), w.now(), []seal.Keeper{hang, w.keepers[1]})
 	if err == nil || health(reports)["keeper-1"] != seal.HealthUnreachable {
 		t.Fatal(err, reports)
@@ -294,8 +294,8 @@ func TestUnsealRefuses(t *testing.T) {
 	with := func(change func(*seal.State)) seal.State {
 		out := st
 		set := *st.CommittedShareSet
-		set.Fingerprints, set.Keepers = slices.Clone(set.Fingerprints), slices.Clone(set.Keepers)
-		out.CommittedShareSet, out.Keyring = &set, bytes.Clone(st.Keyring)
+		set.ShareFingerprints, set.KeeperNames = slices.Clone(set.ShareFingerprints), slices.Clone(set.KeeperNames)
+		out.CommittedShareSet, out.EncryptedKeyring = &set, bytes.Clone(st.EncryptedKeyring)
 		change(&out)
 		return out
 	}
@@ -306,14 +306,15 @@ func TestUnsealRefuses(t *testing.T) {
 		"not initialized": {seal.State{}, seal.ErrNotInitialized},
 		"operator sealed": {with(func(s *seal.State) { s.Sealed = true }), seal.ErrOperatorSealed},
 		"impossible set":  {with(func(s *seal.State) { s.CommittedShareSet.Threshold = 9 }), seal.ErrInvalidShareSet},
-		"altered keyring": {with(func(s *seal.State) { s.Keyring[50] ^= 1 }), seal.ErrKeyringDecrypt},
+		"altered keyring": {with(func(s *seal.State) { s.EncryptedKeyring[50] ^= 1 }), seal.ErrKeyringDecrypt},
 		"foreign keyring": {
-			with(func(s *seal.State) { s.Keyring = foreign.now().Keyring }), seal.ErrKeyringDecrypt,
+			with(func(s *seal.State) { s.EncryptedKeyring = foreign.now().EncryptedKeyring }), seal.ErrKeyringDecrypt,
 		},
-		"no keyring":        {with(func(s *seal.State) { s.Keyring = nil }), seal.ErrKeyringDecrypt},
+		"no keyring":        {with(func(s *seal.State) { s.EncryptedKeyring = nil }), seal.ErrKeyringDecrypt},
 		"lowered threshold": {with(func(s *seal.State) { s.CommittedShareSet.Threshold = 1 }), seal.ErrRootKeyMismatch},
 		"one false fingerprint": {
-			with(func(s *seal.State) { s.CommittedShareSet.Fingerprints[2] = [32]byte{} }), seal.ErrRootKeyMismatch,
+			with(func(s *seal.State) { s.CommittedShareSet.ShareFingerprints[2] = [32]byte{} }),
+			seal.ErrRootKeyMismatch,
 		},
 	} {
 		s := seal.New(seal.Config{Logger: quiet})
@@ -340,11 +341,11 @@ func TestInspectAndRefill(t *testing.T) {
 	}
 	w.keepers[0].restart()
 	w.keepers[1].restart()
-	if err := w.keepers[1].PlaceShare(t.Context(), seal.ShareRef{Cluster: st.Cluster, Set: [16]byte{9}, Index: 2},
+	if err := w.keepers[1].PlaceShare(t.Context(), seal.ShareRef{Cluster: st.Cluster, Set: [16]byte{9}, ShareIndex: 2},
 		make([]byte, 32)); err != nil {
 		t.Fatal(err)
 	}
-	wrong := seal.ShareRef{Cluster: st.Cluster, Set: st.CommittedShareSet.ID, Index: 3}
+	wrong := seal.ShareRef{Cluster: st.Cluster, Set: st.CommittedShareSet.ID, ShareIndex: 3}
 	if err := w.keepers[2].PlaceShare(t.Context(), wrong, bytes.Repeat([]byte{7}, 32)); err != nil {
 		t.Fatal(err)
 	}
@@ -353,10 +354,10 @@ func TestInspectAndRefill(t *testing.T) {
 	given := w.all()[:5] // this peer has no address for the sixth Keeper
 
 	want := map[string]seal.KeeperHealth{
-		"keeper-1": seal.HealthEmpty,
-		"keeper-2": seal.HealthStale,
+		"keeper-1": seal.HealthNoShare,
+		"keeper-2": seal.HealthStaleShare,
 		"keeper-3": seal.HealthWrongShare,
-		"keeper-4": seal.HealthForeign,
+		"keeper-4": seal.HealthForeignKeeper,
 		"keeper-5": seal.HealthUnreachable,
 		"keeper-6": seal.HealthUnreachable,
 	}
@@ -371,15 +372,15 @@ func TestInspectAndRefill(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i, r := range reports {
-		if r.ShareIndex != i+1 || r.Refilled != (i < 3) || (i < 3) != (r.Health == seal.HealthGood) {
+		if r.ShareIndex != i+1 || r.ShareRefilled != (i < 3) || (i < 3) != (r.Health == seal.HealthGood) {
 			t.Errorf("%+v", r)
 		}
 	}
 	for i := range 3 {
 		got, err := w.keepers[i].FetchShare(t.Context(), seal.ShareRef{
-			Cluster: st.Cluster,
-			Set:     st.CommittedShareSet.ID,
-			Index:   i + 1,
+			Cluster:    st.Cluster,
+			Set:        st.CommittedShareSet.ID,
+			ShareIndex: i + 1,
 		})
 		if err != nil || !bytes.Equal(got, before[i].Bytes[:]) {
 			t.Errorf("keeper %d holds another share than before: %v", i+1, err)
@@ -455,7 +456,8 @@ func TestCollector(t *testing.T) {
 			if !errors.Is(err, want) || (want == nil) != (err == nil) {
 				t.Fatalf("got %v, want %v", err, want)
 			}
-			if p.Collected != len(have) || p.Remaining != 4-len(have) || p.Ready != (len(have) == 4) {
+			if p.CollectedShares != len(have) || p.MissingShares != 4-len(have) ||
+				p.HasEnoughShares != (len(have) == 4) {
 				t.Fatalf("%d collected: %+v", len(have), p)
 			}
 		}
@@ -486,10 +488,10 @@ func TestCollectorResetsForAnotherShareSet(t *testing.T) {
 	if err := s.UnsealWithRecoveryShares(other.now(), c); !errors.Is(err, seal.ErrForeignShare) {
 		t.Error(err)
 	}
-	if p, err := c.Add(other.now(), 2, theirs[1].Bytes[:]); err != nil || p.Collected != 1 {
+	if p, err := c.Add(other.now(), 2, theirs[1].Bytes[:]); err != nil || p.CollectedShares != 1 {
 		t.Fatal(p, err)
 	}
-	if p, err := c.Add(other.now(), 3, theirs[2].Bytes[:]); err != nil || !p.Ready {
+	if p, err := c.Add(other.now(), 3, theirs[2].Bytes[:]); err != nil || !p.HasEnoughShares {
 		t.Fatal(p, err)
 	}
 	sealed := other.now()
@@ -532,7 +534,7 @@ func TestCollectorNamesTheIndexOfAMisplacedShare(t *testing.T) {
 		index := s.Index%3 + 1
 		p, err := c.Add(w.now(), index, s.Bytes[:])
 		want := fmt.Sprintf("index %d was given, but this is share %d", index, s.Index)
-		if !strings.HasSuffix(fmt.Sprint(err), want) || p.Remaining != 0 ||
+		if !strings.HasSuffix(fmt.Sprint(err), want) || p.MissingShares != 0 ||
 			!slices.Equal(p.SubmittedIndexes, []int{1, 2, 3}) {
 			t.Errorf("%+v, %v", p, err)
 		}

@@ -19,9 +19,9 @@ type SplitOptions struct {
 	Keepers []Keeper // keepers[i] gets share i+1
 	// Number of shares, which is the number of Keepers, and of shares that recover the root key.
 	ShareCount, Threshold int
-	// AllowSingleShare permits a threshold of 1 with more than one share. Then each Keeper holds
+	// AllowThresholdOfOne permits a threshold of 1 with more than one share. Then each Keeper holds
 	// the root key and can unseal alone.
-	AllowSingleShare bool
+	AllowThresholdOfOne bool
 }
 
 // Initialize creates the root key and the keyring of a cluster, and unseals this process. It has
@@ -91,11 +91,11 @@ func (s *Seal) checkKeepersUnused(ctx context.Context, cluster ClusterRef, keepe
 		reports[i] = KeeperReport{Name: k.Name(), ShareIndex: i + 1, Health: HealthGood}
 		if slots, err := k.ListShares(ctx); err == nil &&
 			slices.ContainsFunc(slots, func(s ShareRef) bool { return s.Cluster.ID != cluster.ID }) {
-			reports[i].Health, reports[i].Detail = HealthForeign, ErrOtherCluster.Error()
+			reports[i].Health, reports[i].Detail = HealthForeignKeeper, ErrOtherCluster.Error()
 		}
 	})
 	for _, r := range reports {
-		taken = taken || r.Health == HealthForeign
+		taken = taken || r.Health == HealthForeignKeeper
 	}
 	if taken {
 		return &SharePlacementError{Reports: reports}
@@ -110,7 +110,7 @@ func (s SplitOptions) validate() error {
 		return fmt.Errorf("%w: %d shares with a threshold of %d; must be 1 ≤ threshold ≤ shares ≤ %d",
 			ErrInvalidShareSet, n, t, MaxShares)
 	}
-	if t == 1 && n > 1 && !s.AllowSingleShare {
+	if t == 1 && n > 1 && !s.AllowThresholdOfOne {
 		return fmt.Errorf("%w: with a threshold of 1 each of the %d Keepers holds the whole root key; "+
 			"choose 2 or more, or allow it explicitly (--allow-single-share)", ErrInvalidShareSet, n)
 	}
@@ -149,15 +149,15 @@ type shareSetProposal struct {
 func newShareSetProposal(id [16]byte, cluster ClusterRef, split SplitOptions) (*shareSetProposal, error) {
 	p := &shareSetProposal{
 		rootKey:  newRootKey(),
-		shareSet: ShareSet{ID: id, Shares: split.ShareCount, Threshold: split.Threshold},
+		shareSet: ShareSet{ID: id, ShareCount: split.ShareCount, Threshold: split.Threshold},
 		cluster:  cluster,
 		keepers:  split.Keepers,
 	}
 	var err error
 	if p.shares, err = splitRootKey(p.rootKey.Bytes(), id, split.ShareCount, split.Threshold); err == nil {
 		for i, part := range p.shares {
-			p.shareSet.Fingerprints = append(p.shareSet.Fingerprints, shareFingerprint(id, i+1, part.Bytes()))
-			p.shareSet.Keepers = append(p.shareSet.Keepers, split.Keepers[i].Name())
+			p.shareSet.ShareFingerprints = append(p.shareSet.ShareFingerprints, shareFingerprint(id, i+1, part.Bytes()))
+			p.shareSet.KeeperNames = append(p.shareSet.KeeperNames, split.Keepers[i].Name())
 		}
 		err = p.shareSet.Validate()
 	}
@@ -217,17 +217,17 @@ func (s *Seal) commitShareSet(
 	if k, err = newUnsealedKeys(p.rootKey, State{
 		Cluster:           p.cluster,
 		CommittedShareSet: &p.shareSet,
-		Keyring:           sealed,
+		EncryptedKeyring:  sealed,
 		SealGeneration:    p.sealGeneration,
-	}, s.cfg.maxEncryptions); err != nil {
+	}, s.cfg.maxEncryptionsPerProcessID); err != nil {
 		return nil, err
 	}
 	failpoint.Hit(failpoint.BeforeShareSetCommit)
 	err = ledger.CommitShareSet(ctx, ShareSetCommit{
-		Set:         p.shareSet.ID,
-		Incarnation: p.incarnation,
-		Keyring:     sealed,
-		Epochs:      currentEpochs(ring),
+		Set:              p.shareSet.ID,
+		Incarnation:      p.incarnation,
+		EncryptedKeyring: sealed,
+		CurrentEpochs:    currentEpochs(ring),
 	}, p.sealGeneration)
 	if err == nil {
 		failpoint.Hit(failpoint.AfterShareSetCommit)
@@ -258,21 +258,21 @@ func (s *Seal) placeAllShares(ctx context.Context, p *shareSetProposal) error {
 
 func placeShare(ctx context.Context, k Keeper, ref ShareRef, share []byte) KeeperReport {
 	if err := k.PlaceShare(ctx, ref, share); err != nil {
-		return failureReport(k.Name(), ref.Index, err)
+		return failureReport(k.Name(), ref.ShareIndex, err)
 	}
 	held, err := verifyHoldsShare(ctx, k, ref, share)
 	switch {
 	case err != nil:
-		return failureReport(k.Name(), ref.Index, err)
+		return failureReport(k.Name(), ref.ShareIndex, err)
 	case !held:
 		return KeeperReport{
 			Name:       k.Name(),
-			ShareIndex: ref.Index,
+			ShareIndex: ref.ShareIndex,
 			Health:     HealthWrongShare,
 			Detail:     "the Keeper cannot prove that it stored the share",
 		}
 	}
-	return KeeperReport{Name: k.Name(), ShareIndex: ref.Index, Health: HealthGood}
+	return KeeperReport{Name: k.Name(), ShareIndex: ref.ShareIndex, Health: HealthGood}
 }
 
 // verifyHoldsShare asks the Keeper to prove that it has the share, and reports whether the proof is right.
@@ -291,7 +291,7 @@ func verifyHoldsShare(ctx context.Context, k Keeper, ref ShareRef, share []byte)
 // shows this.
 func (s *Seal) activateNewShareSet(ctx context.Context, ledger StateLog, p *shareSetProposal) {
 	// The Keepers must learn this even if the caller has stopped waiting.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*s.cfg.KeeperTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*s.cfg.KeeperCallTimeout)
 	defer cancel()
 	switch st, err := ledger.State(ctx); {
 	case err != nil:
@@ -320,7 +320,7 @@ func (s *Seal) forEachKeeper(ctx context.Context, keepers []Keeper, f func(ctx c
 	var wg sync.WaitGroup
 	for i, k := range keepers {
 		wg.Go(func() {
-			ctx, cancel := context.WithTimeout(ctx, s.cfg.KeeperTimeout)
+			ctx, cancel := context.WithTimeout(ctx, s.cfg.KeeperCallTimeout)
 			defer cancel()
 			f(ctx, i, k)
 		})

@@ -89,9 +89,9 @@ func TestAnyThresholdRecoversAndFewerDoNot(t *testing.T) {
 			t.Fatal("circl recovers another root key")
 		}
 		// A fingerprint matches one share, at one index, of one set.
-		f := ShareSet{ID: set, Shares: n, Threshold: k}
+		f := ShareSet{ID: set, ShareCount: n, Threshold: k}
 		for i, s := range shares {
-			f.Fingerprints = append(f.Fingerprints, shareFingerprint(set, i+1, s.Bytes()))
+			f.ShareFingerprints = append(f.ShareFingerprints, shareFingerprint(set, i+1, s.Bytes()))
 		}
 		at := order[0]
 		bit := rapid.IntRange(0, 255).Draw(t, "bit")
@@ -110,7 +110,7 @@ func TestAnyThresholdRecoversAndFewerDoNot(t *testing.T) {
 		case !f.matchesRootKey(root.Bytes()):
 			t.Fatal("the set is not made from its root key")
 		}
-		f.Fingerprints[at][0] ^= 1
+		f.ShareFingerprints[at][0] ^= 1
 		if f.matchesRootKey(root.Bytes()) {
 			t.Fatal("an altered set is made from the root key")
 		}
@@ -161,7 +161,7 @@ func unsealedFor(t testing.TB, c Config) *Seal {
 	t.Helper()
 	s := quietSeal(c)
 	root := newRootKey()
-	cluster, set := ClusterRef{ID: newID(), Incarnation: 1}, ShareSet{ID: newID(), Shares: 1, Threshold: 1}
+	cluster, set := ClusterRef{ID: newID(), Incarnation: 1}, ShareSet{ID: newID(), ShareCount: 1, Threshold: 1}
 	ring, err := sealKeyring(root.Bytes(), cluster, set.ID, newKeyring(time.Now()))
 	if err != nil {
 		t.Fatal(err)
@@ -169,8 +169,8 @@ func unsealedFor(t testing.TB, c Config) *Seal {
 	k, err := newUnsealedKeys(root, State{
 		Cluster:           cluster,
 		CommittedShareSet: &set,
-		Keyring:           ring,
-	}, s.cfg.maxEncryptions)
+		EncryptedKeyring:  ring,
+	}, s.cfg.maxEncryptionsPerProcessID)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -183,7 +183,7 @@ func unsealedFor(t testing.TB, c Config) *Seal {
 
 func TestProcessIDIsReplacedAtEncryptionLimit(t *testing.T) {
 	t.Parallel()
-	s := unsealedFor(t, Config{maxEncryptions: 10})
+	s := unsealedFor(t, Config{maxEncryptionsPerProcessID: 10})
 	processes := make(map[string]int)
 	var blobs [][]byte
 	for range 35 {
@@ -211,7 +211,7 @@ func TestProcessIDIsReplacedAtEncryptionLimit(t *testing.T) {
 
 func TestCipherCacheIsBoundedAndUnpolluted(t *testing.T) {
 	t.Parallel()
-	s := unsealedFor(t, Config{maxEncryptions: 1}) // each record has a new process id
+	s := unsealedFor(t, Config{maxEncryptionsPerProcessID: 1}) // each record has a new process id
 	k := s.keys.Load()
 	for range maxCachedCiphers + 50 {
 		b, err := s.Encrypt(PurposeData, AAD{}, nil)
@@ -226,7 +226,7 @@ func TestCipherCacheIsBoundedAndUnpolluted(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if n := len(k.ciphers.entries); n != maxCachedCiphers {
+	if n := len(k.decryptionCipherCache.entries); n != maxCachedCiphers {
 		t.Errorf("%d cached ciphers", n)
 	}
 }
@@ -246,7 +246,7 @@ func TestHashCacheIsBounded(t *testing.T) {
 		return hashed
 	}
 	first := hash("first")
-	for i := range maxCachedHashes + 50 {
+	for i := range maxPathCacheEntries + 50 {
 		hash(strconv.Itoa(i))
 	}
 	hash(strings.Repeat("x", maxCachedPathLen+1))
@@ -254,10 +254,10 @@ func TestHashCacheIsBounded(t *testing.T) {
 	for name := range k.pathHashCache.entries {
 		size += len(name)
 	}
-	if n := len(k.pathHashCache.entries); n != maxCachedHashes || size > maxCachedHashes*len("12345") {
+	if n := len(k.pathHashCache.entries); n != maxPathCacheEntries || size > maxPathCacheEntries*len("12345") {
 		t.Errorf("%d names with %d bytes are kept", n, size)
 	}
-	for _, name := range []string{"first", "first", "50", strconv.Itoa(maxCachedHashes)} {
+	for _, name := range []string{"first", "first", "50", strconv.Itoa(maxPathCacheEntries)} {
 		all, err := s.HashPaths(name)
 		if err != nil || !slices.Equal(all, []string{hash(name)}) {
 			t.Errorf("%s: %s, not %s: %v", name, hash(name), all, err)
@@ -295,11 +295,11 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 	root := newRootKey()
 	secret := bytes.Clone(root.Bytes())
 	st := State{Cluster: ClusterRef{ID: newID(), Incarnation: 1}, CommittedShareSet: &ShareSet{
-		ID:           newID(),
-		Shares:       1,
-		Threshold:    1,
-		Fingerprints: make([][32]byte, 1),
-		Keepers:      []string{"none that could be asked"},
+		ID:                newID(),
+		ShareCount:        1,
+		Threshold:         1,
+		ShareFingerprints: make([][32]byte, 1),
+		KeeperNames:       []string{"none that could be asked"},
 	}}
 	ring := newKeyring(time.Now())
 	wrap := func() []byte {
@@ -309,8 +309,8 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 		}
 		return sealed
 	}
-	st.Keyring = wrap()
-	k, err := newUnsealedKeys(root, st, maxEncryptions)
+	st.EncryptedKeyring = wrap()
+	k, err := newUnsealedKeys(root, st, maxEncryptionsPerProcessID)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -328,9 +328,9 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 		r.Epochs = append(next.Rings[i].Epochs, r.Epochs...)
 	}
 	good := st
-	good.Keyring = wrap()
+	good.EncryptedKeyring = wrap()
 	bad := good
-	bad.Keyring = append(bytes.Clone(good.Keyring), 0)
+	bad.EncryptedKeyring = append(bytes.Clone(good.EncryptedKeyring), 0)
 	if err := s.ReloadKeyring(bad); !errors.Is(err, ErrKeyringDecrypt) || s.IsSealed() {
 		t.Fatalf("a bad keyring: %v, sealed %v", err, s.IsSealed())
 	}
@@ -439,21 +439,21 @@ func FuzzSealedKeyring(f *testing.F) {
 
 func FuzzRecord(f *testing.F) {
 	s := unsealedFor(f, Config{})
-	good, err := s.Encrypt(PurposeData, AAD{Kind: "k"}, []byte("x"))
+	good, err := s.Encrypt(PurposeData, AAD{RecordKind: "k"}, []byte("x"))
 	if err != nil {
 		f.Fatal(err)
 	}
-	nonce, ct, err := s.EncryptDetached([]byte("x"))
+	nonce, ct, err := s.EncryptDetachedNonce([]byte("x"))
 	if err != nil {
 		f.Fatal(err)
 	}
 	f.Add(good, nonce[:])
 	f.Add(ct, nonce[:])
 	f.Fuzz(func(t *testing.T, b, n []byte) {
-		if _, err := s.Decrypt(PurposeData, AAD{Kind: "k"}, b); err == nil && !bytes.Equal(b, good) {
+		if _, err := s.Decrypt(PurposeData, AAD{RecordKind: "k"}, b); err == nil && !bytes.Equal(b, good) {
 			t.Fatal("a forged record opened")
 		}
-		if _, err := s.DecryptDetached(n, b); err == nil && !(bytes.Equal(b, ct) && bytes.Equal(n, nonce[:])) {
+		if _, err := s.DecryptDetachedNonce(n, b); err == nil && !(bytes.Equal(b, ct) && bytes.Equal(n, nonce[:])) {
 			t.Fatal("a forged wire ciphertext opened")
 		}
 		CiphertextEpochID(b)
@@ -545,8 +545,8 @@ func TestPreviousKeysStayBriefly(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		st.Keyring = sealed
-		k, err := newUnsealedKeys(root, st, maxEncryptions)
+		st.EncryptedKeyring = sealed
+		k, err := newUnsealedKeys(root, st, maxEncryptionsPerProcessID)
 		if err != nil {
 			t.Fatal(err)
 		}

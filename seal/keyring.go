@@ -33,9 +33,9 @@ const (
 	keySize       = 32
 	// maxKeyringBytes bounds the size of a keyring that is opened: 6 purposes with thousands of epochs
 	// each.
-	maxKeyringBytes = 4 << 20
-	maxEpochs       = 1 << 15
-	keyringOverhead = 1 + nonceSize + gcmTagSize
+	maxKeyringBytes     = 4 << 20
+	maxEpochsPerKeyring = 1 << 15
+	keyringOverhead     = 1 + nonceSize + gcmTagSize
 )
 
 // newKeyring returns a keyring with one new epoch for each purpose.
@@ -72,13 +72,13 @@ func currentEpochs(ring *sealpb.Keyring) []KeyEpochRef {
 	return out
 }
 
-func keyringContext(c ClusterRef, shareSetID [16]byte) [][]byte {
+func keyringKDFContext(c ClusterRef, shareSetID [16]byte) [][]byte {
 	return [][]byte{c.ID[:], binary.BigEndian.AppendUint64(nil, c.Incarnation), shareSetID[:]}
 }
 
 func keyringCipher(root []byte, c ClusterRef, shareSetID [16]byte) (cipher.AEAD, error) {
 	key, err := hkdf.Key(sha256.New, root, nil,
-		kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(c, shareSetID)...),
+		kdfLabel("spike-ha/seal/1/keyring-key", keyringKDFContext(c, shareSetID)...),
 		keySize)
 	if err != nil {
 		return nil, fmt.Errorf("seal: failed to derive the key that encrypts the keyring: %w", err)
@@ -89,11 +89,11 @@ func keyringCipher(root []byte, c ClusterRef, shareSetID [16]byte) (cipher.AEAD,
 
 // sealKeyring encrypts a keyring for the ledger.
 func sealKeyring(root []byte, c ClusterRef, shareSetID [16]byte, ring *sealpb.Keyring) (sealed []byte, err error) {
-	erase.Do(func() { sealed, err = sealKeyringUnerased(root, c, shareSetID, ring) })
+	erase.Do(func() { sealed, err = sealKeyringWithoutErasure(root, c, shareSetID, ring) })
 	return slices.Clone(sealed), err
 }
 
-func sealKeyringUnerased(root []byte, c ClusterRef, shareSetID [16]byte, ring *sealpb.Keyring) ([]byte, error) {
+func sealKeyringWithoutErasure(root []byte, c ClusterRef, shareSetID [16]byte, ring *sealpb.Keyring) ([]byte, error) {
 	aead, err := keyringCipher(root, c, shareSetID)
 	if err != nil {
 		return nil, err
@@ -103,17 +103,17 @@ func sealKeyringUnerased(root []byte, c ClusterRef, shareSetID [16]byte, ring *s
 		return nil, err
 	}
 	defer locked.Wipe(plain)
-	aad := kdfLabel("spike-ha/seal/1/keyring", keyringContext(c, shareSetID)...)
+	aad := kdfLabel("spike-ha/seal/1/keyring", keyringKDFContext(c, shareSetID)...)
 	return aead.Seal([]byte{keyringFormat}, nil, plain, []byte(aad)), nil
 }
 
 // openKeyring decrypts the result of sealKeyring. Every error wraps ErrKeyringDecrypt.
 func openKeyring(root []byte, c ClusterRef, shareSetID [16]byte, sealed []byte) (ring *sealpb.Keyring, err error) {
-	erase.Do(func() { ring, err = openKeyringUnerased(root, c, shareSetID, sealed) })
+	erase.Do(func() { ring, err = openKeyringWithoutErasure(root, c, shareSetID, sealed) })
 	return ring, err
 }
 
-func openKeyringUnerased(root []byte, c ClusterRef, shareSetID [16]byte, sealed []byte) (*sealpb.Keyring, error) {
+func openKeyringWithoutErasure(root []byte, c ClusterRef, shareSetID [16]byte, sealed []byte) (*sealpb.Keyring, error) {
 	switch {
 	case len(sealed) < keyringOverhead || len(sealed) > maxKeyringBytes:
 		return nil, fmt.Errorf("%w: invalid keyring size of %d bytes", ErrKeyringDecrypt, len(sealed))
@@ -124,7 +124,7 @@ func openKeyringUnerased(root []byte, c ClusterRef, shareSetID [16]byte, sealed 
 	if err != nil {
 		return nil, err
 	}
-	aad := kdfLabel("spike-ha/seal/1/keyring", keyringContext(c, shareSetID)...)
+	aad := kdfLabel("spike-ha/seal/1/keyring", keyringKDFContext(c, shareSetID)...)
 	plain, err := aead.Open(nil, nil, sealed[1:], []byte(aad))
 	if err != nil {
 		return nil, ErrKeyringDecrypt
@@ -190,7 +190,7 @@ func checkKeyring(ring *sealpb.Keyring, plain []byte) error {
 	if n := len(ring.GetInheritedFrom()); n != 0 && n != 16 {
 		return fmt.Errorf("%w: the id of the keyring's previous share set is invalid", ErrKeyringDecrypt)
 	}
-	if len(ids) > maxEpochs {
+	if len(ids) > maxEpochsPerKeyring {
 		return fmt.Errorf("%w: too many key epochs (%d) in the keyring", ErrKeyringDecrypt, len(ids))
 	}
 	again, err := proto.MarshalOptions{Deterministic: true}.Marshal(ring)

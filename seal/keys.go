@@ -17,15 +17,15 @@ import (
 
 const (
 	processIDSize = 16
-	// maxEncryptions bounds the encryptions of one process id. NIST SP 800-38D allows 2^32 random
+	// maxEncryptionsPerProcessID bounds the encryptions of one process id. NIST SP 800-38D allows 2^32 random
 	// nonces of 96 bits under one key. Half of that leaves room for uncounted ones.
-	maxEncryptions = 1 << 31
+	maxEncryptionsPerProcessID = 1 << 31
 	// maxCachedCiphers bounds the cache of derived keys for decryption. Each entry takes about 1 KiB.
 	// There is one for each combination of epoch and start of a peer.
 	maxCachedCiphers = 2048
-	// maxCachedHashes bounds the caches of HashPath and EncryptAuditPath, and maxCachedPathLen their names. So they
+	// maxPathCacheEntries bounds the caches of HashPath and EncryptAuditPath, and maxCachedPathLen their names. So they
 	// take at most 32 MiB, whatever callers ask for.
-	maxCachedHashes, maxCachedPathLen = 1 << 14, 512
+	maxPathCacheEntries, maxCachedPathLen = 1 << 14, 512
 )
 
 type (
@@ -45,28 +45,28 @@ type keyringKey struct {
 type unsealedKeys struct {
 	refCount atomic.Int64
 
-	cluster            ClusterRef
-	shareSet           ShareSet
-	keyringHash        [32]byte
-	hasInheritedEpochs bool // the epochs in use were made under a previous root key
+	cluster                 ClusterRef
+	shareSet                ShareSet
+	keyringHash             [32]byte
+	hasKeysFromPreviousRoot bool // the epochs in use were made under a previous root key
 	// sealGeneration is that of the newest state that is known to have this keyring.
 	sealGeneration atomic.Uint64
 
-	rootKey        *locked.Buffer
-	keyMemory      *locked.Buffer             // all epoch keys and the MAC keys
-	epochs         map[epochID]*keyringKey    // every epoch
-	currentEpochs  map[KeyPurpose]*keyringKey // newest epoch of each purpose
-	macs           map[macCacheKey]*macPool   // MACs of every epoch of the MAC purposes
-	maxEncryptions uint64                     // encryptions per process id
-	encryptor      atomic.Pointer[encryptor]
-	encryptorMu    sync.Mutex // held while a new writer is made
-	proofKeyCache  shareProofKeyCache
+	rootKey                    *locked.Buffer
+	keyMemory                  *locked.Buffer             // all epoch keys and the MAC keys
+	keysByEpochID              map[epochID]*keyringKey    // every epoch
+	currentKeyByPurpose        map[KeyPurpose]*keyringKey // newest epoch of each purpose
+	macPoolsByEpochAndUse      map[macCacheKey]*macPool   // MACs of every epoch of the MAC purposes
+	maxEncryptionsPerProcessID uint64                     // encryptions per process id
+	encryptor                  atomic.Pointer[encryptor]
+	encryptorMu                sync.Mutex // held while a new writer is made
+	proofKeyCache              shareProofKeyCache
 
 	// previousKeys holds the previous keys for a while, then nil. Operations that began earlier may have
 	// records whose key is archived by now.
 	previousKeys atomic.Pointer[unsealedKeys]
 
-	ciphers *boundedCache[cipherCacheKey, cipher.AEAD] // derived keys that have opened something
+	decryptionCipherCache *boundedCache[cipherCacheKey, cipher.AEAD] // derived keys that have opened something
 	// results of HashPath by name; both were allocated within erase.Do
 	pathHashCache      *boundedCache[string, string]
 	encryptedPathCache *boundedCache[string, string] // results of EncryptAuditPath by name, likewise
@@ -78,8 +78,8 @@ type cipherCacheKey struct {
 }
 
 type macCacheKey struct {
-	epoch epochID
-	use   string
+	epoch  epochID
+	macUse string
 }
 
 // encryptor has what this process encrypts with: one process id, its subkeys, and a count of their
@@ -87,7 +87,7 @@ type macCacheKey struct {
 type encryptor struct {
 	processID       processID
 	encryptionCount atomic.Uint64
-	ciphers         map[KeyPurpose]*epochCipher
+	cipherByPurpose map[KeyPurpose]*epochCipher
 }
 
 type epochCipher struct {
@@ -95,35 +95,35 @@ type epochCipher struct {
 	aead  cipher.AEAD
 }
 
-// macUses is the use of the MACs of each purpose.
-var macUses = map[KeyPurpose]string{
-	PurposePath:      macUseLookupToken,
-	PurposeAuditPath: macUseAuditPath,
-	PurposeTokenMAC:  macUseFingerprint,
-	PurposeArchive:   macUseArchiveName,
+// macUseByPurpose is the use of the MACs of each purpose.
+var macUseByPurpose = map[KeyPurpose]string{
+	PurposePath:           macUseLookupToken,
+	PurposeAuditPath:      macUseAuditPath,
+	PurposeFingerprintMAC: macUseFingerprint,
+	PurposeArchive:        macUseArchiveName,
 }
 
 // newUnsealedKeys opens the keyring of st with root, and takes over root. The caller gets one reference.
 func newUnsealedKeys(root *locked.Buffer, st State, maxEncryptionsPerKey uint64) (*unsealedKeys, error) {
-	ring, err := openKeyring(root.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.Keyring)
+	ring, err := openKeyring(root.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.EncryptedKeyring)
 	if err != nil {
 		root.Destroy()
 		return nil, err
 	}
 	defer wipeKeyring(ring)
 	k := &unsealedKeys{
-		cluster:            st.Cluster,
-		shareSet:           *st.CommittedShareSet,
-		keyringHash:        [32]byte(sha256Sum(st.Keyring)),
-		hasInheritedEpochs: len(ring.GetInheritedFrom()) > 0,
-		rootKey:            root,
-		maxEncryptions:     maxEncryptionsPerKey,
-		epochs:             make(map[epochID]*keyringKey),
-		currentEpochs:      make(map[KeyPurpose]*keyringKey),
-		macs:               make(map[macCacheKey]*macPool),
-		ciphers:            newCache[cipherCacheKey, cipher.AEAD](maxCachedCiphers),
-		pathHashCache:      newCache[string, string](maxCachedHashes),
-		encryptedPathCache: newCache[string, string](maxCachedHashes),
+		cluster:                    st.Cluster,
+		shareSet:                   *st.CommittedShareSet,
+		keyringHash:                [32]byte(sha256Sum(st.EncryptedKeyring)),
+		hasKeysFromPreviousRoot:    len(ring.GetInheritedFrom()) > 0,
+		rootKey:                    root,
+		maxEncryptionsPerProcessID: maxEncryptionsPerKey,
+		keysByEpochID:              make(map[epochID]*keyringKey),
+		currentKeyByPurpose:        make(map[KeyPurpose]*keyringKey),
+		macPoolsByEpochAndUse:      make(map[macCacheKey]*macPool),
+		decryptionCipherCache:      newCache[cipherCacheKey, cipher.AEAD](maxCachedCiphers),
+		pathHashCache:              newCache[string, string](maxPathCacheEntries),
+		encryptedPathCache:         newCache[string, string](maxPathCacheEntries),
 	}
 	k.refCount.Store(1)
 	k.sealGeneration.Store(st.SealGeneration)
@@ -146,7 +146,7 @@ func (k *unsealedKeys) loadKeyring(ring *sealpb.Keyring) error {
 	size := 0
 	for _, r := range ring.GetRings() {
 		size += len(r.GetEpochs()) * keySize
-		if macUses[KeyPurpose(r.GetPurpose())] != "" {
+		if macUseByPurpose[KeyPurpose(r.GetPurpose())] != "" {
 			size += len(r.GetEpochs()) * keySize
 		}
 	}
@@ -162,17 +162,17 @@ func (k *unsealedKeys) loadKeyring(ring *sealpb.Keyring) error {
 		p := KeyPurpose(r.GetPurpose())
 		for i, e := range r.GetEpochs() {
 			ep := &keyringKey{id: epochID(e.GetId()), purpose: p, key: store(e.GetKey())}
-			k.epochs[ep.id] = ep
+			k.keysByEpochID[ep.id] = ep
 			if i == 0 {
-				k.currentEpochs[p] = ep
+				k.currentKeyByPurpose[p] = ep
 			}
-			if use := macUses[p]; use != "" {
+			if use := macUseByPurpose[p]; use != "" {
 				derived, err := hkdf.Key(sha256.New, ep.key, nil,
 					kdfLabel("spike-ha/seal/1/mac-key", []byte(use), ep.id[:]), keySize)
 				if err != nil {
 					return fmt.Errorf("seal: failed to derive a MAC key: %w", err)
 				}
-				k.macs[macCacheKey{ep.id, use}] = newMACPool(store(derived))
+				k.macPoolsByEpochAndUse[macCacheKey{ep.id, use}] = newMACPool(store(derived))
 				locked.Wipe(derived)
 			}
 		}
@@ -211,7 +211,7 @@ func (k *unsealedKeys) release() {
 	k.keyMemory.Destroy()
 	k.proofKeyCache.keys.Destroy()
 	k.encryptor.Store(nil)
-	k.macs, k.ciphers, k.pathHashCache, k.encryptedPathCache = nil, nil, nil, nil
+	k.macPoolsByEpochAndUse, k.decryptionCipherCache, k.pathHashCache, k.encryptedPathCache = nil, nil, nil, nil
 	erase.ScheduleGC() // ciphers, MACs and names are on the heap
 }
 
@@ -239,14 +239,14 @@ func (e *keyringKey) deriveCipher(process processID) (aead cipher.AEAD, err erro
 }
 
 func (k *unsealedKeys) newEncryptor() (*encryptor, error) {
-	w := &encryptor{ciphers: make(map[KeyPurpose]*epochCipher, len(k.currentEpochs))}
+	w := &encryptor{cipherByPurpose: make(map[KeyPurpose]*epochCipher, len(k.currentKeyByPurpose))}
 	rand.Read(w.processID[:])
-	for p, e := range k.currentEpochs {
+	for p, e := range k.currentKeyByPurpose {
 		aead, err := e.deriveCipher(w.processID)
 		if err != nil {
 			return nil, err
 		}
-		w.ciphers[p] = &epochCipher{epoch: e.id, aead: aead}
+		w.cipherByPurpose[p] = &epochCipher{epoch: e.id, aead: aead}
 	}
 	return w, nil
 }
@@ -255,12 +255,12 @@ func (k *unsealedKeys) newEncryptor() (*encryptor, error) {
 // process id together, which is stricter than one count per subkey.
 func (k *unsealedKeys) nextEncryptor() (*encryptor, error) {
 	w := k.encryptor.Load()
-	if w.encryptionCount.Add(1) <= k.maxEncryptions {
+	if w.encryptionCount.Add(1) <= k.maxEncryptionsPerProcessID {
 		return w, nil
 	}
 	k.encryptorMu.Lock()
 	defer k.encryptorMu.Unlock()
-	if w = k.encryptor.Load(); w.encryptionCount.Add(1) <= k.maxEncryptions {
+	if w = k.encryptor.Load(); w.encryptionCount.Add(1) <= k.maxEncryptionsPerProcessID {
 		return w, nil // another goroutine has renewed it in the meantime
 	}
 	w, err := k.newEncryptor()
@@ -275,7 +275,7 @@ func (k *unsealedKeys) nextEncryptor() (*encryptor, error) {
 // decrypt decrypts a record that the given process encrypted under an epoch of purpose p. It caches a
 // derived key only after a successful decryption. So invented process ids cannot evict useful keys.
 func (k *unsealedKeys) decrypt(p KeyPurpose, id epochID, process processID, sealed, aad []byte) ([]byte, error) {
-	e := k.epochs[id]
+	e := k.keysByEpochID[id]
 	if e == nil {
 		if prior := k.previousKeys.Load(); prior != nil && prior.retain() {
 			defer prior.release()
@@ -286,7 +286,7 @@ func (k *unsealedKeys) decrypt(p KeyPurpose, id epochID, process processID, seal
 		return nil, ErrDecrypt
 	}
 	at := cipherCacheKey{id, process}
-	aead, cached := k.ciphers.get(at)
+	aead, cached := k.decryptionCipherCache.get(at)
 	if !cached {
 		var err error
 		if aead, err = e.deriveCipher(process); err != nil {
@@ -304,7 +304,7 @@ func (k *unsealedKeys) decrypt(p KeyPurpose, id epochID, process processID, seal
 		return nil, ErrDecrypt
 	}
 	if !cached {
-		k.ciphers.put(at, aead)
+		k.decryptionCipherCache.put(at, aead)
 	}
 	return plain, nil
 }
@@ -317,15 +317,15 @@ func (k *unsealedKeys) belongsTo(st State) bool {
 // hasAllRecordKeys reports whether k has all keys that the records of st may need. After a restore, they may
 // need keys that were archived.
 func (k *unsealedKeys) hasAllRecordKeys(st State) bool {
-	for _, e := range st.Epochs {
-		if have := k.currentEpochs[e.Purpose]; have == nil || !bytes.Equal(have.id[:], e.ID) {
+	for _, e := range st.CurrentEpochs {
+		if have := k.currentKeyByPurpose[e.Purpose]; have == nil || !bytes.Equal(have.id[:], e.ID) {
 			return false
 		}
 	}
-	return len(st.Epochs) > 0 && st.SealGeneration <= k.sealGeneration.Load()
+	return len(st.CurrentEpochs) > 0 && st.SealGeneration <= k.sealGeneration.Load()
 }
 
 // isUpToDate reports whether k has the keyring of the state, so that nothing needs reloading.
 func (k *unsealedKeys) isUpToDate(st State) bool {
-	return k.belongsTo(st) && bytes.Equal(k.keyringHash[:], sha256Sum(st.Keyring))
+	return k.belongsTo(st) && bytes.Equal(k.keyringHash[:], sha256Sum(st.EncryptedKeyring))
 }

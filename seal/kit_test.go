@@ -83,13 +83,13 @@ func (l *ledger) CommitShareSet(_ context.Context, c seal.ShareSetCommit, genera
 	case l.state.PendingShareSet == nil || l.state.PendingShareSet.ID != c.Set:
 		l.mu.Unlock()
 		return seal.ErrKeyChangeSuperseded
-	case len(c.Epochs) != 6 || c.Incarnation != 0 && c.Incarnation < l.state.Cluster.Incarnation:
+	case len(c.CurrentEpochs) != 6 || c.Incarnation != 0 && c.Incarnation < l.state.Cluster.Incarnation:
 		l.mu.Unlock()
-		return fmt.Errorf("%d epochs, incarnation %d", len(c.Epochs), c.Incarnation)
+		return fmt.Errorf("%d epochs, incarnation %d", len(c.CurrentEpochs), c.Incarnation)
 	}
-	l.state.CommittedShareSet, l.state.PendingShareSet, l.state.Keyring = l.state.PendingShareSet, nil,
-		slices.Clone(c.Keyring)
-	l.state.Epochs = c.Epochs
+	l.state.CommittedShareSet, l.state.PendingShareSet, l.state.EncryptedKeyring = l.state.PendingShareSet, nil,
+		slices.Clone(c.EncryptedKeyring)
+	l.state.CurrentEpochs = c.CurrentEpochs
 	l.state.Cluster.Incarnation = max(l.state.Cluster.Incarnation, c.Incarnation)
 	l.mu.Unlock()
 	return run(l.afterCommit)
@@ -124,11 +124,11 @@ func (l *ledger) ReplaceKeyring(
 		l.mu.Unlock()
 		return seal.ErrShareSetPending
 	case l.state.CommittedShareSet == nil || l.state.CommittedShareSet.ID != id ||
-		!bytes.Equal(l.state.Keyring, oldKeyring):
+		!bytes.Equal(l.state.EncryptedKeyring, oldKeyring):
 		l.mu.Unlock()
 		return seal.ErrKeyChangeSuperseded
 	}
-	l.state.Keyring, l.state.Epochs = slices.Clone(keyring), epochs
+	l.state.EncryptedKeyring, l.state.CurrentEpochs = slices.Clone(keyring), epochs
 	l.mu.Unlock()
 	return run(l.afterCommit)
 }
@@ -293,10 +293,10 @@ func newWorld(t testing.TB, n, threshold int) *world {
 	t.Helper()
 	w := &world{newLedger(), newKeepers(n), seal.New(seal.Config{Logger: quiet})}
 	if err := w.first.Initialize(context.Background(), w.ledger, seal.SplitOptions{
-		Keepers:          w.all(),
-		ShareCount:       n,
-		Threshold:        threshold,
-		AllowSingleShare: true,
+		Keepers:             w.all(),
+		ShareCount:          n,
+		Threshold:           threshold,
+		AllowThresholdOfOne: true,
 	}); err != nil {
 		t.Fatal(err)
 	}
@@ -360,7 +360,7 @@ func (w *world) collected(t *testing.T) *seal.ShareCollector {
 // withSet returns st with a changed copy of its committed set.
 func withSet(st seal.State, change func(*seal.ShareSet)) seal.State {
 	set := *st.CommittedShareSet
-	set.Fingerprints, set.Keepers = slices.Clone(set.Fingerprints), slices.Clone(set.Keepers)
+	set.ShareFingerprints, set.KeeperNames = slices.Clone(set.ShareFingerprints), slices.Clone(set.KeeperNames)
 	change(&set)
 	st.CommittedShareSet = &set
 	return st

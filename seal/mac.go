@@ -23,7 +23,7 @@ const (
 )
 
 // LookupToken returns the name under which the state machine stores a record. It is a MAC of kind and
-// name under the newest path key, so the state machine does not learn the name. keyID is the id of
+// name under the newest path key, so the state machine does not learn the name. pathKeyID is the id of
 // that key. Tokens of different kinds never collide. Errors: ErrSealed, ErrTooLarge.
 func (s *Seal) LookupToken(kind, name string) (token [32]byte, keyID []byte, err error) {
 	return s.mac(PurposePath, nil, []byte(kind), []byte(name))
@@ -75,7 +75,7 @@ func (s *Seal) HashPaths(path string) ([]string, error) {
 	}
 	defer k.release()
 	var list []string
-	for id, e := range k.epochs {
+	for id, e := range k.keysByEpochID {
 		if e.purpose != PurposeAuditPath {
 			continue
 		}
@@ -96,7 +96,7 @@ func formatPathHash(id []byte, h [32]byte) string {
 // Fingerprint returns a MAC over a list of byte strings. Only equal lists have equal fingerprints.
 // They are the same on every peer until the token-mac key changes. Errors: ErrSealed, ErrTooLarge.
 func (s *Seal) Fingerprint(parts ...[]byte) ([32]byte, error) {
-	f, _, err := s.mac(PurposeTokenMAC, nil, parts...)
+	f, _, err := s.mac(PurposeFingerprintMAC, nil, parts...)
 	return f, err
 }
 
@@ -116,14 +116,14 @@ func (k *unsealedKeys) mac(p KeyPurpose, id []byte, parts ...[]byte) (out [32]by
 	for _, part := range parts {
 		size += len(part)
 	}
-	if size > MaxPlaintext || (p != PurposeTokenMAC && size > 2*maxAADFieldLen) {
+	if size > MaxPlaintextBytes || (p != PurposeFingerprintMAC && size > 2*maxAADFieldLen) {
 		return out, nil, fmt.Errorf("%w: a name of %d bytes is too long to encrypt or hash", ErrTooLarge, size)
 	}
-	at := k.currentEpochs[p].id // exists, because checkKeyring requires every purpose
+	at := k.currentKeyByPurpose[p].id // exists, because checkKeyring requires every purpose
 	if id != nil {
 		at = epochID(id)
 	}
-	macs := k.macs[macCacheKey{at, macUses[p]}]
+	macs := k.macPoolsByEpochAndUse[macCacheKey{at, macUseByPurpose[p]}]
 	if macs == nil {
 		return out, nil, fmt.Errorf("%w: the keyring holds no %s key %x", ErrNoKeyForPurpose, p, at)
 	}

@@ -185,9 +185,9 @@ func (c *childProcess) keep(from io.Reader, to io.Writer) {
 			var nonce [32]byte
 			io.ReadFull(from, nonce[:])
 			proof := seal.ShareProof(c.shares[set][index], seal.ShareRef{
-				Cluster: newLedger().state.Cluster,
-				Set:     set,
-				Index:   index,
+				Cluster:    newLedger().state.Cluster,
+				Set:        set,
+				ShareIndex: index,
 			}, pipedKeeper{index}.Name(), nonce)
 			to.Write(proof[:])
 		}
@@ -279,7 +279,7 @@ func (k pipedKeeper) ProveShare(_ context.Context, s seal.ShareRef, nonce [32]by
 }
 
 func (pipedKeeper) ask(op byte, s seal.ShareRef) {
-	toKeepers.Write(append([]byte{op, byte(s.Index)}, s.Set[:]...))
+	toKeepers.Write(append([]byte{op, byte(s.ShareIndex)}, s.Set[:]...))
 }
 
 func (pipedKeeper) ListShares(context.Context) ([]seal.ShareRef, error) { return nil, nil }
@@ -465,8 +465,10 @@ func use(s *seal.Seal, out *told) error {
 }
 
 func useOnce(s *seal.Seal, i int) error {
-	for _, p := range []seal.KeyPurpose{seal.PurposeData, seal.PurposePath, seal.PurposeArchive, seal.PurposeCipher} {
-		a := seal.AAD{Kind: "secret", Version: uint64(i)}
+	for _, p := range []seal.KeyPurpose{
+		seal.PurposeData, seal.PurposePath, seal.PurposeArchive, seal.PurposeCipherAPI,
+	} {
+		a := seal.AAD{RecordKind: "secret", Version: uint64(i)}
 		record, err := s.Encrypt(p, a, []byte(strings.Repeat("x", i)))
 		if err != nil {
 			return err
@@ -475,11 +477,11 @@ func useOnce(s *seal.Seal, i int) error {
 			return err
 		}
 	}
-	nonce, ciphertext, err := s.EncryptDetached([]byte("value"))
+	nonce, ciphertext, err := s.EncryptDetachedNonce([]byte("value"))
 	if err != nil {
 		return err
 	}
-	if _, err := s.DecryptDetached(nonce[:], ciphertext); err != nil {
+	if _, err := s.DecryptDetachedNonce(nonce[:], ciphertext); err != nil {
 		return err
 	}
 	if _, _, err := s.LookupToken("secret", "a/path"); err != nil {

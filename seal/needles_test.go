@@ -51,18 +51,18 @@ func Needles(
 	for i := 1; i < st.CommittedShareSet.Threshold; i++ {
 		derived(fmt.Sprintf("coefficient %d", i), root.Bytes(),
 			kdfLabel("spike-ha/seal/1/share-coefficient", st.CommittedShareSet.ID[:],
-				[]byte{byte(st.CommittedShareSet.Threshold), byte(i)}), coefficientBytes)
+				[]byte{byte(st.CommittedShareSet.Threshold), byte(i)}), randomBytesPerCoefficient)
 	}
 	derived("keyring key", root.Bytes(),
-		kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(st.Cluster, st.CommittedShareSet.ID)...), keySize)
-	ring, err := openKeyring(root.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.Keyring)
+		kdfLabel("spike-ha/seal/1/keyring-key", keyringKDFContext(st.Cluster, st.CommittedShareSet.ID)...), keySize)
+	ring, err := openKeyring(root.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.EncryptedKeyring)
 	must(err)
 	for _, rings := range [][]*sealpb.Ring{ring.GetRings(), ring.GetArchived()} {
 		for _, r := range rings {
 			for i, e := range r.GetEpochs() {
 				name := fmt.Sprintf("%s epoch %d", r.GetPurpose(), i)
 				add(name, e.GetKey())
-				if use := macUses[KeyPurpose(r.GetPurpose())]; use != "" {
+				if use := macUseByPurpose[KeyPurpose(r.GetPurpose())]; use != "" {
 					derived(name+" MAC key", e.GetKey(), kdfLabel("spike-ha/seal/1/mac-key", []byte(use), e.GetId()),
 						keySize)
 				}

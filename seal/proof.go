@@ -48,7 +48,7 @@ func computeShareProof(key []byte, ref ShareRef, keeper string, nonce [32]byte) 
 	h.Write(
 		[]byte(kdfLabel(macUseShareProof, nonce[:], ref.Cluster.ID[:],
 			binary.BigEndian.AppendUint64(nil, ref.Cluster.Incarnation),
-			ref.Set[:], binary.BigEndian.AppendUint32(nil, uint32(ref.Index)), []byte(keeper))))
+			ref.Set[:], binary.BigEndian.AppendUint32(nil, uint32(ref.ShareIndex)), []byte(keeper))))
 	h.Sum(proof[:0])
 	return proof
 }
@@ -85,7 +85,7 @@ func (k *unsealedKeys) shareProofKeys() ([]byte, error) {
 
 // computeShares computes all shares of the set that k's root key belongs to.
 func (k *unsealedKeys) computeShares() ([]*locked.Buffer, error) {
-	shares, err := splitRootKey(k.rootKey.Bytes(), k.shareSet.ID, k.shareSet.Shares, k.shareSet.Threshold)
+	shares, err := splitRootKey(k.rootKey.Bytes(), k.shareSet.ID, k.shareSet.ShareCount, k.shareSet.Threshold)
 	if err != nil {
 		return nil, err
 	}
@@ -108,7 +108,7 @@ func (s *Seal) acquireKeysForShareSet(st State) (*unsealedKeys, error) {
 	switch {
 	case !k.belongsTo(st):
 		err = ErrStaleSealState
-	case !slices.Equal(k.shareSet.Fingerprints, st.CommittedShareSet.Fingerprints):
+	case !slices.Equal(k.shareSet.ShareFingerprints, st.CommittedShareSet.ShareFingerprints):
 		err = ErrRootKeyMismatch // this id has fingerprints of another set, so the state was forged
 	default:
 		return k, nil
@@ -176,11 +176,11 @@ func listKeeperShares(ctx context.Context, st State, holder shareHolder) KeeperR
 	switch {
 	case slices.Contains(slots, ShareRef{st.Cluster, st.CommittedShareSet.ID, holder.shareIndex}):
 	case len(slots) == 0:
-		r.Health, r.Detail = HealthEmpty, ErrNoShare.Error()
+		r.Health, r.Detail = HealthNoShare, ErrNoShare.Error()
 	case slices.ContainsFunc(slots, func(s ShareRef) bool { return s.Cluster.ID != st.Cluster.ID }):
-		r.Health, r.Detail = HealthForeign, ErrOtherCluster.Error()
+		r.Health, r.Detail = HealthForeignKeeper, ErrOtherCluster.Error()
 	default:
-		r.Health, r.Detail = HealthStale, ErrOtherShareSet.Error()
+		r.Health, r.Detail = HealthStaleShare, ErrOtherShareSet.Error()
 	}
 	return r
 }

@@ -54,13 +54,13 @@ func TestInspectTransfersNoShare(t *testing.T) {
 		t.Errorf("a sealed process had %d shares sent, and asked for %d proofs that it cannot check",
 			fetches-before, proofs-proved-10)
 	}
-	for i, want := range []seal.KeeperHealth{seal.HealthEmpty, seal.HealthStale, seal.HealthForeign} {
+	for i, want := range []seal.KeeperHealth{seal.HealthNoShare, seal.HealthStaleShare, seal.HealthForeignKeeper} {
 		w.keepers[i].restart()
-		slot := seal.ShareRef{Cluster: w.now().Cluster, Set: [16]byte{9}, Index: 1}
-		if want == seal.HealthForeign {
+		slot := seal.ShareRef{Cluster: w.now().Cluster, Set: [16]byte{9}, ShareIndex: 1}
+		if want == seal.HealthForeignKeeper {
 			slot.Cluster.ID[0]++
 		}
-		if want != seal.HealthEmpty {
+		if want != seal.HealthNoShare {
 			if err := w.keepers[i].PlaceShare(t.Context(), slot, make([]byte, 32)); err != nil {
 				t.Fatal(err)
 			}
@@ -82,8 +82,8 @@ func TestProofMatchesOneChallenge(t *testing.T) {
 				ID:          [16]byte(bytesOf(16, "cluster")),
 				Incarnation: rapid.Uint64().Draw(t, "incarnation"),
 			},
-			Set:   [16]byte(bytesOf(16, "set")),
-			Index: rapid.IntRange(1, 255).Draw(t, "index"),
+			Set:        [16]byte(bytesOf(16, "set")),
+			ShareIndex: rapid.IntRange(1, 255).Draw(t, "index"),
 		}
 		share, nonce, name := bytesOf(32,
 			"share"), [32]byte(bytesOf(32, "nonce")), rapid.StringMatching(`[a-z0-9-]{0,12}`).Draw(t, "name")
@@ -111,7 +111,7 @@ func TestProofMatchesOneChallenge(t *testing.T) {
 			"set": func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) {
 				s.Set = [16]byte(bit(s.Set[:]))
 			},
-			"index": func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) { s.Index++ },
+			"index": func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) { s.ShareIndex++ },
 		} {
 			s, b, n, k := slot, share, nonce, name
 			other(&s, &b, &n, &k)
@@ -148,7 +148,7 @@ func TestLyingKeepers(t *testing.T) {
 			return *first, nil
 		},
 		"by another": func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
-			s.Index = 2
+			s.ShareIndex = 2
 			return w.keepers[1].ProveShare(ctx, s, nonce)
 		},
 		"in another's name": func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
@@ -186,7 +186,7 @@ func TestThrottledKeepersAreLeftAlone(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, r := range reports {
-		if r.Health != seal.HealthUnreachable || r.Refilled || r.Detail != seal.ErrThrottled.Error() {
+		if r.Health != seal.HealthUnreachable || r.ShareRefilled || r.Detail != seal.ErrThrottled.Error() {
 			t.Errorf("%+v", r)
 		}
 	}
@@ -220,7 +220,8 @@ func TestRefillTouchesNoGoodKeeper(t *testing.T) {
 	ks, one, two := w.all(), make(chan struct{}), make(chan struct{})
 	ks[0], ks[1] = together{w.keepers[0], one, two}, together{w.keepers[1], two, one}
 	reports, err := w.first.RefillKeepers(t.Context(), w.now(), ks)
-	if err != nil || !reports[0].Refilled || !reports[1].Refilled || reports[4].Health != seal.HealthUnreachable {
+	if err != nil || !reports[0].ShareRefilled || !reports[1].ShareRefilled ||
+		reports[4].Health != seal.HealthUnreachable {
 		t.Fatalf("%+v, %v", reports, err)
 	}
 	counts := func() (placed, settled [5]int) { // one each from the initialization
@@ -279,12 +280,12 @@ func TestRefillReportsWhatEachKeeperDid(t *testing.T) {
 		{faults{settleErr: errCrash}, seal.KeeperReport{Health: seal.HealthGood}, 0},
 		{
 			faults{fetchErr: seal.ErrPeerNotAllowed},
-			seal.KeeperReport{Health: seal.HealthRefusing, Detail: seal.ErrPeerNotAllowed.Error()},
+			seal.KeeperReport{Health: seal.HealthRefusesPeer, Detail: seal.ErrPeerNotAllowed.Error()},
 			1,
 		},
 		{
 			faults{fetchErr: seal.ErrOtherCluster},
-			seal.KeeperReport{Health: seal.HealthForeign, Detail: seal.ErrOtherCluster.Error()},
+			seal.KeeperReport{Health: seal.HealthForeignKeeper, Detail: seal.ErrOtherCluster.Error()},
 			0,
 		},
 		{faults{fetchErr: context.DeadlineExceeded}, seal.KeeperReport{
@@ -314,8 +315,9 @@ func TestSealedInspectionOfAbsentKeepers(t *testing.T) {
 	w.keepers[1].fault(faults{silent: true})
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	got, err := w.first.InspectKeepers(ctx, withSet(w.now(), func(s *seal.ShareSet) { s.Keepers[2] = "" }), w.all()[1:])
-	want := []seal.KeeperHealth{seal.HealthUnreachable, seal.HealthUnreachable, seal.HealthForeign}
+	got, err := w.first.InspectKeepers(ctx, withSet(w.now(), func(s *seal.ShareSet) { s.KeeperNames[2] = "" }),
+		w.all()[1:])
+	want := []seal.KeeperHealth{seal.HealthUnreachable, seal.HealthUnreachable, seal.HealthForeignKeeper}
 	if !slices.EqualFunc(got, want, func(r seal.KeeperReport, h seal.KeeperHealth) bool { return r.Health == h }) {
 		t.Errorf("%+v, %v", got, err)
 	}

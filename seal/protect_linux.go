@@ -9,11 +9,11 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/erase"
 )
 
-// ProtectProcess asks the system to make no core dump of this process, and to keep other processes
+// ProtectProcessMemory asks the system to make no core dump of this process, and to keep other processes
 // of the same user from reading its memory. A program that holds keys or shares calls it first. The
 // program may continue after an error. An error also reports that the program was built without
 // erasing the copies that Go makes.
-func ProtectProcess() error {
+func ProtectProcessMemory() error {
 	var errs []error
 	if err := unix.Setrlimit(unix.RLIMIT_CORE, &unix.Rlimit{}); err != nil {
 		errs = append(errs, fmt.Errorf("seal: failed to disable core dumps: %w", err))

@@ -10,7 +10,7 @@ import (
 
 func TestProtectedProcessCannotBeDumped(t *testing.T) {
 	defer unix.Prctl(unix.PR_SET_DUMPABLE, 1, 0, 0, 0)
-	if err := ProtectProcess(); (err == nil) != erase.Enabled {
+	if err := ProtectProcessMemory(); (err == nil) != erase.Enabled {
 		t.Errorf("%v, with erasing %t", err, erase.Enabled)
 	}
 	var limit unix.Rlimit

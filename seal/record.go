@@ -27,8 +27,8 @@ const (
 
 	// CiphertextOverhead is the difference in length between a sealed record and its plaintext.
 	CiphertextOverhead = ciphertextHeaderSize + nonceSize + gcmTagSize
-	// MaxPlaintext is the length of the longest plaintext that one call encrypts.
-	MaxPlaintext = 64 << 20
+	// MaxPlaintextBytes is the length of the longest plaintext that one call encrypts.
+	MaxPlaintextBytes = 64 << 20
 	// maxAADFieldLen bounds the length of kinds, tokens and names.
 	maxAADFieldLen = 4096
 )
@@ -39,7 +39,7 @@ const cipherAPIKind = "cipher-api"
 // Encrypt encrypts the plaintext of record a under the newest key of purpose p.
 // Errors: ErrSealed, ErrNoKeyForPurpose, ErrTooLarge.
 func (s *Seal) Encrypt(p KeyPurpose, a AAD, plaintext []byte) ([]byte, error) {
-	if err := checkSizes(a, len(plaintext)); err != nil {
+	if err := checkAADAndPlaintextSizes(a, len(plaintext)); err != nil {
 		return nil, err
 	}
 	k, err := s.acquireKeys()
@@ -51,7 +51,7 @@ func (s *Seal) Encrypt(p KeyPurpose, a AAD, plaintext []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := w.ciphers[p]
+	c := w.cipherByPurpose[p]
 	if c == nil {
 		return nil, fmt.Errorf("%w: %q", ErrNoKeyForPurpose, p)
 	}
@@ -73,9 +73,9 @@ func (s *Seal) Decrypt(p KeyPurpose, a AAD, sealed []byte) ([]byte, error) {
 		return nil, err
 	}
 	defer k.release()
-	if len(sealed) < CiphertextOverhead || len(sealed) > MaxPlaintext+CiphertextOverhead ||
+	if len(sealed) < CiphertextOverhead || len(sealed) > MaxPlaintextBytes+CiphertextOverhead ||
 		sealed[0] != ciphertextFormat ||
-		checkSizes(a, 0) != nil {
+		checkAADAndPlaintextSizes(a, 0) != nil {
 		return nil, ErrDecrypt
 	}
 	id, process := epochID(sealed[1:1+epochIDSize]), processID(sealed[1+epochIDSize:ciphertextHeaderSize])
@@ -98,17 +98,17 @@ func (s *Seal) CurrentEpochID(p KeyPurpose) ([]byte, error) {
 		return nil, err
 	}
 	defer k.release()
-	e := k.currentEpochs[p]
+	e := k.currentKeyByPurpose[p]
 	if e == nil {
 		return nil, fmt.Errorf("%w: %q", ErrNoKeyForPurpose, p)
 	}
 	return slices.Clone(e.id[:]), nil
 }
 
-// EncryptDetached encrypts for the cipher API. There the nonce is a separate field. The key id and the
+// EncryptDetachedNonce encrypts for the cipher API. There the nonce is a separate field. The key id and the
 // process id are the first 24 bytes of the ciphertext. Errors: ErrSealed, ErrTooLarge.
-func (s *Seal) EncryptDetached(plaintext []byte) (nonce [nonceSize]byte, ciphertext []byte, err error) {
-	sealed, err := s.Encrypt(PurposeCipher, AAD{Kind: cipherAPIKind}, plaintext)
+func (s *Seal) EncryptDetachedNonce(plaintext []byte) (nonce [nonceSize]byte, ciphertext []byte, err error) {
+	sealed, err := s.Encrypt(PurposeCipherAPI, AAD{RecordKind: cipherAPIKind}, plaintext)
 	if err != nil {
 		return nonce, nil, err
 	}
@@ -118,14 +118,14 @@ func (s *Seal) EncryptDetached(plaintext []byte) (nonce [nonceSize]byte, ciphert
 	return nonce, sealed[1+nonceSize:], nil
 }
 
-// DetachedOverhead is the difference in length between a ciphertext of EncryptDetached, without its nonce,
+// DetachedNonceOverhead is the difference in length between a ciphertext of EncryptDetachedNonce, without its nonce,
 // and the plaintext.
-const DetachedOverhead = CiphertextOverhead - 1 - nonceSize
+const DetachedNonceOverhead = CiphertextOverhead - 1 - nonceSize
 
-// DecryptDetached decrypts a result of EncryptDetached. Errors: ErrSealed, ErrDecrypt.
-func (s *Seal) DecryptDetached(nonce, ciphertext []byte) ([]byte, error) {
-	if len(nonce) != nonceSize || len(ciphertext) < DetachedOverhead ||
-		len(ciphertext) > MaxPlaintext+DetachedOverhead {
+// DecryptDetachedNonce decrypts a result of EncryptDetachedNonce. Errors: ErrSealed, ErrDecrypt.
+func (s *Seal) DecryptDetachedNonce(nonce, ciphertext []byte) ([]byte, error) {
+	if len(nonce) != nonceSize || len(ciphertext) < DetachedNonceOverhead ||
+		len(ciphertext) > MaxPlaintextBytes+DetachedNonceOverhead {
 		if s.IsSealed() {
 			return nil, ErrSealed
 		}
@@ -136,17 +136,17 @@ func (s *Seal) DecryptDetached(nonce, ciphertext []byte) ([]byte, error) {
 	sealed = append(sealed, ciphertext[:ciphertextHeaderSize-1]...)
 	sealed = append(sealed, nonce...)
 	sealed = append(sealed, ciphertext[ciphertextHeaderSize-1:]...)
-	return s.Decrypt(PurposeCipher, AAD{Kind: cipherAPIKind}, sealed)
+	return s.Decrypt(PurposeCipherAPI, AAD{RecordKind: cipherAPIKind}, sealed)
 }
 
 // encodeAAD returns the AAD of a record. It contains every field after its length, so no two
 // records share an AAD.
 func encodeAAD(cluster [16]byte, a AAD, id epochID, process processID) []byte {
-	b := make([]byte, 0, 7*4+1+16+len(a.Kind)+len(a.LookupToken)+8+epochIDSize+processIDSize)
+	b := make([]byte, 0, 7*4+1+16+len(a.RecordKind)+len(a.LookupToken)+8+epochIDSize+processIDSize)
 	b = appendField(b, []byte{ciphertextFormat})
 	b = appendField(b, cluster[:])
-	b = binary.BigEndian.AppendUint32(b, uint32(len(a.Kind)))
-	b = append(b, a.Kind...)
+	b = binary.BigEndian.AppendUint32(b, uint32(len(a.RecordKind)))
+	b = append(b, a.RecordKind...)
 	b = appendField(b, a.LookupToken)
 	b = binary.BigEndian.AppendUint32(b, 8)
 	b = binary.BigEndian.AppendUint64(b, a.Version)
@@ -159,12 +159,12 @@ func appendField(b, f []byte) []byte {
 	return append(b, f...)
 }
 
-func checkSizes(a AAD, plaintextLen int) error {
-	if plaintextLen > MaxPlaintext {
+func checkAADAndPlaintextSizes(a AAD, plaintextLen int) error {
+	if plaintextLen > MaxPlaintextBytes {
 		return fmt.Errorf("%w: %d bytes of plaintext; at most %d fit into one encrypted record",
-			ErrTooLarge, plaintextLen, MaxPlaintext)
+			ErrTooLarge, plaintextLen, MaxPlaintextBytes)
 	}
-	if len(a.Kind) > maxAADFieldLen || len(a.LookupToken) > maxAADFieldLen {
+	if len(a.RecordKind) > maxAADFieldLen || len(a.LookupToken) > maxAADFieldLen {
 		return fmt.Errorf("%w: cannot encrypt the record: its type name or lookup key exceeds %d bytes",
 			ErrTooLarge, maxAADFieldLen)
 	}

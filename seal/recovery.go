@@ -58,10 +58,10 @@ func ShareFingerprint(shareSetID [16]byte, index int, share []byte) [32]byte {
 
 // ShareCollectionProgress is the progress of a ShareCollector.
 type ShareCollectionProgress struct {
-	Collected        int
-	Remaining        int
+	CollectedShares  int
+	MissingShares    int
 	SubmittedIndexes []int // indexes of the collected shares, ascending
-	Ready            bool  // enough shares for UnsealWithRecoveryShares
+	HasEnoughShares  bool  // enough shares for UnsealWithRecoveryShares
 }
 
 // ShareCollector gathers recovery shares, one at a time, in locked memory. It checks each share
@@ -97,9 +97,9 @@ func (c *ShareCollector) Add(st State, index int, share []byte) (ShareCollection
 		c.cluster, c.shareSetID = st.Cluster, set.ID
 	}
 	switch {
-	case index < 1 || index > set.Shares:
+	case index < 1 || index > set.ShareCount:
 		return c.progress(set), fmt.Errorf("%w: got share index %d, but the shares are numbered 1 to %d",
-			ErrInvalidShareIndex, index, set.Shares)
+			ErrInvalidShareIndex, index, set.ShareCount)
 	case !set.matchesShare(index, share):
 		return c.progress(set), rejectedShareError(st, index, share)
 	case c.shares[index] != nil:
@@ -117,7 +117,7 @@ func rejectedShareError(st State, index int, share []byte) error {
 		st.PendingShareSet.matchesShare(index, share) {
 		return fmt.Errorf("%w: the share belongs to the pending share set, which is not committed yet", ErrForeignShare)
 	}
-	for i := 1; i <= st.CommittedShareSet.Shares; i++ {
+	for i := 1; i <= st.CommittedShareSet.ShareCount; i++ {
 		if i != index && st.CommittedShareSet.matchesShare(i, share) {
 			return fmt.Errorf("%w: index %d was given, but this is share %d", ErrWrongShare, index, i)
 		}
@@ -131,10 +131,10 @@ func rejectedShareError(st State, index int, share []byte) error {
 func (c *ShareCollector) progress(set *ShareSet) ShareCollectionProgress {
 	n := len(c.shares)
 	return ShareCollectionProgress{
-		Collected:        n,
-		Remaining:        max(set.Threshold-n, 0),
+		CollectedShares:  n,
+		MissingShares:    max(set.Threshold-n, 0),
 		SubmittedIndexes: slices.Sorted(maps.Keys(c.shares)),
-		Ready:            n >= set.Threshold,
+		HasEnoughShares:  n >= set.Threshold,
 	}
 }
 
@@ -167,8 +167,8 @@ func (s *Seal) UnsealWithRecoveryShares(st State, c *ShareCollector) error {
 	if len(c.shares) > 0 && (c.cluster != st.Cluster || c.shareSetID != st.CommittedShareSet.ID) {
 		return fmt.Errorf("%w: the share set changed while shares were collected; submit them again", ErrForeignShare)
 	}
-	if p := c.progress(st.CommittedShareSet); !p.Ready {
-		return &NotEnoughSharesError{GoodShares: p.Collected, NeededShares: st.CommittedShareSet.Threshold}
+	if p := c.progress(st.CommittedShareSet); !p.HasEnoughShares {
+		return &NotEnoughSharesError{GoodShares: p.CollectedShares, NeededShares: st.CommittedShareSet.Threshold}
 	}
 	points := make([]indexedShare, 0, len(c.shares))
 	for index, b := range c.shares {

@@ -94,7 +94,7 @@ func (s *Seal) RefillKeepers(ctx context.Context, st State, keepers []Keeper) ([
 		before := r.Health
 		r = placeShare(ctx, a.keeper, ShareRef{st.Cluster, st.CommittedShareSet.ID, a.shareIndex},
 			parts[a.shareIndex-1].Bytes())
-		r.Refilled = r.Health == HealthGood
+		r.ShareRefilled = r.Health == HealthGood
 		s.log.Info("sent a Keeper its missing share",
 			"keeper", r.Name, "was", string(before), "is", string(r.Health), "detail", r.Detail)
 		return r
@@ -113,7 +113,7 @@ func (s *Seal) RefillKeepers(ctx context.Context, st State, keepers []Keeper) ([
 
 // NeedsRefill reports whether RefillKeepers places the share again at a Keeper in this state.
 func (h KeeperHealth) NeedsRefill() bool {
-	return h == HealthEmpty || h == HealthWrongShare || h == HealthStale || h == HealthRefusing
+	return h == HealthNoShare || h == HealthWrongShare || h == HealthStaleShare || h == HealthRefusesPeer
 }
 
 // CountHealthyKeepers returns the number of good Keepers.

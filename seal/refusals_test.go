@@ -39,12 +39,12 @@ func TestEachReadOfTheLedgerMayFail(t *testing.T) {
 		for _, lost := range []error{nil, errors.New("the answer was lost")} {
 			for after := range 4 {
 				w := newWorld(t, 3, 2)
-				before := string(w.now().Keyring)
+				before := string(w.now().EncryptedKeyring)
 				if name == "rekey" { // only a rekey reads again to learn its outcome
 					w.afterCommit = func() error { return lost }
 				}
 				err := do(w, &unreadable{w.ledger, after})
-				changed := string(w.now().Keyring) != before
+				changed := string(w.now().EncryptedKeyring) != before
 				if changed != (err == nil) || err != nil && !strings.Contains(err.Error(), errUnreadable.Error()) ||
 					w.now().PendingShareSet != nil {
 					t.Errorf("%s, read %d, %v: changed %t, %v", name, after, lost, changed, err)
@@ -114,11 +114,11 @@ func TestImpossibleShareSets(t *testing.T) {
 	t.Parallel()
 	sized := func(n int) seal.ShareSet {
 		return seal.ShareSet{
-			ID:           [16]byte{1},
-			Shares:       n,
-			Threshold:    n,
-			Fingerprints: make([][32]byte, n),
-			Keepers:      make([]string, n),
+			ID:                [16]byte{1},
+			ShareCount:        n,
+			Threshold:         n,
+			ShareFingerprints: make([][32]byte, n),
+			KeeperNames:       make([]string, n),
 		}
 	}
 	for name, change := range map[string]func(*seal.ShareSet){
@@ -128,9 +128,9 @@ func TestImpossibleShareSets(t *testing.T) {
 		"too many shares":    func(s *seal.ShareSet) { *s = sized(seal.MaxShares + 1) },
 		"threshold 0":        func(s *seal.ShareSet) { s.Threshold = 0 },
 		"threshold too high": func(s *seal.ShareSet) { s.Threshold++ },
-		"a fingerprint less": func(s *seal.ShareSet) { s.Fingerprints = s.Fingerprints[1:] },
-		"a Keeper less":      func(s *seal.ShareSet) { s.Keepers = s.Keepers[1:] },
-		"a Keeper twice":     func(s *seal.ShareSet) { s.Keepers[0], s.Keepers[1] = "k", "k" },
+		"a fingerprint less": func(s *seal.ShareSet) { s.ShareFingerprints = s.ShareFingerprints[1:] },
+		"a Keeper less":      func(s *seal.ShareSet) { s.KeeperNames = s.KeeperNames[1:] },
+		"a Keeper twice":     func(s *seal.ShareSet) { s.KeeperNames[0], s.KeeperNames[1] = "k", "k" },
 	} {
 		set := sized(seal.MaxShares)
 		change(&set)
@@ -146,7 +146,7 @@ func TestOperationsNameTheFaultOfAState(t *testing.T) {
 	ctx, w := t.Context(), newWorld(t, 2, 2)
 	s, restored, damaged := w.first, w.now(), w.now()
 	restored.Cluster.Incarnation++
-	damaged.Keyring = damaged.Keyring[:99]
+	damaged.EncryptedKeyring = damaged.EncryptedKeyring[:99]
 	operations := map[string]func(seal.State) error{
 		"Epochs":     func(st seal.State) error { _, err := s.Epochs(st); return err },
 		"Reinstate":  func(st seal.State) error { _, _, err := s.ReactivateArchivedKeys(st); return err },
@@ -180,7 +180,7 @@ func TestOperationsNameTheFaultOfAState(t *testing.T) {
 		{damaged, seal.ErrKeyringDecrypt, onKeyring + "Epochs Follow"},
 		{withSet(w.now(), func(s *seal.ShareSet) { s.ID[0]++ }), seal.ErrStaleSealState, onKeyring + "Epochs"},
 		{
-			withSet(w.now(), func(s *seal.ShareSet) { s.Fingerprints[1][0]++ }), seal.ErrRootKeyMismatch,
+			withSet(w.now(), func(s *seal.ShareSet) { s.ShareFingerprints[1][0]++ }), seal.ErrRootKeyMismatch,
 			"Recovery Inspect Refill",
 		},
 		{withSet(w.now(), func(s *seal.ShareSet) { s.Threshold = 0 }), seal.ErrInvalidShareSet, "Add Rotate Rekey"},
@@ -214,9 +214,9 @@ func TestFaultsOfKeepersAreGrouped(t *testing.T) {
 	t.Parallel()
 	reports := []seal.KeeperReport{
 		{Name: "a", Health: seal.HealthGood},
-		{Name: "b", Health: seal.HealthEmpty},
+		{Name: "b", Health: seal.HealthNoShare},
 		{Name: "c", Health: seal.HealthWrongShare, Detail: "why"},
-		{Name: "d", Health: seal.HealthEmpty},
+		{Name: "d", Health: seal.HealthNoShare},
 	}
 	for i, want := range []string{
 		"no Keeper is at fault", "b is empty", "b is empty; c is wrong: why", "b, d are empty; c is wrong: why",

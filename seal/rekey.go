@@ -79,7 +79,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger StateLog, r RekeyOptions) error
 			now.PendingShareSet.ID != p.shareSet.ID:
 			return nil, ErrKeyChangeSuperseded
 		}
-		ring, err := openKeyring(old.rootKey.Bytes(), st.Cluster, p.supersededSetID, now.Keyring)
+		ring, err := openKeyring(old.rootKey.Bytes(), st.Cluster, p.supersededSetID, now.EncryptedKeyring)
 		if err == nil && len(ring.GetInheritedFrom()) == 0 {
 			ring.InheritedFrom = p.supersededSetID[:]
 		}
@@ -104,9 +104,9 @@ func (s *Seal) Rekey(ctx context.Context, ledger StateLog, r RekeyOptions) error
 // finishRekey completes a rekey that an earlier call with the same id committed.
 func (s *Seal) finishRekey(ctx context.Context, st State, r RekeyOptions) error {
 	set := st.CommittedShareSet
-	same := set.Shares == r.ShareCount && set.Threshold == r.Threshold
+	same := set.ShareCount == r.ShareCount && set.Threshold == r.Threshold
 	for i, k := range r.Keepers {
-		same = same && i < len(set.Keepers) && set.Keepers[i] == k.Name()
+		same = same && i < len(set.KeeperNames) && set.KeeperNames[i] == k.Name()
 	}
 	if !same {
 		return fmt.Errorf("%w: this rekey id was already used with different parameters", ErrInvalidShareSet)
@@ -121,7 +121,7 @@ func (s *Seal) rollBackRekey(
 	ctx context.Context, ledger StateLog, p *shareSetProposal, r RekeyOptions, cause error,
 ) error {
 	// cause may be the end of ctx.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.cfg.KeeperTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.cfg.KeeperCallTimeout)
 	defer cancel()
 	failpoint.Hit(failpoint.BeforeShareSetAbandon)
 	err := ledger.AbandonShareSet(ctx, p.shareSet.ID)
@@ -186,16 +186,16 @@ func requestIDPrefix(request [16]byte) []byte {
 	return h[:8]
 }
 
-// HasInheritedKeys reports whether the keys in use were made under a previous root key. An attacker with
+// HasKeysFromPreviousRoot reports whether the keys in use were made under a previous root key. An attacker with
 // shares of that root key and a disk of that time has these keys. A RotateKeys of all RotatablePurposes
 // purposes replaces them.
-func (s *Seal) HasInheritedKeys() bool {
+func (s *Seal) HasKeysFromPreviousRoot() bool {
 	k, err := s.acquireKeys()
 	if err != nil {
 		return false
 	}
 	defer k.release()
-	return k.hasInheritedEpochs
+	return k.hasKeysFromPreviousRoot
 }
 
 // ShareSetInUse returns the id of the set whose root key is in use; ok is false while sealed.

@@ -21,7 +21,7 @@ func rekeying(id byte, ks keepers, n, t int) seal.RekeyOptions {
 // secretOf returns a check that a record still decrypts. The record must decrypt after every rekey.
 func secretOf(t *testing.T, s *seal.Seal) (opens func(*seal.Seal) error) {
 	t.Helper()
-	aad := seal.AAD{Kind: "value", Version: 1}
+	aad := seal.AAD{RecordKind: "value", Version: 1}
 	sealed, err := s.Encrypt(seal.PurposeData, aad, []byte("kept"))
 	if err != nil {
 		t.Fatal(err)
@@ -52,11 +52,11 @@ func TestRekey(t *testing.T) {
 	}
 	st := w.now()
 	if st.PendingShareSet != nil || st.CommittedShareSet.ID == before.CommittedShareSet.ID ||
-		st.CommittedShareSet.Shares != 4 ||
+		st.CommittedShareSet.ShareCount != 4 ||
 		st.CommittedShareSet.Threshold != 3 {
 		t.Fatalf("%+v", st)
 	}
-	if set, ok := w.first.ShareSetInUse(); !ok || set != st.CommittedShareSet.ID || !w.first.HasInheritedKeys() {
+	if set, ok := w.first.ShareSetInUse(); !ok || set != st.CommittedShareSet.ID || !w.first.HasKeysFromPreviousRoot() {
 		t.Fatal("the process that rekeyed has not the new keys")
 	}
 	// Unsealed peers continue, before and after they have the new root key.
@@ -102,8 +102,8 @@ func TestRekey(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, s := range []*seal.Seal{w.first, other} {
-			if err := s.ReloadKeyring(w.now()); err != nil || s.HasInheritedKeys() != step.inherited {
-				t.Fatal(err, s.HasInheritedKeys())
+			if err := s.ReloadKeyring(w.now()); err != nil || s.HasKeysFromPreviousRoot() != step.inherited {
+				t.Fatal(err, s.HasKeysFromPreviousRoot())
 			}
 		}
 	}
@@ -123,8 +123,8 @@ func TestRekey(t *testing.T) {
 func TestFullRotationClearsInheritedKeys(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
-	if w.first.HasInheritedKeys() || w.peer(t).HasInheritedKeys() ||
-		seal.New(seal.Config{Logger: quiet}).HasInheritedKeys() {
+	if w.first.HasKeysFromPreviousRoot() || w.peer(t).HasKeysFromPreviousRoot() ||
+		seal.New(seal.Config{Logger: quiet}).HasKeysFromPreviousRoot() {
 		t.Fatal("inherited")
 	}
 }
@@ -272,7 +272,7 @@ func TestRekeyRefuses(t *testing.T) {
 		err := s.Rekey(ctx, w.ledger, r)
 		if now := w.now(); !errors.Is(err, want) || now.PendingShareSet != nil ||
 			now.CommittedShareSet.ID != before.CommittedShareSet.ID ||
-			!bytes.Equal(now.Keyring, before.Keyring) {
+			!bytes.Equal(now.EncryptedKeyring, before.EncryptedKeyring) {
 			t.Errorf("%s: %v, want %v; pending %v", name, err, want, now.PendingShareSet)
 		}
 	}
@@ -336,7 +336,7 @@ func TestRekeyRefuses(t *testing.T) {
 	// After all this, a rekey with a threshold of 1 succeeds if that is allowed. Its id belongs to
 	// it alone.
 	single := rekeying(7, ks, 3, 1)
-	single.AllowSingleShare = true
+	single.AllowThresholdOfOne = true
 	for range 2 {
 		if err := strict.Rekey(ctx, w.ledger, single); err != nil {
 			t.Fatal(err)

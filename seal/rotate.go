@@ -21,7 +21,7 @@ const maxReplicatedKeyringBytes = 1 << 20
 // life of the cluster. A new path key would change every token, and the state machine finds records
 // by token. A new token-mac key would make the retry of a write look like another request, and
 // would invalidate index tokens.
-var RotatablePurposes = []KeyPurpose{PurposeArchive, PurposeAuditPath, PurposeCipher, PurposeData}
+var RotatablePurposes = []KeyPurpose{PurposeArchive, PurposeAuditPath, PurposeCipherAPI, PurposeData}
 
 // RotateKeys gives each of the purposes a new key, in one entry of the ledger. From then on the new key
 // encrypts, and the previous keys only decrypt. Each process starts to use the new keyring in
@@ -171,7 +171,7 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger StateLog, edit func
 	if !k.belongsTo(st) {
 		return ErrStaleSealState
 	}
-	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.Keyring)
+	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.EncryptedKeyring)
 	if err != nil {
 		return err
 	}
@@ -193,7 +193,7 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger StateLog, edit func
 	}
 	wipeKeyring(opened)
 	failpoint.Hit(failpoint.BeforeKeyringReplace)
-	if err = ledger.ReplaceKeyring(ctx, st.CommittedShareSet.ID, st.Keyring, sealed, currentEpochs(ring),
+	if err = ledger.ReplaceKeyring(ctx, st.CommittedShareSet.ID, st.EncryptedKeyring, sealed, currentEpochs(ring),
 		st.SealGeneration); err == nil {
 		failpoint.Hit(failpoint.AfterKeyringReplace)
 		return nil
@@ -202,7 +202,7 @@ func (s *Seal) updateKeyringOnce(ctx context.Context, ledger StateLog, edit func
 	// can tell.
 	now, readErr := ledger.State(ctx)
 	switch {
-	case readErr == nil && bytes.Equal(now.Keyring, sealed):
+	case readErr == nil && bytes.Equal(now.EncryptedKeyring, sealed):
 		return nil
 	case errors.Is(err, ErrKeyChangeSuperseded), errors.Is(err, ErrShareSetPending), errors.Is(err, ErrOperatorSealed):
 		return errConcurrentUpdate // the next attempt finds a seal or a pending set that is still there
@@ -221,7 +221,7 @@ func (s *Seal) Epochs(st State) ([]KeyEpochInfo, error) {
 	if !k.belongsTo(st) {
 		return nil, ErrStaleSealState
 	}
-	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.Keyring)
+	ring, err := openKeyring(k.rootKey.Bytes(), st.Cluster, st.CommittedShareSet.ID, st.EncryptedKeyring)
 	if err != nil {
 		return nil, err
 	}
@@ -256,8 +256,8 @@ func (s *Seal) RetiredEpochs(p KeyPurpose) (ids [][]byte, err error) {
 		return nil, err
 	}
 	defer k.release()
-	for id, e := range k.epochs {
-		if e.purpose == p && k.currentEpochs[p] != e {
+	for id, e := range k.keysByEpochID {
+		if e.purpose == p && k.currentKeyByPurpose[p] != e {
 			ids = append(ids, bytes.Clone(id[:]))
 		}
 	}

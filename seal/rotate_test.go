@@ -41,7 +41,7 @@ func TestRotateAndArchive(t *testing.T) {
 	t.Parallel()
 	ctx, w := t.Context(), newWorld(t, 3, 2)
 	other := w.peer(t)
-	aad := seal.AAD{Kind: "value", Version: 1}
+	aad := seal.AAD{RecordKind: "value", Version: 1}
 	old, err := w.first.Encrypt(seal.PurposeData, aad, []byte("x"))
 	if err != nil {
 		t.Fatal(err)
@@ -95,7 +95,7 @@ func TestRotateAndArchive(t *testing.T) {
 		got[1] != seal.EpochArchived {
 		t.Fatal(got)
 	}
-	if got := statuses(t, other, w.now(), seal.PurposeCipher); len(got) != 2 || got[1] != seal.EpochRetired {
+	if got := statuses(t, other, w.now(), seal.PurposeCipherAPI); len(got) != 2 || got[1] != seal.EpochRetired {
 		t.Fatal(got)
 	}
 	if left, _ := other.RetiredEpochs(seal.PurposeData); len(left) != 0 {
@@ -129,7 +129,7 @@ func TestRotateRefuses(t *testing.T) {
 		}
 	}
 	refused(seal.ErrNoKeyForPurpose, w.first, seal.PurposeData, seal.PurposePath)
-	refused(seal.ErrNoKeyForPurpose, w.first, seal.PurposeTokenMAC)
+	refused(seal.ErrNoKeyForPurpose, w.first, seal.PurposeFingerprintMAC)
 	refused(seal.ErrNoKeyForPurpose, w.first, "nonsense")
 	refused(seal.ErrSealed, seal.New(seal.Config{Logger: quiet}), seal.PurposeData)
 	w.state.Sealed = true
@@ -147,7 +147,7 @@ func TestRotateRefuses(t *testing.T) {
 		return nil
 	}
 	refused(seal.ErrOperatorSealed, w.first, seal.PurposeData)
-	if !bytes.Equal(w.now().Keyring, before.Keyring) {
+	if !bytes.Equal(w.now().EncryptedKeyring, before.EncryptedKeyring) {
 		t.Fatal("a refused rotation changed the keyring")
 	}
 }
@@ -232,7 +232,7 @@ func TestFollowOfAnotherShareSet(t *testing.T) {
 	}
 	set := *st.CommittedShareSet
 	set.ID[0]++
-	st.CommittedShareSet, st.Keyring = &set, []byte("under a root key that is not here")
+	st.CommittedShareSet, st.EncryptedKeyring = &set, []byte("under a root key that is not here")
 	if err := w.first.ReloadKeyring(st); err != nil {
 		t.Fatal(err)
 	}
@@ -241,11 +241,12 @@ func TestFollowOfAnotherShareSet(t *testing.T) {
 	if err := w.first.ReloadKeyring(restored); !errors.Is(err, seal.ErrStaleSealState) {
 		t.Fatal("after a restore:", err)
 	}
-	st.Epochs = append([]seal.KeyEpochRef{{Purpose: seal.PurposeData, ID: []byte("new one!")}}, st.Epochs...)
+	st.CurrentEpochs = append([]seal.KeyEpochRef{{Purpose: seal.PurposeData, ID: []byte("new one!")}},
+		st.CurrentEpochs...)
 	if err := w.first.ReloadKeyring(st); !errors.Is(err, seal.ErrStaleSealState) {
 		t.Fatal(err)
 	}
-	st.Epochs = nil // says nothing about the keys
+	st.CurrentEpochs = nil // says nothing about the keys
 	if err := w.first.ReloadKeyring(st); !errors.Is(err, seal.ErrStaleSealState) {
 		t.Fatal(err)
 	}
@@ -273,15 +274,15 @@ func TestPrune(t *testing.T) {
 		if got := statuses(t, w.first, w.now(), seal.PurposeData); len(got) != 1+n {
 			t.Fatalf("%v, want %d archived", got, n)
 		}
-		if got := statuses(t, w.first, w.now(), seal.PurposeCipher); len(got) != 3 || got[2] != seal.EpochRetired {
+		if got := statuses(t, w.first, w.now(), seal.PurposeCipherAPI); len(got) != 3 || got[2] != seal.EpochRetired {
 			t.Fatal("retired keys are gone:", got)
 		}
 	}
 	want(2)
-	before := w.now().Keyring
+	before := w.now().EncryptedKeyring
 	for _, year := range []int{1, 1026, 1600, 1970} { // Unix nanoseconds begin in 1678
 		n, err := w.first.PruneKeys(ctx, w.ledger, time.Date(year, 1, 31, 0, 0, 0, 0, time.UTC))
-		if n != 0 || err != nil || !bytes.Equal(w.now().Keyring, before) {
+		if n != 0 || err != nil || !bytes.Equal(w.now().EncryptedKeyring, before) {
 			t.Fatalf("before the year %d: %d, %v", year, n, err)
 		}
 	}
@@ -332,7 +333,7 @@ func TestKeysAreListedNewestFirst(t *testing.T) {
 		st := w.now()
 		listed(st, ids[0], ids[2], ids[4], ids[1], ids[3])
 		var err error
-		st.Keyring, _, err = w.first.ReactivateArchivedKeys(st)
+		st.EncryptedKeyring, _, err = w.first.ReactivateArchivedKeys(st)
 		noError(t, err)
 		listed(st, ids...)
 		for after, want := range []int{0, 2} {

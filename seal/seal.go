@@ -47,15 +47,15 @@ import (
 
 // Config configures a Seal; the zero value is usable.
 type Config struct {
-	// KeeperTimeout bounds each call to one Keeper (default 5 s).
-	KeeperTimeout time.Duration
+	// KeeperCallTimeout bounds each call to one Keeper (default 5 s).
+	KeeperCallTimeout time.Duration
 	// Logger records events of Keepers and keys, never key bytes. Nil means slog.Default.
 	Logger *slog.Logger
 	// Now gives the times at which keys are created and archived. Nil means time.Now.
 	Now func() time.Time
 
-	maxEncryptions  uint64        // encryptions per process id; 0 means maxEncryptions
-	previousKeysTTL time.Duration // time for which previous keys stay in memory; 0 means lingering
+	maxEncryptionsPerProcessID uint64        // encryptions per process id; 0 means maxEncryptionsPerProcessID
+	previousKeysTTL            time.Duration // time for which previous keys stay in memory; 0 means lingering
 }
 
 // defaultPreviousKeysTTL is the time for which the previous keys stay in memory after a change of the keyring.
@@ -71,16 +71,16 @@ type Seal struct {
 	// use it.
 	keys atomic.Pointer[unsealedKeys]
 
-	mu           sync.Mutex         // orders DropKeys against the installation of new keys
-	keyDropCount uint64             // counts calls of DropKeys; guarded by mu
-	derivedSeals map[*Seal]struct{} // seals made by WithArchivedKeys and not locked yet; guarded by mu
-	parent       *Seal              // the Seal whose WithArchivedKeys made this one; nil for most
+	mu               sync.Mutex         // orders DropKeys against the installation of new keys
+	keyDropCount     uint64             // counts calls of DropKeys; guarded by mu
+	archivedKeySeals map[*Seal]struct{} // seals made by WithArchivedKeys and not locked yet; guarded by mu
+	parent           *Seal              // the Seal whose WithArchivedKeys made this one; nil for most
 }
 
 // New returns a sealed Seal. It logs a warning if the system does not let this process lock memory.
 func New(cfg Config) *Seal {
-	if cfg.KeeperTimeout <= 0 {
-		cfg.KeeperTimeout = 5 * time.Second
+	if cfg.KeeperCallTimeout <= 0 {
+		cfg.KeeperCallTimeout = 5 * time.Second
 	}
 	if cfg.Logger == nil {
 		cfg.Logger = slog.Default()
@@ -88,8 +88,8 @@ func New(cfg Config) *Seal {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
-	if cfg.maxEncryptions == 0 {
-		cfg.maxEncryptions = maxEncryptions
+	if cfg.maxEncryptionsPerProcessID == 0 {
+		cfg.maxEncryptionsPerProcessID = maxEncryptionsPerProcessID
 	}
 	if cfg.previousKeysTTL == 0 {
 		cfg.previousKeysTTL = defaultPreviousKeysTTL
@@ -116,15 +116,15 @@ func (s *Seal) DropKeys() {
 	s.mu.Lock()
 	s.keyDropCount++
 	k := s.keys.Swap(nil)
-	lent := s.derivedSeals
-	s.derivedSeals = nil
+	lent := s.archivedKeySeals
+	s.archivedKeySeals = nil
 	s.mu.Unlock()
 	for l := range lent {
 		l.DropKeys()
 	}
 	if s.parent != nil {
 		s.parent.mu.Lock()
-		delete(s.parent.derivedSeals, s)
+		delete(s.parent.archivedKeySeals, s)
 		s.parent.mu.Unlock()
 	}
 	if k != nil {

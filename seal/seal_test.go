@@ -18,7 +18,7 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-var aSecret = seal.AAD{Kind: "secret", LookupToken: []byte("token"), Version: 7}
+var aSecret = seal.AAD{RecordKind: "secret", LookupToken: []byte("token"), Version: 7}
 
 func TestInitializeThenUnsealElsewhere(t *testing.T) {
 	t.Parallel()
@@ -59,7 +59,7 @@ func TestLockedProcessDoesNothing(t *testing.T) {
 	w := newWorld(t, 3, 2)
 	s := w.first
 	sealed, _ := s.Encrypt(seal.PurposeData, aSecret, []byte("x"))
-	nonce, wire, _ := s.EncryptDetached([]byte("x"))
+	nonce, wire, _ := s.EncryptDetachedNonce([]byte("x"))
 	st := w.now()
 	s.DropKeys()
 	s.DropKeys()
@@ -69,11 +69,11 @@ func TestLockedProcessDoesNothing(t *testing.T) {
 	_, e4 := s.CurrentEpochID(seal.PurposeData)
 	_, e5 := s.HashPath("x")
 	_, e6 := s.Fingerprint([]byte("x"))
-	_, _, e7 := s.EncryptDetached(nil)
-	_, e8 := s.DecryptDetached(nonce[:], wire)
+	_, _, e7 := s.EncryptDetachedNonce(nil)
+	_, e8 := s.DecryptDetachedNonce(nonce[:], wire)
 	_, e9 := s.RecoveryShares(st)
 	_, e10 := s.RefillKeepers(t.Context(), st, w.all())
-	_, e11 := s.DecryptDetached(nil, nil)
+	_, e11 := s.DecryptDetachedNonce(nil, nil)
 	_, e12 := s.RetiredEpochs(seal.PurposeData)
 	_, e13 := s.Epochs(st)
 	_, e14 := s.HashPaths("x")
@@ -107,7 +107,7 @@ func TestRecordsDecryptOnlyWithTheirAAD(t *testing.T) {
 	foreign := newWorld(t, 1, 1)
 	rapid.Check(t, func(t *rapid.T) {
 		a := seal.AAD{
-			Kind:        rapid.StringN(0, 20, 40).Draw(t, "kind"),
+			RecordKind:  rapid.StringN(0, 20, 40).Draw(t, "kind"),
 			LookupToken: rapid.SliceOfN(rapid.Byte(), 0, 40).Draw(t, "token"),
 			Version:     rapid.Uint64().Draw(t, "version"),
 		}
@@ -134,13 +134,17 @@ func TestRecordsDecryptOnlyWithTheirAAD(t *testing.T) {
 		b.Version++
 		refused("other version", w.first, seal.PurposeData, b, sealed)
 		b = a
-		b.Kind += "x"
+		b.RecordKind += "x"
 		refused("other kind", w.first, seal.PurposeData, b, sealed)
 		b = a
 		b.LookupToken = append(bytes.Clone(a.LookupToken), 0)
 		refused("other token", w.first, seal.PurposeData, b, sealed)
 		if len(a.LookupToken) > 0 { // the AAD separates kind and token
-			b = seal.AAD{Kind: a.Kind + string(a.LookupToken[:1]), LookupToken: a.LookupToken[1:], Version: a.Version}
+			b = seal.AAD{
+				RecordKind:  a.RecordKind + string(a.LookupToken[:1]),
+				LookupToken: a.LookupToken[1:],
+				Version:     a.Version,
+			}
 			refused("moved border", w.first, seal.PurposeData, b, sealed)
 		}
 		bit := rapid.IntRange(0, 8*len(sealed)-1).Draw(t, "bit")
@@ -160,20 +164,20 @@ func TestDetachedCiphertextRoundTrip(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, plain := range [][]byte{nil, []byte("x"), bytes.Repeat([]byte("spike"), 1000)} {
-		nonce, ct, err := w.first.EncryptDetached(plain)
+		nonce, ct, err := w.first.EncryptDetachedNonce(plain)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(ct) != len(plain)+seal.DetachedOverhead {
+		if len(ct) != len(plain)+seal.DetachedNonceOverhead {
 			t.Fatalf("overhead %d", len(ct)-len(plain))
 		}
-		if got, err := other.DecryptDetached(nonce[:], ct); err != nil || !bytes.Equal(got, plain) {
+		if got, err := other.DecryptDetachedNonce(nonce[:], ct); err != nil || !bytes.Equal(got, plain) {
 			t.Fatal(got, err)
 		}
 		for i := range ct {
 			bad := bytes.Clone(ct)
 			bad[i] ^= 0x80
-			if _, err := other.DecryptDetached(nonce[:], bad); err != seal.ErrDecrypt {
+			if _, err := other.DecryptDetachedNonce(nonce[:], bad); err != seal.ErrDecrypt {
 				t.Fatalf("byte %d altered: %v", i, err)
 			}
 			if len(plain) > 10 && i > 60 {
@@ -181,15 +185,15 @@ func TestDetachedCiphertextRoundTrip(t *testing.T) {
 			}
 		}
 		nonce[3]++
-		if _, err := other.DecryptDetached(nonce[:], ct); err != seal.ErrDecrypt {
+		if _, err := other.DecryptDetachedNonce(nonce[:], ct); err != seal.ErrDecrypt {
 			t.Fatalf("other nonce: %v", err)
 		}
 	}
-	nonce, ct, _ := w.first.EncryptDetached([]byte("x"))
+	nonce, ct, _ := w.first.EncryptDetachedNonce([]byte("x"))
 	for name, err := range map[string]error{
-		"short nonce": second(other.DecryptDetached(nonce[:11], ct)),
-		"no nonce":    second(other.DecryptDetached(nil, ct)),
-		"short":       second(other.DecryptDetached(nonce[:], ct[:seal.DetachedOverhead-1])),
+		"short nonce": second(other.DecryptDetachedNonce(nonce[:11], ct)),
+		"no nonce":    second(other.DecryptDetachedNonce(nil, ct)),
+		"short":       second(other.DecryptDetachedNonce(nonce[:], ct[:seal.DetachedNonceOverhead-1])),
 	} {
 		if err != seal.ErrDecrypt {
 			t.Errorf("%s: %v", name, err)
@@ -233,10 +237,10 @@ func TestLimits(t *testing.T) {
 	t.Parallel()
 	s := newWorld(t, 1, 1).first
 	long := string(make([]byte, 10_000))
-	_, e1 := s.Encrypt(seal.PurposeData, seal.AAD{Kind: long}, nil)
+	_, e1 := s.Encrypt(seal.PurposeData, seal.AAD{RecordKind: long}, nil)
 	_, _, e2 := s.LookupToken("k", long)
 	_, e3 := s.HashPath(long)
-	_, e4 := s.Encrypt(seal.PurposeData, aSecret, make([]byte, seal.MaxPlaintext+1))
+	_, e4 := s.Encrypt(seal.PurposeData, aSecret, make([]byte, seal.MaxPlaintextBytes+1))
 	for i, err := range []error{e1, e2, e3, e4} {
 		if !errors.Is(err, seal.ErrTooLarge) {
 			t.Errorf("%d: %v", i+1, err)
@@ -318,7 +322,7 @@ func TestOperationsReleaseKeys(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	nonce, wire, err := s.EncryptDetached([]byte("x"))
+	nonce, wire, err := s.EncryptDetachedNonce([]byte("x"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -337,10 +341,10 @@ func TestOperationsReleaseKeys(t *testing.T) {
 	foreign, forged, sealed, damaged := st, st, st, st
 	foreign.CommittedShareSet = newWorld(t, 3, 2).now().CommittedShareSet
 	set := *st.CommittedShareSet
-	set.Fingerprints = foreign.CommittedShareSet.Fingerprints
+	set.ShareFingerprints = foreign.CommittedShareSet.ShareFingerprints
 	forged.CommittedShareSet = &set
 	sealed.Sealed = true
-	damaged.Keyring = bytes.Repeat([]byte{1}, 99)
+	damaged.EncryptedKeyring = bytes.Repeat([]byte{1}, 99)
 	_, id, err := s.LookupToken("k", "n")
 	if err != nil {
 		t.Fatal(err)
@@ -354,7 +358,7 @@ func TestOperationsReleaseKeys(t *testing.T) {
 			_, _ = s.Decrypt(seal.PurposeData, aSecret, record)
 			_, _ = s.Decrypt(seal.PurposeData, aSecret, record[:40])
 			_, _ = s.Decrypt(seal.PurposeData, aSecret, nil)
-			_, _ = s.Decrypt(seal.PurposeCipher, aSecret, record)
+			_, _ = s.Decrypt(seal.PurposeCipherAPI, aSecret, record)
 		},
 		"Epoch": func(seal.State) {
 			_, _ = s.CurrentEpochID(seal.PurposeData)
@@ -377,10 +381,10 @@ func TestOperationsReleaseKeys(t *testing.T) {
 			_, _ = s.VerifyArchiveNameMAC("a", tag[:])
 			_, _ = s.VerifyArchiveNameMAC("b", tag[:])
 		},
-		"EncryptWire": func(seal.State) { _, _, _ = s.EncryptDetached(nil) },
+		"EncryptWire": func(seal.State) { _, _, _ = s.EncryptDetachedNonce(nil) },
 		"DecryptWire": func(seal.State) {
-			_, _ = s.DecryptDetached(nonce[:], wire)
-			_, _ = s.DecryptDetached(nonce[:], nil)
+			_, _ = s.DecryptDetachedNonce(nonce[:], wire)
+			_, _ = s.DecryptDetachedNonce(nonce[:], nil)
 		},
 		"streams": func(seal.State) {
 			fill(s.EncryptStream(&stream))
@@ -397,7 +401,7 @@ func TestOperationsReleaseKeys(t *testing.T) {
 		"Reinstate":     func(st seal.State) { _, _, _ = s.ReactivateArchivedKeys(st) },
 		"Follow":        func(st seal.State) { _ = s.ReloadKeyring(st) },
 		"Unseal":        func(st seal.State) { _, _ = s.Unseal(ctx, st, w.all()) },
-		"ShareSetInUse": func(seal.State) { s.ShareSetInUse(); s.HasInheritedKeys() },
+		"ShareSetInUse": func(seal.State) { s.ShareSetInUse(); s.HasKeysFromPreviousRoot() },
 		"Reinstated": func(st seal.State) {
 			if r, _, err := s.WithArchivedKeys(st); err == nil {
 				r.DropKeys()
@@ -405,7 +409,7 @@ func TestOperationsReleaseKeys(t *testing.T) {
 		},
 		"Rotate": func(st seal.State) {
 			l := &ledger{state: st}
-			_ = s.RotateKeys(ctx, l, []seal.KeyPurpose{seal.PurposeCipher})
+			_ = s.RotateKeys(ctx, l, []seal.KeyPurpose{seal.PurposeCipherAPI})
 			_ = s.MarkKeysArchived(ctx, l, seal.PurposeData, [][]byte{seal.CiphertextEpochID(record)},
 				l.now().SealGeneration)
 			_, _ = s.PruneKeys(ctx, l, time.Now())
@@ -505,7 +509,7 @@ func BenchmarkUnseal(b *testing.B) {
 	for _, c := range [][2]int{{5, 3}, {9, 5}} {
 		b.Run(fmt.Sprintf("%d of %d", c[1], c[0]), func(b *testing.B) {
 			w := newWorld(b, c[0], c[1])
-			s := seal.New(seal.Config{Logger: quiet, KeeperTimeout: time.Second})
+			s := seal.New(seal.Config{Logger: quiet, KeeperCallTimeout: time.Second})
 			for b.Loop() {
 				if _, err := s.Unseal(context.Background(), w.now(), w.all()); err != nil {
 					b.Fatal(err)
@@ -522,7 +526,7 @@ func TestNamesAtTheirLimits(t *testing.T) {
 	for over, want := range []error{nil, seal.ErrTooLarge} {
 		name, path := strings.Repeat("n", 4096+over), strings.Repeat("n", 8192+over)
 		errs := map[string]error{}
-		_, errs["kind"] = s.Encrypt(seal.PurposeData, seal.AAD{Kind: name}, nil)
+		_, errs["kind"] = s.Encrypt(seal.PurposeData, seal.AAD{RecordKind: name}, nil)
 		_, errs["token"] = s.Encrypt(seal.PurposeData, seal.AAD{LookupToken: []byte(name)}, nil)
 		_, _, errs["Token"] = s.LookupToken(name[:4096], name)
 		_, errs["HashPath"] = s.HashPath(path)

@@ -27,9 +27,9 @@ import (
 
 const (
 	shareSize = 32
-	// coefficientBytes is the length of the key stream that is reduced to a scalar. It has 128 bits
+	// randomBytesPerCoefficient is the length of the key stream that is reduced to a scalar. It has 128 bits
 	// more than the field, so that the bias of the reduction is 2^-128.
-	coefficientBytes = 48
+	randomBytesPerCoefficient = 48
 )
 
 // newRootKey returns a random root key. It is never zero, because an all-zero share means "none" to
@@ -48,11 +48,11 @@ func newRootKey() (root *locked.Buffer) {
 // splitRootKey computes shares 1 … n. The result depends only on the arguments. So any unsealed peer can
 // give a Keeper the same share again.
 func splitRootKey(root []byte, shareSetID [16]byte, shareCount, threshold int) (shares []*locked.Buffer, err error) {
-	erase.Do(func() { shares, err = splitRootKeyUnerased(root, shareSetID, shareCount, threshold) })
+	erase.Do(func() { shares, err = splitRootKeyWithoutErasure(root, shareSetID, shareCount, threshold) })
 	return shares, err
 }
 
-func splitRootKeyUnerased(root []byte, shareSetID [16]byte, shareCount, threshold int) ([]*locked.Buffer, error) {
+func splitRootKeyWithoutErasure(root []byte, shareSetID [16]byte, shareCount, threshold int) ([]*locked.Buffer, error) {
 	coefficients := make([]group.Scalar, threshold)
 	coefficients[0] = group.P256.NewScalar()
 	if err := coefficients[0].UnmarshalBinary(root); err != nil {
@@ -61,7 +61,7 @@ func splitRootKeyUnerased(root []byte, shareSetID [16]byte, shareCount, threshol
 	for i := 1; i < threshold; i++ {
 		stream, err := hkdf.Key(sha256.New, root, nil,
 			kdfLabel("spike-ha/seal/1/share-coefficient", shareSetID[:], []byte{byte(threshold), byte(i)}),
-			coefficientBytes)
+			randomBytesPerCoefficient)
 		if err != nil {
 			return nil, fmt.Errorf("seal: deriving a share: %w", err)
 		}
@@ -89,11 +89,11 @@ type indexedShare struct {
 // combineShares recovers the root key from exactly t points with different indexes. It checks the indexes,
 // because circl panics on equal ones. The threshold of circl is one lower than ours.
 func combineShares(shares []indexedShare) (root *locked.Buffer, err error) {
-	erase.Do(func() { root, err = combineSharesUnerased(shares) })
+	erase.Do(func() { root, err = combineSharesWithoutErasure(shares) })
 	return root, err
 }
 
-func combineSharesUnerased(points []indexedShare) (*locked.Buffer, error) {
+func combineSharesWithoutErasure(points []indexedShare) (*locked.Buffer, error) {
 	seen := make(map[int]bool, len(points))
 	shares := make([]secretsharing.Share, 0, len(points))
 	for _, p := range points {
@@ -140,17 +140,17 @@ func shareFingerprint(shareSetID [16]byte, index int, share []byte) (f [32]byte)
 
 // matchesShare reports, in constant time, whether share is the one with that index in the set.
 func (s *ShareSet) matchesShare(index int, share []byte) bool {
-	if index < 1 || index > len(s.Fingerprints) || len(share) != shareSize {
+	if index < 1 || index > len(s.ShareFingerprints) || len(share) != shareSize {
 		return false
 	}
 	f := shareFingerprint(s.ID, index, share)
-	return subtle.ConstantTimeCompare(f[:], s.Fingerprints[index-1][:]) == 1
+	return subtle.ConstantTimeCompare(f[:], s.ShareFingerprints[index-1][:]) == 1
 }
 
 // matchesRootKey reports whether the set's shares belong to root. If not, the fingerprints in the state
 // were forged.
 func (s *ShareSet) matchesRootKey(root []byte) bool {
-	shares, err := splitRootKey(root, s.ID, s.Shares, s.Threshold)
+	shares, err := splitRootKey(root, s.ID, s.ShareCount, s.Threshold)
 	if err != nil {
 		return false
 	}

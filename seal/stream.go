@@ -38,8 +38,8 @@ const (
 	// StreamChunkSize is the size of the plaintext that is encrypted at once, and so held in memory for
 	// each stream.
 	StreamChunkSize = 64 << 10
-	// maxChunks bounds a stream to 256 TiB.
-	maxChunks = 1 << 32
+	// maxChunksPerStream bounds a stream to 256 TiB.
+	maxChunksPerStream = 1 << 32
 )
 
 // cipherStreamKind separates the uses of streams. A stream for one use does not open for another.
@@ -50,8 +50,8 @@ type cipherStreamKind struct {
 }
 
 var (
-	cipherStream  = cipherStreamKind{2, PurposeCipher, "spike-ha/seal/1/stream-key"}
-	archiveStream = cipherStreamKind{3, PurposeArchive, "spike-ha/seal/1/archive-stream-key"}
+	cipherAPIStreamKind = cipherStreamKind{2, PurposeCipherAPI, "spike-ha/seal/1/stream-key"}
+	archiveStreamKind   = cipherStreamKind{3, PurposeArchive, "spike-ha/seal/1/archive-stream-key"}
 )
 
 // cipherStreamState has the common parts of both directions.
@@ -78,9 +78,9 @@ func (s *cipherStreamState) aad() []byte {
 // the key again for each chunk. So a stream that waits for the network holds no key, and after DropKeys
 // there is none.
 func (s *cipherStreamState) withChunkCipher(last bool, f func(aead cipher.AEAD, nonce []byte) error) error {
-	if s.nextChunkNumber >= maxChunks {
+	if s.nextChunkNumber >= maxChunksPerStream {
 		return fmt.Errorf("%w: an encrypted stream has at most %d bytes",
-			ErrTooLarge, uint64(maxChunks)*StreamChunkSize)
+			ErrTooLarge, uint64(maxChunksPerStream)*StreamChunkSize)
 	}
 	if s.seal.keyDropGeneration() != s.keyDropGeneration {
 		return ErrSealed
@@ -92,7 +92,7 @@ func (s *cipherStreamState) withChunkCipher(last bool, f func(aead cipher.AEAD, 
 	defer k.release()
 	id, process, salt := epochID(s.header[1:]), s.header[1+
 		epochIDSize:][:processIDSize], s.header[streamHeaderSize-saltSize:]
-	e := k.epochs[id]
+	e := k.keysByEpochID[id]
 	if e == nil || e.purpose != s.kind.purpose {
 		return ErrDecrypt
 	}
@@ -130,7 +130,7 @@ func streamCipher(epochKey, salt []byte, info string) (cipher.AEAD, error) {
 // goroutine may use the writer. The writer returns the errors of dst, ErrSealed after DropKeys, and
 // ErrTooLarge. After an error the stream is lost. Error of EncryptStream: ErrSealed.
 func (s *Seal) EncryptStream(dst io.Writer) (io.WriteCloser, error) {
-	return s.encryptStream(cipherStream, dst, nil)
+	return s.encryptStream(cipherAPIStreamKind, dst, nil)
 }
 
 func (s *Seal) encryptStream(kind cipherStreamKind, dst io.Writer, context []byte) (io.WriteCloser, error) {
@@ -151,7 +151,7 @@ func (s *Seal) encryptStream(kind cipherStreamKind, dst io.Writer, context []byt
 	defer k.release()
 	header := append(w.header[:0], kind.formatByte)
 	// Exists, because checkKeyring requires every purpose.
-	id, process := k.currentEpochs[kind.purpose].id, k.encryptor.Load().processID
+	id, process := k.currentKeyByPurpose[kind.purpose].id, k.encryptor.Load().processID
 	header = append(append(header, id[:]...), process[:]...)
 	rand.Read(header[len(header):streamHeaderSize])
 	return w, nil
@@ -217,7 +217,7 @@ func (w *streamWriter) flush(last bool) {
 // The reader reads src to its end. Only one goroutine may use it. It returns the errors of src,
 // ErrSealed after DropKeys, and ErrDecrypt for any fault of the bytes. Error of DecryptStream: ErrSealed.
 func (s *Seal) DecryptStream(src io.Reader) (io.Reader, error) {
-	return s.decryptStream(cipherStream, src, nil)
+	return s.decryptStream(cipherAPIStreamKind, src, nil)
 }
 
 func (s *Seal) decryptStream(kind cipherStreamKind, src io.Reader, context []byte) (io.Reader, error) {

@@ -166,7 +166,7 @@ func TestStreamsRefuse(t *testing.T) {
 			t.Errorf("%s: %d bytes, %v", about, len(got), err)
 		}
 	}
-	record, err := w.first.Encrypt(seal.PurposeCipher, seal.AAD{}, plain)
+	record, err := w.first.Encrypt(seal.PurposeCipherAPI, seal.AAD{}, plain)
 	if err != nil {
 		t.Fatal(err)
 	}

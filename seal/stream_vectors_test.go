@@ -136,7 +136,7 @@ func TestStreamsEndBeforeChunkCounterOverflows(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.(*streamWriter).nextChunkNumber = maxChunks - 1
+	w.(*streamWriter).nextChunkNumber = maxChunksPerStream - 1
 	if _, err := w.Write(make([]byte, StreamChunkSize+1)); err != nil {
 		t.Fatal(err)
 	}
@@ -147,7 +147,7 @@ func TestStreamsEndBeforeChunkCounterOverflows(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r.(*streamReader).nextChunkNumber = maxChunks
+	r.(*streamReader).nextChunkNumber = maxChunksPerStream
 	if _, err := io.ReadAll(r); !errors.Is(err, ErrTooLarge) {
 		t.Errorf("got %v", err)
 	}

@@ -12,17 +12,17 @@ type KeyPurpose string
 
 // Purposes that every keyring has.
 const (
-	PurposeData      KeyPurpose = "data"       // values of secrets, bodies of policies
-	PurposePath      KeyPurpose = "path"       // names, and the tokens that stand for them
-	PurposeArchive   KeyPurpose = "archive"    // snapshots and log segments in buckets
-	PurposeCipher    KeyPurpose = "cipher"     // records of the cipher API
-	PurposeAuditPath KeyPurpose = "audit-path" // hashed and encrypted paths in audit records
-	PurposeTokenMAC  KeyPurpose = "token-mac"  // request fingerprints
+	PurposeData           KeyPurpose = "data"       // values of secrets, bodies of policies
+	PurposePath           KeyPurpose = "path"       // names, and the tokens that stand for them
+	PurposeArchive        KeyPurpose = "archive"    // snapshots and log segments in buckets
+	PurposeCipherAPI      KeyPurpose = "cipher"     // records of the cipher API
+	PurposeAuditPath      KeyPurpose = "audit-path" // hashed and encrypted paths in audit records
+	PurposeFingerprintMAC KeyPurpose = "token-mac"  // request fingerprints
 )
 
 // in sorted order
 var keyPurposes = []KeyPurpose{
-	PurposeArchive, PurposeAuditPath, PurposeCipher, PurposeData, PurposePath, PurposeTokenMAC,
+	PurposeArchive, PurposeAuditPath, PurposeCipherAPI, PurposeData, PurposePath, PurposeFingerprintMAC,
 }
 
 // ClusterRef identifies a cluster. The id never changes; a restore raises the incarnation.
@@ -42,11 +42,11 @@ const MaxShares = 255
 // ShareSet describes one splitting of one root key. It holds nothing secret: a fingerprint is the
 // hash of a share of 256 random bits.
 type ShareSet struct {
-	ID           [16]byte
-	Shares       int        // n, the number of shares
-	Threshold    int        // t, the number of shares that recover the root key
-	Fingerprints [][32]byte // fingerprints of shares 1 … n
-	Keepers      []string   // names of the Keepers of shares 1 … n; "" if none is assigned
+	ID                [16]byte
+	ShareCount        int        // n, the number of shares
+	Threshold         int        // t, the number of shares that recover the root key
+	ShareFingerprints [][32]byte // fingerprints of shares 1 … n
+	KeeperNames       []string   // names of the Keepers of shares 1 … n; "" if none is assigned
 }
 
 // Validate checks the form of the set. Its error wraps ErrInvalidShareSet.
@@ -54,21 +54,21 @@ func (s *ShareSet) Validate() error {
 	switch {
 	case s.ID == [16]byte{}:
 		return fmt.Errorf("%w: the share set has no id", ErrInvalidShareSet)
-	case s.Shares < 1 || s.Shares > MaxShares:
+	case s.ShareCount < 1 || s.ShareCount > MaxShares:
 		return fmt.Errorf("%w: the root key cannot be split into %d shares; must be 1 to %d",
-			ErrInvalidShareSet, s.Shares, MaxShares)
-	case s.Threshold < 1 || s.Threshold > s.Shares:
+			ErrInvalidShareSet, s.ShareCount, MaxShares)
+	case s.Threshold < 1 || s.Threshold > s.ShareCount:
 		return fmt.Errorf("%w: a threshold of %d is not possible with %d shares",
-			ErrInvalidShareSet, s.Threshold, s.Shares)
-	case len(s.Fingerprints) != s.Shares:
+			ErrInvalidShareSet, s.Threshold, s.ShareCount)
+	case len(s.ShareFingerprints) != s.ShareCount:
 		return fmt.Errorf("%w: there are %d fingerprints for %d shares; each share needs one",
-			ErrInvalidShareSet, len(s.Fingerprints), s.Shares)
-	case len(s.Keepers) != s.Shares:
+			ErrInvalidShareSet, len(s.ShareFingerprints), s.ShareCount)
+	case len(s.KeeperNames) != s.ShareCount:
 		return fmt.Errorf("%w: %d Keepers for %d shares; the numbers must be equal",
-			ErrInvalidShareSet, len(s.Keepers), s.Shares)
+			ErrInvalidShareSet, len(s.KeeperNames), s.ShareCount)
 	}
-	seen := make(map[string]bool, len(s.Keepers))
-	for _, name := range s.Keepers {
+	seen := make(map[string]bool, len(s.KeeperNames))
+	for _, name := range s.KeeperNames {
 		if name != "" && seen[name] {
 			return fmt.Errorf("%w: Keeper %q has two shares; each Keeper may hold only one", ErrInvalidShareSet, name)
 		}
@@ -83,12 +83,12 @@ type State struct {
 	Cluster           ClusterRef
 	CommittedShareSet *ShareSet // nil before initialization
 	PendingShareSet   *ShareSet // set that is neither committed nor superseded; nil if there is none
-	Keyring           []byte    // encrypted under the root key of CommittedShareSet; opaque
+	EncryptedKeyring  []byte    // encrypted under the root key of CommittedShareSet; opaque
 	Sealed            bool      // an operator sealed the cluster
 	SealGeneration    uint64    // number of changes of Sealed, and of restores
 	// RecoverySharesWritten reports whether operators have recovery shares of CommittedShareSet.
 	RecoverySharesWritten bool
-	Epochs                []KeyEpochRef // the current key of each purpose in Keyring
+	CurrentEpochs         []KeyEpochRef // the current key of each purpose in EncryptedKeyring
 }
 
 // KeyEpochRef identifies the current key of a purpose.
@@ -117,10 +117,10 @@ const (
 
 // ShareSetCommit is the data that turns a pending share set into the committed one.
 type ShareSetCommit struct {
-	Set         [16]byte
-	Incarnation uint64 // incarnation that shares and keyring were made for; 0 if it stays
-	Keyring     []byte // encrypted under the root key of the set
-	Epochs      []KeyEpochRef
+	Set              [16]byte
+	Incarnation      uint64 // incarnation that shares and keyring were made for; 0 if it stays
+	EncryptedKeyring []byte // encrypted under the root key of the set
+	CurrentEpochs    []KeyEpochRef
 }
 
 // StateLog is the replicated part of initialization, rekey and rotation. Each call returns after its
@@ -152,9 +152,9 @@ type StateLog interface {
 
 // ShareRef identifies one share.
 type ShareRef struct {
-	Cluster ClusterRef
-	Set     [16]byte
-	Index   int // 1 … n
+	Cluster    ClusterRef
+	Set        [16]byte
+	ShareIndex int // 1 … n
 }
 
 // Keeper holds one share of each of a few sets, in memory. Implementations are safe for concurrent
@@ -187,29 +187,29 @@ type KeeperHealth string
 
 // Possible results.
 const (
-	HealthGood        KeeperHealth = "good"        // has the right share, proven or fetched
-	HealthUnverified  KeeperHealth = "held"        // says that it holds its share; not verified
-	HealthEmpty       KeeperHealth = "empty"       // restarted, or never had a share
-	HealthWrongShare  KeeperHealth = "wrong"       // has a share that does not match the fingerprint
-	HealthStale       KeeperHealth = "stale"       // holds another set, or another incarnation, of this cluster
-	HealthForeign     KeeperHealth = "foreign"     // serves another cluster, or is not in the share set
-	HealthRefusing    KeeperHealth = "refusing"    // does not know this peer as a member of the cluster
-	HealthUnreachable KeeperHealth = "unreachable" // did not answer in time, or could not be reached
-	HealthUnknown     KeeperHealth = "unknown"     // was not waited for, because enough others had answered
+	HealthGood          KeeperHealth = "good"        // has the right share, proven or fetched
+	HealthUnverified    KeeperHealth = "held"        // says that it holds its share; not verified
+	HealthNoShare       KeeperHealth = "empty"       // restarted, or never had a share
+	HealthWrongShare    KeeperHealth = "wrong"       // has a share that does not match the fingerprint
+	HealthStaleShare    KeeperHealth = "stale"       // holds another set, or another incarnation, of this cluster
+	HealthForeignKeeper KeeperHealth = "foreign"     // serves another cluster, or is not in the share set
+	HealthRefusesPeer   KeeperHealth = "refusing"    // does not know this peer as a member of the cluster
+	HealthUnreachable   KeeperHealth = "unreachable" // did not answer in time, or could not be reached
+	HealthUnknown       KeeperHealth = "unknown"     // was not waited for, because enough others had answered
 )
 
 // KeeperReport is the result of asking one Keeper. It holds no secret.
 type KeeperReport struct {
-	Name       string
-	ShareIndex int // index of its share in the committed set; 0 if it has none
-	Health     KeeperHealth
-	Detail     string // for people; empty when good
-	Refilled   bool   // its share was placed again; Health is the state after that
+	Name          string
+	ShareIndex    int // index of its share in the committed set; 0 if it has none
+	Health        KeeperHealth
+	Detail        string // for people; empty when good
+	ShareRefilled bool   // its share was placed again; Health is the state after that
 }
 
 // AAD identifies a record. A ciphertext opens only as the record that it was made for.
 type AAD struct {
-	Kind        string // type of record, for example "secret"
+	RecordKind  string // type of record, for example "secret"
 	LookupToken []byte // token of the record
 	Version     uint64 // version of the record
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // Unseal collects a threshold of good shares from the Keepers and opens the state's keyring with
-// them. It asks all Keepers at once, and each has Config.KeeperTimeout to answer. A faulty Keeper
+// them. It asks all Keepers at once, and each has Config.KeeperCallTimeout to answer. A faulty Keeper
 // costs only its own share, and the reports name it.
 //
 // If the keys in use are already of the state's share set, Unseal asks no Keeper and returns no
@@ -94,7 +94,7 @@ func (s *Seal) ReloadKeyring(st State) error {
 	default:
 		return ErrStaleSealState
 	}
-	fresh, err := newUnsealedKeys(k.copyRootKey(), st, s.cfg.maxEncryptions)
+	fresh, err := newUnsealedKeys(k.copyRootKey(), st, s.cfg.maxEncryptionsPerProcessID)
 	if err != nil {
 		return err
 	}
@@ -124,7 +124,7 @@ func (s *Seal) unseal(st State, shares []indexedShare, lockGeneration uint64, in
 		root.Destroy()
 		return ErrRootKeyMismatch
 	}
-	k, err := newUnsealedKeys(root, st, s.cfg.maxEncryptions)
+	k, err := newUnsealedKeys(root, st, s.cfg.maxEncryptionsPerProcessID)
 	if err != nil {
 		return err
 	}
@@ -149,15 +149,15 @@ func matchKeepers(set *ShareSet, keepers []Keeper) (holders []shareHolder, unmat
 	byName := make(map[string]Keeper, len(keepers))
 	for _, k := range keepers {
 		byName[k.Name()] = k
-		if !slices.Contains(set.Keepers, k.Name()) {
+		if !slices.Contains(set.KeeperNames, k.Name()) {
 			unmatched = append(unmatched, KeeperReport{
 				Name:   k.Name(),
-				Health: HealthForeign,
+				Health: HealthForeignKeeper,
 				Detail: "no share of the current share set is assigned to this Keeper",
 			})
 		}
 	}
-	for i, name := range set.Keepers {
+	for i, name := range set.KeeperNames {
 		if name != "" {
 			holders = append(holders, shareHolder{i + 1, name, byName[name]})
 		}
@@ -167,7 +167,7 @@ func matchKeepers(set *ShareSet, keepers []Keeper) (holders []shareHolder, unmat
 
 // collectShares asks all Keepers at once and returns as soon as it has a threshold of good shares.
 func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([]indexedShare, []KeeperReport) {
-	ctx, cancel := context.WithTimeout(ctx, s.cfg.KeeperTimeout)
+	ctx, cancel := context.WithTimeout(ctx, s.cfg.KeeperCallTimeout)
 	defer cancel()
 	shares, strangers := matchKeepers(st.CommittedShareSet, keepers)
 	type fetchResult struct {
@@ -263,13 +263,13 @@ func failureReport(name string, index int, err error) KeeperReport {
 	r := KeeperReport{Name: name, ShareIndex: index, Health: HealthUnreachable, Detail: err.Error()}
 	switch {
 	case errors.Is(err, ErrNoShare):
-		r.Health = HealthEmpty
+		r.Health = HealthNoShare
 	case errors.Is(err, ErrOtherShareSet), errors.Is(err, ErrStaleRequest):
-		r.Health = HealthStale
+		r.Health = HealthStaleShare
 	case errors.Is(err, ErrOtherCluster):
-		r.Health = HealthForeign
+		r.Health = HealthForeignKeeper
 	case errors.Is(err, ErrPeerNotAllowed):
-		r.Health = HealthRefusing
+		r.Health = HealthRefusesPeer
 	case errors.Is(err, context.DeadlineExceeded):
 		r.Detail = "the request to the Keeper timed out"
 	}

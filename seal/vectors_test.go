@@ -55,17 +55,17 @@ func (v vector) unsealed(t testing.TB) (*Seal, error) {
 	t.Helper()
 	root := locked.MoveToLockedMemory(unhex(t, v["root"]))
 	st := State{
-		Cluster: v.cluster(t),
-		Keyring: unhex(t, v["keyring"]),
+		Cluster:          v.cluster(t),
+		EncryptedKeyring: unhex(t, v["keyring"]),
 		CommittedShareSet: &ShareSet{
-			ID:           [16]byte(unhex(t, v["set"])),
-			Shares:       1,
-			Threshold:    1,
-			Fingerprints: make([][32]byte, 1),
-			Keepers:      []string{"k"},
+			ID:                [16]byte(unhex(t, v["set"])),
+			ShareCount:        1,
+			Threshold:         1,
+			ShareFingerprints: make([][32]byte, 1),
+			KeeperNames:       []string{"k"},
 		},
 	}
-	k, err := newUnsealedKeys(root, st, maxEncryptions)
+	k, err := newUnsealedKeys(root, st, maxEncryptionsPerProcessID)
 	if err != nil {
 		return nil, err
 	}
@@ -129,7 +129,7 @@ func (v vector) check(t *testing.T) {
 			t.Errorf("got %q, %v", got, err)
 		}
 	case "wire":
-		got, err := s.DecryptDetached(unhex(t, v["nonce"]), unhex(t, v["ciphertext"]))
+		got, err := s.DecryptDetachedNonce(unhex(t, v["nonce"]), unhex(t, v["ciphertext"]))
 		if !errors.Is(err, want) || string(got) != v["plain"] {
 			t.Errorf("got %q, %v", got, err)
 		}
@@ -153,7 +153,7 @@ func (v vector) check(t *testing.T) {
 }
 
 func (v vector) aad(t testing.TB) AAD {
-	return AAD{Kind: v["kind"], LookupToken: unhex(t, v["token"]), Version: v.num(t, "version")}
+	return AAD{RecordKind: v["kind"], LookupToken: unhex(t, v["token"]), Version: v.num(t, "version")}
 }
 
 func TestVectors(t *testing.T) {
@@ -238,10 +238,11 @@ func writeVectors(t *testing.T) {
 	share, asked := bytes.Repeat([]byte{0x33}, 32), bytes.Repeat([]byte{0x44}, 32)
 	for _, c := range []ShareRef{{cluster, set, 1}, {cluster, set, 255}, {ClusterRef{cluster.ID, 4}, set, 1}} {
 		proof := ShareProof(share, c, "keeper-1", [32]byte(asked))
-		emit("vector", "proof", "about", fmt.Sprintf("of share %d in incarnation %d", c.Index, c.Cluster.Incarnation),
+		emit("vector", "proof", "about",
+			fmt.Sprintf("of share %d in incarnation %d", c.ShareIndex, c.Cluster.Incarnation),
 			"expect", "ok", "share", h(share), "nonce", h(asked),
 			"cluster", h(c.Cluster.ID[:]), "incarnation", strconv.FormatUint(c.Cluster.Incarnation, 10),
-			"set", h(c.Set[:]), "index", strconv.Itoa(c.Index),
+			"set", h(c.Set[:]), "index", strconv.Itoa(c.ShareIndex),
 			"keeper", "keeper-1", "proof", h(proof[:]))
 	}
 
@@ -314,10 +315,10 @@ func writeVectors(t *testing.T) {
 		t.Fatal(err)
 	}
 	with := func(pairs ...string) { emit(append(pairs, base...)...) }
-	a := AAD{Kind: "secret", LookupToken: []byte{1, 2, 3}, Version: 9}
+	a := AAD{RecordKind: "secret", LookupToken: []byte{1, 2, 3}, Version: 9}
 	record := func(about, expect string, p KeyPurpose, a AAD, plain string, blob []byte) {
 		pairs := []string{
-			"vector", "record", "about", about, "expect", expect, "purpose", string(p), "kind", a.Kind,
+			"vector", "record", "about", about, "expect", expect, "purpose", string(p), "kind", a.RecordKind,
 			"token", h(a.LookupToken), "version", strconv.FormatUint(a.Version, 10), "sealed", h(blob),
 		}
 		if plain != "" {
@@ -332,8 +333,8 @@ func writeVectors(t *testing.T) {
 	record("opens", "ok", PurposeData, a, "attack at dawn", blob)
 	record("another purpose", "ErrOpen", PurposePath, a, "", blob)
 	record("another kind", "ErrOpen", PurposeData, AAD{"policy", a.LookupToken, 9}, "", blob)
-	record("another token", "ErrOpen", PurposeData, AAD{a.Kind, []byte{1, 2, 4}, 9}, "", blob)
-	record("another version", "ErrOpen", PurposeData, AAD{a.Kind, a.LookupToken, 8}, "", blob)
+	record("another token", "ErrOpen", PurposeData, AAD{a.RecordKind, []byte{1, 2, 4}, 9}, "", blob)
+	record("another version", "ErrOpen", PurposeData, AAD{a.RecordKind, a.LookupToken, 8}, "", blob)
 	record("an unknown format", "ErrOpen", PurposeData, a, "", append([]byte{2}, blob[1:]...))
 	record("an unknown epoch", "ErrOpen", PurposeData, a, "", alter(blob, 4))
 	record("another process", "ErrOpen", PurposeData, a, "", alter(blob, 20))
@@ -341,7 +342,7 @@ func writeVectors(t *testing.T) {
 	record("an altered tag", "ErrOpen", PurposeData, a, "", alter(blob, len(blob)-1))
 	record("cut", "ErrOpen", PurposeData, a, "", blob[:40])
 
-	nonce, ct, err := s.EncryptDetached([]byte("hello"))
+	nonce, ct, err := s.EncryptDetachedNonce([]byte("hello"))
 	if err != nil {
 		t.Fatal(err)
 	}

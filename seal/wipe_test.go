@@ -93,9 +93,9 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 			w := newWorld(t, 3, 2)
 			root, path := w.first.RootAndPathKey()
 			share := w.keepers[0].shares[seal.ShareRef{
-				Cluster: w.now().Cluster,
-				Set:     w.now().CommittedShareSet.ID,
-				Index:   1,
+				Cluster:    w.now().Cluster,
+				Set:        w.now().CommittedShareSet.ID,
+				ShareIndex: 1,
 			}]
 			watch := locked.NewWipeCounter([][]byte{root, path, share[8:]}[i]) // a corrupt Keeper alters byte 7
 			if err := c.do(w); err != nil {
@@ -143,8 +143,8 @@ func TestDerivedKeysAreWiped(t *testing.T) {
 func TestFailedUnsealingWipesTheRootKey(t *testing.T) {
 	w := newWorld(t, 3, 2)
 	s, c, damaged := seal.New(seal.Config{Logger: quiet}), w.collected(t), w.now()
-	damaged.Keyring = nil
-	forged := withSet(w.now(), func(s *seal.ShareSet) { s.Fingerprints[2][0]++ })
+	damaged.EncryptedKeyring = nil
+	forged := withSet(w.now(), func(s *seal.ShareSet) { s.ShareFingerprints[2][0]++ })
 	locking := func(context.Context) (seal.State, error) { s.DropKeys(); return w.now(), nil }
 	root, _ := w.first.RootAndPathKey()
 	watch := locked.NewWipeCounter(root)

@@ -43,9 +43,9 @@ func TestCopiesOfKeyringsAreWiped(t *testing.T) {
 	wiped("open", 2)
 	k, err := newUnsealedKeys(root, State{
 		Cluster:           cluster,
-		Keyring:           sealed,
+		EncryptedKeyring:  sealed,
 		CommittedShareSet: &ShareSet{ID: set},
-	}, maxEncryptions)
+	}, maxEncryptionsPerProcessID)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,7 +56,7 @@ func TestCopiesOfKeyringsAreWiped(t *testing.T) {
 // RootAndPathKey returns copies of the root key, and of one key that every keyring has.
 func (s *Seal) RootAndPathKey() (root, path []byte) {
 	k := s.keys.Load()
-	for _, e := range k.epochs {
+	for _, e := range k.keysByEpochID {
 		if e.purpose == PurposePath {
 			path = bytes.Clone(e.key)
 		}

@@ -21,21 +21,21 @@ const (
 	CodeUnavailable    Code = "unavailable"   // no leader, no quorum, not ready
 	CodeOverloaded     Code = "overloaded"    // refused early because of load; retry later
 	CodeOutcomeUnknown Code = "unknown"       // outcome unknown: read before writing again
-	CodeExpired        Code = "expired"       // write id too old: this attempt did nothing; earlier ones may have
-	CodeFull           Code = "full"          // the cluster's state has reached its limit
+	CodeWriteIDExpired Code = "expired"       // write id too old: this attempt did nothing; earlier ones may have
+	CodeStateFull      Code = "full"          // the cluster's state has reached its limit
 	CodeDecryptFailed  Code = "not_decrypted" // the caller's ciphertext could not be decrypted
-	// CodeIndexRequired: an idempotency key was sent without the index that makes retries with it safe.
-	CodeIndexRequired Code = "index_required"
-	// CodeForeignToken: the index token was not made by this cluster in its current form.
-	CodeForeignToken Code = "foreign_token"
-	// CodeCompacted: the cluster no longer keeps the changes after the index of a watch.
-	CodeCompacted Code = "forgotten"
-	CodeInternal  Code = "internal" // a defect or damaged data
+	// CodeIdempotencyIndexRequired: an idempotency key was sent without the index that makes retries with it safe.
+	CodeIdempotencyIndexRequired Code = "index_required"
+	// CodeForeignIndexToken: the index token was not made by this cluster in its current form.
+	CodeForeignIndexToken Code = "foreign_token"
+	// CodeWatchIndexCompacted: the cluster no longer keeps the changes after the index of a watch.
+	CodeWatchIndexCompacted Code = "forgotten"
+	CodeInternal            Code = "internal" // a defect or damaged data
 )
 
-// ReasonExpired is the reason of a CodeOutcomeUnknown that no retry resolves: the cluster has
+// ReasonWriteIDExpired is the reason of a CodeOutcomeUnknown that no retry resolves: the cluster has
 // forgotten the write id.
-const ReasonExpired = "write_id_expired"
+const ReasonWriteIDExpired = "write_id_expired"
 
 // ReasonDeleted is the reason of a CodeNotFound if the newest version of the secret is deleted.
 const ReasonDeleted = "deleted"
@@ -54,15 +54,15 @@ type Error struct {
 	Reason string
 	// Current is the newest version of the secret. It is set for CodeConflict.
 	Current Version
-	// Readable lists the versions that can still be read by number. It is set with ReasonDeleted.
-	Readable []Version
-	// Operation is the number of the operation that made a transaction fail, from 1. It is 0 if no
+	// ReadableVersions lists the versions that can still be read by number. It is set with ReasonDeleted.
+	ReadableVersions []Version
+	// FailedOperationNumber is the number of the operation that made a transaction fail, from 1. It is 0 if no
 	// single operation did.
-	Operation int
-	// Settled reports whether the refusal holds for every attempt of the change, including attempts
+	FailedOperationNumber int
+	// IsFinalRefusal reports whether the refusal holds for every attempt of the change, including attempts
 	// still in flight.
-	Settled bool
-	Cause   error
+	IsFinalRefusal bool
+	Cause          error
 }
 
 func (e *Error) Error() string {

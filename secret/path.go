@@ -8,8 +8,8 @@ import (
 
 // Limits of names, in bytes. They are SPIKE's limits, which its SDK checks too.
 const (
-	MaxPathBytes = 500
-	MaxNameBytes = 250
+	MaxPathBytes       = 500
+	MaxPolicyNameBytes = 250
 )
 
 // ReservedPrefix begins the paths that cannot hold secrets. Policies on these paths grant
@@ -18,13 +18,13 @@ const ReservedPrefix = "spike/system/"
 
 // System paths stand for operations, so that policies can grant them.
 const (
-	SystemPolicies Path = "spike/system/acl"
-	SystemSecrets  Path = "spike/system/secret"
-	SystemCipher   Path = "spike/system/cipher/exec"
+	SystemPoliciesPath Path = "spike/system/acl"
+	SystemSecretsPath  Path = "spike/system/secret"
+	SystemCipherPath   Path = "spike/system/cipher/exec"
 )
 
 // SystemPaths lists all system paths.
-var SystemPaths = []Path{SystemPolicies, SystemSecrets, SystemCipher}
+var SystemPaths = []Path{SystemPoliciesPath, SystemSecretsPath, SystemCipherPath}
 
 // Path is a canonical secret path: 1 to MaxPathBytes bytes of printable characters in UTF-8. Single
 // slashes separate its segments. No segment is empty, "." or "..". A path is never normalized: "é"
@@ -90,10 +90,10 @@ func IsPrintable(text string) bool {
 	return utf8.ValidString(text)
 }
 
-// ParseName checks the name of a policy: 1 to MaxNameBytes bytes of letters, digits, "-", "_" and
+// ParseName checks the name of a policy: 1 to MaxPolicyNameBytes bytes of letters, digits, "-", "_" and
 // spaces (SPIKE's rule).
 func ParseName(what, s string) (string, error) {
-	if s == "" || len(s) > MaxNameBytes {
+	if s == "" || len(s) > MaxPolicyNameBytes {
 		return "", Invalid(what, "a name must have 1 to 250 bytes")
 	}
 	for i := 0; i < len(s); i++ {

@@ -211,7 +211,7 @@ func TestErrors(t *testing.T) {
 		e.LogValue().String() != "path: not stored: the disk is full" {
 		t.Error(e, secret.InternalCause(wrapped), e.LogValue())
 	}
-	plain := secret.Errorf(secret.CodeFull, "%d bytes", 7)
+	plain := secret.Errorf(secret.CodeStateFull, "%d bytes", 7)
 	if plain.Error() != "7 bytes" || secret.InternalCause(plain) != error(plain) ||
 		plain.LogValue().String() != "7 bytes" {
 		t.Error(plain, secret.InternalCause(plain), plain.LogValue())

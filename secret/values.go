@@ -15,11 +15,11 @@ import (
 
 // Limits of values.
 const (
-	// MaxKeys is the largest number of elements of an object or a list, the secret itself included.
+	// MaxElementsPerContainer is the largest number of elements of an object or a list, the secret itself included.
 	// SPIKE has no such limit. This one bounds the cost of decrypting and encoding a secret.
-	MaxKeys = 1024
-	// MaxElements is the largest number of elements of all objects and lists of a secret together.
-	MaxElements = 8 * MaxKeys
+	MaxElementsPerContainer = 1024
+	// MaxElementsPerSecret is the largest number of elements of all objects and lists of a secret together.
+	MaxElementsPerSecret = 8 * MaxElementsPerContainer
 	// MaxValueDepth is the deepest nesting of objects and lists in one value.
 	MaxValueDepth = 32
 	// MaxKeyBytes is the longest key of a secret.
@@ -58,7 +58,7 @@ func JSON(text []byte) (Value, error) {
 	if err := checkJSON(text, MaxValueDepth); err != nil {
 		return Value{}, err
 	}
-	return compactValue(text), nil
+	return valueFromValidJSON(text), nil
 }
 
 // Texts returns the values of texts.
@@ -135,11 +135,11 @@ func ParseValues(object []byte, binary []string) (Values, error) {
 		}
 		return nil, err
 	}
-	return values, values.SetBinary(binary)
+	return values, values.MarkBinary(binary)
 }
 
-// SetBinary makes bytes of the values of these keys, which hold base64.
-func (v Values) SetBinary(keys []string) error {
+// MarkBinary makes bytes of the values of these keys, which hold base64.
+func (v Values) MarkBinary(keys []string) error {
 	for _, key := range keys {
 		value, ok := v[key]
 		if !ok || value.binary {
@@ -171,20 +171,20 @@ func (v *Values) UnmarshalJSON(object []byte) error {
 		*v = make(Values, len(raw))
 	}
 	for key, text := range raw {
-		(*v)[key] = compactValue(text)
+		(*v)[key] = valueFromValidJSON(text)
 	}
 	return nil
 }
 
-// compactValue returns the value of a valid JSON text.
-func compactValue(text []byte) Value {
+// valueFromValidJSON returns the value of a valid JSON text.
+func valueFromValidJSON(text []byte) Value {
 	var compact bytes.Buffer
 	_ = json.Compact(&compact, text)
 	return Value{json: compact.String()}
 }
 
 // checkJSON returns an error unless text is one JSON value that every reader reads in the same way. The value must be
-// within maxDepth, MaxKeys and MaxElements.
+// within maxDepth, MaxElementsPerContainer and MaxElementsPerSecret.
 func checkJSON(text []byte, maxDepth int) error {
 	if !json.Valid(text) {
 		return errNotJSON()
@@ -206,7 +206,7 @@ func checkJSON(text []byte, maxDepth int) error {
 			if parent == '{' {
 				tokens /= 2 // names count as tokens
 			}
-			if elements++; tokens == MaxKeys || elements > MaxElements {
+			if elements++; tokens == MaxElementsPerContainer || elements > MaxElementsPerSecret {
 				return errTooManyElements()
 			}
 		}
@@ -250,9 +250,9 @@ func errInvalidKey() error {
 	return Invalid("key", "a key must have 1 to 512 bytes of printable characters, in UTF-8")
 }
 
-// Plaintext returns the form in which values are encrypted: the JSON object, and, if some values
+// EncodePlaintext returns the form in which values are encrypted: the JSON object, and, if some values
 // are bytes, a newline and the JSON list of their keys.
-func (v Values) Plaintext() ([]byte, error) {
+func (v Values) EncodePlaintext() ([]byte, error) {
 	for key := range v {
 		if _, err := ParseKey(key); err != nil {
 			return nil, err
@@ -268,7 +268,7 @@ func (v Values) Plaintext() ([]byte, error) {
 	return plain, nil
 }
 
-// ParsePlaintext splits the result of Plaintext into the arguments of ParseValues.
+// ParsePlaintext splits the result of EncodePlaintext into the arguments of ParseValues.
 func ParsePlaintext(plain []byte) (object json.RawMessage, binary []string, err error) {
 	object, list, _ := bytes.Cut(plain, []byte("\n"))
 	if len(list) > 0 {

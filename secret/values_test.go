@@ -46,7 +46,7 @@ func TestPlaintext(t *testing.T) {
 			`{"<":"/w==","a":"","tls.key":"AP8=","é":"x"}` + "\n" + `["<","a","tls.key"]`,
 		},
 	} {
-		plain, err := c.values.Plaintext()
+		plain, err := c.values.EncodePlaintext()
 		if err != nil || string(plain) != c.plain {
 			t.Errorf("%s\nwant %s, %v", plain, c.plain, err)
 		}
@@ -135,7 +135,7 @@ func TestKeys(t *testing.T) {
 			513): false, "a\n": false, "a\x00": false, "\x7f": false, "\u202e": false, "\u00a0": false, "\u200b": false,
 		"\xff": false,
 	} {
-		if plain, err := (secret.Values{key: secret.Text("x")}).Plaintext(); (err == nil) != good ||
+		if plain, err := (secret.Values{key: secret.Text("x")}).EncodePlaintext(); (err == nil) != good ||
 			err != nil && secret.CodeOf(err) != secret.CodeInvalid {
 			t.Errorf("%q: %s, %v", key, plain, err)
 		}
@@ -191,7 +191,7 @@ func FuzzValues(f *testing.F) {
 				t.Fatalf("%s became %s", raw, values[key].JSON())
 			}
 		}
-		plain, err := values.Plaintext()
+		plain, err := values.EncodePlaintext()
 		if err != nil {
 			return // a key that no secret has
 		}

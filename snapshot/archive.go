@@ -77,8 +77,8 @@ type LogEntry struct {
 	Data        []byte
 }
 
-// maxEntryBytes bounds the size of an entry when reading. No entry of the log is as large.
-const maxEntryBytes = 128 << 20
+// maxLogEntryBytes bounds the size of an entry when reading. No entry of the log is as large.
+const maxLogEntryBytes = 128 << 20
 
 // PutSnapshot stores the state that write produces. It first encrypts the state into a temporary
 // file. It returns the item and the SHA-256 of the object.
@@ -152,11 +152,11 @@ func (a *Archive) PutSegment(
 	h.Kind = KindLogSegment
 	var b bytes.Buffer
 	err := writeEncrypted(&b, h, c, func(w io.Writer) error {
-		at := h.First
+		at := h.FirstIndex
 		for _, e := range entries {
-			if e.Index < at || e.Index > h.Last {
+			if e.Index < at || e.Index > h.LastIndex {
 				return fmt.Errorf("snapshot: entry %d is outside the log segment from %d to %d",
-					e.Index, h.First, h.Last)
+					e.Index, h.FirstIndex, h.LastIndex)
 			}
 			at = e.Index + 1
 			if _, err := protodelim.MarshalTo(w,
@@ -380,16 +380,16 @@ func (a *Archive) readEntries(
 	}
 	defer done()
 	plain := bufio.NewReader(c.Open(body, cipherContext(raw)))
-	at := h.First
+	at := h.FirstIndex
 	for {
 		pb := new(archivepb.Entry)
-		err := protodelim.UnmarshalOptions{MaxSize: maxEntryBytes}.UnmarshalFrom(plain, pb)
+		err := protodelim.UnmarshalOptions{MaxSize: maxLogEntryBytes}.UnmarshalFrom(plain, pb)
 		switch {
 		case errors.Is(err, io.EOF):
 			return h, nil
 		case err != nil:
-			err = entryError(err)
-		case pb.Index < at || pb.Index > h.Last:
+			err = translateEntryDecodeError(err)
+		case pb.Index < at || pb.Index > h.LastIndex:
 			err = fmt.Errorf("%w: log entry %d is out of order in the archived segment", ErrFormat, pb.Index)
 		default:
 			at = pb.Index + 1
@@ -401,8 +401,8 @@ func (a *Archive) readEntries(
 	}
 }
 
-// entryError returns an ErrFormat if err means invalid data, and otherwise err.
-func entryError(err error) error {
+// translateEntryDecodeError returns an ErrFormat if err means invalid data, and otherwise err.
+func translateEntryDecodeError(err error) error {
 	var size *protodelim.SizeTooLargeError
 	if errors.As(err, &size) || errors.Is(err, proto.Error) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return fmt.Errorf("%w: invalid log entry: %w", ErrFormat, err)

@@ -23,14 +23,14 @@ var (
 
 func head(incarnation, first, last uint64) snapshot.Header {
 	return snapshot.Header{
-		Cluster:     cluster,
-		Incarnation: incarnation,
-		First:       first,
-		Last:        last,
-		Term:        3,
-		FormatLevel: 2,
-		Peer:        "nexus-1",
-		Created:     time.Unix(1700000000, 0).UTC(),
+		ClusterID:    cluster,
+		Incarnation:  incarnation,
+		FirstIndex:   first,
+		LastIndex:    last,
+		Term:         3,
+		FormatLevel:  2,
+		WriterPeerID: "nexus-1",
+		Created:      time.Unix(1700000000, 0).UTC(),
 	}
 }
 
@@ -99,7 +99,7 @@ func TestReplayOfAnySegmentation(t *testing.T) {
 		if err != nil || plan.TargetIndex != index {
 			rt.Fatalf("%+v: %v", plan, err)
 		}
-		if want := uint64(0); index >= middle && plan.Snapshot.Last == want {
+		if want := uint64(0); index >= middle && plan.Snapshot.LastIndex == want {
 			rt.Fatal("it does not begin with the newest snapshot before the index")
 		}
 		var s sum
@@ -178,7 +178,7 @@ func TestDamagedObjects(t *testing.T) {
 		case snapshot.KindSnapshot:
 			return a.ReadSnapshot(ctx, item, key, func(h snapshot.Header, r io.Reader) error {
 				b, err := io.ReadAll(r)
-				if err == nil && (string(b) != "the state" || h.Peer != "nexus-1") {
+				if err == nil && (string(b) != "the state" || h.WriterPeerID != "nexus-1") {
 					t.Errorf("read %q", b)
 				}
 				return err
@@ -342,8 +342,8 @@ func TestReplayReportsItsProgress(t *testing.T) {
 	var done []snapshot.ObjectInfo
 	progress := func(i snapshot.ObjectInfo) { done = append(done, i) }
 	h, entries, err := a.Replay(ctx, plan, box(1), new(sum), progress)
-	if h.Last != 10 || entries != 2 || !slices.Equal(done, list[:2]) {
-		t.Errorf("%d entries after %d, from %v", entries, h.Last, done)
+	if h.LastIndex != 10 || entries != 2 || !slices.Equal(done, list[:2]) {
+		t.Errorf("%d entries after %d, from %v", entries, h.LastIndex, done)
 	}
 	for want, err := range map[string]error{
 		"from index 13 to 13 are missing, and index 15 was asked for; restore to 12": err,

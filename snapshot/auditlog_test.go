@@ -14,12 +14,12 @@ import (
 
 func auditHead(incarnation uint64, peer string, first, last uint64) snapshot.Header {
 	return snapshot.Header{
-		Cluster:     cluster,
-		Incarnation: incarnation,
-		Peer:        peer,
-		First:       first,
-		Last:        last,
-		Created:     time.Unix(1700000000, 0).UTC(),
+		ClusterID:    cluster,
+		Incarnation:  incarnation,
+		WriterPeerID: peer,
+		FirstIndex:   first,
+		LastIndex:    last,
+		Created:      time.Unix(1700000000, 0).UTC(),
 	}
 }
 

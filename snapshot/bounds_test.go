@@ -56,7 +56,7 @@ func TestSizesAtTheirLimits(t *testing.T) {
 		})...)
 
 		many, named := claimed(2, 1), head(1, 0, 1)
-		many.Peers, named.Peer = make([]string, 100+over), strings.Repeat("n", 64+over)
+		many.InitialPeers, named.WriterPeerID = make([]string, 100+over), strings.Repeat("n", 64+over)
 		for name, err := range map[string]error{
 			"header":              errOf(a.ReadHeader(ctx, segment)),
 			"claim":               errOf(a.ReadIncarnationClaim(ctx, claim)),
@@ -117,7 +117,7 @@ func TestPutFailsWhenAllNamesAreTaken(t *testing.T) {
 		item, err := a.PutSegment(ctx, head(1, 1, 2), box(1), []snapshot.LogEntry{
 			{Index: 1 + n&1, Term: n & 2, Data: fmt.Append(nil, n/4)},
 		}, nil)
-		if n < 16 && (err != nil || uint64(item.NameAttempt) != n) ||
+		if n < 16 && (err != nil || uint64(item.NameCollisionCount) != n) ||
 			n == 16 && !errors.Is(err, snapshot.ErrObjectNamesTaken) {
 			t.Errorf("segment %d: %+v, %v", n, item, err)
 		}
@@ -152,7 +152,7 @@ func TestClustersOfAnArchive(t *testing.T) {
 	a, want := snapshot.New(m, "p", ""), [][16]byte{{1}, {2}}
 	for i := range uint64(4) {
 		c := claimed(1+i, 1)
-		c.Cluster = want[i%2]
+		c.ClusterID = want[i%2]
 		if err := a.ClaimIncarnation(ctx, c); err != nil {
 			t.Fatal(err)
 		}
@@ -170,7 +170,7 @@ func TestPositiveIntervalOverridesTheDefault(t *testing.T) {
 	t.Parallel()
 	for set, want := range map[time.Duration]time.Duration{-1: time.Hour, 0: time.Hour, 1: 1} {
 		if got := snapshot.NewShipper(snapshot.ShipperConfig{
-			SnapshotIntervalFunc: func() time.Duration { return set },
+			SnapshotIntervalOverride: func() time.Duration { return set },
 		}).
 			SnapshotInterval(); got != want {
 			t.Errorf("%v gives %v", set, got)

@@ -39,21 +39,21 @@ func (d *DirectoryBucket) CheckExclusiveCreate(context.Context, string) error { 
 
 // IncarnationClaim is the content of a claim.
 type IncarnationClaim struct {
-	Cluster     [16]byte
-	Incarnation uint64
-	Nonce       [32]byte // random; the claimant knows it before it claims
-	Claimant    string   // peer that claims
-	Peers       []string // peers that will form the cluster, as id=host:port
-	ClaimedAt   time.Time
+	ClusterID      [16]byte
+	Incarnation    uint64
+	Nonce          [32]byte // random; the claimant knows it before it claims
+	ClaimantPeerID string   // peer that claims
+	InitialPeers   []string // peers that will form the cluster, as id=host:port
+	ClaimedAt      time.Time
 }
 
 // IncarnationClaimedError reports that another peer has claimed the incarnation.
-type IncarnationClaimedError struct{ Claimant IncarnationClaim }
+type IncarnationClaimedError struct{ ExistingClaim IncarnationClaim }
 
 func (e *IncarnationClaimedError) Error() string {
 	return fmt.Sprintf("snapshot: incarnation %d was claimed by %s of the peers %s at %s",
-		e.Claimant.Incarnation, e.Claimant.Claimant, strings.Join(e.Claimant.Peers, ","),
-		e.Claimant.ClaimedAt.Format(time.RFC3339))
+		e.ExistingClaim.Incarnation, e.ExistingClaim.ClaimantPeerID, strings.Join(e.ExistingClaim.InitialPeers, ","),
+		e.ExistingClaim.ClaimedAt.Format(time.RFC3339))
 }
 
 const (
@@ -79,17 +79,17 @@ func (a *Archive) CheckClaimSupport(ctx context.Context) error {
 // So two peers never both succeed, even if one backend fails or lies. Perhaps neither does.
 func (a *Archive) ClaimIncarnation(ctx context.Context, c IncarnationClaim) error {
 	h := Header{
-		Kind:        KindIncarnationClaim,
-		Cluster:     c.Cluster,
-		Incarnation: c.Incarnation,
-		Peer:        c.Claimant,
-		Created:     c.ClaimedAt,
+		Kind:         KindIncarnationClaim,
+		ClusterID:    c.ClusterID,
+		Incarnation:  c.Incarnation,
+		WriterPeerID: c.ClaimantPeerID,
+		Created:      c.ClaimedAt,
 	}
 	raw, err := h.encode()
 	if err != nil {
 		return err
 	}
-	pb := &archivepb.Claim{Nonce: c.Nonce[:], Peers: c.Peers}
+	pb := &archivepb.Claim{Nonce: c.Nonce[:], Peers: c.InitialPeers}
 	if pb.Sum, err = claimChecksum(raw, pb); err != nil {
 		return err
 	}
@@ -98,11 +98,11 @@ func (a *Archive) ClaimIncarnation(ctx context.Context, c IncarnationClaim) erro
 		return err
 	}
 	raw = append(raw, body...)
-	if len(raw) > maxClaimBytes || len(c.Peers) > maxClaimPeers {
+	if len(raw) > maxClaimBytes || len(c.InitialPeers) > maxClaimPeers {
 		return fmt.Errorf("%w: an incarnation claim must not list %d peers; the list is too long",
-			ErrFormat, len(c.Peers))
+			ErrFormat, len(c.InitialPeers))
 	}
-	item, _ := ParseObjectName(clusterObjectPrefix(c.Cluster, c.Incarnation) + string(KindIncarnationClaim))
+	item, _ := ParseObjectName(clusterObjectPrefix(c.ClusterID, c.Incarnation) + string(KindIncarnationClaim))
 	// Claimants that begin with different backends would block one another.
 	copies := slices.SortedStableFunc(slices.Values(a.replicas()), func(x, y Bucket) int {
 		return strings.Compare(x.String(), y.String())
@@ -183,12 +183,12 @@ func (a *Archive) readClaim(ctx context.Context, from Bucket, item ObjectInfo) (
 		return c, fmt.Errorf("object %s in the archive %s: %w", item.Name, a.locationIn(from), err)
 	}
 	return IncarnationClaim{
-		Cluster:     h.Cluster,
-		Incarnation: h.Incarnation,
-		Nonce:       [32]byte(pb.Nonce),
-		Claimant:    h.Peer,
-		Peers:       pb.Peers,
-		ClaimedAt:   h.Created,
+		ClusterID:      h.ClusterID,
+		Incarnation:    h.Incarnation,
+		Nonce:          [32]byte(pb.Nonce),
+		ClaimantPeerID: h.WriterPeerID,
+		InitialPeers:   pb.Peers,
+		ClaimedAt:      h.Created,
 	}, nil
 }
 

@@ -24,12 +24,12 @@ import (
 
 func claimed(incarnation uint64, nonce byte) snapshot.IncarnationClaim {
 	return snapshot.IncarnationClaim{
-		Cluster:     cluster,
-		Incarnation: incarnation,
-		Nonce:       [32]byte{nonce},
-		Claimant:    "nexus-1",
-		Peers:       []string{"nexus-1=a:1", "nexus-2=b:1"},
-		ClaimedAt:   time.Unix(1700000000, 0).UTC(),
+		ClusterID:      cluster,
+		Incarnation:    incarnation,
+		Nonce:          [32]byte{nonce},
+		ClaimantPeerID: "nexus-1",
+		InitialPeers:   []string{"nexus-1=a:1", "nexus-2=b:1"},
+		ClaimedAt:      time.Unix(1700000000, 0).UTC(),
 	}
 }
 
@@ -61,7 +61,7 @@ func TestClaims(t *testing.T) {
 	for i, err := range results {
 		var other *snapshot.IncarnationClaimedError
 		if i != winner &&
-			(!errors.As(err, &other) || other.Claimant.Nonce != [32]byte{byte(winner)} ||
+			(!errors.As(err, &other) || other.ExistingClaim.Nonce != [32]byte{byte(winner)} ||
 				!strings.Contains(err.Error(), "nexus-1=a:1,nexus-2=b:1")) {
 			t.Errorf("%d: %v", i, err)
 		}
@@ -71,7 +71,7 @@ func TestClaims(t *testing.T) {
 	}
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	item, ok := snapshot.FindIncarnationClaim(list, 7)
-	if !ok || snapshot.HighestIncarnation(list) != 7 || snapshot.NewestIncarnation(list) != 0 {
+	if !ok || snapshot.HighestIncarnation(list) != 7 || snapshot.HighestIncarnationWithSnapshot(list) != 0 {
 		t.Errorf("%+v", list)
 	}
 	if _, ok := snapshot.FindIncarnationClaim(list, 6); ok {
@@ -216,11 +216,11 @@ func TestDamagedClaims(t *testing.T) {
 func TestInvalidClaimsAreRejected(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(*snapshot.IncarnationClaim){
-		"no cluster":     func(c *snapshot.IncarnationClaim) { c.Cluster = [16]byte{} },
+		"no cluster":     func(c *snapshot.IncarnationClaim) { c.ClusterID = [16]byte{} },
 		"no incarnation": func(c *snapshot.IncarnationClaim) { c.Incarnation = 0 },
-		"a long peer":    func(c *snapshot.IncarnationClaim) { c.Claimant = strings.Repeat("x", 65) },
-		"too many peers": func(c *snapshot.IncarnationClaim) { c.Peers = slices.Repeat(c.Peers, 51) },
-		"too long":       func(c *snapshot.IncarnationClaim) { c.Peers = []string{strings.Repeat("x", 64<<10)} },
+		"a long peer":    func(c *snapshot.IncarnationClaim) { c.ClaimantPeerID = strings.Repeat("x", 65) },
+		"too many peers": func(c *snapshot.IncarnationClaim) { c.InitialPeers = slices.Repeat(c.InitialPeers, 51) },
+		"too long":       func(c *snapshot.IncarnationClaim) { c.InitialPeers = []string{strings.Repeat("x", 64<<10)} },
 	} {
 		m, c := newMemory(), claimed(7, 1)
 		change(&c)

@@ -7,11 +7,11 @@ import (
 )
 
 const (
-	// sampleInterval is the time between two readings of the commit index, and so about the greatest
+	// commitSampleInterval is the time between two readings of the commit index, and so about the greatest
 	// error of Lag.
-	sampleInterval = 250 * time.Millisecond
-	// maxSamples bounds the number of stored readings.
-	maxSamples = 4096
+	commitSampleInterval = 250 * time.Millisecond
+	// maxCommitSamples bounds the number of stored readings.
+	maxCommitSamples = 4096
 )
 
 // CommitTracker records the commit index over time, because the log itself has no times. From this it
@@ -27,8 +27,8 @@ type CommitTracker struct {
 
 // commitSample means that at the time last, at most index was committed.
 type commitSample struct {
-	index    uint64
-	lastSeen time.Time
+	index      uint64
+	lastSeenAt time.Time
 }
 
 // NewCommitTracker returns a CommitTracker. committed returns the current commit index, as far as this peer
@@ -41,7 +41,7 @@ func NewCommitTracker(committed func() uint64, now func() time.Time) *CommitTrac
 
 // Run reads the commit index regularly until ctx ends.
 func (c *CommitTracker) Run(ctx context.Context) {
-	t := time.NewTicker(sampleInterval)
+	t := time.NewTicker(commitSampleInterval)
 	defer t.Stop()
 	for {
 		select {
@@ -59,13 +59,13 @@ func (c *CommitTracker) sample() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if n := len(c.samples); n > 0 && c.samples[n-1].index >= index {
-		c.samples[n-1].lastSeen = now
+		c.samples[n-1].lastSeenAt = now
 		return
 	}
 	// Dropping readings makes changes look older, never younger.
-	if len(c.samples) == maxSamples {
+	if len(c.samples) == maxCommitSamples {
 		kept := c.samples[:0]
-		for i := 0; i < maxSamples; i += 2 {
+		for i := 0; i < maxCommitSamples; i += 2 {
 			kept = append(kept, c.samples[i])
 		}
 		c.samples = kept
@@ -73,20 +73,20 @@ func (c *CommitTracker) sample() {
 	c.samples = append(c.samples, commitSample{index, now})
 }
 
-// Lag returns the greatest possible age of the oldest change after an index, or 0 if there is no
+// AgeOfOldestCommitAfter returns the greatest possible age of the oldest change after an index, or 0 if there is no
 // such change. The age is at most the time since NewCommitTracker.
-func (c *CommitTracker) Lag(index uint64) time.Duration {
+func (c *CommitTracker) AgeOfOldestCommitAfter(index uint64) time.Duration {
 	if c.commitIndex() <= index {
 		return 0
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	since := c.samples[0].lastSeen
+	since := c.samples[0].lastSeenAt
 	for _, s := range c.samples {
 		if s.index > index {
 			break
 		}
-		since = s.lastSeen
+		since = s.lastSeenAt
 	}
 	return max(c.now().Sub(since), 1)
 }

@@ -31,7 +31,7 @@ func TestCommitTrackerReportsLag(t *testing.T) {
 			c.Look()
 		}
 		for index := first; index <= committed; index++ {
-			got, want := c.Lag(index), time.Duration(0)
+			got, want := c.AgeOfOldestCommitAfter(index), time.Duration(0)
 			if index < committed {
 				want = now.Sub(when[index+1])
 			}

@@ -2,7 +2,7 @@ package snapshot
 
 import "os"
 
-const LookEvery = sampleInterval
+const LookEvery = commitSampleInterval
 
 // Look reads the commit index once, as Run does regularly.
 func (c *CommitTracker) Look() { c.sample() }

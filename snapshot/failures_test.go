@@ -172,7 +172,7 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 			return errOf(snapshot.Export(ctx, snapshot.ShipperConfig{
 				Source:      f,
 				Cipher:      f.cipher(),
-				Cluster:     cluster,
+				ClusterID:   cluster,
 				Incarnation: 1,
 			}, spool,
 				func(int64) (io.Writer, error) { return faultyWriter{f, io.Discard}, f.call("begin") }))
@@ -202,7 +202,7 @@ func TestShipperReportsEachFailure(t *testing.T) {
 			f.last = 2
 			plain := snapshot.New(f.memory, "", spool)
 			s := shipper(snapshot.New(f, "", spool), f.log, func(c *snapshot.ShipperConfig) {
-				c.Source, c.Cipher, c.ScanInterval = f, f.cipher(), time.Second
+				c.Source, c.Cipher, c.ArchiveScanInterval = f, f.cipher(), time.Second
 			})
 			go s.Run(t.Context())
 			synctest.Wait()
@@ -214,7 +214,7 @@ func TestShipperReportsEachFailure(t *testing.T) {
 			status := s.Status()
 			plan, _ := snapshot.PlanRestore(must[[]snapshot.ObjectInfo](t)(plain.List(ctx, cluster)), 0, 0)
 			if (status.Error != "") != (f.failed != "") || status.ShippedIndex != plan.TargetIndex ||
-				status.Findings.IsNonEmpty() {
+				status.TamperFindings.IsNonEmpty() {
 				t.Errorf("with a failure of %q, the archive ends at %d: %+v", f.failed, plan.TargetIndex, status)
 			}
 			f.mu.Lock()

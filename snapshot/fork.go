@@ -23,9 +23,9 @@ func (e *IncarnationForkError) Error() string {
 		e.NewerIncarnation, e.NewerFirstWrite.UTC().Format(time.RFC3339))
 }
 
-// forkExpiry is the time for which the newest incarnation must have written alone until a fork no
+// soleWriterTimeToEndFork is the time for which the newest incarnation must have written alone until a fork no
 // longer counts. A running cluster writes at least the record of its daily drill.
-const forkExpiry = 7 * 24 * time.Hour
+const soleWriterTimeToEndFork = 7 * 24 * time.Hour
 
 // CheckIncarnationFork returns a *IncarnationForkError if an older incarnation wrote after the newest one began. ours
 // has the objects of one cluster whose names are authentic, and unknown those whose names are not. Other errors: those
@@ -47,10 +47,10 @@ func (a *Archive) CheckIncarnationFork(ctx context.Context, authentic, unauthent
 		switch {
 		case newer.hasOutlived(older):
 			continue
-		case !newer.firstCreated.IsZero() && older.lastCreated.After(newer.firstCreated):
-			fork.OlderLastWrite, fork.NewerFirstWrite = older.lastCreated, newer.firstCreated
-		case older.hasUnknownTail && older.lastStored.After(newer.firstStored):
-			fork.OlderLastWrite, fork.NewerFirstWrite = older.lastStored, newer.firstStored
+		case !newer.firstByPeerClock.IsZero() && older.lastByPeerClock.After(newer.firstByPeerClock):
+			fork.OlderLastWrite, fork.NewerFirstWrite = older.lastByPeerClock, newer.firstByPeerClock
+		case older.endsWithUnauthenticatedObjects && older.lastByBackendClock.After(newer.firstByBackendClock):
+			fork.OlderLastWrite, fork.NewerFirstWrite = older.lastByBackendClock, newer.firstByBackendClock
 		default:
 			continue
 		}
@@ -59,13 +59,13 @@ func (a *Archive) CheckIncarnationFork(ctx context.Context, authentic, unauthent
 	return nil
 }
 
-// liveIncarnations returns the older incarnations of a cluster that may still be in use. ours has its
+// olderLiveIncarnations returns the older incarnations of a cluster that may still be in use. ours has its
 // authentic objects. An incarnation is superseded only if ours has its end, and the newest one has
-// written alone for forkExpiry since.
-func (a *Archive) liveIncarnations(
+// written alone for soleWriterTimeToEndFork since.
+func (a *Archive) olderLiveIncarnations(
 	ctx context.Context, cluster [16]byte, authentic []ObjectInfo,
 ) (map[uint64]bool, error) {
-	inUse, newest := map[uint64]bool{}, NewestIncarnation(authentic)
+	inUse, newest := map[uint64]bool{}, HighestIncarnationWithSnapshot(authentic)
 	if !slices.ContainsFunc(authentic, func(i ObjectInfo) bool { return i.Incarnation < newest }) {
 		return inUse, nil
 	}
@@ -83,23 +83,24 @@ func (a *Archive) liveIncarnations(
 		return nil, err
 	}
 	for _, older := range others {
-		inUse[older.incarnation] = older.hasUnknownTail || !newer.hasOutlived(older)
+		inUse[older.incarnation] = older.endsWithUnauthenticatedObjects || !newer.hasOutlived(older)
 	}
 	return inUse, nil
 }
 
 // incarnationWritePeriod is the period in which an incarnation wrote.
 type incarnationWritePeriod struct {
-	incarnation               uint64
-	firstCreated, lastCreated time.Time // by the clocks of its peers; zero if no header is readable
-	firstStored, lastStored   time.Time // by the backend's clock
-	hasUnknownTail            bool      // unknown objects follow its authentic ones
+	incarnation                             uint64
+	firstByPeerClock, lastByPeerClock       time.Time // by the clocks of its peers; zero if no header is readable
+	firstByBackendClock, lastByBackendClock time.Time // by the backend's clock
+	endsWithUnauthenticatedObjects          bool      // unknown objects follow its authentic ones
 }
 
-// hasOutlived reports whether p wrote for forkExpiry after older had ended. The clocks of the peers and of
+// hasOutlived reports whether p wrote for soleWriterTimeToEndFork after older had ended. The clocks of the peers and of
 // the backend must agree on that.
 func (p incarnationWritePeriod) hasOutlived(older incarnationWritePeriod) bool {
-	return p.lastCreated.Sub(older.lastCreated) > forkExpiry && p.lastStored.Sub(older.lastStored) > forkExpiry
+	return p.lastByPeerClock.Sub(older.lastByPeerClock) > soleWriterTimeToEndFork &&
+		p.lastByBackendClock.Sub(older.lastByBackendClock) > soleWriterTimeToEndFork
 }
 
 // writePeriods returns the activity of the newest incarnation in ours, and those of all older ones in
@@ -107,18 +108,18 @@ func (p incarnationWritePeriod) hasOutlived(older incarnationWritePeriod) bool {
 func (a *Archive) writePeriods(
 	ctx context.Context, ours, unknown []ObjectInfo,
 ) (newer incarnationWritePeriod, others []incarnationWritePeriod, err error) {
-	newest := NewestIncarnation(ours)
+	newest := HighestIncarnationWithSnapshot(ours)
 	counts := func(i ObjectInfo) bool { return i.Kind != KindIncarnationClaim && i.Kind != KindAuditFile }
 	authentic, tails := map[uint64][]ObjectInfo{}, map[uint64][]ObjectInfo{}
 	ends := map[uint64]uint64{} // last authentic index of each incarnation up to the newest
 	for _, i := range ours {
 		if counts(i) && i.Incarnation <= newest {
 			authentic[i.Incarnation] = append(authentic[i.Incarnation], i)
-			ends[i.Incarnation] = max(ends[i.Incarnation], i.Last)
+			ends[i.Incarnation] = max(ends[i.Incarnation], i.LastIndex)
 		}
 	}
 	for _, i := range unknown {
-		if counts(i) && i.Incarnation < newest && i.Last >= ends[i.Incarnation] {
+		if counts(i) && i.Incarnation < newest && i.LastIndex >= ends[i.Incarnation] {
 			tails[i.Incarnation] = append(tails[i.Incarnation], i)
 		}
 	}
@@ -140,7 +141,7 @@ func (a *Archive) writePeriods(
 		if err != nil {
 			return newer, nil, err
 		}
-		period.hasUnknownTail = len(tails[n]) > 0
+		period.endsWithUnauthenticatedObjects = len(tails[n]) > 0
 		others = append(others, period)
 	}
 	return newer, others, nil
@@ -155,7 +156,7 @@ func pickPerKind(
 		kinds[i.Kind] = append(kinds[i.Kind], i)
 	}
 	for _, items := range kinds {
-		chosen = append(chosen, choose(items, comparePosition))
+		chosen = append(chosen, choose(items, compareLogPosition))
 	}
 	return chosen
 }
@@ -167,9 +168,9 @@ func (a *Archive) writePeriodOf(
 ) (incarnationWritePeriod, error) {
 	byTime := func(x, y ObjectInfo) int { return x.Modified.Compare(y.Modified) }
 	period := incarnationWritePeriod{
-		incarnation: incarnation,
-		firstStored: slices.MinFunc(stored, byTime).Modified,
-		lastStored:  slices.MaxFunc(stored, byTime).Modified,
+		incarnation:         incarnation,
+		firstByBackendClock: slices.MinFunc(stored, byTime).Modified,
+		lastByBackendClock:  slices.MaxFunc(stored, byTime).Modified,
 	}
 	for _, i := range read {
 		h, err := a.ReadHeader(ctx, i)
@@ -179,20 +180,20 @@ func (a *Archive) writePeriodOf(
 		if err != nil {
 			return period, err
 		}
-		if period.firstCreated.IsZero() || h.Created.Before(period.firstCreated) {
-			period.firstCreated = h.Created
+		if period.firstByPeerClock.IsZero() || h.Created.Before(period.firstByPeerClock) {
+			period.firstByPeerClock = h.Created
 		}
-		if h.Created.After(period.lastCreated) {
-			period.lastCreated = h.Created
+		if h.Created.After(period.lastByPeerClock) {
+			period.lastByPeerClock = h.Created
 		}
 	}
 	return period, nil
 }
 
-// HigherIncarnation returns an incarnation of the cluster above the given one that has an object with
+// FindIncarnationAbove returns an incarnation of the cluster above the given one that has an object with
 // an authentic name, or 0. It lists no objects of the other incarnations. Errors: those of Bucket and
 // of the Cipher.
-func (a *Archive) HigherIncarnation(ctx context.Context, cluster [16]byte, above uint64, c Cipher) (uint64, error) {
+func (a *Archive) FindIncarnationAbove(ctx context.Context, cluster [16]byte, above uint64, c Cipher) (uint64, error) {
 	after := fmt.Sprintf("%s%020d", clusterObjectPrefix(cluster, 0), above+1)
 	for o, err := range a.bucket.List(ctx, a.prefix+clusterObjectPrefix(cluster, 0), a.prefix+after) {
 		if err != nil {

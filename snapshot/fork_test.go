@@ -46,11 +46,11 @@ func TestCheckFork(t *testing.T) {
 			var list []snapshot.ObjectInfo
 			for n, w := range c.writes {
 				h := snapshot.Header{
-					Cluster:     [16]byte{1},
-					Incarnation: uint64(w.incarnation),
-					Last:        uint64(n + 1),
-					Peer:        "a",
-					Created:     time.Date(2030, 1, 1, w.hour, 0, 0, 0, time.UTC),
+					ClusterID:    [16]byte{1},
+					Incarnation:  uint64(w.incarnation),
+					LastIndex:    uint64(n + 1),
+					WriterPeerID: "a",
+					Created:      time.Date(2030, 1, 1, w.hour, 0, 0, 0, time.UTC),
 				}
 				item, err := a.PutKeyring(t.Context(), h, namer{}, []byte("keys"))
 				if err != nil {
@@ -113,12 +113,12 @@ func TestForkWithUnknownKeys(t *testing.T) {
 				{1, 5, 0, 0, false}, {1, 10, 1, 1, false}, {2, 100, 5, 5, false},
 			}, c.writes...) {
 				h := snapshot.Header{
-					Cluster:     [16]byte{1},
-					Incarnation: w.incarnation,
-					Last:        w.index,
-					FormatLevel: 1,
-					Peer:        "a",
-					Created:     at(w.hour),
+					ClusterID:    [16]byte{1},
+					Incarnation:  w.incarnation,
+					LastIndex:    w.index,
+					FormatLevel:  1,
+					WriterPeerID: "a",
+					Created:      at(w.hour),
 				}
 				item, _, err := a.PutSnapshot(t.Context(), h, namer{}, func(io.Writer) error { return nil }, nil)
 				if err != nil {
@@ -134,7 +134,7 @@ func TestForkWithUnknownKeys(t *testing.T) {
 				unknown); errors.As(err, new(*snapshot.IncarnationForkError)) != c.fork {
 				t.Errorf("got %v, want a fork: %t", err, c.fork)
 			}
-			_, drop, err := a.SplitByRetention(t.Context(), ours, snapshot.Retention{Minimum: 1}, verified)
+			_, drop, err := a.SplitByRetention(t.Context(), ours, snapshot.Retention{MinNewestSnapshots: 1}, verified)
 			older := func(i snapshot.ObjectInfo) bool { return i.Incarnation == 1 }
 			if err != nil || slices.ContainsFunc(drop, older) != c.deletes {
 				t.Errorf("retention drops %v, %v", drop, err)

@@ -51,7 +51,8 @@ func (open) VerifyNameMAC(name string, mac []byte) (bool, error) {
 func writeGolden(t testing.TB, a *snapshot.Archive) {
 	t.Helper()
 	h := head(7, 0, 10)
-	h.DataHash, h.StateHash, h.PreviousSnapshotHash = [32]byte{1, 2, 3}, [32]byte{4, 5, 6}, [32]byte{7, 8, 9}
+	h.SecretsAndPoliciesHash, h.StateHash, h.PreviousSnapshotHash = [32]byte{1, 2, 3}, [32]byte{4, 5, 6},
+		[32]byte{7, 8, 9}
 	_, _, err := a.PutSnapshot(ctx, h, open{}, func(w io.Writer) error {
 		_, err := io.WriteString(w, "the state")
 		return err
@@ -91,12 +92,13 @@ func TestGolden(t *testing.T) {
 	a := snapshot.New(stored, "", t.TempDir())
 	for _, item := range must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)) {
 		h := must[snapshot.Header](t)(a.ReadHeader(ctx, item))
-		want := head(7, 0, item.Last)
+		want := head(7, 0, item.LastIndex)
 		want.Kind = item.Kind
 		got := ""
 		switch item.Kind {
 		case snapshot.KindSnapshot:
-			want.DataHash, want.StateHash, want.PreviousSnapshotHash = [32]byte{1, 2, 3}, [32]byte{4, 5, 6},
+			want.SecretsAndPoliciesHash, want.StateHash, want.PreviousSnapshotHash = [32]byte{1, 2, 3},
+				[32]byte{4, 5, 6},
 				[32]byte{7, 8, 9}
 			err := a.ReadSnapshot(ctx, item, open{}, func(_ snapshot.Header, r io.Reader) error {
 				b, err := io.ReadAll(r)
@@ -107,7 +109,7 @@ func TestGolden(t *testing.T) {
 				t.Errorf("%q, %v", got, err)
 			}
 		case snapshot.KindLogSegment:
-			want.First = 11
+			want.FirstIndex = 11
 			var list []snapshot.LogEntry
 			_, err := a.ReadSegment(ctx, item, open{}, func(e snapshot.LogEntry) error {
 				list = append(list, e)
@@ -119,12 +121,12 @@ func TestGolden(t *testing.T) {
 				t.Errorf("%v, %v", list, err)
 			}
 		case snapshot.KindIncarnationClaim:
-			want.Last, want.Term, want.FormatLevel = 0, 0, 0
+			want.LastIndex, want.Term, want.FormatLevel = 0, 0, 0
 			if c, err := a.ReadIncarnationClaim(ctx, item); err != nil || !reflect.DeepEqual(c, claimed(7, 1)) {
 				t.Errorf("%+v, %v", c, err)
 			}
 		case snapshot.KindAuditFile:
-			want.First, want.Term, want.FormatLevel = 21, 0, 0
+			want.FirstIndex, want.Term, want.FormatLevel = 21, 0, 0
 			if got, err := readAudit(a, item, open{}); err != nil || got != "records 21 to 30" {
 				t.Errorf("%q, %v", got, err)
 			}
@@ -171,7 +173,7 @@ func FuzzObject(f *testing.F) {
 			case snapshot.KindLogSegment:
 				last := uint64(0)
 				_, err = a.ReadSegment(ctx, item, open{}, func(e snapshot.LogEntry) error {
-					if e.Index <= last || e.Index < item.First || e.Index > item.Last {
+					if e.Index <= last || e.Index < item.FirstIndex || e.Index > item.LastIndex {
 						t.Errorf("entry %d after %d", e.Index, last)
 					}
 					last = e.Index

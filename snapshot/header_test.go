@@ -146,10 +146,10 @@ func TestEachPartOfANameMustFitTheHeader(t *testing.T) {
 	}{
 		"term":         {state, func(i *snapshot.ObjectInfo) { i.Term++ }},
 		"kind":         {state, func(i *snapshot.ObjectInfo) { i.Kind = snapshot.KindKeyring }},
-		"cluster":      {state, func(i *snapshot.ObjectInfo) { i.Cluster[15]++ }},
-		"first index":  {segment, func(i *snapshot.ObjectInfo) { i.First++ }},
-		"last index":   {segment, func(i *snapshot.ObjectInfo) { i.Last++ }},
-		"first record": {records, func(i *snapshot.ObjectInfo) { i.First++ }},
+		"cluster":      {state, func(i *snapshot.ObjectInfo) { i.ClusterID[15]++ }},
+		"first index":  {segment, func(i *snapshot.ObjectInfo) { i.FirstIndex++ }},
+		"last index":   {segment, func(i *snapshot.ObjectInfo) { i.LastIndex++ }},
+		"first record": {records, func(i *snapshot.ObjectInfo) { i.FirstIndex++ }},
 	} {
 		c.change(&c.item)
 		if _, err := a.ReadHeader(ctx, c.item); !errors.Is(err, snapshot.ErrHeaderMismatch) {

@@ -71,13 +71,13 @@ func TestForgedNamesAreIgnored(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		l.grow(20)
 		time.Sleep(2 * time.Second)
-		if st := s.Status(); st.ShippedIndex != 30 || st.Error != "" || len(st.Findings.Forged) != 4 {
+		if st := s.Status(); st.ShippedIndex != 30 || st.Error != "" || len(st.TamperFindings.Forged) != 4 {
 			t.Errorf("%+v", st)
 		}
-		found := s.Status().AnomalyTime
+		found := s.Status().TamperingFirstSeenAt
 		time.Sleep(time.Hour) // some looks later
-		if st := s.Status(); found.IsZero() || st.AnomalyTime != found {
-			t.Errorf("found at %s, and then at %s", found, st.AnomalyTime)
+		if st := s.Status(); found.IsZero() || st.TamperingFirstSeenAt != found {
+			t.Errorf("found at %s, and then at %s", found, st.TamperingFirstSeenAt)
 		}
 		cancel()
 		synctest.Wait()
@@ -109,11 +109,13 @@ func TestTakenNames(t *testing.T) {
 		l.grow(9)
 		time.Sleep(4 * time.Second)
 		st := s.Status()
-		if st.ShippedIndex != 12 || len(st.Findings.Altered) != 1 || st.Findings.Altered[0].Name != next.Name ||
-			len(st.Findings.Uncommitted) != 1 {
+		if st.ShippedIndex != 12 || len(st.TamperFindings.Altered) != 1 ||
+			st.TamperFindings.Altered[0].Name != next.Name ||
+			len(st.TamperFindings.NewerThanCommitIndex) != 1 {
 			t.Errorf("%+v", st)
 		}
-		if text := st.Findings.String(); !strings.Contains(text, next.Name) || !strings.Contains(text, "never had") {
+		if text := st.TamperFindings.String(); !strings.Contains(text, next.Name) ||
+			!strings.Contains(text, "never had") {
 			t.Error(text)
 		}
 		cancel()
@@ -143,7 +145,7 @@ func TestDeletedTailIsShippedAgain(t *testing.T) {
 			time.Sleep(2 * time.Second)
 			list, _ := ours(t, a, 11)
 			end := list[slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool {
-				return i.Kind == snapshot.KindLogSegment && i.Last == 11
+				return i.Kind == snapshot.KindLogSegment && i.LastIndex == 11
 			})]
 			if err := m.Delete(ctx, end.Name); err != nil {
 				t.Fatal(err)
@@ -157,13 +159,14 @@ func TestDeletedTailIsShippedAgain(t *testing.T) {
 				go s.Run(run)
 			}
 			time.Sleep(11 * time.Minute)
-			if st := s.Status(); successor && st.AnomalyTime.IsZero() || !successor && st.TruncatedIndex != 11 ||
+			if st := s.Status(); successor && st.TamperingFirstSeenAt.IsZero() ||
+				!successor && st.IndexBeforeTruncation != 11 ||
 				st.ShippedIndex != 11 {
 				t.Errorf("successor %v: %+v", successor, st)
 			}
 			restores(t, a, 11)
 			time.Sleep(11 * time.Minute)
-			if st := s.Status(); st.TruncatedIndex != 0 {
+			if st := s.Status(); st.IndexBeforeTruncation != 0 {
 				t.Errorf("the alarm stays on: %+v", st)
 			}
 			cancel()
@@ -186,7 +189,8 @@ func TestListThatFails(t *testing.T) {
 		run, cancel := context.WithCancel(t.Context())
 		go s.Run(run)
 		time.Sleep(time.Minute)
-		if st := s.Status(); st.Error == "" || st.TruncatedIndex != 0 || st.ShippedIndex != 0 || len(m.objects) > 0 {
+		if st := s.Status(); st.Error == "" || st.IndexBeforeTruncation != 0 || st.ShippedIndex != 0 ||
+			len(m.objects) > 0 {
 			t.Errorf("%+v, and %d objects", st, len(m.objects))
 		}
 		cancel()
@@ -272,7 +276,7 @@ func TestTakenNameThatCannotBeRead(t *testing.T) {
 func TestOneFindingIsReported(t *testing.T) {
 	t.Parallel()
 	one := []snapshot.ObjectInfo{{Object: snapshot.Object{Name: "x"}}}
-	for _, f := range []snapshot.TamperFindings{{Forged: one}, {Uncommitted: one}, {Altered: one}} {
+	for _, f := range []snapshot.TamperFindings{{Forged: one}, {NewerThanCommitIndex: one}, {Altered: one}} {
 		if text := f.String(); !f.IsNonEmpty() || !strings.HasPrefix(text, "1 ") {
 			t.Error(f.IsNonEmpty(), text)
 		}

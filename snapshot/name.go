@@ -14,7 +14,7 @@ import (
 //
 // The attempt is 0, unless the previous attempt found another object under its name.
 const (
-	macSize         = 15
+	nameMACSize     = 15
 	maxNameAttempts = 16
 )
 
@@ -22,13 +22,13 @@ const (
 // only the object itself can prove its content.
 type ObjectInfo struct {
 	Object
-	Kind        Kind
-	Cluster     [16]byte
-	Incarnation uint64
-	First, Last uint64
-	Term        uint64 // only for a snapshot
-	Peer        string // audit log: peer that wrote the log
-	NameAttempt uint8  // number of earlier names whose objects were not that of the cluster
+	Kind                  Kind
+	ClusterID             [16]byte
+	Incarnation           uint64
+	FirstIndex, LastIndex uint64
+	Term                  uint64 // only for a snapshot
+	AuditPeerID           string // audit log: peer that wrote the log
+	NameCollisionCount    uint8  // number of earlier names whose objects were not that of the cluster
 }
 
 // peerNamePattern matches the names of peers that can have objects of their own. Other peers' names begin
@@ -53,10 +53,10 @@ func ParseObjectName(name string) (e ObjectInfo, ok bool) {
 		return n
 	}
 	e.Name = name
-	for i := range e.Cluster {
+	for i := range e.ClusterID {
 		b, err := strconv.ParseUint(m[1][2*i:2*i+2], 16, 8)
 		ok = ok && err == nil
-		e.Cluster[i] = byte(b)
+		e.ClusterID[i] = byte(b)
 	}
 	e.Incarnation = number(m[2])
 	switch {
@@ -64,18 +64,18 @@ func ParseObjectName(name string) (e ObjectInfo, ok bool) {
 		e.Kind = KindIncarnationClaim
 		return e, ok && e.Incarnation > 0
 	case m[4] != "":
-		e.Kind, e.Last, e.Term = KindSnapshot, number(m[5]), number(m[6])
+		e.Kind, e.LastIndex, e.Term = KindSnapshot, number(m[5]), number(m[6])
 	case m[7] != "":
-		e.Kind, e.First, e.Last = KindLogSegment, number(m[8]), number(m[9])
-		ok = ok && e.First > 0 && e.First <= e.Last
+		e.Kind, e.FirstIndex, e.LastIndex = KindLogSegment, number(m[8]), number(m[9])
+		ok = ok && e.FirstIndex > 0 && e.FirstIndex <= e.LastIndex
 	case m[10] != "":
-		e.Kind, e.Last = KindKeyring, number(m[11])
+		e.Kind, e.LastIndex = KindKeyring, number(m[11])
 	default:
-		e.Kind, e.Peer, e.First, e.Last = KindAuditFile, m[14], number(m[15]), number(m[16])
-		ok = ok && e.First > 0 && e.First <= e.Last
+		e.Kind, e.AuditPeerID, e.FirstIndex, e.LastIndex = KindAuditFile, m[14], number(m[15]), number(m[16])
+		ok = ok && e.FirstIndex > 0 && e.FirstIndex <= e.LastIndex
 	}
 	attempt, err := strconv.ParseUint(m[17], 16, 8)
-	e.NameAttempt = uint8(attempt)
+	e.NameCollisionCount = uint8(attempt)
 	ok = ok && err == nil && attempt < maxNameAttempts
 	return e, ok && e.Incarnation > 0
 }
@@ -90,16 +90,16 @@ func clusterObjectPrefix(cluster [16]byte, incarnation uint64) string {
 
 // baseName returns the name of the object with this header, without its tag.
 func (h Header) baseName(body []byte) string {
-	place := clusterObjectPrefix(h.Cluster, h.Incarnation) + string(h.Kind) + "/"
+	place := clusterObjectPrefix(h.ClusterID, h.Incarnation) + string(h.Kind) + "/"
 	switch h.Kind {
 	case KindSnapshot:
-		return fmt.Sprintf("%s%020d-%020d", place, h.Last, h.Term)
+		return fmt.Sprintf("%s%020d-%020d", place, h.LastIndex, h.Term)
 	case KindLogSegment:
-		return fmt.Sprintf("%s%020d-%020d", place, h.First, h.Last)
+		return fmt.Sprintf("%s%020d-%020d", place, h.FirstIndex, h.LastIndex)
 	case KindAuditFile:
-		return fmt.Sprintf("%s%s/%020d-%020d", place, h.Peer, h.First, h.Last)
+		return fmt.Sprintf("%s%s/%020d-%020d", place, h.WriterPeerID, h.FirstIndex, h.LastIndex)
 	}
-	return fmt.Sprintf("%s%020d-%x", place, h.Last, sha256Of(body)[:4])
+	return fmt.Sprintf("%s%020d-%x", place, h.LastIndex, sha256Of(body)[:4])
 }
 
 // objectInfo returns the name of the object with this header, for an attempt to store it. Error: that of
@@ -110,7 +110,7 @@ func (h Header) objectInfo(body []byte, attempt uint8, c Cipher) (ObjectInfo, er
 	if err != nil {
 		return ObjectInfo{}, err
 	}
-	name += hex.EncodeToString(mac[:macSize])
+	name += hex.EncodeToString(mac[:nameMACSize])
 	item, ok := ParseObjectName(name)
 	if !ok {
 		return ObjectInfo{}, fmt.Errorf("%w: %s", ErrFormat, name)
@@ -119,14 +119,16 @@ func (h Header) objectInfo(body []byte, attempt uint8, c Cipher) (ObjectInfo, er
 }
 
 // nameWithoutMAC returns the name without its tag.
-func (e ObjectInfo) nameWithoutMAC() string { return e.Name[:max(len(e.Name)-len("-")-2-2*macSize, 0)] }
+func (e ObjectInfo) nameWithoutMAC() string {
+	return e.Name[:max(len(e.Name)-len("-")-2-2*nameMACSize, 0)]
+}
 
 // hasValidTag reports whether the cluster gave the object its name. A claim has any writer's.
 func (e ObjectInfo) hasValidTag(c Cipher) (bool, error) {
 	if e.Kind == KindIncarnationClaim {
 		return true, nil
 	}
-	signed := len(e.Name) - 2*macSize
+	signed := len(e.Name) - 2*nameMACSize
 	mac, err := hex.DecodeString(e.Name[signed:])
 	if err != nil {
 		return false, nil
@@ -142,13 +144,14 @@ func (h Header) matchesName(e ObjectInfo) bool {
 			return false
 		}
 	case KindLogSegment:
-		if h.First != e.First {
+		if h.FirstIndex != e.FirstIndex {
 			return false
 		}
 	case KindAuditFile:
-		if h.First != e.First || h.Peer != e.Peer {
+		if h.FirstIndex != e.FirstIndex || h.WriterPeerID != e.AuditPeerID {
 			return false
 		}
 	}
-	return h.Kind == e.Kind && h.Cluster == e.Cluster && h.Incarnation == e.Incarnation && h.Last == e.Last
+	return h.Kind == e.Kind && h.ClusterID == e.ClusterID && h.Incarnation == e.Incarnation &&
+		h.LastIndex == e.LastIndex
 }

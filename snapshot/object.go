@@ -64,17 +64,17 @@ var objectKinds = map[Kind]archivepb.Kind{
 // Header describes the content of an object. Nothing in it is secret.
 type Header struct {
 	Kind        Kind
-	Cluster     [16]byte
+	ClusterID   [16]byte
 	Incarnation uint64
-	// First and Last are log indexes; for an audit log, they are numbers of records. Snapshots and
-	// keyrings have only Last.
-	First, Last          uint64
-	Term                 uint64 // term of the last command
-	FormatLevel          uint32 // format level of the state
-	DataHash, StateHash  [32]byte
-	Peer                 string // peer that made the object; for an audit log, the peer that wrote the log
-	Created              time.Time
-	PreviousSnapshotHash [32]byte // snapshot: SHA-256 of the previous snapshot's object; zero if unknown
+	// FirstIndex and LastIndex are log indexes; for an audit log, they are numbers of records. Snapshots and
+	// keyrings have only LastIndex.
+	FirstIndex, LastIndex             uint64
+	Term                              uint64 // term of the last command
+	FormatLevel                       uint32 // format level of the state
+	SecretsAndPoliciesHash, StateHash [32]byte
+	WriterPeerID                      string // peer that made the object; for an audit log, the peer that wrote the log
+	Created                           time.Time
+	PreviousSnapshotHash              [32]byte // snapshot: SHA-256 of the previous snapshot's object; zero if unknown
 	// IsTimeUnconfirmed means that the peer did not know the time of the cluster, so Created may be wrong.
 	IsTimeUnconfirmed bool
 }
@@ -82,18 +82,18 @@ type Header struct {
 func (h Header) encode() ([]byte, error) {
 	pb := &archivepb.Header{
 		Kind:        objectKinds[h.Kind],
-		ClusterId:   h.Cluster[:],
+		ClusterId:   h.ClusterID[:],
 		Incarnation: h.Incarnation,
-		First:       h.First,
-		Last:        h.Last,
+		First:       h.FirstIndex,
+		Last:        h.LastIndex,
 		Term:        h.Term,
 		Level:       h.FormatLevel,
-		Peer:        h.Peer,
+		Peer:        h.WriterPeerID,
 		Created:     h.Created.UnixNano(),
 		Unconfirmed: h.IsTimeUnconfirmed,
 	}
 	if h.Kind == KindSnapshot {
-		pb.DataHash, pb.AllHash = h.DataHash[:], h.StateHash[:]
+		pb.DataHash, pb.AllHash = h.SecretsAndPoliciesHash[:], h.StateHash[:]
 		if h.PreviousSnapshotHash != [32]byte{} {
 			pb.Previous = h.PreviousSnapshotHash[:]
 		}
@@ -166,13 +166,13 @@ func readHeader(r io.Reader) (h Header, raw []byte, err error) {
 		return h, nil, err
 	}
 	h = Header{
-		Incarnation: pb.Incarnation,
-		First:       pb.First,
-		Last:        pb.Last,
-		Term:        pb.Term,
-		FormatLevel: pb.Level,
-		Peer:        pb.Peer,
-		Created:     time.Unix(0, pb.Created).UTC(),
+		Incarnation:  pb.Incarnation,
+		FirstIndex:   pb.First,
+		LastIndex:    pb.Last,
+		Term:         pb.Term,
+		FormatLevel:  pb.Level,
+		WriterPeerID: pb.Peer,
+		Created:      time.Unix(0, pb.Created).UTC(),
 	}
 	h.IsTimeUnconfirmed = pb.Unconfirmed
 	for kind, number := range objectKinds {
@@ -180,8 +180,8 @@ func readHeader(r io.Reader) (h Header, raw []byte, err error) {
 			h.Kind = kind
 		}
 	}
-	copy(h.Cluster[:], pb.ClusterId)
-	copy(h.DataHash[:], pb.DataHash)
+	copy(h.ClusterID[:], pb.ClusterId)
+	copy(h.SecretsAndPoliciesHash[:], pb.DataHash)
 	copy(h.StateHash[:], pb.AllHash)
 	copy(h.PreviousSnapshotHash[:], pb.Previous)
 	return h, append(raw, body...), nil

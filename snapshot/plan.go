@@ -22,17 +22,18 @@ var (
 
 // LogGapError reports that the log in the archive does not reach the requested index.
 type LogGapError struct {
-	HaveIndex, WantIndex uint64
-	NextArchivedIndex    uint64 // first archived index after the gap; 0 if there is none
+	LastContiguousIndex, TargetIndex uint64
+	NextArchivedIndex                uint64 // first archived index after the gap; 0 if there is none
 }
 
 func (e *LogGapError) Error() string {
 	if e.NextArchivedIndex == 0 {
 		return fmt.Sprintf("snapshot: the archive ends at index %d, and index %d was asked for",
-			e.HaveIndex, e.WantIndex)
+			e.LastContiguousIndex, e.TargetIndex)
 	}
 	return fmt.Sprintf("snapshot: the segments from index %d to %d are missing, and index %d was asked for; "+
-		"restore to %d, or to a later snapshot", e.HaveIndex+1, e.NextArchivedIndex-1, e.WantIndex, e.HaveIndex)
+		"restore to %d, or to a later snapshot", e.LastContiguousIndex+1, e.NextArchivedIndex-1, e.TargetIndex,
+		e.LastContiguousIndex)
 }
 
 // List lists the objects of a cluster, or of all clusters if cluster is zero, in the order of their
@@ -56,9 +57,9 @@ func (a *Archive) ClusterIDs(ctx context.Context) (list [][16]byte, err error) {
 				return nil, fmt.Errorf("listing %s: %w", a, err)
 			}
 			if item, ok := ParseObjectName(o.Name[len(a.prefix):]); ok {
-				list, found = append(list, item.Cluster), true
+				list, found = append(list, item.ClusterID), true
 				// Sorts after all names with that prefix.
-				after = a.prefix + strings.TrimSuffix(clusterObjectPrefix(item.Cluster, 0), "/") + "0"
+				after = a.prefix + strings.TrimSuffix(clusterObjectPrefix(item.ClusterID, 0), "/") + "0"
 				break
 			}
 		}
@@ -93,8 +94,8 @@ type RestorePlan struct {
 	TargetIndex uint64 // index of the state; later commands in the last segment are skipped
 }
 
-// NewestIncarnation returns the highest incarnation that has a snapshot, or 0.
-func NewestIncarnation(list []ObjectInfo) (newest uint64) {
+// HighestIncarnationWithSnapshot returns the highest incarnation that has a snapshot, or 0.
+func HighestIncarnationWithSnapshot(list []ObjectInfo) (newest uint64) {
 	for _, i := range list {
 		if i.Kind == KindSnapshot {
 			newest = max(newest, i.Incarnation)
@@ -115,7 +116,7 @@ func KeyringsNewestFirst(list []ObjectInfo) (keyrings []ObjectInfo, err error) {
 	if len(keyrings) == 0 {
 		return nil, ErrNoKeyring
 	}
-	slices.SortStableFunc(keyrings, func(x, y ObjectInfo) int { return -comparePosition(x, y) })
+	slices.SortStableFunc(keyrings, func(x, y ObjectInfo) int { return -compareLogPosition(x, y) })
 	return keyrings, nil
 }
 
@@ -124,46 +125,46 @@ func KeyringsNewestFirst(list []ObjectInfo) (keyrings []ObjectInfo, err error) {
 // of the archive. Errors: ErrNoSnapshot, *LogGapError.
 func PlanRestore(list []ObjectInfo, incarnation, index uint64) (RestorePlan, error) {
 	if incarnation == 0 {
-		incarnation = NewestIncarnation(list)
+		incarnation = HighestIncarnationWithSnapshot(list)
 	}
 	var plan RestorePlan
 	for _, i := range list {
-		if i.Kind == KindSnapshot && i.Incarnation == incarnation && (index == 0 || i.Last <= index) &&
-			(plan.Snapshot.Name == "" || i.Last > plan.Snapshot.Last) {
+		if i.Kind == KindSnapshot && i.Incarnation == incarnation && (index == 0 || i.LastIndex <= index) &&
+			(plan.Snapshot.Name == "" || i.LastIndex > plan.Snapshot.LastIndex) {
 			plan.Snapshot = i
 		}
 	}
 	if plan.Snapshot.Name == "" {
 		return plan, fmt.Errorf("%w (requested: incarnation %d, index %d)", ErrNoSnapshot, incarnation, index)
 	}
-	plan.TargetIndex = plan.Snapshot.Last
+	plan.TargetIndex = plan.Snapshot.LastIndex
 	var segments []ObjectInfo
 	for _, i := range list {
-		if i.Kind == KindLogSegment && i.Incarnation == incarnation && i.Last > plan.TargetIndex {
+		if i.Kind == KindLogSegment && i.Incarnation == incarnation && i.LastIndex > plan.TargetIndex {
 			segments = append(segments, i)
 		}
 	}
-	slices.SortFunc(segments, func(x, y ObjectInfo) int { return cmp.Compare(x.First, y.First) })
+	slices.SortFunc(segments, func(x, y ObjectInfo) int { return cmp.Compare(x.FirstIndex, y.FirstIndex) })
 	for at := 0; index == 0 || plan.TargetIndex < index; {
 		var best ObjectInfo // the longest of the segments that continue from here
-		for ; at < len(segments) && segments[at].First <= plan.TargetIndex+1; at++ {
-			if segments[at].Last > best.Last {
+		for ; at < len(segments) && segments[at].FirstIndex <= plan.TargetIndex+1; at++ {
+			if segments[at].LastIndex > best.LastIndex {
 				best = segments[at]
 			}
 		}
 		switch {
-		case best.Last > plan.TargetIndex:
-			plan.Segments, plan.TargetIndex = append(plan.Segments, best), best.Last
+		case best.LastIndex > plan.TargetIndex:
+			plan.Segments, plan.TargetIndex = append(plan.Segments, best), best.LastIndex
 		case at < len(segments):
 			return plan, &LogGapError{
-				HaveIndex:         plan.TargetIndex,
-				WantIndex:         max(index, segments[at].First),
-				NextArchivedIndex: segments[at].First,
+				LastContiguousIndex: plan.TargetIndex,
+				TargetIndex:         max(index, segments[at].FirstIndex),
+				NextArchivedIndex:   segments[at].FirstIndex,
 			}
 		case index == 0:
 			return plan, nil
 		default:
-			return plan, &LogGapError{HaveIndex: plan.TargetIndex, WantIndex: index}
+			return plan, &LogGapError{LastContiguousIndex: plan.TargetIndex, TargetIndex: index}
 		}
 	}
 	plan.TargetIndex = index
@@ -189,7 +190,7 @@ func (a *Archive) LogIndexAtTime(
 	ctx context.Context, list []ObjectInfo, incarnation uint64, when time.Time,
 ) (uint64, error) {
 	if incarnation == 0 {
-		incarnation = NewestIncarnation(list)
+		incarnation = HighestIncarnationWithSnapshot(list)
 	}
 	var objects []ObjectInfo
 	for _, i := range list {
@@ -198,7 +199,7 @@ func (a *Archive) LogIndexAtTime(
 		}
 	}
 	slices.SortStableFunc(objects, func(x, y ObjectInfo) int {
-		return cmp.Or(cmp.Compare(x.Last, y.Last), x.Modified.Compare(y.Modified))
+		return cmp.Or(cmp.Compare(x.LastIndex, y.LastIndex), x.Modified.Compare(y.Modified))
 	})
 	at, err := a.countCreatedUntil(ctx, objects, when)
 	if err == nil {
@@ -210,7 +211,7 @@ func (a *Archive) LogIndexAtTime(
 	case at == 0:
 		return 0, fmt.Errorf("%w (created at or before %s)", ErrNoSnapshot, when.Format(time.RFC3339))
 	}
-	return objects[at-1].Last, nil
+	return objects[at-1].LastIndex, nil
 }
 
 // countCreatedUntil returns the number of objects that were made until when. It searches by confirmed dates only,
@@ -239,9 +240,9 @@ func (a *Archive) countCreatedUntil(ctx context.Context, objects []ObjectInfo, c
 			low = at + 1
 		}
 	}
-	if later > low && (low == 0 || objects[later-1].Last > objects[low-1].Last) {
+	if later > low && (low == 0 || objects[later-1].LastIndex > objects[low-1].LastIndex) {
 		return 0, fmt.Errorf("%w (no majority of the peers confirmed the timestamps of log entries %d to %d)",
-			ErrUnreliableTimes, cmp.Or(objects[low].First, objects[low].Last), objects[later-1].Last)
+			ErrUnreliableTimes, cmp.Or(objects[low].FirstIndex, objects[low].LastIndex), objects[later-1].LastIndex)
 	}
 	return low, nil
 }
@@ -257,18 +258,18 @@ func (a *Archive) checkTimesReliable(
 	for _, item := range objects[splitIndex:] {
 		if !item.Modified.IsZero() && item.Modified.Before(early) {
 			return fmt.Errorf("%w (the archive backend had stored Raft index %d before the requested time)",
-				ErrUnreliableTimes, item.Last)
+				ErrUnreliableTimes, item.LastIndex)
 		}
 	}
 	// A backend also has late times for objects that were copied into it. So only a header proves disorder.
 	first := slices.IndexFunc(objects[:splitIndex], func(i ObjectInfo) bool { return i.Modified.After(late) })
-	if first < 0 || objects[first].Last == objects[splitIndex-1].Last {
+	if first < 0 || objects[first].LastIndex == objects[splitIndex-1].LastIndex {
 		return nil
 	}
 	h, err := a.ReadHeader(ctx, objects[first])
 	if err == nil && !h.IsTimeUnconfirmed && h.Created.After(late) {
 		err = fmt.Errorf("%w (in the archive, Raft index %d is dated after index %d)",
-			ErrUnreliableTimes, h.Last, objects[splitIndex-1].Last)
+			ErrUnreliableTimes, h.LastIndex, objects[splitIndex-1].LastIndex)
 	}
 	return err
 }
@@ -299,10 +300,14 @@ func (a *Archive) Replay(
 		return h, 0, err
 	}
 	progress(plan.Snapshot)
-	at := plan.Snapshot.Last
+	at := plan.Snapshot.LastIndex
 	for _, item := range plan.Segments {
-		if item.First > at+1 {
-			return h, entries, &LogGapError{HaveIndex: at, WantIndex: plan.TargetIndex, NextArchivedIndex: item.First}
+		if item.FirstIndex > at+1 {
+			return h, entries, &LogGapError{
+				LastContiguousIndex: at,
+				TargetIndex:         plan.TargetIndex,
+				NextArchivedIndex:   item.FirstIndex,
+			}
 		}
 		_, err := a.ReadSegment(ctx, item, c, func(e LogEntry) error {
 			if e.Index <= at || e.Index > plan.TargetIndex {
@@ -315,7 +320,7 @@ func (a *Archive) Replay(
 		if err != nil {
 			return h, entries, err
 		}
-		at = item.Last
+		at = item.LastIndex
 		progress(item)
 	}
 	return h, entries, nil

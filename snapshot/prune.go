@@ -18,11 +18,11 @@ import (
 // Periods without a snapshot do not count. So if no new snapshots arrive, none is deleted.
 type Retention struct {
 	Hourly, Daily, Weekly, Monthly int
-	Minimum                        int
+	MinNewestSnapshots             int
 }
 
 // DefaultRetention keeps snapshots of a whole year.
-var DefaultRetention = Retention{Hourly: 24, Daily: 7, Weekly: 5, Monthly: 12, Minimum: 3}
+var DefaultRetention = Retention{Hourly: 24, Daily: 7, Weekly: 5, Monthly: 12, MinNewestSnapshots: 3}
 
 // SplitByRetention divides the objects of an archive into those to keep and those that may be deleted. The
 // list may have several clusters. verified has the names of the snapshots that a drill has
@@ -43,7 +43,7 @@ var DefaultRetention = Retention{Hourly: 24, Daily: 7, Weekly: 5, Monthly: 12, M
 func SplitByRetention(list []ObjectInfo, policy Retention, verified map[string]bool) (keep, drop []ObjectInfo) {
 	clusters := map[[16]byte][]ObjectInfo{}
 	for _, i := range list {
-		clusters[i.Cluster] = append(clusters[i.Cluster], i)
+		clusters[i.ClusterID] = append(clusters[i.ClusterID], i)
 	}
 	stays := map[string]bool{}
 	for _, items := range clusters {
@@ -70,19 +70,21 @@ func SplitByRetention(list []ObjectInfo, policy Retention, verified map[string]b
 func (a *Archive) SplitByRetention(ctx context.Context, list []ObjectInfo, policy Retention,
 	verified map[string]bool,
 ) (keep, drop []ObjectInfo, err error) {
-	keep, unwanted, err := a.retainByBothClocks(ctx, list, policy, verified)
+	keep, unwanted, err := a.retainByPeerAndBackendClocks(ctx, list, policy, verified)
 	if err != nil {
 		return nil, nil, err
 	}
 	inUse := map[[16]byte]map[uint64]bool{} // by cluster and incarnation
 	for _, item := range unwanted {
-		if inUse[item.Cluster] == nil {
-			ours := slices.DeleteFunc(slices.Clone(list), func(i ObjectInfo) bool { return i.Cluster != item.Cluster })
-			if inUse[item.Cluster], err = a.liveIncarnations(ctx, item.Cluster, ours); err != nil {
+		if inUse[item.ClusterID] == nil {
+			ours := slices.DeleteFunc(slices.Clone(list), func(i ObjectInfo) bool {
+				return i.ClusterID != item.ClusterID
+			})
+			if inUse[item.ClusterID], err = a.olderLiveIncarnations(ctx, item.ClusterID, ours); err != nil {
 				return nil, nil, err
 			}
 		}
-		if inUse[item.Cluster][item.Incarnation] {
+		if inUse[item.ClusterID][item.Incarnation] {
 			keep = append(keep, item)
 		} else {
 			drop = append(drop, item)
@@ -92,11 +94,12 @@ func (a *Archive) SplitByRetention(ctx context.Context, list []ObjectInfo, polic
 	return keep, drop, nil
 }
 
-func (a *Archive) retainByBothClocks(ctx context.Context, list []ObjectInfo, policy Retention,
+func (a *Archive) retainByPeerAndBackendClocks(ctx context.Context, list []ObjectInfo, policy Retention,
 	verified map[string]bool,
 ) (keep, drop []ObjectInfo, err error) {
 	byStore, rest := SplitByRetention(list, policy, verified)
-	if len(rest) == 0 || policy == (Retention{Minimum: policy.Minimum}) { // other times would change nothing
+	// other times would change nothing
+	if len(rest) == 0 || policy == (Retention{MinNewestSnapshots: policy.MinNewestSnapshots}) {
 		return byStore, rest, nil
 	}
 	dated := slices.Clone(list)
@@ -126,9 +129,10 @@ func (a *Archive) retainByBothClocks(ctx context.Context, list []ObjectInfo, pol
 	return keep, drop, nil
 }
 
-// comparePosition defines the order of a cluster's objects.
-func comparePosition(x, y ObjectInfo) int {
-	return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.Last, y.Last), cmp.Compare(x.Name, y.Name))
+// compareLogPosition defines the order of a cluster's objects.
+func compareLogPosition(x, y ObjectInfo) int {
+	return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.LastIndex, y.LastIndex),
+		cmp.Compare(x.Name, y.Name))
 }
 
 // objectInventory has the objects of one cluster, each kind sorted by position.
@@ -136,18 +140,18 @@ type objectInventory struct {
 	snapshots, segments, keyrings []ObjectInfo
 	newestIncarnation             uint64 // newest incarnation
 	// Newest verified snapshot of the newest incarnation that has one.
-	lastVerified ObjectInfo
+	newestVerifiedSnapshot ObjectInfo
 }
 
 func newInventory(items []ObjectInfo, verified map[string]bool) *objectInventory {
 	s := &objectInventory{}
-	for _, i := range slices.SortedFunc(slices.Values(items), comparePosition) {
+	for _, i := range slices.SortedFunc(slices.Values(items), compareLogPosition) {
 		s.newestIncarnation = max(s.newestIncarnation, i.Incarnation)
 		switch i.Kind {
 		case KindSnapshot:
 			s.snapshots = append(s.snapshots, i)
 			if verified[i.Name] {
-				s.lastVerified = i
+				s.newestVerifiedSnapshot = i
 			}
 		case KindLogSegment:
 			s.segments = append(s.segments, i)
@@ -160,8 +164,8 @@ func newInventory(items []ObjectInfo, verified map[string]bool) *objectInventory
 
 // canPruneIncarnation reports whether objects of an incarnation may be deleted.
 func (s *objectInventory) canPruneIncarnation(incarnation uint64) bool {
-	return incarnation < s.lastVerified.Incarnation ||
-		incarnation == s.lastVerified.Incarnation && incarnation == s.newestIncarnation
+	return incarnation < s.newestVerifiedSnapshot.Incarnation ||
+		incarnation == s.newestVerifiedSnapshot.Incarnation && incarnation == s.newestIncarnation
 }
 
 // markRetained adds the names of the kept objects to stays.
@@ -169,7 +173,7 @@ func (s *objectInventory) markRetained(policy Retention, retainedNames map[strin
 	chosen := policy.selectSnapshots(s.snapshots)
 	oldest := map[uint64]ObjectInfo{} // oldest kept snapshot of each incarnation
 	for _, i := range s.snapshots {
-		if chosen[i.Name] || i == s.lastVerified || !s.canPruneIncarnation(i.Incarnation) {
+		if chosen[i.Name] || i == s.newestVerifiedSnapshot || !s.canPruneIncarnation(i.Incarnation) {
 			retainedNames[i.Name] = true
 			if _, there := oldest[i.Incarnation]; !there {
 				oldest[i.Incarnation] = i
@@ -177,7 +181,8 @@ func (s *objectInventory) markRetained(policy Retention, retainedNames map[strin
 		}
 	}
 	for _, i := range s.segments {
-		if from, there := oldest[i.Incarnation]; !s.canPruneIncarnation(i.Incarnation) || there && i.Last > from.Last {
+		if from, there := oldest[i.Incarnation]; !s.canPruneIncarnation(i.Incarnation) ||
+			there && i.LastIndex > from.LastIndex {
 			retainedNames[i.Name] = true
 		}
 	}
@@ -194,10 +199,10 @@ func (s *objectInventory) retainLogGapSnapshots(from ObjectInfo, retainedNames m
 	})
 	through := LastContiguousIndex(list, from)
 	for _, i := range s.snapshots {
-		if i.Incarnation != from.Incarnation || i.Last <= through {
+		if i.Incarnation != from.Incarnation || i.LastIndex <= through {
 			continue
 		}
-		if through = LastContiguousIndex(list, i); through > i.Last {
+		if through = LastContiguousIndex(list, i); through > i.LastIndex {
 			retainedNames[i.Name] = true
 		}
 	}
@@ -213,13 +218,13 @@ func (s *objectInventory) retainKeyrings(retainedNames map[string]bool) {
 	}
 	var inForce ObjectInfo
 	for _, k := range s.keyrings {
-		if cmp.Or(cmp.Compare(k.Incarnation, first.Incarnation), cmp.Compare(k.Last, first.Last)) <= 0 {
+		if cmp.Or(cmp.Compare(k.Incarnation, first.Incarnation), cmp.Compare(k.LastIndex, first.LastIndex)) <= 0 {
 			inForce = k
 		}
 	}
 	for _, k := range s.keyrings {
 		if !s.canPruneIncarnation(k.Incarnation) ||
-			cmp.Or(cmp.Compare(k.Incarnation, inForce.Incarnation), cmp.Compare(k.Last, inForce.Last)) >= 0 {
+			cmp.Or(cmp.Compare(k.Incarnation, inForce.Incarnation), cmp.Compare(k.LastIndex, inForce.LastIndex)) >= 0 {
 			retainedNames[k.Name] = true
 		}
 	}
@@ -240,7 +245,7 @@ func (p Retention) selectSnapshots(snapshots []ObjectInfo) map[string]bool {
 	}
 	chosen := map[string]bool{}
 	for n, i := range slices.Backward(snapshots) {
-		if len(snapshots)-n <= max(p.Minimum, 1) {
+		if len(snapshots)-n <= max(p.MinNewestSnapshots, 1) {
 			chosen[i.Name] = true
 		}
 		for _, r := range rules {
@@ -255,10 +260,11 @@ func (p Retention) selectSnapshots(snapshots []ObjectInfo) map[string]bool {
 
 // PruneResult is the result of Prune.
 type PruneResult struct {
-	DeletedCount    int
-	DeletedBytes    int64
-	RetentionLocked []ObjectInfo // objects that the backend's retention still protects; a later Prune deletes them
-	UndeletedCount  int          // objects that are left because of the error
+	DeletedCount int
+	DeletedBytes int64
+	// objects that the backend's retention still protects; a later Prune deletes them
+	RetentionLockedObjects []ObjectInfo
+	LeftAfterErrorCount    int // objects that are left because of the error
 }
 
 // pruneWorkers is the number of concurrent deletions.
@@ -282,9 +288,9 @@ func (a *Archive) Prune(ctx context.Context, drop []ObjectInfo) (done PruneResul
 						done.DeletedCount++
 						done.DeletedBytes += i.Size
 					case errors.Is(e, ErrRetentionLocked):
-						done.RetentionLocked = append(done.RetentionLocked, i)
+						done.RetentionLockedObjects = append(done.RetentionLockedObjects, i)
 					default:
-						done.UndeletedCount++
+						done.LeftAfterErrorCount++
 						if err == nil {
 							err = fmt.Errorf("deleting the archive object %s in %s: %w", i.Name, a, e)
 						}
@@ -300,7 +306,7 @@ func (a *Archive) Prune(ctx context.Context, drop []ObjectInfo) (done PruneResul
 			mu.Lock()
 			ended := err != nil
 			if ended {
-				done.UndeletedCount++
+				done.LeftAfterErrorCount++
 			}
 			mu.Unlock()
 			if !ended {
@@ -310,6 +316,6 @@ func (a *Archive) Prune(ctx context.Context, drop []ObjectInfo) (done PruneResul
 		close(work)
 		wg.Wait()
 	}
-	slices.SortFunc(done.RetentionLocked, func(x, y ObjectInfo) int { return cmp.Compare(x.Name, y.Name) })
+	slices.SortFunc(done.RetentionLockedObjects, func(x, y ObjectInfo) int { return cmp.Compare(x.Name, y.Name) })
 	return done, err
 }

@@ -78,11 +78,11 @@ func drawVerified(t *rapid.T, list []snapshot.ObjectInfo) map[string]bool {
 var drawPolicy = rapid.Custom(func(t *rapid.T) snapshot.Retention {
 	n := rapid.IntRange(0, 4)
 	return snapshot.Retention{
-		Hourly:  n.Draw(t, "hourly"),
-		Daily:   n.Draw(t, "daily"),
-		Weekly:  n.Draw(t, "weekly"),
-		Monthly: n.Draw(t, "monthly"),
-		Minimum: n.Draw(t, "minimum"),
+		Hourly:             n.Draw(t, "hourly"),
+		Daily:              n.Draw(t, "daily"),
+		Weekly:             n.Draw(t, "weekly"),
+		Monthly:            n.Draw(t, "monthly"),
+		MinNewestSnapshots: n.Draw(t, "minimum"),
 	}
 })
 
@@ -124,7 +124,8 @@ func TestRetain(t *testing.T) {
 		for _, i := range list {
 			newest = max(newest, i.Incarnation)
 			if i.Kind == snapshot.KindSnapshot && verified[i.Name] &&
-				(i.Incarnation > proof.Incarnation || i.Incarnation == proof.Incarnation && i.Last > proof.Last) {
+				(i.Incarnation > proof.Incarnation ||
+					i.Incarnation == proof.Incarnation && i.LastIndex > proof.LastIndex) {
 				proof = i
 			}
 		}
@@ -141,7 +142,7 @@ func TestRetain(t *testing.T) {
 			if i.Incarnation > proof.Incarnation || i.Incarnation == proof.Incarnation && i.Incarnation != newest {
 				t.Fatalf("%s goes, and no newer incarnation has a verified snapshot", i.Name)
 			}
-			if i.Kind != snapshot.KindSnapshot && i.Incarnation == proof.Incarnation && i.Last > proof.Last {
+			if i.Kind != snapshot.KindSnapshot && i.Incarnation == proof.Incarnation && i.LastIndex > proof.LastIndex {
 				t.Fatalf("%s goes, which is after the last verified snapshot %s", i.Name, proof.Name)
 			}
 		}
@@ -149,10 +150,10 @@ func TestRetain(t *testing.T) {
 		// Every index that was restorable from the oldest kept snapshot on is still restorable.
 		oldest, last := map[uint64]uint64{}, map[uint64]uint64{}
 		for _, i := range list {
-			last[i.Incarnation] = max(last[i.Incarnation], i.Last)
+			last[i.Incarnation] = max(last[i.Incarnation], i.LastIndex)
 			if at, there := oldest[i.Incarnation]; i.Kind == snapshot.KindSnapshot && kept[i.Name] &&
-				(!there || i.Last < at) {
-				oldest[i.Incarnation] = i.Last
+				(!there || i.LastIndex < at) {
+				oldest[i.Incarnation] = i.LastIndex
 			}
 		}
 		for incarnation, from := range oldest {
@@ -174,7 +175,7 @@ func TestRetain(t *testing.T) {
 			}
 			inForce := func(list []snapshot.ObjectInfo) string {
 				k, _ := newestKeyring(slices.DeleteFunc(slices.Clone(list), func(k snapshot.ObjectInfo) bool {
-					return k.Incarnation > s.Incarnation || k.Incarnation == s.Incarnation && k.Last > s.Last
+					return k.Incarnation > s.Incarnation || k.Incarnation == s.Incarnation && k.LastIndex > s.LastIndex
 				}))
 				return k.Name
 			}
@@ -188,7 +189,9 @@ func TestRetain(t *testing.T) {
 		}
 		// A policy that keeps more never keeps less of anything.
 		wider := policy
-		for _, n := range []*int{&wider.Hourly, &wider.Daily, &wider.Weekly, &wider.Monthly, &wider.Minimum} {
+		for _, n := range []*int{
+			&wider.Hourly, &wider.Daily, &wider.Weekly, &wider.Monthly, &wider.MinNewestSnapshots,
+		} {
 			*n += rapid.IntRange(0, 2).Draw(t, "more")
 		}
 		wide, _ := snapshot.SplitByRetention(list, wider, verified)
@@ -245,7 +248,7 @@ func TestRetainCounts(t *testing.T) {
 		want   []string
 	}{
 		{snapshot.Retention{}, []string{"04-11T00:00"}},
-		{snapshot.Retention{Minimum: 3}, []string{"04-10T23:00", "04-10T23:30", "04-11T00:00"}},
+		{snapshot.Retention{MinNewestSnapshots: 3}, []string{"04-10T23:00", "04-10T23:30", "04-11T00:00"}},
 		{snapshot.Retention{Hourly: 3}, []string{"04-10T22:30", "04-10T23:30", "04-11T00:00"}},
 		{snapshot.Retention{Daily: 3}, []string{"04-09T23:30", "04-10T23:30", "04-11T00:00"}},
 		{snapshot.Retention{Weekly: 3}, []string{"03-29T23:30", "04-05T23:30", "04-11T00:00"}},
@@ -294,19 +297,19 @@ func TestPrune(t *testing.T) {
 	}
 	other := [16]byte{9}
 	h := head(1, 1, 10)
-	h.Cluster = other
+	h.ClusterID = other
 	must[snapshot.ObjectInfo](t)(a.PutSegment(ctx, h, box(1), entriesOf(1, 10), nil))
 
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	verified := map[string]bool{newest.Name: true}
-	_, drop := snapshot.SplitByRetention(list, snapshot.Retention{Minimum: 2}, verified)
+	_, drop := snapshot.SplitByRetention(list, snapshot.Retention{MinNewestSnapshots: 2}, verified)
 	if len(drop) != 9 {
 		t.Fatalf("%d go", len(drop))
 	}
 	store.fail = "/log/"
 	done, err := a.Prune(ctx, drop)
-	if !errors.Is(err, snapshot.ErrUnavailable) || done.DeletedCount != 2 || len(done.RetentionLocked) != 1 ||
-		done.UndeletedCount != 6 {
+	if !errors.Is(err, snapshot.ErrUnavailable) || done.DeletedCount != 2 || len(done.RetentionLockedObjects) != 1 ||
+		done.LeftAfterErrorCount != 6 {
 		t.Errorf("%+v, %v", done, err)
 	}
 	for _, name := range store.deleted {
@@ -316,9 +319,9 @@ func TestPrune(t *testing.T) {
 	}
 	store.fail = ""
 	list = must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
-	_, drop = snapshot.SplitByRetention(list, snapshot.Retention{Minimum: 2}, verified)
+	_, drop = snapshot.SplitByRetention(list, snapshot.Retention{MinNewestSnapshots: 2}, verified)
 	done, err = a.Prune(ctx, drop)
-	if err != nil || done.DeletedCount != 6 || len(done.RetentionLocked) != 1 || done.UndeletedCount != 0 {
+	if err != nil || done.DeletedCount != 6 || len(done.RetentionLockedObjects) != 1 || done.LeftAfterErrorCount != 0 {
 		t.Errorf("%+v, %v", done, err)
 	}
 	if state, last := replayed(t, a); last != 50 || state != wantState("empty", 1, 50) {
@@ -327,7 +330,7 @@ func TestPrune(t *testing.T) {
 	if left := must[[]snapshot.ObjectInfo](t)(a.List(ctx, other)); len(left) != 1 {
 		t.Error("another cluster's object went")
 	}
-	if done, err := a.Prune(ctx, drop); err != nil || done.UndeletedCount != 0 {
+	if done, err := a.Prune(ctx, drop); err != nil || done.LeftAfterErrorCount != 0 {
 		t.Errorf("again: %+v, %v", done, err)
 	}
 }
@@ -340,7 +343,7 @@ func TestPruneReportsBytesAndSortsRetainedObjects(t *testing.T) {
 		item(snapshot.KindLogSegment, 1, 1, 2, at), item(snapshot.KindLogSegment, 1, 3, 4, at),
 	}
 	done, err := snapshot.New(&stubborn{memory: newMemory(), retains: "9-"}, "", "").Prune(ctx, drop)
-	if err != nil || done.DeletedBytes != 20 || !slices.Equal(done.RetentionLocked, drop[:2]) {
+	if err != nil || done.DeletedBytes != 20 || !slices.Equal(done.RetentionLockedObjects, drop[:2]) {
 		t.Errorf("%+v, %v", done, err)
 	}
 }

@@ -12,10 +12,10 @@ import (
 
 // BackendLag describes what one backend of several lacks.
 type BackendLag struct {
-	Store   string // address of the backend, for people
-	Objects int
-	Bytes   int64
-	Err     error // reason why the backend could not be listed or filled, if it is known
+	Store          string // address of the backend, for people
+	MissingObjects int
+	MissingBytes   int64
+	Err            error // reason why the backend could not be listed or filled, if it is known
 }
 
 // RepairReplicas copies objects of one cluster to those of several backends that lack them, up to about budget
@@ -33,8 +33,12 @@ func (a *Archive) RepairReplicas(
 	}
 	var stores []*backendInventory
 	for _, b := range a.replicas() {
-		s := &backendInventory{Bucket: b, hasObject: make([]bool, len(wanted)), lag: BackendLag{Store: b.String()}}
-		for o, err := range b.List(ctx, a.prefix+clusterObjectPrefix(wanted[0].Cluster, 0), "") {
+		s := &backendInventory{
+			Bucket:          b,
+			hasWantedObject: make([]bool, len(wanted)),
+			lag:             BackendLag{Store: b.String()},
+		}
+		for o, err := range b.List(ctx, a.prefix+clusterObjectPrefix(wanted[0].ClusterID, 0), "") {
 			if err != nil {
 				s.listFailed, s.lag.Err = true, err
 				break
@@ -43,7 +47,7 @@ func (a *Archive) RepairReplicas(
 			if at, ok := slices.BinarySearchFunc(wanted, name, func(i ObjectInfo, name string) int {
 				return strings.Compare(i.Name, name)
 			}); ok {
-				s.hasObject[at] = true
+				s.hasWantedObject[at] = true
 			}
 		}
 		stores = append(stores, s)
@@ -55,7 +59,7 @@ func (a *Archive) RepairReplicas(
 		var have, lacks []*backendInventory
 		for _, s := range stores {
 			switch {
-			case s.hasObject[at]:
+			case s.hasWantedObject[at]:
 				have = append(have, s)
 			case !s.listFailed:
 				lacks = append(lacks, s)
@@ -66,12 +70,12 @@ func (a *Archive) RepairReplicas(
 			lacks = a.copyToReplicas(ctx, lacks, have, i, c)
 		}
 		for _, s := range lacks {
-			s.lag.Objects++
-			s.lag.Bytes += i.Size
+			s.lag.MissingObjects++
+			s.lag.MissingBytes += i.Size
 		}
 	}
 	for _, s := range stores {
-		if s.lag.Objects > 0 || s.lag.Err != nil {
+		if s.lag.MissingObjects > 0 || s.lag.Err != nil {
 			lags = append(lags, s.lag)
 		}
 	}
@@ -81,9 +85,9 @@ func (a *Archive) RepairReplicas(
 // backendInventory is a backend, and what RepairReplicas knows of it.
 type backendInventory struct {
 	Bucket
-	hasObject  []bool // for each wanted item, whether the list has it
-	listFailed bool   // the list could not be read to its end
-	lag        BackendLag
+	hasWantedObject []bool // for each wanted item, whether the list has it
+	listFailed      bool   // the list could not be read to its end
+	lag             BackendLag
 }
 
 // copyToReplicas copies an object to the backends that lack it, and to those whose copy it finds altered. It
@@ -172,7 +176,7 @@ func (a *Archive) downloadVerified(
 	if size, err = io.Copy(io.NewOffsetWriter(file, 0), r); err != nil {
 		return 0, fmt.Errorf("object %s in the archive %s: %w", i.Name, a.locationIn(from), err)
 	}
-	return size, a.verifyObject(ctx, staticBucket{from, file, size}, i, c)
+	return size, a.verifyObject(ctx, fixedContentBucket{from, file, size}, i, c)
 }
 
 // verifyObject reads a whole object to check that it is authentic.

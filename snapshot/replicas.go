@@ -68,13 +68,13 @@ func (a *Archive) tryEachReplica(
 	return failed
 }
 
-// staticBucket is a Bucket whose objects can be opened, and all have the same content.
-type staticBucket struct {
+// fixedContentBucket is a Bucket whose objects can be opened, and all have the same content.
+type fixedContentBucket struct {
 	Bucket
 	data io.ReaderAt
 	size int64
 }
 
-func (c staticBucket) Open(_ context.Context, name string) (io.ReadCloser, Object, error) {
+func (c fixedContentBucket) Open(_ context.Context, name string) (io.ReadCloser, Object, error) {
 	return io.NopCloser(io.NewSectionReader(c.data, 0, c.size)), Object{Name: name, Size: c.size}, nil
 }

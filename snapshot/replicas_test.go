@@ -102,7 +102,7 @@ func TestRepair(t *testing.T) {
 		stores[0].objects[name] = append(bytes.Clone(b), 0)
 	}
 	lags, err := a.RepairReplicas(t.Context(), wanted, box(1), 0)
-	if err != nil || len(lags) != 1 || lags[0].Objects != len(wanted) {
+	if err != nil || len(lags) != 1 || lags[0].MissingObjects != len(wanted) {
 		t.Fatalf("%+v, %v", lags, err)
 	}
 	if lags, err = a.RepairReplicas(t.Context(), wanted, box(1), 1<<20); err != nil || len(lags) > 0 {
@@ -161,7 +161,7 @@ func TestRepairDetectsBackendThatLosesObjects(t *testing.T) {
 	}
 	for range 2 {
 		lags, err := several(forgetful{newMemory()}).RepairReplicas(t.Context(), list, box(1), 1<<20)
-		if err != nil || len(lags) != 1 || lags[0].Store != "2" || lags[0].Objects != len(list) ||
+		if err != nil || len(lags) != 1 || lags[0].Store != "2" || lags[0].MissingObjects != len(list) ||
 			!errors.Is(lags[0].Err, snapshot.ErrNotFound) {
 			t.Errorf("%+v, %v", lags, err)
 		}
@@ -176,7 +176,7 @@ func TestRepairDetectsBackendThatLosesObjects(t *testing.T) {
 		t.Fatalf("%+v, %v", lags, err)
 	}
 	for _, l := range lags {
-		if l.Objects != len(list) || !errors.Is(l.Err, snapshot.ErrFormat) {
+		if l.MissingObjects != len(list) || !errors.Is(l.Err, snapshot.ErrFormat) {
 			t.Errorf("%+v", l)
 		}
 	}
@@ -263,7 +263,7 @@ func TestRepairReportsWhatIsLeft(t *testing.T) {
 		a := snapshot.New(mirrored{full, []snapshot.BackendReplica{full, empty}}, "", c.spool)
 		lags, err := a.RepairReplicas(c.ctx, list, box(1), c.budget)
 		if !errors.Is(err, c.ctx.Err()) || len(empty.objects) != 2-c.left ||
-			len(lags) != 1 || lags[0].Objects != c.left || lags[0].Bytes != int64(c.left)*size {
+			len(lags) != 1 || lags[0].MissingObjects != c.left || lags[0].MissingBytes != int64(c.left)*size {
 			t.Errorf("%s: %+v, %v", name, lags, err)
 		}
 		if lags, err := a.RepairReplicas(ctx, nil, box(1), 1); lags != nil || err != nil {

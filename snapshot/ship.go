@@ -39,49 +39,49 @@ type ShipperConfig struct {
 	Source        ShipperSource
 	Cipher        Cipher
 	CommitTracker *CommitTracker // commits of the same peer
-	// Cluster, Incarnation and Peer are part of every header.
-	Cluster     [16]byte
+	// ClusterID, Incarnation and Peer are part of every header.
+	ClusterID   [16]byte
 	Incarnation uint64
-	Peer        string
+	PeerID      string
 	// ShipInterval is the time between two reads of the log (default 1 s). It is about the most that is
 	// lost if all peers are lost.
 	ShipInterval time.Duration
-	// SegmentBytes bounds the size of a segment (default 1 MiB). Only a single larger entry may
+	// MaxSegmentBytes bounds the size of a segment (default 1 MiB). Only a single larger entry may
 	// exceed it.
-	SegmentBytes int
-	// SnapshotEvery is the time between two snapshots (default 1 h), if anything has changed.
-	SnapshotEvery time.Duration
-	// SnapshotIntervalFunc, if set and positive, overrides SnapshotEvery.
-	SnapshotIntervalFunc func() time.Duration
+	MaxSegmentBytes int
+	// SnapshotInterval is the time between two snapshots (default 1 h), if anything has changed.
+	SnapshotInterval time.Duration
+	// SnapshotIntervalOverride, if set and positive, overrides SnapshotInterval.
+	SnapshotIntervalOverride func() time.Duration
 	// MaxBackoff bounds the pause after an error (default 30 s).
 	MaxBackoff time.Duration
-	// ScanInterval is the time between two scans of the archive (default 10 min).
-	ScanInterval time.Duration
+	// ArchiveScanInterval is the time between two scans of the archive (default 10 min).
+	ArchiveScanInterval time.Duration
 	// KnownShippedIndex returns the index up to which a previous shipper of this incarnation has shipped, as far
 	// as this peer knows. Optional.
 	KnownShippedIndex func() uint64
 	Logger            *slog.Logger
 	Now               func() time.Time
-	// IsTimeKnown reports whether Now is the time of the cluster. If not, objects are marked as
+	// IsClusterTimeKnown reports whether Now is the time of the cluster. If not, objects are marked as
 	// Unconfirmed. Once true, it must stay true. Optional.
-	IsTimeKnown func(context.Context) bool
+	IsClusterTimeKnown func(context.Context) bool
 }
 
 // ShipperStatus is the status of a Shipper.
 type ShipperStatus struct {
-	Active       bool
+	IsRunning    bool
 	ShippedIndex uint64 // the archive has everything up to this index
-	// Lag is the age of the oldest change that the archive lacks, so everything since then would
+	// OldestUnshippedAge is the age of the oldest change that the archive lacks, so everything since then would
 	// be lost now. Until ShippedIndex is known, it is the time since the start of Run.
-	Lag         time.Duration
-	Snapshot    ObjectInfo     // newest known snapshot
-	Error       string         // error of the last attempt; empty if it succeeded
-	LastSuccess time.Time      // time of the last successful attempt
-	Findings    TamperFindings // objects that the cluster did not store, at the last scan
-	// TruncatedIndex is the index up to which the archive had everything before its end disappeared. It is 0 if
+	OldestUnshippedAge time.Duration
+	NewestSnapshot     ObjectInfo     // newest known snapshot
+	Error              string         // error of the last attempt; empty if it succeeded
+	LastSuccess        time.Time      // time of the last successful attempt
+	TamperFindings     TamperFindings // objects that the cluster did not store, at the last scan
+	// IndexBeforeTruncation is the index up to which the archive had everything before its end disappeared. It is 0 if
 	// nothing was missing at the last scan.
-	TruncatedIndex uint64
-	AnomalyTime    time.Time // time at which the findings or the cut were first seen
+	IndexBeforeTruncation uint64
+	TamperingFirstSeenAt  time.Time // time at which the findings or the cut were first seen
 }
 
 // Shipper copies the committed log of one peer into an archive while Run is active. Normally only
@@ -89,14 +89,14 @@ type ShipperStatus struct {
 type Shipper struct {
 	cfg ShipperConfig
 
-	mu             sync.Mutex // guards the next fields
-	status         ShipperStatus
-	startedAt      time.Time                  // start of Run
-	isSnapshotting bool                       // a scheduled snapshot is in progress
-	nextSnapshotAt time.Time                  // earliest time of the next snapshot after a failure
-	snapshotRetry  backoff.ExponentialBackOff // delays after failed snapshots
-	snapshotError  string                     // error of the last scheduled snapshot; empty if it succeeded
-	nextScanAt     time.Time                  // time of the next scan of the archive
+	mu              sync.Mutex // guards the next fields
+	status          ShipperStatus
+	startedAt       time.Time                  // start of Run
+	isSnapshotting  bool                       // a scheduled snapshot is in progress
+	nextSnapshotAt  time.Time                  // earliest time of the next snapshot after a failure
+	snapshotBackoff backoff.ExponentialBackOff // delays after failed snapshots
+	snapshotError   string                     // error of the last scheduled snapshot; empty if it succeeded
+	nextScanAt      time.Time                  // time of the next scan of the archive
 
 	wake               chan struct{} // capacity 1; signals that there is much to ship
 	shippedKeyringHash [32]byte      // SHA-256 of the keyring that is in the archive
@@ -110,11 +110,11 @@ func NewShipper(cfg ShipperConfig) *Shipper {
 		}
 	}
 	def(&cfg.ShipInterval, time.Second)
-	def(&cfg.SnapshotEvery, time.Hour)
+	def(&cfg.SnapshotInterval, time.Hour)
 	def(&cfg.MaxBackoff, 30*time.Second)
-	def(&cfg.ScanInterval, 10*time.Minute)
-	if cfg.SegmentBytes <= 0 {
-		cfg.SegmentBytes = 1 << 20
+	def(&cfg.ArchiveScanInterval, 10*time.Minute)
+	if cfg.MaxSegmentBytes <= 0 {
+		cfg.MaxSegmentBytes = 1 << 20
 	}
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
@@ -130,7 +130,7 @@ func NewShipper(cfg ShipperConfig) *Shipper {
 		MaxInterval:     maxSnapshotBackoff,
 		Multiplier:      2,
 	}
-	return &Shipper{cfg: cfg, snapshotRetry: retry, wake: make(chan struct{}, 1)}
+	return &Shipper{cfg: cfg, snapshotBackoff: retry, wake: make(chan struct{}, 1)}
 }
 
 // Wake makes the Shipper read the log now, not only after ShipInterval. It has no effect while the backend
@@ -152,9 +152,9 @@ func (s *Shipper) Status() ShipperStatus {
 	}
 	switch {
 	case status.ShippedIndex > 0:
-		status.Lag = s.cfg.CommitTracker.Lag(status.ShippedIndex)
+		status.OldestUnshippedAge = s.cfg.CommitTracker.AgeOfOldestCommitAfter(status.ShippedIndex)
 	case !s.startedAt.IsZero(): // the end of the archive is not known yet
-		status.Lag = s.cfg.Now().Sub(s.startedAt)
+		status.OldestUnshippedAge = s.cfg.Now().Sub(s.startedAt)
 	}
 	return status
 }
@@ -162,8 +162,8 @@ func (s *Shipper) Status() ShipperStatus {
 // Run ships until ctx ends. It starts at the end of the archive. It retries after every error, with
 // growing pauses.
 func (s *Shipper) Run(ctx context.Context) {
-	s.updateStatus(func(st *ShipperStatus) { st.Active, s.startedAt = true, s.cfg.Now() })
-	defer s.updateStatus(func(st *ShipperStatus) { st.Active = false })
+	s.updateStatus(func(st *ShipperStatus) { st.IsRunning, s.startedAt = true, s.cfg.Now() })
+	defer s.updateStatus(func(st *ShipperStatus) { st.IsRunning = false })
 	var snapshots sync.WaitGroup
 	defer snapshots.Wait()
 	at := uint64(0)
@@ -253,10 +253,10 @@ func (s *Shipper) scheduleScan(delay time.Duration) {
 func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	before := s.Status()
 	known := max(before.ShippedIndex, s.cfg.KnownShippedIndex())
-	plan, findings, err := s.scanArchive(ctx, before.Snapshot)
+	plan, findings, err := s.scanArchive(ctx, before.NewestSnapshot)
 	if err == nil && plan.TargetIndex < known {
 		// A list may lag behind what was stored. A second one, a little later, would not.
-		if !wait.Sleep(ctx, listDelayIntervals*s.cfg.ShipInterval) {
+		if !wait.Sleep(ctx, shipIntervalsUntilListed*s.cfg.ShipInterval) {
 			return 0, ctx.Err()
 		}
 		plan, findings, err = s.scanArchive(ctx, ObjectInfo{})
@@ -275,10 +275,10 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 			"objects", findings.String())
 	}
 	s.updateStatus(func(st *ShipperStatus) {
-		if !st.Findings.IsNonEmpty() && st.TruncatedIndex == 0 {
-			st.AnomalyTime = s.cfg.Now()
+		if !st.TamperFindings.IsNonEmpty() && st.IndexBeforeTruncation == 0 {
+			st.TamperingFirstSeenAt = s.cfg.Now()
 		}
-		st.Findings, st.TruncatedIndex = findings, cut
+		st.TamperFindings, st.IndexBeforeTruncation = findings, cut
 	})
 	if plan.Snapshot.Name == "" || plan.hasLogGap {
 		last, err := s.shipSnapshot(ctx)
@@ -289,20 +289,20 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	} else {
 		s.updateStatus(func(st *ShipperStatus) {
 			if !s.isSnapshotting { // a snapshot in progress may be newer than the list
-				st.Snapshot = plan.Snapshot
+				st.NewestSnapshot = plan.Snapshot
 			}
 			st.ShippedIndex = plan.TargetIndex
 		})
 	}
-	s.scheduleScan(s.cfg.ScanInterval)
+	s.scheduleScan(s.cfg.ArchiveScanInterval)
 	return plan.TargetIndex, nil
 }
 
-// listDelayIntervals is the time after which a list shows every object, in units of ShipperConfig.ShipInterval.
-const listDelayIntervals = 5
+// shipIntervalsUntilListed is the time after which a list shows every object, in units of ShipperConfig.ShipInterval.
+const shipIntervalsUntilListed = 5
 
-// archivePosition is how far the archive goes.
-type archivePosition struct {
+// archiveEndPosition is how far the archive goes.
+type archiveEndPosition struct {
 	RestorePlan
 	hasLogGap bool // the log continues after a gap
 }
@@ -311,12 +311,12 @@ type archivePosition struct {
 // objects.
 func (s *Shipper) scanArchive(
 	ctx context.Context, from ObjectInfo,
-) (position archivePosition, f TamperFindings, err error) {
+) (position archiveEndPosition, f TamperFindings, err error) {
 	var list []ObjectInfo
-	if from.Last > 0 {
-		list, err = s.cfg.Archive.listSince(ctx, s.cfg.Cluster, s.cfg.Incarnation, from.Last)
+	if from.LastIndex > 0 {
+		list, err = s.cfg.Archive.listSince(ctx, s.cfg.ClusterID, s.cfg.Incarnation, from.LastIndex)
 	} else {
-		list, err = s.cfg.Archive.List(ctx, s.cfg.Cluster)
+		list, err = s.cfg.Archive.List(ctx, s.cfg.ClusterID)
 	}
 	if err != nil {
 		return position, f, err
@@ -344,14 +344,14 @@ func (s *Shipper) shipEntries(ctx context.Context, shippedIndex uint64) (uint64,
 		return shippedIndex, err
 	}
 	for ctx.Err() == nil {
-		list, through, err := s.cfg.Source.Entries(shippedIndex, s.cfg.SegmentBytes)
+		list, through, err := s.cfg.Source.Entries(shippedIndex, s.cfg.MaxSegmentBytes)
 		if err != nil {
 			return shippedIndex, err
 		}
 		if through == shippedIndex {
 			return shippedIndex, nil
 		}
-		h := s.header(ctx, Header{First: shippedIndex + 1, Last: through})
+		h := s.completeHeader(ctx, Header{FirstIndex: shippedIndex + 1, LastIndex: through})
 		if len(list) > 0 {
 			h.Term = list[len(list)-1].Term
 		}
@@ -368,14 +368,15 @@ func (s *Shipper) shipEntries(ctx context.Context, shippedIndex uint64) (uint64,
 
 // rescanIfNameTaken scans the archive soon if another object had the name of an item.
 func (s *Shipper) rescanIfNameTaken(item ObjectInfo) {
-	if item.NameAttempt > 0 {
+	if item.NameCollisionCount > 0 {
 		s.scheduleScan(0)
 	}
 }
 
-func (s *Shipper) header(ctx context.Context, h Header) Header {
-	h.IsTimeUnconfirmed = s.cfg.IsTimeKnown != nil && !s.cfg.IsTimeKnown(ctx) // before Now is read
-	h.Cluster, h.Incarnation, h.Peer, h.Created = s.cfg.Cluster, s.cfg.Incarnation, s.cfg.Peer, s.cfg.Now()
+func (s *Shipper) completeHeader(ctx context.Context, h Header) Header {
+	h.IsTimeUnconfirmed = s.cfg.IsClusterTimeKnown != nil && !s.cfg.IsClusterTimeKnown(ctx) // before Now is read
+	h.ClusterID, h.Incarnation, h.WriterPeerID, h.Created = s.cfg.ClusterID, s.cfg.Incarnation, s.cfg.PeerID,
+		s.cfg.Now()
 	return h
 }
 
@@ -390,7 +391,7 @@ func (s *Shipper) shipKeyring(ctx context.Context) error {
 	if there || len(sealState) == 0 {
 		return nil
 	}
-	h := s.header(ctx, Header{Last: index})
+	h := s.completeHeader(ctx, Header{LastIndex: index})
 	if _, err := s.cfg.Archive.PutKeyring(ctx, h, s.cfg.Cipher, sealState); err != nil && !errors.Is(err, ErrExists) {
 		return err
 	}
@@ -405,8 +406,8 @@ func (s *Shipper) isSnapshotDue() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return !s.isSnapshotting && !s.cfg.Now().Before(s.nextSnapshotAt) &&
-		s.status.ShippedIndex > s.status.Snapshot.Last &&
-		s.cfg.Now().Sub(s.status.Snapshot.Modified) >= s.SnapshotInterval()
+		s.status.ShippedIndex > s.status.NewestSnapshot.LastIndex &&
+		s.cfg.Now().Sub(s.status.NewestSnapshot.Modified) >= s.SnapshotInterval()
 }
 
 // maxSnapshotBackoff bounds the pause after a failed snapshot. It is long, because each attempt
@@ -422,29 +423,29 @@ func (s *Shipper) takeScheduledSnapshot(ctx context.Context) {
 	s.isSnapshotting = false
 	if err == nil || ctx.Err() != nil {
 		s.nextSnapshotAt, s.snapshotError = time.Time{}, ""
-		s.snapshotRetry.Reset()
+		s.snapshotBackoff.Reset()
 		return
 	}
-	delay := s.snapshotRetry.NextBackOff()
+	delay := s.snapshotBackoff.NextBackOff()
 	s.nextSnapshotAt, s.snapshotError = s.cfg.Now().Add(delay), "no new snapshot: "+err.Error()
 	s.cfg.Logger.Warn("failed to upload a snapshot to the archive; retrying", "in", delay, "error", err)
 }
 
 // SnapshotInterval returns the current time between two snapshots.
 func (s *Shipper) SnapshotInterval() time.Duration {
-	if s.cfg.SnapshotIntervalFunc != nil {
-		if d := s.cfg.SnapshotIntervalFunc(); d > 0 {
+	if s.cfg.SnapshotIntervalOverride != nil {
+		if d := s.cfg.SnapshotIntervalOverride(); d > 0 {
 			return d
 		}
 	}
-	return s.cfg.SnapshotEvery
+	return s.cfg.SnapshotInterval
 }
 
 // shipSnapshot stores the current state in the archive at full speed, because shipping waits for it.
 func (s *Shipper) shipSnapshot(ctx context.Context) (uint64, error) {
 	h, write := s.cfg.Source.State()
 	item, err := s.putSnapshot(ctx, h, write)
-	return item.Last, err
+	return item.LastIndex, err
 }
 
 // SaveSnapshot stores the current state in the archive now, even if Run is not active. It writes a large
@@ -460,17 +461,17 @@ func (s *Shipper) putSnapshot(ctx context.Context, h Header, write func(io.Write
 	if h.FormatLevel == 0 {
 		return ObjectInfo{}, fmt.Errorf("snapshot: there is no state to archive yet")
 	}
-	item, _, err := s.cfg.Archive.PutSnapshot(ctx, s.header(ctx, h), s.cfg.Cipher, write, s.shipKeyring)
+	item, _, err := s.cfg.Archive.PutSnapshot(ctx, s.completeHeader(ctx, h), s.cfg.Cipher, write, s.shipKeyring)
 	if err != nil && !errors.Is(err, ErrExists) {
 		return ObjectInfo{}, err
 	}
 	s.rescanIfNameTaken(item)
 	item.Modified = s.cfg.Now()
 	s.updateStatus(func(st *ShipperStatus) {
-		if item.Last >= st.Snapshot.Last {
-			st.Snapshot = item
+		if item.LastIndex >= st.NewestSnapshot.LastIndex {
+			st.NewestSnapshot = item
 		}
-		st.ShippedIndex = max(st.ShippedIndex, item.Last)
+		st.ShippedIndex = max(st.ShippedIndex, item.LastIndex)
 	})
 	return item, nil
 }

@@ -56,7 +56,7 @@ func (l *log) State() (snapshot.Header, func(io.Writer) error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	last := l.last
-	return snapshot.Header{Last: last, Term: 3, FormatLevel: 2}, func(w io.Writer) error {
+	return snapshot.Header{LastIndex: last, Term: 3, FormatLevel: 2}, func(w io.Writer) error {
 		_, err := io.WriteString(w, wantState("empty", 1, last))
 		return err
 	}
@@ -118,9 +118,9 @@ func shipper(a *snapshot.Archive, l *log, more func(*snapshot.ShipperConfig)) *s
 		Source:        l,
 		CommitTracker: snapshot.NewCommitTracker(l.committed, time.Now),
 		Cipher:        box(1),
-		Cluster:       cluster,
+		ClusterID:     cluster,
 		Incarnation:   1,
-		Peer:          "nexus-1",
+		PeerID:        "nexus-1",
 	}
 	if more != nil {
 		more(&cfg)
@@ -159,7 +159,7 @@ func TestSlowShippers(t *testing.T) {
 			for round := range 6 {
 				run, cancel := context.WithCancel(t.Context())
 				for range 1 + rand.IntN(2) {
-					go shipper(a, l, func(c *snapshot.ShipperConfig) { c.SnapshotEvery = 20 * time.Second }).Run(run)
+					go shipper(a, l, func(c *snapshot.ShipperConfig) { c.SnapshotInterval = 20 * time.Second }).Run(run)
 				}
 				for range 10 + rand.IntN(20) {
 					l.grow(rand.Uint64N(12))
@@ -197,7 +197,7 @@ func TestSlowShippers(t *testing.T) {
 			}
 			list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 			first := slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindSnapshot })
-			for index := list[first].Last; index <= last && !compacted; index++ {
+			for index := list[first].LastIndex; index <= last && !compacted; index++ {
 				if _, err := snapshot.PlanRestore(list, 1, index); err != nil {
 					t.Fatalf("no way back to index %d, though the log was there all the time: %v", index, err)
 				}
@@ -224,7 +224,7 @@ func TestGapIsClosedAtOnce(t *testing.T) {
 		l.grow(3)
 		ship := func() {
 			run, cancel := context.WithCancel(t.Context())
-			go shipper(a, l, func(c *snapshot.ShipperConfig) { c.SnapshotEvery = 24 * time.Hour }).Run(run)
+			go shipper(a, l, func(c *snapshot.ShipperConfig) { c.SnapshotInterval = 24 * time.Hour }).Run(run)
 			for range 3 {
 				time.Sleep(2 * time.Second)
 				l.grow(4)
@@ -262,18 +262,19 @@ func TestShippingStatus(t *testing.T) {
 		go commits.Run(run)
 		go s.Run(run)
 		time.Sleep(3 * time.Second)
-		if st := s.Status(); !st.Active || st.ShippedIndex != 3 || st.Lag != 0 || st.Error != "" ||
-			st.Snapshot.Last != 3 {
+		if st := s.Status(); !st.IsRunning || st.ShippedIndex != 3 || st.OldestUnshippedAge != 0 || st.Error != "" ||
+			st.NewestSnapshot.LastIndex != 3 {
 			t.Errorf("%+v", st)
 		}
 		store.fails(down)
 		time.Sleep(time.Hour)
-		if st := s.Status(); st.Lag != 0 {
+		if st := s.Status(); st.OldestUnshippedAge != 0 {
 			t.Errorf("nothing has changed, and it is behind: %+v", st)
 		}
 		l.grow(4)
 		time.Sleep(10 * time.Second)
-		if st := s.Status(); st.ShippedIndex != 3 || st.Lag < 10*time.Second || st.Lag > 11*time.Second ||
+		if st := s.Status(); st.ShippedIndex != 3 || st.OldestUnshippedAge < 10*time.Second ||
+			st.OldestUnshippedAge > 11*time.Second ||
 			st.Error == "" {
 			t.Errorf("in an outage: %+v", st)
 		}
@@ -283,20 +284,21 @@ func TestShippingStatus(t *testing.T) {
 		go next.Run(running)
 		time.Sleep(500 * time.Millisecond)
 		time.Sleep(time.Minute)
-		if st := next.Status(); st.ShippedIndex != 3 || st.Lag < 70*time.Second || st.Lag > 72*time.Second {
+		if st := next.Status(); st.ShippedIndex != 3 || st.OldestUnshippedAge < 70*time.Second ||
+			st.OldestUnshippedAge > 72*time.Second {
 			t.Errorf("after a change of leaders: %+v", st)
 		}
 		end()
 		store.fails(0)
 		time.Sleep(time.Minute)
-		if st := s.Status(); st.ShippedIndex != 7 || st.Lag != 0 || st.Error != "" {
+		if st := s.Status(); st.ShippedIndex != 7 || st.OldestUnshippedAge != 0 || st.Error != "" {
 			t.Errorf("after it: %+v", st)
 		}
 		if _, last := replayed(t, a); last != 7 {
 			t.Errorf("the archive leads to %d", last)
 		}
 		time.Sleep(2 * time.Hour)
-		if st := s.Status(); st.Snapshot.Last != 7 {
+		if st := s.Status(); st.NewestSnapshot.LastIndex != 7 {
 			t.Errorf("no snapshot was made on schedule: %+v", st)
 		}
 		objects := len(store.objects)
@@ -306,7 +308,7 @@ func TestShippingStatus(t *testing.T) {
 		}
 		cancel()
 		synctest.Wait()
-		if s.Status().Active {
+		if s.Status().IsRunning {
 			t.Error("it is active after its end")
 		}
 	})
@@ -445,7 +447,7 @@ func TestScheduledSnapshotThatFails(t *testing.T) {
 		}
 		store.refuse(false)
 		time.Sleep(time.Hour)
-		if st := s.Status(); st.Snapshot.Last != 4 || st.Error != "" {
+		if st := s.Status(); st.NewestSnapshot.LastIndex != 4 || st.Error != "" {
 			t.Errorf("afterwards: %+v", st)
 		}
 		cancel()
@@ -509,7 +511,7 @@ func TestWakeShipsAtOnceUnlessTheStoreFails(t *testing.T) {
 		}
 		// The log has no keyring, so the first object is the segment.
 		list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
-		if h, err := a.ReadHeader(ctx, list[0]); err != nil || h.First != 2 || h.Term != 3 {
+		if h, err := a.ReadHeader(ctx, list[0]); err != nil || h.FirstIndex != 2 || h.Term != 3 {
 			t.Errorf("%+v, %v", h, err)
 		}
 	})
@@ -521,10 +523,10 @@ func TestShipperIsBehindUntilItKnowsTheArchive(t *testing.T) {
 		var logged strings.Builder
 		s := shipper(snapshot.New(unlisted{newMemory()}, "", ""), new(log),
 			func(c *snapshot.ShipperConfig) { c.Logger = slog.New(slog.NewTextHandler(&logged, nil)) })
-		before := s.Status().Lag
+		before := s.Status().OldestUnshippedAge
 		go s.Run(t.Context())
 		advance(time.Minute)
-		if st := s.Status(); before != 0 || st.Lag != time.Minute {
+		if st := s.Status(); before != 0 || st.OldestUnshippedAge != time.Minute {
 			t.Errorf("%s before Run, then %+v", before, st)
 		}
 		if text := logged.String(); strings.Count(text, "\n") != 1 {
@@ -547,7 +549,8 @@ func TestStaleListIsNotTruncation(t *testing.T) {
 		advance(4 * time.Second)
 		putSegment(t, a, 1, 4, 5)
 		advance(time.Second)
-		if st := s.Status(); st.TruncatedIndex != 0 || st.ShippedIndex != 5 || st.Snapshot.Name != first.Name {
+		if st := s.Status(); st.IndexBeforeTruncation != 0 || st.ShippedIndex != 5 ||
+			st.NewestSnapshot.Name != first.Name {
 			t.Errorf("%+v", st)
 		}
 	})
@@ -573,7 +576,7 @@ func TestScheduleOfSnapshots(t *testing.T) {
 		g := &gated{log: &log{last: 1}, result: make(chan error)}
 		defer close(g.result)
 		s := shipper(snapshot.New(newMemory(), "", t.TempDir()), g.log, func(c *snapshot.ShipperConfig) {
-			c.Source, c.SnapshotEvery = g, 5*time.Second
+			c.Source, c.SnapshotInterval = g, 5*time.Second
 		})
 		run, cancel := context.WithCancel(t.Context())
 		defer cancel()
@@ -592,7 +595,7 @@ func TestScheduleOfSnapshots(t *testing.T) {
 			}
 		}
 		cancel()
-		if synctest.Wait(); !s.Status().Active {
+		if synctest.Wait(); !s.Status().IsRunning {
 			t.Error("Run has ended before its snapshot")
 		}
 		g.result <- context.Canceled
@@ -609,7 +612,7 @@ func TestSaveNeverMovesTheStatusBack(t *testing.T) {
 	for _, l.last = range []uint64{5, 5, 4} {
 		item, err := s.SaveSnapshot(ctx)
 		st := s.Status()
-		if err != nil || item.Last != l.last || st.ShippedIndex != 5 || st.Snapshot.Last != 5 {
+		if err != nil || item.LastIndex != l.last || st.ShippedIndex != 5 || st.NewestSnapshot.LastIndex != 5 {
 			t.Errorf("at index %d: %+v, %v", l.last, st, err)
 		}
 	}

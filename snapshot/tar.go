@@ -171,7 +171,7 @@ func (t *Tarball) List(ctx context.Context, prefix, after string) iter.Seq2[Obje
 func Export(
 	ctx context.Context, cfg ShipperConfig, spoolDir string, begin func(size int64) (io.Writer, error),
 ) (ObjectInfo, error) {
-	cfg.Archive = New(&tarBucket{begin: begin, now: cfg.Now}, "", spoolDir)
+	cfg.Archive = New(&tarBucket{openWriter: begin, now: cfg.Now}, "", spoolDir)
 	h, write := cfg.Source.State()
 	return NewShipper(cfg).putSnapshot(ctx, h, write)
 }
@@ -179,7 +179,7 @@ func Export(
 // tarBucket is a Bucket that turns created keyrings and the first created snapshot into a tar file.
 type tarBucket struct {
 	Bucket           // nil, because the bucket is write-only
-	begin            func(size int64) (io.Writer, error)
+	openWriter       func(size int64) (io.Writer, error)
 	now              func() time.Time
 	bufferedKeyrings []tarFile // keyrings, held in memory until the size of the file is known
 }
@@ -207,7 +207,7 @@ func (t *tarBucket) Create(ctx context.Context, name string, size int64, body io
 	for _, p := range parts {
 		total += 512 + (p.size+511)/512*512
 	}
-	out, err := t.begin(total)
+	out, err := t.openWriter(total)
 	if err != nil {
 		return err
 	}

@@ -25,16 +25,16 @@ func exported(t testing.TB) []byte {
 	item, err := snapshot.Export(t.Context(), snapshot.ShipperConfig{
 		Source:      l,
 		Cipher:      box(1),
-		Cluster:     [16]byte{1},
+		ClusterID:   [16]byte{1},
 		Incarnation: 7,
-		Peer:        "nexus-1",
+		PeerID:      "nexus-1",
 		Now:         func() time.Time { return time.Unix(1e9, 5) },
 	},
 		t.TempDir(), func(size int64) (io.Writer, error) {
 			said = size
 			return &b, nil
 		})
-	if err != nil || item.Last != 40 || said != int64(b.Len()) {
+	if err != nil || item.LastIndex != 40 || said != int64(b.Len()) {
 		t.Fatalf("%+v, %v; %d bytes were announced, %d written", item, err, said, b.Len())
 	}
 	return b.Bytes()
@@ -89,9 +89,9 @@ func TestExportFails(t *testing.T) {
 	cfg := snapshot.ShipperConfig{
 		Source:      &log{last: 4, keyring: "k"},
 		Cipher:      box(1),
-		Cluster:     [16]byte{1},
+		ClusterID:   [16]byte{1},
 		Incarnation: 7,
-		Peer:        "nexus-1",
+		PeerID:      "nexus-1",
 	}
 	for _, begin := range []func(int64) (io.Writer, error){
 		func(int64) (io.Writer, error) { return nil, gone },

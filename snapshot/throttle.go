@@ -6,16 +6,16 @@ import (
 )
 
 const (
-	// unthrottledBytes is the size up to which a snapshot is written at full speed.
-	unthrottledBytes = 16 << 20
-	// minWorkInterval is the least time of work between two pauses. Shorter pauses would be imprecise.
-	minWorkInterval = 2 * time.Millisecond
+	// maxUnthrottledSnapshotBytes is the size up to which a snapshot is written at full speed.
+	maxUnthrottledSnapshotBytes = 16 << 20
+	// minWorkBetweenPauses is the least time of work between two pauses. Shorter pauses would be imprecise.
+	minWorkBetweenPauses = 2 * time.Millisecond
 	// maxThrottlePause bounds a pause. Longer work means that the writer has waited, perhaps for the disk.
 	maxThrottlePause = 10 * time.Millisecond
 )
 
 // throttleWriteFunc returns a function that writes the same as write, but leaves processor time to requests.
-// After unthrottledBytes it pauses for as long as it has worked, and so takes about half a core.
+// After maxUnthrottledSnapshotBytes it pauses for as long as it has worked, and so takes about half a core.
 func throttleWriteFunc(write func(io.Writer) error) func(io.Writer) error {
 	return func(w io.Writer) error { return write(&throttledWriter{out: w, resumedAt: time.Now()}) }
 }
@@ -28,7 +28,8 @@ type throttledWriter struct {
 
 func (w *throttledWriter) Write(b []byte) (int, error) {
 	w.writtenBytes += int64(len(b))
-	if worked := time.Since(w.resumedAt); w.writtenBytes > unthrottledBytes && worked >= minWorkInterval {
+	if worked := time.Since(w.resumedAt); w.writtenBytes > maxUnthrottledSnapshotBytes &&
+		worked >= minWorkBetweenPauses {
 		time.Sleep(min(worked, maxThrottlePause))
 		w.resumedAt = time.Now()
 	}

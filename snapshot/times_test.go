@@ -26,7 +26,7 @@ func dated(t *testing.T, made, stored []int) (*snapshot.Archive, []snapshot.Obje
 	}
 	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	for i := range list {
-		list[i].Modified = hour(stored[list[i].Last-1])
+		list[i].Modified = hour(stored[list[i].LastIndex-1])
 	}
 	return a, list
 }
@@ -60,7 +60,7 @@ func TestRetentionNeedsBothClocks(t *testing.T) {
 	for _, times := range [][2][]int{{right, wrong}, {wrong, right}} {
 		a, list := dated(t, times[0], times[1])
 		_, drop, err := a.SplitByRetention(ctx, list, snapshot.Retention{Daily: 2}, map[string]bool{list[4].Name: true})
-		if err != nil || len(drop) != 2 || drop[0].Last != 1 || drop[1].Last != 3 {
+		if err != nil || len(drop) != 2 || drop[0].LastIndex != 1 || drop[1].LastIndex != 3 {
 			t.Errorf("dropped %v, %v", drop, err)
 		}
 	}
@@ -81,7 +81,7 @@ func TestIndexAtRefusesUnconfirmedTimes(t *testing.T) {
 			}
 			must[snapshot.ObjectInfo](t)(shipper(a, l, func(c *snapshot.ShipperConfig) {
 				c.Now = func() time.Time { return made }
-				c.IsTimeKnown = func(context.Context) bool { return isKnown(index) }
+				c.IsClusterTimeKnown = func(context.Context) bool { return isKnown(index) }
 			}).SaveSnapshot(ctx))
 		}
 		list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))

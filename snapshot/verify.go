@@ -11,16 +11,18 @@ import (
 type TamperFindings struct {
 	// Forged objects have names that no peer of the cluster gave them.
 	Forged []ObjectInfo
-	// Uncommitted are objects of a later state than the cluster has ever committed. A peer with the keys,
+	// NewerThanCommitIndex are objects of a later state than the cluster has ever committed. A peer with the keys,
 	// or a copy of one, stored them.
-	Uncommitted []ObjectInfo
+	NewerThanCommitIndex []ObjectInfo
 	// Altered objects had another content than the cluster stored. It stored them again under
 	// another name.
 	Altered []ObjectInfo
 }
 
 // IsNonEmpty reports whether there is a finding.
-func (f TamperFindings) IsNonEmpty() bool { return len(f.Forged)+len(f.Uncommitted)+len(f.Altered) > 0 }
+func (f TamperFindings) IsNonEmpty() bool {
+	return len(f.Forged)+len(f.NewerThanCommitIndex)+len(f.Altered) > 0
+}
 
 // String describes the findings, with one example of each kind.
 func (f TamperFindings) String() (text string) {
@@ -29,7 +31,7 @@ func (f TamperFindings) String() (text string) {
 		what string
 	}{
 		{f.Forged, "with a name that this cluster did not sign"},
-		{f.Uncommitted, "of a state that this cluster never had"},
+		{f.NewerThanCommitIndex, "of a state that this cluster never had"},
 		{f.Altered, "with changed content"},
 	} {
 		if len(part.list) == 0 {
@@ -62,12 +64,13 @@ func VerifyObjectNames(
 		case !named:
 			f.Forged = append(f.Forged, i)
 			continue
-		case i.Incarnation == incarnation && i.Last > committed && i.Kind != KindAuditFile:
-			f.Uncommitted = append(f.Uncommitted, i)
+		case i.Incarnation == incarnation && i.LastIndex > committed && i.Kind != KindAuditFile:
+			f.NewerThanCommitIndex = append(f.NewerThanCommitIndex, i)
 			continue
 		}
 		// Objects of one content follow one another, the last attempt being the good one.
-		if n := len(authentic) - 1; i.NameAttempt > 0 && n >= 0 && authentic[n].nameWithoutMAC() == i.nameWithoutMAC() {
+		if n := len(authentic) - 1; i.NameCollisionCount > 0 && n >= 0 &&
+			authentic[n].nameWithoutMAC() == i.nameWithoutMAC() {
 			f.Altered = append(f.Altered, authentic[n])
 			authentic = authentic[:n]
 		}
@@ -76,8 +79,8 @@ func VerifyObjectNames(
 	return authentic, f, nil
 }
 
-// maxSegmentSpan is more than the number of entries in nearly every segment.
-const maxSegmentSpan = 1 << 14
+// assumedMaxEntriesPerSegment is more than the number of entries in nearly every segment.
+const assumedMaxEntriesPerSegment = 1 << 14
 
 // listSince lists the newer objects of an incarnation: those that a plan from the snapshot of the
 // given index needs, and everything later. It saves listing all of a long log.
@@ -86,7 +89,7 @@ func (a *Archive) listSince(
 ) (list []ObjectInfo, err error) {
 	for _, kind := range []Kind{KindKeyring, KindLogSegment, KindSnapshot} { // in the order of their names
 		place := clusterObjectPrefix(cluster, incarnation) + string(kind) + "/"
-		part, err := a.list(ctx, place, fmt.Sprintf("%s%020d", place, index-min(index, maxSegmentSpan)))
+		part, err := a.list(ctx, place, fmt.Sprintf("%s%020d", place, index-min(index, assumedMaxEntriesPerSegment)))
 		if err != nil {
 			return nil, err
 		}

@@ -11,8 +11,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/store"
 )
 
-// actionHandler returns the handler of a row in the table of package admin.
-func actionHandler(action admin.Action) api.Handler {
+// adminActionHandler returns the handler of a row in the table of package admin.
+func adminActionHandler(action admin.Action) api.Handler {
 	return func(x *api.Exchange) error {
 		response, err := action.Handle(x.Context(), x.Request, func(request any) error { return x.Decode(request) })
 		return respond(x, response, err)
@@ -35,7 +35,7 @@ func settingsResponse(s store.Settings) types.Settings {
 		StateLimitBytes:        s.StateLimitBytes,
 		SpikeRecovery:          s.SpikeRecovery,
 		IndexReads:             s.IndexReads,
-		Index:                  s.Index,
+		Index:                  s.RaftIndex,
 		ArchiveSnapshotSeconds: s.ArchiveSnapshotSeconds,
 		ArchiveDrillSeconds:    s.ArchiveDrillSeconds,
 		Retention:              types.Retention(s.Retention),

@@ -13,27 +13,27 @@ import (
 
 // statusByCode has the HTTP status of each error code. Other codes are internal errors.
 var statusByCode = map[secret.Code]int{
-	secret.CodeInvalid:        http.StatusBadRequest,
-	secret.CodeDecryptFailed:  http.StatusBadRequest,
-	secret.CodeDenied:         http.StatusForbidden,
-	secret.CodeNotFound:       http.StatusNotFound,
-	secret.CodeConflict:       http.StatusConflict,
-	secret.CodeCompacted:      http.StatusGone,
-	secret.CodeForeignToken:   http.StatusPreconditionFailed,
-	secret.CodeTooLarge:       http.StatusRequestEntityTooLarge,
-	secret.CodeIndexRequired:  http.StatusPreconditionRequired,
-	secret.CodeOverloaded:     http.StatusTooManyRequests,
-	secret.CodeSealed:         http.StatusServiceUnavailable,
-	secret.CodeUnavailable:    http.StatusServiceUnavailable,
-	secret.CodeOutcomeUnknown: http.StatusGatewayTimeout,
-	secret.CodeExpired:        http.StatusGatewayTimeout,
-	secret.CodeFull:           http.StatusInsufficientStorage,
+	secret.CodeInvalid:                  http.StatusBadRequest,
+	secret.CodeDecryptFailed:            http.StatusBadRequest,
+	secret.CodeDenied:                   http.StatusForbidden,
+	secret.CodeNotFound:                 http.StatusNotFound,
+	secret.CodeConflict:                 http.StatusConflict,
+	secret.CodeWatchIndexCompacted:      http.StatusGone,
+	secret.CodeForeignIndexToken:        http.StatusPreconditionFailed,
+	secret.CodeTooLarge:                 http.StatusRequestEntityTooLarge,
+	secret.CodeIdempotencyIndexRequired: http.StatusPreconditionRequired,
+	secret.CodeOverloaded:               http.StatusTooManyRequests,
+	secret.CodeSealed:                   http.StatusServiceUnavailable,
+	secret.CodeUnavailable:              http.StatusServiceUnavailable,
+	secret.CodeOutcomeUnknown:           http.StatusGatewayTimeout,
+	secret.CodeWriteIDExpired:           http.StatusGatewayTimeout,
+	secret.CodeStateFull:                http.StatusInsufficientStorage,
 }
 
 func writeError(x *api.Exchange, err error) {
 	response := errorResponse(x, err)
 	status := cmp.Or(statusByCode[response.Code], http.StatusInternalServerError)
-	if e, ok := errors.AsType[*api.MethodError](err); ok {
+	if e, ok := errors.AsType[*api.MethodNotAllowedError](err); ok {
 		status = http.StatusMethodNotAllowed
 		x.Header().Set("Allow", strings.Join(e.Allowed, ", "))
 	}
@@ -47,9 +47,9 @@ func errorResponse(x *api.Exchange, err error) *types.ErrorResponse {
 		Message:          e.Error(),
 		Reason:           e.Reason,
 		CurrentVersion:   e.Current,
-		ReadableVersions: e.Readable,
-		Operation:        e.Operation,
-		Settled:          e.Settled && x.Request.WriteID.IsRetry,
+		ReadableVersions: e.ReadableVersions,
+		FailedOperation:  e.FailedOperationNumber,
+		NeverTakesEffect: e.IsFinalRefusal && x.Request.WriteID.IsRetry,
 		RequestID:        x.Request.ID,
 	}
 }

@@ -18,9 +18,9 @@ const (
 	httpStatusRemoved   = 530 // is no longer a member
 )
 
-// statusParameters are the query parameters that replace a status. Those for states that this
+// statusOverrideParameters are the query parameters that replace a status. Those for states that this
 // system does not have, such as drsecondarycode, are ignored.
-var statusParameters = map[string]bool{
+var statusOverrideParameters = map[string]bool{
 	"activecode":             true,
 	"standbycode":            true,
 	"performancestandbycode": true,
@@ -34,15 +34,15 @@ var statusParameters = map[string]bool{
 // getHealth reports the state of this peer to every trusted identity.
 func (h *handlers) getHealth(x *api.Exchange) error {
 	health := h.Health()
-	status, err := healthStatus(health, x.HTTP.URL.RawQuery)
+	status, err := httpStatusForHealth(health, x.HTTP.URL.RawQuery)
 	if err == nil {
 		x.WriteJSON(status, health)
 	}
 	return err
 }
 
-// healthStatus returns the status for h, after the replacements in the query.
-func healthStatus(h types.Health, rawQuery string) (int, error) {
+// httpStatusForHealth returns the status for h, after the replacements in the query.
+func httpStatusForHealth(h types.Health, rawQuery string) (int, error) {
 	query, err := url.ParseQuery(rawQuery)
 	if err != nil {
 		return 0, secret.Invalid("query", "cannot be parsed")
@@ -53,7 +53,7 @@ func healthStatus(h types.Health, rawQuery string) (int, error) {
 			return 0, secret.Invalid("query", "has the same parameter twice")
 		}
 		switch {
-		case statusParameters[name]:
+		case statusOverrideParameters[name]:
 			n, err := strconv.Atoi(values[0])
 			if err != nil || n < 200 || n > 599 {
 				return 0, secret.Invalid("query", "a status code must be a number from 200 to 599")

@@ -62,7 +62,7 @@ func TestHealthStatus(t *testing.T) {
 		{leads, "sealedcode=200&sealedcode=201", 0},
 		{leads, "%zz", 0},
 	} {
-		got, err := healthStatus(c.health, c.query)
+		got, err := httpStatusForHealth(c.health, c.query)
 		if got != c.want || (c.want == 0) != (secret.CodeOf(err) == secret.CodeInvalid) {
 			t.Errorf("%+v ?%s: %d %v, want %d", c.health, c.query, got, err, c.want)
 		}

@@ -63,9 +63,9 @@ func (h *handlers) applicationRoutes() []api.Route {
 		postRoute(types.RouteSecretList, readRoute, h.listSecrets),
 		postRoute(types.RouteSecretWatch, watchRoute, h.watchSecrets),
 		postRoute(types.RouteSecretPut, writeRoute, jsonHandler(h.putSecret)),
-		postRoute(types.RouteSecretDelete, writeRoute, versionsHandler(h.Store.DeleteVersions)),
-		postRoute(types.RouteSecretUndelete, writeRoute, versionsHandler(h.Store.UndeleteVersions)),
-		postRoute(types.RouteSecretDestroy, writeRoute, versionsHandler(h.Store.DestroyVersions)),
+		postRoute(types.RouteSecretDelete, writeRoute, changeVersionsHandler(h.Store.DeleteVersions)),
+		postRoute(types.RouteSecretUndelete, writeRoute, changeVersionsHandler(h.Store.UndeleteVersions)),
+		postRoute(types.RouteSecretDestroy, writeRoute, changeVersionsHandler(h.Store.DestroyVersions)),
 		postRoute(types.RouteSecretPurge, writeRoute, jsonHandler(h.purgeSecret)),
 		postRoute(types.RouteMetadataPut, writeRoute, jsonHandler(h.putMetadata)),
 		postRoute(types.RouteSecretTransact, writeRoute, jsonHandler(h.transact)),
@@ -104,7 +104,7 @@ func (h *handlers) adminRoutes() []api.Route {
 		if action.Route == types.RouteStatus {
 			kind = statusRoute
 		}
-		routes = append(routes, newRoute(action.Method, action.Route, kind, actionHandler(action)))
+		routes = append(routes, newRoute(action.Method, action.Route, kind, adminActionHandler(action)))
 	}
 	return routes
 }

@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	progressInterval  = 200 * time.Millisecond // shortest time between two events of a restore
-	keepAliveInterval = 5 * time.Second        // longest time without one
+	minProgressEventInterval = 200 * time.Millisecond // shortest time between two events of a restore
+	keepAliveInterval        = 5 * time.Second        // longest time without one
 )
 
 // restoreArchive responds with one line of JSON for each event, because a restore may take longer than other requests
@@ -30,9 +30,9 @@ func (h *handlers) restoreArchive(x *api.Exchange) error {
 	plan, err := h.restoreWithProgress(ctx, x, q)
 	switch {
 	case err == nil:
-		writeEvent(x, types.RestoreProgress{Plan: &plan})
+		writeProgressEvent(x, types.RestoreProgress{Plan: &plan})
 	case x.IsHeaderSent():
-		writeEvent(x, types.RestoreProgress{Error: errorResponse(x, err)})
+		writeProgressEvent(x, types.RestoreProgress{Error: errorResponse(x, err)})
 	default:
 		x.ExtendWriteDeadline()
 		return err
@@ -51,7 +51,7 @@ func (h *handlers) restoreWithProgress(
 		defer close(done)
 		plan, err = h.Admin.RestoreArchive(ctx, x.Request, q, func(e types.RestoreProgress) { latest.Store(&e) })
 	}()
-	ticker := time.NewTicker(progressInterval)
+	ticker := time.NewTicker(minProgressEventInterval)
 	defer ticker.Stop()
 	sent, sentAt := types.RestoreProgress{}, time.Now()
 	for {
@@ -62,13 +62,13 @@ func (h *handlers) restoreWithProgress(
 		}
 		if event := *latest.Load(); event != sent && event.Step != "" || time.Since(sentAt) > keepAliveInterval {
 			sent, sentAt = event, time.Now()
-			writeEvent(x, event)
+			writeProgressEvent(x, event)
 		}
 	}
 }
 
-// writeEvent ignores errors: if the client has left, the context of the request ends.
-func writeEvent(x *api.Exchange, event types.RestoreProgress) {
+// writeProgressEvent ignores errors: if the client has left, the context of the request ends.
+func writeProgressEvent(x *api.Exchange, event types.RestoreProgress) {
 	x.ExtendWriteDeadline()
 	if !x.IsHeaderSent() {
 		x.Header().Set("Content-Type", "application/x-ndjson")

@@ -21,10 +21,10 @@ func (h *handlers) getSecret(ctx context.Context, r store.Request, q types.GetRe
 	v, err := h.Store.GetSecret(ctx, r, q.Path, q.Version)
 	return types.SecretResponse{
 		Values:  v.JSON,
-		Binary:  v.Binary,
+		Binary:  v.BinaryKeys,
 		Version: v.Version,
 		Created: v.Created,
-		Index:   v.Index,
+		Index:   v.RaftIndex,
 	}, err
 }
 
@@ -32,7 +32,7 @@ func (h *handlers) putSecret(ctx context.Context, r store.Request, q types.PutRe
 	if q.Values == nil {
 		return types.ChangeResponse{}, errNoValues
 	}
-	if err := q.Values.SetBinary(q.Binary); err != nil {
+	if err := q.Values.MarkBinary(q.Binary); err != nil {
 		return types.ChangeResponse{}, err
 	}
 	return changeResponse(h.Store.PutSecret(ctx, r, q.Path, q.Values, q.ExpectedVersion))
@@ -44,8 +44,8 @@ func (h *handlers) purgeSecret(
 	return changeResponse(h.Store.PurgeSecret(ctx, r, q.Path))
 }
 
-// versionsHandler returns the handler of delete, undelete or destroy.
-func versionsHandler(
+// changeVersionsHandler returns the handler of delete, undelete or destroy.
+func changeVersionsHandler(
 	change func(context.Context, store.Request, string, []secret.Version) (store.WriteResult, error),
 ) api.Handler {
 	return jsonHandler(func(
@@ -59,7 +59,7 @@ func versionsHandler(
 }
 
 func changeResponse(c store.WriteResult, err error) (types.ChangeResponse, error) {
-	return types.ChangeResponse{Version: c.Version, Versions: c.Versions, Index: c.Index}, err
+	return types.ChangeResponse{Version: c.Version, Versions: c.ChangedVersions, Index: c.RaftIndex}, err
 }
 
 func (h *handlers) getMetadata(
@@ -68,7 +68,7 @@ func (h *handlers) getMetadata(
 	m, err := h.Store.GetMetadata(ctx, r, q.Path, 0)
 	response := types.MetadataResponse{
 		CurrentVersion:     m.Current,
-		OldestVersion:      m.Oldest,
+		OldestVersion:      m.OldestVersion,
 		Created:            m.Created,
 		Updated:            m.Updated,
 		MaxVersions:        m.MaxVersions,
@@ -76,15 +76,15 @@ func (h *handlers) getMetadata(
 		DeleteAfterSeconds: uint64(m.DeleteAfter / time.Second),
 		Custom:             m.Custom,
 		Versions:           make([]types.VersionInfo, len(m.Versions)),
-		Index:              m.Index,
+		Index:              m.RaftIndex,
 	}
 	for i := range m.Versions {
 		v := &m.Versions[i]
 		response.Versions[i] = types.VersionInfo{
 			Version:   v.Version,
 			Created:   v.Created,
-			Deleted:   nilIfZero(&v.Deleted),
-			Expires:   nilIfZero(&v.Expires),
+			Deleted:   nilIfZero(&v.DeletedAt),
+			Expires:   nilIfZero(&v.ExpiresAt),
 			Destroyed: v.Destroyed,
 		}
 	}
@@ -104,7 +104,7 @@ func (h *handlers) putMetadata(
 	change := store.MetadataChange{MaxVersions: q.MaxVersions, CASRequired: q.CASRequired, Custom: q.Custom}
 	if q.DeleteAfterSeconds != nil {
 		// One second too many is enough for the store to reject it, and cannot overflow.
-		change.DeleteAfter = new(time.Duration(min(*q.DeleteAfterSeconds, fsm.MaxDeleteAfter+1)) * time.Second)
+		change.DeleteAfter = new(time.Duration(min(*q.DeleteAfterSeconds, fsm.MaxDeleteAfterSeconds+1)) * time.Second)
 	}
 	return changeResponse(h.Store.PutMetadata(ctx, r, q.Path, change))
 }
@@ -121,7 +121,7 @@ func (h *handlers) transact(
 		return types.TransactResponse{}, err
 	}
 	response := types.TransactResponse{
-		Index:      result.Index,
+		Index:      result.RaftIndex,
 		Operations: make([]types.OperationResult, len(result.Operations)),
 	}
 	for i, o := range result.Operations {
@@ -129,14 +129,15 @@ func (h *handlers) transact(
 			Op:       q.Operations[i].Op,
 			Path:     q.Operations[i].Path,
 			Version:  o.Version,
-			Versions: o.Versions,
+			Versions: o.ChangedVersions,
 		}
 	}
 	return response, nil
 }
 
 func parseOperations(list []types.Operation) ([]store.Op, error) {
-	list = list[:min(len(list), store.MaxOperations+1)] // one too many is enough for the store to reject it
+	// one too many is enough for the store to reject it
+	list = list[:min(len(list), store.MaxOperationsPerTransaction+1)]
 	ops := make([]store.Op, len(list))
 	for i, o := range list {
 		switch {
@@ -145,7 +146,7 @@ func parseOperations(list []types.Operation) ([]store.Op, error) {
 		case o.Versions != nil && len(o.Versions) == 0:
 			return nil, store.WithOpIndex(i+1, errNoVersions)
 		}
-		if err := o.Values.SetBinary(o.Binary); err != nil {
+		if err := o.Values.MarkBinary(o.Binary); err != nil {
 			return nil, store.WithOpIndex(i+1, err)
 		}
 		ops[i] = store.Op{
@@ -172,7 +173,9 @@ func (h *handlers) listSecrets(x *api.Exchange) error {
 		Index uint64 `json:"index"`
 		More  bool   `json:"more,omitempty"`
 	}
-	return x.WriteList("keys", x.EncodePathBatches(names), func() any { return trailer{names.Index, names.HasMore} })
+	return x.WriteList("keys", x.EncodePathBatches(names), func() any {
+		return trailer{names.RaftIndex, names.HasMore}
+	})
 }
 
 // watchSecrets is a long poll. It responds with the next changes, or with none when the wait is over. It keeps nothing
@@ -197,12 +200,12 @@ func (h *handlers) watchSecrets(x *api.Exchange) error {
 	})
 	response := types.WatchResponse{
 		Events:      make([]types.WatchEvent, len(batch.Events)),
-		Index:       batch.Index,
+		Index:       batch.ThroughIndex,
 		Incarnation: batch.Incarnation,
 	}
 	for i, e := range batch.Events {
 		response.Events[i] = types.WatchEvent{
-			Index:    e.Index,
+			Index:    e.RaftIndex,
 			Time:     e.Time,
 			Kind:     string(e.Kind),
 			Path:     string(e.Path),

@@ -15,10 +15,10 @@ import (
 // The cipher of the SPIKE protocol, version 1: AES-256-GCM with a nonce of 12 bytes. These ciphertexts are longer than
 // SPIKE's, because they contain a key id and a process id. Callers store them without looking inside.
 const (
-	cipherVersion      = 1
-	nonceBytes         = 12
-	cipherOverhead     = 8 + 16 + 16 // key id, process id, tag
-	maxCiphertextBytes = store.MaxCipherBytes + cipherOverhead
+	cipherVersion       = 1
+	nonceBytes          = 12
+	cipherOverheadBytes = 8 + 16 + 16 // key id, process id, tag
+	maxCiphertextBytes  = store.MaxCipherPlaintextBytes + cipherOverheadBytes
 )
 
 type (
@@ -55,8 +55,8 @@ func (*cipherAlgorithm) UnmarshalText(name []byte) error {
 	return secret.Invalid("algorithm", "must be AES-256-GCM")
 }
 
-// byContentType calls forBytes if the content type is exactly that of bytes, and forJSON otherwise.
-func byContentType(forJSON, forBytes api.Handler) api.Handler {
+// dispatchByContentType calls forBytes if the content type is exactly that of bytes, and forJSON otherwise.
+func dispatchByContentType(forJSON, forBytes api.Handler) api.Handler {
 	return func(x *api.Exchange) error {
 		if x.HTTP.Header.Get("Content-Type") == api.MediaTypeBytes {
 			return forBytes(x)
@@ -86,17 +86,17 @@ func (h *handlers) decryptJSON(ctx context.Context, r store.Request, q decryptRe
 // If the body or the data of a request in bytes is bad, SPIKE responds with status 400 and one of these texts. Other
 // errors, such as a denial, are JSON.
 const (
-	textMissingVersion     = "crypto_failed_to_read_version"
-	textUnsupportedVersion = "crypto_unsupported_version"
-	textMissingNonce       = "crypto_failed_to_read_nonce"
-	textUnreadableBody     = "data_read_failure"
-	textDecryptionFailed   = "decryption failed"
+	errorTextMissingVersion     = "crypto_failed_to_read_version"
+	errorTextUnsupportedVersion = "crypto_unsupported_version"
+	errorTextMissingNonce       = "crypto_failed_to_read_nonce"
+	errorTextUnreadableBody     = "data_read_failure"
+	errorTextDecryptionFailed   = "decryption failed"
 )
 
 func (h *handlers) encryptBytes(x *api.Exchange) error {
 	body, err := x.Body()
-	if err != nil || len(body) > store.MaxCipherBytes {
-		http.Error(x, textUnreadableBody, http.StatusBadRequest)
+	if err != nil || len(body) > store.MaxCipherPlaintextBytes {
+		http.Error(x, errorTextUnreadableBody, http.StatusBadRequest)
 		return nil
 	}
 	nonce, ciphertext, err := h.Store.Encrypt(x.Context(), x.Request, body)
@@ -110,7 +110,7 @@ func (h *handlers) encryptBytes(x *api.Exchange) error {
 func (h *handlers) decryptBytes(x *api.Exchange) error {
 	body, err := x.Body()
 	if err != nil || len(body) > 1+nonceBytes+maxCiphertextBytes {
-		http.Error(x, textUnreadableBody, http.StatusBadRequest)
+		http.Error(x, errorTextUnreadableBody, http.StatusBadRequest)
 		return nil
 	}
 	// Ask the store even about a malformed body, so that a caller without the right to decrypt learns only that.
@@ -120,7 +120,7 @@ func (h *handlers) decryptBytes(x *api.Exchange) error {
 	case err == nil:
 		x.WriteBytes(http.StatusOK, api.MediaTypeBytes, plaintext)
 	case code == secret.CodeDecryptFailed, code == secret.CodeInvalid:
-		http.Error(x, cmp.Or(problem, textDecryptionFailed), http.StatusBadRequest)
+		http.Error(x, cmp.Or(problem, errorTextDecryptionFailed), http.StatusBadRequest)
 	default:
 		return err
 	}
@@ -131,11 +131,11 @@ func (h *handlers) decryptBytes(x *api.Exchange) error {
 func splitCiphertext(body []byte) (nonce, ciphertext []byte, problem string) {
 	switch {
 	case len(body) == 0:
-		return nil, nil, textMissingVersion
+		return nil, nil, errorTextMissingVersion
 	case body[0] != cipherVersion:
-		return nil, nil, textUnsupportedVersion
+		return nil, nil, errorTextUnsupportedVersion
 	case len(body) < 1+nonceBytes:
-		return nil, nil, textMissingNonce
+		return nil, nil, errorTextMissingNonce
 	}
 	return body[1 : 1+nonceBytes], body[1+nonceBytes:], ""
 }

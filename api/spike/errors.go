@@ -48,12 +48,12 @@ var errorByCode = map[secret.Code]protocolError{
 	secret.CodeUnavailable:    notReady,
 	secret.CodeOverloaded:     notReady,
 	secret.CodeOutcomeUnknown: notReady,
-	secret.CodeExpired:        notReady,
-	secret.CodeFull:           notReady,
+	secret.CodeWriteIDExpired: notReady,
+	secret.CodeStateFull:      notReady,
 	// Only clients that send SPIKE HA's own headers get these codes, so they have the native statuses.
-	secret.CodeCompacted:     {http.StatusGone, badRequest.spikeCode},
-	secret.CodeForeignToken:  {http.StatusPreconditionFailed, badRequest.spikeCode},
-	secret.CodeIndexRequired: {http.StatusPreconditionRequired, badRequest.spikeCode},
+	secret.CodeWatchIndexCompacted:      {http.StatusGone, badRequest.spikeCode},
+	secret.CodeForeignIndexToken:        {http.StatusPreconditionFailed, badRequest.spikeCode},
+	secret.CodeIdempotencyIndexRequired: {http.StatusPreconditionRequired, badRequest.spikeCode},
 }
 
 // writeError sends err in an empty response.

@@ -37,7 +37,7 @@ type (
 func (h *handlers) verifyBootstrap(
 	ctx context.Context, r store.Request, q verifyBootstrapRequest,
 ) (verifyBootstrapResponse, error) {
-	plaintext, err := h.Store.VerifyBootstrap(ctx, r, q.Nonce, q.Ciphertext)
+	plaintext, err := h.Store.DecryptForBootstrap(ctx, r, q.Nonce, q.Ciphertext)
 	defer clear(plaintext)
 	sum := sha256.Sum256(plaintext)
 	return verifyBootstrapResponse{Hash: hex.EncodeToString(sum[:])}, err

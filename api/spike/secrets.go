@@ -112,12 +112,12 @@ func (h *handlers) getMetadata(ctx context.Context, r store.Request, q getSecret
 	m, err := h.Store.GetMetadata(ctx, r, q.Path, parseVersion(q.Version))
 	response := metadataResponse{
 		Versions: make(map[secret.Version]versionInfo, len(m.Versions)),
-		Metadata: secretInfo{m.Current, m.Oldest, m.Created, m.Updated, m.MaxVersions},
+		Metadata: secretInfo{m.Current, m.OldestVersion, m.Created, m.Updated, m.MaxVersions},
 	}
 	for _, v := range m.Versions {
 		info := versionInfo{Created: v.Created, Version: v.Version}
-		if !v.Deleted.IsZero() {
-			info.Deleted = new(v.Deleted)
+		if !v.DeletedAt.IsZero() {
+			info.Deleted = new(v.DeletedAt)
 		}
 		response.Versions[v.Version] = info
 	}

@@ -56,8 +56,10 @@ func (h *handlers) routes() []api.Route {
 		postRoute(types.SpikeRoutePolicy, "action=get", policyRoute, jsonHandler(h.getPolicy)),
 		postRoute(types.SpikeRoutePolicy, "action=list", policyRoute, jsonHandler(h.listPolicies)),
 		postRoute(types.SpikeRoutePolicy, "action=delete", policyRoute, jsonHandler(h.deletePolicy)),
-		postRoute(types.SpikeRouteEncrypt, "", cipherRoute, byContentType(jsonHandler(h.encryptJSON), h.encryptBytes)),
-		postRoute(types.SpikeRouteDecrypt, "", cipherRoute, byContentType(jsonHandler(h.decryptJSON), h.decryptBytes)),
+		postRoute(types.SpikeRouteEncrypt, "", cipherRoute,
+			dispatchByContentType(jsonHandler(h.encryptJSON), h.encryptBytes)),
+		postRoute(types.SpikeRouteDecrypt, "", cipherRoute,
+			dispatchByContentType(jsonHandler(h.decryptJSON), h.decryptBytes)),
 		postRoute(types.SpikeRouteVerify, "", verifyBootstrapRoute, jsonHandler(h.verifyBootstrap)),
 		postRoute(types.SpikeRouteRecover, "", recoveryRoute, jsonHandler(h.exportRecoveryShares)),
 		postRoute(types.SpikeRouteRestore, "", recoveryRoute, jsonHandler(h.submitRecoveryShare)),
@@ -69,7 +71,7 @@ func (h *handlers) routes() []api.Route {
 func postRoute(path, query string, defaults api.Route, handler api.Handler) api.Route {
 	defaults.Methods, defaults.Pattern = []string{http.MethodPost}, path+"?"+query
 	defaults.Handler = func(x *api.Exchange) error {
-		x.Request.SkipDeletedVersions = true
+		x.Request.FallBackToUndeletedVersion = true
 		return handler(x)
 	}
 	return defaults

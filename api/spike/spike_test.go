@@ -28,7 +28,7 @@ func TestSlowTranscript(t *testing.T) {
 func TestSlowTranscriptWhileSealed(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Cluster.Heartbeat, cfg.Initial.SpikeRecovery = transcript.Heartbeat, true
+		cfg.Cluster.HeartbeatTimeout, cfg.InitialSettings.AllowPlaintextSpikeRecovery = transcript.Heartbeat, true
 	}})
 	c.WaitLeader()
 	p := transcript.NewPlayer(t, c, []int{0, 1, 2}, false)

@@ -49,7 +49,7 @@ type AuditRecord struct {
 	Version      uint64    `json:"version,omitempty"`
 	Index        uint64    `json:"index,omitempty"`
 	Detail       string    `json:"detail,omitempty"`
-	Count        uint64    `json:"count,omitempty"` // refused requests of a series, which have no record each
+	DenialCount  uint64    `json:"count,omitempty"` // refused requests of a series, which have no record each
 }
 
 // AuditGap is a part of a peer's log that a search could not read.
@@ -66,15 +66,15 @@ type AuditGap struct {
 
 // Reasons of an AuditGap. The first four also mean that the archive lacks the records.
 const (
-	GapUnreachable = "silent"      // the peer did not answer
-	GapRemoved     = "removed"     // the peer is not a member any more
-	GapMoved       = "moved"       // the files are not in the peer's directory any more
-	GapLost        = "lost"        // the peer found its log cut or absent when it started
-	GapDamaged     = "damaged"     // a file in the peer's directory is damaged
-	GapArchive     = "archive"     // the archive, or an object in it, could not be read
-	GapUnconfirmed = "unconfirmed" // the peer has not compared its log with the anchor yet
-	GapRestored    = "restored"    // the logs from before a restore are known only from the archive
-	GapName        = "name"        // the name in a record could not be decrypted
-	GapUnarchived  = "unarchived"  // only an S3 gateway that was not asked has these records
-	GapNoGateway   = "no-gateway"  // no S3 gateway has answered
+	GapPeerUnreachable   = "silent"      // the peer did not answer
+	GapPeerRemoved       = "removed"     // the peer is not a member any more
+	GapFilesMoved        = "moved"       // the files are not in the peer's directory any more
+	GapLost              = "lost"        // the peer found its log cut or absent when it started
+	GapDamaged           = "damaged"     // a file in the peer's directory is damaged
+	GapArchiveUnreadable = "archive"     // the archive, or an object in it, could not be read
+	GapAnchorUnconfirmed = "unconfirmed" // the peer has not compared its log with the anchor yet
+	GapBeforeRestore     = "restored"    // the logs from before a restore are known only from the archive
+	GapNameUndecryptable = "name"        // the name in a record could not be decrypted
+	GapUnarchived        = "unarchived"  // only an S3 gateway that was not asked has these records
+	GapNoGateway         = "no-gateway"  // no S3 gateway has answered
 )

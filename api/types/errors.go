@@ -10,12 +10,12 @@ type ErrorResponse struct {
 	CurrentVersion secret.Version `json:"currentVersion,omitempty"` // newest version, for a conflict
 	// ReadableVersions lists the versions that can still be read by number, if the newest one is deleted.
 	ReadableVersions []secret.Version `json:"readableVersions,omitempty"`
-	// Operation is the number of the operation that made a transaction fail, from 1.
-	Operation int `json:"operation,omitempty"`
-	// Settled is set in responses to attempts with WriteIDRetry. It means that no attempt of the
+	// FailedOperation is the number of the operation that made a transaction fail, from 1.
+	FailedOperation int `json:"operation,omitempty"`
+	// NeverTakesEffect is set in responses to attempts with WriteIDRetrySuffix. It means that no attempt of the
 	// change ever takes effect, not even one still in flight.
-	Settled   bool   `json:"settled,omitempty"`
-	RequestID string `json:"requestId,omitempty"`
+	NeverTakesEffect bool   `json:"settled,omitempty"`
+	RequestID        string `json:"requestId,omitempty"`
 }
 
 // ReasonSVIDExpired means that the SVID with which the connection was made has ended. The peer has

@@ -13,13 +13,13 @@ const (
 	HeaderIndex = "Spike-Index"
 	// HeaderWriteID is the header that makes retries of a change safe. It has 32 hexadecimal
 	// digits, a dot and an index. The digits stay the same for all attempts. The index is from an
-	// answer before the first attempt. It may be 0 in a first attempt. WriteIDRetry follows if an
+	// answer before the first attempt. It may be 0 in a first attempt. WriteIDRetrySuffix follows if an
 	// earlier attempt had no response.
 	HeaderWriteID = "Spike-Write-Id"
-	// WriteIDRetry marks an attempt after an earlier one that had no response. If the peer refuses
+	// WriteIDRetrySuffix marks an attempt after an earlier one that had no response. If the peer refuses
 	// it, either no attempt ever takes effect (Failure.Settled), or the response is "outcome
 	// unknown".
-	WriteIDRetry = ".retry"
+	WriteIDRetrySuffix = ".retry"
 	// HeaderIdempotencyKey is an alternative to HeaderWriteID. It holds the client's own name for
 	// one change: 1 to 128 printable ASCII characters.
 	HeaderIdempotencyKey = "Idempotency-Key"

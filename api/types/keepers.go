@@ -10,12 +10,12 @@ const (
 
 // KeepersResponse describes the Keepers as the responding peer found them.
 type KeepersResponse struct {
-	ShareSet   string       `json:"shareSet"`             // id of the committed set
-	PendingSet string       `json:"pendingSet,omitempty"` // id of a set that is begun but not committed
-	Shares     int          `json:"shares"`
-	Threshold  int          `json:"threshold"`
-	Verified   int          `json:"good"` // Keepers that have proven that they hold their share
-	Keepers    []KeeperInfo `json:"keepers"`
+	ShareSet        string       `json:"shareSet"`             // id of the committed set
+	PendingShareSet string       `json:"pendingSet,omitempty"` // id of a set that is begun but not committed
+	Shares          int          `json:"shares"`
+	Threshold       int          `json:"threshold"`
+	VerifiedKeepers int          `json:"good"` // Keepers that have proven that they hold their share
+	Keepers         []KeeperInfo `json:"keepers"`
 }
 
 // KeeperInfo describes one Keeper. If the Keeper does not answer, its own statements are

@@ -14,17 +14,17 @@ const (
 // KeysResponse describes the keys of the cluster, without the keys themselves.
 type KeysResponse struct {
 	Epochs []KeyEpoch `json:"epochs"`
-	// Stale is the number of records under a retired data key. They are being re-encrypted. Records
+	// RecordsToReencrypt is the number of records under a retired data key. They are being re-encrypted. Records
 	// is the number of records under any data key.
-	Stale   int `json:"stale"`
-	Records int `json:"records"`
+	RecordsToReencrypt int `json:"stale"`
+	Records            int `json:"records"`
 	// ShareSet is the set whose root key opens the keys. Pending is the set of a rekey that was
 	// begun but not committed. No key is rotated until that rekey is committed or canceled.
-	ShareSet *ShareSet `json:"shareSet,omitempty"`
-	Pending  *ShareSet `json:"pending,omitempty"`
-	// Inherited reports whether keys are in use that were created under a previous root key. They
+	ShareSet        *ShareSet `json:"shareSet,omitempty"`
+	PendingShareSet *ShareSet `json:"pending,omitempty"`
+	// HasKeysFromOldRoot reports whether keys are in use that were created under a previous root key. They
 	// are rotated automatically once every peer uses the current root key.
-	Inherited bool `json:"inherited,omitempty"`
+	HasKeysFromOldRoot bool `json:"inherited,omitempty"`
 }
 
 // KeyEpoch describes one key. Records is missing if the cluster does not store the data under

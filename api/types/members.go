@@ -2,13 +2,13 @@ package types
 
 // Routes for the members of the cluster.
 const (
-	RouteMemberAdd      = "/v1/sys/members/add"
-	RouteMemberPromote  = "/v1/sys/members/promote"
-	RouteMemberDemote   = "/v1/sys/members/demote"
-	RouteMemberRemove   = "/v1/sys/members/remove"
-	RouteMemberTransfer = "/v1/sys/members/transfer"
-	RouteMemberDrain    = "/v1/sys/members/drain"
-	RouteMemberUndrain  = "/v1/sys/members/undrain"
+	RouteMemberAdd          = "/v1/sys/members/add"
+	RouteMemberPromote      = "/v1/sys/members/promote"
+	RouteMemberDemote       = "/v1/sys/members/demote"
+	RouteMemberRemove       = "/v1/sys/members/remove"
+	RouteLeadershipTransfer = "/v1/sys/members/transfer"
+	RouteMemberDrain        = "/v1/sys/members/drain"
+	RouteMemberUndrain      = "/v1/sys/members/undrain"
 )
 
 // Reasons of conflicts that disappear with time.

@@ -16,11 +16,11 @@ type RestoreArchiveRequest struct {
 	// code identifies the state to restore; Only must be that of the plan.
 	Confirm string `json:"confirm,omitempty"`
 	// Only, if set, restores just these secrets, as new versions. Everything else stays as it is.
-	Only *Selection `json:"only,omitempty"`
+	Only *SecretSelection `json:"only,omitempty"`
 }
 
-// Selection selects secrets. Exactly one of its fields is set.
-type Selection struct {
+// SecretSelection selects secrets. Exactly one of its fields is set.
+type SecretSelection struct {
 	Path   string `json:"path,omitempty"`   // path of one secret
 	Prefix string `json:"prefix,omitempty"` // text that the paths begin with
 }
@@ -38,32 +38,32 @@ type RestoreProgress struct {
 
 // RestorePlan describes the effect of a restore, before or after it.
 type RestorePlan struct {
-	Code          string        `json:"code"` // confirms this plan only
-	Incarnation   uint64        `json:"incarnation"`
-	Index         uint64        `json:"index"`
-	Stored        *time.Time    `json:"stored,omitempty"`   // time when the last part reached the archive
-	Snapshot      string        `json:"snapshot,omitempty"` // snapshot object that the restore starts from
-	SnapshotIndex uint64        `json:"snapshotIndex,omitempty"`
-	Entries       int           `json:"entries"` // log entries after the snapshot
-	Secrets       int           `json:"secrets"`
-	Versions      int           `json:"versions"`
-	Policies      int           `json:"policies"`
-	DataHash      string        `json:"dataHash,omitempty"`
-	LiveIndex     uint64        `json:"liveIndex"`              // index of the live state
-	NewestChange  *time.Time    `json:"newestChange,omitempty"` // time of the latest change in the live state
-	LiveSecrets   int           `json:"liveSecrets"`
-	LivePolicies  int           `json:"livePolicies"`
-	SecretChanges RecordChanges `json:"secretChanges"`
-	PolicyChanges RecordChanges `json:"policyChanges"`
-	SecretNames   RecordNames   `json:"secretNames,omitzero"`
-	PolicyNames   RecordNames   `json:"policyNames,omitzero"`
-	// Only is the selection of the request. Of the selected secrets, Unchanged have their archived value
+	Code             string        `json:"code"` // confirms this plan only
+	Incarnation      uint64        `json:"incarnation"`
+	Index            uint64        `json:"index"`
+	ArchivedAt       *time.Time    `json:"stored,omitempty"`   // time when the last part reached the archive
+	Snapshot         string        `json:"snapshot,omitempty"` // snapshot object that the restore starts from
+	SnapshotIndex    uint64        `json:"snapshotIndex,omitempty"`
+	Entries          int           `json:"entries"` // log entries after the snapshot
+	Secrets          int           `json:"secrets"`
+	Versions         int           `json:"versions"`
+	Policies         int           `json:"policies"`
+	DataHash         string        `json:"dataHash,omitempty"`
+	LiveIndex        uint64        `json:"liveIndex"`              // index of the live state
+	NewestLiveChange *time.Time    `json:"newestChange,omitempty"` // time of the latest change in the live state
+	LiveSecrets      int           `json:"liveSecrets"`
+	LivePolicies     int           `json:"livePolicies"`
+	SecretChanges    RecordChanges `json:"secretChanges"`
+	PolicyChanges    RecordChanges `json:"policyChanges"`
+	SecretNames      RecordNames   `json:"secretNames,omitzero"`
+	PolicyNames      RecordNames   `json:"policyNames,omitzero"`
+	// Only is the selection of the request. Of the selected secrets, UnchangedSecrets have their archived value
 	// already, and Deleted had a deleted newest version in the archive. Neither kind is written.
-	Only      *Selection `json:"only,omitempty"`
-	Unchanged int        `json:"unchanged,omitempty"`
-	Deleted   int        `json:"deleted,omitempty"`
-	// RestoredAt is the Raft index of the restore. It is 0 if this is only a plan.
-	RestoredAt uint64 `json:"restoredAt,omitempty"`
+	Only             *SecretSelection `json:"only,omitempty"`
+	UnchangedSecrets int              `json:"unchanged,omitempty"`
+	Deleted          int              `json:"deleted,omitempty"`
+	// RestoredAtIndex is the Raft index of the restore. It is 0 if this is only a plan.
+	RestoredAtIndex uint64 `json:"restoredAt,omitempty"`
 }
 
 // RecordChanges counts the records that a restore adds, removes and changes.
@@ -74,12 +74,12 @@ type RecordChanges struct {
 }
 
 // RecordNames has the names of the records that RecordChanges counts. Each list is sorted, and ends
-// after MaxPlanNames names.
+// after MaxRestorePlanNames names.
 type RecordNames struct {
 	Added   []string `json:"appear,omitempty"`
 	Removed []string `json:"vanish,omitempty"`
 	Changed []string `json:"change,omitempty"`
 }
 
-// MaxPlanNames is the greatest length of a list in RecordNames.
-const MaxPlanNames = 1000
+// MaxRestorePlanNames is the greatest length of a list in RecordNames.
+const MaxRestorePlanNames = 1000

@@ -4,21 +4,23 @@ import "fmt"
 
 // Routes for the root key: its creation, its recovery from shares, and the seal.
 const (
-	RouteInit           = "/v1/sys/init"
-	RouteSeal           = "/v1/sys/seal"
-	RouteUnseal         = "/v1/sys/unseal"
-	RouteRecover        = "/v1/sys/recover"
-	RouteRecoverWritten = "/v1/sys/recover/written"
-	RouteRestore        = "/v1/sys/restore"
+	RouteInit                  = "/v1/sys/init"
+	RouteSeal                  = "/v1/sys/seal"
+	RouteUnseal                = "/v1/sys/unseal"
+	RouteExportRecoveryShares  = "/v1/sys/recover"
+	RouteRecoverySharesWritten = "/v1/sys/recover/written"
+	RouteSubmitRecoveryShare   = "/v1/sys/restore"
 )
 
 // InitRequest gives a new cluster its root key. If Shares is 0, every Keeper gets a share. If
 // Threshold is 0, it is more than half of the shares.
 type InitRequest struct {
-	Shares           int  `json:"shares"`
-	Threshold        int  `json:"threshold"`
-	AllowSingleShare bool `json:"allowSingleShare,omitempty"` // permits a threshold of 1 with more than one share
-	NewCluster       bool `json:"newCluster,omitempty"`       // permits it although the archive holds another cluster
+	Shares    int `json:"shares"`
+	Threshold int `json:"threshold"`
+	// permits a threshold of 1 with more than one share
+	AllowSingleShare bool `json:"allowSingleShare,omitempty"`
+	// permits it although the archive holds another cluster
+	AllowArchiveOfOtherCluster bool `json:"newCluster,omitempty"`
 }
 
 // SealRequest names the peer to seal or unseal. If Peer is empty, it means the whole cluster.
@@ -29,10 +31,10 @@ type SealRequest struct {
 
 // RecoverRequest asks for all shares of the root key, each encrypted to one of the recipients
 // in turn. Recipients are public keys of age, native or hybrid. If one recipient would get
-// enough shares for the root key, OneHolder must permit it.
+// enough shares for the root key, AllowSingleHolder must permit it.
 type RecoverRequest struct {
-	Recipients []string `json:"recipients,omitempty"`
-	OneHolder  bool     `json:"oneHolder,omitempty"`
+	Recipients        []string `json:"recipients,omitempty"`
+	AllowSingleHolder bool     `json:"oneHolder,omitempty"`
 }
 
 // RecoverResponse holds the recovery files, in the order of their shares.

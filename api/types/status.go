@@ -46,13 +46,14 @@ type Status struct {
 	Secrets          int    `json:"secrets"`
 	Policies         int    `json:"policies"`
 	StateBytes       uint64 `json:"stateBytes"`
-	StateLimit       uint64 `json:"stateLimitBytes"`
-	// Quotas is the number of quotas, and FullestQuota the highest used part of a limit (1: full).
-	Quotas       int            `json:"quotas"`
-	FullestQuota float64        `json:"fullestQuota"`
-	Peers        []PeerStatus   `json:"peers"`
-	Keepers      []KeeperStatus `json:"keepers"`
-	Alarms       []Alarm        `json:"alarms,omitempty"` // alarms of the whole cluster; PeerStatus has the others
+	StateLimitBytes  uint64 `json:"stateLimitBytes"`
+	// Quotas is the number of quotas, and FullestQuotaFraction the highest used part of a limit (1: full).
+	Quotas               int            `json:"quotas"`
+	FullestQuotaFraction float64        `json:"fullestQuota"`
+	Peers                []PeerStatus   `json:"peers"`
+	Keepers              []KeeperStatus `json:"keepers"`
+	// alarms of the whole cluster; PeerStatus has the others
+	Alarms []Alarm `json:"alarms,omitempty"`
 	// LastDrill is the last drill, and LastSuccessfulDrill the last successful one. They are missing if there was
 	// none.
 	LastDrill           *DrillResponse `json:"drill,omitempty"`
@@ -61,32 +62,34 @@ type Status struct {
 
 // PeerStatus describes one peer. If Reachable is false, it has only what the responding peer knows.
 type PeerStatus struct {
-	ID             string    `json:"id"`
-	Address        string    `json:"address"` // address of its peer port
-	Reachable      bool      `json:"reachable"`
-	State          string    `json:"state"` // leader, follower, candidate, forming, …
-	Voter          bool      `json:"voter"`
-	Sealed         bool      `json:"sealed"`
-	Draining       bool      `json:"draining,omitempty"` // in maintenance: votes, but does not serve or lead
-	Reason         string    `json:"reason,omitempty"`   // reason why it does not serve
-	Term           uint64    `json:"term"`
-	CommitIndex    uint64    `json:"commitIndex"`
-	AppliedIndex   uint64    `json:"appliedIndex"`
-	Lag            uint64    `json:"lag"`                // committed entries that it has not applied
-	LastContact    float64   `json:"lastContactSeconds"` // time since it heard the leader; 0 on the leader, -1: never
-	LastTerm       uint64    `json:"lastTerm"`           // term of the newest entry, committed or not
-	LastIndex      uint64    `json:"lastIndex"`          // index of that entry
-	DataHash       string    `json:"dataHash"`           // hash of secrets and policies at AppliedIndex
-	StateHash      string    `json:"stateHash"`          // hash of the whole state at AppliedIndex
-	AuditCount     uint64    `json:"auditRecords"`
-	AuditAnchor    string    `json:"auditAnchor"` // count:head, as stored in the cluster's state
-	AuditFault     string    `json:"auditFault,omitempty"`
-	AuditFailed    bool      `json:"auditFailed,omitempty"` // it cannot write its audit log, and so answers nothing
-	SVIDExpiry     time.Time `json:"svidExpiry"`
-	Version        string    `json:"version"`
-	FormatLevel    uint32    `json:"level"` // newest format level that it supports
-	DamagedRecords int       `json:"damagedRecords,omitempty"`
-	Alarms         []Alarm   `json:"alarms,omitempty"` // active alarms
+	ID           string `json:"id"`
+	Address      string `json:"address"` // address of its peer port
+	Reachable    bool   `json:"reachable"`
+	State        string `json:"state"` // leader, follower, candidate, forming, …
+	Voter        bool   `json:"voter"`
+	Sealed       bool   `json:"sealed"`
+	Draining     bool   `json:"draining,omitempty"` // in maintenance: votes, but does not serve or lead
+	Reason       string `json:"reason,omitempty"`   // reason why it does not serve
+	Term         uint64 `json:"term"`
+	CommitIndex  uint64 `json:"commitIndex"`
+	AppliedIndex uint64 `json:"appliedIndex"`
+	Lag          uint64 `json:"lag"` // committed entries that it has not applied
+	// time since it heard the leader; 0 on the leader, -1: never
+	SecondsSinceLeaderContact float64 `json:"lastContactSeconds"`
+	LastTerm                  uint64  `json:"lastTerm"`  // term of the newest entry, committed or not
+	LastIndex                 uint64  `json:"lastIndex"` // index of that entry
+	DataHash                  string  `json:"dataHash"`  // hash of secrets and policies at AppliedIndex
+	StateHash                 string  `json:"stateHash"` // hash of the whole state at AppliedIndex
+	AuditRecordCount          uint64  `json:"auditRecords"`
+	AuditAnchor               string  `json:"auditAnchor"` // count:head, as stored in the cluster's state
+	AuditFault                string  `json:"auditFault,omitempty"`
+	// it cannot write its audit log, and so answers nothing
+	AuditWriteFailed bool      `json:"auditFailed,omitempty"`
+	SVIDExpiry       time.Time `json:"svidExpiry"`
+	Version          string    `json:"version"`
+	FormatLevel      uint32    `json:"level"` // newest format level that it supports
+	DamagedRecords   int       `json:"damagedRecords,omitempty"`
+	Alarms           []Alarm   `json:"alarms,omitempty"` // active alarms
 	// id of the set whose root key it uses; missing while it has none
 	ShareSet string   `json:"shareSet,omitempty"`
 	Keepers  []string `json:"keepers,omitempty"` // configured Keepers, with or without a share

@@ -23,8 +23,8 @@ type AuditLogsRequest struct {
 
 // AuditLogs has the names of audit logs, also of gateways that no longer exist.
 type AuditLogs struct {
-	Own string   `json:"own"` // log of the responding gateway
-	All []string `json:"all"`
+	RespondingGatewayLog string   `json:"own"` // log of the responding gateway
+	All                  []string `json:"all"`
 }
 
 // AuditSearchRequest selects records of one log. Every gateway can search its archived part, but only the log's own

@@ -37,7 +37,7 @@ type Client struct {
 // NewClient returns a client for addresses of the form https://host:port or host:port. config
 // must present the caller's SVID, and should accept only identity.AuthorizeGateway.
 func NewClient(addresses []string, config *tls.Config) *Client {
-	return &Client{slices.Clone(addresses), httpproxy.Configure(&http.Transport{
+	return &Client{slices.Clone(addresses), httpproxy.ConfigureFromEnvironment(&http.Transport{
 		TLSClientConfig:     config.Clone(),
 		TLSHandshakeTimeout: connectTimeout,
 		ForceAttemptHTTP2:   true,
@@ -62,29 +62,29 @@ func (c *Client) Status(ctx context.Context) (Status, error) {
 
 // Add adds a store, or replaces its credentials.
 func (c *Client) Add(ctx context.Context, r AddRequest) (Status, error) {
-	return call[Status](ctx, c, RouteAdd, r)
+	return call[Status](ctx, c, RouteBackendAdd, r)
 }
 
 // Drain begins or cancels a drain. It returns before the copies have moved.
 func (c *Client) Drain(ctx context.Context, r DrainRequest) (Status, error) {
-	return call[Status](ctx, c, RouteDrain, r)
+	return call[Status](ctx, c, RouteBackendDrain, r)
 }
 
 // Remove removes a store.
 func (c *Client) Remove(ctx context.Context, r RemoveRequest) (Status, error) {
-	return call[Status](ctx, c, RouteRemove, r)
+	return call[Status](ctx, c, RouteBackendRemove, r)
 }
 
 // Verify does one step of a verification. A step can be repeated.
-func (c *Client) Verify(ctx context.Context, r VerifyRequest) (VerifyStep, error) {
-	return call[VerifyStep](ctx, c, RouteVerify, r)
+func (c *Client) Verify(ctx context.Context, r VerifyRequest) (VerifyStepResult, error) {
+	return call[VerifyStepResult](ctx, c, RouteBackendVerify, r)
 }
 
 // checkCommandByChangeRoute has the routes that must not be repeated blindly, each with the command that shows its
 // effect.
 var checkCommandByChangeRoute = map[string]string{
-	RouteAdd: "spikectl object store status", RouteDrain: "spikectl object store status",
-	RouteRemove: "spikectl object store status", RouteBucketCreate: "spikectl object bucket list",
+	RouteBackendAdd: "spikectl object store status", RouteBackendDrain: "spikectl object store status",
+	RouteBackendRemove: "spikectl object store status", RouteBucketCreate: "spikectl object bucket list",
 }
 
 func call[A any](ctx context.Context, c *Client, route string, request any) (none A, err error) {

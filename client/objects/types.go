@@ -8,12 +8,12 @@ import "time"
 
 // The routes. Each takes a POST with a JSON body. Those about stores are for operators.
 const (
-	RouteCredentials = "/v1/object/credentials"   // {} → Credentials
-	RouteStatus      = "/v1/object/status"        // {} → Status
-	RouteAdd         = "/v1/object/stores/add"    // AddRequest → Status
-	RouteDrain       = "/v1/object/stores/drain"  // DrainRequest → Status
-	RouteRemove      = "/v1/object/stores/remove" // RemoveRequest → Status
-	RouteVerify      = "/v1/object/stores/verify" // VerifyRequest → VerifyStep
+	RouteCredentials   = "/v1/object/credentials"   // {} → Credentials
+	RouteStatus        = "/v1/object/status"        // {} → Status
+	RouteBackendAdd    = "/v1/object/stores/add"    // AddRequest → Status
+	RouteBackendDrain  = "/v1/object/stores/drain"  // DrainRequest → Status
+	RouteBackendRemove = "/v1/object/stores/remove" // RemoveRequest → Status
+	RouteBackendVerify = "/v1/object/stores/verify" // VerifyRequest → VerifyStepResult
 
 	RouteBucketCreate = "/v1/object/buckets/create" // CreateBucketRequest → Bucket
 	RouteBucketShow   = "/v1/object/buckets/show"   // BucketName → Bucket
@@ -71,11 +71,11 @@ type Status struct {
 	Backends       []Backend `json:"stores"` // sorted by name
 	PendingRepairs int64     `json:"due"`    // blobs that wait for a repair or a move
 	// Times at which the last passes over all blobs ended: one compares them with the stores' lists, one hashes them.
-	Compared        time.Time `json:"compared,omitzero"`
-	Hashed          time.Time `json:"hashed,omitzero"`
-	IsBackupCurrent bool      `json:"backupCurrent"`          // whether the catalog's backup has every change so far
-	BackupDrilled   time.Time `json:"backupDrilled,omitzero"` // time of its last drill, or of its beginning
-	IsRehearsal     bool      `json:"rehearsal,omitempty"`    // whether the gateway only rehearses a restore
+	LastListComparison time.Time `json:"compared,omitzero"`
+	LastHashPass       time.Time `json:"hashed,omitzero"`
+	IsBackupCurrent    bool      `json:"backupCurrent"`          // whether the catalog's backup has every change so far
+	LastBackupDrill    time.Time `json:"backupDrilled,omitzero"` // time of its last drill, or of its beginning
+	IsRehearsal        bool      `json:"rehearsal,omitempty"`    // whether the gateway only rehearses a restore
 	// Alarms say what needs an operator, and what to do.
 	Alarms []string `json:"alarms,omitempty"`
 }
@@ -96,20 +96,20 @@ type Backend struct {
 
 // VerifyRequest asks for one step of a verification of all copies. Each step marks damaged blobs for repair.
 type VerifyRequest struct {
-	Deep   bool   `json:"deep,omitempty"`   // also read and hash every copy
-	Cursor string `json:"cursor,omitempty"` // that of the previous step; empty for the first
+	HashCopies bool   `json:"deep,omitempty"`   // also read and hash every copy
+	Cursor     string `json:"cursor,omitempty"` // that of the previous step; empty for the first
 }
 
-// VerifyStep is the result of one step. The results of all steps add up.
-type VerifyStep struct {
+// VerifyStepResult is the result of one step. The results of all steps add up.
+type VerifyStepResult struct {
 	ComparedBlobs int64 `json:"compared"` // blobs that were compared with the stores' lists
 	HashedBlobs   int64 `json:"hashed"`   // blobs whose copies were read
 	// Numbers of copies by store: those that are missing or altered, and those that the catalog does not know.
-	Damaged     map[string]int64 `json:"damaged,omitempty"`
-	Unknown     map[string]int64 `json:"unknown,omitempty"`
-	Unreachable []string         `json:"unreachable,omitempty"` // stores that could not be checked
-	Lost        []LostObject     `json:"lost,omitempty"`
-	Cursor      string           `json:"cursor,omitempty"` // empty after the last step
+	DamagedCopiesByBackend map[string]int64 `json:"damaged,omitempty"`
+	Unknown                map[string]int64 `json:"unknown,omitempty"`
+	UnreachableBackends    []string         `json:"unreachable,omitempty"` // stores that could not be checked
+	Lost                   []LostObject     `json:"lost,omitempty"`
+	Cursor                 string           `json:"cursor,omitempty"` // empty after the last step
 }
 
 // LostObject is a version of which some bytes are in no store any more.

@@ -75,10 +75,10 @@ func TestSlowPeersMoveUnannounced(t *testing.T) {
 	first := slices.Clone(c.Peers)
 	own := map[string]string{}
 	c.Configure = func(id string, cfg *cluster.Config) {
-		cfg.Peers = slices.Clone(first)
-		for i := range cfg.Peers {
-			if a := own[id]; cfg.Peers[i].ID == id && a != "" {
-				cfg.Peers[i].Address = a
+		cfg.InitialVoters = slices.Clone(first)
+		for i := range cfg.InitialVoters {
+			if a := own[id]; cfg.InitialVoters[i].ID == id && a != "" {
+				cfg.InitialVoters[i].Address = a
 			}
 		}
 	}
@@ -161,7 +161,7 @@ func TestSlowLearnerMoves(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
 		if id == "n4" {
-			cfg.Advertise = c.Joiners[id]
+			cfg.AdvertiseAddress = c.Joiners[id]
 		}
 	}
 	c.StartAll()

@@ -35,9 +35,9 @@ import (
 
 // addressBook has the addresses of peers that this process has learned.
 type addressBook struct {
-	mu                   sync.Mutex // guards the fields below
-	announcedAddresses   map[string]string
-	lastWorkingAddresses map[string]string // address at which the peer was found last
+	mu                  sync.Mutex // guards the fields below
+	announcedByPeerID   map[string]string
+	lastWorkingByPeerID map[string]string // address at which the peer was found last
 }
 
 // recordAnnouncedAddress records the address that the member id has announced.
@@ -48,10 +48,10 @@ func (ms *Manager) recordAnnouncedAddress(id, address string) {
 	p := &ms.addressBook
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.announcedAddresses == nil {
-		p.announcedAddresses = map[string]string{}
+	if p.announcedByPeerID == nil {
+		p.announcedByPeerID = map[string]string{}
 	}
-	p.announcedAddresses[id] = address
+	p.announcedByPeerID[id] = address
 }
 
 // RecordAddress records the address at which the peer id was found.
@@ -59,10 +59,10 @@ func (ms *Manager) RecordAddress(id, address string) {
 	p := &ms.addressBook
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.lastWorkingAddresses == nil {
-		p.lastWorkingAddresses = map[string]string{}
+	if p.lastWorkingByPeerID == nil {
+		p.lastWorkingByPeerID = map[string]string{}
 	}
-	p.lastWorkingAddresses[id] = address
+	p.lastWorkingByPeerID[id] = address
 }
 
 // Addresses returns the addresses to try for the peer id, the likeliest first.
@@ -73,7 +73,7 @@ func (ms *Manager) Addresses(id string) (list []string) {
 		}
 	}
 	ms.addressBook.mu.Lock()
-	worked, announced := ms.addressBook.lastWorkingAddresses[id], ms.addressBook.announcedAddresses[id]
+	worked, announced := ms.addressBook.lastWorkingByPeerID[id], ms.addressBook.announcedByPeerID[id]
 	ms.addressBook.mu.Unlock()
 	if s, ok := findServer(ms.log.Configuration(), id); ok {
 		add(string(s.Address))
@@ -82,7 +82,7 @@ func (ms *Manager) Addresses(id string) (list []string) {
 	if s, ok := findServer(ms.effectiveMembers(), id); ok {
 		add(string(s.Address))
 	}
-	for _, configured := range [][]Peer{ms.cfg.Join, ms.cfg.Peers} {
+	for _, configured := range [][]Peer{ms.cfg.JoinPeers, ms.cfg.InitialVoters} {
 		for _, p := range configured {
 			if p.ID == id {
 				add(p.Address)
@@ -129,15 +129,15 @@ func checkAddressChange(c raft.Configuration, s raft.Server, address string) (al
 	return string(s.Address) == address, nil
 }
 
-// addressUpdate is the progress of announcing that this peer has moved. Only one goroutine uses it.
-type addressUpdate struct {
+// addressAnnouncement is the progress of announcing that this peer has moved. Only one goroutine uses it.
+type addressAnnouncement struct {
 	lastError string // reason why the leader did not accept the address
 	retryAt   time.Time
 	retry     backoff.ExponentialBackOff
 }
 
-func newAddressUpdate() *addressUpdate {
-	return &addressUpdate{
+func newAddressAnnouncement() *addressAnnouncement {
+	return &addressAnnouncement{
 		retry: backoff.ExponentialBackOff{
 			InitialInterval: 250 * time.Millisecond,
 			MaxInterval:     5 * time.Second,
@@ -147,34 +147,34 @@ func newAddressUpdate() *addressUpdate {
 }
 
 // announceAddress tells the other peers this peer's address when the log has another one.
-func (ms *Manager) announceAddress(p *addressUpdate) {
+func (ms *Manager) announceAddress(p *addressAnnouncement) {
 	s, member := findServer(ms.log.Configuration(), ms.cfg.ID)
-	if !member || ms.cfg.Advertise == "" || string(s.Address) == ms.cfg.Advertise ||
+	if !member || ms.cfg.AdvertiseAddress == "" || string(s.Address) == ms.cfg.AdvertiseAddress ||
 		ms.log.LeaderTerm() == 0 && time.Now().Before(p.retryAt) {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.RequestTimeout)
 	defer cancel()
 	defer func() { p.retryAt = time.Now().Add(p.retry.NextBackOff()) }()
-	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.ClusterScope(), Address: ms.cfg.Advertise}
+	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.ClusterScope(), Address: ms.cfg.AdvertiseAddress}
 	for _, id := range ms.knownPeerIDs() {
 		_, _ = ms.requestAdmission(ctx, id, req)
 	}
-	err := ms.UpdateAddress(ctx, ms.cfg.ID, ms.cfg.Advertise)
+	err := ms.UpdateAddress(ctx, ms.cfg.ID, ms.cfg.AdvertiseAddress)
 	if err == nil {
 		return // the address is changed, or soon will be; otherwise announceAddress is called again
 	}
 	if why := err.Error(); why != p.lastError && ms.ctx.Err() == nil {
 		p.lastError = why
 		ms.cfg.Logger.Warn("failed to update this peer's address in the cluster configuration; retrying",
-			"has", string(s.Address), "now", ms.cfg.Advertise, "error", err)
+			"has", string(s.Address), "now", ms.cfg.AdvertiseAddress, "error", err)
 	}
 }
 
 // knownPeerIDs returns the ids of the other members, and then those of the peers that the settings name.
 func (ms *Manager) knownPeerIDs() []string {
-	return ms.otherIDs(slices.Concat(ms.effectiveMembers().Servers, ms.withoutFormerMembers(ms.cfg.Join),
-		ms.withoutFormerMembers(ms.cfg.Peers)))
+	return ms.otherIDs(slices.Concat(ms.effectiveMembers().Servers, ms.withoutFormerMembers(ms.cfg.JoinPeers),
+		ms.withoutFormerMembers(ms.cfg.InitialVoters)))
 }
 
 // otherIDs returns the ids of the servers, each once, without this peer's own.

@@ -19,7 +19,7 @@ import (
 // After a cold start, the peer that began the cluster adds the others. Its marker lists those
 // that it still has to add, and those that it still has to promote. So it does both only once.
 //
-// With Config.AutoJoin, the leader adds an empty peer when that peer asks whether it is a member. The
+// With Config.AutoJoinIDPattern, the leader adds an empty peer when that peer asks whether it is a member. The
 // new peer lists itself in its own marker, and promotes itself once it has caught up. It does so only
 // once, so a peer that an operator demotes later stays a learner.
 
@@ -31,7 +31,7 @@ const (
 
 // canAutoJoin reports whether the peer id may join without an operator.
 func (ms *Manager) canAutoJoin(id string) bool {
-	fits, _ := path.Match(ms.cfg.AutoJoin, id)
+	fits, _ := path.Match(ms.cfg.AutoJoinIDPattern, id)
 	return fits
 }
 

@@ -107,8 +107,8 @@ func (ms *Manager) updateMemberAddress(
 			"from", member.Address, "to", address)
 		return ms.log.ChangeConfiguration(ctx, raft.AddVoter, newVoter(id, address), current.index)
 	case member.Suffrage == raft.Voter:
-		if self, ok := findServer(current.Configuration, ms.cfg.ID); ok && ms.cfg.Advertise != "" &&
-			string(self.Address) != ms.cfg.Advertise {
+		if self, ok := findServer(current.Configuration, ms.cfg.ID); ok && ms.cfg.AdvertiseAddress != "" &&
+			string(self.Address) != ms.cfg.AdvertiseAddress {
 			// Otherwise the moved peers could take leadership from each other before they use it.
 			return fmt.Errorf(
 				"%w: the leader must update its own address first, before other membership changes; retry shortly",

@@ -102,7 +102,7 @@ func TestJoinPromoteRemove(t *testing.T) {
 	eventually(t, "the new voter leads", func() bool { return isLeader(n4) })
 	c.Propose(f, "led by n4")
 
-	// After a restart, the peer is still a voter, although Join is still configured.
+	// After a restart, the peer is still a voter, although JoinPeers is still configured.
 	c.Stop("n4")
 	c.Start("n4")
 	n4 = c.Nodes["n4"]
@@ -307,13 +307,13 @@ func TestWipedVoterRejoinsAsLearner(t *testing.T) {
 	}
 }
 
-// New peers whose ids AutoJoin names join and vote without an operator, and so does a voter that lost
+// New peers whose ids AutoJoinIDPattern names join and vote without an operator, and so does a voter that lost
 // its data, once it was removed. A peer that an operator demotes stays a learner.
 func TestSlowPeersJoinByThemselves(t *testing.T) {
 	t.Parallel()
 	c := clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
-		cfg.AutoJoin, cfg.Advertise = "n[1-5]", c.Joiners[id]
+		cfg.AutoJoinIDPattern, cfg.AdvertiseAddress = "n[1-5]", c.Joiners[id]
 		cfg.AutoAddPeer = func(ctx context.Context, _, id, address string) error {
 			return takeIn(c.StartedNode(cfg.ID), ctx, id, address)
 		}
@@ -427,7 +427,7 @@ func TestSlowPeerRejoinsAfterAllOthersWereReplaced(t *testing.T) {
 	c.Propose(c.Nodes["m2"], "without those it knew")
 	c.Configure = func(id string, cfg *cluster.Config) {
 		clustertest.SteadyTiming(id, cfg)
-		cfg.Join = []cluster.Peer{{ID: "m1", Address: c.Address("m1")}}
+		cfg.JoinPeers = []cluster.Peer{{ID: "m1", Address: c.Address("m1")}}
 	}
 	c.Start("n3")
 	c.WaitInSync()
@@ -514,7 +514,7 @@ func TestSlowIneligiblePeersCannotJoin(t *testing.T) {
 		case "old":
 			cfg.FormatLevels = func() (uint32, uint32) { return 2, 2 }
 		case "liar":
-			cfg.Security = c.CA.Identity(t, "n7")
+			cfg.TLSProvider = c.CA.Identity(t, "n7")
 		}
 	}
 	c.StartAll()

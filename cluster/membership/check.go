@@ -18,8 +18,8 @@ func (ms *Manager) membershipCheckInterval() time.Duration {
 func (ms *Manager) runMembershipCheck() {
 	t := time.NewTicker(ms.membershipCheckInterval())
 	defer t.Stop()
-	stranger := false // this peer was told that it does not belong, and Problem has the reason
-	move := newAddressUpdate()
+	stranger := false // this peer was told that it does not belong, and BlockingProblem has the reason
+	move := newAddressAnnouncement()
 	if ms.memberListUnverified.Load() {
 		ms.refreshReportedMembers()
 		ms.memberListUnverified.Store(false)
@@ -40,10 +40,10 @@ func (ms *Manager) runMembershipCheck() {
 		}
 		ms.mux.CloseNonMemberConns()
 		if ms.log.LeaderID() != "" {
-			ms.stableTicks.Store(min(ms.stableTicks.Load()+1,
-				2*int64(ms.cfg.StableAfter/ms.membershipCheckInterval())+2))
+			ms.netTicksWithLeader.Store(min(ms.netTicksWithLeader.Load()+1,
+				2*int64(ms.cfg.StableLeaderAfter/ms.membershipCheckInterval())+2))
 			if _, member := findServer(ms.log.Configuration(), ms.cfg.ID); member && stranger {
-				ms.setProblem(nil)
+				ms.setBlockingProblem(nil)
 				stranger = false
 				if ms.wasRemoved.CompareAndSwap(true, false) {
 					ms.cfg.Logger.Info("this peer is a member again: the cluster no longer reports it as removed")
@@ -52,7 +52,7 @@ func (ms *Manager) runMembershipCheck() {
 			ms.announceAddress(move)
 			continue
 		}
-		ms.stableTicks.Store(max(ms.stableTicks.Load()-1, 0))
+		ms.netTicksWithLeader.Store(max(ms.netTicksWithLeader.Load()-1, 0))
 		ids := ms.otherIDs(ms.effectiveMembers().Servers)
 		if !answered {
 			ids = ms.knownPeerIDs()
@@ -68,11 +68,11 @@ func (ms *Manager) runMembershipCheck() {
 				ms.cfg.Logger.Error("this peer was removed from the cluster and no longer serves requests")
 			}
 			stranger = true
-			ms.setProblem(ErrRemoved)
+			ms.setBlockingProblem(ErrRemoved)
 		case peerpb.AdmitResponse_VERDICT_FOREIGN, peerpb.AdmitResponse_VERDICT_WRONG_ID,
 			peerpb.AdmitResponse_VERDICT_LEVEL:
 			stranger = true
-			ms.setProblem(ms.joinRejectionError(s, at))
+			ms.setBlockingProblem(ms.joinRejectionError(s, at))
 		}
 	}
 }

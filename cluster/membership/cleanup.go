@@ -7,24 +7,24 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// This file removes dead members after Config.DeadAfter. It is off by default, for two reasons. A
+// This file removes dead members after Config.DeadMemberTimeout. It is off by default, for two reasons. A
 // peer that comes back after a long repair would have to be added again. And a cluster that loses
 // peers one by one would shrink silently, until it cannot lose another one.
 //
 // Only the leader removes members. It counts only what it has seen itself since it began to lead,
-// on the monotonic clock. It removes one member at a time, and keeps at least Config.MinVoters
+// on the monotonic clock. It removes one member at a time, and keeps at least Config.MinVotersAfterCleanup
 // voters. It uses Remove, which asks whether a majority of the remaining voters is alive.
 
 // runDeadMemberCleanup checks the members until this peer stops.
 func (ms *Manager) runDeadMemberCleanup() {
-	if ms.cfg.DeadAfter <= 0 {
+	if ms.cfg.DeadMemberTimeout <= 0 {
 		return
 	}
-	every := min(max(ms.cfg.DeadAfter/20, 50*time.Millisecond), 10*time.Second)
+	every := min(max(ms.cfg.DeadMemberTimeout/20, 50*time.Millisecond), 10*time.Second)
 	t := time.NewTicker(every)
 	defer t.Stop()
 	gap := 4*every + 4*ms.cfg.PeerProbeTimeout
-	seen := contactTracker{maxUpdateInterval: gap, minVoters: ms.cfg.MinVoters}
+	seen := contactTracker{maxUpdateInterval: gap, minVoters: ms.cfg.MinVotersAfterCleanup}
 	for {
 		select {
 		case <-ms.ctx.Done():
@@ -33,18 +33,18 @@ func (ms *Manager) runDeadMemberCleanup() {
 		}
 		term := ms.log.LeaderTerm()
 		if term == 0 {
-			seen = contactTracker{maxUpdateInterval: gap, minVoters: ms.cfg.MinVoters}
+			seen = contactTracker{maxUpdateInterval: gap, minVoters: ms.cfg.MinVotersAfterCleanup}
 			continue
 		}
 		conf := ms.log.Configuration()
 		alive := ms.log.ReachableMembers(ms.ctx, conf.Servers)
 		id, silent := seen.update(conf, ms.cfg.ID, term, alive, time.Now())
-		if id == "" || silent < ms.cfg.DeadAfter {
+		if id == "" || silent < ms.cfg.DeadMemberTimeout {
 			continue
 		}
 		ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.RequestTimeout)
 		ms.cfg.Logger.Warn("removing a member that has been unreachable for too long", "id", id, "silent", silent)
-		err := ms.cfg.RemoveDead(ctx, id, silent)
+		err := ms.cfg.RemoveDeadMember(ctx, id, silent)
 		cancel()
 		if err != nil {
 			ms.cfg.Logger.Warn("failed to remove a dead member; retrying", "id", id, "error", err)

@@ -33,12 +33,12 @@ import (
 // The other peers need no record of this. An empty peer that finds a formed cluster joins it as a
 // learner.
 
-// ErrColdStart: the cluster cannot begin from the state in the archive, or not all peers
+// ErrColdStartPending: the cluster cannot begin from the state in the archive, or not all peers
 // are configured for it. The text has the reason.
-var ErrColdStart = errors.New("the cluster has not been restored from the archive yet")
+var ErrColdStartPending = errors.New("the cluster has not been restored from the archive yet")
 
 // ErrRestoreFlagMismatch: some peers are configured to restore the cluster, and others to form a new one.
-var ErrRestoreFlagMismatch = fmt.Errorf("%w: configure all peers with --restore-latest, or none", ErrColdStart)
+var ErrRestoreFlagMismatch = fmt.Errorf("%w: configure all peers with --restore-latest, or none", ErrColdStartPending)
 
 // ColdStartAttempt is one attempt of a set of peers to begin an incarnation.
 type ColdStartAttempt struct {
@@ -73,7 +73,7 @@ func (ms *Manager) coldStart(ctx context.Context, m *peerpb.Marker) error {
 		return fmt.Errorf("%w: this peer began to restore incarnation %d of cluster %x; "+
 			"start all peers with --restore-latest to continue, or abandon the restore: "+
 			"start this peer with another, empty --data-dir",
-			ErrColdStart, m.GetIncarnation(), m.GetClusterId())
+			ErrColdStartPending, m.GetIncarnation(), m.GetClusterId())
 	case m != nil && !isSamePeerList(m.GetPeers(), ms.initialPeers()):
 		return fmt.Errorf("%w: the restore began with the peers %s, but the configured peers are %s",
 			ErrPeerListMismatch, formatPeers(m.GetPeers()), formatPeers(ms.initialPeers()))
@@ -163,7 +163,7 @@ func (ms *Manager) checkAllPeersEmpty(ctx context.Context) error {
 						"'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'; "+
 						"only if that majority is permanently lost, 'spikectl cluster recover' on the peer with the "+
 						"newest data. That data may be newer than the archive: keep it",
-						ErrColdStart, id, r.GetClusterId(), r.GetIncarnation()),
+						ErrColdStartPending, id, r.GetClusterId(), r.GetIncarnation()),
 				}
 			case r.GetPhase() == peerpb.Phase_PHASE_PREPARED && other == nil:
 				other = fmt.Errorf("%w: peer %s has begun to form cluster %x, and has no data yet; "+
@@ -193,7 +193,7 @@ func (ms *Manager) writeRestoredState(s InitialState) error {
 	if err := removePartialRestore(ms.cfg.Dir); err != nil {
 		return err
 	}
-	return s.writeToRaftStores(ms.raftStores, ms.cfg.ID, ms.cfg.Advertise)
+	return s.writeToRaftStores(ms.raftStores, ms.cfg.ID, ms.cfg.AdvertiseAddress)
 }
 
 // removePartialRestore removes snapshots of an interrupted attempt. No marker refers to them.

@@ -59,12 +59,12 @@ func (o fakeStateProvider) LoadInitialState(
 	defer o.mu.Unlock()
 	o.reads++
 	s := cluster.InitialState{
-		ClusterID:   o.id,
-		Incarnation: o.next,
-		Index:       1 << 20,
-		Term:        6,
-		StateIndex:  50,
-		StateTerm:   5,
+		ClusterID:     o.id,
+		Incarnation:   o.next,
+		LogStartIndex: 1 << 20,
+		LogStartTerm:  6,
+		StateIndex:    50,
+		StateTerm:     5,
 	}
 	if resumedAttempt != nil {
 		s.Incarnation = resumedAttempt.Incarnation
@@ -370,7 +370,7 @@ func TestSlowColdStartRejectsUnsafeConditions(t *testing.T) {
 		c, v := clustertest.New(t, "n1", "n2", "n3"), newFakeArchive("a")
 		configureColdStart(c, v, func(id string, cfg *cluster.Config, _ *fakeStateProvider) {
 			if id == "n3" {
-				cfg.Peers = append(append([]cluster.Peer(nil), cfg.Peers...),
+				cfg.InitialVoters = append(append([]cluster.Peer(nil), cfg.InitialVoters...),
 					cluster.Peer{ID: "n4", Address: "127.0.0.1:1"})
 			}
 		})
@@ -407,7 +407,7 @@ func TestSlowColdStartRejectsUnsafeConditions(t *testing.T) {
 		c.Stop("n2")
 		c.Configure = nil
 		c.StartAll()
-		problem(t, c.Nodes["n1"], cluster.ErrColdStart, "incarnation 8")
+		problem(t, c.Nodes["n1"], cluster.ErrColdStartPending, "incarnation 8")
 		c.Stop("n1")
 		c.Stop("n2")
 		v.refuse = nil

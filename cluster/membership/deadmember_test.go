@@ -18,8 +18,8 @@ func TestSlowDeadMembersAreRemoved(t *testing.T) {
 	var mu sync.Mutex
 	var buried []string
 	c.Configure = func(id string, cfg *cluster.Config) {
-		cfg.DeadAfter, cfg.MinVoters = 500*time.Millisecond, 3
-		cfg.RemoveDead = func(ctx context.Context, dead string, _ time.Duration) error {
+		cfg.DeadMemberTimeout, cfg.MinVotersAfterCleanup = 500*time.Millisecond, 3
+		cfg.RemoveDeadMember = func(ctx context.Context, dead string, _ time.Duration) error {
 			mu.Lock()
 			buried = append(buried, dead)
 			mu.Unlock()

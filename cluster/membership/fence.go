@@ -45,7 +45,7 @@ func (ms *Manager) runIncarnationCheck() {
 //   - Two incarnations that were recovered independently did not replace each other.
 //   - A rehearsal replaces no real cluster.
 //   - Learners, and peers that are not members here, are ignored.
-//   - A peer that has had a leader for Timing.StableAfter continues. It remembers the other incarnation
+//   - A peer that has had a leader for Timing.StableLeaderAfter continues. It remembers the other incarnation
 //     durably, and raises an alarm.
 //   - A peer that has just started cannot know which of the two clusters is the good one. It stops
 //     before it could give old answers, but keeps its data. An operator decides: see RecoverOptions.AllowSuperseded.
@@ -63,7 +63,7 @@ func (ms *Manager) handlePeerIncarnation(from string, s *peerpb.Scope) {
 	m = proto.Clone(ms.dataDirMarker.Load()).(*peerpb.Marker)
 	known := slices.Contains(m.GetApart(), s.GetIncarnation())
 	if known || ms.HasHadStableLeader() {
-		ms.splitBrainTicks.Store(splitBrainAlarmTicks)
+		ms.splitBrainAlarmTicksLeft.Store(splitBrainAlarmDurationTicks)
 		ms.alarms.Raise(alarm.PeerSplitBrain,
 			fmt.Sprintf("%s was recovered into a cluster of its own (incarnation %d) while this one (incarnation %d) "+
 				"kept running, and both serve requests. "+
@@ -93,10 +93,10 @@ func (ms *Manager) handlePeerIncarnation(from string, s *peerpb.Scope) {
 		ErrIncarnationSuperseded, m.GetIncarnation(), s.GetIncarnation()))
 }
 
-// HasHadStableLeader reports whether this peer has had a leader for at least Timing.StableAfter. From then on it
+// HasHadStableLeader reports whether this peer has had a leader for at least Timing.StableLeaderAfter. From then on it
 // continues even if another peer is recovered into a cluster of its own.
 func (ms *Manager) HasHadStableLeader() bool {
-	return time.Duration(ms.stableTicks.Load())*ms.membershipCheckInterval() >= ms.cfg.StableAfter
+	return time.Duration(ms.netTicksWithLeader.Load())*ms.membershipCheckInterval() >= ms.cfg.StableLeaderAfter
 }
 
 // isKnownVoter reports whether the peer id is a voter, as far as this peer knows.
@@ -105,13 +105,15 @@ func (ms *Manager) isKnownVoter(id string) bool {
 	return ok && s.Suffrage == raft.Voter
 }
 
-// splitBrainAlarmTicks is how many ticks of runMembershipCheck the alarm stays on after the last message from a peer
-// that was recovered into another cluster. That peer repeats its message at each of its own ticks.
-const splitBrainAlarmTicks = 10
+// splitBrainAlarmDurationTicks is how many ticks of runMembershipCheck the alarm stays on after the last message from a
+// peer that was recovered into another cluster. That peer repeats its message at each of its own ticks.
+const splitBrainAlarmDurationTicks = 10
 
-// tickSplitBrainAlarm counts one tick, and clears the alarm when that peer has been silent for splitBrainAlarmTicks.
+// tickSplitBrainAlarm counts one tick, and clears the alarm when that peer has been silent for
+// splitBrainAlarmDurationTicks.
 func (ms *Manager) tickSplitBrainAlarm() {
-	if left := ms.splitBrainTicks.Load(); left > 0 && ms.splitBrainTicks.CompareAndSwap(left, left-1) && left == 1 {
+	if left := ms.splitBrainAlarmTicksLeft.Load(); left > 0 &&
+		ms.splitBrainAlarmTicksLeft.CompareAndSwap(left, left-1) && left == 1 {
 		ms.alarms.Clear(alarm.PeerSplitBrain)
 	}
 }

@@ -52,10 +52,10 @@ func (ms *Manager) runClusterFormation() {
 			if errors.Is(err, mux.ErrNotReady) {
 				err = nil
 			}
-		} else if ms.cfg.ColdStart && errors.Is(err, ErrColdStart) {
+		} else if ms.cfg.ColdStart && errors.Is(err, ErrColdStartPending) {
 			delay = coldStartRetry.NextBackOff()
 		}
-		ms.setProblem(err)
+		ms.setBlockingProblem(err)
 		if done {
 			return
 		}
@@ -71,13 +71,13 @@ func (ms *Manager) advanceFormation(ctx context.Context) (done bool, err error) 
 	case m.GetJoined():
 		// An error came after the marker was written, and before Raft started.
 		if !ms.isRaftRunning.Load() {
-			return false, ms.becomeReady()
+			return false, ms.markReadyAndStartRaft()
 		}
 		return true, nil
-	case m == nil && len(ms.cfg.Join) > 0:
+	case m == nil && len(ms.cfg.JoinPeers) > 0:
 		err := ms.tryJoinCluster(ctx)
 		return err == nil && ms.isRaftRunning.Load() && !hasPendingAutoAdds(ms.dataDirMarker.Load()), err
-	case len(ms.cfg.Peers) == 0: // formed or prepared under another configuration
+	case len(ms.cfg.InitialVoters) == 0: // formed or prepared under another configuration
 		return ms.isRaftRunning.Load(), nil
 	}
 	done, err = ms.formClusterWithPeers(ctx, m)
@@ -94,7 +94,7 @@ func (ms *Manager) advanceFormation(ctx context.Context) (done bool, err error) 
 }
 
 func (ms *Manager) formClusterWithPeers(ctx context.Context, m *peerpb.Marker) (done bool, err error) {
-	if ms.cfg.Peers[0].ID != ms.cfg.ID {
+	if ms.cfg.InitialVoters[0].ID != ms.cfg.ID {
 		if ms.isRaftRunning.Load() {
 			return true, nil
 		}
@@ -149,7 +149,7 @@ func (ms *Manager) formClusterWithPeers(ctx context.Context, m *peerpb.Marker) (
 		}); err != nil {
 			return false, err
 		}
-		if err := ms.becomeReady(); err != nil {
+		if err := ms.markReadyAndStartRaft(); err != nil {
 			return false, err
 		}
 	}
@@ -205,9 +205,9 @@ func (ms *Manager) diagnoseFormationWait(ctx context.Context) error {
 		return found
 	case ms.cfg.ColdStart:
 		return fmt.Errorf("%w: waiting for %s to restore the cluster from the archive; its status shows the reason",
-			mux.ErrNotReady, ms.cfg.Peers[0].ID)
+			mux.ErrNotReady, ms.cfg.InitialVoters[0].ID)
 	}
-	return fmt.Errorf("%w: waiting for %s to form the cluster", mux.ErrNotReady, ms.cfg.Peers[0].ID)
+	return fmt.Errorf("%w: waiting for %s to form the cluster", mux.ErrNotReady, ms.cfg.InitialVoters[0].ID)
 }
 
 // checkPeerCanFormCluster returns nil when the peer that answered r may be prepared for m. m is nil while no
@@ -251,7 +251,7 @@ func (ms *Manager) broadcastFormationRequest(
 ) error {
 	req.Peers = ms.initialPeers()
 	var first error
-	for _, p := range ms.cfg.Peers {
+	for _, p := range ms.cfg.InitialVoters {
 		if p.ID == ms.cfg.ID || req.GetStep() == peerpb.FormRequest_STEP_READY && !ms.isStillVoter(p.ID) {
 			continue // it was removed since, or has to join
 		}
@@ -293,8 +293,8 @@ func (ms *Manager) isStillVoter(id string) bool {
 }
 
 func (ms *Manager) initialPeers() []*peerpb.Member {
-	out := make([]*peerpb.Member, len(ms.cfg.Peers))
-	for i, p := range ms.cfg.Peers {
+	out := make([]*peerpb.Member, len(ms.cfg.InitialVoters))
+	for i, p := range ms.cfg.InitialVoters {
 		out[i] = &peerpb.Member{Id: p.ID, Address: p.Address}
 	}
 	return out

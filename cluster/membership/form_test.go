@@ -68,7 +68,7 @@ func TestPeersWithDifferentListsDoNotForm(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
 		if id == "n3" {
-			cfg.Peers = append(append([]cluster.Peer(nil), cfg.Peers...),
+			cfg.InitialVoters = append(append([]cluster.Peer(nil), cfg.InitialVoters...),
 				cluster.Peer{ID: "n4", Address: "127.0.0.1:1"})
 		}
 	}
@@ -99,7 +99,7 @@ func TestNoClusterWithAnImpostor(t *testing.T) {
 	c := clustertest.New(t, "n1", "n2", "n3")
 	c.Configure = func(id string, cfg *cluster.Config) {
 		if id == "n2" { // this peer answers with the identity of n3
-			cfg.Security = c.CA.Identity(t, "n3")
+			cfg.TLSProvider = c.CA.Identity(t, "n3")
 		}
 	}
 	c.StartAll()

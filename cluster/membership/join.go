@@ -13,7 +13,7 @@ import (
 //
 //  1. An empty peer asks the peers that it knows whether it is a member.
 //  2. The leader answers from its configuration, after a read-index round. The peer may join only
-//     as a learner. With Config.AutoJoin, the leader may add it now: see autoadd.go.
+//     as a learner. With Config.AutoJoinIDPattern, the leader may add it now: see autoadd.go.
 //  3. The peer writes the cluster's identity into a durable marker, and starts Raft without a
 //     configuration.
 //  4. The leader, which has been trying to reach the peer, sends it the log.
@@ -40,7 +40,7 @@ func (s admissionAnswer) scope() *peerpb.Scope {
 func (ms *Manager) queryMembershipStatus(
 	ctx context.Context, ids []string,
 ) (s admissionAnswer, responderID string, err error) {
-	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.ClusterScope(), Address: ms.cfg.Advertise}
+	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.ClusterScope(), Address: ms.cfg.AdvertiseAddress}
 	if ms.cfg.FormatLevels != nil {
 		req.Level, _ = ms.cfg.FormatLevels()
 	}
@@ -98,7 +98,8 @@ func (ms *Manager) tryJoinCluster(ctx context.Context) error {
 	case peerpb.AdmitResponse_VERDICT_NO_MEMBER:
 		if ms.cfg.ColdStart {
 			return fmt.Errorf("cluster %x: %w: %s adds it automatically if that cluster was just restored; "+
-				"otherwise run 'spikectl cluster join %s HOST:PORT'", s.clusterID, ErrNotAdmitted, ms.cfg.Peers[0].ID,
+				"otherwise run 'spikectl cluster join %s HOST:PORT'", s.clusterID, ErrNotAdmitted,
+				ms.cfg.InitialVoters[0].ID,
 				ms.cfg.ID)
 		}
 		return fmt.Errorf(
@@ -123,7 +124,7 @@ func (ms *Manager) tryJoinCluster(ctx context.Context) error {
 		Self: ms.cfg.ID, Peers: s.members, Joined: true, JoinedAt: s.logPosition,
 	}
 	if ms.canAutoJoin(ms.cfg.ID) {
-		m.Learning = []*peerpb.Member{{Id: ms.cfg.ID, Address: ms.cfg.Advertise}}
+		m.Learning = []*peerpb.Member{{Id: ms.cfg.ID, Address: ms.cfg.AdvertiseAddress}}
 	}
 	if err := ms.saveDataDirMarker(m, peerpb.Phase_PHASE_READY); err != nil {
 		return err

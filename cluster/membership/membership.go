@@ -102,23 +102,23 @@ type Member struct {
 
 // Config has the settings of membership. cluster.Config and cluster.Timing explain them.
 type Config struct {
-	ID, Dir, Advertise string
-	Peers, Join        []Peer // sorted by id
+	ID, Dir, AdvertiseAddress string
+	InitialVoters, JoinPeers  []Peer // sorted by id
 
 	ColdStart         bool
 	ColdStartProvider ColdStartStateProvider
-	AutoJoin          string
+	AutoJoinIDPattern string
 	AutoAddPeer       func(ctx context.Context, setting, id, address string) error
 	FormatLevels      func() (knows, uses uint32)
 
-	DeadAfter  time.Duration
-	MinVoters  int
-	RemoveDead func(ctx context.Context, id string, silent time.Duration) error
+	DeadMemberTimeout     time.Duration
+	MinVotersAfterCleanup int
+	RemoveDeadMember      func(ctx context.Context, id string, silent time.Duration) error
 
-	ElectionTimeout  time.Duration // Raft's election timeout
-	StableAfter      time.Duration // time with a leader after which no recovery elsewhere ends this peer
-	RequestTimeout   time.Duration // limit for a call whose context has no deadline
-	PeerProbeTimeout time.Duration // longest time that RaftNode.ReachableMembers takes
+	ElectionTimeout   time.Duration // Raft's election timeout
+	StableLeaderAfter time.Duration // time with a leader after which no recovery elsewhere ends this peer
+	RequestTimeout    time.Duration // limit for a call whose context has no deadline
+	PeerProbeTimeout  time.Duration // longest time that RaftNode.ReachableMembers takes
 
 	Logger *slog.Logger
 	// Called when a marker is durable, for tests that crash there.
@@ -146,13 +146,13 @@ type Manager struct {
 	// True from a start with earlier data until the other voters were asked for the members.
 	memberListUnverified atomic.Bool
 	// True when the log has reached the position at which this peer joined.
-	caughtUp atomic.Bool
+	hasReachedJoinPosition atomic.Bool
 
 	wasRemoved atomic.Bool // the leader answered that this peer is not a member
 	// Ticks of runMembershipCheck that found a leader, minus those that found none. Bounded.
-	stableTicks atomic.Int64
+	netTicksWithLeader atomic.Int64
 	// ticks of runMembershipCheck until the alarm PeerSplitBrain ends, see handlePeerIncarnation
-	splitBrainTicks atomic.Int64
+	splitBrainAlarmTicksLeft atomic.Int64
 
 	mu              sync.Mutex // guards problem
 	blockingProblem error      // reason why forming or joining is blocked, or nil
@@ -210,9 +210,9 @@ func (ms *Manager) Run() {
 	wg.Wait()
 }
 
-// WaitIdle waits until no step is in progress. Once the peer stops, no new step begins, so Raft cannot
-// be started after WaitIdle.
-func (ms *Manager) WaitIdle() {
+// WaitForFormationStep waits until no step is in progress. Once the peer stops, no new step begins, so Raft cannot
+// be started after WaitForFormationStep.
+func (ms *Manager) WaitForFormationStep() {
 	ms.formationMu.Lock()
 	defer ms.formationMu.Unlock()
 }
@@ -220,14 +220,14 @@ func (ms *Manager) WaitIdle() {
 // IsRemoved reports whether this peer knows that it is no longer a member.
 func (ms *Manager) IsRemoved() bool { return ms.wasRemoved.Load() }
 
-// Problem returns the reason why forming or joining is blocked, or ErrRemoved.
-func (ms *Manager) Problem() error {
+// BlockingProblem returns the reason why forming or joining is blocked, or ErrRemoved.
+func (ms *Manager) BlockingProblem() error {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	return ms.blockingProblem
 }
 
-func (ms *Manager) setProblem(err error) {
+func (ms *Manager) setBlockingProblem(err error) {
 	ms.mu.Lock()
 	was := ms.blockingProblem
 	ms.blockingProblem = err

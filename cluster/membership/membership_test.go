@@ -80,14 +80,14 @@ func TestSeedIsDurable(t *testing.T) {
 	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		return func() error {
 			return CreateDataDirFromState(t.Context(), InitialState{
-				Dir:         filepath.Join(dir, "n1"),
-				ID:          "n1",
-				Address:     "n1:1",
-				ClusterID:   [16]byte{1},
-				Incarnation: 5,
-				Index:       9,
-				Term:        3,
-				State:       noState{},
+				Dir:           filepath.Join(dir, "n1"),
+				ID:            "n1",
+				Address:       "n1:1",
+				ClusterID:     [16]byte{1},
+				Incarnation:   5,
+				LogStartIndex: 9,
+				LogStartTerm:  3,
+				State:         noState{},
 			})
 		}
 	}, ".", "n1.seed/log.db",
@@ -101,23 +101,23 @@ func newTestMember(t *testing.T, log RaftNode) (ms *Manager, dir string) {
 	t.Helper()
 	dir = filepath.Join(t.TempDir(), "n1")
 	testkit.Must(t, CreateDataDirFromState(t.Context(), InitialState{
-		Dir:         dir,
-		ID:          "n1",
-		Address:     "n1:1",
-		ClusterID:   [16]byte{1},
-		Incarnation: 5,
-		Index:       9,
-		Term:        3,
-		State:       noState{},
+		Dir:           dir,
+		ID:            "n1",
+		Address:       "n1:1",
+		ClusterID:     [16]byte{1},
+		Incarnation:   5,
+		LogStartIndex: 9,
+		LogStartTerm:  3,
+		State:         noState{},
 	}))
 	quiet := slog.New(slog.DiscardHandler)
 	ms, data, err := Open(t.Context(), t.Context(), Config{
-		ID:              "n1",
-		Dir:             dir,
-		Logger:          quiet,
-		ElectionTimeout: time.Second,
-		StableAfter:     time.Hour,
-		RequestTimeout:  5 * time.Second,
+		ID:                "n1",
+		Dir:               dir,
+		Logger:            quiet,
+		ElectionTimeout:   time.Second,
+		StableLeaderAfter: time.Hour,
+		RequestTimeout:    5 * time.Second,
 	},
 		log, alarm.NewSet(quiet), storage.Options{SnapshotAfterLogBytes: 1 << 20, Logger: hclog.NewNullLogger()})
 	testkit.Must(t, err)
@@ -127,7 +127,7 @@ func newTestMember(t *testing.T, log RaftNode) (ms *Manager, dir string) {
 	p := mux.New(t.Context(), mux.Config{
 		ID:          "n1",
 		Listener:    ln,
-		Security:    testkit.NewAuthority(t).Identity(t, "n1"),
+		TLSProvider: testkit.NewAuthority(t).Identity(t, "n1"),
 		Logger:      quiet,
 		DialTimeout: time.Second,
 		MaxConnAge:  time.Hour,

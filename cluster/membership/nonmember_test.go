@@ -51,7 +51,7 @@ func newAttacker(c *clustertest.Cluster, id, address string) *attacker {
 	p := mux.New(context.Background(), mux.Config{
 		ID:             id,
 		Listener:       clustertest.Listen(c.T, address),
-		Security:       c.CA.Identity(c.T, id),
+		TLSProvider:    c.CA.Identity(c.T, id),
 		Logger:         slog.New(slog.DiscardHandler),
 		DialTCP:        new(net.Dialer).DialContext,
 		DialTimeout:    time.Minute,

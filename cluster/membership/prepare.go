@@ -23,7 +23,7 @@ func (ms *Manager) HandleForm(ctx context.Context, req *peerpb.FormRequest) (*pe
 	if err != nil {
 		// A running peer learns its own problems in runMembershipCheck, which also notices when they end.
 		if !ms.isRaftRunning.Load() {
-			ms.setProblem(fmt.Errorf("%s: %w", req.GetStep(), err))
+			ms.setBlockingProblem(fmt.Errorf("%s: %w", req.GetStep(), err))
 		}
 		if !errors.Is(err, ErrPeerListMismatch) && !errors.Is(err, mux.ErrForeignData) &&
 			!errors.Is(err, ErrRestoreFlagMismatch) {
@@ -62,7 +62,7 @@ func (ms *Manager) handleFormationRequest(from string, req *peerpb.FormRequest) 
 		}
 		return peerpb.FormResponse_VERDICT_OK, nil
 	}
-	if len(ms.cfg.Join) > 0 {
+	if len(ms.cfg.JoinPeers) > 0 {
 		// This peer joins a cluster, and does not form one.
 		return peerpb.FormResponse_VERDICT_NOT_PREPARED, nil
 	}
@@ -71,7 +71,7 @@ func (ms *Manager) handleFormationRequest(from string, req *peerpb.FormRequest) 
 			"%w: peer %s is configured with the peers %s, this peer with %s",
 			ErrPeerListMismatch, from, formatPeers(req.GetPeers()), formatPeers(ms.initialPeers()))
 	}
-	if from != ms.cfg.Peers[0].ID || from == ms.cfg.ID {
+	if from != ms.cfg.InitialVoters[0].ID || from == ms.cfg.ID {
 		return peerpb.FormResponse_VERDICT_NOT_COORDINATOR, nil
 	}
 	// Configured for a restore, this peer does not become part of a new cluster.
@@ -83,7 +83,7 @@ func (ms *Manager) handleFormationRequest(from string, req *peerpb.FormRequest) 
 		if m == nil {
 			return peerpb.FormResponse_VERDICT_NOT_PREPARED, nil
 		}
-		return peerpb.FormResponse_VERDICT_OK, ms.becomeReadyLocked()
+		return peerpb.FormResponse_VERDICT_OK, ms.markReadyAndStartRaftLocked()
 	}
 	if m != nil {
 		return peerpb.FormResponse_VERDICT_OK, nil // prepared already
@@ -116,7 +116,7 @@ func (ms *Manager) bootstrapRaftConfig(m *peerpb.Marker) error {
 		conf := raft.DefaultConfig()
 		conf.LocalID = raft.ServerID(ms.cfg.ID)
 		if err := raft.BootstrapCluster(conf, ms.raftStores.Cache, ms.raftStores.Log.Stable, ms.raftStores.Snapshots,
-			unusedTransport(),
+			placeholderTransport(),
 			c); err != nil {
 			return fmt.Errorf("bootstrap: %w", err)
 		}
@@ -124,13 +124,13 @@ func (ms *Manager) bootstrapRaftConfig(m *peerpb.Marker) error {
 	return ms.saveDataDirMarker(m, peerpb.Phase_PHASE_STARTED)
 }
 
-func (ms *Manager) becomeReady() error {
+func (ms *Manager) markReadyAndStartRaft() error {
 	ms.formationMu.Lock()
 	defer ms.formationMu.Unlock()
-	return ms.becomeReadyLocked()
+	return ms.markReadyAndStartRaftLocked()
 }
 
-func (ms *Manager) becomeReadyLocked() error {
+func (ms *Manager) markReadyAndStartRaftLocked() error {
 	if ms.ctx.Err() != nil {
 		return mux.ErrStopped
 	}

@@ -44,13 +44,13 @@ const recoveryLogIndexJump = 1 << 32
 // DataDirReport describes the content of a stopped peer's data directory. A running peer without a leader
 // can also report on its data.
 type DataDirReport struct {
-	ID                  string
-	ClusterID           [16]byte
-	Incarnation         uint64
-	LastTerm, LastIndex uint64   // term and index of the last entry of the log
-	Members             []Member // members in the newest configuration, committed or not
-	Recovering          bool     // a recovery has begun and has not finished
-	SupersededBy        uint64   // incarnation of the recovered cluster that stopped this peer; 0: none
+	ID                      string
+	ClusterID               [16]byte
+	Incarnation             uint64
+	LastTerm, LastIndex     uint64   // term and index of the last entry of the log
+	Members                 []Member // members in the newest configuration, committed or not
+	Recovering              bool     // a recovery has begun and has not finished
+	SupersededByIncarnation uint64   // incarnation of the recovered cluster that stopped this peer; 0: none
 }
 
 // IsNewerThan reports whether r has entries that b lacks, by the rule of elections.
@@ -75,7 +75,7 @@ type RecoverOptions struct {
 	// DryRun checks everything, and changes nothing.
 	DryRun bool
 
-	AfterStep func(string) error // called after each step, for tests that crash there
+	AfterStepHook func(string) error // called after each step, for tests that crash there
 }
 
 // InspectDataDir describes the data directory of a stopped peer. It checks the data as a start does.
@@ -113,7 +113,7 @@ func Recover(ctx context.Context, r RecoverOptions) (reportBefore DataDirReport,
 	if err != nil {
 		return reportBefore, 0, err
 	}
-	if reportBefore.SupersededBy > 0 && !r.AllowSuperseded {
+	if reportBefore.SupersededByIncarnation > 0 && !r.AllowSuperseded {
 		return reportBefore, 0, fmt.Errorf("%s: %w", r.Dir, ErrIncarnationSuperseded)
 	}
 	if len(reportBefore.Members) == 0 {
@@ -185,8 +185,8 @@ func (p *offlineDataDir) applyRecovery(
 		if err == nil {
 			err = do()
 		}
-		if err == nil && r.AfterStep != nil {
-			err = r.AfterStep(name)
+		if err == nil && r.AfterStepHook != nil {
+			err = r.AfterStepHook(name)
 		}
 		if err != nil {
 			err = fmt.Errorf("%s: %w", name, err)
@@ -265,10 +265,10 @@ func (p *offlineDataDir) saveDataDirMarker(m *peerpb.Marker, phase peerpb.Phase)
 func (p *offlineDataDir) report() (DataDirReport, raft.Configuration, error) {
 	m := p.dataDirMarker
 	r := DataDirReport{
-		ID:           m.GetSelf(),
-		ClusterID:    [16]byte(m.GetClusterId()),
-		Incarnation:  m.GetIncarnation(),
-		SupersededBy: m.GetSupersededBy(),
+		ID:                      m.GetSelf(),
+		ClusterID:               [16]byte(m.GetClusterId()),
+		Incarnation:             m.GetIncarnation(),
+		SupersededByIncarnation: m.GetSupersededBy(),
 	}
 	var conf raft.Configuration
 	list, err := p.raftStores.Snapshots.List()

@@ -164,7 +164,7 @@ func TestRecoverySurvivesACrashAtEachStep(t *testing.T) {
 			}
 			crash := errors.New("crash")
 			r := recoverOptions(c, "n1")
-			r.AfterStep = func(step string) error {
+			r.AfterStepHook = func(step string) error {
 				if step == at {
 					return crash
 				}
@@ -347,7 +347,7 @@ func TestRecoveryInsteadOfAMistakenOne(t *testing.T) {
 	}
 	c.Stop("n1")
 	if report, err := cluster.InspectDataDir(context.Background(), filepath.Join(c.Dir, "n2")); err != nil ||
-		report.SupersededBy != mistake {
+		report.SupersededByIncarnation != mistake {
 		t.Errorf("%+v, %v", report, err)
 	}
 	r := recoverOptions(c, "n2")
@@ -476,7 +476,7 @@ func TestTwoRecoveredSurvivors(t *testing.T) {
 func TestRecoveryFencesRunningOldPeer(t *testing.T) {
 	t.Parallel()
 	c := clustertest.New(t, "n1", "n2", "n3")
-	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.StableAfter = time.Millisecond }
+	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.StableLeaderAfter = time.Millisecond }
 	c.StartAll()
 	c.Propose(c.Leader(), "a")
 	c.WaitInSync()
@@ -498,7 +498,7 @@ func TestRecoveryFencesRunningOldPeer(t *testing.T) {
 func TestSlowMistakenRecoveryDoesNotFenceMajority(t *testing.T) {
 	t.Parallel()
 	c := clustertest.New(t, "n1", "n2", "n3")
-	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.StableAfter = time.Millisecond }
+	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.StableLeaderAfter = time.Millisecond }
 	c.StartAll()
 	c.Propose(c.Leader(), "a")
 	c.WaitInSync()

@@ -14,12 +14,12 @@ import (
 
 // ValidateID returns an error when id cannot be the id of a peer.
 func ValidateID(id string) error {
-	if id == "" || len(id) > mux.MaxIDLen || strings.ContainsFunc(id, func(r rune) bool {
+	if id == "" || len(id) > mux.MaxPeerIDLen || strings.ContainsFunc(id, func(r rune) bool {
 		return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '-' || r == '_' ||
 			r == '.')
 	}) {
 		return fmt.Errorf("cluster: %q is not a valid peer id: must be 1 to %d letters, digits, '-', '_' or '.'",
-			id, mux.MaxIDLen)
+			id, mux.MaxPeerIDLen)
 	}
 	return nil
 }
@@ -136,7 +136,7 @@ func (ms *Manager) HandleChange(ctx context.Context, req *peerpb.ChangeRequest) 
 	return encodeChangeResult(ms.applyChange(ctx, req.GetOp(), req.GetId(), req.GetAddress())), nil
 }
 
-var changeVerdicts = []struct {
+var changeErrorVerdicts = []struct {
 	err     error
 	verdict peerpb.ChangeResponse_Verdict
 }{
@@ -171,7 +171,7 @@ func encodeChangeResult(err error) *peerpb.ChangeResponse {
 			risk.UnreachableVoters
 		return resp
 	}
-	for _, v := range changeVerdicts {
+	for _, v := range changeErrorVerdicts {
 		if errors.Is(err, v.err) {
 			resp.Verdict = v.verdict
 			return resp
@@ -189,7 +189,7 @@ func decodeChangeResult(id string, resp *peerpb.ChangeResponse) error {
 	case peerpb.ChangeResponse_VERDICT_AT_RISK:
 		return &QuorumError{id, int(resp.GetVoters()), int(resp.GetNeed()), resp.GetUnreachable()}
 	}
-	for _, v := range changeVerdicts {
+	for _, v := range changeErrorVerdicts {
 		if resp.GetVerdict() == v.verdict {
 			if resp.GetMessage() == "" {
 				return v.err

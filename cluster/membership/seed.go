@@ -23,10 +23,10 @@ type InitialState struct {
 	ID, Address string // id and address of the peer
 	ClusterID   [16]byte
 	Incarnation uint64 // an incarnation that no peer of this cluster has had
-	// Index and Term are the position at which the log continues. They must be higher than those of
+	// LogStartIndex and LogStartTerm are the position at which the log continues. They must be higher than those of
 	// any entry that a peer of the cluster can have had. The state may be older than the last
 	// acknowledged entry.
-	Index, Term uint64
+	LogStartIndex, LogStartTerm uint64
 	// StateIndex and StateTerm belong to the last command that is included in State.
 	StateIndex, StateTerm uint64
 	State                 raftfsm.StateSnapshot
@@ -40,8 +40,9 @@ func CreateDataDirFromState(ctx context.Context, s InitialState) error {
 	if err := validateAddress(s.Address); err != nil {
 		return err
 	}
-	if s.ID == "" || s.ClusterID == [16]byte{} || s.Incarnation == 0 || s.Term == 0 || s.Index < s.StateIndex ||
-		s.Term < s.StateTerm {
+	if s.ID == "" || s.ClusterID == [16]byte{} || s.Incarnation == 0 || s.LogStartTerm == 0 ||
+		s.LogStartIndex < s.StateIndex ||
+		s.LogStartTerm < s.StateTerm {
 		return fmt.Errorf("%w: the initial state has no cluster identity, or its log ends before the state",
 			ErrInvalidChange)
 	}
@@ -98,7 +99,7 @@ func (s InitialState) writeDataDir(ctx context.Context, dir string) error {
 
 // writeToRaftStores writes the state into the empty stores of a peer.
 func (s InitialState) writeToRaftStores(data *storage.RaftStores, id, address string) error {
-	sink, err := createInitialSnapshot(data.Snapshots, id, address, s.Index, s.Term)
+	sink, err := createInitialSnapshot(data.Snapshots, id, address, s.LogStartIndex, s.LogStartTerm)
 	if err != nil {
 		return err
 	}
@@ -106,7 +107,7 @@ func (s InitialState) writeToRaftStores(data *storage.RaftStores, id, address st
 		return err
 	}
 	// Without this, the first leader would begin in a lower term than its data has.
-	return data.Log.Stable.SetTerm(s.Term)
+	return data.Log.Stable.SetTerm(s.LogStartTerm)
 }
 
 // createInitialSnapshot begins a snapshot of a cluster with one member.
@@ -114,7 +115,7 @@ func createInitialSnapshot(
 	snapshots raft.SnapshotStore, id, address string, index, term uint64,
 ) (raft.SnapshotSink, error) {
 	conf := raft.Configuration{Servers: []raft.Server{newVoter(id, address)}}
-	return snapshots.Create(raft.SnapshotVersionMax, index, term, conf, index, unusedTransport())
+	return snapshots.Create(raft.SnapshotVersionMax, index, term, conf, index, placeholderTransport())
 }
 
 // newVoter returns a server that votes. A configuration change may override the vote.
@@ -122,9 +123,9 @@ func newVoter(id, address string) raft.Server {
 	return raft.Server{Suffrage: raft.Voter, ID: raft.ServerID(id), Address: raft.ServerAddress(address)}
 }
 
-// unusedTransport returns a transport that is never used. The library needs one to write addresses into
+// placeholderTransport returns a transport that is never used. The library needs one to write addresses into
 // a field that only old versions read.
-func unusedTransport() raft.Transport {
+func placeholderTransport() raft.Transport {
 	_, t := raft.NewInmemTransport("")
 	return t
 }

@@ -22,7 +22,7 @@ import (
 //
 //  1. A peer that one of these answers lacks is no member.
 //  2. An unknown peer that all of them list is a member, if their senders are a majority with this peer.
-//  3. If too few voters answer for that, the peers in Config.Join are asked, and need no majority.
+//  3. If too few voters answer for that, the peers in Config.JoinPeers are asked, and need no majority.
 //
 // The result holds until this peer's log is as new as the answers. A sender that lies can keep this peer
 // out, but it cannot bring a peer in while an honest one answers.
@@ -73,17 +73,17 @@ func (ms *Manager) effectiveMembers() raft.Configuration {
 // the list that it got at joining counts until it has caught up. A peer without data has only its settings.
 func (ms *Manager) locallyKnownMembers() raft.Configuration {
 	m := ms.dataDirMarker.Load()
-	if m.GetJoined() && !ms.caughtUp.Load() {
+	if m.GetJoined() && !ms.hasReachedJoinPosition.Load() {
 		if positionFromProto(m.GetJoinedAt()).isAfter(ms.log.LastPosition()) {
 			return configurationFromProto(m.GetPeers())
 		}
-		ms.caughtUp.Store(true)
+		ms.hasReachedJoinPosition.Store(true)
 	}
 	if conf := ms.log.Configuration(); len(conf.Servers) > 0 {
 		return conf
 	}
 	conf := configurationFromProto(m.GetPeers())
-	for _, p := range slices.Concat(ms.cfg.Peers, ms.cfg.Join) {
+	for _, p := range slices.Concat(ms.cfg.InitialVoters, ms.cfg.JoinPeers) {
 		conf.Servers = append(conf.Servers, newVoter(p.ID, p.Address))
 	}
 	return conf
@@ -115,7 +115,7 @@ func (ms *Manager) refreshReportedMembers() (anyPeerAnswered bool) {
 	need := len(voters)/2 + 1 - (len(voters) - len(ids))
 	answers := ms.fetchReportedMembers(ids)
 	if len(answers) < max(need, 1) {
-		if named := ms.fetchReportedMembers(ms.otherIDs(ms.withoutFormerMembers(ms.cfg.Join))); len(named) > 0 {
+		if named := ms.fetchReportedMembers(ms.otherIDs(ms.withoutFormerMembers(ms.cfg.JoinPeers))); len(named) > 0 {
 			answers, need = append(answers, named...), 0
 		}
 	}

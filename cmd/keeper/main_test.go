@@ -30,7 +30,7 @@ func TestTerminatesGracefully(t *testing.T) {
 	}
 	defer os.RemoveAll(dir)
 	a, err := devca.Serve(t.Context(), devca.Options{
-		Dir:         dir,
+		SocketDir:   dir,
 		TrustDomain: "spike.ist",
 		Logger:      slog.New(slog.NewTextHandler(io.Discard, nil)),
 	})

@@ -18,28 +18,28 @@ type Action struct {
 	Handle func(ctx context.Context, r store.Request, decode func(any) error) (any, error)
 }
 
-// defaultTimeout bounds an action whose spec sets no other bound.
-const defaultTimeout = 5 * time.Second
+// defaultActionTimeout bounds an action whose spec sets no other bound.
+const defaultActionTimeout = 5 * time.Second
 
 // actionSpec defines the route of an action, which roles may ask for it, and what the audit log says about it.
 type actionSpec[Q any] struct {
 	route        string
-	httpMethod   string // only for readAction; all other actions use POST
+	httpMethod   string // only for newReadAction; all other actions use POST
 	auditOp      string // name of the action in the audit log
 	allowedRoles []secret.Role
-	timeout      time.Duration // time limit; 0 means defaultTimeout
+	timeout      time.Duration // time limit; 0 means defaultActionTimeout
 	// auditDetail returns the text that describes the request in the audit log, and an error if the
 	// request is invalid. Optional.
 	auditDetail func(Q) (detail string, invalid error)
-	// auditObject returns the name that the request is about. Only readActionWithBody uses it.
-	auditObject func(Q) string
+	// auditObjectName returns the name that the request is about. Only newReadActionWithBody uses it.
+	auditObjectName func(Q) string
 }
 
 // wipeableRequest is a request that contains a secret.
 type wipeableRequest interface{ Wipe() }
 
-// writeAction returns an action that changes the cluster.
-func writeAction[Q, A any](a *Service, spec actionSpec[Q], handler func(context.Context, Q) (A, error)) Action {
+// newWriteAction returns an action that changes the cluster.
+func newWriteAction[Q, A any](a *Service, spec actionSpec[Q], handler func(context.Context, Q) (A, error)) Action {
 	return Action{
 		Route:  spec.route,
 		Method: http.MethodPost,
@@ -56,13 +56,15 @@ func writeAction[Q, A any](a *Service, spec actionSpec[Q], handler func(context.
 	}
 }
 
-// writeActionNoResult returns a writeAction with an empty response.
-func writeActionNoResult[Q any](a *Service, spec actionSpec[Q], handler func(context.Context, Q) error) Action {
-	return writeAction(a, spec, func(ctx context.Context, q Q) (struct{}, error) { return struct{}{}, handler(ctx, q) })
+// newWriteActionNoResult returns a newWriteAction with an empty response.
+func newWriteActionNoResult[Q any](a *Service, spec actionSpec[Q], handler func(context.Context, Q) error) Action {
+	return newWriteAction(a, spec, func(ctx context.Context, q Q) (struct{}, error) {
+		return struct{}{}, handler(ctx, q)
+	})
 }
 
-// readAction returns an action that changes nothing.
-func readAction[A any](a *Service, spec actionSpec[struct{}], handler func(context.Context) (A, error)) Action {
+// newReadAction returns an action that changes nothing.
+func newReadAction[A any](a *Service, spec actionSpec[struct{}], handler func(context.Context) (A, error)) Action {
 	return Action{
 		Route:  spec.route,
 		Method: spec.httpMethod,
@@ -72,10 +74,10 @@ func readAction[A any](a *Service, spec actionSpec[struct{}], handler func(conte
 					return nil, err
 				}
 			}
-			ctx, cancel := context.WithTimeout(ctx, defaultTimeout)
+			ctx, cancel := context.WithTimeout(ctx, defaultActionTimeout)
 			defer cancel()
 			if err := a.cfg.Store.AuthorizeAdminRead(r,
-				store.AdminOp{Op: spec.auditOp, Roles: spec.allowedRoles}); err != nil {
+				store.AdminOp{AuditOp: spec.auditOp, AllowedRoles: spec.allowedRoles}); err != nil {
 				return nil, err
 			}
 			return handler(ctx)
@@ -83,9 +85,9 @@ func readAction[A any](a *Service, spec actionSpec[struct{}], handler func(conte
 	}
 }
 
-// readActionWithBody returns a readAction that has a request body. Its record has the object of the request, and the
-// detail that describe returns.
-func readActionWithBody[Q, A any](
+// newReadActionWithBody returns a newReadAction that has a request body. Its record has the object of the request, and
+// the detail that describe returns.
+func newReadActionWithBody[Q, A any](
 	a *Service, spec actionSpec[Q], handler func(context.Context, store.Request, Q) (A, error),
 ) Action {
 	return Action{
@@ -96,14 +98,14 @@ func readActionWithBody[Q, A any](
 			if err := decode(&q); err != nil {
 				return nil, err
 			}
-			ctx, cancel := context.WithTimeout(ctx, cmp.Or(spec.timeout, defaultTimeout))
+			ctx, cancel := context.WithTimeout(ctx, cmp.Or(spec.timeout, defaultActionTimeout))
 			defer cancel()
 			detail, invalid := spec.auditDetail(q)
 			if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{
-				Op:     spec.auditOp,
-				Roles:  spec.allowedRoles,
-				Object: spec.auditObject(q),
-				Detail: detail,
+				AuditOp:      spec.auditOp,
+				AllowedRoles: spec.allowedRoles,
+				ObjectName:   spec.auditObjectName(q),
+				AuditDetail:  detail,
 			}); err != nil {
 				return nil, err
 			}
@@ -115,16 +117,16 @@ func readActionWithBody[Q, A any](
 	}
 }
 
-// minTimeout is the least time that a change gets, whatever timeout its caller has sent.
-const minTimeout = 3 * time.Second
+// minWriteActionTimeout is the least time that a change gets, whatever timeout its caller has sent.
+const minWriteActionTimeout = 3 * time.Second
 
 // detachContext returns the context for a change, which ends after limit at the latest. It ignores a caller
-// that leaves, and a timeout below minTimeout. Otherwise the caller could end the wait for the result,
+// that leaves, and a timeout below minWriteActionTimeout. Otherwise the caller could end the wait for the result,
 // and so keep the outcome out of the audit log. Without a leader there is no result to wait for, so the
 // caller learns in its own time that nothing was changed.
 func (a *Service) detachContext(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	if deadline, ok := ctx.Deadline(); ok {
-		timeout = min(timeout, max(time.Until(deadline), minTimeout))
+		timeout = min(timeout, max(time.Until(deadline), minWriteActionTimeout))
 	}
 	detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	stop := context.AfterFunc(ctx, func() {
@@ -145,12 +147,12 @@ func runAudited[Q, A any](
 	q Q,
 	handler func(context.Context, Q) (A, error),
 ) (answer A, err error) {
-	ctx, cancel := a.detachContext(ctx, cmp.Or(spec.timeout, defaultTimeout))
+	ctx, cancel := a.detachContext(ctx, cmp.Or(spec.timeout, defaultActionTimeout))
 	defer cancel()
-	act := store.AdminOp{Op: spec.auditOp, Roles: spec.allowedRoles}
+	act := store.AdminOp{AuditOp: spec.auditOp, AllowedRoles: spec.allowedRoles}
 	var invalid error
 	if spec.auditDetail != nil {
-		act.Detail, invalid = spec.auditDetail(q)
+		act.AuditDetail, invalid = spec.auditDetail(q)
 	}
 	err = a.cfg.Store.RunAdminOp(r, &act, func() (err error) {
 		if invalid == nil {

@@ -41,7 +41,7 @@ const (
 )
 
 var submitShareActionSpec = actionSpec[types.SubmitShareRequest]{
-	route:        types.RouteRestore,
+	route:        types.RouteSubmitRecoveryShare,
 	auditOp:      "operator.restore",
 	allowedRoles: []secret.Role{secret.RoleRestore},
 	timeout:      restoreTimeout,
@@ -56,25 +56,25 @@ func (a *Service) Actions() []Action {
 
 func (a *Service) clusterActions() []Action {
 	return []Action{
-		readAction(a, actionSpec[struct{}]{
+		newReadAction(a, actionSpec[struct{}]{
 			route:        types.RouteStatus,
 			httpMethod:   http.MethodGet,
 			auditOp:      "cluster.status",
 			allowedRoles: statusRoles,
-		}, func(ctx context.Context) (types.Status, error) { return a.cfg.Status(ctx), nil }),
-		writeActionNoResult(a, actionSpec[types.InitRequest]{
+		}, func(ctx context.Context) (types.Status, error) { return a.cfg.ClusterStatus(ctx), nil }),
+		newWriteActionNoResult(a, actionSpec[types.InitRequest]{
 			route:        types.RouteInit,
 			auditOp:      "cluster.initialise",
 			allowedRoles: bootstrapRoles,
 			auditDetail:  initAuditDetail,
 		}, a.cfg.KeyManager.Initialize),
-		readActionWithBody(a, actionSpec[types.AuditSearchRequest]{
-			route:        types.RouteAuditSearch,
-			auditOp:      "audit.search",
-			allowedRoles: auditorRoles,
-			timeout:      auditSearchTimeout,
-			auditDetail:  searchAuditDetail,
-			auditObject:  func(q types.AuditSearchRequest) string { return q.Path },
+		newReadActionWithBody(a, actionSpec[types.AuditSearchRequest]{
+			route:           types.RouteAuditSearch,
+			auditOp:         "audit.search",
+			allowedRoles:    auditorRoles,
+			timeout:         auditSearchTimeout,
+			auditDetail:     searchAuditDetail,
+			auditObjectName: func(q types.AuditSearchRequest) string { return q.Path },
 		}, a.searchAudit),
 	}
 }
@@ -82,26 +82,26 @@ func (a *Service) clusterActions() []Action {
 func (a *Service) sealActions() []Action {
 	keys := a.cfg.KeyManager
 	return []Action{
-		writeAction(a, actionSpec[types.RecoverRequest]{
-			route:        types.RouteRecover,
+		newWriteAction(a, actionSpec[types.RecoverRequest]{
+			route:        types.RouteExportRecoveryShares,
 			auditOp:      "operator.recover",
 			allowedRoles: recoveryRoles,
 			auditDetail:  recoverAuditDetail,
 		}, keys.RecoveryFiles),
-		writeActionNoResult(a, actionSpec[types.RecoveryWrittenRequest]{
-			route:        types.RouteRecoverWritten,
+		newWriteActionNoResult(a, actionSpec[types.RecoveryWrittenRequest]{
+			route:        types.RouteRecoverySharesWritten,
 			auditOp:      "operator.recover.written",
 			allowedRoles: recoveryRoles,
 			auditDetail:  recoveryWrittenAuditDetail,
 		}, keys.MarkRecoverySharesWritten),
-		writeAction(a, submitShareActionSpec, keys.SubmitRecoveryShare),
-		writeActionNoResult(a, actionSpec[types.SealRequest]{
+		newWriteAction(a, submitShareActionSpec, keys.SubmitRecoveryShare),
+		newWriteActionNoResult(a, actionSpec[types.SealRequest]{
 			route:        types.RouteSeal,
 			auditOp:      "operator.seal",
 			allowedRoles: superuserRoles,
 			auditDetail:  sealAuditDetail,
 		}, func(ctx context.Context, q types.SealRequest) error { return keys.SetSealed(ctx, true, q) }),
-		writeActionNoResult(a, actionSpec[types.SealRequest]{
+		newWriteActionNoResult(a, actionSpec[types.SealRequest]{
 			route:        types.RouteUnseal,
 			auditOp:      "operator.unseal",
 			allowedRoles: superuserRoles,
@@ -113,43 +113,43 @@ func (a *Service) sealActions() []Action {
 func (a *Service) keyringActions() []Action {
 	keys := a.cfg.KeyManager
 	return []Action{
-		readAction(a, actionSpec[struct{}]{
+		newReadAction(a, actionSpec[struct{}]{
 			route:        types.RouteKeys,
 			httpMethod:   http.MethodGet,
 			auditOp:      "key.status",
 			allowedRoles: readerRoles,
 		}, keys.KeyStatus),
-		writeActionNoResult(a, actionSpec[types.RotateRequest]{
+		newWriteActionNoResult(a, actionSpec[types.RotateRequest]{
 			route:        types.RouteKeyRotate,
 			auditOp:      "key.rotate",
 			allowedRoles: superuserRoles,
 			auditDetail:  rotateKeysAuditDetail,
 		}, keys.RotateKeys),
-		writeAction(a, actionSpec[types.PruneKeysRequest]{
+		newWriteAction(a, actionSpec[types.PruneKeysRequest]{
 			route:        types.RouteKeyPrune,
 			auditOp:      "key.prune",
 			allowedRoles: superuserRoles,
 			auditDetail:  pruneKeysAuditDetail,
 		}, keys.PruneKeys),
-		writeActionNoResult(a, actionSpec[types.RekeyRequest]{
+		newWriteActionNoResult(a, actionSpec[types.RekeyRequest]{
 			route:        types.RouteKeyRekey,
 			auditOp:      "key.rekey",
 			allowedRoles: superuserRoles,
 			timeout:      rekeyTimeout,
 			auditDetail:  rekeyAuditDetail,
 		}, keys.Rekey),
-		writeAction(a, actionSpec[struct{}]{
+		newWriteAction(a, actionSpec[struct{}]{
 			route:        types.RouteKeyRekeyCancel,
 			auditOp:      "key.rekey.cancel",
 			allowedRoles: superuserRoles,
 		}, func(ctx context.Context, _ struct{}) (types.CancelRekeyResponse, error) { return keys.CancelRekey(ctx) }),
-		readAction(a, actionSpec[struct{}]{
+		newReadAction(a, actionSpec[struct{}]{
 			route:        types.RouteKeepers,
 			httpMethod:   http.MethodGet,
 			auditOp:      "keeper.list",
 			allowedRoles: readerRoles,
 		}, func(ctx context.Context) (types.KeepersResponse, error) { return keys.ListKeepers(ctx, false) }),
-		readAction(a, actionSpec[struct{}]{
+		newReadAction(a, actionSpec[struct{}]{
 			route:        types.RouteKeepersVerify,
 			httpMethod:   http.MethodPost,
 			auditOp:      "keeper.verify",
@@ -161,20 +161,20 @@ func (a *Service) keyringActions() []Action {
 func (a *Service) archiveActions() []Action {
 	backup := a.cfg.Backup
 	return []Action{
-		readAction(a, actionSpec[struct{}]{
+		newReadAction(a, actionSpec[struct{}]{
 			route:        types.RouteSnapshots,
 			httpMethod:   http.MethodGet,
 			auditOp:      "snapshot.schedule",
 			allowedRoles: readerRoles,
 		}, backup.ScheduleStatus),
-		writeAction(a, actionSpec[types.JobRequest]{
+		newWriteAction(a, actionSpec[types.JobRequest]{
 			route:        types.RouteSnapshotSave,
 			auditOp:      "snapshot.save",
 			allowedRoles: superuserRoles,
 			timeout:      archiveJobWaitTimeout,
 			auditDetail:  archiveJobAuditDetail("snapshot "),
 		}, backup.SaveSnapshot),
-		writeAction(a, actionSpec[types.JobRequest]{
+		newWriteAction(a, actionSpec[types.JobRequest]{
 			route:        types.RouteSnapshotDrill,
 			auditOp:      "snapshot.drill",
 			allowedRoles: superuserRoles,
@@ -185,25 +185,25 @@ func (a *Service) archiveActions() []Action {
 }
 
 func (a *Service) membershipActions() []Action {
-	members := a.cfg.Members
+	members := a.cfg.MembershipChanger
 	return []Action{
-		writeActionNoResult(a, actionSpec[types.AddMemberRequest]{
+		newWriteActionNoResult(a, actionSpec[types.AddMemberRequest]{
 			route:        types.RouteMemberAdd,
 			auditOp:      "cluster.members.add",
 			allowedRoles: superuserRoles,
 			auditDetail:  addMemberAuditDetail,
 		}, members.Add),
-		writeActionNoResult(a, actionSpec[types.MemberRequest]{
-			route:        types.RouteMemberTransfer,
+		newWriteActionNoResult(a, actionSpec[types.MemberRequest]{
+			route:        types.RouteLeadershipTransfer,
 			auditOp:      "cluster.members.transfer",
 			allowedRoles: superuserRoles,
 			auditDetail:  memberAuditDetail,
 		}, members.Transfer),
-		writeActionNoResult(a, memberActionSpec(types.RouteMemberPromote, "promote"), members.Promote),
-		writeActionNoResult(a, memberActionSpec(types.RouteMemberDemote, "demote"), members.Demote),
-		writeActionNoResult(a, memberActionSpec(types.RouteMemberRemove, "remove"), members.Remove),
-		writeActionNoResult(a, memberActionSpec(types.RouteMemberDrain, "drain"), members.Drain),
-		writeActionNoResult(a, memberActionSpec(types.RouteMemberUndrain, "undrain"), members.Undrain),
+		newWriteActionNoResult(a, memberActionSpec(types.RouteMemberPromote, "promote"), members.Promote),
+		newWriteActionNoResult(a, memberActionSpec(types.RouteMemberDemote, "demote"), members.Demote),
+		newWriteActionNoResult(a, memberActionSpec(types.RouteMemberRemove, "remove"), members.Remove),
+		newWriteActionNoResult(a, memberActionSpec(types.RouteMemberDrain, "drain"), members.Drain),
+		newWriteActionNoResult(a, memberActionSpec(types.RouteMemberUndrain, "undrain"), members.Undrain),
 	}
 }
 
@@ -226,12 +226,12 @@ func memberActionSpec(route, change string) actionSpec[types.MemberRequest] {
 // Bounds of values in requests. The audit log may repeat values within these bounds.
 const (
 	maxPeerIDBytes            = 64
-	maxKeyPurposes            = 16 // there are six
-	maxPurposeBytes           = 16
+	maxKeyPurposesPerRequest  = 16 // there are six
+	maxKeyPurposeNameBytes    = 16
 	maxRecoveryRecipients     = 255 // a share set has at most as many shares
 	maxKeepers                = 255
 	maxKeeperNameBytes        = 255
-	maxAuditedKeeperNameBytes = 1024 // bytes of Keepers' names in a record
+	maxKeeperListBytesInAudit = 1024 // bytes of Keepers' names in a record
 	maxSPIFFEIDBytes          = 2048 // bytes of a SPIFFE id, by its specification
 )
 
@@ -240,7 +240,7 @@ func initAuditDetail(q types.InitRequest) (string, error) {
 	if q.AllowSingleShare {
 		detail += ", a single share allowed"
 	}
-	if q.NewCluster {
+	if q.AllowArchiveOfOtherCluster {
 		detail += ", beside the cluster of the archive"
 	}
 	return detail, nil
@@ -253,7 +253,7 @@ func recoverAuditDetail(q types.RecoverRequest) (string, error) {
 		fmt.Fprintln(h, to)
 	}
 	detail := fmt.Sprintf("recipients %d, SHA-256 of their lines %x", len(q.Recipients), h.Sum(nil))
-	if q.OneHolder {
+	if q.AllowSingleHolder {
 		detail += ", one holder allowed"
 	}
 	if len(q.Recipients) == 0 || len(q.Recipients) > maxRecoveryRecipients {
@@ -307,8 +307,8 @@ func appendForcedDetail(detail string, force bool) string {
 }
 
 func rotateKeysAuditDetail(q types.RotateRequest) (string, error) {
-	tooLong := func(p string) bool { return len(p) > maxPurposeBytes }
-	if len(q.Purposes) > maxKeyPurposes || slices.ContainsFunc(q.Purposes, tooLong) {
+	tooLong := func(p string) bool { return len(p) > maxKeyPurposeNameBytes }
+	if len(q.Purposes) > maxKeyPurposesPerRequest || slices.ContainsFunc(q.Purposes, tooLong) {
 		return "", secret.Invalid("purposes", "too many key purposes, or one is too long")
 	}
 	return strings.Join(q.Purposes, " "), nil
@@ -339,7 +339,7 @@ func rekeyAuditDetail(q types.RekeyRequest) (string, error) {
 	case slices.ContainsFunc(q.Keepers, wrong):
 		return detail, secret.Invalid("keepers", "a Keeper name is empty or too long")
 	}
-	if names := strings.Join(q.Keepers, " "); names != "" && len(names) <= maxAuditedKeeperNameBytes {
+	if names := strings.Join(q.Keepers, " "); names != "" && len(names) <= maxKeeperListBytesInAudit {
 		detail += ", Keepers " + names
 	}
 	return detail, nil
@@ -398,5 +398,5 @@ func memberAuditDetail(q types.MemberRequest) (string, error) {
 }
 
 func restoreIndexAuditDetail(plan types.RestorePlan) string {
-	return fmt.Sprintf(", restored at %d", plan.RestoredAt)
+	return fmt.Sprintf(", restored at %d", plan.RestoredAtIndex)
 }

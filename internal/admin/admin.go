@@ -91,12 +91,12 @@ type AuditSearcher interface {
 
 // Config has the store and the services of a Service.
 type Config struct {
-	Store         *store.Store
-	KeyManager    KeyManager
-	Backup        Backup
-	Members       MembershipChanger
-	AuditSearcher AuditSearcher
-	Status        func(context.Context) types.Status
+	Store             *store.Store
+	KeyManager        KeyManager
+	Backup            Backup
+	MembershipChanger MembershipChanger
+	AuditSearcher     AuditSearcher
+	ClusterStatus     func(context.Context) types.Status
 	// IsLeaderless, if set, reports whether this peer knows no leader now.
 	IsLeaderless func() bool
 }
@@ -145,7 +145,10 @@ func (a *Service) SubmitRecoveryShare(
 func (a *Service) ExportSnapshot(
 	ctx context.Context, r store.Request, openWriter func(size int64) (io.Writer, error),
 ) error {
-	return a.cfg.Store.RunAdminOp(r, &store.AdminOp{Op: "snapshot.export", Roles: superuserRoles}, func() error {
+	return a.cfg.Store.RunAdminOp(r, &store.AdminOp{
+		AuditOp:      "snapshot.export",
+		AllowedRoles: superuserRoles,
+	}, func() error {
 		return a.cfg.Backup.ExportSnapshot(ctx, openWriter)
 	})
 }
@@ -165,17 +168,22 @@ func (a *Service) RestoreArchive(
 	if q.Confirm == "" {
 		// The plan has names of secrets and policies, so its roles must be ones that may list both.
 		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{
-			Op:     "snapshot.plan",
-			Roles:  superuserRoles,
-			Object: object,
+			AuditOp:      "snapshot.plan",
+			AllowedRoles: superuserRoles,
+			ObjectName:   object,
 		}); err != nil {
 			return plan, err
 		}
 		return restore(ctx, q, progress)
 	}
-	act := store.AdminOp{Op: "snapshot.restore", Roles: superuserRoles, Object: object, Detail: "plan " + q.Confirm}
+	act := store.AdminOp{
+		AuditOp:      "snapshot.restore",
+		AllowedRoles: superuserRoles,
+		ObjectName:   object,
+		AuditDetail:  "plan " + q.Confirm,
+	}
 	if len(q.Confirm) > maxRestorePlanCodeBytes {
-		act.Detail = "plan that cannot be"
+		act.AuditDetail = "plan that cannot be"
 	}
 	err = a.cfg.Store.RunAdminOp(r, &act, func() error {
 		if len(q.Confirm) > maxRestorePlanCodeBytes {
@@ -183,7 +191,7 @@ func (a *Service) RestoreArchive(
 		}
 		plan, err = restore(ctx, q, progress)
 		if err == nil {
-			act.Detail += restoreIndexAuditDetail(plan)
+			act.AuditDetail += restoreIndexAuditDetail(plan)
 		}
 		return err
 	})
@@ -196,7 +204,7 @@ type restoreFunc = func(context.Context, types.RestoreArchiveRequest,
 // newSecretsRestoreFunc returns a restore of selected secrets. Each secret is an ordinary write of the caller
 // of r, with its own write id and its own records in the audit log.
 func (a *Service) newSecretsRestoreFunc(r store.Request) restoreFunc {
-	r.WriteID, r.ResponseIndex = store.WriteID{}, nil
+	r.WriteID, r.ResponseRaftIndexOut = store.WriteID{}, nil
 	put := func(ctx context.Context, path string, values secret.Values, expect secret.Version) error {
 		_, err := a.cfg.Store.PutSecret(ctx, r, path, values, &expect)
 		return err

@@ -43,17 +43,17 @@ func newFixture() *fixture {
 	w := new(fixture)
 	secrets := store.New(store.Config{
 		Machine:  fsm.New(fsm.Options{}),
-		Keys:     replica.Crypter{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})},
+		Crypter:  replica.Crypter{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})},
 		AuditLog: &w.log,
 		Logger:   slog.New(slog.DiscardHandler),
 	})
 	w.Service = admin.New(admin.Config{
-		Store:         secrets,
-		KeyManager:    fakeKeyManager{w},
-		Backup:        fakeBackup{w},
-		Members:       fakeMembers{w},
-		AuditSearcher: fakeAuditSearcher{w},
-		Status: func(context.Context) types.Status {
+		Store:             secrets,
+		KeyManager:        fakeKeyManager{w},
+		Backup:            fakeBackup{w},
+		MembershipChanger: fakeMembers{w},
+		AuditSearcher:     fakeAuditSearcher{w},
+		ClusterStatus: func(context.Context) types.Status {
 			w.recordCall("status")
 			return types.Status{Leader: "nexus-1"}
 		},
@@ -240,7 +240,7 @@ func (b fakeBackup) Restore(
 	_ context.Context, q types.RestoreArchiveRequest, _ func(types.RestoreProgress),
 ) (types.RestorePlan, error) {
 	b.w.recordCall("restore %q", q.Confirm)
-	return types.RestorePlan{RestoredAt: 9}, nil
+	return types.RestorePlan{RestoredAtIndex: 9}, nil
 }
 
 type fakeMembers struct{ w *fixture }
@@ -332,27 +332,27 @@ var cases = []struct {
 	{types.RouteSnapshots, nil, readerRoles, "schedule", "snapshot.schedule", "?"},
 	{
 		types.RouteInit,
-		types.InitRequest{Shares: 3, Threshold: 2, AllowSingleShare: true, NewCluster: true},
+		types.InitRequest{Shares: 3, Threshold: 2, AllowSingleShare: true, AllowArchiveOfOtherCluster: true},
 		[]secret.Role{secret.RoleSuperuser, secret.RoleBootstrap},
 		"initialize {Shares:3 Threshold:2 AllowSingleShare:true NewCluster:true}",
 		"cluster.initialise", "shares 3, threshold 2, a single share allowed, beside the cluster of the archive",
 	},
 	{
-		types.RouteRecover,
-		types.RecoverRequest{Recipients: []string{"age1a", "age1b"}, OneHolder: true},
+		types.RouteExportRecoveryShares,
+		types.RecoverRequest{Recipients: []string{"age1a", "age1b"}, AllowSingleHolder: true},
 		[]secret.Role{secret.RoleRecover},
 		"files 2", "operator.recover",
 		"recipients 2, SHA-256 of their lines a1f22ff735c8780191fc499234b33df9558a8cde629821cbbf4b6eb7ce9295bd, one " +
 			"holder allowed",
 	},
 	{
-		types.RouteRecoverWritten,
+		types.RouteRecoverySharesWritten,
 		types.RecoveryWrittenRequest{ShareSet: id},
 		[]secret.Role{secret.RoleRecover},
 		"written " + id, "operator.recover.written", "share set " + id,
 	},
 	{
-		types.RouteRestore,
+		types.RouteSubmitRecoveryShare,
 		types.SubmitShareRequest{Index: 2, Share: make([]byte, 32)},
 		[]secret.Role{secret.RoleRestore},
 		"share 2", "operator.restore", "",
@@ -397,7 +397,7 @@ var cases = []struct {
 		superuser, "remove n1",
 		"cluster.members.remove", "member n1, forced",
 	},
-	{types.RouteMemberTransfer, types.MemberRequest{}, superuser, "transfer ", "cluster.members.transfer", ""},
+	{types.RouteLeadershipTransfer, types.MemberRequest{}, superuser, "transfer ", "cluster.members.transfer", ""},
 	{types.RouteMemberDrain, member, superuser, "drain n1", "cluster.members.drain", "member n1"},
 	{types.RouteMemberUndrain, member, superuser, "undrain n1", "cluster.members.undrain", "member n1"},
 }
@@ -504,11 +504,11 @@ func TestInvalidRequests(t *testing.T) {
 		route   string
 		request any
 	}{
-		{types.RouteRecover, types.RecoverRequest{}},
-		{types.RouteRecover, types.RecoverRequest{Recipients: many}},
-		{types.RouteRecoverWritten, types.RecoveryWrittenRequest{ShareSet: long}},
-		{types.RouteRestore, types.SubmitShareRequest{Share: make([]byte, 31)}},
-		{types.RouteRestore, types.SubmitShareRequest{Share: make([]byte, 32), Set: []byte(long)}},
+		{types.RouteExportRecoveryShares, types.RecoverRequest{}},
+		{types.RouteExportRecoveryShares, types.RecoverRequest{Recipients: many}},
+		{types.RouteRecoverySharesWritten, types.RecoveryWrittenRequest{ShareSet: long}},
+		{types.RouteSubmitRecoveryShare, types.SubmitShareRequest{Share: make([]byte, 31)}},
+		{types.RouteSubmitRecoveryShare, types.SubmitShareRequest{Share: make([]byte, 32), Set: []byte(long)}},
 		{types.RouteSeal, types.SealRequest{Peer: long}},
 		{types.RouteKeyRotate, types.RotateRequest{Purposes: []string{long}}},
 		{types.RouteKeyRotate, types.RotateRequest{Purposes: many}},
@@ -524,14 +524,14 @@ func TestInvalidRequests(t *testing.T) {
 		{types.RouteMemberAdd, types.AddMemberRequest{Address: "host:1"}},
 		{types.RouteMemberPromote, types.MemberRequest{}},
 		{types.RouteMemberRemove, types.MemberRequest{ID: long}},
-		{types.RouteMemberTransfer, types.MemberRequest{ID: long}},
+		{types.RouteLeadershipTransfer, types.MemberRequest{ID: long}},
 	} {
 		w := newFixture()
 		role := secret.RoleSuperuser
-		if strings.HasPrefix(c.route, types.RouteRecover) {
+		if strings.HasPrefix(c.route, types.RouteExportRecoveryShares) {
 			role = secret.RoleRecover
 		}
-		if c.route == types.RouteRestore {
+		if c.route == types.RouteSubmitRecoveryShare {
 			role = secret.RoleRestore
 		}
 		if _, err := w.do(role, c.route, c.request); secret.CodeOf(err) != secret.CodeInvalid {
@@ -627,10 +627,10 @@ func TestActionsContinueAfterCallerDisconnects(t *testing.T) {
 		w := newFixture()
 		secrets := store.New(store.Config{AuditLog: &w.log})
 		actions := admin.New(admin.Config{
-			Store:      secrets,
-			KeyManager: contextCheckingKeyManager{fakeKeyManager{w}},
-			Backup:     fakeBackup{w},
-			Members:    fakeMembers{w},
+			Store:             secrets,
+			KeyManager:        contextCheckingKeyManager{fakeKeyManager{w}},
+			Backup:            fakeBackup{w},
+			MembershipChanger: fakeMembers{w},
 		}).Actions()
 		at := slices.IndexFunc(actions, func(a admin.Action) bool { return a.Route == types.RouteKeyRotate })
 		expired, cancel := context.WithTimeout(ctx, 0)

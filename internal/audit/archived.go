@@ -73,20 +73,20 @@ var (
 // ArchivedFile is a copy of a closed file of a peer's log.
 type ArchivedFile struct {
 	Name              string    // name of the copy, for findings
-	Peer              string    // peer that wrote the log
+	PeerID            string    // peer that wrote the log
 	UploadedAt        time.Time // time of the upload, as the store claims it
 	Incarnation       uint64    // the copies of one incarnation form one chain
 	FirstSeq, LastSeq uint64    // numbers of its records, according to the copy's name
-	// Read passes the whole content to read. ErrAltered and ErrMissing become findings. Other
+	// WithContent passes the whole content to read. ErrAltered and ErrMissing become findings. Other
 	// errors, including those of read, end the verification.
-	Read func(read func(io.Reader) error) error
+	WithContent func(read func(io.Reader) error) error
 }
 
 // ArchiveVerifyResult is the result of VerifyArchived for the copies of one peer's log.
 type ArchiveVerifyResult struct {
-	Report              VerifyReport
-	fileNameByEndAnchor map[ChainAnchor]string // points at which files end, with the names of their copies
-	latestFileEnds      map[ChainAnchor]string // these points of the newest incarnation
+	Report                     VerifyReport
+	fileNameByEndAnchor        map[ChainAnchor]string // points at which files end, with the names of their copies
+	newestIncarnationFileByEnd map[ChainAnchor]string // these points of the newest incarnation
 }
 
 // VerifyArchived checks the copies of a peer's log. Each file must be valid, and the files must
@@ -95,7 +95,7 @@ type ArchiveVerifyResult struct {
 //
 // The anchor, if not nil, belongs to the given incarnation. It proves that the newest copies are
 // complete only if they contain the anchored record. Otherwise only the log itself can show this
-// (VerifyLocal). The returned error concerns reading.
+// (VerifyLocalLog). The returned error concerns reading.
 func VerifyArchived(
 	peer string, archivedFiles []ArchivedFile, incarnation uint64, anchor *ChainAnchor,
 ) (*ArchiveVerifyResult, error) {
@@ -107,11 +107,11 @@ func VerifyArchived(
 	var c *chainVerifier
 	for i, p := range archivedFiles {
 		if i == 0 || p.Incarnation != archivedFiles[i-1].Incarnation {
-			next := &chainVerifier{validStartAnchors: a.fileNameByEndAnchor}
+			next := &chainVerifier{archivedFileByEndAnchor: a.fileNameByEndAnchor}
 			if c != nil {
 				next.report = c.report
 			}
-			c, a.latestFileEnds = next, map[ChainAnchor]string{}
+			c, a.newestIncarnationFileByEnd = next, map[ChainAnchor]string{}
 		}
 		var of *ChainAnchor
 		if p.Incarnation == incarnation {
@@ -130,7 +130,7 @@ func VerifyArchived(
 
 func (a *ArchiveVerifyResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile, anchor *ChainAnchor) error {
 	var s *fileScanResult
-	err := p.Read(func(r io.Reader) (err error) {
+	err := p.WithContent(func(r io.Reader) (err error) {
 		s, err = scanLines(p.Name, r, anchor)
 		if err == nil {
 			_, err = io.Copy(io.Discard, r) // reads the rest after an invalid line
@@ -151,10 +151,10 @@ func (a *ArchiveVerifyResult) verifyFile(c *chainVerifier, peer string, p Archiv
 		return err
 	}
 	if s.recordCount > 0 && len(s.findings) == 0 &&
-		(s.firstRecord.Seq != p.FirstSeq || s.lastAnchor.Count != p.LastSeq) || s.hasTornTail {
+		(s.firstRecord.Seq != p.FirstSeq || s.lastAnchor.RecordCount != p.LastSeq) || s.hasTornTail {
 		bad(FindingAltered,
 			fmt.Sprintf("the file has complete records %d to %d, which does not match its name: "+
-				"it was altered before it was archived", s.firstRecord.Seq, s.lastAnchor.Count))
+				"it was altered before it was archived", s.firstRecord.Seq, s.lastAnchor.RecordCount))
 	}
 	if s.recordCount > 0 && s.peer != peer {
 		bad(FindingForeign, fmt.Sprintf("the file's records belong to peer %q", s.peer))
@@ -162,20 +162,20 @@ func (a *ArchiveVerifyResult) verifyFile(c *chainVerifier, peer string, p Archiv
 	if s.anchorMatch == anchorMismatch {
 		bad(FindingAltered,
 			fmt.Sprintf("record %d is not the one that the cluster saw: the audit log was replaced or rewritten",
-				anchor.Count))
+				anchor.RecordCount))
 	}
 	c.addFile(p.Name, s)
-	a.fileNameByEndAnchor[s.lastAnchor], a.latestFileEnds[s.lastAnchor] = p.Name, p.Name
+	a.fileNameByEndAnchor[s.lastAnchor], a.newestIncarnationFileByEnd[s.lastAnchor] = p.Name, p.Name
 	return nil
 }
 
-// VerifyLocal is Verify for the log itself, with two differences. If older files were moved away,
+// VerifyLocalLog is Verify for the log itself, with two differences. If older files were moved away,
 // the log may begin where a copy ends. And the log must contain everything that was copied, from
 // its first record on.
 //
 // current reports whether the newest copies are of the cluster's current incarnation. If they are
 // older, the peer may have begun a new log, which need not contain the copied records.
-func (a *ArchiveVerifyResult) VerifyLocal(
+func (a *ArchiveVerifyResult) VerifyLocalLog(
 	dir string, anchor *ChainAnchor, isCurrentIncarnation bool,
 ) (VerifyReport, error) {
 	v, err := verifyDir(dir, anchor, a.fileNameByEndAnchor)
@@ -184,9 +184,10 @@ func (a *ArchiveVerifyResult) VerifyLocal(
 	}
 	var lost ChainAnchor // first copied point that is missing in the log
 	reaches := uint64(0)
-	for at := range a.latestFileEnds {
-		reaches = max(reaches, at.Count)
-		if at.Count >= v.firstSeq && !v.fileEnds[at] && (lost.Count == 0 || at.Count < lost.Count) {
+	for at := range a.newestIncarnationFileByEnd {
+		reaches = max(reaches, at.RecordCount)
+		if at.RecordCount >= v.firstSeq && !v.fileEndAnchors[at] &&
+			(lost.RecordCount == 0 || at.RecordCount < lost.RecordCount) {
 			lost = at
 		}
 	}
@@ -194,14 +195,15 @@ func (a *ArchiveVerifyResult) VerifyLocal(
 		v.report.Findings = append(v.report.Findings, IntegrityFinding{Kind: kind, Detail: detail})
 	}
 	switch {
-	case lost.Count > v.report.Count:
+	case lost.RecordCount > v.report.LastSeq:
 		bad(FindingMissing,
 			fmt.Sprintf("the audit log ends at record %d, but the archive has records up to %d: the log was truncated",
-				v.report.Count, reaches))
-	case lost.Count > 0:
+				v.report.LastSeq, reaches))
+	case lost.RecordCount > 0:
 		bad(FindingAltered,
 			fmt.Sprintf("the records up to %d differ from the archived copy %s: "+
-				"the audit log was truncated, replaced or rewritten", lost.Count, a.latestFileEnds[lost]))
+				"the audit log was truncated, replaced or rewritten", lost.RecordCount,
+				a.newestIncarnationFileByEnd[lost]))
 	}
 	return v.report, nil
 }

@@ -36,7 +36,7 @@ func archivedCopies(t *testing.T, dir string, incarnation uint64) (parts []audit
 			Incarnation: incarnation,
 			FirstSeq:    first,
 			LastSeq:     last,
-			Read:        func(read func(io.Reader) error) error { return read(bytes.NewReader(b)) },
+			WithContent: func(read func(io.Reader) error) error { return read(bytes.NewReader(b)) },
 		})
 	}
 	return parts
@@ -73,18 +73,18 @@ func TestVerifyArchived(t *testing.T) {
 	}
 	local := func(what string, parts []audit.ArchivedFile, dir string, current bool, kind string) {
 		t.Helper()
-		r, err := verifyArchived(t, parts).VerifyLocal(dir, nil, current)
+		r, err := verifyArchived(t, parts).VerifyLocalLog(dir, nil, current)
 		if err != nil {
 			t.Fatal(err)
 		}
 		wantFinding(t, what, r, kind)
 	}
 	with, err := audit.VerifyArchived("nexus-1", all, 1, &anchor)
-	if err != nil || !with.Report.Anchored {
+	if err != nil || !with.Report.ChainReachesAnchor {
 		t.Errorf("%+v, %v", with, err)
 	}
 	wantFinding(t, "whole", with.Report, "")
-	anchor.Head[0]++
+	anchor.HeadHash[0]++
 	if with, err = audit.VerifyArchived("nexus-1", all, 1, &anchor); err != nil {
 		t.Fatal(err)
 	}
@@ -105,12 +105,12 @@ func TestVerifyArchived(t *testing.T) {
 		audit.ErrMissing: audit.FindingMissing,
 	} {
 		bad := append([]audit.ArchivedFile{}, all...)
-		bad[2].Read = func(func(io.Reader) error) error { return err }
+		bad[2].WithContent = func(func(io.Reader) error) error { return err }
 		wantFinding(t, err.Error(), verifyArchived(t, bad).Report, kind)
 	}
 	lost := errors.New("the store is away")
 	bad := append([]audit.ArchivedFile{}, all...)
-	bad[2].Read = func(func(io.Reader) error) error { return lost }
+	bad[2].WithContent = func(func(io.Reader) error) error { return lost }
 	if _, err := audit.VerifyArchived("nexus-1", bad, 1, nil); !errors.Is(err, lost) {
 		t.Errorf("the store's error: %v", err)
 	}
@@ -225,7 +225,7 @@ func TestTruncatedArchivedFile(t *testing.T) {
 			Incarnation: 1,
 			FirstSeq:    1,
 			LastSeq:     2,
-			Read: func(read func(io.Reader) error) error {
+			WithContent: func(read func(io.Reader) error) error {
 				return read(io.MultiReader(bytes.NewBufferString(begin), iotest.ErrReader(lost)))
 			},
 		}
@@ -242,7 +242,7 @@ func singleRecordFile(incarnation, seq uint64, text string) audit.ArchivedFile {
 		Incarnation: incarnation,
 		FirstSeq:    seq,
 		LastSeq:     seq,
-		Read: func(read func(io.Reader) error) error {
+		WithContent: func(read func(io.Reader) error) error {
 			if text == "" {
 				return audit.ErrAltered
 			}
@@ -283,11 +283,11 @@ func TestArchivedFilesFormOneChain(t *testing.T) {
 		for _, f := range r.Findings {
 			got += f.Kind + " "
 		}
-		if got != c.want || r.Files != 2 || !strings.Contains(fmt.Sprint(r.Findings), c.says) {
+		if got != c.want || r.FileCount != 2 || !strings.Contains(fmt.Sprint(r.Findings), c.says) {
 			t.Errorf("%s: %+v", name, r)
 		}
 	}
-	if r := verifyArchived(t, nil).Report; r.Peer != "nexus-1" || r.Files != 0 {
+	if r := verifyArchived(t, nil).Report; r.Peer != "nexus-1" || r.FileCount != 0 {
 		t.Errorf("without copies: %+v", r)
 	}
 }
@@ -299,7 +299,7 @@ func TestLocalLogIsComparedFromItsFirstRecord(t *testing.T) {
 		singleRecordFile(1, 2, lines[1]), singleRecordFile(1, 1, lines[0]),
 	}), t.TempDir()
 	wantFinding(t, "copies in any order", a.Report, "")
-	if _, err := a.VerifyLocal(dir, nil, true); err == nil {
+	if _, err := a.VerifyLocalLog(dir, nil, true); err == nil {
 		t.Error("a directory without a log passes")
 	}
 	for text, want := range map[string]string{
@@ -307,7 +307,7 @@ func TestLocalLogIsComparedFromItsFirstRecord(t *testing.T) {
 		chainedLines(audit.Record{GrantedBy: "x"}): "to 1 differ from the archived copy 1/1",
 	} {
 		writeLogFile(t, dir, 1, text)
-		r, err := a.VerifyLocal(dir, nil, true)
+		r, err := a.VerifyLocalLog(dir, nil, true)
 		if err != nil || !strings.Contains(fmt.Sprint(r.Findings), want) {
 			t.Errorf("%+v, %v; want %q", r, err, want)
 		}
@@ -332,7 +332,7 @@ func TestCopiesAreOrderedByIncarnation(t *testing.T) {
 	r := verifyArchived(t, []audit.ArchivedFile{
 		singleRecordFile(2, 1, one), singleRecordFile(1, 2, two), singleRecordFile(1, 1, one),
 	}).Report
-	if len(r.Findings) > 0 || r.Count != 1 || r.Files != 3 {
+	if len(r.Findings) > 0 || r.LastSeq != 1 || r.FileCount != 3 {
 		t.Errorf("%+v", r)
 	}
 }
@@ -342,7 +342,7 @@ func TestArchivedFileReadErrors(t *testing.T) {
 	t.Parallel()
 	failing := func(err error) []audit.ArchivedFile {
 		return []audit.ArchivedFile{
-			{Name: "copy", FirstSeq: 1, LastSeq: 7, Read: func(read func(io.Reader) error) error {
+			{Name: "copy", FirstSeq: 1, LastSeq: 7, WithContent: func(read func(io.Reader) error) error {
 				return read(iotest.ErrReader(fmt.Errorf("object: %w", err)))
 			}},
 		}

@@ -16,7 +16,7 @@ import (
 
 func openLog(t *testing.T, dir string, fileBytes int64) *audit.Log {
 	t.Helper()
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: fileBytes})
+	log, err := audit.Open(audit.Config{Dir: dir, PeerID: "nexus-1", MaxFileBytes: fileBytes})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -79,7 +79,7 @@ func editFile(t *testing.T, path string, change func([]byte) []byte) {
 func TestRecordOfMaximumSize(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	config := audit.Config{Dir: dir, Peer: "nexus-1", Now: func() time.Time { return time.Unix(1, 0) }}
+	config := audit.Config{Dir: dir, PeerID: "nexus-1", Now: func() time.Time { return time.Unix(1, 0) }}
 	log, err := audit.Open(config)
 	if err != nil {
 		t.Fatal(err)
@@ -114,8 +114,9 @@ func TestChainAcrossFilesAndRestarts(t *testing.T) {
 	log := openLog(t, dir, 2000)
 	anchor := takeAnchor(t, log)
 	report := verify(t, dir, &anchor)
-	if len(report.Findings) != 0 || !report.Anchored || report.Count != anchor.Count || report.Files < 5 ||
-		report.Records != report.Count {
+	if len(report.Findings) != 0 || !report.ChainReachesAnchor || report.LastSeq != anchor.RecordCount ||
+		report.FileCount < 5 ||
+		report.VerifiedRecordCount != report.LastSeq {
 		t.Fatalf("%+v", report)
 	}
 	if parsed, err := audit.ParseAnchor(anchor.String()); err != nil || parsed != anchor {
@@ -217,7 +218,7 @@ func TestTornLastLineIsCutOff(t *testing.T) {
 		log = openLog(t, dir, 0)
 		appendRecords(t, log, 5)
 		log.Close()
-		if report := verify(t, dir, nil); len(report.Findings) != 0 || report.Records != 11 {
+		if report := verify(t, dir, nil); len(report.Findings) != 0 || report.VerifiedRecordCount != 11 {
 			t.Errorf("%s: %+v", name, report)
 		}
 	}
@@ -243,7 +244,7 @@ func TestHoleInTheTail(t *testing.T) {
 		})
 		log = openLog(t, dir, 0)
 		kept := log.RecordCount()
-		if kept <= anchor.Count || kept >= 1000 {
+		if kept <= anchor.RecordCount || kept >= 1000 {
 			t.Errorf("of 2000 records there are %d", kept)
 		}
 		appendRecords(t, log, 5)
@@ -251,7 +252,7 @@ func TestHoleInTheTail(t *testing.T) {
 			t.Errorf("what was durable is said to be lost: %v", err)
 		}
 		log.Close()
-		if report := verify(t, dir, &anchor); len(report.Findings) != 0 || report.Count != kept+5 {
+		if report := verify(t, dir, &anchor); len(report.Findings) != 0 || report.LastSeq != kept+5 {
 			t.Errorf("%+v", report)
 		}
 		aside, err := filepath.Glob(filepath.Join(dir, "*.torn-at-*"))
@@ -275,12 +276,12 @@ func TestAnchorBehindAHoleDoesNotCount(t *testing.T) {
 	log.Close()
 	editFile(t, logFiles(t, dir)[0], func(b []byte) []byte {
 		lines := bytes.SplitAfter(b, []byte("\n"))
-		real := lines[anchor.Count-1]
-		forged := bytes.Join(lines[:anchor.Count-2], nil) // without one record
+		real := lines[anchor.RecordCount-1]
+		forged := bytes.Join(lines[:anchor.RecordCount-2], nil) // without one record
 		return append(append(forged, 0, 0, '\n'), real...)
 	})
-	if report := verify(t, dir, &anchor); report.Anchored || len(report.Findings) == 0 {
-		t.Errorf("a log without record %d passes: %+v", anchor.Count-1, report)
+	if report := verify(t, dir, &anchor); report.ChainReachesAnchor || len(report.Findings) == 0 {
+		t.Errorf("a log without record %d passes: %+v", anchor.RecordCount-1, report)
 	}
 	log = openLog(t, dir, 0)
 	defer log.Close()
@@ -305,12 +306,12 @@ func TestAnchorBehindAGapDoesNotCount(t *testing.T) {
 	})
 	// A later file, so that Open does not look into the damaged one.
 	after := fmt.Sprintf("{\"seq\":%d,\"peer\":\"nexus-1\",\"op\":\"audit.file\",\"format\":1,\"prev\":\"%x\"}\n",
-		anchor.Count+1, anchor.Head)
-	if err := os.WriteFile(filepath.Join(dir, fmt.Sprintf("audit-%020d.jsonl", anchor.Count+1)), []byte(after),
+		anchor.RecordCount+1, anchor.HeadHash)
+	if err := os.WriteFile(filepath.Join(dir, fmt.Sprintf("audit-%020d.jsonl", anchor.RecordCount+1)), []byte(after),
 		0o600); err != nil {
 		t.Fatal(err)
 	}
-	if report := verify(t, dir, &anchor); report.Anchored || len(report.Findings) == 0 {
+	if report := verify(t, dir, &anchor); report.ChainReachesAnchor || len(report.Findings) == 0 {
 		t.Errorf("a log without a record passes: %+v", report)
 	}
 	log = openLog(t, dir, 2000)
@@ -326,18 +327,18 @@ func TestTruncationBeforeChainBreakIsDetected(t *testing.T) {
 	log := openLog(t, dir, 0)
 	appendRecords(t, log, 10)
 	anchor := takeAnchor(t, log)
-	anchor.Count, anchor.Head[0] = anchor.Count+5, anchor.Head[0]+1 // of records that are gone
+	anchor.RecordCount, anchor.HeadHash[0] = anchor.RecordCount+5, anchor.HeadHash[0]+1 // of records that are gone
 	if ok, err := log.ReconcileWithAnchor(anchor); ok || err != nil {
 		t.Fatal(ok, err)
 	}
 	appendRecords(t, log, 5)
 	anchor = takeAnchor(t, log)
 	log.Close()
-	if report := verify(t, dir, &anchor); len(report.Findings) != 1 || !report.Anchored {
+	if report := verify(t, dir, &anchor); len(report.Findings) != 1 || !report.ChainReachesAnchor {
 		t.Fatalf("the recorded break alone: %+v", report)
 	}
 	editFile(t, logFiles(t, dir)[0], func(b []byte) []byte { return b[:bytes.LastIndexByte(b[:len(b)-1], '\n')+1] })
-	if report := verify(t, dir, &anchor); len(report.Findings) != 2 || report.Anchored {
+	if report := verify(t, dir, &anchor); len(report.Findings) != 2 || report.ChainReachesAnchor {
 		t.Errorf("a record was cut before the break: %+v", report)
 	}
 }
@@ -369,7 +370,7 @@ func TestInterruptedRotation(t *testing.T) {
 				log := openLog(t, dir, 400)
 				appendRecords(t, log, 5)
 				anchor := takeAnchor(t, log)
-				if report := verify(t, dir, &anchor); len(report.Findings) != 0 || !report.Anchored {
+				if report := verify(t, dir, &anchor); len(report.Findings) != 0 || !report.ChainReachesAnchor {
 					t.Fatalf("%+v", report)
 				}
 			})
@@ -387,7 +388,7 @@ func TestOpenRefusesADamagedChain(t *testing.T) {
 		return bytes.Replace(b, []byte(`"allow"`), []byte(`"xllow"`), 1)
 	})
 	before, _ := os.ReadFile(logFiles(t, dir)[0])
-	if _, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"}); err == nil ||
+	if _, err := audit.Open(audit.Config{Dir: dir, PeerID: "nexus-1"}); err == nil ||
 		!strings.Contains(err.Error(), "spikectl audit verify") {
 		t.Fatal(err)
 	}
@@ -396,7 +397,7 @@ func TestOpenRefusesADamagedChain(t *testing.T) {
 	}
 	other := t.TempDir()
 	openLog(t, other, 0).Close()
-	if _, err := audit.Open(audit.Config{Dir: other, Peer: "nexus-2"}); err == nil {
+	if _, err := audit.Open(audit.Config{Dir: other, PeerID: "nexus-2"}); err == nil {
 		t.Fatal("another peer's log was continued")
 	}
 }
@@ -418,12 +419,13 @@ func TestReconcile(t *testing.T) {
 		t.Fatal(ok, err)
 	}
 	appendRecords(t, log, 1)
-	if log.RecordCount() <= anchor.Count {
-		t.Fatalf("count %d fell behind the anchor %d", log.RecordCount(), anchor.Count)
+	if log.RecordCount() <= anchor.RecordCount {
+		t.Fatalf("count %d fell behind the anchor %d", log.RecordCount(), anchor.RecordCount)
 	}
 	next := takeAnchor(t, log)
 	report := verify(t, dir, &next)
-	if len(report.Findings) != 1 || !strings.Contains(report.Findings[0].Detail, "broken") || !report.Anchored {
+	if len(report.Findings) != 1 || !strings.Contains(report.Findings[0].Detail, "broken") ||
+		!report.ChainReachesAnchor {
 		t.Fatalf("%+v", report)
 	}
 }
@@ -437,17 +439,17 @@ func TestReconcileNewLog(t *testing.T) {
 	dir := t.TempDir()
 	log = openLog(t, dir, 0)
 	appendRecords(t, log, 2)
-	if ok, err := log.ReconcileWithAnchor(anchor); ok || err != nil || !log.IsNew() {
-		t.Fatal(ok, err, log.IsNew())
+	if ok, err := log.ReconcileWithAnchor(anchor); ok || err != nil || !log.WasEmptyAtOpen() {
+		t.Fatal(ok, err, log.WasEmptyAtOpen())
 	}
 	report := verify(t, dir, nil)
 	if len(report.Findings) != 1 ||
 		!strings.Contains(report.Findings[0].Detail, "begun anew after the cluster's anchor "+anchor.String()) ||
-		report.Count <= anchor.Count {
+		report.LastSeq <= anchor.RecordCount {
 		t.Fatalf("%+v", report)
 	}
 	log.Close()
-	if openLog(t, dir, 0).IsNew() {
+	if openLog(t, dir, 0).WasEmptyAtOpen() {
 		t.Error("a log that goes on was begun")
 	}
 }
@@ -510,7 +512,7 @@ func TestConcurrentAppends(t *testing.T) {
 		t.Fatal("no anchor came due")
 	}
 	anchor := takeAnchor(t, log)
-	if report := verify(t, dir, &anchor); len(report.Findings) != 0 || report.Records < 1600 {
+	if report := verify(t, dir, &anchor); len(report.Findings) != 0 || report.VerifiedRecordCount < 1600 {
 		t.Fatalf("%+v", report)
 	}
 }
@@ -520,7 +522,8 @@ func FuzzVerify(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		dir := t.TempDir()
 		os.WriteFile(filepath.Join(dir, "audit-00000000000000000001.jsonl"), b, 0o600)
-		if report, err := audit.Verify(dir, nil); err == nil && len(report.Findings) == 0 && report.Records == 0 {
+		if report, err := audit.Verify(dir, nil); err == nil && len(report.Findings) == 0 &&
+			report.VerifiedRecordCount == 0 {
 			t.Fatal("a log without records was found good")
 		}
 	})
@@ -529,7 +532,7 @@ func FuzzVerify(f *testing.F) {
 func BenchmarkAppend(b *testing.B) {
 	for _, durable := range []bool{false, true} {
 		b.Run(fmt.Sprintf("durable=%v", durable), func(b *testing.B) {
-			log, err := audit.Open(audit.Config{Dir: b.TempDir(), Peer: "nexus-1"})
+			log, err := audit.Open(audit.Config{Dir: b.TempDir(), PeerID: "nexus-1"})
 			if err != nil {
 				b.Fatal(err)
 			}
@@ -556,7 +559,7 @@ func BenchmarkAppend(b *testing.B) {
 func TestOpenRejectsLogOfAnotherOwner(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	begin := func(peer string) (*audit.Log, error) { return audit.Open(audit.Config{Dir: dir, Peer: peer}) }
+	begin := func(peer string) (*audit.Log, error) { return audit.Open(audit.Config{Dir: dir, PeerID: peer}) }
 	a, err := begin("a")
 	if err != nil {
 		t.Fatal(err)

@@ -14,7 +14,7 @@ const firstFile, secondFile = "audit-*01.jsonl", "audit-*02.jsonl"
 // openFunc returns an operation that opens the log in dir. The log ends with the test.
 func openFunc(t *testing.T, dir string) func() error {
 	return func() error {
-		log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"})
+		log, err := audit.Open(audit.Config{Dir: dir, PeerID: "nexus-1"})
 		if err == nil {
 			t.Cleanup(func() { log.Close() })
 		}

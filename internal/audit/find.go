@@ -27,9 +27,9 @@ type Query struct {
 	Paths []string
 	// Prefix widens Paths: a secret also matches if its path is Prefix, or below it. See MatchesPrefix.
 	Prefix string
-	// Decrypt returns the path of a Record.EncryptedPath. If it is nil or fails, that name matches every Prefix.
-	Decrypt func(name string) (string, error) `json:"-"`
-	Caller  string                            // SPIFFE id; "" matches every caller
+	// DecryptPath returns the path of a Record.EncryptedPath. If it is nil or fails, that name matches every Prefix.
+	DecryptPath func(name string) (string, error) `json:"-"`
+	Caller      string                            // SPIFFE id; "" matches every caller
 	// Since and Until bound the time of the records, both included. A zero Until means now.
 	Since, Until time.Time
 	After        uint64 // number of the last record that was searched before
@@ -41,19 +41,19 @@ func (q Query) MatchesPrefix(path string) bool {
 	return ok && q.Prefix != "" && (rest == "" || rest[0] == '/' || strings.HasSuffix(q.Prefix, "/"))
 }
 
-// Overlaps reports whether q asks for a part of a period. A zero time leaves that end open.
-func (q Query) Overlaps(from, until time.Time) bool {
+// OverlapsPeriod reports whether q asks for a part of a period. A zero time leaves that end open.
+func (q Query) OverlapsPeriod(from, until time.Time) bool {
 	return (until.IsZero() || !until.Before(q.Since)) && (q.Until.IsZero() || !from.After(q.Until))
 }
 
-// IsBeforeRange reports whether t is so long before q.Since that no earlier record of its log can match.
-func (q Query) IsBeforeRange(t time.Time) bool {
-	return !t.IsZero() && t.Before(q.Since.Add(-maxClockSkew))
+// IsBeforeTimeRange reports whether t is so long before q.Since that no earlier record of its log can match.
+func (q Query) IsBeforeTimeRange(t time.Time) bool {
+	return !t.IsZero() && t.Before(q.Since.Add(-maxClockStepBack))
 }
 
-// IsAfterRange reports whether t is so long after q.Until that no later record of its log can match.
-func (q Query) IsAfterRange(t time.Time) bool {
-	return !q.Until.IsZero() && t.After(q.Until.Add(maxClockSkew))
+// IsAfterTimeRange reports whether t is so long after q.Until that no later record of its log can match.
+func (q Query) IsAfterTimeRange(t time.Time) bool {
+	return !q.Until.IsZero() && t.After(q.Until.Add(maxClockStepBack))
 }
 
 // Page is a part of the answer to a Query.
@@ -75,15 +75,15 @@ type Page struct {
 
 // Bounds of one Page.
 const (
-	maxPageRecords   = 500
-	maxPageBytes     = 1 << 20  // of records that match
-	maxPageScanBytes = 64 << 20 // of records that were searched
-	maxPageFiles     = 2048
+	maxPageRecords         = 500
+	maxPageBytes           = 1 << 20  // of records that match
+	maxBytesScannedPerPage = 64 << 20 // of records that were searched
+	maxFilesScannedPerPage = 2048
 )
 
-// maxClockSkew is how far the clock of a peer may go back. Files are skipped only if they are older or newer
+// maxClockStepBack is how far the clock of a peer may go back. Files are skipped only if they are older or newer
 // by more than that.
-const maxClockSkew = time.Hour
+const maxClockStepBack = time.Hour
 
 // Find returns the next records of the log in dir that match q. The log may be in use. Find does not
 // notice files that are absent: FindMissingRanges does. The returned error concerns reading.
@@ -103,7 +103,7 @@ func Find(ctx context.Context, dir string, q Query) (Page, error) {
 	f := newFinder(ctx, q)
 	f.page.OldestSeq, f.page.OldestTime = first.Seq, first.Time
 	for i := start; i < len(files); i++ {
-		if late, err := startsAfterRange(files[i:], q); err != nil {
+		if late, err := startsAfterTimeRange(files[i:], q); err != nil {
 			return f.page, err
 		} else if late {
 			break
@@ -111,7 +111,7 @@ func Find(ctx context.Context, dir string, q Query) (Page, error) {
 		if err := f.scanFile(files[i]); err != nil {
 			return f.page, err
 		}
-		if f.isPageFull || i-start >= maxPageFiles {
+		if f.isPageFull || i-start >= maxFilesScannedPerPage {
 			if f.page.LastSeq <= q.After {
 				return f.page, fmt.Errorf("%s: %w", filepath.Base(files[i]), ErrDamaged)
 			}
@@ -133,7 +133,7 @@ func Scan(ctx context.Context, content io.Reader, q Query) (Page, error) {
 	return f.page, err
 }
 
-// findStartFile returns the index of the first file that may have records for q. Here and in startsAfterRange, two
+// findStartFile returns the index of the first file that may have records for q. Here and in startsAfterTimeRange, two
 // files must agree, so that one moment of a wrong clock hides no records.
 func findStartFile(files []string, q Query) (_ int, failed error) {
 	isEarly := func(i int) bool {
@@ -141,7 +141,7 @@ func findStartFile(files []string, q Query) (_ int, failed error) {
 		if err != nil {
 			failed = err
 		}
-		return q.IsBeforeRange(r.Time)
+		return q.IsBeforeTimeRange(r.Time)
 	}
 	start := sort.Search(len(files)-1, func(i int) bool {
 		return FirstSeqFromName(files[i+1]) > q.After+1 && !(isEarly(i+1) && isEarly(i))
@@ -149,13 +149,13 @@ func findStartFile(files []string, q Query) (_ int, failed error) {
 	return start, failed
 }
 
-// startsAfterRange reports whether files begin after the period of q.
-func startsAfterRange(files []string, q Query) (bool, error) {
+// startsAfterTimeRange reports whether files begin after the period of q.
+func startsAfterTimeRange(files []string, q Query) (bool, error) {
 	if q.Until.IsZero() {
 		return false, nil
 	}
 	for _, path := range files[:min(2, len(files))] {
-		if r, err := readFirstRecord(path); err != nil || !q.IsAfterRange(r.Time) {
+		if r, err := readFirstRecord(path); err != nil || !q.IsAfterTimeRange(r.Time) {
 			return false, err
 		}
 	}
@@ -193,7 +193,7 @@ type recordFinder struct {
 	// A matching line has caller, and one of paths or a matching name. So most lines need no decoding.
 	encodedCaller              []byte
 	encodedPaths               [][]byte
-	encryptedPathMatches       map[string]bool // results of hasMatchingEncryptedPath
+	isMatchByEncryptedPath     map[string]bool // results of hasMatchingEncryptedPath
 	reader                     *bufio.Reader
 	page                       Page
 	matchedBytes, scannedBytes int // bytes that matched, and that were searched
@@ -202,10 +202,10 @@ type recordFinder struct {
 
 func newFinder(ctx context.Context, q Query) *recordFinder {
 	f := &recordFinder{
-		Query:                q,
-		ctx:                  ctx,
-		encryptedPathMatches: map[string]bool{},
-		reader:               bufio.NewReaderSize(nil, maxLineBytes),
+		Query:                  q,
+		ctx:                    ctx,
+		isMatchByEncryptedPath: map[string]bool{},
+		reader:                 bufio.NewReaderSize(nil, maxLineBytes),
 	}
 	f.page.LastSeq = q.After
 	if q.Caller != "" {
@@ -218,8 +218,8 @@ func newFinder(ctx context.Context, q Query) *recordFinder {
 		f.encodedPaths = append(f.encodedPaths, bytes.TrimSuffix(encodeField("path", q.Prefix), []byte(`"`)))
 	}
 	if len(f.encodedPaths) > 0 {
-		f.encodedPaths = append(f.encodedPaths, encodeField("phase", PhaseSeriesStart),
-			encodeField("phase", PhaseSeriesEnd))
+		f.encodedPaths = append(f.encodedPaths, encodeField("phase", PhaseDenialSeriesStart),
+			encodeField("phase", PhaseDenialSeriesEnd))
 	}
 	return f
 }
@@ -262,7 +262,7 @@ func (f *recordFinder) scan(content io.Reader) error {
 		if len(last) > 0 && !isChainedTo(line, last) {
 			f.page.IsDamaged = true
 		}
-		if f.isPageFull = f.scannedBytes >= maxPageScanBytes || f.matchedBytes >= maxPageBytes ||
+		if f.isPageFull = f.scannedBytes >= maxBytesScannedPerPage || f.matchedBytes >= maxPageBytes ||
 			len(f.page.Records) >= maxPageRecords; f.isPageFull {
 			break
 		}
@@ -303,7 +303,7 @@ func (f *recordFinder) matchLine(line []byte) {
 		return
 	}
 	switch {
-	case len(f.encodedPaths) > 0 && !named && !r.IsSeries() && !slices.Contains(f.Paths, r.Path) &&
+	case len(f.encodedPaths) > 0 && !named && !r.IsDenialSeries() && !slices.Contains(f.Paths, r.Path) &&
 		!f.MatchesPrefix(r.Path):
 	case f.Caller != "" && r.Caller != f.Caller:
 	case r.Time.Before(f.Since), !f.Until.IsZero() && r.Time.After(f.Until):
@@ -319,15 +319,15 @@ func (f *recordFinder) hasMatchingEncryptedPath(line []byte) bool {
 		return false
 	}
 	_, name, ok := bytes.Cut(line, []byte(`,"name":"`))
-	if !ok || f.Decrypt == nil {
+	if !ok || f.DecryptPath == nil {
 		return ok
 	}
 	name, _, _ = bytes.Cut(name, []byte(`"`))
-	matches, known := f.encryptedPathMatches[string(name)]
+	matches, known := f.isMatchByEncryptedPath[string(name)]
 	if !known {
-		path, err := f.Decrypt(string(name))
+		path, err := f.DecryptPath(string(name))
 		matches = err != nil || f.MatchesPrefix(path)
-		f.encryptedPathMatches[string(name)] = matches
+		f.isMatchByEncryptedPath[string(name)] = matches
 	}
 	return matches
 }

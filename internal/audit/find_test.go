@@ -45,7 +45,7 @@ func TestFind(t *testing.T) {
 	now := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	log, err := audit.Open(audit.Config{
 		Dir:          dir,
-		Peer:         "nexus-1",
+		PeerID:       "nexus-1",
 		MaxFileBytes: 40_000,
 		Now:          func() time.Time { now = now.Add(time.Minute); return now },
 	})
@@ -63,7 +63,7 @@ func TestFind(t *testing.T) {
 			RequestID: fmt.Sprint(i),
 		}
 		if i%1000 == 7 {
-			r.Phase, r.Path, r.Decision = audit.PhaseSeriesStart, "1.9", audit.DecisionDeny
+			r.Phase, r.Path, r.Decision = audit.PhaseDenialSeriesStart, "1.9", audit.DecisionDeny
 		}
 		if err := log.Append(r, false); err != nil {
 			t.Fatal(err)
@@ -133,7 +133,7 @@ func TestFindAfterTheClockWentBack(t *testing.T) {
 	now := start
 	log, err := audit.Open(audit.Config{
 		Dir:          dir,
-		Peer:         "nexus-1",
+		PeerID:       "nexus-1",
 		MaxFileBytes: 1,
 		Now:          func() time.Time { return now },
 	})
@@ -259,9 +259,13 @@ func TestEndOfASeriesMatchesEveryPath(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	writeLogFile(t, dir, 1,
-		chainedLines(audit.Record{}, audit.Record{Time: time.Unix(1, 0).UTC(), Phase: audit.PhaseSeriesEnd, Count: 7}))
+		chainedLines(audit.Record{}, audit.Record{
+			Time:              time.Unix(1, 0).UTC(),
+			Phase:             audit.PhaseDenialSeriesEnd,
+			SeriesDenialCount: 7,
+		}))
 	got, _, _ := findAllPages(t, dir, audit.Query{Paths: []string{"a"}})
-	if len(got) != 1 || got[0].Count != 7 {
+	if len(got) != 1 || got[0].SeriesDenialCount != 7 {
 		t.Errorf("%+v", got)
 	}
 }

@@ -40,11 +40,11 @@ func FindMissingRanges(
 		}
 	}
 	add := func(h MissingRecordRange) {
-		if (h.Break || h.First <= h.Last) && q.Overlaps(h.From, h.Until) {
+		if (h.Break || h.First <= h.Last) && q.OverlapsPeriod(h.From, h.Until) {
 			gaps = append(gaps, h)
 		}
 	}
-	end := min(len(files), start+maxPageFiles+2)
+	end := min(len(files), start+maxFilesScannedPerPage+2)
 	for i := start; i < end; i++ {
 		if first := FirstSeqFromName(files[i]); first > checkedSeq {
 			h, err := findMissingRangeBefore(files[i], files[:i])

@@ -11,28 +11,30 @@ const GatewayStateFolder = "audit/"
 
 // GatewayState is what the cluster knows about the log of an S3 gateway.
 type GatewayState struct {
-	Location string      `json:"location"` // host and directory of the log
-	IsOpen   bool        `json:"open"`     // whether its gateway runs, or has not stopped in order
-	Anchor   ChainAnchor `json:"anchor"`
-	Updated  time.Time   `json:"updated"`
+	LogLocation string      `json:"location"` // host and directory of the log
+	IsLogOpen   bool        `json:"open"`     // whether its gateway runs, or has not stopped in order
+	Anchor      ChainAnchor `json:"anchor"`
+	UpdatedAt   time.Time   `json:"updated"`
 
-	Archived     ChainAnchor `json:"archived"`              // last record in the archive
-	ArchivedTime time.Time   `json:"archivedTime,omitzero"` // time of that record
-	ArchiveDue   time.Time   `json:"archiveDue,omitzero"`   // time by which the next records should be there
+	ArchivedAnchor         ChainAnchor `json:"archived"`              // last record in the archive
+	LastArchivedRecordTime time.Time   `json:"archivedTime,omitzero"` // time of that record
+	NextArchiveDueAt       time.Time   `json:"archiveDue,omitzero"`   // time by which the next records should be there
 
-	Losses []GatewayLoss `json:"losses,omitempty"` // oldest first
+	RecordLosses []GatewayRecordLoss `json:"losses,omitempty"` // oldest first
 }
 
-// GatewayLoss says that a log was found cut, altered or wiped. Records from First to Last may be affected.
-type GatewayLoss struct {
-	First uint64    `json:"first"` // first record that was not in the archive then
-	Last  uint64    `json:"last"`  // last record of the log then
-	From  time.Time `json:"from,omitzero"`
-	Found time.Time `json:"found"`
+// GatewayRecordLoss says that a log was found cut, altered or wiped. Records from First to Last may be affected.
+type GatewayRecordLoss struct {
+	FirstSeq      uint64    `json:"first"` // first record that was not in the archive then
+	LastSeq       uint64    `json:"last"`  // last record of the log then
+	AffectedSince time.Time `json:"from,omitzero"`
+	DetectedAt    time.Time `json:"found"`
 }
 
 // HasUnarchivedRecords reports whether the archive lacks anchored records, besides the one that opens a file.
-func (s GatewayState) HasUnarchivedRecords() bool { return s.Anchor.Count > s.Archived.Count+1 }
+func (s GatewayState) HasUnarchivedRecords() bool {
+	return s.Anchor.RecordCount > s.ArchivedAnchor.RecordCount+1
+}
 
 // SecretFields returns the state as its secret has it.
 func (s GatewayState) SecretFields() (map[string]string, error) {

@@ -37,14 +37,14 @@ func FuzzLines(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text string, n uint64, when int64) {
 		checkSameAsJSON(t, Record{
-			Seq:      n,
-			Time:     time.Unix(0, when).UTC(),
-			Peer:     text,
-			Caller:   text,
-			Op:       text,
-			Detail:   text,
-			Count:    n,
-			PrevHash: text,
+			Seq:               n,
+			Time:              time.Unix(0, when).UTC(),
+			Peer:              text,
+			Caller:            text,
+			Op:                text,
+			Detail:            text,
+			SeriesDenialCount: n,
+			PrevHash:          text,
 		})
 	})
 }
@@ -59,8 +59,8 @@ func checkSameAsJSON(t *testing.T, r Record) {
 // Existing logs have these words, so they must not change.
 func TestFormatConstantsAreStable(t *testing.T) {
 	got := strings.Join([]string{
-		PhaseDecision, PhaseIntent, PhaseOutcome, PhaseSeriesStart, PhaseSeriesEnd,
-		DecisionAllow, DecisionDeny, DecisionRefuse, OpFileStart, OpChainBreak, OpSeriesEnd,
+		PhaseDecision, PhaseIntent, PhaseOutcome, PhaseDenialSeriesStart, PhaseDenialSeriesEnd,
+		DecisionAllow, DecisionDeny, DecisionRefuse, OpFileStart, OpChainBreak, OpDenialSeriesEnd,
 	}, " ")
 	if got != "decision intent outcome series counted allow deny refuse "+
 		"audit.file audit.break audit.counted" {

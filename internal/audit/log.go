@@ -18,11 +18,11 @@ import (
 	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
-// DefaultFileBytes is the size at which the log closes a file and begins the next one.
-const DefaultFileBytes = 64 << 20
+// DefaultMaxFileBytes is the size at which the log closes a file and begins the next one.
+const DefaultMaxFileBytes = 64 << 20
 
-// maxPendingBytes bounds the bytes that wait for a disk that does not accept them.
-const maxPendingBytes = 4 << 20
+// maxUnwrittenBytes bounds the bytes that wait for a disk that does not accept them.
+const maxUnwrittenBytes = 4 << 20
 
 // diskHangTimeout is the time after which a write or an fsync in progress counts as a failure.
 const diskHangTimeout = 10 * time.Second
@@ -33,12 +33,12 @@ const RecordsPerAnchor = 1024
 // Config has the settings of a Log.
 type Config struct {
 	Dir          string // created with mode 0700
-	Peer         string // peer that writes the log; part of each record
-	MaxFileBytes int64  // size at which a new file begins; 0 means DefaultFileBytes
+	PeerID       string // peer that writes the log; part of each record
+	MaxFileBytes int64  // size at which a new file begins; 0 means DefaultMaxFileBytes
 	Now          func() time.Time
-	// ReservedBytes, if set, returns the number of bytes that the log leaves free on its file system. Only
+	// MinFreeDiskBytes, if set, returns the number of bytes that the log leaves free on its file system. Only
 	// outcomes and the log's own records may use them.
-	ReservedBytes func() int64
+	MinFreeDiskBytes func() int64
 }
 
 // Log is an open audit log. It is safe for concurrent use.
@@ -48,10 +48,10 @@ type Log struct {
 
 	mu                   sync.Mutex    // guards the next fields
 	chainHead            ChainAnchor   // count and hash of the last chained record
-	isNew                bool          // Open found no record
-	pendingChunks        []recordChunk // chained but unwritten records; the last chunk accepts more
-	pendingBytes         int           // bytes in chunks, and in the write in progress
-	fileSize             int64         // size of the current file after the chunks are written
+	wasEmptyAtOpen       bool          // Open found no record
+	unwrittenChunks      []recordChunk // chained but unwritten records; the last chunk accepts more
+	unwrittenBytes       int           // bytes in chunks, and in the write in progress
+	fileSizeAfterFlush   int64         // size of the current file after the chunks are written
 	anchoredRecordCount  uint64        // count at the last anchor
 	fatalErr             error         // permanent error: a failed fsync, or the log is closed
 	writeErr             error         // error of the last write; nil after a successful one
@@ -66,14 +66,14 @@ type Log struct {
 
 	writeBatcher, syncBatcher callCoalescer
 	file                      *os.File // owned by the write in progress, which holds writing.run
-	writtenBytes              int64    // number of complete bytes in file; owned like file
+	fileWrittenBytes          int64    // number of complete bytes in file; owned like file
 	hasPartialWrite           bool     // file may end with a partial write; owned like file
 }
 
 // recordChunk is a sequence of records for one file.
 type recordChunk struct {
-	newFile string // if set, close the current file and create this one first
-	bytes   []byte
+	rotateToFile string // if set, close the current file and create this one first
+	bytes        []byte
 }
 
 // ErrDamaged means that the existing files do not form a valid chain.
@@ -102,7 +102,7 @@ var ErrWriteDeferred = errors.New("the audit record will be written once the dis
 // see scanLines.
 func Open(cfg Config) (*Log, error) {
 	if cfg.MaxFileBytes <= 0 {
-		cfg.MaxFileBytes = DefaultFileBytes
+		cfg.MaxFileBytes = DefaultMaxFileBytes
 	}
 	if cfg.Now == nil {
 		cfg.Now = time.Now
@@ -170,18 +170,18 @@ func (l *Log) resumeChain() error {
 			return err
 		}
 	}
-	l.isNew = true
+	l.wasEmptyAtOpen = true
 	l.rotate("")
 	return nil
 }
 
-// IsNew reports whether Open found no records and began the log.
-func (l *Log) IsNew() bool { return l.isNew }
+// WasEmptyAtOpen reports whether Open found no records and began the log.
+func (l *Log) WasEmptyAtOpen() bool { return l.wasEmptyAtOpen }
 
 // reopen opens a file for appending if its chain is valid.
 func (l *Log) reopen(path string, scan *fileScanResult) error {
-	if scan.peer != "" && scan.peer != l.cfg.Peer {
-		return fmt.Errorf("%s belongs to peer %q, not to %q: %w", path, scan.peer, l.cfg.Peer, ErrWrongPeer)
+	if scan.peer != "" && scan.peer != l.cfg.PeerID {
+		return fmt.Errorf("%s belongs to peer %q, not to %q: %w", path, scan.peer, l.cfg.PeerID, ErrWrongPeer)
 	}
 	if len(scan.findings) > 0 || scan.peer == "" {
 		return fmt.Errorf("%s: %w", path, ErrDamaged)
@@ -191,15 +191,17 @@ func (l *Log) reopen(path string, scan *fileScanResult) error {
 		return err
 	}
 	if scan.hasDataAfterTear {
-		err = saveTornTail(file, scan.validBytes)
+		err = saveTornTail(file, scan.completeRecordBytes)
 	}
 	if err == nil {
-		err = errors.Join(file.Truncate(scan.validBytes), rewriteFile(file, scan.validBytes), seekEnd(file))
+		err = errors.Join(file.Truncate(scan.completeRecordBytes), rewriteFileForSync(file, scan.completeRecordBytes),
+			seekEnd(file))
 	}
 	if err != nil {
 		return errors.Join(err, file.Close())
 	}
-	l.file, l.writtenBytes, l.fileSize, l.chainHead = file, scan.validBytes, scan.validBytes, scan.lastAnchor
+	l.file, l.fileWrittenBytes, l.fileSizeAfterFlush, l.chainHead = file, scan.completeRecordBytes,
+		scan.completeRecordBytes, scan.lastAnchor
 	l.fileFirstSeq = scan.firstRecord.Seq
 	return nil
 }
@@ -216,10 +218,10 @@ func saveTornTail(file *os.File, from int64) (err error) {
 	return errors.Join(err, aside.Sync(), aside.Close(), durable.SyncDir(filepath.Dir(file.Name())))
 }
 
-// rewriteFile writes the content of a file again, so that the next fsync covers all of it. After a
+// rewriteFileForSync writes the content of a file again, so that the next fsync covers all of it. After a
 // failed fsync in an earlier process, the kernel may show pages that it has not written and never
 // will.
-func rewriteFile(file *os.File, size int64) error {
+func rewriteFileForSync(file *os.File, size int64) error {
 	page := make([]byte, 1<<20)
 	for at := int64(0); at < size; at += int64(len(page)) {
 		page = page[:min(int64(len(page)), size-at)]
@@ -245,8 +247,8 @@ func (l *Log) Append(r Record, durable bool) error {
 	return err
 }
 
-// FailureCount returns the number of failed calls of Append.
-func (l *Log) FailureCount() uint64 { return l.failedAppends.Load() }
+// FailedAppendCount returns the number of failed calls of Append.
+func (l *Log) FailedAppendCount() uint64 { return l.failedAppends.Load() }
 
 // SyncCount returns the number of fsyncs that callers have waited for. Concurrent callers share one.
 func (l *Log) SyncCount() uint64 { return l.syncCount.Load() }
@@ -257,14 +259,14 @@ func (l *Log) appendRecord(r Record, durable bool) error {
 		l.mu.Unlock()
 		return err
 	}
-	if l.bytesUntilSpaceCheck <= 0 && l.cfg.ReservedBytes != nil && r.Phase != PhaseOutcome {
+	if l.bytesUntilSpaceCheck <= 0 && l.cfg.MinFreeDiskBytes != nil && r.Phase != PhaseOutcome {
 		l.mu.Unlock()
 		if err := l.checkDiskSpace(); err != nil {
 			return err
 		}
 		return l.appendRecord(r, durable)
 	}
-	if l.pendingBytes > maxPendingBytes && r.Phase != PhaseOutcome {
+	if l.unwrittenBytes > maxUnwrittenBytes && r.Phase != PhaseOutcome {
 		l.mu.Unlock()
 		// No record is added until the disk has taken those that wait.
 		if err := l.flush(false); err != nil {
@@ -272,14 +274,14 @@ func (l *Log) appendRecord(r Record, durable bool) error {
 		}
 		return l.appendRecord(r, durable)
 	}
-	if l.fileSize >= l.cfg.MaxFileBytes {
+	if l.fileSizeAfterFlush >= l.cfg.MaxFileBytes {
 		l.rotate("")
 	}
 	if !l.appendToChain(r) {
 		l.mu.Unlock()
 		return fmt.Errorf("audit: a record of the operation %s is longer than %d bytes", r.Op, maxLineBytes)
 	}
-	if l.chainHead.Count-l.anchoredRecordCount >= RecordsPerAnchor {
+	if l.chainHead.RecordCount-l.anchoredRecordCount >= RecordsPerAnchor {
 		l.requestAnchor()
 	}
 	l.mu.Unlock()
@@ -292,7 +294,7 @@ func (l *Log) appendRecord(r Record, durable bool) error {
 // Rotate closes the current file, unless it has only its opening record.
 func (l *Log) Rotate() error {
 	l.mu.Lock()
-	if l.fatalErr != nil || l.chainHead.Count == l.fileFirstSeq {
+	if l.fatalErr != nil || l.chainHead.RecordCount == l.fileFirstSeq {
 		defer l.mu.Unlock()
 		return l.fatalErr
 	}
@@ -304,12 +306,12 @@ func (l *Log) Rotate() error {
 // appendToChain sets the number, the time and the hash of r, and adds r to the last chunk. It returns false,
 // and adds nothing, if readers would take so long a line for damage. The caller holds mu.
 func (l *Log) appendToChain(r Record) bool {
-	r.Seq, r.Time, r.Peer = l.chainHead.Count+1, l.cfg.Now().UTC(), l.cfg.Peer
-	r.PrevHash = hex.EncodeToString(l.chainHead.Head[:])
-	if len(l.pendingChunks) == 0 {
-		l.pendingChunks = append(l.pendingChunks, recordChunk{})
+	r.Seq, r.Time, r.Peer = l.chainHead.RecordCount+1, l.cfg.Now().UTC(), l.cfg.PeerID
+	r.PrevHash = hex.EncodeToString(l.chainHead.HeadHash[:])
+	if len(l.unwrittenChunks) == 0 {
+		l.unwrittenChunks = append(l.unwrittenChunks, recordChunk{})
 	}
-	open := &l.pendingChunks[len(l.pendingChunks)-1]
+	open := &l.unwrittenChunks[len(l.unwrittenChunks)-1]
 	before := len(open.bytes)
 	open.bytes = r.appendLine(open.bytes)
 	if len(open.bytes)-before >= maxLineBytes {
@@ -318,23 +320,23 @@ func (l *Log) appendToChain(r Record) bool {
 	}
 	l.chainHead = ChainAnchor{r.Seq, sha256.Sum256(open.bytes[before:])}
 	open.bytes = append(open.bytes, '\n')
-	l.pendingBytes += len(open.bytes) - before
-	l.fileSize += int64(len(open.bytes) - before)
+	l.unwrittenBytes += len(open.bytes) - before
+	l.fileSizeAfterFlush += int64(len(open.bytes) - before)
 	l.bytesUntilSpaceCheck -= int64(len(open.bytes) - before)
 	return true
 }
 
 // rotate begins a new file, with an opening record. The caller holds mu.
 func (l *Log) rotate(breakDetail string) {
-	l.pendingChunks = append(l.pendingChunks, recordChunk{
-		newFile: filepath.Join(l.cfg.Dir, fileName(l.chainHead.Count+1)),
+	l.unwrittenChunks = append(l.unwrittenChunks, recordChunk{
+		rotateToFile: filepath.Join(l.cfg.Dir, fileName(l.chainHead.RecordCount+1)),
 	})
-	l.fileSize, l.fileFirstSeq = 0, l.chainHead.Count+1
+	l.fileSizeAfterFlush, l.fileFirstSeq = 0, l.chainHead.RecordCount+1
 	if breakDetail != "" {
-		l.appendToChain(Record{Op: OpChainBreak, Format: FormatVersion, Detail: breakDetail})
+		l.appendToChain(Record{Op: OpChainBreak, FormatVersion: FormatVersion, Detail: breakDetail})
 		return
 	}
-	l.appendToChain(Record{Op: OpFileStart, Format: FormatVersion})
+	l.appendToChain(Record{Op: OpFileStart, FormatVersion: FormatVersion})
 }
 
 func (l *Log) flush(durable bool) error {
@@ -348,8 +350,8 @@ func (l *Log) flush(durable bool) error {
 // write passes everything that was chained so far to the operating system.
 func (l *Log) write() error {
 	l.mu.Lock()
-	chunks := l.pendingChunks
-	l.pendingChunks = nil
+	chunks := l.unwrittenChunks
+	l.unwrittenChunks = nil
 	failed := l.fatalErr
 	l.mu.Unlock()
 	if failed != nil {
@@ -359,8 +361,8 @@ func (l *Log) write() error {
 	for i := range chunks {
 		if err := l.writeChunk(&chunks[i]); err != nil {
 			l.mu.Lock() // keep the rest, in order, for the next attempt
-			l.pendingChunks = append(chunks[i:], l.pendingChunks...)
-			l.pendingBytes -= written
+			l.unwrittenChunks = append(chunks[i:], l.unwrittenChunks...)
+			l.unwrittenBytes -= written
 			l.writeErr = fmt.Errorf("the audit log cannot be written: %w", err)
 			err = l.writeErr
 			l.mu.Unlock()
@@ -369,7 +371,7 @@ func (l *Log) write() error {
 		written += len(chunks[i].bytes)
 	}
 	l.mu.Lock()
-	l.pendingBytes -= written
+	l.unwrittenBytes -= written
 	l.writeErr = nil
 	l.mu.Unlock()
 	return nil
@@ -379,36 +381,36 @@ func (l *Log) writeChunk(c *recordChunk) error {
 	// A failed write may have left a part of a line. Remove it, or the next record would continue
 	// that line.
 	if l.hasPartialWrite {
-		if err := errors.Join(l.file.Truncate(l.writtenBytes), seekEnd(l.file)); err != nil {
+		if err := errors.Join(l.file.Truncate(l.fileWrittenBytes), seekEnd(l.file)); err != nil {
 			return err
 		}
 		l.hasPartialWrite = false
 	}
-	if c.newFile != "" {
+	if c.rotateToFile != "" {
 		if l.file != nil {
 			if err := l.file.Sync(); err != nil {
 				return l.markSyncFailed(err)
 			}
 		}
-		next, err := os.OpenFile(c.newFile, os.O_CREATE|os.O_EXCL|os.O_RDWR, 0o600)
+		next, err := os.OpenFile(c.rotateToFile, os.O_CREATE|os.O_EXCL|os.O_RDWR, 0o600)
 		if err != nil {
 			return err
 		}
 		if err := durable.SyncDir(l.cfg.Dir); err != nil {
-			return errors.Join(err, next.Close(), os.Remove(c.newFile))
+			return errors.Join(err, next.Close(), os.Remove(c.rotateToFile))
 		}
 		if l.file != nil {
 			if err := l.file.Close(); err != nil {
-				return errors.Join(err, next.Close(), os.Remove(c.newFile))
+				return errors.Join(err, next.Close(), os.Remove(c.rotateToFile))
 			}
 		}
-		l.file, l.writtenBytes, c.newFile = next, 0, ""
+		l.file, l.fileWrittenBytes, c.rotateToFile = next, 0, ""
 	}
 	if _, err := l.file.Write(c.bytes); err != nil {
 		l.hasPartialWrite = true
 		return err
 	}
-	l.writtenBytes += int64(len(c.bytes))
+	l.fileWrittenBytes += int64(len(c.bytes))
 	return nil
 }
 
@@ -449,7 +451,7 @@ func (l *Log) SyncAndGetAnchor() (ChainAnchor, error) {
 		return ChainAnchor{}, err
 	}
 	l.mu.Lock()
-	l.anchoredRecordCount = max(l.anchoredRecordCount, at.Count)
+	l.anchoredRecordCount = max(l.anchoredRecordCount, at.RecordCount)
 	l.mu.Unlock()
 	return at, nil
 }
@@ -469,7 +471,7 @@ func (l *Log) requestAnchor() {
 func (l *Log) RecordCount() uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.chainHead.Count
+	return l.chainHead.RecordCount
 }
 
 // Err returns the reason why the log accepts no records now, or nil. The error is permanent, or it
@@ -480,7 +482,7 @@ func (l *Log) Err() error {
 	if err := cmp.Or(l.fatalErr, l.writeErr, l.diskFullErr); err != nil {
 		return err
 	}
-	if max(l.writeBatcher.elapsed(), l.syncBatcher.elapsed()) > diskHangTimeout {
+	if max(l.writeBatcher.currentRunDuration(), l.syncBatcher.currentRunDuration()) > diskHangTimeout {
 		return fmt.Errorf("the audit log cannot be written: its disk has not responded for %s", diskHangTimeout)
 	}
 	return nil
@@ -498,7 +500,7 @@ const newLogDetailPrefix = "begun anew"
 // OpChainBreak record that describes the break. Its count continues after the anchor. Verify reports the
 // break from then on.
 func (l *Log) ReconcileWithAnchor(anchor ChainAnchor) (ok bool, err error) {
-	if anchor.Count == 0 {
+	if anchor.RecordCount == 0 {
 		return true, nil
 	}
 	found, err := containsAnchor(l.cfg.Dir, anchor)
@@ -507,9 +509,9 @@ func (l *Log) ReconcileWithAnchor(anchor ChainAnchor) (ok bool, err error) {
 	}
 	l.mu.Lock()
 	had := l.chainHead
-	l.chainHead.Count = max(l.chainHead.Count, anchor.Count)
+	l.chainHead.RecordCount = max(l.chainHead.RecordCount, anchor.RecordCount)
 	detail := fmt.Sprintf("the chain of this log did not lead to the cluster's anchor %s; it ended at %s", anchor, had)
-	if l.isNew {
+	if l.wasEmptyAtOpen {
 		detail = fmt.Sprintf("%s after the cluster's anchor %s: the previous log was not here",
 			newLogDetailPrefix, anchor)
 	}
@@ -535,20 +537,20 @@ func (l *Log) Close() error {
 // callCoalescer lets concurrent callers share one run of a function.
 type callCoalescer struct {
 	runMu    sync.Mutex // held during a run
-	mu       sync.Mutex // guards next and began
+	mu       sync.Mutex // guards the fields below
 	nextCall *coalescedCall
-	// startedAt is the start of the current run; zero between runs.
-	startedAt time.Time
+	// runningCallStartedAt is the start of the current run; zero between runs.
+	runningCallStartedAt time.Time
 }
 
-// elapsed returns how long the current run has taken so far, or 0.
-func (c *callCoalescer) elapsed() time.Duration {
+// currentRunDuration returns how long the current run has taken so far, or 0.
+func (c *callCoalescer) currentRunDuration() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.startedAt.IsZero() {
+	if c.runningCallStartedAt.IsZero() {
 		return 0
 	}
-	return time.Since(c.startedAt)
+	return time.Since(c.runningCallStartedAt)
 }
 
 type coalescedCall struct {
@@ -571,11 +573,11 @@ func (c *callCoalescer) runCoalesced(f func() error) error {
 	c.runMu.Lock() // while this waits, other callers join r
 	defer c.runMu.Unlock()
 	c.mu.Lock()
-	c.nextCall, c.startedAt = nil, time.Now()
+	c.nextCall, c.runningCallStartedAt = nil, time.Now()
 	c.mu.Unlock()
 	r.err = f()
 	c.mu.Lock()
-	c.startedAt = time.Time{}
+	c.runningCallStartedAt = time.Time{}
 	c.mu.Unlock()
 	close(r.done)
 	return r.err

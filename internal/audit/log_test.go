@@ -26,15 +26,15 @@ func TestAnchorsAreDue(t *testing.T) {
 	}
 	for range 2 {
 		since := takeAnchor(t, log)
-		for log.RecordCount() < since.Count+audit.RecordsPerAnchor-1 {
+		for log.RecordCount() < since.RecordCount+audit.RecordsPerAnchor-1 {
 			appendRecords(t, log, 1)
 		}
 		if due() {
-			t.Errorf("due after %d records", log.RecordCount()-since.Count)
+			t.Errorf("due after %d records", log.RecordCount()-since.RecordCount)
 		}
 		appendRecords(t, log, 1)
 		if !due() || due() {
-			t.Errorf("not due once after %d records", log.RecordCount()-since.Count)
+			t.Errorf("not due once after %d records", log.RecordCount()-since.RecordCount)
 		}
 	}
 }
@@ -45,8 +45,8 @@ func TestRefusedRecordsAreCounted(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "audit")
 	log := openLog(t, dir, 0)
 	appendRecords(t, log, 3)
-	if log.FailureCount() != 0 || log.Err() != nil {
-		t.Error(log.FailureCount(), log.Err())
+	if log.FailedAppendCount() != 0 || log.Err() != nil {
+		t.Error(log.FailedAppendCount(), log.Err())
 	}
 	log.Close()
 	for range 3 {
@@ -54,8 +54,8 @@ func TestRefusedRecordsAreCounted(t *testing.T) {
 			t.Error("a closed log took a record")
 		}
 	}
-	if log.FailureCount() != 3 || log.Err() == nil {
-		t.Errorf("%d failures; %v", log.FailureCount(), log.Err())
+	if log.FailedAppendCount() != 3 || log.Err() == nil {
+		t.Errorf("%d failures; %v", log.FailedAppendCount(), log.Err())
 	}
 	if _, err := log.SyncAndGetAnchor(); err == nil {
 		t.Error("a closed log gave an anchor")
@@ -129,7 +129,7 @@ func TestOpenThatCannotResume(t *testing.T) {
 		if err := os.Symlink("none/none", broken); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"}); !errors.Is(err, os.ErrNotExist) {
+		if _, err := audit.Open(audit.Config{Dir: dir, PeerID: "nexus-1"}); !errors.Is(err, os.ErrNotExist) {
 			t.Fatalf("%s: %v", obstacle, err)
 		}
 		if after, err := os.ReadFile(path); err != nil || !bytes.Equal(before, after) {
@@ -164,7 +164,7 @@ func TestOpenKeepsAFileWithOneBadLine(t *testing.T) {
 	} {
 		dir := t.TempDir()
 		path := writeLogFile(t, dir, 1, text)
-		_, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"})
+		_, err := audit.Open(audit.Config{Dir: dir, PeerID: "nexus-1"})
 		if !errors.Is(err, audit.ErrDamaged) || string(readAllFiles(t, dir)[path]) != text {
 			t.Errorf("%.40q: %v", text, err)
 		}
@@ -176,13 +176,15 @@ func TestReconcileWithoutTheAnchoredFile(t *testing.T) {
 	dir := t.TempDir()
 	writeLogFile(t, dir, 5, chainedLines(audit.Record{Seq: 5}))
 	log := openLog(t, dir, 0)
-	if ok, err := log.ReconcileWithAnchor(audit.ChainAnchor{Count: 1}); ok || err != nil || log.RecordCount() != 6 {
+	if ok, err := log.ReconcileWithAnchor(audit.ChainAnchor{RecordCount: 1}); ok || err != nil ||
+		log.RecordCount() != 6 {
 		t.Error("without the file:", ok, err, log.RecordCount())
 	}
 	if err := os.RemoveAll(dir); err != nil {
 		t.Fatal(err)
 	}
-	if ok, err := log.ReconcileWithAnchor(audit.ChainAnchor{Count: 1}); ok || err == nil || log.RecordCount() != 6 {
+	if ok, err := log.ReconcileWithAnchor(audit.ChainAnchor{RecordCount: 1}); ok || err == nil ||
+		log.RecordCount() != 6 {
 		t.Error("without the directory:", ok, err, log.RecordCount())
 	}
 }

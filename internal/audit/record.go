@@ -14,13 +14,13 @@ const (
 	PhaseDecision = "decision" // a read or a refusal, which has only one record
 	PhaseIntent   = "intent"   // recorded before a change is proposed
 	PhaseOutcome  = "outcome"  // result of the change, with its Raft index
-	// PhasePending says that the caller was told "unknown". The outcome follows when the peer knows it.
-	PhasePending = "pending"
-	// PhaseSeriesStart marks a refusal that opens a series. The caller's next refusals get no records. One
-	// record of PhaseSeriesEnd ends the series, with the same RequestID and the Count of all. If it is
+	// PhaseOutcomePending says that the caller was told "unknown". The outcome follows when the peer knows it.
+	PhaseOutcomePending = "pending"
+	// PhaseDenialSeriesStart marks a refusal that opens a series. The caller's next refusals get no records. One
+	// record of PhaseDenialSeriesEnd ends the series, with the same RequestID and the Count of all. If it is
 	// missing, the series is still open, or a crash lost the count.
-	PhaseSeriesStart = "series"
-	PhaseSeriesEnd   = "counted"
+	PhaseDenialSeriesStart = "series"
+	PhaseDenialSeriesEnd   = "counted"
 )
 
 // Decisions about a request.
@@ -28,16 +28,16 @@ const (
 	DecisionAllow  = "allow"
 	DecisionDeny   = "deny"   // this caller may not do it
 	DecisionRefuse = "refuse" // not for lack of rights: the peer is sealed or not ready, or the request is invalid
-	// DecisionUnknown means that the change may have been made. Refuse is never recorded for such a change.
-	DecisionUnknown = "unknown"
+	// DecisionOutcomeUnknown means that the change may have been made. Refuse is never recorded for such a change.
+	DecisionOutcomeUnknown = "unknown"
 )
 
 // Operations of the log itself.
 const (
 	OpFileStart  = "audit.file"  // first record of each file
 	OpChainBreak = "audit.break" // a new chain begins here; see Detail
-	// OpSeriesEnd ends a series of refusals; see PhaseSeriesStart.
-	OpSeriesEnd = "audit.counted"
+	// OpDenialSeriesEnd ends a series of refusals; see PhaseDenialSeriesStart.
+	OpDenialSeriesEnd = "audit.counted"
 )
 
 // Record is one line of the log. The Log sets Seq, Time, Peer and PrevHash.
@@ -60,27 +60,29 @@ type Record struct {
 	Result        string `json:"result,omitempty"`  // outcome: "ok" or an error code
 	Version       uint64 `json:"version,omitempty"` // outcome of a write: the new version
 	// Raft index of the view used for the decision, or of the change.
-	Index  uint64 `json:"index,omitempty"`
-	Detail string `json:"detail,omitempty"` // more about the operation
-	Count  uint64 `json:"count,omitempty"`  // refusals in a series, the opening one included
+	RaftIndex         uint64 `json:"index,omitempty"`
+	Detail            string `json:"detail,omitempty"` // more about the operation
+	SeriesDenialCount uint64 `json:"count,omitempty"`  // refusals in a series, the opening one included
 	// The write id of a change; only its first intent has it. Package outcomes finds the outcome by it.
-	WriteID  string `json:"write,omitempty"`
-	Format   int    `json:"format,omitempty"` // only in the first record of a file
-	PrevHash string `json:"prev"`             // hex SHA-256 of the previous line, without its newline
+	WriteID       string `json:"write,omitempty"`
+	FormatVersion int    `json:"format,omitempty"` // only in the first record of a file
+	PrevHash      string `json:"prev"`             // hex SHA-256 of the previous line, without its newline
 }
 
-// IsSeries reports whether r opens or ends a series.
-func (r *Record) IsSeries() bool { return r.Phase == PhaseSeriesStart || r.Phase == PhaseSeriesEnd }
+// IsDenialSeries reports whether r opens or ends a series.
+func (r *Record) IsDenialSeries() bool {
+	return r.Phase == PhaseDenialSeriesStart || r.Phase == PhaseDenialSeriesEnd
+}
 
 // ChainAnchor is a point of a chain: the number of records, and the hash of the last one.
 type ChainAnchor struct {
-	Count uint64
-	Head  [sha256.Size]byte
+	RecordCount uint64
+	HeadHash    [sha256.Size]byte
 }
 
 // String returns "count:head", the form that commands read and print.
 func (a ChainAnchor) String() string {
-	return formatUint(a.Count) + ":" + hex.EncodeToString(a.Head[:])
+	return formatUint(a.RecordCount) + ":" + hex.EncodeToString(a.HeadHash[:])
 }
 
 // MarshalText implements encoding.TextMarshaler, with the form of String.

@@ -6,12 +6,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// diskSpaceCheckBytes is the largest number of bytes that the log writes between two checks of the free space.
-const diskSpaceCheckBytes = 256 << 10
+// bytesBetweenSpaceChecks is the largest number of bytes that the log writes between two checks of the free space.
+const bytesBetweenSpaceChecks = 256 << 10
 
-// checkDiskSpace compares the free space with Config.ReservedBytes, and notes how much may be written.
+// checkDiskSpace compares the free space with Config.MinFreeDiskBytes, and notes how much may be written.
 func (l *Log) checkDiskSpace() (err error) {
-	reserve, room := l.cfg.ReservedBytes(), int64(diskSpaceCheckBytes)
+	reserve, room := l.cfg.MinFreeDiskBytes(), int64(bytesBetweenSpaceChecks)
 	// A file system that reports no sizes has no reserve. If it is broken, the write fails.
 	var fs unix.Statfs_t
 	if reserve > 0 && unix.Statfs(l.cfg.Dir, &fs) == nil && fs.Blocks > 0 {

@@ -13,9 +13,9 @@ func TestLogKeepsDiskReserveFree(t *testing.T) {
 	t.Parallel()
 	reserve := int64(math.MaxInt64)
 	log, err := audit.Open(audit.Config{
-		Dir:           t.TempDir(),
-		Peer:          "nexus-1",
-		ReservedBytes: func() int64 { return reserve },
+		Dir:              t.TempDir(),
+		PeerID:           "nexus-1",
+		MinFreeDiskBytes: func() int64 { return reserve },
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -14,7 +14,7 @@ import (
 // durable record then succeeds, but must not count.
 func TestNoFsyncCountsAfterAFailedOne(t *testing.T) {
 	t.Parallel()
-	l, err := Open(Config{Dir: t.TempDir(), Peer: "nexus-1"})
+	l, err := Open(Config{Dir: t.TempDir(), PeerID: "nexus-1"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -31,7 +31,7 @@ func TestNoFsyncCountsAfterAFailedOne(t *testing.T) {
 func TestWritesResumeAfterReadOnlyPeriod(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	l, err := Open(Config{Dir: dir, Peer: "nexus-1"})
+	l, err := Open(Config{Dir: dir, PeerID: "nexus-1"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -59,7 +59,7 @@ func TestWritesResumeAfterReadOnlyPeriod(t *testing.T) {
 	if err := l.Append(Record{Op: "after"}, true); err != nil {
 		t.Fatal(err)
 	}
-	if report, err := Verify(dir, nil); err != nil || len(report.Findings) != 0 || report.Records != 6 ||
+	if report, err := Verify(dir, nil); err != nil || len(report.Findings) != 0 || report.VerifiedRecordCount != 6 ||
 		l.Err() != nil {
 		t.Errorf("%+v, %v, %v", report, err, l.Err())
 	}
@@ -91,7 +91,7 @@ func breakFsync(t *testing.T, l *Log) {
 func TestNothingCountsAsDurableWithoutAnFsync(t *testing.T) {
 	t.Parallel()
 	for name, fileBytes := range map[string]int64{"a durable record": 0, "the next file": 1} {
-		l, err := Open(Config{Dir: t.TempDir(), Peer: "nexus-1", MaxFileBytes: fileBytes})
+		l, err := Open(Config{Dir: t.TempDir(), PeerID: "nexus-1", MaxFileBytes: fileBytes})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -107,7 +107,7 @@ func TestNothingCountsAsDurableWithoutAnFsync(t *testing.T) {
 func TestWaitingRecordsAreBounded(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	l, err := Open(Config{Dir: dir, Peer: "nexus-1"})
+	l, err := Open(Config{Dir: dir, PeerID: "nexus-1"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -130,7 +130,7 @@ func TestWaitingRecordsAreBounded(t *testing.T) {
 	}
 	callers.Wait()
 	kept := l.RecordCount()
-	if kept > 1+maxPendingBytes/size {
+	if kept > 1+maxUnwrittenBytes/size {
 		t.Errorf("%d records wait", kept)
 	}
 	l.file.Close()
@@ -138,7 +138,8 @@ func TestWaitingRecordsAreBounded(t *testing.T) {
 	if err := l.Append(Record{Op: "after"}, true); err != nil {
 		t.Fatal(err)
 	}
-	if report, err := Verify(dir, nil); err != nil || len(report.Findings) != 0 || report.Records != kept+1 {
+	if report, err := Verify(dir, nil); err != nil || len(report.Findings) != 0 ||
+		report.VerifiedRecordCount != kept+1 {
 		t.Errorf("%+v, %v", report, err)
 	}
 }
@@ -146,7 +147,7 @@ func TestWaitingRecordsAreBounded(t *testing.T) {
 // openTempLog returns a new log, which ends with the test.
 func openTempLog(t *testing.T, fileBytes int64) *Log {
 	t.Helper()
-	l, err := Open(Config{Dir: t.TempDir(), Peer: "nexus-1", MaxFileBytes: fileBytes})
+	l, err := Open(Config{Dir: t.TempDir(), PeerID: "nexus-1", MaxFileBytes: fileBytes})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -158,7 +159,7 @@ func TestFailedFsyncEndsTheLog(t *testing.T) {
 	t.Parallel()
 	for name, do := range map[string]func(*Log) error{
 		"Anchor":    func(l *Log) error { _, err := l.SyncAndGetAnchor(); return err },
-		"Reconcile": func(l *Log) error { _, err := l.ReconcileWithAnchor(ChainAnchor{Count: 1}); return err },
+		"Reconcile": func(l *Log) error { _, err := l.ReconcileWithAnchor(ChainAnchor{RecordCount: 1}); return err },
 		"Close":     (*Log).Close,
 	} {
 		l := openTempLog(t, 0)
@@ -208,10 +209,10 @@ func TestWriteThatFailsBetweenFiles(t *testing.T) {
 	if err := l.Append(Record{}, false); !errors.Is(err, os.ErrExist) {
 		t.Fatal(err)
 	}
-	if err := errors.Join(os.Remove(taken), l.Close()); err != nil || l.pendingBytes != 0 {
-		t.Errorf("%d bytes still wait: %v", l.pendingBytes, err)
+	if err := errors.Join(os.Remove(taken), l.Close()); err != nil || l.unwrittenBytes != 0 {
+		t.Errorf("%d bytes still wait: %v", l.unwrittenBytes, err)
 	}
-	if r, err := Verify(l.cfg.Dir, nil); err != nil || len(r.Findings) > 0 || r.Records != 4 {
+	if r, err := Verify(l.cfg.Dir, nil); err != nil || len(r.Findings) > 0 || r.VerifiedRecordCount != 4 {
 		t.Errorf("%+v, %v", r, err)
 	}
 }
@@ -224,7 +225,7 @@ func TestRewriteReportsItsFailures(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := rewriteFile(file, 1); (err == nil) != (mode == os.O_RDWR) {
+		if err := rewriteFileForSync(file, 1); (err == nil) != (mode == os.O_RDWR) {
 			t.Errorf("mode %d: %v", mode, err)
 		}
 		if mode == os.O_WRONLY && saveTornTail(file, 0) == nil {

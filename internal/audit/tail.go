@@ -27,7 +27,7 @@ func (l *Log) NewTailReader() (*TailReader, error) {
 	t.lastSeq.Store(l.RecordCount())
 	l.writeBatcher.runMu.Lock()
 	defer l.writeBatcher.runMu.Unlock()
-	t.path, t.offset = l.file.Name(), l.writtenBytes
+	t.path, t.offset = l.file.Name(), l.fileWrittenBytes
 	return t, nil
 }
 

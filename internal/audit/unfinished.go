@@ -16,8 +16,8 @@ type UnfinishedWrite struct {
 // Bounds of the search for unfinished changes. A change stays unfinished while its peer has no quorum,
 // and such a peer records little. So the search goes back by a week, or by one full file.
 const (
-	unfinishedScanWindow = 7 * 24 * time.Hour
-	unfinishedScanBytes  = DefaultFileBytes
+	maxUnfinishedWriteAge       = 7 * 24 * time.Hour
+	maxUnfinishedWriteScanBytes = DefaultMaxFileBytes
 )
 
 // FindUnfinishedWrites returns the changes that the first count records of the log in dir leave unfinished.
@@ -32,7 +32,7 @@ func FindUnfinishedWrites(dir string, recordCount uint64) ([]UnfinishedWrite, er
 	if err != nil {
 		return nil, err
 	}
-	for size := int64(0); from > 0 && size < unfinishedScanBytes; {
+	for size := int64(0); from > 0 && size < maxUnfinishedWriteScanBytes; {
 		from--
 		r, err := readFirstRecord(files[from])
 		if err != nil {
@@ -42,7 +42,7 @@ func FindUnfinishedWrites(dir string, recordCount uint64) ([]UnfinishedWrite, er
 		if err != nil {
 			return nil, err
 		}
-		if size += info.Size(); last.Time.Sub(r.Time) > unfinishedScanWindow {
+		if size += info.Size(); last.Time.Sub(r.Time) > maxUnfinishedWriteAge {
 			break
 		}
 	}

@@ -44,7 +44,7 @@ func TestUnfinishedChanges(t *testing.T) {
 			{"b", audit.PhaseIntent, "", "b:0/2 a:0/1"},
 			{"no write id", audit.PhaseIntent, "", "b:0/2 a:0/1 no write id:0/1"},
 			{"no write id", audit.PhaseOutcome, "", "b:0/2 a:0/1"},
-			{"a", audit.PhasePending, "", "b:0/2 a:0/1"},
+			{"a", audit.PhaseOutcomePending, "", "b:0/2 a:0/1"},
 			{"no intent", audit.PhaseOutcome, "3", "b:0/2 a:0/1"},
 			{"a", "", "", "b:0/2 a:0/1"},
 			{"b", audit.PhaseOutcome, "", "b:1/2 a:0/1"},
@@ -80,7 +80,7 @@ func TestUnfinishedChangesAreRecent(t *testing.T) {
 	dir, now := t.TempDir(), time.Now()
 	log, err := audit.Open(audit.Config{
 		Dir:          dir,
-		Peer:         "nexus-1",
+		PeerID:       "nexus-1",
 		MaxFileBytes: 1,
 		Now:          func() time.Time { return now },
 	})

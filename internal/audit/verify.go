@@ -39,20 +39,20 @@ type IntegrityFinding struct {
 
 // VerifyReport is the result of Verify.
 type VerifyReport struct {
-	Peer    string    `json:"peer"`
-	Files   int       `json:"files"`
-	Records uint64    `json:"records"`
-	From    time.Time `json:"from"`
-	To      time.Time `json:"to"`
-	Count   uint64    `json:"count"` // number of the last record
-	Head    string    `json:"head"`
-	// Anchored reports whether an anchor was given, and the chain leads to it without a gap.
-	Anchored bool `json:"anchored"`
+	Peer                string    `json:"peer"`
+	FileCount           int       `json:"files"`
+	VerifiedRecordCount uint64    `json:"records"`
+	FirstRecordTime     time.Time `json:"from"`
+	LastRecordTime      time.Time `json:"to"`
+	LastSeq             uint64    `json:"count"` // number of the last record
+	HeadHash            string    `json:"head"`
+	// ChainReachesAnchor reports whether an anchor was given, and the chain leads to it without a gap.
+	ChainReachesAnchor bool `json:"anchored"`
 	// Refusals in series, which have no record each, and series without a count. Those are still
 	// open, or a crash lost the count.
-	SeriesDenials uint64             `json:"counted"`
-	OpenSeries    int                `json:"uncounted"`
-	Findings      []IntegrityFinding `json:"findings"`
+	DenialsInSeries  uint64             `json:"counted"`
+	OpenDenialSeries int                `json:"uncounted"`
+	Findings         []IntegrityFinding `json:"findings"`
 }
 
 // Verify checks the chain of all files in dir. If anchor is not nil, it also checks that the log
@@ -63,9 +63,9 @@ func Verify(dir string, anchor *ChainAnchor) (VerifyReport, error) {
 	return v.report, err
 }
 
-// VerifyRemaining is Verify for a log whose oldest files may have been deleted. It also returns the number of the first
-// record, so that the caller can decide whether the log may begin there.
-func VerifyRemaining(dir string, anchor *ChainAnchor) (_ VerifyReport, firstSeq uint64, err error) {
+// VerifyRemainingFiles is Verify for a log whose oldest files may have been deleted. It also returns the number of the
+// first record, so that the caller can decide whether the log may begin there.
+func VerifyRemainingFiles(dir string, anchor *ChainAnchor) (_ VerifyReport, firstSeq uint64, err error) {
 	files, err := ListFiles(dir)
 	var first Record
 	if err == nil && len(files) > 0 {
@@ -83,9 +83,9 @@ func VerifyRemaining(dir string, anchor *ChainAnchor) (_ VerifyReport, firstSeq 
 }
 
 type verifyResult struct {
-	report   VerifyReport
-	firstSeq uint64               // number of the first record
-	fileEnds map[ChainAnchor]bool // points at which files end
+	report         VerifyReport
+	firstSeq       uint64               // number of the first record
+	fileEndAnchors map[ChainAnchor]bool // points at which files end
 }
 
 // verifyDir is Verify for a log that may continue one of the points in joints.
@@ -97,8 +97,8 @@ func verifyDir(dir string, anchor *ChainAnchor, archivedFileEnds map[ChainAnchor
 	if len(files) == 0 {
 		return v, fmt.Errorf("the directory %s holds no audit files", dir)
 	}
-	c := chainVerifier{validStartAnchors: archivedFileEnds}
-	v.fileEnds = map[ChainAnchor]bool{}
+	c := chainVerifier{archivedFileByEndAnchor: archivedFileEnds}
+	v.fileEndAnchors = map[ChainAnchor]bool{}
 	seen := false // the anchored record, even behind a gap
 	for _, path := range files {
 		name := filepath.Base(path)
@@ -117,22 +117,22 @@ func verifyDir(dir string, anchor *ChainAnchor, archivedFileEnds map[ChainAnchor
 		if v.firstSeq == 0 {
 			v.firstSeq = s.firstRecord.Seq
 		}
-		v.fileEnds[s.lastAnchor] = true
+		v.fileEndAnchors[s.lastAnchor] = true
 		seen = seen || s.anchorMatch == anchorFound
 	}
 	v.report = c.report
 	report := &v.report
-	if anchor != nil && anchor.Count > 0 && !seen {
+	if anchor != nil && anchor.RecordCount > 0 && !seen {
 		finding := IntegrityFinding{
 			Kind: FindingMissing,
 			File: filepath.Base(files[len(files)-1]),
 			Detail: fmt.Sprintf("the audit log ends at record %d, but the cluster saw %d: the log was truncated",
-				report.Count, anchor.Count),
+				report.LastSeq, anchor.RecordCount),
 		}
-		if report.Count >= anchor.Count {
+		if report.LastSeq >= anchor.RecordCount {
 			finding.Kind, finding.Detail = FindingAltered,
 				fmt.Sprintf("record %d is not the one that the cluster saw: the audit log was replaced or rewritten",
-					anchor.Count)
+					anchor.RecordCount)
 		}
 		report.Findings = append(report.Findings, finding)
 	}
@@ -141,11 +141,11 @@ func verifyDir(dir string, anchor *ChainAnchor, archivedFileEnds map[ChainAnchor
 
 // chainVerifier checks that the files of a log continue one another.
 type chainVerifier struct {
-	report            VerifyReport
-	validStartAnchors map[ChainAnchor]string // points, besides the beginning, that the first file may continue
-	fileEndHashes     map[string]bool        // hashes of the last records of the files so far
-	previousFile      *fileScanResult        // file with the highest record so far
-	hasMissingRecords bool                   // a record within the chain is missing or was altered
+	report                  VerifyReport
+	archivedFileByEndAnchor map[ChainAnchor]string // points, besides the beginning, that the first file may continue
+	fileEndHashes           map[string]bool        // hashes of the last records of the files so far
+	previousFile            *fileScanResult        // file with the highest record so far
+	hasMissingRecords       bool                   // a record within the chain is missing or was altered
 }
 
 func (c *chainVerifier) addFinding(kind, name, detail string) {
@@ -154,14 +154,14 @@ func (c *chainVerifier) addFinding(kind, name, detail string) {
 }
 
 func (c *chainVerifier) addFile(name string, s *fileScanResult) {
-	c.report.Files++
+	c.report.FileCount++
 	if s.recordCount > 0 {
 		c.checkChainLink(name, s)
 	} else {
 		c.addFinding(FindingMissing, name, "the file has no records")
 	}
 	c.report.Findings = append(c.report.Findings, s.findings...)
-	c.report.Anchored = c.report.Anchored ||
+	c.report.ChainReachesAnchor = c.report.ChainReachesAnchor ||
 		s.anchorMatch == anchorFound && !s.hasGapBeforeAnchor && !c.hasMissingRecords
 	c.hasMissingRecords = c.hasMissingRecords || len(s.findings) > 0
 	if s.recordCount == 0 {
@@ -170,16 +170,16 @@ func (c *chainVerifier) addFile(name string, s *fileScanResult) {
 	if c.fileEndHashes == nil {
 		c.fileEndHashes = map[string]bool{}
 	}
-	c.fileEndHashes[hex.EncodeToString(s.lastAnchor.Head[:])] = true
-	if c.report.Records == 0 {
-		c.report.From, c.report.Peer = s.firstTime, s.peer
+	c.fileEndHashes[hex.EncodeToString(s.lastAnchor.HeadHash[:])] = true
+	if c.report.VerifiedRecordCount == 0 {
+		c.report.FirstRecordTime, c.report.Peer = s.firstTime, s.peer
 	}
-	c.report.Records += s.recordCount
-	c.report.SeriesDenials += s.denialsInSeries
-	c.report.OpenSeries = max(0, c.report.OpenSeries+s.openDenialSeries)
-	if c.previousFile == nil || s.lastAnchor.Count >= c.previousFile.lastAnchor.Count {
-		c.report.To, c.report.Count, c.report.Head = s.lastTime, s.lastAnchor.Count,
-			hex.EncodeToString(s.lastAnchor.Head[:])
+	c.report.VerifiedRecordCount += s.recordCount
+	c.report.DenialsInSeries += s.denialsInSeries
+	c.report.OpenDenialSeries = max(0, c.report.OpenDenialSeries+s.openDenialSeries)
+	if c.previousFile == nil || s.lastAnchor.RecordCount >= c.previousFile.lastAnchor.RecordCount {
+		c.report.LastRecordTime, c.report.LastSeq, c.report.HeadHash = s.lastTime, s.lastAnchor.RecordCount,
+			hex.EncodeToString(s.lastAnchor.HeadHash[:])
 		c.previousFile = s
 	}
 }
@@ -187,11 +187,11 @@ func (c *chainVerifier) addFile(name string, s *fileScanResult) {
 // checkChainLink checks that a file continues the ones before it.
 func (c *chainVerifier) checkChainLink(name string, s *fileScanResult) {
 	first, joined, reach := s.firstRecord, false, uint64(0)
-	for at := range c.validStartAnchors {
-		joined = joined || hex.EncodeToString(at.Head[:]) == first.PrevHash &&
-			(at.Count+1 == first.Seq || s.chainBreakDetail != "")
-		if at.Count < first.Seq {
-			reach = max(reach, at.Count)
+	for at := range c.archivedFileByEndAnchor {
+		joined = joined || hex.EncodeToString(at.HeadHash[:]) == first.PrevHash &&
+			(at.RecordCount+1 == first.Seq || s.chainBreakDetail != "")
+		if at.RecordCount < first.Seq {
+			reach = max(reach, at.RecordCount)
 		}
 	}
 	switch before := c.previousFile; {
@@ -217,15 +217,16 @@ func (c *chainVerifier) checkChainLink(name string, s *fileScanResult) {
 	case s.peer != before.peer && !before.isUnreadable:
 		c.addFinding(FindingForeign, name,
 			fmt.Sprintf("the audit file belongs to peer %q, but the previous file belongs to %q", s.peer, before.peer))
-	case first.Seq > before.lastAnchor.Count+1:
+	case first.Seq > before.lastAnchor.RecordCount+1:
 		c.addFinding(FindingMissing, name,
 			fmt.Sprintf("records %d to %d are missing: the file does not continue the one before it",
-				before.lastAnchor.Count+1, first.Seq-1))
-	case first.Seq <= before.lastAnchor.Count:
+				before.lastAnchor.RecordCount+1, first.Seq-1))
+	case first.Seq <= before.lastAnchor.RecordCount:
 		c.addFinding(FindingAltered, name,
 			fmt.Sprintf("the file does not continue the one before it, which has records up to %d: "+
-				"the audit log was restarted, or one of the files was edited or replaced", before.lastAnchor.Count))
-	case first.PrevHash != hex.EncodeToString(before.lastAnchor.Head[:]) && !before.isUnreadable:
+				"the audit log was restarted, or one of the files was edited or replaced",
+				before.lastAnchor.RecordCount))
+	case first.PrevHash != hex.EncodeToString(before.lastAnchor.HeadHash[:]) && !before.isUnreadable:
 		c.addFinding(FindingAltered, name,
 			"the audit file does not continue the one before it: one of them was truncated, edited or replaced")
 	}
@@ -233,8 +234,8 @@ func (c *chainVerifier) checkChainLink(name string, s *fileScanResult) {
 
 // fileEndingAt returns the name of the copy that ends after so many records.
 func (c *chainVerifier) fileEndingAt(recordCount uint64) (name string) {
-	for at, n := range c.validStartAnchors {
-		if at.Count == recordCount && n > name {
+	for at, n := range c.archivedFileByEndAnchor {
+		if at.RecordCount == recordCount && n > name {
 			name = n
 		}
 	}
@@ -243,8 +244,8 @@ func (c *chainVerifier) fileEndingAt(recordCount uint64) (name string) {
 
 // skipUnreadable takes the place of a file that exists but cannot be read.
 func (c *chainVerifier) skipUnreadable(lastSeq uint64) {
-	c.report.Files++
-	c.previousFile = &fileScanResult{isUnreadable: true, lastAnchor: ChainAnchor{Count: lastSeq}}
+	c.report.FileCount++
+	c.previousFile = &fileScanResult{isUnreadable: true, lastAnchor: ChainAnchor{RecordCount: lastSeq}}
 }
 
 // ParseAnchor parses "count:head".
@@ -264,7 +265,7 @@ type fileScanResult struct {
 	firstRecord         Record
 	lastAnchor          ChainAnchor
 	recordCount         uint64
-	validBytes          int64  // length up to the end of the last complete record
+	completeRecordBytes int64  // length up to the end of the last complete record
 	hasTornTail         bool   // an incomplete or damaged line follows
 	hasDataAfterTear    bool   // more data follows after that line
 	openDenialSeries    int    // series that begin here, less those that end here
@@ -321,14 +322,14 @@ func scanLines(name string, from io.Reader, anchor *ChainAnchor) (*fileScanResul
 			return false
 		}
 		switch r.Phase {
-		case PhaseSeriesStart:
+		case PhaseDenialSeriesStart:
 			s.openDenialSeries++
-		case PhaseSeriesEnd:
+		case PhaseDenialSeriesEnd:
 			s.openDenialSeries--
-			s.denialsInSeries += r.Count
+			s.denialsInSeries += r.SeriesDenialCount
 		}
 		s.lastAnchor = ChainAnchor{r.Seq, sha256.Sum256(line)}
-		if anchor != nil && r.Seq == anchor.Count && s.anchorMatch != anchorFound {
+		if anchor != nil && r.Seq == anchor.RecordCount && s.anchorMatch != anchorFound {
 			s.anchorMatch, s.hasGapBeforeAnchor = anchorMismatch, len(s.findings) > 0
 			if s.lastAnchor == *anchor {
 				s.anchorMatch = anchorFound
@@ -336,7 +337,7 @@ func scanLines(name string, from io.Reader, anchor *ChainAnchor) (*fileScanResul
 		}
 		s.lastTime = r.Time
 		s.recordCount++
-		s.validBytes += int64(len(line)) + 1
+		s.completeRecordBytes += int64(len(line)) + 1
 		return true
 	})
 	return s, err
@@ -354,18 +355,18 @@ func (s *fileScanResult) checkRecord(r Record, reportFinding func(kind, detail s
 			reportFinding(FindingMissing,
 				"the audit file does not begin with its opening record: its first lines were removed")
 		}
-		if r.Format > FormatVersion {
+		if r.FormatVersion > FormatVersion {
 			reportFinding(FindingAltered, fmt.Sprintf("the file has format %d, newer than the %d this program knows",
-				r.Format, FormatVersion))
+				r.FormatVersion, FormatVersion))
 			return false
 		}
 		return true
 	}
-	if r.Seq != s.lastAnchor.Count+1 {
+	if r.Seq != s.lastAnchor.RecordCount+1 {
 		reportFinding(FindingMissing, fmt.Sprintf("record %d follows record %d: records are missing or out of order",
-			r.Seq, s.lastAnchor.Count))
+			r.Seq, s.lastAnchor.RecordCount))
 	}
-	if r.PrevHash != hex.EncodeToString(s.lastAnchor.Head[:]) {
+	if r.PrevHash != hex.EncodeToString(s.lastAnchor.HeadHash[:]) {
 		reportFinding(FindingAltered,
 			fmt.Sprintf("record %d does not continue the chain: it or the record before it was edited",
 				r.Seq))
@@ -385,7 +386,7 @@ func containsAnchor(dir string, anchor ChainAnchor) (bool, error) {
 		return false, err
 	}
 	for _, path := range slices.Backward(files) {
-		if filepath.Base(path) <= fileName(anchor.Count) {
+		if filepath.Base(path) <= fileName(anchor.RecordCount) {
 			s, err := scanFile(path, &anchor)
 			return err == nil && s.anchorMatch == anchorFound && !s.hasGapBeforeAnchor, err
 		}

@@ -60,8 +60,9 @@ func TestVerifyFindsEachChangedLine(t *testing.T) {
 				if err := os.WriteFile(path, bytes.Join(changed, nil), 0o600); err != nil {
 					t.Fatal(err)
 				}
-				behind := what == "doubled" && bytes.HasPrefix(lines[i], fmt.Appendf(nil, `{"seq":%d,`, anchor.Count))
-				if report := verify(t, dir, &anchor); len(report.Findings) == 0 || report.Anchored != behind {
+				behind := what == "doubled" &&
+					bytes.HasPrefix(lines[i], fmt.Appendf(nil, `{"seq":%d,`, anchor.RecordCount))
+				if report := verify(t, dir, &anchor); len(report.Findings) == 0 || report.ChainReachesAnchor != behind {
 					t.Errorf("line %d of %s %s: %+v", i+1, filepath.Base(path), what, report)
 				}
 			}
@@ -109,7 +110,7 @@ func TestReport(t *testing.T) {
 	now := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	log, err := audit.Open(audit.Config{
 		Dir:          dir,
-		Peer:         "nexus-1",
+		PeerID:       "nexus-1",
 		MaxFileBytes: 600,
 		Now:          func() time.Time { now = now.Add(time.Minute); return now },
 	})
@@ -119,12 +120,12 @@ func TestReport(t *testing.T) {
 	defer log.Close()
 	begun := now
 	for _, r := range []audit.Record{
-		{RequestID: "a", Phase: audit.PhaseSeriesStart},
-		{RequestID: "b", Phase: audit.PhaseSeriesStart},
-		{RequestID: "c", Phase: audit.PhaseSeriesStart},
+		{RequestID: "a", Phase: audit.PhaseDenialSeriesStart},
+		{RequestID: "b", Phase: audit.PhaseDenialSeriesStart},
+		{RequestID: "c", Phase: audit.PhaseDenialSeriesStart},
 		{},
-		{Op: audit.OpSeriesEnd, RequestID: "b", Phase: audit.PhaseSeriesEnd, Count: 7},
-		{Op: audit.OpSeriesEnd, RequestID: "a", Phase: audit.PhaseSeriesEnd, Count: 4},
+		{Op: audit.OpDenialSeriesEnd, RequestID: "b", Phase: audit.PhaseDenialSeriesEnd, SeriesDenialCount: 7},
+		{Op: audit.OpDenialSeriesEnd, RequestID: "a", Phase: audit.PhaseDenialSeriesEnd, SeriesDenialCount: 4},
 	} {
 		if err := log.Append(r, false); err != nil {
 			t.Fatal(err)
@@ -133,17 +134,17 @@ func TestReport(t *testing.T) {
 	anchor := takeAnchor(t, log)
 	got := verify(t, dir, nil)
 	want := audit.VerifyReport{
-		Peer:          "nexus-1",
-		Files:         len(logFiles(t, dir)),
-		Records:       log.RecordCount(),
-		From:          begun,
-		To:            now,
-		Count:         anchor.Count,
-		Head:          strings.TrimPrefix(anchor.String(), fmt.Sprint(anchor.Count, ":")),
-		SeriesDenials: 11,
-		OpenSeries:    1,
+		Peer:                "nexus-1",
+		FileCount:           len(logFiles(t, dir)),
+		VerifiedRecordCount: log.RecordCount(),
+		FirstRecordTime:     begun,
+		LastRecordTime:      now,
+		LastSeq:             anchor.RecordCount,
+		HeadHash:            strings.TrimPrefix(anchor.String(), fmt.Sprint(anchor.RecordCount, ":")),
+		DenialsInSeries:     11,
+		OpenDenialSeries:    1,
 	}
-	if fmt.Sprintf("%+v", got) != fmt.Sprintf("%+v", want) || got.Files < 2 {
+	if fmt.Sprintf("%+v", got) != fmt.Sprintf("%+v", want) || got.FileCount < 2 {
 		t.Errorf("%+v\nwant %+v", got, want)
 	}
 }
@@ -252,7 +253,8 @@ func TestVerifyForeignFiles(t *testing.T) {
 	for _, f := range report.Findings {
 		kinds = append(kinds, f.Kind)
 	}
-	if strings.Join(kinds, " ") != "missing foreign altered foreign" || report.Records != whole.Records ||
+	if strings.Join(kinds, " ") != "missing foreign altered foreign" ||
+		report.VerifiedRecordCount != whole.VerifiedRecordCount ||
 		report.Peer != whole.Peer {
 		t.Errorf("%+v", report)
 	}
@@ -263,10 +265,10 @@ func chainedLines(records ...audit.Record) string {
 	var text []byte
 	var at audit.ChainAnchor
 	for _, r := range records {
-		r.Seq, r.Op = cmp.Or(r.Seq, at.Count+1), cmp.Or(r.Op, audit.OpFileStart)
-		r.Peer, r.PrevHash = "nexus-1", cmp.Or(r.PrevHash, fmt.Sprintf("%x", at.Head))
+		r.Seq, r.Op = cmp.Or(r.Seq, at.RecordCount+1), cmp.Or(r.Op, audit.OpFileStart)
+		r.Peer, r.PrevHash = "nexus-1", cmp.Or(r.PrevHash, fmt.Sprintf("%x", at.HeadHash))
 		line, _ := json.Marshal(r)
-		at = audit.ChainAnchor{Count: r.Seq, Head: sha256.Sum256(line)}
+		at = audit.ChainAnchor{RecordCount: r.Seq, HeadHash: sha256.Sum256(line)}
 		text = append(append(text, line...), '\n')
 	}
 	return string(text)
@@ -296,7 +298,7 @@ func TestFindingsHaveTheirKindAndLine(t *testing.T) {
 		"the longest line":    {sized(64 << 10), 0, ""},
 		"a longer line":       {one + sized(64<<10+2), 0, "altered:2 "},
 		"no records":          {one + "x\nx\n", 0, "altered:2 "},
-		"a newer format":      {chainedLines(audit.Record{Format: 2}) + "x\n", 0, "missing:1 altered:1 "},
+		"a newer format":      {chainedLines(audit.Record{FormatVersion: 2}) + "x\n", 0, "missing:1 altered:1 "},
 		"a skipped number":    {chainedLines(audit.Record{}, audit.Record{Seq: 3}), 0, "missing:2 "},
 		"no opening record":   {chainedLines(audit.Record{Op: "x"}), 0, "missing:1 "},
 		"one zero":            {one + "\x00\nx\n", 0, ""},
@@ -305,7 +307,7 @@ func TestFindingsHaveTheirKindAndLine(t *testing.T) {
 	} {
 		dir, got := t.TempDir(), ""
 		path := writeLogFile(t, dir, 1, c.text)
-		for _, f := range verify(t, dir, &audit.ChainAnchor{Count: c.anchored}).Findings {
+		for _, f := range verify(t, dir, &audit.ChainAnchor{RecordCount: c.anchored}).Findings {
 			if got += fmt.Sprintf("%s:%d ", f.Kind, f.Line); f.File != filepath.Base(path) {
 				t.Errorf("%s: %+v", name, f)
 			}

@@ -15,7 +15,7 @@ const AbandonedRestoreTimeout = 5 * time.Minute
 // so.
 func (b *Service) runAbandonedRestoreCleanup() {
 	var s StagedRestoreProgress
-	for wait.Sleep(b.ctx, stepTimeout) {
+	for wait.Sleep(b.ctx, loopStepTimeout) {
 		if err := b.ClearAbandonedRestore(&s, time.Now()); err != nil {
 			b.log.Info("failed to discard the staged data of an abandoned restore; retrying", "reason", err)
 		}
@@ -39,7 +39,7 @@ func (b *Service) ClearAbandonedRestore(s *StagedRestoreProgress, now time.Time)
 	if now.Sub(s.unchangedSince) < AbandonedRestoreTimeout {
 		return nil
 	}
-	ctx, cancel := b.stepContext()
+	ctx, cancel := b.loopStepContext()
 	defer cancel()
 	result, err := b.replica.ProposeCommand(ctx, &fsmpb.Command{
 		Op: &fsmpb.Command_AbandonRestore{AbandonRestore: &fsmpb.AbandonRestore{Id: staged.ID[:]}},

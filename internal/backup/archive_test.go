@@ -40,7 +40,7 @@ func waitShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive) uint64 
 		if plan.TargetIndex < want {
 			return fmt.Errorf("%d of %d", plan.TargetIndex, want)
 		}
-		want = max(want, plan.Snapshot.Last) // the archive may have begun after that index
+		want = max(want, plan.Snapshot.LastIndex) // the archive may have begun after that index
 		return nil
 	})
 	return want
@@ -99,17 +99,17 @@ func TestRestoreFromArchive(t *testing.T) {
 		ArchiveReadOptions: backup.ArchiveReadOptions{Archive: a, RecoveryShares: shares[:1]},
 		DataDir:            c.DataDir(0),
 		ID:                 "nexus-1",
-		Address:            c.PeerAddress(0),
-		Operator:           "a test",
+		AdvertiseAddress:   c.PeerAddress(0),
+		OperatorName:       "a test",
 	}
-	if _, _, err := node.Restore(ctx, restoring); err == nil {
+	if _, _, err := node.RestoreDataDir(ctx, restoring); err == nil {
 		t.Fatal("restored with too few shares")
 	}
 	wrong := shares[1]
 	wrong.Share = bytes.Clone(wrong.Share)
 	wrong.Share[0] ^= 1
 	restoring.RecoveryShares = []types.SubmitShareRequest{shares[0], wrong}
-	if _, _, err := node.Restore(ctx, restoring); nodetest.ErrorReason(err) != "share_wrong" {
+	if _, _, err := node.RestoreDataDir(ctx, restoring); nodetest.ErrorReason(err) != "share_wrong" {
 		t.Fatalf("a wrong share: %v", err)
 	}
 	if _, err := os.Stat(filepath.Join(c.DataDir(0), "raft")); !errors.Is(err, os.ErrNotExist) {
@@ -117,22 +117,24 @@ func TestRestoreFromArchive(t *testing.T) {
 	}
 	restoring.RecoveryShares = shares[1:]
 	report, err := backup.VerifyArchivedState(ctx, restoring.ArchiveReadOptions)
-	if err != nil || report.Secrets != 29 || report.DataHash != before {
+	if err != nil || report.SecretCount != 29 || report.DataHash != before {
 		t.Fatalf("%+v, %v", report, err)
 	}
-	forged := filepath.Join(dir, "v1", fmt.Sprintf("%x", report.Cluster), fmt.Sprintf("%020d", uint64(1<<63)))
+	forged := filepath.Join(dir, "v1", fmt.Sprintf("%x", report.ClusterID), fmt.Sprintf("%020d", uint64(1<<63)))
 	if err := errors.Join(os.MkdirAll(forged, 0o700),
 		os.WriteFile(filepath.Join(forged, "claim"), []byte("x"), 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	restored, incarnation, err := node.Restore(ctx, restoring)
+	restored, incarnation, err := node.RestoreDataDir(ctx, restoring)
 	if err != nil || restored.DataHash != before || incarnation <= 1 || incarnation > 1<<32 {
 		t.Fatalf("%+v, %d, %v", restored, incarnation, err)
 	}
-	c.Configure(0, func(cfg *node.Config) { cfg.Cluster.Peers = "nexus-1=" + c.PeerAddress(0) })
+	c.Configure(0, func(cfg *node.Config) { cfg.Cluster.InitialPeers = "nexus-1=" + c.PeerAddress(0) })
 	c.Start(0)
 	for i := 1; i < 3; i++ {
-		c.Configure(i, func(cfg *node.Config) { cfg.Cluster.Peers, cfg.Cluster.Join = "", "nexus-1="+c.PeerAddress(0) })
+		c.Configure(i, func(cfg *node.Config) {
+			cfg.Cluster.InitialPeers, cfg.Cluster.PeersToJoin = "", "nexus-1="+c.PeerAddress(0)
+		})
 		c.Start(i)
 	}
 	first := c.Client(nodetest.RolePath("superuser"), 0)
@@ -171,9 +173,9 @@ func TestRestoreFromArchive(t *testing.T) {
 	nodetest.Put(t, first, "a/25", "anew")
 	waitShipped(t, c, a)
 	list, err := a.List(ctx, [16]byte{})
-	if err != nil || snapshot.NewestIncarnation(list) != incarnation {
+	if err != nil || snapshot.HighestIncarnationWithSnapshot(list) != incarnation {
 		t.Errorf("the new cluster ships as incarnation %d, it is %d; %v",
-			snapshot.NewestIncarnation(list), incarnation, err)
+			snapshot.HighestIncarnationWithSnapshot(list), incarnation, err)
 	}
 }
 
@@ -182,7 +184,7 @@ func TestRestoreFromArchive(t *testing.T) {
 func TestArchiveAddresses(t *testing.T) {
 	t.Parallel()
 	cfg := node.DefaultConfig()
-	cfg.Cluster.Peers, cfg.Keys.Keepers = "nexus-1=127.0.0.1:8555", "keeper-1=https://127.0.0.1:8554"
+	cfg.Cluster.InitialPeers, cfg.KeyManager.KeeperURLs = "nexus-1=127.0.0.1:8555", "keeper-1=https://127.0.0.1:8554"
 	for address, good := range map[string]bool{
 		"": true, "file:///srv/archive": true, "s3://bucket": true,
 		"s3://bucket/production/eu?endpoint=https://s3.example.org&region=eu": true,

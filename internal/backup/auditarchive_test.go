@@ -25,7 +25,7 @@ import (
 func newAuditShippingCluster(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
 	return nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive.URL, cfg.Archive.SnapshotInterval, cfg.Audit.FileBytes, cfg.Audit.PlaintextPaths = "file://"+
+		cfg.Archive.URL, cfg.Archive.SnapshotInterval, cfg.Audit.MaxFileBytes, cfg.Audit.PlaintextPaths = "file://"+
 			dir, 2*time.Second, 4<<10, true
 	}})
 }
@@ -38,7 +38,7 @@ func archivedAuditNames(t *testing.T, a *snapshot.Archive, i int) (names []strin
 		t.Fatal(err)
 	}
 	for _, o := range list {
-		if o.Kind == snapshot.KindAuditFile && o.Peer == fmt.Sprintf("nexus-%d", i+1) {
+		if o.Kind == snapshot.KindAuditFile && o.AuditPeerID == fmt.Sprintf("nexus-%d", i+1) {
 			names = append(names, o.Name)
 		}
 	}
@@ -102,9 +102,9 @@ func TestAuditArchive(t *testing.T) {
 	})
 	for i := range 3 {
 		l := logs[fmt.Sprintf("nexus-%d", i+1)]
-		local, err := l.VerifyLocal(filepath.Join(c.DataDir(i), "audit"), l.Anchor, l.IsCurrent)
-		if err != nil || len(local.Findings) > 0 || !local.Anchored || local.Count < l.Report.Count ||
-			l.Report.Files != len(archivedAuditNames(t, a, i)) {
+		local, err := l.VerifyLocalLog(filepath.Join(c.DataDir(i), "audit"), l.Anchor, l.ReachesNewestIncarnation)
+		if err != nil || len(local.Findings) > 0 || !local.ChainReachesAnchor || local.LastSeq < l.Report.LastSeq ||
+			l.Report.FileCount != len(archivedAuditNames(t, a, i)) {
 			t.Errorf("%+v\n%+v, %v", l, local, err)
 		}
 	}

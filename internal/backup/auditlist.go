@@ -18,8 +18,8 @@ const auditListTimeout = 10 * time.Minute
 // to list than a request may wait. So the listing outlasts the request, and stays valid for ten times as
 // long as it took.
 type auditListCache struct {
-	mu     sync.Mutex // guards latest
-	latest *archivedAuditFileList
+	mu         sync.Mutex // guards latest
+	latestList *archivedAuditFileList
 }
 
 // archivedAuditFileList is one listing. Its other fields are set before done is closed.
@@ -48,10 +48,10 @@ func (b *Service) ArchivedAuditFiles(ctx context.Context) ([]audit.ArchivedFile,
 		return nil, nil
 	}
 	b.auditListCache.mu.Lock()
-	l := b.auditListCache.latest
+	l := b.auditListCache.latestList
 	if l == nil || l.isExpired() {
 		l = &archivedAuditFileList{done: make(chan struct{})}
-		b.auditListCache.latest = l
+		b.auditListCache.latestList = l
 		go func() { // ends with the peer, and changes nothing
 			defer close(l.done)
 			began := time.Now()
@@ -76,7 +76,7 @@ func (b *Service) ArchivedAuditFiles(ctx context.Context) ([]audit.ArchivedFile,
 func (b *Service) listAuditObjects() (*snapshot.Archive, []snapshot.ObjectInfo, error) {
 	ctx, cancel := context.WithTimeout(b.ctx, auditListTimeout)
 	defer cancel()
-	id, incarnation, ok := b.cfg.Log.Identity()
+	id, incarnation, ok := b.cfg.RaftLog.Identity()
 	if !ok {
 		return nil, nil, errors.New("the cluster has not formed yet")
 	}

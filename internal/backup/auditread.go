@@ -18,9 +18,9 @@ type AuditLogVerifyResult struct {
 	*audit.ArchiveVerifyResult
 	Peer         string
 	Incarnations []uint64 // incarnations that have a part of the log
-	// IsCurrent reports whether the newest part of the log is of the newest incarnation in the
+	// ReachesNewestIncarnation reports whether the newest part of the log is of the newest incarnation in the
 	// archive.
-	IsCurrent bool
+	ReachesNewestIncarnation bool
 	// Anchor is the point of the log that the newest state in the archive confirms, or nil.
 	Anchor *audit.ChainAnchor
 }
@@ -50,20 +50,20 @@ func VerifyAudit(
 	plan, loadStateErr := snapshot.PlanRestore(list, 0, 0)
 	var gap *snapshot.LogGapError
 	if errors.As(loadStateErr, &gap) {
-		plan, loadStateErr = snapshot.PlanRestore(list, 0, gap.HaveIndex)
+		plan, loadStateErr = snapshot.PlanRestore(list, 0, gap.LastContiguousIndex)
 	}
 	if loadStateErr == nil {
-		_, _, loadStateErr = r.Archive.Replay(ctx, plan, sealCipher{keys}, replayTarget{a.machine, r.Cluster},
-			r.Progress)
+		_, _, loadStateErr = r.Archive.Replay(ctx, plan, sealCipher{keys}, replayTarget{a.machine, r.ClusterID},
+			r.OnObjectRead)
 	}
 	if ctx.Err() != nil {
 		return nil, nil, ctx.Err()
 	}
-	newest := snapshot.NewestIncarnation(list)
+	newest := snapshot.HighestIncarnationWithSnapshot(list)
 	parts := map[string][]audit.ArchivedFile{}
 	for _, i := range list {
-		if i.Kind == snapshot.KindAuditFile && (peer == "" || peer == i.Peer) {
-			parts[i.Peer] = append(parts[i.Peer], newArchivedAuditFile(ctx, r, sealCipher{keys}, i))
+		if i.Kind == snapshot.KindAuditFile && (peer == "" || peer == i.AuditPeerID) {
+			parts[i.AuditPeerID] = append(parts[i.AuditPeerID], newArchivedAuditFile(ctx, r, sealCipher{keys}, i))
 		}
 	}
 	for name, of := range parts {
@@ -73,9 +73,9 @@ func VerifyAudit(
 				log.Incarnations = append(log.Incarnations, p.Incarnation)
 			}
 		}
-		log.IsCurrent = slices.Max(log.Incarnations) >= newest
+		log.ReachesNewestIncarnation = slices.Max(log.Incarnations) >= newest
 		if anchor, ok := a.machine.View().AuditAnchor(name); ok && loadStateErr == nil {
-			log.Anchor = &audit.ChainAnchor{Count: anchor.Count, Head: [32]byte(anchor.Head)}
+			log.Anchor = &audit.ChainAnchor{RecordCount: anchor.Count, HeadHash: [32]byte(anchor.Head)}
 		}
 		if log.ArchiveVerifyResult, err = audit.VerifyArchived(name, of, newest, log.Anchor); err != nil {
 			return nil, nil, err
@@ -91,15 +91,15 @@ func newArchivedAuditFile(
 ) audit.ArchivedFile {
 	p := audit.ArchivedFile{
 		Name:        i.Name,
-		Peer:        i.Peer,
+		PeerID:      i.AuditPeerID,
 		UploadedAt:  i.Modified,
 		Incarnation: i.Incarnation,
-		FirstSeq:    i.First,
-		LastSeq:     i.Last,
+		FirstSeq:    i.FirstIndex,
+		LastSeq:     i.LastIndex,
 	}
-	p.Read = func(read func(io.Reader) error) error {
-		if r.Progress != nil {
-			r.Progress(i)
+	p.WithContent = func(read func(io.Reader) error) error {
+		if r.OnObjectRead != nil {
+			r.OnObjectRead(i)
 		}
 		err := r.Archive.ReadAuditFile(ctx, i, c, read)
 		switch {

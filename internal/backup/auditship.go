@@ -39,7 +39,7 @@ func (b *Service) runAuditShipper() {
 		if b.auditor.Sealed() {
 			continue
 		}
-		if s.pendingFiles == 0 && time.Since(rotated) >= b.cfg.AuditRotateInterval {
+		if s.unshippedFileCount == 0 && time.Since(rotated) >= b.cfg.AuditRotateInterval {
 			rotated = time.Now()
 			_ = b.cfg.RotateAudit() // the status of the audit log shows its errors
 		}
@@ -62,22 +62,22 @@ func (b *Service) runAuditShipper() {
 // then remembers them. If the list was stale, it tries to store an object again, and learns that it
 // exists.
 type auditShipper struct {
-	service        *Service
-	archive        *snapshot.Archive
-	incarnation    uint64
-	archivedRanges map[recordRange]bool   // archived parts of the log
-	rangeByPath    map[string]recordRange // by path
-	pendingFiles   int
-	keyringHash    [32]byte // SHA-256 of the keyring that is in the archive
+	service            *Service
+	archive            *snapshot.Archive
+	incarnation        uint64
+	archivedSeqRanges  map[recordSeqRange]bool   // archived parts of the log
+	seqRangeByFilePath map[string]recordSeqRange // by path
+	unshippedFileCount int
+	shippedKeyringHash [32]byte // SHA-256 of the keyring that is in the archive
 }
 
-// recordRange is the first and the last record of a file.
-type recordRange [2]uint64
+// recordSeqRange is the first and the last record of a file.
+type recordSeqRange [2]uint64
 
 // shipClosedFiles ships the closed files that are not archived yet. If one fails, it continues with the
 // others.
 func (s *auditShipper) shipClosedFiles(ctx context.Context) error {
-	id, incarnation, ok := s.service.cfg.Log.Identity()
+	id, incarnation, ok := s.service.cfg.RaftLog.Identity()
 	if !ok {
 		return errors.New("the cluster has not formed yet")
 	}
@@ -92,24 +92,24 @@ func (s *auditShipper) shipClosedFiles(ctx context.Context) error {
 	}
 	var waiting []string
 	for _, path := range files {
-		if !s.archivedRanges[s.rangeByPath[path]] {
+		if !s.archivedSeqRanges[s.seqRangeByFilePath[path]] {
 			waiting = append(waiting, path)
 		}
 	}
-	s.pendingFiles = len(waiting)
+	s.unshippedFileCount = len(waiting)
 	for _, path := range waiting {
 		if s.service.auditor.Sealed() {
 			return nil
 		}
 		h := snapshot.Header{
-			Cluster:     id,
-			Incarnation: incarnation,
-			Peer:        s.service.cfg.PeerID,
-			Created:     s.service.now(),
+			ClusterID:    id,
+			Incarnation:  incarnation,
+			WriterPeerID: s.service.cfg.PeerID,
+			Created:      s.service.now(),
 		}
 		e := s.shipFile(ctx, h, path)
 		if e == nil {
-			s.pendingFiles--
+			s.unshippedFileCount--
 		}
 		err = errors.Join(err, e)
 		// The backend would not accept the next file either.
@@ -135,21 +135,22 @@ func (s *auditShipper) loadArchivedRanges(ctx context.Context, id [16]byte, inca
 	if err != nil {
 		return err
 	}
-	s.archive, s.incarnation, s.archivedRanges, s.rangeByPath = archive, incarnation, map[recordRange]bool{},
-		map[string]recordRange{}
+	s.archive, s.incarnation, s.archivedSeqRanges, s.seqRangeByFilePath = archive, incarnation,
+		map[recordSeqRange]bool{},
+		map[string]recordSeqRange{}
 	for _, i := range ours {
-		s.archivedRanges[recordRange{i.First, i.Last}] = true
+		s.archivedSeqRanges[recordSeqRange{i.FirstIndex, i.LastIndex}] = true
 	}
 	return nil
 }
 
 // shipFile ships one file, unless the archive already has it.
 func (s *auditShipper) shipFile(ctx context.Context, h snapshot.Header, path string) (err error) {
-	if h.First, h.Last, err = audit.SeqRangeOfFile(path); err != nil {
+	if h.FirstIndex, h.LastIndex, err = audit.SeqRangeOfFile(path); err != nil {
 		return err
 	}
-	records := recordRange{h.First, h.Last}
-	if !s.archivedRanges[records] {
+	records := recordSeqRange{h.FirstIndex, h.LastIndex}
+	if !s.archivedSeqRanges[records] {
 		_, err = s.archive.PutAuditFile(ctx, h, sealCipher{s.service.seal}, func(w io.Writer) error {
 			file, err := os.Open(path)
 			if err != nil {
@@ -162,9 +163,9 @@ func (s *auditShipper) shipFile(ctx context.Context, h snapshot.Header, path str
 		if err != nil && !errors.Is(err, snapshot.ErrExists) {
 			return fmt.Errorf("%s: %w", filepath.Base(path), err)
 		}
-		s.archivedRanges[records] = true
+		s.archivedSeqRanges[records] = true
 	}
-	s.rangeByPath[path] = records
+	s.seqRangeByFilePath[path] = records
 	return nil
 }
 
@@ -173,22 +174,22 @@ func (s *auditShipper) shipFile(ctx context.Context, h snapshot.Header, path str
 func (s *auditShipper) shipKeyring(ctx context.Context, h snapshot.Header) error {
 	state, index := shipperSource{s.service}.Keyring()
 	sum := sha256.Sum256(state)
-	if sum == s.keyringHash {
+	if sum == s.shippedKeyringHash {
 		return nil
 	}
-	h.First, h.Last = 0, index
+	h.FirstIndex, h.LastIndex = 0, index
 	if _, err := s.archive.PutKeyring(ctx, h, sealCipher{s.service.seal}, state); err != nil &&
 		!errors.Is(err, snapshot.ErrExists) {
 		return err
 	}
-	s.keyringHash = sum
+	s.shippedKeyringHash = sum
 	return nil
 }
 
 // updateStatus updates the status, and logs the first error after a success.
 func (s *auditShipper) updateStatus(err error) {
-	before := s.service.auditStatus.Load()
-	now := &types.AuditArchiveStatus{PendingFiles: s.pendingFiles}
+	before := s.service.auditArchiveStatus.Load()
+	now := &types.AuditArchiveStatus{PendingFiles: s.unshippedFileCount}
 	if before != nil {
 		now.LastSuccess = before.LastSuccess
 	}
@@ -206,5 +207,5 @@ func (s *auditShipper) updateStatus(err error) {
 				"error", err)
 		}
 	}
-	s.service.auditStatus.Store(now)
+	s.service.auditArchiveStatus.Store(now)
 }

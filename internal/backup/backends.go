@@ -21,17 +21,17 @@ const (
 	backendRepairInterval = 24 * time.Hour
 	// backendRepairRetryInterval is the same time while a backend lags.
 	backendRepairRetryInterval = 10 * time.Minute
-	// maxRepairBytes bounds what one comparison copies. Drills and retention wait for it.
-	maxRepairBytes = 1 << 30
+	// maxBytesPerRepairPass bounds what one comparison copies. Drills and retention wait for it.
+	maxBytesPerRepairPass = 1 << 30
 )
 
 // archiveBackendGroup has the backends of an archive with more than one. All parts of a peer share the bucket, so
 // that each knows at once which backend does not answer.
 type archiveBackendGroup struct {
-	mu         sync.Mutex // guards the rest
-	bucket     *quorum.Bucket
-	comparedAt time.Time              // start of the last comparison, by the system's clock
-	lastResult []types.ArchiveBackend // its result: all backends
+	mu                   sync.Mutex // guards the rest
+	bucket               *quorum.Bucket
+	lastComparisonAt     time.Time              // start of the last comparison, by the system's clock
+	lastComparisonResult []types.ArchiveBackend // its result: all backends
 }
 
 // openArchiveBackends returns the backends of the archive as one bucket.
@@ -47,7 +47,7 @@ func (b *Service) openArchiveBackends() (*quorum.Bucket, error) {
 		return nil, err
 	}
 	for _, one := range list {
-		s.lastResult = append(s.lastResult, types.ArchiveBackend{Name: one.Name})
+		s.lastComparisonResult = append(s.lastComparisonResult, types.ArchiveBackend{Name: one.Name})
 	}
 	s.bucket = quorum.New(list, cmp.Or(b.cfg.BackendWriteQuorum, quorum.Majority(len(list))))
 	return s.bucket, nil
@@ -61,10 +61,10 @@ func (s *archiveBackendGroup) status() []types.ArchiveBackend {
 	if s.bucket == nil {
 		return nil
 	}
-	list := slices.Clone(s.lastResult)
+	list := slices.Clone(s.lastComparisonResult)
 	for _, f := range s.bucket.Faults() {
-		at := slices.IndexFunc(list, func(l types.ArchiveBackend) bool { return l.Name == f.Backend })
-		if f.LastFailedAt.Before(s.comparedAt) {
+		at := slices.IndexFunc(list, func(l types.ArchiveBackend) bool { return l.Name == f.BackendName })
+		if f.LastFailedAt.Before(s.lastComparisonAt) {
 			continue
 		}
 		if list[at].Error = f.Err.Error(); list[at].LaggingSince.IsZero() {
@@ -94,10 +94,11 @@ func (b *Service) repairBackends(ctx context.Context) bool {
 		var wanted []snapshot.ObjectInfo
 		if wanted, _, err = b.planRetention(ctx, archive, b.replica.View()); err == nil {
 			var lags []snapshot.BackendLag
-			if lags, err = archive.RepairReplicas(ctx, wanted, sealCipher{b.seal}, maxRepairBytes); err == nil {
+			if lags, err = archive.RepairReplicas(ctx, wanted, sealCipher{b.seal}, maxBytesPerRepairPass); err == nil {
 				b.archiveBackends.recordComparison(lags, began, b.now())
 				if len(lags) == 0 { // tells an operator who replaces a backend when the next one may go
-					b.log.Info("every archive backend has all objects; none lags behind", "archive", b.ArchiveName())
+					b.log.Info("every archive backend has all objects; none lags behind",
+						"archive", b.RedactedArchiveURL())
 				}
 			}
 		}
@@ -114,20 +115,21 @@ func (s *archiveBackendGroup) recordComparison(lags []snapshot.BackendLag, began
 	before := s.status()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.comparedAt = began
+	s.lastComparisonAt = began
 	for i, old := range before {
-		s.lastResult[i] = types.ArchiveBackend{Name: old.Name}
+		s.lastComparisonResult[i] = types.ArchiveBackend{Name: old.Name}
 		at := slices.IndexFunc(lags, func(l snapshot.BackendLag) bool { return l.Store == old.Name })
 		if at < 0 {
 			continue
 		}
-		s.lastResult[i].MissingObjects, s.lastResult[i].MissingBytes, s.lastResult[i].LaggingSince = lags[at].Objects,
-			lags[at].Bytes, old.LaggingSince
+		result := &s.lastComparisonResult[i]
+		result.MissingObjects, result.MissingBytes = lags[at].MissingObjects, lags[at].MissingBytes
+		result.LaggingSince = old.LaggingSince
 		if old.LaggingSince.IsZero() {
-			s.lastResult[i].LaggingSince = now
+			result.LaggingSince = now
 		}
 		if lags[at].Err != nil {
-			s.lastResult[i].Error = lags[at].Err.Error()
+			s.lastComparisonResult[i].Error = lags[at].Err.Error()
 		}
 	}
 }

@@ -103,8 +103,9 @@ func TestSlowMultipleArchiveBackends(t *testing.T) {
 			}
 			archive, bad, clock := strings.Join(addresses, ","), addresses[0], &nodetest.Clock{}
 			c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
-				cfg.Archive.URL, cfg.Archive.Quorum, cfg.Archive.SnapshotInterval = archive, 2, 10_000*3600e9
-				cfg.Audit.FileBytes, cfg.Now = 4<<10, clock.Now
+				cfg.Archive.URL, cfg.Archive.BackendWriteQuorum, cfg.Archive.SnapshotInterval = archive, 2,
+					10_000*3600e9
+				cfg.Audit.MaxFileBytes, cfg.Now = 4<<10, clock.Now
 				nodetest.WithMetrics(i, cfg)
 			}})
 			a, err := backup.OpenArchive(ctx, archive, t.TempDir())
@@ -158,7 +159,7 @@ func TestSlowMultipleArchiveBackends(t *testing.T) {
 			nodetest.Eventually(t, "old snapshots are deleted", func() error {
 				clock.Advance(5 * 60e9) // further drills become due, but no other snapshot
 				list, err := a.List(ctx, [16]byte{})
-				newest := snapshot.NewestIncarnation(list)
+				newest := snapshot.HighestIncarnationWithSnapshot(list)
 				// The incarnation from before the cold start is kept until it is proven to be superseded.
 				left := slices.DeleteFunc(list, func(i snapshot.ObjectInfo) bool {
 					return i.Kind != snapshot.KindSnapshot || i.Incarnation != newest

@@ -36,8 +36,8 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// stepTimeout bounds one step of a loop.
-const stepTimeout = 5 * time.Second
+// loopStepTimeout bounds one step of a loop.
+const loopStepTimeout = 5 * time.Second
 
 // Auditor serves requests that need the keys.
 type Auditor interface {
@@ -68,26 +68,26 @@ type Config struct {
 	// RotateAudit closes the current audit file if it has records. It is called once in AuditRotateInterval.
 	RotateAudit         func() error
 	AuditRotateInterval time.Duration
-	// Rehearsal forbids writes to the archive even if the incarnation is not that of a rehearsal.
-	Rehearsal bool
+	// IsRestoreRehearsal forbids writes to the archive even if the incarnation is not that of a rehearsal.
+	IsRestoreRehearsal bool
 	// SnapshotInterval is the time between two snapshots. A setting of the cluster overrides it.
 	SnapshotInterval time.Duration
-	// LogCompactionBytes is the size at which the log is compacted.
-	LogCompactionBytes int64
-	Replica            *replica.Replica
-	Log                CommittedRaftLog
-	Seal               *seal.Seal
-	Auditor            Auditor
-	Transport          rpc.Transport
+	// RaftCompactionThresholdBytes is the size at which the log is compacted.
+	RaftCompactionThresholdBytes int64
+	Replica                      *replica.Replica
+	RaftLog                      CommittedRaftLog
+	Seal                         *seal.Seal
+	Auditor                      Auditor
+	Transport                    rpc.Transport
 	// LeaderArchiveStatus returns the leader's id and the state of its archive. They are empty and nil if no
 	// leader is known.
 	LeaderArchiveStatus func() (id string, archive *types.ArchiveStatus)
 	// CheckKeyChangeAllowed returns an error if a serving peer could not open a new keyring.
 	CheckKeyChangeAllowed func() error
 	Now                   func() time.Time
-	// IsTimeKnown reports whether Now is the time of the cluster. See snapshot.ShipperConfig.
-	IsTimeKnown func(context.Context) bool
-	Logger      *slog.Logger
+	// IsClusterTimeKnown reports whether Now is the time of the cluster. See snapshot.ShipperConfig.
+	IsClusterTimeKnown func(context.Context) bool
+	Logger             *slog.Logger
 }
 
 // Service manages the archive at one peer. It is safe for concurrent use.
@@ -104,13 +104,13 @@ type Service struct {
 	shipper            atomic.Pointer[snapshot.Shipper] // nil while this peer does not ship the log
 	leaderShippedIndex atomic.Uint64                    // index up to which another leader has shipped
 	// Snapshots on request, on the peer that ships the log.
-	snapshotJob     backgroundJob[snapshot.ObjectInfo]
-	restoreDrillJob backgroundJob[*fsmpb.Drill]       // drills, on any peer
-	lastPrune       atomic.Pointer[types.PruneResult] // last result of retention, on the leader
-	auditStatus     atomic.Pointer[types.AuditArchiveStatus]
-	restoreMu       sync.Mutex          // held while this peer plans or carries out a restore into the cluster
-	foreignClusters foreignClusterCache // other clusters in the archive
-	archiveBackends archiveBackendGroup // the backends of the archive, if it has more than one
+	snapshotJob        backgroundJob[snapshot.ObjectInfo]
+	restoreDrillJob    backgroundJob[*fsmpb.Drill]       // drills, on any peer
+	lastPruneResult    atomic.Pointer[types.PruneResult] // last result of retention, on the leader
+	auditArchiveStatus atomic.Pointer[types.AuditArchiveStatus]
+	restoreMu          sync.Mutex          // held while this peer plans or carries out a restore into the cluster
+	foreignClusters    foreignClusterCache // other clusters in the archive
+	archiveBackends    archiveBackendGroup // the backends of the archive, if it has more than one
 
 	newerIncarnation atomic.Pointer[supersedingIncarnation] // nil unless the last check found a higher incarnation
 	auditListCache   auditListCache                         // archived audit files, for searches
@@ -148,8 +148,8 @@ func (b *Service) Run() {
 	b.wg.Wait()
 }
 
-// ArchiveName returns the address of the archive for people, without credentials.
-func (b *Service) ArchiveName() string {
+// RedactedArchiveURL returns the address of the archive for people, without credentials.
+func (b *Service) RedactedArchiveURL() string {
 	list := SplitBackendURLs(b.cfg.ArchiveURL)
 	if len(list) == 1 {
 		name, _, _ := strings.Cut(b.cfg.ArchiveURL, "?")
@@ -161,8 +161,8 @@ func (b *Service) ArchiveName() string {
 	return strings.Join(list, ", ")
 }
 
-func (b *Service) stepContext() (context.Context, context.CancelFunc) {
-	return context.WithTimeout(b.ctx, stepTimeout)
+func (b *Service) loopStepContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(b.ctx, loopStepTimeout)
 }
 
 // readSealState returns the state of the seal after a read index.
@@ -180,7 +180,7 @@ func (b *Service) openArchive() (*snapshot.Archive, error) {
 		return nil, err
 	}
 	if len(SplitBackendURLs(b.cfg.ArchiveURL)) == 1 {
-		return openGuardedArchive(b.ctx, b.cfg.ArchiveURL, b.cfg.SpoolDir, b.checkArchiveWritable)
+		return openWriteGuardedArchive(b.ctx, b.cfg.ArchiveURL, b.cfg.SpoolDir, b.checkArchiveWritable)
 	}
 	bucket, err := b.openArchiveBackends()
 	if err != nil {

@@ -40,7 +40,7 @@ type ColdStart struct {
 	lastLoggedMessage   string       // text of the last logged step
 }
 
-const causeRestoreLatest = "setting restore-latest"
+const restoreLatestAuditTrigger = "setting restore-latest"
 
 // manualRestoreHint tells an operator how to restore manually.
 const manualRestoreHint = "to restore manually, stop this peer, restore into another, empty directory with " +
@@ -48,7 +48,7 @@ const manualRestoreHint = "to restore manually, stop this peer, restore into ano
 	"--restore-latest, and add the other peers with 'spikectl cluster join ID HOST:PORT' (docs/recovery.md)"
 
 func coldStartErrorf(format string, a ...any) error {
-	return fmt.Errorf("%w: %w", cluster.ErrColdStart, fmt.Errorf(format, a...))
+	return fmt.Errorf("%w: %w", cluster.ErrColdStartPending, fmt.Errorf(format, a...))
 }
 
 // LoadInitialState implements cluster.ColdStartStateProvider.
@@ -62,18 +62,19 @@ func (c *ColdStart) LoadInitialState(
 	}
 	archive, err := b.openArchive()
 	if err != nil {
-		return none, coldStartErrorf("the archive %s cannot be used: %w", b.ArchiveName(), err)
+		return none, coldStartErrorf("the archive %s cannot be used: %w", b.RedactedArchiveURL(), err)
 	}
 	r := ArchiveReadOptions{Archive: archive, Logger: b.log.With("part", "archive")}
 	if earlierAttempt != nil {
-		r.Cluster = earlierAttempt.ClusterID
+		r.ClusterID = earlierAttempt.ClusterID
 	}
 	list, err := c.listArchive(ctx, &r)
 	if err != nil {
 		return none, err
 	}
 	// A rehearsal claims nothing, so it competes with no other peers.
-	rehearses := b.cfg.Rehearsal || earlierAttempt != nil && rehearsal.IsIncarnation(earlierAttempt.Incarnation)
+	rehearses := b.cfg.IsRestoreRehearsal ||
+		earlierAttempt != nil && rehearsal.IsIncarnation(earlierAttempt.Incarnation)
 	if !rehearses {
 		if err := c.checkConditionalWrites(ctx, archive); err != nil {
 			return none, err
@@ -119,11 +120,12 @@ func (c *ColdStart) listArchive(ctx context.Context, r *ArchiveReadOptions) ([]s
 	switch {
 	case errors.Is(err, snapshot.ErrNoKeyring) && len(list) == 0:
 		return nil, coldStartErrorf("the archive %s is empty, so there is nothing to restore: "+
-			"check its address, and only for a new cluster remove --restore-latest from all peers", b.ArchiveName())
+			"check its address, and only for a new cluster remove --restore-latest from all peers",
+			b.RedactedArchiveURL())
 	case errors.Is(err, errMultipleClusters):
 		return nil, coldStartErrorf("%w; %s, with --cluster", err, manualRestoreHint)
 	case err != nil:
-		return nil, coldStartErrorf("the archive %s cannot be read: %w", b.ArchiveName(), err)
+		return nil, coldStartErrorf("the archive %s cannot be read: %w", b.RedactedArchiveURL(), err)
 	}
 	return list, nil
 }
@@ -133,9 +135,9 @@ func (c *ColdStart) loadNewestState(
 	ctx context.Context, r ArchiveReadOptions, o unsealedArchive,
 ) (*archivedState, error) {
 	b := c.Backup
-	if c.shouldLog(fmt.Sprintf("reading %x", o.sealState.Cluster.ID)) {
+	if c.isNewLogMessage(fmt.Sprintf("reading %x", o.sealState.Cluster.ID)) {
 		b.log.Warn("no peer has data; reading and verifying the newest state in the archive",
-			"archive", b.ArchiveName(), "cluster", hex.EncodeToString(o.sealState.Cluster.ID[:]))
+			"archive", b.RedactedArchiveURL(), "cluster", hex.EncodeToString(o.sealState.Cluster.ID[:]))
 	}
 	a, err := r.loadStateWithKeys(ctx, o)
 	if err != nil {
@@ -150,7 +152,7 @@ func (c *ColdStart) loadNewestState(
 		}
 		return nil, coldStartErrorf(
 			"the archive %s cannot be restored: %w; %s, with --at or --incarnation of an earlier state",
-			b.ArchiveName(), err, manualRestoreHint)
+			b.RedactedArchiveURL(), err, manualRestoreHint)
 	}
 	return a, nil
 }
@@ -158,15 +160,15 @@ func (c *ColdStart) loadNewestState(
 // logVerifiedState logs the state that will be restored, once for each index.
 func (c *ColdStart) logVerifiedState(report ArchiveReport) {
 	b := c.Backup
-	if c.shouldLog(fmt.Sprintf("read %d", report.Index)) {
+	if c.isNewLogMessage(fmt.Sprintf("read %d", report.Index)) {
 		b.log.Warn("verified the newest state in the archive", "incarnation", report.Incarnation, "index", report.Index,
-			"snapshot", report.Snapshot.Created.Format(time.RFC3339),
+			"snapshot", report.SnapshotHeader.Created.Format(time.RFC3339),
 			"newest object", report.NewestObjectTime.Format(time.RFC3339),
-			"age", b.now().Sub(report.NewestObjectTime).Round(time.Second), "secrets", report.Secrets,
-			"policies", report.Policies)
-		if report.IgnoredObjects != "" {
+			"age", b.now().Sub(report.NewestObjectTime).Round(time.Second), "secrets", report.SecretCount,
+			"policies", report.PolicyCount)
+		if report.IgnoredObjectsSummary != "" {
 			b.log.Warn("the archive has objects that the cluster did not store; they were ignored for the restore",
-				"objects", report.IgnoredObjects)
+				"objects", report.IgnoredObjectsSummary)
 		}
 	}
 }
@@ -198,7 +200,7 @@ func (c *ColdStart) checkIncarnationUnclaimed(
 		return nil
 	}
 	claim, err := archive.ReadIncarnationClaim(ctx, newest)
-	if err != nil || slices.Equal(claim.Peers, c.peerList()) ||
+	if err != nil || slices.Equal(claim.InitialPeers, c.formattedPeers()) ||
 		earlierAttempt != nil && earlierAttempt.Nonce == claim.Nonce {
 		return nil // checkCanStartIncarnation checks it again, with the keys
 	}
@@ -216,8 +218,8 @@ func (c *ColdStart) checkCanStartIncarnation(
 	list []snapshot.ObjectInfo,
 	earlierAttempt *cluster.ColdStartAttempt,
 ) error {
-	id := list[0].Cluster
-	highest, last := snapshot.HighestIncarnation(list), snapshot.NewestIncarnation(list)
+	id := list[0].ClusterID
+	highest, last := snapshot.HighestIncarnation(list), snapshot.HighestIncarnationWithSnapshot(list)
 	item, claimed := snapshot.FindIncarnationClaim(list, highest)
 	var claim snapshot.IncarnationClaim
 	if claimed {
@@ -233,15 +235,15 @@ func (c *ColdStart) checkCanStartIncarnation(
 	case last == 0:
 		return coldStartErrorf("the archive %s has no snapshot: check its address; "+
 			"only for a new cluster, remove --restore-latest from all peers and configure a different archive",
-			c.Backup.ArchiveName())
+			c.Backup.RedactedArchiveURL())
 	case ours && last < highest, earlierAttempt != nil && highest < earlierAttempt.Incarnation:
 		return nil
 	case claimed && last < highest:
-		return incarnationClaimedError(&snapshot.IncarnationClaimedError{Claimant: claim})
+		return incarnationClaimedError(&snapshot.IncarnationClaimedError{ExistingClaim: claim})
 	case earlierAttempt != nil:
 		others := "others"
 		if claimed {
-			others = fmt.Sprintf("%s of the peers %s", claim.Claimant, strings.Join(claim.Peers, ","))
+			others = fmt.Sprintf("%s of the peers %s", claim.ClaimantPeerID, strings.Join(claim.InitialPeers, ","))
 		}
 		return coldStartErrorf("this peer began to restore incarnation %d of cluster %x, but the archive has moved "+
 			"on to incarnation %d, which %s started: %s", earlierAttempt.Incarnation, id, highest, others,
@@ -249,10 +251,10 @@ func (c *ColdStart) checkCanStartIncarnation(
 	case last < highest:
 		return coldStartErrorf("incarnation %d of cluster %x was started but has no snapshot in the archive, so it "+
 			"may still be running somewhere; %s", highest, id, manualRestoreHint)
-	case claimed && !slices.Equal(claim.Peers, c.peerList()):
+	case claimed && !slices.Equal(claim.InitialPeers, c.formattedPeers()):
 		return coldStartErrorf("incarnation %d of cluster %x belongs to the peers %s since %s, so this peer will not "+
 			"restore it automatically. If those peers will never come back, %s", highest, id,
-			strings.Join(claim.Peers, ", "), claim.ClaimedAt.Format(time.RFC3339), manualRestoreHint)
+			strings.Join(claim.InitialPeers, ", "), claim.ClaimedAt.Format(time.RFC3339), manualRestoreHint)
 	}
 	return nil
 }
@@ -279,10 +281,10 @@ func incarnationClaimedError(e *snapshot.IncarnationClaimedError) error {
 	return coldStartErrorf("%w, and nothing was uploaded since. If those peers are running, they own the cluster; "+
 		"if they will never come back, remove the object v1/%x/%020d/claim from the archive (from each of its "+
 		"backends) and start this peer with another, empty --data-dir, or else %s",
-		e, e.Claimant.Cluster, e.Claimant.Incarnation, manualRestoreHint)
+		e, e.ExistingClaim.ClusterID, e.ExistingClaim.Incarnation, manualRestoreHint)
 }
 
-func (c *ColdStart) peerList() (list []string) { return formatPeers(c.Peers) }
+func (c *ColdStart) formattedPeers() (list []string) { return formatPeers(c.Peers) }
 
 func formatPeers(peers []cluster.Peer) (list []string) {
 	for _, p := range peers {
@@ -298,7 +300,7 @@ func (c *ColdStart) obtainArchiveKeys(ctx context.Context, r *ArchiveReadOptions
 	var tried []seal.State
 	o, err := r.openNewestKeyring(ctx, c.Backup.seal, func(st seal.State) error {
 		tried = append(tried, st)
-		ctx, cancel := context.WithTimeout(ctx, stepTimeout)
+		ctx, cancel := context.WithTimeout(ctx, loopStepTimeout)
 		defer cancel()
 		return c.KeyManager.UnsealFromArchive(ctx, st)
 	})
@@ -326,8 +328,8 @@ func (c *ColdStart) SubmitRecoveryShare(share types.SubmitShareRequest) (types.S
 	// meant.
 	fits := func(st seal.State) bool {
 		set := st.CommittedShareSet
-		return share.Index >= 1 && share.Index <= len(set.Fingerprints) &&
-			set.Fingerprints[share.Index-1] == seal.ShareFingerprint(set.ID, share.Index, share.Share)
+		return share.Index >= 1 && share.Index <= len(set.ShareFingerprints) &&
+			set.ShareFingerprints[share.Index-1] == seal.ShareFingerprint(set.ID, share.Index, share.Share)
 	}
 	return c.KeyManager.CollectColdStartShare(waits[max(slices.IndexFunc(waits, fits), 0)], share)
 }
@@ -343,12 +345,12 @@ func (c *ColdStart) ClaimIncarnation(ctx context.Context, a cluster.ColdStartAtt
 		err = c.runAudited("cluster.restore",
 			fmt.Sprintf("cluster %x, incarnation %d", a.ClusterID, a.Incarnation), func() error {
 				return archive.ClaimIncarnation(ctx, snapshot.IncarnationClaim{
-					Cluster:     a.ClusterID,
-					Incarnation: a.Incarnation,
-					Nonce:       a.Nonce,
-					Claimant:    c.Backup.cfg.PeerID,
-					Peers:       formatPeers(a.Peers),
-					ClaimedAt:   c.Backup.now(),
+					ClusterID:      a.ClusterID,
+					Incarnation:    a.Incarnation,
+					Nonce:          a.Nonce,
+					ClaimantPeerID: c.Backup.cfg.PeerID,
+					InitialPeers:   formatPeers(a.Peers),
+					ClaimedAt:      c.Backup.now(),
 				})
 			})
 	}
@@ -365,11 +367,11 @@ func (c *ColdStart) ClaimIncarnation(ctx context.Context, a cluster.ColdStartAtt
 
 // runAudited runs act, and records it as caused by the setting restore-latest.
 func (c *ColdStart) runAudited(op, detail string, action func() error) error {
-	return c.Backup.auditor.RunSystemOp("restore-latest", op, causeRestoreLatest, detail, action)
+	return c.Backup.auditor.RunSystemOp("restore-latest", op, restoreLatestAuditTrigger, detail, action)
 }
 
-// shouldLog reports whether text differs from the last logged step, and remembers it.
-func (c *ColdStart) shouldLog(text string) bool {
+// isNewLogMessage reports whether text differs from the last logged step, and remembers it.
+func (c *ColdStart) isNewLogMessage(text string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	news := c.lastLoggedMessage != text

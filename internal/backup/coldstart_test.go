@@ -37,7 +37,7 @@ func loseDisks(t *testing.T, c *nodetest.Cluster) {
 		if err := os.RemoveAll(c.DataDir(i)); err != nil {
 			t.Fatal(err)
 		}
-		c.Configure(i, func(cfg *node.Config) { cfg.Archive.RestoreLatest = true })
+		c.Configure(i, func(cfg *node.Config) { cfg.Archive.RestoreLatestIfEmpty = true })
 	}
 }
 
@@ -190,7 +190,7 @@ func TestSlowColdStartOfTwoPeerGroups(t *testing.T) {
 	waitShipped(t, one, nodetest.OpenArchive(t, dir))
 	loseDisks(t, one)
 	two := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive.URL, cfg.Archive.RestoreLatest = "file://"+dir, true
+		cfg.Archive.URL, cfg.Archive.RestoreLatestIfEmpty = "file://"+dir, true
 	}})
 	wantColdStartError(t, two, 0, "the Keepers do not have enough shares")
 	keeper := two.Client(nodetest.RolePath("restore"), 0)
@@ -267,16 +267,16 @@ func TestSlowColdStartRefuses(t *testing.T) {
 	c := newShippingCluster(t, root)
 	nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "a", "1")
 	waitShipped(t, c, nodetest.OpenArchive(t, root))
-	id := listArchive(t, root)[0].Cluster
+	id := listArchive(t, root)[0].ClusterID
 	claim := func(dir string, incarnation uint64, nonce byte, peers ...string) {
 		t.Helper()
 		if err := nodetest.OpenArchive(t, dir).ClaimIncarnation(ctx, snapshot.IncarnationClaim{
-			Cluster:     id,
-			Incarnation: incarnation,
-			Nonce:       [32]byte{nonce},
-			Claimant:    "nexus-9",
-			Peers:       peers,
-			ClaimedAt:   time.Now(),
+			ClusterID:      id,
+			Incarnation:    incarnation,
+			Nonce:          [32]byte{nonce},
+			ClaimantPeerID: "nexus-9",
+			InitialPeers:   peers,
+			ClaimedAt:      time.Now(),
 		}); err != nil {
 			t.Fatal(err)
 		}
@@ -301,7 +301,7 @@ func TestSlowColdStartRefuses(t *testing.T) {
 		{"two clusters", func(dir string) {
 			copyTo(t, dir, root)
 			if _, err := nodetest.OpenArchive(t, dir).PutKeyring(ctx,
-				snapshot.Header{Cluster: [16]byte{9}, Incarnation: 1, Peer: "x"}, forgingCipher{},
+				snapshot.Header{ClusterID: [16]byte{9}, Incarnation: 1, WriterPeerID: "x"}, forgingCipher{},
 				[]byte("x")); err != nil {
 				t.Fatal(err)
 			}
@@ -348,7 +348,7 @@ func TestSlowColdStartRefuses(t *testing.T) {
 		loseDisks(t, c)
 		for i := range 3 {
 			c.Configure(i, func(cfg *node.Config) {
-				cfg.Archive.RestoreLatest, cfg.Archive.URL = false, "file://"+root
+				cfg.Archive.RestoreLatestIfEmpty, cfg.Archive.URL = false, "file://"+root
 			})
 		}
 		nodetest.StartAll(c)
@@ -367,15 +367,15 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	c := newShippingCluster(t, dir)
 	nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "a", "1")
 	waitShipped(t, c, nodetest.OpenArchive(t, dir))
-	id, others := listArchive(t, dir)[0].Cluster, t.TempDir()
+	id, others := listArchive(t, dir)[0].ClusterID, t.TempDir()
 	h := snapshot.Header{
-		Cluster:     id,
-		Incarnation: 2,
-		Last:        1 << 33,
-		Term:        9,
-		FormatLevel: 1,
-		Peer:        "nexus-9",
-		Created:     time.Now(),
+		ClusterID:    id,
+		Incarnation:  2,
+		LastIndex:    1 << 33,
+		Term:         9,
+		FormatLevel:  1,
+		WriterPeerID: "nexus-9",
+		Created:      time.Now(),
 	}
 	if _, _, err := nodetest.OpenArchive(t, others).PutSnapshot(ctx, h, c.Node(0).Cipher(),
 		func(io.Writer) error { return nil }, nil); err != nil {
@@ -392,12 +392,12 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	claim := func(incarnation uint64) {
 		t.Helper()
 		err := nodetest.OpenArchive(t, dir).ClaimIncarnation(ctx, snapshot.IncarnationClaim{
-			Cluster:     id,
-			Incarnation: incarnation,
-			Nonce:       [32]byte{1},
-			Claimant:    "nexus-9",
-			Peers:       []string{"nexus-9=there:1"},
-			ClaimedAt:   time.Now(),
+			ClusterID:      id,
+			Incarnation:    incarnation,
+			Nonce:          [32]byte{1},
+			ClaimantPeerID: "nexus-9",
+			InitialPeers:   []string{"nexus-9=there:1"},
+			ClaimedAt:      time.Now(),
 		})
 		if err != nil {
 			t.Fatal(err)

@@ -78,23 +78,23 @@ func (b *Service) runRestoreDrillJob(ctx context.Context, id [16]byte) (*fsmpb.D
 		Peer:         b.cfg.PeerID,
 		Object:       report.SnapshotName,
 		Incarnation:  report.Incarnation,
-		Snapshot:     report.Snapshot.Last,
+		Snapshot:     report.SnapshotHeader.LastIndex,
 		Last:         report.Index,
-		Secrets:      uint64(report.Secrets),
-		Versions:     uint64(report.Versions),
-		Policies:     uint64(report.Policies),
-		Entries:      uint64(report.Entries),
+		Secrets:      uint64(report.SecretCount),
+		Versions:     uint64(report.SecretVersionCount),
+		Policies:     uint64(report.PolicyCount),
+		Entries:      uint64(report.ReplayedEntryCount),
 		Milliseconds: uint64(max(b.now().Sub(began), 0).Milliseconds()),
 	}
 	if err == nil {
 		d.DataHash = report.DataHash[:]
 	} else {
-		d.Last, d.Reason = max(d.Last, d.Snapshot), truncateReason(err)
+		d.Last, d.Reason = max(d.Last, d.Snapshot), truncatedErrorText(err)
 		b.log.Error("the restore drill failed: find the cause, and take a new snapshot ('spikectl snapshot save')",
 			"error", err)
 	}
 	for {
-		step, cancel := context.WithTimeout(ctx, stepTimeout)
+		step, cancel := context.WithTimeout(ctx, loopStepTimeout)
 		result, err := b.replica.ProposeCommand(step, &fsmpb.Command{
 			Op: &fsmpb.Command_RecordDrill{RecordDrill: &fsmpb.RecordDrill{Drill: d}},
 		})
@@ -128,7 +128,7 @@ var errSealedDuringRestoreDrill = &secret.Error{
 // *secret.Error means that this peer could not even try. After other errors the report covers the
 // part that was read.
 func (b *Service) restoreInMemory(ctx context.Context) (report ArchiveReport, err error) {
-	id, incarnation, ok := b.cfg.Log.Identity()
+	id, incarnation, ok := b.cfg.RaftLog.Identity()
 	if !ok {
 		return report, errClusterNotFormed
 	}
@@ -139,7 +139,7 @@ func (b *Service) restoreInMemory(ctx context.Context) (report ArchiveReport, er
 	if err := b.checkSoleWriter(ctx, archive); err != nil {
 		return report, err
 	}
-	list, err := b.listOwnObjects(ctx, archive)
+	list, err := b.listAuthenticObjects(ctx, archive)
 	if err != nil {
 		return report, err
 	}
@@ -147,7 +147,7 @@ func (b *Service) restoreInMemory(ctx context.Context) (report ArchiveReport, er
 	if errors.As(err, new(*snapshot.LogGapError)) {
 		// Segments that arrive during a listing may leave a gap in it: the list misses one and has the
 		// next. So list again.
-		if list, err = b.listOwnObjects(ctx, archive); err == nil {
+		if list, err = b.listAuthenticObjects(ctx, archive); err == nil {
 			plan, err = snapshot.PlanRestore(list, incarnation, 0)
 		}
 	}
@@ -172,7 +172,7 @@ func (b *Service) restoreInMemory(ctx context.Context) (report ArchiveReport, er
 		sealState: state,
 		machine:   fsm.New(fsm.Options{InternSecretsFrom: b.replica.View()}),
 	}
-	if err = a.replay(ctx, ArchiveReadOptions{Archive: archive, Cluster: id}, plan); keys.IsSealed() {
+	if err = a.replay(ctx, ArchiveReadOptions{Archive: archive, ClusterID: id}, plan); keys.IsSealed() {
 		err = errSealedDuringRestoreDrill
 	}
 	return a.report, err
@@ -190,8 +190,8 @@ func keysUnavailableError(err error) error {
 	}
 }
 
-// truncateReason shortens the text of an error to fit into the record.
-func truncateReason(err error) string {
+// truncatedErrorText shortens the text of an error to fit into the record.
+func truncatedErrorText(err error) string {
 	text := strings.ToValidUTF8(err.Error(), "?")
 	if len(text) <= fsm.MaxDrillReasonBytes {
 		return text
@@ -205,22 +205,22 @@ func truncateReason(err error) string {
 
 func toRestoreDrillResponse(d *fsmpb.Drill) types.DrillResponse {
 	return types.DrillResponse{
-		Done:        true,
-		ID:          hex.EncodeToString(d.Id),
-		OK:          d.Reason == "",
-		Reason:      d.Reason,
-		Peer:        d.Peer,
-		Object:      d.Object,
-		Incarnation: d.Incarnation,
-		Snapshot:    d.Snapshot,
-		Index:       d.Last,
-		DataHash:    hex.EncodeToString(d.DataHash),
-		Secrets:     d.Secrets,
-		Versions:    d.Versions,
-		Policies:    d.Policies,
-		Entries:     d.Entries,
-		Seconds:     float64(d.Milliseconds) / 1000,
-		Time:        time.Unix(0, d.Time).UTC(),
+		Done:            true,
+		ID:              hex.EncodeToString(d.Id),
+		OK:              d.Reason == "",
+		Reason:          d.Reason,
+		Peer:            d.Peer,
+		Object:          d.Object,
+		Incarnation:     d.Incarnation,
+		SnapshotIndex:   d.Snapshot,
+		Index:           d.Last,
+		DataHash:        hex.EncodeToString(d.DataHash),
+		Secrets:         d.Secrets,
+		Versions:        d.Versions,
+		Policies:        d.Policies,
+		ReplayedEntries: d.Entries,
+		DurationSeconds: float64(d.Milliseconds) / 1000,
+		Time:            time.Unix(0, d.Time).UTC(),
 	}
 }
 

@@ -97,7 +97,7 @@ func TestSaveAndDrill(t *testing.T) {
 		// The leader may make the first snapshot of the archive at the same time.
 		list, err := a.List(ctx, [16]byte{})
 		if err != nil || !slices.ContainsFunc(list, func(o snapshot.ObjectInfo) bool {
-			return o.Name == saved.Name && o.Last == saved.Index && o.Size == saved.Size
+			return o.Name == saved.Name && o.LastIndex == saved.Index && o.Size == saved.Size
 		}) {
 			t.Fatalf("%+v is not in the archive: %+v, %v", saved, list, err)
 		}
@@ -129,8 +129,8 @@ func TestSaveAndDrill(t *testing.T) {
 			t.Fatalf("%+v, %v", st, err)
 		}
 		answer, err := c.Client(nodetest.RolePath("operator"), i).Snapshots(ctx)
-		if err != nil || len(answer.Drills) != 4 || answer.Drills[0].Reason != d.Reason || answer.Shipper == "" ||
-			answer.DrillSeconds != 86400 {
+		if err != nil || len(answer.Drills) != 4 || answer.Drills[0].Reason != d.Reason || answer.ShippingPeer == "" ||
+			answer.DrillIntervalSeconds != 86400 {
 			t.Fatalf("%+v, %v", answer, err)
 		}
 	}
@@ -172,7 +172,7 @@ func exportedIndex(t *testing.T, cl *client.Client) uint64 {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return newestSnapshot(t, snapshot.New(file, "", "")).Last
+	return newestSnapshot(t, snapshot.New(file, "", "")).LastIndex
 }
 
 func hasDrillAlarm(st types.Status) bool {
@@ -217,11 +217,11 @@ func TestSlowSingleFileArchive(t *testing.T) {
 		ArchiveReadOptions: backup.ArchiveReadOptions{Archive: a, RecoveryShares: nodetest.ExportRecoveryShares(t, c)},
 		DataDir:            filepath.Join(c.Dir, "other"),
 		ID:                 "nexus-1",
-		Address:            c.PeerAddress(0),
-		Operator:           "a test",
+		AdvertiseAddress:   c.PeerAddress(0),
+		OperatorName:       "a test",
 	}
-	report, incarnation, err := node.Restore(ctx, restoring)
-	if err != nil || report.DataHash != before || report.Secrets != 30 || incarnation <= 1 {
+	report, incarnation, err := node.RestoreDataDir(ctx, restoring)
+	if err != nil || report.DataHash != before || report.SecretCount != 30 || incarnation <= 1 {
 		t.Fatalf("%+v, %d, %v", report, incarnation, err)
 	}
 	c.Stop(0)
@@ -346,7 +346,7 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 		return nil
 	})
 	nodetest.Eventually(t, "it ships", func() error {
-		if nodetest.GetSchedule(t, super).Shipper != fmt.Sprintf("nexus-%d", next+1) {
+		if nodetest.GetSchedule(t, super).ShippingPeer != fmt.Sprintf("nexus-%d", next+1) {
 			return errors.New("not yet")
 		}
 		return nil
@@ -394,7 +394,7 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 	c.Start(before)
 	c.WaitReady()
 	schedule = nodetest.GetSchedule(t, c.Client(nodetest.RolePath("operator"), before))
-	if schedule.Retention != (types.Retention{Minimum: 1, Hourly: 1}) || schedule.DrillSeconds != 3600 ||
+	if schedule.Retention != (types.Retention{Minimum: 1, Hourly: 1}) || schedule.DrillIntervalSeconds != 3600 ||
 		len(schedule.Drills) != 6 {
 		t.Fatalf("%+v", schedule)
 	}
@@ -406,7 +406,7 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 		t.Fatal(err)
 	}
 	if schedule = nodetest.GetSchedule(t, super); schedule.NextDrill != nil || schedule.Retention.Minimum != 1 ||
-		schedule.DrillSeconds != 0 {
+		schedule.DrillIntervalSeconds != 0 {
 		t.Fatalf("%+v", schedule)
 	}
 }
@@ -432,7 +432,7 @@ func TestSlowDrillFindsWhatIsMissing(t *testing.T) {
 		}
 		return nil
 	})
-	if d := runDrill(t, super); !d.OK || d.Entries == 0 {
+	if d := runDrill(t, super); !d.OK || d.ReplayedEntries == 0 {
 		t.Fatalf("%+v", d)
 	}
 	lost := segments()[1]
@@ -440,7 +440,7 @@ func TestSlowDrillFindsWhatIsMissing(t *testing.T) {
 		t.Fatal(err)
 	}
 	if d := runDrill(t, super); d.OK ||
-		!strings.Contains(d.Reason, fmt.Sprintf("from index %d to %d are missing", lost.First, lost.Last)) ||
+		!strings.Contains(d.Reason, fmt.Sprintf("from index %d to %d are missing", lost.FirstIndex, lost.LastIndex)) ||
 		d.Object == "" {
 		t.Fatalf("%+v", d)
 	}
@@ -522,7 +522,7 @@ func TestSlowRetentionWithBackendThatForbidsDeletes(t *testing.T) {
 	var pruned *types.PruneResult
 	nodetest.Eventually(t, "the refusal is shown", func() error {
 		clock.Advance(10 * time.Second) // the leader waits a minute from when it notices the unseal
-		if pruned = nodetest.GetSchedule(t, super).LastPrune; pruned == nil || !pruned.Forbidden ||
+		if pruned = nodetest.GetSchedule(t, super).LastPrune; pruned == nil || !pruned.DeleteForbidden ||
 			pruned.Deleted != 0 {
 			return fmt.Errorf("%+v", pruned)
 		}
@@ -541,7 +541,7 @@ func TestSlowRetentionWithBackendThatForbidsDeletes(t *testing.T) {
 				return err
 			}
 			for _, p := range st.Peers {
-				if p.Archive != nil && p.Archive.Active && p.Archive.ShippedIndex >= want {
+				if p.Archive != nil && p.Archive.IsShipping && p.Archive.ShippedIndex >= want {
 					return nil
 				}
 			}

@@ -11,8 +11,8 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// archiveError returns the error that callers get for a fault of an archive, or of reading it.
-func archiveError(err error) error {
+// translateArchiveError returns the error that callers get for a fault of an archive, or of reading it.
+func translateArchiveError(err error) error {
 	var known *secret.Error
 	var gap *snapshot.LogGapError
 	conflict := func(reason, message string) error {

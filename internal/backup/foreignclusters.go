@@ -18,8 +18,8 @@ import (
 // root key, restoring the archived one loses nothing. So operators must get the warning before the
 // bootstrap.
 
-// alarmClusterInArchive is on while the cluster has no root key and its archive holds another cluster.
-const alarmClusterInArchive = "cluster-in-archive"
+// alarmForeignClusterInArchive is on while the cluster has no root key and its archive holds another cluster.
+const alarmForeignClusterInArchive = "cluster-in-archive"
 
 // foreignClusterCache is the last known list of other clusters in the archive.
 type foreignClusterCache struct {
@@ -57,7 +57,7 @@ func (b *Service) listForeignClusters(since time.Time) ([]string, error) {
 	if err == nil {
 		var all [][16]byte
 		all, err = archive.ClusterIDs(ctx)
-		own, _, _ := b.cfg.Log.Identity()
+		own, _, _ := b.cfg.RaftLog.Identity()
 		for _, id := range all {
 			if id != own {
 				a.otherClusterIDs = append(a.otherClusterIDs, hex.EncodeToString(id[:]))
@@ -68,9 +68,9 @@ func (b *Service) listForeignClusters(since time.Time) ([]string, error) {
 	return a.otherClusterIDs, a.fetchErr
 }
 
-// restoreInsteadHint returns instructions for restoring the archived clusters with peers that are still
+// restoreInsteadOfInitHint returns instructions for restoring the archived clusters with peers that are still
 // empty.
-func (b *Service) restoreInsteadHint(list []string) string {
+func (b *Service) restoreInsteadOfInitHint(list []string) string {
 	how := "stop all peers, leave the Keepers running, and start each peer with --restore-latest and a new, empty " +
 		"--data-dir"
 	if len(list) > 1 {
@@ -78,7 +78,7 @@ func (b *Service) restoreInsteadHint(list []string) string {
 	}
 	return fmt.Sprintf("this cluster is new and empty, and its archive %s holds another cluster (%s). "+
 		"If the peers lost their disks, do not bootstrap: %s",
-		b.ArchiveName(), strings.Join(list, ", "), how)
+		b.RedactedArchiveURL(), strings.Join(list, ", "), how)
 }
 
 // CheckInitAllowed returns an error if the archive holds another cluster that could be restored
@@ -87,7 +87,7 @@ func (b *Service) CheckInitAllowed(context.Context) error {
 	list, err := b.listForeignClusters(b.now())
 	if err != nil {
 		b.log.Warn("failed to check whether the archive holds another cluster that could be restored",
-			"archive", b.ArchiveName(), "error", err)
+			"archive", b.RedactedArchiveURL(), "error", err)
 	}
 	if len(list) == 0 || b.replica.View().Seal().Committed != nil {
 		return nil
@@ -95,7 +95,7 @@ func (b *Service) CheckInitAllowed(context.Context) error {
 	return &secret.Error{
 		Code:   secret.CodeConflict,
 		Reason: "cluster_in_archive",
-		Message: "nothing was done: " + b.restoreInsteadHint(list) +
+		Message: "nothing was done: " + b.restoreInsteadOfInitHint(list) +
 			". To create a new cluster anyway, pass --new-cluster, or configure another archive",
 	}
 }
@@ -108,13 +108,15 @@ func (b *Service) ForeignClusterAlarms() []types.Alarm {
 	case err != nil:
 		return []types.Alarm{
 			{
-				Kind: alarmClusterInArchive,
+				Kind: alarmForeignClusterInArchive,
 				Detail: "the archive cannot be read, so it may hold a cluster that should be restored; " +
 					"check that before 'spikectl bootstrap': " + err.Error(),
 			},
 		}
 	case len(list) > 0:
-		return []types.Alarm{{Kind: alarmClusterInArchive, Detail: b.restoreInsteadHint(slices.Clone(list))}}
+		return []types.Alarm{
+			{Kind: alarmForeignClusterInArchive, Detail: b.restoreInsteadOfInitHint(slices.Clone(list))},
+		}
 	}
 	return nil
 }

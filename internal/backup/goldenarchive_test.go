@@ -55,14 +55,15 @@ func TestGoldenArchive(t *testing.T) {
 		report, err := backup.VerifyArchivedState(ctx, backup.ArchiveReadOptions{
 			Archive:        a,
 			RecoveryShares: want.Shares,
-			Index:          s.Index,
+			TargetIndex:    s.Index,
 		})
 		if err != nil {
 			t.Errorf("index %d: %v", s.Index, err)
 			continue
 		}
 		if got := (goldenState{
-			report.Index, report.Secrets, report.Versions, report.Policies, fmt.Sprintf("%x", report.DataHash),
+			report.Index, report.SecretCount, report.SecretVersionCount, report.PolicyCount,
+			fmt.Sprintf("%x", report.DataHash),
 		}); got != s {
 			t.Errorf("index %d: %+v, want %+v", s.Index, got, s)
 		}
@@ -115,11 +116,12 @@ func writeGoldenArchive(t *testing.T, dir string) {
 		report, err := backup.VerifyArchivedState(ctx, backup.ArchiveReadOptions{
 			Archive:        a,
 			RecoveryShares: want.Shares,
-			Index:          s.Index,
+			TargetIndex:    s.Index,
 		})
 		must(err)
 		want.States[i] = goldenState{
-			s.Index, report.Secrets, report.Versions, report.Policies, fmt.Sprintf("%x", report.DataHash),
+			s.Index, report.SecretCount, report.SecretVersionCount, report.PolicyCount,
+			fmt.Sprintf("%x", report.DataHash),
 		}
 	}
 	b, err := json.MarshalIndent(want, "", "  ")

@@ -65,13 +65,13 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 	}
 	next := c.Node(0).Applied() + 1
 	h := snapshot.Header{
-		Cluster:     rings[0].Cluster,
-		Incarnation: rings[0].Incarnation,
-		Last:        1 << 60,
-		Term:        99,
-		FormatLevel: 1,
-		Peer:        "nexus-1",
-		Created:     time.Now(),
+		ClusterID:    rings[0].ClusterID,
+		Incarnation:  rings[0].Incarnation,
+		LastIndex:    1 << 60,
+		Term:         99,
+		FormatLevel:  1,
+		WriterPeerID: "nexus-1",
+		Created:      time.Now(),
 	}
 	_, err1 := a.PutKeyring(ctx, h, forgingCipher{}, oldest)
 	_, _, err2 := a.PutSnapshot(ctx, h, forgingCipher{}, func(w io.Writer) error {
@@ -80,7 +80,7 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 	}, nil)
 	err3 := error(nil)
 	for i := range uint64(50) {
-		h.First, h.Last = next+i, next+i+20
+		h.FirstIndex, h.LastIndex = next+i, next+i+20
 		_, err := a.PutSegment(ctx, h, forgingCipher{}, nil, nil)
 		err3 = errors.Join(err3, err)
 	}
@@ -100,7 +100,7 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 			return err
 		}
 		for _, p := range status.Peers {
-			if p.Archive == nil || !p.Archive.Active {
+			if p.Archive == nil || !p.Archive.IsShipping {
 				continue
 			}
 			alarm := ""
@@ -121,7 +121,7 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 		Archive:        a,
 		RecoveryShares: []types.SubmitShareRequest{shares[0], shares[1]},
 	})
-	if err != nil || report.Secrets != 5 || !strings.Contains(report.IgnoredObjects, "52 with") ||
+	if err != nil || report.SecretCount != 5 || !strings.Contains(report.IgnoredObjectsSummary, "52 with") ||
 		time.Since(report.NewestObjectTime) > time.Hour {
 		t.Errorf("%+v, %v", report, err)
 	}

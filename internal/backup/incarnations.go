@@ -25,8 +25,8 @@ var errRehearsalReadOnly = &secret.Error{
 
 // isRehearsal reports whether this peer belongs to a rehearsal.
 func (b *Service) isRehearsal() bool {
-	_, incarnation, _ := b.cfg.Log.Identity()
-	return b.cfg.Rehearsal || rehearsal.IsIncarnation(incarnation)
+	_, incarnation, _ := b.cfg.RaftLog.Identity()
+	return b.cfg.IsRestoreRehearsal || rehearsal.IsIncarnation(incarnation)
 }
 
 // checkArchiveWritable guards every backend that this peer opens.
@@ -40,7 +40,7 @@ func (b *Service) checkArchiveWritable() error {
 // waitForClusterID waits until this peer knows its incarnation. It returns false if the peer stops first.
 func (b *Service) waitForClusterID() bool {
 	for {
-		if _, _, ok := b.cfg.Log.Identity(); ok {
+		if _, _, ok := b.cfg.RaftLog.Identity(); ok {
 			return true
 		}
 		if !wait.Sleep(b.ctx, 50*time.Millisecond) {
@@ -49,8 +49,8 @@ func (b *Service) waitForClusterID() bool {
 	}
 }
 
-// AlarmSuperseded is on while the archive has a higher incarnation than the cluster that ships.
-const AlarmSuperseded = "archive-superseded"
+// AlarmIncarnationSuperseded is on while the archive has a higher incarnation than the cluster that ships.
+const AlarmIncarnationSuperseded = "archive-superseded"
 
 // supersededCheckInterval is the time between two checks for a higher incarnation. Each is one short listing.
 const supersededCheckInterval = 10 * time.Second
@@ -88,8 +88,8 @@ func (b *Service) runSupersededCheck() {
 
 // findNewerIncarnation returns a higher incarnation that has written to the archive, or 0. It updates the alarm.
 func (b *Service) findNewerIncarnation(ctx context.Context, archive *snapshot.Archive) (uint64, error) {
-	id, incarnation, _ := b.cfg.Log.Identity()
-	higher, err := archive.HigherIncarnation(ctx, id, incarnation, sealCipher{b.seal})
+	id, incarnation, _ := b.cfg.RaftLog.Identity()
+	higher, err := archive.FindIncarnationAbove(ctx, id, incarnation, sealCipher{b.seal})
 	switch known := b.newerIncarnation.Load(); {
 	case err != nil:
 	case higher == 0:
@@ -115,7 +115,7 @@ func (b *Service) checkSoleWriter(ctx context.Context, archive *snapshot.Archive
 
 // checkArchiveFork returns a *snapshot.IncarnationForkError if two incarnations wrote to the archive side by side.
 func (b *Service) checkArchiveFork(ctx context.Context, archive *snapshot.Archive) error {
-	id, _, _ := b.cfg.Log.Identity()
+	id, _, _ := b.cfg.RaftLog.Identity()
 	list, err := archive.List(ctx, id)
 	if err != nil {
 		return err
@@ -128,12 +128,16 @@ func (b *Service) checkArchiveFork(ctx context.Context, archive *snapshot.Archiv
 }
 
 func (b *Service) supersededAlarm(a *types.ArchiveStatus) types.Alarm {
-	id, own, _ := b.cfg.Log.Identity()
-	alarm := types.Alarm{Kind: AlarmSuperseded, Detail: fmt.Sprintf("another cluster was restored from the archive "+
-		"and has written to it as incarnation %d; this one is incarnation %d. A restore needs --incarnation now, "+
-		"and nothing is pruned. Find out which cluster the applications use, and stop the other. If this one stays, "+
-		"move v1/%x/%020d/ out of the archive, or give the peers a new --archive (docs/recovery.md)",
-		a.SupersededBy, own, id, a.SupersededBy)}
+	id, own, _ := b.cfg.RaftLog.Identity()
+	alarm := types.Alarm{
+		Kind: AlarmIncarnationSuperseded,
+		Detail: fmt.Sprintf("another cluster was restored from the archive "+
+			"and has written to it as incarnation %d; this one is incarnation %d. A restore needs --incarnation now, "+
+			"and nothing is pruned. Find out which cluster the applications use, and stop the other. "+
+			"If this one stays, "+
+			"move v1/%x/%020d/ out of the archive, or give the peers a new --archive (docs/recovery.md)",
+			a.SupersededByIncarnation, own, id, a.SupersededByIncarnation),
+	}
 	if s := b.newerIncarnation.Load(); s != nil {
 		alarm.Since = s.firstSeenAt
 	}

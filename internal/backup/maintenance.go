@@ -20,7 +20,7 @@ import (
 // each successful one.
 
 const (
-	maintenanceInterval = time.Second / 2
+	maintenancePollInterval = time.Second / 2
 	// defaultRestoreDrillInterval is the default time between two drills.
 	defaultRestoreDrillInterval = 24 * time.Hour
 	// failedDrillRetryInterval is the longest time before the next drill after a failed one.
@@ -40,11 +40,11 @@ func archiveSettings(view *fsm.View) (snapshots, drills time.Duration, keep snap
 		drills = time.Duration(*c.DrillSeconds) * time.Second
 	}
 	return snapshots, drills, snapshot.Retention{
-		Hourly:  int(c.GetHourly()),
-		Daily:   int(c.GetDaily()),
-		Weekly:  int(c.GetWeekly()),
-		Monthly: int(c.GetMonthly()),
-		Minimum: int(c.GetMinimum()),
+		Hourly:             int(c.GetHourly()),
+		Daily:              int(c.GetDaily()),
+		Weekly:             int(c.GetWeekly()),
+		Monthly:            int(c.GetMonthly()),
+		MinNewestSnapshots: int(c.GetMinimum()),
 	}
 }
 
@@ -95,10 +95,10 @@ func (b *Service) runDrillsAndRetention() {
 	var failed time.Time   // time of the last drill that could not start
 	var prunedAfter uint64 // index of the last drill after which retention was applied
 	var compared time.Time // time of the last comparison of the backends
-	for wait.Sleep(b.ctx, maintenanceInterval) {
+	for wait.Sleep(b.ctx, maintenancePollInterval) {
 		if !b.isUnsealedLeader() {
 			since, prunedAfter, compared = time.Time{}, 0, time.Time{}
-			b.lastPrune.Store(nil)
+			b.lastPruneResult.Store(nil)
 			continue
 		}
 		now, view := b.now(), b.replica.View()
@@ -106,7 +106,7 @@ func (b *Service) runDrillsAndRetention() {
 			since = now
 		}
 		s := b.shipper.Load()
-		if now.Sub(since) < maintenanceStartDelay || s == nil || s.Status().Snapshot.Last == 0 {
+		if now.Sub(since) < maintenanceStartDelay || s == nil || s.Status().NewestSnapshot.LastIndex == 0 {
 			continue
 		}
 		ctx, cancel := b.contextWhile(b.ctx, b.isUnsealedLeader)
@@ -180,21 +180,21 @@ func (b *Service) applyRetention(ctx context.Context) {
 	view := b.replica.View()
 	_, _, keep := archiveSettings(view)
 	if keep == (snapshot.Retention{}) {
-		b.lastPrune.Store(nil)
+		b.lastPruneResult.Store(nil)
 		return
 	}
 	result := types.PruneResult{Time: b.now()}
 	err := b.pruneArchive(ctx, view, &result)
-	if result.Forbidden = errors.Is(err, snapshot.ErrForbidden); err != nil && ctx.Err() == nil {
+	if result.DeleteForbidden = errors.Is(err, snapshot.ErrForbidden); err != nil && ctx.Err() == nil {
 		result.Error = err.Error()
-		if result.Forbidden {
+		if result.DeleteForbidden {
 			b.log.Info("the archive backend forbids deletes; old snapshots must be removed by the backend's own rules",
 				"error", err)
 		} else {
 			b.log.Warn("failed to prune old snapshots; retrying after the next restore drill", "error", err)
 		}
 	}
-	b.lastPrune.Store(&result)
+	b.lastPruneResult.Store(&result)
 }
 
 // planRetention divides the objects of the archive into those that the retention settings keep, and the
@@ -202,7 +202,7 @@ func (b *Service) applyRetention(ctx context.Context) {
 func (b *Service) planRetention(
 	ctx context.Context, archive *snapshot.Archive, view *fsm.View,
 ) (stay, drop []snapshot.ObjectInfo, err error) {
-	list, err := b.listOwnObjects(ctx, archive)
+	list, err := b.listAuthenticObjects(ctx, archive)
 	_, _, keep := archiveSettings(view)
 	if err != nil || keep == (snapshot.Retention{}) {
 		return list, nil, err
@@ -234,7 +234,7 @@ func (b *Service) pruneArchive(ctx context.Context, view *fsm.View, result *type
 	return b.auditor.RunSystemOp(maintenanceRequestID, "snapshot.prune", "setting archive retention",
 		fmt.Sprintf("objects %d", len(drop)), func() error {
 			done, err := archive.Prune(ctx, drop)
-			result.Deleted, result.Retained = done.DeletedCount, len(done.RetentionLocked)
+			result.Deleted, result.RetentionLocked = done.DeletedCount, len(done.RetentionLockedObjects)
 			return err
 		})
 }
@@ -252,17 +252,17 @@ func (b *Service) ScheduleStatus(ctx context.Context) (answer types.SnapshotsRes
 		every = snapshots
 	}
 	answer = types.SnapshotsResponse{
-		Archive:         b.ArchiveName(),
-		SnapshotSeconds: every.Seconds(),
-		SnapshotSetting: snapshots.Seconds(),
-		DrillSeconds:    drills.Seconds(),
-		Drills:          []types.DrillResponse{},
+		Archive:                 b.RedactedArchiveURL(),
+		SnapshotIntervalSeconds: every.Seconds(),
+		SnapshotIntervalSetting: snapshots.Seconds(),
+		DrillIntervalSeconds:    drills.Seconds(),
+		Drills:                  []types.DrillResponse{},
 		Retention: types.Retention{
 			Hourly:  uint32(keep.Hourly),
 			Daily:   uint32(keep.Daily),
 			Weekly:  uint32(keep.Weekly),
 			Monthly: uint32(keep.Monthly),
-			Minimum: uint32(keep.Minimum),
+			Minimum: uint32(keep.MinNewestSnapshots),
 		},
 	}
 	for _, d := range slices.Backward(view.RestoreDrills()) {
@@ -275,15 +275,16 @@ func (b *Service) ScheduleStatus(ctx context.Context) (answer types.SnapshotsRes
 		answer.NextDrill = &at
 	}
 	leader, a := b.cfg.LeaderArchiveStatus()
-	if a == nil || !a.Active {
+	if a == nil || !a.IsShipping {
 		return answer, nil
 	}
-	answer.Shipper, answer.LastPrune = leader, a.LastPrune
-	if a.SnapshotSeconds > 0 {
-		answer.SnapshotSeconds = a.SnapshotSeconds
+	answer.ShippingPeer, answer.LastPrune = leader, a.LastPrune
+	if a.SnapshotIntervalSeconds > 0 {
+		answer.SnapshotIntervalSeconds = a.SnapshotIntervalSeconds
 	}
 	if a.SnapshotIndex > 0 {
-		last, next := a.SnapshotTime, a.SnapshotTime.Add(time.Duration(answer.SnapshotSeconds*float64(time.Second)))
+		last, next := a.SnapshotTime,
+			a.SnapshotTime.Add(time.Duration(answer.SnapshotIntervalSeconds*float64(time.Second)))
 		answer.LastSnapshot, answer.SnapshotIndex, answer.NextSnapshot = &last, a.SnapshotIndex, &next
 	}
 	return answer, nil

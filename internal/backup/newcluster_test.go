@@ -60,7 +60,8 @@ func TestLostDisksAreNotANewCluster(t *testing.T) {
 	// Even --new-cluster does not overwrite the shares of the Keepers, which are the only keys.
 	c.StopKeeper(0)
 	c.StartKeeper(0)
-	if err := c.Client("/spike/bootstrap", 0).Init(ctx, types.InitRequest{NewCluster: true}); err == nil ||
+	if err := c.Client("/spike/bootstrap", 0).Init(ctx,
+		types.InitRequest{AllowArchiveOfOtherCluster: true}); err == nil ||
 		!strings.Contains(err.Error(), "leave it running") || strings.Contains(err.Error(), "restart") {
 		t.Error("the Keepers took shares of a new cluster, or are to be restarted:", err)
 	}
@@ -68,7 +69,7 @@ func TestLostDisksAreNotANewCluster(t *testing.T) {
 	for i := range 3 {
 		c.Stop(i)
 		c.Configure(i, func(cfg *node.Config) {
-			cfg.Archive.RestoreLatest, cfg.DataDir = true, filepath.Join(cfg.DataDir, "new")
+			cfg.Archive.RestoreLatestIfEmpty, cfg.DataDir = true, filepath.Join(cfg.DataDir, "new")
 		})
 	}
 	nodetest.StartAll(c)

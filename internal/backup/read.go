@@ -25,39 +25,39 @@ import (
 // ArchiveReadOptions describes the state to read from an archive, and has the shares that open it.
 type ArchiveReadOptions struct {
 	Archive     *snapshot.Archive
-	Cluster     [16]byte // zero means the only cluster in the archive
+	ClusterID   [16]byte // zero means the only cluster in the archive
 	Incarnation uint64   // 0 means the newest; a *snapshot.IncarnationForkError then means that it must be named
-	Index       uint64   // 0 means the newest in the archive
+	TargetIndex uint64   // 0 means the newest in the archive
 	// Time, if set, overrides Index: the state that the archive had then, by the clocks of the peers.
 	Time time.Time
 	// RecoveryShares open the newest keyring that is the cluster's. They must reach the threshold of its share
 	// set.
 	RecoveryShares []types.SubmitShareRequest
-	Progress       func(snapshot.ObjectInfo)
+	OnObjectRead   func(snapshot.ObjectInfo)
 	Logger         *slog.Logger
 }
 
 // ArchiveReport describes a state that was read from an archive.
 type ArchiveReport struct {
-	Cluster      [16]byte
-	Incarnation  uint64
-	Snapshot     snapshot.Header
-	SnapshotName string // name of the snapshot's object
-	Segments     int
-	Entries      int    // entries that were applied to the snapshot
-	Index, Term  uint64 // index and term of the resulting state
-	Level        uint32
-	Secrets      int
-	Versions     int
-	Policies     int
-	DataHash     [32]byte // hash of secrets and policies
+	ClusterID          [16]byte
+	Incarnation        uint64
+	SnapshotHeader     snapshot.Header
+	SnapshotName       string // name of the snapshot's object
+	SegmentCount       int
+	ReplayedEntryCount int    // entries that were applied to the snapshot
+	Index, Term        uint64 // index and term of the resulting state
+	FormatLevel        uint32
+	SecretCount        int
+	SecretVersionCount int
+	PolicyCount        int
+	DataHash           [32]byte // hash of secrets and policies
 	// NewestObjectTime is the time at which the newest object of the cluster was stored, by the backend's clock.
 	// An archive cannot tell whether later objects were deleted.
 	NewestObjectTime time.Time
-	Objects          []snapshot.ObjectInfo // all objects of the cluster
-	// IgnoredObjects describes the objects that the cluster did not store, as far as these keys can tell. It
+	ClusterObjects   []snapshot.ObjectInfo // all objects of the cluster
+	// IgnoredObjectsSummary describes the objects that the cluster did not store, as far as these keys can tell. It
 	// is empty if there are none.
-	IgnoredObjects string
+	IgnoredObjectsSummary string
 }
 
 // archivedState is a state from an archive, with the keys for its records.
@@ -72,11 +72,11 @@ type archivedState struct {
 
 // unsealedArchive has the keys of an archive, and the objects that are the cluster's.
 type unsealedArchive struct {
-	keys          *seal.Seal
-	sealState     seal.State // state of the seal with the newest keyring
-	keyringHeader *fsmpb.SnapshotHeader
-	objects       []snapshot.ObjectInfo
-	findings      snapshot.TamperFindings
+	keys           *seal.Seal
+	sealState      seal.State // state of the seal with the newest keyring
+	keyringHeader  *fsmpb.SnapshotHeader
+	objects        []snapshot.ObjectInfo
+	tamperFindings snapshot.TamperFindings
 }
 
 var errMultipleClusters = errors.New("the archive holds more than one cluster: specify which one to use")
@@ -105,15 +105,15 @@ func (r ArchiveReadOptions) NewestSealState(ctx context.Context) (name string, s
 
 // listObjects lists the objects of the cluster, believed or not, and its keyrings with the newest first.
 func (r *ArchiveReadOptions) listObjects(ctx context.Context) (list, keyrings []snapshot.ObjectInfo, err error) {
-	list, err = r.Archive.List(ctx, r.Cluster)
+	list, err = r.Archive.List(ctx, r.ClusterID)
 	if err != nil {
 		return nil, nil, err
 	}
 	for _, i := range list {
-		if r.Cluster == [16]byte{} {
-			r.Cluster = i.Cluster
+		if r.ClusterID == [16]byte{} {
+			r.ClusterID = i.ClusterID
 		}
-		if i.Cluster != r.Cluster {
+		if i.ClusterID != r.ClusterID {
 			return nil, nil, errMultipleClusters
 		}
 	}
@@ -122,7 +122,7 @@ func (r *ArchiveReadOptions) listObjects(ctx context.Context) (list, keyrings []
 	}
 	// After a fork, the newest keyring lacks the keys that the other incarnation has made since. No key is
 	// open yet, so all objects of older incarnations are unknown.
-	last := snapshot.NewestIncarnation(list)
+	last := snapshot.HighestIncarnationWithSnapshot(list)
 	newer := slices.DeleteFunc(slices.Clone(list), func(i snapshot.ObjectInfo) bool { return i.Incarnation < last })
 	if err = r.Archive.CheckIncarnationFork(ctx, newer, list); errors.As(err, new(*snapshot.IncarnationForkError)) {
 		var own, others []snapshot.ObjectInfo
@@ -145,7 +145,7 @@ func (r *ArchiveReadOptions) readKeyring(
 	if err != nil {
 		return st, nil, err
 	}
-	if st, pb, err = decodeSealState(b); err == nil && st.Cluster.ID != r.Cluster {
+	if st, pb, err = decodeSealState(b); err == nil && st.Cluster.ID != r.ClusterID {
 		err = fmt.Errorf("%s: %w", item.Name, snapshot.ErrHeaderMismatch)
 	}
 	return st, pb, err
@@ -182,7 +182,7 @@ func (r *ArchiveReadOptions) openNewestKeyring(
 		}
 		if err == nil {
 			o = unsealedArchive{keys: keys, sealState: st, keyringHeader: pb}
-			if o.objects, o.findings, err = snapshot.VerifyObjectNames(list, sealCipher{keys}, 0,
+			if o.objects, o.tamperFindings, err = snapshot.VerifyObjectNames(list, sealCipher{keys}, 0,
 				snapshot.UnknownCommitIndex); err == nil && slices.Contains(o.objects, item) {
 				return o, nil
 			}
@@ -243,7 +243,7 @@ func (r *ArchiveReadOptions) openKeyring(ctx context.Context) (unsealedArchive, 
 // loadStateWithKeys is open with the given keys.
 func (r ArchiveReadOptions) loadStateWithKeys(ctx context.Context, o unsealedArchive) (*archivedState, error) {
 	if r.Incarnation == 0 {
-		if err := r.Archive.CheckIncarnationFork(ctx, o.objects, o.findings.Forged); err != nil {
+		if err := r.Archive.CheckIncarnationFork(ctx, o.objects, o.tamperFindings.Forged); err != nil {
 			return nil, err
 		}
 	}
@@ -256,8 +256,9 @@ func (r ArchiveReadOptions) loadStateWithKeys(ctx context.Context, o unsealedArc
 	if err := a.loadFromArchive(ctx, r, o.objects); err != nil {
 		return nil, err
 	}
-	a.report.NewestObjectTime, a.report.Objects, a.report.IgnoredObjects = latestModTime(o.objects), o.objects,
-		o.findings.String()
+	a.report.NewestObjectTime, a.report.ClusterObjects, a.report.IgnoredObjectsSummary = latestModTime(o.objects),
+		o.objects,
+		o.tamperFindings.String()
 	return a, nil
 }
 
@@ -267,18 +268,18 @@ func (a *archivedState) toInitialState() (cluster.InitialState, error) {
 	view := a.machine.View()
 	index, term := view.Index(), view.Term()
 	state := proto.Clone(a.keyringHeader.Seal).(*fsmpb.SealState)
-	state.Keyring, state.Epochs = a.sealState.Keyring, replica.EpochsToProto(a.sealState.Epochs)
+	state.Keyring, state.Epochs = a.sealState.EncryptedKeyring, replica.EpochsToProto(a.sealState.CurrentEpochs)
 	if err := a.machine.PrepareForNewIncarnation(state, a.keyringHeader.Incarnation); err != nil {
 		return cluster.InitialState{}, err
 	}
 	return cluster.InitialState{
-		ClusterID:   a.report.Cluster,
-		Incarnation: max(a.highestIncarnation, a.keyringHeader.Incarnation) + 1,
-		Index:       a.report.Index + restoreLogIndexJump,
-		Term:        term + 1,
-		StateIndex:  index,
-		StateTerm:   term,
-		State:       stateSnapshot{a.machine.View()},
+		ClusterID:     a.report.ClusterID,
+		Incarnation:   max(a.highestIncarnation, a.keyringHeader.Incarnation) + 1,
+		LogStartIndex: a.report.Index + restoreLogIndexJump,
+		LogStartTerm:  term + 1,
+		StateIndex:    index,
+		StateTerm:     term,
+		State:         stateSnapshot{a.machine.View()},
 	}, nil
 }
 
@@ -288,11 +289,11 @@ func (a *archivedState) loadFromArchive(ctx context.Context, r ArchiveReadOption
 	}
 	if !r.Time.IsZero() {
 		var err error
-		if r.Index, err = r.Archive.LogIndexAtTime(ctx, list, r.Incarnation, r.Time); err != nil {
+		if r.TargetIndex, err = r.Archive.LogIndexAtTime(ctx, list, r.Incarnation, r.Time); err != nil {
 			return err
 		}
 	}
-	plan, err := snapshot.PlanRestore(list, r.Incarnation, r.Index)
+	plan, err := snapshot.PlanRestore(list, r.Incarnation, r.TargetIndex)
 	if err != nil {
 		return err
 	}
@@ -320,32 +321,34 @@ func (a *archivedState) loadArchivedKeys() error {
 	if err != nil {
 		return err
 	}
-	a.sealState.Keyring, a.sealState.Epochs = keyring, epochs
+	a.sealState.EncryptedKeyring, a.sealState.CurrentEpochs = keyring, epochs
 	return a.seal.ReloadKeyring(a.sealState)
 }
 
 // reportFromPlan returns the report that is known from the plan alone.
 func reportFromPlan(cluster [16]byte, plan snapshot.RestorePlan) ArchiveReport {
 	return ArchiveReport{
-		Cluster:      cluster,
-		Incarnation:  plan.Snapshot.Incarnation,
-		Snapshot:     snapshot.Header{Last: plan.Snapshot.Last},
-		SnapshotName: plan.Snapshot.Name,
-		Segments:     len(plan.Segments),
+		ClusterID:      cluster,
+		Incarnation:    plan.Snapshot.Incarnation,
+		SnapshotHeader: snapshot.Header{LastIndex: plan.Snapshot.LastIndex},
+		SnapshotName:   plan.Snapshot.Name,
+		SegmentCount:   len(plan.Segments),
 	}
 }
 
 // replay reads the objects of the plan, and decrypts every record of the resulting state.
 func (a *archivedState) replay(ctx context.Context, r ArchiveReadOptions, plan snapshot.RestorePlan) error {
-	a.report = reportFromPlan(r.Cluster, plan)
-	h, entries, err := r.Archive.Replay(ctx, plan, sealCipher{a.seal}, replayTarget{a.machine, r.Cluster}, r.Progress)
+	a.report = reportFromPlan(r.ClusterID, plan)
+	h, entries, err := r.Archive.Replay(ctx, plan, sealCipher{a.seal}, replayTarget{a.machine, r.ClusterID},
+		r.OnObjectRead)
 	if err != nil {
 		return err
 	}
 	view := a.machine.View()
-	a.report.Snapshot, a.report.Entries, a.report.Index, a.report.Term, a.report.Level = h, entries, plan.TargetIndex,
+	a.report.SnapshotHeader, a.report.ReplayedEntryCount, a.report.Index, a.report.Term, a.report.FormatLevel = h,
+		entries, plan.TargetIndex,
 		view.Term(), view.FormatLevel()
-	a.report.Secrets, a.report.Policies = view.SecretCount(), view.PolicyCount()
+	a.report.SecretCount, a.report.PolicyCount = view.SecretCount(), view.PolicyCount()
 	a.report.DataHash, _ = view.StateHashes()
 	return a.decryptAllRecords(ctx)
 }
@@ -355,7 +358,7 @@ var errUndecryptableRecord = errors.New("a record cannot be decrypted with the a
 
 // decryptAllRecords decrypts every record of the state.
 func (a *archivedState) decryptAllRecords(ctx context.Context) error {
-	a.report.Versions = 0
+	a.report.SecretVersionCount = 0
 	k := replica.Crypter{Seal: a.seal}
 	open := func(kind replica.RecordKind, token fsm.LookupToken, version uint64, sealed []byte) error {
 		plain, err := k.Decrypt(kind, token, version, sealed)
@@ -384,7 +387,7 @@ func (a *archivedState) decryptAllRecords(ctx context.Context) error {
 			if v.Destroyed {
 				continue
 			}
-			a.report.Versions++
+			a.report.SecretVersionCount++
 			if err := open(replica.KindSecretValue, token, v.Version, v.Value); err != nil {
 				return err
 			}
@@ -423,7 +426,8 @@ func (m replayTarget) Restore(h snapshot.Header, r io.Reader) error {
 	view := m.View()
 	id, _ := view.ClusterIdentity()
 	data, all := view.StateHashes()
-	if view.Index() != h.Last || data != h.DataHash || all != h.StateHash || [16]byte(id) != m.clusterID {
+	if view.Index() != h.LastIndex || data != h.SecretsAndPoliciesHash || all != h.StateHash ||
+		[16]byte(id) != m.clusterID {
 		return fmt.Errorf("%w: the snapshot's content does not match its header", snapshot.ErrHeaderMismatch)
 	}
 	return nil

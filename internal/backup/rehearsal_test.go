@@ -24,7 +24,7 @@ import (
 func archivingPeer(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
 	return nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive.URL, cfg.Audit.FileBytes = "file://"+dir, 2<<10
+		cfg.Archive.URL, cfg.Audit.MaxFileBytes = "file://"+dir, 2<<10
 	}})
 }
 
@@ -32,7 +32,7 @@ func archivingPeer(t *testing.T, dir string) *nodetest.Cluster {
 func emptyPeer(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
 	c := nodetest.New(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive.URL, cfg.Audit.FileBytes = "file://"+dir, 2<<10
+		cfg.Archive.URL, cfg.Audit.MaxFileBytes = "file://"+dir, 2<<10
 	}})
 	c.Stop(0)
 	if err := os.RemoveAll(c.DataDir(0)); err != nil {
@@ -45,13 +45,13 @@ func emptyPeer(t *testing.T, dir string) *nodetest.Cluster {
 func restoredPeer(t *testing.T, dir string, shares []types.SubmitShareRequest, rehearse bool) *nodetest.Cluster {
 	t.Helper()
 	c := emptyPeer(t, dir)
-	_, _, err := node.Restore(ctx, node.RestoreOptions{
+	_, _, err := node.RestoreDataDir(ctx, node.RestoreOptions{
 		ArchiveReadOptions: backup.ArchiveReadOptions{Archive: nodetest.OpenArchive(t, dir), RecoveryShares: shares},
 		DataDir:            c.DataDir(0),
 		ID:                 "nexus-1",
-		Address:            c.PeerAddress(0),
-		Operator:           "a test",
-		Rehearsal:          rehearse,
+		AdvertiseAddress:   c.PeerAddress(0),
+		OperatorName:       "a test",
+		IsRehearsal:        rehearse,
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -124,7 +124,9 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 				c = restoredPeer(t, dir, shares, true)
 			} else {
 				c = emptyPeer(t, dir)
-				c.Configure(0, func(cfg *node.Config) { cfg.Archive.RestoreLatest, cfg.Archive.Rehearsal = true, true })
+				c.Configure(0, func(cfg *node.Config) {
+					cfg.Archive.RestoreLatestIfEmpty, cfg.Archive.IsRestoreRehearsal = true, true
+				})
 				c.Start(0)
 				giveShares(t, c, shares)
 			}
@@ -136,7 +138,9 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 				return nil
 			})
 			c.Stop(0)
-			c.Configure(0, func(cfg *node.Config) { cfg.Archive.RestoreLatest, cfg.Archive.Rehearsal = false, false })
+			c.Configure(0, func(cfg *node.Config) {
+				cfg.Archive.RestoreLatestIfEmpty, cfg.Archive.IsRestoreRehearsal = false, false
+			})
 			c.Start(0)
 			c.WaitReady()
 			_, id, address := c.StartJoiningPeer()
@@ -204,7 +208,7 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 	nodetest.Eventually(t, "production raises the alarm, and records a failed drill", func() error {
 		s := production.Node(0).Status(ctx)
 		raised := slices.ContainsFunc(s.Peers[0].Alarms, func(a types.Alarm) bool {
-			return a.Kind == backup.AlarmSuperseded
+			return a.Kind == backup.AlarmIncarnationSuperseded
 		})
 		if !raised || s.LastDrill == nil || !strings.Contains(s.LastDrill.Reason, "higher incarnation") {
 			return fmt.Errorf("%+v, %+v", s.Peers[0].Alarms, s.LastDrill)
@@ -233,13 +237,13 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 		t.Errorf("a reader chose: %v", err)
 	}
 	reading.Incarnation = 1
-	if report, err := backup.VerifyArchivedState(ctx, reading); err != nil || report.Secrets != 2 {
+	if report, err := backup.VerifyArchivedState(ctx, reading); err != nil || report.SecretCount != 2 {
 		t.Errorf("%+v, %v", report, err)
 	}
 	if err := os.RemoveAll(production.DataDir(0)); err != nil {
 		t.Fatal(err)
 	}
-	production.Configure(0, func(cfg *node.Config) { cfg.Archive.RestoreLatest = true })
+	production.Configure(0, func(cfg *node.Config) { cfg.Archive.RestoreLatestIfEmpty = true })
 	production.Start(0)
 	wantColdStartError(t, production, 0, "two clusters wrote", "--incarnation")
 }
@@ -257,12 +261,12 @@ func TestForkAfterRotation(t *testing.T) {
 	saveIndex(t, super)
 	reading := backup.ArchiveReadOptions{Archive: archive, RecoveryShares: shares}
 	stray := emptyPeer(t, dir)
-	_, incarnation, err := node.Restore(ctx, node.RestoreOptions{
+	_, incarnation, err := node.RestoreDataDir(ctx, node.RestoreOptions{
 		ArchiveReadOptions: reading,
 		DataDir:            stray.DataDir(0),
 		ID:                 "nexus-1",
-		Address:            stray.PeerAddress(0),
-		Operator:           "a test",
+		AdvertiseAddress:   stray.PeerAddress(0),
+		OperatorName:       "a test",
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -283,7 +287,7 @@ func TestForkAfterRotation(t *testing.T) {
 		t.Errorf("a reader chose: %v", err)
 	}
 	reading.Incarnation = 1
-	if report, err := backup.VerifyArchivedState(ctx, reading); err != nil || report.Secrets != 2 {
+	if report, err := backup.VerifyArchivedState(ctx, reading); err != nil || report.SecretCount != 2 {
 		t.Errorf("production: %+v, %v", report, err)
 	}
 	reading.Incarnation = incarnation
@@ -291,7 +295,7 @@ func TestForkAfterRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, drop, err := archive.SplitByRetention(ctx, report.Objects, snapshot.Retention{Minimum: 1},
+	_, drop, err := archive.SplitByRetention(ctx, report.ClusterObjects, snapshot.Retention{MinNewestSnapshots: 1},
 		map[string]bool{report.SnapshotName: true})
 	if err != nil || slices.ContainsFunc(drop, func(i snapshot.ObjectInfo) bool { return i.Incarnation == 1 }) {
 		t.Errorf("retention drops %v, %v", drop, err)

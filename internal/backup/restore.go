@@ -34,21 +34,21 @@ import (
 
 // liveRestore is one restore, or one plan for a restore.
 type liveRestore struct {
-	service          *Service
-	reportProgress   func(types.RestoreProgress)
-	archive          *snapshot.Archive
-	archivedState    *archivedState
-	liveView         *fsm.View  // current state, which the restore would replace
-	sealState        seal.State // state of the seal as last read, with the generation of live
-	plan             types.RestorePlan
-	confirmationHash []byte   // hash of the plan's code; nil while planning
-	attemptID        [16]byte // id of this attempt
+	service        *Service
+	reportProgress func(types.RestoreProgress)
+	archive        *snapshot.Archive
+	archivedState  *archivedState
+	liveView       *fsm.View  // current state, which the restore would replace
+	sealState      seal.State // state of the seal as last read, with the generation of live
+	plan           types.RestorePlan
+	planCodeHash   []byte   // hash of the plan's code; nil while planning
+	attemptID      [16]byte // id of this attempt
 
-	commitSent           bool   // a commit may have been sent
-	beginIndex           uint64 // index at which the staging area was opened
-	lastChunkIndex       uint64 // log index of the newest staged chunk
-	bytesSinceCheckpoint int    // bytes sent since marked was set
-	checkpointIndex      uint64 // value of sent at that time
+	commitMayHaveBeenSent  bool   // a commit may have been sent
+	stagingBeginIndex      uint64 // index at which the staging area was opened
+	lastChunkIndex         uint64 // log index of the newest staged chunk
+	bytesSinceThrottleMark int    // bytes sent since marked was set
+	throttleMarkIndex      uint64 // value of sent at that time
 }
 
 // Restore plans a restore of the whole state. With the code of a plan, it carries that plan out.
@@ -74,9 +74,9 @@ func (r *liveRestore) runConfirmed(ctx context.Context, q types.RestoreArchiveRe
 	if err != nil {
 		return err
 	}
-	r.confirmationHash = hashPlanCode(q.Confirm)
-	if at := r.restoredIndex(r.liveView); at != 0 {
-		r.plan = types.RestorePlan{Code: q.Confirm, Incarnation: incarnation, Index: index, RestoredAt: at}
+	r.planCodeHash = hashPlanCode(q.Confirm)
+	if at := r.restoreCommitIndex(r.liveView); at != 0 {
+		r.plan = types.RestorePlan{Code: q.Confirm, Incarnation: incarnation, Index: index, RestoredAtIndex: at}
 		return nil
 	}
 	if q, err = restorePointFromPlanCode(q); err != nil {
@@ -144,7 +144,7 @@ func (b *Service) newRestore(
 	}
 	rand.Read(r.attemptID[:])
 	if r.archive, err = b.openArchive(); err != nil {
-		return nil, nil, archiveError(err)
+		return nil, nil, translateArchiveError(err)
 	}
 	return r, func() {
 		if r.archivedState != nil {
@@ -157,13 +157,13 @@ func (b *Service) newRestore(
 // loadRestorePoint reads the target from the archive, verifies it, and describes it in the plan.
 func (r *liveRestore) loadRestorePoint(ctx context.Context, target types.RestoreArchiveRequest) error {
 	id := r.sealState.Cluster.ID
-	list, err := r.service.listOwnObjects(ctx, r.archive)
+	list, err := r.service.listAuthenticObjects(ctx, r.archive)
 	if err != nil {
-		return archiveError(err)
+		return translateArchiveError(err)
 	}
 	if target.Incarnation == 0 {
 		if target.Incarnation, err = r.defaultIncarnation(ctx, list); err != nil {
-			return archiveError(err)
+			return translateArchiveError(err)
 		}
 	}
 	// Read the keyring after the list, so that it has the keys of all listed objects.
@@ -179,7 +179,7 @@ func (r *liveRestore) loadRestorePoint(ctx context.Context, target types.Restore
 	if !target.Time.IsZero() {
 		at, err := r.archive.LogIndexAtTime(ctx, list, target.Incarnation, target.Time)
 		if err != nil {
-			return archiveError(err)
+			return translateArchiveError(err)
 		}
 		if target.Index != 0 && target.Index != at {
 			return secret.Invalid("index", "specify an index or a time, not both")
@@ -188,21 +188,21 @@ func (r *liveRestore) loadRestorePoint(ctx context.Context, target types.Restore
 	}
 	way, err := snapshot.PlanRestore(list, target.Incarnation, target.Index)
 	if err != nil {
-		return archiveError(err)
+		return translateArchiveError(err)
 	}
 	total := uint64(len(way.Segments) + 1)
 	read := uint64(0)
 	r.reportProgress(types.RestoreProgress{Step: "reading", Total: total})
 	err = r.archivedState.replay(ctx, ArchiveReadOptions{
-		Archive: r.archive,
-		Cluster: id,
-		Progress: func(snapshot.ObjectInfo) {
+		Archive:   r.archive,
+		ClusterID: id,
+		OnObjectRead: func(snapshot.ObjectInfo) {
 			read++
 			r.reportProgress(types.RestoreProgress{Step: "reading", Done: read, Total: total})
 		},
 	}, way)
 	if err != nil {
-		return archiveError(err)
+		return translateArchiveError(err)
 	}
 	last := way.Snapshot
 	if len(way.Segments) > 0 {
@@ -210,7 +210,7 @@ func (r *liveRestore) loadRestorePoint(ctx context.Context, target types.Restore
 	}
 	head, err := r.archive.ReadHeader(ctx, last)
 	if err != nil {
-		return archiveError(err)
+		return translateArchiveError(err)
 	}
 	r.initPlanFromArchive(head.Created)
 	return nil
@@ -219,12 +219,12 @@ func (r *liveRestore) loadRestorePoint(ctx context.Context, target types.Restore
 // defaultIncarnation returns the cluster's own incarnation. If that has no snapshot, as in a rehearsal,
 // it returns the newest one.
 func (r *liveRestore) defaultIncarnation(ctx context.Context, list []snapshot.ObjectInfo) (uint64, error) {
-	_, own, _ := r.service.cfg.Log.Identity()
+	_, own, _ := r.service.cfg.RaftLog.Identity()
 	isOwn := func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindSnapshot && i.Incarnation == own }
 	if slices.ContainsFunc(list, isOwn) {
 		return own, nil
 	}
-	return snapshot.NewestIncarnation(list), r.service.checkArchiveFork(ctx, r.archive)
+	return snapshot.HighestIncarnationWithSnapshot(list), r.service.checkArchiveFork(ctx, r.archive)
 }
 
 // loadKeys reads the current keyring, and returns its keys together with the archived ones.
@@ -245,13 +245,13 @@ func (r *liveRestore) initPlanFromArchive(storedAt time.Time) {
 	r.plan = types.RestorePlan{
 		Incarnation:   report.Incarnation,
 		Index:         report.Index,
-		Stored:        &storedAt,
+		ArchivedAt:    &storedAt,
 		Snapshot:      report.SnapshotName,
-		SnapshotIndex: report.Snapshot.Last,
-		Entries:       report.Entries,
-		Secrets:       report.Secrets,
-		Versions:      report.Versions,
-		Policies:      report.Policies,
+		SnapshotIndex: report.SnapshotHeader.LastIndex,
+		Entries:       report.ReplayedEntryCount,
+		Secrets:       report.SecretCount,
+		Versions:      report.SecretVersionCount,
+		Policies:      report.PolicyCount,
 		DataHash:      hex.EncodeToString(report.DataHash[:]),
 		LiveIndex:     r.liveView.Index(),
 		LiveSecrets:   r.liveView.SecretCount(),
@@ -272,13 +272,13 @@ func (r *liveRestore) planFullRestore(ctx context.Context, target types.RestoreA
 		r.decryptSecretName), r.decryptRecordNames(policies, r.decryptPolicyName)
 	if d.NewestChangeTime != 0 {
 		newest := time.Unix(0, d.NewestChangeTime).UTC()
-		r.plan.NewestChange = &newest
+		r.plan.NewestLiveChange = &newest
 	}
-	r.plan.Code = confirmationCode(r.plan, r.sealState, "")
+	r.plan.Code = computePlanCode(r.plan, r.sealState, "")
 	size, _ := view.SizeBytes()
 	if _, limit := r.liveView.SizeBytes(); size > limit {
 		return &secret.Error{
-			Code: secret.CodeFull,
+			Code: secret.CodeStateFull,
 			Message: fmt.Sprintf("the archived state (%d bytes) exceeds this cluster's state limit (%d bytes): "+
 				"raise state_limit_bytes first; nothing was changed", size, limit),
 		}
@@ -286,11 +286,11 @@ func (r *liveRestore) planFullRestore(ctx context.Context, target types.RestoreA
 	return nil
 }
 
-// confirmationCode returns the code of a plan. The code includes the generation of the seal, which
+// computePlanCode returns the code of a plan. The code includes the generation of the seal, which
 // changes with each restore and each seal. So a code is valid only until then. selection is empty
 // for a restore of everything. Otherwise it describes the selected secrets and their current versions,
 // so that the code confirms no other writes than the planned ones.
-func confirmationCode(p types.RestorePlan, st seal.State, selection string) string {
+func computePlanCode(p types.RestorePlan, st seal.State, selection string) string {
 	h := sha256.New()
 	fmt.Fprintf(h, "spike-ha restore 1\n%x %d %d\n%d %d %s\n%s %d %d %d\n",
 		st.Cluster.ID, st.Cluster.Incarnation, st.SealGeneration,

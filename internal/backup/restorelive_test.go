@@ -71,8 +71,9 @@ func TestRestoreLive(t *testing.T) {
 	want := types.RecordChanges{Added: 1, Removed: 1, Changed: 10}
 	if plan.Index != then || plan.Secrets != 20 || plan.Policies != 1 || plan.LiveSecrets != 20 ||
 		plan.SecretChanges != want ||
-		plan.PolicyChanges != (types.RecordChanges{Added: 1}) || plan.LiveIndex <= then || plan.NewestChange == nil ||
-		plan.RestoredAt != 0 {
+		plan.PolicyChanges != (types.RecordChanges{Added: 1}) || plan.LiveIndex <= then ||
+		plan.NewestLiveChange == nil ||
+		plan.RestoredAtIndex != 0 {
 		t.Fatalf("%+v", plan)
 	}
 	if v := nodetest.Get(t, super, "b"); v != "new" {
@@ -99,10 +100,10 @@ func TestRestoreLive(t *testing.T) {
 		watched <- err
 	}()
 	done, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
-	if err != nil || done.RestoredAt <= plan.LiveIndex {
+	if err != nil || done.RestoredAtIndex <= plan.LiveIndex {
 		t.Fatalf("%+v, %v", done, err)
 	}
-	if err := <-watched; secret.CodeOf(err) != secret.CodeCompacted {
+	if err := <-watched; secret.CodeOf(err) != secret.CodeWatchIndexCompacted {
 		t.Errorf("a watch that goes on after a restore: %v", err)
 	}
 	for i := range 3 {
@@ -127,7 +128,7 @@ func TestRestoreLive(t *testing.T) {
 		t.Error("the data hash is not that of the archive")
 	}
 	again, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
-	if err != nil || again.RestoredAt != done.RestoredAt {
+	if err != nil || again.RestoredAtIndex != done.RestoredAtIndex {
 		t.Errorf("the same code again: %+v, %v", again, err)
 	}
 	nodetest.Put(t, super, "a/1", "third")
@@ -157,14 +158,14 @@ func TestSlowRestoreLiveIsIdempotentPerPlanCode(t *testing.T) {
 	}
 	var first types.RestorePlan
 	second, err := c.Node(1).RestoreLive(ctx, plan.Code, func(s types.RestoreProgress) {
-		if first.RestoredAt == 0 && s.Step == "reading" {
+		if first.RestoredAtIndex == 0 && s.Step == "reading" {
 			if first, err = c.Node(0).RestoreLive(ctx, plan.Code, func(types.RestoreProgress) {}); err != nil {
 				t.Error(err)
 			}
 		}
 	})
-	if err != nil || first.RestoredAt == 0 || second.RestoredAt != first.RestoredAt {
-		t.Fatalf("done at %d, and the other peer says %d, %v", first.RestoredAt, second.RestoredAt, err)
+	if err != nil || first.RestoredAtIndex == 0 || second.RestoredAtIndex != first.RestoredAtIndex {
+		t.Fatalf("done at %d, and the other peer says %d, %v", first.RestoredAtIndex, second.RestoredAtIndex, err)
 	}
 	if v := nodetest.Get(t, super, "a"); v != "first" {
 		t.Error(v)

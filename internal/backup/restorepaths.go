@@ -20,15 +20,15 @@ import (
 // A restore of selected secrets takes nothing away. It writes their archived values as new versions,
 // by ordinary writes of the caller.
 
-// PutFunc writes the next version of a secret, if expect is its newest one (0: it has none). It
+// PutSecretFunc writes the next version of a secret, if expect is its newest one (0: it has none). It
 // authorizes and audits the write.
-type PutFunc = func(ctx context.Context, path string, values secret.Values, expect secret.Version) error
+type PutSecretFunc = func(ctx context.Context, path string, values secret.Values, expect secret.Version) error
 
 // RestoreSecrets plans a restore of the secrets that q.Only selects. With the code of that plan, it
 // writes them with put, in the order of their paths. The code is refused once a selected secret has
 // changed, also by this restore. A new plan completes an interrupted one, because it skips the secrets
 // that have their archived value already.
-func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest, put PutFunc,
+func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest, put PutSecretFunc,
 	progress func(types.RestoreProgress),
 ) (plan types.RestorePlan, err error) {
 	if q.Only == nil || (q.Only.Path == "") == (q.Only.Prefix == "") {
@@ -52,7 +52,7 @@ func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequ
 		return r.plan, err
 	}
 	if subtle.ConstantTimeCompare([]byte(r.plan.Code), []byte(q.Confirm)) != 1 {
-		return plan, errSelectionOutdated
+		return plan, errSecretsPlanOutdated
 	}
 	for i, w := range writes {
 		progress(types.RestoreProgress{Step: "writing", Done: uint64(i), Total: uint64(len(writes))})
@@ -60,11 +60,11 @@ func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequ
 			return plan, partialRestoreError(i, len(writes), err)
 		}
 	}
-	r.plan.RestoredAt = b.replica.View().Index()
+	r.plan.RestoredAtIndex = b.replica.View().Index()
 	return r.plan, nil
 }
 
-var errSelectionOutdated = restoreConflictError("plan_outdated", "the restore plan code is out of date: "+
+var errSecretsPlanOutdated = restoreConflictError("plan_outdated", "the restore plan code is out of date: "+
 	"a selected secret has changed since (possibly by a restore with this code), the cluster was sealed, or the "+
 	"plan had "+
 	"another --path or --prefix; this request changed nothing: make a new plan, without --confirm")
@@ -78,7 +78,7 @@ type secretWrite struct {
 
 // selectSecrets returns the selected secrets whose archived value differs from the current one, and
 // describes them in the plan.
-func (r *liveRestore) selectSecrets(selection types.Selection) (writes []secretWrite, err error) {
+func (r *liveRestore) selectSecrets(selection types.SecretSelection) (writes []secretWrite, err error) {
 	p := &r.plan
 	var compared []string // current state of each selected secret
 	for archived := range r.archivedState.machine.View().Secrets() {
@@ -103,20 +103,20 @@ func (r *liveRestore) selectSecrets(selection types.Selection) (writes []secretW
 		case newest == nil:
 			p.SecretNames.Added = append(p.SecretNames.Added, path)
 		case r.hasSameValue(archived, current):
-			p.Unchanged++
+			p.UnchangedSecrets++
 			continue
 		default:
 			p.SecretNames.Changed = append(p.SecretNames.Changed, path)
 		}
 		writes = append(writes, secretWrite{path, archived, expect})
 	}
-	if len(writes)+p.Unchanged == 0 {
+	if len(writes)+p.UnchangedSecrets == 0 {
 		return nil, &secret.Error{Code: secret.CodeNotFound, Reason: "nothing_selected", Message: fmt.Sprintf(
 			"the archived state of index %d has no such secret, or only deleted ones; nothing was changed: "+
 				"choose an earlier state with --at", p.Index)}
 	}
 	slices.Sort(compared)
-	p.Only, p.Code = &selection, confirmationCode(*p, r.sealState,
+	p.Only, p.Code = &selection, computePlanCode(*p, r.sealState,
 		fmt.Sprintf("%q %q %q\n", selection.Path, selection.Prefix, compared))
 	names := &p.SecretNames
 	p.SecretChanges = types.RecordChanges{Added: uint64(len(names.Added)), Changed: uint64(len(names.Changed))}
@@ -157,7 +157,7 @@ func (r *liveRestore) hasSameValue(a, b *fsmpb.Secret) bool {
 	return errX == nil && errY == nil && bytes.Equal(x, y)
 }
 
-func (r *liveRestore) writeSecret(ctx context.Context, w secretWrite, put PutFunc) error {
+func (r *liveRestore) writeSecret(ctx context.Context, w secretWrite, put PutSecretFunc) error {
 	if err := ctx.Err(); err != nil {
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "the request was canceled or timed out", Cause: err}
 	}
@@ -234,5 +234,5 @@ func (r *liveRestore) decryptPolicyName(view *fsm.View, token fsm.LookupToken) (
 // sortAndLimitNames sorts names, and returns as many as a plan may have.
 func sortAndLimitNames(names []string) []string {
 	slices.Sort(names)
-	return names[:min(len(names), types.MaxPlanNames)]
+	return names[:min(len(names), types.MaxRestorePlanNames)]
 }

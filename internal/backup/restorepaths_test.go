@@ -46,7 +46,7 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 		nodetest.Put(t, super, path, "new")
 	}
 	must(super.DeletePolicy(ctx, "revoked"))
-	restore := func(only *types.Selection, code string) (types.RestorePlan, error) {
+	restore := func(only *types.SecretSelection, code string) (types.RestorePlan, error) {
 		return super.RestoreArchive(ctx, types.RestoreArchiveRequest{Index: then, Only: only, Confirm: code}, nil)
 	}
 
@@ -61,12 +61,12 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 		t.Fatalf("%+v, %v", all, err)
 	}
 
-	one, below := &types.Selection{Path: "a/purged"}, &types.Selection{Prefix: "a/"}
+	one, below := &types.SecretSelection{Path: "a/purged"}, &types.SecretSelection{Prefix: "a/"}
 	plan, err := restore(one, "")
 	if err != nil || !reflect.DeepEqual(plan.SecretNames, types.RecordNames{Added: []string{"a/purged"}}) {
 		t.Fatalf("%+v, %v", plan, err)
 	}
-	for _, other := range []*types.Selection{nil, below} {
+	for _, other := range []*types.SecretSelection{nil, below} {
 		if _, err := restore(other, plan.Code); nodetest.ErrorReason(err) != "plan_outdated" {
 			t.Fatalf("the code for one secret confirmed %+v: %v", other, err)
 		}
@@ -74,7 +74,7 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	must(restore(one, plan.Code))
 	plan, err = restore(below, "")
 	want = types.RecordNames{Added: []string{"a/purged-too"}, Changed: []string{"a/changed"}}
-	if err != nil || !reflect.DeepEqual(plan.SecretNames, want) || plan.Unchanged != 2 || plan.Deleted != 1 {
+	if err != nil || !reflect.DeepEqual(plan.SecretNames, want) || plan.UnchangedSecrets != 2 || plan.Deleted != 1 {
 		t.Fatalf("%+v, %v", plan, err)
 	}
 	// Each change to a selected secret outdates the code, whether or not the plan writes that secret.
@@ -96,7 +96,7 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	if _, err := restore(below, plan.Code); nodetest.ErrorReason(err) != "plan_outdated" {
 		t.Errorf("the same code again: %v", err)
 	}
-	if again, err := restore(below, ""); err != nil || again.Unchanged != 4 {
+	if again, err := restore(below, ""); err != nil || again.UnchangedSecrets != 4 {
 		t.Errorf("a new plan: %+v, %v", again, err)
 	}
 	for path, want := range map[string]string{
@@ -118,7 +118,7 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 		t.Errorf("a deleted policy is back: %v", err)
 	}
 
-	for only, code := range map[types.Selection]secret.Code{
+	for only, code := range map[types.SecretSelection]secret.Code{
 		{}:                             secret.CodeInvalid,
 		{Path: "a/same", Prefix: "a/"}: secret.CodeInvalid,
 		{Path: "a/"}:                   secret.CodeNotFound,

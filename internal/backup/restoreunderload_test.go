@@ -155,7 +155,7 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive.URL, cfg.Cluster.SnapshotBytes = "file://"+dir, 4<<20
+		cfg.Archive.URL, cfg.Cluster.SnapshotAfterLogBytes = "file://"+dir, 4<<20
 	}})
 	a := nodetest.OpenArchive(t, dir)
 	super := c.Client(nodetest.RolePath("superuser"))
@@ -205,18 +205,18 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 			return nil
 		})
 	})
-	if err != nil || done.RestoredAt == 0 {
+	if err != nil || done.RestoredAtIndex == 0 {
 		t.Fatalf("%+v, %v", done, err)
 	}
 	nodetest.Eventually(t, "reads and writes go on", func() error {
 		load.mu.Lock()
 		defer load.mu.Unlock()
-		if n := len(load.writes); n == 0 || load.writes[n-1].index < done.RestoredAt+100 {
+		if n := len(load.writes); n == 0 || load.writes[n-1].index < done.RestoredAtIndex+100 {
 			return errors.New("too few")
 		}
 		return nil
 	})
-	load.check(done.RestoredAt, "archived")
+	load.check(done.RestoredAtIndex, "archived")
 	late, id, address := c.StartJoiningPeer()
 	nodetest.Eventually(t, "another joins", func() error { return super.AddMember(ctx, id, address) })
 	c.WaitReady()
@@ -238,15 +238,16 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 	for _, at := range []struct {
 		index uint64
 		data  [32]byte
-	}{{then, data}, {middle, [32]byte{}}, {done.RestoredAt, data}, {0, [32]byte{}}} {
+	}{{then, data}, {middle, [32]byte{}}, {done.RestoredAtIndex, data}, {0, [32]byte{}}} {
 		report, err := backup.VerifyArchivedState(ctx,
-			backup.ArchiveReadOptions{Archive: a, RecoveryShares: shares, Index: at.index})
-		if err != nil || at.data != [32]byte{} && report.DataHash != at.data || report.Secrets != largeSecretCount+2 {
+			backup.ArchiveReadOptions{Archive: a, RecoveryShares: shares, TargetIndex: at.index})
+		if err != nil || at.data != [32]byte{} && report.DataHash != at.data ||
+			report.SecretCount != largeSecretCount+2 {
 			t.Errorf("back to index %d: %+v, %v", at.index, report, err)
 		}
 	}
 	// Then go forward again, to the state that the restore replaced.
-	forward, err := c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Index: done.RestoredAt - 1})
+	forward, err := c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Index: done.RestoredAtIndex - 1})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -312,16 +313,17 @@ func TestLongRestoreLiveAfterRotations(t *testing.T) {
 			return nil
 		})
 	}
-	if _, err := super.Put(ctx, "large/more", map[string]string{"k": "v"}, nil); secret.CodeOf(err) != secret.CodeFull {
+	if _, err := super.Put(ctx, "large/more", map[string]string{"k": "v"},
+		nil); secret.CodeOf(err) != secret.CodeStateFull {
 		t.Errorf("a secret beyond the quota: %v", err)
 	}
 	waitShipped(t, c, a)
 	nodetest.WaitEqualHashes(t, c, 0, 1, 2)
 	shares := nodetest.ExportRecoveryShares(t, c)
-	for _, index := range []uint64{then, done.RestoredAt, 0} {
+	for _, index := range []uint64{then, done.RestoredAtIndex, 0} {
 		if report, err := backup.VerifyArchivedState(ctx,
-			backup.ArchiveReadOptions{Archive: a, RecoveryShares: shares, Index: index}); err != nil ||
-			report.Secrets != largeSecretCount {
+			backup.ArchiveReadOptions{Archive: a, RecoveryShares: shares, TargetIndex: index}); err != nil ||
+			report.SecretCount != largeSecretCount {
 			t.Errorf("back to index %d: %+v, %v", index, report, err)
 		}
 	}
@@ -341,8 +343,8 @@ func checkNoRetiredKeys(super *client.Client) error {
 		return err
 	}
 	for _, e := range keys.Epochs {
-		if e.Purpose == "data" && e.Status == "retired" || keys.Stale > 0 {
-			return fmt.Errorf("%+v, %d stale", e, keys.Stale)
+		if e.Purpose == "data" && e.Status == "retired" || keys.RecordsToReencrypt > 0 {
+			return fmt.Errorf("%+v, %d stale", e, keys.RecordsToReencrypt)
 		}
 	}
 	return nil
@@ -468,7 +470,7 @@ func TestSlowRestoreLiveRefuses(t *testing.T) {
 		t.Fatal(settings, err)
 	}
 	_, err = c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then})
-	want("over the limit", err, secret.CodeFull, "")
+	want("over the limit", err, secret.CodeStateFull, "")
 	limit = 1 << 30
 	if _, err := super.PutSettings(ctx, types.SettingsRequest{StateLimitBytes: &limit}); err != nil {
 		t.Fatal(err)
@@ -490,7 +492,7 @@ func corruptSegment(t *testing.T, a *snapshot.Archive, dir string, index uint64)
 		t.Fatal(err)
 	}
 	for _, i := range list {
-		if i.Kind == snapshot.KindLogSegment && i.First <= index && index <= i.Last {
+		if i.Kind == snapshot.KindLogSegment && i.FirstIndex <= index && index <= i.LastIndex {
 			name := filepath.Join(dir, i.Name)
 			b, err := os.ReadFile(name)
 			if err == nil {

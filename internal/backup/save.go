@@ -59,7 +59,7 @@ func (b *Service) handleSaveSnapshot(
 	if err != nil {
 		return answer, wrapSnapshotSaveError(err)
 	}
-	return types.SnapshotResponse{Done: done, Name: item.Name, Index: item.Last, Size: item.Size}, nil
+	return types.SnapshotResponse{Done: done, Name: item.Name, Index: item.LastIndex, Size: item.Size}, nil
 }
 
 // wrapSnapshotSaveError returns the error that callers get if a snapshot could not be stored.
@@ -95,7 +95,7 @@ func (b *Service) ExportSnapshot(ctx context.Context, openWriter func(size int64
 			Message: "this peer is sealed: it has no keys to encrypt the snapshot",
 		}
 	}
-	id, incarnation, ok := b.cfg.Log.Identity()
+	id, incarnation, ok := b.cfg.RaftLog.Identity()
 	if !ok {
 		return errClusterNotFormed
 	}
@@ -106,13 +106,13 @@ func (b *Service) ExportSnapshot(ctx context.Context, openWriter func(size int64
 		return err
 	}
 	cfg := snapshot.ShipperConfig{
-		Source:      shipperSource{b},
-		Cipher:      sealCipher{b.seal},
-		Cluster:     id,
-		Incarnation: incarnation,
-		Peer:        b.cfg.PeerID,
-		Now:         b.now,
-		IsTimeKnown: b.cfg.IsTimeKnown,
+		Source:             shipperSource{b},
+		Cipher:             sealCipher{b.seal},
+		ClusterID:          id,
+		Incarnation:        incarnation,
+		PeerID:             b.cfg.PeerID,
+		Now:                b.now,
+		IsClusterTimeKnown: b.cfg.IsClusterTimeKnown,
 	}
 	_, err := snapshot.Export(ctx, cfg, b.cfg.SpoolDir, openWriter)
 	return err

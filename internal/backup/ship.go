@@ -16,7 +16,7 @@ import (
 // leader continues from the archived part. For a short time two leaders may ship, which does no
 // harm.
 func (b *Service) runLogShipper() {
-	commits := snapshot.NewCommitTracker(b.cfg.Log.AppliedIndex, b.now)
+	commits := snapshot.NewCommitTracker(b.cfg.RaftLog.AppliedIndex, b.now)
 	go commits.Run(b.ctx)
 	said := ""
 	for wait.Sleep(b.ctx, time.Second/4) {
@@ -31,7 +31,7 @@ func (b *Service) runLogShipper() {
 			}
 			continue
 		}
-		b.log.Info("started uploading the Raft log to the archive", "archive", b.ArchiveName())
+		b.log.Info("started uploading the Raft log to the archive", "archive", b.RedactedArchiveURL())
 		ctx, cancel := context.WithCancel(b.ctx)
 		b.shipper.Store(s)
 		done := make(chan struct{})
@@ -48,16 +48,16 @@ func (b *Service) runLogShipper() {
 	}
 }
 
-// Status returns the state of shipping, or nil without an archive.
-func (b *Service) Status() *types.ArchiveStatus {
+// ArchiveStatus returns the state of shipping, or nil without an archive.
+func (b *Service) ArchiveStatus() *types.ArchiveStatus {
 	s := b.shipper.Load()
 	switch {
 	case b.cfg.ArchiveURL == "":
 		return nil
 	case b.isRehearsal():
-		return &types.ArchiveStatus{Location: b.ArchiveName(), Rehearsal: true}
+		return &types.ArchiveStatus{Location: b.RedactedArchiveURL(), Rehearsal: true}
 	case s == nil:
-		return &types.ArchiveStatus{Location: b.ArchiveName(), Audit: b.auditStatus.Load()}
+		return &types.ArchiveStatus{Location: b.RedactedArchiveURL(), Audit: b.auditArchiveStatus.Load()}
 	}
 	st := s.Status()
 	var higher uint64
@@ -65,22 +65,22 @@ func (b *Service) Status() *types.ArchiveStatus {
 		higher = found.number
 	}
 	return &types.ArchiveStatus{
-		SnapshotSeconds: s.SnapshotInterval().Seconds(),
-		LastPrune:       b.lastPrune.Load(),
-		Active:          true,
-		Location:        b.ArchiveName(),
-		ShippedIndex:    st.ShippedIndex,
-		LagSeconds:      st.Lag.Seconds(),
-		SnapshotIndex:   st.Snapshot.Last,
-		SnapshotTime:    st.Snapshot.Modified,
-		Error:           st.Error,
-		LastSuccess:     st.LastSuccess,
-		Audit:           b.auditStatus.Load(),
-		IgnoredObjects:  st.Findings.String(),
-		TruncatedIndex:  st.TruncatedIndex,
-		AnomalyTime:     st.AnomalyTime,
-		Backends:        b.archiveBackends.status(),
-		SupersededBy:    higher,
+		SnapshotIntervalSeconds: s.SnapshotInterval().Seconds(),
+		LastPrune:               b.lastPruneResult.Load(),
+		IsShipping:              true,
+		Location:                b.RedactedArchiveURL(),
+		ShippedIndex:            st.ShippedIndex,
+		LagSeconds:              st.OldestUnshippedAge.Seconds(),
+		SnapshotIndex:           st.NewestSnapshot.LastIndex,
+		SnapshotTime:            st.NewestSnapshot.Modified,
+		Error:                   st.Error,
+		LastSuccess:             st.LastSuccess,
+		Audit:                   b.auditArchiveStatus.Load(),
+		IgnoredObjects:          st.TamperFindings.String(),
+		IndexBeforeTruncation:   st.IndexBeforeTruncation,
+		AnomalyFirstSeen:        st.TamperingFirstSeenAt,
+		Backends:                b.archiveBackends.status(),
+		SupersededByIncarnation: higher,
 	}
 }
 
@@ -88,34 +88,34 @@ func (b *Service) Status() *types.ArchiveStatus {
 const (
 	// AlarmForeignObjects is on while the archive has objects that the cluster did not store.
 	AlarmForeignObjects = "archive-foreign"
-	// AlarmTruncated is on when objects that had been stored are missing at the end of the archive.
-	AlarmTruncated = "archive-cut"
+	// AlarmArchiveTruncated is on when objects that had been stored are missing at the end of the archive.
+	AlarmArchiveTruncated = "archive-cut"
 )
 
 // Alarms returns what this peer, while it ships, has found wrong in the archive.
 func (b *Service) Alarms() (alarms []types.Alarm) {
-	a := b.Status()
+	a := b.ArchiveStatus()
 	if a == nil {
 		return nil
 	}
 	if a.IgnoredObjects != "" {
 		alarms = append(alarms, types.Alarm{
 			Kind:  AlarmForeignObjects,
-			Since: a.AnomalyTime,
+			Since: a.AnomalyFirstSeen,
 			Detail: "the archive has objects that this cluster did not store: " + a.IgnoredObjects +
 				". They are ignored. Find out what else can write there, and change its credentials",
 		})
 	}
-	if a.TruncatedIndex > 0 {
+	if a.IndexBeforeTruncation > 0 {
 		alarms = append(alarms, types.Alarm{
-			Kind:  AlarmTruncated,
-			Since: a.AnomalyTime,
+			Kind:  AlarmArchiveTruncated,
+			Since: a.AnomalyFirstSeen,
 			Detail: fmt.Sprintf("the archive was complete up to index %d, and its end is missing now. "+
 				"This peer uploads again what it still has. "+
-				"Find out what can delete there, and protect the bucket with object lock", a.TruncatedIndex),
+				"Find out what can delete there, and protect the bucket with object lock", a.IndexBeforeTruncation),
 		})
 	}
-	if a.SupersededBy != 0 {
+	if a.SupersededByIncarnation != 0 {
 		alarms = append(alarms, b.supersededAlarm(a))
 	}
 	if late := laggingBackends(a.Backends); len(late) > 0 {
@@ -134,7 +134,8 @@ func (b *Service) runShippedIndexTracker() {
 		if b.replica.IsLeader() {
 			continue
 		}
-		if _, a := b.cfg.LeaderArchiveStatus(); a != nil && a.Active && a.ShippedIndex > b.leaderShippedIndex.Load() {
+		if _, a := b.cfg.LeaderArchiveStatus(); a != nil && a.IsShipping &&
+			a.ShippedIndex > b.leaderShippedIndex.Load() {
 			b.leaderShippedIndex.Store(a.ShippedIndex)
 		}
 	}
@@ -150,7 +151,7 @@ func (b *Service) knownShippedIndex(incarnation uint64) uint64 {
 }
 
 func (b *Service) newShipper(commits *snapshot.CommitTracker) (*snapshot.Shipper, error) {
-	id, incarnation, ok := b.cfg.Log.Identity()
+	id, incarnation, ok := b.cfg.RaftLog.Identity()
 	if !ok {
 		return nil, errors.New("the cluster has not formed yet")
 	}
@@ -159,19 +160,19 @@ func (b *Service) newShipper(commits *snapshot.CommitTracker) (*snapshot.Shipper
 		return nil, err
 	}
 	return snapshot.NewShipper(snapshot.ShipperConfig{
-		Archive:              archive,
-		Source:               shipperSource{b},
-		CommitTracker:        commits,
-		Cipher:               sealCipher{b.seal},
-		Cluster:              id,
-		Incarnation:          incarnation,
-		Peer:                 b.cfg.PeerID,
-		SnapshotEvery:        b.cfg.SnapshotInterval,
-		SnapshotIntervalFunc: b.snapshotInterval,
-		KnownShippedIndex:    func() uint64 { return b.knownShippedIndex(incarnation) },
-		Logger:               b.log.With("part", "archive"),
-		Now:                  b.now,
-		IsTimeKnown:          b.cfg.IsTimeKnown,
+		Archive:                  archive,
+		Source:                   shipperSource{b},
+		CommitTracker:            commits,
+		Cipher:                   sealCipher{b.seal},
+		ClusterID:                id,
+		Incarnation:              incarnation,
+		PeerID:                   b.cfg.PeerID,
+		SnapshotInterval:         b.cfg.SnapshotInterval,
+		SnapshotIntervalOverride: b.snapshotInterval,
+		KnownShippedIndex:        func() uint64 { return b.knownShippedIndex(incarnation) },
+		Logger:                   b.log.With("part", "archive"),
+		Now:                      b.now,
+		IsClusterTimeKnown:       b.cfg.IsClusterTimeKnown,
 	}), nil
 }
 

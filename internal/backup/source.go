@@ -18,7 +18,7 @@ import (
 type shipperSource struct{ service *Service }
 
 func (s shipperSource) Entries(after uint64, maxBytes int) ([]snapshot.LogEntry, uint64, error) {
-	return s.service.cfg.Log.Entries(after, maxBytes)
+	return s.service.cfg.RaftLog.Entries(after, maxBytes)
 }
 
 func (s shipperSource) State() (snapshot.Header, func(io.Writer) error) {
@@ -30,8 +30,8 @@ func archiveHeaderForView(view *fsm.View) (h snapshot.Header) {
 	if !view.IsBootstrapped() {
 		return h
 	}
-	h.Last, h.Term, h.FormatLevel = view.Index(), view.Term(), view.FormatLevel()
-	h.DataHash, h.StateHash = view.StateHashes()
+	h.LastIndex, h.Term, h.FormatLevel = view.Index(), view.Term(), view.FormatLevel()
+	h.SecretsAndPoliciesHash, h.StateHash = view.StateHashes()
 	return h
 }
 
@@ -44,7 +44,7 @@ func (s shipperSource) Keyring() ([]byte, uint64) {
 }
 
 func (s shipperSource) CommitIndex(ctx context.Context) (uint64, error) {
-	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
+	ctx, cancel := context.WithTimeout(ctx, loopStepTimeout)
 	defer cancel()
 	view, err := s.service.replica.LinearizableView(ctx)
 	if err != nil {
@@ -53,10 +53,10 @@ func (s shipperSource) CommitIndex(ctx context.Context) (uint64, error) {
 	return view.Index(), nil
 }
 
-// listOwnObjects lists the archived objects that this cluster stored. The caller has the keys in its own
+// listAuthenticObjects lists the archived objects that this cluster stored. The caller has the keys in its own
 // seal.
-func (b *Service) listOwnObjects(ctx context.Context, archive *snapshot.Archive) ([]snapshot.ObjectInfo, error) {
-	id, incarnation, ok := b.cfg.Log.Identity()
+func (b *Service) listAuthenticObjects(ctx context.Context, archive *snapshot.Archive) ([]snapshot.ObjectInfo, error) {
+	id, incarnation, ok := b.cfg.RaftLog.Identity()
 	if !ok {
 		return nil, errClusterNotFormed
 	}

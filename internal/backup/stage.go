@@ -24,19 +24,19 @@ import (
 const (
 	// restoreChunkBytes is the size of a chunk. With its frame it still fits into one entry.
 	restoreChunkBytes = 250 << 10
-	// maxCommitAttempts bounds the attempts to commit. An attempt fails if the keyring has changed.
-	maxCommitAttempts = 5
-	// restoreStagingTimeout is the time for which the log may accept nothing.
-	restoreStagingTimeout = 30 * time.Second
-	// shipTimeout is the time for which the archive may accept nothing while a restore waits for
+	// maxRestoreCommitAttempts bounds the attempts to commit. An attempt fails if the keyring has changed.
+	maxRestoreCommitAttempts = 5
+	// stagingStallTimeout is the time for which the log may accept nothing.
+	stagingStallTimeout = 30 * time.Second
+	// archiveStallTimeout is the time for which the archive may accept nothing while a restore waits for
 	// it.
-	shipTimeout = 20 * time.Second
+	archiveStallTimeout = 20 * time.Second
 )
 
 // execute stages the archived records and then replaces the current ones.
 func (r *liveRestore) execute(ctx context.Context) (err error) {
 	view := r.archivedState.machine.View()
-	begin := view.BeginRestore(r.attemptID, [16]byte(r.confirmationHash))
+	begin := view.BeginRestoreCommand(r.attemptID, [16]byte(r.planCodeHash))
 	defer func() {
 		if err != nil {
 			err = r.abandonRestore(ctx, err)
@@ -49,7 +49,7 @@ func (r *liveRestore) execute(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	r.beginIndex = opened.Index
+	r.stagingBeginIndex = opened.Index
 	failpoint.Hit(failpoint.AfterLiveRestoreBegin)
 	if err := r.stageRecords(ctx, view, begin); err != nil {
 		if secret.CodeOf(err) == secret.CodeInternal {
@@ -63,9 +63,9 @@ func (r *liveRestore) execute(ctx context.Context) (err error) {
 	failpoint.Hit(failpoint.BeforeLiveRestoreCommit)
 	// From here on the restore continues even if the caller leaves, because its outcome must become
 	// known.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*restoreStagingTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*stagingStallTimeout)
 	defer cancel()
-	r.commitSent = true
+	r.commitMayHaveBeenSent = true
 	return r.commitStaged(ctx, begin)
 }
 
@@ -73,7 +73,7 @@ func (r *liveRestore) execute(ctx context.Context) (err error) {
 // restore can never be committed, so its outcome is certain then. abort returns nil if the plan
 // was carried out after all, by this attempt or by another one with the same code.
 func (r *liveRestore) abandonRestore(ctx context.Context, cause error) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stepTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), loopStepTimeout)
 	defer cancel()
 	_, err := r.proposeWithRetry(ctx, &fsmpb.Command{
 		Op: &fsmpb.Command_AbandonRestore{AbandonRestore: &fsmpb.AbandonRestore{Id: r.attemptID[:]}},
@@ -84,7 +84,7 @@ func (r *liveRestore) abandonRestore(ctx context.Context, cause error) error {
 		return nil
 	case err == nil && secret.CodeOf(cause) == secret.CodeOutcomeUnknown:
 		return restoreAbortedError(cause)
-	case err != nil && unread != nil && (r.commitSent || secret.CodeOf(cause) == secret.CodeConflict):
+	case err != nil && unread != nil && (r.commitMayHaveBeenSent || secret.CodeOf(cause) == secret.CodeConflict):
 		return &secret.Error{
 			Code:    secret.CodeOutcomeUnknown,
 			Message: "the outcome of the restore is unknown: retry with the same plan code to find out",
@@ -106,9 +106,9 @@ func restoreAbortedError(cause error) error {
 	}
 }
 
-// restoredIndex returns the index at which v was restored with this code, or 0.
-func (r *liveRestore) restoredIndex(v *fsm.View) uint64 {
-	if last := v.LastRestore(); last != nil && subtle.ConstantTimeCompare(last.Request, r.confirmationHash) == 1 {
+// restoreCommitIndex returns the index at which v was restored with this code, or 0.
+func (r *liveRestore) restoreCommitIndex(v *fsm.View) uint64 {
+	if last := v.LastRestore(); last != nil && subtle.ConstantTimeCompare(last.Request, r.planCodeHash) == 1 {
 		return last.Index
 	}
 	return 0
@@ -119,13 +119,13 @@ func (r *liveRestore) checkCommitted(ctx context.Context) (bool, error) {
 	if _, err := r.service.replica.WaitRead(ctx); err != nil {
 		return false, err
 	}
-	at := r.restoredIndex(r.service.replica.View())
+	at := r.restoreCommitIndex(r.service.replica.View())
 	if at == 0 {
 		return false, nil
 	}
-	r.plan.RestoredAt = at
+	r.plan.RestoredAtIndex = at
 	r.service.log.Info("restored the cluster's state from the archive",
-		"incarnation", r.plan.Incarnation, "index", r.plan.Index, "at", r.plan.RestoredAt)
+		"incarnation", r.plan.Incarnation, "index", r.plan.Index, "at", r.plan.RestoredAtIndex)
 	return true, nil
 }
 
@@ -147,18 +147,19 @@ func (r *liveRestore) stageRecords(ctx context.Context, view *fsm.View, begin *f
 		step.Done += uint64(len(c.Secrets) + len(c.Policies))
 		r.reportProgress(step)
 	}
-	return r.waitUntilArchived(ctx, r.beginIndex)
+	return r.waitUntilArchived(ctx, r.stagingBeginIndex)
 }
 
 // throttleForShipper waits until the archive has most of the log entries that the restore wrote. If the log were
 // compacted before it is shipped, the archive would miss a part. Then the state that the restore
 // replaces could not be restored.
 func (r *liveRestore) throttleForShipper(ctx context.Context) error {
-	if r.bytesSinceCheckpoint += restoreChunkBytes; r.bytesSinceCheckpoint < int(r.service.cfg.LogCompactionBytes)*3/8 {
+	if r.bytesSinceThrottleMark += restoreChunkBytes; r.bytesSinceThrottleMark <
+		int(r.service.cfg.RaftCompactionThresholdBytes)*3/8 {
 		return nil
 	}
-	mark := r.checkpointIndex
-	r.bytesSinceCheckpoint, r.checkpointIndex = 0, r.lastChunkIndex
+	mark := r.throttleMarkIndex
+	r.bytesSinceThrottleMark, r.throttleMarkIndex = 0, r.lastChunkIndex
 	return r.waitUntilArchived(ctx, mark)
 }
 
@@ -178,7 +179,7 @@ func (r *liveRestore) waitUntilArchived(ctx context.Context, index uint64) error
 			return nil
 		case now > shipped:
 			shipped, since = now, time.Now()
-		case time.Since(since) > shipTimeout:
+		case time.Since(since) > archiveStallTimeout:
 			return restoreConflictError("archive_behind",
 				"uploads to the archive are stalled, so the data that this restore replaces would not be backed up; "+
 					"nothing was changed: see 'spikectl status'")
@@ -197,7 +198,7 @@ func (r *liveRestore) commitStaged(ctx context.Context, begin *fsmpb.BeginRestor
 		if err := r.waitForRootKey(); err != nil {
 			return err
 		}
-		replaces := sha256.Sum256(r.sealState.Keyring)
+		replaces := sha256.Sum256(r.sealState.EncryptedKeyring)
 		set := r.sealState.CommittedShareSet.ID
 		result, err := r.proposeWithRetry(ctx, &fsmpb.Command{
 			Basis: replica.SealPrecondition(r.sealState.SealGeneration),
@@ -206,19 +207,19 @@ func (r *liveRestore) commitStaged(ctx context.Context, begin *fsmpb.BeginRestor
 				Keyring: &fsmpb.ReplaceKeyring{
 					Committed: set[:],
 					Replaces:  replaces[:],
-					Keyring:   r.archivedState.sealState.Keyring,
-					Epochs:    replica.EpochsToProto(r.archivedState.sealState.Epochs),
+					Keyring:   r.archivedState.sealState.EncryptedKeyring,
+					Epochs:    replica.EpochsToProto(r.archivedState.sealState.CurrentEpochs),
 				},
 			}},
 		})
 		if err == nil {
 			failpoint.Hit(failpoint.AfterLiveRestoreCommit)
-			r.plan.RestoredAt = result.Index
+			r.plan.RestoredAtIndex = result.Index
 			// Wait until this peer has applied it, so that the caller's next read shows it.
 			_, _ = r.checkCommitted(ctx)
 			return nil
 		}
-		if result.GetCode() != fsmpb.Code_CONFLICT || try == maxCommitAttempts {
+		if result.GetCode() != fsmpb.Code_CONFLICT || try == maxRestoreCommitAttempts {
 			return err
 		}
 		if len(result.GetCurrent().GetPendingSet()) > 0 && !wait.Sleep(r.service.ctx, time.Second) {
@@ -235,7 +236,7 @@ func (r *liveRestore) commitStaged(ctx context.Context, begin *fsmpb.BeginRestor
 func (r *liveRestore) waitForRootKey() error {
 	for try := 1; ; try++ {
 		err := r.service.cfg.CheckKeyChangeAllowed()
-		if err == nil || try == maxCommitAttempts || !wait.Sleep(r.service.ctx, time.Second) {
+		if err == nil || try == maxRestoreCommitAttempts || !wait.Sleep(r.service.ctx, time.Second) {
 			return err
 		}
 	}
@@ -249,7 +250,7 @@ func (r *liveRestore) reloadKeys(ctx context.Context) error {
 	}
 	r.archivedState.seal.DropKeys()
 	r.archivedState.seal, r.archivedState.sealState = keys, state
-	return archiveError(r.archivedState.decryptAllRecords(ctx))
+	return translateArchiveError(r.archivedState.decryptAllRecords(ctx))
 }
 
 // proposeWithRetry sends a command of the restore until it gets an answer. Each of these commands may be
@@ -259,7 +260,7 @@ func (r *liveRestore) proposeWithRetry(ctx context.Context, command *fsmpb.Comma
 	_, commits := command.Op.(*fsmpb.Command_CommitRestore)
 	unknown := false
 	for {
-		attempt, cancel := context.WithTimeout(ctx, stepTimeout)
+		attempt, cancel := context.WithTimeout(ctx, loopStepTimeout)
 		result, err := r.service.replica.ProposeCommand(attempt, command)
 		cancel()
 		if err == nil {
@@ -268,7 +269,7 @@ func (r *liveRestore) proposeWithRetry(ctx context.Context, command *fsmpb.Comma
 		code := secret.CodeOf(err)
 		unknown = unknown || code == secret.CodeOutcomeUnknown
 		if code == secret.CodeTooLarge || r.service.ctx.Err() != nil || ctx.Err() != nil ||
-			time.Since(began) > restoreStagingTimeout {
+			time.Since(began) > stagingStallTimeout {
 			if commits && unknown {
 				return nil, &secret.Error{
 					Code: secret.CodeOutcomeUnknown,
@@ -300,7 +301,7 @@ func restoreResultError(result *fsmpb.Result) error {
 		return restoreConflictError("keyring_moved",
 			"a key rotation or rekey is in progress; nothing was changed: retry when it has finished")
 	case fsmpb.Code_STATE_FULL:
-		return secret.Errorf(secret.CodeFull,
+		return secret.Errorf(secret.CodeStateFull,
 			"the archived state exceeds this cluster's state limit; raise state_limit_bytes first; nothing was changed")
 	}
 	return &secret.Error{

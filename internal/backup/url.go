@@ -51,11 +51,11 @@ func BackendName(backendURL string) string {
 // package s3), or several of them, joined by commas. Of these, a majority must work. OpenArchive stores large
 // objects temporarily in the directory spool.
 func OpenArchive(ctx context.Context, archiveURL, spoolDir string) (*snapshot.Archive, error) {
-	return openGuardedArchive(ctx, archiveURL, spoolDir, func() error { return nil })
+	return openWriteGuardedArchive(ctx, archiveURL, spoolDir, func() error { return nil })
 }
 
-// openGuardedArchive is OpenArchive for an archive that is written only while checkArchiveWritable returns nil.
-func openGuardedArchive(
+// openWriteGuardedArchive is OpenArchive for an archive that is written only while checkArchiveWritable returns nil.
+func openWriteGuardedArchive(
 	ctx context.Context, archiveURL, spoolDir string, mayWrite func() error,
 ) (*snapshot.Archive, error) {
 	list, err := openBackends(ctx, archiveURL, mayWrite)
@@ -124,8 +124,8 @@ func ValidateArchiveURL(text string) error {
 	return nil
 }
 
-// ValidateQuorum returns an error if an archive at this address cannot have this quorum.
-func ValidateQuorum(archiveURL string, writeQuorum int) error {
+// ValidateWriteQuorum returns an error if an archive at this address cannot have this quorum.
+func ValidateWriteQuorum(archiveURL string, writeQuorum int) error {
 	n := len(SplitBackendURLs(archiveURL))
 	switch least := quorum.Majority(n); {
 	case writeQuorum == 0:

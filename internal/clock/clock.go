@@ -34,9 +34,9 @@ const (
 	rpcReadWallClock, rpcReadClusterTime = "clock.read", "clock.carried"
 	// Longest and shortest time between two rounds.
 	maxSyncInterval, minSyncInterval = time.Second, 100 * time.Millisecond
-	readTimeout                      = time.Second
-	// maxRoundAge is the age at which a round confirms nothing any more.
-	maxRoundAge = 3 * time.Second
+	voterClockReadTimeout            = time.Second
+	// maxSyncRoundAge is the age at which a round confirms nothing any more.
+	maxSyncRoundAge = 3 * time.Second
 	// minCorrection is the smallest difference that is corrected.
 	minCorrection = 5 * time.Millisecond
 )
@@ -62,10 +62,10 @@ type Clock struct {
 	cfg       Config
 	transport rpc.Transport // set by RegisterHandlers
 
-	lastRound       atomic.Pointer[syncRound]
-	latestTimestamp atomic.Int64  // latest time that was given out or seen in the log, in Unix nanoseconds
-	wake            chan struct{} // capacity 1: a round is needed soon
-	roundInFlight   chan struct{} // capacity 1: a round is in progress
+	lastRound            atomic.Pointer[syncRound]
+	highestSeenUnixNanos atomic.Int64  // latest time that was given out or seen in the log, in Unix nanoseconds
+	syncRequested        chan struct{} // capacity 1: a round is needed soon
+	roundInFlight        chan struct{} // capacity 1: a round is in progress
 }
 
 // syncRound is the result of asking the voters once. It is immutable.
@@ -76,12 +76,12 @@ type syncRound struct {
 	localSkew      time.Duration // lead of this machine's clock over time
 	majorityAgreed bool          // whether a majority agreed in this round; otherwise time is carried forward
 	votersDisagree bool          // whether a majority answered without agreeing
-	alarmSince     time.Time     // start of the alarm; zero if it is off
+	skewAlarmSince time.Time     // start of the alarm; zero if it is off
 }
 
-// New returns a Clock. It follows this machine's clock until it knows the time of the cluster: see IsKnown.
+// New returns a Clock. It follows this machine's clock until it knows the time of the cluster: see IsClusterTimeKnown.
 func New(cfg Config) *Clock {
-	c := &Clock{cfg: cfg, wake: make(chan struct{}, 1), roundInFlight: make(chan struct{}, 1)}
+	c := &Clock{cfg: cfg, syncRequested: make(chan struct{}, 1), roundInFlight: make(chan struct{}, 1)}
 	c.lastRound.Store(&syncRound{})
 	return c
 }
@@ -107,7 +107,7 @@ func (c *Clock) Run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-c.wake:
+		case <-c.syncRequested:
 		case <-time.After(maxSyncInterval - minSyncInterval):
 		}
 	}
@@ -122,16 +122,16 @@ func (c *Clock) Now() time.Time {
 	now, isSteady := c.estimateClusterTime(c.lastRound.Load())
 	if !isSteady {
 		select {
-		case c.wake <- struct{}{}:
+		case c.syncRequested <- struct{}{}:
 		default:
 		}
 	}
 	for {
-		latest := c.latestTimestamp.Load()
+		latest := c.highestSeenUnixNanos.Load()
 		if lead := time.Duration(latest - now.UnixNano()); lead > 0 && lead <= SkewTolerance {
 			return time.Unix(0, latest)
 		}
-		if c.latestTimestamp.CompareAndSwap(latest, now.UnixNano()) {
+		if c.highestSeenUnixNanos.CompareAndSwap(latest, now.UnixNano()) {
 			return now
 		}
 	}
@@ -148,10 +148,10 @@ func (c *Clock) Agreed(ctx context.Context) (time.Time, error) {
 	return c.Now(), nil
 }
 
-// IsKnown reports whether Now continues from a time that a majority has confirmed, to this peer or to
+// IsClusterTimeKnown reports whether Now continues from a time that a majority has confirmed, to this peer or to
 // another voter. Otherwise Now is only this machine's clock. Once true, it stays true. If a majority has not
 // answered yet, it may wait for the voters, about two seconds at most.
-func (c *Clock) IsKnown(ctx context.Context) bool {
+func (c *Clock) IsClusterTimeKnown(ctx context.Context) bool {
 	if r := c.lastRound.Load(); r.clusterTime.IsZero() && !r.votersDisagree {
 		c.syncWithVoters(ctx)
 	}
@@ -172,7 +172,7 @@ func (c *Clock) clusterTimeOrZero() time.Time {
 func (c *Clock) hasRecentAgreement() bool {
 	r := c.lastRound.Load()
 	_, isSteady := c.estimateClusterTime(r)
-	return r.majorityAgreed && isSteady && time.Since(r.startedAt) < maxRoundAge
+	return r.majorityAgreed && isSteady && time.Since(r.startedAt) < maxSyncRoundAge
 }
 
 // estimateClusterTime returns the time of the cluster by round r. isSteady reports whether r has a time, and this
@@ -198,9 +198,9 @@ func (c *Clock) Changed(d fsm.Delta) {
 	now, _ := c.estimateClusterTime(c.lastRound.Load())
 	limit := now.Add(SkewTolerance).UnixNano()
 	for _, act := range d.Events {
-		for latest := c.latestTimestamp.Load(); latest < act.UnixNanos &&
-			act.UnixNanos <= limit; latest = c.latestTimestamp.Load() {
-			c.latestTimestamp.CompareAndSwap(latest, act.UnixNanos)
+		for latest := c.highestSeenUnixNanos.Load(); latest < act.UnixNanos &&
+			act.UnixNanos <= limit; latest = c.highestSeenUnixNanos.Load() {
+			c.highestSeenUnixNanos.CompareAndSwap(latest, act.UnixNanos)
 		}
 	}
 }
@@ -249,12 +249,12 @@ func (c *Clock) syncWithVoters(ctx context.Context) {
 		r.localSkew = now.Sub(r.clusterTime.Add(time.Since(r.startedAt)))
 	}
 	switch isWrong := r.votersDisagree || r.localSkew.Abs() > SkewTolerance; {
-	case isWrong && previous.alarmSince.IsZero():
-		r.alarmSince = now.Add(-r.localSkew)
+	case isWrong && previous.skewAlarmSince.IsZero():
+		r.skewAlarmSince = now.Add(-r.localSkew)
 		c.cfg.Logger.Error("clock skew detected between the peers", "detail", r.alarmDetail())
 	case isWrong:
-		r.alarmSince = previous.alarmSince
-	case !previous.alarmSince.IsZero():
+		r.skewAlarmSince = previous.skewAlarmSince
+	case !previous.skewAlarmSince.IsZero():
 		c.cfg.Logger.Info("this peer's clock agrees with the cluster again")
 	}
 	c.lastRound.Store(r)
@@ -264,7 +264,7 @@ func (c *Clock) syncWithVoters(ctx context.Context) {
 func (c *Clock) readVoterClocks(
 	ctx context.Context, rpcKind string, voters []string, startedAt time.Time,
 ) []clockReading {
-	ctx, cancel := context.WithTimeout(ctx, readTimeout)
+	ctx, cancel := context.WithTimeout(ctx, voterClockReadTimeout)
 	defer cancel()
 	readings := make([]clockReading, len(voters))
 	var wait sync.WaitGroup
@@ -272,7 +272,7 @@ func (c *Clock) readVoterClocks(
 		wait.Go(func() {
 			sent := time.Since(startedAt)
 			answer, err := c.readVoterClock(ctx, rpcKind, id)
-			if trip := time.Since(startedAt) - sent; err == nil && !answer.IsZero() && trip <= readTimeout {
+			if trip := time.Since(startedAt) - sent; err == nil && !answer.IsZero() && trip <= voterClockReadTimeout {
 				readings[i] = clockReading{answer.Round(0).Add(-sent - trip/2), trip / 2}
 			}
 		})
@@ -310,10 +310,10 @@ func findMajorityTime(readings []clockReading, quorum int) (agreed clockReading,
 // Alarms returns the alarm while it is on.
 func (c *Clock) Alarms() []types.Alarm {
 	r := c.lastRound.Load()
-	if r.alarmSince.IsZero() {
+	if r.skewAlarmSince.IsZero() {
 		return nil
 	}
-	return []types.Alarm{{Kind: AlarmSkew, Since: r.alarmSince, Detail: r.alarmDetail()}}
+	return []types.Alarm{{Kind: AlarmSkew, Since: r.skewAlarmSince, Detail: r.alarmDetail()}}
 }
 
 // alarmDetail returns the reason for the alarm.

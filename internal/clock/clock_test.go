@@ -186,7 +186,7 @@ func TestRestartedPeerAdoptsClusterTime(t *testing.T) {
 			for _, p := range list[:2] {      // the second takes the time back from the first
 				p.reset(offset)
 				p.run(t)
-				if !p.IsKnown(t.Context()) || !p.Now().Equal(time.Now()) {
+				if !p.IsClusterTimeKnown(t.Context()) || !p.Now().Equal(time.Now()) {
 					t.Errorf("offset %v: now is %v, want %v", offset, p.Now(), time.Now())
 				}
 				if _, err := p.Agreed(t.Context()); !errors.Is(err, clock.ErrNoMajority) {
@@ -216,12 +216,12 @@ func TestTimeIsUnknownUntilAMajorityAgrees(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		list := start(t, 3, time.Hour, 0, year)
 		<-time.After(time.Minute)
-		if list[0].IsKnown(t.Context()) {
+		if list[0].IsClusterTimeKnown(t.Context()) {
 			t.Error("three different clocks give a known time")
 		}
 		list[2].offset.Store(0)
 		<-time.After(time.Minute)
-		if !list[0].IsKnown(t.Context()) {
+		if !list[0].IsClusterTimeKnown(t.Context()) {
 			t.Error("the time stays unknown")
 		}
 	})

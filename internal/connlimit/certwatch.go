@@ -9,9 +9,9 @@ import (
 
 // certWatcher checks the certificates of open connections again: when they end, and when trust changes.
 type certWatcher struct {
-	verifyCert  func(tls.ConnectionState) error
-	gracePeriod time.Duration
-	startOnce   sync.Once // starts runCertRevalidation
+	verifyCert        func(tls.ConnectionState) error
+	expiryGracePeriod time.Duration
+	startOnce         sync.Once // starts runCertRevalidation
 
 	mu    sync.Mutex // guards the fields below
 	conns map[*watchedConn]bool
@@ -19,7 +19,7 @@ type certWatcher struct {
 
 // watchedConn is an open connection.
 type watchedConn struct {
-	state       tls.ConnectionState
+	tlsState    tls.ConnectionState
 	close       func()
 	expiryTimer *time.Timer
 }
@@ -38,7 +38,7 @@ func (g *Listener) watchCert(state tls.ConnectionState, changed <-chan struct{},
 	if g.cfg.TrustBundleChanged != nil {
 		t.startOnce.Do(func() { g.spawn(g.runCertRevalidation) })
 	}
-	l := &watchedConn{state: state, close: close}
+	l := &watchedConn{tlsState: state, close: close}
 	t.mu.Lock()
 	t.conns[l] = true
 	t.mu.Unlock()
@@ -83,7 +83,7 @@ func (g *Listener) scheduleExpiryCheck(l *watchedConn) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.conns[l] {
-		l.expiryTimer = time.AfterFunc(time.Until(l.expiresAt())+t.gracePeriod, func() {
+		l.expiryTimer = time.AfterFunc(time.Until(l.expiresAt())+t.expiryGracePeriod, func() {
 			if g.revalidateCert(l) {
 				g.scheduleExpiryCheck(l) // the clock was set back
 			}
@@ -104,17 +104,17 @@ func (g *Listener) revalidateCert(l *watchedConn) bool {
 
 func (t *certWatcher) checkCert(l *watchedConn) error {
 	switch now, end := time.Now(), l.expiresAt(); {
-	case !now.Before(end.Add(t.gracePeriod)):
+	case !now.Before(end.Add(t.expiryGracePeriod)):
 		return errCertExpired
 	case now.After(end) || t.verifyCert == nil:
 		return nil
 	}
-	return t.verifyCert(l.state)
+	return t.verifyCert(l.tlsState)
 }
 
 // expiresAt returns the time at which the first certificate of the chain ends.
 func (l *watchedConn) expiresAt() (end time.Time) {
-	for i, c := range l.state.PeerCertificates {
+	for i, c := range l.tlsState.PeerCertificates {
 		if i == 0 || c.NotAfter.Before(end) {
 			end = c.NotAfter
 		}

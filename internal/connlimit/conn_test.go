@@ -14,17 +14,17 @@ func TestHandshakesShareCPUFairlyByAddress(t *testing.T) {
 		g := &Listener{
 			pendingHandshakes: pendingHandshakes{maxPending: 1024, queueByOrigin: map[clientOrigin]*handshakeQueue{}},
 		}
-		g.cpuSlots[0] = make(chan struct{}, 1)
+		g.handshakeCPUSemaphores[0] = make(chan struct{}, 1)
 		computes := make(chan *trackedConn)
 		arrive := func(network string) *trackedConn {
 			c := &trackedConn{listener: g, origin: clientOrigin{network: netip.MustParsePrefix(network)}}
 			g.pendingHandshakes.add(c)
 			go func() {
-				if err := c.acquireCPU(); err != nil {
+				if err := c.acquireHandshakeCPU(); err != nil {
 					t.Error(err)
 				}
 				computes <- c
-				c.releaseCPU()
+				c.releaseHandshakeCPU()
 			}()
 			synctest.Wait()
 			return c

@@ -9,9 +9,9 @@ import (
 const (
 	// maxKnownOrigins is the number of known addresses that a listener remembers.
 	maxKnownOrigins = 1024
-	// knownOriginAllowance is the number of pending handshakes that a known address may have before they count.
-	// It is small, because an attacker may be at the same address.
-	knownOriginAllowance = 16
+	// exemptHandshakesPerKnownOrigin is the number of pending handshakes that a known address may have before they
+	// count. It is small, because an attacker may be at the same address.
+	exemptHandshakesPerKnownOrigin = 16
 )
 
 // clientOrigin is what the limits of an address apply to: an IPv4 address, or the network of an IPv6
@@ -50,11 +50,11 @@ func (g *Listener) originOf(c net.Conn) clientOrigin {
 // pendingHandshakes holds the connections whose handshake is not complete. The mutex of the listener guards
 // it.
 type pendingHandshakes struct {
-	maxPending    int
-	pendingCount  int
-	lastSeq       uint64 // number of handshakes so far
-	queueByOrigin map[clientOrigin]*handshakeQueue
-	knownOrigins  map[clientOrigin]bool // sources at which an identity with reserved slots was
+	maxPending      int
+	pendingCount    int
+	lastAcceptOrder uint64 // number of handshakes so far
+	queueByOrigin   map[clientOrigin]*handshakeQueue
+	knownOrigins    map[clientOrigin]bool // sources at which an identity with reserved slots was
 }
 
 // handshakeQueue holds the handshakes of one source, the oldest first.
@@ -62,20 +62,20 @@ type handshakeQueue struct {
 	list.List
 	// Slots for the handshakes that may use the processor or wait for it. All others of the source
 	// wait for such a slot first, so the sources share the processor fairly.
-	cpuSlots chan struct{}
+	cpuSemaphore chan struct{}
 }
 
 // add adds c. It returns the connection that must be closed, if there are too many.
 func (u *pendingHandshakes) add(c *trackedConn) (dropped *trackedConn) {
 	q := u.queueByOrigin[c.origin]
 	if q == nil {
-		q = &handshakeQueue{cpuSlots: make(chan struct{}, cap(c.listener.cpuSlots[0]))}
+		q = &handshakeQueue{cpuSemaphore: make(chan struct{}, cap(c.listener.handshakeCPUSemaphores[0]))}
 		u.queueByOrigin[c.origin] = q
 	}
-	u.lastSeq++
-	c.acceptOrder = u.lastSeq
-	if !u.knownOrigins[c.origin] || q.Len() >= knownOriginAllowance {
-		c.originCPUSlots = q.cpuSlots
+	u.lastAcceptOrder++
+	c.acceptOrder = u.lastAcceptOrder
+	if !u.knownOrigins[c.origin] || q.Len() >= exemptHandshakesPerKnownOrigin {
+		c.originCPUSemaphore = q.cpuSemaphore
 	}
 	c.queueElement = q.PushBack(c)
 	u.pendingCount++
@@ -106,7 +106,7 @@ func (u *pendingHandshakes) longestQueue() (longest *handshakeQueue) {
 	for from, q := range u.queueByOrigin {
 		n := q.Len()
 		if u.knownOrigins[from] {
-			n -= knownOriginAllowance
+			n -= exemptHandshakesPerKnownOrigin
 		}
 		if longest == nil || n > most || n == most && q.oldest().acceptOrder < longest.oldest().acceptOrder {
 			longest, most = q, n

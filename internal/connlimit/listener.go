@@ -34,8 +34,8 @@ const (
 	// maxHandshakeBytes is more than the longest honest handshake sends: certificates of 8 KiB, and the
 	// keys of post-quantum algorithms.
 	maxHandshakeBytes = 64 << 10
-	// DefaultCertGrace is the time for which a connection may outlive its certificate.
-	DefaultCertGrace = 10 * time.Second
+	// DefaultCertExpiryGrace is the time for which a connection may outlive its certificate.
+	DefaultCertExpiryGrace = 10 * time.Second
 )
 
 // Config has the settings of a Listener.
@@ -43,11 +43,11 @@ type Config struct {
 	// TLS authenticates both sides. Its VerifyConnection checks a client in the handshake, and again
 	// when trust changes. Without TLS, the listener takes the address of a client for its identity.
 	TLS *tls.Config
-	// Identify returns the identity that a connection counts for, and whether that identity may use
+	// IdentifyClient returns the identity that a connection counts for, and whether that identity may use
 	// the reserved slots. An error refuses the connection. It is not used without TLS.
-	Identify func(tls.ConnectionState) (who string, reserved bool, err error)
-	// Limits limits the open connections, and ReservedLimits those of identities with reserved slots.
-	Limits, ReservedLimits Limits
+	IdentifyClient func(tls.ConnectionState) (who string, reserved bool, err error)
+	// ConnLimits limits the open connections, and ReservedConnLimits those of identities with reserved slots.
+	ConnLimits, ReservedConnLimits Limits
 	// MaxPendingHandshakes is the largest number of pending handshakes. 0 means 1024.
 	MaxPendingHandshakes int
 	// HandshakeTimeout is the longest time for a handshake. 0 means DefaultHandshakeTimeout.
@@ -57,14 +57,14 @@ type Config struct {
 	MultiClientNetworks []netip.Prefix
 	// TrustBundleChanged, if set, returns a channel that is closed when trust changes next.
 	TrustBundleChanged func() <-chan struct{}
-	// CertGrace is the time for which a connection may outlive its certificate, so that running requests
-	// can end. 0 means DefaultCertGrace.
-	CertGrace time.Duration
-	Logger    *slog.Logger
+	// CertExpiryGrace is the time for which a connection may outlive its certificate, so that running requests
+	// can end. 0 means DefaultCertExpiryGrace.
+	CertExpiryGrace time.Duration
+	Logger          *slog.Logger
 }
 
 // Limits are the largest numbers of open connections: in all, and of one identity.
-type Limits struct{ Total, PerIdentity int }
+type Limits struct{ MaxConns, MaxConnsPerIdentity int }
 
 // Listener is a net.Listener. With TLS, it returns connections of type *tls.Conn whose handshake is
 // complete. It accepts nothing before the first call of Accept. Safe for concurrent use.
@@ -74,12 +74,13 @@ type Listener struct {
 	rejectionLog rejectionLog
 	certWatcher  certWatcher
 
-	readyConns    chan net.Conn
-	cpuSlots      [2]chan struct{} // slots for handshakes that use the processor: of others, of known addresses
-	done          chan struct{}
-	closeDoneChan func() // closes done
-	acceptOnce    sync.Once
-	wg            sync.WaitGroup // goroutines of the listener; only added to under mu, while closed is false
+	readyConns chan net.Conn
+	// slots for handshakes that use the processor: of others, of known addresses
+	handshakeCPUSemaphores [2]chan struct{}
+	done                   chan struct{}
+	closeDoneChan          func() // closes done
+	acceptOnce             sync.Once
+	wg                     sync.WaitGroup // goroutines of the listener; only added to under mu, while closed is false
 
 	mu                   sync.Mutex // guards the fields below
 	closed               bool
@@ -95,13 +96,13 @@ func New(l net.Listener, c Config) *Listener {
 	if c.HandshakeTimeout <= 0 {
 		c.HandshakeTimeout = DefaultHandshakeTimeout
 	}
-	if c.CertGrace <= 0 {
-		c.CertGrace = DefaultCertGrace
+	if c.CertExpiryGrace <= 0 {
+		c.CertExpiryGrace = DefaultCertExpiryGrace
 	}
 	g := &Listener{
 		cfg:          c,
 		inner:        l,
-		rejectionLog: rejectionLog{log: c.Logger, address: l.Addr().String()},
+		rejectionLog: rejectionLog{log: c.Logger, listenAddress: l.Addr().String()},
 		readyConns:   make(chan net.Conn),
 		done:         make(chan struct{}),
 		pendingHandshakes: pendingHandshakes{
@@ -109,16 +110,20 @@ func New(l net.Listener, c Config) *Listener {
 			queueByOrigin: map[clientOrigin]*handshakeQueue{},
 			knownOrigins:  map[clientOrigin]bool{},
 		},
-		slots:         connSlots{Limits: c.Limits, keyedByAddress: c.TLS == nil, byIdentity: map[string]connSet{}},
-		reservedSlots: connSlots{Limits: c.ReservedLimits, byIdentity: map[string]connSet{}},
+		slots: connSlots{
+			Limits:          c.ConnLimits,
+			keyedByAddress:  c.TLS == nil,
+			connsByIdentity: map[string]connSet{},
+		},
+		reservedSlots: connSlots{Limits: c.ReservedConnLimits, connsByIdentity: map[string]connSet{}},
 	}
 	g.closeDoneChan = sync.OnceFunc(func() { close(g.done) })
 	// Requests on open connections must not wait behind a flood of handshakes. So handshakes leave
 	// them a part of the processors.
-	for i := range g.cpuSlots {
-		g.cpuSlots[i] = make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2))
+	for i := range g.handshakeCPUSemaphores {
+		g.handshakeCPUSemaphores[i] = make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2))
 	}
-	g.certWatcher = certWatcher{gracePeriod: c.CertGrace, conns: map[*watchedConn]bool{}}
+	g.certWatcher = certWatcher{expiryGracePeriod: c.CertExpiryGrace, conns: map[*watchedConn]bool{}}
 	if c.TLS != nil {
 		g.cfg.TLS = c.TLS.Clone() // http.Server changes the original
 		g.certWatcher.verifyCert = g.cfg.TLS.VerifyConnection
@@ -203,7 +208,7 @@ func (g *Listener) serveConn(c *trackedConn) {
 	}
 	reserved := false
 	if c.identity = c.origin.String(); g.cfg.TLS != nil {
-		if c.identity, reserved, err = g.cfg.Identify(state); err != nil {
+		if c.identity, reserved, err = g.cfg.IdentifyClient(state); err != nil {
 			g.rejectionLog.add(reasonIdentityDenied, c.origin.String(), err)
 			_ = c.Close()
 			return
@@ -226,21 +231,21 @@ func (g *Listener) serveConn(c *trackedConn) {
 func (g *Listener) assignSlot(c *trackedConn, reserved bool) bool {
 	c.markActive()
 	g.mu.Lock()
-	if c.isRemoved {
+	if c.isRemovedFromListener {
 		g.mu.Unlock()
 		return false
 	}
 	g.pendingHandshakes.remove(c)
-	c.slots = &g.slots
+	c.slotPool = &g.slots
 	if reserved {
-		c.slots = &g.reservedSlots
+		c.slotPool = &g.reservedSlots
 		g.pendingHandshakes.markOriginKnown(c.origin)
 	}
-	out, ok := c.slots.acquire(c)
+	out, ok := c.slotPool.acquire(c)
 	g.mu.Unlock()
 	if out != nil {
 		why := reasonIdleEvicted
-		if out.isBusy.Load() {
+		if out.isServingRequest.Load() {
 			why = reasonNoSlot
 		}
 		g.rejectionLog.add(why, out.identity, nil)
@@ -263,7 +268,7 @@ func (g *Listener) handshake(c *trackedConn) (net.Conn, tls.ConnectionState, err
 	c.isHandshaking = true
 	err := t.Handshake()
 	c.isHandshaking = false
-	c.releaseCPU()
+	c.releaseHandshakeCPU()
 	if err != nil {
 		return nil, tls.ConnectionState{}, err
 	}
@@ -284,7 +289,7 @@ func (g *Listener) trustBundleChanged() <-chan struct{} {
 func (g *Listener) ConnState(nc net.Conn, s http.ConnState) {
 	if c := unwrapConn(nc); c != nil {
 		c.markActive()
-		c.isBusy.Store(s == http.StateActive)
+		c.isServingRequest.Store(s == http.StateActive)
 	}
 }
 
@@ -333,8 +338,8 @@ func (g *Listener) Close() error {
 
 // Stats are the current counters of a listener.
 type Stats struct {
-	PendingHandshakes, Open int
-	Refused                 map[string]uint64 // since the start, by reason
+	PendingHandshakes, OpenConns int
+	RejectedByReason             map[string]uint64 // since the start, by reason
 }
 
 // Stats returns the current counters.

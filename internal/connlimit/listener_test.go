@@ -64,7 +64,7 @@ func anyone(spiffeid.ID) error { return nil }
 func open(t *testing.T, c connlimit.Config) *port {
 	t.Helper()
 	a, err := devca.Serve(t.Context(), devca.Options{
-		Dir:         filepath.Join(t.TempDir(), "id"),
+		SocketDir:   filepath.Join(t.TempDir(), "id"),
 		TrustDomain: "spike.ist",
 		Logger:      slog.New(slog.DiscardHandler),
 	})
@@ -80,7 +80,7 @@ func open(t *testing.T, c connlimit.Config) *port {
 	changed := make(chan struct{})
 	p.changed.Store(&changed)
 	c.TLS = identity.NewSVIDSource(svid, p.bundle).ServerTLSConfig(anyone)
-	c.Identify = func(state tls.ConnectionState) (string, bool, error) {
+	c.IdentifyClient = func(state tls.ConnectionState) (string, bool, error) {
 		id, err := identity.PeerID(state)
 		return id.Path(), id.Path() == "/operator", err
 	}
@@ -176,7 +176,7 @@ func TestPendingHandshakesAreLimited(t *testing.T) {
 	t.Parallel()
 	p := open(t, connlimit.Config{
 		MaxPendingHandshakes: 8,
-		Limits:               connlimit.Limits{Total: 8, PerIdentity: 8},
+		ConnLimits:           connlimit.Limits{MaxConns: 8, MaxConnsPerIdentity: 8},
 		MultiClientNetworks:  []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")},
 	})
 	var silent []net.Conn
@@ -201,7 +201,10 @@ func TestOneAddressCannotStarveOthers(t *testing.T) {
 	if runtime.GOOS != "linux" {
 		t.Skip("this system has only one loopback address")
 	}
-	p := open(t, connlimit.Config{MaxPendingHandshakes: 8, Limits: connlimit.Limits{Total: 8, PerIdentity: 8}})
+	p := open(t, connlimit.Config{
+		MaxPendingHandshakes: 8,
+		ConnLimits:           connlimit.Limits{MaxConns: 8, MaxConnsPerIdentity: 8},
+	})
 	other := p.from("127.0.0.2")
 	var silent []net.Conn
 	for range 20 {
@@ -221,8 +224,8 @@ func TestKnownAddressIsPreferred(t *testing.T) {
 	}
 	p := open(t, connlimit.Config{
 		MaxPendingHandshakes: 8,
-		Limits:               connlimit.Limits{Total: 8, PerIdentity: 8},
-		ReservedLimits:       connlimit.Limits{Total: 8, PerIdentity: 8},
+		ConnLimits:           connlimit.Limits{MaxConns: 8, MaxConnsPerIdentity: 8},
+		ReservedConnLimits:   connlimit.Limits{MaxConns: 8, MaxConnsPerIdentity: 8},
 	})
 	if !echoes(p.shake(p.from("127.0.0.2"), "/operator", time.Hour)) {
 		t.Fatal("an operator was not served")
@@ -241,8 +244,8 @@ func TestKnownAddressIsPreferred(t *testing.T) {
 func TestConnectionSlotsAreLimited(t *testing.T) {
 	t.Parallel()
 	p := open(t, connlimit.Config{
-		Limits:         connlimit.Limits{Total: 4, PerIdentity: 3},
-		ReservedLimits: connlimit.Limits{Total: 1, PerIdentity: 1},
+		ConnLimits:         connlimit.Limits{MaxConns: 4, MaxConnsPerIdentity: 3},
+		ReservedConnLimits: connlimit.Limits{MaxConns: 1, MaxConnsPerIdentity: 1},
 	})
 	served := func(path string) *tls.Conn {
 		t.Helper()
@@ -281,7 +284,7 @@ func TestConnectionSlotsAreLimited(t *testing.T) {
 // as many.
 func TestBusyConnectionsCannotHoldAllSlots(t *testing.T) {
 	t.Parallel()
-	p := open(t, connlimit.Config{Limits: connlimit.Limits{Total: 4, PerIdentity: 4}})
+	p := open(t, connlimit.Config{ConnLimits: connlimit.Limits{MaxConns: 4, MaxConnsPerIdentity: 4}})
 	p.busy.Store(true)
 	connect := func(path string) (*tls.Conn, bool) {
 		c := p.as(path, time.Hour)
@@ -305,14 +308,17 @@ func TestBusyConnectionsCannotHoldAllSlots(t *testing.T) {
 // A connection ends when its authority is no longer trusted, and when the certificate of the connection has expired.
 func TestConnectionClosesWhenCertIsUntrusted(t *testing.T) {
 	t.Parallel()
-	p := open(t, connlimit.Config{Limits: connlimit.Limits{Total: 8, PerIdentity: 8}, CertGrace: 10 * time.Millisecond})
+	p := open(t, connlimit.Config{
+		ConnLimits:      connlimit.Limits{MaxConns: 8, MaxConnsPerIdentity: 8},
+		CertExpiryGrace: 10 * time.Millisecond,
+	})
 	short, long := p.as("/app", time.Second), p.as("/app", time.Hour)
 	ended(t, "a certificate that has ended", short)
 	if !echoes(long) {
 		t.Fatal("a valid connection was closed")
 	}
 	other, err := devca.Serve(t.Context(), devca.Options{
-		Dir:         filepath.Join(t.TempDir(), "id"),
+		SocketDir:   filepath.Join(t.TempDir(), "id"),
 		TrustDomain: "spike.ist",
 		Logger:      slog.New(slog.DiscardHandler),
 	})
@@ -329,14 +335,14 @@ func TestConnectionClosesWhenCertIsUntrusted(t *testing.T) {
 // Garbage fills neither the log nor the port.
 func TestGarbageHandshakesAreRejected(t *testing.T) {
 	t.Parallel()
-	p := open(t, connlimit.Config{Limits: connlimit.Limits{Total: 8, PerIdentity: 8}})
+	p := open(t, connlimit.Config{ConnLimits: connlimit.Limits{MaxConns: 8, MaxConnsPerIdentity: 8}})
 	for range 300 {
 		ended(t, "garbage", p.raw("GET / HTTP/1.1\r\n\r\n"))
 	}
 	if n := strings.Count(p.log.String(), "\n"); n == 0 || n > 3 {
 		t.Errorf("the log has %d lines:\n%.1000s", n, p.log)
 	}
-	if n := p.Stats().Refused["handshake"]; n != 300 {
+	if n := p.Stats().RejectedByReason["handshake"]; n != 300 {
 		t.Errorf("%d were counted", n)
 	}
 	if !echoes(p.as("/app", time.Hour)) {

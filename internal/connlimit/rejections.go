@@ -28,14 +28,14 @@ var RejectReasons = []string{
 	string(reasonCertUntrusted),
 }
 
-// logInterval is the shortest time between two lines with the same reason.
-const logInterval = time.Minute
+// minLogIntervalPerReason is the shortest time between two lines with the same reason.
+const minLogIntervalPerReason = time.Minute
 
 // rejectionLog counts and logs refused connections. Clients can cause any number of them, so only the
 // first one is logged at once. Later lines have the number since the last line.
 type rejectionLog struct {
-	log     *slog.Logger
-	address string
+	log           *slog.Logger
+	listenAddress string
 
 	mu       sync.Mutex // guards kinds
 	byReason map[rejectReason]*rejectionCount
@@ -58,7 +58,7 @@ func (r *rejectionLog) add(reason rejectReason, client string, err error) {
 		r.byReason[reason] = k
 	}
 	k.total++
-	n, due := k.total-k.totalAtLastLog, k.loggedAt.IsZero() || time.Since(k.loggedAt) >= logInterval
+	n, due := k.total-k.totalAtLastLog, k.loggedAt.IsZero() || time.Since(k.loggedAt) >= minLogIntervalPerReason
 	if due {
 		k.totalAtLastLog, k.loggedAt = k.total, time.Now()
 	}
@@ -66,7 +66,7 @@ func (r *rejectionLog) add(reason rejectReason, client string, err error) {
 	if !due || reason == reasonClientClosed {
 		return
 	}
-	args := []any{"port", r.address, "reason", string(reason), "count", n, "last", client}
+	args := []any{"port", r.listenAddress, "reason", string(reason), "count", n, "last", client}
 	if err != nil {
 		args = append(args, "error", err)
 	}

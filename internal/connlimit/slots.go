@@ -8,9 +8,9 @@ import (
 // connSlots holds open connections by identity. The mutex of the listener guards it.
 type connSlots struct {
 	Limits
-	keyedByAddress bool // holders are addresses, because clients have no identity
-	openCount      int
-	byIdentity     map[string]connSet
+	keyedByAddress  bool // holders are addresses, because clients have no identity
+	openCount       int
+	connsByIdentity map[string]connSet
 }
 
 // connSet is the set of open connections of one identity.
@@ -31,9 +31,9 @@ const recentActivityWindow = time.Second
 // activity returns the use of c. recent is the time since which a connection is fresh, in nanoseconds.
 func (c *trackedConn) activity(recentSinceNanos int64) connActivity {
 	switch {
-	case c.isBusy.Load():
+	case c.isServingRequest.Load():
 		return activityBusy
-	case c.lastActive.Load() > recentSinceNanos:
+	case c.lastActiveNanos.Load() > recentSinceNanos:
 		return activityRecent
 	}
 	return activityIdle
@@ -50,14 +50,14 @@ func (c *trackedConn) activity(recentSinceNanos int64) connActivity {
 // acquire returns the connection that made room, which the caller must close. It returns false if there is
 // none.
 func (p *connSlots) acquire(c *trackedConn) (evicted *trackedConn, ok bool) {
-	mine := p.byIdentity[c.identity]
+	mine := p.connsByIdentity[c.identity]
 	recent := time.Now().Add(-recentActivityWindow).UnixNano() // one clock reading for thousands of connections
 	switch {
-	case p.keyedByAddress && p.openCount >= p.Total:
+	case p.keyedByAddress && p.openCount >= p.MaxConns:
 		evicted = p.evictionCandidate(recent, 0, activityIdle, activityBusy, activityRecent)
-	case len(mine) >= p.PerIdentity:
+	case len(mine) >= p.MaxConnsPerIdentity:
 		evicted = mine.leastRecentlyActive(recent, activityIdle, activityRecent)
-	case p.openCount >= p.Total:
+	case p.openCount >= p.MaxConns:
 		if evicted = p.evictionCandidate(recent, len(mine), activityIdle); evicted == nil {
 			evicted = p.evictionCandidate(recent, len(mine)+2, activityBusy)
 		}
@@ -74,9 +74,9 @@ func (p *connSlots) acquire(c *trackedConn) (evicted *trackedConn, ok bool) {
 	if !ok {
 		return nil, false
 	}
-	if mine = p.byIdentity[c.identity]; mine == nil {
+	if mine = p.connsByIdentity[c.identity]; mine == nil {
 		mine = connSet{}
-		p.byIdentity[c.identity] = mine
+		p.connsByIdentity[c.identity] = mine
 	}
 	mine[c] = struct{}{}
 	p.openCount++
@@ -88,12 +88,13 @@ func (p *connSlots) acquire(c *trackedConn) (evicted *trackedConn, ok bool) {
 func (p *connSlots) evictionCandidate(
 	recentSinceNanos int64, minConns int, activities ...connActivity,
 ) (oldest *trackedConn) {
-	for _, h := range p.byIdentity {
+	for _, h := range p.connsByIdentity {
 		if len(h) < minConns {
 			continue
 		}
 		c := h.leastRecentlyActive(recentSinceNanos, activities...)
-		if c != nil && (oldest == nil || len(h) > minConns || c.lastActive.Load() < oldest.lastActive.Load()) {
+		if c != nil &&
+			(oldest == nil || len(h) > minConns || c.lastActiveNanos.Load() < oldest.lastActiveNanos.Load()) {
 			oldest, minConns = c, len(h)
 		}
 	}
@@ -103,7 +104,7 @@ func (p *connSlots) evictionCandidate(
 func (h connSet) leastRecentlyActive(recentSinceNanos int64, activities ...connActivity) (oldest *trackedConn) {
 	for c := range h {
 		if slices.Contains(activities, c.activity(recentSinceNanos)) &&
-			(oldest == nil || c.lastActive.Load() < oldest.lastActive.Load()) {
+			(oldest == nil || c.lastActiveNanos.Load() < oldest.lastActiveNanos.Load()) {
 			oldest = c
 		}
 	}
@@ -111,13 +112,13 @@ func (h connSet) leastRecentlyActive(recentSinceNanos int64, activities ...connA
 }
 
 func (p *connSlots) release(c *trackedConn) {
-	h := p.byIdentity[c.identity]
+	h := p.connsByIdentity[c.identity]
 	if _, ok := h[c]; !ok {
 		return
 	}
 	delete(h, c)
 	p.openCount--
 	if len(h) == 0 {
-		delete(p.byIdentity, c.identity)
+		delete(p.connsByIdentity, c.identity)
 	}
 }

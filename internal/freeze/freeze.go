@@ -6,7 +6,7 @@
 // counts freezes, and remembers the count for each connection that it accepts. It does not
 // handle requests on a connection with a lower count.
 //
-// A Detector reads both the monotonic clock and the wall clock, because either may stop with the
+// A ProcessFreezeDetector reads both the monotonic clock and the wall clock, because either may stop with the
 // process. A step of the wall clock counts as a freeze. This only costs a refused request. When
 // both clocks stop, and are not corrected afterwards, the freeze is not noticed.
 package freeze
@@ -17,14 +17,14 @@ import (
 	"time"
 )
 
-// Threshold is the longest time without a tick that is not a freeze. It is shorter than clients
+// MaxTickGap is the longest time without a tick that is not a freeze. It is shorter than clients
 // wait for an answer, and longer than a busy machine delays a process.
-const Threshold = 2 * time.Second
+const MaxTickGap = 2 * time.Second
 
-const tickInterval = Threshold / 8
+const tickInterval = MaxTickGap / 8
 
-// Detector counts freezes. Safe for concurrent use.
-type Detector struct {
+// ProcessFreezeDetector counts freezes. Safe for concurrent use.
+type ProcessFreezeDetector struct {
 	now func() time.Time
 
 	mu          sync.Mutex // guards the fields below
@@ -34,16 +34,16 @@ type Detector struct {
 
 // New returns a counter that reads the clock with now, or with time.Now when now is nil. The caller
 // must also call Run.
-func New(now func() time.Time) *Detector {
+func New(now func() time.Time) *ProcessFreezeDetector {
 	if now == nil {
 		now = time.Now
 	}
-	return &Detector{now: now, lastTick: now()}
+	return &ProcessFreezeDetector{now: now, lastTick: now()}
 }
 
 // Run reads the clocks regularly until ctx ends. Without it, a long time without requests would
 // look like a freeze.
-func (c *Detector) Run(ctx context.Context) {
+func (c *ProcessFreezeDetector) Run(ctx context.Context) {
 	ticker := time.NewTicker(tickInterval)
 	defer ticker.Stop()
 	for {
@@ -51,18 +51,18 @@ func (c *Detector) Run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-ticker.C:
-			c.Count()
+			c.FreezeCount()
 		}
 	}
 }
 
-// Count returns the number of freezes. It includes a freeze that has just ended, because
+// FreezeCount returns the number of freezes. It includes a freeze that has just ended, because
 // the first call afterwards finds that the last reading is too old.
-func (c *Detector) Count() uint64 {
+func (c *ProcessFreezeDetector) FreezeCount() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := c.now()
-	if now.Sub(c.lastTick) > Threshold || now.Round(0).Sub(c.lastTick.Round(0)) > Threshold {
+	if now.Sub(c.lastTick) > MaxTickGap || now.Round(0).Sub(c.lastTick.Round(0)) > MaxTickGap {
 		c.freezeCount++
 	}
 	c.lastTick = now

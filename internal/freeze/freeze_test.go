@@ -15,9 +15,9 @@ func TestCountDetectsPause(t *testing.T) {
 		after time.Duration
 		want  uint64
 	}{
-		{freeze.Threshold, 0},
-		{freeze.Threshold, 0},
-		{freeze.Threshold + 1, 1},
+		{freeze.MaxTickGap, 0},
+		{freeze.MaxTickGap, 0},
+		{freeze.MaxTickGap + 1, 1},
 		{0, 1},
 		{time.Second, 1},
 		{time.Hour, 2},
@@ -25,7 +25,7 @@ func TestCountDetectsPause(t *testing.T) {
 		{time.Second, 2},
 	} {
 		now = now.Add(step.after)
-		if got := c.Count(); got != step.want {
+		if got := c.FreezeCount(); got != step.want {
 			t.Errorf("%d standstills after %s more, want %d", got, step.after, step.want)
 		}
 	}
@@ -37,7 +37,7 @@ func TestCountDetectsWallClockJump(t *testing.T) {
 	t.Parallel()
 	now := time.Now().Round(0)
 	c := freeze.New(func() time.Time { return now })
-	if now = now.Add(time.Minute); c.Count() != 1 {
+	if now = now.Add(time.Minute); c.FreezeCount() != 1 {
 		t.Error("not noticed")
 	}
 }

@@ -24,16 +24,16 @@ import (
 // assertion.
 type Transport struct {
 	*raft.NetworkTransport
-	toMainLoop  chan raft.RPC // to the main loop
-	done        chan struct{}
-	wg          sync.WaitGroup
-	once        sync.Once
-	raftState   func() (RaftState, bool)
-	gracePeriod time.Duration
+	toMainLoop          chan raft.RPC // to the main loop
+	done                chan struct{}
+	wg                  sync.WaitGroup
+	once                sync.Once
+	raftState           func() (RaftState, bool)
+	mainLoopWaitTimeout time.Duration
 }
 
-// ResponderDelay is how long the product waits for the main loop before the responder may answer.
-const ResponderDelay = 8 * time.Millisecond
+// DefaultRaftLoopReplyTimeout is how long the product waits for the main loop before the responder may answer.
+const DefaultRaftLoopReplyTimeout = 8 * time.Millisecond
 
 // RaftState is the part of Raft that the responder may see. Its methods only read, and are safe for
 // concurrent use.
@@ -51,11 +51,11 @@ var _ raft.WithPreVote = (*Transport)(nil) // without this, pre-vote would be si
 // loop. The second result of peek is false until Raft runs. The caller must then call Run.
 func New(inner *raft.NetworkTransport, grace time.Duration, raftState func() (RaftState, bool)) *Transport {
 	return &Transport{
-		NetworkTransport: inner,
-		toMainLoop:       make(chan raft.RPC),
-		done:             make(chan struct{}),
-		raftState:        raftState,
-		gracePeriod:      grace,
+		NetworkTransport:    inner,
+		toMainLoop:          make(chan raft.RPC),
+		done:                make(chan struct{}),
+		raftState:           raftState,
+		mainLoopWaitTimeout: grace,
 	}
 }
 
@@ -66,7 +66,7 @@ func (t *Transport) Run(intercept func(raft.RPC) bool) {
 		for {
 			select {
 			case rpc := <-t.NetworkTransport.Consumer():
-				if !intercept(rpc) && !t.Deliver(rpc) {
+				if !intercept(rpc) && !t.DeliverToMainLoop(rpc) {
 					return
 				}
 			case <-t.done:
@@ -79,15 +79,15 @@ func (t *Transport) Run(intercept func(raft.RPC) bool) {
 // Consumer returns the channel from which the main loop receives its messages.
 func (t *Transport) Consumer() <-chan raft.RPC { return t.toMainLoop }
 
-// MainLoop returns the sending end of Consumer's channel. After Done is closed, the main loop no longer
+// MainLoopChan returns the sending end of Consumer's channel. After Done is closed, the main loop no longer
 // receives from it.
-func (t *Transport) MainLoop() chan<- raft.RPC { return t.toMainLoop }
+func (t *Transport) MainLoopChan() chan<- raft.RPC { return t.toMainLoop }
 
 // Done returns a channel that Close closes.
 func (t *Transport) Done() <-chan struct{} { return t.done }
 
-// Deliver waits until the main loop accepts rpc. It returns false when the transport was closed.
-func (t *Transport) Deliver(rpc raft.RPC) bool {
+// DeliverToMainLoop waits until the main loop accepts rpc. It returns false when the transport was closed.
+func (t *Transport) DeliverToMainLoop(rpc raft.RPC) bool {
 	select {
 	case t.toMainLoop <- rpc:
 		return true
@@ -112,7 +112,7 @@ func (t *Transport) Close() error {
 
 // handleHeartbeat runs in the goroutine of a connection, which waits for the answer.
 func (t *Transport) handleHeartbeat(rpc raft.RPC) {
-	timer := time.NewTimer(t.gracePeriod)
+	timer := time.NewTimer(t.mainLoopWaitTimeout)
 	defer timer.Stop()
 	for {
 		select {
@@ -124,7 +124,7 @@ func (t *Transport) handleHeartbeat(rpc raft.RPC) {
 			if t.respondForMainLoop(rpc) {
 				return
 			}
-			timer.Reset(t.gracePeriod)
+			timer.Reset(t.mainLoopWaitTimeout)
 		}
 	}
 }

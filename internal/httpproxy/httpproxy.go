@@ -17,12 +17,12 @@ import (
 	"golang.org/x/net/http/httpproxy"
 )
 
-// Configure makes t dial with dialer, and follow the proxy variables as they are now. It returns t. As with
-// http.ProxyFromEnvironment, requests to localhost and to loopback addresses never use a proxy.
+// ConfigureFromEnvironment makes t dial with dialer, and follow the proxy variables as they are now. It returns t. As
+// with http.ProxyFromEnvironment, requests to localhost and to loopback addresses never use a proxy.
 //
 // A proxy with the scheme https is verified with the system's authorities. net/http would verify it with
 // t.TLSClientConfig, which accepts only SVIDs. So t sees a plain proxy, and the dial function adds TLS.
-func Configure(t *http.Transport, dialer *net.Dialer) *http.Transport {
+func ConfigureFromEnvironment(t *http.Transport, dialer *net.Dialer) *http.Transport {
 	proxyFor := httpproxy.FromEnvironment().ProxyFunc()
 	var tlsProxy atomic.Value // host:port of the proxy, if it has the scheme https
 	t.Proxy = func(r *http.Request) (*url.URL, error) {

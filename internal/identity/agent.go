@@ -22,13 +22,13 @@ import (
 	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
-// retryInterval is the time between two attempts to reach an agent that is away. The defaults of the
+// agentRetryInterval is the time between two attempts to reach an agent that is away. The defaults of the
 // libraries grow to minutes, so that a process gets its next SVID long after the agent is back.
-const retryInterval = time.Second
+const agentRetryInterval = time.Second
 
 var (
-	errClosed       = errors.New("identity: the SVID source is closed")
-	errUnregistered = errors.New(
+	errClosed                = errors.New("identity: the SVID source is closed")
+	errWorkloadNotRegistered = errors.New(
 		"the SPIFFE agent has no identity for this process: register a workload entry that selects it")
 )
 
@@ -50,10 +50,10 @@ type agentWatcher struct {
 	svid    *x509svid.SVID // nil before the first
 	bundles *x509bundle.Set
 	// why the agent's last answer had no SVID of this process; nil: it had one, or nothing is known
-	identityErr error
+	missingSVIDErr error
 	// the last failure to reach the agent, or refusal; empty after an answer with the own SVID
-	lastProblem string
-	changed     chan struct{} // closed at the next answer, refusal or failure
+	lastFailureMessage string
+	changed            chan struct{} // closed at the next answer, refusal or failure
 }
 
 func watchAgent(
@@ -67,10 +67,10 @@ func watchAgent(
 		workloadapi.WithDialOptions(grpc.WithConnectParams(grpc.ConnectParams{
 			MinConnectTimeout: 5 * time.Second,
 			Backoff: backoff.Config{
-				BaseDelay:  retryInterval / 4,
+				BaseDelay:  agentRetryInterval / 4,
 				Multiplier: 2,
 				Jitter:     0.2,
-				MaxDelay:   retryInterval,
+				MaxDelay:   agentRetryInterval,
 			},
 		})))
 	if err != nil {
@@ -95,7 +95,7 @@ func (a *agentWatcher) run(ctx context.Context) {
 	defer close(a.done)
 	for ctx.Err() == nil {
 		_ = a.client.WatchX509Context(ctx, a)
-		wait.Sleep(ctx, retryInterval)
+		wait.Sleep(ctx, agentRetryInterval)
 	}
 }
 
@@ -119,7 +119,7 @@ func (a *agentWatcher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 	a.bundles = x.Bundles
 	if at := slices.IndexFunc(x.SVIDs, a.isOwnSVID); at >= 0 {
 		a.svid = x.SVIDs[at]
-		a.recordResult(nil, "")
+		a.recordContactResult(nil, "")
 		return
 	}
 	var ids []string
@@ -129,7 +129,7 @@ func (a *agentWatcher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 	refusal := fmt.Errorf(
 		"the SPIFFE agent gives this process only other identities (%s): correct its registration entry",
 		strings.Join(ids, ", "))
-	a.recordResult(refusal, refusal.Error())
+	a.recordContactResult(refusal, refusal.Error())
 }
 
 // isOwnSVID reports whether svid is the one to use. After the first, only its id will do. The caller
@@ -147,18 +147,18 @@ func (a *agentWatcher) OnX509ContextWatchError(err error) {
 	defer a.mu.Unlock()
 	switch status.Code(err) {
 	case codes.PermissionDenied:
-		a.recordResult(errUnregistered, err.Error())
+		a.recordContactResult(errWorkloadNotRegistered, err.Error())
 	case codes.Canceled: // this process, or an agent that shuts down
 	default:
-		a.recordResult(a.identityErr, err.Error())
+		a.recordContactResult(a.missingSVIDErr, err.Error())
 	}
 }
 
-// recordResult records the result of the last contact, logs what is new in it, and wakes those who wait
+// recordContactResult records the result of the last contact, logs what is new in it, and wakes those who wait
 // for a change. The caller holds the lock.
-func (a *agentWatcher) recordResult(refusal error, problem string) {
+func (a *agentWatcher) recordContactResult(refusal error, problem string) {
 	switch {
-	case a.closed || problem == a.lastProblem:
+	case a.closed || problem == a.lastFailureMessage:
 	case problem == "":
 		a.log.Info("received an SVID from the SPIFFE agent", "socket", a.socket, "spiffe_id", a.svid.ID.String())
 	case a.svid != nil:
@@ -167,7 +167,7 @@ func (a *agentWatcher) recordResult(refusal error, problem string) {
 	default:
 		a.log.Warn("no SVID yet", "socket", a.socket, "problem", problem)
 	}
-	a.identityErr, a.lastProblem = refusal, problem
+	a.missingSVIDErr, a.lastFailureMessage = refusal, problem
 	close(a.changed)
 	a.changed = make(chan struct{})
 }
@@ -177,12 +177,12 @@ func (a *agentWatcher) recordResult(refusal error, problem string) {
 func (a *agentWatcher) waitForFirstSVID(ctx context.Context, failFast bool) error {
 	for {
 		a.mu.Lock()
-		svid, refusal, changed := a.svid, a.identityErr, a.changed
+		svid, refusal, changed := a.svid, a.missingSVIDErr, a.changed
 		a.mu.Unlock()
 		if svid != nil {
 			return nil
 		}
-		if refusal != nil && (failFast || !errors.Is(refusal, errUnregistered)) {
+		if refusal != nil && (failFast || !errors.Is(refusal, errWorkloadNotRegistered)) {
 			return refusal
 		}
 		select {
@@ -218,7 +218,7 @@ func (a *agentWatcher) GetX509BundleForTrustDomain(domain spiffeid.TrustDomain) 
 func (a *agentWatcher) lastErrors() (problem string, refusal error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.lastProblem, a.identityErr
+	return a.lastFailureMessage, a.missingSVIDErr
 }
 
 // changedChan returns a channel that is closed at the next answer, refusal or failure.
@@ -232,5 +232,5 @@ func (a *agentWatcher) changedChan() <-chan struct{} {
 type constantBackoff struct{}
 
 func (s constantBackoff) NewBackoff() workloadapi.Backoff { return s }
-func (constantBackoff) Next() time.Duration               { return retryInterval }
+func (constantBackoff) Next() time.Duration               { return agentRetryInterval }
 func (constantBackoff) Reset()                            {}

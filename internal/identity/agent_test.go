@@ -73,7 +73,7 @@ func TestProblemsOfTheAgentAreReported(t *testing.T) {
 		if got := log.String(); (got == "") != (step.logs == "") || !strings.Contains(got, step.logs) {
 			t.Errorf("step %d logs %q, want %q", i, got, step.logs)
 		}
-		before, after := s.Check(svidExpiry.Add(-1)), s.Check(svidExpiry)
+		before, after := s.CheckSVIDValid(svidExpiry.Add(-1)), s.CheckSVIDValid(svidExpiry)
 		if (before == nil) != step.isValid || !strings.Contains(fmt.Sprint(after), step.atEnd) {
 			t.Errorf("step %d: %v, and at the end of the SVID: %v", i, before, after)
 		}
@@ -110,7 +110,10 @@ func TestOpenWaitsForItsTimeout(t *testing.T) {
 	for timeout, want := range map[time.Duration]time.Duration{0: 30 * time.Second, 1: 1} {
 		synctest.Test(t, func(t *testing.T) {
 			began := time.Now()
-			_, err := Open(t.Context(), Options{Socket: filepath.Join(t.TempDir(), "s"), Timeout: timeout})
+			_, err := Open(t.Context(), Options{
+				WorkloadAPISocket: filepath.Join(t.TempDir(), "s"),
+				FirstSVIDTimeout:  timeout,
+			})
 			if took := time.Since(began); !errors.Is(err, ErrUnavailable) || took != want {
 				t.Errorf("after %s, want %s: %v", took, want, err)
 			}

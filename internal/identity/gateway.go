@@ -8,9 +8,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 )
 
-// GatewayPath is the path of an S3 gateway's SPIFFE id. A slash and a name may follow. The id has
+// GatewaySPIFFEPath is the path of an S3 gateway's SPIFFE id. A slash and a name may follow. The id has
 // no role at Nexus, so a gateway needs a policy like any application.
-const GatewayPath = "/spike/gateway"
+const GatewaySPIFFEPath = "/spike/gateway"
 
 // ErrNotGateway means that an identity is not an S3 gateway of a trusted domain.
 var ErrNotGateway = errors.New("the identity is not a gateway of a trusted domain")
@@ -19,7 +19,7 @@ var ErrNotGateway = errors.New("the identity is not a gateway of a trusted domai
 // identity.
 func AuthorizeGateway(domains ...string) func(spiffeid.ID) error {
 	return func(id spiffeid.ID) error {
-		isGateway := strings.HasPrefix(id.Path()+"/", GatewayPath+"/")
+		isGateway := strings.HasPrefix(id.Path()+"/", GatewaySPIFFEPath+"/")
 		if isGateway && slices.Contains(domains, id.TrustDomain().Name()) {
 			return nil
 		}

@@ -33,7 +33,12 @@ func newAuthority(t *testing.T, domain string, ttl time.Duration) *devca.Authori
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	a, err := devca.Serve(t.Context(), devca.Options{Dir: dir, TrustDomain: domain, TTL: ttl, Logger: discardLogger})
+	a, err := devca.Serve(t.Context(), devca.Options{
+		SocketDir:   dir,
+		TrustDomain: domain,
+		SVIDTTL:     ttl,
+		Logger:      discardLogger,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -47,7 +52,10 @@ func openSource(t *testing.T, a *devca.Authority, path string) *identity.SVIDSou
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, err := identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: 10 * time.Second})
+	s, err := identity.Open(t.Context(), identity.Options{
+		WorkloadAPISocket: socket,
+		FirstSVIDTimeout:  10 * time.Second,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -297,7 +305,10 @@ func TestOpenErrorsIncludeHint(t *testing.T) {
 	t.Parallel()
 	missing := filepath.Join(t.TempDir(), "none.sock")
 	begin := time.Now()
-	_, err := identity.Open(t.Context(), identity.Options{Socket: missing, Timeout: 300 * time.Millisecond})
+	_, err := identity.Open(t.Context(), identity.Options{
+		WorkloadAPISocket: missing,
+		FirstSVIDTimeout:  300 * time.Millisecond,
+	})
 	if !errors.Is(err, identity.ErrUnavailable) {
 		t.Fatalf("err = %v", err)
 	}
@@ -309,13 +320,13 @@ func TestOpenErrorsIncludeHint(t *testing.T) {
 	if took := time.Since(begin); took > 5*time.Second {
 		t.Errorf("the bounded wait took %s", took)
 	}
-	if _, err := identity.Open(t.Context(), identity.Options{Socket: "http://x"}); err == nil ||
+	if _, err := identity.Open(t.Context(), identity.Options{WorkloadAPISocket: "http://x"}); err == nil ||
 		!strings.Contains(err.Error(), "unix:///") {
 		t.Errorf("bad scheme: %v", err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := identity.Open(ctx, identity.Options{Socket: missing}); !errors.Is(err, context.Canceled) {
+	if _, err := identity.Open(ctx, identity.Options{WorkloadAPISocket: missing}); !errors.Is(err, context.Canceled) {
 		t.Errorf("canceled: %v", err)
 	}
 }
@@ -351,9 +362,9 @@ func TestSourceUsesOnlyItsOwnID(t *testing.T) {
 				t.Fatal(err)
 			}
 			s, err := identity.Open(t.Context(), identity.Options{
-				Socket:  socket,
-				Timeout: 10 * time.Second,
-				IsOwnID: pick,
+				WorkloadAPISocket: socket,
+				FirstSVIDTimeout:  10 * time.Second,
+				IsOwnID:           pick,
 			})
 			if err != nil {
 				t.Fatal(err)
@@ -371,12 +382,12 @@ func TestSourceUsesOnlyItsOwnID(t *testing.T) {
 				{[]string{own}, true, ""},
 			} {
 				changed := s.Changed()
-				if err := a.SetEntries(own, step.entries...); err != nil {
+				if err := a.SetRegistrationEntries(own, step.entries...); err != nil {
 					t.Fatal(err)
 				}
 				deadline := time.After(10 * time.Second)
-				for err := s.Check(time.Now()); (err == nil) != step.good ||
-					err != nil && !strings.Contains(err.Error(), step.says); err = s.Check(time.Now()) {
+				for err := s.CheckSVIDValid(time.Now()); (err == nil) != step.good ||
+					err != nil && !strings.Contains(err.Error(), step.says); err = s.CheckSVIDValid(time.Now()) {
 					select {
 					case <-changed:
 						changed = s.Changed()
@@ -388,7 +399,7 @@ func TestSourceUsesOnlyItsOwnID(t *testing.T) {
 					t.Fatalf("with the entries %v it is %s", step.entries, got)
 				}
 			}
-			if err := s.Check(s.Expiry()); err == nil || !strings.Contains(err.Error(), "expired") {
+			if err := s.CheckSVIDValid(s.Expiry()); err == nil || !strings.Contains(err.Error(), "expired") {
 				t.Errorf("after the end of the SVID: %v", err)
 			}
 		})
@@ -404,22 +415,26 @@ func TestRefusedByTheAgent(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := a.SetEntries(path); err != nil {
+	if err := a.SetRegistrationEntries(path); err != nil {
 		t.Fatal(err)
 	}
-	_, err = identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: time.Hour, FailFast: true})
+	_, err = identity.Open(t.Context(), identity.Options{
+		WorkloadAPISocket:  socket,
+		FirstSVIDTimeout:   time.Hour,
+		FailIfUnregistered: true,
+	})
 	if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "register a workload entry") {
 		t.Errorf("without an entry: %v", err)
 	}
 	opened := make(chan error, 1)
 	go func() {
-		s, err := identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: time.Minute})
+		s, err := identity.Open(t.Context(), identity.Options{WorkloadAPISocket: socket, FirstSVIDTimeout: time.Minute})
 		if err == nil {
 			s.Close()
 		}
 		opened <- err
 	}()
-	if err := a.SetEntries(path, path); err != nil {
+	if err := a.SetRegistrationEntries(path, path); err != nil {
 		t.Fatal(err)
 	}
 	if err := <-opened; err != nil {

@@ -36,25 +36,25 @@ const SocketEnv = workloadapi.SocketEnv
 // DefaultSocket is the usual address of a SPIRE agent. It is used when no other is configured.
 const DefaultSocket = "unix:///tmp/spire-agent/public/api.sock"
 
-// DefaultTimeout is the longest wait for the first SVID, unless Options.Timeout is set.
-const DefaultTimeout = 30 * time.Second
+// DefaultFirstSVIDTimeout is the longest wait for the first SVID, unless Options.Timeout is set.
+const DefaultFirstSVIDTimeout = 30 * time.Second
 
 // ErrUnavailable is wrapped by the error of Open if no SVID arrived in time.
 var ErrUnavailable = errors.New("no SVID from the SPIFFE Workload API")
 
 // Options configures the connection to the Workload API.
 type Options struct {
-	// Socket is the Workload API's address: unix:///path, tcp://ip:port, or an absolute path. If it
+	// WorkloadAPISocket is the Workload API's address: unix:///path, tcp://ip:port, or an absolute path. If it
 	// is empty, SPIFFE_ENDPOINT_SOCKET is used, and DefaultSocket if that is unset too.
-	Socket string
-	// Timeout is the longest wait for the first SVID. Zero means DefaultTimeout.
-	Timeout time.Duration
+	WorkloadAPISocket string
+	// FirstSVIDTimeout is the longest wait for the first SVID. Zero means DefaultFirstSVIDTimeout.
+	FirstSVIDTimeout time.Duration
 	// IsOwnID reports whether an id is this process's. The first SVID that IsOwnID accepts gives the process
 	// its id, which then never changes. If IsOwnID is nil, every id is accepted.
 	IsOwnID func(spiffeid.ID) bool
-	// FailFast makes Open fail as soon as the agent says that this process is not registered.
+	// FailIfUnregistered makes Open fail as soon as the agent says that this process is not registered.
 	// Services wait instead, because their registration may reach the agent after their start.
-	FailFast bool
+	FailIfUnregistered bool
 	// Logger receives the problems of the Workload API. If it is nil, they are not logged.
 	Logger *slog.Logger
 }
@@ -77,13 +77,13 @@ func NewSVIDSource(svids x509svid.Source, bundles x509bundle.Source) *SVIDSource
 // error names the socket, the last problem there, and the next step. The error wraps
 // ErrUnavailable, or the error of ctx if ctx ended first.
 func Open(ctx context.Context, o Options) (*SVIDSource, error) {
-	addr, origin := resolveSocketAddress(o.Socket)
+	addr, origin := resolveSocketAddress(o.WorkloadAPISocket)
 	if err := workloadapi.ValidateAddress(addr); err != nil {
 		return nil, fmt.Errorf("identity: %s is %q: %w; write it as unix:///absolute/path", origin, addr, err)
 	}
-	timeout := o.Timeout
+	timeout := o.FirstSVIDTimeout
 	if timeout <= 0 {
-		timeout = DefaultTimeout
+		timeout = DefaultFirstSVIDTimeout
 	}
 	wait, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -92,7 +92,7 @@ func Open(ctx context.Context, o Options) (*SVIDSource, error) {
 	if err != nil {
 		return nil, fmt.Errorf("identity: %w: %w", ErrUnavailable, err)
 	}
-	if err = follower.waitForFirstSVID(wait, o.FailFast); err == nil {
+	if err = follower.waitForFirstSVID(wait, o.FailIfUnregistered); err == nil {
 		return &SVIDSource{svids: follower, bundles: follower, agentWatcher: follower}, nil
 	}
 	defer follower.close()
@@ -159,18 +159,18 @@ func (s *SVIDSource) Expiry() time.Time {
 	return v.Certificates[0].NotAfter
 }
 
-// DevelopmentAuthority is the organization in the certificates of internal/identity/devca.
-const DevelopmentAuthority = "SPIKE HA development authority"
+// DevelopmentCAOrganization is the organization in the certificates of internal/identity/devca.
+const DevelopmentCAOrganization = "SPIKE HA development authority"
 
 // IsDevelopment reports whether the current SVID comes from the development authority, which gives
 // every program the identity that it asks for.
 func (s *SVIDSource) IsDevelopment() bool {
 	v, err := s.svids.GetX509SVID()
 	return err == nil && len(v.Certificates) > 0 &&
-		slices.Contains(v.Certificates[0].Issuer.Organization, DevelopmentAuthority)
+		slices.Contains(v.Certificates[0].Issuer.Organization, DevelopmentCAOrganization)
 }
 
-// Changed returns a channel that is closed when the SVID, a bundle or the result of Check changes
+// Changed returns a channel that is closed when the SVID, a bundle or the result of CheckSVIDValid changes
 // next. Call it before reading them, so that no change is missed. The channel is nil for a SVIDSource
 // made by NewSVIDSource.
 func (s *SVIDSource) Changed() <-chan struct{} {
@@ -180,10 +180,10 @@ func (s *SVIDSource) Changed() <-chan struct{} {
 	return s.agentWatcher.changedChan()
 }
 
-// Check returns an error if this process has no right to its identity any more: its SVID has ended,
+// CheckSVIDValid returns an error if this process has no right to its identity any more: its SVID has ended,
 // or the agent's last answer had no SVID with the id of this process. It returns nil while the
 // agent is away and the SVID holds.
-func (s *SVIDSource) Check(now time.Time) error {
+func (s *SVIDSource) CheckSVIDValid(now time.Time) error {
 	if s.agentWatcher == nil {
 		return nil
 	}

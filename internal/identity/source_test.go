@@ -25,7 +25,7 @@ func TestClosedSourceVerifiesNothing(t *testing.T) {
 	if err := server.VerifyConnection(state); err != nil || !s.IsDevelopment() {
 		t.Fatal(err, s.IsDevelopment())
 	}
-	if end := s.Expiry(); s.Check(end.Add(-1)) != nil || s.Check(end) == nil {
+	if end := s.Expiry(); s.CheckSVIDValid(end.Add(-1)) != nil || s.CheckSVIDValid(end) == nil {
 		t.Error("the identity does not end with its SVID")
 	}
 	if err := errors.Join(s.Close(), s.Close()); err != nil {
@@ -40,7 +40,7 @@ func TestSourceWithoutAnAgent(t *testing.T) {
 	t.Parallel()
 	for _, chain := range [][]*x509.Certificate{nil, {{}}} {
 		s := identity.NewSVIDSource(&x509svid.SVID{Certificates: chain}, nil)
-		if s.IsDevelopment() || !s.Expiry().IsZero() || s.Changed() != nil || s.Check(time.Now()) != nil ||
+		if s.IsDevelopment() || !s.Expiry().IsZero() || s.Changed() != nil || s.CheckSVIDValid(time.Now()) != nil ||
 			s.Close() != nil {
 			t.Errorf("wrong answers with %d certificates", len(chain))
 		}
@@ -70,12 +70,13 @@ func TestChoiceOfTheSocket(t *testing.T) {
 		{"/option", "/env", "unix:///option"}, {"", "/env", "unix:///env"}, {"", "", identity.DefaultSocket},
 	} {
 		t.Setenv(identity.SocketEnv, c.env)
-		if _, err := identity.Open(ctx, identity.Options{Socket: c.option}); !errors.Is(err, context.Canceled) ||
+		if _, err := identity.Open(ctx,
+			identity.Options{WorkloadAPISocket: c.option}); !errors.Is(err, context.Canceled) ||
 			!strings.Contains(err.Error(), c.want) {
 			t.Error(c, err)
 		}
 	}
-	_, err := identity.Open(t.Context(), identity.Options{Socket: os.DevNull, Timeout: 1})
+	_, err := identity.Open(t.Context(), identity.Options{WorkloadAPISocket: os.DevNull, FirstSVIDTimeout: 1})
 	if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "that path is not a socket") {
 		t.Error(err)
 	}

@@ -76,9 +76,9 @@ func RequireTLS13(c *tls.Config) *tls.Config {
 	return c
 }
 
-// maxIDBytes is the longest SPIFFE id that the standard asks a reader to accept. Audit records and
+// maxSPIFFEIDBytes is the longest SPIFFE id that the standard asks a reader to accept. Audit records and
 // logs hold the ids of callers.
-const maxIDBytes = 2048
+const maxSPIFFEIDBytes = 2048
 
 // newConnectionVerifier returns a function that checks the peer's chain. It is for VerifyConnection, which
 // would also run on a resumed session, unlike VerifyPeerCertificate.
@@ -88,8 +88,8 @@ func (s *SVIDSource) newConnectionVerifier(authorize func(spiffeid.ID) error) fu
 		if err != nil {
 			return fmt.Errorf("identity: peer refused: %w", err)
 		}
-		if len(id.String()) > maxIDBytes {
-			return fmt.Errorf("identity: peer refused: its SPIFFE id is longer than %d bytes", maxIDBytes)
+		if len(id.String()) > maxSPIFFEIDBytes {
+			return fmt.Errorf("identity: peer refused: its SPIFFE id is longer than %d bytes", maxSPIFFEIDBytes)
 		}
 		if authorize == nil {
 			return fmt.Errorf("identity: peer %s refused: no identity is authorized here, because the TLS "+

@@ -165,7 +165,7 @@ func TestRecoverySharesAreDistributedToRecipients(t *testing.T) {
 			t.Fatal(err, f, file)
 		}
 		for who, identity := range identities {
-			if _, err := file.Open(identity); (err == nil) != (who == i%3) {
+			if _, err := file.DecryptShare(identity); (err == nil) != (who == i%3) {
 				t.Errorf("share %d opened by %d: %v", i+1, who+1, err)
 			}
 		}

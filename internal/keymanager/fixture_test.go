@@ -87,7 +87,7 @@ func newFixture(t *testing.T) *fixture {
 func (w *fixture) start(t *testing.T, dir string) *testPeer {
 	t.Helper()
 	ctx, cancel := context.WithCancel(ctx)
-	keys := seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler), KeeperTimeout: time.Minute})
+	keys := seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler), KeeperCallTimeout: time.Minute})
 	p := &testPeer{t: t, world: w, seal: keys, store: &fakeStore{machine: w.log.machine, seal: keys}, dir: dir}
 	p.setMembers()
 	var keepers []keymanager.Keeper
@@ -97,22 +97,22 @@ func (w *fixture) start(t *testing.T, dir string) *testPeer {
 	nothing := func(context.Context) error { return nil }
 	var err error
 	p.Manager, err = keymanager.New(ctx, keymanager.Config{
-		PeerID:               "nexus-1",
-		DataDir:              dir,
-		Replica:              replica.New(w.log, w.log.machine, time.Now),
-		Seal:                 p.seal,
-		Keepers:              keepers,
-		Store:                p.store,
-		Peers:                p,
-		Transport:            fakeLink{},
-		Scheduler:            &p.scheduler,
-		Incarnation:          func() uint64 { return 1 },
-		CheckMayUnseal:       func() error { return nil },
-		BeforeServing:        p.beforeOpening,
-		CheckInitAllowed:     nothing,
-		KeeperRefillInterval: time.Hour,
-		Now:                  w.now,
-		Logger:               slog.New(slog.DiscardHandler),
+		PeerID:              "nexus-1",
+		DataDir:             dir,
+		Replica:             replica.New(w.log, w.log.machine, time.Now),
+		Seal:                p.seal,
+		Keepers:             keepers,
+		Store:               p.store,
+		Peers:               p,
+		Transport:           fakeLink{},
+		Scheduler:           &p.scheduler,
+		Incarnation:         func() uint64 { return 1 },
+		CheckMayUnseal:      func() error { return nil },
+		BeforeStoreOpens:    p.beforeOpening,
+		CheckInitAllowed:    nothing,
+		ShareRefillInterval: time.Hour,
+		Now:                 w.now,
+		Logger:              slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -167,13 +167,13 @@ func (p *testPeer) KeyStatuses() []keymanager.PeerKeyStatus {
 		defer (*after)()
 	}
 	self := keymanager.PeerKeyStatus{
-		ID:        "nexus-1",
-		IsVoter:   true,
-		IsServing: !p.store.Sealed(),
-		Keepers:   []string{"keeper-1", "keeper-2", "keeper-3"},
+		ID:               "nexus-1",
+		IsVoter:          true,
+		IsServing:        !p.store.Sealed(),
+		KnownKeeperNames: []string{"keeper-1", "keeper-2", "keeper-3"},
 	}
 	if set, ok := p.seal.ShareSetInUse(); ok {
-		self.ShareSet = hex.EncodeToString(set[:])
+		self.ShareSetID = hex.EncodeToString(set[:])
 	}
 	return append([]keymanager.PeerKeyStatus{self}, *p.members.Load()...)
 }

@@ -26,16 +26,16 @@ func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 	if q.Shares != len(keepers) {
 		return secret.Invalid("shares", "the number of shares must equal the number of Keepers configured on this peer")
 	}
-	if !q.NewCluster {
+	if !q.AllowArchiveOfOtherCluster {
 		if err := c.cfg.CheckInitAllowed(ctx); err != nil {
 			return err
 		}
 	}
 	err := c.seal.Initialize(ctx, c.sealStateLog(), seal.SplitOptions{
-		Keepers:          keepers,
-		ShareCount:       q.Shares,
-		Threshold:        q.Threshold,
-		AllowSingleShare: q.AllowSingleShare,
+		Keepers:             keepers,
+		ShareCount:          q.Shares,
+		Threshold:           q.Threshold,
+		AllowThresholdOfOne: q.AllowSingleShare,
 	})
 	if err != nil {
 		return initializeError(err)
@@ -49,7 +49,7 @@ func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 
 func initializeError(err error) error {
 	var placement *seal.SharePlacementError
-	isForeign := func(r seal.KeeperReport) bool { return r.Health == seal.HealthForeign }
+	isForeign := func(r seal.KeeperReport) bool { return r.Health == seal.HealthForeignKeeper }
 	switch {
 	case errors.Is(err, seal.ErrAlreadyInitialized):
 		return &secret.Error{

@@ -19,8 +19,8 @@ import (
 
 func checkHealthyKeepers(cl *client.Client, good int) error {
 	a, err := cl.VerifyKeepers(ctx)
-	if err == nil && a.Verified != good {
-		err = fmt.Errorf("%d are good: %+v", a.Verified, a.Keepers)
+	if err == nil && a.VerifiedKeepers != good {
+		err = fmt.Errorf("%d are good: %+v", a.VerifiedKeepers, a.Keepers)
 	}
 	return err
 }
@@ -40,7 +40,8 @@ func TestSlowKeepersProveTheirShares(t *testing.T) {
 	c.StopKeeper(2)
 	cl := c.Client(nodetest.RolePath("admin"))
 	a, err := cl.VerifyKeepers(ctx)
-	if err != nil || a.Verified != 2 || a.Keepers[2].Health != "unreachable" || a.Keepers[2].LastContact == nil ||
+	if err != nil || a.VerifiedKeepers != 2 || a.Keepers[2].Health != "unreachable" ||
+		a.Keepers[2].LastContact == nil ||
 		a.Keepers[2].LastContact.IsZero() {
 		t.Fatalf("%+v, %v", a, err)
 	}
@@ -95,7 +96,7 @@ func TestSlowSealedPeerCannotVerifyKeepers(t *testing.T) {
 		t.Errorf("verify: %v", err)
 	}
 	a, err := cl.Keepers(ctx)
-	if err != nil || a.Verified != 0 || a.Keepers[0].Health != "held" {
+	if err != nil || a.VerifiedKeepers != 0 || a.Keepers[0].Health != "held" {
 		t.Errorf("%+v, %v", a, err)
 	}
 	if s := c.Node(0).Status(ctx); len(s.Alarms) != 0 || s.Keepers[0].Health != "held" {
@@ -248,10 +249,10 @@ func TestSlowUndoneRecoveryGetsItsKeys(t *testing.T) {
 		t.Helper()
 		c.Stop(0)
 		c.Stop(1)
-		if _, _, err := node.Recover(ctx, node.RecoverOptions{
-			DataDir:         c.DataDir(i),
-			Address:         c.PeerAddress(i),
-			AllowSuperseded: mistaken,
+		if _, _, err := node.RecoverAsSolePeer(ctx, node.RecoverOptions{
+			DataDir:          c.DataDir(i),
+			AdvertiseAddress: c.PeerAddress(i),
+			AllowSuperseded:  mistaken,
 		}); err != nil {
 			t.Fatal(err)
 		}

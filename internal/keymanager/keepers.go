@@ -20,11 +20,11 @@ import (
 const (
 	// healthCheckTimeout bounds a check of all Keepers. The check reports a Keeper that hangs.
 	healthCheckTimeout = 2 * time.Second
-	// statusMaxAge is the greatest age of a check that the status shows. So the status seldom waits
+	// maxCheckAgeForStatus is the greatest age of a check that the status shows. So the status seldom waits
 	// for the Keepers, and makes few requests to them.
-	statusMaxAge = time.Second
-	// metricsMaxAge is the time for which the metrics show the last check of the refilling loop.
-	metricsMaxAge = 30 * time.Second
+	maxCheckAgeForStatus = time.Second
+	// maxCheckAgeForMetrics is the time for which the metrics show the last check of the refilling loop.
+	maxCheckAgeForMetrics = 30 * time.Second
 )
 
 // Keeper is a seal.Keeper that also reports its status.
@@ -43,33 +43,33 @@ type keeperMonitor struct {
 	now     func() time.Time
 	ctx     context.Context
 
-	mu                 sync.Mutex // guards the rest
-	inFlight           *keeperHealthCheck
-	lastCheck          *keeperHealthCheck   // last finished check
-	lastContact        map[string]time.Time // time of the last answer of each Keeper
-	tooFewKeepersSince time.Time            // time since which too few Keepers are good; zero if enough are
-	lastRefillCheck    *keeperHealthCheck   // last check of the refilling loop
+	mu                  sync.Mutex // guards the rest
+	runningCheck        *keeperHealthCheck
+	lastCheck           *keeperHealthCheck   // last finished check
+	lastContactByKeeper map[string]time.Time // time of the last answer of each Keeper
+	tooFewKeepersSince  time.Time            // time since which too few Keepers are good; zero if enough are
+	lastRefillCheck     *keeperHealthCheck   // last check of the refilling loop
 }
 
 // keeperHealthCheck is one check of all Keepers. Its results are valid when done is closed.
 type keeperHealthCheck struct {
-	startedAt     time.Time
-	done          chan struct{}
-	shareSet      seal.ShareSet
-	shareSetInUse [16]byte // share set whose root key this peer had; zero if it was sealed
-	reports       []seal.KeeperReport
-	err           error
+	startedAt          time.Time
+	done               chan struct{}
+	shareSet           seal.ShareSet
+	unsealedShareSetID [16]byte // share set whose root key this peer had; zero if it was sealed
+	reports            []seal.KeeperReport
+	err                error
 
 	statusOnce sync.Once
 	statuses   []keeperStatus // one for each report; see keeperMonitor.fetchStatuses
 }
 
 // wasSealed reports whether this peer had no keys during the check.
-func (l *keeperHealthCheck) wasSealed() bool { return l.shareSetInUse == [16]byte{} }
+func (l *keeperHealthCheck) wasSealed() bool { return l.unsealedShareSetID == [16]byte{} }
 
 // canVerifyProofs reports whether this peer had the root key of the checked set, and so could verify
 // proofs. It lacks that key while it is sealed, and for a moment after a rekey.
-func (l *keeperHealthCheck) canVerifyProofs() bool { return l.shareSetInUse == l.shareSet.ID }
+func (l *keeperHealthCheck) canVerifyProofs() bool { return l.unsealedShareSetID == l.shareSet.ID }
 
 // keeperStatus is what a Keeper says about itself.
 type keeperStatus struct {
@@ -103,7 +103,7 @@ func (k *keeperMonitor) asSealKeepers() []seal.Keeper {
 func (k *keeperMonitor) isCheckCurrent(check *keeperHealthCheck) bool {
 	set := replica.SealState(k.replica.View()).CommittedShareSet
 	inUse, _ := k.seal.ShareSetInUse()
-	return check.err == nil && set != nil && set.ID == check.shareSet.ID && inUse == check.shareSetInUse
+	return check.err == nil && set != nil && set.ID == check.shareSet.ID && inUse == check.unsealedShareSetID
 }
 
 // healthCheckNoOlderThan returns a check that began at or after since. It may be the last check, the one in
@@ -115,10 +115,10 @@ func (k *keeperMonitor) healthCheckNoOlderThan(ctx context.Context, since time.T
 			k.mu.Unlock()
 			return l, l.err
 		}
-		l := k.inFlight
+		l := k.runningCheck
 		if l == nil {
 			l = &keeperHealthCheck{startedAt: k.now(), done: make(chan struct{})}
-			k.inFlight = l
+			k.runningCheck = l
 			go k.runCheck(l)
 		}
 		k.mu.Unlock()
@@ -140,7 +140,7 @@ func (k *keeperMonitor) runCheck(check *keeperHealthCheck) {
 	if st.CommittedShareSet != nil {
 		check.shareSet = *st.CommittedShareSet
 	}
-	check.shareSetInUse, _ = k.seal.ShareSetInUse()
+	check.unsealedShareSetID, _ = k.seal.ShareSetInUse()
 	check.reports, check.err = k.seal.InspectKeepers(ctx, st, k.asSealKeepers())
 	if k.ctx.Err() != nil { // this peer stops, so no Keeper was asked
 		check.err = k.ctx.Err()
@@ -154,7 +154,7 @@ func (k *keeperMonitor) recordCheck(check *keeperHealthCheck) {
 	defer k.mu.Unlock()
 	for _, r := range check.reports {
 		if r.Health != seal.HealthUnreachable && r.Health != seal.HealthUnknown {
-			k.lastContact[r.Name] = k.now()
+			k.lastContactByKeeper[r.Name] = k.now()
 		}
 	}
 	if k.isCheckCurrent(check) { // after a rekey, good Keepers refuse to prove the previous set
@@ -163,8 +163,8 @@ func (k *keeperMonitor) recordCheck(check *keeperHealthCheck) {
 	if k.lastCheck == nil || !check.startedAt.Before(k.lastCheck.startedAt) {
 		k.lastCheck = check
 	}
-	if k.inFlight == check {
-		k.inFlight = nil
+	if k.runningCheck == check {
+		k.runningCheck = nil
 	}
 	close(check.done)
 }
@@ -189,7 +189,7 @@ const alarmTooFewKeepers = "keepers-few"
 // describeTooFewKeepers returns the text of the alarm for the current numbers.
 func describeTooFewKeepers(check *keeperHealthCheck) string {
 	good, t := check.healthyCount(), check.shareSet.Threshold
-	text := fmt.Sprintf("%d of %d Keepers are good and %d are needed: ", good, check.shareSet.Shares, t)
+	text := fmt.Sprintf("%d of %d Keepers are good and %d are needed: ", good, check.shareSet.ShareCount, t)
 	switch {
 	case good < t && check.wasSealed(): // restarted Keepers are empty, and this peer cannot refill them
 		text += "an unsealed peer refills empty Keepers; if no peer is unsealed, only recovery shares can unseal the " +
@@ -197,7 +197,7 @@ func describeTooFewKeepers(check *keeperHealthCheck) string {
 	case good < t:
 		text += "a peer that restarts stays sealed; do not restart any peer, and bring the Keepers back " +
 			"('spikectl keeper list')"
-	case t == check.shareSet.Shares:
+	case t == check.shareSet.ShareCount:
 		text += "every share is needed, so restarted peers stay sealed if any Keeper is lost; " +
 			"to clear this alarm, use more shares than the threshold"
 	default:
@@ -224,7 +224,7 @@ func (k *keeperMonitor) alarms(check *keeperHealthCheck) []types.Alarm {
 func (k *keeperMonitor) lastContactTime(name string) *time.Time {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if at, ok := k.lastContact[name]; ok {
+	if at, ok := k.lastContactByKeeper[name]; ok {
 		return &at
 	}
 	return nil
@@ -265,7 +265,7 @@ func (c *Manager) RecentKeeperReports() ([]seal.KeeperReport, bool) {
 	c.keeperMonitor.mu.Lock()
 	defer c.keeperMonitor.mu.Unlock()
 	l := c.keeperMonitor.lastRefillCheck
-	if l == nil || c.now().Sub(l.startedAt) > metricsMaxAge {
+	if l == nil || c.now().Sub(l.startedAt) > maxCheckAgeForMetrics {
 		return nil, false
 	}
 	return l.reports, true
@@ -275,7 +275,7 @@ func (c *Manager) RecentKeeperReports() ([]seal.KeeperReport, bool) {
 // the cluster.
 func (c *Manager) KeeperStatus(ctx context.Context) ([]types.KeeperStatus, []types.Alarm) {
 	list := []types.KeeperStatus{}
-	l, err := c.keeperMonitor.healthCheckNoOlderThan(ctx, c.now().Add(-statusMaxAge))
+	l, err := c.keeperMonitor.healthCheckNoOlderThan(ctx, c.now().Add(-maxCheckAgeForStatus))
 	if err != nil {
 		for _, name := range c.KeeperNames() {
 			list = append(list, types.KeeperStatus{
@@ -302,7 +302,7 @@ func (c *Manager) ListKeepers(ctx context.Context, verifyShares bool) (answer ty
 		return answer, sealedCannotVerifyError()
 	}
 	if !verifyShares {
-		since = since.Add(-statusMaxAge)
+		since = since.Add(-maxCheckAgeForStatus)
 	}
 	l, err := c.keeperMonitor.healthCheckNoOlderThan(ctx, since)
 	switch {
@@ -321,14 +321,14 @@ func (c *Manager) ListKeepers(ctx context.Context, verifyShares bool) (answer ty
 				"retry, or use another peer")
 	}
 	answer = types.KeepersResponse{
-		ShareSet:  hex.EncodeToString(l.shareSet.ID[:]),
-		Shares:    l.shareSet.Shares,
-		Threshold: l.shareSet.Threshold,
-		Verified:  seal.CountHealthyKeepers(l.reports),
-		Keepers:   make([]types.KeeperInfo, len(l.reports)),
+		ShareSet:        hex.EncodeToString(l.shareSet.ID[:]),
+		Shares:          l.shareSet.ShareCount,
+		Threshold:       l.shareSet.Threshold,
+		VerifiedKeepers: seal.CountHealthyKeepers(l.reports),
+		Keepers:         make([]types.KeeperInfo, len(l.reports)),
 	}
 	if pending := replica.SealState(c.replica.View()).PendingShareSet; pending != nil {
-		answer.PendingSet = hex.EncodeToString(pending.ID[:])
+		answer.PendingShareSet = hex.EncodeToString(pending.ID[:])
 	}
 	for i, in := range c.keeperMonitor.fetchStatuses(l) {
 		answer.Keepers[i] = in.toKeeperInfo(c.keeperMonitor.status(l, l.reports[i]))
@@ -371,13 +371,13 @@ func (in keeperStatus) toKeeperInfo(status types.KeeperStatus) types.KeeperInfo 
 	if in.err != nil {
 		info.UnreachableReason = in.err.Error()
 	}
-	if !in.status.Started.IsZero() {
-		info.Started = &in.status.Started
+	if !in.status.StartedAt.IsZero() {
+		info.Started = &in.status.StartedAt
 	}
 	for _, s := range in.status.HeldShares {
 		info.Shares = append(info.Shares, types.KeeperShare{
 			Set:     hex.EncodeToString(s.Set[:]),
-			Index:   s.Index,
+			Index:   s.ShareIndex,
 			Current: s.Current,
 		})
 	}

@@ -20,7 +20,7 @@ func TestHealthCheckIsRepeatedAfterConcurrentRekey(t *testing.T) {
 			t.Error(err)
 		}
 	}))
-	if answer, err := p.ListKeepers(ctx, true); err != nil || answer.Verified != 3 {
+	if answer, err := p.ListKeepers(ctx, true); err != nil || answer.VerifiedKeepers != 3 {
 		t.Errorf("%+v, %v", answer, err)
 	}
 }
@@ -33,16 +33,16 @@ func TestCheckBeforeTheNewKeyIsInUseBlamesNoKeeper(t *testing.T) {
 	p.world.frozen.Store(new(time.Now().Add(time.Minute))) // so one check stays recent
 	p.world.keepers[0].beforeSettle.Store(new(func() {
 		// The peer may already have fetched the new key from the Keepers.
-		if answer, err := p.ListKeepers(ctx, true); answer.Verified != 3 &&
+		if answer, err := p.ListKeepers(ctx, true); answer.VerifiedKeepers != 3 &&
 			secret.CodeOf(err) != secret.CodeUnavailable {
-			t.Errorf("during the rekey: %d are good, %v", answer.Verified, err)
+			t.Errorf("during the rekey: %d are good, %v", answer.VerifiedKeepers, err)
 		}
 	}))
 	if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
 		t.Fatal(err)
 	}
-	if answer, err := p.ListKeepers(ctx, false); err != nil || answer.Verified != 3 {
-		t.Errorf("after the rekey: %d are good, %v", answer.Verified, err)
+	if answer, err := p.ListKeepers(ctx, false); err != nil || answer.VerifiedKeepers != 3 {
+		t.Errorf("after the rekey: %d are good, %v", answer.VerifiedKeepers, err)
 	}
 }
 

@@ -30,10 +30,10 @@ import (
 )
 
 const (
-	stepTimeout = 5 * time.Second // bound on one step of a loop
-	// KeeperTimeout bounds a call to one Keeper. It is shorter than a step, so that a step can
+	loopStepTimeout = 5 * time.Second // bound on one step of a loop
+	// KeeperCallTimeout bounds a call to one Keeper. It is shorter than a step, so that a step can
 	// finish even if Keepers hang.
-	KeeperTimeout = 3 * time.Second
+	KeeperCallTimeout = 3 * time.Second
 	// maxUnsealBackoff bounds the pause between attempts to unseal.
 	maxUnsealBackoff = 5 * time.Second
 )
@@ -51,13 +51,13 @@ type Store interface {
 
 // PeerKeyStatus is a member's report about its keys.
 type PeerKeyStatus struct {
-	ID            string
-	IsUnreachable bool // the member does not answer
-	IsForming     bool // the member belongs to no formed cluster yet
-	IsVoter       bool
-	IsServing     bool     // the member serves requests with its keys
-	ShareSet      string   // share set whose root key it uses, in hex; empty if it has none
-	Keepers       []string // names of the Keepers that it knows
+	ID               string
+	IsUnreachable    bool // the member does not answer
+	IsClusterForming bool // the member belongs to no formed cluster yet
+	IsVoter          bool
+	IsServing        bool     // the member serves requests with its keys
+	ShareSetID       string   // share set whose root key it uses, in hex; empty if it has none
+	KnownKeeperNames []string // names of the Keepers that it knows
 }
 
 // PeerDirectory reports the state of the members.
@@ -88,14 +88,14 @@ type Config struct {
 	// CheckMayUnseal returns an error if this peer may not have keys, for example because it is no longer a
 	// member.
 	CheckMayUnseal func() error
-	// BeforeServing is called each time before the store opens. The store stays closed if it returns
+	// BeforeStoreOpens is called each time before the store opens. The store stays closed if it returns
 	// an error.
-	BeforeServing func(context.Context) error
+	BeforeStoreOpens func(context.Context) error
 	// CheckInitAllowed returns an error if the cluster should not get a root key.
 	CheckInitAllowed func(context.Context) error
 
-	KeeperRefillInterval time.Duration // time between two refills of the Keepers
-	KeyMaxAge            time.Duration // age at which a key is rotated; 0 means never
+	ShareRefillInterval time.Duration // time between two refills of the Keepers
+	KeyMaxAge           time.Duration // age at which a key is rotated; 0 means never
 	// QuorumTime returns a time that a majority confirms, for the age of keys. KeyMaxAge needs it.
 	QuorumTime func(context.Context) (time.Time, error)
 	Now        func() time.Time
@@ -120,15 +120,15 @@ type Manager struct {
 	// one.
 	keyringMu sync.Mutex
 
-	peerSealMu sync.Mutex  // held while an operator seals or unseals this peer
-	peerSealed atomic.Bool // an operator sealed this peer, not the cluster
-	// leavingReasonCount counts the reasons why this peer may soon lose its keys. While it is above 0, other
+	peerSealMu             sync.Mutex  // held while an operator seals or unseals this peer
+	isPeerSealedByOperator atomic.Bool // an operator sealed this peer, not the cluster
+	// keyLossReasonCount counts the reasons why this peer may soon lose its keys. While it is above 0, other
 	// peers do not count on them.
-	leavingReasonCount  atomic.Int32
+	keyLossReasonCount  atomic.Int32
 	pendingSelfRemovals *pendingSelfRemovals // removals of this peer that are in flight
 
-	mu           sync.Mutex // guards reason
-	sealedReason string     // why this peer lacks the keys that it should have
+	mu                sync.Mutex // guards reason
+	missingKeysReason string     // why this peer lacks the keys that it should have
 }
 
 // New returns a Manager. It checks whether an operator has sealed this peer. All work ends with
@@ -146,13 +146,13 @@ func New(ctx context.Context, cfg Config) (*Manager, error) {
 		wakeUnsealLoop: make(chan struct{}, 1),
 	}
 	c.keeperMonitor = &keeperMonitor{
-		ctx:         ctx,
-		keepers:     cfg.Keepers,
-		replica:     cfg.Replica,
-		seal:        cfg.Seal,
-		log:         cfg.Logger,
-		now:         cfg.Now,
-		lastContact: make(map[string]time.Time),
+		ctx:                 ctx,
+		keepers:             cfg.Keepers,
+		replica:             cfg.Replica,
+		seal:                cfg.Seal,
+		log:                 cfg.Logger,
+		now:                 cfg.Now,
+		lastContactByKeeper: make(map[string]time.Time),
 	}
 	c.pendingSelfRemovals = &pendingSelfRemovals{now: cfg.Now, expiryByRemovalID: make(map[string]time.Time)}
 	if err := c.loadPeerSealedFlag(); err != nil {
@@ -182,14 +182,14 @@ func (c *Manager) Run() {
 	loops.Wait()
 }
 
-// stepContext returns a context for one step of a loop.
-func (c *Manager) stepContext() (context.Context, context.CancelFunc) {
-	return context.WithTimeout(c.ctx, stepTimeout)
+// loopStepContext returns a context for one step of a loop.
+func (c *Manager) loopStepContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(c.ctx, loopStepTimeout)
 }
 
 // Changed implements fsm.Observer.
 func (c *Manager) Changed(d fsm.Delta) {
-	if !d.SealChanged && !d.StateReplaced {
+	if !d.SealStateChanged && !d.StateReplaced {
 		return
 	}
 	if d.View.Seal().Sealed {
@@ -198,7 +198,7 @@ func (c *Manager) Changed(d fsm.Delta) {
 	} else {
 		// This also runs while the entry is applied. This peer publishes no later entry until it
 		// uses the keys that the entry may need, or until it is sealed.
-		_ = c.syncKeyring()
+		_ = c.reloadKeyringFromLocalView()
 	}
 	c.TriggerUnseal()
 }
@@ -211,15 +211,15 @@ func (c *Manager) TriggerUnseal() {
 	}
 }
 
-// MarkLeaving announces that this peer stops, so that other peers do not count on its keys.
-func (c *Manager) MarkLeaving() { c.leavingReasonCount.Add(1) }
+// MarkStopping announces that this peer stops, so that other peers do not count on its keys.
+func (c *Manager) MarkStopping() { c.keyLossReasonCount.Add(1) }
 
-// IsLeaving reports whether this peer may soon lose its keys.
+// MayLoseKeysSoon reports whether this peer may soon lose its keys.
 //
 // A notice counts only while the peer serves. Otherwise its report would show no sign of its keys,
 // and the check of the removal would find nothing to lose.
-func (c *Manager) IsLeaving() bool {
-	return c.leavingReasonCount.Load() > 0 || c.pendingSelfRemovals.hasAny() && !c.store.Sealed()
+func (c *Manager) MayLoseKeysSoon() bool {
+	return c.keyLossReasonCount.Load() > 0 || c.pendingSelfRemovals.hasAny() && !c.store.Sealed()
 }
 
 // WipeCollectedShares wipes the collected recovery shares. In a running cluster, only the leader collects
@@ -230,13 +230,13 @@ func (c *Manager) WipeCollectedShares() { c.shareCollector.Close() }
 func (c *Manager) MissingKeysReason() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.sealedReason
+	return c.missingKeysReason
 }
 
 func (c *Manager) setMissingKeysReason(reason string) (changed bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	changed = c.sealedReason != reason
-	c.sealedReason = reason
+	changed = c.missingKeysReason != reason
+	c.missingKeysReason = reason
 	return changed
 }

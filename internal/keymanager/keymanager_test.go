@@ -132,10 +132,10 @@ func TestRecoverySharesOfAPeerThatIsBehind(t *testing.T) {
 	other.eventually("it serves", func() bool { return !other.store.Sealed() })
 	other.halt()
 	p.setMembers(keymanager.PeerKeyStatus{
-		ID:        "nexus-2",
-		IsServing: true,
-		ShareSet:  "previous",
-		Keepers:   []string{"keeper-1", "keeper-2", "keeper-3"},
+		ID:               "nexus-2",
+		IsServing:        true,
+		ShareSetID:       "previous",
+		KnownKeeperNames: []string{"keeper-1", "keeper-2", "keeper-3"},
 	})
 	if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID()}); err != nil {
 		t.Fatal(err)
@@ -175,10 +175,10 @@ func TestLastCopyOfKeysIsProtected(t *testing.T) {
 	}{
 		"nothing is left": {func(*testPeer, string) {}, false},
 		"another peer has keys": {func(p *testPeer, set string) {
-			p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: set})
+			p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSetID: set})
 		}, true},
 		"it has others": {func(p *testPeer, set string) {
-			p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: "other"})
+			p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSetID: "other"})
 		}, false},
 		"people have shares": {func(p *testPeer, set string) {
 			if err := p.MarkRecoverySharesWritten(ctx, types.RecoveryWrittenRequest{ShareSet: set}); err != nil {
@@ -219,21 +219,21 @@ func TestLearnersNeedKeysForAVote(t *testing.T) {
 		learner, other keymanager.PeerKeyStatus
 		allowed        bool
 	}{
-		"it has none": {keymanager.PeerKeyStatus{}, keymanager.PeerKeyStatus{ShareSet: set}, false},
+		"it has none": {keymanager.PeerKeyStatus{}, keymanager.PeerKeyStatus{ShareSetID: set}, false},
 		"it has the last ones": {
-			keymanager.PeerKeyStatus{ShareSet: "other"}, keymanager.PeerKeyStatus{ShareSet: set}, false,
+			keymanager.PeerKeyStatus{ShareSetID: "other"}, keymanager.PeerKeyStatus{ShareSetID: set}, false,
 		},
 		"it has them": {
-			keymanager.PeerKeyStatus{ShareSet: set}, keymanager.PeerKeyStatus{ShareSet: set}, true,
+			keymanager.PeerKeyStatus{ShareSetID: set}, keymanager.PeerKeyStatus{ShareSetID: set}, true,
 		},
 		"nobody has any": {keymanager.PeerKeyStatus{}, keymanager.PeerKeyStatus{}, true},
 		"it has a vote already": {
-			keymanager.PeerKeyStatus{IsVoter: true}, keymanager.PeerKeyStatus{ShareSet: set}, true,
+			keymanager.PeerKeyStatus{IsVoter: true}, keymanager.PeerKeyStatus{ShareSetID: set}, true,
 		},
 	} {
 		c.learner.ID, c.other.ID = "nexus-2", "nexus-3"
 		p.setMembers(c.learner, c.other)
-		if err := p.CheckPromotable("nexus-2"); c.allowed && err != nil ||
+		if err := p.CheckPeerMayBecomeVoter("nexus-2"); c.allowed && err != nil ||
 			!c.allowed && errorReason(err) != types.ReasonNotCaughtUp {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -312,7 +312,7 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 		},
 		"share_index_unknown": func() error { return give(func(r *types.SubmitShareRequest) { r.Index = 9 }) },
 		"keeper_unknown": func() error {
-			p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-1", Keepers: []string{"keeper-1"}})
+			p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-1", KnownKeeperNames: []string{"keeper-1"}})
 			return rekey(types.RekeyRequest{Force: true})
 		},
 		"superseded": func() error {
@@ -327,7 +327,7 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 		secret.CodeInvalid {
 		t.Errorf("a Keeper that it does not know: %v", err)
 	}
-	if now, err := p.KeyStatus(ctx); err != nil || now.ShareSet.ID != keys.ShareSet.ID || now.Pending != nil ||
+	if now, err := p.KeyStatus(ctx); err != nil || now.ShareSet.ID != keys.ShareSet.ID || now.PendingShareSet != nil ||
 		p.store.Sealed() {
 		t.Errorf("something was changed: %+v, %v", now, err)
 	}

@@ -25,7 +25,7 @@ func (c *Manager) RotateKeys(ctx context.Context, q types.RotateRequest) error {
 			list = append(list, seal.KeyPurpose(p))
 		}
 	}
-	ledger := shareSetPinnedLog{c.sealStateLog(), c.replica.View().Seal().GetCommitted().GetId()}
+	ledger := shareSetPinnedStateLog{c.sealStateLog(), c.replica.View().Seal().GetCommitted().GetId()}
 	if err := c.CheckKeyChangeAllowed(); err != nil {
 		return err
 	}
@@ -94,10 +94,10 @@ func (c *Manager) KeyStatus(ctx context.Context) (types.KeysResponse, error) {
 	}
 	pb := view.Seal()
 	status := types.KeysResponse{
-		Epochs:    make([]types.KeyEpoch, 0, len(epochs)),
-		ShareSet:  toShareSetInfo(pb.Committed),
-		Pending:   toShareSetInfo(pb.Pending),
-		Inherited: c.seal.HasInheritedKeys(),
+		Epochs:             make([]types.KeyEpoch, 0, len(epochs)),
+		ShareSet:           toShareSetInfo(pb.Committed),
+		PendingShareSet:    toShareSetInfo(pb.Pending),
+		HasKeysFromOldRoot: c.seal.HasKeysFromPreviousRoot(),
 	}
 	for i, e := range epochs {
 		k := types.KeyEpoch{
@@ -112,7 +112,7 @@ func (c *Manager) KeyStatus(ctx context.Context) (types.KeysResponse, error) {
 		if e.Purpose == seal.PurposeData {
 			status.Records += *k.Records
 			if e.Status != seal.EpochCurrent {
-				status.Stale += *k.Records
+				status.RecordsToReencrypt += *k.Records
 			}
 		}
 		status.Epochs = append(status.Epochs, k)

@@ -35,10 +35,10 @@ func (c *Manager) checkSafeToDropKeys(ctx context.Context, st seal.State, willLo
 	}
 }
 
-// CheckPromotable returns an error while a learner lacks the keys that other peers have. A vote makes it count
+// CheckPeerMayBecomeVoter returns an error while a learner lacks the keys that other peers have. A vote makes it count
 // among the peers that may be lost. When it is the last one, it has to open the cluster, and the Keepers
 // give their shares only to peers that they know as members.
-func (c *Manager) CheckPromotable(id string) error {
+func (c *Manager) CheckPeerMayBecomeVoter(id string) error {
 	st := replica.SealState(c.replica.View())
 	if st.CommittedShareSet == nil || st.Sealed {
 		return nil
@@ -46,9 +46,9 @@ func (c *Manager) CheckPromotable(id string) error {
 	set, others, lacks := hex.EncodeToString(st.CommittedShareSet.ID[:]), false, false
 	for _, h := range c.cfg.Peers.KeyStatuses() {
 		if h.ID == id {
-			lacks = h.ShareSet != set && !h.IsVoter && !h.IsUnreachable
+			lacks = h.ShareSetID != set && !h.IsVoter && !h.IsUnreachable
 		} else {
-			others = others || h.ShareSet == set
+			others = others || h.ShareSetID == set
 		}
 	}
 	if !lacks || !others {
@@ -75,7 +75,7 @@ func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, willLo
 	if st.CommittedShareSet == nil || st.RecoverySharesWritten || st.Sealed {
 		return ""
 	}
-	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == st.CommittedShareSet.ID && !c.IsLeaving() &&
+	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == st.CommittedShareSet.ID && !c.MayLoseKeysSoon() &&
 		!willLoseKeys(c.cfg.PeerID) {
 		// This peer keeps its keys. It asks no other, because one may be slow to answer.
 		return ""
@@ -85,11 +85,11 @@ func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, willLo
 	for _, h := range holders {
 		switch {
 		// This peer keeps its keys, and refills the Keepers.
-		case !willLoseKeys(h.ID) && h.ShareSet == set && h.ID != c.cfg.PeerID:
+		case !willLoseKeys(h.ID) && h.ShareSetID == set && h.ID != c.cfg.PeerID:
 			return ""
 		// A peer that leaves may not report its share set, and a peer that is cut off may still
 		// have its keys.
-		case willLoseKeys(h.ID) && (h.ShareSet != "" || h.IsServing || h.IsUnreachable):
+		case willLoseKeys(h.ID) && (h.ShareSetID != "" || h.IsServing || h.IsUnreachable):
 			drops = true
 		}
 	}
@@ -97,19 +97,20 @@ func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, willLo
 		return ""
 	}
 	proven := c.collectShareProofs(ctx, holders, st.CommittedShareSet.ID)
-	if proven.Good >= st.CommittedShareSet.Threshold {
+	if proven.ProvenShareCount >= st.CommittedShareSet.Threshold {
 		return ""
 	}
 	return fmt.Sprintf("no peer would stay unsealed, and the cluster could not be unsealed again: "+
 		"%d of %d Keepers prove their shares now and %d are needed (%s), "+
-		"and no recovery shares of the current share set were written", proven.Good, st.CommittedShareSet.Shares,
-		st.CommittedShareSet.Threshold, proven.Faults)
+		"and no recovery shares of the current share set were written", proven.ProvenShareCount,
+		st.CommittedShareSet.ShareCount,
+		st.CommittedShareSet.Threshold, proven.KeeperFaults)
 }
 
 // shareProofSummary is the result of asking the Keepers to prove their shares.
 type shareProofSummary struct {
-	Good   int    `json:"good"`
-	Faults string `json:"others"` // faults of the other Keepers
+	ProvenShareCount int    `json:"good"`
+	KeeperFaults     string `json:"others"` // faults of the other Keepers
 }
 
 const rpcProveShares = "custody.prove"
@@ -125,7 +126,7 @@ func (c *Manager) collectShareProofs(
 	}
 	for _, h := range holders {
 		// A peer that leaves does not report its share set, but can still verify proofs.
-		hasKeys := h.ShareSet == hex.EncodeToString(shareSetID[:]) || h.ShareSet == "" && h.IsServing
+		hasKeys := h.ShareSetID == hex.EncodeToString(shareSetID[:]) || h.ShareSetID == "" && h.IsServing
 		if h.ID == c.cfg.PeerID || !hasKeys {
 			continue
 		}
@@ -134,15 +135,15 @@ func (c *Manager) collectShareProofs(
 			return p
 		}
 	}
-	return shareProofSummary{Faults: "no unsealed peer responded to verify the shares"}
+	return shareProofSummary{KeeperFaults: "no unsealed peer responded to verify the shares"}
 }
 
 func (c *Manager) handleProveShares(ctx context.Context, shareSetID [16]byte) (shareProofSummary, error) {
 	switch l, err := c.keeperMonitor.healthCheckNoOlderThan(ctx, c.now()); {
 	case err != nil:
-		return shareProofSummary{Faults: err.Error()}, nil
+		return shareProofSummary{KeeperFaults: err.Error()}, nil
 	case !l.canVerifyProofs() || l.shareSet.ID != shareSetID:
-		return shareProofSummary{Faults: "the keys changed during the check"}, nil
+		return shareProofSummary{KeeperFaults: "the keys changed during the check"}, nil
 	default:
 		return shareProofSummary{seal.CountHealthyKeepers(l.reports), seal.DescribeKeeperFaults(l.reports)}, nil
 	}
@@ -154,7 +155,7 @@ func (c *Manager) WarnIfLastUnsealed(ctx context.Context) {
 	if _, ok := c.seal.ShareSetInUse(); !ok {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
+	ctx, cancel := context.WithTimeout(ctx, loopStepTimeout)
 	defer cancel()
 	if lost := c.describeKeyLossRisk(ctx, replica.SealState(c.replica.View()), func(id string) bool {
 		return id == c.cfg.PeerID

@@ -24,7 +24,10 @@ func writeRecovery(t *testing.T, c *nodetest.Cluster) {
 		t.Fatal(err)
 	}
 	cl := c.Client(nodetest.RolePath("recover"))
-	files, err := cl.Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+	files, err := cl.Recover(ctx, types.RecoverRequest{
+		Recipients:        []string{key.Recipient().String()},
+		AllowSingleHolder: true,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -32,7 +35,7 @@ func writeRecovery(t *testing.T, c *nodetest.Cluster) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := cl.RecoveryWritten(ctx, fmt.Sprintf("%x", file.ShareSetID)); err != nil {
+	if err := cl.ConfirmRecoverySharesWritten(ctx, fmt.Sprintf("%x", file.ShareSetID)); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -109,7 +112,7 @@ func TestClusterProtectsLastCopyOfKeys(t *testing.T) {
 func TestKeysOfLeavingPeersCountAsLast(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.API.DrainGrace = 0
+		cfg.API.DrainGracePeriod = 0
 	}})
 	su := c.Client(nodetest.RolePath("superuser"))
 	c.StopKeeper(0)
@@ -183,7 +186,7 @@ func TestRekeyRequiresNewRecoveryShares(t *testing.T) {
 	if !nodetest.HasAlarm(t, su, "recovery-missing") {
 		t.Error("shares from before a rekey count for the set after it")
 	}
-	if err := c.Client(nodetest.RolePath("recover")).RecoveryWritten(ctx,
+	if err := c.Client(nodetest.RolePath("recover")).ConfirmRecoverySharesWritten(ctx,
 		old); nodetest.ErrorReason(err) != "superseded" {
 		t.Error(err)
 	}

@@ -24,14 +24,14 @@ func (l raftSealStateLog) State(ctx context.Context) (seal.State, error) {
 	return replica.SealState(view), nil
 }
 
-// shareSetPinnedLog is a ledger that refuses states in which another share set is committed. A rotation uses it,
+// shareSetPinnedStateLog is a ledger that refuses states in which another share set is committed. A rotation uses it,
 // because its check of the members holds for one set alone.
-type shareSetPinnedLog struct {
+type shareSetPinnedStateLog struct {
 	raftSealStateLog
 	shareSetID []byte
 }
 
-func (l shareSetPinnedLog) State(ctx context.Context) (seal.State, error) {
+func (l shareSetPinnedStateLog) State(ctx context.Context) (seal.State, error) {
 	st, err := l.raftSealStateLog.State(ctx)
 	if err == nil && st.CommittedShareSet != nil && !bytes.Equal(st.CommittedShareSet.ID[:], l.shareSetID) {
 		return seal.State{}, seal.ErrStaleSealState
@@ -44,11 +44,11 @@ func (l raftSealStateLog) BeginShareSet(
 ) error {
 	pb := &fsmpb.ShareSet{
 		Id:        set.ID[:],
-		Shares:    uint32(set.Shares),
+		Shares:    uint32(set.ShareCount),
 		Threshold: uint32(set.Threshold),
-		Keepers:   set.Keepers,
+		Keepers:   set.KeeperNames,
 	}
-	for _, f := range set.Fingerprints {
+	for _, f := range set.ShareFingerprints {
 		pb.Fingerprints = append(pb.Fingerprints, f[:])
 	}
 	return l.propose(ctx, &fsmpb.Command{
@@ -60,8 +60,8 @@ func (l raftSealStateLog) BeginShareSet(
 func (l raftSealStateLog) CommitShareSet(ctx context.Context, c seal.ShareSetCommit, generation uint64) error {
 	commit := &fsmpb.CommitShareSet{
 		Id:          c.Set[:],
-		Keyring:     c.Keyring,
-		Epochs:      replica.EpochsToProto(c.Epochs),
+		Keyring:     c.EncryptedKeyring,
+		Epochs:      replica.EpochsToProto(c.CurrentEpochs),
 		Incarnation: c.Incarnation,
 	}
 	return l.propose(ctx, &fsmpb.Command{
@@ -96,7 +96,7 @@ func (l raftSealStateLog) ReplaceKeyring(
 	case result.Code == fsmpb.Code_CONFLICT && len(result.GetCurrent().GetPendingSet()) > 0:
 		return seal.ErrShareSetPending
 	}
-	return resultError(result)
+	return sealErrorFromResult(result)
 }
 
 func (l raftSealStateLog) propose(ctx context.Context, command *fsmpb.Command) error {
@@ -104,11 +104,11 @@ func (l raftSealStateLog) propose(ctx context.Context, command *fsmpb.Command) e
 	if err != nil {
 		return err
 	}
-	return resultError(result)
+	return sealErrorFromResult(result)
 }
 
-// resultError returns the error of package seal for a result.
-func resultError(result *fsmpb.Result) error {
+// sealErrorFromResult returns the error of package seal for a result.
+func sealErrorFromResult(result *fsmpb.Result) error {
 	switch result.Code {
 	case fsmpb.Code_OK:
 		return nil

@@ -60,24 +60,24 @@ func (c *Manager) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 		return answer, err
 	}
 	held := make(map[string]int)
-	for i := range st.CommittedShareSet.Shares {
+	for i := range st.CommittedShareSet.ShareCount {
 		held[recipients[i%len(recipients)]]++
 	}
 	for _, n := range held {
-		if n >= st.CommittedShareSet.Threshold && st.CommittedShareSet.Threshold > 1 && !q.OneHolder {
+		if n >= st.CommittedShareSet.Threshold && st.CommittedShareSet.Threshold > 1 && !q.AllowSingleHolder {
 			return answer, &secret.Error{
 				Code:    secret.CodeInvalid,
 				Subject: "recipients",
 				Reason:  "one_holder",
 				Message: fmt.Sprintf("one recipient would hold %d of %d shares, and %d are enough for the root key; "+
-					"add more recipients, or allow one holder (--one-holder)", n, st.CommittedShareSet.Shares,
+					"add more recipients, or allow one holder (--one-holder)", n, st.CommittedShareSet.ShareCount,
 					st.CommittedShareSet.Threshold),
 			}
 		}
 	}
-	if len(recipients) > st.CommittedShareSet.Shares {
+	if len(recipients) > st.CommittedShareSet.ShareCount {
 		return answer, secret.Invalid("recipients",
-			fmt.Sprintf("there are more recipients than the %d shares", st.CommittedShareSet.Shares))
+			fmt.Sprintf("there are more recipients than the %d shares", st.CommittedShareSet.ShareCount))
 	}
 	shares, err := c.seal.RecoveryShares(st)
 	if err != nil {
@@ -89,12 +89,12 @@ func (c *Manager) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 			Cluster:    st.Cluster,
 			ShareSetID: st.CommittedShareSet.ID,
 			ShareIndex: shares[i].Index,
-			ShareCount: st.CommittedShareSet.Shares,
+			ShareCount: st.CommittedShareSet.ShareCount,
 			Threshold:  st.CommittedShareSet.Threshold,
 			Created:    c.now(),
 		}
 		recipient := to[i%len(to)]
-		content, writeErr := recoveryfile.Write(h, shares[i].Bytes[:], recipient)
+		content, writeErr := recoveryfile.Encode(h, shares[i].Bytes[:], recipient)
 		shares[i].Wipe()
 		err = errors.Join(err, writeErr)
 		answer.Files[i] = types.RecoveryFile{
@@ -195,7 +195,11 @@ func (c *Manager) CollectColdStartShare(
 	if err != nil {
 		return types.SubmitShareResponse{}, TranslateShareError(err)
 	}
-	return types.SubmitShareResponse{Collected: p.Collected, Remaining: p.Remaining, Submitted: p.SubmittedIndexes}, nil
+	return types.SubmitShareResponse{
+		Collected: p.CollectedShares,
+		Remaining: p.MissingShares,
+		Submitted: p.SubmittedIndexes,
+	}, nil
 }
 
 // handleSubmitShare collects shares on the leader. The share that completes the threshold unseals the
@@ -211,7 +215,7 @@ func (c *Manager) handleSubmitShare(
 	switch {
 	case !c.seal.IsSealed():
 		return answer, invalidShareError("not_sealed", "the cluster is unsealed; there is nothing to restore")
-	case c.peerSealed.Load():
+	case c.isPeerSealedByOperator.Load():
 		return answer, invalidShareError("leader_sealed",
 			"an operator sealed the leader, which collects the shares: run 'spikectl operator unseal --peer "+
 				c.cfg.PeerID+"', or move leadership with 'spikectl cluster transfer'")
@@ -221,7 +225,7 @@ func (c *Manager) handleSubmitShare(
 	}
 	// The seal or the leader changed in the meantime. This share may have come after the others
 	// were dropped.
-	if c.peerSealed.Load() || c.replica.View().Seal().Sealed || !c.replica.IsLeader() {
+	if c.isPeerSealedByOperator.Load() || c.replica.View().Seal().Sealed || !c.replica.IsLeader() {
 		c.shareCollector.Close()
 		return types.SubmitShareResponse{}, invalidShareError("sealed_or_deposed",
 			"the cluster or its leader was sealed, or the leader changed, during this request; "+
@@ -254,7 +258,7 @@ const rpcTriggerUnseal = "custody.wake"
 func (c *Manager) triggerUnsealOnPeers() {
 	for _, id := range c.cfg.Peers.OtherPeerIDs() {
 		go func() {
-			ctx, cancel := c.stepContext()
+			ctx, cancel := c.loopStepContext()
 			defer cancel()
 			_, _ = rpc.Call[struct{}, struct{}](ctx, c.cfg.Transport, id, rpcTriggerUnseal, struct{}{})
 		}()

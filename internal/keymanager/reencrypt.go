@@ -20,11 +20,11 @@ import (
 
 const (
 	// A batch is one entry of the log. Its size changes within these bounds, so that an entry takes
-	// about targetBatchTime. Then no client's write waits long behind it.
-	targetBatchTime = 10 * time.Millisecond
-	minBatchRecords = 64
-	maxBatchRecords = fsm.MaxReencryptRecords
-	maxBatchBytes   = 256 << 10
+	// about targetReencryptBatchDuration. Then no client's write waits long behind it.
+	targetReencryptBatchDuration = 10 * time.Millisecond
+	minReencryptBatchRecords     = 64
+	maxReencryptBatchRecords     = fsm.MaxRecordsPerReseal
+	maxReencryptBatchBytes       = 256 << 10
 )
 
 var errNotLeader = errors.New("this peer is no longer the leader")
@@ -43,7 +43,7 @@ func (c *Manager) reencryptStaleRecords() error {
 		return slices.ContainsFunc(retired, func(id []byte) bool { return bytes.Equal(id, epoch) })
 	}
 	view := c.replica.View() // read after the keys, so it includes the entry that retired them
-	b := reencryptBatch{manager: c, sealGeneration: view.Seal().Generation, maxRecords: 2 * minBatchRecords}
+	b := reencryptBatch{manager: c, sealGeneration: view.Seal().Generation, maxRecords: 2 * minReencryptBatchRecords}
 	for s := range view.Secrets() {
 		if stale(s.Custom) {
 			if err := b.addSecretCiphertext(s, replica.KindCustomMetadata, 0, s.Custom); err != nil {
@@ -67,19 +67,19 @@ func (c *Manager) reencryptStaleRecords() error {
 	}
 	switch {
 	// Some were found, so the next call looks again for records that changed in the meantime.
-	case b.staleCount > 0:
+	case b.totalStaleRecords > 0:
 		if err := b.flush(); err != nil {
 			return err
 		}
 		if b.reencryptedCount > 0 {
 			c.log.Info("re-encrypted records with the current data key",
-				"records", b.reencryptedCount, "found", b.staleCount, "damaged", b.damagedCount)
+				"records", b.reencryptedCount, "found", b.totalStaleRecords, "damaged", b.damagedCount)
 		}
 		return nil
 	case !c.replica.IsLeader():
 		return errNotLeader
 	}
-	ctx, cancel := c.stepContext()
+	ctx, cancel := c.loopStepContext()
 	defer cancel()
 	var ids []string
 	for _, id := range retired {
@@ -99,15 +99,15 @@ type reencryptBatch struct {
 	manager *Manager
 	// sealGeneration is that of the seal in the view that reseal reads. A restore in the meantime
 	// changes it, because it may bring other records with the same revisions.
-	sealGeneration   uint64
-	dataKeyEpoch     []byte // data key of the ciphertexts in op, or an older one
-	reencryptOp      *fsmpb.Reseal
-	maxRecords       int // current limit of records in the batch
-	recordCount      int
-	sizeBytes        int
-	staleCount       int // stale records in all batches
-	reencryptedCount int // replaced records in all batches
-	damagedCount     int // damaged records in all batches, which keep their key from being archived
+	sealGeneration    uint64
+	dataKeyEpoch      []byte // data key of the ciphertexts in op, or an older one
+	reencryptOp       *fsmpb.Reseal
+	maxRecords        int // current limit of records in the batch
+	recordCount       int
+	sizeBytes         int
+	totalStaleRecords int // stale records in all batches
+	reencryptedCount  int // replaced records in all batches
+	damagedCount      int // damaged records in all batches, which keep their key from being archived
 }
 
 // addSecretCiphertext adds a value of a secret, or with version 0 its custom metadata.
@@ -139,8 +139,8 @@ func (b *reencryptBatch) addPolicy(p *fsmpb.Policy) error {
 func (b *reencryptBatch) reencrypt(
 	kind replica.RecordKind, token fsm.LookupToken, version uint64, oldCiphertext []byte,
 ) ([]byte, error) {
-	b.staleCount++
-	if b.recordCount >= b.maxRecords || b.sizeBytes+len(oldCiphertext) > maxBatchBytes && b.recordCount > 0 {
+	b.totalStaleRecords++
+	if b.recordCount >= b.maxRecords || b.sizeBytes+len(oldCiphertext) > maxReencryptBatchBytes && b.recordCount > 0 {
 		if err := b.flush(); err != nil {
 			return nil, err
 		}
@@ -180,7 +180,7 @@ func (b *reencryptBatch) flush() error {
 	if !b.manager.replica.IsLeader() {
 		return errNotLeader
 	}
-	ctx, cancel := b.manager.stepContext()
+	ctx, cancel := b.manager.loopStepContext()
 	defer cancel()
 	began := time.Now()
 	failpoint.Hit(failpoint.BeforeReencryptCommit)
@@ -199,10 +199,10 @@ func (b *reencryptBatch) flush() error {
 	b.reencryptOp, b.recordCount, b.sizeBytes = nil, 0, 0
 	took := time.Since(began)
 	switch {
-	case took < targetBatchTime:
-		b.maxRecords = min(b.maxRecords*2, maxBatchRecords)
-	case took > 2*targetBatchTime:
-		b.maxRecords = max(b.maxRecords/2, minBatchRecords)
+	case took < targetReencryptBatchDuration:
+		b.maxRecords = min(b.maxRecords*2, maxReencryptBatchRecords)
+	case took > 2*targetReencryptBatchDuration:
+		b.maxRecords = max(b.maxRecords/2, minReencryptBatchRecords)
 	}
 	if !wait.Sleep(b.manager.ctx, took) {
 		return context.Canceled

@@ -15,7 +15,7 @@ import (
 const keeperCheckInterval = 2 * time.Second
 
 // runKeeperRefill keeps the Keepers supplied with their shares, and tells them the members of the cluster.
-// It does both every KeeperRefillInterval, and at once when a check finds a Keeper without its share or
+// It does both every ShareRefillInterval, and at once when a check finds a Keeper without its share or
 // without the current members.
 //
 // A refill needs the committed root key. Normally the leader does it. If the leader lacks that key, for
@@ -28,7 +28,7 @@ func (c *Manager) runKeeperRefill() {
 		st := replica.SealState(c.replica.View())
 		set, hasKeys := c.seal.ShareSetInUse()
 		canRefill := hasKeys && !st.Sealed && st.CommittedShareSet != nil && set == st.CommittedShareSet.ID
-		if st.CommittedShareSet == nil || !c.replica.IsLeader() && !(canRefill && c.isLeaderMissingKey(set)) {
+		if st.CommittedShareSet == nil || !c.replica.IsLeader() && !(canRefill && c.isLeaderMissingRootKey(set)) {
 			c.updateAllowlistAlarm(nil) // another peer checks the Keepers
 			continue
 		}
@@ -40,7 +40,7 @@ func (c *Manager) runKeeperRefill() {
 				c.keeperMonitor.setLastRefillCheck(l)
 			}
 			isRefillable := func(r seal.KeeperReport) bool { return r.Health.NeedsRefill() }
-			isDue := c.now().Sub(last) >= c.cfg.KeeperRefillInterval || slices.ContainsFunc(l.reports, isRefillable)
+			isDue := c.now().Sub(last) >= c.cfg.ShareRefillInterval || slices.ContainsFunc(l.reports, isRefillable)
 			switch {
 			case canRefill && (isDue || len(differences) > 0):
 				last = c.now()
@@ -57,7 +57,7 @@ func (c *Manager) runKeeperRefill() {
 
 // sendAllowlistToKeepers sends the Keepers the current members, without a key.
 func (c *Manager) sendAllowlistToKeepers() error {
-	ctx, cancel := c.stepContext()
+	ctx, cancel := c.loopStepContext()
 	defer cancel()
 	st, err := c.sealStateLog().State(ctx)
 	if err == nil {
@@ -69,7 +69,7 @@ func (c *Manager) sendAllowlistToKeepers() error {
 // refillKeepers gives the Keepers that need it their shares. It uses the newest state, because an older
 // one may have a share set that is no longer the cluster's.
 func (c *Manager) refillKeepers() error {
-	ctx, cancel := c.stepContext()
+	ctx, cancel := c.loopStepContext()
 	defer cancel()
 	st, err := c.sealStateLog().State(ctx)
 	if err != nil {
@@ -79,10 +79,10 @@ func (c *Manager) refillKeepers() error {
 		return nil
 	}
 	l := &keeperHealthCheck{
-		startedAt:     c.now(),
-		done:          make(chan struct{}),
-		shareSet:      *st.CommittedShareSet,
-		shareSetInUse: st.CommittedShareSet.ID,
+		startedAt:          c.now(),
+		done:               make(chan struct{}),
+		shareSet:           *st.CommittedShareSet,
+		unsealedShareSetID: st.CommittedShareSet.ID,
 	}
 	if l.reports, l.err = c.seal.RefillKeepers(ctx, st, c.keeperMonitor.asSealKeepers()); l.err != nil {
 		return l.err
@@ -90,15 +90,15 @@ func (c *Manager) refillKeepers() error {
 	c.keeperMonitor.recordCheck(l)
 	c.keeperMonitor.setLastRefillCheck(l)
 	for _, r := range l.reports {
-		if r.Refilled {
+		if r.ShareRefilled {
 			c.log.Info("restored a Keeper's share", "keeper", r.Name)
 		}
 	}
 	return nil
 }
 
-// isLeaderMissingKey reports whether the leader does not have the root key of the share set.
-func (c *Manager) isLeaderMissingKey(shareSetID [16]byte) bool {
+// isLeaderMissingRootKey reports whether the leader does not have the root key of the share set.
+func (c *Manager) isLeaderMissingRootKey(shareSetID [16]byte) bool {
 	leader, known := c.cfg.Peers.LeaderKeyStatus()
-	return known && leader.ShareSet != hex.EncodeToString(shareSetID[:])
+	return known && leader.ShareSetID != hex.EncodeToString(shareSetID[:])
 }

@@ -32,7 +32,7 @@ func (m *fakeKeeper) replaceSettle(instead func() (keeper.PeerAllowlist, error))
 }
 
 // A Keeper that missed a change of the members learns it with a later check. It does not have to wait
-// for KeeperRefillInterval, which is an hour here.
+// for ShareRefillInterval, which is an hour here.
 func TestKeepersLearnMissedMembers(t *testing.T) {
 	t.Parallel()
 	t.Run("the Keeper was cut off", func(t *testing.T) {

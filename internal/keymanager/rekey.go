@@ -51,10 +51,10 @@ func (c *Manager) Rekey(ctx context.Context, r types.RekeyRequest) error {
 		ID:          id,
 		Incarnation: c.cfg.Incarnation(),
 		SplitOptions: seal.SplitOptions{
-			Keepers:          keepers,
-			ShareCount:       r.Shares,
-			Threshold:        r.Threshold,
-			AllowSingleShare: r.AllowSingleShare,
+			Keepers:             keepers,
+			ShareCount:          r.Shares,
+			Threshold:           r.Threshold,
+			AllowThresholdOfOne: r.AllowSingleShare,
 		},
 	})
 	if err != nil {
@@ -121,7 +121,7 @@ func (c *Manager) checkPeersKnowKeepers(keepers []seal.Keeper, force bool) error
 		return &secret.Error{Code: secret.CodeConflict, Subject: "keepers", Message: message, Reason: reason}
 	}
 	for _, p := range c.cfg.Peers.KeyStatuses() {
-		if p.IsUnreachable || p.IsForming {
+		if p.IsUnreachable || p.IsClusterForming {
 			if !force {
 				return conflict("peer_unreachable",
 					p.ID+" did not report its Keepers; start it, or, if it is permanently lost, remove it or pass "+
@@ -130,7 +130,7 @@ func (c *Manager) checkPeersKnowKeepers(keepers []seal.Keeper, force bool) error
 			continue
 		}
 		for _, k := range keepers {
-			if !slices.Contains(p.Keepers, k.Name()) {
+			if !slices.Contains(p.KnownKeeperNames, k.Name()) {
 				return conflict("keeper_unknown",
 					fmt.Sprintf("peer %s has no Keeper %q configured; add it to that peer's --keepers, restart the "+
 						"peer, and retry", p.ID, k.Name()))

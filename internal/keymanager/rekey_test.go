@@ -251,7 +251,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 				return fmt.Errorf("%s: sealed %v, set %s, %s", p.ID, p.Sealed, p.ShareSet, p.Reason)
 			}
 		}
-		if !keys.Inherited {
+		if !keys.HasKeysFromOldRoot {
 			t.Fatal("rotated from under it")
 		}
 		return nil
@@ -259,7 +259,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 	if err := c.Node(c.WaitLeader()).RotateInherited(time.Now()); err != nil { // check now, not at the next interval
 		t.Fatal(err)
 	}
-	if keys, err := su.Keys(ctx); err != nil || !keys.Inherited {
+	if keys, err := su.Keys(ctx); err != nil || !keys.HasKeysFromOldRoot {
 		t.Fatal("rotated from under it: ", err)
 	}
 	var e *secret.Error
@@ -325,7 +325,7 @@ func TestSlowRekeyInterrupted(t *testing.T) {
 		go func() { outcome <- slow.Rekey(ctx, types.RekeyRequest{}) }()
 		nodetest.Eventually(t, "a rekey under way", func() error {
 			keys, err := su.Keys(ctx)
-			if err == nil && keys.Pending == nil {
+			if err == nil && keys.PendingShareSet == nil {
 				err = errors.New("none is pending")
 			}
 			return err
@@ -347,7 +347,8 @@ func TestSlowRekeyInterrupted(t *testing.T) {
 		c.WaitReady()
 		nodetest.Eventually(t, "nothing has changed", func() error {
 			keys, err := su.Keys(ctx)
-			if err == nil && (keys.Pending != nil || keys.Inherited || keys.ShareSet.ID != before.ShareSet.ID) {
+			if err == nil &&
+				(keys.PendingShareSet != nil || keys.HasKeysFromOldRoot || keys.ShareSet.ID != before.ShareSet.ID) {
 				t.Fatalf("%+v", keys)
 			}
 			return err
@@ -376,7 +377,7 @@ func TestSlowRekeyRefusals(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 		now, err := su.Keys(ctx)
-		if err != nil || now.Pending != nil || now.ShareSet.ID != keys.ShareSet.ID || now.Inherited {
+		if err != nil || now.PendingShareSet != nil || now.ShareSet.ID != keys.ShareSet.ID || now.HasKeysFromOldRoot {
 			t.Errorf("%s: something changed: %+v, %v", name, now, err)
 		}
 	}
@@ -417,7 +418,8 @@ func TestSlowRekeyRefusals(t *testing.T) {
 	name := fmt.Sprintf("nexus-%d", other+1)
 	refused("a peer is down", secret.CodeConflict, "peer_unreachable", name, three)
 	c.Configure(other, func(cfg *node.Config) {
-		cfg.Keys.Keepers = cfg.Keys.Keepers[:strings.LastIndex(cfg.Keys.Keepers, ",keeper-4")]
+		cfg.KeyManager.KeeperURLs = cfg.KeyManager.KeeperURLs[:strings.LastIndex(cfg.KeyManager.KeeperURLs,
+			",keeper-4")]
 	})
 	c.Start(other)
 	c.WaitReady()
@@ -482,10 +484,10 @@ func TestSlowRekeyAfterRecovery(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, _, err := node.Recover(ctx, node.RecoverOptions{
-		DataDir: c.DataDir(leader),
-		Address: address,
-		Force:   true,
+	if _, _, err := node.RecoverAsSolePeer(ctx, node.RecoverOptions{
+		DataDir:          c.DataDir(leader),
+		AdvertiseAddress: address,
+		Force:            true,
 	}); err != nil {
 		t.Fatal(err)
 	}

@@ -64,7 +64,7 @@ func (c *Manager) canUnsealWithoutPeers(ctx context.Context, st seal.State) bool
 	ctx, cancel := context.WithTimeout(ctx, removalAnnounceTimeout)
 	defer cancel()
 	proven, _ := c.handleProveShares(ctx, st.CommittedShareSet.ID)
-	return proven.Good >= st.CommittedShareSet.Threshold
+	return proven.ProvenShareCount >= st.CommittedShareSet.Threshold
 }
 
 // peerRemovalAnnouncement tells a member that it is about to be removed.

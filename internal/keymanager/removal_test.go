@@ -18,7 +18,7 @@ func TestTwoRemovalsAtOnce(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: keys.ShareSet.ID})
+	p.setMembers(keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSetID: keys.ShareSet.ID})
 	for _, k := range p.world.keepers {
 		k.down.Store(true)
 	}

@@ -15,16 +15,17 @@ import (
 // AlarmAllowlistMismatch is on while a Keeper keeps another roster than the members of the cluster.
 const AlarmAllowlistMismatch = "keeper-roster"
 
-// allowlistMismatchThreshold is the number of consecutive checks that must find the same difference before it is an
+// allowlistMismatchesBeforeAlarm is the number of consecutive checks that must find the same difference before it is an
 // alarm. The first check after a change of the members always finds one, and the refill after it ends that.
-const allowlistMismatchThreshold = 3
+const allowlistMismatchesBeforeAlarm = 3
 
 // peerAllowlistAlarm has the state of AlarmAllowlistMismatch.
 type peerAllowlistAlarm struct {
-	mu             sync.Mutex     // guards the fields below
-	mismatchCounts map[string]int // number of consecutive checks that found a difference, by its description
-	detail         string         // empty while the alarm is off
-	raisedAt       time.Time
+	mu sync.Mutex // guards the fields below
+	// number of consecutive checks that found a difference, by its description
+	consecutiveChecksByMismatch map[string]int
+	detail                      string // empty while the alarm is off
+	raisedAt                    time.Time
 }
 
 // compareKeeperAllowlists describes each share of the cluster whose roster differs from the members, at the
@@ -52,11 +53,11 @@ func (c *Manager) updateAllowlistAlarm(differences []string) {
 	defer a.mu.Unlock()
 	checks := make(map[string]int, len(differences))
 	for _, d := range differences {
-		checks[d] = a.mismatchCounts[d] + 1
+		checks[d] = a.consecutiveChecksByMismatch[d] + 1
 	}
-	a.mismatchCounts = checks
+	a.consecutiveChecksByMismatch = checks
 	lasting := slices.DeleteFunc(slices.Sorted(maps.Keys(checks)), func(d string) bool {
-		return checks[d] < allowlistMismatchThreshold
+		return checks[d] < allowlistMismatchesBeforeAlarm
 	})
 	was := a.detail
 	if a.detail = ""; len(lasting) > 0 {

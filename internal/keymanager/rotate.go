@@ -18,13 +18,13 @@ const (
 	rotationCheckInterval = time.Second
 	// keyAgeCheckInterval is the time between two checks of the age of the keys.
 	keyAgeCheckInterval = time.Minute
-	// inheritedKeyGracePeriod bounds the time for which keys of the previous root key stay in use because some
+	// maxInheritedKeyRotationDelay bounds the time for which keys of the previous root key stay in use because some
 	// peer lacks the new root key. Then the leader rotates the keys, and that peer is sealed until
 	// it gets the new root key.
-	inheritedKeyGracePeriod = 10 * time.Minute
-	// unreachableGracePeriod is how long that rotation waits for a member that does not answer. The member may
+	maxInheritedKeyRotationDelay = 10 * time.Minute
+	// unreachablePeerRotationDelay is how long that rotation waits for a member that does not answer. The member may
 	// only be slow, and still serve with the previous root key.
-	unreachableGracePeriod = 5 * time.Second
+	unreachablePeerRotationDelay = 5 * time.Second
 )
 
 // runKeyRotation does two things while this peer leads. It rotates keys that are too old, and it
@@ -32,19 +32,19 @@ const (
 // leader continues where the previous one stopped. Failed steps are retried.
 func (c *Manager) runKeyRotation() {
 	var looked time.Time
-	var inherited InheritedKeyWait
+	var inherited InheritedKeyRotationWait
 	var set []byte
 	for wait.Sleep(c.ctx, rotationCheckInterval) {
 		if id := c.replica.View().Seal().GetCommitted().GetId(); !bytes.Equal(id, set) {
-			set, inherited = id, InheritedKeyWait{} // each rekey has a wait of its own
+			set, inherited = id, InheritedKeyRotationWait{} // each rekey has a wait of its own
 		}
 		if !c.replica.IsLeader() || c.store.Sealed() {
-			inherited.lastLaggingAt = c.now() // this peer does not ask the others now
+			inherited.oldRootKeyLastUsedAt = c.now() // this peer does not ask the others now
 			continue
 		}
 		if c.cfg.KeyMaxAge > 0 && time.Since(looked) >= keyAgeCheckInterval {
 			looked = time.Now()
-			if err := c.rotateOldKeys(); err != nil {
+			if err := c.rotateOldKeysByQuorumTime(); err != nil {
 				c.log.Warn("failed to rotate keys older than --key-max-age; retrying", "error", err)
 			}
 		}
@@ -60,17 +60,17 @@ func (c *Manager) runKeyRotation() {
 // rotationRequestID is the request id of this package's own actions in the audit log.
 const rotationRequestID = "key-rotation"
 
-// rotateOldKeys rotates the keys that are too old by the time that a majority confirms.
-func (c *Manager) rotateOldKeys() error {
+// rotateOldKeysByQuorumTime rotates the keys that are too old by the time that a majority confirms.
+func (c *Manager) rotateOldKeysByQuorumTime() error {
 	now, err := c.cfg.QuorumTime(c.ctx)
 	if err != nil {
 		return err
 	}
-	return c.RotateByAge(now)
+	return c.RotateKeysPastMaxAge(now)
 }
 
-// RotateByAge rotates the keys that are older than KeyMaxAge.
-func (c *Manager) RotateByAge(now time.Time) error {
+// RotateKeysPastMaxAge rotates the keys that are older than KeyMaxAge.
+func (c *Manager) RotateKeysPastMaxAge(now time.Time) error {
 	epochs, err := c.seal.Epochs(replica.SealState(c.replica.View()))
 	if err != nil {
 		return err
@@ -85,48 +85,48 @@ func (c *Manager) RotateByAge(now time.Time) error {
 	if len(old) == 0 {
 		return nil
 	}
-	ctx, cancel := c.stepContext()
+	ctx, cancel := c.loopStepContext()
 	defer cancel()
 	return c.store.RunSystemOp(rotationRequestID, "key.rotate", "setting key-max-age", strings.Join(old, " "),
 		func() error { return c.RotateKeys(ctx, types.RotateRequest{Purposes: old}) })
 }
 
-// InheritedKeyWait is what RotateInheritedKeys remembers between its calls.
-type InheritedKeyWait struct {
-	Since         time.Time // when the wait began; zero while there is none
-	lastLaggingAt time.Time // the latest time at which a peer may have served with the previous root key
+// InheritedKeyRotationWait is what RotateInheritedKeys remembers between its calls.
+type InheritedKeyRotationWait struct {
+	Since                time.Time // when the wait began; zero while there is none
+	oldRootKeyLastUsedAt time.Time // the latest time at which a peer may have served with the previous root key
 }
 
 // RotateInheritedKeys rotates the keys that were created under the previous root key, because holders
 // of old shares and an old disk may have them. First it waits until every serving peer uses the new
-// root key, so that the rotation seals no peer. It waits at most inheritedKeyGracePeriod.
+// root key, so that the rotation seals no peer. It waits at most maxInheritedKeyRotationDelay.
 //
 // It waits longer in two cases:
 //
 //   - No voter has the new root key. A leader that sealed itself would have no successor.
 //   - The Keepers could not unseal the cluster again. Then the few peers with the new root key are
 //     the last copies.
-func (c *Manager) RotateInheritedKeys(w *InheritedKeyWait) error {
+func (c *Manager) RotateInheritedKeys(w *InheritedKeyRotationWait) error {
 	state := c.replica.View().Seal()
 	set, ok := c.seal.ShareSetInUse()
 	behind := ok && !bytes.Equal(set[:], state.GetCommitted().GetId())
-	if !ok || !behind && !c.seal.HasInheritedKeys() || state.Pending != nil {
-		*w = InheritedKeyWait{}
+	if !ok || !behind && !c.seal.HasKeysFromPreviousRoot() || state.Pending != nil {
+		*w = InheritedKeyRotationWait{}
 		return nil
 	}
 	if w.Since.IsZero() {
-		*w = InheritedKeyWait{Since: c.now(), lastLaggingAt: c.now()}
+		*w = InheritedKeyRotationWait{Since: c.now(), oldRootKeyLastUsedAt: c.now()}
 	}
-	ctx, cancel := c.stepContext()
+	ctx, cancel := c.loopStepContext()
 	defer cancel()
 	late, ahead, silent := c.peersOnOldRootKey()
 	if len(late) > 0 {
-		w.lastLaggingAt = c.now()
+		w.oldRootKeyLastUsedAt = c.now()
 	}
 	switch waited := c.now().Sub(w.Since); {
-	case len(late) == 0 && silent && c.now().Sub(w.lastLaggingAt) < unreachableGracePeriod:
+	case len(late) == 0 && silent && c.now().Sub(w.oldRootKeyLastUsedAt) < unreachablePeerRotationDelay:
 		return nil
-	case (behind || len(late) > 0) && waited < inheritedKeyGracePeriod:
+	case (behind || len(late) > 0) && waited < maxInheritedKeyRotationDelay:
 		return nil
 	case behind && !ahead:
 		return nil
@@ -149,7 +149,8 @@ func (c *Manager) RotateInheritedKeys(w *InheritedKeyWait) error {
 	}
 	return c.store.RunSystemOp(rotationRequestID, "key.rotate", "rekey", strings.Join(names, " "),
 		func() error {
-			return replica.TranslateKeyringError(c.seal.RotateKeys(ctx, shareSetPinnedLog{c.sealStateLog(), set[:]},
+			return replica.TranslateKeyringError(c.seal.RotateKeys(ctx,
+				shareSetPinnedStateLog{c.sealStateLog(), set[:]},
 				seal.RotatablePurposes))
 		})
 }
@@ -162,7 +163,7 @@ func (c *Manager) peersOnOldRootKey() (peerIDs []string, voterHasNewKey, anyUnre
 		switch {
 		case h.IsUnreachable:
 			anyUnreachable = true
-		case h.IsServing && h.ShareSet != committed:
+		case h.IsServing && h.ShareSetID != committed:
 			peerIDs = append(peerIDs, h.ID)
 		case h.IsServing && h.IsVoter:
 			voterHasNewKey = true

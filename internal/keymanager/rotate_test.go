@@ -75,12 +75,12 @@ func TestRotationWaitsForUnreachableMember(t *testing.T) {
 			t.Helper()
 			p.setMembers(h)
 			time.Sleep(lasts) // on the test's own clock
-			if rotated := !p.seal.HasInheritedKeys(); rotated != wantRotated {
+			if rotated := !p.seal.HasKeysFromPreviousRoot(); rotated != wantRotated {
 				t.Fatalf("after %s of %+v, rotated: %t", lasts, h, rotated)
 			}
 		}
 		silent, late := keymanager.PeerKeyStatus{ID: "nexus-2", IsUnreachable: true},
-			keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: "previous"}
+			keymanager.PeerKeyStatus{ID: "nexus-2", IsServing: true, ShareSetID: "previous"}
 		rekey := func() {
 			p.setMembers(silent)
 			if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
@@ -110,7 +110,7 @@ func (p *testPeer) apply(command *fsmpb.Command) {
 func (p *testPeer) restore(previous *fsm.View) {
 	st := replica.SealState(p.world.log.machine.View())
 	id, basis := [16]byte{1}, replica.SealPrecondition(st.SealGeneration)
-	begin := previous.BeginRestore(id, id)
+	begin := previous.BeginRestoreCommand(id, id)
 	p.apply(&fsmpb.Command{Basis: basis, Op: &fsmpb.Command_BeginRestore{BeginRestore: begin}})
 	for chunk := range previous.RestoreChunks(id, 1<<16) {
 		p.apply(&fsmpb.Command{Op: &fsmpb.Command_RestoreChunk{RestoreChunk: chunk}})
@@ -119,7 +119,7 @@ func (p *testPeer) restore(previous *fsm.View) {
 	if err != nil {
 		p.t.Error(err)
 	}
-	replaces := sha256.Sum256(st.Keyring)
+	replaces := sha256.Sum256(st.EncryptedKeyring)
 	p.apply(&fsmpb.Command{Basis: basis, Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
 		Id: id[:], DataHash: begin.DataHash,
 		Keyring: &fsmpb.ReplaceKeyring{

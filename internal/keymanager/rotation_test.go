@@ -185,7 +185,7 @@ func TestLongRotationUnderLoad(t *testing.T) {
 func TestSlowRotationWhileAPeerIsAway(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{
-		Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 1 << 20 },
+		Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotAfterLogBytes = 1 << 20 },
 	})
 	su := c.Client(nodetest.RolePath("superuser"))
 	if _, err := su.Put(ctx, "a", map[string]string{"v": "1"}, nil); err != nil {
@@ -234,7 +234,7 @@ func TestSlowRotationRefusals(t *testing.T) {
 func TestRotationByAge(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{
-		Configure: func(_ int, cfg *node.Config) { cfg.Keys.MaxAge = time.Hour },
+		Configure: func(_ int, cfg *node.Config) { cfg.KeyManager.KeyMaxAge = time.Hour },
 	})
 	su := c.Client(nodetest.RolePath("superuser"))
 	list, _ := nodetest.KeyEpochs(t, su, "data")

@@ -34,7 +34,7 @@ type sealRequest struct {
 
 // CheckPeerNotSealed returns an error if an operator sealed this peer.
 func (c *Manager) CheckPeerNotSealed() error {
-	if c.peerSealed.Load() {
+	if c.isPeerSealedByOperator.Load() {
 		return c.peerSealedError()
 	}
 	return nil
@@ -103,12 +103,12 @@ func (c *Manager) handleSeal(ctx context.Context, call sealRequest) (done struct
 	c.peerSealMu.Lock()
 	defer c.peerSealMu.Unlock()
 	on := call.Sealed
-	if on == c.peerSealed.Load() {
+	if on == c.isPeerSealedByOperator.Load() {
 		return done, nil
 	}
 	if on && !call.Force {
-		c.leavingReasonCount.Add(1)
-		defer c.leavingReasonCount.Add(-1)
+		c.keyLossReasonCount.Add(1)
+		defer c.keyLossReasonCount.Add(-1)
 		st, err := c.sealStateLog().State(ctx)
 		if err != nil { // the peer may be cut off, so use the state that it has
 			st = replica.SealState(c.replica.View())
@@ -122,7 +122,7 @@ func (c *Manager) handleSeal(ctx context.Context, call sealRequest) (done struct
 		return done, secret.Errorf(secret.CodeUnavailable,
 			"the peer failed to save its seal state to disk; see its log")
 	}
-	c.peerSealed.Store(on)
+	c.isPeerSealedByOperator.Store(on)
 	if on {
 		c.dropKeys()
 	}
@@ -144,7 +144,7 @@ func setFileExists(name string, exists bool) error {
 func (c *Manager) loadPeerSealedFlag() error {
 	switch _, err := os.Lstat(filepath.Join(c.cfg.DataDir, peerSealedFileName)); {
 	case err == nil:
-		c.peerSealed.Store(true)
+		c.isPeerSealedByOperator.Store(true)
 	case !errors.Is(err, os.ErrNotExist):
 		return fmt.Errorf("failed to read the file that records an operator's seal of this peer: %w", err)
 	}

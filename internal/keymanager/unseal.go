@@ -22,9 +22,9 @@ func (c *Manager) dropKeys() {
 	c.store.Close()
 }
 
-// syncKeyring starts to use the keyring of the newest view, without any request to others. If the root
-// key does not open the keyring, syncKeyring drops the keys, and the peer asks the Keepers.
-func (c *Manager) syncKeyring() error {
+// reloadKeyringFromLocalView starts to use the keyring of the newest view, without any request to others. If the root
+// key does not open the keyring, reloadKeyringFromLocalView drops the keys, and the peer asks the Keepers.
+func (c *Manager) reloadKeyringFromLocalView() error {
 	c.keyringMu.Lock()
 	err := c.seal.ReloadKeyring(replica.SealState(c.replica.View()))
 	c.keyringMu.Unlock()
@@ -82,7 +82,7 @@ func (c *Manager) recordUnsealResult(err error) {
 
 // unseal returns nil if this peer has the keys that the state requires.
 func (c *Manager) unseal() error {
-	ctx, cancel := c.stepContext()
+	ctx, cancel := c.loopStepContext()
 	defer cancel()
 	if _, err := c.seal.UnsealFromLatestState(ctx, c.readSealStateForUnseal,
 		c.keeperMonitor.asSealKeepers()); err != nil {
@@ -107,14 +107,14 @@ func (c *Manager) readSealStateForUnseal(ctx context.Context) (seal.State, error
 
 // startServing opens the store after keys have arrived. The unsealing loop repeats it until it succeeds.
 func (c *Manager) startServing(ctx context.Context) error {
-	if err := c.syncKeyring(); err != nil { // the keyring may have changed while the keys were fetched
+	if err := c.reloadKeyringFromLocalView(); err != nil { // the keyring may have changed while the keys were fetched
 		return err
 	}
-	if err := c.cfg.BeforeServing(ctx); err != nil {
+	if err := c.cfg.BeforeStoreOpens(ctx); err != nil {
 		return err
 	}
 	was := c.store.Sealed()
-	if c.peerSealed.Load() { // an operator sealed this peer while the keys were fetched
+	if c.isPeerSealedByOperator.Load() { // an operator sealed this peer while the keys were fetched
 		c.dropKeys()
 		return c.peerSealedError()
 	}

@@ -19,9 +19,9 @@ func NewClient(
 	ctx context.Context, socket string, addresses []string, options ...func(*client.Config),
 ) (_ *client.Client, closeClient func(), err error) {
 	source, err := identity.Open(ctx, identity.Options{
-		Socket:  socket,
-		Timeout: 30 * time.Second,
-		Logger:  slog.New(slog.DiscardHandler),
+		WorkloadAPISocket: socket,
+		FirstSVIDTimeout:  30 * time.Second,
+		Logger:            slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		return nil, nil, err
@@ -49,9 +49,9 @@ func authorizePeer(id spiffeid.ID) error {
 	return nil
 }
 
-// Poll repeats check until it returns nil or ctx ends. After ctx has ended, Poll returns the last
-// error from before the end.
-func Poll(ctx context.Context, check func() error) error {
+// RetryUntilSuccess repeats check until it returns nil or ctx ends. After ctx has ended, RetryUntilSuccess returns the
+// last error from before the end.
+func RetryUntilSuccess(ctx context.Context, check func() error) error {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	var last error

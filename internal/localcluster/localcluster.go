@@ -37,7 +37,7 @@ type Options struct {
 	BinDir    string // directory with the programs nexus and keeper
 	// File that keeps the authority's key; "" for a new authority at each start.
 	CAFile  string
-	SVIDTTL time.Duration // lifetime of SVIDs; 0 selects devca.DefaultTTL
+	SVIDTTL time.Duration // lifetime of SVIDs; 0 selects devca.DefaultSVIDTTL
 }
 
 // Cluster holds the authority and the processes of a cluster.
@@ -63,9 +63,9 @@ func Open(ctx context.Context, o Options) (*Cluster, error) {
 		return nil, err
 	}
 	authority, err := devca.Serve(context.WithoutCancel(ctx), devca.Options{
-		Dir:         o.SocketDir,
+		SocketDir:   o.SocketDir,
 		TrustDomain: TrustDomain,
-		TTL:         o.SVIDTTL,
+		SVIDTTL:     o.SVIDTTL,
 		CAFile:      o.CAFile,
 		Logger:      slog.New(slog.NewTextHandler(log, nil)),
 	})

@@ -26,13 +26,13 @@ import (
 
 // connLimits limits the connections. Clients have no identity, so each may have all slots. A new
 // connection ends the least recently active one of the address with the most.
-var connLimits = connlimit.Limits{Total: 256, PerIdentity: 256}
+var connLimits = connlimit.Limits{MaxConns: 256, MaxConnsPerIdentity: 256}
 
 // Config says what a Server shows.
 type Config struct {
-	Live, Ready func() error // the text of an error is the answer
-	Collect     func(Sink)   // sends the metrics of one scrape
-	Logger      *slog.Logger
+	CheckLiveness, CheckReadiness func() error // the text of an error is the answer
+	Collect                       func(Sink)   // sends the metrics of one scrape
+	Logger                        *slog.Logger
 }
 
 // Server is the port of metrics and probes.
@@ -52,9 +52,9 @@ func Listen(address string, cfg Config) (*Server, error) {
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), collector(cfg.Collect))
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: 4}))
-	mux.HandleFunc("GET /livez", probeHandler(cfg.Live))
-	mux.HandleFunc("GET /readyz", probeHandler(cfg.Ready))
-	s := &Server{listener: connlimit.New(listener, connlimit.Config{Limits: connLimits, Logger: cfg.Logger})}
+	mux.HandleFunc("GET /livez", probeHandler(cfg.CheckLiveness))
+	mux.HandleFunc("GET /readyz", probeHandler(cfg.CheckReadiness))
+	s := &Server{listener: connlimit.New(listener, connlimit.Config{ConnLimits: connLimits, Logger: cfg.Logger})}
 	s.http = &http.Server{
 		Handler:           mux,
 		ReadHeaderTimeout: 5 * time.Second,
@@ -133,14 +133,14 @@ func NewLatencyHistogram(name, help string) prometheus.Histogram {
 	return prometheus.NewHistogram(prometheus.HistogramOpts{Name: name, Help: help, Buckets: LatencyBuckets})
 }
 
-// Connections sends the state of a port's connections.
-func (s Sink) Connections(port string, c connlimit.Stats) {
-	s.Gauge("spike_connections_open", "Open connections.", float64(c.Open), "port", port)
+// ConnStats sends the state of a port's connections.
+func (s Sink) ConnStats(port string, c connlimit.Stats) {
+	s.Gauge("spike_connections_open", "Open connections.", float64(c.OpenConns), "port", port)
 	s.Gauge("spike_connections_unfinished", "Connections whose handshake is not complete.",
 		float64(c.PendingHandshakes), "port", port)
 	for _, reason := range connlimit.RejectReasons {
 		s.Counter("spike_connections_refused_total", "Connections that were refused or closed, by reason.",
-			c.Refused[reason], "port", port, "reason", reason)
+			c.RejectedByReason[reason], "port", port, "reason", reason)
 	}
 }
 

@@ -21,10 +21,10 @@ func TestProbesAnswerDuringAFlood(t *testing.T) {
 	}
 	well := func() error { return nil }
 	s, err := metrics.Listen("127.0.0.1:0", metrics.Config{
-		Live:    well,
-		Ready:   well,
-		Collect: func(metrics.Sink) {},
-		Logger:  slog.New(slog.DiscardHandler),
+		CheckLiveness:  well,
+		CheckReadiness: well,
+		Collect:        func(metrics.Sink) {},
+		Logger:         slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -48,10 +48,10 @@ func openIdentity(
 	}
 	s.trustDomains = domains.Nexus
 	s.identitySource, err = identity.Open(ctx, identity.Options{
-		Socket:   cfg.Identity.EndpointSocket,
-		Timeout:  timeout,
-		FailFast: failFast,
-		Logger:   log,
+		WorkloadAPISocket:  cfg.Identity.WorkloadAPISocket,
+		FirstSVIDTimeout:   timeout,
+		FailIfUnregistered: failFast,
+		Logger:             log,
 		IsOwnID: func(id spiffeid.ID) bool {
 			name, err := s.peerName(id)
 			return err == nil && name == cfg.ID
@@ -160,7 +160,7 @@ func translateClusterError(err error) error {
 			Message: "the outcome is unknown: the change may or may not have been made; read before writing again",
 			Cause:   err,
 		}
-	case errors.Is(err, cluster.ErrTooLarge):
+	case errors.Is(err, cluster.ErrMessageTooLarge):
 		return &secret.Error{
 			Code:    secret.CodeTooLarge,
 			Message: "the write exceeds the maximum size of a Raft log entry",

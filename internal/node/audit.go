@@ -7,22 +7,22 @@ import (
 	"github.com/spike-ha/spike-ha/internal/audit/forward"
 )
 
-// raftLogReserveBytes is the disk space that is kept free for the growth of the Raft log.
-const raftLogReserveBytes = 128 << 20
+// minFreeBytesForRaftLog is the disk space that is kept free for the growth of the Raft log.
+const minFreeBytesForRaftLog = 128 << 20
 
 // openAudit opens the audit log, and starts its output for log collectors.
 func (n *Node) openAudit() (err error) {
 	n.auditLog, err = audit.Open(audit.Config{
-		Dir:           n.cfg.auditDir(),
-		Peer:          n.cfg.ID,
-		MaxFileBytes:  n.cfg.Audit.FileBytes,
-		Now:           n.clock.Now,
-		ReservedBytes: n.auditReserveBytes,
+		Dir:              n.cfg.auditDir(),
+		PeerID:           n.cfg.ID,
+		MaxFileBytes:     n.cfg.Audit.MaxFileBytes,
+		Now:              n.clock.Now,
+		MinFreeDiskBytes: n.minFreeBytesAfterAudit,
 	})
-	if err != nil || n.cfg.Audit.Output == "" {
+	if err != nil || n.cfg.Audit.ForwardTo == "" {
 		return err
 	}
-	output, err := forward.ParseOutput(n.cfg.Audit.Output)
+	output, err := forward.ParseOutput(n.cfg.Audit.ForwardTo)
 	if err != nil {
 		return err
 	}
@@ -33,12 +33,12 @@ func (n *Node) openAudit() (err error) {
 	return err
 }
 
-// auditReserveBytes returns the number of bytes that the audit log must leave free. Raft needs room for its
+// minFreeBytesAfterAudit returns the number of bytes that the audit log must leave free. Raft needs room for its
 // log and for two more snapshots, but gets at most a quarter of a small disk. An audit log on a disk of
 // its own needs no reserve.
-func (n *Node) auditReserveBytes() int64 {
-	if n.cfg.Audit.ReserveBytes > 0 {
-		return n.cfg.Audit.ReserveBytes
+func (n *Node) minFreeBytesAfterAudit() int64 {
+	if n.cfg.Audit.MinFreeDiskBytes > 0 {
+		return n.cfg.Audit.MinFreeDiskBytes
 	}
 	var raftStat, auditStat unix.Stat_t
 	var fs unix.Statfs_t
@@ -47,5 +47,5 @@ func (n *Node) auditReserveBytes() int64 {
 		return 0
 	}
 	state, _ := n.stateMachine.View().SizeBytes()
-	return min(raftLogReserveBytes+2*int64(state), int64(fs.Blocks)*int64(fs.Bsize)/4)
+	return min(minFreeBytesForRaftLog+2*int64(state), int64(fs.Blocks)*int64(fs.Bsize)/4)
 }

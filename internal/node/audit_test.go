@@ -100,7 +100,7 @@ func TestNoRouteFillsTheAuditLog(t *testing.T) {
 		t.Fatal(err)
 	}
 	// There is one series for each decision: allow, deny and refuse.
-	limit := 3 * (denials.MaxIndividualRecords + 2) * int(time.Since(began)/denials.WindowDuration+1)
+	limit := 3 * (denials.MaxIndividualRecordsPerWindow + 2) * int(time.Since(began)/denials.WindowDuration+1)
 	if len(page.Records) == 0 || len(page.Records) > limit {
 		t.Errorf("%d records, want at most %d", len(page.Records), limit)
 	}
@@ -116,13 +116,13 @@ func TestLeaderWithoutAuditLogHandsOver(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	c.Stop(0)
-	c.Configure(0, func(cfg *node.Config) { cfg.Audit.ReserveBytes = math.MaxInt64 })
+	c.Configure(0, func(cfg *node.Config) { cfg.Audit.MinFreeDiskBytes = math.MaxInt64 })
 	c.Start(0)
 	nodetest.Eventually(t, "the peer has its keys, and reports its audit log", func() error {
 		short, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
 		_, _, err := c.Client(nodetest.RolePath("superuser"), 0).Get(short, "a", 0)
-		if p := c.Node(1).Status(ctx).Peers[0]; p.Sealed || !p.AuditFailed {
+		if p := c.Node(1).Status(ctx).Peers[0]; p.Sealed || !p.AuditWriteFailed {
 			return fmt.Errorf("%+v: %w", p, err)
 		}
 		return nil
@@ -153,12 +153,12 @@ func TestSearchAfterALostAuditLog(t *testing.T) {
 		t.Fatal(err)
 	}
 	nodetest.RotateKeys(t, super, "audit-path")
-	count := c.Node(0).Status(ctx).Peers[0].AuditCount
+	count := c.Node(0).Status(ctx).Peers[0].AuditRecordCount
 	nodetest.Eventually(t, "the records are archived and anchored", func() error {
 		list, err := nodetest.OpenArchive(t, dir).List(ctx, [16]byte{})
 		anchor, _ := audit.ParseAnchor(c.Node(0).Status(ctx).Peers[0].AuditAnchor)
 		for _, item := range list {
-			if item.Peer != "" && item.Last >= count && anchor.Count >= count {
+			if item.AuditPeerID != "" && item.LastIndex >= count && anchor.RecordCount >= count {
 				return nil
 			}
 		}

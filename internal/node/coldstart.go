@@ -47,7 +47,7 @@ type adminKeyManager struct {
 func (k adminKeyManager) SubmitRecoveryShare(
 	ctx context.Context, share types.SubmitShareRequest,
 ) (types.SubmitShareResponse, error) {
-	if _, _, formed := k.node.cluster.Identity(); !formed && k.node.cfg.Archive.RestoreLatest {
+	if _, _, formed := k.node.cluster.Identity(); !formed && k.node.cfg.Archive.RestoreLatestIfEmpty {
 		return k.node.coldStart.SubmitRecoveryShare(share)
 	}
 	return k.Manager.SubmitRecoveryShare(ctx, share)

@@ -32,7 +32,7 @@ func NewApp(stderr io.Writer) *cli.App {
 			"Exit statuses: 0 stopped on request; %d invalid settings or a fatal error (the last log line says why);\n"+
 				"%d the data is damaged, belongs to another peer, or has a newer format: restarting does not help;\n"+
 				"%d restart the peer: Raft made no progress (after a minute of uptime it restarts itself), or the "+
-				"disk hung.", ExitFailed, ExitBadData, ExitRestart),
+				"disk hung.", ExitFailed, ExitUnusableData, ExitRestart),
 		HideHelpCommand: true,
 		Flags:           Settings.Flags(),
 		ErrWriter:       stderr,
@@ -51,7 +51,7 @@ func NewApp(stderr io.Writer) *cli.App {
 func parseConfigAction(cfg *Config) cli.ActionFunc {
 	return func(c *cli.Context) (err error) {
 		*cfg, err = loadConfig(c)
-		cfg.MemoryLimit = detectMemoryLimit(cfg.Development)
+		cfg.MemoryLimitBytes = detectMemoryLimit(cfg.IsDevelopmentCluster)
 		return err
 	}
 }
@@ -75,7 +75,7 @@ func Run(ctx context.Context, cfg Config, stderr io.Writer) error {
 	if _, err := memlimit.Set(); err != nil { // 90 % of the cgroup's limit, unless GOMEMLIMIT is set
 		log.Debug("failed to set the garbage collector's memory limit", "error", err)
 	}
-	if err := seal.ProtectProcess(); err != nil {
+	if err := seal.ProtectProcessMemory(); err != nil {
 		log.Warn("failed to enable all protections for keys in memory (against core dumps and debuggers)", "error", err)
 	}
 	n, err := Start(ctx, cfg, log)

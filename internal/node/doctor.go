@@ -32,10 +32,10 @@ const (
 
 // DoctorFinding is one result of Diagnose.
 type DoctorFinding struct {
-	Check  string `json:"check"`
-	Rating string `json:"rating"`
-	Detail string `json:"detail"`
-	Advice string `json:"advice,omitempty"` // what to do, unless the rating is RatingGood
+	CheckName string `json:"check"`
+	Rating    string `json:"rating"`
+	Detail    string `json:"detail"`
+	Advice    string `json:"advice,omitempty"` // what to do, unless the rating is RatingGood
 }
 
 // diagnoseTimeout limits each check of another process or machine.
@@ -141,7 +141,7 @@ func (e *doctor) checkDisk() {
 		e.addFinding("disk", RatingGood, detail, "")
 	}
 	var fs unix.Statfs_t
-	need := uint64(e.cfg.Initial.StateLimit) * 5 // three snapshots while one is written, and the log
+	need := uint64(e.cfg.InitialSettings.StateLimitBytes) * 5 // three snapshots while one is written, and the log
 	if err := unix.Statfs(dir, &fs); err == nil && fs.Bavail*uint64(fs.Bsize) < need {
 		e.addFinding("disk", RatingWarning,
 			fmt.Sprintf("%.1f GiB are free in %s", float64(fs.Bavail*uint64(fs.Bsize))/(1<<30), dir),
@@ -165,7 +165,7 @@ func (e *doctor) checkMemory() {
 		e.addFinding("memory", RatingWarning, "the system refuses to lock memory: "+fault.Error(),
 			"raise RLIMIT_MEMLOCK (LimitMEMLOCK) to 64 KiB or more, or turn swap off: keys could reach swap")
 	}
-	problem, advice := describeMemoryShortage(e.cfg.MemoryLimit, uint64(e.cfg.Initial.StateLimit))
+	problem, advice := describeMemoryShortage(e.cfg.MemoryLimitBytes, uint64(e.cfg.InitialSettings.StateLimitBytes))
 	if problem != "" {
 		e.addFinding("memory", RatingWarning, problem, advice+", or with --state-limit for a new cluster")
 	}
@@ -176,7 +176,7 @@ func (e *doctor) checkMemory() {
 
 func (e *doctor) checkIdentity() bool {
 	var err error
-	if e.peerTLS, err = openIdentity(e.ctx, e.cfg, true, min(e.cfg.Identity.SVIDTimeout, diagnoseTimeout),
+	if e.peerTLS, err = openIdentity(e.ctx, e.cfg, true, min(e.cfg.Identity.FirstSVIDTimeout, diagnoseTimeout),
 		nil); err != nil {
 		e.addFinding("identity", RatingBad, err.Error(),
 			"'spikectl spire entries' shows the entry that this peer needs; "+
@@ -185,7 +185,7 @@ func (e *doctor) checkIdentity() bool {
 	}
 	source := e.peerTLS.identitySource
 	detail := fmt.Sprintf("%s, valid for %s", source.ID(), time.Until(source.Expiry()).Round(time.Second))
-	if source.IsDevelopment() && !e.cfg.Development {
+	if source.IsDevelopment() && !e.cfg.IsDevelopmentCluster {
 		e.addFinding("identity", RatingBad, detail+", from the authority of a development cluster",
 			"use SPIRE: the development authority gives every program the identity that it asks for")
 		return true
@@ -209,9 +209,9 @@ func (e *doctor) dialPeer(id, address string) error {
 // checkPorts checks that this peer can listen at its addresses, or does so already.
 func (e *doctor) checkPorts() {
 	for _, p := range []struct{ flag, address string }{
-		{"--listen", e.cfg.API.Listen},
-		{"--peer-listen", e.cfg.Cluster.Listen},
-		{"--metrics-listen", e.cfg.MetricsListen},
+		{"--listen", e.cfg.API.ListenAddress},
+		{"--peer-listen", e.cfg.Cluster.ListenAddress},
+		{"--metrics-listen", e.cfg.MetricsListenAddress},
 	} {
 		if p.address == "" {
 			continue
@@ -286,7 +286,7 @@ func (e *doctor) checkArchive() {
 			"set --archive: without it, the loss of all disks is the loss of all secrets")
 		return
 	}
-	if incarnation, _ := cluster.ReadIncarnation(raftDir(e.cfg.DataDir)); e.cfg.Archive.Rehearsal ||
+	if incarnation, _ := cluster.ReadIncarnation(raftDir(e.cfg.DataDir)); e.cfg.Archive.IsRestoreRehearsal ||
 		rehearsal.IsIncarnation(incarnation) {
 		e.addFinding("archive", RatingWarning,
 			"this peer belongs to a restore rehearsal, which never writes to the archive",

@@ -31,7 +31,7 @@ func (n *Node) SetDraining(on bool) {
 	}
 	now := n.now()
 	if n.drainingSince.CompareAndSwap(nil, &now) {
-		n.log.Info("this peer is being drained", "serves for", n.cfg.API.DrainGrace)
+		n.log.Info("this peer is being drained", "serves for", n.cfg.API.DrainGracePeriod)
 		n.apiServer.EndWatches()
 	}
 }
@@ -40,7 +40,7 @@ func (n *Node) SetDraining(on bool) {
 // is over (closed). A closed peer takes no new requests.
 func (n *Node) DrainState() (draining, graceOver bool) {
 	since := n.drainingSince.Load()
-	return since != nil, since != nil && n.now().Sub(*since) >= n.cfg.API.DrainGrace
+	return since != nil, since != nil && n.now().Sub(*since) >= n.cfg.API.DrainGracePeriod
 }
 
 // PrepareShutdown prepares for Stop. It drains the peer, and hands leadership to the voter with keys
@@ -48,7 +48,7 @@ func (n *Node) DrainState() (draining, graceOver bool) {
 // clients cannot go anywhere, and there is no grace period. ctx bounds the whole call.
 func (n *Node) PrepareShutdown(ctx context.Context) {
 	_, closed := n.DrainState()
-	n.keyManager.MarkLeaving()
+	n.keyManager.MarkStopping()
 	n.SetDraining(true)
 	others := n.servingPeers()
 	if len(others) == 0 {
@@ -57,7 +57,7 @@ func (n *Node) PrepareShutdown(ctx context.Context) {
 	if len(others) == 0 || n.store.Sealed() {
 		return
 	}
-	handing, cancel := context.WithTimeout(ctx, stepTimeout)
+	handing, cancel := context.WithTimeout(ctx, loopStepTimeout)
 	if err := n.transferLeadership(handing, others); err != nil {
 		n.log.Warn("failed to transfer leadership before stopping", "reason", err)
 	}
@@ -65,7 +65,7 @@ func (n *Node) PrepareShutdown(ctx context.Context) {
 	if closed { // an operator drained this peer earlier, and the grace period is over
 		return
 	}
-	wait.Sleep(ctx, n.cfg.API.DrainGrace)
+	wait.Sleep(ctx, n.cfg.API.DrainGracePeriod)
 }
 
 const rpcDrain = "node.drain"
@@ -114,7 +114,7 @@ func (n *Node) handleDrain(ctx context.Context, call drainRequest) (done struct{
 func (n *Node) servingPeers() []types.PeerStatus {
 	members := slices.DeleteFunc(n.cluster.Status().Members, func(m cluster.Member) bool { return m.ID == n.cfg.ID })
 	list := slices.DeleteFunc(n.fetchPeerStatuses(members), func(p types.PeerStatus) bool {
-		return !p.Reachable || p.Sealed || p.Draining || p.AuditFailed
+		return !p.Reachable || p.Sealed || p.Draining || p.AuditWriteFailed
 	})
 	slices.SortStableFunc(list, func(a, b types.PeerStatus) int { return cmp.Compare(b.AppliedIndex, a.AppliedIndex) })
 	return list
@@ -150,7 +150,7 @@ const drainPollInterval = 250 * time.Millisecond
 func (n *Node) runDrainedLeaderTransfer() {
 	for wait.Sleep(n.ctx, drainPollInterval) {
 		if leaving, _ := n.DrainState(); leaving && n.replica.IsLeader() {
-			ctx, cancel := n.stepContext()
+			ctx, cancel := n.loopStepContext()
 			if list := n.servingPeers(); len(list) > 0 {
 				_ = n.transferLeadership(ctx, list)
 			}

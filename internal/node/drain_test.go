@@ -20,7 +20,7 @@ func TestDrain(t *testing.T) {
 	t.Parallel()
 	grace := time.Hour
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.MetricsListen, cfg.API.DrainGrace = "127.0.0.1:0", grace
+		cfg.MetricsListenAddress, cfg.API.DrainGracePeriod = "127.0.0.1:0", grace
 	}})
 	ctx := context.Background()
 	su := c.Client(nodetest.RolePath("superuser"), 0, 1, 2)
@@ -90,7 +90,7 @@ func TestDrain(t *testing.T) {
 	})
 	other := (leader + 1) % 3
 	c.Stop(other)
-	c.Configure(other, func(cfg *node.Config) { cfg.API.DrainGrace = 0 })
+	c.Configure(other, func(cfg *node.Config) { cfg.API.DrainGracePeriod = 0 })
 	c.Start(other)
 	c.WaitReady()
 	if err := su.DrainMember(ctx, id(other)); err != nil {
@@ -135,7 +135,7 @@ func TestDrain(t *testing.T) {
 func TestPrepareShutdown(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.API.DrainGrace = 0
+		cfg.API.DrainGracePeriod = 0
 	}})
 	for i := range 3 {
 		c.StopKeeper(i)

@@ -5,4 +5,4 @@ func (n *Node) Watches() int { return n.apiServer.WatchCount() }
 
 var Readiness = evaluateReadiness
 
-const ReadyLag = maxReadyLag
+const ReadyLag = maxUnappliedEntriesWhenReady

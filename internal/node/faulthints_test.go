@@ -32,7 +32,7 @@ func TestLongHintAboutACutAuditFile(t *testing.T) {
 	archive := "file://" + t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{
 		Peers:     1,
-		Configure: func(_ int, cfg *node.Config) { cfg.Audit.FileBytes = 4 << 10 },
+		Configure: func(_ int, cfg *node.Config) { cfg.Audit.MaxFileBytes = 4 << 10 },
 	})
 	nodetest.FillAuditLogs(t, c, 0)
 	c.Stop(0)
@@ -96,7 +96,7 @@ func TestLongHintAboutIgnoredConditions(t *testing.T) {
 	nodetest.SaveSnapshots(t, c.Client(nodetest.RolePath("superuser")), 1)
 	c.Stop(0)
 	moveAside(t, c.DataDir(0))
-	c.Configure(0, func(cfg *node.Config) { cfg.Archive.URL, cfg.Archive.RestoreLatest = address, true })
+	c.Configure(0, func(cfg *node.Config) { cfg.Archive.URL, cfg.Archive.RestoreLatestIfEmpty = address, true })
 	c.Start(0)
 	advice := awaitLine(t, c, "does not support conditional PUT", "status")
 	wantMatch(t, followHint(t, c, advice, "snapshot probe", "URL", address), `conditional writes +no\n`)

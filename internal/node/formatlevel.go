@@ -22,7 +22,7 @@ func (n *Node) runFormatUpgrade() {
 		if !n.replica.IsLeader() || n.replica.View().FormatLevel() >= fsm.SupportedFormatLevel {
 			continue
 		}
-		ctx, cancel := n.stepContext()
+		ctx, cancel := n.loopStepContext()
 		if err := n.raiseFormatLevel(ctx); err != nil {
 			n.log.Warn("failed to raise the data format level; retrying", "error", err)
 		}

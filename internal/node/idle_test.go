@@ -19,7 +19,7 @@ func TestIdleClientBesideBusyOnes(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{
 		Peers:     1,
 		Keepers:   1,
-		Configure: func(_ int, c *node.Config) { c.Initial.RetryWindow = window },
+		Configure: func(_ int, c *node.Config) { c.InitialSettings.RetryWindowWrites = window },
 	})
 	idle, busy := c.Client("/spike/pilot/role/superuser"), c.Client("/spike/pilot/role/superuser")
 	value := map[string]string{"v": "x"}

@@ -33,7 +33,7 @@ var ctx = context.Background()
 func TestNoPlaintextOnDisk(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{
-		Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 8 << 10 },
+		Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotAfterLogBytes = 8 << 10 },
 	})
 	su := c.Client(nodetest.RolePath("superuser"))
 	const value, path, key = "canaryvalue7d1f", "canarypath/7d1f", "canarykey7d1f"
@@ -176,7 +176,7 @@ func TestSlowSealedLeaderTransfersLeadership(t *testing.T) {
 func TestStateHashesAreEqualOnEveryPeer(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{
-		Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 16 << 10 },
+		Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotAfterLogBytes = 16 << 10 },
 	})
 	stop := make(chan struct{})
 	var writers sync.WaitGroup
@@ -293,7 +293,7 @@ func TestRevocationHoldsOnEveryPeer(t *testing.T) {
 func TestNoLostUpdates(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{
-		Configure: func(_ int, cfg *node.Config) { cfg.Initial.MaxVersions = 1000 },
+		Configure: func(_ int, cfg *node.Config) { cfg.InitialSettings.MaxVersionsPerSecret = 1000 },
 	})
 	const writers, each = 16, 12
 	var wg sync.WaitGroup
@@ -373,14 +373,14 @@ func TestEveryDecisionIsAudited(t *testing.T) {
 		for _, p := range c.Node(0).Status(ctx).Peers {
 			if p.ID == "nexus-2" && p.AuditAnchor != "" {
 				a, err := audit.ParseAnchor(p.AuditAnchor)
-				if anchor = a; err == nil && a.Count >= uint64(len(records)) {
+				if anchor = a; err == nil && a.RecordCount >= uint64(len(records)) {
 					return nil
 				}
 			}
 		}
 		return errors.New("not anchored yet")
 	})
-	if report, err := audit.Verify(dir, &anchor); err != nil || len(report.Findings) > 0 || !report.Anchored {
+	if report, err := audit.Verify(dir, &anchor); err != nil || len(report.Findings) > 0 || !report.ChainReachesAnchor {
 		t.Fatal(report, err)
 	}
 	c.Stop(1)
@@ -422,7 +422,7 @@ func TestSealedPeerDetectsTruncatedAuditLog(t *testing.T) {
 	dir := filepath.Join(c.DataDir(peer), "audit")
 	written := uint64(len(readRecords(t, dir)))
 	nodetest.Eventually(t, "an anchor", func() error {
-		if a := anchored(); a.Count < written {
+		if a := anchored(); a.RecordCount < written {
 			return fmt.Errorf("%v of %d records", a, written)
 		}
 		return nil
@@ -441,8 +441,8 @@ func TestSealedPeerDetectsTruncatedAuditLog(t *testing.T) {
 		if _, _, err := noIdentity.Get(short, "a/b", 0); err == nil {
 			t.Fatal("a sealed peer served")
 		}
-		if now := anchored(); now.Count <= before.Count {
-			return fmt.Errorf("anchored at %d, before at %d", now.Count, before.Count)
+		if now := anchored(); now.RecordCount <= before.RecordCount {
+			return fmt.Errorf("anchored at %d, before at %d", now.RecordCount, before.RecordCount)
 		}
 		return nil
 	})

@@ -12,24 +12,24 @@ import (
 )
 
 const (
-	stepTimeout = 5 * time.Second // limit for one step of a loop
+	loopStepTimeout = 5 * time.Second // limit for one step of a loop
 	// maxBootstrapAttempts is the number of attempts to found a cluster that require every member's format
 	// level.
 	maxBootstrapAttempts = 10
-	// leaderTransferDelay is how long a leader that cannot serve waits before it hands leadership over.
-	leaderTransferDelay = 3 * time.Second
+	// sealedLeaderTransferDelay is how long a leader that cannot serve waits before it hands leadership over.
+	sealedLeaderTransferDelay = 3 * time.Second
 )
 
-func (n *Node) stepContext() (context.Context, context.CancelFunc) {
-	return context.WithTimeout(n.ctx, stepTimeout)
+func (n *Node) loopStepContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(n.ctx, loopStepTimeout)
 }
 
-// runOnLeadership does the work that comes with leadership. A new leader founds a new state machine: an
+// runLeadershipChangeLoop does the work that comes with leadership. A new leader founds a new state machine: an
 // idempotent command gives the machine its identity and settings.
 //
 // A peer that no longer leads drops the recovery shares that it has collected. The remaining
 // shares go to the new leader, so these would stay in memory without use.
-func (n *Node) runOnLeadership() {
+func (n *Node) runLeadershipChangeLoop() {
 	changes := n.cluster.LeaderChanges()
 	for {
 		select {
@@ -44,7 +44,7 @@ func (n *Node) runOnLeadership() {
 			}
 		}
 		for tries := 0; n.replica.IsLeader() && !n.replica.View().IsBootstrapped(); tries++ {
-			ctx, cancel := n.stepContext()
+			ctx, cancel := n.loopStepContext()
 			err := n.bootstrapClusterState(ctx, tries < maxBootstrapAttempts)
 			cancel()
 			if err == nil {
@@ -79,10 +79,10 @@ func (n *Node) bootstrapClusterState(ctx context.Context, requireAllLevels bool)
 			ClusterId:   id[:],
 			Incarnation: incarnation,
 			Settings: &fsmpb.Settings{
-				MaxVersions:     uint32(n.cfg.Initial.MaxVersions),
-				StateLimitBytes: uint64(n.cfg.Initial.StateLimit),
-				WireRecovery:    n.cfg.Initial.SpikeRecovery,
-				WindowEntries:   uint64(n.cfg.Initial.RetryWindow),
+				MaxVersions:     uint32(n.cfg.InitialSettings.MaxVersionsPerSecret),
+				StateLimitBytes: uint64(n.cfg.InitialSettings.StateLimitBytes),
+				WireRecovery:    n.cfg.InitialSettings.AllowPlaintextSpikeRecovery,
+				WindowEntries:   uint64(n.cfg.InitialSettings.RetryWindowWrites),
 			},
 		}},
 	})
@@ -109,10 +109,10 @@ func (n *Node) runSealedLeaderTransfer() {
 		if since.IsZero() {
 			since = n.now()
 		}
-		if n.now().Sub(since) < leaderTransferDelay {
+		if n.now().Sub(since) < sealedLeaderTransferDelay {
 			continue
 		}
-		ctx, cancel := n.stepContext()
+		ctx, cancel := n.loopStepContext()
 		_ = n.transferLeadership(ctx, n.servingPeers())
 		cancel()
 	}

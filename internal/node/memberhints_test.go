@@ -51,7 +51,7 @@ func moveAside(t *testing.T, dir string) string {
 func newClusterWithSecret(t *testing.T) *nodetest.Cluster {
 	t.Helper()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.API.DrainGrace = 0
+		cfg.API.DrainGracePeriod = 0
 	}})
 	nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "kept", "value")
 	nodetest.WaitEqualHashes(t, c, 0, 1, 2)
@@ -102,9 +102,9 @@ func TestLongHintsAboutAnInterruptedRecovery(t *testing.T) {
 			stopPeers(c)
 			crash := errors.New("a crash after the first step")
 			_, _, err := membership.Recover(ctx, membership.RecoverOptions{
-				Dir:       raftDirOf(c, 0),
-				Address:   c.PeerAddress(0),
-				AfterStep: func(string) error { return crash },
+				Dir:           raftDirOf(c, 0),
+				Address:       c.PeerAddress(0),
+				AfterStepHook: func(string) error { return crash },
 			})
 			if !errors.Is(err, crash) {
 				t.Fatal(err)
@@ -145,7 +145,10 @@ func TestLongHintAboutADivergedPeer(t *testing.T) {
 	t.Parallel()
 	c := newClusterWithSecret(t)
 	stopPeers(c)
-	_, incarnation, err := node.Recover(ctx, node.RecoverOptions{DataDir: c.DataDir(2), Address: c.PeerAddress(2)})
+	_, incarnation, err := node.RecoverAsSolePeer(ctx, node.RecoverOptions{
+		DataDir:          c.DataDir(2),
+		AdvertiseAddress: c.PeerAddress(2),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -195,7 +198,7 @@ func TestLongHintAboutARefusedColdStart(t *testing.T) {
 	stopPeers(c)
 	moveAside(t, c.DataDir(0))
 	for i := range 3 {
-		c.Configure(i, func(cfg *node.Config) { cfg.Archive.URL, cfg.Archive.RestoreLatest = archive, true })
+		c.Configure(i, func(cfg *node.Config) { cfg.Archive.URL, cfg.Archive.RestoreLatestIfEmpty = archive, true })
 	}
 	// The third peer starts late, because the answer of a leader replaces this hint.
 	c.Start(0)

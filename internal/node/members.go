@@ -20,7 +20,7 @@ func (m membershipChanger) Add(ctx context.Context, q types.AddMemberRequest) er
 }
 
 func (m membershipChanger) Promote(ctx context.Context, q types.MemberRequest) error {
-	if err := m.node.keyManager.CheckPromotable(q.ID); err != nil {
+	if err := m.node.keyManager.CheckPeerMayBecomeVoter(q.ID); err != nil {
 		return err
 	}
 	return translateMemberError(q.ID, m.node.cluster.Promote(ctx, q.ID))
@@ -91,8 +91,8 @@ func (n *Node) runAutomaticMemberChange(ctx context.Context, setting, op, detail
 
 // membershipChange is a committed change of the members.
 type membershipChange struct {
-	index   uint64
-	members []cluster.Member
+	raftIndex uint64
+	members   []cluster.Member
 }
 
 // queueMembershipChange queues a change for the audit log. Raft calls it, and must not wait for a disk.
@@ -121,7 +121,7 @@ func (n *Node) runMembershipAudit() {
 				list = append(list, text)
 			}
 			// it logs a failure
-			_ = n.store.AuditCommittedChange("cluster.members.changed", strings.Join(list, ", "), change.index)
+			_ = n.store.AuditCommittedChange("cluster.members.changed", strings.Join(list, ", "), change.raftIndex)
 		}
 	}
 }

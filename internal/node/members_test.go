@@ -231,7 +231,7 @@ func TestAddingAPeerWithForeignData(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	at, id, address := c.StartJoiningPeer()
 	c.Stop(at)
-	c.Configure(at, func(cfg *node.Config) { cfg.Cluster.Join, cfg.Cluster.Peers = "", id+"="+address })
+	c.Configure(at, func(cfg *node.Config) { cfg.Cluster.PeersToJoin, cfg.Cluster.InitialPeers = "", id+"="+address })
 	c.Start(at)
 	nodetest.Eventually(t, "it has formed a cluster of its own", func() error {
 		if h := c.Node(at).Health(); !h.Formed {

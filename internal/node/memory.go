@@ -46,7 +46,7 @@ func describeMemoryShortage(memory, stateLimit uint64) (problem, advice string) 
 func (n *Node) memoryAlarms() []types.Alarm {
 	view := n.replica.View()
 	_, stateLimit := view.SizeBytes()
-	problem, advice := describeMemoryShortage(n.cfg.MemoryLimit, stateLimit)
+	problem, advice := describeMemoryShortage(n.cfg.MemoryLimitBytes, stateLimit)
 	if problem == "" || view.Index() == 0 { // before the first entry, the limit is only a default
 		return nil
 	}

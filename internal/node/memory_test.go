@@ -16,7 +16,7 @@ import (
 func TestTooLittleMemoryForTheStateLimit(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: func(_ int, cfg *node.Config) {
-		cfg.MemoryLimit = 512 << 20
+		cfg.MemoryLimitBytes = 512 << 20
 	}})
 	awaitAlarm := func(want bool) {
 		t.Helper()
@@ -32,7 +32,7 @@ func TestTooLittleMemoryForTheStateLimit(t *testing.T) {
 	c.Configure(0, func(cfg *node.Config) {
 		found := node.Diagnose(t.Context(), *cfg)
 		if slices.ContainsFunc(found, func(f node.DoctorFinding) bool {
-			return f.Check == "memory" && f.Rating == node.RatingGood
+			return f.CheckName == "memory" && f.Rating == node.RatingGood
 		}) {
 			t.Errorf("the doctor calls the memory good: %v", found)
 		}

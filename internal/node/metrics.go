@@ -18,14 +18,14 @@ import (
 
 // serveMetrics serves metrics and probes on the metrics address.
 func (n *Node) serveMetrics() (err error) {
-	if n.cfg.MetricsListen == "" {
+	if n.cfg.MetricsListenAddress == "" {
 		return nil
 	}
-	n.metricsServer, err = metrics.Listen(listenAddress(n.cfg.MetricsListen), metrics.Config{
-		Live:    n.checkLiveness,
-		Ready:   n.checkReadiness,
-		Collect: metricsCollector{n}.collect,
-		Logger:  n.log,
+	n.metricsServer, err = metrics.Listen(listenAddress(n.cfg.MetricsListenAddress), metrics.Config{
+		CheckLiveness:  n.checkLiveness,
+		CheckReadiness: n.checkReadiness,
+		Collect:        metricsCollector{n}.collect,
+		Logger:         n.log,
 	})
 	if err != nil {
 		return err
@@ -49,8 +49,8 @@ func (m metricsCollector) collect(s metrics.Sink) {
 	m.collectKeepers(s)
 	m.collectArchive(s)
 	m.node.apiServer.CollectMetrics(s)
-	s.Connections("peer", m.node.cluster.Stats().Connections)
-	s.Connections("metrics", m.node.metricsServer.ConnStats())
+	s.ConnStats("peer", m.node.cluster.Stats().Connections)
+	s.ConnStats("metrics", m.node.metricsServer.ConnStats())
 }
 
 func (m metricsCollector) collectCore(s metrics.Sink, status cluster.Status) {
@@ -72,8 +72,8 @@ func (m metricsCollector) collectCore(s metrics.Sink, status cluster.Status) {
 	alarms := slices.Concat(n.backup.Alarms(), n.stateChecker.Alarms(), n.keyManager.Alarms())
 	for _, kind := range []string{
 		statecheck.AlarmStateDiffers, keymanager.AlarmAllowlistMismatch, backup.AlarmForeignObjects,
-		backup.AlarmTruncated,
-		backup.AlarmBackendLagging, backup.AlarmSuperseded,
+		backup.AlarmArchiveTruncated,
+		backup.AlarmBackendLagging, backup.AlarmIncarnationSuperseded,
 	} {
 		on := slices.ContainsFunc(alarms, func(a types.Alarm) bool { return a.Kind == kind })
 		s.BoolGauge("spike_alarm", alarmHelp, on, "kind", kind)
@@ -82,8 +82,8 @@ func (m metricsCollector) collectCore(s metrics.Sink, status cluster.Status) {
 	s.BoolGauge("spike_alarm", alarmHelp, len(n.memoryAlarms()) > 0, "kind", alarmMemoryTooSmall)
 	_, fault := seal.MemoryLockError()
 	s.BoolGauge("spike_alarm", alarmHelp, fault != nil, "kind", alarmMemoryNotLocked)
-	s.BoolGauge("spike_alarm", alarmHelp, n.hasUnsafeIdentity(), "kind", alarmDevelopmentAuthority)
-	s.BoolGauge("spike_alarm", alarmHelp, n.identitySource.Check(n.now()) != nil, "kind", alarmIdentityLost)
+	s.BoolGauge("spike_alarm", alarmHelp, n.hasDevIdentityInProduction(), "kind", alarmDevelopmentAuthority)
+	s.BoolGauge("spike_alarm", alarmHelp, n.identitySource.CheckSVIDValid(n.now()) != nil, "kind", alarmIdentityLost)
 	s.BoolGauge("spike_alarm", alarmHelp,
 		len(keymanager.MissingRecoverySharesAlarm(replica.SealState(n.replica.View()))) > 0,
 		"kind", keymanager.AlarmNoRecoveryShares)
@@ -99,11 +99,11 @@ func (m metricsCollector) collectRaft(s metrics.Sink, status cluster.Status) {
 	s.Gauge("spike_raft_applied_index", "Last Raft index that this peer has applied.",
 		float64(n.replica.View().Index()))
 	s.Gauge("spike_raft_lag_entries", "Entries that the leader has committed and this peer has not applied.",
-		float64(status.Lag))
+		float64(status.UnappliedEntries))
 	s.Gauge("spike_raft_members", "Members of the cluster.", float64(len(status.Members)))
 	s.Gauge("spike_raft_last_contact_seconds", "Time since the last contact with the leader; -1 if there was none.",
-		max(status.LastContact.Seconds(), -1))
-	if tolerance, ok := n.failureTolerance.getIfFresh(n.now()); ok && leads {
+		max(status.SinceLeaderContact.Seconds(), -1))
+	if tolerance, ok := n.tolerablePeerFailures.getIfFresh(n.now()); ok && leads {
 		s.Gauge("spike_raft_failure_tolerance",
 			"Voters that can fail without losing the quorum; exported by the leader only.", float64(tolerance))
 	}
@@ -114,7 +114,7 @@ func (m metricsCollector) collectRaft(s metrics.Sink, status cluster.Status) {
 	const proposals = "Raft proposals at this peer, by outcome; refused ones were never applied."
 	s.Counter("spike_raft_proposals_total", proposals, stats.ProposalsApplied, "outcome", "applied")
 	s.Counter("spike_raft_proposals_total", proposals, stats.ProposalsRefused, "outcome", "refused")
-	s.Counter("spike_raft_proposals_total", proposals, stats.ProposalsUnknown, "outcome", "unknown")
+	s.Counter("spike_raft_proposals_total", proposals, stats.ProposalsOutcomeUnknown, "outcome", "unknown")
 	s.Counter("spike_raft_proposed_bytes_total", "Bytes of Raft proposals at this peer.", stats.ProposedBytes)
 	for _, histogram := range n.cluster.Histograms() {
 		s <- histogram
@@ -135,7 +135,7 @@ func (m metricsCollector) collectRaft(s metrics.Sink, status cluster.Status) {
 		s.Gauge("spike_raft_snapshot_last_bytes", size, float64(of.LastBytes), "kind", kind)
 	}
 	s.Counter("spike_raft_snapshot_failures_total", failures, stats.SnapshotFailures, "kind", "taken")
-	s.Counter("spike_raft_snapshot_failures_total", failures, stats.InstallFailures, "kind", "installed")
+	s.Counter("spike_raft_snapshot_failures_total", failures, stats.SnapshotInstallFailures, "kind", "installed")
 }
 
 func (m metricsCollector) collectState(s metrics.Sink) {
@@ -147,17 +147,17 @@ func (m metricsCollector) collectState(s metrics.Sink) {
 	s.Gauge("spike_state_limit_bytes", "Size limit of the replicated state.", float64(limit))
 	s.Gauge("spike_state_quotas", "Number of path quotas.", float64(len(view.Quotas())))
 	s.Gauge("spike_state_quota_fullest_ratio", "Used fraction of the fullest quota; 1 means full.",
-		view.MaxQuotaUsage())
+		view.FullestQuotaFraction())
 	s.Gauge("spike_state_level", "Format level in use by the cluster.", float64(view.FormatLevel()))
 	s.Gauge("spike_state_level_known", "Highest data format level that this peer supports.",
 		float64(fsm.SupportedFormatLevel))
 	s.Gauge("spike_state_damaged_records", "Records that this peer cannot decrypt and does not serve.",
-		float64(m.node.store.DamagedRecords()))
+		float64(m.node.store.UndecryptableRecordCount()))
 }
 
 func (m metricsCollector) collectAudit(s metrics.Sink) {
 	n := m.node
-	taken, failed := n.auditAnchorService.Counts()
+	taken, failed := n.auditAnchorService.AnchorCounts()
 	s.BoolGauge("spike_audit_chain_broken",
 		"1 when this peer found its audit log truncated or replaced at the last start.",
 		n.auditAnchorService.ChainMismatch() != "")
@@ -165,9 +165,9 @@ func (m metricsCollector) collectAudit(s metrics.Sink) {
 	s.BoolGauge("spike_audit_failed", "1 when the audit log cannot be written, so this peer rejects all requests.",
 		n.auditLog.Err() != nil)
 	s.Counter("spike_audit_failures_total",
-		"Audit records that could not be written or synced; each one failed a request.", n.auditLog.FailureCount())
+		"Audit records that could not be written or synced; each one failed a request.", n.auditLog.FailedAppendCount())
 	s.Gauge("spike_audit_output_lag_records", "Records that the output for log collectors has not accepted yet.",
-		float64(n.auditForwarder.PendingRecords()))
+		float64(n.auditForwarder.UnforwardedRecordCount()))
 	s.Counter("spike_audit_syncs_total", "Fsyncs of the audit log. Concurrent writes share one.",
 		n.auditLog.SyncCount())
 	s.Counter("spike_audit_anchors_total",
@@ -200,7 +200,7 @@ func (m metricsCollector) collectKeepers(s metrics.Sink) {
 }
 
 func (m metricsCollector) collectArchive(s metrics.Sink) {
-	st := m.node.backup.Status()
+	st := m.node.backup.ArchiveStatus()
 	if st == nil || st.Rehearsal {
 		return
 	}
@@ -210,7 +210,7 @@ func (m metricsCollector) collectArchive(s metrics.Sink) {
 			float64(a.PendingFiles))
 		s.BoolGauge("spike_archive_audit_failing", "1 while uploads of audit files to the archive fail.", a.Error != "")
 	}
-	if !st.Active {
+	if !st.IsShipping {
 		return
 	}
 	s.Gauge("spike_archive_behind_seconds",

@@ -68,7 +68,7 @@ type Node struct {
 	replica            *replica.Replica
 	store              *store.Store
 	auditAnchorService *anchor.Service
-	outcomeTracker     *outcomes.Tracker
+	outcomeTracker     *outcomes.UnfinishedWriteTracker
 	auditForwarder     *forward.Forwarder // nil without an output for log collectors
 	auditSearch        *search.Searcher
 	keyManager         *keymanager.Manager
@@ -80,10 +80,10 @@ type Node struct {
 
 	apiAddress string
 
-	started          chan struct{}             // closed at the end of Start
-	done             chan struct{}             // closed when the peer cannot continue, or has stopped
-	drainingSince    atomic.Pointer[time.Time] // start of the current drain; nil: this peer is not drained
-	failureTolerance cachedValue[int]          // failure tolerance, on the leader
+	started               chan struct{}             // closed at the end of Start
+	done                  chan struct{}             // closed when the peer cannot continue, or has stopped
+	drainingSince         atomic.Pointer[time.Time] // start of the current drain; nil: this peer is not drained
+	tolerablePeerFailures cachedValue[int]          // failure tolerance, on the leader
 
 	ctx             context.Context // ends when the node stops
 	cancel          context.CancelFunc
@@ -111,7 +111,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 		}
 	}()
 
-	links, err := openIdentity(ctx, cfg, false, cfg.Identity.SVIDTimeout, log)
+	links, err := openIdentity(ctx, cfg, false, cfg.Identity.FirstSVIDTimeout, log)
 	if err != nil {
 		return nil, err
 	}
@@ -129,9 +129,9 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 		n.keepers = append(n.keepers, k)
 	}
 	n.seal = seal.New(seal.Config{
-		Logger:        log.With("part", "seal"),
-		KeeperTimeout: keymanager.KeeperTimeout,
-		Now:           n.clock.Now,
+		Logger:            log.With("part", "seal"),
+		KeeperCallTimeout: keymanager.KeeperCallTimeout,
+		Now:               n.clock.Now,
 	})
 	if err := n.startCluster(ctx, links); err != nil {
 		return nil, err
@@ -147,7 +147,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	go n.closeDoneOnFailure() // runs until the cluster is shut down
 	close(n.started)
 	log.Info("the peer is listening for connections",
-		"id", cfg.ID, "api", n.apiAddress, "peer", cfg.Cluster.Listen, "version", version.Release)
+		"id", cfg.ID, "api", n.apiAddress, "peer", cfg.Cluster.ListenAddress, "version", version.Release)
 	return n, nil
 }
 
@@ -175,7 +175,7 @@ func (n *Node) startLoops(auditRecordCount uint64) {
 		func() { n.outcomeTracker.Run(n.ctx, n.cfg.auditDir(), auditRecordCount) },
 		func() { n.store.RunExpiry(n.ctx, n.replica.IsLeader) },
 		func() { n.store.RunQuotaAssignment(n.ctx, n.replica.IsLeader) },
-		n.runOnLeadership,
+		n.runLeadershipChangeLoop,
 		n.runSealedLeaderTransfer,
 		n.runFormatUpgrade,
 		n.runDrainedLeaderTransfer,
@@ -195,8 +195,8 @@ func (n *Node) createServices() (err error) {
 	n.outcomeTracker = outcomes.New(n.auditLog, n.replica, n.log)
 	n.store = store.New(store.Config{
 		Machine:             n.stateMachine,
-		Log:                 link,
-		Keys:                replica.Crypter{Seal: n.seal},
+		RaftLog:             link,
+		Crypter:             replica.Crypter{Seal: n.seal},
 		AuditLog:            n.auditLog,
 		SelfIdentity:        secret.Caller{ID: n.identitySource.ID().String(), Role: secret.RoleNexus},
 		Clock:               n.clock,
@@ -221,11 +221,11 @@ func (n *Node) createServices() (err error) {
 	}
 	n.backup = n.newBackupService(link, spool)
 	n.auditSearch = search.New(search.Config{
-		Dir:                n.cfg.auditDir(),
+		AuditDir:           n.cfg.auditDir(),
 		Transport:          link,
 		PeerIDs:            n.memberIDs,
 		Replica:            n.replica,
-		Keys:               replica.Crypter{Seal: n.seal},
+		PathCrypter:        replica.Crypter{Seal: n.seal},
 		Archive:            n.backup,
 		Incarnation:        n.incarnation,
 		IsAnchorReconciled: n.auditAnchorService.IsReconciled,
@@ -242,49 +242,49 @@ func (n *Node) createServices() (err error) {
 
 func (n *Node) newBackupService(transport clusterAdapter, spoolDir string) *backup.Service {
 	return backup.New(n.ctx, backup.Config{
-		PeerID:                n.cfg.ID,
-		ArchiveURL:            n.cfg.Archive.URL,
-		BackendWriteQuorum:    n.cfg.Archive.Quorum,
-		SpoolDir:              spoolDir,
-		AuditDir:              n.cfg.auditDir(),
-		SnapshotInterval:      n.cfg.Archive.SnapshotInterval,
-		LogCompactionBytes:    n.cfg.Cluster.SnapshotBytes,
-		Replica:               n.replica,
-		Log:                   transport,
-		Seal:                  n.seal,
-		Auditor:               n.store,
-		Transport:             transport,
-		LeaderArchiveStatus:   n.leaderArchiveStatus,
-		AuditRotateInterval:   n.cfg.Audit.ArchiveInterval,
-		RotateAudit:           n.auditLog.Rotate,
-		CheckKeyChangeAllowed: func() error { return n.keyManager.CheckKeyChangeAllowed() },
-		Now:                   n.clock.Now,
-		Logger:                n.log,
-		IsTimeKnown:           n.clock.IsKnown,
-		Rehearsal:             n.cfg.Archive.Rehearsal,
+		PeerID:                       n.cfg.ID,
+		ArchiveURL:                   n.cfg.Archive.URL,
+		BackendWriteQuorum:           n.cfg.Archive.BackendWriteQuorum,
+		SpoolDir:                     spoolDir,
+		AuditDir:                     n.cfg.auditDir(),
+		SnapshotInterval:             n.cfg.Archive.SnapshotInterval,
+		RaftCompactionThresholdBytes: n.cfg.Cluster.SnapshotAfterLogBytes,
+		Replica:                      n.replica,
+		RaftLog:                      transport,
+		Seal:                         n.seal,
+		Auditor:                      n.store,
+		Transport:                    transport,
+		LeaderArchiveStatus:          n.leaderArchiveStatus,
+		AuditRotateInterval:          n.cfg.Audit.ArchiveInterval,
+		RotateAudit:                  n.auditLog.Rotate,
+		CheckKeyChangeAllowed:        func() error { return n.keyManager.CheckKeyChangeAllowed() },
+		Now:                          n.clock.Now,
+		Logger:                       n.log,
+		IsClusterTimeKnown:           n.clock.IsClusterTimeKnown,
+		IsRestoreRehearsal:           n.cfg.Archive.IsRestoreRehearsal,
 	})
 }
 
 func (n *Node) newKeyManager(transport clusterAdapter, scheduler *timeslice.Scheduler) (*keymanager.Manager, error) {
 	return keymanager.New(n.ctx, keymanager.Config{
-		PeerID:               n.cfg.ID,
-		DataDir:              n.cfg.DataDir,
-		Replica:              n.replica,
-		Seal:                 n.seal,
-		Keepers:              n.keepers,
-		Store:                n.store,
-		Peers:                peerStatusProvider{n},
-		Transport:            transport,
-		Scheduler:            scheduler,
-		Incarnation:          n.incarnation,
-		CheckMayUnseal:       n.checkMayUnseal,
-		BeforeServing:        n.auditAnchorService.Reconcile,
-		CheckInitAllowed:     n.backup.CheckInitAllowed,
-		KeeperRefillInterval: n.cfg.Keys.RefillInterval,
-		KeyMaxAge:            n.cfg.Keys.MaxAge,
-		QuorumTime:           n.clock.Agreed,
-		Now:                  n.now,
-		Logger:               n.log,
+		PeerID:              n.cfg.ID,
+		DataDir:             n.cfg.DataDir,
+		Replica:             n.replica,
+		Seal:                n.seal,
+		Keepers:             n.keepers,
+		Store:               n.store,
+		Peers:               peerStatusProvider{n},
+		Transport:           transport,
+		Scheduler:           scheduler,
+		Incarnation:         n.incarnation,
+		CheckMayUnseal:      n.checkMayUnseal,
+		BeforeStoreOpens:    n.auditAnchorService.ReconcileChainWithAnchor,
+		CheckInitAllowed:    n.backup.CheckInitAllowed,
+		ShareRefillInterval: n.cfg.KeyManager.ShareRefillInterval,
+		KeyMaxAge:           n.cfg.KeyManager.KeyMaxAge,
+		QuorumTime:          n.clock.Agreed,
+		Now:                 n.now,
+		Logger:              n.log,
 	})
 }
 
@@ -317,7 +317,7 @@ func newKeeperClients(
 	}
 	for _, a := range addresses {
 		k, err := keeper.NewClient(keeper.ClientOptions{
-			Name:          a.name,
+			KeeperName:    a.name,
 			URL:           a.url,
 			TrustDomains:  domains,
 			Identity:      source,
@@ -338,39 +338,39 @@ func (n *Node) startCluster(ctx context.Context, security cluster.PeerTLSProvide
 	}
 	listener := n.cfg.Cluster.Listener
 	if listener == nil {
-		if listener, err = net.Listen("tcp", listenAddress(n.cfg.Cluster.Listen)); err != nil {
+		if listener, err = net.Listen("tcp", listenAddress(n.cfg.Cluster.ListenAddress)); err != nil {
 			return fmt.Errorf("failed to listen for peer connections: %w", err)
 		}
 	}
 	n.memberChanges = make(chan membershipChange, 1024)
 	n.cluster, err = cluster.Start(ctx, cluster.Config{
-		ID:                n.cfg.ID,
-		Dir:               raftDir(n.cfg.DataDir),
-		Listener:          listener,
-		Peers:             list,
-		Join:              join,
-		Advertise:         n.cfg.Cluster.Advertise,
-		ColdStart:         n.cfg.Archive.RestoreLatest && len(list) > 0,
-		ColdStartProvider: coldStartStateProvider{n},
-		AutoJoin:          n.cfg.Cluster.AutoJoin,
-		AutoAddPeer:       n.autoAddPeer,
-		DeadAfter:         n.cfg.Cluster.DeadPeerAfter,
-		MinVoters:         n.cfg.Cluster.MinVoters,
-		RemoveDead:        n.removeDeadPeer,
-		OnMembersChanged:  n.queueMembershipChange,
+		ID:                    n.cfg.ID,
+		Dir:                   raftDir(n.cfg.DataDir),
+		Listener:              listener,
+		InitialVoters:         list,
+		JoinPeers:             join,
+		AdvertiseAddress:      n.cfg.Cluster.AdvertiseAddress,
+		ColdStart:             n.cfg.Archive.RestoreLatestIfEmpty && len(list) > 0,
+		ColdStartProvider:     coldStartStateProvider{n},
+		AutoJoinIDPattern:     n.cfg.Cluster.AutoJoinIDPattern,
+		AutoAddPeer:           n.autoAddPeer,
+		DeadMemberTimeout:     n.cfg.Cluster.RemoveDeadPeerAfter,
+		MinVotersAfterCleanup: n.cfg.Cluster.MinVotersAfterAutoRemoval,
+		RemoveDeadMember:      n.removeDeadPeer,
+		OnMembersChanged:      n.queueMembershipChange,
 		FormatLevels: func() (knows, uses uint32) {
 			return fsm.SupportedFormatLevel, n.stateMachine.View().FormatLevel()
 		},
-		Security:     security,
+		TLSProvider:  security,
 		StateMachine: stateMachineAdapter{n.stateMachine},
 		Logger:       n.log.With("part", "cluster"),
 		Timing: cluster.Timing{
-			HeartbeatTimeout: n.cfg.Cluster.Heartbeat,
-			ElectionTimeout:  n.cfg.Cluster.Heartbeat,
+			HeartbeatTimeout: n.cfg.Cluster.HeartbeatTimeout,
+			ElectionTimeout:  n.cfg.Cluster.HeartbeatTimeout,
 			// A third of an SVID's life, so that connections are replaced before a certificate ends.
 			MaxConnAge: min(max(time.Until(n.identitySource.Expiry())/3, time.Second), 30*time.Minute),
 		},
-		SnapshotAfterLogBytes: n.cfg.Cluster.SnapshotBytes,
+		SnapshotAfterLogBytes: n.cfg.Cluster.SnapshotAfterLogBytes,
 	})
 	return err
 }
@@ -383,7 +383,7 @@ func (n *Node) serveAPI() error {
 	listener := n.cfg.API.Listener
 	if listener == nil {
 		var err error
-		if listener, err = net.Listen("tcp", listenAddress(n.cfg.API.Listen)); err != nil {
+		if listener, err = net.Listen("tcp", listenAddress(n.cfg.API.ListenAddress)); err != nil {
 			return fmt.Errorf("failed to listen for API connections: %w", err)
 		}
 	}
@@ -410,22 +410,22 @@ func (n *Node) serveAPI() error {
 // newAPIServer returns the HTTP pipeline with all protocols.
 func (n *Node) newAPIServer(sharedNetworks []netip.Prefix) *api.Server {
 	operators := admin.New(admin.Config{
-		Store:         n.store,
-		KeyManager:    adminKeyManager{n.keyManager, n},
-		Backup:        n.backup,
-		Members:       membershipChanger{n},
-		AuditSearcher: n.auditSearch,
-		Status:        n.Status,
-		IsLeaderless:  func() bool { return n.cluster.Status().Leader == "" },
+		Store:             n.store,
+		KeyManager:        adminKeyManager{n.keyManager, n},
+		Backup:            n.backup,
+		MembershipChanger: membershipChanger{n},
+		AuditSearcher:     n.auditSearch,
+		ClusterStatus:     n.Status,
+		IsLeaderless:      func() bool { return n.cluster.Status().Leader == "" },
 	})
 	server := api.New(api.Config{
-		Store:               n.store,
-		TrustDomains:        n.trustDomains,
-		Logger:              n.log.With("part", "api"),
-		DrainState:          n.DrainState,
-		IsRemoved:           n.cluster.IsRemoved,
-		TrustBundleChanged:  n.identitySource.Changed,
-		MultiClientNetworks: sharedNetworks,
+		Store:                 n.store,
+		TrustDomains:          n.trustDomains,
+		Logger:                n.log.With("part", "api"),
+		DrainState:            n.DrainState,
+		IsPeerRemoved:         n.cluster.IsRemoved,
+		TrustBundleChanged:    n.identitySource.Changed,
+		SharedAddressNetworks: sharedNetworks,
 	})
 	server.Mount(native.New(native.Config{
 		Store:        n.store,

@@ -24,15 +24,15 @@ import (
 
 func raftDir(dataDir string) string { return filepath.Join(dataDir, "raft") }
 
-// RecoverOptions holds the arguments of Recover.
+// RecoverOptions holds the arguments of RecoverAsSolePeer.
 type RecoverOptions struct {
-	DataDir, AuditDir string                  // as in Config
-	Address           string                  // new host:port of this peer for other peers
-	OtherReports      []cluster.DataDirReport // reports of the other survivors; without Force, none may be newer
-	Operator          string                  // name of the operator for the audit log
-	Force, DryRun     bool
-	AllowSuperseded   bool // see cluster.RecoverOptions
-	Logger            *slog.Logger
+	DataDir, AuditDir    string                  // as in Config
+	AdvertiseAddress     string                  // new host:port of this peer for other peers
+	OtherSurvivorReports []cluster.DataDirReport // reports of the other survivors; without Force, none may be newer
+	OperatorName         string                  // name of the operator for the audit log
+	Force, DryRun        bool
+	AllowSuperseded      bool // see cluster.RecoverOptions
+	Logger               *slog.Logger
 }
 
 // InspectDataDir returns a report on a stopped peer's data directory.
@@ -40,16 +40,18 @@ func InspectDataDir(ctx context.Context, dataDir string) (cluster.DataDirReport,
 	return cluster.InspectDataDir(ctx, raftDir(dataDir))
 }
 
-// Recover turns the stopped peer into a cluster of its own: see cluster.Recover.
-func Recover(ctx context.Context, r RecoverOptions) (before cluster.DataDirReport, incarnation uint64, err error) {
+// RecoverAsSolePeer turns the stopped peer into a cluster of its own: see cluster.Recover.
+func RecoverAsSolePeer(
+	ctx context.Context, r RecoverOptions,
+) (before cluster.DataDirReport, incarnation uint64, err error) {
 	if before, err = InspectDataDir(ctx, r.DataDir); err != nil {
 		return before, 0, err
 	}
 	do := func(dry bool) error {
 		before, incarnation, err = cluster.Recover(ctx, cluster.RecoverOptions{
 			Dir:             raftDir(r.DataDir),
-			Address:         r.Address,
-			OtherSurvivors:  r.OtherReports,
+			Address:         r.AdvertiseAddress,
+			OtherSurvivors:  r.OtherSurvivorReports,
 			StateMachine:    stateMachineAdapter{fsm.New(fsm.Options{})},
 			Logger:          r.Logger,
 			Force:           r.Force,
@@ -68,8 +70,8 @@ func Recover(ctx context.Context, r RecoverOptions) (before cluster.DataDirRepor
 	record := audit.Record{
 		Op:        "cluster.recover",
 		GrantedBy: "the data directory",
-		Caller:    r.Operator,
-		Index:     before.LastIndex,
+		Caller:    r.OperatorName,
+		RaftIndex: before.LastIndex,
 		Detail: fmt.Sprintf("from incarnation %d, entry %d of term %d, force %t",
 			before.Incarnation, before.LastIndex, before.LastTerm, r.Force),
 	}
@@ -109,26 +111,28 @@ func existingAuditDir(dataDir, auditDir string) (string, error) {
 	return dir, nil
 }
 
-// RestoreOptions holds the arguments of Restore.
+// RestoreOptions holds the arguments of RestoreDataDir.
 type RestoreOptions struct {
 	backup.ArchiveReadOptions
-	DataDir, AuditDir string // as in Config; DataDir may hold only the audit log
-	ID, Address       string // id of the peer, and its host:port for other peers
-	Operator          string // name of the operator for the audit log
-	// Rehearsal makes a cluster that never writes to an archive, whatever its peers are configured with.
-	Rehearsal bool
+	DataDir, AuditDir    string // as in Config; DataDir may hold only the audit log
+	ID, AdvertiseAddress string // id of the peer, and its host:port for other peers
+	OperatorName         string // name of the operator for the audit log
+	// IsRehearsal makes a cluster that never writes to an archive, whatever its peers are configured with.
+	IsRehearsal bool
 	// Confirm, if set, is called after the archive was verified and before anything is written. Its error
-	// ends Restore.
+	// ends RestoreDataDir.
 	Confirm func(backup.ArchiveReport) error
 }
 
-// Restore creates a data directory from an archive, after it has verified the archive. The
+// RestoreDataDir creates a data directory from an archive, after it has verified the archive. The
 // directory is that of the only peer of a new cluster, with the same id and a higher
 // incarnation.
 //
 // The peer starts sealed. 'spikectl operator restore' opens it with the shares of the archived
 // cluster. Other peers then join it.
-func Restore(ctx context.Context, r RestoreOptions) (report backup.ArchiveReport, incarnation uint64, err error) {
+func RestoreDataDir(
+	ctx context.Context, r RestoreOptions,
+) (report backup.ArchiveReport, incarnation uint64, err error) {
 	report, seeding, err := r.LoadInitialState(ctx)
 	if err == nil && r.Confirm != nil {
 		err = r.Confirm(report)
@@ -137,21 +141,22 @@ func Restore(ctx context.Context, r RestoreOptions) (report backup.ArchiveReport
 		return report, 0, err
 	}
 	incarnation = seeding.Incarnation + rand.Uint64N(1<<20)
-	if r.Rehearsal {
+	if r.IsRehearsal {
 		incarnation = rehearsal.IncarnationFor(incarnation)
 	}
-	seeding.Dir, seeding.ID, seeding.Address, seeding.Incarnation, seeding.Logger = raftDir(r.DataDir), r.ID, r.Address,
+	seeding.Dir, seeding.ID, seeding.Address, seeding.Incarnation, seeding.Logger = raftDir(r.DataDir), r.ID,
+		r.AdvertiseAddress,
 		incarnation, r.Logger
 	if err := durable.MkdirAll(r.DataDir); err != nil {
 		return report, 0, err
 	}
 	detail := fmt.Sprintf("cluster %x, incarnation %d, to incarnation %d",
-		report.Cluster, report.Incarnation, incarnation)
+		report.ClusterID, report.Incarnation, incarnation)
 	record := audit.Record{
 		Op:        "snapshot.restore",
 		GrantedBy: "recovery shares",
-		Caller:    r.Operator,
-		Index:     seeding.StateIndex,
+		Caller:    r.OperatorName,
+		RaftIndex: seeding.StateIndex,
 		Detail:    detail,
 	}
 	auditDir := (&Config{DataDir: r.DataDir, Audit: AuditConfig{Dir: r.AuditDir}}).auditDir()
@@ -164,7 +169,7 @@ func Restore(ctx context.Context, r RestoreOptions) (report backup.ArchiveReport
 // runWithOfflineAudit runs do, which changes the data of a peer. It records the intent before, and the
 // outcome after, in the audit log in dir. do returns the details of the outcome.
 func runWithOfflineAudit(dir, peer string, record audit.Record, action func() (string, error)) (err error) {
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: peer, MaxFileBytes: DefaultConfig().Audit.FileBytes})
+	log, err := audit.Open(audit.Config{Dir: dir, PeerID: peer, MaxFileBytes: DefaultConfig().Audit.MaxFileBytes})
 	if err != nil {
 		return err
 	}

@@ -21,7 +21,7 @@ func TestPeerPortIsForPeers(t *testing.T) {
 	address := c.Node(0).Status(t.Context()).Peers[0].Address
 	elsewhere := func(domain string) *identity.SVIDSource {
 		a, err := devca.Serve(t.Context(), devca.Options{
-			Dir:         filepath.Join(t.TempDir(), "id"),
+			SocketDir:   filepath.Join(t.TempDir(), "id"),
 			TrustDomain: domain,
 			Logger:      slog.New(slog.DiscardHandler),
 		})
@@ -33,7 +33,10 @@ func TestPeerPortIsForPeers(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s, err := identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: nodetest.Timeout})
+		s, err := identity.Open(t.Context(), identity.Options{
+			WorkloadAPISocket: socket,
+			FirstSVIDTimeout:  nodetest.Timeout,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -77,7 +80,7 @@ func TestPeerPortIsForPeers(t *testing.T) {
 		t.Error("a peer was not let in")
 	}
 	if after := c.Node(0).Status(t.Context()).Peers[0]; after.DataHash != before.DataHash ||
-		after.AuditCount != before.AuditCount {
+		after.AuditRecordCount != before.AuditRecordCount {
 		t.Errorf("something changed: %+v, before %+v", after, before)
 	}
 }

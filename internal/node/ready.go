@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	// maxReadyLag is the largest number of committed entries that a ready peer has not applied yet.
-	maxReadyLag = 1024
+	// maxUnappliedEntriesWhenReady is the largest number of committed entries that a ready peer has not applied yet.
+	maxUnappliedEntriesWhenReady = 1024
 	// maxMissedHeartbeats is the longest time since the last contact with the leader, in heartbeats.
 	maxMissedHeartbeats = 4
 )
@@ -35,7 +35,7 @@ func (n *Node) checkReadiness() error {
 	}
 	leaving, _ := n.DrainState()
 	return evaluateReadiness(n.cluster.Status(), leaving, n.store.Sealed(), n.auditLog.Err() != nil,
-		n.identitySource.Check(n.now()) != nil, maxMissedHeartbeats*n.cfg.Cluster.Heartbeat)
+		n.identitySource.CheckSVIDValid(n.now()) != nil, maxMissedHeartbeats*n.cfg.Cluster.HeartbeatTimeout)
 }
 
 // readinessText says in a few words whether clients should use this peer.
@@ -63,19 +63,19 @@ func evaluateReadiness(
 		return errors.New("not ready: sealed")
 	case auditFailed:
 		return errors.New("not ready: audit log failed")
-	case s.State == cluster.StateFollower && (s.LastContact < 0 || s.LastContact > maxLeaderSilence):
+	case s.State == cluster.StateFollower && (s.SinceLeaderContact < 0 || s.SinceLeaderContact > maxLeaderSilence):
 		return errors.New("not ready: no recent contact with the leader")
-	case s.Lag > maxReadyLag:
+	case s.UnappliedEntries > maxUnappliedEntriesWhenReady:
 		return errors.New("not ready: lagging behind the leader")
 	}
 	return nil
 }
 
-// failureToleranceInterval is the time between two observations. cachedValueTTL is the age up to which an observation
-// is exported, because an observation may take some seconds.
+// failureToleranceCheckInterval is the time between two observations. cachedValueTTL is the age up to which an
+// observation is exported, because an observation may take some seconds.
 const (
-	failureToleranceInterval = 5 * time.Second
-	cachedValueTTL           = 30 * time.Second
+	failureToleranceCheckInterval = 5 * time.Second
+	cachedValueTTL                = 30 * time.Second
 )
 
 // cachedValue holds the latest observation. It is safe for concurrent use.
@@ -102,11 +102,11 @@ func (l *cachedValue[T]) getIfFresh(now time.Time) (T, bool) {
 func (n *Node) runFailureToleranceMonitor() {
 	for {
 		if tolerance, err := n.cluster.FailureTolerance(); err == nil {
-			n.failureTolerance.set(n.now(), tolerance)
+			n.tolerablePeerFailures.set(n.now(), tolerance)
 		} else {
-			n.failureTolerance.set(time.Time{}, 0)
+			n.tolerablePeerFailures.set(time.Time{}, 0)
 		}
-		if !wait.Sleep(n.ctx, failureToleranceInterval) {
+		if !wait.Sleep(n.ctx, failureToleranceCheckInterval) {
 			return
 		}
 	}

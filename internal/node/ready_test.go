@@ -26,13 +26,13 @@ func TestReadiness(t *testing.T) {
 		what func(*facts)
 	}{
 		{"", func(*facts) {}},
-		{"", func(f *facts) { f.s.State, f.s.LastContact = cluster.StateLeader, 0 }},
-		{"", func(f *facts) { f.s.Lag = node.ReadyLag }},
-		{"not ready: lagging behind the leader", func(f *facts) { f.s.Lag = node.ReadyLag + 1 }},
+		{"", func(f *facts) { f.s.State, f.s.SinceLeaderContact = cluster.StateLeader, 0 }},
+		{"", func(f *facts) { f.s.UnappliedEntries = node.ReadyLag }},
+		{"not ready: lagging behind the leader", func(f *facts) { f.s.UnappliedEntries = node.ReadyLag + 1 }},
 		{"not ready: no leader", func(f *facts) { f.s.Leader = "" }},
 		{"not ready: no leader", func(f *facts) { f.s.State = cluster.StateCandidate }},
-		{"not ready: no recent contact with the leader", func(f *facts) { f.s.LastContact = time.Second + 1 }},
-		{"not ready: no recent contact with the leader", func(f *facts) { f.s.LastContact = -1 }},
+		{"not ready: no recent contact with the leader", func(f *facts) { f.s.SinceLeaderContact = time.Second + 1 }},
+		{"not ready: no recent contact with the leader", func(f *facts) { f.s.SinceLeaderContact = -1 }},
 		{"not ready: forming", func(f *facts) { f.s = cluster.Status{State: cluster.StateForming} }},
 		{"not ready: removed", func(f *facts) { f.s.State = cluster.StateRemoved }},
 		{"not ready: stopped", func(f *facts) { f.s.State = cluster.StateStopped }},
@@ -41,7 +41,7 @@ func TestReadiness(t *testing.T) {
 		{"not ready: audit log failed", func(f *facts) { f.unaudited = true }},
 		{"not ready: no identity", func(f *facts) { f.noIdentity = true }},
 	} {
-		f := facts{s: cluster.Status{State: cluster.StateFollower, Leader: "a", LastContact: time.Second}}
+		f := facts{s: cluster.Status{State: cluster.StateFollower, Leader: "a", SinceLeaderContact: time.Second}}
 		c.what(&f)
 		got := ""
 		if err := node.Readiness(f.s, f.draining, f.sealed, f.unaudited, f.noIdentity, time.Second); err != nil {
@@ -59,7 +59,7 @@ func TestSlowProbes(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
 		nodetest.WithMetrics(i, cfg)
-		cfg.Audit.FileBytes = 1 // one file per record, so that a missing directory is noticed at once
+		cfg.Audit.MaxFileBytes = 1 // one file per record, so that a missing directory is noticed at once
 	}})
 	probes := func(what string, i, ready int, why string) {
 		t.Helper()

@@ -16,8 +16,8 @@ import (
 const (
 	ExitFailed = 1 // wrong settings, or the peer cannot continue; the last log line has the reason
 	// the data is damaged, foreign, superseded or of a newer version: a restart does not help (EX_DATAERR)
-	ExitBadData = 65
-	ExitRestart = 75 // the data is intact: restart the peer (EX_TEMPFAIL)
+	ExitUnusableData = 65
+	ExitRestart      = 75 // the data is intact: restart the peer (EX_TEMPFAIL)
 )
 
 // ExitStatus returns the exit status for err.
@@ -34,7 +34,7 @@ func ExitStatus(err error) int {
 	var contradicted *cluster.CommitConflictError
 	var level *fsm.UnknownLevelError
 	if errors.As(err, &log) || errors.As(err, &contradicted) || errors.As(err, &level) {
-		return ExitBadData
+		return ExitUnusableData
 	}
 	for _, data := range []error{
 		cluster.ErrForeignData, cluster.ErrNewerFormat, cluster.ErrCorruptDataDirMarker, cluster.ErrCorruptSnapshot,
@@ -43,7 +43,7 @@ func ExitStatus(err error) int {
 		audit.ErrWrongPeer,
 	} {
 		if errors.Is(err, data) {
-			return ExitBadData
+			return ExitUnusableData
 		}
 	}
 	return ExitFailed

@@ -28,15 +28,15 @@ func TestExitStatus(t *testing.T) {
 		{cluster.ErrDirInUse, node.ExitFailed, false},
 		{cluster.ErrNoProgress, node.ExitRestart, true},
 		{cluster.ErrDiskHung, node.ExitRestart, false}, // the disk would hang again
-		{&cluster.CorruptLogError{}, node.ExitBadData, false},
-		{cluster.ErrCorruptSnapshot, node.ExitBadData, false},
-		{cluster.ErrUnreadableSnapshot, node.ExitBadData, false},
-		{cluster.ErrForeignData, node.ExitBadData, false},
-		{cluster.ErrIncarnationSuperseded, node.ExitBadData, false},
-		{audit.ErrDamaged, node.ExitBadData, false},
-		{audit.ErrWrongPeer, node.ExitBadData, false},
+		{&cluster.CorruptLogError{}, node.ExitUnusableData, false},
+		{cluster.ErrCorruptSnapshot, node.ExitUnusableData, false},
+		{cluster.ErrUnreadableSnapshot, node.ExitUnusableData, false},
+		{cluster.ErrForeignData, node.ExitUnusableData, false},
+		{cluster.ErrIncarnationSuperseded, node.ExitUnusableData, false},
+		{audit.ErrDamaged, node.ExitUnusableData, false},
+		{audit.ErrWrongPeer, node.ExitUnusableData, false},
 		{fmt.Errorf("%w: EIO", audit.ErrNotDurable), node.ExitRestart, false},
-		{&fsm.UnknownLevelError{}, node.ExitBadData, false},
+		{&fsm.UnknownLevelError{}, node.ExitUnusableData, false},
 	} {
 		err := tc.err
 		if err != nil { // in the form that Run returns

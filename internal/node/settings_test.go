@@ -85,7 +85,8 @@ func TestConfigurationFile(t *testing.T) { // not parallel: the cli package writ
 	cfg, err := read("# a peer\nid: b\ndata_dir: /data\naudit_clear_paths: yes\nstate_limit: 1_000_000\nkey_max_age: "+
 		"48h\narchive:\n", "--id", "c")
 	if err != nil || cfg.ID != "c" || cfg.DataDir != "/data" || !cfg.Audit.PlaintextPaths ||
-		cfg.Initial.StateLimit != 1000000 || cfg.Keys.MaxAge != 48*time.Hour || cfg.Archive.URL != "" {
+		cfg.InitialSettings.StateLimitBytes != 1000000 || cfg.KeyManager.KeyMaxAge != 48*time.Hour ||
+		cfg.Archive.URL != "" {
 		t.Errorf("%v, %+v", err, cfg)
 	}
 	if _, err := read(""); err != nil {
@@ -93,7 +94,8 @@ func TestConfigurationFile(t *testing.T) { // not parallel: the cli package writ
 	}
 	for text, want := range map[string]string{
 		"id: b\ndata-dir: /data\n": `line 2: unknown setting "data-dir"; did you mean "data_dir"?`,
-		"id: b\nheartbeat: soon\n": `line 2: --heartbeat (SPIKE_NEXUS_HEARTBEAT): "soon": the value must be a duration; ` +
+		"id: b\nheartbeat: soon\n": `line 2: --heartbeat (SPIKE_NEXUS_HEARTBEAT): "soon": ` +
+			`the value must be a duration; ` +
 			`for example: --heartbeat 500ms`,
 		"peers: [a=1:1, b=1:1]\n": "line 1: --peers",
 		"id: b\nid: c\n":          `"id" already defined`,
@@ -121,7 +123,7 @@ func TestSpikeStoresWithoutPersistenceAreRefused(t *testing.T) {
 func TestEverySettingHasAnExample(t *testing.T) { // not parallel: the cli package writes a variable of its own
 	for _, s := range node.Settings.Settings {
 		if node.Settings.ExampleValue(s) == "" {
-			t.Errorf("--%s has none", s.Flag)
+			t.Errorf("--%s has none", s.FlagName)
 		}
 	}
 	if err := node.NewApp(io.Discard).RunContext(t.Context(), []string{"nexus", "now"}); err == nil ||
@@ -143,7 +145,7 @@ func TestDiagnoseClock(t *testing.T) {
 			cfg.Now = func() time.Time { return time.Now().Add(shift) }
 			said := ""
 			for _, f := range node.Diagnose(t.Context(), *cfg) {
-				if f.Check == "clock" && strings.Contains(f.Detail, "Keeper") {
+				if f.CheckName == "clock" && strings.Contains(f.Detail, "Keeper") {
 					said += f.Detail
 				}
 			}

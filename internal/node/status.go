@@ -44,7 +44,7 @@ func (n *Node) Health() types.Health {
 		Draining:    draining,
 		Rehearsal:   rehearsal.IsIncarnation(status.Incarnation),
 		Formed:      status.Formed,
-		Synced:      n.replica.HasSynced(),
+		Synced:      n.replica.HasSyncedWithQuorum(),
 		Initialized: view.Seal().Committed != nil,
 		Sealed:      n.store.Sealed() || removed,
 		Leader:      status.State == cluster.StateLeader,
@@ -71,34 +71,34 @@ func (n *Node) Status(ctx context.Context) types.Status {
 	st := replica.SealState(view)
 	size, limit := view.SizeBytes()
 	out := types.Status{
-		RespondingPeer: n.cfg.ID,
-		Stale:          outdated != nil,
-		Incarnation:    status.Incarnation,
-		Leader:         status.Leader,
-		Term:           status.Term,
-		FormatLevel:    view.FormatLevel(),
-		Initialized:    st.CommittedShareSet != nil,
-		Sealed:         st.Sealed,
-		Secrets:        view.SecretCount(),
-		Policies:       view.PolicyCount(),
-		StateBytes:     size,
-		StateLimit:     limit,
-		Quotas:         len(view.Quotas()),
-		FullestQuota:   view.MaxQuotaUsage(),
-		Keepers:        []types.KeeperStatus{},
+		RespondingPeer:       n.cfg.ID,
+		Stale:                outdated != nil,
+		Incarnation:          status.Incarnation,
+		Leader:               status.Leader,
+		Term:                 status.Term,
+		FormatLevel:          view.FormatLevel(),
+		Initialized:          st.CommittedShareSet != nil,
+		Sealed:               st.Sealed,
+		Secrets:              view.SecretCount(),
+		Policies:             view.PolicyCount(),
+		StateBytes:           size,
+		StateLimitBytes:      limit,
+		Quotas:               len(view.Quotas()),
+		FullestQuotaFraction: view.FullestQuotaFraction(),
+		Keepers:              []types.KeeperStatus{},
 	}
 	if status.Formed {
 		out.ClusterID = hex.EncodeToString(status.ClusterID[:])
 	}
 	if st.CommittedShareSet != nil {
-		out.Shares, out.Threshold = st.CommittedShareSet.Shares, st.CommittedShareSet.Threshold
+		out.Shares, out.Threshold = st.CommittedShareSet.ShareCount, st.CommittedShareSet.Threshold
 	}
 	var wg sync.WaitGroup
 	wg.Go(func() { out.Peers = n.fetchPeerStatuses(status.Members) })
 	wg.Go(func() { out.Keepers, out.Alarms = n.keyManager.KeeperStatus(asked) })
 	var lost []types.Alarm
 	// otherwise it restores the archive
-	if st.CommittedShareSet == nil && (status.Formed || !n.cfg.Archive.RestoreLatest) {
+	if st.CommittedShareSet == nil && (status.Formed || !n.cfg.Archive.RestoreLatestIfEmpty) {
 		wg.Go(func() { lost = n.backup.ForeignClusterAlarms() })
 	}
 	wg.Wait()
@@ -107,10 +107,10 @@ func (n *Node) Status(ctx context.Context) types.Status {
 	out.Alarms = append(out.Alarms, keymanager.MissingRecoverySharesAlarm(st)...)
 	for i := range out.Peers {
 		if a, ok := view.AuditAnchor(out.Peers[i].ID); ok {
-			out.Peers[i].AuditAnchor = audit.ChainAnchor{Count: a.Count, Head: [32]byte(a.Head)}.String()
+			out.Peers[i].AuditAnchor = audit.ChainAnchor{RecordCount: a.Count, HeadHash: [32]byte(a.Head)}.String()
 		}
 	}
-	correctPeerLag(out)
+	recomputePeerLagFromLeader(out)
 	sort.Slice(out.Peers, func(i, j int) bool { return out.Peers[i].ID < out.Peers[j].ID })
 	// A sealed peer votes and stores, but at least one unsealed peer must serve.
 	voters, alive, serving := 0, 0, 0
@@ -120,7 +120,7 @@ func (n *Node) Status(ctx context.Context) types.Status {
 			if p.Reachable && p.State != string(cluster.StateForming) && p.State != string(cluster.StateStopped) &&
 				p.State != string(cluster.StateRemoved) {
 				alive++
-				if !p.Sealed && !p.AuditFailed {
+				if !p.Sealed && !p.AuditWriteFailed {
 					serving++
 				}
 			}
@@ -130,9 +130,9 @@ func (n *Node) Status(ctx context.Context) types.Status {
 	return out
 }
 
-// correctPeerLag corrects the lag of the other peers by the leader's commit index. A peer that does not
+// recomputePeerLagFromLeader corrects the lag of the other peers by the leader's commit index. A peer that does not
 // hear the leader does not know its own lag.
-func correctPeerLag(s types.Status) {
+func recomputePeerLagFromLeader(s types.Status) {
 	at := slices.IndexFunc(s.Peers, func(p types.PeerStatus) bool { return p.ID == s.Leader && p.Reachable })
 	if at < 0 {
 		return
@@ -177,7 +177,7 @@ func (n *Node) fetchPeerStatus(id string) types.PeerStatus {
 
 func (n *Node) handleStatus(context.Context, string, []byte) ([]byte, error) {
 	status := n.localStatus()
-	if n.keyManager.IsLeaving() {
+	if n.keyManager.MayLoseKeysSoon() {
 		status.ShareSet = ""
 	}
 	return json.Marshal(status)
@@ -214,50 +214,50 @@ func (n *Node) localStatus() types.PeerStatus {
 				"raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off, and restart this peer",
 		})
 	}
-	if n.hasUnsafeIdentity() {
+	if n.hasDevIdentityInProduction() {
 		alarms = append(alarms, types.Alarm{
 			Kind: alarmDevelopmentAuthority,
 			Detail: "this peer has its identity from the authority of a development cluster, which gives every " +
 				"program the identity that it asks for: use SPIRE, or start development clusters with --development",
 		})
 	}
-	if err := n.identitySource.Check(n.now()); err != nil {
+	if err := n.identitySource.CheckSVIDValid(n.now()); err != nil {
 		alarms = append(alarms, types.Alarm{Kind: alarmIdentityLost, Detail: err.Error()})
 	}
 	return types.PeerStatus{
-		ID:             n.cfg.ID,
-		Alarms:         alarms,
-		Reachable:      true,
-		State:          string(status.State),
-		Sealed:         n.store.Sealed(),
-		Draining:       draining,
-		Reason:         reason,
-		Term:           status.Term,
-		CommitIndex:    status.CommitCommand,
-		AppliedIndex:   view.Index(),
-		Lag:            status.Lag,
-		LastContact:    max(status.LastContact.Seconds(), -1),
-		LastTerm:       status.LastTerm,
-		LastIndex:      status.LastIndex,
-		DataHash:       hex.EncodeToString(data[:]),
-		StateHash:      hex.EncodeToString(all[:]),
-		AuditFailed:    auditErr != nil,
-		AuditCount:     n.auditLog.RecordCount(),
-		AuditFault:     fault,
-		SVIDExpiry:     n.identitySource.Expiry(),
-		Version:        version.Release,
-		FormatLevel:    fsm.SupportedFormatLevel,
-		DamagedRecords: n.store.DamagedRecords(),
-		ShareSet:       inUse,
-		Keepers:        n.keyManager.KeeperNames(),
-		Archive:        n.backup.Status(),
+		ID:                        n.cfg.ID,
+		Alarms:                    alarms,
+		Reachable:                 true,
+		State:                     string(status.State),
+		Sealed:                    n.store.Sealed(),
+		Draining:                  draining,
+		Reason:                    reason,
+		Term:                      status.Term,
+		CommitIndex:               status.LastCommittedCommandIndex,
+		AppliedIndex:              view.Index(),
+		Lag:                       status.UnappliedEntries,
+		SecondsSinceLeaderContact: max(status.SinceLeaderContact.Seconds(), -1),
+		LastTerm:                  status.LastTerm,
+		LastIndex:                 status.LastIndex,
+		DataHash:                  hex.EncodeToString(data[:]),
+		StateHash:                 hex.EncodeToString(all[:]),
+		AuditWriteFailed:          auditErr != nil,
+		AuditRecordCount:          n.auditLog.RecordCount(),
+		AuditFault:                fault,
+		SVIDExpiry:                n.identitySource.Expiry(),
+		Version:                   version.Release,
+		FormatLevel:               fsm.SupportedFormatLevel,
+		DamagedRecords:            n.store.UndecryptableRecordCount(),
+		ShareSet:                  inUse,
+		Keepers:                   n.keyManager.KeeperNames(),
+		Archive:                   n.backup.ArchiveStatus(),
 	}
 }
 
-// hasUnsafeIdentity reports whether the identity of this peer is from the development authority, outside of
+// hasDevIdentityInProduction reports whether the identity of this peer is from the development authority, outside of
 // a development cluster.
-func (n *Node) hasUnsafeIdentity() bool {
-	return !n.cfg.Development && n.identitySource.IsDevelopment()
+func (n *Node) hasDevIdentityInProduction() bool {
+	return !n.cfg.IsDevelopmentCluster && n.identitySource.IsDevelopment()
 }
 
 // peerStatusProvider returns the state of the other peers to the services. It implements keymanager.PeerDirectory.
@@ -315,13 +315,13 @@ func (s peerStatusProvider) PeerAllowlist() keeper.PeerAllowlist {
 
 func toPeerKeyStatus(p types.PeerStatus) keymanager.PeerKeyStatus {
 	return keymanager.PeerKeyStatus{
-		ID:            p.ID,
-		IsUnreachable: !p.Reachable,
-		IsForming:     p.State == string(cluster.StateForming),
-		IsVoter:       p.Voter,
-		IsServing:     p.Reachable && !p.Sealed,
-		ShareSet:      p.ShareSet,
-		Keepers:       p.Keepers,
+		ID:               p.ID,
+		IsUnreachable:    !p.Reachable,
+		IsClusterForming: p.State == string(cluster.StateForming),
+		IsVoter:          p.Voter,
+		IsServing:        p.Reachable && !p.Sealed,
+		ShareSetID:       p.ShareSet,
+		KnownKeeperNames: p.Keepers,
 	}
 }
 

@@ -57,7 +57,7 @@ func TestConnectionsCloseWhenTheirCAIsRetired(t *testing.T) {
 		}
 		open[name] = conn.(*tls.Conn)
 	}
-	if err := errors.Join(c.Authority.RotateAuthority(), c.Authority.RetireAuthorities()); err != nil {
+	if err := errors.Join(c.Authority.RotateCA(), c.Authority.RetirePreviousCAs()); err != nil {
 		t.Fatal(err)
 	}
 	for name, conn := range open {
@@ -79,7 +79,7 @@ func TestDevelopmentAuthorityRaisesAnAlarm(t *testing.T) {
 	c := nodetest.New(t, nodetest.Options{
 		Peers:     2,
 		Keepers:   1,
-		Configure: func(i int, cfg *node.Config) { cfg.Development = i == 1 },
+		Configure: func(i int, cfg *node.Config) { cfg.IsDevelopmentCluster = i == 1 },
 	})
 	for i, want := range []bool{true, false} {
 		raised := false
@@ -105,7 +105,7 @@ func TestPeerWithoutItsIdentity(t *testing.T) {
 		{[]string{"/workload/web"}, "not ready: no identity"},
 		{[]string{"/workload/web", "/spike/nexus/" + own}, "ok"},
 	} {
-		if err := c.Authority.SetEntries("/spike/nexus/"+own, step.entries...); err != nil {
+		if err := c.Authority.SetRegistrationEntries("/spike/nexus/"+own, step.entries...); err != nil {
 			t.Fatal(err)
 		}
 		nodetest.Eventually(t, step.says, func() error {

@@ -146,7 +146,7 @@ func TestSlowWatchOverRestarts(t *testing.T) {
 		}
 		if err == nil {
 			told = append(told, events)
-		} else if secret.CodeOf(err) != secret.CodeCompacted {
+		} else if secret.CodeOf(err) != secret.CodeWatchIndexCompacted {
 			t.Fatal(err)
 		}
 	}
@@ -160,7 +160,7 @@ func TestSlowWatchOverRestarts(t *testing.T) {
 	}
 	// All peers were restarted since, so none has the changes from the beginning.
 	if _, err := su.Watch(ctx,
-		client.WatchOptions{Prefix: "feed/", After: from}); secret.CodeOf(err) != secret.CodeCompacted {
+		client.WatchOptions{Prefix: "feed/", After: from}); secret.CodeOf(err) != secret.CodeWatchIndexCompacted {
 		t.Error(err)
 	}
 }

@@ -11,10 +11,10 @@ import (
 // MaxPatternBytes is the longest text of a pattern: SPIKE's limit for paths.
 const MaxPatternBytes = 500
 
-// MaxPatternSteps bounds the cost of a policy: the memory of its patterns on every peer, and the time for
+// MaxPatternStepsPerPolicy bounds the cost of a policy: the memory of its patterns on every peer, and the time for
 // each byte of a name. It holds for both patterns together. The worst policy then takes 2 ms of a
 // decision and 90 KiB (BenchmarkWorstPolicy), and usual ones a microsecond and 5 KiB.
-const MaxPatternSteps = 512
+const MaxPatternStepsPerPolicy = 512
 
 // ReasonUnanchored is the reason of the error for a SPIKE pattern that can match part of a
 // name.
@@ -105,7 +105,7 @@ func patternComplexity(fieldName string, p secret.Pattern) (int, error) {
 const charClassBoundsPerStep = 16
 
 // regexpComplexity estimates the size of a compiled expression. It counts about one step for each
-// character, class and choice, times its repetitions. It stops counting above MaxPatternSteps.
+// character, class and choice, times its repetitions. It stops counting above MaxPatternStepsPerPolicy.
 func regexpComplexity(re *syntax.Regexp) int {
 	n := 1
 	switch re.Op {
@@ -119,12 +119,12 @@ func regexpComplexity(re *syntax.Regexp) int {
 		n = 0
 	}
 	for _, sub := range re.Sub {
-		n = min(n+regexpComplexity(sub), MaxPatternSteps+1)
+		n = min(n+regexpComplexity(sub), MaxPatternStepsPerPolicy+1)
 	}
 	if re.Op == syntax.OpRepeat {
 		n *= max(re.Min, re.Max, 1)
 	}
-	return min(n, MaxPatternSteps+1)
+	return min(n, MaxPatternStepsPerPolicy+1)
 }
 
 // globToRegexp returns the regular expression that matches the same whole names as the glob.

@@ -23,8 +23,8 @@ type Compiled struct {
 }
 
 // Validate returns the size of p's patterns when compiled. It refuses a policy that Compile refuses, one
-// that is larger than MaxPatternSteps, and one that cannot match as meant. The peer that a writer asks calls it.
-// All others take the policy as it was accepted, because two releases of Go may count differently.
+// that is larger than MaxPatternStepsPerPolicy, and one that cannot match as meant. The peer that a writer asks calls
+// it. All others take the policy as it was accepted, because two releases of Go may count differently.
 func Validate(p secret.Policy) (size int, err error) {
 	spiffe, err := patternComplexity("SPIFFE id pattern", p.SPIFFEID)
 	if err != nil {
@@ -34,7 +34,7 @@ func Validate(p secret.Policy) (size int, err error) {
 	if err != nil {
 		return 0, err
 	}
-	if spiffe+path > MaxPatternSteps {
+	if spiffe+path > MaxPatternStepsPerPolicy {
 		return 0, secret.Invalid("patterns",
 			"the patterns are too complex: a character or a wildcard is one step, a repetition {n} counts n times, "+
 				"and both patterns together have at most 512")
@@ -79,10 +79,10 @@ func (c *Compiled) hasReservedPrefix() bool {
 // Set is an immutable collection of policies. It selects the rules of a caller once and keeps
 // them. So a decision costs the same with ten policies as with thousands.
 type Set struct {
-	byName           map[string]*Compiled
-	policiesByCaller sync.Map // caller id → *rules; at most maxCachedCallers entries
-	mu               sync.Mutex
-	cachedCallers    int // guarded by mu
+	byName            map[string]*Compiled
+	policiesByCaller  sync.Map // caller id → *rules; at most maxCachedCallers entries
+	mu                sync.Mutex
+	cachedCallerCount int // guarded by mu
 
 	sortOnce       sync.Once
 	sortedPolicies []secret.Policy // see List
@@ -94,9 +94,9 @@ const maxCachedCallers = 4096
 
 // callerPolicies are the policies of one caller, indexed by the literal with which their paths begin.
 type callerPolicies struct {
-	byPathPrefix   map[string][]*Compiled
-	prefixLengths  []int                 // distinct lengths of the literals, ascending
-	listableRanges func() ListableRanges // see Set.ListableRanges
+	byPathPrefix      map[string][]*Compiled
+	pathPrefixLengths []int                 // distinct lengths of the literals, ascending
+	listableRanges    func() ListableRanges // see Set.ListableRanges
 }
 
 // NewSet returns a set of the policies. If two have the same name, the later one counts.
@@ -108,9 +108,9 @@ func NewSet(policies ...*Compiled) *Set {
 	return s
 }
 
-// With returns a copy of s without the policies named in drop, and with those in put. A policy
+// WithChanges returns a copy of s without the policies named in drop, and with those in put. A policy
 // in put replaces the policy of the same name.
-func (s *Set) With(put []*Compiled, drop []string) *Set {
+func (s *Set) WithChanges(put []*Compiled, drop []string) *Set {
 	next := &Set{byName: maps.Clone(s.byName)}
 	for _, name := range drop {
 		delete(next.byName, name)
@@ -148,14 +148,14 @@ type Decision struct {
 
 // Decide decides whether caller has every right in wanted on path.
 func (s *Set) Decide(caller secret.Caller, wanted secret.Permission, path secret.Path) Decision {
-	if RoleGrants(caller.Role, path) {
+	if RoleGrantsFullAccess(caller.Role, path) {
 		return Decision{true, "role " + string(caller.Role)}
 	}
 	if !isSubjectToPolicies(caller.Role) {
 		return Decision{}
 	}
 	r := s.policiesFor(caller.ID)
-	for _, n := range r.prefixLengths {
+	for _, n := range r.pathPrefixLengths {
 		if n > len(path) {
 			break
 		}
@@ -178,17 +178,17 @@ func isSubjectToPolicies(role secret.Role) bool {
 	return false
 }
 
-// RoleGrants reports whether a role has all rights on path, whatever the policies are.
-func RoleGrants(role secret.Role, path secret.Path) bool {
+// RoleGrantsFullAccess reports whether a role has all rights on path, whatever the policies are.
+func RoleGrantsFullAccess(role secret.Role, path secret.Path) bool {
 	switch role {
 	case secret.RoleSuperuser:
 		return true
 	case secret.RoleAdmin:
-		return path == secret.SystemPolicies
+		return path == secret.SystemPoliciesPath
 	case secret.RoleOperator:
-		return !path.IsReserved() || path == secret.SystemSecrets
+		return !path.IsReserved() || path == secret.SystemSecretsPath
 	case secret.RoleLite:
-		return path == secret.SystemCipher
+		return path == secret.SystemCipherPath
 	}
 	return false
 }
@@ -209,16 +209,16 @@ func (s *Set) policiesFor(id string) *callerPolicies {
 		sort.Slice(list, func(i, j int) bool { return list[i].Name < list[j].Name })
 		if !seen[len(literal)] {
 			seen[len(literal)] = true
-			r.prefixLengths = append(r.prefixLengths, len(literal))
+			r.pathPrefixLengths = append(r.pathPrefixLengths, len(literal))
 		}
 	}
-	sort.Ints(r.prefixLengths)
+	sort.Ints(r.pathPrefixLengths)
 	r.listableRanges = sync.OnceValue(r.computeListableRanges)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.cachedCallers < maxCachedCallers {
+	if s.cachedCallerCount < maxCachedCallers {
 		if _, dup := s.policiesByCaller.LoadOrStore(id, r); !dup {
-			s.cachedCallers++
+			s.cachedCallerCount++
 		}
 	}
 	return r

@@ -55,7 +55,7 @@ func TestDecide(t *testing.T) {
 		{secret.Pattern{Kind: secret.Regexp, Text: "a|b"}, "a", true},
 		{secret.Pattern{Kind: secret.Regexp, Text: "a|b"}, "ab", false},
 		{secret.Pattern{Kind: secret.Regexp, Text: "^a/.*$"}, "a/x", true},
-		{secret.Pattern{Kind: secret.Regexp, Text: "system"}, secret.SystemPolicies, false},
+		{secret.Pattern{Kind: secret.Regexp, Text: "system"}, secret.SystemPoliciesPath, false},
 		{secret.Pattern{Kind: secret.Regexp, Text: "(?i)^A$"}, "a", true},
 		{secret.Pattern{Kind: secret.Exact, Text: "é, @b:c=d"}, "é, @b:c=d", true},
 		{secret.Pattern{Kind: secret.Exact, Text: "é"}, "e\u0301", false},
@@ -84,9 +84,9 @@ func TestRoles(t *testing.T) {
 	none := policy.NewSet()
 	paths := map[string]secret.Path{
 		"secret": "a/b",
-		"acl":    secret.SystemPolicies,
-		"list":   secret.SystemSecrets,
-		"cipher": secret.SystemCipher,
+		"acl":    secret.SystemPoliciesPath,
+		"list":   secret.SystemSecretsPath,
+		"cipher": secret.SystemCipherPath,
 	}
 	for role, allowed := range map[secret.Role]string{
 		secret.RoleNone:      "",
@@ -329,7 +329,7 @@ func TestSetWithIsACopy(t *testing.T) {
 	t.Parallel()
 	any := secret.Pattern{Kind: secret.Glob, Text: "**"}
 	a := policy.NewSet(mustCompile(t, "a", any, any, secret.Read))
-	b := a.With(nil, []string{"a"})
+	b := a.WithChanges(nil, []string{"a"})
 	if !a.Decide(appCaller(web), secret.Read, "x").Allowed || b.Decide(appCaller(web), secret.Read, "x").Allowed {
 		t.Error("dropping a policy changed the old set, or not the new one")
 	}
@@ -452,7 +452,7 @@ func TestPoliciesAreKeyedByName(t *testing.T) {
 	every := secret.Pattern{Kind: secret.Glob, Text: "**"}
 	named := func(name string, p secret.Permission) *policy.Compiled { return mustCompile(t, name, every, every, p) }
 	s := policy.NewSet(named("c", secret.Read), named("d", secret.Read), named("b", secret.List)).
-		With([]*policy.Compiled{named("c", secret.List), named("a", secret.List)}, []string{"d"})
+		WithChanges([]*policy.Compiled{named("c", secret.List), named("a", secret.List)}, []string{"d"})
 	if p, ok := s.Get("c"); !ok || p.Permissions != secret.List {
 		t.Error("replaced:", p, ok)
 	}

@@ -56,17 +56,17 @@ func checkSyntaxFitsKind(fieldName string, p secret.Pattern) error {
 }
 
 // A grammar is a finite automaton for valid names. It returns the state after r, or rejected. Names begin in
-// state 0, and may end in the state stateInSegment.
+// state 0, and may end in the state stateInPathSegment.
 type pathOrIDAutomaton func(state int, r rune) int
 
 // States of the grammars. The states from 0 to len(scheme) count the bytes of a SPIFFE id's scheme.
 const (
 	stateRejected = -1 - iota
-	stateInDomain
+	stateInTrustDomain
 	stateAfterSlash
 	stateAfterDot
 	stateAfterTwoDots
-	stateInSegment
+	stateInPathSegment
 )
 
 const spiffeScheme = "spiffe://"
@@ -74,7 +74,7 @@ const spiffeScheme = "spiffe://"
 // pathGrammar accepts what secret.ParsePath does, of any length.
 func pathGrammar(state int, r rune) int {
 	switch {
-	case r == '/' && state == stateInSegment:
+	case r == '/' && state == stateInPathSegment:
 		return stateAfterSlash
 	case r == '/' || !unicode.IsPrint(r):
 		return stateRejected
@@ -83,7 +83,7 @@ func pathGrammar(state int, r rune) int {
 	case r == '.' && state == stateAfterDot:
 		return stateAfterTwoDots
 	}
-	return stateInSegment
+	return stateInPathSegment
 }
 
 // spiffeIDGrammar accepts the ids of workloads, by section 2 of the SPIFFE ID standard.
@@ -94,11 +94,11 @@ func spiffeIDGrammar(state int, r rune) int {
 		if r == rune(spiffeScheme[state]) {
 			return state + 1
 		}
-	case state == stateInDomain && r == '/':
+	case state == stateInTrustDomain && r == '/':
 		return stateAfterSlash
-	case state == stateInDomain || state == len(spiffeScheme):
+	case state == stateInTrustDomain || state == len(spiffeScheme):
 		if isLower {
-			return stateInDomain
+			return stateInTrustDomain
 		}
 	case isLower || 'A' <= r && r <= 'Z' || r == '/':
 		return pathGrammar(state, r)
@@ -133,7 +133,7 @@ func canMatchValidPathOrID(p secret.Pattern, grammar pathOrIDAutomaton) bool {
 		next := position{inst.Out, at.automatonState, at.passedEndAnchor}
 		switch inst.Op {
 		case syntax.InstMatch:
-			return at.automatonState == stateInSegment
+			return at.automatonState == stateInPathSegment
 		case syntax.InstFail:
 			return false
 		case syntax.InstAlt, syntax.InstAltMatch:
@@ -149,10 +149,10 @@ func canMatchValidPathOrID(p secret.Pattern, grammar pathOrIDAutomaton) bool {
 			return inst.MatchRune(r) && search(position{inst.Out, grammar(at.automatonState, r), false})
 		}
 		return !at.passedEndAnchor &&
-			(strings.ContainsFunc(sampleRunes, consumes) || slices.ContainsFunc(inst.Rune, consumes))
+			(strings.ContainsFunc(charClassSampleRunes, consumes) || slices.ContainsFunc(inst.Rune, consumes))
 	}
 	return search(position{programCounter: uint32(program.Start)})
 }
 
-// sampleRunes stand for the characters inside a class. Its bounds are tried too.
-const sampleRunes = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789./:-_ é"
+// charClassSampleRunes stand for the characters inside a class. Its bounds are tried too.
+const charClassSampleRunes = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789./:-_ é"

@@ -27,7 +27,7 @@ const (
 type Crypter struct{ *seal.Seal }
 
 func recordAAD(kind RecordKind, token fsm.LookupToken, version uint64) seal.AAD {
-	return seal.AAD{Kind: string(kind), LookupToken: token[:], Version: version}
+	return seal.AAD{RecordKind: string(kind), LookupToken: token[:], Version: version}
 }
 
 // keyPurposeFor returns the purpose of the key that encrypts a kind of record.
@@ -36,7 +36,7 @@ func keyPurposeFor(kind RecordKind) seal.KeyPurpose {
 	case KindSecretPath, KindQuota:
 		return seal.PurposePath
 	case KindWrappedKey:
-		return seal.PurposeCipher // these keys are never pruned
+		return seal.PurposeCipherAPI // these keys are never pruned
 	}
 	return seal.PurposeData
 }
@@ -81,12 +81,12 @@ func (k Crypter) Fingerprint(parts ...[]byte) ([]byte, error) {
 }
 
 func (k Crypter) EncryptMessage(plaintext []byte) ([]byte, []byte, error) {
-	nonce, ciphertext, err := k.Seal.EncryptDetached(plaintext)
+	nonce, ciphertext, err := k.Seal.EncryptDetachedNonce(plaintext)
 	return nonce[:], ciphertext, TranslateSealError(err)
 }
 
 func (k Crypter) DecryptMessage(nonce, ciphertext []byte) ([]byte, error) {
-	plain, err := k.Seal.DecryptDetached(nonce, ciphertext)
+	plain, err := k.Seal.DecryptDetachedNonce(nonce, ciphertext)
 	if errors.Is(err, seal.ErrDecrypt) || errors.Is(err, seal.ErrTooLarge) {
 		return nil, errDecryptFailed
 	}

@@ -40,9 +40,9 @@ type RaftLog interface {
 // Replica is this peer's copy of the state. It is safe for concurrent use.
 type Replica struct {
 	RaftLog
-	stateMachine *fsm.Machine
-	now          func() time.Time
-	hasSynced    atomic.Bool
+	stateMachine        *fsm.Machine
+	now                 func() time.Time
+	hasSyncedWithQuorum atomic.Bool
 }
 
 // New returns a Replica for a log and its state machine. now is the clock for the times of
@@ -61,18 +61,18 @@ func (r *Replica) LinearizableView(ctx context.Context) (*fsm.View, error) {
 	}
 	view := r.View()
 	if view.IsBootstrapped() {
-		r.hasSynced.Store(true)
+		r.hasSyncedWithQuorum.Store(true)
 	}
 	return view, nil
 }
 
-// HasSynced reports whether this peer has confirmed its state with a majority since it started.
-func (r *Replica) HasSynced() bool { return r.hasSynced.Load() }
+// HasSyncedWithQuorum reports whether this peer has confirmed its state with a majority since it started.
+func (r *Replica) HasSyncedWithQuorum() bool { return r.hasSyncedWithQuorum.Load() }
 
 // ProposeCommand sends a command through the log and returns its result.
 func (r *Replica) ProposeCommand(ctx context.Context, command *fsmpb.Command) (*fsmpb.Result, error) {
 	command.TimeUnixNano = r.now().UnixNano()
-	encoded, err := fsm.Encode(command)
+	encoded, err := fsm.EncodeCommand(command)
 	if err != nil {
 		return nil, err
 	}

@@ -17,7 +17,7 @@ func SealState(view *fsm.View) seal.State {
 // SealStateFromProto is SealState for a state of the seal from another source, such as an archive.
 func SealStateFromProto(pb *fsmpb.SealState, id []byte, incarnation uint64) seal.State {
 	st := seal.State{
-		Keyring:               pb.Keyring,
+		EncryptedKeyring:      pb.Keyring,
 		Sealed:                pb.Sealed,
 		SealGeneration:        pb.Generation,
 		CommittedShareSet:     shareSetFromProto(pb.Committed),
@@ -27,7 +27,7 @@ func SealStateFromProto(pb *fsmpb.SealState, id []byte, incarnation uint64) seal
 	copy(st.Cluster.ID[:], id)
 	st.Cluster.Incarnation = incarnation
 	for _, e := range pb.Epochs {
-		st.Epochs = append(st.Epochs, seal.KeyEpochRef{Purpose: seal.KeyPurpose(e.Purpose), ID: e.Id})
+		st.CurrentEpochs = append(st.CurrentEpochs, seal.KeyEpochRef{Purpose: seal.KeyPurpose(e.Purpose), ID: e.Id})
 	}
 	return st
 }
@@ -36,10 +36,10 @@ func shareSetFromProto(pb *fsmpb.ShareSet) *seal.ShareSet {
 	if pb == nil {
 		return nil
 	}
-	set := &seal.ShareSet{Shares: int(pb.Shares), Threshold: int(pb.Threshold), Keepers: pb.Keepers}
+	set := &seal.ShareSet{ShareCount: int(pb.Shares), Threshold: int(pb.Threshold), KeeperNames: pb.Keepers}
 	copy(set.ID[:], pb.Id)
 	for _, f := range pb.Fingerprints {
-		set.Fingerprints = append(set.Fingerprints, [32]byte(f))
+		set.ShareFingerprints = append(set.ShareFingerprints, [32]byte(f))
 	}
 	return set
 }

@@ -37,9 +37,9 @@ const (
 	rpcLatestHash   = "accord.newest"
 	compareInterval = time.Second
 	compareTimeout  = time.Second
-	// historySize is the number of entries whose hashes are kept. They cover a peer that is some
+	// hashHistorySize is the number of entries whose hashes are kept. They cover a peer that is some
 	// seconds behind.
-	historySize = 4096
+	hashHistorySize = 4096
 )
 
 // Config has what an Checker needs of its peer.
@@ -55,14 +55,14 @@ type Config struct {
 type Checker struct {
 	cfg Config
 
-	mu           sync.Mutex // guards the next fields
-	hashHistory  [historySize]stateHash
-	historyCount int // number of points since the last reset; the newest is at (count-1) % remembered
+	mu                sync.Mutex // guards the next fields
+	hashHistory       [hashHistorySize]stateHash
+	recordedHashCount int // number of points since the last reset; the newest is at (count-1) % remembered
 
 	// The newest answers that are of a later index than this peer has reached.
-	pendingByPeer  map[string]stateHash
-	lastMatchIndex map[string]uint64       // by peer: index of the last comparison, if the states were equal
-	mismatchByPeer map[string]hashMismatch // by peer: first difference since the states were last equal
+	uncomparedHashByPeer map[string]stateHash
+	lastMatchIndexByPeer map[string]uint64       // by peer: index of the last comparison, if the states were equal
+	mismatchByPeer       map[string]hashMismatch // by peer: first difference since the states were last equal
 }
 
 // stateHash is the state after an entry.
@@ -79,10 +79,10 @@ type hashMismatch struct {
 // New returns an Checker. It observes the machine from now on.
 func New(cfg Config) *Checker {
 	a := &Checker{
-		cfg:            cfg,
-		pendingByPeer:  map[string]stateHash{},
-		lastMatchIndex: map[string]uint64{},
-		mismatchByPeer: map[string]hashMismatch{},
+		cfg:                  cfg,
+		uncomparedHashByPeer: map[string]stateHash{},
+		lastMatchIndexByPeer: map[string]uint64{},
+		mismatchByPeer:       map[string]hashMismatch{},
 	}
 	view, _ := cfg.Machine.Observe(a)
 	a.Changed(fsm.Delta{View: view})
@@ -95,28 +95,29 @@ func (a *Checker) Changed(d fsm.Delta) {
 	_, p.hash = d.View.StateHashes()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.historyCount > 0 && a.latestHash().index >= p.index { // a snapshot, or the entry came before New had the view
+	// a snapshot, or the entry came before New had the view
+	if a.recordedHashCount > 0 && a.latestHash().index >= p.index {
 		if !d.StateReplaced {
 			return
 		}
-		a.historyCount = 0
+		a.recordedHashCount = 0
 	}
-	a.hashHistory[a.historyCount%historySize] = p
-	a.historyCount++
+	a.hashHistory[a.recordedHashCount%hashHistorySize] = p
+	a.recordedHashCount++
 }
 
 // latestHash returns the newest point. The caller holds mu.
 func (a *Checker) latestHash() stateHash {
-	if a.historyCount == 0 {
+	if a.recordedHashCount == 0 {
 		return stateHash{}
 	}
-	return a.hashHistory[(a.historyCount-1)%historySize]
+	return a.hashHistory[(a.recordedHashCount-1)%hashHistorySize]
 }
 
 // hashAt returns the point after an entry, if it is still known. The caller holds mu.
 func (a *Checker) hashAt(index uint64) (stateHash, bool) {
-	for n := a.historyCount - 1; n >= max(a.historyCount-historySize, 0); n-- {
-		if p := a.hashHistory[n%historySize]; p.index <= index {
+	for n := a.recordedHashCount - 1; n >= max(a.recordedHashCount-hashHistorySize, 0); n-- {
+		if p := a.hashHistory[n%hashHistorySize]; p.index <= index {
 			return p, p.index == index
 		}
 	}
@@ -167,8 +168,8 @@ func (a *Checker) CompareWithPeers(ctx context.Context) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	gone := func(id string) bool { return !slices.Contains(others, id) }
-	maps.DeleteFunc(a.pendingByPeer, func(id string, _ stateHash) bool { return gone(id) })
-	maps.DeleteFunc(a.lastMatchIndex, func(id string, _ uint64) bool { return gone(id) })
+	maps.DeleteFunc(a.uncomparedHashByPeer, func(id string, _ stateHash) bool { return gone(id) })
+	maps.DeleteFunc(a.lastMatchIndexByPeer, func(id string, _ uint64) bool { return gone(id) })
 	maps.DeleteFunc(a.mismatchByPeer, func(id string, _ hashMismatch) bool { return gone(id) })
 }
 
@@ -178,14 +179,14 @@ func (a *Checker) handlePeerHash(id string, p stateHash) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	newest := a.latestHash().index
-	if waited, ok := a.pendingByPeer[id]; ok && waited.index <= newest {
+	if waited, ok := a.uncomparedHashByPeer[id]; ok && waited.index <= newest {
 		a.compareHash(id, waited)
-		delete(a.pendingByPeer, id)
+		delete(a.uncomparedHashByPeer, id)
 	}
 	if p.index <= newest {
 		a.compareHash(id, p)
-	} else if _, waits := a.pendingByPeer[id]; !waits {
-		a.pendingByPeer[id] = p
+	} else if _, waits := a.uncomparedHashByPeer[id]; !waits {
+		a.uncomparedHashByPeer[id] = p
 	}
 }
 
@@ -195,14 +196,14 @@ func (a *Checker) compareHash(id string, p stateHash) {
 	switch _, was := a.mismatchByPeer[id]; {
 	case !known || p.index == 0:
 	case own.hash == p.hash:
-		a.lastMatchIndex[id] = p.index
+		a.lastMatchIndexByPeer[id] = p.index
 		if was {
 			delete(a.mismatchByPeer, id)
 			a.cfg.Logger.Info("the replicated state matches the other peer's again", "peer", id, "index", p.index)
 		}
 	case !was:
 		a.mismatchByPeer[id] = hashMismatch{p.index, a.cfg.Now()}
-		delete(a.lastMatchIndex, id)
+		delete(a.lastMatchIndexByPeer, id)
 		a.cfg.Logger.Error("the replicated state differs from another peer's at the same Raft index",
 			"peer", id, "index", p.index)
 	}
@@ -223,8 +224,8 @@ func (a *Checker) Alarms() []types.Alarm {
 		}
 	}
 	equal := "no other peer"
-	if len(a.lastMatchIndex) > 0 {
-		equal = strings.Join(slices.Sorted(maps.Keys(a.lastMatchIndex)), ", ")
+	if len(a.lastMatchIndexByPeer) > 0 {
+		equal = strings.Join(slices.Sorted(maps.Keys(a.lastMatchIndexByPeer)), ", ")
 	}
 	return []types.Alarm{
 		{

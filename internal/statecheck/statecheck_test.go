@@ -75,7 +75,7 @@ func newPeers(t testing.TB, ids ...string) map[string]*testPeer {
 
 func (p *testPeer) apply(t testing.TB, c *fsmpb.Command) {
 	t.Helper()
-	b, err := fsm.Encode(c)
+	b, err := fsm.EncodeCommand(c)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -12,10 +12,10 @@ import (
 
 // AdminOp is an operation on the cluster itself rather than on its contents.
 type AdminOp struct {
-	Op     string        // name in the audit log
-	Roles  []secret.Role // roles that may do it; no policy can grant it (SPIKE ADR-0029)
-	Object string        // name that it is about; the audit log gets its hash
-	Detail string        // more, for the audit log; its length must not depend on the caller
+	AuditOp      string        // name in the audit log
+	AllowedRoles []secret.Role // roles that may do it; no policy can grant it (SPIKE ADR-0029)
+	ObjectName   string        // name that it is about; the audit log gets its hash
+	AuditDetail  string        // more, for the audit log; its length must not depend on the caller
 }
 
 // AuthorizeAdminRead authorizes and records a request to look at the cluster. It asks no other peer and needs
@@ -28,7 +28,7 @@ func (s *Store) AuthorizeAdminRead(r Request, a AdminOp) error {
 // afterwards. do may add details of the outcome to a.Detail.
 func (s *Store) RunAdminOp(r Request, a *AdminOp, action func() error) error {
 	err := s.authorizeAdminOp(r, *a, audit.PhaseIntent)
-	if !isAudited(err) || !slices.Contains(a.Roles, r.Caller.Role) {
+	if !isAuditRecordAccepted(err) || !slices.Contains(a.AllowedRoles, r.Caller.Role) {
 		return err
 	}
 	if err == nil {
@@ -37,21 +37,21 @@ func (s *Store) RunAdminOp(r Request, a *AdminOp, action func() error) error {
 	if err == nil {
 		err = action()
 	}
-	return s.auditOutcome(r, audit.Record{Op: a.Op, Decision: audit.DecisionAllow, Detail: a.Detail}, err)
+	return s.auditOutcome(r, audit.Record{Op: a.AuditOp, Decision: audit.DecisionAllow, Detail: a.AuditDetail}, err)
 }
 
 func (s *Store) authorizeAdminOp(r Request, a AdminOp, phase string) error {
-	if !slices.Contains(a.Roles, r.Caller.Role) {
-		return s.auditAndDeny(r, a.Op, a.Object, nil)
+	if !slices.Contains(a.AllowedRoles, r.Caller.Role) {
+		return s.auditAndDeny(r, a.AuditOp, a.ObjectName, nil)
 	}
 	record := audit.Record{
-		Op:        a.Op,
+		Op:        a.AuditOp,
 		Phase:     phase,
-		Path:      a.Object,
+		Path:      a.ObjectName,
 		Decision:  audit.DecisionAllow,
 		GrantedBy: "role " + string(r.Caller.Role),
-		Detail:    a.Detail,
-		Index:     s.ReadStateIndex(),
+		Detail:    a.AuditDetail,
+		RaftIndex: s.ReadStateIndex(),
 	}
 	return s.writeAudit(r, record, phase == audit.PhaseIntent)
 }
@@ -66,10 +66,10 @@ func (s *Store) RunSystemOp(requestID, op, triggeredBy, detail string, action fu
 		Decision:  audit.DecisionAllow,
 		GrantedBy: triggeredBy,
 		Detail:    detail,
-		Index:     s.ReadStateIndex(),
+		RaftIndex: s.ReadStateIndex(),
 	}
 	err := s.writeAudit(r, a, true)
-	if !isAudited(err) {
+	if !isAuditRecordAccepted(err) {
 		return err
 	}
 	if err == nil {
@@ -86,14 +86,15 @@ func (s *Store) AuditCommittedChange(op, detail string, index uint64) error {
 		Decision:  audit.DecisionAllow,
 		GrantedBy: "the log",
 		Detail:    detail,
-		Index:     index,
+		RaftIndex: index,
 	}
 	return s.writeAudit(Request{ID: "log", Caller: s.cfg.SelfIdentity}, a, true)
 }
 
 // auditOutcome records the outcome of a change whose intent was recorded.
 func (s *Store) auditOutcome(r Request, outcome audit.Record, err error) error {
-	outcome.Phase, outcome.Result, outcome.GrantedBy, outcome.Index = audit.PhaseOutcome, "ok", "", s.ReadStateIndex()
+	outcome.Phase, outcome.Result, outcome.GrantedBy, outcome.RaftIndex = audit.PhaseOutcome,
+		"ok", "", s.ReadStateIndex()
 	if err != nil {
 		outcome.Decision, outcome.Result = auditResultOf(err)
 	}
@@ -110,22 +111,22 @@ func (s *Store) auditOutcome(r Request, outcome audit.Record, err error) error {
 // records nothing: the operation that shows the names has a record. A policy counts only if a quorum
 // confirms it within a second.
 func (s *Store) CanListAll(ctx context.Context, caller secret.Caller) bool {
-	if policy.RoleGrants(caller.Role, secret.SystemSecrets) {
+	if policy.RoleGrantsFullAccess(caller.Role, secret.SystemSecretsPath) {
 		return true
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	p, err := s.linearizableState(ctx)
-	return err == nil && p.policies.Decide(caller, secret.List, secret.SystemSecrets).Allowed
+	return err == nil && p.policies.Decide(caller, secret.List, secret.SystemSecretsPath).Allowed
 }
 
 // Sealed reports whether the store is shut: this process has no keys, or does not follow the
 // state yet.
 func (s *Store) Sealed() bool { return s.currentReadState.Load() == nil }
 
-// RejectSealed records and returns the refusal of a request that cannot be examined, because
+// AuditSealedRefusal records and returns the refusal of a request that cannot be examined, because
 // this peer has no keys.
-func (s *Store) RejectSealed(r Request) error {
+func (s *Store) AuditSealedRefusal(r Request) error {
 	_, err := s.localState()
 	if err == nil { // unsealed in the meantime: the caller may retry
 		err = secret.Errorf(secret.CodeUnavailable, "this peer has only just been unsealed; retry")
@@ -137,10 +138,10 @@ func (s *Store) RejectSealed(r Request) error {
 // get the error invalid. All others get a denial.
 func (s *Store) RejectInvalidPolicy(ctx context.Context, r Request, name string, invalid error) error {
 	_, err := s.executeWrite(ctx, r, writeOp{
-		auditOp:     "policy.put",
-		fingerprint: fingerprintOf(name, invalid.Error()),
+		auditOp:                 "policy.put",
+		requestFingerprintParts: fingerprintOf(name, invalid.Error()),
 		accessChecks: []accessCheck{
-			{auditOp: "policy.put", objectName: name, path: secret.SystemPolicies, permission: secret.Write},
+			{auditOp: "policy.put", objectName: name, path: secret.SystemPoliciesPath, permission: secret.Write},
 		},
 		validate: func() error { return invalid },
 	})

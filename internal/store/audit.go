@@ -28,7 +28,7 @@ func (s *Store) withCallerAndHashedNames(r Request, a audit.Record) audit.Record
 	path := a.Path
 	a.Path = s.hashNameForAudit(path)
 	if a.Path != path && len(path) <= secret.MaxPathBytes && strings.HasPrefix(a.Op, "secret.") {
-		a.EncryptedPath, _ = s.cfg.Keys.EncryptAuditPath(path) // empty while sealed, like the hash
+		a.EncryptedPath, _ = s.cfg.Crypter.EncryptAuditPath(path) // empty while sealed, like the hash
 	}
 	if name, ok := strings.CutPrefix(a.GrantedBy, "policy "); ok {
 		a.GrantedBy = "policy " + s.hashNameForAudit(name)
@@ -41,7 +41,7 @@ func (s *Store) auditFailureError(err error) error {
 	if err == nil {
 		return nil
 	}
-	if now := s.cfg.Now().Unix(); s.lastAuditErrorLogged.Swap(now) != now { // callers must not fill this log instead
+	if now := s.cfg.Now().Unix(); s.auditErrorLoggedAtUnix.Swap(now) != now { // callers must not fill this log instead
 		s.cfg.Logger.Error("rejected a request because its audit record could not be written", "error", err)
 	}
 	return &secret.Error{
@@ -51,14 +51,16 @@ func (s *Store) auditFailureError(err error) error {
 	}
 }
 
-// isAudited reports whether the audit log has a record, or will have it, after this result of record.
-func isAudited(err error) bool { return err == nil || errors.Is(err, audit.ErrWriteDeferred) }
+// isAuditRecordAccepted reports whether the audit log has a record, or will have it, after this result of record.
+func isAuditRecordAccepted(err error) bool {
+	return err == nil || errors.Is(err, audit.ErrWriteDeferred)
+}
 
 // auditResultOf returns the decision and the result of a change that ended with err.
 func auditResultOf(err error) (decision, result string) {
 	code := secret.CodeOf(err)
 	if code == secret.CodeOutcomeUnknown {
-		return audit.DecisionUnknown, string(code)
+		return audit.DecisionOutcomeUnknown, string(code)
 	}
 	return audit.DecisionRefuse, string(code)
 }
@@ -66,10 +68,10 @@ func auditResultOf(err error) (decision, result string) {
 func (s *Store) hashNameForAudit(name string) string {
 	// A text that is too long for a name is always hashed, so that callers cannot choose the size
 	// of a record.
-	if name == "" || s.cfg.AuditPlaintextPaths && len(name) <= secret.MaxPathBytes && !s.cfg.Keys.IsSealed() {
+	if name == "" || s.cfg.AuditPlaintextPaths && len(name) <= secret.MaxPathBytes && !s.cfg.Crypter.IsSealed() {
 		return name
 	}
-	hashed, err := s.cfg.Keys.HashPath(name)
+	hashed, err := s.cfg.Crypter.HashPath(name)
 	if err != nil {
 		return ""
 	}
@@ -81,7 +83,7 @@ func (s *Store) hashNameForAudit(name string) string {
 func (s *Store) auditAndDeny(r Request, op, object string, p *readState) error {
 	a := audit.Record{Op: op, Path: object, Decision: audit.DecisionDeny}
 	if p != nil {
-		a.Index = p.view.Index()
+		a.RaftIndex = p.view.Index()
 	}
 	if err := s.auditDenial(r, a); err != nil {
 		return err

@@ -54,7 +54,7 @@ func TestEachRefusalOfAnAllowedCallerIsAudited(t *testing.T) {
 	transact := func(ops ...store.Op) error { return errOf(s.Transact(ctx, su, ops)) }
 	good, bad := putOp("a", "1"), store.Op{Kind: store.OpPurge, Path: "/b"}
 	check(transact(), "secret.transact", "", "")
-	for range denials.MaxIndividualRecords {
+	for range denials.MaxIndividualRecordsPerWindow {
 		check(transact(bad, good), "secret.transact", "/b", "operation 1 of 2, secret.purge")
 		check(transact(good, bad), "secret.transact", "/b", "operation 2 of 2, secret.purge")
 		check(errOf(s.List(ctx, su, store.ListQuery{Prefix: "/b"})), "secret.list", "/b", "")
@@ -70,7 +70,9 @@ func TestUndecidedRequestsAreAudited(t *testing.T) {
 	w := newFixture(t)
 	w.log.noRead = secret.Errorf(secret.CodeUnavailable, "no leader")
 	for i := range operations(nil, web) {
-		o := operations(w.newPeerStore(func(c *store.Config) { c.Log, c.AuditPlaintextPaths = w.log, true }), web)[i]
+		o := operations(w.newPeerStore(func(c *store.Config) {
+			c.RaftLog, c.AuditPlaintextPaths = w.log, true
+		}), web)[i]
 		if o.on == "" {
 			continue
 		}

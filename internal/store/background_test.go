@@ -18,7 +18,7 @@ import (
 func TestLeaderCatchesUpAfterAFailure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		const secrets = max(100, store.MaxOperations) + 1
+		const secrets = max(100, store.MaxOperationsPerTransaction) + 1
 		w := newPopulatedFixture(t)
 		for i := range secrets {
 			path := fmt.Sprint("n/", i)
@@ -28,7 +28,7 @@ func TestLeaderCatchesUpAfterAFailure(t *testing.T) {
 		w.log.before = func(*fsmpb.Command) { w.log.noRead = errDisk } // PutQuota cannot count
 		wantCode(t, errOf(w.PutQuota(ctx, su, store.Quota{Prefix: "n", MaxSecrets: 1})), "")
 		w.log.noRead = nil
-		misled := w.newPeerStore(func(c *store.Config) { c.Log = &fixedResultLog{w.log, []byte{0xff}} })
+		misled := w.newPeerStore(func(c *store.Config) { c.RaftLog = &fixedResultLog{w.log, []byte{0xff}} })
 		wantCode(t, misled.AssignQuotas(ctx), secret.CodeConflict)
 
 		var proposals atomic.Int32

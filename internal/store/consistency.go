@@ -18,10 +18,10 @@ type Consistency uint8
 const (
 	// Linearizable: the state includes everything acknowledged by any peer before the request.
 	Linearizable Consistency = iota
-	// AtIndex: the data and the policies are at least as new as Request.IndexToken. The read asks no
+	// AtLeastIndexToken: the data and the policies are at least as new as Request.IndexToken. The read asks no
 	// other peer. It is refused unless the setting index_reads is on. A negative answer (denied,
 	// not found) is linearizable nevertheless.
-	AtIndex
+	AtLeastIndexToken
 )
 
 // A token is the base64url of: format (1 byte), cluster id (16), incarnation (8), Raft index
@@ -72,7 +72,7 @@ func (s *Store) clusterIdentity(p *readState) (id []byte, incarnation uint64) {
 }
 
 func (s *Store) indexTokenMAC(body []byte) ([]byte, error) {
-	return s.cfg.Keys.Fingerprint([]byte("index token"), body)
+	return s.cfg.Crypter.Fingerprint([]byte("index token"), body)
 }
 
 // parseIndexToken returns the index of a token that this cluster made in its current incarnation.
@@ -97,14 +97,14 @@ func (s *Store) parseIndexToken(p *readState, token string) (index uint64, err e
 }
 
 func foreignIndexTokenError() error {
-	return secret.Errorf(secret.CodeForeignToken,
+	return secret.Errorf(secret.CodeForeignIndexToken,
 		"the index token is from another cluster, or from before a recovery; read again without it")
 }
 
 // stateForRead returns the read state from which to answer r. fresh reports whether it follows a
 // read-index round, so that negative answers may rest on it.
 func (s *Store) stateForRead(ctx context.Context, r Request) (p *readState, fresh bool, err error) {
-	if r.Consistency != AtIndex {
+	if r.Consistency != AtLeastIndexToken {
 		p, err = s.linearizableState(ctx)
 		return p, true, err
 	}

@@ -31,8 +31,8 @@ func (w *fixture) newLaggingPeer() *laggingPeer {
 	b.catchUp()
 	b.Store = store.New(store.Config{
 		Machine:  b.machine,
-		Log:      b.log,
-		Keys:     w.keys,
+		RaftLog:  b.log,
+		Crypter:  w.keys,
 		AuditLog: w.audit,
 		Logger:   slog.New(slog.DiscardHandler),
 	})
@@ -53,7 +53,7 @@ func (b *laggingPeer) catchUp() {
 }
 
 func atIndex(r store.Request, token string) store.Request {
-	r.Consistency, r.IndexToken = store.AtIndex, token
+	r.Consistency, r.IndexToken = store.AtLeastIndexToken, token
 	return r
 }
 
@@ -64,7 +64,7 @@ func (w *fixture) indexReads(on bool) {
 	}
 }
 
-// Reads of level AtIndex see data and policies at least as new as the token, and ask no other
+// Reads of level AtLeastIndexToken see data and policies at least as new as the token, and ask no other
 // peer. Negative answers are linearizable.
 func TestIndexReads(t *testing.T) {
 	t.Parallel()
@@ -87,9 +87,9 @@ func TestIndexReads(t *testing.T) {
 		return string(v.JSON), err
 	}
 	var seen uint64
-	r := atIndex(web, w.IndexToken(old.Index))
-	r.ResponseIndex = &seen
-	if got, err := get(r, "a/b"); err != nil || got != `{"v":"old"}` || seen < old.Index {
+	r := atIndex(web, w.IndexToken(old.RaftIndex))
+	r.ResponseRaftIndexOut = &seen
+	if got, err := get(r, "a/b"); err != nil || got != `{"v":"old"}` || seen < old.RaftIndex {
 		t.Fatal(got, err, seen)
 	}
 	// A missing secret and a denial may be due to this peer's old state.
@@ -110,7 +110,7 @@ func TestIndexReads(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	newer := atIndex(web, w.IndexToken(changed.Index))
+	newer := atIndex(web, w.IndexToken(changed.RaftIndex))
 	short, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
 	defer cancel()
 	_, err = b.GetSecret(short, newer, "a/b", 0)
@@ -170,7 +170,7 @@ func TestForeignTokens(t *testing.T) {
 	}
 	for _, token := range bad {
 		_, err := w.GetSecret(ctx, atIndex(su, token), "a/b", 0)
-		wantCode(t, err, secret.CodeForeignToken)
+		wantCode(t, err, secret.CodeForeignIndexToken)
 	}
 }
 
@@ -188,8 +188,8 @@ func (w *fixture) tokenOf(incarnation uint64) string {
 	})
 	s := store.New(store.Config{
 		Machine:  m,
-		Log:      log,
-		Keys:     w.keys,
+		RaftLog:  log,
+		Crypter:  w.keys,
 		AuditLog: w.audit,
 		Logger:   slog.New(slog.DiscardHandler),
 	})
@@ -248,7 +248,11 @@ func TestStalePeerRefusesNothing(t *testing.T) {
 			return errOf(b.PutMetadata(ctx, r, "a", custom("k", "v")))
 		},
 		func(b *laggingPeer, r store.Request) error {
-			r.WriteID = store.WriteID{ID: [16]byte{1}, Index: b.w.ReadStateIndex(), IsIdempotencyKey: true}
+			r.WriteID = store.WriteID{
+				ID:                      [16]byte{1},
+				IndexBeforeFirstAttempt: b.w.ReadStateIndex(),
+				IsIdempotencyKey:        true,
+			}
 			return errOf(b.PutSecret(ctx, r, "b", values("1"), nil))
 		},
 	} {
@@ -275,7 +279,7 @@ func TestPositiveAnswersAtAnIndexNeedNoQuorum(t *testing.T) {
 	r := atIndex(su, w.IndexToken(0))
 	wantCode(t, errors.Join(errOf(w.GetMetadata(ctx, r, "a", 0)), errOf(w.GetPolicy(ctx, r, "p")),
 		errOf(w.List(ctx, r, store.ListQuery{})), errOf(w.ListPolicies(ctx, r))), "")
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex(), IsIdempotencyKey: true}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, IndexBeforeFirstAttempt: w.ReadStateIndex(), IsIdempotencyKey: true}
 	wantCode(t, errOf(w.PurgeSecret(ctx, r, "a")), "")
 	w.Close() // a sealed peer asks no other either
 	wantCode(t, errOf(w.ListPolicies(ctx, su)), secret.CodeSealed)
@@ -290,12 +294,12 @@ func TestRecoveryEndsTokensAndWatches(t *testing.T) {
 		t.Error("the token of index 0 is not that of the newest publication")
 	}
 	wantCode(t, errOf(s.GetSecret(ctx, atIndex(su, s.IndexToken(0)), "a", 0)), "")
-	wantCode(t, errOf(s.GetSecret(ctx, atIndex(su, w.IndexToken(0)), "a", 0)), secret.CodeForeignToken)
-	for code, r := range map[secret.Code]store.Request{secret.CodeCompacted: su, secret.CodeDenied: web} {
-		r.ResponseIndex = new(uint64)
+	wantCode(t, errOf(s.GetSecret(ctx, atIndex(su, w.IndexToken(0)), "a", 0)), secret.CodeForeignIndexToken)
+	for code, r := range map[secret.Code]store.Request{secret.CodeWatchIndexCompacted: su, secret.CodeDenied: web} {
+		r.ResponseRaftIndexOut = new(uint64)
 		if _, err := s.Watch(ctx, r, store.WatchQuery{Incarnation: 1}); secret.CodeOf(err) != code ||
-			*r.ResponseIndex != s.ReadStateIndex() {
-			t.Errorf("at index %d: %v", *r.ResponseIndex, err)
+			*r.ResponseRaftIndexOut != s.ReadStateIndex() {
+			t.Errorf("at index %d: %v", *r.ResponseRaftIndexOut, err)
 		}
 	}
 	if b, err := s.Watch(ctx, su, store.WatchQuery{}); err != nil || b.Incarnation != 2 {

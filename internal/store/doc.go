@@ -15,7 +15,7 @@
 // Package api only decodes and encodes. It cannot forget to authorize or to audit, because
 // package store is the only way to the data.
 //
-// The interfaces Log, Keys and AuditLog state the assumptions of this package. It keeps no
+// The interfaces RaftLog, Crypter and AuditLog state the assumptions of this package. It keeps no
 // durable state. The path index and the compiled policies are derived from the replicated
 // records while this process is unsealed. They are published together with their view.
 //

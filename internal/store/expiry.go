@@ -93,7 +93,8 @@ func (s *Store) expiredVersions() map[fsm.LookupToken][]uint64 {
 	}
 	due, count := map[fsm.LookupToken][]uint64{}, 0
 	p.expiries.Scan(func(e expiryEntry) bool {
-		if e.expiresAt > now || count == maxVersionsPerRequest || len(due) == MaxOperations && due[e.pathToken] == nil {
+		if e.expiresAt > now || count == maxVersionsPerRequest ||
+			len(due) == MaxOperationsPerTransaction && due[e.pathToken] == nil {
 			return false
 		}
 		due[e.pathToken] = append(due[e.pathToken], e.version)
@@ -117,7 +118,7 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.LookupToken][]uin
 	var id [12]byte
 	rand.Read(id[:])
 	r := Request{ID: hex.EncodeToString(id[:]), Caller: s.cfg.SelfIdentity}
-	c := writeOp{auditOp: "secret.expire", needsLinearizableRead: true, fingerprint: fingerprintOf()}
+	c := writeOp{auditOp: "secret.expire", needsLinearizableRead: true, requestFingerprintParts: fingerprintOf()}
 	var tokens []fsm.LookupToken
 	for token := range due {
 		tokens = append(tokens, token)

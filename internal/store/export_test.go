@@ -32,7 +32,7 @@ func UnwokenWaiterCount(s *Store, index uint64) (n int) {
 	defer s.watchers.mu.Unlock()
 	for _, set := range s.watchers.waitersByScope {
 		for w := range set {
-			if w.seenIndex == index && w.wokenAtIndex == 0 {
+			if w.checkedThroughIndex == index && w.wokenAtIndex == 0 {
 				n++
 			}
 		}
@@ -58,9 +58,10 @@ func WaitAfter(s *Store, path string, meanwhile func()) (waits bool, index uint6
 func FillFeed(n, path int) (kept, bytes int, whole bool) {
 	f := eventFeed{}
 	for i := range n {
-		f.add([]Event{{Index: uint64(i + 1), Path: secret.Path(strings.Repeat("p", path))}})
+		f.add([]Event{{RaftIndex: uint64(i + 1), Path: secret.Path(strings.Repeat("p", path))}})
 	}
-	return len(f.events), f.sizeBytes, uint64(len(f.eventsAfter(f.compactedIndex))) == uint64(n)-f.compactedIndex
+	return len(f.events), f.sizeBytes,
+		uint64(len(f.eventsAfter(f.compactedThroughIndex))) == uint64(n)-f.compactedThroughIndex
 }
 
 // Indexes returns the content of the indexes of names and expiries, for comparisons.

@@ -14,11 +14,11 @@ import (
 
 // Event is one change of a secret. It holds no value.
 type Event struct {
-	Index    uint64 // Raft index of the change
-	Time     time.Time
-	Kind     EventKind
-	Path     secret.Path
-	Versions []secret.Version // changed versions, ascending; empty for a purge
+	RaftIndex uint64 // Raft index of the change
+	Time      time.Time
+	Kind      EventKind
+	Path      secret.Path
+	Versions  []secret.Version // changed versions, ascending; empty for a purge
 }
 
 // EventKind is the kind of a change.
@@ -54,9 +54,9 @@ const (
 // changes. All copies share one array. The publisher appends behind the part that the copies
 // see. When the array is full, it continues in a new one.
 type eventFeed struct {
-	events         []Event // sorted by index; events of one entry in the order of its commands
-	compactedIndex uint64  // every event after this index is in events
-	sizeBytes      int
+	events                []Event // sorted by index; events of one entry in the order of its commands
+	compactedThroughIndex uint64  // every event after this index is in events
+	sizeBytes             int
 }
 
 func (e *Event) size() int { return 96 + len(e.Path) + 8*len(e.Versions) }
@@ -69,7 +69,7 @@ func (f *eventFeed) add(entry []Event) {
 	}
 	f.events = append(f.events, entry...)
 	for len(f.events) > maxFeedEvents || f.sizeBytes > maxFeedBytes {
-		f.compactedIndex = f.events[0].Index
+		f.compactedThroughIndex = f.events[0].RaftIndex
 		f.sizeBytes -= f.events[0].size()
 		f.events = f.events[1:]
 	}
@@ -77,14 +77,14 @@ func (f *eventFeed) add(entry []Event) {
 
 // eventsAfter returns the events after an index.
 func (f *eventFeed) eventsAfter(index uint64) []Event {
-	return f.events[sort.Search(len(f.events), func(i int) bool { return f.events[i].Index > index }):]
+	return f.events[sort.Search(len(f.events), func(i int) bool { return f.events[i].RaftIndex > index }):]
 }
 
 // eventsFromDelta returns the events of one entry. It omits secrets whose names cannot be decrypted.
 // Lists omit them too.
 func (o *readStatePublisher) eventsFromDelta(d fsm.Delta) (entry []Event) {
 	for _, a := range d.Events {
-		plain, err := o.store.cfg.Keys.Decrypt(replica.KindSecretPath, fsm.LookupToken(a.Secret.Token), 0,
+		plain, err := o.store.cfg.Crypter.Decrypt(replica.KindSecretPath, fsm.LookupToken(a.Secret.Token), 0,
 			a.Secret.Name)
 		if err != nil {
 			continue
@@ -112,19 +112,19 @@ func (s watchScope) covers(path secret.Path) bool {
 
 // watchRegistry holds the watches that wait for a change.
 type watchRegistry struct {
-	mu             sync.Mutex // guards the fields below
-	notifiedIndex  uint64     // index of the last read state that tell was called for
-	waitersByScope map[watchScope]map[*watchWaiter]struct{}
-	prefixLengths  map[int]int // length of a prefix → number of prefixes of this length in waiting
+	mu                  sync.Mutex // guards the fields below
+	notifiedIndex       uint64     // index of the last read state that tell was called for
+	waitersByScope      map[watchScope]map[*watchWaiter]struct{}
+	prefixCountByLength map[int]int // length of a prefix → number of prefixes of this length in waiting
 }
 
 // watchWaiter is one waiting watch. watchers.mu guards from and hit.
 type watchWaiter struct {
 	watchScope
-	maySee       func(secret.Path) bool // whether the watch may show changes of a path in scope; quick
-	woken        chan struct{}          // closed when hit is set
-	seenIndex    uint64                 // index up to which there is nothing to show
-	wokenAtIndex uint64                 // first index at which there may be something to show; 0: none
+	maySee              func(secret.Path) bool // whether the watch may show changes of a path in scope; quick
+	woken               chan struct{}          // closed when hit is set
+	checkedThroughIndex uint64                 // index up to which there is nothing to show
+	wokenAtIndex        uint64                 // first index at which there may be something to show; 0: none
 }
 
 // addWaiter adds a waiter that has seen every change up to p. If something has changed since p, it
@@ -137,7 +137,7 @@ func (s *Store) addWaiter(scope watchScope, maySee func(secret.Path) bool, p *re
 	// lock.
 	now := s.currentReadState.Load()
 	if now == nil || now.view.PolicyRevision() != p.view.PolicyRevision() ||
-		now.eventFeed.compactedIndex > p.view.Index() {
+		now.eventFeed.compactedThroughIndex > p.view.Index() {
 		return nil, false
 	}
 	for _, e := range now.eventFeed.eventsAfter(p.view.Index()) {
@@ -145,14 +145,19 @@ func (s *Store) addWaiter(scope watchScope, maySee func(secret.Path) bool, p *re
 			return nil, false
 		}
 	}
-	w = &watchWaiter{watchScope: scope, maySee: maySee, woken: make(chan struct{}), seenIndex: now.view.Index()}
+	w = &watchWaiter{
+		watchScope:          scope,
+		maySee:              maySee,
+		woken:               make(chan struct{}),
+		checkedThroughIndex: now.view.Index(),
+	}
 	if g.waitersByScope == nil {
-		g.waitersByScope, g.prefixLengths = map[watchScope]map[*watchWaiter]struct{}{}, map[int]int{}
+		g.waitersByScope, g.prefixCountByLength = map[watchScope]map[*watchWaiter]struct{}{}, map[int]int{}
 	}
 	if g.waitersByScope[scope] == nil {
 		g.waitersByScope[scope] = map[*watchWaiter]struct{}{}
 		if scope.isPrefix {
-			g.prefixLengths[len(scope.pathOrPrefix)]++
+			g.prefixCountByLength[len(scope.pathOrPrefix)]++
 		}
 	}
 	g.waitersByScope[scope][w] = struct{}{}
@@ -167,15 +172,15 @@ func (g *watchRegistry) removeWaiter(w *watchWaiter) uint64 {
 	if len(g.waitersByScope[w.watchScope]) == 0 {
 		delete(g.waitersByScope, w.watchScope)
 		if n := len(w.pathOrPrefix); w.isPrefix {
-			if g.prefixLengths[n]--; g.prefixLengths[n] == 0 {
-				delete(g.prefixLengths, n)
+			if g.prefixCountByLength[n]--; g.prefixCountByLength[n] == 0 {
+				delete(g.prefixCountByLength, n)
 			}
 		}
 	}
 	if w.wokenAtIndex > 0 {
-		return max(w.seenIndex, w.wokenAtIndex-1)
+		return max(w.checkedThroughIndex, w.wokenAtIndex-1)
 	}
-	return max(w.seenIndex, g.notifiedIndex)
+	return max(w.checkedThroughIndex, g.notifiedIndex)
 }
 
 // notify wakes the waiters for the events of the read state at index. Its cost grows with the
@@ -189,7 +194,7 @@ func (g *watchRegistry) notify(index uint64, events []Event) {
 	}
 	for _, e := range events {
 		g.wakeScope(watchScope{string(e.Path), false}, e.Path, index)
-		for n := range g.prefixLengths {
+		for n := range g.prefixCountByLength {
 			if n <= len(e.Path) {
 				g.wakeScope(watchScope{string(e.Path[:n]), true}, e.Path, index)
 			}

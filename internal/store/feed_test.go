@@ -36,7 +36,7 @@ func (w *fixture) put(path, value string) uint64 {
 	if err != nil {
 		w.t.Fatal(err)
 	}
-	return c.Index
+	return c.RaftIndex
 }
 
 func (w *fixture) watch(r store.Request, q store.WatchQuery) store.WatchBatch {
@@ -102,14 +102,14 @@ func TestWatchReportsEveryEventKind(t *testing.T) {
 				{Kind: "put", Path: "z/1", Values: values(canary)},
 				{Kind: "put", Path: "a/c", Values: values(canary)},
 			})
-			return store.WriteResult{Index: done.Index}, err
+			return store.WriteResult{RaftIndex: done.RaftIndex}, err
 		},
 	} {
 		c, err := change()
 		if err != nil {
 			t.Fatal(err)
 		}
-		last = c.Index
+		last = c.RaftIndex
 	}
 	b := w.watch(su, store.WatchQuery{AfterIndex: from})
 	want := []string{
@@ -123,11 +123,11 @@ func TestWatchReportsEveryEventKind(t *testing.T) {
 		t.Error("a value is in the batch")
 	}
 	for i, e := range b.Events {
-		if i > 0 && e.Index < b.Events[i-1].Index || e.Index <= from || e.Time.IsZero() {
+		if i > 0 && e.RaftIndex < b.Events[i-1].RaftIndex || e.RaftIndex <= from || e.Time.IsZero() {
 			t.Error(e)
 		}
 	}
-	if n := len(b.Events); b.Events[n-1].Index != last || b.Events[n-2].Index != last || b.Index < last {
+	if n := len(b.Events); b.Events[n-1].RaftIndex != last || b.Events[n-2].RaftIndex != last || b.ThroughIndex < last {
 		t.Errorf("the transaction is not one index: %+v", b.Events[n-2:])
 	}
 	for q, want := range map[store.WatchQuery]int{
@@ -139,11 +139,11 @@ func TestWatchReportsEveryEventKind(t *testing.T) {
 		{Prefix: "a/b/"}: 0,
 	} {
 		q.AfterIndex = from
-		if got := w.watch(su, q); len(got.Events) != want || got.Index != w.ReadStateIndex() {
+		if got := w.watch(su, q); len(got.Events) != want || got.ThroughIndex != w.ReadStateIndex() {
 			t.Errorf("%+v: %q", q, describeEvents(got))
 		}
 	}
-	if got := w.watch(su, store.WatchQuery{}); len(got.Events) != 0 || got.Index != w.ReadStateIndex() {
+	if got := w.watch(su, store.WatchQuery{}); len(got.Events) != 0 || got.ThroughIndex != w.ReadStateIndex() {
 		t.Errorf("from now on: %+v", got)
 	}
 }
@@ -179,7 +179,7 @@ func TestWatchWaits(t *testing.T) {
 		}
 		index := w.put("a/b", "x")
 		b, err := result()
-		if err != nil || len(b.Events) != 1 || b.Events[0].Index != index || b.Index != index {
+		if err != nil || len(b.Events) != 1 || b.Events[0].RaftIndex != index || b.ThroughIndex != index {
 			t.Errorf("%+v: %+v, %v", q, b, err)
 		}
 		if got := w.log.rounds(); got != reads+1 {
@@ -192,11 +192,11 @@ func TestWatchWaits(t *testing.T) {
 	long := strings.Repeat("f", 500)
 	w.flood(long, store.FeedBytes/len(long))
 	index := w.put("quiet", "x")
-	if b, err := result(); err != nil || len(b.Events) != 1 || b.Events[0].Index != index {
+	if b, err := result(); err != nil || len(b.Events) != 1 || b.Events[0].RaftIndex != index {
 		t.Errorf("after a flood: %+v, %v", describeEvents(b), err)
 	}
 	b := w.watch(su, store.WatchQuery{Path: "quiet", MaxWait: time.Millisecond})
-	if len(b.Events) != 0 || b.Index != w.ReadStateIndex() {
+	if len(b.Events) != 0 || b.ThroughIndex != w.ReadStateIndex() {
 		t.Errorf("at the end of the wait: %+v", b)
 	}
 }
@@ -255,10 +255,11 @@ func TestWatchIsTimeSliced(t *testing.T) {
 		at := from
 		for at < last {
 			b, err := s.Watch(ctx, su, store.WatchQuery{AfterIndex: at})
-			if n := len(b.Events); err != nil || n == 0 || n > 16 || n%3 != 0 || b.Events[n-1].Index != b.Index {
-				t.Fatalf("%d events up to %d, %v", n, b.Index, err)
+			if n := len(b.Events); err != nil || n == 0 || n > 16 || n%3 != 0 ||
+				b.Events[n-1].RaftIndex != b.ThroughIndex {
+				t.Fatalf("%d events up to %d, %v", n, b.ThroughIndex, err)
 			}
-			seen, at = append(seen, describeEvents(b)...), b.Index
+			seen, at = append(seen, describeEvents(b)...), b.ThroughIndex
 		}
 		_, err := s.Watch(ctx, su, store.WatchQuery{AfterIndex: at})
 		wantCode(t, err, secret.CodeOverloaded) // not even one entry
@@ -296,7 +297,7 @@ func (w *fixture) flood(path string, n int) {
 			if i == each-1 {
 				o.Kind, o.Versions = fsmpb.Operation_PURGE, nil
 			}
-			b, err := fsm.Encode(&fsmpb.Command{
+			b, err := fsm.EncodeCommand(&fsmpb.Command{
 				Op: &fsmpb.Command_Transaction{Transaction: &fsmpb.Transaction{Operations: []*fsmpb.Operation{o}}},
 			})
 			if err != nil {
@@ -324,7 +325,7 @@ func TestWatchFailsAfterFeedCompaction(t *testing.T) {
 	}
 	w.flood("flood", store.FeedEvents/2)
 	_, err := w.Watch(ctx, su, store.WatchQuery{AfterIndex: from})
-	wantCode(t, err, secret.CodeCompacted)
+	wantCode(t, err, secret.CodeWatchIndexCompacted)
 	// A batch consists of whole entries, and the next one begins where it ends.
 	count, at, entries := 0, kept, map[uint64]bool{}
 	for at < w.ReadStateIndex() {
@@ -332,10 +333,10 @@ func TestWatchFailsAfterFeedCompaction(t *testing.T) {
 		count += len(b.Events)
 		seen := map[uint64]bool{}
 		for _, e := range b.Events {
-			if entries[e.Index] || e.Index <= at || e.Index > b.Index {
-				t.Fatalf("index %d in the batch from %d to %d", e.Index, at, b.Index)
+			if entries[e.RaftIndex] || e.RaftIndex <= at || e.RaftIndex > b.ThroughIndex {
+				t.Fatalf("index %d in the batch from %d to %d", e.RaftIndex, at, b.ThroughIndex)
 			}
-			seen[e.Index] = true
+			seen[e.RaftIndex] = true
 		}
 		for index := range seen {
 			entries[index] = true
@@ -343,7 +344,7 @@ func TestWatchFailsAfterFeedCompaction(t *testing.T) {
 		if len(b.Events) > 3000 {
 			t.Fatalf("a batch of %d", len(b.Events))
 		}
-		at = b.Index
+		at = b.ThroughIndex
 	}
 	if rest := count % 1025; count < store.FeedEvents/2 || rest != 0 {
 		t.Errorf("%d events", count)
@@ -363,9 +364,13 @@ func TestWatchRefuses(t *testing.T) {
 		code secret.Code
 	}{
 		{su, store.WatchQuery{AfterIndex: w.ReadStateIndex() + 1}, secret.CodeInvalid},
-		{su, store.WatchQuery{Prefix: "a", AfterIndex: w.ReadStateIndex() + 1, Incarnation: 9}, secret.CodeCompacted},
+		{
+			su,
+			store.WatchQuery{Prefix: "a", AfterIndex: w.ReadStateIndex() + 1, Incarnation: 9},
+			secret.CodeWatchIndexCompacted,
+		},
 		{su, store.WatchQuery{Prefix: "a", AfterIndex: w.ReadStateIndex(), Incarnation: 1}, ""},
-		{su, store.WatchQuery{AfterIndex: 1}, secret.CodeCompacted},
+		{su, store.WatchQuery{AfterIndex: 1}, secret.CodeWatchIndexCompacted},
 		{su, store.WatchQuery{Path: "a", Prefix: "b"}, secret.CodeInvalid},
 		{su, store.WatchQuery{Path: "../a"}, secret.CodeInvalid},
 		{su, store.WatchQuery{Prefix: "a//"}, secret.CodeInvalid},
@@ -505,7 +510,7 @@ func TestWatchEndsWhenSealed(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = w.Watch(ctx, su, store.WatchQuery{AfterIndex: from})
-	wantCode(t, err, secret.CodeCompacted)
+	wantCode(t, err, secret.CodeWatchIndexCompacted)
 	w.watch(su, store.WatchQuery{AfterIndex: w.ReadStateIndex()})
 
 	result = w.startWatch(su, store.WatchQuery{AfterIndex: w.ReadStateIndex()})
@@ -536,7 +541,7 @@ func TestWatchOverASnapshot(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = result()
-	wantCode(t, err, secret.CodeCompacted)
+	wantCode(t, err, secret.CodeWatchIndexCompacted)
 	w.watch(su, store.WatchQuery{AfterIndex: w.ReadStateIndex()})
 }
 
@@ -621,12 +626,12 @@ func TestWatchProperty(t *testing.T) {
 				r.Fatal(err)
 			}
 			for _, e := range b.Events {
-				if e.Index <= at || e.Index > b.Index {
-					r.Fatalf("index %d between %d and %d", e.Index, at, b.Index)
+				if e.RaftIndex <= at || e.RaftIndex > b.ThroughIndex {
+					r.Fatalf("index %d between %d and %d", e.RaftIndex, at, b.ThroughIndex)
 				}
 			}
 			got = append(got, describeEvents(b)...)
-			at = b.Index
+			at = b.ThroughIndex
 		}
 		for range rapid.IntRange(1, 30).Draw(r, "steps") {
 			path := rapid.SampledFrom([]string{"a", "a/x", "a/y", "ab", "b/x"}).Draw(r, "path")
@@ -645,17 +650,17 @@ func TestWatchProperty(t *testing.T) {
 				what = "undeleted"
 			case 3:
 				if c, err = w.PurgeSecret(ctx, su, path); err == nil {
-					c.Versions = []secret.Version{}
+					c.ChangedVersions = []secret.Version{}
 				}
 				what = "purged"
 			default:
 				if c, err = w.PutSecret(ctx, su, path, values("x"), nil); err == nil {
-					c.Versions = []secret.Version{c.Version}
+					c.ChangedVersions = []secret.Version{c.Version}
 				}
 				what = "put"
 			}
-			if err == nil && c.Versions != nil && strings.HasPrefix(path, q.Prefix) {
-				want = append(want, fmt.Sprintf("%s %s %v", what, path, c.Versions))
+			if err == nil && c.ChangedVersions != nil && strings.HasPrefix(path, q.Prefix) {
+				want = append(want, fmt.Sprintf("%s %s %v", what, path, c.ChangedVersions))
 			}
 		}
 		look()
@@ -723,7 +728,7 @@ func TestWatchHidesWhatAWildcardDoesNotMatch(t *testing.T) {
 		if got := strings.Join(describeEvents(w.watch(web, q)), ", "); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
-		w.allow("list", string(secret.SystemSecrets), secret.List)
+		w.allow("list", string(secret.SystemSecretsPath), secret.List)
 	}
 	if got := w.audit.records[w.audit.len()-3].Detail; got != fmt.Sprintf("2 events of indexes %d to %d",
 		q.AfterIndex+1, q.AfterIndex+2) {

@@ -40,8 +40,8 @@ func newFixture(t *testing.T) *fixture {
 	w.log = &fakeLog{machine: w.machine}
 	w.Store = store.New(store.Config{
 		Machine:          w.machine,
-		Log:              w.log,
-		Keys:             w.keys,
+		RaftLog:          w.log,
+		Crypter:          w.keys,
 		AuditLog:         w.audit,
 		SelfIdentity:     secret.Caller{ID: "spiffe://example.org/spike/nexus/nexus-1", Role: secret.RoleNexus},
 		Logger:           slog.New(slog.DiscardHandler),
@@ -97,8 +97,8 @@ func make16(b byte) []byte { return bytes.Repeat([]byte{b}, 16) }
 func (w *fixture) newPeerStore(settings ...func(*store.Config)) *store.Store {
 	c := store.Config{
 		Machine:  w.machine,
-		Log:      &fakeLog{machine: w.machine, shared: w.log},
-		Keys:     w.keys,
+		RaftLog:  &fakeLog{machine: w.machine, shared: w.log},
+		Crypter:  w.keys,
 		AuditLog: w.audit,
 		Logger:   slog.New(slog.DiscardHandler),
 	}
@@ -195,7 +195,7 @@ func (l *fakeLog) rounds() int {
 
 func (l *fakeLog) must(t *testing.T, c *fsmpb.Command) {
 	t.Helper()
-	encoded, err := fsm.Encode(c)
+	encoded, err := fsm.EncodeCommand(c)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -400,7 +400,7 @@ func collectPage(names *store.PathIterator, err error) (p page, _ error) {
 		more, err = names.Next(ctx, func(keys []string) { p.keys = append(p.keys, keys...) })
 	}
 	if err == nil {
-		p.index, p.more = names.Index, names.HasMore
+		p.index, p.more = names.RaftIndex, names.HasMore
 	}
 	return p, err
 }

@@ -53,7 +53,7 @@ func TestPlaintextIsWipedAfterAWrite(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	keys := &plaintextCapturingKeys{fakeKeys: w.keys}
-	s := w.newPeerStore(func(c *store.Config) { c.Keys = keys })
+	s := w.newPeerStore(func(c *store.Config) { c.Crypter = keys })
 	ops := []store.Op{putOp("a", "1"), opBuilder{putOp("b", "1")}.at(0)}
 	for _, code := range []secret.Code{"", secret.CodeConflict} {
 		keys.buffers = nil

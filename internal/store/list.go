@@ -34,7 +34,7 @@ type ListQuery struct {
 
 // PathIterator are the names of a list, ascending, as one view has them.
 type PathIterator struct {
-	Index uint64 // index of the view
+	RaftIndex uint64 // index of the view
 	// HasMore reports whether other names follow that the caller may list. It is known after the last
 	// call of Next.
 	HasMore bool
@@ -42,12 +42,12 @@ type PathIterator struct {
 	store          *Store
 	request        Request
 	walker         pathWalker
-	remainingPaths int      // names that may still be returned
+	remainingLimit int      // names that may still be returned
 	buf            []string // reused by Next; nil before its first step
 }
 
 // List returns the first names that q selects and that the caller may list. With the right "list"
-// on SystemSecrets, these are all names. Otherwise, they are the names on which a policy grants
+// on SystemSecretsPath, these are all names. Otherwise, they are the names on which a policy grants
 // "list", and the folders above them. A caller without this right on any path is denied.
 //
 // The cost of a list grows with its names. Only patterns with early wildcards, such as "*/db", make
@@ -76,7 +76,7 @@ func (s *Store) List(ctx context.Context, r Request, q ListQuery) (*PathIterator
 		Path:      q.Prefix,
 		Decision:  audit.DecisionAllow,
 		GrantedBy: by,
-		Index:     p.view.Index(),
+		RaftIndex: p.view.Index(),
 	}, false)
 	if err != nil {
 		return nil, err
@@ -95,24 +95,24 @@ func (s *Store) List(ctx context.Context, r Request, q ListQuery) (*PathIterator
 	if q.After != "" && q.After >= q.Prefix {
 		w.skipPast(q.After)
 	}
-	return &PathIterator{Index: p.view.Index(), store: s, request: r, walker: w, remainingPaths: q.Limit}, nil
+	return &PathIterator{RaftIndex: p.view.Index(), store: s, request: r, walker: w, remainingLimit: q.Limit}, nil
 }
 
 // ListAll returns the names of all secrets, even of those whose versions are all deleted. It
-// implements SPIKE's list. The caller needs the right "list" on SystemSecrets.
+// implements SPIKE's list. The caller needs the right "list" on SystemSecretsPath.
 func (s *Store) ListAll(ctx context.Context, r Request) (*PathIterator, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.authorizeRead(ctx, r, "secret.list", "", secret.SystemSecrets, secret.List, nil)
+	p, err := s.authorizeRead(ctx, r, "secret.list", "", secret.SystemSecretsPath, secret.List, nil)
 	if err != nil {
 		return nil, err
 	}
 	return &PathIterator{
-		Index:          p.view.Index(),
+		RaftIndex:      p.view.Index(),
 		store:          s,
 		request:        r,
 		walker:         pathWalker{readState: p, canListAll: true},
-		remainingPaths: math.MaxInt - 1,
+		remainingLimit: math.MaxInt - 1,
 	}, nil
 }
 
@@ -121,7 +121,7 @@ const grantedByPolicies = "policies"
 
 // listGrantedBy returns the reason why caller may list names, or "" for a denial.
 func (p *readState) listGrantedBy(caller secret.Caller) string {
-	if d := p.policies.Decide(caller, secret.List, secret.SystemSecrets); d.Allowed {
+	if d := p.policies.Decide(caller, secret.List, secret.SystemSecretsPath); d.Allowed {
 		return d.GrantedBy
 	}
 	if len(p.policies.ListableRanges(caller)) > 0 {
@@ -153,17 +153,17 @@ func (n *PathIterator) Next(ctx context.Context, handleNames func(names []string
 	defer cancel()
 	step := func() {
 		// One name more than may be returned tells whether others follow.
-		n.buf = n.walker.next(n.buf[:0], min(pathsPerTimeSlice, n.remainingPaths+1))
-		if len(n.buf) > n.remainingPaths {
-			n.buf, n.HasMore = n.buf[:n.remainingPaths], true
+		n.buf = n.walker.next(n.buf[:0], min(pathsPerTimeSlice, n.remainingLimit+1))
+		if len(n.buf) > n.remainingLimit {
+			n.buf, n.HasMore = n.buf[:n.remainingLimit], true
 		}
-		n.remainingPaths -= len(n.buf)
+		n.remainingLimit -= len(n.buf)
 		if len(n.buf) > 0 {
 			handleNames(n.buf)
 		}
 	}
 	if n.buf == nil {
-		n.buf = make([]string, 0, min(pathsPerTimeSlice, n.remainingPaths+1))
+		n.buf = make([]string, 0, min(pathsPerTimeSlice, n.remainingLimit+1))
 		step()
 	} else if err := n.store.RunTimeSlice(ctx, n.request, step); err != nil {
 		return false, err

@@ -280,8 +280,8 @@ func TestListsComeInParts(t *testing.T) {
 		if p, err := list(w.Store, su, store.ListQuery{}); err != nil || len(p.keys) != 1000 || !p.more {
 			t.Error(len(p.keys), p.more, err)
 		}
-		if b := w.watch(su, q); len(b.Events) != 1000 || b.Index != w.ReadStateIndex()-1 {
-			t.Errorf("%d events up to index %d of %d", len(b.Events), b.Index, w.ReadStateIndex())
+		if b := w.watch(su, q); len(b.Events) != 1000 || b.ThroughIndex != w.ReadStateIndex()-1 {
+			t.Errorf("%d events up to index %d of %d", len(b.Events), b.ThroughIndex, w.ReadStateIndex())
 		}
 		names, err := w.ListAll(ctx, su)
 		wantCode(t, err, "")

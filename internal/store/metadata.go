@@ -16,22 +16,22 @@ import (
 
 // Metadata describes a secret and its versions, without values.
 type Metadata struct {
-	Current, Oldest  secret.Version // Oldest is the lowest version that is kept
-	Created, Updated time.Time
-	MaxVersions      int
-	CASRequired      bool              // a put has to name the version that it follows
-	DeleteAfter      time.Duration     // from a put to the deletion of its version; 0: never
-	Custom           map[string]string // set by users
-	Versions         []VersionInfo     // ascending
-	Index            uint64
+	Current, OldestVersion secret.Version // Oldest is the lowest version that is kept
+	Created, Updated       time.Time
+	MaxVersions            int
+	CASRequired            bool              // a put has to name the version that it follows
+	DeleteAfter            time.Duration     // from a put to the deletion of its version; 0: never
+	Custom                 map[string]string // set by users
+	Versions               []VersionInfo     // ascending
+	RaftIndex              uint64
 }
 
 // VersionInfo describes one version.
 type VersionInfo struct {
 	Version   secret.Version
 	Created   time.Time
-	Deleted   time.Time // zero unless the version is deleted
-	Expires   time.Time // time at which the version will be deleted, or zero
+	DeletedAt time.Time // zero unless the version is deleted
+	ExpiresAt time.Time // time at which the version will be deleted, or zero
 	Destroyed bool
 }
 
@@ -51,7 +51,7 @@ func (s *Store) GetMetadata(ctx context.Context, r Request, path string, version
 	defer cancel()
 	find := func(p *readState) (*fsmpb.Secret, error) {
 		record, err := s.findSecret(p, path)
-		if err == nil && r.SkipDeletedVersions {
+		if err == nil && r.FallBackToUndeletedVersion {
 			_, err = findReadableVersion(r, record, version)
 		}
 		return record, err
@@ -69,14 +69,14 @@ func (s *Store) GetMetadata(ctx context.Context, r Request, path string, version
 		return Metadata{}, err
 	}
 	m := Metadata{
-		Current:     secret.Version(currentVersion(r, record)),
-		Oldest:      secret.Version(record.Oldest),
-		MaxVersions: int(record.MaxVersions),
-		CASRequired: record.CasRequired,
-		DeleteAfter: time.Duration(record.DeleteAfter) * time.Second,
-		Created:     timeFromUnixNano(record.Created),
-		Updated:     timeFromUnixNano(record.Updated),
-		Index:       p.view.Index(),
+		Current:       secret.Version(currentVersion(r, record)),
+		OldestVersion: secret.Version(record.Oldest),
+		MaxVersions:   int(record.MaxVersions),
+		CASRequired:   record.CasRequired,
+		DeleteAfter:   time.Duration(record.DeleteAfter) * time.Second,
+		Created:       timeFromUnixNano(record.Created),
+		Updated:       timeFromUnixNano(record.Updated),
+		RaftIndex:     p.view.Index(),
 	}
 	m.Versions = slices.Grow(m.Versions, len(record.Versions))
 	for _, v := range record.Versions {
@@ -85,8 +85,8 @@ func (s *Store) GetMetadata(ctx context.Context, r Request, path string, version
 			timeFromUnixNano(v.Expires), v.Destroyed,
 		})
 	}
-	if !r.SkipDeletedVersions && len(m.Versions) > 0 {
-		m.Oldest = m.Versions[0].Version
+	if !r.FallBackToUndeletedVersion && len(m.Versions) > 0 {
+		m.OldestVersion = m.Versions[0].Version
 	}
 	m.Custom, err = s.decryptCustomMetadata(record)
 	return m, err
@@ -98,7 +98,7 @@ func (s *Store) decryptCustomMetadata(record *fsmpb.Secret) (map[string]string, 
 	if len(record.GetCustom()) == 0 {
 		return custom, nil
 	}
-	plain, err := s.cfg.Keys.Decrypt(replica.KindCustomMetadata, fsm.LookupToken(record.Token), 0, record.Custom)
+	plain, err := s.cfg.Crypter.Decrypt(replica.KindCustomMetadata, fsm.LookupToken(record.Token), 0, record.Custom)
 	if err == nil {
 		err = json.Unmarshal(plain, &custom)
 	}
@@ -129,7 +129,7 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, change 
 				permission: secret.Write,
 			},
 		},
-		fingerprint: func() ([][]byte, error) {
+		requestFingerprintParts: func() ([][]byte, error) {
 			request, err := json.Marshal(change)
 			return [][]byte{[]byte(path), request}, err
 		},
@@ -139,13 +139,13 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, change 
 				err = change.validate()
 			}
 			if err == nil {
-				token, keyID, err = s.cfg.Keys.LookupTokenFor(replica.KindSecretValue, path)
+				token, keyID, err = s.cfg.Crypter.LookupTokenFor(replica.KindSecretValue, path)
 			}
 			return err
 		},
 		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			record, _ := p.view.Secret(token)
-			o, err := s.buildConfigureOp(record, change)
+			o, err := s.buildMetadataChangeOp(record, change)
 			if err != nil {
 				return nil, err
 			}
@@ -153,10 +153,10 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, change 
 				p.quotaIDFor(path)
 			if record == nil {
 				o.PathKeyId = keyID
-				o.Name, err = s.cfg.Keys.Encrypt(replica.KindSecretPath, token, 0, []byte(path))
+				o.Name, err = s.cfg.Crypter.Encrypt(replica.KindSecretPath, token, 0, []byte(path))
 			}
 			if err == nil && len(o.Custom) > 0 {
-				o.Custom, err = s.cfg.Keys.Encrypt(replica.KindCustomMetadata, token, 0, o.Custom)
+				o.Custom, err = s.cfg.Crypter.Encrypt(replica.KindCustomMetadata, token, 0, o.Custom)
 			}
 			return &fsmpb.Command{
 				Op: &fsmpb.Command_Transaction{Transaction: &fsmpb.Transaction{Operations: []*fsmpb.Operation{o}}},
@@ -166,12 +166,12 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, change 
 	if err != nil {
 		return WriteResult{}, err
 	}
-	return WriteResult{Index: result.Index}, nil
+	return WriteResult{RaftIndex: result.Index}, nil
 }
 
-// buildConfigureOp returns an operation with the settings of a secret after a change. record is nil for a new
+// buildMetadataChangeOp returns an operation with the settings of a secret after a change. record is nil for a new
 // secret. The custom metadata is not encrypted yet.
-func (s *Store) buildConfigureOp(record *fsmpb.Secret, change MetadataChange) (*fsmpb.Operation, error) {
+func (s *Store) buildMetadataChangeOp(record *fsmpb.Secret, change MetadataChange) (*fsmpb.Operation, error) {
 	o := &fsmpb.Operation{
 		MaxVersions: record.GetMaxVersions(),
 		CasRequired: record.GetCasRequired(),
@@ -214,10 +214,11 @@ func (s *Store) buildConfigureOp(record *fsmpb.Secret, change MetadataChange) (*
 
 func (c MetadataChange) validate() error {
 	switch {
-	case c.MaxVersions != nil && *c.MaxVersions > fsm.MaxVersions:
+	case c.MaxVersions != nil && *c.MaxVersions > fsm.MaxVersionsPerSecret:
 		return secret.Invalid("maxVersions", "a secret keeps at most 1000 versions")
 	case c.DeleteAfter != nil &&
-		(*c.DeleteAfter < 0 || *c.DeleteAfter%time.Second != 0 || *c.DeleteAfter > fsm.MaxDeleteAfter*time.Second):
+		(*c.DeleteAfter < 0 || *c.DeleteAfter%time.Second != 0 ||
+			*c.DeleteAfter > fsm.MaxDeleteAfterSeconds*time.Second):
 		return secret.Invalid("deleteAfterSeconds", "must be a whole number of seconds, at most 100 years")
 	}
 	for key, value := range c.Custom {

@@ -32,11 +32,12 @@ func TestDeletedNewestVersion(t *testing.T) {
 	}
 	_, err := w.GetSecret(ctx, su, "a/b", 0)
 	wantCode(t, err, secret.CodeNotFound)
-	if e := err.(*secret.Error); e.Reason != secret.ReasonDeleted || !slices.Equal(e.Readable, []secret.Version{1, 2}) {
+	if e := err.(*secret.Error); e.Reason != secret.ReasonDeleted ||
+		!slices.Equal(e.ReadableVersions, []secret.Version{1, 2}) {
 		t.Fatalf("%+v", e)
 	}
 	skipDeletedVersions := su
-	skipDeletedVersions.SkipDeletedVersions = true
+	skipDeletedVersions.FallBackToUndeletedVersion = true
 	if v, err := w.GetSecret(ctx, skipDeletedVersions, "a/b", 0); err != nil || v.Version != 2 {
 		t.Fatal(v, err)
 	}
@@ -77,7 +78,7 @@ func TestMetadataOfASecret(t *testing.T) {
 	}
 	m, err := w.GetMetadata(ctx, su, "a/b", 0)
 	if err != nil || !maps.Equal(m.Custom, map[string]string{"owner": "a", "team": "b"}) || !m.CASRequired ||
-		m.Current != 4 || m.Oldest != 3 || len(m.Versions) != 2 {
+		m.Current != 4 || m.OldestVersion != 3 || len(m.Versions) != 2 {
 		t.Fatalf("%+v, %v", m, err)
 	}
 	for _, c := range []store.MetadataChange{
@@ -152,7 +153,7 @@ func TestExpiry(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		from = watched.Index
+		from = watched.ThroughIndex
 		if n := len(watched.Events); n > 0 && watched.Events[n-1].Kind == store.EventDeleted {
 			break
 		}
@@ -173,29 +174,29 @@ func TestMetadataTellsTheHistoryOfASecret(t *testing.T) {
 	s := w.newPeerStore(func(c *store.Config) { c.Now = func() time.Time { return at(now) } })
 	step := func(_ store.WriteResult, err error) { t.Helper(); wantCode(t, err, ""); now++ }
 	step(s.PutMetadata(ctx, su, "a", store.MetadataChange{MaxVersions: ptr(uint32(3))}))
-	if m, err := s.GetMetadata(ctx, su, "a", 0); err != nil || m.Current != 0 || m.Oldest != 0 {
+	if m, err := s.GetMetadata(ctx, su, "a", 0); err != nil || m.Current != 0 || m.OldestVersion != 0 {
 		t.Errorf("without a value: %+v, %v", m, err)
 	}
 	step(s.PutSecret(ctx, su, "a", values("1"), nil))
 	step(s.DestroyVersions(ctx, su, "a", []secret.Version{1}))
-	if m, err := s.GetMetadata(ctx, su, "a", 0); err != nil || m.Current != 1 || m.Oldest != 1 {
+	if m, err := s.GetMetadata(ctx, su, "a", 0); err != nil || m.Current != 1 || m.OldestVersion != 1 {
 		t.Errorf("without a live version: %+v, %v", m, err)
 	}
 	step(s.PutMetadata(ctx, su, "a", store.MetadataChange{DeleteAfter: ptr(time.Minute)}))
 	step(s.PutMetadata(ctx, su, "a", custom("k", "v")))
 	step(s.PutSecret(ctx, su, "a", values("2"), nil))
 	want := store.Metadata{
-		Current:     2,
-		Oldest:      1,
-		Created:     at(1),
-		Updated:     at(6),
-		MaxVersions: 3,
-		DeleteAfter: time.Minute,
-		Custom:      map[string]string{"k": "v"},
-		Index:       w.ReadStateIndex(),
+		Current:       2,
+		OldestVersion: 1,
+		Created:       at(1),
+		Updated:       at(6),
+		MaxVersions:   3,
+		DeleteAfter:   time.Minute,
+		Custom:        map[string]string{"k": "v"},
+		RaftIndex:     w.ReadStateIndex(),
 		Versions: []store.VersionInfo{
-			{Version: 1, Created: at(2), Deleted: at(3), Destroyed: true},
-			{Version: 2, Created: at(6), Expires: at(66)},
+			{Version: 1, Created: at(2), DeletedAt: at(3), Destroyed: true},
+			{Version: 2, Created: at(6), ExpiresAt: at(66)},
 		},
 	}
 	if got, err := s.GetMetadata(ctx, su, "a", 0); err != nil || !reflect.DeepEqual(got, want) {
@@ -217,10 +218,11 @@ func TestCurrentVersionOfADeletion(t *testing.T) {
 		{true, versions{0, 1}, versions{1, 2}},
 	} {
 		w, r := newPopulatedFixture(t), su
-		r.SkipDeletedVersions = c.skipDeletedVersions
+		r.FallBackToUndeletedVersion = c.skipDeletedVersions
 		w.put("a", "3")
 		wantCode(t, errOf(w.DeleteVersions(ctx, su, "a", nil)), "")
-		if got, err := w.DeleteVersions(ctx, r, "a", c.named); err != nil || !slices.Equal(got.Versions, c.want) {
+		if got, err := w.DeleteVersions(ctx, r, "a", c.named); err != nil ||
+			!slices.Equal(got.ChangedVersions, c.want) {
 			t.Errorf("%+v: %+v, %v", c, got, err)
 		}
 	}

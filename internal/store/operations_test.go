@@ -54,13 +54,13 @@ type operation struct {
 }
 
 func operations(s *store.Store, r store.Request) []operation {
-	const policies, cipher = secret.SystemPolicies, secret.SystemCipher
+	const policies, cipher = secret.SystemPoliciesPath, secret.SystemCipherPath
 	first := []secret.Version{1}
 	return []operation{
 		{"secret.get", "a", "a", secret.Read, func() error { return errOf(s.GetSecret(ctx, r, "a", 0)) }},
 		{"secret.metadata", "a", "a", secret.Read, func() error { return errOf(s.GetMetadata(ctx, r, "a", 0)) }},
 		{"secret.list", "a", "a", secret.List, func() error { return errOf(list(s, r, store.ListQuery{Prefix: "a"})) }},
-		{"secret.list", "", secret.SystemSecrets, secret.List, func() error {
+		{"secret.list", "", secret.SystemSecretsPath, secret.List, func() error {
 			return errOf(collectPage(s.ListAll(ctx, r)))
 		}},
 		{"secret.watch", "a", "a", secret.Read, func() error {
@@ -117,7 +117,7 @@ func operations(s *store.Store, r store.Request) []operation {
 			if job.Caller.Role == secret.RoleSuperuser {
 				job.Caller.Role = secret.RoleBootstrap
 			}
-			return errOf(s.VerifyBootstrap(ctx, job, nil, nil))
+			return errOf(s.DecryptForBootstrap(ctx, job, nil, nil))
 		}},
 	}
 }
@@ -135,7 +135,7 @@ func TestEachOperationNeedsItsPermission(t *testing.T) {
 	t.Parallel()
 	for i := range operations(nil, su) {
 		w, r := newPopulatedFixture(t), web
-		r.ID, r.ResponseIndex = "request", new(uint64)
+		r.ID, r.ResponseRaftIndexOut = "request", new(uint64)
 		s := w.newPeerStore(func(c *store.Config) { c.AuditPlaintextPaths = true })
 		o := operations(s, r)[i]
 		grant := func(want secret.Permission) {
@@ -148,7 +148,7 @@ func TestEachOperationNeedsItsPermission(t *testing.T) {
 		err := o.do()
 		if a := w.audit.last(); secret.CodeOf(err) != secret.CodeDenied || w.ReadStateIndex() != index ||
 			a.Path != o.object ||
-			o.on != "" && a.Index != index {
+			o.on != "" && a.RaftIndex != index {
 			t.Errorf("%s without its permission: %v, %+v", o.op, err, a)
 		}
 		w.wantRecords(n, o.op+" decision deny")
@@ -164,9 +164,9 @@ func TestEachOperationNeedsItsPermission(t *testing.T) {
 			w.wantRecords(n, o.op+" decision allow")
 		}
 		if a := w.audit.last(); a.Path != o.object || a.Caller != r.Caller.ID || a.RequestID != r.ID ||
-			a.Index != w.ReadStateIndex() || *r.ResponseIndex != a.Index ||
+			a.RaftIndex != w.ReadStateIndex() || *r.ResponseRaftIndexOut != a.RaftIndex ||
 			w.audit.records[n].GrantedBy == "" || w.audit.durable[n] != (o.want == secret.Write) {
-			t.Errorf("%s at index %d: %+v", o.op, *r.ResponseIndex, w.audit.records[n:])
+			t.Errorf("%s at index %d: %+v", o.op, *r.ResponseRaftIndexOut, w.audit.records[n:])
 		}
 	}
 }
@@ -174,13 +174,13 @@ func TestEachOperationNeedsItsPermission(t *testing.T) {
 func TestNoOperationWhileSealed(t *testing.T) {
 	t.Parallel()
 	w := newPopulatedFixture(t)
-	s := store.New(store.Config{Machine: w.machine, Log: w.log, Keys: w.keys, AuditLog: w.audit})
-	wantCode(t, s.RejectSealed(su), secret.CodeSealed)
-	wantCode(t, w.RejectSealed(su), secret.CodeUnavailable)
+	s := store.New(store.Config{Machine: w.machine, RaftLog: w.log, Crypter: w.keys, AuditLog: w.audit})
+	wantCode(t, s.AuditSealedRefusal(su), secret.CodeSealed)
+	wantCode(t, w.AuditSealedRefusal(su), secret.CodeUnavailable)
 	w.wantRecords(w.audit.len()-2, "sealed decision refuse "+string(secret.CodeSealed),
 		"sealed decision refuse "+string(secret.CodeUnavailable))
 	stale := su
-	stale.Consistency, stale.IndexToken = store.AtIndex, w.IndexToken(0)
+	stale.Consistency, stale.IndexToken = store.AtLeastIndexToken, w.IndexToken(0)
 	for _, o := range append(operations(s, su), operations(s, stale)...) {
 		if err := o.do(); secret.CodeOf(err) != secret.CodeSealed {
 			t.Errorf("%s: %v", o.op, err)
@@ -204,7 +204,7 @@ type faultInjector struct {
 
 func (w *fixture) newFaultyStore() (*store.Store, *faultInjector) {
 	f := &faultInjector{fakeKeys: w.keys, w: w}
-	return w.newPeerStore(func(c *store.Config) { c.Keys, c.Log, c.AuditLog = f, f, f }), f
+	return w.newPeerStore(func(c *store.Config) { c.Crypter, c.RaftLog, c.AuditLog = f, f, f }), f
 }
 
 func (f *faultInjector) call(name string, err error) error {
@@ -305,11 +305,11 @@ func TestFailureIsNoNegativeAnswer(t *testing.T) {
 	t.Parallel()
 	retry, ahead := web, su
 	retry.WriteID = store.WriteID{ID: [16]byte{1}, IsRetry: true}
-	ahead.WriteID = store.WriteID{ID: [16]byte{1}, IsIdempotencyKey: true, Index: 1000}
+	ahead.WriteID = store.WriteID{ID: [16]byte{1}, IsIdempotencyKey: true, IndexBeforeFirstAttempt: 1000}
 	w := newPopulatedFixture(t)
 	s, f := w.newFaultyStore()
 	stale := su
-	stale.Consistency, stale.IndexToken = store.AtIndex, s.IndexToken(0)
+	stale.Consistency, stale.IndexToken = store.AtLeastIndexToken, s.IndexToken(0)
 	for i, do := range []func() error{
 		func() error { return errOf(s.GetSecret(ctx, su, "missing", 0)) },
 		func() error { return errOf(s.GetSecret(ctx, stale, "a", 0)) },
@@ -333,8 +333,8 @@ func TestAdminOpsAreAudited(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	s, f := w.newFaultyStore()
-	act := &store.AdminOp{Op: "x", Roles: []secret.Role{secret.RoleSuperuser}, Detail: "detail"}
-	full := secret.Errorf(secret.CodeFull, "full")
+	act := &store.AdminOp{AuditOp: "x", AllowedRoles: []secret.Role{secret.RoleSuperuser}, AuditDetail: "detail"}
+	full := secret.Errorf(secret.CodeStateFull, "full")
 	for _, run := range []func(func() error) error{
 		func(do func() error) error { return s.RunAdminOp(su, act, do) },
 		func(do func() error) error { return s.RunSystemOp("id", "x", "setting", "detail", do) },
@@ -356,7 +356,7 @@ func TestAdminOpsAreAudited(t *testing.T) {
 			wantCode(t, run(func() error { ran = true; return c.result }), c.code)
 			w.wantRecords(n, c.records...)
 			if a := w.audit.last(); ran == (c.lost == 1) || slices.Contains(w.audit.durable[n:], false) ||
-				a.Detail != "detail" || a.Index != w.ReadStateIndex() {
+				a.Detail != "detail" || a.RaftIndex != w.ReadStateIndex() {
 				t.Errorf("%+v: ran %v, durable %v, %+v", c, ran, w.audit.durable[n:], a)
 			}
 		}

@@ -38,7 +38,7 @@ type leaderLog struct{ *fakeLog }
 
 func (leaderLog) IsLeader() bool { return true }
 
-func (w *fixture) tracker(log outcomes.Log) *outcomes.Tracker {
+func (w *fixture) tracker(log outcomes.Log) *outcomes.UnfinishedWriteTracker {
 	return outcomes.New(log, replica.New(leaderLog{w.log}, w.machine, time.Now), slog.New(slog.DiscardHandler))
 }
 
@@ -64,7 +64,7 @@ func TestOutcomeAfterTheCallersTimeout(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := newFixture(t)
 			tracker, log := w.tracker(w.audit), &slowLog{fakeLog: w.log}
-			peer := w.newPeerStore(func(c *store.Config) { c.Log, c.OutcomeTracker = log, tracker })
+			peer := w.newPeerStore(func(c *store.Config) { c.RaftLog, c.OutcomeTracker = log, tracker })
 			go tracker.Run(t.Context(), t.TempDir(), 0)
 			short, cancel := context.WithTimeout(ctx, time.Millisecond)
 			defer cancel()
@@ -91,7 +91,7 @@ func TestDelayedIntentHasAnOutcome(t *testing.T) {
 	_, err := peer.Transact(ctx, su, []store.Op{putOp("a", "1"), putOp("b", "1")})
 	wantCode(t, err, secret.CodeUnavailable)
 	w.wantRecords(0, "secret.put intent allow", "secret.put outcome refuse unavailable")
-	act := store.AdminOp{Op: "x", Roles: []secret.Role{secret.RoleSuperuser}}
+	act := store.AdminOp{AuditOp: "x", AllowedRoles: []secret.Role{secret.RoleSuperuser}}
 	err = peer.RunAdminOp(su, &act, func() error { panic("it ran") })
 	wantCode(t, err, secret.CodeUnavailable)
 	w.wantRecords(2, "x intent allow", "x outcome refuse unavailable")
@@ -109,7 +109,7 @@ func TestOutcomesAfterPowerLoss(t *testing.T) {
 	t.Parallel()
 	w, dir := newFixture(t), t.TempDir()
 	open := func() *audit.Log {
-		log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: 1200})
+		log, err := audit.Open(audit.Config{Dir: dir, PeerID: "nexus-1", MaxFileBytes: 1200})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -118,7 +118,7 @@ func TestOutcomesAfterPowerLoss(t *testing.T) {
 	log := &unsyncedAuditLog{Log: open(), keep: 2}
 	peer := w.newPeerStore(func(c *store.Config) {
 		c.AuditLog = log
-		c.Log = w.log
+		c.RaftLog = w.log
 		c.OperationTimeout = 50 * time.Millisecond
 	})
 

@@ -21,9 +21,9 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 	result, err := s.executeWrite(ctx, r, writeOp{
 		auditOp: "policy.put",
 		accessChecks: []accessCheck{
-			{auditOp: "policy.put", objectName: p.Name, path: secret.SystemPolicies, permission: secret.Write},
+			{auditOp: "policy.put", objectName: p.Name, path: secret.SystemPoliciesPath, permission: secret.Write},
 		},
-		fingerprint: func() ([][]byte, error) {
+		requestFingerprintParts: func() ([][]byte, error) {
 			request, err := json.Marshal(p)
 			return [][]byte{[]byte(p.Name), request}, err
 		},
@@ -33,7 +33,7 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 			if steps, err = policy.Validate(p); err != nil {
 				return err
 			}
-			token, _, err = s.cfg.Keys.LookupTokenFor(replica.KindPolicy, p.Name)
+			token, _, err = s.cfg.Crypter.LookupTokenFor(replica.KindPolicy, p.Name)
 			return err
 		},
 		buildCommand: func(at *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
@@ -52,7 +52,7 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 			if err != nil {
 				return nil, err
 			}
-			sealed, err := s.cfg.Keys.Encrypt(replica.KindPolicy, token, 0, plain)
+			sealed, err := s.cfg.Crypter.Encrypt(replica.KindPolicy, token, 0, plain)
 			if err != nil {
 				return nil, err
 			}
@@ -67,7 +67,7 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 	if err != nil {
 		return WriteResult{}, err
 	}
-	return WriteResult{Index: result.Index}, nil
+	return WriteResult{RaftIndex: result.Index}, nil
 }
 
 // DeletePolicy removes a policy. It returns CodeNotFound if there is no policy of this name.
@@ -76,13 +76,13 @@ func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (Write
 	result, err := s.executeWrite(ctx, r, writeOp{
 		auditOp: "policy.delete",
 		accessChecks: []accessCheck{
-			{auditOp: "policy.delete", objectName: name, path: secret.SystemPolicies, permission: secret.Write},
+			{auditOp: "policy.delete", objectName: name, path: secret.SystemPoliciesPath, permission: secret.Write},
 		},
-		fingerprint: fingerprintOf(name),
+		requestFingerprintParts: fingerprintOf(name),
 		validate: func() error {
 			_, err := secret.ParseName("policy name", name)
 			if err == nil {
-				token, _, err = s.cfg.Keys.LookupTokenFor(replica.KindPolicy, name)
+				token, _, err = s.cfg.Crypter.LookupTokenFor(replica.KindPolicy, name)
 			}
 			return err
 		},
@@ -101,19 +101,20 @@ func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (Write
 	if err != nil {
 		return WriteResult{}, err
 	}
-	return WriteResult{Index: result.Index}, nil
+	return WriteResult{RaftIndex: result.Index}, nil
 }
 
 // GetPolicy returns the policy of this name.
 func (s *Store) GetPolicy(ctx context.Context, r Request, name string) (secret.Policy, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.authorizeRead(ctx, r, "policy.get", name, secret.SystemPolicies, secret.Read, func(p *readState) error {
-		if _, ok := p.policies.Get(name); !ok {
-			return policyNotFoundError()
-		}
-		return nil
-	})
+	p, err := s.authorizeRead(ctx, r, "policy.get", name, secret.SystemPoliciesPath,
+		secret.Read, func(p *readState) error {
+			if _, ok := p.policies.Get(name); !ok {
+				return policyNotFoundError()
+			}
+			return nil
+		})
 	if err != nil {
 		return secret.Policy{}, err
 	}
@@ -130,7 +131,7 @@ func (s *Store) GetPolicy(ctx context.Context, r Request, name string) (secret.P
 func (s *Store) ListPolicies(ctx context.Context, r Request) ([]secret.Policy, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.authorizeRead(ctx, r, "policy.list", "", secret.SystemPolicies, secret.List, nil)
+	p, err := s.authorizeRead(ctx, r, "policy.list", "", secret.SystemPoliciesPath, secret.List, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -143,8 +144,8 @@ type Grant struct {
 	GrantedBy  string // empty for callers that may not read policies
 }
 
-// maxSubjectBytes bounds the subject of a check in its audit record. It is the length of the longest SPIFFE id.
-const maxSubjectBytes = 2048
+// maxSubjectIDBytes bounds the subject of a check in its audit record. It is the length of the longest SPIFFE id.
+const maxSubjectIDBytes = 2048
 
 // EffectivePermissions returns what an identity may do with a path. Every caller may ask about itself. Only a caller
 // that may read policies may ask about others.
@@ -159,17 +160,17 @@ func (s *Store) EffectivePermissions(
 		return nil, s.rejectBeforeAuthorization(r, op, path, err)
 	}
 	r.setResponseIndex(p.view.Index())
-	reads := p.policies.Decide(r.Caller, secret.Read, secret.SystemPolicies)
+	reads := p.policies.Decide(r.Caller, secret.Read, secret.SystemPoliciesPath)
 	a := audit.Record{
 		Op:        op,
 		Phase:     audit.PhaseDecision,
 		Path:      path,
 		Decision:  audit.DecisionAllow,
 		GrantedBy: reads.GrantedBy,
-		Index:     p.view.Index(),
+		RaftIndex: p.view.Index(),
 	}
 	if subject.ID != r.Caller.ID {
-		a.Detail = "subject " + strings.ToValidUTF8(subject.ID[:min(len(subject.ID), maxSubjectBytes)], "")
+		a.Detail = "subject " + strings.ToValidUTF8(subject.ID[:min(len(subject.ID), maxSubjectIDBytes)], "")
 	}
 	switch {
 	case reads.Allowed:

@@ -78,7 +78,7 @@ func TestPolicyPutBesideAnotherPeer(t *testing.T) {
 		t.Errorf("%+v replaced %+v: %v", p, first, err)
 	}
 
-	w.allow("delegate", string(secret.SystemPolicies), secret.Write)
+	w.allow("delegate", string(secret.SystemPoliciesPath), secret.Write)
 	if _, err := w.PutPolicy(ctx, web, reader("in-time")); err != nil {
 		t.Fatal(err)
 	}

@@ -24,7 +24,7 @@ type readState struct {
 	policies           *policy.Set
 	quotaIDByPrefix    map[string]uint64 // prefix → id; never changes
 	eventFeed          eventFeed
-	damagedRecordCount int // see DamagedRecords
+	damagedRecordCount int // see UndecryptableRecordCount
 }
 
 type pathEntry struct {
@@ -46,7 +46,7 @@ type readStatePublisher struct {
 	store           *Store
 	firstStateReady chan struct{} // closed when the first read state is complete
 	nextReadState   readState
-	stop            func()
+	stopObserving   func()
 
 	damagedRecords map[fsm.LookupToken]struct{} // current records that this peer cannot decrypt or understand
 }
@@ -64,18 +64,18 @@ func (s *Store) Open() error {
 	}
 	o := &readStatePublisher{store: s, firstStateReady: make(chan struct{})}
 	view, stop := s.cfg.Machine.Observe(o)
-	o.stop = stop
+	o.stopObserving = stop
 	defer close(o.firstStateReady)
 	o.rebuildReadState(view)
 	// Check the seal only after the records were read. Code that removes the keys calls Close next.
 	// So either this check sees that the keys are gone, or that call of Close shuts the store
 	// again.
-	if view.Seal().Sealed || s.cfg.Keys.IsSealed() {
+	if view.Seal().Sealed || s.cfg.Crypter.IsSealed() {
 		stop()
 		return sealedError()
 	}
 	s.publisher = o
-	s.currentReadState.Store(o.freezeReadState())
+	s.currentReadState.Store(o.snapshotReadState())
 	s.stateChanged.broadcast()
 	s.watchers.notifyAll()
 	s.watchers.notify(view.Index(), nil)
@@ -96,12 +96,12 @@ func (s *Store) Close() {
 	s.stateChanged.broadcast()
 	s.watchers.notifyAll()
 	if o != nil {
-		o.stop()
+		o.stopObserving()
 	}
 }
 
-// DamagedRecords returns how many current records this peer cannot decrypt.
-func (s *Store) DamagedRecords() int {
+// UndecryptableRecordCount returns how many current records this peer cannot decrypt.
+func (s *Store) UndecryptableRecordCount() int {
 	if p := s.currentReadState.Load(); p != nil {
 		return p.damagedRecordCount
 	}
@@ -128,9 +128,9 @@ func (o *readStatePublisher) Changed(d fsm.Delta) {
 		o.store.publisher = nil
 		o.store.currentReadState.Store(nil)
 		o.store.watchers.notifyAll()
-		o.stop()
+		o.stopObserving()
 	default:
-		o.store.currentReadState.Store(o.freezeReadState())
+		o.store.currentReadState.Store(o.snapshotReadState())
 		if d.StateReplaced || len(d.Policies) > 0 {
 			o.store.watchers.notifyAll()
 		}
@@ -138,8 +138,8 @@ func (o *readStatePublisher) Changed(d fsm.Delta) {
 	}
 }
 
-// freezeReadState returns an immutable copy of the read state under construction.
-func (o *readStatePublisher) freezeReadState() *readState {
+// snapshotReadState returns an immutable copy of the read state under construction.
+func (o *readStatePublisher) snapshotReadState() *readState {
 	p := o.nextReadState
 	p.sortedPaths, p.expiries = o.nextReadState.sortedPaths.Copy(), o.nextReadState.expiries.Copy()
 	p.damagedRecordCount = len(o.damagedRecords) + len(p.view.Quotas()) - len(p.quotaIDByPrefix)
@@ -151,7 +151,7 @@ func (o *readStatePublisher) rebuildReadState(view *fsm.View) {
 	if !o.updateIndexes(view) {
 		o.buildIndexes(view)
 	}
-	o.nextReadState.view, o.nextReadState.eventFeed = view, eventFeed{compactedIndex: view.Index()}
+	o.nextReadState.view, o.nextReadState.eventFeed = view, eventFeed{compactedThroughIndex: view.Index()}
 	o.nextReadState.quotaIDByPrefix = o.decryptQuotas(view)
 	var compiled []*policy.Compiled
 	for record := range view.Policies() {
@@ -211,7 +211,7 @@ func (o *readStatePublisher) updateIndexes(view *fsm.View) bool {
 
 func (o *readStatePublisher) applyDelta(d fsm.Delta) {
 	o.nextReadState.view = d.View
-	if d.QuotasChanged {
+	if d.QuotaLimitsChanged {
 		o.nextReadState.quotaIDByPrefix = o.decryptQuotas(d.View)
 	}
 	for _, c := range d.Secrets {
@@ -248,7 +248,7 @@ func (o *readStatePublisher) applyDelta(d fsm.Delta) {
 			}
 		}
 	}
-	o.nextReadState.policies = o.nextReadState.policies.With(put, drop)
+	o.nextReadState.policies = o.nextReadState.policies.WithChanges(put, drop)
 }
 
 // indexPath adds the decrypted name of a secret to the index.
@@ -265,7 +265,7 @@ func (s *Store) decryptPath(record *fsmpb.Secret) (path secret.Path, ok bool) {
 	if record == nil {
 		return "", false
 	}
-	plain, err := s.cfg.Keys.Decrypt(replica.KindSecretPath, fsm.LookupToken(record.Token), 0, record.Name)
+	plain, err := s.cfg.Crypter.Decrypt(replica.KindSecretPath, fsm.LookupToken(record.Token), 0, record.Name)
 	if err != nil {
 		return "", false
 	}
@@ -273,7 +273,7 @@ func (s *Store) decryptPath(record *fsmpb.Secret) (path secret.Path, ok bool) {
 }
 
 func (o *readStatePublisher) compilePolicy(record *fsmpb.Policy) *policy.Compiled {
-	plain, err := o.store.cfg.Keys.Decrypt(replica.KindPolicy, fsm.LookupToken(record.Token), 0, record.Body)
+	plain, err := o.store.cfg.Crypter.Decrypt(replica.KindPolicy, fsm.LookupToken(record.Token), 0, record.Body)
 	if err == nil {
 		var body policyBody
 		if json.Unmarshal(plain, &body) == nil {

@@ -56,8 +56,9 @@ func TestDamagedNameIsOmittedUntilItDecrypts(t *testing.T) {
 		t.Helper()
 		var logged bytes.Buffer
 		w.newPeerStore(func(c *store.Config) { c.Logger = slog.New(slog.NewTextHandler(&logged, nil)) })
-		if w.DamagedRecords() != damaged || !slices.Equal(w.names(), names) || (logged.Len() > 0) != (damaged > 0) {
-			t.Errorf("%d damaged, %q, log %q", w.DamagedRecords(), w.names(), &logged)
+		if w.UndecryptableRecordCount() != damaged || !slices.Equal(w.names(), names) ||
+			(logged.Len() > 0) != (damaged > 0) {
+			t.Errorf("%d damaged, %q, log %q", w.UndecryptableRecordCount(), w.names(), &logged)
 		}
 	}
 	var without, with bytes.Buffer
@@ -96,7 +97,7 @@ func TestSealedStoreDecryptsNothing(t *testing.T) {
 		s, f := w.newFaultyStore()
 		seal(w, s)
 		f.left = 1
-		if w.put("a", "1"); f.failed != "" || !s.Sealed() || s.DamagedRecords() != 0 {
+		if w.put("a", "1"); f.failed != "" || !s.Sealed() || s.UndecryptableRecordCount() != 0 {
 			t.Errorf("%s: it called %q; sealed: %t", name, f.failed, s.Sealed())
 		}
 	}

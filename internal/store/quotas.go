@@ -15,8 +15,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// ReasonQuota is the reason of a CodeFull for one prefix, not for the whole state.
-const ReasonQuota = "quota_full"
+// ReasonQuotaFull is the reason of a CodeStateFull for one prefix, not for the whole state.
+const ReasonQuotaFull = "quota_full"
 
 // Quota limits the secrets at a path and below it.
 type Quota struct {
@@ -35,7 +35,8 @@ func isWithinPrefix(path, prefix string) bool {
 func (o *readStatePublisher) decryptQuotas(view *fsm.View) map[string]uint64 {
 	found := map[string]uint64{}
 	for _, q := range view.Quotas() {
-		if prefix, err := o.store.cfg.Keys.Decrypt(replica.KindQuota, fsm.LookupToken(q.Token), 0, q.Name); err == nil {
+		if prefix, err := o.store.cfg.Crypter.Decrypt(replica.KindQuota, fsm.LookupToken(q.Token), 0,
+			q.Name); err == nil {
 			found[string(prefix)] = q.Id
 		}
 	}
@@ -59,10 +60,10 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 	result, err := s.executeWrite(ctx, r, writeOp{
 		auditOp: "quota.put",
 		accessChecks: []accessCheck{
-			{auditOp: "quota.put", objectName: q.Prefix, path: secret.SystemPolicies, permission: secret.Write},
+			{auditOp: "quota.put", objectName: q.Prefix, path: secret.SystemPoliciesPath, permission: secret.Write},
 		},
 		needsLinearizableRead: true,
-		fingerprint: fingerprintOf(q.Prefix, strconv.FormatUint(q.MaxBytes, 10),
+		requestFingerprintParts: fingerprintOf(q.Prefix, strconv.FormatUint(q.MaxBytes, 10),
 			strconv.FormatUint(q.MaxSecrets, 10)),
 		validate: func() (err error) {
 			if err := validateWritablePath(q.Prefix); err != nil {
@@ -74,7 +75,7 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 			if q.MaxBytes > 1<<62 || q.MaxSecrets > 1<<62 {
 				return secret.Invalid("quota", "a quota limit must not exceed 2^62")
 			}
-			token, _, err = s.cfg.Keys.LookupTokenFor(replica.KindQuota, q.Prefix)
+			token, _, err = s.cfg.Crypter.LookupTokenFor(replica.KindQuota, q.Prefix)
 			return err
 		},
 		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
@@ -87,7 +88,7 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 					}
 				}
 			}
-			name, err := s.cfg.Keys.Encrypt(replica.KindQuota, token, 0, []byte(q.Prefix))
+			name, err := s.cfg.Crypter.Encrypt(replica.KindQuota, token, 0, []byte(q.Prefix))
 			if err != nil {
 				return nil, err
 			}
@@ -109,7 +110,7 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 	if _, err := s.linearizableState(ctx); err == nil {
 		_ = s.AssignQuotas(ctx)
 	}
-	return WriteResult{Index: result.Index}, nil
+	return WriteResult{RaftIndex: result.Index}, nil
 }
 
 // RunQuotaAssignment calls AssignQuotas each second while this peer leads. It returns when ctx ends.
@@ -144,13 +145,13 @@ func (s *Store) AssignQuotas(ctx context.Context) error {
 			return err
 		}
 		for tokens := range slices.Chunk(uncounted, fsm.MaxSecretsPerQuotaAssign) {
-			encoded, err := fsm.Encode(&fsmpb.Command{
+			encoded, err := fsm.EncodeCommand(&fsmpb.Command{
 				Op: &fsmpb.Command_AssignQuota{AssignQuota: &fsmpb.AssignQuota{Id: id, Tokens: tokens}},
 			})
 			if err != nil {
 				return err
 			}
-			answer, err := s.cfg.Log.Propose(ctx, encoded)
+			answer, err := s.cfg.RaftLog.Propose(ctx, encoded)
 			if err != nil {
 				return err
 			}
@@ -195,29 +196,29 @@ func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (Writ
 	result, err := s.executeWrite(ctx, r, writeOp{
 		auditOp: "quota.delete",
 		accessChecks: []accessCheck{
-			{auditOp: "quota.delete", objectName: prefix, path: secret.SystemPolicies, permission: secret.Write},
+			{auditOp: "quota.delete", objectName: prefix, path: secret.SystemPoliciesPath, permission: secret.Write},
 		},
-		needsLinearizableRead: true,
-		fingerprint:           fingerprintOf(prefix),
+		needsLinearizableRead:   true,
+		requestFingerprintParts: fingerprintOf(prefix),
 		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			if _, ok := p.quotaIDByPrefix[prefix]; !ok {
 				return nil, secret.Errorf(secret.CodeNotFound, "there is no quota for this path")
 			}
-			token, _, err := s.cfg.Keys.LookupTokenFor(replica.KindQuota, prefix)
+			token, _, err := s.cfg.Crypter.LookupTokenFor(replica.KindQuota, prefix)
 			return &fsmpb.Command{Op: &fsmpb.Command_DeleteQuota{DeleteQuota: &fsmpb.DeleteQuota{Token: token[:]}}}, err
 		},
 	})
 	if err != nil {
 		return WriteResult{}, err
 	}
-	return WriteResult{Index: result.Index}, nil
+	return WriteResult{RaftIndex: result.Index}, nil
 }
 
 // ListQuotas returns all quotas with their use, sorted by prefix.
 func (s *Store) ListQuotas(ctx context.Context, r Request) ([]Quota, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.authorizeRead(ctx, r, "quota.list", "", secret.SystemPolicies, secret.List, nil)
+	p, err := s.authorizeRead(ctx, r, "quota.list", "", secret.SystemPoliciesPath, secret.List, nil)
 	if err != nil {
 		return nil, err
 	}

@@ -32,7 +32,7 @@ func TestQuotas(t *testing.T) {
 			t.Errorf("%s: %v", path, err)
 		}
 		if e, ok := err.(*secret.Error); err != nil &&
-			(!ok || e.Code != secret.CodeFull || e.Reason != store.ReasonQuota) {
+			(!ok || e.Code != secret.CodeStateFull || e.Reason != store.ReasonQuotaFull) {
 			t.Errorf("%s: %+v", path, err)
 		}
 	}
@@ -50,7 +50,7 @@ func TestQuotas(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	wantCode(t, write("late/1"), secret.CodeFull)
+	wantCode(t, write("late/1"), secret.CodeStateFull)
 	_, err = w.PutQuota(ctx, web, store.Quota{Prefix: "x", MaxSecrets: 1})
 	wantCode(t, err, secret.CodeDenied)
 	if _, err := w.DeleteQuota(ctx, su, "t/a"); err != nil || write("t/a/3") != nil {

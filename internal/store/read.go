@@ -18,11 +18,11 @@ import (
 type SecretValue struct {
 	// JSON is the object of the secret's keys and values, as stored. Binary names the keys whose
 	// values are base64 of bytes. secret.ParseValues takes both.
-	JSON    json.RawMessage
-	Binary  []string
-	Version secret.Version
-	Created time.Time
-	Index   uint64 // index of the view that it was read from
+	JSON       json.RawMessage
+	BinaryKeys []string
+	Version    secret.Version
+	Created    time.Time
+	RaftIndex  uint64 // index of the view that it was read from
 }
 
 // authorizeRead is the common first part of all reads: view, decision, audit. The caller must read only
@@ -59,7 +59,7 @@ func (s *Store) authorizeRead(
 			Path:      object,
 			Decision:  audit.DecisionAllow,
 			GrantedBy: d.GrantedBy,
-			Index:     p.view.Index(),
+			RaftIndex: p.view.Index(),
 		}, false)
 	}
 }
@@ -87,7 +87,7 @@ func (s *Store) GetSecret(ctx context.Context, r Request, path string, version s
 	if err != nil {
 		return SecretValue{}, err
 	}
-	plain, err := s.cfg.Keys.Decrypt(replica.KindSecretValue, fsm.LookupToken(record.Token), v.Version, v.Value)
+	plain, err := s.cfg.Crypter.Decrypt(replica.KindSecretValue, fsm.LookupToken(record.Token), v.Version, v.Value)
 	if err != nil {
 		return SecretValue{}, err
 	}
@@ -102,13 +102,13 @@ func (s *Store) findSecret(p *readState, path string) (*fsmpb.Secret, error) {
 		return nil, err
 	}
 	// If the keys are gone, the audit record of this request may lack the path.
-	if s.cfg.Keys.IsSealed() {
+	if s.cfg.Crypter.IsSealed() {
 		return nil, sealedError()
 	}
 	token, ok := p.lookupPathToken(path)
 	if !ok { // there is no such secret, or its name is damaged
 		var err error
-		if token, _, err = s.cfg.Keys.LookupTokenFor(replica.KindSecretValue, path); err != nil {
+		if token, _, err = s.cfg.Crypter.LookupTokenFor(replica.KindSecretValue, path); err != nil {
 			return nil, err
 		}
 	}
@@ -142,22 +142,22 @@ func findReadableVersion(r Request, record *fsmpb.Secret, version secret.Version
 	switch {
 	case len(record.Versions) == 0:
 		return nil, secret.Errorf(secret.CodeNotFound, "the secret has no value yet, only metadata")
-	case r.SkipDeletedVersions && n == 0:
+	case r.FallBackToUndeletedVersion && n == 0:
 		return nil, secret.Errorf(secret.CodeNotFound, "all versions of the secret are deleted; undelete one first")
-	case r.SkipDeletedVersions || version != 0:
+	case r.FallBackToUndeletedVersion || version != 0:
 		return nil, secret.Errorf(secret.CodeNotFound, "the secret has no live version %d", n)
 	}
 	return nil, &secret.Error{
-		Code:     secret.CodeNotFound,
-		Reason:   secret.ReasonDeleted,
-		Readable: live,
-		Message:  fmt.Sprintf("the newest version of the secret, %d, is deleted", fsm.NextVersion(record)-1),
+		Code:             secret.CodeNotFound,
+		Reason:           secret.ReasonDeleted,
+		ReadableVersions: live,
+		Message:          fmt.Sprintf("the newest version of the secret, %d, is deleted", fsm.NextVersion(record)-1),
 	}
 }
 
 // currentVersion returns the number of the current version, or 0 if there is none.
 func currentVersion(r Request, record *fsmpb.Secret) uint64 {
-	if r.SkipDeletedVersions {
+	if r.FallBackToUndeletedVersion {
 		return record.Current
 	}
 	return fsm.NextVersion(record) - 1

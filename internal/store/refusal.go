@@ -29,11 +29,12 @@ func (w *writeAttempt) finalizeRefusal(ctx context.Context, err error) (*fsmpb.R
 		err = w.deniedError()
 	}
 	var refused *secret.Error
-	if !errors.As(err, &refused) || refused.Settled || !isRefusalCode(refused.Code) || w.assignWriteID() != nil ||
+	if !errors.As(err, &refused) || refused.IsFinalRefusal || !isRefusalCode(refused.Code) ||
+		w.assignWriteID() != nil ||
 		!denied && w.bindWriteIDToRequest() != nil {
 		return nil, err
 	}
-	result := w.earlierResult(denied)
+	result := w.earlierAttemptResult(denied)
 	if result == nil {
 		if !w.mayHaveOtherAttempt() {
 			return nil, refused
@@ -53,7 +54,7 @@ func (w *writeAttempt) finalizeRefusal(ctx context.Context, err error) (*fsmpb.R
 				Refusal: &fsmpb.Refusal{
 					Code:      string(refused.Code),
 					Current:   uint64(refused.Current),
-					Operation: uint32(refused.Operation),
+					Operation: uint32(refused.FailedOperationNumber),
 				},
 			}},
 		}
@@ -81,7 +82,7 @@ func (w *writeAttempt) finalizeRefusal(ctx context.Context, err error) (*fsmpb.R
 func isRefusalCode(code secret.Code) bool {
 	switch code {
 	case secret.CodeInvalid, secret.CodeTooLarge, secret.CodeDenied, secret.CodeNotFound, secret.CodeConflict,
-		secret.CodeFull:
+		secret.CodeStateFull:
 		return true
 	}
 	return false
@@ -93,15 +94,15 @@ func (w *writeAttempt) mayHaveOtherAttempt() bool {
 	return w.mayHaveApplied || w.req.WriteID.IsRetry || w.req.WriteID.IsIdempotencyKey
 }
 
-// earlierResult returns what the state knows of an earlier attempt under the same write id of the
+// earlierAttemptResult returns what the state knows of an earlier attempt under the same write id of the
 // client, or nil. For a denied caller it does not search the window, because a stranger's
 // requests must stay cheap.
-func (w *writeAttempt) earlierResult(denied bool) *fsmpb.Result {
+func (w *writeAttempt) earlierAttemptResult(denied bool) *fsmpb.Result {
 	switch view := w.readState.view; {
 	case w.req.WriteID.ID == [16]byte{}:
 		return nil
 	case !denied:
-		return view.ReplayedResult([16]byte(w.writeID.Id), w.writeID.Request, w.writeID.Index)
+		return view.ResultForRetry([16]byte(w.writeID.Id), w.writeID.Request, w.writeID.Index)
 	case w.writeID.Index < view.MinAcceptedWriteIDIndex():
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED}
 	}
@@ -111,7 +112,7 @@ func (w *writeAttempt) earlierResult(denied bool) *fsmpb.Result {
 // finalCopy returns a copy of err that holds for every attempt of the change.
 func finalCopy(err *secret.Error) error {
 	final := *err
-	final.Settled = true
+	final.IsFinalRefusal = true
 	return &final
 }
 
@@ -129,17 +130,17 @@ func markErrorFinal(err error) error {
 // attempt.
 func earlierRefusalError(r *fsmpb.Refusal) error {
 	return &secret.Error{
-		Code:      secret.Code(r.GetCode()),
-		Current:   secret.Version(r.GetCurrent()),
-		Operation: int(r.GetOperation()),
-		Settled:   true,
+		Code:                  secret.Code(r.GetCode()),
+		Current:               secret.Version(r.GetCurrent()),
+		FailedOperationNumber: int(r.GetOperation()),
+		IsFinalRefusal:        true,
 		Message: "an earlier attempt of this write was refused, so it will never be applied; " +
 			"read the current state before writing again",
 	}
 }
 
-// refusalLimiter bounds the refusals that one identity may record through this peer: refusalBurst at
-// once, and refusalRate a second in the long run. It protects the log. The state is safe
+// refusalLimiter bounds the refusals that one identity may record through this peer: refusalBurstPerCaller at
+// once, and refusalsPerSecondPerCaller a second in the long run. It protects the log. The state is safe
 // without it, because it bounds refusals separately from results.
 type refusalLimiter struct {
 	mu       sync.Mutex // guards byCaller
@@ -147,8 +148,8 @@ type refusalLimiter struct {
 }
 
 const (
-	refusalBurst, refusalRate = 256, 10
-	maxLimitedCallers         = 4096
+	refusalBurstPerCaller, refusalsPerSecondPerCaller = 256, 10
+	maxRefusalLimiters                                = 4096
 )
 
 // allow reports whether identity may record one more refusal. If so, it counts the refusal.
@@ -158,18 +159,18 @@ func (l *refusalLimiter) allow(identity string, now time.Time) bool {
 	if limiter := l.byCaller[identity]; limiter != nil {
 		return limiter.AllowN(now, 1)
 	}
-	if len(l.byCaller) >= maxLimitedCallers { // a full bucket is the same as a new one
+	if len(l.byCaller) >= maxRefusalLimiters { // a full bucket is the same as a new one
 		maps.DeleteFunc(l.byCaller, func(_ string, limiter *rate.Limiter) bool {
-			return limiter.TokensAt(now) >= refusalBurst
+			return limiter.TokensAt(now) >= refusalBurstPerCaller
 		})
 	}
-	if len(l.byCaller) >= maxLimitedCallers {
+	if len(l.byCaller) >= maxRefusalLimiters {
 		return false
 	}
 	if l.byCaller == nil {
 		l.byCaller = map[string]*rate.Limiter{}
 	}
-	limiter := rate.NewLimiter(refusalRate, refusalBurst)
+	limiter := rate.NewLimiter(refusalsPerSecondPerCaller, refusalBurstPerCaller)
 	l.byCaller[identity] = limiter
 	return limiter.AllowN(now, 1)
 }

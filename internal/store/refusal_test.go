@@ -103,7 +103,7 @@ func changes() map[string]testChange {
 
 func isSettled(err error) bool {
 	var e *secret.Error
-	return errors.As(err, &e) && e.Settled
+	return errors.As(err, &e) && e.IsFinalRefusal
 }
 
 // Invariant 6: an attempt lies in the socket of a peer that hangs, and another peer refuses a
@@ -119,7 +119,7 @@ func TestRefusedWriteIsNeverApplied(t *testing.T) {
 				c.before(w)
 			}
 			first := c.by
-			first.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
+			first.WriteID = store.WriteID{ID: [16]byte{1}, IndexBeforeFirstAttempt: w.ReadStateIndex()}
 			retry := first
 			retry.WriteID.IsRetry = true
 			err := c.ask(w.Store, retry)
@@ -135,7 +135,7 @@ func TestRefusedWriteIsNeverApplied(t *testing.T) {
 				t.Fatal("what was refused was made later")
 			}
 			fresh := c.by // the same change with another id is a different request
-			fresh.WriteID = store.WriteID{ID: [16]byte{2}, Index: w.ReadStateIndex()}
+			fresh.WriteID = store.WriteID{ID: [16]byte{2}, IndexBeforeFirstAttempt: w.ReadStateIndex()}
 			if err := c.ask(w.Store, fresh); err != nil {
 				t.Fatal("it could not have been made at all: ", err)
 			}
@@ -189,13 +189,13 @@ func TestExpiredWriteIDIsNeverReportedAsRefused(t *testing.T) {
 				c.before(w)
 			}
 			r := c.by
-			r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex(), IsRetry: retry}
+			r.WriteID = store.WriteID{ID: [16]byte{1}, IndexBeforeFirstAttempt: w.ReadStateIndex(), IsRetry: retry}
 			for range 2 { // the second pushes the first out of the window
 				if _, err := w.PutSecret(ctx, su, "other", values("x"), nil); err != nil {
 					t.Fatal(err)
 				}
 			}
-			want := secret.CodeExpired
+			want := secret.CodeWriteIDExpired
 			if retry {
 				want = secret.CodeOutcomeUnknown
 			}
@@ -214,13 +214,13 @@ func TestAppliedWriteIsNeverRefused(t *testing.T) {
 	w.allow("web", "a/", secret.Write)
 	w.PutSecret(ctx, su, "a/b", values("x"), nil)
 	r := web
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, IndexBeforeFirstAttempt: w.ReadStateIndex()}
 	made, err := w.PurgeSecret(ctx, r, "a/b")
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.WriteID.IsRetry = true
-	if again, err := w.newPeerStore().PurgeSecret(ctx, r, "a/b"); err != nil || again.Index != made.Index {
+	if again, err := w.newPeerStore().PurgeSecret(ctx, r, "a/b"); err != nil || again.RaftIndex != made.RaftIndex {
 		t.Fatal(again, err)
 	}
 	if _, err := w.DeletePolicy(ctx, su, "web"); err != nil {
@@ -240,7 +240,11 @@ func TestRefusalsHaveABudget(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	ask := func(r store.Request, i int) error {
-		r.WriteID = store.WriteID{ID: [16]byte{1, byte(i), byte(i >> 8)}, Index: w.ReadStateIndex(), IsRetry: true}
+		r.WriteID = store.WriteID{
+			ID:                      [16]byte{1, byte(i), byte(i >> 8)},
+			IndexBeforeFirstAttempt: w.ReadStateIndex(),
+			IsRetry:                 true,
+		}
 		_, err := w.PurgeSecret(ctx, r, "a/b")
 		return err
 	}
@@ -277,7 +281,7 @@ func TestOutdatedRequestsChangeNothing(t *testing.T) {
 	if got := w.read("a/b"); got != `{"v":"new"}` {
 		t.Fatal(got)
 	}
-	seal := store.AdminOp{Op: "operator.seal", Roles: []secret.Role{secret.RoleSuperuser}}
+	seal := store.AdminOp{AuditOp: "operator.seal", AllowedRoles: []secret.Role{secret.RoleSuperuser}}
 	wantCode(t, w.RunAdminOp(r, &seal, func() error {
 		t.Error("the cluster was sealed")
 		return nil
@@ -302,12 +306,12 @@ func TestBudgetOfRefusalsRecoversWithTime(t *testing.T) {
 func TestRecordedRefusalKeepsItsFacts(t *testing.T) {
 	t.Parallel()
 	w, r := newPopulatedFixture(t), su
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex(), IsIdempotencyKey: true}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, IndexBeforeFirstAttempt: w.ReadStateIndex(), IsIdempotencyKey: true}
 	for _, text := range []string{"newest version is 2, not 7", "an earlier attempt"} {
 		_, err := w.Transact(ctx, r, []store.Op{opBuilder{putOp("a", "3")}.at(7)})
 		wantCode(t, err, secret.CodeConflict)
-		if e := err.(*secret.Error); !e.Settled || e.Current != 2 || e.Operation != 1 ||
-			!strings.Contains(e.Message, text) || w.ReadStateIndex() != r.WriteID.Index+1 {
+		if e := err.(*secret.Error); !e.IsFinalRefusal || e.Current != 2 || e.FailedOperationNumber != 1 ||
+			!strings.Contains(e.Message, text) || w.ReadStateIndex() != r.WriteID.IndexBeforeFirstAttempt+1 {
 			t.Errorf("%#v at index %d", e, w.ReadStateIndex())
 		}
 	}
@@ -322,15 +326,15 @@ func TestErrorsThatAreNotFinal(t *testing.T) {
 		r     store.Request
 		index uint64
 		code  secret.Code
-	}{{su, 0, secret.CodeIndexRequired}, {su, index + 1, secret.CodeInvalid}, {web, 0, secret.CodeDenied}} {
-		c.r.WriteID = store.WriteID{ID: [16]byte{1}, Index: c.index, IsIdempotencyKey: true}
+	}{{su, 0, secret.CodeIdempotencyIndexRequired}, {su, index + 1, secret.CodeInvalid}, {web, 0, secret.CodeDenied}} {
+		c.r.WriteID = store.WriteID{ID: [16]byte{1}, IndexBeforeFirstAttempt: c.index, IsIdempotencyKey: true}
 		if _, err := w.PurgeSecret(ctx, c.r, "a"); secret.CodeOf(err) != c.code || isSettled(err) ||
 			w.ReadStateIndex() != index {
 			t.Errorf("request %d: %v", i, err)
 		}
 	}
 	r := su
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: index, IsIdempotencyKey: true}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, IndexBeforeFirstAttempt: index, IsIdempotencyKey: true}
 	w.log.fail = func() (bool, error) {
 		w.log.fail = nil
 		return false, secret.Errorf(secret.CodeOverloaded, "busy")
@@ -343,7 +347,7 @@ func TestErrorsThatAreNotFinal(t *testing.T) {
 func TestRetryOfAppliedWriteIsUnknownIfAuditFails(t *testing.T) {
 	t.Parallel()
 	w, r := newPopulatedFixture(t), su
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, IndexBeforeFirstAttempt: w.ReadStateIndex()}
 	wantCode(t, errOf(w.PurgeSecret(ctx, r, "a")), "")
 	for _, phase := range []string{audit.PhaseIntent, audit.PhaseOutcome} {
 		w.audit.fail = func(a audit.Record) error { return map[string]error{phase: errDisk}[a.Phase] }
@@ -358,7 +362,7 @@ func TestWriteIDNamesAPublishedIndex(t *testing.T) {
 	w.log.fail = func() (bool, error) { return false, errDisk }
 	for sent, want := range map[uint64]uint64{0: now, 1: 1, now + 1: now} {
 		var got uint64
-		r.WriteID.Index = sent
+		r.WriteID.IndexBeforeFirstAttempt = sent
 		w.log.before = func(c *fsmpb.Command) { got = c.WriteId.Index }
 		if _, err := w.PutSecret(ctx, r, "a", values("1"), nil); got != want {
 			t.Errorf("index %d became %d, want %d: %v", sent, got, want, err)

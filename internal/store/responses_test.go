@@ -48,7 +48,7 @@ func TestRequestsAtTheirLimits(t *testing.T) {
 			describe(metadata{MaxVersions: ptr(1000 + o32)}),
 			describe(metadata{DeleteAfter: ptr(-step * time.Second)}),
 			describe(metadata{DeleteAfter: ptr(time.Second + step)}),
-			describe(metadata{DeleteAfter: ptr((fsm.MaxDeleteAfter + step) * time.Second)}),
+			describe(metadata{DeleteAfter: ptr((fsm.MaxDeleteAfterSeconds + step) * time.Second)}),
 			limit(1-o64, 0), limit(0, 1-o64), limit(1<<62+o64, 0), limit(0, 1<<62+o64),
 			set(settings{MaxVersions: ptr(1 - o32)}), set(settings{MaxVersions: ptr(1000 + o32)}),
 			set(settings{StateLimitBytes: ptr(1<<20 - o64)}), set(settings{StateLimitBytes: ptr(math.MaxInt64 + o64)}),
@@ -66,11 +66,11 @@ func TestRequestsAtTheirLimits(t *testing.T) {
 			t.Errorf("a plaintext %d beyond its limit: %v", over, err)
 		}
 		got, err := w.GetSettings(ctx, su)
-		all := store.Retention{Hourly: *kept, Daily: *kept, Weekly: *kept, Monthly: *kept, Minimum: *kept}
+		all := store.SnapshotRetention{Hourly: *kept, Daily: *kept, Weekly: *kept, Monthly: *kept, Minimum: *kept}
 		if err != nil || over == 0 && got != (store.Settings{
 			MaxVersions:            1000,
 			StateLimitBytes:        math.MaxInt64,
-			Index:                  w.ReadStateIndex(),
+			RaftIndex:              w.ReadStateIndex(),
 			ArchiveSnapshotSeconds: *apart,
 			ArchiveDrillSeconds:    *apart,
 			Retention:              all,
@@ -83,7 +83,7 @@ func TestRequestsAtTheirLimits(t *testing.T) {
 func TestInvalidAndMissingNames(t *testing.T) {
 	t.Parallel()
 	w, skipDeletedVersions := newPopulatedFixture(t), su
-	skipDeletedVersions.SkipDeletedVersions = true
+	skipDeletedVersions.FallBackToUndeletedVersion = true
 	for code, answers := range map[secret.Code][]error{
 		secret.CodeInvalid: {
 			errOf(w.GetSecret(ctx, su, "", 0)), errOf(w.GetMetadata(ctx, su, "", 0)),
@@ -130,7 +130,7 @@ func TestLeaderResultsBecomeErrors(t *testing.T) {
 	t.Parallel()
 	w := newPopulatedFixture(t)
 	log := &fixedResultLog{w.log, []byte{0xff}}
-	s := w.newPeerStore(func(c *store.Config) { c.Log = log })
+	s := w.newPeerStore(func(c *store.Config) { c.RaftLog = log })
 	wantCode(t, errOf(s.DeletePolicy(ctx, su, "p")), secret.CodeOutcomeUnknown)
 	w.log.noRead = secret.Errorf(secret.CodeOverloaded, "no read index")
 	for _, c := range []struct {
@@ -178,9 +178,9 @@ func TestRefusalsOfManyIdentities(t *testing.T) {
 func TestStreamIsNotCompletedWithoutADecision(t *testing.T) {
 	t.Parallel()
 	w, now := newFixture(t), time.Unix(1, 0)
-	s := w.newPeerStore(func(c *store.Config) { c.Log, c.Now = w.log, func() time.Time { return now } })
+	s := w.newPeerStore(func(c *store.Config) { c.RaftLog, c.Now = w.log, func() time.Time { return now } })
 	p := policyNamed("p")
-	p.Permissions, p.Path = secret.Execute, secret.Pattern{Kind: secret.Exact, Text: string(secret.SystemCipher)}
+	p.Permissions, p.Path = secret.Execute, secret.Pattern{Kind: secret.Exact, Text: string(secret.SystemCipherPath)}
 	wantCode(t, errOf(w.PutPolicy(ctx, su, p)), "")
 	stream, err := s.EncryptStream(ctx, web, io.Discard)
 	wantCode(t, err, "")
@@ -217,7 +217,7 @@ func TestWriteIDCoversEachPartOfARequest(t *testing.T) {
 			return errOf(w.PutSettings(ctx, r, store.SettingsChange{IndexReads: ptr(n == 0)}))
 		},
 	} {
-		r.WriteID = store.WriteID{ID: [16]byte{1, byte(i)}, Index: w.ReadStateIndex()}
+		r.WriteID = store.WriteID{ID: [16]byte{1, byte(i)}, IndexBeforeFirstAttempt: w.ReadStateIndex()}
 		if same, other := errors.Join(do(0), do(0)), do(1); same != nil || secret.CodeOf(other) != secret.CodeInvalid {
 			t.Errorf("request %d: the same one: %v, another: %v", i, same, other)
 		}
@@ -230,8 +230,8 @@ func TestDamagedPolicyGrantsNothing(t *testing.T) {
 	check := func(damaged int, code secret.Code) {
 		t.Helper()
 		for _, s := range []*store.Store{w.Store, w.newPeerStore()} {
-			if wantCode(t, errOf(s.GetSecret(ctx, web, "web/lost", 0)), code); s.DamagedRecords() != damaged {
-				t.Errorf("%d damaged records, want %d", s.DamagedRecords(), damaged)
+			if wantCode(t, errOf(s.GetSecret(ctx, web, "web/lost", 0)), code); s.UndecryptableRecordCount() != damaged {
+				t.Errorf("%d damaged records, want %d", s.UndecryptableRecordCount(), damaged)
 			}
 		}
 	}
@@ -247,7 +247,7 @@ func TestDamagedPolicyGrantsNothing(t *testing.T) {
 func TestErrorsSayWhatIsWrong(t *testing.T) {
 	t.Parallel()
 	w, skipDeletedVersions := newPopulatedFixture(t), su
-	skipDeletedVersions.SkipDeletedVersions = true
+	skipDeletedVersions.FallBackToUndeletedVersion = true
 	wantCode(t, errOf(w.DeleteVersions(ctx, su, "a", nil)), "")
 	wantCode(t, errOf(w.PutMetadata(ctx, su, "empty", custom("k", "v"))), "")
 	second := func(o store.Op) error { return errOf(w.Transact(ctx, su, []store.Op{putOp("b", "1"), o})) }

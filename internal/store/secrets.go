@@ -9,15 +9,15 @@ import (
 
 // WriteResult is the result of a change of a secret or policy.
 type WriteResult struct {
-	Version  secret.Version   // version written by a put
-	Versions []secret.Version // versions changed by delete, undelete and destroy
-	Index    uint64           // Raft index of the change
+	Version         secret.Version   // version written by a put
+	ChangedVersions []secret.Version // versions changed by delete, undelete and destroy
+	RaftIndex       uint64           // Raft index of the change
 }
 
 // Limits of a transaction, over all of its operations.
 const (
-	MaxOperations       = fsm.MaxOperations
-	MaxTransactionBytes = 1 << 20 // total size of the encoded values
+	MaxOperationsPerTransaction = fsm.MaxOpsPerTransaction
+	MaxTransactionBytes         = 1 << 20 // total size of the encoded values
 )
 
 // OpKind is the kind of an operation in a transaction.
@@ -53,7 +53,7 @@ type Op struct {
 // take effect at the same Raft index.
 type TransactionResult struct {
 	Operations []WriteResult
-	Index      uint64
+	RaftIndex  uint64
 }
 
 // PutSecret writes the next version of a secret. If expect is not nil and the newest version is not

@@ -19,20 +19,20 @@ type Settings struct {
 	MaxVersions     uint32 // limit for secrets created from now on
 	StateLimitBytes uint64
 	SpikeRecovery   bool // recovery shares in plaintext on the SPIKE protocol
-	IndexReads      bool // reads of level AtIndex
-	Index           uint64
+	IndexReads      bool // reads of level AtLeastIndexToken
+	RaftIndex       uint64
 
 	ArchiveSnapshotSeconds uint64 // interval between snapshots; 0: as configured at each peer
 	ArchiveDrillSeconds    uint64 // interval between drills; 0: no drills
-	Retention              Retention
+	Retention              SnapshotRetention
 }
 
-// Retention is the number of snapshots to keep of each kind. If all are 0, every snapshot is
+// SnapshotRetention is the number of snapshots to keep of each kind. If all are 0, every snapshot is
 // kept.
-type Retention struct{ Hourly, Daily, Weekly, Monthly, Minimum uint32 }
+type SnapshotRetention struct{ Hourly, Daily, Weekly, Monthly, Minimum uint32 }
 
-// defaultDrillSeconds is the interval between drills if no setting changes it.
-const defaultDrillSeconds = 24 * 3600
+// defaultRestoreDrillIntervalSeconds is the interval between drills if no setting changes it.
+const defaultRestoreDrillIntervalSeconds = 24 * 3600
 
 // SettingsChange holds the settings to change. A nil field leaves its setting unchanged.
 type SettingsChange struct {
@@ -53,8 +53,8 @@ func (s *Store) GetSettings(ctx context.Context, r Request) (Settings, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
 	if err := s.AuthorizeAdminRead(r, AdminOp{
-		Op:    "settings.get",
-		Roles: []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator},
+		AuditOp:      "settings.get",
+		AllowedRoles: []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator},
 	}); err != nil {
 		return Settings{}, err
 	}
@@ -72,13 +72,13 @@ func settingsFromProto(pb *fsmpb.Settings, index uint64) Settings {
 		StateLimitBytes:     pb.StateLimitBytes,
 		SpikeRecovery:       pb.WireRecovery,
 		IndexReads:          pb.IndexReads,
-		Index:               index,
-		ArchiveDrillSeconds: defaultDrillSeconds,
+		RaftIndex:           index,
+		ArchiveDrillSeconds: defaultRestoreDrillIntervalSeconds,
 	}
 	if c := pb.Archive; c != nil {
 		s.ArchiveSnapshotSeconds = c.SnapshotSeconds
 		setIfNotNil(&s.ArchiveDrillSeconds, c.DrillSeconds)
-		s.Retention = Retention{c.Hourly, c.Daily, c.Weekly, c.Monthly, c.Minimum}
+		s.Retention = SnapshotRetention{c.Hourly, c.Daily, c.Weekly, c.Monthly, c.Minimum}
 	}
 	return s
 }
@@ -92,7 +92,7 @@ func (s *Store) PutSettings(ctx context.Context, r Request, change SettingsChang
 	}
 	var made *fsmpb.Settings
 	result, err := s.executeWrite(ctx, r, writeOp{
-		auditOp: "settings.put", fingerprint: fingerprintOf(string(body)), needsLinearizableRead: true,
+		auditOp: "settings.put", requestFingerprintParts: fingerprintOf(string(body)), needsLinearizableRead: true,
 		accessChecks: []accessCheck{
 			{auditOp: "settings.put", requiredRole: secret.RoleSuperuser, auditDetail: change.auditDetail()},
 		},
@@ -186,8 +186,8 @@ func (c SettingsChange) validate() error {
 	switch {
 	case c == SettingsChange{}:
 		return secret.Invalid("settings", "specify at least one setting")
-	case c.MaxVersions != nil && (*c.MaxVersions == 0 || *c.MaxVersions > fsm.MaxVersions):
-		return secret.Invalid("max_versions", "must be a number from 1 to "+strconv.Itoa(fsm.MaxVersions))
+	case c.MaxVersions != nil && (*c.MaxVersions == 0 || *c.MaxVersions > fsm.MaxVersionsPerSecret):
+		return secret.Invalid("max_versions", "must be a number from 1 to "+strconv.Itoa(fsm.MaxVersionsPerSecret))
 	case c.StateLimitBytes != nil && (*c.StateLimitBytes < minStateLimitBytes || *c.StateLimitBytes > math.MaxInt64):
 		return secret.Invalid("state_limit_bytes", "must be at least 1048576")
 	}

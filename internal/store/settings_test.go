@@ -15,7 +15,7 @@ func TestArchiveSettings(t *testing.T) {
 		uint32(1<<30)
 	set := func(c store.SettingsChange) (store.Settings, error) { return w.PutSettings(ctx, su, c) }
 	if got, err := w.GetSettings(ctx, su); err != nil || got.ArchiveDrillSeconds != day ||
-		got.Retention != (store.Retention{}) {
+		got.Retention != (store.SnapshotRetention{}) {
 		t.Fatal(got, err)
 	}
 	if _, err := set(store.SettingsChange{MaxVersions: &versions}); err != nil {
@@ -36,7 +36,7 @@ func TestArchiveSettings(t *testing.T) {
 	}
 	got, err := w.GetSettings(ctx, su)
 	if err != nil || got.ArchiveDrillSeconds != 0 || got.ArchiveSnapshotSeconds != day ||
-		got.Retention != (store.Retention{Daily: 7}) || got.MaxVersions != 7 {
+		got.Retention != (store.SnapshotRetention{Daily: 7}) || got.MaxVersions != 7 {
 		t.Fatal(got, err)
 	}
 }
@@ -44,15 +44,15 @@ func TestArchiveSettings(t *testing.T) {
 func TestWireRecoveryChangesOnlyWhenNamed(t *testing.T) {
 	t.Parallel()
 	w, r := newFixture(t), su
-	r.ResponseIndex = new(uint64)
+	r.ResponseRaftIndexOut = new(uint64)
 	for i, c := range []store.SettingsChange{
 		{SpikeRecovery: ptr(true)}, {IndexReads: ptr(true)}, {SpikeRecovery: ptr(false)},
 	} {
 		made, err := w.PutSettings(ctx, su, c)
 		wantCode(t, err, "")
 		if got, err := w.GetSettings(ctx, r); err != nil || got != made || got.SpikeRecovery != (i < 2) ||
-			*r.ResponseIndex != got.Index {
-			t.Errorf("change %d: %+v at index %d, %v", i, got, *r.ResponseIndex, err)
+			*r.ResponseRaftIndexOut != got.RaftIndex {
+			t.Errorf("change %d: %+v at index %d, %v", i, got, *r.ResponseRaftIndexOut, err)
 		}
 	}
 }

@@ -69,7 +69,7 @@ type localClock func() time.Time
 func (c localClock) Now() time.Time                            { return c() }
 func (c localClock) Agreed(context.Context) (time.Time, error) { return c(), nil }
 
-// OutcomeTracker finds and records the outcomes of changes that outlast their requests. outcomes.Tracker
+// OutcomeTracker finds and records the outcomes of changes that outlast their requests. outcomes.UnfinishedWriteTracker
 // implements it.
 type OutcomeTracker interface {
 	Track(audit.UnfinishedWrite)
@@ -78,8 +78,8 @@ type OutcomeTracker interface {
 // Config holds the collaborators and the options of a Store.
 type Config struct {
 	Machine  *fsm.Machine
-	Log      RaftLog
-	Keys     Crypter
+	RaftLog  RaftLog
+	Crypter  Crypter
 	AuditLog AuditLog
 	// OutcomeTracker gets the changes whose outcome is unknown. If it is nil, their intents stay unfinished.
 	OutcomeTracker OutcomeTracker
@@ -105,17 +105,17 @@ type Config struct {
 // Store implements the operations on secrets, policies and settings. It is safe for concurrent
 // use.
 type Store struct {
-	cfg                   Config
-	denialRecorder        *denials.Recorder
-	pathLocks             timeslice.KeyedMutex // one for each name
-	refusalLimiter        refusalLimiter
-	currentReadState      atomic.Pointer[readState] // nil while sealed
-	stateChanged          broadcaster               // fires after each change of public
-	assignedQuotaRevision atomic.Uint64             // revision of the quotas when AssignQuotas last came to its end
-	lastAuditErrorLogged  atomic.Int64              // Unix second in which a withheld answer was last logged
+	cfg                    Config
+	denialRecorder         *denials.Recorder
+	pathLocks              timeslice.KeyedMutex // one for each name
+	refusalLimiter         refusalLimiter
+	currentReadState       atomic.Pointer[readState] // nil while sealed
+	stateChanged           broadcaster               // fires after each change of public
+	assignedQuotaRevision  atomic.Uint64             // revision of the quotas when AssignQuotas last came to its end
+	auditErrorLoggedAtUnix atomic.Int64              // Unix second in which a withheld answer was last logged
 
-	watchers    watchRegistry
-	idleWatches idleWatchCache
+	watchers        watchRegistry
+	idleWatchAudits idleWatchAuditCache
 
 	mu        sync.Mutex          // guards live, and each change of public
 	publisher *readStatePublisher // observer that publishes; nil while sealed
@@ -147,17 +147,17 @@ type Request struct {
 	Caller  secret.Caller
 	ID      string // request id, for audit records and answers
 	WriteID WriteID
-	// SkipDeletedVersions marks requests of the SPIKE protocol. There, the current version of a secret is the highest
-	// that is not deleted. Everywhere else it is the newest, so that the value before a deleted one does
-	// not come back.
-	SkipDeletedVersions bool
+	// FallBackToUndeletedVersion marks requests of the SPIKE protocol. There, the current version of a secret is the
+	// highest that is not deleted. Everywhere else it is the newest, so that the value before a deleted one does not
+	// come back.
+	FallBackToUndeletedVersion bool
 	// Consistency and IndexToken say how recent the state must be for a read. Changes are always decided on
 	// the newest state.
 	Consistency Consistency
 	IndexToken  string
-	// ResponseIndex, if not nil, receives the Raft index of the answer. It stays 0 if the answer rests on
+	// ResponseRaftIndexOut, if not nil, receives the Raft index of the answer. It stays 0 if the answer rests on
 	// the newest read state, or on none.
-	ResponseIndex *uint64
+	ResponseRaftIndexOut *uint64
 	// PredatesProcessFreeze, if not nil, reports whether this process was frozen since the request may have been
 	// sent. The caller may have had an answer from another peer in the meantime.
 	PredatesProcessFreeze func() bool
@@ -180,8 +180,8 @@ var ErrProcessWasFrozen = &secret.Error{
 }
 
 func (r Request) setResponseIndex(index uint64) {
-	if r.ResponseIndex != nil {
-		*r.ResponseIndex = index
+	if r.ResponseRaftIndexOut != nil {
+		*r.ResponseRaftIndexOut = index
 	}
 }
 
@@ -193,23 +193,23 @@ func (r Request) setResponseIndex(index uint64) {
 //
 // Keyed marks ids that clients derive from their own keys and may repeat at any time. This peer
 // cannot tell a first attempt from a late retry then. Its own index would admit a retry whose
-// result is already forgotten. So a keyed id needs an Index (else CodeIndexRequired) that this
+// result is already forgotten. So a keyed id needs an Index (else CodeIdempotencyIndexRequired) that this
 // cluster has published (else CodeInvalid).
 //
 // Retry is set if an earlier attempt had no answer. A refusal then either holds for all
-// attempts (secret.Error.Settled), or is reported as an unknown outcome. Keyed ids are always
+// attempts (secret.Error.IsFinalRefusal), or is reported as an unknown outcome. Keyed ids are always
 // treated this way.
 type WriteID struct {
-	ID               [16]byte
-	Index            uint64
-	IsIdempotencyKey bool
-	IsRetry          bool
+	ID                      [16]byte
+	IndexBeforeFirstAttempt uint64
+	IsIdempotencyKey        bool
+	IsRetry                 bool
 }
 
 // writeIDForLog returns the id that the client sent, or a random one, and the write id that the log gets for
 // it. That one is bound to the caller, so that the ids of two callers never collide.
 func (s *Store) writeIDForLog(r Request, stateIndex uint64) (clientWriteID [16]byte, id *fsmpb.WriteID) {
-	clientWriteID, index := r.WriteID.ID, r.WriteID.Index
+	clientWriteID, index := r.WriteID.ID, r.WriteID.IndexBeforeFirstAttempt
 	if clientWriteID == ([16]byte{}) {
 		rand.Read(clientWriteID[:])
 	}
@@ -237,7 +237,7 @@ func (s *Store) linearizableState(ctx context.Context) (*readState, error) {
 	if s.currentReadState.Load() == nil { // sealed: no read index is needed
 		return s.localState()
 	}
-	if _, err := s.cfg.Log.WaitRead(ctx); err != nil {
+	if _, err := s.cfg.RaftLog.WaitRead(ctx); err != nil {
 		return nil, err
 	}
 	return s.localState()

@@ -175,13 +175,13 @@ func TestWriteIDs(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
 	r := su
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, IndexBeforeFirstAttempt: w.ReadStateIndex()}
 	first, err := w.PutSecret(ctx, r, "a/b", values("x"), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	again, err := w.newPeerStore().PutSecret(ctx, r, "a/b", values("x"), nil)
-	if err != nil || again.Version != first.Version || again.Index != first.Index {
+	if err != nil || again.Version != first.Version || again.RaftIndex != first.RaftIndex {
 		t.Fatalf("the retry was applied again: %+v, then %+v, %v", first, again, err)
 	}
 	_, err = w.PutSecret(ctx, r, "a/b", values("another"), nil)
@@ -203,7 +203,7 @@ func TestEqualWritesLookDifferent(t *testing.T) {
 	for i := range byte(6) {
 		r := su
 		if i > 2 {
-			r.WriteID = store.WriteID{ID: [16]byte{i}, Index: w.ReadStateIndex()}
+			r.WriteID = store.WriteID{ID: [16]byte{i}, IndexBeforeFirstAttempt: w.ReadStateIndex()}
 		}
 		w.log.before = func(c *fsmpb.Command) {
 			seen[string(c.WriteId.Request)] = true
@@ -232,17 +232,17 @@ func TestIdempotencyKeys(t *testing.T) {
 	r := su
 	r.WriteID = store.WriteID{ID: [16]byte{1}, IsIdempotencyKey: true}
 	_, err := w.PutSecret(ctx, r, "a/b", values("x"), nil)
-	wantCode(t, err, secret.CodeIndexRequired)
+	wantCode(t, err, secret.CodeIdempotencyIndexRequired)
 	_, err = w.GetSecret(ctx, r, "a/b", 0) // reads need no index, and nothing was written
 	wantCode(t, err, secret.CodeNotFound)
 	late := r
-	r.WriteID.Index = w.ReadStateIndex()
+	r.WriteID.IndexBeforeFirstAttempt = w.ReadStateIndex()
 	first, err := w.PutSecret(ctx, r, "a/b", values("x"), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if again, err := w.newPeerStore().PutSecret(ctx, r, "a/b", values("x"), nil); err != nil ||
-		again.Index != first.Index {
+		again.RaftIndex != first.RaftIndex {
 		t.Fatal(again, err)
 	}
 	for range 3 {
@@ -253,8 +253,8 @@ func TestIdempotencyKeys(t *testing.T) {
 	_, err = w.PutSecret(ctx, r, "a/b", values("x"), nil)
 	wantCode(t, err, secret.CodeOutcomeUnknown)
 	_, err = w.PutSecret(ctx, late, "a/b", values("x"), nil)
-	wantCode(t, err, secret.CodeIndexRequired)
-	late.WriteID.Index = w.ReadStateIndex() + 1000
+	wantCode(t, err, secret.CodeIdempotencyIndexRequired)
+	late.WriteID.IndexBeforeFirstAttempt = w.ReadStateIndex() + 1000
 	_, err = w.PutSecret(ctx, late, "a/b", values("x"), nil)
 	wantCode(t, err, secret.CodeInvalid)
 	if m, err := w.GetMetadata(ctx, su, "a/b", 0); err != nil || m.Current != 1 {
@@ -349,7 +349,7 @@ func TestAuditOrderAndDurability(t *testing.T) {
 		if strings.Contains(fmt.Sprint(r), "acme") {
 			t.Errorf("a path stands in a record: %+v", r)
 		}
-		if r.Phase == audit.PhaseOutcome && r.Index == 0 {
+		if r.Phase == audit.PhaseOutcome && r.RaftIndex == 0 {
 			t.Errorf("an outcome has no Raft index: %+v", r)
 		}
 	}
@@ -367,8 +367,8 @@ func TestDenialsAreCounted(t *testing.T) {
 		_, err = w.Transact(ctx, web, []store.Op{putOp("a/1", "x"), putOp("a/2", "x")})
 		wantCode(t, err, secret.CodeDenied)
 		wantCode(t, w.AuthorizeAdminRead(web, store.AdminOp{
-			Op:    "cluster.status",
-			Roles: []secret.Role{secret.RoleSuperuser},
+			AuditOp:      "cluster.status",
+			AllowedRoles: []secret.Role{secret.RoleSuperuser},
 		}), secret.CodeDenied)
 		_, err = w.List(ctx, web, store.ListQuery{})
 		wantCode(t, err, secret.CodeDenied)
@@ -376,11 +376,11 @@ func TestDenialsAreCounted(t *testing.T) {
 	if err := w.FlushDenials(); err != nil {
 		t.Fatal(err)
 	}
-	if got := w.audit.len() - n; got != denials.MaxIndividualRecords+2 {
+	if got := w.audit.len() - n; got != denials.MaxIndividualRecordsPerWindow+2 {
 		t.Errorf("%d records of %d denials", got, 4*rounds)
 	}
-	if last := w.audit.last(); last.Phase != audit.PhaseSeriesEnd ||
-		last.Count != 4*rounds-denials.MaxIndividualRecords || last.Caller != web.Caller.ID {
+	if last := w.audit.last(); last.Phase != audit.PhaseDenialSeriesEnd ||
+		last.SeriesDenialCount != 4*rounds-denials.MaxIndividualRecordsPerWindow || last.Caller != web.Caller.ID {
 		t.Errorf("%+v", last)
 	}
 }
@@ -501,13 +501,13 @@ func TestAnsweredRetryIsAudited(t *testing.T) {
 	w := newFixture(t)
 	zero := secret.Version(0)
 	r := su
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, IndexBeforeFirstAttempt: w.ReadStateIndex()}
 	first, err := w.PutSecret(ctx, r, "a/b", values("x"), &zero)
 	if err != nil {
 		t.Fatal(err)
 	}
 	n := w.audit.len()
-	if again, err := w.PutSecret(ctx, r, "a/b", values("x"), &zero); err != nil || again.Index != first.Index {
+	if again, err := w.PutSecret(ctx, r, "a/b", values("x"), &zero); err != nil || again.RaftIndex != first.RaftIndex {
 		t.Fatal(again, err)
 	}
 	if got, want := w.audit.since(n), []string{
@@ -611,7 +611,7 @@ func TestAuthorizationComesBeforeValidation(t *testing.T) {
 	invalid := secret.Invalid("path pattern", "no pattern")
 	wantCode(t, w.RejectInvalidPolicy(ctx, web, "p", invalid), secret.CodeDenied)
 	wantCode(t, w.RejectInvalidPolicy(ctx, su, "p", invalid), secret.CodeInvalid)
-	_, err := w.VerifyBootstrap(ctx, web, nil, nil) // only for the bootstrap job
+	_, err := w.DecryptForBootstrap(ctx, web, nil, nil) // only for the bootstrap job
 	wantCode(t, err, secret.CodeDenied)
 }
 
@@ -624,7 +624,7 @@ func TestLimits(t *testing.T) {
 	wantCode(t, err, secret.CodeInvalid)
 	_, err = w.DeleteVersions(ctx, su, "a/b", make([]secret.Version, 1001))
 	wantCode(t, err, secret.CodeInvalid)
-	_, _, err = w.Encrypt(ctx, su, make([]byte, store.MaxCipherBytes+1))
+	_, _, err = w.Encrypt(ctx, su, make([]byte, store.MaxCipherPlaintextBytes+1))
 	wantCode(t, err, secret.CodeTooLarge)
 	w.log.must(t, &fsmpb.Command{
 		Op: &fsmpb.Command_PutSettings{
@@ -635,7 +635,7 @@ func TestLimits(t *testing.T) {
 		},
 	})
 	_, err = w.PutSecret(ctx, su, "a/b", values("x"), nil)
-	wantCode(t, err, secret.CodeFull)
+	wantCode(t, err, secret.CodeStateFull)
 }
 
 // The count of damaged records covers the current ones: it falls when such a record is deleted or replaced.
@@ -653,7 +653,7 @@ func TestDamagedRecordsThatAreDeleted(t *testing.T) {
 	if err := w.Open(); err != nil {
 		t.Fatal(err)
 	}
-	if n := w.DamagedRecords(); n != 2 {
+	if n := w.UndecryptableRecordCount(); n != 2 {
 		t.Errorf("%d records are damaged, not 2", n)
 	}
 	if value := w.read("lost"); value != `{"v":"1"}` {
@@ -662,12 +662,12 @@ func TestDamagedRecordsThatAreDeleted(t *testing.T) {
 	if _, err := w.PurgeSecret(ctx, su, "lost"); err != nil {
 		t.Fatal(err)
 	}
-	if n := w.DamagedRecords(); n != 1 {
+	if n := w.UndecryptableRecordCount(); n != 1 {
 		t.Errorf("after the purge %d records are damaged, not 1", n)
 	}
 	w.keys.lost = "nothing"
 	w.allow("lost", "y", secret.Read)
-	if n := w.DamagedRecords(); n != 0 {
+	if n := w.UndecryptableRecordCount(); n != 0 {
 		t.Errorf("after the new policy %d records are damaged, not 0", n)
 	}
 }

@@ -22,7 +22,7 @@ func (s *Store) EncryptStream(ctx context.Context, r Request, dst io.Writer) (io
 	if err != nil {
 		return nil, err
 	}
-	w, err := s.cfg.Keys.EncryptStream(dst)
+	w, err := s.cfg.Crypter.EncryptStream(dst)
 	return authorizedWriter{granted, w}, err
 }
 
@@ -33,7 +33,7 @@ func (s *Store) DecryptStream(ctx context.Context, r Request, src io.Reader) (io
 	if err != nil {
 		return nil, err
 	}
-	reader, err := s.cfg.Keys.DecryptStream(src)
+	reader, err := s.cfg.Crypter.DecryptStream(src)
 	return authorizedReader{granted, reader}, err
 }
 
@@ -50,7 +50,7 @@ type cipherStreamAuthorization struct {
 func (s *Store) authorizeCipherStream(ctx context.Context, r Request, op string) (*cipherStreamAuthorization, error) {
 	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.authorizeRead(bounded, r, op, "", secret.SystemCipher, secret.Execute, nil)
+	p, err := s.authorizeRead(bounded, r, op, "", secret.SystemCipherPath, secret.Execute, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -71,7 +71,7 @@ func (g *cipherStreamAuthorization) reauthorize() error {
 		if p, err = g.store.linearizableStateWithTimeout(g.ctx); err != nil {
 			return err
 		}
-		if !p.policies.Decide(g.request.Caller, secret.Execute, secret.SystemCipher).Allowed {
+		if !p.policies.Decide(g.request.Caller, secret.Execute, secret.SystemCipherPath).Allowed {
 			return g.store.auditAndDeny(g.request, g.auditOp, "", p)
 		}
 		g.policyRevision, g.authorizedAt = p.view.PolicyRevision(), now

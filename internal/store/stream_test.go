@@ -24,8 +24,8 @@ func TestStreamsAreDecidedAgain(t *testing.T) {
 	log := &fakeLog{machine: w.machine, shared: w.log}
 	s := store.New(store.Config{
 		Machine:          w.machine,
-		Log:              log,
-		Keys:             w.keys,
+		RaftLog:          log,
+		Crypter:          w.keys,
 		AuditLog:         w.audit,
 		Logger:           slog.New(slog.DiscardHandler),
 		Now:              func() time.Time { return now },
@@ -97,8 +97,8 @@ func TestStreamEndsWhileItWaits(t *testing.T) {
 	now := time.Unix(1000, 0)
 	s := store.New(store.Config{
 		Machine:          w.machine,
-		Log:              w.log,
-		Keys:             w.keys,
+		RaftLog:          w.log,
+		Crypter:          w.keys,
 		AuditLog:         w.audit,
 		Logger:           slog.New(slog.DiscardHandler),
 		Now:              func() time.Time { return now },

@@ -29,7 +29,7 @@ func TestEachOperationEndsAtItsTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newPopulatedFixture(t)
 		for timeout, want := range map[time.Duration]time.Duration{0: 5 * time.Second, 1: 1} {
-			s := w.newPeerStore(func(c *store.Config) { c.Log, c.OperationTimeout = hangingLog{}, timeout })
+			s := w.newPeerStore(func(c *store.Config) { c.RaftLog, c.OperationTimeout = hangingLog{}, timeout })
 			for _, o := range operations(s, su) {
 				began := time.Now()
 				if err := o.do(); secret.CodeOf(err) != secret.CodeUnavailable || time.Since(began) != want {

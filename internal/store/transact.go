@@ -13,15 +13,15 @@ import (
 
 // transaction holds the operations of one request while they are carried out.
 type transaction struct {
-	store               *Store
-	skipDeletedVersions bool // see Request.SkipDeletedVersions
-	ops                 []Op
+	store                      *Store
+	fallBackToUndeletedVersion bool // see Request.FallBackToUndeletedVersion
+	ops                        []Op
 	// isClientTransaction is set if the caller gave a list of operations. Errors then carry the operation's
 	// number, and the total size of the values is limited.
 	isClientTransaction bool
 	plaintexts          [][]byte // encoded values of the puts
 	pathTokens          []fsm.LookupToken
-	keyIDs              [][]byte
+	pathKeyIDs          [][]byte
 }
 
 var operationKinds = map[OpKind]fsmpb.Operation_Kind{
@@ -35,8 +35,13 @@ var operationKinds = map[OpKind]fsmpb.Operation_Kind{
 // run carries out the operations as one change.
 func (t *transaction) run(ctx context.Context, r Request, name string) (TransactionResult, error) {
 	defer t.wipe()
-	t.skipDeletedVersions = r.SkipDeletedVersions
-	c := writeOp{auditOp: name, isTransaction: t.isClientTransaction, fingerprint: t.encodeValues, validate: t.validate}
+	t.fallBackToUndeletedVersion = r.FallBackToUndeletedVersion
+	c := writeOp{
+		auditOp:                 name,
+		isTransaction:           t.isClientTransaction,
+		requestFingerprintParts: t.encodeValues,
+		validate:                t.validate,
+	}
 	c.buildCommand = func(p *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
 		return t.buildCommand(ctx, p, now)
 	}
@@ -57,7 +62,7 @@ func (t *transaction) run(ctx context.Context, r Request, name string) (Transact
 			unknownOutcomeError(fmt.Errorf("the state machine returned %d results for %d operations",
 				len(result.Operations), len(t.ops)))
 	}
-	done := TransactionResult{Index: result.Index, Operations: make([]WriteResult, len(t.ops))}
+	done := TransactionResult{RaftIndex: result.Index, Operations: make([]WriteResult, len(t.ops))}
 	for i, o := range result.Operations {
 		done.Operations[i] = WriteResult{secret.Version(o.Version), toVersions(o.Versions), result.Index}
 	}
@@ -69,8 +74,9 @@ func (t *transaction) checkLimits() error {
 	switch n := len(t.ops); {
 	case n == 0:
 		return secret.Invalid("operations", "a transaction must have at least one operation")
-	case n > MaxOperations:
-		return transactionTooLargeError(fmt.Sprintf("a transaction must have at most %d operations", MaxOperations))
+	case n > MaxOperationsPerTransaction:
+		return transactionTooLargeError(fmt.Sprintf("a transaction must have at most %d operations",
+			MaxOperationsPerTransaction))
 	}
 	versions := 0
 	for i, o := range t.ops {
@@ -100,7 +106,7 @@ func (t *transaction) encodeValues() (fingerprint [][]byte, err error) {
 	size := 0
 	for i, o := range t.ops {
 		if o.Kind == OpPut {
-			if t.plaintexts[i], err = o.Values.Plaintext(); err != nil {
+			if t.plaintexts[i], err = o.Values.EncodePlaintext(); err != nil {
 				return nil, markErrorFinal(t.wrapOpError(i, err))
 			}
 			if size += len(t.plaintexts[i]); t.isClientTransaction && size > MaxTransactionBytes {
@@ -130,7 +136,7 @@ func (t *transaction) wipe() {
 // them.
 func (t *transaction) validate() error {
 	named := map[string]bool{}
-	t.pathTokens, t.keyIDs = make([]fsm.LookupToken, len(t.ops)), make([][]byte, len(t.ops))
+	t.pathTokens, t.pathKeyIDs = make([]fsm.LookupToken, len(t.ops)), make([][]byte, len(t.ops))
 	for i, o := range t.ops {
 		err := validateWritablePath(o.Path)
 		switch {
@@ -148,7 +154,7 @@ func (t *transaction) validate() error {
 			err = secret.Invalid("versions", "only delete and destroy take versions")
 		}
 		if err == nil {
-			t.pathTokens[i], t.keyIDs[i], err = t.store.cfg.Keys.LookupTokenFor(replica.KindSecretValue, o.Path)
+			t.pathTokens[i], t.pathKeyIDs[i], err = t.store.cfg.Crypter.LookupTokenFor(replica.KindSecretValue, o.Path)
 		}
 		if err != nil {
 			return t.wrapOpError(i, err)
@@ -163,11 +169,12 @@ func (t *transaction) buildCommand(
 ) (*fsmpb.Command, error) {
 	tx := &fsmpb.Transaction{Operations: make([]*fsmpb.Operation, len(t.ops))}
 	for i := range t.ops {
-		at := secretWriteStateAt(state, t.pathTokens[i], t.keyIDs[i])
+		at := secretWriteStateAt(state, t.pathTokens[i], t.pathKeyIDs[i])
 		at.quotaID = state.quotaIDFor(t.ops[i].Path)
 		if conflictState != nil && i < len(conflictState.Secrets) {
 			c := conflictState.Secrets[i]
-			at.revision, at.nextVersion, at.casRequired, at.deleteAfter = c.Revision, c.NextVersion, c.CasRequired,
+			at.revision, at.nextVersion, at.casRequired, at.deleteVersionAfterSeconds = c.Revision, c.NextVersion,
+				c.CasRequired,
 				c.DeleteAfter
 		}
 		operation, err := t.buildOperation(ctx, i, at)
@@ -197,7 +204,7 @@ func (t *transaction) buildOperation(ctx context.Context, i int, current secretW
 		}
 		operation.Versions = t.resolveVersions(o, current)
 		if o.Kind == opUndelete {
-			operation.Expires, err = t.store.expiryTime(ctx, current.deleteAfter)
+			operation.Expires, err = t.store.expiryTime(ctx, current.deleteVersionAfterSeconds)
 		}
 		return operation, err
 	}
@@ -210,16 +217,17 @@ func (t *transaction) buildOperation(ctx context.Context, i int, current secretW
 		}
 	}
 	operation.Version, operation.Quota = current.nextVersion, current.quotaID
-	if operation.Expires, err = t.store.expiryTime(ctx, current.deleteAfter); err != nil {
+	if operation.Expires, err = t.store.expiryTime(ctx, current.deleteVersionAfterSeconds); err != nil {
 		return nil, err
 	}
-	if operation.Value, err = t.store.cfg.Keys.Encrypt(replica.KindSecretValue, current.pathToken, current.nextVersion,
+	if operation.Value, err = t.store.cfg.Crypter.Encrypt(replica.KindSecretValue, current.pathToken,
+		current.nextVersion,
 		t.plaintexts[i]); err != nil {
 		return nil, err
 	}
 	if current.revision == 0 {
-		operation.PathKeyId = current.keyID
-		operation.Name, err = t.store.cfg.Keys.Encrypt(replica.KindSecretPath, current.pathToken, 0, []byte(o.Path))
+		operation.PathKeyId = current.pathKeyID
+		operation.Name, err = t.store.cfg.Crypter.Encrypt(replica.KindSecretPath, current.pathToken, 0, []byte(o.Path))
 	}
 	return operation, err
 }
@@ -229,12 +237,12 @@ func (t *transaction) buildOperation(ctx context.Context, i int, current secretW
 func (t *transaction) resolveVersions(o Op, current secretWriteState) (numbers []uint64) {
 	newest := current.nextVersion - 1
 	for _, v := range o.Versions {
-		if v == 0 && !t.skipDeletedVersions {
+		if v == 0 && !t.fallBackToUndeletedVersion {
 			v = secret.Version(newest)
 		}
 		numbers = append(numbers, uint64(v))
 	}
-	if len(numbers) == 0 && o.Kind != OpPurge && !t.skipDeletedVersions {
+	if len(numbers) == 0 && o.Kind != OpPurge && !t.fallBackToUndeletedVersion {
 		numbers = []uint64{newest}
 	}
 	return numbers
@@ -255,7 +263,7 @@ func WithOpIndex(number int, err error) error {
 		return err
 	}
 	numbered := *e
-	numbered.Operation = number
+	numbered.FailedOperationNumber = number
 	numbered.Subject = fmt.Sprintf("operation %d", number)
 	if e.Subject != "" {
 		numbered.Subject += ", " + e.Subject
@@ -278,20 +286,21 @@ func validateWritablePath(path string) error {
 // secretWriteState is the state of a secret that a change is decided on. It comes from the view or from a
 // rejection.
 type secretWriteState struct {
-	pathToken   fsm.LookupToken
-	keyID       []byte
-	revision    uint64 // 0: the secret does not exist
-	nextVersion uint64 // number of the next version
-	casRequired bool
-	deleteAfter uint64 // seconds from a put to the deletion of its version; 0: never
-	quotaID     uint64 // id of the quota that the secret counts to; 0: none
+	pathToken                 fsm.LookupToken
+	pathKeyID                 []byte
+	revision                  uint64 // 0: the secret does not exist
+	nextVersion               uint64 // number of the next version
+	casRequired               bool
+	deleteVersionAfterSeconds uint64 // seconds from a put to the deletion of its version; 0: never
+	quotaID                   uint64 // id of the quota that the secret counts to; 0: none
 }
 
 // secretWriteStateAt returns the state of a secret in p.
 func secretWriteStateAt(p *readState, token fsm.LookupToken, keyID []byte) secretWriteState {
-	t := secretWriteState{pathToken: token, keyID: keyID, nextVersion: 1}
+	t := secretWriteState{pathToken: token, pathKeyID: keyID, nextVersion: 1}
 	if record, ok := p.view.Secret(token); ok {
-		t.revision, t.nextVersion, t.casRequired, t.deleteAfter = record.Revision, fsm.NextVersion(record),
+		t.revision, t.nextVersion, t.casRequired, t.deleteVersionAfterSeconds = record.Revision,
+			fsm.NextVersion(record),
 			record.CasRequired, record.DeleteAfter
 	}
 	return t

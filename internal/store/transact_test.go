@@ -29,7 +29,7 @@ func operationOf(t *testing.T, err error) int {
 	if !ok {
 		t.Fatalf("no *secret.Error: %v", err)
 	}
-	return e.Operation
+	return e.FailedOperationNumber
 }
 
 func TestTransact(t *testing.T) {
@@ -148,11 +148,11 @@ func TestTransactionIsDeniedWhole(t *testing.T) {
 func TestTransactionLimits(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
-	many := make([]store.Op, store.MaxOperations+1)
+	many := make([]store.Op, store.MaxOperationsPerTransaction+1)
 	for i := range many {
 		many[i] = putOp(fmt.Sprintf("a/%d", i), "x")
 	}
-	if _, err := w.Transact(ctx, su, many[:store.MaxOperations]); err != nil {
+	if _, err := w.Transact(ctx, su, many[:store.MaxOperationsPerTransaction]); err != nil {
 		t.Fatal(err)
 	}
 	half := strings.Repeat("x", store.MaxTransactionBytes/2)
@@ -206,7 +206,7 @@ func TestTransactionRetries(t *testing.T) {
 	w := newFixture(t)
 	w.PutSecret(ctx, su, "a/2", values("x"), nil)
 	r := su
-	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.ReadStateIndex()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, IndexBeforeFirstAttempt: w.ReadStateIndex()}
 	ops := []store.Op{opBuilder{putOp("a/1", "x")}.at(0), {Kind: store.OpPurge, Path: "a/2"}}
 	tries := 0
 	w.log.fail = func() (bool, error) {
@@ -220,7 +220,7 @@ func TestTransactionRetries(t *testing.T) {
 		t.Fatal(err)
 	}
 	again, err := w.newPeerStore().Transact(ctx, r, ops)
-	if err != nil || again.Index != first.Index || again.Operations[0].Version != 1 {
+	if err != nil || again.RaftIndex != first.RaftIndex || again.Operations[0].Version != 1 {
 		t.Fatal(first, again, err)
 	}
 	ops[1].Path = "a/3"

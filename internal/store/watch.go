@@ -49,9 +49,9 @@ func (q WatchQuery) scope() watchScope {
 // next watch continues after Index. A batch may be empty before the wait is over, if this peer had
 // many changes to decide on.
 type WatchBatch struct {
-	Events      []Event
-	Index       uint64
-	Incarnation uint64
+	Events       []Event
+	ThroughIndex uint64
+	Incarnation  uint64
 }
 
 // Watch returns the next changes, and waits if there are none. Each batch is authorized on a
@@ -64,7 +64,7 @@ type WatchBatch struct {
 //
 // Errors:
 //
-//   - CodeCompacted: the cluster was recovered since After, or this peer no longer has the changes.
+//   - CodeWatchIndexCompacted: the cluster was recovered since After, or this peer no longer has the changes.
 //     In the second case, another peer may still have them.
 //   - CodeInvalid with the reason "foreign_index": After is in the future.
 //   - CodeOverloaded: too many long requests are under way at this peer.
@@ -101,15 +101,15 @@ func (s *Store) Watch(ctx context.Context, r Request, q WatchQuery) (WatchBatch,
 		if err != nil {
 			return WatchBatch{}, s.rejectAfterAuthorization(r, "secret.watch", sc.pathOrPrefix, err)
 		}
-		if len(batch.Events) > 0 || last || batch.Index < p.view.Index() {
+		if len(batch.Events) > 0 || last || batch.ThroughIndex < p.view.Index() {
 			_, batch.Incarnation = s.clusterIdentity(p)
-			r.setResponseIndex(batch.Index)
+			r.setResponseIndex(batch.ThroughIndex)
 			if err := s.auditWatchBatch(r, sc, by, batch, p); err != nil {
 				return WatchBatch{}, err
 			}
 			return batch, nil
 		}
-		cursor = batch.Index
+		cursor = batch.ThroughIndex
 		w, ok := s.addWaiter(sc, may, p)
 		if !ok {
 			continue
@@ -150,7 +150,7 @@ func (p *readState) authorizeWatch(
 	}
 	policies := p.policies // a watch that waits must not keep p in memory
 	reads := func(path secret.Path) bool { return policies.Decide(caller, secret.Read, path).Allowed }
-	if d := policies.Decide(caller, secret.List, secret.SystemSecrets); d.Allowed {
+	if d := policies.Decide(caller, secret.List, secret.SystemSecretsPath); d.Allowed {
 		return d.GrantedBy, all, reads
 	}
 	listed := policies.ListableRanges(caller)
@@ -169,7 +169,7 @@ func (s *Store) validateWatch(p *readState, q WatchQuery, cursor uint64) error {
 		return secret.Invalid("prefix", "specify a path or a prefix, not both")
 	case q.Incarnation != 0 && q.Incarnation != incarnation:
 		return &secret.Error{
-			Code:   secret.CodeCompacted,
+			Code:   secret.CodeWatchIndexCompacted,
 			Reason: "other_incarnation",
 			Message: "the cluster was recovered since that index, and may have lost changes; " +
 				"list or read again, then watch from the index of that response",
@@ -181,9 +181,9 @@ func (s *Store) validateWatch(p *readState, q WatchQuery, cursor uint64) error {
 			Reason:  "foreign_index",
 			Message: "this cluster has not reached that index yet; use an index from one of its responses",
 		}
-	case cursor != 0 && cursor < p.eventFeed.compactedIndex:
+	case cursor != 0 && cursor < p.eventFeed.compactedThroughIndex:
 		return &secret.Error{
-			Code: secret.CodeCompacted,
+			Code: secret.CodeWatchIndexCompacted,
 			Message: "this peer no longer has the changes since that index; " +
 				"list or read again, then watch from the index of that response",
 		}
@@ -204,10 +204,10 @@ func (s *Store) collectWatchBatch(
 ) (WatchBatch, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	b, size, rest := WatchBatch{Index: p.view.Index()}, 0, p.eventFeed.eventsAfter(afterIndex)
+	b, size, rest := WatchBatch{ThroughIndex: p.view.Index()}, 0, p.eventFeed.eventsAfter(afterIndex)
 	look := func() (more bool) {
 		for _, e := range rest[:min(len(rest), eventsPerTimeSlice)] {
-			if n := len(b.Events); n > 0 && e.Index > b.Events[n-1].Index &&
+			if n := len(b.Events); n > 0 && e.RaftIndex > b.Events[n-1].RaftIndex &&
 				(n >= maxWatchBatchEvents || size >= maxWatchBatchBytes) {
 				return false
 			}
@@ -220,7 +220,7 @@ func (s *Store) collectWatchBatch(
 		return len(rest) > 0
 	}
 	if look() {
-		if err := s.cfg.Scheduler.RunInSlices(ctx, r.Caller.ID, look); err != nil && rest[0].Index == afterIndex+1 {
+		if err := s.cfg.Scheduler.RunInSlices(ctx, r.Caller.ID, look); err != nil && rest[0].RaftIndex == afterIndex+1 {
 			return WatchBatch{}, err // not even one entry
 		}
 		if s.Sealed() {
@@ -228,8 +228,8 @@ func (s *Store) collectWatchBatch(
 		}
 	}
 	if len(rest) > 0 { // its entry is left to the next batch
-		b.Index = rest[0].Index - 1
-		b.Events = slices.DeleteFunc(b.Events, func(e Event) bool { return e.Index > b.Index })
+		b.ThroughIndex = rest[0].RaftIndex - 1
+		b.Events = slices.DeleteFunc(b.Events, func(e Event) bool { return e.RaftIndex > b.ThroughIndex })
 	}
 	return b, nil
 }
@@ -239,8 +239,8 @@ func (s *Store) collectWatchBatch(
 func (s *Store) auditWatchBatch(r Request, scope watchScope, grantedBy string, b WatchBatch, p *readState) error {
 	detail, empty := "no events", idleWatchKey{r.Caller.ID, scope, p.view.PolicyRevision()}
 	if n := len(b.Events); n > 0 {
-		detail = fmt.Sprintf("%d events of indexes %d to %d", n, b.Events[0].Index, b.Events[n-1].Index)
-	} else if s.idleWatches.wasAuditedRecently(empty, s.cfg.Now()) {
+		detail = fmt.Sprintf("%d events of indexes %d to %d", n, b.Events[0].RaftIndex, b.Events[n-1].RaftIndex)
+	} else if s.idleWatchAudits.wasAuditedRecently(empty, s.cfg.Now()) {
 		return nil
 	}
 	err := s.writeAudit(r, audit.Record{
@@ -249,25 +249,25 @@ func (s *Store) auditWatchBatch(r Request, scope watchScope, grantedBy string, b
 		Path:      scope.pathOrPrefix,
 		Decision:  audit.DecisionAllow,
 		GrantedBy: grantedBy,
-		Index:     p.view.Index(),
+		RaftIndex: p.view.Index(),
 		Detail:    detail,
 	}, false)
 	if err == nil && len(b.Events) == 0 {
-		s.idleWatches.markAudited(empty, s.cfg.Now())
+		s.idleWatchAudits.markAudited(empty, s.cfg.Now())
 	}
 	return err
 }
 
 const (
-	idleWatchAuditInterval = time.Hour
-	maxIdleWatches         = 4096
+	idleWatchAuditInterval   = time.Hour
+	maxIdleWatchAuditEntries = 4096
 )
 
-// idleWatchCache remembers which watches without events are recorded. Forgotten ones are recorded
+// idleWatchAuditCache remembers which watches without events are recorded. Forgotten ones are recorded
 // again.
-type idleWatchCache struct {
-	mu        sync.Mutex // guards since
-	auditedAt map[idleWatchKey]time.Time
+type idleWatchAuditCache struct {
+	mu               sync.Mutex // guards since
+	auditedAtByWatch map[idleWatchKey]time.Time
 }
 
 type idleWatchKey struct {
@@ -276,18 +276,18 @@ type idleWatchKey struct {
 	policyRevision uint64
 }
 
-func (k *idleWatchCache) wasAuditedRecently(w idleWatchKey, now time.Time) bool {
+func (k *idleWatchAuditCache) wasAuditedRecently(w idleWatchKey, now time.Time) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	since, ok := k.auditedAt[w]
+	since, ok := k.auditedAtByWatch[w]
 	return ok && now.Sub(since) < idleWatchAuditInterval
 }
 
-func (k *idleWatchCache) markAudited(w idleWatchKey, now time.Time) {
+func (k *idleWatchAuditCache) markAudited(w idleWatchKey, now time.Time) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if k.auditedAt == nil || len(k.auditedAt) >= maxIdleWatches {
-		k.auditedAt = map[idleWatchKey]time.Time{}
+	if k.auditedAtByWatch == nil || len(k.auditedAtByWatch) >= maxIdleWatchAuditEntries {
+		k.auditedAtByWatch = map[idleWatchKey]time.Time{}
 	}
-	k.auditedAt[w] = now
+	k.auditedAtByWatch[w] = now
 }

@@ -44,9 +44,9 @@ func (a accessCheck) grantedBy(p *readState, caller secret.Caller) (by string) {
 type writeOp struct {
 	auditOp      string // operation as a whole
 	accessChecks []accessCheck
-	// fingerprint returns what identifies the request, so that its write id cannot serve for another
+	// requestFingerprintParts returns what identifies the request, so that its write id cannot serve for another
 	// one. See bindWriteIDToRequest.
-	fingerprint func() ([][]byte, error)
+	requestFingerprintParts func() ([][]byte, error)
 	// isTransaction is set if the caller gave a list of acts. An error about one act then has its number.
 	isTransaction bool
 	// needsLinearizableRead is set if build needs a new view after a rejection, because the rejection does not
@@ -99,7 +99,7 @@ func (w *writeAttempt) lockAndRun(ctx context.Context) (*fsmpb.Result, error) {
 	if w.readState, err = s.localState(); err != nil {
 		return nil, err
 	}
-	if w.grantedBy, err = w.authorize(ctx); err != nil {
+	if w.grantorPerAccessCheck, err = w.authorize(ctx); err != nil {
 		return nil, err
 	}
 	names := make([]string, len(w.op.accessChecks))
@@ -107,8 +107,8 @@ func (w *writeAttempt) lockAndRun(ctx context.Context) (*fsmpb.Result, error) {
 		names[i] = a.objectName
 		// All policies have one revision, which most decisions name. Two changes at once would refuse
 		// each other again and again.
-		if a.path == secret.SystemPolicies {
-			names[i] = string(secret.SystemPolicies)
+		if a.path == secret.SystemPoliciesPath {
+			names[i] = string(secret.SystemPoliciesPath)
 		}
 	}
 	leave, err := s.pathLocks.LockAll(ctx, names)
@@ -150,7 +150,8 @@ func (w *writeAttempt) assignWriteID() error {
 	if w.writeID != nil {
 		return nil
 	}
-	if id := w.req.WriteID; id.IsIdempotencyKey && (id.Index == 0 || id.Index > w.readState.view.Index()) {
+	if id := w.req.WriteID; id.IsIdempotencyKey &&
+		(id.IndexBeforeFirstAttempt == 0 || id.IndexBeforeFirstAttempt > w.readState.view.Index()) {
 		return errInvalidIdempotencyIndex
 	}
 	w.clientWriteID, w.writeID = w.store.writeIDForLog(w.req, w.readState.view.Index())
@@ -168,10 +169,11 @@ func (w *writeAttempt) bindWriteIDToRequest() error {
 	if w.writeID.Request != nil {
 		return nil
 	}
-	parts, err := w.op.fingerprint()
+	parts, err := w.op.requestFingerprintParts()
 	if err == nil {
-		w.writeID.Request, err = w.store.cfg.Keys.Fingerprint(append([][]byte{w.clientWriteID[:], []byte(w.op.auditOp)},
-			parts...)...)
+		w.writeID.Request, err = w.store.cfg.Crypter.Fingerprint(
+			append([][]byte{w.clientWriteID[:], []byte(w.op.auditOp)},
+				parts...)...)
 	}
 	return err
 }
@@ -184,15 +186,15 @@ func (w *writeAttempt) checkIdempotencyIndex(ctx context.Context) error {
 	switch {
 	case !id.IsIdempotencyKey:
 		return nil
-	case id.Index == 0:
-		return secret.Errorf(secret.CodeIndexRequired,
+	case id.IndexBeforeFirstAttempt == 0:
+		return secret.Errorf(secret.CodeIdempotencyIndexRequired,
 			"an idempotency key needs a Spike-Index from before its first attempt: "+
 				"for a first attempt, use the Spike-Index of this response, and send the same one with every retry")
-	case id.Index > w.readState.view.Index(): // this peer may only be behind
+	case id.IndexBeforeFirstAttempt > w.readState.view.Index(): // this peer may only be behind
 		if err := w.refreshState(ctx); err != nil {
 			return err
 		}
-		if id.Index > w.readState.view.Index() {
+		if id.IndexBeforeFirstAttempt > w.readState.view.Index() {
 			return secret.Invalid("Spike-Index", "this cluster has never returned this index")
 		}
 	}
@@ -210,11 +212,11 @@ type writeAttempt struct {
 	isStateLinearizable bool           // p was taken after a read-index round
 	conflictState       *fsmpb.Current // values newer than p, from a rejection
 	// roles or policies that allowed each act, when the caller was last allowed all; nil before
-	grantedBy          []string
-	deniedCheckIndex   int  // index of the act that the caller was denied
-	auditedIntentCount int  // number of acts whose intent is in the audit log
-	outcomesAudited    bool // their outcomes are in the audit log
-	mayHaveApplied     bool // an attempt may have taken effect
+	grantorPerAccessCheck []string
+	deniedCheckIndex      int  // index of the act that the caller was denied
+	auditedIntentCount    int  // number of acts whose intent is in the audit log
+	outcomesAudited       bool // their outcomes are in the audit log
+	mayHaveApplied        bool // an attempt may have taken effect
 }
 
 func (w *writeAttempt) run(ctx context.Context) (*fsmpb.Result, error) {
@@ -252,7 +254,12 @@ func (w *writeAttempt) run(ctx context.Context) (*fsmpb.Result, error) {
 func (w *writeAttempt) auditSuccess(result *fsmpb.Result) error {
 	w.mayHaveApplied = true // until the record is written, the outcome must be reported as unknown
 	return w.auditOutcomes(false, func(i int) audit.Record {
-		r := audit.Record{Phase: audit.PhaseOutcome, Decision: audit.DecisionAllow, Result: "ok", Index: result.Index}
+		r := audit.Record{
+			Phase:     audit.PhaseOutcome,
+			Decision:  audit.DecisionAllow,
+			Result:    "ok",
+			RaftIndex: result.Index,
+		}
 		if i < len(result.Operations) { // a policy has no versions
 			r.Version = result.Operations[i].Version
 		}
@@ -272,7 +279,7 @@ func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error)
 		if err != nil {
 			return nil, err
 		}
-		w.grantedBy = by
+		w.grantorPerAccessCheck = by
 		if w.op.validate != nil {
 			if err := w.op.validate(); err != nil {
 				return nil, err
@@ -281,7 +288,7 @@ func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error)
 		// Take the epoch before anything is encrypted, because a rotation may happen at any moment.
 		// Otherwise a value encrypted under an older key than the command names would be accepted
 		// unnoticed.
-		epoch, err := s.cfg.Keys.CurrentDataKeyID()
+		epoch, err := s.cfg.Crypter.CurrentDataKeyID()
 		if err != nil {
 			return nil, err
 		}
@@ -308,7 +315,7 @@ func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error)
 			DataEpoch:      epoch,
 			QuotaRevision:  proto.Uint64(w.readState.view.QuotaRevision()),
 		}
-		if command.GetPutPolicy() != nil && policy.RoleGrants(w.req.Caller.Role, secret.SystemPolicies) {
+		if command.GetPutPolicy() != nil && policy.RoleGrantsFullAccess(w.req.Caller.Role, secret.SystemPoliciesPath) {
 			// No other policy had a part in this decision. With their revision, writers at the leader
 			// would make those at other peers decide again until their time is up.
 			command.Basis.PolicyRevision = nil
@@ -347,7 +354,7 @@ func (w *writeAttempt) auditIntent() error {
 	for w.auditedIntentCount < len(w.op.accessChecks) {
 		err := w.store.writeAudit(w.req, w.intentRecord(w.auditedIntentCount),
 			w.auditedIntentCount == len(w.op.accessChecks)-1)
-		if isAudited(err) {
+		if isAuditRecordAccepted(err) {
 			w.auditedIntentCount++
 		}
 		if err != nil {
@@ -366,8 +373,8 @@ func (w *writeAttempt) intentRecord(i int) audit.Record {
 		Detail:    a.auditDetail,
 		Phase:     audit.PhaseIntent,
 		Decision:  audit.DecisionAllow,
-		GrantedBy: w.grantedBy[i],
-		Index:     w.readState.view.Index(),
+		GrantedBy: w.grantorPerAccessCheck[i],
+		RaftIndex: w.readState.view.Index(),
 	}
 	if i == 0 {
 		r.WriteID = outcomes.EncodeWriteID(w.writeID)
@@ -414,7 +421,7 @@ func (w *writeAttempt) refreshState(ctx context.Context) error {
 // an unknown outcome under the same write id. If that attempt did take effect, the state
 // machine answers with its result.
 func (w *writeAttempt) propose(ctx context.Context, command *fsmpb.Command) (*fsmpb.Result, error) {
-	encoded, err := fsm.Encode(command)
+	encoded, err := fsm.EncodeCommand(command)
 	if err != nil {
 		return nil, err
 	}
@@ -422,7 +429,7 @@ func (w *writeAttempt) propose(ctx context.Context, command *fsmpb.Command) (*fs
 		if err := w.req.checkNotBeforeFreeze(); err != nil {
 			return nil, err
 		}
-		answer, err := w.store.cfg.Log.Propose(ctx, encoded)
+		answer, err := w.store.cfg.RaftLog.Propose(ctx, encoded)
 		if err == nil {
 			result := &fsmpb.Result{}
 			if err := proto.Unmarshal(answer, result); err != nil {
@@ -464,17 +471,17 @@ func (w *writeAttempt) auditFailure(err error) error {
 		return nil
 	case w.auditedIntentCount > 0:
 		r := audit.Record{Phase: audit.PhaseOutcome, Decision: decision, Result: result}
-		if decision == audit.DecisionUnknown {
-			r.Phase = audit.PhasePending
+		if decision == audit.DecisionOutcomeUnknown {
+			r.Phase = audit.PhaseOutcomePending
 			defer w.trackUnknownOutcome()
 		}
 		return w.auditOutcomes(true, func(int) audit.Record { return r })
 	}
 	a, at := audit.Record{Op: w.op.auditOp, Decision: decision, Result: result}, -1
 	if errors.Is(err, errDenied) {
-		a.Decision, a.Result, a.Index, at = audit.DecisionDeny, "", w.readState.view.Index(), w.deniedCheckIndex
+		a.Decision, a.Result, a.RaftIndex, at = audit.DecisionDeny, "", w.readState.view.Index(), w.deniedCheckIndex
 	} else if e := (*secret.Error)(nil); errors.As(err, &e) {
-		at = e.Operation - 1
+		at = e.FailedOperationNumber - 1
 	}
 	if !w.op.isTransaction {
 		a.Op, a.Path = w.op.accessChecks[0].auditOp, w.op.accessChecks[0].objectName
@@ -482,7 +489,7 @@ func (w *writeAttempt) auditFailure(err error) error {
 		a.Path, a.Detail = w.op.accessChecks[at].objectName, fmt.Sprintf("operation %d of %d, %s",
 			at+1, len(w.op.accessChecks), w.op.accessChecks[at].auditOp)
 	}
-	if w.grantedBy == nil {
+	if w.grantorPerAccessCheck == nil {
 		return w.store.auditDenial(w.req, a)
 	}
 	a.Phase = audit.PhaseDecision
@@ -503,7 +510,7 @@ func (w *writeAttempt) deniedError() *secret.Error {
 // that the log has settled can still say "not done" then.
 func (w *writeAttempt) maskIfOutcomeUnknown(err error) error {
 	var e *secret.Error
-	if w.mayHaveApplied && !(errors.As(err, &e) && e.Settled) {
+	if w.mayHaveApplied && !(errors.As(err, &e) && e.IsFinalRefusal) {
 		return unknownOutcomeError(err)
 	}
 	return err
@@ -538,11 +545,11 @@ func (w *writeAttempt) resultError(result *fsmpb.Result) error {
 	case fsmpb.Code_SEALED:
 		return secret.Errorf(secret.CodeSealed, "the cluster is sealed by an operator")
 	case fsmpb.Code_WINDOW_EXPIRED:
-		e := secret.Errorf(secret.CodeExpired,
+		e := secret.Errorf(secret.CodeWriteIDExpired,
 			"the write id is too old to know whether an earlier attempt was made: "+
 				"if there was none, retry with a new id; otherwise read before writing again")
 		if w.mayHaveOtherAttempt() {
-			e.Code, e.Reason = secret.CodeOutcomeUnknown, secret.ReasonExpired
+			e.Code, e.Reason = secret.CodeOutcomeUnknown, secret.ReasonWriteIDExpired
 		}
 		return e
 	case fsmpb.Code_WRITE_ID_REUSED:
@@ -553,12 +560,12 @@ func (w *writeAttempt) resultError(result *fsmpb.Result) error {
 		return WithOpIndex(number, secret.Errorf(secret.CodeTooLarge, "the secret is larger than the cluster allows"))
 	case fsmpb.Code_QUOTA_FULL:
 		return WithOpIndex(number, &secret.Error{
-			Code:    secret.CodeFull,
-			Reason:  ReasonQuota,
+			Code:    secret.CodeStateFull,
+			Reason:  ReasonQuotaFull,
 			Message: "the quota for this path is used up; purge what is not needed, or have an administrator raise it",
 		})
 	case fsmpb.Code_STATE_FULL:
-		return secret.Errorf(secret.CodeFull,
+		return secret.Errorf(secret.CodeStateFull,
 			"the cluster's state has reached its limit; purge what is not needed or raise state_limit_bytes")
 	case fsmpb.Code_NOT_FOUNDED:
 		return secret.Errorf(secret.CodeUnavailable, "the cluster is still being formed")

@@ -20,12 +20,12 @@ import (
 const (
 	// maxDepth is the deepest nesting, apart from the values of secrets.
 	maxDepth = 8
-	// maxElements is the largest number of elements of a list or an object. No route needs more, and
+	// maxElementsPerContainer is the largest number of elements of a list or an object. No route needs more, and
 	// a few bytes of JSON can become a large object.
-	maxElements = secret.MaxKeys
+	maxElementsPerContainer = secret.MaxElementsPerContainer
 	// maxTotalElements is the largest number of elements of all lists and objects together. It bounds the time
 	// that a caller without rights can take: a transaction alone could have 65,536 keys.
-	maxTotalElements = 8 * maxElements
+	maxTotalElements = 8 * maxElementsPerContainer
 )
 
 // Decode reads one JSON object into v. Names of fields are matched without regard to case. It refuses:
@@ -40,7 +40,7 @@ func Decode(body []byte, v any, nullable ...string) error {
 	if err := checkLimits(body); err != nil {
 		return err
 	}
-	if err := checkStructure(body, nullable); err != nil {
+	if err := rejectAmbiguousJSON(body, nullable); err != nil {
 		return err
 	}
 	decoder := json.NewDecoder(bytes.NewReader(body))
@@ -79,7 +79,7 @@ var secretValuesField = foldFieldName("values")
 var customMetadataField = foldFieldName("custom")
 
 // checkLimits checks how much a body holds, before anything is allocated for it. It reads no further
-// than the top object, and leaves invalid JSON to checkStructure.
+// than the top object, and leaves invalid JSON to rejectAmbiguousJSON.
 func checkLimits(body []byte) error {
 	var elements [maxDepth + secret.MaxValueDepth]int // of the open lists and objects
 	depth, all := 0, 0
@@ -106,7 +106,7 @@ func checkLimits(body []byte) error {
 				return nil
 			}
 			elements[depth-1]++
-			if all++; elements[depth-1] > maxElements || all >= maxTotalElements {
+			if all++; elements[depth-1] > maxElementsPerContainer || all >= maxTotalElements {
 				return secret.Invalid("request body",
 					"too many elements: a list or an object may have at most 1024, and the whole body 8192")
 			}
@@ -115,8 +115,8 @@ func checkLimits(body []byte) error {
 	return nil
 }
 
-// checkStructure checks a body that checkLimits has accepted. It rejects duplicate keys, nulls and invalid UTF-8.
-func checkStructure(body []byte, nullable []string) error {
+// rejectAmbiguousJSON checks a body that checkLimits has accepted. It rejects duplicate keys, nulls and invalid UTF-8.
+func rejectAmbiguousJSON(body []byte, nullable []string) error {
 	// The decoder reads a Buffer without a copy. Its own check of names would not ignore their case.
 	c := structureChecker{jsontext.NewDecoder(bytes.NewBuffer(body), jsontext.AllowDuplicateNames(true)), nullable}
 	switch kind := c.decoder.PeekKind(); {

@@ -18,7 +18,7 @@ const SliceDuration = time.Millisecond
 
 // Scheduler gives time slices to long requests. The zero value is ready, and safe for
 // concurrent use.
-type Scheduler struct{ locks KeyedMutex }
+type Scheduler struct{ callerLocks KeyedMutex }
 
 // RunSlice runs step in one time slice. The slice first waits for the other slices of the same
 // identity, who. Then it waits for one slice of each other identity. So an identity with many long
@@ -27,7 +27,7 @@ type Scheduler struct{ locks KeyedMutex }
 // The error has the code CodeOverloaded. It means that ctx ended first, or that too many wait.
 func (t *Scheduler) RunSlice(ctx context.Context, callerID string, step func()) error {
 	for _, key := range []string{"one " + callerID, "all"} {
-		unlock, err := t.locks.Lock(ctx, key)
+		unlock, err := t.callerLocks.Lock(ctx, key)
 		if err == nil {
 			defer unlock()
 			err = ctx.Err()

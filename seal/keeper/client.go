@@ -23,9 +23,9 @@ import (
 
 // ClientOptions say which Keeper to reach, and how.
 type ClientOptions struct {
-	// Name is the Keeper's stable name. Its SVID must be spiffe://<one of
-	// TrustDomains>/spike/keeper/<Name>. The handshake verifies this.
-	Name string
+	// KeeperName is the Keeper's stable name. Its SVID must be spiffe://<one of
+	// TrustDomains>/spike/keeper/<KeeperName>. The handshake verifies this.
+	KeeperName string
 	// URL is the address of the Keeper, https://host:port.
 	URL string
 	// TrustDomains are the trust domains that the Keeper may belong to.
@@ -67,19 +67,20 @@ func NewClient(o ClientOptions) (*Client, error) {
 	u, err := url.Parse(o.URL)
 	if err != nil || u.Scheme != "https" || u.Host == "" || (u.Path != "" && u.Path != "/") || u.RawQuery != "" ||
 		u.User != nil {
-		return nil, fmt.Errorf("keeper: the address of Keeper %q is %q; write it as https://host:port", o.Name, o.URL)
+		return nil, fmt.Errorf("keeper: the address of Keeper %q is %q; write it as https://host:port",
+			o.KeeperName, o.URL)
 	}
-	if err := spiffeid.ValidatePathSegment(o.Name); err != nil {
+	if err := spiffeid.ValidatePathSegment(o.KeeperName); err != nil {
 		return nil, fmt.Errorf("keeper: invalid Keeper name %q: must be a valid SPIFFE ID path segment: %w",
-			o.Name, err)
+			o.KeeperName, err)
 	}
 	if o.Identity == nil || len(o.TrustDomains) == 0 {
 		return nil, errors.New("keeper: a client needs an identity and a trust domain")
 	}
 	domains := slices.Clone(o.TrustDomains)
 	authorize := func(id spiffeid.ID) error {
-		if !isInTrustDomains(domains, id) || id.Path() != "/spike/keeper/"+o.Name {
-			return fmt.Errorf("the server is not the Keeper %q", o.Name)
+		if !isInTrustDomains(domains, id) || id.Path() != "/spike/keeper/"+o.KeeperName {
+			return fmt.Errorf("the server is not the Keeper %q", o.KeeperName)
 		}
 		return nil
 	}
@@ -100,7 +101,7 @@ func NewClient(o ClientOptions) (*Client, error) {
 		return PeerAllowlist{}
 	}
 	return &Client{
-		name:           o.Name,
+		name:           o.KeeperName,
 		baseURL:        "https://" + u.Host,
 		peerAllowlist:  roster,
 		limiterByRoute: newRouteLimiters(clientRateLimit),
@@ -113,8 +114,8 @@ func NewClient(o ClientOptions) (*Client, error) {
 
 // newRouteLimiters returns a limiter for each route, because a Keeper counts each route by itself.
 func newRouteLimiters(limit rateLimit) map[string]*rate.Limiter {
-	lines := make(map[string]*rate.Limiter, len(operationNames))
-	for route := range operationNames {
+	lines := make(map[string]*rate.Limiter, len(operationNameByRoute))
+	for route := range operationNameByRoute {
 		lines[route] = limit.newLimiter()
 	}
 	return lines
@@ -158,7 +159,7 @@ func (c *Client) ActivateShare(
 	ctx context.Context, cluster seal.ClusterRef, shareSetID [16]byte, stateIndex uint64,
 ) error {
 	w := shareRefToJSON(seal.ShareRef{Cluster: cluster, Set: shareSetID})
-	w.AsOf = stateIndex
+	w.StateIndex = stateIndex
 	members := c.peerAllowlist()
 	w.PeerAllowlist = &members
 	return c.post(ctx, routeActivateShare, mustJSON(w), nil)

@@ -49,7 +49,7 @@ func Unlimited(c *Client) *Client {
 func TestClientUsesNoProxy(t *testing.T) {
 	t.Parallel()
 	c, err := NewClient(ClientOptions{
-		Name:         "k",
+		KeeperName:   "k",
 		URL:          "https://k:1",
 		TrustDomains: ourDomains,
 		Identity:     keylessSource(),
@@ -134,7 +134,7 @@ func TestAddressIsOnlyHostAndPort(t *testing.T) {
 		"https://k:1/": true, "https://": false, "https://k:x": false, "https://k:1?a": false, "https://u@k:1": false,
 	} {
 		if _, err := NewClient(ClientOptions{
-			Name:         "k",
+			KeeperName:   "k",
 			URL:          address,
 			TrustDomains: ourDomains,
 			Identity:     keylessSource(),

@@ -55,14 +55,14 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 		return err
 	}
 	o.Logger = log
-	if err := seal.ProtectProcess(); err != nil {
+	if err := seal.ProtectProcessMemory(); err != nil {
 		log.Warn("failed to enable all memory protections for the key shares", "error", err)
 	}
 	source, err := identity.Open(ctx, identity.Options{
-		Socket:  c.EndpointSocket,
-		Timeout: c.SVIDTimeout,
-		Logger:  log,
-		IsOwnID: c.isOwnID,
+		WorkloadAPISocket: c.WorkloadAPISocket,
+		FirstSVIDTimeout:  c.FirstSVIDTimeout,
+		Logger:            log,
+		IsOwnID:           c.isOwnID,
 	})
 	switch {
 	case err != nil && ctx.Err() != nil:
@@ -73,22 +73,22 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 			path.Join(spiffePathPrefix, cmp.Or(c.ID, "<name>")), err)
 	}
 	defer source.Close()
-	if source.IsDevelopment() && !c.Development {
+	if source.IsDevelopment() && !c.IsDevelopmentCluster {
 		log.Warn("ALARM: this Keeper has its identity from the authority of a development cluster, which gives every " +
 			"program the identity that it asks for: use SPIRE, or start development clusters with --development")
 	}
-	l, err := net.Listen("tcp", c.Listen)
+	l, err := net.Listen("tcp", c.ListenAddress)
 	if err != nil {
-		return fmt.Errorf("cannot listen on %s: %w; choose another --listen", c.Listen, err)
+		return fmt.Errorf("cannot listen on %s: %w; choose another --listen", c.ListenAddress, err)
 	}
 	server := NewServer(o)
-	ready := func() error { return source.Check(time.Now()) }
-	if c.MetricsListen != "" {
-		port, err := metrics.Listen(c.MetricsListen, metrics.Config{
-			Live:    checkAlive,
-			Ready:   ready,
-			Logger:  log,
-			Collect: metricsCollector{server, source, !c.Development}.collect,
+	ready := func() error { return source.CheckSVIDValid(time.Now()) }
+	if c.MetricsListenAddress != "" {
+		port, err := metrics.Listen(c.MetricsListenAddress, metrics.Config{
+			CheckLiveness:  checkAlive,
+			CheckReadiness: ready,
+			Logger:         log,
+			Collect:        metricsCollector{server, source, !c.IsDevelopmentCluster}.collect,
 		})
 		if err != nil {
 			return errors.Join(err, l.Close())

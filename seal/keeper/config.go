@@ -17,30 +17,30 @@ type Config struct {
 	// name comes from the SVID. If set, it must match the SVID, so that mixed-up SPIRE entries are
 	// noticed at the start.
 	ID string
-	// Listen is the address to serve on, host:port or :port.
-	Listen string
-	// TrustRoot is the default for TrustRootNexus.
-	TrustRoot []string
-	// TrustRootNexus lists the trust domains of the admitted Nexus peers.
-	TrustRootNexus []string
-	// TrustRootBootstrap lists the trust domains of the admitted Bootstrap, which may use SPIKE's
+	// ListenAddress is the address to serve on, host:port or :port.
+	ListenAddress string
+	// DefaultTrustDomains is the default for NexusTrustDomains.
+	DefaultTrustDomains []string
+	// NexusTrustDomains lists the trust domains of the admitted Nexus peers.
+	NexusTrustDomains []string
+	// BootstrapTrustDomains lists the trust domains of the admitted BootstrapDomains, which may use SPIKE's
 	// contribution route only. The default is those of the Nexus peers.
-	TrustRootBootstrap []string
-	// ClusterID restricts the Keeper to one cluster, 32 hex digits. If empty, the first cluster
+	BootstrapTrustDomains []string
+	// AllowedClusterID restricts the Keeper to one cluster, 32 hex digits. If empty, the first cluster
 	// that places a share restricts the Keeper to itself until a restart.
-	ClusterID string
-	// EndpointSocket is the address of the SPIFFE Workload API.
-	EndpointSocket string
-	// SVIDTimeout is the longest wait for the first SVID.
-	SVIDTimeout time.Duration
+	AllowedClusterID string
+	// WorkloadAPISocket is the address of the SPIFFE Workload API.
+	WorkloadAPISocket string
+	// FirstSVIDTimeout is the longest wait for the first SVID.
+	FirstSVIDTimeout time.Duration
 	// MaxConnections is the number of connections that are open at once. A further one closes the one
 	// that has been idle longest.
 	MaxConnections int
-	// MetricsListen is the address of metrics and probes, in plain HTTP. If it is empty, there are none.
-	MetricsListen string
-	// Development marks a Keeper of a development cluster. Any other Keeper warns when its identity is
+	// MetricsListenAddress is the address of metrics and probes, in plain HTTP. If it is empty, there are none.
+	MetricsListenAddress string
+	// IsDevelopmentCluster marks a Keeper of a development cluster. Any other Keeper warns when its identity is
 	// from the authority of "spikectl dev".
-	Development bool
+	IsDevelopmentCluster bool
 	// LogLevel is debug, info, warn or error.
 	LogLevel string
 }
@@ -48,72 +48,78 @@ type Config struct {
 const defaultMaxConnections = 256
 
 var settingsTable = settings.Table[Config]{
-	ConfigEnv: "SPIKE_KEEPER_CONFIG",
+	ConfigFileEnvVar: "SPIKE_KEEPER_CONFIG",
 	Defaults: func() Config {
 		return Config{
-			Listen: ":8554", TrustRoot: []string{"spike.ist"}, SVIDTimeout: identity.DefaultTimeout,
-			MaxConnections: defaultMaxConnections, LogLevel: "info",
+			ListenAddress:       ":8554",
+			DefaultTrustDomains: []string{"spike.ist"},
+			FirstSVIDTimeout:    identity.DefaultFirstSVIDTimeout,
+			MaxConnections:      defaultMaxConnections,
+			LogLevel:            "info",
 		}
 	},
 	Settings: []settings.Setting[Config]{
 		{
-			Flag: "id", EnvVars: []string{"SPIKE_KEEPER_ID"},
-			Usage:   "this Keeper's `NAME`; must match its SPIFFE id",
-			Example: "keeper-1",
-			Field:   func(c *Config) any { return &c.ID },
+			FlagName: "id", EnvVars: []string{"SPIKE_KEEPER_ID"},
+			Usage:        "this Keeper's `NAME`; must match its SPIFFE id",
+			Example:      "keeper-1",
+			FieldPointer: func(c *Config) any { return &c.ID },
 		},
 		{
-			Flag: "listen", EnvVars: []string{"SPIKE_KEEPER_TLS_PORT"},
-			Usage: "`ADDRESS` to serve on",
-			Field: func(c *Config) any { return &c.Listen },
+			FlagName: "listen", EnvVars: []string{"SPIKE_KEEPER_TLS_PORT"},
+			Usage:        "`ADDRESS` to serve on",
+			FieldPointer: func(c *Config) any { return &c.ListenAddress },
 		},
-		settings.TrustDomains(func(c *Config) any { return &c.TrustRoot }),
-		settings.NexusTrustDomains(func(c *Config) any { return &c.TrustRootNexus }),
-		settings.BootstrapTrustDomains(func(c *Config) any { return &c.TrustRootBootstrap }),
+		settings.TrustDomains(func(c *Config) any { return &c.DefaultTrustDomains }),
+		settings.NexusTrustDomains(func(c *Config) any { return &c.NexusTrustDomains }),
+		settings.BootstrapTrustDomains(func(c *Config) any { return &c.BootstrapTrustDomains }),
 		{
-			Flag: "cluster-id", EnvVars: []string{"SPIKE_KEEPER_CLUSTER_ID"},
-			Usage:   "serve only the cluster with this `ID`",
-			Example: "5f0c8d1e2b3a49768897a6b5c4d3e2f1",
-			Field:   func(c *Config) any { return &c.ClusterID },
+			FlagName: "cluster-id", EnvVars: []string{"SPIKE_KEEPER_CLUSTER_ID"},
+			Usage:        "serve only the cluster with this `ID`",
+			Example:      "5f0c8d1e2b3a49768897a6b5c4d3e2f1",
+			FieldPointer: func(c *Config) any { return &c.AllowedClusterID },
 		},
-		settings.EndpointSocket(func(c *Config) any { return &c.EndpointSocket }),
-		settings.SVIDTimeout(func(c *Config) any { return &c.SVIDTimeout }),
+		settings.WorkloadAPISocket(func(c *Config) any { return &c.WorkloadAPISocket }),
+		settings.FirstSVIDTimeout(func(c *Config) any { return &c.FirstSVIDTimeout }),
 		{
-			Flag: "max-connections", EnvVars: []string{"SPIKE_KEEPER_MAX_CONNECTIONS"},
-			Usage: "maximum `NUMBER` of open connections",
-			Field: func(c *Config) any { return &c.MaxConnections },
+			FlagName: "max-connections", EnvVars: []string{"SPIKE_KEEPER_MAX_CONNECTIONS"},
+			Usage:        "maximum `NUMBER` of open connections",
+			FieldPointer: func(c *Config) any { return &c.MaxConnections },
 		},
-		settings.MetricsListen("SPIKE_KEEPER_METRICS_LISTEN", func(c *Config) any { return &c.MetricsListen }),
-		settings.DevelopmentMode(func(c *Config) any { return &c.Development }),
+		settings.MetricsListenAddress("SPIKE_KEEPER_METRICS_LISTEN", func(c *Config) any {
+			return &c.MetricsListenAddress
+		}),
+		settings.DevelopmentMode(func(c *Config) any { return &c.IsDevelopmentCluster }),
 		settings.LogLevel(func(c *Config) any { return &c.LogLevel }),
 	},
 }
 
 // serverOptions checks the settings of the server.
 func (c Config) serverOptions() (o ServerOptions, err error) {
-	flag, names := "trust-root-nexus", c.TrustRootNexus
+	flag, names := "trust-root-nexus", c.NexusTrustDomains
 	if len(names) == 0 {
-		flag, names = "trust-root", c.TrustRoot
+		flag, names = "trust-root", c.DefaultTrustDomains
 	}
 	if len(names) == 0 {
 		return o, settingsTable.Invalidf(&c, flag, "a Keeper needs the trust domain of its Nexus peers")
 	}
-	if o.Trust.Nexus, err = c.parseTrustDomains(flag, names); err != nil {
+	if o.Trust.NexusDomains, err = c.parseTrustDomains(flag, names); err != nil {
 		return o, err
 	}
-	if o.Trust.Bootstrap, err = c.parseTrustDomains("trust-root-bootstrap", c.TrustRootBootstrap); err != nil {
+	if o.Trust.BootstrapDomains, err = c.parseTrustDomains("trust-root-bootstrap",
+		c.BootstrapTrustDomains); err != nil {
 		return o, err
 	}
-	if len(o.Trust.Bootstrap) == 0 {
-		o.Trust.Bootstrap = o.Trust.Nexus
+	if len(o.Trust.BootstrapDomains) == 0 {
+		o.Trust.BootstrapDomains = o.Trust.NexusDomains
 	}
-	if c.ClusterID != "" {
-		id, err := hex.DecodeString(strings.ReplaceAll(c.ClusterID, "-", ""))
+	if c.AllowedClusterID != "" {
+		id, err := hex.DecodeString(strings.ReplaceAll(c.AllowedClusterID, "-", ""))
 		if err != nil || len(id) != 16 {
 			return o, settingsTable.Invalidf(&c,
 				"cluster-id", "must be 32 hexadecimal digits, as 'spikectl status' shows them")
 		}
-		o.ClusterID = [16]byte(id)
+		o.AllowedClusterID = [16]byte(id)
 	}
 	o.MaxConnections = c.MaxConnections
 	return o, nil

@@ -29,7 +29,7 @@ import (
 var (
 	quiet = slog.New(slog.NewTextHandler(io.Discard, nil))
 	td    = spiffeid.RequireTrustDomainFromString("spike.ist")
-	trust = keeper.TrustPolicy{Nexus: []spiffeid.TrustDomain{td}, Bootstrap: []spiffeid.TrustDomain{td}}
+	trust = keeper.TrustPolicy{NexusDomains: []spiffeid.TrustDomain{td}, BootstrapDomains: []spiffeid.TrustDomain{td}}
 )
 
 func authority(t testing.TB, domain string) *devca.Authority {
@@ -39,7 +39,7 @@ func authority(t testing.TB, domain string) *devca.Authority {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	a, err := devca.Serve(context.Background(), devca.Options{Dir: dir, TrustDomain: domain, Logger: quiet})
+	a, err := devca.Serve(context.Background(), devca.Options{SocketDir: dir, TrustDomain: domain, Logger: quiet})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -75,7 +75,7 @@ func serve(t testing.TB, a *devca.Authority, name string, o keeper.ServerOptions
 func serveOn(t testing.TB, l net.Listener, source *identity.SVIDSource, o keeper.ServerOptions) *running {
 	t.Helper()
 	o.Logger = quiet
-	if o.Trust.Nexus == nil {
+	if o.Trust.NexusDomains == nil {
 		o.Trust = trust
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -100,9 +100,9 @@ func serveOn(t testing.TB, l net.Listener, source *identity.SVIDSource, o keeper
 func client(t testing.TB, r *running, name string, source *identity.SVIDSource) *keeper.Client {
 	t.Helper()
 	c, err := keeper.NewClient(keeper.ClientOptions{
-		Name:          name,
+		KeeperName:    name,
 		URL:           r.url,
-		TrustDomains:  trust.Nexus,
+		TrustDomains:  trust.NexusDomains,
 		Identity:      source,
 		PeerAllowlist: func() keeper.PeerAllowlist { return allPeers },
 	})
@@ -130,9 +130,9 @@ func raw(t testing.TB, r *running, source *identity.SVIDSource, path, body strin
 
 func slot(cluster byte, incarnation uint64, set byte, index int) seal.ShareRef {
 	return seal.ShareRef{
-		Cluster: seal.ClusterRef{ID: [16]byte{cluster}, Incarnation: incarnation},
-		Set:     [16]byte{set},
-		Index:   index,
+		Cluster:    seal.ClusterRef{ID: [16]byte{cluster}, Incarnation: incarnation},
+		Set:        [16]byte{set},
+		ShareIndex: index,
 	}
 }
 
@@ -226,7 +226,7 @@ func TestPendingSetsAreBounded(t *testing.T) {
 func TestPinnedToAConfiguredCluster(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
-	c := client(t, serve(t, a, "k", keeper.ServerOptions{ClusterID: [16]byte{5}}),
+	c := client(t, serve(t, a, "k", keeper.ServerOptions{AllowedClusterID: [16]byte{5}}),
 		"k", issued(t, a, "/spike/nexus/n", time.Hour))
 	if err := c.PlaceShare(t.Context(), slot(1, 1, 1, 1), share(1)); !errors.Is(err, seal.ErrOtherCluster) {
 		t.Errorf("foreign: %v", err)
@@ -361,12 +361,17 @@ func TestClientRejectsWrongKeeper(t *testing.T) {
 		}
 	}
 	for name, o := range map[string]keeper.ClientOptions{
-		"http":      {Name: "k", URL: "http://127.0.0.1:1", Identity: nexus, TrustDomains: trust.Nexus},
-		"path":      {Name: "k", URL: "https://127.0.0.1:1/x", Identity: nexus, TrustDomains: trust.Nexus},
-		"bad name":  {Name: "k/../x", URL: "https://127.0.0.1:1", Identity: nexus, TrustDomains: trust.Nexus},
-		"no name":   {URL: "https://127.0.0.1:1", Identity: nexus, TrustDomains: trust.Nexus},
-		"no source": {Name: "k", URL: "https://127.0.0.1:1", TrustDomains: trust.Nexus},
-		"no domain": {Name: "k", URL: "https://127.0.0.1:1", Identity: nexus},
+		"http": {KeeperName: "k", URL: "http://127.0.0.1:1", Identity: nexus, TrustDomains: trust.NexusDomains},
+		"path": {KeeperName: "k", URL: "https://127.0.0.1:1/x", Identity: nexus, TrustDomains: trust.NexusDomains},
+		"bad name": {
+			KeeperName:   "k/../x",
+			URL:          "https://127.0.0.1:1",
+			Identity:     nexus,
+			TrustDomains: trust.NexusDomains,
+		},
+		"no name":   {URL: "https://127.0.0.1:1", Identity: nexus, TrustDomains: trust.NexusDomains},
+		"no source": {KeeperName: "k", URL: "https://127.0.0.1:1", TrustDomains: trust.NexusDomains},
+		"no domain": {KeeperName: "k", URL: "https://127.0.0.1:1", Identity: nexus},
 	} {
 		if _, err := keeper.NewClient(o); err == nil {
 			t.Errorf("%s: accepted", name)
@@ -461,7 +466,10 @@ func TestRequestsSurviveSVIDRotation(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s, err := identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: 10 * time.Second})
+		s, err := identity.Open(t.Context(), identity.Options{
+			WorkloadAPISocket: socket,
+			FirstSVIDTimeout:  10 * time.Second,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -542,7 +550,7 @@ func TestClusterOverRealKeepers(t *testing.T) {
 		seal.SplitOptions{Keepers: keepers, ShareCount: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
 	}
-	blob, err := first.Encrypt(seal.PurposeData, seal.AAD{Kind: "x"}, []byte("hello"))
+	blob, err := first.Encrypt(seal.PurposeData, seal.AAD{RecordKind: "x"}, []byte("hello"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -555,7 +563,8 @@ func TestClusterOverRealKeepers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err, reports)
 	}
-	if got, err := second.Decrypt(seal.PurposeData, seal.AAD{Kind: "x"}, blob); err != nil || string(got) != "hello" {
+	if got, err := second.Decrypt(seal.PurposeData, seal.AAD{RecordKind: "x"}, blob); err != nil ||
+		string(got) != "hello" {
 		t.Fatal(got, err)
 	}
 	reports, err = second.InspectKeepers(t.Context(), l.state, keepers)
@@ -571,10 +580,10 @@ func TestClusterOverRealKeepers(t *testing.T) {
 		time.Sleep(10 * time.Millisecond)
 	}
 	serveOn(t, again, issued(t, a, "/spike/keeper/keeper-2", time.Hour), keeper.ServerOptions{})
-	if reports, _ = second.InspectKeepers(t.Context(), l.state, keepers); reports[1].Health != seal.HealthEmpty {
+	if reports, _ = second.InspectKeepers(t.Context(), l.state, keepers); reports[1].Health != seal.HealthNoShare {
 		t.Fatal(reports)
 	}
-	if reports, err = second.RefillKeepers(t.Context(), l.state, keepers); err != nil || !reports[1].Refilled {
+	if reports, err = second.RefillKeepers(t.Context(), l.state, keepers); err != nil || !reports[1].ShareRefilled {
 		t.Fatal(reports, err)
 	}
 	third := seal.New(seal.Config{Logger: quiet})
@@ -650,8 +659,8 @@ func (l *ledger) CommitShareSet(_ context.Context, c seal.ShareSetCommit, _ uint
 	if l.state.PendingShareSet == nil || l.state.PendingShareSet.ID != c.Set {
 		return seal.ErrKeyChangeSuperseded
 	}
-	l.state.CommittedShareSet, l.state.PendingShareSet, l.state.Keyring, l.state.Epochs = l.state.PendingShareSet, nil,
-		c.Keyring, c.Epochs
+	l.state.CommittedShareSet, l.state.PendingShareSet = l.state.PendingShareSet, nil
+	l.state.EncryptedKeyring, l.state.CurrentEpochs = c.EncryptedKeyring, c.CurrentEpochs
 	l.state.Cluster.Incarnation = max(l.state.Cluster.Incarnation, c.Incarnation)
 	l.state.LogIndex++
 	return nil

@@ -72,9 +72,9 @@ func TestMembersOnly(t *testing.T) {
 func newMemberClient(t *testing.T, a *devca.Authority, url, id string, roster keeper.PeerAllowlist) *keeper.Client {
 	t.Helper()
 	c, err := keeper.NewClient(keeper.ClientOptions{
-		Name:          "keeper-1",
+		KeeperName:    "keeper-1",
 		URL:           url,
-		TrustDomains:  trust.Nexus,
+		TrustDomains:  trust.NexusDomains,
 		Identity:      issued(t, a, "/spike/nexus/"+id, time.Hour),
 		PeerAllowlist: func() keeper.PeerAllowlist { return roster },
 	})

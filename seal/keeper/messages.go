@@ -20,26 +20,26 @@ import (
 // Routes, all with POST. The first two are SPIKE's. The protocol says "settle" for ActivateShare, and "holds" for
 // ListShares.
 const (
-	routeContribute    = "/v1/store/contribute"
-	routeShard         = "/v1/store/shard"
-	routePlaceShare    = "/v1/keeper/place"
-	routeFetchShare    = "/v1/keeper/fetch"
-	routeActivateShare = "/v1/keeper/settle"
-	routeListShares    = "/v1/keeper/holds"
-	routeProveShare    = "/v1/keeper/prove"
-	routeStatus        = "/v1/keeper/status"
+	routeSpikeStoreShare = "/v1/store/contribute"
+	routeSpikeFetchShare = "/v1/store/shard"
+	routePlaceShare      = "/v1/keeper/place"
+	routeFetchShare      = "/v1/keeper/fetch"
+	routeActivateShare   = "/v1/keeper/settle"
+	routeListShares      = "/v1/keeper/holds"
+	routeProveShare      = "/v1/keeper/prove"
+	routeStatus          = "/v1/keeper/status"
 )
 
-// operationNames has a name for people for each route.
-var operationNames = map[string]string{
-	routeContribute:    "contribute",
-	routeShard:         "shard",
-	routePlaceShare:    "place",
-	routeFetchShare:    "fetch",
-	routeActivateShare: "settle",
-	routeListShares:    "holds",
-	routeProveShare:    "prove",
-	routeStatus:        "status",
+// operationNameByRoute has a name for people for each route.
+var operationNameByRoute = map[string]string{
+	routeSpikeStoreShare: "contribute",
+	routeSpikeFetchShare: "shard",
+	routePlaceShare:      "place",
+	routeFetchShare:      "fetch",
+	routeActivateShare:   "settle",
+	routeListShares:      "holds",
+	routeProveShare:      "prove",
+	routeStatus:          "status",
 }
 
 const (
@@ -77,7 +77,7 @@ type shareRefJSON struct {
 	ShareIndex  int    `json:"index,omitempty"`
 	Share       []byte `json:"share,omitempty"`
 	Nonce       []byte `json:"nonce,omitempty"`
-	AsOf        uint64 `json:"as_of,omitempty"`
+	StateIndex  uint64 `json:"as_of,omitempty"`
 	Current     bool   `json:"current,omitempty"`
 	// PeerAllowlist of the cluster; in requests that change what the Keeper holds, and in a status.
 	PeerAllowlist *PeerAllowlist `json:"members,omitempty"`
@@ -88,7 +88,7 @@ func shareRefToJSON(s seal.ShareRef) shareRefJSON {
 		Cluster:     s.Cluster.ID[:],
 		Incarnation: s.Cluster.Incarnation,
 		Set:         s.Set[:],
-		ShareIndex:  s.Index,
+		ShareIndex:  s.ShareIndex,
 	}
 }
 
@@ -97,11 +97,11 @@ func (w shareRefJSON) shareRef() (s seal.ShareRef, err error) {
 		return s, errBadRequest
 	}
 	s = seal.ShareRef{
-		Cluster: seal.ClusterRef{ID: [16]byte(w.Cluster), Incarnation: w.Incarnation},
-		Set:     [16]byte(w.Set),
-		Index:   w.ShareIndex,
+		Cluster:    seal.ClusterRef{ID: [16]byte(w.Cluster), Incarnation: w.Incarnation},
+		Set:        [16]byte(w.Set),
+		ShareIndex: w.ShareIndex,
 	}
-	if s.Cluster.ID == [16]byte{} || s.Set == [16]byte{} || s.Index < 0 || s.Index > seal.MaxShares {
+	if s.Cluster.ID == [16]byte{} || s.Set == [16]byte{} || s.ShareIndex < 0 || s.ShareIndex > seal.MaxShares {
 		return s, errBadRequest
 	}
 	return s, nil
@@ -118,11 +118,11 @@ var (
 // parseShareRequest parses a request on our routes strictly. payload is the share or the nonce, if the
 // request has one. The caller wipes it.
 func parseShareRequest(body []byte, fields []string) (ref seal.ShareRef, payload []byte, err error) {
-	erase.Do(func() { ref, payload, err = parseShareRequestUnerased(body, fields) })
+	erase.Do(func() { ref, payload, err = parseShareRequestWithoutErasure(body, fields) })
 	return ref, payload, err
 }
 
-func parseShareRequestUnerased(body []byte, fields []string) (ref seal.ShareRef, payload []byte, err error) {
+func parseShareRequestWithoutErasure(body []byte, fields []string) (ref seal.ShareRef, payload []byte, err error) {
 	keys, err := checkJSONObject(body)
 	if err != nil {
 		return ref, nil, err
@@ -137,7 +137,7 @@ func parseShareRequestUnerased(body []byte, fields []string) (ref seal.ShareRef,
 		return ref, nil, errBadRequest
 	}
 	ref, err = w.shareRef()
-	if slices.Contains(fields, "index") && ref.Index == 0 {
+	if slices.Contains(fields, "index") && ref.ShareIndex == 0 {
 		err = errBadRequest
 	}
 	payload = w.Share
@@ -208,11 +208,11 @@ func parseEmptyRequest(body []byte, strict bool) error {
 // parseSpikeShare parses SPIKE's {"shard":[32 numbers]}. It ignores other fields, as SPIKE's
 // servers do.
 func parseSpikeShare(body []byte) (share []byte, err error) {
-	erase.Do(func() { share, err = parseSpikeShareUnerased(body) })
+	erase.Do(func() { share, err = parseSpikeShareWithoutErasure(body) })
 	return share, err
 }
 
-func parseSpikeShareUnerased(body []byte) ([]byte, error) {
+func parseSpikeShareWithoutErasure(body []byte) ([]byte, error) {
 	if _, err := checkJSONObject(body); err != nil {
 		return nil, err
 	}
@@ -300,8 +300,8 @@ func checkJSONObject(body []byte) (topLevelKeys []string, err error) {
 
 // Answers that carry a share are built by hand, in one buffer that the caller wipes.
 
-// appendShardResponse returns SPIKE's form of a share: an array of numbers, and "Err" with a capital.
-func appendShardResponse(b []byte, share []byte) []byte {
+// appendSpikeShareResponse returns SPIKE's form of a share: an array of numbers, and "Err" with a capital.
+func appendSpikeShareResponse(b []byte, share []byte) []byte {
 	b = append(b, `{"shard":[`...)
 	for i, n := range share {
 		if i > 0 {
@@ -357,7 +357,7 @@ func heldSharesFromJSON(list []shareRefJSON) ([]HeldShare, error) {
 // Status is the status that a Keeper reports to Nexus peers.
 type Status struct {
 	Version    string
-	Started    time.Time
+	StartedAt  time.Time
 	HeldShares []HeldShare
 	Callers    []CallerStats // latest clients, the newest first; bounded
 }
@@ -376,14 +376,15 @@ func encodeStatusResponse(s Status) []byte {
 			slots[i].PeerAllowlist = &PeerAllowlist{IDs: h.AllowedPeerIDs}
 		}
 	}
-	return mustJSON(statusJSON{s.Version, s.Started, slots, s.Callers})
+	return mustJSON(statusJSON{s.Version, s.StartedAt, slots, s.Callers})
 }
 
 // parseStatus parses a status. It ignores unknown fields, which a later release may add. Because a
 // Keeper may lie, the status is bounded and printable on a terminal, and no right depends on it.
 func parseStatus(b []byte) (Status, error) {
 	var w statusJSON
-	if err := json.Unmarshal(b, &w); err != nil || len(w.HeldShares) > maxHeldShares || len(w.Callers) > maxCallers ||
+	if err := json.Unmarshal(b, &w); err != nil || len(w.HeldShares) > maxHeldShares ||
+		len(w.Callers) > maxTrackedCallers ||
 		!isPrintable(w.Version) || !canEncodeTime(w.Started) {
 		return Status{}, errBadResponse
 	}
@@ -448,7 +449,7 @@ func encodePlaceRequest(ref seal.ShareRef, share []byte, roster PeerAllowlist) [
 	b = append(b, `,"set":"`...)
 	b = base64.StdEncoding.AppendEncode(b, ref.Set[:])
 	b = append(b, `","index":`...)
-	b = strconv.AppendInt(b, int64(ref.Index), 10)
+	b = strconv.AppendInt(b, int64(ref.ShareIndex), 10)
 	b = append(b, `,"share":"`...)
 	b = base64.StdEncoding.AppendEncode(b, share)
 	b = append(b, `","members":`...)

@@ -15,7 +15,11 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-var someSlot = seal.ShareRef{Cluster: seal.ClusterRef{ID: [16]byte{1, 2}, Incarnation: 3}, Set: [16]byte{4}, Index: 5}
+var someSlot = seal.ShareRef{
+	Cluster:    seal.ClusterRef{ID: [16]byte{1, 2}, Incarnation: 3},
+	Set:        [16]byte{4},
+	ShareIndex: 5,
+}
 
 func TestPlaceRequestRoundTrip(t *testing.T) {
 	t.Parallel()
@@ -25,8 +29,8 @@ func TestPlaceRequestRoundTrip(t *testing.T) {
 				ID:          [16]byte(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "cluster")),
 				Incarnation: rapid.Uint64Min(1).Draw(t, "incarnation"),
 			},
-			Set:   [16]byte(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "set")),
-			Index: rapid.IntRange(1, seal.MaxShares).Draw(t, "index"),
+			Set:        [16]byte(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "set")),
+			ShareIndex: rapid.IntRange(1, seal.MaxShares).Draw(t, "index"),
 		}
 		s.Cluster.ID[0] |= 1
 		s.Set[0] |= 1
@@ -142,7 +146,7 @@ func FuzzRequests(f *testing.F) {
 			}
 		}
 		if share, err := parseSpikeShare(b); err == nil {
-			back, err := parseSpikeShare(bytes.Replace(appendShardResponse(nil, share), []byte(`"Err":""`),
+			back, err := parseSpikeShare(bytes.Replace(appendSpikeShareResponse(nil, share), []byte(`"Err":""`),
 				[]byte(`"x":""`), 1))
 			if err != nil || !bytes.Equal(back, share) {
 				t.Fatal("a contribution does not survive a round trip", err)
@@ -156,7 +160,7 @@ func FuzzRequests(f *testing.F) {
 
 func FuzzTrust(f *testing.F) {
 	td := spiffeid.RequireTrustDomainFromString("spike.ist")
-	trust := TrustPolicy{Nexus: []spiffeid.TrustDomain{td}, Bootstrap: []spiffeid.TrustDomain{td}}
+	trust := TrustPolicy{NexusDomains: []spiffeid.TrustDomain{td}, BootstrapDomains: []spiffeid.TrustDomain{td}}
 	for _, seed := range []string{
 		"/spike/nexus", "/spike/nexus/a", "/spike/nexus/a/b", "/spike/nexusx", "/spike/bootstrap/a/b", "",
 	} {
@@ -201,7 +205,7 @@ func FuzzAnswers(f *testing.F) {
 	f.Add(encodeProofResponse([32]byte{1}))
 	f.Add(encodeStatusResponse(Status{
 		Version:    "v1",
-		Started:    time.Unix(1, 0).UTC(),
+		StartedAt:  time.Unix(1, 0).UTC(),
 		HeldShares: []HeldShare{{someSlot, true, []string{"a", "b"}}},
 		Callers: []CallerStats{
 			{Peer: "spiffe://spike.ist/spike/nexus/n", Op: "fetch", Count: 3, Refused: 1, Last: time.Unix(2, 0).UTC()},
@@ -221,7 +225,7 @@ func FuzzAnswers(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if len(s.HeldShares) > maxHeldShares || len(s.Callers) > maxCallers || len(s.Version) > 256 {
+		if len(s.HeldShares) > maxHeldShares || len(s.Callers) > maxTrackedCallers || len(s.Version) > 256 {
 			t.Fatal("an answer without bounds")
 		}
 		for _, a := range append(s.Callers, CallerStats{Peer: s.Version}) {
@@ -264,7 +268,7 @@ func TestSettleRequestIsStrict(t *testing.T) {
 		"short set":              func(w *shareRefJSON) { w.Set = w.Set[:15] },
 		"zero set":               func(w *shareRefJSON) { clear(w.Set) },
 		"incarnation 0":          func(w *shareRefJSON) { w.Incarnation = 0 },
-		"no log index":           func(w *shareRefJSON) { w.AsOf = 0 },
+		"no log index":           func(w *shareRefJSON) { w.StateIndex = 0 },
 		"no roster":              func(w *shareRefJSON) { w.PeerAllowlist = nil },
 		"only an incarnation":    func(w *shareRefJSON) { w.PeerAllowlist = &PeerAllowlist{Incarnation: 1} },
 		"only an index":          func(w *shareRefJSON) { w.PeerAllowlist = &PeerAllowlist{LogIndex: 1} },
@@ -275,7 +279,7 @@ func TestSettleRequestIsStrict(t *testing.T) {
 		"id with a slash":        func(w *shareRefJSON) { w.PeerAllowlist.IDs[0] = "a/b" },
 	} {
 		w := shareRefToJSON(seal.ShareRef{Cluster: someSlot.Cluster, Set: someSlot.Set})
-		w.AsOf, w.PeerAllowlist = 1, &PeerAllowlist{
+		w.StateIndex, w.PeerAllowlist = 1, &PeerAllowlist{
 			IDs:         slices.Repeat([]string{strings.Repeat("n", 64)}, maxAllowlistPeers),
 			Incarnation: 1,
 			LogIndex:    1,
@@ -297,9 +301,9 @@ func TestStatusIsBoundedAndPrintable(t *testing.T) {
 		"":                    func(*Status) {},
 		"long version":        func(s *Status) { s.Version += "x" },
 		"too many slots":      func(s *Status) { s.HeldShares = append(s.HeldShares, s.HeldShares[0]) },
-		"too many askers":     func(s *Status) { s.Callers = make([]CallerStats, maxCallers+1) },
+		"too many askers":     func(s *Status) { s.Callers = make([]CallerStats, maxTrackedCallers+1) },
 		"control in a member": func(s *Status) { s.HeldShares[0].AllowedPeerIDs = []string{"\x1b"} },
-		"impossible slot":     func(s *Status) { s.HeldShares[0].Index++ },
+		"impossible slot":     func(s *Status) { s.HeldShares[0].ShareIndex++ },
 		"space in a peer":     func(s *Status) { s.Callers = []CallerStats{{Peer: " "}} },
 		"control in an op":    func(s *Status) { s.Callers = []CallerStats{{Op: "\x7f"}} },
 	} {
@@ -307,7 +311,7 @@ func TestStatusIsBoundedAndPrintable(t *testing.T) {
 			Version:    strings.Repeat("!~", 128),
 			HeldShares: slices.Repeat([]HeldShare{{ShareRef: someSlot}}, 1+maxPendingShares),
 		}
-		s.HeldShares[0].Current, s.HeldShares[0].Index = true, seal.MaxShares
+		s.HeldShares[0].Current, s.HeldShares[0].ShareIndex = true, seal.MaxShares
 		change(&s)
 		if got, err := parseStatus(encodeStatusResponse(s)); (err == nil) != (name == "") ||
 			err == nil && !reflect.DeepEqual(got.HeldShares, s.HeldShares) {

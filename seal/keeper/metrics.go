@@ -27,9 +27,9 @@ func (m metricsCollector) collect(s metrics.Sink) {
 		float64(len(m.server.HeldShares())))
 	s.Gauge("spike_svid_expiry_timestamp_seconds", "When this Keeper's SVID expires.",
 		float64(m.identitySource.Expiry().Unix()))
-	s.BoolGauge("spike_alarm", alarm, m.identitySource.Check(time.Now()) != nil, "kind", "identity-lost")
+	s.BoolGauge("spike_alarm", alarm, m.identitySource.CheckSVIDValid(time.Now()) != nil, "kind", "identity-lost")
 	s.BoolGauge("spike_alarm", alarm, m.isProduction &&
 		m.identitySource.IsDevelopment(), "kind", "development-authority")
 	s.BoolGauge("spike_alarm", alarm, memory != nil, "kind", "memory-not-locked")
-	s.Connections("keeper", m.server.connStats())
+	s.ConnStats("keeper", m.server.connStats())
 }

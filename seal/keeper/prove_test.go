@@ -95,7 +95,7 @@ func TestThrottledAndRemembered(t *testing.T) {
 		}
 	}
 	s, err := decent.Status(t.Context())
-	if err != nil || s.Version != version.Release || s.Started.Before(began) || len(s.HeldShares) != 1 ||
+	if err != nil || s.Version != version.Release || s.StartedAt.Before(began) || len(s.HeldShares) != 1 ||
 		s.HeldShares[0].ShareRef != slot(1, 1, 1, 1) {
 		t.Fatalf("%+v, %v", s, err)
 	}

@@ -8,9 +8,9 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// maxCallers bounds the entries for clients, one for each identity and operation. When the list is
+// maxTrackedCallers bounds the entries for clients, one for each identity and operation. When the list is
 // full, the entry with the oldest request is dropped, with its counts.
-const maxCallers = 128
+const maxTrackedCallers = 128
 
 // rateLimit is a limit for one identity: a number of requests at once, and a steady number per second.
 type rateLimit struct {
@@ -55,10 +55,10 @@ const throttleLogInterval = time.Minute
 
 // callerState is the internal record of one identity and operation.
 type callerState struct {
-	requestCount, throttledCount uint64
-	lastRequestAt                time.Time
-	requestLimiter, shareLimiter *rate.Limiter
-	lastThrottled                time.Time // time of the last refusal
+	requestCount, throttledCount      uint64
+	lastRequestAt                     time.Time
+	requestLimiter, shareFetchLimiter *rate.Limiter
+	lastThrottledAt                   time.Time // time of the last refusal
 }
 
 // callerLimiters limits and records the requests of each identity. It is safe for concurrent use.
@@ -91,14 +91,14 @@ func (a *callerLimiters) allowShareRequest(peer, route string) (ok, firstRefusal
 	defer a.mu.Unlock()
 	now, e := a.now(), a.stateFor(peer, route)
 	e.lastRequestAt = now // of may have made a new entry
-	return e.record(e.shareLimiter.AllowN(now, 1))
+	return e.record(e.shareFetchLimiter.AllowN(now, 1))
 }
 
 func (e *callerState) record(ok bool) (_, firstRefusal bool) {
 	if !ok {
 		e.throttledCount++
-		firstRefusal = e.lastThrottled.IsZero() || e.lastRequestAt.Sub(e.lastThrottled) > throttleLogInterval
-		e.lastThrottled = e.lastRequestAt
+		firstRefusal = e.lastThrottledAt.IsZero() || e.lastRequestAt.Sub(e.lastThrottledAt) > throttleLogInterval
+		e.lastThrottledAt = e.lastRequestAt
 	}
 	return ok, firstRefusal
 }
@@ -109,7 +109,10 @@ func (a *callerLimiters) stateFor(peer, route string) *callerState {
 	e := a.byCaller[key]
 	if e == nil {
 		a.evictIfFull()
-		e = &callerState{requestLimiter: requestRateLimit.newLimiter(), shareLimiter: shareFetchRateLimit.newLimiter()}
+		e = &callerState{
+			requestLimiter:    requestRateLimit.newLimiter(),
+			shareFetchLimiter: shareFetchRateLimit.newLimiter(),
+		}
 		a.byCaller[key] = e
 	}
 	return e
@@ -117,7 +120,7 @@ func (a *callerLimiters) stateFor(peer, route string) *callerState {
 
 // evictIfFull drops the record with the oldest request if the list is full. The caller holds mu.
 func (a *callerLimiters) evictIfFull() {
-	if len(a.byCaller) < maxCallers {
+	if len(a.byCaller) < maxTrackedCallers {
 		return
 	}
 	var oldest callerKey
@@ -137,8 +140,8 @@ func (a *callerLimiters) list() []CallerStats {
 	list := make([]CallerStats, 0, len(a.byCaller))
 	for key, e := range a.byCaller {
 		list = append(list, CallerStats{
-			Peer:    truncateID(key.peer),
-			Op:      operationNames[key.route],
+			Peer:    truncateSPIFFEID(key.peer),
+			Op:      operationNameByRoute[key.route],
 			Count:   e.requestCount,
 			Refused: e.throttledCount,
 			Last:    e.lastRequestAt,
@@ -154,8 +157,8 @@ func (a *callerLimiters) list() []CallerStats {
 	return list
 }
 
-// truncateID shortens a SPIFFE id, which may have 2,048 bytes, for the answer.
-func truncateID(peer string) string {
+// truncateSPIFFEID shortens a SPIFFE id, which may have 2,048 bytes, for the answer.
+func truncateSPIFFEID(peer string) string {
 	const most = 200
 	if len(peer) <= most {
 		return peer

@@ -93,12 +93,12 @@ func TestCallerLimitersAgainstAModel(t *testing.T) {
 				t.Fatalf("%+v after %d requests", e, asked)
 			}
 		}
-		for i := range 3 * maxCallers {
+		for i := range 3 * maxTrackedCallers {
 			clock.at = clock.at.Add(time.Millisecond)
 			a.allowRequest(fmt.Sprint("r", i), routeListShares)
 		}
 		list := a.list()
-		if len(list) != maxCallers || list[0].Peer != fmt.Sprint("r", 3*maxCallers-1) {
+		if len(list) != maxTrackedCallers || list[0].Peer != fmt.Sprint("r", 3*maxTrackedCallers-1) {
 			t.Fatalf("%d are remembered, %s last", len(list), list[0].Peer)
 		}
 	})
@@ -157,17 +157,17 @@ func TestCallerListKeepsTheNewest(t *testing.T) {
 	clock := &fakeClock{time.Unix(1000, 0)}
 	a := newCallerLimiters(clock.now)
 	var want []string
-	for i := range maxCallers {
+	for i := range maxTrackedCallers {
 		clock.at = clock.at.Add(time.Second)
 		long, short := fmt.Sprint("a", i, strings.Repeat("x", 2000)), fmt.Sprintf("b%0199d", i)
-		a.allowRequest(short, routeContribute)
-		a.allowRequest(long, routeContribute)
+		a.allowRequest(short, routeSpikeStoreShare)
+		a.allowRequest(long, routeSpikeStoreShare)
 		want = slices.Insert(want, 0, long[:200]+"...", short)
 	}
 	answer := encodeStatusResponse(Status{Callers: a.list()})
 	s, err := parseStatus(answer)
 	if len(answer) > maxStatusResponseBytes ||
-		!slices.EqualFunc(s.Callers, want[:maxCallers],
+		!slices.EqualFunc(s.Callers, want[:maxTrackedCallers],
 			func(a CallerStats, peer string) bool { return a.Peer == peer }) {
 		t.Errorf("%d bytes, %v: %v", len(answer), err, s.Callers)
 	}

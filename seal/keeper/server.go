@@ -26,18 +26,19 @@ import (
 
 // TrustPolicy defines the identities that a Keeper admits, by trust domain and by whole path segments.
 type TrustPolicy struct {
-	Nexus     []spiffeid.TrustDomain // /spike/nexus and /spike/nexus/<id>
-	Bootstrap []spiffeid.TrustDomain // /spike/bootstrap and below
+	NexusDomains     []spiffeid.TrustDomain // /spike/nexus and /spike/nexus/<id>
+	BootstrapDomains []spiffeid.TrustDomain // /spike/bootstrap and below
 }
 
 func (t TrustPolicy) isNexus(id spiffeid.ID) bool {
 	rest, ok := strings.CutPrefix(id.Path(), "/spike/nexus")
-	return ok && isInTrustDomains(t.Nexus, id) && (rest == "" || rest[0] == '/' && !strings.Contains(rest[1:], "/"))
+	return ok && isInTrustDomains(t.NexusDomains, id) &&
+		(rest == "" || rest[0] == '/' && !strings.Contains(rest[1:], "/"))
 }
 
 func (t TrustPolicy) isBootstrap(id spiffeid.ID) bool {
 	rest, ok := strings.CutPrefix(id.Path(), "/spike/bootstrap")
-	return ok && isInTrustDomains(t.Bootstrap, id) && (rest == "" || rest[0] == '/')
+	return ok && isInTrustDomains(t.BootstrapDomains, id) && (rest == "" || rest[0] == '/')
 }
 
 // peerName returns the id of a Nexus peer in its cluster, or "" if its identity names none.
@@ -64,10 +65,10 @@ func (t TrustPolicy) authorize(id spiffeid.ID) error {
 
 // ServerOptions configures a Server.
 type ServerOptions struct {
-	Trust          TrustPolicy
-	ClusterID      [16]byte // only cluster to serve; zero for the first one that places a share
-	MaxConnections int      // each further one ends the longest idle one; default 256
-	Logger         *slog.Logger
+	Trust            TrustPolicy
+	AllowedClusterID [16]byte // only cluster to serve; zero for the first one that places a share
+	MaxConnections   int      // each further one ends the longest idle one; default 256
+	Logger           *slog.Logger
 }
 
 // Server is a Keeper.
@@ -92,7 +93,7 @@ func NewServer(o ServerOptions) *Server {
 	return &Server{
 		opts:           o,
 		startedAt:      time.Now(),
-		shareStore:     newShareStore(o.ClusterID),
+		shareStore:     newShareStore(o.AllowedClusterID),
 		callerLimiters: newCallerLimiters(time.Now),
 		log:            o.Logger,
 	}
@@ -122,12 +123,12 @@ const (
 func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.SVIDSource) error {
 	s.name = strings.TrimPrefix(source.ID().Path(), "/spike/keeper/")
 	config, n := source.ServerTLSConfig(s.opts.Trust.authorize, "http/1.1"), s.opts.MaxConnections
-	// Peers have places of their own, so that Bootstrap cannot keep a peer from its share.
+	// Peers have places of their own, so that BootstrapDomains cannot keep a peer from its share.
 	port := connlimit.New(l, connlimit.Config{
 		TLS:                config,
-		Identify:           s.identifyCaller,
-		ReservedLimits:     connlimit.Limits{Total: n, PerIdentity: max(1, n/4)},
-		Limits:             connlimit.Limits{Total: max(1, n/8), PerIdentity: max(1, n/16)},
+		IdentifyClient:     s.identifyCaller,
+		ReservedConnLimits: connlimit.Limits{MaxConns: n, MaxConnsPerIdentity: max(1, n/4)},
+		ConnLimits:         connlimit.Limits{MaxConns: max(1, n/8), MaxConnsPerIdentity: max(1, n/16)},
 		HandshakeTimeout:   headerTimeout,
 		TrustBundleChanged: source.Changed,
 		Logger:             s.log,
@@ -195,11 +196,11 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	route := r.URL.Path
-	if operationNames[route] == "" || r.Method != http.MethodPost || r.URL.Query().Get("action") != "" {
+	if operationNameByRoute[route] == "" || r.Method != http.MethodPost || r.URL.Query().Get("action") != "" {
 		writeError(w, http.StatusBadRequest, codeBadRequest)
 		return
 	}
-	if route != routeContribute && route != routeShard && !s.opts.Trust.isNexus(id) {
+	if route != routeSpikeStoreShare && route != routeSpikeFetchShare && !s.opts.Trust.isNexus(id) {
 		s.log.Warn("request denied: the caller is not a Nexus peer", "peer", id.String(), "route", route)
 		writeError(w, http.StatusForbidden, codeUnauthorized)
 		return
@@ -217,12 +218,12 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	switch route {
-	case routeContribute:
-		s.handleContribute(w, id, body)
-	case routeShard:
-		s.handleShard(w, id, body)
+	case routeSpikeStoreShare:
+		s.handleSpikeStoreShare(w, id, body)
+	case routeSpikeFetchShare:
+		s.handleSpikeFetchShare(w, id, body)
 	default:
-		s.handleNative(w, route, id, body)
+		s.handleNonSpikeRoute(w, route, id, body)
 	}
 }
 
@@ -239,7 +240,7 @@ func (s *Server) allowShareRequest(id spiffeid.ID, route string) error {
 func (s *Server) logThrottled(id spiffeid.ID, route string, firstRefusal bool) {
 	if firstRefusal {
 		s.log.Warn("rate limit exceeded; rejecting requests from this identity until it slows down",
-			"peer", id.String(), "op", operationNames[route])
+			"peer", id.String(), "op", operationNameByRoute[route])
 	}
 }
 
@@ -257,8 +258,8 @@ func readLimited(r io.Reader, limit int) ([]byte, error) {
 	return b[:n], err
 }
 
-// handleContribute handles SPIKE's route for a bare share.
-func (s *Server) handleContribute(w http.ResponseWriter, id spiffeid.ID, body []byte) {
+// handleSpikeStoreShare handles SPIKE's route for a bare share.
+func (s *Server) handleSpikeStoreShare(w http.ResponseWriter, id spiffeid.ID, body []byte) {
 	share, err := parseSpikeShare(body)
 	if err != nil {
 		writeError(w, http.StatusBadRequest, codeBadRequest)
@@ -270,23 +271,23 @@ func (s *Server) handleContribute(w http.ResponseWriter, id spiffeid.ID, body []
 	writeResponse(w, http.StatusOK, []byte("{}"))
 }
 
-// handleShard handles SPIKE's route that returns the bare share.
-func (s *Server) handleShard(w http.ResponseWriter, id spiffeid.ID, body []byte) {
+// handleSpikeFetchShare handles SPIKE's route that returns the bare share.
+func (s *Server) handleSpikeFetchShare(w http.ResponseWriter, id spiffeid.ID, body []byte) {
 	refuse := func(status int, code string) { writeResponse(w, status, []byte(`{"shard":null,"Err":"`+code+`"}`)) }
 	if parseEmptyRequest(body, false) != nil {
 		refuse(http.StatusBadRequest, codeBadRequest)
 		return
 	}
 	if !s.opts.Trust.isNexus(id) {
-		s.log.Warn("request denied: the caller is not a Nexus peer", "peer", id.String(), "route", routeShard)
+		s.log.Warn("request denied: the caller is not a Nexus peer", "peer", id.String(), "route", routeSpikeFetchShare)
 		refuse(http.StatusUnauthorized, codeUnauthorized)
 		return
 	}
 	out := make([]byte, 0, 256)
 	var err error
 	if !s.shareStore.withSpikeShare(peerName(id), func(share []byte) {
-		if err = s.allowShareRequest(id, routeShard); err == nil {
-			out = appendShardResponse(out, share)
+		if err = s.allowShareRequest(id, routeSpikeFetchShare); err == nil {
+			out = appendSpikeShareResponse(out, share)
 		}
 	}) {
 		refuse(http.StatusBadRequest, codeBadRequest)
@@ -301,8 +302,8 @@ func (s *Server) handleShard(w http.ResponseWriter, id spiffeid.ID, body []byte)
 	writeResponse(w, http.StatusOK, out)
 }
 
-// handleNative handles the routes that SPIKE does not have.
-func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.ID, body []byte) {
+// handleNonSpikeRoute handles the routes that SPIKE does not have.
+func (s *Server) handleNonSpikeRoute(w http.ResponseWriter, route string, id spiffeid.ID, body []byte) {
 	out, peer := []byte("{}"), peerName(id)
 	var err error
 	switch route {
@@ -376,7 +377,7 @@ func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.I
 func (s *Server) logOperation(operation string, id spiffeid.ID, ref seal.ShareRef, err error) {
 	args := []any{
 		"op", operation, "peer", id.String(), "cluster", ref.Cluster.String(), "set", fmt.Sprintf("%x", ref.Set),
-		"index", ref.Index,
+		"index", ref.ShareIndex,
 	}
 	if errors.Is(err, seal.ErrPeerNotAllowed) {
 		var members []string

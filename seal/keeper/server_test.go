@@ -39,7 +39,7 @@ func handshake(path string) *tls.ConnectionState {
 // keylessSource returns a development identity that cannot make a handshake.
 func keylessSource() *identity.SVIDSource {
 	chain := handshake("/spike/keeper/k").PeerCertificates
-	chain[0].Issuer.Organization = []string{identity.DevelopmentAuthority}
+	chain[0].Issuer.Organization = []string{identity.DevelopmentCAOrganization}
 	return identity.NewSVIDSource(&x509svid.SVID{
 		ID:           spiffeid.RequireFromURI(chain[0].URIs[0]),
 		Certificates: chain,
@@ -77,7 +77,7 @@ func (k *offline) post(peer, route string, body []byte) *httptest.ResponseRecord
 // Each step has its status and at most one line in the log. It wipes the shares that it replaces or
 // refuses.
 func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
-	k, bare := newOffline(t), appendShardResponse(nil, canary)
+	k, bare := newOffline(t), appendSpikeShareResponse(nil, canary)
 	watch := locked.NewWipeCounter(canary[:31], bare)
 	defer watch.Stop()
 	fetch, empty := mustJSON(shareRefToJSON(someSlot)), []byte("{}")
@@ -120,12 +120,12 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 		{"a", routeFetchShare, empty, 400, 0, ""},
 		{"a", routeProveShare, empty, 400, 0, ""},
 		{"a", routeStatus, fetch, 400, 0, ""},
-		{"a", routeContribute, edit(bare, "65]", "-1]"), 400, 1, ""},
-		{"a", routeContribute, edit(bare, "65]", "0]"), 200, 1, "contribute route"},
-		{"a", routeContribute, bare, 200, 3, "contribute route"},
-		{"a", routeShard, fetch, 200, 1, ""},
-		{"a", routeShard, nil, 400, 0, ""},
-		{"c", routeShard, empty, 400, 0, ""},
+		{"a", routeSpikeStoreShare, edit(bare, "65]", "-1]"), 400, 1, ""},
+		{"a", routeSpikeStoreShare, edit(bare, "65]", "0]"), 200, 1, "contribute route"},
+		{"a", routeSpikeStoreShare, bare, 200, 3, "contribute route"},
+		{"a", routeSpikeFetchShare, fetch, 200, 1, ""},
+		{"a", routeSpikeFetchShare, nil, 400, 0, ""},
+		{"c", routeSpikeFetchShare, empty, 400, 0, ""},
 	} {
 		k.logged.Reset()
 		status, wiped, log := k.post(c.peer, c.route, c.body).Code, watch.WipedCopies(), k.logged.String()
@@ -198,9 +198,9 @@ func TestThrottlingIsLoggedOnce(t *testing.T) {
 		body  []byte
 		limit rateLimit
 	}{
-		routeFetchShare: {mustJSON(shareRefToJSON(someSlot)), shareFetchRateLimit},
-		routeShard:      {[]byte("{}"), shareFetchRateLimit},
-		routeListShares: {[]byte("{}"), requestRateLimit},
+		routeFetchShare:      {mustJSON(shareRefToJSON(someSlot)), shareFetchRateLimit},
+		routeSpikeFetchShare: {[]byte("{}"), shareFetchRateLimit},
+		routeListShares:      {[]byte("{}"), requestRateLimit},
 	} {
 		for range c.limit.burst {
 			k.post("a", route, c.body)
@@ -259,13 +259,13 @@ func TestSettingsReachTheServer(t *testing.T) {
 	t.Parallel()
 	for bootstrap, want := range map[string]string{"": "{[a b] [a b]}", "c": "{[a b] [c]}"} {
 		o, err := Config{
-			TrustRoot:          []string{"ignored"},
-			TrustRootNexus:     []string{"a", "b"},
-			TrustRootBootstrap: strings.Fields(bootstrap),
-			ClusterID:          "07000000-0000-0000-0000-000000000000",
-			MaxConnections:     1,
+			DefaultTrustDomains:   []string{"ignored"},
+			NexusTrustDomains:     []string{"a", "b"},
+			BootstrapTrustDomains: strings.Fields(bootstrap),
+			AllowedClusterID:      "07000000-0000-0000-0000-000000000000",
+			MaxConnections:        1,
 		}.serverOptions()
-		if o = NewServer(o).opts; err != nil || fmt.Sprint(o.Trust) != want || o.ClusterID != [16]byte{7} ||
+		if o = NewServer(o).opts; err != nil || fmt.Sprint(o.Trust) != want || o.AllowedClusterID != [16]byte{7} ||
 			o.MaxConnections != 1 {
 			t.Errorf("%+v, %v", o, err)
 		}
@@ -274,9 +274,9 @@ func TestSettingsReachTheServer(t *testing.T) {
 		t.Errorf("no defaults: %+v", o)
 	}
 	for want, c := range map[string]Config{
-		`"No Domain"`:            {TrustRoot: []string{"No Domain"}},
-		"--trust-root-bootstrap": {TrustRoot: []string{"a"}, TrustRootBootstrap: []string{"No Domain"}},
-		"--cluster-id":           {TrustRoot: []string{"a"}, ClusterID: "abcd"},
+		`"No Domain"`:            {DefaultTrustDomains: []string{"No Domain"}},
+		"--trust-root-bootstrap": {DefaultTrustDomains: []string{"a"}, BootstrapTrustDomains: []string{"No Domain"}},
+		"--cluster-id":           {DefaultTrustDomains: []string{"a"}, AllowedClusterID: "abcd"},
 	} {
 		if _, err := c.serverOptions(); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%v, want %s", err, want)

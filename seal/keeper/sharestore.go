@@ -4,7 +4,7 @@
 //
 // A Keeper does not know what its shares are for, whether they are right, or which other Keepers
 // hold some. It authenticates with SPIFFE over mTLS. It admits Nexus peers and, for SPIKE's old
-// contribution route only, Bootstrap. All other handshakes fail.
+// contribution route only, BootstrapDomains. All other handshakes fail.
 //
 // Shares are in locked memory, never on disk and never in logs. A restart loses them, and an
 // unsealed Nexus peer places them again. The buffers of net/http and TLS are ordinary memory.
@@ -37,16 +37,16 @@ const (
 
 // storedShare is a stored share.
 type storedShare struct {
-	ref            seal.ShareRef
-	isCurrent      bool // the share is activated; at most one is
-	share          *locked.Buffer
-	allowedMembers PeerAllowlist // peers that may have this share
-	formerMembers  []string      // members that a recovery left out while this share was here
+	ref                      seal.ShareRef
+	isActivated              bool // the share is activated; at most one is
+	share                    *locked.Buffer
+	allowedMembers           PeerAllowlist // peers that may have this share
+	membersDroppedByRecovery []string      // members that a recovery left out while this share was here
 }
 
 // isAllowed reports whether the peer may have this share.
 func (h *storedShare) isAllowed(peer string) bool {
-	return h.allowedMembers.contains(peer) || slices.Contains(h.formerMembers, peer)
+	return h.allowedMembers.contains(peer) || slices.Contains(h.membersDroppedByRecovery, peer)
 }
 
 // updateMembers replaces the roster by a newer one.
@@ -55,10 +55,13 @@ func (h *storedShare) updateMembers(r PeerAllowlist) {
 		return
 	}
 	gone := slices.DeleteFunc(slices.Clone(h.allowedMembers.IDs), r.contains)
-	h.formerMembers = slices.DeleteFunc(h.formerMembers, func(id string) bool { return slices.Contains(gone, id) })
+	h.membersDroppedByRecovery = slices.DeleteFunc(h.membersDroppedByRecovery, func(id string) bool {
+		return slices.Contains(gone, id)
+	})
 	if r.Incarnation > h.allowedMembers.Incarnation {
-		h.formerMembers = append(h.formerMembers, gone...)
-		h.formerMembers = h.formerMembers[max(0, len(h.formerMembers)-maxAllowlistPeers):]
+		h.membersDroppedByRecovery = append(h.membersDroppedByRecovery, gone...)
+		h.membersDroppedByRecovery = h.membersDroppedByRecovery[max(0,
+			len(h.membersDroppedByRecovery)-maxAllowlistPeers):]
 	}
 	h.allowedMembers = r
 }
@@ -92,7 +95,7 @@ type shareStore struct {
 	activatedAtIndex   uint64
 	shares             []*storedShare // oldest first
 	retiredShareSetIDs [][16]byte
-	spikeBareShare     *locked.Buffer // SPIKE's bare contribution; our routes never read it
+	spikeProtocolShare *locked.Buffer // SPIKE's bare contribution; our routes never read it
 }
 
 // newShareStore returns an empty shareStore for one cluster. A zero id means the first cluster that places a
@@ -117,7 +120,7 @@ func (v *shareStore) authorize(peer string, c seal.ClusterRef, shareSetID [16]by
 // isAllowedPeer reports whether the peer is in the roster of the current share. While no share is activated,
 // it must be in the rosters of all shares. The caller holds mu.
 func (v *shareStore) isAllowedPeer(peer string) bool {
-	if i := slices.IndexFunc(v.shares, func(h *storedShare) bool { return h.isCurrent }); i >= 0 {
+	if i := slices.IndexFunc(v.shares, func(h *storedShare) bool { return h.isActivated }); i >= 0 {
 		return v.shares[i].allowedMembers.contains(peer)
 	}
 	return !slices.ContainsFunc(v.shares, func(h *storedShare) bool { return !h.allowedMembers.contains(peer) })
@@ -172,18 +175,18 @@ func (v *shareStore) placeShare(peer string, ref seal.ShareRef, share []byte, me
 	placed := storedShare{ref: ref, share: lockedCopy(share), allowedMembers: members}
 	if h != nil { // other bytes are another share: nothing of the previous roster stays
 		h.share.Destroy()
-		placed.isCurrent = h.isCurrent
+		placed.isActivated = h.isActivated
 		*h = placed
 		return nil
 	}
 	pending := 0
 	for _, h := range v.shares {
-		if !h.isCurrent {
+		if !h.isActivated {
 			pending++
 		}
 	}
 	if pending >= maxPendingShares {
-		v.dropShare(slices.IndexFunc(v.shares, func(h *storedShare) bool { return !h.isCurrent }))
+		v.dropShare(slices.IndexFunc(v.shares, func(h *storedShare) bool { return !h.isActivated }))
 	}
 	v.shares = append(v.shares, &placed)
 	return nil
@@ -218,7 +221,7 @@ func (v *shareStore) fetchShare(peer string, ref seal.ShareRef, use func(share [
 	if err != nil {
 		return err
 	}
-	if h == nil || h.ref.Index != ref.Index {
+	if h == nil || h.ref.ShareIndex != ref.ShareIndex {
 		return v.missingShareError()
 	}
 	return use(h.share.Bytes())
@@ -251,26 +254,26 @@ func (v *shareStore) activateShare(
 		return v.missingShareError()
 	}
 	v.updateMembers(peer, members) // a removal must arrive, whatever else is wrong
-	if !h.isCurrent && !v.isAllowedPeer(peer) {
+	if !h.isActivated && !v.isAllowedPeer(peer) {
 		return seal.ErrPeerNotAllowed
 	}
 	if c.Incarnation > v.incarnation { // a higher incarnation has another log, with its own indexes
 		v.activatedAtIndex = 0
 	}
-	if stateIndex < v.activatedAtIndex && !h.isCurrent {
+	if stateIndex < v.activatedAtIndex && !h.isActivated {
 		return seal.ErrStaleRequest
 	}
 	v.activatedAtIndex = max(v.activatedAtIndex, stateIndex)
-	if h.isCurrent {
+	if h.isActivated {
 		return nil
 	}
 	for i := len(v.shares) - 1; i >= 0; i-- {
-		if old := v.shares[i]; old.isCurrent || old.ref.Cluster.Incarnation < c.Incarnation {
+		if old := v.shares[i]; old.isActivated || old.ref.Cluster.Incarnation < c.Incarnation {
 			v.retireShareSet(old.ref.Set)
 			v.dropShare(i)
 		}
 	}
-	h.isCurrent, v.incarnation = true, c.Incarnation
+	h.isActivated, v.incarnation = true, c.Incarnation
 	return nil
 }
 
@@ -287,7 +290,7 @@ func (v *shareStore) list() []HeldShare {
 	defer v.mu.Unlock()
 	out := make([]HeldShare, len(v.shares))
 	for i, h := range v.shares {
-		out[i] = HeldShare{ShareRef: h.ref, Current: h.isCurrent, AllowedPeerIDs: h.allowedMembers.IDs}
+		out[i] = HeldShare{ShareRef: h.ref, Current: h.isActivated, AllowedPeerIDs: h.allowedMembers.IDs}
 	}
 	return out
 }
@@ -301,7 +304,7 @@ type HeldShare struct {
 
 // String returns a readable form.
 func (h HeldShare) String() string {
-	return fmt.Sprintf("share %d of set %x of cluster %s (current: %v)", h.Index, h.Set, h.Cluster, h.Current)
+	return fmt.Sprintf("share %d of set %x of cluster %s (current: %v)", h.ShareIndex, h.Set, h.Cluster, h.Current)
 }
 
 // storeSpikeShare stores SPIKE's bare share, which has no cluster and no index.
@@ -309,18 +312,18 @@ func (v *shareStore) storeSpikeShare(share []byte) {
 	buffer := lockedCopy(share)
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.spikeBareShare.Destroy()
-	v.spikeBareShare = buffer
+	v.spikeProtocolShare.Destroy()
+	v.spikeProtocolShare = buffer
 }
 
 // withSpikeShare passes the bare share to use. It returns false if the peer may have none.
 func (v *shareStore) withSpikeShare(peer string, use func(share []byte)) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.spikeBareShare == nil || !v.isAllowedPeer(peer) {
+	if v.spikeProtocolShare == nil || !v.isAllowedPeer(peer) {
 		return false
 	}
-	use(v.spikeBareShare.Bytes())
+	use(v.spikeProtocolShare.Bytes())
 	return true
 }
 
@@ -331,6 +334,6 @@ func (v *shareStore) wipe() {
 	for len(v.shares) > 0 {
 		v.dropShare(0)
 	}
-	v.spikeBareShare.Destroy()
-	v.spikeBareShare = nil
+	v.spikeProtocolShare.Destroy()
+	v.spikeProtocolShare = nil
 }

@@ -39,8 +39,8 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-// MaxSize is the longest accepted file, in bytes. A file for a hybrid recipient has about 3,000.
-const MaxSize = 16 << 10
+// MaxFileBytes is the longest accepted file, in bytes. A file for a hybrid recipient has about 3,000.
+const MaxFileBytes = 16 << 10
 
 const (
 	fileTitle = "SPIKE HA recovery share, format 1"
@@ -60,14 +60,14 @@ var (
 
 // Header describes the share in a file. Nothing in it is secret.
 type Header struct {
-	Cluster        seal.ClusterRef
-	ShareSetID     [16]byte // id of the share set; a rekey makes a new one
-	ShareIndex     int      // index of the share, from 1
-	ShareCount     int      // number of shares in the set
-	Threshold      int      // number of shares that recover the root key
-	Fingerprint    [32]byte
-	Created        time.Time // time of creation, to the second
-	RecipientLabel string    // recipient of the encryption, as text for people
+	Cluster          seal.ClusterRef
+	ShareSetID       [16]byte // id of the share set; a rekey makes a new one
+	ShareIndex       int      // index of the share, from 1
+	ShareCount       int      // number of shares in the set
+	Threshold        int      // number of shares that recover the root key
+	ShareFingerprint [32]byte
+	Created          time.Time // time of creation, to the second
+	RecipientLabel   string    // recipient of the encryption, as text for people
 }
 
 // String returns the header as it is in the file.
@@ -75,7 +75,7 @@ func (h Header) String() string {
 	return fmt.Sprintf("%s\ncluster: %x\nincarnation: %d\nshare-set: %x\nshare: %d of %d, %d needed\nfingerprint: "+
 		"%x\ncreated: %s\nfor: %s\n",
 		fileTitle, h.Cluster.ID, h.Cluster.Incarnation, h.ShareSetID, h.ShareIndex, h.ShareCount, h.Threshold,
-		h.Fingerprint,
+		h.ShareFingerprint,
 		h.Created.UTC().Format(time.RFC3339), h.RecipientLabel)
 }
 
@@ -112,7 +112,7 @@ func parseHeader(text string) (h Header, rest string, err error) {
 	hex.Decode(h.ShareSetID[:], []byte(m[3]))
 	h.ShareIndex, h.ShareCount, h.Threshold = int(number(m[4], seal.MaxShares)), int(number(m[5], seal.MaxShares)),
 		int(number(m[6], seal.MaxShares))
-	hex.Decode(h.Fingerprint[:], []byte(m[7]))
+	hex.Decode(h.ShareFingerprint[:], []byte(m[7]))
 	h.RecipientLabel = m[9]
 	if h.Created, err = time.Parse(time.RFC3339, m[8]); err != nil || bad != nil || h.ShareIndex > h.ShareCount ||
 		h.Threshold > h.ShareCount {
@@ -124,10 +124,10 @@ func parseHeader(text string) (h Header, rest string, err error) {
 	return h, text[len(m[0]):], nil
 }
 
-// Write returns the recovery file of a share. h must describe the share, except for Fingerprint and
-// For, which Write sets.
-func Write(h Header, share []byte, recipient Recipient) ([]byte, error) {
-	h.Fingerprint = seal.ShareFingerprint(h.ShareSetID, h.ShareIndex, share)
+// Encode returns the recovery file of a share. h must describe the share, except for ShareFingerprint and
+// For, which Encode sets.
+func Encode(h Header, share []byte, recipient Recipient) ([]byte, error) {
+	h.ShareFingerprint = seal.ShareFingerprint(h.ShareSetID, h.ShareIndex, share)
 	h.Created, h.RecipientLabel = h.Created.UTC().Truncate(time.Second), recipient.label
 	if _, _, err := parseHeader(h.String()); err != nil || len(share) != shareSize {
 		return nil, fmt.Errorf("seal: cannot write a recovery file for share %d of %d: %w",
@@ -159,7 +159,7 @@ type File struct {
 
 // Parse parses the header of a recovery file. Errors: ErrFormat.
 func Parse(b []byte) (*File, error) {
-	if len(b) > MaxSize {
+	if len(b) > MaxFileBytes {
 		return nil, ErrFormat
 	}
 	// Mail programs and editors may change line ends. Parse accepts no other change.
@@ -172,8 +172,8 @@ func Parse(b []byte) (*File, error) {
 	return &File{h, rest[1:]}, nil
 }
 
-// Open decrypts the share. The caller wipes it. Errors: ErrWrongIdentity, ErrCorrupt.
-func (f *File) Open(identities ...age.Identity) ([]byte, error) {
+// DecryptShare decrypts the share. The caller wipes it. Errors: ErrWrongIdentity, ErrCorrupt.
+func (f *File) DecryptShare(identities ...age.Identity) ([]byte, error) {
 	plain, err := age.Decrypt(armor.NewReader(strings.NewReader(f.armoredCiphertext)), identities...)
 	if none := new(age.NoIdentityMatchError); errors.As(err, &none) {
 		return nil, ErrWrongIdentity
@@ -192,7 +192,7 @@ func (f *File) Open(identities ...age.Identity) ([]byte, error) {
 	digits, ok := bytes.CutPrefix(inside[:n-1], []byte(outer+"secret: "))
 	share := make([]byte, shareSize)
 	if _, err := hex.Decode(share, digits); !ok || inside[n-1] != '\n' || err != nil ||
-		seal.ShareFingerprint(f.ShareSetID, f.ShareIndex, share) != f.Fingerprint {
+		seal.ShareFingerprint(f.ShareSetID, f.ShareIndex, share) != f.ShareFingerprint {
 		clear(share)
 		return nil, ErrCorrupt
 	}

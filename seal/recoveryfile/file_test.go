@@ -64,13 +64,13 @@ func TestFileOfEachKind(t *testing.T) {
 	t.Parallel()
 	all := holders(t)
 	for name, h := range all {
-		raw := must[[]byte](t)(recoveryfile.Write(header(), share(), h.to))
+		raw := must[[]byte](t)(recoveryfile.Encode(header(), share(), h.to))
 		if bytes.Contains(raw, []byte(hex.EncodeToString(share()))) || bytes.Contains(raw, share()) {
 			t.Fatalf("%s: the share stands in the file", name)
 		}
 		file := must[*recoveryfile.File](t)(recoveryfile.Parse(raw))
 		want := header()
-		want.Fingerprint, want.RecipientLabel = seal.ShareFingerprint(want.ShareSetID, want.ShareIndex,
+		want.ShareFingerprint, want.RecipientLabel = seal.ShareFingerprint(want.ShareSetID, want.ShareIndex,
 			share()), h.to.String()
 		if file.Header != want {
 			t.Errorf("%s: header %+v, want %+v", name, file.Header, want)
@@ -78,19 +78,19 @@ func TestFileOfEachKind(t *testing.T) {
 		if file.IsPassphraseProtected() != (name == "passphrase") {
 			t.Errorf("%s: for a passphrase: %v", name, file.IsPassphraseProtected())
 		}
-		if got := must[[]byte](t)(file.Open(h.identity)); !bytes.Equal(got, share()) {
+		if got := must[[]byte](t)(file.DecryptShare(h.identity)); !bytes.Equal(got, share()) {
 			t.Errorf("%s: another share came out", name)
 		}
 		for other, o := range all {
 			if other == name {
 				continue
 			}
-			if _, err := file.Open(o.identity); !errors.Is(err, recoveryfile.ErrWrongIdentity) {
+			if _, err := file.DecryptShare(o.identity); !errors.Is(err, recoveryfile.ErrWrongIdentity) {
 				t.Errorf("%s with the identity of %s: %v", name, other, err)
 			}
 		}
 		crlf := bytes.ReplaceAll(raw, []byte("\n"), []byte("\r\n"))
-		if got, err := must[*recoveryfile.File](t)(recoveryfile.Parse(crlf)).Open(h.identity); err != nil ||
+		if got, err := must[*recoveryfile.File](t)(recoveryfile.Parse(crlf)).DecryptShare(h.identity); err != nil ||
 			!bytes.Equal(got, share()) {
 			t.Errorf("%s: after a mail program: %v", name, err)
 		}
@@ -101,7 +101,7 @@ func TestFileOfEachKind(t *testing.T) {
 func TestAlteredFilesAreRefused(t *testing.T) {
 	t.Parallel()
 	h := holders(t)["x25519"]
-	raw := must[[]byte](t)(recoveryfile.Write(header(), share(), h.to))
+	raw := must[[]byte](t)(recoveryfile.Encode(header(), share(), h.to))
 	original := must[*recoveryfile.File](t)(recoveryfile.Parse(raw)).Header
 	rapid.Check(t, func(t *rapid.T) {
 		b := bytes.Clone(raw)
@@ -121,7 +121,7 @@ func TestAlteredFilesAreRefused(t *testing.T) {
 			}
 			return
 		}
-		got, err := file.Open(h.identity)
+		got, err := file.DecryptShare(h.identity)
 		switch {
 		case err == nil && (!bytes.Equal(got, share()) || file.Header != original):
 			t.Fatalf("an altered file was believed: %+v", file.Header)
@@ -135,7 +135,7 @@ func TestAlteredFilesAreRefused(t *testing.T) {
 func TestEditedHeader(t *testing.T) {
 	t.Parallel()
 	h := holders(t)["hybrid"]
-	raw := string(must[[]byte](t)(recoveryfile.Write(header(), share(), h.to)))
+	raw := string(must[[]byte](t)(recoveryfile.Encode(header(), share(), h.to)))
 	for from, to := range map[string]string{
 		"share: 2 of":    "share: 3 of",
 		"incarnation: 7": "incarnation: 8",
@@ -143,7 +143,7 @@ func TestEditedHeader(t *testing.T) {
 		", 3 needed":     ", 2 needed",
 	} {
 		file := must[*recoveryfile.File](t)(recoveryfile.Parse([]byte(strings.Replace(raw, from, to, 1))))
-		if _, err := file.Open(h.identity); !errors.Is(err, recoveryfile.ErrCorrupt) {
+		if _, err := file.DecryptShare(h.identity); !errors.Is(err, recoveryfile.ErrCorrupt) {
 			t.Errorf("%s: %v", to, err)
 		}
 	}
@@ -163,7 +163,8 @@ func TestEditedHeader(t *testing.T) {
 			t.Errorf("%q: %v", to, err)
 		}
 	}
-	if _, err := recoveryfile.Parse(make([]byte, recoveryfile.MaxSize+1)); !errors.Is(err, recoveryfile.ErrFormat) {
+	if _, err := recoveryfile.Parse(make([]byte, recoveryfile.MaxFileBytes+1)); !errors.Is(err,
+		recoveryfile.ErrFormat) {
 		t.Error(err)
 	}
 }
@@ -185,7 +186,7 @@ func TestRecipients(t *testing.T) {
 	}
 	for index, h := range map[int]recoveryfile.Header{0: header(), 6: header(), 300: header()} {
 		h.ShareIndex = index
-		if _, err := recoveryfile.Write(h, share(), holders(t)["x25519"].to); !errors.Is(err, recoveryfile.ErrFormat) {
+		if _, err := recoveryfile.Encode(h, share(), holders(t)["x25519"].to); !errors.Is(err, recoveryfile.ErrFormat) {
 			t.Errorf("share %d of 5: %v", index, err)
 		}
 	}
@@ -199,7 +200,7 @@ func TestGoldenFiles(t *testing.T) {
 		key := filepath.Join("testdata", name+".key")
 		if *update {
 			if err := errors.Join(os.MkdirAll("testdata", 0o755),
-				os.WriteFile(golden, must[[]byte](t)(recoveryfile.Write(header(), share(), h.to)), 0o644),
+				os.WriteFile(golden, must[[]byte](t)(recoveryfile.Encode(header(), share(), h.to)), 0o644),
 				os.WriteFile(key, []byte(h.secret+"\n"), 0o644)); err != nil {
 				t.Fatal(err)
 			}
@@ -212,11 +213,11 @@ func TestGoldenFiles(t *testing.T) {
 		} else {
 			identity = must[[]age.Identity](t)(age.ParseIdentities(bytes.NewReader(secret)))[0]
 		}
-		if got := must[[]byte](t)(file.Open(identity)); !bytes.Equal(got, share()) {
+		if got := must[[]byte](t)(file.DecryptShare(identity)); !bytes.Equal(got, share()) {
 			t.Errorf("%s: another share came out", name)
 		}
 		want := header()
-		want.Fingerprint, want.RecipientLabel = file.Fingerprint, file.RecipientLabel
+		want.ShareFingerprint, want.RecipientLabel = file.ShareFingerprint, file.RecipientLabel
 		if file.Header != want {
 			t.Errorf("%s: %+v", name, file.Header)
 		}
@@ -241,7 +242,7 @@ func FuzzParse(f *testing.F) {
 		if !strings.HasPrefix(text, file.Header.String()) {
 			t.Fatalf("the header has another form: %+v", file.Header)
 		}
-		if _, err := file.Open(identity); err == nil {
+		if _, err := file.DecryptShare(identity); err == nil {
 			t.Fatal("it opened for a stranger")
 		}
 	})

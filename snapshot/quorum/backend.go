@@ -38,16 +38,16 @@ type trackedBackend struct {
 
 	corruptObjects sync.Map // names of the objects that are not authentic
 
-	mu            sync.Mutex   // guards the rest
-	latestFault   BackendFault // last failure
-	isFailing     bool         // the backend has not worked since then
-	cooldownUntil time.Time    // the cooldown lasts until then; zero if it has worked since its last cooldown
-	stuckCalls    int          // calls that were given up, and have not returned
+	mu             sync.Mutex   // guards the rest
+	latestFault    BackendFault // last failure
+	isFailing      bool         // the backend has not worked since then
+	cooldownUntil  time.Time    // the cooldown lasts until then; zero if it has worked since its last cooldown
+	stuckCallCount int          // calls that were given up, and have not returned
 }
 
-// maxStuckCalls bounds the calls that a backend can hold forever. In a file system that hangs, each holds a
+// maxStuckCallsPerBackend bounds the calls that a backend can hold forever. In a file system that hangs, each holds a
 // thread.
-const maxStuckCalls = 16
+const maxStuckCallsPerBackend = 16
 
 var errTooSlow = fmt.Errorf("%w: the backend timed out, or is much slower than the others", snapshot.ErrUnavailable)
 
@@ -55,7 +55,7 @@ var errTooSlow = fmt.Errorf("%w: the backend timed out, or is much slower than t
 func (s *trackedBackend) health() (failed, inCooldown bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return !s.cooldownUntil.IsZero(), s.stuckCalls > 0 || time.Now().Before(s.cooldownUntil)
+	return !s.cooldownUntil.IsZero(), s.stuckCallCount > 0 || time.Now().Before(s.cooldownUntil)
 }
 
 func (s *trackedBackend) lastFault() BackendFault {
@@ -93,7 +93,7 @@ func (s *trackedBackend) recordFailure(err error) {
 		first = now
 	}
 	s.isFailing, s.cooldownUntil = true, now.Add(failureCooldown)
-	s.latestFault = BackendFault{Backend: s.String(), FirstFailedAt: first, LastFailedAt: now, Err: err}
+	s.latestFault = BackendFault{BackendName: s.String(), FirstFailedAt: first, LastFailedAt: now, Err: err}
 }
 
 // MarkCorrupt implements snapshot.BackendReplica.
@@ -107,21 +107,21 @@ type backendCall struct {
 	backend   *trackedBackend
 	ctx       context.Context
 	cancel    context.CancelFunc
-	parent    context.Context
+	parentCtx context.Context
 	idleTimer *time.Timer
 }
 
 func (s *trackedBackend) beginCall(parent context.Context) *backendCall {
-	c := &backendCall{backend: s, parent: parent}
+	c := &backendCall{backend: s, parentCtx: parent}
 	c.ctx, c.cancel = context.WithCancel(parent)
-	c.idleTimer = time.AfterFunc(idleTimeout, c.cancel)
+	c.idleTimer = time.AfterFunc(backendIdleTimeout, c.cancel)
 	return c
 }
 
 // runWithIdleTimeout runs act until it returns or the context ends. It does not wait for a backend that ignores the
 // end of its context.
 func (c *backendCall) runWithIdleTimeout(operation func() error) error {
-	if err := c.parent.Err(); err != nil {
+	if err := c.parentCtx.Err(); err != nil {
 		return fmt.Errorf("%w: %w", snapshot.ErrUnavailable, err)
 	}
 	if c.backend.hasTooManyStuckCalls() {
@@ -147,7 +147,7 @@ func (c *backendCall) runWithIdleTimeout(operation func() error) error {
 func (s *trackedBackend) hasTooManyStuckCalls() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.stuckCalls >= maxStuckCalls
+	return s.stuckCallCount >= maxStuckCallsPerBackend
 }
 
 // trackStuckCall counts a call as stuck until it is done.
@@ -155,7 +155,7 @@ func (s *trackedBackend) trackStuckCall(done <-chan struct{}) {
 	count := func(n int) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.stuckCalls += n
+		s.stuckCallCount += n
 	}
 	count(1)
 	go func() {
@@ -167,10 +167,11 @@ func (s *trackedBackend) trackStuckCall(done <-chan struct{}) {
 // finish returns the error of a call with the name of the backend, and remembers it.
 func (c *backendCall) finish(err error) error {
 	switch {
-	case c.parent.Err() != nil && err != nil: // says nothing about the backend
-		return fmt.Errorf("%w: %w", snapshot.ErrUnavailable, c.parent.Err())
+	case c.parentCtx.Err() != nil && err != nil: // says nothing about the backend
+		return fmt.Errorf("%w: %w", snapshot.ErrUnavailable, c.parentCtx.Err())
 	case c.ctx.Err() != nil && err != nil:
-		err = fmt.Errorf("%w: no response within %s from the archive backend", snapshot.ErrUnavailable, idleTimeout)
+		err = fmt.Errorf("%w: no response within %s from the archive backend",
+			snapshot.ErrUnavailable, backendIdleTimeout)
 	}
 	c.backend.recordResult(err)
 	if err != nil {
@@ -238,7 +239,7 @@ type progressReader struct {
 
 func (w progressReader) ReadAt(p []byte, offset int64) (int, error) {
 	if w.call.ctx.Err() == nil {
-		w.call.idleTimer.Reset(idleTimeout)
+		w.call.idleTimer.Reset(backendIdleTimeout)
 	}
 	return w.revocableBody.ReadAt(p, offset)
 }
@@ -273,7 +274,7 @@ type idleTimeoutReader struct {
 }
 
 func (r *idleTimeoutReader) Read(p []byte) (int, error) {
-	r.call.idleTimer.Reset(idleTimeout)
+	r.call.idleTimer.Reset(backendIdleTimeout)
 	n, err := r.ReadCloser.Read(p)
 	r.call.idleTimer.Stop()
 	if err != nil && !errors.Is(err, io.EOF) {

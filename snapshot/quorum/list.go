@@ -41,7 +41,7 @@ func mergeLists(
 	ctx context.Context, stores []*trackedBackend, needed int, prefix, after string,
 ) iter.Seq2[snapshot.Object, error] {
 	return func(yield func(snapshot.Object, error) bool) {
-		m := &listMerger{listsNeeded: needed, progress: make(chan struct{}, 1)}
+		m := &listMerger{listsNeeded: needed, progressSignal: make(chan struct{}, 1)}
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		for _, s := range stores {
@@ -61,10 +61,10 @@ func mergeLists(
 }
 
 type listMerger struct {
-	listsNeeded int
-	listings    []*backendListIterator
-	listErrors  error         // errors of the lists that broke off
-	progress    chan struct{} // capacity 1; signals that a list has gone on
+	listsNeeded    int
+	listings       []*backendListIterator
+	listErrors     error         // errors of the lists that broke off
+	progressSignal chan struct{} // capacity 1; signals that a list has gone on
 }
 
 // startListing reads the list of a backend in the background, until ctx ends.
@@ -96,7 +96,7 @@ func (m *listMerger) startListing(ctx context.Context, s *trackedBackend, prefix
 
 func (m *listMerger) signalProgress() {
 	select {
-	case m.progress <- struct{}{}:
+	case m.progressSignal <- struct{}{}:
 	default:
 	}
 }
@@ -106,7 +106,7 @@ func (m *listMerger) waitForProgress(ctx context.Context) error {
 	began := time.Now()
 	for {
 		waits := m.pollListings(ctx)
-		limit := idleTimeout
+		limit := backendIdleTimeout
 		if len(m.listings)-waits >= m.listsNeeded {
 			limit = stragglerGrace
 		}
@@ -120,7 +120,7 @@ func (m *listMerger) waitForProgress(ctx context.Context) error {
 		}
 		late := time.NewTimer(time.Until(began.Add(limit)))
 		select {
-		case <-m.progress:
+		case <-m.progressSignal:
 		case <-ctx.Done():
 		case <-late.C:
 			m.listings = slices.DeleteFunc(m.listings, func(l *backendListIterator) bool {

@@ -26,8 +26,8 @@ import (
 )
 
 const (
-	// idleTimeout is the time without any progress after which a backend is given up.
-	idleTimeout = 10 * time.Second
+	// backendIdleTimeout is the time without any progress after which a backend is given up.
+	backendIdleTimeout = 10 * time.Second
 	// stragglerGrace is the time that a backend gets when enough others have answered. To store an object, it
 	// also gets as much time as they took.
 	stragglerGrace = 2 * time.Second
@@ -37,8 +37,8 @@ const (
 
 // Bucket implements snapshot.ReplicatedBucket.
 type Bucket struct {
-	backends []*trackedBackend // always in this order
-	quorum   int
+	backends    []*trackedBackend // always in this order
+	writeQuorum int
 }
 
 var _ snapshot.ReplicatedBucket = (*Bucket)(nil)
@@ -49,7 +49,7 @@ func Majority(n int) int { return n/2 + 1 }
 // New returns a Bucket over stores, which has stored an object once a quorum of them has. The quorum
 // is at least a majority.
 func New(stores []Backend, quorum int) *Bucket {
-	b := &Bucket{quorum: quorum}
+	b := &Bucket{writeQuorum: quorum}
 	for _, s := range stores {
 		b.backends = append(b.backends, &trackedBackend{Backend: s})
 	}
@@ -66,7 +66,7 @@ func (b *Bucket) String() string {
 }
 
 // readQuorum is the number of backends of which at least one has each acknowledged object.
-func (b *Bucket) readQuorum() int { return len(b.backends) - b.quorum + 1 }
+func (b *Bucket) readQuorum() int { return len(b.backends) - b.writeQuorum + 1 }
 
 // backendsByHealth returns the backends that should be asked first, and those that failed lately. A backend whose
 // cooldown is over is the last of the first, until it has worked once.
@@ -107,7 +107,7 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, content io
 	defer shared.close()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	c := quorumWrite{quorum: b.quorum, send: func(s *trackedBackend) error {
+	c := quorumWrite{quorum: b.writeQuorum, send: func(s *trackedBackend) error {
 		return s.create(ctx, name, size, shared)
 	}}
 	ready, resting := b.backendsByHealth()
@@ -115,7 +115,7 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, content io
 		for len(wave) > 0 && c.storedCopies == 0 {
 			began := time.Now()
 			c.recordResult(c.send(wave[0]))
-			c.firstBackend, c.firstDuration = wave[0], time.Since(began)
+			c.soloBackend, c.soloWriteDuration = wave[0], time.Since(began)
 			wave = wave[1:]
 		}
 		if c.storedCopies < c.quorum {
@@ -134,13 +134,13 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, content io
 
 // quorumWrite is one call of Create.
 type quorumWrite struct {
-	quorum         int
-	send           func(*trackedBackend) error
-	firstBackend   *trackedBackend // last backend that was asked alone
-	firstDuration  time.Duration   // time that it took
-	storedCopies   int             // backends that have the object
-	alreadyExisted bool            // the first of them had it before
-	backendErrors  error           // errors of the others
+	quorum            int
+	send              func(*trackedBackend) error
+	soloBackend       *trackedBackend // last backend that was asked alone
+	soloWriteDuration time.Duration   // time that it took
+	storedCopies      int             // backends that have the object
+	alreadyExisted    bool            // the first of them had it before
+	backendErrors     error           // errors of the others
 }
 
 func (c *quorumWrite) recordResult(err error) {
@@ -171,9 +171,9 @@ func (c *quorumWrite) sendToAll(stores []*trackedBackend) {
 	for waits := slices.Clone(stores); len(waits) > 0; {
 		if c.storedCopies >= c.quorum && late == nil {
 			took := time.Since(began)
-			late = time.After(stragglerGrace + c.firstDuration + took)
-			if c.firstDuration > stragglerGrace+2*took {
-				c.firstBackend.startCooldown()
+			late = time.After(stragglerGrace + c.soloWriteDuration + took)
+			if c.soloWriteDuration > stragglerGrace+2*took {
+				c.soloBackend.startCooldown()
 			}
 		}
 		select {
@@ -278,7 +278,7 @@ func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error 
 
 // BackendFault is the last failure of a backend. The backend may lack an object because of it.
 type BackendFault struct {
-	Backend       string
+	BackendName   string
 	FirstFailedAt time.Time // time of the first failure after a success
 	LastFailedAt  time.Time
 	Err           error

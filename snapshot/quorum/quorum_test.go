@@ -102,7 +102,7 @@ func TestBucket(t *testing.T) {
 					buckettest.Run(t, b)
 					faults := b.Faults()
 					if before == nil && len(faults) > 0 ||
-						before != nil && (len(faults) != 1 || faults[0].Backend != stores[at].Name) {
+						before != nil && (len(faults) != 1 || faults[0].BackendName != stores[at].Name) {
 						t.Errorf("the faults are %v", faults)
 					}
 				})

@@ -114,7 +114,7 @@ func state(last uint64) (b []byte) {
 
 func (s *source) State() (snapshot.Header, func(io.Writer) error) {
 	last := s.at()
-	return snapshot.Header{Last: last, Term: 3, FormatLevel: 2}, func(w io.Writer) error {
+	return snapshot.Header{LastIndex: last, Term: 3, FormatLevel: 2}, func(w io.Writer) error {
 		_, err := w.Write(state(last))
 		return err
 	}
@@ -139,16 +139,16 @@ func (m *machine) Apply(e snapshot.LogEntry) error {
 
 func shipper(a *snapshot.Archive, s *source, cluster [16]byte) *snapshot.Shipper {
 	return snapshot.NewShipper(snapshot.ShipperConfig{
-		Archive:       a,
-		Source:        s,
-		CommitTracker: snapshot.NewCommitTracker(s.at, time.Now),
-		Cipher:        box{},
-		Cluster:       cluster,
-		Incarnation:   1,
-		Peer:          "nexus-1",
-		ShipInterval:  5 * time.Millisecond,
-		MaxBackoff:    20 * time.Millisecond,
-		SnapshotEvery: 100 * time.Millisecond,
+		Archive:          a,
+		Source:           s,
+		CommitTracker:    snapshot.NewCommitTracker(s.at, time.Now),
+		Cipher:           box{},
+		ClusterID:        cluster,
+		Incarnation:      1,
+		PeerID:           "nexus-1",
+		ShipInterval:     5 * time.Millisecond,
+		MaxBackoff:       20 * time.Millisecond,
+		SnapshotInterval: 100 * time.Millisecond,
 	})
 }
 

@@ -102,12 +102,12 @@ func TestSlowLeastPrivilege(t *testing.T) {
 
 	// A peer archives its audit log with these rights, and lists the archived files.
 	records := snapshot.Header{
-		Cluster:     cluster,
-		Incarnation: 1,
-		Peer:        "nexus-2",
-		First:       1,
-		Last:        9,
-		Created:     time.Now(),
+		ClusterID:    cluster,
+		Incarnation:  1,
+		WriterPeerID: "nexus-2",
+		FirstIndex:   1,
+		LastIndex:    9,
+		Created:      time.Now(),
 	}
 	for _, want := range []error{nil, snapshot.ErrExists} {
 		_, err := as("writer").PutAuditFile(t.Context(), records, box{}, func(w io.Writer) error {
@@ -119,7 +119,7 @@ func TestSlowLeastPrivilege(t *testing.T) {
 		}
 	}
 	if logs, err := as("writer").ListAuditFiles(t.Context(), cluster, 1, "nexus-2"); err != nil || len(logs) != 1 ||
-		logs[0].First != 1 || logs[0].Last != 9 {
+		logs[0].FirstIndex != 1 || logs[0].LastIndex != 9 {
 		t.Errorf("%+v, %v", logs, err)
 	}
 
@@ -158,7 +158,7 @@ func TestSlowLeastPrivilege(t *testing.T) {
 
 	// The pruner lists and deletes.
 	h, write := log.State()
-	h.Cluster, h.Incarnation, h.Peer, h.Created = cluster, 1, "nexus-1", time.Now()
+	h.ClusterID, h.Incarnation, h.WriterPeerID, h.Created = cluster, 1, "nexus-1", time.Now()
 	newest, _, err := as("writer").PutSnapshot(t.Context(), h, box{}, write, nil)
 	if err != nil && !errors.Is(err, snapshot.ErrExists) {
 		t.Fatal(err)
@@ -214,10 +214,10 @@ func TestSlowLeastPrivilege(t *testing.T) {
 		},
 	} {
 		got, err := open(t, users[name].URL("archive")).ProbeCapabilities(t.Context(), "some/where")
-		if left := len(got.LeftoverObjects); err != nil || left != map[string]int{"writer": 2}[name] {
+		if left := len(got.UndeletedProbeObjects); err != nil || left != map[string]int{"writer": 2}[name] {
 			t.Errorf("%s: %d objects are left, %v", name, left, err)
 		}
-		if got.LeftoverObjects, got.ClockSkew = nil, 0; got.String() != want.String() {
+		if got.UndeletedProbeObjects, got.ClockSkew = nil, 0; got.String() != want.String() {
 			t.Errorf("%s:\n%vinstead of\n%v", name, got, want)
 		}
 	}

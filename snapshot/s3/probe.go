@@ -37,17 +37,17 @@ type Capabilities struct {
 	ConsistentList CapabilityResult // a list shows new objects at once
 	Versioning     CapabilityResult
 	// new objects are locked by default
-	ObjectLock   CapabilityResult
-	LockMode     string        // COMPLIANCE or GOVERNANCE
-	LockDuration time.Duration // a year counts as 365 days
+	ObjectLock         CapabilityResult
+	ObjectLockMode     string        // COMPLIANCE or GOVERNANCE
+	ObjectLockDuration time.Duration // a year counts as 365 days
 	// difference of the backend's clock from this machine's
 	ClockSkew time.Duration
 	// objects of the probe that could not be deleted
-	LeftoverObjects []string
+	UndeletedProbeObjects []string
 }
 
-// concurrentPuts is the number of concurrent attempts to create one name.
-const concurrentPuts = 4
+// racingPutsPerProbe is the number of concurrent attempts to create one name.
+const racingPutsPerProbe = 4
 
 // ProbeCapabilities finds out the capabilities by trying. It stores a few small objects with new names below
 // prefix probe/, and reads, lists and deletes them. Missing rights are results, not errors. Without
@@ -109,7 +109,7 @@ func (p *capabilityProbe) put(
 	ctx context.Context, name, content string, conditional bool,
 ) (out *s3.PutObjectOutput, alreadyExists bool, err error) {
 	in := &s3.PutObjectInput{
-		Bucket: &p.bucket.bucket,
+		Bucket: &p.bucket.bucketName,
 		Key:    aws.String(p.keyPrefix + name),
 		Body:   strings.NewReader(content),
 	}
@@ -151,9 +151,9 @@ func (p *capabilityProbe) checkConditionalPut(ctx context.Context) error {
 		return nil
 	}
 	var wg sync.WaitGroup
-	results := make([]error, concurrentPuts+1)
+	results := make([]error, racingPutsPerProbe+1)
 	won := 0
-	for i := range concurrentPuts {
+	for i := range racingPutsPerProbe {
 		wg.Go(func() {
 			_, taken, err := p.put(ctx, "contended", fmt.Sprint("contender ", i), true)
 			if results[i] = err; taken {
@@ -163,11 +163,11 @@ func (p *capabilityProbe) checkConditionalPut(ctx context.Context) error {
 	}
 	wg.Wait()
 	if _, taken, err := p.put(ctx, "object", "a second content", true); taken {
-		results[concurrentPuts] = snapshot.ErrExists
-	} else if results[concurrentPuts] = err; err == nil {
-		won = concurrentPuts // the backend ignores the condition
+		results[racingPutsPerProbe] = snapshot.ErrExists
+	} else if results[racingPutsPerProbe] = err; err == nil {
+		won = racingPutsPerProbe // the backend ignores the condition
 	}
-	for _, err := range results[:concurrentPuts] {
+	for _, err := range results[:racingPutsPerProbe] {
 		switch {
 		case err == nil:
 			won++
@@ -184,7 +184,7 @@ func (p *capabilityProbe) checkConditionalPut(ctx context.Context) error {
 
 func (p *capabilityProbe) checkList(ctx context.Context) error {
 	out, err := p.bucket.client.ListObjectsV2(ctx,
-		&s3.ListObjectsV2Input{Bucket: &p.bucket.bucket, Prefix: &p.keyPrefix})
+		&s3.ListObjectsV2Input{Bucket: &p.bucket.bucketName, Prefix: &p.keyPrefix})
 	if p.result.CanListObjects, err = p.toResult(ctx, err); p.result.CanListObjects != ProbeYes ||
 		p.result.CanCreateObjects != ProbeYes {
 		return err
@@ -203,7 +203,7 @@ func (p *capabilityProbe) checkRead(ctx context.Context) error {
 		return nil
 	}
 	out, err := p.bucket.client.GetObject(ctx, &s3.GetObjectInput{
-		Bucket: &p.bucket.bucket,
+		Bucket: &p.bucket.bucketName,
 		Key:    aws.String(p.keyPrefix + "object"),
 	})
 	if p.result.CanReadObjects, err = p.toResult(ctx, err); p.result.CanReadObjects != ProbeYes {
@@ -220,7 +220,7 @@ func (p *capabilityProbe) checkRead(ctx context.Context) error {
 
 func (p *capabilityProbe) checkObjectLock(ctx context.Context) error {
 	out, err := p.bucket.client.GetObjectLockConfiguration(ctx,
-		&s3.GetObjectLockConfigurationInput{Bucket: &p.bucket.bucket})
+		&s3.GetObjectLockConfigurationInput{Bucket: &p.bucket.bucketName})
 	switch said := p.bucket.translateError(ctx, err); {
 	// The bucket has no lock configuration, or the backend does not support locks.
 	case errors.Is(said, snapshot.ErrNotFound) || err != nil && isNotImplemented(err):
@@ -234,8 +234,8 @@ func (p *capabilityProbe) checkObjectLock(ctx context.Context) error {
 	if l := out.ObjectLockConfiguration; l != nil && l.ObjectLockEnabled == types.ObjectLockEnabledEnabled &&
 		l.Rule != nil && l.Rule.DefaultRetention != nil {
 		r := l.Rule.DefaultRetention
-		p.result.ObjectLock, p.result.LockMode = ProbeYes, string(r.Mode)
-		p.result.LockDuration = time.Duration(aws.ToInt32(r.Days)+365*aws.ToInt32(r.Years)) * 24 * time.Hour
+		p.result.ObjectLock, p.result.ObjectLockMode = ProbeYes, string(r.Mode)
+		p.result.ObjectLockDuration = time.Duration(aws.ToInt32(r.Days)+365*aws.ToInt32(r.Years)) * 24 * time.Hour
 	}
 	return nil
 }
@@ -245,17 +245,17 @@ func (p *capabilityProbe) cleanUp(ctx context.Context) error {
 	var failed error
 	for _, o := range p.storedObjects {
 		_, err := p.bucket.client.DeleteObject(ctx, &s3.DeleteObjectInput{
-			Bucket:    &p.bucket.bucket,
+			Bucket:    &p.bucket.bucketName,
 			Key:       o.Key,
 			VersionId: o.VersionId,
 		})
 		versioned := p.result.Versioning == ProbeYes
 		if versioned && err != nil {
-			_, err = p.bucket.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &p.bucket.bucket, Key: o.Key})
+			_, err = p.bucket.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &p.bucket.bucketName, Key: o.Key})
 		}
 		answer, err := p.toResult(ctx, err)
 		if answer != ProbeYes {
-			p.result.LeftoverObjects = append(p.result.LeftoverObjects, *o.Key)
+			p.result.UndeletedProbeObjects = append(p.result.UndeletedProbeObjects, *o.Key)
 		}
 		if p.result.CanDeleteObjects != ProbeYes {
 			p.result.CanDeleteObjects = answer
@@ -267,9 +267,9 @@ func (p *capabilityProbe) cleanUp(ctx context.Context) error {
 	return failed
 }
 
-// maxClockSkew is the difference of clocks from which the report contains a warning. Stores still
+// clockSkewWarningThreshold is the difference of clocks from which the report contains a warning. Stores still
 // accept requests then.
-const maxClockSkew = time.Minute
+const clockSkewWarningThreshold = time.Minute
 
 // String returns a report for people, with advice.
 func (c Capabilities) String() string {
@@ -303,14 +303,14 @@ func (c Capabilities) String() string {
 		advise(c.Versioning == ProbeNo, "enable versioning, so that deleted objects can be recovered"))
 	lock := advise(c.ObjectLock == ProbeNo, "consider a default retention")
 	if c.ObjectLock == ProbeYes {
-		lock = fmt.Sprintf("%s, %d days", c.LockMode, int(c.LockDuration.Hours()/24))
+		lock = fmt.Sprintf("%s, %d days", c.ObjectLockMode, int(c.ObjectLockDuration.Hours()/24))
 	}
 	line("object lock", c.ObjectLock, lock)
-	if d := c.ClockSkew.Abs(); d > maxClockSkew {
+	if d := c.ClockSkew.Abs(); d > clockSkewWarningThreshold {
 		fmt.Fprintf(&b, "%-22s %s  fix the clock: S3 rejects requests at a skew of 15 minutes\n",
 			"clocks differ by", d.Round(time.Second))
 	}
-	for _, name := range c.LeftoverObjects {
+	for _, name := range c.UndeletedProbeObjects {
 		fmt.Fprintf(&b, "%-22s %s\n", "left behind", name)
 	}
 	return b.String()

@@ -32,7 +32,7 @@ func TestSlowProbe(t *testing.T) {
 	same := func(t *testing.T, got, want s3.Capabilities) {
 		t.Helper()
 		got.ClockSkew = 0
-		if got.LeftoverObjects != nil || got.String() != want.String() {
+		if got.UndeletedProbeObjects != nil || got.String() != want.String() {
 			t.Errorf("\n%vinstead of\n%v", got, want)
 		}
 	}
@@ -59,9 +59,9 @@ func TestSlowProbe(t *testing.T) {
 			t.Fatal(err)
 		}
 		// stores differ in whether a locked object can be hidden
-		got.LeftoverObjects, got.CanDeleteObjects = nil, s3.ProbeYes
+		got.UndeletedProbeObjects, got.CanDeleteObjects = nil, s3.ProbeYes
 		want := all
-		want.Versioning, want.ObjectLock, want.LockMode, want.LockDuration = s3.ProbeYes, s3.ProbeYes,
+		want.Versioning, want.ObjectLock, want.ObjectLockMode, want.ObjectLockDuration = s3.ProbeYes, s3.ProbeYes,
 			"COMPLIANCE", 30*24*time.Hour
 		same(t, got, want)
 	})

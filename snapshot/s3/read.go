@@ -21,7 +21,7 @@ func (b *Bucket) Open(ctx context.Context, name string) (io.ReadCloser, snapshot
 	if err := snapshot.ValidateObjectName(name); err != nil {
 		return nil, snapshot.Object{}, err
 	}
-	out, err := b.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &b.bucket, Key: &name})
+	out, err := b.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &b.bucketName, Key: &name})
 	if err != nil {
 		return nil, snapshot.Object{}, b.translateError(ctx, err)
 	}
@@ -84,7 +84,7 @@ func (r *resumingReader) resume(cause error) error {
 		return cause
 	}
 	out, err := r.bucket.client.GetObject(r.ctx, &s3.GetObjectInput{
-		Bucket:  &r.bucket.bucket,
+		Bucket:  &r.bucket.bucketName,
 		Key:     &r.name,
 		IfMatch: &r.etag,
 		Range:   aws.String(fmt.Sprintf("bytes=%d-", r.offset)),

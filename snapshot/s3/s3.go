@@ -55,7 +55,7 @@ var defaultRetryPolicy = retryPolicy{maxAttempts: 6, maxBackoff: 8 * time.Second
 // Bucket is an S3 bucket. It implements snapshot.Bucket.
 type Bucket struct {
 	client           *s3.Client
-	bucket           string
+	bucketName       string
 	url              string
 	noConditionalPut bool // the backend has no conditional PUT
 	retryPolicy      retryPolicy
@@ -116,8 +116,8 @@ func open(ctx context.Context, u *url.URL, p retryPolicy) (*Bucket, error) {
 	if o.region != "" {
 		load = append(load, config.WithRegion(o.region))
 	}
-	if o.credentials != "" {
-		load = append(load, config.WithSharedCredentialsFiles([]string{o.credentials}),
+	if o.credentialsFile != "" {
+		load = append(load, config.WithSharedCredentialsFiles([]string{o.credentialsFile}),
 			config.WithSharedConfigFiles([]string{}))
 		o.profile = cmp.Or(o.profile, config.DefaultSharedConfigProfile)
 	}
@@ -136,7 +136,7 @@ func open(ctx context.Context, u *url.URL, p retryPolicy) (*Bucket, error) {
 	})
 	return &Bucket{
 		client:           client,
-		bucket:           o.bucket,
+		bucketName:       o.bucket,
 		url:              "s3://" + o.bucket,
 		noConditionalPut: o.noConditionalPut,
 		retryPolicy:      p,
@@ -153,7 +153,7 @@ func (noRetryRateLimit) AddTokens(uint) error { return nil }
 
 type urlOptions struct {
 	bucket, endpoint, region    string
-	credentials, profile        string
+	credentialsFile, profile    string
 	pathStyle, noConditionalPut bool
 	rootCAs                     *x509.CertPool
 }
@@ -183,7 +183,7 @@ func parseURL(u *url.URL) (o urlOptions, err error) {
 		case "region":
 			o.region = value
 		case "credentials":
-			o.credentials, ok = value, value != ""
+			o.credentialsFile, ok = value, value != ""
 			if _, err := os.Stat(value); ok && err != nil {
 				return o, fmt.Errorf("snapshot: failed to read the bucket's credentials file: %w", err)
 			}
@@ -238,7 +238,7 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, body io.Re
 		return err
 	}
 	in := &s3.PutObjectInput{
-		Bucket:        &b.bucket,
+		Bucket:        &b.bucketName,
 		Key:           &name,
 		Body:          body,
 		ContentLength: &size,
@@ -262,7 +262,7 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, body io.Re
 // them.
 func (b *Bucket) exists(ctx context.Context, name string) (bool, error) {
 	one := int32(1)
-	out, err := b.client.ListObjectsV2(ctx, &s3.ListObjectsV2Input{Bucket: &b.bucket, Prefix: &name, MaxKeys: &one})
+	out, err := b.client.ListObjectsV2(ctx, &s3.ListObjectsV2Input{Bucket: &b.bucketName, Prefix: &name, MaxKeys: &one})
 	if err != nil {
 		return false, b.translateError(ctx, err)
 	}
@@ -272,7 +272,7 @@ func (b *Bucket) exists(ctx context.Context, name string) (bool, error) {
 // List implements snapshot.Bucket.
 func (b *Bucket) List(ctx context.Context, prefix, after string) iter.Seq2[snapshot.Object, error] {
 	return func(yield func(snapshot.Object, error) bool) {
-		in := &s3.ListObjectsV2Input{Bucket: &b.bucket, Prefix: &prefix}
+		in := &s3.ListObjectsV2Input{Bucket: &b.bucketName, Prefix: &prefix}
 		if after != "" {
 			in.StartAfter = &after
 		}
@@ -300,7 +300,7 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 	if err := snapshot.ValidateObjectName(name); err != nil {
 		return err
 	}
-	_, deleteErr := b.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &b.bucket, Key: &name})
+	_, deleteErr := b.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &b.bucketName, Key: &name})
 	err := b.translateError(ctx, deleteErr)
 	switch {
 	case errors.Is(err, snapshot.ErrNotFound):
@@ -310,7 +310,7 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 			return snapshot.ErrRetentionLocked
 		}
 		// Other backends only say "access denied".
-		r, lockErr := b.client.GetObjectRetention(ctx, &s3.GetObjectRetentionInput{Bucket: &b.bucket, Key: &name})
+		r, lockErr := b.client.GetObjectRetention(ctx, &s3.GetObjectRetentionInput{Bucket: &b.bucketName, Key: &name})
 		if lockErr == nil && r.Retention != nil && r.Retention.Mode != "" &&
 			aws.ToTime(r.Retention.RetainUntilDate).After(time.Now()) {
 			return fmt.Errorf("%w (%s until %s)",

@@ -70,7 +70,7 @@ func TestSlowShippingUnderFaults(t *testing.T) {
 			}
 			list, err := a.List(t.Context(), cluster)
 			if err != nil || slices.ContainsFunc(list, func(i snapshot.ObjectInfo) bool {
-				return i.Cluster != cluster
+				return i.ClusterID != cluster
 			}) {
 				t.Errorf("another cluster's objects are in the list: %v", err)
 			}

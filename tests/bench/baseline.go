@@ -30,9 +30,9 @@ func allowAnyID(spiffeid.ID) error { return nil }
 
 func openIdentity(ctx context.Context, socket string) (*identity.SVIDSource, error) {
 	return identity.Open(ctx, identity.Options{
-		Socket:  socket,
-		Timeout: 30 * time.Second,
-		Logger:  slog.New(slog.DiscardHandler),
+		WorkloadAPISocket: socket,
+		FirstSVIDTimeout:  30 * time.Second,
+		Logger:            slog.New(slog.DiscardHandler),
 	})
 }
 

@@ -99,7 +99,7 @@ func (s sequence) environment() []string {
 	}
 	var urls []string
 	a.c.Configure(a.peer, func(cfg *node.Config) {
-		for _, k := range strings.Split(cfg.Keys.Keepers, ",") {
+		for _, k := range strings.Split(cfg.KeyManager.KeeperURLs, ",") {
 			_, url, _ := strings.Cut(k, "=")
 			urls = append(urls, url)
 		}
@@ -143,9 +143,9 @@ const (
 // SDK knows.
 func TestSlowSDK(t *testing.T) {
 	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Initial.MaxVersions, cfg.Initial.SpikeRecovery = 3, true
+		cfg.InitialSettings.MaxVersionsPerSecret, cfg.InitialSettings.AllowPlaintextSpikeRecovery = 3, true
 		// Each call is made only once, so a busy machine must not cause an election.
-		cfg.Cluster.Heartbeat = 3 * time.Second
+		cfg.Cluster.HeartbeatTimeout = 3 * time.Second
 	}})
 	called := map[string]bool{}
 	leader := c.WaitLeader()

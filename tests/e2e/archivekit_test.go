@@ -183,7 +183,7 @@ func archiveStatus(super *client.Client) (*types.ArchiveStatus, error) {
 		return nil, err
 	}
 	for _, p := range s.Peers {
-		if a := p.Archive; a != nil && a.Active && a.ShippedIndex > 0 {
+		if a := p.Archive; a != nil && a.IsShipping && a.ShippedIndex > 0 {
 			return a, nil
 		}
 	}
@@ -207,8 +207,8 @@ func (c *faultCluster) recoveryFiles(t testing.TB) (k recoveryKit) {
 	var files []types.RecoveryFile
 	c.eventually("recovery files", func() error {
 		files, err = c.client("/spike/pilot/role/recover").Recover(ctx, types.RecoverRequest{
-			Recipients: []string{identity.Recipient().String()},
-			OneHolder:  true,
+			Recipients:        []string{identity.Recipient().String()},
+			AllowSingleHolder: true,
 		})
 		return err
 	})
@@ -217,7 +217,7 @@ func (c *faultCluster) recoveryFiles(t testing.TB) (k recoveryKit) {
 		c.must(os.WriteFile(name, []byte(f.Content), 0o600))
 		file, err := recoveryfile.Parse([]byte(f.Content))
 		c.must(err)
-		share, err := file.Open(identity)
+		share, err := file.DecryptShare(identity)
 		c.must(err)
 		k.files = append(k.files, name)
 		k.requests = append(k.requests, types.SubmitShareRequest{

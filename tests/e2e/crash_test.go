@@ -182,8 +182,9 @@ func (c *crashCluster) checkRekeyed() {
 	c.t.Helper()
 	c.eventually("the previous keys are rotated", func() error {
 		keys, err := c.all.Keys(ctx)
-		if err == nil && (keys.Pending != nil || keys.Inherited || keys.Stale > 0) {
-			err = fmt.Errorf("pending %v, inherited %v, %d stale", keys.Pending, keys.Inherited, keys.Stale)
+		if err == nil && (keys.PendingShareSet != nil || keys.HasKeysFromOldRoot || keys.RecordsToReencrypt > 0) {
+			err = fmt.Errorf("pending %v, inherited %v, %d stale",
+				keys.PendingShareSet, keys.HasKeysFromOldRoot, keys.RecordsToReencrypt)
 		}
 		return err
 	})
@@ -195,14 +196,14 @@ func (c *crashCluster) shares() (list []types.SubmitShareRequest) {
 	key, err := age.GenerateX25519Identity()
 	c.must(err)
 	files, err := c.client("/spike/pilot/role/recover").Recover(ctx, types.RecoverRequest{
-		Recipients: []string{key.Recipient().String()},
-		OneHolder:  true,
+		Recipients:        []string{key.Recipient().String()},
+		AllowSingleHolder: true,
 	})
 	c.must(err)
 	for _, f := range files {
 		file, err := recoveryfile.Parse([]byte(f.Content))
 		c.must(err)
-		share, err := file.Open(key)
+		share, err := file.DecryptShare(key)
 		c.must(err)
 		list = append(list, types.SubmitShareRequest{
 			Index:   file.ShareIndex,
@@ -249,10 +250,10 @@ func TestLongCrashesInRekey(t *testing.T) {
 		after, err := c.all.Keys(ctx)
 		c.must(err)
 		done := between.ShareSet.ID != before.ShareSet.ID
-		if after.Pending != nil || after.ShareSet.ID == before.ShareSet.ID ||
+		if after.PendingShareSet != nil || after.ShareSet.ID == before.ShareSet.ID ||
 			done && after.ShareSet.ID != between.ShareSet.ID {
 			t.Errorf("%s: the set was %v, then %v, and is %v; pending %v",
-				step, before.ShareSet, between.ShareSet, after.ShareSet, after.Pending)
+				step, before.ShareSet, between.ShareSet, after.ShareSet, after.PendingShareSet)
 		}
 		if committed := step == failpoint.AfterShareSetCommit ||
 			step == failpoint.AfterSharesActivated; committed != done {

@@ -147,7 +147,7 @@ func TestSlowWrongShare(t *testing.T) {
 	}
 	addresses := c.keeperAddresses()
 	liar, err := keeper.NewClient(keeper.ClientOptions{
-		Name:         keeperName(0),
+		KeeperName:   keeperName(0),
 		URL:          addresses[keeperName(0)],
 		Identity:     c.source("spike/nexus/" + peerName(0)), // only members may place shares
 		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("spike.ist")},
@@ -172,9 +172,9 @@ func TestSlowWrongShare(t *testing.T) {
 	wrong := make([]byte, 32)
 	wrong[31] = 1
 	if err := liar.PlaceShare(ctx, seal.ShareRef{
-		Cluster: slots[0].Cluster,
-		Set:     slots[0].Set,
-		Index:   slots[0].Index,
+		Cluster:    slots[0].Cluster,
+		Set:        slots[0].Set,
+		ShareIndex: slots[0].ShareIndex,
 	}, wrong); err != nil {
 		t.Fatal(err)
 	}

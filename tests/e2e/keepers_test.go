@@ -61,9 +61,9 @@ func TestSlowRollingKeeperRestart(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		looks, least = looks+1, min(least, a.Verified)
-		if a.Verified < a.Threshold {
-			return fmt.Errorf("only %d Keepers are good: %+v", a.Verified, a.Keepers)
+		looks, least = looks+1, min(least, a.VerifiedKeepers)
+		if a.VerifiedKeepers < a.Threshold {
+			return fmt.Errorf("only %d Keepers are good: %+v", a.VerifiedKeepers, a.Keepers)
 		}
 		return nil
 	})

@@ -30,8 +30,8 @@ func (c *cluster) awaitRotation(archived int) {
 				data[e.Status]++
 			}
 		}
-		if keys.Stale > 0 || data["retired"] > 0 || data["archived"] < archived {
-			return fmt.Errorf("%d of %d stale, keys %v", keys.Stale, keys.Records, data)
+		if keys.RecordsToReencrypt > 0 || data["retired"] > 0 || data["archived"] < archived {
+			return fmt.Errorf("%d of %d stale, keys %v", keys.RecordsToReencrypt, keys.Records, data)
 		}
 		return nil
 	})
@@ -143,7 +143,7 @@ func BenchmarkRotation(b *testing.B) {
 		begin := time.Now()
 		meanwhile := requests(func() bool {
 			keys, err := cl.Keys(ctx)
-			return err == nil && keys.Stale == 0
+			return err == nil && keys.RecordsToReencrypt == 0
 		})
 		b.ReportMetric(time.Since(begin).Seconds(), "s-re-encrypting")
 		b.ReportMetric(before.Seconds()*1000, "ms-p99-before")

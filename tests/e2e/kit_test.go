@@ -142,7 +142,7 @@ func keeperName(i int) string { return fmt.Sprintf("keeper-%d", i+1) }
 func (c *cluster) source(path string) *identity.SVIDSource {
 	c.t.Helper()
 	socket := strings.TrimSpace(c.ctl("dev", "identity", "add", path, "--dir", c.dir))
-	s, err := identity.Open(ctx, identity.Options{Socket: socket, Timeout: timeout})
+	s, err := identity.Open(ctx, identity.Options{WorkloadAPISocket: socket, FirstSVIDTimeout: timeout})
 	if err != nil {
 		c.t.Fatal(err)
 	}

@@ -109,8 +109,8 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 			t.Errorf("%s: the state was %q, want %q", step, between, want)
 		}
 		repeated, err = c.all.RestoreArchive(ctx, q, nil)
-		if c.must(err); repeated.RestoredAt != done.RestoredAt || done.RestoredAt == 0 {
-			t.Errorf("%s: restored at %d, and again at %d", step, done.RestoredAt, repeated.RestoredAt)
+		if c.must(err); repeated.RestoredAtIndex != done.RestoredAtIndex || done.RestoredAtIndex == 0 {
+			t.Errorf("%s: restored at %d, and again at %d", step, done.RestoredAtIndex, repeated.RestoredAtIndex)
 		}
 		c.eventually("all peers serve the same state", func() error { return c.CheckConverged(ctx, c.all) })
 		for i, cl := range c.each {
@@ -146,13 +146,13 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 	out, err := run("--at", fmt.Sprint(then))
 	c.must(err)
 	c.must(json.Unmarshal([]byte(out), &plan))
-	if v, err := value(c.all); err != nil || v != "later" || plan.RestoredAt != 0 {
+	if v, err := value(c.all); err != nil || v != "later" || plan.RestoredAtIndex != 0 {
 		t.Errorf("after a plan: %s, %v; %+v", v, err, plan)
 	}
 	out, err = run("--confirm", plan.Code)
 	c.must(err)
 	c.must(json.Unmarshal([]byte(out), &plan))
-	if v, err := value(c.all); err != nil || v != "archived" || plan.RestoredAt == 0 {
+	if v, err := value(c.all); err != nil || v != "archived" || plan.RestoredAtIndex == 0 {
 		t.Errorf("restored by spikectl: %s, %v; %+v", v, err, plan)
 	}
 	c.finish()

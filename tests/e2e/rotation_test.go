@@ -83,7 +83,7 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 	// SPIRE publishes a new authority long before it signs an SVID with it. This one does both at once, so
 	// the clients wait until they know the new authority.
 	asking.Lock()
-	c.must(c.Authority.RotateAuthority())
+	c.must(c.Authority.RotateCA())
 	next, err := c.Authority.IssueSVID(harness.SuperuserPath, time.Hour)
 	c.must(err)
 	for _, s := range sources {
@@ -94,7 +94,7 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 	}
 	asking.Unlock()
 	renewed("each peer has an SVID of the new authority")
-	c.must(c.Authority.RetireAuthorities())
+	c.must(c.Authority.RetirePreviousCAs())
 	renewed("each peer has the new bundle alone")
 	close(done)
 	wg.Wait()

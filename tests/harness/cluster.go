@@ -38,7 +38,7 @@ const TrustDomain = localcluster.TrustDomain
 var (
 	PeerName   = localcluster.PeerName
 	KeeperName = localcluster.KeeperName
-	Poll       = localcluster.Poll
+	Poll       = localcluster.RetryUntilSuccess
 )
 
 // SuperuserPath is the SPIFFE path of an identity with all rights.
@@ -62,7 +62,7 @@ type Options struct {
 	S3Archive bool
 	// Supervise restarts peers that end by themselves.
 	Supervise bool
-	// SVIDLifetime is the lifetime of SVIDs; 0 means devca.DefaultTTL.
+	// SVIDLifetime is the lifetime of SVIDs; 0 means devca.DefaultSVIDTTL.
 	SVIDLifetime time.Duration
 	// Args are additional arguments of every nexus. ArgsByPeer has those of single peers, by name.
 	Args       []string
@@ -320,7 +320,7 @@ func (c *Cluster) bringUp(ctx context.Context) error {
 	}
 	defer done()
 	if err := Poll(ctx, func() error {
-		err := boot.Init(ctx, types.InitRequest{NewCluster: true}) // clusters may share an archive
+		err := boot.Init(ctx, types.InitRequest{AllowArchiveOfOtherCluster: true}) // clusters may share an archive
 		if secret.CodeOf(err) == secret.CodeConflict {
 			return nil
 		}
@@ -422,9 +422,9 @@ func (c *Cluster) Source(ctx context.Context, path string) (*identity.SVIDSource
 		return nil, err
 	}
 	return identity.Open(ctx, identity.Options{
-		Socket:  socket,
-		Timeout: 30 * time.Second,
-		Logger:  slog.New(slog.DiscardHandler),
+		WorkloadAPISocket: socket,
+		FirstSVIDTimeout:  30 * time.Second,
+		Logger:            slog.New(slog.DiscardHandler),
 	})
 }
 

@@ -37,7 +37,7 @@ func (c *Cluster) PowerLoss(random *rand.Rand, peers ...int) error {
 			some = rand.New(rand.NewPCG(random.Uint64(), random.Uint64()))
 		}
 		wait.Go(func() {
-			failed[k] = c.peers[i].KillAndRun(func() error { return c.disks[i].LosePower(some) })
+			failed[k] = c.peers[i].KillThenCall(func() error { return c.disks[i].LosePower(some) })
 		})
 	}
 	wait.Wait()

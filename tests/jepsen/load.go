@@ -128,7 +128,7 @@ func (r *run) runArchiveLagSampler(ctx context.Context) {
 		}
 		first = false
 		for _, p := range s.Peers {
-			if a := p.Archive; a != nil && a.Active {
+			if a := p.Archive; a != nil && a.IsShipping {
 				r.mu.Lock()
 				r.lags = append(r.lags, report.Lag{
 					At:     r.recorder.Now(),

@@ -188,7 +188,7 @@ func TestInteropUpgrade(t *testing.T) {
 		return
 	}
 	u.eventually("the version before stops", func() error {
-		if info := p.Info(); info.State != process.Died {
+		if info := p.Info(); info.State != process.ExitedUnexpectedly {
 			return fmt.Errorf("it is %s", info.State)
 		}
 		return nil

@@ -27,8 +27,8 @@ const (
 	versionDirPrefix = "..version-" // begins the names of versions and of temporary links
 )
 
-// retireDelay is how long the previous version stays, for readers that have just resolved ..data.
-const retireDelay = 100 * time.Millisecond
+// oldVersionGracePeriod is how long the previous version stays, for readers that have just resolved ..data.
+const oldVersionGracePeriod = 100 * time.Millisecond
 
 // Access says which users can read the files.
 type Access struct {
@@ -75,7 +75,7 @@ func Write(dir string, files map[string][]byte, access Access) error {
 	}
 	defer lock.Close()
 	_ = syscall.Flock(int(lock.Fd()), syscall.LOCK_EX) // some network file systems cannot lock a directory
-	if err = errors.Join(publishFiles(root, files, access), removeUnused(root)); err != nil {
+	if err = errors.Join(publishFiles(root, files, access), removeStaleVersionsAndLinks(root)); err != nil {
 		return fmt.Errorf("failed to write the files in %s: %w", dir, err)
 	}
 	return nil
@@ -120,7 +120,7 @@ func publishFiles(root *os.Root, files map[string][]byte, access Access) error {
 		return err
 	}
 	for name := range files {
-		if isFileLink(root, name) {
+		if isManagedSymlink(root, name) {
 			continue
 		}
 		if err := replaceLink(root, name, filepath.Join(dataSymlinkName, name)); err != nil {
@@ -128,7 +128,7 @@ func publishFiles(root *os.Root, files map[string][]byte, access Access) error {
 		}
 	}
 	if noPrevious == nil {
-		time.Sleep(retireDelay)
+		time.Sleep(oldVersionGracePeriod)
 	}
 	return durable.SyncDir(root.Name())
 }
@@ -150,14 +150,14 @@ func replaceLink(root *os.Root, name, target string) error {
 	return root.Rename(temporary, name)
 }
 
-// isFileLink reports whether name is a link that this package has made for a file.
-func isFileLink(root *os.Root, name string) bool {
+// isManagedSymlink reports whether name is a link that this package has made for a file.
+func isManagedSymlink(root *os.Root, name string) bool {
 	target, _ := root.Readlink(name)
 	return target == filepath.Join(dataSymlinkName, name)
 }
 
-// removeUnused removes all versions but the current one, and the links of files that it does not have.
-func removeUnused(root *os.Root) error {
+// removeStaleVersionsAndLinks removes all versions but the current one, and the links of files that it does not have.
+func removeStaleVersionsAndLinks(root *os.Root) error {
 	current, err := root.Readlink(dataSymlinkName)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -167,7 +167,7 @@ func removeUnused(root *os.Root) error {
 		name := entry.Name()
 		_, missing := root.Stat(name)
 		if strings.HasPrefix(name, versionDirPrefix) && name != current ||
-			errors.Is(missing, fs.ErrNotExist) && isFileLink(root, name) {
+			errors.Is(missing, fs.ErrNotExist) && isManagedSymlink(root, name) {
 			err = errors.Join(err, root.RemoveAll(name))
 		}
 	}

@@ -59,7 +59,7 @@ func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err erro
 	defer done()
 	s.options.Logf("waiting until the peers have formed a cluster …")
 	var all []types.Health
-	err = localcluster.Poll(ctx, func() error {
+	err = localcluster.RetryUntilSuccess(ctx, func() error {
 		all, err = fetchPeerHealth(ctx, cl)
 		for _, h := range all {
 			switch {
@@ -81,7 +81,7 @@ func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err erro
 		// not be opened again.
 		whole, cancel := context.WithTimeout(context.WithoutCancel(ctx), bootstrapTimeout)
 		defer cancel()
-		if err := s.initialize(whole); err != nil {
+		if err := s.initializeCluster(whole); err != nil {
 			return status, err
 		}
 		if err := s.saveRecoveryShares(whole, cl); err != nil {
@@ -130,7 +130,7 @@ const bootstrapTimeout = 30 * time.Second
 // AwaitServing waits until all peers are unsealed and follow one leader, and all Keepers have their
 // shares.
 func (s *Supervisor) AwaitServing(ctx context.Context, cl *client.Client) (status types.Status, err error) {
-	err = localcluster.Poll(ctx, func() error {
+	err = localcluster.RetryUntilSuccess(ctx, func() error {
 		if status, err = cl.Status(ctx); err != nil {
 			return err
 		}
@@ -155,7 +155,7 @@ func (s *Supervisor) AwaitServing(ctx context.Context, cl *client.Client) (statu
 	return status, err
 }
 
-func (s *Supervisor) initialize(ctx context.Context) error {
+func (s *Supervisor) initializeCluster(ctx context.Context) error {
 	cl, done, err := s.Client(ctx, "/spike/bootstrap")
 	if err != nil {
 		return err
@@ -186,7 +186,10 @@ func (s *Supervisor) saveRecoveryShares(ctx context.Context, operator *client.Cl
 	if err != nil {
 		return err
 	}
-	files, err := cl.Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+	files, err := cl.Recover(ctx, types.RecoverRequest{
+		Recipients:        []string{key.Recipient().String()},
+		AllowSingleHolder: true,
+	})
 	if err != nil {
 		return err
 	}
@@ -197,7 +200,7 @@ func (s *Supervisor) saveRecoveryShares(ctx context.Context, operator *client.Cl
 	}
 	for _, p := range status.Peers {
 		if p.ShareSet != "" {
-			return cl.RecoveryWritten(ctx, p.ShareSet)
+			return cl.ConfirmRecoverySharesWritten(ctx, p.ShareSet)
 		}
 	}
 	return nil
@@ -209,7 +212,7 @@ func (s *Supervisor) saveRecoveryShare(f types.RecoveryFile, key age.Identity) e
 	if err != nil {
 		return err
 	}
-	shard, err := file.Open(key)
+	shard, err := file.DecryptShare(key)
 	if err != nil {
 		return err
 	}
@@ -256,7 +259,7 @@ func (s *Supervisor) unsealWithShares(ctx context.Context, operator *client.Clie
 		return err
 	}
 	defer done()
-	return localcluster.Poll(ctx, func() error {
+	return localcluster.RetryUntilSuccess(ctx, func() error {
 		for _, one := range shares {
 			var answer struct {
 				Restored bool `json:"restored"`

@@ -94,14 +94,14 @@ func (h *clusterDir) resolveLayout(o Options) error {
 		case exists:
 			return fmt.Errorf("the cluster in %s has %d %s; that cannot be changed: use another --dir",
 				o.Dir, *n.have, n.flag)
-		case n.want < 1 || n.want > maxProcesses:
-			return fmt.Errorf("--%s must be between 1 and %d", n.flag, maxProcesses)
+		case n.want < 1 || n.want > maxProcessesPerKind:
+			return fmt.Errorf("--%s must be between 1 and %d", n.flag, maxProcessesPerKind)
 		default:
 			*n.have = n.want
 		}
 	}
 	h.layout.WithGateway = o.WithGateway
-	if o.BasePort != KeepPorts {
+	if o.BasePort != KeepRecordedPorts {
 		h.layout.BasePort = o.BasePort
 	}
 	if err := h.choosePorts(); err != nil {
@@ -111,7 +111,7 @@ func (h *clusterDir) resolveLayout(o Options) error {
 		return err
 	}
 	kept := h.layout
-	if exists && o.TemporaryPorts {
+	if exists && o.IsBasePortTemporary {
 		kept.BasePort = old.BasePort
 	}
 	return kept.save(h.dir)
@@ -134,8 +134,8 @@ func (h *clusterDir) checkEmpty() error {
 
 func (h *clusterDir) choosePorts() error {
 	s := &h.layout
-	if s.BasePort != FreePorts {
-		if s.BasePort < 1024 || s.BasePort+portStep*maxProcesses > 65535 {
+	if s.BasePort != PickFreePorts {
+		if s.BasePort < 1024 || s.BasePort+portsPerProcessIndex*maxProcessesPerKind > 65535 {
 			return errors.New("--base-port must be between 1024 and 65400, or 0 to find free ports")
 		}
 		_ = h.reservePortRange() // the user chose this range, and the cluster works without a claim
@@ -145,7 +145,7 @@ func (h *clusterDir) choosePorts() error {
 	// taken while its process is down.
 	var err error
 	for range 50 {
-		s.BasePort = 20000 + portStep*rand.IntN(1100)
+		s.BasePort = 20000 + portsPerProcessIndex*rand.IntN(1100)
 		if err = h.reservePortRange(); err == nil {
 			if err = s.checkPorts(); err == nil {
 				return nil

@@ -34,11 +34,11 @@ type controlRequest struct {
 }
 
 type controlResponse struct {
-	Error         string         `json:"error,omitempty"`
-	SupervisorPID int            `json:"supervisor"`
-	Layout        Layout         `json:"shape"`
-	Processes     []process.Info `json:"processes,omitempty"`
-	Socket        string         `json:"socket,omitempty"`
+	Error          string         `json:"error,omitempty"`
+	SupervisorPID  int            `json:"supervisor"`
+	Layout         Layout         `json:"shape"`
+	Processes      []process.Info `json:"processes,omitempty"`
+	IdentitySocket string         `json:"socket,omitempty"`
 }
 
 func (s *Supervisor) serveControl() (err error) {
@@ -70,7 +70,7 @@ func (s *Supervisor) serveControlConn(conn net.Conn) {
 	answer := controlResponse{SupervisorPID: os.Getpid()}
 	err := json.NewDecoder(io.LimitReader(conn, maxControlMessageSize)).Decode(&r)
 	if err == nil {
-		answer.Socket, err = s.handleControlRequest(r)
+		answer.IdentitySocket, err = s.handleControlRequest(r)
 	}
 	if err != nil {
 		answer.Error = err.Error()
@@ -87,11 +87,11 @@ func (s *Supervisor) handleControlRequest(r controlRequest) (socket string, err 
 	case "identity":
 		return s.ServeIdentity(r.Name)
 	case "start":
-		err = s.Start(r.Name)
+		err = s.StartProcess(r.Name)
 	case "stop":
-		err = s.Stop(r.Name)
+		err = s.StopProcess(r.Name)
 	case "kill":
-		err = s.Kill(r.Name)
+		err = s.KillProcess(r.Name)
 	case "down":
 		s.stopOnce.Do(func() { close(s.stopRequested) })
 	default:
@@ -173,13 +173,13 @@ func (r *ControlClient) ControlProcess(op, name string) (process.Info, error) {
 // IdentitySocket returns the address of the socket for the identity at path, and the cluster's layout.
 func (r *ControlClient) IdentitySocket(path string) (string, Layout, error) {
 	a, err := r.call("socket", path)
-	return a.Socket, a.Layout, err
+	return a.IdentitySocket, a.Layout, err
 }
 
-// AddIdentity is like Socket, for an identity that is served again after each start.
+// AddIdentity is like IdentitySocket, for an identity that is served again after each start.
 func (r *ControlClient) AddIdentity(spiffePath string) (string, error) {
 	a, err := r.call("identity", spiffePath)
-	return a.Socket, err
+	return a.IdentitySocket, err
 }
 
 // Status returns the status of the cluster itself.
@@ -211,7 +211,7 @@ func (r *ControlClient) AwaitPeer(ctx context.Context, name string) error {
 		return err
 	}
 	defer done()
-	return localcluster.Poll(ctx, func() error {
+	return localcluster.RetryUntilSuccess(ctx, func() error {
 		h, err := cl.Health(ctx, 0)
 		if err == nil && (h.Sealed || !h.LeaderKnown) {
 			err = errors.New("the peer is not ready yet to serve requests")

@@ -35,14 +35,14 @@ import (
 const (
 	// DefaultBasePort gives nexus-1 SPIKE's usual port.
 	DefaultBasePort = 8553
-	// FreePorts is the base port that selects free ports.
-	FreePorts = 0
-	// KeepPorts is the base port that keeps the cluster's ports. A new cluster gets the default.
-	KeepPorts = -1
+	// PickFreePorts is the base port that selects free ports.
+	PickFreePorts = 0
+	// KeepRecordedPorts is the base port that keeps the cluster's ports. A new cluster gets the default.
+	KeepRecordedPorts = -1
 	// DefaultDir is the default directory of a cluster.
 	DefaultDir = ".spike-dev"
 
-	maxProcesses = 9 // of each kind; there are enough ports for ten, but not enough room on the screen
+	maxProcessesPerKind = 9 // of each kind; there are enough ports for ten, but not enough room on the screen
 )
 
 // DevelopmentWarning is the text that programs print when they start a development cluster, together with
@@ -60,8 +60,8 @@ type Layout struct {
 	// SocketDir is the directory of all sockets. It is outside the cluster's directory if that has a
 	// path too long for sockets.
 	SocketDir string `json:"sockets"`
-	// Identities are the SPIFFE paths that the user added. They are served again after each start.
-	Identities []string `json:"identities,omitempty"`
+	// AddedSPIFFEPaths are the SPIFFE paths that the user added. They are served again after each start.
+	AddedSPIFFEPaths []string `json:"identities,omitempty"`
 	// WithGateway is set if the latest start included the S3 gateway and its stores.
 	WithGateway bool `json:"objects,omitempty"`
 }
@@ -77,11 +77,11 @@ const (
 	s3PortOffset           // of the gateway, with i = 1
 	gatewayAdminPortOffset // likewise
 	reservationPortOffset  // held by the supervisor: see reservePortRange
-	portStep               = 10
+	portsPerProcessIndex   = 10
 )
 
 func (s Layout) address(i, portOffset int) string {
-	return net.JoinHostPort("127.0.0.1", strconv.Itoa(s.BasePort+portStep*(i-1)+portOffset))
+	return net.JoinHostPort("127.0.0.1", strconv.Itoa(s.BasePort+portsPerProcessIndex*(i-1)+portOffset))
 }
 
 // APIURL returns the address of peer i's API. Peers are numbered from 1.
@@ -95,8 +95,8 @@ func (s Layout) APIURLs() (list []string) {
 	return list
 }
 
-// ports returns every address with its purpose.
-func (s Layout) ports() (list [][2]string) {
+// addressesWithPurpose returns every address with its purpose.
+func (s Layout) addressesWithPurpose() (list [][2]string) {
 	for i := 1; i <= s.Peers; i++ {
 		list = append(list, [2]string{s.address(i, apiPortOffset), fmt.Sprintf("the API of nexus-%d", i)},
 			[2]string{s.address(i, peerPortOffset), fmt.Sprintf("the peer link of nexus-%d", i)},
@@ -130,7 +130,7 @@ func (e *PortInUseError) Error() string {
 
 // checkPorts returns an error if a port is not free. It opens each port for a moment.
 func (s Layout) checkPorts() error {
-	for _, p := range s.ports() {
+	for _, p := range s.addressesWithPurpose() {
 		l, err := net.Listen("tcp", p[0])
 		if errors.Is(err, syscall.EADDRINUSE) {
 			return &PortInUseError{Address: p[0], Purpose: p[1], BasePort: s.BasePort}

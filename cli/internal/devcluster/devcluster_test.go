@@ -74,7 +74,7 @@ func options(t *testing.T, w *logRecorder) Options {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	return Options{Dir: filepath.Join(dir, "c"), BasePort: FreePorts, BinDir: programs, Logf: w.logf}
+	return Options{Dir: filepath.Join(dir, "c"), BasePort: PickFreePorts, BinDir: programs, Logf: w.logf}
 }
 
 // writeFakePrograms creates programs that are shell scripts.
@@ -153,7 +153,7 @@ func TestClusterLifecycle(t *testing.T) {
 	if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
-	if err := localcluster.Poll(testContext(t), func() error {
+	if err := localcluster.RetryUntilSuccess(testContext(t), func() error {
 		if !w.contains("nexus-1 ended (signal: killed)") {
 			return errors.New("nothing was said")
 		}
@@ -169,7 +169,7 @@ func TestClusterLifecycle(t *testing.T) {
 	if _, err := Dial(o.Dir); !errors.Is(err, ErrNotRunning) {
 		t.Errorf("after the end: %v", err)
 	}
-	o.BasePort = KeepPorts
+	o.BasePort = KeepRecordedPorts
 	s = open(t, o)
 	if _, err := s.BringUp(testContext(t)); err != nil {
 		t.Fatal(err)
@@ -309,7 +309,7 @@ func TestClusterDir(t *testing.T) {
 	}
 	h.close()
 
-	o.BasePort = KeepPorts
+	o.BasePort = KeepRecordedPorts
 	for _, change := range []func(*Options){
 		func(o *Options) { o.PeerCount = 3 }, func(o *Options) { o.KeeperCount = 1 },
 		func(o *Options) { o.BasePort = 80 },
@@ -321,13 +321,13 @@ func TestClusterDir(t *testing.T) {
 		}
 	}
 	o.PeerCount = 0
-	o.BasePort, o.TemporaryPorts = FreePorts, true
+	o.BasePort, o.IsBasePortTemporary = PickFreePorts, true
 	passing, err := openClusterDir(o)
 	if err != nil {
 		t.Fatal(err)
 	}
 	passing.close()
-	o.BasePort, o.TemporaryPorts = KeepPorts, false
+	o.BasePort, o.IsBasePortTemporary = KeepRecordedPorts, false
 	again, err := openClusterDir(o)
 	if err != nil {
 		t.Fatal(err)
@@ -348,7 +348,7 @@ func TestFreePortsAreGivenOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer h.close()
-		for _, p := range h.layout.ports() {
+		for _, p := range h.layout.addressesWithPurpose() {
 			if given[p[0]] {
 				t.Fatalf("%s was given twice", p[0])
 			}
@@ -392,7 +392,7 @@ func TestSocketsMoveWhenDirPathIsTooLong(t *testing.T) {
 	if info, err := os.Stat(h.layout.SocketDir); err != nil || info.Mode().Perm() != 0o700 {
 		t.Error(info, err)
 	}
-	o.BasePort = KeepPorts
+	o.BasePort = KeepRecordedPorts
 	again, err := openClusterDir(o)
 	if err != nil {
 		t.Fatal(err)
@@ -411,7 +411,7 @@ func TestDefaultPortsAreThoseOfSPIKE(t *testing.T) {
 		t.Error(got)
 	}
 	seen := map[string]bool{}
-	for _, p := range s.ports() {
+	for _, p := range s.addressesWithPurpose() {
 		if seen[p[0]] {
 			t.Errorf("%s is used twice", p[0])
 		}

@@ -21,12 +21,12 @@ import (
 
 // The files of a cluster with objects, relative to its directory.
 const (
-	objectsDir             = "objects"
-	caCertFile             = objectsDir + "/authority.pem"
-	certificateFile        = objectsDir + "/cert.pem" // shared by the stores and the gateway's S3 port
-	tlsKeyFile             = objectsDir + "/key.pem"
-	awsConfigFile          = objectsDir + "/aws-config"
-	secretsCreatedFlagFile = objectsDir + "/registered" // present once the gateway's secrets were created
+	gatewayFilesDir          = "objects"
+	caCertFile               = gatewayFilesDir + "/authority.pem"
+	certificateFile          = gatewayFilesDir + "/cert.pem" // shared by the stores and the gateway's S3 port
+	tlsKeyFile               = gatewayFilesDir + "/key.pem"
+	awsConfigFile            = gatewayFilesDir + "/aws-config"
+	secretsCreatedMarkerFile = gatewayFilesDir + "/registered" // present once the gateway's secrets were created
 )
 
 // AWSProfile is the name of the AWS profile in AWSConfigFile.
@@ -40,7 +40,7 @@ func (r *ControlClient) CACertFile() string { return filepath.Join(r.dir, caCert
 
 // prepareGatewayFiles writes the AWS profile, and creates the directories and certificates if needed.
 func (h *clusterDir) prepareGatewayFiles(spikectl string) error {
-	dirs := []string{h.path(objectsDir), h.path(gatewayName)}
+	dirs := []string{h.path(gatewayFilesDir), h.path(gatewayName)}
 	for _, store := range devBackends {
 		dirs = append(dirs, h.path("stores", store.name))
 	}
@@ -64,7 +64,7 @@ func (h *clusterDir) prepareGatewayFiles(spikectl string) error {
 
 // ensureBackendSecretKey returns the secret key of a store, and creates it at the first call.
 func (h *clusterDir) ensureBackendSecretKey(store string) (string, error) {
-	name := h.path(objectsDir, store+".key")
+	name := h.path(gatewayFilesDir, store+".key")
 	key, err := os.ReadFile(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		key = []byte(rand.Text())

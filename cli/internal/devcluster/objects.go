@@ -54,8 +54,8 @@ func findProgram(dir, name string) (string, error) {
 		"build it with 'make gateway'", name, dir)
 }
 
-// planGateway prepares the files and the processes of the stores and the gateway.
-func (s *Supervisor) planGateway() error {
+// prepareGateway prepares the files and the processes of the stores and the gateway.
+func (s *Supervisor) prepareGateway() error {
 	gatewayProgram, err := findProgram(s.options.BinDir, "spike-gateway")
 	if err != nil {
 		return err
@@ -80,7 +80,7 @@ func (s *Supervisor) planGateway() error {
 		child.Env = append(child.Env, "ROOT_ACCESS_KEY_ID="+backendAccessKeyID, "ROOT_SECRET_ACCESS_KEY="+password)
 		s.backendProcesses = append(s.backendProcesses, child)
 	}
-	socket, err := s.localCluster.Authority.AddIdentity(identity.GatewayPath)
+	socket, err := s.localCluster.Authority.AddIdentity(identity.GatewaySPIFFEPath)
 	if err != nil {
 		return err
 	}
@@ -114,7 +114,7 @@ func (s *Supervisor) bringUpGateway(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := s.Start(gatewayName); err != nil {
+	if err := s.StartProcess(gatewayName); err != nil {
 		return err
 	}
 	return awaitGateway(ctx, socket, s.Layout(), s.gatewayProcesses[0].Info())
@@ -130,7 +130,7 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 	defer done()
 	_, err = cl.PutPolicy(ctx, types.Policy{
 		Name:        "dev-gateway",
-		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: spiffeIDPrefix + identity.GatewayPath},
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: spiffeIDPrefix + identity.GatewaySPIFFEPath},
 		Path:        secret.Pattern{Kind: secret.Prefix, Text: "objects/"},
 		Permissions: []string{"read", "list", "write"},
 	}) // write includes deleting
@@ -163,7 +163,7 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 			return err
 		}
 	}
-	if _, err := os.Stat(s.dir.path(secretsCreatedFlagFile)); err == nil {
+	if _, err := os.Stat(s.dir.path(secretsCreatedMarkerFile)); err == nil {
 		return nil
 	}
 	for path, fields := range secrets {
@@ -172,7 +172,7 @@ func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 			return err
 		}
 	}
-	return durable.Replace(s.dir.path(secretsCreatedFlagFile), nil)
+	return durable.Replace(s.dir.path(secretsCreatedMarkerFile), nil)
 }
 
 // updateBackendSecret writes the current endpoint and authority into the secret of a store. It keeps the
@@ -195,10 +195,10 @@ func updateBackendSecret(ctx context.Context, cl *client.Client, path string, wa
 
 // awaitPort waits until a process accepts connections.
 func awaitPort(ctx context.Context, p process.Info) error {
-	return localcluster.Poll(ctx, func() error {
+	return localcluster.RetryUntilSuccess(ctx, func() error {
 		conn, err := new(net.Dialer).DialContext(ctx, "tcp", strings.TrimPrefix(p.Address, "https://"))
 		if err != nil {
-			return fmt.Errorf("%s is not listening; its log is %s", p.Name, p.Log)
+			return fmt.Errorf("%s is not listening; its log is %s", p.Name, p.LogFile)
 		}
 		return conn.Close()
 	})
@@ -210,9 +210,9 @@ func awaitGateway(ctx context.Context, socket string, layout Layout, p process.I
 		return err
 	}
 	source, err := identity.Open(ctx, identity.Options{
-		Socket:  socket,
-		Timeout: 30 * time.Second,
-		Logger:  slog.New(slog.DiscardHandler),
+		WorkloadAPISocket: socket,
+		FirstSVIDTimeout:  30 * time.Second,
+		Logger:            slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		return err
@@ -221,15 +221,16 @@ func awaitGateway(ctx context.Context, socket string, layout Layout, p process.I
 	cl := objects.NewClient([]string{layout.GatewayAdminURL()},
 		source.ClientTLSConfig(identity.AuthorizeGateway(localcluster.TrustDomain)))
 	defer cl.Close()
-	return localcluster.Poll(ctx, func() error {
+	return localcluster.RetryUntilSuccess(ctx, func() error {
 		status, err := cl.Status(ctx)
 		if err != nil {
-			return fmt.Errorf("failed to get the gateway's status: %w; its log is %s", secret.InternalCause(err), p.Log)
+			return fmt.Errorf("failed to get the gateway's status: %w; its log is %s",
+				secret.InternalCause(err), p.LogFile)
 		}
 		for _, store := range status.Backends {
 			if store.State == "probing" {
 				return fmt.Errorf("the gateway is still probing the S3 backend store %s; its log is %s",
-					store.Name, p.Log)
+					store.Name, p.LogFile)
 			}
 		}
 		return nil

@@ -7,9 +7,9 @@ import (
 	"github.com/spike-ha/spike-ha/internal/localcluster"
 )
 
-// planProcesses starts the authority, with the identities that the user added, and prepares the
+// prepareProcesses starts the authority, with the identities that the user added, and prepares the
 // processes.
-func (s *Supervisor) planProcesses(ctx context.Context) (err error) {
+func (s *Supervisor) prepareProcesses(ctx context.Context) (err error) {
 	shape := s.layout
 	s.localCluster, err = localcluster.Open(ctx, localcluster.Options{
 		Dir:       s.dir.dir,
@@ -20,7 +20,7 @@ func (s *Supervisor) planProcesses(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	for _, path := range shape.Identities {
+	for _, path := range shape.AddedSPIFFEPaths {
 		if _, err := s.localCluster.Authority.AddIdentity(path); err != nil {
 			return err
 		}
@@ -49,12 +49,12 @@ func (s *Supervisor) planProcesses(ctx context.Context) (err error) {
 		return err
 	}
 	if shape.WithGateway {
-		if err := s.planGateway(); err != nil {
+		if err := s.prepareGateway(); err != nil {
 			return err
 		}
 	}
 	for _, c := range s.childProcesses() {
-		c.OnChange, c.OnUnexpectedExit = s.saveProcessList, s.reportUnexpectedExit
+		c.OnStateChange, c.OnUnexpectedExit = s.saveProcessList, s.reportUnexpectedExit
 	}
 	return nil
 }

@@ -21,10 +21,10 @@ import (
 type Options struct {
 	Dir                    string
 	PeerCount, KeeperCount int // 0: as in the directory, or 3 in a new one
-	// BasePort is the first port, or FreePorts or KeepPorts.
+	// BasePort is the first port, or PickFreePorts or KeepRecordedPorts.
 	BasePort int
-	// TemporaryPorts means that BasePort is for this run only. An existing directory keeps its recorded ports.
-	TemporaryPorts bool
+	// IsBasePortTemporary means that BasePort is for this run only. An existing directory keeps its recorded ports.
+	IsBasePortTemporary bool
 	// WithGateway adds the S3 gateway and its stores to this run.
 	WithGateway bool
 	// BinDir is the directory of the programs nexus and keeper.
@@ -73,7 +73,7 @@ func Open(ctx context.Context, o Options) (_ *Supervisor, err error) {
 			s.Close(nil)
 		}
 	}()
-	if err := s.planProcesses(ctx); err != nil {
+	if err := s.prepareProcesses(ctx); err != nil {
 		return nil, err
 	}
 	if err := s.serveControl(); err != nil {
@@ -101,8 +101,8 @@ func (s *Supervisor) findProcess(name string) (*process.Child, error) {
 	return nil, fmt.Errorf("unknown process %q: choose from %s", name, strings.Join(names, ", "))
 }
 
-// Start starts a process. Start, Stop and Kill return when the process runs or has ended.
-func (s *Supervisor) Start(name string) error {
+// StartProcess starts a process. Start, Stop and KillProcess return when the process runs or has ended.
+func (s *Supervisor) StartProcess(name string) error {
 	c, err := s.findProcess(name)
 	if err != nil {
 		return err
@@ -116,7 +116,7 @@ func (s *Supervisor) Start(name string) error {
 	return c.Start()
 }
 
-func (s *Supervisor) Stop(name string) error {
+func (s *Supervisor) StopProcess(name string) error {
 	c, err := s.findProcess(name)
 	if err != nil {
 		return err
@@ -124,7 +124,7 @@ func (s *Supervisor) Stop(name string) error {
 	return c.Stop(nil)
 }
 
-func (s *Supervisor) Kill(name string) error {
+func (s *Supervisor) KillProcess(name string) error {
 	c, err := s.findProcess(name)
 	if err != nil {
 		return err
@@ -156,10 +156,10 @@ func (s *Supervisor) ServeIdentity(spiffePath string) (socket string, err error)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if slices.Contains(s.layout.Identities, spiffePath) {
+	if slices.Contains(s.layout.AddedSPIFFEPaths, spiffePath) {
 		return socket, nil
 	}
-	s.layout.Identities = append(s.layout.Identities, spiffePath)
+	s.layout.AddedSPIFFEPaths = append(s.layout.AddedSPIFFEPaths, spiffePath)
 	return socket, s.layout.save(s.dir.dir)
 }
 

@@ -39,9 +39,9 @@ var (
 	harmlessVariableRegexp = regexp.MustCompile(`^NODE_ENV$|_(?:TOKEN|PASSWORD|SECRET|KEY|USER|USERNAME)$`)
 )
 
-// ControlsProcess reports whether a variable is known to control how a process runs. It ignores case, because many
-// programs do.
-func ControlsProcess(name string) bool {
+// IsProcessControlVariable reports whether a variable is known to control how a process runs. It ignores case, because
+// many programs do.
+func IsProcessControlVariable(name string) bool {
 	name = strings.ToUpper(name)
 	return processControlRegexp.MatchString(name) && !harmlessVariableRegexp.MatchString(name)
 }

@@ -20,7 +20,8 @@ type VariableMapping struct {
 	References []SecretReference
 	Imports    []Import
 
-	imported map[SecretReference]bool // the keys that the imports had at the first successful Resolve; nil before
+	// the keys that the imports had at the first successful Resolve; nil before
+	initiallyImportedKeys map[SecretReference]bool
 }
 
 // Resolve reads the secrets, and returns the variables by their names. The first successful call fixes the names.
@@ -58,10 +59,10 @@ func (m *VariableMapping) Resolve(
 		}
 		variables[r.VariableName] = string(value.Bytes())
 	}
-	if m.imported == nil {
-		m.imported = map[SecretReference]bool{}
+	if m.initiallyImportedKeys == nil {
+		m.initiallyImportedKeys = map[SecretReference]bool{}
 		for _, r := range imported {
-			m.imported[r] = true
+			m.initiallyImportedKeys[r] = true
 		}
 	}
 	return variables, ignored, nil
@@ -77,10 +78,10 @@ func (m *VariableMapping) expandImports(
 			return nil, nil, fmt.Errorf("%s: %w", i.Path, err)
 		}
 		for _, key := range slices.Sorted(maps.Keys(values)) {
-			r := SecretReference{VariableName: variableName(i.Prefix + key), Path: i.Path, Key: key}
+			r := SecretReference{VariableName: variableName(i.VariablePrefix + key), Path: i.Path, Key: key}
 			switch objection := whyVariableIsForbidden(r.VariableName); {
 			case objection != "" && m.isReferenced(r): // the caller has chosen its name
-			case m.imported != nil && !m.imported[r]:
+			case m.initiallyImportedKeys != nil && !m.initiallyImportedKeys[r]:
 				ignored = append(ignored, r)
 			case objection != "":
 				return nil, nil, fmt.Errorf("%s: the key %q would set %s, which %s; use --secret PREFIX=PATH, or "+
@@ -99,7 +100,7 @@ func (m *VariableMapping) isReferenced(r SecretReference) bool {
 
 // whyVariableIsForbidden returns why a stored key may not choose this name, or "".
 func whyVariableIsForbidden(name string) string {
-	if ControlsProcess(name) {
+	if IsProcessControlVariable(name) {
 		return "controls how programs run"
 	}
 	if _, inherited := os.LookupEnv(name); inherited {

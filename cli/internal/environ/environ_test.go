@@ -21,7 +21,7 @@ func holding(keys ...string) func(string) (secret.Values, error) {
 }
 
 func importing(prefix string) *environ.VariableMapping {
-	return &environ.VariableMapping{Imports: []environ.Import{{Prefix: prefix, Path: "p"}}}
+	return &environ.VariableMapping{Imports: []environ.Import{{VariablePrefix: prefix, Path: "p"}}}
 }
 
 func TestStoredKeysCannotControlAProcess(t *testing.T) {

@@ -14,14 +14,14 @@ import (
 type SecretReference struct{ VariableName, Path, Key string }
 
 const (
-	quotedPattern    = `"(?:[^"\\]|\\["\\])*"`
-	pathOrKeyPattern = `(` + quotedPattern + `|[^"#][^#]*)`
+	quotedStringPattern = `"(?:[^"\\]|\\["\\])*"`
+	pathOrKeyPattern    = `(` + quotedStringPattern + `|[^"#][^#]*)`
 )
 
 var (
-	nameRegexp       = regexp.MustCompile(`^[^\s=]+$`)
-	pathAndKeyRegexp = regexp.MustCompile(`^` + pathOrKeyPattern + `#` + pathOrKeyPattern + `$`)
-	prefixRegexp     = regexp.MustCompile(`^[\w.-]*$`)
+	variableNameRegexp   = regexp.MustCompile(`^[^\s=]+$`)
+	pathAndKeyRegexp     = regexp.MustCompile(`^` + pathOrKeyPattern + `#` + pathOrKeyPattern + `$`)
+	variablePrefixRegexp = regexp.MustCompile(`^[\w.-]*$`)
 	// quotedLineRegexp matches a line with quotes around the whole of PATH#KEY, as .env files often have.
 	quotedLineRegexp = regexp.MustCompile(`^([^=]*=)(?:"([^"\\]*)"|'([^']*)')$`)
 )
@@ -31,7 +31,7 @@ var (
 func ParseReference(text string) (SecretReference, error) {
 	name, target, _ := strings.Cut(text, "=")
 	parts := pathAndKeyRegexp.FindStringSubmatch(target)
-	if parts == nil || !nameRegexp.MatchString(name) || !secret.IsPrintable(text) {
+	if parts == nil || !variableNameRegexp.MatchString(name) || !secret.IsPrintable(text) {
 		return SecretReference{}, errors.New(
 			`expected NAME=PATH#KEY; put a path or key that contains "#" in double quotes: NAME="a#b"#key`)
 	}
@@ -69,14 +69,14 @@ func ParseFile(content string) ([]SecretReference, error) {
 	return references, nil
 }
 
-// Import stands for all keys of a secret. Each name begins with Prefix.
-type Import struct{ Prefix, Path string }
+// Import stands for all keys of a secret. Each name begins with VariablePrefix.
+type Import struct{ VariablePrefix, Path string }
 
 // ParseImport parses PATH or PREFIX=PATH. A prefix has only letters, digits, "_", "." and "-", and may be empty. So
 // "a/b=c" is a path, and the path "b=c" is written "=b=c".
 func ParseImport(text string) (Import, error) {
 	prefix, path, ok := strings.Cut(text, "=")
-	if !ok || !prefixRegexp.MatchString(prefix) {
+	if !ok || !variablePrefixRegexp.MatchString(prefix) {
 		prefix, path = "", text
 	}
 	_, err := secret.ParsePath(path)

@@ -16,29 +16,29 @@ import (
 // retryInterval is the time between attempts of an update or a watch that fails.
 const retryInterval = 5 * time.Second
 
-// Reader returns the current values of a secret. During one update, it returns one version of each secret.
-type Reader = func(path string) (secret.Values, error)
+// SecretReader returns the current values of a secret. During one update, it returns one version of each secret.
+type SecretReader = func(path string) (secret.Values, error)
 
 // Follower runs updates. It is not safe for concurrent use.
 type Follower struct {
 	Client *client.Client
-	// Timeout limits all reads of one update together.
-	Timeout time.Duration
+	// UpdateTimeout limits all reads of one update together.
+	UpdateTimeout time.Duration
 
-	paths map[string]bool // the secrets that the last update has asked for
+	lastReadPaths map[string]bool // the secrets that the last update has asked for
 }
 
 // UpdateOnce runs update once, and returns its error.
-func (f *Follower) UpdateOnce(ctx context.Context, update func(Reader) error) error {
-	ctx, cancel := context.WithTimeout(ctx, f.Timeout)
+func (f *Follower) UpdateOnce(ctx context.Context, update func(SecretReader) error) error {
+	ctx, cancel := context.WithTimeout(ctx, f.UpdateTimeout)
 	defer cancel()
-	f.paths = map[string]bool{}
+	f.lastReadPaths = map[string]bool{}
 	known := map[string]secret.Values{}
 	return update(func(path string) (secret.Values, error) {
 		if values, ok := known[path]; ok {
 			return values, nil
 		}
-		f.paths[path] = true
+		f.lastReadPaths[path] = true
 		values, _, err := f.Client.GetValues(ctx, path, 0)
 		if err == nil {
 			known[path] = values
@@ -50,7 +50,7 @@ func (f *Follower) UpdateOnce(ctx context.Context, update func(Reader) error) er
 // Run runs update after each change, until ctx ends. The caller must have called UpdateOnce. Run also updates when
 // nothing may have changed, and retries an update that fails. It reports each new error, and nil for the success after
 // one.
-func (f *Follower) Run(ctx context.Context, update func(Reader) error, report func(error)) {
+func (f *Follower) Run(ctx context.Context, update func(SecretReader) error, report func(error)) {
 	changed := make(chan struct{}, 1)
 	watches := map[string]context.CancelFunc{}
 	var retry <-chan time.Time
@@ -81,12 +81,12 @@ func (f *Follower) Run(ctx context.Context, update func(Reader) error, report fu
 // adjustWatches makes watches those of the secrets that the last update has asked for.
 func (f *Follower) adjustWatches(ctx context.Context, watches map[string]context.CancelFunc, changed chan<- struct{}) {
 	for path, cancel := range watches {
-		if !f.paths[path] {
+		if !f.lastReadPaths[path] {
 			cancel()
 			delete(watches, path)
 		}
 	}
-	for path := range f.paths {
+	for path := range f.lastReadPaths {
 		if watches[path] == nil {
 			ctx, cancel := context.WithCancel(ctx)
 			watches[path] = cancel

@@ -56,7 +56,7 @@ func readNode(decoder *json.Decoder) (*yaml.Node, error) {
 		n.Value = formatNumber(string(token))
 	case string:
 		n.Tag, n.Value = "!!str", token
-		if !plainScalarRegexp.MatchString(token) || keywordRegexp.MatchString(token) {
+		if !plainScalarRegexp.MatchString(token) || yamlKeywordRegexp.MatchString(token) {
 			n.Style = yaml.DoubleQuotedStyle
 		}
 	case json.Delim:
@@ -80,7 +80,7 @@ var (
 	// plainScalarRegexp matches strings that no parser takes for a number or a date. The library adds the quotes
 	// that the syntax requires.
 	plainScalarRegexp = regexp.MustCompile(`^[A-Za-z/][ -~]*$`)
-	keywordRegexp     = regexp.MustCompile(`^(?i:y|n|yes|no|on|off|true|false|null|e[-+]?\d+)$`)
+	yamlKeywordRegexp = regexp.MustCompile(`^(?i:y|n|yes|no|on|off|true|false|null|e[-+]?\d+)$`)
 )
 
 // formatNumber writes 1e3 as 1.0e+3. YAML 1.1 takes an exponent without a dot or a sign for a string.

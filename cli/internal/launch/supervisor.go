@@ -15,8 +15,8 @@ const (
 	supervisorArgv0 = "spike-supervisor"
 	// signalBufferSize is the number of signals that can wait to be passed on.
 	signalBufferSize = 256
-	// pollInterval is the time between looks at the processes that are being stopped.
-	pollInterval = 20 * time.Millisecond
+	// exitPollInterval is the time between looks at the processes that are being stopped.
+	exitPollInterval = 20 * time.Millisecond
 )
 
 // Each executable with this package can be the supervisor, whatever its main function does. During initialization
@@ -42,15 +42,15 @@ type supervisorRequest struct {
 // supervisor is the state of the supervisor's process. One goroutine owns it.
 type supervisor struct {
 	Program
-	pid          int                // of the program; 0 while it does not run
+	programPID   int                // of the program; 0 while it does not run
 	exitStatus   int                // of the program's last end
 	pendingStart *supervisorRequest // the start that is due
 
 	wasInterrupted bool // SIGINT caused the program's last end
 
-	killAt          time.Time // when the processes that are being stopped get SIGKILL; zero if none are
-	noRestartBefore time.Time // no restart begins before, because the program may be ending on SIGINT or SIGQUIT
-	isEnding        bool      // the program was asked to end, or did so, and does not start again
+	killAt            time.Time // when the processes that are being stopped get SIGKILL; zero if none are
+	noRestartBefore   time.Time // no restart begins before, because the program may be ending on SIGINT or SIGQUIT
+	isRestartDisabled bool      // the program was asked to end, or did so, and does not start again
 }
 
 func supervise(descriptor string) (status int, err error) {
@@ -86,14 +86,14 @@ func (s *supervisor) run(
 ) (status int, err error) {
 	for {
 		var poll <-chan time.Time
-		if s.isStopping() || s.pendingStart != nil {
-			poll = time.After(pollInterval)
+		if s.isStoppingProcesses() || s.pendingStart != nil {
+			poll = time.After(exitPollInterval)
 		}
 		select {
 		case r, ok := <-requests:
 			switch {
 			case !ok:
-				requests, s.isEnding, s.killAt = nil, true, time.Now()
+				requests, s.isRestartDisabled, s.killAt = nil, true, time.Now()
 				s.removeTempDir()
 				defer s.removeTempDir() // again, when no process can write there any more
 			case r.Signal == 0:
@@ -103,13 +103,13 @@ func (s *supervisor) run(
 			}
 		case received := <-signals:
 			if received != syscall.SIGTERM { // stop sends that one to the group, and so do scripts that end
-				s.noteSignal(received.(syscall.Signal))
+				s.blockRestartAfterSignal(received.(syscall.Signal))
 			}
 		case <-children:
 		case <-poll:
 		}
 		s.reapChildren()
-		if isDone, err := s.runDueSteps(); isDone || err != nil {
+		if isDone, err := s.advanceStopOrStart(); isDone || err != nil {
 			return s.exitStatus, err
 		}
 	}
@@ -121,26 +121,26 @@ func (s *supervisor) removeTempDir() {
 	}
 }
 
-func (s *supervisor) isStopping() bool { return !s.killAt.IsZero() }
+func (s *supervisor) isStoppingProcesses() bool { return !s.killAt.IsZero() }
 
 // deliverSignal sends a signal to the program. Between two programs, only a signal to end has an effect. Another one
 // would kill the next program before it has set its handlers.
 func (s *supervisor) deliverSignal(sig syscall.Signal) {
-	s.noteSignal(sig)
-	if s.pid != 0 {
-		_ = syscall.Kill(s.pid, sig)
+	s.blockRestartAfterSignal(sig)
+	if s.programPID != 0 {
+		_ = syscall.Kill(s.programPID, sig)
 	}
 }
 
-// noteSignal makes sure that no restart undoes a request to end. Many programs survive SIGINT or SIGQUIT, so
-// these only delay a restart.
-func (s *supervisor) noteSignal(sig syscall.Signal) {
+// blockRestartAfterSignal makes sure that no restart undoes a request to end. Many programs survive SIGINT or SIGQUIT,
+// so these only delay a restart.
+func (s *supervisor) blockRestartAfterSignal(sig syscall.Signal) {
 	switch {
 	case sig != syscall.SIGTERM && sig != syscall.SIGINT && sig != syscall.SIGQUIT:
-	case s.pid == 0 && !s.isEnding:
-		s.isEnding, s.exitStatus = true, 128+int(sig)
-	case sig == syscall.SIGTERM || s.isStopping():
-		s.isEnding = true
+	case s.programPID == 0 && !s.isRestartDisabled:
+		s.isRestartDisabled, s.exitStatus = true, 128+int(sig)
+	case sig == syscall.SIGTERM || s.isStoppingProcesses():
+		s.isRestartDisabled = true
 	default:
 		s.noRestartBefore = time.Now().Add(s.StopTimeout)
 	}
@@ -154,37 +154,39 @@ func (s *supervisor) reapChildren() {
 		if pid <= 0 {
 			return
 		}
-		if pid != s.pid {
+		if pid != s.programPID {
 			continue
 		}
-		s.pid, s.exitStatus = 0, exitStatusOf(state)
+		s.programPID, s.exitStatus = 0, exitStatusOf(state)
 		s.wasInterrupted = state.Signaled() && state.Signal() == syscall.SIGINT
-		if !s.isStopping() {
-			s.isEnding = true
-			s.stop()
+		if !s.isStoppingProcesses() {
+			s.isRestartDisabled = true
+			s.terminateProgram()
 		}
 	}
 }
 
-// runDueSteps takes the steps that are due: it stops the old processes, kills those that stay, and starts the program.
-func (s *supervisor) runDueSteps() (isDone bool, err error) {
-	if s.pid != 0 && s.pendingStart != nil && !s.isEnding && !s.isStopping() && time.Now().After(s.noRestartBefore) {
-		s.stop()
+// advanceStopOrStart takes the steps that are due: it stops the old processes, kills those that stay, and starts the
+// program.
+func (s *supervisor) advanceStopOrStart() (isDone bool, err error) {
+	if s.programPID != 0 && s.pendingStart != nil && !s.isRestartDisabled && !s.isStoppingProcesses() &&
+		time.Now().After(s.noRestartBefore) {
+		s.terminateProgram()
 	}
-	if s.isStopping() {
-		remaining := s.processes()
+	if s.isStoppingProcesses() {
+		remaining := s.programProcesses()
 		if time.Now().After(s.killAt) {
 			for _, p := range remaining {
 				_ = syscall.Kill(p.pid, syscall.SIGKILL)
 			}
 		}
-		if len(remaining) > 0 || s.pid != 0 {
+		if len(remaining) > 0 || s.programPID != 0 {
 			return false, nil
 		}
 		s.killAt = time.Time{}
 	}
-	if s.pid != 0 || s.isEnding || s.pendingStart == nil {
-		return s.pid == 0 && s.isEnding, nil
+	if s.programPID != 0 || s.isRestartDisabled || s.pendingStart == nil {
+		return s.programPID == 0 && s.isRestartDisabled, nil
 	}
 	return false, s.startProgram()
 }
@@ -193,17 +195,17 @@ func (s *supervisor) startProgram() error {
 	next := s.pendingStart
 	s.pendingStart = nil
 	return startWithShellFallback(next.Path, s.Command, func(path string, args []string) (err error) {
-		s.pid, err = syscall.ForkExec(path, args,
+		s.programPID, err = syscall.ForkExec(path, args,
 			&syscall.ProcAttr{Env: next.Environment, Files: []uintptr{0, 1, 2}, Sys: programAttributes()})
 		return err
 	})
 }
 
-// stop asks all processes of the program to end. As in systemd, SIGCONT follows for those that are stopped.
-func (s *supervisor) stop() {
+// terminateProgram asks all processes of the program to end. As in systemd, SIGCONT follows for those that are stopped.
+func (s *supervisor) terminateProgram() {
 	s.killAt = time.Now().Add(s.StopTimeout)
 	targets := []int{-os.Getpid()}
-	for _, p := range s.processes() {
+	for _, p := range s.programProcesses() {
 		if p.group != os.Getpid() {
 			targets = append(targets, p.pid)
 		}
@@ -217,13 +219,13 @@ func (s *supervisor) stop() {
 // process is an entry of the system's table of processes.
 type process struct{ pid, parent, group int }
 
-// processes returns the program, the other members of its group, and all their descendants. It leaves out those that
-// this process may not signal, except the program itself.
-func (s *supervisor) processes() (found []process) {
+// programProcesses returns the program, the other members of its group, and all their descendants. It leaves out those
+// that this process may not signal, except the program itself.
+func (s *supervisor) programProcesses() (found []process) {
 	self, table := os.Getpid(), listProcesses()
 	isOurs := map[int]bool{self: true}
-	if len(table) == 0 && s.pid != 0 {
-		return []process{{s.pid, self, self}}
+	if len(table) == 0 && s.programPID != 0 {
+		return []process{{s.programPID, self, self}}
 	}
 	for known := 0; known != len(isOurs); {
 		known = len(isOurs)
@@ -232,7 +234,7 @@ func (s *supervisor) processes() (found []process) {
 				continue
 			}
 			isOurs[p.pid] = true
-			if p.pid == s.pid || syscall.Kill(p.pid, 0) == nil {
+			if p.pid == s.programPID || syscall.Kill(p.pid, 0) == nil {
 				found = append(found, p)
 			}
 		}

@@ -22,14 +22,14 @@ type Program struct {
 
 // Wrapper runs a program under a supervisor. Start and Signal may be called while Wait runs.
 type Wrapper struct {
-	command    []string
-	supervisor int // its process id, which is also the id of the program's process group
-	terminal   *terminal
-	signals    chan os.Signal
-	requests   chan supervisorRequest
+	command       []string
+	supervisorPID int // its process id, which is also the id of the program's process group
+	terminal      *terminal
+	signals       chan os.Signal
+	requests      chan supervisorRequest
 
-	wasInterrupted bool // SIGINT ended the program
-	hadTerminal    bool // the program's group was in the foreground when the program ended
+	wasInterrupted      bool // SIGINT ended the program
+	wasForegroundAtExit bool // the program's group was in the foreground when the program ended
 }
 
 // NewWrapper starts the supervisor. Signals wait for the program from now on. The caller must call Start and Wait,
@@ -48,7 +48,7 @@ func NewWrapper(p Program) (*Wrapper, error) {
 	}
 	catchSignals(w.signals)
 	signal.Ignore(syscall.SIGPIPE) // a closed standard error must not end the program
-	w.offerTerminal()
+	w.foregroundProgramIfAllowed()
 	encoder := gob.NewEncoder(pipe)
 	_ = encoder.Encode(p) // Wait learns when the supervisor has ended
 	// A stopped supervisor does not read. That must not block the signal that continues it.
@@ -77,7 +77,7 @@ func (w *Wrapper) startSupervisor() (*os.File, error) {
 		return nil, err
 	}
 	defer syscall.Close(inherited)
-	w.supervisor, err = syscall.ForkExec(executable, []string{supervisorArgv0, strconv.Itoa(inherited)},
+	w.supervisorPID, err = syscall.ForkExec(executable, []string{supervisorArgv0, strconv.Itoa(inherited)},
 		&syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: &syscall.SysProcAttr{Setpgid: true}})
 	return writer, err
 }
@@ -106,13 +106,13 @@ func (w *Wrapper) Wait() int {
 			w.forwardSignal(s.(syscall.Signal))
 		case state := <-states:
 			if state.Exited() || state.Signaled() {
-				_ = syscall.Kill(-w.supervisor, syscall.SIGKILL) // finds processes only if the supervisor was killed
+				_ = syscall.Kill(-w.supervisorPID, syscall.SIGKILL) // finds processes only if the supervisor was killed
 				w.wasInterrupted = state.Signaled() && state.Signal() == syscall.SIGINT
-				w.hadTerminal = w.terminal.isForeground(w.supervisor)
-				w.terminal.moveForeground(w.supervisor, syscall.Getpgrp())
+				w.wasForegroundAtExit = w.terminal.isForeground(w.supervisorPID)
+				w.terminal.moveForeground(w.supervisorPID, syscall.Getpgrp())
 				return exitStatusOf(state)
 			}
-			w.handleStop(state.StopSignal())
+			w.handleJobControlStop(state.StopSignal())
 		}
 	}
 }
@@ -122,7 +122,7 @@ func (w *Wrapper) Wait() int {
 // after Wait and after all cleanup.
 func (w *Wrapper) RaiseInterrupt() {
 	switch {
-	case w.wasInterrupted && w.hadTerminal:
+	case w.wasInterrupted && w.wasForegroundAtExit:
 		raiseInterrupt(0)
 	case w.wasInterrupted:
 		raiseInterrupt(os.Getpid())
@@ -131,20 +131,20 @@ func (w *Wrapper) RaiseInterrupt() {
 
 // Cancel ends the supervisor of a program that was never started.
 func (w *Wrapper) Cancel() {
-	_ = syscall.Kill(w.supervisor, syscall.SIGKILL)
+	_ = syscall.Kill(w.supervisorPID, syscall.SIGKILL)
 	w.Wait()
 }
 
 // runReaper sends each stop of the supervisor, and its end.
 func (w *Wrapper) runReaper(states chan<- syscall.WaitStatus) {
-	children := w.supervisor
+	children := w.supervisorPID
 	if os.Getpid() == 1 {
 		children = -1
 	}
 	for {
 		var state syscall.WaitStatus
 		pid, err := syscall.Wait4(children, &state, syscall.WUNTRACED, nil)
-		if pid == w.supervisor {
+		if pid == w.supervisorPID {
 			states <- state
 		} else if err != nil && err != syscall.EINTR {
 			return
@@ -159,20 +159,20 @@ func (w *Wrapper) forwardSignal(s syscall.Signal) {
 	switch {
 	case s == syscall.SIGCONT:
 		w.resume()
-	case (s == syscall.SIGTTIN || s == syscall.SIGTTOU) && w.terminal.isForeground(w.supervisor):
+	case (s == syscall.SIGTTIN || s == syscall.SIGTTOU) && w.terminal.isForeground(w.supervisorPID):
 		// Another command of the pipeline, such as a pager, has tried to use the terminal, and was stopped for that.
 		w.terminal.programGetsForeground = false
-		w.terminal.moveForeground(w.supervisor, syscall.Getpgrp())
+		w.terminal.moveForeground(w.supervisorPID, syscall.Getpgrp())
 		_ = syscall.Kill(0, syscall.SIGCONT)
 	case slices.Contains(terminalSignals, s) && w.terminal.isForeground(syscall.Getpgrp()):
-		_ = syscall.Kill(-w.supervisor, s)
+		_ = syscall.Kill(-w.supervisorPID, s)
 	default:
 		w.Signal(s)
 	}
 }
 
-// handleStop reacts when the terminal has stopped the program's group, of which the supervisor is a member.
-func (w *Wrapper) handleStop(s syscall.Signal) {
+// handleJobControlStop reacts when the terminal has stopped the program's group, of which the supervisor is a member.
+func (w *Wrapper) handleJobControlStop(s syscall.Signal) {
 	switch {
 	case s != syscall.SIGTSTP && s != syscall.SIGTTIN && s != syscall.SIGTTOU:
 		return
@@ -186,12 +186,12 @@ func (w *Wrapper) handleStop(s syscall.Signal) {
 
 // resume continues the program, in the foreground if this process is there.
 func (w *Wrapper) resume() {
-	w.offerTerminal()
-	_ = syscall.Kill(-w.supervisor, syscall.SIGCONT)
+	w.foregroundProgramIfAllowed()
+	_ = syscall.Kill(-w.supervisorPID, syscall.SIGCONT)
 }
 
-func (w *Wrapper) offerTerminal() {
+func (w *Wrapper) foregroundProgramIfAllowed() {
 	if w.terminal.programGetsForeground {
-		w.terminal.moveForeground(syscall.Getpgrp(), w.supervisor)
+		w.terminal.moveForeground(syscall.Getpgrp(), w.supervisorPID)
 	}
 }

@@ -20,8 +20,8 @@ import (
 
 // File is an output that is being written. The caller must call Commit or Discard.
 type File struct {
-	file   *os.File
-	target string // name that the file gets at Commit; empty if it is written in place
+	file            *os.File
+	nameAfterCommit string // name that the file gets at Commit; empty if it is written in place
 }
 
 // Open opens the output with this name. A regular file that exists keeps its content until Commit.
@@ -41,11 +41,11 @@ func Open(name string) (*File, error) {
 	if err != nil {
 		return nil, &fs.PathError{Op: "create", Path: name, Err: cmp.Or(errors.Unwrap(err), err)}
 	}
-	return &File{file: file, target: target}, nil
+	return &File{file: file, nameAfterCommit: target}, nil
 }
 
-// IsStream reports whether name is written in place: a device, a pipe, or an open descriptor.
-func IsStream(name string) bool {
+// IsWrittenInPlace reports whether name is written in place: a device, a pipe, or an open descriptor.
+func IsWrittenInPlace(name string) bool {
 	_, inPlace, _ := resolveTarget(name)
 	return inPlace
 }
@@ -89,20 +89,20 @@ func (f *File) Write(p []byte) (int, error) { return f.file.Write(p) }
 
 // Commit completes the output. After an error, a regular file has either its previous or its whole new content.
 func (f *File) Commit() error {
-	if f.target == "" {
+	if f.nameAfterCommit == "" {
 		return f.file.Close()
 	}
 	err := errors.Join(f.file.Sync(), f.file.Close())
 	if err == nil {
-		err = os.Rename(f.file.Name(), f.target)
+		err = os.Rename(f.file.Name(), f.nameAfterCommit)
 	}
 	if err != nil {
 		os.Remove(f.file.Name())
 		return err
 	}
-	if err := durable.SyncDir(filepath.Dir(f.target)); err != nil {
+	if err := durable.SyncDir(filepath.Dir(f.nameAfterCommit)); err != nil {
 		return fmt.Errorf("%s is complete, but syncing it to disk failed, so a power failure could still lose it: %w",
-			f.target, err)
+			f.nameAfterCommit, err)
 	}
 	return nil
 }
@@ -110,7 +110,7 @@ func (f *File) Commit() error {
 // Discard gives the output up. A regular file stays as it was.
 func (f *File) Discard() {
 	f.file.Close()
-	if f.target != "" {
+	if f.nameAfterCommit != "" {
 		os.Remove(f.file.Name())
 	}
 }

@@ -1,7 +1,7 @@
 // Package progress shows a progress bar in the last line of a terminal, while a command makes the user wait.
 //
-// The bar appears only after Delay. All other output goes through Print, which removes the bar first. So the bar never
-// mixes with a result, and it stays away while a prompt waits for an answer.
+// The bar appears only after FirstDrawDelay. All other output goes through Print, which removes the bar first. So the
+// bar never mixes with a result, and it stays away while a prompt waits for an answer.
 package progress
 
 import (
@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// Delay is the time from Start to the first bar.
-	Delay = 2 * time.Second
+	// FirstDrawDelay is the time from Start to the first bar.
+	FirstDrawDelay = 2 * time.Second
 
 	redrawInterval = 200 * time.Millisecond
 	eraseLine      = "\r\x1b[K"
@@ -30,11 +30,11 @@ type Bar struct {
 	terminal io.Writer
 	width    func() int
 
-	mu        sync.Mutex      // guards the fields below, and writes to the terminal
-	bar       *pb.ProgressBar // nil unless started
-	timer     *time.Timer
-	isShown   bool
-	isMidLine bool // the last output did not end its line
+	mu          sync.Mutex      // guards the fields below, and writes to the terminal
+	bar         *pb.ProgressBar // nil unless started
+	redrawTimer *time.Timer
+	isShown     bool
+	isMidLine   bool // the last output did not end its line
 }
 
 // New returns a bar that is not started. width returns the number of columns.
@@ -53,7 +53,7 @@ func (b *Bar) Start(label string) {
 func (b *Bar) start(label string) {
 	if b.bar == nil {
 		b.bar = pb.New64(0).Set(pb.Static, true).Set("label", label).SetWriter(io.Discard).Start()
-		b.timer = time.AfterFunc(Delay, b.draw)
+		b.redrawTimer = time.AfterFunc(FirstDrawDelay, b.draw)
 	}
 }
 
@@ -96,7 +96,7 @@ func (b *Bar) draw() {
 	if b.bar == nil {
 		return
 	}
-	b.timer.Reset(redrawInterval)
+	b.redrawTimer.Reset(redrawInterval)
 	if b.isMidLine {
 		return
 	}
@@ -119,7 +119,7 @@ func (b *Bar) Stop() {
 	defer b.mu.Unlock()
 	b.erase()
 	if b.bar != nil {
-		b.timer.Stop()
+		b.redrawTimer.Stop()
 		b.bar = nil
 	}
 }

@@ -46,7 +46,7 @@ func TestBarAppearsLateAndLeavesNoTrace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		bar, s := newBar()
 		bar.Start("waiting")
-		if got := s.after(progress.Delay - 1); got != "" {
+		if got := s.after(progress.FirstDrawDelay - 1); got != "" {
 			t.Errorf("before the delay: %q", got)
 		}
 		if got := s.after(time.Second); !strings.HasPrefix(got, "waiting ") {

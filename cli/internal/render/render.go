@@ -44,20 +44,20 @@ func (t *Template) Render(read func(path string) (secret.Values, error)) ([]byte
 	return out.Bytes(), nil
 }
 
-// functionError is an error of a function of this package. It holds no value.
-type functionError struct{ error }
+// templateFuncError is an error of a function of this package. It holds no value.
+type templateFuncError struct{ error }
 
-func (e functionError) Unwrap() error { return e.error }
+func (e templateFuncError) Unwrap() error { return e.error }
 
-// safeDetailRegexp matches the messages of text/template that hold only names and types.
-var safeDetailRegexp = regexp.MustCompile(
+// secretFreeErrorRegexp matches the messages of text/template that hold only names and types.
+var secretFreeErrorRegexp = regexp.MustCompile(
 	`^(?:map has no entry for key|wrong number of args|wrong type for value|can't evaluate field|template ")`)
 
 // redactSecretValues removes the details of an error unless they are known to be safe. Some quote a value, such as
 // "range can't iterate over VALUE".
 func redactSecretValues(err error) error {
 	place, detail, _ := strings.Cut(err.Error(), ">: ")
-	if errors.As(err, new(functionError)) || safeDetailRegexp.MatchString(detail) {
+	if errors.As(err, new(templateFuncError)) || secretFreeErrorRegexp.MatchString(detail) {
 		return err
 	}
 	return fmt.Errorf("%s>: the template action cannot be applied to this value", place)
@@ -67,7 +67,7 @@ func templateFuncs(read func(string) (secret.Values, error)) template.FuncMap {
 	secrets := func(path string) (map[string]string, error) {
 		values, err := read(path)
 		if err != nil {
-			return nil, functionError{err}
+			return nil, templateFuncError{err}
 		}
 		texts := map[string]string{}
 		for key, value := range values {
@@ -101,14 +101,14 @@ func templateFuncs(read func(string) (secret.Values, error)) template.FuncMap {
 func lookUp(texts map[string]string, key string) (string, error) {
 	text, ok := texts[key]
 	if !ok {
-		return "", functionError{secret.Errorf(secret.CodeNotFound, "the secret has no such key")}
+		return "", templateFuncError{secret.Errorf(secret.CodeNotFound, "the secret has no such key")}
 	}
 	return text, nil
 }
 
 func encodeJSON(value any) (string, error) {
 	if !utf8.ValidString(fmt.Sprint(value)) { // the encoder would replace such bytes
-		return "", functionError{errors.New("the value is binary, which JSON cannot hold; use base64")}
+		return "", templateFuncError{errors.New("the value is binary, which JSON cannot hold; use base64")}
 	}
 	encoded, err := secret.EncodeJSON(value)
 	return string(encoded), err

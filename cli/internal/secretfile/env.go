@@ -13,17 +13,17 @@ import (
 // Files of variables have two dialects. The dotenv libraries and the shell remove quotes. Docker and
 // kubectl take the rest of the line as it is.
 
-// dotenvComment ends where JavaScript ends a line.
-const dotenvComment = `#[^\n\x{2028}\x{2029}]*`
+// dotenvCommentPattern ends where JavaScript ends a line.
+const dotenvCommentPattern = `#[^\n\x{2028}\x{2029}]*`
 
 var (
-	dotenvBlankRegexp    = regexp.MustCompile(`^[ \t]*(?:` + dotenvComment + `)?\n`)
+	dotenvBlankRegexp    = regexp.MustCompile(`^[ \t]*(?:` + dotenvCommentPattern + `)?\n`)
 	dotenvVariableRegexp = regexp.MustCompile(`^[ \t]*(?:export[ \t]+)?([\w.-]+)[ \t]*=[ \t]*`)
 	// dotenvQuotedRegexp allows the escapes \n and \r, which are all that npm's dotenv knows.
 	dotenvQuotedRegexp = regexp.MustCompile(
-		`^(?:'([^']*)'|"((?:[^"$\\]|\\[nr])*)")[ \t]*(?:` + dotenvComment + `)?\n`)
+		`^(?:'([^']*)'|"((?:[^"$\\]|\\[nr])*)")[ \t]*(?:` + dotenvCommentPattern + `)?\n`)
 	dotenvBareRegexp = regexp.MustCompile(
-		`^(?:([^\s'"$#\x60][^\n$#\x{2028}\x{2029}]*?)(?:[ \t]+` + dotenvComment + `|[ \t]*))?\n`)
+		`^(?:([^\s'"$#\x60][^\n$#\x{2028}\x{2029}]*?)(?:[ \t]+` + dotenvCommentPattern + `|[ \t]*))?\n`)
 	dotenvEscapes = strings.NewReplacer(`\n`, "\n", `\r`, "\r")
 	// dotenvUnquotableRegexp matches what some libraries change even between single quotes.
 	dotenvUnquotableRegexp = regexp.MustCompile(`['\r\x00]|\\\\|\\$|\$\{[^}]*\}`)
@@ -37,7 +37,7 @@ func parseDotenv(content []byte) (secret.Values, error) {
 	if err != nil {
 		return nil, err
 	}
-	whole = lineEnds.Replace(whole) + "\n"
+	whole = lineEndNormalizer.Replace(whole) + "\n"
 	values := secret.Values{}
 	for rest := whole; rest != ""; {
 		if blank := dotenvBlankRegexp.FindString(rest); blank != "" {
@@ -118,7 +118,7 @@ func EncodeEnv(values secret.Values) ([]byte, error) {
 				"or --as docker-env for docker run and kubectl", key)
 		}
 		if !shellVariableRegexp.MatchString(key) {
-			return "", errVariableName(key)
+			return "", errInvalidVariableName(key)
 		}
 		return encodeDockerVariable(key, text)
 	})
@@ -129,7 +129,7 @@ func EncodeDotenv(values secret.Values) ([]byte, error) {
 	return encodeLines(values, "an .env file", func(key, text string) (string, error) {
 		switch {
 		case !shellVariableRegexp.MatchString(key):
-			return "", errVariableName(key)
+			return "", errInvalidVariableName(key)
 		case bareValueRegexp.MatchString(text):
 			return key + "=" + text, nil
 		case !dotenvUnquotableRegexp.MatchString(text):
@@ -151,13 +151,13 @@ func encodeDockerVariable(key, text string) (string, error) {
 	line := key + "=" + text
 	switch {
 	case !dockerVariableRegexp.MatchString(key):
-		return "", errVariableName(key)
+		return "", errInvalidVariableName(key)
 	case strings.ContainsAny(text, "\r\n\x00"), len(line) >= bufio.MaxScanTokenSize:
 		return "", fmt.Errorf("the value of %q is not one line of less than 64 KiB, as Docker and kubectl need it", key)
 	}
 	return line, nil
 }
 
-func errVariableName(key string) error {
+func errInvalidVariableName(key string) error {
 	return fmt.Errorf("%q is not a valid environment variable name", key)
 }

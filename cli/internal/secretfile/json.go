@@ -15,7 +15,7 @@ import (
 
 // ParseJSONValue reads one value of JSON, in UTF-8 or in UTF-16 with a byte order mark.
 func ParseJSONValue(content []byte) (secret.Value, error) {
-	text, err := decodeText(content)
+	text, err := decodeUTF8OrUTF16(content)
 	if err != nil {
 		return secret.Value{}, err
 	}
@@ -24,13 +24,13 @@ func ParseJSONValue(content []byte) (secret.Value, error) {
 
 // parseJSON reads a manifest, or an object. Each member of the object is one value.
 func parseJSON(content []byte) (File, error) {
-	text, err := decodeText(content)
+	text, err := decodeUTF8OrUTF16(content)
 	if err != nil {
 		return File{}, err
 	}
 	if syntax := (*json.SyntaxError)(nil); errors.As(json.Unmarshal([]byte(text), new(json.RawMessage)), &syntax) {
 		return File{}, fmt.Errorf("line %d is not valid JSON, which has no comments and no trailing commas",
-			1+strings.Count(lineEnds.Replace(text[:max(0, syntax.Offset-1)]), "\n"))
+			1+strings.Count(lineEndNormalizer.Replace(text[:max(0, syntax.Offset-1)]), "\n"))
 	}
 	if !strings.HasPrefix(strings.TrimSpace(text), "{") {
 		return File{}, errors.New("the file is not a JSON object; KEY:=@FILE stores any JSON as one value")

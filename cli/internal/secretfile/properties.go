@@ -13,7 +13,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-const propertySpace = " \t\f"
+const propertyWhitespace = " \t\f"
 
 // propertyRegexp splits a logical line into its key and its value.
 var propertyRegexp = regexp.MustCompile(`^((?:\\.|[^\\=: \t\f])*)[ \t\f]*[=:]?[ \t\f]*(.*)$`)
@@ -26,9 +26,9 @@ func parseProperties(content []byte) (secret.Values, error) {
 			"save it as ASCII or Latin-1")
 	}
 	values := secret.Values{}
-	lines := strings.Split(lineEnds.Replace(string(content)), "\n")
+	lines := strings.Split(lineEndNormalizer.Replace(string(content)), "\n")
 	for i := 0; i < len(lines); i++ {
-		part, number := strings.TrimLeft(lines[i], propertySpace), i+1
+		part, number := strings.TrimLeft(lines[i], propertyWhitespace), i+1
 		if part == "" || part[0] == '#' || part[0] == '!' {
 			continue
 		}
@@ -40,7 +40,7 @@ func parseProperties(content []byte) (secret.Values, error) {
 			line.WriteString(part[:len(part)-1])
 			part = ""
 			if i++; i < len(lines) {
-				part = strings.TrimLeft(lines[i], propertySpace)
+				part = strings.TrimLeft(lines[i], propertyWhitespace)
 			}
 		}
 		key, text, err := parseProperty(line.String() + part)

@@ -51,9 +51,9 @@ func FormatOf(name string) string {
 func Parse(format string, content []byte) (file File, err error) {
 	switch format {
 	case "":
-		return parseUnknown(content)
+		return detectFormatAndParse(content)
 	case "kubernetes":
-		if file, err = parseUnknown(content); err == nil && file.KubernetesType == "" {
+		if file, err = detectFormatAndParse(content); err == nil && file.KubernetesType == "" {
 			return File{}, errNoKubernetesSecret
 		}
 	case "yaml":
@@ -79,9 +79,9 @@ var (
 		"name it with --from-format, such as dotenv, docker-env or properties")
 )
 
-// parseUnknown reads JSON, YAML, or lines NAME=VALUE that mean the same in .env and in properties.
-func parseUnknown(content []byte) (File, error) {
-	text, err := decodeText(content)
+// detectFormatAndParse reads JSON, YAML, or lines NAME=VALUE that mean the same in .env and in properties.
+func detectFormatAndParse(content []byte) (File, error) {
+	text, err := decodeUTF8OrUTF16(content)
 	switch {
 	case strings.HasPrefix(strings.TrimSpace(text), "{"):
 		return parseJSON(content)
@@ -97,18 +97,18 @@ func parseUnknown(content []byte) (File, error) {
 
 const byteOrderMark = "\ufeff"
 
-var errEncoding = errors.New("the file is not text in UTF-8: convert it, for example with iconv")
+var errNotUTF8 = errors.New("the file is not text in UTF-8: convert it, for example with iconv")
 
 // decodeUTF8 returns a text without its byte order mark.
 func decodeUTF8(content []byte) (string, error) {
 	if !utf8.Valid(content) || bytes.IndexByte(content, 0) >= 0 {
-		return "", errEncoding
+		return "", errNotUTF8
 	}
 	return strings.TrimPrefix(string(content), byteOrderMark), nil
 }
 
-// decodeText is decodeUTF8 that also accepts UTF-16 with a byte order mark, as PowerShell writes it.
-func decodeText(content []byte) (string, error) {
+// decodeUTF8OrUTF16 is decodeUTF8 that also accepts UTF-16 with a byte order mark, as PowerShell writes it.
+func decodeUTF8OrUTF16(content []byte) (string, error) {
 	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
 		if len(content) == 0 || len(content)%2 != 0 || order.Uint16(content) != 0xfeff {
 			continue
@@ -119,7 +119,7 @@ func decodeText(content []byte) (string, error) {
 		}
 		text, ok := decodeUTF16(units)
 		if !ok {
-			return "", errEncoding
+			return "", errNotUTF8
 		}
 		return decodeUTF8([]byte(text))
 	}
@@ -132,8 +132,8 @@ func decodeUTF16(units []uint16) (string, bool) {
 	return string(runes), slices.Equal(utf16.Encode(runes), units)
 }
 
-// lineEnds replaces the line ends of all systems by "\n".
-var lineEnds = strings.NewReplacer("\r\n", "\n", "\r", "\n")
+// lineEndNormalizer replaces the line ends of all systems by "\n".
+var lineEndNormalizer = strings.NewReplacer("\r\n", "\n", "\r", "\n")
 
 // TrimLineEnd removes the line end from a text of one line, such as the output of echo. It does not
 // change other input: a key in PEM needs its last newline.

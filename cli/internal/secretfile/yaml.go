@@ -15,12 +15,12 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// yamlLineRegexp finds the place in an error of the library. The rest of the error may quote a value.
-var yamlLineRegexp = regexp.MustCompile(`^yaml: line (\d+):`)
+// yamlErrorLineRegexp finds the place in an error of the library. The rest of the error may quote a value.
+var yamlErrorLineRegexp = regexp.MustCompile(`^yaml: line (\d+):`)
 
 // parseYAML reads manifests, or a configuration of Spring. It skips empty documents.
 func parseYAML(content []byte) (File, error) {
-	text, err := decodeText(content)
+	text, err := decodeUTF8OrUTF16(content)
 	if err != nil {
 		return File{}, err
 	}
@@ -30,7 +30,7 @@ func parseYAML(content []byte) (File, error) {
 		if err := decoder.Decode(&document); err == io.EOF {
 			break
 		} else if err != nil {
-			if m := yamlLineRegexp.FindStringSubmatch(err.Error()); m != nil {
+			if m := yamlErrorLineRegexp.FindStringSubmatch(err.Error()); m != nil {
 				return File{}, fmt.Errorf("the file is not valid YAML near line %s", m[1])
 			}
 			return File{}, errors.New("the file is not valid YAML")
@@ -57,8 +57,8 @@ func parseYAML(content []byte) (File, error) {
 
 // Limits of a file after its aliases are expanded. A small file can have endless or exponential expansions.
 const (
-	maxYAMLDepth = 64
-	maxYAMLBytes = 8 << 20
+	maxYAMLDepth         = 64
+	maxExpandedYAMLBytes = 8 << 20
 )
 
 // aliasExpander replaces aliases and merge keys by what they stand for.
@@ -68,7 +68,7 @@ type aliasExpander struct {
 
 // expand returns a copy of n without aliases and merge keys. The keys of each mapping are unique scalars.
 func (e *aliasExpander) expand(n *yaml.Node, depth int) (*yaml.Node, error) {
-	if e.expandedBytes += 64 + len(n.Value); e.expandedBytes > maxYAMLBytes || depth > maxYAMLDepth {
+	if e.expandedBytes += 64 + len(n.Value); e.expandedBytes > maxExpandedYAMLBytes || depth > maxYAMLDepth {
 		return nil, errors.New("the file is too large or nested too deeply, with its YAML aliases expanded")
 	}
 	switch {
@@ -199,8 +199,8 @@ func joinYAMLKey(parent string, n *yaml.Node) (string, error) {
 var (
 	yamlNullRegexp    = regexp.MustCompile(`^(?:|~|null|Null|NULL)$`)
 	yamlDecimalRegexp = regexp.MustCompile(`^(-?(?:0|[1-9]\d*)\.\d+?)0*$`)
-	// yamlJSONRegexp matches the other booleans and numbers that all parsers read alike.
-	yamlJSONRegexp = regexp.MustCompile(
+	// yamlPortableLiteralRegexp matches the other booleans and numbers that all parsers read alike.
+	yamlPortableLiteralRegexp = regexp.MustCompile(
 		`^(?:true|True|TRUE|false|False|FALSE|0|-?[1-9]\d*|-?(?:0|[1-9]\d*)\.\d+[eE][-+]\d+)$`)
 	// yamlAmbiguousRegexp matches what is not a text in YAML 1.1 or in YAML 1.2.
 	yamlAmbiguousRegexp = regexp.MustCompile(`^(?:yes|Yes|YES|no|No|NO|on|On|ON|off|Off|OFF|<<|[-+]?(?:` +
@@ -226,7 +226,7 @@ func parseYAMLScalar(n *yaml.Node) (_ secret.Value, ok bool) {
 		text = yamlDecimalRegexp.FindStringSubmatch(text)[1]
 		number, _ := strconv.ParseFloat(text, 64) // an overflow fails the comparison
 		ok = strconv.FormatFloat(number, 'f', -1, 64) == strings.TrimSuffix(text, ".0")
-	case yamlJSONRegexp.MatchString(text):
+	case yamlPortableLiteralRegexp.MatchString(text):
 		text = strings.ToLower(text)
 		_, err := strconv.ParseFloat(text, 64)
 		ok = !errors.Is(err, strconv.ErrRange)

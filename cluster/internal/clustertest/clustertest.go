@@ -69,11 +69,11 @@ func SteadyTiming(_ string, c *cluster.Config) {
 // a test waits for anything, so elections happen only when a test starts one.
 func ManualElections(_ string, c *cluster.Config) {
 	c.Timing = cluster.Timing{
-		HeartbeatTimeout:   time.Minute,
-		ElectionTimeout:    time.Minute,
-		LeaderLeaseTimeout: time.Minute,
-		DiskStall:          time.Minute,
-		DiskTimeout:        time.Minute,
+		HeartbeatTimeout:       time.Minute,
+		ElectionTimeout:        time.Minute,
+		LeaderLeaseTimeout:     time.Minute,
+		LeaderDiskStallTimeout: time.Minute,
+		FatalDiskWriteTimeout:  time.Minute,
 	}
 }
 
@@ -125,12 +125,12 @@ func (c *Cluster) Config(id string) cluster.Config {
 	sm := &journal.FSM{}
 	c.Journals[id] = sm
 	cfg := cluster.Config{
-		ID: id, Dir: filepath.Join(c.Dir, id), Listener: ln, Peers: c.Peers,
-		Security: c.CA.Identity(c.T, id), StateMachine: sm, Timing: FastTiming, Dial: c.Net.dialer(id),
+		ID: id, Dir: filepath.Join(c.Dir, id), Listener: ln, InitialVoters: c.Peers,
+		TLSProvider: c.CA.Identity(c.T, id), StateMachine: sm, Timing: FastTiming, Dial: c.Net.dialer(id),
 		Logger: slog.New(firstStart{testkit.Logger(id).Handler(), c}),
 	}
 	if c.Joiners[id] != "" {
-		cfg.Peers, cfg.Join = nil, c.Peers
+		cfg.InitialVoters, cfg.JoinPeers = nil, c.Peers
 	}
 	if c.Configure != nil {
 		c.Configure(id, &cfg)

@@ -27,8 +27,8 @@ type Conn struct {
 	isBetweenRequests bool       // the last operation was a read
 }
 
-// asConn converts the result of a dial. A nil *Conn in a net.Conn would not be nil.
-func asConn(c *Conn, err error) (net.Conn, error) {
+// asNetConn converts the result of a dial. A nil *Conn in a net.Conn would not be nil.
+func asNetConn(c *Conn, err error) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
@@ -121,7 +121,7 @@ func (p *Mux) trackConn(t *tls.Conn, id string, isInbound bool) (*Conn, error) {
 		})
 	}
 	if !isInbound {
-		c.stopCertWatch = p.limiter.WatchCert(t.ConnectionState(), func() { _ = c.Close() })
+		c.stopCertWatch = p.connLimiter.WatchCert(t.ConnectionState(), func() { _ = c.Close() })
 	}
 	p.conns[c] = struct{}{}
 	return c, nil

@@ -113,20 +113,20 @@ func (p *Mux) dialAt(ctx context.Context, id, address, alpn string) (*Conn, erro
 	if alpn == alpnRaft {
 		conn = &idleTimeoutConn{Conn: conn}
 	}
-	t := tls.Client(conn, hardenTLS(p.Security.ClientTLS(id), alpn))
+	t := tls.Client(conn, hardenTLS(p.TLSProvider.ClientTLS(id), alpn))
 	fail := func(err error) (*Conn, error) {
 		_ = conn.Close()
 		return nil, fmt.Errorf("failed to connect to peer %s at %s: %w", id, address, err)
 	}
 	if err := t.HandshakeContext(ctx); err != nil {
 		// This id is not verified, so it may only select the error.
-		if got, whoErr := p.Security.PeerID(t.ConnectionState()); whoErr == nil && got != id {
+		if got, whoErr := p.TLSProvider.PeerID(t.ConnectionState()); whoErr == nil && got != id {
 			err = fmt.Errorf("%w: %w", ErrWrongPeer, err)
 		}
 		return fail(err)
 	}
 	state := t.ConnectionState()
-	got, err := p.Security.PeerID(state)
+	got, err := p.TLSProvider.PeerID(state)
 	if err != nil {
 		return fail(fmt.Errorf("%w: %w", ErrWrongPeer, err))
 	}

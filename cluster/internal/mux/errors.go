@@ -20,9 +20,9 @@ var (
 	// effect now, later or never.
 	ErrUnknownOutcome = errors.New(
 		"the outcome is unknown: the request may or may not take effect; read before trying again")
-	// ErrTooLarge: a request or its answer is larger than the limit, and a retry does not help. Only a
+	// ErrMessageTooLarge: a request or its answer is larger than the limit, and a retry does not help. Only a
 	// request that is too large has certainly done nothing.
-	ErrTooLarge = errors.New("larger than the limit for messages between peers")
+	ErrMessageTooLarge = errors.New("larger than the limit for messages between peers")
 	// ErrTransferTargetNotReady: the voter that should lead does not answer, or lacks entries of the log. The
 	// leader stays the same.
 	ErrTransferTargetNotReady = errors.New("leadership was not transferred: the target voter is unreachable or lagging")

@@ -33,7 +33,7 @@ func (p *Mux) Serve(
 ) {
 	p.handleQuery = handleQuery
 	p.grpcServer = grpc.NewServer(
-		grpc.Creds(handshakeCredentials{}),
+		grpc.Creds(postHandshakeCredentials{}),
 		grpc.MaxRecvMsgSize(MaxMessageBytes),
 		grpc.MaxSendMsgSize(MaxMessageBytes),
 		grpc.MaxConcurrentStreams(256),
@@ -114,11 +114,11 @@ func (p *Mux) ControlConnAt(id, address string) (*grpc.ClientConn, error) {
 // newGRPCClient returns a connection that dials at the first call.
 func (p *Mux) newGRPCClient(id string, dial func(context.Context) (*Conn, error)) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+id,
-		grpc.WithTransportCredentials(handshakeCredentials{}),
+		grpc.WithTransportCredentials(postHandshakeCredentials{}),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			ctx, cancel := context.WithTimeout(ctx, p.DialTimeout)
 			defer cancel()
-			return asConn(dial(ctx))
+			return asNetConn(dial(ctx))
 		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessageBytes), grpc.MaxCallSendMsgSize(MaxMessageBytes)),
 		grpc.WithConnectParams(grpc.ConnectParams{
@@ -172,8 +172,8 @@ func (c *grpcClients) close() {
 	}
 }
 
-// handshakeCredentials tells gRPC which peer a connection leads to. The port has done the handshake already.
-type handshakeCredentials struct{}
+// postHandshakeCredentials tells gRPC which peer a connection leads to. The port has done the handshake already.
+type postHandshakeCredentials struct{}
 
 type peerAuthInfo struct {
 	credentials.CommonAuthInfo
@@ -182,7 +182,7 @@ type peerAuthInfo struct {
 
 func (peerAuthInfo) AuthType() string { return "spike-peer" }
 
-func (handshakeCredentials) authInfo(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (postHandshakeCredentials) authInfo(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	p, ok := c.(*Conn)
 	if !ok {
 		return nil, nil, ErrWrongPeer
@@ -190,18 +190,18 @@ func (handshakeCredentials) authInfo(c net.Conn) (net.Conn, credentials.AuthInfo
 	return p, peerAuthInfo{credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}, p.peerID}, nil
 }
 
-func (s handshakeCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (s postHandshakeCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	return s.authInfo(c)
 }
 
-func (s handshakeCredentials) ClientHandshake(
+func (s postHandshakeCredentials) ClientHandshake(
 	_ context.Context, _ string, c net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
 	return s.authInfo(c)
 }
 
-func (handshakeCredentials) Info() credentials.ProtocolInfo {
+func (postHandshakeCredentials) Info() credentials.ProtocolInfo {
 	return credentials.ProtocolInfo{SecurityProtocol: "tls"}
 }
-func (s handshakeCredentials) Clone() credentials.TransportCredentials { return s }
-func (handshakeCredentials) OverrideServerName(string) error           { return nil }
+func (s postHandshakeCredentials) Clone() credentials.TransportCredentials { return s }
+func (postHandshakeCredentials) OverrideServerName(string) error           { return nil }

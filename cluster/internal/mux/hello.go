@@ -63,7 +63,7 @@ func readHello(r io.Reader) (h helloMessage, err error) {
 		if err == nil {
 			_, err = io.ReadFull(r, n[:])
 		}
-		if err == nil && (n[0] == 0 || n[0] > MaxIDLen) {
+		if err == nil && (n[0] == 0 || n[0] > MaxPeerIDLen) {
 			err = errMalformedHello
 		}
 		if err != nil {

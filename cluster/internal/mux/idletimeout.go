@@ -19,9 +19,9 @@ type idleTimeoutConn struct {
 	lastUnackedBytes int           // bytes in flight at the last check; -1: no check since a long write
 }
 
-// largeWriteBytes is larger than a heartbeat, so that the wait for the answer to a heartbeat is not
+// deadlineExtendingWriteBytes is larger than a heartbeat, so that the wait for the answer to a heartbeat is not
 // extended.
-const largeWriteBytes = 4 << 10
+const deadlineExtendingWriteBytes = 4 << 10
 
 func (c *idleTimeoutConn) SetDeadline(t time.Time) error {
 	c.idleTimeout = 0
@@ -39,7 +39,7 @@ func (c *idleTimeoutConn) extendDeadline() {
 }
 
 func (c *idleTimeoutConn) Write(b []byte) (int, error) {
-	if len(b) > largeWriteBytes {
+	if len(b) > deadlineExtendingWriteBytes {
 		c.lastUnackedBytes = -1
 	}
 	written := 0

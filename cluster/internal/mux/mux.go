@@ -4,7 +4,7 @@
 // ALPN decides whether the connection carries Raft, gRPC calls or the short queries of package readindex.
 // Raft's connections also begin with a hello that has the cluster's identity.
 //
-// The package assumes that Security proves ids, and that the MemberDirectory knows the members and their
+// The package assumes that TLSProvider proves ids, and that the MemberDirectory knows the members and their
 // addresses. It guarantees that a connection leads to the requested peer, and that it ends when that
 // peer is no longer trusted. A connection for Raft carries bytes only while the other side is a
 // member. Each call and each query is checked by its receiver. An address is only a place to look for a peer, and a
@@ -36,14 +36,14 @@ const (
 )
 
 const (
-	// MaxIDLen is the largest length of an id.
-	MaxIDLen = 64
+	// MaxPeerIDLen is the largest length of an id.
+	MaxPeerIDLen = 64
 
 	helloTimeout = 5 * time.Second
 )
 
 // connLimits are the limits for accepted connections. A peer needs about five.
-var connLimits = connlimit.Limits{Total: 512, PerIdentity: 64}
+var connLimits = connlimit.Limits{MaxConns: 512, MaxConnsPerIdentity: 64}
 
 // PeerTLSProvider provides the mutual TLS of the peer port. The port clones the configurations, and sets
 // their protocols, tickets and minimum version. They must not use GetConfigForClient.
@@ -77,11 +77,11 @@ type MemberDirectory interface {
 
 // Config has the settings of a port.
 type Config struct {
-	ID       string       // id of this peer
-	Listener net.Listener // the port closes it
-	Security PeerTLSProvider
-	Logger   *slog.Logger
-	DialTCP  func(ctx context.Context, network, address string) (net.Conn, error)
+	ID          string       // id of this peer
+	Listener    net.Listener // the port closes it
+	TLSProvider PeerTLSProvider
+	Logger      *slog.Logger
+	DialTCP     func(ctx context.Context, network, address string) (net.Conn, error)
 
 	DialTimeout time.Duration // limit for connecting to a peer
 	// Age at which a connection is replaced, so that rotated certificates take effect.
@@ -101,7 +101,7 @@ type Mux struct {
 	queryClient               *readindex.Client
 	handleQuery               func(from string, q readindex.Query) readindex.Response
 
-	limiter *connlimit.Listener
+	connLimiter *connlimit.Listener
 
 	mu     sync.Mutex // guards the fields below
 	conns  map[*Conn]struct{}
@@ -120,14 +120,14 @@ func New(ctx context.Context, c Config, d MemberDirectory) *Mux {
 	p.queryClient = readindex.NewClient(func(ctx context.Context, id string) (net.Conn, error) {
 		ctx, cancel := context.WithTimeout(ctx, p.DialTimeout)
 		defer cancel()
-		return asConn(p.dial(ctx, id, alpnReadIndex))
+		return asNetConn(p.dial(ctx, id, alpnReadIndex))
 	})
-	p.limiter = connlimit.New(userTimeoutListener{c.Listener, c.TCPUserTimeout}, connlimit.Config{
-		TLS:                hardenTLS(c.Security.ServerTLS(), alpnRaft, alpnRPC, alpnReadIndex),
-		Identify:           p.identifyPeer,
-		Limits:             connLimits,
-		ReservedLimits:     connLimits,
-		TrustBundleChanged: c.Security.Changed,
+	p.connLimiter = connlimit.New(userTimeoutListener{c.Listener, c.TCPUserTimeout}, connlimit.Config{
+		TLS:                hardenTLS(c.TLSProvider.ServerTLS(), alpnRaft, alpnRPC, alpnReadIndex),
+		IdentifyClient:     p.identifyPeer,
+		ConnLimits:         connLimits,
+		ReservedConnLimits: connLimits,
+		TrustBundleChanged: c.TLSProvider.Changed,
 		Logger:             c.Logger,
 	})
 	return p
@@ -150,7 +150,7 @@ func (l userTimeoutListener) Accept() (net.Conn, error) {
 // identifyPeer returns the peer that has opened a connection. It refuses unknown protocols, and Raft
 // from peers that are not members. Members have the reserved slots, so others cannot keep them out.
 func (p *Mux) identifyPeer(state tls.ConnectionState) (id string, useReservedSlot bool, err error) {
-	id, err = p.Security.PeerID(state)
+	id, err = p.TLSProvider.PeerID(state)
 	if err != nil {
 		return "", false, fmt.Errorf("%w: %w", ErrWrongPeer, err)
 	}
@@ -187,7 +187,7 @@ func (p *Mux) openConns() []*Conn {
 
 func (p *Mux) runAccept() {
 	for {
-		c, err := p.limiter.Accept()
+		c, err := p.connLimiter.Accept()
 		if err != nil {
 			return
 		}
@@ -197,7 +197,7 @@ func (p *Mux) runAccept() {
 
 // dispatchConn hands an accepted connection to Raft or to gRPC, or answers its queries.
 func (p *Mux) dispatchConn(t *tls.Conn) {
-	id, err := p.Security.PeerID(t.ConnectionState())
+	id, err := p.TLSProvider.PeerID(t.ConnectionState())
 	if err != nil {
 		_ = t.NetConn().Close()
 		return
@@ -214,7 +214,7 @@ func (p *Mux) dispatchConn(t *tls.Conn) {
 	case alpnRaft:
 		_ = c.SetDeadline(time.Now().Add(helloTimeout))
 		if err := p.acceptHello(c); err != nil {
-			p.limiter.RecordRejection(id, err)
+			p.connLimiter.RecordRejection(id, err)
 			_ = c.Close()
 			return
 		}
@@ -226,7 +226,7 @@ func (p *Mux) dispatchConn(t *tls.Conn) {
 	}
 }
 
-// hardenTLS sets the options that Security must not choose. It disables session tickets, because a
+// hardenTLS sets the options that TLSProvider must not choose. It disables session tickets, because a
 // resumed session could outlive the certificate with which it began.
 func hardenTLS(c *tls.Config, alpn ...string) *tls.Config {
 	c = c.Clone()
@@ -238,7 +238,7 @@ func hardenTLS(c *tls.Config, alpn ...string) *tls.Config {
 }
 
 // ConnStats returns the figures of the accepted connections.
-func (p *Mux) ConnStats() connlimit.Stats { return p.limiter.Stats() }
+func (p *Mux) ConnStats() connlimit.Stats { return p.connLimiter.Stats() }
 
 // Close ends the calls and then all connections. It waits for the port's goroutines.
 func (p *Mux) Close() {
@@ -250,7 +250,7 @@ func (p *Mux) Close() {
 	p.mu.Lock()
 	p.closed = true
 	p.mu.Unlock()
-	_ = p.limiter.Close()
+	_ = p.connLimiter.Close()
 	_ = p.raftListener.Close()
 	_ = p.rpcListener.Close()
 	for _, c := range p.openConns() {

@@ -44,8 +44,14 @@ func (b fakeDirectory) open(t *testing.T, id string, s PeerTLSProvider) *Mux {
 	testkit.Must(t, err)
 	b[id] = ln.Addr().String()
 	p := New(context.Background(), Config{
-		ID: id, Listener: ln, Security: s, Logger: slog.New(slog.DiscardHandler), DialTCP: new(net.Dialer).DialContext,
-		DialTimeout: 5 * time.Second, MaxConnAge: time.Hour, TCPUserTimeout: 5 * time.Second,
+		ID:             id,
+		Listener:       ln,
+		TLSProvider:    s,
+		Logger:         slog.New(slog.DiscardHandler),
+		DialTCP:        new(net.Dialer).DialContext,
+		DialTimeout:    5 * time.Second,
+		MaxConnAge:     time.Hour,
+		TCPUserTimeout: 5 * time.Second,
 	}, b)
 	t.Cleanup(p.Close)
 	return p
@@ -157,7 +163,7 @@ func TestWrongIdentityIsRefusedOnAccept(t *testing.T) {
 	}
 }
 
-// trustAllSecurity is a Security that does not check the peer that it dials. The port must check it.
+// trustAllSecurity is a TLSProvider that does not check the peer that it dials. The port must check it.
 type trustAllSecurity struct{ *testkit.Identity }
 
 func (s trustAllSecurity) ClientTLS(string) *tls.Config {

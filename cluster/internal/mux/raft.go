@@ -32,5 +32,5 @@ func (s RaftStreamLayer) Dial(address raft.ServerAddress, timeout time.Duration)
 	// An unreachable peer must not delay a heartbeat for the whole RPC timeout.
 	ctx, cancel := context.WithTimeout(s.mux.dialCtx, min(timeout, s.mux.DialTimeout))
 	defer cancel()
-	return asConn(s.mux.dial(ctx, string(address), alpnRaft))
+	return asNetConn(s.mux.dial(ctx, string(address), alpnRaft))
 }

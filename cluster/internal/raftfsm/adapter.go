@@ -65,8 +65,8 @@ type Adapter struct {
 	stopped bool // owned by the library's goroutine
 	term    uint64
 
-	appliedIndex atomic.Uint64 // greatest index of a command that sm has applied or restored
-	applySeq     atomic.Uint64 // number of times that Apply began or ended; odd during a call
+	appliedIndex       atomic.Uint64 // greatest index of a command that sm has applied or restored
+	applyBeginEndCount atomic.Uint64 // number of times that Apply began or ended; odd during a call
 
 	mu      sync.Mutex // guards waiters
 	waiters []applyWaiter
@@ -90,16 +90,16 @@ func (m *Adapter) StoreConfiguration(index uint64, c raft.Configuration) { m.onC
 
 // Result is the outcome of an entry. The library returns it to the proposer.
 type Result struct {
-	Term    uint64
-	Results [][]byte // one per command
-	Err     error    // if set, no part of the entry was applied
+	Term           uint64
+	CommandResults [][]byte // one per command
+	Err            error    // if set, no part of the entry was applied
 }
 
 // AppliedIndex returns the index of the last command that was applied or restored.
 func (m *Adapter) AppliedIndex() uint64 { return m.appliedIndex.Load() }
 
-// ApplySeq returns how many times Apply began or ended. The number is odd during a call.
-func (m *Adapter) ApplySeq() uint64 { return m.applySeq.Load() }
+// ApplyBeginEndCount returns how many times Apply began or ended. The number is odd during a call.
+func (m *Adapter) ApplyBeginEndCount() uint64 { return m.applyBeginEndCount.Load() }
 
 // ApplyLatency returns how long the state machine took for entries.
 func (m *Adapter) ApplyLatency() prometheus.Histogram { return m.applyLatency }
@@ -115,11 +115,11 @@ func (m *Adapter) Apply(l *raft.Log) any {
 			"failed to decode Raft log entry %d: %w; this peer cannot skip the entry and must stop", l.Index, err))
 	}
 	failpoint.Hit(failpoint.BeforeRaftApply)
-	m.applySeq.Add(1)
+	m.applyBeginEndCount.Add(1)
 	begun := time.Now()
 	results, err := m.stateMachine.Apply(l.Index, l.Term, commands)
 	m.applyLatency.Observe(time.Since(begun).Seconds())
-	m.applySeq.Add(1)
+	m.applyBeginEndCount.Add(1)
 	if err == nil && len(results) != len(commands) {
 		err = fmt.Errorf("the state machine returned %d results for %d commands", len(results), len(commands))
 	}
@@ -128,7 +128,7 @@ func (m *Adapter) Apply(l *raft.Log) any {
 	}
 	m.setApplied(l.Index, l.Term)
 	failpoint.Hit(failpoint.AfterRaftApply)
-	return &Result{Term: l.Term, Results: results}
+	return &Result{Term: l.Term, CommandResults: results}
 }
 
 func (m *Adapter) stop(err error) *Result {
@@ -201,7 +201,7 @@ func (m *Adapter) Restore(rc io.ReadCloser) error {
 	}
 	if err == nil {
 		// The store has checked every byte, so the data is not damaged.
-		if err = m.stateMachine.Restore(rc); err != nil && !storage.IsUnreadable(err) {
+		if err = m.stateMachine.Restore(rc); err != nil && !storage.IsFileReadError(err) {
 			err = fmt.Errorf("%w: %w", ErrUnreadableSnapshot, err)
 		}
 	}

@@ -9,19 +9,19 @@ import (
 // An envelope is the data of one Raft entry. It holds the commands of many proposals:
 //
 //	byte     format, now 1
-//	uvarint  number of commands, 1..MaxCommands
+//	uvarint  number of commands, 1..MaxCommandsPerEntry
 //	         per command: uvarint length, bytes
 //
 // No other bytes may follow. Numbers have their shortest form, so each list of commands has exactly
 // one encoding.
 const envelopeFormat = 1
 
-// MaxCommands is the largest number of commands in an entry.
-const MaxCommands = 256
+// MaxCommandsPerEntry is the largest number of commands in an entry.
+const MaxCommandsPerEntry = 256
 
 var (
-	errEnvelopeFormat    = errors.New("unknown format of log entry in the Raft log")
-	errMalformedEnvelope = errors.New("malformed log entry: its batch of Raft commands cannot be decoded")
+	errUnknownEnvelopeFormat = errors.New("unknown format of log entry in the Raft log")
+	errMalformedEnvelope     = errors.New("malformed log entry: its batch of Raft commands cannot be decoded")
 )
 
 // EncodeCommands returns the data of an entry with these commands.
@@ -46,14 +46,14 @@ func DecodeCommands(b []byte) ([][]byte, error) {
 		return nil, fmt.Errorf("%w: empty", errMalformedEnvelope)
 	}
 	if b[0] != envelopeFormat {
-		return nil, fmt.Errorf("%w: %d", errEnvelopeFormat, b[0])
+		return nil, fmt.Errorf("%w: %d", errUnknownEnvelopeFormat, b[0])
 	}
 	b = b[1:]
 	count, b, err := readCanonicalUvarint(b)
 	if err != nil {
 		return nil, err
 	}
-	if count == 0 || count > MaxCommands {
+	if count == 0 || count > MaxCommandsPerEntry {
 		return nil, fmt.Errorf("%w: %d commands", errMalformedEnvelope, count)
 	}
 	commands := make([][]byte, 0, count)

@@ -18,21 +18,21 @@ import (
 // formatted.
 func New(l *slog.Logger) hclog.Logger {
 	il := hclog.NewInterceptLogger(&hclog.LoggerOptions{Output: io.Discard, Level: hclog.Off})
-	il.RegisterSink(&slogSink{logger: l, now: time.Now, recent: map[string]*recentMessage{}})
+	il.RegisterSink(&slogSink{logger: l, now: time.Now, recentByMessageAndPeer: map[string]*recentMessage{}})
 	return il
 }
 
-// repeatInterval is how often the same problem with the same peer is logged. The library retries several
+// repeatSuppressionWindow is how often the same problem with the same peer is logged. The library retries several
 // times a second, and logs each attempt.
-const repeatInterval = time.Minute
+const repeatSuppressionWindow = time.Minute
 
 // slogSink is safe for concurrent use.
 type slogSink struct {
 	logger *slog.Logger
 	now    func() time.Time
 
-	mu     sync.Mutex // guards the fields below
-	recent map[string]*recentMessage
+	mu                     sync.Mutex // guards the fields below
+	recentByMessageAndPeer map[string]*recentMessage
 }
 
 type recentMessage struct {
@@ -43,7 +43,7 @@ type recentMessage struct {
 // maxRecentMessages limits the number of messages that are remembered.
 const maxRecentMessages = 256
 
-// shouldSuppress reports whether to drop msg, because it was logged for the same peer less than repeatInterval
+// shouldSuppress reports whether to drop msg, because it was logged for the same peer less than repeatSuppressionWindow
 // ago. Otherwise, count is the number of messages that were dropped since then.
 func (s *slogSink) shouldSuppress(msg string, args []any) (suppress bool, suppressedCount int) {
 	key := ""
@@ -58,18 +58,18 @@ func (s *slogSink) shouldSuppress(msg string, args []any) (suppress bool, suppre
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	now := s.now()
-	last := s.recent[key]
-	if last != nil && now.Sub(last.loggedAt) < repeatInterval {
+	last := s.recentByMessageAndPeer[key]
+	if last != nil && now.Sub(last.loggedAt) < repeatSuppressionWindow {
 		last.suppressedCount++
 		return true, 0
 	}
 	if last != nil {
 		suppressedCount = last.suppressedCount
 	}
-	if len(s.recent) >= maxRecentMessages {
-		clear(s.recent)
+	if len(s.recentByMessageAndPeer) >= maxRecentMessages {
+		clear(s.recentByMessageAndPeer)
 	}
-	s.recent[key] = &recentMessage{loggedAt: now}
+	s.recentByMessageAndPeer[key] = &recentMessage{loggedAt: now}
 	return false, suppressedCount
 }
 

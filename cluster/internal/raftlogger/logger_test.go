@@ -19,9 +19,9 @@ func TestRepeatedMessagesAreSuppressed(t *testing.T) {
 	var out bytes.Buffer
 	now := time.Unix(0, 0)
 	sink := &slogSink{
-		logger: slog.New(slog.NewTextHandler(&out, nil)),
-		now:    func() time.Time { return now },
-		recent: map[string]*recentMessage{},
+		logger:                 slog.New(slog.NewTextHandler(&out, nil)),
+		now:                    func() time.Time { return now },
+		recentByMessageAndPeer: map[string]*recentMessage{},
 	}
 	down := errors.New("down")
 	lines := func(want ...string) {
@@ -49,7 +49,7 @@ func TestRepeatedMessagesAreSuppressed(t *testing.T) {
 		sink.Accept("", hclog.Warn, "Election timeout reached, restarting election")
 	}
 	lines("pipelining", "Election", "pipelining", "Election")
-	now = now.Add(repeatInterval)
+	now = now.Add(repeatSuppressionWindow)
 	for range 2 {
 		sink.Accept("", hclog.Error, "failed to heartbeat to", "peer", raft.ServerAddress("a:1"), "error", down)
 	}

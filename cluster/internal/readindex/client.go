@@ -12,10 +12,10 @@ import (
 )
 
 const (
-	// maxIdleConns is the largest number of connections to a peer that wait for queries.
-	maxIdleConns = 4
-	// maxConcurrentDials is how many connections to a peer are made at once.
-	maxConcurrentDials = 2
+	// maxIdleConnsPerPeer is the largest number of connections to a peer that wait for queries.
+	maxIdleConnsPerPeer = 4
+	// maxConcurrentDialsPerPeer is how many connections to a peer are made at once.
+	maxConcurrentDialsPerPeer = 2
 	// redialDelay is the pause after a failed dial. Queries in it fail at once.
 	redialDelay = 50 * time.Millisecond
 	// lateResponseGrace is how long after the end of its query an answer may still arrive. Then the connection
@@ -31,8 +31,8 @@ type Client struct {
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 
-	mu    sync.Mutex // guards the fields below, and the calls of wg.Add
-	pools map[string]*connPool
+	mu           sync.Mutex // guards the fields below, and the calls of wg.Add
+	poolByPeerID map[string]*connPool
 }
 
 // connPool has the connections to one peer.
@@ -56,7 +56,7 @@ func newDialFailure() *dialFailure { return &dialFailure{done: make(chan struct{
 
 // NewClient returns an Client. Its dials must end soon after their context.
 func NewClient(dial func(ctx context.Context, id string) (net.Conn, error)) *Client {
-	a := &Client{dial: dial, pools: make(map[string]*connPool)}
+	a := &Client{dial: dial, poolByPeerID: make(map[string]*connPool)}
 	a.ctx, a.cancel = context.WithCancel(context.Background())
 	return a
 }
@@ -67,7 +67,7 @@ func (a *Client) Query(ctx context.Context, id string, q Query) (Response, error
 	deadline, _ := ctx.Deadline()
 	var err error
 	// Kept connections may have ended in the meantime. Asking twice does no harm.
-	for range maxIdleConns + 1 {
+	for range maxIdleConnsPerPeer + 1 {
 		var c net.Conn
 		l := a.poolFor(id)
 		if c, err = a.getConn(ctx, id, l); err != nil {
@@ -117,10 +117,10 @@ func (a *Client) drainResponse(c net.Conn, pool *connPool, missingBytes int) {
 func (a *Client) poolFor(peerID string) *connPool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	l := a.pools[peerID]
+	l := a.poolByPeerID[peerID]
 	if l == nil {
-		l = &connPool{idleConns: make(chan net.Conn, maxIdleConns), nextDialFailure: newDialFailure()}
-		a.pools[peerID] = l
+		l = &connPool{idleConns: make(chan net.Conn, maxIdleConnsPerPeer), nextDialFailure: newDialFailure()}
+		a.poolByPeerID[peerID] = l
 	}
 	return l
 }
@@ -154,7 +154,7 @@ func (a *Client) startDial(id string, pool *connPool) (nextFailure *dialFailure,
 	if pool.lastDialErr != nil && time.Now().Before(pool.redialAt) {
 		return nil, pool.lastDialErr
 	}
-	if pool.dialsInFlight == maxConcurrentDials {
+	if pool.dialsInFlight == maxConcurrentDialsPerPeer {
 		return pool.nextDialFailure, nil
 	}
 	a.mu.Lock()
@@ -199,7 +199,7 @@ func (a *Client) Close() {
 	a.wg.Wait()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for _, l := range a.pools {
+	for _, l := range a.poolByPeerID {
 		for len(l.idleConns) > 0 {
 			_ = (<-l.idleConns).Close()
 		}

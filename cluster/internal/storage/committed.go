@@ -85,7 +85,7 @@ func (g *FailStopGuard) commitIndex() uint64 {
 
 // checkDeletable returns an CommitConflictError when the library is about to delete committed entries at the end
 // of the log. At the front, it deletes only what a snapshot covers, and never the newest entry. An empty
-// log has nothing to delete, although the library may try: see cluster.Node.checkLogAfterSnapshot.
+// log has nothing to delete, although the library may try: see cluster.Node.checkLogAgainstSnapshot.
 func (g *FailStopGuard) checkDeletable(lo, hi uint64) error {
 	last, err := g.data.Log.LastIndex()
 	committed := g.commitIndex()

@@ -44,8 +44,8 @@ func (g *FailStopGuard) Snapshots() raft.SnapshotStore {
 	return guardedSnapshots{g.data.Snapshots, g.failPeer}
 }
 
-// abort stops the peer and ends the calling goroutine. It does nothing before SetRaft.
-func (g *FailStopGuard) abort(err error) {
+// failPeerAndExitGoroutine stops the peer and ends the calling goroutine. It does nothing before SetRaft.
+func (g *FailStopGuard) failPeerAndExitGoroutine(err error) {
 	if g.raft.Load() != nil {
 		g.failPeer(err)
 		runtime.Goexit()
@@ -60,7 +60,7 @@ type guardedLog struct {
 func (s guardedLog) GetLog(index uint64, l *raft.Log) error {
 	err := s.LogCache.GetLog(index, l)
 	if err != nil && !errors.Is(err, raft.ErrLogNotFound) {
-		s.guard.abort(err)
+		s.guard.failPeerAndExitGoroutine(err)
 	}
 	return err
 }
@@ -71,7 +71,7 @@ func (s guardedLog) StoreLogs(logs []*raft.Log) error {
 	failpoint.Hit(failpoint.BeforeRaftLogWrite)
 	err := s.LogCache.StoreLogs(logs)
 	if err != nil {
-		s.guard.abort(fmt.Errorf("failed to write the Raft log: %w", err))
+		s.guard.failPeerAndExitGoroutine(fmt.Errorf("failed to write the Raft log: %w", err))
 	}
 	failpoint.Hit(failpoint.AfterRaftLogWrite)
 	return err
@@ -80,11 +80,11 @@ func (s guardedLog) StoreLogs(logs []*raft.Log) error {
 func (s guardedLog) DeleteRange(lo, hi uint64) error {
 	err := s.guard.checkDeletable(lo, hi)
 	if err != nil {
-		s.guard.abort(err)
+		s.guard.failPeerAndExitGoroutine(err)
 		return err
 	}
 	if err = s.LogCache.DeleteRange(lo, hi); err != nil {
-		s.guard.abort(fmt.Errorf("failed to truncate the Raft log: %w", err))
+		s.guard.failPeerAndExitGoroutine(fmt.Errorf("failed to truncate the Raft log: %w", err))
 	}
 	return err
 }
@@ -110,7 +110,7 @@ func (s guardedStable) GetUint64(k []byte) (uint64, error) {
 // again.
 func (s guardedStable) abortOnReadError(err error) {
 	if err != nil && !errors.Is(err, raftboltdb.ErrKeyNotFound) {
-		s.guard.abort(fmt.Errorf("failed to read the Raft term or vote: %w", err))
+		s.guard.failPeerAndExitGoroutine(fmt.Errorf("failed to read the Raft term or vote: %w", err))
 	}
 }
 
@@ -130,7 +130,7 @@ func (s guardedStable) write(store func() error) error {
 		err = store()
 	}
 	if err != nil {
-		s.guard.abort(fmt.Errorf("failed to write the Raft term or vote: %w", err))
+		s.guard.failPeerAndExitGoroutine(fmt.Errorf("failed to write the Raft term or vote: %w", err))
 	}
 	failpoint.Hit(failpoint.AfterRaftVoteWrite)
 	return err

@@ -21,8 +21,8 @@ import (
 )
 
 const (
-	LogFile   = "log.db"
-	CacheSize = 64 // newest entries that stay in memory; 16 MiB when each has 256 KiB
+	LogFile         = "log.db"
+	LogCacheEntries = 64 // newest entries that stay in memory; 16 MiB when each has 256 KiB
 
 	// An entry is stored in the form of raft-boltdb. Its field Extensions holds checksumFormat and the
 	// checksum. Raft and the other peers never see them.
@@ -41,13 +41,13 @@ type Log struct {
 	bolt *raftboltdb.BoltStore
 	path string
 
-	bytesSinceSnapshot   atomic.Int64 // total size of the entries stored since the last snapshot
-	entriesSinceSnapshot atomic.Int64 // number of these entries
-	minSnapshotThreshold int64        // Options.SnapshotAfterLogBytes
-	snapshotThreshold    atomic.Int64 // value of bytes at which SnapshotDue receives a value
+	bytesSinceSnapshot        atomic.Int64 // total size of the entries stored since the last snapshot
+	entriesSinceSnapshot      atomic.Int64 // number of these entries
+	minSnapshotThresholdBytes int64        // Options.SnapshotAfterLogBytes
+	snapshotThresholdBytes    atomic.Int64 // value of bytes at which SnapshotDue receives a value
 
 	// Number of times that a write of the main loop began or ended. Odd during a write.
-	writeSeq atomic.Uint64
+	writeBeginEndCount atomic.Uint64
 
 	commitMu    sync.Mutex    // held while committed is written to the disk
 	commitIndex atomic.Uint64 // greatest index that is recorded as committed
@@ -58,8 +58,8 @@ type Log struct {
 // trackWrite records that the library's main loop waits for the disk. The wait ends when the caller calls
 // the returned function.
 func (s *Log) trackWrite() (done func()) {
-	s.writeSeq.Add(1)
-	return func() { s.writeSeq.Add(1) }
+	s.writeBeginEndCount.Add(1)
+	return func() { s.writeBeginEndCount.Add(1) }
 }
 
 // callBeforeWriteHook calls Options.BeforeWriteHook.
@@ -70,36 +70,38 @@ func (s *Log) callBeforeWriteHook() error {
 	return s.beforeWriteHook()
 }
 
-// WriteSeq returns how many times a write of the main loop began or ended. The number is odd during a
+// WriteBeginEndCount returns how many times a write of the main loop began or ended. The number is odd during a
 // write.
-func (s *Log) WriteSeq() uint64 { return s.writeSeq.Load() }
+func (s *Log) WriteBeginEndCount() uint64 { return s.writeBeginEndCount.Load() }
 
 // GrowthSinceSnapshot returns the total size and the number of the entries stored since the last snapshot.
 func (s *Log) GrowthSinceSnapshot() (bytes, entries int64) {
 	return s.bytesSinceSnapshot.Load(), s.entriesSinceSnapshot.Load()
 }
 
-// SubtractCompacted subtracts the entries that a new snapshot covers from these counters.
-func (s *Log) SubtractCompacted(bytes, entries int64) {
+// SubtractSnapshottedGrowth subtracts the entries that a new snapshot covers from these counters.
+func (s *Log) SubtractSnapshottedGrowth(bytes, entries int64) {
 	s.bytesSinceSnapshot.Add(-bytes)
 	s.entriesSinceSnapshot.Add(-entries)
 }
 
-// smallSnapshotBytes is the largest size of a snapshot whose cost does not matter.
-const smallSnapshotBytes = 16 << 20
+// maxCheapSnapshotBytes is the largest size of a snapshot whose cost does not matter.
+const maxCheapSnapshotBytes = 16 << 20
 
 // SetSnapshotSize tells the log the size of the newest snapshot. After a large one, the next one is due
 // when the log has grown by half its size. So the work for snapshots stays in proportion to that for
 // new entries, however large the state is. A longer log would make starts slower.
 func (s *Log) SetSnapshotSize(size int64) {
-	if size <= smallSnapshotBytes {
+	if size <= maxCheapSnapshotBytes {
 		size = 0
 	}
-	s.snapshotThreshold.Store(max(s.minSnapshotThreshold, size/2))
+	s.snapshotThresholdBytes.Store(max(s.minSnapshotThresholdBytes, size/2))
 }
 
 // IsSnapshotDue reports whether the next snapshot is due.
-func (s *Log) IsSnapshotDue() bool { return s.bytesSinceSnapshot.Load() >= s.snapshotThreshold.Load() }
+func (s *Log) IsSnapshotDue() bool {
+	return s.bytesSinceSnapshot.Load() >= s.snapshotThresholdBytes.Load()
+}
 
 // RawBoltStore returns the log without checksums, for tests that damage it.
 func (s *Log) RawBoltStore() *raftboltdb.BoltStore { return s.bolt }
@@ -113,9 +115,9 @@ func OpenLog(dir string, snapshotThreshold int64) (*Log, error) {
 	if err := checkBoltPages(path); err != nil {
 		return nil, err
 	}
-	log := &Log{path: path, minSnapshotThreshold: snapshotThreshold, SnapshotDue: make(chan struct{}, 1)}
-	log.snapshotThreshold.Store(snapshotThreshold)
-	err := openWithRecover(path, func(string) (err error) {
+	log := &Log{path: path, minSnapshotThresholdBytes: snapshotThreshold, SnapshotDue: make(chan struct{}, 1)}
+	log.snapshotThresholdBytes.Store(snapshotThreshold)
+	err := openCatchingPanics(path, func(string) (err error) {
 		log.bolt, err = raftboltdb.New(raftboltdb.Options{
 			Path: path,
 			BoltOptions: &bbolt.Options{
@@ -139,9 +141,9 @@ func OpenLog(dir string, snapshotThreshold int64) (*Log, error) {
 	return log, nil
 }
 
-// openWithRecover calls open, and returns an error when bbolt meets a damaged file. bbolt may return errors
+// openCatchingPanics calls open, and returns an error when bbolt meets a damaged file. bbolt may return errors
 // of its own, panic, or cause a fault in mapped memory when a page number is wrong.
-func openWithRecover(path string, open func(path string) error) (err error) {
+func openCatchingPanics(path string, open func(path string) error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if p := recover(); p != nil {
@@ -175,8 +177,8 @@ func entryChecksum(h hash.Hash, l *raft.Log) []byte {
 func (s *Log) FirstIndex() (uint64, error) { return s.bolt.FirstIndex() }
 func (s *Log) LastIndex() (uint64, error)  { return s.bolt.LastIndex() }
 
-// deleteBatchSize is the largest number of entries that one write to the disk deletes in a compaction.
-const deleteBatchSize = 512
+// maxEntriesPerDelete is the largest number of entries that one write to the disk deletes in a compaction.
+const maxEntriesPerDelete = 512
 
 // DeleteRange deletes a large part of the oldest entries in steps, so that new entries need not wait for
 // all of it. A crash between two steps leaves entries that a snapshot covers.
@@ -186,10 +188,10 @@ func (s *Log) DeleteRange(lo, hi uint64) error {
 		if err != nil {
 			return err
 		}
-		if compaction := lo <= first && hi < last; !compaction || first+deleteBatchSize > hi {
+		if compaction := lo <= first && hi < last; !compaction || first+maxEntriesPerDelete > hi {
 			return s.bolt.DeleteRange(lo, hi)
 		}
-		if err := s.bolt.DeleteRange(first, first+deleteBatchSize-1); err != nil {
+		if err := s.bolt.DeleteRange(first, first+maxEntriesPerDelete-1); err != nil {
 			return err
 		}
 	}

@@ -87,15 +87,15 @@ func TestCompactionInSteps(t *testing.T) {
 	testkit.Must(t, err)
 	defer func() { testkit.Must(t, s.bolt.Close()) }()
 	var entries []*raft.Log
-	for i := range uint64(4 * deleteBatchSize) {
+	for i := range uint64(4 * maxEntriesPerDelete) {
 		index := 7 + i
-		if i > deleteBatchSize {
+		if i > maxEntriesPerDelete {
 			index += 1 << 40
 		}
 		entries = append(entries, &raft.Log{Index: index, Term: 1})
 	}
 	testkit.Must(t, s.StoreLogs(entries))
-	keep := entries[3*deleteBatchSize+1].Index
+	keep := entries[3*maxEntriesPerDelete+1].Index
 	testkit.Must(t, s.DeleteRange(1, keep-1))
 	if first, last, err := s.IndexRange(); err != nil || first != keep || last != entries[len(entries)-1].Index {
 		t.Errorf("from %d to %d is left (%v), want from %d", first, last, err, keep)
@@ -118,7 +118,7 @@ func TestSnapshotThresholdGrowsWithState(t *testing.T) {
 			testkit.Must(t, s.StoreLog(&raft.Log{Index: index, Term: 1, Data: make([]byte, entry)}))
 		}
 		<-s.SnapshotDue
-		s.SubtractCompacted(s.GrowthSinceSnapshot())
+		s.SubtractSnapshottedGrowth(s.GrowthSinceSnapshot())
 		return entries
 	}
 	for _, c := range []struct {

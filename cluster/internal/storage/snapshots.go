@@ -118,14 +118,14 @@ func (s *SnapshotStore) newestSnapshotID() (name string, err error) {
 // unless the system could not read a file at the moment. That may pass, so the operator is not told
 // to discard data.
 func (s *SnapshotStore) corruptError(name string, err error) error {
-	if IsUnreadable(err) {
+	if IsFileReadError(err) {
 		return fmt.Errorf("failed to read snapshot %s: %w", name, err)
 	}
 	return fmt.Errorf("%w: %s: %w", ErrCorruptSnapshot, filepath.Join(s.dir, name), err)
 }
 
-// IsUnreadable reports whether the system could not read a file that exists.
-func IsUnreadable(err error) bool {
+// IsFileReadError reports whether the system could not read a file that exists.
+func IsFileReadError(err error) bool {
 	var path *fs.PathError
 	return errors.As(err, &path) && !errors.Is(err, fs.ErrNotExist)
 }

@@ -44,9 +44,9 @@ var (
 // vote like any other, because a refusal would let a message stop this peer. Only one goroutine at
 // a time may use a StableStore.
 type StableStore struct {
-	bolt     *raftboltdb.BoltStore
-	path     string
-	voteTerm []byte // term of a vote whose candidate has not been written yet, or nil
+	bolt            *raftboltdb.BoltStore
+	path            string
+	pendingVoteTerm []byte // term of a vote whose candidate has not been written yet, or nil
 }
 
 const (
@@ -151,11 +151,11 @@ func (s *StableStore) GetUint64(key []byte) (uint64, error) {
 
 // Set writes a vote: the candidate, with the term of the previous call of SetUint64.
 func (s *StableStore) Set(key, candidate []byte) error {
-	if !bytes.Equal(key, keyVoteCandidate) || s.voteTerm == nil {
+	if !bytes.Equal(key, keyVoteCandidate) || s.pendingVoteTerm == nil {
 		return errUnknownStableKey(key)
 	}
-	vote := append(s.voteTerm, candidate...)
-	s.voteTerm = nil
+	vote := append(s.pendingVoteTerm, candidate...)
+	s.pendingVoteTerm = nil
 	return s.writeCheckedValue(keyVote, vote)
 }
 
@@ -164,7 +164,7 @@ func (s *StableStore) SetUint64(key []byte, u uint64) error {
 	b := binary.BigEndian.AppendUint64(nil, u)
 	switch {
 	case bytes.Equal(key, keyVoteTerm):
-		s.voteTerm = b
+		s.pendingVoteTerm = b
 		return nil
 	case bytes.Equal(key, keyTerm):
 		return s.writeCheckedValue(keyTerm, b)

@@ -69,7 +69,7 @@ func Open(ctx context.Context, dir string, o Options) (*RaftStores, error) {
 	}
 	var cache *raft.LogCache
 	if err == nil {
-		cache, err = raft.NewLogCache(CacheSize, log)
+		cache, err = raft.NewLogCache(LogCacheEntries, log)
 	}
 	if err != nil {
 		return nil, errors.Join(err, log.Close())

@@ -22,8 +22,8 @@ import (
 const (
 	spoolFile = "install.spool" // removed as soon as it is open
 	// Snapshots in a row, without following the log in between, that raise an alarm.
-	installLoopThreshold = 3
-	spoolReserveBytes    = 64 << 20 // free bytes of disk that an install leaves for the log
+	consecutiveInstallsForAlarm = 3
+	minFreeBytesAfterSpool      = 64 << 20 // free bytes of disk that an install leaves for the log
 )
 
 var (
@@ -53,11 +53,11 @@ type snapshotInstaller struct {
 	installedCount storage.SnapshotCounter
 	failureCount   atomic.Uint64
 
-	mu                  sync.Mutex       // guards the fields below
-	currentInstall      *snapshotInstall // install that Raft has, or that is offered to Raft
-	isInstalling        bool             // the main loop has accepted raft
-	pendingInstall      *snapshotInstall // install that is being received, or waits for Raft
-	consecutiveInstalls int              // snapshots installed or failed since this peer last followed the log
+	mu                   sync.Mutex       // guards the fields below
+	installOfferedToRaft *snapshotInstall // install that Raft has, or that is offered to Raft
+	isRaftInstalling     bool             // the main loop has accepted raft
+	pendingInstall       *snapshotInstall // install that is being received, or waits for Raft
+	consecutiveInstalls  int              // snapshots installed or failed since this peer last followed the log
 }
 
 // snapshotInstallID is equal for two requests for the same snapshot.
@@ -83,12 +83,12 @@ func (t *Transport) InstallStats() (installed storage.SnapshotStats, failures ui
 	return t.installer.installedCount.Read(), t.installer.failureCount.Load()
 }
 
-// IsInstalling reports whether Raft's main loop is installing a snapshot. An install that the loop
+// IsInstallingSnapshot reports whether Raft's main loop is installing a snapshot. An install that the loop
 // has not accepted yet does not count, because the loop must accept messages.
-func (t *Transport) IsInstalling() bool {
+func (t *Transport) IsInstallingSnapshot() bool {
 	t.installer.mu.Lock()
 	defer t.installer.mu.Unlock()
-	return t.installer.isInstalling
+	return t.installer.isRaftInstalling
 }
 
 // InstallFromRPC handles an InstallSnapshot request, and answers it later.
@@ -97,7 +97,7 @@ func (t *Transport) InstallFromRPC(rpc raft.RPC, req *raft.InstallSnapshotReques
 }
 
 func (s *snapshotInstaller) handleRequest(rpc raft.RPC, req *raft.InstallSnapshotRequest) {
-	if !s.AddGoroutine() {
+	if !s.TryAddGoroutine() {
 		rpc.Respond(nil, mux.ErrStopped)
 		return
 	}
@@ -179,12 +179,12 @@ func (s *snapshotInstaller) createSpool(key snapshotInstallID) (created, inProgr
 	// The disk is the only limit, because a peer must accept any snapshot that another peer has.
 	if key.size < 0 || key.size > math.MaxInt64/4 {
 		return nil, nil, fmt.Errorf("%w: the leader announced an invalid snapshot size of %d bytes",
-			mux.ErrTooLarge, key.size)
+			mux.ErrMessageTooLarge, key.size)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.currentInstall != nil && s.currentInstall.id == key {
-		return nil, s.currentInstall, nil
+	if s.installOfferedToRaft != nil && s.installOfferedToRaft.id == key {
+		return nil, s.installOfferedToRaft, nil
 	}
 	if s.pendingInstall != nil && s.pendingInstall.id == key && s.pendingInstall.isSpooled {
 		return nil, s.pendingInstall, nil
@@ -198,10 +198,10 @@ func (s *snapshotInstaller) createSpool(key snapshotInstallID) (created, inProgr
 		s.pendingInstall = nil
 	}
 	// Raft makes its own copy, so twice the size is needed.
-	if err := checkDiskSpace(s.Dir, 2*key.size+spoolReserveBytes); err != nil {
+	if err := checkDiskSpace(s.SnapshotSpoolDir, 2*key.size+minFreeBytesAfterSpool); err != nil {
 		return nil, nil, err
 	}
-	path := filepath.Join(s.Dir, spoolFile)
+	path := filepath.Join(s.SnapshotSpoolDir, spoolFile)
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
 		return nil, nil, err
@@ -246,7 +246,7 @@ func (s *snapshotInstaller) waitForInstall(inProgress *snapshotInstall) raft.RPC
 func (s *snapshotInstaller) acquireInstallTurn(install *snapshotInstall, err error) bool {
 	for {
 		s.mu.Lock()
-		before := s.currentInstall
+		before := s.installOfferedToRaft
 		select {
 		case <-install.superseded:
 			err = errInstallSuperseded
@@ -262,7 +262,7 @@ func (s *snapshotInstaller) acquireInstallTurn(install *snapshotInstall, err err
 		}
 		install.isSpooled = true
 		if before == nil {
-			s.currentInstall, s.pendingInstall = install, nil
+			s.installOfferedToRaft, s.pendingInstall = install, nil
 			s.mu.Unlock()
 			return true
 		}
@@ -288,7 +288,7 @@ func (s *snapshotInstaller) handToRaft(install *snapshotInstall, req *raft.Insta
 		select {
 		case s.toMainLoop <- raft.RPC{Command: req, Reader: install.spoolFile, RespChan: answer}:
 			s.mu.Lock()
-			s.isInstalling = true
+			s.isRaftInstalling = true
 			s.mu.Unlock()
 			select {
 			case resp = <-answer:
@@ -302,17 +302,17 @@ func (s *snapshotInstaller) handToRaft(install *snapshotInstall, req *raft.Insta
 		}
 	}
 	s.mu.Lock()
-	s.currentInstall, s.isInstalling = nil, false
+	s.installOfferedToRaft, s.isRaftInstalling = nil, false
 	s.mu.Unlock()
 	install.finish(resp)
 }
 
 // recordAttempt counts one more snapshot without following the log in between. It raises an alarm after
-// installLoopThreshold snapshots.
+// consecutiveInstallsForAlarm snapshots.
 func (s *snapshotInstaller) recordAttempt(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.consecutiveInstalls++; s.consecutiveInstalls < installLoopThreshold {
+	if s.consecutiveInstalls++; s.consecutiveInstalls < consecutiveInstallsForAlarm {
 		return
 	}
 	why := "the leader compacts its log faster than a snapshot is sent and restored"

@@ -30,39 +30,41 @@ import (
 type Transport struct {
 	*heartbeat.Transport
 	// OutboundMuted stops all messages to followers, so that another peer can lead.
-	OutboundMuted   atomic.Bool
-	AcceptedAppends atomic.Uint64 // messages with entries that followers accepted
-	LeaderCommit    atomic.Uint64 // greatest index that a leader reported as committed
+	OutboundMuted     atomic.Bool
+	AcceptedAppends   atomic.Uint64 // messages with entries that followers accepted
+	LeaderCommitIndex atomic.Uint64 // greatest index that a leader reported as committed
 
 	wg                sync.WaitGroup // running probes; none begins after Close
 	mu                sync.Mutex     // guards closed and probe
 	closed            bool
 	mainLoopProbeDone chan struct{} // result of the probe in flight, or nil
 
-	installer     *snapshotInstaller
-	followerStats sync.Map // raft.ServerID → *FollowerStats
+	installer         *snapshotInstaller
+	followerStatsByID sync.Map // raft.ServerID → *FollowerStats
 }
 
 // Options are the options of New.
 type Options struct {
-	HeartbeatGrace time.Duration                      // time for which heartbeats are answered without the main loop
-	RaftState      func() (heartbeat.RaftState, bool) // reads the state of Raft that a heartbeat is answered from
+	// time for which heartbeats are answered without the main loop
+	HeartbeatBypassDuration time.Duration
+	// reads the state of Raft that a heartbeat is answered from
+	RaftState func() (heartbeat.RaftState, bool)
 
-	Dir              string                         // directory for snapshots before Raft gets them
-	AddGoroutine     func() bool                    // counts a new goroutine; returns false when the peer stops
-	GoroutineDone    func()                         // reports the end of a goroutine that AddGoroutine counted
+	SnapshotSpoolDir string                         // directory for snapshots before Raft gets them
+	TryAddGoroutine  func() bool                    // counts a new goroutine; returns false when the peer stops
+	GoroutineDone    func()                         // reports the end of a goroutine that TryAddGoroutine counted
 	ValidateSnapshot func(index, term uint64) error // returns why Raft must not install a snapshot
 	OnInstalled      func(index, term uint64)       // called after Raft has installed a snapshot
 	Log              *slog.Logger
 	Alarms           *alarm.Set
 }
 
-var errMuted = errors.New("this leader's disk hangs; another peer should lead")
+var errOutboundMuted = errors.New("this leader's disk hangs; another peer should lead")
 
 // New returns a transport that uses the library's transport inner.
 func New(inner *raft.NetworkTransport, o Options) *Transport {
-	t := &Transport{Transport: heartbeat.New(inner, o.HeartbeatGrace, o.RaftState)}
-	t.installer = &snapshotInstaller{Options: o, toMainLoop: t.MainLoop(), done: t.Done()}
+	t := &Transport{Transport: heartbeat.New(inner, o.HeartbeatBypassDuration, o.RaftState)}
+	t.installer = &snapshotInstaller{Options: o, toMainLoop: t.MainLoopChan(), done: t.Done()}
 	t.Run(t.interceptRPCs)
 	return t
 }
@@ -72,11 +74,11 @@ func New(inner *raft.NetworkTransport, o Options) *Transport {
 func (t *Transport) interceptRPCs(rpc raft.RPC) (handled bool) {
 	switch req := rpc.Command.(type) {
 	case *raft.InstallSnapshotRequest:
-		storeMax(&t.LeaderCommit, req.LastLogIndex)
+		storeMax(&t.LeaderCommitIndex, req.LastLogIndex)
 		t.InstallFromRPC(rpc, req)
 		return true
 	case *raft.AppendEntriesRequest:
-		storeMax(&t.LeaderCommit, req.LeaderCommitIndex)
+		storeMax(&t.LeaderCommitIndex, req.LeaderCommitIndex)
 		t.installer.clearAlarmIfCaughtUp(req)
 	}
 	return false
@@ -87,7 +89,7 @@ func (t *Transport) AppendEntries(
 	id raft.ServerID, target raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
 ) error {
 	if t.OutboundMuted.Load() {
-		return errMuted
+		return errOutboundMuted
 	}
 	// The library continues after the last entry that req has when this method returns.
 	req.Entries = limitBatchSize(req.Entries)
@@ -98,10 +100,10 @@ func (t *Transport) AppendEntries(
 	c := t.FollowerStats(id)
 	// This is a heartbeat, which the follower may answer without its main loop.
 	if req.PrevLogEntry == 0 && req.LeaderCommitIndex == 0 {
-		c.Heartbeats.Add(1)
+		c.HeartbeatResponses.Add(1)
 		return nil
 	}
-	c.Responses.Add(1)
+	c.MainLoopResponses.Add(1)
 	if resp.Success {
 		c.MatchIndex.Store(req.PrevLogEntry + uint64(len(req.Entries)))
 		if len(req.Entries) > 0 {
@@ -128,16 +130,16 @@ func limitBatchSize(entries []*raft.Log) []*raft.Log {
 
 // FollowerStats holds a follower's answers to this leader.
 type FollowerStats struct {
-	Heartbeats atomic.Uint64 // heartbeats that the follower answered
-	Responses  atomic.Uint64 // other messages, which the follower's main loop answered
-	MatchIndex atomic.Uint64 // index up to which the follower's log equals this leader's
+	HeartbeatResponses atomic.Uint64 // heartbeats that the follower answered
+	MainLoopResponses  atomic.Uint64 // other messages, which the follower's main loop answered
+	MatchIndex         atomic.Uint64 // index up to which the follower's log equals this leader's
 }
 
 // FollowerStats returns the counters for the follower id.
 func (t *Transport) FollowerStats(id raft.ServerID) *FollowerStats {
-	c, ok := t.followerStats.Load(id)
+	c, ok := t.followerStatsByID.Load(id)
 	if !ok {
-		c, _ = t.followerStats.LoadOrStore(id, new(FollowerStats))
+		c, _ = t.followerStatsByID.LoadOrStore(id, new(FollowerStats))
 	}
 	return c.(*FollowerStats)
 }
@@ -156,7 +158,7 @@ func (t *Transport) ProbeMainLoop() <-chan struct{} {
 		return alive
 	}
 	t.wg.Go(func() {
-		if !t.Deliver(raft.RPC{
+		if !t.DeliverToMainLoop(raft.RPC{
 			Command: &raft.AppendEntriesRequest{
 				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax + 1},
 			},
@@ -186,7 +188,7 @@ func (t *Transport) Close() error {
 	return err
 }
 
-// TimeoutNow asks a peer to start an election at once, and waits at most TransferTimeout for that.
+// TimeoutNow asks a peer to start an election at once, and waits at most LeaderTransferTimeout for that.
 // The library would wait for ten seconds, and the leader can do nothing else meanwhile
 // (hashicorp/raft#696). A peer that gets the message later starts its election later, like any
 // other candidate.
@@ -196,7 +198,7 @@ func (t *Transport) TimeoutNow(
 	answer := new(raft.TimeoutNowResponse)
 	done := make(chan error, 1)
 	go func() { done <- t.NetworkTransport.TimeoutNow(id, target, args, answer) }()
-	timer := time.NewTimer(TransferTimeout)
+	timer := time.NewTimer(LeaderTransferTimeout)
 	defer timer.Stop()
 	select {
 	case err := <-done:
@@ -207,9 +209,9 @@ func (t *Transport) TimeoutNow(
 	}
 }
 
-// TransferTimeout limits two waits for the peer that should lead. The first lasts until the peer
+// LeaderTransferTimeout limits two waits for the peer that should lead. The first lasts until the peer
 // has the whole log, and the second until it answers that it starts an election.
-const TransferTimeout = time.Second
+const LeaderTransferTimeout = time.Second
 
 // storeMax increases v to the value to. It never decreases v.
 func storeMax(v *atomic.Uint64, candidate uint64) {

@@ -52,15 +52,15 @@ func newIdleTransport(t *testing.T, grace time.Duration, p func() (heartbeat.Raf
 		Stream: idleStream{ln}, MaxPool: 1, MaxRPCsInFlight: 1, Timeout: time.Second, Logger: hclog.NewNullLogger(),
 	})
 	tr := New(inner, Options{
-		HeartbeatGrace:   grace,
-		RaftState:        p,
-		Dir:              t.TempDir(),
-		AddGoroutine:     func() bool { return true },
-		GoroutineDone:    func() {},
-		Log:              quiet,
-		Alarms:           alarm.NewSet(quiet),
-		ValidateSnapshot: func(uint64, uint64) error { return nil },
-		OnInstalled:      func(uint64, uint64) {},
+		HeartbeatBypassDuration: grace,
+		RaftState:               p,
+		SnapshotSpoolDir:        t.TempDir(),
+		TryAddGoroutine:         func() bool { return true },
+		GoroutineDone:           func() {},
+		Log:                     quiet,
+		Alarms:                  alarm.NewSet(quiet),
+		ValidateSnapshot:        func(uint64, uint64) error { return nil },
+		OnInstalled:             func(uint64, uint64) {},
 	})
 	t.Cleanup(func() { _ = tr.Close() })
 	return tr
@@ -139,7 +139,7 @@ func TestInstallsGoThroughAFile(t *testing.T) {
 	if taken, _ := l.tr.InstallStats(); taken.Count != 1 {
 		t.Errorf("counted %d", taken.Count)
 	}
-	entries, err := os.ReadDir(l.tr.installer.Dir)
+	entries, err := os.ReadDir(l.tr.installer.SnapshotSpoolDir)
 	testkit.Must(t, err)
 	if len(entries) > 0 {
 		t.Errorf("left behind: %v", entries)
@@ -157,8 +157,8 @@ func TestInstallsThatAreNotForRaft(t *testing.T) {
 		want        error
 	}{
 		{"short", 10, 11, 100, errSnapshotTruncated},
-		{"too large", 10, 1 << 62, 100, mux.ErrTooLarge},
-		{"negative", 0, -1, 100, mux.ErrTooLarge},
+		{"too large", 10, 1 << 62, 100, mux.ErrMessageTooLarge},
+		{"negative", 0, -1, 100, mux.ErrMessageTooLarge},
 		{"known", 10, 10, 40, nil},
 		{"known since long", 10, 10, 4, nil},
 	} {
@@ -226,7 +226,7 @@ func TestNewestInstallWins(t *testing.T) {
 func TestAlarmForAnInstallLoop(t *testing.T) {
 	t.Parallel()
 	l := newLoop(t, &fixedRaft{raft.Follower, "l", 7}) // its log ends at index 42
-	for i := range uint64(installLoopThreshold) {
+	for i := range uint64(consecutiveInstallsForAlarm) {
 		if a := l.tr.installer.Alarms.List(); len(a) > 0 {
 			t.Errorf("after %d: %v", i, a)
 		}

@@ -50,10 +50,10 @@ type Server struct {
 	TrustDomains     []string // those of workloads and operators
 	Backends         BackendManager
 	Status           func(context.Context) (objects.Status, error)
-	Verify           func(context.Context, objects.VerifyRequest) (objects.VerifyStep, error)
+	VerifyBackends   func(context.Context, objects.VerifyRequest) (objects.VerifyStepResult, error)
 	Catalog          *catalog.Catalog
 	IsReadOnly       bool // whether every change is refused
-	LookupIdentity   func(spiffeID string) (authz.Caller, error)
+	LookupCaller     func(spiffeID string) (authz.Caller, error)
 	IssueCredentials func(spiffeID string, end time.Time) (objects.Credentials, error)
 	Auditor          *authz.Auditor
 	AuditLog         *auditlog.Log
@@ -93,9 +93,9 @@ func (s *Server) Serve(ctx context.Context, l net.Listener) error {
 		TLS:                identity.RequireTLS13(s.Identity.ServerTLSConfig(s.checkTrustDomain)),
 		TrustBundleChanged: s.Identity.Changed,
 		Logger:             s.Log,
-		Limits:             connlimit.Limits{Total: 1024, PerIdentity: 64},
-		ReservedLimits:     connlimit.Limits{Total: 64, PerIdentity: 32},
-		Identify: func(state tls.ConnectionState) (string, bool, error) {
+		ConnLimits:         connlimit.Limits{MaxConns: 1024, MaxConnsPerIdentity: 64},
+		ReservedConnLimits: connlimit.Limits{MaxConns: 64, MaxConnsPerIdentity: 32},
+		IdentifyClient: func(state tls.ConnectionState) (string, bool, error) {
 			c, err := s.authenticate(state)
 			return c.ID, isOperator(c), err
 		},
@@ -122,26 +122,27 @@ func (s *Server) routes() *http.ServeMux {
 	}
 	mount(objects.RouteCredentials, "object.credentials", allowAnyCaller, s.handleCredentials)
 	mount(objects.RouteStatus, "store.status", requireOperator, s.handleStatus)
-	mount(objects.RouteAdd, "store.add", requireOperator, s.unlessReadOnly(backendChangeHandler(s, s.Backends.Add)))
-	mount(objects.RouteDrain, "store.drain", requireOperator,
-		s.unlessReadOnly(backendChangeHandler(s, s.Backends.Drain)))
-	mount(objects.RouteRemove, "store.remove", requireOperator,
-		s.unlessReadOnly(backendChangeHandler(s, s.Backends.Remove)))
-	mount(objects.RouteVerify, "store.verify", requireOperator, jsonHandler(
-		func(ctx context.Context, _ secret.Caller, r objects.VerifyRequest) (objects.VerifyStep, error) {
-			return s.Verify(ctx, r)
+	mount(objects.RouteBackendAdd, "store.add", requireOperator,
+		s.rejectIfReadOnly(backendChangeHandler(s, s.Backends.Add)))
+	mount(objects.RouteBackendDrain, "store.drain", requireOperator,
+		s.rejectIfReadOnly(backendChangeHandler(s, s.Backends.Drain)))
+	mount(objects.RouteBackendRemove, "store.remove", requireOperator,
+		s.rejectIfReadOnly(backendChangeHandler(s, s.Backends.Remove)))
+	mount(objects.RouteBackendVerify, "store.verify", requireOperator, jsonHandler(
+		func(ctx context.Context, _ secret.Caller, r objects.VerifyRequest) (objects.VerifyStepResult, error) {
+			return s.VerifyBackends(ctx, r)
 		}))
 	mount(objects.RouteAuditLogs, "audit.logs", requireAuditor, jsonHandler(s.listAuditLogs))
 	mount(objects.RouteAuditSearch, "audit.search", requireAuditor, jsonHandler(s.searchAuditLog))
 	// These decide again, once they know the bucket.
-	mount(objects.RouteBucketCreate, "bucket.create", allowAnyCaller, s.unlessReadOnly(jsonHandler(s.createBucket)))
+	mount(objects.RouteBucketCreate, "bucket.create", allowAnyCaller, s.rejectIfReadOnly(jsonHandler(s.createBucket)))
 	mount(objects.RouteBucketShow, "bucket.show", allowAnyCaller, jsonHandler(s.showBucket))
 	mount(objects.RouteBucketList, "bucket.list", allowAnyCaller, jsonHandler(s.listBuckets))
 	mount(objects.RouteLocate, "object.locate", allowAnyCaller, jsonHandler(s.locateObject))
 	return mux
 }
 
-func (s *Server) unlessReadOnly(handle handlerFunc) handlerFunc {
+func (s *Server) rejectIfReadOnly(handle handlerFunc) handlerFunc {
 	return func(r *http.Request, caller secret.Caller) (any, error) {
 		if s.IsReadOnly {
 			return nil, secret.Errorf(secret.CodeDenied, "this gateway rehearses a restore, and accepts no changes")
@@ -172,7 +173,7 @@ func (s *Server) withAuthorization(op string, check callerCheck, handle handlerF
 		if err == nil {
 			err = check(caller)
 		}
-		holder, _ := s.LookupIdentity(caller.ID) // without the cluster it has no tenant
+		holder, _ := s.LookupCaller(caller.ID) // without the cluster it has no tenant
 		if failed := s.Auditor.Record(audit.Record{
 			Caller:    caller.ID,
 			Op:        op,

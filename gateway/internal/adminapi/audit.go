@@ -20,7 +20,7 @@ func (s *Server) listAuditLogs(
 func (s *Server) searchAuditLog(
 	ctx context.Context, identity secret.Caller, r objects.AuditSearchRequest,
 ) (types.AuditSearchResponse, error) {
-	caller, _ := s.LookupIdentity(identity.ID) // without the cluster it has no grant
+	caller, _ := s.LookupCaller(identity.ID) // without the cluster it has no grant
 	return s.AuditLog.Search(ctx, auditlog.Query{
 		AuditSearchRequest: r,
 		DecryptPath:        s.Auditor.DecryptPath,

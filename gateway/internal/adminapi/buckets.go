@@ -26,7 +26,7 @@ import (
 func (s *Server) authorizeInTenant(
 	ctx context.Context, identity secret.Caller, action authz.Action, name objects.BucketName, key string,
 ) (grant authz.Grant, b catalog.Bucket, err error) {
-	caller, err := s.LookupIdentity(identity.ID)
+	caller, err := s.LookupCaller(identity.ID)
 	if err != nil {
 		return grant, b, err
 	}
@@ -83,9 +83,9 @@ func (s *Server) createBucket(
 	if err != nil {
 		return none, err
 	}
-	if !utils.IsValidBucketName(r.Bucket) || !authz.IsOwnBucketName(r.Bucket) {
+	if !utils.IsValidBucketName(r.Bucket) || !authz.IsUnqualifiedBucketName(r.Bucket) {
 		return none, secret.Invalid("bucket", "a name has 3 to 63 lower-case letters, digits, dots and dashes, "+
-			"and does not contain "+authz.TenantSeparator)
+			"and does not contain "+authz.BucketTenantSeparator)
 	}
 	stores, err := s.Catalog.Backends(ctx)
 	if err != nil {
@@ -109,7 +109,7 @@ func (s *Server) createBucket(
 func describeBucket(b catalog.Bucket, usage catalog.Totals) objects.Bucket {
 	return objects.Bucket{
 		BucketName: objects.BucketName{Tenant: b.Tenant, Bucket: b.Name},
-		Countries:  string(b.PlacementRule.Lock),
+		Countries:  string(b.PlacementRule.RegionLock),
 		Class:      b.PlacementRule.Class.Name,
 		Copies:     b.PlacementRule.Class.Copies,
 		Versioning: b.Versioning,
@@ -179,7 +179,7 @@ func (s *Server) locateObject(
 		Version:   o.Version,
 		Size:      o.Size,
 		Class:     o.Meta.StorageClass,
-		Countries: string(b.PlacementRule.Lock),
+		Countries: string(b.PlacementRule.RegionLock),
 		Blobs:     len(o.Segments),
 		LostBlobs: len(o.Segments) - len(blobs),
 	}

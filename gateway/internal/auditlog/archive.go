@@ -23,18 +23,19 @@ import (
 const (
 	// The archive's bucket has the empty tenant, which no grant and no request can name.
 	archiveTenant, archiveBucket = "", "audit-archive"
-	// summaryField is the field of an object's metadata that has its fileSummary.
-	summaryField = "audit-file"
-	// keptFiles is the number of archived files that stay on the disk, for log collectors and for a restored catalog.
-	keptFiles    = 16
-	listPageSize = 500
+	// summaryMetadataKey is the field of an object's metadata that has its fileSummary.
+	summaryMetadataKey = "audit-file"
+	// archivedFilesKeptOnDisk is the number of archived files that stay on the disk, for log collectors and for a
+	// restored catalog.
+	archivedFilesKeptOnDisk = 16
+	listPageSize            = 500
 )
 
 // fileSummary describes one file of a log.
 type fileSummary struct {
-	First     uint64            `json:"first"`
-	PrevHash  string            `json:"prev"` // hash of the record before First
-	Last      audit.ChainAnchor `json:"last"`
+	FirstSeq  uint64            `json:"first"`
+	PrevHash  string            `json:"prev"` // hash of the record before FirstSeq
+	EndAnchor audit.ChainAnchor `json:"last"`
 	From      time.Time         `json:"from"` // earliest and latest time of its records
 	Until     time.Time         `json:"until"`
 	IsDamaged bool              `json:"damaged,omitempty"` // whether a line does not continue the one before it
@@ -61,15 +62,15 @@ func parseLines(content []byte) iter.Seq2[[]byte, audit.Record] {
 func summarize(content []byte) (s fileSummary) {
 	for line, r := range parseLines(content) {
 		switch {
-		case r.Seq <= s.Last.Count:
+		case r.Seq <= s.EndAnchor.RecordCount:
 			s.IsDamaged = true
 			continue
-		case s.First == 0:
-			s.First, s.PrevHash, s.From = r.Seq, r.PrevHash, r.Time
-		case r.Seq != s.Last.Count+1 || r.PrevHash != hex.EncodeToString(s.Last.Head[:]):
+		case s.FirstSeq == 0:
+			s.FirstSeq, s.PrevHash, s.From = r.Seq, r.PrevHash, r.Time
+		case r.Seq != s.EndAnchor.RecordCount+1 || r.PrevHash != hex.EncodeToString(s.EndAnchor.HeadHash[:]):
 			s.IsDamaged = true
 		}
-		if s.Last = (audit.ChainAnchor{Count: r.Seq, Head: sha256.Sum256(line)}); r.Time.After(s.Until) {
+		if s.EndAnchor = (audit.ChainAnchor{RecordCount: r.Seq, HeadHash: sha256.Sum256(line)}); r.Time.After(s.Until) {
 			s.Until = r.Time
 		}
 		if r.Time.Before(s.From) {
@@ -79,9 +80,9 @@ func summarize(content []byte) (s fileSummary) {
 	return s
 }
 
-// continues reports whether the file begins right after a point of the chain.
-func (s fileSummary) continues(a audit.ChainAnchor) bool {
-	return s.First == a.Count+1 && s.PrevHash == hex.EncodeToString(a.Head[:])
+// startsRightAfter reports whether the file begins right after a point of the chain.
+func (s fileSummary) startsRightAfter(a audit.ChainAnchor) bool {
+	return s.FirstSeq == a.RecordCount+1 && s.PrevHash == hex.EncodeToString(a.HeadHash[:])
 }
 
 // archivedFile is an object of the archive.
@@ -90,9 +91,9 @@ type archivedFile struct {
 	key string
 }
 
-// keyPrefix begins the key of the archived file that begins with a record. The key ends with a hash of the content,
-// so that no file replaces another one.
-func keyPrefix(id string, first uint64) string { return fmt.Sprintf("%s/%020d-", id, first) }
+// archiveKeyPrefix begins the key of the archived file that begins with a record. The key ends with a hash of the
+// content, so that no file replaces another one.
+func archiveKeyPrefix(id string, first uint64) string { return fmt.Sprintf("%s/%020d-", id, first) }
 
 // listKeys lists the archive, which is empty before its first file.
 func (l *Log) listKeys(ctx context.Context, q catalog.ListQuery) (page catalog.Page[catalog.Object], err error) {
@@ -117,7 +118,8 @@ func (l *Log) listArchive(ctx context.Context, prefix, afterKey string) iter.Seq
 			}
 			for _, o := range page.Entries {
 				f := archivedFile{key: o.Key}
-				if err := json.Unmarshal([]byte(o.Meta.UserMetadata[summaryField]), &f.fileSummary); !yield(f, err) {
+				if err := json.Unmarshal([]byte(o.Meta.UserMetadata[summaryMetadataKey]), &f.fileSummary); !yield(f,
+					err) {
 					return
 				}
 			}
@@ -128,40 +130,40 @@ func (l *Log) listArchive(ctx context.Context, prefix, afterKey string) iter.Seq
 	}
 }
 
-// catchUpWithArchive finds the files that were archived after the state was saved.
-func (l *Log) catchUpWithArchive(ctx context.Context) error {
-	for f, err := range l.listArchive(ctx, l.id+"/", keyPrefix(l.id, l.archivedCount()+1)) {
+// catchUpStateWithArchive finds the files that were archived after the state was saved.
+func (l *Log) catchUpStateWithArchive(ctx context.Context) error {
+	for f, err := range l.listArchive(ctx, l.id+"/", archiveKeyPrefix(l.id, l.archivedRecordCount()+1)) {
 		if err != nil {
 			return err
 		}
-		l.noteArchived(f.fileSummary)
+		l.advanceArchiveEnd(f.fileSummary)
 	}
 	return nil
 }
 
-func (l *Log) archivedCount() uint64 {
+func (l *Log) archivedRecordCount() uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.state.Archived.Count
+	return l.state.ArchivedAnchor.RecordCount
 }
 
-// noteArchived moves the end of the archive, and notes a loss unless the file continues it.
-func (l *Log) noteArchived(f fileSummary) {
+// advanceArchiveEnd moves the end of the archive, and notes a loss unless the file continues it.
+func (l *Log) advanceArchiveEnd(f fileSummary) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if f.Last.Count <= l.state.Archived.Count {
+	if f.EndAnchor.RecordCount <= l.state.ArchivedAnchor.RecordCount {
 		return
 	}
-	if (f.IsDamaged || !f.continues(l.state.Archived)) && !l.isLossKnown(f.First) {
-		l.noteLoss()
+	if (f.IsDamaged || !f.startsRightAfter(l.state.ArchivedAnchor)) && !l.hasLossSince(f.FirstSeq) {
+		l.markUnarchivedAsSuspect()
 	}
-	l.state.Archived, l.state.ArchivedTime, l.state.ArchiveDue = f.Last, f.Until, time.Time{}
+	l.state.ArchivedAnchor, l.state.LastArchivedRecordTime, l.state.NextArchiveDueAt = f.EndAnchor, f.Until, time.Time{}
 }
 
 // Archive closes the current file if it has new records, and archives all closed files. Calls must not overlap.
 func (l *Log) Archive(ctx context.Context) error {
 	// The second check notes the size of the file that was closed.
-	if err := errors.Join(l.checkFiles(), l.records.Rotate(), l.checkFiles()); err != nil {
+	if err := errors.Join(l.detectAlteredFiles(), l.localLog.Rotate(), l.detectAlteredFiles()); err != nil {
 		return err
 	}
 	return l.archiveFiles(ctx, audit.ListClosedFiles)
@@ -175,14 +177,14 @@ func (l *Log) archiveFiles(ctx context.Context, list func(dir string) ([]string,
 	}
 	// The next start continues a file that has only its opening record.
 	paths = slices.DeleteFunc(paths, func(path string) bool {
-		return audit.FirstSeqFromName(path) >= l.records.RecordCount()
+		return audit.FirstSeqFromName(path) >= l.localLog.RecordCount()
 	})
 	for i, path := range paths {
 		if err := l.archiveFile(ctx, path); err != nil {
 			return err
 		}
-		if i >= keptFiles {
-			if err := l.removeFile(paths[i-keptFiles]); err != nil {
+		if i >= archivedFilesKeptOnDisk {
+			if err := l.removeFile(paths[i-archivedFilesKeptOnDisk]); err != nil {
 				return err
 			}
 		}
@@ -193,14 +195,14 @@ func (l *Log) archiveFiles(ctx context.Context, list func(dir string) ([]string,
 func (l *Log) removeFile(path string) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	delete(l.closedSizes, path)
+	delete(l.closedFileSizeByPath, path)
 	return os.Remove(path)
 }
 
 func (l *Log) archiveFile(ctx context.Context, path string) error {
 	first := audit.FirstSeqFromName(path)
-	if first <= l.archivedCount() { // a restored catalog may lack it all the same
-		page, err := l.listKeys(ctx, catalog.ListQuery{Prefix: keyPrefix(l.id, first)})
+	if first <= l.archivedRecordCount() { // a restored catalog may lack it all the same
+		page, err := l.listKeys(ctx, catalog.ListQuery{Prefix: archiveKeyPrefix(l.id, first)})
 		if err != nil || len(page.Entries) > 0 {
 			return err
 		}
@@ -210,14 +212,15 @@ func (l *Log) archiveFile(ctx context.Context, path string) error {
 		return err
 	}
 	summary := summarize(content)
-	if summary.First == 0 || summary.Last.Count > l.records.RecordCount() {
+	if summary.FirstSeq == 0 || summary.EndAnchor.RecordCount > l.localLog.RecordCount() {
 		return nil // not written by this log; the next file shows the loss
 	}
 	hash := sha256.Sum256(content)
-	if err := l.putObject(ctx, keyPrefix(l.id, first)+hex.EncodeToString(hash[:8]), content, summary); err != nil {
+	if err := l.putObject(ctx, archiveKeyPrefix(l.id, first)+hex.EncodeToString(hash[:8]), content,
+		summary); err != nil {
 		return err
 	}
-	l.noteArchived(summary)
+	l.advanceArchiveEnd(summary)
 	return nil
 }
 
@@ -231,7 +234,7 @@ func (l *Log) putObject(ctx context.Context, key string, content []byte, summary
 		PlacementRule: bucket.PlacementRule,
 		WrappingKey:   bucket.BlobWrappingKey,
 	}
-	if to.PlacementRule.Lock, err = l.commonRegionLock(ctx); err != nil {
+	if to.PlacementRule.RegionLock, err = l.commonRegionLock(ctx); err != nil {
 		return err
 	}
 	text, err := json.Marshal(summary)
@@ -243,7 +246,7 @@ func (l *Log) putObject(ctx context.Context, key string, content []byte, summary
 		return err
 	}
 	o := catalog.Object{Key: key, Size: int64(len(content)), Segments: stored.Segments}
-	o.Meta.UserMetadata = map[string]string{summaryField: string(text)}
+	o.Meta.UserMetadata = map[string]string{summaryMetadataKey: string(text)}
 	_, err = l.Catalog.PutObject(ctx, bucket.ID, o, stored.Blobs, nil) // after a failure, a sweep deletes the copies
 	return err
 }
@@ -256,7 +259,7 @@ func (l *Log) ensureBucket(ctx context.Context) (catalog.Bucket, error) {
 	err = l.Catalog.CreateBucket(ctx, catalog.Bucket{
 		Tenant:        archiveTenant,
 		Name:          archiveBucket,
-		PlacementRule: placement.Rule{Class: placement.AuditClass},
+		PlacementRule: placement.Rule{Class: placement.AuditLogClass},
 		Created:       time.Now(),
 	})
 	if err != nil && !errors.Is(err, catalog.ErrBucketExists) {
@@ -271,10 +274,10 @@ func (l *Log) commonRegionLock(ctx context.Context) (placement.RegionLock, error
 	buckets, err := l.Catalog.ListBuckets(ctx, "")
 	var locks []placement.RegionLock
 	for _, b := range buckets {
-		locks = append(locks, b.PlacementRule.Lock)
+		locks = append(locks, b.PlacementRule.RegionLock)
 	}
 	common, _ := placement.IntersectRegionLocks(locks...) // no lock if they have no country in common
-	if !l.Blobs.CanSatisfy(placement.Rule{Class: placement.StorageClass{Copies: 2}, Lock: common}) {
+	if !l.Blobs.CanSatisfy(placement.Rule{Class: placement.StorageClass{Copies: 2}, RegionLock: common}) {
 		common = ""
 	}
 	return common, err

@@ -8,7 +8,7 @@ func FuzzSummaryCoversTheRecords(f *testing.F) {
 	f.Fuzz(func(t *testing.T, content []byte) {
 		summary := summarize(content)
 		for _, r := range parseLines(content) {
-			if r.Seq > summary.Last.Count || r.Seq < summary.First && !summary.IsDamaged {
+			if r.Seq > summary.EndAnchor.RecordCount || r.Seq < summary.FirstSeq && !summary.IsDamaged {
 				t.Errorf("record %d is outside of %+v", r.Seq, summary)
 			}
 		}

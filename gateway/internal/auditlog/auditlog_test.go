@@ -89,7 +89,7 @@ func (f *fixture) files() []string {
 func (f *fixture) name() string {
 	logs, err := f.ListLogs(f.t.Context(), time.Time{})
 	check(f.t, err)
-	return logs.Own
+	return logs.RespondingGatewayLog
 }
 
 // search returns the number of records about the bucket, and the gaps.
@@ -251,9 +251,9 @@ func TestAuditSearchCoversGateways(t *testing.T) {
 	check(t, err)
 	nodetest.Eventually(t, "the running gateway anchors its records", func() error {
 		fields, _, err := env.Operator.Get(t.Context(),
-			"objects/audit/"+strings.TrimPrefix(first.Own, objects.AuditLogNamePrefix), 0)
+			"objects/audit/"+strings.TrimPrefix(first.RespondingGatewayLog, objects.AuditLogNamePrefix), 0)
 		state, _ := audit.ParseGatewayState(fields)
-		return testkit.Expect(state.Anchor.Count >= 5, "%+v, %v", state, err)
+		return testkit.Expect(state.Anchor.RecordCount >= 5, "%+v, %v", state, err)
 	})
 
 	// Another gateway has only the stores and the cluster.
@@ -282,7 +282,7 @@ func TestAuditSearchCoversGateways(t *testing.T) {
 		},
 	} {
 		var got []string
-		for c.request.Log = first.Own; ; {
+		for c.request.Log = first.RespondingGatewayLog; ; {
 			page, err := c.client.SearchAudit(t.Context(), c.request)
 			check(t, testkit.Expect(err == nil && len(page.Gaps) == 0, "%+v, %v", page.Gaps, err))
 			for _, r := range page.Records {
@@ -299,7 +299,8 @@ func TestAuditSearchCoversGateways(t *testing.T) {
 
 	operator := g.AdminClient(nodetest.RolePath("operator"))
 	gatewaytest.WantCode(t,
-		testkit.ErrOf(operator.SearchAudit(t.Context(), objects.AuditSearchRequest{Log: first.Own})), "denied")
+		testkit.ErrOf(operator.SearchAudit(t.Context(), objects.AuditSearchRequest{Log: first.RespondingGatewayLog})),
+		"denied")
 	if page, err := operator.ListBuckets(t.Context(), objects.ListBucketsRequest{}); err != nil ||
 		len(page.Buckets) != 1 {
 		t.Errorf("the archive is listed: %+v, %v", page, err)

@@ -36,17 +36,17 @@ import (
 )
 
 const (
-	anchorInterval = 2 * time.Second
+	anchorSaveInterval = 2 * time.Second
 	// maxFileBytes lets a file fit into memory, and into one blob.
 	maxFileBytes = 4 << 20
-	// archiveGracePeriod is how late the archive may be without an alarm.
-	archiveGracePeriod = 2 * time.Minute
-	// alarmDuration is how long a loss is an alarm. Searches show it forever.
-	alarmDuration = 7 * 24 * time.Hour
-	// maxLosses keeps a state small. Older losses are merged.
-	maxLosses = 32
-	// stopStepTimeout is the longest time for the last upload, and again for the last anchor.
-	stopStepTimeout = 4 * time.Second
+	// archiveLagAlarmDelay is how late the archive may be without an alarm.
+	archiveLagAlarmDelay = 2 * time.Minute
+	// lossAlarmDuration is how long a loss is an alarm. Searches show it forever.
+	lossAlarmDuration = 7 * 24 * time.Hour
+	// maxLossesPerState keeps a state small. Older losses are merged.
+	maxLossesPerState = 32
+	// shutdownStepTimeout is the longest time for the last upload, and again for the last anchor.
+	shutdownStepTimeout = 4 * time.Second
 )
 
 // StateStore keeps the states of all logs. An id is a log's name without objects.AuditLogNamePrefix.
@@ -73,18 +73,18 @@ type Log struct {
 
 	config     Config
 	id, dir    string
-	records    *audit.Log
+	localLog   *audit.Log
 	savedState audit.GatewayState // owned by saveState
 
-	mu          sync.Mutex // guards the next fields; never held during a call to the cluster or a store
-	state       audit.GatewayState
-	startedAt   time.Time        // zero before Start
-	closedSizes map[string]int64 // sizes of the closed files when they were first seen, by path
+	mu                   sync.Mutex // guards the next fields; never held during a call to the cluster or a store
+	state                audit.GatewayState
+	startedAt            time.Time        // zero before Start
+	closedFileSizeByPath map[string]int64 // sizes of the closed files when they were first seen, by path
 }
 
 // Open continues or begins the log, and locks it for this process. Errors: those of audit.Open.
 func Open(c Config) (l *Log, err error) {
-	l = &Log{config: c, closedSizes: map[string]int64{}}
+	l = &Log{config: c, closedFileSizeByPath: map[string]int64{}}
 	if l.dir, err = filepath.Abs(filepath.Join(c.DataDir, "audit")); err != nil {
 		return nil, err
 	}
@@ -100,15 +100,15 @@ func Open(c Config) (l *Log, err error) {
 	}
 	l.id = strings.TrimSpace(string(id))
 	l.state = c.States.AuditStates()[l.id]
-	l.records, err = audit.Open(audit.Config{Dir: l.dir, Peer: logName(l.id), MaxFileBytes: maxFileBytes})
+	l.localLog, err = audit.Open(audit.Config{Dir: l.dir, PeerID: logName(l.id), MaxFileBytes: maxFileBytes})
 	if errors.Is(err, audit.ErrWrongPeer) {
 		return nil, fmt.Errorf("the audit log in %s is not the one that %s names; bring that file back, "+
 			"or move the log aside and keep it", l.dir, idFile)
 	} else if err != nil {
 		return nil, err
 	}
-	if err := l.records.Rotate(); err != nil { // Stop has archived the last file, so that file must not grow
-		return nil, errors.Join(err, l.records.Close())
+	if err := l.localLog.Rotate(); err != nil { // Stop has archived the last file, so that file must not grow
+		return nil, errors.Join(err, l.localLog.Close())
 	}
 	return l, nil
 }
@@ -116,95 +116,96 @@ func Open(c Config) (l *Log, err error) {
 func logName(id string) string { return objects.AuditLogNamePrefix + id }
 
 // Append implements denials.Log.
-func (l *Log) Append(r audit.Record, durable bool) error { return l.records.Append(r, durable) }
+func (l *Log) Append(r audit.Record, durable bool) error { return l.localLog.Append(r, durable) }
 
 // Close makes all records durable, and refuses later ones.
-func (l *Log) Close() error { return l.records.Close() }
+func (l *Log) Close() error { return l.localLog.Close() }
 
 // Start compares the log with its anchor and with the archive. It must come before the first record.
 func (l *Log) Start(ctx context.Context) error {
-	if err := l.catchUpWithArchive(ctx); err != nil {
+	if err := l.catchUpStateWithArchive(ctx); err != nil {
 		return fmt.Errorf("listing the archive of the audit log: %w", err)
 	}
-	if err := l.reconcile(); err != nil {
+	if err := l.reconcileFilesWithState(); err != nil {
 		return fmt.Errorf("checking the audit log in %s: %w", l.dir, err)
 	}
-	return l.anchor(ctx)
+	return l.saveNewestAnchor(ctx)
 }
 
-func (l *Log) reconcile() error {
+func (l *Log) reconcileFilesWithState() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	report, first, err := audit.VerifyRemaining(l.dir, nil)
+	report, first, err := audit.VerifyRemainingFiles(l.dir, nil)
 	if err != nil {
 		return err
 	}
-	isIntact := first <= l.state.Archived.Count+1 &&
+	isIntact := first <= l.state.ArchivedAnchor.RecordCount+1 &&
 		!slices.ContainsFunc(report.Findings, func(f audit.IntegrityFinding) bool {
-			return !l.isLossKnown(audit.FirstSeqFromName(f.File))
+			return !l.hasLossSince(audit.FirstSeqFromName(f.File))
 		})
 	anchor := l.state.Anchor
-	if anchor.Count < l.state.Archived.Count { // after a crash, or a restore of the cluster
-		anchor = l.state.Archived
+	if anchor.RecordCount < l.state.ArchivedAnchor.RecordCount { // after a crash, or a restore of the cluster
+		anchor = l.state.ArchivedAnchor
 	}
-	if anchor.Count >= first {
-		hasAnchor, err := l.records.ReconcileWithAnchor(anchor)
+	if anchor.RecordCount >= first {
+		hasAnchor, err := l.localLog.ReconcileWithAnchor(anchor)
 		if isIntact = isIntact && hasAnchor; err != nil {
 			return err
 		}
 	}
 	if !isIntact {
-		l.noteLoss()
+		l.markUnarchivedAsSuspect()
 	}
 	host, _ := os.Hostname() // only for alarms
-	l.startedAt, l.state.Location, l.state.IsOpen, l.state.ArchiveDue = time.Now(), host+":"+l.dir, true, time.Time{}
-	return l.checkClosedFiles()
+	l.startedAt, l.state.LogLocation, l.state.IsLogOpen, l.state.NextArchiveDueAt = time.Now(), host+":"+
+		l.dir, true, time.Time{}
+	return l.checkClosedFileSizes()
 }
 
-// isLossKnown reports whether a loss was noted since a record was written. The caller holds mu.
-func (l *Log) isLossKnown(seq uint64) bool {
-	return len(l.state.Losses) > 0 && seq <= l.state.Losses[len(l.state.Losses)-1].Last
+// hasLossSince reports whether a loss was noted since a record was written. The caller holds mu.
+func (l *Log) hasLossSince(seq uint64) bool {
+	return len(l.state.RecordLosses) > 0 && seq <= l.state.RecordLosses[len(l.state.RecordLosses)-1].LastSeq
 }
 
-// noteLoss marks all records that are not in the archive as doubtful. The caller holds mu.
-func (l *Log) noteLoss() {
+// markUnarchivedAsSuspect marks all records that are not in the archive as doubtful. The caller holds mu.
+func (l *Log) markUnarchivedAsSuspect() {
 	l.config.Logger.Error("the audit log was cut, altered or wiped; find out who can write its directory",
 		"directory", l.dir)
-	losses := slices.Concat(l.state.Losses, []audit.GatewayLoss{{
-		First: l.state.Archived.Count + 1,
-		Last:  l.records.RecordCount(),
-		From:  l.state.ArchivedTime,
-		Found: time.Now().UTC(),
+	losses := slices.Concat(l.state.RecordLosses, []audit.GatewayRecordLoss{{
+		FirstSeq:      l.state.ArchivedAnchor.RecordCount + 1,
+		LastSeq:       l.localLog.RecordCount(),
+		AffectedSince: l.state.LastArchivedRecordTime,
+		DetectedAt:    time.Now().UTC(),
 	}})
-	if len(losses) > maxLosses {
-		losses[1].First, losses[1].From = losses[0].First, losses[0].From
+	if len(losses) > maxLossesPerState {
+		losses[1].FirstSeq, losses[1].AffectedSince = losses[0].FirstSeq, losses[0].AffectedSince
 		losses = losses[1:]
 	}
-	l.state.Losses = losses
+	l.state.RecordLosses = losses
 }
 
-// checkFiles notes a loss if the files are no longer what this process has written.
-func (l *Log) checkFiles() error {
+// detectAlteredFiles notes a loss if the files are no longer what this process has written.
+func (l *Log) detectAlteredFiles() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.startedAt.IsZero() {
 		return nil
 	}
-	head, err := l.records.SyncAndGetAnchor()
+	head, err := l.localLog.SyncAndGetAnchor()
 	if err := errors.Join(err, durable.MkdirAll(l.dir)); err != nil {
 		return err
 	}
-	if hasHead, err := l.records.ReconcileWithAnchor(head); err != nil {
+	if hasHead, err := l.localLog.ReconcileWithAnchor(head); err != nil {
 		return err
 	} else if !hasHead {
-		l.noteLoss()
+		l.markUnarchivedAsSuspect()
 	}
-	return l.checkClosedFiles()
+	return l.checkClosedFileSizes()
 }
 
-// checkClosedFiles compares only sizes. Hashes are checked when a file is archived, and at a start. The caller holds
-// mu.
-func (l *Log) checkClosedFiles() error {
+// checkClosedFileSizes compares only sizes. Hashes are checked when a file is archived, and at a start. The caller
+// holds mu.
+func (l *Log) checkClosedFileSizes() error {
 	paths, err := audit.ListClosedFiles(l.dir)
 	if err != nil {
 		return err
@@ -215,13 +216,13 @@ func (l *Log) checkClosedFiles() error {
 			sizes[path] = info.Size()
 		}
 	}
-	for path, size := range l.closedSizes {
+	for path, size := range l.closedFileSizeByPath {
 		if sizes[path] != size {
-			l.noteLoss()
+			l.markUnarchivedAsSuspect()
 			break
 		}
 	}
-	l.closedSizes = sizes
+	l.closedFileSizeByPath = sizes
 	return nil
 }
 
@@ -238,15 +239,15 @@ func (l *Log) Run(ctx context.Context) {
 			}
 		})
 	}
-	repeat("anchoring the audit log", anchorInterval, l.anchor)
+	repeat("anchoring the audit log", anchorSaveInterval, l.saveNewestAnchor)
 	repeat("archiving the audit log", l.config.ArchiveInterval, l.Archive)
 }
 
-// anchor saves the state with the newest record.
-func (l *Log) anchor(ctx context.Context) (err error) {
+// saveNewestAnchor saves the state with the newest record.
+func (l *Log) saveNewestAnchor(ctx context.Context) (err error) {
 	head := l.savedState.Anchor
-	if l.records.RecordCount() != head.Count {
-		if head, err = l.records.SyncAndGetAnchor(); err != nil {
+	if l.localLog.RecordCount() != head.RecordCount {
+		if head, err = l.localLog.SyncAndGetAnchor(); err != nil {
 			return err
 		}
 	}
@@ -256,14 +257,14 @@ func (l *Log) anchor(ctx context.Context) (err error) {
 // saveState writes the state with an anchor, if it has changed. Calls must not overlap.
 func (l *Log) saveState(ctx context.Context, anchor audit.ChainAnchor) error {
 	l.mu.Lock()
-	if l.state.Anchor = anchor; l.state.HasUnarchivedRecords() && l.state.ArchiveDue.IsZero() {
-		l.state.ArchiveDue = time.Now().UTC().Add(l.config.ArchiveInterval + archiveGracePeriod)
+	if l.state.Anchor = anchor; l.state.HasUnarchivedRecords() && l.state.NextArchiveDueAt.IsZero() {
+		l.state.NextArchiveDueAt = time.Now().UTC().Add(l.config.ArchiveInterval + archiveLagAlarmDelay)
 	}
 	if reflect.DeepEqual(l.state, l.savedState) {
 		l.mu.Unlock()
 		return nil
 	}
-	l.state.Updated = time.Now().UTC()
+	l.state.UpdatedAt = time.Now().UTC()
 	state := l.state
 	l.mu.Unlock()
 	if err := l.config.States.PutAuditState(ctx, l.id, state); err != nil {
@@ -275,26 +276,26 @@ func (l *Log) saveState(ctx context.Context, anchor audit.ChainAnchor) error {
 
 // Stop closes the log and anchors it. With canArchive it also archives all of it. Run must have returned.
 func (l *Log) Stop(ctx context.Context, canArchive bool) error {
-	err := l.checkFiles()
-	anchor, anchorErr := l.records.SyncAndGetAnchor()
+	err := l.detectAlteredFiles()
+	anchor, anchorErr := l.localLog.SyncAndGetAnchor()
 	if anchorErr != nil {
 		anchor = l.savedState.Anchor
 	}
-	if err = errors.Join(err, anchorErr, l.records.Close()); canArchive {
-		limited, cancel := context.WithTimeout(ctx, stopStepTimeout)
+	if err = errors.Join(err, anchorErr, l.localLog.Close()); canArchive {
+		limited, cancel := context.WithTimeout(ctx, shutdownStepTimeout)
 		defer cancel()
 		err = errors.Join(err, l.archiveFiles(limited, audit.ListFiles))
 	}
 	l.mu.Lock()
-	l.state.IsOpen = false
+	l.state.IsLogOpen = false
 	l.mu.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, stopStepTimeout)
+	ctx, cancel := context.WithTimeout(ctx, shutdownStepTimeout)
 	defer cancel()
 	return errors.Join(err, l.saveState(ctx, anchor))
 }
 
-// allStates returns the states of all logs by id, with the newest one of this log.
-func (l *Log) allStates() map[string]audit.GatewayState {
+// statesByLogID returns the states of all logs by id, with the newest one of this log.
+func (l *Log) statesByLogID() map[string]audit.GatewayState {
 	states := l.config.States.AuditStates()
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -304,22 +305,23 @@ func (l *Log) allStates() map[string]audit.GatewayState {
 
 // Alarms checks this log's files, and says what is wrong with the logs of all gateways.
 func (l *Log) Alarms(now time.Time) (alarms []string) {
-	if err := l.checkFiles(); err != nil {
+	if err := l.detectAlteredFiles(); err != nil {
 		alarms = append(alarms, fmt.Sprintf("the audit log in %s cannot be checked: %v; check its disk", l.dir, err))
 	}
-	states := l.allStates()
+	states := l.statesByLogID()
 	for _, id := range slices.Sorted(maps.Keys(states)) {
 		s := states[id]
-		subject := fmt.Sprintf("the audit log %s in %s", logName(id), s.Location)
-		if n := len(s.Losses); n > 0 && now.Sub(s.Losses[n-1].Found) < alarmDuration {
+		subject := fmt.Sprintf("the audit log %s in %s", logName(id), s.LogLocation)
+		if n := len(s.RecordLosses); n > 0 && now.Sub(s.RecordLosses[n-1].DetectedAt) < lossAlarmDuration {
 			alarms = append(alarms, fmt.Sprintf("%s was found cut, altered or wiped at %s; "+
-				"find out who can write that directory", subject, s.Losses[n-1].Found.Format(time.RFC3339)))
+				"find out who can write that directory", subject, s.RecordLosses[n-1].DetectedAt.Format(time.RFC3339)))
 		}
-		isReplaced := id != l.id && s.Location == states[l.id].Location && s.Updated.Before(l.startedAt)
-		if s.HasUnarchivedRecords() && (isReplaced || now.After(s.ArchiveDue) && !s.ArchiveDue.IsZero()) &&
-			now.Sub(s.Updated) < alarmDuration {
+		isReplaced := id != l.id && s.LogLocation == states[l.id].LogLocation && s.UpdatedAt.Before(l.startedAt)
+		if s.HasUnarchivedRecords() && (isReplaced || now.After(s.NextArchiveDueAt) && !s.NextArchiveDueAt.IsZero()) &&
+			now.Sub(s.UpdatedAt) < lossAlarmDuration {
 			alarms = append(alarms, fmt.Sprintf("records %d to %d of %s are not archived, and are lost if it was "+
-				"wiped; start its gateway, or see that gateway's log", s.Archived.Count+1, s.Anchor.Count, subject))
+				"wiped; start its gateway, or see that gateway's log", s.ArchivedAnchor.RecordCount+1,
+				s.Anchor.RecordCount, subject))
 		}
 	}
 	return alarms

@@ -22,22 +22,22 @@ import (
 
 // Bounds of one page of a search.
 const (
-	maxPageBytes = 512 << 10 // of lines that match
-	// maxPageDuration is the time after which a page takes no further file.
-	maxPageDuration = time.Second
+	maxMatchedBytesPerPage = 512 << 10 // of lines that match
+	// maxSearchTimePerPage is the time after which a page takes no further file.
+	maxSearchTimePerPage = time.Second
 )
 
-// lastPossibleRecord returns a time after which a log has no records, except those of the last anchorInterval. A
-// gateway goes on for a while without the cluster.
-func lastPossibleRecord(s audit.GatewayState) time.Time {
-	return s.Updated.Add(nexuscache.MaxStaleness + anchorInterval)
+// latestPossibleRecordTime returns a time after which a log has no records, except those of the last
+// anchorSaveInterval. A gateway goes on for a while without the cluster.
+func latestPossibleRecordTime(s audit.GatewayState) time.Time {
+	return s.UpdatedAt.Add(nexuscache.MaxStaleness + anchorSaveInterval)
 }
 
 // ListLogs returns the logs that may have records since a time.
 func (l *Log) ListLogs(ctx context.Context, since time.Time) (logs objects.AuditLogs, err error) {
-	states, isListed := l.allStates(), map[string]bool{}
+	states, isListed := l.statesByLogID(), map[string]bool{}
 	for id, s := range states {
-		isListed[id] = id == l.id || s.IsOpen || !lastPossibleRecord(s).Before(since)
+		isListed[id] = id == l.id || s.IsLogOpen || !latestPossibleRecordTime(s).Before(since)
 	}
 	// The archive also has the logs whose states were deleted.
 	for q := (catalog.ListQuery{Delimiter: "/"}); ; {
@@ -45,7 +45,7 @@ func (l *Log) ListLogs(ctx context.Context, since time.Time) (logs objects.Audit
 		if err != nil {
 			return logs, err
 		}
-		for _, prefix := range page.Prefixes {
+		for _, prefix := range page.CommonPrefixes {
 			id := strings.TrimSuffix(prefix, "/")
 			if _, hasState := states[id]; !hasState {
 				isListed[id] = true
@@ -60,7 +60,7 @@ func (l *Log) ListLogs(ctx context.Context, since time.Time) (logs objects.Audit
 			logs.All = append(logs.All, logName(id))
 		}
 	}
-	logs.Own = logName(l.id)
+	logs.RespondingGatewayLog = logName(l.id)
 	return logs, nil
 }
 
@@ -73,18 +73,18 @@ type Query struct {
 
 // cursor is the position of a search.
 type cursor struct {
-	LastKey  string    `json:"key,omitempty"`    // last archived file that is done
-	IsLocal  bool      `json:"local,omitempty"`  // whether all archived files are done
-	LastSeq  uint64    `json:"seq,omitempty"`    // highest record of the files that are done
-	LastTime time.Time `json:"time,omitzero"`    // its time
-	InFile   uint64    `json:"inFile,omitempty"` // last searched record of the next file
+	LastArchiveKey       string    `json:"key,omitempty"`    // last archived file that is done
+	IsArchiveDone        bool      `json:"local,omitempty"`  // whether all archived files are done
+	LastSeq              uint64    `json:"seq,omitempty"`    // highest record of the files that are done
+	LastTime             time.Time `json:"time,omitzero"`    // its time
+	LastSeqInPartialFile uint64    `json:"inFile,omitempty"` // last searched record of the next file
 }
 
 // search makes one page.
 type search struct {
 	Query
 	cursor
-	losses       []audit.GatewayLoss // of the log
+	losses       []audit.GatewayRecordLoss // of the log
 	page         types.AuditSearchResponse
 	matchedBytes int
 	deadline     time.Time
@@ -99,13 +99,13 @@ func (l *Log) Search(ctx context.Context, q Query) (none types.AuditSearchRespon
 		return none, secret.Invalid("request", "the name of the audit log or the cursor is not valid")
 	}
 	if q.Next == "" && id == l.id {
-		if err := l.checkFiles(); err != nil {
+		if err := l.detectAlteredFiles(); err != nil {
 			return none, err
 		}
 	}
 	// The state comes first, so that the archive has all that it names.
-	state, isDone := l.allStates()[id], true
-	if s.losses, s.deadline = state.Losses, time.Now().Add(maxPageDuration); !s.IsLocal {
+	state, isDone := l.statesByLogID()[id], true
+	if s.losses, s.deadline = state.RecordLosses, time.Now().Add(maxSearchTimePerPage); !s.IsArchiveDone {
 		isDone, err = l.searchArchive(ctx, s, id)
 	}
 	if isDone && err == nil && id == l.id {
@@ -124,20 +124,20 @@ func (l *Log) Search(ctx context.Context, q Query) (none types.AuditSearchRespon
 }
 
 func (l *Log) searchArchive(ctx context.Context, s *search, id string) (isDone bool, err error) {
-	for f, err := range l.listArchive(ctx, id+"/", s.LastKey) {
+	for f, err := range l.listArchive(ctx, id+"/", s.LastArchiveKey) {
 		if err != nil {
 			return false, err
 		}
-		if s.overlaps(f.From, f.Until) {
+		if s.overlapsTimeRange(f.From, f.Until) {
 			if content, err := l.readObject(ctx, f.key); err != nil {
 				l.config.Logger.Warn("failed to read a file of the audit archive", "file", f.key, "error", err)
-				s.addGap(types.GapArchive, f.First, f.Last.Count, f.From, f.Until)
-			} else if !s.scan(content) {
+				s.addGap(types.GapArchiveUnreadable, f.FirstSeq, f.EndAnchor.RecordCount, f.From, f.Until)
+			} else if !s.scanFile(content) {
 				return false, nil
 			}
 		}
 		s.finishFile(f.fileSummary)
-		if s.LastKey = f.key; time.Now().After(s.deadline) {
+		if s.LastArchiveKey = f.key; time.Now().After(s.deadline) {
 			return false, nil
 		}
 	}
@@ -145,7 +145,7 @@ func (l *Log) searchArchive(ctx context.Context, s *search, id string) (isDone b
 }
 
 func (l *Log) searchLocalFiles(s *search) (isDone bool, err error) {
-	s.IsLocal = true
+	s.IsArchiveDone = true
 	paths, err := audit.ListFiles(l.dir)
 	for i, path := range paths {
 		if audit.FirstSeqFromName(path) <= s.LastSeq {
@@ -155,10 +155,10 @@ func (l *Log) searchLocalFiles(s *search) (isDone bool, err error) {
 		if err != nil && !errors.Is(err, fs.ErrNotExist) { // the next file shows the gap
 			return false, err
 		}
-		if !s.scan(content) {
+		if !s.scanFile(content) {
 			return false, nil
 		}
-		if f := summarize(content); f.First > 0 {
+		if f := summarize(content); f.FirstSeq > 0 {
 			s.finishFile(f)
 		}
 		if i < len(paths)-1 && s.LastSeq >= audit.FirstSeqFromName(path) && time.Now().After(s.deadline) {
@@ -168,12 +168,12 @@ func (l *Log) searchLocalFiles(s *search) (isDone bool, err error) {
 	return true, err
 }
 
-func (s *search) overlaps(from, until time.Time) bool {
-	return audit.Query{Since: s.Since, Until: s.Until}.Overlaps(from, until)
+func (s *search) overlapsTimeRange(from, until time.Time) bool {
+	return audit.Query{Since: s.Since, Until: s.Until}.OverlapsPeriod(from, until)
 }
 
 func (s *search) addGap(reason string, first, last uint64, from, until time.Time) {
-	if s.overlaps(from, until) {
+	if s.overlapsTimeRange(from, until) {
 		s.page.Gaps = append(s.page.Gaps,
 			types.AuditGap{Peer: s.Log, Reason: reason, First: first, Last: last, From: from, Until: until})
 	}
@@ -181,8 +181,8 @@ func (s *search) addGap(reason string, first, last uint64, from, until time.Time
 
 // addLostRecords adds a gap, unless the last page has a loss that includes it.
 func (s *search) addLostRecords(first, last uint64, from, until time.Time) {
-	if !slices.ContainsFunc(s.losses, func(loss audit.GatewayLoss) bool {
-		return loss.First <= first && last < loss.Last && s.overlaps(loss.From, loss.Found)
+	if !slices.ContainsFunc(s.losses, func(loss audit.GatewayRecordLoss) bool {
+		return loss.FirstSeq <= first && last < loss.LastSeq && s.overlapsTimeRange(loss.AffectedSince, loss.DetectedAt)
 	}) {
 		s.addGap(types.GapLost, first, last, from, until)
 	}
@@ -190,43 +190,43 @@ func (s *search) addLostRecords(first, last uint64, from, until time.Time) {
 
 // finishFile moves the cursor behind a file, and notes what is missing before or within it.
 func (s *search) finishFile(f fileSummary) {
-	if f.First > s.LastSeq+1 {
-		s.addLostRecords(s.LastSeq+1, f.First-1, s.LastTime, f.From)
+	if f.FirstSeq > s.LastSeq+1 {
+		s.addLostRecords(s.LastSeq+1, f.FirstSeq-1, s.LastTime, f.From)
 	}
 	if f.IsDamaged {
-		s.addLostRecords(f.First, f.Last.Count, f.From, f.Until)
+		s.addLostRecords(f.FirstSeq, f.EndAnchor.RecordCount, f.From, f.Until)
 	}
-	if s.InFile = 0; f.Last.Count > s.LastSeq {
-		s.LastSeq, s.LastTime = f.Last.Count, f.Until
+	if s.LastSeqInPartialFile = 0; f.EndAnchor.RecordCount > s.LastSeq {
+		s.LastSeq, s.LastTime = f.EndAnchor.RecordCount, f.Until
 	}
 }
 
 // addGapsOf notes what the state of a log says about records that were not searched.
 func (s *search) addGapsOf(state audit.GatewayState, isOwn bool) {
-	for _, loss := range state.Losses {
-		if loss.Last > loss.First { // otherwise the archive had everything
-			s.addGap(types.GapLost, loss.First, loss.Last, loss.From, loss.Found)
+	for _, loss := range state.RecordLosses {
+		if loss.LastSeq > loss.FirstSeq { // otherwise the archive had everything
+			s.addGap(types.GapLost, loss.FirstSeq, loss.LastSeq, loss.AffectedSince, loss.DetectedAt)
 		}
 	}
-	if state.Archived.Count > s.LastSeq {
-		s.addLostRecords(s.LastSeq+1, state.Archived.Count, s.LastTime, state.ArchivedTime)
+	if state.ArchivedAnchor.RecordCount > s.LastSeq {
+		s.addLostRecords(s.LastSeq+1, state.ArchivedAnchor.RecordCount, s.LastTime, state.LastArchivedRecordTime)
 	}
-	if !isOwn && (state.IsOpen || state.Anchor.Count > max(s.LastSeq, state.Archived.Count)+1) {
-		s.addGap(types.GapUnarchived, s.LastSeq+1, 0, s.LastTime, lastPossibleRecord(state))
+	if !isOwn && (state.IsLogOpen || state.Anchor.RecordCount > max(s.LastSeq, state.ArchivedAnchor.RecordCount)+1) {
+		s.addGap(types.GapUnarchived, s.LastSeq+1, 0, s.LastTime, latestPossibleRecordTime(state))
 	}
 }
 
-// scan adds the matching records of a file, and reports whether it has reached the end.
-func (s *search) scan(content []byte) bool {
-	searched := s.InFile
+// scanFile adds the matching records of a file, and reports whether it has reached the end.
+func (s *search) scanFile(content []byte) bool {
+	searched := s.LastSeqInPartialFile
 	for line, r := range parseLines(content) {
 		if r.Seq <= searched {
 			continue
 		}
-		if s.matchedBytes >= maxPageBytes {
+		if s.matchedBytes >= maxMatchedBytesPerPage {
 			return false
 		}
-		if s.InFile = max(s.InFile, r.Seq); s.addIfMatching(r) {
+		if s.LastSeqInPartialFile = max(s.LastSeqInPartialFile, r.Seq); s.addIfMatching(r) {
 			s.matchedBytes += len(line)
 		}
 	}
@@ -237,23 +237,23 @@ func (s *search) addIfMatching(r audit.Record) bool {
 	// The refusals of a series may have been about any bucket.
 	if r.Time.Before(s.Since) || !s.Until.IsZero() && r.Time.After(s.Until) ||
 		s.Identity != "" && r.Caller != s.Identity ||
-		s.Tenant != "" && r.Tenant != s.Tenant && r.BucketTenant != s.Tenant && !r.IsSeries() {
+		s.Tenant != "" && r.Tenant != s.Tenant && r.BucketTenant != s.Tenant && !r.IsDenialSeries() {
 		return false
 	}
 	var path string
 	var err error
 	if r.EncryptedPath != "" {
 		if path, err = s.DecryptPath(r.EncryptedPath); err != nil {
-			s.addGap(types.GapName, r.Seq, r.Seq, r.Time, r.Time)
+			s.addGap(types.GapNameUndecryptable, r.Seq, r.Seq, r.Time, r.Time)
 		}
 	}
-	if s.Bucket != "" && err == nil && !r.IsSeries() && !s.matchesPath(r.BucketTenant, path) {
+	if s.Bucket != "" && err == nil && !r.IsDenialSeries() && !s.matchesPath(r.BucketTenant, path) {
 		return false
 	}
 	found := types.AuditRecord{
 		Seq: r.Seq, Time: r.Time, Peer: r.Peer, Request: r.RequestID, Caller: r.Caller, Op: r.Op, Phase: r.Phase,
 		Path: r.Path, Tenant: r.Tenant, BucketTenant: r.BucketTenant, Decision: r.Decision, AllowedBy: r.GrantedBy,
-		Detail: r.Detail, Count: r.Count,
+		Detail: r.Detail, DenialCount: r.SeriesDenialCount,
 	}
 	switch {
 	case path == "" || path == "/": // about no bucket

@@ -53,7 +53,7 @@ func (a Action) IsRead() bool {
 	return strings.HasPrefix(string(a), "Get") || strings.HasPrefix(string(a), "List")
 }
 
-func (a Action) isPolicyAction() bool {
+func (a Action) managesBucketPolicy() bool {
 	return a == "GetBucketPolicy" || a == "PutBucketPolicy" || a == "DeleteBucketPolicy"
 }
 
@@ -70,7 +70,7 @@ func (a Action) requiredRight() Right {
 		"PutObjectTagging", "PutObjectVersionTagging", "DeleteObjectTagging", "DeleteObjectVersionTagging":
 		return RightWrite
 	}
-	if a.IsRead() && !a.isPolicyAction() {
+	if a.IsRead() && !a.managesBucketPolicy() {
 		return RightRead
 	}
 	return RightOwner
@@ -91,9 +91,9 @@ func (c Caller) isGranted(action Action, ownerTenant string) bool {
 	return c.Tenant != "" && c.Tenant == ownerTenant && c.Right >= action.requiredRight()
 }
 
-// CanBeAllowed reports whether the caller's grant or an Allow of a bucket's policy names an action. If not, Authorize
-// refuses that action for every object. policy may be nil.
-func (c Caller) CanBeAllowed(action Action, ownerTenant string, policy *s3policy.Policy) bool {
+// CouldAnyRuleAllow reports whether the caller's grant or an Allow of a bucket's policy names an action. If not,
+// Authorize refuses that action for every object. policy may be nil.
+func (c Caller) CouldAnyRuleAllow(action Action, ownerTenant string, policy *s3policy.Policy) bool {
 	return c.isGranted(action, ownerTenant) || policy.HasAllowFor(s3policy.Request{
 		AccessKeyID: c.AccessKeyID,
 		SPIFFEID:    c.SPIFFEID,
@@ -108,7 +108,7 @@ func (c Caller) Authorize(r Request) (allowed bool, decidedBy string) {
 		return false, ""
 	}
 	granted := c.isGranted(r.Action, r.OwnerTenant)
-	if granted && r.Action.isPolicyAction() {
+	if granted && r.Action.managesBucketPolicy() {
 		return true, "grant"
 	}
 	if !granted && r.Action == "PutLifecycleConfiguration" || // its rules go on deleting after a policy has changed
@@ -122,7 +122,7 @@ func (c Caller) Authorize(r Request) (allowed bool, decidedBy string) {
 			Tenant:          c.Tenant,
 			Action:          "s3:" + string(action),
 			Bucket:          r.Bucket,
-			Object:          r.Object,
+			ObjectKey:       r.Object,
 			ConditionValues: r.ConditionValues,
 		})
 	}
@@ -132,7 +132,7 @@ func (c Caller) Authorize(r Request) (allowed bool, decidedBy string) {
 	}
 	switch {
 	case d.Effect != s3policy.NoEffect:
-		return d.Effect == s3policy.Allow, "statement " + d.Statement
+		return d.Effect == s3policy.Allow, "statement " + d.StatementName
 	case granted:
 		return true, "grant"
 	}

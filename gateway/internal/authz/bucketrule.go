@@ -26,8 +26,8 @@ func (g Grant) NewPlacementRule(
 	if rule, err = OverridePlacementRule(g.PlacementRule, countries, class); err != nil {
 		return rule, err
 	}
-	if rule.Lock != g.PlacementRule.Lock {
-		for country := range strings.SplitSeq(string(rule.Lock), ",") {
+	if rule.RegionLock != g.PlacementRule.RegionLock {
+		for country := range strings.SplitSeq(string(rule.RegionLock), ",") {
 			if !slices.ContainsFunc(stores, func(s placement.BackendLocation) bool {
 				return s.Country == country && g.PlacementRule.AllowsLocation(s)
 			}) {
@@ -36,7 +36,7 @@ func (g Grant) NewPlacementRule(
 			}
 		}
 	}
-	if !rule.RelaxedFor(stores).IsPossibleAmong(stores) {
+	if !rule.WithProvidersRelaxedFor(stores).IsPossibleAmong(stores) {
 		return rule, fmt.Errorf("%w (%s); choose another class or more countries, or have an operator add a store",
 			ErrUnsatisfiablePlacement, rule)
 	}
@@ -47,7 +47,7 @@ func (g Grant) NewPlacementRule(
 // only their spelling. Errors: ErrInvalidRegionLock, placement.ErrUnknownClass.
 func OverridePlacementRule(rule placement.Rule, countries, class string) (_ placement.Rule, err error) {
 	if countries != "" {
-		if rule.Lock, err = placement.ParseRegionLock(strings.ReplaceAll(countries, "+", ",")); err != nil {
+		if rule.RegionLock, err = placement.ParseRegionLock(strings.ReplaceAll(countries, "+", ",")); err != nil {
 			return rule, fmt.Errorf("%w: it takes two-letter codes of countries, such as DE+CH", ErrInvalidRegionLock)
 		}
 	}

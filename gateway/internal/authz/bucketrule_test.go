@@ -14,7 +14,7 @@ func TestANewBucketStaysWithinItsGrantAndItsStores(t *testing.T) {
 		name := string(rune('a' + i))
 		stores = append(stores, placement.BackendLocation{Name: name, Provider: name, Region: name, Country: country})
 	}
-	grant := authz.Grant{PlacementRule: placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE,FR"}}
+	grant := authz.Grant{PlacementRule: placement.Rule{Class: placement.StorageClasses[0], RegionLock: "CH,DE,FR"}}
 	for _, c := range []struct {
 		countries, class, want string
 		err                    error

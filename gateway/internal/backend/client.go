@@ -65,16 +65,16 @@ type Client struct {
 }
 
 var (
-	validName    = regexp.MustCompile(`^[a-z0-9][a-z0-9._-]{0,62}$`)
-	validCountry = regexp.MustCompile(`^[A-Z]{2}$`)
+	backendNameRegexp = regexp.MustCompile(`^[a-z0-9][a-z0-9._-]{0,62}$`)
+	countryCodeRegexp = regexp.MustCompile(`^[A-Z]{2}$`)
 )
 
 // Validate returns an error if the configuration cannot work.
 func (c Config) Validate() error {
 	switch u, err := url.Parse(c.Endpoint); {
-	case !validName.MatchString(c.Name):
+	case !backendNameRegexp.MatchString(c.Name):
 		return errors.New("the store name must consist of at most 63 lower-case letters, digits, dots and dashes")
-	case c.Provider == "" || c.Region == "" || !validCountry.MatchString(c.Country):
+	case c.Provider == "" || c.Region == "" || !countryCodeRegexp.MatchString(c.Country):
 		return errors.New("a store needs a provider, a region and one country, such as DE")
 	case err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil:
 		return errors.New("the store endpoint must be https://host or https://host:port")

@@ -31,9 +31,9 @@ func (h Health) String() string {
 	return [...]string{"good", "slow", "lying", "full", "skewed", "forbidden", "down"}[h]
 }
 
-// corruptionPenalty is how long a corrupt copy counts. A check cannot end it, because a store may corrupt only some
-// blobs.
-const corruptionPenalty = 10 * time.Minute
+// corruptionPenaltyDuration is how long a corrupt copy counts. A check cannot end it, because a store may corrupt only
+// some blobs.
+const corruptionPenaltyDuration = 10 * time.Minute
 
 type healthTracker struct {
 	mu               sync.Mutex    // guards the next fields
@@ -46,7 +46,7 @@ type healthTracker struct {
 func (s *Client) Health() Health {
 	s.health.mu.Lock()
 	defer s.health.mu.Unlock()
-	if s.health.lastProblem == HealthGood && time.Since(s.health.lastCorruption) < corruptionPenalty {
+	if s.health.lastProblem == HealthGood && time.Since(s.health.lastCorruption) < corruptionPenaltyDuration {
 		return HealthCorrupting
 	}
 	return s.health.lastProblem
@@ -63,8 +63,8 @@ func (s *Client) ReportHealth(h Health) {
 	s.health.lastProblem = h
 }
 
-// Latency returns the usual time from a request to the first byte of its response.
-func (s *Client) Latency() time.Duration {
+// FirstByteLatency returns the usual time from a request to the first byte of its response.
+func (s *Client) FirstByteLatency() time.Duration {
 	s.health.mu.Lock()
 	defer s.health.mu.Unlock()
 	return s.health.firstByteLatency

@@ -17,8 +17,8 @@ import (
 const (
 	// probeTimeout is the longest time for a check or a probe.
 	probeTimeout = 15 * time.Second
-	// slowCheckThreshold is the time from which a check finds a store slow.
-	slowCheckThreshold = 3 * time.Second
+	// slowHealthCheckThreshold is the time from which a check finds a store slow.
+	slowHealthCheckThreshold = 3 * time.Second
 )
 
 // CheckHealth writes, reads and deletes some random bytes, and records the store's health.
@@ -29,7 +29,7 @@ func (s *Client) CheckHealth(ctx context.Context) error {
 	if err := s.roundTripTestObject(ctx, func(string, []byte) {}); err != nil {
 		return err
 	}
-	if time.Since(begin) > slowCheckThreshold {
+	if time.Since(begin) > slowHealthCheckThreshold {
 		s.ReportHealth(HealthSlow)
 	} else {
 		s.ReportHealth(HealthGood)

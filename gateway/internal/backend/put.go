@@ -20,8 +20,8 @@ import (
 
 const (
 	// writeBufferSize is the size of a request that is sent in one piece.
-	writeBufferSize = 16 << 10
-	maxErrorSize    = 16 << 10
+	writeBufferSize   = 16 << 10
+	maxErrorBodyBytes = 16 << 10
 )
 
 // Body is the content of an object, such as a *bytes.Reader. Several stores can read one at the same time.
@@ -67,7 +67,7 @@ func (s *Client) put(ctx context.Context, name string, data Body, sum [32]byte, 
 		return err
 	}
 	defer response.Body.Close()
-	text, err := io.ReadAll(io.LimitReader(response.Body, maxErrorSize))
+	text, err := io.ReadAll(io.LimitReader(response.Body, maxErrorBodyBytes))
 	if response.StatusCode == http.StatusOK {
 		return err
 	}

@@ -73,7 +73,7 @@ func (f *Manager) Add(ctx context.Context, r objects.AddRequest) error {
 		return err
 	}
 	if err := f.Catalog.SetBackendState(ctx, r.Name, catalog.BackendActive,
-		func(catalog.BackendState, catalog.Usage) error { return nil }); err != nil {
+		func(catalog.BackendState, catalog.BackendUsage) error { return nil }); err != nil {
 		return err
 	}
 	return f.awaitBackendSecret(ctx, r.Name, wanted)
@@ -85,7 +85,7 @@ func (f *Manager) awaitBackendSecret(ctx context.Context, name string, want back
 	defer cancel()
 	for f.Credentials.Backends()[name] != want && wait.Sleep(waitCtx, 10*time.Millisecond) {
 	}
-	return f.Refresh(ctx)
+	return f.RefreshStates(ctx)
 }
 
 // Drain begins or cancels the move of all copies away from a store.
@@ -94,29 +94,30 @@ func (f *Manager) Drain(ctx context.Context, r objects.DrainRequest) error {
 	if r.Cancel {
 		state = catalog.BackendActive
 	}
-	err := f.Catalog.SetBackendState(ctx, r.Name, state, func(was catalog.BackendState, after catalog.Usage) error {
-		switch {
-		case was == catalog.BackendRemoved:
-			return secret.Errorf(secret.CodeConflict,
-				"store %s was removed; to use it again, run: spikectl object store add", r.Name)
-		case r.Cancel:
-			return nil
-		}
-		return checkCanSpareBackend(after, r.Name)
-	})
+	err := f.Catalog.SetBackendState(ctx, r.Name,
+		state, func(was catalog.BackendState, after catalog.BackendUsage) error {
+			switch {
+			case was == catalog.BackendRemoved:
+				return secret.Errorf(secret.CodeConflict,
+					"store %s was removed; to use it again, run: spikectl object store add", r.Name)
+			case r.Cancel:
+				return nil
+			}
+			return checkOthersCanReplaceBackend(after, r.Name)
+		})
 	if err != nil {
 		return err
 	}
-	return f.Refresh(ctx)
+	return f.RefreshStates(ctx)
 }
 
-// checkCanSpareBackend returns an error if the active stores cannot stand in for one.
-func checkCanSpareBackend(u catalog.Usage, name string) error {
+// checkOthersCanReplaceBackend returns an error if the active stores cannot stand in for one.
+func checkOthersCanReplaceBackend(u catalog.BackendUsage, name string) error {
 	var unmet []string
 	for _, rule := range u.PlacementRules {
 		// The rule as it applied with this store: its other stores may all be at one provider.
 		active, place := u.Backends.ActiveLocations(), u.Backends[name].BackendLocation
-		if rule.AllowsLocation(place) && !rule.RelaxedFor(append(active, place)).IsPossibleAmong(active) {
+		if rule.AllowsLocation(place) && !rule.WithProvidersRelaxedFor(append(active, place)).IsPossibleAmong(active) {
 			unmet = append(unmet, rule.String())
 		}
 	}
@@ -134,18 +135,18 @@ func checkCanSpareBackend(u catalog.Usage, name string) error {
 // Remove ends the use of a store, and deletes its secret. It deletes nothing in the store.
 func (f *Manager) Remove(ctx context.Context, r objects.RemoveRequest) error {
 	err := f.Catalog.SetBackendState(ctx, r.Name,
-		catalog.BackendRemoved, func(was catalog.BackendState, after catalog.Usage) error {
+		catalog.BackendRemoved, func(was catalog.BackendState, after catalog.BackendUsage) error {
 			switch held := usageOfBackend(after, r.Name); {
 			case r.Force || was == catalog.BackendRemoved:
 				return nil
-			case was == catalog.BackendActive || held.blobCount > 0 || f.Backup.UsesBackend(r.Name):
+			case was == catalog.BackendActive || held.blobCount > 0 || f.CatalogBackup.UsesBackend(r.Name):
 				return secret.Errorf(secret.CodeConflict,
 					"store %s is not drained: it has copies of %d blobs, and the only copy of %d; "+
 						"run first, even if the store is lost: spikectl object store drain %[1]s --wait", r.Name,
 					held.blobCount,
-					held.soleCopies)
+					held.blobsStoredOnlyHere)
 			}
-			return checkCanSpareBackend(after, r.Name)
+			return checkOthersCanReplaceBackend(after, r.Name)
 		})
 	_, hasSecret := f.Credentials.Backends()[r.Name]
 	if isProbing := hasSecret && secret.CodeOf(err) == secret.CodeNotFound; err != nil && !isProbing {
@@ -159,11 +160,11 @@ func (f *Manager) Remove(ctx context.Context, r objects.RemoveRequest) error {
 
 // backendUsage are the copies in one store.
 type backendUsage struct {
-	blobCount, bytes int64
-	soleCopies       int64 // blobs whose other stores were all removed
+	blobCount, bytes    int64
+	blobsStoredOnlyHere int64 // blobs whose other stores were all removed
 }
 
-func usageOfBackend(u catalog.Usage, name string) (h backendUsage) {
+func usageOfBackend(u catalog.BackendUsage, name string) (h backendUsage) {
 	for _, p := range u.Placements {
 		if !slices.Contains(p.Backends, name) {
 			continue
@@ -172,7 +173,7 @@ func usageOfBackend(u catalog.Usage, name string) (h backendUsage) {
 		if !slices.ContainsFunc(p.Backends, func(other string) bool {
 			return other != name && u.Backends[other].State != catalog.BackendRemoved
 		}) {
-			h.soleCopies += p.Blobs
+			h.blobsStoredOnlyHere += p.Blobs
 		}
 	}
 	return h

@@ -23,8 +23,8 @@ import (
 )
 
 const (
-	// refreshInterval is the time between two looks at the states in the catalog.
-	refreshInterval = time.Second
+	// stateRefreshInterval is the time between two looks at the states in the catalog.
+	stateRefreshInterval = time.Second
 	// Times between two checks of a good store, and of any other.
 	healthyCheckInterval   = time.Minute
 	unhealthyCheckInterval = 3 * time.Second
@@ -41,19 +41,19 @@ type CredentialStore interface {
 
 // Manager is safe for concurrent use.
 type Manager struct {
-	Credentials CredentialStore
-	Catalog     *catalog.Catalog
-	Blobs       *blob.Store
-	Backup      interface{ UsesBackend(store string) bool }
-	Log         *slog.Logger
-	// IsReadOnly keeps every store from taking copies. The caller must then use only Refresh and Status.
+	Credentials   CredentialStore
+	Catalog       *catalog.Catalog
+	Blobs         *blob.Store
+	CatalogBackup interface{ UsesBackend(store string) bool }
+	Log           *slog.Logger
+	// IsReadOnly keeps every store from taking copies. The caller must then use only RefreshStates and Status.
 	IsReadOnly bool
 
-	refreshMu sync.Mutex // held by Refresh, so that older states never replace newer ones
+	refreshMu sync.Mutex // held by RefreshStates, so that older states never replace newer ones
 
 	mu              sync.Mutex // guards the next fields, and those of the members
 	catalogBackends catalog.BackendMap
-	backends        map[string]*trackedBackend
+	backendsByName  map[string]*trackedBackend
 }
 
 // trackedBackend is a store that has a secret.
@@ -65,8 +65,8 @@ type trackedBackend struct {
 	loggedHealth     backend.Health // health that the log has last named
 }
 
-// Refresh reads the states of the stores, and applies them.
-func (f *Manager) Refresh(ctx context.Context) error {
+// RefreshStates reads the states of the stores, and applies them.
+func (f *Manager) RefreshStates(ctx context.Context) error {
 	f.refreshMu.Lock()
 	defer f.refreshMu.Unlock()
 	states, err := f.Catalog.Backends(ctx)
@@ -76,17 +76,17 @@ func (f *Manager) Refresh(ctx context.Context) error {
 	f.mu.Lock()
 	f.catalogBackends = states
 	f.mu.Unlock()
-	f.publishBackends()
+	f.updateBlobStoreBackends()
 	return nil
 }
 
-// publishBackends gives the current secrets and the last known states to package blob.
-func (f *Manager) publishBackends() {
+// updateBlobStoreBackends gives the current secrets and the last known states to package blob.
+func (f *Manager) updateBlobStoreBackends() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	members, usable := map[string]*trackedBackend{}, map[string]blob.Backend{}
 	for name, config := range f.Credentials.Backends() {
-		m, config := f.backends[name], withCatalogBucketName(config, f.catalogBackends)
+		m, config := f.backendsByName[name], withCatalogBucketName(config, f.catalogBackends)
 		if m == nil || m.client.Config() != config {
 			m = &trackedBackend{client: backend.NewClient(config)}
 		}
@@ -95,12 +95,12 @@ func (f *Manager) publishBackends() {
 		members[name], usable[name] = m, blob.Backend{Client: m.client, AcceptsCopies: active}
 	}
 	f.Blobs.SetBackends(usable)
-	for name, m := range f.backends {
+	for name, m := range f.backendsByName {
 		if members[name] != m {
 			m.client.Close()
 		}
 	}
-	f.backends = members
+	f.backendsByName = members
 }
 
 // withCatalogBucketName gives a store whose secret names no bucket the one that it has had so far. So the loss of the
@@ -124,8 +124,8 @@ func (f *Manager) Run(ctx context.Context) {
 	var work sync.WaitGroup
 	defer work.Wait()
 	work.Go(func() { // apart from the loop below, so that a database that hangs delays no revocation
-		for wait.Sleep(ctx, refreshInterval) {
-			_ = f.Refresh(ctx) // requests and the backup report a database that fails
+		for wait.Sleep(ctx, stateRefreshInterval) {
+			_ = f.RefreshStates(ctx) // requests and the backup report a database that fails
 			f.startHealthChecks(ctx, &work, false)
 		}
 	})
@@ -134,7 +134,7 @@ func (f *Manager) Run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-f.Credentials.BackendsChanged():
-			f.publishBackends()
+			f.updateBlobStoreBackends()
 		}
 	}
 }
@@ -143,7 +143,7 @@ func (f *Manager) Run(ctx context.Context) {
 func (f *Manager) startHealthChecks(ctx context.Context, work *sync.WaitGroup, onlyNew bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for name, m := range f.backends {
+	for name, m := range f.backendsByName {
 		state, known := f.catalogBackends[name]
 		health, interval := m.client.Health(), unhealthyCheckInterval
 		if known && (health == backend.HealthGood || health == backend.HealthCorrupting && m.lastErr == nil) {
@@ -187,5 +187,5 @@ func (f *Manager) probeAndRegister(ctx context.Context, store *backend.Client) e
 	if err := f.Catalog.RegisterBackend(ctx, store.BackendLocation, store.Config().Bucket, capabilities); err != nil {
 		return err
 	}
-	return f.Refresh(ctx)
+	return f.RefreshStates(ctx)
 }

@@ -33,7 +33,7 @@ func (f *Manager) Status(ctx context.Context) (s objects.Status, err error) {
 		return s, err
 	}
 	s.PendingRepairs, s.Alarms = summarizeBlobRepairs(u)
-	if err := f.Refresh(ctx); err != nil { // so that this gateway uses each store that it calls active
+	if err := f.RefreshStates(ctx); err != nil { // so that this gateway uses each store that it calls active
 		return s, err
 	}
 	if failing > 0 {
@@ -51,7 +51,7 @@ func (f *Manager) Status(ctx context.Context) (s objects.Status, err error) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	names := slices.AppendSeq(slices.Collect(maps.Keys(u.Backends)), maps.Keys(f.backends))
+	names := slices.AppendSeq(slices.Collect(maps.Keys(u.Backends)), maps.Keys(f.backendsByName))
 	slices.Sort(names)
 	for _, name := range slices.Compact(names) {
 		if u.Backends[name].State != catalog.BackendRemoved {
@@ -65,7 +65,7 @@ func (f *Manager) Status(ctx context.Context) (s objects.Status, err error) {
 }
 
 // summarizeBlobRepairs returns the number of blobs that need a repair, and alarms for those that are at risk.
-func summarizeBlobRepairs(u catalog.Usage) (pending int64, alarms []string) {
+func summarizeBlobRepairs(u catalog.BackendUsage) (pending int64, alarms []string) {
 	var lost, damaged, atOneProvider int64
 	for _, p := range u.Placements {
 		if u.NeedsRepair(p) {
@@ -96,9 +96,9 @@ func summarizeBlobRepairs(u catalog.Usage) (pending int64, alarms []string) {
 }
 
 // describeBackend describes one store. The caller holds f.mu.
-func (f *Manager) describeBackend(u catalog.Usage, name string) objects.Backend {
+func (f *Manager) describeBackend(u catalog.BackendUsage, name string) objects.Backend {
 	record, known := u.Backends[name]
-	m, held, health := f.backends[name], usageOfBackend(u, name), backend.HealthForbidden
+	m, held, health := f.backendsByName[name], usageOfBackend(u, name), backend.HealthForbidden
 	if m != nil {
 		health = m.client.Health()
 	}
@@ -109,7 +109,7 @@ func (f *Manager) describeBackend(u catalog.Usage, name string) objects.Backend 
 			State:           "probing",
 		}
 	}
-	if record.State == catalog.BackendDraining && held.blobCount == 0 && !f.Backup.UsesBackend(name) {
+	if record.State == catalog.BackendDraining && held.blobCount == 0 && !f.CatalogBackup.UsesBackend(name) {
 		record.State = "drained"
 	}
 	return objects.Backend{
@@ -127,9 +127,9 @@ func (f *Manager) describeBackend(u catalog.Usage, name string) objects.Backend 
 }
 
 // backendAlarm says what is wrong with one store, if anything. The caller holds f.mu.
-func (f *Manager) backendAlarm(u catalog.Usage, name string) string {
-	m, state := f.backends[name], u.Backends[name].State
-	switch only := usageOfBackend(u, name).soleCopies; {
+func (f *Manager) backendAlarm(u catalog.BackendUsage, name string) string {
+	m, state := f.backendsByName[name], u.Backends[name].State
+	switch only := usageOfBackend(u, name).blobsStoredOnlyHere; {
 	case state == catalog.BackendRemoved && only > 0:
 		return fmt.Sprintf("%d blobs exist only in removed stores such as %s; keep its bucket, and add it again: "+
 			"spikectl object store add", only, name)

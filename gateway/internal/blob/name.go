@@ -38,19 +38,24 @@ func (f Folder) ListStartAfter(id catalog.BlobID) string { return f.namePrefix(i
 const copyTagFormat = "-%08x-%08x-%08x"
 
 func (n CopyObjectName) String() string {
-	return n.Folder.namePrefix(n.Blob) + fmt.Sprintf(copyTagFormat, n.Tag.Origin, n.Tag.Hour, n.Tag.Random)
+	return n.Folder.namePrefix(n.Blob) + fmt.Sprintf(copyTagFormat, n.Tag.OriginCatalog, n.Tag.UnixHour, n.Tag.Random)
 }
 
 // ParseCopyObjectName is the inverse of String. ok is false for every other text.
 func ParseCopyObjectName(text string) (n CopyObjectName, ok bool) {
 	folder, rest, _ := strings.Cut(text, "/")
 	var directory, id []byte
-	_, err := fmt.Sscanf(rest, "%x/%x"+copyTagFormat, &directory, &id, &n.Tag.Origin, &n.Tag.Hour, &n.Tag.Random)
+	_, err := fmt.Sscanf(rest, "%x/%x"+copyTagFormat, &directory, &id, &n.Tag.OriginCatalog, &n.Tag.UnixHour,
+		&n.Tag.Random)
 	n.Folder = Folder(folder)
 	copy(n.Blob[:], id)
 	return n, err == nil && n.String() == text
 }
 
 func (s *Store) newCopyTag() catalog.CopyTag {
-	return catalog.CopyTag{Origin: s.copyTagOrigin, Hour: uint32(time.Now().Unix() / 3600), Random: rand.Uint32()}
+	return catalog.CopyTag{
+		OriginCatalog: s.copyTagOrigin,
+		UnixHour:      uint32(time.Now().Unix() / 3600),
+		Random:        rand.Uint32(),
+	}
 }

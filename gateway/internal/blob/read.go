@@ -18,9 +18,9 @@ const (
 	// firstChunkTimeout and nextChunkTimeout are the longest waits for the first chunk, and for each later one.
 	firstChunkTimeout = 20 * time.Second
 	nextChunkTimeout  = 2 * time.Second
-	// chunkTimeBudget is the time that a chunk may take on average. A stream that falls behind by nextChunkTimeout
-	// is left for another one.
-	chunkTimeBudget = 100 * time.Millisecond
+	// averageChunkTimeBudget is the time that a chunk may take on average. A stream that falls behind by
+	// nextChunkTimeout is left for another one.
+	averageChunkTimeBudget = 100 * time.Millisecond
 )
 
 // MetadataLookup describes blobs, and takes note of damaged ones.
@@ -61,7 +61,7 @@ type objectReader struct {
 
 // readNextChunk puts the next chunk into r.ready.
 func (r *objectReader) readNextChunk() error {
-	if r.chunkReader != nil && r.chunkReader.readNextChunk() != nil {
+	if r.chunkReader != nil && r.chunkReader.readChunkWithTimeout() != nil {
 		r.Close() // at the end of a segment, or after a failure: open goes on from here
 	}
 	if r.chunkReader == nil {
@@ -163,7 +163,7 @@ type replicaChunkReader struct {
 	replica        replica
 	cancel         context.CancelFunc
 	body           io.ReadCloser
-	timeOverBudget time.Duration // time by which the last chunks have exceeded chunkTimeBudget
+	timeOverBudget time.Duration // time by which the last chunks have exceeded averageChunkTimeBudget
 	plaintext      []byte        // last chunk that was read
 }
 
@@ -185,7 +185,7 @@ func openFastestReplica(
 			}()
 			go func() { results <- s.open(attempt) }()
 			asked, waiting, late = asked+1, waiting+
-				1, time.After(min(3*s.replica.Latency()+hedgedReadMargin, nextChunkTimeout))
+				1, time.After(min(3*s.replica.FirstByteLatency()+hedgedReadMargin, nextChunkTimeout))
 		}
 		select {
 		case winner = <-results:
@@ -225,15 +225,15 @@ func (s *replicaChunkReader) startTimeout(limit time.Duration) *time.Timer {
 	})
 }
 
-// readNextChunk reads the next chunk into s.plain. It returns io.EOF after the last one.
-func (s *replicaChunkReader) readNextChunk() error {
+// readChunkWithTimeout reads the next chunk into s.plain. It returns io.EOF after the last one.
+func (s *replicaChunkReader) readChunkWithTimeout() error {
 	if s.nextChunk == s.endChunk {
 		return io.EOF
 	}
 	defer s.startTimeout(nextChunkTimeout - s.timeOverBudget).Stop()
 	begin := time.Now()
 	err := s.readChunk()
-	s.timeOverBudget = max(s.timeOverBudget+time.Since(begin)-chunkTimeBudget, 0)
+	s.timeOverBudget = max(s.timeOverBudget+time.Since(begin)-averageChunkTimeBudget, 0)
 	return err
 }
 

@@ -14,23 +14,23 @@ import (
 
 // CopyCheckResult says what the stores have of one blob. A copy whose store is not in use any more does not count.
 type CopyCheckResult struct {
-	Intact      int      // number of good copies
-	Damaged     []string // stores whose copy is missing or altered
-	Unreachable []string // stores that did not answer
+	IntactCopies        int      // number of good copies
+	BackendsWithDamage  []string // stores whose copy is missing or altered
+	UnreachableBackends []string // stores that did not answer
 }
 
 // IsLost reports whether no store can still have a good copy.
-func (c CopyCheckResult) IsLost() bool { return c.Intact == 0 && len(c.Unreachable) == 0 }
+func (c CopyCheckResult) IsLost() bool { return c.IntactCopies == 0 && len(c.UnreachableBackends) == 0 }
 
 func (s *Store) recordCopyCheck(c *CopyCheckResult, h replica, err error) {
 	switch {
 	case err == nil:
-		c.Intact++
+		c.IntactCopies++
 	case errors.Is(err, backend.ErrCorruptCopy):
 		s.log.Warn("a blob copy is missing or corrupt in an S3 backend store", "store", h.Name, "name", h.objectName)
-		c.Damaged = append(c.Damaged, h.Name)
+		c.BackendsWithDamage = append(c.BackendsWithDamage, h.Name)
 	default:
-		c.Unreachable = append(c.Unreachable, h.Name)
+		c.UnreachableBackends = append(c.UnreachableBackends, h.Name)
 	}
 }
 
@@ -49,7 +49,7 @@ func (s *Store) CheckCopies(
 	}
 	for _, h := range s.replicasOf(folder, b) {
 		if h.Health() >= backend.HealthClockSkewed { // each attempt would wait for a timeout
-			c.Unreachable = append(c.Unreachable, h.Name)
+			c.UnreachableBackends = append(c.UnreachableBackends, h.Name)
 			continue
 		}
 		s.recordCopyCheck(&c, h, read(h))
@@ -66,7 +66,7 @@ func (s *Store) CheckCopies(
 func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Copy, check CopyCheckResult, err error) {
 	data, release, err := s.buffers.forRepair(ctx, b.Size)
 	if err != nil {
-		return nil, CopyCheckResult{Unreachable: b.BackendNames()}, err
+		return nil, CopyCheckResult{UnreachableBackends: b.BackendNames()}, err
 	}
 	defer release()
 	recorded := b.Copies
@@ -74,7 +74,7 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 	if b.Copies, check, err = s.loadIntactCopy(ctx, b, holders, data); err != nil {
 		return nil, check, err
 	}
-	rule, body := b.PlacementRule.RelaxedFor(s.ActiveLocations()), bytes.NewReader(data)
+	rule, body := b.PlacementRule.WithProvidersRelaxedFor(s.ActiveLocations()), bytes.NewReader(data)
 	copies, err = s.replicate(ctx, ObjectsFolder, b, rule, b.BackendNames(), body)
 	if slices.ContainsFunc(holders, func(h replica) bool { return !h.AcceptsCopies }) {
 		return copies, check, err
@@ -114,7 +114,7 @@ func (s *Store) loadIntactCopy(
 	if !isLoaded {
 		return nil, second, ErrNoGoodCopy
 	}
-	check.Intact = max(check.Intact, 1)
+	check.IntactCopies = max(check.IntactCopies, 1)
 	return remaining, check, nil
 }
 

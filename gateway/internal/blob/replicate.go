@@ -13,11 +13,11 @@ import (
 )
 
 // A copy is late when it takes twice as long as another one, and slowUploadMargin more. While no copy is
-// complete, the limit is slowUploadBase and slowUploadPerByte. Another store then gets the blob, too.
+// complete, the limit is slowUploadBaseTimeout and slowUploadTimeoutPerByte. Another store then gets the blob, too.
 const (
-	slowUploadMargin  = 500 * time.Millisecond
-	slowUploadBase    = 3 * time.Second
-	slowUploadPerByte = time.Microsecond
+	slowUploadMargin         = 500 * time.Millisecond
+	slowUploadBaseTimeout    = 3 * time.Second
+	slowUploadTimeoutPerByte = time.Microsecond
 )
 
 // uploadState is how far a store has come with its copy of one blob. Stores are chosen in this order.
@@ -106,7 +106,7 @@ func runHedgedUploads(
 	defer senders.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	begin, timeout := time.Now(), time.NewTicker(slowUploadBase+time.Duration(size)*slowUploadPerByte)
+	begin, timeout := time.Now(), time.NewTicker(slowUploadBaseTimeout+time.Duration(size)*slowUploadTimeoutPerByte)
 	defer timeout.Stop()
 	for {
 		if kept := chooseUploads(rule, transfers, uploadDone); kept != nil {

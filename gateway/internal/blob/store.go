@@ -117,7 +117,7 @@ func (s *Store) replicasOf(folder Folder, b catalog.Blob) (list []replica) {
 		}
 	}
 	slices.SortFunc(list, func(a, b replica) int {
-		return cmp.Or(cmp.Compare(a.Health(), b.Health()), cmp.Compare(a.Latency(), b.Latency()))
+		return cmp.Or(cmp.Compare(a.Health(), b.Health()), cmp.Compare(a.FirstByteLatency(), b.FirstByteLatency()))
 	})
 	return list
 }

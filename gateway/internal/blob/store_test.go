@@ -36,7 +36,7 @@ func TestSlowBlobs(t *testing.T) {
 	to := blob.WriteTarget{
 		Folder:        blob.ObjectsFolder,
 		WrappingKey:   blob.NewKeyEncryptionKey(),
-		PlacementRule: placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE"},
+		PlacementRule: placement.Rule{Class: placement.StorageClasses[0], RegionLock: "CH,DE"},
 	}
 	write := func(t *testing.T) blob.WriteResult {
 		c, err := r.Blobs.Write(t.Context(), to, bytes.NewReader(body), int64(len(body)))
@@ -131,7 +131,8 @@ func TestSlowBlobs(t *testing.T) {
 		r.Backends["de-1"].SetRules(s3server.Rule{Fault: s3server.Internal})
 		defer r.Backends["de-1"].SetRules()
 		was := c.Blobs[0].Copies
-		if now, found, err := r.Blobs.Repair(t.Context(), c.Blobs[0]); err != nil || len(found.Unreachable) != 1 ||
+		if now, found, err := r.Blobs.Repair(t.Context(), c.Blobs[0]); err != nil ||
+			len(found.UnreachableBackends) != 1 ||
 			now[0] == was[0] ||
 			!slices.Equal(now[1:], was[1:]) {
 			t.Errorf("%v became %v, %+v, %v", was, now, found, err)
@@ -186,7 +187,7 @@ func TestSlowBlobs(t *testing.T) {
 		to.WrappingKey = blob.KeyEncryptionKey{1, 2, 3}
 		id, where := catalog.BlobID{4, 5, 6}, catalog.Copy{
 			Backend: "de-1",
-			Tag:     catalog.CopyTag{Origin: 7, Hour: 8, Random: 9},
+			Tag:     catalog.CopyTag{OriginCatalog: 7, UnixHour: 8, Random: 9},
 		}
 		path := filepath.Join(r.Backends["de-1"].Data,
 			"blobs/objects/04/04050600000000000000000000000000-00000007-00000008-00000009")
@@ -242,7 +243,7 @@ func FuzzParseName(f *testing.F) {
 		}
 		want := blob.CopyObjectName{
 			Folder: blob.BackupsFolder,
-			Tag:    catalog.CopyTag{Origin: number, Hour: ^number, Random: number * 7},
+			Tag:    catalog.CopyTag{OriginCatalog: number, UnixHour: ^number, Random: number * 7},
 		}
 		copy(want.Blob[:], text)
 		if got, ok := blob.ParseCopyObjectName(want.String()); !ok || got != want {

@@ -52,7 +52,7 @@ func (s *Store) Write(ctx context.Context, to WriteTarget, body io.Reader, size 
 // writeSegment stores the next size bytes of body, and adds them to c.
 func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader, size int, c *WriteResult) error {
 	active := s.ActiveLocations()
-	rule := to.PlacementRule.RelaxedFor(active)
+	rule := to.PlacementRule.WithProvidersRelaxedFor(active)
 	if !rule.IsPossibleAmong(active) {
 		return catalog.ErrTooFewBackends
 	}
@@ -62,7 +62,7 @@ func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader
 	if err != nil {
 		return err
 	}
-	done, err := s.buffers.awaitTurn(ctx, buffer)
+	done, err := s.buffers.acquireSendSlot(ctx, buffer)
 	if err != nil {
 		return err
 	}
@@ -90,7 +90,7 @@ func (s *Store) writeSegment(ctx context.Context, to WriteTarget, body io.Reader
 // CanSatisfy reports whether the active stores are enough for a rule, if all of them answer.
 func (s *Store) CanSatisfy(rule placement.Rule) bool {
 	active := s.ActiveLocations()
-	return rule.RelaxedFor(active).IsPossibleAmong(active)
+	return rule.WithProvidersRelaxedFor(active).IsPossibleAmong(active)
 }
 
 // stickyErrorReader repeats the first error of a reader. An error may come together with the last bytes, and

@@ -86,7 +86,7 @@ func (stores BackendMap) LocationsOf(names []string) (places []placement.Backend
 // CanSatisfy reports whether the active stores are enough for a rule, if need be at one provider.
 func (stores BackendMap) CanSatisfy(rule placement.Rule) bool {
 	active := stores.ActiveLocations()
-	return rule.RelaxedFor(active).IsPossibleAmong(active)
+	return rule.WithProvidersRelaxedFor(active).IsPossibleAmong(active)
 }
 
 // AreActive reports whether all named stores are active.
@@ -118,7 +118,7 @@ func (c *Catalog) Backends(ctx context.Context) (BackendMap, error) {
 func (c *Catalog) RegisterBackend(
 	ctx context.Context, place placement.BackendLocation, bucket string, capabilities []string,
 ) error {
-	return c.commitBackends(ctx, func(tx *transaction, u Usage) error {
+	return c.commitBackendChange(ctx, func(tx *transaction, u BackendUsage) error {
 		record := BackendRecord{place, bucket, BackendActive, capabilities}
 		if known, ok := u.Backends[place.Name]; ok {
 			record.State = known.State
@@ -131,9 +131,9 @@ func (c *Catalog) RegisterBackend(
 // SetBackendState changes the state of a store, unless check returns an error. check sees the usage with the
 // new state, and no copy is recorded between the check and the commit.
 func (c *Catalog) SetBackendState(
-	ctx context.Context, name string, state BackendState, check func(was BackendState, after Usage) error,
+	ctx context.Context, name string, state BackendState, check func(was BackendState, after BackendUsage) error,
 ) error {
-	return c.commitBackends(ctx, func(tx *transaction, u Usage) error {
+	return c.commitBackendChange(ctx, func(tx *transaction, u BackendUsage) error {
 		s, known := u.Backends[name]
 		if !known {
 			return secret.Errorf(secret.CodeNotFound,
@@ -147,10 +147,10 @@ func (c *Catalog) SetBackendState(
 	})
 }
 
-func (c *Catalog) commitBackends(ctx context.Context, change func(*transaction, Usage) error) error {
+func (c *Catalog) commitBackendChange(ctx context.Context, change func(*transaction, BackendUsage) error) error {
 	return c.commit(ctx, func(tx *transaction) error {
 		u, err := c.readUsage(func(queries ...sqldb.Statement) error {
-			return tx.read(append([]sqldb.Statement{c.dialect.Lock(backendsLockID)}, queries...)...)
+			return tx.read(append([]sqldb.Statement{c.dialect.ExclusiveLockStatement(backendsLockID)}, queries...)...)
 		})
 		if err != nil {
 			return err
@@ -167,31 +167,32 @@ type PlacementGroup struct {
 	Blobs, Bytes int64
 }
 
-// label names the group in the table counter.
-func (p PlacementGroup) label() string {
-	return strings.Join(append([]string{p.Rule.Class.Name, string(p.Rule.Lock), string(p.State)}, p.Backends...), " ")
+// counterLabel names the group in the table counter.
+func (p PlacementGroup) counterLabel() string {
+	return strings.Join(append([]string{p.Rule.Class.Name, string(p.Rule.RegionLock), string(p.State)}, p.Backends...),
+		" ")
 }
 
-// Usage says what the stores hold, and what they are needed for.
-type Usage struct {
+// BackendUsage says what the stores hold, and what they are needed for.
+type BackendUsage struct {
 	Backends       BackendMap
 	Placements     []PlacementGroup
 	PlacementRules []placement.Rule // rules of all buckets and blobs
 }
 
 // NeedsRepair reports whether the blobs of a group have a damaged copy, or whether other stores would suit them better.
-func (u Usage) NeedsRepair(p PlacementGroup) bool {
+func (u BackendUsage) NeedsRepair(p PlacementGroup) bool {
 	return p.State != BlobIntact || !u.Backends.AreActive(p.Backends) ||
-		!p.Rule.RelaxedFor(u.Backends.ActiveLocations()).IsSatisfiedBy(u.Backends.LocationsOf(p.Backends))
+		!p.Rule.WithProvidersRelaxedFor(u.Backends.ActiveLocations()).IsSatisfiedBy(u.Backends.LocationsOf(p.Backends))
 }
 
 // Usage returns the current usage. Its cost depends neither on the number of blobs nor on that of buckets.
-func (c *Catalog) Usage(ctx context.Context) (Usage, error) {
+func (c *Catalog) Usage(ctx context.Context) (BackendUsage, error) {
 	return c.readUsage(func(queries ...sqldb.Statement) error { return c.db.Query(ctx, queries...) })
 }
 
-func (c *Catalog) readUsage(read sqldb.Session) (u Usage, err error) {
-	groups := sqldb.Exec(`SELECT label, CAST(sum(items) AS bigint), CAST(sum(bytes) AS bigint) FROM counter
+func (c *Catalog) readUsage(read sqldb.TxRunner) (u BackendUsage, err error) {
+	groups := sqldb.NewStatement(`SELECT label, CAST(sum(items) AS bigint), CAST(sum(bytes) AS bigint) FROM counter
 		WHERE bucket = 0 GROUP BY label HAVING sum(items) > 0 ORDER BY label`)
 	groups.OnRow = func(scan sqldb.RowScanner) error {
 		var label string
@@ -205,8 +206,8 @@ func (c *Catalog) readUsage(read sqldb.Session) (u Usage, err error) {
 		if p.State, p.Backends = BlobState(fields[2]), fields[3:]; len(p.Backends) > 0 {
 			u.Placements = append(u.Placements, p)
 		}
-		if !slices.Contains(u.PlacementRules, p.Rule.Required()) {
-			u.PlacementRules = append(u.PlacementRules, p.Rule.Required())
+		if !slices.Contains(u.PlacementRules, p.Rule.MinimumRule()) {
+			u.PlacementRules = append(u.PlacementRules, p.Rule.MinimumRule())
 		}
 		return nil
 	}

@@ -34,13 +34,13 @@ type BlobID [16]byte
 // CopyTag makes the name of a copy unique. No name is written twice, so a late deletion never hits a copy
 // that is in use.
 type CopyTag struct {
-	Origin uint32 `json:"origin"` // catalog for which the copy was made
-	Hour   uint32 `json:"hour"`   // hours since 1970
-	Random uint32 `json:"random"`
+	OriginCatalog uint32 `json:"origin"` // catalog for which the copy was made
+	UnixHour      uint32 `json:"hour"`   // hours since 1970
+	Random        uint32 `json:"random"`
 }
 
 // Time returns the beginning of the hour in which the copy was made.
-func (t CopyTag) Time() time.Time { return time.Unix(int64(t.Hour)*3600, 0) }
+func (t CopyTag) Time() time.Time { return time.Unix(int64(t.UnixHour)*3600, 0) }
 
 // CopyTagOrigin returns the CopyTagOrigin in the tags of this catalog's new copies.
 func (c *Catalog) CopyTagOrigin() uint32 { return c.copyTagOrigin }
@@ -84,10 +84,10 @@ func (b Blob) BackendNames() (names []string) {
 
 // Segment is the piece of an object that one blob holds.
 type Segment struct {
-	Blob       BlobID
-	Size       uint32   // bytes of the object
-	Part       uint16   // position of its part in a multipart object, from 1
-	WrappedKey [48]byte // key of the blob, encrypted with the key of the bucket
+	Blob         BlobID
+	Size         uint32   // bytes of the object
+	PartPosition uint16   // position of its part in a multipart object, from 1
+	WrappedKey   [48]byte // key of the blob, encrypted with the key of the bucket
 }
 
 // packElements writes the fields of all elements one after the other.
@@ -107,13 +107,13 @@ func unpackElements[T BlobID | Segment](packed []byte) []T {
 
 type blobRow struct {
 	placementRuleFields
-	ID            []byte    `json:"id"`
-	Size          int       `json:"size,omitempty"`
-	SHA256        []byte    `json:"sha256,omitempty"`
-	Copies        []Copy    `json:"copies,omitempty"`
-	PlacementSeed uint64    `json:"seed,omitempty"`
-	State         BlobState `json:"state,omitempty"`
-	References    int       `json:"references,omitempty"` // versions, parts and releases that name it
+	ID             []byte    `json:"id"`
+	Size           int       `json:"size,omitempty"`
+	SHA256         []byte    `json:"sha256,omitempty"`
+	Copies         []Copy    `json:"copies,omitempty"`
+	PlacementSeed  uint64    `json:"seed,omitempty"`
+	State          BlobState `json:"state,omitempty"`
+	ReferenceCount int       `json:"references,omitempty"` // versions, parts and releases that name it
 }
 
 func (*blobRow) tableName() string { return "blob" }
@@ -130,7 +130,7 @@ func (r *blobRow) columns() (key, others []any) {
 func (r *blobRow) counter() (usageCounterID, Totals) {
 	b := r.blob()
 	group := PlacementGroup{Rule: b.PlacementRule, Backends: b.BackendNames(), State: b.State}
-	return usageCounterID{label: group.label()}, Totals{1, int64(r.Size)}
+	return usageCounterID{label: group.counterLabel()}, Totals{1, int64(r.Size)}
 }
 
 func (r *blobRow) blob() Blob {
@@ -156,7 +156,7 @@ func (c *Catalog) Blob(ctx context.Context, id BlobID) (Blob, error) {
 // Blobs returns those of some blobs that exist, in the same order.
 func (c *Catalog) Blobs(ctx context.Context, ids []BlobID) ([]Blob, error) {
 	var found []*blobRow
-	for some := range slices.Chunk(ids, maxBlobsPerStep) {
+	for some := range slices.Chunk(ids, maxBlobsPerRoundTrip) {
 		queries := convertAll(some, func(id BlobID) sqldb.Statement { return c.selectBlob(&found, id, "") })
 		if err := c.db.Query(ctx, queries...); err != nil {
 			return nil, err
@@ -190,7 +190,7 @@ func (tx *transaction) lockBlobs(ids []BlobID) (found []*blobRow, err error) {
 		return nil, nil
 	}
 	err = tx.read(convertAll(slices.SortedFunc(slices.Values(ids), compareBlobIDs), func(id BlobID) sqldb.Statement {
-		return tx.selectBlob(&found, id, tx.dialect.ForUpdate)
+		return tx.selectBlob(&found, id, tx.dialect.ForUpdateClause)
 	})...)
 	return found, err
 }
@@ -212,7 +212,7 @@ func (stores BackendMap) locateCopies(b Blob, recorded []Copy) (places []placeme
 func (tx objectKeyTransaction) addBlobs(blobs []Blob) error {
 	for _, b := range blobs {
 		places, err := tx.backends.locateCopies(b, nil)
-		rule := b.PlacementRule.RelaxedFor(tx.backends.ActiveLocations())
+		rule := b.PlacementRule.WithProvidersRelaxedFor(tx.backends.ActiveLocations())
 		if err != nil || !rule.WriteQuorumRule().IsSatisfiedBy(places) {
 			return ErrTooFewCopies
 		}
@@ -236,30 +236,32 @@ func (tx objectKeyTransaction) addBlobReferences(segments []Segment) error {
 		return cmp.Or(err, ErrBlobChanged)
 	}
 	for _, r := range found {
-		r.References++
+		r.ReferenceCount++
 		tx.put(r)
 	}
 	return nil
 }
 
-// maxBlobsPerStep bounds the blobs in one round trip, and in one release.
-const maxBlobsPerStep = 500
+// maxBlobsPerRoundTrip bounds the blobs in one round trip, and in one release.
+const maxBlobsPerRoundTrip = 500
 
 // blobReleaseRow holds references to blobs until RemoveUnusedBlobs ends them. So a deletion writes few rows, however
 // large its object is, and needs no locks on blobs.
 type blobReleaseRow struct {
 	rowResidency
-	ID       []byte `json:"id"`
-	Released int64  `json:"released,omitempty"`
-	Blobs    []byte `json:"blobs,omitempty"`
+	ID                []byte `json:"id"`
+	ReleasedUnixMilli int64  `json:"released,omitempty"`
+	PackedBlobIDs     []byte `json:"blobs,omitempty"`
 }
 
 func (*blobReleaseRow) tableName() string { return "blob_release" }
 
-func (r *blobReleaseRow) columns() (key, others []any) { return []any{r.ID}, []any{r.Released} }
+func (r *blobReleaseRow) columns() (key, others []any) {
+	return []any{r.ID}, []any{r.ReleasedUnixMilli}
+}
 
 func (tx objectKeyTransaction) releaseBlobReferences(segments []Segment) {
-	for ids := range slices.Chunk(BlobIDsOf(segments), maxBlobsPerStep) {
+	for ids := range slices.Chunk(BlobIDsOf(segments), maxBlobsPerRoundTrip) {
 		r := &blobReleaseRow{tx.residency(), make([]byte, 16), time.Now().UnixMilli(), packElements(ids)}
 		rand.Read(r.ID)
 		tx.put(r)
@@ -271,21 +273,21 @@ func (tx objectKeyTransaction) releaseBlobReferences(segments []Segment) {
 func (c *Catalog) RemoveUnusedBlobs(ctx context.Context, before time.Time) (removed []Blob, hasMore bool, err error) {
 	err = c.commit(ctx, func(tx *transaction) error {
 		var releases []*blobReleaseRow
-		if err := tx.read(c.dialect.Lock(hash64("releases")), selectRows(c, &releases,
-			func(r *blobReleaseRow) bool { return r.Released < before.UnixMilli() },
+		if err := tx.read(c.dialect.ExclusiveLockStatement(hash64("releases")), selectRows(c, &releases,
+			func(r *blobReleaseRow) bool { return r.ReleasedUnixMilli < before.UnixMilli() },
 			"WHERE released < $1 ORDER BY released LIMIT 200", before.UnixMilli())); err != nil {
 			return err
 		}
 		ended := map[BlobID]int{}
-		for i := 0; i < len(releases) && len(ended) < maxBlobsPerStep; i++ {
-			for _, id := range unpackElements[BlobID](releases[i].Blobs) {
+		for i := 0; i < len(releases) && len(ended) < maxBlobsPerRoundTrip; i++ {
+			for _, id := range unpackElements[BlobID](releases[i].PackedBlobIDs) {
 				ended[id]++
 			}
 			tx.delete(&blobReleaseRow{rowResidency: releases[i].rowResidency, ID: releases[i].ID})
 		}
 		found, err := tx.lockBlobs(slices.Collect(maps.Keys(ended)))
 		for _, r := range found {
-			if r.References -= ended[r.blob().ID]; r.References > 0 {
+			if r.ReferenceCount -= ended[r.blob().ID]; r.ReferenceCount > 0 {
 				tx.put(r)
 				continue
 			}

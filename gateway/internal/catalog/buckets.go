@@ -90,7 +90,7 @@ func (r *bucketRow) columns() (key, others []any) { return []any{r.ID}, []any{r.
 
 // counter counts the buckets of each rule, as a placement group without stores.
 func (r *bucketRow) counter() (usageCounterID, Totals) {
-	return usageCounterID{label: PlacementGroup{Rule: r.rule()}.label()}, Totals{Count: 1}
+	return usageCounterID{label: PlacementGroup{Rule: r.rule()}.counterLabel()}, Totals{Count: 1}
 }
 
 func (r *bucketRow) bucket() Bucket {
@@ -133,11 +133,11 @@ func (c *Catalog) CreateBucket(ctx context.Context, b Bucket) error {
 		var existing []*bucketRow
 		var count int
 		switch err := tx.read(
-			c.dialect.LockShared(backendsLockID),
-			c.dialect.Lock(hash64("tenant", b.Tenant)),
+			c.dialect.SharedLockStatement(backendsLockID),
+			c.dialect.ExclusiveLockStatement(hash64("tenant", b.Tenant)),
 			selectRows(c, &backends, nil, ""),
 			c.selectBucketByName(&existing, b.Tenant, b.Name),
-			sqldb.Exec("SELECT count(*) FROM bucket WHERE tenant = $1", b.Tenant).Into(&count),
+			sqldb.NewStatement("SELECT count(*) FROM bucket WHERE tenant = $1", b.Tenant).ScanInto(&count),
 		); {
 		case err != nil:
 			return err
@@ -193,17 +193,19 @@ func (c *Catalog) queryBuckets(
 
 // BucketUsage returns the number and the size of the versions in a bucket, without delete markers and uploads.
 func (c *Catalog) BucketUsage(ctx context.Context, bucket int64) (t Totals, err error) {
-	err = c.db.Query(ctx, sqldb.Exec(`SELECT CAST(coalesce(sum(items), 0) AS bigint),
-		CAST(coalesce(sum(bytes), 0) AS bigint) FROM counter WHERE bucket = $1`, bucket).Into(&t.Count, &t.Bytes))
+	err = c.db.Query(ctx, sqldb.NewStatement(`SELECT CAST(coalesce(sum(items), 0) AS bigint),
+		CAST(coalesce(sum(bytes), 0) AS bigint) FROM counter WHERE bucket = $1`, bucket).ScanInto(&t.Count, &t.Bytes))
 	return t, err
 }
 
-// commitBucket runs a change of a bucket, while none of its objects changes.
-func (c *Catalog) commitBucket(ctx context.Context, bucket int64, change func(*transaction, *bucketRow) error) error {
-	defer c.waitForTurn(bucketLockID(bucket))()
+// commitBucketChange runs a change of a bucket, while none of its objects changes.
+func (c *Catalog) commitBucketChange(
+	ctx context.Context, bucket int64, change func(*transaction, *bucketRow) error,
+) error {
+	defer c.acquireLocalLock(bucketLockID(bucket))()
 	return c.commit(ctx, func(tx *transaction) error {
 		var found []*bucketRow
-		err := tx.read(c.dialect.Lock(bucketLockID(bucket)), c.selectBucket(&found, bucket))
+		err := tx.read(c.dialect.ExclusiveLockStatement(bucketLockID(bucket)), c.selectBucket(&found, bucket))
 		if err != nil || len(found) == 0 {
 			return cmp.Or(err, ErrNoBucket)
 		}
@@ -213,7 +215,7 @@ func (c *Catalog) commitBucket(ctx context.Context, bucket int64, change func(*t
 
 // UpdateBucketSettings stores the BucketSettings that edit gives a bucket, unless edit returns an error.
 func (c *Catalog) UpdateBucketSettings(ctx context.Context, bucket int64, edit func(*Bucket) error) error {
-	return c.commitBucket(ctx, bucket, func(tx *transaction, r *bucketRow) error {
+	return c.commitBucketChange(ctx, bucket, func(tx *transaction, r *bucketRow) error {
 		b := r.bucket()
 		if err := edit(&b); err != nil {
 			return err
@@ -229,10 +231,10 @@ func (c *Catalog) UpdateBucketSettings(ctx context.Context, bucket int64, edit f
 func (c *Catalog) DeleteBucket(ctx context.Context, bucket int64) error {
 	for {
 		var uploads []*uploadRow
-		err := c.commitBucket(ctx, bucket, func(tx *transaction, r *bucketRow) error {
+		err := c.commitBucketChange(ctx, bucket, func(tx *transaction, r *bucketRow) error {
 			hasVersion := 0
 			switch err := tx.read(
-				sqldb.Exec("SELECT 1 FROM version WHERE bucket = $1 LIMIT 1", bucket).Into(&hasVersion),
+				sqldb.NewStatement("SELECT 1 FROM version WHERE bucket = $1 LIMIT 1", bucket).ScanInto(&hasVersion),
 				selectRows(c, &uploads, func(u *uploadRow) bool { return u.Bucket == bucket },
 					"WHERE bucket = $1 LIMIT 100", bucket),
 			); {
@@ -243,7 +245,7 @@ func (c *Catalog) DeleteBucket(ctx context.Context, bucket int64) error {
 			case len(uploads) == 0:
 				tx.delete(&bucketRow{placementRuleFields: r.placementRuleFields, ID: bucket})
 				tx.counterDeltas.add(r, -1)
-				tx.writes = append(tx.writes, sqldb.Exec("DELETE FROM counter WHERE bucket = $1", bucket))
+				tx.writes = append(tx.writes, sqldb.NewStatement("DELETE FROM counter WHERE bucket = $1", bucket))
 			}
 			return nil
 		})

@@ -45,8 +45,8 @@ type Catalog struct {
 	masterKey     []byte // the catalog's key; see key.go
 	copyTagOrigin uint32
 	rowCipher     cipher.AEAD
-	// lockQueues let the writers of one key wait without a connection, so that they leave the pool to others.
-	lockQueues            [1024]sync.Mutex
+	// stripedLockQueues let the writers of one key wait without a connection, so that they leave the pool to others.
+	stripedLockQueues     [1024]sync.Mutex
 	largeTransactionQueue sync.Mutex
 	sawCorruptRow         atomic.Bool
 }
@@ -99,15 +99,15 @@ func (c *Catalog) Alarms() []string {
 // depend on clocks, so a task must stay correct when two gateways do it.
 func (c *Catalog) AcquireLease(ctx context.Context, task, holder string, d time.Duration) (bool, error) {
 	now, granted := time.Now(), 0
-	err := c.write(ctx, sqldb.Exec(`INSERT INTO lease VALUES ($1, $2, $3) ON CONFLICT (name)
+	err := c.write(ctx, sqldb.NewStatement(`INSERT INTO lease VALUES ($1, $2, $3) ON CONFLICT (name)
 		DO UPDATE SET holder = $2, ends = $3 WHERE lease.holder = $2 OR lease.ends < $4 RETURNING 1`,
-		task, holder, now.Add(d).UnixMilli(), now.UnixMilli()).Into(&granted))
+		task, holder, now.Add(d).UnixMilli(), now.UnixMilli()).ScanInto(&granted))
 	return granted == 1 && err == nil, err
 }
 
 // write commits statements that stay out of the backup.
 func (c *Catalog) write(ctx context.Context, statements ...sqldb.Statement) error {
-	return c.db.Update(ctx, func(sqldb.Session) ([]sqldb.Statement, error) { return statements, nil })
+	return c.db.Update(ctx, func(sqldb.TxRunner) ([]sqldb.Statement, error) { return statements, nil })
 }
 
 // hash64 returns the id of a lock or of a placement group.

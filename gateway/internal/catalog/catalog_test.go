@@ -24,7 +24,7 @@ import (
 
 var (
 	check = testkit.NoError
-	rule  = placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE"}
+	rule  = placement.Rule{Class: placement.StorageClasses[0], RegionLock: "CH,DE"}
 )
 
 // database is a new database of one engine.
@@ -106,14 +106,14 @@ func (f fixture) configure(s catalog.BucketSettings) {
 
 func (f fixture) setState(name string, state catalog.BackendState) {
 	check(f.t, f.SetBackendState(f.t.Context(), name, state,
-		func(catalog.BackendState, catalog.Usage) error { return nil }))
+		func(catalog.BackendState, catalog.BackendUsage) error { return nil }))
 }
 
 func copiesIn(stores ...string) (copies []catalog.Copy) {
 	for _, name := range stores {
 		copies = append(copies, catalog.Copy{
 			Backend: name,
-			Tag:     catalog.CopyTag{Hour: uint32(time.Now().Unix() / 3600), Random: rand.Uint32()},
+			Tag:     catalog.CopyTag{UnixHour: uint32(time.Now().Unix() / 3600), Random: rand.Uint32()},
 		})
 	}
 	return copies
@@ -345,12 +345,12 @@ func testListsAreComplete(t *testing.T, f fixture) {
 		for more := true; more; more = q.After.Key != "" {
 			page, err := f.ListObjects(t.Context(), f.bucket, q)
 			for _, o := range page.Entries {
-				page.Prefixes = append(page.Prefixes, o.Key)
+				page.CommonPrefixes = append(page.CommonPrefixes, o.Key)
 			}
-			if n := len(page.Prefixes); err != nil || n > q.Limit || page.Next.Key != "" && n < q.Limit {
+			if n := len(page.CommonPrefixes); err != nil || n > q.Limit || page.Next.Key != "" && n < q.Limit {
 				r.Fatalf("a page of %d, %v", n, err)
 			}
-			got, q.After = append(got, slices.Sorted(slices.Values(page.Prefixes))...), page.Next
+			got, q.After = append(got, slices.Sorted(slices.Values(page.CommonPrefixes))...), page.Next
 		}
 		if want = slices.Compact(want); !slices.Equal(got, want) {
 			r.Fatalf("got  %q\nwant %q", got, want)
@@ -427,7 +427,7 @@ func testAssemblyHoldsNoLock(t *testing.T, f fixture) {
 func testCopiesAreValidated(t *testing.T, f fixture) {
 	f.setState("ch-2", catalog.BackendRemoved)
 	old := copiesIn("ch-1", "de-1", "de-2")
-	old[0].Tag.Hour -= 13
+	old[0].Tag.UnixHour -= 13
 	for _, copies := range [][]catalog.Copy{
 		copiesIn("de-1", "de-2"), copiesIn("de-1", "de-2", "us-1"), copiesIn("ch-2", "de-1", "de-2"), old,
 	} {

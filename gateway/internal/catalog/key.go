@@ -19,8 +19,8 @@ import (
 // key anew each day, which makes a rotation in the cluster take effect. Earlier wrappings stay for a month, because
 // a cluster that is restored from an archive lacks the newest keys.
 const (
-	rewrapInterval        = 24 * time.Hour
-	keptWrappedMasterKeys = 30
+	masterKeyRewrapInterval = 24 * time.Hour
+	keptWrappedMasterKeys   = 30
 )
 
 // KeyWrapper encrypts the catalog's key under a key that no ordinary command can destroy.
@@ -33,7 +33,7 @@ type KeyWrapper interface {
 // loadMasterKey unwraps the catalog's key. It creates one for a new catalog.
 func (c *Catalog) loadMasterKey(ctx context.Context) error {
 	var wrappings [][]byte
-	read := sqldb.Exec("SELECT wrapped FROM catalog_key ORDER BY created DESC LIMIT $1", keptWrappedMasterKeys)
+	read := sqldb.NewStatement("SELECT wrapped FROM catalog_key ORDER BY created DESC LIMIT $1", keptWrappedMasterKeys)
 	read.OnRow = func(scan sqldb.RowScanner) error {
 		wrappings = append(wrappings, nil)
 		return scan(&wrappings[len(wrappings)-1])
@@ -70,7 +70,7 @@ func (c *Catalog) loadMasterKey(ctx context.Context) error {
 // RewrapMasterKey wraps the catalog's key under the cluster's current key, unless that was done less than a day before
 // now.
 func (c *Catalog) RewrapMasterKey(ctx context.Context, now time.Time) error {
-	return c.saveWrappedMasterKey(ctx, now.Add(-rewrapInterval).UnixMilli(), now)
+	return c.saveWrappedMasterKey(ctx, now.Add(-masterKeyRewrapInterval).UnixMilli(), now)
 }
 
 // saveWrappedMasterKey stores the wrapped key, unless there is a wrapping from after a time in Unix milliseconds.
@@ -79,10 +79,10 @@ func (c *Catalog) saveWrappedMasterKey(ctx context.Context, unlessAfter int64, n
 	if err != nil {
 		return fmt.Errorf("wrapping the catalog's key: %w", err)
 	}
-	return c.write(ctx, c.dialect.Lock(hash64("catalog key")),
-		sqldb.Exec(`INSERT INTO catalog_key SELECT CAST($1 AS bigint), $2
+	return c.write(ctx, c.dialect.ExclusiveLockStatement(hash64("catalog key")),
+		sqldb.NewStatement(`INSERT INTO catalog_key SELECT CAST($1 AS bigint), $2
 			WHERE NOT EXISTS (SELECT 1 FROM catalog_key WHERE created > $3)`, now.UnixMilli(), wrapped, unlessAfter),
-		sqldb.Exec(`DELETE FROM catalog_key
+		sqldb.NewStatement(`DELETE FROM catalog_key
 			WHERE created NOT IN (SELECT created FROM catalog_key ORDER BY created DESC LIMIT $1)`,
 			keptWrappedMasterKeys))
 }

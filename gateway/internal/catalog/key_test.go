@@ -19,8 +19,8 @@ func testForgedRowsAreRefused(t *testing.T, f fixture) {
 	tables, other := f.database.tables(t), f.inNewBucket()
 	exec := func(sql string, args ...any) {
 		t.Helper()
-		check(t, tables.Update(t.Context(), func(sqldb.Session) ([]sqldb.Statement, error) {
-			return []sqldb.Statement{sqldb.Exec(sql, args...)}, nil
+		check(t, tables.Update(t.Context(), func(sqldb.TxRunner) ([]sqldb.Statement, error) {
+			return []sqldb.Statement{sqldb.NewStatement(sql, args...)}, nil
 		}))
 	}
 	objects := map[string]catalog.Object{}
@@ -79,7 +79,7 @@ func testRowsAreEncrypted(t *testing.T, f fixture) {
 	check(t, errOf(f.CreateUpload(t.Context(), f.bucket, "k", meta)))
 	tables := f.database.tables(t)
 	for _, table := range []string{"bucket", "version", "upload", "outbox"} {
-		query := sqldb.Exec("SELECT sealed FROM " + table)
+		query := sqldb.NewStatement("SELECT sealed FROM " + table)
 		query.OnRow = func(scan sqldb.RowScanner) error {
 			var sealed []byte
 			err := scan(&sealed)

@@ -29,9 +29,9 @@ type ListPosition struct {
 
 // Page is a part of a list. Its cost depends on its own size, not on that of the bucket.
 type Page[T any] struct {
-	Entries  []T
-	Prefixes []string     // common prefixes, which end with the delimiter
-	Next     ListPosition // After of the next page; zero if this is the last one
+	Entries        []T
+	CommonPrefixes []string     // common prefixes, which end with the delimiter
+	Next           ListPosition // After of the next page; zero if this is the last one
 }
 
 // ListObjects lists the latest versions that are not delete markers, without their segments.
@@ -105,7 +105,7 @@ func listPage[Entry, T any, P listedRow[T]](
 	} else if common := q.commonPrefix(q.After.Key); common != "" {
 		after.Key = []byte(common + objectKeyUpperBound)
 	}
-	query := sqldb.Exec(c.listSQL(P(new(T)).tableName(), filterSQL, q.Delimiter != ""),
+	query := sqldb.NewStatement(c.listSQL(P(new(T)).tableName(), filterSQL, q.Delimiter != ""),
 		bucket, after.Key, after.OrderWithinKey, []byte(q.Prefix+objectKeyUpperBound), q.Limit+1)
 	if q.Delimiter != "" {
 		query.Args = append(query.Args, len(q.Prefix), []byte(q.Delimiter), []byte(q.Delimiter+objectKeyUpperBound))
@@ -122,11 +122,11 @@ func listPage[Entry, T any, P listedRow[T]](
 		switch after = *at; {
 		case !isNext || at.Bucket != bucket || !strings.HasPrefix(key, q.Prefix):
 			return c.requireIntactRow(false)
-		case len(page.Entries)+len(page.Prefixes) == q.Limit:
+		case len(page.Entries)+len(page.CommonPrefixes) == q.Limit:
 			page.Next = last
 		case q.commonPrefix(key) != "":
 			last = ListPosition{Key: q.commonPrefix(key)}
-			page.Prefixes = append(page.Prefixes, last.Key)
+			page.CommonPrefixes = append(page.CommonPrefixes, last.Key)
 		default:
 			page.Entries, last = append(page.Entries, toEntry(r)), ListPosition{key, id}
 		}
@@ -164,15 +164,15 @@ func (c *Catalog) listSQL(table, filterSQL string, hasDelimiter bool) string {
 		") SELECT sealed FROM step LIMIT $5"
 }
 
-// BucketObject is a version, with the id of its bucket.
-type BucketObject struct {
+// ObjectWithBucketID is a version, with the id of its bucket.
+type ObjectWithBucketID struct {
 	Bucket int64
 	Object
 }
 
 // ScanVersions returns the next versions of all buckets, with their segments. cursor is empty at first. next is empty
 // after the last version.
-func (c *Catalog) ScanVersions(ctx context.Context, cursor []byte) (list []BucketObject, next []byte, err error) {
+func (c *Catalog) ScanVersions(ctx context.Context, cursor []byte) (list []ObjectWithBucketID, next []byte, err error) {
 	after := objectKeyPosition{Key: []byte{}, Bucket: math.MinInt64}
 	if len(cursor) > 0 && json.Unmarshal(cursor, &after) != nil {
 		return nil, nil, errors.New("the cursor of the scan is not valid")
@@ -190,6 +190,6 @@ func (c *Catalog) ScanVersions(ctx context.Context, cursor []byte) (list []Bucke
 		after.primaryKey()...)); err != nil || len(rows) == 0 {
 		return nil, nil, err
 	}
-	return convertAll(rows, func(r *versionRow) BucketObject { return BucketObject{r.Bucket, r.object()} }),
+	return convertAll(rows, func(r *versionRow) ObjectWithBucketID { return ObjectWithBucketID{r.Bucket, r.object()} }),
 		encodeJSON(rows[len(rows)-1].objectKeyPosition), nil
 }

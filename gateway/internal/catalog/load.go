@@ -15,8 +15,8 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/sqldb"
 )
 
-// ErrInUse means that a catalog cannot be loaded.
-var ErrInUse = errors.New("catalog: in use or being restored by another gateway")
+// ErrCatalogInUse means that a catalog cannot be loaded.
+var ErrCatalogInUse = errors.New("catalog: in use or being restored by another gateway")
 
 // loadBatchSize is the number of images in one transaction of a load.
 const loadBatchSize = 500
@@ -33,25 +33,25 @@ type LoadResult struct {
 // backupLoader applies images to a catalog.
 type backupLoader struct {
 	*Catalog
-	ownerID string // random; another load takes the catalog over by writing its own
-	batch   []sqldb.Statement
-	buckets map[int64]*bucketRow // written last, because their names are unique only in the end
+	loadID              string // random; another load takes the catalog over by writing its own
+	batch               []sqldb.Statement
+	deferredBucketsByID map[int64]*bucketRow // written last, because their names are unique only in the end
 }
 
 // Load replaces the content of a catalog that was never used, and checks its objects. readBackup
 // passes images to apply, in their order within each region lock. The catalog counts as unused until ResetOutboxTo, so
-// a load can be repeated. Error: ErrInUse.
+// a load can be repeated. Error: ErrCatalogInUse.
 func (c *Catalog) Load(
 	ctx context.Context, readBackup func(apply func(images io.Reader) error) error,
 ) (result LoadResult, err error) {
-	l := &backupLoader{Catalog: c, ownerID: rand.Text(), buckets: map[int64]*bucketRow{}}
+	l := &backupLoader{Catalog: c, loadID: rand.Text(), deferredBucketsByID: map[int64]*bucketRow{}}
 	if err := l.begin(ctx); err != nil {
 		return result, err
 	}
 	if err := readBackup(func(images io.Reader) error { return l.applyAll(ctx, images) }); err != nil {
 		return result, err
 	}
-	result.Buckets, result.RenamedBuckets = int64(len(l.buckets)), l.putBuckets()
+	result.Buckets, result.RenamedBuckets = int64(len(l.deferredBucketsByID)), l.putBuckets()
 	if err := l.flush(ctx); err != nil {
 		return result, err
 	}
@@ -65,13 +65,13 @@ func (c *Catalog) Load(
 // commitIfCatalogUnused commits writes, unless the catalog is in use. Without takeOverManifest, it also fails after
 // another load began.
 func (l *backupLoader) commitIfCatalogUnused(ctx context.Context, takeOver bool, writes []sqldb.Statement) error {
-	return l.db.Update(ctx, func(read sqldb.Session) ([]sqldb.Statement, error) {
+	return l.db.Update(ctx, func(read sqldb.TxRunner) ([]sqldb.Statement, error) {
 		var s outboxBounds
 		var holder string
-		err := read(l.dialect.Lock(outboxLockID), s.query(),
-			sqldb.Exec("SELECT holder FROM lease WHERE name = 'load'").Into(&holder))
-		if err != nil || s.batchCoveringAllChanges() > 0 || holder != l.ownerID && !takeOver {
-			return nil, cmp.Or(err, ErrInUse)
+		err := read(l.dialect.ExclusiveLockStatement(outboxLockID), s.query(),
+			sqldb.NewStatement("SELECT holder FROM lease WHERE name = 'load'").ScanInto(&holder))
+		if err != nil || s.batchCoveringAllChanges() > 0 || holder != l.loadID && !takeOver {
+			return nil, cmp.Or(err, ErrCatalogInUse)
 		}
 		return writes, nil
 	})
@@ -79,11 +79,12 @@ func (l *backupLoader) commitIfCatalogUnused(ctx context.Context, takeOver bool,
 
 func (l *backupLoader) begin(ctx context.Context) error {
 	writes := []sqldb.Statement{
-		sqldb.Exec("DELETE FROM counter"),
-		sqldb.Exec("INSERT INTO lease VALUES ('load', $1, 0) ON CONFLICT (name) DO UPDATE SET holder = $1", l.ownerID),
+		sqldb.NewStatement("DELETE FROM counter"),
+		sqldb.NewStatement("INSERT INTO lease VALUES ('load', $1, 0) ON CONFLICT (name) DO UPDATE SET holder = $1",
+			l.loadID),
 	}
 	for table := range backedUpTables {
-		writes = append(writes, sqldb.Exec("DELETE FROM "+table))
+		writes = append(writes, sqldb.NewStatement("DELETE FROM "+table))
 	}
 	return l.commitIfCatalogUnused(ctx, true, writes)
 }
@@ -118,9 +119,9 @@ func (l *backupLoader) apply(line []byte) error {
 	case err != nil:
 		return err
 	case isBucket && isDeleted:
-		delete(l.buckets, bucket.ID)
+		delete(l.deferredBucketsByID, bucket.ID)
 	case isBucket:
-		l.buckets[bucket.ID] = bucket
+		l.deferredBucketsByID[bucket.ID] = bucket
 	case isDeleted:
 		l.batch = append(l.batch, deleteStatement(r))
 	default:
@@ -155,7 +156,7 @@ func parseRowImage(line []byte) (r row, isDeleted bool, err error) {
 // putBuckets adds the buckets to the batch. Of those with one name, the newest keeps it.
 func (l *backupLoader) putBuckets() (renamed []string) {
 	isTaken := map[[2]string]bool{}
-	for _, b := range slices.SortedFunc(maps.Values(l.buckets), func(a, b *bucketRow) int {
+	for _, b := range slices.SortedFunc(maps.Values(l.deferredBucketsByID), func(a, b *bucketRow) int {
 		return cmp.Or(cmp.Compare(b.Created, a.Created), cmp.Compare(a.ID, b.ID))
 	}) {
 		if isTaken[[2]string{b.Tenant, b.Name}] {
@@ -169,12 +170,12 @@ func (l *backupLoader) putBuckets() (renamed []string) {
 }
 
 func (l *backupLoader) rebuildCounters(ctx context.Context) error {
-	totals := counterTotals{}
+	totals := totalsByCounter{}
 	count := func(r row) error {
 		totals.add(r.(countedRow), 1)
 		return nil
 	}
-	if err := l.db.ReadInSnapshot(ctx, func(read sqldb.Session) error {
+	if err := l.db.ReadInSnapshot(ctx, func(read sqldb.TxRunner) error {
 		return read(l.forEachRow("bucket", count), l.forEachRow("version", count), l.forEachRow("blob", count))
 	}); err != nil {
 		return err
@@ -186,7 +187,7 @@ func (l *backupLoader) rebuildCounters(ctx context.Context) error {
 // checkVersions counts the objects, and those that lack their bucket or a blob.
 func (l *backupLoader) checkVersions(ctx context.Context, result *LoadResult) (err error) {
 	for cursor := []byte(nil); ; {
-		var versions []BucketObject
+		var versions []ObjectWithBucketID
 		if versions, cursor, err = l.ScanVersions(ctx, cursor); err != nil || len(versions) == 0 {
 			return err
 		}
@@ -196,7 +197,7 @@ func (l *backupLoader) checkVersions(ctx context.Context, result *LoadResult) (e
 		}
 		for i, v := range versions {
 			result.Objects += boolToInt(!v.IsDeleteMarker)
-			result.BrokenObjects += boolToInt(isUnreadable[i] || l.buckets[v.Bucket] == nil)
+			result.BrokenObjects += boolToInt(isUnreadable[i] || l.deferredBucketsByID[v.Bucket] == nil)
 		}
 	}
 }

@@ -229,8 +229,8 @@ func (c *Catalog) Object(ctx context.Context, bucket int64, key, version string)
 // versionChange changes a key. It gets one of its versions, or nil if that does not exist.
 type versionChange func(objectKeyTransaction, *versionRow) error
 
-// commitVersion runs a change of a key. change gets the version with an id, or the latest one.
-func (c *Catalog) commitVersion(
+// commitVersionChange runs a change of a key. change gets the version with an id, or the latest one.
+func (c *Catalog) commitVersionChange(
 	ctx context.Context, bucket int64, key, id string, change versionChange,
 ) error {
 	var found []*versionRow
@@ -249,9 +249,9 @@ func (c *Catalog) PutObject(
 	ctx context.Context, bucket int64, o Object, blobs []Blob, precondition Precondition,
 ) (stored Object, err error) {
 	if len(blobs) == 0 { // unlike an upload, a copy costs its caller nothing
-		defer c.waitForTurnIfLarge(len(o.Segments))()
+		defer c.serializeIfLarge(len(o.Segments))()
 	}
-	err = c.commitVersion(ctx, bucket, o.Key, "", func(tx objectKeyTransaction, latest *versionRow) (err error) {
+	err = c.commitVersionChange(ctx, bucket, o.Key, "", func(tx objectKeyTransaction, latest *versionRow) (err error) {
 		if stored, err = tx.insertLatestVersion(latest, o, precondition); err != nil {
 			return err
 		}
@@ -340,27 +340,29 @@ type DeleteRequest struct {
 // DeleteObject returns the version that it deleted, or the marker that it added. It returns the zero Object
 // if there was nothing to delete. Error: ErrObjectLocked.
 func (c *Catalog) DeleteObject(ctx context.Context, bucket int64, d DeleteRequest) (result Object, err error) {
-	err = c.commitVersion(ctx, bucket, d.Key, d.Version, func(tx objectKeyTransaction, r *versionRow) (err error) {
-		if d.Version == "" && tx.bucket.Versioning != "" {
-			result, err = tx.insertLatestVersion(r, Object{Key: d.Key, IsDeleteMarker: true}, d.Precondition)
+	err = c.commitVersionChange(ctx, bucket, d.Key,
+		d.Version, func(tx objectKeyTransaction, r *versionRow) (err error) {
+			if d.Version == "" && tx.bucket.Versioning != "" {
+				result, err = tx.insertLatestVersion(r, Object{Key: d.Key, IsDeleteMarker: true}, d.Precondition)
+				return err
+			}
+			if err := d.Precondition.check(r); err != nil || r == nil {
+				return err
+			}
+			result = r.object()
+			if err := tx.deleteVersion(r, d.BypassGovernance); err != nil || !r.IsLatest || tx.bucket.Versioning == "" {
+				return err
+			}
+			var previous []*versionRow
+			err = tx.read(selectRows(c, &previous, func(p *versionRow) bool { return p.belongsTo(bucket, d.Key) },
+				"WHERE bucket = $1 AND key = $2 AND place > $3 ORDER BY place LIMIT 1", bucket, r.Key,
+				r.OrderWithinKey))
+			if err == nil && len(previous) > 0 {
+				previous[0].IsLatest = true
+				tx.put(previous[0])
+			}
 			return err
-		}
-		if err := d.Precondition.check(r); err != nil || r == nil {
-			return err
-		}
-		result = r.object()
-		if err := tx.deleteVersion(r, d.BypassGovernance); err != nil || !r.IsLatest || tx.bucket.Versioning == "" {
-			return err
-		}
-		var previous []*versionRow
-		err = tx.read(selectRows(c, &previous, func(p *versionRow) bool { return p.belongsTo(bucket, d.Key) },
-			"WHERE bucket = $1 AND key = $2 AND place > $3 ORDER BY place LIMIT 1", bucket, r.Key, r.OrderWithinKey))
-		if err == nil && len(previous) > 0 {
-			previous[0].IsLatest = true
-			tx.put(previous[0])
-		}
-		return err
-	})
+		})
 	return result, err
 }
 
@@ -368,7 +370,7 @@ func (c *Catalog) DeleteObject(ctx context.Context, bucket int64, d DeleteReques
 func (c *Catalog) UpdateObjectMeta(
 	ctx context.Context, bucket int64, key, version string, edit func(*Object) error,
 ) error {
-	return c.commitVersion(ctx, bucket, key, version, func(tx objectKeyTransaction, r *versionRow) error {
+	return c.commitVersionChange(ctx, bucket, key, version, func(tx objectKeyTransaction, r *versionRow) error {
 		if r == nil {
 			return missingVersionError(version)
 		}

@@ -22,8 +22,8 @@ import (
 
 // Errors about backups.
 var (
-	ErrChangesTrimmed = errors.New("catalog: the requested changes were trimmed from the outbox; a dump is needed")
-	ErrDiverged       = errors.New(
+	ErrChangesTrimmed     = errors.New("catalog: the requested changes were trimmed from the outbox; a dump is needed")
+	ErrDivergedFromBackup = errors.New(
 		"catalog: a previously committed change is missing; the database may have been rolled back")
 )
 
@@ -47,7 +47,7 @@ func appendRowImage(lines []byte, r row, encoded []byte, isDeleted bool) []byte 
 	return append(append(lines, encodeJSON(image)...), '\n')
 }
 
-func outboxPurpose(lock placement.RegionLock) string { return "outbox " + string(lock) }
+func outboxEncryptionPurpose(lock placement.RegionLock) string { return "outbox " + string(lock) }
 
 // OutboxCheckpoint is the state after one piece.
 type OutboxCheckpoint struct {
@@ -63,9 +63,9 @@ type outboxBounds struct {
 }
 
 func (s *outboxBounds) query() sqldb.Statement {
-	return sqldb.Exec(`SELECT (SELECT min(number) FROM piece), number, nonce,
+	return sqldb.NewStatement(`SELECT (SELECT min(number) FROM piece), number, nonce,
 		EXISTS (SELECT 1 FROM outbox WHERE piece IS NULL) FROM piece ORDER BY number DESC LIMIT 1`).
-		Into(&s.trimmedThroughBatch, &s.lastCheckpoint.ChangeBatch, &s.lastCheckpoint.Nonce, &s.hasUnbatchedChanges)
+		ScanInto(&s.trimmedThroughBatch, &s.lastCheckpoint.ChangeBatch, &s.lastCheckpoint.Nonce, &s.hasUnbatchedChanges)
 }
 
 func (s *outboxBounds) batchCoveringAllChanges() int64 {
@@ -85,41 +85,46 @@ var outboxLockID = hash64("outbox")
 // CloseChangeBatch makes a piece of all changes that have none, and returns the last piece.
 func (c *Catalog) CloseChangeBatch(ctx context.Context) (OutboxCheckpoint, error) {
 	var s outboxBounds
-	err := c.db.Update(ctx, func(read sqldb.Session) ([]sqldb.Statement, error) {
-		if err := read(c.dialect.Lock(outboxLockID), s.query()); err != nil || !s.hasUnbatchedChanges {
+	err := c.db.Update(ctx, func(read sqldb.TxRunner) ([]sqldb.Statement, error) {
+		if err := read(c.dialect.ExclusiveLockStatement(outboxLockID), s.query()); err != nil ||
+			!s.hasUnbatchedChanges {
 			return nil, err
 		}
 		s.lastCheckpoint = OutboxCheckpoint{s.lastCheckpoint.ChangeBatch + 1, rand.Text()}
 		return []sqldb.Statement{
-			sqldb.Exec("INSERT INTO piece VALUES ($1, $2)", s.lastCheckpoint.ChangeBatch, s.lastCheckpoint.Nonce),
-			sqldb.Exec("UPDATE outbox SET piece = $1 WHERE piece IS NULL", s.lastCheckpoint.ChangeBatch),
+			sqldb.NewStatement("INSERT INTO piece VALUES ($1, $2)",
+				s.lastCheckpoint.ChangeBatch, s.lastCheckpoint.Nonce),
+			sqldb.NewStatement("UPDATE outbox SET piece = $1 WHERE piece IS NULL", s.lastCheckpoint.ChangeBatch),
 		}, nil
 	})
 	return s.lastCheckpoint, err
 }
 
-// VerifyCheckpoint returns ErrDiverged if the catalog has not passed a checkpoint. That happens after a database
-// was brought back from an older copy, or failed over to a standby that lagged.
+// VerifyCheckpoint returns ErrDivergedFromBackup if the catalog has not passed a checkpoint. That happens after a
+// database was brought back from an older copy, or failed over to a standby that lagged.
 func (c *Catalog) VerifyCheckpoint(ctx context.Context, p OutboxCheckpoint) error {
 	var s outboxBounds
 	nonce := "missing"
-	err := c.db.Query(ctx, sqldb.Exec("SELECT nonce FROM piece WHERE number = $1", p.ChangeBatch).Into(&nonce),
+	err := c.db.Query(ctx,
+		sqldb.NewStatement("SELECT nonce FROM piece WHERE number = $1", p.ChangeBatch).ScanInto(&nonce),
 		s.query())
 	if err == nil && nonce != p.Nonce && p.ChangeBatch >= s.trimmedThroughBatch {
-		return ErrDiverged
+		return ErrDivergedFromBackup
 	}
 	return err
 }
 
 // ResetOutboxTo makes a checkpoint the last piece, and forgets all earlier ones. It must be above every piece so far.
 func (c *Catalog) ResetOutboxTo(ctx context.Context, p OutboxCheckpoint) error {
-	return c.write(ctx, c.dialect.Lock(outboxLockID), sqldb.Exec("DELETE FROM piece WHERE number < $1", p.ChangeBatch),
-		sqldb.Exec("INSERT INTO piece VALUES ($1, $2)", p.ChangeBatch, p.Nonce))
+	return c.write(ctx, c.dialect.ExclusiveLockStatement(outboxLockID),
+		sqldb.NewStatement("DELETE FROM piece WHERE number < $1", p.ChangeBatch),
+		sqldb.NewStatement("INSERT INTO piece VALUES ($1, $2)", p.ChangeBatch, p.Nonce))
 }
 
-// ChangedRegionLocks returns the region locks that have changes in the pieces after a number. Error: ErrChangesTrimmed.
-func (c *Catalog) ChangedRegionLocks(ctx context.Context, after int64) (locks []placement.RegionLock, err error) {
-	query := sqldb.Exec("SELECT DISTINCT region_lock FROM outbox WHERE piece > $1", after)
+// RegionLocksWithChanges returns the region locks that have changes in the pieces after a number. Error:
+// ErrChangesTrimmed.
+func (c *Catalog) RegionLocksWithChanges(ctx context.Context, after int64) (locks []placement.RegionLock, err error) {
+	query := sqldb.NewStatement("SELECT DISTINCT region_lock FROM outbox WHERE piece > $1", after)
 	query.OnRow = func(scan sqldb.RowScanner) error {
 		var lock string
 		err := scan(&lock)
@@ -138,20 +143,20 @@ func (c *Catalog) ChangedRegionLocks(ctx context.Context, after int64) (locks []
 func (c *Catalog) ReadChanges(
 	ctx context.Context, lock placement.RegionLock, after, through int64, emit func(images []byte) error,
 ) error {
-	query := sqldb.Exec("SELECT sealed FROM outbox WHERE region_lock = $1 AND piece > $2 AND piece <= $3 "+
+	query := sqldb.NewStatement("SELECT sealed FROM outbox WHERE region_lock = $1 AND piece > $2 AND piece <= $3 "+
 		"ORDER BY piece, id", string(lock), after, through)
 	query.OnRow = func(scan sqldb.RowScanner) error {
 		var sealed []byte
 		if err := scan(&sealed); err != nil {
 			return c.requireIntactRow(false)
 		}
-		images, err := c.decrypt(outboxPurpose(lock), sealed)
+		images, err := c.decrypt(outboxEncryptionPurpose(lock), sealed)
 		if err != nil {
 			return err
 		}
 		return emit(images)
 	}
-	return c.db.ReadInSnapshot(ctx, func(read sqldb.Session) error {
+	return c.db.ReadInSnapshot(ctx, func(read sqldb.TxRunner) error {
 		var s outboxBounds
 		if err := read(s.query()); err != nil || after < s.trimmedThroughBatch {
 			return cmp.Or(err, ErrChangesTrimmed)
@@ -162,13 +167,13 @@ func (c *Catalog) ReadChanges(
 
 // TrimChanges deletes the changes of all pieces through a number.
 func (c *Catalog) TrimChanges(ctx context.Context, through int64) error {
-	err := c.write(ctx, sqldb.Exec("DELETE FROM piece WHERE number < $1", through),
-		sqldb.Exec("DELETE FROM lease WHERE ends < $1", time.Now().UnixMilli()))
+	err := c.write(ctx, sqldb.NewStatement("DELETE FROM piece WHERE number < $1", through),
+		sqldb.NewStatement("DELETE FROM lease WHERE ends < $1", time.Now().UnixMilli()))
 	for deleted := 1; deleted > 0 && err == nil; { // in steps, so that changes need not wait
 		deleted = 0
-		err = c.write(ctx, sqldb.Exec(
+		err = c.write(ctx, sqldb.NewStatement(
 			"DELETE FROM outbox WHERE id IN (SELECT id FROM outbox WHERE piece <= $1 LIMIT 1000) RETURNING 1",
-			through).Into(&deleted))
+			through).ScanInto(&deleted))
 	}
 	return err
 }
@@ -176,7 +181,7 @@ func (c *Catalog) TrimChanges(ctx context.Context, through int64) error {
 // Dump passes images to emit that rebuild the state after one piece, and returns that piece. Changes go on meanwhile.
 func (c *Catalog) Dump(ctx context.Context, emit func(placement.RegionLock, []byte) error) (OutboxCheckpoint, error) {
 	var before outboxBounds
-	if err := c.db.ReadInSnapshot(ctx, func(read sqldb.Session) error {
+	if err := c.db.ReadInSnapshot(ctx, func(read sqldb.TxRunner) error {
 		err := read(before.query())
 		for _, name := range slices.Sorted(maps.Keys(backedUpTables)) {
 			if err == nil {
@@ -194,7 +199,7 @@ func (c *Catalog) Dump(ctx context.Context, emit func(placement.RegionLock, []by
 	if err != nil {
 		return end, err
 	}
-	locks, err := c.ChangedRegionLocks(ctx, before.lastCheckpoint.ChangeBatch)
+	locks, err := c.RegionLocksWithChanges(ctx, before.lastCheckpoint.ChangeBatch)
 	for _, lock := range locks {
 		if err == nil {
 			err = c.ReadChanges(ctx, lock, before.lastCheckpoint.ChangeBatch,

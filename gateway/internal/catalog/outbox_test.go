@@ -23,7 +23,7 @@ import (
 func dump(t testing.TB, c *catalog.Catalog) (images []byte, at catalog.OutboxCheckpoint) {
 	at, err := c.Dump(t.Context(), func(lock placement.RegionLock, lines []byte) error {
 		images = append(images, lines...)
-		return testkit.Expect(lock == rule.Lock || !bytes.Contains(lines, []byte(`"lock"`)),
+		return testkit.Expect(lock == rule.RegionLock || !bytes.Contains(lines, []byte(`"lock"`)),
 			"a row may leave the countries of its bucket: %s", lines)
 	})
 	check(t, err)
@@ -43,7 +43,7 @@ func changesAfter(
 ) (images []byte, end catalog.OutboxCheckpoint) {
 	end, err := c.CloseChangeBatch(t.Context())
 	check(t, err)
-	check(t, c.ReadChanges(t.Context(), rule.Lock, after.ChangeBatch, end.ChangeBatch, func(lines []byte) error {
+	check(t, c.ReadChanges(t.Context(), rule.RegionLock, after.ChangeBatch, end.ChangeBatch, func(lines []byte) error {
 		images = append(images, lines...)
 		return nil
 	}))
@@ -105,7 +105,7 @@ func testReplayReproducesCatalog(t *testing.T, f fixture) {
 	rapid.Check(t, changeRandomly)
 	images, at := dump(t, f.Catalog)
 	check(t, f.TrimChanges(t.Context(), at.ChangeBatch))
-	wantError(t, f.ReadChanges(t.Context(), rule.Lock, at.ChangeBatch-1, at.ChangeBatch, nil),
+	wantError(t, f.ReadChanges(t.Context(), rule.RegionLock, at.ChangeBatch-1, at.ChangeBatch, nil),
 		catalog.ErrChangesTrimmed)
 	rapid.Check(t, changeRandomly)
 	changes, at := changesAfter(t, f.Catalog, at)
@@ -113,7 +113,7 @@ func testReplayReproducesCatalog(t *testing.T, f fixture) {
 		wantError(t, errOf(load(t, restored, images, errors.ErrUnsupported)), errors.ErrUnsupported)
 		f.wantRestored(restored, slices.Concat(images, changes))
 		check(t, restored.ResetOutboxTo(t.Context(), at))
-		wantError(t, errOf(load(t, restored, nil, nil)), catalog.ErrInUse)
+		wantError(t, errOf(load(t, restored, nil, nil)), catalog.ErrCatalogInUse)
 	}
 }
 
@@ -157,7 +157,7 @@ func testDivergenceIsDetected(t *testing.T, f fixture) {
 	_, at := dump(t, f.Catalog)
 	check(t, f.VerifyCheckpoint(t.Context(), at))
 	for range 3 { // also after it has made as many other pieces
-		wantError(t, lagging.VerifyCheckpoint(t.Context(), at), catalog.ErrDiverged)
+		wantError(t, lagging.VerifyCheckpoint(t.Context(), at), catalog.ErrDivergedFromBackup)
 		check(t, errors.Join(errOf(lagging.put("other", nil)), errOf(lagging.CloseChangeBatch(t.Context()))))
 	}
 }
@@ -176,8 +176,11 @@ func testGoldenDump(t *testing.T, f fixture) {
 	check(t, err)
 	if b.PlacementRule != rule || b.ObjectLock.Days != 1 || b.BlobWrappingKey[31] != 31 ||
 		!o.Meta.Retention.IsInEffect(true) ||
-		o.Segments[0].Size != 100 || o.Segments[0].Part != 2 ||
-		blob.Copies[1] != (catalog.Copy{Backend: "de-1", Tag: catalog.CopyTag{Origin: 4, Hour: 5, Random: 6}}) ||
+		o.Segments[0].Size != 100 || o.Segments[0].PartPosition != 2 ||
+		blob.Copies[1] != (catalog.Copy{
+			Backend: "de-1",
+			Tag:     catalog.CopyTag{OriginCatalog: 4, UnixHour: 5, Random: 6},
+		}) ||
 		!slices.Equal(rows(t, c), slices.Sorted(strings.Lines(string(golden)))) {
 		t.Fatalf("%+v\n%+v\n%+v\n%s", b, o, blob, rows(t, c))
 	}

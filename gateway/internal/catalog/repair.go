@@ -18,13 +18,14 @@ const (
 	maxRepairBackoff  = 10 * time.Minute
 )
 
-// commitBlob stores what edit makes of a blob, unless its copies are no longer those of from. Error: ErrBlobChanged.
-func (c *Catalog) commitBlob(ctx context.Context, from Blob, edit func(*blobRow, BackendMap) error) error {
+// commitBlobChange stores what edit makes of a blob, unless its copies are no longer those of from. Error:
+// ErrBlobChanged.
+func (c *Catalog) commitBlobChange(ctx context.Context, from Blob, edit func(*blobRow, BackendMap) error) error {
 	return c.commit(ctx, func(tx *transaction) error {
 		var backends []*backendRow
 		var found []*blobRow
-		if err := tx.read(c.dialect.LockShared(backendsLockID), selectRows(c, &backends, nil, ""),
-			c.selectBlob(&found, from.ID, c.dialect.ForUpdate)); err != nil || len(found) == 0 ||
+		if err := tx.read(c.dialect.SharedLockStatement(backendsLockID), selectRows(c, &backends, nil, ""),
+			c.selectBlob(&found, from.ID, c.dialect.ForUpdateClause)); err != nil || len(found) == 0 ||
 			!slices.Equal(found[0].Copies, from.Copies) {
 			return cmp.Or(err, ErrBlobChanged)
 		}
@@ -55,7 +56,7 @@ func (c *Catalog) MarkForRepair(ctx context.Context, b Blob) error {
 
 // SetBlobState records the result of a repair that has made no copy. Error: ErrBlobChanged.
 func (c *Catalog) SetBlobState(ctx context.Context, b Blob, state BlobState) error {
-	return c.commitBlob(ctx, b, func(r *blobRow, _ BackendMap) error {
+	return c.commitBlobChange(ctx, b, func(r *blobRow, _ BackendMap) error {
 		r.State = state
 		return nil
 	})
@@ -64,14 +65,14 @@ func (c *Catalog) SetBlobState(ctx context.Context, b Blob, state BlobState) err
 // ReplaceCopies replaces the copies of a blob. Its repair ends if all copies were verified, and meet its rule.
 // Errors: ErrBlobChanged, ErrTooFewCopies.
 func (c *Catalog) ReplaceCopies(ctx context.Context, from Blob, copies []Copy, areVerified bool) error {
-	return c.commitBlob(ctx, from, func(r *blobRow, stores BackendMap) error {
+	return c.commitBlobChange(ctx, from, func(r *blobRow, stores BackendMap) error {
 		r.Copies = copies
 		switch places, err := stores.locateCopies(r.blob(), from.Copies); {
 		case err != nil || len(places) == 0:
 			return ErrTooFewCopies
 		case !areVerified && r.State != BlobIntact && r.State != BlobIncomplete:
 			r.State = BlobDamaged
-		case !r.rule().RelaxedFor(stores.ActiveLocations()).IsSatisfiedBy(places):
+		case !r.rule().WithProvidersRelaxedFor(stores.ActiveLocations()).IsSatisfiedBy(places):
 			r.State = BlobIncomplete
 		default:
 			r.State = BlobIntact
@@ -93,7 +94,7 @@ func (c *Catalog) LeaseBlobsForRepair(ctx context.Context, limit int) (claimed [
 	for _, p := range u.Placements {
 		if err == nil && len(rows) < limit && p.State == BlobIntact && u.NeedsRepair(p) {
 			err = c.db.Query(ctx, selectRows(c, &rows, nil, "WHERE placement = $1 AND due IS NULL LIMIT $2",
-				hash64(p.label()), limit-len(rows)))
+				hash64(p.counterLabel()), limit-len(rows)))
 		}
 	}
 	if err != nil || len(rows) == 0 {
@@ -102,7 +103,7 @@ func (c *Catalog) LeaseBlobsForRepair(ctx context.Context, limit int) (claimed [
 	blobs := convertAll(rows, (*blobRow).blob)
 	slices.SortFunc(blobs, func(a, b Blob) int { return compareBlobIDs(a.ID, b.ID) })
 	err = c.write(ctx, convertAll(blobs, func(b Blob) sqldb.Statement {
-		claim := sqldb.Exec(`UPDATE blob SET due = $1 + (attempts + 1) * $2,
+		claim := sqldb.NewStatement(`UPDATE blob SET due = $1 + (attempts + 1) * $2,
 			attempts = attempts + CASE WHEN attempts + 1 < $3 THEN 1 ELSE 0 END
 			WHERE id = $4 AND (due IS NULL OR due <= $1) RETURNING 1`,
 			now, repairBackoffStep.Milliseconds(), int64(maxRepairBackoff/repairBackoffStep), b.ID[:])
@@ -117,7 +118,8 @@ func (c *Catalog) LeaseBlobsForRepair(ctx context.Context, limit int) (claimed [
 
 // CountFailingRepairs returns the number of blobs whose repair has failed several times.
 func (c *Catalog) CountFailingRepairs(ctx context.Context) (n int64, err error) {
-	err = c.db.Query(ctx, sqldb.Exec("SELECT count(*) FROM blob WHERE due IS NOT NULL AND attempts > 2").Into(&n))
+	err = c.db.Query(ctx,
+		sqldb.NewStatement("SELECT count(*) FROM blob WHERE due IS NOT NULL AND attempts > 2").ScanInto(&n))
 	return n, err
 }
 
@@ -133,7 +135,8 @@ func (c *Catalog) BlobScanProgress(ctx context.Context, name string) (p BlobScan
 	var last []byte
 	var started, finished int64
 	err = c.db.Query(ctx,
-		sqldb.Exec("SELECT last_blob, started, finished FROM scan WHERE name = $1", name).Into(&last, &started,
+		sqldb.NewStatement("SELECT last_blob, started, finished FROM scan WHERE name = $1", name).ScanInto(&last,
+			&started,
 			&finished))
 	if copy(p.LastBlob[:], last); started > 0 {
 		p.Started = time.UnixMilli(started)
@@ -146,14 +149,14 @@ func (c *Catalog) BlobScanProgress(ctx context.Context, name string) (p BlobScan
 
 // SaveBlobScanProgress stores the progress of the pass with a name.
 func (c *Catalog) SaveBlobScanProgress(ctx context.Context, name string, p BlobScanProgress) error {
-	return c.write(ctx, sqldb.Exec(`INSERT INTO scan VALUES ($1, $2, $3, $4)
+	return c.write(ctx, sqldb.NewStatement(`INSERT INTO scan VALUES ($1, $2, $3, $4)
 		ON CONFLICT (name) DO UPDATE SET last_blob = $2, started = $3, finished = $4`,
 		name, p.LastBlob[:], p.Started.UnixMilli(), p.Finished.UnixMilli()))
 }
 
 // FindUnreadableVersions reports for each version whether one of its blobs does not exist, or is lost.
 func (c *Catalog) FindUnreadableVersions(
-	ctx context.Context, versions []BucketObject, isLost func(Blob) bool,
+	ctx context.Context, versions []ObjectWithBucketID, isLost func(Blob) bool,
 ) ([]bool, error) {
 	var ids []BlobID
 	for _, v := range versions {
@@ -164,7 +167,7 @@ func (c *Catalog) FindUnreadableVersions(
 	for _, b := range blobs {
 		isReadable[b.ID] = !isLost(b)
 	}
-	return convertAll(versions, func(v BucketObject) bool {
+	return convertAll(versions, func(v ObjectWithBucketID) bool {
 		return slices.ContainsFunc(v.Segments, func(s Segment) bool { return !isReadable[s.Blob] })
 	}), err
 }

@@ -67,13 +67,13 @@ func newBackedUpTable[T any, P rowPointer[T]](keyColumns, otherColumns string) b
 // upsertStatement returns the statement that stores a row. encoded is its JSON form.
 func (c *Catalog) upsertStatement(r row, encoded []byte) sqldb.Statement {
 	key, others := r.columns()
-	return sqldb.Exec(backedUpTables[r.tableName()].upsertSQL,
+	return sqldb.NewStatement(backedUpTables[r.tableName()].upsertSQL,
 		append(append(key, others...), c.encrypt(r.tableName(), encoded))...)
 }
 
 func deleteStatement(r row) sqldb.Statement {
 	key, _ := r.columns()
-	return sqldb.Exec(backedUpTables[r.tableName()].deleteSQL, key...)
+	return sqldb.NewStatement(backedUpTables[r.tableName()].deleteSQL, key...)
 }
 
 // scanRow reads the columns "sealed", and "segments" if the query has it. Error: ErrCorruptRow.
@@ -154,13 +154,13 @@ type placementRuleFields struct {
 }
 
 func newPlacementRuleFields(r placement.Rule) placementRuleFields {
-	return placementRuleFields{rowResidency{r.Lock}, r.Class.Name}
+	return placementRuleFields{rowResidency{r.RegionLock}, r.Class.Name}
 }
 
 func (f placementRuleFields) rule() placement.Rule {
-	if f.Class == placement.AuditClass.Name {
-		return placement.Rule{Class: placement.AuditClass, Lock: f.RegionLock}
+	if f.Class == placement.AuditLogClass.Name {
+		return placement.Rule{Class: placement.AuditLogClass, RegionLock: f.RegionLock}
 	}
 	class, _ := placement.ClassByName(f.Class) // a gateway has written the name, and no class is ever removed
-	return placement.Rule{Class: class, Lock: f.RegionLock}
+	return placement.Rule{Class: class, RegionLock: f.RegionLock}
 }

@@ -28,10 +28,10 @@ var backendsLockID = hash64("stores")
 // transaction does not see them.
 type transaction struct {
 	*Catalog
-	read                  sqldb.Session
+	read                  sqldb.TxRunner
 	writes                []sqldb.Statement
 	rowImagesByRegionLock map[placement.RegionLock][]byte
-	counterDeltas         counterTotals
+	counterDeltas         totalsByCounter
 }
 
 // usageCounterID names a row of the table counter, without its shard.
@@ -43,7 +43,7 @@ type usageCounterID struct {
 // Totals are a number of items, with their size.
 type Totals struct{ Count, Bytes int64 }
 
-type counterTotals map[usageCounterID]Totals
+type totalsByCounter map[usageCounterID]Totals
 
 // countedRow is a row that a counter includes.
 type countedRow interface {
@@ -51,17 +51,17 @@ type countedRow interface {
 }
 
 // add adds a row to the totals if sign is 1, and subtracts it if sign is -1.
-func (t counterTotals) add(r countedRow, sign int64) {
+func (t totalsByCounter) add(r countedRow, sign int64) {
 	key, delta := r.counter()
 	t[key] = Totals{t[key].Count + sign*delta.Count, t[key].Bytes + sign*delta.Bytes}
 }
 
-func (t counterTotals) statements(shard int) (list []sqldb.Statement) {
+func (t totalsByCounter) statements(shard int) (list []sqldb.Statement) {
 	for _, key := range slices.SortedFunc(maps.Keys(t), func(a, b usageCounterID) int {
 		return cmp.Or(cmp.Compare(a.bucket, b.bucket), strings.Compare(a.label, b.label))
 	}) {
 		if delta := t[key]; delta != (Totals{}) {
-			list = append(list, sqldb.Exec(`INSERT INTO counter VALUES ($1, $2, $3, $4, $5)
+			list = append(list, sqldb.NewStatement(`INSERT INTO counter VALUES ($1, $2, $3, $4, $5)
 				ON CONFLICT (bucket, label, shard)
 				DO UPDATE SET items = counter.items + $4, bytes = counter.bytes + $5`,
 				key.bucket, key.label, shard, delta.Count, delta.Bytes))
@@ -72,21 +72,21 @@ func (t counterTotals) statements(shard int) (list []sqldb.Statement) {
 
 // commit runs change in a transaction, which commits if change returns nil.
 func (c *Catalog) commit(ctx context.Context, change func(*transaction) error) error {
-	return c.db.Update(ctx, func(read sqldb.Session) ([]sqldb.Statement, error) {
+	return c.db.Update(ctx, func(read sqldb.TxRunner) ([]sqldb.Statement, error) {
 		tx := &transaction{
 			Catalog:               c,
 			read:                  read,
 			rowImagesByRegionLock: map[placement.RegionLock][]byte{},
-			counterDeltas:         counterTotals{},
+			counterDeltas:         totalsByCounter{},
 		}
 		if err := change(tx); err != nil {
 			return nil, err
 		}
 		for lock, images := range tx.rowImagesByRegionLock {
-			tx.writes = append(tx.writes, sqldb.Exec("INSERT INTO outbox (region_lock, sealed) VALUES ($1, $2)",
-				string(lock), c.encrypt(outboxPurpose(lock), images)))
+			tx.writes = append(tx.writes, sqldb.NewStatement("INSERT INTO outbox (region_lock, sealed) VALUES ($1, $2)",
+				string(lock), c.encrypt(outboxEncryptionPurpose(lock), images)))
 		}
-		return append(tx.writes, tx.counterDeltas.statements(rand.IntN(c.dialect.ConcurrentWriters))...), nil
+		return append(tx.writes, tx.counterDeltas.statements(rand.IntN(c.dialect.MaxConcurrentWriters))...), nil
 	})
 }
 
@@ -105,16 +105,16 @@ func (tx *transaction) delete(r row) {
 		encodeJSON(r), true)
 }
 
-// waitForTurn waits until no other transaction of this gateway wants a lock. The caller must then call done.
-func (c *Catalog) waitForTurn(lockID int64) (done func()) {
-	queue := &c.lockQueues[lockID%int64(len(c.lockQueues))]
+// acquireLocalLock waits until no other transaction of this gateway wants a lock. The caller must then call done.
+func (c *Catalog) acquireLocalLock(lockID int64) (done func()) {
+	queue := &c.stripedLockQueues[lockID%int64(len(c.stripedLockQueues))]
 	queue.Lock()
 	return queue.Unlock
 }
 
-// waitForTurnIfLarge lets only one transaction with many rows run at a time. So a small one waits for one of them at
-// most. It comes before waitForTurn. The caller must then call done.
-func (c *Catalog) waitForTurnIfLarge(rows int) (done func()) {
+// serializeIfLarge lets only one transaction with many rows run at a time. So a small one waits for one of them at
+// most. It comes before acquireLocalLock. The caller must then call done.
+func (c *Catalog) serializeIfLarge(rows int) (done func()) {
 	const maxSmallRows = 64
 	if rows <= maxSmallRows {
 		return func() {}
@@ -135,14 +135,14 @@ func (c *Catalog) commitObjectKeyChange(
 	ctx context.Context, bucket int64, key string, reads []sqldb.Statement, change func(objectKeyTransaction) error,
 ) error {
 	keyLockID := hash64("key", bucket, key)
-	defer c.waitForTurn(keyLockID)()
+	defer c.acquireLocalLock(keyLockID)()
 	return c.commit(ctx, func(tx *transaction) error {
 		var buckets []*bucketRow
 		var backends []*backendRow
 		if err := tx.read(append([]sqldb.Statement{
-			c.dialect.LockShared(backendsLockID),
-			c.dialect.LockShared(bucketLockID(bucket)),
-			c.dialect.Lock(keyLockID),
+			c.dialect.SharedLockStatement(backendsLockID),
+			c.dialect.SharedLockStatement(bucketLockID(bucket)),
+			c.dialect.ExclusiveLockStatement(keyLockID),
 			c.selectBucket(&buckets, bucket),
 			selectRows(c, &backends, nil, ""),
 		}, reads...)...); err != nil {
@@ -156,5 +156,5 @@ func (c *Catalog) commitObjectKeyChange(
 }
 
 func (tx objectKeyTransaction) residency() rowResidency {
-	return rowResidency{tx.bucket.PlacementRule.Lock}
+	return rowResidency{tx.bucket.PlacementRule.RegionLock}
 }

@@ -42,8 +42,8 @@ type uploadRow struct {
 	ID      string     `json:"id,omitempty"`
 	Meta    ObjectMeta `json:"meta,omitzero"`
 	Created int64      `json:"created,omitempty"`
-	// Revision counts the changes of its parts.
-	Revision int64 `json:"revision,omitempty"`
+	// PartsRevision counts the changes of its parts.
+	PartsRevision int64 `json:"revision,omitempty"`
 }
 
 func (*uploadRow) tableName() string { return "upload" }
@@ -78,8 +78,9 @@ func (r *partRow) part() UploadedPart {
 // CreateUpload begins an upload, and returns its id.
 func (c *Catalog) CreateUpload(ctx context.Context, bucket int64, key string, meta ObjectMeta) (id string, err error) {
 	var last int64
-	readLast := sqldb.Exec("SELECT place FROM upload WHERE bucket = $1 AND key = $2 ORDER BY place DESC LIMIT 1",
-		bucket, []byte(key)).Into(&last)
+	readLast := sqldb.NewStatement(
+		"SELECT place FROM upload WHERE bucket = $1 AND key = $2 ORDER BY place DESC LIMIT 1",
+		bucket, []byte(key)).ScanInto(&last)
 	err = c.commitObjectKeyChange(ctx, bucket, key, []sqldb.Statement{readLast}, func(tx objectKeyTransaction) error {
 		now := time.Now()
 		sequence := max(now.UnixMicro(), last+1)
@@ -118,8 +119,8 @@ func (c *Catalog) selectParts(into *[]*partRow, u Upload, first, last, limit int
 	}, "WHERE upload = $1 AND number BETWEEN $2 AND $3 ORDER BY number LIMIT $4", u.ID, first, last, limit)
 }
 
-// commitUpload runs a change, unless the upload has ended meanwhile.
-func (c *Catalog) commitUpload(
+// commitUploadChange runs a change, unless the upload has ended meanwhile.
+func (c *Catalog) commitUploadChange(
 	ctx context.Context,
 	bucket int64,
 	u Upload,
@@ -140,8 +141,8 @@ func (c *Catalog) commitUpload(
 func (c *Catalog) PutPart(ctx context.Context, bucket int64, u Upload, p UploadedPart, blobs []Blob) error {
 	var replaced []*partRow
 	reads := []sqldb.Statement{c.selectParts(&replaced, u, p.Number, p.Number, 1)}
-	return c.commitUpload(ctx, bucket, u, reads, func(tx objectKeyTransaction, upload *uploadRow) error {
-		upload.Revision++
+	return c.commitUploadChange(ctx, bucket, u, reads, func(tx objectKeyTransaction, upload *uploadRow) error {
+		upload.PartsRevision++
 		tx.put(upload)
 		for _, r := range replaced {
 			tx.releaseBlobReferences(r.part().Segments)
@@ -170,7 +171,7 @@ func (c *Catalog) CompleteUpload(
 	assemble func([]UploadedPart) (Object, error),
 	precondition Precondition,
 ) (stored Object, err error) {
-	err = c.endUpload(ctx, bucket, u, func(parts []UploadedPart) ([]Segment, versionChange, error) {
+	err = c.completeOrAbortUpload(ctx, bucket, u, func(parts []UploadedPart) ([]Segment, versionChange, error) {
 		o, err := assemble(parts)
 		return o.Segments, func(tx objectKeyTransaction, latest *versionRow) (err error) {
 			stored, err = tx.insertLatestVersion(latest, o, precondition)
@@ -182,15 +183,15 @@ func (c *Catalog) CompleteUpload(
 
 // AbortUpload ends an upload without an object.
 func (c *Catalog) AbortUpload(ctx context.Context, bucket int64, u Upload) error {
-	return c.endUpload(ctx, bucket, u, func([]UploadedPart) ([]Segment, versionChange, error) {
+	return c.completeOrAbortUpload(ctx, bucket, u, func([]UploadedPart) ([]Segment, versionChange, error) {
 		return nil, func(objectKeyTransaction, *versionRow) error { return nil }, nil
 	})
 }
 
-// endUpload deletes an upload, and makes the change that plan returns for its parts. That change takes the kept
-// segments over. The parts are read before the transaction, because there can be thousands. Error: ErrBlobChanged, if
-// they keep changing.
-func (c *Catalog) endUpload(
+// completeOrAbortUpload deletes an upload, and makes the change that plan returns for its parts. That change takes the
+// kept segments over. The parts are read before the transaction, because there can be thousands. Error: ErrBlobChanged,
+// if they keep changing.
+func (c *Catalog) completeOrAbortUpload(
 	ctx context.Context, bucket int64, u Upload, plan func([]UploadedPart) (kept []Segment, _ versionChange, _ error),
 ) (err error) {
 	const maxAttempts = 10
@@ -210,10 +211,10 @@ func (c *Catalog) endUpload(
 		}
 		var latest []*versionRow
 		readLatest, _ := c.selectVersion(&latest, bucket, u.Key, "") // this id is valid
-		done := c.waitForTurnIfLarge(len(parts))
-		err = c.commitUpload(ctx, bucket, u,
+		done := c.serializeIfLarge(len(parts))
+		err = c.commitUploadChange(ctx, bucket, u,
 			[]sqldb.Statement{readLatest}, func(tx objectKeyTransaction, r *uploadRow) error {
-				if r.Revision != seen[0].Revision {
+				if r.PartsRevision != seen[0].PartsRevision {
 					return ErrBlobChanged
 				}
 				if err := change(tx, firstRow(latest)); err != nil {

@@ -49,8 +49,8 @@ var (
 )
 
 const (
-	pollInterval  = time.Second     // time between two looks for changes
-	leaseDuration = 3 * time.Second // time after which another gateway takes over the work
+	changePollInterval = time.Second     // time between two looks for changes
+	leaseDuration      = 3 * time.Second // time after which another gateway takes over the work
 	// lagAlarmThreshold is the lag from which there is an alarm.
 	lagAlarmThreshold = 30 * time.Second
 	// copyCheckInterval is the time between two looks for missing copies, and between two attempts of a failing drill.
@@ -74,7 +74,7 @@ type Manager struct {
 	lastManifest       manifest   // last manifest that was read; never changed
 	awaitedChangeBatch int64
 	laggingSince       time.Time        // time since which the backup lacks awaitedChangeBatch; zero if it has it
-	failures           map[string]error // last error of each task that fails
+	lastErrorByTask    map[string]error // last error of each task that fails
 }
 
 // Open checks that the catalog is the current one, and begins the backup of a new installation. Errors:
@@ -120,23 +120,23 @@ func isFatalError(err error) bool {
 // verifyManifest reads the manifest, and checks that the catalog continues it. The caller may change the result.
 func (b *Manager) verifyManifest(ctx context.Context) (manifest, error) {
 	m, err := b.readExistingManifest(ctx)
-	if last := b.knownManifest(); errors.Is(err, ErrManifestMissing) && last.text != "" {
+	if last := b.knownManifest(); errors.Is(err, ErrManifestMissing) && last.textAsRead != "" {
 		b.Log.Warn("the manifest of the catalog's backup was purged in the Nexus cluster; writing it again")
-		_ = b.Manifests.SetBackupManifest(ctx, last.text, 0) // the next read shows the result
+		_ = b.Manifests.SetBackupManifest(ctx, last.textAsRead, 0) // the next read shows the result
 		m, err = b.readExistingManifest(ctx)
 	}
 	if err != nil {
 		return m, err
 	}
-	if m.Catalog != b.Catalog.ID() {
+	if m.CatalogID != b.Catalog.ID() {
 		return m, ErrCatalogReplaced
 	}
-	if err = b.Catalog.VerifyCheckpoint(ctx, m.Checkpoint); errors.Is(err, catalog.ErrDiverged) {
+	if err = b.Catalog.VerifyCheckpoint(ctx, m.Checkpoint); errors.Is(err, catalog.ErrDivergedFromBackup) {
 		return m, ErrCatalogStale
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.lastManifest, _ = parseManifest(m.text) // a copy
+	b.lastManifest, _ = parseManifest(m.textAsRead) // a copy
 	return m, err
 }
 
@@ -171,8 +171,8 @@ func (b *Manager) Run(ctx context.Context) error {
 	defer cancel()
 	holder := rand.Text()
 	background.Go(func() { b.runDumps(ctx, holder) })
-	background.Go(func() { b.runChecks(ctx, holder) })
-	tick := time.NewTicker(pollInterval)
+	background.Go(func() { b.runCopyChecksAndDrills(ctx, holder) })
+	tick := time.NewTicker(changePollInterval)
 	defer tick.Stop()
 	for {
 		var err error
@@ -205,10 +205,10 @@ func (b *Manager) shipIfBehind(ctx context.Context, holder string) error {
 }
 
 func (b *Manager) runDumps(ctx context.Context, holder string) {
-	for pause := pollInterval; wait.Sleep(ctx, pause); {
+	for pause := changePollInterval; wait.Sleep(ctx, pause); {
 		var err error
 		begin := time.Now()
-		if pause = pollInterval; b.knownManifest().needsDump(b.Blobs.Backends()) {
+		if pause = changePollInterval; b.knownManifest().needsDump(b.Blobs.Backends()) {
 			err = b.withLease(ctx, "dump", holder, b.uploadFullDump)
 			pause = max(leaseDuration, 10*time.Since(begin)) // dumps take a tenth of the time at most
 		}
@@ -216,7 +216,7 @@ func (b *Manager) runDumps(ctx context.Context, holder string) {
 	}
 }
 
-func (b *Manager) runChecks(ctx context.Context, holder string) {
+func (b *Manager) runCopyChecksAndDrills(ctx context.Context, holder string) {
 	for wait.Sleep(ctx, copyCheckInterval) {
 		b.recordResult(ctx, "check the catalog's backup",
 			b.withLease(ctx, "drill", holder, func(ctx context.Context) error {
@@ -238,7 +238,7 @@ func (b *Manager) withLease(ctx context.Context, task, holder string, do func(co
 	working, stop := context.WithCancel(ctx)
 	defer stop()
 	go func() {
-		for wait.Sleep(working, pollInterval) {
+		for wait.Sleep(working, changePollInterval) {
 			_, _ = b.Catalog.AcquireLease(ctx, task, holder, leaseDuration) // without it, work is only done twice
 		}
 	}()
@@ -256,25 +256,25 @@ func (b *Manager) updateLag(needed int64) bool {
 	if saved >= needed {
 		b.laggingSince = time.Time{}
 	}
-	return saved == needed && len(b.failures) == 0
+	return saved == needed && len(b.lastErrorByTask) == 0
 }
 
 func (b *Manager) recordResult(ctx context.Context, task string, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	switch _, wasFailing := b.failures[task]; {
+	switch _, wasFailing := b.lastErrorByTask[task]; {
 	case ctx.Err() != nil:
 	case err != nil:
 		if !wasFailing {
 			b.Log.Error("failed to "+task+"; retrying", "error", err)
 		}
-		if b.failures == nil {
-			b.failures = map[string]error{}
+		if b.lastErrorByTask == nil {
+			b.lastErrorByTask = map[string]error{}
 		}
-		b.failures[task] = err
+		b.lastErrorByTask[task] = err
 	case wasFailing:
 		b.Log.Info("the gateway can " + task + " again")
-		delete(b.failures, task)
+		delete(b.lastErrorByTask, task)
 	}
 }
 
@@ -290,8 +290,8 @@ func (b *Manager) UsesBackend(store string) bool {
 	return false
 }
 
-// ObsoleteBefore returns the time before which no manifest of the last day has a part.
-func (b *Manager) ObsoleteBefore() time.Time {
+// PartRetentionCutoff returns the time before which no manifest of the last day has a part.
+func (b *Manager) PartRetentionCutoff() time.Time {
 	oldest := time.Now()
 	for _, s := range b.knownManifest().ChainsByRegionLock {
 		for _, p := range s.Parts {
@@ -342,7 +342,7 @@ func (b *Manager) Status(ctx context.Context) (s Status, err error) {
 	}
 	for _, lock := range slices.Sorted(maps.Keys(m.ChainsByRegionLock)) {
 		if slices.ContainsFunc(m.ChainsByRegionLock[lock].partsSinceLastDump(), func(p backupPart) bool {
-			return stores.redundancyShortfall(p) >= firstOneProviderClass
+			return stores.redundancyShortfall(p) >= firstSingleProviderClassIndex
 		}) {
 			s.Alarms = append(s.Alarms,
 				fmt.Sprintf("a part of the catalog's backup for %s is at one provider at most; "+
@@ -351,8 +351,8 @@ func (b *Manager) Status(ctx context.Context) (s Status, err error) {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for _, task := range slices.Sorted(maps.Keys(b.failures)) {
-		s.Alarms = append(s.Alarms, fmt.Sprintf("failed to %s; retrying: %v", task, b.failures[task]))
+	for _, task := range slices.Sorted(maps.Keys(b.lastErrorByTask)) {
+		s.Alarms = append(s.Alarms, fmt.Sprintf("failed to %s; retrying: %v", task, b.lastErrorByTask[task]))
 	}
 	return s, nil
 }

@@ -31,11 +31,11 @@ func (b *Manager) CheckCopies(ctx context.Context, readAll bool) (damagedCopies 
 					if err != nil {
 						return nil, err
 					}
-					for _, name := range check.Damaged {
+					for _, name := range check.BackendsWithDamage {
 						damagedCopies[name]++
 					}
 					damagedByPart[string(p.File.WrappingKey)] = append(damagedByPart[string(p.File.WrappingKey)],
-						check.Damaged...)
+						check.BackendsWithDamage...)
 				}
 			}
 		}
@@ -84,7 +84,7 @@ func (b *Manager) restoreToScratch(ctx context.Context) error {
 		return err
 	}
 	defer scratch.Close()
-	report, err := b.load(ctx, &m, scratch, nil)
+	report, err := b.loadReadableParts(ctx, &m, scratch, nil)
 	if err == nil && len(report.Losses) > 0 {
 		err = errors.New(strings.Join(report.Losses, "; "))
 	}

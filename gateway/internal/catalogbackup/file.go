@@ -102,15 +102,15 @@ type backupPartWriter struct {
 	target              blob.WriteTarget
 	storageClassesToTry []placement.StorageClass // tried in turn for each segment
 	part                backupPart
-	pending             []byte
-	written             []catalog.Blob
+	pendingData         []byte
+	writtenBlobs        []catalog.Blob
 	err                 error
 }
 
 func (b *Manager) newBackupPartWriter(lock placement.RegionLock, classes []placement.StorageClass) *backupPartWriter {
 	target := blob.WriteTarget{
 		Folder:        blob.BackupsFolder,
-		PlacementRule: placement.Rule{Lock: lock},
+		PlacementRule: placement.Rule{RegionLock: lock},
 		WrappingKey:   blob.NewKeyEncryptionKey(),
 		PlacementSeed: rand.Uint64(),
 	}
@@ -124,7 +124,7 @@ func (b *Manager) newBackupPartWriter(lock placement.RegionLock, classes []place
 
 func (w *backupPartWriter) write(ctx context.Context, images []byte) error {
 	if w.err == nil {
-		w.pending = append(w.pending, images...)
+		w.pendingData = append(w.pendingData, images...)
 		w.part.Size += int64(len(images))
 		w.uploadPending(ctx, segmentSize)
 	}
@@ -133,10 +133,10 @@ func (w *backupPartWriter) write(ctx context.Context, images []byte) error {
 
 // uploadPending stores segments, as long as at least minSize bytes are pending.
 func (w *backupPartWriter) uploadPending(ctx context.Context, minSize int) {
-	for w.err == nil && len(w.pending) >= minSize {
-		size := min(len(w.pending), segmentSize)
-		w.err = w.uploadSegment(ctx, w.pending[:size])
-		w.pending = w.pending[size:]
+	for w.err == nil && len(w.pendingData) >= minSize {
+		size := min(len(w.pendingData), segmentSize)
+		w.err = w.uploadSegment(ctx, w.pendingData[:size])
+		w.pendingData = w.pendingData[size:]
 	}
 }
 
@@ -149,7 +149,7 @@ func (w *backupPartWriter) uploadSegment(ctx context.Context, data []byte) error
 			return err
 		}
 		s, b := stored.Segments[0], stored.Blobs[0]
-		w.written, w.part.File.WrappingKey = append(w.written, b), w.target.WrappingKey[:]
+		w.writtenBlobs, w.part.File.WrappingKey = append(w.writtenBlobs, b), w.target.WrappingKey[:]
 		w.part.File.Segments = append(w.part.File.Segments,
 			storedSegment{b.ID[:], s.Size, s.WrappedKey[:], b.Size, b.SHA256[:], b.Copies})
 		if names := b.BackendNames(); !slices.ContainsFunc(w.part.BackendSets, func(set []string) bool {
@@ -169,11 +169,11 @@ func (w *backupPartWriter) finish(ctx context.Context, cause error) (backupPart,
 	}
 	for w.uploadPending(ctx, 1); w.err == nil &&
 		len(w.part.File.Segments) > maxInlineSegments; w.uploadPending(ctx, 1) {
-		w.pending, w.err = json.Marshal(w.part.File)
+		w.pendingData, w.err = json.Marshal(w.part.File)
 		w.part.File = storedFile{IsIndirect: true}
 	}
 	if w.err != nil {
-		w.blobStore.DeleteAsync(blob.BackupsFolder, w.written)
+		w.blobStore.DeleteAsync(blob.BackupsFolder, w.writtenBlobs)
 	}
 	return w.part, w.err
 }

@@ -34,7 +34,7 @@ var errBadManifest = errors.New("the secret with the manifest of the catalog's b
 type manifest struct {
 	Format int `json:"format"`
 	// id of the only catalog that may be used
-	Catalog string `json:"catalog"`
+	CatalogID string `json:"catalog"`
 	// last piece that a gateway began to store
 	Checkpoint         catalog.OutboxCheckpoint                    `json:"checkpoint"`
 	ChainsByRegionLock map[placement.RegionLock]*regionBackupChain `json:"streams"`
@@ -43,8 +43,8 @@ type manifest struct {
 	// empty if it has passed
 	RestoreDrillError string `json:"drillError,omitempty"`
 
-	version secret.Version
-	text    string // as it was read
+	version    secret.Version
+	textAsRead string // as it was read
 }
 
 // regionBackupChain is the backup of the rows of one region lock. Streams are independent, so none holds up another.
@@ -76,7 +76,7 @@ type backupPart struct {
 func newManifest(catalogID string) manifest {
 	return manifest{
 		Format:             manifestFormat,
-		Catalog:            catalogID,
+		CatalogID:          catalogID,
 		ChainsByRegionLock: map[placement.RegionLock]*regionBackupChain{},
 		LastRestoreDrill:   wholeSecondNow(),
 	}
@@ -96,7 +96,7 @@ func readManifest(ctx context.Context, manifests ManifestStore) (manifest, error
 }
 
 func parseManifest(text string) (m manifest, err error) {
-	if json.Unmarshal([]byte(text), &m) != nil || m.Format != manifestFormat || m.Catalog == "" ||
+	if json.Unmarshal([]byte(text), &m) != nil || m.Format != manifestFormat || m.CatalogID == "" ||
 		m.ChainsByRegionLock == nil {
 		return manifest{}, errBadManifest
 	}
@@ -105,14 +105,14 @@ func parseManifest(text string) (m manifest, err error) {
 			return manifest{}, errBadManifest
 		}
 	}
-	m.text = text
+	m.textAsRead = text
 	return m, nil
 }
 
 // write stores the manifest, if it has changed.
 func (m manifest) write(ctx context.Context, manifests ManifestStore) error {
 	text, err := json.Marshal(m)
-	if err != nil || string(text) == m.text {
+	if err != nil || string(text) == m.textAsRead {
 		return err
 	}
 	return manifests.SetBackupManifest(ctx, string(text), m.version)

@@ -14,15 +14,15 @@ var classesByStrength = []placement.StorageClass{
 	{Copies: 3, MinProviders: 2}, {Copies: 2, MinProviders: 2}, {Copies: 3}, {Copies: 2}, {Copies: 1},
 }
 
-// firstOneProviderClass is the least weakness of a part that the loss of one provider would destroy.
-const firstOneProviderClass = 2
+// firstSingleProviderClassIndex is the least weakness of a part that the loss of one provider would destroy.
+const firstSingleProviderClassIndex = 2
 
 // backendsByName is the stores at one moment, by name.
 type backendsByName map[string]blob.Backend
 
 func redundancyShortfallAmong(places []placement.BackendLocation, lock placement.RegionLock) int {
 	for i, class := range classesByStrength {
-		if (placement.Rule{Class: class, Lock: lock}).IsPossibleAmong(places) {
+		if (placement.Rule{Class: class, RegionLock: lock}).IsPossibleAmong(places) {
 			return i
 		}
 	}

@@ -24,9 +24,9 @@ type RestoreReport struct {
 // RestoreFunc is Manager.Restore or Manager.RestoreForRehearsal.
 type RestoreFunc func(ctx context.Context, abandoned []placement.RegionLock) (RestoreReport, error)
 
-// planRestore cuts a stream down to what can be read: it drops the parts from the first unreadable change on, and the
-// newest dumps as far as they are unreadable. It returns the first part that was lost, or nil.
-func (b *Manager) planRestore(ctx context.Context, s *regionBackupChain) (lost *backupPart) {
+// trimUnreadableParts cuts a stream down to what can be read: it drops the parts from the first unreadable change on,
+// and the newest dumps as far as they are unreadable. It returns the first part that was lost, or nil.
+func (b *Manager) trimUnreadableParts(ctx context.Context, s *regionBackupChain) (lost *backupPart) {
 	isReadable := func(p backupPart) bool {
 		return p.File.read(ctx, b.Blobs, func(r io.Reader) error {
 			_, err := io.Copy(io.Discard, r)
@@ -55,8 +55,8 @@ func (b *Manager) planRestore(ctx context.Context, s *regionBackupChain) (lost *
 	return lost
 }
 
-// load fills a catalog with as much of the backup as can be read, and cuts the manifest down to that.
-func (b *Manager) load(
+// loadReadableParts fills a catalog with as much of the backup as can be read, and cuts the manifest down to that.
+func (b *Manager) loadReadableParts(
 	ctx context.Context, m *manifest, into *catalog.Catalog, abandoned []placement.RegionLock,
 ) (report RestoreReport, err error) {
 	for _, lock := range slices.Sorted(maps.Keys(m.ChainsByRegionLock)) {
@@ -66,7 +66,7 @@ func (b *Manager) load(
 			delete(m.ChainsByRegionLock, lock)
 			continue
 		}
-		lost, reason := b.planRestore(ctx, s), "no store accepted them"
+		lost, reason := b.trimUnreadableParts(ctx, s), "no store accepted them"
 		if lost != nil {
 			reason = fmt.Sprint("their backup cannot be read from the stores ", lost.BackendSets)
 		}
@@ -108,7 +108,7 @@ func (b *Manager) RestoreForRehearsal(ctx context.Context, abandoned []placement
 	if err != nil {
 		return RestoreReport{}, err
 	}
-	return b.load(ctx, &m, b.Catalog, abandoned)
+	return b.loadReadableParts(ctx, &m, b.Catalog, abandoned)
 }
 
 func (b *Manager) readExistingManifest(ctx context.Context) (manifest, error) {
@@ -126,7 +126,7 @@ func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock)
 	if err != nil {
 		return report, err
 	}
-	if report, err = b.load(ctx, &m, b.Catalog, abandoned); err != nil {
+	if report, err = b.loadReadableParts(ctx, &m, b.Catalog, abandoned); err != nil {
 		return report, fmt.Errorf("%w; nothing was changed", err)
 	}
 	m.Checkpoint = catalog.OutboxCheckpoint{ChangeBatch: m.Checkpoint.ChangeBatch + 1, Nonce: rand.Text()}
@@ -171,7 +171,7 @@ func (b *Manager) AdoptCatalog(ctx context.Context) error {
 	}
 	locks := slices.AppendSeq([]placement.RegionLock{""}, maps.Keys(m.ChainsByRegionLock))
 	for _, rule := range usage.PlacementRules {
-		locks = append(locks, rule.Lock)
+		locks = append(locks, rule.RegionLock)
 	}
 	m.advanceCheckpoint(next, locks)
 	if err := b.takeOverManifest(ctx, m); err != nil {
@@ -188,12 +188,12 @@ func (b *Manager) takeOverManifest(ctx context.Context, m manifest) error {
 	if err := b.RequireNoRunningGateway(ctx); err != nil {
 		return err
 	}
-	if m.text != "" {
-		if err := b.Manifests.KeepReplacedManifest(ctx, m.text); err != nil {
+	if m.textAsRead != "" {
+		if err := b.Manifests.KeepReplacedManifest(ctx, m.textAsRead); err != nil {
 			return err
 		}
 	}
-	m.Catalog = b.Catalog.ID()
+	m.CatalogID = b.Catalog.ID()
 	err := m.write(ctx, b.Manifests)
 	if secret.CodeOf(err) == secret.CodeConflict {
 		return errors.New("a gateway has changed the catalog's backup meanwhile; nothing was changed; " +

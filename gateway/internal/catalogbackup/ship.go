@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// maxMergedSize is the size from which parts are not merged any more.
-	maxMergedSize = 32 << 20
+	// maxMergedPartBytes is the size from which parts are not merged any more.
+	maxMergedPartBytes = 32 << 20
 	// A dump is due after dumpInterval, after maxIncrementalParts, or when the changes are larger than both the last
 	// dump and minChangeBytesForDump.
 	dumpInterval          = 24 * time.Hour
@@ -58,7 +58,7 @@ func (b *Manager) tryShipChanges(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	changed, err := b.changedRegionLocks(ctx, planned)
+	changed, err := b.regionLocksWithChanges(ctx, planned)
 	if err != nil {
 		return err
 	}
@@ -99,15 +99,15 @@ func (b *Manager) tryShipChanges(ctx context.Context) error {
 	return err
 }
 
-// changedRegionLocks returns the region locks that may have changes after the manifest's checkpoint.
-func (b *Manager) changedRegionLocks(ctx context.Context, m manifest) ([]placement.RegionLock, error) {
-	locks, err := b.Catalog.ChangedRegionLocks(ctx, m.Checkpoint.ChangeBatch)
+// regionLocksWithChanges returns the region locks that may have changes after the manifest's checkpoint.
+func (b *Manager) regionLocksWithChanges(ctx context.Context, m manifest) ([]placement.RegionLock, error) {
+	locks, err := b.Catalog.RegionLocksWithChanges(ctx, m.Checkpoint.ChangeBatch)
 	if !errors.Is(err, catalog.ErrChangesTrimmed) {
 		return locks, err
 	}
 	usage, err := b.Catalog.Usage(ctx)
 	for _, rule := range usage.PlacementRules {
-		locks = append(locks, rule.Lock)
+		locks = append(locks, rule.RegionLock)
 	}
 	return slices.AppendSeq(append(locks, ""), maps.Keys(m.ChainsByRegionLock)), err
 }
@@ -138,7 +138,7 @@ func (b *Manager) uploadChanges(
 	stores, generation := backendsByName(b.Blobs.Backends()), s.partsSinceLastDump()
 	best, after, shipments, size := stores.minRedundancyShortfall(lock), s.LastChangeBatch, 1, int64(0)
 	for _, p := range slices.Backward(generation[1:]) {
-		if size += p.Size; p.MergedPartCount == 0 || p.MergedPartCount > shipments || size > maxMergedSize ||
+		if size += p.Size; p.MergedPartCount == 0 || p.MergedPartCount > shipments || size > maxMergedPartBytes ||
 			p.AfterChangeBatch < generation[0].ThroughChangeBatch || stores.redundancyShortfall(p) < best {
 			break
 		}

@@ -33,9 +33,9 @@ func (c conditions) selects(o catalog.Object) bool {
 		})
 }
 
-// earliest returns the first expiry among the enabled rules that select an object. timeOf returns the zero time for a
-// rule that does not expire it.
-func (c *Configuration) earliest(o catalog.Object, timeOf func(*rule) time.Time) (first Expiry) {
+// earliestExpiry returns the first expiry among the enabled rules that select an object. timeOf returns the zero time
+// for a rule that does not expire it.
+func (c *Configuration) earliestExpiry(o catalog.Object, timeOf func(*rule) time.Time) (first Expiry) {
 	for i := range c.Rules {
 		r := &c.Rules[i]
 		if r.Status != "Enabled" || !r.conditions().selects(o) {
@@ -48,10 +48,10 @@ func (c *Configuration) earliest(o catalog.Object, timeOf func(*rule) time.Time)
 	return first
 }
 
-// CurrentExpiry returns when the latest version of a key expires. A delete marker expires only once it is the key's
-// last version, which the caller must check.
-func (c *Configuration) CurrentExpiry(o catalog.Object) Expiry {
-	return c.earliest(o, func(r *rule) (never time.Time) {
+// CurrentVersionExpiry returns when the latest version of a key expires. A delete marker expires only once it is the
+// key's last version, which the caller must check.
+func (c *Configuration) CurrentVersionExpiry(o catalog.Object) Expiry {
+	return c.earliestExpiry(o, func(r *rule) (never time.Time) {
 		switch e := r.Expiration; {
 		case e == nil:
 			return never
@@ -68,7 +68,7 @@ func (c *Configuration) CurrentExpiry(o catalog.Object) Expiry {
 
 // noncurrentExpiry returns when a version expires that was replaced at a time, and has some newer noncurrent ones.
 func (c *Configuration) noncurrentExpiry(o catalog.Object, replaced time.Time, newerVersions int) Expiry {
-	return c.earliest(o, func(r *rule) (never time.Time) {
+	return c.earliestExpiry(o, func(r *rule) (never time.Time) {
 		n := r.NoncurrentVersionExpiration
 		if n == nil || n.NewerNoncurrentVersions != nil && newerVersions < int(*n.NewerNoncurrentVersions) {
 			return never
@@ -79,7 +79,7 @@ func (c *Configuration) noncurrentExpiry(o catalog.Object, replaced time.Time, n
 
 // UploadExpiry returns when an incomplete upload is aborted.
 func (c *Configuration) UploadExpiry(u catalog.Upload) Expiry {
-	return c.earliest(catalog.Object{Key: u.Key}, func(r *rule) (never time.Time) {
+	return c.earliestExpiry(catalog.Object{Key: u.Key}, func(r *rule) (never time.Time) {
 		if r.AbortIncompleteMultipartUpload == nil {
 			return never
 		}

@@ -241,7 +241,7 @@ func TestOneWrongClockDeletesNothing(t *testing.T) {
 func TestDaysAreRoundedUpToMidnight(t *testing.T) {
 	rules, err := lifecycle.Parse([]byte(document("", afterTenDays)))
 	check(t, err)
-	got := rules.CurrentExpiry(catalog.Object{Modified: time.Date(2026, 1, 15, 10, 30, 0, 0, time.UTC)})
+	got := rules.CurrentVersionExpiry(catalog.Object{Modified: time.Date(2026, 1, 15, 10, 30, 0, 0, time.UTC)})
 	check(t, testkit.Expect(got.Time.Equal(time.Date(2026, 1, 26, 0, 0, 0, 0, time.UTC)), "%v", got))
 }
 
@@ -291,7 +291,7 @@ func FuzzParse(f *testing.F) {
 			t.Errorf("%s became %s: %v", stored, encoded, err)
 		}
 		created := time.Date(2026, 1, 15, 10, 30, 0, 0, time.UTC)
-		if e := again.CurrentExpiry(catalog.Object{Modified: created}); e.RuleID != "" &&
+		if e := again.CurrentVersionExpiry(catalog.Object{Modified: created}); e.RuleID != "" &&
 			!strings.Contains(stored, "<Date>") && e.Time.Before(created.Add(day)) {
 			t.Errorf("%s expires at %v", stored, e.Time)
 		}

@@ -19,9 +19,9 @@ import (
 
 // Limits of a configuration.
 const (
-	MaxBytes         = 64 << 10 // size of its XML; each request to the bucket reads it
-	maxIDLength      = 255
-	maxNewerVersions = 100
+	MaxConfigurationBytes      = 64 << 10 // size of its XML; each request to the bucket reads it
+	maxRuleIDLength            = 255
+	maxNewerNoncurrentVersions = 100
 )
 
 // Errors of Parse. They are wrapped in messages that the client may see.
@@ -72,8 +72,9 @@ type noncurrentExpiration struct {
 	NewerNoncurrentVersions *int32 // number of noncurrent versions that stay, whatever their age
 }
 
-// Elements lists the XML elements that Parse reads, as PARENT/CHILD. A "+" marks those that may be repeated.
-const Elements = `/Rule+ Rule/ID Rule/Prefix Rule/Filter Rule/Status Rule/Expiration Rule/NoncurrentVersionExpiration
+// KnownXMLElements lists the XML elements that Parse reads, as PARENT/CHILD. A "+" marks those that may be repeated.
+const KnownXMLElements = `/Rule+ Rule/ID Rule/Prefix Rule/Filter Rule/Status Rule/Expiration
+	Rule/NoncurrentVersionExpiration
 	Rule/AbortIncompleteMultipartUpload AbortIncompleteMultipartUpload/DaysAfterInitiation
 	Filter/Prefix Filter/Tag Filter/ObjectSizeGreaterThan Filter/ObjectSizeLessThan Filter/And
 	And/Prefix And/Tag+ And/ObjectSizeGreaterThan And/ObjectSizeLessThan Tag/Key Tag/Value
@@ -81,11 +82,11 @@ const Elements = `/Rule+ Rule/ID Rule/Prefix Rule/Filter Rule/Status Rule/Expira
 	NoncurrentVersionExpiration/NoncurrentDays NoncurrentVersionExpiration/NewerNoncurrentVersions`
 
 // Parse reads a configuration in S3's XML, and gives an ID to each rule that has none. The caller must have refused
-// what is not in Elements. Errors: ErrMalformed, ErrInvalidRule.
+// what is not in KnownXMLElements. Errors: ErrMalformed, ErrInvalidRule.
 func Parse(text []byte) (*Configuration, error) {
 	c := &Configuration{}
-	if len(text) > MaxBytes {
-		return nil, fmt.Errorf("%w: it must not exceed %d bytes", ErrMalformed, MaxBytes)
+	if len(text) > MaxConfigurationBytes {
+		return nil, fmt.Errorf("%w: it must not exceed %d bytes", ErrMalformed, MaxConfigurationBytes)
 	}
 	if err := xml.Unmarshal(text, c); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrMalformed, err)
@@ -96,15 +97,15 @@ func Parse(text []byte) (*Configuration, error) {
 	isUsed := map[string]bool{}
 	for i := range c.Rules {
 		r := &c.Rules[i]
-		if problem := r.shapeProblem(); problem != "" {
+		if problem := r.structureProblem(); problem != "" {
 			return nil, fmt.Errorf("%w: rule %d %s", ErrMalformed, i+1, problem)
 		}
 		if r.ID == "" {
 			r.ID = rand.Text()
 		}
-		if isUsed[r.ID] || len(r.ID) > maxIDLength {
+		if isUsed[r.ID] || len(r.ID) > maxRuleIDLength {
 			return nil, fmt.Errorf("%w: rule %d needs an ID of its own, of at most %d bytes",
-				ErrInvalidRule, i+1, maxIDLength)
+				ErrInvalidRule, i+1, maxRuleIDLength)
 		}
 		isUsed[r.ID] = true
 		for _, problem := range []string{r.filterProblem(), r.actionProblem()} {
@@ -119,8 +120,8 @@ func Parse(text []byte) (*Configuration, error) {
 // Encode returns the configuration in the form that Parse reads. Error: ErrMalformed, if that form is too long.
 func (c *Configuration) Encode() (string, error) {
 	text, err := xml.Marshal(c)
-	if err != nil || len(text) > MaxBytes {
-		return "", fmt.Errorf("%w: with its IDs it must not exceed %d bytes", ErrMalformed, MaxBytes)
+	if err != nil || len(text) > MaxConfigurationBytes {
+		return "", fmt.Errorf("%w: with its IDs it must not exceed %d bytes", ErrMalformed, MaxConfigurationBytes)
 	}
 	return string(text), nil
 }
@@ -129,8 +130,8 @@ func countTrue(facts ...bool) int {
 	return len(slices.DeleteFunc(facts, func(fact bool) bool { return !fact }))
 }
 
-// shapeProblem says which elements are missing or exclude each other. It returns "" if there are none.
-func (r *rule) shapeProblem() string {
+// structureProblem says which elements are missing or exclude each other. It returns "" if there are none.
+func (r *rule) structureProblem() string {
 	switch f, e := r.Filter, r.Expiration; {
 	case r.Status != "Enabled" && r.Status != "Disabled":
 		return "needs the Status Enabled or Disabled"
@@ -180,8 +181,8 @@ func (r *rule) actionProblem() string {
 	case e != nil && e.Date != nil && (!e.Date.Equal(e.Date.Truncate(day)) || e.Date.Unix() < 0):
 		return "needs a Date at midnight UTC, in 1970 or later"
 	case n != nil && n.NewerNoncurrentVersions != nil &&
-		(*n.NewerNoncurrentVersions < 0 || *n.NewerNoncurrentVersions > maxNewerVersions):
-		return fmt.Sprintf("may keep at most %d NewerNoncurrentVersions", maxNewerVersions)
+		(*n.NewerNoncurrentVersions < 0 || *n.NewerNoncurrentVersions > maxNewerNoncurrentVersions):
+		return fmt.Sprintf("may keep at most %d NewerNoncurrentVersions", maxNewerNoncurrentVersions)
 	}
 	return ""
 }

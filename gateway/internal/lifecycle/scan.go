@@ -24,9 +24,9 @@ type bucketScan struct {
 	now    time.Time
 
 	// What the scan has seen of the present key.
-	latest         catalog.Object
-	previousTime   time.Time // creation of the version before, in the order of the list
-	keptNoncurrent int
+	latestVersionOfKey     catalog.Object
+	newerVersionCreatedAt  time.Time // creation of the version before, in the order of the list
+	keptNoncurrentVersions int
 }
 
 func (w *Worker) scanBucket(ctx context.Context, b catalog.Bucket, now time.Time) error {
@@ -38,7 +38,7 @@ func (w *Worker) scanBucket(ctx context.Context, b catalog.Bucket, now time.Time
 	err = visitAll(ctx, b.ID, w.Catalog.ListUploads, s.visitUpload)
 	if err == nil && rules.expiresVersions() {
 		if err = visitAll(ctx, b.ID, w.Catalog.ListVersions, s.visitVersion); err == nil {
-			err = s.finishObjectKey(ctx)
+			err = s.expireLatestVersionOfKey(ctx)
 		}
 	}
 	if errors.Is(err, errRulesChanged) || errors.Is(err, catalog.ErrNoBucket) {
@@ -84,42 +84,43 @@ func (s *bucketScan) visitUpload(ctx context.Context, u catalog.Upload) error {
 
 // visitVersion gets the versions of a key from the newest to the oldest. A list may begin a key again.
 func (s *bucketScan) visitVersion(ctx context.Context, o catalog.Object) error {
-	if o.Key != s.latest.Key {
-		if err := s.finishObjectKey(ctx); err != nil {
+	if o.Key != s.latestVersionOfKey.Key {
+		if err := s.expireLatestVersionOfKey(ctx); err != nil {
 			return err
 		}
 	}
-	replaced := s.previousTime
-	s.previousTime = o.Modified
+	replaced := s.newerVersionCreatedAt
+	s.newerVersionCreatedAt = o.Modified
 	switch {
 	case o.IsLatest:
-		s.latest, s.keptNoncurrent = o, 0
+		s.latestVersionOfKey, s.keptNoncurrentVersions = o, 0
 		return nil
-	case o.Key != s.latest.Key: // the key was written during the scan, so the age of this version is unknown
+	case o.Key != s.latestVersionOfKey.Key:
+		// the key was written during the scan, so the age of this version is unknown
 		return nil
 	}
 	isDeleted, err := s.deleteIfDue(ctx, o, o.Version, func(version catalog.Object) Expiry {
 		if hold := version.Meta.LegalHold; hold != nil && *hold || version.Meta.Retention.IsInEffect(false) {
 			return Expiry{} // the catalog would refuse, after a needless record
 		}
-		return s.rules.noncurrentExpiry(version, replaced, s.keptNoncurrent)
+		return s.rules.noncurrentExpiry(version, replaced, s.keptNoncurrentVersions)
 	})
 	if !isDeleted {
-		s.keptNoncurrent++
+		s.keptNoncurrentVersions++
 	}
 	return err
 }
 
-// finishObjectKey expires the latest version of the present key, after its other versions were seen.
-func (s *bucketScan) finishObjectKey(ctx context.Context) (err error) {
-	o := s.latest
-	s.latest = catalog.Object{}
+// expireLatestVersionOfKey expires the latest version of the present key, after its other versions were seen.
+func (s *bucketScan) expireLatestVersionOfKey(ctx context.Context) (err error) {
+	o := s.latestVersionOfKey
+	s.latestVersionOfKey = catalog.Object{}
 	switch {
 	case o.Key == "":
 	case !o.IsDeleteMarker:
-		_, err = s.deleteIfDue(ctx, o, "", s.rules.CurrentExpiry)
-	case s.keptNoncurrent == 0: // otherwise an older version would come back
-		_, err = s.deleteIfDue(ctx, o, o.Version, s.rules.CurrentExpiry)
+		_, err = s.deleteIfDue(ctx, o, "", s.rules.CurrentVersionExpiry)
+	case s.keptNoncurrentVersions == 0: // otherwise an older version would come back
+		_, err = s.deleteIfDue(ctx, o, o.Version, s.rules.CurrentVersionExpiry)
 	}
 	return err
 }

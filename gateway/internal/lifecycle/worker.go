@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	checkInterval = time.Minute
+	rescanCheckInterval = time.Minute
 	// leaseDuration is the time after which another gateway takes over. Two workers at once do no harm.
 	leaseDuration = 10 * time.Minute
 	maxClockSkew  = 15 * time.Minute
@@ -38,19 +38,19 @@ type Worker struct {
 	ReadBackendClocks func(context.Context) []time.Time
 	Log               *slog.Logger
 
-	leaseHolder string
-	lastScans   map[int64]rescanTrigger // by the ID of the bucket
+	leaseHolder        string
+	lastScanByBucketID map[int64]scanInputs // by the ID of the bucket
 }
 
-// rescanTrigger is what makes another scan of a bucket necessary. Everything expires at a midnight.
-type rescanTrigger struct {
-	rules string
-	day   int64 // its beginning, in seconds since 1970
+// scanInputs is what makes another scan of a bucket necessary. Everything expires at a midnight.
+type scanInputs struct {
+	rules        string
+	dayStartUnix int64 // its beginning, in seconds since 1970
 }
 
 // Run works until ctx ends.
 func (w *Worker) Run(ctx context.Context) {
-	for wait.Sleep(ctx, checkInterval) {
+	for wait.Sleep(ctx, rescanCheckInterval) {
 		if err := w.ApplyRules(ctx, time.Now()); err != nil && ctx.Err() == nil {
 			w.Log.Warn("applying lifecycle rules failed; retrying later", "error", err)
 		}
@@ -65,7 +65,7 @@ func (w *Worker) ApplyRules(ctx context.Context, now time.Time) error {
 	if err != nil || len(buckets) == 0 {
 		return err
 	}
-	if !isConfirmedByMajority(now, w.ReadBackendClocks(ctx)) { // before the lease, which also depends on the clock
+	if !isTimeConfirmedByMajority(now, w.ReadBackendClocks(ctx)) { // before the lease, which also depends on the clock
 		return ErrClockUnconfirmed
 	}
 	if w.leaseHolder == "" {
@@ -74,10 +74,10 @@ func (w *Worker) ApplyRules(ctx context.Context, now time.Time) error {
 	if ok, err := w.Catalog.AcquireLease(ctx, "lifecycle", w.leaseHolder, leaseDuration); !ok {
 		return err
 	}
-	scans := map[int64]rescanTrigger{}
+	scans := map[int64]scanInputs{}
 	for _, b := range buckets {
-		input := rescanTrigger{b.Lifecycle, now.Truncate(day).Unix()}
-		if w.lastScans[b.ID] != input {
+		input := scanInputs{b.Lifecycle, now.Truncate(day).Unix()}
+		if w.lastScanByBucketID[b.ID] != input {
 			if failure := w.scanBucket(ctx, b, now); failure != nil {
 				err = errors.Join(err, fmt.Errorf("applying lifecycle rules in the bucket with the ID %d: %w",
 					b.ID, failure))
@@ -86,11 +86,11 @@ func (w *Worker) ApplyRules(ctx context.Context, now time.Time) error {
 		}
 		scans[b.ID] = input
 	}
-	w.lastScans = scans
+	w.lastScanByBucketID = scans
 	return err
 }
 
-func isConfirmedByMajority(now time.Time, others []time.Time) bool {
+func isTimeConfirmedByMajority(now time.Time, others []time.Time) bool {
 	confirmations := 0
 	for _, t := range others {
 		if now.Sub(t).Abs() <= maxClockSkew {

@@ -11,7 +11,7 @@ import (
 func (s *Cache) AuditStates() map[string]audit.GatewayState {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return maps.Clone(s.secrets.auditStates)
+	return maps.Clone(s.secrets.auditStatesByLogID)
 }
 
 // PutAuditState implements auditlog.StateStore.

@@ -81,7 +81,7 @@ func (s *Cache) DeleteBackend(ctx context.Context, name string) error {
 func (s *Cache) Backends() map[string]backend.Config {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return maps.Clone(s.secrets.backends)
+	return maps.Clone(s.secrets.backendsByName)
 }
 
 // BackendsChanged signals changes of what Backends returns, to one receiver.

@@ -43,10 +43,10 @@ import (
 const (
 	// MaxStaleness is the longest time without the cluster during which callers are accepted.
 	MaxStaleness = 5 * time.Minute
-	// contactCheckInterval is the time between two checks that the cluster still answers.
-	contactCheckInterval = 20 * time.Second
-	// retryDelay is the pause after an error.
-	retryDelay = time.Second
+	// nexusContactCheckInterval is the time between two checks that the cluster still answers.
+	nexusContactCheckInterval = 20 * time.Second
+	// watchRetryDelay is the pause after an error.
+	watchRetryDelay = time.Second
 )
 
 // ErrStale means that the cluster has not answered for longer than MaxStaleness.
@@ -62,19 +62,19 @@ type Cache struct {
 	// These have capacity 1, and signal changes.
 	manifestChanged, backendsChanged, gatewaysChanged chan struct{}
 
-	mu          sync.RWMutex // guards the next fields
-	secrets     *cachedSecrets
-	lastContact time.Time // last time at which no change was missed
+	mu                 sync.RWMutex // guards the next fields
+	secrets            *cachedSecrets
+	lastNexusContactAt time.Time // last time at which no change was missed
 }
 
 // cachedSecrets are the secrets that are followed, by the rest of their paths.
 type cachedSecrets struct {
-	backends            map[string]backend.Config
-	accessKeys          map[string]accessKey
-	workloadGrants      map[string]workloadGrant
-	auditStates         map[string]audit.GatewayState
-	sessionKey          authz.SessionMasterKey
-	invalidSecretErrors map[string]string // messages about secrets that are ignored
+	backendsByName       map[string]backend.Config
+	accessKeysByID       map[string]accessKey
+	workloadGrantsByName map[string]workloadGrant
+	auditStatesByLogID   map[string]audit.GatewayState
+	sessionKey           authz.SessionMasterKey
+	parseErrorBySecret   map[string]string // messages about secrets that are ignored
 }
 
 // Open reads the secrets below prefix, and creates the keys that a first gateway needs. The caller must
@@ -95,7 +95,7 @@ func Open(ctx context.Context, c *client.Client, prefix string, log *slog.Logger
 	if _, err := s.ensureKeySecret(ctx, "sessions"); err != nil && !errors.Is(err, errSecretDeleted) {
 		return nil, err
 	}
-	return s, s.loadAll(ctx)
+	return s, s.loadAllAndWatch(ctx)
 }
 
 // getSecret returns the fields of a secret, or nil if it does not exist or was deleted.
@@ -110,19 +110,19 @@ func (s *Cache) getSecret(ctx context.Context, name string) (map[string]string, 
 	return fields, nil
 }
 
-// loadAll reads all secrets, and begins a watch that misses no change since.
-func (s *Cache) loadAll(ctx context.Context) error {
+// loadAllAndWatch reads all secrets, and begins a watch that misses no change since.
+func (s *Cache) loadAllAndWatch(ctx context.Context) error {
 	begin := time.Now()
 	watcher, err := s.client.Watch(ctx, client.WatchOptions{Prefix: s.secretPrefix})
 	if err != nil {
 		return fmt.Errorf("watching %s: %w", s.secretPrefix, err)
 	}
 	fresh := &cachedSecrets{
-		backends:            map[string]backend.Config{},
-		accessKeys:          map[string]accessKey{},
-		workloadGrants:      map[string]workloadGrant{},
-		auditStates:         map[string]audit.GatewayState{},
-		invalidSecretErrors: map[string]string{},
+		backendsByName:       map[string]backend.Config{},
+		accessKeysByID:       map[string]accessKey{},
+		workloadGrantsByName: map[string]workloadGrant{},
+		auditStatesByLogID:   map[string]audit.GatewayState{},
+		parseErrorBySecret:   map[string]string{},
 	}
 	for path, err := range s.client.Names(ctx, types.ListRequest{Prefix: s.secretPrefix}) {
 		if err != nil {
@@ -134,10 +134,10 @@ func (s *Cache) loadAll(ctx context.Context) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.secrets, s.lastContact, s.watcher = fresh, begin, watcher
-	notify(s.backendsChanged)
-	notify(s.gatewaysChanged)
-	notify(s.manifestChanged)
+	s.secrets, s.lastNexusContactAt, s.watcher = fresh, begin, watcher
+	notifyNonBlocking(s.backendsChanged)
+	notifyNonBlocking(s.gatewaysChanged)
+	notifyNonBlocking(s.manifestChanged)
 	return nil
 }
 
@@ -145,11 +145,11 @@ func (s *Cache) loadAll(ctx context.Context) error {
 func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path string) error {
 	name := strings.TrimPrefix(path, s.secretPrefix)
 	switch {
-	case name == backupManifestSecret:
-		notify(s.manifestChanged)
+	case name == backupManifestSecretName:
+		notifyNonBlocking(s.manifestChanged)
 		return nil
 	case strings.HasPrefix(name, gatewaysFolder):
-		notify(s.gatewaysChanged)
+		notifyNonBlocking(s.gatewaysChanged)
 		return nil
 	}
 	fields, err := s.getSecret(ctx, name)
@@ -160,28 +160,28 @@ func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path stri
 	defer s.mu.Unlock()
 	switch kind, rest, _ := strings.Cut(name, "/"); {
 	case kind == "stores":
-		err = setOrDelete(into.backends, rest, fields, func(f map[string]string) (backend.Config, error) {
+		err = setOrDelete(into.backendsByName, rest, fields, func(f map[string]string) (backend.Config, error) {
 			return s.parseBackend(rest, f)
 		})
-		notify(s.backendsChanged)
+		notifyNonBlocking(s.backendsChanged)
 	case kind == "keys":
-		err = setOrDelete(into.accessKeys, rest, fields, parseAccessKey)
+		err = setOrDelete(into.accessKeysByID, rest, fields, parseAccessKey)
 	case kind == "workloads":
-		if err = setOrDelete(into.workloadGrants, rest, fields, parseWorkload); err != nil {
+		if err = setOrDelete(into.workloadGrantsByName, rest, fields, parseWorkloadGrant); err != nil {
 			// A mistyped grant gives nothing. Without an entry, a wider grant would apply instead.
-			invalid, _ := parseWorkload(fields)
-			into.workloadGrants[rest] = workloadGrant{idOrPrefix: invalid.idOrPrefix}
+			invalid, _ := parseWorkloadGrant(fields)
+			into.workloadGrantsByName[rest] = workloadGrant{spiffeIDOrPrefix: invalid.spiffeIDOrPrefix}
 		}
 	case kind+"/" == audit.GatewayStateFolder:
-		err = setOrDelete(into.auditStates, rest, fields, audit.ParseGatewayState)
+		err = setOrDelete(into.auditStatesByLogID, rest, fields, audit.ParseGatewayState)
 	case name == "sessions":
 		if into.sessionKey = nil; fields != nil {
 			into.sessionKey, err = parseKeySecret(fields)
 		}
 	}
-	if delete(into.invalidSecretErrors, path); err != nil {
+	if delete(into.parseErrorBySecret, path); err != nil {
 		s.log.Warn("ignoring an invalid gateway secret", "path", path, "reason", err)
-		into.invalidSecretErrors[path] = fmt.Sprintf("the secret %s is not valid: %v", path, err)
+		into.parseErrorBySecret[path] = fmt.Sprintf("the secret %s is not valid: %v", path, err)
 	}
 	return nil
 }
@@ -200,7 +200,7 @@ func setOrDelete[T any](
 	return err
 }
 
-func notify(c chan<- struct{}) {
+func notifyNonBlocking(c chan<- struct{}) {
 	select {
 	case c <- struct{}{}:
 	default:
@@ -212,25 +212,25 @@ func (s *Cache) Run(ctx context.Context) {
 	for ctx.Err() == nil {
 		step := s.applyNextChanges
 		if s.watcher == nil {
-			step = s.loadAll
+			step = s.loadAllAndWatch
 		}
 		if err := step(ctx); err != nil && ctx.Err() == nil {
 			s.log.Warn("failed to watch the gateway's secrets; reloading all of them in 1 s", "error", err)
 			s.watcher = nil
-			wait.Sleep(ctx, retryDelay)
+			wait.Sleep(ctx, watchRetryDelay)
 		}
 	}
 }
 
 // applyNextChanges waits for the next changes, and applies them.
 func (s *Cache) applyNextChanges(ctx context.Context) error {
-	wait, cancel := context.WithTimeout(ctx, contactCheckInterval)
+	wait, cancel := context.WithTimeout(ctx, nexusContactCheckInterval)
 	defer cancel()
 	begin := time.Now()
 	events, err := s.watcher.Next(wait)
 	if err != nil && wait.Err() != nil {
 		// Nothing has changed, or no peer has answered. A read fails in the second case.
-		_, err = s.getSecret(ctx, backupManifestSecret)
+		_, err = s.getSecret(ctx, backupManifestSecretName)
 	}
 	for _, event := range events {
 		if err == nil {
@@ -242,7 +242,7 @@ func (s *Cache) applyNextChanges(ctx context.Context) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.lastContact = begin
+	s.lastNexusContactAt = begin
 	return nil
 }
 
@@ -250,7 +250,7 @@ func (s *Cache) applyNextChanges(ctx context.Context) error {
 func (s *Cache) CheckFresh() error {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	if time.Since(s.lastContact) > MaxStaleness {
+	if time.Since(s.lastNexusContactAt) > MaxStaleness {
 		return ErrStale
 	}
 	return nil
@@ -263,7 +263,7 @@ func (s *Cache) Alarms() (alarms []string) {
 	}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return append(alarms, slices.Sorted(maps.Values(s.secrets.invalidSecretErrors))...)
+	return append(alarms, slices.Sorted(maps.Values(s.secrets.parseErrorBySecret))...)
 }
 
 // rejectUnknownFields returns an error if there are other fields. A mistyped limit must not be ignored.

@@ -18,12 +18,13 @@ type accessKey struct {
 
 // workloadGrant gives a grant to one SPIFFE id, or to all ids below a prefix.
 type workloadGrant struct {
-	idOrPrefix string // ends with "/" if it is a prefix
-	grant      authz.Grant
+	spiffeIDOrPrefix string // ends with "/" if it is a prefix
+	grant            authz.Grant
 }
 
 func (w workloadGrant) matches(spiffeID string) bool {
-	return w.idOrPrefix == spiffeID || strings.HasSuffix(w.idOrPrefix, "/") && strings.HasPrefix(spiffeID, w.idOrPrefix)
+	return w.spiffeIDOrPrefix == spiffeID ||
+		strings.HasSuffix(w.spiffeIDOrPrefix, "/") && strings.HasPrefix(spiffeID, w.spiffeIDOrPrefix)
 }
 
 var rightsByName = map[string]authz.Right{
@@ -42,7 +43,7 @@ func parseGrant(fields map[string]string, extraField string) (g authz.Grant, err
 	if g.Tenant, g.Right = fields["tenant"], right; g.Tenant == "" || !ok {
 		return g, errors.New("an S3 access grant needs a tenant and a right: none, read, write or own")
 	}
-	if g.PlacementRule.Lock, err = placement.ParseRegionLock(fields["countries"]); err != nil {
+	if g.PlacementRule.RegionLock, err = placement.ParseRegionLock(fields["countries"]); err != nil {
 		return g, err
 	}
 	g.PlacementRule.Class, err = placement.ClassByName(fields["class"])
@@ -57,13 +58,13 @@ func parseAccessKey(fields map[string]string) (k accessKey, err error) {
 	return k, err
 }
 
-func parseWorkload(fields map[string]string) (w workloadGrant, err error) {
+func parseWorkloadGrant(fields map[string]string) (w workloadGrant, err error) {
 	kind, id, _ := strings.Cut(fields["spiffeid"], ":")
 	want := "exact"
 	if strings.HasSuffix(id, "/") {
 		want = "prefix"
 	}
-	if w.idOrPrefix = id; kind != want || !strings.HasPrefix(id, "spiffe://") {
+	if w.spiffeIDOrPrefix = id; kind != want || !strings.HasPrefix(id, "spiffe://") {
 		return w, errors.New("the field spiffeid must be exact:spiffe://DOMAIN/PATH, or prefix:spiffe://DOMAIN/PATH/ " +
 			"with a slash at the end")
 	}
@@ -80,7 +81,7 @@ func (s *Cache) LookupCaller(key, token string, now time.Time) (c authz.Caller, 
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	if token == "" {
-		k, ok := s.secrets.accessKeys[key]
+		k, ok := s.secrets.accessKeysByID[key]
 		if !ok {
 			return c, "", authz.ErrUnknownAccessKey
 		}
@@ -107,9 +108,10 @@ func (s *Cache) LookupIdentity(spiffeID string) (authz.Caller, error) {
 func (s *cachedSecrets) grantOf(spiffeID string) authz.Grant {
 	var best workloadGrant
 	var bestName string
-	for name, w := range s.workloadGrants {
+	for name, w := range s.workloadGrantsByName {
 		if w.matches(spiffeID) &&
-			(len(w.idOrPrefix) > len(best.idOrPrefix) || w.idOrPrefix == best.idOrPrefix && name < bestName) {
+			(len(w.spiffeIDOrPrefix) > len(best.spiffeIDOrPrefix) ||
+				w.spiffeIDOrPrefix == best.spiffeIDOrPrefix && name < bestName) {
 			best, bestName = w, name
 		}
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// RunningGateways implements presence.Registry. It asks the cluster, not the cache.
+// RunningGateways implements presence.GatewayRegistry. It asks the cluster, not the cache.
 func (s *Cache) RunningGateways(ctx context.Context) (map[string]string, error) {
 	hosts := map[string]string{}
 	for path, err := range s.client.Names(ctx, types.ListRequest{Prefix: s.secretPrefix + gatewaysFolder}) {
@@ -28,12 +28,12 @@ func (s *Cache) RunningGateways(ctx context.Context) (map[string]string, error) 
 	return hosts, nil
 }
 
-// RegisterGateway implements presence.Registry.
+// RegisterGateway implements presence.GatewayRegistry.
 func (s *Cache) RegisterGateway(ctx context.Context, name, host string) error {
 	return s.putSecret(ctx, gatewaysFolder+name, map[string]string{"host": host}, nil)
 }
 
-// UnregisterGateway implements presence.Registry.
+// UnregisterGateway implements presence.GatewayRegistry.
 func (s *Cache) UnregisterGateway(ctx context.Context, name string) error {
 	path := s.secretPrefix + gatewaysFolder + name
 	if _, err := s.client.Purge(ctx, path); err != nil && secret.CodeOf(err) != secret.CodeNotFound {
@@ -42,5 +42,5 @@ func (s *Cache) UnregisterGateway(ctx context.Context, name string) error {
 	return nil
 }
 
-// GatewaysChanged implements presence.Registry.
+// GatewaysChanged implements presence.GatewayRegistry.
 func (s *Cache) GatewaysChanged() <-chan struct{} { return s.gatewaysChanged }

@@ -15,10 +15,10 @@ var errSecretDeleted = errors.New("was deleted")
 
 // Names below the prefix.
 const (
-	backupManifestSecret   = "catalog"
-	replacedManifestSecret = "catalog-replaced"
-	gatewaysFolder         = "gateways/"
-	catalogKeyPath         = "catalog-key" // no secret: only the path for which the cluster wraps that key
+	backupManifestSecretName   = "catalog"
+	replacedManifestSecretName = "catalog-replaced"
+	gatewaysFolder             = "gateways/"
+	catalogKeyWrappingPath     = "catalog-key" // no secret: only the path for which the cluster wraps that key
 )
 
 func (s *Cache) deletedSecretError(name string) error {
@@ -106,28 +106,28 @@ func (s *Cache) DatabaseURL(ctx context.Context) (string, error) {
 
 // WrapKey implements catalog.KeyWrapper.
 func (s *Cache) WrapKey(ctx context.Context, key []byte) ([]byte, error) {
-	return s.client.WrapKey(ctx, s.secretPrefix+catalogKeyPath, key)
+	return s.client.WrapKey(ctx, s.secretPrefix+catalogKeyWrappingPath, key)
 }
 
 // UnwrapKey implements catalog.KeyWrapper.
 func (s *Cache) UnwrapKey(ctx context.Context, wrapped []byte) ([]byte, error) {
-	return s.client.UnwrapKey(ctx, s.secretPrefix+catalogKeyPath, wrapped)
+	return s.client.UnwrapKey(ctx, s.secretPrefix+catalogKeyWrappingPath, wrapped)
 }
 
 // BackupManifest implements catalogbackup.ManifestStore.
 func (s *Cache) BackupManifest(ctx context.Context) (text string, version secret.Version, err error) {
-	fields, version, err := s.getIrreplaceableSecret(ctx, backupManifestSecret)
+	fields, version, err := s.getIrreplaceableSecret(ctx, backupManifestSecretName)
 	return fields["manifest"], version, err
 }
 
 // SetBackupManifest implements catalogbackup.ManifestStore.
 func (s *Cache) SetBackupManifest(ctx context.Context, text string, version secret.Version) error {
-	return s.putSecret(ctx, backupManifestSecret, map[string]string{"manifest": text}, &version)
+	return s.putSecret(ctx, backupManifestSecretName, map[string]string{"manifest": text}, &version)
 }
 
 // KeepReplacedManifest implements catalogbackup.ManifestStore.
 func (s *Cache) KeepReplacedManifest(ctx context.Context, text string) error {
-	return s.putSecret(ctx, replacedManifestSecret, map[string]string{"manifest": text}, nil)
+	return s.putSecret(ctx, replacedManifestSecretName, map[string]string{"manifest": text}, nil)
 }
 
 // BackupManifestChanged implements catalogbackup.ManifestStore.

@@ -23,11 +23,15 @@ type BackendLocation struct {
 	Country  string // ISO 3166 code of two letters
 }
 
-// company is the provider in one spelling.
-func (s BackendLocation) company() string { return strings.ToLower(strings.TrimSpace(s.Provider)) }
+// normalizedProvider is the provider in one spelling.
+func (s BackendLocation) normalizedProvider() string {
+	return strings.ToLower(strings.TrimSpace(s.Provider))
+}
 
-// site is a place that fails as a whole.
-func (s BackendLocation) site() [2]string { return [2]string{s.company(), s.Region} }
+// providerAndRegion is a place that fails as a whole.
+func (s BackendLocation) providerAndRegion() [2]string {
+	return [2]string{s.normalizedProvider(), s.Region}
+}
 
 // countDistinct returns the number of different values that a property has among stores.
 func countDistinct[T comparable](stores []BackendLocation, property func(BackendLocation) T) (n int) {
@@ -42,35 +46,35 @@ func countDistinct[T comparable](stores []BackendLocation, property func(Backend
 
 // CountProviders returns the number of different providers of stores.
 func CountProviders(stores []BackendLocation) int {
-	return countDistinct(stores, BackendLocation.company)
+	return countDistinct(stores, BackendLocation.normalizedProvider)
 }
 
 // HasSameProvider reports whether one company runs both stores.
 func (s BackendLocation) HasSameProvider(other BackendLocation) bool {
-	return s.company() == other.company()
+	return s.normalizedProvider() == other.normalizedProvider()
 }
 
 // StorageClass says how many copies an object has, and how they are spread.
 type StorageClass struct {
-	Name          string // name in S3's header x-amz-storage-class
-	Copies        int    // number of stores that hold the object
-	WriteQuorum   int    // copies that a write waits for, if fewer than Copies; a repair adds the others
-	MinProviders  int    // least number of different providers; but see Rule.RelaxedFor
-	MinRegions    int    // least number of different regions
-	MinSites      int    // least number of different pairs of provider and region
-	SingleCountry bool   // all copies lie in one country
+	Name                   string // name in S3's header x-amz-storage-class
+	Copies                 int    // number of stores that hold the object
+	WriteQuorum            int    // copies that a write waits for, if fewer than Copies; a repair adds the others
+	MinProviders           int    // least number of different providers; but see Rule.WithProvidersRelaxedFor
+	MinRegions             int    // least number of different regions
+	MinProviderRegionPairs int    // least number of different pairs of provider and region
+	SingleCountry          bool   // all copies lie in one country
 }
 
 // StorageClasses are the classes that exist. The names are AWS's, because its clients refuse others.
 var StorageClasses = []StorageClass{
 	{Name: "STANDARD", Copies: 3, MinProviders: 2, MinRegions: 2},
-	{Name: "ONEZONE_IA", Copies: 2, MinProviders: 2, MinSites: 2, SingleCountry: true},
+	{Name: "ONEZONE_IA", Copies: 2, MinProviders: 2, MinProviderRegionPairs: 2, SingleCountry: true},
 	{Name: "STANDARD_IA", Copies: 5, WriteQuorum: 3, MinProviders: 2, MinRegions: 2},
 }
 
-// AuditClass is the class of archived audit logs, which no client can choose. It has fewer copies if there are fewer
-// stores: see Rule.RelaxedFor.
-var AuditClass = StorageClass{Name: "AUDIT", Copies: 3, WriteQuorum: 2, MinProviders: 2}
+// AuditLogClass is the class of archived audit logs, which no client can choose. It has fewer copies if there are fewer
+// stores: see Rule.WithProvidersRelaxedFor.
+var AuditLogClass = StorageClass{Name: "AUDIT", Copies: 3, WriteQuorum: 2, MinProviders: 2}
 
 // ErrUnknownClass means that no class has this name.
 var ErrUnknownClass = errors.New("there is no such storage class")
@@ -131,8 +135,8 @@ func IntersectRegionLocks(locks ...RegionLock) (common RegionLock, err error) {
 
 // Rule is what the copies of one object must meet.
 type Rule struct {
-	Class StorageClass
-	Lock  RegionLock
+	Class      StorageClass
+	RegionLock RegionLock
 }
 
 // WriteQuorumRule returns the rule that a write must meet before it is acknowledged.
@@ -145,15 +149,15 @@ func (r Rule) WriteQuorumRule() Rule {
 
 // String describes the rule for an operator.
 func (r Rule) String() string {
-	if r.Lock == "" {
+	if r.RegionLock == "" {
 		return r.Class.Name
 	}
-	return r.Class.Name + " in " + string(r.Lock)
+	return r.Class.Name + " in " + string(r.RegionLock)
 }
 
 // AllowsLocation reports whether the store may hold a copy. This is the only definition of residency.
 func (r Rule) AllowsLocation(s BackendLocation) bool {
-	return r.Lock == "" || s.Country != "" && slices.Contains(strings.Split(string(r.Lock), ","), s.Country)
+	return r.RegionLock == "" || s.Country != "" && slices.Contains(strings.Split(string(r.RegionLock), ","), s.Country)
 }
 
 // IsSatisfiedBy reports whether copies in exactly these stores meet the rule. More copies than the class
@@ -166,7 +170,7 @@ func (r Rule) IsSatisfiedBy(stores []BackendLocation) bool {
 	return countDistinct(stores, func(s BackendLocation) string { return s.Name }) >= max(c.Copies, 1) &&
 		CountProviders(stores) >= c.MinProviders &&
 		countDistinct(stores, func(s BackendLocation) string { return s.Region }) >= c.MinRegions &&
-		countDistinct(stores, BackendLocation.site) >= c.MinSites &&
+		countDistinct(stores, BackendLocation.providerAndRegion) >= c.MinProviderRegionPairs &&
 		(!c.SingleCountry || countDistinct(stores, func(s BackendLocation) string { return s.Country }) == 1 &&
 			stores[0].Country != "")
 }
@@ -177,10 +181,10 @@ func (r Rule) IsPossibleAmong(stores []BackendLocation) bool {
 	return ok
 }
 
-// RelaxedFor returns the rule that applies with these stores. If they cannot meet it at several providers, then one
-// provider may hold all copies. stores are all that take copies, whether or not they answer now.
-func (r Rule) RelaxedFor(stores []BackendLocation) Rule {
-	if r.Class == AuditClass {
+// WithProvidersRelaxedFor returns the rule that applies with these stores. If they cannot meet it at several providers,
+// then one provider may hold all copies. stores are all that take copies, whether or not they answer now.
+func (r Rule) WithProvidersRelaxedFor(stores []BackendLocation) Rule {
+	if r.Class == AuditLogClass {
 		allowed := slices.DeleteFunc(slices.Clone(stores), func(s BackendLocation) bool { return !r.AllowsLocation(s) })
 		r.Class.Copies = max(1, min(r.Class.Copies, len(allowed)))
 		r.Class.WriteQuorum = min(r.Class.WriteQuorum, r.Class.Copies)
@@ -191,10 +195,10 @@ func (r Rule) RelaxedFor(stores []BackendLocation) Rule {
 	return r
 }
 
-// Required returns what the stores must always be able to offer for the rule. For AuditClass that is one copy.
-func (r Rule) Required() Rule {
-	if r.Class == AuditClass {
-		r.Class = StorageClass{Name: AuditClass.Name, Copies: 1}
+// MinimumRule returns what the stores must always be able to offer for the rule. For AuditLogClass that is one copy.
+func (r Rule) MinimumRule() Rule {
+	if r.Class == AuditLogClass {
+		r.Class = StorageClass{Name: AuditLogClass.Name, Copies: 1}
 	}
 	return r
 }
@@ -218,8 +222,8 @@ func SortByPreference(stores []BackendLocation, seed uint64, trouble func(Backen
 	slices.SortFunc(stores, compare)
 	seen := map[string]int{}
 	for _, s := range stores {
-		ranks[s.Name].withinProvider = seen[s.company()]
-		seen[s.company()]++
+		ranks[s.Name].withinProvider = seen[s.normalizedProvider()]
+		seen[s.normalizedProvider()]++
 	}
 	slices.SortFunc(stores, compare)
 }

@@ -25,7 +25,7 @@ var rules = rapid.Custom(func(t *rapid.T) placement.Rule {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return placement.Rule{Class: rapid.SampledFrom(placement.StorageClasses).Draw(t, "class"), Lock: lock}
+	return placement.Rule{Class: rapid.SampledFrom(placement.StorageClasses).Draw(t, "class"), RegionLock: lock}
 })
 
 func candidates(t *rapid.T) []placement.BackendLocation {
@@ -67,16 +67,16 @@ func TestNoStoreOutsideTheLockIsChosenOrAccepted(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rule, all := rules.Draw(t, "rule"), candidates(t)
 		outside := func(s placement.BackendLocation) bool {
-			return rule.Lock != "" && (s.Country == "" || !strings.Contains(string(rule.Lock), s.Country))
+			return rule.RegionLock != "" && (s.Country == "" || !strings.Contains(string(rule.RegionLock), s.Country))
 		}
 		chosen, _ := rule.ChooseBackends(all)
 		for _, i := range chosen {
 			if outside(all[i]) {
-				t.Fatalf("%v was chosen for %q", all[i], rule.Lock)
+				t.Fatalf("%v was chosen for %q", all[i], rule.RegionLock)
 			}
 		}
 		if slices.ContainsFunc(all, outside) && rule.IsSatisfiedBy(all) {
-			t.Fatalf("%v were accepted for %q", all, rule.Lock)
+			t.Fatalf("%v were accepted for %q", all, rule.RegionLock)
 		}
 	})
 }
@@ -121,7 +121,7 @@ func TestOneProviderHoldsAllCopiesOnlyIfNoOtherCan(t *testing.T) {
 		if !slices.Equal(all, shuffled) {
 			t.Fatalf("one seed prefers %v and %v", all, shuffled)
 		}
-		indexes, _ := rule.RelaxedFor(all).ChooseBackends(all)
+		indexes, _ := rule.WithProvidersRelaxedFor(all).ChooseBackends(all)
 		var chosen []placement.BackendLocation
 		for _, i := range indexes {
 			chosen = append(chosen, all[i])
@@ -149,10 +149,10 @@ func TestCommonAllowsWhatAllLocksAllow(t *testing.T) {
 		var locks []placement.RegionLock
 		want := true
 		for _, rule := range all {
-			locks, want = append(locks, rule.Lock), want && rule.AllowsLocation(store)
+			locks, want = append(locks, rule.RegionLock), want && rule.AllowsLocation(store)
 		}
 		common, err := placement.IntersectRegionLocks(locks...)
-		if got := err == nil && (placement.Rule{Lock: common}).AllowsLocation(store); got != want {
+		if got := err == nil && (placement.Rule{RegionLock: common}).AllowsLocation(store); got != want {
 			t.Fatalf("%q together allow %s: %v, %v", locks, store.Country, got, err)
 		}
 	})

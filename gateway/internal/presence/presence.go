@@ -24,11 +24,11 @@ const (
 	catalogTimeout = 2 * time.Second
 	// notInCatalogEntryPrefix begins the name of an entry that could not be put into the catalog.
 	notInCatalogEntryPrefix = "unproven-"
-	leaseDuration           = 24 * time.Hour
+	catalogLeaseDuration    = 24 * time.Hour
 )
 
-// Registry keeps the entries of running gateways.
-type Registry interface {
+// GatewayRegistry keeps the entries of running gateways.
+type GatewayRegistry interface {
 	// RunningGateways returns the host of each entry, by the entry's name.
 	RunningGateways(context.Context) (map[string]string, error)
 	RegisterGateway(ctx context.Context, name, host string) error
@@ -38,24 +38,24 @@ type Registry interface {
 	GatewaysChanged() <-chan struct{}
 }
 
-// Tracker keeps the entry of this gateway, and looks for others. It is not safe for concurrent use.
-type Tracker struct {
-	Registry Registry
+// GatewayTracker keeps the entry of this gateway, and looks for others. It is not safe for concurrent use.
+type GatewayTracker struct {
+	Registry GatewayRegistry
 	Catalog  *catalog.Catalog
 	Log      *slog.Logger
 
 	registryEntryName string // empty before Register
 }
 
-// Gateway is another gateway that runs.
-type Gateway struct {
+// RunningGateway is another gateway that runs.
+type RunningGateway struct {
 	Host             string
 	UsesOtherCatalog bool // false if it uses the same database, or could not reach its own
 }
 
 // FindRunningGateway returns a gateway that is running, or nil. It waits for timeout only if one has ended without a
 // word. It must be called before Register.
-func (t *Tracker) FindRunningGateway(ctx context.Context, timeout time.Duration) (*Gateway, error) {
+func (t *GatewayTracker) FindRunningGateway(ctx context.Context, timeout time.Duration) (*RunningGateway, error) {
 	before, err := t.Registry.RunningGateways(ctx)
 	if err != nil || len(before) == 0 {
 		return nil, err
@@ -73,14 +73,14 @@ func (t *Tracker) FindRunningGateway(ctx context.Context, timeout time.Duration)
 		}
 		for name, host := range entries {
 			isUnknown, err := t.Catalog.AcquireLease(ctx, name, "", 0)
-			return &Gateway{host, isUnknown && !strings.HasPrefix(name, notInCatalogEntryPrefix)}, err
+			return &RunningGateway{host, isUnknown && !strings.HasPrefix(name, notInCatalogEntryPrefix)}, err
 		}
 	}
 	return nil, ctx.Err()
 }
 
 // Register makes the entry of this gateway, unless it exists.
-func (t *Tracker) Register(ctx context.Context) error {
+func (t *GatewayTracker) Register(ctx context.Context) error {
 	entries, err := t.Registry.RunningGateways(ctx)
 	if _, exists := entries[t.registryEntryName]; err != nil || exists {
 		return err
@@ -88,15 +88,15 @@ func (t *Tracker) Register(ctx context.Context) error {
 	t.registryEntryName = rand.Text()
 	limited, cancel := context.WithTimeout(ctx, catalogTimeout)
 	defer cancel()
-	if ok, _ := t.Catalog.AcquireLease(limited, t.registryEntryName, t.registryEntryName, leaseDuration); !ok {
+	if ok, _ := t.Catalog.AcquireLease(limited, t.registryEntryName, t.registryEntryName, catalogLeaseDuration); !ok {
 		t.registryEntryName = notInCatalogEntryPrefix + t.registryEntryName
 	}
 	host, _ := os.Hostname() // only for messages
 	return t.Registry.RegisterGateway(ctx, t.registryEntryName, host)
 }
 
-// Run makes a new entry whenever another gateway has removed it, until ctx ends.
-func (t *Tracker) Run(ctx context.Context) {
+// KeepRegistered makes a new entry whenever another gateway has removed it, until ctx ends.
+func (t *GatewayTracker) KeepRegistered(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
@@ -109,7 +109,7 @@ func (t *Tracker) Run(ctx context.Context) {
 }
 
 // Unregister removes the entry of this gateway, so that the next one need not wait.
-func (t *Tracker) Unregister(ctx context.Context) {
+func (t *GatewayTracker) Unregister(ctx context.Context) {
 	if err := t.Registry.UnregisterGateway(ctx, t.registryEntryName); err != nil {
 		t.Log.Warn("failed to unregister this gateway in the Nexus cluster; the next start takes longer", "error", err)
 	}

@@ -43,18 +43,18 @@ func (r *fakeRegistry) GatewaysChanged() <-chan struct{} { return r.changed }
 
 func TestOnlyARunningGatewayIsFound(t *testing.T) {
 	registry := &fakeRegistry{hosts: map[string]string{}, changed: make(chan struct{}, 10)}
-	running := &presence.Tracker{Registry: registry, Catalog: testkit.NewCatalog(t)}
+	running := &presence.GatewayTracker{Registry: registry, Catalog: testkit.NewCatalog(t)}
 	testkit.NoError(t, running.Register(t.Context()))
 	ctx, crash := context.WithCancel(t.Context())
 	var loop sync.WaitGroup
-	loop.Go(func() { running.Run(ctx) })
+	loop.Go(func() { running.KeepRegistered(ctx) })
 
-	sibling := &presence.Tracker{Registry: registry, Catalog: running.Catalog}
+	sibling := &presence.GatewayTracker{Registry: registry, Catalog: running.Catalog}
 	if found, err := sibling.FindRunningGateway(t.Context(), time.Minute); err != nil || found == nil ||
 		found.UsesOtherCatalog {
 		t.Errorf("with the same database: %+v, %v", found, err)
 	}
-	clone := &presence.Tracker{Registry: registry, Catalog: testkit.NewCatalog(t)}
+	clone := &presence.GatewayTracker{Registry: registry, Catalog: testkit.NewCatalog(t)}
 	if found, err := clone.FindRunningGateway(t.Context(), time.Minute); err != nil || found == nil ||
 		!found.UsesOtherCatalog {
 		t.Errorf("with another database: %+v, %v", found, err)

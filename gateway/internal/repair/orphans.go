@@ -18,9 +18,9 @@ const maxTrackedOrphans = 200_000
 // orphanTracker remembers when copies were first found that the catalog does not name. They stay for a day from then.
 // So a database that drops a row does not at once destroy what a restore could still bring back.
 type orphanTracker struct {
-	mu        sync.Mutex // guards the next fields
-	firstSeen map[storedCopy]time.Time
-	pruned    time.Time
+	mu              sync.Mutex // guards the next fields
+	firstSeenByCopy map[storedCopy]time.Time
+	lastPrunedAt    time.Time
 }
 
 type storedCopy struct {
@@ -34,19 +34,19 @@ func (t *orphanTracker) trackAndReturnOlder(
 ) (old []blob.CopyObjectName) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.firstSeen == nil {
-		t.firstSeen = map[storedCopy]time.Time{}
+	if t.firstSeenByCopy == nil {
+		t.firstSeenByCopy = map[storedCopy]time.Time{}
 	}
-	if now.Sub(t.pruned) > time.Hour { // these are deleted by now, or were uploads in flight
-		maps.DeleteFunc(t.firstSeen, func(_ storedCopy, seen time.Time) bool { return now.Sub(seen) > 3*day })
-		t.pruned = now
+	if now.Sub(t.lastPrunedAt) > time.Hour { // these are deleted by now, or were uploads in flight
+		maps.DeleteFunc(t.firstSeenByCopy, func(_ storedCopy, seen time.Time) bool { return now.Sub(seen) > 3*day })
+		t.lastPrunedAt = now
 	}
 	for name := range orphans {
-		switch seen, ok := t.firstSeen[storedCopy{store, name}]; {
+		switch seen, ok := t.firstSeenByCopy[storedCopy{store, name}]; {
 		case ok && seen.Before(before):
 			old = append(old, name)
-		case !ok && len(t.firstSeen) < maxTrackedOrphans:
-			t.firstSeen[storedCopy{store, name}] = now
+		case !ok && len(t.firstSeenByCopy) < maxTrackedOrphans:
+			t.firstSeenByCopy[storedCopy{store, name}] = now
 		}
 	}
 	return old
@@ -57,13 +57,13 @@ func (w *Worker) deleteOrphans(
 	ctx context.Context, store blob.Backend, unneeded []blob.CopyObjectName, before time.Time,
 ) error {
 	unneeded = slices.DeleteFunc(unneeded, func(name blob.CopyObjectName) bool {
-		return name.Tag.Origin != w.Catalog.CopyTagOrigin() || !name.Tag.Time().Before(before)
+		return name.Tag.OriginCatalog != w.Catalog.CopyTagOrigin() || !name.Tag.Time().Before(before)
 	})
 	// A store that is drained keeps its copies, because an earlier manifest of the backup names them.
 	if len(unneeded) == 0 || !store.AcceptsCopies {
 		return nil
 	}
-	if err := w.Backup.Save(ctx); err != nil {
+	if err := w.CatalogBackup.Save(ctx); err != nil {
 		w.Log.Warn("unneeded copies stay until the catalog's backup has caught up", "store", store.Name, "error", err)
 		return ctx.Err()
 	}
@@ -80,7 +80,7 @@ func (w *Worker) deleteOrphans(
 func (w *Worker) DeleteObsoleteBackups(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, day/2) // a store could list names without end
 	defer cancel()
-	before := w.Backup.ObsoleteBefore()
+	before := w.CatalogBackup.PartRetentionCutoff()
 	var stores errgroup.Group
 	for _, store := range w.Blobs.Backends() {
 		stores.Go(func() error {

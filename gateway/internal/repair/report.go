@@ -15,14 +15,14 @@ import (
 
 // An operator's verification has these stages. A cursor is a stage and a position, so any gateway can continue it.
 const (
-	verifyStageCompare = "compare"
-	verifyStageHash    = "hash"
-	verifyStageBackup  = "backup"
-	verifyStageObjects = "objects"
+	verifyStageCompareListings = "compare"
+	verifyStageHashCopies      = "hash"
+	verifyStageCatalogBackup   = "backup"
+	verifyStageFindLostObjects = "objects"
 )
 
 // Verify does one step of an operator's verification.
-func (w *Worker) Verify(ctx context.Context, r objects.VerifyRequest) (step objects.VerifyStep, err error) {
+func (w *Worker) Verify(ctx context.Context, r objects.VerifyRequest) (step objects.VerifyStepResult, err error) {
 	stage, encoded, _ := strings.Cut(r.Cursor, ":")
 	position, err := base64.RawURLEncoding.DecodeString(encoded)
 	if err != nil {
@@ -35,29 +35,30 @@ func (w *Worker) Verify(ctx context.Context, r objects.VerifyRequest) (step obje
 		return stage + ":" + base64.RawURLEncoding.EncodeToString(position)
 	}
 	switch stage {
-	case "", verifyStageCompare:
-		stage, step.Cursor = verifyStageCompare,
-			map[bool]string{true: verifyStageHash, false: verifyStageBackup}[r.Deep]
-		found, err = w.CompareNextBlobs(ctx, after, time.Now())
-		step.ComparedBlobs = int64(found.Blobs)
-	case verifyStageHash:
+	case "", verifyStageCompareListings:
+		stage, step.Cursor = verifyStageCompareListings,
+			map[bool]string{true: verifyStageHashCopies, false: verifyStageCatalogBackup}[r.HashCopies]
+		found, err = w.CompareNextBlobsWithListings(ctx, after, time.Now())
+		step.ComparedBlobs = int64(found.CheckedBlobCount)
+	case verifyStageHashCopies:
 		found, err = w.HashNextBlobs(ctx, after)
-		step.Cursor, step.HashedBlobs = verifyStageBackup, int64(found.Blobs)
-	case verifyStageBackup:
-		found.Damaged, err = w.Backup.CheckCopies(ctx, r.Deep)
-		step.Cursor = verifyStageObjects
-	case verifyStageObjects:
+		step.Cursor, step.HashedBlobs = verifyStageCatalogBackup, int64(found.CheckedBlobCount)
+	case verifyStageCatalogBackup:
+		found.DamagedCopiesByBackend, err = w.CatalogBackup.CheckCopies(ctx, r.HashCopies)
+		step.Cursor = verifyStageFindLostObjects
+	case verifyStageFindLostObjects:
 		if step.Lost, position, err = w.findLostObjects(ctx, position); position != nil {
 			step.Cursor = next(stage, position)
 		}
 	default:
 		return step, secret.Invalid("cursor", "must be empty, or that of the previous response")
 	}
-	if found.Next != (catalog.BlobID{}) {
-		step.Cursor = next(stage, found.Next[:])
+	if found.ResumeAfterBlobID != (catalog.BlobID{}) {
+		step.Cursor = next(stage, found.ResumeAfterBlobID[:])
 	}
-	step.Damaged, step.Unknown, step.Unreachable = found.Damaged, found.Unknown,
-		slices.Sorted(maps.Keys(found.Unreachable))
+	step.DamagedCopiesByBackend, step.Unknown, step.UnreachableBackends = found.DamagedCopiesByBackend,
+		found.OrphanCopiesByBackend,
+		slices.Sorted(maps.Keys(found.UnreachableBackends))
 	return step, err
 }
 

@@ -18,19 +18,19 @@ import (
 
 const (
 	// Numbers of blobs in one step of a pass.
-	listStepSize = 500
-	hashStepSize = 16
+	blobsPerCompareStep = 500
+	blobsPerHashStep    = 16
 	// maxListPagesPerStep bounds the work for a store that lists names without end.
 	maxListPagesPerStep = 1000
 )
 
 // VerifyStepFindings are the results of one step of a pass over all blobs.
 type VerifyStepFindings struct {
-	Blobs int // blobs that were checked
+	CheckedBlobCount int // blobs that were checked
 	// Numbers of copies by store: those that are missing or altered, and those that the catalog does not know.
-	Damaged, Unknown map[string]int64
-	Unreachable      map[string]bool // stores that could not be checked
-	Next             catalog.BlobID  // where the next step begins; zero after the last one
+	DamagedCopiesByBackend, OrphanCopiesByBackend map[string]int64
+	UnreachableBackends                           map[string]bool // stores that could not be checked
+	ResumeAfterBlobID                             catalog.BlobID  // where the next step begins; zero after the last one
 }
 
 // findingsCollector collects findings from several goroutines.
@@ -45,10 +45,13 @@ func (w *Worker) beginVerifyStep(
 ) (*findingsCollector, []catalog.Blob, error) {
 	blobs, err := w.Catalog.ListBlobs(ctx, after, size)
 	s := &findingsCollector{VerifyStepFindings: VerifyStepFindings{
-		Blobs: len(blobs), Damaged: map[string]int64{}, Unknown: map[string]int64{}, Unreachable: map[string]bool{},
+		CheckedBlobCount:       len(blobs),
+		DamagedCopiesByBackend: map[string]int64{},
+		OrphanCopiesByBackend:  map[string]int64{},
+		UnreachableBackends:    map[string]bool{},
 	}}
 	if len(blobs) == size {
-		s.Next = blobs[size-1].ID
+		s.ResumeAfterBlobID = blobs[size-1].ID
 	}
 	return s, blobs, err
 }
@@ -56,22 +59,23 @@ func (w *Worker) beginVerifyStep(
 // HashNextBlobs reads and hashes all copies of the blobs after an id, within the budget. It marks damaged blobs for
 // repair.
 func (w *Worker) HashNextBlobs(ctx context.Context, after catalog.BlobID) (VerifyStepFindings, error) {
-	s, blobs, err := w.beginVerifyStep(ctx, after, hashStepSize)
+	s, blobs, err := w.beginVerifyStep(ctx, after, blobsPerHashStep)
 	if err == nil {
 		err = w.checkBlobs(ctx, s, blobs, true)
 	}
 	return s.VerifyStepFindings, err
 }
 
-// CompareNextBlobs compares the blobs after an id with what the stores list, in both directions. It marks blobs that
-// lack a copy for repair. It deletes the copies of this catalog that it has found unneeded a day before now, too.
+// CompareNextBlobsWithListings compares the blobs after an id with what the stores list, in both directions. It marks
+// blobs that lack a copy for repair. It deletes the copies of this catalog that it has found unneeded a day before now,
+// too.
 //
 // Names of copies begin with their blob's id. So each step covers the same range of the catalog and of every store.
-func (w *Worker) CompareNextBlobs(
+func (w *Worker) CompareNextBlobsWithListings(
 	ctx context.Context, after catalog.BlobID, now time.Time,
 ) (VerifyStepFindings, error) {
 	// The catalog is read first: each copy that it names was stored before, and so is in the lists.
-	s, blobs, err := w.beginVerifyStep(ctx, after, listStepSize)
+	s, blobs, err := w.beginVerifyStep(ctx, after, blobsPerCompareStep)
 	if err != nil {
 		return s.VerifyStepFindings, err
 	}
@@ -79,16 +83,16 @@ func (w *Worker) CompareNextBlobs(
 	var stores errgroup.Group
 	for _, store := range w.Blobs.Backends() {
 		stores.Go(func() error {
-			listed, err := listCopySizesInRange(ctx, store, after, s.Next)
+			listed, err := listCopySizesInRange(ctx, store, after, s.ResumeAfterBlobID)
 			s.mu.Lock()
 			if err != nil {
-				s.Unreachable[store.Name] = true
+				s.UnreachableBackends[store.Name] = true
 			} else {
-				s.Unknown[store.Name] = removeKnownCopies(listed, store.Name, blobs, suspects)
+				s.OrphanCopiesByBackend[store.Name] = removeKnownCopies(listed, store.Name, blobs, suspects)
 			}
 			s.mu.Unlock()
 			maps.DeleteFunc(listed, func(name blob.CopyObjectName, _ int64) bool {
-				return name.Tag.Origin != w.Catalog.CopyTagOrigin()
+				return name.Tag.OriginCatalog != w.Catalog.CopyTagOrigin()
 			})
 			before := now.Add(-unusedBlobRetention)
 			return w.deleteOrphans(ctx, store, w.orphans.trackAndReturnOlder(store.Name, listed, before, now), before)
@@ -147,17 +151,17 @@ func removeKnownCopies(
 // checkBlobs asks the stores for the copies of blobs, and records which blobs are damaged or lost.
 func (w *Worker) checkBlobs(ctx context.Context, s *findingsCollector, blobs []catalog.Blob, readAll bool) error {
 	var checks errgroup.Group
-	checks.SetLimit(repairBatchSize)
+	checks.SetLimit(blobsPerRepairBatch)
 	for _, b := range blobs {
 		checks.Go(func() error {
 			if readAll {
-				if err := w.VerifyBudget.WaitN(ctx, budgetCost(b)); err != nil {
+				if err := w.VerifyByteLimiter.WaitN(ctx, rateLimitedBytes(b)); err != nil {
 					return err
 				}
 			}
 			check, err := w.Blobs.CheckCopies(ctx, blob.ObjectsFolder, b, readAll)
 			s.record(check)
-			if err != nil || len(check.Damaged) == 0 {
+			if err != nil || len(check.BackendsWithDamage) == 0 {
 				return err
 			}
 			state := catalog.BlobDamaged
@@ -173,10 +177,10 @@ func (w *Worker) checkBlobs(ctx context.Context, s *findingsCollector, blobs []c
 func (s *findingsCollector) record(check blob.CopyCheckResult) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, name := range check.Damaged {
-		s.Damaged[name]++
+	for _, name := range check.BackendsWithDamage {
+		s.DamagedCopiesByBackend[name]++
 	}
-	for _, name := range check.Unreachable {
-		s.Unreachable[name] = true
+	for _, name := range check.UnreachableBackends {
+		s.UnreachableBackends[name] = true
 	}
 }

@@ -19,8 +19,13 @@ import (
 func TestDamageIsFoundWithoutARead(t *testing.T) {
 	r, now := testkit.NewStorage(t, "de-1", "de-2"), time.Now()
 	w := &repair.Worker{
-		Catalog: r.Catalog, Blobs: r.Blobs, Backup: fakeBackup{}, Log: r.Log,
-		RepairBudget: repair.NewBudget(1 << 40), VerifyBudget: repair.NewBudget(1 << 40), VerifyPeriod: 100 * time.Hour,
+		Catalog:           r.Catalog,
+		Blobs:             r.Blobs,
+		CatalogBackup:     fakeBackup{},
+		Log:               r.Log,
+		RepairByteLimiter: repair.NewByteLimiter(1 << 40),
+		VerifyByteLimiter: repair.NewByteLimiter(1 << 40),
+		HashPassPeriod:    100 * time.Hour,
 	}
 	for i := range 40 {
 		r.PutObjectInNewBucket(t, fmt.Sprint("bucket", i), "")
@@ -76,7 +81,7 @@ func TestDamageIsFoundWithoutARead(t *testing.T) {
 		check(t, errors.Join(os.Remove(path(blobs[3], 0)), os.Remove(path(blobs[3], 1))))
 		var lost []objects.LostObject
 		var unknown int64
-		for request, isFirst := (objects.VerifyRequest{Deep: true}), true; isFirst ||
+		for request, isFirst := (objects.VerifyRequest{HashCopies: true}), true; isFirst ||
 			request.Cursor != ""; isFirst = false {
 			step, err := w.Verify(t.Context(), request)
 			check(t, err)

@@ -3,7 +3,7 @@
 // Each gateway runs a worker, and all may work at once. The package assumes that their clocks differ
 // by hours at most. It guarantees:
 //
-//   - A missing copy is found within a day, and an altered one within VerifyPeriod, or there is an alarm.
+//   - A missing copy is found within a day, and an altered one within HashPassPeriod, or there is an alarm.
 //   - A repair only adds copies, and stays within its budget.
 //   - A copy is deleted only after the catalog and its backup have both ceased to name it.
 //   - Objects in a store that were not made for this catalog are left alone by sweeps.
@@ -28,8 +28,8 @@ import (
 
 const (
 	day = 24 * time.Hour
-	// repairBatchSize is the number of blobs that are repaired at once.
-	repairBatchSize = 8
+	// blobsPerRepairBatch is the number of blobs that are repaired at once.
+	blobsPerRepairBatch = 8
 	// minRateLimitedBytesPerBlob is what a small blob counts for in the budget. So the budget also limits requests.
 	minRateLimitedBytesPerBlob = 256 << 10
 	// unusedBlobRetention is how long unused blobs stay. Reads in flight still find them, and so does a catalog that
@@ -41,31 +41,31 @@ const (
 type Backup interface {
 	// Save returns nil once the backup has all earlier changes, and only for the current catalog.
 	Save(context.Context) error
-	// ObsoleteBefore returns the time before which parts of the backup are not needed.
-	ObsoleteBefore() time.Time
+	// PartRetentionCutoff returns the time before which parts of the backup are not needed.
+	PartRetentionCutoff() time.Time
 	// CheckCopies returns the number of damaged copies of the backup, by store.
 	CheckCopies(ctx context.Context, readAll bool) (map[string]int64, error)
 }
 
 // Worker does the background work of one gateway.
 type Worker struct {
-	Catalog *catalog.Catalog
-	Blobs   *blob.Store
-	Backup  Backup
-	// Budgets for the bytes of blobs that are repaired, and of those that are hashed: see NewBudget.
-	RepairBudget, VerifyBudget *rate.Limiter
-	VerifyPeriod               time.Duration // time within which every copy is hashed
-	Log                        *slog.Logger
+	Catalog       *catalog.Catalog
+	Blobs         *blob.Store
+	CatalogBackup Backup
+	// Budgets for the bytes of blobs that are repaired, and of those that are hashed: see NewByteLimiter.
+	RepairByteLimiter, VerifyByteLimiter *rate.Limiter
+	HashPassPeriod                       time.Duration // time within which every copy is hashed
+	Log                                  *slog.Logger
 
 	orphans orphanTracker
 }
 
-// NewBudget returns a budget for a Worker.
-func NewBudget(bytesPerSecond int64) *rate.Limiter {
+// NewByteLimiter returns a budget for a Worker.
+func NewByteLimiter(bytesPerSecond int64) *rate.Limiter {
 	return rate.NewLimiter(rate.Limit(bytesPerSecond), 2*blob.SegmentSize)
 }
 
-func budgetCost(b catalog.Blob) int { return max(b.Size, minRateLimitedBytesPerBlob) }
+func rateLimitedBytes(b catalog.Blob) int { return max(b.Size, minRateLimitedBytesPerBlob) }
 
 // Run works until ctx ends.
 func (w *Worker) Run(ctx context.Context) {
@@ -82,7 +82,9 @@ func (w *Worker) Run(ctx context.Context) {
 	}
 	holder := rand.Text()
 	repeat("repairing blobs", time.Second, func() error { return w.RepairAll(ctx) })
-	repeat("verifying blobs", passTickInterval, func() error { return w.AdvanceVerifyPasses(ctx, holder, time.Now()) })
+	repeat("verifying blobs", verifyPassAdvanceInterval, func() error {
+		return w.AdvanceVerifyPasses(ctx, holder, time.Now())
+	})
 	repeat("deleting unused blobs", time.Minute, func() error { return w.DeleteUnusedBlobs(ctx, time.Now()) })
 	repeat("wrapping the catalog's key", time.Hour, func() error { return w.Catalog.RewrapMasterKey(ctx, time.Now()) })
 	repeat("deleting obsolete parts of the catalog's backup", time.Hour, func() error {
@@ -96,7 +98,7 @@ func (w *Worker) Run(ctx context.Context) {
 // RepairAll repairs blobs until none is due, or until all repairs of a batch have failed.
 func (w *Worker) RepairAll(ctx context.Context) error {
 	for {
-		due, err := w.Catalog.LeaseBlobsForRepair(ctx, repairBatchSize)
+		due, err := w.Catalog.LeaseBlobsForRepair(ctx, blobsPerRepairBatch)
 		if err != nil || len(due) == 0 {
 			return err
 		}
@@ -119,7 +121,7 @@ func (w *Worker) RepairAll(ctx context.Context) error {
 }
 
 func (w *Worker) repairBlob(ctx context.Context, b catalog.Blob) error {
-	if err := w.RepairBudget.WaitN(ctx, budgetCost(b)); err != nil {
+	if err := w.RepairByteLimiter.WaitN(ctx, rateLimitedBytes(b)); err != nil {
 		return err
 	}
 	copies, check, err := w.Blobs.Repair(ctx, b)
@@ -127,10 +129,10 @@ func (w *Worker) repairBlob(ctx context.Context, b catalog.Blob) error {
 	switch {
 	case ctx.Err() != nil:
 	case copies != nil:
-		recordErr = w.Catalog.ReplaceCopies(ctx, b, copies, len(check.Unreachable) == 0)
+		recordErr = w.Catalog.ReplaceCopies(ctx, b, copies, len(check.UnreachableBackends) == 0)
 	case check.IsLost():
 		recordErr = w.Catalog.SetBlobState(ctx, b, catalog.BlobLost)
-	case len(check.Damaged) > 0 && (check.Intact > 0 || b.State != catalog.BlobLost):
+	case len(check.BackendsWithDamage) > 0 && (check.IntactCopies > 0 || b.State != catalog.BlobLost):
 		recordErr = w.Catalog.SetBlobState(ctx, b, catalog.BlobDamaged)
 	}
 	if err := errors.Join(err, ignoreBlobChanged(recordErr)); err != nil {
@@ -155,11 +157,11 @@ func (w *Worker) DeleteUnusedBlobs(ctx context.Context, now time.Time) error {
 		if err != nil || !hasMore {
 			return err
 		}
-		if err := w.Backup.Save(ctx); err != nil {
+		if err := w.CatalogBackup.Save(ctx); err != nil {
 			return err
 		}
 		var deletions errgroup.Group
-		deletions.SetLimit(repairBatchSize)
+		deletions.SetLimit(blobsPerRepairBatch)
 		for _, b := range unused {
 			deletions.Go(func() error {
 				if ctx.Err() == nil {

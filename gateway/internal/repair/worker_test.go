@@ -26,8 +26,8 @@ type fakeBackup struct {
 	obsolete time.Time
 }
 
-func (b fakeBackup) Save(context.Context) error { return b.err }
-func (b fakeBackup) ObsoleteBefore() time.Time  { return b.obsolete }
+func (b fakeBackup) Save(context.Context) error     { return b.err }
+func (b fakeBackup) PartRetentionCutoff() time.Time { return b.obsolete }
 
 func (fakeBackup) CheckCopies(context.Context, bool) (map[string]int64, error) { return nil, nil }
 
@@ -64,8 +64,8 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 		{fakeBackup{obsolete: later}, later.Add(25 * time.Hour), 0, 0},
 	} {
 		r.DeleteObjectAndBucket(t, r.PutObjectInNewBucket(t, "deleted", ""))
-		w.Backup = step.backup
-		err := errors.Join(testkit.ErrOf(w.CompareNextBlobs(t.Context(), catalog.BlobID{}, step.now)),
+		w.CatalogBackup = step.backup
+		err := errors.Join(testkit.ErrOf(w.CompareNextBlobsWithListings(t.Context(), catalog.BlobID{}, step.now)),
 			w.DeleteObsoleteBackups(t.Context()), w.DeleteUnusedBlobs(t.Context(), step.now))
 		extra, backups := len(store.Files(t, blob.ObjectsFolder))-len(needed), len(store.Files(t, blob.BackupsFolder))
 		if !errors.Is(err, step.backup.err) || extra != step.extra || backups != step.backups {
@@ -89,7 +89,7 @@ func TestRepairsKeepToTheirBudget(t *testing.T) {
 	check(t, os.RemoveAll(filepath.Join(r.Backends["de-1"].Data, "blobs", "objects")))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour) // too short for the budget to grow
 	defer cancel()
-	w := repair.Worker{Catalog: r.Catalog, Blobs: r.Blobs, RepairBudget: rate.NewLimiter(1, 512<<10), Log: r.Log}
+	w := repair.Worker{Catalog: r.Catalog, Blobs: r.Blobs, RepairByteLimiter: rate.NewLimiter(1, 512<<10), Log: r.Log}
 	err := w.RepairAll(ctx)
 	if n := len(r.Backends["de-1"].Files(t, blob.ObjectsFolder)); n != 2 {
 		t.Errorf("%d repairs with a budget for two, %v", n, err)

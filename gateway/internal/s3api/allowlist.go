@@ -23,8 +23,8 @@ import (
 type allowList map[string]allowListEntry
 
 type allowListEntry struct {
-	values       []string // nil if the operation checks the value
-	isRepeatable bool
+	allowedValues []string // nil if the operation checks the value
+	isRepeatable  bool
 }
 
 func newAllowList(text string) allowList {
@@ -33,7 +33,7 @@ func newAllowList(text string) allowList {
 		var part allowListEntry
 		name, values, hasValues := strings.Cut(entry, "=")
 		if hasValues {
-			part.values = strings.Split(values, "|")
+			part.allowedValues = strings.Split(values, "|")
 		}
 		name, part.isRepeatable = strings.CutSuffix(name, "+")
 		list[name] = part
@@ -59,9 +59,9 @@ func (l allowList) check(kind, name, value string, seen map[string]bool) error {
 	switch {
 	case !ok:
 		return notImplemented(kind, name, "is not supported in this operation")
-	case part.values != nil &&
-		!slices.ContainsFunc(part.values, func(v string) bool { return strings.EqualFold(v, value) }):
-		return notImplemented(kind, name, fmt.Sprintf("is supported only with the values %q", part.values))
+	case part.allowedValues != nil &&
+		!slices.ContainsFunc(part.allowedValues, func(v string) bool { return strings.EqualFold(v, value) }):
+		return notImplemented(kind, name, fmt.Sprintf("is supported only with the values %q", part.allowedValues))
 	case seen[name] && !part.isRepeatable:
 		return badRequest("InvalidArgument", describeRequestItem(kind, name)+" is repeated.")
 	}
@@ -110,7 +110,7 @@ func identifyOperation(r *fasthttp.RequestCtx, t requestTarget) error {
 		var refusal error
 		name, lower := string(key), strings.ToLower(string(key))
 		switch {
-		case strings.HasPrefix(lower, "x-") && !isSettingHeader(lower): // S3 leaves these names to its users
+		case strings.HasPrefix(lower, "x-") && !isOperationHeader(lower): // S3 leaves these names to its users
 		case name == "versionId" && len(value) == 0 && r.IsDelete(): // the library would delete the latest version
 			refusal = s3err.GetInvalidArgumentErr(s3err.InvalidArgVersionId, "")
 		default:
@@ -123,16 +123,16 @@ func identifyOperation(r *fasthttp.RequestCtx, t requestTarget) error {
 	return nil
 }
 
-// settingHeaderPrefixes begin the headers that ask something of an operation. Other headers belong to HTTP or to
+// operationHeaderPrefixes begin the headers that ask something of an operation. Other headers belong to HTTP or to
 // proxies, or are stored with an object.
-var settingHeaderPrefixes = []string{
+var operationHeaderPrefixes = []string{
 	"x-amz-", "if-", "range", "content-range",
 	"x-redundancy-", "x-region-lock", "x-encrypted-", "x-encryption-", "x-key-",
 }
 
-// isSettingHeader reports whether a header, named in lower case, must be honored or refused.
-func isSettingHeader(name string) bool {
-	return slices.ContainsFunc(settingHeaderPrefixes, func(prefix string) bool {
+// isOperationHeader reports whether a header, named in lower case, must be honored or refused.
+func isOperationHeader(name string) bool {
+	return slices.ContainsFunc(operationHeaderPrefixes, func(prefix string) bool {
 		return strings.HasPrefix(name, prefix)
 	})
 }
@@ -144,7 +144,7 @@ func checkRequestAllowList(r *fasthttp.RequestCtx) error {
 	}
 	op, seen := operationOf(r), map[string]bool{}
 	for key, value := range r.Request.Header.All() {
-		if name := strings.ToLower(string(key)); len(value) > 0 && isSettingHeader(name) {
+		if name := strings.ToLower(string(key)); len(value) > 0 && isOperationHeader(name) {
 			if err := checkAllowedValue(op.allowedHeaders, "header", name, string(value), seen); err != nil {
 				return err
 			}
@@ -152,12 +152,12 @@ func checkRequestAllowList(r *fasthttp.RequestCtx) error {
 	}
 	for name, value := range postFormFieldsOf(r) {
 		if value != "" {
-			if err := checkAllowedValue(formFields, "form field", name, value, map[string]bool{}); err != nil {
+			if err := checkAllowedValue(allowedFormFields, "form field", name, value, map[string]bool{}); err != nil {
 				return err
 			}
 		}
 	}
-	if err := checkBody(r, op); err != nil {
+	if err := checkBodyAllowed(r, op); err != nil {
 		return err
 	}
 	r.SetUserValue(allowListCheckedContextKey{}, true)
@@ -196,11 +196,11 @@ func isDate(text string) bool {
 	return notHTTP == nil || notISO == nil
 }
 
-func checkBody(r *fasthttp.RequestCtx, op *operation) error {
+func checkBodyAllowed(r *fasthttp.RequestCtx, op *operation) error {
 	switch {
-	case op.hasOpaqueBody || r.Request.Header.ContentLength() <= 0:
+	case op.hasNonXMLBody || r.Request.Header.ContentLength() <= 0:
 		return nil
-	case op.elements == "":
+	case op.allowedElementsSpec == "":
 		return notImplemented("request", "body", "is not supported in this operation")
 	}
 	if want := r.Request.Header.Peek("Content-Md5"); len(want) > 0 { // the library checks it only in some operations
@@ -208,11 +208,11 @@ func checkBody(r *fasthttp.RequestCtx, op *operation) error {
 			return badRequest("BadDigest", "The header Content-MD5 does not match the body.")
 		}
 	}
-	return checkElements(r.Request.Body(), op.allowedElements)
+	return checkXMLElementsAllowed(r.Request.Body(), op.allowedElements)
 }
 
-// checkElements refuses a document with an element that is not in the list.
-func checkElements(document []byte, list allowList) error {
+// checkXMLElementsAllowed refuses a document with an element that is not in the list.
+func checkXMLElementsAllowed(document []byte, list allowList) error {
 	type element struct {
 		name, text   string
 		seenChildren map[string]bool

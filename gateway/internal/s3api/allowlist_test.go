@@ -21,7 +21,7 @@ func FuzzCheckElements(f *testing.F) {
 			} `xml:"TagSet"`
 			Other []xml.Name `xml:",any"`
 		}
-		if checkElements([]byte(text), newAllowList(taggingElements)) != nil {
+		if checkXMLElementsAllowed([]byte(text), newAllowList(tagSetElements)) != nil {
 			return
 		}
 		isWhole := xml.Unmarshal([]byte(text), &document) == nil && len(document.Sets) <= 1 && document.Other == nil

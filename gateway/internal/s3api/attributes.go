@@ -15,16 +15,16 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 )
 
-// maxPartChecksumsSize limits the checksums of parts that an object keeps, in bytes, because each list reads them. It
-// is enough for 1,024 parts with CRC32, or 128 with SHA-256.
-const maxPartChecksumsSize = 4 << 10
+// maxPartChecksumBytesPerObject limits the checksums of parts that an object keeps, in bytes, because each list reads
+// them. It is enough for 1,024 parts with CRC32, or 128 with SHA-256.
+const maxPartChecksumBytesPerObject = 4 << 10
 
 // packPartChecksums returns ObjectMeta.PartChecksums, or nil if they are too many to keep.
 func packPartChecksums(parts []catalog.UploadedPart) (packed []byte) {
 	for _, p := range parts {
 		var err error
 		if packed, err = base64.StdEncoding.AppendDecode(packed, []byte(p.Checksum)); err != nil ||
-			len(packed) > maxPartChecksumsSize {
+			len(packed) > maxPartChecksumBytesPerObject {
 			return nil
 		}
 	}
@@ -105,7 +105,7 @@ func (c *authorizedRequest) listObjectParts(o catalog.Object) (*objectParts, err
 	page.PartNumberMarker, _ = strconv.Atoi(c.header("x-amz-part-number-marker"))
 	sizes := map[int]int64{}
 	for _, s := range o.Segments {
-		sizes[int(s.Part)] += int64(s.Size)
+		sizes[int(s.PartPosition)] += int64(s.Size)
 	}
 	after := min(page.PartNumberMarker, page.PartsCount)
 	last := min(after+page.MaxParts, page.PartsCount)

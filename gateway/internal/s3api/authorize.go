@@ -22,12 +22,12 @@ import (
 // signingKeyProvider gives the library what it checks signatures with.
 type signingKeyProvider struct {
 	auth.IAMServiceSingle // refuses to manage users
-	secrets               CallerLookup
+	callerLookup          CallerLookup
 }
 
 // DeriveSigningKey implements auth.SigningKeyProvider. The library does not authorize admins.
 func (a signingKeyProvider) DeriveSigningKey(id, token, date, region, service string) ([]byte, auth.Account, error) {
-	_, secret, err := a.secrets.LookupCaller(id, token, time.Now())
+	_, secret, err := a.callerLookup.LookupCaller(id, token, time.Now())
 	if err == authz.ErrUnknownAccessKey {
 		return nil, auth.Account{}, auth.ErrNoSuchUser
 	} else if err != nil {
@@ -49,8 +49,8 @@ func (signingKeyProvider) ResolveAccounts(principals []string) ([]string, error)
 
 // Keys for what is kept with a request.
 type (
-	auditedContextKey      struct{} // set once a decision is on record
-	cachedBucketContextKey struct{} // the *bucketWithPolicy that was read last
+	decisionAuditedContextKey struct{} // set once a decision is on record
+	cachedBucketContextKey    struct{} // the *bucketWithPolicy that was read last
 )
 
 // bucketWithPolicy is a bucket with its parsed policy.
@@ -69,17 +69,17 @@ type authorizedRequest struct {
 	placementSeed        uint64 // that of the multipart upload which the request is about, if any
 
 	// What checkNotRevoked needs.
-	action          authz.Action // action of the operation itself
-	requestedBucket string       // name by which the request has found its bucket
-	policyReadAt    time.Time
-	revocationErr   error // refusal by the last decision that was made again
+	action              authz.Action // action of the operation itself
+	requestedBucketName string       // name by which the request has found its bucket
+	policyReadAt        time.Time
+	revocationErr       error // refusal by the last decision that was made again
 
 	// The policy and the operation see the same rows, because each is read once.
-	object func() (catalog.Object, error) // version that the request is about
-	upload func() (catalog.Upload, error) // upload that the request names
+	loadObjectOnce func() (catalog.Object, error) // version that the request is about
+	loadUploadOnce func() (catalog.Upload, error) // upload that the request names
 
-	copiedTags   map[string]string // tags that a copy takes from its source
-	conditionErr error             // failure to find the value of a condition key
+	copySourceTags     map[string]string // tags that a copy takes from its source
+	conditionLookupErr error             // failure to find the value of a condition key
 }
 
 // authenticate finds the caller that signed the request.
@@ -96,7 +96,7 @@ func (o *handler) currentCaller(r *fasthttp.RequestCtx) (authz.Caller, error) {
 	if account.Access == "" {
 		return authz.Caller{}, errDenied
 	}
-	caller, secret, err := o.Secrets.LookupCaller(account.Access, account.SessionToken, r.Time())
+	caller, secret, err := o.Callers.LookupCaller(account.Access, account.SessionToken, r.Time())
 	if err == nil && secret != account.Secret {
 		return authz.Caller{}, errDenied
 	}
@@ -118,12 +118,12 @@ func (o *handler) authorizeObject(
 		return nil, err
 	}
 	// The library's texts are valid only until it returns, and a download lasts longer.
-	c.requestedBucket, c.objectKey, c.versionID = strings.Clone(name), strings.Clone(key), strings.Clone(version)
+	c.requestedBucketName, c.objectKey, c.versionID = strings.Clone(name), strings.Clone(key), strings.Clone(version)
 	c.action, c.policyReadAt = action, time.Now()
-	c.object = sync.OnceValues(func() (catalog.Object, error) {
+	c.loadObjectOnce = sync.OnceValues(func() (catalog.Object, error) {
 		return o.Catalog.Object(o.ctx, c.bucket.ID, c.objectKey, c.versionID)
 	})
-	c.upload = sync.OnceValues(func() (catalog.Upload, error) {
+	c.loadUploadOnce = sync.OnceValues(func() (catalog.Upload, error) {
 		return o.Catalog.Upload(o.ctx, c.bucket.ID, c.objectKey, queryParam(ctx, "uploadId"))
 	})
 	return c, c.authorize(action)
@@ -149,15 +149,15 @@ func (c *authorizedRequest) bucketOfOwnTenant(name string) *bucketWithPolicy {
 	return &bucketWithPolicy{Bucket: catalog.Bucket{Name: name, Tenant: c.caller.Tenant}}
 }
 
-// versionedActions are the actions that have another name if the request names a version.
-var versionedActions = []authz.Action{
+// actionsWithVersionVariant are the actions that have another name if the request names a version.
+var actionsWithVersionVariant = []authz.Action{
 	"GetObject", "DeleteObject", "GetObjectAttributes", "GetObjectTagging", "PutObjectTagging", "DeleteObjectTagging",
 }
 
 // authorize decides whether the caller may do an action, and records the decision. It then refuses the parts of
 // the request that the operation would ignore.
 func (c *authorizedRequest) authorize(action authz.Action) error {
-	if c.versionID != "" && slices.Contains(versionedActions, action) {
+	if c.versionID != "" && slices.Contains(actionsWithVersionVariant, action) {
 		action = authz.Action(strings.Replace(string(action), "Object", "ObjectVersion", 1))
 	}
 	if c.IsReadOnly && !action.IsRead() {
@@ -173,8 +173,8 @@ func (c *authorizedRequest) authorize(action authz.Action) error {
 
 		RestrictsPublicPolicy: c.bucket.PublicAccessBlock.RestrictPublicBuckets,
 	})
-	if c.conditionErr != nil {
-		return c.conditionErr
+	if c.conditionLookupErr != nil {
+		return c.conditionLookupErr
 	}
 	r := audit.Record{
 		Caller:       c.caller.Name(),
@@ -193,14 +193,14 @@ func (c *authorizedRequest) authorize(action authz.Action) error {
 	} else if !allowed {
 		return errDenied
 	}
-	c.limiter.ConnState(c.httpCtx.Conn(), http.StateActive)
+	c.connLimiter.ConnState(c.httpCtx.Conn(), http.StateActive)
 	return checkRequestAllowList(c.httpCtx)
 }
 
 // auditDecision writes a decision to the audit log. Without a record there is no response.
 func (o *handler) auditDecision(request *fasthttp.RequestCtx, r audit.Record, allowed, durable bool) error {
 	r.RequestID, _ = request.UserValue(string(utils.ContextKeyRequestID)).(string)
-	request.SetUserValue(auditedContextKey{}, true)
+	request.SetUserValue(decisionAuditedContextKey{}, true)
 	if err := o.Auditor.Record(r, allowed, durable); err != nil {
 		o.Log.Error("failed to write the audit log; requests are refused", "error", err)
 		return errInternal

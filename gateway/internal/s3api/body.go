@@ -8,9 +8,9 @@ import (
 	"github.com/versity/versitygw/s3err"
 )
 
-// maxFramingBytes is the number of bytes that one read of a body may take besides its content. The library
+// maxFramingBytesPerRead is the number of bytes that one read of a body may take besides its content. The library
 // would keep a trailer of any length in memory.
-const maxFramingBytes = 256 << 10
+const maxFramingBytesPerRead = 256 << 10
 
 // uploadBody returns the body of an upload, and its size.
 func (c *authorizedRequest) uploadBody(body io.Reader, size int64) (io.Reader, int64, error) {
@@ -28,9 +28,9 @@ type requestBody struct {
 }
 
 func (b requestBody) Read(p []byte) (int, error) {
-	b.conn.readBudget = int64(2*len(p) + maxFramingBytes)
+	b.conn.remainingReadBytes = int64(2*len(p) + maxFramingBytesPerRead)
 	n, err := b.Reader.Read(p)
-	b.conn.readBudget = math.MaxInt64
+	b.conn.remainingReadBytes = math.MaxInt64
 	if _, known := errors.AsType[s3err.S3Error](err); err != nil && err != io.EOF && !known {
 		err = s3err.GetAPIError(s3err.ErrIncompleteBody)
 	}

@@ -28,9 +28,9 @@ func (o *handler) CreateBucket(ctx context.Context, in *s3.CreateBucketInput, _ 
 	if err != nil {
 		return err
 	}
-	if !authz.IsOwnBucketName(b.Name) {
+	if !authz.IsUnqualifiedBucketName(b.Name) {
 		return badRequest("InvalidBucketName",
-			"A name with "+authz.TenantSeparator+" means the bucket of another tenant; choose a name without it.")
+			"A name with "+authz.BucketTenantSeparator+" means the bucket of another tenant; choose a name without it.")
 	}
 	if err = o.Catalog.CreateBucket(o.ctx, b); errors.Is(err, catalog.ErrBucketExists) {
 		return s3err.GetBucketErr(s3err.ErrBucketAlreadyOwnedByYou, b.Name)

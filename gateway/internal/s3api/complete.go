@@ -37,7 +37,7 @@ func (o *handler) CompleteMultipartUpload(
 	if err != nil {
 		return r, "", err
 	}
-	c.setObjectHeaders(object)
+	c.setStorageAndExpiryHeaders(object)
 	r = s3response.CompleteMultipartUploadResult{
 		Bucket:       in.Bucket,
 		Key:          in.Key,
@@ -82,7 +82,7 @@ func assembleObject(
 	for i, p := range parts {
 		o.Size += p.Size
 		for _, s := range p.Segments {
-			s.Part = uint16(i + 1)
+			s.PartPosition = uint16(i + 1)
 			o.Segments = append(o.Segments, s)
 		}
 	}

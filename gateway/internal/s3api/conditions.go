@@ -23,7 +23,7 @@ import (
 func (c *authorizedRequest) conditionValues(key string) []string {
 	switch name, tag, _ := strings.Cut(key, "/"); name {
 	case "s3:existingobjecttag":
-		return tagValues(c.existingTags(), tag)
+		return tagValues(c.existingObjectTags(), tag)
 	case "s3:requestobjecttag":
 		return tagValues(c.requestedTags(), tag)
 	case "s3:requestobjecttagkeys":
@@ -101,11 +101,11 @@ func (c *authorizedRequest) requestConditionValue(key string) string {
 		args := c.httpCtx.QueryArgs()
 		return strconv.FormatBool(!args.Has("uploads") && !args.Has("partNumber"))
 	case "x-amz-storage-class":
-		return requestedStorageClass(c.headerOrUploadHeader)
+		return requestedStorageClass(c.headerOrInheritedHeader)
 	case "x-amz-acl":
-		return strings.ToLower(c.headerOrUploadHeader(name))
+		return strings.ToLower(c.headerOrInheritedHeader(name))
 	case "x-amz-server-side-encryption":
-		if value := c.headerOrUploadHeader(name); !strings.EqualFold(value, encryptionAlgorithm) {
+		if value := c.headerOrInheritedHeader(name); !strings.EqualFold(value, encryptionAlgorithm) {
 			return value
 		}
 		return encryptionAlgorithm
@@ -121,7 +121,7 @@ func (c *authorizedRequest) requestConditionValue(key string) string {
 		}
 	default:
 		if strings.HasPrefix(name, "x-amz-") {
-			return c.headerOrUploadHeader(name)
+			return c.headerOrInheritedHeader(name)
 		}
 	}
 	return ""
@@ -129,8 +129,8 @@ func (c *authorizedRequest) requestConditionValue(key string) string {
 
 // objectLockSetting returns a setting from the body of PutObjectRetention or PutObjectLegalHold, or from a header.
 func (c *authorizedRequest) objectLockSetting(name string) string {
-	if selector := operationOf(c.httpCtx).selector; selector != "retention" && selector != "legal-hold" {
-		return c.headerOrUploadHeader("x-amz-" + name)
+	if selector := operationOf(c.httpCtx).selectorQueryParam; selector != "retention" && selector != "legal-hold" {
+		return c.headerOrInheritedHeader("x-amz-" + name)
 	}
 	var body struct{ Mode, RetainUntilDate, Status string }
 	if xml.Unmarshal(c.httpCtx.Request.Body(), &body) != nil {
@@ -143,33 +143,33 @@ func (c *authorizedRequest) objectLockSetting(name string) string {
 	}[name]
 }
 
-// uploadHeaders are the headers that only the first request of an upload has, and that a policy can ask for.
-var uploadHeaders = []string{
+// inheritedUploadHeaders are the headers that only the first request of an upload has, and that a policy can ask for.
+var inheritedUploadHeaders = []string{
 	"x-amz-acl", "x-amz-server-side-encryption", "x-amz-storage-class", "x-redundancy-class", "x-amz-tagging",
 	"x-amz-website-redirect-location",
 	"x-amz-object-lock-mode", "x-amz-object-lock-retain-until-date", "x-amz-object-lock-legal-hold",
 }
 
-// headerOrUploadHeader is header, except that the later requests of an upload have the uploadHeaders of its first one.
-// Otherwise a policy that demands one of them would refuse every part.
-func (c *authorizedRequest) headerOrUploadHeader(name string) string {
-	if operationOf(c.httpCtx).selector != "uploadId" || !slices.Contains(uploadHeaders, name) {
+// headerOrInheritedHeader is header, except that the later requests of an upload have the inheritedUploadHeaders of its
+// first one. Otherwise a policy that demands one of them would refuse every part.
+func (c *authorizedRequest) headerOrInheritedHeader(name string) string {
+	if operationOf(c.httpCtx).selectorQueryParam != "uploadId" || !slices.Contains(inheritedUploadHeaders, name) {
 		return c.header(name)
 	}
-	u, err := c.upload()
+	u, err := c.loadUploadOnce()
 	if err != nil && !errors.Is(err, catalog.ErrNoUpload) {
-		c.conditionErr = err
+		c.conditionLookupErr = err
 	}
 	return u.Meta.UploadHeaders[name]
 }
 
-func (c *authorizedRequest) existingTags() map[string]string {
+func (c *authorizedRequest) existingObjectTags() map[string]string {
 	if c.objectKey == "" {
 		return nil
 	}
-	o, err := c.object()
+	o, err := c.loadObjectOnce()
 	if err != nil && !errors.Is(err, catalog.ErrNoObject) && !errors.Is(err, catalog.ErrNoVersion) {
-		c.conditionErr = err
+		c.conditionLookupErr = err
 	}
 	return o.Meta.Tags
 }
@@ -177,15 +177,15 @@ func (c *authorizedRequest) existingTags() map[string]string {
 // requestedTags returns the tags that the request gives to an object. The operation refuses those that are malformed.
 func (c *authorizedRequest) requestedTags() (tags map[string]string) {
 	switch form := postFormFieldsOf(c.httpCtx); {
-	case c.copiedTags != nil:
-		return c.copiedTags
+	case c.copySourceTags != nil:
+		return c.copySourceTags
 	case form != nil:
 		query, _ := utils.ConvertTaggingXMLToQueryString([]byte(form["tagging"]))
 		tags, _ = backend.ParseObjectTags(query)
-	case operationOf(c.httpCtx).selector == "tagging":
+	case operationOf(c.httpCtx).selectorQueryParam == "tagging":
 		tags, _ = utils.ParseTagging(c.httpCtx.Request.Body(), utils.TagLimitObject)
 	default:
-		tags, _ = backend.ParseObjectTags(c.headerOrUploadHeader("x-amz-tagging"))
+		tags, _ = backend.ParseObjectTags(c.headerOrInheritedHeader("x-amz-tagging"))
 	}
 	return tags
 }

@@ -18,10 +18,10 @@ import (
 // A client's connection has three layers. At the bottom, limitedConn limits bytes and time. The limiter
 // decides which connections stay. At the top, lingeringTLSConn encrypts.
 
-// limitedListener accepts connections with limits.
-type limitedListener struct{ net.Listener }
+// limitedConnListener accepts connections with limits.
+type limitedConnListener struct{ net.Listener }
 
-func (l limitedListener) Accept() (net.Conn, error) {
+func (l limitedConnListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
 	if err != nil {
 		return nil, err
@@ -33,38 +33,45 @@ const (
 	// clientIdleTimeout is the longest wait for a client to send more bytes. It has four times as long to take bytes,
 	// because the kernel reports free room only in large steps.
 	clientIdleTimeout = 30 * time.Second
-	// minBytesPerSecond is the lowest rate at which a client may send or take a body.
-	minBytesPerSecond = 1 << 10
+	// minClientBytesPerSecond is the lowest rate at which a client may send or take a body.
+	minClientBytesPerSecond = 1 << 10
 )
 
-// pace demands minBytesPerSecond in one direction. Only the time in which the gateway waits for the client counts.
-type pace struct {
-	maxDelay time.Duration
-	delay    time.Duration // time by which the client is behind that rate; being fast earns no credit
+// minRateEnforcer demands minClientBytesPerSecond in one direction. Only the time in which the gateway waits for the
+// client counts.
+type minRateEnforcer struct {
+	maxClientLag time.Duration
+	clientLag    time.Duration // time by which the client is behind that rate; being fast earns no credit
 }
 
-// transfer reads or writes with a deadline at which the client is behind by maxDelay.
-func (p *pace) transfer(setDeadline func(time.Time) error, move func([]byte) (int, error), data []byte) (int, error) {
+// transfer reads or writes with a deadline at which the client is behind by maxClientLag.
+func (p *minRateEnforcer) transfer(
+	setDeadline func(time.Time) error, move func([]byte) (int, error), data []byte,
+) (int, error) {
 	begin := time.Now()
-	_ = setDeadline(begin.Add(p.maxDelay - p.delay)) // if it fails, so does the transfer
+	_ = setDeadline(begin.Add(p.maxClientLag - p.clientLag)) // if it fails, so does the transfer
 	n, err := move(data)
-	p.delay = max(p.delay+time.Since(begin)-time.Duration(n)*time.Second/minBytesPerSecond, 0)
+	p.clientLag = max(p.clientLag+time.Since(begin)-time.Duration(n)*time.Second/minClientBytesPerSecond, 0)
 	return n, err
 }
 
 // limitedConn fails when the client sends more than its allowance, or is too slow.
 type limitedConn struct {
 	net.Conn
-	writePace pace // guarded by the TLS connection, which writes one record at a time
+	writeRateEnforcer minRateEnforcer // guarded by the TLS connection, which writes one record at a time
 
 	// The goroutine that serves the connection owns these fields.
-	readBudget      int64 // bytes that may still be read
-	bodyPace        *pace // nil between bodies, where the HTTP server sets the deadlines
-	hasBodyTimedOut bool
+	remainingReadBytes   int64            // bytes that may still be read
+	bodyReadRateEnforcer *minRateEnforcer // nil between bodies, where the HTTP server sets the deadlines
+	hasBodyTimedOut      bool
 }
 
 func newLimitedConn(c net.Conn) *limitedConn {
-	return &limitedConn{Conn: c, readBudget: math.MaxInt64, writePace: pace{maxDelay: 4 * clientIdleTimeout}}
+	return &limitedConn{
+		Conn:               c,
+		remainingReadBytes: math.MaxInt64,
+		writeRateEnforcer:  minRateEnforcer{maxClientLag: 4 * clientIdleTimeout},
+	}
 }
 
 func limitedConnOf(r *fasthttp.RequestCtx) *limitedConn {
@@ -72,25 +79,26 @@ func limitedConnOf(r *fasthttp.RequestCtx) *limitedConn {
 }
 
 func (c *limitedConn) beginBody() {
-	c.bodyPace, c.hasBodyTimedOut = &pace{maxDelay: clientIdleTimeout}, false
+	c.bodyReadRateEnforcer, c.hasBodyTimedOut = &minRateEnforcer{maxClientLag: clientIdleTimeout}, false
 }
-func (c *limitedConn) endBody() { c.bodyPace = nil }
+func (c *limitedConn) endBody() { c.bodyReadRateEnforcer = nil }
 
 func (c *limitedConn) Read(p []byte) (n int, err error) {
-	if c.readBudget <= 0 {
+	if c.remainingReadBytes <= 0 {
 		return 0, errors.New("the request body has too much framing overhead (chunk headers) for its payload")
 	}
-	if c.bodyPace == nil {
+	if c.bodyReadRateEnforcer == nil {
 		n, err = c.Conn.Read(p)
-	} else if n, err = c.bodyPace.transfer(c.SetReadDeadline, c.Conn.Read, p); errors.Is(err, os.ErrDeadlineExceeded) {
+	} else if n, err = c.bodyReadRateEnforcer.transfer(c.SetReadDeadline, c.Conn.Read, p); errors.Is(err,
+		os.ErrDeadlineExceeded) {
 		c.hasBodyTimedOut = true
 	}
-	c.readBudget -= int64(n)
+	c.remainingReadBytes -= int64(n)
 	return n, err
 }
 
 func (c *limitedConn) Write(p []byte) (int, error) {
-	return c.writePace.transfer(c.SetWriteDeadline, c.Conn.Write, p)
+	return c.writeRateEnforcer.transfer(c.SetWriteDeadline, c.Conn.Write, p)
 }
 
 // tlsListener adds TLS to the connections of a limiter.

@@ -15,7 +15,10 @@ func TestAClientMustKeepTheMinimumRate(t *testing.T) {
 		name           string
 		bytesPerSecond int
 		want           error
-	}{{"a slow client", 2 * minBytesPerSecond, nil}, {"a trickle", minBytesPerSecond / 2, os.ErrDeadlineExceeded}} {
+	}{
+		{"a slow client", 2 * minClientBytesPerSecond, nil},
+		{"a trickle", minClientBytesPerSecond / 2, os.ErrDeadlineExceeded},
+	} {
 		for _, isUpload := range []bool{true, false} {
 			synctest.Test(t, func(t *testing.T) {
 				server, client := net.Pipe()

@@ -47,9 +47,9 @@ func (c *authorizedRequest) openCopySource(
 	if owner := c.header("x-amz-source-expected-bucket-owner"); owner != "" && owner != o.request.bucket.Tenant {
 		return o, errDenied
 	}
-	if both, err := placement.IntersectRegionLocks(o.request.bucket.PlacementRule.Lock,
-		c.bucket.PlacementRule.Lock); err != nil ||
-		both != c.bucket.PlacementRule.Lock {
+	if both, err := placement.IntersectRegionLocks(o.request.bucket.PlacementRule.RegionLock,
+		c.bucket.PlacementRule.RegionLock); err != nil ||
+		both != c.bucket.PlacementRule.RegionLock {
 		return o, accessDenied("The target bucket allows countries that the region lock of the source does not.")
 	}
 	if o.Object, err = o.request.objectIfPreconditionsMet(preconditions); err != nil &&
@@ -59,8 +59,8 @@ func (c *authorizedRequest) openCopySource(
 	return o, err
 }
 
-// copyBytes stores some bytes of an original in the call's bucket.
-func (c *authorizedRequest) copyBytes(
+// copySourceRange stores some bytes of an original in the call's bucket.
+func (c *authorizedRequest) copySourceRange(
 	o copySource, offset, length int64, class, algorithm string,
 ) (uncommittedBody, error) {
 	body, err := o.request.openObject(o.Object, offset, length)
@@ -97,7 +97,7 @@ func (o *handler) CopyObject(
 	if err != nil {
 		return r, err
 	}
-	if source.Size > maxObjectSize {
+	if source.Size > maxPutOrPartBytes {
 		return r, badRequest("InvalidRequest", "The source of a copy must not exceed 5 GiB. Copy it in parts.")
 	}
 	meta, err := c.metaOfCopy(in, source)
@@ -106,13 +106,13 @@ func (o *handler) CopyObject(
 	}
 	var s uncommittedBody
 	algorithm := cmp.Or(string(in.ChecksumAlgorithm), source.Meta.Checksum.Algorithm)
-	if source.request.bucket.PlacementRule.Lock == c.bucket.PlacementRule.Lock &&
+	if source.request.bucket.PlacementRule.RegionLock == c.bucket.PlacementRule.RegionLock &&
 		source.Meta.StorageClass == meta.StorageClass &&
 		source.Meta.Checksum.Algorithm == algorithm {
 		meta.PartCount, meta.PartChecksums = source.Meta.PartCount, source.Meta.PartChecksums
 		s, err = c.reuseSourceBlobs(source)
 	} else {
-		s, err = c.copyBytes(source, 0, source.Size, meta.StorageClass, algorithm)
+		s, err = c.copySourceRange(source, 0, source.Size, meta.StorageClass, algorithm)
 	}
 	if err != nil {
 		return r, err
@@ -153,7 +153,7 @@ func (c *authorizedRequest) metaOfCopy(in s3response.CopyObjectInput, source cop
 				"A copy gets other tags only with x-amz-tagging-directive: REPLACE.")
 		}
 		if meta.Tags = source.Meta.Tags; len(meta.Tags) > 0 {
-			c.copiedTags = meta.Tags // a policy may forbid them
+			c.copySourceTags = meta.Tags // a policy may forbid them
 			err = cmp.Or(source.request.authorize("GetObjectTagging"), c.authorize("PutObjectTagging"),
 				c.authorize("PutObject"))
 		}
@@ -198,7 +198,7 @@ func (o *handler) UploadPartCopy(
 	if err != nil {
 		return r, err
 	}
-	s, err := c.copyBytes(source, offset, min(length, source.Size-offset), u.Meta.StorageClass,
+	s, err := c.copySourceRange(source, offset, min(length, source.Size-offset), u.Meta.StorageClass,
 		u.Meta.Checksum.Algorithm)
 	if err != nil {
 		return r, err

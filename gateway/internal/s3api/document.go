@@ -20,16 +20,17 @@ import (
 // A document is a body of XML or JSON. The library parses it as a whole, before the operation is authorized.
 
 const (
-	// maxSmallDocumentSize is the number of bytes that the HTTP server reads with the head of every request.
-	maxSmallDocumentSize = 8 << 10
+	// maxPrefetchedBodyBytes is the number of bytes that the HTTP server reads with the head of every request.
+	maxPrefetchedBodyBytes = 8 << 10
 	// xmlBodyMemoryBudget is the number of bytes for larger documents while their operations run.
 	xmlBodyMemoryBudget = 128 << 20
-	// bytesPerElement is an estimate of the memory for one parsed element.
-	bytesPerElement = 256
+	// memoryPerXMLElement is an estimate of the memory for one parsed element.
+	memoryPerXMLElement = 256
 
-	maxXMLEntries   = 10000              // children of the root, such as the parts of an upload
-	maxXMLElements  = 10 * maxXMLEntries // elements at any depth
-	maxXMLTokenSize = 8 << 10            // bytes of one tag or text; enough for a key in which each byte is escaped
+	maxXMLRootChildren = 10000                   // children of the root, such as the parts of an upload
+	maxXMLElements     = 10 * maxXMLRootChildren // elements at any depth
+	// bytes of one tag or text; enough for a key in which each byte is escaped
+	maxXMLTokenSize = 8 << 10
 )
 
 var errDocumentTooComplex = badRequest("MalformedXML",
@@ -39,7 +40,7 @@ var errDocumentTooComplex = badRequest("MalformedXML",
 // only for a caller with a fitting right, and keeps it within the shares of that caller's tenant.
 func (s *Server) withXMLBody(r *fasthttp.RequestCtx, t requestTarget, serve func()) error {
 	size := int64(r.Request.Header.ContentLength())
-	if size <= maxSmallDocumentSize || isUpload(r, t) || isPostFormUpload(r, t) {
+	if size <= maxPrefetchedBodyBytes || isUpload(r, t) || isPostFormUpload(r, t) {
 		serve()
 		return nil
 	}
@@ -47,8 +48,8 @@ func (s *Server) withXMLBody(r *fasthttp.RequestCtx, t requestTarget, serve func
 	if err != nil {
 		return err
 	}
-	if r.QueryArgs().Has("policy") && size > s3policy.MaxBytes {
-		return badRequest("MalformedPolicy", fmt.Sprintf("A policy must not exceed %d bytes.", s3policy.MaxBytes))
+	if r.QueryArgs().Has("policy") && size > s3policy.MaxPolicyBytes {
+		return badRequest("MalformedPolicy", fmt.Sprintf("A policy must not exceed %d bytes.", s3policy.MaxPolicyBytes))
 	}
 	arrived := s.handler.Spool.NewBuffer(tenant)
 	defer arrived.Close()
@@ -59,11 +60,13 @@ func (s *Server) withXMLBody(r *fasthttp.RequestCtx, t requestTarget, serve func
 		return io.ErrUnexpectedEOF
 	}
 	r.RemoveUserValue(cachedBucketContextKey{}) // the policy may have changed meanwhile
-	return s.withParseBudget(r, tenant, arrived.Reader(), serve)
+	return s.withXMLMemoryBudget(r, tenant, arrived.Reader(), serve)
 }
 
-// withParseBudget gives the request a document that has arrived, and calls serve.
-func (s *Server) withParseBudget(r *fasthttp.RequestCtx, tenant string, arrived *io.SectionReader, serve func()) error {
+// withXMLMemoryBudget gives the request a document that has arrived, and calls serve.
+func (s *Server) withXMLMemoryBudget(
+	r *fasthttp.RequestCtx, tenant string, arrived *io.SectionReader, serve func(),
+) error {
 	errBusy := slowDown("Too many large requests of this tenant are in progress.")
 	if !s.xmlBodyBudget.TryAcquire(tenant, arrived.Size()) {
 		return errBusy
@@ -73,7 +76,7 @@ func (s *Server) withParseBudget(r *fasthttp.RequestCtx, tenant string, arrived 
 	if _, err := io.ReadFull(arrived, document); err != nil {
 		return err
 	}
-	maxEntries, elements := maxXMLEntries, 0
+	maxEntries, elements := maxXMLRootChildren, 0
 	if r.QueryArgs().Has("delete") {
 		maxEntries = maxKeysPerDelete + 1 // the other one is Quiet
 	}
@@ -83,18 +86,18 @@ func (s *Server) withParseBudget(r *fasthttp.RequestCtx, tenant string, arrived 
 			return err
 		}
 	}
-	if !s.xmlBodyBudget.TryAcquire(tenant, int64(elements)*bytesPerElement) {
+	if !s.xmlBodyBudget.TryAcquire(tenant, int64(elements)*memoryPerXMLElement) {
 		return errBusy
 	}
-	defer s.xmlBodyBudget.Release(tenant, int64(elements)*bytesPerElement)
+	defer s.xmlBodyBudget.Release(tenant, int64(elements)*memoryPerXMLElement)
 	r.Request.SetBodyRaw(document)
 	defer r.Request.ResetBody()
 	serve()
 	return nil
 }
 
-// xmlBodyActions are the actions of the operations that can need a large document, by their subresource.
-var xmlBodyActions = map[string][]authz.Action{
+// xmlBodyActionsBySubresource are the actions of the operations that can need a large document, by their subresource.
+var xmlBodyActionsBySubresource = map[string][]authz.Action{
 	"delete":    {"DeleteObject", "DeleteObjectVersion"},
 	"uploadId":  {"PutObject"},
 	"tagging":   {"PutObjectTagging", "PutObjectVersionTagging", "PutBucketTagging"},
@@ -104,16 +107,17 @@ var xmlBodyActions = map[string][]authz.Action{
 }
 
 // authorizeXMLBody returns the caller's tenant, unless the operation would be denied whatever its document says. The
-// operation decides and records again. For any operation that is not in xmlBodyActions, the caller must be an owner.
+// operation decides and records again. For any operation that is not in xmlBodyActionsBySubresource, the caller must be
+// an owner.
 func (o *handler) authorizeXMLBody(r *fasthttp.RequestCtx, t requestTarget) (tenant string, err error) {
 	c, err := o.authenticate(r)
 	if err != nil {
 		return "", err
 	}
 	var actions []authz.Action
-	for _, name := range slices.Sorted(maps.Keys(xmlBodyActions)) {
+	for _, name := range slices.Sorted(maps.Keys(xmlBodyActionsBySubresource)) {
 		if r.QueryArgs().Has(name) {
-			actions = append(actions, xmlBodyActions[name]...)
+			actions = append(actions, xmlBodyActionsBySubresource[name]...)
 		}
 	}
 	if len(actions) == 0 {
@@ -122,7 +126,7 @@ func (o *handler) authorizeXMLBody(r *fasthttp.RequestCtx, t requestTarget) (ten
 		return "", err
 	}
 	if slices.ContainsFunc(actions, func(a authz.Action) bool {
-		return c.caller.CanBeAllowed(a, c.bucket.Tenant, c.bucket.policy)
+		return c.caller.CouldAnyRuleAllow(a, c.bucket.Tenant, c.bucket.policy)
 	}) {
 		return c.caller.Tenant, nil
 	}
@@ -134,9 +138,9 @@ func (o *handler) authorizeXMLBody(r *fasthttp.RequestCtx, t requestTarget) (ten
 func countXMLElements(document []byte, maxEntries int) (elements int, err error) {
 	source := &xmlTokenLimitReader{Reader: bytes.NewReader(document)}
 	decoder := xml.NewDecoder(source)
-	for depth, entries := 0, 0; entries <= maxEntries && elements <= maxXMLElements; source.tokenSize = 0 {
+	for depth, entries := 0, 0; entries <= maxEntries && elements <= maxXMLElements; source.currentTokenBytes = 0 {
 		token, err := decoder.RawToken()
-		if source.tokenSize > maxXMLTokenSize {
+		if source.currentTokenBytes > maxXMLTokenSize {
 			break
 		} else if err != nil {
 			return elements, nil
@@ -156,11 +160,11 @@ func countXMLElements(document []byte, maxEntries int) (elements int, err error)
 // xmlTokenLimitReader fails when a decoder has read too many bytes for one token.
 type xmlTokenLimitReader struct {
 	*bytes.Reader
-	tokenSize int
+	currentTokenBytes int
 }
 
 func (r *xmlTokenLimitReader) ReadByte() (byte, error) {
-	if r.tokenSize++; r.tokenSize > maxXMLTokenSize {
+	if r.currentTokenBytes++; r.currentTokenBytes > maxXMLTokenSize {
 		return 0, errors.New("an XML token is too long")
 	}
 	return r.Reader.ReadByte()

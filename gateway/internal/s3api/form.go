@@ -68,7 +68,7 @@ func peekFormFields(r *fasthttp.RequestCtx) (map[string]string, error) {
 	}
 	switch {
 	case err == nil:
-		r.SetUserValue(formPrefixContextKey{}, head)
+		r.SetUserValue(peekedFormContextKey{}, head)
 		return form.Fields, nil
 	case len(head) < size:
 		return nil, badRequest("MaxPostPreDataLengthExceededError",

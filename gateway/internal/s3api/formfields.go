@@ -17,14 +17,14 @@ import (
 
 const (
 	filenameVariable = "${filename}"
-	// maxExpansionSize is the number of bytes that the file's name may add to the fields of a form.
-	maxExpansionSize = 8 << 10
+	// maxFilenameExpansionBytes is the number of bytes that the file's name may add to the fields of a form.
+	maxFilenameExpansionBytes = 8 << 10
 )
 
 var errMalformedForm = s3err.GetAPIError(s3err.ErrMalformedPOSTRequest)
 
-// formPrefixContextKey is the key under which a request keeps the beginning of its form, up to the file or further.
-type formPrefixContextKey struct{}
+// peekedFormContextKey is the key under which a request keeps the beginning of its form, up to the file or further.
+type peekedFormContextKey struct{}
 
 // postFormFieldsOf returns the fields of an upload by a form, with their names in lower case. Other requests have none.
 func postFormFieldsOf(r *fasthttp.RequestCtx) map[string]string {
@@ -36,7 +36,7 @@ func postFormFieldsOf(r *fasthttp.RequestCtx) map[string]string {
 func expandFilename(ctx fiber.Ctx) error {
 	r := ctx.RequestCtx()
 	fields := postFormFieldsOf(r)
-	head, _ := r.UserValue(formPrefixContextKey{}).([]byte)
+	head, _ := r.UserValue(peekedFormContextKey{}).([]byte)
 	filename, err := findFilename(multipart.NewReader(bytes.NewReader(head), formBoundary(r)))
 	if err != nil {
 		return err
@@ -44,7 +44,7 @@ func expandFilename(ctx fiber.Ctx) error {
 	added := 0
 	for name, value := range fields {
 		count := strings.Count(value, filenameVariable)
-		if added += count * len(filename); count > 0 && (filename == "" || added > maxExpansionSize) {
+		if added += count * len(filename); count > 0 && (filename == "" || added > maxFilenameExpansionBytes) {
 			return badRequest("InvalidArgument",
 				"The form uses ${filename}, and the name of its file is missing or too long.")
 		}
@@ -53,8 +53,8 @@ func expandFilename(ctx fiber.Ctx) error {
 	return failIf(nil, !utils.IsObjectNameValid(fields["key"]), s3err.ErrBadRequest)
 }
 
-// describeField returns the name of a field in lower case, and whether the library takes it for the file.
-func describeField(part *multipart.Part) (name, path string, isFile bool) {
+// classifyFormPart returns the name of a field in lower case, and whether the library takes it for the file.
+func classifyFormPart(part *multipart.Part) (name, path string, isFile bool) {
 	_, params, _ := mime.ParseMediaType(part.Header.Get("Content-Disposition")) // a wrong one names nothing
 	name = strings.ToLower(params["name"])
 	path, isFile = params["filename"]
@@ -69,11 +69,11 @@ func findFilename(parts *multipart.Reader) (string, error) {
 		if err != nil {
 			return "", errMalformedForm
 		}
-		name, path, isFile := describeField(part)
+		name, path, isFile := classifyFormPart(part)
 		if isFile {
 			return path[strings.LastIndexAny(path, `/\`)+1:], nil
 		}
-		if allowed, _ := formFields.find(name); seen[name] && !allowed.isRepeatable {
+		if allowed, _ := allowedFormFields.find(name); seen[name] && !allowed.isRepeatable {
 			return "", badRequest("InvalidArgument", describeRequestItem("form field", name)+" is repeated.")
 		}
 		seen[name] = true
@@ -92,8 +92,8 @@ func checkFieldsAfterFile(parts *multipart.Reader) error {
 		} else if err != nil {
 			return errMalformedForm
 		}
-		name, _, isFile := describeField(part)
-		if _, isField := formFields.find(name); isFile || isSettingHeader(name) ||
+		name, _, isFile := classifyFormPart(part)
+		if _, isField := allowedFormFields.find(name); isFile || isOperationHeader(name) ||
 			isField && !strings.HasPrefix(name, "x-ignore-") {
 			return badRequest("InvalidArgument",
 				describeRequestItem("form field", name)+" follows the file, which must come last.")

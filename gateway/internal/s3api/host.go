@@ -17,8 +17,9 @@ var errUnknownHost = badRequest("InvalidURI",
 	"The gateway does not know this host name, so it cannot tell which bucket is meant. Use path style with the "+
 		"gateway's own name or address, or ask an operator to add the name to the gateway's --domain.")
 
-// domainsOf returns the gateway's host names in lower case: the configured ones, or else those of its certificate.
-func domainsOf(configured []string, certificate *x509.Certificate) []string {
+// gatewayHostNames returns the gateway's host names in lower case: the configured ones, or else those of its
+// certificate.
+func gatewayHostNames(configured []string, certificate *x509.Certificate) []string {
 	if len(configured) == 0 {
 		configured = certificate.DNSNames
 	}
@@ -57,7 +58,7 @@ type requestTarget struct {
 
 // parseTarget finds the target in the host and the decoded path. Nothing else in the gateway reads these.
 func (s *Server) parseTarget(ctx fiber.Ctx) (t requestTarget, err error) {
-	if t.bucket, err = bucketOfHost(string(ctx.Request().Header.Host()), *s.domains.Load()); err != nil {
+	if t.bucket, err = bucketOfHost(string(ctx.Request().Header.Host()), *s.hostNames.Load()); err != nil {
 		return t, err
 	}
 	t.key, t.isVirtualHost = strings.Clone(strings.TrimPrefix(ctx.Path(), "/")), t.bucket != ""
@@ -75,8 +76,8 @@ func (t requestTarget) path() string {
 	return "/" + t.bucket + "/" + t.key
 }
 
-// correctLocation takes the bucket out of the path in the URL of a new object, if the host names it already.
-func (t requestTarget) correctLocation(ctx fiber.Ctx) {
+// fixVirtualHostLocation takes the bucket out of the path in the URL of a new object, if the host names it already.
+func (t requestTarget) fixVirtualHostLocation(ctx fiber.Ctx) {
 	response := ctx.Response()
 	if !t.isVirtualHost || !ctx.RequestCtx().IsPost() || response.StatusCode() >= http.StatusMultipleChoices {
 		return

@@ -27,7 +27,7 @@ func TestHostsNameBuckets(t *testing.T) {
 		{"one.test", "gateway.example.org", refused},
 		{"example.org", "gateway.example.org", "gateway"},
 	} {
-		bucket, err := bucketOfHost(c.host, domainsOf(strings.Fields(c.domains), certificate))
+		bucket, err := bucketOfHost(c.host, gatewayHostNames(strings.Fields(c.domains), certificate))
 		if err != nil {
 			bucket = refused
 		}

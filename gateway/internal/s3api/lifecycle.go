@@ -17,8 +17,8 @@ import (
 
 // This header is about transitions, which no rule can have. It is kept, because OpenTofu waits to read it back.
 const (
-	transitionSizeHeader  = "x-amz-transition-default-minimum-object-size"
-	defaultTransitionSize = "all_storage_classes_128K"
+	minTransitionSizeHeader  = "x-amz-transition-default-minimum-object-size"
+	defaultMinTransitionSize = "all_storage_classes_128K"
 )
 
 func (o *handler) getLifecycle(ctx fiber.Ctx) (*controllers.Response, error) {
@@ -29,7 +29,7 @@ func (o *handler) getLifecycle(ctx fiber.Ctx) (*controllers.Response, error) {
 	if c.bucket.Lifecycle == "" {
 		return nil, notFound("NoSuchLifecycleConfiguration", "The bucket has no lifecycle rules.")
 	}
-	ctx.Set(transitionSizeHeader, c.bucket.TransitionMinimumSize)
+	ctx.Set(minTransitionSizeHeader, c.bucket.TransitionMinimumSize)
 	return storedXMLResponse(c.bucket.Lifecycle)
 }
 
@@ -48,8 +48,8 @@ func (o *handler) putLifecycle(ctx fiber.Ctx) (*controllers.Response, error) {
 	} else if err != nil {
 		return nil, badRequest("MalformedXML", err.Error())
 	}
-	size := cmp.Or(c.header(transitionSizeHeader), defaultTransitionSize)
-	ctx.Set(transitionSizeHeader, size)
+	size := cmp.Or(c.header(minTransitionSizeHeader), defaultMinTransitionSize)
+	ctx.Set(minTransitionSizeHeader, size)
 	return nil, o.Catalog.UpdateBucketSettings(o.ctx, c.bucket.ID, func(b *catalog.Bucket) error {
 		b.Lifecycle, b.TransitionMinimumSize = text, size
 		return nil
@@ -71,18 +71,18 @@ func (c *authorizedRequest) lifecycleRules() *lifecycle.Configuration {
 	return &lifecycle.Configuration{}
 }
 
-// setObjectHeaders tells the client how an object is kept, and until when.
-func (c *authorizedRequest) setObjectHeaders(o catalog.Object) {
+// setStorageAndExpiryHeaders tells the client how an object is kept, and until when.
+func (c *authorizedRequest) setStorageAndExpiryHeaders(o catalog.Object) {
 	c.setStorageHeaders(o.Meta)
-	if expiry := c.lifecycleRules().CurrentExpiry(o); o.IsLatest && expiry.RuleID != "" {
+	if expiry := c.lifecycleRules().CurrentVersionExpiry(o); o.IsLatest && expiry.RuleID != "" {
 		c.httpCtx.Response.Header.Set("x-amz-expiration",
 			fmt.Sprintf(`expiry-date="%s", rule-id="%s"`,
 				expiry.Time.Format(http.TimeFormat), escapeLifecycleRuleID(expiry)))
 	}
 }
 
-// setUploadHeaders is setObjectHeaders for an upload that began at a time.
-func (c *authorizedRequest) setUploadHeaders(meta catalog.ObjectMeta, created time.Time) {
+// setStorageAndAbortHeaders is setStorageAndExpiryHeaders for an upload that began at a time.
+func (c *authorizedRequest) setStorageAndAbortHeaders(meta catalog.ObjectMeta, created time.Time) {
 	c.setStorageHeaders(meta)
 	if expiry := c.lifecycleRules().
 		UploadExpiry(catalog.Upload{Key: c.objectKey, Created: created}); expiry.RuleID != "" {

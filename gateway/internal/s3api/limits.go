@@ -15,9 +15,9 @@ import (
 )
 
 const (
-	maxObjectSize   = 5 << 30  // one PUT or one part, as in S3
-	maxDocumentSize = 4 << 20  // XML or JSON; enough for 10,000 parts
-	maxPostFormSize = 16 << 20 // the gateway holds a form's whole file, because only its end shows its size
+	maxPutOrPartBytes     = 5 << 30  // one PUT or one part, as in S3
+	maxXMLOrJSONBodyBytes = 4 << 20  // XML or JSON; enough for 10,000 parts
+	maxPostFormSize       = 16 << 20 // the gateway holds a form's whole file, because only its end shows its size
 
 	// chunkedContentLength is the content length of a body whose length is not announced.
 	chunkedContentLength = -1
@@ -42,7 +42,7 @@ func (s *Server) limitAndAudit(ctx fiber.Ctx) (err error) {
 		s.handler.translateError(&refusal)
 		err = writeError(ctx, toS3Error(refusal))
 	}
-	if request.Response.StatusCode() == http.StatusForbidden && request.UserValue(auditedContextKey{}) == nil {
+	if request.Response.StatusCode() == http.StatusForbidden && request.UserValue(decisionAuditedContextKey{}) == nil {
 		if s.handler.auditDecision(request, audit.Record{
 			Op:     "s3:Authenticate",
 			Detail: request.RemoteIP().String(),
@@ -50,7 +50,7 @@ func (s *Server) limitAndAudit(ctx fiber.Ctx) (err error) {
 			err = writeError(ctx, errInternal)
 		}
 	}
-	target.correctLocation(ctx)
+	target.fixVirtualHostLocation(ctx)
 	s.addCORSHeaders(ctx, target)
 	status := request.Response.StatusCode()
 	if request.Request.Header.ContentLength() == chunkedContentLength && status >= http.StatusMultipleChoices {
@@ -102,7 +102,7 @@ func isPostFormUpload(r *fasthttp.RequestCtx, t requestTarget) bool {
 
 // checkBodySize refuses a form or a document that is too large, or whose size is not announced.
 func checkBodySize(r *fasthttp.RequestCtx, t requestTarget) error {
-	size, limit := int64(r.Request.Header.ContentLength()), int64(maxDocumentSize)
+	size, limit := int64(r.Request.Header.ContentLength()), int64(maxXMLOrJSONBodyBytes)
 	if isPostFormUpload(r, t) {
 		limit = maxPostFormSize
 	}

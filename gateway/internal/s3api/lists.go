@@ -82,8 +82,8 @@ func (o *handler) ListObjectsV2(
 		ContinuationToken:     nilIfZero(*in.ContinuationToken),
 		NextContinuationToken: nilIfZero(escapeObjectKey(page.Next.Key)),
 		IsTruncated:           new(page.Next.Key != ""),
-		KeyCount:              new(int32(len(page.Entries) + len(page.Prefixes))),
-		CommonPrefixes:        c.commonPrefixes(page.Prefixes),
+		KeyCount:              new(int32(len(page.Entries) + len(page.CommonPrefixes))),
+		CommonPrefixes:        c.commonPrefixes(page.CommonPrefixes),
 	}
 	for _, object := range page.Entries {
 		entry := c.listEntry(object)
@@ -119,7 +119,7 @@ func (o *handler) ListObjects(
 		Marker:         nilIfZero(c.encodeObjectKey(*in.Marker)),
 		NextMarker:     nilIfZero(c.encodeObjectKey(page.Next.Key)),
 		IsTruncated:    new(page.Next.Key != ""),
-		CommonPrefixes: c.commonPrefixes(page.Prefixes),
+		CommonPrefixes: c.commonPrefixes(page.CommonPrefixes),
 	}
 	for _, object := range page.Entries {
 		r.Contents = append(r.Contents, c.listEntry(object))
@@ -153,7 +153,7 @@ func (o *handler) ListObjectVersions(
 		NextKeyMarker:       nilIfZero(c.encodeObjectKey(page.Next.Key)),
 		NextVersionIdMarker: nilIfZero(page.Next.ID),
 		IsTruncated:         new(page.Next.Key != ""),
-		CommonPrefixes:      c.commonPrefixes(page.Prefixes),
+		CommonPrefixes:      c.commonPrefixes(page.CommonPrefixes),
 	}
 	for _, v := range page.Entries {
 		e := c.listEntry(v)
@@ -210,7 +210,7 @@ func (o *handler) ListMultipartUploads(
 		NextUploadIDMarker: page.Next.ID,
 		IsTruncated:        page.Next.Key != "",
 	}
-	for _, prefix := range page.Prefixes {
+	for _, prefix := range page.CommonPrefixes {
 		r.CommonPrefixes = append(r.CommonPrefixes, s3response.CommonPrefix{Prefix: c.encodeObjectKey(prefix)})
 	}
 	for _, u := range page.Entries {

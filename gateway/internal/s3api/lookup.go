@@ -31,7 +31,7 @@ func (o *handler) lookupBucket(ctx context.Context, name string) (b *bucketWithP
 	}
 	if tenant == "" {
 		return nil, accessDenied("The caller has no tenant, so it must name a bucket as BUCKET" +
-			authz.TenantSeparator + "TENANT.")
+			authz.BucketTenantSeparator + "TENANT.")
 	}
 	b = &bucketWithPolicy{}
 	if b.Bucket, err = o.Catalog.Bucket(o.ctx, tenant, ownName); err == catalog.ErrNoBucket {
@@ -57,7 +57,7 @@ func (o *handler) bucketForCORS(r *fasthttp.RequestCtx, name string) (*bucketWit
 	}
 	key, _, _ := strings.Cut(string(r.QueryArgs().Peek("X-Amz-Credential")), "/")
 	// Without a valid key the caller has no tenant.
-	claimed, _, _ := o.Secrets.LookupCaller(key, string(r.QueryArgs().Peek("X-Amz-Security-Token")), r.Time())
+	claimed, _, _ := o.Callers.LookupCaller(key, string(r.QueryArgs().Peek("X-Amz-Security-Token")), r.Time())
 	if tenant, ownName := claimed.ResolveBucketName(name); tenant != "" {
 		b, err := o.Catalog.Bucket(o.ctx, tenant, ownName)
 		if standIn.CORS = b.CORS; err == catalog.ErrNoBucket {

@@ -29,7 +29,7 @@ func (c *authorizedRequest) updateObjectMeta(edit func(*catalog.ObjectMeta) erro
 
 // objectMeta returns the Meta of the version that the call is about.
 func (c *authorizedRequest) objectMeta() (catalog.ObjectMeta, error) {
-	o, err := c.object()
+	o, err := c.loadObjectOnce()
 	return o.Meta, failIf(err, o.IsDeleteMarker, s3err.ErrMethodNotAllowed)
 }
 

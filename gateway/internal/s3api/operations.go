@@ -15,13 +15,13 @@ import (
 //
 // The lists have the syntax of allowList.
 type operation struct {
-	selector string // query parameter that selects the operation; empty for the default of its method
-	isCopy   bool   // whether the header x-amz-copy-source selects it, too
-	params   string // further query parameters
-	headers  string // headers, besides commonHeaders; only those of isSettingHeader count
-	elements string // XML elements of the body, as PARENT/CHILD; the name of the root is empty
-	// hasOpaqueBody is set if the body is not XML. Without it and without elements, there must be no body.
-	hasOpaqueBody bool
+	selectorQueryParam  string // query parameter that selects the operation; empty for the default of its method
+	isCopy              bool   // whether the header x-amz-copy-source selects it, too
+	allowedParamsSpec   string // further query parameters
+	allowedHeadersSpec  string // headers, besides commonHeaders; only those of isOperationHeader count
+	allowedElementsSpec string // XML elements of the body, as PARENT/CHILD; the name of the root is empty
+	// hasNonXMLBody is set if the body is not XML. Without it and without elements, there must be no body.
+	hasNonXMLBody bool
 	// serve, if set, replaces the library's controller.
 	serve func(*handler, fiber.Ctx) (*controllers.Response, error)
 
@@ -34,180 +34,223 @@ const (
 		x-amz-cf-id x-amz-checksum-mode x-amz-expected-bucket-owner x-amz-request-payer=requester `
 
 	// Every object is private and encrypted, so these values ask for what holds anyway.
-	privateACLs       = "=private|bucket-owner-full-control|bucket-owner-read "
-	protectionHeaders = "x-amz-acl" + privateACLs +
+	privateACLValues        = "=private|bucket-owner-full-control|bucket-owner-read "
+	aclAndEncryptionHeaders = "x-amz-acl" + privateACLValues +
 		"x-amz-server-side-encryption=AES256 x-amz-server-side-encryption-bucket-key-enabled "
 
 	checksumHeaders      = "x-amz-checksum-* x-amz-sdk-checksum-algorithm "
 	chunkedUploadHeaders = checksumHeaders + "x-amz-decoded-content-length x-amz-trailer "
-	newObjectHeaders     = protectionHeaders + `x-amz-meta-*+ x-amz-storage-class x-redundancy-class
+	newObjectHeaders     = aclAndEncryptionHeaders + `x-amz-meta-*+ x-amz-storage-class x-redundancy-class
 		x-amz-website-redirect-location x-amz-object-lock-mode x-amz-object-lock-retain-until-date
 		x-amz-object-lock-legal-hold `
 	writeConditionHeaders = "if-match if-none-match "
-	readHeaders           = "range if-range if-match if-none-match if-modified-since if-unmodified-since"
+	getObjectHeaders      = "range if-range if-match if-none-match if-modified-since if-unmodified-since"
 	copySourceHeaders     = `x-amz-copy-source x-amz-source-expected-bucket-owner x-amz-copy-source-if-match
 		x-amz-copy-source-if-none-match x-amz-copy-source-if-modified-since x-amz-copy-source-if-unmodified-since `
-	bypassHeader = "x-amz-bypass-governance-retention=true|false "
-	listHeaders  = "x-amz-optional-object-attributes=RestoreStatus" // no object is ever archived
+	bypassGovernanceHeader = "x-amz-bypass-governance-retention=true|false "
+	listHeaders            = "x-amz-optional-object-attributes=RestoreStatus" // no object is ever archived
 
-	listParams = "prefix delimiter encoding-type=url| "
-	readParams = `versionId partNumber response-cache-control response-content-disposition response-content-encoding
-		response-content-language response-content-type response-expires`
+	listParams      = "prefix delimiter encoding-type=url| "
+	getObjectParams = `versionId partNumber response-cache-control response-content-disposition
+		response-content-encoding response-content-language response-content-type response-expires`
 
-	tagElements     = " Tag/Key Tag/Value"
-	taggingElements = "/TagSet TagSet/Tag+" + tagElements
+	singleTagElements = " Tag/Key Tag/Value"
+	tagSetElements    = "/TagSet TagSet/Tag+" + singleTagElements
 )
 
-// formFields are the fields of an upload by a form.
-var formFields = newAllowList("acl" + privateACLs + newObjectHeaders + checksumHeaders + writeConditionHeaders +
+// allowedFormFields are the fields of an upload by a form.
+var allowedFormFields = newAllowList("acl" + privateACLValues + newObjectHeaders + checksumHeaders +
+	writeConditionHeaders +
 	`bucket key policy tagging success_action_redirect success_action_status=200|201|204 x-ignore-*+
 	x-amz-algorithm x-amz-credential x-amz-date x-amz-signature x-amz-security-token
 	cache-control content-disposition content-encoding content-language content-type expires`)
 
-// operations are found by method and target. The first one whose selector is in the request decides.
-var operations = map[string][]*operation{
-	"GET service": {{params: "bucket-region continuation-token max-buckets prefix"}},
+// operationsByMethodAndTarget are found by method and target. The first one whose selector is in the request decides.
+var operationsByMethodAndTarget = map[string][]*operation{
+	"GET service": {{allowedParamsSpec: "bucket-region continuation-token max-buckets prefix"}},
 	"HEAD bucket": {{}},
 	"GET bucket": {
-		{selector: "acl"},
-		{selector: "cors"},
-		{selector: "location"},
-		{selector: "object-lock"},
-		{selector: "ownershipControls"},
-		{selector: "policy"},
-		{selector: "tagging"},
-		{selector: "versioning"},
-		{selector: "website"},
-		{selector: "accelerate", serve: serveConstant("GetAccelerateConfiguration", "AccelerateConfiguration", "")},
-		{selector: "logging", serve: serveConstant("GetBucketLogging", "BucketLoggingStatus", "")},
-		{selector: "notification", serve: serveConstant("GetBucketNotification", "NotificationConfiguration", "")},
+		{selectorQueryParam: "acl"},
+		{selectorQueryParam: "cors"},
+		{selectorQueryParam: "location"},
+		{selectorQueryParam: "object-lock"},
+		{selectorQueryParam: "ownershipControls"},
+		{selectorQueryParam: "policy"},
+		{selectorQueryParam: "tagging"},
+		{selectorQueryParam: "versioning"},
+		{selectorQueryParam: "website"},
 		{
-			selector: "requestPayment",
-			serve: serveConstant("GetBucketRequestPayment",
+			selectorQueryParam: "accelerate",
+			serve:              serveConstantSetting("GetAccelerateConfiguration", "AccelerateConfiguration", ""),
+		},
+		{selectorQueryParam: "logging", serve: serveConstantSetting("GetBucketLogging", "BucketLoggingStatus", "")},
+		{
+			selectorQueryParam: "notification",
+			serve:              serveConstantSetting("GetBucketNotification", "NotificationConfiguration", ""),
+		},
+		{
+			selectorQueryParam: "requestPayment",
+			serve: serveConstantSetting("GetBucketRequestPayment",
 				"RequestPaymentConfiguration", "<Payer>BucketOwner</Payer>"),
 		},
-		{selector: "replication", serve: (*handler).getReplication},
-		{selector: "encryption", serve: (*handler).getEncryption},
-		{selector: "lifecycle", serve: (*handler).getLifecycle},
-		{selector: "policyStatus", serve: (*handler).getPolicyStatus},
-		{selector: "publicAccessBlock", serve: (*handler).getPublicAccessBlock},
-		{selector: "uploads", params: listParams + "key-marker max-uploads upload-id-marker"},
-		{selector: "versions", params: listParams + "key-marker max-keys version-id-marker", headers: listHeaders},
+		{selectorQueryParam: "replication", serve: (*handler).getReplication},
+		{selectorQueryParam: "encryption", serve: (*handler).getEncryption},
+		{selectorQueryParam: "lifecycle", serve: (*handler).getLifecycle},
+		{selectorQueryParam: "policyStatus", serve: (*handler).getPolicyStatus},
+		{selectorQueryParam: "publicAccessBlock", serve: (*handler).getPublicAccessBlock},
+		{selectorQueryParam: "uploads", allowedParamsSpec: listParams + "key-marker max-uploads upload-id-marker"},
 		{
-			selector: "list-type",
-			params:   listParams + "list-type=2 continuation-token fetch-owner=true|false| max-keys start-after",
-			headers:  listHeaders,
+			selectorQueryParam: "versions",
+			allowedParamsSpec:  listParams + "key-marker max-keys version-id-marker",
+			allowedHeadersSpec: listHeaders,
 		},
-		{params: listParams + "marker max-keys", headers: listHeaders},
+		{
+			selectorQueryParam: "list-type",
+			allowedParamsSpec: listParams +
+				"list-type=2 continuation-token fetch-owner=true|false| max-keys start-after",
+			allowedHeadersSpec: listHeaders,
+		},
+		{allowedParamsSpec: listParams + "marker max-keys", allowedHeadersSpec: listHeaders},
 	},
 	"PUT bucket": {
 		// see PutBucketAcl
-		{selector: "acl", headers: "x-amz-acl x-amz-grant-* " + checksumHeaders, hasOpaqueBody: true},
-		{selector: "cors", elements: `/CORSRule+ CORSRule/ID CORSRule/AllowedHeader+ CORSRule/AllowedMethod+
-			CORSRule/AllowedOrigin+ CORSRule/ExposeHeader+ CORSRule/MaxAgeSeconds`},
-		{selector: "object-lock", elements: `/ObjectLockEnabled /Rule Rule/DefaultRetention
+		{
+			selectorQueryParam: "acl",
+			allowedHeadersSpec: "x-amz-acl x-amz-grant-* " + checksumHeaders,
+			hasNonXMLBody:      true,
+		},
+		{
+			selectorQueryParam: "cors",
+			allowedElementsSpec: `/CORSRule+ CORSRule/ID CORSRule/AllowedHeader+ CORSRule/AllowedMethod+
+			CORSRule/AllowedOrigin+ CORSRule/ExposeHeader+ CORSRule/MaxAgeSeconds`,
+		},
+		{selectorQueryParam: "object-lock", allowedElementsSpec: `/ObjectLockEnabled /Rule Rule/DefaultRetention
 			DefaultRetention/Mode DefaultRetention/Days DefaultRetention/Years`},
-		{selector: "ownershipControls", elements: "/Rule Rule/ObjectOwnership"},
-		{selector: "tagging", elements: taggingElements},
-		{selector: "versioning", elements: "/Status /MfaDelete=Disabled"},
-		{selector: "website", hasOpaqueBody: true}, // the library refuses it
-		{selector: "encryption", serve: (*handler).putEncryption, elements: `/Rule Rule/BucketKeyEnabled
+		{selectorQueryParam: "ownershipControls", allowedElementsSpec: "/Rule Rule/ObjectOwnership"},
+		{selectorQueryParam: "tagging", allowedElementsSpec: tagSetElements},
+		{selectorQueryParam: "versioning", allowedElementsSpec: "/Status /MfaDelete=Disabled"},
+		{selectorQueryParam: "website", hasNonXMLBody: true}, // the library refuses it
+		{
+			selectorQueryParam: "encryption",
+			serve:              (*handler).putEncryption,
+			allowedElementsSpec: `/Rule Rule/BucketKeyEnabled
 			Rule/ApplyServerSideEncryptionByDefault ApplyServerSideEncryptionByDefault/SSEAlgorithm=AES256
 			ApplyServerSideEncryptionByDefault/KMSMasterKeyID=
-			Rule/BlockedEncryptionTypes BlockedEncryptionTypes/EncryptionType+=SSE-C|NONE`},
-		{
-			selector: "lifecycle",
-			serve:    (*handler).putLifecycle,
-			elements: lifecycle.Elements,
-			headers:  transitionSizeHeader + "=" + defaultTransitionSize + "|varies_by_storage_class",
+			Rule/BlockedEncryptionTypes BlockedEncryptionTypes/EncryptionType+=SSE-C|NONE`,
 		},
 		{
-			selector:      "policy",
-			serve:         (*handler).putPolicy,
-			hasOpaqueBody: true,
-			headers:       checksumHeaders + "x-amz-confirm-remove-self-bucket-access",
+			selectorQueryParam:  "lifecycle",
+			serve:               (*handler).putLifecycle,
+			allowedElementsSpec: lifecycle.KnownXMLElements,
+			allowedHeadersSpec:  minTransitionSizeHeader + "=" + defaultMinTransitionSize + "|varies_by_storage_class",
 		},
 		{
-			selector: "publicAccessBlock",
-			serve:    (*handler).putPublicAccessBlock,
-			elements: "/BlockPublicAcls /IgnorePublicAcls /BlockPublicPolicy /RestrictPublicBuckets",
+			selectorQueryParam: "policy",
+			serve:              (*handler).putPolicy,
+			hasNonXMLBody:      true,
+			allowedHeadersSpec: checksumHeaders + "x-amz-confirm-remove-self-bucket-access",
 		},
-		{elements: "/LocationConstraint /Tags Tags/Tag+" + tagElements, headers: "x-amz-acl" + privateACLs +
-			"x-amz-bucket-object-lock-enabled=true|false x-amz-object-ownership x-amz-bucket-namespace=global"},
+		{
+			selectorQueryParam:  "publicAccessBlock",
+			serve:               (*handler).putPublicAccessBlock,
+			allowedElementsSpec: "/BlockPublicAcls /IgnorePublicAcls /BlockPublicPolicy /RestrictPublicBuckets",
+		},
+		{
+			allowedElementsSpec: "/LocationConstraint /Tags Tags/Tag+" + singleTagElements,
+			allowedHeadersSpec: "x-amz-acl" + privateACLValues +
+				"x-amz-bucket-object-lock-enabled=true|false x-amz-object-ownership x-amz-bucket-namespace=global",
+		},
 	},
 	"DELETE bucket": {
-		{selector: "cors"},
-		{selector: "ownershipControls"},
-		{selector: "policy"},
-		{selector: "tagging"},
-		{selector: "website"},
-		{selector: "encryption", serve: serveDeletion("PutEncryptionConfiguration", deleteEncryption)},
-		{selector: "lifecycle", serve: serveDeletion("PutLifecycleConfiguration", deleteLifecycle)},
-		{selector: "publicAccessBlock", serve: serveDeletion("PutBucketPublicAccessBlock", deletePublicAccessBlock)},
+		{selectorQueryParam: "cors"},
+		{selectorQueryParam: "ownershipControls"},
+		{selectorQueryParam: "policy"},
+		{selectorQueryParam: "tagging"},
+		{selectorQueryParam: "website"},
+		{selectorQueryParam: "encryption", serve: serveSettingDeletion("PutEncryptionConfiguration", deleteEncryption)},
+		{selectorQueryParam: "lifecycle", serve: serveSettingDeletion("PutLifecycleConfiguration", deleteLifecycle)},
+		{
+			selectorQueryParam: "publicAccessBlock",
+			serve:              serveSettingDeletion("PutBucketPublicAccessBlock", deletePublicAccessBlock),
+		},
 		{},
 	},
 	"POST bucket": {
 		{
-			selector: "delete",
-			headers:  bypassHeader,
-			elements: "/Quiet /Object+ Object/Key Object/VersionId Object/ETag Object/LastModifiedTime Object/Size",
+			selectorQueryParam: "delete",
+			allowedHeadersSpec: bypassGovernanceHeader,
+			allowedElementsSpec: "/Quiet /Object+ Object/Key Object/VersionId Object/ETag Object/LastModifiedTime " +
+				"Object/Size",
 		},
-		{hasOpaqueBody: true}, // a form has its settings in formFields, because its signature covers no header
+		{hasNonXMLBody: true}, // a form has its settings in allowedFormFields, because its signature covers no header
 	},
-	"HEAD object": {{params: readParams, headers: readHeaders}},
+	"HEAD object": {{allowedParamsSpec: getObjectParams, allowedHeadersSpec: getObjectHeaders}},
 	"GET object": {
-		{selector: "uploads"},
-		{selector: "versions"}, // the library refuses them
-		{selector: "legal-hold", params: "versionId"},
-		{selector: "retention", params: "versionId"},
-		{selector: "tagging", params: "versionId"},
-		{selector: "acl", params: "versionId", serve: (*handler).getObjectACL},
+		{selectorQueryParam: "uploads"},
+		{selectorQueryParam: "versions"}, // the library refuses them
+		{selectorQueryParam: "legal-hold", allowedParamsSpec: "versionId"},
+		{selectorQueryParam: "retention", allowedParamsSpec: "versionId"},
+		{selectorQueryParam: "tagging", allowedParamsSpec: "versionId"},
+		{selectorQueryParam: "acl", allowedParamsSpec: "versionId", serve: (*handler).getObjectACL},
 		{
-			selector: "attributes",
-			params:   "versionId",
-			serve:    (*handler).getObjectAttributes,
-			headers:  "x-amz-object-attributes+ x-amz-max-parts x-amz-part-number-marker",
+			selectorQueryParam: "attributes",
+			allowedParamsSpec:  "versionId",
+			serve:              (*handler).getObjectAttributes,
+			allowedHeadersSpec: "x-amz-object-attributes+ x-amz-max-parts x-amz-part-number-marker",
 		},
-		{selector: "uploadId", params: "max-parts part-number-marker"},
-		{params: readParams, headers: readHeaders},
+		{selectorQueryParam: "uploadId", allowedParamsSpec: "max-parts part-number-marker"},
+		{allowedParamsSpec: getObjectParams, allowedHeadersSpec: getObjectHeaders},
 	},
 	"PUT object": {
-		{selector: "acl", params: "versionId", headers: "x-amz-acl" + privateACLs + checksumHeaders},
-		{selector: "legal-hold", params: "versionId", elements: "/Status"},
-		{selector: "retention", params: "versionId", elements: "/Mode /RetainUntilDate", headers: bypassHeader},
-		{selector: "tagging", params: "versionId", elements: taggingElements},
 		{
-			selector: "uploadId",
-			isCopy:   true,
-			params:   "partNumber",
-			headers:  protectionHeaders + copySourceHeaders + "x-amz-copy-source-range",
+			selectorQueryParam: "acl",
+			allowedParamsSpec:  "versionId",
+			allowedHeadersSpec: "x-amz-acl" + privateACLValues + checksumHeaders,
+		},
+		{selectorQueryParam: "legal-hold", allowedParamsSpec: "versionId", allowedElementsSpec: "/Status"},
+		{
+			selectorQueryParam:  "retention",
+			allowedParamsSpec:   "versionId",
+			allowedElementsSpec: "/Mode /RetainUntilDate",
+			allowedHeadersSpec:  bypassGovernanceHeader,
+		},
+		{selectorQueryParam: "tagging", allowedParamsSpec: "versionId", allowedElementsSpec: tagSetElements},
+		{
+			selectorQueryParam: "uploadId",
+			isCopy:             true,
+			allowedParamsSpec:  "partNumber",
+			allowedHeadersSpec: aclAndEncryptionHeaders + copySourceHeaders + "x-amz-copy-source-range",
 		},
 		{
-			selector:      "uploadId",
-			params:        "partNumber",
-			headers:       protectionHeaders + chunkedUploadHeaders,
-			hasOpaqueBody: true,
+			selectorQueryParam: "uploadId",
+			allowedParamsSpec:  "partNumber",
+			allowedHeadersSpec: aclAndEncryptionHeaders + chunkedUploadHeaders,
+			hasNonXMLBody:      true,
 		},
-		{selector: "partNumber"}, // the library refuses it
-		{isCopy: true, headers: newObjectHeaders + writeConditionHeaders + copySourceHeaders +
+		{selectorQueryParam: "partNumber"}, // the library refuses it
+		{isCopy: true, allowedHeadersSpec: newObjectHeaders + writeConditionHeaders + copySourceHeaders +
 			"x-amz-tagging x-amz-tagging-directive x-amz-metadata-directive x-amz-checksum-algorithm"},
 		{
-			headers:       newObjectHeaders + writeConditionHeaders + chunkedUploadHeaders + "x-amz-tagging",
-			hasOpaqueBody: true,
+			allowedHeadersSpec: newObjectHeaders + writeConditionHeaders + chunkedUploadHeaders + "x-amz-tagging",
+			hasNonXMLBody:      true,
 		},
 	},
 	"DELETE object": {
-		{selector: "tagging", params: "versionId"},
-		{selector: "uploadId", headers: "x-amz-if-match-initiated-time"},
-		{params: "versionId", headers: bypassHeader + "if-match x-amz-if-match-last-modified-time x-amz-if-match-size"},
+		{selectorQueryParam: "tagging", allowedParamsSpec: "versionId"},
+		{selectorQueryParam: "uploadId", allowedHeadersSpec: "x-amz-if-match-initiated-time"},
+		{
+			allowedParamsSpec: "versionId",
+			allowedHeadersSpec: bypassGovernanceHeader +
+				"if-match x-amz-if-match-last-modified-time x-amz-if-match-size",
+		},
 	},
 	"POST object": {
-		{selector: "uploads", headers: newObjectHeaders +
+		{selectorQueryParam: "uploads", allowedHeadersSpec: newObjectHeaders +
 			"x-amz-tagging x-amz-checksum-algorithm x-amz-checksum-type x-amz-sdk-checksum-algorithm"},
 		{
-			selector: "uploadId",
-			headers:  protectionHeaders + writeConditionHeaders + "x-amz-mp-object-size",
-			elements: "/Part+ Part/PartNumber Part/ETag Part/Checksum" +
+			selectorQueryParam: "uploadId",
+			allowedHeadersSpec: aclAndEncryptionHeaders + writeConditionHeaders + "x-amz-mp-object-size",
+			allowedElementsSpec: "/Part+ Part/PartNumber Part/ETag Part/Checksum" +
 				strings.Join(checksumAlgorithms, " Part/Checksum"),
 		},
 	},
@@ -217,14 +260,14 @@ var operations = map[string][]*operation{
 var unknownOperation = &operation{}
 
 func init() {
-	for _, list := range operations {
+	for _, list := range operationsByMethodAndTarget {
 		for _, op := range list {
-			if op.elements != "" {
-				op.headers += " " + checksumHeaders
+			if op.allowedElementsSpec != "" {
+				op.allowedHeadersSpec += " " + checksumHeaders
 			}
-			op.allowedParams = newAllowList(op.selector + " " + op.params)
-			op.allowedHeaders = newAllowList(commonHeaders + op.headers)
-			op.allowedElements = newAllowList(op.elements)
+			op.allowedParams = newAllowList(op.selectorQueryParam + " " + op.allowedParamsSpec)
+			op.allowedHeaders = newAllowList(commonHeaders + op.allowedHeadersSpec)
+			op.allowedElements = newAllowList(op.allowedElementsSpec)
 		}
 	}
 }
@@ -237,8 +280,8 @@ func findOperation(r *fasthttp.RequestCtx, t requestTarget) *operation {
 	} else if t.bucket != "" {
 		target = "bucket"
 	}
-	for _, op := range operations[string(r.Method())+" "+target] {
-		if (op.selector == "" || r.QueryArgs().Has(op.selector)) &&
+	for _, op := range operationsByMethodAndTarget[string(r.Method())+" "+target] {
+		if (op.selectorQueryParam == "" || r.QueryArgs().Has(op.selectorQueryParam)) &&
 			(!op.isCopy || len(r.Request.Header.Peek("X-Amz-Copy-Source")) > 0) {
 			return op
 		}

@@ -30,8 +30,8 @@ type encryptionConfiguration struct {
 }
 
 const (
-	encryptionAlgorithm = "AES256"
-	maxEncryptionSize   = 1 << 10
+	encryptionAlgorithm      = "AES256"
+	maxEncryptionConfigBytes = 1 << 10
 )
 
 func (o *handler) getEncryption(ctx fiber.Ctx) (*controllers.Response, error) {
@@ -53,7 +53,7 @@ func (o *handler) putEncryption(ctx fiber.Ctx) (*controllers.Response, error) {
 		return nil, err
 	}
 	var config encryptionConfiguration
-	if len(ctx.BodyRaw()) > maxEncryptionSize || xml.Unmarshal(ctx.BodyRaw(), &config) != nil {
+	if len(ctx.BodyRaw()) > maxEncryptionConfigBytes || xml.Unmarshal(ctx.BodyRaw(), &config) != nil {
 		return nil, errMalformedXML
 	}
 	config.Rule.Algorithm = encryptionAlgorithm // the allow list has refused all others
@@ -127,8 +127,8 @@ func (o *handler) putPolicy(ctx fiber.Ctx) (*controllers.Response, error) {
 		return nil, err
 	}
 	text := ctx.BodyRaw()
-	if _, err := s3policy.Check(text, c.bucket.Name); err != nil {
-		return nil, policyRefusal(text, c.bucket.Name, err)
+	if _, err := s3policy.CheckBucketPolicy(text, c.bucket.Name); err != nil {
+		return nil, invalidPolicyError(text, c.bucket.Name, err)
 	}
 	policy, err := s3policy.Parse(text)
 	if err != nil {
@@ -143,10 +143,10 @@ func (o *handler) putPolicy(ctx fiber.Ctx) (*controllers.Response, error) {
 	})
 }
 
-// policyRefusal prefers the library's refusal of a policy, because it has S3's words and clients compare them.
-func policyRefusal(text []byte, bucket string, cause error) error {
+// invalidPolicyError prefers the library's refusal of a policy, because it has S3's words and clients compare them.
+func invalidPolicyError(text []byte, bucket string, cause error) error {
 	isAboutKeys := func(err error) bool { return strings.Contains(err.Error(), "condition key") }
-	if len(text) <= s3policy.MaxBytes {
+	if len(text) <= s3policy.MaxPolicyBytes {
 		err := auth.ValidatePolicyDocument(text, bucket, signingKeyProvider{})
 		if err != nil && (!isAboutKeys(err) || isAboutKeys(cause)) { // it may not know a key that is right
 			return err

@@ -19,7 +19,7 @@ import (
 
 // existingObject returns the version that the call is about, unless that is a delete marker.
 func (c *authorizedRequest) existingObject() (catalog.Object, error) {
-	o, err := c.object()
+	o, err := c.loadObjectOnce()
 	if err != nil {
 		return o, err
 	}
@@ -77,7 +77,7 @@ func requestedRange(o catalog.Object, rangeHeader string, part *int32) (offset, 
 		return 0, 0, false, s3err.GetInvalidPartNumberRangeErr(count, *part)
 	}
 	for _, s := range o.Segments {
-		if number := int32(max(s.Part, 1)); number < *part {
+		if number := int32(max(s.PartPosition, 1)); number < *part {
 			offset += int64(s.Size)
 		} else if number == *part {
 			length += int64(s.Size)
@@ -130,7 +130,7 @@ func (o *handler) GetObject(ctx context.Context, in *s3.GetObjectInput) (_ *s3.G
 			return nil, err
 		}
 	}
-	c.setObjectHeaders(object)
+	c.setStorageAndExpiryHeaders(object)
 	return out, nil
 }
 

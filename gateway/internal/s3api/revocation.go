@@ -23,7 +23,7 @@ func (c *authorizedRequest) checkNotRevoked(maxPolicyAge time.Duration) error {
 	if time.Since(c.policyReadAt) > maxPolicyAge {
 		c.httpCtx.RemoveUserValue(cachedBucketContextKey{})
 		// If the bucket or the catalog is gone, a commit fails by itself.
-		if b, err := c.lookupBucket(c.httpCtx, c.requestedBucket); err == nil && b.ID == c.bucket.ID {
+		if b, err := c.lookupBucket(c.httpCtx, c.requestedBucketName); err == nil && b.ID == c.bucket.ID {
 			hasChanged, c.bucket = hasChanged || b.Policy != c.bucket.Policy ||
 				b.PublicAccessBlock != c.bucket.PublicAccessBlock, b
 		}

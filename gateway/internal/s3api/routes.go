@@ -15,13 +15,13 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 )
 
-// serveOwnRoutes serves the operations that the library lacks, behind the checks that its own routes have. It leaves
+// serveCustomRoutes serves the operations that the library lacks, behind the checks that its own routes have. It leaves
 // all others to the library.
-func (o *handler) serveOwnRoutes(ctx fiber.Ctx) error {
+func (o *handler) serveCustomRoutes(ctx fiber.Ctx) error {
 	if operationOf(ctx.RequestCtx()).serve == nil {
 		return ctx.Next()
 	}
-	return controllers.ProcessHandlers(o.serveOwnOperation, "", &controllers.Services{},
+	return controllers.ProcessHandlers(o.serveCustomOperation, "", &controllers.Services{},
 		middlewares.BucketObjectNameValidator(),
 		func(ctx fiber.Ctx) error { // an unsigned request must not learn whether the bucket exists
 			return failIf(nil, !utils.ContextKeyAuthenticated.IsSet(ctx), s3err.ErrAccessDenied)
@@ -37,7 +37,7 @@ func verifyChecksumsOfPut(ctx fiber.Ctx) error {
 	return middlewares.VerifyChecksums(false, false, false)(ctx)
 }
 
-func (o *handler) serveOwnOperation(ctx fiber.Ctx) (response *controllers.Response, err error) {
+func (o *handler) serveCustomOperation(ctx fiber.Ctx) (response *controllers.Response, err error) {
 	defer o.translateError(&err)
 	if response, err = operationOf(ctx.RequestCtx()).serve(o, ctx); err != nil || response == nil {
 		response = &controllers.Response{}
@@ -74,16 +74,18 @@ func noContent() *controllers.Response {
 	return &controllers.Response{MetaOpts: &controllers.MetaOptions{Status: http.StatusNoContent}}
 }
 
-// serveConstant returns an operation that reports a setting which no bucket can change.
-func serveConstant(action authz.Action, root, content string) func(*handler, fiber.Ctx) (*controllers.Response, error) {
+// serveConstantSetting returns an operation that reports a setting which no bucket can change.
+func serveConstantSetting(
+	action authz.Action, root, content string,
+) func(*handler, fiber.Ctx) (*controllers.Response, error) {
 	return func(o *handler, ctx fiber.Ctx) (*controllers.Response, error) {
 		_, err := o.authorizeRoute(ctx, action)
 		return xmlResponse(root, content), err
 	}
 }
 
-// serveDeletion returns an operation that deletes a setting of a bucket.
-func serveDeletion(
+// serveSettingDeletion returns an operation that deletes a setting of a bucket.
+func serveSettingDeletion(
 	action authz.Action, edit func(*catalog.Bucket) error,
 ) func(*handler, fiber.Ctx) (*controllers.Response, error) {
 	return func(o *handler, ctx fiber.Ctx) (*controllers.Response, error) {

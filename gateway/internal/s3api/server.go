@@ -52,12 +52,12 @@ type CallerLookup interface {
 
 // Config has the settings of a Server.
 type Config struct {
-	Listen          string   // host:port
+	ListenAddress   string   // host:port
 	CertificateFile string   // certificate of the server, in PEM
 	KeyFile         string   // its private key, in PEM
 	Region          string   // region that clients must sign for; any region if empty
-	Domains         []string // host names of the gateway; those of the certificate if empty
-	Secrets         CallerLookup
+	HostNames       []string // host names of the gateway; those of the certificate if empty
+	Callers         CallerLookup
 	Catalog         *catalog.Catalog
 	Blobs           *blob.Store
 	Spool           *spool.Pool // holds forms and documents while they arrive
@@ -77,8 +77,8 @@ type handler struct {
 	backend.BackendUnsupported
 	Config
 	// ctx is for all work. The library's own is used again for the next request of the connection.
-	ctx     context.Context
-	limiter *connlimit.Listener
+	ctx         context.Context
+	connLimiter *connlimit.Listener
 }
 
 // Server is the port for S3 clients.
@@ -87,7 +87,7 @@ type Server struct {
 	cancelRequests context.CancelFunc // ends the work of all requests
 	httpServer     *fasthttp.Server
 	certificate    atomic.Pointer[tls.Certificate]
-	domains        atomic.Pointer[[]string] // see domainsOf
+	hostNames      atomic.Pointer[[]string] // see gatewayHostNames
 	versityRouter  *s3api.S3ApiRouter
 	// user that the library wants; its secret never leaves this process
 	placeholderRootUser    middlewares.RootUserConfig
@@ -102,7 +102,7 @@ func Listen(c Config) (*Server, error) {
 	s := &Server{
 		handler:             o,
 		placeholderRootUser: middlewares.RootUserConfig{Access: rand.Text(), Secret: rand.Text()},
-		signingKeys:         signingKeyProvider{secrets: c.Secrets},
+		signingKeys:         signingKeyProvider{callerLookup: c.Callers},
 		xmlBodyBudget:       spool.NewBudget(xmlBodyMemoryBudget),
 	}
 	if err := s.loadCertificate(); err != nil {
@@ -114,13 +114,13 @@ func Listen(c Config) (*Server, error) {
 	if err != nil {
 		return nil, err
 	}
-	l, err := net.Listen("tcp", c.Listen)
+	l, err := net.Listen("tcp", c.ListenAddress)
 	if err != nil {
 		return nil, fmt.Errorf("--listen: %w", err)
 	}
-	o.limiter = connlimit.New(limitedListener{l}, connlimit.Config{
-		Limits: connlimit.Limits{Total: maxConnections, PerIdentity: maxConnections},
-		Logger: c.Log,
+	o.connLimiter = connlimit.New(limitedConnListener{l}, connlimit.Config{
+		ConnLimits: connlimit.Limits{MaxConns: maxConnections, MaxConnsPerIdentity: maxConnections},
+		Logger:     c.Log,
 	})
 	o.ctx, s.cancelRequests = context.WithCancel(context.Background())
 	s.httpServer = s.newHTTPServer(library)
@@ -129,7 +129,7 @@ func Listen(c Config) (*Server, error) {
 	s.httpServer.ConnState = func(c net.Conn, state fasthttp.ConnState) {
 		if state == fasthttp.StateIdle {
 			c.(*lingeringTLSConn).responseWritten.Store(false)
-			o.limiter.ConnState(c, http.StateIdle)
+			o.connLimiter.ConnState(c, http.StateIdle)
 		}
 	}
 	return s, nil
@@ -153,7 +153,7 @@ func (s *Server) newHTTPServer(library *s3api.S3ApiServer) *fasthttp.Server {
 	app.Use(recover.New(), middlewares.DrainRequestBody(), middlewares.RequestIDs(),
 		middlewares.SetDefaultValues(s.placeholderRootUser, defaultRegion), s.limitAndAudit)
 	app.Post("/:bucket", s.servePostFormUpload)
-	app.Use("/:bucket", s.handler.serveOwnRoutes)
+	app.Use("/:bucket", s.handler.serveCustomRoutes)
 	*routerApp = app
 	s.versityRouter.Init()
 	app.Handler() // prepares the routes
@@ -166,12 +166,12 @@ func (s *Server) loadCertificate() error {
 		return fmt.Errorf("failed to load --tls-cert and --tls-key: %w", err)
 	}
 	s.certificate.Store(&certificate)
-	s.domains.Store(new(domainsOf(s.handler.Domains, certificate.Leaf)))
+	s.hostNames.Store(new(gatewayHostNames(s.handler.HostNames, certificate.Leaf)))
 	return nil
 }
 
 // Address returns the address of the port.
-func (s *Server) Address() string { return s.handler.limiter.Addr().String() }
+func (s *Server) Address() string { return s.handler.connLimiter.Addr().String() }
 
 // Serve serves until ctx ends, and then waits for requests in flight.
 func (s *Server) Serve(ctx context.Context) error {
@@ -181,7 +181,7 @@ func (s *Server) Serve(ctx context.Context) error {
 		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return s.certificate.Load(), nil },
 	}
 	go func() {
-		if err := s.httpServer.Serve(tlsListener{s.handler.limiter, config, ctx}); err != nil &&
+		if err := s.httpServer.Serve(tlsListener{s.handler.connLimiter, config, ctx}); err != nil &&
 			s.handler.ctx.Err() == nil {
 			fail(err)
 		}
@@ -205,12 +205,12 @@ func (s *Server) Serve(ctx context.Context) error {
 // Close closes the port, and makes requests in flight fail.
 func (s *Server) Close() {
 	s.cancelRequests()
-	s.handler.limiter.Close()
+	s.handler.connLimiter.Close()
 }
 
 // CollectMetrics sends the metrics of the port.
 func (s *Server) CollectMetrics(sink metrics.Sink) {
-	sink.Connections("s3", s.handler.limiter.Stats())
+	sink.ConnStats("s3", s.handler.connLimiter.Stats())
 	for digit := 2; digit < len(s.responsesByStatusClass); digit++ {
 		sink.Counter("spike_gateway_answers_total", "Responses to S3 requests, by status class.",
 			s.responsesByStatusClass[digit].Load(), "status", fmt.Sprint(digit, "xx"))

@@ -16,8 +16,8 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 )
 
-// maxCORSSize is the greatest size of a bucket's CORS rules, as in S3. Each request reads them.
-const maxCORSSize = 64 << 10
+// maxCORSConfigBytes is the greatest size of a bucket's CORS rules, as in S3. Each request reads them.
+const maxCORSConfigBytes = 64 << 10
 
 // bucketSettings returns the settings of a bucket, if the caller may do an action.
 func (o *handler) bucketSettings(
@@ -104,7 +104,7 @@ func (o *handler) GetBucketTagging(ctx context.Context, name string) (_ map[stri
 	if err != nil {
 		return nil, err
 	}
-	tags := visibleTags(c.bucket.Bucket)
+	tags := bucketTagsWithPlacement(c.bucket.Bucket)
 	return tags, failIf(nil, len(tags) == 0, s3err.ErrBucketTaggingNotFound)
 }
 
@@ -133,8 +133,8 @@ func (o *handler) GetBucketCors(ctx context.Context, name string) (_ []byte, err
 
 func (o *handler) PutBucketCors(ctx context.Context, name string, rules []byte) error {
 	return o.updateBucketSettings(ctx, "PutBucketCORS", name, func(b *catalog.Bucket) error {
-		if len(rules) > maxCORSSize {
-			return s3err.GetMaxMessageLengthExceeded(maxCORSSize)
+		if len(rules) > maxCORSConfigBytes {
+			return s3err.GetMaxMessageLengthExceeded(maxCORSConfigBytes)
 		}
 		b.CORS = string(rules)
 		return nil

@@ -79,7 +79,7 @@ func (s *Server) verifySignature(ctx fiber.Ctx, t requestTarget) error {
 	case !isUpload(r, t) && utils.IsStreamingPayload(ctx.Get("X-Amz-Content-Sha256")):
 		return s3err.GetAPIError(s3err.ErrInvalidSHA256PayloadUsage)
 	}
-	isStreamed := isUpload(r, t) || r.Request.Header.ContentLength() > maxSmallDocumentSize
+	isStreamed := isUpload(r, t) || r.Request.Header.ContentLength() > maxPrefetchedBodyBytes
 	needsPayloadHash := !r.IsHead() && (t.key != "" || !isSubresourceGet(r, "acl")) // as in the library's routes
 	err := middlewares.VerifyV4Signature(s.placeholderRootUser, s.signingKeys, region, isStreamed, needsPayloadHash,
 		t.bucket == "")(ctx)

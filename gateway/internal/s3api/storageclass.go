@@ -14,13 +14,13 @@ import (
 // defaultStorageClass is the class that some clients name although their user has not chosen one.
 const defaultStorageClass = "STANDARD"
 
-// redundancyClasses are the further names of classes in the header X-Redundancy-Class.
-var redundancyClasses = map[string]string{"StandardClass": "STANDARD", "RegionalClass": "ONEZONE_IA"}
+// storageClassByRedundancyClass are the further names of classes in the header X-Redundancy-Class.
+var storageClassByRedundancyClass = map[string]string{"StandardClass": "STANDARD", "RegionalClass": "ONEZONE_IA"}
 
 // requestedStorageClass returns the name of the class that the headers ask for, or "".
 func requestedStorageClass(header func(name string) string) string {
 	name := header("x-redundancy-class")
-	return cmp.Or(redundancyClasses[name], name, header("x-amz-storage-class"))
+	return cmp.Or(storageClassByRedundancyClass[name], name, header("x-amz-storage-class"))
 }
 
 // chooseStorageClass returns the class of a new object. The bucket's class is a minimum.
@@ -31,7 +31,7 @@ func (c *authorizedRequest) chooseStorageClass() (string, error) {
 			"X-Redundancy-Class and x-amz-storage-class name different classes.")
 	}
 	wanted, err := placement.ClassByName(cmp.Or(name, rule.Class.Name))
-	switch stronger := (placement.Rule{Class: wanted, Lock: rule.Lock}); {
+	switch stronger := (placement.Rule{Class: wanted, RegionLock: rule.RegionLock}); {
 	case err != nil || wanted.Copies <= rule.Class.Copies:
 		return rule.Class.Name, err
 	case c.Blobs.CanSatisfy(stronger):
@@ -53,7 +53,7 @@ func (c *authorizedRequest) setStorageHeaders(m catalog.ObjectMeta) {
 // setPlacementHeaders tells the client the bucket's class and region lock.
 func (c *authorizedRequest) setPlacementHeaders() {
 	c.httpCtx.Response.Header.Set("X-Redundancy-Class", c.bucket.PlacementRule.Class.Name)
-	c.httpCtx.Response.Header.Set("X-Region-Lock", cmp.Or(string(c.bucket.PlacementRule.Lock), "none"))
+	c.httpCtx.Response.Header.Set("X-Region-Lock", cmp.Or(string(c.bucket.PlacementRule.RegionLock), "none"))
 }
 
 // The tags that choose the rule of a new bucket.
@@ -138,14 +138,15 @@ func replaceBucketTags(b *catalog.Bucket, wanted map[string]string) error {
 	return nil
 }
 
-// visibleTags returns the tags of a bucket. They always show a region lock, and a class other than the default.
-func visibleTags(b catalog.Bucket) map[string]string {
+// bucketTagsWithPlacement returns the tags of a bucket. They always show a region lock, and a class other than the
+// default.
+func bucketTagsWithPlacement(b catalog.Bucket) map[string]string {
 	tags := map[string]string{}
 	maps.Copy(tags, b.Tags)
-	if b.PlacementRule.Lock != "" && tags[regionLockTag] == "" { // a tag cannot have a comma
-		tags[systemTagPrefix+regionLockTag] = strings.ReplaceAll(string(b.PlacementRule.Lock), ",", "+")
+	if b.PlacementRule.RegionLock != "" && tags[regionLockTag] == "" { // a tag cannot have a comma
+		tags[systemTagPrefix+regionLockTag] = strings.ReplaceAll(string(b.PlacementRule.RegionLock), ",", "+")
 	}
-	if (b.PlacementRule.Lock != "" || b.PlacementRule.Class.Name != defaultStorageClass) &&
+	if (b.PlacementRule.RegionLock != "" || b.PlacementRule.Class.Name != defaultStorageClass) &&
 		tags[storageClassTag] == "" {
 		tags[systemTagPrefix+storageClassTag] = b.PlacementRule.Class.Name
 	}

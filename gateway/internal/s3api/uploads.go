@@ -32,12 +32,12 @@ func (o *handler) CreateMultipartUpload(
 	}
 	meta.Checksum = catalog.Checksum{Algorithm: string(in.ChecksumAlgorithm), Type: string(in.ChecksumType)}
 	meta.UploadHeaders = map[string]string{}
-	for _, name := range uploadHeaders {
+	for _, name := range inheritedUploadHeaders {
 		if value := c.header(name); value != "" {
 			meta.UploadHeaders[name] = value
 		}
 	}
-	c.setUploadHeaders(meta, time.Now())
+	c.setStorageAndAbortHeaders(meta, time.Now())
 	r.Bucket, r.Key = *in.Bucket, *in.Key
 	r.UploadId, err = o.Catalog.CreateUpload(o.ctx, c.bucket.ID, c.objectKey, meta)
 	return r, err
@@ -50,7 +50,7 @@ func (o *handler) authorizeUpload(
 	if c, err = o.authorizeObject(ctx, action, name, key, ""); err != nil {
 		return nil, u, err
 	}
-	if u, err = c.upload(); err == nil {
+	if u, err = c.loadUploadOnce(); err == nil {
 		c.setStorageHeaders(u.Meta)
 	}
 	c.placementSeed = u.PlacementSeed()
@@ -137,7 +137,7 @@ func (o *handler) ListParts(ctx context.Context, in *s3.ListPartsInput) (r s3res
 	if err != nil {
 		return r, err
 	}
-	c.setUploadHeaders(u.Meta, u.Created)
+	c.setStorageAndAbortHeaders(u.Meta, u.Created)
 	after, _ := strconv.Atoi(aws.ToString(in.PartNumberMarker)) // the library has checked it
 	limit, kind := int(*in.MaxParts), u.Meta.Checksum
 	parts, err := o.Catalog.ListParts(o.ctx, u, after, limit+1)

@@ -28,7 +28,7 @@ import (
 // Limits, as in S3.
 const (
 	maxObjectKeyLength = 1024
-	maxTags            = 10
+	maxTagsPerObject   = 10
 	maxKeysPerDelete   = 1000
 )
 
@@ -54,7 +54,7 @@ func (c *authorizedRequest) parseObjectMeta(user map[string]string, tagging *str
 		return m, err
 	}
 	if m.Tags, err = backend.ParseObjectTags(aws.ToString(tagging)); len(m.Tags) > 0 {
-		err = failIf(c.authorize("PutObjectTagging"), len(m.Tags) > maxTags, s3err.ErrObjectTaggingLimited)
+		err = failIf(c.authorize("PutObjectTagging"), len(m.Tags) > maxTagsPerObject, s3err.ErrObjectTaggingLimited)
 	}
 	if err == nil {
 		err = c.parseObjectLockHeaders(&m)
@@ -126,8 +126,8 @@ type uncommittedBody struct {
 func (c *authorizedRequest) writeBodyToBackends(
 	body io.Reader, size int64, class string, want catalog.Checksum,
 ) (s uncommittedBody, err error) {
-	if size < 0 || size > maxObjectSize {
-		return s, s3err.GetEntityTooLargeErr(size, maxObjectSize)
+	if size < 0 || size > maxPutOrPartBytes {
+		return s, s3err.GetEntityTooLargeErr(size, maxPutOrPartBytes)
 	}
 	to := blob.WriteTarget{Folder: blob.ObjectsFolder, PlacementRule: c.bucket.PlacementRule, Tenant: c.bucket.Tenant}
 	if to.PlacementRule.Class, err = placement.ClassByName(class); err != nil {
@@ -163,7 +163,7 @@ func (c *authorizedRequest) commitObject(s uncommittedBody, meta catalog.ObjectM
 	o := catalog.Object{Key: c.objectKey, Size: s.size, ETag: s.etag, Meta: meta, Segments: s.Segments}
 	o, err := c.Catalog.PutObject(c.ctx, c.bucket.ID, o, s.Blobs, c.writePrecondition())
 	if err == nil {
-		c.setObjectHeaders(o)
+		c.setStorageAndExpiryHeaders(o)
 	}
 	return o, c.discardIfFailed(s, err)
 }

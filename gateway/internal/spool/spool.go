@@ -39,9 +39,9 @@ var freePages = sync.Pool{New: func() any { return new(page) }}
 
 // Config has the limits of a Pool.
 type Config struct {
-	MemoryBytes int64
-	DiskBytes   int64
-	Dir         string // directory for the files; if empty, all bodies stay in memory
+	MaxMemoryBytes int64
+	MaxDiskBytes   int64
+	Dir            string // directory for the files; if empty, all bodies stay in memory
 }
 
 // Pool has the budgets for buffers. It is safe for concurrent use.
@@ -52,18 +52,18 @@ type Pool struct {
 
 // NewPool returns a pool with these limits.
 func NewPool(c Config) *Pool {
-	return &Pool{memory: NewBudget(c.MemoryBytes), disk: NewBudget(c.DiskBytes), dir: c.Dir}
+	return &Pool{memory: NewBudget(c.MaxMemoryBytes), disk: NewBudget(c.MaxDiskBytes), dir: c.Dir}
 }
 
 // Buffer holds one body. After the last Write, any number of goroutines may read it.
 type Buffer struct {
-	pool      *Pool
-	tenant    string
-	createdAt time.Time
-	size      int64
-	pages     []*page        // the content, unless it is in file
-	file      *encryptedFile // nil while the content is in memory
-	diskBytes int64          // bytes that were acquired from the disk's budget
+	pool              *Pool
+	tenant            string
+	createdAt         time.Time
+	size              int64
+	pages             []*page        // the content, unless it is in file
+	file              *encryptedFile // nil while the content is in memory
+	acquiredDiskBytes int64          // bytes that were acquired from the disk's budget
 }
 
 // NewBuffer returns an empty buffer that uses the shares of a tenant. The caller must close it.
@@ -84,7 +84,7 @@ func (b *Buffer) Write(data []byte) (written int, err error) {
 		written, b.size = written+n, b.size+int64(n)
 	}
 	if rest := data[written:]; len(rest) > 0 {
-		if err := b.acquireDisk(int64(len(rest))); err != nil {
+		if err := b.acquireDiskBudget(int64(len(rest))); err != nil {
 			return written, err
 		}
 		if err := b.file.writeAt(rest, b.size); err != nil {
@@ -104,17 +104,17 @@ func (b *Buffer) tryAddPage() bool {
 	return true
 }
 
-func (b *Buffer) acquireDisk(size int64) error {
+func (b *Buffer) acquireDiskBudget(size int64) error {
 	if b.pool.dir == "" || !b.pool.disk.TryAcquire(b.tenant, size) {
 		return ErrFull
 	}
-	b.diskBytes += size
+	b.acquiredDiskBytes += size
 	return nil
 }
 
 // moveToFile replaces the pages, which are all full, by a file.
 func (b *Buffer) moveToFile() (err error) {
-	if err := b.acquireDisk(b.size); err != nil {
+	if err := b.acquireDiskBudget(b.size); err != nil {
 		return err
 	}
 	if b.file, err = createEncryptedFile(b.pool.dir); err != nil {
@@ -154,8 +154,8 @@ func (b *Buffer) Close() {
 	if b.file != nil {
 		_ = b.file.file.Close() // its content is no longer needed
 	}
-	b.pool.disk.Release(b.tenant, b.diskBytes)
-	b.file, b.diskBytes, b.size = nil, 0, 0
+	b.pool.disk.Release(b.tenant, b.acquiredDiskBytes)
+	b.file, b.acquiredDiskBytes, b.size = nil, 0, 0
 }
 
 // pageReader reads pages as one sequence. Its caller stays within them.
@@ -171,8 +171,8 @@ func (pages pageReader) ReadAt(p []byte, offset int64) (n int, err error) {
 
 // encryptedFile is a file without a name, under a random key in AES-CTR. Each byte is written only once.
 type encryptedFile struct {
-	file  *os.File
-	block cipher.Block
+	file        *os.File
+	blockCipher cipher.Block
 }
 
 func createEncryptedFile(dir string) (*encryptedFile, error) {
@@ -196,7 +196,7 @@ func createEncryptedFile(dir string) (*encryptedFile, error) {
 func (f *encryptedFile) keyStreamAt(offset int64) cipher.Stream {
 	var counter, skipped [aes.BlockSize]byte
 	binary.BigEndian.PutUint64(counter[8:], uint64(offset/aes.BlockSize))
-	stream := cipher.NewCTR(f.block, counter[:])
+	stream := cipher.NewCTR(f.blockCipher, counter[:])
 	stream.XORKeyStream(skipped[:], skipped[:offset%aes.BlockSize])
 	return stream
 }

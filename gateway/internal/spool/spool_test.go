@@ -19,7 +19,7 @@ func TestABufferReturnsWhatWasWritten(t *testing.T) {
 	rand.Read(content)
 	rapid.Check(t, func(t *rapid.T) {
 		memory := rapid.Int64Range(0, 8*pageSize).Draw(t, "memory")
-		pool := NewPool(Config{MemoryBytes: memory, DiskBytes: 1 << 20, Dir: dir})
+		pool := NewPool(Config{MaxMemoryBytes: memory, MaxDiskBytes: 1 << 20, Dir: dir})
 		b, size := pool.NewBuffer("acme"), 0
 		for _, short := range rapid.SliceOfN(rapid.IntRange(0, pageSize+99), 0, 4).Draw(t, "writes") {
 			n := pageSize + 99 - short
@@ -42,7 +42,7 @@ func TestABufferReturnsWhatWasWritten(t *testing.T) {
 func TestASlowBodyMovesToAFileOfCiphertext(t *testing.T) {
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
-		pool := NewPool(Config{MemoryBytes: 1 << 20, DiskBytes: 1 << 20, Dir: dir})
+		pool := NewPool(Config{MaxMemoryBytes: 1 << 20, MaxDiskBytes: 1 << 20, Dir: dir})
 		b := pool.NewBuffer("acme")
 		defer b.Close()
 		for range 2 {
@@ -65,7 +65,7 @@ func TestASlowBodyMovesToAFileOfCiphertext(t *testing.T) {
 }
 
 func TestTenantsLeaveRoomToOthers(t *testing.T) {
-	pool := NewPool(Config{MemoryBytes: 16 << 20, DiskBytes: 16 << 20, Dir: t.TempDir()})
+	pool := NewPool(Config{MaxMemoryBytes: 16 << 20, MaxDiskBytes: 16 << 20, Dir: t.TempDir()})
 	write := func(tenant string, size int) error {
 		b := pool.NewBuffer(tenant)
 		t.Cleanup(b.Close)

@@ -21,7 +21,7 @@ import (
 // defaultPoolSize is the number of connections, unless the URL sets pool_max_conns.
 const defaultPoolSize = 20
 
-var postgresSettings = map[string]string{
+var postgresRuntimeParams = map[string]string{
 	// A gateway that freezes within a transaction must not keep its locks from the others.
 	"idle_in_transaction_session_timeout": "5s",
 	// Every query is written for an index. A plan that was cached while a table was small would read all of it.
@@ -50,14 +50,15 @@ func OpenPostgres(ctx context.Context, url string, migrations fs.FS) (DB, error)
 	if err := migratePostgres(ctx, config.ConnConfig, migrations); err != nil {
 		return nil, err
 	}
-	maps.Copy(config.ConnConfig.RuntimeParams, postgresSettings)
+	maps.Copy(config.ConnConfig.RuntimeParams, postgresRuntimeParams)
 	d := &postgres{}
 	if d.pool, err = pgxpool.NewWithConfig(ctx, config); err != nil {
 		return nil, wrapUnavailable(err)
 	}
-	identify := Exec(`SELECT oid || '/' || CAST(CAST('goose_db_version' AS regclass) AS oid) || '/' || system_identifier
+	identify := NewStatement(
+		`SELECT oid || '/' || CAST(CAST('goose_db_version' AS regclass) AS oid) || '/' || system_identifier
 		FROM pg_database, pg_control_system() WHERE datname = current_database()`)
-	if err := d.Query(ctx, identify.Into(&d.storageID)); err != nil {
+	if err := d.Query(ctx, identify.ScanInto(&d.storageID)); err != nil {
 		return nil, errors.Join(err, d.Close())
 	}
 	return d, nil
@@ -75,11 +76,15 @@ func migratePostgres(ctx context.Context, config *pgx.ConnConfig, migrations fs.
 
 func (d *postgres) Dialect() Dialect {
 	return Dialect{
-		IsPostgres:        true,
-		Lock:              func(id int64) Statement { return Exec("SELECT pg_advisory_xact_lock($1)", id) },
-		LockShared:        func(id int64) Statement { return Exec("SELECT pg_advisory_xact_lock_shared($1)", id) },
-		ForUpdate:         " FOR UPDATE",
-		ConcurrentWriters: 2 * defaultPoolSize,
+		IsPostgres: true,
+		ExclusiveLockStatement: func(id int64) Statement {
+			return NewStatement("SELECT pg_advisory_xact_lock($1)", id)
+		},
+		SharedLockStatement: func(id int64) Statement {
+			return NewStatement("SELECT pg_advisory_xact_lock_shared($1)", id)
+		},
+		ForUpdateClause:      " FOR UPDATE",
+		MaxConcurrentWriters: 2 * defaultPoolSize,
 	}
 }
 
@@ -101,34 +106,35 @@ func (d *postgres) Query(ctx context.Context, statements ...Statement) error {
 	return sendBatch(ctx, conn, statements)
 }
 
-func (d *postgres) Update(ctx context.Context, prepare func(Session) ([]Statement, error)) error {
+func (d *postgres) Update(ctx context.Context, prepare func(TxRunner) ([]Statement, error)) error {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	// At this level each statement sees what was committed before it, and so before a lock was granted.
-	return d.inTransaction(ctx, []Statement{Exec("BEGIN ISOLATION LEVEL READ COMMITTED")}, func(run Session) error {
-		writes, err := prepare(run)
-		if err != nil || len(writes) == 0 {
-			return err
-		}
-		err = run(append(writes, Exec("COMMIT"))...)
-		if refusal, ok := errors.AsType[*pgconn.PgError](err); err == nil ||
-			ok && refusal.SeverityUnlocalized == "ERROR" {
-			return err
-		}
-		return fmt.Errorf("%w: %s", ErrOutcomeUnknown, err.Error()) // it must not pass for ErrUnavailable
-	})
+	return d.inTransaction(ctx,
+		[]Statement{NewStatement("BEGIN ISOLATION LEVEL READ COMMITTED")}, func(run TxRunner) error {
+			writes, err := prepare(run)
+			if err != nil || len(writes) == 0 {
+				return err
+			}
+			err = run(append(writes, NewStatement("COMMIT"))...)
+			if refusal, ok := errors.AsType[*pgconn.PgError](err); err == nil ||
+				ok && refusal.SeverityUnlocalized == "ERROR" {
+				return err
+			}
+			return fmt.Errorf("%w: %s", ErrOutcomeUnknown, err.Error()) // it must not pass for ErrUnavailable
+		})
 }
 
-func (d *postgres) ReadInSnapshot(ctx context.Context, read func(Session) error) error {
+func (d *postgres) ReadInSnapshot(ctx context.Context, read func(TxRunner) error) error {
 	return d.inTransaction(ctx, []Statement{
-		Exec("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"),
-		Exec("SET LOCAL idle_in_transaction_session_timeout = 0"),
-		Exec("SET LOCAL enable_seqscan = on"),
+		NewStatement("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"),
+		NewStatement("SET LOCAL idle_in_transaction_session_timeout = 0"),
+		NewStatement("SET LOCAL enable_seqscan = on"),
 	}, read)
 }
 
 // inTransaction gives use a session whose first round trip also sends begin. What use does not commit is rolled back.
-func (d *postgres) inTransaction(ctx context.Context, begin []Statement, use func(Session) error) error {
+func (d *postgres) inTransaction(ctx context.Context, begin []Statement, use func(TxRunner) error) error {
 	conn, err := d.pool.Acquire(ctx)
 	if err != nil {
 		return wrapUnavailable(err)

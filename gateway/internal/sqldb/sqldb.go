@@ -38,27 +38,28 @@ type Statement struct {
 	OnRow func(RowScanner) error // called for each row of the result, if set; its error is returned unchanged
 }
 
-// Exec returns a statement whose result is ignored.
-func Exec(sql string, args ...any) Statement { return Statement{SQL: sql, Args: args} }
+// NewStatement returns a statement whose result is ignored.
+func NewStatement(sql string, args ...any) Statement { return Statement{SQL: sql, Args: args} }
 
-// Into returns the statement with a result of at most one row, which is copied into variables.
-func (s Statement) Into(variables ...any) Statement {
+// ScanInto returns the statement with a result of at most one row, which is copied into variables.
+func (s Statement) ScanInto(variables ...any) Statement {
 	s.OnRow = func(scan RowScanner) error { return scan(variables...) }
 	return s
 }
 
-// Session runs statements within a transaction, in order and in one round trip.
-type Session func(...Statement) error
+// TxRunner runs statements within a transaction, in order and in one round trip.
+type TxRunner func(...Statement) error
 
 // Dialect has what differs between the engines.
 type Dialect struct {
 	IsPostgres bool
-	// Lock and LockShared return statements that take a lock until the end of the transaction.
-	Lock, LockShared func(id int64) Statement
-	// ForUpdate ends a query that locks its rows.
-	ForUpdate string
-	// ConcurrentWriters is the number of transactions that can write at once.
-	ConcurrentWriters int
+	// ExclusiveLockStatement and SharedLockStatement return statements that take a lock until the end of the
+	// transaction.
+	ExclusiveLockStatement, SharedLockStatement func(id int64) Statement
+	// ForUpdateClause ends a query that locks its rows.
+	ForUpdateClause string
+	// MaxConcurrentWriters is the number of transactions that can write at once.
+	MaxConcurrentWriters int
 }
 
 // DB is an open database. It is safe for concurrent use.
@@ -67,9 +68,9 @@ type DB interface {
 	Query(context.Context, ...Statement) error
 	// Update runs a transaction. prepare takes locks and reads. It must not write: it returns the statements that do,
 	// and these are sent together with the commit.
-	Update(ctx context.Context, prepare func(Session) ([]Statement, error)) error
+	Update(ctx context.Context, prepare func(TxRunner) ([]Statement, error)) error
 	// ReadInSnapshot gives read a session that sees one state of the database, for as long as ctx lasts.
-	ReadInSnapshot(ctx context.Context, read func(Session) error) error
+	ReadInSnapshot(ctx context.Context, read func(TxRunner) error) error
 	Dialect() Dialect
 	// StorageID names the file or the tables. It survives restarts and failovers. A copied file has another one, and
 	// so has a database that was loaded from a dump.

@@ -45,15 +45,17 @@ func runSuite(t *testing.T, open func(context.Context, string, fs.FS) (sqldb.DB,
 		results := make([]error, 200)
 		for i := range results {
 			writers.Go(func() {
-				results[i] = db.Update(t.Context(), func(read sqldb.Session) ([]sqldb.Statement, error) {
+				results[i] = db.Update(t.Context(), func(read sqldb.TxRunner) ([]sqldb.Statement, error) {
 					var total int64
-					err := read(db.Dialect().Lock(1), sqldb.Exec("SELECT total FROM t").Into(&total))
-					writes := []sqldb.Statement{sqldb.Exec("UPDATE t SET total = $1", total+1)}
+					err := read(db.Dialect().ExclusiveLockStatement(1),
+						sqldb.NewStatement("SELECT total FROM t").ScanInto(&total))
+					writes := []sqldb.Statement{sqldb.NewStatement("UPDATE t SET total = $1", total+1)}
 					switch i % 50 {
 					case 7:
 						err = errors.ErrUnsupported
 					case 9:
-						writes = append(writes, sqldb.Exec("INSERT INTO t (n) VALUES (0)")) // breaks the primary key
+						// breaks the primary key
+						writes = append(writes, sqldb.NewStatement("INSERT INTO t (n) VALUES (0)"))
 					}
 					return writes, err
 				})
@@ -66,7 +68,7 @@ func runSuite(t *testing.T, open func(context.Context, string, fs.FS) (sqldb.DB,
 				acknowledged++
 			}
 		}
-		check(t, db.Query(t.Context(), sqldb.Exec("SELECT total FROM t").Into(&total)))
+		check(t, db.Query(t.Context(), sqldb.NewStatement("SELECT total FROM t").ScanInto(&total)))
 		check(t, testkit.Expect(total == acknowledged && total <= 192, "%d of %d updates", total, acknowledged))
 	})
 }

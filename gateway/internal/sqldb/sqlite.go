@@ -18,8 +18,8 @@ import (
 	_ "modernc.org/sqlite" // the driver
 )
 
-// maxGroupDuration is the time after which a group of transactions commits, although more are waiting.
-const maxGroupDuration = 20 * time.Millisecond
+// maxCommitGroupDuration is the time after which a group of transactions commits, although more are waiting.
+const maxCommitGroupDuration = 20 * time.Millisecond
 
 // sqlite has one writer at a time, so it needs no locks. Transactions that wait for each other share one commit.
 type sqlite struct {
@@ -27,15 +27,15 @@ type sqlite struct {
 	storageID       string
 	waitingWriters  atomic.Int64
 
-	mu        sync.Mutex   // guards writer and openGroup
-	openGroup *commitGroup // nil between two groups
+	mu              sync.Mutex   // guards writer and openCommitGroup
+	openCommitGroup *commitGroup // nil between two groups
 }
 
 // commitGroup is one transaction of SQLite, with the writes of several calls of Update.
 type commitGroup struct {
-	began time.Time
-	done  chan struct{} // closed once err is final
-	err   error
+	beganAt time.Time
+	done    chan struct{} // closed once err is final
+	err     error
 }
 
 // OpenSQLite opens or creates a file, and migrates it. migrations has one directory with files *.sql.
@@ -67,7 +67,7 @@ func OpenSQLite(ctx context.Context, file string, migrations fs.FS) (_ DB, err e
 
 func (d *sqlite) Dialect() Dialect {
 	none := func(int64) Statement { return Statement{} }
-	return Dialect{Lock: none, LockShared: none, ConcurrentWriters: 1}
+	return Dialect{ExclusiveLockStatement: none, SharedLockStatement: none, MaxConcurrentWriters: 1}
 }
 
 func (d *sqlite) StorageID() string { return d.storageID }
@@ -81,7 +81,7 @@ func (d *sqlite) Query(ctx context.Context, statements ...Statement) error {
 	return d.readers.run(statements...)
 }
 
-func (d *sqlite) ReadInSnapshot(ctx context.Context, read func(Session) error) error {
+func (d *sqlite) ReadInSnapshot(ctx context.Context, read func(TxRunner) error) error {
 	tx, err := d.readers.db.BeginTx(ctx, &sql.TxOptions{ReadOnly: true})
 	if err != nil {
 		return wrapUnavailable(err)
@@ -94,8 +94,8 @@ func (d *sqlite) ReadInSnapshot(ctx context.Context, read func(Session) error) e
 	})
 }
 
-func (d *sqlite) Update(ctx context.Context, prepare func(Session) ([]Statement, error)) error {
-	group, err := d.joinGroup(ctx, prepare)
+func (d *sqlite) Update(ctx context.Context, prepare func(TxRunner) ([]Statement, error)) error {
+	group, err := d.runInCommitGroup(ctx, prepare)
 	// A refusal also waits, because it may rest on a write of the same group.
 	if <-group.done; group.err != nil {
 		return group.err
@@ -103,20 +103,22 @@ func (d *sqlite) Update(ctx context.Context, prepare func(Session) ([]Statement,
 	return err
 }
 
-// joinGroup runs one transaction within the open group. The last of the waiting writers commits that group.
-func (d *sqlite) joinGroup(ctx context.Context, prepare func(Session) ([]Statement, error)) (*commitGroup, error) {
+// runInCommitGroup runs one transaction within the open group. The last of the waiting writers commits that group.
+func (d *sqlite) runInCommitGroup(
+	ctx context.Context, prepare func(TxRunner) ([]Statement, error),
+) (*commitGroup, error) {
 	d.waitingWriters.Add(1)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.waitingWriters.Add(-1)
-	if d.openGroup == nil {
-		d.openGroup = &commitGroup{began: time.Now(), done: make(chan struct{})}
-		d.openGroup.err = d.writer.run(Exec("BEGIN IMMEDIATE"))
+	if d.openCommitGroup == nil {
+		d.openCommitGroup = &commitGroup{beganAt: time.Now(), done: make(chan struct{})}
+		d.openCommitGroup.err = d.writer.run(NewStatement("BEGIN IMMEDIATE"))
 	}
-	group := d.openGroup
+	group := d.openCommitGroup
 	defer func() {
-		if group.err != nil || d.waitingWriters.Load() == 0 || time.Since(group.began) > maxGroupDuration {
-			d.endGroup()
+		if group.err != nil || d.waitingWriters.Load() == 0 || time.Since(group.beganAt) > maxCommitGroupDuration {
+			d.commitOrRollBackGroup()
 		}
 	}()
 	if group.err != nil || ctx.Err() != nil {
@@ -131,25 +133,25 @@ func (d *sqlite) joinGroup(ctx context.Context, prepare func(Session) ([]Stateme
 	return group, err
 }
 
-// endGroup commits the open group, or rolls it back after an error. The caller holds d.mu.
-func (d *sqlite) endGroup() {
-	group := d.openGroup
+// commitOrRollBackGroup commits the open group, or rolls it back after an error. The caller holds d.mu.
+func (d *sqlite) commitOrRollBackGroup() {
+	group := d.openCommitGroup
 	if group.err == nil {
-		if err := d.writer.run(Exec("COMMIT")); err != nil {
+		if err := d.writer.run(NewStatement("COMMIT")); err != nil {
 			group.err = fmt.Errorf("%w: %s", ErrOutcomeUnknown, err.Error()) // it must not pass for ErrUnavailable
 		}
 	}
 	if group.err != nil {
-		_ = d.writer.run(Exec("ROLLBACK")) // fails if SQLite has done that already
+		_ = d.writer.run(NewStatement("ROLLBACK")) // fails if SQLite has done that already
 	}
-	d.openGroup = nil
+	d.openCommitGroup = nil
 	close(group.done)
 }
 
 // statementCache is a pool of connections that compiles each statement only once.
 type statementCache struct {
-	db       *sql.DB
-	prepared sync.Map // *sql.Stmt by its text
+	db            *sql.DB
+	preparedBySQL sync.Map // *sql.Stmt by its text
 }
 
 func openStatementCache(source string, connections int) (*statementCache, error) {
@@ -165,13 +167,13 @@ func openStatementCache(source string, connections int) (*statementCache, error)
 // run takes no context, because the interruption of a statement would roll back a whole group.
 func (c *statementCache) run(statements ...Statement) error {
 	return runEach(statements, func(s Statement) (*sql.Rows, error) {
-		prepared, ok := c.prepared.Load(s.SQL)
+		prepared, ok := c.preparedBySQL.Load(s.SQL)
 		if !ok {
 			fresh, err := c.db.PrepareContext(context.Background(), s.SQL)
 			if err != nil {
 				return nil, err
 			}
-			prepared, _ = c.prepared.LoadOrStore(s.SQL, fresh)
+			prepared, _ = c.preparedBySQL.LoadOrStore(s.SQL, fresh)
 		}
 		return prepared.(*sql.Stmt).QueryContext(context.Background(), s.Args...)
 	})

@@ -152,7 +152,7 @@ type Storage struct {
 func NewStorage(t testing.TB, names ...string) *Storage {
 	t.Helper()
 	r := &Storage{Catalog: NewCatalog(t), Backends: map[string]*Backend{}, Log: slog.New(slog.DiscardHandler)}
-	r.Blobs = blob.New(r.Catalog.CopyTagOrigin(), spool.NewPool(spool.Config{MemoryBytes: 40 << 20}), r.Log)
+	r.Blobs = blob.New(r.Catalog.CopyTagOrigin(), spool.NewPool(spool.Config{MaxMemoryBytes: 40 << 20}), r.Log)
 	members := map[string]blob.Backend{}
 	for _, name := range names {
 		r.Backends[name] = StartBackend(t, name)
@@ -170,7 +170,7 @@ func (r *Storage) PutObjectInNewBucket(t testing.TB, bucket string, lock placeme
 	to := blob.WriteTarget{
 		Folder:        blob.ObjectsFolder,
 		WrappingKey:   blob.NewKeyEncryptionKey(),
-		PlacementRule: placement.Rule{Class: placement.StorageClasses[1], Lock: lock},
+		PlacementRule: placement.Rule{Class: placement.StorageClasses[1], RegionLock: lock},
 	}
 	id := mathrand.Int64()
 	NoError(t, r.Catalog.CreateBucket(t.Context(),

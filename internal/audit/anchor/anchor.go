@@ -52,18 +52,18 @@ func (a *Service) ChainMismatch() string {
 	return ""
 }
 
-// Counts returns the number of anchors that the cluster accepted, and of failed attempts.
-func (a *Service) Counts() (accepted, failed uint64) {
+// AnchorCounts returns the number of anchors that the cluster accepted, and of failed attempts.
+func (a *Service) AnchorCounts() (accepted, failed uint64) {
 	return a.acceptedAnchors.Load(), a.failedAnchors.Load()
 }
 
 // IsReconciled reports whether this process has compared the chain with its anchor.
 func (a *Service) IsReconciled() bool { return a.isReconciled.Load() }
 
-// Reconcile compares the chain with its anchor, once per process. It needs no keys. If the chain
-// does not contain the anchor, Reconcile logs this and adds a record to the audit log, and ChainMismatch
+// ReconcileChainWithAnchor compares the chain with its anchor, once per process. It needs no keys. If the chain
+// does not contain the anchor, ReconcileChainWithAnchor logs this and adds a record to the audit log, and ChainMismatch
 // describes it. This is not an error.
-func (a *Service) Reconcile(ctx context.Context) error {
+func (a *Service) ReconcileChainWithAnchor(ctx context.Context) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.isReconciled.Load() {
@@ -77,7 +77,7 @@ func (a *Service) Reconcile(ctx context.Context) error {
 	if anchor, ok := view.AuditAnchor(a.peer); ok {
 		count = anchor.Count
 		if good, err = a.log.ReconcileWithAnchor(
-			audit.ChainAnchor{Count: anchor.Count, Head: [32]byte(anchor.Head)}); err != nil {
+			audit.ChainAnchor{RecordCount: anchor.Count, HeadHash: [32]byte(anchor.Head)}); err != nil {
 			return err
 		}
 	}
@@ -87,7 +87,7 @@ func (a *Service) Reconcile(ctx context.Context) error {
 	}
 	fault := "the audit log was truncated or replaced before this peer started; " +
 		"run 'spikectl audit verify DIRECTORY', and find out who changed it"
-	if a.log.IsNew() {
+	if a.log.WasEmptyAtOpen() {
 		fault = fmt.Sprintf("the previous audit log is missing: the cluster had seen %d records, and a new log was "+
 			"started after them; "+
 			"keep the old one if you have it; otherwise find out where it went", count)
@@ -131,7 +131,7 @@ func (a *Service) Run(ctx context.Context) {
 
 // commitAnchor records the current end of the chain in the state, and returns its count.
 func (a *Service) commitAnchor(ctx context.Context) (uint64, error) {
-	if err := a.Reconcile(ctx); err != nil {
+	if err := a.ReconcileChainWithAnchor(ctx); err != nil {
 		return 0, err
 	}
 	at, err := a.log.SyncAndGetAnchor()
@@ -140,7 +140,7 @@ func (a *Service) commitAnchor(ctx context.Context) (uint64, error) {
 	}
 	result, err := a.replica.ProposeCommand(ctx, &fsmpb.Command{
 		Op: &fsmpb.Command_AnchorAudit{AnchorAudit: &fsmpb.AnchorAudit{
-			Peer: a.peer, Count: at.Count, Head: at.Head[:],
+			Peer: a.peer, Count: at.RecordCount, Head: at.HeadHash[:],
 		}},
 	})
 	switch {
@@ -148,7 +148,7 @@ func (a *Service) commitAnchor(ctx context.Context) (uint64, error) {
 		return 0, err
 	// A conflict means that an earlier attempt with an unknown outcome reached the log after all.
 	case result.Code == fsmpb.Code_OK, result.Code == fsmpb.Code_CONFLICT:
-		return at.Count, nil
+		return at.RecordCount, nil
 	}
 	return 0, errors.New(result.Code.String())
 }

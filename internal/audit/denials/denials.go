@@ -19,13 +19,13 @@ import (
 )
 
 const (
-	// MaxIndividualRecords is the number of refusals within WindowDuration that have a record each.
-	MaxIndividualRecords = 16
+	// MaxIndividualRecordsPerWindow is the number of refusals within WindowDuration that have a record each.
+	MaxIndividualRecordsPerWindow = 16
 	// WindowDuration is the longest time that a series covers.
 	WindowDuration = time.Minute
-	// maxWindows bounds the identities that are followed at once. Refusals of further ones have a record
+	// maxOpenWindows bounds the identities that are followed at once. Refusals of further ones have a record
 	// each. Identities are registered by the operators, so that a caller cannot make them up.
-	maxWindows = 4096
+	maxOpenWindows = 4096
 )
 
 // Log is the audit log.
@@ -50,12 +50,12 @@ type denialWindow struct {
 
 	// mu guards the next fields. It is held while the record that opens a series is written, so that
 	// no request that the series covers is answered before.
-	mu              sync.Mutex
-	individualCount int          // refusals with a record each
-	firstRecord     audit.Record // first record of the series
-	seriesCount     uint64       // refusals in the series; 0 if there is none
-	isClosed        bool         // a later refusal belongs to another run
-	timer           *time.Timer  // ends the series
+	mu                    sync.Mutex
+	individualRecordCount int          // refusals with a record each
+	seriesStartRecord     audit.Record // first record of the series
+	seriesDenialCount     uint64       // refusals in the series; 0 if there is none
+	isClosed              bool         // a later refusal belongs to another run
+	seriesEndTimer        *time.Timer  // ends the series
 }
 
 // New returns a Recorder that writes to log.
@@ -104,19 +104,19 @@ func (d *Recorder) addDenial(key windowKey, window *denialWindow, r audit.Record
 	switch {
 	case window.isClosed:
 		return windowClosed, nil
-	case window.seriesCount > 0:
-	case window.individualCount < MaxIndividualRecords:
-		window.individualCount++
+	case window.seriesDenialCount > 0:
+	case window.individualRecordCount < MaxIndividualRecordsPerWindow:
+		window.individualRecordCount++
 		return needsOwnRecord, nil
 	default:
-		r.Phase = audit.PhaseSeriesStart
+		r.Phase = audit.PhaseDenialSeriesStart
 		if err := d.log.Append(r, false); err != nil {
 			return windowClosed, err
 		}
-		window.firstRecord = r
-		window.timer = time.AfterFunc(WindowDuration, func() { d.expireWindow(key, window) })
+		window.seriesStartRecord = r
+		window.seriesEndTimer = time.AfterFunc(WindowDuration, func() { d.expireWindow(key, window) })
 	}
-	window.seriesCount++
+	window.seriesDenialCount++
 	return countedInSeries, nil
 }
 
@@ -128,18 +128,18 @@ func (d *Recorder) windowFor(key windowKey) *denialWindow {
 		return r
 	}
 	now := d.now()
-	if len(d.windows) >= maxWindows {
+	if len(d.windows) >= maxOpenWindows {
 		for s, r := range d.windows {
 			// The timer of a series removes its run.
 			if now.Sub(r.startedAt) >= WindowDuration && r.mu.TryLock() {
-				if r.seriesCount == 0 {
+				if r.seriesDenialCount == 0 {
 					r.isClosed = true
 					delete(d.windows, s)
 				}
 				r.mu.Unlock()
 			}
 		}
-		if len(d.windows) >= maxWindows {
+		if len(d.windows) >= maxOpenWindows {
 			return nil
 		}
 	}
@@ -151,20 +151,20 @@ func (d *Recorder) windowFor(key windowKey) *denialWindow {
 // closeWindow ends a run, and records the count of its series. The caller holds run.mu. After an error the
 // run goes on, and its count is kept.
 func (d *Recorder) closeWindow(key windowKey, window *denialWindow) error {
-	if window.seriesCount > 0 {
-		o := window.firstRecord
+	if window.seriesDenialCount > 0 {
+		o := window.seriesStartRecord
 		err := d.log.Append(audit.Record{
-			Op:        audit.OpSeriesEnd,
-			Phase:     audit.PhaseSeriesEnd,
-			RequestID: o.RequestID,
-			Caller:    o.Caller,
-			Decision:  o.Decision,
-			Count:     window.seriesCount,
+			Op:                audit.OpDenialSeriesEnd,
+			Phase:             audit.PhaseDenialSeriesEnd,
+			RequestID:         o.RequestID,
+			Caller:            o.Caller,
+			Decision:          o.Decision,
+			SeriesDenialCount: window.seriesDenialCount,
 		}, false)
 		if err != nil {
 			return err
 		}
-		window.timer.Stop()
+		window.seriesEndTimer.Stop()
 	}
 	window.isClosed = true
 	d.mu.Lock()
@@ -177,7 +177,7 @@ func (d *Recorder) expireWindow(key windowKey, window *denialWindow) {
 	window.mu.Lock()
 	defer window.mu.Unlock()
 	if !window.isClosed && d.closeWindow(key, window) != nil {
-		window.timer.Reset(WindowDuration)
+		window.seriesEndTimer.Reset(WindowDuration)
 	}
 }
 

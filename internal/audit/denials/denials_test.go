@@ -88,7 +88,7 @@ func TestRepeatedDenialsAreCountedInSeries(t *testing.T) {
 				if err := d.Record(denial("a", worker*flood+i)); err != nil {
 					t.Error(err)
 				}
-				if n := l.phases(); n[audit.PhaseSeriesStart] == 0 && n[audit.PhaseDecision] <= i {
+				if n := l.phases(); n[audit.PhaseDenialSeriesStart] == 0 && n[audit.PhaseDecision] <= i {
 					t.Errorf("after %d denials there are the records %v", i+1, n)
 					return
 				}
@@ -105,8 +105,8 @@ func TestRepeatedDenialsAreCountedInSeries(t *testing.T) {
 		t.Error("another decision is not recorded singly:", err)
 	}
 	// Concurrent records have no order: the opening one may overtake single ones.
-	at := slices.IndexFunc(l.records, func(r audit.Record) bool { return r.Phase == audit.PhaseSeriesStart })
-	if at < 0 || l.phases()[audit.PhaseSeriesStart] != 1 || l.records[at].RequestID == "" {
+	at := slices.IndexFunc(l.records, func(r audit.Record) bool { return r.Phase == audit.PhaseDenialSeriesStart })
+	if at < 0 || l.phases()[audit.PhaseDenialSeriesStart] != 1 || l.records[at].RequestID == "" {
 		t.Fatalf("%+v", l.records)
 	}
 	opening := l.records[at]
@@ -116,11 +116,12 @@ func TestRepeatedDenialsAreCountedInSeries(t *testing.T) {
 		t.Fatal(err)
 	}
 	counted := l.records[len(l.records)-2]
-	if counted.Phase != audit.PhaseSeriesEnd || counted.RequestID != opening.RequestID || counted.Caller != "a" ||
-		counted.Decision != audit.DecisionDeny || counted.Count != flood-denials.MaxIndividualRecords {
+	if counted.Phase != audit.PhaseDenialSeriesEnd || counted.RequestID != opening.RequestID || counted.Caller != "a" ||
+		counted.Decision != audit.DecisionDeny ||
+		counted.SeriesDenialCount != flood-denials.MaxIndividualRecordsPerWindow {
 		t.Errorf("%+v", counted)
 	}
-	if want := denials.MaxIndividualRecords + 3; l.phases()[audit.PhaseDecision] != want ||
+	if want := denials.MaxIndividualRecordsPerWindow + 3; l.phases()[audit.PhaseDecision] != want ||
 		l.last().Phase != audit.PhaseDecision {
 		t.Errorf("%v, want %d single records", l.phases(), want)
 	}
@@ -131,12 +132,12 @@ func TestClose(t *testing.T) {
 	t.Parallel()
 	l := &fakeLog{}
 	d := denials.New(l, l.now)
-	for i := range denials.MaxIndividualRecords + 7 {
+	for i := range denials.MaxIndividualRecordsPerWindow + 7 {
 		if err := d.Record(denial("a", i)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := d.Close(); err != nil || l.last().Count != 7 {
+	if err := d.Close(); err != nil || l.last().SeriesDenialCount != 7 {
 		t.Fatalf("%+v, %v", l.last(), err)
 	}
 	n := len(l.records)
@@ -152,7 +153,7 @@ func TestBrokenLog(t *testing.T) {
 	l := &fakeLog{time: time.Unix(1000, 0)}
 	d := denials.New(l, l.now)
 	full := errors.New("no space left on device")
-	for i := range denials.MaxIndividualRecords {
+	for i := range denials.MaxIndividualRecordsPerWindow {
 		d.Record(denial("a", i))
 	}
 	l.failWith(full)
@@ -173,7 +174,7 @@ func TestBrokenLog(t *testing.T) {
 		t.Fatal(err)
 	}
 	l.failWith(nil)
-	if err := d.Close(); err != nil || l.last().Count != 3 {
+	if err := d.Close(); err != nil || l.last().SeriesDenialCount != 3 {
 		t.Errorf("%+v, %v", l.last(), err)
 	}
 }

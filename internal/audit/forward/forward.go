@@ -23,16 +23,16 @@ import (
 )
 
 const (
-	pollInterval = 200 * time.Millisecond
-	closeTimeout = time.Second
+	logPollInterval = 200 * time.Millisecond
+	closeTimeout    = time.Second
 )
 
-// Output connects to a collector. Each Write to the result is one record.
-type Output func() (io.WriteCloser, error)
+// OpenOutputFunc connects to a collector. Each Write to the result is one record.
+type OpenOutputFunc func() (io.WriteCloser, error)
 
-// ParseOutput returns the Output with this name: stdout, syslog (of this machine), syslog+tcp://HOST:PORT or
+// ParseOutput returns the OpenOutputFunc with this name: stdout, syslog (of this machine), syslog+tcp://HOST:PORT or
 // syslog+udp://HOST:PORT.
-func ParseOutput(name string) (Output, error) {
+func ParseOutput(name string) (OpenOutputFunc, error) {
 	scheme, address, _ := strings.Cut(name, "://")
 	host, port, _ := net.SplitHostPort(address)
 	switch {
@@ -64,14 +64,14 @@ type Forwarder struct {
 }
 
 // Start copies the records of tail to output until Close. It retries after errors, and logs the first.
-func Start(tail *audit.TailReader, output Output, logger *slog.Logger) *Forwarder {
+func Start(tail *audit.TailReader, output OpenOutputFunc, logger *slog.Logger) *Forwarder {
 	ctx, stop := context.WithCancel(context.Background())
 	f := &Forwarder{tail: tail, stop: stop, done: make(chan struct{})}
 	go f.run(ctx, output, logger)
 	return f
 }
 
-func (f *Forwarder) run(ctx context.Context, output Output, logger *slog.Logger) {
+func (f *Forwarder) run(ctx context.Context, output OpenOutputFunc, logger *slog.Logger) {
 	defer close(f.done)
 	var collector io.WriteCloser // reconnects by itself, once it is open
 	send := func(line []byte) error {
@@ -86,7 +86,7 @@ func (f *Forwarder) run(ctx context.Context, output Output, logger *slog.Logger)
 		return err
 	}
 	for more, failing := true, false; more; {
-		more = wait.Sleep(ctx, pollInterval)
+		more = wait.Sleep(ctx, logPollInterval)
 		err := f.tail.Read(send)
 		if err != nil && !failing {
 			logger.Warn("failed to send audit records to the log collector; retrying", "error", err)
@@ -98,8 +98,9 @@ func (f *Forwarder) run(ctx context.Context, output Output, logger *slog.Logger)
 	}
 }
 
-// PendingRecords returns the number of records that the collector has not accepted yet. It is 0 for a nil Forwarder.
-func (f *Forwarder) PendingRecords() uint64 {
+// UnforwardedRecordCount returns the number of records that the collector has not accepted yet. It is 0 for a nil
+// Forwarder.
+func (f *Forwarder) UnforwardedRecordCount() uint64 {
 	if f == nil {
 		return 0
 	}

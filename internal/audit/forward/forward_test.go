@@ -16,8 +16,8 @@ import (
 )
 
 // startForwarder forwards a log with small files to output, and appends records to it.
-func startForwarder(t *testing.T, output forward.Output, records int) (*audit.Log, *forward.Forwarder) {
-	log, err := audit.Open(audit.Config{Dir: t.TempDir(), Peer: "nexus-1", MaxFileBytes: 2000})
+func startForwarder(t *testing.T, output forward.OpenOutputFunc, records int) (*audit.Log, *forward.Forwarder) {
+	log, err := audit.Open(audit.Config{Dir: t.TempDir(), PeerID: "nexus-1", MaxFileBytes: 2000})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -59,8 +59,8 @@ func TestStalledCollector(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			if f.PendingRecords() != log.RecordCount()-seq {
-				t.Fatalf("a lag of %d after record %d of %d", f.PendingRecords(), seq, log.RecordCount())
+			if f.UnforwardedRecordCount() != log.RecordCount()-seq {
+				t.Fatalf("a lag of %d after record %d of %d", f.UnforwardedRecordCount(), seq, log.RecordCount())
 			}
 		}
 	})

@@ -2,7 +2,7 @@
 //
 // A request ends without an outcome if its caller's timeout expires, or if the peer loses the leader.
 // A crash may take outcomes too, because only intents are fsynced at once. The replicated state knows
-// the results of recent changes by their write ids. A Tracker resolves each such change in three steps:
+// the results of recent changes by their write ids. A UnfinishedWriteTracker resolves each such change in three steps:
 //
 //  1. It looks for the result in a fresh view, once a second.
 //  2. Without a result after a minute with a quorum, it records a refusal under the write id. An
@@ -58,8 +58,8 @@ func decodeWriteID(text string) (*fsmpb.WriteID, error) {
 }
 
 const (
-	checkInterval = time.Second
-	checkTimeout  = 5 * time.Second
+	outcomeCheckInterval = time.Second
+	outcomeCheckTimeout  = 5 * time.Second
 	// checksBeforeWriteIDRefusal is the number of checks without a result before the write id is refused. Until then
 	// the client can complete the change by a retry.
 	checksBeforeWriteIDRefusal = 60
@@ -70,8 +70,8 @@ type Log interface {
 	Append(r audit.Record, durable bool) error
 }
 
-// Tracker records the outcomes of unfinished changes. It is safe for concurrent use.
-type Tracker struct {
+// UnfinishedWriteTracker records the outcomes of unfinished changes. It is safe for concurrent use.
+type UnfinishedWriteTracker struct {
 	log     Log
 	replica *replica.Replica
 	logger  *slog.Logger
@@ -80,7 +80,8 @@ type Tracker struct {
 	pendingWrites []*pendingWrite
 }
 
-// pendingWrite is an unfinished change. Its fields belong to the goroutine that took it from the Tracker.
+// pendingWrite is an unfinished change. Its fields belong to the goroutine that took it from the
+// UnfinishedWriteTracker.
 type pendingWrite struct {
 	audit.UnfinishedWrite
 	writeID              *fsmpb.WriteID // nil if the intent has none
@@ -88,13 +89,13 @@ type pendingWrite struct {
 	checkCount           int            // number of views without a result
 }
 
-// New returns a Tracker that writes to log.
-func New(log Log, peer *replica.Replica, logger *slog.Logger) *Tracker {
-	return &Tracker{log: log, replica: peer, logger: logger}
+// New returns a UnfinishedWriteTracker that writes to log.
+func New(log Log, peer *replica.Replica, logger *slog.Logger) *UnfinishedWriteTracker {
+	return &UnfinishedWriteTracker{log: log, replica: peer, logger: logger}
 }
 
 // Track adds a change. Run records its missing outcomes.
-func (t *Tracker) Track(u audit.UnfinishedWrite) {
+func (t *UnfinishedWriteTracker) Track(u audit.UnfinishedWrite) {
 	id, _ := decodeWriteID(u.Intents[0].WriteID)
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -107,7 +108,7 @@ func (t *Tracker) Track(u audit.UnfinishedWrite) {
 
 // Run records outcomes until ctx ends. It begins with the changes that earlier processes left
 // unfinished in the first count records of the log in dir.
-func (t *Tracker) Run(ctx context.Context, auditDir string, recordCount uint64) {
+func (t *UnfinishedWriteTracker) Run(ctx context.Context, auditDir string, recordCount uint64) {
 	found, err := audit.FindUnfinishedWrites(auditDir, recordCount)
 	if err != nil {
 		t.logger.Error(
@@ -117,13 +118,13 @@ func (t *Tracker) Run(ctx context.Context, auditDir string, recordCount uint64) 
 	for _, u := range found {
 		t.Track(u)
 	}
-	for more := true; more; more = wait.Sleep(ctx, checkInterval) {
+	for more := true; more; more = wait.Sleep(ctx, outcomeCheckInterval) {
 		t.resolvePending(ctx)
 	}
 }
 
 // resolvePending records the outcomes that a fresh view has.
-func (t *Tracker) resolvePending(ctx context.Context) {
+func (t *UnfinishedWriteTracker) resolvePending(ctx context.Context) {
 	t.mu.Lock()
 	changes := t.pendingWrites
 	t.pendingWrites = nil
@@ -131,7 +132,7 @@ func (t *Tracker) resolvePending(ctx context.Context) {
 	if len(changes) == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	ctx, cancel := context.WithTimeout(ctx, outcomeCheckTimeout)
 	defer cancel()
 	view, err := t.replica.LinearizableView(ctx)
 	var left []*pendingWrite
@@ -146,13 +147,13 @@ func (t *Tracker) resolvePending(ctx context.Context) {
 }
 
 // resolveOutcome takes the next step for c. It reports whether all outcomes of c are on record.
-func (t *Tracker) resolveOutcome(ctx context.Context, view *fsm.View, c *pendingWrite) bool {
+func (t *UnfinishedWriteTracker) resolveOutcome(ctx context.Context, view *fsm.View, c *pendingWrite) bool {
 	result := c.finalResult(view)
 	if result == nil {
 		c.searchedThroughIndex = max(c.searchedThroughIndex, view.Index())
 		if c.checkCount++; c.checkCount >= checksBeforeWriteIDRefusal && !view.Seal().Sealed && ctx.Err() == nil {
 			// The next check sees the result. After an error, it tries again.
-			refusal := &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
+			refusal := &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: string(secret.CodeWriteIDExpired)}}
 			_, _ = t.replica.ProposeCommand(ctx, &fsmpb.Command{
 				WriteId: c.writeID,
 				Op:      &fsmpb.Command_RefuseWrite{RefuseWrite: refusal},
@@ -176,13 +177,13 @@ func (c *pendingWrite) finalResult(view *fsm.View) *fsmpb.Result {
 	if c.writeID == nil {
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED, Index: view.Index()}
 	}
-	result := view.ReplayedResult([16]byte(c.writeID.Id), c.writeID.Request, c.searchedThroughIndex)
+	result := view.ResultForRetry([16]byte(c.writeID.Id), c.writeID.Request, c.searchedThroughIndex)
 	// never applied, and too old to be applied now
 	if result == nil && c.writeID.Index < view.MinAcceptedWriteIDIndex() {
 		return &fsmpb.Result{
 			Code:    fsmpb.Code_REFUSED,
 			Index:   view.Index(),
-			Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)},
+			Refusal: &fsmpb.Refusal{Code: string(secret.CodeWriteIDExpired)},
 		}
 	}
 	return result
@@ -190,7 +191,7 @@ func (c *pendingWrite) finalResult(view *fsm.View) *fsmpb.Result {
 
 // outcomeRecord returns what result says about one object of a change.
 func outcomeRecord(result *fsmpb.Result, objectIndex int) audit.Record {
-	r := audit.Record{Phase: audit.PhaseOutcome, Index: result.Index, Detail: "found later"}
+	r := audit.Record{Phase: audit.PhaseOutcome, RaftIndex: result.Index, Detail: "found later"}
 	switch result.Code {
 	case fsmpb.Code_OK:
 		r.Decision, r.Result = audit.DecisionAllow, "ok"
@@ -202,7 +203,7 @@ func outcomeRecord(result *fsmpb.Result, objectIndex int) audit.Record {
 	case fsmpb.Code_WRITE_ID_REUSED:
 		r.Decision, r.Result = audit.DecisionRefuse, string(secret.CodeInvalid)
 	default:
-		r.Decision, r.Result = audit.DecisionUnknown, string(secret.CodeOutcomeUnknown)
+		r.Decision, r.Result = audit.DecisionOutcomeUnknown, string(secret.CodeOutcomeUnknown)
 		r.Detail = "the cluster keeps no result of this change"
 	}
 	return r

@@ -15,8 +15,8 @@ import (
 
 // A page of the archive begins no further object after this time, or with this many records.
 const (
-	maxArchivePageTime    = 2 * time.Second
-	maxArchivePageRecords = 500
+	maxScanTimePerArchivePage = 2 * time.Second
+	maxArchivePageRecords     = 500
 )
 
 // searchArchive returns the next page of the copies of a hole. The first page has the gaps.
@@ -31,20 +31,20 @@ func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, cursor audi
 		return r
 	}
 	parts := slices.DeleteFunc(all, func(p audit.ArchivedFile) bool {
-		return p.Peer != cursor.Peer || p.Incarnation != cursor.Incarnation || p.LastSeq < hole.First ||
+		return p.PeerID != cursor.Peer || p.Incarnation != cursor.Incarnation || p.LastSeq < hole.First ||
 			p.FirstSeq > hole.Last ||
 			p.Name < cursor.Object || slices.Contains(hole.Kept, [2]uint64{p.FirstSeq, p.LastSeq})
 	})
 	if cursor.Object == "" {
 		r.gaps = findArchiveGaps(ctx, q, cursor, parts)
-		parts = parts[countFilesBeforeRange(ctx, q, parts):]
+		parts = parts[countFilesBeforeTimeRange(ctx, q, parts):]
 	}
 	began, wasLate := time.Now(), false
 	for i, p := range parts {
 		if p.Name != cursor.Object {
 			r.nextCursor.Object, r.nextCursor.After = p.Name, hole.First-1
 		}
-		if i > 0 && (len(r.Records) >= maxArchivePageRecords || time.Since(began) > maxArchivePageTime) {
+		if i > 0 && (len(r.Records) >= maxArchivePageRecords || time.Since(began) > maxScanTimePerArchivePage) {
 			return r
 		}
 		q.After = r.nextCursor.After
@@ -67,10 +67,10 @@ func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, cursor audi
 			r.nextCursor.After = page.LastSeq
 			return r
 		}
-		if wasLate && q.IsAfterRange(page.LastTime) {
+		if wasLate && q.IsAfterTimeRange(page.LastTime) {
 			break
 		}
-		wasLate = q.IsAfterRange(page.LastTime)
+		wasLate = q.IsAfterTimeRange(page.LastTime)
 	}
 	r.IsLast = true
 	return r
@@ -78,7 +78,7 @@ func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, cursor audi
 
 // scanArchivedFile searches one object. The page is authentic only if there is no error.
 func scanArchivedFile(ctx context.Context, p audit.ArchivedFile, q audit.Query) (page audit.Page, err error) {
-	err = p.Read(func(content io.Reader) (err error) {
+	err = p.WithContent(func(content io.Reader) (err error) {
 		page, err = audit.Scan(ctx, content, q)
 		return err
 	})
@@ -94,14 +94,14 @@ func lastRecordTime(ctx context.Context, p audit.ArchivedFile) time.Time {
 	return page.LastTime
 }
 
-// countFilesBeforeRange returns the number of leading objects that end before the period of q. The times of the
+// countFilesBeforeTimeRange returns the number of leading objects that end before the period of q. The times of the
 // store are only a hint, which the content of the last such object must confirm.
-func countFilesBeforeRange(ctx context.Context, q audit.Query, archivedFiles []audit.ArchivedFile) int {
-	n := slices.IndexFunc(archivedFiles, func(p audit.ArchivedFile) bool { return !q.IsBeforeRange(p.UploadedAt) })
+func countFilesBeforeTimeRange(ctx context.Context, q audit.Query, archivedFiles []audit.ArchivedFile) int {
+	n := slices.IndexFunc(archivedFiles, func(p audit.ArchivedFile) bool { return !q.IsBeforeTimeRange(p.UploadedAt) })
 	if n < 0 {
 		n = len(archivedFiles)
 	}
-	if n > 0 && q.IsBeforeRange(lastRecordTime(ctx, archivedFiles[n-1])) {
+	if n > 0 && q.IsBeforeTimeRange(lastRecordTime(ctx, archivedFiles[n-1])) {
 		return n
 	}
 	return 0
@@ -122,7 +122,7 @@ func findArchiveGaps(
 		if previous != nil {
 			gap.From = cmp.Or(lastRecordTime(ctx, *previous), hole.From)
 		}
-		if q.Overlaps(gap.From, gap.Until) {
+		if q.OverlapsPeriod(gap.From, gap.Until) {
 			list = append(list, gap)
 		}
 	}
@@ -148,7 +148,7 @@ func unreadableGap(cursor auditLogCursor, first, last uint64) types.AuditGap {
 	}
 	return types.AuditGap{
 		Peer:   cursor.Peer,
-		Reason: types.GapArchive,
+		Reason: types.GapArchiveUnreadable,
 		First:  first,
 		Last:   last,
 		From:   cursor.Hole.From,
@@ -170,24 +170,25 @@ func (s *Searcher) findEarlierIncarnations(
 		}
 	}
 	if began.IsZero() || began.After(q.Since) {
-		r.gaps = append(r.gaps, types.AuditGap{Reason: types.GapRestored, Until: began})
+		r.gaps = append(r.gaps, types.AuditGap{Reason: types.GapBeforeRestore, Until: began})
 	}
 	parts, err := s.cfg.Archive.ArchivedAuditFiles(ctx)
 	if err != nil {
-		r.gaps = append(r.gaps, types.AuditGap{Reason: types.GapArchive})
+		r.gaps = append(r.gaps, types.AuditGap{Reason: types.GapArchiveUnreadable})
 	}
 	for _, p := range parts {
-		n := len(r.newCursors) - 1
+		n := len(r.addedArchiveCursors) - 1
 		switch {
 		case p.Incarnation >= s.cfg.Incarnation():
-		case n >= 0 && r.newCursors[n].Peer == p.Peer && r.newCursors[n].Incarnation == p.Incarnation:
-			r.newCursors[n].Hole.Last = max(r.newCursors[n].Hole.Last, p.LastSeq)
+		case n >= 0 && r.addedArchiveCursors[n].Peer == p.PeerID &&
+			r.addedArchiveCursors[n].Incarnation == p.Incarnation:
+			r.addedArchiveCursors[n].Hole.Last = max(r.addedArchiveCursors[n].Hole.Last, p.LastSeq)
 		default:
-			r.newCursors = append(r.newCursors, auditLogCursor{
-				Peer:        p.Peer,
+			r.addedArchiveCursors = append(r.addedArchiveCursors, auditLogCursor{
+				Peer:        p.PeerID,
 				Incarnation: p.Incarnation,
 				Hole:        &audit.MissingRecordRange{First: p.FirstSeq, Last: p.LastSeq},
-				Reason:      types.GapMoved,
+				Reason:      types.GapFilesMoved,
 			})
 		}
 	}

@@ -115,27 +115,27 @@ func newFixture(t *testing.T) *fixture {
 		s.must(err)
 		s.archive.parts = append(s.archive.parts, audit.ArchivedFile{
 			Name:        filepath.Base(path),
-			Peer:        "a",
+			PeerID:      "a",
 			Incarnation: 1,
 			FirstSeq:    first,
 			LastSeq:     last,
 			UploadedAt:  hour(i + 1).Add(time.Minute),
-			Read:        func(read func(io.Reader) error) error { return read(bytes.NewReader(content)) },
+			WithContent: func(read func(io.Reader) error) error { return read(bytes.NewReader(content)) },
 		})
 	}
 	cfg := search.Config{
-		Dir:                s.dir,
+		AuditDir:           s.dir,
 		Transport:          fakeLink{s.net, "a"},
 		PeerIDs:            func() []string { return []string{"a"} },
 		Replica:            replica.New(nil, fsm.New(fsm.Options{}), time.Now),
-		Keys:               fakeKeys{sealed: true},
+		PathCrypter:        fakeKeys{sealed: true},
 		Archive:            &s.archive,
 		Incarnation:        func() uint64 { return s.incarnation },
 		IsAnchorReconciled: func() bool { return !s.unconfirmed },
 		Scheduler:          new(timeslice.Scheduler),
 	}
 	search.New(cfg).RegisterHandlers()
-	cfg.Keys = fakeKeys{}
+	cfg.PathCrypter = fakeKeys{}
 	s.search = search.New(cfg)
 	return s
 }
@@ -148,7 +148,7 @@ func (s *fixture) must(err error) {
 }
 
 func (s *fixture) open() {
-	log, err := audit.Open(audit.Config{Dir: s.dir, Peer: "a", Now: func() time.Time { return s.now }})
+	log, err := audit.Open(audit.Config{Dir: s.dir, PeerID: "a", Now: func() time.Time { return s.now }})
 	s.must(err)
 	s.log = log
 	s.t.Cleanup(func() { log.Close() })
@@ -231,7 +231,7 @@ func TestEveryPeriodIsSearchedOrReported(t *testing.T) {
 		},
 		"an altered object": {func(s *fixture) {
 			s.remove(s.files[:2]...)
-			s.archive.parts[0].Read = func(func(io.Reader) error) error { return audit.ErrAltered }
+			s.archive.parts[0].WithContent = func(func(io.Reader) error) error { return audit.ErrAltered }
 		}, 0, 9, 1200, "archive -1 2"},
 		"an edited record": {func(s *fixture) {
 			content, err := os.ReadFile(s.files[3])

@@ -35,7 +35,7 @@ import (
 
 const (
 	rpcFindAuditRecords = "audit.find"
-	peerTimeout         = 4 * time.Second // for the answer of one peer
+	peerResponseTimeout = 4 * time.Second // for the answer of one peer
 	// maxLogsPerRequest bounds the sources that one request reads. Further ones wait for a later page.
 	maxLogsPerRequest = 32
 )
@@ -57,11 +57,11 @@ type Archive interface {
 
 // Config has the collaborators of a Searcher.
 type Config struct {
-	Dir         string // audit log of this peer
+	AuditDir    string // audit log of this peer
 	Transport   rpc.Transport
 	PeerIDs     func() []string // ids of all members, this peer included
 	Replica     *replica.Replica
-	Keys        PathCrypter
+	PathCrypter PathCrypter
 	Archive     Archive
 	Incarnation func() uint64
 	// IsAnchorReconciled reports whether this peer has compared its log with the anchor since it started.
@@ -94,10 +94,10 @@ type auditLogCursor struct {
 // auditLogPage is one page of one source.
 type auditLogPage struct {
 	audit.Page
-	nextCursor         auditLogCursor // where the source continues if all records are used
-	archiveObjectNames []string       // for each record of the archive, the name of its object
-	gaps               []types.AuditGap
-	newCursors         []auditLogCursor // parts of the archive that must be searched, too
+	nextCursor          auditLogCursor // where the source continues if all records are used
+	archiveObjectNames  []string       // for each record of the archive, the name of its object
+	gaps                []types.AuditGap
+	addedArchiveCursors []auditLogCursor // parts of the archive that must be searched, too
 }
 
 // findRequest is what one peer asks another.
@@ -121,16 +121,16 @@ func (s *Searcher) RegisterHandlers() {
 			if q.Prefix != "" {
 				// After a rotation this peer may use a key that the other one does not have yet. A sealed
 				// peer returns all encrypted names, and the other one selects among them.
-				hashes, _ := s.cfg.Keys.HashPaths(q.Prefix)
+				hashes, _ := s.cfg.PathCrypter.HashPaths(q.Prefix)
 				q.Paths = slices.Compact(slices.Sorted(slices.Values(append(q.Paths, hashes...))))
-				q.Decrypt = s.cfg.Keys.DecryptAuditPath
+				q.DecryptPath = s.cfg.PathCrypter.DecryptAuditPath
 			}
 			r.Unconfirmed = !s.cfg.IsAnchorReconciled()
 			anchor, _ := s.cfg.Replica.View().AuditAnchor(q.Peer)
 			late := s.cfg.Scheduler.RunSlice(ctx, "", func() {
-				r.Holes, r.Checked, err = audit.FindMissingRanges(s.cfg.Dir, q.Query, anchor.GetCount(), q.Checked)
+				r.Holes, r.Checked, err = audit.FindMissingRanges(s.cfg.AuditDir, q.Query, anchor.GetCount(), q.Checked)
 				if err == nil && len(r.Holes) == 0 {
-					r.Page, err = audit.Find(ctx, s.cfg.Dir, q.Query)
+					r.Page, err = audit.Find(ctx, s.cfg.AuditDir, q.Query)
 				}
 			})
 			return r, cmp.Or(late, err)
@@ -144,13 +144,13 @@ func (s *Searcher) Search(ctx context.Context, q types.AuditSearchRequest, revea
 ) {
 	answer := types.AuditSearchResponse{Records: []types.AuditRecord{}, NamesHidden: !revealPaths}
 	query := audit.Query{
-		Caller:  q.Identity,
-		Since:   q.Since,
-		Until:   q.Until,
-		Prefix:  q.Path,
-		Decrypt: s.cfg.Keys.DecryptAuditPath,
+		Caller:      q.Identity,
+		Since:       q.Since,
+		Until:       q.Until,
+		Prefix:      q.Path,
+		DecryptPath: s.cfg.PathCrypter.DecryptAuditPath,
 	}
-	if hashes, err := s.cfg.Keys.HashPaths(q.Path); err != nil && (revealPaths || q.Path != "") {
+	if hashes, err := s.cfg.PathCrypter.HashPaths(q.Path); err != nil && (revealPaths || q.Path != "") {
 		return answer, err
 	} else if q.Path != "" {
 		query.Paths = hashes
@@ -201,9 +201,9 @@ func (s *Searcher) initialCursors(q audit.Query) (sources []auditLogCursor) {
 	for id, anchor := range s.cfg.Replica.View().AuditAnchors() {
 		// A peer goes on answering for a moment after its last anchor.
 		until := time.Unix(0, anchor.Time).Add(time.Minute).UTC()
-		if !slices.Contains(members, id) && q.Overlaps(time.Time{}, until) {
+		if !slices.Contains(members, id) && q.OverlapsPeriod(time.Time{}, until) {
 			hole := audit.MissingRecordRange{First: 1, Last: anchor.Count, Until: until, Break: true}
-			sources = append(sources, s.newArchiveCursor(id, hole, types.GapRemoved))
+			sources = append(sources, s.newArchiveCursor(id, hole, types.GapPeerRemoved))
 		}
 	}
 	return sources
@@ -216,7 +216,7 @@ func (s *Searcher) newArchiveCursor(peer string, gap audit.MissingRecordRange, r
 
 // searchPeer asks a peer for the next page of its directory.
 func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, cursor auditLogCursor) auditLogPage {
-	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
+	ctx, cancel := context.WithTimeout(ctx, peerResponseTimeout)
 	defer cancel()
 	q.After = cursor.After
 	page, err := findResponse{}, error(rpc.ErrNoResponse)
@@ -227,8 +227,8 @@ func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, cursor auditLo
 	if err != nil {
 		rest := audit.MissingRecordRange{First: cursor.After + 1, Last: math.MaxUint64, Break: true}
 		return auditLogPage{
-			Page:       audit.Page{IsLast: true},
-			newCursors: []auditLogCursor{s.newArchiveCursor(cursor.Peer, rest, types.GapUnreachable)},
+			Page:                audit.Page{IsLast: true},
+			addedArchiveCursors: []auditLogCursor{s.newArchiveCursor(cursor.Peer, rest, types.GapPeerUnreachable)},
 		}
 	}
 	r := auditLogPage{
@@ -236,14 +236,14 @@ func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, cursor auditLo
 		nextCursor: auditLogCursor{Peer: cursor.Peer, After: max(cursor.After, page.LastSeq), Checked: page.Checked},
 	}
 	for _, hole := range page.Holes {
-		reason := types.GapMoved
+		reason := types.GapFilesMoved
 		if hole.Break {
 			reason = types.GapLost
 		}
-		r.newCursors = append(r.newCursors, s.newArchiveCursor(cursor.Peer, hole, reason))
+		r.addedArchiveCursors = append(r.addedArchiveCursors, s.newArchiveCursor(cursor.Peer, hole, reason))
 	}
 	if page.Unconfirmed && cursor.Checked == 0 {
-		r.gaps = append(r.gaps, types.AuditGap{Peer: cursor.Peer, Reason: types.GapUnconfirmed})
+		r.gaps = append(r.gaps, types.AuditGap{Peer: cursor.Peer, Reason: types.GapAnchorUnconfirmed})
 	}
 	if page.IsDamaged {
 		r.gaps = append(r.gaps, types.AuditGap{
@@ -263,7 +263,7 @@ func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, cursor auditLo
 func mergePages(results []auditLogPage) (records []audit.Record, next []auditLogCursor) {
 	var reached []time.Time
 	for _, r := range results {
-		if len(r.newCursors) > 0 { // a new source has reached no time yet
+		if len(r.addedArchiveCursors) > 0 { // a new source has reached no time yet
 			reached = append(reached, time.Time{})
 		} else if !r.IsLast {
 			reached = append(reached, r.LastTime)
@@ -286,7 +286,7 @@ func mergePages(results []auditLogPage) (records []audit.Record, next []auditLog
 		if !r.IsLast {
 			next = append(next, r.nextCursor)
 		}
-		records, next = append(records, r.Records...), append(next, r.newCursors...)
+		records, next = append(records, r.Records...), append(next, r.addedArchiveCursors...)
 	}
 	slices.SortStableFunc(records, func(a, b audit.Record) int {
 		return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.Peer, b.Peer), cmp.Compare(a.Seq, b.Seq))
@@ -302,17 +302,17 @@ func appendRecord(answer *types.AuditSearchResponse, q audit.Query, r audit.Reco
 	name := ""
 	switch {
 	case r.EncryptedPath != "" && (q.Prefix != "" || !answer.NamesHidden):
-		path, err := q.Decrypt(r.EncryptedPath)
+		path, err := q.DecryptPath(r.EncryptedPath)
 		if err != nil {
 			answer.Gaps = append(answer.Gaps, types.AuditGap{
 				Peer:   r.Peer,
-				Reason: types.GapName,
+				Reason: types.GapNameUndecryptable,
 				First:  r.Seq,
 				Last:   r.Seq,
 				From:   r.Time,
 				Until:  r.Time,
 			})
-		} else if q.Prefix != "" && !q.MatchesPrefix(path) && !r.IsSeries() {
+		} else if q.Prefix != "" && !q.MatchesPrefix(path) && !r.IsDenialSeries() {
 			return
 		}
 		if !answer.NamesHidden {
@@ -322,21 +322,21 @@ func appendRecord(answer *types.AuditSearchResponse, q audit.Query, r audit.Reco
 		name = r.Path
 	}
 	answer.Records = append(answer.Records, types.AuditRecord{
-		Seq:       r.Seq,
-		Time:      r.Time,
-		Peer:      r.Peer,
-		Request:   r.RequestID,
-		Caller:    r.Caller,
-		Op:        r.Op,
-		Phase:     r.Phase,
-		Path:      r.Path,
-		Name:      name,
-		Decision:  r.Decision,
-		AllowedBy: r.GrantedBy,
-		Result:    r.Result,
-		Version:   r.Version,
-		Index:     r.Index,
-		Detail:    r.Detail,
-		Count:     r.Count,
+		Seq:         r.Seq,
+		Time:        r.Time,
+		Peer:        r.Peer,
+		Request:     r.RequestID,
+		Caller:      r.Caller,
+		Op:          r.Op,
+		Phase:       r.Phase,
+		Path:        r.Path,
+		Name:        name,
+		Decision:    r.Decision,
+		AllowedBy:   r.GrantedBy,
+		Result:      r.Result,
+		Version:     r.Version,
+		Index:       r.RaftIndex,
+		Detail:      r.Detail,
+		DenialCount: r.SeriesDenialCount,
 	})
 }

@@ -59,9 +59,9 @@ func TestSearch(t *testing.T) {
 	for i, id := range members {
 		dir, tick := t.TempDir(), start
 		log, err := audit.Open(audit.Config{
-			Dir:  dir,
-			Peer: id,
-			Now:  func() time.Time { tick = tick.Add(time.Duration(1+i*i*20) * time.Second); return tick },
+			Dir:    dir,
+			PeerID: id,
+			Now:    func() time.Time { tick = tick.Add(time.Duration(1+i*i*20) * time.Second); return tick },
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -82,12 +82,12 @@ func TestSearch(t *testing.T) {
 			want++
 		}
 		s := search.New(search.Config{
-			Dir:                dir,
+			AuditDir:           dir,
 			Transport:          fakeLink{net, id},
 			PeerIDs:            func() []string { return members },
 			Replica:            replica.New(nil, fsm.New(fsm.Options{}), time.Now),
 			Scheduler:          &searches,
-			Keys:               fakeKeys{hashes: []string{"old", "new of " + id}},
+			PathCrypter:        fakeKeys{hashes: []string{"old", "new of " + id}},
 			Archive:            new(fakeArchive),
 			Incarnation:        func() uint64 { return 1 },
 			IsAnchorReconciled: func() bool { return true },
@@ -126,7 +126,7 @@ func TestSearch(t *testing.T) {
 	net.down["b"] = true
 	net.mu.Unlock()
 	if records, gaps := all(types.AuditSearchRequest{Path: "a/b", Since: start}); len(records) != want-700 ||
-		len(gaps) != 1 || gaps[0].Peer != "b" || gaps[0].Reason != types.GapUnreachable {
+		len(gaps) != 1 || gaps[0].Peer != "b" || gaps[0].Reason != types.GapPeerUnreachable {
 		t.Errorf("%d records without a peer, %v", len(records), gaps)
 	}
 }

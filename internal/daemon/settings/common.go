@@ -2,18 +2,18 @@ package settings
 
 // This file has the settings that several servers share, so that each has one name everywhere.
 
-// EndpointSocket is the address of the SPIFFE Workload API.
-func EndpointSocket[C any](field func(*C) any) Setting[C] {
+// WorkloadAPISocket is the address of the SPIFFE Workload API.
+func WorkloadAPISocket[C any](field func(*C) any) Setting[C] {
 	return Setting[C]{
-		Flag: "endpoint-socket", EnvVars: []string{"SPIFFE_ENDPOINT_SOCKET"}, Field: field,
+		FlagName: "endpoint-socket", EnvVars: []string{"SPIFFE_ENDPOINT_SOCKET"}, FieldPointer: field,
 		Usage: "`ADDRESS` of the SPIFFE Workload API", Example: "unix:///run/spire/agent/api.sock",
 	}
 }
 
-// SVIDTimeout is the longest wait for the first SVID.
-func SVIDTimeout[C any](field func(*C) any) Setting[C] {
+// FirstSVIDTimeout is the longest wait for the first SVID.
+func FirstSVIDTimeout[C any](field func(*C) any) Setting[C] {
 	return Setting[C]{
-		Flag: "svid-timeout", EnvVars: []string{"SPIKE_SPIFFE_SOURCE_TIMEOUT"}, Field: field,
+		FlagName: "svid-timeout", EnvVars: []string{"SPIKE_SPIFFE_SOURCE_TIMEOUT"}, FieldPointer: field,
 		Usage: "timeout for the first SVID",
 	}
 }
@@ -21,7 +21,7 @@ func SVIDTimeout[C any](field func(*C) any) Setting[C] {
 // TrustDomains is the default list of trust domains.
 func TrustDomains[C any](field func(*C) any) Setting[C] {
 	return Setting[C]{
-		Flag: "trust-root", EnvVars: []string{"SPIKE_TRUST_ROOT"}, Field: field,
+		FlagName: "trust-root", EnvVars: []string{"SPIKE_TRUST_ROOT"}, FieldPointer: field,
 		Usage: "default trust `DOMAINS` for all kinds of identities",
 	}
 }
@@ -29,7 +29,7 @@ func TrustDomains[C any](field func(*C) any) Setting[C] {
 // NexusTrustDomains is the list of trust domains of Nexus peers.
 func NexusTrustDomains[C any](field func(*C) any) Setting[C] {
 	return Setting[C]{
-		Flag: "trust-root-nexus", EnvVars: []string{"SPIKE_TRUST_ROOT_NEXUS"}, Field: field,
+		FlagName: "trust-root-nexus", EnvVars: []string{"SPIKE_TRUST_ROOT_NEXUS"}, FieldPointer: field,
 		Usage: "trust `DOMAINS` of Nexus peers", Example: "spike.ist",
 	}
 }
@@ -37,16 +37,16 @@ func NexusTrustDomains[C any](field func(*C) any) Setting[C] {
 // BootstrapTrustDomains is the list of trust domains of the bootstrap job.
 func BootstrapTrustDomains[C any](field func(*C) any) Setting[C] {
 	return Setting[C]{
-		Flag: "trust-root-bootstrap", EnvVars: []string{"SPIKE_TRUST_ROOT_BOOTSTRAP"}, Field: field,
+		FlagName: "trust-root-bootstrap", EnvVars: []string{"SPIKE_TRUST_ROOT_BOOTSTRAP"}, FieldPointer: field,
 		Usage: "trust `DOMAINS` of the bootstrap job", Example: "spike.ist",
 	}
 }
 
-// MetricsListen is the address of metrics and probes. Each server has its own variable env, because
+// MetricsListenAddress is the address of metrics and probes. Each server has its own variable env, because
 // servers on one machine need different ports.
-func MetricsListen[C any](env string, field func(*C) any) Setting[C] {
+func MetricsListenAddress[C any](env string, field func(*C) any) Setting[C] {
 	return Setting[C]{
-		Flag: "metrics-listen", EnvVars: []string{env}, Field: field,
+		FlagName: "metrics-listen", EnvVars: []string{env}, FieldPointer: field,
 		Usage: "`ADDRESS` of metrics and probes (plain HTTP, no data); off when empty", Example: "127.0.0.1:8556",
 	}
 }
@@ -54,7 +54,7 @@ func MetricsListen[C any](env string, field func(*C) any) Setting[C] {
 // DevelopmentMode permits identities from the authority of a development cluster.
 func DevelopmentMode[C any](field func(*C) any) Setting[C] {
 	return Setting[C]{
-		Flag: "development", EnvVars: []string{"SPIKE_DEVELOPMENT"}, Field: field,
+		FlagName: "development", EnvVars: []string{"SPIKE_DEVELOPMENT"}, FieldPointer: field,
 		Usage: `accept the authority of "spikectl dev" without an alarm`,
 	}
 }
@@ -62,7 +62,7 @@ func DevelopmentMode[C any](field func(*C) any) Setting[C] {
 // LogLevel is the lowest level that is logged.
 func LogLevel[C any](field func(*C) any) Setting[C] {
 	return Setting[C]{
-		Flag: "log-level", EnvVars: []string{"SPIKE_SYSTEM_LOG_LEVEL"}, Field: field,
+		FlagName: "log-level", EnvVars: []string{"SPIKE_SYSTEM_LOG_LEVEL"}, FieldPointer: field,
 		Usage: "log `LEVEL`: debug, info, warn or error",
 	}
 }

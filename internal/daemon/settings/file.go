@@ -37,9 +37,9 @@ func (t Table[C]) decodeFile(text []byte, config *C) error {
 func (t Table[C]) settingByFileKey(name string) (Setting[C], error) {
 	suggestion, best := "", 0.0
 	for _, s := range t.Settings {
-		known := strings.ReplaceAll(s.Flag, "-", "_")
+		known := strings.ReplaceAll(s.FlagName, "-", "_")
 		if known == name && len(s.EnvVars) == 0 {
-			return s, fmt.Errorf("--%s is allowed only on the command line", s.Flag)
+			return s, fmt.Errorf("--%s is allowed only on the command line", s.FlagName)
 		}
 		if known == name {
 			return s, nil
@@ -64,7 +64,7 @@ func (t Table[C]) decodeValue(s Setting[C], config *C, value yaml.Node) error {
 	if value.Tag == "!!null" {
 		return nil
 	}
-	switch field := s.Field(config).(type) {
+	switch field := s.FieldPointer(config).(type) {
 	case *string, *[]string, *time.Duration:
 	default:
 		if value.Decode(field) == nil {

@@ -21,14 +21,14 @@ import (
 
 // Setting describes one field of the configuration C.
 type Setting[C any] struct {
-	// Flag is the name on the command line. In the file, the name has underscores: data_dir.
-	Flag string
+	// FlagName is the name on the command line. In the file, the name has underscores: data_dir.
+	FlagName string
 	// EnvVars lists the environment variables, the preferred one first. A setting without any is a one-time
 	// action. It exists only on the command line, so that it cannot stay on by mistake.
 	EnvVars []string
 	Usage   string
-	// Field returns a *string, *[]string, *bool, *int, *int64 or *time.Duration.
-	Field func(*C) any
+	// FieldPointer returns a *string, *[]string, *bool, *int, *int64 or *time.Duration.
+	FieldPointer func(*C) any
 	// Example is a valid value for error messages. The default serves if it is empty.
 	Example string
 	// IsSensitive keeps the value out of error messages.
@@ -37,33 +37,33 @@ type Setting[C any] struct {
 
 // Table describes all settings of one server.
 type Table[C any] struct {
-	ConfigEnv string // environment variable for --config
-	Defaults  func() C
-	Settings  []Setting[C] // in the order of the manual
+	ConfigFileEnvVar string // environment variable for --config
+	Defaults         func() C
+	Settings         []Setting[C] // in the order of the manual
 }
 
 // Flags returns the flag "config" for the file, and one flag for each setting.
 func (t Table[C]) Flags() []cli.Flag {
 	flags := []cli.Flag{&cli.StringFlag{
 		Name:    "config",
-		EnvVars: []string{t.ConfigEnv},
+		EnvVars: []string{t.ConfigFileEnvVar},
 		Usage:   "YAML `FILE` with settings",
 	}}
 	defaults := t.Defaults()
 	for _, s := range t.Settings {
-		switch field := s.Field(&defaults).(type) {
+		switch field := s.FieldPointer(&defaults).(type) {
 		case *bool:
-			flags = append(flags, &cli.BoolFlag{Name: s.Flag, EnvVars: s.EnvVars, Usage: s.Usage, Value: *field})
+			flags = append(flags, &cli.BoolFlag{Name: s.FlagName, EnvVars: s.EnvVars, Usage: s.Usage, Value: *field})
 		case *[]string:
 			flags = append(flags, &cli.StringSliceFlag{
-				Name:    s.Flag,
+				Name:    s.FlagName,
 				EnvVars: s.EnvVars,
 				Usage:   s.Usage,
 				Value:   cli.NewStringSlice(*field...),
 			})
 		default: // parsed by this package, so that all errors have one form
 			flags = append(flags, &cli.StringFlag{
-				Name:    s.Flag,
+				Name:    s.FlagName,
 				EnvVars: s.EnvVars,
 				Usage:   s.Usage,
 				Value:   formatField(field),
@@ -90,16 +90,16 @@ func (t Table[C]) Load(cliContext *cli.Context) (C, error) {
 		}
 	}
 	for _, s := range t.Settings {
-		if !cliContext.IsSet(s.Flag) {
+		if !cliContext.IsSet(s.FlagName) {
 			continue
 		}
-		switch field := s.Field(&config).(type) {
+		switch field := s.FieldPointer(&config).(type) {
 		case *bool:
-			*field = cliContext.Bool(s.Flag)
+			*field = cliContext.Bool(s.FlagName)
 		case *[]string:
-			*field = splitList(strings.Join(cliContext.StringSlice(s.Flag), ","))
+			*field = splitList(strings.Join(cliContext.StringSlice(s.FlagName), ","))
 		default:
-			if err := t.parseValue(s, &config, cliContext.String(s.Flag)); err != nil {
+			if err := t.parseValue(s, &config, cliContext.String(s.FlagName)); err != nil {
 				return config, err
 			}
 		}
@@ -111,8 +111,8 @@ func (t Table[C]) Load(cliContext *cli.Context) (C, error) {
 // has no such setting.
 func (t Table[C]) Invalidf(config *C, flag, reason string, args ...any) error {
 	for _, s := range t.Settings {
-		if s.Flag == flag {
-			return t.invalidValueError(s, formatField(s.Field(config)), fmt.Errorf(reason, args...))
+		if s.FlagName == flag {
+			return t.invalidValueError(s, formatField(s.FieldPointer(config)), fmt.Errorf(reason, args...))
 		}
 	}
 	panic("settings: unknown setting " + flag)
@@ -121,11 +121,11 @@ func (t Table[C]) Invalidf(config *C, flag, reason string, args ...any) error {
 // ExampleValue returns a valid value of the setting s.
 func (t Table[C]) ExampleValue(s Setting[C]) string {
 	defaults := t.Defaults()
-	return cmp.Or(s.Example, formatField(s.Field(&defaults)))
+	return cmp.Or(s.Example, formatField(s.FieldPointer(&defaults)))
 }
 
 func (t Table[C]) invalidValueError(s Setting[C], value string, reason error) error {
-	name := "--" + s.Flag
+	name := "--" + s.FlagName
 	if len(s.EnvVars) > 0 {
 		name += " (" + strings.Join(s.EnvVars, ", ") + ")"
 	}
@@ -138,10 +138,11 @@ func (t Table[C]) invalidValueError(s Setting[C], value string, reason error) er
 		value = strconv.Quote(value)
 	}
 	separator := " "
-	if _, isBool := s.Field(new(C)).(*bool); isBool {
+	if _, isBool := s.FieldPointer(new(C)).(*bool); isBool {
 		separator = "="
 	}
-	return fmt.Errorf("%s: %s: %w; for example: --%s%s%s", name, value, reason, s.Flag, separator, t.ExampleValue(s))
+	return fmt.Errorf("%s: %s: %w; for example: --%s%s%s",
+		name, value, reason, s.FlagName, separator, t.ExampleValue(s))
 }
 
 // EnvVarTypo is an environment variable whose name is almost that of a setting.
@@ -170,7 +171,7 @@ func (t Table[C]) FindTypos(environ []string) (typos []EnvVarTypo) {
 // parseValue sets the field of s from its text form.
 func (t Table[C]) parseValue(s Setting[C], config *C, value string) (err error) {
 	kind := ""
-	switch field := s.Field(config).(type) {
+	switch field := s.FieldPointer(config).(type) {
 	case *string:
 		*field = value
 	case *[]string:

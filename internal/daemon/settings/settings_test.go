@@ -23,25 +23,37 @@ type config struct {
 }
 
 var table = settings.Table[config]{
-	ConfigEnv: "SPIKE_TEST_CONFIG",
-	Defaults:  func() config { return config{Name: "default", Domains: []string{"default"}, Count: 1} },
+	ConfigFileEnvVar: "SPIKE_TEST_CONFIG",
+	Defaults:         func() config { return config{Name: "default", Domains: []string{"default"}, Count: 1} },
 	Settings: []settings.Setting[config]{
 		{
-			Flag:    "name",
-			EnvVars: []string{"SPIKE_TEST_NAME", "SPIKE_TEST_ALIAS"},
-			Field:   func(c *config) any { return &c.Name },
+			FlagName:     "name",
+			EnvVars:      []string{"SPIKE_TEST_NAME", "SPIKE_TEST_ALIAS"},
+			FieldPointer: func(c *config) any { return &c.Name },
 		},
 		{
-			Flag:        "url",
-			EnvVars:     []string{"SPIKE_TEST_URL"},
-			IsSensitive: true,
-			Example:     "s3://bucket",
-			Field:       func(c *config) any { return &c.URL },
+			FlagName:     "url",
+			EnvVars:      []string{"SPIKE_TEST_URL"},
+			IsSensitive:  true,
+			Example:      "s3://bucket",
+			FieldPointer: func(c *config) any { return &c.URL },
 		},
-		{Flag: "domains", EnvVars: []string{"SPIKE_TEST_DOMAINS"}, Field: func(c *config) any { return &c.Domains }},
-		{Flag: "max-count", EnvVars: []string{"SPIKE_TEST_COUNT"}, Field: func(c *config) any { return &c.Count }},
-		{Flag: "interval", EnvVars: []string{"SPIKE_TEST_INTERVAL"}, Field: func(c *config) any { return &c.Interval }},
-		{Flag: "restore", Field: func(c *config) any { return &c.Restore }},
+		{
+			FlagName:     "domains",
+			EnvVars:      []string{"SPIKE_TEST_DOMAINS"},
+			FieldPointer: func(c *config) any { return &c.Domains },
+		},
+		{
+			FlagName:     "max-count",
+			EnvVars:      []string{"SPIKE_TEST_COUNT"},
+			FieldPointer: func(c *config) any { return &c.Count },
+		},
+		{
+			FlagName:     "interval",
+			EnvVars:      []string{"SPIKE_TEST_INTERVAL"},
+			FieldPointer: func(c *config) any { return &c.Interval },
+		},
+		{FlagName: "restore", FieldPointer: func(c *config) any { return &c.Restore }},
 	},
 }
 

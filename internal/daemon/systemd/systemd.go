@@ -10,8 +10,8 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 )
 
-// statusInterval is the longest time between two checks of the state.
-const statusInterval = 2 * time.Second
+// maxStatusCheckInterval is the longest time between two checks of the state.
+const maxStatusCheckInterval = 2 * time.Second
 
 // RunNotifier says that the process is up, and keeps its state and its watchdog up to date until ctx
 // ends. Then it says that the process stops. When alive returns an error, the watchdog hears
@@ -20,7 +20,7 @@ func RunNotifier(ctx context.Context, checkAlive func() error, statusText func()
 	if up, err := daemon.SdNotify(false, daemon.SdNotifyReady); err != nil || !up {
 		return
 	}
-	every, watchdog := statusInterval, false
+	every, watchdog := maxStatusCheckInterval, false
 	if limit, err := daemon.SdWatchdogEnabled(false); err == nil && limit > 0 {
 		every, watchdog = min(every, limit/3), true
 	}

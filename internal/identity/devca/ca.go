@@ -67,8 +67,11 @@ func newCA(td spiffeid.TrustDomain) (*ca, error) {
 		return nil, err
 	}
 	template := &x509.Certificate{
-		SerialNumber:          serial,
-		Subject:               pkix.Name{Organization: []string{identity.DevelopmentAuthority}, CommonName: td.Name()},
+		SerialNumber: serial,
+		Subject: pkix.Name{
+			Organization: []string{identity.DevelopmentCAOrganization},
+			CommonName:   td.Name(),
+		},
 		URIs:                  []*url.URL{td.ID().URL()},
 		NotBefore:             now.Add(-certBackdate),
 		NotAfter:              now.Add(caLifetime),
@@ -108,7 +111,7 @@ func (c *ca) issueSVID(id spiffeid.ID, now time.Time, ttl time.Duration) (*x509s
 	}
 	template := &x509.Certificate{
 		SerialNumber:          serial,
-		Subject:               pkix.Name{Organization: []string{identity.DevelopmentAuthority}},
+		Subject:               pkix.Name{Organization: []string{identity.DevelopmentCAOrganization}},
 		URIs:                  []*url.URL{id.URL()},
 		NotBefore:             begin.Add(-certBackdate),
 		NotAfter:              end,

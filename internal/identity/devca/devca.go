@@ -33,18 +33,18 @@ const DevelopmentWarning = "WARNING: development SPIFFE authority: it attests no
 	"Every program that can open its " +
 	"sockets gets the identity that it asks for. For development only; use SPIRE for anything that holds real secrets."
 
-// DefaultTTL is the life of an SVID if Options.TTL is zero.
-const DefaultTTL = time.Hour
+// DefaultSVIDTTL is the life of an SVID if Options.SVIDTTL is zero.
+const DefaultSVIDTTL = time.Hour
 
 // Options configures an authority.
 type Options struct {
-	// Dir is the directory of the sockets. It is created with mode 0700 and must be private to this
+	// SocketDir is the directory of the sockets. It is created with mode 0700 and must be private to this
 	// user. Keep it short: the whole path of a socket may have at most 103 bytes.
-	Dir string
+	SocketDir string
 	// TrustDomain is the trust domain of every identity, for example "spike.ist".
 	TrustDomain string
-	// TTL is the life of an SVID (default DefaultTTL). An SVID is replaced at half its life.
-	TTL time.Duration
+	// SVIDTTL is the life of an SVID (default DefaultSVIDTTL). An SVID is replaced at half its life.
+	SVIDTTL time.Duration
 	// CAFile, if set, is the file that keeps the authority's key across restarts. It has mode 0600.
 	// By default the key is lost when this process ends, and with it every identity.
 	CAFile string
@@ -55,18 +55,18 @@ type Options struct {
 
 // Authority is a running development authority. All methods are safe for concurrent use.
 type Authority struct {
-	dir         string
+	socketDir   string
 	trustDomain spiffeid.TrustDomain
 	svidTTL     time.Duration
 	log         *slog.Logger
 	caFile      string
 
-	mu            sync.Mutex // guards the fields below
-	closed        bool
-	paused        bool                     // the sockets are gone, until Resume
-	serversByPath map[string]*socketServer // by SPIFFE path
-	ca            *ca                      // signs new SVIDs
-	previousRoots []*x509.Certificate      // certificates of earlier authorities that are still trusted
+	mu                  sync.Mutex // guards the fields below
+	closed              bool
+	socketsPaused       bool                     // the sockets are gone, until Resume
+	serversBySPIFFEPath map[string]*socketServer // by SPIFFE path
+	ca                  *ca                      // signs new SVIDs
+	previousRoots       []*x509.Certificate      // certificates of earlier authorities that are still trusted
 }
 
 // Serve starts an authority. It runs until ctx ends or Close is called. It serves no identity
@@ -76,16 +76,16 @@ func Serve(ctx context.Context, o Options) (*Authority, error) {
 	if err != nil {
 		return nil, fmt.Errorf("devca: invalid trust domain %q: %w", o.TrustDomain, err)
 	}
-	if o.TTL < 0 || (o.TTL > 0 && o.TTL < time.Second) {
-		return nil, fmt.Errorf("devca: an SVID lifetime of %s is too short: X.509 counts in seconds", o.TTL)
+	if o.SVIDTTL < 0 || (o.SVIDTTL > 0 && o.SVIDTTL < time.Second) {
+		return nil, fmt.Errorf("devca: an SVID lifetime of %s is too short: X.509 counts in seconds", o.SVIDTTL)
 	}
-	if o.TTL == 0 {
-		o.TTL = DefaultTTL
+	if o.SVIDTTL == 0 {
+		o.SVIDTTL = DefaultSVIDTTL
 	}
 	if o.Logger == nil {
 		o.Logger = slog.Default()
 	}
-	dir, err := ensurePrivateDir(o.Dir)
+	dir, err := ensurePrivateDir(o.SocketDir)
 	if err != nil {
 		return nil, err
 	}
@@ -94,13 +94,13 @@ func Serve(ctx context.Context, o Options) (*Authority, error) {
 		return nil, err
 	}
 	a := &Authority{
-		dir:           dir,
-		trustDomain:   td,
-		svidTTL:       o.TTL,
-		log:           o.Logger,
-		caFile:        o.CAFile,
-		ca:            authority,
-		serversByPath: make(map[string]*socketServer),
+		socketDir:           dir,
+		trustDomain:         td,
+		svidTTL:             o.SVIDTTL,
+		log:                 o.Logger,
+		caFile:              o.CAFile,
+		ca:                  authority,
+		serversBySPIFFEPath: make(map[string]*socketServer),
 	}
 	context.AfterFunc(ctx, a.Close)
 	a.log.Warn(DevelopmentWarning, "trust_domain", td.Name(), "dir", dir)
@@ -146,26 +146,26 @@ func (a *Authority) AddIdentity(path string) (socketURL string, err error) {
 	if a.closed {
 		return "", errors.New("devca: the development certificate authority is closed")
 	}
-	if w, ok := a.serversByPath[path]; ok {
+	if w, ok := a.serversBySPIFFEPath[path]; ok {
 		return w.url, nil
 	}
-	if a.paused {
+	if a.socketsPaused {
 		return "", errors.New("devca: the development certificate authority is paused and issues no SVIDs")
 	}
 	w, err := startSocketServer(a, id, a.ca, a.rootCerts())
 	if err != nil {
 		return "", err
 	}
-	a.serversByPath[path] = w
+	a.serversBySPIFFEPath[path] = w
 	a.log.Info(
 		"the development CA serves an identity without attesting it: any process that opens its socket gets the SVID",
 		"spiffe_id", id.String(), "socket", w.url)
 	return w.url, nil
 }
 
-// SetEntries changes what the process at the socket of path gets, as registration entries do at a
+// SetRegistrationEntries changes what the process at the socket of path gets, as registration entries do at a
 // SPIRE agent: an SVID for each of these paths, in this order. Without any, it is refused.
-func (a *Authority) SetEntries(path string, svidPaths ...string) error {
+func (a *Authority) SetRegistrationEntries(path string, svidPaths ...string) error {
 	var ids []spiffeid.ID
 	for _, p := range svidPaths {
 		id, err := spiffeid.FromPath(a.trustDomain, p)
@@ -175,13 +175,13 @@ func (a *Authority) SetEntries(path string, svidPaths ...string) error {
 		ids = append(ids, id)
 	}
 	a.mu.Lock()
-	w, ok := a.serversByPath[path]
+	w, ok := a.serversBySPIFFEPath[path]
 	a.mu.Unlock()
 	if !ok {
 		return fmt.Errorf("devca: no identity %q is served by this development CA", path)
 	}
 	w.mu.Lock()
-	w.ids = ids
+	w.servedIDs = ids
 	w.mu.Unlock()
 	return w.renewSVIDs()
 }
@@ -189,7 +189,7 @@ func (a *Authority) SetEntries(path string, svidPaths ...string) error {
 // RotateSVID replaces the SVID of an identity now, on all its streams.
 func (a *Authority) RotateSVID(path string) error {
 	a.mu.Lock()
-	w, ok := a.serversByPath[path]
+	w, ok := a.serversBySPIFFEPath[path]
 	a.mu.Unlock()
 	if !ok {
 		return fmt.Errorf("devca: no identity %q is served by this development CA", path)
@@ -197,10 +197,10 @@ func (a *Authority) RotateSVID(path string) error {
 	return w.renewSVIDs()
 }
 
-// RotateAuthority makes a new authority, and replaces every SVID by one that it signed. The
-// previous authority stays in the trust bundle until RetireAuthorities. Options.CAFile keeps
+// RotateCA makes a new authority, and replaces every SVID by one that it signed. The
+// previous authority stays in the trust bundle until RetirePreviousCAs. Options.CAFile keeps
 // only the new one.
-func (a *Authority) RotateAuthority() error {
+func (a *Authority) RotateCA() error {
 	next, err := newCA(a.trustDomain)
 	if err != nil {
 		return err
@@ -214,21 +214,21 @@ func (a *Authority) RotateAuthority() error {
 	a.previousRoots = append(a.previousRoots, a.ca.cert)
 	a.ca = next
 	a.mu.Unlock()
-	return a.renewAll()
+	return a.renewAllSVIDs()
 }
 
-// RetireAuthorities removes all previous authorities from the trust bundle. A peer refuses the
+// RetirePreviousCAs removes all previous authorities from the trust bundle. A peer refuses the
 // SVIDs that they signed as soon as it has the new bundle.
-func (a *Authority) RetireAuthorities() error {
+func (a *Authority) RetirePreviousCAs() error {
 	a.mu.Lock()
 	a.previousRoots = nil
 	a.mu.Unlock()
-	return a.renewAll()
+	return a.renewAllSVIDs()
 }
 
-func (a *Authority) renewAll() error {
+func (a *Authority) renewAllSVIDs() error {
 	a.mu.Lock()
-	workers := slices.Collect(maps.Values(a.serversByPath))
+	workers := slices.Collect(maps.Values(a.serversBySPIFFEPath))
 	a.mu.Unlock()
 	var errs []error
 	for _, w := range workers {
@@ -274,8 +274,8 @@ func (a *Authority) TrustDomain() spiffeid.TrustDomain { return a.trustDomain }
 func (a *Authority) Pause() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.paused = true
-	for _, w := range a.serversByPath {
+	a.socketsPaused = true
+	for _, w := range a.serversBySPIFFEPath {
 		w.stop()
 	}
 }
@@ -285,10 +285,10 @@ func (a *Authority) Pause() {
 func (a *Authority) Resume() error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if !a.paused || a.closed {
+	if !a.socketsPaused || a.closed {
 		return nil
 	}
-	for path, w := range a.serversByPath {
+	for path, w := range a.serversBySPIFFEPath {
 		if !w.isStopped() {
 			continue // an earlier call has already resumed it
 		}
@@ -296,17 +296,17 @@ func (a *Authority) Resume() error {
 		if err != nil {
 			return err
 		}
-		a.serversByPath[path] = next
+		a.serversBySPIFFEPath[path] = next
 	}
-	a.paused = false
+	a.socketsPaused = false
 	return nil
 }
 
 // Close ends every stream and removes the sockets. It is idempotent.
 func (a *Authority) Close() {
 	a.mu.Lock()
-	workers := a.serversByPath
-	a.serversByPath, a.closed = make(map[string]*socketServer), true
+	workers := a.serversBySPIFFEPath
+	a.serversBySPIFFEPath, a.closed = make(map[string]*socketServer), true
 	a.mu.Unlock()
 	for _, w := range workers {
 		w.stop()

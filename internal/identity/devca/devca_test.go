@@ -49,7 +49,7 @@ func serve(t *testing.T, o devca.Options) *devca.Authority {
 func TestAddIsIdempotentAndPrivate(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(shortDir(t), "s")
-	a := serve(t, devca.Options{Dir: dir, TrustDomain: "spike.ist", Logger: discardLogger})
+	a := serve(t, devca.Options{SocketDir: dir, TrustDomain: "spike.ist", Logger: discardLogger})
 	defer a.Close()
 	one, err := a.AddIdentity("/spike/nexus/nexus-1")
 	if err != nil {
@@ -70,7 +70,7 @@ func TestAddIsIdempotentAndPrivate(t *testing.T) {
 	if info, err := os.Stat(dir); err != nil || info.Mode().Perm() != 0o700 {
 		t.Fatalf("directory: %v, %v", info.Mode(), err)
 	}
-	second := serve(t, devca.Options{Dir: dir, TrustDomain: "spike.ist", Logger: discardLogger})
+	second := serve(t, devca.Options{SocketDir: dir, TrustDomain: "spike.ist", Logger: discardLogger})
 	if _, err := second.AddIdentity("/spike/nexus/nexus-1"); err == nil ||
 		!strings.Contains(err.Error(), "another authority") {
 		t.Fatalf("a second authority took the socket over: %v", err)
@@ -95,18 +95,18 @@ func TestBadInput(t *testing.T) {
 	}
 	long := filepath.Join(shortDir(t), strings.Repeat("d", 90))
 	for name, o := range map[string]devca.Options{
-		"trust domain":    {Dir: shortDir(t), TrustDomain: "No Such"},
+		"trust domain":    {SocketDir: shortDir(t), TrustDomain: "No Such"},
 		"no directory":    {TrustDomain: "spike.ist"},
-		"open directory":  {Dir: open, TrustDomain: "spike.ist"},
-		"life of 1 ms":    {Dir: shortDir(t), TrustDomain: "spike.ist", TTL: time.Millisecond},
-		"authority file?": {Dir: shortDir(t), TrustDomain: "spike.ist", CAFile: "/dev/null"},
+		"open directory":  {SocketDir: open, TrustDomain: "spike.ist"},
+		"life of 1 ms":    {SocketDir: shortDir(t), TrustDomain: "spike.ist", SVIDTTL: time.Millisecond},
+		"authority file?": {SocketDir: shortDir(t), TrustDomain: "spike.ist", CAFile: "/dev/null"},
 	} {
 		o.Logger = discardLogger
 		if _, err := devca.Serve(t.Context(), o); err == nil {
 			t.Errorf("%s: accepted", name)
 		}
 	}
-	a := serve(t, devca.Options{Dir: long, TrustDomain: "spike.ist", Logger: discardLogger})
+	a := serve(t, devca.Options{SocketDir: long, TrustDomain: "spike.ist", Logger: discardLogger})
 	if _, err := a.AddIdentity("/spike/nexus/n"); err == nil || !strings.Contains(err.Error(), "shorter directory") {
 		t.Errorf("long socket path: %v", err)
 	}
@@ -124,7 +124,7 @@ func TestWarnsLoudly(t *testing.T) {
 	t.Parallel()
 	var log bytes.Buffer
 	a := serve(t, devca.Options{
-		Dir:         shortDir(t),
+		SocketDir:   shortDir(t),
 		TrustDomain: "spike.ist",
 		Logger:      slog.New(slog.NewTextHandler(&log, nil)),
 	})
@@ -138,7 +138,7 @@ func TestAuthorityFileSurvives(t *testing.T) {
 	t.Parallel()
 	dir := shortDir(t)
 	o := devca.Options{
-		Dir:         filepath.Join(dir, "s"),
+		SocketDir:   filepath.Join(dir, "s"),
 		TrustDomain: "spike.ist",
 		CAFile:      filepath.Join(dir, "ca.pem"),
 		Logger:      discardLogger,
@@ -168,7 +168,7 @@ func TestRotationOfTheAuthority(t *testing.T) {
 	t.Parallel()
 	dir := shortDir(t)
 	o := devca.Options{
-		Dir:         filepath.Join(dir, "s"),
+		SocketDir:   filepath.Join(dir, "s"),
 		TrustDomain: "spike.ist",
 		CAFile:      filepath.Join(dir, "ca.pem"),
 		Logger:      discardLogger,
@@ -186,14 +186,14 @@ func TestRotationOfTheAuthority(t *testing.T) {
 		return err
 	}
 	before, bundle := issue(), a.Bundle()
-	if err := a.RotateAuthority(); err != nil {
+	if err := a.RotateCA(); err != nil {
 		t.Fatal(err)
 	}
 	after := issue()
 	if verify(before, a.Bundle()) != nil || verify(after, a.Bundle()) != nil || verify(after, bundle) == nil {
 		t.Error("after the rotation both are trusted, by who has the new bundle")
 	}
-	if err := a.RetireAuthorities(); err != nil {
+	if err := a.RetirePreviousCAs(); err != nil {
 		t.Fatal(err)
 	}
 	if verify(before, a.Bundle()) == nil || verify(after, a.Bundle()) != nil {
@@ -208,7 +208,7 @@ func TestRotationOfTheAuthority(t *testing.T) {
 
 func TestWorkloadAPI(t *testing.T) {
 	t.Parallel()
-	a := serve(t, devca.Options{Dir: shortDir(t), TrustDomain: "spike.ist", Logger: discardLogger})
+	a := serve(t, devca.Options{SocketDir: shortDir(t), TrustDomain: "spike.ist", Logger: discardLogger})
 	defer a.Close()
 	socket, err := a.AddIdentity("/workload/web")
 	if err != nil {
@@ -239,7 +239,7 @@ func TestWorkloadAPI(t *testing.T) {
 	if err != nil || len(resp.Bundles["spiffe://spike.ist"]) == 0 {
 		t.Fatalf("bundles: %v, %v", resp, err)
 	}
-	if err := a.RotateAuthority(); err != nil { // an open stream receives the new bundle
+	if err := a.RotateCA(); err != nil { // an open stream receives the new bundle
 		t.Fatal(err)
 	}
 	if next, err := bundles.Recv(); err != nil ||
@@ -254,13 +254,13 @@ func TestWorkloadAPI(t *testing.T) {
 
 func TestPause(t *testing.T) {
 	t.Parallel()
-	a := serve(t, devca.Options{Dir: shortDir(t), TrustDomain: "spike.ist", Logger: discardLogger})
+	a := serve(t, devca.Options{SocketDir: shortDir(t), TrustDomain: "spike.ist", Logger: discardLogger})
 	defer a.Close()
 	socket, err := a.AddIdentity("/workload/web")
 	if err != nil {
 		t.Fatal(err)
 	}
-	source, err := identity.Open(t.Context(), identity.Options{Socket: socket})
+	source, err := identity.Open(t.Context(), identity.Options{WorkloadAPISocket: socket})
 	if err != nil {
 		t.Fatal(err)
 	}

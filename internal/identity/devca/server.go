@@ -23,45 +23,45 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// maxSocketPath is the longest path that fits sockaddr_un on every system. The field has 104
+// maxSocketPathBytes is the longest path that fits sockaddr_un on every system. The field has 104
 // bytes on some systems (108 on Linux), and ends with a zero byte.
-const maxSocketPath = 103
+const maxSocketPathBytes = 103
 
-// socketServer serves the identities of one process on one socket. That is one identity, unless SetEntries
+// socketServer serves the identities of one process on one socket. That is one identity, unless SetRegistrationEntries
 // was called.
 type socketServer struct {
 	workload.UnimplementedSpiffeWorkloadAPIServer
-	authority  *Authority
-	id         spiffeid.ID
-	url        string
-	grpcServer *grpc.Server
-	done       chan struct{} // closed to stop the worker
-	serveDone  chan struct{} // closed when the listener is closed and its socket is gone
-	stopOnce   sync.Once
-	renewMu    sync.Mutex
+	authority     *Authority
+	id            spiffeid.ID
+	url           string
+	grpcServer    *grpc.Server
+	stopRequested chan struct{} // closed to stop the worker
+	serveDone     chan struct{} // closed when the listener is closed and its socket is gone
+	stopOnce      sync.Once
+	renewMu       sync.Mutex
 
-	mu          sync.Mutex
-	ids         []spiffeid.ID              // guarded by mu
-	svid        *workload.X509SVIDResponse // guarded by mu, replaced as a whole
-	svidExpiry  time.Time                  // guarded by mu
-	svidRenewed chan struct{}              // guarded by mu; closed when svid is replaced
+	mu           sync.Mutex
+	servedIDs    []spiffeid.ID              // guarded by mu
+	svidResponse *workload.X509SVIDResponse // guarded by mu, replaced as a whole
+	svidExpiry   time.Time                  // guarded by mu
+	svidRenewed  chan struct{}              // guarded by mu; closed when svid is replaced
 }
 
 func startSocketServer(a *Authority, id spiffeid.ID, signer *ca, roots []*x509.Certificate) (*socketServer, error) {
-	path := filepath.Join(a.dir, socketName(id))
-	if len(path) > maxSocketPath {
+	path := filepath.Join(a.socketDir, socketName(id))
+	if len(path) > maxSocketPathBytes {
 		return nil, fmt.Errorf(
 			"devca: the socket path %s has %d bytes and the system allows %d: choose a shorter directory",
-			path, len(path), maxSocketPath)
+			path, len(path), maxSocketPathBytes)
 	}
 	w := &socketServer{
-		authority:   a,
-		id:          id,
-		ids:         []spiffeid.ID{id},
-		url:         "unix://" + path,
-		done:        make(chan struct{}),
-		serveDone:   make(chan struct{}),
-		svidRenewed: make(chan struct{}),
+		authority:     a,
+		id:            id,
+		servedIDs:     []spiffeid.ID{id},
+		url:           "unix://" + path,
+		stopRequested: make(chan struct{}),
+		serveDone:     make(chan struct{}),
+		svidRenewed:   make(chan struct{}),
 	}
 	if err := w.renewWithSigner(signer, roots); err != nil {
 		return nil, err
@@ -123,7 +123,7 @@ func listen(path string) (net.Listener, error) {
 
 func (w *socketServer) stop() {
 	w.stopOnce.Do(func() {
-		close(w.done)
+		close(w.stopRequested)
 		w.grpcServer.Stop() // closes the listener, which removes the socket
 		<-w.serveDone       // if Serve had not begun yet, it closes the listener itself
 	})
@@ -131,7 +131,7 @@ func (w *socketServer) stop() {
 
 func (w *socketServer) isStopped() bool {
 	select {
-	case <-w.done:
+	case <-w.stopRequested:
 		return true
 	default:
 		return false
@@ -154,7 +154,7 @@ func (w *socketServer) renewWithSigner(signer *ca, roots []*x509.Certificate) er
 	defer w.mu.Unlock()
 	now := time.Now()
 	resp, expiry := &workload.X509SVIDResponse{}, now.Add(w.authority.svidTTL)
-	for _, id := range w.ids {
+	for _, id := range w.servedIDs {
 		svid, err := signer.issueSVID(id, now, w.authority.svidTTL)
 		if err != nil {
 			return err
@@ -171,7 +171,7 @@ func (w *socketServer) renewWithSigner(signer *ca, roots []*x509.Certificate) er
 			Bundle:      bundle,
 		})
 	}
-	w.svid, w.svidExpiry = resp, expiry
+	w.svidResponse, w.svidExpiry = resp, expiry
 	close(w.svidRenewed)
 	w.svidRenewed = make(chan struct{})
 	return nil
@@ -180,7 +180,7 @@ func (w *socketServer) renewWithSigner(signer *ca, roots []*x509.Certificate) er
 func (w *socketServer) currentSVID() (*workload.X509SVIDResponse, time.Time, <-chan struct{}) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.svid, w.svidExpiry, w.svidRenewed
+	return w.svidResponse, w.svidExpiry, w.svidRenewed
 }
 
 // runRotation replaces the SVID each time half of its remaining life has passed. A call of renew
@@ -190,7 +190,7 @@ func (w *socketServer) runRotation() {
 		_, expiry, renewed := w.currentSVID()
 		t := time.NewTimer(max(time.Until(expiry)/2, 100*time.Millisecond))
 		select {
-		case <-w.done:
+		case <-w.stopRequested:
 			t.Stop()
 			return
 		case <-renewed:
@@ -237,7 +237,7 @@ func (w *socketServer) streamUpdates(ctx context.Context, send func(*workload.X5
 		}
 		select {
 		case <-renewed:
-		case <-w.done:
+		case <-w.stopRequested:
 			return status.Error(codes.Unavailable, "the development authority is shutting down")
 		case <-ctx.Done():
 			return ctx.Err()

@@ -26,20 +26,20 @@ var ErrNotRunning = errors.New("is not running")
 type State string
 
 const (
-	Running State = "running"
-	Stopped State = "stopped" // stopped on request
-	Killed  State = "killed"  // killed on request
-	Died    State = "died"    // ended without a request
+	Running            State = "running"
+	Stopped            State = "stopped" // stopped on request
+	Killed             State = "killed"  // killed on request
+	ExitedUnexpectedly State = "died"    // ended without a request
 )
 
 // Info describes a process.
 type Info struct {
-	Name    string `json:"name"`
-	PID     int    `json:"pid,omitempty"`
-	State   State  `json:"state"`
-	Detail  string `json:"detail,omitempty"` // how the process ended
-	Address string `json:"address"`
-	Log     string `json:"log"`
+	Name       string `json:"name"`
+	PID        int    `json:"pid,omitempty"`
+	State      State  `json:"state"`
+	ExitDetail string `json:"detail,omitempty"` // how the process ended
+	Address    string `json:"address"`
+	LogFile    string `json:"log"`
 }
 
 // Child is one program that may be started several times. Its fields must be set before the first
@@ -50,10 +50,10 @@ type Child struct {
 	Args          []string
 	// Env is added to this process's own environment, which is used without the variables of SPIKE
 	// and SPIFFE.
-	Env      []string
-	LogFile  string // file to which both outputs are appended
-	Spawner  *Spawner
-	OnChange func() // called after each start and each end, unless nil
+	Env           []string
+	LogFile       string // file to which both outputs are appended
+	Spawner       *Spawner
+	OnStateChange func() // called after each start and each end, unless nil
 	// Called when the process ended without a request, unless nil.
 	OnUnexpectedExit func(c *Child, how string)
 
@@ -61,18 +61,18 @@ type Child struct {
 	cmd            *exec.Cmd  // nil while the process does not run
 	startTime      string
 	exited         chan struct{} // closed when cmd has ended
-	stateAfterExit State         // state after the next end; Died unless the end was requested
+	stateAfterExit State         // state after the next end; ExitedUnexpectedly unless the end was requested
 	state          State
 	stateDetail    string
 
-	startMu sync.RWMutex // held by KillAndRun, and for reading by Start
+	startMu sync.RWMutex // held by KillThenCall, and for reading by Start
 }
 
 // Info returns the current state of the process.
 func (c *Child) Info() Info {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	p := Info{Name: c.Name, State: c.state, Detail: c.stateDetail, Address: c.Address, Log: c.LogFile}
+	p := Info{Name: c.Name, State: c.state, ExitDetail: c.stateDetail, Address: c.Address, LogFile: c.LogFile}
 	if c.cmd != nil {
 		p.PID = c.cmd.Process.Pid
 	}
@@ -95,7 +95,7 @@ func (c *Child) PID() (pid int, startTime string, ok bool) {
 func (c *Child) IsStopping() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.cmd != nil && c.stateAfterExit != Died
+	return c.cmd != nil && c.stateAfterExit != ExitedUnexpectedly
 }
 
 // Start starts the process.
@@ -125,23 +125,23 @@ func (c *Child) startCommand() (*exec.Cmd, error) {
 	defer log.Close() // the child has its own copy
 	cmd := exec.Command(c.Binary, c.Args...)
 	cmd.Stdout, cmd.Stderr = log, log
-	cmd.Env = append(CleanEnvironment(), c.Env...)
+	cmd.Env = append(EnvironWithoutSpikeSettings(), c.Env...)
 	cmd.SysProcAttr = sysProcAttr()
 	if err := c.Spawner.Do(cmd.Start); err != nil {
 		return nil, fmt.Errorf("failed to start %s: %w", c.Name, err)
 	}
 	c.cmd, c.startTime, c.exited = cmd, StartTime(cmd.Process.Pid), make(chan struct{})
-	c.stateAfterExit, c.state, c.stateDetail = Died, Running, ""
+	c.stateAfterExit, c.state, c.stateDetail = ExitedUnexpectedly, Running, ""
 	return cmd, nil
 }
 
 func (c *Child) notifyChange() {
-	if c.OnChange != nil {
-		c.OnChange()
+	if c.OnStateChange != nil {
+		c.OnStateChange()
 	}
 }
 
-// waitForExit waits until the process has ended, records the result, and calls OnChange and Died.
+// waitForExit waits until the process has ended, records the result, and calls OnStateChange and ExitedUnexpectedly.
 func (c *Child) waitForExit(cmd *exec.Cmd) {
 	how := "exit status 0"
 	if err := cmd.Wait(); err != nil {
@@ -149,7 +149,7 @@ func (c *Child) waitForExit(cmd *exec.Cmd) {
 	}
 	c.mu.Lock()
 	c.cmd, c.state, c.stateDetail = nil, c.stateAfterExit, how
-	unasked, ended := c.state == Died, c.exited
+	unasked, ended := c.state == ExitedUnexpectedly, c.exited
 	c.mu.Unlock()
 	c.notifyChange()
 	if unasked && c.OnUnexpectedExit != nil {
@@ -221,8 +221,8 @@ func (c *Child) awaitKill(exited <-chan struct{}) error {
 	}
 }
 
-// KillAndRun kills the process if it runs, and then calls do. Start waits until do has returned.
-func (c *Child) KillAndRun(afterKill func() error) error {
+// KillThenCall kills the process if it runs, and then calls do. Start waits until do has returned.
+func (c *Child) KillThenCall(afterKill func() error) error {
 	c.startMu.Lock()
 	defer c.startMu.Unlock()
 	if err := c.Kill(); err != nil && !errors.Is(err, ErrNotRunning) {

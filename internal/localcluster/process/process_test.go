@@ -10,7 +10,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 )
 
-// Start waits while KillAndRun works on the files of a process.
+// Start waits while KillThenCall works on the files of a process.
 func TestKillAndRunBlocksRestart(t *testing.T) {
 	t.Parallel()
 	spawner := process.NewSpawner()
@@ -29,7 +29,7 @@ func TestKillAndRunBlocksRestart(t *testing.T) {
 		}
 		var done atomic.Bool
 		started := make(chan error)
-		if err := c.KillAndRun(func() error {
+		if err := c.KillThenCall(func() error {
 			if _, _, runs := c.PID(); runs {
 				t.Error("it runs still")
 			}
@@ -51,11 +51,11 @@ func TestKillAndRunBlocksRestart(t *testing.T) {
 		if err := <-started; err != nil {
 			t.Fatal(err)
 		}
-		if err := c.KillAndRun(func() error { return nil }); err != nil {
+		if err := c.KillThenCall(func() error { return nil }); err != nil {
 			t.Fatal(err)
 		}
-		// KillAndRun also works for a process that does not run.
-		if err := c.KillAndRun(func() error { return nil }); err != nil {
+		// KillThenCall also works for a process that does not run.
+		if err := c.KillThenCall(func() error { return nil }); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -74,7 +74,7 @@ func TestStopWhileTheProcessEnds(t *testing.T) {
 		LogFile: filepath.Join(t.TempDir(), "log"),
 		Spawner: spawner,
 	}
-	c.OnChange = func() {
+	c.OnStateChange = func() {
 		if _, _, runs := c.PID(); !runs {
 			hurry <- struct{}{}
 		}

@@ -53,9 +53,9 @@ func (s *Spawner) Do(startProcess func() error) error {
 // Close ends the thread, and with it every child that still runs.
 func (s *Spawner) Close() { close(s.done) }
 
-// CleanEnvironment returns this process's environment without the settings of SPIKE and SPIFFE. The
+// EnvironWithoutSpikeSettings returns this process's environment without the settings of SPIKE and SPIFFE. The
 // settings in a user's shell are for clients. The processes get all their settings as flags.
-func CleanEnvironment() (list []string) {
+func EnvironWithoutSpikeSettings() (list []string) {
 	for _, v := range os.Environ() {
 		if !strings.HasPrefix(v, "SPIKE_") && !strings.HasPrefix(v, "SPIFFE_") {
 			list = append(list, v)

@@ -9,31 +9,31 @@ import (
 // Parse refuse a misspelled action. It includes actions that the gateway does not implement.
 var (
 	objectActions = slices.Concat(
-		combineActions("Get Put Delete", "Object ObjectTagging ObjectVersionTagging"),
-		combineActions("Get Put", "ObjectAcl ObjectLegalHold ObjectRetention"),
-		combineActions("Get Delete", "ObjectVersion"),
-		combineActions("Get", "ObjectAttributes ObjectVersionAttributes"),
+		actionsFromVerbsAndNouns("Get Put Delete", "Object ObjectTagging ObjectVersionTagging"),
+		actionsFromVerbsAndNouns("Get Put", "ObjectAcl ObjectLegalHold ObjectRetention"),
+		actionsFromVerbsAndNouns("Get Delete", "ObjectVersion"),
+		actionsFromVerbsAndNouns("Get", "ObjectAttributes ObjectVersionAttributes"),
 		[]string{
 			"s3:AbortMultipartUpload", "s3:BypassGovernanceRetention",
 			"s3:ListMultipartUploadParts", "s3:RestoreObject",
 		},
 	)
 	bucketActions = slices.Concat(
-		combineActions("Create Delete", "Bucket"),
-		combineActions("List", "Bucket BucketMultipartUploads BucketVersions"),
-		combineActions("Get", "BucketLocation BucketPolicyStatus"),
-		combineActions("Get Put Delete", "BucketPolicy BucketWebsite"),
-		combineActions("GetBucket PutBucket", `Acl CORS Logging Notification ObjectLockConfiguration
+		actionsFromVerbsAndNouns("Create Delete", "Bucket"),
+		actionsFromVerbsAndNouns("List", "Bucket BucketMultipartUploads BucketVersions"),
+		actionsFromVerbsAndNouns("Get", "BucketLocation BucketPolicyStatus"),
+		actionsFromVerbsAndNouns("Get Put Delete", "BucketPolicy BucketWebsite"),
+		actionsFromVerbsAndNouns("GetBucket PutBucket", `Acl CORS Logging Notification ObjectLockConfiguration
 			OwnershipControls PublicAccessBlock RequestPayment Tagging Versioning`),
-		combineActions("Get Put", `AccelerateConfiguration AnalyticsConfiguration EncryptionConfiguration
+		actionsFromVerbsAndNouns("Get Put", `AccelerateConfiguration AnalyticsConfiguration EncryptionConfiguration
 			IntelligentTieringConfiguration InventoryConfiguration LifecycleConfiguration
 			MetricsConfiguration ReplicationConfiguration`),
 	)
 	allActions = slices.Concat(objectActions, bucketActions)
 )
 
-// combineActions returns the action for each verb with each noun.
-func combineActions(verbs, nouns string) []string {
+// actionsFromVerbsAndNouns returns the action for each verb with each noun.
+func actionsFromVerbsAndNouns(verbs, nouns string) []string {
 	var actions []string
 	for verb := range strings.FieldsSeq(verbs) {
 		for noun := range strings.FieldsSeq(nouns) {

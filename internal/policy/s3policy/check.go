@@ -7,10 +7,10 @@ import (
 	"strings"
 )
 
-// Check returns an error if the gateway would refuse text as the policy of bucket. It adds
+// CheckBucketPolicy returns an error if the gateway would refuse text as the policy of bucket. It adds
 // S3's rules about resources and actions to those of Parse. If bucket is "", the first
 // resource names it. The notes say what other stores would refuse or understand differently.
-func Check(text []byte, bucket string) (notes []string, err error) {
+func CheckBucketPolicy(text []byte, bucket string) (notes []string, err error) {
 	p, err := Parse(text)
 	if err != nil {
 		return nil, err
@@ -25,8 +25,8 @@ func Check(text []byte, bucket string) (notes []string, err error) {
 		bucket, _, _ = strings.Cut(p.statements[0].resources[0], "/")
 		bucket = literalPrefix(bucket)
 	}
-	if p.version != currentVersion {
-		notes = append(notes, fmt.Sprintf(`some stores need "Version": %q`, currentVersion))
+	if p.version != currentLanguageVersion {
+		notes = append(notes, fmt.Sprintf(`some stores need "Version": %q`, currentLanguageVersion))
 	}
 	isUsed := map[string]bool{}
 	for _, s := range p.statements {
@@ -67,14 +67,14 @@ func (s *statement) check(bucket string) error {
 		}
 	}
 	for _, c := range s.conditions {
-		if err := c.check(s.actions); err != nil {
+		if err := c.validateForActions(s.actions); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (c condition) check(actions []string) error {
+func (c condition) validateForActions(actions []string) error {
 	fitting := []string{"*"} // patterns of the actions whose requests can have the key
 	switch c.key {
 	case "s3:prefix", "s3:delimiter", "s3:max-keys":
@@ -102,22 +102,22 @@ func (c condition) check(actions []string) error {
 	return nil
 }
 
-var portabilityNotes = map[principalKind]string{
-	principalByKey:      "AWS does not take an access key as a principal",
-	principalByTenant:   "AWS needs an account number in place of the tenant",
-	principalBySPIFFEID: "other stores do not know SPIFFE ids",
+var portabilityNoteByPrincipalKind = map[principalKind]string{
+	principalByAccessKey: "AWS does not take an access key as a principal",
+	principalByTenant:    "AWS needs an account number in place of the tenant",
+	principalBySPIFFEID:  "other stores do not know SPIFFE ids",
 }
 
 // principalPortabilityNotes returns notes on the principals that other stores treat differently.
 func (s *statement) principalPortabilityNotes() (notes []string) {
 	for _, p := range s.principals {
 		if p.kind != everyCaller {
-			notes = append(notes, s.formatNote("%s: %s", portabilityNotes[p.kind], p.name))
+			notes = append(notes, s.formatNote("%s: %s", portabilityNoteByPrincipalKind[p.kind], p.name))
 		} else if s.effect == Allow {
 			notes = append(notes, s.formatNote(`at other stores, "*" includes anonymous callers`))
 		}
 	}
-	if s.hasBarePrincipals && s.principals[0].kind != everyCaller {
+	if s.principalsLackAWSWrapper && s.principals[0].kind != everyCaller {
 		notes = append(notes, s.formatNote(`AWS needs principals written as {"AWS": …}`))
 	}
 	return notes

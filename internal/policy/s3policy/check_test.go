@@ -25,11 +25,11 @@ func TestCheckRejectsWhatTheGatewayRejects(t *testing.T) {
 		"only addresses":             get(conditionJSON("Null", "aws:SourceIp", "true")),
 		"is unknown":                 get(conditionJSON("Null", "s3:x-amz-storageclass", "true")),
 	} {
-		if _, err := Check([]byte(text), ""); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := CheckBucketPolicy([]byte(text), ""); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want %q", text, err, want)
 		}
 	}
-	if notes, err := Check([]byte(get("")), "b"); err != nil || notes != nil {
+	if notes, err := CheckBucketPolicy([]byte(get("")), "b"); err != nil || notes != nil {
 		t.Errorf("a portable policy: %q, %v", notes, err)
 	}
 }
@@ -45,7 +45,8 @@ func TestMakeGrantsOnlyItsKindBelowItsPrefix(t *testing.T) {
 			t.Fatal(err)
 		}
 		p, _ := Parse(text)
-		for _, action := range append(combineActions("Get Put Delete", "Object BucketPolicy"), "s3:ListBucket") {
+		for _, action := range append(actionsFromVerbsAndNouns("Get Put Delete", "Object BucketPolicy"),
+			"s3:ListBucket") {
 			for _, key := range []string{"in/a", "inner"} {
 				r := Request{
 					AccessKeyID:     "laptop",
@@ -54,7 +55,7 @@ func TestMakeGrantsOnlyItsKindBelowItsPrefix(t *testing.T) {
 					ConditionValues: func(string) []string { return []string{key} },
 				}
 				if strings.HasSuffix(action, "Object") {
-					r.Object = key
+					r.ObjectKey = key
 				}
 				if got := p.Decide(r); (got.Effect == Allow) != (key == "in/a" && strings.Contains(want, action)) {
 					t.Errorf("%s: %s on %s: %v", kind, action, key, got)

@@ -86,7 +86,7 @@ func parseOperator(name string) (c condition, compile operatorCompiler, err erro
 	}
 	c.operator, c.hasIfExistsSuffix = strings.CutSuffix(rest, "IfExists")
 	compile = conditionOperators[c.operator]
-	if opposite, ok := negatedOperators[c.operator]; ok {
+	if opposite, ok := positiveOperatorByNegated[c.operator]; ok {
 		// Without a quantifier, a negated operator means that no value matches.
 		compile, c.isNegated, c.hasForAllValues = conditionOperators[opposite], true, !isForAny
 	}
@@ -140,8 +140,8 @@ func (c condition) isMet(values []string, effect Effect) bool {
 	return passed == len(values) || passed > 0 && !c.hasForAllValues
 }
 
-// namesCallers reports whether only certain callers or networks can meet the condition.
-func (c condition) namesCallers() bool {
+// restrictsCallersOrNetworks reports whether only certain callers or networks can meet the condition.
+func (c condition) restrictsCallersOrNetworks() bool {
 	switch {
 	case c.isNegated || c.hasIfExistsSuffix || c.hasForAllValues:
 		return false

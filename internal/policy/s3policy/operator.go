@@ -40,8 +40,8 @@ var conditionOperators = map[string]operatorCompiler{
 	"ArnLike":                  newComparisonOperator(parseARN, parseARN, matchesARN),
 }
 
-// negatedOperators maps each negated operator to its opposite.
-var negatedOperators = map[string]string{
+// positiveOperatorByNegated maps each negated operator to its opposite.
+var positiveOperatorByNegated = map[string]string{
 	"StringNotEquals":           "StringEquals",
 	"StringNotEqualsIgnoreCase": "StringEqualsIgnoreCase",
 	"StringNotLike":             "StringLike",

@@ -12,20 +12,20 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// MaxBytes is the size of the largest policy, as at AWS.
-const MaxBytes = 20 << 10
+// MaxPolicyBytes is the size of the largest policy, as at AWS.
+const MaxPolicyBytes = 20 << 10
 
 const (
-	resourcePrefix = "arn:aws:s3:::"
-	currentVersion = "2012-10-17"
+	resourcePrefix         = "arn:aws:s3:::"
+	currentLanguageVersion = "2012-10-17"
 )
 
 // Parse reads a policy. It refuses unknown and repeated fields, unknown actions, operators and
 // condition keys, and policy variables. NotPrincipal, NotAction and NotResource count as unknown.
 // Errors have secret.CodeInvalid or secret.CodeTooLarge, and may quote the text.
 func Parse(text []byte) (*Policy, error) {
-	if len(text) > MaxBytes {
-		return nil, secret.Errorf(secret.CodeTooLarge, "a policy must not exceed %d bytes", MaxBytes)
+	if len(text) > MaxPolicyBytes {
+		return nil, secret.Errorf(secret.CodeTooLarge, "a policy must not exceed %d bytes", MaxPolicyBytes)
 	}
 	if !utf8.Valid(text) {
 		return nil, invalidErrorf("the policy is not UTF-8")
@@ -45,8 +45,8 @@ func Parse(text []byte) (*Policy, error) {
 	if p.version, err = readString("Version", fields); err != nil {
 		return nil, err
 	}
-	if fields["Version"] != nil && p.version != currentVersion && p.version != "2008-10-17" {
-		return nil, invalidErrorf("the policy's Version is unknown; use %q", currentVersion)
+	if fields["Version"] != nil && p.version != currentLanguageVersion && p.version != "2008-10-17" {
+		return nil, invalidErrorf("the policy's Version is unknown; use %q", currentLanguageVersion)
 	}
 	list, err := readList("Statement", fields["Statement"])
 	if err != nil {
@@ -59,9 +59,9 @@ func Parse(text []byte) (*Policy, error) {
 		}
 		p.statements = append(p.statements, s)
 	}
-	if p.searchCost() > maxSearchCost {
+	if p.wildcardScanCount() > maxWildcardScansPerPolicy {
 		return nil, invalidErrorf(`the policy takes too long to evaluate; use at most %d patterns with several "*", `+
-			`and avoid "?" between two "*"`, maxSearchCost)
+			`and avoid "?" between two "*"`, maxWildcardScansPerPolicy)
 	}
 	return p, nil
 }
@@ -105,8 +105,8 @@ func (s *statement) parse(raw json.RawMessage) error {
 }
 
 func (s *statement) parsePrincipals(raw json.RawMessage) error {
-	s.hasBarePrincipals = !bytes.HasPrefix(raw, []byte("{"))
-	if !s.hasBarePrincipals {
+	s.principalsLackAWSWrapper = !bytes.HasPrefix(raw, []byte("{"))
+	if !s.principalsLackAWSWrapper {
 		fields, err := readObject("Principal", raw, "AWS")
 		if err != nil {
 			return err

@@ -35,7 +35,7 @@ type Request struct {
 	Tenant      string // the caller's tenant
 	Action      string // such as "s3:GetObject"
 	Bucket      string
-	Object      string // "" for the bucket itself
+	ObjectKey   string // "" for the bucket itself
 	// ConditionValues returns the values of a condition key, or nil if the request has none. It gets the
 	// key in lower case. If ConditionValues is nil, all keys are absent.
 	ConditionValues func(key string) []string
@@ -44,8 +44,8 @@ type Request struct {
 // Decision is an effect with its reason.
 type Decision struct {
 	Effect Effect
-	// Statement is the Sid of the deciding statement, or its position from 1, such as "#2".
-	Statement string
+	// StatementName is the Sid of the deciding statement, or its position from 1, such as "#2".
+	StatementName string
 }
 
 // Policy is a checked bucket policy.
@@ -55,13 +55,13 @@ type Policy struct {
 }
 
 type statement struct {
-	name              string // see Decision.Statement
-	effect            Effect
-	principals        []principal
-	hasBarePrincipals bool     // whether the principals stand without {"AWS": …}
-	actions           []string // patterns, as written
-	resources         []string // patterns, without resourcePrefix
-	conditions        []condition
+	name                     string // see Decision.StatementName
+	effect                   Effect
+	principals               []principal
+	principalsLackAWSWrapper bool     // whether the principals stand without {"AWS": …}
+	actions                  []string // patterns, as written
+	resources                []string // patterns, without resourcePrefix
+	conditions               []condition
 }
 
 // Decide returns the first Deny that applies to r, or else the first Allow, or else NoEffect.
@@ -72,8 +72,8 @@ func (p *Policy) Decide(r Request) Decision {
 		return decision
 	}
 	resource := r.Bucket
-	if r.Object != "" {
-		resource += "/" + r.Object
+	if r.ObjectKey != "" {
+		resource += "/" + r.ObjectKey
 	}
 	for i := range p.statements {
 		s := &p.statements[i]
@@ -92,7 +92,7 @@ func (p *Policy) Decide(r Request) Decision {
 // Policy has none.
 func (p *Policy) HasAllowFor(r Request) bool {
 	return p != nil && slices.ContainsFunc(p.statements, func(s statement) bool {
-		return s.effect == Allow && s.hasCaller(r) && s.hasAction(r.Action)
+		return s.effect == Allow && s.coversCaller(r) && s.coversAction(r.Action)
 	})
 }
 
@@ -101,13 +101,13 @@ func (p *Policy) HasAllowFor(r Request) bool {
 func (p *Policy) IsPublic() bool {
 	return p != nil && slices.ContainsFunc(p.statements, func(s statement) bool {
 		return s.effect == Allow && slices.Contains(s.principals, principal{everyCaller, "*"}) &&
-			!slices.ContainsFunc(s.conditions, condition.namesCallers)
+			!slices.ContainsFunc(s.conditions, condition.restrictsCallersOrNetworks)
 	})
 }
 
 // appliesTo reports whether the statement applies to the request.
 func (s *statement) appliesTo(r Request, resource string) bool {
-	if !s.hasCaller(r) || !s.hasAction(r.Action) || !s.hasResource(resource) {
+	if !s.coversCaller(r) || !s.coversAction(r.Action) || !s.coversResource(resource) {
 		return false
 	}
 	for _, c := range s.conditions {
@@ -122,14 +122,14 @@ func (s *statement) appliesTo(r Request, resource string) bool {
 	return true
 }
 
-func (s *statement) hasCaller(r Request) bool {
+func (s *statement) coversCaller(r Request) bool {
 	return slices.ContainsFunc(s.principals, func(p principal) bool { return p.matchesCaller(r) })
 }
 
-func (s *statement) hasAction(action string) bool {
+func (s *statement) coversAction(action string) bool {
 	return slices.ContainsFunc(s.actions, func(p string) bool { return matchesAction(p, action) })
 }
 
-func (s *statement) hasResource(resource string) bool {
+func (s *statement) coversResource(resource string) bool {
 	return slices.ContainsFunc(s.resources, func(p string) bool { return matchesWildcard(p, resource) })
 }

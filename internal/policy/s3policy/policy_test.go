@@ -40,15 +40,15 @@ func TestDecide(t *testing.T) {
 		request Request
 		want    Decision
 	}{
-		{Request{AccessKeyID: "laptop", Object: "a/b"}, Decision{Allow, "#1"}},
+		{Request{AccessKeyID: "laptop", ObjectKey: "a/b"}, Decision{Allow, "#1"}},
 		{Request{AccessKeyID: "laptop"}, Decision{}},
-		{Request{AccessKeyID: "laptop", Object: "private/*\n\xff"}, Decision{Deny, "Private"}},
-		{Request{Tenant: "laptop", Object: "a"}, Decision{}},
+		{Request{AccessKeyID: "laptop", ObjectKey: "private/*\n\xff"}, Decision{Deny, "Private"}},
+		{Request{Tenant: "laptop", ObjectKey: "a"}, Decision{}},
 		{Request{Tenant: "home"}, Decision{Allow, "#2"}},
-		{Request{Tenant: "home", Object: "a"}, Decision{}},
-		{Request{SPIFFEID: "spiffe://td/web/a/b", Object: "a"}, Decision{Allow, "#3"}},
-		{Request{SPIFFEID: "spiffe://other/td/web/a", Object: "a"}, Decision{}},
-		{Request{AccessKeyID: "spiffe://td/web/a", Object: "a"}, Decision{}},
+		{Request{Tenant: "home", ObjectKey: "a"}, Decision{}},
+		{Request{SPIFFEID: "spiffe://td/web/a/b", ObjectKey: "a"}, Decision{Allow, "#3"}},
+		{Request{SPIFFEID: "spiffe://other/td/web/a", ObjectKey: "a"}, Decision{}},
+		{Request{AccessKeyID: "spiffe://td/web/a", ObjectKey: "a"}, Decision{}},
 	} {
 		c.request.Action, c.request.Bucket = "s3:GetObject", "b"
 		if got := p.Decide(c.request); got != c.want {
@@ -140,7 +140,7 @@ func TestParseIsStrict(t *testing.T) {
 			t.Errorf("%s: %v", principal, err)
 		}
 	}
-	if _, err := Parse(make([]byte, MaxBytes+1)); secret.CodeOf(err) != secret.CodeTooLarge {
+	if _, err := Parse(make([]byte, MaxPolicyBytes+1)); secret.CodeOf(err) != secret.CodeTooLarge {
 		t.Errorf("too large: %v", err)
 	}
 }
@@ -158,18 +158,18 @@ func TestDecideAgreesWithModel(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	toRegexp := strings.NewReplacer("*", ".*", "?", ".")
 	for range 1000 {
-		r := Request{Action: "s3:GetObject", Bucket: "b", Object: randomWord(random, "aä/*")}
+		r := Request{Action: "s3:GetObject", Bucket: "b", ObjectKey: randomWord(random, "aä/*")}
 		var rules []string
 		want := NoEffect
 		for range 3 {
 			effect, pattern := Allow+Effect(random.IntN(2)), randomWord(random, "aä/*?")
 			rules = append(rules, statementText(effect.String(), "*", r.Action, "b/"+pattern))
-			if regexp.MustCompile("^" + toRegexp.Replace(pattern) + "$").MatchString(r.Object) {
+			if regexp.MustCompile("^" + toRegexp.Replace(pattern) + "$").MatchString(r.ObjectKey) {
 				want = max(want, effect)
 			}
 		}
 		if got := parse(t, rules...).Decide(r); got.Effect != want {
-			t.Fatalf("%s on %q: got %v, want %v", rules, r.Object, got, want)
+			t.Fatalf("%s on %q: got %v, want %v", rules, r.ObjectKey, got, want)
 		}
 	}
 }
@@ -177,14 +177,14 @@ func TestDecideAgreesWithModel(t *testing.T) {
 // With exponential matching, this test would never end.
 func TestManyWildcards(t *testing.T) {
 	p := parse(t, statementText("Allow", "*", "s3:*", "b/"+strings.Repeat("*a", 500)+"b"))
-	r := Request{Action: "s3:GetObject", Bucket: "b", Object: strings.Repeat("a", 1024)}
+	r := Request{Action: "s3:GetObject", Bucket: "b", ObjectKey: strings.Repeat("a", 1024)}
 	if got := p.Decide(r); got.Effect != NoEffect {
 		t.Error(got)
 	}
 }
 
 func TestTheCostOfADecisionIsBounded(t *testing.T) {
-	searches := slices.Repeat([]string{statementText("Deny", "*", "s3:*", "b/*a*")}, maxSearchCost)
+	searches := slices.Repeat([]string{statementText("Deny", "*", "s3:*", "b/*a*")}, maxWildcardScansPerPolicy)
 	parse(t, searches...)
 	for name, rules := range map[string][]string{
 		"many searches": append(searches, searches[0]),
@@ -194,7 +194,7 @@ func TestTheCostOfADecisionIsBounded(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	long := Request{Action: "s3:GetObject", Bucket: "b", Object: "k", ConditionValues: func(string) []string {
+	long := Request{Action: "s3:GetObject", Bucket: "b", ObjectKey: "k", ConditionValues: func(string) []string {
 		return []string{strings.Repeat("a", maxConditionValueSize+1)}
 	}}
 	for effect, want := range map[string]Effect{"Allow": NoEffect, "Deny": Deny} {
@@ -236,10 +236,10 @@ func FuzzParse(f *testing.F) {
 			AccessKeyID:     "laptop",
 			Action:          "s3:GetObject",
 			Bucket:          "b",
-			Object:          value,
+			ObjectKey:       value,
 			ConditionValues: func(string) []string { return []string{value} },
 		})
-		if (got.Effect == NoEffect) != (got.Statement == "") {
+		if (got.Effect == NoEffect) != (got.StatementName == "") {
 			t.Fatalf("got %+v", got)
 		}
 	})

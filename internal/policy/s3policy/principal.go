@@ -6,8 +6,8 @@ import (
 )
 
 const (
-	spiffeScheme = "spiffe://"
-	spiffeARN    = "arn:aws:iam:::spiffe/"
+	spiffeScheme    = "spiffe://"
+	spiffeARNPrefix = "arn:aws:iam:::spiffe/"
 )
 
 var (
@@ -20,7 +20,7 @@ type principalKind int
 
 const (
 	everyCaller principalKind = iota
-	principalByKey
+	principalByAccessKey
 	principalByTenant
 	principalBySPIFFEID
 )
@@ -43,14 +43,14 @@ func CheckPrincipal(text string) error {
 
 func parsePrincipal(text string) (principal, error) {
 	id := text
-	if rest, ok := strings.CutPrefix(text, spiffeARN); ok {
+	if rest, ok := strings.CutPrefix(text, spiffeARNPrefix); ok {
 		id = spiffeScheme + rest
 	}
 	switch tenant := tenantARNPattern.FindStringSubmatch(text); {
 	case text == "*":
 		return principal{everyCaller, text}, nil
 	case accessKeyPattern.MatchString(text):
-		return principal{principalByKey, text}, nil
+		return principal{principalByAccessKey, text}, nil
 	case tenant != nil:
 		return principal{principalByTenant, tenant[1]}, nil
 	case spiffeIDPattern.MatchString(id):
@@ -66,14 +66,14 @@ func (p principal) String() string {
 	case principalByTenant:
 		return "arn:aws:iam::" + p.name + ":root"
 	case principalBySPIFFEID:
-		return spiffeARN + strings.TrimPrefix(p.name, spiffeScheme)
+		return spiffeARNPrefix + strings.TrimPrefix(p.name, spiffeScheme)
 	}
 	return p.name
 }
 
 func (p principal) matchesCaller(r Request) bool {
 	switch p.kind {
-	case principalByKey:
+	case principalByAccessKey:
 		return r.AccessKeyID == p.name
 	case principalByTenant:
 		return r.Tenant == p.name
@@ -87,7 +87,7 @@ func (p principal) matchesCaller(r Request) bool {
 func RequestFromPrincipal(text string) (r Request, err error) {
 	p, err := parsePrincipal(text)
 	switch p.kind {
-	case principalByKey:
+	case principalByAccessKey:
 		r.AccessKeyID = p.name
 	case principalByTenant:
 		r.Tenant = p.name

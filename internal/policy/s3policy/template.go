@@ -15,8 +15,8 @@ var (
 	bucketNamePattern = regexp.MustCompile(`^[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]$`)
 )
 
-// templateActions has the actions on objects for each kind of policy that FromTemplate knows.
-var templateActions = map[string]struct {
+// actionsByTemplateKind has the actions on objects for each kind of policy that FromTemplate knows.
+var actionsByTemplateKind = map[string]struct {
 	sid     string
 	actions []string
 	canList bool
@@ -39,7 +39,7 @@ type statementJSON struct {
 // FromTemplate returns the text of a policy for the keys of a bucket that begin with prefix. The kind
 // "read-only" reads and lists, "upload-only" only writes, and "share" does both and deletes.
 func FromTemplate(kind, bucket, prefix string, principals ...string) ([]byte, error) {
-	template, ok := templateActions[kind]
+	template, ok := actionsByTemplateKind[kind]
 	switch {
 	case !ok:
 		return nil, invalidErrorf("the policy template %q is not one of read-only, upload-only, share", kind)
@@ -72,12 +72,12 @@ func FromTemplate(kind, bucket, prefix string, principals ...string) ([]byte, er
 	text, err := json.MarshalIndent(struct {
 		Version   string
 		Statement []statementJSON
-	}{currentVersion, statements}, "", "  ")
+	}{currentLanguageVersion, statements}, "", "  ")
 	if err != nil {
 		return nil, err
 	}
 	text = append(text, '\n')
-	if _, err := Check(text, bucket); err != nil {
+	if _, err := CheckBucketPolicy(text, bucket); err != nil {
 		return nil, err
 	}
 	return text, nil

@@ -11,8 +11,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// maxTranslatedPolicies bounds a translation, whose size is the product of principals, resources and rights.
-const maxTranslatedPolicies = 256
+// maxPoliciesPerTranslation bounds a translation, whose size is the product of principals, resources and rights.
+const maxPoliciesPerTranslation = 256
 
 // actionsByPermission has the actions that each right of Nexus includes. A statement must allow all of them.
 var actionsByPermission = []struct {
@@ -28,23 +28,24 @@ var actionsByPermission = []struct {
 type Translation struct {
 	// Policies has one policy for each principal, path and right. A part's name depends on its
 	// content, so the parts that two editions share have equal names.
-	Policies []secret.Policy
-	Notes    []string // what has no meaning for secrets, and grants nothing
+	Policies         []secret.Policy
+	IgnoredPartNotes []string // what has no meaning for secrets, and grants nothing
 }
 
 var translatedNameSuffix = regexp.MustCompile(`^-s3-[0-9a-f]{16}$`)
 
-// IsTranslatedPolicyName reports whether decryptPolicyName is a name that Translate(name) gives to its policies.
+// IsTranslatedPolicyName reports whether decryptPolicyName is a name that TranslateToSecretPolicies(name) gives to its
+// policies.
 func IsTranslatedPolicyName(policyName, name string) bool {
 	suffix, ok := strings.CutPrefix(policyName, name)
 	return ok && translatedNameSuffix.MatchString(suffix)
 }
 
-// Translate reads the resources as paths of secrets, whose first segment is the bucket.
+// TranslateToSecretPolicies reads the resources as paths of secrets, whose first segment is the bucket.
 //
 // The result never grants more than p. Nexus has no Deny, no conditions and coarser rights, so
 // Translate refuses a policy that needs any of these.
-func (p *Policy) Translate(name string) (Translation, error) {
+func (p *Policy) TranslateToSecretPolicies(name string) (Translation, error) {
 	var t Translation
 	if _, err := secret.ParseName("policy name", name); err != nil {
 		return t, err
@@ -58,7 +59,9 @@ func (p *Policy) Translate(name string) (Translation, error) {
 }
 
 func (t *Translation) addStatement(name string, s statement) error {
-	ignore := func(format string, args ...any) { t.Notes = append(t.Notes, s.formatNote(format, args...)) }
+	ignore := func(format string, args ...any) {
+		t.IgnoredPartNotes = append(t.IgnoredPartNotes, s.formatNote(format, args...))
+	}
 	var conditions []condition
 	for _, c := range s.conditions {
 		switch {
@@ -118,7 +121,7 @@ func (t *Translation) addStatement(name string, s statement) error {
 func (s *statement) grantedPermissions() (granted secret.Permission, unmappedActions []string, err error) {
 	unmappedActions = slices.Clone(s.actions)
 	for _, r := range actionsByPermission {
-		missing := slices.DeleteFunc(slices.Clone(r.actions), s.hasAction)
+		missing := slices.DeleteFunc(slices.Clone(r.actions), s.coversAction)
 		isFitting := func(resource string) bool {
 			return strings.Contains(resource, "/") == (r.right != secret.List)
 		}
@@ -181,9 +184,9 @@ func (t *Translation) addPolicies(name string, ids []string, path string, grante
 			if _, err := policy.Validate(part); err != nil {
 				return err
 			}
-			if t.Policies = append(t.Policies, part); len(t.Policies) > maxTranslatedPolicies {
+			if t.Policies = append(t.Policies, part); len(t.Policies) > maxPoliciesPerTranslation {
 				return invalidErrorf("the policy file translates to more than %d Nexus policies; split it",
-					maxTranslatedPolicies)
+					maxPoliciesPerTranslation)
 			}
 		}
 	}

@@ -24,7 +24,7 @@ func TestTranslateRefusesToWiden(t *testing.T) {
 		statementText("Allow", "*", "s3:*", "spike/system/acl"),
 		statementText("Allow", "*", "s3:*", "b/"+strings.Repeat("a", 500)),
 	} {
-		if got, err := parse(t, text).Translate("n"); secret.CodeOf(err) != secret.CodeInvalid {
+		if got, err := parse(t, text).TranslateToSecretPolicies("n"); secret.CodeOf(err) != secret.CodeInvalid {
 			t.Errorf("%s: %+v, %v", text, got, err)
 		}
 	}
@@ -39,7 +39,8 @@ func TestTranslateNamesWhatHasNoMeaning(t *testing.T) {
 		statementText("Allow", "*", "s3:ListBucket", "b/*"),
 		statementText("Allow", "*", "s3:Get*", "b"),
 	} {
-		if got, err := parse(t, text).Translate("n"); err != nil || got.Policies != nil || got.Notes == nil {
+		if got, err := parse(t, text).TranslateToSecretPolicies("n"); err != nil || got.Policies != nil ||
+			got.IgnoredPartNotes == nil {
 			t.Errorf("%s: %+v, %v", text, got, err)
 		}
 	}
@@ -53,7 +54,7 @@ func TestNexusDecidesAsTheDocumentDoes(t *testing.T) {
 		p := parse(t, statementText("Allow", id, action, "b/"+randomWord(random, "ä./**?")),
 			statementText("Allow", id,
 				"s3:List*", "b", conditionJSON("StringLike", "s3:prefix", randomWord(random, "ä/?")+"*")))
-		translation, err := p.Translate("n")
+		translation, err := p.TranslateToSecretPolicies("n")
 		if err != nil && strings.Contains(err.Error(), "the pattern matches no") { // such as "b//" or "spiffe://td/.."
 			continue
 		}
@@ -78,7 +79,7 @@ func TestNexusDecidesAsTheDocumentDoes(t *testing.T) {
 				ConditionValues: func(string) []string { return []string{key} },
 			}
 			if right.right != secret.List {
-				r.Object = key
+				r.ObjectKey = key
 			}
 			got := set.Decide(secret.Caller{ID: r.SPIFFEID}, right.right, secret.Path("b/"+key))
 			if got.Allowed != (p.Decide(r).Effect == Allow) {

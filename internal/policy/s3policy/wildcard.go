@@ -7,14 +7,15 @@ import (
 )
 
 // These limits bound the time of a decision. A pattern is read once, except for its parts between two "*", which are
-// searched in the text. So the time is linear in the policy's size, plus maxSearchCost passes over a key or a value.
+// searched in the text. So the time is linear in the policy's size, plus maxWildcardScansPerPolicy passes over a key or
+// a value.
 const (
-	maxSearchCost         = 128
-	maxConditionValueSize = 2 << 10 // bytes of a request's value
+	maxWildcardScansPerPolicy = 128
+	maxConditionValueSize     = 2 << 10 // bytes of a request's value
 )
 
-// searchCost returns the number of passes over a text that the policy's patterns need at most.
-func (p *Policy) searchCost() (cost int) {
+// wildcardScanCount returns the number of passes over a text that the policy's patterns need at most.
+func (p *Policy) wildcardScanCount() (cost int) {
 	for _, s := range p.statements {
 		patterns := slices.Concat(s.actions, s.resources)
 		for _, principal := range s.principals {
@@ -26,13 +27,13 @@ func (p *Policy) searchCost() (cost int) {
 			}
 		}
 		for _, pattern := range patterns {
-			cost += patternSearchCost(pattern)
+			cost += patternScanCount(pattern)
 		}
 	}
 	return cost
 }
 
-func patternSearchCost(pattern string) (cost int) {
+func patternScanCount(pattern string) (cost int) {
 	parts := strings.Split(pattern, "*")
 	for i := 1; i < len(parts)-1; i++ {
 		if cost = max(cost, 1); strings.Contains(parts[i], "?") {

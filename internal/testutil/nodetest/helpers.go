@@ -98,7 +98,7 @@ func WaitEqualHashes(t *testing.T, c *Cluster, peers ...int) (data [32]byte) {
 }
 
 // WithMetrics is an Options.Configure that gives each peer a metrics port.
-func WithMetrics(_ int, c *node.Config) { c.MetricsListen = "127.0.0.1:0" }
+func WithMetrics(_ int, c *node.Config) { c.MetricsListenAddress = "127.0.0.1:0" }
 
 // FetchFromMetricsPort sends a request to peer i's metrics port.
 func FetchFromMetricsPort(t *testing.T, c *Cluster, i int, path string) (status int, body string) {

@@ -21,8 +21,8 @@ func ExportRecoveryShares(t *testing.T, c *Cluster) []types.SubmitShareRequest {
 		t.Fatal(err)
 	}
 	files, err := c.Client(RolePath("recover")).Recover(context.Background(), types.RecoverRequest{
-		Recipients: []string{key.Recipient().String()},
-		OneHolder:  true,
+		Recipients:        []string{key.Recipient().String()},
+		AllowSingleHolder: true,
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -40,7 +40,7 @@ func DecryptRecoveryFiles(
 		if err != nil {
 			t.Fatal(err)
 		}
-		share, err := file.Open(identities...)
+		share, err := file.DecryptShare(identities...)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -81,8 +81,8 @@ func WaitKeysArchived(t *testing.T, cl *client.Client, rotations int) {
 	Eventually(t, "retired keys are archived", func() error {
 		list, answer := KeyEpochs(t, cl, "data")
 		want := "current" + strings.Repeat(" archived", rotations)
-		if got := strings.Join(list, " "); got != want || answer.Stale != 0 {
-			return fmt.Errorf("%s, %d of %d stale", got, answer.Stale, answer.Records)
+		if got := strings.Join(list, " "); got != want || answer.RecordsToReencrypt != 0 {
+			return fmt.Errorf("%s, %d of %d stale", got, answer.RecordsToReencrypt, answer.Records)
 		}
 		return nil
 	})
@@ -106,7 +106,7 @@ func WaitRekeyFinished(t *testing.T, c *Cluster, cl *client.Client) (set types.S
 				return fmt.Errorf("%s uses %s: %s", p.ID, p.ShareSet, p.Reason)
 			}
 		}
-		if keys.Inherited || keys.Stale > 0 || keys.Pending != nil {
+		if keys.HasKeysFromOldRoot || keys.RecordsToReencrypt > 0 || keys.PendingShareSet != nil {
 			return fmt.Errorf("%+v", keys)
 		}
 		set = *keys.ShareSet

@@ -38,10 +38,10 @@ func (n *Node) ProposeUnknownLevel(ctx context.Context) {
 
 // Damaged returns the number of records that this peer could not decrypt since it opened its
 // store.
-func (n *Node) Damaged() int { return n.parts.Store.DamagedRecords() }
+func (n *Node) Damaged() int { return n.parts.Store.UndecryptableRecordCount() }
 
 // RotateByAge rotates the keys that are too old at a given time.
-func (n *Node) RotateByAge(now time.Time) error { return n.parts.KeyManager.RotateByAge(now) }
+func (n *Node) RotateByAge(now time.Time) error { return n.parts.KeyManager.RotateKeysPastMaxAge(now) }
 
 // OnKeyringLag calls report if this peer is unsealed when an entry is published, but does not use
 // the data key of that entry's state.
@@ -65,7 +65,7 @@ func (k keyringLagObserver) Changed(d fsm.Delta) {
 // RotateInherited rotates the keys that a rekey has left, as if they had been there since the
 // given time.
 func (n *Node) RotateInherited(since time.Time) error {
-	return n.parts.KeyManager.RotateInheritedKeys(&keymanager.InheritedKeyWait{Since: since})
+	return n.parts.KeyManager.RotateInheritedKeys(&keymanager.InheritedKeyRotationWait{Since: since})
 }
 
 // Applied returns the index that this peer has applied.
@@ -127,7 +127,7 @@ func (n *Node) ClearAbandonedRestore(times ...time.Time) error {
 func (n *Node) Stage(ctx context.Context, id byte) error {
 	result, err := n.parts.Replica.ProposeCommand(ctx, &fsmpb.Command{
 		Op: &fsmpb.Command_BeginRestore{
-			BeginRestore: fsm.New(fsm.Options{}).View().BeginRestore([16]byte{id}, [16]byte{id}),
+			BeginRestore: fsm.New(fsm.Options{}).View().BeginRestoreCommand([16]byte{id}, [16]byte{id}),
 		},
 	})
 	if err == nil && result.Code != fsmpb.Code_OK {

@@ -92,9 +92,9 @@ func New(t testing.TB, o Options) *Cluster {
 	ctx, cancel := context.WithCancel(context.Background())
 	t.Cleanup(cancel)
 	c.Authority, err = devca.Serve(ctx, devca.Options{
-		Dir:         filepath.Join(dir, "id"),
+		SocketDir:   filepath.Join(dir, "id"),
 		TrustDomain: TrustDomain,
-		TTL:         o.SVIDTTL,
+		SVIDTTL:     o.SVIDTTL,
 		Logger:      slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
@@ -114,7 +114,7 @@ func New(t testing.TB, o Options) *Cluster {
 		all = append(all, fmt.Sprintf("nexus-%d=%s", i+1, pair[1].Addr()))
 	}
 	for i := range o.Peers {
-		c.addPeer(listeners[i], func(cfg *node.Config) { cfg.Cluster.Peers = strings.Join(all, ",") })
+		c.addPeer(listeners[i], func(cfg *node.Config) { cfg.Cluster.InitialPeers = strings.Join(all, ",") })
 	}
 	for i := range c.peers {
 		c.Start(i)
@@ -139,15 +139,15 @@ func (c *Cluster) addPeer(listeners [2]net.Listener, list func(*node.Config)) {
 	cfg := node.DefaultConfig()
 	cfg.ID = fmt.Sprintf("nexus-%d", i+1)
 	cfg.DataDir = filepath.Join(c.Dir, cfg.ID)
-	cfg.Identity.TrustRoot, cfg.Development = TrustDomain, true
-	cfg.Cluster.Heartbeat = time.Second // keeps the leader stable on a busy machine with the race detector
-	cfg.Identity.EndpointSocket = c.WorkloadSocket("/spike/nexus/" + cfg.ID)
+	cfg.Identity.DefaultTrustDomains, cfg.IsDevelopmentCluster = TrustDomain, true
+	cfg.Cluster.HeartbeatTimeout = time.Second // keeps the leader stable on a busy machine with the race detector
+	cfg.Identity.WorkloadAPISocket = c.WorkloadSocket("/spike/nexus/" + cfg.ID)
 	cfg.API.Listener, cfg.Cluster.Listener = listeners[0], listeners[1]
 	var keepers []string
 	for _, k := range c.keepers {
 		keepers = append(keepers, k.name+"=https://"+k.address)
 	}
-	cfg.Keys.Keepers = strings.Join(keepers, ",")
+	cfg.KeyManager.KeeperURLs = strings.Join(keepers, ",")
 	list(&cfg)
 	if c.options.Configure != nil {
 		c.options.Configure(i, &cfg)
@@ -169,7 +169,7 @@ func (c *Cluster) StartJoiningPeer() (i int, id, address string) {
 		present = append(present, p.cfg.ID+"="+p.peerAddress)
 	}
 	c.addPeer([2]net.Listener{Listen(c.T, "127.0.0.1:0"), Listen(c.T, "127.0.0.1:0")}, func(cfg *node.Config) {
-		cfg.Cluster.Join = strings.Join(present, ",")
+		cfg.Cluster.PeersToJoin = strings.Join(present, ",")
 	})
 	c.Start(i)
 	return i, c.peers[i].cfg.ID, c.peers[i].peerAddress
@@ -309,7 +309,7 @@ func (c *Cluster) StartKeeper(i int) {
 	source := c.IdentitySource("/spike/keeper/" + k.name)
 	domain := []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(TrustDomain)}
 	server := keeper.NewServer(keeper.ServerOptions{
-		Trust:  keeper.TrustPolicy{Nexus: domain, Bootstrap: domain},
+		Trust:  keeper.TrustPolicy{NexusDomains: domain, BootstrapDomains: domain},
 		Logger: c.log.With("keeper", k.name),
 	})
 	var ctx context.Context
@@ -364,7 +364,7 @@ func (c *Cluster) HangKeeper(i int) {
 func (c *Cluster) KeeperClient(i int, path string) *keeper.Client {
 	c.T.Helper()
 	k, err := keeper.NewClient(keeper.ClientOptions{
-		Name:         c.keepers[i].name,
+		KeeperName:   c.keepers[i].name,
 		URL:          "https://" + c.keepers[i].address,
 		Identity:     c.IdentitySource(path),
 		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(TrustDomain)},
@@ -389,7 +389,10 @@ func (c *Cluster) WorkloadSocket(path string) string {
 // IdentitySource opens an identity.
 func (c *Cluster) IdentitySource(path string) *identity.SVIDSource {
 	c.T.Helper()
-	s, err := identity.Open(context.Background(), identity.Options{Socket: c.WorkloadSocket(path), Timeout: Timeout})
+	s, err := identity.Open(context.Background(), identity.Options{
+		WorkloadAPISocket: c.WorkloadSocket(path),
+		FirstSVIDTimeout:  Timeout,
+	})
 	if err != nil {
 		c.T.Fatal(err)
 	}

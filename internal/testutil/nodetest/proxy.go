@@ -85,12 +85,12 @@ func WithKeeperProxies(t *testing.T, peer int, proxies *[]*KeeperProxy) func(int
 			return
 		}
 		var list []string
-		for _, k := range strings.Split(cfg.Keys.Keepers, ",") {
+		for _, k := range strings.Split(cfg.KeyManager.KeeperURLs, ",") {
 			name, url, _ := strings.Cut(k, "=")
 			g := newKeeperProxy(t, strings.TrimPrefix(url, "https://"))
 			*proxies = append(*proxies, g)
 			list = append(list, name+"=https://"+g.Addr().String())
 		}
-		cfg.Keys.Keepers = strings.Join(list, ",")
+		cfg.KeyManager.KeeperURLs = strings.Join(list, ",")
 	}
 }

@@ -158,8 +158,8 @@ func (s *Server) start(path, dir, cert, key string, env []string) error {
 		if err == nil {
 			return response.Body.Close()
 		}
-		if child.Info().State == process.Died {
-			err = fmt.Errorf("the S3 server ended: %s: %s", child.Info().Detail, child.LastLogLine())
+		if child.Info().State == process.ExitedUnexpectedly {
+			err = fmt.Errorf("the S3 server ended: %s: %s", child.Info().ExitDetail, child.LastLogLine())
 		} else if ctx.Err() == nil {
 			time.Sleep(20 * time.Millisecond)
 			continue

@@ -33,7 +33,9 @@ const Heartbeat = 3 * time.Second
 // update, it rewrites the responses in the file.
 func PlayAtEachPeer(t *testing.T, file string, update bool) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{
-		Configure: func(_ int, cfg *node.Config) { cfg.Initial.MaxVersions, cfg.Cluster.Heartbeat = 3, Heartbeat },
+		Configure: func(_ int, cfg *node.Config) {
+			cfg.InitialSettings.MaxVersionsPerSecret, cfg.Cluster.HeartbeatTimeout = 3, Heartbeat
+		},
 	})
 	leader := c.WaitLeader()
 	for _, run := range []struct {

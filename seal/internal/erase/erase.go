@@ -20,9 +20,9 @@ import (
 	"sync/atomic"
 )
 
-// gcCycles is the number of garbage collections after which newly unreachable objects are
+// gcCyclesUntilZeroed is the number of garbage collections after which newly unreachable objects are
 // zeroed. A sync.Pool keeps its objects for two of them.
-const gcCycles = 3
+const gcCyclesUntilZeroed = 3
 
 // pendingGCRequests counts the calls of ScheduleGC that are not handled yet.
 var pendingGCRequests atomic.Int64
@@ -36,7 +36,7 @@ func ScheduleGC() {
 	go func() {
 		for n := int64(1); n > 0; {
 			n = pendingGCRequests.Load()
-			for range gcCycles {
+			for range gcCyclesUntilZeroed {
 				runtime.GC()
 			}
 			n = pendingGCRequests.Add(-n)

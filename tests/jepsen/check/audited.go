@@ -134,8 +134,8 @@ func (l *auditIndex) read(r *Result, peer int, dir string, lost bool) error {
 		if a.Result != "ok" || !auditedOps[a.Op] {
 			return
 		}
-		latest, q.index = max(latest, a.Index), a.Index
-		e := entry{a.Index, a.Op, a.Version}
+		latest, q.index = max(latest, a.RaftIndex), a.RaftIndex
+		e := entry{a.RaftIndex, a.Op, a.Version}
 		for _, made := range []map[entry]map[string]bool{l.byPeer[peer], l.all} {
 			if made[e] == nil {
 				made[e] = map[string]bool{}

@@ -24,7 +24,7 @@ func TestAudited(t *testing.T) {
 			Phase:     audit.PhaseOutcome,
 			Path:      "hmac:a",
 			Result:    "ok",
-			Index:     index,
+			RaftIndex: index,
 			Version:   version,
 		}
 		for _, m := range more {

@@ -17,7 +17,7 @@ import (
 //     an answer
 var expectedErrorCodes = []secret.Code{
 	secret.CodeNotFound, secret.CodeConflict, secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded,
-	secret.CodeOutcomeUnknown, secret.CodeExpired, secret.CodeCompacted,
+	secret.CodeOutcomeUnknown, secret.CodeWriteIDExpired, secret.CodeWatchIndexCompacted,
 }
 
 // Refusals finds operations that were refused for a reason that no attack explains.

@@ -203,7 +203,7 @@ func (n *node) transportWith(h HeartbeatHandler, s *stream) raft.Transport {
 		Timeout:         time.Second,
 		Logger:          hclog.NewNullLogger(),
 	})
-	grace := heartbeat.ResponderDelay
+	grace := heartbeat.DefaultRaftLoopReplyTimeout
 	switch h {
 	case LibraryHandler:
 		return inner

@@ -102,9 +102,9 @@ func (t *Target) damageFiles(ctx context.Context, files string) (Fault, error) {
 		if now := t.Peer(victim).Info(); refused == nil && before.IsNewerThan(after) {
 			return fmt.Errorf("%s had entry %d of term %d and forgot it: its log ends at %d of term %d",
 				harness.PeerName(victim), before.LastIndex, before.LastTerm, after.LastIndex, after.LastTerm)
-		} else if now.State == process.Died && now.Detail != "exit status 65" {
+		} else if now.State == process.ExitedUnexpectedly && now.ExitDetail != "exit status 65" {
 			return fmt.Errorf("%s ended with %s: a supervisor would start it again for ever",
-				harness.PeerName(victim), now.Detail)
+				harness.PeerName(victim), now.ExitDetail)
 		}
 		return nil
 	}
@@ -119,7 +119,7 @@ func isPartialSnapshot(file string) bool { return filepath.Ext(filepath.Dir(file
 // since. It reports whether the peer has ended.
 func (t *Target) awaitExitOrResponse(ctx context.Context, peer int, since time.Duration) (ended bool, err error) {
 	err = harness.Poll(ctx, func() error {
-		ended = t.Peer(peer).Info().State == process.Died
+		ended = t.Peer(peer).Info().State == process.ExitedUnexpectedly
 		if ended || t.Recorder.SuccessesByPeer(since)[peer] > 0 {
 			return nil
 		}
@@ -178,7 +178,7 @@ func (t *Target) repairPeer(ctx context.Context, victim int, files string) error
 	}
 	if filepath.Dir(files) == "audit" {
 		away := filepath.Join(t.DataDir(victim), fmt.Sprintf("audit.damaged-%d", t.Recorder.Now()/time.Millisecond))
-		return errors.Join(p.KillAndRun(func() error {
+		return errors.Join(p.KillThenCall(func() error {
 			return os.Rename(filepath.Join(t.DataDir(victim), "audit"), away)
 		}), startAll(p))
 	}
@@ -187,7 +187,9 @@ func (t *Target) repairPeer(ctx context.Context, victim int, files string) error
 	}); err != nil {
 		return err
 	}
-	if err := p.KillAndRun(func() error { return os.RemoveAll(filepath.Join(t.DataDir(victim), "raft")) }); err != nil {
+	if err := p.KillThenCall(func() error {
+		return os.RemoveAll(filepath.Join(t.DataDir(victim), "raft"))
+	}); err != nil {
 		return err
 	}
 	return errors.Join(startAll(p), t.restoreMembership(ctx))

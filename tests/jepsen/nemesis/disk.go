@@ -192,7 +192,7 @@ func (t *Target) restartWithPageCache(ctx context.Context, victim int) error {
 	defer cancel()
 	p, raft := t.Peer(victim), filepath.Join(t.DataDir(victim), "raft")
 	var before cluster.DataDirReport
-	if err := p.KillAndRun(func() (err error) {
+	if err := p.KillThenCall(func() (err error) {
 		t.Disk(victim).SetFault(faultfs.Fault{})
 		before, err = inspect(ctx, raft)
 		return err

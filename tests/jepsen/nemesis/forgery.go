@@ -99,29 +99,29 @@ func plantForgedObjects(ctx context.Context, archive *snapshot.Archive) error {
 	}
 	var h snapshot.Header
 	for _, i := range list {
-		if i.Kind == snapshot.KindLogSegment && i.Last > h.Last && i.Last < 1<<40 {
+		if i.Kind == snapshot.KindLogSegment && i.LastIndex > h.LastIndex && i.LastIndex < 1<<40 {
 			h = snapshot.Header{
-				Cluster:     i.Cluster,
-				Incarnation: i.Incarnation,
-				Last:        i.Last,
-				Term:        1 << 20,
-				FormatLevel: 1,
-				Peer:        "nexus-1",
-				Created:     time.Now(),
+				ClusterID:    i.ClusterID,
+				Incarnation:  i.Incarnation,
+				LastIndex:    i.LastIndex,
+				Term:         1 << 20,
+				FormatLevel:  1,
+				WriterPeerID: "nexus-1",
+				Created:      time.Now(),
 			}
 		}
 	}
-	if h.Last == 0 {
+	if h.LastIndex == 0 {
 		return errors.New("the archive has no log yet")
 	}
 	var failed error
 	for length := range uint64(5) {
 		next := h
-		next.First, next.Last = h.Last+1, h.Last+1+length*10
+		next.FirstIndex, next.LastIndex = h.LastIndex+1, h.LastIndex+1+length*10
 		_, err := archive.PutSegment(ctx, next, keylessCipher{}, nil, nil)
 		failed = errors.Join(failed, err)
 	}
-	h.Last = 1<<50 + h.Last
+	h.LastIndex = 1<<50 + h.LastIndex
 	_, oldest, err := archive.ReadKeyring(ctx, rings[len(rings)-1])
 	if err == nil {
 		_, err = archive.PutKeyring(ctx, h, keylessCipher{}, oldest)
@@ -152,7 +152,7 @@ func (t *Target) forgeDisk(ctx context.Context, leader int) (Fault, error) {
 			return errors.Join(err, t.repairPeer(ctx, forged, "raft"))
 		},
 	}
-	err := t.Peer(forged).KillAndRun(func() error {
+	err := t.Peer(forged).KillThenCall(func() error {
 		return forgeLog(filepath.Join(t.DataDir(forged), "raft", "log.db"), 10)
 	})
 	for _, i := range frozen {
@@ -164,7 +164,7 @@ func (t *Target) forgeDisk(ctx context.Context, leader int) (Fault, error) {
 	}
 	stopped := func() (n int) {
 		for _, i := range witnesses {
-			if now := t.Peer(i).Info(); now.State == process.Died && now.Detail == "exit status 65" {
+			if now := t.Peer(i).Info(); now.State == process.ExitedUnexpectedly && now.ExitDetail == "exit status 65" {
 				n++
 			}
 		}

@@ -195,7 +195,8 @@ func (a *formerMember) plantRoster(ctx context.Context, i int) error {
 	if err := harness.Poll(ctx, func() error { _, err := k.ListShares(ctx); return err }); err != nil {
 		return err
 	}
-	return k.PlaceShare(ctx, seal.ShareRef{Cluster: a.cluster, Set: plantedSet, Index: 1}, bytes.Repeat([]byte{1}, 32))
+	return k.PlaceShare(ctx, seal.ShareRef{Cluster: a.cluster, Set: plantedSet, ShareIndex: 1},
+		bytes.Repeat([]byte{1}, 32))
 }
 
 var plantedSet = [16]byte([]byte("a planted set id"))

@@ -79,11 +79,11 @@ func rotateAuthority(ctx context.Context, t *Target) (Fault, error) {
 			return Fault{}, fmt.Errorf("an SVID that is to be refused later is not admitted before: %w", err)
 		}
 	}
-	if err := t.Authority.RotateAuthority(); err != nil {
+	if err := t.Authority.RotateCA(); err != nil {
 		return Fault{}, err
 	}
 	return Fault{Description: "another authority signs", Running: t.peers(), Check: func(ctx context.Context) error {
-		if err := t.Authority.RetireAuthorities(); err != nil {
+		if err := t.Authority.RetirePreviousCAs(); err != nil {
 			return err
 		}
 		next, err := t.Authority.IssueSVID(harness.SuperuserPath, time.Hour)

@@ -203,9 +203,9 @@ func injectSharesWrong(ctx context.Context, t *Target) (Fault, error) {
 		}
 		wrong[0] = 0 // so that the number is below the order of the group
 		if err := liar.PlaceShare(ctx, seal.ShareRef{
-			Cluster: slot.Cluster,
-			Set:     slot.Set,
-			Index:   slot.Index,
+			Cluster:    slot.Cluster,
+			Set:        slot.Set,
+			ShareIndex: slot.ShareIndex,
 		}, wrong); err != nil {
 			return Fault{Undo: undo}, err
 		}
@@ -217,7 +217,7 @@ func injectSharesWrong(ctx context.Context, t *Target) (Fault, error) {
 // incarnation and its index. The caller must close it.
 func (t *Target) keeperClient(i int, source *identity.SVIDSource, rank uint64) (*keeper.Client, error) {
 	return keeper.NewClient(keeper.ClientOptions{
-		Name: harness.KeeperName(i), URL: t.Keeper(i).Address, Identity: source,
+		KeeperName: harness.KeeperName(i), URL: t.Keeper(i).Address, Identity: source,
 		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(harness.TrustDomain)},
 		PeerAllowlist: func() keeper.PeerAllowlist {
 			return keeper.PeerAllowlist{IDs: peerNames(t.peers()), Incarnation: rank, LogIndex: rank}
@@ -228,8 +228,8 @@ func (t *Target) keeperClient(i int, source *identity.SVIDSource, rank uint64) (
 // awaitKeepers waits until every Keeper has proven its share.
 func (t *Target) awaitKeepers(ctx context.Context) error {
 	return harness.Poll(ctx, func() error {
-		if k, err := t.Operator.VerifyKeepers(ctx); err != nil || k.Verified < t.Keepers() {
-			return fmt.Errorf("of %d Keepers %d are good: %v", t.Keepers(), k.Verified, err)
+		if k, err := t.Operator.VerifyKeepers(ctx); err != nil || k.VerifiedKeepers < t.Keepers() {
+			return fmt.Errorf("of %d Keepers %d are good: %v", t.Keepers(), k.VerifiedKeepers, err)
 		}
 		return nil
 	})
@@ -291,8 +291,8 @@ func (t *Target) exportRecoveryShares(ctx context.Context) (list []types.SubmitS
 	var files []types.RecoveryFile
 	if err := harness.Poll(ctx, func() (err error) {
 		files, err = asking.Recover(ctx, types.RecoverRequest{
-			Recipients: []string{key.Recipient().String()},
-			OneHolder:  true,
+			Recipients:        []string{key.Recipient().String()},
+			AllowSingleHolder: true,
 		})
 		return err
 	}); err != nil {
@@ -303,7 +303,7 @@ func (t *Target) exportRecoveryShares(ctx context.Context) (list []types.SubmitS
 		if err != nil {
 			return nil, err
 		}
-		share, err := file.Open(key)
+		share, err := file.DecryptShare(key)
 		if err != nil {
 			return nil, err
 		}

@@ -44,7 +44,7 @@ func restoreNemeses() []Nemesis {
 				}
 				done, err := t.restore(ctx, t.Operator, plan)
 				return Fault{
-					Description: fmt.Sprintf("restored to %d at %d", plan.Index, done.RestoredAt),
+					Description: fmt.Sprintf("restored to %d at %d", plan.Index, done.RestoredAtIndex),
 					Running:     t.peers(),
 					Check:       t.checkRestoreIdempotent(done),
 				}, err
@@ -93,7 +93,7 @@ func killLeaderDuringRestore(ctx context.Context, t *Target) (Fault, error) {
 	err = errors.Join(<-over, killed)
 	return Fault{
 		Description: fmt.Sprintf("restored to %d at %d; killed %s after the confirmation, when it was %s: %s",
-			plan.Index, done.RestoredAt, after.Round(time.Millisecond), when, harness.PeerName(leader)),
+			plan.Index, done.RestoredAtIndex, after.Round(time.Millisecond), when, harness.PeerName(leader)),
 		Silenced: []int{leader},
 		Running:  t.peers(leader),
 		Check:    t.checkRestoreIdempotent(done),
@@ -170,8 +170,8 @@ func (t *Target) restore(
 			op.Outcome, op.Error = history.Unknown, err.Error()
 			return
 		}
-		op.Outcome, op.Index = history.OK, done.RestoredAt
-		t.lastRestore.from, t.lastRestore.at = plan.Index, done.RestoredAt
+		op.Outcome, op.Index = history.OK, done.RestoredAtIndex
+		t.lastRestore.from, t.lastRestore.at = plan.Index, done.RestoredAtIndex
 	})
 	return done, err
 }
@@ -192,10 +192,10 @@ func (t *Target) checkRestoreIdempotent(done types.RestorePlan) func(context.Con
 		defer cancel()
 		return harness.Poll(limit, func() error {
 			again, err := confirmRestore(limit, t.Operator, done, restoreTimeout)
-			if err == nil && again.RestoredAt != done.RestoredAt {
+			if err == nil && again.RestoredAtIndex != done.RestoredAtIndex {
 				cancel()
 				err = fmt.Errorf("restored at index %d, and under the same code again at %d",
-					done.RestoredAt, again.RestoredAt)
+					done.RestoredAtIndex, again.RestoredAtIndex)
 			}
 			return err
 		})

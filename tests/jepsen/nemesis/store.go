@@ -111,7 +111,7 @@ func (t *Target) awaitArchived(ctx context.Context) error {
 	if !drill.OK || drill.Index < want {
 		return fmt.Errorf(
 			"the archive is said to go up to index %d, and a drill on %s came from a snapshot at %d to %d: %s",
-			want, drill.Peer, drill.Snapshot, drill.Index, drill.Reason)
+			want, drill.Peer, drill.SnapshotIndex, drill.Index, drill.Reason)
 	}
 	return nil
 }
@@ -121,7 +121,7 @@ func (t *Target) awaitArchived(ctx context.Context) error {
 func checkShipped(s types.Status, index uint64) error {
 	failed := fmt.Errorf("nobody ships to the archive")
 	for _, p := range s.Peers {
-		if a := p.Archive; a != nil && a.Active {
+		if a := p.Archive; a != nil && a.IsShipping {
 			if a.Error == "" && a.ShippedIndex >= index {
 				return nil
 			}

@@ -71,7 +71,7 @@ func (w *watchProcess) readUntil(ctx context.Context, until uint64) {
 		var heard []string
 		for {
 			events, err := w.watch.Next(ctx)
-			if secret.CodeOf(err) == secret.CodeCompacted {
+			if secret.CodeOf(err) == secret.CodeWatchIndexCompacted {
 				w.watch = nil
 			}
 			if err != nil {

@@ -92,11 +92,11 @@ var UnsignedBody = s3.WithAPIOptions(v4.SwapComputePayloadSHA256ForUnsignedPaylo
 func Verify(t testing.TB, c *objects.Client, deep bool) (damaged map[string]int64, lost []objects.LostObject) {
 	t.Helper()
 	damaged = map[string]int64{}
-	for request := (objects.VerifyRequest{Deep: deep}); ; {
+	for request := (objects.VerifyRequest{HashCopies: deep}); ; {
 		step, err := c.Verify(t.Context(), request)
 		testkit.NoError(t, errors.Join(err,
-			testkit.Expect(len(step.Unreachable) == 0, "not checked: %v", step.Unreachable)))
-		for store, n := range step.Damaged {
+			testkit.Expect(len(step.UnreachableBackends) == 0, "not checked: %v", step.UnreachableBackends)))
+		for store, n := range step.DamagedCopiesByBackend {
 			damaged[store] += n
 		}
 		if lost, request.Cursor = append(lost, step.Lost...), step.Cursor; step.Cursor == "" {
