@@ -152,7 +152,23 @@ func printAuditSearch(c *cli.Context, sources []*auditSource) error {
 		return usageErrorf("nothing was found, and --path does not accept patterns: " +
 			"specify a folder, such as tenants/acme/, to find all secrets below it")
 	}
+	if path := c.String("path"); !found && path != "" {
+		fmt.Fprintln(c.App.ErrWriter, describeEmptyPathSearch(path))
+	}
 	return exitStatusForFindings(nil, gaps)
+}
+
+// describeEmptyPathSearch says what was searched, because a path is not a prefix of letters for every caller.
+func describeEmptyPathSearch(path string) string {
+	objectPath, isObject := strings.CutPrefix(path, "s3://")
+	switch {
+	case strings.HasSuffix(path, "/") || isObject && !strings.Contains(objectPath, "/"):
+		return fmt.Sprintf("no records were found in %q", path)
+	case isObject:
+		return fmt.Sprintf("no records were found for the object %q or in the folder %q; other names with this "+
+			"beginning are searched only with the role superuser, or a grant to read in their tenant", path, path+"/")
+	}
+	return fmt.Sprintf("no records were found for the secret %q or in the folder %q", path, path+"/")
 }
 
 // parseTimeOrAge reads a time, or how long before now it was.
@@ -192,6 +208,9 @@ func printAuditRecord(c *cli.Context, r types.AuditRecord) error {
 		did += " " + r.Phase
 	}
 	parts := []string{formatTime(r.Time), r.Peer, r.Caller, did, strings.TrimSpace(r.Decision + " " + r.Result)}
+	if r.IsSuspect { // before any text that a forger chooses
+		parts = append([]string{"SUSPECT"}, parts...)
+	}
 	if r.Name != "" {
 		parts = append(parts, quoteIfUnprintable(r.Name))
 	}
@@ -246,6 +265,13 @@ var auditGapMessages = map[string]string{
 	types.GapNoGateway: "the gateway did not respond, so records about objects may be missing; search again",
 }
 
+// gatewayAuditGapMessages has the texts that differ for the log of a gateway.
+var gatewayAuditGapMessages = map[string]string{
+	types.GapLost: "this part of the log was cut, altered or lost; what is left of it is marked SUSPECT",
+	types.GapArchiveUnreadable: "failed to read the archived records from the stores; " +
+		"see 'spikectl object store verify'",
+}
+
 func formatAuditGap(g types.AuditGap) string {
 	from, until := "the beginning", "now"
 	if !g.From.IsZero() {
@@ -260,6 +286,9 @@ func formatAuditGap(g types.AuditGap) string {
 		text += fmt.Sprintf(", records %d to %d", g.First, g.Last)
 	case g.First > 0:
 		text += fmt.Sprintf(", any records from %d on", g.First)
+	}
+	if message, ok := gatewayAuditGapMessages[g.Reason]; ok && isGatewayLog(g.Peer) {
+		return text + ": " + message
 	}
 	return text + ": " + cmp.Or(auditGapMessages[g.Reason], g.Reason)
 }

@@ -36,6 +36,7 @@ type Config struct {
 	RepairMiBPerSecond   int64         // MiB of blobs that are repaired in a second
 	CopyHashPeriod       time.Duration // time within which every copy is hashed
 	AuditArchiveInterval time.Duration // time between two uploads of new audit records
+	AuditCountries       []string      // countries whose stores may hold archived audit records; all if empty
 	RestoreCatalog       bool          // whether an empty catalog is filled from its backup
 	AdoptCatalog         bool          // whether the gateway only makes its catalog the current one, and ends
 	IsRehearsal          bool          // whether it serves reads from a restored scratch catalog, and changes nothing
@@ -135,6 +136,12 @@ var settingsTable = settings.Table[Config]{
 			FieldPointer: func(c *Config) any { return &c.AuditArchiveInterval },
 		},
 		{
+			FlagName: "audit-countries", EnvVars: []string{"SPIKE_GATEWAY_AUDIT_COUNTRIES"},
+			Usage:        "`COUNTRIES` whose stores may hold new audit records (default: all)",
+			Example:      "DE,CH",
+			FieldPointer: func(c *Config) any { return &c.AuditCountries },
+		},
+		{
 			FlagName: "restore",
 			Usage: "if the catalog is empty, rebuild it from its backup in the stores; " +
 				"refused while another gateway runs",
@@ -206,8 +213,19 @@ func (c Config) validate() error {
 	case c.AdoptCatalog && (c.RestoreCatalog || c.IsRehearsal):
 		return errors.New("--adopt keeps a catalog, and --restore and --rehearsal build a new one; use one of them")
 	}
+	if _, err := c.parseAuditRegionLock(); err != nil {
+		return err
+	}
 	_, err := c.parseAbandonedLocks()
 	return err
+}
+
+func (c Config) parseAuditRegionLock() (placement.RegionLock, error) {
+	lock, err := placement.ParseRegionLock(strings.Join(c.AuditCountries, ","))
+	if err != nil {
+		return "", settingsTable.Invalidf(&c, "audit-countries", "%w", err)
+	}
+	return lock, nil
 }
 
 func (c Config) parseAbandonedLocks() (locks []placement.RegionLock, err error) {

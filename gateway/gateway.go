@@ -92,10 +92,7 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	// The audit log locks the directory, so it comes before the catalog.
-	g.auditLog, err = auditlog.Open(auditlog.Config{
-		DataDir: c.DataDir, ArchiveInterval: c.AuditArchiveInterval, States: g.secretCache, Logger: g.log,
-	})
-	if err != nil {
+	if g.auditLog, err = g.openAuditLog(); err != nil {
 		return err
 	}
 	defer g.auditLog.Close()
@@ -119,6 +116,20 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return g.adoptCatalog(ctx)
 	}
 	return g.serve(ctx)
+}
+
+func (g *gateway) openAuditLog() (*auditlog.Log, error) {
+	lock, err := g.parseAuditRegionLock()
+	if err != nil {
+		return nil, err
+	}
+	return auditlog.Open(auditlog.Config{
+		DataDir:           g.DataDir,
+		ArchiveInterval:   g.AuditArchiveInterval,
+		ArchiveRegionLock: lock,
+		States:            g.secretCache,
+		Logger:            g.log,
+	})
 }
 
 // createServices makes the parts that work on the catalog and the blobs.
@@ -167,7 +178,7 @@ func (g *gateway) serve(ctx context.Context) error {
 		Callers:         g.secretCache,
 		Catalog:         g.catalog,
 		Blobs:           g.blobs,
-		IsReadOnly:      g.IsRehearsal,
+		IsRehearsal:     g.IsRehearsal,
 		Auditor:         g.auditor,
 		Log:             g.log,
 	})
@@ -195,7 +206,7 @@ func (g *gateway) serve(ctx context.Context) error {
 		Status:           g.status,
 		VerifyBackends:   g.repairWorker.Verify,
 		Catalog:          g.catalog,
-		IsReadOnly:       g.IsRehearsal,
+		IsRehearsal:      g.IsRehearsal,
 		LookupCaller:     g.secretCache.LookupIdentity,
 		IssueCredentials: g.secretCache.IssueCredentials,
 		Auditor:          g.auditor,

@@ -24,6 +24,11 @@ func TestNoCatalogTakesOverByItself(t *testing.T) {
 	g, body := w.NewGateway().Start(t), testkit.RandomBytes(1000)
 	g.CreateBucket(t, "photos")
 	check(t, gatewaytest.Upload(g.Client("owner"), "photos", "first", body))
+	check(t, testkit.ErrOf(g.Client("owner").PutBucketPolicy(t.Context(), &s3.PutBucketPolicyInput{
+		Bucket: new("photos"),
+		Policy: new(`{"Statement":[{"Effect":"Allow","Principal":"stranger","Action":"s3:GetObject",` +
+			`"Resource":"arn:aws:s3:::photos/*"}]}`),
+	})))
 	check(t, g.Process.Stop(nil))
 	copied := w.NewGateway()
 	check(t, os.CopyFS(copied.DataDir, os.DirFS(g.DataDir)))
@@ -43,6 +48,10 @@ func TestNoCatalogTakesOverByItself(t *testing.T) {
 		rehearsal := w.NewGateway("--rehearsal").Start(t)
 		rehearsal.WantObject(t, "photos", "first", body)
 		gatewaytest.WantCode(t, gatewaytest.Upload(rehearsal.Client("owner"), "photos", "first", nil), "AccessDenied")
+		for gateway, want := range map[*gatewaytest.Gateway]string{g: "", rehearsal: "AccessDenied"} {
+			gatewaytest.WantCode(t,
+				testkit.ErrOf(gatewaytest.Download(gateway.Client("stranger"), "photos--from--acme", "first")), want)
+		}
 		control := rehearsal.AdminClient(nodetest.RolePath("operator"))
 		gatewaytest.WantCode(t,
 			testkit.ErrOf(control.Remove(t.Context(), objects.RemoveRequest{Name: "de-1", Force: true})),

@@ -49,7 +49,8 @@ type AuditRecord struct {
 	Version      uint64    `json:"version,omitempty"`
 	Index        uint64    `json:"index,omitempty"`
 	Detail       string    `json:"detail,omitempty"`
-	DenialCount  uint64    `json:"count,omitempty"` // refused requests of a series, which have no record each
+	DenialCount  uint64    `json:"count,omitempty"`   // refused requests of a series, which have no record each
+	IsSuspect    bool      `json:"suspect,omitempty"` // at an S3 gateway: this part of the log was tampered with
 }
 
 // AuditGap is a part of a peer's log that a search could not read.

@@ -52,7 +52,7 @@ type Server struct {
 	Status           func(context.Context) (objects.Status, error)
 	VerifyBackends   func(context.Context, objects.VerifyRequest) (objects.VerifyStepResult, error)
 	Catalog          *catalog.Catalog
-	IsReadOnly       bool // whether every change is refused
+	IsRehearsal      bool // whether every change is refused, and bucket policies allow nothing
 	LookupCaller     func(spiffeID string) (authz.Caller, error)
 	IssueCredentials func(spiffeID string, end time.Time) (objects.Credentials, error)
 	Auditor          *authz.Auditor
@@ -144,7 +144,7 @@ func (s *Server) routes() *http.ServeMux {
 
 func (s *Server) rejectIfReadOnly(handle handlerFunc) handlerFunc {
 	return func(r *http.Request, caller secret.Caller) (any, error) {
-		if s.IsReadOnly {
+		if s.IsRehearsal {
 			return nil, secret.Errorf(secret.CodeDenied, "this gateway rehearses a restore, and accepts no changes")
 		}
 		return handle(r, caller)

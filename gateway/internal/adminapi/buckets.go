@@ -49,6 +49,7 @@ func (s *Server) authorizeInTenant(
 	if !isAllowed {
 		isAllowed, by = caller.Authorize(authz.Request{
 			Action: action, Bucket: b.Name, Object: key, OwnerTenant: b.Tenant, Policy: policy,
+			RequiresGrant: s.IsRehearsal,
 		})
 	}
 	record := audit.Record{

@@ -234,9 +234,7 @@ func (l *Log) putObject(ctx context.Context, key string, content []byte, summary
 		PlacementRule: bucket.PlacementRule,
 		WrappingKey:   bucket.BlobWrappingKey,
 	}
-	if to.PlacementRule.RegionLock, err = l.commonRegionLock(ctx); err != nil {
-		return err
-	}
+	to.PlacementRule.RegionLock = l.config.ArchiveRegionLock
 	text, err := json.Marshal(summary)
 	if err != nil {
 		return err
@@ -266,21 +264,6 @@ func (l *Log) ensureBucket(ctx context.Context) (catalog.Bucket, error) {
 		return bucket, err
 	}
 	return l.Catalog.Bucket(ctx, archiveTenant, archiveBucket)
-}
-
-// commonRegionLock returns the countries that every bucket allows, because a file has names from any bucket. It
-// returns no lock if fewer than two active stores are there.
-func (l *Log) commonRegionLock(ctx context.Context) (placement.RegionLock, error) {
-	buckets, err := l.Catalog.ListBuckets(ctx, "")
-	var locks []placement.RegionLock
-	for _, b := range buckets {
-		locks = append(locks, b.PlacementRule.RegionLock)
-	}
-	common, _ := placement.IntersectRegionLocks(locks...) // no lock if they have no country in common
-	if !l.Blobs.CanSatisfy(placement.Rule{Class: placement.StorageClass{Copies: 2}, RegionLock: common}) {
-		common = ""
-	}
-	return common, err
 }
 
 // readObject returns the content of an archived file. Its encryption authenticates it.

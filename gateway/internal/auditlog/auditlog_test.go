@@ -62,6 +62,7 @@ func (f *fixture) start() {
 	var err error
 	f.Log, err = auditlog.Open(auditlog.Config{
 		DataDir: f.dataDir, ArchiveInterval: time.Minute, States: f.states, Logger: f.storage.Log,
+		ArchiveRegionLock: "CH,DE",
 	})
 	check(f.t, err)
 	f.Catalog, f.Blobs = f.storage.Catalog, f.storage.Blobs
@@ -98,6 +99,11 @@ func (f *fixture) search(log string) (count int, gaps []types.AuditGap) {
 	for q.Log, q.Bucket = log, "photos"; ; {
 		page, err := f.Search(f.t.Context(), q)
 		check(f.t, err)
+		for _, r := range page.Records {
+			if r.Caller != "reader" && !r.IsSuspect || r.IsSuspect && len(f.Alarms(time.Now())) == 0 {
+				f.t.Errorf("only altered parts of a log must be suspect: %+v", r)
+			}
+		}
 		count, gaps = count+len(page.Records), append(gaps, page.Gaps...)
 		if q.Next = page.Next; q.Next == "" {
 			return count, gaps
@@ -199,7 +205,6 @@ func TestTamperingIsNoticed(t *testing.T) {
 func TestArchiveKeepsEveryRecordOnce(t *testing.T) {
 	t.Parallel()
 	storage := testkit.NewStorage(t, "de-1", "de-2", "us-1")
-	storage.PutObjectInNewBucket(t, "locked", "DE")
 	f := newFixture(t, storage)
 	earlierStates := maps.Clone(f.states)
 	f.record(2000) // more than a page
@@ -213,7 +218,7 @@ func TestArchiveKeepsEveryRecordOnce(t *testing.T) {
 		t.Errorf("the disk has %d files", n)
 	}
 	if storage.Backends["us-1"].AccessLogContains(t, "/objects/") {
-		t.Error("records went to a country that a bucket forbids")
+		t.Error("records went to a country that the operator forbids")
 	}
 	for _, path := range slices.Concat(f.files(), storage.Backends["de-1"].Files(t, blob.ObjectsFolder)) {
 		if content, err := os.ReadFile(path); err != nil || bytes.Contains(content, []byte(testkit.Canary)) {
@@ -237,6 +242,16 @@ func TestArchiveKeepsEveryRecordOnce(t *testing.T) {
 	if _, gaps := f.search(f.name()); len(gaps) == 0 {
 		t.Error("an unreadable archive leaves no gap")
 	}
+}
+
+func TestNoBucketNarrowsTheArchive(t *testing.T) {
+	t.Parallel()
+	storage := testkit.NewStorage(t, "de-1", "de-2", "ch-1")
+	storage.PutObjectInNewBucket(t, "locked", "DE")
+	storage.Backends["de-1"].SetRules(s3server.Rule{Fault: s3server.Internal})
+	f := newFixture(t, storage)
+	f.record(1)
+	check(t, f.Archive(t.Context()))
 }
 
 func TestAuditSearchCoversGateways(t *testing.T) {

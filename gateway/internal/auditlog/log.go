@@ -30,6 +30,7 @@ import (
 	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/durable"
 	"github.com/spike-ha/spike-ha/internal/wait"
@@ -61,8 +62,10 @@ type StateStore interface {
 type Config struct {
 	DataDir         string        // gets the directory audit, and the file audit-id
 	ArchiveInterval time.Duration // time between two uploads of new records
-	States          StateStore
-	Logger          *slog.Logger
+	// ArchiveRegionLock has the countries for new files. It follows no bucket, so that no tenant can narrow it.
+	ArchiveRegionLock placement.RegionLock
+	States            StateStore
+	Logger            *slog.Logger
 }
 
 // Log is the audit log of one gateway. It is safe for concurrent use.

@@ -132,7 +132,7 @@ func (l *Log) searchArchive(ctx context.Context, s *search, id string) (isDone b
 			if content, err := l.readObject(ctx, f.key); err != nil {
 				l.config.Logger.Warn("failed to read a file of the audit archive", "file", f.key, "error", err)
 				s.addGap(types.GapArchiveUnreadable, f.FirstSeq, f.EndAnchor.RecordCount, f.From, f.Until)
-			} else if !s.scanFile(content) {
+			} else if !s.scanFile(content, f.IsDamaged) {
 				return false, nil
 			}
 		}
@@ -155,10 +155,11 @@ func (l *Log) searchLocalFiles(s *search) (isDone bool, err error) {
 		if err != nil && !errors.Is(err, fs.ErrNotExist) { // the next file shows the gap
 			return false, err
 		}
-		if !s.scanFile(content) {
+		f := summarize(content)
+		if !s.scanFile(content, f.IsDamaged) {
 			return false, nil
 		}
-		if f := summarize(content); f.FirstSeq > 0 {
+		if f.FirstSeq > 0 {
 			s.finishFile(f)
 		}
 		if i < len(paths)-1 && s.LastSeq >= audit.FirstSeqFromName(path) && time.Now().After(s.deadline) {
@@ -217,7 +218,7 @@ func (s *search) addGapsOf(state audit.GatewayState, isOwn bool) {
 }
 
 // scanFile adds the matching records of a file, and reports whether it has reached the end.
-func (s *search) scanFile(content []byte) bool {
+func (s *search) scanFile(content []byte, isDamaged bool) bool {
 	searched := s.LastSeqInPartialFile
 	for line, r := range parseLines(content) {
 		if r.Seq <= searched {
@@ -226,14 +227,14 @@ func (s *search) scanFile(content []byte) bool {
 		if s.matchedBytes >= maxMatchedBytesPerPage {
 			return false
 		}
-		if s.LastSeqInPartialFile = max(s.LastSeqInPartialFile, r.Seq); s.addIfMatching(r) {
+		if s.LastSeqInPartialFile = max(s.LastSeqInPartialFile, r.Seq); s.addIfMatching(r, isDamaged) {
 			s.matchedBytes += len(line)
 		}
 	}
 	return true
 }
 
-func (s *search) addIfMatching(r audit.Record) bool {
+func (s *search) addIfMatching(r audit.Record, isFileDamaged bool) bool {
 	// The refusals of a series may have been about any bucket.
 	if r.Time.Before(s.Since) || !s.Until.IsZero() && r.Time.After(s.Until) ||
 		s.Identity != "" && r.Caller != s.Identity ||
@@ -253,7 +254,7 @@ func (s *search) addIfMatching(r audit.Record) bool {
 	found := types.AuditRecord{
 		Seq: r.Seq, Time: r.Time, Peer: r.Peer, Request: r.RequestID, Caller: r.Caller, Op: r.Op, Phase: r.Phase,
 		Path: r.Path, Tenant: r.Tenant, BucketTenant: r.BucketTenant, Decision: r.Decision, AllowedBy: r.GrantedBy,
-		Detail: r.Detail, DenialCount: r.SeriesDenialCount,
+		Detail: r.Detail, DenialCount: r.SeriesDenialCount, IsSuspect: isFileDamaged || s.isWithinLoss(r.Seq),
 	}
 	switch {
 	case path == "" || path == "/": // about no bucket
@@ -264,6 +265,12 @@ func (s *search) addIfMatching(r audit.Record) bool {
 	}
 	s.page.Records = append(s.page.Records, found)
 	return true
+}
+
+func (s *search) isWithinLoss(seq uint64) bool {
+	return slices.ContainsFunc(s.losses, func(loss audit.GatewayRecordLoss) bool {
+		return loss.FirstSeq <= seq && seq <= loss.LastSeq
+	})
 }
 
 // matchesPath compares BUCKET/KEY with the request. A caller that may not see a name must not find it out letter by

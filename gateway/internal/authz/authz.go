@@ -85,6 +85,7 @@ type Request struct {
 	ConditionValues func(key string) []string // values for the conditions of the policy
 
 	RestrictsPublicPolicy bool // whether a policy that allows all callers gives other tenants nothing
+	RequiresGrant         bool // whether the policy can only deny, because it may be out of date
 }
 
 func (c Caller) isGranted(action Action, ownerTenant string) bool {
@@ -111,7 +112,8 @@ func (c Caller) Authorize(r Request) (allowed bool, decidedBy string) {
 	if granted && r.Action.managesBucketPolicy() {
 		return true, "grant"
 	}
-	if !granted && r.Action == "PutLifecycleConfiguration" || // its rules go on deleting after a policy has changed
+	// Lifecycle rules go on deleting after a policy has changed.
+	if !granted && (r.RequiresGrant || r.Action == "PutLifecycleConfiguration") ||
 		r.RestrictsPublicPolicy && c.Tenant != r.OwnerTenant && r.Policy.IsPublic() {
 		return false, ""
 	}

@@ -15,6 +15,16 @@ func (g Grant) ResolveBucketName(name string) (tenant, bucket string) {
 	return g.Tenant, name
 }
 
+// BucketNameSeenBy returns the one name that a tenant's policies use for the bucket that the holder of a grant calls
+// name. It is qualified only if that bucket belongs to another tenant.
+func (g Grant) BucketNameSeenBy(tenant, name string) string {
+	owner, bucket := g.ResolveBucketName(name)
+	if owner == tenant {
+		return bucket
+	}
+	return bucket + BucketTenantSeparator + owner
+}
+
 // IsUnqualifiedBucketName reports whether a bucket may have this name, as far as tenants are concerned.
 func IsUnqualifiedBucketName(name string) bool {
 	return strings.Index(name+BucketTenantSeparator, BucketTenantSeparator) == len(name)

@@ -96,7 +96,8 @@ func (b *Manager) loadReadableParts(
 	}
 	if report.BrokenObjects > 0 {
 		report.Losses = append(report.Losses, fmt.Sprintf(
-			"%d objects lack rows that the database had dropped; to list them, run: spikectl object store verify",
+			"%d objects or archived audit files lack rows that were abandoned, lost or dropped; "+
+				"to list them, run: spikectl object store verify",
 			report.BrokenObjects))
 	}
 	return report, err

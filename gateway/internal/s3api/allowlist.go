@@ -144,17 +144,15 @@ func checkRequestAllowList(r *fasthttp.RequestCtx) error {
 	}
 	op, seen := operationOf(r), map[string]bool{}
 	for key, value := range r.Request.Header.All() {
-		if name := strings.ToLower(string(key)); len(value) > 0 && isOperationHeader(name) {
+		if name := strings.ToLower(string(key)); isOperationHeader(name) {
 			if err := checkAllowedValue(op.allowedHeaders, "header", name, string(value), seen); err != nil {
 				return err
 			}
 		}
 	}
 	for name, value := range postFormFieldsOf(r) {
-		if value != "" {
-			if err := checkAllowedValue(allowedFormFields, "form field", name, value, map[string]bool{}); err != nil {
-				return err
-			}
+		if err := checkAllowedValue(allowedFormFields, "form field", name, value, map[string]bool{}); err != nil {
+			return err
 		}
 	}
 	if err := checkBodyAllowed(r, op); err != nil {
@@ -164,8 +162,20 @@ func checkRequestAllowList(r *fasthttp.RequestCtx) error {
 	return nil
 }
 
+// neverEmptyHeaders name a source, a condition or a protection. Without it a request would do something else, so an
+// empty value is refused. Any other empty header counts as absent, because clients send those for unset options.
+var neverEmptyHeaders = newAllowList(`if-match if-none-match if-range if-unmodified-since x-amz-if-* x-amz-copy-source*
+	x-amz-expected-bucket-owner x-amz-source-expected-bucket-owner x-amz-object-lock-* x-amz-bucket-object-lock-enabled
+	x-amz-mp-object-size x-amz-write-offset-bytes content-range x-region-lock`)
+
 // checkAllowedValue is allowList.check, and also refuses the values that the library would treat as absent.
 func checkAllowedValue(list allowList, kind, name, value string, seen map[string]bool) error {
+	if value == "" {
+		if _, isRefused := neverEmptyHeaders.find(name); isRefused {
+			return badRequest("InvalidArgument", describeRequestItem(kind, name)+" is empty.")
+		}
+		return nil
+	}
 	if refusal := list.check(kind, name, value, seen); refusal != nil {
 		return refusal
 	}
@@ -211,13 +221,22 @@ func checkBodyAllowed(r *fasthttp.RequestCtx, op *operation) error {
 	return checkXMLElementsAllowed(r.Request.Body(), op.allowedElements)
 }
 
-// checkXMLElementsAllowed refuses a document with an element that is not in the list.
-func checkXMLElementsAllowed(document []byte, list allowList) error {
-	type element struct {
-		name, text   string
-		seenChildren map[string]bool
+type xmlElement struct {
+	name, text   string
+	seenChildren map[string]bool
+}
+
+// checkElement is check for an element that has ended.
+func (l allowList) checkElement(closed, parent xmlElement) error {
+	if closed.text != "" && l.hasChildren(closed.name) { // <Filter>logs/</Filter> would select all objects
+		return errMalformedXML
 	}
-	var open []element
+	return l.check("XML element", parent.name+"/"+closed.name, closed.text, parent.seenChildren)
+}
+
+// checkXMLElementsAllowed refuses a document with an element that is not in the list, or with an attribute.
+func checkXMLElementsAllowed(document []byte, list allowList) error {
+	var open []xmlElement
 	hasRoot := false
 	for decoder := xml.NewDecoder(bytes.NewReader(document)); ; {
 		token, err := decoder.Token()
@@ -236,26 +255,28 @@ func checkXMLElementsAllowed(document []byte, list allowList) error {
 			} else if _, ok := list[open[last].name+"/"+name]; !ok {
 				return notImplemented("XML element", name, "is not supported in this place")
 			}
-			open = append(open, element{name: name, seenChildren: map[string]bool{}})
+			if i := slices.IndexFunc(token.Attr, isDataAttribute); i >= 0 {
+				return notImplemented("XML attribute", token.Attr[i].Name.Local, "is not supported")
+			}
+			open = append(open, xmlElement{name: name, seenChildren: map[string]bool{}})
 		case xml.CharData:
 			if text := bytes.TrimSpace(token); last >= 0 && len(open[last].text) < maxObjectKeyLength {
 				open[last].text += string(text)
 			}
 		case xml.EndElement:
 			if last > 0 {
-				closed, parent := open[last], open[last-1]
-				// <Filter>logs/</Filter> would select all objects
-				if closed.text != "" && list.hasChildren(closed.name) {
-					return errMalformedXML
-				}
-				if refusal := list.check("XML element",
-					parent.name+"/"+closed.name, closed.text, parent.seenChildren); refusal != nil {
+				if refusal := list.checkElement(open[last], open[last-1]); refusal != nil {
 					return refusal
 				}
 			}
 			open = open[:last]
 		}
 	}
+}
+
+// isDataAttribute reports whether an attribute is more than the declaration of a namespace.
+func isDataAttribute(a xml.Attr) bool {
+	return a.Name.Space != "xmlns" && a.Name != xml.Name{Local: "xmlns"}
 }
 
 func (l allowList) hasChildren(element string) bool {

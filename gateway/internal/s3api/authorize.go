@@ -160,7 +160,7 @@ func (c *authorizedRequest) authorize(action authz.Action) error {
 	if c.versionID != "" && slices.Contains(actionsWithVersionVariant, action) {
 		action = authz.Action(strings.Replace(string(action), "Object", "ObjectVersion", 1))
 	}
-	if c.IsReadOnly && !action.IsRead() {
+	if c.IsRehearsal && !action.IsRead() {
 		return accessDenied("This gateway rehearses a restore, and accepts no changes.")
 	}
 	allowed, by := c.caller.Authorize(authz.Request{
@@ -172,6 +172,7 @@ func (c *authorizedRequest) authorize(action authz.Action) error {
 		ConditionValues: c.conditionValues,
 
 		RestrictsPublicPolicy: c.bucket.PublicAccessBlock.RestrictPublicBuckets,
+		RequiresGrant:         c.IsRehearsal,
 	})
 	if c.conditionLookupErr != nil {
 		return c.conditionLookupErr

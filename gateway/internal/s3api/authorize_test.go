@@ -89,7 +89,8 @@ func TestAccess(t *testing.T) {
 			records += string(text)
 		}
 		for _, want := range []string{
-			`"caller":"owner","op":"s3:PutObject"`, `"caller":"stranger","op":"s3:GetObject"`, `"op":"s3:Authenticate"`,
+			`"caller":"owner","op":"s3:PutObject"`, `"caller":"stranger","op":"s3:GetObject"`,
+			`"caller":"unauthenticated","op":"s3:Authenticate"`,
 		} {
 			check(t, testkit.Expect(strings.Contains(records, want), "no record has %s", want))
 		}

@@ -110,8 +110,8 @@ func (c *authorizedRequest) requestConditionValue(key string) string {
 		}
 		return encryptionAlgorithm
 	case "x-amz-copy-source":
-		if bucket, key, _, err := backend.ParseCopySource(c.header(name)); err == nil {
-			return bucket + "/" + key
+		if bucket, key, _, err := c.parseCopySource(); err == nil {
+			return c.caller.BucketNameSeenBy(c.bucket.Tenant, bucket) + "/" + key
 		}
 	case "object-lock-mode", "object-lock-legal-hold", "object-lock-retain-until-date":
 		return c.objectLockSetting(name)

@@ -33,11 +33,15 @@ func normalizeCopySource(h *fasthttp.RequestHeader) {
 	}
 }
 
+// parseCopySource returns the source as the caller names it. Policies and operations both use it, because the library
+// passes another spelling to the operations.
+func (c *authorizedRequest) parseCopySource() (bucket, key, version string, err error) {
+	return backend.ParseCopySource(c.header("x-amz-copy-source"))
+}
+
 // openCopySource finds the source of a copy. The caller needs the right to read it.
-func (c *authorizedRequest) openCopySource(
-	source *string, preconditions backend.PreConditions,
-) (o copySource, err error) {
-	name, key, version, err := backend.ParseCopySource(aws.ToString(source))
+func (c *authorizedRequest) openCopySource(preconditions backend.PreConditions) (o copySource, err error) {
+	name, key, version, err := c.parseCopySource()
 	if err != nil {
 		return o, err
 	}
@@ -88,7 +92,7 @@ func (o *handler) CopyObject(
 	if err != nil {
 		return r, err
 	}
-	source, err := c.openCopySource(in.CopySource, backend.PreConditions{
+	source, err := c.openCopySource(backend.PreConditions{
 		IfMatch:       in.CopySourceIfMatch,
 		IfNoneMatch:   in.CopySourceIfNoneMatch,
 		IfModSince:    in.CopySourceIfModifiedSince,
@@ -185,7 +189,7 @@ func (o *handler) UploadPartCopy(
 	if err != nil {
 		return r, err
 	}
-	source, err := c.openCopySource(in.CopySource, backend.PreConditions{
+	source, err := c.openCopySource(backend.PreConditions{
 		IfMatch:       in.CopySourceIfMatch,
 		IfNoneMatch:   in.CopySourceIfNoneMatch,
 		IfModSince:    in.CopySourceIfModifiedSince,

@@ -44,6 +44,7 @@ func (s *Server) limitAndAudit(ctx fiber.Ctx) (err error) {
 	}
 	if request.Response.StatusCode() == http.StatusForbidden && request.UserValue(decisionAuditedContextKey{}) == nil {
 		if s.handler.auditDecision(request, audit.Record{
+			Caller: "unauthenticated", // not the key that the request claims, which may be a misplaced secret
 			Op:     "s3:Authenticate",
 			Detail: request.RemoteIP().String(),
 		}, false, false) != nil {

@@ -34,6 +34,7 @@ func TestRequests(t *testing.T) {
 	t.Run("SettingsAreReportedAsTheyAre", c.testReportedSettings)
 	t.Run("PublicAccessBlock", c.testPublicAccessBlock)
 	t.Run("ConditionKeys", c.testConditionKeys)
+	t.Run("ACopySourceHasOneName", c.testCopySourceHasOneName)
 	t.Run("Parts", c.testParts)
 }
 
@@ -96,10 +97,17 @@ func (c rawClient) testNoPartIsIgnored(t *testing.T) {
 			{"PUT /photos?versioning <V><Status>Enabled</Status><MfaDelete>Enabled</MfaDelete></V>"},
 			{"PUT /new <CreateBucketConfiguration><Location/></CreateBucketConfiguration>"},
 			{"PUT /new", "X-Region-Lock", "DE"},
+			{`PUT /photos?lifecycle <LifecycleConfiguration><Rule><Filter Prefix="logs/"/><Status>Enabled</Status>` +
+				"<Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>"},
 		},
 		http.StatusBadRequest: {
 			{"PUT /photos/kept x", "X-Redundancy-Class", "ColdArchiveClass"},
 			{"PUT /photos/kept x", "If-Match", `""`},
+			{"PUT /photos/kept x", "If-Match", ""},
+			{"PUT /photos/kept x", "If-None-Match", ""},
+			{"PUT /photos/kept x", "x-amz-object-lock-legal-hold", ""},
+			{"PUT /photos/kept", "x-amz-copy-source", ""},
+			{"DELETE /photos/kept", "x-amz-if-match-size", ""},
 			{"PUT /photos/kept x", "x-amz-checksum-algorithm", "ROT13"},
 			{"PUT /photos/copy", "x-amz-copy-source", "photos/kept", "x-amz-meta-a", "b"},
 			{
@@ -429,6 +437,36 @@ func (c rawClient) testConditionKeys(t *testing.T) {
 		Key:                  new("parts"),
 		ServerSideEncryption: "AES256",
 	}, 1)
+}
+
+func (c rawClient) testCopySourceHasOneName(t *testing.T) {
+	for _, id := range []string{"owner", "stranger"} {
+		for _, request := range []string{"PUT /album", "PUT /album/secret x", "PUT /album/public x"} {
+			c.want(t, 200, id, request)
+		}
+	}
+	statement := func(effect, source string) string {
+		return `{"Effect":"` + effect + `","Principal":"*","Action":"s3:PutObject",` +
+			`"Resource":"arn:aws:s3:::album/*","Condition":{"StringEquals":{"s3:x-amz-copy-source":"` + source + `"}}}`
+	}
+	c.want(t, 204, "owner", `PUT /album?policy {"Statement":[`+statement("Deny", "album/secret")+","+
+		statement("Allow", "album/public")+","+statement("Allow", "album--from--other/secret")+
+		`,{"Effect":"Allow","Principal":"*","Action":"s3:GetObject","Resource":"arn:aws:s3:::album/*"}]}`)
+	for _, one := range []struct {
+		status     int
+		id, source string
+	}{
+		{403, "writer", "album/secret"},
+		{403, "writer", "album--from--acme/secret"},
+		{403, "writer", "/album--from--%61cme%2Fsecret?versionId=null"},
+		{400, "writer", "//album/secret"},
+		{200, "writer", "album--from--acme/public"},
+		{403, "stranger", "album/public"},
+		{200, "stranger", "album--from--acme/public"},
+		{200, "stranger", "album/secret"},
+	} {
+		c.want(t, one.status, one.id, "PUT /album--from--acme/copy", "x-amz-copy-source", one.source)
+	}
 }
 
 // uploadInParts makes an object of parts with the given sizes, and returns these parts.

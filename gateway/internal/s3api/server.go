@@ -61,7 +61,7 @@ type Config struct {
 	Catalog         *catalog.Catalog
 	Blobs           *blob.Store
 	Spool           *spool.Pool // holds forms and documents while they arrive
-	IsReadOnly      bool        // whether every change is refused
+	IsRehearsal     bool        // whether every change is refused, and bucket policies allow nothing
 	Auditor         *authz.Auditor
 	Log             *slog.Logger
 }

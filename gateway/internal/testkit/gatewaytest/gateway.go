@@ -59,7 +59,11 @@ func (e *Env) NewGateway(args ...string) *Gateway {
 		Binary:  os.Args[0],
 		Spawner: e.spawner,
 		LogFile: filepath.Join(dir, "log"),
-		Env:     []string{"SPIKE_GATEWAY_TEST_MAIN=1", "SPIKE_GATEWAY_AUDIT_ARCHIVE_EVERY=24h"}, // tests count blobs
+		Env: []string{
+			"SPIKE_GATEWAY_TEST_MAIN=1",
+			"SPIKE_GATEWAY_AUDIT_ARCHIVE_EVERY=24h", // tests count blobs
+			"SPIKE_GATEWAY_AUDIT_COUNTRIES=DE,CH",   // see CheckResidency
+		},
 		Args: append(args, "--address", strings.Join(e.Nexus.Addresses(), ","), "--trust-root", nodetest.TrustDomain,
 			"--endpoint-socket", e.Nexus.WorkloadSocket("/spike/gateway"),
 			"--data-dir", g.DataDir,
