@@ -68,12 +68,19 @@ func printBackendVerification(w io.Writer, v objects.VerifyStepResult) {
 			store, v.DamagedCopiesByBackend[store])
 	}
 	for _, store := range v.UnreachableBackends {
-		fmt.Fprintf(w, "NOT CHECKED: %s does not answer\n", store)
+		fmt.Fprintf(w, "NOT CHECKED: %s does not answer, or has no valid secret\n", store)
 	}
 	for _, store := range slices.Sorted(maps.Keys(v.Unknown)) {
 		fmt.Fprintf(w,
 			"Note: %s: copies that the catalog does not name: %d; they are uploads in flight, or leftovers\n",
 			store, v.Unknown[store])
+	}
+	if len(v.DamagedCopiesByBackend) > 0 {
+		fmt.Fprintln(w, "Note: the copies of a deleted object count for one more day")
+	}
+	if len(v.Lost) == 0 && len(v.UnreachableBackends) > 0 {
+		fmt.Fprintln(w, "The check is incomplete, so objects may be lost; see: spikectl object store status")
+		return
 	}
 	if len(v.Lost) == 0 {
 		fmt.Fprintln(w, "No object is known to be lost.")

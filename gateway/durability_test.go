@@ -148,3 +148,19 @@ func TestSlowNoProviderCanLoseAnObject(t *testing.T) {
 	check(t, h.Process.Kill())
 	h.wantAllObjects(w.NewGateway("--restore").Start(t))
 }
+
+func TestALostObjectIsNotWorthARetry(t *testing.T) {
+	t.Parallel()
+	g := gatewaytest.NewEnv(t, "de-2", "ch-1").NewGateway().Start(t)
+	g.CreateBucket(t, "photos")
+	check(t, gatewaytest.Upload(g.Client("owner"), "photos", "lost", testkit.RandomBytes(100)))
+	g.AwaitNewBlobFiles(t, nil, 3)
+	check(t, g.Process.Stop(nil)) // so that no repair runs meanwhile
+	for _, file := range g.BlobFiles() {
+		check(t, os.Remove(file))
+	}
+	g.Start(t)
+	gatewaytest.AwaitCode(t, "ObjectLost", func() error {
+		return testkit.ErrOf(gatewaytest.Download(g.Client("owner"), "photos", "lost"))
+	})
+}

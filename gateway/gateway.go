@@ -85,9 +85,7 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 	if err := g.detectRehearsal(ctx, nexus); err != nil {
 		return err
 	}
-	if g.secretCache, err = nexuscache.Open(ctx, nexus, c.SecretPathPrefix, g.log); err != nil {
-		return err
-	}
+	g.secretCache = nexuscache.New(nexus, c.SecretPathPrefix, g.log)
 	if err := durable.MkdirAll(c.DataDir); err != nil {
 		return err
 	}
@@ -96,14 +94,17 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	defer g.auditLog.Close()
-	if g.auditor, err = authz.NewAuditor(g.auditLog, g.secretCache.NameHMACKey()); err != nil {
-		return err
-	}
-	defer g.auditor.Close()
 	if g.catalog, err = g.openCatalog(ctx); err != nil {
 		return err
 	}
 	defer g.catalog.Close()
+	if err := g.loadSecrets(ctx); err != nil {
+		return err
+	}
+	if g.auditor, err = authz.NewAuditor(g.auditLog, g.secretCache.NameHMACKey()); err != nil {
+		return err
+	}
+	defer g.auditor.Close()
 	g.spool = spool.NewPool(spool.Config{
 		MaxMemoryBytes: c.UploadMemoryMiB << 20,
 		MaxDiskBytes:   c.UploadSpoolMiB << 20,
@@ -223,7 +224,7 @@ func (g *gateway) serve(ctx context.Context) error {
 			Log:               g.log,
 		}
 		loops = append(loops, g.backendManager.Run, g.repairWorker.Run, expiry.Run, g.presenceTracker.KeepRegistered,
-			g.auditLog.Run)
+			g.auditLog.Run, g.keepCatalogKeyWrapped)
 		parts.Go(func() error {
 			err := g.catalogBackup.Run(running)
 			if err != nil { // a change of this catalog would be lost, so none may be acknowledged any more

@@ -1,16 +1,19 @@
 package gateway
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/gateway/internal/catalogbackup"
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 // These are the times for which a gateway waits for a sign of life from one that did not stop in order: at each start,
@@ -54,6 +57,42 @@ func (g *gateway) openCatalog(ctx context.Context) (*catalog.Catalog, error) {
 	return catalog.OpenSQLite(ctx, filepath.Join(g.DataDir, "catalog.db"), g.secretCache)
 }
 
+func (g *gateway) loadSecrets(ctx context.Context) error {
+	nameKey, err := g.catalog.RememberedNameKey(ctx)
+	if err != nil {
+		return err
+	}
+	return g.secretCache.Load(ctx, nameKey, g.RestoreCatalog || g.IsRehearsal)
+}
+
+// rewrapCatalogKey wraps the catalog's key if that is due. The catalog and the cluster then both have the wrappings of
+// this catalog and of those before it.
+func (g *gateway) rewrapCatalogKey(ctx context.Context) error {
+	inCluster, err := g.secretCache.KeyWrappings(ctx)
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(g.catalog.InheritKeyWrappings(ctx, inCluster),
+		g.catalog.RewrapMasterKey(ctx, time.Now())); err != nil {
+		return err
+	}
+	all, err := g.catalog.KeyWrappings(ctx)
+	if err != nil || slices.EqualFunc(all, inCluster, func(a, b catalog.KeyWrapping) bool {
+		return bytes.Equal(a.Wrapped, b.Wrapped)
+	}) {
+		return err
+	}
+	return g.secretCache.SetKeyWrappings(ctx, all)
+}
+
+func (g *gateway) keepCatalogKeyWrapped(ctx context.Context) {
+	for wait.Sleep(ctx, time.Hour) {
+		if err := g.rewrapCatalogKey(ctx); err != nil && ctx.Err() == nil {
+			g.log.Warn("wrapping the catalog's key failed; retrying in an hour", "error", err)
+		}
+	}
+}
+
 // ensureCatalogIsCurrent makes sure that the catalog is the current one, and brings the stores into use.
 func (g *gateway) ensureCatalogIsCurrent(ctx context.Context) error {
 	if err := g.backendManager.RefreshStates(ctx); err != nil {
@@ -81,7 +120,8 @@ func (g *gateway) ensureCatalogIsCurrent(ctx context.Context) error {
 	if err := g.auditLog.Start(ctx); err != nil {
 		return err
 	}
-	if err := errors.Join(g.presenceTracker.Register(ctx), g.catalog.RewrapMasterKey(ctx, time.Now())); err != nil {
+	if err := errors.Join(g.presenceTracker.Register(ctx), g.rewrapCatalogKey(ctx),
+		g.catalog.RememberNameKey(ctx, g.secretCache.NameHMACKey())); err != nil {
 		return err
 	}
 	g.backendManager.ProbeNewBackends(ctx)
@@ -128,4 +168,6 @@ func (g *gateway) requireNoRunningGateway(ctx context.Context) error {
 type rehearsalBackup struct{ *catalogbackup.Manager }
 
 // CheckCopies finds nothing, because the restore has just read the backup.
-func (rehearsalBackup) CheckCopies(context.Context, bool) (map[string]int64, error) { return nil, nil }
+func (rehearsalBackup) CheckCopies(context.Context, bool) (map[string]int64, map[string]bool, error) {
+	return nil, nil, nil
+}

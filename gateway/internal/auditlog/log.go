@@ -102,7 +102,6 @@ func Open(c Config) (l *Log, err error) {
 		return nil, err
 	}
 	l.id = strings.TrimSpace(string(id))
-	l.state = c.States.AuditStates()[l.id]
 	l.localLog, err = audit.Open(audit.Config{Dir: l.dir, PeerID: logName(l.id), MaxFileBytes: maxFileBytes})
 	if errors.Is(err, audit.ErrWrongPeer) {
 		return nil, fmt.Errorf("the audit log in %s is not the one that %s names; bring that file back, "+
@@ -126,6 +125,9 @@ func (l *Log) Close() error { return l.localLog.Close() }
 
 // Start compares the log with its anchor and with the archive. It must come before the first record.
 func (l *Log) Start(ctx context.Context) error {
+	l.mu.Lock()
+	l.state = l.config.States.AuditStates()[l.id]
+	l.mu.Unlock()
 	if err := l.catchUpStateWithArchive(ctx); err != nil {
 		return fmt.Errorf("listing the archive of the audit log: %w", err)
 	}

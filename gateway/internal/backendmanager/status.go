@@ -81,8 +81,9 @@ func summarizeBlobRepairs(u catalog.BackendUsage) (pending int64, alarms []strin
 		}
 	}
 	if lost > 0 {
-		alarms = append(alarms, fmt.Sprintf("%d blobs have no good copy in any store; "+
-			"to list the lost objects, run: spikectl object store verify", lost))
+		alarms = append(alarms,
+			fmt.Sprintf("%d blobs have no good copy in any store (those of a deleted object count for one more day); "+
+				"to list the lost objects, run: spikectl object store verify", lost))
 	}
 	if damaged > 0 {
 		alarms = append(alarms,

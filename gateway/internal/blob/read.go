@@ -108,7 +108,12 @@ func (r *objectReader) openChunkReader() error {
 				"store", h.Name, "name", h.objectName, "error", err)
 		}
 	}
-	r.chunkReader, err = openFastestReplica(r.ctx, r.store.replicasOf(r.storedBody.Folder, blob), want)
+	replicas := r.store.replicasOf(r.storedBody.Folder, blob)
+	r.chunkReader, err = openFastestReplica(r.ctx, replicas, want)
+	// A store without a secret may still have a good copy.
+	if err != nil && blob.State == catalog.BlobLost && len(replicas) == len(blob.Copies) {
+		return errors.Join(ErrLost, err)
+	}
 	return err
 }
 

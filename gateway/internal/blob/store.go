@@ -33,6 +33,8 @@ import (
 var (
 	ErrTooFewCopies = errors.New("too few stores accepted a copy of the blob to satisfy its storage class")
 	ErrNoGoodCopy   = errors.New("no store returned an intact copy of the blob")
+	// ErrLost comes with ErrNoGoodCopy if another attempt is useless.
+	ErrLost = errors.New("every copy of the blob is missing or altered")
 )
 
 // SegmentSize is the greatest number of plaintext bytes in a blob.

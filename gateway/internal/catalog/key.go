@@ -1,12 +1,16 @@
 package catalog
 
 import (
+	"bytes"
 	"context"
+	"crypto/aes"
+	"crypto/cipher"
 	"crypto/hkdf"
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
+	"slices"
 	"time"
 
 	"golang.org/x/crypto/chacha20poly1305"
@@ -17,7 +21,8 @@ import (
 
 // Each catalog has a random key, which seals its rows and so the keys of its buckets. The Nexus cluster wraps that
 // key anew each day, which makes a rotation in the cluster take effect. Earlier wrappings stay for a month, because
-// a cluster that is restored from an archive lacks the newest keys.
+// a cluster that is restored from an archive lacks the newest keys. For the same reason a restored
+// catalog inherits the wrappings of the one before it: the cluster cannot wrap a new key under an old one.
 const (
 	masterKeyRewrapInterval = 24 * time.Hour
 	keptWrappedMasterKeys   = 30
@@ -30,15 +35,87 @@ type KeyWrapper interface {
 	UnwrapKey(ctx context.Context, wrapped []byte) ([]byte, error)
 }
 
+// KeyWrapping is the key of this catalog or of an earlier one, as the cluster has wrapped it.
+type KeyWrapping struct {
+	CreatedUnixMilli int64  `json:"created"`
+	Wrapped          []byte `json:"wrapped"`
+	sealedSuccessor  []byte // this catalog's key, sealed with the wrapped one; empty if they are the same
+}
+
+// KeyWrappings returns the wrappings that open this catalog, the newest first.
+func (c *Catalog) KeyWrappings(ctx context.Context) (wrappings []KeyWrapping, err error) {
+	read := sqldb.NewStatement("SELECT created, wrapped, successor FROM catalog_key ORDER BY created DESC LIMIT $1",
+		keptWrappedMasterKeys)
+	read.OnRow = func(scan sqldb.RowScanner) error {
+		var w KeyWrapping
+		err := scan(&w.CreatedUnixMilli, &w.Wrapped, &w.sealedSuccessor)
+		wrappings = append(wrappings, w)
+		return err
+	}
+	err = c.db.Query(ctx, read)
+	return wrappings, err
+}
+
+// InheritKeyWrappings lets the wrappings of earlier catalogs open this one, too. It skips those that the cluster cannot
+// unwrap.
+func (c *Catalog) InheritKeyWrappings(ctx context.Context, earlier []KeyWrapping) error {
+	own, err := c.KeyWrappings(ctx)
+	if err != nil {
+		return err
+	}
+	for _, w := range earlier {
+		if slices.ContainsFunc(own, func(o KeyWrapping) bool { return bytes.Equal(o.Wrapped, w.Wrapped) }) {
+			continue
+		}
+		key, err := c.keyWrapper.UnwrapKey(ctx, w.Wrapped)
+		if code := secret.CodeOf(err); code == secret.CodeDecryptFailed || code == secret.CodeInvalid {
+			continue
+		} else if err != nil {
+			return fmt.Errorf("unwrapping the key of an earlier catalog: %w", err)
+		}
+		aead, err := newSuccessorCipher(key)
+		if err != nil {
+			return err
+		}
+		if err := c.write(ctx, c.dialect.ExclusiveLockStatement(hash64("catalog key")),
+			sqldb.NewStatement(`INSERT INTO catalog_key SELECT CAST($1 AS bigint), $2, $3
+				WHERE NOT EXISTS (SELECT 1 FROM catalog_key WHERE wrapped = $4)`,
+				w.CreatedUnixMilli, w.Wrapped, aead.Seal(nil, nil, c.masterKey, nil), w.Wrapped)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// newSuccessorCipher returns the cipher with which the key of a catalog seals that of a later one.
+func newSuccessorCipher(earlierKey []byte) (cipher.AEAD, error) {
+	key, err := hkdf.Expand(sha256.New, earlierKey, "spike-gateway catalog successor", 32)
+	if err != nil {
+		return nil, err
+	}
+	block, err := aes.NewCipher(key)
+	if err != nil {
+		return nil, err
+	}
+	return cipher.NewGCMWithRandomNonce(block)
+}
+
+func (c *Catalog) unwrapMasterKey(ctx context.Context, w KeyWrapping) ([]byte, error) {
+	key, err := c.keyWrapper.UnwrapKey(ctx, w.Wrapped)
+	if err != nil || len(w.sealedSuccessor) == 0 {
+		return key, err
+	}
+	aead, err := newSuccessorCipher(key)
+	if err != nil {
+		return nil, err
+	}
+	return aead.Open(nil, nil, w.sealedSuccessor, nil)
+}
+
 // loadMasterKey unwraps the catalog's key. It creates one for a new catalog.
 func (c *Catalog) loadMasterKey(ctx context.Context) error {
-	var wrappings [][]byte
-	read := sqldb.NewStatement("SELECT wrapped FROM catalog_key ORDER BY created DESC LIMIT $1", keptWrappedMasterKeys)
-	read.OnRow = func(scan sqldb.RowScanner) error {
-		wrappings = append(wrappings, nil)
-		return scan(&wrappings[len(wrappings)-1])
-	}
-	if err := c.db.Query(ctx, read); err != nil {
+	wrappings, err := c.KeyWrappings(ctx)
+	if err != nil {
 		return err
 	}
 	if len(wrappings) == 0 {
@@ -48,13 +125,13 @@ func (c *Catalog) loadMasterKey(ctx context.Context) error {
 		if err := c.saveWrappedMasterKey(ctx, 0, time.Now()); err != nil {
 			return err
 		}
-		if err := c.db.Query(ctx, read); err != nil {
+		if wrappings, err = c.KeyWrappings(ctx); err != nil {
 			return err
 		}
 	}
-	err := ErrCorruptRow
-	for _, wrapped := range wrappings {
-		if c.masterKey, err = c.keyWrapper.UnwrapKey(ctx, wrapped); secret.CodeOf(err) != secret.CodeDecryptFailed {
+	err = ErrCorruptRow
+	for _, w := range wrappings {
+		if c.masterKey, err = c.unwrapMasterKey(ctx, w); secret.CodeOf(err) != secret.CodeDecryptFailed {
 			break
 		}
 	}
@@ -80,11 +157,28 @@ func (c *Catalog) saveWrappedMasterKey(ctx context.Context, unlessAfter int64, n
 		return fmt.Errorf("wrapping the catalog's key: %w", err)
 	}
 	return c.write(ctx, c.dialect.ExclusiveLockStatement(hash64("catalog key")),
-		sqldb.NewStatement(`INSERT INTO catalog_key SELECT CAST($1 AS bigint), $2
+		sqldb.NewStatement(`INSERT INTO catalog_key (created, wrapped) SELECT CAST($1 AS bigint), $2
 			WHERE NOT EXISTS (SELECT 1 FROM catalog_key WHERE created > $3)`, now.UnixMilli(), wrapped, unlessAfter),
 		sqldb.NewStatement(`DELETE FROM catalog_key
 			WHERE created NOT IN (SELECT created FROM catalog_key ORDER BY created DESC LIMIT $1)`,
 			keptWrappedMasterKeys))
+}
+
+// RememberNameKey keeps the key for hashed names, unless the catalog has one. It stays out of the backup, which cannot
+// be found without it.
+func (c *Catalog) RememberNameKey(ctx context.Context, key []byte) error {
+	return c.write(ctx, sqldb.NewStatement("INSERT INTO name_key VALUES (1, $1) ON CONFLICT (id) DO NOTHING",
+		c.encrypt("name_key", key)))
+}
+
+// RememberedNameKey returns what RememberNameKey has kept, or nil.
+func (c *Catalog) RememberedNameKey(ctx context.Context) ([]byte, error) {
+	var sealed []byte
+	if err := c.db.Query(ctx, sqldb.NewStatement("SELECT sealed FROM name_key").ScanInto(&sealed)); err != nil ||
+		sealed == nil {
+		return nil, err
+	}
+	return c.decrypt("name_key", sealed)
 }
 
 func (c *Catalog) deriveSubkey(purpose string) []byte {

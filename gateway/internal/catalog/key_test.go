@@ -114,6 +114,21 @@ func testTheKeyOutlivesARestoreOfTheCluster(t *testing.T, f fixture) {
 		return err == nil && again.Close() == nil && again.ID() == c.ID()
 	}
 	keys.newest = 1
+	wrappings, err := c.KeyWrappings(t.Context())
+	for range 2 { // each catalog is restored from the one before, after the rotation
+		check(t, err)
+		next := f.engine(t)
+		restored, failed := next.openCatalog(t.Context(), next.address, keys)
+		check(t, failed)
+		check(t, errors.Join(restored.InheritKeyWrappings(t.Context(), wrappings),
+			restored.RememberNameKey(t.Context(), []byte("key"))))
+		wrappings, err = restored.KeyWrappings(t.Context())
+		check(t, restored.Close())
+		old, failed := next.openCatalog(t.Context(), next.address, &rotatingKeys{})
+		check(t, failed)
+		key, failed := old.RememberedNameKey(t.Context())
+		check(t, errors.Join(failed, old.Close(), testkit.Expect(string(key) == "key", "the catalog has another key")))
+	}
 	for day := 1; day <= 30; day++ {
 		check(t, c.RewrapMasterKey(t.Context(), time.Now().Add(time.Duration(day)*25*time.Hour)))
 		if day == 1 && (!opensWith(rotatingKeys{0, 0}) || !opensWith(rotatingKeys{1, 1})) {

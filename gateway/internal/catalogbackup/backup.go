@@ -224,7 +224,7 @@ func (b *Manager) runCopyChecksAndDrills(ctx context.Context, holder string) {
 					time.Since(m.LastRestoreDrill) > restoreDrillInterval {
 					return b.RunRestoreDrill(ctx)
 				}
-				_, err := b.CheckCopies(ctx, false)
+				_, _, err := b.CheckCopies(ctx, false)
 				return err
 			}))
 	}

@@ -14,13 +14,16 @@ import (
 )
 
 // CheckCopies looks for all copies of the current generation. With readAll it also hashes them. It records the damaged
-// ones in the manifest, so that a dump follows, and returns their number by store.
-func (b *Manager) CheckCopies(ctx context.Context, readAll bool) (damagedCopies map[string]int64, err error) {
+// ones in the manifest, so that a dump follows, and returns their number by store. It also returns the stores that did
+// not answer.
+func (b *Manager) CheckCopies(
+	ctx context.Context, readAll bool,
+) (damagedCopies map[string]int64, unreachable map[string]bool, err error) {
 	m, err := b.verifyManifest(ctx)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	damagedCopies = map[string]int64{}
+	damagedCopies, unreachable = map[string]int64{}, map[string]bool{}
 	damagedByPart := map[string][]string{} // stores, by the key of the part's file
 	for _, s := range m.ChainsByRegionLock {
 		for _, p := range s.partsSinceLastDump() {
@@ -29,10 +32,13 @@ func (b *Manager) CheckCopies(ctx context.Context, readAll bool) (damagedCopies 
 				for _, segment := range f.Segments {
 					check, err := b.Blobs.CheckCopies(ctx, blob.BackupsFolder, segment.blob(), readAll)
 					if err != nil {
-						return nil, err
+						return nil, nil, err
 					}
 					for _, name := range check.BackendsWithDamage {
 						damagedCopies[name]++
+					}
+					for _, name := range check.UnreachableBackends {
+						unreachable[name] = true
 					}
 					damagedByPart[string(p.File.WrappingKey)] = append(damagedByPart[string(p.File.WrappingKey)],
 						check.BackendsWithDamage...)
@@ -40,7 +46,13 @@ func (b *Manager) CheckCopies(ctx context.Context, readAll bool) (damagedCopies 
 			}
 		}
 	}
-	return damagedCopies, b.updateManifest(ctx, func(m *manifest) error {
+	return damagedCopies, unreachable, b.forgetDamagedCopies(ctx, damagedByPart)
+}
+
+// forgetDamagedCopies removes stores from the parts in the manifest. damagedByPart has them by the key of a part's
+// file.
+func (b *Manager) forgetDamagedCopies(ctx context.Context, damagedByPart map[string][]string) error {
+	return b.updateManifest(ctx, func(m *manifest) error {
 		for _, s := range m.ChainsByRegionLock {
 			for _, p := range s.Parts {
 				for i, names := range p.BackendSets {
@@ -57,7 +69,7 @@ func (b *Manager) CheckCopies(ctx context.Context, readAll bool) (damagedCopies 
 // RunRestoreDrill hashes all copies of the backup, restores it into a scratch file, and records the result in the
 // manifest.
 func (b *Manager) RunRestoreDrill(ctx context.Context) error {
-	_, err := b.CheckCopies(ctx, true)
+	_, _, err := b.CheckCopies(ctx, true)
 	if err == nil {
 		err = b.restoreToScratch(ctx)
 	}

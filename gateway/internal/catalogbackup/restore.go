@@ -74,8 +74,9 @@ func (b *Manager) loadReadableParts(
 		case ctx.Err() != nil:
 			return report, ctx.Err()
 		case lost != nil && !slices.ContainsFunc(s.Parts, func(p backupPart) bool { return p.Size > 0 }):
-			return report, fmt.Errorf("%s cannot be restored, because %s; bring one of these stores back, or see "+
-				"--abandon if they are all lost", describeRegionLockScope(lock), reason)
+			return report, fmt.Errorf("%s cannot be restored, because %s; bring one of these stores back, and "+
+				"check that its secret and the secret namespace are unchanged; see --abandon only if they are all lost",
+				describeRegionLockScope(lock), reason)
 		case lost != nil || s.LastChangeBatch < m.Checkpoint.ChangeBatch:
 			report.Losses = append(report.Losses, fmt.Sprintf("%s lack their changes after %s, because %s",
 				describeRegionLockScope(lock), s.Parts[len(s.Parts)-1].Created.Format(time.RFC3339), reason))

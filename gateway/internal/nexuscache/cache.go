@@ -10,6 +10,7 @@
 //	namespace        key for hashed names
 //	catalog          manifest of the catalog's backup
 //	catalog-replaced that manifest before the last restore or adoption
+//	catalog-wrappings the catalog's key as the cluster has wrapped it, for a restored catalog
 //	gateways/NAME    host of a gateway that runs
 //	audit/ID         anchor of a gateway's audit log, and how far it is archived
 //
@@ -22,6 +23,7 @@ package nexuscache
 
 import (
 	"context"
+	"crypto/hmac"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -77,10 +79,9 @@ type cachedSecrets struct {
 	parseErrorBySecret   map[string]string // messages about secrets that are ignored
 }
 
-// Open reads the secrets below prefix, and creates the keys that a first gateway needs. The caller must
-// then call Run.
-func Open(ctx context.Context, c *client.Client, prefix string, log *slog.Logger) (s *Cache, err error) {
-	s = &Cache{
+// New returns a cache of the secrets below prefix. Before Load it only serves to open the catalog.
+func New(c *client.Client, prefix string, log *slog.Logger) *Cache {
+	return &Cache{
 		client:          c,
 		secretPrefix:    strings.Trim(prefix, "/") + "/",
 		log:             log,
@@ -88,14 +89,19 @@ func Open(ctx context.Context, c *client.Client, prefix string, log *slog.Logger
 		backendsChanged: make(chan struct{}, 1),
 		gatewaysChanged: make(chan struct{}, 1),
 	}
-	if s.nameHMACKey, err = s.ensureKeySecret(ctx, "namespace"); err != nil {
-		return nil, err
+}
+
+// Load reads the secrets, and creates the keys that a first gateway needs. rememberedNameKey is the key for hashed
+// names that the catalog has, or nil. A gateway that restores never creates that key. The caller must then call Run.
+func (s *Cache) Load(ctx context.Context, rememberedNameKey []byte, isRestoring bool) (err error) {
+	if s.nameHMACKey, err = s.loadNameKey(ctx, rememberedNameKey, isRestoring); err != nil {
+		return err
 	}
 	// An operator may have deleted this one on purpose, to end all sessions.
-	if _, err := s.ensureKeySecret(ctx, "sessions"); err != nil && !errors.Is(err, errSecretDeleted) {
-		return nil, err
+	if _, err := s.ensureKeySecret(ctx, "sessions", newRandomKey()); err != nil && !errors.Is(err, errSecretDeleted) {
+		return err
 	}
-	return s, s.loadAllAndWatch(ctx)
+	return s.loadAllAndWatch(ctx)
 }
 
 // getSecret returns the fields of a secret, or nil if it does not exist or was deleted.
@@ -131,6 +137,10 @@ func (s *Cache) loadAllAndWatch(ctx context.Context) error {
 		if err := s.reloadSecret(ctx, fresh, path); err != nil {
 			return err
 		}
+	}
+	// the list lacks it if it is gone
+	if err := s.reloadSecret(ctx, fresh, s.secretPrefix+nameKeySecretName); err != nil {
+		return err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -174,6 +184,10 @@ func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path stri
 		}
 	case kind+"/" == audit.GatewayStateFolder:
 		err = setOrDelete(into.auditStatesByLogID, rest, fields, audit.ParseGatewayState)
+	case name == nameKeySecretName:
+		if key, _ := parseKeySecret(fields); !hmac.Equal(key, s.nameHMACKey) {
+			err = s.changedNameKeyError()
+		}
 	case name == "sessions":
 		if into.sessionKey = nil; fields != nil {
 			into.sessionKey, err = parseKeySecret(fields)

@@ -2,12 +2,15 @@ package nexuscache
 
 import (
 	"context"
+	"crypto/hmac"
 	"encoding/hex"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -17,6 +20,8 @@ var errSecretDeleted = errors.New("was deleted")
 const (
 	backupManifestSecretName   = "catalog"
 	replacedManifestSecretName = "catalog-replaced"
+	keyWrappingsSecretName     = "catalog-wrappings"
+	nameKeySecretName          = "namespace"
 	gatewaysFolder             = "gateways/"
 	catalogKeyWrappingPath     = "catalog-key" // no secret: only the path for which the cluster wraps that key
 )
@@ -59,16 +64,20 @@ func (s *Cache) getIrreplaceableSecret(
 	return nil, 0, nil
 }
 
-func (s *Cache) createKeySecret(ctx context.Context, name string, key blob.KeyEncryptionKey) error {
-	return s.putSecret(ctx, name, map[string]string{"key": hex.EncodeToString(key[:])}, new(secret.Version(0)))
+func (s *Cache) createKeySecret(ctx context.Context, name string, key []byte) error {
+	return s.putSecret(ctx, name, map[string]string{"key": hex.EncodeToString(key)}, new(secret.Version(0)))
 }
 
-// ensureKeySecret returns a key, and creates it if it never existed.
-func (s *Cache) ensureKeySecret(ctx context.Context, name string) ([]byte, error) {
+// ensureKeySecret returns a key, and creates it with the value initial if it does not exist. It returns nil if initial
+// is nil, too.
+func (s *Cache) ensureKeySecret(ctx context.Context, name string, initial []byte) ([]byte, error) {
 	fields, _, err := s.getIrreplaceableSecret(ctx, name)
 	if err == nil && fields == nil {
+		if initial == nil {
+			return nil, nil
+		}
 		// After a conflict, another gateway was faster.
-		if err = s.createKeySecret(ctx, name, blob.NewKeyEncryptionKey()); err == nil ||
+		if err = s.createKeySecret(ctx, name, initial); err == nil ||
 			secret.CodeOf(err) == secret.CodeConflict {
 			fields, _, err = s.getIrreplaceableSecret(ctx, name)
 		}
@@ -81,6 +90,64 @@ func (s *Cache) ensureKeySecret(ctx context.Context, name string) ([]byte, error
 		return nil, fmt.Errorf("%s%s: %w", s.secretPrefix, name, err)
 	}
 	return key, nil
+}
+
+func newRandomKey() []byte {
+	key := blob.NewKeyEncryptionKey()
+	return key[:]
+}
+
+// loadNameKey returns the key for hashed names. It writes the remembered one again after a purge, and makes a new one
+// only for a new installation.
+func (s *Cache) loadNameKey(ctx context.Context, remembered []byte, isRestoring bool) ([]byte, error) {
+	initial := remembered
+	if remembered == nil && !isRestoring {
+		_, manifestVersion, err := s.BackupManifest(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if manifestVersion == 0 {
+			initial = newRandomKey()
+		}
+	}
+	key, err := s.ensureKeySecret(ctx, nameKeySecretName, initial)
+	switch {
+	case err != nil:
+		return nil, err
+	case key == nil:
+		return nil, fmt.Errorf(
+			"the secret %s%s is missing, and the backup cannot be found without it; nothing was changed; "+
+				"check --address and --prefix, or start a gateway with the intact catalog, which writes it again, "+
+				"or take it from an archive of the cluster", s.secretPrefix, nameKeySecretName)
+	case remembered != nil && !hmac.Equal(key, remembered):
+		return nil, fmt.Errorf("the secret %s%s is not valid: %w",
+			s.secretPrefix, nameKeySecretName, s.changedNameKeyError())
+	}
+	return key, nil
+}
+
+func (s *Cache) changedNameKeyError() error {
+	return fmt.Errorf("it was changed or deleted, and a restore needs the first value; "+
+		"a gateway with the intact catalog writes that again at its start, after: spikectl secret purge %s%s",
+		s.secretPrefix, nameKeySecretName)
+}
+
+// KeyWrappings returns what SetKeyWrappings has stored. A secret that is missing or not valid has none.
+func (s *Cache) KeyWrappings(ctx context.Context) (wrappings []catalog.KeyWrapping, err error) {
+	fields, err := s.getSecret(ctx, keyWrappingsSecretName)
+	if json.Unmarshal([]byte(fields["wrappings"]), &wrappings) != nil {
+		wrappings = nil
+	}
+	return wrappings, err
+}
+
+// SetKeyWrappings keeps the wrappings of the catalog's key where they outlive the catalog.
+func (s *Cache) SetKeyWrappings(ctx context.Context, wrappings []catalog.KeyWrapping) error {
+	text, err := json.Marshal(wrappings)
+	if err != nil {
+		return err
+	}
+	return s.putSecret(ctx, keyWrappingsSecretName, map[string]string{"wrappings": string(text)}, nil)
 }
 
 func parseKeySecret(fields map[string]string) ([]byte, error) {

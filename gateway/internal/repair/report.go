@@ -44,7 +44,7 @@ func (w *Worker) Verify(ctx context.Context, r objects.VerifyRequest) (step obje
 		found, err = w.HashNextBlobs(ctx, after)
 		step.Cursor, step.HashedBlobs = verifyStageCatalogBackup, int64(found.CheckedBlobCount)
 	case verifyStageCatalogBackup:
-		found.DamagedCopiesByBackend, err = w.CatalogBackup.CheckCopies(ctx, r.HashCopies)
+		found.DamagedCopiesByBackend, found.UnreachableBackends, err = w.CatalogBackup.CheckCopies(ctx, r.HashCopies)
 		step.Cursor = verifyStageFindLostObjects
 	case verifyStageFindLostObjects:
 		if step.Lost, position, err = w.findLostObjects(ctx, position); position != nil {
@@ -62,7 +62,7 @@ func (w *Worker) Verify(ctx context.Context, r objects.VerifyRequest) (step obje
 	return step, err
 }
 
-// findLostObjects returns those of the next versions that have a lost blob.
+// findLostObjects returns those of the next versions that have a blob that is lost, or only in removed stores.
 func (w *Worker) findLostObjects(
 	ctx context.Context, cursor []byte,
 ) (lost []objects.LostObject, next []byte, err error) {
@@ -70,8 +70,12 @@ func (w *Worker) findLostObjects(
 	if err != nil {
 		return nil, nil, err
 	}
+	stores, err := w.Catalog.Backends(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
 	isLost, err := w.Catalog.FindUnreadableVersions(ctx, versions, func(b catalog.Blob) bool {
-		return b.State == catalog.BlobLost
+		return b.State == catalog.BlobLost || len(stores.LocationsOf(b.BackendNames())) == 0
 	})
 	if err != nil || !slices.Contains(isLost, true) {
 		return nil, next, err

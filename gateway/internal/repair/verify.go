@@ -39,7 +39,7 @@ type findingsCollector struct {
 	VerifyStepFindings
 }
 
-// beginVerifyStep returns the blobs of a step.
+// beginVerifyStep returns the blobs of a step. The stores that cannot even be asked are its first findings.
 func (w *Worker) beginVerifyStep(
 	ctx context.Context, after catalog.BlobID, size int,
 ) (*findingsCollector, []catalog.Blob, error) {
@@ -53,7 +53,13 @@ func (w *Worker) beginVerifyStep(
 	if len(blobs) == size {
 		s.ResumeAfterBlobID = blobs[size-1].ID
 	}
-	return s, blobs, err
+	stores, storesErr := w.Catalog.Backends(ctx)
+	for name, store := range stores {
+		if _, hasSecret := w.Blobs.Backends()[name]; !hasSecret && store.State != catalog.BackendRemoved {
+			s.UnreachableBackends[name] = true
+		}
+	}
+	return s, blobs, errors.Join(err, storesErr)
 }
 
 // HashNextBlobs reads and hashes all copies of the blobs after an id, within the budget. It marks damaged blobs for

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
@@ -92,5 +93,15 @@ func TestDamageIsFoundWithoutARead(t *testing.T) {
 			t.Errorf("lost: %+v; %d copies that repairs have replaced", lost, unknown)
 		}
 		wantStates(t, map[int]catalog.BlobState{3: catalog.BlobLost})
+	})
+
+	t.Run("AStoreThatCannotBeAskedIsNamed", func(t *testing.T) {
+		r.Blobs.SetBackends(map[string]blob.Backend{"de-1": r.Blobs.Backends()["de-1"]})
+		for _, cursor := range []string{"", "hash"} {
+			step, err := w.Verify(t.Context(), objects.VerifyRequest{Cursor: cursor})
+			if err != nil || !slices.Equal(step.UnreachableBackends, []string{"de-2"}) {
+				t.Errorf("stage %q: %q, %v", cursor, step.UnreachableBackends, err)
+			}
+		}
 	})
 }

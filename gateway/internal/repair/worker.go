@@ -43,8 +43,8 @@ type Backup interface {
 	Save(context.Context) error
 	// PartRetentionCutoff returns the time before which parts of the backup are not needed.
 	PartRetentionCutoff() time.Time
-	// CheckCopies returns the number of damaged copies of the backup, by store.
-	CheckCopies(ctx context.Context, readAll bool) (map[string]int64, error)
+	// CheckCopies returns the number of damaged copies of the backup, by store, and the stores that did not answer.
+	CheckCopies(ctx context.Context, readAll bool) (damaged map[string]int64, unreachable map[string]bool, err error)
 }
 
 // Worker does the background work of one gateway.
@@ -86,7 +86,6 @@ func (w *Worker) Run(ctx context.Context) {
 		return w.AdvanceVerifyPasses(ctx, holder, time.Now())
 	})
 	repeat("deleting unused blobs", time.Minute, func() error { return w.DeleteUnusedBlobs(ctx, time.Now()) })
-	repeat("wrapping the catalog's key", time.Hour, func() error { return w.Catalog.RewrapMasterKey(ctx, time.Now()) })
 	repeat("deleting obsolete parts of the catalog's backup", time.Hour, func() error {
 		if ok, err := w.Catalog.AcquireLease(ctx, "sweep", rand.Text(), day); !ok {
 			return err

@@ -29,7 +29,9 @@ type fakeBackup struct {
 func (b fakeBackup) Save(context.Context) error     { return b.err }
 func (b fakeBackup) PartRetentionCutoff() time.Time { return b.obsolete }
 
-func (fakeBackup) CheckCopies(context.Context, bool) (map[string]int64, error) { return nil, nil }
+func (fakeBackup) CheckCopies(context.Context, bool) (map[string]int64, map[string]bool, error) {
+	return nil, nil, nil
+}
 
 func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 	r := testkit.NewStorage(t, "de-1", "de-2")

@@ -70,6 +70,12 @@ var s3ErrorTable = []struct {
 	},
 	{spool.ErrFull, slowDown("Too many uploads of this tenant are in progress.")},
 	{blob.ErrTooFewCopies, slowDown("Too few backend stores accepted a copy of the object.")},
+	{blob.ErrLost, s3err.APIError{
+		Code: "ObjectLost",
+		Description: "Every copy of a part of the object is missing or altered. " +
+			"Upload the object again, or delete it.",
+		HTTPStatusCode: http.StatusGone,
+	}},
 	{blob.ErrNoGoodCopy, slowDown("No backend store returned an intact copy of the object.")},
 	{blob.ErrBodyTooLong, s3err.GetAPIError(s3err.ErrContentLengthMismatch)},
 	{io.ErrUnexpectedEOF, s3err.GetAPIError(s3err.ErrIncompleteBody)},

@@ -4,8 +4,9 @@
 
 -- The key of all sealed columns, wrapped by the Nexus cluster on different days.
 CREATE TABLE catalog_key (
-	created bigint NOT NULL,
-	wrapped bytea  NOT NULL
+	created   bigint NOT NULL,
+	wrapped   bytea  NOT NULL,
+	successor bytea -- if an earlier catalog's key was wrapped: this catalog's key, sealed with that one
 );
 CREATE TABLE store (
 	name   text  PRIMARY KEY,
@@ -88,6 +89,11 @@ CREATE TABLE counter (
 	items  bigint NOT NULL,
 	bytes  bigint NOT NULL,
 	PRIMARY KEY (bucket, label, shard)
+);
+-- The key for hashed names, in case its secret is purged or changed.
+CREATE TABLE name_key (
+	id     bigint PRIMARY KEY, -- always 1
+	sealed bytea  NOT NULL
 );
 -- Work that one gateway does for all.
 CREATE TABLE lease (
