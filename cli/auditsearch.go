@@ -269,7 +269,7 @@ var auditGapMessages = map[string]string{
 var gatewayAuditGapMessages = map[string]string{
 	types.GapLost: "this part of the log was cut, altered or lost; what is left of it is marked SUSPECT",
 	types.GapArchiveUnreadable: "failed to read the archived records from the stores; " +
-		"see 'spikectl object store verify'",
+		"if a store is down, search again when it is back",
 }
 
 func formatAuditGap(g types.AuditGap) string {
