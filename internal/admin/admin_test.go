@@ -334,7 +334,7 @@ var cases = []struct {
 		types.RouteInit,
 		types.InitRequest{Shares: 3, Threshold: 2, AllowSingleShare: true, AllowArchiveOfOtherCluster: true},
 		[]secret.Role{secret.RoleSuperuser, secret.RoleBootstrap},
-		"initialize {Shares:3 Threshold:2 AllowSingleShare:true NewCluster:true}",
+		"initialize {Shares:3 Threshold:2 AllowSingleShare:true AllowArchiveOfOtherCluster:true}",
 		"cluster.initialise", "shares 3, threshold 2, a single share allowed, beside the cluster of the archive",
 	},
 	{

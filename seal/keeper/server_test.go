@@ -115,7 +115,7 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 			fmt.Sprintf("cluster=%s set=%x index=5\n", someSlot.Cluster, someSlot.Set),
 		},
 		{"b", routeFetchShare, edit(fetch, `:5`, `:6`), 409, 0, "another share set"},
-		{"b", routeFetchShare, edit(fetch, `:3`, `:2`), 409, 0, "higher incarnation"},
+		{"b", routeFetchShare, edit(fetch, `:3`, `:2`), 409, 0, "an outdated request"},
 		{"b", routeFetchShare, edit(fetch, `"AQ`, `"BQ`), 409, 0, "another cluster"},
 		{"a", routeFetchShare, empty, 400, 0, ""},
 		{"a", routeProveShare, empty, 400, 0, ""},
