@@ -526,7 +526,7 @@ func TestSlowRekeyAfterRecovery(t *testing.T) {
 			}
 		}
 		for _, p := range status.Peers {
-			if p.Reachable && (!p.Sealed || !strings.Contains(p.Reason, "incarnation")) {
+			if p.Reachable && (!p.Sealed || !strings.Contains(p.Reason, "outdated request")) {
 				return fmt.Errorf("%s: sealed %v, %s", p.ID, p.Sealed, p.Reason)
 			}
 		}

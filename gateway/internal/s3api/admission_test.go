@@ -357,11 +357,17 @@ func TestSlowTransfers(t *testing.T) {
 	t.Parallel()
 	c := newRawClient(t, gatewaytest.NewEnv(t, "de-2", "ch-1").NewGateway().Start(t))
 	c.CreateBucket(t, "photos")
+	form, err := tls.Dial("tcp", c.S3Address(), &tls.Config{InsecureSkipVerify: true})
+	check(t, err)
+	defer form.Close()
+	check(t, testkit.ErrOf(fmt.Fprintf(form, "POST /photos HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1048576\r\n"+
+		"Content-Type: multipart/form-data; boundary=b\r\n\r\n"+
+		"--b\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\n%s", strings.Repeat("k", 900))))
 	stalled := []net.Conn{
 		c.begin(t, "writer", "PUT /photos/a", 1<<20, 100),
 		c.begin(t, "writer", "PUT /photos/a", 1<<20, 100000),
 		c.begin(t, "writer", "POST /photos?delete", 1<<20, 100000),
-		c.begin(t, "writer", "POST /photos", 1<<20, 9000),
+		form,
 	}
 	denied := c.begin(t, "writer", "PUT /photos/denied", 1<<30, 24<<20)
 	check(t, testkit.ErrOf(c.Client("owner").PutBucketPolicy(t.Context(), &s3.PutBucketPolicyInput{
