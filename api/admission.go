@@ -21,6 +21,8 @@ const (
 	ClassWatch
 	// ClassStream is for bodies of any length: see Exchange.Stream. Each stream holds some chunks of 64 KiB.
 	ClassStream
+	// classAnonymous has the slots of callers without an id, whatever their route.
+	classAnonymous
 
 	classCount
 )
@@ -48,6 +50,13 @@ var admissionClasses = [classCount]struct {
 	}},
 	ClassWatch:  {"watches", concurrencyLimits{maxRunning: 1024, maxRunningPerCaller: 256}},
 	ClassStream: {"streams", concurrencyLimits{maxRunning: 64, maxRunningPerCaller: 16}},
+	classAnonymous: {"anonymous", concurrencyLimits{
+		maxRunning:          64,
+		maxRunningPerCaller: 16,
+		maxWaiting:          1024,
+		maxWaitingPerCaller: 256,
+		maxWait:             2 * time.Second,
+	}},
 }
 
 // admit waits for a slot for x.
@@ -56,8 +65,11 @@ func (s *Server) admit(x *Exchange) error {
 	if class == ClassAdmin && !caller.Role.IsOperator() {
 		class = ClassDefault
 	}
+	if caller.ID == "" {
+		class = classAnonymous
+	}
 	a := s.limiterByClass[class]
-	if !a.acquire(x.Context(), caller.ID) {
+	if !a.acquire(x.Context(), x.queueKey()) {
 		a.rejectedCount.Add(1)
 		return errOverloaded
 	}

@@ -184,6 +184,9 @@ func (b *memoryBudget) readAll(r *memoryReservation, body io.Reader, declared, l
 // does not fit if JSON escapes each byte as six.
 const DefaultBodyLimit = 1<<20 + 64<<10
 
+// MaxLoginBodyBytes is the largest body of a login. It has room for the largest JWT.
+const MaxLoginBodyBytes = 20 << 10
+
 var (
 	errBodyTooLarge = &secret.Error{
 		Code:    secret.CodeTooLarge,

@@ -189,7 +189,7 @@ func (x *Exchange) releaseSlotBeforeWrite(n int) {
 
 func (x *Exchange) releaseSlot() {
 	if x.heldSlotLimiter != nil {
-		x.heldSlotLimiter.release(x.principal.Caller.ID)
+		x.heldSlotLimiter.release(x.queueKey())
 		x.heldSlotLimiter = nil
 	}
 }

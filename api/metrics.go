@@ -15,7 +15,7 @@ import (
 var metricLabelByStatus = func() map[int]string {
 	labels := map[int]string{}
 	for _, status := range []int{
-		200, 400, 401, 403, 404, 405, 409, 410, 412, 413, 428, 429, 473, 474, 500, 501, 503, 504, 507, 530,
+		200, 204, 400, 401, 403, 404, 405, 409, 410, 412, 413, 424, 428, 429, 473, 474, 500, 501, 503, 504, 507, 530,
 	} {
 		labels[status] = strconv.Itoa(status)
 	}
@@ -73,9 +73,11 @@ func (s *Server) CollectMetrics(sink metrics.Sink) {
 		sink.Counter("spike_api_requests_refused_total", "API requests that were rejected for lack of a slot.",
 			a.rejectedCount.Load(), "lane", name)
 	}
-	var connections connlimit.Stats
-	if listener := s.listener.Load(); listener != nil {
-		connections = listener.Stats()
+	for _, port := range s.allPorts() {
+		var connections connlimit.Stats
+		if listener := port.listener.Load(); listener != nil {
+			connections = listener.Stats()
+		}
+		sink.ConnStats(port.portName, connections)
 	}
-	sink.ConnStats("api", connections)
 }

@@ -31,6 +31,9 @@ var (
 // ServeHTTP runs the pipeline for one request.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	start := time.Now()
+	if s.matchesDecodedPaths {
+		r.URL.RawPath = ""
+	}
 	route, methodErr := s.router.match(r)
 	if route == nil {
 		http.NotFound(w, r)

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -37,12 +38,15 @@ type Config struct {
 	SharedAddressNetworks []netip.Prefix
 }
 
-// Server serves the mounted protocols on one listener.
+// Server serves the mounted protocols on one listener. AddPort makes one for another listener.
 type Server struct {
-	cfg        Config
-	httpServer *http.Server
-	listener   atomic.Pointer[connlimit.Listener] // nil until Serve
-	router     router
+	cfg                 Config
+	httpServer          *http.Server
+	listener            atomic.Pointer[connlimit.Listener] // nil until Serve
+	router              router
+	portName            string // for the metrics
+	matchesDecodedPaths bool
+	addedPorts          []*Server
 
 	connLimits         connlimit.Limits
 	limiterByClass     [classCount]*concurrencyLimiter
@@ -63,6 +67,7 @@ const idleTimeout = 2 * time.Minute
 var (
 	connLimits             = connlimit.Limits{MaxConns: 3072, MaxConnsPerIdentity: 1024}
 	reservedSlotConnLimits = connlimit.Limits{MaxConns: 1024, MaxConnsPerIdentity: 1024}
+	anonymousConnLimits    = connlimit.Limits{MaxConns: 2048, MaxConnsPerIdentity: 1024}
 )
 
 // New returns a server without routes.
@@ -78,6 +83,7 @@ func New(cfg Config) *Server {
 	}
 	s := &Server{
 		cfg:                cfg,
+		portName:           "api",
 		router:             router{byPattern: map[string][]*mountedRoute{}},
 		connLimits:         connLimits,
 		memoryBudget:       newMemoryBudget(totalBudgetBytes, perCallerBudgetBytes),
@@ -105,6 +111,22 @@ func New(cfg Config) *Server {
 	return s
 }
 
+// AddPort returns a server without routes, for another listener. It shares the slots, the memory and the metrics of s,
+// so that a caller gains nothing by using both. It drains and stops with s. Call AddPort before any Serve.
+func (s *Server) AddPort(name string) *Server {
+	port := New(s.cfg)
+	port.portName, port.metrics = name, s.metrics
+	port.limiterByClass, port.memoryBudget, port.longRequests = s.limiterByClass, s.memoryBudget, s.longRequests
+	s.addedPorts = append(s.addedPorts, port)
+	return port
+}
+
+// MatchDecodedPaths makes the server take "%2F" in a path for a slash. Call it before Serve.
+func (s *Server) MatchDecodedPaths() { s.matchesDecodedPaths = true }
+
+// allPorts returns s and the servers that AddPort has made.
+func (s *Server) allPorts() []*Server { return slices.Concat([]*Server{s}, s.addedPorts) }
+
 // Mount adds the routes of a protocol. Call it before Serve. It panics if two routes have the same pattern and method.
 func (s *Server) Mount(p Protocol) {
 	for _, route := range p.Routes {
@@ -113,13 +135,14 @@ func (s *Server) Mount(p Protocol) {
 	}
 }
 
-// Serve serves requests on listener until Shutdown. config must authenticate both sides.
+// Serve serves requests on listener until Shutdown. config must verify the certificate of each client that sends one.
 func (s *Server) Serve(listener net.Listener, config *tls.Config) error {
 	limited := connlimit.New(connInfoListener{listener, s.cfg.FreezeDetector}, connlimit.Config{
 		TLS:                 config,
 		IdentifyClient:      s.identifyConn,
 		ConnLimits:          s.connLimits,
 		ReservedConnLimits:  reservedSlotConnLimits,
+		AnonymousConnLimits: anonymousConnLimits,
 		HandshakeTimeout:    s.httpServer.ReadHeaderTimeout,
 		MultiClientNetworks: s.cfg.SharedAddressNetworks,
 		TrustBundleChanged:  s.cfg.TrustBundleChanged,
@@ -149,5 +172,9 @@ func (s *Server) identifyConn(state tls.ConnectionState) (id string, isReserved 
 // Shutdown ends all watches at once, and waits for other requests until ctx ends.
 func (s *Server) Shutdown(ctx context.Context) error {
 	s.longRequests.close()
-	return errors.Join(s.httpServer.Shutdown(ctx), s.httpServer.Close())
+	var errs []error
+	for _, port := range s.allPorts() {
+		errs = append(errs, port.httpServer.Shutdown(ctx), port.httpServer.Close())
+	}
+	return errors.Join(errs...)
 }

@@ -10,7 +10,10 @@ import (
 )
 
 var (
-	errNoSVID      = &secret.Error{Code: secret.CodeDenied, Message: "the connection has no client certificate (SVID)"}
+	errNoSVID = &secret.Error{
+		Code:    secret.CodeDenied,
+		Message: "the request has no token and no client certificate (SVID)",
+	}
 	errSVIDExpired = &secret.Error{
 		Code:    secret.CodeDenied,
 		Reason:  types.ReasonSVIDExpired,
@@ -22,7 +25,7 @@ var (
 // chain of the connection, for as long as that is valid. No header can change the caller.
 func AuthenticateSVID(domains secret.TrustDomains) func(*http.Request) (Principal, error) {
 	return func(r *http.Request) (Principal, error) {
-		if r.TLS == nil {
+		if r.TLS == nil || len(r.TLS.PeerCertificates) == 0 {
 			return Principal{}, errNoSVID
 		}
 		id, err := identity.PeerID(*r.TLS)

@@ -214,6 +214,9 @@ func printAuditRecord(c *cli.Context, r types.AuditRecord) error {
 	if r.Name != "" {
 		parts = append(parts, quoteIfUnprintable(r.Name))
 	}
+	if r.Login != "" {
+		parts = append(parts, "login "+quoteIfUnprintable(r.Login))
+	}
 	if r.Tenant != "" {
 		parts = append(parts, "tenant "+quoteIfUnprintable(r.Tenant))
 	}

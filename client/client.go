@@ -47,6 +47,8 @@ type Config struct {
 	Addresses []string
 	// TLS is the configuration that presents the client's SVID, and accepts only Nexus peers.
 	TLS *tls.Config
+	// Token, if set, is the token of a session, which then identifies the client. See Client.Login.
+	Token string
 	// AttemptTimeout is the longest time for one attempt at one peer; 0 means 7 s. That is a little longer
 	// than a peer needs at most to report a failure.
 	AttemptTimeout time.Duration
@@ -100,7 +102,22 @@ func New(cfg Config) (*Client, error) {
 		// Peers never redirect, so no redirect is followed.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
+	if cfg.Token != "" {
+		c.http.Transport = bearerTransport{c.http.Transport.(*http.Transport), cfg.Token}
+	}
 	return c, nil
+}
+
+// bearerTransport sends a token with each request.
+type bearerTransport struct {
+	*http.Transport
+	token string
+}
+
+func (t bearerTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	r = r.Clone(r.Context())
+	r.Header.Set("Authorization", "Bearer "+t.token)
+	return t.Transport.RoundTrip(r)
 }
 
 func parseAddresses(addresses []string) (peers []string, err error) {

@@ -222,12 +222,13 @@ func (k *unsealedKeys) releasePreviousKeys() {
 	}
 }
 
-// deriveCipher returns the cipher of one process under one epoch.
-func (e *keyringKey) deriveCipher(process processID) (aead cipher.AEAD, err error) {
+// deriveCipher returns the cipher of one process under one epoch. Each context gives another one.
+func (e *keyringKey) deriveCipher(process processID, context ...[]byte) (aead cipher.AEAD, err error) {
+	context = append([][]byte{[]byte(e.purpose), e.id[:], process[:]}, context...)
 	erase.Do(func() {
 		var key []byte
 		key, err = hkdf.Key(sha256.New, e.key, nil,
-			kdfLabel("spike-ha/seal/1/record-key", []byte(e.purpose), e.id[:], process[:]), keySize)
+			kdfLabel("spike-ha/seal/1/record-key", context...), keySize)
 		if err != nil {
 			err = fmt.Errorf("seal: failed to derive a record encryption key: %w", err)
 			return

@@ -1,6 +1,9 @@
 package secret
 
-import "strings"
+import (
+	"strings"
+	"time"
+)
 
 // Role is the set of rights that an identity has without any policy.
 type Role string
@@ -25,16 +28,35 @@ const (
 func (r Role) IsOperator() bool { return r != RoleNone && r != RoleLite }
 
 // Caller is an authenticated identity. Its SPIFFE id comes from the verified chain of the
-// connection, and its role from the path of that id.
+// connection or from a verified token, and its role from the path of that id.
 type Caller struct {
-	ID   string // spiffe://trust-domain/path
-	Role Role
+	ID      string // spiffe://trust-domain/path
+	Role    Role
+	Session *Session // nil without a token
+}
+
+// Session is what a token says about its login.
+type Session struct {
+	ID        string   `json:"id"`
+	ParentIDs []string `json:"parents,omitempty"` // sessions whose end also ends this one
+	// Rule is the login rule. It is empty for a token that works only with the certificate of its identity.
+	Rule      string    `json:"rule,omitempty"`
+	Login     string    `json:"login,omitempty"` // the person or CI run, for the audit log
+	IssuedAt  time.Time `json:"issued"`
+	ExpiresAt time.Time `json:"expires"`
+
+	// The state of the cluster at the login. Some later changes end the session.
+	PolicyRevision uint64 `json:"revision"`
+	SealGeneration uint64 `json:"generation"`
+	KeyID          string `json:"-"` // of the key that encrypts the token
 }
 
 // TrustDomains lists the trust domains that are accepted for each kind of identity. They
 // correspond to SPIKE's SPIKE_TRUST_ROOT_* variables, which separate several domains by commas.
 type TrustDomains struct {
 	Nexus, Keeper, Pilot, Bootstrap, Lite []string
+	// Login is the domain of the ids that login rules make. No certificate of it is ever accepted.
+	Login string
 }
 
 // rolePaths maps paths of SPIFFE ids to roles. An entry matches its own path and every path
@@ -71,6 +93,10 @@ func RolePath(role Role) string {
 // role.
 func (t TrustDomains) ParseCaller(trustDomain, path string) Caller {
 	c := Caller{ID: "spiffe://" + trustDomain + path}
+	if trustDomain == t.Login {
+		c.Role = LoginRole(path)
+		return c
+	}
 	for _, r := range rolePaths {
 		if path != r.path && !strings.HasPrefix(path, r.path+"/") {
 			continue
@@ -85,7 +111,18 @@ func (t TrustDomains) ParseCaller(trustDomain, path string) Caller {
 	return c
 }
 
-// All returns every configured trust domain once.
+// LoginRole returns the role of an id with this path in the login domain. No login gets a role that handles shares of
+// the root key, or that of a server.
+func LoginRole(path string) Role {
+	for _, role := range []Role{RoleSuperuser, RoleAdmin, RoleOperator, RoleAuditor, RoleLite} {
+		if strings.HasPrefix(path+"/", RolePath(role)+"/") {
+			return role
+		}
+	}
+	return RoleNone
+}
+
+// All returns every trust domain of certificates once.
 func (t TrustDomains) All() []string {
 	var all []string
 	seen := map[string]bool{}

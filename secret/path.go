@@ -16,11 +16,14 @@ const (
 // rights to operations (see the System paths).
 const ReservedPrefix = "spike/system/"
 
-// System paths stand for operations, so that policies can grant them.
+// System paths stand for operations, so that policies can grant them. SystemPoliciesPath, a slash and a folder stand
+// for the policies and quotas of that folder.
 const (
 	SystemPoliciesPath Path = "spike/system/acl"
 	SystemSecretsPath  Path = "spike/system/secret"
 	SystemCipherPath   Path = "spike/system/cipher/exec"
+	// SystemTransitPath, a slash and a name stand for a named key.
+	SystemTransitPath Path = "spike/system/transit"
 )
 
 // SystemPaths lists all system paths.

@@ -54,3 +54,13 @@ func (h *handlers) exportSnapshot(x *api.Exchange) error {
 		})
 	})
 }
+
+// getHealth reports the state of this peer to every trusted identity.
+func (h *handlers) getHealth(x *api.Exchange) error {
+	health := h.Health()
+	status, err := api.HTTPStatusForHealth(health, x.HTTP.URL.RawQuery)
+	if err == nil {
+		x.WriteJSON(status, health)
+	}
+	return err
+}

@@ -1,5 +1,5 @@
 // Package native is SPIKE HA's own HTTP protocol. Package types has its routes and bodies, and docs/http.md describes
-// it. Callers are identified by the SVID of their connection.
+// it. Callers are identified by the token of a login, or else by the SVID of their connection.
 //
 // A handler only translates: package store and package admin authorize, audit and act.
 package native
@@ -31,8 +31,8 @@ type handlers Config
 func New(cfg Config) api.Protocol {
 	h := (*handlers)(&cfg)
 	return api.Protocol{
-		Routes:       slices.Concat(h.applicationRoutes(), h.adminRoutes()),
-		Authenticate: api.AuthenticateSVID(cfg.TrustDomains),
+		Routes:       slices.Concat(h.applicationRoutes(), h.transitRoutes(), h.sessionRoutes(), h.adminRoutes()),
+		Authenticate: api.AuthenticateTokenOrSVID(cfg.Store, cfg.TrustDomains, sessionToken),
 		WriteError:   writeError,
 	}
 }

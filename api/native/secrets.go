@@ -165,7 +165,12 @@ func (h *handlers) listSecrets(x *api.Exchange) error {
 	if err := x.Decode(&q); err != nil {
 		return err
 	}
-	names, err := h.Store.List(x.Context(), x.Request, store.ListQuery(q))
+	names, err := h.Store.List(x.Context(), x.Request, store.ListQuery{
+		Prefix:  q.Prefix,
+		Folders: q.Folders,
+		Limit:   q.Limit,
+		After:   q.After,
+	})
 	if err != nil {
 		return err
 	}

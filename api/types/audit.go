@@ -37,6 +37,7 @@ type AuditRecord struct {
 	Peer         string    `json:"peer"`
 	Request      string    `json:"request,omitempty"` // id of the request
 	Caller       string    `json:"caller,omitempty"`  // SPIFFE id
+	Login        string    `json:"login,omitempty"`   // of a session: its rule, and the person or CI run
 	Op           string    `json:"op"`
 	Phase        string    `json:"phase,omitempty"`
 	Path         string    `json:"path,omitempty"`

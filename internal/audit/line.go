@@ -13,6 +13,7 @@ func (r *Record) appendLine(b []byte) []byte {
 	b = appendJSONString(append(b, `","peer":`...), r.Peer)
 	b = appendField(b, `,"request":`, r.RequestID)
 	b = appendField(b, `,"caller":`, r.Caller)
+	b = appendField(b, `,"login":`, r.Login)
 	b = appendJSONString(append(b, `,"op":`...), r.Op)
 	b = appendField(b, `,"phase":`, r.Phase)
 	b = appendField(b, `,"path":`, r.Path)

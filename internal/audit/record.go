@@ -47,6 +47,7 @@ type Record struct {
 	Peer      string    `json:"peer"`
 	RequestID string    `json:"request,omitempty"` // id that the caller gets in the answer
 	Caller    string    `json:"caller,omitempty"`  // SPIFFE id
+	Login     string    `json:"login,omitempty"`   // of a session: its rule, and the person or CI run
 	Op        string    `json:"op"`                // "secret.get", "policy.put", …
 	Phase     string    `json:"phase,omitempty"`
 	// "hmac:…", or clear if configured; absent while sealed.

@@ -3,7 +3,8 @@
 // It assumes that any client can open connections, and that a TLS configuration proves the
 // identity of a client. It guarantees:
 //
-//   - A client without an identity holds at most an pending handshake. There is a budget for
+//   - A client without an identity holds at most a pending handshake, or an anonymous slot.
+//     There is a budget for
 //     these. When it is used up, the oldest silent one of the address with the most is dropped. So a
 //     new client always gets a handshake.
 //   - Addresses share the processor fairly. A handshake does not wait for all those of another
@@ -48,6 +49,9 @@ type Config struct {
 	IdentifyClient func(tls.ConnectionState) (who string, reserved bool, err error)
 	// ConnLimits limits the open connections, and ReservedConnLimits those of identities with reserved slots.
 	ConnLimits, ReservedConnLimits Limits
+	// AnonymousConnLimits limits the connections without a certificate, if TLS accepts any. They count for their
+	// address, and take no slot of an identity.
+	AnonymousConnLimits Limits
 	// MaxPendingHandshakes is the largest number of pending handshakes. 0 means 1024.
 	MaxPendingHandshakes int
 	// HandshakeTimeout is the longest time for a handshake. 0 means DefaultHandshakeTimeout.
@@ -86,6 +90,7 @@ type Listener struct {
 	closed               bool
 	pendingHandshakes    pendingHandshakes
 	slots, reservedSlots connSlots
+	anonymousSlots       connSlots
 }
 
 // New returns a listener for the connections that l accepts. The listener closes l.
@@ -113,6 +118,11 @@ func New(l net.Listener, c Config) *Listener {
 		slots: connSlots{
 			Limits:          c.ConnLimits,
 			keyedByAddress:  c.TLS == nil,
+			connsByIdentity: map[string]connSet{},
+		},
+		anonymousSlots: connSlots{
+			Limits:          c.AnonymousConnLimits,
+			keyedByAddress:  true,
 			connsByIdentity: map[string]connSet{},
 		},
 		reservedSlots: connSlots{Limits: c.ReservedConnLimits, connsByIdentity: map[string]connSet{}},
@@ -206,18 +216,26 @@ func (g *Listener) serveConn(c *trackedConn) {
 		_ = c.Close()
 		return
 	}
-	reserved := false
-	if c.identity = c.origin.String(); g.cfg.TLS != nil {
+	pool, hasCert := &g.slots, len(state.PeerCertificates) > 0
+	switch c.identity = c.origin.String(); {
+	case g.cfg.TLS == nil:
+	case !hasCert && g.cfg.AnonymousConnLimits.MaxConns > 0:
+		pool = &g.anonymousSlots
+	default:
+		var reserved bool
 		if c.identity, reserved, err = g.cfg.IdentifyClient(state); err != nil {
 			g.rejectionLog.add(reasonIdentityDenied, c.origin.String(), err)
 			_ = c.Close()
 			return
 		}
+		if reserved {
+			pool = &g.reservedSlots
+		}
 	}
-	if !g.assignSlot(c, reserved) {
+	if !g.assignSlot(c, pool) {
 		return
 	}
-	if g.cfg.TLS != nil {
+	if hasCert {
 		c.setCertWatch(g.watchCert(state, changed, func() { _ = c.Close() }))
 	}
 	select {
@@ -228,7 +246,7 @@ func (g *Listener) serveConn(c *trackedConn) {
 }
 
 // assignSlot gives c a slot among the open connections. It returns false if c is closed.
-func (g *Listener) assignSlot(c *trackedConn, reserved bool) bool {
+func (g *Listener) assignSlot(c *trackedConn, pool *connSlots) bool {
 	c.markActive()
 	g.mu.Lock()
 	if c.isRemovedFromListener {
@@ -236,9 +254,7 @@ func (g *Listener) assignSlot(c *trackedConn, reserved bool) bool {
 		return false
 	}
 	g.pendingHandshakes.remove(c)
-	c.slotPool = &g.slots
-	if reserved {
-		c.slotPool = &g.reservedSlots
+	if c.slotPool = pool; pool == &g.reservedSlots {
 		g.pendingHandshakes.markOriginKnown(c.origin)
 	}
 	out, ok := c.slotPool.acquire(c)
@@ -347,6 +363,8 @@ func (g *Listener) Stats() Stats {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return Stats{
-		g.pendingHandshakes.pendingCount, g.slots.openCount + g.reservedSlots.openCount, g.rejectionLog.counts(),
+		g.pendingHandshakes.pendingCount,
+		g.slots.openCount + g.reservedSlots.openCount + g.anonymousSlots.openCount,
+		g.rejectionLog.counts(),
 	}
 }

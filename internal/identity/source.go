@@ -15,6 +15,7 @@ package identity
 
 import (
 	"context"
+	"crypto"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -170,6 +171,13 @@ func (s *SVIDSource) IsDevelopment() bool {
 		slices.Contains(v.Certificates[0].Issuer.Organization, DevelopmentCAOrganization)
 }
 
+// HasHostNames reports whether the current SVID has a DNS name or an IP address, which ordinary TLS clients check.
+func (s *SVIDSource) HasHostNames() bool {
+	v, err := s.svids.GetX509SVID()
+	return err == nil && len(v.Certificates) > 0 &&
+		len(v.Certificates[0].DNSNames)+len(v.Certificates[0].IPAddresses) > 0
+}
+
 // Changed returns a channel that is closed when the SVID, a bundle or the result of CheckSVIDValid changes
 // next. Call it before reading them, so that no change is missed. The channel is nil for a SVIDSource
 // made by NewSVIDSource.
@@ -195,6 +203,26 @@ func (s *SVIDSource) CheckSVIDValid(now time.Time) error {
 		return fmt.Errorf("the SVID expired at %s: %s", end.UTC().Format(time.RFC3339), problem)
 	}
 	return refusal
+}
+
+// FetchJWTKeys asks the Workload API for the keys that sign the JWT-SVIDs of a trust domain, by key id.
+func (s *SVIDSource) FetchJWTKeys(ctx context.Context, trustDomain string) (map[string]crypto.PublicKey, error) {
+	domain, err := spiffeid.TrustDomainFromString(trustDomain)
+	if err != nil {
+		return nil, err
+	}
+	if s.agentWatcher == nil {
+		return nil, ErrUnavailable
+	}
+	bundles, err := s.agentWatcher.client.FetchJWTBundles(ctx)
+	if err != nil {
+		return nil, err
+	}
+	bundle, err := bundles.GetJWTBundleForTrustDomain(domain)
+	if err != nil {
+		return nil, err
+	}
+	return bundle.JWTAuthorities(), nil
 }
 
 // Close ends the connection to the Workload API. Later handshakes fail; existing connections

@@ -122,3 +122,23 @@ func PeerIDAt(cs tls.ConnectionState, now time.Time) (spiffeid.ID, error) {
 	}
 	return id, nil
 }
+
+// AcceptAnonymousClients makes a configuration of ServerTLSConfig also accept clients without a certificate, while
+// isAllowed reports true. A client that sends a certificate is checked as before. It returns c.
+func AcceptAnonymousClients(c *tls.Config, isAllowed func() bool) *tls.Config {
+	lenient, verify := c.Clone(), c.VerifyConnection
+	lenient.ClientAuth = tls.RequestClientCert
+	lenient.VerifyConnection = func(cs tls.ConnectionState) error {
+		if len(cs.PeerCertificates) == 0 {
+			return nil
+		}
+		return verify(cs)
+	}
+	c.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
+		if isAllowed() {
+			return lenient, nil
+		}
+		return nil, nil
+	}
+	return c
+}

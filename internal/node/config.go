@@ -43,6 +43,7 @@ type Config struct {
 	LogLevel string
 
 	API             APIConfig
+	Vault           VaultConfig
 	Cluster         ClusterConfig
 	Identity        IdentityConfig
 	KeyManager      KeyManagerConfig
@@ -111,6 +112,9 @@ type IdentityConfig struct {
 	PilotTrustDomains     string
 	BootstrapTrustDomains string
 	LiteTrustDomains      string
+	// LoginTrustDomain is the domain of the ids that login rules make. The default is "login." and the first domain of
+	// the peers. Set the same value on all peers.
+	LoginTrustDomain string
 	// WorkloadAPISocket is the address of the SPIFFE Workload API.
 	WorkloadAPISocket string
 	// FirstSVIDTimeout is the longest wait for the first SVID.
@@ -186,7 +190,8 @@ type InitialSettings struct {
 func DefaultConfig() Config {
 	return Config{
 		ID: "nexus-1", DataDir: "spike-data", LogLevel: "info",
-		API: APIConfig{ListenAddress: ":8553", DrainGracePeriod: 5 * time.Second},
+		API:   APIConfig{ListenAddress: ":8553", DrainGracePeriod: 5 * time.Second},
+		Vault: VaultConfig{Mounts: "secret="},
 		Cluster: ClusterConfig{
 			ListenAddress:             ":8555",
 			MinVotersAfterAutoRemoval: 3,
@@ -214,7 +219,7 @@ func (c *Config) Validate() error {
 		return c.invalidf("data-dir", "a peer needs a directory of its own")
 	}
 	if err := cmp.Or(c.validateAudit(), c.validateInitialSettings(), c.validateCluster(), c.validateKeyManager(),
-		c.validateArchive()); err != nil {
+		c.validateArchive(), c.validateVault()); err != nil {
 		return err
 	}
 	if _, err := logs.New(io.Discard, c.LogLevel); err != nil {
@@ -424,6 +429,10 @@ func (c *Config) TrustDomains() (secret.TrustDomains, error) {
 		Pilot:     list("trust-root-pilot", c.Identity.PilotTrustDomains),
 		Bootstrap: list("trust-root-bootstrap", c.Identity.BootstrapTrustDomains),
 		Lite:      list("trust-root-lite", c.Identity.LiteTrustDomains),
+	}
+	login, err := spiffeid.TrustDomainFromString(cmp.Or(c.Identity.LoginTrustDomain, "login."+d.Nexus[0]))
+	if d.Login = login.Name(); failed == nil && (err != nil || slices.Contains(d.All(), d.Login)) {
+		failed = c.invalidf("login-domain", "must be a trust domain that no --trust-root setting names")
 	}
 	return d, failed
 }

@@ -39,6 +39,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/daemon/version"
 	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/internal/keymanager"
+	"github.com/spike-ha/spike-ha/internal/login"
 	"github.com/spike-ha/spike-ha/internal/metrics"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/internal/replica/rpc"
@@ -78,7 +79,7 @@ type Node struct {
 	apiServer          *api.Server
 	metricsServer      *metrics.Server // nil without an address for metrics
 
-	apiAddress string
+	apiAddress, vaultAddress string
 
 	started               chan struct{}             // closed at the end of Start
 	done                  chan struct{}             // closed when the peer cannot continue, or has stopped
@@ -194,6 +195,8 @@ func (n *Node) createServices() (err error) {
 	n.replica = replica.New(link, n.stateMachine, n.clock.Now)
 	n.outcomeTracker = outcomes.New(n.auditLog, n.replica, n.log)
 	n.store = store.New(store.Config{
+		TrustDomains:        n.trustDomains,
+		ProviderKeys:        &login.KeyCache{FetchSPIFFEKeys: n.identitySource.FetchJWTKeys, Logger: n.log},
 		Machine:             n.stateMachine,
 		RaftLog:             link,
 		Crypter:             replica.Crypter{Seal: n.seal},
@@ -399,6 +402,11 @@ func (n *Node) serveAPI() error {
 		}
 		return nil
 	}, "h2", "http/1.1")
+	if err := n.serveVaultAPI(config.Clone()); err != nil {
+		return errors.Join(err, listener.Close())
+	}
+	// Until a superuser writes a login rule, a client without a certificate gets no connection.
+	identity.AcceptAnonymousClients(config, n.store.HasLoginRules)
 	n.backgroundLoops.Go(func() {
 		if err := n.apiServer.Serve(listener, config); err != nil {
 			n.log.Error("the API stopped", "error", err)
@@ -427,12 +435,9 @@ func (n *Node) newAPIServer(sharedNetworks []netip.Prefix) *api.Server {
 		TrustBundleChanged:    n.identitySource.Changed,
 		SharedAddressNetworks: sharedNetworks,
 	})
-	server.Mount(native.New(native.Config{
-		Store:        n.store,
-		Admin:        operators,
-		TrustDomains: n.trustDomains,
-		Health:       n.Health,
-	}))
+	nativeConfig := native.Config{Store: n.store, Admin: operators, TrustDomains: n.trustDomains, Health: n.Health}
+	server.Mount(native.New(nativeConfig))
+	server.Mount(native.NewLogin(nativeConfig))
 	server.Mount(spike.New(spike.Config{Store: n.store, Admin: operators, TrustDomains: n.trustDomains}))
 	return server
 }

@@ -38,6 +38,30 @@ var Settings = settings.Table[Config]{
 			FieldPointer: func(c *Config) any { return &c.API.MultiClientNetworks },
 		},
 		{
+			FlagName: "vault-listen", EnvVars: []string{"SPIKE_NEXUS_VAULT_LISTEN"},
+			Usage:        "address of Vault's API; none when empty",
+			Example:      ":8200",
+			FieldPointer: func(c *Config) any { return &c.Vault.ListenAddress },
+		},
+		{
+			FlagName: "vault-cert", EnvVars: []string{"SPIKE_NEXUS_VAULT_CERT"},
+			Usage: "PEM file with the certificate of Vault's API, read again when it changes (default: " +
+				"the SVID)",
+			Example:      "/etc/spike/vault.crt",
+			FieldPointer: func(c *Config) any { return &c.Vault.CertFile },
+		},
+		{
+			FlagName: "vault-key", EnvVars: []string{"SPIKE_NEXUS_VAULT_KEY"},
+			Usage:        "PEM file with the private key of --vault-cert",
+			Example:      "/etc/spike/vault.key",
+			FieldPointer: func(c *Config) any { return &c.Vault.KeyFile },
+		},
+		{
+			FlagName: "vault-mounts", EnvVars: []string{"SPIKE_NEXUS_VAULT_MOUNTS"},
+			Usage:        "KV engines of Vault's API: name=folder,…; an empty folder is the whole tree",
+			FieldPointer: func(c *Config) any { return &c.Vault.Mounts },
+		},
+		{
 			FlagName: "peer-listen", EnvVars: []string{"SPIKE_NEXUS_PEER_LISTEN"},
 			Usage:        "address for connections from other peers",
 			FieldPointer: func(c *Config) any { return &c.Cluster.ListenAddress },
@@ -157,6 +181,12 @@ var Settings = settings.Table[Config]{
 			Usage:        "trust domains of cipher-only workloads",
 			Example:      "spike.ist",
 			FieldPointer: func(c *Config) any { return &c.Identity.LiteTrustDomains },
+		},
+		{
+			FlagName: "login-domain", EnvVars: []string{"SPIKE_NEXUS_LOGIN_DOMAIN"},
+			Usage:        "trust domain of the ids that login rules make (default: login. and the domain of the peers)",
+			Example:      "login.spike.ist",
+			FieldPointer: func(c *Config) any { return &c.Identity.LoginTrustDomain },
 		},
 		settings.WorkloadAPISocket(func(c *Config) any { return &c.Identity.WorkloadAPISocket }),
 		settings.FirstSVIDTimeout(func(c *Config) any { return &c.Identity.FirstSVIDTimeout }),

@@ -20,6 +20,7 @@ import (
 type Compiled struct {
 	secret.Policy
 	spiffeIDMatcher, pathMatcher matcher
+	folder                       string // see FolderOf
 }
 
 // Validate returns the size of p's patterns when compiled. It refuses a policy that Compile refuses, one
@@ -62,7 +63,7 @@ func Compile(p secret.Policy) (*Compiled, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Compiled{p, spiffe, path}, nil
+	return &Compiled{p, spiffe, path, FolderOf(p.Path)}, nil
 }
 
 // matchesPath reports whether the policy applies to path. Reserved paths stand for privileges, so no wildcard

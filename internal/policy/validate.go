@@ -21,6 +21,10 @@ func (c *Compiled) checkPatternsCanMatch() error {
 	}
 	matches := func(p secret.Path) bool { return c.pathMatcher.match(string(p)) }
 	matchesSystem := slices.ContainsFunc(secret.SystemPaths, matches)
+	for _, parent := range []secret.Path{secret.SystemPoliciesPath, secret.SystemTransitPath} {
+		matchesSystem = matchesSystem || matches(parent+"/example") ||
+			strings.HasPrefix(c.pathMatcher.literalPrefix, string(parent)+"/")
+	}
 	mentionsSystem := strings.Contains(strings.ReplaceAll(c.Path.Text, `\`, ""), "spike/system")
 	switch {
 	case !canMatchValidPathOrID(c.SPIFFEID, spiffeIDGrammar):
@@ -30,7 +34,8 @@ func (c *Compiled) checkPatternsCanMatch() error {
 		return secret.Invalid(ofPath, "the pattern matches no path; a path has no slash at its start or end, "+
 			`and no segment that is empty, "." or ".."`)
 	case c.hasReservedPrefix() && !matchesSystem:
-		return secret.Invalid(ofPath, "the only paths below spike/system/ are acl, secret and cipher/exec")
+		return secret.Invalid(ofPath,
+			"the only paths below spike/system/ are acl, acl/FOLDER, secret, cipher/exec and transit/KEY")
 	case !c.hasReservedPrefix() && matchesSystem && mentionsSystem:
 		return secret.Invalid(ofPath, "only a pattern that begins with spike/system reaches the reserved paths; "+
 			"give them a policy of their own")

@@ -21,6 +21,10 @@ const (
 	KindQuota          RecordKind = "quota"  // prefix of a quota
 	// KindWrappedKey is a key of an application. The cluster does not store it.
 	KindWrappedKey RecordKind = "wrapped-key"
+	// KindTransitMessage is data under a named key. The cluster does not store it.
+	KindTransitMessage RecordKind = "transit"
+	// KindSessionToken is the content of a token. The cluster does not store it.
+	KindSessionToken RecordKind = "session"
 )
 
 // Crypter offers the operations of the seal, with errors that have the codes of package secret.
@@ -42,11 +46,19 @@ func keyPurposeFor(kind RecordKind) seal.KeyPurpose {
 }
 
 func (k Crypter) Encrypt(kind RecordKind, token fsm.LookupToken, version uint64, plaintext []byte) ([]byte, error) {
+	if kind == KindTransitMessage {
+		sealed, err := k.EncryptWithDerivedKey(recordAAD(kind, token, version), plaintext)
+		return sealed, TranslateSealError(err)
+	}
 	sealed, err := k.Seal.Encrypt(keyPurposeFor(kind), recordAAD(kind, token, version), plaintext)
 	return sealed, TranslateSealError(err)
 }
 
 func (k Crypter) Decrypt(kind RecordKind, token fsm.LookupToken, version uint64, sealed []byte) ([]byte, error) {
+	if kind == KindTransitMessage {
+		plain, err := k.DecryptWithDerivedKey(recordAAD(kind, token, version), sealed)
+		return plain, translateStreamError(err)
+	}
 	plain, err := k.Seal.Decrypt(keyPurposeFor(kind), recordAAD(kind, token, version), sealed)
 	if kind == KindWrappedKey && errors.Is(err, seal.ErrDecrypt) { // the caller's fault, not the cluster's
 		return nil, errDecryptFailed
@@ -195,4 +207,17 @@ func TranslateKeyringError(err error) error {
 		return TranslateSealError(err)
 	}
 	return WrapUnavailable(err)
+}
+
+// KeyIDOf returns the id of the key that a result of Crypter.Encrypt names, or nil for other bytes.
+func KeyIDOf(sealed []byte) []byte { return seal.CiphertextEpochID(sealed) }
+
+// DataKeyID returns the id of the key that encrypts new values in this view, or nil.
+func DataKeyID(view *fsm.View) []byte {
+	for _, epoch := range view.Seal().Epochs {
+		if epoch.Purpose == string(seal.PurposeData) {
+			return epoch.Id
+		}
+	}
+	return nil
 }

@@ -19,7 +19,7 @@ type AdminOp struct {
 }
 
 // AuthorizeAdminRead authorizes and records a request to look at the cluster. It asks no other peer and needs
-// no keys, so that operators can look at a broken cluster.
+// no keys, so that operators can look at a broken cluster. That does not hold for a caller with a token.
 func (s *Store) AuthorizeAdminRead(r Request, a AdminOp) error {
 	return s.authorizeAdminOp(r, a, audit.PhaseDecision)
 }
@@ -43,6 +43,11 @@ func (s *Store) RunAdminOp(r Request, a *AdminOp, action func() error) error {
 func (s *Store) authorizeAdminOp(r Request, a AdminOp, phase string) error {
 	if !slices.Contains(a.AllowedRoles, r.Caller.Role) {
 		return s.auditAndDeny(r, a.AuditOp, a.ObjectName, nil)
+	}
+	if r.Caller.Session != nil { // unlike a certificate, a session can be revoked
+		if _, err := s.confirmSession(context.Background(), r, a.AuditOp); err != nil {
+			return err
+		}
 	}
 	record := audit.Record{
 		Op:        a.AuditOp,
@@ -111,7 +116,7 @@ func (s *Store) auditOutcome(r Request, outcome audit.Record, err error) error {
 // records nothing: the operation that shows the names has a record. A policy counts only if a quorum
 // confirms it within a second.
 func (s *Store) CanListAll(ctx context.Context, caller secret.Caller) bool {
-	if policy.RoleGrantsFullAccess(caller.Role, secret.SystemSecretsPath) {
+	if caller.Session == nil && policy.RoleGrantsFullAccess(caller.Role, secret.SystemSecretsPath) {
 		return true
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
@@ -141,7 +146,12 @@ func (s *Store) RejectInvalidPolicy(ctx context.Context, r Request, name string,
 		auditOp:                 "policy.put",
 		requestFingerprintParts: fingerprintOf(name, invalid.Error()),
 		accessChecks: []accessCheck{
-			{auditOp: "policy.put", objectName: name, path: secret.SystemPoliciesPath, permission: secret.Write},
+			{
+				auditOp:    "policy.put",
+				objectName: name,
+				path:       secret.SystemPoliciesPath,
+				decide:     decideAnyAdministration(secret.Write),
+			},
 		},
 		validate: func() error { return invalid },
 	})

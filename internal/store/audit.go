@@ -25,6 +25,9 @@ func (s *Store) auditDenial(r Request, a audit.Record) error {
 // withCallerAndHashedNames returns a with the caller of r, and with hidden names.
 func (s *Store) withCallerAndHashedNames(r Request, a audit.Record) audit.Record {
 	a.RequestID, a.Caller = r.ID, r.Caller.ID
+	if r.Caller.Session != nil {
+		a.Login = r.Caller.Session.Login
+	}
 	path := a.Path
 	a.Path = s.hashNameForAudit(path)
 	if a.Path != path && len(path) <= secret.MaxPathBytes && strings.HasPrefix(a.Op, "secret.") {

@@ -72,6 +72,11 @@ func (s *Store) expiryTime(ctx context.Context, seconds uint64) (int64, error) {
 // RunExpiry deletes versions whose time has come, while this peer leads. It returns when ctx ends.
 func (s *Store) RunExpiry(ctx context.Context, isLeader func() bool) {
 	for wait.Sleep(ctx, time.Second) {
+		if isLeader() {
+			if err := s.deleteObsoleteRevocations(ctx); err != nil {
+				s.cfg.Logger.Warn("failed to delete the revocation of expired sessions; retrying", "error", err)
+			}
+		}
 		for more := true; more && isLeader(); {
 			due := s.expiredVersions()
 			if more = len(due) > 0; !more {

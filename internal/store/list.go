@@ -30,6 +30,8 @@ type ListQuery struct {
 	Limit int
 	// After is the last name of the page before. It need not exist any more.
 	After string
+	// DenyOutsideRights denies the list if the caller can have no right below Prefix. Otherwise that list is empty.
+	DenyOutsideRights bool
 }
 
 // PathIterator are the names of a list, ascending, as one view has them.
@@ -64,6 +66,11 @@ func (s *Store) List(ctx context.Context, r Request, q ListQuery) (*PathIterator
 	}
 	r.setResponseIndex(p.view.Index())
 	by := p.listGrantedBy(r.Caller)
+	if q.DenyOutsideRights && by == grantedByPolicies {
+		if next, ok := p.policies.ListableRanges(r.Caller).Next(q.Prefix); !ok || !strings.HasPrefix(next, q.Prefix) {
+			by = ""
+		}
+	}
 	if by == "" {
 		return nil, s.auditAndDeny(r, "secret.list", q.Prefix, p)
 	}

@@ -19,6 +19,7 @@ type Metadata struct {
 	Current, OldestVersion secret.Version // Oldest is the lowest version that is kept
 	Created, Updated       time.Time
 	MaxVersions            int
+	HasDefaultMaxVersions  bool              // MaxVersions is what a new secret would get
 	CASRequired            bool              // a put has to name the version that it follows
 	DeleteAfter            time.Duration     // from a put to the deletion of its version; 0: never
 	Custom                 map[string]string // set by users
@@ -78,12 +79,10 @@ func (s *Store) GetMetadata(ctx context.Context, r Request, path string, version
 		Updated:       timeFromUnixNano(record.Updated),
 		RaftIndex:     p.view.Index(),
 	}
+	m.HasDefaultMaxVersions = record.MaxVersions == p.view.Settings().MaxVersions
 	m.Versions = slices.Grow(m.Versions, len(record.Versions))
 	for _, v := range record.Versions {
-		m.Versions = append(m.Versions, VersionInfo{
-			secret.Version(v.Version), timeFromUnixNano(v.Created), timeFromUnixNano(v.Deleted),
-			timeFromUnixNano(v.Expires), v.Destroyed,
-		})
+		m.Versions = append(m.Versions, versionInfo(v))
 	}
 	if !r.FallBackToUndeletedVersion && len(m.Versions) > 0 {
 		m.OldestVersion = m.Versions[0].Version
@@ -111,6 +110,10 @@ type MetadataChange struct {
 	CASRequired *bool              // a put has to name the version that it follows
 	DeleteAfter *time.Duration     // from a put to the deletion of its version; 0: never
 	Custom      map[string]*string // new values by key; nil removes a key
+	// ReplaceCustom removes all keys that Custom does not name.
+	ReplaceCustom bool `json:",omitempty"`
+	// MustExist makes the change fail with CodeNotFound, instead of creating the secret.
+	MustExist bool `json:",omitempty"`
 }
 
 // PutMetadata changes the settings and the custom metadata of a secret, which need not have a value yet.
@@ -144,7 +147,10 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, change 
 			return err
 		},
 		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
-			record, _ := p.view.Secret(token)
+			record, exists := p.view.Secret(token)
+			if !exists && change.MustExist {
+				return nil, secretNotFoundError()
+			}
 			o, err := s.buildMetadataChangeOp(record, change)
 			if err != nil {
 				return nil, err
@@ -189,6 +195,9 @@ func (s *Store) buildMetadataChangeOp(record *fsmpb.Secret, change MetadataChang
 	custom, err := s.decryptCustomMetadata(record)
 	if err != nil {
 		return nil, err
+	}
+	if change.ReplaceCustom {
+		clear(custom)
 	}
 	for key, value := range change.Custom {
 		if delete(custom, key); value != nil {

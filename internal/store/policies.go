@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"slices"
 	"strings"
+	"sync"
 
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
@@ -14,15 +16,70 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// PutPolicy creates or replaces a policy. A replaced policy keeps its creation time.
+// Limits for the administrators of one folder, so that they cannot use up what all share.
+const maxPoliciesPerDelegatedFolder, maxQuotasPerDelegatedFolder = 256, 64
+
+// decideAnyAdministration allows the administrators of the whole tree, and those of any folder.
+func decideAnyAdministration(wanted secret.Permission) decideFunc {
+	return func(p *readState, caller secret.Caller) policy.Decision {
+		return p.policies.DecideAnyBelow(caller, wanted, secret.SystemPoliciesPath)
+	}
+}
+
+// decideAboutPolicy allows the administrators of the folder that a policy is about. If there is no policy of this
+// name, it allows all administrators.
+func decideAboutPolicy(name string, wanted secret.Permission) decideFunc {
+	return func(p *readState, caller secret.Caller) policy.Decision {
+		folder, exists := p.policies.Folder(name)
+		if !exists {
+			return decideAnyAdministration(wanted)(p, caller)
+		}
+		d, _ := p.policies.DecideAdministration(caller, wanted, folder)
+		return d
+	}
+}
+
+// checkDelegatedPolicyCount returns an error if caller administers only a part of the tree, and has filled it.
+func (a accessRules) checkDelegatedPolicyCount(caller secret.Caller, name, folder string) error {
+	_, grantedFolder := a.DecideAdministration(caller, secret.Write, folder)
+	if _, exists := a.Folder(name); exists || grantedFolder == "" {
+		return nil
+	}
+	count := 0
+	for _, other := range a.List() {
+		if folder, _ := a.Folder(other.Name); isWithinPrefix(folder, grantedFolder) {
+			count++
+		}
+	}
+	if count >= maxPoliciesPerDelegatedFolder {
+		return secret.Errorf(secret.CodeStateFull, "the folder that you administer has 256 policies; delete one first")
+	}
+	return nil
+}
+
+// PutPolicy creates or replaces a policy. A replaced policy keeps its creation time. The caller must administer the
+// folder of the new policy, and that of the replaced one.
 func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (WriteResult, error) {
 	var token fsm.LookupToken
 	var steps int
-	result, err := s.executeWrite(ctx, r, writeOp{
-		auditOp: "policy.put",
-		accessChecks: []accessCheck{
-			{auditOp: "policy.put", objectName: p.Name, path: secret.SystemPoliciesPath, permission: secret.Write},
+	folder := sync.OnceValue(func() string { return policy.FolderOf(p.Path) })
+	check := accessCheck{
+		auditOp:    "policy.put",
+		objectName: p.Name,
+		path:       secret.SystemPoliciesPath,
+		decide: func(at *readState, caller secret.Caller) policy.Decision {
+			d := decideAboutPolicy(p.Name, secret.Write)(at, caller)
+			if d.Allowed {
+				d, _ = at.policies.DecideAdministration(caller, secret.Write, folder())
+			}
+			return d
 		},
+		isIndependentOfPolicies: r.Caller.Session == nil &&
+			policy.RoleGrantsFullAccess(r.Caller.Role, secret.SystemPoliciesPath),
+	}
+	result, err := s.executeWrite(ctx, r, writeOp{
+		auditOp:      "policy.put",
+		accessChecks: []accessCheck{check},
 		requestFingerprintParts: func() ([][]byte, error) {
 			request, err := json.Marshal(p)
 			return [][]byte{[]byte(p.Name), request}, err
@@ -37,6 +94,9 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 			return err
 		},
 		buildCommand: func(at *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
+			if err := at.policies.checkDelegatedPolicyCount(r.Caller, p.Name, folder()); err != nil {
+				return nil, err
+			}
 			body := policyBody{
 				Name:        p.Name,
 				SPIFFEID:    p.SPIFFEID,
@@ -76,7 +136,12 @@ func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (Write
 	result, err := s.executeWrite(ctx, r, writeOp{
 		auditOp: "policy.delete",
 		accessChecks: []accessCheck{
-			{auditOp: "policy.delete", objectName: name, path: secret.SystemPoliciesPath, permission: secret.Write},
+			{
+				auditOp:    "policy.delete",
+				objectName: name,
+				path:       secret.SystemPoliciesPath,
+				decide:     decideAboutPolicy(name, secret.Write),
+			},
 		},
 		requestFingerprintParts: fingerprintOf(name),
 		validate: func() error {
@@ -108,8 +173,8 @@ func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (Write
 func (s *Store) GetPolicy(ctx context.Context, r Request, name string) (secret.Policy, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.authorizeRead(ctx, r, "policy.get", name, secret.SystemPoliciesPath,
-		secret.Read, func(p *readState) error {
+	p, err := s.authorizeReadWith(ctx, r, "policy.get", name, decideAboutPolicy(name, secret.Read),
+		func(p *readState) error {
 			if _, ok := p.policies.Get(name); !ok {
 				return policyNotFoundError()
 			}
@@ -127,15 +192,21 @@ func (s *Store) GetPolicy(ctx context.Context, r Request, name string) (secret.P
 	return secret.Policy{}, policyNotFoundError()
 }
 
-// ListPolicies returns all policies, sorted by name. The caller must not change the slice.
+// ListPolicies returns the policies of the folders that the caller administers, sorted by name.
+// The caller must not change the slice.
 func (s *Store) ListPolicies(ctx context.Context, r Request) ([]secret.Policy, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.authorizeRead(ctx, r, "policy.list", "", secret.SystemPoliciesPath, secret.List, nil)
+	p, err := s.authorizeReadWith(ctx, r, "policy.list", "", decideAnyAdministration(secret.List), nil)
 	if err != nil {
 		return nil, err
 	}
-	return p.policies.List(), nil
+	if p.policies.Decide(r.Caller, secret.List, secret.SystemPoliciesPath).Allowed {
+		return p.policies.List(), nil
+	}
+	return slices.DeleteFunc(slices.Clone(p.policies.List()), func(other secret.Policy) bool {
+		return !decideAboutPolicy(other.Name, secret.List)(p, r.Caller).Allowed
+	}), nil
 }
 
 // Grant is a permission on a path, and the role or policy that gives it.
@@ -148,7 +219,7 @@ type Grant struct {
 const maxSubjectIDBytes = 2048
 
 // EffectivePermissions returns what an identity may do with a path. Every caller may ask about itself. Only a caller
-// that may read policies may ask about others.
+// that may read the policies of that path may ask about others.
 func (s *Store) EffectivePermissions(
 	ctx context.Context, r Request, subject secret.Caller, path string,
 ) ([]Grant, error) {
@@ -156,11 +227,15 @@ func (s *Store) EffectivePermissions(
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
 	p, err := s.linearizableState(ctx)
+	if err == nil && p.policies.hasEnded(r.Caller) {
+		err = invalidTokenError()
+	}
 	if err != nil {
 		return nil, s.rejectBeforeAuthorization(r, op, path, err)
 	}
 	r.setResponseIndex(p.view.Index())
-	reads := p.policies.Decide(r.Caller, secret.Read, secret.SystemPoliciesPath)
+	reads, _ := p.policies.DecideAdministration(r.Caller, secret.Read,
+		policy.FolderOf(secret.Pattern{Kind: secret.Exact, Text: path}))
 	a := audit.Record{
 		Op:        op,
 		Phase:     audit.PhaseDecision,

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"encoding/binary"
-	"encoding/json"
 	"time"
 
 	"github.com/tidwall/btree"
@@ -21,7 +20,7 @@ type readState struct {
 	view               *fsm.View
 	sortedPaths        *btree.BTreeG[pathEntry] // decrypted names, sorted
 	expiries           *btree.BTreeG[expiryEntry]
-	policies           *policy.Set
+	policies           accessRules
 	quotaIDByPrefix    map[string]uint64 // prefix → id; never changes
 	eventFeed          eventFeed
 	damagedRecordCount int // see UndecryptableRecordCount
@@ -141,6 +140,7 @@ func (o *readStatePublisher) Changed(d fsm.Delta) {
 // snapshotReadState returns an immutable copy of the read state under construction.
 func (o *readStatePublisher) snapshotReadState() *readState {
 	p := o.nextReadState
+	p.policies.sealGeneration, p.policies.dataKeyID = p.view.Seal().Generation, string(replica.DataKeyID(p.view))
 	p.sortedPaths, p.expiries = o.nextReadState.sortedPaths.Copy(), o.nextReadState.expiries.Copy()
 	p.damagedRecordCount = len(o.damagedRecords) + len(p.view.Quotas()) - len(p.quotaIDByPrefix)
 	return &p
@@ -153,15 +153,15 @@ func (o *readStatePublisher) rebuildReadState(view *fsm.View) {
 	}
 	o.nextReadState.view, o.nextReadState.eventFeed = view, eventFeed{compactedThroughIndex: view.Index()}
 	o.nextReadState.quotaIDByPrefix = o.decryptQuotas(view)
-	var compiled []*policy.Compiled
+	var decoded []decodedPolicyRecord
 	for record := range view.Policies() {
-		if p := o.compilePolicy(record); p != nil {
-			compiled = append(compiled, p)
+		if d, ok := o.store.decodePolicyRecord(record); ok {
+			decoded = append(decoded, d)
 		} else {
 			o.damagedRecords[fsm.LookupToken(record.Token)] = struct{}{}
 		}
 	}
-	o.nextReadState.policies = policy.NewSet(compiled...)
+	o.nextReadState.policies = accessRules{Set: policy.NewSet()}.withChanges(decoded, nil)
 }
 
 // buildIndexes makes new indexes of names and expiries. It decrypts every name.
@@ -229,11 +229,11 @@ func (o *readStatePublisher) applyDelta(d fsm.Delta) {
 	if len(d.Policies) == 0 {
 		return
 	}
-	var put []*policy.Compiled
+	var put []decodedPolicyRecord
 	var drop []string
 	for _, c := range d.Policies {
 		if c.New != nil {
-			if p := o.compilePolicy(c.New); p != nil {
+			if p, ok := o.store.decodePolicyRecord(c.New); ok {
 				delete(o.damagedRecords, fsm.LookupToken(c.New.Token))
 				put = append(put, p)
 				continue
@@ -243,12 +243,12 @@ func (o *readStatePublisher) applyDelta(d fsm.Delta) {
 			delete(o.damagedRecords, fsm.LookupToken(c.Old.Token))
 		}
 		if c.Old != nil { // deleted, or replaced by a policy that cannot be read and so grants nothing
-			if p := o.compilePolicy(c.Old); p != nil {
+			if p, ok := o.store.decodePolicyRecord(c.Old); ok {
 				drop = append(drop, p.Name)
 			}
 		}
 	}
-	o.nextReadState.policies = o.nextReadState.policies.WithChanges(put, drop)
+	o.nextReadState.policies = o.nextReadState.policies.withChanges(put, drop)
 }
 
 // indexPath adds the decrypted name of a secret to the index.
@@ -270,19 +270,6 @@ func (s *Store) decryptPath(record *fsmpb.Secret) (path secret.Path, ok bool) {
 		return "", false
 	}
 	return secret.Path(plain), true
-}
-
-func (o *readStatePublisher) compilePolicy(record *fsmpb.Policy) *policy.Compiled {
-	plain, err := o.store.cfg.Crypter.Decrypt(replica.KindPolicy, fsm.LookupToken(record.Token), 0, record.Body)
-	if err == nil {
-		var body policyBody
-		if json.Unmarshal(plain, &body) == nil {
-			if p, err := policy.Compile(body.toPolicy()); err == nil {
-				return p
-			}
-		}
-	}
-	return nil
 }
 
 // policyBody is the plaintext of a policy record.

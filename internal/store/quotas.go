@@ -10,6 +10,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/policy"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
@@ -53,14 +54,45 @@ func (p *readState) quotaIDFor(path string) uint64 {
 	return p.quotaIDByPrefix[path]
 }
 
+// quotaWriteCheck allows the administrators of a folder above prefix. Those of prefix itself must not raise the limit
+// that they were given.
+func quotaWriteCheck(auditOp, prefix string) accessCheck {
+	return accessCheck{
+		auditOp:    auditOp,
+		objectName: prefix,
+		path:       secret.SystemPoliciesPath,
+		decide: func(p *readState, caller secret.Caller) policy.Decision {
+			d, _ := p.policies.DecideAdministration(caller, secret.Write, parentFolder(prefix))
+			return d
+		},
+	}
+}
+
+func parentFolder(path string) string { return path[:max(0, strings.LastIndexByte(path, '/'))] }
+
+// checkDelegatedQuotaCount returns an error if caller administers only a part of the tree, and has filled it.
+func (p *readState) checkDelegatedQuotaCount(caller secret.Caller, prefix string) error {
+	_, grantedFolder := p.policies.DecideAdministration(caller, secret.Write, parentFolder(prefix))
+	count := 0
+	for other := range p.quotaIDByPrefix {
+		if other != prefix && grantedFolder != "" && isWithinPrefix(other, grantedFolder) {
+			count++
+		}
+	}
+	if count >= maxQuotasPerDelegatedFolder {
+		return secret.Errorf(secret.CodeStateFull, "the folder that you administer has 64 quotas; delete one first")
+	}
+	return nil
+}
+
 // PutQuota limits the size and the number of the secrets at prefix and below it. It replaces the
-// limits of that prefix. The caller needs the right to write policies.
+// limits of that prefix. The caller must administer a folder above it.
 func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, error) {
 	var token fsm.LookupToken
 	result, err := s.executeWrite(ctx, r, writeOp{
 		auditOp: "quota.put",
 		accessChecks: []accessCheck{
-			{auditOp: "quota.put", objectName: q.Prefix, path: secret.SystemPoliciesPath, permission: secret.Write},
+			quotaWriteCheck("quota.put", q.Prefix),
 		},
 		needsLinearizableRead: true,
 		requestFingerprintParts: fingerprintOf(q.Prefix, strconv.FormatUint(q.MaxBytes, 10),
@@ -79,6 +111,9 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 			return err
 		},
 		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
+			if err := p.checkDelegatedQuotaCount(r.Caller, q.Prefix); err != nil {
+				return nil, err
+			}
 			for other := range p.quotaIDByPrefix {
 				if other != q.Prefix && (isWithinPrefix(other, q.Prefix) || isWithinPrefix(q.Prefix, other)) {
 					return nil, &secret.Error{
@@ -196,7 +231,7 @@ func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (Writ
 	result, err := s.executeWrite(ctx, r, writeOp{
 		auditOp: "quota.delete",
 		accessChecks: []accessCheck{
-			{auditOp: "quota.delete", objectName: prefix, path: secret.SystemPoliciesPath, permission: secret.Write},
+			quotaWriteCheck("quota.delete", prefix),
 		},
 		needsLinearizableRead:   true,
 		requestFingerprintParts: fingerprintOf(prefix),
@@ -214,11 +249,11 @@ func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (Writ
 	return WriteResult{RaftIndex: result.Index}, nil
 }
 
-// ListQuotas returns all quotas with their use, sorted by prefix.
+// ListQuotas returns the quotas that the caller administers, with their use, sorted by prefix.
 func (s *Store) ListQuotas(ctx context.Context, r Request) ([]Quota, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.authorizeRead(ctx, r, "quota.list", "", secret.SystemPoliciesPath, secret.List, nil)
+	p, err := s.authorizeReadWith(ctx, r, "quota.list", "", decideAnyAdministration(secret.List), nil)
 	if err != nil {
 		return nil, err
 	}
@@ -228,6 +263,9 @@ func (s *Store) ListQuotas(ctx context.Context, r Request) ([]Quota, error) {
 	}
 	list := []Quota{}
 	for prefix, id := range p.quotaIDByPrefix {
+		if d, _ := p.policies.DecideAdministration(r.Caller, secret.List, prefix); !d.Allowed {
+			continue
+		}
 		q := byID[id]
 		list = append(list, Quota{prefix, q.MaxBytes, q.MaxSecrets, q.UsedBytes, q.UsedSecrets})
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/policy"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -38,12 +39,25 @@ func (s *Store) authorizeRead(
 	permission secret.Permission,
 	read func(*readState) error,
 ) (*readState, error) {
+	decide := func(p *readState, caller secret.Caller) policy.Decision {
+		return p.policies.Decide(caller, permission, policyPath)
+	}
+	return s.authorizeReadWith(ctx, r, op, object, decide, read)
+}
+
+// decideFunc decides whether a caller may do one operation.
+type decideFunc func(*readState, secret.Caller) policy.Decision
+
+// authorizeReadWith is authorizeRead for a decision that is not about one path.
+func (s *Store) authorizeReadWith(
+	ctx context.Context, r Request, op, object string, decide decideFunc, read func(*readState) error,
+) (*readState, error) {
 	p, fresh, err := s.stateForRead(ctx, r)
 	for {
 		if err != nil {
 			return nil, s.rejectBeforeAuthorization(r, op, object, err)
 		}
-		d := p.policies.Decide(r.Caller, permission, policyPath)
+		d := decide(p, r.Caller)
 		if !fresh && (!d.Allowed || read != nil && secret.CodeOf(read(p)) == secret.CodeNotFound) {
 			fresh = true
 			p, err = s.linearizableState(ctx)

@@ -13,6 +13,7 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/audit/denials"
+	"github.com/spike-ha/spike-ha/internal/login"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/internal/timeslice"
 	"github.com/spike-ha/spike-ha/secret"
@@ -85,6 +86,10 @@ type Config struct {
 	OutcomeTracker OutcomeTracker
 	// SelfIdentity is the identity of this peer, for records of its own actions.
 	SelfIdentity secret.Caller
+	// TrustDomains give logins their ids and roles.
+	TrustDomains secret.TrustDomains
+	// ProviderKeys has the keys of identity providers. If it is nil, the store has a cache of its own.
+	ProviderKeys *login.KeyCache
 	// Incarnation returns the incarnation for index tokens. If it is nil, that of the replicated
 	// state is used.
 	Incarnation func() uint64
@@ -109,6 +114,7 @@ type Store struct {
 	denialRecorder         *denials.Recorder
 	pathLocks              timeslice.KeyedMutex // one for each name
 	refusalLimiter         refusalLimiter
+	logoutLimiter          refusalLimiter            // like refusals, logouts write to the log without any right
 	currentReadState       atomic.Pointer[readState] // nil while sealed
 	stateChanged           broadcaster               // fires after each change of public
 	assignedQuotaRevision  atomic.Uint64             // revision of the quotas when AssignQuotas last came to its end
@@ -131,6 +137,9 @@ func New(cfg Config) *Store {
 	}
 	if cfg.Clock == nil {
 		cfg.Clock = localClock(cfg.Now)
+	}
+	if cfg.ProviderKeys == nil {
+		cfg.ProviderKeys = new(login.KeyCache)
 	}
 	if cfg.Scheduler == nil {
 		cfg.Scheduler = new(timeslice.Scheduler)

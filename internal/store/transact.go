@@ -22,6 +22,9 @@ type transaction struct {
 	plaintexts          [][]byte // encoded values of the puts
 	pathTokens          []fsm.LookupToken
 	pathKeyIDs          [][]byte
+	// The command that was built last, and the state on which it was decided.
+	lastCommand *fsmpb.Command
+	lastState   *readState
 }
 
 var operationKinds = map[OpKind]fsmpb.Operation_Kind{
@@ -183,7 +186,8 @@ func (t *transaction) buildCommand(
 		}
 		tx.Operations[i] = operation
 	}
-	return &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: tx}}, nil
+	t.lastCommand, t.lastState = &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: tx}}, state
+	return t.lastCommand, nil
 }
 
 // buildOperation returns operation i, for the secret at.

@@ -13,7 +13,6 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/audit/outcomes"
-	"github.com/spike-ha/spike-ha/internal/policy"
 	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -26,18 +25,21 @@ type accessCheck struct {
 	permission   secret.Permission
 	requiredRole secret.Role // if set, only this role may do it, and no policy can grant it
 	auditDetail  string      // more for the intent; it has no names of secrets, and a bounded length
+	// decide, if set, replaces the decision about path and permission.
+	decide decideFunc
+	// isIndependentOfPolicies is set if no change of another policy or access record can matter.
+	isIndependentOfPolicies bool
 }
 
 // grantedBy returns the role or policy that lets caller do a, or "" if none does.
 func (a accessCheck) grantedBy(p *readState, caller secret.Caller) (by string) {
-	if a.requiredRole != secret.RoleNone {
-		if caller.Role == a.requiredRole {
-			by = "role " + string(a.requiredRole)
-		}
-	} else if d := p.policies.Decide(caller, a.permission, a.path); d.Allowed {
-		by = d.GrantedBy
+	switch {
+	case a.decide != nil:
+		return a.decide(p, caller).GrantedBy
+	case a.requiredRole != secret.RoleNone:
+		return p.policies.decideByRole(caller, a.requiredRole).GrantedBy
 	}
-	return by
+	return p.policies.Decide(caller, a.permission, a.path).GrantedBy
 }
 
 // writeOp is a request that writes. It has one act, or several for a transaction.
@@ -315,7 +317,7 @@ func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error)
 			DataEpoch:      epoch,
 			QuotaRevision:  proto.Uint64(w.readState.view.QuotaRevision()),
 		}
-		if command.GetPutPolicy() != nil && policy.RoleGrantsFullAccess(w.req.Caller.Role, secret.SystemPoliciesPath) {
+		if w.op.accessChecks[0].isIndependentOfPolicies {
 			// No other policy had a part in this decision. With their revision, writers at the leader
 			// would make those at other peers decide again until their time is up.
 			command.Basis.PolicyRevision = nil

@@ -327,6 +327,7 @@ func appendRecord(answer *types.AuditSearchResponse, q audit.Query, r audit.Reco
 		Peer:        r.Peer,
 		Request:     r.RequestID,
 		Caller:      r.Caller,
+		Login:       r.Login,
 		Op:          r.Op,
 		Phase:       r.Phase,
 		Path:        r.Path,

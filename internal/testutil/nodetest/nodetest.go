@@ -409,18 +409,19 @@ func RolePath(role string) string { return "/spike/pilot/role/" + role }
 // there are none.
 func (c *Cluster) Client(path string, peers ...int) *client.Client {
 	c.T.Helper()
-	addresses := c.Addresses()
+	return c.newClient(client.Config{TLS: c.IdentitySource(path).ClientTLSConfig(AllowAnyID)}, peers)
+}
+
+func (c *Cluster) newClient(config client.Config, peers []int) *client.Client {
+	c.T.Helper()
+	config.Addresses, config.Timeout = c.Addresses(), Timeout
 	if len(peers) > 0 {
-		addresses = nil
+		config.Addresses = nil
 		for _, i := range peers {
-			addresses = append(addresses, c.Address(i))
+			config.Addresses = append(config.Addresses, c.Address(i))
 		}
 	}
-	cl, err := client.New(client.Config{
-		Addresses: addresses,
-		TLS:       c.IdentitySource(path).ClientTLSConfig(AllowAnyID),
-		Timeout:   Timeout,
-	})
+	cl, err := client.New(config)
 	if err != nil {
 		c.T.Fatal(err)
 	}

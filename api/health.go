@@ -1,11 +1,10 @@
-package native
+package api
 
 import (
 	"net/http"
 	"net/url"
 	"strconv"
 
-	"github.com/spike-ha/spike-ha/api"
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -31,18 +30,8 @@ var statusOverrideParameters = map[string]bool{
 	"removedcode":            true,
 }
 
-// getHealth reports the state of this peer to every trusted identity.
-func (h *handlers) getHealth(x *api.Exchange) error {
-	health := h.Health()
-	status, err := httpStatusForHealth(health, x.HTTP.URL.RawQuery)
-	if err == nil {
-		x.WriteJSON(status, health)
-	}
-	return err
-}
-
-// httpStatusForHealth returns the status for h, after the replacements in the query.
-func httpStatusForHealth(h types.Health, rawQuery string) (int, error) {
+// HTTPStatusForHealth returns the status for h, after the replacements in the query.
+func HTTPStatusForHealth(h types.Health, rawQuery string) (int, error) {
 	query, err := url.ParseQuery(rawQuery)
 	if err != nil {
 		return 0, secret.Invalid("query", "cannot be parsed")

@@ -1,4 +1,4 @@
-package native
+package api
 
 import (
 	"testing"
@@ -62,7 +62,7 @@ func TestHealthStatus(t *testing.T) {
 		{leads, "sealedcode=200&sealedcode=201", 0},
 		{leads, "%zz", 0},
 	} {
-		got, err := httpStatusForHealth(c.health, c.query)
+		got, err := HTTPStatusForHealth(c.health, c.query)
 		if got != c.want || (c.want == 0) != (secret.CodeOf(err) == secret.CodeInvalid) {
 			t.Errorf("%+v ?%s: %d %v, want %d", c.health, c.query, got, err, c.want)
 		}
