@@ -145,7 +145,8 @@ func checkRequiredClaims(r types.LoginRule) error {
 		return secret.Invalid("claims",
 			"every user of this provider gets tokens; require the claim "+strings.Join(owners, " or "))
 	}
-	usesEmail := len(r.Claims["email"]) > 0 || strings.Contains(r.Identity, "{email}")
+	usesEmail := len(r.Claims["email"])+len(r.Claims["/email"]) > 0 ||
+		strings.Contains(r.Identity, "{email}") || strings.Contains(r.Identity, "{/email}")
 	if usesEmail && !slices.Equal(r.Claims["email_verified"], []any{true}) {
 		return secret.Invalid("claims",
 			"users can change their email address; use the claim sub, or also require email_verified to be true")

@@ -19,6 +19,8 @@ nexus:
     requests: {cpu: 100m, memory: 256Mi}
     # Four times the state limit, which is 1 GiB unless env has SPIKE_NEXUS_STATE_LIMIT.
     limits: {memory: 4Gi}
+  # Serves Vault's API at port 8200 of the Service: see docs/vault.md.
+  vaultAPI: false
   # More settings, as environment variables: see "nexus --help".
   env: {}
 

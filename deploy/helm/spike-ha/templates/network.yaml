@@ -9,7 +9,7 @@ spec:
     matchLabels: {{- include "labels" (list . "nexus") | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-  - ports: [{port: api}]
+  - ports: [{port: api}{{ if .Values.nexus.vaultAPI }}, {port: vault}{{ end }}]
     {{- with .Values.networkPolicy.clients }}
     from: {{ toJson . }}
     {{- end }}

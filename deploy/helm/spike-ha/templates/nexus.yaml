@@ -31,6 +31,9 @@ spec:
   selector: {{- include "labels" (list . "nexus") | nindent 4 }}
   ports:
   - {name: api, port: 8553, targetPort: api}
+  {{- if .Values.nexus.vaultAPI }}
+  - {name: vault, port: 8200, targetPort: vault}
+  {{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -64,6 +67,9 @@ spec:
         - {name: SPIKE_NEXUS_PEERS, value: {{ include "peers" . | quote }}}
         - {name: SPIKE_NEXUS_AUTO_JOIN, value: "{{ $name }}-*"}
         - {name: SPIKE_KEEPERS, value: {{ include "keepers" . | quote }}}
+        {{- if .Values.nexus.vaultAPI }}
+        - {name: SPIKE_NEXUS_VAULT_LISTEN, value: ":8200"}
+        {{- end }}
         {{- include "commonEnv" . | nindent 8 }}
         {{- with .Values.archive }}
         {{- if .url }}
@@ -80,6 +86,9 @@ spec:
         {{- end }}
         ports:
         - {name: api, containerPort: 8553}
+        {{- if .Values.nexus.vaultAPI }}
+        - {name: vault, containerPort: 8200}
+        {{- end }}
         - {name: peer, containerPort: 8555}
         - {name: metrics, containerPort: 8556}
         startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 1, failureThreshold: 300}
