@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -143,6 +144,8 @@ func earlierRefusalError(r *fsmpb.Refusal) error {
 // once, and refusalsPerSecondPerCaller a second in the long run. It protects the log. The state is safe
 // without it, because it bounds refusals separately from results.
 type refusalLimiter struct {
+	perSecond rate.Limit // replaces refusalsPerSecondPerCaller, if set
+
 	mu       sync.Mutex // guards byCaller
 	byCaller map[string]*rate.Limiter
 }
@@ -170,7 +173,7 @@ func (l *refusalLimiter) allow(identity string, now time.Time) bool {
 	if l.byCaller == nil {
 		l.byCaller = map[string]*rate.Limiter{}
 	}
-	limiter := rate.NewLimiter(refusalsPerSecondPerCaller, refusalBurstPerCaller)
+	limiter := rate.NewLimiter(cmp.Or(l.perSecond, refusalsPerSecondPerCaller), refusalBurstPerCaller)
 	l.byCaller[identity] = limiter
 	return limiter.AllowN(now, 1)
 }

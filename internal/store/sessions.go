@@ -232,11 +232,13 @@ func (s *Store) confirmSession(ctx context.Context, r Request, auditOp string) (
 	return p, nil
 }
 
-// Logout ends the caller's session and its children, on all peers. One identity can do that ten times a second.
+// Logout ends the caller's session and its children, on all peers. That needs no right, and writes to the Raft log and
+// the audit log. So one identity can do it only once a second, after a burst.
 func (s *Store) Logout(ctx context.Context, r Request) error {
 	session := r.Caller.Session
 	if session == nil {
-		return secret.Invalid("token", "the request has no token, so there is no session to end")
+		return s.rejectBeforeAuthorization(r, "session.logout", "",
+			secret.Errorf(secret.CodeDenied, "the request has no token, so there is no session to end"))
 	}
 	if !s.logoutLimiter.allow(r.Caller.ID, s.cfg.Now()) {
 		return secret.Errorf(secret.CodeOverloaded, "this identity ends too many sessions; retry in a second")

@@ -144,7 +144,11 @@ func New(cfg Config) *Store {
 	if cfg.Scheduler == nil {
 		cfg.Scheduler = new(timeslice.Scheduler)
 	}
-	return &Store{cfg: cfg, denialRecorder: denials.New(cfg.AuditLog, cfg.Now)}
+	return &Store{
+		cfg:            cfg,
+		logoutLimiter:  refusalLimiter{perSecond: 1},
+		denialRecorder: denials.New(cfg.AuditLog, cfg.Now),
+	}
 }
 
 // FlushDenials records how many refusals the open series cover. The peer calls it before it closes the

@@ -7,7 +7,7 @@
 //
 // The authority keeps its key in memory unless Options.CAFile is set. It issues short-lived
 // SVIDs, and replaces each on the open streams at half its life. Clients see the same rotation
-// as with SPIRE. The rest of the Workload API (JWT and WIT SVIDs) answers Unimplemented.
+// as with SPIRE. It also issues JWT-SVIDs. The rest of the Workload API answers Unimplemented.
 package devca
 
 import (

@@ -246,8 +246,7 @@ func TestWorkloadAPI(t *testing.T) {
 		len(next.Bundles["spiffe://spike.ist"]) <= len(resp.Bundles["spiffe://spike.ist"]) {
 		t.Fatalf("the bundle of two authorities: %v, %v", next, err)
 	}
-	if _, err := c.FetchJWTSVID(ctx,
-		&workload.JWTSVIDRequest{Audience: []string{"a"}}); status.Code(err) != codes.Unimplemented {
+	if _, err := c.ValidateJWTSVID(ctx, &workload.ValidateJWTSVIDRequest{}); status.Code(err) != codes.Unimplemented {
 		t.Fatalf("JWT: %v", err)
 	}
 }
