@@ -45,7 +45,7 @@ func (h *handlers) login(r *request) error {
 			"secret to hand out; log in with a certificate, or with the JWT of the platform")
 	case r.has("password") || strings.Contains(path, "/login/") || strings.HasSuffix(path, "/oidc/auth_url"):
 		return newStatusError(http.StatusBadRequest, "passwords and the browser flow of Vault are not supported; "+
-			"people run 'spikectl login', which also gives them a token for Vault's clients")
+			"people log in at their identity provider: see docs/logins.md")
 	case !isLogin || !slices.Contains(writeMethods, r.HTTP.Method):
 		return errAdministration
 	}
@@ -164,6 +164,9 @@ func (h *handlers) renewToken(r *request) error {
 func (h *handlers) revokeToken(r *request) error {
 	if r.Request.Caller.Session == nil { // clients revoke whatever they have used, and the token "svid" is no secret
 		return r.respond(nil, nil)
+	}
+	if err := h.Store.ConfirmSession(r.Context(), r.Request); err != nil { // this peer may not know of a revocation yet
+		return err
 	}
 	return r.respond(nil, h.Store.Logout(r.Context(), r.Request))
 }

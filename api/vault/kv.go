@@ -40,10 +40,16 @@ func (h kvHandlers) routes() []api.Route {
 			if r.isList && endpoint == "metadata" {
 				return h.list(r)
 			}
-			if r.isList {
-				return errListForbidden
+			name := r.HTTP.PathValue("path")
+			switch isFolder := name == "" || strings.HasSuffix(name, "/"); {
+			case r.err != nil:
+				return r.err
+			case r.isList:
+				return refuseVersion1Path(r)
+			case isFolder && r.HTTP.Method == http.MethodGet: // clients read a name to learn whether it is a secret
+				return errNotFound
 			}
-			path, err := h.mount.secretPath(r.HTTP.PathValue("path"))
+			path, err := h.mount.secretPath(name)
 			if err != nil {
 				return err
 			}
@@ -343,9 +349,6 @@ func changeVersionsHandler(
 }
 
 func (h kvHandlers) getMetadata(r *request, path string) error {
-	if r.err != nil {
-		return r.err
-	}
 	m, err := h.Store.GetMetadata(r.Context(), r.Request, path, 0)
 	if err != nil {
 		return orNotFound(err)
@@ -361,15 +364,16 @@ func (h kvHandlers) getMetadata(r *request, path string) error {
 		m.OldestVersion = 0
 	}
 	return r.respond(object{
-		"cas_required":         m.CASRequired,
-		"created_time":         m.Created,
-		"updated_time":         m.Updated,
-		"current_version":      m.Current,
-		"oldest_version":       m.OldestVersion,
-		"max_versions":         m.MaxVersions,
-		"custom_metadata":      nilIfEmpty(m.Custom),
-		"delete_version_after": m.DeleteAfter.String(),
-		"versions":             versions,
+		"cas_required":          m.CASRequired,
+		"metadata_cas_required": false,
+		"created_time":          m.Created,
+		"updated_time":          m.Updated,
+		"current_version":       m.Current,
+		"oldest_version":        m.OldestVersion,
+		"max_versions":          m.MaxVersions,
+		"custom_metadata":       nilIfEmpty(m.Custom),
+		"delete_version_after":  m.DeleteAfter.String(),
+		"versions":              versions,
 	}, nil)
 }
 
@@ -407,10 +411,16 @@ func (h kvHandlers) putMetadata(r *request, path string) error {
 		if err := r.checkMergePatch(); err != nil {
 			return err
 		}
-		change.MustExist = true
 	}
-	_, err := h.Store.PutMetadata(r.Context(), r.Request, path, change)
-	return r.respond(nil, orNotFound(err))
+	isEmpty := change.MaxVersions == nil && change.CASRequired == nil && change.DeleteAfter == nil &&
+		!change.ReplaceCustom
+	change.MustExist = isPatch || isEmpty // without any setting, Vault creates nothing
+	result, err := h.Store.PutMetadata(r.Context(), r.Request, path, change)
+	if isPatch && secret.CodeOf(err) == secret.CodeNotFound {
+		r.WriteBytes(http.StatusNotFound, api.MediaTypeJSON, nil)
+		return nil
+	}
+	return r.respond(nil, ignoreNotFound(result, err))
 }
 
 func (h kvHandlers) list(r *request) error {
@@ -461,8 +471,9 @@ func (h kvHandlers) list(r *request) error {
 func (h kvHandlers) getConfig(r *request) error {
 	if r.HTTP.Method != http.MethodGet {
 		return newStatusError(http.StatusForbidden, "permission denied: a mount has no settings; "+
-			"use the metadata of each secret, or 'spikectl cluster settings'")
+			"use the metadata of each secret, or the settings of the cluster")
 	}
-	return r.respond(object{"cas_required": false, "delete_version_after": "0s", "max_versions": 0},
+	return r.respond(
+		object{"cas_required": false, "delete_version_after": "0s", "max_versions": 0, "metadata_cas_required": false},
 		h.Store.ConfirmSession(r.Context(), r.Request))
 }

@@ -66,14 +66,13 @@ func describeMount(name string) object {
 	if name == transitMount {
 		kind, description, options = "transit", "", object{}
 	}
-	return object{
+	mount := object{
 		"type":                    kind,
 		"description":             description,
 		"options":                 options,
 		"accessor":                kind + "_" + hex.EncodeToString(id[:4]),
 		"uuid":                    formatUUID([16]byte(id[:16])),
 		"config":                  object{"default_lease_ttl": 0, "force_no_cache": false, "max_lease_ttl": 0},
-		"deprecation_status":      "supported",
 		"external_entropy_access": false,
 		"local":                   false,
 		"seal_wrap":               false,
@@ -81,6 +80,10 @@ func describeMount(name string) object {
 		"running_plugin_version":  "v" + reportedVersion,
 		"running_sha256":          "",
 	}
+	if name != transitMount {
+		mount["deprecation_status"] = "supported"
+	}
+	return mount
 }
 
 func formatUUID(id [16]byte) string {

@@ -50,8 +50,17 @@ func transitItem(p *params, op store.TransitOp) (item types.TransitRequest) {
 		item.Ciphertext = p.text("ciphertext")
 	}
 	item.Context, item.AssociatedData = p.base64("context"), p.base64("associated_data")
-	p.refuse("every encryption uses the newest version and a random nonce", "key_version", "nonce")
+	p.refuse("every encryption uses a random nonce", "nonce")
 	return item
+}
+
+// errorOfTransitItem returns the first error of an item. The caller may name the key version that was used, and no
+// other.
+func errorOfTransitItem(p *params, result store.TransitResult) error {
+	if version := p.number("key_version"); result.Err == nil && version != 0 && version != uint64(result.KeyVersion) {
+		p.fail("key_version", "only the newest version encrypts")
+	}
+	return cmp.Or(p.err, result.Err)
 }
 
 func (h *handlers) transitHandler(op store.TransitOp, showsPlaintext bool) func(*request) error {
@@ -82,7 +91,7 @@ func (h *handlers) transitHandler(op store.TransitOp, showsPlaintext bool) func(
 		if err != nil {
 			return err
 		}
-		return r.respond(describe(results[0].TransitResponse), results[0].Err)
+		return r.respond(describe(results[0].TransitResponse), errorOfTransitItem(r.params, results[0]))
 	}
 }
 
@@ -118,9 +127,11 @@ func (h *handlers) useTransitKeyForBatch(
 	for i, result := range results {
 		reference := itemParams[i].text("reference")
 		described[i] = describe(result.TransitResponse)
-		if err := cmp.Or(itemParams[i].err, result.Err); err != nil {
+		if err := errorOfTransitItem(itemParams[i], result); err != nil {
 			described[i] = object{"error": r.PublicError(err).Error()}
-			failures++
+			if failures++; op == store.TransitDecrypt {
+				described[i]["plaintext"] = ""
+			}
 		}
 		described[i]["reference"] = reference
 		if names := itemParams[i].unusedNames(); len(names) > 0 && len(r.ignored) < maxParams {
@@ -163,6 +174,7 @@ func describeTransitKey(key types.TransitKey) object {
 		"deletion_allowed":       false,
 		"derived":                false,
 		"exportable":             false,
+		"soft_deleted":           false,
 		"imported_key":           false,
 		"supports_encryption":    true,
 		"supports_decryption":    true,
@@ -197,7 +209,7 @@ func (h *handlers) listTransitKeys(r *request) error {
 // refuseKeySettings refuses the settings that no key has here.
 func (r *request) refuseKeySettings() {
 	r.refuse("a key never leaves the cluster", "exportable", "allow_plaintext_backup")
-	r.refuse("rotate the key with 'spikectl cipher key rotate'", "auto_rotate_period")
+	r.refuse("write to keys/NAME/rotate on a schedule", "auto_rotate_period")
 	r.refuse("a key cannot be destroyed; retire its versions with min_decryption_version", "deletion_allowed")
 }
 
@@ -237,5 +249,5 @@ func (h *handlers) configureTransitKey(r *request) error {
 // refuseKeyDeletion refuses, because Vault's clients would take the ciphertexts for destroyed.
 func refuseKeyDeletion(*request) error {
 	return secret.Invalid("", "deletion is not allowed for this key: its ciphertexts cannot be made unreadable "+
-		"forever; 'spikectl cipher key delete' removes its name")
+		"forever; retire its old versions with min_decryption_version")
 }

@@ -246,7 +246,7 @@ var hintByUnsupportedPath = map[string]error{
 }
 
 var errAdministration = newStatusError(http.StatusForbidden, "permission denied: policies, mounts and login methods "+
-	"cannot be managed through Vault's API; use 'spikectl policy', 'spikectl login rule' and --vault-mounts")
+	"cannot be managed through Vault's API; use spikectl and --vault-mounts: see docs/vault.md")
 
 func refuseUnknownRoute(x *api.Exchange) error {
 	if err := checkHeaders(x.HTTP.Header); err != nil {
