@@ -207,6 +207,10 @@ func devEnv(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
+	vaultFiles, err := remote.WriteVaultFiles(path)
+	if err != nil {
+		return err
+	}
 	type variable struct{ name, value string }
 	variables := []variable{
 		{"SPIFFE_ENDPOINT_SOCKET", socket},
@@ -217,6 +221,13 @@ func devEnv(c *cli.Context) error {
 	for _, of := range []string{"NEXUS", "KEEPER", "PILOT", "BOOTSTRAP", "LITE_WORKLOAD"} {
 		variables = append(variables, variable{"SPIKE_TRUST_ROOT_" + of, localcluster.TrustDomain})
 	}
+	variables = append(variables, []variable{
+		{"VAULT_ADDR", shape.VaultURL(1)},
+		{"VAULT_CACERT", vaultFiles.CACert},
+		{"VAULT_CLIENT_CERT", vaultFiles.CertAndKey},
+		{"VAULT_CLIENT_KEY", vaultFiles.CertAndKey},
+		{"VAULT_TOKEN", "svid"}, // stands for the certificate, and keeps ~/.vault-token from being sent
+	}...)
 	if shape.WithGateway {
 		variables = append(variables, []variable{
 			{"SPIKE_GATEWAY_URLS", shape.GatewayAdminURL()},

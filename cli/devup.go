@@ -114,7 +114,7 @@ func devUp(c *cli.Context) error {
 	}
 	if err == nil {
 		err = printResult(c, status, func(w io.Writer) {
-			printWelcome(c, w, status)
+			printWelcome(c, w, status, s.Layout())
 			fmt.Fprintln(w, "\nCtrl-C stops it.")
 		})
 		select {
@@ -194,8 +194,12 @@ func startDetachedCluster(c *cli.Context, logf func(string, ...any)) error {
 	if err != nil {
 		return err
 	}
+	report, err := remote.Report()
+	if err != nil {
+		return err
+	}
 	return printResult(c, status, func(w io.Writer) {
-		printWelcome(c, w, status)
+		printWelcome(c, w, status, report.Layout)
 		fmt.Fprintf(w, "\nIt runs in the background: %s dev down%s stops it.\n", programName(), dirFlagSuffix(c))
 	})
 }
@@ -311,8 +315,9 @@ func shellQuoteIfNeeded(s string) string {
 }
 
 // printWelcome prints the state of the cluster and commands to try.
-func printWelcome(c *cli.Context, w io.Writer, status types.Status) {
+func printWelcome(c *cli.Context, w io.Writer, status types.Status, layout devcluster.Layout) {
 	printStatus(w, status)
+	fmt.Fprintf(w, "\nVault's API is at %s, for clients such as 'vault kv put secret/a b=c'.\n", layout.VaultURL(1))
 	self, dir := shellQuoteIfNeeded(programName()), dirFlagSuffix(c)
 	fmt.Fprintf(w, `
 Try this, in another shell:

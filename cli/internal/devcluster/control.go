@@ -86,6 +86,8 @@ func (s *Supervisor) handleControlRequest(r controlRequest) (socket string, err 
 		return s.localCluster.Authority.AddIdentity(r.Name)
 	case "identity":
 		return s.ServeIdentity(r.Name)
+	case "vault-files":
+		err = s.writeVaultFiles(r.Name)
 	case "start":
 		err = s.StartProcess(r.Name)
 	case "stop":

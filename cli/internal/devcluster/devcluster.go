@@ -77,7 +77,8 @@ const (
 	s3PortOffset           // of the gateway, with i = 1
 	gatewayAdminPortOffset // likewise
 	reservationPortOffset  // held by the supervisor: see reservePortRange
-	portsPerProcessIndex   = 10
+	vaultPortOffset
+	portsPerProcessIndex = 10
 )
 
 func (s Layout) address(i, portOffset int) string {
@@ -100,6 +101,7 @@ func (s Layout) addressesWithPurpose() (list [][2]string) {
 	for i := 1; i <= s.Peers; i++ {
 		list = append(list, [2]string{s.address(i, apiPortOffset), fmt.Sprintf("the API of nexus-%d", i)},
 			[2]string{s.address(i, peerPortOffset), fmt.Sprintf("the peer link of nexus-%d", i)},
+			[2]string{s.address(i, vaultPortOffset), fmt.Sprintf("Vault's API at nexus-%d", i)},
 			[2]string{s.address(i, metricsPortOffset), fmt.Sprintf("the metrics of nexus-%d", i)})
 	}
 	for i := 1; i <= s.Keepers; i++ {

@@ -417,7 +417,7 @@ func TestDefaultPortsAreThoseOfSPIKE(t *testing.T) {
 		}
 		seen[p[0]] = true
 	}
-	if len(seen) != 12 || !seen["127.0.0.1:8554"] || !seen["127.0.0.1:8555"] {
+	if len(seen) != 15 || !seen["127.0.0.1:8554"] || !seen["127.0.0.1:8555"] {
 		t.Errorf("%v", seen)
 	}
 }

@@ -41,6 +41,7 @@ func (s *Supervisor) prepareProcesses(ctx context.Context) (err error) {
 			ExtraArgs: []string{
 				"--peer-listen", shape.address(i, peerPortOffset), "--peers", strings.Join(links, ","),
 				"--archive", "file://" + s.dir.path("archive"),
+				"--vault-listen", shape.address(i, vaultPortOffset),
 				"--drain-grace", "0s",
 			},
 		}) // there is no load balancer that would need time
