@@ -49,7 +49,14 @@ func (o *options) start(ctx context.Context, args ...string) (*benchCluster, err
 	}
 	limit, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	c, err := harness.Start(limit, harness.Options{Dir: dir, Binaries: o.binaries, Voters: 3, Keepers: 3, Args: args})
+	c, err := harness.Start(limit, harness.Options{
+		Dir:      dir,
+		Binaries: o.binaries,
+		Voters:   3,
+		Keepers:  3,
+		VaultAPI: true,
+		Args:     args,
+	})
 	b := &benchCluster{Cluster: c, close: sync.OnceFunc(func() { c.Close(); os.RemoveAll(dir) })}
 	if err != nil {
 		b.close()
@@ -265,6 +272,9 @@ func (o *options) measureCluster(ctx context.Context, r *results) error {
 	r.addWithMax("an idle leader", 100*(leader1()-used).Seconds()/idle.Seconds(), "% of a core", 1)
 	if err := b.measureCosts(ctx, r, leader, follower); err != nil {
 		return err
+	}
+	if err := b.measureVaultAPI(ctx, r, o); err != nil {
+		return fmt.Errorf("reads through Vault's API: %w", err)
 	}
 	if err := b.measureFsyncs(ctx, r, leader); err != nil {
 		return fmt.Errorf("counting fsyncs: %w", err)

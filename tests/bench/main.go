@@ -28,6 +28,7 @@ func main() {
 		t       target
 		out     = flag.String("out", "bench-results", "`DIRECTORY` for the results, as JSON and as a page")
 		check   = flag.Bool("check", false, "measure only what requests cost, and fail if it has grown")
+		vault   = flag.Bool("vault-api", false, "measure only a read through Vault's API against a native one")
 		seconds = flag.Int("seconds", 2, "`LENGTH` of each of the rounds, in which the floor and the peers take turns")
 	)
 	flag.StringVar(&o.binaries, "binaries", "bin", "`DIRECTORY` of nexus and keeper")
@@ -49,6 +50,8 @@ func main() {
 	switch {
 	case *check:
 		err = o.checkCostLimits(ctx, r)
+	case *vault:
+		err = o.measureVaultAPIAlone(ctx, r)
 	case t.kind != "":
 		err = o.measureTarget(ctx, r, t)
 	default:

@@ -60,6 +60,8 @@ type Options struct {
 	FaultyDisks bool
 	// S3Archive runs an S3 server, to which all peers archive.
 	S3Archive bool
+	// VaultAPI gives each peer a port with Vault's API.
+	VaultAPI bool
 	// Supervise restarts peers that end by themselves.
 	Supervise bool
 	// SVIDLifetime is the lifetime of SVIDs; 0 means devca.DefaultSVIDTTL.
@@ -183,7 +185,11 @@ func (c *Cluster) plan(ctx context.Context) error {
 		}
 		c.metrics = append(c.metrics, p.MetricsAddress)
 		p.DataDir = c.DataDir(i)
-		p.ExtraArgs = slices.Concat(archive, c.o.Args, c.o.ArgsByPeer[PeerName(i)],
+		vault, err := c.vaultArgs(i)
+		if err != nil {
+			return err
+		}
+		p.ExtraArgs = slices.Concat(archive, vault, c.o.Args, c.o.ArgsByPeer[PeerName(i)],
 			c.addressArgs(i, listen[i], c.addresses))
 	}
 	if err := c.local.CreateProcesses(keepers, peers); err != nil {
@@ -194,6 +200,20 @@ func (c *Cluster) plan(ctx context.Context) error {
 		c.applyProcessOptions(p, node)
 	}
 	return nil
+}
+
+func (c *Cluster) vaultArgs(i int) ([]string, error) {
+	if !c.o.VaultAPI {
+		return nil, nil
+	}
+	address, err := c.address(i, 8200)
+	return []string{"--vault-listen", address}, err
+}
+
+// VaultAddress returns the address of Vault's API at peer i. It needs Options.VaultAPI.
+func (c *Cluster) VaultAddress(i int) string {
+	args := c.peers[i].Args
+	return args[slices.Index(args, "--vault-listen")+1]
 }
 
 // applyProcessOptions sets the options of a process that the test has chosen.
