@@ -14,6 +14,7 @@ PROTOS  := fsm/fsmpb/fsm.proto cluster/internal/peerpb/peer.proto seal/internal/
 
 .DEFAULT_GOAL := help
 .PHONY: help build gateway dev demo test test-slow test-interop test-flaky test-long test-clients test-deploy \
+	test-vault-libraries \
 	test-kubernetes spire test-minio jepsen jepsen-full jepsen-soak jepsen-must-fail bench costs bench-full \
 	bench-gateway bench-all fuzz lint linters release fmt proto pins clean
 
@@ -82,6 +83,10 @@ test-long: ## the tests named TestLong…, long histories under faults, and long
 
 test-clients: ## the AWS CLI, rclone, restic, s3cmd and the tests of versitygw against the gateway
 	SPIKE_TEST_S3=1 $(GO) -C gateway test -timeout 30m -count 1 -v -run '^TestConformance$$' .
+
+test-vault-libraries: ## vault/api and External Secrets' provider against a cluster; builds 700 packages
+	$(GO) -C tests/vaultclients build -ldflags '-s -w' -o ../../$(BIN)/vaultclients/ ./...
+	$(GO) -C tests test -count 1 -v -run '^TestInteropVaultClients$$/^(go|external-secrets)$$' ./e2e
 
 test-deploy: ## systemd units, images and a release; as root, with podman
 	$(GO) -C tools/release test ./...
