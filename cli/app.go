@@ -288,6 +288,7 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 			templateCommand(),
 			cipherCommand(), objectCommand(), statusCommand(), doctorCommand(), clusterCommand(), bootstrapCommand(),
 			keyringCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(),
+			importCommand(), exportCommand(),
 			devCommand(), completionCommand(), versionCommand(),
 		},
 		Action: func(c *cli.Context) error {

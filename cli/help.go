@@ -22,7 +22,8 @@ var commandGroups = []struct {
 }{
 	{"Use secrets", []string{
 		"secret read and write secrets", "run give them to a program", "template render them into files",
-		"cipher encrypt and decrypt data", "object the S3 gateway",
+		"cipher encrypt and decrypt data", "object the S3 gateway", "import from Vault, SPIKE, a file",
+		"export to an encrypted file",
 	}},
 	{"Control access", []string{
 		"policy who may do what", "quota limits of a path", "whoami your identity and role",
@@ -86,9 +87,9 @@ func printHelp(app *cli.App, words []string) error {
 }
 
 func writeOverview(b *strings.Builder) {
-	b.WriteString("Usage: spikectl COMMAND [ARGUMENTS] [FLAGS]\n")
+	b.WriteString("Usage: spikectl COMMAND [ARGUMENTS] [FLAGS]\n\n")
 	for _, group := range commandGroups {
-		fmt.Fprintf(b, "\n%s:\n", group.title)
+		fmt.Fprintf(b, "%s:\n", group.title)
 		for pair := range slices.Chunk(group.summaries, 2) {
 			line := ""
 			for _, entry := range pair {

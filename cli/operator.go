@@ -256,7 +256,7 @@ func recipientsFromFlags(c *cli.Context) ([]string, error) {
 			}
 		}
 		if len(list) == 0 {
-			return nil, usageErrorf("%s contains no recipients (public keys to encrypt the recovery shares to)", name)
+			return nil, usageErrorf("%s contains no recipients (public keys to encrypt to)", name)
 		}
 	}
 	for i, r := range list {
@@ -448,12 +448,16 @@ func ageIdentitiesFor(
 		}
 		return []age.Identity{identity}, nil
 	}
-	names := c.StringSlice("identity")
-	if len(names) == 0 {
+	if len(c.StringSlice("identity")) == 0 {
 		return nil, usageErrorf("the share is encrypted to %s: give the private key with --identity",
 			file.RecipientLabel)
 	}
-	for _, name := range names {
+	return readAgeIdentities(c)
+}
+
+// readAgeIdentities returns the private keys in the files of --identity.
+func readAgeIdentities(c *cli.Context) (list []age.Identity, err error) {
+	for _, name := range c.StringSlice("identity") {
 		raw, err := readInput(c, name)
 		if err != nil {
 			return nil, err
