@@ -30,7 +30,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/urfave/cli/v2"
 	"github.com/xrash/smetrics"
 	"golang.org/x/term"
@@ -125,6 +124,7 @@ func runApp(ctx context.Context, app *cli.App, args []string) error {
 	if err != nil {
 		return err
 	}
+	app.Metadata = map[string]any{commandLineKey: args}
 	return app.RunContext(ctx, append([]string{"spikectl"}, args...))
 }
 
@@ -174,10 +174,10 @@ func (e hintedError) Unwrap() error { return e.error }
 // withRoleHint explains a denial of an operation that needs a certain role. No policy can grant
 // such an operation. role is one role, or several as "a, b or c".
 func withRoleHint(err error, role string) error {
-	if secret.CodeOf(err) != secret.CodeDenied {
+	if secret.CodeOf(err) != secret.CodeDenied || isInvalidTokenError(err) {
 		return err
 	}
-	one, _, _ := strings.Cut(role, ",")
+	one, _, _ := strings.Cut(strings.Replace(role, " or ", ",", 1), ",")
 	return hintedError{
 		&secret.Error{
 			Code:    secret.CodeDenied,
@@ -208,6 +208,9 @@ func hintForError(err error) string {
 				"'spikectl cluster drain ID --undo'"
 		case errors.Is(err, http.ErrSchemeMismatch) || errors.As(err, new(tls.RecordHeaderError)):
 			return "the server at that address does not speak TLS: check that --address is the API address of a peer"
+		case isCertificateRequiredError(err):
+			return "the peer accepts no logins or sessions, because the cluster has no login rule or the peer is " +
+				"sealed; an operator with an SVID can check both: 'spikectl login rule list'"
 		case isUntrustedPeerError(err):
 			return "the server belongs to another cluster or trust domain: " +
 				"check --address, --trust-root and which identity you use (SPIFFE_ENDPOINT_SOCKET)"
@@ -232,6 +235,65 @@ func hintForError(err error) string {
 	return ""
 }
 
+func globalFlags() []cli.Flag {
+	return []cli.Flag{
+		&cli.StringSliceFlag{
+			Name:    "address",
+			Aliases: []string{"a"},
+			EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"},
+			Usage:   "API `ADDRESS` of a peer, https://host:port; several are tried in order",
+		},
+		&cli.StringFlag{
+			Name:    "socket",
+			EnvVars: []string{identity.SocketEnv},
+			Usage:   "SPIFFE Workload API `ADDRESS`, which provides your identity",
+		},
+		&cli.StringFlag{
+			Name:    "spiffe-id",
+			EnvVars: []string{"SPIKE_SPIFFE_ID"},
+			Usage:   "SPIFFE `ID` to use if the SPIFFE agent provides several",
+		},
+		&cli.StringFlag{
+			Name:    "cert",
+			EnvVars: []string{"SPIKE_CERT"},
+			Usage:   "PEM `FILE` with your certificate, instead of the agent's SVID",
+		},
+		&cli.StringFlag{
+			Name:    "key",
+			EnvVars: []string{"SPIKE_KEY"},
+			Usage:   "PEM `FILE` with the private key of --cert, unless that file has it",
+		},
+		&cli.StringFlag{
+			Name:    "ca",
+			EnvVars: []string{"SPIKE_CA"},
+			Usage:   "PEM `FILE` with the authorities of the peers, instead of the agent's bundle",
+		},
+		&cli.StringFlag{
+			Name:    "context",
+			EnvVars: []string{"SPIKE_CONTEXT"},
+			Usage:   "use the settings of the context `NAME`",
+		},
+		&cli.StringFlag{
+			Name:    "trust-root",
+			EnvVars: []string{"SPIKE_TRUST_ROOT_NEXUS", "SPIKE_TRUST_ROOT"},
+			Value:   defaultTrustRoot,
+			Usage:   "trust `DOMAINS` of Nexus peers and gateways",
+		},
+		&cli.StringFlag{
+			Name:    "format",
+			Aliases: []string{"o", "f"},
+			EnvVars: []string{"SPIKE_FORMAT"},
+			Value:   "table",
+			Usage:   "output `FORMAT`: table, json or yaml",
+		},
+		&cli.DurationFlag{
+			Name:  "timeout",
+			Value: 30 * time.Second,
+			Usage: "timeout for the command, as a `DURATION`",
+		},
+	}
+}
+
 func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 	app := &cli.App{
 		Name:                 "spikectl",
@@ -247,48 +309,14 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 		OnUsageError: func(_ *cli.Context, err error, _ bool) error {
 			return usageErrorf("%w; see spikectl --help", err)
 		},
-		Flags: []cli.Flag{
-			&cli.StringSliceFlag{
-				Name:    "address",
-				Aliases: []string{"a"},
-				EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"},
-				Usage:   "API `ADDRESS` of a peer, https://host:port; several are tried in order",
-			},
-			&cli.StringFlag{
-				Name:    "socket",
-				EnvVars: []string{identity.SocketEnv},
-				Usage:   "SPIFFE Workload API `ADDRESS`, which provides your identity",
-			},
-			&cli.StringFlag{
-				Name:    "spiffe-id",
-				EnvVars: []string{"SPIKE_SPIFFE_ID"},
-				Usage:   "SPIFFE `ID` to use if the SPIFFE agent provides several",
-			},
-			&cli.StringFlag{
-				Name:    "trust-root",
-				EnvVars: []string{"SPIKE_TRUST_ROOT_NEXUS", "SPIKE_TRUST_ROOT"},
-				Value:   "spike.ist",
-				Usage:   "trust `DOMAINS` of Nexus peers and gateways",
-			},
-			&cli.StringFlag{
-				Name:    "format",
-				Aliases: []string{"o", "f"},
-				EnvVars: []string{"SPIKE_FORMAT"},
-				Value:   "table",
-				Usage:   "output `FORMAT`: table, json or yaml",
-			},
-			&cli.DurationFlag{
-				Name:  "timeout",
-				Value: 30 * time.Second,
-				Usage: "timeout for the command, as a `DURATION`",
-			},
-		},
+		Flags: globalFlags(),
 		Commands: []*cli.Command{
 			secretCommand(), policyCommand(), quotaCommand(), whoamiCommand(), canICommand(), runCommand(),
 			templateCommand(),
 			cipherCommand(), objectCommand(), statusCommand(), doctorCommand(), clusterCommand(), bootstrapCommand(),
 			keyringCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(),
 			importCommand(), exportCommand(),
+			loginCommand(), logoutCommand(), contextCommand(),
 			devCommand(), completionCommand(), versionCommand(),
 		},
 		Action: func(c *cli.Context) error {
@@ -396,8 +424,8 @@ func startSlowWarningWithSuffix(c *cli.Context, until string) (stopNotice func()
 
 // connectWithTimeout is connect without the note about missing answers.
 func connectWithTimeout(c *cli.Context) (*client.Client, context.Context, func(), error) {
-	if c.Duration("timeout") <= 0 {
-		return nil, nil, nil, usageErrorf("--timeout %s must be a positive duration", c.Duration("timeout"))
+	if err := checkTimeout(c); err != nil {
+		return nil, nil, nil, err
 	}
 	ctx, cancel := context.WithDeadline(c.Context, time.Now().Add(c.Duration("timeout")))
 	cl, _, done, err := connectWithoutTimeout(c)
@@ -411,58 +439,19 @@ func connectWithTimeout(c *cli.Context) (*client.Client, context.Context, func()
 
 // connectWithoutTimeout is connect for a command that runs until it is interrupted.
 func connectWithoutTimeout(c *cli.Context) (cl *client.Client, ctx context.Context, done func(), err error) {
-	domains, err := trustDomains(c)
+	settings, token, err := loadSettingsAndToken(c)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	addresses := splitCommaList(c.StringSlice("address"))
-	if len(addresses) == 0 { // the first variable is set, but empty
-		addresses = splitCommaList([]string{os.Getenv("SPIKE_NEXUS_API_URL")})
-	}
-	if len(addresses) == 0 {
-		return nil, nil, nil, usageErrorf("no peer address is configured: set SPIKE_NEXUS_API_URLS or --address; " +
-			"for a cluster started by 'spikectl dev up': eval \"$(spikectl dev env)\"")
-	}
-	source, err := openIdentity(c)
-	if err != nil {
-		return nil, nil, nil, err
-	}
-	cl, err = client.New(client.Config{
-		Addresses: addresses,
-		TLS:       source.ClientTLSConfig(identity.AuthorizeNexus(domains...)),
-	})
-	if err != nil {
-		source.Close()
-		return nil, nil, nil, markLocalError(err)
-	}
-	return cl, c.Context, func() { cl.Close(); source.Close() }, nil
+	cl, done, err = settings.newClient(c, client.Config{Token: token}, token != "")
+	return cl, c.Context, done, err
 }
 
-// trustDomains returns the domains that --trust-root names.
-func trustDomains(c *cli.Context) ([]string, error) {
-	var domains []string
-	for _, name := range strings.Split(c.String("trust-root"), ",") {
-		domain, err := spiffeid.TrustDomainFromString(strings.TrimSpace(name))
-		if err != nil {
-			return nil, usageErrorf("--trust-root %q is not a trust domain", name)
-		}
-		domains = append(domains, domain.Name())
+func checkTimeout(c *cli.Context) error {
+	if c.Duration("timeout") <= 0 {
+		return usageErrorf("--timeout %s must be a positive duration", c.Duration("timeout"))
 	}
-	return domains, nil
-}
-
-// openIdentity returns the identity of this process. The caller must close it.
-func openIdentity(c *cli.Context) (*identity.SVIDSource, error) {
-	if err := checkAgentSocket(c.String("socket")); err != nil {
-		return nil, err
-	}
-	own := func(id spiffeid.ID) bool { return c.String("spiffe-id") == "" || c.String("spiffe-id") == id.String() }
-	return identity.Open(c.Context, identity.Options{
-		WorkloadAPISocket:  c.String("socket"),
-		FirstSVIDTimeout:   min(10*time.Second, c.Duration("timeout")),
-		IsOwnID:            own,
-		FailIfUnregistered: true,
-	})
+	return nil
 }
 
 // isUntrustedPeerError reports whether this side and the peer do not trust each other's certificates.
@@ -531,6 +520,7 @@ func withConnection(
 		done := func() {}
 		defer func() {
 			done()
+			err = withSessionHint(c, err)
 			switch secret.CodeOf(err) {
 			case secret.CodeNotFound, secret.CodeConflict, secret.CodeDenied:
 				if thing := c.Args().First(); thing != "" && !strings.Contains(err.Error(), thing) {

@@ -40,7 +40,7 @@ func searchAudit(c *cli.Context, dial clientDialer) error {
 	if err != nil {
 		return err
 	}
-	addresses := splitCommaList(c.StringSlice("gateway"))
+	addresses := gatewayAddresses(c)
 	objectPath, isObject := strings.CutPrefix(q.Path, "s3://")
 	isSecret := q.Path != "" && !isObject
 	isAccessKey := len(addresses) > 0 && !isSecret && q.Identity != "" && !strings.Contains(q.Identity, "/")

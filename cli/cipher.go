@@ -33,17 +33,37 @@ func cipherCommand() *cli.Command {
 		Usage: "encrypt and decrypt data without storing it",
 		Subcommands: []*cli.Command{
 			{
-				Name:   "encrypt",
-				Usage:  "encrypt under the cluster's cipher key: up to 64 KiB, or any length with --stream",
-				Flags:  []cli.Flag{file, out, stream},
-				Action: bufferedOrStreamAction(encrypt, (*client.Client).EncryptStream),
+				Name:        "encrypt",
+				Usage:       "encrypt under the cluster's cipher key: up to 64 KiB, or any length with --stream",
+				Flags:       namedKeyFlags(file, out, stream),
+				Description: "With --key-name it encrypts up to 512 KiB under a named key.",
+				Action: namedOrClusterKeyAction(encryptWithNamedKey,
+					bufferedOrStreamAction(encrypt, (*client.Client).EncryptStream)),
 			},
 			{
-				Name:   "decrypt",
-				Usage:  "decrypt the output of 'cipher encrypt'",
-				Flags:  []cli.Flag{file, out, stream},
-				Action: bufferedOrStreamAction(decrypt, (*client.Client).DecryptStream),
+				Name:  "decrypt",
+				Usage: "decrypt the output of 'cipher encrypt'",
+				Flags: namedKeyFlags(file, out, stream),
+				Action: namedOrClusterKeyAction(decryptWithNamedKey,
+					bufferedOrStreamAction(decrypt, (*client.Client).DecryptStream)),
 			},
+			{
+				Name:   "rewrap",
+				Usage:  "encrypt a ciphertext again under the newest version of its named key",
+				Flags:  namedKeyFlags(file, out),
+				Action: withClient(rewrapWithNamedKey),
+			},
+			{
+				Name:  "datakey",
+				Usage: "print a new random key, as base64 and encrypted under a named key",
+				Flags: namedKeyFlags(&cli.IntFlag{
+					Name:  "bits",
+					Value: 256,
+					Usage: "`SIZE` of the key: 128, 256 or 512",
+				}),
+				Action: withClient(createDataKey),
+			},
+			cipherKeyCommand(),
 		},
 	}
 }
@@ -87,6 +107,9 @@ func decrypt(c *cli.Context, dial clientDialer) error {
 	input, err := readCipherInput(c, 2*maxCipherInputBytes) // base64 and the overhead of encryption make it longer
 	if err != nil {
 		return err
+	}
+	if bytes.HasPrefix(input, []byte(namedKeyCiphertextPrefix)) {
+		return usageErrorf("the input was encrypted under a named key: add --key-name")
 	}
 	framed := input
 	if decoded, err := base64.StdEncoding.DecodeString(string(bytes.TrimSpace(input))); err == nil {
@@ -133,6 +156,9 @@ func readCipherInput(c *cli.Context, limit int64) ([]byte, error) {
 	b, err := io.ReadAll(io.LimitReader(in, limit+1))
 	if err == nil && int64(len(b)) > limit {
 		err = usageErrorf("the input exceeds the 64 KiB limit for a single request: add --stream")
+		if c.IsSet("key-name") {
+			err = usageErrorf("the input exceeds the 512 KiB limit of a named key: encrypt it with a data key")
+		}
 	}
 	return b, err
 }

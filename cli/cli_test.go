@@ -54,6 +54,11 @@ func (s suite) Run() int {
 		return 1
 	}
 	programs = dir
+	// No test reads or writes the developer's contexts and sessions, or uses the developer's credentials.
+	os.Setenv("SPIKE_CONFIG_DIR", os.DevNull)
+	for _, name := range []string{"CONTEXT", "TOKEN", "ID_TOKEN", "CERT", "KEY", "CA"} {
+		os.Unsetenv("SPIKE_" + name)
+	}
 	return s.m.Run()
 }
 
@@ -69,6 +74,7 @@ var commands = map[string]func(*testscript.TestScript, bool, []string){
 	"keeper":     cmdKeeper,
 	"hasjson":    cmdHasJSON,
 	"samedoc":    cmdSameDocument,
+	"jwt":        cmdJWT,
 	"save":       cmdSave,
 }
 

@@ -28,13 +28,17 @@ var commandGroups = []struct {
 	{"Control access", []string{
 		"policy who may do what", "quota limits of a path", "whoami your identity and role",
 		"can-i check a permission", "audit search and verify the log", "spire register identities",
+		"login start a session", "logout end your session",
 	}},
 	{"Operate a cluster", []string{
 		"status health of the cluster", "doctor check a peer's machine", "bootstrap create the root key",
 		"cluster members and settings", "snapshot back up and restore", "key rotate keys, rekey",
 		"keeper check the Keepers", "operator seal, recovery shares",
 	}},
-	{"Other", []string{"dev a cluster on this machine", "completion shell completion", "version print the version"}},
+	{"Other", []string{
+		"context switch between clusters", "dev a cluster on this machine", "completion shell completion",
+		"version print the version",
+	}},
 }
 
 //go:embed examples.txt

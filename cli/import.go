@@ -133,7 +133,11 @@ func importSpike(c *cli.Context, dial clientDialer) error {
 	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
-	domains, err := trustDomains(c)
+	settings, err := loadConnectionSettings(c)
+	if err != nil {
+		return err
+	}
+	domains, err := settings.trustDomains()
 	if err != nil {
 		return err
 	}
@@ -144,7 +148,7 @@ func importSpike(c *cli.Context, dial clientDialer) error {
 		}
 		domains = []string{domain.Name()}
 	}
-	socket := cmp.Or(c.String("source-socket"), c.String("socket"))
+	socket := cmp.Or(c.String("source-socket"), settings.Socket)
 	if err := checkAgentSocket(socket); err != nil {
 		return err
 	}
@@ -153,7 +157,7 @@ func importSpike(c *cli.Context, dial clientDialer) error {
 		FirstSVIDTimeout:   c.Duration("timeout"),
 		FailIfUnregistered: true,
 		IsOwnID: func(id spiffeid.ID) bool {
-			return c.IsSet("source-socket") || c.String("spiffe-id") == "" || c.String("spiffe-id") == id.String()
+			return c.IsSet("source-socket") || settings.SPIFFEID == "" || settings.SPIFFEID == id.String()
 		},
 	})
 	if err != nil {

@@ -52,7 +52,7 @@ func printObjectCredentials(c *cli.Context) error {
 // withGatewayClient calls do with a client of the gateways, and a context that --timeout bounds.
 func withGatewayClient(c *cli.Context, action func(context.Context, *objects.Client) error) error {
 	progressBar(c).Start("waiting for the gateway")
-	addresses := splitCommaList(c.StringSlice("gateway"))
+	addresses := gatewayAddresses(c)
 	return withGatewayTLS(c, addresses, func(config *tls.Config) error {
 		gateway := objects.NewClient(addresses, config)
 		defer gateway.Close()
@@ -62,9 +62,19 @@ func withGatewayClient(c *cli.Context, action func(context.Context, *objects.Cli
 	})
 }
 
+// gatewayAddresses returns the addresses from --gateway or from the context. withGatewayTLS reports wrong settings.
+func gatewayAddresses(c *cli.Context) []string {
+	settings, _ := loadConnectionSettings(c)
+	return settings.Gateways
+}
+
 // withGatewayTLS checks the flags and the addresses, and calls action with the TLS settings for gateways.
 func withGatewayTLS(c *cli.Context, addresses []string, action func(*tls.Config) error) error {
-	domains, err := trustDomains(c)
+	settings, err := loadConnectionSettings(c)
+	if err != nil {
+		return err
+	}
+	domains, err := settings.trustDomains()
 	if err := errors.Join(err, checkOutputFormat(c)); err != nil {
 		return err
 	}
@@ -80,7 +90,15 @@ func withGatewayTLS(c *cli.Context, addresses []string, action func(*tls.Config)
 			return usageErrorf("--gateway %q is not in the form https://host:port", address)
 		}
 	}
-	source, err := openIdentity(c)
+	if token, err := settings.token(); err != nil {
+		return err
+	} else if token != "" {
+		return hintedError{
+			errors.New("a gateway needs an SVID, and does not accept the session of a login"),
+			"add --socket or --cert to use an SVID for this command",
+		}
+	}
+	source, err := settings.openIdentity(c, false)
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"slices"
@@ -11,6 +12,8 @@ import (
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
+
+const noRoleText = "none: access is determined by policies"
 
 func whoamiCommand() *cli.Command {
 	return &cli.Command{
@@ -23,7 +26,14 @@ func whoamiCommand() *cli.Command {
 			if err := checkOutputFormat(c); err != nil {
 				return err
 			}
-			source, err := openIdentity(c)
+			settings, token, err := loadSettingsAndToken(c)
+			if err != nil {
+				return err
+			}
+			if token != "" {
+				return withClient(showSession)(c)
+			}
+			source, err := settings.openIdentity(c, false)
 			if err != nil {
 				return err
 			}
@@ -42,13 +52,13 @@ func whoamiCommand() *cli.Command {
 				Role    string    `json:"role,omitempty"`
 				Expires time.Time `json:"expires"`
 			}{id.String(), string(caller.Role), source.Expiry()}
+			renewal := ", then renewed"
+			if settings.CertFile != "" {
+				renewal = ""
+			}
 			return printResult(c, response, func(w io.Writer) {
-				role := "none: access is determined by policies"
-				if response.Role != "" {
-					role = response.Role
-				}
-				fmt.Fprintf(w, "identity:  %s\nrole:      %s\nuntil:     %s, then renewed\n",
-					response.ID, role, formatTime(response.Expires))
+				fmt.Fprintf(w, "identity:  %s\nrole:      %s\nuntil:     %s%s\n",
+					response.ID, cmp.Or(response.Role, noRoleText), formatTime(response.Expires), renewal)
 			})
 		},
 	}

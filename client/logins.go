@@ -2,9 +2,22 @@ package client
 
 import (
 	"context"
+	"regexp"
 
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/secret"
 )
+
+var tokenPattern = regexp.MustCompile(`^` + regexp.QuoteMeta(types.TokenPrefix) + `[A-Za-z0-9_-]+$`)
+
+// CheckToken returns secret.CodeInvalid unless token has the form of a session's token. Peers ignore other tokens.
+func CheckToken(token string) error {
+	if !tokenPattern.MatchString(token) {
+		return secret.Invalid("token", "must be the token of a session, which is one word that begins with "+
+			types.TokenPrefix+"; check SPIKE_TOKEN")
+	}
+	return nil
+}
 
 // Login exchanges a signed JWT for a session. It needs no client certificate. Pass the session's token to another
 // Client as Config.Token. A JWT that no rule accepts gets secret.CodeDenied, without a reason.

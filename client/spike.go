@@ -8,7 +8,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// CallSpike calls a route of the SPIKE protocol, and decodes the response into answer.
+// CallSpike calls a route of the SPIKE protocol, and decodes the response into answer. That protocol ignores
+// Config.Token: only the certificate identifies the caller.
 func (c *Client) CallSpike(ctx context.Context, route, action string, request, response any) error {
 	body, err := secret.EncodeJSON(request)
 	if err != nil {

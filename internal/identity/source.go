@@ -1,7 +1,8 @@
 // Package identity gives a process its SPIFFE identity, and the TLS configurations for it.
 //
 // It assumes a SPIFFE Workload API on a local socket: a SPIRE agent, or the development
-// authority in internal/identity/devca. It guarantees for every handshake, in both directions:
+// authority in internal/identity/devca. A client may have files instead. It guarantees for every handshake, in both
+// directions:
 //
 //   - This process presents its current SVID.
 //   - It verifies the peer's whole chain against the current trust bundle.
@@ -26,6 +27,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 )
@@ -223,6 +225,18 @@ func (s *SVIDSource) FetchJWTKeys(ctx context.Context, trustDomain string) (map[
 		return nil, err
 	}
 	return bundle.JWTAuthorities(), nil
+}
+
+// FetchJWTSVID asks the Workload API for a JWT-SVID with the id of this process.
+func (s *SVIDSource) FetchJWTSVID(ctx context.Context, audience string) (string, error) {
+	if s.agentWatcher == nil {
+		return "", ErrUnavailable
+	}
+	svid, err := s.agentWatcher.client.FetchJWTSVID(ctx, jwtsvid.Params{Audience: audience, Subject: s.ID()})
+	if err != nil {
+		return "", fmt.Errorf("identity: the SPIFFE agent issued no JWT-SVID: %w", err)
+	}
+	return svid.Marshal(), nil
 }
 
 // Close ends the connection to the Workload API. Later handshakes fail; existing connections

@@ -44,7 +44,7 @@ func (s *SVIDSource) ServerTLSConfig(authorize func(spiffeid.ID) error, alpn ...
 // only to servers for which authorize returns nil. Host names are not checked: the SPIFFE id is
 // the server's whole identity.
 func (s *SVIDSource) ClientTLSConfig(authorize func(spiffeid.ID) error, alpn ...string) *tls.Config {
-	return &tls.Config{
+	config := &tls.Config{
 		MinVersion:             tls.VersionTLS12,
 		NextProtos:             alpn,
 		GetClientCertificate:   tlsconfig.GetClientCertificate(s.svids),
@@ -52,6 +52,10 @@ func (s *SVIDSource) ClientTLSConfig(authorize func(spiffeid.ID) error, alpn ...
 		VerifyConnection:       s.newConnectionVerifier(authorize),
 		SessionTicketsDisabled: true,
 	}
+	if _, isAnonymous := s.svids.(noSVID); isAnonymous {
+		config.GetClientCertificate = nil
+	}
+	return config
 }
 
 // ErrNotNexus means that an identity is not a Nexus peer of a trusted domain.

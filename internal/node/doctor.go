@@ -8,6 +8,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
@@ -237,7 +239,29 @@ func (e *doctor) checkPorts() {
 				continue
 			}
 			e.addFinding(check, RatingGood, "this peer is running and responds on this port", "")
+			if p.flag == "--listen" {
+				e.checkLogins(address)
+			}
 		}
+	}
+}
+
+// checkLogins reminds the operator of the limit of logins. The running peer responds to a client without a
+// certificate only if the cluster has a login rule.
+func (e *doctor) checkLogins(apiAddress string) {
+	config := e.peerTLS.ClientTLS(e.cfg.ID).Clone()
+	config.GetClientCertificate, config.NextProtos = nil, nil
+	ctx, cancel := context.WithTimeout(e.ctx, diagnoseTimeout)
+	defer cancel()
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+apiAddress+types.RouteHealth, nil)
+	if err != nil {
+		return
+	}
+	transport := &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}
+	if response, err := transport.RoundTrip(request); err == nil {
+		_ = response.Body.Close()
+		e.addFinding("logins", RatingGood,
+			"login rules exist; a sealed cluster accepts no login, so one operator must keep a real SVID", "")
 	}
 }
 

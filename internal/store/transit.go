@@ -45,7 +45,7 @@ const (
 var (
 	transitKeyNamePattern = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9._-]{0,127}$`)
 	errTransitKeyNotFound = secret.Errorf(secret.CodeNotFound,
-		"encryption key not found; create it with 'spikectl cipher key create'")
+		"encryption key not found; create it with 'spikectl cipher key create NAME'")
 )
 
 // TransitResult is the response for one item of a batch, or its error.

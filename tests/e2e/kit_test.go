@@ -45,6 +45,7 @@ func run(m *testing.M) int {
 	}
 	defer os.RemoveAll(dir)
 	bin = dir
+	os.Setenv("SPIKE_CONFIG_DIR", os.DevNull) // spikectl must not read the developer's contexts and sessions
 	build := exec.Command("go", "-C", "../..", "build", race.BuildFlag, "-o", bin+"/", "./cmd/...")
 	build.Stdout, build.Stderr = os.Stderr, os.Stderr
 	if err := build.Run(); err != nil {
