@@ -191,7 +191,7 @@ func runImport(c *cli.Context, dial clientDialer, source transfer.Source, prefix
 		Progress:    func(done, total int) { progressBar(c).Set("importing secrets", int64(done), int64(total)) },
 	})
 	if err != nil {
-		return fmt.Errorf("the import is incomplete, and the same command continues it: %w", err)
+		return fmt.Errorf("%w; once that is settled, the same command completes the import", err)
 	}
 	err = printResult(c, report, func(w io.Writer) {
 		printTransferFindings(w, report)
