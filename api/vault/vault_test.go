@@ -202,6 +202,19 @@ func TestRefusalsSayWhatToUseInstead(t *testing.T) {
 	root.expect(404, "LIST", "transit/keys", "")
 }
 
+// A follower responds to a write before it has applied it, so the next write begins with a stale view.
+func TestPutAtAFollowerHasTheNewestMetadata(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3, nil)
+	app := c.connect((c.WaitLeader()+1)%3, appPath)
+	for n := range 20 {
+		app.expect(204, "PUT", "secret/metadata/app/db", fmt.Sprintf(`{"custom_metadata":{"n":"%d"}}`, n))
+		if r := app.expect(200, "PUT", "secret/data/app/db", someData); r.number("data.custom_metadata.n") != n {
+			t.Errorf("after metadata %d: %s", n, r.raw)
+		}
+	}
+}
+
 func TestConcurrentPatchesLoseNoKey(t *testing.T) {
 	t.Parallel()
 	const writers, patches = 6, 4

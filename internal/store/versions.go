@@ -75,10 +75,17 @@ func (s *Store) PutDescribedVersion(
 		return described, nil
 	}
 	described.Created = timeFromUnixNano(t.lastCommand.TimeUnixNano)
-	described.ExpiresAt = timeFromUnixNano(t.lastCommand.GetTransaction().Operations[0].Expires)
-	if t.lastState.policies.Decide(r.Caller, secret.Read, secret.Path(path)).Allowed {
-		record, _ := t.lastState.view.Secret(t.pathTokens[0])
-		described.Custom, _ = s.decryptCustomMetadata(record) // the put has succeeded, whatever happens here
+	put, p := t.lastCommand.GetTransaction().Operations[0], t.lastState
+	described.ExpiresAt = timeFromUnixNano(put.Expires)
+	// The put has succeeded, so no error below may reach the caller.
+	if secretWriteStateAt(p, t.pathTokens[0], t.pathKeyIDs[0]).revision != put.ExpectedRevision {
+		if current, err := s.linearizableStateWithTimeout(ctx); err == nil { // this peer was behind the leader
+			p = current
+		}
+	}
+	if p.policies.Decide(r.Caller, secret.Read, secret.Path(path)).Allowed {
+		record, _ := p.view.Secret(t.pathTokens[0])
+		described.Custom, _ = s.decryptCustomMetadata(record)
 	}
 	return described, nil
 }
