@@ -211,6 +211,15 @@ func CanCollide(a, b types.LoginRule) bool {
 	})
 }
 
+// CanMakePath reports whether some claims give an id with this path under the rule.
+func CanMakePath(r types.LoginRule, path string) bool {
+	return r.Identity != "" &&
+		slices.EqualFunc(templateSegments(r.Identity), strings.Split(path, "/")[1:], func(want, got string) bool {
+			claim, err := url.PathUnescape(strings.ReplaceAll(got, "_", "%"))
+			return want == "/"+got || isPlaceholder(want) && err == nil && EscapeSegment(claim) == got
+		})
+}
+
 // EscapeSegment returns a claim as one segment of a SPIFFE id. It keeps letters, digits and "-", and writes every
 // other byte as "_XX". So different texts give different segments.
 func EscapeSegment(text string) string {

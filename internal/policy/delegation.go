@@ -10,7 +10,8 @@ import (
 const delegationPrefix = string(secret.SystemPoliciesPath) + "/"
 
 // FolderOf returns the deepest folder that holds everything on which a path pattern can grant a right, or "" if
-// there is none. The right to administer a folder counts as a part of that folder. Other reserved paths are in none.
+// there is none. The right to administer a folder is in the folder above, so that a team cannot change what it was
+// given. Other reserved paths are in none.
 func FolderOf(pattern secret.Pattern) string {
 	var literal string
 	switch {
@@ -18,7 +19,9 @@ func FolderOf(pattern secret.Pattern) string {
 		return ""
 	case pattern.Kind == secret.Exact, pattern.Kind == secret.Prefix,
 		pattern.Kind == secret.Glob && !strings.Contains(pattern.Text, "*"):
-		literal = strings.TrimSuffix(pattern.Text, "/") + "/"
+		if literal = strings.TrimSuffix(pattern.Text, "/"); !strings.HasPrefix(literal, delegationPrefix) {
+			literal += "/"
+		}
 	case pattern.Kind == secret.Glob:
 		literal, _, _ = strings.Cut(pattern.Text, "*")
 	case pattern.Kind == secret.Regexp:
@@ -31,22 +34,32 @@ func FolderOf(pattern secret.Pattern) string {
 }
 
 // DecideAdministration decides whether caller has the wanted rights on the policies of a folder. The right comes
-// from secret.SystemPoliciesPath, or from that path followed by the folder or by one above it. grantedFolder is the
-// highest such folder, and "" for the whole tree.
-func (s *Set) DecideAdministration(
-	caller secret.Caller, wanted secret.Permission, folder string,
-) (d Decision, grantedFolder string) {
-	if d = s.Decide(caller, wanted, secret.SystemPoliciesPath); d.Allowed || len(folder) > secret.MaxPathBytes {
-		return d, ""
-	}
-	for end := 1; end <= len(folder); end++ {
+// from secret.SystemPoliciesPath, or from that path followed by the folder or by one above it.
+func (s *Set) DecideAdministration(caller secret.Caller, wanted secret.Permission, folder string) Decision {
+	d := s.Decide(caller, wanted, secret.SystemPoliciesPath)
+	for end := 1; !d.Allowed && end <= len(folder) && len(folder) <= secret.MaxPathBytes; end++ {
 		if end == len(folder) || folder[end] == '/' {
-			if d = s.Decide(caller, wanted, secret.Path(delegationPrefix+folder[:end])); d.Allowed {
-				return d, folder[:end]
+			d = s.Decide(caller, wanted, secret.Path(delegationPrefix+folder[:end]))
+		}
+	}
+	return d
+}
+
+// TeamFolder returns the highest folder, at or above the given one, whose administration a policy delegates to any
+// identity. It returns "" if there is none. A team cannot change it by passing parts of its folder on.
+func (s *Set) TeamFolder(folder string) string {
+	for end := 1; end <= len(folder); end++ {
+		if end < len(folder) && folder[end] != '/' {
+			continue
+		}
+		for _, p := range s.byName {
+			if p.Permissions.Grants(secret.Write) && p.matchesPath(secret.Path(delegationPrefix+folder[:end])) &&
+				!p.matchesPath(secret.SystemPoliciesPath) {
+				return folder[:end]
 			}
 		}
 	}
-	return d, ""
+	return ""
 }
 
 // DecideAnyBelow decides whether caller has the wanted rights on a reserved path, or on some path below it.

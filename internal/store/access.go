@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"maps"
@@ -56,9 +57,17 @@ func (a accessRules) DecideAnyBelow(caller secret.Caller, wanted secret.Permissi
 // DecideAdministration is policy.Set.DecideAdministration for a caller that may have a session.
 func (a accessRules) DecideAdministration(
 	caller secret.Caller, wanted secret.Permission, folder string,
-) (d policy.Decision, grantedFolder string) {
-	d, grantedFolder = a.Set.DecideAdministration(caller, wanted, folder)
-	return a.denyIfEnded(caller, d), grantedFolder
+) policy.Decision {
+	return a.denyIfEnded(caller, a.Set.DecideAdministration(caller, wanted, folder))
+}
+
+// limitedFolder returns the folder whose limits hold for a change of caller in a folder, or "" if caller administers
+// the whole tree.
+func (a accessRules) limitedFolder(caller secret.Caller, folder string) string {
+	if a.Decide(caller, secret.Write, secret.SystemPoliciesPath).Allowed {
+		return ""
+	}
+	return cmp.Or(a.TeamFolder(folder), folder)
 }
 
 // ListableRanges is policy.Set.ListableRanges for a caller that may have a session.

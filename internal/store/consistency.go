@@ -104,7 +104,8 @@ func foreignIndexTokenError() error {
 // stateForRead returns the read state from which to answer r. fresh reports whether it follows a
 // read-index round, so that negative answers may rest on it.
 func (s *Store) stateForRead(ctx context.Context, r Request) (p *readState, fresh bool, err error) {
-	if r.Consistency != AtLeastIndexToken {
+	// The caller chooses the level, so an old view must not decide whether its session has ended.
+	if r.Consistency != AtLeastIndexToken || r.Caller.Session != nil {
 		p, err = s.linearizableState(ctx)
 		return p, true, err
 	}

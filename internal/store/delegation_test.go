@@ -52,11 +52,12 @@ func TestTeamAdministersOnlyItsFolder(t *testing.T) {
 	}
 	wantCode(t, errOf(w.GetPolicy(ctx, web, "foreign")), secret.CodeDenied)
 	wantCode(t, errOf(w.DeletePolicy(ctx, web, "foreign")), secret.CodeDenied)
+	wantCode(t, errOf(w.DeletePolicy(ctx, web, "delegation")), secret.CodeDenied)
 	wantCode(t, errOf(w.GetPolicy(ctx, web, "missing")), secret.CodeNotFound)
 	wantCode(t, errOf(w.EffectivePermissions(ctx, web, su.Caller, "other/x")), secret.CodeDenied)
 	must(w.EffectivePermissions(ctx, web, su.Caller, "team/x"))
 	must(w.DeletePolicy(ctx, web, "c"))
-	if list := must(w.ListPolicies(ctx, web)); len(list) != 4 {
+	if list := must(w.ListPolicies(ctx, web)); len(list) != 3 {
 		t.Errorf("%+v", list)
 	}
 
@@ -74,9 +75,17 @@ func TestTeamAdministersOnlyItsFolder(t *testing.T) {
 	w.log.before = func(*fsmpb.Command) { must(other.PutPolicy(ctx, su, policyOn("b", secret.Prefix, "other"))) }
 	wantCode(t, errOf(w.PutPolicy(ctx, web, policyOn("b", secret.Prefix, "team"))), secret.CodeDenied)
 
+	// A part of the folder that the team passes on gets no allowance of its own.
+	helper, part := store.Request{Caller: secret.Caller{ID: "spiffe://example.org/helper"}},
+		policyOn("part", secret.Exact, "spike/system/acl/team/part")
+	part.SPIFFEID.Text = helper.Caller.ID
+	must(w.PutPolicy(ctx, web, part))
+	must(w.PutPolicy(ctx, helper, policyOn("helper-1", secret.Exact, "team/part/a")))
 	var err error
 	for i := 0; err == nil && i <= 256; i++ {
 		_, err = w.PutPolicy(ctx, web, policyOn(fmt.Sprint("many-", i), secret.Exact, "team/a"))
 	}
 	wantCode(t, err, secret.CodeStateFull)
+	wantCode(t, errOf(w.PutPolicy(ctx, helper, policyOn("helper-2", secret.Exact, "team/part/a"))),
+		secret.CodeStateFull)
 }

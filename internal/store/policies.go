@@ -34,20 +34,19 @@ func decideAboutPolicy(name string, wanted secret.Permission) decideFunc {
 		if !exists {
 			return decideAnyAdministration(wanted)(p, caller)
 		}
-		d, _ := p.policies.DecideAdministration(caller, wanted, folder)
-		return d
+		return p.policies.DecideAdministration(caller, wanted, folder)
 	}
 }
 
 // checkDelegatedPolicyCount returns an error if caller administers only a part of the tree, and has filled it.
 func (a accessRules) checkDelegatedPolicyCount(caller secret.Caller, name, folder string) error {
-	_, grantedFolder := a.DecideAdministration(caller, secret.Write, folder)
-	if _, exists := a.Folder(name); exists || grantedFolder == "" {
+	teamFolder := a.limitedFolder(caller, folder)
+	if _, exists := a.Folder(name); exists || teamFolder == "" {
 		return nil
 	}
 	count := 0
 	for _, other := range a.List() {
-		if folder, _ := a.Folder(other.Name); isWithinPrefix(folder, grantedFolder) {
+		if folder, _ := a.Folder(other.Name); isWithinPrefix(folder, teamFolder) {
 			count++
 		}
 	}
@@ -70,7 +69,7 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Writ
 		decide: func(at *readState, caller secret.Caller) policy.Decision {
 			d := decideAboutPolicy(p.Name, secret.Write)(at, caller)
 			if d.Allowed {
-				d, _ = at.policies.DecideAdministration(caller, secret.Write, folder())
+				d = at.policies.DecideAdministration(caller, secret.Write, folder())
 			}
 			return d
 		},
@@ -234,7 +233,7 @@ func (s *Store) EffectivePermissions(
 		return nil, s.rejectBeforeAuthorization(r, op, path, err)
 	}
 	r.setResponseIndex(p.view.Index())
-	reads, _ := p.policies.DecideAdministration(r.Caller, secret.Read,
+	reads := p.policies.DecideAdministration(r.Caller, secret.Read,
 		policy.FolderOf(secret.Pattern{Kind: secret.Exact, Text: path}))
 	a := audit.Record{
 		Op:        op,

@@ -62,20 +62,22 @@ func quotaWriteCheck(auditOp, prefix string) accessCheck {
 		objectName: prefix,
 		path:       secret.SystemPoliciesPath,
 		decide: func(p *readState, caller secret.Caller) policy.Decision {
-			d, _ := p.policies.DecideAdministration(caller, secret.Write, parentFolder(prefix))
-			return d
+			return p.policies.DecideAdministration(caller, secret.Write, parentFolder(prefix))
 		},
 	}
 }
 
 func parentFolder(path string) string { return path[:max(0, strings.LastIndexByte(path, '/'))] }
 
-// checkDelegatedQuotaCount returns an error if caller administers only a part of the tree, and has filled it.
-func (p *readState) checkDelegatedQuotaCount(caller secret.Caller, prefix string) error {
-	_, grantedFolder := p.policies.DecideAdministration(caller, secret.Write, parentFolder(prefix))
+// checkQuotaCount returns an error if the cluster, or the team of caller, has no room for this quota.
+func (p *readState) checkQuotaCount(caller secret.Caller, prefix string) error {
+	if _, exists := p.quotaIDByPrefix[prefix]; !exists && len(p.view.Quotas()) >= fsm.MaxQuotas {
+		return secret.Errorf(secret.CodeStateFull, "the cluster has 1024 quotas; delete one first")
+	}
+	teamFolder := p.policies.limitedFolder(caller, parentFolder(prefix))
 	count := 0
 	for other := range p.quotaIDByPrefix {
-		if other != prefix && grantedFolder != "" && isWithinPrefix(other, grantedFolder) {
+		if other != prefix && teamFolder != "" && isWithinPrefix(other, teamFolder) {
 			count++
 		}
 	}
@@ -111,7 +113,7 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 			return err
 		},
 		buildCommand: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
-			if err := p.checkDelegatedQuotaCount(r.Caller, q.Prefix); err != nil {
+			if err := p.checkQuotaCount(r.Caller, q.Prefix); err != nil {
 				return nil, err
 			}
 			for other := range p.quotaIDByPrefix {
@@ -263,7 +265,7 @@ func (s *Store) ListQuotas(ctx context.Context, r Request) ([]Quota, error) {
 	}
 	list := []Quota{}
 	for prefix, id := range p.quotaIDByPrefix {
-		if d, _ := p.policies.DecideAdministration(r.Caller, secret.List, prefix); !d.Allowed {
+		if !p.policies.DecideAdministration(r.Caller, secret.List, prefix).Allowed {
 			continue
 		}
 		q := byID[id]

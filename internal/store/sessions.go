@@ -294,6 +294,10 @@ func (s *Store) RevokeSessions(ctx context.Context, r Request, q types.RevokeReq
 			return &accessRecord{LoginRule: rules.loginRules[q.Rule].LoginRule}, nil
 		case !isValidID || !slices.Contains(append(domains.All(), domains.Login), id.TrustDomain().Name()):
 			return nil, secret.Invalid("spiffeId", "must be the whole id of a session, as the audit log shows it")
+		case id.TrustDomain().Name() == domains.Login && !slices.ContainsFunc(rules.selectLoginRules(""),
+			func(rule types.LoginRule) bool { return login.CanMakePath(rule, id.Path()) }):
+			return nil, secret.Invalid("spiffeId", "no login rule makes this id, so no session was ended; "+
+				"copy it from the audit log, where a dot in a claim is written as _2E")
 		}
 		now, err := s.cfg.Clock.Agreed(ctx)
 		return &accessRecord{

@@ -175,6 +175,10 @@ func TestLogins(t *testing.T) {
 		}
 		wantCode(t, errOf(anonymous.Status(ctx)), secret.CodeDenied)
 		wantCode(t, errOf(anonymous.ListLoginRules(ctx)), secret.CodeDenied)
+		for _, id := range []string{"/first.last", "/a/b", "/a_2e", "/_41"} { // no rule makes these
+			wantCode(t, errOf(c.superuser.RevokeSessions(ctx, types.RevokeRequest{SPIFFEID: corpID + id})),
+				secret.CodeInvalid)
+		}
 		ann := c.TokenClient(token)
 		wantCode(t, errOf(ann.PutLoginRule(ctx, oncall)), secret.CodeDenied)
 		wantCode(t, errOf(ann.ExplainLogin(ctx, types.LoginRequest{JWT: "x"})), secret.CodeDenied)
@@ -290,7 +294,11 @@ func (c *loginCluster) auditLog() (all []byte) {
 func TestRevocationOvertakesARequest(t *testing.T) {
 	t.Parallel()
 	for name, operation := range map[string]func(*fixture, store.Request) error{
-		"read":   func(w *fixture, r store.Request) error { return errOf(w.GetSecret(ctx, r, "a", 0)) },
+		"read": func(w *fixture, r store.Request) error { return errOf(w.GetSecret(ctx, r, "a", 0)) },
+		"read of level index": func(w *fixture, r store.Request) error {
+			r.Consistency, r.IndexToken = store.AtLeastIndexToken, w.IndexToken(0)
+			return errOf(w.GetSecret(ctx, r, "a", 0))
+		},
 		"list":   func(w *fixture, r store.Request) error { return errOf(w.List(ctx, r, store.ListQuery{})) },
 		"watch":  func(w *fixture, r store.Request) error { return errOf(w.Watch(ctx, r, store.WatchQuery{})) },
 		"write":  func(w *fixture, r store.Request) error { return errOf(w.PutSecret(ctx, r, "a", values("x"), nil)) },
@@ -305,6 +313,7 @@ func TestRevocationOvertakesARequest(t *testing.T) {
 	} {
 		w := newFixture(t)
 		must(w.PutSecret(ctx, su, "a", values("1"), nil))
+		must(w.PutSettings(ctx, su, store.SettingsChange{IndexReads: new(true)}))
 		other, r := w.newPeerStore(), su
 		r.Caller.Session = &secret.Session{ID: "s", KeyID: "epoch-1", ExpiresAt: time.Now().Add(time.Hour)}
 		if err := operation(w, r); err != nil {

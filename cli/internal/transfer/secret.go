@@ -119,6 +119,11 @@ func (im *importer) readSource(ctx context.Context, name string) (Secret, error)
 		s.Settings.MaxVersions = min(s.Settings.MaxVersions, maxKeptVersions)
 	}
 	s.Versions = slices.Clone(s.Versions[max(0, len(s.Versions)-maxKeptVersions):])
+	for i, v := range s.Versions {
+		if v.State == Live && hasExpired(v) { // it must not be readable again, not even for a moment
+			s.Versions[i] = Version{Number: v.Number, State: Deleted}
+		}
+	}
 	im.report.noteDeletedVersions(name, s)
 	isCurrent := true
 	for i, v := range slices.Backward(s.Versions) {
@@ -308,17 +313,21 @@ func (s *secretImport) isComplete() bool {
 
 // write changes the target. alignVersions accepts the state after each step, so a later run can continue:
 //
-//  1. Purge a different secret.
+//  1. Purge a different secret, once the cluster has accepted the new values on top of it.
 //  2. Append the missing versions, with placeholders for those without values.
 //  3. Delete, undelete and destroy versions.
 //  4. Compare the versions.
 //  5. Write the settings and the mark, and compare those.
 func (s *secretImport) write(ctx context.Context, mustPurge bool) (err error) {
 	if mustPurge {
-		if err := s.cluster.change(ctx, types.Operation{Op: "purge", Path: s.path}, s.target.newest()); err != nil {
+		if err := s.purgeTarget(ctx); err != nil {
 			return err
 		}
-		s.target = Secret{}
+		defer func() {
+			if err != nil {
+				err = fmt.Errorf("the previous secret was purged, and the import is incomplete; repeat it: %w", err)
+			}
+		}()
 	}
 	if err := s.appendVersions(ctx); err != nil {
 		return err
@@ -340,6 +349,20 @@ func (s *secretImport) write(ctx context.Context, mustPurge bool) (err error) {
 		return errVerification
 	}
 	return s.writeSettings(ctx)
+}
+
+// purgeTarget first writes the newest values of the source. So a full quota shows before anything is lost.
+func (s *secretImport) purgeTarget(ctx context.Context) error {
+	newest := s.target.newest()
+	if v := s.source.version(s.source.newest()); v.State == Live {
+		if err := s.cluster.change(ctx, types.Operation{Op: "put", Path: s.path, Values: v.Values},
+			newest); err != nil {
+			return fmt.Errorf("the previous secret is kept, because the cluster refuses the new values: %w", err)
+		}
+		newest++
+	}
+	s.target = Secret{}
+	return s.cluster.change(ctx, types.Operation{Op: "purge", Path: s.path}, newest)
 }
 
 func (s *secretImport) appendVersions(ctx context.Context) error {

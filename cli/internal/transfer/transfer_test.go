@@ -242,3 +242,28 @@ func TestImportSpike(t *testing.T) {
 		t.Errorf("after an undelete: %s, %+v", got, report.Policies)
 	}
 }
+
+func TestOverwriteKeepsASecretThatCannotBeReplaced(t *testing.T) {
+	t.Parallel()
+	_, cluster := newCluster(t)
+	must(cluster.Client.PutQuota(t.Context(), types.Quota{Path: "s", MaxBytes: 3000}))
+	must(cluster.Client.Put(t.Context(), "s", map[string]string{"k": "old"}, nil))
+	source := sourceOf(strings.Repeat("x", 9000))
+	report := must(transfer.Import(t.Context(), source, cluster, transfer.Options{Overwrite: true}))
+	if got := historyOf(t, cluster.Client, "s"); got != "old" || len(report.Problems) != 1 {
+		t.Errorf("%s, %v", got, report.Problems)
+	}
+}
+
+func TestExpiredVersionIsNeverReadable(t *testing.T) {
+	t.Parallel()
+	_, cluster := newCluster(t)
+	source := must(transfer.ReadFile(strings.NewReader(`{"type":"header","format":"spike-ha-export/1"}
+{"type":"secret","path":"s","settings":{},"versions":[` +
+		`{"version":1,"state":"live","values":{"k":"v"},"expiresTime":"2020-01-01T00:00:00Z"}]}
+{"type":"end","records":1}`)))
+	must(transfer.Import(t.Context(), source, cluster, transfer.Options{}))
+	if got := historyOf(t, cluster.Client, "s"); got != "destroyed" {
+		t.Error(got)
+	}
+}
