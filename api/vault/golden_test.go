@@ -223,6 +223,10 @@ func compare(name string, recorded, got any, found map[string]string) {
 	isSame := toJSON(recorded) == toJSON(got)
 	if pattern := patternByPlaceholder[text]; pattern != "" {
 		isSame = got != missing && regexp.MustCompile("^"+pattern+"$").MatchString(toJSON(got))
+	} else if name == "auth.lease_duration" { // a renewal reports the time that is left
+		left, _ := strconv.Atoi(toJSON(got))
+		whole, _ := strconv.Atoi(toJSON(recorded))
+		isSame = whole/2 < left && left <= whole
 	} else if isMessage && isText && isGotText && text != missing && gotText != missing {
 		isSame = strings.Contains(gotText, phrasesOfMessages.FindString(text))
 	}
