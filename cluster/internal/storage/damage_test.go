@@ -31,6 +31,9 @@ func TestSlowDamagedLogFile(t *testing.T) {
 			Data:  fmt.Appendf(nil, "command-%d-%0200d", i, i),
 		}))
 	}
+	// bbolt's page numbers have no checksum. A damaged one can name an earlier copy of the page, which is valid in
+	// itself. Only the commit index, which every running peer records, shows that entries are missing then.
+	testkit.Must(t, store.RecordCommitted(entries))
 	testkit.Must(t, store.Stable.SetUint64(keyTerm, 7))
 	vote(t, store.Stable, 6, []byte("n1"))
 	testkit.Must(t, store.bolt.Close())
@@ -114,4 +117,33 @@ func readsBack(t *testing.T, dir string, entries uint64, what string) bool {
 	}
 	expectTermAndVote(t, store.Stable, 7, 6, "n1")
 	return true
+}
+
+// The log's bucket is made to begin at each other page of the file. Many of those are earlier copies of valid pages.
+func TestWrongPageNumberOfTheLog(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	store, err := OpenLog(dir, 1<<30)
+	testkit.Must(t, err)
+	const entries = 30
+	for i := range uint64(entries) {
+		data := fmt.Appendf(nil, "command-%d-%0200d", i, i)
+		testkit.Must(t, store.StoreLog(&raft.Log{Index: i + 1, Term: 1, Type: raft.LogCommand, Data: data}))
+	}
+	testkit.Must(t, store.RecordCommitted(entries))
+	testkit.Must(t, store.Stable.SetUint64(keyTerm, 7))
+	vote(t, store.Stable, 6, []byte("n1"))
+	testkit.Must(t, store.bolt.Close())
+	good, err := os.ReadFile(filepath.Join(dir, LogFile))
+	testkit.Must(t, err)
+	checker, root, err := readBoltMeta(good)
+	testkit.Must(t, err)
+	at := int(root * checker.pageSize)
+	at += bytes.Index(good[at:], []byte("logs")) + len("logs")
+	for page := range checker.pageCount {
+		damaged, sub := bytes.Clone(good), t.TempDir()
+		littleEndian.PutUint64(damaged[at:], page)
+		testkit.Must(t, os.WriteFile(filepath.Join(sub, LogFile), damaged, 0o600))
+		readsBack(t, sub, entries, fmt.Sprint("page ", page))
+	}
 }

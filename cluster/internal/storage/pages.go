@@ -29,7 +29,7 @@ func checkBoltPages(path string) error {
 	}
 	p, root, err := readBoltMeta(file)
 	if err == nil {
-		err = p.checkBucket(root, 0)
+		err = p.checkTree(root, nil, nil, 0, 0)
 	}
 	if err != nil {
 		return &CorruptLogError{File: path, Detail: err.Error()}
@@ -64,7 +64,6 @@ const (
 	boltBranchPageFlag = 0x01
 	boltLeafPageFlag   = 0x02
 	boltBucketFlag     = 0x01 // flag of a leaf element whose value is a bucket
-	maxBucketNesting   = 8    // limit for nested buckets
 	maxTreeDepth       = 32
 )
 
@@ -127,13 +126,6 @@ func metaPageAt(file []byte, offset uint64) []byte {
 	return m
 }
 
-func (p *boltPageChecker) checkBucket(rootPageID uint64, nesting int) error {
-	if nesting > maxBucketNesting {
-		return errors.New("the bbolt buckets are nested too deeply in the Raft log file")
-	}
-	return p.checkTree(rootPageID, nil, nil, nesting, 0)
-}
-
 // checkTree checks the page id and all pages below it. All keys must be in [low, high).
 func (p *boltPageChecker) checkTree(pageID uint64, lowKey, highKey []byte, nesting, depth int) error {
 	if depth > maxTreeDepth {
@@ -170,11 +162,14 @@ func (p *boltPageChecker) checkTree(pageID uint64, lowKey, highKey []byte, nesti
 			}
 			err = p.checkTree(littleEndian.Uint64(values[i]), keys[i], next, nesting, depth+1)
 		case littleEndian.Uint32(page[pageHeaderSize+i*boltElementSize:])&boltBucketFlag != 0:
+			if nesting > 0 { // a damaged page number names an earlier copy of the root page
+				return fmt.Errorf("bbolt page %d of the Raft log file: a bucket is inside another one", pageID)
+			}
 			if len(values[i]) < 16 {
 				return fmt.Errorf("bbolt page %d of the Raft log file: a bucket is truncated", pageID)
 			}
 			if root := littleEndian.Uint64(values[i]); root != 0 {
-				err = p.checkBucket(root, nesting+1)
+				err = p.checkTree(root, nil, nil, nesting+1, 0)
 			} else {
 				err = checkInlineBucket(keys[i], values[i][16:])
 			}
