@@ -74,7 +74,7 @@ func TestSlowDamagedLogFile(t *testing.T) {
 				damaged[at+i] = byte(random.IntN(2) * random.IntN(256))
 			}
 		case 2:
-			n := random.IntN(len(damaged))
+			n := 1 + random.IntN(len(damaged)-1) // an empty file is a new log here; package cluster refuses it
 			what = fmt.Sprintf(" cut at %d", n)
 			damaged = damaged[:n]
 		}
