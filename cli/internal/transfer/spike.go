@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"regexp"
 	"slices"
-	"strings"
 
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
@@ -90,7 +89,7 @@ func (s SpikeSource) Policies(ctx context.Context, report *Report) (policies []t
 			continue
 		}
 		policies = append(policies, p)
-		if reachesSystemPathByWildcard(p.Path.Text) {
+		if losesSystemPath(p.Path) {
 			report.addNote("policy", p.Name,
 				"here it grants nothing below spike/system/; that takes a policy of its own")
 		}
@@ -113,8 +112,18 @@ func (s SpikeSource) readPolicy(ctx context.Context, name string) (types.Policy,
 		cmp.Or(idErr, pathErr)
 }
 
-func reachesSystemPathByWildcard(expression string) bool {
-	re, err := regexp.Compile(expression)
-	return err == nil && !strings.Contains(expression, "spike/system") &&
-		slices.ContainsFunc(secret.SystemPaths, func(p secret.Path) bool { return re.MatchString(string(p)) })
+// losesSystemPath reports whether a pattern matches a reserved path on which it grants nothing here. It asks the
+// cluster's own decision, because an expression can spell "spike/system" in many ways.
+func losesSystemPath(pattern secret.Pattern) bool {
+	caller := secret.Caller{ID: "spiffe://example.org/probe"}
+	re, regexpErr := regexp.Compile(pattern.Text)
+	compiled, err := policy.Compile(secret.Policy{
+		Name:        "probe",
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: caller.ID},
+		Path:        pattern,
+		Permissions: secret.Read,
+	})
+	return regexpErr == nil && err == nil && slices.ContainsFunc(secret.SystemPaths, func(p secret.Path) bool {
+		return re.MatchString(string(p)) && !policy.NewSet(compiled).Decide(caller, secret.Read, p).Allowed
+	})
 }
